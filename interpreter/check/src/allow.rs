@@ -7,14 +7,13 @@ use rlhf_lang::lint;
 use rlhf_lang::source::{FileId, Sources};
 
 /// Drops the allowed diagnostics. The compiler checks that the comment gives a reason.
-pub fn silence(found: Vec<Diagnostic>, sources: &Sources) -> Vec<Diagnostic> {
+pub fn silence(mut found: Vec<Diagnostic>, sources: &Sources) -> Vec<Diagnostic> {
     let Some((_, program)) = sources.iter().next() else {
         return found;
     };
     // Reading the comments costs a pass over the program, and many findings share a line.
     let mut known: HashMap<(usize, String), bool> = HashMap::new();
-    let mut kept = found;
-    kept.retain(|d| {
+    found.retain(|d| {
         let Some(span) = d.span().filter(|s| s.file == FileId(0)) else {
             return true;
         };
@@ -24,7 +23,7 @@ pub fn silence(found: Vec<Diagnostic>, sources: &Sources) -> Vec<Diagnostic> {
             .or_insert_with(|| lint::allowed(program, line, &d.code));
         !*allowed
     });
-    kept
+    found
 }
 
 #[cfg(test)]

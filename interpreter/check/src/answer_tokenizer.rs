@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use rlhf_checkpoint::files;
 use rlhf_lang::graph::{Graph, ModelId, NodeKind};
 
-use super::{LoadedTokenizer, view};
+use super::LoadedTokenizer;
 use rlhf_hub as hub;
 
 /// The graph in which every `answer` has the tokenizer that all its readers understand, where there is one.
@@ -18,9 +18,8 @@ pub(super) fn settled<'g>(
     folder: &Path,
     load: &mut dyn FnMut(&PathBuf) -> LoadedTokenizer,
 ) -> Cow<'g, Graph> {
-    let nodes = || graph.dag.order().map(|id| (id, &graph.dag.node(id).kind));
     let mut has_fewer_tokens = |reader: ModelId, writer: ModelId| {
-        let local = |model| hub::local_tokenizer(view::checkpoint(graph, model)?, folder);
+        let local = |model| hub::local_tokenizer(graph.head(model).checkpoint()?, folder);
         let (reader, writer) = (local(reader)?, local(writer)?);
         // Loading takes time, and nearly all pairs are copies of one tokenizer.
         if sizes(&reader) == sizes(&writer) {
@@ -30,14 +29,14 @@ pub(super) fn settled<'g>(
         Some(writer.reads_tokens_of(&reader) && !reader.reads_tokens_of(&writer))
     };
     let mut settled = Cow::Borrowed(graph);
-    for (id, kind) in nodes() {
+    for (id, kind) in graph.dag.order().zip(graph.kinds()) {
         let &NodeKind::Answer {
             model: mut writer, ..
         } = kind
         else {
             continue;
         };
-        let forwards = nodes().flat_map(|(_, kind)| kind.forwards());
+        let forwards = graph.kinds().flat_map(NodeKind::forwards);
         for forward in forwards.filter(|forward| graph.maker(forward.rollout) == Some(kind)) {
             if forward.model != writer && has_fewer_tokens(forward.model, writer) == Some(true) {
                 writer = forward.model;

@@ -17,19 +17,13 @@ use rlhf_hub::progress::{Observer, Task};
 pub type Stamp = Option<(PathBuf, u64, u128)>;
 
 /// The cache key of rows: paths, format, columns and extent.
-pub type RowsKey = (Vec<PathBuf>, DataFormat, Vec<(String, Elem)>, Extent);
+type RowsKey = (Vec<PathBuf>, DataFormat, Vec<(String, Elem)>, Extent);
 
 /// A data set's files.
 pub struct Files {
     key: RowsKey,
-    parts: Vec<DataFile>,
+    pub parts: Vec<DataFile>,
     pub stamps: Vec<Stamp>,
-}
-
-/// The file stamps of each data set.
-pub fn stamps(files: &[Option<Files>]) -> Vec<Vec<Stamp>> {
-    let of = |f: &Option<Files>| f.as_ref().map_or(vec![], |f| f.stamps.clone());
-    files.iter().map(of).collect()
 }
 
 /// The files of a data set; none of one on the hub that is not on this machine.
@@ -92,6 +86,12 @@ impl<'a> RowLoader<'a> {
             counts,
             observer: &(),
         }
+    }
+
+    /// The file stamps of each data set.
+    pub fn stamps(&self) -> Vec<&'a [Stamp]> {
+        let of = |files: &'a Option<Files>| files.as_ref().map_or(&[][..], |f| &f.stamps);
+        self.files.iter().map(of).collect()
     }
 
     /// Streams the rows of a data set in batches; `doing` labels the progress bar. None for a data set that is

@@ -10,10 +10,10 @@ use rlhf_lang::diag::Diagnostic;
 use rlhf_lang::graph::Elem;
 use rlhf_plan::shape::ModelShape;
 use rlhf_text::row::{RowExpr, Scalar};
-use rlhf_text::{Conversation, EncodedExample, TextOrChatRef, Tokenizer};
+use rlhf_text::{Conversation, TextOrChatRef, Tokenizer};
 
 use super::rule::template;
-use super::view::Call;
+use super::view::{Call, View};
 
 /// One call with its model's tokenizer.
 pub struct Encoder<'a> {
@@ -92,15 +92,17 @@ impl Example {
         }
     }
 
-    /// A role that the template does not know, if no token is trained on: it may be meant as the assistant.
+    /// The first role that the template does not know.
     pub fn unknown_role(&self, encoder: &Encoder) -> Option<&str> {
-        let learnt = self
-            .response
-            .as_ref()
-            .is_some_and(|r| r.loss_mask.contains(&true));
-        let mut messages = self.chat.iter().flat_map(|chat| chat.messages.iter());
-        let odd = messages.find(|m| !encoder.roles.contains(m.role()))?;
-        (encoder.has_chat_response() && !learnt).then_some(odd.role())
+        let mut roles = self.chat.as_ref()?.messages.iter().map(|m| m.role());
+        roles.find(|role| !encoder.roles.contains(*role))
+    }
+
+    /// An unknown role, if no token is trained on: it may be meant as the assistant.
+    pub fn misnamed_assistant(&self, encoder: &Encoder) -> Option<&str> {
+        let is_trained = self.response.iter().any(|r| r.loss_mask.contains(&true));
+        self.unknown_role(encoder)
+            .filter(|_| encoder.has_chat_response() && !is_trained)
     }
 
     /// The number of prompt and response tokens.
@@ -111,29 +113,21 @@ impl Example {
 }
 
 impl<'a> Encoder<'a> {
-    /// `folder` is the checkpoint's; `paths` are those of all data sets.
-    pub fn new(
-        index: usize,
-        call: &'a Call,
-        tokens: &'a Tokenizer,
-        folder: &Path,
-        paths: &[&'a str],
-    ) -> Encoder<'a> {
-        let shape = shape(folder);
-        Encoder {
+    /// The encoder of the call at `index`; none if its checkpoint is not on this machine.
+    pub fn new(view: &'a View, index: usize, tokens: &'a Tokenizer) -> Option<Encoder<'a>> {
+        let call = &view.calls[index];
+        let shape = shape(call.folder.as_ref()?);
+        Some(Encoder {
             index,
             call,
             tokens,
             positions: shape.as_ref().map(|shape| shape.positions as usize),
             embedding: shape.as_ref().map(|shape| shape.vocab as usize),
-            path: call
-                .data
-                .and_then(|data| paths.get(data))
-                .map_or("", |path| path),
+            path: call.data.map_or("", |data| &view.sources[data]),
             complete: false,
             roles: template::roles(tokens),
             marks: template::marks(tokens),
-        }
+        })
     }
 
     /// The data set whose rows it tokenises; none if only a run knows its prompt and its response.
@@ -163,10 +157,7 @@ impl<'a> Encoder<'a> {
 
     /// Whether the response is a list of messages.
     pub fn has_chat_response(&self) -> bool {
-        self.call
-            .response
-            .as_ref()
-            .is_some_and(|r| r.elem() == Elem::Chat)
+        self.call.response.as_ref().map(RowExpr::elem) == Some(Elem::Chat)
     }
 
     /// The prompt's name in diagnostics.
@@ -212,71 +203,49 @@ impl<'a> Encoder<'a> {
             |made: &TextOrChat| matches!(made, TextOrChat::Text(_)) || self.tokens.has_template();
         let (asked, answer) = (asked.filter(written), answer.filter(written));
         match (asked, answer) {
-            (Some(asked), Some(answer)) => self.answered(asked, answer),
-            (Some(asked), None) => self.asked(asked),
+            (Some(asked), answer) => self.encode(asked, answer),
             // The prompt is unknown; it could change the response's tokens only at the boundary.
-            (None, Some(answer @ TextOrChat::Text(_))) => Example {
-                chat: None,
+            (None, answer @ Some(TextOrChat::Text(_))) => Example {
                 prompt: None,
-                ..self.answered(TextOrChat::Text("?".into()), answer)
+                ..self.encode(TextOrChat::Text("?".into()), answer)
             },
             (None, _) => Example::default(),
         }
     }
 
-    fn asked(&self, asked: TextOrChat) -> Example {
-        let ids = self.tokens.prompt(said(&asked));
-        let chat = chat(asked);
-        match ids {
-            Ok(ids) => Example {
-                chat,
-                prompt: Some(ids),
-                ..Example::default()
-            },
-            Err(why) => Example {
-                chat,
-                fault: Some(EncodeError::Refused(why)),
-                ..Example::default()
-            },
+    fn encode(&self, asked: TextOrChat, answer: Option<TextOrChat>) -> Example {
+        let mut example = Example::default();
+        if let TextOrChat::Chat(chat) = &asked {
+            example.chat = Some(match &answer {
+                Some(TextOrChat::Chat(answer)) => chat.followed_by(&answer.messages),
+                _ => chat.clone(),
+            });
         }
-    }
-
-    fn answered(&self, asked: TextOrChat, answer: TextOrChat) -> Example {
-        let written = match &answer {
-            TextOrChat::Chat(answer) if answer.messages.is_empty() => Err(EncodeError::Unanswered),
-            _ => self
+        let asked = said(&asked);
+        let prompt = match answer {
+            None => self.tokens.prompt(asked),
+            Some(TextOrChat::Chat(answer)) if answer.messages.is_empty() => {
+                example.fault = Some(EncodeError::Unanswered);
+                return example;
+            }
+            Some(source) => self
                 .tokens
-                .encode_example(said(&asked), said(&answer))
-                .map_err(EncodeError::Refused),
-        };
-        let chat = match (chat(asked), &answer) {
-            (Some(asked), TextOrChat::Chat(answer)) => Some(asked.followed_by(&answer.messages)),
-            (asked, _) => asked,
-        };
-        match written {
-            Err(fault) => Example {
-                chat,
-                fault: Some(fault),
-                ..Example::default()
-            },
-            Ok(EncodedExample {
-                prompt,
-                response,
-                assistant,
-                warnings: remarks,
-                ..
-            }) => Example {
-                chat,
-                prompt: Some(prompt),
-                response: Some(Response {
-                    source: answer,
-                    ids: response,
-                    loss_mask: assistant,
-                    remarks,
+                .encode_example(asked, said(&source))
+                .map(|answer| {
+                    example.response = Some(Response {
+                        source,
+                        ids: answer.response,
+                        loss_mask: answer.assistant,
+                        remarks: answer.warnings,
+                    });
+                    answer.prompt
                 }),
-                fault: None,
-            },
+        };
+        match prompt {
+            Ok(ids) => example.prompt = Some(ids),
+            Err(why) => example.fault = Some(EncodeError::Refused(why)),
         }
+        example
     }
 }
 
@@ -297,13 +266,6 @@ fn said(made: &TextOrChat) -> TextOrChatRef<'_> {
     match made {
         TextOrChat::Text(text) => TextOrChatRef::Text(text),
         TextOrChat::Chat(chat) => TextOrChatRef::Chat(chat),
-    }
-}
-
-fn chat(made: TextOrChat) -> Option<Conversation> {
-    match made {
-        TextOrChat::Text(_) => None,
-        TextOrChat::Chat(chat) => Some(chat),
     }
 }
 
@@ -333,12 +295,6 @@ impl Tally {
         if holds {
             self.add(encoder, row);
         }
-    }
-
-    /// Merges the tally of later rows.
-    pub fn merge(&mut self, later: Tally) {
-        self.count += later.count;
-        self.first = self.first.take().or(later.first);
     }
 
     /// `, and so in 2 more rows`; nothing where the first is the only one.

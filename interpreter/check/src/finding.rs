@@ -1,6 +1,6 @@
 //! Diagnostics without spans, which can be cached while the program is edited elsewhere.
 
-use rlhf_lang::diag::{Diagnostic, Label, Level};
+use rlhf_lang::diag::{Diagnostic, Level};
 use serde::{Deserialize, Serialize};
 
 use super::view::View;
@@ -77,16 +77,19 @@ impl Finding {
         }
     }
 
+    /// Attaches another crate's diagnostic about a row, whose position then precedes the message.
+    pub fn in_row(row: &str, d: &Diagnostic, place: Subject) -> Finding {
+        let mut finding = Finding::from_diagnostic(d.clone(), place);
+        finding.message = format!("{row}: {}", d.message);
+        finding
+    }
+
     /// The diagnostic, with its span in this version of the program.
     pub fn diagnostic(&self, view: &View) -> Diagnostic {
         Diagnostic {
             level: self.level,
-            labels: vec![Label {
-                span: view.span(self.place),
-                text: String::new(),
-            }],
             help: (!self.help.is_empty()).then(|| self.help.clone()),
-            ..Diagnostic::bare(&self.code, self.message.clone())
+            ..Diagnostic::error(&self.code, view.span(self.place), &self.message)
         }
     }
 }

@@ -38,9 +38,8 @@ use finding::Finding;
 pub use prompts::prompt_tokens;
 use result_cache::{ResultCache, stamp};
 pub use reward_timing::reward_seconds;
-use rule::reward_trial::{Reach, Trial};
+use rule::reward_trial::Trial;
 use view::{RewardCall, View};
-use with_tokens::Budget;
 
 pub use allow::silence;
 pub use rlhf_data::Extent;
@@ -141,8 +140,7 @@ impl Session {
         let mut data_cache = std::mem::take(&mut self.data_cache);
         let mut loader = RowLoader::new(&mut data_cache, &files);
         loader.observer = observer;
-        let stamps = data_cache::stamps(&files);
-        found.extend(self.rows(graph, &view, &mut loader, &stamps, extent, sources));
+        found.extend(self.rows(graph, &view, &mut loader, extent, sources));
         found.extend(rule::unchecked::check(graph, &view));
         found.extend(rule::checkpoint::check(graph, folder));
         let rewards = graph.rewards.iter();
@@ -153,15 +151,9 @@ impl Session {
 
         found.extend(rule::environment::check(graph, folder));
 
-        let mut findings = self.tokens(graph, &view, &mut loader, &stamps, extent);
+        let mut findings = self.tokens(graph, &view, &mut loader, extent);
         if self.scripts == Scripts::Run {
-            findings.extend(self.try_rewards(
-                graph,
-                &view,
-                &mut loader,
-                &stamps,
-                (&resolved, folder, extent),
-            ));
+            findings.extend(self.try_rewards(graph, &view, &mut loader, &resolved, folder, extent));
         }
         self.data_cache = data_cache;
         let mut said = HashSet::new();
@@ -176,11 +168,11 @@ impl Session {
         graph: &Graph,
         view: &View,
         loader: &mut RowLoader,
-        stamps: &[Vec<Stamp>],
         extent: Extent,
         sources: &mut Sources,
     ) -> Vec<Diagnostic> {
-        let Some(key) = result_cache::key(&row_rule_inputs(graph, view, stamps, extent)) else {
+        let stamps = loader.stamps();
+        let Some(key) = result_cache::key(&row_rule_inputs(graph, view, &stamps, extent)) else {
             return without_tokens::check(graph, view, loader, sources);
         };
         let mut found = vec![];
@@ -197,7 +189,6 @@ impl Session {
         graph: &Graph,
         view: &View,
         loader: &mut RowLoader,
-        data: &[Vec<Stamp>],
         extent: Extent,
     ) -> Vec<Finding> {
         let folders: BTreeSet<&PathBuf> = view
@@ -214,7 +205,6 @@ impl Session {
         if parts.is_empty() {
             return vec![];
         }
-        let paths: Vec<&str> = graph.data.iter().map(|d| d.path.as_str()).collect();
         let formats: Vec<&str> = graph.data.iter().map(|d| d.format.name()).collect();
         // The number of rows read also depends on the batch size.
         let extents =
@@ -223,7 +213,7 @@ impl Session {
         let inputs = (
             "tokens",
             (&view.calls, &view.readers),
-            (&parts, &paths, &formats, data),
+            (&parts, &view.sources, &formats, loader.stamps()),
             extents,
         );
         let Some(key) = result_cache::key(&inputs) else {
@@ -232,11 +222,7 @@ impl Session {
         let tokenizers = &mut self.tokenizers;
         self.cache.get_or_compute(&key, || {
             let mut load = |folder: &PathBuf| cached(tokenizers, folder);
-            let budget = match extent {
-                Extent::All => Budget::Whole,
-                _ => Budget::Quick,
-            };
-            Some(with_tokens::check(view, loader, &paths, budget, &mut load))
+            Some(with_tokens::check(view, loader, extent, &mut load))
         })
     }
 
@@ -246,13 +232,14 @@ impl Session {
         graph: &Graph,
         view: &View,
         loader: &mut RowLoader,
-        data: &[Vec<Stamp>],
-        (resolved, folder, extent): (&[bool], &Path, Extent),
+        resolved: &[bool],
+        folder: &Path,
+        extent: Extent,
     ) -> Vec<Finding> {
-        let users = python::of_user();
-        let (what, reach) = match extent {
-            Extent::All => ("gold of all", Reach::All),
-            _ => ("gold", Reach::First),
+        let (users, stamps) = (python::of_user(), loader.stamps());
+        let what = match extent {
+            Extent::All => "gold of all",
+            _ => "gold",
         };
         let mut found = vec![];
         for scoring in &view.scorings {
@@ -261,21 +248,16 @@ impl Session {
                 continue;
             }
             let reward = &graph.rewards[index];
-            let Some(key) = trial_key(what, reward, (view, scoring), data, (folder, &users)) else {
+            let Some(key) = trial_key(what, reward, (view, scoring), &stamps, (folder, &users))
+            else {
                 continue;
             };
             let mut unremembered = None;
             found.extend(self.cache.get_or_compute(&key, || {
                 // Choosing a Python starts one, which a cached result does not need.
                 let python = python::for_rewards(graph, folder);
-                match rule::reward_trial::check(
-                    view,
-                    scoring,
-                    reward,
-                    loader,
-                    (folder, &python),
-                    reach,
-                ) {
+                let python = (folder, python.as_str());
+                match rule::reward_trial::check(view, scoring, reward, loader, python, extent) {
                     Trial::Sound => Some(vec![]),
                     Trial::Wrong(finding) => Some(vec![finding]),
                     Trial::NotLoaded(finding) => {
@@ -296,7 +278,7 @@ fn trial_key(
     what: &str,
     reward: &Reward,
     (view, scoring): (&View, &RewardCall),
-    data: &[Vec<Stamp>],
+    data: &[&[Stamp]],
     (folder, python): (&Path, &str),
 ) -> Option<String> {
     let (code, scripts) = match &reward.source {
@@ -336,7 +318,7 @@ fn trial_key(
 fn row_rule_inputs<'a>(
     graph: &'a Graph,
     view: &'a View,
-    stamps: &'a [Vec<Stamp>],
+    stamps: &'a [&[Stamp]],
     extent: Extent,
 ) -> impl Serialize + 'a {
     let data = graph.data.iter().map(|d| {

@@ -3,13 +3,13 @@
 use std::path::Path;
 
 use rlhf_data::Extent;
-use rlhf_lang::graph::{Data, Graph, Scope};
+use rlhf_lang::graph::{Graph, Scope};
 
-use super::data_cache::{self, DataCache, RowLoader};
+use super::data_cache;
 use super::encoder::Encoder;
 use super::result_cache::{self, ResultCache};
 use super::tokenizer_stamps;
-use super::view::{Call, View};
+use super::view::View;
 
 /// Mean tokens of a prompt in the first rows of the data, of the step's first call whose tokenizer and data are on
 /// this machine. Cached on disk.
@@ -23,37 +23,26 @@ fn prompt_tokens_in(
     folder: &Path,
 ) -> Option<f64> {
     let view = View::of(graph, folder);
-    let mut step = view.calls.iter().filter(|c| c.scope == Scope::Step);
-    step.find_map(|call| {
-        let data = call.prompt.as_ref()?.data()?;
-        mean(cache, call, &graph.data[data], folder)
-    })
-}
-
-/// Mean tokens of a call's prompts.
-fn mean(
-    cache: &mut ResultCache<Option<f64>>,
-    call: &Call,
-    data: &Data,
-    folder: &Path,
-) -> Option<f64> {
-    let own = call.folder.as_ref()?;
-    let files = data_cache::locate(data, folder, Extent::Head).ok()??;
-    let prompt = (&call.prompt, call.chat);
-    let read = (&data.format, &files.stamps);
-    let key = result_cache::key(&("prompts", prompt, read, (own, tokenizer_stamps(own))))?;
-    cache.get_or_compute(&key, || {
-        let (mut data_cache, files) = (DataCache::default(), [Some(files)]);
-        let rows = RowLoader::new(&mut data_cache, &files).head(0)?;
-        let tokens = super::encoder::tokenizer(own).ok()?;
-        let encoder = Encoder::new(0, call, &tokens, own, &[]);
-        let prompts = rows
-            .rows
-            .iter()
-            .filter_map(|row| encoder.example(row).prompt);
-        let lengths: Vec<usize> = prompts.map(|prompt| prompt.len()).collect();
-        let count = lengths.len();
-        Some((count > 0).then(|| lengths.iter().sum::<usize>() as f64 / count as f64))
+    let calls = view.calls.iter().enumerate();
+    let mut step = calls.filter(|(_, call)| call.scope == Scope::Step);
+    step.find_map(|(index, call)| {
+        let (data, own) = (
+            &graph.data[call.prompt.as_ref()?.data()?],
+            call.folder.as_ref()?,
+        );
+        let files = data_cache::locate(data, folder, Extent::Head).ok()??;
+        let prompt = (&call.prompt, call.chat);
+        let read = (&data.format, &files.stamps);
+        let key = result_cache::key(&("prompts", prompt, read, (own, tokenizer_stamps(own))))?;
+        cache.get_or_compute(&key, || {
+            let rows = rlhf_data::read_files(&files.parts, Extent::Head).ok()?.rows;
+            let tokens = super::encoder::tokenizer(own).ok()?;
+            let encoder = Encoder::new(&view, index, &tokens)?;
+            let prompts = rows.iter().filter_map(|row| encoder.example(row).prompt);
+            let lengths: Vec<usize> = prompts.map(|prompt| prompt.len()).collect();
+            let count = lengths.len();
+            Some((count > 0).then(|| lengths.iter().sum::<usize>() as f64 / count as f64))
+        })
     })
 }
 

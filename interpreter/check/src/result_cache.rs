@@ -46,15 +46,9 @@ impl<T: Clone + Default + Serialize + DeserializeOwned> ResultCache<T> {
         if let Some(known) = self.entries.get(key) {
             return known.clone();
         }
-        let found = match self.stored(key) {
-            Some(found) => found,
-            None => {
-                let Some(found) = find() else {
-                    return T::default();
-                };
-                self.store(key, &found);
-                found
-            }
+        let compute = || find().inspect(|found| self.store(key, found));
+        let Some(found) = self.stored(key).or_else(compute) else {
+            return T::default();
         };
         if self.entries.len() >= MAX_IN_MEMORY {
             self.entries.clear();

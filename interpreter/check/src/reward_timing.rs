@@ -7,8 +7,9 @@ use rlhf_lang::graph::Graph;
 
 use super::data_cache::{self, DataCache, RowLoader};
 use super::result_cache::ResultCache;
+use super::rule::reward_trial::seconds_per_call;
 use super::view::View;
-use super::{Scripts, rule, trial_key};
+use super::{Scripts, trial_key};
 use rlhf_workers::python;
 
 /// Seconds per response of each reward with all its workers busy, measured on the first rows on this machine; 0 if
@@ -28,7 +29,9 @@ pub fn reward_seconds(graph: &Graph, folder: &Path, scripts: Scripts) -> Vec<f64
                 .flatten()
         })
         .collect();
-    let stamps = data_cache::stamps(&files);
+    let mut data_cache = DataCache::default();
+    let mut loader = RowLoader::new(&mut data_cache, &files);
+    let stamps = loader.stamps();
     // Another Python is tried only when a reward runs, so the cache key has the user's.
     let user = python::of_user();
     for scoring in &view.scorings {
@@ -38,23 +41,15 @@ pub fn reward_seconds(graph: &Graph, folder: &Path, scripts: Scripts) -> Vec<f64
         let Some(key) = trial_key("pace", reward, of, &stamps, (folder, &user)) else {
             continue;
         };
-        let seconds_per_call = cache.get_or_compute(&key, || {
+        let measured = cache.get_or_compute(&key, || {
             if scripts == Scripts::LeaveOut {
                 return None;
             }
-            let mut data_cache = DataCache::default();
-            let mut loader = RowLoader::new(&mut data_cache, &files);
             let python = python::for_rewards(graph, folder);
             let own = (folder, python.as_str());
-            Some(rule::reward_trial::seconds_per_call(
-                &view,
-                scoring,
-                reward,
-                &mut loader,
-                own,
-            ))
+            Some(seconds_per_call(&view, scoring, reward, &mut loader, own))
         });
-        seconds[index] = seconds[index].max(seconds_per_call.unwrap_or(0.0));
+        seconds[index] = seconds[index].max(measured.unwrap_or(0.0));
     }
     seconds
 }

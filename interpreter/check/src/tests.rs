@@ -15,7 +15,7 @@ use serde_json::json;
 
 use super::data_cache::{self, DataCache, RowLoader};
 use super::result_cache::ResultCache;
-use super::rule::reward_trial::{self, Reach, Trial};
+use super::rule::reward_trial::{self, Trial};
 use super::view::View;
 use super::{Extent, Scripts, Session};
 
@@ -284,7 +284,7 @@ fn without_a_python_it_is_not_known_whether_a_reward_is_sound() {
         &graph.rewards[0],
         &mut RowLoader::new(&mut data_cache, &files),
         (folder.path(), "no-such-python"),
-        Reach::First,
+        Extent::Head,
     );
     assert!(matches!(trial, Trial::Unknown), "{trial:?}");
 }

@@ -4,7 +4,7 @@
 use std::path::{Path, PathBuf};
 
 use rlhf_lang::graph::{
-    AxisSize, Elem, ExprRef, Graph, Member, ModelId, ModelKind, NodeKind, RewardId, RolloutId,
+    AxisSize, Elem, ExprRef, Graph, Member, ModelId, Node, NodeKind, Op, RewardId, RolloutId,
     Scope, Selection,
 };
 use rlhf_lang::source::Span;
@@ -107,7 +107,7 @@ impl View {
     pub fn of(graph: &Graph, folder: &Path) -> View {
         let compiler = RowCompiler::new(graph);
         let folders: Vec<Option<PathBuf>> = (0..graph.models.len())
-            .map(|m| hub::local_tokenizer(checkpoint(graph, ModelId(m as u32))?, folder))
+            .map(|m| hub::local_tokenizer(graph.head(ModelId(m as u32)).checkpoint()?, folder))
             .collect();
         let mut view = View {
             calls: vec![],
@@ -121,7 +121,7 @@ impl View {
             view.filters[data.0 as usize] = filter.map(|filter| compiler.compile(filter));
         }
         for id in graph.dag.order() {
-            view.call(graph, &compiler, (folder, &folders), id);
+            view.call(graph, &compiler, (folder, &folders), graph.dag.node(id));
         }
         view.forwards(graph, &folders);
         view.score(graph, &compiler);
@@ -147,9 +147,8 @@ impl View {
         graph: &Graph,
         compiler: &RowCompiler,
         (folder, folders): (&Path, &[Option<PathBuf>]),
-        id: rlhf_lang::graph::NodeId,
+        node: &Node,
     ) {
-        let node = graph.dag.node(id);
         let (model, prompt, chat, text, rollout) = match &node.kind {
             NodeKind::Generate {
                 model,
@@ -235,17 +234,9 @@ impl View {
                 .iter()
                 .map(|f| (f.model, f.rollout, f.span));
             for (model, rollout, span) in forwards.chain(continued) {
-                let maker = |c: &Call| c.rollout == rollout;
-                let Some(call) = self.calls.iter().position(maker) else {
-                    continue;
-                };
-                let Some(folder) = &folders[model.0 as usize] else {
-                    continue;
-                };
-                if self.calls[call]
-                    .folder
-                    .as_ref()
-                    .is_some_and(|f| f != folder)
+                if let Some(call) = self.call_of(rollout)
+                    && let Some(folder) = &folders[model.0 as usize]
+                    && self.calls[call].folder.iter().any(|own| own != folder)
                 {
                     self.readers.push(TokenReader {
                         model: graph.model(model).name.clone(),
@@ -283,41 +274,24 @@ impl View {
 
     /// The call whose sampled text an expression is.
     fn response(&self, graph: &Graph, e: ExprRef) -> Option<usize> {
-        let rlhf_lang::graph::Op::Value(value) = graph.expr(e).op else {
+        let Op::Value(value) = graph.expr(e).op else {
             return None;
         };
-        graph.dag.order().find_map(|id| {
-            let NodeKind::Generate {
-                rollout, members, ..
-            } = &graph.dag.node(id).kind
-            else {
-                return None;
-            };
-            members
-                .iter()
-                .find(|(member, v)| *member == Member::Text && *v == value)?;
-            self.calls.iter().position(|c| c.rollout == *rollout)
-        })
+        let mut samplers = graph
+            .kinds()
+            .filter(|kind| matches!(kind, NodeKind::Generate { .. }));
+        let maker = samplers.find(|kind| kind.members().contains(&(Member::Text, value)))?;
+        self.call_of(maker.rollout()?)
     }
-}
 
-/// The checkpoint whose tokenizer and shape a model has.
-pub(super) fn checkpoint(graph: &Graph, mut model: ModelId) -> Option<&str> {
-    // A frozen model is declared after its origin, so this ends.
-    for _ in 0..=graph.models.len() {
-        let kind = &graph.models.get(model.0 as usize)?.kind;
-        match kind {
-            ModelKind::Causal { checkpoint, .. } | ModelKind::Scalar { checkpoint, .. } => {
-                return Some(checkpoint);
-            }
-            ModelKind::Frozen(origin) => model = *origin,
-        }
+    /// The index of the call that makes a rollout.
+    fn call_of(&self, rollout: RolloutId) -> Option<usize> {
+        self.calls.iter().position(|call| call.rollout == rollout)
     }
-    None
 }
 
 fn trained(graph: &Graph, rollout: RolloutId) -> bool {
-    graph.dag.order().any(|id| match &graph.dag.node(id).kind {
+    graph.kinds().any(|kind| match kind {
         NodeKind::Train(train) => train.forwards.iter().any(|f| f.rollout == rollout),
         _ => false,
     })

@@ -3,11 +3,9 @@
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 use std::path::PathBuf;
-use std::sync::Arc;
 
 use rayon::prelude::*;
-use rlhf_data::Row;
-use rlhf_text::Tokenizer;
+use rlhf_data::{Extent, Row};
 
 use super::LoadedTokenizer;
 use super::data_cache::RowLoader;
@@ -16,73 +14,69 @@ use super::finding::{Finding, Subject};
 use super::rule::length::{LengthStats, ResponsePair};
 use super::rule::template::TemplateStats;
 use super::rule::tokenizer::SpecialTokenStats;
-use super::rule::{length, tokenizer, turns};
+use super::rule::{length, template, tokenizer, turns};
 use super::view::View;
 
-/// Rows per parallel task.
-const SLICE: usize = 64;
+/// Rows that are tokenised in parallel, and whose tokens are in memory at once.
+const SLICE: usize = 512;
 /// Token budget of a quick check, which bounds the time an editor waits.
 const QUICK: usize = 1 << 18;
 
-/// The share of the rows that is tokenised.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Budget {
-    /// Up to [`QUICK`] tokens.
-    Quick,
-    /// Every row.
-    Whole,
-}
-
-/// Checks the rows against the tokenizers, the chat templates and the models.
+/// Checks the rows against the tokenizers, the chat templates and the models: all, or else up to [`QUICK`] tokens.
 pub fn check(
     view: &View,
     loader: &mut RowLoader,
-    paths: &[&str],
-    budget: Budget,
+    extent: Extent,
     load: &mut dyn FnMut(&PathBuf) -> LoadedTokenizer,
 ) -> Vec<Finding> {
     let mut found = vec![];
-    let mut loaded: Vec<Option<Arc<Tokenizer>>> = vec![];
+    let mut loaded = vec![];
     for (index, call) in view.calls.iter().enumerate() {
-        let tokens = call.folder.as_ref().map(&mut *load);
-        loaded.push(match tokens {
-            Some(Ok(tokens)) => Some(tokens),
-            Some(Err(d)) => {
-                found.push(Finding::from_diagnostic(*d, Subject::Call(index)));
-                None
-            }
-            None => None,
-        });
+        let tokens = call.folder.as_ref().map(&mut *load).transpose();
+        loaded.push(tokens.unwrap_or_else(|d| {
+            found.push(Finding::from_diagnostic(*d, Subject::Call(index)));
+            None
+        }));
     }
-    let mut encoders: Vec<Encoder> = vec![];
-    for (index, (call, tokens)) in view.calls.iter().zip(&loaded).enumerate() {
-        if let (Some(tokens), Some(folder)) = (tokens, &call.folder) {
-            encoders.push(Encoder::new(index, call, tokens, folder, paths));
-        }
-    }
-    let mut stats = RowStats::new(&encoders, &length::pairs(&encoders));
+    let encoder = |index: usize| Encoder::new(view, index, loaded[index].as_ref()?);
+    let mut encoders: Vec<Encoder> = (0..loaded.len()).filter_map(encoder).collect();
+    let mut stats = RowStats::new(&encoders);
     let sets: BTreeSet<usize> = encoders.iter().filter_map(Encoder::data).collect();
     for data in sets {
-        let mut own = RowStats::new(&encoders, &stats.pairs);
         // Further rows say nothing new about constant prompts.
         let varies = |encoder: &Encoder| encoder.data() == Some(data) && encoder.reads_columns();
-        let budget = if encoders.iter().any(varies) {
-            budget
-        } else {
-            Budget::Quick
-        };
+        let is_quick = extent != Extent::All || !encoders.iter().any(varies);
+        let (mut spent, mut is_whole) = (0, true);
         let read = loader.for_each_batch(data, "tokenising", &mut |rows| {
-            own.observe_batch(&encoders, data, rows, budget)
+            let (mut done, before) = (0, spent);
+            while done < rows.len() {
+                if is_quick && spent >= QUICK {
+                    is_whole = false;
+                    return ControlFlow::Break(());
+                }
+                let count = if is_quick {
+                    // As many rows as should fit at the mean length so far, growing at most fivefold.
+                    let fit = (QUICK - spent) * done / (spent - before).max(1);
+                    fit.clamp(1, 1 + 4 * done)
+                } else {
+                    SLICE
+                };
+                let next = rows.len().min(done + count);
+                spent += stats.observe(&encoders, data, &rows[done..next]);
+                done = next;
+            }
+            ControlFlow::Continue(())
         });
-        // An unreadable file gets no further findings.
-        if let Some(Ok(complete)) = read {
-            let complete = complete && own.all;
-            let of = |encoder: &&mut Encoder| encoder.data() == Some(data);
-            encoders
-                .iter_mut()
-                .filter(of)
-                .for_each(|encoder| encoder.complete = complete);
-            stats.merge(own);
+        for (i, encoder) in encoders.iter_mut().enumerate() {
+            match read {
+                _ if encoder.data() != Some(data) => {}
+                Some(Ok(complete)) => encoder.complete = complete && is_whole,
+                // An unreadable file gets no further findings.
+                _ => {
+                    stats.calls[i] = CallStats::default();
+                    stats.pairs.retain(|pair| !pair.of.contains(&i));
+                }
+            }
         }
     }
     for (encoder, stats) in encoders.iter().zip(stats.calls) {
@@ -108,14 +102,10 @@ pub fn check(
     found
 }
 
-/// Statistics of consecutive rows. Neighbours merge, so that several threads can work at once.
+/// Statistics of the rows so far.
 struct RowStats {
     calls: Vec<CallStats>,
     pairs: Vec<ResponsePair>,
-    /// True if no row was left out.
-    all: bool,
-    /// Tokens seen so far.
-    spent: usize,
 }
 
 #[derive(Default)]
@@ -126,86 +116,37 @@ struct CallStats {
 }
 
 impl RowStats {
-    fn new(encoders: &[Encoder], pairs: &[ResponsePair]) -> RowStats {
+    fn new(encoders: &[Encoder]) -> RowStats {
         RowStats {
             calls: encoders.iter().map(|_| CallStats::default()).collect(),
-            pairs: pairs.iter().map(ResponsePair::zeroed).collect(),
-            all: true,
-            spent: 0,
+            pairs: length::pairs(encoders),
         }
     }
 
-    /// Adds a batch of rows, as far as the budget goes.
-    fn observe_batch(
-        &mut self,
-        encoders: &[Encoder],
-        data: usize,
-        rows: &[Row],
-        budget: Budget,
-    ) -> ControlFlow<()> {
-        if budget == Budget::Whole {
-            self.observe_parallel(encoders, data, rows);
-            return ControlFlow::Continue(());
-        }
-        let (mut done, before) = (0, self.spent);
-        while done < rows.len() && self.spent < QUICK {
-            // As many rows as should fit at the mean length so far, growing at most fivefold.
-            let fit = (QUICK - self.spent) * done / (self.spent - before).max(1);
-            let next = (done + fit.clamp(1, 1 + 4 * done)).min(rows.len());
-            self.observe_parallel(encoders, data, &rows[done..next]);
-            done = next;
-        }
-        self.all &= done == rows.len();
-        if self.all {
-            ControlFlow::Continue(())
-        } else {
-            ControlFlow::Break(())
-        }
-    }
-
-    /// Adds rows in parallel.
-    fn observe_parallel(&mut self, encoders: &[Encoder], data: usize, rows: &[Row]) {
-        let slice = rows.len().div_ceil(2).clamp(1, SLICE);
-        let slices = rows.par_chunks(slice).map(|rows| {
-            let mut stats = RowStats::new(encoders, &self.pairs);
-            rows.iter()
-                .for_each(|row| stats.observe(encoders, data, row));
-            stats
-        });
-        // Merged in row order, whichever thread finished first.
-        let slices: Vec<RowStats> = slices.collect();
-        slices.into_iter().for_each(|stats| self.merge(stats));
-    }
-
-    fn observe(&mut self, encoders: &[Encoder], data: usize, row: &Row) {
-        let mut examples: Vec<Example> = vec![];
-        for (encoder, stats) in encoders.iter().zip(&mut self.calls) {
-            if encoder.data() != Some(data) {
-                examples.push(Example::default());
-                continue;
+    /// Tokenises rows in parallel and adds them in their order. Returns the number of their tokens.
+    fn observe(&mut self, encoders: &[Encoder], data: usize, rows: &[Row]) -> usize {
+        let encode = |row: &Row| {
+            let examples = encoders.iter().map(|encoder| {
+                let example = (encoder.data() == Some(data)).then(|| encoder.example(row));
+                let example = example.unwrap_or_default();
+                (template::not_a_prefix(encoder, row, &example), example)
+            });
+            examples.unzip()
+        };
+        let encoded: Vec<(Vec<_>, Vec<Example>)> = rows.par_iter().map(encode).collect();
+        let mut tokens = 0;
+        for (row, (broken, examples)) in rows.iter().zip(encoded) {
+            for (i, broken) in broken.into_iter().enumerate() {
+                let (stats, encoder, example) = (&mut self.calls[i], &encoders[i], &examples[i]);
+                tokens += example.tokens();
+                stats.template.observe(encoder, row, example, broken);
+                stats.lengths.observe(encoder, row, example);
+                stats.special.observe(encoder, row, example);
             }
-            let example = encoder.example(row);
-            self.spent += example.tokens();
-            stats.template.observe(encoder, row, &example);
-            stats.lengths.observe(encoder, row, &example);
-            stats.special.observe(encoder, row, &example);
-            examples.push(example);
+            for pair in &mut self.pairs {
+                pair.observe(encoders, &examples);
+            }
         }
-        for pair in &mut self.pairs {
-            pair.observe(encoders, &examples);
-        }
-    }
-
-    fn merge(&mut self, later: RowStats) {
-        for (own, later) in self.calls.iter_mut().zip(later.calls) {
-            own.template.merge(later.template);
-            own.lengths.merge(later.lengths);
-            own.special.merge(later.special);
-        }
-        for (own, later) in self.pairs.iter_mut().zip(later.pairs) {
-            own.merge(later);
-        }
-        self.all &= later.all;
-        self.spent += later.spent;
+        tokens
     }
 }

@@ -1,5 +1,6 @@
 //! One pass over the rows of every data set, for the rules that need no tokenizer.
 
+use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 
 use rayon::prelude::*;
@@ -8,10 +9,8 @@ use rlhf_lang::graph::Graph;
 use rlhf_lang::source::Sources;
 
 use super::data_cache::RowLoader;
-use super::rule::columns::{ColumnErrors, NullPrompts};
-use super::rule::nones::NoneCounts;
 use super::rule::overlap::Overlap;
-use super::rule::row_count;
+use super::rule::{columns, nones, row_count};
 use super::view::View;
 
 /// Checks the rows. Texts of data files that diagnostics point into are added to `sources`.
@@ -23,11 +22,12 @@ pub fn check(
 ) -> Vec<Diagnostic> {
     let mut found = vec![];
     let mut overlap = Overlap::new(graph, view);
-    let mut lacking = vec![];
+    let mut lacking = BTreeMap::new();
     for (index, data) in graph.data.iter().enumerate() {
-        let mut problems = ColumnErrors::new(data);
-        let mut nulls = NullPrompts::new(graph, view, index);
-        let mut nones = NoneCounts::new(graph, index);
+        let mut problems = vec![None; data.columns.len()];
+        let mut nulls = BTreeMap::new();
+        let mut parses = nones::parses(graph);
+        parses.retain(|parse| parse.value.data() == Some(index));
         let (mut count, mut kept_count) = (0, 0);
         let read = loader.for_each_batch(index, "reading", &mut |rows| {
             let kept: Vec<_> = match &view.filters[index] {
@@ -39,9 +39,9 @@ pub fn check(
             };
             count += rows.len();
             kept_count += kept.len();
-            problems.observe(rows);
-            nulls.observe(rows);
-            nones.observe(rows);
+            columns::check_cells(data, rows, &mut problems);
+            columns::check_prompts(view, (index, data), rows, &mut nulls);
+            parses.iter_mut().for_each(|parse| parse.observe(rows));
             overlap.observe(index, rows, &kept);
             ControlFlow::Continue(())
         });
@@ -52,22 +52,16 @@ pub fn check(
                 found.push(*unreadable.with_excerpt(&part, sources));
             }
             Some(Ok(complete)) => {
-                found.extend(problems.findings());
-                found.extend(row_count::check(
-                    graph,
-                    index,
-                    data,
-                    (count, kept_count, complete),
-                ));
-                found.extend(nones.findings(graph, &data.path));
-                lacking.extend(nulls.findings());
+                found.extend(problems.into_iter().flatten());
+                found.extend(row_count::check(graph, index, count, kept_count, complete));
+                found.extend(nones::findings(parses, graph, &data.path));
+                lacking.extend(nulls);
                 overlap.read(index, complete);
             }
         }
     }
-    lacking.sort_by_key(|(call, _)| *call);
     let mut spans = vec![];
-    for (_, d) in lacking {
+    for d in lacking.into_values() {
         // Two calls may lack one column.
         if !spans.contains(&d.span()) {
             spans.push(d.span());

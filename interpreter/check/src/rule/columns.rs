@@ -1,89 +1,52 @@
 //! D301 and D302: the columns of the rows against the columns of the program.
 
+use std::collections::BTreeMap;
+
 use rayon::prelude::*;
 use rlhf_data::Row;
 use rlhf_lang::diag::Diagnostic;
-use rlhf_lang::graph::{Data, Graph};
+use rlhf_lang::graph::Data;
 use rlhf_lang::source::Span;
+use rlhf_text::row::RowExpr;
 
 use crate::finding::Subject;
 use crate::view::{Call, View};
 
-/// The first problem of each column.
-pub struct ColumnErrors<'a> {
-    data: &'a Data,
-    found: Vec<Option<Diagnostic>>,
-}
-
-impl<'a> ColumnErrors<'a> {
-    pub fn new(data: &'a Data) -> ColumnErrors<'a> {
-        let found = vec![None; data.columns.len()];
-        ColumnErrors { data, found }
-    }
-
-    /// Checks the next rows.
-    pub fn observe(&mut self, rows: &[Row]) {
-        for (column, found) in self.data.columns.iter().zip(&mut self.found) {
-            // A column that earlier rows lack may still appear.
-            let there = |row: &Row| row.object.contains_key(&column.source);
-            if found.as_ref().is_some_and(|d| d.code == "D301") && rows.iter().any(there) {
-                *found = None;
-            }
-            if found.is_none() {
-                let problem = |row| rlhf_data::problem(self.data, column, row);
-                *found = rows.par_iter().find_map_first(problem);
-            }
+/// Checks the next rows; `found` holds the first problem of each column.
+pub fn check_cells(data: &Data, rows: &[Row], found: &mut [Option<Diagnostic>]) {
+    for (column, found) in data.columns.iter().zip(found) {
+        // A column that earlier rows lack may still appear.
+        let there = |row: &Row| row.object.contains_key(&column.source);
+        if found.as_ref().is_some_and(|d| d.code == "D301") && rows.iter().any(there) {
+            *found = None;
+        }
+        if found.is_none() {
+            let problem = |row| rlhf_data::problem(data, column, row);
+            *found = rows.par_iter().find_map_first(problem);
         }
     }
-
-    /// The diagnostics, in the order of the columns.
-    pub fn findings(self) -> impl Iterator<Item = Diagnostic> {
-        self.found.into_iter().flatten()
-    }
 }
 
-/// D302 for a prompt that is none in some row: a model cannot answer that.
-pub struct NullPrompts<'a> {
-    data: &'a Data,
-    view: &'a View,
-    /// The calls that take their prompts from this data set, by their index.
-    calls: Vec<(usize, &'a Call)>,
-    found: Vec<(usize, Diagnostic)>,
-}
-
-impl<'a> NullPrompts<'a> {
-    /// `index` is the data set's.
-    pub fn new(graph: &'a Graph, view: &'a View, index: usize) -> NullPrompts<'a> {
-        let calls = view.calls.iter().enumerate();
-        let reads = |call: &Call| call.prompt.as_ref().and_then(|p| p.data()) == Some(index);
-        NullPrompts {
-            data: &graph.data[index],
-            view,
-            calls: calls.filter(|(_, call)| reads(call)).collect(),
-            found: vec![],
+/// Checks the next rows of the data set at `index` for prompts that are none, which no model can answer. `found` holds
+/// the first D302 of each call, by its index.
+pub fn check_prompts(
+    view: &View,
+    (index, data): (usize, &Data),
+    rows: &[Row],
+    found: &mut BTreeMap<usize, Diagnostic>,
+) {
+    for (i, call) in view.calls.iter().enumerate() {
+        let is_open = |prompt: &&RowExpr| prompt.data() == Some(index) && !found.contains_key(&i);
+        let Some(prompt) = call.prompt.as_ref().filter(is_open) else {
+            continue;
+        };
+        let is_none = |row: &&Row| {
+            let value = prompt.eval(*row);
+            value.has_none && !value.is_filtered_out
+        };
+        if let Some(row) = rows.par_iter().find_first(is_none) {
+            found.insert(i, null(data, (call, view.span(Subject::Prompt(i))), row));
         }
-    }
-
-    /// Checks the next rows.
-    pub fn observe(&mut self, rows: &[Row]) {
-        let (data, view, found) = (self.data, self.view, &mut self.found);
-        self.calls.retain(|(index, call)| {
-            let lacks = |row: &&Row| {
-                let found = call.prompt.as_ref().map(|prompt| prompt.eval(*row));
-                found.is_some_and(|found| found.has_none && !found.is_filtered_out)
-            };
-            let Some(row) = rows.par_iter().find_first(lacks) else {
-                return true;
-            };
-            let prompt = view.span(Subject::Prompt(*index));
-            found.push((*index, null(data, (call, prompt), row)));
-            false
-        });
-    }
-
-    /// The diagnostics, each with the index of its call.
-    pub fn findings(self) -> Vec<(usize, Diagnostic)> {
-        self.found
     }
 }
 

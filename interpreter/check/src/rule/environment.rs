@@ -9,7 +9,7 @@ use rlhf_lang::graph::{Graph, Reward, RewardId, RewardSource};
 use rlhf_workers::process::Code;
 use tree_sitter::Node;
 
-use super::python_names::parse;
+use super::python_names::{children, parse};
 
 /// The definition of a name in a Python file.
 enum Definition {
@@ -41,45 +41,42 @@ struct Method {
 }
 
 pub fn check(graph: &Graph, folder: &Path) -> Vec<Diagnostic> {
-    let mistake = |(index, env): (usize, &Reward)| {
-        let RewardSource::Python {
-            file,
-            function,
-            span,
-        } = &env.source
-        else {
-            return None;
-        };
-        let definition = definition(env, folder)?;
-        let is_read = graph.reads_reward(RewardId(index as u32));
-        let unrewarded = no_reward(&definition).filter(|_| is_read);
-        let Some((what, help)) = mistake(&definition, env).or(unrewarded) else {
-            if let Definition::Class(class) = &definition
-                && let Some(hidden) = class.hidden_tool().filter(|_| env.options.tools.is_none())
-            {
-                let message = format!(
-                    "`step` of `{function}` gets each turn's whole text, so `{hidden}` is no tool"
-                );
-                let help = format!(
-                    "`tools: [\"step\", \"{hidden}\"]` makes both tools, as in TRL; `tools: []` keeps this reading"
-                );
-                return Some(Diagnostic::warning("D312", *span, message).help(help));
-            }
-            let message = format!("`{}` gives rewards, and the program reads none", env.name);
-            let unread = Diagnostic::warning("M121", env.span, message)
-                .help("they are the member `.reward` of its rollout");
-            return matches!(&definition, Definition::Class(class) if !is_read && class.gives_rewards()).then_some(unread);
-        };
-        Some(
-            Diagnostic::error("D312", *span, format!("`{function}` of `{file}` {what}")).help(help),
-        )
-    };
-    graph
-        .rewards
-        .iter()
-        .enumerate()
-        .filter_map(mistake)
+    let ids = (0..).map(RewardId).zip(&graph.rewards);
+    ids.filter_map(|(id, env)| check_one(env, graph.reads_reward(id), folder))
         .collect()
+}
+
+/// `is_read` tells whether the program reads the environment's rewards.
+fn check_one(env: &Reward, is_read: bool, folder: &Path) -> Option<Diagnostic> {
+    let RewardSource::Python {
+        file,
+        function,
+        span,
+    } = &env.source
+    else {
+        return None;
+    };
+    let definition = definition(env, folder)?;
+    let unrewarded = no_reward(&definition).filter(|_| is_read);
+    if let Some((what, help)) = mistake(&definition, env).or(unrewarded) {
+        let message = format!("`{function}` of `{file}` {what}");
+        return Some(Diagnostic::error("D312", *span, message).help(help));
+    }
+    let Definition::Class(class) = definition else {
+        return None;
+    };
+    if let Some(hidden) = class.hidden_tool().filter(|_| env.options.tools.is_none()) {
+        let message =
+            format!("`step` of `{function}` gets each turn's whole text, so `{hidden}` is no tool");
+        let help = format!(
+            "`tools: [\"step\", \"{hidden}\"]` makes both tools, as in TRL; `tools: []` keeps this reading"
+        );
+        return Some(Diagnostic::warning("D312", *span, message).help(help));
+    }
+    let message = format!("`{}` gives rewards, and the program reads none", env.name);
+    let help = "they are the member `.reward` of its rollout";
+    let unread = Diagnostic::warning("M121", env.span, message).help(help);
+    (!is_read && class.gives_rewards()).then_some(unread)
 }
 
 /// Whether an environment is sure to have tools.
@@ -116,57 +113,33 @@ fn mistake(definition: &Definition, env: &Reward) -> Option<(String, String)> {
     if class.is_plain && !class.has_actions() {
         return Some(("has no `step`, and no methods that are tools".into(), step));
     }
-    if let Some(Method {
-        line,
-        takes,
-        needs,
-        takes_any,
-        ..
-    }) = class.method("step")
-        && (needs.len() > 1 || takes.is_empty() && !takes_any)
-    {
-        return Some((
-            format!("has a `step` of {} arguments in line {line}", needs.len()),
-            step + "; `tools: [\"step\", …]` makes it a tool",
-        ));
+    if let Some(method) = class.method("step") {
+        let (line, needs) = (method.line, method.needs.len());
+        if needs > 1 || method.takes.is_empty() && !method.takes_any {
+            let what = format!("has a `step` of {needs} arguments in line {line}");
+            return Some((what, step + "; `tools: [\"step\", …]` makes it a tool"));
+        }
+        let wrong = method.returns.iter().find(|n| !(3..=5).contains(*n));
+        if let Some(count) = wrong.filter(|_| !method.takes_any) {
+            let what = format!("has a `step` that returns {count} values, in line {line}");
+            return Some((what, step));
+        }
     }
-    if let Some(Method {
-        line,
-        returns,
-        takes_any: false,
-        ..
-    }) = class.method("step")
-        && let Some(count) = returns.iter().find(|count| !(3..=5).contains(*count))
-    {
-        return Some((
-            format!("has a `step` that returns {count} values, in line {line}"),
-            step,
-        ));
-    }
-    let Method {
-        line,
-        takes,
-        needs,
-        takes_any,
-        ..
-    } = class.method("reset")?;
-    if let Some(name) = needs
-        .iter()
-        .find(|name| !declared.contains(name) && !["seed", "options"].contains(&name.as_str()))
-    {
-        return Some((
-            format!("has a `reset` that needs `{name}`, in line {line}"),
-            reset,
-        ));
-    }
-    let takes_all = *takes_any || takes.iter().any(|name| name == "options");
-    let name = declared
-        .iter()
-        .find(|name| !takes_all && !takes.contains(name))?;
-    Some((
-        format!("has a `reset` that takes no `{name}`, in line {line}"),
-        reset,
-    ))
+    let method = class.method("reset")?;
+    let is_given = |name: &String| declared.contains(&name) || name == "seed" || name == "options";
+    let takes = |name: &String| {
+        method.takes_any
+            || method
+                .takes
+                .iter()
+                .any(|own| own == name || own == "options")
+    };
+    let what = match method.needs.iter().find(|name| !is_given(name)) {
+        Some(name) => format!("needs `{name}`"),
+        None => format!("takes no `{}`", declared.iter().find(|name| !takes(name))?),
+    };
+    let line = method.line;
+    Some((format!("has a `reset` that {what}, in line {line}"), reset))
 }
 
 fn no_reward(definition: &Definition) -> Option<(String, String)> {
@@ -224,16 +197,11 @@ fn definition(env: &Reward, folder: &Path) -> Option<Definition> {
     let (Some(_), RewardSource::Python { file, function, .. }) = (env.turns, &env.source) else {
         return None;
     };
-    if env
-        .options
-        .tools
-        .as_ref()
-        .is_some_and(|tools| !tools.is_empty())
-    {
+    if env.options.tools.iter().any(|tools| !tools.is_empty()) {
         return None;
     }
     let text = std::fs::read_to_string(Code::local_file(folder, file)?).ok()?;
-    let tree = parse(&text).filter(|tree| !tree.root_node().has_error())?;
+    let tree = parse(&text)?;
     let mut statements = children(tree.root_node()).into_iter().map(inner);
     let node = statements.rfind(|node| {
         field(*node, "name", &text).or(field(*node, "left", &text)) == Some(function)
@@ -307,12 +275,9 @@ fn method(statement: Node, text: &str) -> Option<Method> {
             name if name.starts_with('*') => method.takes_any = true,
             name => {
                 method.takes.push(name.into());
-                method.needs.extend(
-                    parameter
-                        .child_by_field_name("value")
-                        .is_none()
-                        .then(|| name.into()),
-                );
+                if parameter.child_by_field_name("value").is_none() {
+                    method.needs.push(name.into());
+                }
             }
         }
     }
@@ -347,10 +312,6 @@ fn inner(statement: Node) -> Node {
         .child_by_field_name("definition")
         .or(expression)
         .unwrap_or(statement)
-}
-
-fn children(node: Node) -> Vec<Node> {
-    node.named_children(&mut node.walk()).collect()
 }
 
 fn field<'t>(node: Node, name: &str, text: &'t str) -> Option<&'t str> {

@@ -1,5 +1,7 @@
 //! D303 to D305 and M119: context length, truncation, and rows without a supervised token.
 
+use std::mem::discriminant;
+
 use rlhf_data::Row;
 use rlhf_lang::diag::Level;
 use rlhf_text::Message;
@@ -30,7 +32,7 @@ struct UnsupervisedRows {
     rows: Tally,
 }
 
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Cause {
     /// The text is empty.
     Empty,
@@ -46,14 +48,9 @@ impl LengthStats {
     /// Adds the next row.
     pub fn observe(&mut self, encoder: &Encoder, row: &Row, example: &Example) {
         if let Some(why) = example.too_long() {
-            let message = format!("{}: {}", encoder.place(row), why.message);
-            let help = why.help.clone().unwrap_or_default();
-            self.too_long.get_or_insert(Finding::error(
-                "M119",
-                Subject::Call(encoder.index),
-                message,
-                help,
-            ));
+            let finding =
+                || Finding::in_row(&encoder.place(row), why, Subject::Call(encoder.index));
+            self.too_long.get_or_insert_with(finding);
         }
         if let Some(prompt) = &example.prompt {
             let length = prompt.len();
@@ -69,41 +66,22 @@ impl LengthStats {
         self.longest = self.longest.max(response.ids.len());
         self.truncated
             .add_if(response.ids.len() > encoder.call.limit, encoder, row);
-        let known = !encoder.call.trained || example.unknown_role(encoder).is_some();
+        let known = !encoder.call.trained || example.misnamed_assistant(encoder).is_some();
         if let Some(why) = unsupervised(response, encoder.call.limit).filter(|_| !known) {
-            let mut rows = Tally::default();
-            rows.add(encoder, row);
-            self.add(UnsupervisedRows { why, rows });
+            let is_alike = |n: &UnsupervisedRows| discriminant(&n.why) == discriminant(&why);
+            let at = self
+                .unsupervised
+                .iter()
+                .position(is_alike)
+                .unwrap_or_else(|| {
+                    let rows = Tally::default();
+                    self.unsupervised.push(UnsupervisedRows { why, rows });
+                    self.unsupervised.len() - 1
+                });
+            let known = &mut self.unsupervised[at];
+            known.why = known.why.max(why);
+            known.rows.add(encoder, row);
         }
-    }
-
-    fn add(&mut self, later: UnsupervisedRows) {
-        let same = |n: &&mut UnsupervisedRows| n.why.alike(later.why);
-        match self.unsupervised.iter_mut().find(same) {
-            Some(own) => {
-                own.rows.merge(later.rows);
-                if let (Cause::Truncated(a), Cause::Truncated(b)) = (own.why, later.why) {
-                    own.why = Cause::Truncated(a.max(b));
-                }
-            }
-            None => self.unsupervised.push(later),
-        }
-    }
-
-    /// Merges the statistics of later rows.
-    pub fn merge(&mut self, later: LengthStats) {
-        let longer = |(length, _): &(usize, String)| {
-            self.prompt.as_ref().is_none_or(|(most, _)| length >= most)
-        };
-        if let Some(prompt) = later.prompt.filter(longer) {
-            self.prompt = Some(prompt);
-        }
-        self.too_long = self.too_long.take().or(later.too_long);
-        self.responses += later.responses;
-        self.longest = self.longest.max(later.longest);
-        self.truncated.merge(later.truncated);
-        self.empty_prompts.merge(later.empty_prompts);
-        later.unsupervised.into_iter().for_each(|n| self.add(n));
     }
 
     /// The findings about lengths.
@@ -215,12 +193,6 @@ fn has_content(message: &Message) -> bool {
     message.keys().any(part)
 }
 
-impl Cause {
-    fn alike(self, other: Cause) -> bool {
-        self == other || matches!((self, other), (Cause::Truncated(_), Cause::Truncated(_)))
-    }
-}
-
 impl UnsupervisedRows {
     /// D305
     fn findings(&self, encoder: &Encoder, all: usize) -> Finding {
@@ -266,10 +238,10 @@ impl UnsupervisedRows {
 }
 
 /// Two responses to one prompt, such as chosen and rejected.
-#[derive(Clone)]
+#[derive(Default)]
 pub struct ResponsePair {
     /// Indices of the two encoders.
-    of: [usize; 2],
+    pub of: [usize; 2],
     /// Rows that have both.
     both: usize,
     /// Rows in which truncation removes every difference.
@@ -289,7 +261,10 @@ pub fn pairs(encoders: &[Encoder]) -> Vec<ResponsePair> {
                 && a.call.response != b.call.response
                 && a.data() == b.data()
             {
-                pairs.push(ResponsePair::of([i, j]));
+                pairs.push(ResponsePair {
+                    of: [i, j],
+                    ..ResponsePair::default()
+                });
             }
         }
     }
@@ -297,20 +272,6 @@ pub fn pairs(encoders: &[Encoder]) -> Vec<ResponsePair> {
 }
 
 impl ResponsePair {
-    fn of(of: [usize; 2]) -> ResponsePair {
-        ResponsePair {
-            of,
-            both: 0,
-            lost: 0,
-            needed: 0,
-        }
-    }
-
-    /// A copy with zero counts.
-    pub fn zeroed(&self) -> ResponsePair {
-        ResponsePair::of(self.of)
-    }
-
     /// Adds the next row, given one example per encoder.
     pub fn observe(&mut self, encoders: &[Encoder], examples: &[Example]) {
         let [a, b] = self.of;
@@ -324,13 +285,6 @@ impl ResponsePair {
             self.lost += 1;
             self.needed = self.needed.max(common.count() + 1);
         }
-    }
-
-    /// Merges the statistics of later rows.
-    pub fn merge(&mut self, later: ResponsePair) {
-        self.both += later.both;
-        self.lost += later.lost;
-        self.needed = self.needed.max(later.needed);
     }
 
     /// D304: truncation makes two responses to one prompt equal. It replaces their D303, which has the same cause.

@@ -15,7 +15,7 @@ const SHOWN: usize = 40;
 /// An expression such as `number(extract(answer, "#### (.*)"))`, or a text that a response is compared with whole.
 #[derive(Serialize)]
 pub struct Parse {
-    value: RowExpr,
+    pub value: RowExpr,
     /// The text that is parsed; none if `value` is compared whole.
     text: Option<RowExpr>,
     /// Whether the program may handle the rows where it is none.
@@ -24,13 +24,13 @@ pub struct Parse {
     is_in_filter: bool,
     #[serde(skip)]
     expr: ExprRef,
+    #[serde(skip)]
+    counts: NoneCounts,
 }
 
-/// The parses of one data set, with their counts so far.
-pub struct NoneCounts(Vec<NoneCount>);
-
-struct NoneCount {
-    parse: Parse,
+/// The results of a parse on the rows so far.
+#[derive(Default)]
+struct NoneCounts {
     rows: usize,
     nones: usize,
     /// The position and the text of the first none.
@@ -64,10 +64,19 @@ pub fn parses(graph: &Graph) -> Vec<Parse> {
                     is_guarded: true,
                     is_in_filter: false,
                     expr,
+                    counts: NoneCounts::default(),
                 });
             }
         }
     }
+    found
+}
+
+/// The warnings about the parses of the data set at `path`.
+pub fn findings(parses: Vec<Parse>, graph: &Graph, path: &str) -> Vec<Diagnostic> {
+    let parses = parses.into_iter().rev();
+    let mut found = Vec::from_iter(parses.filter_map(|parse| parse.warning(graph, path)));
+    found.dedup();
     found
 }
 
@@ -100,6 +109,7 @@ impl Parse {
             is_in_filter,
             value,
             expr,
+            counts: NoneCounts::default(),
         })
     }
 
@@ -112,67 +122,29 @@ impl Parse {
             None => last_line().is_some_and(|line| line.contains("#### ")),
         })
     }
-}
-
-impl NoneCounts {
-    /// Starts the counts of the data set of index `data`.
-    pub fn new(graph: &Graph, data: usize) -> NoneCounts {
-        let own = parses(graph)
-            .into_iter()
-            .filter(|parse| parse.value.data() == Some(data));
-        NoneCounts(Vec::from_iter(own.map(|parse| NoneCount {
-            parse,
-            rows: 0,
-            nones: 0,
-            first: None,
-        })))
-    }
 
     /// Counts the next rows.
     pub fn observe(&mut self, rows: &[Row]) {
-        for NoneCount {
-            parse,
-            rows: count,
-            nones,
-            first,
-        } in &mut self.0
-        {
-            let results = rows
-                .par_iter()
-                .filter_map(|row| Some((row, parse.fails(row)?)));
-            let results: Vec<(&Row, bool)> = results.collect();
-            *count += results.len();
-            for (row, _) in results.into_iter().filter(|(_, fails)| *fails) {
-                *nones += 1;
-                first.get_or_insert_with(|| {
-                    let text = parse.text.as_ref().unwrap_or(&parse.value).eval(row).value;
-                    (
-                        row.place(),
-                        text.as_ref()
-                            .and_then(Scalar::text)
-                            .unwrap_or_default()
-                            .into(),
-                    )
-                });
-            }
+        let results: Vec<Option<bool>> = rows.par_iter().map(|row| self.fails(row)).collect();
+        let mut failed = rows
+            .iter()
+            .zip(&results)
+            .filter(|(_, fails)| **fails == Some(true));
+        self.counts.rows += results.iter().flatten().count();
+        self.counts.nones += failed.clone().count();
+        if let (None, Some((row, _))) = (&self.counts.first, failed.next()) {
+            let text = self.text.as_ref().unwrap_or(&self.value).eval(row).value;
+            let text = text.as_ref().and_then(Scalar::text).unwrap_or_default();
+            self.counts.first = Some((row.place(), text.into()));
         }
     }
 
-    /// Warns of a parse that is none in every row or, if unguarded, in one of ten: too many to be chance.
-    pub fn findings(self, graph: &Graph, path: &str) -> Vec<Diagnostic> {
-        let often =
-            |c: &NoneCount| c.nones == c.rows || !c.parse.is_guarded && c.nones * 10 >= c.rows;
-        let counts = self.0.into_iter().rev().filter(often);
-        let mut found = Vec::from_iter(counts.filter_map(|count| count.warning(graph, path)));
-        found.dedup();
-        found
-    }
-}
-
-impl NoneCount {
+    /// Warns if it is none in every row or, if unguarded, in one of ten: too many to be chance.
     fn warning(self, graph: &Graph, path: &str) -> Option<Diagnostic> {
-        let ((place, text), e) = (self.first?, self.parse.expr);
-        let is_whole = self.parse.text.is_none();
+        let NoneCounts { rows, nones, first } = self.counts;
+        let is_often = nones == rows || !self.is_guarded && nones * 10 >= rows;
+        let ((place, text), e) = (first.filter(|_| is_often)?, self.expr);
+        let is_whole = self.text.is_none();
         let parsers = graph
             .unfolded(e)
             .into_iter()
@@ -190,7 +162,7 @@ impl NoneCount {
         } else {
             "is none"
         };
-        let (shown, nones, rows) = (formula(graph, e), self.nones, rlhf_data::count(self.rows));
+        let (shown, rows) = (formula(graph, e), rlhf_data::count(rows));
         let message = format!("`{shown}` {is} in {nones} of {rows}");
         let end = &text[text.char_indices().rev().nth(SHOWN).map_or(0, |(at, _)| at)..];
         let help = format!("{place} of `{path}` ends in {end:?}; {advice}");

@@ -29,9 +29,6 @@ enum Scope {
 /// names in ways that only running it shows.
 pub fn names(text: &str) -> Option<Vec<String>> {
     let tree = parse(text)?;
-    if tree.root_node().has_error() {
-        return None;
-    }
     let mut names = vec![];
     // An explicit stack, since source may nest deeper than recursion allows.
     let mut pending = vec![(tree.root_node(), Scope::Module)];
@@ -50,8 +47,7 @@ pub fn names(text: &str) -> Option<Vec<String>> {
             "function_definition" | "class_definition" | "lambda"
         );
         let body = node.child_by_field_name("body").filter(|_| opens);
-        let mut cursor = node.walk();
-        for child in node.named_children(&mut cursor) {
+        for child in children(node) {
             let inner = body.is_some_and(|b| b.id() == child.id());
             pending.push((child, if inner { Scope::Inner } else { scope }));
         }
@@ -61,12 +57,18 @@ pub fn names(text: &str) -> Option<Vec<String>> {
     Some(names)
 }
 
+/// The syntax tree of a file without syntax errors.
 pub(super) fn parse(text: &str) -> Option<Tree> {
     let mut parser = Parser::new();
     parser
         .set_language(&tree_sitter_python::LANGUAGE.into())
         .ok()?;
-    parser.parse(text, None)
+    let tree = parser.parse(text, None)?;
+    (!tree.root_node().has_error()).then_some(tree)
+}
+
+pub(super) fn children(node: Node) -> Vec<Node> {
+    node.named_children(&mut node.walk()).collect()
 }
 
 /// Collects the names that a module-level statement or expression binds itself, without its children.
@@ -74,7 +76,7 @@ fn bind(node: Node, text: &str, names: &mut Vec<String>) {
     let field = match node.kind() {
         "function_definition" | "class_definition" | "named_expression" => "name",
         "assignment" | "for_statement" | "type_alias_statement" => "left",
-        // `with … as x`, `except … as x`, `encoder … as x`
+        // `with … as x`, `except … as x`, `case … as x`
         "as_pattern_target" | "case_pattern" => return targets(node, text, names),
         "import_statement" | "import_from_statement" => return imported(node, text, names),
         _ => return,
@@ -101,10 +103,7 @@ fn targets(node: Node, text: &str, names: &mut Vec<String>) {
         match node.kind() {
             "identifier" => names.push(text[node.byte_range()].into()),
             "attribute" | "subscript" => {}
-            _ => {
-                let mut cursor = node.walk();
-                pending.extend(node.named_children(&mut cursor));
-            }
+            _ => pending.extend(children(node)),
         }
     }
 }

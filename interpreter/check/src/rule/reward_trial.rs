@@ -7,7 +7,7 @@ use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use rlhf_data::Row;
+use rlhf_data::{Extent, Row};
 use rlhf_lang::diag::{Diagnostic, Level};
 use rlhf_lang::graph::{Elem, Reward, RewardSource};
 use rlhf_text::Tokenizer;
@@ -30,6 +30,8 @@ const FILES: usize = 1024;
 const DEPTH: usize = 2;
 /// A reward that takes longer to import or to call is left to the run.
 const TIMEOUT: Duration = Duration::from_secs(10);
+/// Time for a trial on all rows.
+const TIME_FOR_ALL: Duration = Duration::from_secs(60);
 /// Usual names of the column with the gold answer.
 const GOLD: [&str; 7] = [
     "answer",
@@ -40,38 +42,6 @@ const GOLD: [&str; 7] = [
     "expected",
     "truth",
 ];
-
-/// The number of rows a reward is tried on.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Reach {
-    /// The first [`ROWS`].
-    First,
-    /// All, or as many as a minute allows.
-    All,
-}
-
-impl Reach {
-    fn rows(self) -> usize {
-        match self {
-            Reach::First => ROWS,
-            Reach::All => usize::MAX,
-        }
-    }
-
-    fn slice(self) -> usize {
-        match self {
-            Reach::First => SLICE,
-            Reach::All => SLICE * 32,
-        }
-    }
-
-    fn timeout(self) -> Duration {
-        match self {
-            Reach::First => TIMEOUT,
-            Reach::All => TIMEOUT * 6,
-        }
-    }
-}
 
 /// The outcome of trying a reward.
 #[derive(Debug)]
@@ -86,34 +56,40 @@ pub enum Trial {
     Unknown,
 }
 
-/// Calls the reward with the gold answer as the response.
+/// Calls the reward with the gold answer as the response: on the first [`ROWS`], or on all that [`TIME_FOR_ALL`] allows.
 pub fn check(
     view: &View,
     scoring: &RewardCall,
     reward: &Reward,
     loader: &mut RowLoader,
     (folder, python): (&Path, &str),
-    reach: Reach,
+    extent: Extent,
 ) -> Trial {
     let place = Subject::Reward(scoring.reward.0 as usize);
     let Some((name, source, data)) = gold(view, scoring, reward) else {
         return import(reward, place, (folder, python));
     };
-    let mut pool = None;
+    let (most, slice, timeout) = match extent {
+        Extent::All => (usize::MAX, SLICE * 32, TIME_FOR_ALL),
+        _ => (ROWS, SLICE, TIMEOUT),
+    };
     let mut tried = TrialStats::default();
-    let context = RewardContext::new(view, response(scoring), (source, data));
+    let context = RewardContext::new(view, scoring, (source, data));
+    let mut workers = None;
     let start = Instant::now();
     let doing = format!("trying `{}` on", reward.name);
     let mut end = None;
     let read = loader.for_each_batch(data, &doing, &mut |rows| {
-        let calls = calls(scoring, reward, rows, source, reach.rows() - tried.rows);
-        for slice in calls.chunks(reach.slice()) {
-            if start.elapsed() >= reach.timeout() {
+        let (rows, arguments) = calls(scoring, reward, rows, source, most - tried.rows);
+        for (rows, arguments) in rows.chunks(slice).zip(arguments.chunks(slice)) {
+            if start.elapsed() >= timeout {
                 end = Some(EarlyEnd::TimedOut);
                 return ControlFlow::Break(());
             }
             let begun = Instant::now();
-            if let Err(failed) = tried.add(reward, &mut pool, slice, &context, (folder, python)) {
+            let pool = workers.get_or_insert_with(|| pool(reward, folder, python));
+            let pool = pool.as_ref().map_err(Clone::clone);
+            if let Err(failed) = pool.and_then(|pool| tried.add(pool, rows, arguments, &context)) {
                 // A slow reward is no wrong one.
                 end = Some(if begun.elapsed() >= TIMEOUT {
                     EarlyEnd::TimedOut
@@ -123,7 +99,7 @@ pub fn check(
                 return ControlFlow::Break(());
             }
         }
-        if tried.rows < reach.rows() {
+        if tried.rows < most {
             ControlFlow::Continue(())
         } else {
             ControlFlow::Break(())
@@ -131,10 +107,10 @@ pub fn check(
     });
     match (read, end) {
         (None | Some(Err(_)), _) => Trial::Sound,
-        (_, Some(EarlyEnd::Failed(failed))) => failure(*failed, place, &name, reward),
-        (_, Some(EarlyEnd::TimedOut)) if reach == Reach::First || tried.rows == 0 => Trial::Unknown,
+        (_, Some(EarlyEnd::Failed(failed))) => failure(*failed, place, name, reward),
+        (_, Some(EarlyEnd::TimedOut)) if extent != Extent::All || tried.rows == 0 => Trial::Unknown,
         _ if tried.rows == 0 => import(reward, place, (folder, python)),
-        (_, end) => match tried.never_positive(place, &name, reward) {
+        (_, end) => match tried.never_positive(place, name, reward) {
             Some(finding) => Trial::Wrong(finding),
             None if end.is_some() => Trial::Wrong(tried.not_all(place, reward)),
             None => Trial::Sound,
@@ -178,33 +154,21 @@ struct TrialStats {
 impl TrialStats {
     fn add(
         &mut self,
-        reward: &Reward,
-        pool: &mut Option<Pool>,
-        calls: &[(&Row, Vec<Json>, String)],
+        pool: &Pool,
+        rows: &[&Row],
+        arguments: &[Vec<Json>],
         context: &RewardContext,
-        (folder, python): (&Path, &str),
     ) -> Result<(), Box<Diagnostic>> {
-        let pool = match pool {
-            Some(pool) => pool,
-            None => pool.insert(self::pool(reward, folder, python)?),
-        };
-        let arguments: Vec<Vec<Json>> = calls.iter().map(|(_, args, _)| args.clone()).collect();
-        let place = |i: usize| {
-            calls
-                .get(i)
-                .map_or("a row".into(), |(row, ..)| self::place(row))
-        };
-        let setting = context.setting(pool, calls.iter().map(|(row, ..)| *row));
-        let values = pool.score(&arguments, &setting, &place)?.values;
+        let setting = context.setting(pool, rows);
+        let values = pool.score(arguments, &setting, &|i| place(rows[i]))?.values;
         // NaN marks a row that the reward leaves to other rewards.
         for value in values.into_iter().filter(|value| !value.is_nan()) {
             let first = *self.value.get_or_insert(value);
             self.differ |= value > 0.0 || value != first;
         }
-        if let Some((row, _, answer)) = calls.first().filter(|_| self.first.is_none()) {
-            self.first = Some((self::place(row), answer.clone()));
-        }
-        self.rows += calls.len();
+        let first = || (place(rows[0]), brief(&rows[0].object[context.answers]));
+        self.first.get_or_insert_with(first);
+        self.rows += rows.len();
         Ok(())
     }
 
@@ -224,7 +188,7 @@ impl TrialStats {
     }
 
     fn not_all(&self, place: Subject, reward: &Reward) -> Finding {
-        let seconds = Reach::All.timeout().as_secs();
+        let seconds = TIME_FOR_ALL.as_secs();
         let finding = Finding::warning(
             "D313",
             place,
@@ -258,12 +222,10 @@ pub fn seconds_per_call(
     let answer = gold(view, scoring, reward).map(|(_, source, data)| (source, data));
     let (source, data) = answer.or(question(view, scoring))?;
     let first = loader.head(data)?;
-    let calls = calls(scoring, reward, &first.rows, source, ROWS);
+    let (rows, arguments) = calls(scoring, reward, &first.rows, source, ROWS);
     let pool = pool(reward, folder, python).ok()?;
     pool.start_all().ok()?;
-    let context = RewardContext::new(view, response(scoring), (source, data));
-    let setting = context.setting(&pool, calls.iter().map(|(row, ..)| *row));
-    let arguments: Vec<Vec<Json>> = calls.into_iter().map(|(_, args, _)| args).collect();
+    let setting = RewardContext::new(view, scoring, (source, data)).setting(&pool, &rows);
     let score = |arguments: &[Vec<Json>]| {
         let start = Instant::now();
         let scored = pool.score(arguments, &setting, &|_| String::new());
@@ -274,19 +236,15 @@ pub fn seconds_per_call(
     Some(score(&arguments)? / arguments.len() as f64)
 }
 
-/// At most `most` calls, each with a row's gold answer as the response, and with that answer shortened for messages.
+/// At most `most` rows with the arguments of their calls, each with the gold answer as the response.
 fn calls<'r>(
     scoring: &RewardCall,
     reward: &Reward,
     rows: &'r [Row],
     source: &str,
     most: usize,
-) -> Vec<(&'r Row, Vec<Json>, String)> {
-    let call = |row: &'r Row| {
-        let arguments = arguments(scoring, reward, row, source)?;
-        let answer = row.object.get(source).map(brief).unwrap_or_default();
-        Some((row, arguments, answer))
-    };
+) -> (Vec<&'r Row>, Vec<Vec<Json>>) {
+    let call = |row| Some((row, arguments(scoring, reward, row, source)?));
     rows.iter().filter_map(call).take(most).collect()
 }
 
@@ -294,9 +252,7 @@ fn calls<'r>(
 /// at most [`FILES`] of them.
 pub fn scripts(script: &Path) -> Vec<PathBuf> {
     let mut scripts = vec![script.to_path_buf()];
-    // A bare file name is in the working directory.
-    let own = script.parent().filter(|p| !p.as_os_str().is_empty());
-    let mut folders = VecDeque::from([(own.unwrap_or(Path::new(".")).to_path_buf(), 0)]);
+    let mut folders = VecDeque::from([(rlhf_base::disk::parent(script), 0)]);
     let mut left = FILES;
     while let Some((folder, depth)) = folders.pop_front() {
         let entries = std::fs::read_dir(&folder).into_iter().flatten().flatten();
@@ -379,7 +335,7 @@ fn gold<'a>(
     view: &View,
     scoring: &'a RewardCall,
     reward: &Reward,
-) -> Option<(String, &'a str, usize)> {
+) -> Option<(&'a str, &'a str, usize)> {
     let prompt = view.calls.get(response(scoring)?)?.prompt.as_ref();
     let columns = scoring.args.iter().filter_map(|a| match a {
         Argument::Row(expr) => {
@@ -399,13 +355,15 @@ fn gold<'a>(
         .params
         .iter()
         .all(|(_, elem)| matches!(elem, Elem::Text | Elem::Chat));
-    let (name, source, data) = match (named, &others[..]) {
-        (Some(named), _) => *named,
-        (None, [only]) if !only.0.contains("target") || is_plain => *only,
-        (None, _) if is_plain => *others.iter().find(|(name, ..)| name.contains("target"))?,
-        _ => return None,
-    };
-    Some((name.into(), source, data))
+    match (named, &others[..]) {
+        (Some(named), _) => Some(*named),
+        (None, [only]) if !only.0.contains("target") || is_plain => Some(*only),
+        (None, _) if is_plain => others
+            .iter()
+            .copied()
+            .find(|(name, ..)| name.contains("target")),
+        _ => None,
+    }
 }
 
 /// The arguments of a call for a row, its gold answer as the response; none for a row that a `where` filters out.
@@ -427,7 +385,7 @@ fn arguments(scoring: &RewardCall, reward: &Reward, row: &Row, gold: &str) -> Op
 }
 
 /// The context that a reward gets beside its arguments, with gold answers as the responses.
-pub struct RewardContext<'v> {
+struct RewardContext<'v> {
     call: Option<&'v Call>,
     /// The path or id of the data set.
     source: &'v str,
@@ -437,26 +395,18 @@ pub struct RewardContext<'v> {
 }
 
 impl<'v> RewardContext<'v> {
-    /// `call` is the index of the scored call, `data` that of the data set.
-    pub fn new(
-        view: &'v View,
-        call: Option<usize>,
-        (answers, data): (&'v str, usize),
-    ) -> RewardContext<'v> {
+    /// `data` is the index of the data set.
+    fn new(view: &'v View, scoring: &RewardCall, (answers, data): (&'v str, usize)) -> Self {
         RewardContext {
-            source: view.sources.get(data).map_or("", String::as_str),
-            call: call.and_then(|call| view.calls.get(call)),
+            source: &view.sources[data],
+            call: response(scoring).map(|call| &view.calls[call]),
             answers,
             tokens: OnceCell::new(),
         }
     }
 
     /// The context for one call of the reward per row.
-    pub fn setting<'r>(
-        &self,
-        pool: &Pool,
-        rows: impl Iterator<Item = &'r Row> + Clone,
-    ) -> RunContext {
+    fn setting(&self, pool: &Pool, rows: &[&Row]) -> RunContext {
         let mut setting = RunContext {
             data_source: self.source.to_string(),
             trainer_state: TrainerState {
@@ -470,14 +420,14 @@ impl<'v> RewardContext<'v> {
         if pool.asks(ContextField::Prompts) {
             let prompt = self.call.and_then(|call| call.prompt.as_ref());
             let value = |row: &Row| prompt?.eval(row).value;
-            let text = |row| Json::from(value(row).as_ref().and_then(Scalar::text));
-            setting.prompts = rows.clone().map(text).collect();
+            let text = |row: &&Row| Json::from(value(row).as_ref().and_then(Scalar::text));
+            setting.prompts = rows.iter().map(text).collect();
         }
         if pool.asks(ContextField::Rows) {
-            setting.rows = rows.clone().map(|row| row.for_rewards().into()).collect();
+            setting.rows = rows.iter().map(|row| row.for_rewards().into()).collect();
         }
         if pool.asks(ContextField::CompletionIds) {
-            setting.completion_ids = rows.map(|row| self.ids(row)).collect();
+            setting.completion_ids = rows.iter().map(|row| self.ids(row)).collect();
         }
         setting
     }

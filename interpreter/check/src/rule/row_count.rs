@@ -2,16 +2,18 @@
 
 use rlhf_data::Extent;
 use rlhf_lang::diag::Diagnostic;
-use rlhf_lang::graph::{AxisSize, Data, Graph, NodeKind, Scope};
+use rlhf_lang::graph::{AxisSize, Graph, NodeKind, Scope};
 use rlhf_lang::source::Span;
 
 /// The file has no rows; or, read to its end, fewer than a batch, or fewer that the step's `where` may keep.
 pub fn check(
     graph: &Graph,
     index: usize,
-    data: &Data,
-    (count, kept, complete): (usize, usize, bool),
+    count: usize,
+    kept: usize,
+    complete: bool,
 ) -> Option<Diagnostic> {
+    let data = &graph.data[index];
     if count == 0 {
         return Some(rlhf_data::no_rows(data));
     }

@@ -23,91 +23,64 @@ const MAX_ROLES: usize = 64;
 /// Statistics of the chat template on the rows of one call.
 #[derive(Default)]
 pub struct TemplateStats {
-    /// The first conversation that the template fails to render.
-    refused: Option<Refused>,
-    /// The first occurrence of each role.
-    roles: Vec<Role>,
+    /// D311 of the first conversation that the template fails to render.
+    refused: Option<Finding>,
+    /// The roles so far, and the first that the template drops or that is a typo.
+    roles: BTreeSet<String>,
+    wrong_role: Option<Finding>,
     prompts: usize,
     /// Prompts that already contain the template's markers, and the first marker.
     marked: Tally,
     mark: Option<String>,
-    /// Message and help for the first prompt that renders differently when an answer follows.
-    broken: Option<(String, String)>,
+    /// D308 of the first prompt that renders differently when an answer follows.
+    broken: Option<Finding>,
     /// Conversations without an answer.
     unanswered: Tally,
     /// Warnings from rendering the answers: the first of each code.
     remarks: Vec<(Diagnostic, Tally)>,
 }
 
-struct Refused {
-    row: String,
-    /// A role that the template does not know.
-    unknown_role: Option<String>,
-    why: Option<String>,
-}
-
-struct Role {
-    row: String,
-    chat: Conversation,
-    at: usize,
-}
-
-impl Role {
-    fn name(&self) -> &str {
-        self.chat.messages[self.at].role()
-    }
-}
-
 impl TemplateStats {
-    /// Adds the next row.
-    pub fn observe(&mut self, encoder: &Encoder, row: &Row, example: &Example) {
-        let Some(chat) = example
-            .chat
-            .as_ref()
-            .filter(|_| example.too_long().is_none())
-        else {
+    /// Adds the next row; `broken` is its [`not_a_prefix`].
+    pub fn observe(
+        &mut self,
+        encoder: &Encoder,
+        row: &Row,
+        example: &Example,
+        broken: Option<Finding>,
+    ) {
+        let (Some(chat), None) = (&example.chat, example.too_long()) else {
             return;
         };
-        let unknown = || {
-            chat.messages
-                .iter()
-                .find(|m| !encoder.roles.contains(m.role()))
-        };
-        let unknown_role = example.unknown_role(encoder);
-        match &example.fault {
-            Some(EncodeError::Refused(why)) if why.code == "D308" => {
-                let said = format!("{}: {}", encoder.place(row), why.message);
-                let help = why.help.clone().unwrap_or_default();
-                self.broken.get_or_insert((said, help));
+        self.broken = self.broken.take().or(broken);
+        match (&example.fault, example.misnamed_assistant(encoder)) {
+            (Some(EncodeError::Refused(why)), _) if why.code == "D308" => {
+                let finding =
+                    || Finding::in_row(&encoder.place(row), why, Subject::Call(encoder.index));
+                self.broken.get_or_insert_with(finding);
             }
-            Some(EncodeError::Refused(why)) => {
-                self.refused.get_or_insert_with(|| Refused {
-                    row: encoder.place(row),
-                    unknown_role: unknown().map(|m| m.role().into()),
-                    why: Some(why.message.clone()),
-                });
+            (Some(EncodeError::Refused(why)), _) => {
+                self.refused
+                    .get_or_insert_with(|| match example.unknown_role(encoder) {
+                        Some(role) => unknown(encoder, row, role, ""),
+                        None => refusal(encoder, row, why),
+                    });
             }
-            _ if unknown_role.is_some() => {
-                self.refused.get_or_insert_with(|| Refused {
-                    row: encoder.place(row),
-                    unknown_role: unknown_role.map(str::to_string),
-                    why: None,
-                });
+            (_, Some(role)) => {
+                let finding = || unknown(encoder, row, role, "; the `assistant` answers");
+                self.refused.get_or_insert_with(finding);
             }
-            Some(EncodeError::Unanswered) => self.unanswered.add(encoder, row),
-            None => {}
+            (Some(EncodeError::Unanswered), None) => self.unanswered.add(encoder, row),
+            (None, None) => {}
         }
         if example.prompt.is_none() {
             return;
         }
         self.prompts += 1;
         for (at, message) in chat.messages.iter().enumerate() {
-            if self.new_role(message.role()) {
-                self.roles.push(Role {
-                    row: encoder.place(row),
-                    chat: chat.clone(),
-                    at,
-                });
+            let is_open = self.wrong_role.is_none() && self.roles.len() < MAX_ROLES;
+            if is_open && self.roles.insert(message.role().into()) {
+                self.wrong_role = wrong_role(encoder, row, chat, at);
             }
         }
         let in_text = |mark: &&String| {
@@ -118,46 +91,13 @@ impl TemplateStats {
             self.marked.add(encoder, row);
             self.mark.get_or_insert_with(|| mark.clone());
         }
-        let Some(response) = &example.response else {
-            return;
-        };
-        for remark in &response.remarks {
-            let mut rows = Tally::default();
-            rows.add(encoder, row);
-            self.remark(remark.clone(), rows);
-        }
-        if let (TextOrChat::Text(answer), None) = (&response.source, &self.broken) {
-            self.broken = not_a_prefix(encoder, row, chat, answer);
-        }
-    }
-
-    fn remark(&mut self, remark: Diagnostic, rows: Tally) {
-        let same = |(known, _): &&mut (Diagnostic, Tally)| known.code == remark.code;
-        match self.remarks.iter_mut().find(same) {
-            Some((_, known)) => known.merge(rows),
-            None => self.remarks.push((remark, rows)),
-        }
-    }
-
-    fn new_role(&self, role: &str) -> bool {
-        self.roles.len() < MAX_ROLES && !self.roles.iter().any(|r| r.name() == role)
-    }
-
-    /// Merges the statistics of later rows.
-    pub fn merge(&mut self, later: TemplateStats) {
-        self.refused = self.refused.take().or(later.refused);
-        for role in later.roles {
-            if self.new_role(role.name()) {
-                self.roles.push(role);
-            }
-        }
-        self.prompts += later.prompts;
-        self.marked.merge(later.marked);
-        self.mark = self.mark.take().or(later.mark);
-        self.broken = self.broken.take().or(later.broken);
-        self.unanswered.merge(later.unanswered);
-        for (remark, rows) in later.remarks {
-            self.remark(remark, rows);
+        for remark in example.response.iter().flat_map(|r| &r.remarks) {
+            let known = self.remarks.iter().position(|(d, _)| d.code == remark.code);
+            let at = known.unwrap_or_else(|| {
+                self.remarks.push((remark.clone(), Tally::default()));
+                self.remarks.len() - 1
+            });
+            self.remarks[at].1.add(encoder, row);
         }
     }
 
@@ -170,62 +110,19 @@ impl TemplateStats {
             return vec![no_template(encoder)];
         }
         let found = [
-            self.role(encoder),
+            self.refused.clone().or(self.wrong_role.clone()),
             self.applied_twice(encoder),
-            self.broken(encoder),
+            self.broken.clone(),
             self.unanswered(encoder),
         ];
         let found = found.into_iter().flatten();
         let remarks = self.remarks.iter().map(|(remark, rows)| {
             let row = rows.first.as_deref().unwrap_or_default();
-            let message = format!("{row}: {}{}", remark.message, rows.more());
-            let place = Subject::Response(encoder.index);
-            let finding = Finding::from_diagnostic(remark.clone(), place);
-            Finding { message, ..finding }
+            let mut finding = Finding::in_row(row, remark, Subject::Response(encoder.index));
+            finding.message += &rows.more();
+            finding
         });
         found.chain(remarks).collect()
-    }
-
-    /// D311: a role that the template refuses or drops, or that is a typo.
-    fn role(&self, encoder: &Encoder) -> Option<Finding> {
-        if let Some(Refused {
-            row,
-            unknown_role,
-            why,
-        }) = &self.refused
-        {
-            return match (unknown_role, why) {
-                (Some(role), Some(_)) => Some(unknown(encoder, row, role, "")),
-                (Some(role), None) => {
-                    Some(unknown(encoder, row, role, "; the `assistant` answers"))
-                }
-                (None, why) => {
-                    let message = format!("{row}: {}", why.as_ref()?);
-                    let help = "change the messages of such rows, or leave the rows out";
-                    Some(Finding::error(
-                        "D311",
-                        Subject::Prompt(encoder.index),
-                        message,
-                        help,
-                    ))
-                }
-            };
-        }
-        let known = &encoder.roles;
-        self.roles.iter().find_map(|role| {
-            let name = role.name();
-            let is_typo =
-                !known.contains(name) && alike(name, known.iter().map(String::as_str)).is_some();
-            if !is_typo && !left_out(encoder.tokens, &role.chat, role.at) {
-                return None;
-            }
-            let more = if is_typo {
-                ""
-            } else {
-                "; what the message says is left out of the prompt"
-            };
-            Some(unknown(encoder, &role.row, name, more))
-        })
     }
 
     /// D309
@@ -259,17 +156,6 @@ impl TemplateStats {
         Some(Finding::warning("D309", place, message, help))
     }
 
-    /// D308
-    fn broken(&self, encoder: &Encoder) -> Option<Finding> {
-        let (message, help) = self.broken.clone()?;
-        Some(Finding::error(
-            "D308",
-            Subject::Call(encoder.index),
-            message,
-            help,
-        ))
-    }
-
     /// D305
     fn unanswered(&self, encoder: &Encoder) -> Option<Finding> {
         let first = self.unanswered.first.as_ref()?;
@@ -300,8 +186,25 @@ fn no_template(encoder: &Encoder) -> Finding {
     )
 }
 
-fn unknown(encoder: &Encoder, row: &str, role: &str, more: &str) -> Finding {
-    let known = &encoder.roles;
+/// D311: the template refuses a conversation whose roles it knows.
+fn refusal(encoder: &Encoder, row: &Row, why: &Diagnostic) -> Finding {
+    let message = format!("{}: {}", encoder.place(row), why.message);
+    let help = "change the messages of such rows, or leave the rows out";
+    Finding::error("D311", Subject::Prompt(encoder.index), message, help)
+}
+
+/// D311 if the role of message `at` is a typo, or if the template drops the message.
+fn wrong_role(encoder: &Encoder, row: &Row, chat: &Conversation, at: usize) -> Option<Finding> {
+    let (role, known) = (chat.messages[at].role(), &encoder.roles);
+    if !known.contains(role) && alike(role, known.iter().map(String::as_str)).is_some() {
+        return Some(unknown(encoder, row, role, ""));
+    }
+    let more = "; what the message says is left out of the prompt";
+    left_out(encoder.tokens, chat, at).then(|| unknown(encoder, row, role, more))
+}
+
+fn unknown(encoder: &Encoder, row: &Row, role: &str, more: &str) -> Finding {
+    let (row, known) = (encoder.place(row), &encoder.roles);
     let message = format!("{row}: role `{role}` is not one this template knows");
     let help = match alike(role, known.iter().map(String::as_str)) {
         Some(near) => format!("a similar one: `{near}`{more}"),
@@ -347,15 +250,14 @@ pub fn marks(tokens: &Tokenizer) -> Vec<String> {
     marks
 }
 
-/// Message and help if the rendered prompt is no prefix of the rendered prompt and answer.
-fn not_a_prefix(
-    encoder: &Encoder,
-    row: &Row,
-    asked: &Conversation,
-    answer: &str,
-) -> Option<(String, String)> {
+/// D308 if the rendered prompt is no prefix of the rendered prompt and text response.
+pub fn not_a_prefix(encoder: &Encoder, row: &Row, example: &Example) -> Option<Finding> {
+    let asked = example.chat.as_ref()?;
+    let TextOrChat::Text(answer) = &example.response.as_ref()?.source else {
+        return None;
+    };
     let prompt = encoder.tokens.render(asked, Turn::Open).ok()?;
-    let whole = asked.followed_by(&[Message::new("assistant", answer)]);
+    let whole = asked.followed_by(&[Message::new("assistant", &**answer)]);
     let whole = encoder.tokens.render(&whole, Turn::Closed).ok()?;
     if whole.starts_with(&prompt) {
         return None;
@@ -371,19 +273,17 @@ fn not_a_prefix(
         "through this template the prompt of {} is not a prefix of prompt + response",
         encoder.row(row)
     );
-    let has_switch = encoder
-        .tokens
-        .template()
-        .is_some_and(|text| text.contains("enable_thinking"));
-    if has_switch && ends.contains("think") {
-        let help = format!(
+    let template = encoder.tokens.template()?;
+    let help = if template.contains("enable_thinking") && ends.contains("think") {
+        format!(
             "the prompt opens a thought with {ends:?}, and the response has none: ask with `chat(…, enable_thinking: false)`"
-        );
-        return Some((message, help));
-    }
-    let help = format!(
-        "the prompt alone continues with {ends:?}, which the whole conversation lacks; a model \
+        )
+    } else {
+        format!(
+            "the prompt alone continues with {ends:?}, which the whole conversation lacks; a model \
          trained so would answer in a form it never sees, so mend the template's generation prompt"
-    );
-    Some((message, help))
+        )
+    };
+    let place = Subject::Call(encoder.index);
+    Some(Finding::error("D308", place, message, help))
 }

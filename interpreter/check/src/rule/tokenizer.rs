@@ -36,10 +36,7 @@ impl SpecialTokenStats {
         }
         if let Some(response) = &example.response {
             ids.push(&response.ids);
-            let before = response
-                .ids
-                .split_last()
-                .map_or(&[][..], |(_, before)| before);
+            let before = &response.ids[..response.ids.len().saturating_sub(1)];
             let end = before.iter().find(|id| eos.contains(id));
             if let Some(end) = end.filter(|_| matches!(response.source, TextOrChat::Text(_))) {
                 self.inside.add(encoder, row);
@@ -51,16 +48,6 @@ impl SpecialTokenStats {
             self.beyond.add(encoder, row);
             self.unknown.get_or_insert(*id);
         }
-    }
-
-    /// Merges the statistics of later rows.
-    pub fn merge(&mut self, later: SpecialTokenStats) {
-        self.prompts += later.prompts;
-        self.twice.merge(later.twice);
-        self.inside.merge(later.inside);
-        self.end = self.end.or(later.end);
-        self.beyond.merge(later.beyond);
-        self.unknown = self.unknown.or(later.unknown);
     }
 
     /// The findings about special tokens.
@@ -133,7 +120,7 @@ impl SpecialTokenStats {
 }
 
 /// The help for an embedding that is too small.
-pub const RESIZE: &str = "tokens were added to the tokenizer alone: `model.resize_token_embeddings(len(tokenizer))` in \
+const RESIZE: &str = "tokens were added to the tokenizer alone: `model.resize_token_embeddings(len(tokenizer))` in \
                           transformers makes room for them";
 
 /// Checks the tokenizer against the template and the model, without rows.
