@@ -49,11 +49,9 @@ impl Variant {
         wide: &Tensor,
         d_out: Tensor,
     ) -> Result<(Tensor, Tensor), String> {
-        let (f, pitch, width) = (
-            gate.activation(),
-            wide.size()[1] as usize,
-            d_out.size()[1] as usize,
-        );
+        let f = gate.activation();
+        let pitch = wide.size()[1] as usize;
+        let width = d_out.size()[1] as usize;
         let (mut d_wide, mut out) = (wide.empty_like(), d_out);
         match self {
             Variant::Reference => tch::with_grad(|| {

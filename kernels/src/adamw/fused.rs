@@ -133,10 +133,8 @@ fn sweep<M: Element + Copy + Send>(
     moments: [&mut Tensor; 2],
     step: impl Fn(f32, &mut f32, [M; 2]) -> [M; 2] + Sync + Copy,
 ) {
-    let (gradient, weights) = (
-        slice::<f32>(gradient),
-        SharedSlice::new(slice_mut::<f32>(weights)),
-    );
+    let gradient = slice::<f32>(gradient);
+    let weights = SharedSlice::new(slice_mut::<f32>(weights));
     let moments = moments.map(|moment| SharedSlice::new(slice_mut::<M>(moment)));
     for_each(gradient.len().div_ceil(CHUNK), |chunk| {
         // A copy of the coefficients stays in registers.

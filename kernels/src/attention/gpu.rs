@@ -415,10 +415,8 @@ impl Splits<'_> {
         let head = |head, at| self.slots.element(of.slot, head, at);
         let shape = self.slots.shape;
         let (row, rows) = of.rows;
-        let (queries, block) = (
-            rows * shape.group_size(),
-            if is_wide(shape.dim) { 8 } else { 16 },
-        );
+        let queries = rows * shape.group_size();
+        let block = if is_wide(shape.dim) { 8 } else { 16 };
         let masked = usize::try_from(of.window_start - of.before as i64).unwrap_or(0);
         let page = self.slots.pages.size();
         let starts = (masked / page * page..most).step_by(page);

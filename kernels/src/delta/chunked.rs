@@ -57,10 +57,8 @@ impl ChunkedDelta {
             earlier[branch.tokens.start] =
                 branch.before.last().map_or(count, |before| before.end - 1);
             for start in branch.tokens.clone().step_by(size) {
-                let (rows, round) = (
-                    start..branch.tokens.end.min(start + size),
-                    round_after[earlier[start]],
-                );
+                let rows = start..branch.tokens.end.min(start + size);
+                let round = round_after[earlier[start]];
                 round_after[rows.end - 1] = round + 1;
                 chunks.push((round, rows));
             }
@@ -188,10 +186,8 @@ impl ChunkedDelta {
 
     fn inputs(&self, front: &Front) -> Inputs {
         let shape = &self.shape;
-        let (rows, share) = (
-            front.units.size()[0],
-            (shape.heads / shape.key_heads) as i64,
-        );
+        let rows = front.units.size()[0];
+        let share = (shape.heads / shape.key_heads) as i64;
         let of_heads = |units: &Tensor| {
             self.to_chunks(
                 &units

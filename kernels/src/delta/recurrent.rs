@@ -213,10 +213,8 @@ fn body<const FMA: bool>(
     ) = (shape, projected.panel(row / LANES));
     let input = |feature: usize| panel[feature].0[row % LANES];
     let (state, history) = state.split_at_mut(key_dim * value_dim);
-    let (query, value) = (
-        head / (shape.heads / shape.key_heads) * key_dim,
-        head * value_dim,
-    );
+    let query = head / (shape.heads / shape.key_heads) * key_dim;
+    let value = head * value_dim;
     let channels = [
         (query, key_dim),
         (shape.keys() + query, key_dim),
@@ -228,10 +226,8 @@ fn body<const FMA: bool>(
         .flat_map(|(first, count)| first..first + count)
         .enumerate()
     {
-        let (factors, earlier) = (
-            &weights.taps[channel * taps..][..taps],
-            &mut history[own * (taps - 1)..][..taps - 1],
-        );
+        let factors = &weights.taps[channel * taps..][..taps];
+        let earlier = &mut history[own * (taps - 1)..][..taps - 1];
         let mut later = input(channel);
         mixed[own] = later * factors[taps - 1];
         for (x, factor) in earlier.iter_mut().zip(factors).rev() {

@@ -106,16 +106,12 @@ impl Scan {
         let Inputs { q, k, v, beta, .. } = &self.inputs;
         let (left, d_read) = (k * &self.until, d_out * &self.since);
         let (d_after, d_wanted) = self.states_backward(order, &left, d_out, &d_read);
-        let (d_attention, d_system) = (
-            d_out.matmul(&t(&self.written)),
-            -d_wanted.matmul(&t(&self.written)).tril(-1),
-        );
+        let d_attention = d_out.matmul(&t(&self.written));
+        let d_system = -d_wanted.matmul(&t(&self.written)).tril(-1);
         let (d_v, known) = (&d_wanted * beta, k.matmul(&self.before));
         let (d_known, d_left) = (-&d_v * &self.since, self.written.matmul(&t(&d_after)));
-        let (d_qk, d_kk) = (
-            &d_attention * &self.between,
-            &d_system * beta * &self.between,
-        );
+        let d_qk = &d_attention * &self.between;
+        let d_kk = &d_system * beta * &self.between;
         let of_beta = d_system * &self.overlaps;
         // Terms that only cancel are left out (the diagonal, the last token's `until`): their rounding would swamp a strong decay.
         let of_between = (d_attention * &self.attention).tril(-1) + &of_beta * beta;
@@ -149,11 +145,9 @@ impl Scan {
     ) -> (Tensor, Tensor) {
         let Inputs { q, k, beta, .. } = &self.inputs;
         let (mut d_states, d_wanted) = (zero_states(&self.inputs), d_out.empty_like());
-        let (d_written, d_before, erasing) = (
-            t(&self.attention).matmul(d_out),
-            t(q).matmul(d_read),
-            k * beta * &self.since,
-        );
+        let d_written = t(&self.attention).matmul(d_out);
+        let d_before = t(q).matmul(d_read);
+        let erasing = k * beta * &self.since;
         for &(first, count) in order.rounds.iter().rev() {
             let own = |all: &Tensor| all.narrow(0, first, count);
             let d_after = d_states.narrow(0, first + 1, count);

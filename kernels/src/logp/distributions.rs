@@ -47,10 +47,8 @@ impl Distributions {
         }
         let (width, scale) = (logits.size()[1] as usize, (1.0 / self.temperature) as f32);
         let (logits, targets) = (&*AsF32::of(logits), slice::<i64>(&self.targets));
-        let (tops, sums) = (
-            SharedSlice::new(slice_mut::<f64>(&mut self.tops)),
-            SharedSlice::new(slice_mut::<f64>(&mut self.sums)),
-        );
+        let tops = SharedSlice::new(slice_mut::<f64>(&mut self.tops));
+        let sums = SharedSlice::new(slice_mut::<f64>(&mut self.sums));
         let (rows, each) = (targets.len(), rows_per_chunk(width));
         for_each(rows.div_ceil(each), |chunk| {
             for row in chunk * each..rows.min((chunk + 1) * each) {
@@ -131,10 +129,8 @@ impl Distributions {
     ) -> Result<Tensor, String> {
         let mut d_logits = Tensor::empty(logits.size(), (kind, logits.device()));
         if let Variant::Gpu(machine) = Variant::of(logits)? {
-            let (chunk, d_entropy) = (
-                self.chunk(logits, first)?,
-                d_entropy.map(Span::of).transpose()?,
-            );
+            let chunk = self.chunk(logits, first)?;
+            let d_entropy = d_entropy.map(Span::of).transpose()?;
             self.on_gpu(|sums| {
                 sums.gradient(
                     &machine,

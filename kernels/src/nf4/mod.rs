@@ -157,10 +157,8 @@ impl Variant {
             // SAFETY: the struct mirrors the kernel's, and the sizes fit.
             return unsafe { launch(machine, &EXPAND, [rows as usize, 1, 1], &arguments) };
         }
-        let (blocks, mut host) = (
-            weights.blocks.to_device(Device::Cpu),
-            out.to_device(Device::Cpu),
-        );
+        let blocks = weights.blocks.to_device(Device::Cpu);
+        let mut host = out.to_device(Device::Cpu);
         let rows = rows_of(&blocks, &weights.columns);
         update(&mut host, |out| {
             for_each_row(out, rows.columns, |row, out| rows.part(row, 1).expand(out))

@@ -111,19 +111,15 @@ fn backward(rule: &Norm, x: &[f32], weight: &[f32], d_y: &[f32], d_x: &mut [f32]
             unsafe { shared.slice(chunk * 2 * width, 2 * width) }.split_at_mut(width);
         let (mut normed, mut d_normed) = (vec![0.0; width], vec![0.0; width]);
         for at in (chunk * each..x.len().min((chunk + 1) * each)).step_by(width) {
-            let (scale, d_y) = (
-                standardise(rule, &x[at..][..width], &mut normed),
-                &d_y[at..][..width],
-            );
+            let scale = standardise(rule, &x[at..][..width], &mut normed);
+            let d_y = &d_y[at..][..width];
             for i in 0..width {
                 d_normed[i] = d_y[i] * weight[i];
                 d_weight[i] += d_y[i] * normed[i];
                 d_bias[i] += d_y[i];
             }
-            let (along, centre) = (
-                sum_of(&d_normed, &normed, |h, n| h * n) / width as f32,
-                centre(rule, &d_normed),
-            );
+            let along = sum_of(&d_normed, &normed, |h, n| h * n) / width as f32;
+            let centre = centre(rule, &d_normed);
             // SAFETY: each row is in one chunk.
             for ((d_x, h), n) in unsafe { d_x.slice(at, width) }
                 .iter_mut()

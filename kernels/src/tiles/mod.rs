@@ -198,10 +198,8 @@ impl ByteTile {
     fn overlaps(&self, other: &ByteTile) -> bool {
         if self.pitch == other.pitch {
             // Tiles of one matrix: the first row of `other` begins in `row` of this one and may end in the next.
-            let (row, column) = (
-                (other.at - self.at) / self.pitch,
-                (other.at - self.at) % self.pitch,
-            );
+            let row = (other.at - self.at) / self.pitch;
+            let column = (other.at - self.at) % self.pitch;
             return row < self.rows && column < self.columns
                 || row + 1 < self.rows && column + other.columns > self.pitch;
         }

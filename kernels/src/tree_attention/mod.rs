@@ -313,10 +313,8 @@ impl<'a> WorkItem<'a> {
         let oldest = |position: usize| (position + 1).saturating_sub(window.unwrap_or(usize::MAX));
         let position = self.branch.position() + tokens.start - self.branch.tokens.start;
         let (first, end) = (oldest(position), position + tokens.len());
-        let (queries, seen) = (
-            self.queries.gather(self.qkv, tokens.clone()),
-            first * dim..end * dim,
-        );
+        let queries = self.queries.gather(self.qkv, tokens.clone());
+        let seen = first * dim..end * dim;
         let mut scores = Operand::row_major(&queries, dim)
             .times(Operand::row_major(&self.keys[seen.clone()], dim));
         let mut d_caps = vec![];

@@ -178,11 +178,9 @@ impl Gloo {
     /// Starts a watchdog thread. If this rank and another member of a group have issued mismatched collectives, which would
     /// deadlock, it calls `report` with a description of both.
     pub fn watch(&self, report: impl FnOnce(String) + Send + 'static) {
-        let (rank, meet, sequences) = (
-            self.rank,
-            self.meet.clone(),
-            Arc::downgrade(&self.sequences),
-        );
+        let rank = self.rank;
+        let meet = self.meet.clone();
+        let sequences = Arc::downgrade(&self.sequences);
         thread::spawn(move || {
             sequence::watch(rank, &sequences, || another_connection(&meet)).map(report)
         });

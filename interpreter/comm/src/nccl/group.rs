@@ -96,10 +96,8 @@ impl NcclGroup {
         };
         side_stream.wait(&gpu.stream()?.record_event(None)?)?;
         self.queue_on(operation, side_stream)?;
-        let (over, kept) = (
-            side_stream.record_event(None)?,
-            tensors.map(Tensor::shallow_clone),
-        );
+        let over = side_stream.record_event(None)?;
+        let kept = tensors.map(Tensor::shallow_clone);
         Ok(Pending(Box::new(move || {
             gpu.stream()?.wait(&over)?;
             drop(kept);

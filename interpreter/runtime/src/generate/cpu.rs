@@ -57,10 +57,8 @@ impl<'m> CpuBackend<'m> {
                 .zip(&other[..other.len() - 1]);
             pairs.take_while(|(a, b)| a == b).count()
         };
-        let (prefix, chunk) = (
-            others.iter().map(shared).min().unwrap_or(0),
-            SIZES.cpu_prefill_tokens,
-        );
+        let prefix = others.iter().map(shared).min().unwrap_or(0);
+        let chunk = SIZES.cpu_prefill_tokens;
         for (tokens, places) in first[..prefix]
             .chunks(chunk)
             .zip(prompt_places(*slot, 0..prefix).chunks(chunk))

@@ -97,10 +97,8 @@ impl<'a> CudaBackend<'a> {
 
     /// Grows the pool where the reserved pages exceed it: for long observations, or a response that exceeds the capacity alone.
     fn allocate(&mut self) -> Result<()> {
-        let (needed, capacity) = (
-            self.slots.pages.count(),
-            self.request.cache.tokens / self.slots.pages.size(),
-        );
+        let needed = self.slots.pages.count();
+        let capacity = self.request.cache.tokens / self.slots.pages.size();
         if needed <= self.pool {
             return Ok(());
         }
@@ -178,10 +176,8 @@ impl Backend for CudaBackend<'_> {
             [all] => all.shallow_clone(),
             parts => Tensor::cat(parts, 0),
         };
-        let (mut sampler, like) = (
-            DeviceSampler::new(request, draws, 1, model.device())?,
-            (Kind::Int64, model.device()),
-        );
+        let mut sampler = DeviceSampler::new(request, draws, 1, model.device())?;
+        let like = (Kind::Int64, model.device());
         sampler.sample(
             &executor.gpu,
             &Tensor::zeros([1], like),

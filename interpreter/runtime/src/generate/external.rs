@@ -165,11 +165,9 @@ impl External<'_> {
             // 31 bits, which every generator takes.
             seed: (philox::hash(&place) >> 33) as u32,
         };
-        let (server, version, answers) = (
-            self.server.clone(),
-            self.version.to_string(),
-            answers.clone(),
-        );
+        let server = self.server.clone();
+        let version = self.version.to_string();
+        let answers = answers.clone();
         // After a failure nobody waits for the others.
         std::thread::spawn(move || drop(answers.send((s, server.sample(&ask, &version)))));
     }

@@ -366,10 +366,8 @@ impl<'a, 'p> Scheduler<'a, 'p> {
     }
 
     fn prefill(&mut self) -> Result<(Batch, Vec<DrawResult>)> {
-        let (new, size) = (
-            std::mem::take(&mut self.uncomputed),
-            self.call.request.group,
-        );
+        let new = std::mem::take(&mut self.uncomputed);
+        let size = self.call.request.group;
         let (mut prompts, mut draws) = (vec![], vec![]);
         for (logits_row, p) in new.iter().enumerate() {
             let PromptState {

@@ -82,10 +82,8 @@ enum SavedOutput {
 impl TrainExecutor {
     /// Plans a pass over these packed tokens.
     pub fn new(model: &Model, packed: &Packed) -> TrainExecutor {
-        let (tp, device) = (
-            TensorParallel::new(&model.groups, packed.len()),
-            model.device(),
-        );
+        let tp = TensorParallel::new(&model.groups, packed.len());
+        let device = model.device();
         let plan =
             |shape| PackedAttention::new(shape, &packed.branches, (model.flat.kind(), device));
         TrainExecutor {
@@ -525,10 +523,8 @@ impl TrainExecutor {
 
     /// Receives the residual, or its gradient, from the pipeline stage at this offset.
     fn receive(&self, model: &Model, offset: isize) -> Tensor {
-        let (stages, shape) = (
-            &model.groups.stages,
-            [self.tp.local_tokens(), model.config.hidden as i64],
-        );
+        let stages = &model.groups.stages;
+        let shape = [self.tp.local_tokens(), model.config.hidden as i64];
         let x = Tensor::empty(shape, (model.flat.kind(), model.device()));
         if x.numel() > 0 {
             unwind_if_lost(stages.receive(&x, stages.place().wrapping_add_signed(offset)));

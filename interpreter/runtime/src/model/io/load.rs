@@ -137,10 +137,8 @@ impl Checkpoint {
         let Some(peft) = self.peft.as_ref().filter(|_| self.merges && rounds) else {
             return Ok(None);
         };
-        let (layout, mut loss) = (
-            ParameterMap::new(&self.config, &ModelShard::WHOLE),
-            MergeLoss::default(),
-        );
+        let layout = ParameterMap::new(&self.config, &ModelShard::WHOLE);
+        let mut loss = MergeLoss::default();
         let adapted = layout.parameters.iter().filter(|p| peft.adapts(&p.name));
         for parameter in MergeLoss::sample(adapted.collect()) {
             let Some(before) = self.base_parameter(parameter, dtype, base)? else {
@@ -391,10 +389,8 @@ impl Checkpoint {
         let names = self.config.family.names;
         let layout = ParameterMap::new(&self.config, &ModelShard::WHOLE);
         // An unused head may be stored.
-        let (spare, biases) = (
-            format!("{}.weight", names.head),
-            self.config.selection_biases(),
-        );
+        let spare = format!("{}.weight", names.head);
+        let biases = self.config.selection_biases();
         let alone = layout
             .parameters
             .iter()

@@ -334,10 +334,8 @@ impl Model {
     /// This rank's shard of a parameter, with its adapter merged and not yet rounded: its offset in a plain [`Model::flat`], and
     /// its values. With an NF4 base they are valid until the next call.
     pub(crate) fn merged_piece(&self, parameter: &Parameter) -> Option<(i64, Tensor)> {
-        let ((own, _), (at, base)) = (
-            self.zero_shards.piece(&parameter.slot)?,
-            self.base_piece(parameter)?,
-        );
+        let (own, _) = self.zero_shards.piece(&parameter.slot)?;
+        let (at, base) = self.base_piece(parameter)?;
         let piece = |all: Tensor| all.reshape([-1]).narrow(0, own.start, length(&own));
         let Some(adapted) = &self.adapted else {
             return Some((at, base));

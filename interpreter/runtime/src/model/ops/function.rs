@@ -22,10 +22,8 @@ fn apply(function: Function, inputs: &[Tensor], params: &[Tensor]) -> Tensor {
         }
         Function::ClampedSwiGlu { alpha, limit } => {
             let pairs = widened(&inputs[0]).unflatten(1, [-1, 2]);
-            let (gate, up) = (
-                pairs.select(2, 0).clamp_max(limit),
-                pairs.select(2, 1).clamp(-limit, limit),
-            );
+            let gate = pairs.select(2, 0).clamp_max(limit);
+            let up = pairs.select(2, 1).clamp(-limit, limit);
             (up + 1.0) * (&gate * alpha).sigmoid() * gate
         }
         Function::LatentHeads {
@@ -115,10 +113,8 @@ pub(crate) fn backward(
 fn chunks<'t>(tensors: impl IntoIterator<Item = &'t Tensor>) -> impl Iterator<Item = Vec<Tensor>> {
     let tensors: Vec<&Tensor> = tensors.into_iter().collect();
     let width: i64 = tensors.iter().map(|tensor| tensor.size()[1]).sum();
-    let (rows, each) = (
-        tensors[0].size()[0],
-        (SIZES.function_elements / width).max(1),
-    );
+    let rows = tensors[0].size()[0];
+    let each = (SIZES.function_elements / width).max(1);
     (0..rows.max(1)).step_by(each as usize).map(move |first| {
         let rows = |tensor: &&Tensor| tensor.narrow(0, first, each.min(rows - first));
         tensors.iter().map(rows).collect()

@@ -79,10 +79,8 @@ impl SavedMoe {
         let (dispatch, kind) = (&self.dispatch, wide(x.kind()));
         let [up, down] =
             [&op.experts.up, &op.experts.down].map(|linear| Linear::new(linear, params));
-        let (d_out, weights) = (
-            d_y.index_select(0, &dispatch.tokens),
-            dispatch.weights(&self.routes),
-        );
+        let d_out = d_y.index_select(0, &dispatch.tokens);
+        let weights = dispatch.weights(&self.routes);
         let d_unweighted = dispatch.grouped(down, &d_out, Linear::backward_input);
         let through_bias = op
             .experts

@@ -47,10 +47,8 @@ impl Ema {
     /// [`Ema::step`] for the range that begins at element `at` and has the length of `toward`.
     pub fn step_from(&mut self, at: i64, model: &Model, toward: &Tensor, rate: f64) {
         let own = |all: &Tensor| all.narrow(0, at, toward.size()[0]);
-        let (exact, flat) = (
-            &own(self.exact.as_ref().unwrap_or(model.flat())),
-            &own(model.flat()),
-        );
+        let exact = &own(self.exact.as_ref().unwrap_or(model.flat()));
+        let flat = &own(model.flat());
         if exact.kind() == Kind::Float
             && let Device::Cuda(ordinal) = exact.device()
         {

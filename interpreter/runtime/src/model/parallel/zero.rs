@@ -317,10 +317,8 @@ impl Model {
             flat.narrow(0, layer.start, length(layer)).copy_(&whole);
         }
         for end in self.zero_shards.ends() {
-            let (at, len) = (
-                self.zero_shards.end_at(end.start, Storage::Sharded),
-                length(&end),
-            );
+            let at = self.zero_shards.end_at(end.start, Storage::Sharded);
+            let len = length(&end);
             flat.narrow(0, end.start, len)
                 .copy_(&self.flat.narrow(0, at, len));
         }

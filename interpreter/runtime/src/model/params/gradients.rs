@@ -70,10 +70,8 @@ impl Gradients {
 
     /// The gradient buffers of a layer's parameters, valid until [`Gradients::finish`].
     pub(crate) fn layer(&mut self, index: usize) -> Vec<GradBuffer> {
-        let (params, like) = (
-            self.layout.params(index),
-            (self.buffer.kind(), self.buffer.device()),
-        );
+        let params = self.layout.params(index);
+        let like = (self.buffer.kind(), self.buffer.device());
         if let Some(adapted) = &self.adapted {
             let buffer = |(param, slot): (&Param, &Slot)| match param.role {
                 Role::Linear | Role::BareLinear => {
@@ -237,11 +235,9 @@ impl Model {
     }
 
     fn reduce_ends(&self, mut gradients: Gradients) {
-        let (shares, storage, buffer) = (
-            &self.zero_shards,
-            gradients.storage,
-            gradients.buffer.shallow_clone(),
-        );
+        let shares = &self.zero_shards;
+        let storage = gradients.storage;
+        let buffer = gradients.buffer.shallow_clone();
         let ends = self
             .layout
             .parameters

@@ -74,10 +74,8 @@ impl CpuMlp {
 
     /// The up projection of one expert with its activation, fused where the kernels have that activation.
     fn activate(&mut self, op: &MlpOp, params: &CpuParams, expert: usize, x: &Panels) {
-        let (up, out) = (
-            |features| params.features(&op.up, expert, features),
-            &mut self.activated,
-        );
+        let up = |features| params.features(&op.up, expert, features);
+        let out = &mut self.activated;
         out.widen(op.width);
         match op.activation {
             ActivationOp::Fused(Gate::Gated(f)) => {

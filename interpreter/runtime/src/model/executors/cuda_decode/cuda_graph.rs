@@ -170,14 +170,10 @@ impl StepBuffers {
             }
         }
         let matrix = |width: usize, kind| Tensor::empty([rows, width as i64], (kind, device));
-        let (flat, hidden) = (
-            |width| matrix(width, kind).flatten(0, 1),
-            || matrix(config.hidden, kind),
-        );
-        let (vocabulary, is_parallel) = (
-            model.shard.vocabulary(config).len(),
-            layers.iter().any(|layer| layer.is_parallel),
-        );
+        let flat = |width| matrix(width, kind).flatten(0, 1);
+        let hidden = || matrix(config.hidden, kind);
+        let vocabulary = model.shard.vocabulary(config).len();
+        let is_parallel = layers.iter().any(|layer| layer.is_parallel);
         StepBuffers {
             rows,
             residual: hidden(),

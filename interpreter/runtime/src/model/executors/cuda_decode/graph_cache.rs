@@ -36,11 +36,9 @@ pub(crate) struct GraphSteps(Vec<CudaGraphStep>);
 impl GraphCache {
     /// The cache of the model's last call if it is still valid, for sequences of at most `positions` tokens.
     pub fn take(model: &Model, positions: usize) -> Result<GraphCache> {
-        let (config, device, weights) = (
-            &model.config,
-            model.device(),
-            model.flat.data_ptr() as usize,
-        );
+        let config = &model.config;
+        let device = model.device();
+        let weights = model.flat.data_ptr() as usize;
         let kept = model
             .decoding
             .replace(None)

@@ -226,10 +226,8 @@ impl CudaExecutor<'_> {
         x: &Tensor,
         buffers: &StepBuffers,
     ) -> Result<()> {
-        let (mut residual, mut partial) = (
-            buffers.residual.shallow_clone(),
-            buffers.partial.shallow_clone(),
-        );
+        let mut residual = buffers.residual.shallow_clone();
+        let mut partial = buffers.partial.shallow_clone();
         let is_fused = block.post_norm.is_none() && self.model.shard.tp.count == 1;
         let mut row_parallel = |op: &LinearOp, x: &Tensor| {
             let linear = Linear::new(op, params);
@@ -351,10 +349,8 @@ impl CudaExecutor<'_> {
         };
         step.writes.store(&self.gpu, counter, &from, to)?;
         let reads = step.reads(shape);
-        let (mut scratch, mut lse) = (
-            buffers.scratch.narrow(0, 0, reads.scratch() as i64),
-            buffers.lse.shallow_clone(),
-        );
+        let mut scratch = buffers.scratch.narrow(0, 0, reads.scratch() as i64);
+        let mut lse = buffers.lse.shallow_clone();
         let lse = op.lse.map(|_| Out::of(&mut lse)).transpose()?;
         reads.attend(
             &self.gpu,

@@ -60,10 +60,8 @@ impl BlockAttention {
             };
             let mut short = vec![];
             for branch in siblings {
-                let (span, len) = (
-                    branch.tokens.start as i64..branch.tokens.end as i64,
-                    branch.tokens.len() as i64,
-                );
+                let span = branch.tokens.start as i64..branch.tokens.end as i64;
+                let len = branch.tokens.len() as i64;
                 if len <= QUERIES {
                     short.push(span);
                     continue;
@@ -130,10 +128,8 @@ impl BlockAttention {
     ) -> Tensor {
         let (shape, queries) = (&self.shape, self.shape.queries() as i64);
         let d_qkv = Tensor::zeros(qkv.size(), (qkv.kind(), qkv.device()));
-        let (mut d_q, mut d_kv) = (
-            d_qkv.narrow(1, 0, queries),
-            d_qkv.narrow(1, queries, 2 * shape.keys() as i64),
-        );
+        let mut d_q = d_qkv.narrow(1, 0, queries);
+        let mut d_kv = d_qkv.narrow(1, queries, 2 * shape.keys() as i64);
         for (block, saved) in self.blocks.iter().zip(saved) {
             let [q, k, v] = block.gather(shape, qkv);
             let probabilities = match saved {
@@ -195,10 +191,8 @@ impl QueryBlock {
         within: Range<i64>,
         device: Device,
     ) -> QueryBlock {
-        let (queries, window) = (
-            within.end - within.start,
-            shape.window.map_or(i64::MAX, |w| w as i64),
-        );
+        let queries = within.end - within.start;
+        let window = shape.window.map_or(i64::MAX, |w| w as i64);
         // Keys that the window hides even from the first query.
         let unseen = (prefix.len() as i64 + within.start + 1 - window).max(0);
         let [
@@ -231,10 +225,8 @@ impl QueryBlock {
         if window < keys {
             mask += hidden.tril(keys - queries - window);
         }
-        let (indices, group) = (
-            |rows: Vec<i64>| Tensor::from_slice(&rows).to_device(device),
-            (shape.heads / shape.kv_heads) as i64,
-        );
+        let indices = |rows: Vec<i64>| Tensor::from_slice(&rows).to_device(device);
+        let group = (shape.heads / shape.kv_heads) as i64;
         QueryBlock {
             count: spans.len() as i64,
             queries,

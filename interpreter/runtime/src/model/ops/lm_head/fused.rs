@@ -82,10 +82,8 @@ impl LmHead<'_> {
             }
         };
         let (states, d_logp, d_entropy) = (own(hidden), own(d_logp), d_entropy.map(own));
-        let (distributions, mut kept) = (
-            saved.distributions.select(&active),
-            saved.logits.into_iter(),
-        );
+        let distributions = saved.distributions.select(&active);
+        let mut kept = saved.logits.into_iter();
         let mut d_states = Tensor::zeros(states.size(), (Kind::Float, hidden.device()));
         for (start, width) in self.vocabulary_chunks(rows).filter(|_| active.numel() > 0) {
             let weight = self.weight.narrow(0, start, width);
