@@ -35,11 +35,18 @@ pub struct CommError {
 impl CommError {
     /// An error raised by this crate.
     pub(crate) fn new(message: impl Into<String>) -> Self {
-        let (message, timed_out) = (message.into(), false);
         CommError {
-            message,
-            timed_out,
+            message: message.into(),
+            timed_out: false,
             missing: None,
+        }
+    }
+
+    /// A timeout that this crate has noticed.
+    pub(crate) fn timeout(message: String) -> Self {
+        CommError {
+            timed_out: true,
+            ..CommError::new(message)
         }
     }
 

@@ -65,6 +65,11 @@ impl Waits {
         self.waiting.fetch_sub(1, Ordering::Relaxed);
         waited
     }
+
+    /// Waits for a message to or from a global rank, and names that rank on failure.
+    fn wait_for(&self, message: &Message, rank: usize) -> Result<()> {
+        self.wait(message).map_err(|error| error.waiting_for(rank))
+    }
 }
 
 /// A send that continues in the background when it is dropped.
@@ -74,9 +79,9 @@ struct SendGuard {
 }
 
 impl SendGuard {
-    fn wait(mut self, waits: &Waits) -> Result<()> {
+    fn wait(mut self, waits: &Waits, rank: usize) -> Result<()> {
         match self.message.take() {
-            Some(message) => waits.wait(&message),
+            Some(message) => waits.wait_for(&message, rank),
             None => Ok(()),
         }
     }
@@ -125,33 +130,22 @@ impl GlooGroup {
             let from = (self.place + size - step) % size;
             let tensor = take(from);
             if tensor.numel() > 0 {
-                messages.push((
-                    self.members[from],
-                    group.receive(&tensor, from, part_tag(&tensor))?,
-                ));
+                let message = group.receive(&tensor, from, part_tag(&tensor))?;
+                messages.push((self.members[from], message));
             }
         }
         for step in 1..size {
             let to = (self.place + step) % size;
             let tensor = give(to);
             if tensor.numel() > 0 {
-                messages.push((
-                    self.members[to],
-                    group.send(&tensor, to, part_tag(&tensor))?,
-                ));
+                let message = group.send(&tensor, to, part_tag(&tensor))?;
+                messages.push((self.members[to], message));
             }
         }
         Ok(Exchange {
             messages,
             waits: self.waits.clone(),
         })
-    }
-
-    /// Waits for a message to or from group rank `with`, and names that rank on failure.
-    fn wait(&self, message: &Message, with: usize) -> Result<()> {
-        self.waits
-            .wait(message)
-            .map_err(|error| error.waiting_for(self.members[with]))
     }
 
     /// Reduce-scatter: sends `give(member)` to each member, and reduces what this rank is sent into `result`. The first
@@ -196,11 +190,7 @@ struct Exchange {
 impl Exchange {
     fn finish(self) -> Result<()> {
         let mut messages = self.messages.iter();
-        messages.try_for_each(|(rank, message)| {
-            self.waits
-                .wait(message)
-                .map_err(|error| error.waiting_for(*rank))
-        })
+        messages.try_for_each(|(rank, message)| self.waits.wait_for(message, *rank))
     }
 }
 
@@ -326,9 +316,7 @@ impl Group for GlooGroup {
             detached: self.detached.clone(),
         };
         let (waits, rank) = (self.waits.clone(), self.members[to]);
-        Ok(Sending(Box::new(move || {
-            guard.wait(&waits).map_err(|error| error.waiting_for(rank))
-        })))
+        Ok(Sending(Box::new(move || guard.wait(&waits, rank))))
     }
 
     fn receive(&self, tensor: &Tensor, from: usize) -> Result<()> {
@@ -338,7 +326,7 @@ impl Group for GlooGroup {
             return Ok(());
         }
         let message = self.connected().receive(tensor, from, MESSAGE)?;
-        self.wait(&message, from)
+        self.waits.wait_for(&message, self.members[from])
     }
 }
 

@@ -144,11 +144,9 @@ impl Gloo {
         let interface_count = interfaces
             .as_ref()
             .map_or(1, |names| names.split(',').count());
+        let control = GlooControl::new(connect(&endpoint, meet, timeout)?, interface_count);
         let gloo = Gloo {
-            control: Arc::new(GlooControl::new(
-                connect(&endpoint, meet, timeout)?,
-                interface_count,
-            )),
+            control: Arc::new(control),
             rank,
             ranks,
             meet: meet.to_string(),
@@ -210,15 +208,12 @@ impl Gloo {
         let members = members.to_vec();
         let Some(place) = members.iter().position(|member| *member == self.rank) else {
             let rank = self.rank;
-            return Ok(Membership::Unconnected(Arc::new(NonMember {
-                rank,
-                members,
-            })));
+            let group = NonMember { rank, members };
+            return Ok(Membership::Unconnected(Arc::new(group)));
         };
         if members.len() == 1 {
-            return Ok(Membership::Unconnected(Arc::new(SingleGroup::new(
-                self.rank,
-            ))));
+            let group = SingleGroup::new(self.rank);
+            return Ok(Membership::Unconnected(Arc::new(group)));
         }
         // Name and members identify a group: all members ask for it, and none connects it twice.
         let prefix = format!("{}/{name}/{members:?}", attempt());
@@ -263,12 +258,8 @@ impl World for Gloo {
     }
 
     fn group(&self, members: &[usize]) -> Result<Arc<dyn Group>> {
-        let connect = || {
-            Ok(self
-                .connect(Traffic::Collectives, "group", members)?
-                .group())
-        };
-        self.groups.find_or(members, connect)
+        let connect = || self.connect(Traffic::Collectives, "group", members);
+        self.groups.find_or(members, || Ok(connect()?.group()))
     }
 
     fn dedicated_group(&self, name: &str, members: &[usize]) -> Result<Arc<dyn Group>> {
@@ -277,9 +268,8 @@ impl World for Gloo {
 
     fn for_checkpoints(&self) -> Result<Arc<dyn Group + Send + Sync>> {
         let all: Vec<usize> = (0..self.ranks).collect();
-        Ok(self
-            .connect(Traffic::Checkpoints, "checkpoints", &all)?
-            .group())
+        let membership = self.connect(Traffic::Checkpoints, "checkpoints", &all)?;
+        Ok(membership.group())
     }
 
     fn control(&self) -> Arc<dyn Control> {
@@ -352,13 +342,9 @@ fn open(config: &Rendezvous, endpoint: &Endpoint, end: Instant) -> Result<(Store
             })
         });
     }
-    let own = endpoint.reach(end).map_err(|why| CommError {
-        message: format!(
+    let own = endpoint.reach(end).map_err(|why| CommError::timeout(format!(
             "rank {rank} cannot reach {meet} ({why}); rank 0 must run there, and the port be open between machines"
-        ),
-        timed_out: true,
-        missing: None,
-    })?;
+        )))?;
     Ok((connect(endpoint, meet, config.timeout)?, own))
 }
 
@@ -369,13 +355,9 @@ fn connect(endpoint: &Endpoint, meet: &str, timeout: Duration) -> Result<Store> 
     // The thread ends with the process if nobody answers.
     thread::spawn(move || answer.send(Store::connect(&host, port, timeout)));
     answered.recv_timeout(timeout).unwrap_or_else(|_| {
-        Err(CommError {
-            message: format!(
+        Err(CommError::timeout(format!(
                 "what listens at {meet} does not answer as rank 0 does: another program may have the port; meet at another one"
-            ),
-            timed_out: true,
-            missing: None,
-        })
+            )))
     })
 }
 
@@ -413,9 +395,7 @@ fn arrivals(store: &Store, ranks: usize, end: Instant) -> Result<Vec<IpAddr>> {
         return Ok(found);
     }
     let (came, missing) = (found.len(), missing.join(", "));
-    Err(CommError {
-        message: format!("only {came} of {ranks} ranks came in time; missing: {missing}"),
-        timed_out: true,
-        missing: None,
-    })
+    Err(CommError::timeout(format!(
+        "only {came} of {ranks} ranks came in time; missing: {missing}"
+    )))
 }

@@ -54,11 +54,8 @@ impl Communicator {
         blocks: Option<usize>,
     ) -> Result<Self> {
         watchdog.check()?;
-        let others = members
-            .iter()
-            .copied()
-            .filter(|rank| *rank != members[place]);
-        let others: Vec<usize> = others.collect();
+        let mut others = members.to_vec();
+        others.remove(place);
         let (tell, told) = channel();
         let (gpu, size) = (watchdog.gpu().clone(), members.len());
         // NCCL waits forever for a missing member. The thread is then abandoned: the run is over.
@@ -188,15 +185,10 @@ impl CommState {
 
 /// The timeout error for a wait on the ranks `others`.
 pub(super) fn timed_out(others: &[usize], timeout: Duration) -> CommError {
-    let timed_out = |message| CommError {
-        message,
-        timed_out: true,
-        missing: None,
-    };
     let seconds = timeout.as_secs_f64();
     match others {
-        [rank] => timed_out(format!("no answer in {seconds} s")).waiting_for(*rank),
-        _ => timed_out(format!(
+        [rank] => CommError::timeout(format!("no answer in {seconds} s")).waiting_for(*rank),
+        _ => CommError::timeout(format!(
             "not all of the ranks {others:?} came in {seconds} s"
         )),
     }

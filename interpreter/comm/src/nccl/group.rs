@@ -267,10 +267,9 @@ impl Group for NcclGroup {
     }
 
     fn synchronize(&self) -> Result<()> {
-        let others = self.members().iter().copied();
-        let others = others.filter(|rank| *rank != self.members()[self.place()]);
+        let mut others = self.members().to_vec();
+        others.remove(self.place());
         let stream = self.watchdog.gpu().stream()?;
-        self.watchdog
-            .synchronize(&stream, &others.collect::<Vec<_>>())
+        self.watchdog.synchronize(&stream, &others)
     }
 }
