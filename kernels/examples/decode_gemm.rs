@@ -75,7 +75,7 @@ fn main() -> Result<(), String> {
                 time(&mut torch[3], || product(&z, down));
                 let (w_qkv, out, down) = (linear(w_qkv)?, linear(out)?, linear(down)?);
                 let (gate, up) = (linear(gate)?, linear(up)?);
-                time(&mut ours[0], || project(&px, &[w_qkv], &mut qkv));
+                time(&mut ours[0], || project(&px, &w_qkv, &mut qkv));
                 time(&mut ours[1], || accumulate(&px, &out, &mut residual));
                 time(&mut ours[2], || {
                     gated(&px, Activation::Silu, &gate, &up, &mut inner)

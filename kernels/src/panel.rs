@@ -17,12 +17,17 @@ pub struct Lanes(pub [f32; LANES]);
 impl Lanes {
     /// All zero.
     pub const ZERO: Lanes = Lanes([0.0; LANES]);
+
+    pub(crate) fn floats_mut(lanes: &mut [Lanes]) -> &mut [f32] {
+        // SAFETY: `Lanes` is `repr(C)` with sixteen f32 and no padding.
+        unsafe { std::slice::from_raw_parts_mut(lanes.as_mut_ptr().cast(), lanes.len() * LANES) }
+    }
 }
 
 /// `[rows, features]` activations in f32, stored as `[panel][feature][lane]`.
 ///
 /// Padding lanes past the last row hold finite values that nothing reads.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct Panels {
     data: Vec<Lanes>,
     rows: usize,
@@ -106,9 +111,7 @@ impl Panels {
 
     /// All elements, flat: feature `f` of row `r` is at [`Panels::index`].
     pub(crate) fn floats_mut(&mut self) -> &mut [f32] {
-        let len = self.data.len() * LANES;
-        // SAFETY: `Lanes` is `repr(C)` with sixteen f32 and no padding.
-        unsafe { std::slice::from_raw_parts_mut(self.data.as_mut_ptr().cast(), len) }
+        Lanes::floats_mut(&mut self.data)
     }
 
     /// Offset of feature `f` of row `r` in [`Panels::floats_mut`], for rows of width `features`.
@@ -167,13 +170,6 @@ impl Panels {
         self.floats_mut().copy_from_slice(floats);
     }
 
-    /// Adds a [`Panels::to_tensor`] of the same shape.
-    pub fn add_tensor(&mut self, tensor: &Tensor) {
-        let (to, floats) = (self.floats_mut(), floats(tensor));
-        assert_eq!(to.len(), floats.len(), "as many rows");
-        to.iter_mut().zip(floats).for_each(|(to, x)| *to += x);
-    }
-
     /// Adds `factor` times row `from` of `other` to row `r`.
     pub fn add_row(&mut self, r: usize, other: &Panels, from: usize, factor: f32) {
         let (to, lane) = (r % LANES, from % LANES);
@@ -228,7 +224,7 @@ mod tests {
         let mut other = Panels::new(5);
         other.clear(19);
         other.copy_tensor(&tensor);
-        other.add_tensor(&tensor);
+        other.add(&panels);
         let twice: Vec<f32> = values.iter().map(|x| 2.0 * x).collect();
         assert_eq!(other.to_rows(), twice);
     }

@@ -1,6 +1,7 @@
 //! Launchers of the CUDA kernels for SwiGLU, GeGLU and plain activations.
 
 use rlhf_checkpoint::config::Gate;
+use tch::Tensor;
 
 use super::Activation;
 use crate::cuda::{Floats, Kernel, Machine, Out, Real, Span, launch, sources};
@@ -41,6 +42,21 @@ struct GradArguments {
     halves: i64,
 }
 
+/// The MLP's activation of `x` into `out`, `[rows, width]`, by [`act_and_mul`] or [`apply`].
+pub fn forward(
+    machine: &impl Machine,
+    gate: Gate,
+    x: &Tensor,
+    out: &mut Tensor,
+) -> Result<(), String> {
+    let (f, width) = (gate.activation(), out.size()[1] as usize);
+    if let Gate::Gated(_) = gate {
+        return act_and_mul(machine, f, width, Span::of(x)?, Out::of(out)?);
+    }
+    out.copy_(x);
+    apply(machine, f, Out::of(out)?)
+}
+
 /// SwiGLU or GeGLU, `out = f(gate) · up`: `x` is `[rows, 2 · width]` with the gate half first, `out` is `[rows, width]`.
 pub fn act_and_mul(
     machine: &impl Machine,
@@ -58,15 +74,9 @@ pub fn act_and_mul(
         width: width as i64,
         activation: activation_code(activation),
     };
+    let blocks = [rows, width.div_ceil(BLOCK), 1];
     // SAFETY: the struct mirrors the kernel's, and the sizes fit.
-    unsafe {
-        launch(
-            machine,
-            &ACT_AND_MUL,
-            [rows, width.div_ceil(BLOCK), 1],
-            &arguments,
-        )
-    }
+    unsafe { launch(machine, &ACT_AND_MUL, blocks, &arguments) }
 }
 
 /// Plain activation in place: `x = f(x)`.

@@ -11,14 +11,9 @@ use crate::simd::dispatch;
 
 /// Gated activation (SwiGLU, GeGLU): `gate = f(gate) · up`, element-wise.
 pub fn act_and_mul(activation: Activation, gate: &mut [Lanes], up: &[Lanes]) {
-    match activation {
-        Activation::Silu => silu_and_mul(gate, up),
-        other => {
-            apply(other, gate);
-            for (gate, up) in gate.iter_mut().zip(up) {
-                gate.0.iter_mut().zip(up.0).for_each(|(g, u)| *g *= u);
-            }
-        }
+    apply(activation, gate);
+    for (gate, up) in gate.iter_mut().zip(up) {
+        gate.0.iter_mut().zip(up.0).for_each(|(g, u)| *g *= u);
     }
 }
 
@@ -53,20 +48,6 @@ dispatch! {
 fn gelu_tanh_body<const FMA: bool>(x: &mut [Lanes]) {
     for x in x.iter_mut().flat_map(|x| x.0.iter_mut()) {
         *x = gelu_tanh::<FMA>(*x);
-    }
-}
-
-dispatch! {
-    /// SwiGLU: `gate = silu(gate) · up`, element-wise.
-    pub fn silu_and_mul(gate: &mut [Lanes], up: &[Lanes]) = body
-}
-
-#[inline(always)]
-fn body<const FMA: bool>(gate: &mut [Lanes], up: &[Lanes]) {
-    for (gate, up) in gate.iter_mut().zip(up) {
-        for (g, u) in gate.0.iter_mut().zip(up.0) {
-            *g = silu::<FMA>(*g) * u;
-        }
     }
 }
 

@@ -15,22 +15,15 @@ impl Variant {
     /// The MLP's activation, `f(gate) · up` or `f(x)`: `[rows, width]`.
     pub fn gate(&self, gate: Gate, wide: &Tensor) -> Result<Tensor, String> {
         let (f, pitch) = (gate.activation(), wide.size()[1] as usize);
-        let width = if matches!(gate, Gate::Gated(_)) {
-            pitch / 2
-        } else {
-            pitch
+        let width = match gate {
+            Gate::Gated(_) => pitch / 2,
+            Gate::Plain(_) => pitch,
         };
         let mut out = Tensor::empty([wide.size()[0], width as i64], (wide.kind(), wide.device()));
-        match (self, gate) {
-            (Variant::Reference, _) => out = reference(gate, wide),
-            (Variant::Gpu(machine), Gate::Gated(_)) => {
-                gpu::act_and_mul(machine, f, width, Span::of(wide)?, Out::of(&mut out)?)?
-            }
-            (Variant::Gpu(machine), Gate::Plain(_)) => {
-                out.copy_(wide);
-                gpu::apply(machine, f, Out::of(&mut out)?)?;
-            }
-            (Variant::Cpu, _) => {
+        match self {
+            Variant::Reference => out = reference(gate, wide),
+            Variant::Gpu(machine) => gpu::forward(machine, gate, wide, &mut out)?,
+            Variant::Cpu => {
                 let wide = &*AsF32::of(wide);
                 update(&mut out, |out| {
                     for_each_row(out, width, |row, out| {

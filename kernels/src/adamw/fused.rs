@@ -80,13 +80,8 @@ impl Variant {
                     second: Out::of(second)?,
                 };
                 let squares = Tensor::from_slice(&[norm * norm]).to_device(gradient.device());
-                return rule.step_on_gpu(
-                    machine,
-                    count,
-                    Span::of(&squares)?,
-                    Span::of(gradient)?,
-                    state,
-                );
+                let (squares, gradient) = (Span::of(&squares)?, Span::of(gradient)?);
+                return rule.step_on_gpu(machine, count, squares, gradient, state);
             }
             Variant::Reference => {
                 let ((beta1, beta2), gradient) = (rule.betas, gradient * scale);
@@ -98,10 +93,8 @@ impl Variant {
             }
             Variant::Cpu if first.kind() == Kind::Uint8 => {
                 sweep(gradient, weights, [first, second], move |g, w, codes| {
-                    bytes::encode(
-                        rates.step(g * scale as f32, w, bytes::decode(codes)),
-                        rates.dither,
-                    )
+                    let moments = rates.step(g * scale as f32, w, bytes::decode(codes));
+                    bytes::encode(moments, rates.dither)
                 })
             }
             Variant::Cpu => sweep(gradient, weights, [first, second], move |g, w, moments| {
@@ -141,18 +134,11 @@ fn sweep<M: Element + Copy + Send>(
         let (at, step) = (chunk * CHUNK, step);
         let len = CHUNK.min(gradient.len() - at);
         // SAFETY: chunks do not overlap.
-        let (weights, [first, second]) = unsafe {
-            (
-                weights.slice(at, len),
-                moments.map(|moment| moment.slice(at, len)),
-            )
-        };
-        for (((w, m), v), g) in weights
-            .iter_mut()
-            .zip(first)
-            .zip(second)
-            .zip(&gradient[at..])
-        {
+        let weights = unsafe { weights.slice(at, len) };
+        // SAFETY: as above.
+        let [first, second] = moments.map(|moment| unsafe { moment.slice(at, len) });
+        let moments = first.iter_mut().zip(second);
+        for ((w, (m, v)), g) in weights.iter_mut().zip(moments).zip(&gradient[at..]) {
             [*m, *v] = step(*g, w, [*m, *v]);
         }
     });

@@ -129,7 +129,7 @@ pub fn store(
     let pages: Vec<_> = cache
         .pages
         .iter_mut()
-        .map(|page| SharedSlice::new(floats(page)))
+        .map(|page| SharedSlice::new(Lanes::floats_mut(page)))
         .collect();
     for_each(qkv.panels(), |p| {
         let mut row = vec![0f32; qkv.features()];
@@ -159,11 +159,6 @@ pub fn store(
             }
         }
     });
-}
-
-fn floats(lanes: &mut [Lanes]) -> &mut [f32] {
-    // SAFETY: `Lanes` is `repr(C)` with sixteen f32 and no padding.
-    unsafe { std::slice::from_raw_parts_mut(lanes.as_mut_ptr().cast(), lanes.len() * LANES) }
 }
 
 /// `softmax(q kᵀ · scale) v` for every token: `queries` as [`store`] wrote them, `out` `[tokens, heads · dim]`.
@@ -263,21 +258,13 @@ impl Workspace {
         let total: usize = spans.clone().map(|s| s.len).sum();
         self.scores.resize(group_size * total, 0.0);
         let mut at = 0;
-        for Visible {
-            slot,
-            start,
-            masked,
-            len,
-        } in spans.clone()
-        {
+        for span in spans.clone() {
+            let Visible { start, len, .. } = span;
             let scores = &mut self.scores[at..at + group_size * len];
             for (b, position) in (start..start + len).step_by(LANES).enumerate() {
                 let first = keys + position % PAGE / LANES * dim;
-                rows(
-                    &cache.page(slot, position)[first..first + dim],
-                    q,
-                    &mut self.tiles,
-                );
+                let page = cache.page(span.slot, position);
+                rows(&page[first..first + dim], q, &mut self.tiles);
                 let live = LANES.min(len - b * LANES);
                 for (scores, tile) in scores.chunks_exact_mut(len).zip(&self.tiles) {
                     scores[b * LANES..b * LANES + live].copy_from_slice(&tile.0[..live]);
@@ -288,7 +275,7 @@ impl Workspace {
                 if let Some(cap) = rule.cap {
                     scores.iter_mut().for_each(|s| softcap(s, cap));
                 }
-                scores[..masked].fill(f32::NEG_INFINITY);
+                scores[..span.masked].fill(f32::NEG_INFINITY);
             }
             at += group_size * len;
         }
@@ -308,10 +295,8 @@ impl Workspace {
 
         self.result.fill(0.0);
         at = 0;
-        for Visible {
-            slot, start, len, ..
-        } in spans
-        {
+        for span in spans {
+            let Visible { start, len, .. } = span;
             let weights = &self.scores[at..at + group_size * len];
             let panels = cache.shape.value_panels();
             self.sums.fill(Lanes::ZERO);
@@ -319,7 +304,7 @@ impl Workspace {
             while done < len {
                 let within = (start + done) % PAGE;
                 let count = (PAGE - within).min(len - done);
-                let page = &cache.page(slot, start + done)[values + within..];
+                let page = &cache.page(span.slot, start + done)[values + within..];
                 for (weights, sums) in weights
                     .chunks_exact(len)
                     .zip(self.sums.chunks_exact_mut(panels))

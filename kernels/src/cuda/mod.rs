@@ -107,15 +107,9 @@ pub(crate) unsafe fn launch<A: Copy>(
     if blocks.contains(&0) {
         return Ok(());
     }
+    let arguments = (&raw const *arguments).cast();
     // SAFETY: by the caller's promise.
-    unsafe {
-        machine.run(
-            kernel,
-            blocks,
-            (&raw const *arguments).cast(),
-            size_of::<A>(),
-        )
-    }
+    unsafe { machine.run(kernel, blocks, arguments, size_of::<A>()) }
 }
 
 /// Grid dimensions for a launch; `None` beyond CUDA's limits.

@@ -189,12 +189,8 @@ impl ChunkedDelta {
         let rows = front.units.size()[0];
         let share = (shape.heads / shape.key_heads) as i64;
         let of_heads = |units: &Tensor| {
-            self.to_chunks(
-                &units
-                    .unsqueeze(2)
-                    .expand([-1, -1, share, -1], false)
-                    .reshape([rows, shape.heads as i64, -1]),
-            )
+            let repeated = units.unsqueeze(2).expand([-1, -1, share, -1], false);
+            self.to_chunks(&repeated.reshape([rows, shape.heads as i64, -1]))
         };
         let pair = front.units.chunk(2, 1);
         Inputs {
@@ -226,10 +222,8 @@ impl ChunkedDelta {
         );
         let d_pairs =
             (&d_units - &front.units * sums(&(&d_units * &front.units))) * &front.inv_norm;
-        let d_activated = Tensor::cat(
-            &[d_pairs.flatten(1, 2), self.to_rows(&d.v).flatten(1, 2)],
-            1,
-        );
+        let d_values = self.to_rows(&d.v).flatten(1, 2);
+        let d_activated = Tensor::cat(&[d_pairs.flatten(1, 2), d_values], 1);
         let d_convolved = front.convolved.silu_backward(&d_activated);
         let mut d_channels = front.channels.zeros_like();
         for (tap, read) in (0..).zip(&self.read) {
@@ -268,12 +262,9 @@ impl ChunkedDelta {
 }
 
 fn widened(weights: &Weights<Tensor>) -> Weights<Tensor> {
-    weights.map(|w| {
-        w.to_kind(if w.kind() == Kind::Double {
-            Kind::Double
-        } else {
-            Kind::Float
-        })
+    weights.map(|w| match w.kind() {
+        Kind::Double => w.shallow_clone(),
+        _ => w.to_kind(Kind::Float),
     })
 }
 

@@ -202,30 +202,20 @@ fn body<const FMA: bool>(
     row: usize,
     state: &mut [f32],
 ) -> Vec<f32> {
-    let (
-        &Delta {
-            key_dim,
-            value_dim,
-            taps,
-            ..
-        },
-        panel,
-    ) = (shape, projected.panel(row / LANES));
+    let (key_dim, value_dim, taps) = (shape.key_dim, shape.value_dim, shape.taps);
+    let panel = projected.panel(row / LANES);
     let input = |feature: usize| panel[feature].0[row % LANES];
     let (state, history) = state.split_at_mut(key_dim * value_dim);
     let query = head / (shape.heads / shape.key_heads) * key_dim;
     let value = head * value_dim;
+    let (key, values) = (shape.keys() + query, 2 * shape.keys() + value);
     let channels = [
-        (query, key_dim),
-        (shape.keys() + query, key_dim),
-        (2 * shape.keys() + value, value_dim),
+        query..query + key_dim,
+        key..key + key_dim,
+        values..values + value_dim,
     ];
     let mut mixed = vec![0.0; 2 * key_dim + value_dim];
-    for (own, channel) in channels
-        .into_iter()
-        .flat_map(|(first, count)| first..first + count)
-        .enumerate()
-    {
+    for (own, channel) in channels.into_iter().flatten().enumerate() {
         let factors = &weights.taps[channel * taps..][..taps];
         let earlier = &mut history[own * (taps - 1)..][..taps - 1];
         let mut later = input(channel);

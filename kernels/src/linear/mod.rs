@@ -100,7 +100,7 @@ impl<'a> Linear<'a> {
     fn outputs(&self, x: &Panels) -> impl Fn(usize, usize, &mut [Lanes]) + Sync {
         let term = self.low_rank.map(|LowRank { a, b }| {
             let mut narrowed = Panels::new(a.rows);
-            project(x, &[Linear::new(a, None)], &mut narrowed);
+            project(x, &Linear::new(a, None), &mut narrowed);
             (narrowed, b)
         });
         move |p, first, out| {
@@ -115,29 +115,30 @@ impl<'a> Linear<'a> {
     }
 }
 
-/// `y = [x W₀ᵀ + b₀, x W₁ᵀ + b₁, …]`: the concatenated outputs of several layers, as for QKV.
-pub fn project(x: &Panels, layers: &[Linear], y: &mut Panels) {
-    let mut at = 0;
+/// `y = x Wᵀ + b`.
+pub fn project(x: &Panels, layer: &Linear, y: &mut Panels) {
+    project_with(x, layer, y, |_, _, _| ());
+}
+
+/// [`project`] with an epilogue, which gets the panel, the first feature and the outputs of each [`block`].
+fn project_with(
+    x: &Panels,
+    layer: &Linear,
+    y: &mut Panels,
+    epilogue: impl Fn(usize, usize, &mut [Lanes]) + Sync,
+) {
+    let w = &layer.weight;
+    check(x, w);
     y.resize(x.rows());
-    let features = y.features();
+    assert_eq!(w.rows, y.features(), "the output's features");
     let out = SharedSlice::new(y.data_mut());
-    for layer in layers {
-        check(x, &layer.weight);
-    }
-    assert_eq!(
-        layers.iter().map(|l| l.weight.rows).sum::<usize>(),
-        features,
-        "the output's features"
-    );
-    for layer in layers {
-        let (w, outputs) = (&layer.weight, layer.outputs(x));
-        for_each_block(x.panels(), w.rows, |p, first, len| {
-            // SAFETY: panel, layer and block of features are one item's alone.
-            let out = unsafe { out.slice(p * features + at + first, len) };
-            outputs(p, first, out);
-        });
-        at += w.rows;
-    }
+    let outputs = layer.outputs(x);
+    for_each_block(x.panels(), w.rows, |p, first, len| {
+        // SAFETY: panel and block of features are one item's alone.
+        let out = unsafe { out.slice(p * w.rows + first, len) };
+        outputs(p, first, out);
+        epilogue(p, first, out);
+    });
 }
 
 /// `y += x Wᵀ + b`: a projection fused with the residual add.
@@ -158,39 +159,16 @@ pub fn accumulate(x: &Panels, layer: &Linear, y: &mut Panels) {
 
 /// `y = f(x Wᵀ + b)`: the up projection and activation of an ungated MLP.
 pub fn activated(x: &Panels, activation: Activation, layer: &Linear, y: &mut Panels) {
-    let w = &layer.weight;
-    check(x, w);
-    y.resize(x.rows());
-    assert_eq!(w.rows, y.features(), "the output's features");
-    let out = SharedSlice::new(y.data_mut());
-    let outputs = layer.outputs(x);
-    for_each_block(x.panels(), w.rows, |p, first, len| {
-        // SAFETY: panel and block of features are one item's alone.
-        let out = unsafe { out.slice(p * w.rows + first, len) };
-        outputs(p, first, out);
-        activation::apply(activation, out);
-    });
+    project_with(x, layer, y, |_, _, out| activation::apply(activation, out));
 }
 
 /// `y = f(x Gᵀ) · (x Uᵀ)`: the gate and up projections of a gated MLP, fused with SwiGLU or GeGLU.
 pub fn gated(x: &Panels, activation: Activation, gate: &Linear, up: &Linear, y: &mut Panels) {
-    let features = gate.weight.rows;
-    check(x, &gate.weight);
     check(x, &up.weight);
-    y.resize(x.rows());
-    assert_eq!(
-        (features, features),
-        (up.weight.rows, y.features()),
-        "the output's features"
-    );
-    let out = SharedSlice::new(y.data_mut());
-    let (gate, up) = (gate.outputs(x), up.outputs(x));
-    for_each_block(x.panels(), features, |p, first, len| {
-        let mut ups = [Lanes::ZERO; HALF];
-        let ups = &mut ups[..len];
-        // SAFETY: panel and block of features are one item's alone.
-        let out = unsafe { out.slice(p * features + first, len) };
-        gate(p, first, out);
+    assert_eq!(up.weight.rows, y.features(), "the output's features");
+    let up = up.outputs(x);
+    project_with(x, gate, y, |p, first, out| {
+        let ups = &mut [Lanes::ZERO; HALF][..out.len()];
         up(p, first, ups);
         activation::act_and_mul(activation, out, ups);
     });

@@ -55,13 +55,15 @@ fn every_form_equals_libtorch() {
             );
             let input = panels(&x);
 
-            let mut both = Panels::new(2 * outputs as usize);
+            let mut projected = Panels::new(outputs as usize);
             let biased = Linear {
                 bias: Some(&bias_values),
                 ..linear(&b)
             };
-            project(&input, &[linear(&a), biased], &mut both);
-            assert_close(&both.to_rows(), &Tensor::cat(&[&ya, &(&yb + &bias)], 1));
+            project(&input, &linear(&a), &mut projected);
+            assert_close(&projected.to_rows(), &ya);
+            project(&input, &biased, &mut projected);
+            assert_close(&projected.to_rows(), &(&yb + &bias));
 
             let start = random([rows, outputs]);
             let mut sum = panels(&start);

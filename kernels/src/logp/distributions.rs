@@ -131,15 +131,8 @@ impl Distributions {
         if let Variant::Gpu(machine) = Variant::of(logits)? {
             let chunk = self.chunk(logits, first)?;
             let d_entropy = d_entropy.map(Span::of).transpose()?;
-            self.on_gpu(|sums| {
-                sums.gradient(
-                    &machine,
-                    &chunk,
-                    Span::of(d_logp)?,
-                    d_entropy,
-                    Out::of(&mut d_logits)?,
-                )
-            })?;
+            let (d_logp, out) = (Span::of(d_logp)?, Out::of(&mut d_logits)?);
+            self.on_gpu(|sums| sums.gradient(&machine, &chunk, d_logp, d_entropy, out))?;
             return Ok(d_logits);
         }
         let (width, scale) = (logits.size()[1] as usize, (1.0 / self.temperature) as f32);

@@ -84,11 +84,6 @@ impl Nf4 {
         [self.blocks.size()[0], self.columns.len() as i64]
     }
 
-    /// The device.
-    pub fn device(&self) -> Device {
-        self.blocks.device()
-    }
-
     /// A view of some rows.
     pub fn narrow(&self, first: i64, count: i64) -> Nf4 {
         Nf4 {
@@ -103,29 +98,23 @@ impl Nf4 {
         let whole = &*AsF32::of(whole);
         let borders: [f32; 15] = std::array::from_fn(|i| (LEVELS[i] + LEVELS[i + 1]) / 2.0);
         let mut host = Tensor::zeros(self.blocks.size(), (Kind::Uint8, Device::Cpu));
-        for_each_row(
-            slice_mut::<u8>(&mut host),
-            self.blocks.size()[1] as usize,
-            |row, out| {
-                let blocks = whole[row * width..][..width].chunks(BLOCK).skip(before);
-                for (out, weights) in out.chunks_exact_mut(BYTES).zip(blocks) {
-                    // By the total order, so that NaN is not lost.
-                    let scale = weights
-                        .iter()
-                        .map(|w| w.abs())
-                        .max_by(f32::total_cmp)
-                        .unwrap_or(0.0);
-                    out[..4].copy_from_slice(&scale.to_le_bytes());
-                    for (i, weight) in weights.iter().enumerate() {
-                        let level = borders
-                            .iter()
-                            .filter(|border| weight / scale > **border)
-                            .count();
-                        out[4 + i / 2] |= (level as u8) << (4 * (i % 2));
-                    }
+        let pitch = self.blocks.size()[1] as usize;
+        for_each_row(slice_mut::<u8>(&mut host), pitch, |row, out| {
+            let blocks = whole[row * width..][..width].chunks(BLOCK).skip(before);
+            for (out, weights) in out.chunks_exact_mut(BYTES).zip(blocks) {
+                // By the total order, so that NaN is not lost.
+                let scale = weights
+                    .iter()
+                    .map(|w| w.abs())
+                    .max_by(f32::total_cmp)
+                    .unwrap_or(0.0);
+                out[..4].copy_from_slice(&scale.to_le_bytes());
+                for (i, weight) in weights.iter().enumerate() {
+                    let level = borders.iter().filter(|b| weight / scale > **b).count();
+                    out[4 + i / 2] |= (level as u8) << (4 * (i % 2));
                 }
-            },
-        );
+            }
+        });
         self.blocks.copy_(&host);
     }
 

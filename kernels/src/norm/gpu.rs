@@ -96,15 +96,9 @@ impl<'a> Norm<'a> {
             eps: self.eps,
             centred: u64::from(self.kind == NormKind::Layer),
         };
+        let blocks = [parts.len() / (2 * width), 1, 1];
         // SAFETY: the struct mirrors the kernel's, and the sizes fit.
-        unsafe {
-            launch(
-                machine,
-                &BACKWARD,
-                [parts.len() / (2 * width), 1, 1],
-                &arguments,
-            )
-        }
+        unsafe { launch(machine, &BACKWARD, blocks, &arguments) }
     }
 
     /// `y = norm(x)` for rows of `width` elements.

@@ -25,9 +25,8 @@ pub fn rms_norm(x: &Panels, weight: &[f32], eps: f32, y: &mut Panels) {
     let out = SharedSlice::new(y.data_mut());
     for_each(x.panels(), |p| {
         // SAFETY: each item writes its own panel.
-        one_panel(x.panel(p), weight, eps, unsafe {
-            out.slice(p * features, features)
-        });
+        let out = unsafe { out.slice(p * features, features) };
+        one_panel(x.panel(p), weight, eps, out);
     });
 }
 

@@ -83,16 +83,9 @@ impl Variant {
                 Ok(parts.sum_dim_intlist(0, false, None))
             }
             Variant::Cpu => {
+                let (x, d_y, weight) = (AsF32::of(x), AsF32::of(d_y), factors(rule, weight));
                 let mut sums = vec![];
-                update(d_x, |d_x| {
-                    sums = backward(
-                        rule,
-                        &AsF32::of(x),
-                        &factors(rule, weight),
-                        &AsF32::of(d_y),
-                        d_x,
-                    )
-                });
+                update(d_x, |d_x| sums = backward(rule, &x, &weight, &d_y, d_x));
                 Ok(Tensor::from_slice(&sums).view([2, width]))
             }
         }
@@ -121,11 +114,8 @@ fn backward(rule: &Norm, x: &[f32], weight: &[f32], d_y: &[f32], d_x: &mut [f32]
             let along = sum_of(&d_normed, &normed, |h, n| h * n) / width as f32;
             let centre = centre(rule, &d_normed);
             // SAFETY: each row is in one chunk.
-            for ((d_x, h), n) in unsafe { d_x.slice(at, width) }
-                .iter_mut()
-                .zip(&d_normed)
-                .zip(&normed)
-            {
+            let d_x = unsafe { d_x.slice(at, width) };
+            for ((d_x, h), n) in d_x.iter_mut().zip(&d_normed).zip(&normed) {
                 *d_x += (h - centre - n * along) * scale;
             }
         }

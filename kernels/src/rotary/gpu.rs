@@ -215,14 +215,8 @@ impl SlotMapping {
             kv_heads: kv_heads as i64,
             dim: dim as i64,
         };
+        let blocks = [self.rows, all.div_ceil(HEADS), 1];
         // SAFETY: the struct mirrors the kernel's, and the sizes fit.
-        unsafe {
-            launch(
-                machine,
-                &STORE,
-                [self.rows, all.div_ceil(HEADS), 1],
-                &arguments,
-            )
-        }
+        unsafe { launch(machine, &STORE, blocks, &arguments) }
     }
 }

@@ -230,15 +230,10 @@ impl<'a> WorkItem<'a> {
     fn forward(&self, out: SharedSlice<f32>, all_lse: SharedSlice<f32>) {
         let dim = self.of.shape.dim;
         for tokens in ranges(self.branch.tokens.clone(), QUERIES) {
-            let QueryBlock {
-                seen,
-                probabilities,
-                lse,
-                ..
-            } = self.weights(&tokens);
-            let mixed = Operand::row_major(&probabilities, seen.len() / dim)
-                .times(Operand::column_major(&self.values[seen], dim));
-            self.lse.scatter(&lse, all_lse, tokens.clone());
+            let block = self.weights(&tokens);
+            let mixed = Operand::row_major(&block.probabilities, block.seen.len() / dim)
+                .times(Operand::column_major(&self.values[block.seen], dim));
+            self.lse.scatter(&block.lse, all_lse, tokens.clone());
             self.out.scatter(&mixed, out, tokens);
         }
     }
@@ -253,13 +248,8 @@ impl<'a> WorkItem<'a> {
         let dim = self.of.shape.dim;
         let mut d_pair = [(); 2].map(|()| vec![0.0; self.keys.len()]);
         for tokens in ranges(self.branch.tokens.clone(), QUERIES) {
-            let QueryBlock {
-                queries,
-                seen,
-                probabilities,
-                d_caps,
-                ..
-            } = self.weights(&tokens);
+            let block = self.weights(&tokens);
+            let (seen, probabilities) = (block.seen, block.probabilities);
             let (width, d_out) = (seen.len() / dim, self.out.gather(d_out, tokens.clone()));
             let mut d_scores = Operand::row_major(&d_out, dim)
                 .times(Operand::row_major(&self.values[seen.clone()], dim));
@@ -276,19 +266,13 @@ impl<'a> WorkItem<'a> {
             }
             d_scores
                 .iter_mut()
-                .zip(d_caps)
+                .zip(block.d_caps)
                 .for_each(|(d, d_cap)| *d *= d_cap);
-            for (sum, (a, b)) in d_pair
-                .iter_mut()
-                .zip([(&d_scores, &queries), (&probabilities, &d_out)])
-            {
-                multiply(
-                    Operand::column_major(a, width),
-                    Operand::column_major(b, dim),
-                    Onto::Itself,
-                    &mut sum[seen.clone()],
-                    Threads::Caller,
-                );
+            let factors = [(&d_scores, &block.queries), (&probabilities, &d_out)];
+            for (sum, (a, b)) in d_pair.iter_mut().zip(factors) {
+                let a = Operand::column_major(a, width);
+                let b = Operand::column_major(b, dim);
+                multiply(a, b, Onto::Itself, &mut sum[seen.clone()], Threads::Caller);
             }
             let d_queries = Operand::row_major(&d_scores, width)
                 .times(Operand::column_major(&self.keys[seen], dim));
@@ -302,15 +286,9 @@ impl<'a> WorkItem<'a> {
     }
 
     fn weights(&self, tokens: &Range<usize>) -> QueryBlock {
-        let (
-            dim,
-            ScoreConfig {
-                mut scale,
-                cap,
-                window,
-            },
-        ) = (self.of.shape.dim, self.of.rule);
-        let oldest = |position: usize| (position + 1).saturating_sub(window.unwrap_or(usize::MAX));
+        let (dim, rule) = (self.of.shape.dim, self.of.rule);
+        let (mut scale, window) = (rule.scale, rule.window.unwrap_or(usize::MAX));
+        let oldest = |position: usize| (position + 1).saturating_sub(window);
         let position = self.branch.position() + tokens.start - self.branch.tokens.start;
         let (first, end) = (oldest(position), position + tokens.len());
         let queries = self.queries.gather(self.qkv, tokens.clone());
@@ -318,7 +296,7 @@ impl<'a> WorkItem<'a> {
         let mut scores = Operand::row_major(&queries, dim)
             .times(Operand::row_major(&self.keys[seen.clone()], dim));
         let mut d_caps = vec![];
-        if let Some(cap) = cap {
+        if let Some(cap) = rule.cap {
             scores
                 .iter_mut()
                 .for_each(|x| *x = (*x * scale / cap).tanh());

@@ -1,7 +1,5 @@
 //! The scheduler's interface to a device, like vLLM's model runner: prefills and decoding steps, each followed by sampling.
 
-use std::sync::Arc;
-
 use rlhf_kernels::attention::TokenSlot;
 use rlhf_kernels::philox::Stream;
 use rlhf_kernels::sample;
@@ -9,17 +7,14 @@ pub(super) use rlhf_kernels::sample::gpu::StepRequest as DrawRequest;
 
 use super::sampling::DrawResult;
 use crate::fault::Result;
+use crate::model::executors::SlotPrompts;
 
 /// A model shard with its KV cache. Only the last pipeline stage returns sampled tokens.
 pub(super) trait Backend {
     fn limits(&self) -> BatchLimits;
 
-    /// Prefills each prompt into its cache slot. A draw's `logits_row` is the index of the prompt that it continues.
-    fn prefill(
-        &mut self,
-        prompts: &[(usize, Arc<[u32]>)],
-        draws: &[DrawRequest],
-    ) -> Result<Vec<DrawResult>>;
+    /// Prefills each prompt into its cache slot. The `logits_row` of a draw is the index of the prompt that it continues.
+    fn prefill(&mut self, prompts: SlotPrompts, draws: &[DrawRequest]) -> Result<Vec<DrawResult>>;
 
     /// Runs a decoding step; returns the draws of each repetition in turn.
     fn step(&mut self, step: &DecodeStep) -> Result<Vec<DrawResult>>;
@@ -47,10 +42,19 @@ pub(super) struct BatchLimits {
 pub(super) struct DecodeStep<'a> {
     pub tokens: Vec<u32>,
     pub places: Vec<TokenSlot>,
-    /// The tokens to sample. Each `logits_row` is the index of the token that it follows, ascending.
+    /// The tokens to sample. The `logits_row` of each is the index of the token that it follows, ascending.
     pub draws: Vec<DrawRequest<'a>>,
     /// Repetitions, each fed with the tokens just sampled. More than 1 only if a draw follows every token.
     pub repeats: usize,
+}
+
+impl<'a> DecodeStep<'a> {
+    /// The draws, for logits that have only their rows.
+    pub fn compact_draws(&self) -> Vec<DrawRequest<'a>> {
+        let renumbered = |(logits_row, draw)| DrawRequest { logits_row, ..draw };
+        let draws = self.draws.iter().copied();
+        draws.enumerate().map(renumbered).collect()
+    }
 }
 
 /// Converts a draw for the CPU sampler, whose logits begin at row `first`.

@@ -14,6 +14,7 @@ use super::backend::{Backend, BatchLimits, DecodeStep, DrawRequest, cpu_request}
 use super::sampling::{DrawResult, VocabParallelLogits};
 use crate::fault::Result;
 use crate::model::Model;
+use crate::model::executors::SlotPrompts;
 use crate::model::executors::cpu_decode::{CpuExecutor, CpuHead};
 use crate::sizes::SIZES;
 
@@ -46,7 +47,7 @@ impl<'m> CpuBackend<'m> {
     }
 
     /// Prefills the prefix of all prompts once, such as a system message, and copies its state to each. Returns its length.
-    fn prefill_prefix(&mut self, prompts: &[(usize, Arc<[u32]>)]) -> Result<usize> {
+    fn prefill_prefix(&mut self, prompts: SlotPrompts) -> Result<usize> {
         let [(slot, first), others @ ..] = prompts else {
             return Ok(0);
         };
@@ -127,11 +128,7 @@ impl Backend for CpuBackend<'_> {
         }
     }
 
-    fn prefill(
-        &mut self,
-        prompts: &[(usize, Arc<[u32]>)],
-        draws: &[DrawRequest],
-    ) -> Result<Vec<DrawResult>> {
+    fn prefill(&mut self, prompts: SlotPrompts, draws: &[DrawRequest]) -> Result<Vec<DrawResult>> {
         let (mut tokens, mut places, mut ends) = (vec![], vec![], vec![]);
         let prefix = self.prefill_prefix(prompts)?;
         for (slot, prompt) in prompts {
@@ -155,14 +152,8 @@ impl Backend for CpuBackend<'_> {
     fn step(&mut self, step: &DecodeStep) -> Result<Vec<DrawResult>> {
         self.forward(&step.tokens, &step.places)?;
         let rows: Vec<usize> = step.draws.iter().map(|draw| draw.logits_row).collect();
-        let draws = step.draws.iter().enumerate();
-        let draws: Vec<DrawRequest> = draws
-            .map(|(logits_row, draw)| DrawRequest {
-                logits_row,
-                ..*draw
-            })
-            .collect();
-        self.sample(&self.executor.residual().gather(&rows), &draws)
+        let residual = self.executor.residual().gather(&rows);
+        self.sample(&residual, &step.compact_draws())
     }
 
     fn release(&mut self, slot: usize) {

@@ -3,8 +3,6 @@
 //! The host reads the sampled tokens only after a round of steps, so the GPU seldom waits for it. Rows that end within a round
 //! decode on, and their tokens are dropped. Batches are padded to the full size, half of it, a quarter…, so few graphs exist.
 
-use std::sync::Arc;
-
 use rlhf_kernels::attention::gpu::{LARGEST_PAGE, PagedLayout};
 use rlhf_kernels::cuda::{self, Gpu, Out, Real, Span, nvtx};
 use rlhf_kernels::delta::States;
@@ -17,8 +15,8 @@ use super::backend::{Backend, BatchLimits, DecodeStep, DrawRequest};
 use super::sampling::DrawResult;
 use crate::fault::{Fault, Result};
 use crate::model::Model;
-use crate::model::executors::begin_states;
 use crate::model::executors::cuda_decode::{CudaExecutor, GraphCache, GraphSteps, kernel_fault};
+use crate::model::executors::{SlotPrompts, begin_states};
 
 const _: () = assert!(
     kv_cache::LARGEST_PAGE <= LARGEST_PAGE,
@@ -108,11 +106,8 @@ impl<'a> CudaBackend<'a> {
 
     fn resize(&mut self, pages: usize) -> Result<()> {
         self.pool = pages;
-        kernel_fault(
-            self.graphs
-                .kv_cache
-                .grow(self.slots.elements(pages), self.model.device()),
-        )
+        let len = self.slots.elements(pages);
+        kernel_fault(self.graphs.kv_cache.grow(len, self.model.device()))
     }
 
     fn executor(&mut self) -> (CudaExecutor<'_>, &mut GraphSteps) {
@@ -147,11 +142,7 @@ impl Backend for CudaBackend<'_> {
         }
     }
 
-    fn prefill(
-        &mut self,
-        prompts: &[(usize, Arc<[u32]>)],
-        draws: &[DrawRequest],
-    ) -> Result<Vec<DrawResult>> {
+    fn prefill(&mut self, prompts: SlotPrompts, draws: &[DrawRequest]) -> Result<Vec<DrawResult>> {
         let _range = nvtx::range("prefill");
         for (slot, prompt) in prompts {
             self.slots.pages.reserve(*slot, prompt.len());
@@ -178,12 +169,8 @@ impl Backend for CudaBackend<'_> {
         };
         let mut sampler = DeviceSampler::new(request, draws, 1, model.device())?;
         let like = (Kind::Int64, model.device());
-        sampler.sample(
-            &executor.gpu,
-            &Tensor::zeros([1], like),
-            &logits,
-            &Tensor::empty([draws.len() as i64], like),
-        )?;
+        let unread = Tensor::empty([draws.len() as i64], like);
+        sampler.sample(&executor.gpu, &Tensor::zeros([1], like), &logits, &unread)?;
         sampler.read()
     }
 
@@ -209,12 +196,8 @@ impl Backend for CudaBackend<'_> {
             values.resize(rows, 0);
             Tensor::from_slice(&values).to_device(model.device())
         };
-        let positions = of_rows(
-            step.places
-                .iter()
-                .map(|place| place.position as i64)
-                .collect(),
-        );
+        let positions = step.places.iter().map(|place| place.position as i64);
+        let positions = of_rows(positions.collect());
         let tokens = of_rows(step.tokens.iter().map(|token| i64::from(*token)).collect());
         let samples = model.shard.is_last() && !step.draws.is_empty();
         let sampler =
@@ -222,16 +205,10 @@ impl Backend for CudaBackend<'_> {
         let mut sampler = sampler.transpose()?;
         for _ in 0..step.repeats {
             let _range = nvtx::range("decode step");
-            if let Some((logits, sampler)) = executor
-                .forward(graph, &tokens, &positions)?
-                .zip(sampler.as_mut())
-            {
-                sampler.sample(
-                    &executor.gpu,
-                    &graph.counter,
-                    &model.whole_logits(logits),
-                    &tokens,
-                )?;
+            let logits = executor.forward(graph, &tokens, &positions)?;
+            if let Some((logits, sampler)) = logits.zip(sampler.as_mut()) {
+                let logits = model.whole_logits(logits);
+                sampler.sample(&executor.gpu, &graph.counter, &logits, &tokens)?;
             }
             graph.counter += 1;
         }

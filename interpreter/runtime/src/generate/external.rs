@@ -65,10 +65,10 @@ impl External<'_> {
             while entered < progress.rows.min(progress.done + max_open) {
                 match &mut environment {
                     Some(environment) => environment.reset(entered),
-                    None => observations.push((
-                        entered,
-                        Observation::Prompt(request.prompts[entered / request.group].to_vec()),
-                    )),
+                    None => {
+                        let prompt = request.prompts[entered / request.group].to_vec();
+                        observations.push((entered, Observation::Prompt(prompt)));
+                    }
                 }
                 entered += 1;
             }
@@ -98,15 +98,13 @@ impl External<'_> {
                 self.extend(sequence, written?)?;
                 progress.tokens += sequence.tokens.len() - turn;
                 let room = (self.left(sequence) > 0).then(|| self.free_positions(sequence) - 1);
+                let turn = Turn {
+                    tokens: &sequence.tokens[turn..],
+                    finished: sequence.finished,
+                    room,
+                };
                 match &mut environment {
-                    Some(environment) => environment.step(
-                        s,
-                        Turn {
-                            tokens: &sequence.tokens[turn..],
-                            finished: sequence.finished,
-                            room,
-                        },
-                    ),
+                    Some(environment) => environment.step(s, turn),
                     None => progress.done += 1,
                 }
             }
@@ -136,22 +134,12 @@ impl External<'_> {
 
     /// Requests the next turn of response `s`, without waiting for it.
     fn send(&self, s: usize, sequence: &RemoteSequence, answers: &Answers) {
-        let GenerationRequest {
-            rows,
-            group,
-            sampling,
-            key,
-            ..
-        } = *self.request;
+        let request = self.request;
+        let (sampling, key) = (request.sampling, request.key);
         let (sampled, max_tokens) = (sequence.tokens.len(), self.left(sequence));
-        let place = format!(
-            "{} {} {} {} {} {sampled}",
-            key.seed,
-            key.call,
-            key.iteration,
-            rows[s / group],
-            s % group
-        );
+        let (row, sample) = (request.rows[s / request.group], s % request.group);
+        let (seed, call, iteration) = (key.seed, key.call, key.iteration);
+        let place = format!("{seed} {call} {iteration} {row} {sample} {sampled}");
         let ask = SampleRequest {
             prompt: sequence.context.clone(),
             max_tokens,

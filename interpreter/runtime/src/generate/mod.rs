@@ -329,38 +329,26 @@ fn decode(
 }
 
 fn check(model: &Model, request: &GenerationRequest) -> Result<()> {
-    let GenerationRequest {
-        prompts,
-        rows,
-        group,
-        sampling,
-        ..
-    } = *request;
+    let (prompts, rows, sampling) = (request.prompts, request.rows, request.sampling);
     if prompts.len() != rows.len() {
         let (prompts, rows) = (prompts.len(), rows.len());
         return Err(Fault::new(format!(
             "{prompts} prompts with {rows} row numbers"
         )));
     }
-    if group == 0 {
+    if request.group == 0 {
         return Err(Fault::new("a group of 0 responses").help("a group has at least 1"));
     }
-    let Sampling {
-        temperature,
-        top_p,
-        top_k,
-        max_tokens,
-        ..
-    } = *sampling;
+    let (temperature, max_tokens) = (sampling.temperature, sampling.max_tokens);
     if !(temperature >= 0.0 && temperature.is_finite()) {
         return Err(Fault::new(format!(
             "temperature {temperature} is outside `0..`"
         )));
     }
-    if let Some(p) = top_p.filter(|p| !(*p > 0.0 && *p <= 1.0)) {
+    if let Some(p) = sampling.top_p.filter(|p| !(*p > 0.0 && *p <= 1.0)) {
         return Err(Fault::new(format!("top_p {p} is outside `0..1`")));
     }
-    if top_k == Some(0) {
+    if sampling.top_k == Some(0) {
         return Err(Fault::new("top_k 0 leaves no token").help("top_k is at least 1"));
     }
     for (prompt, row) in prompts.iter().zip(rows.iter().map(|r| data_row(*r))) {

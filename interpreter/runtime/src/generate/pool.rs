@@ -135,13 +135,8 @@ impl PagePool {
 
     /// The eviction candidate: the idle prompt that will be needed last.
     pub(super) fn idle_prompt(&self) -> Option<usize> {
-        Some(
-            *self
-                .prompts
-                .iter()
-                .rfind(|(_, prompt)| prompt.users == 0)?
-                .0,
-        )
+        let idle = self.prompts.iter().rfind(|(_, prompt)| prompt.users == 0);
+        idle.map(|(id, _)| *id)
     }
 
     pub(super) fn has_prompt(&self, prompt: usize) -> bool {

@@ -202,14 +202,10 @@ impl<'a, 'p> Scheduler<'a, 'p> {
     fn admit(&mut self) {
         let expected = self.expected_length();
         while let Some(&s) = self.waiting.first() {
-            let ResponseState {
-                prompt,
-                ref context,
-                ..
-            } = self.sequences[s];
+            let prompt = self.sequences[s].prompt;
             let candidate = Candidate {
                 response: s,
-                tokens: context.len(),
+                tokens: self.sequences[s].context.len(),
                 prompt,
                 prompt_tokens: self.prompts[prompt].tokens.len(),
             };
@@ -369,17 +365,14 @@ impl<'a, 'p> Scheduler<'a, 'p> {
         let new = std::mem::take(&mut self.uncomputed);
         let size = self.call.request.group;
         let (mut prompts, mut draws) = (vec![], vec![]);
-        for (logits_row, p) in new.iter().enumerate() {
-            let PromptState {
-                group,
-                tokens,
-                firsts,
-                ..
-            } = &self.prompts[*p];
-            self.progress.recomputed += if firsts.is_empty() { 0 } else { tokens.len() };
-            prompts.push((self.progress.rows + p, tokens.clone()));
-            draws
-                .extend((0..size).map(|i| self.call.draw_request(logits_row, group * size + i, 0)));
+        for (row, p) in new.iter().enumerate() {
+            let prompt = &self.prompts[*p];
+            if !prompt.firsts.is_empty() {
+                self.progress.recomputed += prompt.tokens.len();
+            }
+            prompts.push((self.progress.rows + p, prompt.tokens.clone()));
+            let responses = prompt.group * size..(prompt.group + 1) * size;
+            draws.extend(responses.map(|s| self.call.draw_request(row, s, 0)));
         }
         Ok((Batch::Prefill(new), self.backend.prefill(&prompts, &draws)?))
     }
@@ -448,11 +441,8 @@ impl<'a, 'p> Scheduler<'a, 'p> {
         if step.draws.len() < step.tokens.len() {
             step.repeats = 1;
         }
-        let repeats = step.repeats;
-        Ok(Some((
-            Batch::Step { drawing, repeats },
-            self.backend.step(&step)?,
-        )))
+        let (repeats, draws) = (step.repeats, self.backend.step(&step)?);
+        Ok(Some((Batch::Step { drawing, repeats }, draws)))
     }
 
     /// Waits for the oldest batch in flight; returns it with its draws on every stage.
@@ -474,10 +464,8 @@ impl<'a, 'p> Scheduler<'a, 'p> {
         self.is_stalled = false;
         match work {
             Batch::Prefill(prompts) => {
-                for (p, firsts) in prompts
-                    .into_iter()
-                    .zip(draws.chunks(self.call.request.group))
-                {
+                let groups = draws.chunks(self.call.request.group);
+                for (p, firsts) in prompts.into_iter().zip(groups) {
                     self.prompts[p].firsts = firsts.to_vec();
                     self.prompts[p].is_computed = true;
                 }
@@ -504,11 +492,8 @@ impl<'a, 'p> Scheduler<'a, 'p> {
             sequence.logp.push(draw.logp);
             self.progress.tokens += 1;
             (self.call.on_token)(&sequence.tokens);
-            sequence.finished = self.call.ending.ends_turn(
-                self.call.request.sampling,
-                &sequence.tokens,
-                sequence.turn,
-            );
+            let (ending, sampling) = (self.call.ending, self.call.request.sampling);
+            sequence.finished = ending.ends_turn(sampling, &sequence.tokens, sequence.turn);
             if sequence.finished || self.left(s) == 0 {
                 self.end_turn(s);
                 return Ok(());
@@ -537,14 +522,12 @@ impl<'a, 'p> Scheduler<'a, 'p> {
             return self.end(s);
         };
         let sequence = &self.sequences[s];
-        environment.step(
-            s,
-            Turn {
-                tokens: &sequence.tokens[sequence.turn..],
-                finished: sequence.finished,
-                room,
-            },
-        )
+        let turn = Turn {
+            tokens: &sequence.tokens[sequence.turn..],
+            finished: sequence.finished,
+            room,
+        };
+        environment.step(s, turn);
     }
 
     fn end(&mut self, s: usize) {
@@ -585,14 +568,10 @@ impl CacheUsage {
 }
 
 impl<'a> GenerationContext<'a> {
-    /// The draw at a position of response `s`, whose logits are in row `logits_row`.
+    /// The draw at a position of response `s`, whose logits are in `logits_row`.
     fn draw_request(&self, logits_row: usize, s: usize, position: usize) -> DrawRequest<'a> {
-        let GenerationRequest {
-            rows,
-            group,
-            sampling,
-            ..
-        } = *self.request;
+        let GenerationRequest { rows, group, .. } = *self.request;
+        let sampling = self.request.sampling;
         let is_early = position < sampling.min_tokens && !sampling.ignore_eos;
         DrawRequest {
             logits_row,

@@ -15,6 +15,7 @@ use super::backend::{Backend, BatchLimits, DecodeStep, DrawRequest, cpu_request}
 use super::sampling::DrawResult;
 use crate::batch::TokenBatch;
 use crate::fault::Result;
+use crate::model::executors::SlotPrompts;
 use crate::model::{Model, unwind_if_lost};
 
 /// A model with the tokens of each slot.
@@ -33,23 +34,20 @@ impl<'a> Uncached<'a> {
         }
     }
 
-    /// Samples next tokens. A draw's `logits_row` is the index of the sequence that it continues.
+    /// Samples next tokens. The `logits_row` of a draw is the index of the sequence that it continues.
     fn draw(&self, sequences: Vec<Arc<[u32]>>, draws: &[DrawRequest]) -> Result<Vec<DrawResult>> {
-        let Some(logits) = self.model.next_logits(&TokenBatch::unanswered(sequences)) else {
+        let Some(own) = self.model.last_logits(&TokenBatch::unanswered(sequences)) else {
             return Ok(vec![]);
         };
+        let logits = self.model.whole_logits(own);
         let vocabulary = logits.size()[1] as usize;
         let logits = Vec::<f32>::try_from(logits.to_kind(Kind::Float).contiguous().view(-1))?;
         let requests: Vec<_> = draws
             .iter()
             .map(|next| cpu_request(next, 0, self.request.stream()))
             .collect();
-        Ok(sample::sample_rows(
-            &logits,
-            vocabulary,
-            &self.request.rule(),
-            &requests,
-        ))
+        let rule = self.request.rule();
+        Ok(sample::sample_rows(&logits, vocabulary, &rule, &requests))
     }
 }
 
@@ -62,42 +60,25 @@ impl Backend for Uncached<'_> {
         }
     }
 
-    fn prefill(
-        &mut self,
-        prompts: &[(usize, Arc<[u32]>)],
-        draws: &[DrawRequest],
-    ) -> Result<Vec<DrawResult>> {
-        self.slots.extend(
-            prompts
-                .iter()
-                .map(|(slot, tokens)| (*slot, tokens.to_vec())),
-        );
-        self.draw(
-            prompts.iter().map(|(_, tokens)| tokens.clone()).collect(),
-            draws,
-        )
+    fn prefill(&mut self, prompts: SlotPrompts, draws: &[DrawRequest]) -> Result<Vec<DrawResult>> {
+        for (slot, tokens) in prompts {
+            self.slots.insert(*slot, tokens.to_vec());
+        }
+        let sequences = prompts.iter().map(|(_, tokens)| tokens.clone());
+        self.draw(sequences.collect(), draws)
     }
 
     fn step(&mut self, step: &DecodeStep) -> Result<Vec<DrawResult>> {
         for (token, place) in step.tokens.iter().zip(&step.places) {
             self.slots.entry(place.own.slot).or_default().push(*token);
         }
-        let (mut sequences, mut draws) = (vec![], vec![]);
-        for (logits_row, next) in step.draws.iter().enumerate() {
-            let place = step.places[next.logits_row];
+        let sequences = step.draws.iter().map(|draw| {
+            let place = step.places[draw.logits_row];
             let spans = place.context.into_iter().chain([place.own]);
-            sequences.push(
-                spans
-                    .flat_map(|span| &self.slots[&span.slot])
-                    .copied()
-                    .collect(),
-            );
-            draws.push(DrawRequest {
-                logits_row,
-                ..*next
-            });
-        }
-        self.draw(sequences, &draws)
+            let tokens = spans.flat_map(|span| &self.slots[&span.slot]);
+            tokens.copied().collect()
+        });
+        self.draw(sequences.collect(), &step.compact_draws())
     }
 
     fn release(&mut self, slot: usize) {
@@ -110,11 +91,6 @@ impl Backend for Uncached<'_> {
 }
 
 impl Model {
-    /// Next-token logits of each sequence, `[rows, vocabulary]`, on every rank of the last stage; none on the others.
-    fn next_logits(&self, rows: &TokenBatch) -> Option<Tensor> {
-        Some(self.whole_logits(self.last_logits(rows)?))
-    }
-
     /// Gathers vocabulary-parallel logits into `[rows, vocabulary]`.
     pub(super) fn whole_logits(&self, own: Tensor) -> Tensor {
         let tensor = &self.groups.tensor;

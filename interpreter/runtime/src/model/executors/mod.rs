@@ -4,7 +4,9 @@ pub(crate) mod cpu_decode;
 pub(crate) mod cuda_decode;
 pub(crate) mod train;
 
-use rlhf_checkpoint::layers::{AttentionConfig, AttentionOp, DeltaOp, Op};
+use std::sync::Arc;
+
+use rlhf_checkpoint::layers::{AttentionConfig, AttentionOp, Block, DeltaOp, Layer, Op};
 use rlhf_kernels::attention::{AttentionShape, TokenSlot};
 use rlhf_kernels::delta::{self, States};
 use tch::Tensor;
@@ -13,13 +15,19 @@ use crate::model::Model;
 use crate::model::ops::attention::kernel_shape;
 use crate::model::ops::linear::Weight;
 
+/// Prompts, each with its slot of the cache.
+pub(crate) type SlotPrompts<'p> = &'p [(usize, Arc<[u32]>)];
+
 impl Model {
+    /// The residual blocks of the local layers.
+    fn blocks(&self) -> impl Iterator<Item = &Block> {
+        let layers = self.layout.descriptions.iter();
+        layers.flat_map(|layer| &layer.blocks)
+    }
+
     /// The ops of the local layers, without the blocks' outputs.
     pub(crate) fn ops(&self) -> impl Iterator<Item = &Op> {
-        self.layout
-            .descriptions
-            .iter()
-            .flat_map(|layer| layer.ops())
+        self.layout.descriptions.iter().flat_map(Layer::ops)
     }
 
     pub(crate) fn attention_ops(&self) -> impl Iterator<Item = &AttentionOp> {

@@ -119,9 +119,7 @@ impl TrainExecutor {
     pub fn forward(&self, model: &Model, mut observers: Observers) -> Tensor {
         let mut x = self.input(model);
         for (index, params) in model.layers(0..model.layout.layers.len()) {
-            x = self
-                .layer(model, index, &params, x, Mode::Inference, &mut observers)
-                .0;
+            (x, _) = self.layer(model, index, &params, x, Mode::Inference, &mut observers);
         }
         self.output(model, x)
     }
@@ -142,27 +140,19 @@ impl TrainExecutor {
             state: None,
         };
         for (index, params) in model.layers(0..model.layout.layers.len()) {
-            let (output, blocks) = self.layer(
-                model,
-                index,
-                &params,
-                x.shallow_clone(),
-                mode,
-                &mut observers,
-            );
+            let input = x.shallow_clone();
+            let (output, blocks) = self.layer(model, index, &params, input, mode, &mut observers);
             layers.push(match mode {
                 Mode::Inference => SavedLayer::Input(x),
                 Mode::Training => SavedLayer::Blocks(blocks),
             });
             x = output;
         }
-        (
-            self.output(model, x),
-            Activations {
-                layers,
-                router_stats,
-            },
-        )
+        let saved = Activations {
+            layers,
+            router_stats,
+        };
+        (self.output(model, x), saved)
     }
 
     /// Accumulates the gradients of all parameters below the final norm, and frees activations layer by layer.
@@ -190,15 +180,8 @@ impl TrainExecutor {
             let blocks = match saved {
                 SavedLayer::Blocks(blocks) => blocks,
                 SavedLayer::Input(x) => {
-                    self.layer(
-                        model,
-                        index,
-                        &params,
-                        x,
-                        Mode::Training,
-                        &mut Observers::default(),
-                    )
-                    .1
+                    let none = &mut Observers::default();
+                    self.layer(model, index, &params, x, Mode::Training, none).1
                 }
             };
             d_x = self.layer_backward(
@@ -258,13 +241,8 @@ impl TrainExecutor {
         let (layer, mut pending) = (&model.layout.descriptions[index], vec![]);
         for (position, block) in layer.blocks.iter().enumerate().rev() {
             let (rows, saved) = (self.rows(model, index, position), &saved[position]);
-            let d_normed = self.block_backward(
-                block,
-                (params, grads),
-                saved,
-                &selected(&d_x, rows),
-                d_balance,
-            );
+            let d_out = selected(&d_x, rows);
+            let d_normed = self.block_backward(block, (params, grads), saved, &d_out, d_balance);
             pending.push((block, saved, rows, d_normed));
             // Parallel blocks all start from the gradient of the layer's output.
             if layer.is_parallel && position > 0 {
@@ -301,18 +279,15 @@ impl TrainExecutor {
         for (position, node) in block.ops.iter().enumerate() {
             let mut inputs: Vec<Tensor> =
                 node.inputs.iter().map(|id| value(&values, *id)).collect();
-            for id in node
-                .inputs
-                .iter()
-                .filter(|id| !is_saved(**id) && !block.reads_later(position, **id))
-            {
-                values[*id] = None;
+            for &id in &node.inputs {
+                if !is_saved(id) && !block.reads_later(position, id) {
+                    values[id] = None;
+                }
             }
             let mut observe = |state: &Tensor| {
-                observers
-                    .state
-                    .iter_mut()
-                    .for_each(|hook| hook(&node.op, params, state))
+                if let Some(hook) = &mut observers.state {
+                    hook(&node.op, params, state);
+                }
             };
             values[node.output] = Some(match &node.op {
                 Op::Linear(op) => Linear::new(op, params).forward(&inputs[0]),
@@ -321,10 +296,8 @@ impl TrainExecutor {
                 }
                 Op::GatedDelta(op) => {
                     observe(&inputs[0]);
-                    self.delta().forward(
-                        &inputs[0],
-                        &delta_weights(op, |id| params[id].matrix.dense()),
-                    )
+                    let weights = delta_weights(op, |id| params[id].matrix.dense());
+                    self.delta().forward(&inputs[0], &weights)
                 }
                 Op::Attention(op) => {
                     let (out, lse, saved) =
@@ -346,43 +319,33 @@ impl TrainExecutor {
             if self.tp.is_alone() && block.post_norm.is_none() {
                 return (linear.forward_onto(residual, x), None);
             }
-            added(
-                block,
-                params,
-                biased(self.tp.reduce(linear.product(x)), linear.bias()),
-                residual,
-            )
+            let out = biased(self.tp.reduce(linear.product(x)), linear.bias());
+            added(block, params, out, residual)
         };
         let ((sum, unnormed), output) = match &block.output {
             Output::Linear(op) => (row_parallel(op, &x), SavedOutput::Linear),
             Output::Mlp(op) => {
                 let up = Linear::new(&op.up, params).forward(&x);
-                (
-                    row_parallel(&op.down, &mlp::activate(op, &up)),
-                    SavedOutput::Mlp(up),
-                )
+                let sum = row_parallel(&op.down, &mlp::activate(op, &up));
+                (sum, SavedOutput::Mlp(up))
             }
             Output::Moe(op) => {
                 let (partial, saved) = moe::forward(op, params, &x);
                 if let Some(stats) = &mut observers.router_stats {
                     stats.add(&saved.routes, self.repeated);
                 }
-                (
-                    added(block, params, self.tp.reduce(partial), residual),
-                    SavedOutput::Moe(Box::new(saved)),
-                )
+                let sum = added(block, params, self.tp.reduce(partial), residual);
+                (sum, SavedOutput::Moe(Box::new(saved)))
             }
         };
-        (
-            sum,
-            SavedBlock {
-                input,
-                values,
-                attention,
-                output,
-                unnormed,
-            },
-        )
+        let saved = SavedBlock {
+            input,
+            values,
+            attention,
+            output,
+            unnormed,
+        };
+        (sum, saved)
     }
 
     /// The gradient of the pre-norm's output in this rank's rows, given that of the residual after the block.
@@ -394,23 +357,18 @@ impl TrainExecutor {
         d_residual: &Tensor,
         d_balance: Option<&Tensor>,
     ) -> Tensor {
-        let d_out = self.tp.gather(
-            &match block.post_norm.as_ref().zip(saved.unnormed.as_ref()) {
-                None => d_residual.shallow_clone(),
-                Some((op, unnormed)) => {
-                    let mut d_unnormed = d_residual.zeros_like();
-                    norm::backward(op, params, grads, unnormed, d_residual, &mut d_unnormed);
-                    d_unnormed
-                }
-            },
-        );
-        let normed = LazyCell::new(|| self.normed(block, params, &saved.input));
-        let input = |id| {
-            if id == INPUT {
-                normed.shallow_clone()
-            } else {
-                value(&saved.values, id)
+        let d_out = match block.post_norm.as_ref().zip(saved.unnormed.as_ref()) {
+            None => self.tp.gather(d_residual),
+            Some((op, unnormed)) => {
+                let mut d_unnormed = d_residual.zeros_like();
+                norm::backward(op, params, grads, unnormed, d_residual, &mut d_unnormed);
+                self.tp.gather(&d_unnormed)
             }
+        };
+        let normed = LazyCell::new(|| self.normed(block, params, &saved.input));
+        let input = |id| match id {
+            INPUT => normed.shallow_clone(),
+            _ => value(&saved.values, id),
         };
         let mut d_values: Vec<Option<Tensor>> = block.widths.iter().map(|_| None).collect();
         let x = input(block.result());
@@ -447,28 +405,21 @@ impl TrainExecutor {
                 Op::GatedDelta(op) => {
                     let weights = delta_weights(op, |id| params[id].matrix.dense());
                     let mut d_weights = delta_weights(op, |id| grads[id].dense());
-                    vec![self.delta().backward(
-                        &input(node.inputs[0]),
-                        &weights,
-                        &d_y,
-                        &mut d_weights,
-                    )]
+                    let x = input(node.inputs[0]);
+                    vec![self.delta().backward(&x, &weights, &d_y, &mut d_weights)]
                 }
                 Op::Attention(op) => {
                     let saved = attention.next().expect("training saves every attention op");
                     let d_lse = op.lse.and_then(|id| d_values[id].take());
-                    vec![
-                        self.plan(op)
-                            .backward(op, (params, grads), &self.rope, saved, d_y, d_lse),
-                    ]
+                    let plan = self.plan(op);
+                    vec![plan.backward(op, (params, grads), &self.rope, saved, d_y, d_lse)]
                 }
             };
             for (id, d_input) in node.inputs.iter().zip(d_inputs) {
-                d_values[*id] = d_values[*id]
-                    .take()
-                    .into_iter()
-                    .chain([d_input])
-                    .reduce(|a, b| a + b);
+                d_values[*id] = Some(match d_values[*id].take() {
+                    Some(sum) => sum + d_input,
+                    None => d_input,
+                });
             }
         }
         self.tp.reduce(value(&d_values, INPUT))

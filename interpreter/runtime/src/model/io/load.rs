@@ -13,7 +13,7 @@ use crate::model::architecture::{SCALAR_HEAD, classification};
 use crate::model::config::Config;
 use crate::model::io::checkpoint_tensor::{CheckpointTensor, INCOMPLETE};
 use crate::model::io::rectangle::Rectangle;
-use crate::model::io::tensor_order::FormLayout as _;
+use crate::model::io::tensor_order::read_rectangle;
 use crate::model::io::weight_files::{SavedTensor, TensorSource, WeightFiles};
 use crate::model::lora::merge_loss::MergeLoss;
 use crate::model::lora::peft::PeftAdapter;
@@ -168,7 +168,7 @@ impl Checkpoint {
             let message = format!("`{dir}` is a {class}, without a language head");
             return Err(Fault::new(message).help("`scalar(…)` reads it"));
         }
-        self.model(dtype, part)
+        self.load(dtype, part, None)
     }
 
     /// Loads a shard of the scalar model, without the LM head. A sequence classifier's head is read; on a language model a new one
@@ -178,7 +178,7 @@ impl Checkpoint {
         let head = format!("{SCALAR_HEAD}.weight");
         let is_changed = self.peft.as_ref().is_some_and(|c| c.replaces(&head));
         if stored == HeadKind::Scalar || is_changed {
-            return self.model(dtype, part);
+            return self.load(dtype, part, None);
         }
         let model = self.load(dtype, part, Some(&head))?;
         init::fill_head(&model, draws);
@@ -189,12 +189,9 @@ impl Checkpoint {
     pub fn weight_files(self, whole: &Config, dtype: Dtype, writers: usize) -> Result<WeightFiles> {
         let stored_name = |name: &str| match self.locations.get(name) {
             Some(location) => {
-                let parts = location
-                    .tensor
-                    .name
-                    .split('.')
-                    .filter(|part| *part == composite::DECODER || !WRAPPERS.contains(part));
-                parts.collect::<Vec<_>>().join(".")
+                let parts = location.tensor.name.split('.');
+                let kept = |part: &&str| *part == composite::DECODER || !WRAPPERS.contains(part);
+                parts.filter(kept).collect::<Vec<_>>().join(".")
             }
             None => composite::module_name(self.config.composite, name),
         };
@@ -222,10 +219,6 @@ impl Checkpoint {
             });
         }
         Ok(WeightFiles::of(layout, tensors, writers))
-    }
-
-    fn model(&self, dtype: Dtype, part: &ModelPart) -> Result<Model> {
-        self.load(dtype, part, None)
     }
 
     /// Loads all stored parameters. Only the one named `drawn` may be missing: the caller initializes it.
@@ -263,10 +256,8 @@ impl Checkpoint {
                     .transpose();
             }
             if last.0 != parameter.name {
-                last = (
-                    parameter.name.clone(),
-                    self.parameter(parameter, model.dtype, BaseFormat::Full)?,
-                );
+                let whole = self.parameter(parameter, model.dtype, BaseFormat::Full)?;
+                last = (parameter.name.clone(), whole);
             }
             Ok(last.1.as_ref().map(|whole| wanted.of(whole)))
         })
@@ -296,10 +287,8 @@ impl Checkpoint {
         base: BaseFormat,
     ) -> Result<Option<Tensor>> {
         let replaced = self.peft.as_ref().map(|peft| peft.replacement(parameter));
-        let stored = match (
-            replaced.transpose()?.flatten(),
-            self.location(&parameter.name),
-        ) {
+        let replaced = replaced.transpose()?.flatten();
+        let stored = match (replaced, self.location(&parameter.name)) {
             (Some(replaced), _) => replaced,
             (None, Some(location)) => {
                 let shape = &parameter.extent.whole[..];
@@ -343,11 +332,9 @@ impl Checkpoint {
         location.tensor.expect(&location.shape(parameter))?;
         let index = location.stack(parameter).map_or(0, |stack| stack.index);
         let first = index as i64 * whole.iter().product::<i64>();
-        parameter
-            .form
-            .read_rectangle(whole, wanted, |columns, stored| {
-                location.tensor.rectangle((first, columns), stored)
-            })
+        read_rectangle(parameter.form, whole, wanted, |columns, stored| {
+            location.tensor.rectangle((first, columns), stored)
+        })
     }
 
     fn read_choice_biases(&mut self) -> Result<()> {
@@ -361,11 +348,8 @@ impl Checkpoint {
                     .help(INCOMPLETE)
             })?;
             location.tensor.expect(&[routing.experts as i64])?;
-            routing.biases[layer] = location
-                .tensor
-                .whole()?
-                .to_kind(tch::Kind::Float)
-                .try_into()?;
+            let biases = location.tensor.whole()?;
+            routing.biases[layer] = biases.to_kind(tch::Kind::Float).try_into()?;
         }
         Ok(())
     }
@@ -483,13 +467,10 @@ impl Checkpoint {
             match self.location(name) {
                 Some(location) => location.tensor.expect(&location.shape(parameter))?,
                 None if is_replaced || drawn == Some(name) => {}
-                None => missing.push(
-                    parameter
-                        .stack
-                        .as_ref()
-                        .filter(|stack| stack.is_required)
-                        .map_or(name, |stack| &stack.name),
-                ),
+                None => missing.push(match &parameter.stack {
+                    Some(stack) if stack.is_required => &stack.name,
+                    _ => name,
+                }),
             }
         }
         missing.dedup();

@@ -66,13 +66,8 @@ impl Rectangle {
         };
         let (tensor, ranges) = label.strip_suffix(']')?.rsplit_once('[')?;
         let (rows, columns) = ranges.split_once(',')?;
-        Some((
-            tensor,
-            Rectangle {
-                rows: range(rows)?,
-                columns: range(columns)?,
-            },
-        ))
+        let (rows, columns) = (range(rows)?, range(columns)?);
+        Some((tensor, Rectangle { rows, columns }))
     }
 
     /// A view of these rows and columns of a vector or a matrix, `[rows, columns]`.
@@ -99,12 +94,8 @@ impl Rectangle {
             .iter()
             .filter_map(|(part, source)| Some((self.overlap(part)?, part, source)));
         let overlaps: Vec<_> = overlaps.collect();
-        if overlaps
-            .iter()
-            .map(|(overlap, ..)| overlap.area())
-            .sum::<i64>()
-            != self.area()
-        {
+        let covered: i64 = overlaps.iter().map(|(overlap, ..)| overlap.area()).sum();
+        if covered != self.area() {
             return Ok(None);
         }
         let mut all = None;

@@ -21,15 +21,9 @@ pub(crate) fn write_tensors(
     let failure = OnceCell::new();
     let written = replace(dir, name, |path| {
         let format = HashMap::from([("format".to_string(), "pt".to_string())]);
-        let tensors = tensors.into_iter().map(|(name, bytes)| {
-            (
-                name,
-                Serialized {
-                    bytes,
-                    failure: &failure,
-                },
-            )
-        });
+        let failure = &failure;
+        let serialized = |(name, bytes)| (name, Serialized { bytes, failure });
+        let tensors = tensors.into_iter().map(serialized);
         serialize_to_file(tensors, Some(format), path).map_err(|e| match e {
             safetensors::SafeTensorError::IoError(e) => e,
             other => std::io::Error::other(other),

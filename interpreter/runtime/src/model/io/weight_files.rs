@@ -10,7 +10,7 @@ use tch::{Kind, Tensor};
 use crate::fault::Result;
 use crate::model::io::checkpoint_tensor::CheckpointTensor;
 use crate::model::io::save::{self, LazyTensor};
-use crate::model::io::tensor_order::FormLayout as _;
+use crate::model::io::tensor_order::to_stored;
 use crate::model::params::map::ParameterMap;
 use crate::model::params::weights::Parameter;
 use crate::model::{Config, Dtype, Model, ModelShard};
@@ -68,11 +68,8 @@ impl SavedTensor {
                 ),
             };
             // The model orders experts as the stacked tensor does.
-            match parameters
-                .last_mut()
-                .filter(|last| last.name == name)
-                .map(|last| &mut last.source)
-            {
+            let same = parameters.last_mut().filter(|last| last.name == name);
+            match same.map(|last| &mut last.source) {
                 Some(TensorSource::Parameters(earlier)) => earlier.push(index),
                 _ => parameters.push(SavedTensor {
                     name,
@@ -156,9 +153,8 @@ impl WeightFiles {
     ) -> Result<()> {
         let parameter = |index: &usize| {
             let parameter = &self.layout.parameters[*index];
-            Ok(parameter
-                .form
-                .stored(&whole(parameter)?.reshape(&parameter.slot.shape[..])))
+            let values = whole(parameter)?.reshape(&parameter.slot.shape[..]);
+            Ok(to_stored(parameter.form, &values))
         };
         let values = |tensor: &SavedTensor| match &tensor.source {
             TensorSource::Parameters(indices) => match &indices[..] {
@@ -173,10 +169,8 @@ impl WeightFiles {
         };
         let values = &values;
         let tensors = self.files[file].iter().map(|t| {
-            (
-                t.name.clone(),
-                LazyTensor::fallible(t.kind, &t.shape, move || values(t)),
-            )
+            let lazy = LazyTensor::fallible(t.kind, &t.shape, move || values(t));
+            (t.name.clone(), lazy)
         });
         save::write_tensors(dir, &self.name(file), tensors.collect())
     }

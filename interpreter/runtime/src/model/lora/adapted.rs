@@ -16,7 +16,6 @@ use crate::model::lora::peft::PeftAdapter;
 use crate::model::ops::linear::LoraTerm;
 use crate::model::ops::wide;
 use crate::model::parallel::zero::{Storage, length};
-use crate::model::params::extent::SliceTensor as _;
 use crate::model::params::map::ParameterMap;
 use crate::model::params::weights::{Cursor, Parameter, Slot};
 use crate::model::{Config, Dtype, LoraConfig, Model, WeightInit, unwind_if_lost};
@@ -115,32 +114,25 @@ impl LocalAdapters {
                 .map(|shape| cursor.slot(&shape));
             for (e, modules) in (0..).zip(experts) {
                 for (i, (parameter, target)) in (0..).zip(modules) {
-                    links.extend(module_links(
-                        map,
-                        (parameter, target),
-                        &term,
-                        e * ranks + i * map.rank,
-                        [row(parameter), i * map.rank],
-                    ));
+                    let first = e * ranks + i * map.rank;
+                    let corner = [row(parameter), i * map.rank];
+                    links.extend(module_links(map, (parameter, target), &term, first, corner));
                 }
             }
             terms.insert(slot.offset, term);
         }
-        let head = map
-            .head
-            .as_ref()
-            .zip(scalar_head(layout))
-            .map(|(flat, parameter)| {
-                let working = cursor.slot(&flat.shape);
-                links.push(WorkingCopyLink::new(
-                    (flat, [0, 0]),
-                    (&working, [0, 0]),
-                    [1, flat.shape[1]],
-                    1.0,
-                    parameter,
-                ));
-                working
-            });
+        let head = map.head.as_ref().zip(scalar_head(layout));
+        let head = head.map(|(flat, parameter)| {
+            let working = cursor.slot(&flat.shape);
+            links.push(WorkingCopyLink::new(
+                (flat, [0, 0]),
+                (&working, [0, 0]),
+                [1, flat.shape[1]],
+                1.0,
+                parameter,
+            ));
+            working
+        });
         LocalAdapters {
             working: Tensor::zeros([cursor.0], like),
             adapters,
@@ -275,11 +267,8 @@ impl Model {
         {
             let (_, merged) = self.merged_piece(parameter)?;
             let (_, base) = self.base_piece(parameter)?;
-            loss.add(
-                &(&merged - &base),
-                &base,
-                &merged.to_kind(self.dtype.kind()),
-            );
+            let rounded = merged.to_kind(self.dtype.kind());
+            loss.add(&(&merged - &base), &base, &rounded);
         }
         loss.share()
     }
@@ -349,7 +338,7 @@ impl Model {
                         .a
                         .view(flat)
                         .narrow(1, extent.columns.start, length(&extent.columns));
-                let [a, b] = [a, extent.rows_of(&target.b.view(flat))]
+                let [a, b] = [a, parameter.rows_of(&target.b.view(flat))]
                     .map(|factor| factor.to_device(self.device()));
                 piece(b.mm(&a)) * map.scale() + base
             }
@@ -371,10 +360,8 @@ impl Model {
 
     /// A new [`Model::flat`] with the adapters merged and NF4 layers dequantized.
     pub fn merged(&self, dtype: Dtype, device: Device) -> Tensor {
-        let flat = Tensor::empty(
-            [self.zero_shards.len(self.zero_shards.weights())],
-            (dtype.kind(), device),
-        );
+        let len = self.zero_shards.len(self.zero_shards.weights());
+        let flat = Tensor::empty([len], (dtype.kind(), device));
         for (at, piece) in self.merged_pieces() {
             flat.narrow(0, at, piece.size()[0]).copy_(&piece);
         }

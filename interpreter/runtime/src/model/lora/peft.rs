@@ -17,7 +17,7 @@ use crate::model::ModelShard;
 use crate::model::config::Config;
 use crate::model::io::load::full_name;
 use crate::model::io::tensor_file::{RawTensor, SafetensorsFile};
-use crate::model::io::tensor_order::FormLayout as _;
+use crate::model::io::tensor_order::from_stored;
 use crate::model::params::map::ParameterMap;
 use crate::model::params::weights::Parameter;
 use crate::model::{Adapters, Dtype};
@@ -84,10 +84,8 @@ impl PeftAdapter {
         let known = parameter_names(&layout);
         let is_known = |name: &str| known.contains(name);
         for tensor in tensors {
-            if config
-                .composite
-                .is_some_and(|class| class.is_other(&tensor.name))
-            {
+            let name = &tensor.name;
+            if config.composite.is_some_and(|class| class.is_other(name)) {
                 peft.expect_zero(&tensor)?;
             } else {
                 peft.add_tensor(tensor, config, &is_known)?;
@@ -222,7 +220,7 @@ impl PeftAdapter {
     pub(crate) fn replacement(&self, parameter: &Parameter) -> Result<Option<Tensor>> {
         let read = |tensor: &RawTensor| tensor.read(&parameter.form.shape(&parameter.extent.whole));
         let stored = self.whole.get(&parameter.name).map(read).transpose()?;
-        Ok(stored.map(|stored| parameter.form.read(&stored)))
+        Ok(stored.map(|stored| from_stored(parameter.form, &stored)))
     }
 
     /// Merges the adapter into the `stored` parameter. Both are whole and in the decoder's layout; the result is not yet rounded to
@@ -246,7 +244,7 @@ impl PeftAdapter {
         let stored = stored.to_kind(dtype.kind()).to_kind(Kind::Float);
         let factor = change.scale.factor;
         if let (1, Some(bias)) = (shape.len(), &change.bias) {
-            let bias = parameter.form.read(&bias.read(shape)?);
+            let bias = from_stored(parameter.form, &bias.read(shape)?);
             return Ok(stored + bias.to_kind(Kind::Float) * factor);
         }
         let [a, b] = self.factors(module, change, parameter)?;
@@ -262,7 +260,7 @@ impl PeftAdapter {
         let sum = base + product;
         let lengths = sum.linalg_norm(2.0, [1i64].as_slice(), true, Kind::Float);
         let wanted = magnitude.read(&shape[..1])?;
-        let wanted = parameter.form.read(&wanted.to_kind(Kind::Float));
+        let wanted = from_stored(parameter.form, &wanted.to_kind(Kind::Float));
         Ok(sum * (wanted.unsqueeze(1) / lengths))
     }
 
@@ -362,7 +360,7 @@ impl PeftAdapter {
             ],
             // A matrix that is stored transposed has untransposed A and B.
             (None, Form::Transposed) => [all_a.shallow_clone(), all_b.shallow_clone()],
-            (None, form) => [all_a.shallow_clone(), form.read(&all_b)],
+            (None, form) => [all_a.shallow_clone(), from_stored(form, &all_b)],
         };
         self.latest.replace(Some((a.name.clone(), [all_a, all_b])));
         Ok(own)
@@ -398,13 +396,7 @@ fn matrices(
     module: &str,
     parameter: Option<&str>,
 ) -> Vec<(String, Option<ExpertBlock>)> {
-    let Some((names, routing)) = config
-        .family
-        .names
-        .experts
-        .as_ref()
-        .zip(config.routing.as_ref())
-    else {
+    let (Some(names), Some(routing)) = (&config.family.names.experts, &config.routing) else {
         return vec![(module.into(), None)];
     };
     if let Some(layer) = module.strip_suffix(ROUTER) {
@@ -419,19 +411,14 @@ fn matrices(
     let (experts, parts) = (routing.experts as i64, projections.len() as i64);
     let of_expert = |expert| {
         (0..).zip(*projections).map(move |(part, projection)| {
-            let module = format!(
-                "{layer}{}{expert}.{}",
-                names.expert, names.projections[*projection]
-            );
-            (
-                module,
-                Some(ExpertBlock {
-                    expert,
-                    experts,
-                    part,
-                    parts,
-                }),
-            )
+            let (prefix, name) = (names.expert, names.projections[*projection]);
+            let block = ExpertBlock {
+                expert,
+                experts,
+                part,
+                parts,
+            };
+            (format!("{layer}{prefix}{expert}.{name}"), Some(block))
         })
     };
     (0..experts).flat_map(of_expert).collect()

@@ -15,7 +15,7 @@ use tch::Tensor;
 use crate::fault::Result;
 use crate::model::architecture::SCALAR_HEAD;
 use crate::model::io::save::{self, LazyTensor};
-use crate::model::io::tensor_order::FormLayout as _;
+use crate::model::io::tensor_order::to_stored;
 use crate::model::lora::adapters::{AdapterMap, Adapters, TargetModule, linears};
 use crate::model::names::Form;
 use crate::model::{BaseFormat, ModelShard, ParameterMap};
@@ -56,22 +56,16 @@ impl Adapters {
             .iter()
             .map(|(layer, t)| (format!("{layer}{ROUTER}"), *t));
         let mut tensors = Vec::new();
-        for (module, target) in targets
-            .modules
-            .iter()
-            .map(|t| (t.module.clone(), *t))
-            .chain(routers)
-        {
+        let modules = targets.modules.iter().map(|t| (t.module.clone(), *t));
+        for (module, target) in modules.chain(routers) {
             let b = target.b.view(&self.flat);
             // B's rows are W's; a W that is stored transposed has the same A and B.
             let b = match target.form {
                 Form::Transposed => b,
-                form => form.stored(&b),
+                form => to_stored(form, &b),
             };
-            tensors.push((
-                named(&module, "lora_A."),
-                LazyTensor::of(target.a.view(&self.flat)),
-            ));
+            let a = target.a.view(&self.flat);
+            tensors.push((named(&module, "lora_A."), LazyTensor::of(a)));
             tensors.push((named(&module, "lora_B."), LazyTensor::of(b)));
         }
         for (&(layer, index), stack) in &targets.stacks {
@@ -81,16 +75,12 @@ impl Adapters {
                 format!("{layer}{EXPERTS}")
             };
             let [a, b] = self.stacked(stack, STACKED[index].1.len() as i64);
-            tensors.extend([
-                (named(&module, "lora_A."), a),
-                (named(&module, "lora_B."), b),
-            ]);
+            tensors.push((named(&module, "lora_A."), a));
+            tensors.push((named(&module, "lora_B."), b));
         }
         if let Some(place) = &map.head {
-            tensors.push((
-                named(SCALAR_HEAD, ""),
-                LazyTensor::of(place.view(&self.flat)),
-            ));
+            let head = LazyTensor::of(place.view(&self.flat));
+            tensors.push((named(SCALAR_HEAD, ""), head));
         }
         save::write_tensors(dir, files::ADAPTER_WEIGHTS, tensors)?;
         if held == BaseFormat::Nf4 || !targets.stacks.is_empty() {
@@ -107,12 +97,8 @@ impl Adapters {
     /// A `[experts · r, in]` and B `[parts · out, r · experts]` of a stack with `parts` matrices per expert, where r is `parts`
     /// times the rank. An expert's B is block-diagonal; matrices that are not targets get zeros.
     fn stacked<'s>(&'s self, stack: &'s StackedTargets, parts: i64) -> [LazyTensor<'s>; 2] {
-        let experts = self
-            .map
-            .whole
-            .routing
-            .as_ref()
-            .map_or(0, |r| r.experts as i64);
+        let routing = self.map.whole.routing.as_ref();
+        let experts = routing.map_or(0, |routing| routing.experts as i64);
         let (rank, first) = (self.map.rank, stack[0].0);
         let (inputs, outputs) = (first.a.shape[1], first.b.shape[0]);
         let like = (self.flat.kind(), tch::Device::Cpu);
@@ -155,11 +141,8 @@ impl AdapterMap {
                 }) => {
                     for (index, (_, own)) in STACKED.iter().enumerate() {
                         if let Some(part) = own.iter().position(|p| *p == projection) {
-                            all.stacks.entry((layer, index)).or_default().push((
-                                target,
-                                expert,
-                                part as i64,
-                            ));
+                            let stack = all.stacks.entry((layer, index)).or_default();
+                            stack.push((target, expert, part as i64));
                         }
                     }
                 }

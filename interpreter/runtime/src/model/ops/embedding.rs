@@ -43,10 +43,8 @@ impl EmbeddingLookup {
     pub fn forward(&self, model: &Model, tp: &TensorParallel) -> Tensor {
         let mut x = model.weights.embed.index_select(0, &self.ids);
         if let Some(tokens) = &self.tokens {
-            let mut partial = Tensor::zeros(
-                [tp.tokens(), model.config.hidden as i64],
-                (x.kind(), x.device()),
-            );
+            let shape = [tp.tokens(), model.config.hidden as i64];
+            let mut partial = Tensor::zeros(shape, (x.kind(), x.device()));
             x = tp.reduce(partial.index_copy_(0, tokens, &x));
         }
         if let Some(scale) = model.embed_scale() {

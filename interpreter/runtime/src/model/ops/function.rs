@@ -44,21 +44,12 @@ fn apply(function: Function, inputs: &[Tensor], params: &[Tensor]) -> Tensor {
                     x
                 }
             });
-            let parts = [
-                Tensor::cat(&[q_rope, q.narrow(2, 0, nope)], 2),
-                Tensor::cat(
-                    &[k_rope.expand([-1, heads, -1], false), kv.narrow(2, 0, nope)],
-                    2,
-                ),
-                kv.slice(2, nope, None, 1),
-            ];
-            Tensor::cat(
-                &parts.map(|part| {
-                    part.constant_pad_nd([0, dim - part.size()[2]])
-                        .flatten(1, 2)
-                }),
-                1,
-            )
+            let k_rope = k_rope.expand([-1, heads, -1], false);
+            let q = Tensor::cat(&[q_rope, q.narrow(2, 0, nope)], 2);
+            let k = Tensor::cat(&[k_rope, kv.narrow(2, 0, nope)], 2);
+            let v = kv.slice(2, nope, None, 1);
+            let padded = |x: Tensor| x.constant_pad_nd([0, dim - x.size()[2]]).flatten(1, 2);
+            Tensor::cat(&[q, k, v].map(padded), 1)
         }
         Function::TruncateHeads { dim, kept } => {
             let heads = inputs[0].unflatten(1, [-1, dim as i64]);
@@ -95,10 +86,9 @@ pub(crate) fn backward(
             let projection = (&output * &chunk[inputs.len()]).sum(output.kind());
             Tensor::run_backward(&[projection], &leaves, false, false)
         });
-        parts
-            .iter_mut()
-            .zip(gradients)
-            .for_each(|(parts, gradient)| parts.push(gradient));
+        for (parts, gradient) in parts.iter_mut().zip(gradients) {
+            parts.push(gradient);
+        }
     }
     let d_params = parts.split_off(inputs.len()).into_iter();
     let d_params = d_params.filter_map(|parts| parts.into_iter().reduce(|a, b| a + b));

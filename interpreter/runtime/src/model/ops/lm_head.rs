@@ -182,7 +182,6 @@ impl SoftmaxBuffer {
         SoftmaxBuffer {
             tokens,
             rows,
-
             normalized: buffer(wide(hidden.kind())),
             derivative: None,
         }

@@ -79,11 +79,8 @@ pub fn logits_kind(kind: Kind, device: Device) -> Kind {
 
 /// `hidden · weightᵀ` in [`logits_kind`].
 pub fn logits(hidden: &Tensor, weight: &Tensor) -> Tensor {
-    product(
-        hidden,
-        &weight.tr(),
-        logits_kind(hidden.kind(), hidden.device()),
-    )
+    let kind = logits_kind(hidden.kind(), hidden.device());
+    product(hidden, &weight.tr(), kind)
 }
 
 /// [`logits`] on a GPU, written into `out` and returned.

@@ -53,15 +53,13 @@ pub(crate) fn forward(op: &MoeOp, params: &[Weight], x: &Tensor) -> (Tensor, Sav
         };
         (up, gate)
     });
-    (
-        sum,
-        SavedMoe {
-            routes,
-            dispatch,
-            up,
-            shared,
-        },
-    )
+    let saved = SavedMoe {
+        routes,
+        dispatch,
+        up,
+        shared,
+    };
+    (sum, saved)
 }
 
 impl SavedMoe {
@@ -82,19 +80,12 @@ impl SavedMoe {
         let d_out = d_y.index_select(0, &dispatch.tokens);
         let weights = dispatch.weights(&self.routes);
         let d_unweighted = dispatch.grouped(down, &d_out, Linear::backward_input);
-        let through_bias = op
-            .experts
-            .down
-            .bias
-            .filter(|_| op.experts.down.owns_bias)
-            .map(|_| {
-                dispatch.grouped(down, &d_out, |expert, d_out| {
-                    let biased = expert
-                        .bias()
-                        .map_or_else(|| d_out.zeros_like(), |bias| d_out * bias);
-                    biased.sum_dim_intlist(1, false, kind)
-                })
-            });
+        let dot_bias = |expert: &Linear, d_out: &Tensor| {
+            let bias = expert.bias().expect("all experts have a bias if one has");
+            (d_out * bias).sum_dim_intlist(1, false, kind)
+        };
+        let adds_bias = op.experts.down.bias.is_some() && op.experts.down.owns_bias;
+        let through_bias = adds_bias.then(|| dispatch.grouped(down, &d_out, dot_bias));
         let d_activated = (&d_unweighted * &weights).to_kind(x.kind());
         let (d_up, activated) = mlp::activate_backward(&op.experts, &self.up, d_activated);
         dispatch.backward_weights(
@@ -122,10 +113,8 @@ impl SavedMoe {
         let _ = d_weights.index_copy_(0, &dispatch.order, &d_local);
         let d_weights = tp.all_reduce(d_weights).view_as(&self.routes.weights);
         let d_logits = self.routes.backward(d_weights, d_balance).to_kind(x.kind());
-        [
-            d_x,
-            Linear::new(&op.logits, params).backward(grads, x, &d_logits),
-        ]
+        let d_router = Linear::new(&op.logits, params).backward(grads, x, &d_logits);
+        [d_x, d_router]
     }
 }
 
@@ -178,13 +167,11 @@ impl Dispatch {
     /// Each expert that has copies, with the first of them and their number.
     fn segments<'w>(&self, stacked: Linear<'w>) -> impl Iterator<Item = (Linear<'w>, i64, i64)> {
         let mut end = 0;
-        self.counts
-            .iter()
-            .enumerate()
-            .filter_map(move |(e, &count)| {
-                end += count;
-                (count > 0).then_some((stacked.expert(e, self.counts.len()), end - count, count))
-            })
+        let counts = self.counts.iter().enumerate();
+        counts.filter_map(move |(e, &count)| {
+            end += count;
+            (count > 0).then_some((stacked.expert(e, self.counts.len()), end - count, count))
+        })
     }
 
     /// A grouped GEMM: `product` of each expert with its copies, concatenated.
@@ -203,11 +190,8 @@ impl Dispatch {
 
     fn backward_weights(&self, stacked: Linear, grads: &[GradBuffer], x: &Tensor, d_y: &Tensor) {
         for (expert, first, count) in self.segments(stacked) {
-            expert.backward_weights(
-                grads,
-                &x.narrow(0, first, count),
-                &d_y.narrow(0, first, count),
-            );
+            let [x, d_y] = [x, d_y].map(|all| all.narrow(0, first, count));
+            expert.backward_weights(grads, &x, &d_y);
         }
     }
 }

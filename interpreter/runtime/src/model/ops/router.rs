@@ -45,11 +45,8 @@ impl Routes {
                 };
                 let grouped = biased.unflatten(1, [groups as i64, -1]);
                 let merits = top(&grouped, 2).0.sum_dim_intlist(-1, false, kind);
-                let mask = merits.full_like(f64::NEG_INFINITY).scatter_value(
-                    1,
-                    &top(&merits, top_groups).1,
-                    0.0,
-                );
+                let excluded = merits.full_like(f64::NEG_INFINITY);
+                let mask = excluded.scatter_value(1, &top(&merits, top_groups).1, 0.0);
                 (scores, (grouped + mask.unsqueeze(2)).flatten(1, 2))
             }
         };
@@ -113,10 +110,9 @@ pub(crate) fn route_row(op: &MoeOp, logits: &[f32]) -> Vec<(usize, f32)> {
         Scoring::Sigmoid { groups, top_groups } => {
             let scores: Vec<f32> = logits.iter().copied().map(sigmoid).collect();
             let mut biased = scores.clone();
-            biased
-                .iter_mut()
-                .zip(&op.selection_bias)
-                .for_each(|(score, bias)| *score += bias);
+            for (score, bias) in biased.iter_mut().zip(&op.selection_bias) {
+                *score += bias;
+            }
             let each = biased.len() / groups;
             let merit = |group: &[f32]| top_k(group, 2).iter().map(|e| group[*e]).sum();
             let merits: Vec<f32> = biased.chunks(each).map(merit).collect();

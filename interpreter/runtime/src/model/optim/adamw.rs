@@ -174,13 +174,8 @@ impl AdamW {
                     moments: [&self.first, &self.second].map(own),
                 };
                 let gradient = gradient.narrow(0, span.gradient, span.len);
-                expect_kernel(variant(&gradient).adamw(
-                    &rule,
-                    self.steps,
-                    norm,
-                    &gradient,
-                    &mut buffers,
-                ));
+                let kernels = variant(&gradient);
+                expect_kernel(kernels.adamw(&rule, self.steps, norm, &gradient, &mut buffers));
                 at += span.len;
             }
         }

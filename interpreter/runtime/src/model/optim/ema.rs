@@ -47,25 +47,18 @@ impl Ema {
     /// [`Ema::step`] for the range that begins at element `at` and has the length of `toward`.
     pub fn step_from(&mut self, at: i64, model: &Model, toward: &Tensor, rate: f64) {
         let own = |all: &Tensor| all.narrow(0, at, toward.size()[0]);
-        let exact = &own(self.exact.as_ref().unwrap_or(model.flat()));
+        let exact = own(self.exact.as_ref().unwrap_or(model.flat()));
         let flat = &own(model.flat());
         if exact.kind() == Kind::Float
             && let Device::Cuda(ordinal) = exact.device()
         {
             let rounded = self.exact.as_ref().map(|_| flat.shallow_clone());
             let toward = toward.to_device(exact.device());
-            expect_kernel(blend(
-                ordinal,
-                &toward,
-                rate,
-                exact.shallow_clone(),
-                rounded,
-            ));
-            return;
+            return expect_kernel(blend(ordinal, &toward, rate, exact, rounded));
         }
         for (start, len) in sweep(toward) {
             let piece = |t: &Tensor| t.narrow(0, start, len);
-            let mut weights = piece(exact);
+            let mut weights = piece(&exact);
             // The other model's master weights may be offloaded to the host with its optimizer.
             let toward = piece(toward).to_device(weights.device());
             let _ = weights.lerp_(&toward.to_kind(weights.kind()), rate);

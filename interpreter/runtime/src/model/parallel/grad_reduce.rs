@@ -65,10 +65,8 @@ impl GradReducer {
             GradDestination::AddToShard(mut own) => own += part,
             GradDestination::Shard(mut own) => own.copy_(&part),
             GradDestination::Bucket(whole) => {
-                self.gathering = Some((
-                    begin_all_gather_rows(&*self.replicas, &part, whole.size()[0]),
-                    whole,
-                ))
+                let sum = begin_all_gather_rows(&*self.replicas, &part, whole.size()[0]);
+                self.gathering = Some((sum, whole));
             }
         }
     }

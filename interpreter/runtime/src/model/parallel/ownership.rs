@@ -90,20 +90,13 @@ impl Model {
         if self.adapted.is_some() {
             return self.owned_adapters(values, Replicas::All);
         }
-        let regions = self
-            .regions(&self.zero_shards.at_least_zero1(), buffer)
-            .into_iter()
-            .filter(|region| region.is_counted);
-        regions
-            .map(|r| {
-                OwnedPart::within(
-                    values,
-                    r.at,
-                    &self.layout.parameters[r.index].name,
-                    r.rectangle,
-                )
-            })
-            .collect()
+        let part = |region: Region| {
+            let name = &self.layout.parameters[region.index].name;
+            OwnedPart::within(values, region.at, name, region.rectangle)
+        };
+        let regions = self.regions(&self.zero_shards.at_least_zero1(), buffer);
+        let counted = regions.into_iter().filter(|region| region.is_counted);
+        counted.map(part).collect()
     }
 
     /// This rank's part of `values`, a buffer over the adapters.
@@ -130,7 +123,7 @@ impl Model {
             }
             progress::advance();
         }
-        if !(buffer.is_optimizer_state() && self.zero_shards.zero() > 0) {
+        if !(buffer.is_optimizer_state() && self.zero_shards.zero > 0) {
             at_least_zero1.all_gather(values, &*self.groups.data);
         }
         Ok(())
@@ -159,16 +152,13 @@ impl Model {
     /// This rank's range of the adapters. Every rank of the mesh has all of them, so all ranks divide them.
     fn own_adapters(&self) -> Rectangle {
         let all = &self.groups.all;
-        Rectangle::of_vector(own_rows(
-            self.trained().size()[0],
-            all.place() as i64,
-            all.members().len() as i64,
-        ))
+        let (place, count) = (all.place() as i64, all.members().len() as i64);
+        Rectangle::of_vector(own_rows(self.trained().size()[0], place, count))
     }
 
     /// The regions of a buffer that a replica with these `shards` updates.
     fn regions(&self, shards: &ZeroShards, buffer: Buffer) -> Vec<Region> {
-        let is_packed = buffer.is_optimizer_state() && self.zero_shards.zero() > 0;
+        let is_packed = buffer.is_optimizer_state() && self.zero_shards.zero > 0;
         let spans = shards
             .updated(Storage::Replicated)
             .into_iter()
@@ -176,10 +166,8 @@ impl Model {
         let (mut regions, mut packed) = (vec![], 0);
         for ((start, len), (among_weights, _)) in spans {
             let span = start..start + len;
-            regions.extend(
-                self.layout
-                    .regions(&span, if is_packed { packed } else { among_weights }),
-            );
+            let at = if is_packed { packed } else { among_weights };
+            regions.extend(self.layout.regions(&span, at));
             packed += length(&span);
         }
         regions

@@ -201,10 +201,8 @@ fn gather_by<G: Group + ?Sized, T>(
     let count = group.members().len() as i64;
     let part = largest(len, count);
     let whole = Tensor::empty(shape(own, count * part), (own.kind(), own.device()));
-    (
-        unwind_if_lost(gather(group, &padded(own, part), &whole)),
-        whole.narrow(0, 0, len),
-    )
+    let issued = unwind_if_lost(gather(group, &padded(own, part), &whole));
+    (issued, whole.narrow(0, 0, len))
 }
 
 fn scatter_by<G: Group + ?Sized, T>(
@@ -216,10 +214,8 @@ fn scatter_by<G: Group + ?Sized, T>(
     let part = largest(len, count);
     let sum = Tensor::empty(shape(whole, part), (whole.kind(), whole.device()));
     let own = own_rows(len, group.place() as i64, count);
-    (
-        unwind_if_lost(scatter(group, &padded(whole, count * part), &sum)),
-        sum.narrow(0, 0, own.end - own.start),
-    )
+    let issued = unwind_if_lost(scatter(group, &padded(whole, count * part), &sum));
+    (issued, sum.narrow(0, 0, own.end - own.start))
 }
 
 /// Rows of the largest shard.

@@ -14,7 +14,6 @@ use crate::model::ops::linear::Weight;
 use crate::model::parallel::process_groups::{
     PendingTensor, all_gather_rows, begin_all_gather_rows, own_rows,
 };
-use crate::model::params::extent::SliceTensor as _;
 use crate::model::params::map::ParameterMap;
 use crate::model::params::weights::{Parameter, Slot};
 use crate::watchdog;
@@ -31,11 +30,14 @@ pub(crate) enum Storage {
 /// The ZeRO sharding of a flat buffer, as one replica sees it.
 #[derive(Clone, Debug)]
 pub(crate) struct ZeroShards {
-    layers: Vec<Range<i64>>,
+    /// Each layer's range in the parameter map.
+    pub layers: Vec<Range<i64>>,
     total: i64,
     place: i64,
-    count: i64,
-    zero: u8,
+    /// The data-parallel size.
+    pub count: i64,
+    /// The ZeRO stage; 0 for a single replica.
+    pub zero: u8,
 }
 
 /// The weights of a layer while it is computed.
@@ -91,10 +93,8 @@ impl ZeroShards {
             .into_iter()
             .map(|(start, len)| {
                 let (whole, own) = (buffer.narrow(0, start, len), self.own(len));
-                (
-                    begin_all_gather_rows(data, &whole.narrow(0, own.start, length(&own)), len),
-                    whole,
-                )
+                let own = whole.narrow(0, own.start, length(&own));
+                (begin_all_gather_rows(data, &own, len), whole)
             });
         for (pending, mut whole) in prefetched(begun) {
             whole.copy_(&pending.wait());
@@ -204,21 +204,6 @@ impl ZeroShards {
         self.layers.iter().position(|l| l.contains(&slot.offset))
     }
 
-    /// A layer's range in the parameter map.
-    pub(crate) fn layer(&self, index: usize) -> &Range<i64> {
-        &self.layers[index]
-    }
-
-    /// The data-parallel size.
-    pub(crate) fn count(&self) -> i64 {
-        self.count
-    }
-
-    /// The ZeRO stage; 0 for a single replica.
-    pub(crate) fn zero(&self) -> u8 {
-        self.zero
-    }
-
     /// The start and length of each end in a buffer.
     pub(crate) fn end_buckets(&self, storage: Storage) -> Vec<(i64, i64)> {
         let ends = self.ends().into_iter().filter(|end| !end.is_empty());
@@ -249,13 +234,6 @@ impl ZeroShards {
         let (from, to) = (first.max(own.start), (first + slot.len()).min(own.end));
         (from < to).then(|| (from - first..to - first, self.at(i) + from - own.start))
     }
-
-    /// Begins the all-gather of a layer from a sharded buffer.
-    fn begin_all_gather(&self, layer: usize, buffer: &Tensor, data: &dyn Group) -> PendingTensor {
-        let len = length(&self.layers[layer]);
-        let own = buffer.narrow(0, self.at(layer), length(&self.own(len)));
-        begin_all_gather_rows(data, &own, len)
-    }
 }
 
 /// Prefetches by one: yields each item after the next one has been produced.
@@ -280,25 +258,23 @@ impl Model {
     ) -> impl Iterator<Item = (usize, LayerRef<'_>)> {
         let begun = order.map(|i| {
             watchdog::step();
-            (
-                i,
-                self.is_sharded().then(|| {
-                    self.zero_shards
-                        .begin_all_gather(i, &self.flat, &*self.groups.data)
-                }),
-            )
+            (i, self.is_sharded().then(|| self.begin_all_gather(i)))
         });
         prefetched(begun).map(|(i, pending)| match pending {
             None => (i, LayerRef::Local(&self.weights.layers[i])),
-            Some(pending) => (
-                i,
-                LayerRef::Gathered(self.layer_in(
-                    i,
-                    &pending.wait(),
-                    self.zero_shards.layers[i].start,
-                )),
-            ),
+            Some(pending) => {
+                let layer = self.layer_in(i, &pending.wait(), self.layout.layers[i].start);
+                (i, LayerRef::Gathered(layer))
+            }
         })
+    }
+
+    /// Begins the all-gather of a layer's ZeRO-3 shards.
+    fn begin_all_gather(&self, layer: usize) -> PendingTensor {
+        let (shards, len) = (&self.zero_shards, length(&self.layout.layers[layer]));
+        let own = length(&shards.own(len));
+        let own = self.flat.narrow(0, shards.at(layer), own);
+        begin_all_gather_rows(&*self.groups.data, &own, len)
     }
 
     /// Whether the layers' weights are sharded among replicas (ZeRO-3).
@@ -310,10 +286,7 @@ impl Model {
     pub fn gathered(&self) -> Model {
         let flat = Tensor::empty([self.layout.len()], (self.flat.kind(), self.flat.device()));
         for (i, layer) in self.layout.layers.iter().enumerate() {
-            let whole = self
-                .zero_shards
-                .begin_all_gather(i, &self.flat, &*self.groups.data)
-                .wait();
+            let whole = self.begin_all_gather(i).wait();
             flat.narrow(0, layer.start, length(layer)).copy_(&whole);
         }
         for end in self.zero_shards.ends() {
@@ -343,7 +316,7 @@ impl Model {
 
     /// Sets this rank's shard of a parameter from the whole tensor.
     pub(crate) fn put(&self, parameter: &Parameter, whole: &Tensor) {
-        let (slot, value) = (&parameter.slot, || parameter.extent.of(whole));
+        let (slot, value) = (&parameter.slot, || parameter.shard_of(whole));
         match (&self.four_bits, self.zero_shards.layer_of(slot)) {
             (Some(layers), Some(_)) => layers.put(parameter, whole),
             (None, Some(_)) if self.is_sharded() => {

@@ -84,7 +84,7 @@ impl Gradients {
             };
             return params.map(buffer).collect();
         }
-        let layer = self.zero_shards.layer(index);
+        let layer = &self.zero_shards.layers[index];
         let (buffer, start) = match self.storage {
             Storage::Replicated => (&self.buffer, 0),
             Storage::Sharded => (
@@ -99,29 +99,21 @@ impl Gradients {
 
     /// Starts reducing a layer's gradients, unless later micro-batches still accumulate into them. Layers come in reverse order.
     pub(crate) fn finish(&mut self, index: usize) {
-        let layer = self.zero_shards.layer(index).clone();
+        let layer = self.zero_shards.layers[index].clone();
         let whole = match self.open.take() {
             Some(whole) => whole,
             None if self.is_last => self.buffer.narrow(0, layer.start, length(&layer)),
             None => return,
         };
-        let inside = self
-            .layout
-            .parameters
-            .iter()
-            .filter(|p| layer.contains(&p.slot.offset));
-        reduce_partial(
-            inside.map(|p| (p, p.slot.back(layer.start).view(&whole))),
-            &self.groups,
-        );
+        let parameters = self.layout.parameters.iter();
+        let inside = parameters.filter(|p| layer.contains(&p.slot.offset));
+        let placed = inside.map(|p| (p, p.slot.back(layer.start).view(&whole)));
+        reduce_partial(placed, &self.groups);
         match self.storage {
             Storage::Replicated => self.sum_in_place(whole),
             Storage::Sharded => {
-                let own = self.buffer.narrow(
-                    0,
-                    self.zero_shards.at(index),
-                    length(&self.zero_shards.own(length(&layer))),
-                );
+                let len = length(&self.zero_shards.own(length(&layer)));
+                let own = self.buffer.narrow(0, self.zero_shards.at(index), len);
                 self.sums.send(&whole, GradDestination::AddToShard(own));
             }
         }
@@ -134,13 +126,11 @@ impl Gradients {
 
     /// All-reduces a bucket over the replicas; under ZeRO, reduce-scatters it.
     fn sum_in_place(&mut self, bucket: Tensor) {
-        if self.zero_shards.zero() > 0 {
+        if self.zero_shards.zero > 0 {
             let own = self.zero_shards.own(bucket.size()[0]);
-            self.sums.send(
-                &bucket,
-                GradDestination::Shard(bucket.narrow(0, own.start, length(&own))),
-            );
-        } else if self.zero_shards.count() > 1 && bucket.numel() > 0 {
+            let own = bucket.narrow(0, own.start, length(&own));
+            self.sums.send(&bucket, GradDestination::Shard(own));
+        } else if self.zero_shards.count > 1 && bucket.numel() > 0 {
             for piece in bucket.split(SIZES.bucket, 0) {
                 self.sums
                     .send(&piece, GradDestination::Bucket(piece.shallow_clone()));
@@ -154,12 +144,10 @@ impl Model {
     pub(crate) fn gradients(&mut self) -> Gradients {
         let storage = self.zero_shards.gradients();
         let like = (wide(self.flat.kind()), self.flat.device());
-        let len = self
-            .adapted
-            .as_ref()
-            .map_or(self.zero_shards.len(storage), |adapted| {
-                adapted.working.size()[0]
-            });
+        let len = match &self.adapted {
+            Some(adapted) => adapted.working.size()[0],
+            None => self.zero_shards.len(storage),
+        };
         let buffer = self
             .gradient
             .get_or_insert_with(|| Tensor::zeros([len], like));
@@ -238,15 +226,10 @@ impl Model {
         let shares = &self.zero_shards;
         let storage = gradients.storage;
         let buffer = gradients.buffer.shallow_clone();
-        let ends = self
-            .layout
-            .parameters
-            .iter()
-            .filter(|p| shares.layer_of(&p.slot).is_none());
-        reduce_partial(
-            ends.map(|p| (p, shares.end_slot(&p.slot, storage).view(&buffer))),
-            &self.groups,
-        );
+        let parameters = self.layout.parameters.iter();
+        let ends = parameters.filter(|p| shares.layer_of(&p.slot).is_none());
+        let placed = ends.map(|p| (p, shares.end_slot(&p.slot, storage).view(&buffer)));
+        reduce_partial(placed, &self.groups);
         self.join_tied(&buffer, storage);
         for (start, len) in shares.end_buckets(storage) {
             gradients.sum_in_place(buffer.narrow(0, start, len));
@@ -323,7 +306,7 @@ impl Model {
             return sum;
         }
         // Replicas that update everything have equal gradients: only the first counts.
-        let counts = shares.zero() > 0 || self.groups.data.place() == 0;
+        let counts = shares.zero > 0 || self.groups.data.place() == 0;
         let total = Tensor::from_slice(&[if counts { sum } else { 0.0 }]);
         unwind_if_lost(self.groups.all.all_reduce(&total, Combine::Sum));
         total.double_value(&[0])
@@ -343,15 +326,6 @@ pub(crate) struct UpdateRange {
 /// The sum of squares, accumulated in f64 over chunks.
 fn square(numbers: &Tensor) -> f64 {
     expect_kernel(variant(numbers).squares(numbers))
-}
-
-/// A gradient of which each tensor-parallel rank has a partial sum.
-struct PartialGradient {
-    own: Tensor,
-    /// First local row in `padded`.
-    at: i64,
-    /// The rows of all ranks, zeros except for the local ones.
-    padded: Tensor,
 }
 
 /// Sums the partial gradients of replicated parameters over the tensor-parallel ranks, in one all-reduce.
@@ -378,27 +352,23 @@ fn reduce_partial<'p>(
                     continue;
                 }
             };
+            // The rows of all ranks, zeros except for the local ones.
             let mut shape = own.size();
             shape[0] *= others as i64;
             let padded = Tensor::zeros(shape.as_slice(), (own.kind(), own.device()));
             let at = at as i64 * count;
             padded.narrow(0, at, count).copy_(&own);
-            parts.push(PartialGradient { own, at, padded });
+            parts.push((own, at, padded));
         }
     }
     if parts.is_empty() {
         return;
     }
-    let flat: Vec<Tensor> = parts.iter().map(|p| p.padded.view(-1)).collect();
+    let flat: Vec<Tensor> = parts.iter().map(|(.., padded)| padded.view(-1)).collect();
     let all = Tensor::cat(&flat, 0);
     unwind_if_lost(groups.tensor.all_reduce(&all, Combine::Sum));
     let mut begin = 0;
-    for PartialGradient {
-        mut own,
-        at,
-        padded,
-    } in parts
-    {
+    for (mut own, at, padded) in parts {
         let len = padded.numel() as i64;
         let summed = all.narrow(0, begin, len).view(padded.size().as_slice());
         begin += len;

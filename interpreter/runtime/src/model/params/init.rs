@@ -1,7 +1,5 @@
 //! Seeded weight initialisation. Each element depends only on the seed, the model, the tensor and its index, so not on sharding.
 
-use std::sync::OnceLock;
-
 use rlhf_checkpoint::layers::Init;
 use rlhf_kernels::parallel;
 use rlhf_kernels::philox::{self, Stream};
@@ -19,9 +17,6 @@ pub struct WeightInit<'a> {
     /// The model's name in the program: two critics of one run start apart.
     pub model: &'a str,
 }
-
-/// Elements that one thread draws at a time.
-const CHUNK: usize = 1 << 14;
 
 impl WeightInit<'_> {
     /// Normal numbers around 0, f32, for the tensor `name` (Box and Muller, 1958).
@@ -47,11 +42,8 @@ impl WeightInit<'_> {
     }
 
     fn stream(&self, name: &str) -> Stream {
-        Stream::new(
-            self.seed,
-            philox::hash(&format!("init {} {name}", self.model)),
-            0,
-        )
+        let call = philox::hash(&format!("init {} {name}", self.model));
+        Stream::new(self.seed, call, 0)
     }
 }
 
@@ -96,19 +88,8 @@ fn initialise(model: &Model, parameter: &Parameter, draws: &WeightInit) {
 }
 
 fn tensor(shape: &[i64], number: impl Fn(u64) -> f32 + Sync) -> Tensor {
-    let count = shape.iter().product::<i64>() as usize;
-    let chunks = count.div_ceil(CHUNK);
-    let drawn: Vec<OnceLock<Vec<f32>>> = (0..chunks).map(|_| Default::default()).collect();
-    parallel::for_each(chunks, |p| {
-        let end = count.min((p + 1) * CHUNK);
-        let numbers = (p * CHUNK..end).map(|i| number(i as u64)).collect();
-        // Each chunk is drawn once, so its cell is empty.
-        let _ = drawn[p].set(numbers);
-    });
-    let numbers: Vec<f32> = drawn
-        .into_iter()
-        .flat_map(|chunk| chunk.into_inner().unwrap_or_default())
-        .collect();
+    let mut numbers = vec![0.0; shape.iter().product::<i64>() as usize];
+    parallel::for_each_row(&mut numbers, 1, |i, x| x[0] = number(i as u64));
     Tensor::from_slice(&numbers).view(shape)
 }
 

@@ -31,11 +31,8 @@ impl ParameterMap {
             |shape: &[i64]| Extent::whole(shape, Replication::Replicated, shard.tp.index == 0);
         let tokens = shard.vocabulary(config);
         let vocab_parallel = |is_primary| {
-            let mut extent = Extent::whole(
-                &[config.vocab as i64, hidden],
-                Replication::Sharded,
-                is_primary,
-            );
+            let shape = [config.vocab as i64, hidden];
+            let mut extent = Extent::whole(&shape, Replication::Sharded, is_primary);
             extent.rows[0].range = tokens.start as i64..tokens.end as i64;
             extent
         };
@@ -174,12 +171,8 @@ impl ParameterList {
                     index: expert * parts.len() + position,
                     is_required: stack.is_required,
                 };
-                self.push(
-                    &format!("{layer}{}{expert}.", stack.prefix),
-                    part,
-                    param.role,
-                    Some(entry),
-                );
+                let prefix = format!("{layer}{}{expert}.", stack.prefix);
+                self.push(&prefix, part, param.role, Some(entry));
             }
         }
         let mut shape = parts[0].extent.shape();
@@ -193,18 +186,13 @@ impl ParameterList {
     }
 
     fn plain(&mut self, name: String, extent: Extent, init: Init) -> Slot {
-        let form = Form::Plain;
-        self.push(
-            "",
-            &StoredParam {
-                name,
-                form,
-                extent,
-                init,
-            },
-            Role::Other,
-            None,
-        )
+        let part = StoredParam {
+            name,
+            form: Form::Plain,
+            extent,
+            init,
+        };
+        self.push("", &part, Role::Other, None)
     }
 
     fn push(

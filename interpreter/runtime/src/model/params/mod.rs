@@ -1,6 +1,5 @@
 //! Parameters and gradients: their places in a model's flat buffer, and their first values.
 
-pub(crate) mod extent;
 pub(crate) mod gradients;
 pub(crate) mod init;
 pub(crate) mod map;

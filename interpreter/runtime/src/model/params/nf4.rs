@@ -7,7 +7,6 @@ use rlhf_kernels::nf4::Nf4;
 use tch::{Device, Kind, Tensor};
 
 use crate::model::ops::linear::Matrix;
-use crate::model::params::extent::SliceTensor as _;
 use crate::model::params::map::ParameterMap;
 use crate::model::params::weights::{Parameter, Slot};
 
@@ -27,10 +26,8 @@ impl FourBits {
                 Matrix::Dense(Tensor::empty(&slot.shape[..], like))
             } else {
                 let columns = extent.columns.start as usize..extent.columns.end as usize;
-                Matrix::Nf4(
-                    Nf4::blank(slot.shape[0], columns, like.1),
-                    workspace.shallow_clone(),
-                )
+                let blank = Nf4::blank(slot.shape[0], columns, like.1);
+                Matrix::Nf4(blank, workspace.shallow_clone())
             };
             (slot.offset, held)
         };
@@ -51,8 +48,8 @@ impl FourBits {
     /// Fills the local shard of a parameter, given the whole tensor.
     pub(crate) fn put(&self, parameter: &Parameter, whole: &Tensor) {
         match self.at(&parameter.slot) {
-            Matrix::Dense(mut own) => own.copy_(&parameter.extent.of(whole)),
-            Matrix::Nf4(mut own, _) => own.fill(&parameter.extent.rows_of(whole)),
+            Matrix::Dense(mut own) => own.copy_(&parameter.shard_of(whole)),
+            Matrix::Nf4(mut own, _) => own.fill(&parameter.rows_of(whole)),
         }
     }
 }

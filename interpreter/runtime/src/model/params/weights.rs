@@ -1,10 +1,11 @@
 //! Parameters as slots of a model's flat buffer, and as views of it. Gradients and optimizer state use the same slots.
 
-use rlhf_checkpoint::layers::{Extent, Init, Role};
+use rlhf_checkpoint::layers::{Extent, Init, Role, RowRange};
 use tch::Tensor;
 
-use crate::model::io::tensor_order::FormLayout as _;
+use crate::model::io::tensor_order;
 use crate::model::names::Form;
+use crate::model::parallel::zero::length;
 
 /// A model's parameters. `T` is a [`Slot`] in a layout and a view in a model; `M` is that type for the parameters of layers,
 /// which may have LoRA adapters.
@@ -108,7 +109,25 @@ pub struct StackEntry {
 impl Parameter {
     /// The tensor in the file's layout, from a flat buffer that holds it whole.
     pub fn stored(&self, flat: &Tensor) -> Tensor {
-        self.form.stored(&self.slot.view(flat))
+        tensor_order::to_stored(self.form, &self.slot.view(flat))
+    }
+
+    /// The local rows of the whole tensor, with all their columns.
+    pub(crate) fn rows_of(&self, whole: &Tensor) -> Tensor {
+        let rows = |rows: &RowRange| whole.narrow(0, rows.range.start, length(&rows.range));
+        match &self.extent.rows[..] {
+            [one] => rows(one),
+            several => Tensor::cat(&several.iter().map(rows).collect::<Vec<_>>(), 0),
+        }
+    }
+
+    /// The local rows and columns of the whole tensor.
+    pub(crate) fn shard_of(&self, whole: &Tensor) -> Tensor {
+        let (rows, columns) = (self.rows_of(whole), &self.extent.columns);
+        match self.extent.whole.len() {
+            1 => rows,
+            _ => rows.narrow(1, columns.start, length(columns)),
+        }
     }
 }
 

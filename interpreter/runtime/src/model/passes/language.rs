@@ -50,12 +50,8 @@ impl Model {
     ) -> (TokenScores, Option<Tensor>) {
         let packed = Packed::rows(rows, self.sharing()).on(self.device());
         let hidden = self.hidden(&packed, &packed.predicting);
-        let scores = packed.scores(
-            self,
-            &head(self, temperature),
-            hidden.as_ref(),
-            want_entropy,
-        );
+        let head = head(self, temperature);
+        let scores = packed.scores(self, &head, hidden.as_ref(), want_entropy);
         let scores = TokenScores {
             logp: packed.per_token(&scores.logp),
             entropy: scores.entropy.map(|entropy| packed.per_token(&entropy)),
@@ -261,12 +257,8 @@ pub struct LivePass {
 impl LivePass {
     /// Runs the model over the rows. `temperature` 0 reads as 1.
     pub fn forward(model: &Model, rows: &TokenBatch, temperature: f64, want_entropy: bool) -> Self {
-        LivePass::of_packed(
-            model,
-            Packed::rows(rows, model.sharing()),
-            temperature,
-            want_entropy,
-        )
+        let packed = Packed::rows(rows, model.sharing());
+        LivePass::of_packed(model, packed, temperature, want_entropy)
     }
 
     /// Runs the model over rows that [`Packed::rows`] has packed.
@@ -274,15 +266,10 @@ impl LivePass {
         let packed = packed.on(model.device());
         let indices = packed.predicting.shallow_clone();
         let trunk = Trunk::forward(model, packed, indices);
-        let kept = if model.groups.layout.recompute {
-            0
-        } else {
-            SIZES.kept_logits
-        };
-        let head = LmHead {
-            kept,
-            ..head(model, temperature)
-        };
+        let mut head = head(model, temperature);
+        if !model.groups.layout.recompute {
+            head.kept = SIZES.kept_logits;
+        }
         let scores = trunk
             .packed
             .scores(model, &head, trunk.hidden(model).as_ref(), want_entropy);

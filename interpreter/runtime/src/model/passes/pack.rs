@@ -135,17 +135,13 @@ impl Packing {
     /// Adds a response whose first `inputs` tokens are inputs; returns the last index. The tokens that the model wrote are targets.
     fn response(&mut self, after: usize, response: &[(u32, bool)], inputs: usize) -> usize {
         let mut indices = vec![after];
-        indices.extend(self.insert(
-            Some(after),
-            response[..inputs].iter().map(|(token, _)| *token),
-        ));
-        for (index, (token, _)) in indices
-            .iter()
-            .zip(response)
-            .filter(|(_, (_, is_own))| *is_own)
-        {
-            self.predicting.push(*index as i64);
-            self.targets.push(i64::from(*token));
+        let tokens = response[..inputs].iter().map(|(token, _)| *token);
+        indices.extend(self.insert(Some(after), tokens));
+        for (&index, &(token, is_own)) in indices.iter().zip(response) {
+            if is_own {
+                self.predicting.push(index as i64);
+                self.targets.push(i64::from(token));
+            }
         }
         indices[inputs]
     }

@@ -72,32 +72,16 @@ impl CpuAttention {
         } else {
             &mut *projected
         };
-        for (norm, (first, width)) in op
-            .qk_norm
-            .iter()
-            .flatten()
-            .zip([(0, queries), (queries, op.shape.keys())])
-        {
-            rms_norm_heads(
-                qkv,
-                first,
-                width / norm.width,
-                params.vector(norm.weight),
-                norm.rule.eps as f32,
-            );
+        let columns = [(0, queries), (queries, op.shape.keys())];
+        for (norm, (first, width)) in op.qk_norm.iter().flatten().zip(columns) {
+            let (weight, eps) = (params.vector(norm.weight), norm.rule.eps as f32);
+            rms_norm_heads(qkv, first, width / norm.width, weight, eps);
         }
         let rope = op.rope.map(|index| &self.rope[index]);
         store(&mut self.cache, layer, qkv, places, rope, &mut self.queries);
         let lse = op.lse.map(|_| &mut self.lse);
-        attend(
-            &self.cache,
-            layer,
-            &self.queries,
-            places,
-            &kernel_scores(&op.shape),
-            out,
-            lse,
-        );
+        let scores = kernel_scores(&op.shape);
+        attend(&self.cache, layer, &self.queries, places, &scores, out, lse);
         for p in (0..out.panels()).filter(|_| op.is_gated) {
             for (feature, out) in out.panel_mut(p).iter_mut().enumerate() {
                 let gates = projected.panel(p)[source(feature) + dim].0;

@@ -45,12 +45,9 @@ impl<'m> CpuEmbedding<'m> {
             let row = (token as usize).checked_sub(self.first);
             let row = row.filter(|row| *row < self.embed.rows);
             let row = row.map(|row| self.embed.row(row).map(|x| x * self.scale));
-            match (
-                row,
-                self.positions
-                    .as_ref()
-                    .map(|table| table.row(place.position)),
-            ) {
+            let table = self.positions.as_ref();
+            let position = table.map(|table| table.row(place.position));
+            match (row, position) {
                 (Some(row), None) => x.set_row(r, row),
                 (Some(row), Some(position)) => x.set_row(r, row.zip(position).map(|(x, p)| x + p)),
                 (None, Some(position)) => x.set_row(r, position),
@@ -99,13 +96,8 @@ impl<'m> CpuHead<'m> {
 
     /// Soft-capped logits of rows of the residual, `[rows, tokens]`.
     pub fn logits(&mut self, residual: &Panels, out: &mut Vec<f32>) {
-        norm(
-            &self.rule,
-            &self.weight,
-            &self.bias,
-            residual,
-            &mut self.normed,
-        );
+        let normed = &mut self.normed;
+        norm(&self.rule, &self.weight, &self.bias, residual, normed);
         out.resize(residual.rows() * self.tokens(), 0.0);
         logits(&self.normed, &self.head, out);
         if let Some(cap) = self.cap {

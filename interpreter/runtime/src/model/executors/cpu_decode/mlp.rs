@@ -10,18 +10,10 @@ use super::row_by_row;
 use crate::model::ops::router::{route_row, sigmoid};
 
 /// The temporaries of MLPs.
+#[derive(Default)]
 pub(super) struct CpuMlp {
     activated: Panels,
     out: Panels,
-}
-
-impl Default for CpuMlp {
-    fn default() -> CpuMlp {
-        CpuMlp {
-            activated: Panels::new(0),
-            out: Panels::new(0),
-        }
-    }
 }
 
 impl CpuMlp {
@@ -35,7 +27,7 @@ impl CpuMlp {
     pub fn add_moe(&mut self, op: &MoeOp, params: &CpuParams, x: &Panels, sum: &mut Panels) {
         let logits = |linear: &LinearOp| {
             let mut logits = Panels::new(linear.outputs);
-            project(x, &[params.linear(linear)], &mut logits);
+            project(x, &params.linear(linear), &mut logits);
             logits.to_rows()
         };
         let mut routed = vec![vec![]; op.router.experts];
@@ -50,7 +42,7 @@ impl CpuMlp {
             let rows: Vec<usize> = routed.iter().map(|(row, _)| *row).collect();
             self.activate(&op.experts, params, expert, &x.gather(&rows));
             let down = params.features(&op.experts.down, expert, 0..sum.features());
-            project(&self.activated, &[down], &mut self.out);
+            project(&self.activated, &down, &mut self.out);
             for (i, &(row, weight)) in routed.iter().enumerate() {
                 sum.add_row(row, &self.out, i, weight);
             }
@@ -60,11 +52,7 @@ impl CpuMlp {
             Some((shared, None)) => self.add(shared, params, x, sum),
             Some((shared, Some(gate))) => {
                 self.activate(shared, params, 0, x);
-                project(
-                    &self.activated,
-                    &[params.linear(&shared.down)],
-                    &mut self.out,
-                );
+                project(&self.activated, &params.linear(&shared.down), &mut self.out);
                 for (row, logit) in logits(gate).into_iter().enumerate() {
                     sum.add_row(row, &self.out, row, sigmoid(logit));
                 }
@@ -84,7 +72,7 @@ impl CpuMlp {
             ActivationOp::Fused(Gate::Plain(f)) => activated(x, f, &up(0..op.width), out),
             ActivationOp::Function(function) => {
                 let mut projected = Panels::new(op.up.outputs);
-                project(x, &[up(0..op.up.outputs)], &mut projected);
+                project(x, &up(0..op.up.outputs), &mut projected);
                 row_by_row(function, &[&projected], &[], out);
             }
         }

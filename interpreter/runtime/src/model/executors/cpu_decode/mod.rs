@@ -52,15 +52,11 @@ struct CpuWorkspace {
 
 impl<'m> CpuExecutor<'m> {
     pub fn new(model: &'m Model) -> Result<Self> {
-        let (layers, hidden) = (&model.layout.descriptions, || {
-            Panels::new(model.config.hidden)
-        });
+        let layers = &model.layout.descriptions;
+        let hidden = || Panels::new(model.config.hidden);
         let bound =
             |(layer, params): (&'m Layer, &'m Vec<_>)| Ok((layer, CpuParams::new(layer, params)?));
-        let values = layers
-            .iter()
-            .flat_map(|layer| &layer.blocks)
-            .map(|block| block.widths.len());
+        let values = model.blocks().map(|block| block.widths.len());
         Ok(CpuExecutor {
             model,
             embedding: CpuEmbedding::new(model)?,
@@ -101,10 +97,9 @@ impl<'m> CpuExecutor<'m> {
     /// Frees the state of a slot.
     pub fn release(&mut self, slot: usize) {
         self.work.attention.cache.release(slot);
-        self.work
-            .states
-            .iter_mut()
-            .for_each(|states| states.release(slot));
+        if let Some(states) = &mut self.work.states {
+            states.release(slot);
+        }
     }
 
     /// Runs the local layers on one token per place, and sends the residual on to the next pipeline stage.
@@ -197,16 +192,10 @@ impl CpuWorkspace {
             let (out, layer) = (&mut rest[0], numbering.next(&node.op));
             out.widen(block.widths[node.output]);
             match &node.op {
-                Op::Linear(op) => project(&values[node.inputs[0]], &[params.linear(op)], out),
+                Op::Linear(op) => project(&values[node.inputs[0]], &params.linear(op), out),
                 Op::Attention(op) => {
-                    self.attention.forward(
-                        op,
-                        params,
-                        layer,
-                        places,
-                        &mut values[node.inputs[0]],
-                        out,
-                    );
+                    let x = &mut values[node.inputs[0]];
+                    self.attention.forward(op, params, layer, places, x, out);
                     op.lse
                         .inspect(|id| values[*id].clone_from(&self.attention.lse));
                 }
@@ -216,13 +205,8 @@ impl CpuWorkspace {
                         .states
                         .as_mut()
                         .expect("gated DeltaNet layers have states");
-                    states.advance(
-                        layer,
-                        &delta_weights(op, |id| params.vector(id)),
-                        &slots,
-                        &values[node.inputs[0]],
-                        out,
-                    );
+                    let weights = delta_weights(op, |id| params.vector(id));
+                    states.advance(layer, &weights, &slots, &values[node.inputs[0]], out);
                 }
                 Op::Function(function, ids) => {
                     let inputs: Vec<&Panels> = node.inputs.iter().map(|id| &values[*id]).collect();

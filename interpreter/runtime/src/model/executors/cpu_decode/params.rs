@@ -34,13 +34,11 @@ impl<'m> CpuParams<'m> {
                 (_, linear::Matrix::Dense(dense)) => matrix(dense)?,
                 (_, linear::Matrix::Nf4(weights, _)) => weights.matrix(),
             };
-            Ok(CpuParam::Linear(
-                base,
-                match &weight.term {
-                    Some(term) => Some([matrix(&term.a)?, matrix(&term.b)?]),
-                    None => None,
-                },
-            ))
+            let term = match &weight.term {
+                Some(term) => Some([matrix(&term.a)?, matrix(&term.b)?]),
+                None => None,
+            };
+            Ok(CpuParam::Linear(base, term))
         };
         let roles = layer.params.iter().map(|param| param.role);
         roles
@@ -84,16 +82,11 @@ impl<'m> CpuParams<'m> {
 
     /// `y = norm(x)`; without a norm, a copy.
     pub fn norm(&self, op: Option<&NormOp>, x: &Panels, y: &mut Panels) {
-        match op {
-            Some(op) => norm(
-                &op.rule,
-                self.vector(op.weight),
-                op.bias.map_or(&[], |id| self.vector(id)),
-                x,
-                y,
-            ),
-            None => y.clone_from(x),
-        }
+        let Some(op) = op else {
+            return y.clone_from(x);
+        };
+        let bias = op.bias.map_or(&[][..], |id| self.vector(id));
+        norm(&op.rule, self.vector(op.weight), bias, x, y);
     }
 }
 

@@ -60,15 +60,8 @@ impl CudaGraphStep {
     pub(super) fn new(model: &Model, rows: usize) -> Result<CudaGraphStep> {
         let (cache, device) = (model.kv_cache_shape(), model.device());
         let reads = |shape| {
-            Ok((
-                shape,
-                kernel_fault(AttentionPlan::idle(
-                    cache,
-                    &kernel_scores(&shape),
-                    rows,
-                    device,
-                ))?,
-            ))
+            let plan = AttentionPlan::idle(cache, &kernel_scores(&shape), rows, device);
+            Ok((shape, kernel_fault(plan)?))
         };
         Ok(CudaGraphStep {
             counter: Tensor::zeros([1], (Kind::Int64, device)),
@@ -104,12 +97,8 @@ impl CudaGraphStep {
         if !fits {
             // The tables have moved, so the graphs hold stale addresses.
             self.graphs.iter_mut().for_each(Vec::clear);
-            let scratch = self
-                .reads
-                .iter()
-                .map(|(_, reads)| reads.scratch())
-                .max()
-                .unwrap_or(0);
+            let scratches = self.reads.iter().map(|(_, reads)| reads.scratch());
+            let scratch = scratches.max().unwrap_or(0);
             self.buffers.scratch =
                 Tensor::empty([scratch as i64], (Kind::Float, self.counter.device()));
         }
@@ -153,15 +142,13 @@ impl StepBuffers {
         let (mut values, mut temporaries, mut lse) = (vec![0; INPUT + 1], [0; 2], 0);
         let mut reserve =
             |widths: [usize; 2]| temporaries = [0, 1].map(|i| temporaries[i].max(widths[i]));
-        for block in layers.iter().flat_map(|layer| &layer.blocks) {
+        for block in model.blocks() {
             values.resize(values.len().max(block.widths.len()), 0);
             for node in &block.ops {
                 values[node.output] = values[node.output].max(block.widths[node.output]);
                 if let Op::Attention(op) = &node.op {
-                    reserve([
-                        usize::from(op.is_gated) * op.shape.qkv(),
-                        op.shape.queries(),
-                    ]);
+                    let ungated = usize::from(op.is_gated) * op.shape.qkv();
+                    reserve([ungated, op.shape.queries()]);
                     lse = op.lse.map_or(lse, |_| op.shape.heads);
                 }
             }

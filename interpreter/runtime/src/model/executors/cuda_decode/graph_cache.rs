@@ -51,23 +51,16 @@ impl GraphCache {
         // Doubling keeps recaptures rare as sequences grow.
         let positions = positions.next_power_of_two().min(config.positions);
         let on_device = |rope: &Rotary| {
-            (
-                Tensor::from_slice(rope.table()).to_device(device),
-                rope.dim(),
-            )
+            let table = Tensor::from_slice(rope.table()).to_device(device);
+            (table, rope.dim())
         };
+        let rope = decoding_tables(config, positions);
+        let layers = model.kv_cache_shape().layers;
         Ok(GraphCache {
             weights,
             positions,
-            rope: decoding_tables(config, positions)
-                .iter()
-                .map(on_device)
-                .collect(),
-            kv_cache: kernel_fault(KvTensors::new(
-                model.kv_cache_shape().layers,
-                model.flat.kind(),
-                device,
-            ))?,
+            rope: rope.iter().map(on_device).collect(),
+            kv_cache: kernel_fault(KvTensors::new(layers, model.flat.kind(), device))?,
             steps: GraphSteps::default(),
         })
     }

@@ -7,7 +7,6 @@ mod cuda_graph;
 mod graph_cache;
 mod prefill;
 
-use rlhf_checkpoint::config::Gate;
 use rlhf_checkpoint::layers::{
     ActivationOp, AttentionOp, Block, INPUT, LinearOp, NormOp, Op, Output,
 };
@@ -56,17 +55,12 @@ impl Model {
 
     /// Whether a decode step can be captured. An MoE's routing synchronises with the host, and functions allocate.
     pub(crate) fn has_cuda_graph(&self) -> bool {
-        let mut blocks = self
-            .layout
-            .descriptions
-            .iter()
-            .flat_map(|layer| &layer.blocks);
         let is_static = |block: &Block| match &block.output {
             Output::Linear(_) => true,
             Output::Mlp(op) => matches!(op.activation, ActivationOp::Fused(_)),
             Output::Moe(_) => false,
         };
-        blocks.all(is_static) && !self.ops().any(|op| matches!(op, Op::Function(..)))
+        self.blocks().all(is_static) && !self.ops().any(|op| matches!(op, Op::Function(..)))
     }
 }
 
@@ -93,13 +87,8 @@ impl CudaExecutor<'_> {
         step.run(&self.gpu, |step| self.layers(step))?;
         let buffers = &step.buffers;
         if model.shard.is_last() {
-            return Ok(Some(
-                buffers
-                    .softcapped
-                    .as_ref()
-                    .unwrap_or(&buffers.logits)
-                    .shallow_clone(),
-            ));
+            let logits = buffers.softcapped.as_ref().unwrap_or(&buffers.logits);
+            return Ok(Some(logits.shallow_clone()));
         }
         // A copy, since the next step overwrites the residual before this one has arrived.
         stages.send(&buffers.residual.copy(), stages.place() + 1)?;
@@ -148,24 +137,17 @@ impl CudaExecutor<'_> {
         let (config, mut normed) = (&model.config, buffers.inputs[0].shallow_clone());
         let NormWeights { weight, bias } = &model.weights.norm;
         let final_norm = Norm::of(&config.norm, weight, bias.as_ref());
-        kernel_fault(final_norm.and_then(|norm| {
-            norm.write(
-                &self.gpu,
-                Span::of(&buffers.residual)?,
-                Out::of(&mut normed)?,
-            )
-        }))?;
+        let x = &buffers.residual;
+        let write = |norm: Norm| norm.write(&self.gpu, Span::of(x)?, Out::of(&mut normed)?);
+        kernel_fault(final_norm.and_then(write))?;
         if let Some(scale) = config.state_scale() {
             let _ = normed.g_mul_scalar_(scale);
         }
         let logits = logits_into(&buffers.logits, &normed, &model.weights.head);
         if let Some((cap, softcapped)) = config.logit_cap.zip(buffers.softcapped.as_ref()) {
-            softcapped.shallow_clone().copy_(&logits);
-            let _ = softcapped
-                .shallow_clone()
-                .g_div_scalar_(cap)
-                .tanh_()
-                .g_mul_scalar_(cap);
+            let mut softcapped = softcapped.shallow_clone();
+            softcapped.copy_(&logits);
+            let _ = softcapped.g_div_scalar_(cap).tanh_().g_mul_scalar_(cap);
         }
         Ok(())
     }
@@ -195,14 +177,8 @@ impl CudaExecutor<'_> {
                 Op::GatedDelta(op) => {
                     let states = self.states.expect("gated DeltaNet layers have states");
                     let weights = delta_weights(op, |id| params[id].matrix.dense());
-                    states.advance_on_gpu(
-                        &self.gpu,
-                        layer,
-                        &weights,
-                        &step.state_rows,
-                        x,
-                        &mut out,
-                    )?;
+                    let rows = &step.state_rows;
+                    states.advance_on_gpu(&self.gpu, layer, &weights, rows, x, &mut out)?;
                 }
                 Op::Function(function, ids) => {
                     let inputs: Vec<Tensor> = node
@@ -245,23 +221,12 @@ impl CudaExecutor<'_> {
                 let mut up = buffers.view(&buffers.temporaries[0], op.up.outputs);
                 let mut activated = buffers.view(&buffers.temporaries[1], op.width);
                 project(&op.up, params, x, buffers, &mut up);
-                kernel_fault((|| match op.activation {
-                    ActivationOp::Fused(Gate::Gated(f)) => activation::act_and_mul(
-                        &self.gpu,
-                        f,
-                        op.width,
-                        Span::of(&up)?,
-                        Out::of(&mut activated)?,
-                    ),
-                    ActivationOp::Fused(Gate::Plain(f)) => {
-                        activated.copy_(&up);
-                        activation::apply(&self.gpu, f, Out::of(&mut activated)?)
+                match op.activation {
+                    ActivationOp::Fused(gate) => {
+                        kernel_fault(activation::forward(&self.gpu, gate, &up, &mut activated))?
                     }
-                    ActivationOp::Function(_) => {
-                        activated = mlp::activate(op, &up);
-                        Ok(())
-                    }
-                })())?;
+                    ActivationOp::Function(_) => activated = mlp::activate(op, &up),
+                }
                 row_parallel(&op.down, &activated)
             }
             Output::Moe(op) => {
@@ -303,10 +268,8 @@ impl CudaExecutor<'_> {
         let (mut qkv, mut gates) = (projected.shallow_clone(), None);
         if op.is_gated {
             let [queries, logits, rest] = gated_parts(shape, projected);
-            (qkv, gates) = (
-                buffers.view(&buffers.temporaries[0], shape.qkv()),
-                Some(logits),
-            );
+            qkv = buffers.view(&buffers.temporaries[0], shape.qkv());
+            gates = Some(logits);
             qkv.narrow(1, 0, shape.queries() as i64)
                 .unflatten(1, heads)
                 .copy_(&queries);
@@ -378,11 +341,8 @@ impl CudaExecutor<'_> {
 }
 
 fn norm_kernel<'w>(op: &NormOp, params: &'w [Weight]) -> Launched<Norm<'w>> {
-    Norm::of(
-        &op.rule,
-        params[op.weight].tensor(),
-        op.bias.map(|id| params[id].tensor()),
-    )
+    let bias = op.bias.map(|id| params[id].tensor());
+    Norm::of(&op.rule, params[op.weight].tensor(), bias)
 }
 
 /// `out = x Wᵀ + b`.
@@ -398,10 +358,7 @@ fn project(op: &LinearOp, params: &[Weight], x: &Tensor, buffers: &StepBuffers, 
 /// Adds a LoRA term. A captured step allocates nothing, so `x Aᵀ` has a static buffer.
 fn add_lora(term: Option<LoraTerm>, x: &Tensor, buffers: &StepBuffers, out: &mut Tensor) {
     if let Some(LoraTerm { a, b }) = term {
-        let low_rank = x.mm_out(
-            &buffers.view(&buffers.low_rank, a.size()[0] as usize),
-            &a.tr(),
-        );
-        let _ = out.addmm_(&low_rank, &b.tr());
+        let low_rank = buffers.view(&buffers.low_rank, a.size()[0] as usize);
+        let _ = out.addmm_(&x.mm_out(&low_rank, &a.tr()), &b.tr());
     }
 }

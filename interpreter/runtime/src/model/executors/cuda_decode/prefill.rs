@@ -1,7 +1,5 @@
 //! Prefill on a GPU: the training executor computes the prompts, and a hook fills the KV cache and the recurrent states.
 
-use std::sync::Arc;
-
 use rlhf_checkpoint::layers::{AttentionConfig, DeltaOp, Op};
 use rlhf_kernels::delta::StateTable;
 use rlhf_plan::micro_batch::{self, Budget};
@@ -11,13 +9,10 @@ use super::{CudaExecutor, Launched, kernel_fault};
 use crate::batch::TokenBatch;
 use crate::fault::Result;
 use crate::model::executors::train::{Observers, TrainExecutor};
-use crate::model::executors::{StateLayers, delta_weights};
+use crate::model::executors::{SlotPrompts, StateLayers, delta_weights};
 use crate::model::ops::linear::Weight;
 use crate::model::{Packed, PrefixSharing};
 use crate::sizes::SIZES;
-
-/// Prompts, each with its slot of the cache.
-type SlotPrompts<'p> = &'p [(usize, Arc<[u32]>)];
 
 impl CudaExecutor<'_> {
     /// Prefills prompts. The last stage gets the residual at each one's last token, `[prompts, hidden]`.
@@ -70,10 +65,8 @@ impl CudaExecutor<'_> {
             .collect();
         let mut rows = StateTable::idle(slots.len(), projected.device());
         states.fill(&mut rows, &slots);
-        let mut unread = Tensor::empty(
-            [slots.len() as i64, op.shape.values() as i64],
-            (projected.kind(), projected.device()),
-        );
+        let shape = [slots.len() as i64, op.shape.values() as i64];
+        let mut unread = Tensor::empty(shape, (projected.kind(), projected.device()));
         let weights = delta_weights(op, |id| params[id].matrix.dense());
         states.advance_on_gpu(&self.gpu, layer, &weights, &rows, projected, &mut unread)
     }
@@ -93,12 +86,8 @@ impl CudaExecutor<'_> {
     /// Writes the keys and values of `qkv` into a layer of the KV cache.
     fn write_kv(&self, shape: &AttentionConfig, layer: usize, qkv: &Tensor, mapping: &Tensor) {
         let [dim, queries, keys] = [shape.dim, shape.queries(), shape.keys()].map(|n| n as i64);
-        for (cache, first) in self
-            .kv_cache
-            .tensors(layer)
-            .iter()
-            .zip([queries, queries + keys])
-        {
+        let caches = self.kv_cache.tensors(layer);
+        for (cache, first) in caches.iter().zip([queries, queries + keys]) {
             let rows = qkv.narrow(1, first, keys).reshape([-1, dim]);
             let _ = cache.view([-1, dim]).index_copy_(0, mapping, &rows);
         }

@@ -7,7 +7,8 @@ use std::ops::Range;
 
 use rlhf_checkpoint::layers::AttentionConfig;
 use rlhf_kernels::tree_attention::Branch;
-use tch::{Device, Kind, Tensor};
+use tch::kind::FLOAT_CPU;
+use tch::{Device, Tensor};
 
 use crate::model::ops::wide;
 
@@ -48,13 +49,8 @@ impl BlockAttention {
     pub fn new(shape: &AttentionConfig, branches: &[Branch], device: Device) -> BlockAttention {
         let mut blocks = vec![];
         for siblings in branches.chunk_by(|a, b| a.before == b.before) {
-            let prefix: Vec<i64> = siblings[0]
-                .before
-                .iter()
-                .cloned()
-                .flatten()
-                .map(|row| row as i64)
-                .collect();
+            let before = siblings[0].before.iter().cloned().flatten();
+            let prefix: Vec<i64> = before.map(|row| row as i64).collect();
             let mut add = |spans: &[Range<i64>], queries| {
                 blocks.push(QueryBlock::new(shape, &prefix, spans, queries, device))
             };
@@ -90,10 +86,8 @@ impl BlockAttention {
 
     /// The output, `[tokens, heads · dim]`. Fills `saved` with the probabilities of small blocks.
     pub fn forward(&self, qkv: &Tensor, mut saved: Option<&mut Vec<Option<Tensor>>>) -> Tensor {
-        let mut out = Tensor::empty(
-            [qkv.size()[0], self.shape.queries() as i64],
-            (qkv.kind(), qkv.device()),
-        );
+        let shape = [qkv.size()[0], self.shape.queries() as i64];
+        let mut out = Tensor::empty(shape, (qkv.kind(), qkv.device()));
         for block in &self.blocks {
             let [q, k, v] = block.gather(&self.shape, qkv);
             let probabilities = self.scores(block, &q, &k).softmax(-1, q.kind());
@@ -107,10 +101,8 @@ impl BlockAttention {
 
     /// The log-sum-exp of the scores, `[tokens, heads]`.
     pub fn lse(&self, qkv: &Tensor) -> Tensor {
-        let mut lse = Tensor::empty(
-            [qkv.size()[0], self.shape.heads as i64],
-            (wide(qkv.kind()), qkv.device()),
-        );
+        let shape = [qkv.size()[0], self.shape.heads as i64];
+        let mut lse = Tensor::empty(shape, (wide(qkv.kind()), qkv.device()));
         for block in &self.blocks {
             let [q, k, _] = block.gather(&self.shape, qkv);
             block.scatter(&mut lse, &self.scores(block, &q, &k).logsumexp(-1, true));
@@ -165,10 +157,8 @@ impl BlockAttention {
     fn scores(&self, block: &QueryBlock, q: &Tensor, k: &Tensor) -> Tensor {
         match self.shape.cap {
             None => {
-                block
-                    .mask
-                    .to_kind(q.kind())
-                    .baddbmm(q, &k.transpose(-2, -1), 1.0, self.shape.scale)
+                let mask = block.mask.to_kind(q.kind());
+                mask.baddbmm(q, &k.transpose(-2, -1), 1.0, self.shape.scale)
             }
             Some(cap) => self.softcapped(cap, q, k) * cap + &block.mask,
         }
@@ -195,13 +185,8 @@ impl QueryBlock {
         let window = shape.window.map_or(i64::MAX, |w| w as i64);
         // Keys that the window hides even from the first query.
         let unseen = (prefix.len() as i64 + within.start + 1 - window).max(0);
-        let [
-            mut query_rows,
-            mut key_rows,
-            mut padded,
-            mut real,
-            mut real_rows,
-        ] = [(); 5].map(|()| vec![]);
+        let (mut query_rows, mut key_rows) = (vec![], vec![]);
+        let (mut padded, mut real, mut real_rows) = (vec![], vec![], vec![]);
         for span in spans {
             let row = |i: i64| Some(span.start + i).filter(|row| *row < span.end);
             for i in within.clone() {
@@ -216,11 +201,7 @@ impl QueryBlock {
             key_rows.extend(prefix.iter().copied().chain(own).skip(unseen as usize));
         }
         let keys = prefix.len() as i64 + within.end - unseen;
-        let hidden = Tensor::full(
-            [queries, keys],
-            f64::NEG_INFINITY,
-            (Kind::Float, Device::Cpu),
-        );
+        let hidden = Tensor::full([queries, keys], f64::NEG_INFINITY, FLOAT_CPU);
         let mut mask = hidden.triu(keys - queries + 1);
         if window < keys {
             mask += hidden.tril(keys - queries - window);

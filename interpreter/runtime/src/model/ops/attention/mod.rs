@@ -55,11 +55,8 @@ impl PackedAttention {
         let backend = if has_flash(shape.cap, shape.dim, kind, device) {
             AttentionBackend::Flash(FlashAttention::new(shape, branches, device))
         } else if device == Device::Cpu && kind != Kind::Double {
-            AttentionBackend::Kernel(TreeAttention::new(
-                kernel_shape(&shape),
-                kernel_scores(&shape),
-                branches,
-            ))
+            let kernel = TreeAttention::new(kernel_shape(&shape), kernel_scores(&shape), branches);
+            AttentionBackend::Kernel(kernel)
         } else {
             AttentionBackend::Blocks(BlockAttention::new(&shape, branches, device))
         };
@@ -105,10 +102,8 @@ impl PackedAttention {
             ),
             AttentionBackend::Blocks(blocks) => {
                 let saved = (mode == Mode::Training).then_some(&mut probabilities);
-                (
-                    blocks.forward(&qkv, saved),
-                    op.lse.map(|_| blocks.lse(&qkv)),
-                )
+                let out = blocks.forward(&qkv, saved);
+                (out, op.lse.map(|_| blocks.lse(&qkv)))
             }
         };
         let gates = gates.map(|gates| {
@@ -154,14 +149,8 @@ impl PackedAttention {
             for (i, mut part) in queries_and_keys(&op.shape, &d_qkv).into_iter().enumerate() {
                 let d_normed = part.reshape_as(&unnormed[i]).copy();
                 let mut d_rows = d_normed.zeros_like();
-                norm::backward(
-                    &norms[i],
-                    params,
-                    grads,
-                    &unnormed[i],
-                    &d_normed,
-                    &mut d_rows,
-                );
+                let (norm, rows) = (&norms[i], &unnormed[i]);
+                norm::backward(norm, params, grads, rows, &d_normed, &mut d_rows);
                 part.copy_(&d_rows.view_as(&part));
             }
         }
@@ -169,10 +158,8 @@ impl PackedAttention {
             return d_qkv;
         };
         let (queries, width) = (op.shape.queries() as i64, op.shape.qkv() as i64);
-        let d_projected = Tensor::empty(
-            [d_qkv.size()[0], width + queries],
-            (d_qkv.kind(), d_qkv.device()),
-        );
+        let shape = [d_qkv.size()[0], width + queries];
+        let d_projected = Tensor::empty(shape, (d_qkv.kind(), d_qkv.device()));
         let parts = [
             d_qkv.narrow(1, 0, queries),
             d_gates,
@@ -189,14 +176,9 @@ impl Model {
     /// The prefixes that the sequences of a pass share. An MoE's balance loss counts the tokens of every response, a gated
     /// DeltaNet passes its state on only where a branch ends, and a GPU without FlashAttention needs few, large blocks.
     pub fn sharing(&self) -> PrefixSharing {
-        let (config, device) = (&self.config, self.device());
-        let takes_branches = device == Device::Cpu
-            || has_flash(
-                config.attention_cap,
-                config.head_dim,
-                self.flat.kind(),
-                device,
-            );
+        let (config, kind, device) = (&self.config, self.flat.kind(), self.device());
+        let takes_branches =
+            device == Device::Cpu || has_flash(config.attention_cap, config.head_dim, kind, device);
         if takes_branches && config.routing.is_none() && config.delta.is_none() {
             PrefixSharing::Prefixes
         } else {
