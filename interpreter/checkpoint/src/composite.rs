@@ -171,10 +171,8 @@ impl Composite {
 
 /// Maps a module's name in the decoder's family to its name in transformers and PEFT.
 pub fn module_name(composite: Option<&Composite>, module: &str) -> String {
-    match (
-        composite.map(|class| class.saved),
-        module.strip_prefix("model."),
-    ) {
+    let saved = composite.map(|class| class.saved);
+    match (saved, module.strip_prefix("model.")) {
         (Some(Saved::Whole), Some(rest)) => format!("model.{DECODER}.{rest}"),
         _ => module.into(),
     }

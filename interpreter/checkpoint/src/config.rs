@@ -233,11 +233,8 @@ impl Config {
             Encoding::Learned => Positions::Learned,
             _ => {
                 let ropes = rope::by_layer(&fields, family, &windows, head_dim, positions)?;
-                positions = ropes
-                    .kinds
-                    .iter()
-                    .filter_map(|rope| rope.limit)
-                    .fold(positions, usize::min);
+                let limits = ropes.kinds.iter().filter_map(|rope| rope.limit);
+                positions = limits.fold(positions, usize::min);
                 Positions::Rotary(ropes)
             }
         };
@@ -330,13 +327,8 @@ impl Config {
     pub fn is_mtp(&self, tensor: &str) -> bool {
         let names = self.family.names;
         let number = || {
-            tensor
-                .strip_prefix(names.layer)?
-                .split('.')
-                .next()?
-                .parse::<usize>()
-                .ok()?
-                .checked_sub(self.layers)
+            let index = tensor.strip_prefix(names.layer)?.split('.').next()?;
+            index.parse::<usize>().ok()?.checked_sub(self.layers)
         };
         matches!(names.mtp, MtpLayers::Prefix(start) if tensor.starts_with(start))
             || number().is_some_and(|n| n < self.mtp_layers)
@@ -346,16 +338,11 @@ impl Config {
     pub fn selection_biases(&self) -> Vec<(usize, String)> {
         let names = self.family.names;
         let name = |i| {
-            Some((
-                i,
-                format!(
-                    "{}{i}.{}",
-                    names.layer,
-                    self.experts(i)
-                        .and(names.experts.as_ref())?
-                        .selection_bias?
-                ),
-            ))
+            let bias = self
+                .experts(i)
+                .and(names.experts.as_ref())?
+                .selection_bias?;
+            Some((i, format!("{}{i}.{bias}", names.layer)))
         };
         (0..self.layers).filter_map(name).collect()
     }

@@ -61,17 +61,12 @@ fn of_method(config: Fields) -> Result<Quantization> {
 /// Checks that all weights are FP8, and returns their block size where they have one.
 fn compressed_tensors(config: Fields) -> Result<Option<[usize; 2]>> {
     // Rotations are applied to activations at run time.
-    if config
-        .object("transform_config")?
-        .is_some_and(|t| !t.is_empty())
-    {
+    let transforms = config.object("transform_config")?;
+    if transforms.is_some_and(|transforms| !transforms.is_empty()) {
         return Err(unsupported("`transform_config`"));
     }
-    expect(
-        Fields(&config.0["sparsity_config"]),
-        "format",
-        "dense".into(),
-    )?;
+    let sparsity = Fields(&config.0["sparsity_config"]);
+    expect(sparsity, "format", "dense".into())?;
     let mut block = None;
     for (_, group) in config.object("config_groups")?.into_iter().flatten() {
         let Some(weights) = Fields(group).get("weights").map(Fields) else {

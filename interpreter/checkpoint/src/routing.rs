@@ -134,10 +134,8 @@ fn scoring(
     experts: usize,
     top_k: usize,
 ) -> Result<Scoring> {
-    let (groups, top_groups) = (
-        fields.count("n_group")?.unwrap_or(defaults.groups),
-        fields.count("topk_group")?.unwrap_or(defaults.top_groups),
-    );
+    let groups = fields.count("n_group")?.unwrap_or(defaults.groups);
+    let top_groups = fields.count("topk_group")?.unwrap_or(defaults.top_groups);
     let each = experts / groups;
     if !experts.is_multiple_of(groups)
         || each < 2

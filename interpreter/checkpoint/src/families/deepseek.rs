@@ -147,11 +147,8 @@ impl LatentAttention {
     ) -> (ValueId, ValueId) {
         let rows = [b.replicated(width, Replication::Partial)];
         let projected = b.project(INPUT, &[(projection, &rows)], b.config.qkv_bias);
-        let weight = b.vector(
-            norm,
-            b.replicated(rank, Replication::Partial),
-            Init::Constant(1.0),
-        );
+        let rows = b.replicated(rank, Replication::Partial);
+        let weight = b.vector(norm, rows, Init::Constant(1.0));
         let norm = Op::Function(Function::RmsNorm { eps: LATENT_EPS }, vec![weight]);
         (projected, b.op(norm, &[projected], rank))
     }
@@ -159,12 +156,7 @@ impl LatentAttention {
 
 impl DescribeBlock for LatentAttention {
     fn describe(&self, b: &mut Builder) -> Output {
-        let (
-            heads,
-            LatentAttention {
-                nope, rope, value, ..
-            },
-        ) = (b.config.heads, *self);
+        let (heads, nope, rope, value) = (b.config.heads, self.nope, self.rope, self.value);
         let (x, q_proj) = match self.q_rank {
             Some(rank) => {
                 let names = ["self_attn.q_a_proj", "self_attn.q_a_layernorm.weight"];
@@ -178,11 +170,8 @@ impl DescribeBlock for LatentAttention {
             "self_attn.kv_a_layernorm.weight",
         ];
         let (compressed, latent) = Self::latent(b, names, self.kv_rank + rope, self.kv_rank);
-        let kv = b.project(
-            latent,
-            &[("self_attn.kv_b_proj", &[b.sharded(heads, nope + value)])],
-            false,
-        );
+        let rows = [b.sharded(heads, nope + value)];
+        let kv = b.project(latent, &[("self_attn.kv_b_proj", &rows)], false);
 
         let attention = b.attention();
         let (local, dim) = (attention.shape.heads, attention.shape.dim);
@@ -193,18 +182,12 @@ impl DescribeBlock for LatentAttention {
             dim,
             is_interleaved: self.is_interleaved,
         };
-        let qkv = b.op(
-            Op::Function(expand, vec![]),
-            &[q, kv, compressed],
-            attention.shape.qkv(),
-        );
+        let expand = Op::Function(expand, vec![]);
+        let qkv = b.op(expand, &[q, kv, compressed], attention.shape.qkv());
         let out = b.op(Op::Attention(attention), &[qkv], attention.shape.queries());
         if value < dim {
-            b.op(
-                Op::Function(Function::TruncateHeads { dim, kept: value }, vec![]),
-                &[out],
-                local * value,
-            );
+            let truncate = Function::TruncateHeads { dim, kept: value };
+            b.op(Op::Function(truncate, vec![]), &[out], local * value);
         }
         b.project_out(value)
     }

@@ -51,11 +51,7 @@ pub(super) const GPT_OSS: Family = Family {
 };
 
 fn read(config: &mut Config, fields: &Fields) -> Result<()> {
-    if !config
-        .routing
-        .as_ref()
-        .is_some_and(|routing| routing.layers.iter().all(|is_moe| *is_moe))
-    {
+    if (0..config.layers).any(|layer| config.experts(layer).is_none()) {
         return Err(Error::new(
             "gpt-oss has experts in every layer; this configuration has a layer without",
         ));
@@ -80,16 +76,10 @@ impl DescribeBlock for SinkAttention {
         let (width, lse) = (attention.shape.queries(), b.value(attention.shape.heads));
         attention.lse = Some(lse);
         let out = b.op(Op::Attention(attention), &[qkv], width);
-        let sinks = b.vector(
-            "self_attn.sinks",
-            b.sharded(b.config.heads, 1),
-            Init::Normal,
-        );
-        b.op(
-            Op::Function(Function::AttentionSinks, vec![sinks]),
-            &[out, lse],
-            width,
-        );
+        let heads = b.sharded(b.config.heads, 1);
+        let sinks = b.vector("self_attn.sinks", heads, Init::Normal);
+        let rescale = Op::Function(Function::AttentionSinks, vec![sinks]);
+        b.op(rescale, &[out, lse], width);
         b.project_out(b.config.head_dim)
     }
 }
@@ -101,18 +91,13 @@ struct BiasedMoe(Function);
 
 impl DescribeBlock for BiasedMoe {
     fn describe(&self, b: &mut Builder) -> Output {
-        let routing = b
-            .config
-            .routing
-            .as_ref()
-            .expect("`read` has seen the experts");
+        let routing = b.config.experts(b.index);
+        let routing = routing.expect("`read` has seen the experts");
         b.role = Role::BareLinear;
         let moe = b.moe(routing, "mlp.router", true, |b, shard, local| {
             b.form = Form::Transposed;
-            let (pairs, width) = (
-                Split::of(shard, routing.width, 2),
-                Split::of(shard, routing.width, 1),
-            );
+            let pairs = Split::of(shard, routing.width, 2);
+            let width = Split::of(shard, routing.width, 1);
             let up = b.column_parallel(&[("gate_up_proj", &[pairs])], b.config.hidden, true);
             let down = b.row_parallel("down_proj", shard, &width, true);
             let params = [Some(up.weight), up.bias, Some(down.weight), down.bias];

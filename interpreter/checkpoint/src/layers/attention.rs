@@ -72,12 +72,8 @@ impl Builder<'_> {
     /// Declares the output projection of heads that are `dim` wide.
     pub fn project_out(&mut self, dim: usize) -> Output {
         let (config, heads) = (self.config, self.sharded(self.config.heads, dim));
-        Output::Linear(self.row_parallel(
-            config.family.names.o,
-            self.shard.tp,
-            &heads,
-            config.o_bias,
-        ))
+        let name = config.family.names.o;
+        Output::Linear(self.row_parallel(name, self.shard.tp, &heads, config.o_bias))
     }
 
     /// The KV heads that the local query heads read. With fewer KV heads than ranks, adjacent ranks replicate one.

@@ -14,10 +14,8 @@ const LOG_RATE: Init = Init::LogOfUniform {
 
 pub(super) fn describe(b: &mut Builder, whole: &Delta, names: &DeltaNames) -> Output {
     let keys = b.sharded(whole.key_heads, whole.key_dim);
-    let (values, heads) = (
-        b.sharded(whole.heads, whole.value_dim),
-        b.sharded(whole.heads, 1),
-    );
+    let values = b.sharded(whole.heads, whole.value_dim);
+    let heads = b.sharded(whole.heads, 1);
     let channels = [keys.clone(), keys, values.clone()];
     let sections = [
         &channels[..],

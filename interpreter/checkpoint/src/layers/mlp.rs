@@ -9,14 +9,8 @@ use crate::shard::ShardIndex;
 
 pub(super) fn dense(b: &mut Builder) -> Output {
     let (config, tp) = (b.config, b.shard.tp);
-    Output::Mlp(mlp(
-        b,
-        &config.family.names.mlp,
-        "",
-        tp,
-        config.intermediate,
-        config.mlp_bias,
-    ))
+    let (names, width) = (&config.family.names.mlp, config.intermediate);
+    Output::Mlp(mlp(b, names, "", tp, width, config.mlp_bias))
 }
 
 pub(super) fn moe(b: &mut Builder, routing: &Routing, names: &ExpertNames) -> Output {

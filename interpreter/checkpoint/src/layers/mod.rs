@@ -101,10 +101,8 @@ impl Layer {
             }
         });
         let mlp = b.block(names.post_norm, names.mlp_norm, |b| {
-            match (
-                &config.mlp,
-                config.experts(index).zip(names.experts.as_ref()),
-            ) {
+            let experts = config.experts(index).zip(names.experts.as_ref());
+            match (&config.mlp, experts) {
                 (Some(custom), _) => custom.0.describe(b),
                 (None, Some((routing, names))) => mlp::moe(b, routing, names),
                 (None, None) => mlp::dense(b),
