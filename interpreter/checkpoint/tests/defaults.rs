@@ -181,3 +181,15 @@ fn a_value_of_the_wrong_kind_is_named_with_its_key() {
         assert_eq!(refused.err().as_deref(), Some(message));
     }
 }
+
+#[test]
+fn an_empty_rope_scaling_keeps_the_yarn_temperature_of_latent_attention() -> Result<(), Error> {
+    let config = Config::from_json(&json!({
+        "model_type": "deepseek_v3",
+        "rope_scaling": {},
+        "rope_parameters": { "rope_type": "yarn", "factor": 40, "mscale": 1, "mscale_all_dim": 1 },
+    }))?;
+    let expected = (0.1 * 40f64.ln() + 1.0).powi(2) / 192f64.sqrt();
+    assert!((config.query_scale - expected).abs() < 1e-12);
+    Ok(())
+}

@@ -3,8 +3,6 @@
 
 use std::sync::Arc;
 
-use serde_json::Value;
-
 use super::{GLM4_MOE, LLAMA, size};
 use crate::config::Positions;
 use crate::family::{
@@ -195,10 +193,10 @@ impl DescribeBlock for LatentAttention {
 
 /// YaRN's attention temperature by `mscale_all_dim`, which multiplies queries and keys alike.
 fn yarn_scale(fields: &Fields) -> Result<f64> {
-    let options = fields
-        .first(&["rope_scaling", "rope_parameters"])
-        .and_then(|key| fields.get(key));
-    let options = Fields(options.unwrap_or(&Value::Null));
+    let options = match fields.object("rope_scaling")? {
+        Some(options) if !options.is_empty() => Fields(&fields.0["rope_scaling"]),
+        _ => Fields(&fields.0["rope_parameters"]),
+    };
     let is_scaled = options
         .text("rope_type")?
         .or(options.text("type")?)
