@@ -1,4 +1,4 @@
-//! Atomic writes of safetensors and JSON files.
+//! Atomic writes of safetensors and JSON files. Checkpoint saving, which uses them, is `crate::save`.
 
 use std::borrow::Cow;
 use std::cell::OnceCell;

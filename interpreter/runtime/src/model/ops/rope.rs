@@ -1,4 +1,5 @@
 //! Rotary position embedding (RoPE; Su et al., 2021): tables of cosines and sines for packed passes and for decoding.
+//! Frequencies and scaling are in `rlhf_checkpoint::rope`, the rotation in `rlhf_kernels::rotary`.
 
 use rlhf_checkpoint::Config;
 use rlhf_checkpoint::layers::AttentionOp;

@@ -16,7 +16,7 @@ use crate::model::ops::rope::decoding_tables;
 /// Batch sizes that are kept at most. A call uses its full batch, half of it, and so on.
 const MOST: usize = 16;
 
-/// The captured steps of a model, and what they all refer to.
+/// The captured steps of a model, and the tensors that all of them read.
 #[derive(Debug)]
 pub(crate) struct GraphCache {
     /// Address of the flat parameter buffer.
