@@ -137,7 +137,7 @@ impl BlockAttention {
                 d_scores += probabilities * block.gather_gradient(d_lse);
             }
             if let Some(cap) = shape.cap {
-                d_scores = d_scores * (1.0 - self.softcapped(cap, &q, &k).square());
+                d_scores *= 1.0 - self.softcapped(cap, &q, &k).square();
             }
             let d_scores = d_scores * shape.scale;
             block.scatter(&mut d_q, &d_scores.bmm(&k));
