@@ -168,6 +168,32 @@ fn a_text_behind_a_chat_ends_as_the_template_ends_an_answer() {
 }
 
 #[test]
+fn a_text_gets_the_rest_of_the_header_that_the_generation_prompt_leaves_open() {
+    // As gpt-oss's: the prompt ends after the role, and the channel is the model's to write.
+    let template = "{% for m in messages %}<|start|>{{ m.role }}<|none|>final<|start|>{{ m.content }}<|end|>\
+                    {% endfor %}{% if add_generation_prompt %}<|start|>assistant{% endif %}";
+    let (tokens, prompt) = (
+        with_template("tokenizer", template),
+        Conversation::user("2+2?"),
+    );
+    let expected = answer(
+        &tokens,
+        &prompt,
+        &prompt.with([Message::new("assistant", "4")]),
+    );
+    for text in ["4", "<|none|>final<|start|>4"] {
+        let found = tokens
+            .encode_example(TextOrChatRef::Chat(&prompt), text.into())
+            .unwrap();
+        assert_eq!(
+            (&found.prompt, &found.response),
+            (&expected.prompt, &expected.response),
+            "{text}"
+        );
+    }
+}
+
+#[test]
 fn a_text_without_anything_before_it_is_read_from_its_first_token() {
     let dir = tempfile::tempdir().unwrap();
     let file = std::fs::read_to_string(folder("tokenizer").join("tokenizer.json")).unwrap();

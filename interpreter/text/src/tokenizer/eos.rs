@@ -18,7 +18,7 @@ pub struct EndToken {
 /// The template's framing of an assistant turn.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct TurnFormat {
-    /// Whitespace between the generation prompt and the content.
+    /// Text between the generation prompt and the content: whitespace, or the rest of a header, as gpt-oss's channel.
     pub gap: String,
     /// The suffix after the content.
     pub end: Option<EndToken>,
@@ -41,16 +41,22 @@ impl TurnFormat {
         };
         let open = tokens.render(&asked, Turn::Open).ok();
         let gap = open.and_then(|open| before.strip_prefix(open.as_str()));
-        let gap = gap.filter(|gap| gap.trim().is_empty()).unwrap_or_default();
+        // An empty thought is left out, since the content may have its own. A header ends in a special token.
+        let added = tokens.backend.get_added_tokens_decoder();
+        let is_header = |gap: &str| {
+            added
+                .values()
+                .any(|token| token.special && gap.ends_with(&token.content))
+        };
+        let gap = gap
+            .filter(|gap| gap.trim().is_empty() || is_header(gap))
+            .unwrap_or_default();
         let found = |id: u32| {
             let text = tokens.text_of(id).filter(|text| !text.is_empty())?;
             Some((after.find(&text)? + text.len(), id))
         };
         let known = stops.iter().filter_map(|id| found(*id)).min();
-        let added = || {
-            let added = tokens.backend.get_added_tokens_decoder();
-            added.into_keys().filter_map(found).max()
-        };
+        let added = || added.keys().filter_map(|id| found(*id)).max();
         let end = known.or_else(added).map(|(length, id)| EndToken {
             text: after[..length].into(),
             id,
@@ -65,6 +71,15 @@ impl TurnFormat {
 }
 
 impl Tokenizer {
+    /// The gap between the generation prompt and a text response; empty if the response begins with a header of its own.
+    pub(crate) fn gap_before(&self, text: &str) -> &str {
+        let gap = &self.turn_format.gap;
+        let first = || self.text_of(*self.encode(gap, false).ok()?.first()?);
+        let has_header =
+            !gap.trim().is_empty() && first().is_some_and(|first| text.starts_with(&first));
+        if has_header { "" } else { gap }
+    }
+
     /// The token of `stops` with which the template opens the message `next` after an assistant turn.
     pub(crate) fn opening_end(
         &self,

@@ -126,7 +126,7 @@ impl Tokenizer {
             }
             (TextOrChatRef::Chat(prompt), TextOrChatRef::Text(text)) => {
                 let before = self.render(prompt, Turn::Open)?;
-                (before, text, &*self.turn_format.gap, self.end_of_turn())
+                (before, text, self.gap_before(text), self.end_of_turn())
             }
         };
         let mut prompt_ids = match prompt {
