@@ -174,6 +174,13 @@ class Errors(Case):
         self.assertEqual((raised.exception.diagnostic.code, raised.exception.diagnostic.line, seen), ("R401", 7, [1]))
         self.assertRaises(rlhf.Error, run.wait)
 
+    def test_a_failure_behind_a_break_is_raised_from_the_with(self) -> None:
+        saved = json.dumps({"event": "saved", "iteration": 1, "path": "p"})
+        self.fake(f"trap '' TERM; echo '{saved}'; echo bye >&2; exit 1")
+        with self.assertRaisesRegex(rlhf.Error, r"(?s)status 1.*bye"), rlhf.run("any", quiet=True) as run:
+            for _ in run:
+                break
+
     def test_full_pipes_do_not_block_and_a_crash_shows_its_last_words(self) -> None:
         saved = json.dumps({"event": "saved", "iteration": 1, "path": "p", "newer": 0})
         self.fake(f"yes noise | head -n 50000 >&2; yes '{saved}' | head -n 3000; echo bye >&2; printf '{{'; kill -9 $$")

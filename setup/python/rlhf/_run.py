@@ -19,6 +19,8 @@ from ._records import Diagnostic, Done, Eval, Event, Iteration, Saved, failure, 
 from ._run_dir import RunDir, load_run
 
 EVENTS: dict[str, type[Event]] = {kind.__name__.lower(): kind for kind in (Iteration, Eval, Saved, Done, Diagnostic)}
+#: Saves and ends a run; ends it at once; kills it.
+SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGKILL)
 
 
 @final
@@ -49,8 +51,14 @@ class Run:
             while (event := self._events.get()) is not None:
                 yield event
             self._events.put(None)  # ends later loops too
-        finally:
+        except GeneratorExit:  # Python ignores what a closed generator raises, so a failure waits for `stop` or the exit
+            if os.getpid() == self._owner:
+                self._end(*SIGNALS)
+            raise
+        except BaseException:
             self.stop()
+            raise
+        self.stop()
 
     def __enter__(self) -> "Run":
         return self
@@ -72,7 +80,7 @@ class Run:
         """
         if os.getpid() != self._owner:  # a forked child does not own the run
             return
-        self._end(signal.SIGTERM, signal.SIGINT, signal.SIGKILL)
+        self._end(*SIGNALS)
         atexit.unregister(self.stop)
         if self._status_is_failure() and not self._reported:
             self._reported = True
