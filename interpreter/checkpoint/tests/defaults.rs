@@ -164,6 +164,10 @@ fn a_value_of_the_wrong_kind_is_named_with_its_key() {
             "`num_local_experts` is 64; Granite's experts are not supported",
         ),
         (
+            json!({ "model_type": "deepseek_v3", "scoring_func": "softmax" }),
+            "`scoring_func` is \"softmax\", which is not supported",
+        ),
+        (
             json!({ "model_type": "granite", "residual_multiplier": 0 }),
             "`residual_multiplier` should be a positive number; it is 0",
         ),

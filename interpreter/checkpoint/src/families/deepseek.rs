@@ -3,6 +3,8 @@
 
 use std::sync::Arc;
 
+use serde_json::json;
+
 use super::{GLM4_MOE, LLAMA, size};
 use crate::config::Positions;
 use crate::family::{
@@ -121,6 +123,20 @@ impl LatentAttention {
             value: count("v_head_dim", defaults[2])?,
             is_interleaved: fields.bool_or("rope_interleave", true)?,
         };
+        // transformers ignores these keys, but the Python files of a checkpoint do not.
+        for (key, only) in [
+            ("scoring_func", json!("sigmoid")),
+            ("topk_method", json!("noaux_tc")),
+            ("moe_layer_freq", json!(1)),
+        ] {
+            if let Some(other) = fields.get(key).filter(|value| **value != only) {
+                let error = Error::new(format!(
+                    "`{key}` is {}, which is not supported",
+                    short(other)
+                ));
+                return Err(error.help(format!("supported: {only}")));
+            }
+        }
         config.kv_heads = config.heads;
         // FlashAttention takes multiples of 8.
         config.head_dim = (mla.nope + mla.rope).max(mla.value).next_multiple_of(8);
