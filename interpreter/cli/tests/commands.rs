@@ -389,6 +389,14 @@ fn check_refuses_options_that_the_checkpoint_cannot_serve() {
     assert_eq!(check("balance: 0, ").0, 0);
     refused("balance: -1, ", "`balance` cannot be -1");
     refused("balance: 0.01, ", "`./model` has no experts");
+    assert_eq!(
+        check(r#"lora: { rank: 2, targets: ["mlp.up_proj"] }, "#).0,
+        0
+    );
+    refused(
+        r#"lora: { rank: 2, targets: ["c_attn"] }, "#,
+        "no linear layer `c_attn`",
+    );
     let config = scene.read("model/config.json");
     scene.write(
         "model/config.json",

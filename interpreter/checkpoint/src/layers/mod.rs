@@ -127,6 +127,24 @@ impl Layer {
         kinds.into_iter().flatten().collect()
     }
 
+    /// The last names of the linear layers that LoRA can adapt, such as `q_proj`, in the order of the model.
+    pub fn adaptable_modules(config: &Config) -> Vec<String> {
+        let mut names: Vec<String> = vec![];
+        let params = Layer::distinct(config)
+            .into_iter()
+            .flat_map(|(layer, _)| layer.params);
+        for part in params
+            .filter(|param| param.role == Role::Linear)
+            .flat_map(|param| param.parts)
+        {
+            let last = part.name.rsplit('.').nth(1).unwrap_or_default();
+            if !names.iter().any(|name| name == last) {
+                names.push(last.into());
+            }
+        }
+        names
+    }
+
     /// The ops of both blocks, without their outputs.
     pub fn ops(&self) -> impl Iterator<Item = &Op> {
         let nodes = self.blocks.iter().flat_map(|block| &block.ops);

@@ -5,7 +5,7 @@
 
 use rlhf_checkpoint::adapter::is_named;
 use rlhf_checkpoint::composite::module_name;
-use rlhf_checkpoint::layers::Role;
+use rlhf_checkpoint::layers::{Layer, Role};
 use tch::Tensor;
 
 use crate::fault::{Fault, Result};
@@ -95,7 +95,9 @@ impl AdapterMap {
             .collect();
         let absent = |t: &&String| !targets.iter().any(|found| is_named(&found.module, t));
         if let Some(target) = lora.targets.iter().find(absent) {
-            return Err(no_layer(target, model, &linears));
+            let known = Layer::adaptable_modules(whole).join(", ");
+            let fault = Fault::new(format!("`{model}` has no linear layer `{target}` to adapt"));
+            return Err(fault.help(format!("its linear layers are {known}")));
         }
         let head =
             (whole.head == HeadKind::Scalar).then(|| cursor.slot(&layout.weights.head.shape));
@@ -145,19 +147,4 @@ pub(crate) fn linears(layout: &ParameterMap) -> Vec<(&str, &Parameter)> {
     weights
         .filter_map(|p| Some((p.name.strip_suffix(".weight")?, p)))
         .collect()
-}
-
-fn last(module: &str) -> &str {
-    module.rsplit('.').next().unwrap_or(module)
-}
-
-fn no_layer(target: &str, model: &str, linears: &[(&str, &Parameter)]) -> Fault {
-    let mut known: Vec<&str> = Vec::new();
-    for (module, _) in linears {
-        if !known.contains(&last(module)) {
-            known.push(last(module));
-        }
-    }
-    Fault::new(format!("`{model}` has no linear layer `{target}` to adapt"))
-        .help(format!("its linear layers are {}", known.join(", ")))
 }
