@@ -17,6 +17,8 @@ pub(crate) struct Failure {
     pub trace: String,
     #[serde(default)]
     pub cause: Cause,
+    /// The session limit of an environment server that is full.
+    pub max_sessions: Option<usize>,
     /// The HTTP status, if a service has refused the request.
     #[serde(skip)]
     pub status: Option<u16>,

@@ -166,7 +166,7 @@ fn an_openenv_server_is_played_by_text_by_fields_and_by_its_tools() {
     assert!(said(&play("fields", "fields", 2).unwrap(), "tool").contains(&"step 2"));
     let full = play("full", "text", 8).unwrap_err();
     assert!(
-        full.contains("R406") && full.contains("`workers:`"),
+        full.contains("R406") && full.contains("`workers:` to 4"),
         "{full}"
     );
     drop(server);

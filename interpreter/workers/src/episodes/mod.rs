@@ -265,6 +265,19 @@ impl Environment {
         index: usize,
         answer: std::result::Result<StepResult, Failure>,
     ) -> Result<Option<EpisodeResult>> {
+        // A server that other clients fill is waited for; one that this run fills alone would never recover.
+        let max_sessions = answer.as_ref().err().and_then(|f| f.max_sessions);
+        if let Some(limit) = max_sessions.filter(|limit| *limit < self.slots.len()) {
+            let (name, needed) = (&self.declared.name, self.slots.len());
+            let message =
+                format!("`{name}` needs {needed} sessions, and its server allows {limit}");
+            let help = format!(
+                "set `workers:` to {limit} or less, or raise the server's `max_concurrent_envs`"
+            );
+            return Err(Box::new(
+                Diagnostic::error("R406", self.declared.span, message).help(help),
+            ));
+        }
         let was_asked = self.in_flight.remove(&index);
         let Some(Some(slot)) = self.slots.get_mut(index).filter(|_| was_asked) else {
             return Ok(None);

@@ -113,7 +113,9 @@ class OpenEnvAdapter(Adapter):
         message, code = answer["data"].get("message"), answer["data"].get("code")
         if code == "VALIDATION_ERROR":
             raise InvalidAction(f"{message}: {answer['data'].get('errors')}")
-        raise InterfaceError(f"the server says: {message}" + (" `workers:` limits the sessions" if code == "CAPACITY_REACHED" else ""))
+        if code == "CAPACITY_REACHED":
+            raise InterfaceError(f"the server says: {message} `workers:` limits the sessions", answer["data"].get("max_sessions"))
+        raise InterfaceError(f"the server says: {message}")
 
     def reset(self, arguments: Json, seed: int) -> str:
         from websockets.exceptions import ConnectionClosed

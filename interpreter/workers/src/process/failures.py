@@ -31,6 +31,10 @@ STATUSES = {408: "transient", 429: "unavailable", 500: "transient", 502: "unavai
 class InterfaceError(Exception):
     """The user's code breaks the declared interface; reported without a traceback."""
 
+    def __init__(self, message: str, max_sessions: int | None = None) -> None:
+        super().__init__(message)
+        self.max_sessions = max_sessions
+
 
 class Signalled(ConnectionAbortedError):
     """A job signal came during a call. It may have ended a process that the call started, so the result is void."""
@@ -39,7 +43,7 @@ class Signalled(ConnectionAbortedError):
 def failure(error: BaseException, path: str) -> dict[str, Any]:
     """Describes an exception: the line of the user's file, a short message, the traceback, its cause."""
     if isinstance(error, InterfaceError):
-        return {"line": None, "what": str(error), "trace": "", "cause": cause_of(error)}
+        return {"line": None, "what": str(error), "trace": "", "cause": cause_of(error), "max_sessions": error.max_sessions}
     tb = error.__traceback__
     # The first frames are this driver's and the import system's.
     while tb is not None and (tb.tb_frame.f_code.co_filename.startswith("<") or tb.tb_frame.f_globals is vars(importlib)):
@@ -86,7 +90,7 @@ def survive_job_signals() -> None:
 
 
 def check_signals() -> None:
-    """Raises Signalled if a job signal came since `signals_heard` was cleared."""
+    """Raises Signalled if a job signal came since `received_signals` was cleared."""
     if received_signals:
         raise Signalled(f"the call was interrupted by {signal.Signals(received_signals[0]).name}")
 
