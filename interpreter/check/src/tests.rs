@@ -2,9 +2,8 @@
 
 mod all_rows;
 mod conversations;
+mod folder;
 mod row_expressions;
-
-use std::path::{Path, PathBuf};
 
 use rlhf_lang::compile::{self, Request};
 use rlhf_lang::diag::{Diagnostic, Level};
@@ -18,50 +17,9 @@ use super::result_cache::ResultCache;
 use super::rule::reward_trial::{self, Trial};
 use super::view::View;
 use super::{Extent, Scripts, Session};
-
-const TEMPLATE: &str = "{%- for message in messages -%}\
-     {{- '<|start|>' + message['role'] + '\\n' + message['content'] + '<|end|>\\n' -}}\
-     {%- endfor -%}\
-     {%- if add_generation_prompt -%}{{- '<|start|>assistant\\n' -}}{%- endif -%}";
-
-/// A folder with `model/`, a small tokenizer and a chat template; `base/`, the same without a template;
-/// and `other/`, another vocabulary.
-struct Folder(tempfile::TempDir);
+use folder::{Folder, TEMPLATE};
 
 impl Folder {
-    fn new() -> Folder {
-        let folder = Folder(tempfile::tempdir().expect("a temporary directory"));
-        let small = Path::new(env!("CARGO_MANIFEST_DIR")).join("../text/tests/fixtures/tokenizer");
-        for model in ["model", "base", "other"] {
-            for file in ["tokenizer.json", "tokenizer_config.json"] {
-                let text = std::fs::read_to_string(small.join(file)).expect("a fixture");
-                let text = match model {
-                    "other" => text.replace("<|none|>", "<|nothing|>"),
-                    _ => text,
-                };
-                folder.write(&format!("{model}/{file}"), &text);
-            }
-            folder.write(
-                &format!("{model}/generation_config.json"),
-                "{\"eos_token_id\": 2}",
-            );
-        }
-        folder.write("model/chat_template.jinja", TEMPLATE);
-        folder
-    }
-
-    fn path(&self) -> &Path {
-        self.0.path()
-    }
-
-    fn write(&self, name: &str, text: &str) -> PathBuf {
-        let path = self.path().join(name);
-        let parent = path.parent().expect("a path in the folder");
-        std::fs::create_dir_all(parent).expect("a folder");
-        std::fs::write(&path, text).expect("a small file");
-        path
-    }
-
     /// The diagnostics of the compiler and of the checks.
     fn check(&self, program: &str) -> (Sources, Vec<Diagnostic>) {
         let mut session = Session::with(ResultCache::at(None), Scripts::Run);

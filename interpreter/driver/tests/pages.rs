@@ -1,60 +1,20 @@
 //! The examples on the pages of diagnostics that need files: data, tokenizers, checkpoints.
 
-use std::path::{Path, PathBuf};
+#[path = "../../check/src/tests/folder.rs"]
+mod folder;
 
+use folder::Folder;
 use rlhf_driver::{CheckOptions, Program};
 use rlhf_lang::diag::Diagnostic;
 use rlhf_lang::lint::{RULES, Rule};
 use rlhf_lang::source::Sources;
-
-const TEMPLATE: &str = "{%- for message in messages -%}\
-     {{- '<|start|>' + message['role'] + '\\n' + message['content'] + '<|end|>\\n' -}}\
-     {%- endfor -%}\
-     {%- if add_generation_prompt -%}{{- '<|start|>assistant\\n' -}}{%- endif -%}";
 
 /// Codes beside those of data that need a checkpoint's files or a plan's placement.
 const ELSEWHERE: [&str; 10] = [
     "M119", "M120", "P202", "P203", "P204", "P208", "P209", "P211", "P213", "P218",
 ];
 
-/// A folder with `model/`, a small tokenizer and a chat template; `base/`, the same without a template;
-/// and `other/`, another vocabulary.
-struct Folder(tempfile::TempDir);
-
 impl Folder {
-    fn new() -> Folder {
-        let folder = Folder(tempfile::tempdir().expect("a temporary directory"));
-        let small = Path::new(env!("CARGO_MANIFEST_DIR")).join("../text/tests/fixtures/tokenizer");
-        for model in ["model", "base", "other"] {
-            for file in ["tokenizer.json", "tokenizer_config.json"] {
-                let text = std::fs::read_to_string(small.join(file)).expect("a fixture");
-                let text = match model {
-                    "other" => text.replace("<|none|>", "<|nothing|>"),
-                    _ => text,
-                };
-                folder.write(&format!("{model}/{file}"), &text);
-            }
-            folder.write(
-                &format!("{model}/generation_config.json"),
-                "{\"eos_token_id\": 2}",
-            );
-        }
-        folder.write("model/chat_template.jinja", TEMPLATE);
-        folder
-    }
-
-    fn path(&self) -> &Path {
-        self.0.path()
-    }
-
-    fn write(&self, name: &str, text: &str) -> PathBuf {
-        let path = self.path().join(name);
-        let parent = path.parent().expect("a path in the folder");
-        std::fs::create_dir_all(parent).expect("a folder");
-        std::fs::write(&path, text).expect("a small file");
-        path
-    }
-
     fn check(&self, program: &str) -> (Sources, Vec<Diagnostic>) {
         let program = Program::from_text("p.rlhf", program, self.path());
         let report = rlhf_driver::check(&program, &CheckOptions::default()).expect("valid options");
