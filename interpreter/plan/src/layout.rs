@@ -1,4 +1,4 @@
-//! Parallel layouts (dp, tp, pp, ep, ZeRO) and the device mesh of a call.
+//! Parallel layouts (dp, tp, pp, ep, cp, ZeRO) and the device mesh of a call.
 
 use std::fmt;
 use std::ops::Range;
@@ -23,6 +23,10 @@ pub struct Layout {
     /// Expert-parallel size: MoE experts are divided among the tensor-parallel ranks, so it divides `tp`. With 1 every rank
     /// holds a shard of each expert.
     pub ep: usize,
+    /// Context-parallel size: this many consecutive replicas get the same rows, and each computes its part of their tokens. It
+    /// divides `dp`.
+    #[serde(default = "one", skip_serializing_if = "is_one")]
+    pub cp: usize,
     /// Sequence parallelism: activations that tensor-parallel ranks would replicate are sharded by token.
     pub sp: bool,
     /// ZeRO stage (Rajbhandari et al., 2020): 0 shards nothing, 1 the optimizer state, 2 also gradients, 3 also weights.
@@ -35,6 +39,14 @@ pub struct Layout {
     pub recompute: bool,
     /// State that is offloaded between calls.
     pub offload: Option<Offload>,
+}
+
+fn one() -> usize {
+    1
+}
+
+fn is_one(size: &usize) -> bool {
+    *size == 1
 }
 
 /// State that is kept in host memory while no call needs it.
@@ -62,6 +74,7 @@ impl Layout {
             tp,
             pp,
             ep: 1,
+            cp: 1,
             sp: false,
             zero: 0,
             micro: None,
@@ -75,14 +88,20 @@ impl Layout {
     pub fn ranks(&self) -> usize {
         self.dp * self.tp * self.pp
     }
+
+    /// The shares into which a batch's rows are divided. Replica `r` takes share `r / cp`.
+    pub fn batch_shards(&self) -> usize {
+        self.dp.div_ceil(self.cp)
+    }
 }
 
 /// The numeric settings of a layout's short form, by letter, in written order.
-const NUMBERS: [(char, &str); 7] = [
+const NUMBERS: [(char, &str); 8] = [
     ('d', "dp"),
     ('t', "tp"),
     ('p', "pp"),
     ('e', "ep"),
+    ('c', "cp"),
     ('z', "zero"),
     ('m', "micro"),
     ('g', "decode"),
@@ -99,14 +118,15 @@ const WORDS: [(&str, &str); 4] = [
 /// Upper limit of every setting.
 const LARGEST: usize = 1_000_000;
 
-/// `d4t2p1`: dp 4, tp 2, pp 1. Other settings follow: `e2` ep, `z1` zero, `m8` micro, `g16` decode (responses generated
-/// together), `sp`, `rc` recompute, `oh` and `oo` offload of the weights or the optimizer. So `d4t2p1z1m8rc` is `{ dp: 4, tp:
-/// 2, zero: 1, micro: 8, recompute: true }`.
+/// `d4t2p1`: dp 4, tp 2, pp 1. Other settings follow: `e2` ep, `c2` cp, `z1` zero, `m8` micro, `g16` decode (responses
+/// generated together), `sp`, `rc` recompute, `oh` and `oo` offload of the weights or the optimizer. So `d4t2p1z1m8rc` is
+/// `{ dp: 4, tp: 2, zero: 1, micro: 8, recompute: true }`.
 impl fmt::Display for Layout {
     fn fmt(&self, f: &mut fmt::Formatter) -> fmt::Result {
         write!(f, "d{}t{}p{}", self.dp, self.tp, self.pp)?;
         let more = [
             ('e', (self.ep > 1).then_some(self.ep)),
+            ('c', (self.cp > 1).then_some(self.cp)),
             ('z', (self.zero > 0).then_some(self.zero.into())),
             ('m', self.micro),
             ('g', self.decode),
@@ -214,6 +234,7 @@ impl Layout {
             ("tp", _) => self.tp = number,
             ("pp", _) => self.pp = number,
             ("ep", _) => self.ep = number,
+            ("cp", _) => self.cp = number,
             ("micro", _) => self.micro = Some(number),
             _ => self.decode = Some(number),
         }
@@ -337,12 +358,27 @@ mod tests {
 
     #[test]
     fn a_layout_is_written_as_it_is_read() {
-        for text in ["d4t2p1", "d1t8p2e4z3m8g16sprcoh", "d2t1p1z1oo"] {
+        for text in ["d4t2p1", "d1t8p2e4z3m8g16sprcoh", "d4t1p1c2z1oo"] {
             let layout: Layout = text.parse().expect("a layout");
             assert_eq!(layout.to_string(), text);
         }
         let short: Layout = "t2sp".parse().expect("a layout");
         assert_eq!((short.ranks(), short.sp), (2, true));
+    }
+
+    #[test]
+    fn cp_is_stored_only_where_it_is_set() -> Result<(), serde_json::Error> {
+        for (cp, shares) in [(1, 8), (4, 2)] {
+            let layout = Layout {
+                cp,
+                ..Layout::of(8, 1, 1)
+            };
+            let stored = serde_json::to_string(&layout)?;
+            assert_eq!(stored.contains("cp"), cp > 1);
+            assert_eq!(serde_json::from_str::<Layout>(&stored)?, layout);
+            assert_eq!(layout.batch_shards(), shares);
+        }
+        Ok(())
     }
 
     #[test]

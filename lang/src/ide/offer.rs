@@ -488,7 +488,17 @@ impl<'d> Offers<'d> {
         for word in ["on", "train", "gpus", "cluster"] {
             self.push(1, CompletionKind::Keyword, word);
         }
-        for word in ["dp", "tp", "pp", "zero", "micro", "offload", "recompute"] {
+        for word in [
+            "dp",
+            "tp",
+            "pp",
+            "ep",
+            "cp",
+            "zero",
+            "micro",
+            "offload",
+            "recompute",
+        ] {
             let offer = self.push(2, CompletionKind::Label, word);
             offer.insert = format!("{word}: ");
         }

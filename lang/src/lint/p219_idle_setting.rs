@@ -34,6 +34,9 @@ fn idle(call: &Placed, kind: &NodeKind, name: &str, value: &Setting) -> Option<D
         ("sp", _) if call.tp == 1 => {
             "it shards tokens among the tensor-parallel devices, and `tp` is 1"
         }
+        ("cp", _) if samples => {
+            "it applies to forward calls and training; `tp` and `pp` shard a rollout's KV cache"
+        }
         ("micro", _) if samples => "use `decode` to set how many responses are decoded together",
         ("decode", _) if !samples => {
             "it applies to rollouts; `micro` sets the micro-batch size of other calls"

@@ -20,11 +20,12 @@ enum Reads {
 }
 
 /// What a call's braces may hold.
-const SETTINGS: [(&str, Reads); 10] = [
+const SETTINGS: [(&str, Reads); 11] = [
     ("dp", Reads::Int),
     ("tp", Reads::Int),
     ("pp", Reads::Int),
     ("ep", Reads::Int),
+    ("cp", Reads::Int),
     ("sp", Reads::Bool),
     ("zero", Reads::Int),
     ("micro", Reads::Int),

@@ -18,7 +18,7 @@ impl Placement {
                 continue;
             };
             let call = PlacedCall::of(graph, graph.dag.node(id), mesh.layout);
-            let mut problems = vec![call.replicas(graph)];
+            let mut problems = vec![call.replicas(graph), call.context()];
             if let Some(shape) = shapes.get(model.0 as usize) {
                 let name = &graph.model(model).name;
                 problems.extend([
@@ -78,6 +78,12 @@ impl<'g> PlacedCall<'g> {
             Diagnostic::error("P210", self.at("dp"), message)
                 .help(format!("valid values: {legal}")),
         )
+    }
+
+    /// P217 for context parallelism, which the ranks do not run.
+    fn context(&self) -> Option<Diagnostic> {
+        let message = format!("`cp: {}` is not supported", self.layout.cp);
+        (self.layout.cp > 1).then(|| Diagnostic::error("P217", self.at("cp"), message))
     }
 
     /// P202 and P203: attention or KV heads that `tp` cannot shard.

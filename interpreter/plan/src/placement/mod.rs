@@ -32,7 +32,7 @@ impl Placement {
     }
 
     /// Every model call on all ranks, in one layout; external rewards on rank 0. A call keeps only the settings that apply to
-    /// it: `generate` has no micro-batch.
+    /// it: `generate` has no micro-batch and no `cp`.
     pub fn symmetric(graph: &Graph, layout: Layout) -> Placement {
         let calls = calls(graph).map(|(id, kind)| (id.0, mesh(kind, 0, layout)));
         Placement {
@@ -103,6 +103,7 @@ pub(crate) fn mesh(kind: &NodeKind, first: usize, layout: Layout) -> Mesh {
             ..sharding
         },
         NodeKind::Forward(_) => Layout {
+            cp: layout.cp,
             micro: layout.micro,
             ..sharding
         },

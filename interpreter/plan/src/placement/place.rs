@@ -123,6 +123,7 @@ fn layout(placed: &Placed) -> Layout {
         tp: placed.tp,
         pp: placed.pp,
         ep: placed.int("ep").unwrap_or(1),
+        cp: placed.int("cp").unwrap_or(1),
         sp: is("sp", &Setting::Bool(true)),
         // The language allows no more than 3.
         zero: placed.int("zero").unwrap_or(0).min(3) as u8,

@@ -60,6 +60,7 @@ pub(crate) fn settings(layout: &Layout) -> Vec<String> {
         ("tp", number(tp, 1)),
         ("pp", number(pp, 1)),
         ("ep", number(layout.ep, 1)),
+        ("cp", number(layout.cp, 1)),
         ("sp", truth(layout.sp)),
         ("zero", number(layout.zero.into(), 0)),
         ("micro", layout.micro.map(|n| n.to_string())),
