@@ -361,7 +361,7 @@ const RUNTIME: &str = "interpreter/runtime/src/";
 
 /// The runtime's folders and top-level files, from the bottom up. Each imports only from lines above its own.
 const RUNTIME_LAYERS: [&[&str]; 12] = [
-    &["batch", "fault", "sizes"],
+    &["batch", "counts", "fault", "sizes"],
     &["device", "events", "stop", "value"],
     &["data", "watchdog"],
     &["model"],

@@ -7,7 +7,7 @@
 //! | [`alone::Alone`] | a run of one rank |
 //! | [`gloo::Gloo`] | ranks on CPUs, by libtorch's gloo over TCP |
 //! | [`nccl::Nccl`] | ranks on GPUs, by NVIDIA's NCCL |
-//! | [`recorded::Recorded`] | tests: any other backend, with a log of the calls |
+//! | [`recorded::Recorded`] | any other backend, with a count of the bytes sent or, for tests, a log of the calls |
 
 pub mod alone;
 mod check;

@@ -1,4 +1,4 @@
-//! A wrapper that logs every call of a world, for tests that compare backends and count bytes.
+//! A wrapper that observes every call of a world: it counts the bytes that a rank sends, or logs the calls for tests.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -37,9 +37,14 @@ pub struct Call {
     pub bytes: u64,
 }
 
-type Calls = Arc<Mutex<Vec<Call>>>;
+/// The destination of what is observed.
+#[derive(Clone, Debug)]
+enum Calls {
+    Logged(Arc<Mutex<Vec<Call>>>),
+    Counted(fn(u64)),
+}
 
-/// A world that logs its calls.
+/// A world that observes its calls, except those of [`World::for_checkpoints`].
 #[derive(Debug)]
 pub struct Recorded {
     world: Arc<dyn World>,
@@ -55,7 +60,16 @@ struct RecordedGroup {
 impl Recorded {
     /// Wraps `world`; calls through the wrapper are logged.
     pub fn new(world: Arc<dyn World>) -> Self {
-        let calls = Calls::default();
+        let calls = Calls::Logged(Arc::default());
+        Recorded { world, calls }
+    }
+
+    /// Wraps `world` without keeping a log: `sent` gets the bytes that this rank sends in each call.
+    ///
+    /// Collectives count as on a ring of n members, whatever the backend does: (n − 1) / n of the whole tensor for an all-gather
+    /// or a reduce-scatter, twice that for an all-reduce, and the tensor for a broadcast, except at the end of the ring.
+    pub fn counting(world: Arc<dyn World>, sent: fn(u64)) -> Self {
+        let calls = Calls::Counted(sent);
         Recorded { world, calls }
     }
 
@@ -65,9 +79,12 @@ impl Recorded {
         Arc::new(RecordedGroup { group, calls })
     }
 
-    /// All calls, in their order.
+    /// All logged calls, in their order.
     pub fn calls(&self) -> Vec<Call> {
-        lock(&self.calls).clone()
+        match &self.calls {
+            Calls::Logged(calls) => lock(calls).clone(),
+            Calls::Counted(_) => vec![],
+        }
     }
 
     /// Bytes that this rank sent point-to-point.
@@ -116,14 +133,29 @@ impl World for Recorded {
 impl RecordedGroup {
     /// Logs a call; `peer` is a group rank.
     fn log(&self, kind: Collective, tensor: &Tensor, peer: Option<usize>) {
-        let members = self.group.members().to_vec();
-        let call = Call {
-            kind,
-            peer: peer.and_then(|place| members.get(place).copied()),
-            members,
-            bytes: (tensor.numel() * tensor.kind().elt_size_in_bytes()) as u64,
-        };
-        lock(&self.calls).push(call);
+        let members = self.group.members();
+        let bytes = (tensor.numel() * tensor.kind().elt_size_in_bytes()) as u64;
+        match &self.calls {
+            Calls::Logged(calls) => lock(calls).push(Call {
+                kind,
+                peer: peer.and_then(|place| members.get(place).copied()),
+                members: members.to_vec(),
+                bytes,
+            }),
+            Calls::Counted(sent) => sent(self.sent_on_ring(kind, bytes, peer)),
+        }
+    }
+
+    fn sent_on_ring(&self, kind: Collective, bytes: u64, peer: Option<usize>) -> u64 {
+        let count = self.group.members().len();
+        let (next, n) = ((self.group.place() + 1) % count, count as u64);
+        match kind {
+            Collective::AllReduce => 2 * bytes * (n - 1) / n,
+            Collective::AllGather | Collective::ReduceScatter => bytes * (n - 1) / n,
+            Collective::Broadcast if peer == Some(next) => 0,
+            Collective::Broadcast | Collective::Send => bytes,
+            Collective::Receive => 0,
+        }
     }
 }
 

@@ -172,6 +172,11 @@ pub fn rank_log(rank: usize) -> String {
     }
 }
 
+/// Returns the path of a rank's [`RankCounts`](crate::counts::RankCounts), relative to the directory of a multi-rank run.
+pub fn rank_counts(rank: usize) -> String {
+    format!("{RANKS}/{rank}.counts.json")
+}
+
 /// The fields of a line of [`METRICS`] or [`SAMPLES`] that date it.
 #[derive(Debug, Deserialize)]
 pub struct LineStamp {

@@ -3,6 +3,7 @@
 //! Pure: no files, no clock, no libtorch. The same graph gives the same plan on every rank.
 
 mod copies;
+pub mod counts;
 pub mod coupling;
 pub mod doctor;
 pub mod estimate;

@@ -4,6 +4,7 @@
 
 pub mod batch;
 pub mod chat;
+mod counts;
 pub mod data;
 pub mod device;
 mod doctor;

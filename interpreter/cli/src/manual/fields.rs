@@ -79,6 +79,12 @@ fn the_reference_has_every_field_of_the_manifest() {
 }
 
 #[test]
+fn the_reference_has_every_field_of_the_counts() {
+    let names = fields("interpreter/plan/src/counts.rs", &["RankCounts", "Counts"]);
+    assert_rows("Counts of a rank", &names);
+}
+
+#[test]
 fn the_reference_has_every_field_of_a_check() {
     let names = fields("interpreter/plan/src/doctor.rs", &["System", "Finding"]);
     assert_rows("Checks as JSON", &names);

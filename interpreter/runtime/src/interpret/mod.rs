@@ -6,6 +6,7 @@
 mod calls;
 mod gpu_usage;
 mod iteration_end;
+mod ledger;
 mod refill;
 mod schedule;
 mod shutdown;
@@ -18,6 +19,7 @@ use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
 
 use rlhf_lang::graph::Scope;
+use rlhf_plan::counts::OTHER;
 use rlhf_plan::job::{Event, Job, RankArgs, Report};
 use rlhf_plan::program::Instruction;
 use tch::Device;
@@ -33,6 +35,7 @@ use crate::watchdog::Watchdog;
 use crate::{device, events};
 use gpu_usage::GpuUsage;
 use iteration_end::OpenIteration;
+use ledger::Ledger;
 use schedule::Schedule;
 
 /// One rank of a run. Each part owns its state, and the loop hands it what it needs of the others.
@@ -48,6 +51,7 @@ struct Rank<'a> {
     trainer: Trainer<'a>,
     /// Present on rank 0, if it has a GPU.
     gpu_usage: Option<GpuUsage>,
+    ledger: Ledger,
 }
 
 /// Runs a job to its end, or until `stop` is raised: then calls that have changed no model are cancelled, and the state is saved.
@@ -71,6 +75,13 @@ pub fn run(job: &Job, rank_args: Option<&RankArgs>, stop: &Arc<AtomicBool>) -> R
     watchdog.end();
     // Workers, and what they have started, end before anybody hears that the run is over.
     drop((rank.rewards, rank.generator));
+    if rank.setup.world_size > 1 {
+        rank.ledger.book(OTHER);
+        // The counts are no reason to fail a run that has saved.
+        let _ = rank
+            .ledger
+            .write(job.out.as_ref(), rank.saver.saved_bytes());
+    }
     let verdict = ended?;
     events::emit(Event::Done {
         iteration: verdict.iteration,
@@ -166,8 +177,26 @@ impl Rank<'_> {
 
     /// Runs instructions of the step or of an evaluation.
     fn run_list(&mut self, list: &[Instruction], scope: Scope, frame: &mut Frame) -> Result<()> {
-        list.iter()
-            .try_for_each(|instruction| self.execute(*instruction, scope, frame))
+        for &instruction in list {
+            self.ledger.book(OTHER);
+            self.execute(instruction, scope, frame)?;
+            self.ledger.book(&self.name_of(instruction));
+        }
+        Ok(())
+    }
+
+    /// The name under which an instruction is counted.
+    fn name_of(&self, instruction: Instruction) -> String {
+        let Setup { graph, program, .. } = self.setup;
+        match instruction {
+            Instruction::Call(node)
+            | Instruction::Send { node, .. }
+            | Instruction::Receive { node, .. } => graph.dag.node(node).name.clone(),
+            Instruction::Reallocate { to, .. } => {
+                format!("move {}", graph.model(program.copy(to).model).name)
+            }
+            Instruction::Offload(_) | Instruction::Reload(_) => OTHER.into(),
+        }
     }
 
     /// Runs one instruction of a list.

@@ -11,6 +11,7 @@ use tch::Device;
 
 use super::Rank;
 use super::gpu_usage::GpuUsage;
+use super::ledger::Ledger;
 use super::schedule::Schedule;
 use crate::expr::values_read;
 use crate::fault::{Fault, Result};
@@ -100,6 +101,7 @@ impl<'a> Rank<'a> {
             generator,
             trainer,
             gpu_usage,
+            ledger: Ledger::after_loading(setup.rank),
         })
     }
 }

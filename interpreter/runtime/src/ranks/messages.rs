@@ -13,6 +13,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tch::{Device, Kind, Tensor};
 
+use crate::counts::{self, Payload};
 use crate::fault::{Fault, Result, guarded, unwind_if_lost};
 
 /// Tensors of one parcel at most.
@@ -105,7 +106,10 @@ impl Messages {
             header[2 + 2 * i] = (2 * kind + usize::from(on_gpu)) as i64;
             header[3 + 2 * i] = tensor.numel() as i64;
         }
-        unwind_if_lost(self.ranks.send(&Tensor::from_slice(&header), to));
+        {
+            let _payload = counts::sending(Payload::Values);
+            unwind_if_lost(self.ranks.send(&Tensor::from_slice(&header), to));
+        }
         for tensor in parcel.iter().filter(|t| t.numel() > 0) {
             unwind_if_lost(self.ranks.send(&tensor.contiguous(), to));
         }

@@ -3,6 +3,7 @@
 //! They ask each other, not the launcher, so it does not matter how they were laid out: in blocks, cyclically or unevenly.
 
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 use std::{env, fs};
 
@@ -10,13 +11,14 @@ use rlhf_comm::World;
 use rlhf_comm::alone::Alone;
 use rlhf_comm::gloo::{self, Gloo};
 use rlhf_comm::nccl::Nccl;
+use rlhf_comm::recorded::Recorded;
 use rlhf_kernels::{cuda, philox};
 use rlhf_plan::job::{self, RankArgs};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tch::Device;
 
 use crate::fault::{Fault, Result};
-use crate::{device, events};
+use crate::{counts, device, events};
 
 /// Time without an answer from the rendezvous address after which the user is warned.
 const SILENCE: Duration = Duration::from_secs(20);
@@ -125,7 +127,7 @@ pub fn meet(
     };
     if kind == job::DeviceType::Cpu {
         return Ok(Meeting {
-            world: Rc::new(limited(gloo)),
+            world: counted(limited(gloo)),
             device: first,
             machines,
         });
@@ -147,10 +149,15 @@ pub fn meet(
         );
     }
     Ok(Meeting {
-        world: Rc::new(Nccl::new(limited(gloo), ordinal)?),
+        world: counted(Nccl::new(limited(gloo), ordinal)?),
         device: Device::Cuda(ordinal),
         machines,
     })
+}
+
+/// A world that adds the bytes that it sends to the rank's counts.
+fn counted(world: impl World + 'static) -> Rc<dyn World> {
+    Rc::new(Recorded::counting(Arc::new(world), counts::sent))
 }
 
 /// Identifies a machine as NCCL does: by `NCCL_HOSTID`, else by host name and boot id. Containers with networks of their own count

@@ -4,6 +4,7 @@ use rlhf_lang::graph::{Engine, NodeId};
 
 use super::engines::Engines;
 use super::episode::{Episodes, with_environment};
+use crate::counts::{self, Payload};
 use crate::fault::{Fault, Result};
 use crate::frame::Episode;
 use crate::generate::{
@@ -84,7 +85,10 @@ impl Sampler for LocalSampler<'_> {
             None => generate::generate(model, ending, request, poll),
             Some(env) => generate::generate_episodes(model, ending, request, env, poll),
         };
-        with_environment(call.episodes, &model.config, self.groups(), sample)
+        let _payload = counts::sending(Payload::Activations);
+        let sampled = with_environment(call.episodes, &model.config, self.groups(), sample)?;
+        counts::add(|counts| counts.tokens += sampled.generated.logp.len() as u64);
+        Ok(sampled)
     }
 }
 

@@ -52,6 +52,12 @@ pub struct PartInfo {
     pub kind: Kind,
 }
 
+impl PartInfo {
+    pub fn bytes(&self) -> u64 {
+        self.rectangle.area() as u64 * self.kind.elt_size_in_bytes() as u64
+    }
+}
+
 /// A part on the rank that writes it, with a closure that fetches its tensor.
 pub type WritablePart<'a> = (PartInfo, Box<dyn Fn() -> Tensor + 'a>);
 

@@ -21,6 +21,7 @@ mod writers;
 use std::collections::{BTreeMap, HashMap};
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
@@ -125,6 +126,11 @@ impl<'a> Saver<'a> {
     /// The state that this start resumed from; at iteration 0 for a new run.
     pub fn resumed(&self) -> &ResumeState {
         &self.resumed
+    }
+
+    /// Bytes of the tensors in the files that this rank has written.
+    pub fn saved_bytes(&self) -> u64 {
+        self.writers.saved_bytes.load(Ordering::Relaxed)
     }
 
     /// Logs an iteration's samples, for the next [`Saver::log_metrics`] to write.

@@ -45,9 +45,7 @@ impl<'m> Snapshot<'m> {
     /// The bytes of a copy of its tensors.
     pub fn bytes(&self) -> u64 {
         let parts = self.save.directories.iter().flat_map(|d| &d.parts);
-        parts
-            .map(|(part, _)| part.rectangle.area() as u64 * part.kind.elt_size_in_bytes() as u64)
-            .sum()
+        parts.map(|(part, _)| part.bytes()).sum()
     }
 
     /// The save with a copy of its tensors on the host, so that the models may change.

@@ -5,7 +5,7 @@
 //! have reported.
 
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use rlhf_base::progress;
@@ -36,6 +36,8 @@ pub struct Writers {
     /// Part of every staging directory's name. A network file system caches names, so none is used twice.
     token: u64,
     saves: AtomicUsize,
+    /// Bytes of the tensors in the files that this rank has written.
+    pub saved_bytes: AtomicU64,
     retention: Arc<Mutex<Retention>>,
 }
 
@@ -60,6 +62,7 @@ impl Writers {
             can_write: vec![true],
             token: philox::hash(&format!("{now:?} {pid}")),
             saves: AtomicUsize::new(0),
+            saved_bytes: AtomicU64::new(0),
             retention: Arc::new(Mutex::new(Retention::new(job))),
         };
         if world.rank() == 0 {
@@ -79,6 +82,7 @@ impl Writers {
             can_write: vec![true],
             token: !self.token,
             saves: AtomicUsize::new(0),
+            saved_bytes: AtomicU64::new(0),
             retention: self.retention.clone(),
         })
     }
@@ -196,6 +200,8 @@ impl Writers {
                 }
             }
             written = written.and_then(|()| guarded(|| directory.write_file(number, dir, &parts)));
+            let bytes = parts.iter().map(|(info, _)| info.bytes()).sum();
+            self.saved_bytes.fetch_add(bytes, Ordering::Relaxed);
         }
         Ok(written)
     }

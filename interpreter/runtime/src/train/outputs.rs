@@ -2,10 +2,12 @@
 
 use rlhf_kernels::cuda::nvtx;
 use rlhf_lang::graph::{Forward, ForwardOutput, Graph, ValueId};
+use rlhf_plan::micro_batch::Lengths;
 use tch::{Device, Tensor};
 
 use super::micro_batches::MicroBatch;
 use crate::batch::TokenBatch;
+use crate::counts::{self, Payload};
 use crate::fault::Result;
 use crate::frame::{ResponseIndex, per_token};
 use crate::model::{LivePass, Model, Packed, RouterStats, ScalarPass, ScalarValues, ValuedStates};
@@ -122,6 +124,7 @@ pub fn has_output_per_response(forward: &Forward) -> bool {
 
 /// Runs a forward pass without saving activations. The second result is that of [`SavedPass::states`].
 pub fn score(model: &Model, rows: &TokenBatch, forward: &Forward) -> (Outputs, Option<Tensor>) {
+    let _payload = counts::forward_pass(rows.total());
     match RequestedHead::of(forward) {
         RequestedHead::Language { entropy } => {
             let (scores, states) = model.score_with_states(rows, forward.temperature, entropy);
@@ -141,6 +144,7 @@ pub fn count_routing(
     forward: &Forward,
     router_stats: &mut RouterStats,
 ) {
+    let _payload = counts::forward_pass(rows.total());
     match RequestedHead::of(forward) {
         RequestedHead::Language { .. } => model.count_routing(rows, Packed::rows, router_stats),
         RequestedHead::Scalar(states) => model.count_routing(
@@ -165,6 +169,7 @@ impl SavedPass {
     pub fn forward(model: &Model, batch: &MicroBatch, forward: &Forward) -> SavedPass {
         let (rows, repeated) = (&batch.rows, batch.repeated);
         let _range = nvtx::range("forward pass");
+        let _payload = counts::forward_pass(rows.total());
         let marked = |packed| Packed { repeated, ..packed };
         match RequestedHead::of(forward) {
             RequestedHead::Language { entropy } => {
@@ -225,6 +230,7 @@ impl SavedPass {
     /// output.
     pub fn backward(self, model: &mut Model, gradient: impl Fn(ForwardOutput) -> Option<Tensor>) {
         let _range = nvtx::range("backward pass");
+        let _payload = counts::sending(Payload::Activations);
         match self {
             SavedPass::Language(pass) => {
                 let d_logp =

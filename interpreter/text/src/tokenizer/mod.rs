@@ -13,6 +13,7 @@ mod turns;
 
 use std::collections::HashSet;
 use std::path::Path;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use rlhf_base::{Result, failure};
 use rlhf_lang::diag::Diagnostic;
@@ -28,6 +29,13 @@ pub use eos::EndToken;
 pub use example::{EncodedExample, TextOrChatRef};
 pub use length::MAX_BYTES_PER_TOKEN;
 pub use padding::Padding;
+
+static DECODED: AtomicU64 = AtomicU64::new(0);
+
+/// The number of tokens that this process has passed to [`Tokenizer::decode`].
+pub fn decoded_tokens() -> u64 {
+    DECODED.load(Ordering::Relaxed)
+}
 
 /// A checkpoint's tokenizer with its chat template.
 #[derive(Debug)]
@@ -121,6 +129,7 @@ impl Tokenizer {
 
     /// The text of token ids, without special tokens.
     pub fn decode(&self, ids: &[u32]) -> String {
+        DECODED.fetch_add(ids.len() as u64, Ordering::Relaxed);
         self.backend.decode(ids, true).unwrap_or_else(|_| {
             // Falls back to the raw tokens if the decoder rejects the sequence.
             ids.iter()

@@ -9,6 +9,7 @@ use rlhf_checkpoint::layers::{Replication, Role};
 use rlhf_comm::Combine;
 use tch::{Device, Kind, Tensor};
 
+use crate::counts::{self, Payload};
 use crate::fault::Result;
 use crate::model::lora::adapters::{AdapterMap, Adapters, TargetModule};
 use crate::model::lora::merge_loss::MergeLoss;
@@ -300,6 +301,7 @@ impl Model {
                 .view(&all)
                 .copy_(&(link.working.view(own) * link.scale));
         }
+        let _payload = counts::sending(Payload::Weights);
         unwind_if_lost(self.groups.all.all_reduce(&all, Combine::Sum));
         all
     }

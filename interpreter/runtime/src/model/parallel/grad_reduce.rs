@@ -6,6 +6,7 @@ use std::sync::Arc;
 use rlhf_comm::Group;
 use tch::{Kind, Tensor};
 
+use crate::counts::{self, Payload};
 use crate::model::parallel::process_groups::{
     PendingTensor, begin_all_gather_rows, begin_reduce_scatter_rows,
 };
@@ -42,6 +43,7 @@ impl GradReducer {
 
     /// Begins to reduce a bucket, which must not change before [`GradReducer::finish`].
     pub(crate) fn send(&mut self, bucket: &Tensor, to: GradDestination) {
+        let _payload = counts::sending(Payload::Weights);
         let next = begin_reduce_scatter_rows(&*self.replicas, &bucket.to_kind(self.wire));
         self.advance();
         self.scattering = Some((next, to));
@@ -65,6 +67,7 @@ impl GradReducer {
             GradDestination::AddToShard(mut own) => own += part,
             GradDestination::Shard(mut own) => own.copy_(&part),
             GradDestination::Bucket(whole) => {
+                let _payload = counts::sending(Payload::Weights);
                 let sum = begin_all_gather_rows(&*self.replicas, &part, whole.size()[0]);
                 self.gathering = Some((sum, whole));
             }

@@ -9,6 +9,7 @@ use std::ops::{Deref, Range};
 use rlhf_comm::Group;
 use tch::Tensor;
 
+use crate::counts::{self, Payload};
 use crate::model::Model;
 use crate::model::ops::linear::Weight;
 use crate::model::parallel::process_groups::{
@@ -88,6 +89,7 @@ impl ZeroShards {
         if self.zero == 0 {
             return;
         }
+        let _payload = counts::sending(Payload::Weights);
         let begun = self
             .buckets(self.weights())
             .into_iter()
@@ -274,6 +276,8 @@ impl Model {
         let (shards, len) = (&self.zero_shards, length(&self.layout.layers[layer]));
         let own = length(&shards.own(len));
         let own = self.flat.narrow(0, shards.at(layer), own);
+        counts::add(|counts| counts.gathers += 1);
+        let _payload = counts::sending(Payload::Weights);
         begin_all_gather_rows(&*self.groups.data, &own, len)
     }
 
@@ -340,6 +344,7 @@ impl Model {
             return master.shallow_clone();
         }
         let flat = Tensor::empty(self.flat.size(), (master.kind(), master.device()));
+        let _payload = counts::sending(Payload::Weights);
         let mut at = 0;
         for (start, len) in shards.buckets(shards.weights()) {
             let own = length(&shards.own(len));

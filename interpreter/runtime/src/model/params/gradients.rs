@@ -7,6 +7,7 @@ use rlhf_checkpoint::layers::{Param, Replication, Role};
 use rlhf_comm::Combine;
 use tch::Tensor;
 
+use crate::counts::{self, Payload};
 use crate::model::lora::adapted::LocalAdapters;
 use crate::model::ops::linear::GradBuffer;
 use crate::model::ops::{expect_kernel, variant, wide};
@@ -250,6 +251,7 @@ impl Model {
         };
         let mut own = self.zero_shards.end_slot(slot, storage).view(gradient);
         let theirs = own.zeros_like();
+        let _payload = counts::sending(Payload::Weights);
         unwind_if_lost(stages.send(&own.copy(), other));
         unwind_if_lost(stages.receive(&theirs, other));
         // Both stages add the same two tensors, so they keep the same matrix.
@@ -366,6 +368,8 @@ fn reduce_partial<'p>(
     }
     let flat: Vec<Tensor> = parts.iter().map(|(.., padded)| padded.view(-1)).collect();
     let all = Tensor::cat(&flat, 0);
+    // These few elements count as bookkeeping, also within a backward pass.
+    let _payload = counts::sending(Payload::Values);
     unwind_if_lost(groups.tensor.all_reduce(&all, Combine::Sum));
     let mut begin = 0;
     for (mut own, at, padded) in parts {

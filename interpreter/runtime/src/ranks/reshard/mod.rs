@@ -7,6 +7,7 @@ use tch::{Device, Kind, Tensor};
 
 use super::messages::{Messages, Topic};
 use super::rendezvous::Machines;
+use crate::counts::{self, Payload};
 use crate::fault::{Fault, Result};
 use crate::model::{Buffer, Config, ShardMap};
 
@@ -70,6 +71,7 @@ impl ReshardPlan {
         messages: &mut Messages,
     ) -> Result<u64> {
         let own = messages.place();
+        let _payload = counts::sending(Payload::Weights);
         let mut bytes = 0;
         for (i, round) in self.0.rounds.iter().enumerate() {
             // Later rounds forward what has arrived in the target buffer.

@@ -8,9 +8,11 @@ use rlhf_kernels::attention::plain::PagedRows;
 use rlhf_kernels::cuda::{CudaGraph, Gpu};
 use rlhf_kernels::delta::StateTable;
 use rlhf_kernels::rotary::gpu::SlotMapping;
+use rlhf_plan::counts::Counts;
 use tch::{Kind, Tensor};
 
 use super::{CudaExecutor, kernel_fault};
+use crate::counts;
 use crate::fault::Result;
 use crate::model::Model;
 use crate::model::ops::attention::kernel_scores;
@@ -40,8 +42,9 @@ pub(crate) struct CudaGraphStep {
     /// Address of each row's recurrent state.
     pub(super) state_rows: StateTable,
     pub(super) buffers: StepBuffers,
-    /// A graph for each grid size of the attention kernels, which grows with the sequences. None if the model runs eagerly.
-    graphs: Option<Vec<(Vec<usize>, CudaGraph)>>,
+    /// A graph for each grid size of the attention kernels, which grows with the sequences, and the traffic of one replay.
+    /// None if the model runs eagerly.
+    graphs: Option<Vec<(Vec<usize>, CudaGraph, Counts)>>,
 }
 
 /// The activations of a step, which all layers reuse. Flat buffers serve several widths: see [`StepBuffers::view`].
@@ -144,13 +147,17 @@ impl CudaGraphStep {
             return work(self);
         };
         let grid: Vec<usize> = self.reads.iter().map(|(_, reads)| reads.blocks()).collect();
-        if let Some((_, graph)) = graphs.iter().find(|(captured, _)| *captured == grid) {
+        if let Some((_, graph, traffic)) = graphs.iter().find(|(captured, ..)| *captured == grid) {
+            counts::add(|counts| *counts += *traffic);
             return kernel_fault(graph.launch());
         }
+        let before = counts::total();
         let (graph, ()) =
             kernel_fault(gpu.capture(|_| work(self).map_err(|fault| fault.to_string())))?;
         kernel_fault(graph.launch())?;
-        self.graphs.get_or_insert_default().push((grid, graph));
+        self.graphs
+            .get_or_insert_default()
+            .push((grid, graph, counts::total() - before));
         Ok(())
     }
 

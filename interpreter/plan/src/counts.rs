@@ -1,0 +1,91 @@
+//! Counts of a rank's work and traffic. Ranks measure them, and the planner forecasts them.
+
+use std::ops::{AddAssign, Sub};
+
+use indexmap::IndexMap;
+use serde::{Deserialize, Serialize};
+
+/// The key in [`RankCounts::calls`] of connecting and loading.
+pub const START: &str = "start";
+/// The key in [`RankCounts::calls`] of the work between calls: reports and agreements.
+pub const OTHER: &str = "other";
+
+/// The work and traffic of one rank. Bytes are those that it sends, by the formulas of ring collectives.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Counts {
+    /// Forward passes in scoring and training, including fillers.
+    pub micro_batches: u64,
+    /// Tokens of those passes; in a `generate` call, the tokens that the rank's replica sampled.
+    pub tokens: u64,
+    /// Layers all-gathered under ZeRO-3.
+    pub gathers: u64,
+    /// Bytes of weights and gradients.
+    pub weight_bytes: u64,
+    /// Bytes of activations and their gradients.
+    pub activation_bytes: u64,
+    /// Bytes of the program's values and of all bookkeeping.
+    pub value_bytes: u64,
+    /// Tokens decoded to text.
+    pub text_tokens: u64,
+}
+
+/// The counts of one rank since the run last started or resumed.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RankCounts {
+    /// The rank.
+    pub rank: usize,
+    /// Peak resident bytes on the host until the models were loaded.
+    pub loading_memory: u64,
+    /// Resident bytes on the host before the first iteration.
+    pub idle_memory: u64,
+    /// Peak resident bytes on the host.
+    pub peak_memory: u64,
+    /// Bytes of the tensors in the files that it wrote in saves.
+    pub saved_bytes: u64,
+    /// Sums over all iterations: by a call's name, `move MODEL`, [`START`] and [`OTHER`].
+    pub calls: IndexMap<String, Counts>,
+}
+
+impl Counts {
+    /// All bytes sent.
+    pub fn bytes(&self) -> u64 {
+        self.weight_bytes + self.activation_bytes + self.value_bytes
+    }
+
+    fn zip(self, other: Counts, f: impl Fn(u64, u64) -> u64) -> Counts {
+        Counts {
+            micro_batches: f(self.micro_batches, other.micro_batches),
+            tokens: f(self.tokens, other.tokens),
+            gathers: f(self.gathers, other.gathers),
+            weight_bytes: f(self.weight_bytes, other.weight_bytes),
+            activation_bytes: f(self.activation_bytes, other.activation_bytes),
+            value_bytes: f(self.value_bytes, other.value_bytes),
+            text_tokens: f(self.text_tokens, other.text_tokens),
+        }
+    }
+}
+
+impl AddAssign for Counts {
+    fn add_assign(&mut self, other: Counts) {
+        *self = self.zip(other, u64::saturating_add);
+    }
+}
+
+impl Sub for Counts {
+    type Output = Counts;
+
+    fn sub(self, earlier: Counts) -> Counts {
+        self.zip(earlier, u64::saturating_sub)
+    }
+}
+
+impl RankCounts {
+    /// The sum of everything after [`START`].
+    pub fn total(&self) -> Counts {
+        let mut total = Counts::default();
+        for (_, counts) in self.calls.iter().filter(|(name, _)| *name != START) {
+            total += *counts;
+        }
+        total
+    }
+}

@@ -1,0 +1,50 @@
+//! This rank's counts by call, and the file that reports them.
+
+use std::path::Path;
+
+use rlhf_base::{disk, untrusted};
+use rlhf_plan::counts::{Counts, RankCounts, START};
+use rlhf_plan::job::{RANKS, rank_counts};
+
+use crate::{counts, device};
+
+/// Attributes the running [`counts`] to calls.
+pub struct Ledger {
+    rank: RankCounts,
+    /// The running counts at the last [`Ledger::book`].
+    booked: Counts,
+}
+
+impl Ledger {
+    /// The ledger of a rank that has just loaded its models.
+    pub fn after_loading(rank: usize) -> Ledger {
+        let mut ledger = Ledger {
+            rank: RankCounts {
+                rank,
+                loading_memory: device::peak_memory(),
+                idle_memory: device::resident_memory(),
+                ..RankCounts::default()
+            },
+            booked: Counts::default(),
+        };
+        ledger.book(START);
+        ledger
+    }
+
+    /// Attributes everything since the last time to `name`.
+    pub fn book(&mut self, name: &str) {
+        let total = counts::total();
+        let new = total - std::mem::replace(&mut self.booked, total);
+        if new != Counts::default() {
+            *self.rank.calls.entry(name.into()).or_default() += new;
+        }
+    }
+
+    /// Writes the counts into a run directory.
+    pub fn write(mut self, out: &Path, saved_bytes: u64) -> std::io::Result<()> {
+        (self.rank.peak_memory, self.rank.saved_bytes) = (device::peak_memory(), saved_bytes);
+        untrusted::folder(&out.join(RANKS))?;
+        let json = serde_json::to_vec(&self.rank)?;
+        disk::put(&out.join(rank_counts(self.rank.rank)), &json)
+    }
+}
