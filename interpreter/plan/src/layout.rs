@@ -310,6 +310,21 @@ impl Mesh {
             .collect()
     }
 
+    /// The context-parallel group of a rank: the replicas that get the same rows.
+    pub fn context_group(&self, coords: Coordinates) -> Vec<usize> {
+        let first = coords.dp - coords.dp % self.layout.cp;
+        let dp = first..first + self.layout.cp;
+        dp.map(|dp| self.rank(Coordinates { dp, ..coords }))
+            .collect()
+    }
+
+    /// One rank for each of the [`Layout::batch_shards`], in their order: those with this place in their context-parallel groups.
+    pub fn batch_group(&self, coords: Coordinates) -> Vec<usize> {
+        let replicas = self.data_group(coords).into_iter();
+        let cp = self.layout.cp;
+        replicas.skip(coords.dp % cp).step_by(cp).collect()
+    }
+
     /// The pipeline-parallel group of a rank, first stage first.
     pub fn stage_group(&self, coords: Coordinates) -> Vec<usize> {
         let pp = 0..self.layout.pp;
@@ -354,6 +369,16 @@ mod tests {
         assert_eq!(mesh.tensor_group(coords), [5, 6]);
         assert_eq!(mesh.data_group(coords), [5, 7, 9]);
         assert_eq!(mesh.stage_group(coords), [5, 11]);
+    }
+
+    #[test]
+    fn consecutive_replicas_share_their_rows() -> Result<(), String> {
+        let layout = "d6t2c3".parse()?;
+        let mesh = Mesh { first: 0, layout };
+        let coords = mesh.coordinates(9).expect("a rank of the mesh");
+        assert_eq!(mesh.context_group(coords), [7, 9, 11]);
+        assert_eq!(mesh.batch_group(coords), [3, 9]);
+        Ok(())
     }
 
     #[test]

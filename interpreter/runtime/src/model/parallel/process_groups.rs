@@ -20,6 +20,10 @@ pub struct ProcessGroups {
     pub tensor: Arc<dyn Group>,
     /// The data-parallel group.
     pub data: Arc<dyn Group>,
+    /// The context-parallel group: the replicas that get the same rows.
+    pub context: Arc<dyn Group>,
+    /// One rank for each share of a batch; `data` without context parallelism.
+    pub batch: Arc<dyn Group>,
     /// The pipeline-parallel group, first stage first.
     pub stages: Arc<dyn Group>,
     /// The ranks with the same tensor-parallel index, across all stages and replicas.
@@ -40,7 +44,7 @@ impl ProcessGroups {
 
     /// Creates the groups of a mesh; none for a rank outside it. Every rank of the run creates them in the same order.
     pub fn new(world: &dyn World, mesh: &Mesh) -> rlhf_comm::Result<Option<ProcessGroups>> {
-        let mut found: [Option<Arc<dyn Group>>; 4] = [None, None, None, None];
+        let mut found: [Option<Arc<dyn Group>>; 6] = Default::default();
         for rank in mesh.ranks() {
             // Every rank of a mesh has coordinates in it.
             let Some(seat) = mesh.coordinates(rank) else {
@@ -52,6 +56,8 @@ impl ProcessGroups {
             let groups = [
                 mesh.tensor_group(seat),
                 mesh.data_group(seat),
+                mesh.context_group(seat),
+                mesh.batch_group(seat),
                 mesh.stage_group(seat),
                 rows.collect(),
             ];
@@ -66,13 +72,23 @@ impl ProcessGroups {
             }
         }
         let all = world.group(&mesh.ranks().collect::<Vec<_>>())?;
-        let [Some(tensor), Some(data), Some(stages), Some(rows)] = found else {
+        let [
+            Some(tensor),
+            Some(data),
+            Some(context),
+            Some(batch),
+            Some(stages),
+            Some(rows),
+        ] = found
+        else {
             return Ok(None);
         };
         Ok(Some(ProcessGroups {
             layout: mesh.layout,
             tensor,
             data,
+            context,
+            batch,
             stages,
             rows,
             all,
@@ -90,6 +106,8 @@ impl ProcessGroups {
         for group in [
             &self.tensor,
             &self.data,
+            &self.context,
+            &self.batch,
             &self.stages,
             &self.rows,
             &self.all,
@@ -108,7 +126,13 @@ impl ProcessGroups {
     pub fn warm_up(&self, device: Device) -> rlhf_comm::Result<()> {
         let (place, count) = (self.stages.place(), self.stages.members().len());
         let one = || Tensor::zeros([1], (Kind::Float, device));
-        for group in [&self.tensor, &self.data, &self.stages, &self.all] {
+        for group in [
+            &self.tensor,
+            &self.data,
+            &self.context,
+            &self.stages,
+            &self.all,
+        ] {
             let size = group.members().len() as i64;
             if size > 1 {
                 // NCCL connects each algorithm separately: a small all-reduce takes its tree, an all-gather its ring.
