@@ -54,7 +54,7 @@ struct Config {
     const char *net;
 };
 
-// What a member calls. All others call the same, but that a message is sent by one and received by the other.
+// A collective that a member calls. All others call the same.
 struct Call {
     const char *name;
     int type = INT8, reduction = 0, root = 0;
@@ -78,6 +78,25 @@ struct alignas(64) Seat {
     Shown call;
     alignas(64) char data[ROOM];
 };
+
+// The messages from one member to another, piece by piece. A piece stays until it is taken.
+struct alignas(64) Mailbox {
+    std::atomic<size_t> posted, taken;
+    // Bytes of the whole message.
+    size_t bytes;
+    alignas(64) char data[ROOM];
+};
+
+// A send or a receive, of which `done` bytes have passed the mailbox.
+struct Message {
+    bool sends;
+    int peer;
+    char *data;
+    size_t bytes, done = 0;
+};
+
+// Shared memory of a communicator: the seats, then a mailbox for each ordered pair.
+size_t shared_bytes(size_t size) { return size * sizeof(Seat) + size * size * sizeof(Mailbox); }
 
 thread_local std::string last_error;
 
@@ -113,7 +132,7 @@ struct Members {
     // Rounds of showing and seeing that are over.
     size_t rounds = 0;
 
-    ~Members() { munmap(seats, size * sizeof(Seat)); }
+    ~Members() { munmap(seats, shared_bytes(size)); }
 
     template <typename Until> void wait(Until until) const {
         for (int turns = 0; !until(); turns++) {
@@ -145,11 +164,8 @@ struct Members {
 
     void compare(const Call &ours, const Shown &theirs, int member) const {
         const std::string name = ours.name, other = theirs.name;
-        const bool sends = name == "send" || name == "receive";
-        const bool pairs = !sends || member == place ? name == other
-                                                     : name != other && (other == "send" || other == "receive");
         const bool same = ours.type == theirs.type && ours.reduction == theirs.reduction && ours.count == theirs.count;
-        if (pairs && same && (sends || ours.root == theirs.root)) return;
+        if (name == other && same && ours.root == theirs.root) return;
         const auto told = [](const std::string &name, int type, int reduction, int root, size_t count) {
             return name + " of " + std::to_string(count) + " of type " + std::to_string(type) + " (reduction " +
                 std::to_string(reduction) + ", root " + std::to_string(root) + ")";
@@ -157,6 +173,47 @@ struct Members {
         die("member " + std::to_string(place) + " calls " +
             told(name, ours.type, ours.reduction, ours.root, ours.count) + " while member " + std::to_string(member) +
             " calls " + told(other, theirs.type, theirs.reduction, theirs.root, theirs.count));
+    }
+
+    Mailbox &mailbox(const Message &message) const {
+        const auto [from, to] = message.sends ? std::pair(place, message.peer) : std::pair(message.peer, place);
+        return reinterpret_cast<Mailbox *>(seats + size)[from * size + to];
+    }
+
+    // Whether a message can move on: a send when its mailbox is empty, a receive when it is full.
+    bool is_ready(const Message &message) const {
+        const Mailbox &box = mailbox(message);
+        return (box.posted == box.taken) == message.sends;
+    }
+
+    // Moves the next piece of a ready message, and returns whether it is complete. A send is so once its last piece was taken.
+    bool advance(Message &message) const {
+        Mailbox &box = mailbox(message);
+        const size_t piece = std::min(ROOM, message.bytes - message.done);
+        if (piece == 0) return true;
+        char *data = message.data + std::exchange(message.done, message.done + piece);
+        if (message.sends) {
+            box.bytes = message.bytes;
+            std::memcpy(box.data, data, piece);
+            box.posted++;
+            return false;
+        }
+        if (box.bytes != message.bytes)
+            die("member " + std::to_string(place) + " receives " + std::to_string(message.bytes) + " bytes while member " +
+                std::to_string(message.peer) + " sends " + std::to_string(box.bytes));
+        std::memcpy(data, box.data, piece);
+        box.taken++;
+        return message.done == message.bytes;
+    }
+
+    // Completes the messages of one group call, all at once. Each has a mailbox of its own.
+    void exchange(std::vector<Message> open) const {
+        while (!open.empty()) {
+            auto ready = open.end();
+            const auto is_next = [&](const Message &message) { return is_ready(message); };
+            wait([&] { return (ready = std::find_if(open.begin(), open.end(), is_next)) != open.end(); });
+            if (advance(*ready)) open.erase(ready);
+        }
     }
 };
 
@@ -230,11 +287,14 @@ void access(const Members &members, const char *name, const void *memory, size_t
 // Calls of this thread between the beginning and the end of a group.
 thread_local int groups = 0;
 thread_local std::vector<std::pair<gpu::Stream *, std::function<void()>>> grouped;
+// The messages among them, by communicator.
+thread_local std::map<ncclComm *, std::shared_ptr<std::vector<Message>>> messages;
 
 // Does what was called, of each stream in its order and on all of them at once.
 Result finish() {
     using Works = std::vector<std::function<void()>>;
     std::map<gpu::Stream *, Works> streams;
+    messages.clear();
     for (auto &[stream, work] : std::exchange(grouped, {})) streams[stream].push_back(std::move(work));
     const auto queue = [](gpu::Stream *stream, const Works &all) {
         for (const auto &work : all) gpu::queue(stream, work);
@@ -265,6 +325,25 @@ template <typename Work> Result run(ncclComm *communicator, gpu::Stream *stream,
     return groups > 0 ? SUCCESS : finish();
 }
 
+// Adds a message to those of its communicator in this group call.
+Result post(ncclComm *communicator, gpu::Stream *stream, Message message) {
+    const Members &members = *communicator->members;
+    if (message.peer < 0 || message.peer >= members.size || message.peer == members.place || message.bytes == 0)
+        die("a message has some bytes and goes to another member");
+    if (const auto begun = messages.find(communicator); begun != messages.end()) {
+        for (const Message &other : *begun->second)
+            if (other.sends == message.sends && other.peer == message.peer) die("two messages of a group call go the same way");
+        begun->second->push_back(message);
+        return SUCCESS;
+    }
+    const auto all = messages[communicator] = std::make_shared<std::vector<Message>>(1, message);
+    return run(communicator, stream, [all](Members &members) {
+        for (const Message &one : *all)
+            access(members, one.sends ? "ncclSend" : "ncclRecv", one.data, one.bytes, one.sends ? Use::Read : Use::Write);
+        members.exchange(*all);
+    });
+}
+
 // Removes what processes left that were killed before all had met.
 void sweep() {
     std::error_code none;
@@ -292,9 +371,9 @@ Result ncclCommInitRankConfig(ncclComm **communicator, int size, Id id, int plac
         return refuse(INVALID_ARGUMENT, "the configuration was not initialized");
     if (place < 0 || place >= size) return refuse(INVALID_ARGUMENT, "there is no such rank");
     const int file = shm_open(id.name, O_CREAT | O_RDWR, 0600);
-    if (file < 0 || ftruncate(file, size * sizeof(Seat)) != 0)
+    if (file < 0 || ftruncate(file, shared_bytes(size)) != 0)
         return refuse(SYSTEM_ERROR, "there is no shared memory");
-    void *memory = mmap(nullptr, size * sizeof(Seat), PROT_READ | PROT_WRITE, MAP_SHARED, file, 0);
+    void *memory = mmap(nullptr, shared_bytes(size), PROT_READ | PROT_WRITE, MAP_SHARED, file, 0);
     close(file);
     if (memory == MAP_FAILED) return refuse(SYSTEM_ERROR, "shared memory cannot be read");
 
@@ -412,24 +491,12 @@ Result ncclAllGather(const char *from, char *to, size_t count, int type, ncclCom
     });
 }
 
-// Messages go between the members of a communicator of two.
-Result ncclSend(const char *from, size_t count, int type, int peer, ncclComm *communicator, gpu::Stream *stream) {
-    return run(communicator, stream, [=](Members &members) {
-        if (members.size != 2 || peer != 1 - members.place) die("messages go to the other one of two");
-        access(members, "ncclSend", from, count * width(type), Use::Read);
-        show(members, {"send", type, 0, peer, count}, from, count * width(type), [](int, const char *, size_t, size_t) {});
-    });
+Result ncclSend(char *from, size_t count, int type, int peer, ncclComm *communicator, gpu::Stream *stream) {
+    return post(communicator, stream, {true, peer, from, count * width(type)});
 }
 
 Result ncclRecv(char *to, size_t count, int type, int peer, ncclComm *communicator, gpu::Stream *stream) {
-    return run(communicator, stream, [=](Members &members) {
-        if (members.size != 2 || peer != 1 - members.place) die("messages come from the other one of two");
-        access(members, "ncclRecv", to, count * width(type), Use::Write);
-        show(members, {"receive", type, 0, peer, count}, nullptr, count * width(type),
-            [&](int member, const char *data, size_t start, size_t size) {
-                if (member == peer) std::memcpy(to + start, data, size);
-            });
-    });
+    return post(communicator, stream, {false, peer, to, count * width(type)});
 }
 
 } // extern "C"

@@ -128,6 +128,18 @@ impl Group for SingleGroup {
         Ok(())
     }
 
+    fn all_to_all(
+        &self,
+        send: &Tensor,
+        send_rows: &[i64],
+        receive: &Tensor,
+        receive_rows: &[i64],
+    ) -> Result<()> {
+        check::splits([(send, send_rows), (receive, receive_rows)], 0, 1)?;
+        copy(send, receive);
+        Ok(())
+    }
+
     fn send(&self, _: &Tensor, to: usize) -> Result<Sending> {
         check::peer(to, 0, &self.member)?;
         unreachable!("a group of one has no peers")
@@ -161,6 +173,9 @@ mod tests {
         let part = tensor.zeros_like();
         group.reduce_scatter(&whole, &part)?;
         assert_eq!(part, tensor);
+        let received = whole.zeros_like();
+        group.all_to_all(&whole, &[2], &received, &[2])?;
+        assert_eq!(received, whole);
         Ok(())
     }
 

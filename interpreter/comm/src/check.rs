@@ -31,6 +31,31 @@ pub(crate) fn parts(part: &Tensor, whole: &Tensor, members: usize) -> Result<()>
     Ok(())
 }
 
+/// Checks the arguments of an all-to-all on group rank `own`, and returns the rows to send to each member and those to receive.
+pub(crate) fn splits(
+    sides: [(&Tensor, &[i64]); 2],
+    own: usize,
+    members: usize,
+) -> Result<[Vec<Tensor>; 2]> {
+    for (tensor, rows) in sides {
+        contiguous(tensor)?;
+        let (shape, total) = (tensor.size(), rows.iter().sum());
+        if rows.len() != members || rows.iter().any(|n| *n < 0) || shape.first() != Some(&total) {
+            return Err(CommError::new(format!(
+                "{rows:?} does not split a tensor of shape {shape:?} among {members} members"
+            )));
+        }
+    }
+    let split = sides.map(|(tensor, rows)| tensor.detach().split_with_sizes(rows, 0));
+    let [sent, received] = [0, 1].map(|side| (split[side][own].size(), split[side][own].kind()));
+    if sent != received {
+        return Err(CommError::new(format!(
+            "a member sends itself {sent:?}, but expects {received:?}"
+        )));
+    }
+    Ok(split)
+}
+
 /// Checks that `place` is a group rank.
 pub(crate) fn member(place: usize, members: &[usize]) -> Result<()> {
     if place < members.len() {

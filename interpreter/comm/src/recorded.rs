@@ -18,6 +18,8 @@ pub enum Collective {
     AllGather,
     /// [`Group::reduce_scatter`].
     ReduceScatter,
+    /// [`Group::all_to_all`].
+    AllToAll,
     /// [`Group::send`].
     Send,
     /// [`Group::receive`].
@@ -33,7 +35,7 @@ pub struct Call {
     pub members: Vec<usize>,
     /// The destination of a send, or the source of a receive or broadcast.
     pub peer: Option<usize>,
-    /// Bytes of the tensor; of the unsharded one for all-gather and reduce-scatter.
+    /// Bytes of the tensor; of the unsharded one for all-gather and reduce-scatter, of the rows for other members for all-to-all.
     pub bytes: u64,
 }
 
@@ -133,8 +135,13 @@ impl World for Recorded {
 impl RecordedGroup {
     /// Logs a call; `peer` is a group rank.
     fn log(&self, kind: Collective, tensor: &Tensor, peer: Option<usize>) {
+        self.log_elements(kind, tensor.numel(), tensor, peer);
+    }
+
+    /// Logs a call that moves so many `elements` of a tensor.
+    fn log_elements(&self, kind: Collective, elements: usize, of: &Tensor, peer: Option<usize>) {
         let members = self.group.members();
-        let bytes = (tensor.numel() * tensor.kind().elt_size_in_bytes()) as u64;
+        let bytes = (elements * of.kind().elt_size_in_bytes()) as u64;
         match &self.calls {
             Calls::Logged(calls) => lock(calls).push(Call {
                 kind,
@@ -153,7 +160,7 @@ impl RecordedGroup {
             Collective::AllReduce => 2 * bytes * (n - 1) / n,
             Collective::AllGather | Collective::ReduceScatter => bytes * (n - 1) / n,
             Collective::Broadcast if peer == Some(next) => 0,
-            Collective::Broadcast | Collective::Send => bytes,
+            Collective::Broadcast | Collective::AllToAll | Collective::Send => bytes,
             Collective::Receive => 0,
         }
     }
@@ -186,6 +193,21 @@ impl Group for RecordedGroup {
     fn reduce_scatter(&self, whole: &Tensor, part: &Tensor) -> Result<()> {
         self.log(Collective::ReduceScatter, whole, None);
         self.group.reduce_scatter(whole, part)
+    }
+
+    fn all_to_all(
+        &self,
+        send: &Tensor,
+        send_rows: &[i64],
+        receive: &Tensor,
+        receive_rows: &[i64],
+    ) -> Result<()> {
+        let all: i64 = send_rows.iter().sum();
+        let others = all - send_rows.get(self.place()).unwrap_or(&0);
+        let elements = send.numel() / all.max(1) as usize * others.max(0) as usize;
+        self.log_elements(Collective::AllToAll, elements, send, None);
+        self.group
+            .all_to_all(send, send_rows, receive, receive_rows)
     }
 
     fn begin_all_gather(&self, part: &Tensor, whole: &Tensor) -> Result<Pending> {

@@ -156,6 +156,40 @@ fn what_is_gathered_and_scattered_equals_the_plain_way() -> Result<()> {
 }
 
 #[test]
+fn an_all_to_all_delivers_uneven_splits() -> Result<()> {
+    everywhere("an_all_to_all_delivers_uneven_splits", |backend| {
+        backend.run(4, TIMEOUT, |world, device| {
+            let (own, group) = (world.rank(), world.group(&everyone(&*world))?);
+            // Rank 3 neither sends nor receives, and the others send nothing to one of them.
+            let rows = |from: usize, to: usize| match from.max(to) {
+                3 => 0,
+                _ => (from + 2 * to + 1) % 3,
+            };
+            for (kind, width) in [(Kind::BFloat16, 3), (Kind::Uint8, 1), (Kind::Float, 70_000)] {
+                let part = |from, to| {
+                    let all = numbers(from * 4 + to, rows(from, to) * width, Kind::Int64);
+                    all.abs().to_kind(kind).view([-1, width as i64])
+                };
+                let sent = [0, 1, 2, 3].map(|to| part(own, to));
+                let due = [0, 1, 2, 3].map(|from| part(from, own));
+                let lengths = |parts: &[Tensor; 4]| parts.each_ref().map(|part| part.size()[0]);
+                let [send, expected] = [&sent, &due].map(|parts| Tensor::cat(parts, 0));
+                let (send, receive) = (send.to_device(device), expected.to_device(device));
+                let receive = receive.zeros_like();
+                group.all_to_all(&send, &lengths(&sent), &receive, &lengths(&due))?;
+                assert_eq!(on_cpu(&receive), expected, "{kind:?}");
+            }
+            assert!(group.agrees_on_collectives()?);
+            let none = Tensor::zeros([0, 1 + own as i64], (Kind::Float, device));
+            group.all_to_all(&none, &[0; 4], &none, &[0; 4])?;
+            assert!(!group.agrees_on_collectives()?, "the rows' widths differ");
+            Ok(())
+        })?;
+        Ok(())
+    })
+}
+
+#[test]
 fn what_needs_several_chunks_is_whole() -> Result<()> {
     let part = (2 << 20) + 5;
     everywhere("what_needs_several_chunks_is_whole", |backend| {
@@ -331,6 +365,10 @@ fn wrong_arguments_are_errors_and_not_waits() -> Result<()> {
             assert!(group.all_reduce(&tensor.tr(), Combine::Sum).is_err());
             assert!(group.all_gather(&tensor, &tensor).is_err());
             assert!(group.broadcast(&tensor, 2).is_err());
+            for rows in [&[4][..], &[2, 1], &[5, -1], &[1, 3]] {
+                let other = tensor.zeros_like();
+                assert!(group.all_to_all(&tensor, rows, &other, &[2, 2]).is_err());
+            }
             assert!(group.send(&tensor, world.rank()).is_err());
             assert!(world.group(&[1, 0]).is_err());
             assert!(world.group(&[0, 2]).is_err());

@@ -297,6 +297,21 @@ impl Group for GlooGroup {
         self.reduce(of, &part, Combine::Sum)
     }
 
+    fn all_to_all(
+        &self,
+        send: &Tensor,
+        send_rows: &[i64],
+        receive: &Tensor,
+        receive_rows: &[i64],
+    ) -> Result<()> {
+        let sides = [(send, send_rows), (receive, receive_rows)];
+        let [give, take] = check::splits(sides, self.place, self.members.len())?;
+        self.sequence.issue(Collective::AllToAll, send);
+        let exchange = self.exchange(|to| give[to].view(-1), |from| take[from].view(-1))?;
+        copy(&give[self.place], &take[self.place]);
+        exchange.finish()
+    }
+
     fn agrees_on_collectives(&self) -> Result<bool> {
         let own = (self.sequence.end_call() >> 1) as i64;
         // The largest hash, and the negated smallest.
@@ -369,6 +384,10 @@ impl Group for NonMember {
     }
 
     fn reduce_scatter(&self, _: &Tensor, _: &Tensor) -> Result<()> {
+        self.refuse()
+    }
+
+    fn all_to_all(&self, _: &Tensor, _: &[i64], _: &Tensor, _: &[i64]) -> Result<()> {
         self.refuse()
     }
 

@@ -26,7 +26,7 @@ const LONGEST_INTERVAL: u64 = 64;
 /// One step of a sequence.
 #[derive(Clone, Copy, Debug, Hash)]
 enum Issued {
-    /// A collective, with the bytes of its whole tensor.
+    /// A collective, with the bytes of its whole tensor; of one row for an all-to-all, whose members have different numbers of rows.
     Collective(Collective, usize),
     EndOfCall,
 }
@@ -34,6 +34,9 @@ enum Issued {
 impl fmt::Display for Issued {
     fn fmt(&self, f: &mut fmt::Formatter) -> fmt::Result {
         match self {
+            Issued::Collective(Collective::AllToAll, bytes) => {
+                write!(f, "AllToAll of rows of {bytes} bytes")
+            }
             Issued::Collective(kind, bytes) => write!(f, "{kind:?} of {bytes} bytes"),
             Issued::EndOfCall => f.write_str("the end of the call"),
         }
@@ -73,9 +76,13 @@ impl Sequence {
 
     /// Adds a collective over `whole`.
     pub(crate) fn issue(&self, kind: Collective, whole: &Tensor) {
+        let elements = match kind {
+            Collective::AllToAll => whole.size()[1..].iter().product::<i64>() as usize,
+            _ => whole.numel(),
+        };
         self.push(Issued::Collective(
             kind,
-            whole.numel() * whole.kind().elt_size_in_bytes(),
+            elements * whole.kind().elt_size_in_bytes(),
         ));
     }
 

@@ -12,6 +12,7 @@ use super::gpu::{Gpu, is_capturing};
 use super::native::{Id, Operation};
 use super::p2p::{self, Incoming, Link, Outgoing};
 use super::watchdog::Watchdog;
+use crate::alone::copy;
 use crate::gloo::GlooGroup;
 use crate::recorded::Collective;
 use crate::{Combine, CommError, Group, Pending, Result, Sending, check, lock};
@@ -214,6 +215,31 @@ impl Group for NcclGroup {
             return Ok(());
         }
         self.queue(Operation::ReduceScatter { whole, part })
+    }
+
+    fn all_to_all(
+        &self,
+        send: &Tensor,
+        send_rows: &[i64],
+        receive: &Tensor,
+        receive_rows: &[i64],
+    ) -> Result<()> {
+        if !self.are_on_gpu(send, receive)? {
+            return self.gloo.all_to_all(send, send_rows, receive, receive_rows);
+        }
+        let (own, sides) = (self.place(), [(send, send_rows), (receive, receive_rows)]);
+        let [give, take] = check::splits(sides, own, self.members().len())?;
+        copy(&give[own], &take[own]);
+        let [sends, receives] = &[give, take].map(|parts| {
+            let travels = |(member, part): &(usize, Tensor)| *member != own && part.numel() > 0;
+            Vec::from_iter(parts.into_iter().enumerate().filter(travels))
+        });
+        // Also without any rows: all members create the communicator together.
+        self.queue(Operation::AllToAll { sends, receives })?;
+        if !is_capturing(&*self.watchdog.gpu().stream()?)? {
+            self.gloo.sequence.issue(Collective::AllToAll, send);
+        }
+        Ok(())
     }
 
     fn begin_all_gather(&self, part: &Tensor, whole: &Tensor) -> Result<Pending> {

@@ -155,16 +155,39 @@ impl Id {
     }
 }
 
-/// An NCCL operation. Sends and receives use communicators of two members.
+/// An NCCL operation. Single sends and receives use communicators of two members. An all-to-all has the tensors to
+/// send and to receive, each with its peer's group rank, and is queued within a [`group_call`].
 #[derive(Debug)]
 pub(super) enum Operation<'a> {
     AllReduce(&'a Tensor, Combine),
-    Broadcast { tensor: &'a Tensor, from: usize },
-    AllGather { part: &'a Tensor, whole: &'a Tensor },
-    ReduceScatter { whole: &'a Tensor, part: &'a Tensor },
-    Send { tensor: &'a Tensor, to: usize },
-    Receive { tensor: &'a Tensor, from: usize },
+    Broadcast {
+        tensor: &'a Tensor,
+        from: usize,
+    },
+    AllGather {
+        part: &'a Tensor,
+        whole: &'a Tensor,
+    },
+    ReduceScatter {
+        whole: &'a Tensor,
+        part: &'a Tensor,
+    },
+    AllToAll {
+        sends: Parts<'a>,
+        receives: Parts<'a>,
+    },
+    Send {
+        tensor: &'a Tensor,
+        to: usize,
+    },
+    Receive {
+        tensor: &'a Tensor,
+        from: usize,
+    },
 }
+
+/// Tensors that are not empty, each with a group rank.
+pub(super) type Parts<'a> = &'a [(usize, Tensor)];
 
 /// Runs `queue` between `ncclGroupStart` and `ncclGroupEnd`, so that none of its operations waits for another.
 pub(super) fn group_call(queue: impl FnOnce() -> Result<()>) -> Result<()> {
@@ -214,9 +237,9 @@ impl Handle {
     }
 
     /// Enqueues an operation on a stream.
-    pub(super) fn queue(self, operation: &Operation, stream: &CudaStream) -> Result<()> {
+    pub(super) fn queue(self, operation: &Operation, on: &CudaStream) -> Result<()> {
         let functions = functions()?;
-        let (comm, stream) = (self.0, stream.cu_stream().cast());
+        let (comm, stream) = (self.0, on.cu_stream().cast());
         // Operations without a reduction move bytes.
         const BYTE: c_int = 0;
         let bytes = |tensor: &Tensor| tensor.numel() * tensor.kind().elt_size_in_bytes();
@@ -240,6 +263,18 @@ impl Handle {
                 Operation::AllGather { part, whole } => {
                     let (from, to) = (part.data_ptr(), whole.data_ptr());
                     (functions.ncclAllGather)(from, to, bytes(part), BYTE, comm, stream)
+                }
+                Operation::AllToAll { sends, receives } => {
+                    let sends = sends
+                        .iter()
+                        .map(|(to, tensor)| Operation::Send { tensor, to: *to });
+                    let receives = receives.iter().map(|(from, tensor)| Operation::Receive {
+                        tensor,
+                        from: *from,
+                    });
+                    return sends
+                        .chain(receives)
+                        .try_for_each(|one| self.queue(&one, on));
                 }
                 Operation::Send { tensor, to } => {
                     let (data, to) = (tensor.data_ptr(), to as c_int);
