@@ -20,8 +20,8 @@ pub struct Layout {
     pub tp: usize,
     /// Pipeline stages: each holds some of the layers.
     pub pp: usize,
-    /// Expert-parallel size: MoE experts are divided among the tensor-parallel ranks, so it divides `tp`. With 1 every rank
-    /// holds a shard of each expert.
+    /// Expert-parallel size: the ranks that divide an MoE's experts. It divides `tp`, or is a multiple of `tp` that divides
+    /// `tp × dp`. With 1 every tensor-parallel rank holds a shard of each expert.
     pub ep: usize,
     /// Context-parallel size: this many consecutive replicas get the same rows, and each computes its part of their tokens. It
     /// divides `dp`.
@@ -92,6 +92,18 @@ impl Layout {
     /// The shares into which a batch's rows are divided. Replica `r` takes share `r / cp`.
     pub fn batch_shards(&self) -> usize {
         self.dp.div_ceil(self.cp)
+    }
+
+    /// Consecutive replicas that share one set of experts, and exchange tokens by all-to-all; 1 unless `ep` exceeds `tp`.
+    pub fn expert_replicas(&self) -> usize {
+        // A dense model ignores `ep`, so it may have any value.
+        let fits = self.ep.is_multiple_of(self.tp) && (self.tp * self.dp).is_multiple_of(self.ep);
+        if fits { self.ep / self.tp } else { 1 }
+    }
+
+    /// Replicas that hold the same experts: Megatron's expert data-parallel size.
+    pub fn expert_dp(&self) -> usize {
+        self.dp / self.expert_replicas()
     }
 }
 
@@ -325,6 +337,25 @@ impl Mesh {
         replicas.skip(coords.dp % cp).step_by(cp).collect()
     }
 
+    /// The ranks that hold one set of experts with this one: all of [`Layout::expert_replicas`] consecutive replicas.
+    pub fn expert_group(&self, coords: Coordinates) -> Vec<usize> {
+        let replicas = self.layout.expert_replicas();
+        let dp = coords.dp - coords.dp % replicas;
+        let first = self.rank(Coordinates {
+            dp,
+            tp: 0,
+            ..coords
+        });
+        (first..first + replicas * self.layout.tp).collect()
+    }
+
+    /// The ranks of the data-parallel group that hold the same experts.
+    pub fn expert_data_group(&self, coords: Coordinates) -> Vec<usize> {
+        let replicas = self.layout.expert_replicas();
+        let all = self.data_group(coords).into_iter();
+        all.skip(coords.dp % replicas).step_by(replicas).collect()
+    }
+
     /// The pipeline-parallel group of a rank, first stage first.
     pub fn stage_group(&self, coords: Coordinates) -> Vec<usize> {
         let pp = 0..self.layout.pp;
@@ -379,6 +410,21 @@ mod tests {
         assert_eq!(mesh.context_group(coords), [7, 9, 11]);
         assert_eq!(mesh.batch_group(coords), [3, 9]);
         Ok(())
+    }
+
+    #[test]
+    fn consecutive_replicas_share_a_set_of_experts() {
+        let groups = |layout: &str, rank| {
+            let layout = layout.parse().expect("a layout");
+            let mesh = Mesh { first: 1, layout };
+            let coords = mesh.coordinates(rank).expect("a rank of the mesh");
+            [mesh.expert_group(coords), mesh.expert_data_group(coords)]
+        };
+        assert_eq!(groups("d4t2p2e4", 16), [vec![13, 14, 15, 16], vec![12, 16]]);
+        assert_eq!(groups("d2e2", 1), [vec![1, 2], vec![1]]);
+        for within_tp in ["d2t2", "d2t2e2", "d2t2e3", "d2t2e8"] {
+            assert_eq!(groups(within_tp, 3), [vec![3, 4], vec![1, 3]]);
+        }
     }
 
     #[test]

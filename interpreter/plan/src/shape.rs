@@ -2,11 +2,13 @@
 
 use rlhf_checkpoint::architecture::is_named;
 use rlhf_checkpoint::config::Positions;
-use rlhf_checkpoint::layers::{Layer, NormOp, Op, Role};
+use rlhf_checkpoint::layers::{Layer, NormOp, Op, Output, Role};
 use rlhf_checkpoint::{Config, NormKind};
 use rlhf_lang::graph::Model;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
+
+use crate::layout::Layout;
 
 /// Sizes of a causal decoder.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -58,6 +60,12 @@ pub struct PassShape {
     pub has_frozen_experts: bool,
     /// Experts per token; 0 for a dense model.
     pub chosen_experts: u64,
+    /// Layers with experts.
+    pub moe_layers: u64,
+    /// Width of one routed expert.
+    pub expert_width: u64,
+    /// Parameters of the routed experts of all layers, without routers and shared experts.
+    pub routed_parameters: u64,
     /// Inputs of QK norms that a layer keeps per token for the backward pass, on average.
     pub qk_norm_inputs: u64,
     /// Branch outputs that a layer keeps for the norms after them: 0 to 2.
@@ -92,6 +100,8 @@ struct LayerTotals {
     mixers: u64,
     mixer_vectors: u64,
     mlps: u64,
+    routed: u64,
+    moe_layers: u64,
     /// Columns of the mixers' values.
     values: u64,
     qk_norm_inputs: u64,
@@ -131,11 +141,18 @@ impl LayerTotals {
                     u64::from(!param.is_linear()) * param.elements(),
                 );
             }
+            if param.stack.is_some() {
+                add(&mut self.routed, param.elements());
+            }
             self.has_bare_linears |= param.role == Role::BareLinear;
         }
         add(
             &mut self.post_norms,
             norms[1].iter().chain(&norms[3]).count() as u64,
+        );
+        add(
+            &mut self.moe_layers,
+            matches!(mlp.output, Output::Moe(_)).into(),
         );
         mixer.widths[1..]
             .iter()
@@ -253,6 +270,9 @@ impl ModelShape {
                 starts_from_adapter: false,
                 has_frozen_experts: totals.has_bare_linears,
                 chosen_experts: routing.map_or(0, |routing| routing.top_k as u64),
+                moe_layers: totals.moe_layers,
+                expert_width: routing.map_or(0, |routing| routing.width as u64),
+                routed_parameters: totals.routed,
                 qk_norm_inputs: per_layer(totals.qk_norm_inputs),
                 branch_norms: per_layer(totals.post_norms),
                 fused_delta: totals.fused_delta,
@@ -323,6 +343,16 @@ impl ModelShape {
                 (2 * (self.heads + self.kv_heads)) as f64 * (self.hidden * self.head_dim) as f64
             }
         }
+    }
+
+    /// Parameters of an average rank before ZeRO: those that all `dp` replicas hold, then the routed experts, which
+    /// [`Layout::expert_dp`] replicas hold.
+    pub fn rank_parameters(&self, layout: &Layout) -> [u64; 2] {
+        let (routed, shards) = (self.passes.routed_parameters, layout.tp * layout.pp);
+        [
+            (self.parameters() - routed).div_ceil(shards as u64),
+            routed.div_ceil((shards * layout.expert_replicas()) as u64),
+        ]
     }
 
     /// Parameters. Sizes that no model has saturate.
@@ -466,6 +496,22 @@ mod tests {
             let shape = ModelShape::from_config(&config).map(|s| s.parameters());
             assert_eq!(shape, Ok(count), "{config}");
         }
+    }
+
+    #[test]
+    fn replicas_divide_only_the_routed_experts() {
+        let config = serde_json::json!({
+            "model_type": "qwen3_moe", "hidden_size": 64, "num_attention_heads": 8,
+            "num_hidden_layers": 2, "moe_intermediate_size": 16, "vocab_size": 64,
+            "num_experts": 8, "num_experts_per_tok": 2,
+        });
+        let shape = ModelShape::from_config(&config).expect("a shape");
+        let held = |layout: &str| shape.rank_parameters(&layout.parse().expect("a layout"));
+        let [others, experts] = held("d4");
+        assert_eq!(experts, 2 * 8 * 3 * 64 * 16);
+        assert_eq!(others + experts, shape.parameters());
+        assert_eq!(held("d4t2e2"), [others / 2, experts / 2]);
+        assert_eq!(held("d4t2e8"), [others / 2, experts / 8]);
     }
 
     #[test]
