@@ -25,11 +25,12 @@ enum CheckedCollective {
     OverlappedAllGather,
     ReduceScatter,
     OverlappedReduceScatter,
+    AllToAll,
     Broadcast,
     Ring,
 }
 
-const COLLECTIVES: [(&str, CheckedCollective); 8] = [
+const COLLECTIVES: [(&str, CheckedCollective); 9] = [
     ("all_reduce", CheckedCollective::AllReduce),
     (
         "all_reduce, in a CUDA graph",
@@ -45,6 +46,7 @@ const COLLECTIVES: [(&str, CheckedCollective); 8] = [
         "reduce_scatter, second stream",
         CheckedCollective::OverlappedReduceScatter,
     ),
+    ("all_to_all", CheckedCollective::AllToAll),
     ("broadcast", CheckedCollective::Broadcast),
     ("send and receive", CheckedCollective::Ring),
 ];
@@ -92,6 +94,7 @@ fn examine(
     let sum = &ramp * (ranks * (ranks + 1) / 2) as f64;
     let (whole, part) = (of(place), shard(&of(place), place).copy());
     let (received, before) = (part.zeros_like(), (place + ranks - 1) % ranks);
+    let (exchanged, rows) = (whole.zeros_like(), vec![len; ranks]);
     let graph = match (collective, device) {
         (CapturedAllReduce, Device::Cuda(ordinal)) => {
             // A communicator connects at its first use, which a capture cannot hold.
@@ -118,6 +121,7 @@ fn examine(
             (OverlappedAllGather, _) => group.begin_all_gather(&part, &whole)?.wait()?,
             (ReduceScatter, _) => group.reduce_scatter(&whole, &part)?,
             (OverlappedReduceScatter, _) => group.begin_reduce_scatter(&whole, &part)?.wait()?,
+            (AllToAll, _) => group.all_to_all(&whole, &rows, &exchanged, &rows)?,
             (Broadcast, _) => group.broadcast(&whole, 0)?,
             (Ring, _) => {
                 let sending = group.send(&part, (place + 1) % ranks)?;
@@ -140,6 +144,12 @@ fn examine(
             (&whole, Tensor::cat(&shards, 0), others)
         }
         ReduceScatter | OverlappedReduceScatter => (&part, shard(&sum, place), others),
+        AllToAll => {
+            let shards: Vec<Tensor> = (0..ranks)
+                .map(|rank| shard(&of(rank), place).copy())
+                .collect();
+            (&exchanged, Tensor::cat(&shards, 0), others)
+        }
         Broadcast => (&whole, of(0), bytes(&whole)),
         Ring => (&received, shard(&of(before), before), bytes(&part)),
     };
