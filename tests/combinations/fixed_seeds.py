@@ -33,6 +33,7 @@ def required() -> set[str]:
             for value in REQUIRED_VALUES.get(name, SETTINGS[name].values)
         ),
         *(f"{degree} in {call}" for degree in DEGREES for call in ("roll", "train policy")),
+        "experts across replicas",
         "default sizes",
         "small sizes on two GPUs",
     }
@@ -51,6 +52,8 @@ def covered(case: Case) -> set[str]:
     for call, mesh in case.plan.items():
         labels |= {f"setting {name}: {value}" for name, value in mesh.settings.items()}
         labels |= {f"{degree} in {call}" for degree in DEGREES if degree in mesh.settings}
+    if training.get("ep", 1) > training.get("tp", 1):
+        labels.add("experts across replicas")
     if not features.get("small_sizes"):
         labels.add("default sizes")
     elif features.get("cuda") and features.get("ranks") == 2:

@@ -118,7 +118,9 @@ def applies(setting: str, value: Any, kind: CallKind, limits: Family, degrees: d
         case "sp":
             return tp > 1
         case "ep":
-            return limits.experts > 0 and tp % value == 0 and limits.experts % value == 0
+            # Replicas divide the experts too, except while they sample.
+            ranks = tp if kind is CallKind.GENERATE else tp * degrees.get("dp", 1)
+            return limits.experts > 0 and ranks % value == 0 and limits.experts % value == 0
         case "recompute":
             return kind is CallKind.TRAIN
         case "micro":

@@ -207,6 +207,9 @@ const PLANS: [(&str, &str, &[Plan]); 4] = [
             ("p2m1", &[("roll", 0, "d2"), ("greedy", 1, "d1")]),
             ("d2t2e2z2", &[("ref", 0, "t4e2")]),
             ("d2t2p2m1", &[("greedy", 4, "d4")]),
+            ("d4e4", &[("ref", 0, "d2t2e4sp")]),
+            ("d4e2z3", &[("ref", 1, "d2e2oh")]),
+            ("d2t2p2e4z1m1sprc", &[("roll", 0, "t4e2")]),
         ],
     ),
 ];

@@ -35,8 +35,10 @@ pub struct ModelShard {
     pub tp: ShardIndex,
     /// Pipeline parallelism: shards the layers.
     pub pp: ShardIndex,
-    /// Expert parallelism; divides `tp.count`. The remaining factor shards each expert's width.
+    /// Expert parallelism; divides `tp.count × expert_replica.count`. The remaining factor shards each expert's width.
     pub ep: usize,
+    /// The rank's replica among those that share one set of experts.
+    pub expert_replica: ShardIndex,
 }
 
 impl ModelShard {
@@ -45,6 +47,7 @@ impl ModelShard {
         tp: ShardIndex::WHOLE,
         pp: ShardIndex::WHOLE,
         ep: 1,
+        expert_replica: ShardIndex::WHOLE,
     };
 
     /// Whether this is the first pipeline stage, which holds the embedding.
@@ -69,11 +72,9 @@ impl ModelShard {
 
     /// This rank's index among those that divide the experts, and among those that divide each expert's width.
     pub(crate) fn expert_shards(&self) -> [ShardIndex; 2] {
-        let slices = self.tp.count / self.ep.max(1);
-        [
-            (self.tp.index / slices, self.ep),
-            (self.tp.index % slices, slices),
-        ]
-        .map(|(index, count)| ShardIndex { index, count })
+        let slices = self.tp.count * self.expert_replica.count / self.ep.max(1);
+        let rank = self.expert_replica.index * self.tp.count + self.tp.index;
+        [(rank / slices, self.ep), (rank % slices, slices)]
+            .map(|(index, count)| ShardIndex { index, count })
     }
 }

@@ -179,7 +179,8 @@ impl Sending {
 pub struct Pending(Box<dyn FnOnce() -> Result<()>>);
 
 impl Pending {
-    fn done() -> Pending {
+    /// The handle of a collective that is complete.
+    pub fn done() -> Pending {
         Pending(Box::new(|| Ok(())))
     }
 

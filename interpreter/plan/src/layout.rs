@@ -366,10 +366,12 @@ impl Mesh {
     /// The shard of a model that the rank at these coordinates holds.
     pub fn shard(&self, at: Coordinates) -> ModelShard {
         let shard = |index, count| ShardIndex { index, count };
+        let replicas = self.layout.expert_replicas();
         ModelShard {
             tp: shard(at.tp, self.layout.tp),
             pp: shard(at.pp, self.layout.pp),
             ep: self.layout.ep,
+            expert_replica: shard(at.dp % replicas, replicas),
         }
     }
 }

@@ -41,6 +41,8 @@ pub struct Sizes {
     pub small_tile_rows: usize,
     /// Tokens above which a grouped GEMM is libtorch's, on GPUs where that is one kernel. Default decode steps stay below it.
     pub torch_gemm_above: usize,
+    /// Rows that a rank's experts take at a time from other replicas, as a multiple of the most that one rank sends.
+    pub expert_capacity: usize,
     /// Elements of a gradient bucket in an all-reduce.
     pub bucket: i64,
     /// Tokens of a KV page, in place of the device's choice. CPU kernels keep their layout, and only the scheduler counts so.
@@ -66,6 +68,7 @@ const REAL: Sizes = Sizes {
     function_elements: 1 << 24,
     small_tile_rows: 32,
     torch_gemm_above: 1024,
+    expert_capacity: 2,
     bucket: 1 << 25,
     page: None,
     cached_sequences: f64::INFINITY,
@@ -88,6 +91,7 @@ const SMALL: Sizes = Sizes {
     function_elements: 300,
     small_tile_rows: 2,
     torch_gemm_above: 12,
+    expert_capacity: 1,
     bucket: 1000,
     page: Some(2),
     cached_sequences: 1.5,

@@ -139,7 +139,7 @@ fn relative(a: &Tensor, b: &Tensor) -> f64 {
 /// Each rank's communication calls in a training step, on CPUs or on GPUs.
 fn calls(layout: Layout, on: job::DeviceType) -> Vec<Vec<Call>> {
     // In f64: with the GPU's fused LM head, vocabulary-parallel ranks need fewer all-reduces.
-    let steps = step_on_ranks("qwen2", Dtype::F64, layout, on);
+    let steps = step_on_ranks("qwen2", Dtype::F64, layout, on, &rows());
     steps.into_iter().map(|(_, calls)| calls).collect()
 }
 
@@ -149,6 +149,7 @@ fn step_on_ranks(
     dtype: Dtype,
     layout: Layout,
     on: job::DeviceType,
+    rows: &TokenBatch,
 ) -> Vec<([Tensor; 3], Vec<Call>)> {
     let meet = &meeting_point();
     let ranks = layout.ranks();
@@ -167,7 +168,7 @@ fn step_on_ranks(
         let part = ModelPart::of(&world, &Mesh { first: 0, layout }, device)?;
         let part = part.ok_or("a rank of the mesh")?;
         let mut model = model_with(name, dtype, part, &[])?;
-        Ok((step(&mut model, &rows())?, world.calls()))
+        Ok((step(&mut model, rows)?, world.calls()))
     };
     let run = |rank| run(rank).map_err(|e| e.to_string());
     thread::scope(|scope| {
@@ -404,6 +405,7 @@ fn moe_kernels_train_as_the_loop_over_experts() -> Outcome {
                 Dtype::Bf16,
                 layout.parse()?,
                 job::DeviceType::Cuda,
+                &rows(),
             );
             all.extend(ranks.into_iter().map(|(numbers, _)| numbers));
         }
@@ -417,6 +419,40 @@ fn moe_kernels_train_as_the_loop_over_experts() -> Outcome {
         let off = [0, 1].map(|i| relative(&ours[i], &looped[i]));
         println!("{case} {off:?}");
         assert!(off[0] < 0.02 && off[1] < 0.05, "case {case}: {off:?}");
+    }
+    Ok(())
+}
+
+/// The last batch has one token, so that some ranks send no rows and others receive none.
+#[test]
+fn moe_kernels_train_experts_that_replicas_divide() -> Outcome {
+    if !has_gpus("moe_kernels_train_experts_that_replicas_divide", "4") {
+        return Ok(());
+    }
+    let one_token = TokenBatch {
+        responses: vec![ids(3, 1)],
+        ..TokenBatch::unanswered(vec![ids(1, 1).into()])
+    };
+    let cases = [("d2e2", rows()), ("d2t2e4", one_token)];
+    let steps = || -> Result<Vec<_>, String> {
+        let mut all = vec![];
+        for (layout, rows) in &cases {
+            let on = job::DeviceType::Cuda;
+            all.extend(step_on_ranks(
+                "gpt-oss",
+                Dtype::Bf16,
+                layout.parse()?,
+                on,
+                rows,
+            ));
+        }
+        Ok(all)
+    };
+    let grouped = steps()?;
+    FastPath::GroupedGemm.disable();
+    for (rank, ((ours, _), (looped, _))) in grouped.iter().zip(steps()?).enumerate() {
+        let off = [0, 1].map(|i| relative(&ours[i], &looped[i]));
+        assert!(off[0] < 0.02 && off[1] < 0.05, "{rank}: {off:?}");
     }
     Ok(())
 }

@@ -7,8 +7,9 @@ use std::time::Duration;
 use rlhf_comm::World;
 use rlhf_comm::gloo::{Gloo, Rendezvous, meeting_point};
 use rlhf_plan::layout::{Layout, Mesh};
+use rlhf_plan::shape::ModelShape;
 use rlhf_runtime::batch::TokenBatch;
-use rlhf_runtime::model::{AdamW, Dtype, LivePass, Model, ModelPart};
+use rlhf_runtime::model::{AdamW, Config, Dtype, LivePass, Model, ModelPart};
 use tch::{Device, Kind, Tensor};
 
 /// One checkpoint for each way in which families differ under sharding.
@@ -220,25 +221,47 @@ fn every_sharding_of_every_family_gives_the_numbers_of_the_whole_model() {
     assert!(wrong.is_empty(), "{wrong:#?}");
 }
 
+/// Shared experts, biases, a dense first layer and gated DeltaNet, each with one and with two replicas of an expert.
+#[test]
+fn experts_that_replicas_divide_give_the_numbers_of_the_whole_model() {
+    for (name, layouts) in [
+        ("mixtral", ["d2e2", "d4e2z3"]),
+        ("gpt-oss", ["d2t2e4z3sprc", "d4e2z1"]),
+        ("deepseek-v3", ["d2p2e2z2", "d4e2"]),
+        ("qwen3-5-moe", ["d2t2e4z1", "d4e2z2"]),
+    ] {
+        let whole = step(&mut Model::load(&folder(name), Dtype::F64).expect("a model"));
+        for layout in layouts {
+            let what = format!("{name} {layout}");
+            for found in on_ranks(name, Dtype::F64, layout.parse().expect("a layout"), step) {
+                close(&found.logp, &whole.logp, &what);
+                close(&found.norms, &whole.norms, &what);
+                close(&found.after, &whole.after, &what);
+            }
+        }
+    }
+}
+
+#[test]
+fn a_rank_holds_the_parameters_that_the_planner_counts() {
+    let config = Config::load(&folder("glm4-moe")).expect("a configuration");
+    let layout: Layout = "d4e4".parse().expect("a layout");
+    let shape = ModelShape::of(&config).expect("a shape");
+    let [others, experts] = shape.rank_parameters(&layout);
+    for held in on_ranks("glm4-moe", Dtype::F32, layout, |model| model.flat().numel()) {
+        assert_eq!(held as u64, others + experts);
+    }
+}
+
 /// Under ZeRO each replica keeps the master weights of its shard; together they cover the model.
 #[test]
 fn master_weights_have_the_layout_of_the_model_at_every_zero_stage() {
-    for (dp, zero) in [
-        (1, 0),
-        (2, 0),
-        (2, 1),
-        (3, 1),
-        (2, 2),
-        (3, 2),
-        (2, 3),
-        (3, 3),
-    ] {
-        let layout = Layout {
-            dp,
-            zero,
-            ..Layout::default()
-        };
-        on_ranks("llama-tied-gqa", Dtype::Bf16, layout, |model| {
+    let dense = ["d1", "d2", "d2z1", "d3z1", "d2z2", "d3z2", "d2z3", "d3z3"];
+    let dense = dense.map(|layout| ("llama-tied-gqa", layout));
+    let moe = ["d4e2z1", "d2e2z3"].map(|layout| ("mixtral", layout));
+    for (name, layout) in dense.into_iter().chain(moe) {
+        let layout = layout.parse().expect("a layout");
+        on_ranks(name, Dtype::Bf16, layout, |model| {
             let mut optimizer = AdamW::new(model, (0.9, 0.99), 1e-8, 0.5);
             let live = LivePass::forward(model, &rows(), 1.0, false);
             let grad = live.logp().ones_like();

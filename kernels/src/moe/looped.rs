@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use tch::{Device, Tensor};
+use tch::{Device, Kind, Tensor};
 
 use super::{Direction, StackedMatrices, wide};
 use crate::product::{add_product, product};
@@ -35,6 +35,10 @@ impl HostOrder {
             copies,
             counts,
         }
+    }
+
+    pub fn ends(&self) -> Tensor {
+        Tensor::from_slice(&self.counts).cumsum(0, Kind::Int)
     }
 
     pub fn permute(&self, x: &Tensor) -> Tensor {

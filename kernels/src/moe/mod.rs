@@ -93,6 +93,14 @@ impl Dispatch {
         }))
     }
 
+    /// One past each local expert's last row, i32 `[experts]`; on the host for [`MoePath::Loop`].
+    pub fn ends(&self) -> Tensor {
+        match &self.0 {
+            Order::Host(order) => order.ends(),
+            Order::Device(order) => order.ends.shallow_clone(),
+        }
+    }
+
     /// Each row's token of `x`, `[tokens, width]`: `[rows, width]`.
     pub fn permute(&self, x: &Tensor) -> Result<Tensor, String> {
         match &self.0 {

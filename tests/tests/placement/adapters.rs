@@ -46,6 +46,6 @@ fn so_are_adapters_of_experts_and_of_their_router() {
     check(
         "remax",
         &adapted(REMAX, ", bits: 4"),
-        &[("t2", &[]), ("t2e2sp", &[("roll", 0, "d2")])],
+        &[("t2", &[]), ("t2e2sp", &[("roll", 0, "d2")]), ("d2e2", &[])],
     );
 }

@@ -26,13 +26,14 @@ step over sums[B: 4], iterations: 3 {
 #[test]
 fn replicas_with_unequal_work_give_the_numbers_of_one_rank() {
     let alone = Alone::new("selected", SELECTED);
-    let plans: [Plan; 6] = [
+    let plans: [Plan; 7] = [
         ("d1", &[]),
         ("d2z2", &[]),
         ("d2z3", &[]),
         ("d2z3m1rc", &[]),
         ("d2t2z3sp", &[]),
         ("d2p2z3", &[]),
+        ("d2e2", &[]),
     ];
     for plan in &plans {
         alone.holds_with(

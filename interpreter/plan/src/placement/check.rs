@@ -159,19 +159,31 @@ impl<'g> PlacedCall<'g> {
             let message = format!("`ep: {ep}` does nothing: no model here has experts");
             return alone.then(|| Diagnostic::warning("P218", self.at("ep"), message));
         }
-        let message = if !tp.is_multiple_of(ep) {
+        let samples = matches!(self.node.kind, NodeKind::Generate { .. });
+        let dp = self.layout.dp as u64;
+        let ranks = if samples { tp } else { tp * dp };
+        let fits =
+            |ep: u64| tp.is_multiple_of(ep) || (ep.is_multiple_of(tp) && ranks.is_multiple_of(ep));
+        let mut help = format!("valid values: {}", divisors(shape.experts, fits));
+        let message = if samples && self.layout.expert_replicas() > 1 {
+            help += "; replicas decode independently, so only forward calls and `train` divide experts among them";
+            format!("`ep: {ep}` exceeds `tp: {tp}` in a `generate` call")
+        } else if !fits(ep) && (ep < tp || dp == 1) {
             format!("`ep: {ep}` does not divide `tp: {tp}`")
+        } else if !fits(ep) && !ep.is_multiple_of(tp) {
+            format!("`ep: {ep}` is not a multiple of `tp: {tp}`")
+        } else if !fits(ep) {
+            format!(
+                "`ep: {ep}` does not divide the {} ranks of `dp: {dp}` and `tp: {tp}`",
+                dp * tp
+            )
         } else if !shape.experts.is_multiple_of(ep) {
             let experts = shape.experts;
             format!("`ep: {ep}` does not divide the {experts} experts of `{model}`")
         } else {
             return None;
         };
-        let legal = divisors(shape.experts, |d| tp.is_multiple_of(d));
-        Some(
-            Diagnostic::error("P218", self.at("ep"), message)
-                .help(format!("valid values: {legal}")),
-        )
+        Some(Diagnostic::error("P218", self.at("ep"), message).help(help))
     }
 }
 

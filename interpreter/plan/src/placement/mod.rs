@@ -100,6 +100,8 @@ pub(crate) fn mesh(kind: &NodeKind, first: usize, layout: Layout) -> Mesh {
     let layout = match kind {
         NodeKind::Generate { .. } => Layout {
             decode: layout.decode,
+            // Replicas decode independently of each other, so each needs all experts.
+            ep: layout.ep / layout.expert_replicas(),
             ..sharding
         },
         NodeKind::Forward(_) => Layout {

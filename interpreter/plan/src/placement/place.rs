@@ -50,7 +50,12 @@ impl Placement {
         };
         for (id, kind) in calls(graph) {
             if let Some(placed) = named(id) {
-                let own = mesh(kind, placed.lo, layout(placed));
+                let written = layout(placed);
+                let mut own = mesh(kind, placed.lo, written);
+                if model(kind).is_some() {
+                    // An `ep` that the call cannot have is reported, not changed.
+                    own.layout.ep = written.ep;
+                }
                 placement.calls.insert(id.0, own);
             }
         }

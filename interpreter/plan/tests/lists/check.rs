@@ -1,6 +1,7 @@
 //! An invalid layout is reported at its setting, or at the call if the layout has no source text.
 
 use rlhf_lang::diag::Level;
+use rlhf_lang::graph::NodeId;
 use rlhf_plan::placement::Placement;
 use rlhf_plan::shape::ModelShape;
 
@@ -73,6 +74,16 @@ fn layouts_are_held_against_heads_layers_experts_and_rows() {
         said(&sums, "t4e4", shape(28, 4, 28, 6)),
         both("Error P218: `ep: 4` does not divide the 6 experts of _")
     );
+    let moe = shape(28, 4, 28, 24);
+    assert_eq!(said(&sums, "d4t2e4", moe), Vec::<String>::new());
+    assert_eq!(
+        said(&sums, "d4t2e3", moe),
+        ["Error P218: `ep: 3` is not a multiple of `tp: 2`"]
+    );
+    assert_eq!(
+        said(&sums, "d2t2e8", moe),
+        ["Error P218: `ep: 8` does not divide the 4 ranks of `dp: 2` and `tp: 2`"]
+    );
     assert_eq!(
         said(&sums, "t2e2", qwen),
         ["Warning P218: `ep: 2` does nothing: no model here has experts"]
@@ -81,6 +92,24 @@ fn layouts_are_held_against_heads_layers_experts_and_rows() {
         said(&sums, "d3", qwen),
         ["Error P210: `dp: 3` does not divide a minibatch of 8"]
     );
+}
+
+#[test]
+fn sampling_keeps_its_experts_within_a_replica() {
+    let (sums, moe) = (program("sums", SUMS), shape(28, 4, 28, 8));
+    let graph = &sums.graph;
+    let mut placement = Placement::symmetric(graph, "d4t2e8".parse().expect("a layout"));
+    let is_roll = |id: &&u32| graph.dag.node(NodeId(**id)).name == "roll";
+    let roll = *placement.calls.keys().find(is_roll).expect("a call");
+    let layout = &mut placement.calls.get_mut(&roll).expect("a mesh").layout;
+    assert_eq!(layout.ep, 2);
+    layout.ep = 4;
+    let written = program("sums", &format!("{SUMS}{}", placement.source(graph)));
+    let graph = &written.graph;
+    let placement = Placement::of(graph, graph.place.as_ref().expect("a plan"));
+    let found = placement.expect("a placement").check(graph, &[moe, moe]);
+    let messages: Vec<&str> = found.iter().map(|d| d.message.as_str()).collect();
+    assert_eq!(messages, ["`ep: 4` exceeds `tp: 2` in a `generate` call"]);
 }
 
 #[test]

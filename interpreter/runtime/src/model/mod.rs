@@ -298,9 +298,10 @@ impl Model {
         };
         let mut weights = self.layout.weights.ends(end);
         if !self.is_sharded() {
+            let layer = |i| self.layer_in(i, |slot| slot.view(&self.flat));
             weights
                 .layers
-                .extend((0..self.layout.layers.len()).map(|i| self.layer_in(i, &self.flat, 0)));
+                .extend((0..self.layout.layers.len()).map(layer));
         }
         if let Some(adapted) = &self.adapted
             && let Some(head) = &adapted.head
@@ -310,12 +311,12 @@ impl Model {
         self.weights = weights;
     }
 
-    /// Views of a layer's parameters in a buffer that begins at element `start` of the layout, unless they are in NF4.
-    fn layer_in(&self, index: usize, buffer: &Tensor, start: i64) -> Vec<Weight> {
+    /// A layer's parameters as `view` gives them, unless they are in NF4.
+    fn layer_in(&self, index: usize, view: impl Fn(&Slot) -> Tensor) -> Vec<Weight> {
         let weight = |slot: &Slot| Weight {
             matrix: match &self.four_bits {
                 Some(layers) => layers.at(slot),
-                None => Matrix::Dense(slot.back(start).view(buffer)),
+                None => Matrix::Dense(view(slot)),
             },
             term: self
                 .adapted
@@ -407,6 +408,11 @@ impl Model {
         self.decoding.replace(None);
         self.offload_buffer.place(&mut self.flat, device, changed);
         self.view();
+    }
+
+    /// Whether replicas divide its experts, so that their passes exchange tokens.
+    pub fn exchanges_tokens(&self) -> bool {
+        self.shard.expert_replica.count > 1 && self.config.routing.is_some()
     }
 
     /// The slots of the parameters.

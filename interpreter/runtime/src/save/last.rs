@@ -74,7 +74,7 @@ impl Saver<'_> {
         let is_whole = |(model, copy): &(ModelId, CopyId)| {
             let layout = self.setup.program.copy(*copy).mesh.layout;
             let is_changed = own.changes.get(&model.0).is_some_and(|n| *n > Some(0));
-            layout.tp * layout.pp == 1 && layout.zero == 0 && is_changed
+            layout.tp * layout.pp * layout.expert_replicas() == 1 && layout.zero == 0 && is_changed
         };
         let mut models = self.setup.changed_models();
         models.retain(is_whole);

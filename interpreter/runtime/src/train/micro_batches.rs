@@ -20,7 +20,7 @@ use crate::sizes::SIZES;
 #[derive(Clone, Copy, Debug)]
 pub struct Batching {
     budget: Budget,
-    /// Whether every pass has collectives among replicas (ZeRO-2, ZeRO-3), so that all must run equally many.
+    /// Whether every pass has collectives among replicas (ZeRO-2, ZeRO-3, expert parallelism), so that all must run equally many.
     in_lockstep: bool,
 }
 
@@ -33,7 +33,7 @@ impl Batching {
                 whole_groups: model.config.balance().is_some(),
                 ..Budget::of(layout, tokens.min(SIZES.training_tokens))
             },
-            in_lockstep: layout.dp > 1 && layout.zero >= 2,
+            in_lockstep: (layout.dp > 1 && layout.zero >= 2) || model.exchanges_tokens(),
         }
     }
 
@@ -42,7 +42,7 @@ impl Batching {
         let longest_prompt = rows.prompts.iter().map(|p| p.len()).max().unwrap_or(0);
         Batching {
             budget: Budget::of_scoring(layout, SIZES.scoring_tokens, longest_prompt),
-            in_lockstep: model.is_sharded(),
+            in_lockstep: model.is_sharded() || model.exchanges_tokens(),
         }
     }
 }

@@ -6,6 +6,7 @@
 use std::cell::LazyCell;
 
 use rlhf_checkpoint::layers::{AttentionOp, Block, INPUT, LinearOp, Op, Output};
+use rlhf_comm::Combine;
 use rlhf_kernels::delta::ChunkedDelta;
 use tch::{Kind, Tensor};
 
@@ -18,12 +19,14 @@ use crate::model::ops::rope::RopeTables;
 use crate::model::ops::{Mode, biased, expect_kernel, function, mlp, norm};
 use crate::model::parallel::tensor_parallel::TensorParallel;
 use crate::model::params::gradients::Gradients;
-use crate::model::{Model, Packed, RouterStats, unwind_if_lost};
+use crate::model::{Model, Packed, ProcessGroups, RouterStats, unwind_if_lost};
 
 /// Everything about one packed batch that its layers share.
 #[derive(Debug)]
 pub struct TrainExecutor {
     tp: TensorParallel,
+    /// The model's groups, if replicas divide its experts.
+    expert_replicas: Option<ProcessGroups>,
     embedding: EmbeddingLookup,
     rope: RopeTables,
     /// One plan for each distinct shape of attention.
@@ -90,6 +93,7 @@ impl TrainExecutor {
             |shape| PackedAttention::new(shape, &packed.branches, (model.flat.kind(), device));
         TrainExecutor {
             tp,
+            expert_replicas: model.exchanges_tokens().then(|| model.groups.clone()),
             embedding: EmbeddingLookup::new(model, packed),
             rope: RopeTables::new(&model.config, &packed.positions, device),
             attention: model.attention_shapes().into_iter().map(plan).collect(),
@@ -134,7 +138,7 @@ impl TrainExecutor {
         let (mut x, mut layers, mut router_stats) =
             (self.input(model), vec![], RouterStats::default());
         let recomputes =
-            model.groups.layout.recompute || self.tp.tokens() as usize > model.recompute_above;
+            model.groups.layout.recompute || self.most_tokens() as usize > model.recompute_above;
         let mode = if recomputes {
             Mode::Inference
         } else {
@@ -205,6 +209,21 @@ impl TrainExecutor {
             send(model, &d_x, -1);
         }
         grads.wait();
+    }
+
+    /// Tokens of this pass; of the largest among replicas that exchange tokens, since these must recompute together.
+    fn most_tokens(&self) -> i64 {
+        let Some(groups) = &self.expert_replicas else {
+            return self.tp.tokens();
+        };
+        // Context parallelism ties further replicas to these.
+        let group = match groups.layout.cp {
+            1 => &groups.experts,
+            _ => &groups.data,
+        };
+        let most = Tensor::from_slice(&[self.tp.tokens()]);
+        unwind_if_lost(group.all_reduce(&most, Combine::Max));
+        most.int64_value(&[0])
     }
 
     fn layer(
@@ -331,7 +350,7 @@ impl TrainExecutor {
                 (sum, SavedOutput::Mlp(up))
             }
             Output::Moe(op) => {
-                let (partial, saved) = moe::forward(op, params, &x);
+                let (partial, saved) = moe::forward(op, params, &x, self.expert_replicas.as_ref());
                 if let Some(stats) = &mut observers.router_stats {
                     stats.add(&op.router, &saved.routes, self.repeated);
                 }

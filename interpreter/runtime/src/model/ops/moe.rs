@@ -1,15 +1,18 @@
 //! The mixture of experts (MoE; Shazeer et al., 2017) on tensors: dispatch, the experts' MLPs, combine, and the shared expert.
 //!
 //! Tokens are permuted into expert order, one copy per selected expert, so each layer of the experts is one grouped GEMM. Every
-//! tensor-parallel rank routes all tokens and computes its local experts; the block's all-reduce sums the results.
+//! tensor-parallel rank routes all tokens and computes its local experts; the block's all-reduce sums the results. Where replicas
+//! divide the experts, it sends its part of the tokens to theirs instead.
 
 use rlhf_checkpoint::layers::{LinearOp, MlpOp, MoeOp};
 use rlhf_kernels::moe::{Dispatch, MoePath, Routes};
 use tch::Tensor;
 
+use crate::model::ProcessGroups;
 use crate::model::ops::grouped_linear::GroupedLinear;
 use crate::model::ops::linear::{GradBuffer, Linear, Weight};
 use crate::model::ops::{expect_kernel, mlp, router, wide};
+use crate::model::parallel::expert_parallel::{TokenExchange, as_partial, own_tokens};
 use crate::model::parallel::tensor_parallel::TensorParallel;
 use crate::sizes::SIZES;
 
@@ -17,23 +20,62 @@ use crate::sizes::SIZES;
 #[derive(Debug)]
 pub(crate) struct SavedMoe {
     pub routes: Routes,
-    dispatch: Dispatch,
-    /// Output of the experts' up projections. Under expert parallelism it is recomputed: on a GPU it has rows for the experts
-    /// of all ranks, since the host does not know how many are local.
-    up: Option<Tensor>,
+    experts: SavedExperts,
     /// Output of the shared expert's up projection, and its gate.
     shared: Option<(Tensor, Option<Tensor>)>,
 }
 
-/// This rank's partial output for `x`, `[tokens, hidden]`.
-pub(crate) fn forward(op: &MoeOp, params: &[Weight], x: &Tensor) -> (Tensor, SavedMoe) {
-    let path = path(op, x);
+#[derive(Debug)]
+enum SavedExperts {
+    Local(LocalExperts),
+    Exchanged(Box<ExchangedExperts>),
+}
+
+/// A pass of this rank's experts over some tokens.
+#[derive(Debug)]
+struct LocalExperts {
+    dispatch: Dispatch,
+    /// Output of the up projections; none if the backward pass recomputes it.
+    up: Option<Tensor>,
+}
+
+/// A pass of all replicas' experts over the tokens that this rank sends.
+#[derive(Debug)]
+struct ExchangedExperts {
+    groups: ProcessGroups,
+    /// The copies of these tokens, sorted over all experts.
+    order: Dispatch,
+    exchange: TokenExchange,
+    /// The rows that came here, and the pass over them. After several rounds there are too many to keep, and they are sent again.
+    received: Option<(Tensor, LocalExperts)>,
+}
+
+/// This rank's partial output for `x`, `[tokens, hidden]`. `replicas` has the groups of replicas that divide the experts.
+pub(crate) fn forward(
+    op: &MoeOp,
+    params: &[Weight],
+    x: &Tensor,
+    replicas: Option<&ProcessGroups>,
+) -> (Tensor, SavedMoe) {
+    let copies = x.size()[0] as usize * op.router.top_k;
+    let path = path(op, x, copies, op.router.experts);
     let routes = router::route(path, op, params, x);
-    let dispatch = expect_kernel(Dispatch::new(path, &routes.experts, op.local.clone()));
-    let [up, down] = projections(op, params, &dispatch);
-    let up = up.forward(&expect_kernel(dispatch.permute(x)));
-    let out = down.forward(&mlp::activate(&op.experts, &up));
-    let mut sum = expect_kernel(dispatch.combine(&out, Some(&routes.weights)));
+    let (mut sum, experts) = match replicas {
+        Some(groups) => {
+            let (sum, saved) = ExchangedExperts::forward(op, params, groups, path, x, &routes);
+            (sum, SavedExperts::Exchanged(Box::new(saved)))
+        }
+        None => {
+            let mut experts = LocalExperts {
+                dispatch: expect_kernel(Dispatch::new(path, &routes.experts, op.local.clone())),
+                up: None,
+            };
+            let sum = experts.forward(op, params, x, Some(&routes.weights));
+            // On a GPU it has rows for the experts of all ranks, since the host does not know how many are local.
+            experts.up.take_if(|_| op.local.len() < op.router.experts);
+            (sum, SavedExperts::Local(experts))
+        }
+    };
     let shared = op.shared.as_ref().map(|(expert, gate)| {
         let up = Linear::new(&expert.up, params).forward(x);
         let out = Linear::new(&expert.down, params).forward(&mlp::activate(expert, &up));
@@ -48,8 +90,7 @@ pub(crate) fn forward(op: &MoeOp, params: &[Weight], x: &Tensor) -> (Tensor, Sav
     });
     let saved = SavedMoe {
         routes,
-        dispatch,
-        up: (op.local.len() == op.router.experts).then_some(up),
+        experts,
         shared,
     };
     (sum, saved)
@@ -67,7 +108,13 @@ impl SavedMoe {
         d_y: &Tensor,
         d_balance: Option<&Tensor>,
     ) -> [Tensor; 2] {
-        let (mut d_x, d_weights) = self.experts_backward(op, (params, grads), x, d_y);
+        let (layer, weights) = ((params, grads), &self.routes.weights);
+        let [mut d_x, d_weights] = match &self.experts {
+            SavedExperts::Local(saved) => {
+                saved.backward(op, layer, x, weights, d_y.shallow_clone())
+            }
+            SavedExperts::Exchanged(saved) => saved.backward(op, layer, x, weights, d_y),
+        };
         if let Some(((expert, gate), (up, sigmoid))) = op.shared.as_ref().zip(self.shared.as_ref())
         {
             d_x += match gate.as_ref().zip(sigmoid.as_ref()) {
@@ -80,17 +127,43 @@ impl SavedMoe {
         let logits = Linear::new(&op.logits, params);
         [d_x, logits.backward(grads, x, &d_logits.to_kind(x.kind()))]
     }
+}
 
-    /// The gradients of `x` and of the routing weights through the local experts. Temporaries have a row for each copy, so each
-    /// is freed after its last use.
-    fn experts_backward(
+impl LocalExperts {
+    /// A pass over `rows` of other ranks, each of which goes to the one local expert in `selected`.
+    fn of_received(op: &MoeOp, selected: &Tensor, rows: &Tensor) -> LocalExperts {
+        let path = path(op, rows, rows.size()[0] as usize, op.local.len());
+        LocalExperts {
+            dispatch: expect_kernel(Dispatch::new(path, selected, 0..op.local.len())),
+            up: None,
+        }
+    }
+
+    /// The sum of the experts' outputs for each token of `x`, times `weights` if given.
+    fn forward(
+        &mut self,
+        op: &MoeOp,
+        params: &[Weight],
+        x: &Tensor,
+        weights: Option<&Tensor>,
+    ) -> Tensor {
+        let [up, down] = projections(op, params, &self.dispatch);
+        let up = up.forward(&expect_kernel(self.dispatch.permute(x)));
+        let out = down.forward(&mlp::activate(&op.experts, &up));
+        self.up = Some(up);
+        expect_kernel(self.dispatch.combine(&out, weights))
+    }
+
+    /// The gradients of `x` and of the routing `weights`. Temporaries have a row for each copy, so each is freed after its last use.
+    fn backward(
         &self,
         op: &MoeOp,
         (params, grads): (&[Weight], &[GradBuffer]),
         x: &Tensor,
-        d_y: &Tensor,
-    ) -> (Tensor, Tensor) {
-        let (dispatch, weights) = (&self.dispatch, &self.routes.weights);
+        weights: &Tensor,
+        d_y: Tensor,
+    ) -> [Tensor; 2] {
+        let dispatch = &self.dispatch;
         let [up, down] = projections(op, params, dispatch);
         let permuted = |x: &Tensor| expect_kernel(dispatch.permute(x));
         let (d_up, d_weights) = {
@@ -98,7 +171,8 @@ impl SavedMoe {
                 Some(saved) => saved.shallow_clone(),
                 None => up.forward(&permuted(x)),
             };
-            let d_out = permuted(d_y);
+            let d_out = permuted(&d_y);
+            drop(d_y);
             let d_unweighted = down.backward_input(&d_out);
             let d_activated = expect_kernel(dispatch.scale(&d_unweighted, weights));
             let (d_up, activated) = mlp::activate_backward(&op.experts, &projected, d_activated);
@@ -107,18 +181,93 @@ impl SavedMoe {
         };
         up.backward_weights(grads, &permuted(x), &d_up, None);
         let d_x = dispatch.combine(&up.backward_input(&d_up), None);
-        (expect_kernel(d_x), d_weights)
+        [expect_kernel(d_x), d_weights]
     }
 }
 
-/// The fastest implementation for the tokens `x`.
-fn path(op: &MoeOp, x: &Tensor) -> MoePath {
-    let (tokens, rule) = (x.size()[0] as usize, op.router);
+impl ExchangedExperts {
+    /// This rank's partial output for `x`. Outputs are weighted and summed where their token is, as on one rank.
+    fn forward(
+        op: &MoeOp,
+        params: &[Weight],
+        groups: &ProcessGroups,
+        path: MoePath,
+        x: &Tensor,
+        routes: &Routes,
+    ) -> (Tensor, ExchangedExperts) {
+        let own = |all| own_tokens(groups, all);
+        let order = Dispatch::new(path, &own(&routes.experts), 0..op.router.experts);
+        let order = expect_kernel(order);
+        let exchange = TokenExchange::new(groups, &order.ends(), x.device());
+        let mut received = None;
+        let sent = vec![expect_kernel(order.permute(&own(x)))];
+        let [out] = exchange.round_trip(sent, |selected, mut inputs| {
+            let rows = inputs.remove(0);
+            let mut experts = LocalExperts::of_received(op, selected, &rows);
+            let out = experts.forward(op, params, &rows, None);
+            received = (exchange.rounds == 1).then_some((rows, experts));
+            [out]
+        });
+        let sum = expect_kernel(order.combine(&out, Some(&own(&routes.weights))));
+        let saved = ExchangedExperts {
+            groups: groups.clone(),
+            order,
+            exchange,
+            received,
+        };
+        (as_partial(groups, sum, x), saved)
+    }
+
+    /// This rank's partial gradients of `x` and of the routing `weights`. The weights travel to the experts, which find their
+    /// gradient without the outputs.
+    fn backward(
+        &self,
+        op: &MoeOp,
+        layer: (&[Weight], &[GradBuffer]),
+        x: &Tensor,
+        weights: &Tensor,
+        d_y: &Tensor,
+    ) -> [Tensor; 2] {
+        let (groups, order) = (&self.groups, &self.order);
+        let permuted = |all| expect_kernel(order.permute(&own_tokens(groups, all)));
+        let own_weights = own_tokens(groups, weights);
+        // A row of width 1 for each copy turns values per copy into values per row, and back.
+        let ones = own_weights.ones_like().view([-1, 1]);
+        let mut sent = vec![
+            permuted(d_y),
+            expect_kernel(order.scale(&ones, &own_weights)),
+        ];
+        sent.extend(self.received.is_none().then(|| permuted(x)));
+        let [d_rows, d_weights] = self.exchange.round_trip(sent, |selected, mut inputs| {
+            let (d_y, weights) = (inputs.remove(0), inputs.remove(0));
+            let (rows, experts) = match &self.received {
+                Some((rows, experts)) => (rows, experts),
+                None => (
+                    &inputs[0],
+                    &LocalExperts::of_received(op, selected, &inputs[0]),
+                ),
+            };
+            experts.backward(op, layer, rows, &weights, d_y)
+        });
+        [
+            as_partial(groups, expect_kernel(order.combine(&d_rows, None)), x),
+            as_partial(
+                groups,
+                expect_kernel(order.dots(&d_weights, &ones)),
+                weights,
+            ),
+        ]
+    }
+}
+
+/// The fastest implementation for so many `copies` of tokens like `x`, which go to so many `experts`.
+fn path(op: &MoeOp, x: &Tensor, copies: usize, experts: usize) -> MoePath {
+    let rule = op.router;
     if !MoePath::has_kernels(rule.experts, x.kind(), x.device()) {
         MoePath::Loop
-    } else if tokens * rule.top_k <= SIZES.small_tile_rows * rule.experts {
+    } else if copies <= SIZES.small_tile_rows * experts {
         MoePath::SmallTiles
-    } else if tokens > SIZES.torch_gemm_above && MoePath::has_torch_gemm(x.device()) {
+    } else if copies > SIZES.torch_gemm_above * rule.top_k && MoePath::has_torch_gemm(x.device()) {
         MoePath::Torch
     } else {
         MoePath::LargeTiles

@@ -124,7 +124,7 @@ impl Model {
             progress::advance();
         }
         if !(buffer.is_optimizer_state() && self.zero_shards.zero > 0) {
-            at_least_zero1.all_gather(values, &*self.groups.data);
+            at_least_zero1.all_gather(values, &self.groups);
         }
         Ok(())
     }

@@ -24,6 +24,10 @@ pub struct ProcessGroups {
     pub context: Arc<dyn Group>,
     /// One rank for each share of a batch; `data` without context parallelism.
     pub batch: Arc<dyn Group>,
+    /// The expert-parallel group: the ranks of the replicas that share one set of experts.
+    pub experts: Arc<dyn Group>,
+    /// The ranks of the data-parallel group that hold the same experts.
+    pub expert_data: Arc<dyn Group>,
     /// The pipeline-parallel group, first stage first.
     pub stages: Arc<dyn Group>,
     /// The ranks with the same tensor-parallel index, across all stages and replicas.
@@ -44,7 +48,7 @@ impl ProcessGroups {
 
     /// Creates the groups of a mesh; none for a rank outside it. Every rank of the run creates them in the same order.
     pub fn new(world: &dyn World, mesh: &Mesh) -> rlhf_comm::Result<Option<ProcessGroups>> {
-        let mut found: [Option<Arc<dyn Group>>; 6] = Default::default();
+        let mut found: [Option<Arc<dyn Group>>; 8] = Default::default();
         for rank in mesh.ranks() {
             // Every rank of a mesh has coordinates in it.
             let Some(seat) = mesh.coordinates(rank) else {
@@ -58,6 +62,8 @@ impl ProcessGroups {
                 mesh.data_group(seat),
                 mesh.context_group(seat),
                 mesh.batch_group(seat),
+                mesh.expert_group(seat),
+                mesh.expert_data_group(seat),
                 mesh.stage_group(seat),
                 rows.collect(),
             ];
@@ -77,6 +83,8 @@ impl ProcessGroups {
             Some(data),
             Some(context),
             Some(batch),
+            Some(experts),
+            Some(expert_data),
             Some(stages),
             Some(rows),
         ] = found
@@ -89,6 +97,8 @@ impl ProcessGroups {
             data,
             context,
             batch,
+            experts,
+            expert_data,
             stages,
             rows,
             all,
@@ -108,6 +118,8 @@ impl ProcessGroups {
             &self.data,
             &self.context,
             &self.batch,
+            &self.experts,
+            &self.expert_data,
             &self.stages,
             &self.rows,
             &self.all,
@@ -126,13 +138,20 @@ impl ProcessGroups {
     pub fn warm_up(&self, device: Device) -> rlhf_comm::Result<()> {
         let (place, count) = (self.stages.place(), self.stages.members().len());
         let one = || Tensor::zeros([1], (Kind::Float, device));
-        for group in [
+        let mut groups = vec![
             &self.tensor,
             &self.data,
             &self.context,
             &self.stages,
             &self.all,
-        ] {
+        ];
+        if self.layout.expert_replicas() > 1 {
+            groups.extend([&self.experts, &self.expert_data]);
+            let rows = vec![1; self.experts.members().len()];
+            let each = || one().repeat([rows.len() as i64]);
+            self.experts.all_to_all(&each(), &rows, &each(), &rows)?;
+        }
+        for group in groups {
             let size = group.members().len() as i64;
             if size > 1 {
                 // NCCL connects each algorithm separately: a small all-reduce takes its tree, an all-gather its ring.
@@ -192,6 +211,11 @@ pub(crate) fn own_rows(len: i64, place: i64, count: i64) -> Range<i64> {
 pub(crate) struct PendingTensor(Pending, Tensor);
 
 impl PendingTensor {
+    /// A result that needs no collective.
+    pub(crate) fn done(tensor: Tensor) -> PendingTensor {
+        PendingTensor(Pending::done(), tensor)
+    }
+
     pub(crate) fn wait(self) -> Tensor {
         unwind_if_lost(self.0.wait());
         self.1

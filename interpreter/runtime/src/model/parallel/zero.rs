@@ -1,20 +1,18 @@
 //! ZeRO (Rajbhandari et al., 2020, arXiv:1910.02054): data-parallel replicas shard the optimizer state (ZeRO-1), the gradients
 //! (ZeRO-2) and the weights (ZeRO-3, as in FSDP). [`Model::layers`] is the ZeRO-3 all-gather.
 //!
-//! Each layer's range of the flat buffer is split into one contiguous shard per replica. The "ends" (embedding, final norm and
+//! Each [`Bucket`] of the flat buffer is split into one contiguous shard per replica that holds it. The "ends" (embedding, final norm and
 //! head) are sharded for the optimizer only: their weights and gradients stay replicated.
 
 use std::ops::{Deref, Range};
 
-use rlhf_comm::Group;
 use tch::Tensor;
 
 use crate::counts::{self, Payload};
 use crate::model::Model;
 use crate::model::ops::linear::Weight;
-use crate::model::parallel::process_groups::{
-    PendingTensor, all_gather_rows, begin_all_gather_rows, own_rows,
-};
+use crate::model::parallel::bucket::{Bucket, ReplicaGroup, WholeLayer};
+use crate::model::parallel::process_groups::{PendingTensor, ProcessGroups, begin_all_gather_rows};
 use crate::model::params::map::ParameterMap;
 use crate::model::params::weights::{Parameter, Slot};
 use crate::watchdog;
@@ -24,7 +22,7 @@ use crate::watchdog;
 pub(crate) enum Storage {
     /// All elements, in the order of the [`ParameterMap`].
     Replicated,
-    /// The ends, then this replica's shard of each layer.
+    /// The ends, then this replica's shard of each bucket of the layers.
     Sharded,
 }
 
@@ -32,11 +30,12 @@ pub(crate) enum Storage {
 #[derive(Clone, Debug)]
 pub(crate) struct ZeroShards {
     /// Each layer's range in the parameter map.
-    pub layers: Vec<Range<i64>>,
+    layers: Vec<Range<i64>>,
+    /// The ends, then each layer's buckets. None is empty.
+    pub buckets: Vec<Bucket>,
     total: i64,
-    place: i64,
     /// The data-parallel size.
-    pub count: i64,
+    count: usize,
     /// The ZeRO stage; 0 for a single replica.
     pub zero: u8,
 }
@@ -64,16 +63,40 @@ impl Deref for LayerRef<'_> {
 impl ZeroShards {
     /// The sharding at ZeRO stage `zero` for replica `place` of `count`.
     pub(crate) fn new(layout: &ParameterMap, place: usize, count: usize, zero: u8) -> ZeroShards {
-        ZeroShards {
+        let mut shards = ZeroShards {
             layers: layout.layers.clone(),
+            buckets: vec![],
             total: layout.len(),
-            place: place as i64,
-            count: count as i64,
+            count,
             zero: match count {
                 1 => 0,
                 _ => zero,
             },
+        };
+        let ends = shards.ends().map(|end| (end, None, ReplicaGroup::Data));
+        let layers = layout.layers.iter().zip(&layout.divided_from).enumerate();
+        let layers = layers.flat_map(|(i, (layer, &experts))| {
+            [
+                (layer.start..experts, Some(i), ReplicaGroup::Data),
+                (experts..layer.end, Some(i), ReplicaGroup::ExpertData),
+            ]
+        });
+        let all = ends.into_iter().chain(layers);
+        for (range, layer, group) in all.filter(|(range, ..)| !range.is_empty()) {
+            let stride = match group {
+                ReplicaGroup::Data => 1,
+                ReplicaGroup::ExpertData => layout.expert_replicas,
+            };
+            shards.buckets.push(Bucket {
+                range,
+                layer,
+                group,
+                place: (place / stride) as i64,
+                replicas: count.div_ceil(stride) as i64,
+                sharded_at: shards.len(Storage::Sharded),
+            });
         }
+        shards
     }
 
     /// This sharding at ZeRO-1 or above.
@@ -85,19 +108,16 @@ impl ZeroShards {
     }
 
     /// All-gathers the shards that each replica updates, in a buffer laid out like the weights.
-    pub(crate) fn all_gather(&self, buffer: &Tensor, data: &dyn Group) {
+    pub(crate) fn all_gather(&self, buffer: &Tensor, groups: &ProcessGroups) {
         if self.zero == 0 {
             return;
         }
-        let _payload = counts::sending(Payload::Weights);
-        let begun = self
-            .buckets(self.weights())
-            .into_iter()
-            .map(|(start, len)| {
-                let (whole, own) = (buffer.narrow(0, start, len), self.own(len));
-                let own = whole.narrow(0, own.start, length(&own));
-                (begin_all_gather_rows(data, &own, len), whole)
-            });
+        let storage = self.weights();
+        let is_replicated = |b: &&Bucket| b.replicas > 1 && !b.is_sharded(storage);
+        let begun = self.buckets.iter().filter(is_replicated).map(|bucket| {
+            let pending = begin_gather(bucket, &bucket.own_view(buffer, storage), groups);
+            (pending, bucket.view(buffer, storage))
+        });
         for (pending, mut whole) in prefetched(begun) {
             whole.copy_(&pending.wait());
         }
@@ -108,15 +128,8 @@ impl ZeroShards {
         if self.weights() == Storage::Replicated {
             return vec![(0..self.total, 0)];
         }
-        let ends = self.ends().into_iter().map(|end| {
-            let at = self.end_at(end.start, Storage::Sharded);
-            (end, at)
-        });
-        let layers = self.layers.iter().enumerate().map(|(i, layer)| {
-            let own = self.own(length(layer));
-            (layer.start + own.start..layer.start + own.end, self.at(i))
-        });
-        ends.chain(layers).collect()
+        let buckets = self.buckets.iter();
+        buckets.map(|b| b.held(Storage::Sharded)).collect()
     }
 
     /// The layout of the weight buffer.
@@ -139,7 +152,10 @@ impl ZeroShards {
     pub(crate) fn len(&self, storage: Storage) -> i64 {
         match storage {
             Storage::Replicated => self.total,
-            Storage::Sharded => self.at(self.layers.len()),
+            Storage::Sharded => self.buckets.last().map_or(0, |last| {
+                let (held, at) = last.held(storage);
+                at + length(&held)
+            }),
         }
     }
 
@@ -150,18 +166,10 @@ impl ZeroShards {
         [0..first, last..self.total]
     }
 
-    /// This replica's shard of `len` elements.
-    pub(crate) fn own(&self, len: i64) -> Range<i64> {
-        own_rows(len, self.place, self.count)
-    }
-
-    /// The offset of a layer's shard in a sharded buffer.
-    pub(crate) fn at(&self, layer: usize) -> i64 {
-        let ends = self.ends().map(|e| e.end - e.start);
-        let before = self.layers[..layer]
-            .iter()
-            .map(|l| length(&self.own(l.end - l.start)));
-        ends[0] + ends[1] + before.sum::<i64>()
+    /// The buckets of a layer, or those of the ends.
+    pub(crate) fn buckets_of(&self, layer: Option<usize>) -> &[Bucket] {
+        let first = self.buckets.partition_point(|b| b.layer < layer);
+        &self.buckets[first..self.buckets.partition_point(|b| b.layer <= layer)]
     }
 
     /// The offset in a buffer of an element of the ends.
@@ -186,43 +194,12 @@ impl ZeroShards {
         if self.zero == 0 {
             return vec![(0, self.total)];
         }
-        let ends = self.ends().into_iter().map(|end| {
-            let own = self.own(length(&end));
-            let start = self.end_at(end.start, storage);
-            (start + own.start, length(&own))
-        });
-        let layers = self.layers.iter().enumerate().map(|(i, layer)| {
-            let own = self.own(length(layer));
-            match storage {
-                Storage::Replicated => (layer.start + own.start, length(&own)),
-                Storage::Sharded => (self.at(i), length(&own)),
-            }
-        });
-        ends.chain(layers).collect()
+        self.buckets.iter().map(|b| b.own_in(storage)).collect()
     }
 
     /// The layer that a slot belongs to; none for the ends.
     pub(crate) fn layer_of(&self, slot: &Slot) -> Option<usize> {
         self.layers.iter().position(|l| l.contains(&slot.offset))
-    }
-
-    /// The start and length of each end in a buffer.
-    pub(crate) fn end_buckets(&self, storage: Storage) -> Vec<(i64, i64)> {
-        let ends = self.ends().into_iter().filter(|end| !end.is_empty());
-        ends.map(|end| (self.end_at(end.start, storage), length(&end)))
-            .collect()
-    }
-
-    /// The replicated ranges of a buffer, one per collective: the ends, and the layers unless they are sharded.
-    fn buckets(&self, storage: Storage) -> Vec<(i64, i64)> {
-        let layers = self
-            .layers
-            .iter()
-            .filter(|_| storage == Storage::Replicated);
-        self.end_buckets(storage)
-            .into_iter()
-            .chain(layers.map(|l| (l.start, length(l))))
-            .collect()
     }
 
     /// The elements of a slot that the weight buffer holds, and their offset there.
@@ -231,10 +208,28 @@ impl ZeroShards {
         let (Storage::Sharded, Some(i)) = (storage, self.layer_of(slot)) else {
             return Some((0..slot.len(), self.end_at(slot.offset, storage)));
         };
-        let (layer, own) = (&self.layers[i], self.own(length(&self.layers[i])));
-        let first = slot.offset - layer.start;
-        let (from, to) = (first.max(own.start), (first + slot.len()).min(own.end));
-        (from < to).then(|| (from - first..to - first, self.at(i) + from - own.start))
+        let mut buckets = self.buckets_of(Some(i)).iter();
+        let (held, at) = buckets
+            .find(|bucket| bucket.range.contains(&slot.offset))?
+            .held(storage);
+        let first = slot.offset;
+        let (from, to) = (first.max(held.start), (first + slot.len()).min(held.end));
+        (from < to).then(|| (from - first..to - first, at + from - held.start))
+    }
+}
+
+/// Begins to all-gather a bucket from this replica's shard of it.
+fn begin_gather(bucket: &Bucket, own: &Tensor, groups: &ProcessGroups) -> PendingTensor {
+    let _payload = counts::sending(Payload::Weights);
+    begin_all_gather_rows(&**bucket.group.of(groups), own, length(&bucket.range))
+}
+
+/// The buckets of a layer whose ZeRO-3 all-gathers are in flight.
+struct PendingLayer(Vec<(Bucket, PendingTensor)>);
+
+impl PendingLayer {
+    fn wait(self) -> WholeLayer {
+        WholeLayer(self.0.into_iter().map(|(b, all)| (b, all.wait())).collect())
     }
 }
 
@@ -265,20 +260,26 @@ impl Model {
         prefetched(begun).map(|(i, pending)| match pending {
             None => (i, LayerRef::Local(&self.weights.layers[i])),
             Some(pending) => {
-                let layer = self.layer_in(i, &pending.wait(), self.layout.layers[i].start);
+                let whole = pending.wait();
+                let layer = self.layer_in(i, |slot| whole.view(slot));
                 (i, LayerRef::Gathered(layer))
             }
         })
     }
 
     /// Begins the all-gather of a layer's ZeRO-3 shards.
-    fn begin_all_gather(&self, layer: usize) -> PendingTensor {
-        let (shards, len) = (&self.zero_shards, length(&self.layout.layers[layer]));
-        let own = length(&shards.own(len));
-        let own = self.flat.narrow(0, shards.at(layer), own);
+    fn begin_all_gather(&self, layer: usize) -> PendingLayer {
         counts::add(|counts| counts.gathers += 1);
-        let _payload = counts::sending(Payload::Weights);
-        begin_all_gather_rows(&*self.groups.data, &own, len)
+        let begin = |bucket: &Bucket| {
+            let own = bucket.view(&self.flat, Storage::Sharded);
+            let whole = match bucket.replicas {
+                1 => PendingTensor::done(own),
+                _ => begin_gather(bucket, &own, &self.groups),
+            };
+            (bucket.clone(), whole)
+        };
+        let buckets = self.zero_shards.buckets_of(Some(layer));
+        PendingLayer(buckets.iter().map(begin).collect())
     }
 
     /// Whether the layers' weights are sharded among replicas (ZeRO-3).
@@ -289,15 +290,14 @@ impl Model {
     /// A copy with all ZeRO-3 shards all-gathered, for generation, which reads every layer once per token.
     pub fn gathered(&self) -> Model {
         let flat = Tensor::empty([self.layout.len()], (self.flat.kind(), self.flat.device()));
-        for (i, layer) in self.layout.layers.iter().enumerate() {
-            let whole = self.begin_all_gather(i).wait();
-            flat.narrow(0, layer.start, length(layer)).copy_(&whole);
+        for layer in 0..self.layout.layers.len() {
+            for (bucket, whole) in self.begin_all_gather(layer).wait().0 {
+                bucket.view(&flat, Storage::Replicated).copy_(&whole);
+            }
         }
-        for end in self.zero_shards.ends() {
-            let at = self.zero_shards.end_at(end.start, Storage::Sharded);
-            let len = length(&end);
-            flat.narrow(0, end.start, len)
-                .copy_(&self.flat.narrow(0, at, len));
+        for end in self.zero_shards.buckets_of(None) {
+            end.view(&flat, Storage::Replicated)
+                .copy_(&end.view(&self.flat, Storage::Sharded));
         }
         let mut shards = self.zero_shards.clone();
         shards.zero = 0;
@@ -344,25 +344,18 @@ impl Model {
             return master.shallow_clone();
         }
         let flat = Tensor::empty(self.flat.size(), (master.kind(), master.device()));
-        let _payload = counts::sending(Payload::Weights);
         let mut at = 0;
-        for (start, len) in shards.buckets(shards.weights()) {
-            let own = length(&shards.own(len));
-            let part = master.narrow(0, at, own);
-            flat.narrow(0, start, len)
-                .copy_(&all_gather_rows(&*self.groups.data, &part, len));
-            at += own;
+        for bucket in &shards.buckets {
+            let mut own = bucket.own_view(&flat, shards.weights());
+            own.copy_(&master.narrow(0, at, own.size()[0]));
+            at += own.size()[0];
         }
-        // ZeRO-3 layer shards need no gathering.
-        let rest = master.size()[0] - at;
-        let first = flat.size()[0] - rest;
-        flat.narrow(0, first, rest)
-            .copy_(&master.narrow(0, at, rest));
+        shards.all_gather(&flat, &self.groups);
         flat
     }
 
     /// All-gathers the updated weights after an optimizer step under ZeRO.
     pub(crate) fn all_gather_weights(&self) {
-        self.zero_shards.all_gather(&self.flat, &*self.groups.data);
+        self.zero_shards.all_gather(&self.flat, &self.groups);
     }
 }

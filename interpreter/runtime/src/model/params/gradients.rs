@@ -11,6 +11,7 @@ use crate::counts::{self, Payload};
 use crate::model::lora::adapted::LocalAdapters;
 use crate::model::ops::linear::GradBuffer;
 use crate::model::ops::{expect_kernel, variant, wide};
+use crate::model::parallel::bucket::{Bucket, ReplicaGroup, WholeLayer};
 use crate::model::parallel::grad_reduce::{GradDestination, GradReducer};
 use crate::model::parallel::process_groups::{ProcessGroups, unwind_if_lost};
 use crate::model::parallel::zero::{Storage, ZeroShards, length};
@@ -43,10 +44,11 @@ pub(crate) struct Gradients {
     groups: ProcessGroups,
     layout: Arc<ParameterMap>,
     /// The current layer's unsharded gradients, from ZeRO-2 on.
-    open: Option<Tensor>,
+    open: Option<WholeLayer>,
     /// Whether unsharded layers are reduced as they are finished.
     is_last: bool,
-    sums: GradReducer,
+    /// One reducer for each [`ReplicaGroup`], so that all buckets of a layer overlap with the next layer.
+    sums: [GradReducer; 2],
 }
 
 impl Gradients {
@@ -85,56 +87,63 @@ impl Gradients {
             };
             return params.map(buffer).collect();
         }
-        let layer = &self.zero_shards.layers[index];
-        let (buffer, start) = match self.storage {
-            Storage::Replicated => (&self.buffer, 0),
-            Storage::Sharded => (
-                &*self.open.insert(Tensor::zeros([length(layer)], like)),
-                layer.start,
-            ),
-        };
-        params
-            .map(|(_, slot)| GradBuffer::Dense(slot.back(start).view(buffer)))
-            .collect()
+        let whole = self.whole_layer(index);
+        let views = params.map(|(_, slot)| GradBuffer::Dense(whole.view(slot)));
+        let views = views.collect();
+        self.open = (self.storage == Storage::Sharded).then_some(whole);
+        views
     }
 
     /// Starts reducing a layer's gradients, unless later micro-batches still accumulate into them. Layers come in reverse order.
     pub(crate) fn finish(&mut self, index: usize) {
-        let layer = self.zero_shards.layers[index].clone();
         let whole = match self.open.take() {
             Some(whole) => whole,
-            None if self.is_last => self.buffer.narrow(0, layer.start, length(&layer)),
+            None if self.is_last => self.whole_layer(index),
             None => return,
         };
-        let parameters = self.layout.parameters.iter();
-        let inside = parameters.filter(|p| layer.contains(&p.slot.offset));
-        let placed = inside.map(|p| (p, p.slot.back(layer.start).view(&whole)));
-        reduce_partial(placed, &self.groups);
-        match self.storage {
-            Storage::Replicated => self.sum_in_place(whole),
-            Storage::Sharded => {
-                let len = length(&self.zero_shards.own(length(&layer)));
-                let own = self.buffer.narrow(0, self.zero_shards.at(index), len);
-                self.sums.send(&whole, GradDestination::AddToShard(own));
-            }
+        let (layer, parameters) = (&self.layout.layers[index], self.layout.parameters.iter());
+        // No gradient of an expert is partial.
+        let inside = parameters.filter(|p| p.stack.is_none() && layer.contains(&p.slot.offset));
+        reduce_partial(inside.map(|p| (p, whole.view(&p.slot))), &self.groups);
+        for (bucket, elements) in &whole.0 {
+            self.reduce(bucket, elements);
         }
     }
 
     /// Waits for the reductions in flight.
     pub(crate) fn wait(&mut self) {
-        self.sums.finish();
+        self.sums.iter_mut().for_each(GradReducer::finish);
     }
 
-    /// All-reduces a bucket over the replicas; under ZeRO, reduce-scatters it.
-    fn sum_in_place(&mut self, bucket: Tensor) {
-        if self.zero_shards.zero > 0 {
-            let own = self.zero_shards.own(bucket.size()[0]);
-            let own = bucket.narrow(0, own.start, length(&own));
-            self.sums.send(&bucket, GradDestination::Shard(own));
-        } else if self.zero_shards.count > 1 && bucket.numel() > 0 {
-            for piece in bucket.split(SIZES.bucket, 0) {
-                self.sums
-                    .send(&piece, GradDestination::Bucket(piece.shallow_clone()));
+    /// A layer's buckets in the buffer; zeros for those of which it has only a shard.
+    fn whole_layer(&self, index: usize) -> WholeLayer {
+        let like = (self.buffer.kind(), self.buffer.device());
+        let whole = |bucket: &Bucket| {
+            let elements = if bucket.is_sharded(self.storage) {
+                Tensor::zeros([length(&bucket.range)], like)
+            } else {
+                bucket.view(&self.buffer, self.storage)
+            };
+            (bucket.clone(), elements)
+        };
+        let buckets = self.zero_shards.buckets_of(Some(index));
+        WholeLayer(buckets.iter().map(whole).collect())
+    }
+
+    /// All-reduces a bucket over the replicas that hold it; under ZeRO, reduce-scatters it.
+    fn reduce(&mut self, bucket: &Bucket, elements: &Tensor) {
+        if bucket.replicas == 1 {
+            return;
+        }
+        let sums = &mut self.sums[bucket.group as usize];
+        let own = bucket.own_view(&self.buffer, self.storage);
+        if bucket.is_sharded(self.storage) {
+            sums.send(elements, GradDestination::AddToShard(own));
+        } else if self.zero_shards.zero > 0 {
+            sums.send(elements, GradDestination::Shard(own));
+        } else {
+            for piece in elements.split(SIZES.bucket, 0) {
+                sums.send(&piece, GradDestination::Bucket(piece.shallow_clone()));
             }
         }
     }
@@ -167,7 +176,8 @@ impl Model {
             layout: self.layout.clone(),
             open: None,
             is_last: false,
-            sums: GradReducer::new(self.groups.data.clone(), self.flat.kind()),
+            sums: ReplicaGroup::ALL
+                .map(|group| GradReducer::new(group.of(&self.groups).clone(), self.flat.kind())),
         }
     }
 
@@ -232,8 +242,8 @@ impl Model {
         let placed = ends.map(|p| (p, shares.end_slot(&p.slot, storage).view(&buffer)));
         reduce_partial(placed, &self.groups);
         self.join_tied(&buffer, storage);
-        for (start, len) in shares.end_buckets(storage) {
-            gradients.sum_in_place(buffer.narrow(0, start, len));
+        for end in shares.buckets_of(None) {
+            gradients.reduce(end, &end.view(&buffer, storage));
         }
         gradients.wait();
     }
@@ -292,24 +302,30 @@ impl Model {
     /// The squared norm of a reduced gradient over all shards, each element counted once.
     fn squared_norm(&self, gradient: &Tensor) -> f64 {
         let shares = &self.zero_shards;
-        let secondary = self.layout.secondary();
+        let mut secondary = self.layout.secondary();
+        if shares.zero == 0 {
+            // Replicas that update everything have equal gradients: only the first counts.
+            let copies = shares.buckets.iter().filter(|bucket| bucket.place > 0);
+            secondary.extend(copies.map(|bucket| bucket.range.clone()));
+            secondary.sort_by_key(|gap| gap.start);
+        }
         let mut sum = 0.0;
         let spans = shares.updated(shares.gradients()).into_iter();
         for ((start, len), (origin, _)) in spans.zip(shares.updated(Storage::Replicated)) {
             // Elements whose primary replica is on another rank are skipped.
             let (mut at, end) = (origin, origin + len);
             for gap in secondary.iter().filter(|g| g.end > origin && g.start < end) {
-                sum += square(&gradient.narrow(0, start + at - origin, (gap.start - at).max(0)));
-                at = gap.end.min(end);
+                if gap.start > at {
+                    sum += square(&gradient.narrow(0, start + at - origin, gap.start - at));
+                }
+                at = gap.end.clamp(at, end);
             }
             sum += square(&gradient.narrow(0, start + at - origin, end - at));
         }
         if self.groups.is_alone() {
             return sum;
         }
-        // Replicas that update everything have equal gradients: only the first counts.
-        let counts = shares.zero > 0 || self.groups.data.place() == 0;
-        let total = Tensor::from_slice(&[if counts { sum } else { 0.0 }]);
+        let total = Tensor::from_slice(&[sum]);
         unwind_if_lost(self.groups.all.all_reduce(&total, Combine::Sum));
         total.double_value(&[0])
     }

@@ -19,6 +19,10 @@ pub struct ParameterMap {
     pub parameters: Vec<Parameter>,
     /// Elements of each local layer.
     pub layers: Vec<Range<i64>>,
+    /// The first element of each local layer's experts, if replicas divide them; they then come last. Else the layer's end.
+    pub divided_from: Vec<i64>,
+    /// Consecutive replicas that divide the experts.
+    pub expert_replicas: usize,
     /// The description of each local layer.
     pub descriptions: Vec<Layer>,
 }
@@ -56,12 +60,23 @@ impl ParameterMap {
             let table = replicated(&[config.positions as i64, hidden]);
             weights.positions = names.positions.map(|name| list.matrix(name, table));
         }
-        let (mut layers, mut descriptions) = (vec![], vec![]);
+        let (mut layers, mut divided_from, mut descriptions) = (vec![], vec![], vec![]);
+        let expert_replicas = shard.expert_replica.count;
         for index in shard.layers(config) {
             let (layer, start) = (Layer::of(config, shard, index), list.end());
             let prefix = format!("{}{index}.", names.layer);
-            let slots = layer.params.iter().map(|param| list.fused(&prefix, param));
-            weights.layers.push(slots.collect());
+            let (divided, common): (Vec<_>, Vec<_>) = (0..layer.params.len())
+                .partition(|id| expert_replicas > 1 && layer.params[*id].stack.is_some());
+            let mut slots = vec![absent(&[0]); layer.params.len()];
+            let mut append = |ids: Vec<usize>| {
+                for id in ids {
+                    slots[id] = list.fused(&prefix, &layer.params[id]);
+                }
+                list.end()
+            };
+            divided_from.push(append(common));
+            append(divided);
+            weights.layers.push(slots);
             layers.push(start..list.end());
             descriptions.push(layer);
         }
@@ -88,6 +103,8 @@ impl ParameterMap {
             weights,
             parameters: list.0,
             layers,
+            divided_from,
+            expert_replicas,
             descriptions,
         }
     }

@@ -228,7 +228,7 @@ impl CudaExecutor<'_> {
                 }
                 row_parallel(&op.down, &activated)
             }
-            Output::Moe(op) => (moe::forward(op, params, x).0, None),
+            Output::Moe(op) => (moe::forward(op, params, x, None).0, None),
         };
         let is_added = sum.data_ptr() == residual.data_ptr();
         if !is_added {
