@@ -6,6 +6,7 @@
 
 #include "card.h"
 #include "draws.h"
+#include "routing.h"
 #include "stream.h"
 
 using namespace dry;
@@ -97,6 +98,7 @@ CUresult cuLaunchKernel(CUfunction function, unsigned grid_x, unsigned grid_y, u
                         unsigned block_y, unsigned block_z, unsigned shared_bytes, CUstream stream, void **arguments, void **) {
     const char *name = reinterpret_cast<const char *>(function);
     if (std::strcmp(name, draws::KERNEL_NAME) == 0) draws::observe_launch(arguments[0], grid_x);
+    if (std::strcmp(name, routing::KERNEL_NAME) == 0) routing::observe_launch(arguments[0]);
     stream::launch(stream, {name, {grid_x, grid_y, grid_z}, {block_x, block_y, block_z}, shared_bytes});
     return CUDA_SUCCESS;
 }

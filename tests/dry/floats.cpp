@@ -9,6 +9,7 @@
 #include <mutex>
 
 #include "log.h"
+#include "routing.h"
 
 namespace dry::floats {
 namespace {
@@ -28,7 +29,11 @@ template <class Float> void fill(const at::Tensor &tensor) {
 
 at::Tensor &copy(at::Tensor &to, const at::Tensor &from, bool non_blocking) {
     at::native::copy_(to, from, non_blocking);
-    if (!to.is_cpu() || !from.is_floating_point() || !to.is_non_overlapping_and_dense()) return to;
+    if (!to.is_cpu() || !to.is_non_overlapping_and_dense()) return to;
+    if (to.scalar_type() == at::kInt && to.dim() == 2) {
+        routing::fill({to.mutable_data_ptr<int32_t>(), size_t(to.numel())}, to.size(1));
+    }
+    if (!from.is_floating_point()) return to;
     switch (to.scalar_type()) {
         case at::kDouble: fill<double>(to); break;
         case at::kFloat: fill<float>(to); break;

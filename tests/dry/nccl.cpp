@@ -5,7 +5,9 @@
 #include <cstdint>
 #include <initializer_list>
 #include <string>
+#include <utility>
 
+#include "routing.h"
 #include "stream.h"
 
 using namespace dry;
@@ -18,11 +20,16 @@ struct UniqueId {
 struct Communicator {
     std::string name;
     int size, rank;
+    // Whether the sizes of its messages follow from invented routing, so that they cannot be compared.
+    bool carries_tokens = false;
 };
 
 namespace {
 
 constexpr int SUCCESS = 0;
+
+// Whether this thread's group call has queued a message of an all-to-all. All its messages are one launch.
+thread_local bool has_launched = false;
 
 enum Operation { ALL_REDUCE, REDUCE_SCATTER, ALL_GATHER, BROADCAST, MESSAGE };
 
@@ -38,6 +45,10 @@ int collective(const Communicator *communicator, stream::Stream stream, uint64_t
 }
 
 int message(const Communicator *communicator, stream::Stream stream, int from, int to, size_t count, unsigned type) {
+    if (communicator->carries_tokens) {
+        if (!std::exchange(has_launched, true)) log::count({.launches = 1, .nccl_calls = 1});
+        return SUCCESS;
+    }
     const std::string channel =
         "messages from member " + std::to_string(from) + " to " + std::to_string(to) + " of " + communicator->name;
     stream::queue(stream, 0, log::Exchange{channel, 2, signature(MESSAGE, {count, type})});
@@ -65,6 +76,11 @@ int ncclCommGetAsyncError(Communicator *, int *error) {
     return SUCCESS;
 }
 
+int ncclGroupStart() {
+    has_launched = false;
+    return SUCCESS;
+}
+
 const char *ncclGetErrorString(int) { return "refused by the dry card"; }
 const char *ncclGetLastError(Communicator *) { return ""; }
 
@@ -78,7 +94,8 @@ int ncclReduceScatter(const void *, void *, size_t count, unsigned type, unsigne
     return collective(communicator, stream, signature(REDUCE_SCATTER, {count, type, reduction}));
 }
 
-int ncclAllGather(const void *, void *, size_t count, unsigned type, Communicator *communicator, stream::Stream stream) {
+int ncclAllGather(const void *part, void *, size_t count, unsigned type, Communicator *communicator, stream::Stream stream) {
+    communicator->carries_tokens |= routing::are_offsets(part, count);
     return collective(communicator, stream, signature(ALL_GATHER, {count, type}));
 }
 

@@ -33,7 +33,7 @@ LIBRARIES = {
 
 # Functions that are looked up by name at run time, beside those of cuda.h.
 LOOKED_UP = (
-    "ncclCommAbort", "ncclCommDestroy", "ncclCommFinalize", "ncclGroupEnd", "ncclGroupStart", "nvmlInit_v2",
+    "ncclCommAbort", "ncclCommDestroy", "ncclCommFinalize", "ncclGroupEnd", "nvmlInit_v2",
     "nvmlShutdown", "nvmlDeviceGetHandleByUUID", "nvmlDeviceGetHandleByPciBusId_v2", "nvmlDeviceGetGpuFabricInfoV",
     "nvmlDeviceGetNvLinkRemoteDeviceType", "nvmlDeviceGetNvLinkRemotePciInfo_v2",
     "nvmlDeviceGetComputeRunningProcesses", "nvmlSystemGetCudaDriverVersion_v2",
@@ -45,7 +45,7 @@ HARMLESS = re.compile(
     | cu(da)?(Event(Record|Query|Destroy)|Stream(WaitEvent|Destroy|Query)).* | cuInit | cuDevicePrimaryCtxRelease.*
     | cuMem(Map|Unmap|SetAccess|HostRegister.*|HostUnregister) | cuTensorMapEncodeTiled
     | cublas(Set|Destroy).* | cublasLt.*(Create|Destroy|SetAttribute)
-    | ncclGroup.* | ncclComm(Abort|Destroy|Finalize) | nvml.*""",
+    | ncclGroupEnd | ncclComm(Abort|Destroy|Finalize) | nvml.*""",
     re.VERBOSE,
 )
 
