@@ -274,6 +274,7 @@ fn job(scene: &Scene, graph: &Graph, placement: &Placement) -> Job {
         recompute_above: None,
         kv_caches: Default::default(),
         no_save: false,
+        only_rank: None,
         snapshot_memory: u64::MAX,
         skip_non_finite: 0,
         allows_other_weights: false,

@@ -414,6 +414,10 @@ pub struct Run {
     /// Number of ranks and their parallelism
     #[command(flatten)]
     pub plan: Plan,
+    /// Run only rank N of the plan, against fake peers, to measure its memory and work. Metrics mean nothing, and saves are
+    /// discarded
+    #[arg(long, value_name = "N", conflicts_with_all = ["keep", "keep_best", "push", "track", "resume", "continues", "restarts"])]
+    pub only_rank: Option<usize>,
     /// Stop the run if no rank makes progress for this many seconds
     #[arg(long, value_name = "SECONDS", default_value_t = 1800, value_parser = clap::value_parser!(u32).range(1..))]
     pub patience: u32,

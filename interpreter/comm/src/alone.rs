@@ -13,7 +13,11 @@ pub struct Alone(Arc<LocalStore>);
 
 /// The in-process key-value store of a single rank.
 #[derive(Debug, Default)]
-struct LocalStore(Mutex<HashMap<String, String>>);
+pub(crate) struct LocalStore {
+    values: Mutex<HashMap<String, String>>,
+    /// Ranks that do not exist, and add to a counter whenever this one does.
+    fake_peers: usize,
+}
 
 /// A group whose only member is this rank.
 #[derive(Debug)]
@@ -55,9 +59,17 @@ impl World for Alone {
 }
 
 impl LocalStore {
+    /// The store of a rank that stands for so many.
+    pub(crate) fn standing_for(ranks: usize) -> LocalStore {
+        LocalStore {
+            values: Mutex::default(),
+            fake_peers: ranks - 1,
+        }
+    }
+
     /// Replaces a key's value if `change` returns a new one, and returns the resulting value.
     fn update(&self, key: &str, change: impl FnOnce(&str) -> Option<String>) -> String {
-        let mut all = lock(&self.0);
+        let mut all = lock(&self.values);
         let text = all.entry(key.into()).or_default();
         if let Some(new) = change(text) {
             *text = new;
@@ -81,6 +93,7 @@ impl Control for LocalStore {
     }
 
     fn add(&self, key: &str, amount: i64) -> Result<i64> {
+        let amount = amount * (1 + self.fake_peers as i64);
         let number = |text: &str| text.parse().unwrap_or(0);
         Ok(number(&self.update(key, |text| {
             Some((number(text) + amount).to_string())

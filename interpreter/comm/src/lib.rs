@@ -7,10 +7,12 @@
 //! | [`alone::Alone`] | a run of one rank |
 //! | [`gloo::Gloo`] | ranks on CPUs, by libtorch's gloo over TCP |
 //! | [`nccl::Nccl`] | ranks on GPUs, by NVIDIA's NCCL |
+//! | [`fake::Fake`] | one rank of a large run, without its peers |
 //! | [`recorded::Recorded`] | any other backend, with a count of the bytes sent or, for tests, a log of the calls |
 
 pub mod alone;
 mod check;
+pub mod fake;
 pub mod gloo;
 mod group_cache;
 pub mod nccl;
@@ -106,6 +108,11 @@ pub trait Group: std::fmt::Debug {
 
     /// Global ranks of the members.
     fn members(&self) -> &[usize];
+
+    /// Whether the other members [do not exist](fake). Then nothing that arrives describes itself, as a header or JSON would.
+    fn is_fake(&self) -> bool {
+        false
+    }
 
     /// Reduces the tensors of all members, in place.
     fn all_reduce(&self, tensor: &Tensor, how: Combine) -> Result<()>;

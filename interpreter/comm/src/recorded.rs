@@ -175,6 +175,10 @@ impl Group for RecordedGroup {
         self.group.members()
     }
 
+    fn is_fake(&self) -> bool {
+        self.group.is_fake()
+    }
+
     fn all_reduce(&self, tensor: &Tensor, how: Combine) -> Result<()> {
         self.log(Collective::AllReduce, tensor, None);
         self.group.all_reduce(tensor, how)

@@ -87,6 +87,9 @@ pub struct Job {
     /// Whether the run writes neither models nor a resume state.
     #[serde(default)]
     pub no_save: bool,
+    /// The only rank that runs, against fake peers. Its numbers mean nothing, so its saves are discarded.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub only_rank: Option<usize>,
     /// Bytes of host memory that a rank may take for a copy of what it saves. With more to save, training waits for the disk.
     #[serde(default)]
     pub snapshot_memory: u64,

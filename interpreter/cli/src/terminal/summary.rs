@@ -18,7 +18,7 @@ pub fn lines(run: &RunSummary) -> Vec<String> {
     if let Some(peak) = run.peak_memory {
         head += &format!(" · peak memory {}", number::bytes(peak));
         if run.ranks > 1 {
-            head += " on rank 0";
+            head += &format!(" on rank {}", run.only_rank.unwrap_or(0));
         }
     }
     if run.status == Status::Stopped {

@@ -10,7 +10,6 @@ use serde::Deserialize;
 
 use crate::hardware::gpus::{self, Gpu};
 use crate::hardware::{machine, profiles};
-use crate::launch::LauncherEnv;
 use crate::{Error, Result};
 
 /// Contents of a cluster file. The fields after `kind` override that kind's specification.
@@ -99,14 +98,9 @@ pub fn local(ranks: usize, device: DeviceType) -> Result<Cluster> {
     })
 }
 
-/// Describes the `launched` nodes as being like this one, with `ranks` ranks in all. The cost model needs an even split; else it
+/// Describes so many `machines` as being like this one, with `ranks` ranks in all. The cost model needs an even split; else it
 /// assumes one node.
-pub fn like_local(
-    launched: Option<&LauncherEnv>,
-    ranks: usize,
-    device: DeviceType,
-) -> Result<Cluster> {
-    let machines = launched.map(|launched| launched.machines);
+pub fn like_local(machines: Option<usize>, ranks: usize, device: DeviceType) -> Result<Cluster> {
     let nodes = machines.filter(|n| ranks.is_multiple_of(*n)).unwrap_or(1);
     Ok(Cluster {
         nodes,

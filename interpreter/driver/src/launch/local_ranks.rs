@@ -20,7 +20,7 @@ pub struct LocalRanks {
     pub on_node: usize,
     /// World size.
     pub ranks: usize,
-    /// Rendezvous address, `host:port`; unused with one rank.
+    /// Rendezvous address, `host:port`; empty if there is no rendezvous.
     pub meet: String,
 }
 
@@ -54,6 +54,26 @@ impl LocalRanks {
             on_node: launched.on_node * count,
             ranks,
             meet: launched.meet.clone(),
+        })
+    }
+
+    /// One rank of several, which meets no other.
+    pub fn only(rank: usize, ranks: usize) -> Result<LocalRanks> {
+        if ranks == 1 || rank >= ranks {
+            return Err(Error::usage(
+                format!(
+                    "`--only-rank {rank}` needs a plan for at least {} ranks, and this one has {ranks}",
+                    rank.saturating_add(1).max(2)
+                ),
+                "ranks count from 0; `--plan`, `--layout` or `--ranks` gives the plan",
+            ));
+        }
+        Ok(LocalRanks {
+            first: rank,
+            count: 1,
+            on_node: 1,
+            ranks,
+            meet: String::new(),
         })
     }
 

@@ -92,7 +92,7 @@ pub fn choose(
     }
     graph.place = None;
     let ranks = options.ranks.or(started).unwrap_or(1);
-    let cluster = cluster::like_local(launched, ranks, device)?;
+    let cluster = cluster::like_local(launched.map(|launched| launched.machines), ranks, device)?;
     match workload::best(graph, &program.folder, &cluster, observer) {
         Ok(placement) => Ok((Some(placement), vec![])),
         Err(error) if error.kind == ErrorKind::Failed => Ok((None, error.diagnostics)),

@@ -66,10 +66,10 @@ pub fn decide(program: &Program, options: &RunOptions, dir: &Path) -> Result<Con
     })
 }
 
-/// Whether the run had `--no-save`, and so left no model however far it came.
+/// Whether the run had `--no-save` or `--only-rank`, and so left no model however far it came.
 fn saved_nothing(run: &RunDir) -> bool {
     let job = run.json::<serde_json::Value>(JOB);
-    job.is_ok_and(|job| job["no_save"] == true)
+    job.is_ok_and(|job| job["no_save"] == true || job["only_rank"].is_number())
 }
 
 /// Lists the differences between this request and the stored run's.

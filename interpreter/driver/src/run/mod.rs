@@ -129,6 +129,14 @@ impl PendingRun {
                 "add `--out DIR`, on a volume that all machines share",
             ));
         }
+        let is_one_of_several = launched.as_ref().is_some_and(|launched| launched.tasks > 1);
+        let is_resumed = matches!(origin, Origin::Resumed(_));
+        if options.only_rank.is_some() && (is_one_of_several || is_resumed) {
+            return Err(Error::usage(
+                "`--only-rank` starts a new run in one process",
+                "leave out the launcher and `--resume`",
+            ));
+        }
         let request = Request {
             origin,
             options: options.clone(),

@@ -29,6 +29,9 @@ pub struct RunOptions {
     pub track: Vec<String>,
     /// Writes metrics and samples, but no model and no resume state.
     pub no_save: bool,
+    /// Runs only this rank of the plan, against fake peers, to measure its memory and its work. Its metrics mean nothing, and its
+    /// saves are discarded.
+    pub only_rank: Option<usize>,
     /// Number of the latest saves to keep as `checkpoint-<iteration>`.
     pub keep: Option<usize>,
     /// Evaluation metric whose best save is kept as `checkpoint-best`: `NAME`, `max:NAME` or `min:NAME`.
@@ -57,6 +60,7 @@ impl RunOptions {
     pub fn validate(&self) -> Result<()> {
         let is_tracker = |name: &String| name == "none" || TRACKERS.contains(&name.as_str());
         let needs_save = self.keep.is_some() || self.keep_best.is_some() || self.push.is_some();
+        let goes_on = self.continues || self.restarts > 0;
         let trackers = format!("there are {}", TRACKERS.join(", "));
         let (message, help) = if self.iterations == Some(0) {
             (
@@ -73,6 +77,11 @@ impl RunOptions {
         } else if self.no_save && needs_save {
             (
                 "`no_save` leaves nothing to keep or to push",
+                "unset one of them",
+            )
+        } else if self.only_rank.is_some() && (needs_save || goes_on || !self.track.is_empty()) {
+            (
+                "`only_rank` leaves nothing to keep, to push, to resume or to track",
                 "unset one of them",
             )
         } else if !self.track.iter().all(is_tracker) {

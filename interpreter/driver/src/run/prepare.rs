@@ -48,13 +48,17 @@ pub(super) fn prepare(
     let first = request.is_first();
     let launcher = Launcher::find(options.rank_executable.as_deref())?;
     reporter.summary.ranks = placement.ranks;
+    reporter.summary.only_rank = options.only_rank;
     let stored = earlier.as_ref().map(|earlier| &earlier.job);
     let keep = keep::requested(options, graph, stored)?;
     let checkpoints = models::checkpoints(graph, &program.folder, stored, reporter)?;
     let mut resolved = graph.clone();
     models::datasets(&mut resolved, &program.folder, reporter)?;
 
-    let local = LocalRanks::new(launched, Some(placement.ranks))?;
+    let local = match options.only_rank {
+        Some(rank) => LocalRanks::only(rank, placement.ranks)?,
+        None => LocalRanks::new(launched, Some(placement.ranks))?,
+    };
     let each = machine::threads(local.count, local.on_node);
     check_oversubscription(&local)?;
     // A resumed run keeps its thread count and micro-batch size, since they change the rounding of sums.
@@ -68,7 +72,11 @@ pub(super) fn prepare(
     let shapes = placement::shapes(graph, &checkpoints, &program.folder)?;
     check_placement(&validated, &shapes, reporter)?;
     let ranks = local.ranks;
-    let cluster = cluster::like_local(launched, ranks, *device)?;
+    let machines = match options.only_rank {
+        Some(_) => Some(ranks / placement.machine.clamp(1, ranks)),
+        None => launched.map(|launched| launched.machines),
+    };
+    let cluster = cluster::like_local(machines, ranks, *device)?;
     let free = models::free(*device, local.on_node);
     // A run does not wait for its rewards to be timed.
     let data = DataProfile::of(graph, &program.folder, None, Scripts::LeaveOut);
@@ -104,7 +112,11 @@ pub(super) fn prepare(
         .map(|rank| forecast.of(rank).map_or(0, PeakMemory::total))
         .collect();
     let job = Job {
-        snapshot_memory: snapshot_memory(*device, &counted, local.on_node),
+        snapshot_memory: match options.only_rank {
+            // It measures the snapshot that the plan's machines would take.
+            Some(_) => u64::MAX,
+            None => snapshot_memory(*device, &counted, local.on_node),
+        },
         skip_non_finite: options
             .skip_non_finite
             .or(stored.map(|job| job.skip_non_finite))
@@ -130,6 +142,7 @@ pub(super) fn prepare(
         patience: options.patience.map_or_else(job::patience, f64::from),
         exact: false,
         no_save: options.no_save,
+        only_rank: options.only_rank,
         keep,
         trackers: trackers::chosen(&options.track, stored),
     };
@@ -254,7 +267,11 @@ fn announce(
     if let Some(criterion) = &job.keep.best {
         reporter.note(keep::line(criterion));
     }
-    if local.count < local.ranks {
+    if let Some(rank) = job.only_rank {
+        reporter.notice(format!(
+            "only rank {rank} of {ranks} runs, against fake peers: its metrics mean nothing, and its saves are discarded"
+        ));
+    } else if local.count < local.ranks {
         reporter.note(format!(
             "meet  {} of {ranks} ranks are on this machine; the others connect to {}",
             local.count, local.meet

@@ -190,7 +190,7 @@ fn is_relayed(
     warned: &mut BTreeMap<(String, Option<Span>), usize>,
 ) -> bool {
     match event {
-        _ if local.ranks == 1 => true,
+        _ if local.meet.is_empty() => true,
         Event::Diagnostic(d) if d.level == Level::Error => false,
         Event::Diagnostic(d) => {
             *warned.entry((d.code.clone(), d.span())).or_insert(rank) == rank

@@ -32,6 +32,9 @@ pub struct Manifest {
     /// Value of `--iterations`.
     iterations: Option<usize>,
     pub device: DeviceType,
+    /// Value of `--only-rank`, with which the metrics mean nothing.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    only_rank: Option<usize>,
     /// Default dtype of models.
     pub dtype: Dtype,
     threads: usize,
@@ -143,6 +146,7 @@ impl Manifest {
             seed: job.seed,
             iterations: job.iterations,
             device: job.device,
+            only_rank: job.only_rank,
             dtype: job.dtype,
             threads: job.threads,
             checkpoints: models

@@ -15,7 +15,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use rlhf_kernels::attention::Prefix;
-use rlhf_kernels::sample::SampleError;
+use rlhf_kernels::sample::{Draw, SampleError};
 
 use super::backend::{Backend, BatchLimits, DecodeStep, DrawRequest};
 use super::environment::{EngineLoad, Environment, Observation, Turn};
@@ -504,10 +504,29 @@ impl<'a, 'p> Scheduler<'a, 'p> {
             Batch::Chunks => 0,
             Batch::Step { drawing, repeats } => drawing.len() * repeats,
         };
+        let stages = &*self.call.model.groups.stages;
         if count > 0 && !self.call.model.shard.is_last() {
-            draws = receive_draws(&*self.call.model.groups.stages, count)?;
+            draws = receive_draws(stages, count)?;
+            if let (Batch::Step { drawing, .. }, true) = (&work, stages.is_fake()) {
+                let responses = drawing.iter().cycle().take(count);
+                draws = responses.map(|s| Ok(self.made_up_draw(*s))).collect();
+            }
         }
         Ok(Some((work, draws)))
+    }
+
+    /// The draw of a last stage that is fake. It repeats the prompt's last token, up to a length that is uniformly distributed.
+    fn made_up_draw(&self, s: usize) -> Draw {
+        let (request, response) = (self.call.request, &self.sequences[s]);
+        let (least, most) = (request.sampling.min_tokens, request.sampling.max_tokens);
+        let spread = most.saturating_sub(least) as f64 * request.stream().uniform(s as u64, 0, 0);
+        let ends = response.tokens.len() - response.turn >= least + spread as usize;
+        let eos = self.call.ending.eos.first().filter(|_| ends);
+        let token = eos.or(self.prompts[response.prompt].tokens.last());
+        Draw {
+            token: token.copied().unwrap_or(0),
+            logp: 0.0,
+        }
     }
 
     fn process_outputs(&mut self, work: Batch, draws: &[DrawResult]) -> Result<()> {

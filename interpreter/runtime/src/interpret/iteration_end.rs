@@ -59,6 +59,9 @@ impl Rank<'_> {
     /// Receives the others' summaries after [`Rank::announce`]. Returns the bytes of weights that all ranks have moved.
     fn collect(&mut self, announced: Tensor) -> Result<u64> {
         let mut sum = announced;
+        if self.comm.messages().is_fake() {
+            return Ok(self.apply(&sum));
+        }
         for other in self.others() {
             let parcel = guarded(|| self.comm.messages().receive(Topic::End, other))?;
             let summary = parcel.first();
@@ -104,7 +107,7 @@ impl Rank<'_> {
             .map_or(Ok(()), |oldest| self.report(oldest))
     }
 
-    /// Reports an iteration that all ranks have finished.
+    /// Reports an iteration that all ranks have finished. Only rank 0 has the program's metrics.
     pub fn report(&mut self, mut ended: OpenIteration) -> Result<()> {
         let moved_bytes = ended
             .announced
@@ -112,14 +115,15 @@ impl Rank<'_> {
             .map_or(Ok(ended.moved_bytes), |announced| self.collect(announced))?;
         let mut frame = ended.frame;
         self.run_list(&ended.rest, Scope::Step, &mut frame)?;
-        if self.setup.rank > 0 {
+        if self.setup.rank == 0 {
+            for metric in &self.setup.graph.metrics {
+                frame.report_metric(self.setup.graph, metric)?;
+            }
+            self.trainer.warn_of_zero_gradients(&frame);
+            self.saver.log_samples(&frame);
+        } else if self.setup.job.only_rank.is_none() {
             return Ok(());
         }
-        for metric in &self.setup.graph.metrics {
-            frame.report_metric(self.setup.graph, metric)?;
-        }
-        self.trainer.warn_of_zero_gradients(&frame);
-        self.saver.log_samples(&frame);
         let mut report = Report {
             moved_bytes,
             ..frame.finish(ended.start.elapsed().as_secs_f64())

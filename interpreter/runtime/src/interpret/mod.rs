@@ -18,6 +18,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
 
+use rlhf_kernels::cuda::nvtx;
 use rlhf_lang::graph::Scope;
 use rlhf_plan::counts::OTHER;
 use rlhf_plan::job::{Event, Job, RankArgs, Report};
@@ -107,6 +108,7 @@ impl Rank<'_> {
         for iteration in begun + 1..=last {
             // Sample, score and train.
             self.watchdog.stop().reaches(iteration)?;
+            let range = nvtx::range("iteration");
             self.iterate(iteration, open)?;
 
             // Report. With `stale` rollouts iterations overlap, and each is reported when the calls of the next are done.
@@ -121,10 +123,13 @@ impl Rank<'_> {
             if !self.setup.program.overlaps || evaluates || iteration == last {
                 self.close(open)?;
             }
+            drop(range);
 
-            // Evaluate, then save on all ranks together. After the last iteration `run` saves.
+            // Evaluate, then save on all ranks together. After the last iteration `run` saves, except that a rank with fake peers
+            // tries the save of mid-run, which takes more memory.
             self.evaluations(iteration)?;
-            if (evaluates || self.saver.is_due()) && iteration < last && !job.no_save {
+            let goes_on = iteration < last || job.only_rank.is_some();
+            if (evaluates || self.saver.is_due()) && goes_on && !job.no_save {
                 // A run that resumes here needs the metrics of all earlier iterations.
                 self.close(open)?;
                 self.watchdog.stop().reaches(iteration + 1)?;

@@ -59,10 +59,11 @@ impl<'a> Rank<'a> {
         let rewards = StartingRewards::new(job, &program);
         let setup = &*slot.insert(Setup::load(job, program, world.size(), device)?);
         let environments = Environments::start(job, setup.rank)?;
-        let logs = (setup.rank == 0).then(|| RunLogs::open(Path::new(&job.out)));
+        let reports = setup.rank == job.only_rank.unwrap_or(0);
+        let logs = reports.then(|| RunLogs::open(Path::new(&job.out)));
         let logs = logs.transpose()?;
         let gpu_usage = match device {
-            Device::Cuda(ordinal) if setup.rank == 0 => Some(GpuUsage::new(ordinal)),
+            Device::Cuda(ordinal) if reports => Some(GpuUsage::new(ordinal)),
             _ => None,
         };
         let mut copies = WeightCopies::connect(setup, &*world, machines)?;

@@ -2,6 +2,7 @@
 
 use std::time::Instant;
 
+use rlhf_kernels::cuda::nvtx;
 use rlhf_lang::graph::{Elem, ModelId, Node, NodeId, NodeKind, Scope};
 use rlhf_plan::program::CopyId;
 use tch::{Kind, Tensor};
@@ -67,7 +68,7 @@ impl Rank<'_> {
         let declared = self.setup.graph.model(model);
         let name = format!("move {}", declared.name);
         self.begin_instruction(&name, frame.iteration);
-        let start = Instant::now();
+        let (start, _range) = (Instant::now(), nvtx::range(&name));
         guarded(|| {
             self.copies
                 .reallocate((from, to), version, self.comm.messages())?;

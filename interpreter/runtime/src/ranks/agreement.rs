@@ -137,6 +137,9 @@ fn differing(ranks: &dyn Group, own: &[u64]) -> Result<Vec<usize>> {
 
 /// The rendezvous of a run. Fails if the plan is for another number of ranks.
 pub fn meet(job: &Job, rank_args: Option<&RankArgs>) -> Result<Meeting> {
+    if let Some(rank) = job.only_rank {
+        return rendezvous::with_fake_peers(rank, job.placement.ranks, job.device);
+    }
     let meeting = rendezvous::meet(
         rank_args,
         job.device,

@@ -94,6 +94,11 @@ impl Messages {
         self.ranks.place()
     }
 
+    /// Whether the other ranks do not exist. Then no header arrives, and a receiver makes up the parcel that it expects.
+    pub fn is_fake(&self) -> bool {
+        self.ranks.is_fake()
+    }
+
     /// Sends a parcel without waiting.
     pub fn send(&self, topic: Topic, parcel: &Parcel, to: usize) -> Result<()> {
         let mut header = vec![0i64; 2 + 2 * MAX_TENSORS];
@@ -133,6 +138,10 @@ impl Messages {
     /// Waits for one parcel from each of several ranks. GPU tensors arrive in one NCCL group call.
     pub fn receive_all(&mut self, topic: Topic, from: &[usize]) -> Result<Vec<Parcel>> {
         let (mut parcels, mut open) = (vec![], vec![]);
+        if self.is_fake() && !from.is_empty() {
+            let message = "`--only-rank` cannot make up a message that this rank waits for";
+            return Err(Fault::new(message).help("try another rank, or run all of them"));
+        }
         for &from in from {
             parcels.push(loop {
                 let early = self.early.get_mut(&(from, topic));

@@ -9,6 +9,7 @@ use std::{env, fs};
 
 use rlhf_comm::World;
 use rlhf_comm::alone::Alone;
+use rlhf_comm::fake::Fake;
 use rlhf_comm::gloo::{self, Gloo};
 use rlhf_comm::nccl::Nccl;
 use rlhf_comm::recorded::Recorded;
@@ -152,6 +153,15 @@ pub fn meet(
         world: counted(Nccl::new(limited(gloo), ordinal)?),
         device: Device::Cuda(ordinal),
         machines,
+    })
+}
+
+/// The meeting of a rank whose peers do not exist. All are on its machine, which rehearses the routes of the plan's machines.
+pub fn with_fake_peers(rank: usize, ranks: usize, kind: job::DeviceType) -> Result<Meeting> {
+    Ok(Meeting {
+        world: counted(Fake::new(rank, ranks)?),
+        device: device::first(kind)?,
+        machines: Machines::blocks(ranks, ranks),
     })
 }
 

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use rlhf_lang::graph::Base;
 use rlhf_plan::job::{JOB, Job, STATE};
 use serde::{Deserialize, Serialize};
-use tch::{Kind, Tensor};
+use tch::{Device, Kind, Tensor};
 
 use super::export;
 use super::export::Export;
@@ -115,7 +115,12 @@ impl Directory {
     pub fn parts_by_file(&self, rank: usize, files: usize) -> Vec<Vec<&(PartInfo, usize)>> {
         let file_of: HashMap<&str, usize> = match &self.content {
             DirectoryKind::Model(export) => (0..files)
-                .flat_map(|file| export.files.parameters(file).map(move |name| (name, file)))
+                .flat_map(|file| {
+                    export
+                        .files
+                        .parameters(file)
+                        .map(move |p| (p.name.as_str(), file))
+                })
                 .collect(),
             DirectoryKind::State(_) | DirectoryKind::Adapter(..) => HashMap::new(),
         };
@@ -131,8 +136,36 @@ impl Directory {
         by_file
     }
 
-    /// Writes one of its files into `dir`, given the parts of all holders. Tensors that are not finite are refused.
-    pub fn write_file(&self, file: usize, dir: &Path, parts: &[WritablePart]) -> Result<()> {
+    /// Zeros in the place of the parts that fake peers would send for a file. They come in halves, so that they are assembled too.
+    pub fn blank_parts(&self, file: usize) -> Vec<WritablePart<'static>> {
+        let DirectoryKind::Model(export) = &self.content else {
+            return vec![];
+        };
+        let (mut parts, kind): (Vec<WritablePart>, _) = (vec![], export.dtype.kind());
+        for parameter in export.files.parameters(file) {
+            let Rectangle { rows, columns } = Rectangle::whole(&parameter.extent.whole);
+            for rows in [0..rows.end / 2, rows.end / 2..rows.end] {
+                let (tensor, columns) = (parameter.name.clone(), columns.clone());
+                let rectangle = Rectangle { rows, columns };
+                let zeros = Tensor::zeros(rectangle.shape(), (kind, Device::Cpu));
+                let info = PartInfo {
+                    tensor,
+                    rectangle,
+                    kind,
+                };
+                parts.push((info, Box::new(move || zeros.shallow_clone())));
+            }
+        }
+        parts
+    }
+
+    /// Writes one of its files into `dir`, or nowhere, given the parts of all holders. Tensors that are not finite are refused.
+    pub fn write_file(
+        &self,
+        file: usize,
+        dir: Option<&Path>,
+        parts: &[WritablePart],
+    ) -> Result<()> {
         let finite = |fetch: &dyn Fn() -> Tensor| export::finite(&self.name, fetch());
         let mut by_tensor: HashMap<&str, Vec<_>> = HashMap::new();
         for (info, fetch) in parts {
@@ -159,11 +192,12 @@ impl Directory {
             DirectoryKind::Model(export) => export.files.write(file, dir, &|parameter| {
                 whole(&parameter.name, &parameter.extent.whole)
             }),
-            DirectoryKind::Adapter(_, map, (base, held)) => map
-                .as_ref()
-                .clone()
-                .over(whole(ADAPTERS, &[map.count])?.view(-1))
-                .save(dir, base, (*held).into()),
+            DirectoryKind::Adapter(_, map, (base, held)) => dir.map_or(Ok(()), |dir| {
+                map.as_ref()
+                    .clone()
+                    .over(whole(ADAPTERS, &[map.count])?.view(-1))
+                    .save(dir, base, (*held).into())
+            }),
         }
     }
 

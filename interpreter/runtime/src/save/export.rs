@@ -31,7 +31,7 @@ pub struct SourceCheckpoint {
 pub struct Export {
     pub files: WeightFiles,
     whole: Config,
-    dtype: Dtype,
+    pub dtype: Dtype,
     source: SourceCheckpoint,
     /// Whether the other parts of a composite model, such as its vision tower, are saved with the decoder.
     has_other_parts: bool,

@@ -27,6 +27,7 @@ use std::time::{Duration, Instant};
 
 use rlhf_checkpoint::continuation::Continuation;
 use rlhf_checkpoint::files::BASE_SUFFIX;
+use rlhf_kernels::cuda::nvtx;
 use rlhf_lang::graph::{Base, ModelId};
 use rlhf_plan::job::Report;
 use rlhf_plan::program::CopyId;
@@ -162,8 +163,12 @@ impl<'a> Saver<'a> {
         self.evaluated >= Some(iteration) || !self.setup.evaluates_after(iteration)
     }
 
-    /// Whether it is time to save the models, and the resume state. Clocks differ, so only rank 0 ever says so.
+    /// Whether it is time to save the models, and the resume state. Clocks differ, so only rank 0 ever says so. A rank with
+    /// fake peers saves after every iteration.
     pub fn requests(&mut self) -> [bool; 2] {
+        if self.setup.job.only_rank.is_some() {
+            return [true; 2];
+        }
         if self.setup.rank > 0 {
             return [false; 2];
         }
@@ -236,7 +241,7 @@ impl<'a> Saver<'a> {
     /// Saves the models after an iteration, and the resume state if it is due. All ranks take part. A failure is a warning: a full
     /// disk must not end training that may still be saved later.
     pub fn save_checkpoint(&mut self, iteration: usize, training: &TrainingState) -> Result<()> {
-        let start = Instant::now();
+        let (start, _range) = (Instant::now(), nvtx::range("save"));
         self.join();
         let state = self.state_timer.due().then(|| self.is_evaluated(iteration));
         self.model_timer.begun();
@@ -319,6 +324,7 @@ impl<'a> Saver<'a> {
         let (job, out) = (self.setup.job, Path::new(&self.setup.job.out));
         let name = base_folder(&job.graph.model(id).name);
         if self.setup.rank > 0
+            || job.only_rank.is_some()
             || out.join(&name).is_dir()
             || !matches!(continuation(job, id)?, Some((_, Continuation::Merged(_))))
         {

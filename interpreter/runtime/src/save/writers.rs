@@ -2,7 +2,7 @@
 //! were aborted.
 //!
 //! Every save begins with a roll call. Then each rank writes its files into a staging directory, and rank 0 renames that when all
-//! have reported.
+//! have reported. A rank with fake peers does the same work for its own files, but discards their bytes.
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -99,8 +99,10 @@ impl Writers {
                 return receive(&mut messages, 0);
             };
             let decision = decide(all);
-            (1..self.group.members().len())
-                .try_for_each(|rank| send(&messages, &decision, rank))?;
+            if self.group.place() == 0 {
+                (1..self.group.members().len())
+                    .try_for_each(|rank| send(&messages, &decision, rank))?;
+            }
             Ok(decision)
         })
     }
@@ -132,7 +134,12 @@ impl Writers {
         let model_count = save.directories.iter().filter(is_model).count();
         for directory in &save.directories {
             let dir = staging.join(&directory.name);
-            let written = self.write_files(directory, &dir, fetch, &mut messages)?;
+            if messages.is_fake() {
+                let discarded = self.write_files(directory, None, fetch, &mut messages)?;
+                failure = failure.or(discarded.err());
+                continue;
+            }
+            let written = self.write_files(directory, Some(&dir), fetch, &mut messages)?;
             let Some(receipts) = self.gather(&mut messages, directory.receipt(written))? else {
                 continue;
             };
@@ -164,7 +171,7 @@ impl Writers {
     fn write_files(
         &self,
         directory: &Directory,
-        dir: &Path,
+        dir: Option<&Path>,
         fetch: FetchPart,
         messages: &mut Messages,
     ) -> Result<Result<()>> {
@@ -190,7 +197,11 @@ impl Writers {
         }
         for (number, file) in (0..).zip(&files).filter(|(_, f)| f.writer == rank) {
             let mut parts: Vec<WritablePart> = vec![];
-            for holder in file.holders.clone() {
+            let mut holders = file.holders.clone();
+            if messages.is_fake() && holders != (rank..rank + 1) {
+                (parts, holders) = (directory.blank_parts(number), 0..0);
+            }
+            for holder in holders {
                 if holder != rank {
                     parts.extend(receive_parts(messages, holder)?);
                     continue;
@@ -232,12 +243,16 @@ impl Writers {
             .join(format!("{STAGING}{:016x}-{save}", self.token))
     }
 
-    /// The answers of all ranks on rank 0, and none on the others.
+    /// The answers of all ranks on rank 0, and none on the others. Fake peers answer as this rank does, which then stands for rank 0.
     fn gather<T: Serialize + DeserializeOwned>(
         &self,
         messages: &mut Messages,
         own: T,
     ) -> Result<Option<Vec<T>>> {
+        if messages.is_fake() {
+            let all = vec![&own; self.group.members().len()];
+            return Ok(unpack_json(&pack_json(&[all])?)?.pop());
+        }
         if self.group.place() > 0 {
             return send(messages, &own, 0).map(|()| None);
         }

@@ -72,6 +72,7 @@ fn options(args: &Run, mode: Mode) -> RunOptions {
         placement: args.plan.options(),
         track: args.track.clone(),
         no_save: args.no_save,
+        only_rank: args.only_rank,
         keep: args.keep,
         keep_best: args.keep_best.clone(),
         push: args.push.clone(),

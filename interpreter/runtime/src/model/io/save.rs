@@ -12,13 +12,20 @@ use tch::{Kind, Tensor};
 
 use crate::fault::{Fault, Result};
 
-/// Writes a safetensors file atomically, materializing one tensor at a time.
+/// Writes a safetensors file atomically, materializing one tensor at a time. Without a directory the bytes are discarded.
 pub(crate) fn write_tensors(
-    dir: &Path,
+    dir: Option<&Path>,
     name: &str,
     tensors: Vec<(String, LazyTensor)>,
 ) -> Result<()> {
     let failure = OnceCell::new();
+    let Some(dir) = dir else {
+        for (_, bytes) in tensors {
+            let failure = &failure;
+            Serialized { bytes, failure }.data();
+        }
+        return failure.into_inner().map_or(Ok(()), Err);
+    };
     let written = replace(dir, name, |path| {
         let format = HashMap::from([("format".to_string(), "pt".to_string())]);
         let failure = &failure;
@@ -128,7 +135,7 @@ impl View for Serialized<'_, '_> {
         if self.failure.get().is_none() {
             match (self.bytes.make)() {
                 Ok(tensor) => {
-                    bytes.resize(self.data_len(), 0);
+                    bytes = vec![0; self.data_len()];
                     tensor.copy_data_u8(&mut bytes, tensor.numel());
                 }
                 Err(fault) => drop(self.failure.set(fault)),

@@ -133,22 +133,22 @@ impl WeightFiles {
             .collect()
     }
 
-    /// The names of the parameters in a file.
-    pub fn parameters(&self, file: usize) -> impl Iterator<Item = &str> {
+    /// The parameters in a file.
+    pub fn parameters(&self, file: usize) -> impl Iterator<Item = &Parameter> {
         let indices = self.files[file]
             .iter()
             .flat_map(|tensor| match &tensor.source {
                 TensorSource::Parameters(indices) => &indices[..],
                 TensorSource::Constant(_) | TensorSource::Copied(_) => &[],
             });
-        indices.map(|index| self.layout.parameters[*index].name.as_str())
+        indices.map(|index| &self.layout.parameters[*index])
     }
 
-    /// Writes one file into `dir` atomically. `whole` returns one parameter at a time, in the decoder's layout.
+    /// Writes one file into `dir` atomically, or nowhere. `whole` returns one parameter at a time, in the decoder's layout.
     pub fn write(
         &self,
         file: usize,
-        dir: &Path,
+        dir: Option<&Path>,
         whole: &dyn Fn(&Parameter) -> Result<Tensor>,
     ) -> Result<()> {
         let parameter = |index: &usize| {
@@ -200,7 +200,7 @@ impl WeightFiles {
             // NF4 matrices are dequantized into one shared workspace, so they are copied.
             Ok(values.to_dtype(model.dtype.kind(), false, model.four_bits.is_some()))
         };
-        (0..self.files.len()).try_for_each(|file| self.write(file, dir, &whole))?;
+        (0..self.files.len()).try_for_each(|file| self.write(file, Some(dir), &whole))?;
         self.write_index(dir)
     }
 

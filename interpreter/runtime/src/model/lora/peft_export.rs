@@ -82,7 +82,7 @@ impl Adapters {
             let head = LazyTensor::of(place.view(&self.flat));
             tensors.push((named(SCALAR_HEAD, ""), head));
         }
-        save::write_tensors(dir, files::ADAPTER_WEIGHTS, tensors)?;
+        save::write_tensors(Some(dir), files::ADAPTER_WEIGHTS, tensors)?;
         if held == BaseFormat::Nf4 || !targets.stacks.is_empty() {
             let training = Training {
                 rank: map.lora.rank,

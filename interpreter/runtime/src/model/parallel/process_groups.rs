@@ -172,23 +172,17 @@ impl ProcessGroups {
     /// Concatenates the replicas' vectors, which may differ in length.
     pub fn concat_replicas(&self, own: &Tensor) -> rlhf_comm::Result<Tensor> {
         let data = &self.data;
-        let (count, place) = (data.members().len(), data.place());
-        if count == 1 {
-            return Ok(own.shallow_clone());
-        }
-        let mut lengths = vec![0i64; count];
-        lengths[place] = own.numel() as i64;
-        let lengths = Tensor::from_slice(&lengths);
-        data.all_reduce(&lengths, Combine::Sum)?;
-        let before = lengths.narrow(0, 0, place as i64).sum(Kind::Int64);
-        let total = lengths.sum(Kind::Int64).int64_value(&[]);
-        let all = Tensor::zeros([total], (own.kind(), own.device()));
-        all.narrow(0, before.int64_value(&[]), own.numel() as i64)
-            .copy_(own);
-        if total > 0 {
-            data.all_reduce(&all, Combine::Sum)?;
-        }
-        Ok(all)
+        let count = data.members().len() as i64;
+        let lengths = Tensor::zeros([count], (Kind::Int64, Device::Cpu));
+        data.all_gather(&Tensor::from(own.numel() as i64), &lengths)?;
+        let longest = lengths.max().int64_value(&[]);
+        let all = Tensor::empty([count, longest], (own.kind(), own.device()));
+        data.all_gather(&padded(own, longest), &all)?;
+        let part = |replica| {
+            all.get(replica)
+                .narrow(0, 0, lengths.int64_value(&[replica]))
+        };
+        Ok(Tensor::cat(&Vec::from_iter((0..count).map(part)), 0))
     }
 
     /// All-reduces per-row values over replicas and stages. A replica has zeros for the rows of others, and only the last stage has

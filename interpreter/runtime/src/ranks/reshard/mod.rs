@@ -110,8 +110,13 @@ impl ReshardPlan {
                     .filter_map(|(from, buckets)| Some((*from, buckets.get(i)?)));
                 let (from, buckets): (Vec<usize>, Vec<&Vec<Piece>>) = next.unzip();
                 let target = taken.as_mut().ok_or_else(missing)?;
-                for (bucket, parcel) in buckets.into_iter().zip(messages.receive_all(topic, &from)?)
-                {
+                let parcels = if messages.is_fake() {
+                    let zeros = |len| vec![Tensor::zeros([len], (target.kind(), on))];
+                    buckets.iter().map(|b| zeros(elements(b))).collect()
+                } else {
+                    messages.receive_all(topic, &from)?
+                };
+                for (bucket, parcel) in buckets.into_iter().zip(parcels) {
                     let packed = parcel.first().ok_or_else(missing)?;
                     tiles::unpack(packed, &targets(bucket), target).map_err(Fault::new)?;
                 }
@@ -122,6 +127,9 @@ impl ReshardPlan {
 
     /// Sends one element from each rank to each that it will send weights to.
     pub fn warm_up(&self, topic: Topic, on: Device, messages: &mut Messages) -> Result<()> {
+        if messages.is_fake() {
+            return Ok(());
+        }
         let own = messages.place();
         let transfers = self.0.rounds.iter().flatten().filter(|t| t.from != t.to);
         for transfer in transfers.clone().filter(|t| t.from == own) {
@@ -137,10 +145,13 @@ impl ReshardPlan {
 
 /// Packs pieces of a buffer into a contiguous tensor on a device.
 fn packed(source: &Tensor, pieces: &[Piece], on: Device) -> Result<Tensor> {
-    let count = pieces.iter().map(Piece::size).sum::<u64>() as i64;
-    let mut packed = Tensor::empty([count], (source.kind(), source.device()));
+    let mut packed = Tensor::empty([elements(pieces)], (source.kind(), source.device()));
     tiles::pack(source, &sources(pieces), &mut packed).map_err(Fault::new)?;
     Ok(packed.to_device(on))
+}
+
+fn elements(pieces: &[Piece]) -> i64 {
+    pieces.iter().map(Piece::size).sum::<u64>() as i64
 }
 
 fn missing() -> Fault {

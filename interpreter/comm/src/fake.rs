@@ -1,0 +1,234 @@
+//! One rank of a large run without its peers, like PyTorch's fake process group. Operations return at once, and what they deliver
+//! is plausible but meaningless.
+//!
+//! | operation | result |
+//! |---|---|
+//! | all-gather | the own shard in every member's place. On the host, floats and the rows of a matrix are rotated by the distance to that member, so that peers have other rewards and lengths |
+//! | reduce-scatter, all-reduce | the own values: peers add zeros |
+//! | all-to-all | the rows that are sent, repeated as needed; so an exchange of sizes returns the own sizes |
+//! | receive, and a peer's broadcast | zeros |
+//! | adding to a counter of the store | every rank adds as much |
+
+use std::sync::Arc;
+
+use tch::{Device, Tensor};
+
+use crate::alone::{LocalStore, copy};
+use crate::{Combine, Control, Group, Result, Sending, World, check};
+
+/// A world in which only one rank exists.
+#[derive(Debug)]
+pub struct Fake {
+    rank: usize,
+    ranks: usize,
+    store: Arc<LocalStore>,
+}
+
+#[derive(Debug)]
+struct FakeGroup {
+    /// One past the last group rank if this rank is no member.
+    place: usize,
+    members: Vec<usize>,
+}
+
+impl Fake {
+    /// The world of global rank `rank` of `ranks`. It fails if there is no such rank.
+    pub fn new(rank: usize, ranks: usize) -> Result<Fake> {
+        check::members(&[rank], ranks)?;
+        let store = Arc::new(LocalStore::standing_for(ranks));
+        Ok(Fake { rank, ranks, store })
+    }
+
+    fn connect(&self, members: &[usize]) -> Result<Arc<FakeGroup>> {
+        check::members(members, self.ranks)?;
+        Ok(Arc::new(FakeGroup {
+            place: members.binary_search(&self.rank).unwrap_or(members.len()),
+            members: members.to_vec(),
+        }))
+    }
+}
+
+impl World for Fake {
+    fn rank(&self) -> usize {
+        self.rank
+    }
+
+    fn size(&self) -> usize {
+        self.ranks
+    }
+
+    fn group(&self, members: &[usize]) -> Result<Arc<dyn Group>> {
+        Ok(self.connect(members)?)
+    }
+
+    fn dedicated_group(&self, _: &str, members: &[usize]) -> Result<Arc<dyn Group>> {
+        self.group(members)
+    }
+
+    fn for_checkpoints(&self) -> Result<Arc<dyn Group + Send + Sync>> {
+        Ok(self.connect(&Vec::from_iter(0..self.ranks))?)
+    }
+
+    fn control(&self) -> Arc<dyn Control> {
+        self.store.clone()
+    }
+}
+
+impl FakeGroup {
+    /// Checks what every operation needs: that this rank is a member, and that the tensor is contiguous.
+    fn check(&self, tensor: &Tensor) -> Result<()> {
+        check::member(self.place, &self.members)?;
+        check::contiguous(tensor)
+    }
+}
+
+impl Group for FakeGroup {
+    fn place(&self) -> usize {
+        self.place
+    }
+
+    fn members(&self) -> &[usize] {
+        &self.members
+    }
+
+    fn is_fake(&self) -> bool {
+        self.members.len() > 1
+    }
+
+    fn all_reduce(&self, tensor: &Tensor, _: Combine) -> Result<()> {
+        self.check(tensor)
+    }
+
+    fn broadcast(&self, tensor: &Tensor, from: usize) -> Result<()> {
+        if from == self.place {
+            self.check(tensor)
+        } else {
+            self.receive(tensor, from)
+        }
+    }
+
+    fn all_gather(&self, part: &Tensor, whole: &Tensor) -> Result<()> {
+        self.check(part)?;
+        check::parts(part, whole, self.members.len())?;
+        if part.device() != Device::Cpu || (part.dim() < 2 && !part.is_floating_point()) {
+            repeat(part, whole);
+            return Ok(());
+        }
+        let (rows, len) = (part.detach().atleast_1d(), part.numel() as i64);
+        for member in 0..self.members.len() as i64 {
+            let rotated = rows.roll([member - self.place as i64], [0]);
+            copy(&rotated, &whole.view(-1).narrow(0, member * len, len));
+        }
+        Ok(())
+    }
+
+    fn reduce_scatter(&self, whole: &Tensor, part: &Tensor) -> Result<()> {
+        self.check(whole)?;
+        check::parts(part, whole, self.members.len())?;
+        let len = part.numel() as i64;
+        copy(
+            &whole.view(-1).narrow(0, self.place as i64 * len, len),
+            part,
+        );
+        Ok(())
+    }
+
+    fn all_to_all(
+        &self,
+        send: &Tensor,
+        send_rows: &[i64],
+        receive: &Tensor,
+        receive_rows: &[i64],
+    ) -> Result<()> {
+        self.check(send)?;
+        let sides = [(send, send_rows), (receive, receive_rows)];
+        let [sent, received] = check::splits(sides, self.place, self.members.len())?;
+        repeat(send, receive);
+        copy(&sent[self.place], &received[self.place]);
+        Ok(())
+    }
+
+    fn send(&self, tensor: &Tensor, to: usize) -> Result<Sending> {
+        self.check(tensor)?;
+        check::peer(to, self.place, &self.members)?;
+        Ok(Sending(Box::new(|| Ok(()))))
+    }
+
+    fn receive(&self, tensor: &Tensor, from: usize) -> Result<()> {
+        self.check(tensor)?;
+        check::peer(from, self.place, &self.members)?;
+        let _ = tensor.detach().zero_();
+        Ok(())
+    }
+}
+
+/// Fills `to` with the elements of `from`, over and over; with zeros if there are none. It allocates nothing.
+fn repeat(from: &Tensor, to: &Tensor) {
+    let (from, mut to) = (from.detach().view(-1), to.detach().view(-1));
+    let (len, total) = (from.numel() as i64, to.numel() as i64);
+    if len == 0 {
+        let _ = to.zero_();
+        return;
+    }
+    let (times, rest) = (total / len, total % len);
+    let mut rows = to.narrow(0, 0, times * len).view([times, len]);
+    rows.copy_(&from.expand([times, len], false));
+    copy(&from.narrow(0, 0, rest), &to.narrow(0, times * len, rest));
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+
+    use super::*;
+    use crate::recorded::Recorded;
+
+    fn integers(values: &[i64]) -> Tensor {
+        Tensor::from_slice(values)
+    }
+
+    #[test]
+    fn peers_return_what_this_rank_gives_them() -> Result<()> {
+        let world = Fake::new(5, 8)?;
+        let group = world.group(&[1, 5, 7])?;
+        let (part, whole) = (integers(&[1, 2]), integers(&[9; 6]));
+        group.all_gather(&part, &whole)?;
+        assert_eq!(whole, integers(&[1, 2, 1, 2, 1, 2]));
+        group.all_gather(&part.view([2, 1]), &whole)?;
+        assert_eq!(whole, integers(&[2, 1, 1, 2, 2, 1]));
+        group.reduce_scatter(&integers(&[1, 2, 3, 4, 5, 6]), &part)?;
+        assert_eq!(part, integers(&[3, 4]));
+        let received = integers(&[9; 7]);
+        group.all_to_all(&integers(&[1, 2, 3]), &[0, 1, 2], &received, &[4, 1, 2])?;
+        assert_eq!(received, integers(&[1, 2, 3, 1, 1, 3, 1]));
+        group.broadcast(&part, 0)?;
+        assert_eq!(part, integers(&[0, 0]));
+        assert_eq!(world.control().add("finished", 1)?, 8);
+        Ok(())
+    }
+
+    #[test]
+    fn a_rank_is_in_its_world_and_in_the_groups_that_it_uses() -> Result<()> {
+        assert!(Fake::new(8, 8).is_err());
+        let others = Fake::new(5, 8)?.group(&[0, 1])?;
+        assert!(others.all_reduce(&integers(&[1]), Combine::Sum).is_err());
+        Ok(())
+    }
+
+    #[test]
+    fn collectives_count_as_on_a_ring() -> Result<()> {
+        thread_local!(static SENT: Cell<u64> = Cell::default());
+        let world = Recorded::counting(Arc::new(Fake::new(1, 4)?), |bytes| SENT.set(bytes));
+        let group = world.group(&[0, 1, 2, 3])?;
+        let (part, whole) = (integers(&[0]), integers(&[0; 4]));
+        let sent = |result: Result<()>| result.map(|()| SENT.get());
+        assert_eq!(sent(group.all_gather(&part, &whole))?, 24);
+        assert_eq!(sent(group.reduce_scatter(&whole, &part))?, 24);
+        assert_eq!(sent(group.all_reduce(&whole, Combine::Sum))?, 48);
+        assert_eq!(sent(group.broadcast(&whole, 0))?, 32);
+        assert_eq!(sent(group.broadcast(&whole, 2))?, 0);
+        let (rows, received) = ([1, 3, 0, 0], integers(&[0; 4]));
+        assert_eq!(sent(group.all_to_all(&whole, &rows, &received, &rows))?, 8);
+        Ok(())
+    }
+}

@@ -1,0 +1,97 @@
+//! The counts that ranks report, and `--only-rank`, whose one rank does the work that it does among real peers.
+
+use rlhf_plan::counts::{Counts, RankCounts};
+use rlhf_plan::job::rank_counts;
+use rlhf_tests::Scene;
+
+/// All responses have one length and no two prompts begin alike, so the work does not depend on what is sampled.
+const EVEN: &str = r#"
+data rows = jsonl("rows.jsonl") { question: text }
+model policy = causal("./model", optim: adamw(1e-5))
+model anchor = frozen(policy)
+step over rows[B: 4], iterations: 3 {
+  roll = generate(policy, question, temperature: 1, min_tokens: 6)[T: ..6]
+  ref  = logp(anchor, roll)
+  train policy {
+    minimize mean((logp(policy, roll) - ref + 1) ^ 2)
+  }
+}
+place mixed on cluster(gpus: 4) {
+  roll on gpus(0, 4) { dp: 2, pp: 2 }
+  ref on gpus(0, 4) { dp: 2, tp: 2 }
+  train policy on gpus(0, 4) { dp: 2, pp: 2, zero: 3 }
+}
+"#;
+
+fn scene(program: &str) -> Scene {
+    let scene = Scene::new();
+    scene.write("main.rlhf", program);
+    let row = |first: char| format!("{{\"question\": \"{first} + 1 =\"}}\n");
+    scene.write("rows.jsonl", &String::from_iter(('1'..='8').map(row)));
+    scene
+}
+
+fn counts(scene: &Scene, run: &str, rank: usize) -> RankCounts {
+    let text = scene.read(&format!("{run}/{}", rank_counts(rank)));
+    serde_json::from_str(&text).expect("a rank's counts")
+}
+
+#[test]
+fn a_rank_alone_counts_what_it_counts_among_its_peers_and_leaves_no_checkpoint() {
+    let scene = scene(EVEN);
+    let run = ["main.rlhf", "--iterations", "2", "--out"];
+    scene.train(&[&run[..], &["all"]].concat());
+    let all = Vec::from_iter((0..4).map(|rank| counts(&scene, "all", rank)));
+    let moved = all
+        .iter()
+        .map(|rank| rank.calls["move policy"].weight_bytes);
+    assert_eq!(
+        scene.metrics("all", "step")[1]["moved_bytes"],
+        moved.sum::<u64>()
+    );
+
+    for rank in [0, 3] {
+        let out = rank.to_string();
+        scene.train(&[&run[..], &[&out, "--only-rank", &out]].concat());
+        let (alone, real) = (counts(&scene, &out, rank), &all[rank]);
+        let of_models = |counts: Counts| Counts {
+            value_bytes: 0,
+            text_tokens: 0,
+            ..counts
+        };
+        for call in ["roll", "ref", "train policy", "move policy"] {
+            let [alone, real] = [&alone, real].map(|counts| of_models(counts.calls[call]));
+            assert_eq!(alone, real, "`{call}` on rank {rank}");
+            assert!(real.bytes() > 0, "`{call}` on rank {rank}");
+        }
+        // It saves after both iterations, and the whole run after the last.
+        assert_eq!(alone.saved_bytes, 2 * real.saved_bytes);
+        assert!(alone.peak_memory >= alone.idle_memory && alone.idle_memory > 0);
+        for name in ["policy", "resume-state"] {
+            assert!(scene.path(&format!("all/{name}")).is_dir());
+            assert!(!scene.path(&format!("{out}/{name}")).exists());
+        }
+        let manifest = scene.read(&format!("{out}/manifest.json"));
+        assert!(manifest.contains(&format!("\"only_rank\": {rank}")));
+    }
+
+    scene.train(&[&run[..], &["0", "--continue", "--layout", "d1"]].concat());
+    assert!(scene.path("0/policy").is_dir(), "the real run begins anew");
+}
+
+#[test]
+fn only_rank_needs_a_rank_of_the_plan_and_a_new_run() {
+    let scene = scene(EVEN);
+    for (words, expected) in [
+        ("main.rlhf --only-rank 4", "a plan for at least 5 ranks"),
+        ("main.rlhf --only-rank 0 --layout d1", "at least 2 ranks"),
+        ("main.rlhf --only-rank 0 --keep 1", "cannot be used with"),
+        ("--resume run --only-rank 0", "cannot be used with"),
+    ] {
+        let ran = scene.rlhf(&Vec::from_iter(["run"].into_iter().chain(words.split(' '))));
+        assert!(
+            ran.code == 2 && ran.err.contains(expected),
+            "{words}: {ran:?}"
+        );
+    }
+}
