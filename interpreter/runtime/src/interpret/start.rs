@@ -73,6 +73,7 @@ impl<'a> Rank<'a> {
         leave_room_for_fallbacks(setup, &mut sizes);
         let mut schedule = Schedule::new(setup)?;
         check_lengths(setup, &schedule)?;
+        setup.check_vocabularies()?;
         warn_of_soft_caps(setup);
         copies.warm_up(comm.messages())?;
 

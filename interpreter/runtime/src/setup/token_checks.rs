@@ -31,14 +31,21 @@ impl Setup<'_> {
             .help("use checkpoints that share a tokenizer for both models"))
     }
 
-    /// Refuses responses that the scoring model cannot read: of another vocabulary, or too long.
+    /// [`Setup::check_vocabulary`] for every forward call. It runs once, since comparing two vocabularies takes a tenth of a second.
+    pub fn check_vocabularies(&self) -> Result<()> {
+        let dag = &self.graph.dag;
+        for forward in dag.order().flat_map(|id| dag.node(id).kind.forwards()) {
+            self.check_vocabulary(forward.model, forward.rollout)
+                .map_err(|fault| fault.at(forward.span))?;
+        }
+        Ok(())
+    }
+
+    /// Refuses responses that the scoring model cannot read: too long, or with tokens beyond its vocabulary.
     pub fn check_readable(&self, forward: &Forward, rows: &TokenBatch) -> Result<()> {
         let graph = self.graph;
         let index = forward.model.0 as usize;
         let (name, config) = (&graph.models[index].name, &self.configs[index]);
-        self.check_vocabulary(forward.model, forward.rollout)
-            .map_err(|fault| fault.at(forward.span))?;
-
         let longest = (0..rows.responses.len())
             .map(|r| rows.prompts[r / rows.group].len() + rows.length(r))
             .max();
