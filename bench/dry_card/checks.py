@@ -10,6 +10,9 @@ from .run import Outcome
 
 # Largest difference between the memory forecast and the allocator's peak, as a fraction of the peak.
 TOLERANCE = 0.1
+# Limits of a rank that runs alone: bytes on the host, and the host's exposed work as a fraction of the forecast.
+HOST_MEMORY = 100e9
+HOST_SHARE = 0.1
 
 
 def illegal(outcome: Outcome) -> list[str]:
@@ -29,6 +32,8 @@ def unmet(job: Job, outcome: Outcome) -> list[str]:
     finished = len(outcome.sampled_tokens)
     if finished < job.iterations:
         return [f"{finished} of {job.iterations} iterations finished"]
+    if outcome.only_rank:
+        return unmet_alone(outcome)
     failures = []
     if job.trains and not any(has_backward_pass(rank) for rank in outcome.ranks):
         failures.append("no backward pass computed a gradient")
@@ -39,6 +44,24 @@ def unmet(job: Job, outcome: Outcome) -> list[str]:
         elif abs(error) > TOLERANCE:
             failures.append(f"rank {rank.gpu}: the forecast is {error:+.1%} off the allocator's peak")
     return failures
+
+
+def unmet_alone(outcome: Outcome) -> list[str]:
+    usage = outcome.host_usage()
+    if usage is None:
+        return ["the rank has reported no counts"]
+    rank = outcome.ranks[0]
+    trains = any(inner.name.startswith("call train ") for _, inner in rank.root.walk())
+    error = outcome.forecast_error(rank) or 0
+    conditions = {
+        "no backward pass computed a gradient": has_backward_pass(rank) or not trains,
+        "nothing was saved": rank.root.child("save") is not None,
+        # Sizes are forecast at the limit of lengths, and every stage like the fullest.
+        f"the forecast is {error:+.1%} off the allocator's peak": error >= -TOLERANCE,
+        f"the host needs {usage.memory / 1e9:.0f} GB": usage.memory <= HOST_MEMORY,
+        f"the host's work is {usage.share:.1%} of the forecast": usage.share < HOST_SHARE,
+    }
+    return [f"rank {rank.gpu}: {failure}" for failure, holds in conditions.items() if not holds]
 
 
 def has_backward_pass(rank: RankLog) -> bool:

@@ -29,6 +29,11 @@ class Job:
     capability: int | None = None
     """Replaces the card's compute capability."""
     gpus: int = 1
+    """GPUs of a machine."""
+    nodes: int = 1
+    """Machines. With several the plan is searched for, and only some ranks run, each alone against fake peers."""
+    only_ranks: tuple[int, ...] = (0, -1)
+    """Those ranks; a negative one counts from the end."""
     iterations: int = 2
     mean_length: int = 256
     """Mean tokens of a response before it is truncated at the program's limit."""
@@ -39,6 +44,8 @@ class Job:
 
 
 made_up = partial(Job, data=data.questions, answers=data.ANSWERS)
+
+large = partial(made_up, gpus=8, iterations=1)
 
 ZERO_3 = ("--layout", "d4z3")
 
@@ -141,5 +148,31 @@ JOBS = {
         "Qwen3-8B, sampling only, 32 × 8 responses of up to 4,096 tokens",
         mean_length=1500,
         trains=False,
+    ),
+    # The mean lengths are 128, 8,000 and 5,000 tokens after truncation.
+    "ppo-70b": large(
+        PROGRAMS / "ppo.rlhf",
+        {"base": "Llama-3-70B", "judge_at": "Llama-3-70B"},
+        "Llama-3-70B, PPO with a critic of that size, 512 responses of up to 256 tokens, 4 updates",
+        params={"limit": "256"},
+        card="a100",
+        nodes=16,
+        mean_length=176,
+    ),
+    "dapo-32b": large(
+        PROGRAMS / "dapo.rlhf",
+        {"base": "Qwen2.5-32B"},
+        "Qwen2.5-32B, DAPO, 512 × 16 responses of up to 20,480 tokens, 16 updates",
+        params={"limit": "20480"},
+        nodes=16,
+        mean_length=9750,
+    ),
+    "grpo-30b-a3b": large(
+        PROGRAMS / "grpo.rlhf",
+        {"base": "Qwen3-30B-A3B"},
+        "Qwen3-30B-A3B, GRPO, 512 × 16 responses of up to 8,192 tokens, 16 updates",
+        params={"batch": "512", "group": "16", "limit": "8192", "updates": "16"},
+        nodes=4,
+        mean_length=8000,
     ),
 }

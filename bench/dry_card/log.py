@@ -22,6 +22,8 @@ class Range:
     nccl_calls: int
     gemm_flops: float
     host_seconds: float
+    exposed_seconds: float
+    """The part of the host's time in which a GPU would have nothing to do."""
     longest_gap: float
     peak_allocated: int
     children: list["Range"]
@@ -32,10 +34,13 @@ class Range:
         for child in self.children:
             yield from child.walk(depth + 1)
 
+    def child(self, name: str) -> "Range | None":
+        return next((child for child in self.children if child.name == name), None)
+
 
 @dataclass(frozen=True)
 class Checkpoint:
-    """The number and hash of a channel's NCCL calls up to the end of an outermost range."""
+    """The number and hash of a channel's NCCL calls up to the end of a call."""
 
     range: str
     calls: int
@@ -61,6 +66,8 @@ class RankLog:
     peak_reserved: int
     allocation_retries: int
     allocation_failures: int
+    untouched_host_bytes: int
+    """The most host memory that was allocated but not resident, such as pinned buffers."""
     channels: list[Channel]
     violations: list[str]
     unmodelled: list[str]

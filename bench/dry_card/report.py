@@ -10,22 +10,25 @@ from .run import Outcome
 DISCLAIMER = "The dry card computes nothing: it shows no model outputs and no GPU time. Responses are synthetic."
 
 RANGE_COLUMNS = ["range", "times", "launches", "in graphs", "syncs", "NCCL", "to GPU", "to host", "host time",
-                 "longest gap", "peak memory"]
+                 "exposed", "longest gap", "peak memory"]
 MEMORY_COLUMNS = ["rank", "peak", "forecast", "error", "reserved", "whole forecast", "forecast for", "peak in"]
+ALONE_COLUMNS = ["job", "GPU peak", "reserved", "host memory", "saved", "passes", "values sent", "to text", "host time",
+                 "exposed", "forecast", "share"]
 
 
 def heading(name: str, job: Job) -> str:
     card = CARDS[job.card]
     return (
         f"== {name}{': ' + job.summary if job.summary else ''}\n"
-        f"{job.gpus} × {card.name} (capability {card.capability / 10}, {size(card.free_mib << 20)} free); "
+        f"{job.nodes * job.gpus} × {card.name} (capability {card.capability / 10}, {size(card.free_mib << 20)} free); "
         f"mean length of sampled responses {job.mean_length:,} before truncation.\n{DISCLAIMER}"
     )
 
 
 def text(outcome: Outcome, failures: list[str]) -> str:
     # The metrics of a run that succeeds are made up, so only its first line, the plan, is worth showing.
-    parts = [outcome.output.rstrip() if outcome.exit_code != 0 else outcome.output.partition("\n")[0]]
+    is_whole = outcome.exit_code != 0 or outcome.only_rank
+    parts = [outcome.output.rstrip() if is_whole else outcome.output.partition("\n")[0]]
     # Ranks with the same ranges do about the same work, so the first stands for them.
     by_ranges = {ranges_of(rank): rank for rank in reversed(outcome.ranks)}
     parts += [range_table(rank) for rank in sorted(by_ranges.values(), key=lambda rank: rank.gpu)]
@@ -68,6 +71,7 @@ def range_row(label: str, inner: Range, occurrences: int) -> list[str]:
         size(inner.bytes_to_device / occurrences),
         size(inner.bytes_to_host / occurrences),
         duration(inner.host_seconds / occurrences),
+        duration(inner.exposed_seconds / occurrences),
         duration(inner.longest_gap),
         size(inner.peak_allocated),
     ]
@@ -89,6 +93,36 @@ def memory_table(outcome: Outcome) -> str:
         ])
     legend = "Memory in libtorch's allocator. The whole forecast adds the CUDA context, NCCL's buffers and CUDA graphs."
     return f"{legend}\n{table([MEMORY_COLUMNS, *rows], left={6, 7})}"
+
+
+def alone_table(outcomes: dict[str, Outcome]) -> str:
+    """One row for each rank that ran alone, or nothing."""
+    rows = []
+    for name, outcome in outcomes.items():
+        usage, only = outcome.host_usage(), outcome.only_rank
+        if not (usage and only and (iteration := outcome.ranks[0].root.child("iteration"))):
+            continue
+        calls = [counts for call, counts in only.counts["calls"].items() if call != "start"]
+        passes, sent, decoded = (
+            sum(counts[field] for counts in calls) / iteration.occurrences
+            for field in ("micro_batches", "value_bytes", "text_tokens")
+        )
+        rows.append([
+            name,
+            size(outcome.ranks[0].root.peak_allocated),
+            size(outcome.ranks[0].peak_reserved),
+            size(usage.memory),
+            size(only.counts["saved_bytes"] / iteration.occurrences),
+            number(passes),
+            size(sent),
+            number(decoded),
+            duration(iteration.host_seconds / iteration.occurrences),
+            duration(usage.exposed_seconds),
+            duration(only.forecast_seconds),
+            f"{usage.share:.1%}",
+        ])
+    legend = "Ranks that ran alone, per iteration. The share is the host's exposed time over the planner's estimate."
+    return f"{legend}\n{table([ALONE_COLUMNS, *rows], left={0})}\n" if rows else ""
 
 
 def table(rows: list[list[str]], left: set[int]) -> str:

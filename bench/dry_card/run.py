@@ -1,17 +1,20 @@
 """Runs a job on the dry card and collects what it leaves."""
 
 import json
+import math
 import os
 import shutil
 import subprocess
 import time
+from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from pathlib import Path
+from statistics import NormalDist
 
 from .cards import CARDS
 from .jobs import Job
 from .log import RankLog, read_logs
-from .models import read_json, response_tokens, write_model
+from .models import Json, read_json, response_tokens, write_model
 
 
 @dataclass(frozen=True)
@@ -21,6 +24,27 @@ class Forecast:
     total: int
     in_allocator: int
     largest_call: str
+
+
+@dataclass(frozen=True)
+class OnlyRank:
+    """What a rank that ran alone has counted, and its plan's forecast."""
+
+    rank: int
+    forecast_seconds: float
+    """Of one iteration on the real cluster."""
+    counts: Json
+    """Its `ranks/N.counts.json`; empty if it did not get that far."""
+
+
+@dataclass(frozen=True)
+class HostUsage:
+    exposed_seconds: float
+    """The host's work in an iteration that the GPU would wait for."""
+    share: float
+    """Those seconds as a fraction of the forecast."""
+    memory: int
+    """An upper bound: the peak of the resident bytes plus that of the untouched ones."""
 
 
 @dataclass(frozen=True)
@@ -34,6 +58,7 @@ class Outcome:
     ranks: list[RankLog]
     forecasts: dict[int, Forecast]
     """By rank."""
+    only_rank: OnlyRank | None = None
 
     def forecast_error(self, rank: RankLog) -> float | None:
         """By how much the forecast exceeds the allocator's peak, as a fraction of the peak."""
@@ -41,26 +66,67 @@ class Outcome:
             return None
         return self.forecasts[rank.gpu].in_allocator / rank.root.peak_allocated - 1
 
+    def host_usage(self) -> HostUsage | None:
+        """None unless a rank ran alone to its end."""
+        iteration = self.ranks[0].root.child("iteration") if self.ranks else None
+        if self.exit_code != 0 or not (self.only_rank and self.only_rank.counts and iteration):
+            return None
+        seconds = iteration.exposed_seconds / iteration.occurrences
+        memory = self.only_rank.counts["peak_memory"] + self.ranks[0].untouched_host_bytes
+        return HostUsage(seconds, seconds / self.only_rank.forecast_seconds, memory)
+
 
 def run(job: Job, folder: Path) -> Outcome:
-    """Runs the job, with its models, data, logs and run directory in the empty `folder`."""
-    build = Path(os.environ["RLHF_DRY_BUILD"])
+    """Runs all ranks of a job on one machine, with its models, data, logs and run directory in the empty `folder`."""
+    flags = ["--no-save", *job.flags]
+    if job.gpus > 1 and not any(flag.startswith(("--layout", "--ranks")) for flag in job.flags):
+        flags += ["--ranks", str(job.gpus)]
+    return launch(job, folder, write_inputs(job, folder) + flags, folder)
+
+
+def run_alone(job: Job, folder: Path) -> Iterator[Outcome]:
+    """Plans a job for its machines, and runs some of its ranks, one after the other. The job's flags are the planner's."""
+    words, plan = write_inputs(job, folder), folder / "plan.rlhf"
+    if (kind := CARDS[job.card].kind) is None:
+        raise ValueError(f"the planner knows no cluster of the card {job.card}")
+    command = [os.environ["RLHF"], "plan", *words, "--on", f"{job.nodes}x{job.gpus}:{kind}", "-o", str(plan), "--json"]
+    command += ["--response-tokens", str(round(mean_tokens(job))), *job.flags]
+    planned = subprocess.run(command, capture_output=True, text=True, check=False)
+    if planned.returncode != 0:
+        raise ValueError(f"`rlhf plan` exited with {planned.returncode}: {planned.stderr}")
+    forecast = json.loads(planned.stdout)
+    for rank in (rank + job.nodes * job.gpus if rank < 0 else rank for rank in job.only_ranks):
+        own = folder / f"rank-{rank}"
+        # With one thread, all of the host's work is in the time of the thread that drives the GPU.
+        outcome = launch(job, folder, [*words, "--plan", str(plan), "--only-rank", str(rank), "--threads", "1"], own)
+        counts = own / f"run/ranks/{rank}.counts.json"
+        yield replace(
+            outcome,
+            output=outcome.output if outcome.exit_code != 0 else forecast["place"],
+            ranks=[replace(log, gpu=rank) for log in outcome.ranks],
+            only_rank=OnlyRank(rank, forecast["seconds"], read_json(counts) if counts.is_file() else {}),
+        )
+
+
+def write_inputs(job: Job, folder: Path) -> list[str]:
+    """Writes the job's models and data. Returns its program and params, as `rlhf` takes them."""
     models = {param: folder / "models" / param for param in job.models}
     for param, path in models.items():
-        write_model(job.models[param], job.layers, path, build / "shapes")
+        write_model(job.models[param], job.layers, path, Path(os.environ["RLHF_DRY_BUILD"], "shapes"))
     program = job.program
     if job.data:
         job.data(folder)
         program = shutil.copy(program, folder)
-    logs, out = folder / "logs", folder / "run"
-    logs.mkdir()
+    return [str(program), *(f"{name}={value}" for name, value in (job.params | models).items())]
 
-    command = [os.environ["RLHF"], "run", str(program)]
-    command += [f"{name}={value}" for name, value in (job.params | models).items()]
-    command += ["--device", "cuda", "--no-save", "--iterations", str(job.iterations), "--out", str(out), *job.flags]
-    if job.gpus > 1 and not any(flag.startswith(("--layout", "--ranks")) for flag in job.flags):
-        command += ["--ranks", str(job.gpus)]
-    variables = environment(job, build, logs) | response_tokens(next(iter(models.values())), job.answers)
+
+def launch(job: Job, inputs: Path, words: list[str], outputs: Path) -> Outcome:
+    """One `rlhf run` with these arguments. The logs and the run directory are made in `outputs`."""
+    logs, out = outputs / "logs", outputs / "run"
+    logs.mkdir(parents=True)
+    command = [os.environ["RLHF"], "run", *words, "--device", "cuda", "--iterations", str(job.iterations), "--out", str(out)]
+    variables = environment(job, Path(os.environ["RLHF_DRY_BUILD"]), logs)
+    variables |= response_tokens(inputs / "models" / next(iter(job.models)), job.answers)
     start = time.monotonic()
     process = subprocess.run(
         command, env=variables, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, check=False
@@ -69,6 +135,15 @@ def run(job: Job, folder: Path) -> Outcome:
     return Outcome(
         process.returncode, process.stdout, seconds, read_sampled_tokens(out), read_logs(logs), read_forecasts(out)
     )
+
+
+def mean_tokens(job: Job) -> float:
+    """The mean of the card's log-normal lengths (σ = 1) after truncation at the job's param `limit`, if it sets one."""
+    if "limit" not in job.params:
+        return job.mean_length
+    limit, below = int(job.params["limit"]), NormalDist().cdf
+    ratio = math.log(limit / job.mean_length)
+    return job.mean_length * below(ratio - 0.5) + limit * (1 - below(ratio + 0.5))
 
 
 def environment(job: Job, build: Path, logs: Path) -> dict[str, str]:

@@ -30,9 +30,9 @@ thread_local std::optional<Histogram> histogram;
 // Elements of the input of the `nonzero` that is running.
 thread_local std::optional<int64_t> nonzero_elements;
 
-// Large destinations, such as offloaded weights, become untouched zero pages and so take no memory of the host.
+// Large destinations, such as offloaded weights and the snapshot of a save, become untouched zero pages and so take no memory of the host.
 void zero(char *host, size_t bytes) {
-    constexpr size_t LARGE = 16 << 20;
+    constexpr size_t LARGE = 256 << 10;
     const size_t page = getpagesize();
     const size_t head = -uintptr_t(host) % page;
     if (bytes < LARGE || madvise(host + head, (bytes - head) / page * page, MADV_DONTNEED) != 0) {
@@ -42,6 +42,7 @@ void zero(char *host, size_t bytes) {
     const size_t tail = (bytes - head) % page;
     std::memset(host, 0, head);
     std::memset(host + bytes - tail, 0, tail);
+    log::sample_host_memory();
 }
 
 // Equal shares, and the remainder at random, so that a few tokens reach fewer experts than there are.

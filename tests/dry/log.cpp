@@ -22,13 +22,15 @@ namespace {
 
 // Distinct violations that are kept; a wrong launch in a loop can have thousands of shapes.
 constexpr size_t MOST_VIOLATIONS = 20;
+// Host time between two operations that is taken for the host's own work. A launch takes some microseconds.
+constexpr double LONGEST_LAUNCH_SECONDS = 1e-3;
 
 // Sums over all occurrences of a range within the same enclosing ranges.
 struct Range {
     std::string name;
     int64_t occurrences = 0;
     Counts counts;
-    double host_seconds = 0, longest_gap = 0;
+    double host_seconds = 0, exposed_seconds = 0, longest_gap = 0;
     int64_t peak_allocated = 0;
     // In order of first occurrence.
     std::list<Range> children;
@@ -40,10 +42,10 @@ struct OpenRange {
     double start, last_operation;
 };
 
-// NCCL calls of a channel up to the end of one outermost range.
+// NCCL calls of a channel up to the end of one call.
 struct Checkpoint {
     std::string range;
-    int64_t outermost_index, calls;
+    int64_t call_index, calls;
     uint64_t hash;
 };
 
@@ -56,8 +58,12 @@ struct Log {
     std::mutex mutex;
     Range root{.name = "process", .occurrences = 1};
     std::vector<OpenRange> open = {{&root, 0, 0}};
-    // Number of times that an outermost range has begun or ended.
-    int64_t outermost_index = 0;
+    // Number of times that a call has begun or ended, and the latest call.
+    int64_t call_index = 0;
+    std::string call = "no call";
+    // Whether the GPU has had no matrix product and no graph since the host last waited for it.
+    bool is_idle = true;
+    int64_t untouched_host_bytes = 0;
     allocator::Statistics allocator;
     int64_t peak_reserved = 0;
     std::string peak_range;
@@ -87,8 +93,20 @@ double host_time(Log &log) {
     clock_gettime(CLOCK_THREAD_CPUTIME_ID, &time);
     const double now = time.tv_sec + time.tv_nsec * 1e-9;
     log.root.host_seconds += now - seen;
+    if (log.is_idle || now - seen > LONGEST_LAUNCH_SECONDS) {
+        for (OpenRange &open : log.open) open.range->exposed_seconds += now - seen;
+    }
     seen = now;
     return log.root.host_seconds;
+}
+
+bool is_call(const Range &range) { return range.name.starts_with("call "); }
+
+// Pinned buffers and copies from the card take no real memory here, but would beside a GPU.
+void add_untouched(Log &log) {
+    int64_t size, resident, shared, text, libraries, writable;
+    if (!(std::ifstream("/proc/self/statm") >> size >> resident >> shared >> text >> libraries >> writable)) return;
+    log.untouched_host_bytes = std::max(log.untouched_host_bytes, (writable - (resident - shared)) * getpagesize());
 }
 
 void end_gap(OpenRange &open, double now) {
@@ -141,7 +159,8 @@ void write_range(std::ostream &out, const Range &range) {
         << ",\"captures\":" << counts.captures << ",\"syncs\":" << counts.syncs
         << ",\"bytes_to_device\":" << counts.bytes_to_device << ",\"bytes_to_host\":" << counts.bytes_to_host
         << ",\"nccl_calls\":" << counts.nccl_calls << ",\"gemm_flops\":" << counts.gemm_flops
-        << ",\"host_seconds\":" << range.host_seconds << ",\"longest_gap\":" << range.longest_gap
+        << ",\"host_seconds\":" << range.host_seconds << ",\"exposed_seconds\":" << range.exposed_seconds
+        << ",\"longest_gap\":" << range.longest_gap
         << ",\"peak_allocated\":" << range.peak_allocated << ",\"children\":";
     write_list(out, range.children, [&](const Range &child) { write_range(out, child); });
     out << '}';
@@ -163,7 +182,8 @@ void write(const Log &log) {
     std::ofstream out(path + ".new");
     out << "{\"gpu\":" << card::in_use() << ",\"peak_range\":" << json_string(log.peak_range)
         << ",\"peak_reserved\":" << log.peak_reserved << ",\"allocation_retries\":" << log.allocator.retries
-        << ",\"allocation_failures\":" << log.allocator.failures << ",\"root\":";
+        << ",\"allocation_failures\":" << log.allocator.failures << ",\"untouched_host_bytes\":" << log.untouched_host_bytes
+        << ",\"root\":";
     write_range(out, log.root);
     out << ",\"channels\":";
     write_list(out, log.channels, [&](const auto &entry) { write_channel(out, entry.first, entry.second); });
@@ -198,11 +218,14 @@ void push_range(const char *name) {
     Log &log = the_log();
     const std::lock_guard lock(log.mutex);
     add_peaks(log, statistics);
-    if (log.open.size() == 1) log.outermost_index++;
     std::list<Range> &siblings = log.open.back().range->children;
     auto range = std::find_if(siblings.begin(), siblings.end(), [&](const Range &r) { return r.name == name; });
     if (range == siblings.end()) range = siblings.insert(range, Range{.name = name});
     range->occurrences++;
+    if (is_call(*range)) {
+        log.call_index++;
+        log.call = name;
+    }
     const double now = host_time(log);
     log.open.push_back({&*range, now, now});
 }
@@ -217,9 +240,11 @@ void pop_range() {
     OpenRange &open = log.open.back();
     end_gap(open, now);
     open.range->host_seconds += now - open.start;
+    const bool ends_call = is_call(*open.range);
     log.open.pop_back();
-    if (log.open.size() > 1) return;
-    log.outermost_index++;
+    if (!ends_call) return;
+    log.call_index++;
+    add_untouched(log);
     write(log);
 }
 
@@ -230,6 +255,12 @@ void sample_memory() {
     add_peaks(log, statistics);
 }
 
+void sample_host_memory() {
+    Log &log = the_log();
+    const std::lock_guard lock(log.mutex);
+    add_untouched(log);
+}
+
 void count(const Counts &counts) {
     Log &log = the_log();
     const std::lock_guard lock(log.mutex);
@@ -238,6 +269,8 @@ void count(const Counts &counts) {
         open.range->counts += counts;
         end_gap(open, now);
     }
+    if (counts.syncs > 0) log.is_idle = true;
+    if (counts.gemm_flops > 0 || counts.graph_nodes > 0) log.is_idle = false;
 }
 
 void exchange(const Exchange &exchange) {
@@ -246,10 +279,10 @@ void exchange(const Exchange &exchange) {
     Channel &channel = log.channels[exchange.channel];
     channel.participants = exchange.participants;
     std::vector<Checkpoint> &checkpoints = channel.checkpoints;
-    if (checkpoints.empty() || checkpoints.back().outermost_index != log.outermost_index) {
+    if (checkpoints.empty() || checkpoints.back().call_index != log.call_index) {
         Checkpoint next = checkpoints.empty() ? Checkpoint{} : checkpoints.back();
-        next.range = log.open.size() > 1 ? log.open[1].range->name : "no range";
-        next.outermost_index = log.outermost_index;
+        next.range = log.call;
+        next.call_index = log.call_index;
         checkpoints.push_back(next);
     }
     checkpoints.back().calls++;

@@ -1,6 +1,6 @@
 // The log of a process: what it asked of the GPU, summed per NVTX range, so that its size does not grow with the run.
 //
-// It is written as JSON to `$RLHF_DRY_LOG/PID.json` when an outermost range ends, at a violation and at exit.
+// It is written as JSON to `$RLHF_DRY_LOG/PID.json` when the range of a call ends, at a violation and at exit.
 #pragma once
 
 #include <cstdint>
@@ -38,6 +38,8 @@ void push_range(const char *name);
 void pop_range();
 // Reads the allocator's peaks, which otherwise happens only where a range begins or ends.
 void sample_memory();
+// Reads the host memory that the process has allocated but not touched, which otherwise happens only where a call ends.
+void sample_host_memory();
 
 // Adds to every open range, and ends their current host gap.
 void count(const Counts &counts);
