@@ -45,6 +45,8 @@ pub struct Sizes {
     pub expert_capacity: usize,
     /// Elements of a gradient bucket in an all-reduce.
     pub bucket: i64,
+    /// Tokens of a chunk at least, where context-parallel ranks divide a sequence on its own: a tile of FlashAttention.
+    pub context_chunk: usize,
     /// Tokens of a KV page, in place of the device's choice. CPU kernels keep their layout, and only the scheduler counts so.
     pub page: Option<usize>,
     /// Capacity of the KV cache at most, in sequences of the longest length, whatever memory allows.
@@ -70,6 +72,7 @@ const REAL: Sizes = Sizes {
     torch_gemm_above: 1024,
     expert_capacity: 2,
     bucket: 1 << 25,
+    context_chunk: 128,
     page: None,
     cached_sequences: f64::INFINITY,
 };
@@ -93,6 +96,7 @@ const SMALL: Sizes = Sizes {
     torch_gemm_above: 12,
     expert_capacity: 1,
     bucket: 1000,
+    context_chunk: 1,
     page: Some(2),
     cached_sequences: 1.5,
 };

@@ -286,6 +286,30 @@ fn nested_prefixes_in_bf16_are_attended_to_as_on_the_cpu() -> Outcome {
 }
 
 #[test]
+fn context_parallel_flash_attention_is_that_of_one_gpu() -> Outcome {
+    if !has_gpus("context_parallel_flash_attention_is_that_of_one_gpu", "3") {
+        return Ok(());
+    }
+    for (name, layout) in [
+        ("qwen3", "d3c3"),
+        ("mistral-window", "d2c2rc"),
+        ("gpt-oss", "d2c2"),
+        ("deepseek-v3", "d2c2"),
+    ] {
+        let [logp, gradient, _] = step(&mut model(name, Dtype::Bf16, GPU)?, &rows())?;
+        let ranks = step_on_ranks(name, Dtype::Bf16, layout.parse()?, job::DeviceType::Cuda);
+        let mut sum = gradient.zeros_like().to_device(Device::Cpu);
+        for ([own_logp, own_gradient, _], _) in &ranks {
+            assert!(relative(own_logp, &logp) < 0.02, "{name}");
+            sum += own_gradient.to_device(Device::Cpu);
+        }
+        let off = relative(&sum, &gradient);
+        assert!(off < 0.05, "{name}: gradient {off}");
+    }
+    Ok(())
+}
+
+#[test]
 fn a_vocabulary_in_chunks_is_scored_as_on_the_cpu() -> Outcome {
     if !has_gpu("a_vocabulary_in_chunks_is_scored_as_on_the_cpu") {
         return Ok(());

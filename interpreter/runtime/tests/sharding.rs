@@ -69,14 +69,15 @@ fn rows() -> TokenBatch {
 fn step(model: &mut Model) -> Step {
     let groups = model.groups.clone();
     let numbers = |t: &Tensor| {
-        let all = t.to_kind(Kind::Double);
+        // Context-parallel ranks have the same outputs.
+        let all = t.to_kind(Kind::Double) / groups.layout.cp as f64;
         groups.sum_over_rows(&all);
         Vec::<f64>::try_from(&all).expect("numbers")
     };
     let mut optimizer = AdamW::new(model, (0.9, 0.99), 1e-8, 0.01);
     let all = rows();
-    // One data-parallel replica computes everything; the others take part without rows.
-    let counts = match groups.data.place() {
+    // The first share of the batch has everything; the others take part without rows.
+    let counts = match groups.batch.place() {
         0 => 1.0,
         _ => 0.0,
     };
@@ -190,15 +191,20 @@ fn every_sharding_of_every_family_gives_the_numbers_of_the_whole_model() {
             zero: 2,
             ..layout_of(2, 1, 2)
         },
+        Layout {
+            cp: 3,
+            ..layout_of(3, 1, 1)
+        },
     ];
     let mut wrong = HashMap::new();
     for name in FAMILIES {
         let mut model = Model::load(&folder(name), Dtype::F64).expect("a model");
         let whole = step(&mut model);
-        // A QK norm over all heads cannot be sharded.
+        // A QK norm over all heads cannot be sharded, nor the tokens of a gated DeltaNet layer.
         for layout in layouts
             .into_iter()
             .filter(|layout| layout.tp == 1 || name != "olmo3")
+            .filter(|layout| layout.cp == 1 || !name.starts_with("qwen3-5"))
         {
             let found = std::panic::catch_unwind(|| {
                 for (rank, found) in on_ranks(name, Dtype::F64, layout, step).iter().enumerate() {
@@ -250,6 +256,53 @@ fn a_rank_holds_the_parameters_that_the_planner_counts() {
     let [others, experts] = shape.rank_parameters(&layout);
     for held in on_ranks("glm4-moe", Dtype::F32, layout, |model| model.flat().numel()) {
         assert_eq!(held as u64, others + experts);
+    }
+}
+
+/// Outputs and gradient norms of passes with 1, 2 and 50 packed tokens, so that some ranks have no token or predict none.
+fn short_and_long_passes(model: &mut Model) -> Vec<f64> {
+    let mut optimizer = AdamW::new(model, (0.9, 0.99), 1e-8, 0.0);
+    let mut found = vec![];
+    for (prompt, responses) in [(1, [1, 0]), (2, [1, 1]), (9, [30, 13])] {
+        let rows = TokenBatch {
+            group: 2,
+            responses: responses
+                .map(|len| (0..len).map(|i| i + len % 7).collect())
+                .into(),
+            ..TokenBatch::unanswered(vec![(1..=prompt).collect()])
+        };
+        let live = LivePass::forward(model, &rows, 1.0, false);
+        let (logp, states) = (live.logp(), live.states(model).expect("the last stage"));
+        for output in [&logp, &states] {
+            found.extend(Vec::<f64>::try_from(output.view(-1)).expect("numbers"));
+        }
+        live.with_state_gradient(Some(states.sin()))
+            .backward(model, &logp.cos(), None);
+        found.push(optimizer.step(model, 1e-3, None));
+    }
+    found
+}
+
+/// In f32 a CPU has a kernel for attention, and in f64 libtorch's operators.
+#[test]
+fn context_parallel_ranks_give_the_numbers_of_one_for_passes_of_any_length() {
+    for (name, layout, dtype, tolerance) in [
+        ("gemma2", "d4c4", Dtype::F32, 1e-3),
+        ("gpt-oss", "d3c3z3rc", Dtype::F32, 1e-3),
+        ("deepseek-v3", "d2t2e4c2z2sprc", Dtype::F64, 1e-9),
+    ] {
+        let mut model = Model::load(&folder(name), dtype).expect("a model");
+        let whole = short_and_long_passes(&mut model);
+        let layout = layout.parse().expect("a layout");
+        for found in on_ranks(name, dtype, layout, short_and_long_passes) {
+            assert_eq!(found.len(), whole.len());
+            for (a, b) in found.iter().zip(&whole) {
+                assert!(
+                    (a - b).abs() <= tolerance * (1.0 + b.abs()),
+                    "{name}: {a} {b}"
+                );
+            }
+        }
     }
 }
 

@@ -52,13 +52,19 @@ pub struct TreeAttention {
     shape: AttentionShape,
     rule: ScoreConfig,
     branches: Vec<Branch>,
+    /// The row of the first token among the keys.
+    first: usize,
     tokens: usize,
 }
 
+/// The elements of `qkv` and of the gathered keys and values.
+type Inputs<'a> = (&'a [f32], Option<&'a [f32]>);
+
 impl TreeAttention {
-    /// `branches` are contiguous from row 0 on.
+    /// `branches` are contiguous: from row 0 on, or from any row of keys and values that are passed as `gathered`.
     pub fn new(shape: AttentionShape, rule: ScoreConfig, branches: &[Branch]) -> TreeAttention {
-        let tokens = branches.iter().fold(0, |end, branch| {
+        let first = branches.first().map_or(0, |branch| branch.tokens.start);
+        let end = branches.iter().fold(first, |end, branch| {
             assert_eq!(branch.tokens.start, end, "every token is in one branch");
             branch.tokens.end
         });
@@ -66,15 +72,19 @@ impl TreeAttention {
             shape,
             rule,
             branches: branches.to_vec(),
-            tokens,
+            first,
+            tokens: end - first,
         }
     }
 
     /// Forward pass: `[tokens, heads · dim]` from `qkv`, `[tokens, (heads + 2 · kv_heads) · dim]` after RoPE.
     ///
+    /// Under context parallelism `gathered`, `[rows, 2 · kv_heads · dim]`, replaces the keys and values of `qkv`.
+    ///
     /// The second result is the log-sum-exp of each head's scores, f32 `[tokens, heads]`.
-    pub fn forward(&self, qkv: &Tensor) -> (Tensor, Tensor) {
-        let numbers: &[f32] = &AsF32::of(qkv);
+    pub fn forward(&self, qkv: &Tensor, gathered: Option<&Tensor>) -> (Tensor, Tensor) {
+        let wide = (AsF32::of(qkv), gathered.map(AsF32::of));
+        let numbers: Inputs = (&wide.0, wide.1.as_deref());
         let [out_shape, lse_shape] =
             [self.out_width(), self.shape.heads].map(|width| [self.tokens as i64, width as i64]);
         let mut lse = Tensor::empty(lse_shape, tch::kind::FLOAT_CPU);
@@ -87,18 +97,32 @@ impl TreeAttention {
         (out, lse)
     }
 
-    /// Backward pass: the gradient of `qkv`, given those of the output and of the log-sum-exp.
-    pub fn backward(&self, qkv: &Tensor, d_out: &Tensor, d_lse: Option<&Tensor>) -> Tensor {
+    /// Backward pass: the gradients of `qkv` and of `gathered`, the latter in f32, given those of the output and of the log-sum-exp.
+    pub fn backward(
+        &self,
+        qkv: &Tensor,
+        gathered: Option<&Tensor>,
+        d_out: &Tensor,
+        d_lse: Option<&Tensor>,
+    ) -> (Tensor, Option<Tensor>) {
         let d_lse = d_lse.map(AsF32::of);
         let d_lse = d_lse.as_deref();
-        let (numbers, d_out): (&[f32], &[f32]) = (&AsF32::of(qkv), &AsF32::of(d_out));
+        let wide = (AsF32::of(qkv), gathered.map(AsF32::of));
+        let numbers: Inputs = (&wide.0, wide.1.as_deref());
+        let d_out: &[f32] = &AsF32::of(d_out);
         let AttentionShape { kv_heads, dim, .. } = self.shape;
-        written(&qkv.size(), qkv.kind(), |d_qkv| {
+        let mut d_gathered = gathered.map(|kv| Tensor::zeros(kv.size(), tch::kind::FLOAT_CPU));
+        let d_qkv = written(&qkv.size(), qkv.kind(), |d_qkv| {
+            if gathered.is_some() {
+                d_qkv.fill(0.0);
+            }
             let d_qkv = SharedSlice::new(d_qkv);
+            let d_kv = d_gathered.as_mut();
+            let d_kv = d_kv.map_or(d_qkv, |d_kv| SharedSlice::new(slice_mut(d_kv)));
             let d_prefix = vec![OnceLock::new(); self.items()];
             for_each(self.items(), |i| {
-                d_prefix[i]
-                    .get_or_init(|| WorkItem::new(self, i, numbers).backward(d_out, d_lse, d_qkv));
+                let item = WorkItem::new(self, i, numbers);
+                d_prefix[i].get_or_init(|| item.backward(d_out, d_lse, [d_qkv, d_kv]));
             });
             // Prefix gradients are summed in branch order, whichever thread computed them.
             for_each(2 * kv_heads, |i| {
@@ -107,20 +131,31 @@ impl TreeAttention {
                     .skip(i % kv_heads)
                     .step_by(kv_heads)
                     .filter_map(OnceLock::get);
+                let columns = self.kv_columns(i, numbers);
                 for (branch, d_prefix) in self.branches.iter().zip(d_prefix) {
                     for (token, more) in branch.seen().zip(d_prefix[i / kv_heads].chunks_exact(dim))
                     {
                         // SAFETY: the columns of one head's keys, or of its values, are one item's alone.
-                        let sums = unsafe {
-                            d_qkv.slice(token * self.qkv_width() + self.out_width() + i * dim, dim)
-                        };
+                        let sums = unsafe { d_kv.slice(columns.at(token), dim) };
                         sums.iter_mut()
                             .zip(more)
                             .for_each(|(sum, more)| *sum += more);
                     }
                 }
             });
-        })
+        });
+        (d_qkv, d_gathered)
+    }
+
+    /// The columns of a head among those of the keys and then of the values.
+    fn kv_columns(&self, head: usize, (_, gathered): Inputs) -> Columns {
+        let queries = gathered.map_or(self.out_width(), |_| 0);
+        Columns {
+            first_row: 0,
+            first: queries + head * self.shape.dim,
+            count: self.shape.dim,
+            pitch: queries + 2 * self.shape.kv_heads * self.shape.dim,
+        }
     }
 
     fn items(&self) -> usize {
@@ -139,15 +174,22 @@ impl TreeAttention {
 /// Some columns of a row-major matrix.
 #[derive(Clone, Copy)]
 struct Columns {
+    /// The token of the matrix's first row.
+    first_row: usize,
     first: usize,
     count: usize,
     pitch: usize,
 }
 
 impl Columns {
+    /// The index of a token's first element.
+    fn at(self, token: usize) -> usize {
+        (token - self.first_row) * self.pitch + self.first
+    }
+
     fn gather(self, matrix: &[f32], tokens: impl Iterator<Item = usize>) -> Vec<f32> {
         let tokens: Vec<&[f32]> = tokens
-            .map(|token| &matrix[token * self.pitch + self.first..][..self.count])
+            .map(|token| &matrix[self.at(token)..][..self.count])
             .collect();
         tokens.concat()
     }
@@ -156,8 +198,7 @@ impl Columns {
     fn scatter(self, numbers: &[f32], matrix: SharedSlice<f32>, tokens: Range<usize>) {
         for (token, numbers) in tokens.zip(numbers.chunks_exact(self.count)) {
             // SAFETY: no two work items have the same tokens and heads.
-            unsafe { matrix.slice(token * self.pitch + self.first, self.count) }
-                .copy_from_slice(numbers);
+            unsafe { matrix.slice(self.at(token), self.count) }.copy_from_slice(numbers);
         }
     }
 }
@@ -192,21 +233,19 @@ struct QueryBlock {
 }
 
 impl<'a> WorkItem<'a> {
-    fn new(of: &'a TreeAttention, i: usize, qkv: &'a [f32]) -> WorkItem<'a> {
+    fn new(of: &'a TreeAttention, i: usize, inputs: Inputs<'a>) -> WorkItem<'a> {
+        let (qkv, kv) = (inputs.0, inputs.1.unwrap_or(inputs.0));
         let AttentionShape { kv_heads, dim, .. } = of.shape;
         let (branch, head) = (&of.branches[i / kv_heads], i % kv_heads);
         let (count, pitch) = (of.shape.group_size() * dim, of.qkv_width());
         let queries = Columns {
+            first_row: of.first,
             first: head * count,
             count,
             pitch,
         };
-        let pair = [head, kv_heads + head].map(|i| Columns {
-            first: of.out_width() + i * dim,
-            count: dim,
-            pitch,
-        });
-        let [keys, values] = pair.map(|columns| columns.gather(qkv, branch.seen()));
+        let pair = [head, kv_heads + head].map(|head| of.kv_columns(head, inputs));
+        let [keys, values] = pair.map(|columns| columns.gather(kv, branch.seen()));
         WorkItem {
             of,
             branch,
@@ -217,6 +256,7 @@ impl<'a> WorkItem<'a> {
                 ..queries
             },
             lse: Columns {
+                first_row: of.first,
                 first: head * of.shape.group_size(),
                 count: of.shape.group_size(),
                 pitch: of.shape.heads,
@@ -243,7 +283,7 @@ impl<'a> WorkItem<'a> {
         &self,
         d_out: &[f32],
         d_lse: Option<&[f32]>,
-        d_qkv: SharedSlice<f32>,
+        [d_qkv, d_kv]: [SharedSlice<f32>; 2],
     ) -> [Vec<f32>; 2] {
         let dim = self.of.shape.dim;
         let mut d_pair = [(); 2].map(|()| vec![0.0; self.keys.len()]);
@@ -280,7 +320,7 @@ impl<'a> WorkItem<'a> {
         }
         [0, 1].map(|i| {
             let (before, own) = d_pair[i].split_at(self.branch.position() * dim);
-            self.pair[i].scatter(own, d_qkv, self.branch.tokens.clone());
+            self.pair[i].scatter(own, d_kv, self.branch.tokens.clone());
             before.to_vec()
         })
     }

@@ -67,11 +67,11 @@ fn branches_attend_as_under_a_mask() {
             &branches,
         );
         let single = qkv.detach().to_kind(Kind::Float);
-        let (our_out, our_lse) = ours.forward(&single);
+        let (our_out, our_lse) = ours.forward(&single, None);
         assert_near(&our_out, &out, 2e-6);
         assert_near(&our_lse, &lse, 2e-6);
         assert_near(
-            &ours.backward(&single, &d_out, Some(&d_lse)),
+            &ours.backward(&single, None, &d_out, Some(&d_lse)).0,
             &qkv.grad(),
             2e-6,
         );

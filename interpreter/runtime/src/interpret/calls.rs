@@ -57,7 +57,7 @@ impl Rank<'_> {
         ) {
             return Ok(());
         }
-        match self.copies.model(id)?.groups.mismatched_group()? {
+        match self.copies.groups(id)?.mismatched_group()? {
             Some(ranks) => Err(Fault::mismatch(&format!(
                 "in `{}`, among ranks {ranks:?}",
                 node.name
@@ -89,7 +89,8 @@ impl Rank<'_> {
             NodeKind::Select { .. } => rollout::select(setup, node, frame),
             NodeKind::Reward { .. } => self.rewards.score(id, frame),
             NodeKind::Forward(forward) => {
-                train::forward(setup, id, forward, copies.model(id)?, frame)
+                let model = copies.model(id)?.view_in(copies.groups(id)?);
+                train::forward(setup, id, forward, &model, frame)
             }
             NodeKind::Train(train) => {
                 self.trainer

@@ -352,6 +352,22 @@ impl Model {
         }
     }
 
+    /// A view of this shard for passes without a gradient, with other process groups that shard it in the same way.
+    pub fn view_in(&self, groups: &ProcessGroups) -> Model {
+        Model {
+            groups: groups.clone(),
+            adapted: self.adapted.clone(),
+            four_bits: self.four_bits.clone(),
+            lent: true,
+            ..self.with(
+                self.zero_shards.clone(),
+                self.flat.shallow_clone(),
+                self.dtype,
+            )
+        }
+        .viewed()
+    }
+
     /// A plain copy of the parameters as they are now, in another dtype.
     pub fn snapshot_in(&self, dtype: Dtype) -> Model {
         self.over(self.merged(dtype, self.device()), dtype)

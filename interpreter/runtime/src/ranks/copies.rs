@@ -1,10 +1,10 @@
 //! The copies of each model's weights, one per layout, and the weight sync (reallocation) between them.
 
-use std::collections::HashMap;
 use std::collections::hash_map::Entry;
+use std::collections::{BTreeMap, HashMap};
 
 use rlhf_comm::World;
-use rlhf_lang::graph::{Lora, ModelId, NodeId};
+use rlhf_lang::graph::{Lora, ModelId, NodeId, NodeKind};
 use rlhf_plan::layout::{Mesh, Offload};
 use rlhf_plan::program::{CopyId, Instruction};
 use tch::{Device, Tensor};
@@ -14,7 +14,7 @@ use super::messages::{Messages, Topic};
 use super::rendezvous::Machines;
 use super::reshard::ReshardPlan;
 use crate::fault::{Fault, Result};
-use crate::model::{AdamW, AdapterMap, Buffer, Dtype, Ema, Model, ModelPart};
+use crate::model::{AdamW, AdapterMap, Buffer, Dtype, Ema, Model, ModelPart, ProcessGroups};
 use crate::setup::Setup;
 
 /// This rank's shard of a copy, with its training state.
@@ -52,6 +52,8 @@ pub struct WeightCopies<'a> {
     pub(super) setup: &'a Setup<'a>,
     /// This rank's shard and process groups of each copy; none where it is not in the mesh.
     parts: Vec<Option<ModelPart>>,
+    /// This rank's process groups in the forward calls whose `cp` is not that of their copy, by node.
+    call_groups: BTreeMap<u32, ProcessGroups>,
     local: Vec<Option<LocalCopy>>,
     /// The iteration at whose end each copy had its weights. Every rank knows it of every copy that it reshards.
     versions: Vec<usize>,
@@ -68,8 +70,21 @@ impl<'a> WeightCopies<'a> {
         let parts = setup.program.copies.iter();
         let parts = parts.map(|copy| ModelPart::of(world, &copy.mesh, setup.device));
         let parts = parts.collect::<rlhf_comm::Result<Vec<_>>>()?;
+        let mut call_groups = BTreeMap::new();
+        for (&node, &copy) in &setup.program.copy_of {
+            let (mut mesh, cp) = (setup.program.copy(copy).mesh, setup.layout(NodeId(node)).cp);
+            let is_forward = matches!(
+                setup.graph.dag.node(NodeId(node)).kind,
+                NodeKind::Forward(_)
+            );
+            if is_forward && cp != mesh.layout.cp {
+                mesh.layout.cp = cp;
+                call_groups.extend(ProcessGroups::new(world, &mesh)?.map(|groups| (node, groups)));
+            }
+        }
         Ok(WeightCopies {
             setup,
+            call_groups,
             local: parts.iter().map(|_| None).collect(),
             versions: vec![0; parts.len()],
             parts,
@@ -143,6 +158,12 @@ impl<'a> WeightCopies<'a> {
     pub fn model(&self, node: NodeId) -> Result<&Model> {
         let local = self.get(self.id(node)?)?;
         Ok(local.interim.as_ref().unwrap_or(&local.model))
+    }
+
+    /// This rank's process groups in a call.
+    pub fn groups(&self, node: NodeId) -> Result<&ProcessGroups> {
+        let of_copy = &self.model(node)?.groups;
+        Ok(self.call_groups.get(&node.0).unwrap_or(of_copy))
     }
 
     /// Any loaded copy of a model in the model's own dtype that is sharded like `mesh`. Valid before training begins.
@@ -323,8 +344,9 @@ impl<'a> WeightCopies<'a> {
         if self.setup.device == Device::Cpu {
             return Ok(());
         }
-        for part in self.parts.iter().flatten() {
-            part.groups.warm_up(self.setup.device)?;
+        let of_copies = self.parts.iter().flatten().map(|part| &part.groups);
+        for groups in of_copies.chain(self.call_groups.values()) {
+            groups.warm_up(self.setup.device)?;
         }
         let (program, on) = (&self.setup.program, self.setup.device);
         for instruction in program.instructions() {

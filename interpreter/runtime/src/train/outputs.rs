@@ -127,7 +127,10 @@ pub fn score(model: &Model, rows: &TokenBatch, forward: &Forward) -> (Outputs, O
     let _payload = counts::forward_pass(rows.total());
     match RequestedHead::of(forward) {
         RequestedHead::Language { entropy } => {
-            let (scores, states) = model.score_with_states(rows, forward.temperature, entropy);
+            let (scores, states) = match distribution(forward) {
+                Some(_) => model.score_with_states(rows, forward.temperature, entropy),
+                None => (model.score(rows, forward.temperature, entropy), None),
+            };
             (Outputs::of_scores(scores.logp, scores.entropy), states)
         }
         RequestedHead::Scalar(states) => (

@@ -131,7 +131,7 @@ pub fn attention(s: &Subject) -> Built<'_> {
     full.shape.window = None;
     let windowed = op.shape.window.map(|_| (op, 7));
     let packed = |(op, prompt): (AttentionOp, usize)| {
-        let attention = PackedAttention::new(op.shape, &packing(prompt), (s.kind, s.device));
+        let attention = PackedAttention::new(op.shape, &packing(prompt), None, (s.kind, s.device));
         (op, attention)
     };
     let kinds = [(full, 7), (full, 1)].into_iter().chain(windowed);

@@ -19,6 +19,7 @@ use crate::model::ops::rope::RopeTables;
 use crate::model::ops::{Mode, biased, expect_kernel, function, mlp, norm};
 use crate::model::parallel::tensor_parallel::TensorParallel;
 use crate::model::params::gradients::Gradients;
+use crate::model::passes::token_shard::TokenShard;
 use crate::model::{Model, Packed, ProcessGroups, RouterStats, unwind_if_lost};
 
 /// Everything about one packed batch that its layers share.
@@ -36,6 +37,7 @@ pub struct TrainExecutor {
     read: Option<Tensor>,
     /// See [`Packed::repeated`].
     repeated: i64,
+    shard: Option<TokenShard>,
 }
 
 /// Receives what each op with state would cache: queries, keys and values after RoPE, or a DeltaNet's projection. If it computes
@@ -89,8 +91,9 @@ impl TrainExecutor {
     pub fn new(model: &Model, packed: &Packed) -> TrainExecutor {
         let tp = TensorParallel::new(&model.groups, packed.len());
         let device = model.device();
-        let plan =
-            |shape| PackedAttention::new(shape, &packed.branches, (model.flat.kind(), device));
+        let context = packed.shard.as_ref().map(|shard| &shard.tokens);
+        let like = (model.flat.kind(), device);
+        let plan = |shape| PackedAttention::new(shape, &packed.branches, context, like);
         TrainExecutor {
             tp,
             expert_replicas: model.exchanges_tokens().then(|| model.groups.clone()),
@@ -100,12 +103,11 @@ impl TrainExecutor {
             delta: model
                 .delta_ops()
                 .next()
-                .map(|op| {
-                    ChunkedDelta::new(op.shape, &packed.branches, (model.flat.kind(), device))
-                })
+                .map(|op| ChunkedDelta::new(op.shape, &packed.branches, like))
                 .map(expect_kernel),
             read: None,
             repeated: packed.repeated as i64,
+            shard: packed.shard.clone(),
         }
     }
 
@@ -150,7 +152,11 @@ impl TrainExecutor {
         };
         for (index, params) in model.layers(0..model.layout.layers.len()) {
             let input = x.shallow_clone();
-            let (output, blocks) = self.layer(model, index, &params, input, mode, &mut observers);
+            let (output, mut blocks) =
+                self.layer(model, index, &params, input, mode, &mut observers);
+            for attention in blocks.iter_mut().flat_map(|block| &mut block.attention) {
+                attention.gathered = None;
+            }
             layers.push(match mode {
                 Mode::Inference => SavedLayer::Input(x),
                 Mode::Training => SavedLayer::Blocks(blocks),
@@ -180,7 +186,9 @@ impl TrainExecutor {
             Some(d_output) => self.tp.local_rows(&d_output).contiguous(),
             None => self.receive(model, 1),
         };
-        let d_balance = model.config.balance().and_then(|weight| {
+        let is_filler = self.shard.as_ref().is_some_and(|shard| shard.is_filler);
+        let balance = model.config.balance().filter(|_| !is_filler);
+        let d_balance = balance.and_then(|weight| {
             let d_balance = all_routes.unwrap_or(saved.router_stats).gradient()?;
             Some((d_balance * weight).to_device(model.device()))
         });
@@ -211,10 +219,11 @@ impl TrainExecutor {
         grads.wait();
     }
 
-    /// Tokens of this pass; of the largest among replicas that exchange tokens, since these must recompute together.
+    /// Tokens of this pass; of the largest among replicas that exchange tokens or keys, since these must recompute together.
     fn most_tokens(&self) -> i64 {
         let Some(groups) = &self.expert_replicas else {
-            return self.tp.tokens();
+            let shard = self.shard.as_ref();
+            return shard.map_or(self.tp.tokens(), |shard| shard.tokens.width);
         };
         // Context parallelism ties further replicas to these.
         let group = match groups.layout.cp {

@@ -1,6 +1,7 @@
-//! Tensor, pipeline, expert and data parallelism: shards, process groups and ZeRO.
+//! Tensor, pipeline, expert, context and data parallelism: shards, process groups and ZeRO.
 
 pub(crate) mod bucket;
+pub(crate) mod context_parallel;
 pub(crate) mod expert_parallel;
 pub(crate) mod grad_reduce;
 pub(crate) mod ownership;

@@ -1,7 +1,8 @@
 //! Passes with the LM head: scoring without gradients, and the training forward and backward pass.
 //!
 //! Every function here is one pass over its whole batch: callers split micro-batches. A batch without a token to predict runs no
-//! layer and no collective.
+//! layer and no collective. Under context parallelism a rank computes its own tokens; outputs and their gradients are those of the
+//! whole batch.
 
 use tch::{Device, Tensor};
 
@@ -13,13 +14,14 @@ use crate::model::ops::router::RouterStats;
 use crate::model::ops::wide;
 use crate::model::params::gradients::Gradients;
 use crate::model::passes::pack::{Packed, PrefixSharing};
+use crate::model::passes::token_shard::Selection;
 use crate::sizes::SIZES;
 
 impl Model {
     /// Log-probability of each response token at `temperature` (0 reads as 1), in batch order, and the entropy of each distribution
     /// if wanted. Saves nothing for backward.
     pub fn score(&self, rows: &TokenBatch, temperature: f64, want_entropy: bool) -> TokenScores {
-        self.score_with_states(rows, temperature, want_entropy).0
+        self.scored(rows, temperature, want_entropy).0
     }
 
     /// [`Model::score`] with the hidden state that predicts each token: see [`LivePass::states`].
@@ -29,16 +31,24 @@ impl Model {
         temperature: f64,
         want_entropy: bool,
     ) -> (TokenScores, Option<Tensor>) {
-        let packed = Packed::rows(rows, self.sharing()).on(self.device());
-        let hidden = self.hidden(&packed, &packed.predicting);
+        let (scores, hidden, selection) = self.scored(rows, temperature, want_entropy);
+        (scores, hidden.map(|own| selection.gathered(&own)))
+    }
+
+    /// The scores of all tokens, and the hidden states of this rank's.
+    fn scored(
+        &self,
+        rows: &TokenBatch,
+        temperature: f64,
+        want_entropy: bool,
+    ) -> (TokenScores, Option<Tensor>, Selection) {
+        let (packed, selection) = self.token_shard(Packed::rows(rows, self.sharing()), predicting);
+        let hidden = self.hidden(&packed, &selection.indices);
         let head = head(self, temperature);
         let scores = packed.scores(self, &head, hidden.as_ref(), want_entropy);
-        let scores = TokenScores {
-            logp: packed.per_token(&scores.logp),
-            entropy: scores.entropy.map(|entropy| packed.per_token(&entropy)),
-            saved: None,
-        };
-        (scores, hidden)
+        let scores = packed.per_token(&scores, &selection);
+        let scores = scores.map(|values| values.to_device(Device::Cpu));
+        (scores, hidden, selection)
     }
 
     /// Adds the MoE routing of a batch, packed by `pack`, to `router_stats`.
@@ -48,7 +58,7 @@ impl Model {
         pack: impl Fn(&TokenBatch, PrefixSharing) -> Packed,
         router_stats: &mut RouterStats,
     ) {
-        let packed = pack(rows, self.sharing()).on(self.device());
+        let (packed, _) = self.token_shard(pack(rows, self.sharing()), predicting);
         if !packed.is_empty() {
             let observers = Observers {
                 router_stats: Some(router_stats),
@@ -130,10 +140,14 @@ impl Packed {
         per_token.index_select(0, &self.distinct)
     }
 
-    /// Expands values of the distinct tokens to all tokens, on the host.
-    fn per_token(&self, distinct: &Tensor) -> Tensor {
-        distinct.index_select(0, &self.alike).to_device(Device::Cpu)
+    /// Expands the scores of this rank's distinct tokens to all tokens of the batch.
+    fn per_token(&self, distinct: &TokenScores, selection: &Selection) -> TokenScores {
+        distinct.map(|values| selection.gathered(&values.index_select(0, &self.alike)))
     }
+}
+
+fn predicting(packed: &Packed) -> Tensor {
+    packed.predicting.shallow_clone()
 }
 
 fn head(model: &Model, temperature: f64) -> LmHead<'_> {
@@ -153,27 +167,33 @@ pub(crate) struct Trunk {
     packed: Packed,
     /// The layers and their saved activations; none without tokens.
     layers: Option<(TrainExecutor, Activations)>,
-    indices: Tensor,
-    /// The residual at `indices`, `[indices, hidden]`; none except on the last stage.
+    pub(crate) selection: Selection,
+    /// The residual at the selected tokens, `[indices, hidden]`; none except on the last stage.
     residual: Option<Tensor>,
     /// The MoE routing of the whole minibatch, if this pass is one of its micro-batches.
     pub(crate) whole: Option<RouterStats>,
 }
 
 impl Trunk {
-    /// Runs the body over a packed batch and saves what backward needs.
-    pub(crate) fn forward(model: &Model, packed: Packed, indices: Tensor) -> Trunk {
+    /// Runs the body over this rank's tokens of a packed batch and saves what backward needs.
+    pub(crate) fn forward(
+        model: &Model,
+        packed: Packed,
+        selected: impl FnOnce(&Packed) -> Tensor,
+    ) -> Trunk {
+        let (packed, selection) = model.token_shard(packed, selected);
+        let indices = &selection.indices;
         let (mut layers, mut residual) = (None, None);
         if !packed.is_empty() {
-            let executor = TrainExecutor::reading(model, &packed, &indices);
+            let executor = TrainExecutor::reading(model, &packed, indices);
             let (all, saved) = executor.forward_saving(model);
-            residual = model.shard.is_last().then(|| all.index_select(0, &indices));
+            residual = model.shard.is_last().then(|| all.index_select(0, indices));
             layers = Some((executor, saved));
         }
         Trunk {
             packed,
             layers,
-            indices,
+            selection,
             residual,
             whole: None,
         }
@@ -187,11 +207,6 @@ impl Trunk {
     /// The MoE routing of its tokens; none without tokens.
     pub(crate) fn router_stats(&self) -> Option<&RouterStats> {
         Some(&self.layers.as_ref()?.1.router_stats)
-    }
-
-    /// The number of selected tokens.
-    pub(crate) fn selected(&self) -> i64 {
-        self.indices.size()[0]
     }
 
     /// Final hidden states of the selected tokens, `[indices, hidden]`; none except on the last stage.
@@ -212,7 +227,7 @@ impl Trunk {
             let shape = [self.packed.len(), model.config.hidden as i64];
             let kind = wide(residual.kind());
             Tensor::zeros(shape, (kind, residual.device()))
-                .index_add_(0, &self.indices, &d_chosen.to_kind(kind))
+                .index_add_(0, &self.selection.indices, &d_chosen.to_kind(kind))
                 .to_kind(residual.kind())
         });
         if let Some((executor, saved)) = self.layers {
@@ -230,8 +245,10 @@ impl Trunk {
 pub struct LivePass {
     temperature: f64,
     trunk: Trunk,
-    /// Scores of the distinct tokens.
+    /// Scores of this rank's distinct tokens.
     scores: TokenScores,
+    /// Scores of all tokens of the batch.
+    outputs: TokenScores,
     d_states: Option<Tensor>,
 }
 
@@ -244,9 +261,7 @@ impl LivePass {
 
     /// Runs the model over rows that [`Packed::rows`] has packed.
     pub fn of_packed(model: &Model, packed: Packed, temperature: f64, want_entropy: bool) -> Self {
-        let packed = packed.on(model.device());
-        let indices = packed.predicting.shallow_clone();
-        let trunk = Trunk::forward(model, packed, indices);
+        let trunk = Trunk::forward(model, packed, predicting);
         let mut head = head(model, temperature);
         if !model.groups.layout.recompute {
             head.kept = SIZES.kept_logits;
@@ -256,6 +271,7 @@ impl LivePass {
             .scores(model, &head, trunk.hidden(model).as_ref(), want_entropy);
         LivePass {
             temperature,
+            outputs: trunk.packed.per_token(&scores, &trunk.selection),
             trunk,
             scores,
             d_states: None,
@@ -270,17 +286,19 @@ impl LivePass {
 
     /// Log-probability of each response token, f32 at least, `[tokens]`.
     pub fn logp(&self) -> Tensor {
-        self.trunk.packed.per_token(&self.scores.logp)
+        self.outputs.logp.to_device(Device::Cpu)
     }
 
     /// The hidden state that predicts each token, on the model's device, `[tokens, hidden]`; none except on the last stage, or
-    /// without tokens.
+    /// without tokens. Collective over the context-parallel group.
     pub fn states(&self, model: &Model) -> Option<Tensor> {
-        self.trunk.hidden(model)
+        let hidden = self.trunk.hidden(model);
+        hidden.map(|own| self.trunk.selection.gathered(&own))
     }
 
     /// Sets the gradient of the loss with respect to [`LivePass::states`], if there is one.
     pub fn with_state_gradient(self, d_states: Option<Tensor>) -> Self {
+        let d_states = d_states.map(|all| self.trunk.selection.own(&all));
         LivePass { d_states, ..self }
     }
 
@@ -292,8 +310,8 @@ impl LivePass {
 
     /// Entropy at each response token, f32 `[tokens]`, where asked for.
     pub fn entropy(&self) -> Option<Tensor> {
-        let entropy = self.scores.entropy.as_ref();
-        entropy.map(|entropy| self.trunk.packed.per_token(entropy))
+        let entropy = self.outputs.entropy.as_ref();
+        entropy.map(|entropy| entropy.to_device(Device::Cpu))
     }
 
     /// Accumulates the gradient of `model`, which must be unchanged since the forward pass, given the gradients of the
@@ -310,12 +328,13 @@ impl LivePass {
             return;
         }
         let (kind, packed) = (wide(model.flat.kind()), &self.trunk.packed);
-        let on_device = |gradient: &Tensor| gradient.to_kind(kind).to_device(model.device());
         let summed = |gradient: &Tensor| {
-            self.scores
-                .logp
-                .zeros_like()
-                .index_add_(0, &packed.alike, &on_device(gradient))
+            let all = gradient.to_kind(kind).to_device(model.device());
+            self.scores.logp.zeros_like().index_add_(
+                0,
+                &packed.alike,
+                &self.trunk.selection.own(&all),
+            )
         };
         let (d_logp, d_entropy) = (summed(d_logp), d_entropy.map(summed));
         let d_hidden = self.trunk.hidden(model).map(|hidden| {
@@ -337,6 +356,14 @@ impl LivePass {
 }
 
 impl TokenScores {
+    fn map(&self, change: impl Fn(&Tensor) -> Tensor) -> TokenScores {
+        TokenScores {
+            logp: change(&self.logp),
+            entropy: self.entropy.as_ref().map(&change),
+            saved: None,
+        }
+    }
+
     /// Zeros for a stage other than the last, to which the last stage's scores are added.
     fn none(model: &Model, tokens: i64, want_entropy: bool) -> TokenScores {
         let like = (wide(model.flat.kind()), model.flat.device());

@@ -3,4 +3,5 @@
 pub(crate) mod language;
 pub(crate) mod pack;
 pub(crate) mod scalar;
+pub(crate) mod token_shard;
 pub(crate) mod whole_head;

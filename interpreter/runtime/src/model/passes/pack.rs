@@ -9,6 +9,7 @@ use rlhf_kernels::tree_attention::Branch;
 use tch::{Device, Tensor};
 
 use crate::batch::TokenBatch;
+use crate::model::passes::token_shard::TokenShard;
 
 /// The prefixes that packed sequences share.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -42,9 +43,38 @@ pub struct Packed {
     pub alike: Tensor,
     /// Leading tokens that an earlier micro-batch has too: the prompt of a split group. The MoE load-balancing loss skips them.
     pub repeated: usize,
+    /// Set if these are one rank's tokens of a larger batch, under context parallelism.
+    pub shard: Option<TokenShard>,
 }
 
 impl Packed {
+    /// A batch of input tokens with their positions, whose rows `predicting` predict `targets`.
+    pub(super) fn new(
+        (ids, positions): (&[i64], Vec<i64>),
+        branches: Vec<Branch>,
+        [predicting, targets]: [&[i64]; 2],
+    ) -> Packed {
+        let (mut known, mut distinct, mut alike) = (HashMap::new(), vec![], vec![]);
+        for (token, pair) in (0i64..).zip(predicting.iter().zip(targets)) {
+            alike.push(*known.entry(pair).or_insert_with(|| {
+                distinct.push(token);
+                distinct.len() as i64 - 1
+            }));
+        }
+        Packed {
+            ids: Tensor::from_slice(ids),
+            positions,
+            predicting: Tensor::from_slice(predicting),
+            targets: Tensor::from_slice(targets),
+            last: Tensor::from_slice::<i64>(&[]),
+            branches,
+            distinct: Tensor::from_slice(&distinct),
+            alike: Tensor::from_slice(&alike),
+            repeated: 0,
+            shard: None,
+        }
+    }
+
     /// Packs prompts with their responses. A prompt none of whose responses has a token is left out.
     pub fn rows(rows: &TokenBatch, sharing: PrefixSharing) -> Packed {
         let mut packing = Packing {
@@ -179,23 +209,10 @@ impl Packing {
     }
 
     fn finish(self) -> Packed {
-        let (mut known, mut distinct, mut alike) = (HashMap::new(), vec![], vec![]);
-        for (token, pair) in (0i64..).zip(self.predicting.iter().zip(&self.targets)) {
-            alike.push(*known.entry(pair).or_insert_with(|| {
-                distinct.push(token);
-                distinct.len() as i64 - 1
-            }));
-        }
+        let inputs = (&self.ids[..], self.positions);
         Packed {
-            repeated: 0,
-            ids: Tensor::from_slice(&self.ids),
-            positions: self.positions,
-            predicting: Tensor::from_slice(&self.predicting),
-            targets: Tensor::from_slice(&self.targets),
             last: Tensor::from_slice(&self.last),
-            branches: self.branches,
-            distinct: Tensor::from_slice(&distinct),
-            alike: Tensor::from_slice(&alike),
+            ..Packed::new(inputs, self.branches, [&self.predicting, &self.targets])
         }
     }
 }

@@ -7,6 +7,7 @@ use crate::model::ops::router::RouterStats;
 use crate::model::ops::wide;
 use crate::model::passes::language::Trunk;
 use crate::model::passes::pack::{Packed, PrefixSharing};
+use crate::model::passes::token_shard::Selection;
 use crate::model::{HeadKind, Model};
 
 /// The positions of a response that get a value.
@@ -65,23 +66,23 @@ impl ValuedStates {
 impl Model {
     /// Values at the wanted positions of each response, in batch order. Saves nothing for backward.
     pub fn values(&self, rows: &TokenBatch, states: ValuedStates) -> ScalarValues {
-        let packed = states.packed(rows, self.sharing()).on(self.device());
-        let indices = states.indices(&packed);
-        let values = self.apply_head(self.hidden(&packed, &indices), indices.size()[0]);
+        let packed = states.packed(rows, self.sharing());
+        let (packed, selection) = self.token_shard(packed, |packed| states.indices(packed));
+        let values = self.apply_head(self.hidden(&packed, &selection.indices), &selection);
         states.split(&values, rows.responses.len() as i64)
     }
 
-    /// Applies the head to `count` hidden states, in f32 at least; zeros on a stage without hidden states.
-    fn apply_head(&self, hidden: Option<Tensor>, count: i64) -> Tensor {
+    /// The values of all selected tokens, in f32 at least, given this rank's hidden states; zeros on a stage without any.
+    fn apply_head(&self, hidden: Option<Tensor>, selection: &Selection) -> Tensor {
         debug_assert_eq!(self.config.head, HeadKind::Scalar);
         let kind = wide(self.flat.kind());
-        match hidden {
+        selection.gathered(&match hidden {
             Some(hidden) => {
                 let weight = self.weights.head.to_kind(kind).view(-1);
                 hidden.to_kind(kind).mv(&weight)
             }
-            None => Tensor::zeros([count], (kind, self.flat.device())),
-        }
+            None => Tensor::zeros(selection.indices.size(), (kind, self.flat.device())),
+        })
     }
 }
 
@@ -107,10 +108,8 @@ impl ScalarPass {
         packed: Packed,
         states: ValuedStates,
     ) -> Self {
-        let packed = packed.on(model.device());
-        let indices = states.indices(&packed);
-        let trunk = Trunk::forward(model, packed, indices);
-        let values = model.apply_head(trunk.hidden(model), trunk.selected());
+        let trunk = Trunk::forward(model, packed, |packed| states.indices(packed));
+        let values = model.apply_head(trunk.hidden(model), &trunk.selection);
         ScalarPass {
             states,
             responses: rows.responses.len() as i64,
@@ -151,6 +150,7 @@ impl ScalarPass {
         let d_values = Tensor::cat(&parts, 0)
             .to_kind(kind)
             .to_device(model.device());
+        let d_values = trunk.selection.own(&d_values);
         let mut gradients = model.pass_gradients();
         let model: &Model = model;
         let d_hidden = trunk.hidden(model).map(|hidden| {

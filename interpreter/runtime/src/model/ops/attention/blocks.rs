@@ -10,6 +10,7 @@ use rlhf_kernels::tree_attention::Branch;
 use tch::kind::FLOAT_CPU;
 use tch::{Device, Tensor};
 
+use super::{first_query, keys_and_values};
 use crate::model::ops::wide;
 
 /// Most queries of a block along the sequence, which bounds the scores of a long response.
@@ -35,7 +36,7 @@ struct QueryBlock {
     kv_heads: i64,
     /// Query heads per KV head.
     group: i64,
-    /// Packed rows of the queries, `[count · queries]`; padding reads row 0.
+    /// Rows of the queries in `qkv`, `[count · queries]`; padding reads row 0.
     query_rows: Tensor,
     /// Packed rows of the keys, `[count · keys]`.
     key_rows: Tensor,
@@ -47,12 +48,18 @@ struct QueryBlock {
 
 impl BlockAttention {
     pub fn new(shape: &AttentionConfig, branches: &[Branch], device: Device) -> BlockAttention {
-        let mut blocks = vec![];
+        let (mut blocks, first) = (vec![], first_query(branches));
         for siblings in branches.chunk_by(|a, b| a.before == b.before) {
             let before = siblings[0].before.iter().cloned().flatten();
             let prefix: Vec<i64> = before.map(|row| row as i64).collect();
             let mut add = |spans: &[Range<i64>], queries| {
-                blocks.push(QueryBlock::new(shape, &prefix, spans, queries, device))
+                blocks.push(QueryBlock::new(
+                    shape,
+                    &prefix,
+                    (spans, first),
+                    queries,
+                    device,
+                ))
             };
             let mut short = vec![];
             for branch in siblings {
@@ -62,8 +69,8 @@ impl BlockAttention {
                     short.push(span);
                     continue;
                 }
-                for first in (0..len).step_by(QUERIES as usize) {
-                    add(std::slice::from_ref(&span), first..len.min(first + QUERIES));
+                for start in (0..len).step_by(QUERIES as usize) {
+                    add(std::slice::from_ref(&span), start..len.min(start + QUERIES));
                 }
             }
             short.sort_by_key(|span| span.start - span.end);
@@ -85,11 +92,16 @@ impl BlockAttention {
     }
 
     /// The output, `[tokens, heads · dim]`. Fills `saved` with the probabilities of small blocks.
-    pub fn forward(&self, qkv: &Tensor, mut saved: Option<&mut Vec<Option<Tensor>>>) -> Tensor {
+    pub fn forward(
+        &self,
+        qkv: &Tensor,
+        gathered: Option<&Tensor>,
+        mut saved: Option<&mut Vec<Option<Tensor>>>,
+    ) -> Tensor {
         let shape = [qkv.size()[0], self.shape.queries() as i64];
         let mut out = Tensor::empty(shape, (qkv.kind(), qkv.device()));
         for block in &self.blocks {
-            let [q, k, v] = block.gather(&self.shape, qkv);
+            let [q, k, v] = block.gather(&self.shape, qkv, gathered);
             let probabilities = self.scores(block, &q, &k).softmax(-1, q.kind());
             block.scatter(&mut out, &probabilities.bmm(&v));
             if let Some(saved) = &mut saved {
@@ -100,30 +112,32 @@ impl BlockAttention {
     }
 
     /// The log-sum-exp of the scores, `[tokens, heads]`.
-    pub fn lse(&self, qkv: &Tensor) -> Tensor {
+    pub fn lse(&self, qkv: &Tensor, gathered: Option<&Tensor>) -> Tensor {
         let shape = [qkv.size()[0], self.shape.heads as i64];
         let mut lse = Tensor::empty(shape, (wide(qkv.kind()), qkv.device()));
         for block in &self.blocks {
-            let [q, k, _] = block.gather(&self.shape, qkv);
+            let [q, k, _] = block.gather(&self.shape, qkv, gathered);
             block.scatter(&mut lse, &self.scores(block, &q, &k).logsumexp(-1, true));
         }
         lse
     }
 
-    /// The gradient of `qkv`, given those of the output and of the log-sum-exp.
+    /// The gradients of `qkv` and of the gathered keys and values, given those of the output and of the log-sum-exp.
     pub fn backward(
         &self,
         qkv: &Tensor,
+        gathered: Option<&Tensor>,
         saved: &[Option<Tensor>],
         d_out: &Tensor,
         d_lse: Option<&Tensor>,
-    ) -> Tensor {
+    ) -> (Tensor, Option<Tensor>) {
         let (shape, queries) = (&self.shape, self.shape.queries() as i64);
         let d_qkv = Tensor::zeros(qkv.size(), (qkv.kind(), qkv.device()));
         let mut d_q = d_qkv.narrow(1, 0, queries);
-        let mut d_kv = d_qkv.narrow(1, queries, 2 * shape.keys() as i64);
+        let d_gathered = gathered.map(Tensor::zeros_like);
+        let mut d_kv = keys_and_values(shape, &d_qkv, d_gathered.as_ref());
         for (block, saved) in self.blocks.iter().zip(saved) {
-            let [q, k, v] = block.gather(shape, qkv);
+            let [q, k, v] = block.gather(shape, qkv, gathered);
             let probabilities = match saved {
                 Some(saved) => saved.shallow_clone(),
                 None => self.scores(block, &q, &k).softmax(-1, q.kind()),
@@ -150,7 +164,7 @@ impl BlockAttention {
             let pair = Tensor::cat(&[d_scores.transpose(-2, -1).bmm(&q), d_v].map(by_token), 1);
             let _ = d_kv.index_add_(0, &block.key_rows, &pair.to_kind(qkv.kind()));
         }
-        d_qkv
+        (d_qkv, d_gathered)
     }
 
     /// Scaled, soft-capped and masked scores.
@@ -173,11 +187,12 @@ impl BlockAttention {
 }
 
 impl QueryBlock {
-    /// The tokens `within` each span as queries, which see `prefix` and their span up to themselves.
+    /// The tokens `within` each span as queries, which see `prefix` and their span up to themselves. `first` is the row of the
+    /// batch's first query among the keys.
     fn new(
         shape: &AttentionConfig,
         prefix: &[i64],
-        spans: &[Range<i64>],
+        (spans, first): (&[Range<i64>], i64),
         within: Range<i64>,
         device: Device,
     ) -> QueryBlock {
@@ -190,11 +205,12 @@ impl QueryBlock {
         for span in spans {
             let row = |i: i64| Some(span.start + i).filter(|row| *row < span.end);
             for i in within.clone() {
-                row(i)
+                let query = row(i).map(|row| row - first);
+                query
                     .map_or(&mut padded, |_| &mut real)
                     .push(query_rows.len() as i64);
-                real_rows.extend(row(i));
-                query_rows.push(row(i).unwrap_or(0));
+                real_rows.extend(query);
+                query_rows.push(query.unwrap_or(0));
             }
             // Padding among the keys comes after every real query, where the mask hides it.
             let own = (0..within.end).map(|i| row(i).unwrap_or(0));
@@ -222,12 +238,15 @@ impl QueryBlock {
     }
 
     /// Queries `[count · kv_heads, group · queries, dim]`, then keys and values `[count · kv_heads, keys, dim]`, in f32 at least.
-    fn gather(&self, shape: &AttentionConfig, qkv: &Tensor) -> [Tensor; 3] {
+    fn gather(
+        &self,
+        shape: &AttentionConfig,
+        qkv: &Tensor,
+        gathered: Option<&Tensor>,
+    ) -> [Tensor; 3] {
         let (queries, keys) = (shape.queries() as i64, shape.keys() as i64);
         let q = self.by_head(&qkv.narrow(1, 0, queries).index_select(0, &self.query_rows));
-        let kv = qkv
-            .narrow(1, queries, 2 * keys)
-            .index_select(0, &self.key_rows);
+        let kv = keys_and_values(shape, qkv, gathered).index_select(0, &self.key_rows);
         let by_head = |part: i64| {
             let rows = kv.narrow(1, part * keys, keys).to_kind(wide(kv.kind()));
             let heads = rows

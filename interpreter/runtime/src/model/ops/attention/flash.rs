@@ -14,6 +14,7 @@ use rlhf_kernels::flash::{Saved, Sequences};
 use rlhf_kernels::tree_attention::Branch;
 use tch::{Device, Kind, Tensor};
 
+use super::{first_query, keys_and_values};
 use crate::model::ops::expect_kernel;
 
 /// Tokens for each key that may be copied. A few copies cost less than a second call, which reads and writes every query again,
@@ -32,7 +33,7 @@ pub(super) struct FlashAttention {
 #[derive(Debug)]
 struct FlashCall {
     sequences: Sequences,
-    /// Packed rows of the queries.
+    /// Rows of the queries in `qkv`.
     queries: Range<i64>,
     keys: KeyRows,
 }
@@ -55,29 +56,36 @@ struct Sequence {
 type Run = (Range<usize>, usize);
 
 impl FlashAttention {
-    /// Plans the calls. In packed order the queries already lie sequence after sequence.
-    pub fn new(shape: AttentionConfig, branches: &[Branch], device: Device) -> FlashAttention {
+    /// Plans the calls over `keys` rows of keys. In packed order the queries already lie sequence after sequence.
+    pub fn new(
+        shape: AttentionConfig,
+        branches: &[Branch],
+        keys: usize,
+        device: Device,
+    ) -> FlashAttention {
         let [causal, shared] = sequences(branches, shape.window.unwrap_or(usize::MAX));
-        let tokens = branches.last().map_or(0, |branch| branch.tokens.end);
         let mut held = causal.first().map_or(0, |first| first.keys.len());
         let chunks = causal.chunk_by(|_, next| {
-            let fits = held + next.keys.len() <= tokens + tokens / TOKENS_PER_COPY;
+            let fits = held + next.keys.len() <= keys + keys / TOKENS_PER_COPY;
             held = next.keys.len() + if fits { held } else { 0 };
             fits
         });
         let masked = |lengths: &[_]| Sequences::new(lengths, shape.scale, shape.window, device);
         let unmasked = |lengths: &[_]| Sequences::unmasked(lengths, shape.scale, device);
+        let first = first_query(branches);
         FlashAttention {
-            causal: Vec::from_iter(chunks.map(|chunk| FlashCall::new(chunk, masked, device))),
-            shared: (!shared.is_empty()).then(|| FlashCall::new(&shared, unmasked, device)),
+            causal: Vec::from_iter(
+                chunks.map(|chunk| FlashCall::new(chunk, first, masked, device)),
+            ),
+            shared: (!shared.is_empty()).then(|| FlashCall::new(&shared, first, unmasked, device)),
             shape,
         }
     }
 
     /// The output and its log-sum-exp, for at least one token.
-    pub fn forward(&self, qkv: &Tensor) -> Saved {
+    pub fn forward(&self, qkv: &Tensor, gathered: Option<&Tensor>) -> Saved {
         let attend = |call: &FlashCall| {
-            let [q, k, v] = self.parts(call, qkv);
+            let [q, k, v] = self.parts(call, qkv, gathered);
             expect_kernel(call.sequences.forward(&q, &k, &v))
         };
         let all = Saved::concat(self.causal.iter().map(attend).collect());
@@ -87,31 +95,33 @@ impl FlashAttention {
         all
     }
 
-    /// The gradient of `qkv`, given those of the output and of the log-sum-exp.
+    /// The gradients of `qkv` and of the gathered keys and values, given those of the output and of the log-sum-exp.
     pub fn backward(
         &self,
         qkv: &Tensor,
+        gathered: Option<&Tensor>,
         saved: &Saved,
         d_out: &Tensor,
         d_lse: Option<&Tensor>,
-    ) -> Tensor {
+    ) -> (Tensor, Option<Tensor>) {
         let gradients = |call: &FlashCall| {
-            let ([q, k, v], saved) = (self.parts(call, qkv), saved.rows(&call.queries));
+            let ([q, k, v], saved) = (self.parts(call, qkv, gathered), saved.rows(&call.queries));
             let d_out = rows(d_out, &call.queries).reshape_as(&q);
             let d_lse = d_lse.map(|d_lse| rows(d_lse, &call.queries));
             call.sequences
                 .backward(&d_out, d_lse.as_ref(), [&q, &k, &v], &saved)
                 .map(|gradient| gradient.flatten(1, 2))
         };
-        if let ([only], None) = (&self.causal[..], &self.shared)
+        if let ([only], None, None) = (&self.causal[..], &self.shared, gathered)
             && matches!(only.keys, KeyRows::Consecutive(_))
         {
-            return Tensor::cat(&gradients(only), 1);
+            return (Tensor::cat(&gradients(only), 1), None);
         }
         let (queries, pair) = (self.shape.queries() as i64, 2 * self.shape.keys() as i64);
         let d_qkv = Tensor::empty_like(qkv);
         // Hundreds of branches may add to one row, too many for bf16.
-        let mut d_kv = Tensor::zeros([qkv.size()[0], pair], (Kind::Float, qkv.device()));
+        let keys = gathered.unwrap_or(qkv).size()[0];
+        let mut d_kv = Tensor::zeros([keys, pair], (Kind::Float, qkv.device()));
         for (index, call) in self.causal.iter().chain(&self.shared).enumerate() {
             let [d_q, d_k, d_v] = gradients(call);
             let mut d_queries = rows(&d_qkv, &call.queries).narrow(1, 0, queries);
@@ -126,15 +136,18 @@ impl FlashAttention {
                 KeyRows::Gathered(keys) => d_kv.index_add_(0, keys, &both.to_kind(Kind::Float)),
             };
         }
+        if gathered.is_some() {
+            return (d_qkv, Some(d_kv));
+        }
         d_qkv.narrow(1, queries, pair).copy_(&d_kv);
-        d_qkv
+        (d_qkv, None)
     }
 
     /// Queries, keys and values of a call, `[rows, heads, dim]`: strided views, unless the keys are gathered.
-    fn parts(&self, call: &FlashCall, qkv: &Tensor) -> [Tensor; 3] {
+    fn parts(&self, call: &FlashCall, qkv: &Tensor, gathered: Option<&Tensor>) -> [Tensor; 3] {
         let (queries, keys) = (self.shape.queries() as i64, self.shape.keys() as i64);
         let q = rows(qkv, &call.queries).narrow(1, 0, queries);
-        let kv = qkv.narrow(1, queries, 2 * keys);
+        let kv = keys_and_values(&self.shape, qkv, gathered);
         let kv = match &call.keys {
             KeyRows::Consecutive(keys) => rows(&kv, keys),
             KeyRows::Gathered(keys) => kv.index_select(0, keys),
@@ -145,8 +158,14 @@ impl FlashAttention {
 }
 
 impl FlashCall {
-    /// A call over sequences with consecutive queries and at least one key in all. `mask` gets their lengths.
-    fn new(all: &[Sequence], mask: impl Fn(&[(i64, i64)]) -> Sequences, device: Device) -> Self {
+    /// A call over sequences with consecutive queries and at least one key in all. `mask` gets their lengths, and `first` is the
+    /// row of the batch's first query among the keys.
+    fn new(
+        all: &[Sequence],
+        first: i64,
+        mask: impl Fn(&[(i64, i64)]) -> Sequences,
+        device: Device,
+    ) -> Self {
         let lengths = all
             .iter()
             .map(|one| (one.queries.len() as i64, one.keys.len() as i64));
@@ -155,7 +174,8 @@ impl FlashCall {
         let consecutive = keys[0]..keys[0] + keys.len() as i64;
         FlashCall {
             sequences: mask(&Vec::from_iter(lengths)),
-            queries: all[0].queries.start as i64..all[all.len() - 1].queries.end as i64,
+            queries: all[0].queries.start as i64 - first
+                ..all[all.len() - 1].queries.end as i64 - first,
             keys: if keys.iter().copied().eq(consecutive.clone()) {
                 KeyRows::Consecutive(consecutive)
             } else {
@@ -188,7 +208,7 @@ fn sequences(branches: &[Branch], window: usize) -> [Vec<Sequence>; 2] {
     for (i, branch) in branches.iter().enumerate() {
         // A branch that goes on from the token before it, as a prompt's first response does, extends that token's sequence.
         let continues = branch.before.last().is_some_and(|parent| {
-            parent.end == branch.tokens.start && skipped[i - 1] == skipped[i]
+            i > 0 && parent.end == branch.tokens.start && skipped[i - 1] == skipped[i]
         });
         if let Some(last) = causal.last_mut().filter(|_| continues) {
             last.queries.end = branch.tokens.end;

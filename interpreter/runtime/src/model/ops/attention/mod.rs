@@ -1,6 +1,7 @@
 //! Causal attention over packed tokens that share prefixes, with its gradient: output gate, QK norm, RoPE, softmax.
 //!
-//! The softmax runs in a kernel on CPUs, in FlashAttention on GPUs, and in plain libtorch ops where neither applies.
+//! The softmax runs in a kernel on CPUs, in FlashAttention on GPUs, and in plain libtorch ops where neither applies. Under
+//! context parallelism it reads the keys and values of all ranks, which are all-gathered.
 
 mod blocks;
 mod flash;
@@ -15,6 +16,7 @@ use tch::{Device, Kind, Tensor};
 use crate::model::ops::Mode;
 use crate::model::ops::linear::{GradBuffer, Weight};
 use crate::model::ops::rope::RopeTables;
+use crate::model::parallel::context_parallel::ContextParallel;
 use crate::model::{Model, PrefixSharing};
 use blocks::BlockAttention;
 use flash::FlashAttention;
@@ -24,6 +26,7 @@ use flash::FlashAttention;
 pub(crate) struct PackedAttention {
     pub shape: AttentionConfig,
     backend: AttentionBackend,
+    context: Option<ContextParallel>,
 }
 
 #[derive(Debug)]
@@ -38,6 +41,8 @@ enum AttentionBackend {
 pub(crate) struct SavedAttention {
     /// Queries, keys and values after QK norm and RoPE.
     pub qkv: Tensor,
+    /// The keys and values of all context-parallel ranks. The backward pass gathers them again if they were freed.
+    pub gathered: Option<Tensor>,
     unnormed: Option<qk_norm::Unnormed>,
     /// The sigmoids of the output gates, and the gated output.
     gates: Option<[Tensor; 2]>,
@@ -48,13 +53,17 @@ pub(crate) struct SavedAttention {
 }
 
 impl PackedAttention {
+    /// With a `context`, the rows of `branches` are gathered rows, and their tokens are this rank's.
     pub fn new(
         shape: AttentionConfig,
         branches: &[Branch],
+        context: Option<&ContextParallel>,
         (kind, device): (Kind, Device),
     ) -> PackedAttention {
         let backend = if has_flash(shape.cap, shape.dim, kind, device) {
-            AttentionBackend::Flash(FlashAttention::new(shape, branches, device))
+            let own = branches.last().map_or(0, |branch| branch.tokens.end);
+            let keys = context.map_or(own, |context| context.rows() as usize);
+            AttentionBackend::Flash(FlashAttention::new(shape, branches, keys, device))
         } else if device == Device::Cpu
             && kind != Kind::Double
             && FastPath::FlashAttention.is_enabled()
@@ -64,7 +73,11 @@ impl PackedAttention {
         } else {
             AttentionBackend::Blocks(BlockAttention::new(&shape, branches, device))
         };
-        PackedAttention { shape, backend }
+        PackedAttention {
+            shape,
+            backend,
+            context: context.cloned(),
+        }
     }
 
     /// The output `[tokens, heads · dim]` and, if the op asks for it, the log-sum-exp. It may overwrite `projected`.
@@ -86,20 +99,21 @@ impl PackedAttention {
             qkv = Tensor::cat(&[queries.flatten(1, 2), rest], 1);
         }
         let unnormed = qk_norm::forward(op, params, rope, &mut qkv, mode);
+        let gathered = self.all_gather(&qkv);
         let (mut flash, mut probabilities) = (None, vec![]);
         let (mut out, lse) = cached(&qkv).unwrap_or_else(|| match &self.backend {
             AttentionBackend::Kernel(kernel) => {
-                let (out, lse) = kernel.forward(&qkv);
+                let (out, lse) = kernel.forward(&qkv, gathered.as_ref());
                 (out, op.lse.and(Some(lse)))
             }
             AttentionBackend::Flash(plan) => {
-                let saved = flash.insert(plan.forward(&qkv));
+                let saved = flash.insert(plan.forward(&qkv, gathered.as_ref()));
                 (saved.out.flatten(1, 2), op.lse.map(|_| saved.lse()))
             }
             AttentionBackend::Blocks(blocks) => {
                 let saved = (mode == Mode::Training).then_some(&mut probabilities);
-                let out = blocks.forward(&qkv, saved);
-                (out, op.lse.map(|_| blocks.lse(&qkv)))
+                let out = blocks.forward(&qkv, gathered.as_ref(), saved);
+                (out, op.lse.map(|_| blocks.lse(&qkv, gathered.as_ref())))
             }
         });
         let gates = gates.map(|gates| {
@@ -108,6 +122,7 @@ impl PackedAttention {
         });
         let saved = SavedAttention {
             qkv,
+            gathered,
             unnormed,
             gates,
             flash,
@@ -132,17 +147,23 @@ impl PackedAttention {
             d_gates
         });
         let (qkv, d_lse) = (&saved.qkv, d_lse.as_ref());
-        let mut d_qkv = match &self.backend {
-            AttentionBackend::Kernel(kernel) => kernel.backward(qkv, &d_out, d_lse),
+        let kept = saved.gathered.as_ref().map(Tensor::shallow_clone);
+        let gathered = kept.or_else(|| self.all_gather(qkv));
+        let gathered = gathered.as_ref();
+        let (mut d_qkv, d_gathered) = match &self.backend {
+            AttentionBackend::Kernel(kernel) => kernel.backward(qkv, gathered, &d_out, d_lse),
             AttentionBackend::Flash(flash) => {
                 let saved = saved.flash.as_ref().expect("its forward pass saves it");
-                flash.backward(qkv, saved, &d_out, d_lse)
+                flash.backward(qkv, gathered, saved, &d_out, d_lse)
             }
             AttentionBackend::Blocks(blocks) => {
-                blocks.backward(qkv, &saved.probabilities, &d_out, d_lse)
+                blocks.backward(qkv, gathered, &saved.probabilities, &d_out, d_lse)
             }
         };
         drop(d_out);
+        if let Some((context, d_gathered)) = self.context.as_ref().zip(d_gathered) {
+            context.reduce_scatter(&d_gathered, &mut keys_and_values(&self.shape, &d_qkv, None));
+        }
         qk_norm::backward(
             op,
             (params, grads),
@@ -165,6 +186,12 @@ impl PackedAttention {
             to.copy_(&part.reshape_as(&to));
         }
         d_projected
+    }
+
+    /// The keys and values of all ranks under context parallelism, `[gathered rows, 2 · kv_heads · dim]`.
+    fn all_gather(&self, qkv: &Tensor) -> Option<Tensor> {
+        let context = self.context.as_ref()?;
+        Some(context.all_gather(&keys_and_values(&self.shape, qkv, None)))
     }
 }
 
@@ -197,6 +224,19 @@ pub(crate) fn gated_parts(shape: &AttentionConfig, projected: &Tensor) -> [Tenso
 pub(crate) fn queries_and_keys(shape: &AttentionConfig, qkv: &Tensor) -> [Tensor; 2] {
     let (queries, keys) = (shape.queries() as i64, shape.keys() as i64);
     [qkv.narrow(1, 0, queries), qkv.narrow(1, queries, keys)]
+}
+
+/// The keys and values that the queries of `qkv` attend to: those that were gathered, or else a view of its own.
+fn keys_and_values(shape: &AttentionConfig, qkv: &Tensor, gathered: Option<&Tensor>) -> Tensor {
+    let own = || qkv.narrow(1, shape.queries() as i64, 2 * shape.keys() as i64);
+    gathered.map_or_else(own, Tensor::shallow_clone)
+}
+
+/// The row of the first query among the keys.
+fn first_query(branches: &[Branch]) -> i64 {
+    branches
+        .first()
+        .map_or(0, |branch| branch.tokens.start as i64)
 }
 
 /// The heads of one attention layer, as the kernels take them.
