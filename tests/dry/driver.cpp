@@ -103,6 +103,18 @@ CUresult cuLaunchKernel(CUfunction function, unsigned grid_x, unsigned grid_y, u
     return CUDA_SUCCESS;
 }
 
+// Asynchronous copies. Only offloaded optimizer state takes them; the host's side stays untouched, and so takes no memory.
+
+CUresult cuMemcpyHtoDAsync(CUdeviceptr, const void *, size_t bytes, CUstream) {
+    log::count({.bytes_to_device = int64_t(bytes)});
+    return CUDA_SUCCESS;
+}
+
+CUresult cuMemcpyDtoHAsync(void *, CUdeviceptr, size_t bytes, CUstream) {
+    log::count({.bytes_to_host = int64_t(bytes)});
+    return CUDA_SUCCESS;
+}
+
 // Streams and events.
 
 CUresult cuStreamCreate(CUstream *stream, unsigned) { return answer(stream, new_handle()); }

@@ -142,13 +142,9 @@ impl Copies {
         late.any(|copy| source(copy) != Some(copy.mesh.ranks()))
     }
 
-    /// Whether a call needs the offloaded part of a copy.
-    pub fn needs_reload(&self, id: CopyId, trains: bool) -> bool {
-        match self.get(id).mesh.layout.offload {
-            None => false,
-            Some(Offload::Host) => true,
-            Some(Offload::Optimizer) => trains,
-        }
+    /// Whether a copy is on the host between its uses. Offloaded optimizer state stays there, and needs no instruction.
+    pub fn is_offloaded(&self, id: CopyId) -> bool {
+        self.get(id).mesh.layout.offload == Some(Offload::Host)
     }
 }
 

@@ -37,7 +37,7 @@ pub struct Layout {
     pub decode: Option<usize>,
     /// Activation checkpointing: activations are recomputed in the backward pass.
     pub recompute: bool,
-    /// State that is offloaded between calls.
+    /// State that is offloaded.
     pub offload: Option<Offload>,
 }
 
@@ -49,13 +49,13 @@ fn is_one(size: &usize) -> bool {
     *size == 1
 }
 
-/// State that is kept in host memory while no call needs it.
+/// State that is kept in host memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Offload {
-    /// The model's weights: `offload: host`.
+    /// The model's weights and training state, between the calls that need them: `offload: host`.
     Host,
-    /// The optimizer's state: `offload: optimizer`.
+    /// The optimizer's state, which each step takes through the device in buckets: `offload: optimizer`.
     Optimizer,
 }
 

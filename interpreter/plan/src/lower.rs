@@ -291,7 +291,9 @@ impl<'g> Lowering<'g> {
         let mut before: Vec<Vec<CopyId>> = vec![vec![]; list.len()];
         let mut after = before.clone();
         for copy in (0..self.copies.all.len()).map(|c| CopyId(c as u32)) {
-            if !self.copies.get(copy).mesh.ranks().contains(&rank) {
+            if !self.copies.is_offloaded(copy)
+                || !self.copies.get(copy).mesh.ranks().contains(&rank)
+            {
                 continue;
             }
             let uses = |i: &Instruction| self.uses(i, copy);
@@ -316,17 +318,14 @@ impl<'g> Lowering<'g> {
         all
     }
 
-    /// Whether an instruction needs the offloaded part of a copy.
+    /// Whether an instruction reads or changes a copy.
     fn uses(&self, instruction: &Instruction, copy: CopyId) -> bool {
         match instruction {
             Instruction::Call(id) => {
-                let trains = matches!(self.graph.dag.node(*id).kind, NodeKind::Train(_));
                 let reads = [self.copies.of.get(&id.0), self.copies.toward.get(&id.0)];
-                reads.contains(&Some(&copy)) && self.copies.needs_reload(copy, trains)
+                reads.contains(&Some(&copy))
             }
-            Instruction::Reallocate { from, to } => {
-                (*from == copy || *to == copy) && self.copies.needs_reload(copy, false)
-            }
+            Instruction::Reallocate { from, to } => *from == copy || *to == copy,
             _ => false,
         }
     }

@@ -190,11 +190,7 @@ impl<'a> DryRun<'a> {
                 }
                 self.has[rank][node.0 as usize] = true;
             }
-            Instruction::Offload(copy) => {
-                // The optimizer state may be offloaded while other calls read the weights.
-                let layout = self.programs[rank].copy(copy).mesh.layout;
-                self.offloaded[rank][copy.0 as usize] = layout.offload == Some(Offload::Host);
-            }
+            Instruction::Offload(copy) => self.offloaded[rank][copy.0 as usize] = true,
             Instruction::Reload(copy) => self.offloaded[rank][copy.0 as usize] = false,
             Instruction::Call(_) | Instruction::Reallocate { .. } => {
                 let group = self.group(instruction, rank);

@@ -45,6 +45,8 @@ pub struct Sizes {
     pub expert_capacity: usize,
     /// Elements of a gradient bucket in an all-reduce.
     pub bucket: i64,
+    /// Parameters whose offloaded optimizer state is copied to the GPU at a time.
+    pub optimizer_bucket: i64,
     /// Tokens of a chunk at least, where context-parallel ranks divide a sequence on its own: a tile of FlashAttention.
     pub context_chunk: usize,
     /// Tokens of a KV page, in place of the device's choice. CPU kernels keep their layout, and only the scheduler counts so.
@@ -72,6 +74,7 @@ const REAL: Sizes = Sizes {
     torch_gemm_above: 1024,
     expert_capacity: 2,
     bucket: 1 << 25,
+    optimizer_bucket: 1 << 24,
     context_chunk: 128,
     page: None,
     cached_sequences: f64::INFINITY,
@@ -96,6 +99,7 @@ const SMALL: Sizes = Sizes {
     torch_gemm_above: 12,
     expert_capacity: 1,
     bucket: 1000,
+    optimizer_bucket: 1001,
     context_chunk: 1,
     page: Some(2),
     cached_sequences: 1.5,

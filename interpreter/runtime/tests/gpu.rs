@@ -17,7 +17,7 @@ use rlhf_comm::nccl::Nccl;
 use rlhf_comm::recorded::{Call, Recorded};
 use rlhf_kernels::{FastPath, cuda};
 use rlhf_plan::job;
-use rlhf_plan::layout::{Layout, Mesh};
+use rlhf_plan::layout::{Layout, Mesh, Offload};
 use rlhf_runtime::batch::TokenBatch;
 use rlhf_runtime::device::first;
 use rlhf_runtime::generate::{
@@ -25,7 +25,8 @@ use rlhf_runtime::generate::{
     generate, slow_path,
 };
 use rlhf_runtime::model::{
-    AdamW, BaseFormat, Dtype, HeadKind, LivePass, LoraConfig, Model, ModelPart, WeightInit,
+    AdamW, BaseFormat, Dtype, HeadKind, LivePass, LoraConfig, Model, ModelPart, MomentFormat,
+    WeightInit,
 };
 use tch::{Device, Kind, Tensor};
 
@@ -305,6 +306,52 @@ fn context_parallel_flash_attention_is_that_of_one_gpu() -> Outcome {
         }
         let off = relative(&sum, &gradient);
         assert!(off < 0.05, "{name}: gradient {off}");
+    }
+    Ok(())
+}
+
+#[test]
+fn an_optimizer_on_the_host_takes_the_steps_of_one_on_the_gpu() -> Outcome {
+    let test = "an_optimizer_on_the_host_takes_the_steps_of_one_on_the_gpu";
+    if !process::has_gpu(test, &[("RLHF_TEST_SIZES", "small")]) {
+        return Ok(());
+    }
+    first(job::DeviceType::Cuda)?;
+    let trained = |dtype, moments, offload| -> Result<_, Box<dyn std::error::Error>> {
+        let mut part = on(GPU);
+        part.groups.layout.offload = offload;
+        let mut model = model_with("qwen2", dtype, part, &[])?;
+        let mut adamw = AdamW::with_moments(&model, (0.9, 0.95), 1e-4, 0.1, moments);
+        // Each row has one term of the embedding's gradient, so that no sum depends on its order.
+        let rows = TokenBatch {
+            responses: vec![vec![3, 4, 5]],
+            ..TokenBatch::unanswered(vec![[1, 2].into()])
+        };
+        for _ in 0..3 {
+            let live = LivePass::forward(&model, &rows, 1.0, false);
+            let d_logp = live.logp().cos();
+            live.backward(&mut model, &d_logp, None);
+            adamw.step(&mut model, 1e-2, Some(1.0));
+        }
+        let mut state = Vec::from(adamw.moments());
+        state.extend(adamw.master().map(Tensor::shallow_clone));
+        assert!(offload.is_none() || state.iter().all(|all| all.device() == Device::Cpu));
+        state.push(model.flat().shallow_clone());
+        Ok(Vec::from_iter(
+            state.iter().map(|all| all.to_device(Device::Cpu)),
+        ))
+    };
+    for (dtype, moments) in [
+        (Dtype::Bf16, MomentFormat::Full),
+        (Dtype::Bf16, MomentFormat::Bytes),
+        (Dtype::F32, MomentFormat::Full),
+    ] {
+        let ours = trained(dtype, moments, Some(Offload::Optimizer))?;
+        assert!(ours[0].numel() > 4 * 1001, "buckets reuse their memory");
+        assert!(
+            ours == trained(dtype, moments, None)?,
+            "{dtype:?} {moments:?}"
+        );
     }
     Ok(())
 }

@@ -88,7 +88,8 @@ impl Variant {
                     first: Out::of(first)?,
                     second: Out::of(second)?,
                 };
-                let squares = Tensor::from_slice(&[norm * norm]).to_device(gradient.device());
+                // A copy from the host would wait for the GPU.
+                let squares = Tensor::full([1], norm * norm, (Kind::Double, gradient.device()));
                 let (squares, gradient) = (Span::of(&squares)?, Span::of(gradient)?);
                 return rule.step_on_gpu(machine, count, squares, gradient, state);
             }

@@ -23,6 +23,7 @@ pub mod nvtx;
 mod pinned;
 mod pool;
 pub(crate) mod sources;
+mod staging;
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;

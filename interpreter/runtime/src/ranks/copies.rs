@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, HashMap};
 
 use rlhf_comm::World;
 use rlhf_lang::graph::{Lora, ModelId, NodeId, NodeKind};
-use rlhf_plan::layout::{Mesh, Offload};
+use rlhf_plan::layout::Mesh;
 use rlhf_plan::program::{CopyId, Instruction};
 use tch::{Device, Tensor};
 
@@ -218,7 +218,7 @@ impl<'a> WeightCopies<'a> {
         Ok(())
     }
 
-    /// Offloads to the host what the plan says of a copy: the optimizer, or everything. Does nothing on a CPU.
+    /// Offloads a copy to the host, with its training state. Does nothing on a CPU.
     pub fn offload(&mut self, id: CopyId) -> Result<()> {
         self.place(id, Device::Cpu)
     }
@@ -229,7 +229,6 @@ impl<'a> WeightCopies<'a> {
     }
 
     fn place(&mut self, id: CopyId, device: Device) -> Result<()> {
-        let whole = self.setup.program.copy(id).mesh.layout.offload == Some(Offload::Host);
         let follows =
             |i: &Instruction| matches!(i, Instruction::Reallocate { to, .. } if *to == id);
         let follows = self.setup.program.instructions().any(follows);
@@ -238,11 +237,9 @@ impl<'a> WeightCopies<'a> {
         if let Some(optimizer) = &mut local.optimizer {
             optimizer.place(device);
         }
-        if whole {
-            local.model.place(device, changed);
-            if let Some(average) = &mut local.average {
-                average.place(device);
-            }
+        local.model.place(device, changed);
+        if let Some(average) = &mut local.average {
+            average.place(device);
         }
         Ok(())
     }

@@ -5,6 +5,7 @@ use std::path::Path;
 use rlhf_checkpoint::continuation::Continuation;
 use rlhf_lang::graph::{self, Base, Dtype, Graph, Init, ModelId, ModelKind, NodeKind};
 use rlhf_plan::job::{Event, Job};
+use rlhf_plan::layout::Offload;
 use rlhf_plan::program::CopyId;
 
 use super::copies::{LocalCopy, WeightCopies};
@@ -136,7 +137,7 @@ impl WeightCopies<'_> {
                 restore(id, &part, &mut local)?;
             }
             self.put(id, local);
-            if copy.mesh.layout.offload.is_some() {
+            if copy.mesh.layout.offload == Some(Offload::Host) {
                 // The next model may need its memory.
                 self.offload(id)?;
             }

@@ -1,13 +1,18 @@
 //! AdamW (Loshchilov and Hutter, 2019, arXiv:1711.05101) over a model's flat buffer, or its adapters'.
 
+use std::ops::Range;
+
 use rlhf_kernels::adamw::{AdamW as Rule, Buffers, bytes};
+use rlhf_kernels::cuda::gpu;
+use rlhf_plan::layout::Offload;
 use tch::{Device, Kind, Tensor};
 
 use crate::fault::Result;
 use crate::model::ops::{expect_kernel, variant, wide};
-use crate::model::params::gradients;
+use crate::model::params::gradients::UpdateRange;
 use crate::model::params::offload::OffloadBuffer;
 use crate::model::{Buffer, Model};
+use crate::sizes::SIZES;
 
 /// Storage format of the Adam moments.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -21,6 +26,8 @@ pub enum MomentFormat {
 /// AdamW state: moments in f32 or 8 bits, and f32 master weights for a bf16 model. Under ZeRO it covers this rank's shard.
 ///
 /// Weight decay is decoupled and applies to every parameter, norms and biases included.
+///
+/// With `offload: optimizer` the state is in pinned host memory throughout, and a step takes it through the GPU in buckets.
 #[derive(Debug)]
 pub struct AdamW {
     betas: (f64, f64),
@@ -30,7 +37,9 @@ pub struct AdamW {
     first: Tensor,
     second: Tensor,
     master: Option<Tensor>,
-    /// Pinned host buffers for offloading the moments and master weights between steps.
+    /// The GPU that updates the state, if that stays on the host.
+    updated_on: Option<usize>,
+    /// Pinned host buffers of the moments and master weights.
     offload_buffers: [OffloadBuffer; 3],
 }
 
@@ -49,25 +58,42 @@ impl AdamW {
         moments: MomentFormat,
     ) -> Self {
         let (trained, kind) = (model.trained(), wide(model.trained().kind()));
-        let spans = model.updated();
-        let len = spans.iter().map(|s| s.len).sum::<i64>();
+        let len = model.updated().iter().map(|s| s.len).sum::<i64>();
         let held = match (moments, kind) {
             (MomentFormat::Bytes, Kind::Float) => Kind::Uint8,
             _ => kind,
         };
-        let zeros = || Tensor::zeros([len], (held, trained.device()));
-        let own = |s: &gradients::UpdateRange| trained.narrow(0, s.weights, s.len).to_kind(kind);
-        AdamW {
+        let updated_on = match (trained.device(), model.groups.layout.offload) {
+            (Device::Cuda(ordinal), Some(Offload::Optimizer)) => Some(ordinal),
+            _ => None,
+        };
+        let mut offload_buffers: [OffloadBuffer; 3] = Default::default();
+        let mut empty = |index: usize, kind| match updated_on {
+            Some(ordinal) => {
+                expect_kernel(offload_buffers[index].allocate(len as usize, kind, ordinal))
+            }
+            None => Tensor::empty([len], (kind, trained.device())),
+        };
+        let optimizer = AdamW {
             betas,
             eps,
             weight_decay,
             steps: 0,
-            offload_buffers: Default::default(),
-            first: zeros(),
-            second: zeros(),
-            master: (trained.kind() != kind)
-                .then(|| Tensor::cat(&spans.iter().map(own).collect::<Vec<_>>(), 0)),
-        }
+            first: empty(0, held),
+            second: empty(1, held),
+            master: (trained.kind() != kind).then(|| empty(2, kind)),
+            updated_on,
+            offload_buffers,
+        };
+        optimizer.update(model, |_, mut buffers| {
+            for moment in &mut buffers.moments {
+                let _ = moment.zero_();
+            }
+            if let Some(rounded) = &buffers.rounded {
+                buffers.weights.copy_(rounded);
+            }
+        });
+        optimizer
     }
 
     /// The f32 master weights of the range of [`Model::flat`] that this rank updates; none unless the model is narrower.
@@ -116,13 +142,9 @@ impl AdamW {
             None => fill(model, Buffer::Weights, model.trained())?,
             Some(master) => {
                 fill(model, Buffer::Master, master)?;
-                let mut at = 0;
-                for span in model.updated() {
-                    model
-                        .trained()
-                        .narrow(0, span.weights, span.len)
-                        .copy_(&master.narrow(0, at, span.len));
-                    at += span.len;
+                for (own, range) in self.buckets(model) {
+                    let mut trained = model.trained().narrow(0, range.weights, range.len);
+                    trained.copy_(&master.narrow(0, own.start, range.len));
                 }
             }
         }
@@ -130,7 +152,7 @@ impl AdamW {
         Ok(())
     }
 
-    /// Moves its state to a device.
+    /// Moves its state to a device, for `offload: host`.
     pub fn place(&mut self, device: Device) {
         let tensors = [
             Some(&mut self.first),
@@ -160,26 +182,63 @@ impl AdamW {
                 weight_decay: self.weight_decay,
                 max_norm,
             };
-            let mut at = 0;
-            for span in model.updated() {
-                let own = |t: &Tensor| t.narrow(0, at, span.len);
-                let trained = model.trained().narrow(0, span.weights, span.len);
-                let (weights, rounded) = match &self.master {
-                    Some(master) => (own(master), Some(trained)),
-                    None => (trained, None),
-                };
-                let mut buffers = Buffers {
-                    weights,
-                    rounded,
-                    moments: [&self.first, &self.second].map(own),
-                };
-                let gradient = gradient.narrow(0, span.gradient, span.len);
+            self.update(model, |range, mut buffers| {
+                let gradient = gradient.narrow(0, range.gradient, range.len);
                 let kernels = variant(&gradient);
                 expect_kernel(kernels.adamw(&rule, self.steps, norm, &gradient, &mut buffers));
-                at += span.len;
-            }
+            });
         }
         model.after_step();
         norm
+    }
+
+    /// Calls `change` with every bucket: its range of the model, and its weights and moments on the model's device.
+    fn update(&self, model: &Model, change: impl Fn(&UpdateRange, Buffers)) {
+        let (owns, ranges): (Vec<_>, Vec<_>) = self.buckets(model).into_iter().unzip();
+        let state = Vec::from_iter([&self.first, &self.second].into_iter().chain(&self.master));
+        let change = |range: &UpdateRange, state: &[Tensor]| {
+            let trained = model.trained().narrow(0, range.weights, range.len);
+            let (weights, rounded) = match state.get(2) {
+                Some(master) => (master.shallow_clone(), Some(trained)),
+                None => (trained, None),
+            };
+            let moments = [0, 1].map(|index| state[index].shallow_clone());
+            change(
+                range,
+                Buffers {
+                    weights,
+                    rounded,
+                    moments,
+                },
+            )
+        };
+        if let Some(ordinal) = self.updated_on {
+            let each = |index: usize, state: &[Tensor]| change(&ranges[index], state);
+            return expect_kernel(
+                gpu(ordinal).and_then(|gpu| gpu.update_in_buckets(&state, &owns, each)),
+            );
+        }
+        for (own, range) in owns.iter().zip(&ranges) {
+            let state = state.iter().map(|all| all.narrow(0, own.start, range.len));
+            change(range, &Vec::from_iter(state));
+        }
+    }
+
+    /// The ranges of the state that are updated at a time, each with its range of the model.
+    fn buckets(&self, model: &Model) -> Vec<(Range<i64>, UpdateRange)> {
+        let most = self.updated_on.map_or(i64::MAX, |_| SIZES.optimizer_bucket);
+        let (mut buckets, mut at) = (vec![], 0);
+        for span in model.updated() {
+            for start in (0..span.len).step_by(most as usize) {
+                let range = UpdateRange {
+                    weights: span.weights + start,
+                    gradient: span.gradient + start,
+                    len: most.min(span.len - start),
+                };
+                buckets.push((at..at + range.len, range));
+                at += range.len;
+            }
+        }
+        buckets
     }
 }

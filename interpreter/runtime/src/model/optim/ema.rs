@@ -9,6 +9,7 @@ use tch::{Device, Kind, Tensor};
 use crate::model::Model;
 use crate::model::ops::{expect_kernel, sweep};
 use crate::model::params::offload::OffloadBuffer;
+use crate::sizes::SIZES;
 
 /// The f32 master weights of a bf16 EMA model: a small step is below the spacing of bf16 and would be rounded away every time.
 #[derive(Debug)]
@@ -59,8 +60,18 @@ impl Ema {
             && FastPath::Ema.is_enabled()
             && let Device::Cuda(ordinal) = exact.device()
         {
-            let toward = toward.to_device(exact.device());
-            return expect_kernel(blend(ordinal, &toward, rate, exact, rounded));
+            // Offloaded master weights come to the GPU in buckets.
+            let most = match toward.device() {
+                Device::Cpu => SIZES.optimizer_bucket,
+                _ => toward.size()[0].max(1),
+            };
+            for (start, toward) in (0i64..).step_by(most as usize).zip(toward.split(most, 0)) {
+                let piece = |all: &Tensor| all.narrow(0, start, toward.size()[0]);
+                let (exact, rounded) = (piece(&exact), rounded.as_ref().map(piece));
+                let toward = toward.to_device(exact.device());
+                expect_kernel(blend(ordinal, &toward, rate, exact, rounded));
+            }
+            return;
         }
         for (start, len) in sweep(toward) {
             let piece = |t: &Tensor| t.narrow(0, start, len);

@@ -1,13 +1,19 @@
-//! Pinned host buffers for tensors that are offloaded from their GPU between calls.
+//! Pinned host buffers for tensors that are offloaded from their GPU.
 
 use rlhf_kernels::cuda::{Pinned, gpu};
-use tch::{Device, Tensor};
+use tch::{Device, Kind, Tensor};
 
 /// Pinned host memory for one tensor. It is reused, since pinning is slow.
 #[derive(Debug, Default)]
 pub struct OffloadBuffer(Option<Pinned>);
 
 impl OffloadBuffer {
+    /// An uninitialised vector in this buffer, which is pinned for the GPU of this ordinal.
+    pub fn allocate(&mut self, len: usize, kind: Kind, ordinal: usize) -> Result<Tensor, String> {
+        let pinned = self.0.insert(Pinned::new(len, kind, &gpu(ordinal)?)?);
+        Ok(pinned.tensor().shallow_clone())
+    }
+
     /// Moves a tensor to a device. One that has not `changed` since it was last on the host is not copied there again.
     pub fn place(&mut self, tensor: &mut Tensor, device: Device, changed: bool) {
         let from = tensor.device();
@@ -19,9 +25,8 @@ impl OffloadBuffer {
         };
         let is_new = self.0.is_none();
         if is_new {
-            let pinned =
-                gpu(ordinal).and_then(|gpu| Pinned::new(tensor.numel(), tensor.kind(), &gpu));
-            self.0 = pinned.ok();
+            // After a failure the tensor goes to pageable memory.
+            let _ = self.allocate(tensor.numel(), tensor.kind(), ordinal);
         }
         let Some(host) = &self.0 else {
             *tensor = tensor.to_device(device);
