@@ -26,7 +26,7 @@ use rlhf_runtime::generate::{
 };
 use rlhf_runtime::model::{
     AdamW, BaseFormat, Dtype, HeadKind, LivePass, LoraConfig, Model, ModelPart, MomentFormat,
-    WeightInit,
+    WeightFiles, WeightInit,
 };
 use tch::{Device, Kind, Tensor};
 
@@ -298,7 +298,13 @@ fn context_parallel_flash_attention_is_that_of_one_gpu() -> Outcome {
         ("deepseek-v3", "d2c2"),
     ] {
         let [logp, gradient, _] = step(&mut model(name, Dtype::Bf16, GPU)?, &rows())?;
-        let ranks = step_on_ranks(name, Dtype::Bf16, layout.parse()?, job::DeviceType::Cuda);
+        let ranks = step_on_ranks(
+            name,
+            Dtype::Bf16,
+            layout.parse()?,
+            job::DeviceType::Cuda,
+            &rows(),
+        );
         let mut sum = gradient.zeros_like().to_device(Device::Cpu);
         for ([own_logp, own_gradient, _], _) in &ranks {
             assert!(relative(own_logp, &logp) < 0.02, "{name}");
@@ -491,6 +497,24 @@ fn moe_kernels_train_as_the_loop_over_experts() -> Outcome {
         println!("{case} {off:?}");
         assert!(off[0] < 0.02 && off[1] < 0.05, "case {case}: {off:?}");
     }
+    Ok(())
+}
+
+#[test]
+fn stacked_experts_are_saved_from_the_gpu_and_the_host_together() -> Outcome {
+    if !has_gpu("stacked_experts_are_saved_from_the_gpu_and_the_host_together") {
+        return Ok(());
+    }
+    let model = model("gpt-oss", Dtype::F32, Device::Cpu)?;
+    let (mixed, plain) = (tempfile::tempdir()?, tempfile::tempdir()?);
+    WeightFiles::new(&model.config, Dtype::F32, 1).write(0, Some(mixed.path()), &|parameter| {
+        let is_own = parameter.name.contains("experts.0.");
+        let device = if is_own { GPU } else { Device::Cpu };
+        Ok(parameter.slot.view(model.flat()).to_device(device))
+    })?;
+    model.save(plain.path())?;
+    let read = |dir: &Path| fs::read(dir.join("model.safetensors"));
+    assert!(read(mixed.path())? == read(plain.path())?);
     Ok(())
 }
 

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use rlhf_checkpoint::files;
 use serde_json::json;
-use tch::{Kind, Tensor};
+use tch::{Device, Kind, Tensor};
 
 use crate::fault::Result;
 use crate::model::io::checkpoint_tensor::CheckpointTensor;
@@ -159,10 +159,12 @@ impl WeightFiles {
         let values = |tensor: &SavedTensor| match &tensor.source {
             TensorSource::Parameters(indices) => match &indices[..] {
                 [one] => parameter(one),
-                several => Ok(Tensor::f_cat(
-                    &several.iter().map(parameter).collect::<Result<Vec<_>>>()?,
-                    0,
-                )?),
+                several => {
+                    // The writer's own experts are on its GPU, and those of other ranks on the host.
+                    let on_host = |index| Ok(parameter(index)?.f_to_device(Device::Cpu)?);
+                    let experts: Result<Vec<_>> = several.iter().map(on_host).collect();
+                    Ok(Tensor::f_cat(&experts?, 0)?)
+                }
             },
             TensorSource::Constant(values) => Ok(Tensor::from_slice(values)),
             TensorSource::Copied(source) => Ok(source.whole()?.to_kind(tensor.kind)),
