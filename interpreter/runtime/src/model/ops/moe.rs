@@ -198,9 +198,10 @@ impl ExchangedExperts {
         let own = |all| own_tokens(groups, all);
         let order = Dispatch::new(path, &own(&routes.experts), 0..op.router.experts);
         let order = expect_kernel(order);
+        // Queued before the host waits, since the device is idle from then until the all-to-all.
+        let sent = vec![expect_kernel(order.permute(&own(x)))];
         let exchange = TokenExchange::new(groups, &order.ends(), x.device());
         let mut received = None;
-        let sent = vec![expect_kernel(order.permute(&own(x)))];
         let [out] = exchange.round_trip(sent, |selected, mut inputs| {
             let rows = inputs.remove(0);
             let mut experts = LocalExperts::of_received(op, selected, &rows);

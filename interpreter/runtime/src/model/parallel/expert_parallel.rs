@@ -56,6 +56,10 @@ impl TokenExchange {
         let ends = all_gather_rows(&*group, &ends.unsqueeze(0), size as i64);
         // `[members, experts + 1]`: the first row for each expert, then the number of rows.
         let bounds = |ends: Tensor| ends.to_kind(Kind::Int64).constant_pad_nd([1, 0]);
+        // The experts of the received rows follow from the table on the device: an upload would wait for the device again.
+        let on_device = bounds(ends.to_device(device));
+        let from = |first| on_device.narrow(1, own as i64 * local + first, local);
+        let counts = (from(1) - from(0)).reshape([-1]);
         let on_host = bounds(ends.to_device(Device::Cpu));
         let every_rank = |first| on_host.slice(1, first, None, local);
         // `[from, to]`
@@ -66,10 +70,6 @@ impl TokenExchange {
         let [send_rows, receive_rows] = [0, 1].map(|dim| {
             Vec::<i64>::try_from(rows.select(dim, own as i64)).expect("a vector on the host")
         });
-        // The experts follow from the table on the device: an upload would wait for the device again.
-        let on_device = bounds(ends.to_device(device));
-        let from = |first| on_device.narrow(1, own as i64 * local + first, local);
-        let counts = (from(1) - from(0)).reshape([-1]);
         let received: i64 = receive_rows.iter().sum();
         let selected = Tensor::repeat_interleave(&counts, received).remainder(local);
         TokenExchange {
@@ -148,5 +148,51 @@ impl TokenExchange {
         let members = 0..self.send_rows.len();
         let parts = members.flat_map(|member| rounds.iter().map(move |round| &round[member]));
         Tensor::cat(&parts.collect::<Vec<_>>(), 0)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use rlhf_comm::gloo::{Gloo, Rendezvous, meeting_point};
+    use rlhf_plan::layout::Mesh;
+
+    use super::*;
+
+    /// Each of four ranks has two experts, and sends 3 rows to the first expert of all and 7 to the second. Returns the rows that
+    /// came to this rank in each round.
+    fn skewed_round_trip(rank: usize, meet: &str) -> Vec<i64> {
+        let rendezvous = Rendezvous {
+            rank,
+            ranks: 4,
+            meet,
+            timeout: Duration::from_secs(60),
+        };
+        let world = Gloo::meet(&rendezvous).expect("all ranks meet");
+        let layout = "d4e4".parse().expect("a layout");
+        let groups = ProcessGroups::new(&world, &Mesh { first: 0, layout });
+        let groups = groups.expect("groups").expect("a rank of the mesh");
+        let ends = Tensor::from_slice(&[3, 10, 10, 10, 10, 10, 10, 10]);
+        let rows = Tensor::arange(10, (Kind::Int64, Device::Cpu)).unsqueeze(1) + 10 * rank as i64;
+        let exchange = TokenExchange::new(&groups, &ends, Device::Cpu);
+        let mut received = vec![];
+        let [back, experts] = exchange.round_trip(vec![rows.copy()], |selected, inputs| {
+            received.push(inputs[0].size()[0]);
+            [-&inputs[0], selected.copy()]
+        });
+        assert_eq!(back, -&rows);
+        assert_eq!(experts, rows.remainder(10).ge(3).to_kind(Kind::Int64));
+        received
+    }
+
+    #[test]
+    fn a_rank_that_is_sent_everything_takes_it_in_rounds() {
+        let meet = &meeting_point();
+        let received = std::thread::scope(|scope| {
+            let ranks = [0, 1, 2, 3].map(|rank| scope.spawn(move || skewed_round_trip(rank, meet)));
+            ranks.map(|rank| rank.join().expect("no panic"))
+        });
+        assert_eq!(received, [[20, 20], [0, 0], [0, 0], [0, 0]]);
     }
 }
