@@ -191,9 +191,12 @@ pub struct PlanFor {
     /// Assumed prompt length in tokens [default: measured on the first rows of the data]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     pub prompt_tokens: Option<u32>,
-    /// Assumed response length in tokens [default: the program's limit]
+    /// Assumed mean response length in tokens; lengths vary around it, up to the limit [default: all reach the program's limit]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     pub response_tokens: Option<u32>,
+    /// Assume the prompt and response lengths of this run directory
+    #[arg(long, value_name = "RUN")]
+    pub like: Option<PathBuf>,
     /// Do not run the program's reward code. Rewards without an earlier timing are assumed to take no time
     #[arg(long)]
     pub no_scripts: bool,

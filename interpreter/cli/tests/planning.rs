@@ -55,9 +55,22 @@ fn a_plan_needs_no_more_than_a_configuration_and_is_what_runs() {
     let last = found.out.lines().last().unwrap_or_default();
     holds(
         last,
-        &["s per iteration, ", "% busy, peak ", "of 80 GB (estimated)"],
+        &[
+            " s to ",
+            "s per iteration, ",
+            "% busy, peak ",
+            "of 80 GB (estimated)",
+        ],
     );
     holds(&found.out, &["device: \"h100-80g\"", "also tried"]);
+    holds(
+        &found.out,
+        &[
+            "no real GPU has confirmed it",
+            "loads 16.1 GB",
+            "saves 112 GB",
+        ],
+    );
     let saved = scene.read("best.rlhf");
     let lists = scene.rlhf(&["graph", "large.rlhf", "--program", "--plan", "best.rlhf"]);
     assert_eq!(lists.code, 0, "{}", lists.err);
@@ -80,7 +93,11 @@ fn a_given_plan_is_priced_and_drawn() {
         assert_eq!(ran.code, 0, "{}", ran.err);
         let forecast: Value = serde_json::from_str(&ran.out).expect("JSON");
         assert_eq!(forecast["format_version"], 1);
-        forecast["seconds"].as_f64().expect("a number")
+        let range = &forecast["range"];
+        assert_eq!(range["confirmed"], false);
+        let seconds = forecast["seconds"].as_f64();
+        assert!(range["low"].as_f64() < seconds && seconds < range["high"].as_f64());
+        seconds.expect("a number")
     };
     assert!(seconds("t8") < seconds("p8"));
     let given = [
@@ -99,7 +116,11 @@ fn a_given_plan_is_priced_and_drawn() {
     assert_eq!(ran.code, 0, "{}", ran.err);
     holds(
         &scene.read("plan.html"),
-        &["<!DOCTYPE html>", "train policy"],
+        &[
+            "<!DOCTYPE html>",
+            "train policy",
+            "No real GPU has confirmed",
+        ],
     );
     holds(&scene.read("plan.svg"), &["<svg", "roll"]);
 }
@@ -138,7 +159,7 @@ fn what_cannot_be_planned_is_said_with_a_way_out() {
     refused(&["--plan", "large"], 2, &["`large` is a folder"]);
     refused(&["--on", "none.toml"], 2, &["none.toml"]);
     refused(
-        &["--on", "1:a100-80g"],
+        &["--on", "1:a100-40g"],
         1,
         &["P201", "does not fit", "weights 16.1 GB"],
     );
@@ -221,6 +242,68 @@ fn a_plan_for_another_version_of_the_program_says_so() {
 }
 
 #[test]
+fn lengths_are_taken_from_a_run() {
+    let scene = Scene::new();
+    scene.rank(
+        r#"
+out=$(dirname "$2")
+echo '{"event":"ready","iterations":1,"done":0}'
+echo '{"kind":"step","iteration":1,"metrics":{},"seconds":{},"total_seconds":2.0,"sampled_tokens":768}' > "$out/metrics.jsonl"
+echo '{"event":"done","iteration":1,"stopped":false,"peak_memory":0}'
+"#,
+    );
+    scene.write(
+        "mine.rlhf",
+        &PROGRAM
+            .replace("\"large\"", "\"model\"")
+            .replace("..256", "..8"),
+    );
+    scene.write("sums.jsonl", &"{\"question\": \"1 + 1 =\"}\n".repeat(64));
+    let ran = scene.rlhf(&["run", "mine.rlhf"]);
+    assert_eq!(ran.code, 0, "{}", ran.err);
+    let plan = |more: &[&str]| {
+        let words = [
+            "plan",
+            "mine.rlhf",
+            "--on",
+            "2:h200",
+            "--layout",
+            "d2z3",
+            "--json",
+        ];
+        let ran = scene.rlhf(&[&words[..], more].concat());
+        assert_eq!(ran.code, 0, "{}", ran.err);
+        serde_json::from_str::<Value>(&ran.out).expect("JSON")
+    };
+    // The run recorded no lengths, only that its 256 responses had 768 tokens.
+    let like = ["--like", "runs/mine-1"];
+    assert_eq!(plan(&like), plan(&["--response-tokens", "3"]));
+    assert_ne!(plan(&like)["seconds"], plan(&[])["seconds"]);
+    let recorded =
+        r#"{"rollouts": [{"name": "roll", "prompts": [10], "responses": [1, 2, 3, 99]}]}"#;
+    scene.write("runs/mine-1/lengths.json", recorded);
+    let counts = &plan(&like)["counts"];
+    // Four updates of eight groups on each rank; the last response is truncated at the limit.
+    let (passes, tokens) = (&counts[1]["micro_batches"], &counts[1]["tokens"]);
+    assert_eq!(
+        (passes.as_u64(), tokens.as_u64()),
+        (Some(4), Some(4 * 8 * 24))
+    );
+    let none = scene.rlhf(&["plan", "mine.rlhf", "--like", "runs"]);
+    assert_eq!(none.code, 1);
+    holds(&none.err, &["`runs` is not a run directory"]);
+}
+
+#[test]
+fn offloaded_state_is_counted_against_the_hosts_memory() {
+    let scene = scene();
+    scene.write("small.toml", "kind = \"h100-80g\"\nhost_memory_gb = 64\n");
+    let ran = scene.rlhf(&["plan", "large.rlhf", "--on", "small.toml"]);
+    assert_eq!(ran.code, 0, "{}", ran.err);
+    holds(&ran.err, &["P213", "96.4 GB on a machine with 64 GB"]);
+}
+
+#[test]
 fn a_slow_reward_is_part_of_an_iteration() {
     let scene = scene();
     let reward = "reward right(t: text) -> float = python(\"right.py:right\", workers: 1)\n";
@@ -265,11 +348,11 @@ fn sizes_that_no_model_has_are_refused() {
 fn a_check_on_devices_says_what_does_not_fit_there() {
     let scene = scene();
     let check = |on: &str| scene.rlhf(&["check", "large.rlhf", "--on", on, "--format", "concise"]);
-    let full = check("1:a100-80g");
+    let full = check("1:a100-40g");
     assert_eq!(full.code, 1, "{}", full.out);
     holds(
         &full.out,
-        &["error[P201]: `large` does not fit on 1x1:a100-80g"],
+        &["error[P201]: `large` does not fit on 1x1:a100-40g"],
     );
     let fits = check("2:b200");
     assert_eq!(fits.code, 0, "{}", fits.out);

@@ -47,6 +47,7 @@ fn main() -> Outcome<()> {
                     prompt: prompt.parse()?,
                     response: None,
                 },
+                recorded: &[],
                 rewards: &[],
                 limits: PassLimits::OWN,
             },

@@ -160,6 +160,8 @@ pub const PROGRAM: &str = "program.rlhf";
 pub const PLAN: &str = "plan.rlhf";
 /// File in a run directory with the planner's forecast.
 pub const FORECAST: &str = "forecast.json";
+/// File in a run directory with the [`RunLengths`](crate::estimate::lengths::RunLengths) of its last iteration.
+pub const LENGTHS: &str = "lengths.json";
 /// Plot of the metrics in a run directory.
 pub const CURVES: &str = "curves.svg";
 /// File in a run directory with the results of `rlhf benchmark`.

@@ -5,6 +5,7 @@
 mod copies;
 pub mod counts;
 pub mod coupling;
+pub mod dealing;
 pub mod doctor;
 pub mod estimate;
 pub mod job;

@@ -6,6 +6,7 @@
 use std::cmp::Reverse;
 use std::ops::Range;
 
+use crate::dealing::Unit;
 use crate::layout::Layout;
 
 /// Micro-batches per pipeline stage: enough that most stages are busy at a time.
@@ -46,6 +47,8 @@ pub struct Budget {
     pub prompts: Option<usize>,
     /// Whether groups stay whole. The MoE balance loss counts each prompt once, so it needs that.
     pub whole_groups: bool,
+    /// The smallest part of a batch that is dealt to a replica, unless groups stay whole.
+    pub dealt: Unit,
 }
 
 impl Budget {
@@ -55,6 +58,7 @@ impl Budget {
             tokens,
             prompts: None,
             whole_groups: false,
+            dealt: Unit::Response,
         }
     }
 
@@ -73,6 +77,15 @@ impl Budget {
             layout,
             tokens.max(longest_prompt.saturating_add(longest_prompt.min(tokens))),
         )
+    }
+
+    /// The smallest part of a batch that is dealt to a replica.
+    pub fn unit(&self) -> Unit {
+        if self.whole_groups {
+            Unit::Group
+        } else {
+            self.dealt
+        }
     }
 }
 

@@ -220,16 +220,9 @@ impl ModelShape {
             && self.parameters() < MOST
     }
 
-    /// Reads the sizes in a `config.json`; the error names the entry that is wrong.
-    ///
-    /// One that names no family is read as Llama's: to plan for a model that nobody has yet, sizes are enough.
+    /// Reads the sizes in a `config.json`, as [`config`] does.
     pub fn from_config(json: &Value) -> Result<Self, String> {
-        let mut json = json.clone();
-        if let (false, Some(entries)) = (is_named(&json), json.as_object_mut()) {
-            entries.insert("model_type".into(), "llama".into());
-        }
-        let config = Config::from_json(&json).map_err(|error| error.message)?;
-        ModelShape::of(&config)
+        ModelShape::of(&config(json)?)
     }
 
     /// The sizes of a model of this configuration; an error where no machine holds it.
@@ -320,29 +313,15 @@ impl ModelShape {
         self.mixers.map_or(0, |mixers| mixers.state)
     }
 
-    /// Active parameters of a layer, per token.
-    pub fn active(&self) -> f64 {
-        let mlp = match self.experts {
-            0 => self.mlps as f64 / self.layers as f64,
-            _ => 3.0 * self.hidden as f64 * self.intermediate as f64,
-        };
-        self.attention() + mlp
-    }
-
-    /// Parameters of a layer that a batch of so many tokens reads, at most all experts.
-    pub fn read(&self, tokens: f64) -> f64 {
-        let all = self.mlps as f64 / self.layers as f64;
-        let needed = (self.active() - self.attention()) * tokens.max(1.0);
-        self.attention() + all.min(needed)
-    }
-
-    fn attention(&self) -> f64 {
-        match self.mixers {
+    /// Parameters of a mean layer.
+    pub fn layer_parameters(&self) -> f64 {
+        let mixers = match self.mixers {
             Some(mixers) => mixers.parameters as f64 / self.layers as f64,
             None => {
                 (2 * (self.heads + self.kv_heads)) as f64 * (self.hidden * self.head_dim) as f64
             }
-        }
+        };
+        mixers + self.mlps as f64 / self.layers as f64
     }
 
     /// Parameters of an average rank before ZeRO: those that all `dp` replicas hold, then the routed experts, which
@@ -371,6 +350,17 @@ impl ModelShape {
             .saturating_add(self.places)
             .saturating_add(times(times(tables, self.vocab), self.hidden))
     }
+}
+
+/// Reads a `config.json`; the error names the entry that is wrong.
+///
+/// One that names no family is read as Llama's: to plan for a model that nobody has yet, sizes are enough.
+pub fn config(json: &Value) -> Result<Config, String> {
+    let mut json = json.clone();
+    if let (false, Some(entries)) = (is_named(&json), json.as_object_mut()) {
+        entries.insert("model_type".into(), "llama".into());
+    }
+    Config::from_json(&json).map_err(|error| error.message)
 }
 
 /// Whether so many ranks can shard `heads` KV heads, or replicate them evenly.

@@ -2,7 +2,7 @@
 
 use proptest::prelude::*;
 use rlhf_lang::compile::{Request, compile};
-use rlhf_lang::graph::{Dtype, Graph, ModelId, NodeId};
+use rlhf_lang::graph::{Dtype, Graph, ModelId};
 use rlhf_lang::plan::compile_plan;
 use rlhf_lang::source::Sources;
 use rlhf_plan::estimate::cluster::Cluster;
@@ -88,6 +88,7 @@ fn with<T>(graph: &Graph, shape: ModelShape, cluster: &Cluster, then: impl Fn(&C
             prompt: 256.0,
             response: None,
         },
+        recorded: &[],
         rewards: &[],
         limits: PassLimits::OWN,
     };
@@ -106,13 +107,13 @@ fn found(graph: &Graph, shape: ModelShape, cluster: &Cluster, plans: usize) -> S
 }
 
 /// Every aligned part of eight devices in every layout, as the search has them.
-fn meshes(update: usize) -> Vec<Mesh> {
+fn meshes() -> Vec<Mesh> {
     let mut all = vec![];
     for size in [1, 2, 4, 8] {
         for first in (0..8).step_by(size) {
             for tp in [1, 2, 4, 8] {
                 for pp in [1, 2, 4, 8] {
-                    if size % (tp * pp) == 0 && update.is_multiple_of(size / tp / pp) {
+                    if size % (tp * pp) == 0 {
                         let dp = size / tp / pp;
                         let layout = Layout {
                             dp,
@@ -137,40 +138,52 @@ fn finds_the_best(graph: &Graph) {
     let best = found(graph, shape, &cluster, 200_000).expect("it fits");
     assert_eq!(best.left, 0.0, "it is proven");
     let least = with(graph, shape, &cluster, |calls| {
-        let nodes: Vec<NodeId> = calls.all().iter().map(|c| c.node).collect();
-        assert_eq!(nodes.len(), 3);
+        assert_eq!(calls.all().len(), 3);
+        let times = calls.times(best.best.micro_batch_tokens);
+        // Each call's meshes with their seconds: by default, or with all its rows at once.
+        let [rolls, anchors, trains] = [0, 1, 2].map(|call| {
+            let timed = |mut mesh: Mesh| {
+                mesh.layout.sp = call > 0 && mesh.layout.tp > 1;
+                mesh.layout.zero = u8::from(call == 2 && mesh.layout.dp > 1);
+                let mut whole = mesh;
+                whole.layout.decode = Some(512).filter(|_| call == 0);
+                whole.layout.micro = Some(16).filter(|_| call == 2);
+                (mesh, times.call(call, &mesh).min(times.call(call, &whole)))
+            };
+            meshes().into_iter().map(timed).collect::<Vec<_>>()
+        });
         let mut least = f64::INFINITY;
-        let all = meshes(16);
-        for roll in &all {
-            for anchor in &all {
-                for train in &all {
-                    let with = |mesh: &Mesh, sp: bool, zero: bool| {
-                        let layout = Layout {
-                            sp: sp && mesh.layout.tp > 1,
-                            zero: u8::from(zero && mesh.layout.dp > 1),
-                            ..mesh.layout
-                        };
-                        Mesh { layout, ..*mesh }
-                    };
-                    let mut own = [
-                        with(roll, false, false),
-                        with(anchor, true, false),
-                        with(train, true, true),
-                    ];
-                    least = length(&calls.run(&own, calls)).min(least);
-                    // The whole minibatch at once.
-                    own[2].layout.micro = Some(16 / train.layout.dp);
-                    least = length(&calls.run(&own, calls)).min(least);
+        for roll in &rolls {
+            for anchor in &anchors {
+                for train in &trains {
+                    let own = [roll, anchor, train];
+                    let known = Known(own.map(|(_, seconds)| *seconds), &times);
+                    least = length(&calls.run(&own.map(|(mesh, _)| *mesh), &known)).min(least);
                 }
             }
         }
         least
     });
+    // A setting that saves less than 1 % is left out.
+    let ratio = best.best.seconds / least;
     assert!(
-        (best.best.seconds / least - 1.0).abs() < 1e-9,
+        (1.0 - 1e-9..1.01).contains(&ratio),
         "{} against {least}",
         best.best.seconds
     );
+}
+
+/// Seconds of `roll`, `ref` and `train policy`, and the source of those of moves.
+struct Known<'t>([f64; 3], &'t dyn Times);
+
+impl Times for Known<'_> {
+    fn call(&self, call: usize, _: &Mesh) -> f64 {
+        self.0[call]
+    }
+
+    fn reshard(&self, model: ModelId, from: &Mesh, to: &Mesh) -> f64 {
+        self.1.reshard(model, from, to)
+    }
 }
 
 #[test]
@@ -403,7 +416,7 @@ fn the_same_seed_finds_the_same_plan_and_its_text_says_it() {
 
 /// One of the aligned meshes of eight devices, for every call.
 fn any_plan() -> impl Strategy<Value = Vec<Mesh>> {
-    let one = proptest::sample::select(meshes(16));
+    let one = proptest::sample::select(meshes());
     proptest::collection::vec(one, 6)
 }
 
@@ -416,7 +429,8 @@ proptest! {
         let (graph, lasts) = if overlaps { (late(PPO), 2.0) } else { (graph(PPO), 1.0) };
         let cluster = cluster("8:h100-80g");
         with(&graph, shape(16, 2048), &cluster, |calls| {
-            let tasks = calls.run(&own, calls);
+            let times = calls.times(2048);
+            let tasks = calls.run(&own, &times);
             let seconds = length(&tasks);
             for device in 0..8 {
                 let busy: f64 = tasks
@@ -429,7 +443,7 @@ proptest! {
             let mut chains: Vec<f64> = vec![];
             for (i, call) in calls.all().iter().enumerate() {
                 let before = call.needs.iter().map(|n| chains[*n]).fold(0.0, f64::max);
-                chains.push(before + calls.call(i, &own[i]));
+                chains.push(before + times.call(i, &own[i]));
             }
             assert!(chains.iter().all(|chain| *chain <= lasts * seconds * (1.0 + 1e-9)));
         });
@@ -451,7 +465,7 @@ proptest! {
         }
         let seconds = |cluster: &Cluster| {
             with(&graph, shape(16, 2048), cluster, |calls| {
-                length(&calls.run(&own, calls))
+                length(&calls.run(&own, &calls.times(2048)))
             })
         };
         prop_assert!(seconds(&after) <= seconds(&before) * (1.0 + 1e-9));

@@ -1,9 +1,9 @@
-//! A plan in one sentence.
+//! A plan in one sentence, and the notes that qualify it.
 
-use rlhf_lang::display::number::{bytes_of, duration, percent};
+use rlhf_lang::display::number::{bytes, bytes_of, duration, percent};
 use rlhf_plan::estimate::forecast::{Basis, Forecast};
 
-/// `19.8 s per iteration, 83 % busy, peak 71 of 80 GB (estimated)`.
+/// `19.8 s per iteration, 83 % busy, peak 71 of 80 GB (estimated)`; on GPUs the time is a range.
 pub fn headline(forecast: &Forecast) -> String {
     let memory = forecast.peak().map(|held| {
         let memory = bytes_of(held.total(), forecast.device_memory);
@@ -15,8 +15,50 @@ pub fn headline(forecast: &Forecast) -> String {
     };
     format!(
         "{} per iteration, {} busy{} ({basis})",
-        duration(forecast.seconds),
+        time(forecast),
         percent(forecast.busy),
         memory.unwrap_or_default()
     )
+}
+
+/// The time of an iteration: `19.8 s`, or `13.9 s to 29.7 s`.
+pub(crate) fn time(forecast: &Forecast) -> String {
+    match forecast.range {
+        Some(range) => format!("{} to {}", duration(range.low), duration(range.high)),
+        None => duration(forecast.seconds),
+    }
+}
+
+/// Lines on what a headline leaves out: the host's part, the use of free memory, and how far the time can be trusted.
+pub fn notes(forecast: &Forecast) -> Vec<String> {
+    let mut lines = vec![];
+    if let Some(host) = forecast.host {
+        let mut line = format!(
+            "host    loads {} in {}",
+            bytes(host.load_bytes),
+            duration(host.load_seconds)
+        );
+        if host.save_bytes > 0 {
+            line += &format!(
+                ", saves {} in {}",
+                bytes(host.save_bytes),
+                duration(host.save_seconds)
+            );
+        }
+        if host.offloaded > 0 {
+            line += &format!(
+                ", offloads {} per machine",
+                bytes_of(host.offloaded, host.memory)
+            );
+        }
+        lines.push(line);
+        lines.push("memory  a run sizes its KV cache and micro-batches by the memory that is free, so its peak can differ".into());
+    }
+    if forecast.range.is_some_and(|range| !range.confirmed) {
+        lines.push(format!(
+            "time    about {}, going by published steps of other systems; no real GPU has confirmed it",
+            duration(forecast.seconds)
+        ));
+    }
+    lines
 }

@@ -27,7 +27,7 @@ mod text;
 mod timeline;
 
 pub use comparison::comparison_page;
-pub use headline::headline;
+pub use headline::{headline, notes};
 pub use metrics::{Phase, summaries};
 pub use panels::curves_svg;
 pub use plan::{PlanPage, plan_page};

@@ -5,7 +5,7 @@ use rlhf_lang::display::number::{bytes_of, duration, percent};
 use rlhf_plan::estimate::forecast::{Basis, Forecast, RunnerUp};
 
 use crate::document::{self, section};
-use crate::headline::headline;
+use crate::headline::{headline, notes, time};
 use crate::iteration::Iteration;
 use crate::{calls, timeline};
 
@@ -32,9 +32,13 @@ pub fn plan_page(page: &PlanPage) -> String {
         }
         Basis::Measured => "Forecast from timings measured on this type of device.",
     };
+    let source = match forecast.range.filter(|range| !range.confirmed) {
+        Some(_) => format!("{source} No real GPU has confirmed this forecast."),
+        None => source.into(),
+    };
     let about = format!("{} on {}", forecast.program, forecast.cluster);
     let body = [
-        document::head(&about, &sentence(forecast), source),
+        document::head(&about, &sentence(forecast), &source),
         section(
             "Timeline",
             "One iteration. Devices that run the same calls share a row.",
@@ -45,6 +49,14 @@ pub fn plan_page(page: &PlanPage) -> String {
             chart => section("Memory", "", chart),
         },
         section("Calls", "", &calls::table(&iteration, None)),
+        match notes(forecast).as_slice() {
+            [] => String::new(),
+            lines => section(
+                "Notes",
+                "",
+                &format!("<pre>{}</pre>", escaped(&lines.join("\n"))),
+            ),
+        },
         document::place(forecast),
         runners_up(page.runners_up, forecast.seconds),
         document::graph(page.graph),
@@ -58,11 +70,11 @@ fn sentence(forecast: &Forecast) -> Vec<(String, &'static str)> {
         let memory = bytes_of(held.total(), forecast.device_memory);
         (memory, "peak memory")
     });
-    let time = [
-        (duration(forecast.seconds), "per iteration"),
+    let times = [
+        (time(forecast), "per iteration"),
         (percent(forecast.busy), "busy"),
     ];
-    time.into_iter().chain(memory).collect()
+    times.into_iter().chain(memory).collect()
 }
 
 fn runners_up(plans: &[RunnerUp], best: f64) -> String {

@@ -81,9 +81,9 @@ const REAL: Sizes = Sizes {
 };
 
 const SMALL: Sizes = Sizes {
-    training_tokens: 24,
+    training_tokens: memory::SMALL_TRAINING_TOKENS,
     recompute_above: 20,
-    scoring_tokens: 16,
+    scoring_tokens: memory::SMALL_SCORING_TOKENS,
     cpu_prefill_tokens: 16,
     gpu_prefill_tokens: 16,
     gpu_chunk_tokens: 7,

@@ -30,10 +30,13 @@ def check(
 
 def plan(
     program: StrPath, /, *, on: StrPath | None = None, layout: str | None = None,
-    params: Arguments = NONE, options: Arguments = NONE, **more: object,
+    params: Arguments = NONE, options: Arguments = NONE, like: StrPath | None = None, **more: object,
 ) -> Plan:  # fmt: skip
-    """Searches for the fastest plan on a cluster such as `"2x8:h100-80g"`, or estimates a given `layout`."""
-    flags = {"on": on, "layout": layout, **options, "json": True}
+    """Searches for the fastest plan on a cluster such as `"2x8:h100-80g"`, or estimates a given `layout`.
+
+    `like` is a run directory whose prompt and response lengths are assumed.
+    """
+    flags = {"on": on, "layout": layout, "like": like, **options, "json": True}
     ended = capture(arguments("plan", flags, program, dict(**params, **more)))
     answer = json.loads(ended.stdout or "{}")
     diagnostics = [parse(Diagnostic, fields) for fields in answer.get("diagnostics", [])]

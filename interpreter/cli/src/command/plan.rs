@@ -5,8 +5,9 @@ use std::fmt::Write;
 use rlhf_driver::{Error, Plan, PlanOptions, Result};
 use rlhf_lang::display::number;
 use rlhf_lang::graph::show;
+use rlhf_plan::estimate::counts::ExpectedCounts;
 use rlhf_plan::estimate::forecast::{Forecast, RunnerUp};
-use rlhf_reports::{PlanPage, headline, plan_page, svg, timeline};
+use rlhf_reports::{PlanPage, headline, notes, plan_page, svg, timeline};
 use serde::Serialize;
 
 use crate::args::PlanFor;
@@ -24,6 +25,7 @@ struct JsonPlan<'a> {
     runners_up: &'a [RunnerUp],
     /// [`Plan::optimality_gap`].
     left: Option<f64>,
+    counts: &'a [ExpectedCounts],
     diagnostics: serde_json::Value,
 }
 
@@ -49,6 +51,7 @@ pub fn plan(args: &PlanFor) -> Result<u8> {
         no_scripts: args.no_scripts,
         seed: args.seed,
         observer: progress::verbose(),
+        like: args.like.clone(),
     };
     let plan = rlhf_driver::plan(&words::program(&args.words)?, &options)?;
     report::print(Format::Human, &plan.sources, &plan.diagnostics);
@@ -81,6 +84,7 @@ fn write(args: &PlanFor, plan: &Plan) -> Result<u8> {
             forecast: best,
             runners_up: &plan.runners_up,
             left: plan.optimality_gap,
+            counts: &plan.counts,
             diagnostics: report::objects(&plan.sources, &plan.diagnostics),
         };
         let text = serde_json::to_string_pretty(&answer)
@@ -134,7 +138,9 @@ fn describe(plan: &Plan, changed: Option<&str>) -> String {
         Some(changed) => text = format!("{text}\n{changed}"),
         None => {}
     }
-    text + &format!("\n{}\n", headline(best))
+    let mut lines = notes(best);
+    lines.push(headline(best));
+    format!("{}\n\n{}\n", text.trim_end(), lines.join("\n"))
 }
 
 /// Returns the removed and added lines between two plans. Comments, which contain times, are ignored.

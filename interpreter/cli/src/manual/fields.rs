@@ -93,7 +93,7 @@ fn the_reference_has_every_field_of_a_check() {
 #[test]
 fn the_reference_has_every_field_of_a_plan() {
     let mut names = fields("interpreter/plan/src/estimate/forecast.rs", &["Forecast"]);
-    names.extend(["runners_up", "left", "diagnostics"].map(String::from));
+    names.extend(["runners_up", "left", "counts", "diagnostics"].map(String::from));
     assert_rows("Plans as JSON", &names);
 }
 

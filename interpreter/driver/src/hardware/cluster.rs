@@ -28,6 +28,9 @@ struct Description {
     inside_gb_s: Option<f64>,
     between_gb_s: Option<f64>,
     host_gb_s: Option<f64>,
+    host_memory_gb: Option<f64>,
+    disk_gb_s: Option<f64>,
+    efficiency: Option<f64>,
 }
 
 fn one() -> usize {
@@ -121,6 +124,8 @@ fn gpus_alike(ranks: usize, gpus: &[Gpu]) -> Cluster {
     let mut device = kind.unwrap_or_else(|| DeviceSpec::named("a100-80g").expect("a kind"));
     if let Some(gpu) = gpus.first() {
         device.memory = gpu.memory;
+        device.host_memory =
+            machine::all_memory().map_or(device.host_memory, |all| all / ranks as u64);
     }
     Cluster {
         nodes: 1,
@@ -151,6 +156,11 @@ fn described(file: &str) -> Result<Cluster, String> {
     device.inside.bandwidth = giga("inside_gb_s", own.inside_gb_s, device.inside.bandwidth)?;
     device.between.bandwidth = giga("between_gb_s", own.between_gb_s, device.between.bandwidth)?;
     device.host = giga("host_gb_s", own.host_gb_s, device.host)?;
+    let host_memory = device.host_memory as f64 * devices as f64;
+    device.host_memory =
+        giga("host_memory_gb", own.host_memory_gb, host_memory)? as u64 / devices as u64;
+    device.disk = giga("disk_gb_s", own.disk_gb_s, device.disk)?;
+    device.efficiency = in_units(1.0)("efficiency", own.efficiency, device.efficiency)?;
     device.name = own.name.unwrap_or(own.kind);
     Ok(cluster)
 }

@@ -64,6 +64,7 @@ fn digests(graph: &Graph) -> Vec<(String, String)> {
             prompt: 1.0,
             response: None,
         },
+        recorded: &[],
         rewards: &[],
         limits: PassLimits::OWN,
     };

@@ -2,8 +2,11 @@
 
 pub mod dtypes;
 mod fingerprint;
+mod like;
 pub mod placement;
 pub(crate) mod workload;
+
+use std::path::PathBuf;
 
 use rlhf_hub::progress::{Observer, SharedObserver, Task};
 use rlhf_lang::diag::{Diagnostic, Level};
@@ -11,6 +14,7 @@ use rlhf_lang::graph::{Dtype, Graph};
 use rlhf_lang::source::Sources;
 use rlhf_plan::estimate::advice;
 use rlhf_plan::estimate::cluster::Cluster;
+use rlhf_plan::estimate::counts::{self, ExpectedCounts};
 use rlhf_plan::estimate::forecast::{Forecast, RunnerUp};
 use rlhf_plan::estimate::search::{SearchBudget, search};
 use rlhf_plan::job::DeviceType;
@@ -33,7 +37,7 @@ pub struct PlanOptions {
     pub placement: PlacementOptions,
     /// Tokens per prompt; by default the mean over the first rows of the data.
     pub prompt_tokens: Option<u32>,
-    /// Tokens per response; by default the program's limit.
+    /// Mean tokens per response, around which lengths vary up to the program's limit; by default all reach the limit.
     pub response_tokens: Option<u32>,
     /// Runs none of the program's reward code. Rewards that were not timed before then cost nothing.
     pub no_scripts: bool,
@@ -41,6 +45,8 @@ pub struct PlanOptions {
     pub seed: u64,
     /// Receiver of status messages and progress.
     pub observer: SharedObserver,
+    /// A run directory whose prompt and response lengths are assumed, unless the two options above give others.
+    pub like: Option<PathBuf>,
 }
 
 /// Result of [`plan()`].
@@ -61,12 +67,19 @@ pub struct Plan {
     pub runners_up: Vec<RunnerUp>,
     #[doc(hidden)]
     pub graph: Graph,
+    #[doc(hidden)]
+    pub counts: Vec<ExpectedCounts>,
 }
 
 impl Plan {
     /// Returns the forecast time of one iteration, in seconds.
     pub fn seconds_per_iteration(&self) -> f64 {
         self.forecast.seconds
+    }
+
+    /// Returns the likely range of that time on GPUs, where no run has confirmed the forecast; `None` on CPUs.
+    pub fn seconds_range(&self) -> Option<std::ops::RangeInclusive<f64>> {
+        self.forecast.range.map(|range| range.low..=range.high)
     }
 }
 
@@ -119,11 +132,11 @@ fn search_or_estimate(
             "this plan was written for f32, so models without a `dtype:` stay in f32; a new plan uses bf16",
         );
     }
-    let shapes = workload::shapes(&graph, &program.folder, observer)?;
+    let (shapes, configs) = workload::models(&graph, &program.folder, observer)?;
     let data = DataProfile::with_options(&graph, &program.folder, options)?;
     let calls = workload::calls(&graph, &shapes, &data, &cluster);
     diagnostics.extend(workload::too_long(&calls));
-    let (forecast, runners_up, optimality_gap) = if let Some(mut placement) = given {
+    let (placement, forecast, runners_up, optimality_gap) = if let Some(mut placement) = given {
         if requested.layout.is_some() {
             // A layout does not say how ranks map to nodes.
             placement.machine = cluster.devices;
@@ -131,7 +144,7 @@ fn search_or_estimate(
         diagnostics.extend(accept(placement.check(&graph, &shapes))?);
         let forecast = Forecast::new(&calls, &placement);
         diagnostics.extend(accept(advice::check(&calls, &placement, &forecast))?);
-        (forecast, vec![], None)
+        (placement, forecast, vec![], None)
     } else {
         let own = own.filter(|own| own.cluster.devices() == cluster.ranks());
         let own = Vec::from_iter(own.and_then(|place| Placement::of(&graph, &place).ok()));
@@ -143,10 +156,11 @@ fn search_or_estimate(
         let _searching = observer.begin(Task::Wait { label });
         let found =
             search(&calls, &own, &budget).map_err(|least| advice::too_small(&graph, &least))?;
-        diagnostics.extend(advice::rewards(&calls, &found));
+        diagnostics.extend(advice::unavoidable(&calls, &found));
         let gap = Some(found.left).filter(|gap| gap.is_finite());
-        (found.best, found.runners_up, gap)
+        (found.placement, found.best, found.runners_up, gap)
     };
+    let counts = counts::of(&calls, &placement, &configs);
     let text = format!(
         "// Written by `rlhf plan` for {}: {}.\n// Edit freely: `rlhf plan --plan` says what a change does.\n{}{}{}",
         forecast.cluster,
@@ -163,6 +177,7 @@ fn search_or_estimate(
         forecast,
         runners_up,
         graph,
+        counts,
     })
 }
 

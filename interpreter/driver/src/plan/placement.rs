@@ -241,7 +241,7 @@ fn check_feasible(graph: &Graph, folder: &Path, on: &Cluster, scripts: Scripts) 
     let calls = workload::calls(graph, &shapes, &expected, on);
     let mut found = workload::too_long(&calls);
     match advice::soon(&calls) {
-        Ok(best) => found.extend(advice::rewards(&calls, &best)),
+        Ok(best) => found.extend(advice::unavoidable(&calls, &best)),
         Err(least) => found.push(advice::too_small(graph, &least)),
     }
     found

@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use rlhf_check::Scripts;
+use rlhf_checkpoint::Config;
 use rlhf_hub::progress::Observer;
 use rlhf_hub::{self as hub, Parts};
 use rlhf_lang::diag::Diagnostic;
@@ -10,13 +11,14 @@ use rlhf_lang::graph::{AxisSize, Graph, Model, ModelKind};
 use rlhf_lang::source::Span;
 use rlhf_plan::estimate::cluster::Cluster;
 use rlhf_plan::estimate::cost::Costs;
+use rlhf_plan::estimate::lengths::RolloutLengths;
 use rlhf_plan::estimate::search::{SearchBudget, search};
 use rlhf_plan::estimate::simulate::Calls;
 use rlhf_plan::estimate::work::{Batch, MeanLengths, PassLimits, Work, Workload};
 use rlhf_plan::placement::Placement;
-use rlhf_plan::shape::ModelShape;
+use rlhf_plan::shape::{self, ModelShape};
 
-use super::{PlanOptions, dtypes};
+use super::{PlanOptions, dtypes, like};
 use crate::{Error, Result};
 
 /// Prompt length in tokens if the data does not give one.
@@ -39,25 +41,34 @@ pub fn per_model<T: Clone, E>(
     Ok(all)
 }
 
-/// Returns the shapes of all models. Only each `config.json` is needed, and no weights are downloaded.
-pub fn shapes(graph: &Graph, folder: &Path, observer: &dyn Observer) -> Result<Vec<ModelShape>> {
-    per_model(graph, |earlier: &[ModelShape], model, checkpoint, span| {
-        let resolve = |name| hub::resolve(name, span, folder, Parts::Config, observer);
-        let found = resolve(checkpoint);
-        if found.is_ok() || !checkpoint.starts_with("runs/") {
-            return declared(&found?, model, folder);
-        }
-        // PPO is planned before its reward model is trained.
-        let (shape, like) = match (earlier.first(), hub::DEFAULT_MODEL) {
-            (Some(first), _) => (*first, graph.models[0].name.as_str()),
-            (None, default) => (shape(&resolve(default)?, span)?, default),
-        };
-        observer.message(&format!(
-            "`{checkpoint}` does not exist yet: `{}` is planned with the size of `{like}`",
-            model.name
-        ));
-        Ok(shape)
-    })
+/// Returns the shapes and configurations of all models. Only each `config.json` is needed, and no weights are downloaded.
+pub fn models(
+    graph: &Graph,
+    folder: &Path,
+    observer: &dyn Observer,
+) -> Result<(Vec<ModelShape>, Vec<Config>)> {
+    let all = per_model(
+        graph,
+        |earlier: &[(ModelShape, Config)], model, checkpoint, span| {
+            let resolve = |name| hub::resolve(name, span, folder, Parts::Config, observer);
+            let found = resolve(checkpoint);
+            if found.is_ok() || !checkpoint.starts_with("runs/") {
+                let dir = found?;
+                return Ok((declared(&dir, model, folder)?, read(&dir, span)?.1));
+            }
+            // PPO is planned before its reward model is trained.
+            let (known, like) = match (earlier.first(), hub::DEFAULT_MODEL) {
+                (Some(first), _) => (first.clone(), graph.models[0].name.as_str()),
+                (None, default) => (read(&resolve(default)?, span)?, default),
+            };
+            observer.message(&format!(
+                "`{checkpoint}` does not exist yet: `{}` is planned with the size of `{like}`",
+                model.name
+            ));
+            Ok(known)
+        },
+    );
+    all.map(|all| all.into_iter().unzip())
 }
 
 /// Converts the option `no_scripts`.
@@ -74,6 +85,8 @@ pub fn scripts(no_scripts: bool) -> Scripts {
 pub struct DataProfile {
     /// Mean prompt and response lengths.
     pub lengths: MeanLengths,
+    /// The lengths of a run's rollouts.
+    recorded: Vec<RolloutLengths>,
     /// Seconds per response of each reward.
     rewards: Vec<f64>,
 }
@@ -87,6 +100,7 @@ impl DataProfile {
                 prompt: prompt.map(f64::from).or_else(measured).unwrap_or(PROMPT),
                 response: None,
             },
+            recorded: vec![],
             rewards: rlhf_check::reward_seconds(graph, folder, scripts),
         }
     }
@@ -114,8 +128,25 @@ impl DataProfile {
             ));
         }
         let scripts = scripts(options.no_scripts);
-        let mut expected = DataProfile::of(graph, folder, options.prompt_tokens, scripts);
-        expected.lengths.response = options.response_tokens.map(f64::from);
+        let run = options
+            .like
+            .as_deref()
+            .map(|run| like::read(run, &options.observer));
+        let run = run.transpose()?.unwrap_or_default();
+        let prompt = options
+            .prompt_tokens
+            .or(run.prompt.map(|mean| mean.ceil() as u32));
+        let mut expected = DataProfile::of(graph, folder, prompt, scripts);
+        expected.lengths.response = options.response_tokens.map(f64::from).or(run.response);
+        if options.response_tokens.is_none() {
+            expected.recorded = run.rollouts;
+        }
+        if let Some(tokens) = options.prompt_tokens {
+            expected
+                .recorded
+                .iter_mut()
+                .for_each(|rollout| rollout.prompts.fill(tokens));
+        }
         Ok(expected)
     }
 }
@@ -127,7 +158,7 @@ pub fn best(
     cluster: &Cluster,
     observer: &dyn Observer,
 ) -> Result<Placement> {
-    let shapes = shapes(graph, folder, observer)?;
+    let (shapes, _) = models(graph, folder, observer)?;
     let expected = DataProfile::of(graph, folder, None, Scripts::Run);
     let calls = calls(graph, &shapes, &expected, cluster);
     let found = search(&calls, &[], &SearchBudget::default());
@@ -166,27 +197,32 @@ pub fn calls<'g>(
     expected: &'g DataProfile,
     cluster: &'g Cluster,
 ) -> Calls<'g> {
+    let limits = PassLimits::of(graph);
     let workload = Workload {
         graph,
         shapes,
         dtype: dtypes::planned(cluster),
         lengths: expected.lengths,
+        recorded: &expected.recorded,
         rewards: &expected.rewards,
-        limits: PassLimits::of(graph),
+        limits: match std::env::var("RLHF_TEST_SIZES").as_deref() {
+            Ok("small") => limits.small(),
+            _ => limits,
+        },
     };
     Calls::new(Costs { workload, cluster })
 }
 
 /// Returns a model's shape with the program's options applied. `dir` has its `config.json`.
 pub fn declared(dir: &Path, model: &Model, folder: &Path) -> Result<ModelShape> {
-    let mut shape = shape(dir, model.span)?.declared(model);
+    let mut shape = read(dir, model.span)?.0.declared(model);
     let is_adapter = |name| hub::adapter(name, folder).is_some();
     shape.passes.starts_from_adapter = model.kind.checkpoint().is_some_and(is_adapter);
     Ok(shape)
 }
 
-/// Reads a shape from a checkpoint's `config.json`.
-fn shape(dir: &Path, span: Span) -> Result<ModelShape> {
+/// Reads a checkpoint's `config.json`.
+fn read(dir: &Path, span: Span) -> Result<(ModelShape, Config)> {
     let path = dir.join("config.json");
     let wrong = |what: String| {
         let message = format!("{}: {what}", path.display());
@@ -197,5 +233,6 @@ fn shape(dir: &Path, span: Span) -> Result<ModelShape> {
     };
     let text = std::fs::read_to_string(&path).map_err(|e| wrong(e.to_string()))?;
     let config = serde_json::from_str(&text).map_err(|e| wrong(e.to_string()))?;
-    ModelShape::from_config(&config).map_err(wrong)
+    let config = shape::config(&config).map_err(wrong)?;
+    Ok((ModelShape::of(&config).map_err(wrong)?, config))
 }

@@ -123,7 +123,7 @@ impl RunDir {
     }
 
     /// Compiles the stored program. The graph in `job.json` is not trusted: its ids could point anywhere.
-    fn graph(&self) -> Option<Graph> {
+    pub(crate) fn graph(&self) -> Option<Graph> {
         self.program().ok()?.compile().graph
     }
 

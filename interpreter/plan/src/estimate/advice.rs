@@ -9,7 +9,7 @@ use crate::estimate::cluster::DeviceSpec;
 use crate::estimate::forecast::{Activity, Forecast, PeakMemory};
 use crate::estimate::memory;
 use crate::estimate::search::{SearchBudget, SearchResult, search};
-use crate::estimate::simulate::{Call, Calls, Times};
+use crate::estimate::simulate::{Call, Calls};
 use crate::estimate::work::Work;
 use crate::layout::{Layout, Mesh, Offload};
 use crate::placement::Placement;
@@ -34,13 +34,15 @@ pub fn check(calls: &Calls, placement: &Placement, forecast: &Forecast) -> Vec<D
     let mut found = own.idle();
     found.extend(own.moving());
     found.extend(own.reloading());
+    found.extend(own.host_memory());
     found.extend(own.rewards());
     found
 }
 
-/// P216 alone: a slow reward, which no plan can fix.
-pub fn rewards(calls: &Calls, found: &SearchResult) -> Vec<Diagnostic> {
-    Advice::new(calls, &found.placement, &found.best).rewards()
+/// The findings that no plan can fix, given the best: a slow reward (P216), and too little host memory (P213).
+pub fn unavoidable(calls: &Calls, found: &SearchResult) -> Vec<Diagnostic> {
+    let own = Advice::new(calls, &found.placement, &found.best);
+    own.host_memory().into_iter().chain(own.rewards()).collect()
 }
 
 /// A [`search`] of some hundredths of a second, to learn whether any plan fits.
@@ -135,6 +137,21 @@ impl<'a> Advice<'a> {
             .unwrap_or_default()
     }
 
+    fn seconds(&self, call: usize, mesh: &Mesh) -> f64 {
+        self.calls
+            .seconds(call, mesh, self.forecast.micro_batch_tokens)
+    }
+
+    /// `gpu 3`, `gpus 0 to 7`; on CPUs `rank 3`.
+    fn devices(&self, held: &PeakMemory) -> String {
+        let is_host = self.calls.costs.cluster.device.is_host();
+        let kind = if is_host { "rank" } else { "gpu" };
+        match held.count {
+            1 => format!("{kind} {}", held.first),
+            count => format!("{kind}s {} to {}", held.first, held.first + count - 1),
+        }
+    }
+
     /// P201 and P211: the fullest device, if it is too full.
     fn full(&self) -> Vec<Diagnostic> {
         let memory = self.forecast.device_memory;
@@ -149,7 +166,7 @@ impl<'a> Advice<'a> {
                 let message = format!(
                     "`{name}` needs {} on {}, which {} {}",
                     number::bytes(held.total()),
-                    devices(held),
+                    self.devices(held),
                     if held.count == 1 { "has" } else { "have" },
                     number::bytes(memory)
                 );
@@ -282,7 +299,7 @@ impl<'a> Advice<'a> {
         let part = 100.0 * (1.0 - busy(held.first) / self.forecast.seconds);
         let message = format!(
             "{} {} idle {part:.0} % of an iteration",
-            devices(held),
+            self.devices(held),
             if held.count == 1 { "is" } else { "are" }
         );
         let span = self.graph.place.as_ref().map(|p| p.cluster.span);
@@ -325,7 +342,7 @@ impl<'a> Advice<'a> {
             };
             let mut here = *mesh;
             here.layout.offload = None;
-            let lost = self.calls.call(i, mesh) - self.calls.call(i, &here);
+            let lost = self.seconds(i, mesh) - self.seconds(i, &here);
             if lost > RELOADING * self.forecast.seconds {
                 let name = &self.graph.dag.node(call.node).name;
                 let message = format!(
@@ -340,6 +357,33 @@ impl<'a> Advice<'a> {
         found
     }
 
+    /// P213: more offloaded state than a machine has memory.
+    fn host_memory(&self) -> Option<Diagnostic> {
+        let host = self
+            .forecast
+            .host
+            .filter(|host| host.offloaded > host.memory)?;
+        let offloads = |call: &&Call| {
+            self.placement
+                .mesh(call.node)
+                .is_some_and(|m| m.layout.offload.is_some())
+        };
+        let name = &self
+            .graph
+            .dag
+            .node(self.calls.all().iter().rfind(offloads)?.node)
+            .name;
+        let message = format!(
+            "offloaded tensors take {} on a machine with {} of host memory",
+            number::bytes(host.offloaded),
+            number::bytes(host.memory)
+        );
+        let d = Diagnostic::warning("P213", self.at(name, "offload"), message);
+        Some(d.help(
+            "use more machines, or set `host_memory_gb` in a cluster file if yours have more",
+        ))
+    }
+
     /// P216: a reward that scores more slowly than its responses are sampled.
     fn rewards(&self) -> Vec<Diagnostic> {
         let all = self.calls.all();
@@ -352,7 +396,7 @@ impl<'a> Advice<'a> {
                 Work::Generate(batch) => Some((*at, batch.prompts * batch.group)),
                 _ => None,
             })?;
-            let sampling = self.calls.call(at, self.placement.mesh(all[at].node)?);
+            let sampling = self.seconds(at, self.placement.mesh(all[at].node)?);
             if scoring < sampling || scoring < SCORING * self.forecast.seconds {
                 return None;
             }
@@ -393,12 +437,4 @@ fn parts(held: &PeakMemory) -> String {
 fn rate(number: f64) -> String {
     let digits = usize::from(number < 10.0);
     format!("{number:.digits$}")
-}
-
-/// `gpu 3`, `gpus 0 to 7`
-fn devices(held: &PeakMemory) -> String {
-    match held.count {
-        1 => format!("gpu {}", held.first),
-        count => format!("gpus {} to {}", held.first, held.first + count - 1),
-    }
 }

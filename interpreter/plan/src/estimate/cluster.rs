@@ -31,20 +31,30 @@ pub struct DeviceSpec {
     pub f32_share: f64,
     /// Fraction of the peak that the large matmuls of a layer reach.
     pub efficiency: f64,
+    /// Efficiency of the experts' grouped GEMMs, relative to dense matmuls.
+    pub grouped_efficiency: f64,
     /// Bytes of memory.
     pub memory: u64,
     /// Memory bandwidth, bytes per second.
     pub bandwidth: f64,
-    /// Launch overhead of one layer's kernels, in seconds: a lower bound on the layer's time.
+    /// Fraction of that bandwidth that kernels reach.
+    pub bandwidth_efficiency: f64,
+    /// Seconds that each kernel takes on the device beside its FLOPs and bytes.
+    pub kernel: f64,
+    /// Seconds that the host takes to launch a kernel outside a CUDA graph.
     pub launch: f64,
-    /// Launch overhead of a collective, in seconds.
-    pub meet: f64,
     /// Intra-node link.
     pub inside: Link,
+    /// Devices that NVLink connects, where that is more than a machine's: those of a rack.
+    pub rack: usize,
     /// Inter-node link.
     pub between: Link,
     /// Host-device bandwidth, bytes per second.
     pub host: f64,
+    /// Bytes of host memory per device.
+    pub host_memory: u64,
+    /// Bytes per second that a machine reads from or writes to its storage.
+    pub disk: f64,
     /// Bytes of memory that a rank takes before it holds a model.
     #[serde(default)]
     pub process: u64,
@@ -68,57 +78,109 @@ pub struct Link {
 
 const GB: f64 = 1e9;
 
-/// Known devices: memory in GB, bf16 and f32 TFLOP/s, memory bandwidth in GB/s, and the bandwidths of NVLink (one direction, as
-/// all-reduces reach it), of the network and of the host link in GB/s.
+/// Known devices: memory in GB, bf16 and f32 TFLOP/s, memory bandwidth in GB/s, the bandwidths of NVLink (one direction, as
+/// all-reduces reach it), of the network and of the host link in GB/s, host memory per device in GB, and the efficiency of matmuls.
 ///
-/// Peaks are the vendor's for dense matmuls; the network is one 200 Gb/s (A100) or 400 Gb/s adapter per device.
-const KINDS: [(&str, [f64; 7]); 5] = [
-    ("a100-80g", [80.0, 312.0, 19.5, 2039.0, 230.0, 25.0, 20.0]),
-    ("h100-80g", [80.0, 989.0, 67.0, 3350.0, 360.0, 50.0, 45.0]),
-    ("h200", [141.0, 989.0, 67.0, 4800.0, 360.0, 50.0, 45.0]),
-    ("b200", [180.0, 2250.0, 75.0, 8000.0, 720.0, 50.0, 45.0]),
+/// Peaks are the vendor's for dense matmuls; the network is one 200 Gb/s (Ampere) or 400 Gb/s adapter per device.
+#[rustfmt::skip]
+const KINDS: [(&str, [f64; 9]); 10] = [
+    ("a100-40g", [40.0, 312.0, 19.5, 1555.0, 230.0, 25.0, 20.0, 125.0, AMPERE]),
+    ("a100-80g", [80.0, 312.0, 19.5, 2039.0, 230.0, 25.0, 20.0, 125.0, AMPERE]),
+    ("a800", [80.0, 312.0, 19.5, 2039.0, 160.0, 25.0, 20.0, 125.0, AMPERE]),
+    ("h20", [96.0, 148.0, 44.0, 4000.0, 360.0, 50.0, 45.0, 250.0, H20]),
+    ("h100-80g", [80.0, 989.0, 67.0, 3350.0, 360.0, 50.0, 45.0, 250.0, HOPPER]),
+    ("h800", [80.0, 989.0, 67.0, 3350.0, 160.0, 50.0, 45.0, 250.0, HOPPER]),
+    ("h200", [141.0, 989.0, 67.0, 4800.0, 360.0, 50.0, 45.0, 250.0, HOPPER]),
+    ("b200", [180.0, 2250.0, 75.0, 8000.0, 720.0, 50.0, 45.0, 250.0, BLACKWELL]),
+    ("gb200", [186.0, 2500.0, 80.0, 8000.0, 720.0, 50.0, 150.0, 240.0, BLACKWELL]),
     // A core with AVX-512: bf16 through AMX or vector instructions, and a share of the memory.
-    ("cpu", [8.0, 0.2, 0.1, 10.0, 2.0, 1.0, 10.0]),
+    ("cpu", [8.0, 0.2, 0.1, 10.0, 2.0, 1.0, 10.0, 8.0, 0.55]),
 ];
+
+// The constants of GPUs, calibrated on the published steps that `bench/yardstick` lists as its calibration set. Those are
+// steps of other systems, so the constants include their overheads.
+
+/// [`DeviceSpec::efficiency`], by generation. The H20 has few tensor cores for its memory, and keeps them busy.
+const AMPERE: f64 = 0.45;
+const HOPPER: f64 = 0.42;
+const H20: f64 = 0.7;
+/// No step on Blackwell is in the calibration set. The best matmuls reach 73 % of the peak on a GB200 and 80 % on an H100
+/// (Bekman, Machine Learning Engineering).
+const BLACKWELL: f64 = HOPPER * 0.73 / 0.80;
+/// [`DeviceSpec::grouped_efficiency`].
+const GROUPED_EFFICIENCY: f64 = 0.2;
+/// [`DeviceSpec::bandwidth_efficiency`].
+const BANDWIDTH_EFFICIENCY: f64 = 0.6;
+/// [`DeviceSpec::kernel`].
+const KERNEL: f64 = 14e-6;
+
+/// [`DeviceSpec::launch`]: calling one of libtorch's operators takes 2 to 7 µs on a CPU, and the driver as much again.
+const LAUNCH: f64 = 15e-6;
 
 impl DeviceSpec {
     /// Looks up a known device by name.
     pub fn named(name: &str) -> Option<DeviceSpec> {
-        let (name, [memory, flops, f32_flops, bandwidth, inside, between, host]) =
-            KINDS.into_iter().find(|(known, _)| *known == name)?;
+        let (
+            name,
+            [
+                memory,
+                flops,
+                f32_flops,
+                bandwidth,
+                inside,
+                between,
+                host,
+                host_memory,
+                efficiency,
+            ],
+        ) = KINDS.into_iter().find(|(known, _)| *known == name)?;
         let link = |bandwidth: f64, latency: f64| Link {
             bandwidth: bandwidth * GB,
             latency,
         };
-        Some(DeviceSpec {
+        let gpu = DeviceSpec {
             name: name.into(),
             flops: flops * 1e12,
             f32_share: f32_flops / flops,
-            efficiency: 0.55,
+            efficiency,
+            grouped_efficiency: GROUPED_EFFICIENCY,
             memory: (memory * GB) as u64,
             bandwidth: bandwidth * GB,
-            // Decoding replays a CUDA graph, and long passes hide the remaining overhead.
-            launch: 40e-6,
-            meet: 5e-6,
-            inside: link(inside, 8e-6),
-            between: link(between, 20e-6),
+            bandwidth_efficiency: BANDWIDTH_EFFICIENCY,
+            kernel: KERNEL,
+            launch: LAUNCH,
+            inside: link(inside, 4e-6),
+            rack: if name == "gb200" { 72 } else { 1 },
+            between: link(between, 10e-6),
             host: host * GB,
-            // The CUDA context and library workspaces; on a CPU the free memory already accounts for the process.
-            process: if name == DeviceSpec::HOST {
-                0
-            } else {
-                700 << 20
-            },
+            host_memory: (host_memory * GB) as u64,
+            disk: 2.0 * GB,
+            // The CUDA context and library workspaces.
+            process: 700 << 20,
             profile: None,
+        };
+        if !gpu.is_host() {
+            return Some(gpu);
+        }
+        Some(DeviceSpec {
+            grouped_efficiency: 1.0,
+            bandwidth_efficiency: 1.0,
+            kernel: 0.0,
+            launch: 2e-6,
+            disk: 0.5 * GB,
+            // The free memory already accounts for the process.
+            process: 0,
+            ..gpu
         })
     }
 
     /// Looks up a known device by its product name, such as `NVIDIA H100 80GB HBM3`.
     pub fn like(product: &str) -> Option<DeviceSpec> {
         let product = product.to_lowercase();
-        let (name, _) = KINDS.iter().find(|(name, _)| {
+        let has_word = |word: &str| product.split([' ', '-']).any(|own| own == word);
+        let (name, _) = KINDS.iter().rev().find(|(name, _)| {
             let model = name.split('-').next().unwrap_or(name);
-            *name != "cpu" && product.contains(model)
+            *name != DeviceSpec::HOST && has_word(model)
         })?;
         DeviceSpec::named(name)
     }
@@ -187,18 +249,28 @@ impl Cluster {
         self.nodes * self.devices
     }
 
+    /// Bytes of one machine's host memory.
+    pub fn host_memory(&self) -> u64 {
+        self.device.host_memory.saturating_mul(self.devices as u64)
+    }
+
     /// The slowest link within a range of devices.
     pub fn link(&self, devices: &Range<usize>) -> Link {
-        if self.is_one_machine(devices) {
+        if self.is_one_domain(devices) {
             self.device.inside
         } else {
             self.device.between
         }
     }
 
-    /// Whether a range of devices lies in one machine.
-    pub fn is_one_machine(&self, devices: &Range<usize>) -> bool {
-        devices.start / self.devices == devices.end.saturating_sub(1) / self.devices
+    /// Devices of an NVLink domain: a machine, or the whole machines of a rack.
+    pub fn domain(&self) -> usize {
+        (self.device.rack / self.devices).max(1) * self.devices
+    }
+
+    /// Whether a range of devices lies in one NVLink domain.
+    pub fn is_one_domain(&self, devices: &Range<usize>) -> bool {
+        devices.start / self.domain() == devices.end.saturating_sub(1) / self.domain()
     }
 }
 

@@ -1,23 +1,32 @@
-//! The time of a call in a layout: a roofline model.
-//!
-//! A matmul takes its FLOPs at the achieved fraction of the peak, or the time to read its weights if that is longer; everything
-//! else is memory-bound. Communication is added, not overlapped. A device's profile corrects the times of a layer, a head and
-//! the optimizer.
+//! The time of a call in a layout: the passes of its slowest replica, with their communication and the host's work between them.
 
 use rlhf_lang::graph::{Dtype, ModelId};
 
-use crate::estimate::cluster::{Basis, Cluster, Link};
+use crate::estimate::cluster::{Basis, Cluster};
+use crate::estimate::collectives::ProcessGroup;
+use crate::estimate::memory::{self, F32};
 use crate::estimate::profile::Op;
-use crate::estimate::work::{Batch, Head, MicroBatches, Work, Workload};
-use crate::layout::{Layout, Mesh, part};
-use crate::shape::ModelShape;
+use crate::estimate::roofline::Roofline;
+use crate::estimate::rows::{Pace, PassWork, Passes, Rows, Sampling};
+use crate::estimate::work::{Head, Work, Workload};
+use crate::layout::{Layout, Mesh, Offload, part};
 
-/// Efficiency of attention relative to matmuls.
-const ATTENTION: f64 = 0.6;
-/// Reads and writes of the residual per layer, beside its matmuls: two norms, two additions.
-const RESIDUAL: f64 = 10.0;
-/// Bytes that a logit costs: written, read for its maximum, its sum and the token's own.
-const LOGIT: f64 = 16.0;
+/// The part of the shorter of a layer's computation and its ZeRO traffic that their overlap does not hide on a GPU: NCCL's
+/// kernels take SMs and memory bandwidth.
+const EXPOSED: f64 = 0.3;
+
+// The host's work, during which the device waits. The times are those of one core of an AMD EPYC.
+
+/// Seconds per pass, to pack its tokens and plan its attention, or to evaluate its loss.
+const HOST_PER_PASS: f64 = 0.5e-3;
+/// Seconds per response token to evaluate and differentiate a loss.
+const LOSS_PER_TOKEN: f64 = 70e-9;
+/// Seconds per sampled token to turn it into text.
+const TEXT_PER_TOKEN: f64 = 0.7e-6;
+/// Seconds per response token to send its values to another rank: about 12 bytes over gloo.
+const MESSAGES_PER_TOKEN: f64 = 30e-9;
+/// Seconds per doubling of a call's ranks for the agreements of a call or an update.
+const AGREEMENT: f64 = 0.2e-3;
 
 /// The costs of a workload on a cluster.
 #[derive(Clone, Copy, Debug)]
@@ -29,39 +38,68 @@ pub struct Costs<'w> {
 }
 
 /// The cost model of one call: a model on a mesh.
-#[derive(Clone, Copy)]
 struct CallCost<'c> {
-    costs: &'c Costs<'c>,
-    shape: &'c ModelShape,
-    dtype: Dtype,
-    mesh: Mesh,
+    cluster: &'c Cluster,
+    shard: Roofline<'c>,
+    /// The mesh's first rank.
+    first: usize,
     /// Number of LoRA parameters, if only those are trained.
     adapters: Option<f64>,
 }
 
 impl Costs<'_> {
-    /// Seconds that a call of a model takes on a mesh.
-    pub fn seconds(&self, work: Work, model: ModelId, mesh: &Mesh) -> f64 {
-        let (graph, shape) = (self.workload.graph, &self.workload.shapes[model.0 as usize]);
+    /// Seconds that a call of a model takes on a mesh. A training micro-batch has at most `pass_tokens`.
+    pub(crate) fn seconds(
+        &self,
+        (work, rows): (Work, &Rows),
+        model: ModelId,
+        mesh: &Mesh,
+        pass_tokens: usize,
+    ) -> f64 {
+        let Workload { graph, limits, .. } = self.workload;
+        let shape = &self.workload.shapes[model.0 as usize];
+        let layout = self.workload.layout(model, &mesh.layout);
+        let lora = graph.model(model).lora.as_ref();
         let cost = CallCost {
-            costs: self,
-            shape,
-            adapters: graph
-                .model(model)
-                .lora
-                .as_ref()
-                .map(|lora| super::memory::adapters(shape, lora) as f64),
-            dtype: self.workload.dtype(model),
-            mesh: Mesh {
-                layout: crate::copies::storage_layout(graph, model, mesh.layout),
-                ..*mesh
+            cluster: self.cluster,
+            shard: Roofline {
+                device: &self.cluster.device,
+                shape,
+                dtype: self.workload.dtype(model),
+                layout,
             },
+            first: mesh.first,
+            adapters: lora.map(|lora| memory::adapters(shape, lora) as f64),
         };
-        let dp = mesh.layout.dp;
+        let agreement = AGREEMENT * (layout.ranks() as f64).log2();
+        let passes = || {
+            let budget = rows.budget(&self.workload, (work, model), &layout, pass_tokens);
+            rows.passes(&layout, budget, Pace::of(work, &layout))
+        };
         match work {
-            Work::Generate(batch) => cost.generate(batch.own(dp)),
-            Work::Score(batch, head) => cost.score(batch.own(dp), head),
-            Work::Train(batch, head, updates) => updates * cost.update(batch.own(dp), head),
+            Work::Generate(_) => {
+                let concurrent = layout.decode.unwrap_or(limits.decoding as usize);
+                let replicas = rows.sampling(layout.dp, concurrent);
+                let seconds = replicas.iter().map(|replica| cost.generate(replica));
+                seconds.fold(0.0, f64::max) + agreement
+            }
+            Work::Score(_, head) => {
+                let passes = passes();
+                cost.score(&passes, head) + cost.messages(&passes) + agreement
+            }
+            Work::Train(_, head, updates) => {
+                let passes = passes();
+                let before = limits.extra_forwards * f64::from(passes.is_split)
+                    + f64::from(
+                        shape.passes.has_balance_loss && (passes.is_split || layout.ranks() > 1),
+                    );
+                let offloaded = match layout.offload {
+                    Some(Offload::Optimizer) => self.offloaded_step(model, &layout),
+                    _ => 0.0,
+                };
+                let update = before * cost.score(&passes, head) + cost.update(&passes, head);
+                updates * (update + offloaded + cost.messages(&passes) + agreement)
+            }
             Work::Reward(seconds) => seconds,
         }
     }
@@ -80,272 +118,278 @@ impl Costs<'_> {
             Basis::Estimated
         }
     }
-}
 
-/// The size of one pass through a layer or the head.
-#[derive(Clone, Copy)]
-struct PassWork {
-    /// Tokens; in decoding, one per running response.
-    tokens: f64,
-    /// Query-key pairs of attention.
-    pairs: f64,
-}
-
-impl PassWork {
-    fn of(batch: &Batch) -> PassWork {
-        PassWork {
-            tokens: batch.tokens(),
-            pairs: batch.pairs(),
+    /// Seconds for which a step waits for optimizer state on the host. Buckets move in both directions at once.
+    fn offloaded_step(&self, model: ModelId, layout: &Layout) -> f64 {
+        let device = &self.cluster.device;
+        if device.is_host() {
+            return 0.0;
         }
+        let held = memory::static_memory(&self.workload, model, layout, memory::Role::Trained);
+        held.optimizer as f64 / device.host
     }
 }
 
 impl CallCost<'_> {
     fn layout(&self) -> &Layout {
-        &self.mesh.layout
+        &self.shard.layout
     }
 
-    fn tp(&self) -> f64 {
-        self.layout().tp as f64
-    }
-
-    fn element_size(&self) -> f64 {
-        super::memory::element_size(self.dtype) as f64
-    }
-
-    /// Achieved FLOP/s in the model's dtype.
-    fn flops(&self) -> f64 {
-        let device = &self.costs.cluster.device;
-        let speed = match self.dtype {
-            Dtype::F32 => device.f32_share,
-            Dtype::Bf16 => 1.0,
+    fn generate(&self, replica: &Sampling) -> f64 {
+        let is_host = self.cluster.device.is_host();
+        let largest = if is_host {
+            memory::CPU_PREFILL_TOKENS
+        } else {
+            memory::GPU_PREFILL_TOKENS
         };
-        device.flops * device.efficiency * speed
-    }
-
-    /// Seconds of an operation on one rank, corrected by the profile of the unsharded model.
-    fn corrected(&self, op: Op, pass: PassWork, tp: f64) -> f64 {
-        let raw = self.raw(self.shape, op, pass, tp);
-        let profile = self.costs.cluster.device.profile.as_ref();
-        let correction = profile.and_then(|profile| {
-            let model = (self.shape, self.dtype);
-            profile.correction(op, model, pass.tokens, |point| {
-                let like = PassWork {
-                    tokens: point.size,
-                    pairs: point.size * point.context,
-                };
-                let dtype = point.dtype;
-                CallCost { dtype, ..*self }.raw(&point.shape, op, like, 1.0)
-            })
+        let count = (replica.prefill.tokens / largest as f64).ceil().max(1.0);
+        let mean = replica.prefill * count.recip();
+        let prefill = Passes {
+            count,
+            mean,
+            largest: mean,
+            stalls: 0.0,
+            is_split: count > 1.0,
+        };
+        let prefill = self.pipeline(&prefill, 1.0, |pass| StageCost {
+            layer: self.layer(Op::Prefill, pass),
+            head: 0.0,
+            transfer: self.stage_transfer(pass),
+            host: HOST_PER_PASS,
         });
-        raw * correction.unwrap_or(1.0)
-    }
-
-    /// Roofline seconds of an operation, from the device's specification.
-    fn raw(&self, shape: &ModelShape, op: Op, pass: PassWork, tp: f64) -> f64 {
-        let device = &self.costs.cluster.device;
-        let (hidden, bandwidth) = (shape.hidden as f64, device.bandwidth);
-        let heads = (shape.heads * shape.head_dim) as f64;
-        let kv = (shape.kv_heads * shape.head_dim) as f64;
-        let PassWork { tokens, pairs } = pass;
-        match op {
-            Op::Forward | Op::Prefill | Op::Decode => {
-                let product = 2.0 * tokens * shape.active() / tp / self.flops();
-                let reading = shape.read(tokens) * self.element_size() / tp / bandwidth;
-                let attending = shape.attention_layers() as f64 / shape.layers as f64;
-                let attention = attending
-                    * match op {
-                        // Each new token reads the whole KV cache.
-                        Op::Decode => {
-                            let shared = tp.min(shape.kv_heads as f64);
-                            pairs * 2.0 * kv * self.element_size() / shared / bandwidth
-                        }
-                        _ => 4.0 * pairs * heads / tp / (self.flops() * ATTENTION),
-                    };
-                let residual = if self.layout().sp {
-                    RESIDUAL * hidden / tp
-                } else {
-                    RESIDUAL * hidden
-                };
-                let inner = (3.0 * shape.intermediate as f64 + 4.0 * (heads + kv)) / tp;
-                let rest = tokens * (residual + inner) * self.element_size() / bandwidth;
-                // A decode step reads and writes every recurrent state.
-                let states = if op == Op::Decode {
-                    tokens * 8.0 * shape.state() as f64 / shape.layers as f64 / tp / bandwidth
-                } else {
-                    0.0
-                };
-                product.max(reading) + attention + states + rest
-            }
-            Op::Backward => 2.0 * self.raw(shape, Op::Forward, pass, tp),
-            Op::Head | Op::Sample => {
-                let logits = tokens * shape.vocab as f64 / tp;
-                let product = 2.0 * logits * hidden / self.flops();
-                let reading = shape.vocab as f64 / tp * hidden * self.element_size() / bandwidth;
-                product.max(reading) + logits * LOGIT / bandwidth
-            }
-            Op::HeadBackward => 2.0 * self.raw(shape, Op::Head, pass, tp),
-            // Gradient, weights and moments are read, the last two written.
-            Op::Optimizer => tokens * 28.0 / bandwidth,
-        }
-    }
-
-    /// The slowest link among the first `ranks` of the mesh, which is ordered tp (innermost), dp, pp.
-    fn link(&self, ranks: usize) -> Link {
-        let first = self.mesh.first;
-        self.costs.cluster.link(&(first..first + ranks))
-    }
-
-    /// Seconds of an all-reduce among the data-parallel replicas.
-    fn among_replicas(&self, bytes: f64) -> f64 {
-        let Layout { dp, tp, .. } = *self.layout();
-        all_reduce(bytes, dp as f64, self.link(tp * dp))
-    }
-
-    /// Seconds of a layer's operation, with its two tensor-parallel all-reduces.
-    fn layer(&self, op: Op, pass: PassWork) -> f64 {
-        let device = &self.costs.cluster.device;
-        let bytes = pass.tokens * self.shape.hidden as f64 * self.element_size();
-        let all_reduces = 2.0 * all_reduce(bytes, self.tp(), self.link(self.layout().tp));
-        let seconds = self.corrected(op, pass, self.tp()) + all_reduces;
-        let host = match (self.layout().tp, &device.profile) {
-            // Measured times include the launch overhead.
-            (_, Some(_)) => 0.0,
-            (1, None) => device.launch,
-            _ => device.launch + 2.0 * device.meet,
+        let step = |(count, all): &(f64, PassWork)| {
+            // On CPUs each stage works on a part of the batch. A GPU's step goes through the stages as a whole.
+            let parts = if is_host {
+                (self.layout().pp as f64).min(all.tokens).max(1.0)
+            } else {
+                1.0
+            };
+            let each = *all * parts.recip();
+            let (through, slowest) = self.stages(&StageCost {
+                layer: self.layer(Op::Decode, each),
+                head: self.shard.seconds(Op::Sample, each) + self.logits_gather(each),
+                transfer: self.stage_transfer(each),
+                host: 0.0,
+            });
+            count * through.max(parts * slowest)
         };
-        seconds.max(host)
+        let gather = self.layers() * self.weight_gather();
+        let host = replica.prefill.outputs * (TEXT_PER_TOKEN + MESSAGES_PER_TOKEN);
+        gather + prefill + replica.steps.iter().map(step).sum::<f64>() + host
     }
 
-    /// Seconds to send activations to the next pipeline stage.
-    fn stage_transfer(&self, tokens: f64) -> f64 {
+    /// Seconds of forward passes without a gradient.
+    fn score(&self, passes: &Passes, head: Head) -> f64 {
+        self.pipeline(passes, 1.0, |pass| StageCost {
+            layer: self.overlapped(self.layer(Op::Forward, pass), self.weight_gather()),
+            head: self.head(Op::Head, pass, head),
+            transfer: self.stage_transfer(pass),
+            host: HOST_PER_PASS,
+        })
+    }
+
+    /// Seconds of an update's forward and backward passes, its gradient reduction and its optimizer step.
+    fn update(&self, passes: &Passes, head: Head) -> f64 {
+        let layout = self.layout();
+        // LoRA skips the weight gradients, which are half of the backward pass.
+        let back = if self.adapters.is_some() { 0.5 } else { 1.0 };
+        let backward = |pass| {
+            let again = f64::from(layout.recompute) * self.layer(Op::Forward, pass);
+            again + back * self.layer(Op::Backward, pass)
+        };
+        let reduction = self.adapters.map_or(self.layer_among_replicas(), |_| 0.0);
+        let per_pass = f64::from(layout.zero >= 2) * reduction;
+        let seconds = self.pipeline(passes, passes.stalls, |pass| StageCost {
+            layer: self.overlapped(self.layer(Op::Forward, pass), self.weight_gather())
+                + self.overlapped(backward(pass), self.weight_gather() + per_pass),
+            head: self.head(Op::Head, pass, head) + back * self.head(Op::HeadBackward, pass, head),
+            transfer: 2.0 * self.stage_transfer(pass),
+            host: 2.0 * HOST_PER_PASS + pass.outputs * layout.cp as f64 * LOSS_PER_TOKEN,
+        });
+        let step = |parameters| {
+            self.shard
+                .seconds(Op::Optimizer, PassWork::decoding(parameters, 0.0))
+        };
+        if let Some(all) = self.adapters {
+            let mesh = self.group(1, layout.ranks());
+            return seconds + mesh.all_reduce(F32 as f64 * all) + step(all);
+        }
+        // Unless gradients are sharded, the last backward pass overlaps their reduction: under ZeRO-1 a reduce-scatter, else an
+        // all-reduce. Under ZeRO-1 and ZeRO-2 the updated weights are all-gathered.
+        let (reductions, gathers) = match layout.zero {
+            0 => (2.0, 0.0),
+            1 => (1.0, 1.0),
+            2 => (0.0, 1.0),
+            _ => (0.0, 0.0),
+        };
+        let last = backward(passes.mean * (layout.cp as f64).recip());
+        let layers = self.overlapped(last, reductions * reduction) - last + gathers * reduction;
+        let shape = self.shard.shape;
+        let ends = memory::tables(shape) as f64 / (layout.tp * layout.pp.min(2)) as f64;
+        let ends = self.replicas().all_reduce(ends * self.shard.element_size());
+        let updated = match layout.zero {
+            0 => shape.rank_parameters(layout).iter().sum::<u64>() as f64,
+            _ => shape.parameters() as f64 / layout.ranks() as f64,
+        };
+        seconds + self.layers() * layers + ends + step(updated)
+    }
+
+    /// Seconds to bring a replica the tokens and values of its responses.
+    fn messages(&self, passes: &Passes) -> f64 {
+        f64::from(self.cluster.ranks() > 1)
+            * passes.count
+            * passes.mean.outputs
+            * MESSAGES_PER_TOKEN
+    }
+
+    /// Seconds of micro-batches through all pipeline stages, which idle as if they filled and drained `fills` times. `cost` prices
+    /// one rank's part of a pass.
+    fn pipeline(&self, passes: &Passes, fills: f64, cost: impl Fn(PassWork) -> StageCost) -> f64 {
+        let stages = |pass: PassWork| self.stages(&cost(pass * (self.layout().cp as f64).recip()));
+        let steady = passes.count * stages(passes.mean).1;
         if self.layout().pp == 1 {
-            return 0.0;
+            return steady;
         }
-        let link = self.link(self.layout().ranks());
-        let shared = if self.layout().sp { self.tp() } else { 1.0 };
-        let bytes = tokens * self.shape.hidden as f64 * self.element_size() / shared;
-        link.latency + bytes / link.bandwidth
+        let (through, slowest) = stages(passes.largest);
+        steady + fills * (through - slowest)
     }
 
-    /// Seconds of `batches` micro-batches through all pipeline stages, given the seconds of a layer, the head and a transfer.
-    fn pipeline(&self, batches: f64, layer: f64, head: f64, stage_transfer: f64) -> f64 {
-        let (pp, layers) = (self.layout().pp, self.shape.layers as usize);
-        let stage = |i: usize| {
-            let own = part(layers, pp, i).len() as f64 * layer;
-            own + if i + 1 == pp { head } else { stage_transfer }
+    /// Seconds of one pass through all stages, and in the slowest.
+    fn stages(&self, cost: &StageCost) -> (f64, f64) {
+        let (pp, layers) = (self.layout().pp, self.shard.shape.layers as usize);
+        let last = part(layers, pp, pp - 1).len() as f64 * cost.layer + cost.head;
+        let through = layers as f64 * cost.layer + (pp - 1) as f64 * cost.transfer + cost.head;
+        let earlier = match pp {
+            1 => 0.0,
+            _ => self.layers() * cost.layer + cost.transfer,
         };
-        let all: f64 = (0..pp).map(stage).sum();
-        let slowest = (0..pp).map(stage).fold(0.0, f64::max);
-        all + (batches - 1.0) * slowest
+        (through + cost.host, last.max(earlier) + cost.host)
     }
 
-    fn generate(&self, batch: Batch) -> f64 {
-        let (limits, layout) = (&self.costs.workload.limits, self.layout());
-        let together = batch.together(layout, limits);
-        let waves = (batch.prompts / together.prompts).ceil().max(1.0);
-        let live = batch.responses() / waves;
+    /// Layers of the largest stage.
+    fn layers(&self) -> f64 {
+        self.shard.shape.layers.div_ceil(self.layout().pp as u64) as f64
+    }
 
-        let prompts = Batch {
-            group: 0.0,
-            ..batch
+    /// Seconds of a layer's operation with the collectives inside it, and at least the host's time to launch them.
+    fn layer(&self, op: Op, pass: PassWork) -> f64 {
+        let (device, layout, shape) = (&self.cluster.device, self.layout(), self.shard.shape);
+        let (tp, layers) = (layout.tp as f64, shape.layers as f64);
+        let row = shape.hidden as f64 * self.shard.element_size();
+        // Under sequence parallelism the backward pass also gathers the inputs of both blocks again.
+        let sums = if op == Op::Backward && layout.sp {
+            3.0
+        } else {
+            2.0
         };
-        let prompts = prompts.micro_batches(limits.of_scoring(&batch, layout), layout.pp);
-        let prefill = self.passes(Op::Prefill, &prompts, None);
-
-        let decode_batches = (layout.pp as f64).min(live);
-        let context = batch.prompt + batch.response / 2.0;
-        let each = PassWork {
-            tokens: live / decode_batches,
-            pairs: live / decode_batches * context,
+        let mut traffic = sums * self.group(1, layout.tp).all_reduce(pass.tokens * row);
+        if layout.cp > 1 {
+            let keys = memory::kv_bytes_per_token(shape, &Layout { pp: 1, ..*layout }, 1) as f64;
+            let bytes = pass.tokens * layout.cp as f64 * keys / layers * self.shard.element_size();
+            let collectives = if op == Op::Backward { 2.0 } else { 1.0 };
+            traffic += collectives * self.group(layout.tp, layout.cp).all_gather(bytes);
+        }
+        let kernels = self.shard.kernels(op) + f64::from(layout.tp > 1) * sums;
+        // An MoE is captured only with its bf16 kernels.
+        let is_captured = op == Op::Decode
+            && !device.is_host()
+            && (shape.experts == 0 || self.shard.dtype == Dtype::Bf16);
+        // Measured times include the launches.
+        let launches = if is_captured || device.profile.is_some() {
+            0.0
+        } else {
+            kernels * device.launch
         };
-        let layer = self.layer(Op::Decode, each);
-        let sample = self.corrected(Op::Sample, each, self.tp());
-        // While one decode batch is at the last stage, the others are at earlier stages.
-        let step = self.pipeline(1.0, layer, sample, self.stage_transfer(each.tokens));
-        let busy = decode_batches
-            * (self.pipeline(2.0, layer, sample, self.stage_transfer(each.tokens)) - step);
-        self.all_gather(1.0) + prefill + waves * batch.response * step.max(busy)
-    }
-
-    fn score(&self, batch: Batch, head: Head) -> f64 {
-        let (limits, layout) = (&self.costs.workload.limits, self.layout());
-        let micro = batch.micro_batches(limits.of_scoring(&batch, layout), layout.pp);
-        self.all_gather(micro.count) + self.passes(Op::Forward, &micro, Some(head))
-    }
-
-    /// Seconds of the forward passes of all micro-batches.
-    fn passes(&self, op: Op, micro: &MicroBatches, head: Option<Head>) -> f64 {
-        let (count, each) = (micro.count, micro.mean);
-        let layer = self.layer(op, PassWork::of(&each));
-        let head = self.head(Op::Head, &each, head);
-        self.pipeline(count, layer, head, self.stage_transfer(each.tokens()))
+        if layout.expert_replicas() > 1 {
+            let rows = pass.tokens / tp * shape.passes.chosen_experts as f64;
+            // A forward pass waits for the experts' counts, so the host cannot launch ahead.
+            let stall = if op == Op::Backward {
+                0.0
+            } else {
+                launches / 2.0
+            };
+            let exchange = 2.0 * self.group(1, layout.ep).all_to_all(rows * row) + stall;
+            traffic += shape.passes.moe_layers as f64 / layers * exchange;
+        }
+        (self.shard.seconds(op, pass) + traffic).max(launches)
     }
 
     /// Seconds of the LM head, which computes logits for response tokens only.
-    fn head(&self, op: Op, batch: &Batch, head: Option<Head>) -> f64 {
+    fn head(&self, op: Op, pass: PassWork, head: Head) -> f64 {
         match head {
-            Some(Head::Vocabulary) => {
-                let tokens = batch.prompts * batch.group * batch.response;
-                self.corrected(op, PassWork { tokens, pairs: 0.0 }, self.tp())
-            }
+            Head::Vocabulary => self
+                .shard
+                .seconds(op, PassWork::decoding(pass.outputs, 0.0)),
+            Head::Scalar => 0.0,
+        }
+    }
+
+    /// Seconds to all-gather the vocabulary-parallel logits of a decode step on GPUs.
+    fn logits_gather(&self, step: PassWork) -> f64 {
+        let bytes = step.tokens * (self.shard.shape.vocab * F32) as f64;
+        let is_gathered = !self.cluster.device.is_host();
+        f64::from(is_gathered) * self.group(1, self.layout().tp).all_gather(bytes)
+    }
+
+    /// Seconds to send activations to the next pipeline stage.
+    fn stage_transfer(&self, pass: PassWork) -> f64 {
+        let layout = self.layout();
+        let link = self
+            .cluster
+            .link(&(self.first..self.first + layout.ranks()));
+        let shared = if layout.sp { layout.tp as f64 } else { 1.0 };
+        let bytes = pass.tokens * self.shard.shape.hidden as f64 * self.shard.element_size();
+        link.latency + bytes / shared / link.bandwidth
+    }
+
+    /// Seconds of the ZeRO-3 all-gather of a layer's weights.
+    fn weight_gather(&self) -> f64 {
+        match self.layout().zero {
+            3 => self.layer_among_replicas(),
             _ => 0.0,
         }
     }
 
-    fn update(&self, batch: Batch, head: Head) -> f64 {
-        let (limits, layout) = (&self.costs.workload.limits, self.layout());
-        let micro = batch.micro_batches(limits.of_training(self.shape, layout), layout.pp);
-        let (count, each) = (micro.count, micro.mean);
-        let forward = self.layer(Op::Forward, PassWork::of(&each));
-        // LoRA skips the weight gradients, which are half of the backward pass.
-        let back = if self.adapters.is_some() { 0.5 } else { 1.0 };
-        let backward = back * self.layer(Op::Backward, PassWork::of(&each));
-        let again = if layout.recompute { forward } else { 0.0 };
-        let heads = self.head(Op::Head, &each, Some(head))
-            + back * self.head(Op::HeadBackward, &each, Some(head));
-        let stage_transfer = 2.0 * self.stage_transfer(each.tokens());
-        let mut seconds = self.pipeline(count, forward + again + backward, heads, stage_transfer);
-        if count > 1.0 {
-            let extra = self.passes(Op::Forward, &micro, Some(head));
-            seconds += limits.extra_forwards * extra;
+    /// Seconds to all-gather a layer's weights among the replicas that hold them, or to reduce-scatter their gradient.
+    fn layer_among_replicas(&self) -> f64 {
+        let (layout, shape) = (self.layout(), self.shard.shape);
+        let bytes = |parameters: f64| parameters * self.shard.element_size() / layout.tp as f64;
+        let sharing = layout.expert_replicas();
+        if sharing == 1 {
+            return self.replicas().all_gather(bytes(shape.layer_parameters()));
         }
-        let held = self.shape.parameters() as f64 / (self.tp() * layout.pp as f64);
-        let ranks = layout.ranks();
-        let (updated, gradient_sync) = match self.adapters {
-            Some(all) => (all, all_reduce(4.0 * all, ranks as f64, self.link(ranks))),
-            // With ZeRO a reduce-scatter and an all-gather of the weights cost as much as the all-reduce.
-            None if layout.zero > 0 => (held / layout.dp as f64, self.among_replicas(4.0 * held)),
-            None => (held, self.among_replicas(4.0 * held)),
-        };
-        let optimizer = PassWork {
-            tokens: updated,
-            pairs: 0.0,
-        };
-        seconds
-            + gradient_sync
-            + self.all_gather(2.0 * count)
-            + self.corrected(Op::Optimizer, optimizer, 1.0)
+        let experts = shape.passes.routed_parameters as f64 / shape.layers as f64;
+        let alike = self.group(layout.ep, layout.expert_dp());
+        self.replicas()
+            .all_gather(bytes(shape.layer_parameters() - experts))
+            + alike.all_gather(bytes(experts / sharing as f64))
     }
 
-    /// Seconds of `times` ZeRO-3 all-gathers of the weights.
-    fn all_gather(&self, times: f64) -> f64 {
-        let Layout {
-            dp, tp, pp, zero, ..
-        } = *self.layout();
-        if zero < 3 || dp == 1 {
-            return 0.0;
-        }
-        let held = self.shape.parameters() as f64 * self.element_size() / (tp * pp) as f64;
-        times * self.among_replicas(held) / 2.0
+    /// Seconds of a computation beside communication on another stream. A CPU does both on the same cores.
+    fn overlapped(&self, compute: f64, communication: f64) -> f64 {
+        let exposed = if self.cluster.device.is_host() {
+            1.0
+        } else {
+            EXPOSED
+        };
+        compute.max(communication) + exposed * compute.min(communication)
+    }
+
+    fn replicas(&self) -> ProcessGroup {
+        self.group(self.layout().tp, self.layout().dp)
+    }
+
+    fn group(&self, stride: usize, size: usize) -> ProcessGroup {
+        ProcessGroup::new(self.cluster, self.first, stride, size)
     }
 }
 
-/// Seconds of a ring all-reduce.
-fn all_reduce(bytes: f64, ranks: f64, link: Link) -> f64 {
-    if ranks > 1.0 {
-        2.0 * (link.latency + (ranks - 1.0) / ranks * bytes / link.bandwidth)
-    } else {
-        0.0
-    }
+/// The seconds of the parts of one pass on a rank.
+struct StageCost {
+    layer: f64,
+    /// Of the last stage.
+    head: f64,
+    /// Of each stage but the last.
+    transfer: f64,
+    host: f64,
 }

@@ -7,12 +7,17 @@ use std::cmp::Ordering::Equal;
 use serde::{Deserialize, Serialize};
 
 pub use crate::estimate::cluster::Basis;
+use crate::estimate::host::HostCosts;
 use crate::estimate::simulate::{self, Call, Calls};
 use crate::estimate::work::Work;
 use crate::placement::Placement;
 
 /// Version of the JSON form of [`Forecast`]; it grows when readers must change.
 pub const FORMAT_VERSION: u32 = 1;
+
+/// The shortest and the longest iteration that a forecast for GPUs allows for, relative to its estimate. Most of the
+/// published steps of `bench/yardstick` lie between them.
+pub const RANGE: [f64; 2] = [0.7, 1.6];
 
 /// One iteration of the step under a plan.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -31,16 +36,36 @@ pub struct Forecast {
     pub device_memory: u64,
     /// Seconds that an iteration takes.
     pub seconds: f64,
+    /// The uncertainty of `seconds` on GPUs.
+    #[serde(default)]
+    pub range: Option<TimeRange>,
     /// Device utilisation, 0 to 1, averaged over all devices.
     pub busy: f64,
     /// Calls and weight transfers, by start time.
     pub spans: Vec<Interval>,
     /// Peak memory, by range of devices with equal usage.
     pub memory: Vec<PeakMemory>,
+    /// Tokens of a training micro-batch at most, as a run with this much memory chooses them. 0 in older files.
+    #[serde(default)]
+    pub micro_batch_tokens: usize,
+    /// Loading, saving and offloading; none in older files.
+    #[serde(default)]
+    pub host: Option<HostCosts>,
     /// Whether times were measured on such a device.
     pub basis: Basis,
     /// The `place` item, as source text.
     pub place: String,
+}
+
+/// The likely seconds of an iteration.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+pub struct TimeRange {
+    /// The lower end.
+    pub low: f64,
+    /// The upper end.
+    pub high: f64,
+    /// Whether runs of rlhf on real GPUs have confirmed the cost model. None has.
+    pub confirmed: bool,
 }
 
 /// A call or a weight transfer on a range of devices.
@@ -146,7 +171,9 @@ impl Forecast {
         let graph = workload.graph;
         let meshes = calls.meshes(placement);
         let occupancy = calls.memory_of(placement);
-        let tasks = calls.run(&occupancy.effective, calls);
+        let pass_tokens = calls.pass_tokens_of(&meshes, &occupancy, cluster.device.memory);
+        let tasks = calls.run(&occupancy.effective, &calls.times(pass_tokens));
+        let host = HostCosts::new(calls, &meshes, &occupancy);
         let seconds = simulate::length(&tasks);
         let name = |call: usize| graph.dag.node(calls.all()[call].node).name.clone();
         let mut spans: Vec<Interval> = tasks
@@ -213,6 +240,13 @@ impl Forecast {
             devices: cluster.devices,
             device_memory: cluster.device.memory,
             seconds,
+            range: (!cluster.device.is_host()).then_some(TimeRange {
+                low: RANGE[0] * seconds,
+                high: RANGE[1] * seconds,
+                confirmed: false,
+            }),
+            micro_batch_tokens: pass_tokens,
+            host: Some(host),
             busy: worked / (seconds * cluster.ranks() as f64).max(f64::MIN_POSITIVE),
             spans,
             memory,

@@ -7,7 +7,6 @@ use rlhf_lang::graph::{
     Base, Dtype, Forward, ForwardOutput, Lora, ModelId, ModelKind, Moments, NodeId, NodeKind,
 };
 
-use crate::copies::storage_layout;
 use crate::estimate::work::{Batch, Head, Work, Workload};
 use crate::layout::Layout;
 use crate::micro_batch::Budget;
@@ -45,6 +44,10 @@ pub const KEPT_LOGITS: u64 = 1 << 27;
 pub const MICRO_TOKENS: usize = 2048;
 /// Tokens of one packed scoring pass.
 pub const SCORING_TOKENS: u64 = 4096;
+/// Tokens of a training pass and of a scoring pass with the runtime's sizes for tests.
+pub const SMALL_TRAINING_TOKENS: usize = 24;
+/// See [`SMALL_TRAINING_TOKENS`].
+pub const SMALL_SCORING_TOKENS: usize = 16;
 /// Tokens of prompts in one prefill pass on a CPU.
 pub const CPU_PREFILL_TOKENS: usize = 512;
 /// Tokens of prompts in one prefill pass on a GPU, unless one prompt has more.
@@ -54,6 +57,9 @@ pub const DECODING_ROWS: u64 = 256;
 
 /// Bytes of an f32: the dtype of gradients, moments and logits, whatever the parameters have.
 pub(super) const F32: u64 = 4;
+
+/// Bytes on a GPU of the buckets in which an offloaded optimizer is updated: three of 2²⁴ parameters, with two moments each.
+pub(super) const OPTIMIZER_BUCKETS: u64 = 3 * (1 << 24) * 3 * F32;
 
 /// Bytes of an NF4 block: 64 weights and their scale.
 const NF4_BLOCK: u64 = 36;
@@ -85,7 +91,7 @@ pub(crate) fn static_memory(
     let shape = &workload.shapes[id.0 as usize];
     let declared = graph.model(id);
     let dtype = workload.dtype(id);
-    let layout = &storage_layout(graph, id, *layout);
+    let layout = &workload.layout(id, layout);
     let count = share(parameters(graph.head(id), shape), shape, layout);
     let trained = match (role, &declared.optim) {
         (Role::Ema, _) => Trained::Ema,
@@ -98,10 +104,14 @@ pub(crate) fn static_memory(
             Base::Nf4 => (count - ends).div_ceil(64).saturating_mul(NF4_BLOCK),
             Base::Full => resident(count - ends, dtype, Trained::Not).weights,
         };
-        let replicas = if layout.zero == 3 { layout.dp } else { 1 };
+        let layers = if layout.zero == 3 {
+            zero_shard(layers, count - ends, shape, layout)
+        } else {
+            layers
+        };
         let base = resident(ends, dtype, Trained::Not)
             .weights
-            .saturating_add(layers.div_ceil(replicas as u64));
+            .saturating_add(layers);
         let elements = adapters(shape, lora);
         let own = match declared.kind {
             ModelKind::Frozen(of) if workload.shapes[of.0 as usize].passes.starts_from_adapter => {
@@ -118,20 +128,34 @@ pub(crate) fn static_memory(
     }
     let all = resident(count, dtype, trained);
     // ZeRO shards the layers; of the embedding and the LM head it shards only the optimizer state.
-    let ends = resident(ends, dtype, trained);
-    let shared = |bytes: u64, whole: u64, from: u8| {
+    let whole = resident(ends, dtype, trained);
+    let sharded = |bytes: u64, whole: u64, from: u8| {
         if layout.zero >= from {
-            whole + (bytes - whole).div_ceil(layout.dp as u64)
+            whole + zero_shard(bytes - whole, count - ends, shape, layout)
         } else {
             bytes
         }
     };
+    let optimizer = match layout.zero {
+        0 => all.optimizer,
+        _ => zero_shard(all.optimizer, count, shape, layout),
+    };
     Memory {
-        weights: shared(all.weights, ends.weights, 3),
-        gradients: shared(all.gradients, ends.gradients, 2),
-        optimizer: shared(all.optimizer, 0, 1),
+        weights: sharded(all.weights, whole.weights, 3),
+        gradients: sharded(all.gradients, whole.gradients, 2),
+        optimizer,
         activations: 0,
     }
+}
+
+/// A replica's ZeRO shard of the `bytes` of a rank's `parameters`. Fewer replicas hold the same experts than the same others.
+fn zero_shard(bytes: u64, parameters: u64, shape: &ModelShape, layout: &Layout) -> u64 {
+    let experts = match layout.expert_replicas() {
+        1 => 0,
+        _ => (bytes as f64 * stage_experts(shape, layout) as f64 / parameters.max(1) as f64) as u64,
+    };
+    bytes.saturating_sub(experts).div_ceil(layout.dp as u64)
+        + experts.div_ceil(layout.expert_dp() as u64)
 }
 
 /// Whether a model's weights are a frozen LoRA base, its own or its origin's. Such a base is never offloaded.
@@ -184,17 +208,32 @@ pub(crate) enum Role {
 /// embedding or the LM head.
 fn share(parameters: u64, shape: &ModelShape, layout: &Layout) -> u64 {
     let (tp, pp) = (layout.tp as u64, layout.pp as u64);
-    if pp == 1 {
-        return parameters.div_ceil(tp);
+    let others = parameters.saturating_sub(shape.passes.routed_parameters);
+    let others = if pp == 1 {
+        others
+    } else {
+        let table = shape.vocab.saturating_mul(shape.hidden);
+        stage(others.saturating_sub(tables(shape)), shape, layout).saturating_add(table)
+    };
+    others.div_ceil(tp) + stage_experts(shape, layout)
+}
+
+/// Parameters of routed experts on the fullest device.
+fn stage_experts(shape: &ModelShape, layout: &Layout) -> u64 {
+    let shards = layout.tp * layout.expert_replicas();
+    stage(shape.passes.routed_parameters, shape, layout).div_ceil(shards as u64)
+}
+
+/// The largest pipeline stage's part of parameters that all layers have together.
+fn stage(parameters: u64, shape: &ModelShape, layout: &Layout) -> u64 {
+    match layout.pp as u64 {
+        1 => parameters,
+        pp => parameters / shape.layers.max(1) * shape.layers.div_ceil(pp),
     }
-    let table = shape.vocab.saturating_mul(shape.hidden);
-    let layers = parameters.saturating_sub(tables(shape));
-    let stage = layers / shape.layers.max(1) * shape.layers.div_ceil(pp);
-    stage.saturating_add(table).div_ceil(tp)
 }
 
 /// Parameters of the embedding and of an untied LM head.
-fn tables(shape: &ModelShape) -> u64 {
+pub(super) fn tables(shape: &ModelShape) -> u64 {
     let table = shape.vocab.saturating_mul(shape.hidden);
     table.saturating_mul(if shape.tied { 1 } else { 2 })
 }
@@ -218,11 +257,12 @@ pub(crate) fn activation_bytes(
         Work::Score(batch, head) => (batch, head, PassKind::Scoring),
         Work::Train(batch, head, _) => (batch, head, PassKind::Training),
     };
+    let layout = &workload.layout(model, layout);
     let budget = match kind {
-        PassKind::Scoring => limits.of_scoring(&batch, layout),
-        PassKind::Training => limits.of_training(shape, layout),
+        PassKind::Scoring => limits.of_scoring(batch.prompt.ceil() as usize, layout),
+        PassKind::Training => limits.of_training(shape, layout, limits.training as usize),
     };
-    let tokens = largest_pass(&batch.own(layout.dp), budget, layout.pp);
+    let tokens = largest_pass(&batch, layout, budget).div_ceil(layout.cp as u64);
     pass(shape, tokens, head, kind, layout, width)
         .saturating_add(in_flight(workload, model, kind, layout))
 }
@@ -265,12 +305,15 @@ pub(crate) fn distribution_bytes(workload: &Workload, call: NodeId, layout: &Lay
 }
 
 /// Tokens of the largest micro-batch. Responses shorter than `batch` has them fill the budget more tightly.
-fn largest_pass(batch: &Batch, budget: Budget, stages: usize) -> u64 {
-    let first = batch.micro_batches(budget, stages).first.tokens();
-    match budget.prompts {
-        Some(_) => first as u64,
-        None => first.max(batch.tokens().min(budget.tokens as f64)) as u64,
-    }
+fn largest_pass(batch: &Batch, layout: &Layout, budget: Budget) -> u64 {
+    let own = batch.own(layout.batch_shards());
+    let groups = |prompts: f64| Batch { prompts, ..*batch }.tokens();
+    let filled = groups(own.prompts).min(budget.tokens as f64);
+    (match budget.prompts {
+        Some(prompts) => groups(own.prompts.min(prompts as f64)),
+        None if budget.whole_groups => filled.max(groups(1.0)),
+        None => filled.max(batch.prompt + batch.response),
+    }) as u64
 }
 
 /// Bytes of an element.
@@ -285,9 +328,11 @@ pub(super) fn element_size(dtype: Dtype) -> u64 {
 /// two being reduced from ZeRO-2 on.
 fn in_flight(workload: &Workload, model: ModelId, kind: PassKind, layout: &Layout) -> u64 {
     let shape = &workload.shapes[model.0 as usize];
-    let layer = (shape.parameters().saturating_sub(tables(shape)) / shape.layers.max(1))
-        .div_ceil(layout.tp as u64);
-    let zero = storage_layout(workload.graph, model, *layout).zero;
+    // Experts that only one replica holds are not exchanged.
+    let experts = shape.passes.routed_parameters / shape.layers.max(1);
+    let exchanged = u64::from(layout.expert_dp() > 1) * experts / layout.expert_replicas() as u64;
+    let others = (shape.layer_parameters() as u64).saturating_sub(experts);
+    let (layer, zero) = ((others + exchanged).div_ceil(layout.tp as u64), layout.zero);
     let weight = element_size(workload.dtype(model));
     let weights = if zero == 3 { 2 * weight } else { 0 };
     let gradients = match (kind, zero) {
@@ -302,7 +347,7 @@ fn in_flight(workload: &Workload, model: ModelId, kind: PassKind, layout: &Layou
 /// Bytes of the weights that stay all-gathered under ZeRO-3 while a replica decodes.
 pub(super) fn gathered(workload: &Workload, model: ModelId, layout: &Layout) -> u64 {
     let shape = &workload.shapes[model.0 as usize];
-    let is_sharded = layout.dp > 1 && storage_layout(workload.graph, model, *layout).zero == 3;
+    let is_sharded = layout.dp > 1 && workload.layout(model, layout).zero == 3;
     product(&[
         is_sharded.into(),
         element_size(workload.dtype(model)),
@@ -422,7 +467,9 @@ fn pass(
         Head::Scalar => 0,
     };
     // The head's buffers are free again when the backward pass reaches the layers.
-    let transient = product(&[tokens, transient(shape, kind, layout, width)]);
+    let transient =
+        transient(shape, kind, layout, width).max(context_transient(shape, kind, layout, width));
+    let transient = product(&[tokens, transient]);
     product(&[body(shape, tokens, kind, layout), width]).saturating_add(logits.max(transient))
 }
 
@@ -430,9 +477,13 @@ fn pass(
 fn transient(shape: &ModelShape, kind: PassKind, layout: &Layout, width: u64) -> u64 {
     let [queries, keys] = projections(shape);
     // Every expert of a token gets a copy of it. Without grouped GEMMs, the experts' outputs are concatenated into another.
-    let experts = product(&[shape.passes.chosen_experts, shape.hidden, 2 * width]);
-    // Under expert parallelism a rank has rows for all experts of a token, and the output of the up projection is temporary.
-    let (ep, up) = (layout.ep as u64, 2 * u64::from(layout.ep > 1));
+    let copies = product(&[shape.passes.chosen_experts, shape.hidden, width]);
+    let (experts, ep, up) = match (layout.ep as u64, layout.expert_replicas()) {
+        // Under expert parallelism a rank has rows for all experts of a token, and the output of the up projection is temporary.
+        (ep, 1) => (copies.saturating_mul(2), ep, 2 * u64::from(ep > 1)),
+        // Across replicas it sends its part of the tokens, receives as many, and returns them.
+        _ => (copies.saturating_mul(3).div_ceil(layout.tp as u64), 1, 0),
+    };
     let unfused = product(&[shape.mixers.map_or(0, |mixers| mixers.transient), F32]);
     let delta = match shape.passes.fused_delta {
         Some(elements) if width < F32 => elements.map(|count| product(&[count, width])),
@@ -460,11 +511,26 @@ fn transient(shape: &ModelShape, kind: PassKind, layout: &Layout, width: u64) ->
     largest.saturating_add(residual)
 }
 
+/// Bytes per local token that attention needs under context parallelism: keys and values of all members in two orders, and in
+/// training their gradients, which FlashAttention expands to the query heads.
+fn context_transient(shape: &ModelShape, kind: PassKind, layout: &Layout, width: u64) -> u64 {
+    let local = |heads: u64| product(&[2, heads.div_ceil(layout.tp as u64), shape.head_dim]);
+    let (queries, keys) = (local(shape.heads), local(shape.kv_heads));
+    let bytes = match kind {
+        _ if layout.cp == 1 => return 0,
+        PassKind::Scoring => keys * 2 * width,
+        PassKind::Training => keys * (3 * width + 2 * F32) + queries * width,
+    };
+    product(&[layout.cp as u64, bytes]).saturating_add(product(&[shape.hidden, 4 * width]))
+}
+
 /// Elements of the activations that the layers save.
 fn body(shape: &ModelShape, tokens: u64, kind: PassKind, layout: &Layout) -> u64 {
     let (tp, pp) = (layout.tp as u64, layout.pp as u64);
     // A layer saves for the backward pass: the inputs of its norms, queries, keys and values, attention's output, gate and up.
-    // The rest is recomputed, as are gate and up under expert parallelism.
+    // The rest is recomputed, as are gate and up under expert parallelism within `tp`. Across replicas the rows that a rank
+    // receives are saved too.
+    let is_dispatched = layout.expert_replicas() > 1;
     let residual = product(&[2 + shape.passes.branch_norms, shape.hidden]);
     let attention = product(&[
         2,
@@ -474,7 +540,16 @@ fn body(shape: &ModelShape, tokens: u64, kind: PassKind, layout: &Layout) -> u64
     let inner = [
         shape.mixers.map_or(attention, |mixers| mixers.kept),
         shape.passes.qk_norm_inputs,
-        product(&[2, shape.intermediate, u64::from(layout.ep == 1)]),
+        product(&[
+            2,
+            shape.intermediate,
+            u64::from(layout.ep == 1 || is_dispatched),
+        ]),
+        product(&[
+            shape.passes.chosen_experts,
+            shape.hidden,
+            is_dispatched.into(),
+        ]),
     ]
     .into_iter()
     .fold(0, u64::saturating_add)

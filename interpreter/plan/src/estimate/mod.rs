@@ -2,9 +2,13 @@
 
 pub mod advice;
 pub mod cluster;
+mod collectives;
 pub mod cost;
+pub mod counts;
 mod decoding;
 pub mod forecast;
+pub mod host;
+pub mod lengths;
 pub mod machine;
 pub mod memory;
 mod overhead;
@@ -12,6 +16,9 @@ mod overlap;
 mod pass_size;
 pub mod profile;
 mod reallocation_cost;
+mod roofline;
+mod rows;
+pub mod schedule;
 pub mod search;
 pub mod simulate;
 pub mod work;

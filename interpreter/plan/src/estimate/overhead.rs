@@ -18,8 +18,18 @@ pub(super) fn communicators<'m>(meshes: impl Iterator<Item = &'m Mesh>, rank: us
     let mut groups = BTreeSet::new();
     for mesh in meshes.filter(|mesh| mesh.ranks().contains(&rank)) {
         let Layout { dp, tp, pp, .. } = mesh.layout;
-        // The tensor-, data- and pipeline-parallel groups, and the whole mesh.
-        for (stride, size) in [(1, tp), (tp, dp), (tp * dp, pp), (1, tp * dp * pp)] {
+        let sharing = mesh.layout.expert_replicas();
+        // The tensor-, data-, pipeline- and context-parallel groups, the two of the experts, and the whole mesh.
+        let all = [
+            (1, tp),
+            (tp, dp),
+            (tp * dp, pp),
+            (tp, mesh.layout.cp),
+            (1, tp * sharing),
+            (tp * sharing, dp / sharing),
+            (1, tp * dp * pp),
+        ];
+        for (stride, size) in all {
             let first = rank - (rank - mesh.first) / stride % size * stride;
             groups.extend((size > 1).then_some((first, stride, size)));
         }

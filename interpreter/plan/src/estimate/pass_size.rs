@@ -1,8 +1,9 @@
 //! The token budget of a run's micro-batches.
 
 use super::memory::{self, MICRO_TOKENS};
-use super::simulate::Calls;
+use super::simulate::{Calls, Occupancy};
 use super::work::{Batch, Work};
+use crate::layout::{Layout, Mesh};
 use crate::placement::Placement;
 
 const SIZES: [usize; 7] = [32768, 16384, 8192, 4096, 2048, 1024, 512];
@@ -16,37 +17,49 @@ const FULL: f64 = 0.95;
 impl Calls<'_> {
     /// The largest micro-batch, in tokens, that fits `free` bytes per device; the planner's default if none does.
     pub fn pass_tokens(&self, placement: &Placement, free: u64) -> usize {
-        let headroom = self.headroom(placement, free);
+        self.pass_tokens_of(&self.meshes(placement), &self.memory_of(placement), free)
+    }
+
+    /// The sizes that [`Calls::pass_tokens`] can choose where the planner's default fits, the largest first.
+    pub(crate) fn pass_sizes(&self) -> impl Iterator<Item = usize> {
+        self.sizes().filter(|tokens| *tokens >= MICRO_TOKENS)
+    }
+
+    /// [`Calls::pass_tokens`] for the meshes of the step's calls and their occupancy.
+    pub(crate) fn pass_tokens_of(
+        &self,
+        meshes: &[Mesh],
+        occupancy: &Occupancy,
+        free: u64,
+    ) -> usize {
+        let headroom = headroom(occupancy, free);
         let fits = |tokens: &usize| {
             if *tokens <= MICRO_TOKENS {
-                return self.training(placement, *tokens, |batch, _| batch) <= headroom;
+                return self.training(meshes, *tokens, |batch, _| batch) <= headroom;
             }
             // Prompts may be longer than expected, so the pass counts as full.
-            let full = |batch, replicas| Batch {
-                prompts: (tokens * replicas) as f64,
+            let full = |batch, layout: &Layout| Batch {
+                prompts: (tokens * layout.dp) as f64,
                 ..batch
             };
-            MARGIN * self.training(placement, *tokens, full) <= headroom
+            MARGIN * self.training(meshes, *tokens, full) <= headroom
         };
-        SIZES
-            .into_iter()
-            .filter(|tokens| !self.costs.cluster.device.is_host() || *tokens <= MAX_CPU_TOKENS)
-            .find(fits)
-            .unwrap_or(MICRO_TOKENS)
+        self.sizes().find(fits).unwrap_or(MICRO_TOKENS)
     }
 
     /// Tokens of the largest training pass whose activations fit in `free` bytes per device. A prompt much longer than those
     /// that the plan was made for can exceed it.
     pub fn recompute_above(&self, placement: &Placement, free: u64) -> usize {
-        let headroom = FULL * self.headroom(placement, free);
+        let headroom = FULL * headroom(&self.memory_of(placement), free);
+        let meshes = self.meshes(placement);
         let fits = |tokens: usize| {
-            let one = Batch {
+            let one = |_, layout: &Layout| Batch {
                 prompts: 1.0,
                 group: 1.0,
                 prompt: 0.0,
-                response: tokens as f64,
+                response: (tokens * layout.cp) as f64,
             };
-            self.training(placement, tokens, |_, _| one) <= headroom
+            self.training(&meshes, tokens, one) <= headroom
         };
         // Binary search, bit by bit.
         (0..30).rev().fold(0, |most, bit| {
@@ -58,34 +71,28 @@ impl Calls<'_> {
         })
     }
 
-    /// Bytes that the fullest device has left beside what is resident.
-    fn headroom(&self, placement: &Placement, free: u64) -> f64 {
-        let shares = self.memory_of(placement).shares;
-        let resident = shares
-            .iter()
-            .map(|share| {
-                (share.memory.total() - share.memory.activations).saturating_add(share.overhead)
-            })
-            .max();
-        free.saturating_sub(resident.unwrap_or(0)) as f64
+    fn sizes(&self) -> impl Iterator<Item = usize> {
+        let is_host = self.costs.cluster.device.is_host();
+        SIZES
+            .into_iter()
+            .filter(move |tokens| !is_host || *tokens <= MAX_CPU_TOKENS)
     }
 
-    /// Bytes of the largest training pass with a budget of `tokens`. `rows` gives a minibatch, from the program's and the number
-    /// of replicas.
+    /// Bytes of the largest training pass with a budget of `tokens`. `rows` gives a minibatch, from the program's and the layout.
     fn training(
         &self,
-        placement: &Placement,
+        meshes: &[Mesh],
         tokens: usize,
-        rows: impl Fn(Batch, usize) -> Batch,
+        rows: impl Fn(Batch, &Layout) -> Batch,
     ) -> f64 {
         let mut workload = self.costs.workload;
         workload.limits.training = tokens as f64;
-        let calls = self.all().iter().zip(self.meshes(placement));
+        let calls = self.all().iter().zip(meshes);
         let needs = calls.filter_map(|(call, mesh)| {
             let Work::Train(batch, head, updates) = call.longest else {
                 return None;
             };
-            let work = Work::Train(rows(batch, mesh.layout.dp), head, updates);
+            let work = Work::Train(rows(batch, &mesh.layout), head, updates);
             Some(
                 memory::activation_bytes(
                     &workload,
@@ -99,4 +106,12 @@ impl Calls<'_> {
         });
         needs.max().unwrap_or(0) as f64
     }
+}
+
+/// Bytes that the fullest device has left beside what is resident.
+fn headroom(occupancy: &Occupancy, free: u64) -> f64 {
+    let resident = occupancy.shares.iter().map(|share| {
+        (share.memory.total() - share.memory.activations).saturating_add(share.overhead)
+    });
+    free.saturating_sub(resident.max().unwrap_or(0)) as f64
 }

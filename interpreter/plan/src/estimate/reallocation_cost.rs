@@ -3,66 +3,77 @@
 //! Every target rank needs its shard of its stage's layers. Elements that it has stay; those on its machine come from there;
 //! the rest come from other machines, once per machine.
 
-use std::collections::BTreeMap;
 use std::ops::Range;
 
 use crate::estimate::cluster::Cluster;
 use crate::layout::{Coordinates, Mesh};
+
+/// Machines of the target that are examined; the others are taken to be like them.
+const EXAMINED: usize = 8;
 
 /// Seconds to reshard `bytes` of weights from one mesh to another.
 pub fn seconds(from: &Mesh, to: &Mesh, bytes: f64, cluster: &Cluster) -> f64 {
     if from.shards_like(to) {
         return 0.0;
     }
-    let machine = |rank: usize| rank / cluster.devices;
-    // Data-parallel replicas hold the same shard, so one stands for all.
-    let mut sources: BTreeMap<usize, Vec<Coordinates>> = BTreeMap::new();
-    for rank in from.ranks() {
-        if let Some(coords) = from.coordinates(rank) {
-            let shards = sources.entry(machine(rank)).or_default();
-            let alike = |s: &Coordinates| (s.pp, s.tp) == (coords.pp, coords.tp);
-            if !shards.iter().any(alike) {
-                shards.push(coords);
+    let (size, ranks) = (cluster.domain(), to.ranks());
+    let machines = ranks.start / size..ranks.end.div_ceil(size);
+    let examined = machines.len().min(EXAMINED);
+    let (mut near, mut most, mut all) = (0f64, 0f64, 0.0);
+    for i in 0..examined {
+        let machine = machines.start + i * (machines.len() - 1) / (examined - 1).max(1);
+        let here = machine * size..(machine + 1) * size;
+        for rank in here.clone() {
+            if let Some(coords) = to.coordinates(rank) {
+                let own = from
+                    .coordinates(rank)
+                    .map_or(0.0, |s| both(from, s, to, coords));
+                near = near.max(replica_part(to) * (area(to, coords) - own * replica_part(from)));
             }
         }
-    }
-    let mut near: f64 = 0.0;
-    let mut entering: BTreeMap<usize, Vec<(Coordinates, f64)>> = BTreeMap::new();
-    for rank in to.ranks() {
-        let Some(coords) = to.coordinates(rank) else {
-            continue;
+        let sources = shards(from, here.clone());
+        let lacking = |&(coords, part): &(Coordinates, f64)| {
+            let present = sources
+                .iter()
+                .map(|(s, held)| held * both(from, *s, to, coords));
+            part * (area(to, coords) - present.sum::<f64>())
         };
-        let wanted = area(to, coords);
-        let own = from
-            .coordinates(rank)
-            .map_or(0.0, |s| both(from, s, to, coords));
-        let here = sources.get(&machine(rank));
-        let here: f64 = here
-            .into_iter()
-            .flatten()
-            .map(|s| both(from, *s, to, coords))
-            .sum();
-        near = near.max(wanted - own);
-        let entered = entering.entry(machine(rank)).or_default();
-        let alike = |(s, _): &(Coordinates, f64)| (s.pp, s.tp) == (coords.pp, coords.tp);
-        if !entered.iter().any(alike) {
-            entered.push((coords, wanted - here));
-        }
+        let entering: f64 = shards(to, here).iter().map(lacking).sum();
+        most = most.max(entering);
+        all += entering * machines.len() as f64 / examined as f64;
     }
-    let entered = |parts: &Vec<(Coordinates, f64)>| parts.iter().map(|(_, part)| part).sum::<f64>();
-    let most = entering.values().map(entered).fold(0.0, f64::max);
-    let all: f64 = entering.values().map(entered).sum();
     let device = &cluster.device;
-    let sending = (from.layout.ranks().min(sources.len() * cluster.devices)) as f64;
-    let taking = to.layout.ranks().min(cluster.devices) as f64;
+    let sending = from.layout.ranks() as f64;
+    let taking = to.layout.ranks().min(size) as f64;
     let far = (most / taking).max(all / sending) * bytes / device.between.bandwidth;
     let near = near * bytes / device.inside.bandwidth;
-    let latency = if all > 0.0 {
+    let latency = if all > 1e-9 {
         device.between.latency
     } else {
         device.inside.latency
     };
     latency + near + far
+}
+
+/// The distinct tensor- and pipeline-parallel shards among some ranks, each with the part of it that they hold together.
+fn shards(mesh: &Mesh, ranks: Range<usize>) -> Vec<(Coordinates, f64)> {
+    let mut found: Vec<(Coordinates, f64)> = vec![];
+    for coords in ranks.filter_map(|rank| mesh.coordinates(rank)) {
+        let coords = Coordinates { dp: 0, ..coords };
+        match found.iter_mut().find(|(known, _)| *known == coords) {
+            Some((_, part)) => *part = (*part + replica_part(mesh)).min(1.0),
+            None => found.push((coords, replica_part(mesh))),
+        }
+    }
+    found
+}
+
+/// The part of a shard that one replica holds. Nearly all weights of an MoE are experts.
+fn replica_part(mesh: &Mesh) -> f64 {
+    match mesh.layout.zero {
+        3 => (mesh.layout.dp as f64).recip(),
+        _ => (mesh.layout.expert_replicas() as f64).recip(),
+    }
 }
 
 /// The fraction of a model in a rank's shard, 0 to 1.
@@ -108,6 +119,8 @@ mod tests {
         assert_eq!(seconds(mesh(0, "t2"), mesh(0, "d2")), 1.0);
         // A replica already holds every shard.
         assert_eq!(seconds(mesh(0, "d2"), mesh(0, "t2")), 0.0);
+        // Under ZeRO-3 it holds half of each.
+        assert_eq!(seconds(mesh(0, "d2z3"), mesh(0, "t2")), 0.5);
     }
 
     #[test]

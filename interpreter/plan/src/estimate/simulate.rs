@@ -15,6 +15,7 @@ use crate::estimate::memory::{self, Memory, Role};
 use crate::estimate::overlap;
 pub use crate::estimate::overlap::Task;
 use crate::estimate::reallocation_cost;
+use crate::estimate::rows::Rows;
 use crate::estimate::work::Work;
 use crate::layout::{Mesh, Offload};
 use crate::needs::Needs;
@@ -28,6 +29,8 @@ pub struct Calls<'w> {
     /// The cost model.
     pub costs: Costs<'w>,
     all: Vec<Call>,
+    /// The rows of each call.
+    rows: Vec<Rows>,
     /// EMA models, each with its target.
     emas: Vec<(ModelId, ModelId)>,
     /// The calls whose results the next iteration reads as states.
@@ -109,6 +112,10 @@ impl<'w> Calls<'w> {
         Calls {
             costs,
             evals: evals(&costs, &all),
+            rows: all
+                .iter()
+                .map(|c| Rows::of(&workload, c.node, c.work))
+                .collect(),
             all,
             emas,
             carried,
@@ -118,6 +125,32 @@ impl<'w> Calls<'w> {
     /// All calls.
     pub fn all(&self) -> &[Call] {
         &self.all
+    }
+
+    /// The rows of a call.
+    pub(crate) fn rows(&self, call: usize) -> &Rows {
+        &self.rows[call]
+    }
+
+    /// Seconds of a call on a mesh, with training micro-batches of at most `pass_tokens`.
+    pub(crate) fn seconds(&self, call: usize, mesh: &Mesh, pass_tokens: usize) -> f64 {
+        let own = &self.all[call];
+        match (own.work, own.model) {
+            (Work::Reward(seconds), _) => seconds,
+            (work, Some(model)) => {
+                let rows = (work, &self.rows[call]);
+                self.costs.seconds(rows, model, mesh, pass_tokens) + self.reload(own, mesh)
+            }
+            _ => 0.0,
+        }
+    }
+
+    /// The times of all tasks, with training micro-batches of at most `pass_tokens`.
+    pub fn times(&self, pass_tokens: usize) -> impl Times + '_ {
+        Estimates {
+            calls: self,
+            pass_tokens,
+        }
     }
 
     /// The mesh that a placement has for every call.
@@ -260,23 +293,16 @@ impl<'w> Calls<'w> {
         workload.shapes[model.0 as usize].parameters() as f64 * width
     }
 
-    /// Seconds to reload a call's offloaded state.
+    /// Seconds to reload a call's offloaded weights, and to move their optimizer state there and back.
     fn reload(&self, call: &Call, mesh: &Mesh) -> f64 {
-        let (Some(offload), Some(model)) = (mesh.layout.offload, call.model) else {
+        let device = &self.costs.cluster.device;
+        let (Some(Offload::Host), Some(model), false) =
+            (mesh.layout.offload, call.model, device.is_host())
+        else {
             return 0.0;
         };
-        if self.costs.cluster.device.is_host() {
-            return 0.0;
-        }
         let memory = self.held(model, mesh, call.role());
-        let bytes = match (offload, call.trains()) {
-            (Offload::Host, false) => memory.weights,
-            (Offload::Host, true) => memory.weights + 2 * memory.optimizer,
-            // The state is offloaded again afterwards.
-            (Offload::Optimizer, true) => 2 * memory.optimizer,
-            (Offload::Optimizer, false) => 0,
-        };
-        bytes as f64 / self.costs.cluster.device.host
+        (memory.weights + 2 * memory.optimizer) as f64 / device.host
     }
 
     fn held(&self, model: ModelId, mesh: &Mesh, role: Role) -> Memory {
@@ -292,17 +318,25 @@ pub trait Times {
     fn reshard(&self, model: ModelId, from: &Mesh, to: &Mesh) -> f64;
 }
 
-impl Times for Calls<'_> {
+/// The cost model's times.
+struct Estimates<'c> {
+    calls: &'c Calls<'c>,
+    pass_tokens: usize,
+}
+
+impl Times for Estimates<'_> {
     fn call(&self, call: usize, mesh: &Mesh) -> f64 {
-        let own = &self.all[call];
-        match (own.work, own.model) {
-            (Work::Reward(seconds), _) => seconds,
-            (work, Some(model)) => self.costs.seconds(work, model, mesh) + self.reload(own, mesh),
-            _ => 0.0,
-        }
+        self.calls.seconds(call, mesh, self.pass_tokens)
     }
 
     fn reshard(&self, model: ModelId, from: &Mesh, to: &Mesh) -> f64 {
+        self.calls.reshard(model, from, to)
+    }
+}
+
+impl Calls<'_> {
+    /// Seconds to reshard a model's weights between meshes.
+    pub(crate) fn reshard(&self, model: ModelId, from: &Mesh, to: &Mesh) -> f64 {
         let Costs { workload, cluster } = &self.costs;
         let Some(lora) = &workload.graph.model(model).lora else {
             return reallocation_cost::seconds(from, to, self.bytes(model), cluster);

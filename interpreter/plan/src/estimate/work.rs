@@ -5,8 +5,10 @@ use rlhf_lang::graph::{
 };
 
 use crate::coupling::Coupling;
+use crate::estimate::lengths::RolloutLengths;
+use crate::estimate::memory;
 use crate::layout::Layout;
-use crate::micro_batch::{self, Budget};
+use crate::micro_batch::Budget;
 use crate::shape::ModelShape;
 
 /// A program with the sizes that planning needs.
@@ -20,6 +22,8 @@ pub struct Workload<'g> {
     pub dtype: Dtype,
     /// Mean lengths of prompts and responses.
     pub lengths: MeanLengths,
+    /// The lengths of a run's rollouts. They replace the sample around the means for the rollouts of the same names.
+    pub recorded: &'g [RolloutLengths],
     /// Seconds per response of each external reward, in the graph's order; 0 if unknown.
     pub rewards: &'g [f64],
     /// Default sizes of passes.
@@ -38,8 +42,10 @@ pub struct MeanLengths {
 /// The runtime's limits on passes, unless a layout sets them.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct PassLimits {
-    /// Tokens of a micro-batch in training.
+    /// Tokens of a training micro-batch for which memory is counted.
     pub training: f64,
+    /// Tokens of a training micro-batch at most, whatever memory allows.
+    pub most_training: usize,
     /// Tokens of a micro-batch where no gradient is wanted.
     pub scoring: f64,
     /// Responses decoded together.
@@ -49,26 +55,36 @@ pub struct PassLimits {
 }
 
 impl PassLimits {
-    /// The budget of a training micro-batch.
-    pub(crate) fn of_training(&self, shape: &ModelShape, layout: &Layout) -> Budget {
+    /// The budget of a training micro-batch, where memory allows `tokens` on a rank.
+    pub(crate) fn of_training(&self, shape: &ModelShape, layout: &Layout, tokens: usize) -> Budget {
         Budget {
             whole_groups: shape.passes.has_balance_loss,
-            ..Budget::of(layout, self.training as usize)
+            ..Budget::of(layout, tokens.min(self.most_training))
         }
     }
 
     /// The budget of a micro-batch without a gradient.
-    pub(crate) fn of_scoring(&self, batch: &Batch, layout: &Layout) -> Budget {
-        Budget::of_scoring(layout, self.scoring as usize, batch.prompt.ceil() as usize)
+    pub(crate) fn of_scoring(&self, longest_prompt: usize, layout: &Layout) -> Budget {
+        Budget::of_scoring(layout, self.scoring as usize, longest_prompt)
     }
 
     /// The limits of this runtime.
     pub const OWN: PassLimits = PassLimits {
-        training: crate::estimate::memory::MICRO_TOKENS as f64,
-        scoring: crate::estimate::memory::SCORING_TOKENS as f64,
-        decoding: crate::estimate::memory::DECODING_ROWS as f64,
+        training: memory::MICRO_TOKENS as f64,
+        most_training: usize::MAX,
+        scoring: memory::SCORING_TOKENS as f64,
+        decoding: memory::DECODING_ROWS as f64,
         extra_forwards: 1.0,
     };
+
+    /// These limits with the runtime's sizes for tests, `RLHF_TEST_SIZES=small`.
+    pub fn small(self) -> PassLimits {
+        PassLimits {
+            most_training: memory::SMALL_TRAINING_TOKENS,
+            scoring: memory::SMALL_SCORING_TOKENS as f64,
+            ..self
+        }
+    }
 
     /// The limits for a program; most losses need no extra forward pass.
     pub fn of(graph: &Graph) -> PassLimits {
@@ -105,16 +121,14 @@ impl Batch {
         self.prompts * (self.prompt * self.prompt / 2.0 + self.group * own)
     }
 
-    /// The batch of the fullest of `replicas` data-parallel replicas.
-    pub fn own(&self, replicas: usize) -> Batch {
-        let dp = replicas as f64;
-        let prompts = if self.prompts > dp {
-            (self.prompts / dp).ceil()
-        } else {
-            // Less than a row cannot be divided.
-            self.prompts.min(1.0)
-        };
-        Batch { prompts, ..*self }
+    /// The batch of the fullest of `shares`. With fewer prompts than shares, these divide the groups.
+    pub fn own(&self, shares: usize) -> Batch {
+        let each = self.prompts / shares as f64;
+        Batch {
+            prompts: each.ceil(),
+            group: (self.group * each.min(1.0)).ceil(),
+            ..*self
+        }
     }
 
     /// The rows that a replica with these prompts decodes at a time, if memory allows.
@@ -126,68 +140,10 @@ impl Batch {
         }
     }
 
-    /// Splits a replica's rows into micro-batches, as the runtime does.
-    pub(crate) fn micro_batches(&self, budget: Budget, stages: usize) -> MicroBatches {
-        let group = micro_batch::Lengths::group(self) as f64;
-        let first = micro_batch::split(self, budget, stages).next();
-        let first = first.map_or(group, |range| range.len() as f64);
-        // All rows are alike, so the first micro-batch tells the others.
-        let (prompts, parts) = ((first / group).ceil(), (group / first).ceil());
-        let runs = (self.prompts / prompts).ceil().max(1.0);
-        MicroBatches {
-            count: runs * parts,
-            mean: Batch {
-                prompts: self.prompts / runs,
-                group: self.group / parts,
-                ..*self
-            },
-            first: Batch {
-                prompts: prompts.min(self.prompts),
-                group: self.group.min(first),
-                ..*self
-            },
-        }
-    }
-
     /// Total responses.
     pub fn responses(&self) -> f64 {
         self.prompts * self.group
     }
-}
-
-impl micro_batch::Lengths for Batch {
-    fn prompts(&self) -> usize {
-        self.prompts.ceil() as usize
-    }
-
-    fn group(&self) -> usize {
-        self.group.max(1.0) as usize
-    }
-
-    fn prompt(&self, _: usize) -> usize {
-        self.prompt.ceil() as usize
-    }
-
-    fn response(&self, _: usize) -> usize {
-        self.response.ceil() as usize
-    }
-
-    fn row(&self, _: usize) -> usize {
-        (self.prompt.ceil() + self.group * self.response.ceil()) as usize
-    }
-
-    fn total(&self) -> usize {
-        self.row(0).saturating_mul(self.prompts())
-    }
-}
-
-/// The micro-batches of rows that are all alike.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct MicroBatches {
-    pub count: f64,
-    pub mean: Batch,
-    /// The first, which is the largest.
-    pub first: Batch,
 }
 
 /// Rows of a data set that is read whole.
@@ -238,8 +194,7 @@ impl Workload<'_> {
 
     /// A node's work with every response at its limit, which is what memory has to hold.
     pub fn longest(&self, id: NodeId) -> Option<Work> {
-        let mut workload = *self;
-        workload.lengths.response = None;
+        let workload = self.at_limit();
         let (work, kind) = (workload.of(id)?, &self.graph.dag.node(id).kind);
         let (Work::Train(batch, head, updates), NodeKind::Train(train)) = (work, kind) else {
             return Some(work);
@@ -257,6 +212,22 @@ impl Workload<'_> {
             ..batch
         };
         Some(Work::Train(group, head, updates))
+    }
+
+    /// The workload with every response at its limit.
+    pub(crate) fn at_limit(&self) -> Self {
+        let mut workload = *self;
+        workload.lengths.response = None;
+        workload
+    }
+
+    /// The settings of a layout that apply to a model: the sharding in which it is stored, and no `ep` without experts.
+    pub(crate) fn layout(&self, model: ModelId, layout: &Layout) -> Layout {
+        let has_experts = self.shapes[model.0 as usize].experts > 0;
+        Layout {
+            ep: if has_experts { layout.ep } else { 1 },
+            ..crate::copies::storage_layout(self.graph, model, *layout)
+        }
     }
 
     /// The model that a node reads or changes.
@@ -289,7 +260,7 @@ impl Workload<'_> {
         Work::Train(all, head, updates)
     }
 
-    fn batch(&self, rollout: RolloutId) -> Batch {
+    pub(crate) fn batch(&self, rollout: RolloutId) -> Batch {
         let graph = self.graph;
         let least = match graph.maker(rollout) {
             Some(NodeKind::Generate {

@@ -2,7 +2,10 @@
 
 use super::SearchBudget;
 use super::price::{Price, Prices};
+use super::space::WORTHWHILE;
+use crate::estimate::simulate::Times;
 use crate::layout::Mesh;
+use crate::placement::settings;
 
 /// Evaluations per distinct plan at most.
 const SEEN: f64 = 100.0;
@@ -16,15 +19,13 @@ pub fn climb(prices: &Prices, initial: &[Vec<Mesh>], budget: &SearchBudget) -> P
     let all = prices.options.iter().map(|of| of.len() as f64);
     let mut left = (all.product::<f64>() * SEEN).min(budget.plans as f64) as usize;
     let mut starts: Vec<Price> = initial.iter().map(|meshes| prices.of(meshes)).collect();
+    // The most sharded meshes need the least memory.
+    let pieces = |mesh: &&Mesh| mesh.layout.tp * mesh.layout.pp;
+    let most = |of: &Vec<Mesh>| of.iter().rev().max_by_key(pieces).copied();
+    let sharded = prices.options.iter().map(|of| most(of).unwrap_or_default());
+    starts.push(prices.of(&sharded.collect::<Vec<Mesh>>()));
     starts.sort_by(|a, b| a.seconds.total_cmp(&b.seconds));
     starts.truncate(STARTS);
-    if starts.is_empty() {
-        // The most sharded meshes need the least memory.
-        let pieces = |mesh: &&Mesh| mesh.layout.tp * mesh.layout.pp;
-        let most = |of: &Vec<Mesh>| of.iter().max_by_key(pieces).copied();
-        let sharded = prices.options.iter().map(|of| most(of).unwrap_or_default());
-        starts.push(prices.of(&sharded.collect::<Vec<Mesh>>()));
-    }
     let mut reached: Vec<Price> = starts
         .into_iter()
         .map(|start| improved(prices, start, &mut left))
@@ -40,13 +41,46 @@ pub fn climb(prices: &Prices, initial: &[Vec<Mesh>], budget: &SearchBudget) -> P
         let mut meshes = best.meshes.clone();
         for _ in 0..2 + random.below(2) {
             let call = random.below(meshes.len());
-            if let Some(any) = prices.options[call].get(random.below(prices.options[call].len())) {
+            // The faster options are drawn more often.
+            let among = 1 + random.below(prices.options[call].len());
+            if let Some(any) = prices.options[call].get(random.below(among)) {
                 meshes[call] = *any;
             }
         }
+        left -= 1;
         let found = improved(prices, prices.of(&meshes), &mut left);
         if found.seconds < best.seconds {
             best = found;
+        }
+    }
+    best
+}
+
+/// The plan with the fewest settings and weight copies that changing one call at a time finds within [`WORTHWHILE`] of `best`.
+pub fn simplified(prices: &Prices, mut best: Price) -> Price {
+    let limit = best.seconds * (1.0 + WORTHWHILE);
+    let complexity = |meshes: &[Mesh]| -> usize {
+        let is_new = |i: usize| {
+            !meshes[..i]
+                .iter()
+                .any(|other| other.shards_like(&meshes[i]))
+        };
+        let of = |i: usize| settings(&meshes[i].layout).len() + 2 * usize::from(is_new(i));
+        (0..meshes.len()).map(of).sum()
+    };
+    for call in 0..best.meshes.len() {
+        let ranks = best.meshes[call].ranks();
+        for option in prices.options[call]
+            .iter()
+            .filter(|mesh| mesh.ranks() == ranks)
+        {
+            let mut meshes = best.meshes.clone();
+            meshes[call] = *option;
+            if let Some(found) = prices.under(&meshes, limit)
+                && complexity(&found.meshes) < complexity(&best.meshes)
+            {
+                best = found;
+            }
         }
     }
     best
@@ -61,12 +95,17 @@ fn improved(prices: &Prices, mut best: Price, left: &mut usize) -> Price {
                 if *left == 0 {
                     return best;
                 }
-                *left -= 1;
+                // The options are sorted by their own time.
+                if prices.call(call, option) >= best.seconds {
+                    break;
+                }
+                let counted = prices.counted.get();
                 let mut meshes = best.meshes.clone();
                 meshes[call] = *option;
                 if let Some(found) = prices.under(&meshes, best.seconds) {
                     best = found;
                 }
+                *left = left.saturating_sub(1 + prices.counted.get() - counted);
             }
         }
         if best.seconds >= before {

@@ -21,13 +21,9 @@ pub fn exact(prices: &Prices, good: Price, steps: usize) -> Proven {
     for call in (0..calls).rev() {
         areas[call] = areas[call + 1] + prices.least_area(call);
     }
-    // The cheapest first, so that good plans come early.
-    let mut options: Vec<Vec<(f64, Mesh)>> = vec![];
-    for (call, all) in prices.options.iter().enumerate() {
-        let mut own: Vec<(f64, Mesh)> = all.iter().map(|m| (prices.call(call, m), *m)).collect();
-        own.sort_by(|a, b| a.0.total_cmp(&b.0));
-        options.push(own);
-    }
+    let timed =
+        |(call, all): (usize, &Vec<Mesh>)| all.iter().map(|m| (prices.call(call, m), *m)).collect();
+    let options = prices.options.iter().enumerate().map(timed).collect();
     let mut search = Search {
         prices,
         areas,

@@ -12,6 +12,7 @@ use crate::estimate::forecast::{Forecast, RunnerUp};
 use crate::estimate::simulate::Calls;
 use crate::layout::{Layout, Mesh};
 use crate::placement::{Placement, settings};
+use indexmap::IndexMap;
 use price::{Price, Prices};
 use rlhf_lang::display::number::duration;
 
@@ -59,16 +60,26 @@ pub fn search(
     let known: Vec<Vec<Mesh>> = known.iter().map(|p| calls.meshes(p)).collect();
     let mut initial: Vec<Vec<Mesh>> = known.clone();
     initial.extend(symmetric.iter().map(|(_, meshes)| meshes.clone()));
+    let fastest = prices
+        .options
+        .iter()
+        .map(|of| of.first().copied().unwrap_or_default());
+    initial.push(fastest.collect());
     let mut best = climb::climb(&prices, &initial, budget);
-    let mut left = 1.0 - prices.least() / best.seconds;
+    let mut bound = prices.least();
     if calls.costs.cluster.ranks() <= exact::FEW {
         let proven = exact::exact(&prices, best, budget.plans / 10);
-        left = 1.0 - proven.bound / proven.best.seconds;
-        best = proven.best;
+        (bound, best) = (proven.bound, proven.best);
+    } else if best.fits() {
+        best = climb::simplified(&prices, best);
     }
     let placement = placement(calls, &best.meshes);
     let forecast = Forecast::new(calls, &placement);
-    if !best.fits() {
+    // A plan that lacks only the margin, or host memory, is better than none.
+    if forecast
+        .peak()
+        .is_none_or(|peak| peak.total() > forecast.device_memory)
+    {
         return Err(Box::new(forecast));
     }
     let runners_up = runners_up(&prices, &symmetric, &known, &forecast);
@@ -76,7 +87,7 @@ pub fn search(
         placement,
         best: forecast,
         runners_up,
-        left: left.max(0.0),
+        left: (1.0 - bound / best.seconds).max(0.0),
     })
 }
 
@@ -85,14 +96,23 @@ fn symmetric(prices: &Prices) -> Vec<(Layout, Vec<Mesh>)> {
     let ranks = prices.calls.costs.cluster.ranks();
     let sharding = |mesh: &Mesh| Layout::of(mesh.layout.dp, mesh.layout.tp, mesh.layout.pp);
     let calls = prices.options.iter().zip(prices.calls.all());
+    // The fastest mesh of each call for each sharding of all devices.
+    let fastest: Vec<IndexMap<Layout, Mesh>> = calls
+        .map(|(options, _)| {
+            let mut fastest = IndexMap::new();
+            for mesh in options.iter().filter(|mesh| mesh.layout.ranks() == ranks) {
+                fastest.entry(sharding(mesh)).or_insert(*mesh);
+            }
+            fastest
+        })
+        .collect();
+    let calls = fastest.iter().zip(prices.calls.all());
     let first = calls.clone().find(|(_, call)| call.model.is_some());
-    let layouts = first.into_iter().flat_map(|(of, _)| of).map(sharding);
     let mut found = vec![];
-    for layout in layouts.filter(|layout| layout.ranks() == ranks) {
-        let is_wanted = |mesh: &&Mesh| mesh.first == 0 && sharding(mesh) == layout;
-        let meshes = calls.clone().map(|(options, call)| match call.model {
-            Some(_) => options.iter().find(is_wanted).copied(),
-            None => options.first().copied(),
+    for &layout in first.into_iter().flat_map(|(of, _)| of.keys()) {
+        let meshes = calls.clone().map(|(fastest, call)| match call.model {
+            Some(_) => fastest.get(&layout).copied(),
+            None => Some(Mesh::default()),
         });
         let meshes: Option<Vec<Mesh>> = meshes.collect();
         found.extend(meshes.map(|meshes| (layout, meshes)));

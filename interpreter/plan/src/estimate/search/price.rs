@@ -1,22 +1,28 @@
 //! The times of plans, memoised by call and by weight transfer.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
 
 use foldhash::fast::FixedState;
 use rlhf_lang::graph::ModelId;
 
-use super::space::{self, Savings};
+use super::space::{self, Savings, WORTHWHILE};
 use crate::estimate::simulate::{self, Calls, Times};
 use crate::layout::Mesh;
+
+/// The part of a GPU's memory that a chosen plan leaves free, for fragmentation and for errors of the estimates.
+const MARGIN: f64 = 0.04;
 
 /// The prices of all plans.
 pub struct Prices<'c> {
     pub calls: &'c Calls<'c>,
-    /// Candidate meshes, by call.
+    /// Candidate meshes, by call, the fastest first.
     pub options: Vec<Vec<Mesh>>,
-    seconds: RefCell<HashMap<(usize, Mesh), f64, FixedState>>,
+    /// By call, mesh and tokens of a training micro-batch; `None` stands for the best number.
+    seconds: RefCell<HashMap<(usize, Mesh, Option<usize>), f64, FixedState>>,
     moving: RefCell<HashMap<(ModelId, Mesh, Mesh), f64, FixedState>>,
+    /// The number of plans whose memory was counted, which costs more than their time.
+    pub counted: Cell<usize>,
 }
 
 /// A plan with its price.
@@ -40,17 +46,20 @@ impl Price {
 
 impl<'c> Prices<'c> {
     pub fn new(calls: &'c Calls<'c>) -> Prices<'c> {
-        let options = calls.all().iter().map(|c| space::options(calls, c));
-        Prices {
-            options: options.collect(),
+        let mut prices = Prices {
+            options: vec![],
             calls,
             seconds: RefCell::default(),
             moving: RefCell::default(),
-        }
+            counted: Cell::new(0),
+        };
+        let options = |(i, call)| space::options(calls, call, |mesh| prices.call(i, mesh));
+        prices.options = calls.all().iter().enumerate().map(options).collect();
+        prices
     }
 
-    /// Seconds of an iteration with these meshes as they are.
-    pub fn seconds(&self, meshes: &[Mesh]) -> f64 {
+    /// Lower bound on the seconds of an iteration with these meshes: as if memory were unlimited.
+    fn bound(&self, meshes: &[Mesh]) -> f64 {
         simulate::length(&self.calls.run(meshes, self))
     }
 
@@ -68,48 +77,39 @@ impl<'c> Prices<'c> {
     pub fn under(&self, meshes: &[Mesh], limit: f64) -> Option<Price> {
         // Savings never shorten a task, and time is cheaper to estimate than memory.
         let bare = self.saved(meshes, Savings::default());
-        let seconds = self.seconds(&bare);
-        if seconds >= limit {
+        let bound = self.bound(&bare);
+        if bound >= limit {
             return None;
         }
-        let (over, effective) = self.over(&bare);
-        if over == 0 && effective == bare {
-            let meshes = bare;
-            return Some(Price { seconds, meshes });
+        let plain = self.exact(bare);
+        if (1.0 - WORTHWHILE) * plain.seconds <= bound {
+            return Some(plain).filter(|price| price.seconds < limit);
         }
-        let least = self.saved(meshes, Savings::MOST);
-        let over = over.min(self.over(&least).0);
-        if over > 0 {
-            let seconds = NEVER + over as f64;
-            let meshes = least;
-            return (seconds < limit).then_some(Price { seconds, meshes });
-        }
-        self.cheapest(meshes, limit)
+        let least = self.exact(self.saved(meshes, Savings::MOST));
+        let best = if least.fits() || plain.fits() {
+            self.cheapest(meshes, plain, limit)
+        } else {
+            least
+        };
+        Some(best).filter(|price| price.seconds < limit)
     }
 
-    /// The fastest savings with which a plan fits, if it then costs less than `limit`. Savings that it does not need to fit may
-    /// still pay, by leaving more memory to the KV cache.
-    fn cheapest(&self, meshes: &[Mesh], limit: f64) -> Option<Price> {
-        let mut ways: Vec<(f64, Vec<Mesh>)> = vec![];
+    /// The fastest savings with which a plan fits, given its `plain` price without any. Savings that it does not need to fit may
+    /// still pay, by leaving more memory to the KV cache and to micro-batches.
+    fn cheapest(&self, meshes: &[Mesh], plain: Price, limit: f64) -> Price {
+        let (mut tried, mut best) = (vec![plain.meshes.clone()], plain);
         for savings in Savings::all() {
             let meshes = self.saved(meshes, savings);
             // Not every plan has replicas, or a frozen model.
-            if !ways.iter().any(|(_, known)| *known == meshes) {
-                ways.push((self.seconds(&meshes), meshes));
+            if tried.contains(&meshes) {
+                continue;
             }
-        }
-        ways.sort_by(|a, b| a.0.total_cmp(&b.0));
-        let mut best: Option<Price> = None;
-        for (least, meshes) in ways {
-            let limit = best.as_ref().map_or(limit, |best| best.seconds);
-            if least >= limit {
-                break;
-            }
-            if let (0, effective) = self.over(&meshes) {
-                let seconds = self.seconds(&effective).max(least);
-                if seconds < limit {
-                    best = Some(Price { seconds, meshes });
-                }
+            tried.push(meshes.clone());
+            let limit = limit.min((1.0 - WORTHWHILE) * best.seconds);
+            if self.bound(&meshes) < limit {
+                best = Some(self.exact(meshes))
+                    .filter(|p| p.fits() && p.seconds < limit)
+                    .unwrap_or(best);
             }
         }
         best
@@ -124,15 +124,58 @@ impl<'c> Prices<'c> {
             .collect()
     }
 
-    /// Bytes that the fullest device lacks, and the meshes with the `decode` that memory allows.
-    fn over(&self, meshes: &[Mesh]) -> (u64, Vec<Mesh>) {
-        let occupancy = self.calls.memory(meshes);
+    /// The price of these meshes as they are, with the `decode` and the micro-batches that memory allows.
+    fn exact(&self, meshes: Vec<Mesh>) -> Price {
+        self.counted.set(self.counted.get() + 1);
+        let (cluster, occupancy) = (self.calls.costs.cluster, self.calls.memory(&meshes));
+        let memory = cluster.device.memory;
+        let margin = if cluster.device.is_host() {
+            0.0
+        } else {
+            MARGIN
+        };
         let fullest = occupancy.shares.iter().map(|s| s.memory.total()).max();
-        let memory = self.calls.costs.cluster.device.memory;
-        (
-            fullest.unwrap_or(0).saturating_sub(memory),
-            occupancy.effective,
-        )
+        let over = fullest
+            .unwrap_or(0)
+            .saturating_sub(((1.0 - margin) * memory as f64) as u64);
+        let seconds = if over > 0 {
+            NEVER + over as f64
+        } else if occupancy.offloaded(cluster) > cluster.host_memory() {
+            NEVER
+        } else {
+            let tokens = self.calls.pass_tokens_of(&meshes, &occupancy, memory);
+            simulate::length(
+                &self
+                    .calls
+                    .run(&occupancy.effective, &WithPassTokens(self, tokens)),
+            )
+        };
+        Price { seconds, meshes }
+    }
+
+    /// Seconds of a call with training micro-batches of `pass_tokens`, or of the best size that a run may choose.
+    fn seconds(&self, call: usize, mesh: &Mesh, pass_tokens: Option<usize>) -> f64 {
+        let calls = self.calls;
+        let pass_tokens = pass_tokens.filter(|_| calls.all()[call].trains());
+        let key = (call, *mesh, pass_tokens);
+        if let Some(known) = self.seconds.borrow().get(&key) {
+            return *known;
+        }
+        let seconds = match pass_tokens {
+            Some(tokens) => calls.seconds(call, mesh, tokens),
+            None => {
+                // Only a pipeline can gain from smaller micro-batches.
+                let is_pipelined = mesh.layout.pp > 1 && calls.all()[call].trains();
+                let sizes = calls
+                    .pass_sizes()
+                    .take(if is_pipelined { usize::MAX } else { 1 });
+                sizes
+                    .map(|tokens| calls.seconds(call, mesh, tokens))
+                    .fold(f64::INFINITY, f64::min)
+            }
+        };
+        self.seconds.borrow_mut().insert(key, seconds);
+        seconds
     }
 
     /// Lower bound on an iteration's seconds: no device idles, and each call has its cheapest mesh.
@@ -147,19 +190,16 @@ impl<'c> Prices<'c> {
 
     /// Lower bound on a call's device-seconds.
     pub fn least_area(&self, call: usize) -> f64 {
-        self.least_of(call, |mesh, seconds| seconds * mesh.layout.ranks() as f64)
+        let areas = self.options[call].iter();
+        let areas = areas.map(|mesh| self.call(call, mesh) * mesh.layout.ranks() as f64);
+        areas.reduce(f64::min).unwrap_or(0.0)
     }
 
     /// Lower bound on a call's seconds.
     pub fn least_seconds(&self, call: usize) -> f64 {
-        self.least_of(call, |_, seconds| seconds)
-    }
-
-    fn least_of(&self, call: usize, value: impl Fn(&Mesh, f64) -> f64) -> f64 {
-        let all = self.options[call].iter();
-        let all = all.map(|mesh| value(mesh, self.call(call, mesh)));
-        let least = all.fold(f64::INFINITY, f64::min);
-        if least.is_finite() { least } else { 0.0 }
+        self.options[call]
+            .first()
+            .map_or(0.0, |mesh| self.call(call, mesh))
     }
 
     /// Lower bound on the critical path from each call's start, in seconds.
@@ -176,11 +216,23 @@ impl<'c> Prices<'c> {
     }
 }
 
+/// The times with a given size of training micro-batches.
+struct WithPassTokens<'p>(&'p Prices<'p>, usize);
+
+impl Times for WithPassTokens<'_> {
+    fn call(&self, call: usize, mesh: &Mesh) -> f64 {
+        self.0.seconds(call, mesh, Some(self.1))
+    }
+
+    fn reshard(&self, model: ModelId, from: &Mesh, to: &Mesh) -> f64 {
+        self.0.reshard(model, from, to)
+    }
+}
+
+/// Lower bounds, for any size of micro-batches.
 impl Times for Prices<'_> {
     fn call(&self, call: usize, mesh: &Mesh) -> f64 {
-        let mut known = self.seconds.borrow_mut();
-        let entry = known.entry((call, *mesh));
-        *entry.or_insert_with(|| self.calls.call(call, mesh))
+        self.seconds(call, mesh, None)
     }
 
     fn reshard(&self, model: ModelId, from: &Mesh, to: &Mesh) -> f64 {

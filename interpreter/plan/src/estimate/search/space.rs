@@ -1,62 +1,163 @@
 //! The search space: candidate meshes and memory savings.
 
+use std::collections::HashMap;
 use std::ops::Range;
 
-use rlhf_lang::graph::NodeKind;
+use rlhf_lang::diag::Level;
+use rlhf_lang::graph::ModelId;
 
 use crate::estimate::cluster::Cluster;
+use crate::estimate::memory::{self, Role};
 use crate::estimate::simulate::{Call, Calls};
 use crate::estimate::work::Work;
 use crate::layout::{Layout, Mesh, Offload};
-use crate::placement::update_rows;
+use crate::placement::Placement;
 
 /// Machines up to which every range is tried; of more, only the aligned ones and those at either end.
 const FEW: usize = 8;
+/// Tokens of the longest sequence that context parallelism leaves each rank at least.
+const CONTEXT_TOKENS: f64 = 4096.0;
+/// The largest `ep`. Each member of an expert group has NCCL buffers for every other.
+const MAX_EP: usize = 64;
+/// The largest `decode`.
+const MAX_DECODE: usize = 1024;
+/// The part of a call's time that a setting must save to be worth writing.
+pub const WORTHWHILE: f64 = 0.01;
 
-/// Every mesh on which a call can run.
-pub fn options(calls: &Calls, call: &Call) -> Vec<Mesh> {
+/// Every mesh on which a call can run and might fit, the fastest first. `seconds` gives the call's time.
+pub fn options(calls: &Calls, call: &Call, seconds: impl Fn(&Mesh) -> f64) -> Vec<Mesh> {
     let cluster = calls.costs.cluster;
     let Some(model) = call.model else {
         // A reward is called from one rank.
         return vec![Mesh::default()];
     };
-    let shape = &calls.costs.workload.shapes[model.0 as usize];
-    let graph = calls.costs.workload.graph;
-    let adapted = graph.model(model).lora.is_some();
-    let replicas = |dp: usize| match (&graph.dag.node(call.node).kind, call.work) {
-        (NodeKind::Train(train), _) => {
-            update_rows(graph, train).is_none_or(|rows| rows.is_multiple_of(dp))
-        }
-        (_, Work::Generate(batch) | Work::Score(batch, _)) => dp as f64 <= batch.prompts,
-        _ => dp == 1,
-    };
-    let mut found = vec![];
+    let (mut fitting, mut smallest) = (vec![], None);
+    let mut by_count: HashMap<usize, Vec<Layout>> = HashMap::new();
     for devices in ranges(cluster) {
-        let count = devices.len();
-        for tp in divisors(count).filter(|tp| *tp <= cluster.devices) {
-            if !shape.shares_heads(tp as u64) {
-                continue;
-            }
-            for pp in divisors(count / tp).filter(|pp| *pp as u64 <= shape.layers) {
-                let dp = count / tp / pp;
-                if !replicas(dp) {
-                    continue;
+        let layouts = by_count.entry(devices.len()).or_insert_with(|| {
+            let mut all = layouts(calls, (call, model), devices.len());
+            all.retain(|layout| {
+                let bytes = least_memory(calls, (call, model), layout);
+                if smallest.is_none_or(|(least, _)| bytes < least) {
+                    smallest = Some((bytes, *layout));
                 }
+                bytes <= cluster.device.memory
+            });
+            all
+        });
+        for layout in layouts {
+            let plain = Mesh {
+                first: devices.start,
+                layout: *layout,
+            };
+            let larger = with_larger_batches(calls, call, plain);
+            let mesh = larger.filter(|mesh| seconds(mesh) < (1.0 - WORTHWHILE) * seconds(&plain));
+            fitting.push(mesh.unwrap_or(plain));
+        }
+    }
+    if fitting.is_empty() {
+        fitting.extend(smallest.map(|(_, layout)| Mesh { first: 0, layout }));
+    }
+    let mut timed: Vec<(f64, Mesh)> = fitting.into_iter().map(|m| (seconds(&m), m)).collect();
+    timed.sort_by(|a, b| a.0.total_cmp(&b.0));
+    timed.into_iter().map(|(_, mesh)| mesh).collect()
+}
+
+/// The valid layouts of a call on `count` devices, without memory savings.
+fn layouts(calls: &Calls, (call, model): (&Call, ModelId), count: usize) -> Vec<Layout> {
+    let (workload, cluster) = (&calls.costs.workload, calls.costs.cluster);
+    let (graph, shape) = (workload.graph, &workload.shapes[model.0 as usize]);
+    let (Work::Generate(batch) | Work::Score(batch, _) | Work::Train(batch, ..)) = call.longest
+    else {
+        return vec![];
+    };
+    let samples = matches!(call.work, Work::Generate(_));
+    let doublings = |first: usize| std::iter::successors(Some(first), |n| n.checked_mul(2));
+    let is_long =
+        |cp: &usize| !samples && batch.prompt + batch.response >= *cp as f64 * CONTEXT_TOKENS;
+    let cps: Vec<usize> = doublings(1)
+        .take_while(|cp| *cp == 1 || is_long(cp))
+        .collect();
+    let mut found = vec![];
+    for tp in divisors(count).filter(|tp| *tp <= cluster.devices && shape.shares_heads(*tp as u64))
+    {
+        for pp in divisors(count / tp).filter(|pp| *pp as u64 <= shape.layers) {
+            let dp = count / tp / pp;
+            let most = if samples { tp } else { MAX_EP.min(tp * dp) };
+            let eps = doublings(tp)
+                .take_while(|ep| *ep <= most)
+                .filter(|ep| *ep > 1 && shape.experts > 0);
+            for (ep, &cp) in [1]
+                .into_iter()
+                .chain(eps)
+                .flat_map(|ep| cps.iter().map(move |cp| (ep, cp)))
+            {
                 let layout = Layout {
-                    sp: tp > 1 && !matches!(call.work, Work::Generate(_)),
+                    ep,
+                    cp,
+                    sp: tp > 1 && !samples,
                     // Every rank updates all adapters.
-                    zero: u8::from(call.trains() && dp > 1 && !adapted),
+                    zero: u8::from(call.trains() && dp > 1 && graph.model(model).lora.is_none()),
                     ..Layout::of(dp, tp, pp)
                 };
-                let first = devices.start;
-                let mesh = Mesh { first, layout };
-                let seconds = |mesh: &Mesh| calls.costs.seconds(call.work, model, mesh);
-                let whole = unsplit(call, mesh).filter(|whole| seconds(whole) < seconds(&mesh));
-                found.push(whole.unwrap_or(mesh));
+                let divides = dp.is_multiple_of(cp) && (tp * dp).is_multiple_of(ep);
+                if divides
+                    && layout.batch_shards() as f64 <= batch.responses().max(1.0)
+                    && is_valid(calls, call, layout)
+                {
+                    found.push(layout);
+                }
             }
         }
     }
     found
+}
+
+/// Whether the checks of a plan accept a layout for a call.
+fn is_valid(calls: &Calls, call: &Call, layout: Layout) -> bool {
+    let workload = &calls.costs.workload;
+    let alone = Placement {
+        ranks: layout.ranks(),
+        machine: calls.costs.cluster.devices,
+        calls: [(call.node.0, Mesh { first: 0, layout })].into(),
+    };
+    let found = alone.check(workload.graph, workload.shapes);
+    found.iter().all(|d| d.level != Level::Error)
+}
+
+/// Lower bound on the bytes that a call needs on a device: with all savings, and no other model beside it.
+fn least_memory(calls: &Calls, (call, model): (&Call, ModelId), layout: &Layout) -> u64 {
+    let workload = &calls.costs.workload;
+    let mesh = Mesh {
+        first: 0,
+        layout: *layout,
+    };
+    let layout = Savings::MOST.of(call, false, mesh).layout;
+    let role = if call.trains() {
+        Role::Trained
+    } else {
+        Role::Read
+    };
+    let held = memory::static_memory(workload, model, &layout, role);
+    let activations =
+        memory::activation_bytes(workload, model, call.longest, &layout, calls.width(call));
+    (held.weights + held.gradients).saturating_add(activations)
+}
+
+/// The mesh with more rows at a time than by default: a GPU decodes all its responses together, or [`unsplit`].
+fn with_larger_batches(calls: &Calls, call: &Call, mesh: Mesh) -> Option<Mesh> {
+    let Work::Generate(batch) = call.work else {
+        // Other losses gain nothing that the run's own choice of micro-batches does not.
+        return unsplit(call, mesh).filter(|_| calls.costs.workload.limits.extra_forwards > 0.0);
+    };
+    let own = batch.own(mesh.layout.dp).responses();
+    let layout = Layout {
+        decode: Some((own.min(MAX_DECODE as f64) as usize).next_power_of_two()),
+        ..mesh.layout
+    };
+    let is_larger =
+        own > calls.costs.workload.limits.decoding && !calls.costs.cluster.device.is_host();
+    is_larger.then_some(Mesh { layout, ..mesh })
 }
 
 /// The mesh with the whole minibatch as one micro-batch, which avoids the extra forward pass of a coupled loss.
@@ -65,7 +166,7 @@ fn unsplit(call: &Call, mesh: Mesh) -> Option<Mesh> {
         return None;
     };
     let layout = Layout {
-        micro: Some(batch.own(mesh.layout.dp).prompts.max(1.0) as usize),
+        micro: Some(batch.prompts.max(1.0) as usize),
         ..mesh.layout
     };
     Some(Mesh { layout, ..mesh })
@@ -127,8 +228,8 @@ impl Savings {
 
     /// Every choice, the simple ones first.
     pub fn all() -> impl Iterator<Item = Savings> {
-        [1, 2, 3].into_iter().flat_map(|zero| {
-            (0..16).map(move |flags| Savings {
+        (0..16).flat_map(|flags| {
+            [1, 2, 3].map(|zero| Savings {
                 split: flags & 1 > 0,
                 recompute: flags & 2 > 0,
                 zero,

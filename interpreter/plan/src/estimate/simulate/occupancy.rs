@@ -6,6 +6,7 @@ use std::ops::Range;
 use rlhf_lang::graph::{Dtype, ModelId, NodeId, Scope};
 
 use super::{Call, Calls};
+use crate::estimate::cluster::Cluster;
 use crate::estimate::cost::Costs;
 use crate::estimate::decoding::Decoding;
 use crate::estimate::memory::{self, Memory, Role};
@@ -32,6 +33,30 @@ pub struct Occupancy {
     pub effective: Vec<Mesh>,
 }
 
+impl Occupancy {
+    /// Bytes of offloaded state on the machine that has most.
+    pub fn offloaded(&self, cluster: &Cluster) -> u64 {
+        let on_machine = |machine: usize| {
+            let (start, end) = (machine * cluster.devices, (machine + 1) * cluster.devices);
+            let ranks = |own: &Range<usize>| own.end.min(end).saturating_sub(own.start.max(start));
+            let shares = self.shares.iter();
+            shares
+                .map(|s| s.offloaded.saturating_mul(ranks(&s.devices) as u64))
+                .fold(0, u64::saturating_add)
+        };
+        // The machines in the middle of a range are alike.
+        let first = self
+            .shares
+            .iter()
+            .map(|s| s.devices.start / cluster.devices);
+        first
+            .flat_map(|m| [m, m + 1])
+            .map(on_machine)
+            .max()
+            .unwrap_or(0)
+    }
+}
+
 /// The peak memory of each device of a range.
 #[derive(Clone, Debug, PartialEq)]
 pub struct RangeMemory {
@@ -41,6 +66,8 @@ pub struct RangeMemory {
     pub memory: Memory,
     /// The part of the activations that is there in every call: the process's own memory, NCCL's buffers and CUDA graphs.
     pub overhead: u64,
+    /// Bytes of host memory that each device's offloaded state takes.
+    pub offloaded: u64,
     /// The largest call.
     pub largest: Option<NodeId>,
 }
@@ -186,9 +213,14 @@ impl Calls<'_> {
                     self.width(call),
                 )
                 .saturating_add(self.distribution_bytes(call, &mesh.layout)),
-                reloaded: copy.map_or(Memory::default(), |c| weights[c].reloaded_for(call)),
+                reloaded: copy.map_or(Memory::default(), |c| weights[c].reloaded),
                 frees_gradients: false,
             };
+            if call.trains() && mesh.layout.offload == Some(Offload::Optimizer) && !device.is_host()
+            {
+                let state = copy.map_or(0, |c| weights[c].offloaded.optimizer);
+                need.own = need.own.max(state.min(memory::OPTIMIZER_BUCKETS));
+            }
             if let (Work::Generate(usual), Some(decoding)) = (call.work, decodings[index]) {
                 need.frees_gradients = !device.is_host();
                 let capacity = decoding.capacity(self.cache_bytes(&shares, &need, &decoding));
@@ -285,6 +317,10 @@ impl Calls<'_> {
             devices: copy.mesh.ranks(),
             memory,
             offloaded,
+            reloaded: match offload {
+                Some(Offload::Host) => offloaded,
+                _ => Memory::default(),
+            },
         }
     }
 
@@ -374,17 +410,8 @@ struct CopyMemory {
     devices: Range<usize>,
     memory: Memory,
     offloaded: Memory,
-}
-
-impl CopyMemory {
-    /// The offloaded memory that a call reloads. An optimizer that is offloaded alone is reloaded for training only.
-    fn reloaded_for(&self, call: &Call) -> Memory {
-        if call.trains() || self.offloaded.weights > 0 {
-            self.offloaded
-        } else {
-            Memory::default()
-        }
-    }
+    /// The offloaded part that returns for a call. An optimizer that is offloaded alone stays on the host.
+    reloaded: Memory,
 }
 
 /// The memory that a call needs beside the resident weights.
@@ -412,7 +439,7 @@ impl CallMemory {
 
 /// The memory that devices in the same meshes hold between calls.
 fn resident(devices: Range<usize>, weights: &[CopyMemory]) -> RangeMemory {
-    let mut memory = Memory::default();
+    let (mut memory, mut offloaded) = (Memory::default(), 0);
     for own in weights
         .iter()
         .filter(|w| w.devices.contains(&devices.start))
@@ -420,11 +447,13 @@ fn resident(devices: Range<usize>, weights: &[CopyMemory]) -> RangeMemory {
         memory.weights += own.memory.weights;
         memory.gradients += own.memory.gradients;
         memory.optimizer += own.memory.optimizer;
+        offloaded += own.offloaded.total();
     }
     RangeMemory {
         devices,
         memory,
         overhead: 0,
+        offloaded,
         largest: None,
     }
 }

@@ -1,0 +1,209 @@
+//! Load balancing: which data-parallel replica samples a response, and which one scores or trains on it.
+//!
+//! Both follow from lengths alone, never from timing, so a run repeats exactly. A replica computes each prompt of its responses,
+//! so groups are split only where that pays.
+
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
+use std::ops::Range;
+
+use crate::layout::part;
+use crate::micro_batch::Lengths;
+
+/// Percentages of the mean load up to which replicas take whole groups before single responses fill them up, in the order tried.
+const WHOLE_PERCENT: [usize; 3] = [90, 60, 0];
+
+/// The per cent by which splitting more groups must lower the fullest replica's tokens.
+const GAIN_PERCENT: usize = 2;
+
+/// Response tokens, at their limit, that a part of a group has for each token of its prompt, at least. Prefilling a token costs a
+/// fraction of decoding one, so the repeated prefills stay cheap even for responses far below the limit.
+const DECODED_PER_PREFILLED: usize = 4;
+
+/// The smallest part of a batch that goes to a replica.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Unit {
+    /// One response.
+    Response,
+    /// A prompt with all its responses.
+    Group,
+}
+
+/// The share of each response, such that the fullest of the `shares` has few tokens, prompts included.
+pub fn deal(all: &impl Lengths, shares: usize, unit: Unit) -> Vec<usize> {
+    if shares == 1 {
+        return vec![0; all.prompts() * all.group()];
+    }
+    let mut groups = Vec::from_iter((0..all.prompts()).map(|p| (Reverse(all.row(p)), p)));
+    groups.sort_unstable();
+    let mean = groups.iter().map(|(size, _)| size.0).sum::<usize>() / shares;
+    let gains = |new: usize, old: usize| new * (100 + GAIN_PERCENT) < old * 100;
+    let mut best = Deal::new(all, &groups, shares, usize::MAX);
+    for percent in WHOLE_PERCENT {
+        if unit == Unit::Group || all.group() == 1 || !gains(mean, best.fullest()) {
+            break;
+        }
+        let finer = Deal::new(all, &groups, shares, mean * percent / 100);
+        if gains(finer.fullest(), best.fullest()) {
+            best = finer;
+        }
+    }
+    best.shares
+}
+
+/// A greedy partition: largest first, each to the share where it ends soonest.
+struct Deal {
+    /// By response.
+    shares: Vec<usize>,
+    /// Tokens by share.
+    loads: Vec<usize>,
+    /// The shares by their tokens.
+    lightest: BTreeSet<(usize, usize)>,
+}
+
+impl Deal {
+    /// Deals the `groups`, which are sorted by size, whole while a share stays within `whole` tokens, and the others by response.
+    fn new(
+        all: &impl Lengths,
+        groups: &[(Reverse<usize>, usize)],
+        shares: usize,
+        whole: usize,
+    ) -> Deal {
+        let group = all.group();
+        let mut deal = Deal {
+            shares: vec![0; all.prompts() * group],
+            loads: vec![0; shares],
+            lightest: (0..shares).map(|share| (0, share)).collect(),
+        };
+        let mut single = vec![];
+        for &(Reverse(size), prompt) in groups {
+            let (responses, (load, share)) =
+                (prompt * group..(prompt + 1) * group, deal.lightest());
+            if load + size <= whole {
+                deal.add(responses, share, size);
+            } else {
+                single.extend(responses.map(|r| (Reverse(all.response(r)), r)));
+            }
+        }
+        single.sort_unstable();
+        let mut with_prompt: Vec<Vec<usize>> = vec![vec![]; all.prompts()];
+        for (Reverse(size), response) in single {
+            let (prompt, known) = (
+                all.prompt(response / group),
+                &mut with_prompt[response / group],
+            );
+            let (load, share) = deal.lightest();
+            match known.iter().map(|share| (deal.loads[*share], *share)).min() {
+                Some((own, share)) if own <= load + prompt => {
+                    deal.add(response..response + 1, share, size)
+                }
+                _ => {
+                    known.push(share);
+                    deal.add(response..response + 1, share, prompt + size);
+                }
+            }
+        }
+        deal
+    }
+
+    fn add(&mut self, responses: Range<usize>, share: usize, tokens: usize) {
+        self.shares[responses].fill(share);
+        self.lightest.remove(&(self.loads[share], share));
+        self.loads[share] += tokens;
+        self.lightest.insert((self.loads[share], share));
+    }
+
+    fn lightest(&self) -> (usize, usize) {
+        self.lightest.first().copied().unwrap_or_default()
+    }
+
+    fn fullest(&self) -> usize {
+        self.lightest.last().map_or(0, |(load, _)| *load)
+    }
+}
+
+/// The division of a `generate` call among its replicas, before any length is known.
+///
+/// The responses to one prompt have similar lengths, so a replica gets parts of many groups rather than a few whole ones.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct SamplingShares {
+    prompts: usize,
+    replicas: usize,
+    /// Equal parts of each group.
+    parts: usize,
+    /// Responses of a part.
+    pub size: usize,
+}
+
+impl SamplingShares {
+    /// For prompts of `prompt_tokens` on average, each with `group` responses of at most `limit` tokens.
+    pub fn new(
+        (prompts, group): (usize, usize),
+        replicas: usize,
+        (prompt_tokens, limit): (usize, usize),
+    ) -> SamplingShares {
+        let divisors = (1..=group).filter(|parts| group.is_multiple_of(*parts));
+        let is_cheap = |parts: &usize| {
+            (group / parts).saturating_mul(limit) >= DECODED_PER_PREFILLED * prompt_tokens
+        };
+        let cheap = divisors
+            .clone()
+            .filter(|parts| *parts <= replicas)
+            .rfind(is_cheap);
+        // However long the prompts are, no replica is left without work.
+        let needed = divisors.clone().find(|parts| prompts * parts >= replicas);
+        let parts = cheap.unwrap_or(1).max(needed.unwrap_or(group)).max(1);
+        SamplingShares {
+            prompts,
+            replicas,
+            parts,
+            size: group / parts,
+        }
+    }
+
+    /// Every group on one replica.
+    pub fn whole((prompts, group): (usize, usize), replicas: usize) -> SamplingShares {
+        SamplingShares {
+            prompts,
+            replicas,
+            parts: 1,
+            size: group,
+        }
+    }
+
+    /// The parts of a replica: each is a prompt, and the index in its group of the first response.
+    pub fn parts(self, replica: usize) -> impl Iterator<Item = (usize, usize)> {
+        let own = part(self.prompts * self.parts, self.replicas, replica);
+        own.map(move |unit| (unit % self.prompts, unit / self.prompts * self.size))
+    }
+
+    /// The responses of a replica, in the order of its parts.
+    pub fn responses(self, replica: usize) -> impl Iterator<Item = usize> {
+        let firsts = self
+            .parts(replica)
+            .map(move |(prompt, first)| prompt * self.parts * self.size + first);
+        firsts.flat_map(move |first| first..first + self.size)
+    }
+}
+
+/// The position of a response in `0..1`, in fixed point. Among `n` ranks, the one at the same position holds its tokens.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Slot(pub u32);
+
+impl Slot {
+    /// The middle of the `index`th of `count` equal intervals of a replica's own.
+    pub fn new((index, count): (usize, usize), (replica, replicas): (usize, usize)) -> Slot {
+        let numerator = (2 * (replica * count + index) + 1) as u128;
+        Slot(((numerator << 31) / (count * replicas) as u128) as u32)
+    }
+
+    /// Its holder among `ranks`.
+    pub fn holder(self, ranks: usize) -> usize {
+        ((u64::from(self.0) * ranks as u64) >> 32) as usize
+    }
+
+    /// The ranks, among `others`, that hold any slot of one `rank` among `ranks`.
+    pub fn overlapping(rank: usize, ranks: usize, others: usize) -> Range<usize> {
+        rank * others / ranks..((rank + 1) * others).div_ceil(ranks)
+    }
+}

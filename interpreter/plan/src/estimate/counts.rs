@@ -1,0 +1,214 @@
+//! The passes and the weight traffic that each rank is expected to count in one iteration.
+//!
+//! With the lengths of a run they equal its [`RankCounts`](crate::counts::RankCounts), unless minibatches are shuffled or rows are
+//! left out of a loss. Activations are not counted: a pass packs equal prefixes once, so their size depends on the tokens.
+
+use rlhf_checkpoint::Config;
+use rlhf_checkpoint::layers::{Layer, Param};
+use rlhf_lang::graph::{ModelId, ModelKind, NodeKind};
+use serde::Serialize;
+
+use crate::coupling::Coupling;
+use crate::estimate::memory::{self, F32};
+use crate::estimate::rows::Pace;
+use crate::estimate::schedule::{self as micro_batch, Schedule};
+use crate::estimate::simulate::Calls;
+use crate::estimate::work::{Work, Workload};
+use crate::layout::{Coordinates, Layout, Mesh};
+use crate::micro_batch::Lengths;
+use crate::placement::Placement;
+
+/// One rank's work in a forward or `train` call. The fields are those of [`Counts`](crate::counts::Counts).
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+pub struct ExpectedCounts {
+    /// The call's name.
+    pub call: String,
+    /// The rank.
+    pub rank: usize,
+    /// Forward passes, including fillers.
+    pub micro_batches: u64,
+    /// Tokens of those passes.
+    pub tokens: u64,
+    /// Layers all-gathered under ZeRO-3.
+    pub gathers: u64,
+    /// Bytes of weights and gradients that it sends.
+    pub weight_bytes: u64,
+}
+
+/// The counts of all forward and `train` calls of the step. `configs` are the models', in the graph's order.
+pub fn of(calls: &Calls, placement: &Placement, configs: &[Config]) -> Vec<ExpectedCounts> {
+    let workload = &calls.costs.workload;
+    let pass_tokens = calls.pass_tokens(placement, calls.costs.cluster.device.memory);
+    let mut all = vec![];
+    for (index, (call, mesh)) in calls.all().iter().zip(calls.meshes(placement)).enumerate() {
+        let (Some(model), Work::Score(..) | Work::Train(..)) = (call.model, call.work) else {
+            continue;
+        };
+        let layout = workload.layout(model, &mesh.layout);
+        let mesh = Mesh { layout, ..mesh };
+        let shares = shares(calls, index, (model, &layout), pass_tokens);
+        for (pp, tp) in (0..layout.pp).flat_map(|pp| (0..layout.tp).map(move |tp| (pp, tp))) {
+            let at = Coordinates { dp: 0, tp, pp };
+            let traffic = Traffic::new(workload, (model, &configs[model.0 as usize]), &mesh, at);
+            all.extend((0..layout.dp).map(|dp| ExpectedCounts {
+                call: workload.graph.dag.node(call.node).name.clone(),
+                rank: mesh.rank(Coordinates { dp, ..at }),
+                ..traffic.counts(&layout, &shares[dp / layout.cp])
+            }));
+        }
+    }
+    all
+}
+
+/// The passes of one share of a call's rows.
+#[derive(Clone, Copy, Default)]
+struct SharePasses {
+    forward: u64,
+    backward: u64,
+    tokens: u64,
+    updates: u64,
+}
+
+fn shares(
+    calls: &Calls,
+    index: usize,
+    (model, layout): (ModelId, &Layout),
+    pass_tokens: usize,
+) -> Vec<SharePasses> {
+    let (workload, call, rows) = (
+        &calls.costs.workload,
+        &calls.all()[index],
+        calls.rows(index),
+    );
+    let (graph, shape) = (workload.graph, &workload.shapes[model.0 as usize]);
+    let budget = rows.budget(workload, (call.work, model), layout, pass_tokens);
+    let train = match &graph.dag.node(call.node).kind {
+        NodeKind::Train(train) => Some(train),
+        _ => None,
+    };
+    let epochs = train.map_or(1, |train| train.epochs as u64);
+    let mut shares = vec![SharePasses::default(); layout.batch_shards()];
+    for batch in &rows.batches {
+        let schedules = Schedule::all(batch, |r| batch.response(r) > 0, layout, budget);
+        for (share, schedule) in shares.iter_mut().zip(schedules) {
+            let own = schedule.micro_batches.len();
+            let count = match Pace::of(call.work, layout) {
+                Pace::Lockstep => schedule.most,
+                Pace::Free => own,
+            } as u64;
+            // A filler has one token of a prompt and one of a response.
+            let tokens = schedule
+                .micro_batches
+                .iter()
+                .map(|pass| micro_batch::tokens(batch, pass));
+            let tokens = tokens.sum::<usize>() as u64 + 2 * (count - own as u64);
+            let earlier = train.map_or(0, |train| {
+                let is_coupled = match Coupling::of(graph, train) {
+                    Coupling::Response => false,
+                    Coupling::Row => !schedule.has_whole_groups,
+                    Coupling::All => true,
+                };
+                let is_split = schedule.most > 1;
+                let counts_routing =
+                    shape.passes.has_balance_loss && (is_split || layout.ranks() > 1);
+                u64::from(is_coupled && is_split) + u64::from(counts_routing)
+            });
+            share.forward += epochs * (1 + earlier) * count;
+            share.tokens += epochs * (1 + earlier) * tokens;
+            share.backward += epochs * u64::from(train.is_some()) * count;
+            share.updates += epochs * u64::from(train.is_some());
+        }
+    }
+    shares
+}
+
+/// Bytes that a rank sends in one all-gather or reduce-scatter among its replicas.
+struct Traffic {
+    layers: u64,
+    /// Of all its layers.
+    layer_bytes: u64,
+    /// Of its embeddings, final norm and head.
+    end_bytes: u64,
+    /// Bytes per update beside those: the gradient of a tied embedding between pipeline stages.
+    tied_bytes: u64,
+    /// Bytes of the all-reduce of LoRA's gradients, which replaces all other reductions.
+    adapter_bytes: Option<u64>,
+}
+
+impl Traffic {
+    fn new(
+        workload: &Workload,
+        (model, config): (ModelId, &Config),
+        mesh: &Mesh,
+        at: Coordinates,
+    ) -> Traffic {
+        let (layout, shard) = (&mesh.layout, mesh.shard(at));
+        let (shape, size) = (
+            &workload.shapes[model.0 as usize],
+            memory::element_size(workload.dtype(model)),
+        );
+        let ring = |elements: u64, ranks: usize| {
+            (ranks as u64 - 1) * elements.div_ceil(ranks as u64) * size
+        };
+        let layer = |index: usize| -> u64 {
+            let params = Layer::of(config, &shard, index).params;
+            let is_shared = |p: &Param| layout.expert_replicas() > 1 && p.stack.is_some();
+            let buckets = params.chunk_by(|a, b| is_shared(a) == is_shared(b));
+            buckets
+                .map(|bucket| {
+                    let ranks = if is_shared(&bucket[0]) {
+                        layout.expert_dp()
+                    } else {
+                        layout.dp
+                    };
+                    ring(bucket.iter().map(|p| p.elements()).sum(), ranks)
+                })
+                .sum()
+        };
+        let table = shard.vocabulary(config).len() as u64 * shape.hidden;
+        let is_scalar = matches!(workload.graph.head(model), ModelKind::Scalar { .. });
+        let is_tied = shape.tied && !is_scalar;
+        let head = match (is_scalar, is_tied && shard.is_first()) {
+            (true, _) => shape.hidden,
+            (false, true) => 0,
+            (false, false) => table,
+        };
+        let first = u64::from(shard.is_first()) * (table + shape.places);
+        let last = u64::from(shard.is_last()) * (shape.last_norm + head);
+        let ranks = layout.ranks() as u64;
+        let lora = workload.graph.model(model).lora.as_ref();
+        Traffic {
+            layers: shard.layers(config).len() as u64,
+            layer_bytes: shard.layers(config).map(layer).sum(),
+            end_bytes: ring(first, layout.dp) + ring(last, layout.dp),
+            tied_bytes: u64::from(is_tied && shard.is_first() != shard.is_last()) * table * F32,
+            adapter_bytes: lora
+                .map(|lora| 2 * (ranks - 1) * memory::adapters(shape, lora) * F32 / ranks),
+        }
+    }
+
+    fn counts(&self, layout: &Layout, passes: &SharePasses) -> ExpectedCounts {
+        let gathering =
+            u64::from(layout.zero == 3 && layout.dp > 1) * (passes.forward + passes.backward);
+        // Gradients are reduce-scattered; then either they or the updated weights are all-gathered.
+        let layer_collectives = match layout.zero {
+            0 | 1 => 2 * passes.updates,
+            2 => passes.backward + passes.updates,
+            _ => passes.backward,
+        };
+        let updates = match self.adapter_bytes {
+            Some(bytes) => passes.updates * bytes,
+            None => {
+                layer_collectives * self.layer_bytes
+                    + passes.updates * (2 * self.end_bytes + self.tied_bytes)
+            }
+        };
+        ExpectedCounts {
+            micro_batches: passes.forward,
+            tokens: passes.tokens,
+            gathers: gathering * self.layers,
+            weight_bytes: gathering * self.layer_bytes + updates,
+            ..ExpectedCounts::default()
+        }
+    }
+}

@@ -1,0 +1,58 @@
+//! The costs of a plan beside its iterations: loading, saving, and host memory for offloaded state.
+
+use serde::{Deserialize, Serialize};
+
+use crate::estimate::memory::{self, Role};
+use crate::estimate::simulate::{Calls, Occupancy};
+use crate::layout::{Layout, Mesh};
+
+/// The work of the machines' disks and the use of their memory.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct HostCosts {
+    /// Bytes of weights that all ranks together read at the start.
+    pub load_bytes: u64,
+    /// Seconds of that.
+    pub load_seconds: f64,
+    /// Bytes that all ranks together write in a save: the trained models and their resume state.
+    pub save_bytes: u64,
+    /// Seconds of that. Training goes on meanwhile if the host has room for a copy.
+    pub save_seconds: f64,
+    /// Bytes of offloaded weights and optimizer state on the fullest machine.
+    pub offloaded: u64,
+    /// Bytes of a machine's memory.
+    pub memory: u64,
+}
+
+impl HostCosts {
+    /// The costs with these meshes of the step's calls. A model is read and written by the machines of one of its meshes.
+    pub(crate) fn new(calls: &Calls, meshes: &[Mesh], occupancy: &Occupancy) -> HostCosts {
+        let (workload, cluster) = (&calls.costs.workload, calls.costs.cluster);
+        let mut costs = HostCosts {
+            offloaded: occupancy.offloaded(cluster),
+            memory: cluster.host_memory(),
+            ..HostCosts::default()
+        };
+        let mut placed: Vec<_> = calls.all().iter().zip(meshes).collect();
+        placed.sort_by_key(|(call, _)| (call.model.map(|model| model.0), !call.trains()));
+        placed.dedup_by_key(|(call, _)| call.model);
+        for (call, mesh) in placed {
+            let Some(model) = call.model else {
+                continue;
+            };
+            let machines = mesh.layout.ranks().div_ceil(cluster.devices) as f64;
+            let seconds = |bytes: u64| bytes as f64 / (machines * cluster.device.disk);
+            let shape = &workload.shapes[model.0 as usize];
+            let parameters = memory::parameters(workload.graph.head(model), shape);
+            let weights = parameters * memory::element_size(workload.dtype(model));
+            costs.load_bytes += weights;
+            costs.load_seconds += seconds(weights);
+            if call.trains() {
+                let whole =
+                    memory::static_memory(workload, model, &Layout::default(), Role::Trained);
+                costs.save_bytes += weights + whole.optimizer;
+                costs.save_seconds += seconds(weights + whole.optimizer);
+            }
+        }
+        costs
+    }
+}

@@ -1,0 +1,196 @@
+//! The token counts that a forecast assumes: those that a run recorded, or a representative sample around a mean.
+
+use rlhf_lang::graph::RolloutId;
+use serde::{Deserialize, Serialize};
+
+use crate::estimate::work::{Batch, Workload};
+use crate::micro_batch::Lengths;
+
+/// Standard deviations of the logarithm of a response's length, between prompts and within a group. With them 5 % of the
+/// responses are more than 2.6 times as long as the mean.
+const BETWEEN_PROMPTS: f64 = 0.6;
+const WITHIN_GROUP: f64 = 0.45;
+
+/// Responses of a table at most. A larger batch is represented by its first prompts.
+const MAX_RESPONSES: usize = 1 << 17;
+
+/// The token counts of one iteration of a run: the content of [`LENGTHS`](crate::job::LENGTHS).
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RunLengths {
+    /// The rollouts of the step.
+    pub rollouts: Vec<RolloutLengths>,
+}
+
+/// The token counts of a rollout.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RolloutLengths {
+    /// The rollout's name in the program.
+    pub name: String,
+    /// Tokens of each prompt.
+    pub prompts: Vec<u32>,
+    /// Tokens of each response, group after group.
+    pub responses: Vec<u32>,
+}
+
+impl RolloutLengths {
+    /// The token counts of some rows.
+    pub fn of(name: &str, rows: &impl Lengths) -> RolloutLengths {
+        let responses = 0..rows.prompts() * rows.group();
+        RolloutLengths {
+            name: name.into(),
+            prompts: (0..rows.prompts()).map(|p| rows.prompt(p) as u32).collect(),
+            responses: responses.map(|r| rows.response(r) as u32).collect(),
+        }
+    }
+
+    /// Validates stored lengths: there are prompts, and each has equally many responses.
+    pub fn is_sound(&self) -> bool {
+        let (prompts, responses) = (self.prompts.len(), self.responses.len());
+        responses > 0 && responses.is_multiple_of(prompts)
+    }
+
+    /// The lengths that stand for a rollout of the program: its recorded ones, repeated to the size of its batch and truncated
+    /// at its limit, or else a sample with the workload's means.
+    pub(crate) fn assumed(workload: &Workload, rollout: RolloutId) -> RolloutLengths {
+        let name = &workload.graph.rollout(rollout).name;
+        let (mean, limit) = (workload.batch(rollout), workload.at_limit().batch(rollout));
+        let group = (mean.group as usize).clamp(1, MAX_RESPONSES);
+        let prompts = (mean.prompts as usize).clamp(1, MAX_RESPONSES / group);
+        let mut recorded = workload.recorded.iter();
+        let (prompts, responses) = match recorded.find(|r| r.name == *name && r.is_sound()) {
+            Some(run) => {
+                let row = |prompt: usize| prompt % run.prompts.len();
+                let response = |r: usize| {
+                    let recorded =
+                        run.responses[row(r / group) * run.group() + r % group % run.group()];
+                    recorded.min(limit.response as u32)
+                };
+                (
+                    (0..prompts).map(|p| run.prompts[row(p)]).collect(),
+                    (0..prompts * group).map(response).collect(),
+                )
+            }
+            None => (
+                vec![mean.prompt.ceil() as u32; prompts],
+                log_normal(prompts, group, mean.response, limit.response),
+            ),
+        };
+        RolloutLengths {
+            name: name.clone(),
+            prompts,
+            responses,
+        }
+    }
+
+    /// Rollouts over the same prompts as branches of one tree. The first decides the prompts.
+    pub(crate) fn side_by_side(parts: Vec<RolloutLengths>) -> RolloutLengths {
+        let prompts = parts.first().map_or(vec![], |first| first.prompts.clone());
+        let row = |prompt: usize| {
+            parts.iter().flat_map(move |part| {
+                let first = prompt % part.prompts.len() * part.group();
+                &part.responses[first..first + part.group()]
+            })
+        };
+        RolloutLengths {
+            name: String::new(),
+            responses: (0..prompts.len()).flat_map(row).copied().collect(),
+            prompts,
+        }
+    }
+
+    /// Consecutive runs of at most `prompts` rows.
+    pub(crate) fn chunks(&self, prompts: usize) -> impl Iterator<Item = RolloutLengths> {
+        let size = prompts.clamp(1, self.prompts.len().max(1));
+        let responses = self.responses.chunks(size * self.group());
+        let chunks = self.prompts.chunks(size).zip(responses);
+        chunks.map(|(prompts, responses)| RolloutLengths {
+            name: String::new(),
+            prompts: prompts.to_vec(),
+            responses: responses.to_vec(),
+        })
+    }
+
+    /// The sizes and mean lengths.
+    pub fn mean(&self) -> Batch {
+        let mean = |counts: &[u32]| {
+            counts.iter().copied().map(f64::from).sum::<f64>() / counts.len().max(1) as f64
+        };
+        Batch {
+            prompts: self.prompts.len() as f64,
+            group: self.group() as f64,
+            prompt: mean(&self.prompts),
+            response: mean(&self.responses),
+        }
+    }
+}
+
+impl Lengths for RolloutLengths {
+    fn prompts(&self) -> usize {
+        self.prompts.len()
+    }
+
+    fn group(&self) -> usize {
+        (self.responses.len() / self.prompts.len().max(1)).max(1)
+    }
+
+    fn prompt(&self, prompt: usize) -> usize {
+        self.prompts[prompt] as usize
+    }
+
+    fn response(&self, response: usize) -> usize {
+        self.responses[response] as usize
+    }
+}
+
+/// Log-normal response lengths, truncated at `limit`, whose mean after truncation is `mean`. The quantiles come from
+/// low-discrepancy sequences, so any run of consecutive prompts is representative too.
+fn log_normal(prompts: usize, group: usize, mean: f64, limit: f64) -> Vec<u32> {
+    let count = prompts * group;
+    if mean >= limit {
+        return vec![limit.ceil() as u32; count];
+    }
+    // Tukey's lambda distribution approximates the standard normal one.
+    let normal = |index: usize, step: f64| {
+        let p = (0.5 + index as f64 * step).fract();
+        4.91 * (p.powf(0.14) - (1.0 - p).powf(0.14))
+    };
+    let (golden, silver) = ((5f64.sqrt() - 1.0) / 2.0, std::f64::consts::SQRT_2 - 1.0);
+    let factor = |r: usize| {
+        (BETWEEN_PROMPTS * normal(r / group, golden) + WITHIN_GROUP * normal(r, silver)).exp()
+    };
+    let factors: Vec<f64> = (0..count).map(factor).collect();
+    let lengths = |median: f64| factors.iter().map(move |f| (median * f).min(limit));
+    // Bisection; at the upper end every response is truncated.
+    let (mut low, mut high) = (0.0, limit * 200.0);
+    for _ in 0..40 {
+        let median = (low + high) / 2.0;
+        if lengths(median).sum::<f64>() < mean * count as f64 {
+            low = median;
+        } else {
+            high = median;
+        }
+    }
+    lengths(high).map(|n| n.round().max(1.0) as u32).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_sample_has_its_mean_and_a_tail_up_to_the_limit() {
+        for (mean, truncated) in [(1000.0, 0..8), (4000.0, 60..200), (8000.0, 850..1024)] {
+            let lengths = log_normal(64, 16, mean, 8192.0);
+            let found = lengths.iter().sum::<u32>() as f64 / 1024.0;
+            assert!((found - mean).abs() < 1.0, "{found}");
+            let at_limit = lengths.iter().filter(|n| **n == 8192).count();
+            assert!(truncated.contains(&at_limit), "{mean}: {at_limit}");
+            assert!(
+                lengths
+                    .iter()
+                    .any(|n| f64::from(*n) > (5.0 * mean).min(8191.0))
+            );
+        }
+        assert_eq!(log_normal(2, 2, 7.0, 7.0), [7; 4]);
+    }
+}

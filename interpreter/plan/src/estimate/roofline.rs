@@ -1,0 +1,162 @@
+//! The time of one operation on one device, without communication: a roofline model.
+//!
+//! A matmul takes its FLOPs at the achieved fraction of the peak, or the time to read its weights if that is longer; everything
+//! else is memory-bound, and every kernel has a fixed cost. A device's profile corrects the result.
+
+use rlhf_lang::graph::Dtype;
+
+use crate::estimate::cluster::DeviceSpec;
+use crate::estimate::memory::{self, F32};
+use crate::estimate::profile::{Op, Point};
+use crate::estimate::rows::PassWork;
+use crate::layout::Layout;
+use crate::shape::ModelShape;
+
+/// Efficiency of attention relative to dense matmuls.
+const ATTENTION: f64 = 0.6;
+/// Rows of the busiest rank over the mean, where ranks hold whole experts.
+const IMBALANCE: f64 = 1.2;
+/// Reads and writes of the residual per layer, beside its matmuls: two norms, two additions.
+const RESIDUAL: f64 = 10.0;
+/// Reads and writes of a token's copy for one expert: into the first projection, out of the second, and the weighted sum.
+const ROUTED: f64 = 4.0;
+/// Bytes that a logit costs: written, read for its maximum, its sum and the token's own.
+const LOGIT: f64 = 16.0;
+/// Bytes that the optimizer moves per parameter: gradient, weights and moments are read, the last two written.
+const UPDATE: f64 = 28.0;
+/// Kernels of a dense layer and of an MoE layer, as the dry card counts them: in a decode step, and in a forward pass.
+const DECODE_KERNELS: [f64; 2] = [10.0, 16.0];
+const FORWARD_KERNELS: [f64; 2] = [17.0, 33.0];
+
+/// One rank's shard of a model on its device.
+#[derive(Clone, Copy)]
+pub(super) struct Roofline<'r> {
+    pub device: &'r DeviceSpec,
+    pub shape: &'r ModelShape,
+    pub dtype: Dtype,
+    pub layout: Layout,
+}
+
+impl Roofline<'_> {
+    /// Seconds of an operation, corrected by the profile of the unsharded model.
+    pub fn seconds(&self, op: Op, pass: PassWork) -> f64 {
+        let unsharded = |point: &Point| {
+            let measured = Roofline {
+                // A profile does not store the details of a shape.
+                shape: if point.shape == self.shape.stored() {
+                    self.shape
+                } else {
+                    &point.shape
+                },
+                dtype: point.dtype,
+                layout: Layout::default(),
+                ..*self
+            };
+            measured.specified(
+                op,
+                PassWork::decoding(point.size, point.size * point.context),
+            )
+        };
+        let profile = self.device.profile.as_ref();
+        let model = (self.shape, self.dtype);
+        let correction = profile.and_then(|p| p.correction(op, model, pass.tokens, unsharded));
+        self.specified(op, pass) * correction.unwrap_or(1.0)
+    }
+
+    /// Kernels of a layer's operation.
+    pub fn kernels(&self, op: Op) -> f64 {
+        let kind = usize::from(self.shape.experts > 0);
+        match op {
+            Op::Decode => DECODE_KERNELS[kind],
+            Op::Backward => 2.0 * FORWARD_KERNELS[kind],
+            _ => FORWARD_KERNELS[kind],
+        }
+    }
+
+    /// Bytes of a weight or an activation.
+    pub fn element_size(&self) -> f64 {
+        memory::element_size(self.dtype) as f64
+    }
+
+    /// Seconds of an operation, from the device's specification.
+    fn specified(&self, op: Op, pass: PassWork) -> f64 {
+        let (shape, tp) = (self.shape, self.layout.tp as f64);
+        match op {
+            Op::Forward | Op::Prefill | Op::Decode => self.layer(op, pass, self.element_size()),
+            // Beside reading the weights, it adds to their gradient in f32.
+            Op::Backward => {
+                2.0 * self.layer(Op::Forward, pass, self.element_size() / 2.0 + F32 as f64)
+            }
+            Op::Head | Op::Sample => {
+                let vocab = shape.vocab as f64 / tp;
+                let weights = vocab * shape.hidden as f64;
+                self.matmul(pass.tokens * weights, weights * self.element_size())
+                    + pass.tokens * vocab * LOGIT / self.bandwidth()
+            }
+            Op::HeadBackward => 2.0 * self.specified(Op::Head, pass),
+            Op::Optimizer => pass.tokens * UPDATE / self.bandwidth(),
+        }
+    }
+
+    /// Seconds of a mean layer that moves `weight_bytes` for each weight that it uses.
+    fn layer(&self, op: Op, pass: PassWork, weight_bytes: f64) -> f64 {
+        let (shape, layout, tokens) = (self.shape, &self.layout, pass.tokens);
+        let (tp, layers) = (layout.tp as f64, shape.layers as f64);
+        let (hidden, size) = (shape.hidden as f64, self.element_size());
+        let heads = (shape.heads * shape.head_dim) as f64;
+        let kv = (shape.kv_heads * shape.head_dim) as f64;
+
+        let routed = shape.passes.routed_parameters as f64 / layers;
+        let chosen = shape.passes.chosen_experts as f64 / shape.experts.max(1) as f64;
+        let dense = (shape.layer_parameters() - routed) / tp;
+        let replicas = layout.expert_replicas() as f64;
+        // An expert is read if any token of the replicas that share it chooses it.
+        let read =
+            routed / (tp * replicas) * (1.0 - (1.0 - chosen).powf(tokens.max(1.0) * replicas));
+        let busiest = if layout.ep > 1 { IMBALANCE } else { 1.0 };
+        let matmuls = self.matmul(tokens * dense, dense * weight_bytes)
+            + self.matmul(
+                tokens * routed * chosen / tp * busiest / self.device.grouped_efficiency,
+                read * weight_bytes,
+            );
+
+        let attention = shape.attention_layers() as f64 / layers
+            * match op {
+                // Each new token reads the whole KV cache.
+                Op::Decode => {
+                    pass.pairs * 2.0 * kv * size / tp.min(shape.kv_heads as f64) / self.bandwidth()
+                }
+                _ => 4.0 * pass.pairs * heads / tp / (self.flops() * ATTENTION),
+            };
+        let residual = RESIDUAL * hidden / if layout.sp { tp } else { 1.0 };
+        let copies =
+            ROUTED * shape.passes.chosen_experts as f64 * hidden / tp.min(layout.ep as f64);
+        let inner = (3.0 * shape.intermediate as f64 + 4.0 * (heads + kv)) / tp;
+        // A decode step reads and writes every recurrent state.
+        let states = match op {
+            Op::Decode => 2.0 * F32 as f64 * shape.state() as f64 / layers / tp,
+            _ => 0.0,
+        };
+        let rest = tokens * ((residual + copies + inner) * size + states) / self.bandwidth();
+        matmuls + attention + rest + self.kernels(op) * self.device.kernel
+    }
+
+    /// Seconds of so many multiply-adds with weights of so many bytes.
+    fn matmul(&self, products: f64, bytes: f64) -> f64 {
+        (2.0 * products / self.flops()).max(bytes / self.bandwidth())
+    }
+
+    /// Achieved FLOP/s in the model's dtype.
+    fn flops(&self) -> f64 {
+        let speed = match self.dtype {
+            Dtype::F32 => self.device.f32_share,
+            Dtype::Bf16 => 1.0,
+        };
+        self.device.flops * self.device.efficiency * speed
+    }
+
+    /// Achieved bytes per second.
+    fn bandwidth(&self) -> f64 {
+        self.device.bandwidth * self.device.bandwidth_efficiency
+    }
+}

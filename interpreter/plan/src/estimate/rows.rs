@@ -1,0 +1,467 @@
+//! The work of the slowest replica of a call, on rows of uneven length: its micro-batches, or its decode steps.
+
+use std::cell::RefCell;
+use std::cmp::Reverse;
+use std::collections::{BinaryHeap, HashMap};
+use std::ops::{Add, Mul};
+use std::rc::Rc;
+
+use foldhash::fast::FixedState;
+use rlhf_lang::graph::{ModelId, NodeId, NodeKind};
+
+use crate::coupling::Coupling;
+use crate::dealing::{self, SamplingShares, Unit};
+use crate::estimate::lengths::RolloutLengths;
+use crate::estimate::schedule::Schedule;
+use crate::estimate::work::{Work, Workload};
+use crate::layout::Layout;
+use crate::micro_batch::{Budget, Lengths};
+
+/// Minibatches that are priced; the others are taken to be like them.
+const PRICED: usize = 2;
+
+/// The size of a pass.
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+pub(crate) struct PassWork {
+    /// Tokens; in decoding, one per running response.
+    pub tokens: f64,
+    /// Query-key pairs of attention.
+    pub pairs: f64,
+    /// Response tokens, for which the LM head runs.
+    pub outputs: f64,
+}
+
+/// The micro-batches that take a call's time: of one update, or of all rows of a forward call.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Passes {
+    pub count: f64,
+    pub mean: PassWork,
+    /// The micro-batch with most tokens, which sets the time to fill and drain a pipeline.
+    pub largest: PassWork,
+    /// The idle time of a 1F1B pipeline, over that of filling and draining it with the largest. Uneven passes stall it.
+    pub stalls: f64,
+    /// Whether any replica has more than one.
+    pub is_split: bool,
+}
+
+/// The sampling of one replica.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Sampling {
+    /// All prompts, and the number of response tokens.
+    pub prefill: PassWork,
+    /// Numbers of decode steps, each with their mean size. The batch halves from one entry to the next.
+    pub steps: Vec<(f64, PassWork)>,
+}
+
+/// The coupling of the replicas' passes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(crate) enum Pace {
+    /// Each replica runs its own.
+    Free,
+    /// Every pass has collectives among replicas, and lasts as long as the largest.
+    Lockstep,
+}
+
+impl Pace {
+    /// The pace of a call in the layout in which its model is stored.
+    pub fn of(work: Work, layout: &Layout) -> Pace {
+        let sharded_from = if matches!(work, Work::Train(..)) {
+            2
+        } else {
+            3
+        };
+        if layout.dp > 1 && layout.zero >= sharded_from || layout.expert_replicas() > 1 {
+            Pace::Lockstep
+        } else {
+            Pace::Free
+        }
+    }
+}
+
+type Memo<K, V> = RefCell<HashMap<K, V, FixedState>>;
+
+/// The rows of a call. A search asks for many layouts that divide them alike, so the results are memoised.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Rows {
+    /// The rows of each update of an epoch, or all rows of another call.
+    pub batches: Vec<RolloutLengths>,
+    /// Tokens of a mean batch of the call, over those of the priced ones.
+    scale: f64,
+    longest_prompt: usize,
+    trains: bool,
+    /// The limit of a response, in tokens.
+    limit: usize,
+    /// Whether a replica gets whole groups: for a loss that couples their responses, and for episodes.
+    has_whole_groups: bool,
+    /// By shares: the share of each response of each priced batch.
+    dealt: Memo<usize, Vec<Vec<usize>>>,
+    /// By replicas: the responses of those that may sample longest.
+    slowest: Memo<usize, Vec<Vec<usize>>>,
+    /// By shares, pipeline stages and budget: the passes at each [`Pace`].
+    passes: Memo<(usize, usize, usize, Option<usize>), [Passes; 2]>,
+    /// By replicas and concurrent responses.
+    sampling: Memo<(usize, usize), Rc<[Sampling]>>,
+}
+
+impl Rows {
+    /// The rows of a node with this work.
+    pub fn of(workload: &Workload, node: NodeId, work: Work) -> Rows {
+        let assumed = |rollout| RolloutLengths::assumed(workload, rollout);
+        let (all, batch) = match (&workload.graph.dag.node(node).kind, work) {
+            (NodeKind::Generate { rollout, .. }, Work::Generate(batch)) => {
+                (assumed(*rollout), batch)
+            }
+            (kind, Work::Score(batch, _) | Work::Train(batch, ..)) => {
+                let forwards = kind.forwards();
+                let parts = forwards.iter().map(|forward| assumed(forward.rollout));
+                (RolloutLengths::side_by_side(parts.collect()), batch)
+            }
+            _ => return Rows::default(),
+        };
+        let batches: Vec<_> = all.chunks(batch.prompts as usize).collect();
+        let mean = |batches: &[RolloutLengths]| {
+            batches.iter().map(|b| b.total() as f64).sum::<f64>() / batches.len().max(1) as f64
+        };
+        let priced = mean(&batches[..batches.len().min(PRICED)]).max(1.0);
+        let beyond_table = (batch.prompts / all.prompts().max(1) as f64).max(1.0);
+        let limit = match workload.longest(node) {
+            Some(Work::Generate(longest)) => longest.response as usize,
+            _ => 0,
+        };
+        Rows {
+            limit,
+            trains: matches!(work, Work::Train(..)),
+            has_whole_groups: match &workload.graph.dag.node(node).kind {
+                NodeKind::Train(train) => Coupling::of(workload.graph, train) == Coupling::Row,
+                NodeKind::Generate { with, .. } => with.is_some(),
+                _ => false,
+            },
+            scale: mean(&batches) / priced * beyond_table,
+            longest_prompt: all.prompts.iter().max().map_or(0, |n| *n as usize),
+            batches,
+            ..Rows::default()
+        }
+    }
+
+    /// The limit of the call's micro-batches, where memory allows `pass_tokens` in training.
+    pub fn budget(
+        &self,
+        workload: &Workload,
+        (work, model): (Work, ModelId),
+        layout: &Layout,
+        pass_tokens: usize,
+    ) -> Budget {
+        let Work::Train(..) = work else {
+            return workload.limits.of_scoring(self.longest_prompt, layout);
+        };
+        let shape = &workload.shapes[model.0 as usize];
+        Budget {
+            dealt: if self.has_whole_groups {
+                Unit::Group
+            } else {
+                Unit::Response
+            },
+            ..workload.limits.of_training(shape, layout, pass_tokens)
+        }
+    }
+
+    /// The micro-batches of a mean batch.
+    pub fn passes(&self, layout: &Layout, budget: Budget, pace: Pace) -> Passes {
+        let key = (
+            layout.batch_shards(),
+            layout.pp,
+            budget.tokens,
+            budget.prompts,
+        );
+        let mut known = self.passes.borrow_mut();
+        let both = known.entry(key).or_insert_with(|| {
+            let priced = self.batches.iter().take(PRICED);
+            let deal = |rows| dealing::deal(rows, key.0, budget.unit());
+            let mut dealt = self.dealt.borrow_mut();
+            let dealt = dealt
+                .entry(key.0)
+                .or_insert_with(|| priced.clone().map(deal).collect());
+            let passes = |(rows, dealt): (&RolloutLengths, &Vec<usize>)| {
+                let schedules =
+                    Schedule::of_shares(rows, dealt, |r| rows.response(r) > 0, layout, budget);
+                let work = |own: Schedule| {
+                    own.micro_batches
+                        .iter()
+                        .map(|pass| packed(rows, pass))
+                        .collect()
+                };
+                schedules.into_iter().map(work).collect()
+            };
+            let shares: Vec<Vec<Vec<PassWork>>> = priced.zip(&*dealt).map(passes).collect();
+            [Pace::Free, Pace::Lockstep].map(|pace| self.summary(&shares, pace, layout.pp))
+        });
+        both[pace as usize]
+    }
+
+    /// The replicas that may sample longest, with `concurrent` responses at a time.
+    pub fn sampling(&self, replicas: usize, concurrent: usize) -> Rc<[Sampling]> {
+        let Some(rows) = self.batches.first() else {
+            return Rc::new([]);
+        };
+        let mut slowest = self.slowest.borrow_mut();
+        let slowest = slowest
+            .entry(replicas)
+            .or_insert_with(|| self.slowest_samplers(rows, replicas));
+        let most = slowest.iter().map(Vec::len).max().unwrap_or(0);
+        let concurrent = concurrent.min(most).max(1);
+        let schedule = |share: &Vec<usize>| decode(rows, share, concurrent).scaled(self.scale);
+        let mut known = self.sampling.borrow_mut();
+        let entry = known.entry((replicas, concurrent));
+        entry
+            .or_insert_with(|| slowest.iter().map(schedule).collect())
+            .clone()
+    }
+
+    /// The responses of the replica that samples most tokens, and of the one whose longest response is longest.
+    fn slowest_samplers(&self, rows: &RolloutLengths, replicas: usize) -> Vec<Vec<usize>> {
+        let size = (rows.prompts(), rows.group());
+        let shares = if self.has_whole_groups {
+            SamplingShares::whole(size, replicas)
+        } else {
+            SamplingShares::new(size, replicas, (rows.mean().prompt as usize, self.limit))
+        };
+        let lengths = |replica: usize| shares.responses(replica).map(|r| rows.response(r));
+        let tokens = |replica: usize| lengths(replica).sum::<usize>();
+        let fullest = (0..replicas).max_by_key(|replica| tokens(*replica));
+        let longest =
+            (0..replicas).max_by_key(|replica| (lengths(*replica).max(), tokens(*replica)));
+        let both = fullest
+            .into_iter()
+            .chain(longest.filter(|_| longest != fullest));
+        both.map(|replica| shares.responses(replica).collect())
+            .collect()
+    }
+
+    /// Averages the slowest passes of the priced batches, given those of each share of each.
+    fn summary(&self, batches: &[Vec<Vec<PassWork>>], pace: Pace, stages: usize) -> Passes {
+        let by_tokens = |a: &PassWork, b: &PassWork| a.tokens.total_cmp(&b.tokens);
+        let total = |passes: &[PassWork]| passes.iter().fold(PassWork::default(), |a, b| a + *b);
+        let (mut found, mut count) = (Passes::default(), 0.0);
+        for shares in batches {
+            let most = shares.iter().map(Vec::len).max().unwrap_or(0);
+            let slowest: Vec<PassWork> = match pace {
+                Pace::Free => {
+                    let fullest = shares.iter().max_by(|a, b| by_tokens(&total(a), &total(b)));
+                    fullest.cloned().unwrap_or_default()
+                }
+                Pace::Lockstep => {
+                    let nth = |i| shares.iter().filter_map(move |own| own.get(i).copied());
+                    (0..most).filter_map(|i| nth(i).max_by(by_tokens)).collect()
+                }
+            };
+            let largest = slowest.iter().copied().max_by(by_tokens);
+            count += slowest.len() as f64;
+            found.mean = found.mean + total(&slowest);
+            found.largest =
+                found.largest + largest.unwrap_or_default() * (batches.len() as f64).recip();
+            if let (Some(largest), 2.., true) = (largest, stages, self.trains) {
+                let tokens: Vec<f64> = slowest.iter().map(|pass| pass.tokens).collect();
+                let filling = (stages - 1) as f64 * largest.tokens * batches.len() as f64;
+                found.stalls += one_forward_one_backward_idle(&tokens, stages) / filling;
+            }
+            found.is_split |= most > 1;
+        }
+        Passes {
+            count: self.scale * count / batches.len().max(1) as f64,
+            mean: found.mean * f64::max(count, 1.0).recip(),
+            ..found
+        }
+    }
+}
+
+/// The time for which a stage of a 1F1B pipeline is idle, given the time of each micro-batch on one stage. A third of that is
+/// the forward pass.
+fn one_forward_one_backward_idle(times: &[f64], stages: usize) -> f64 {
+    let count = times.len();
+    // The end of each micro-batch's latest pass, and of each stage's.
+    let (mut passed, mut free) = (vec![0f64; count], vec![0f64; stages]);
+    let mut run = |stage: usize, batch: usize, part: f64| {
+        free[stage] = free[stage].max(passed[batch]) + part * times[batch];
+        passed[batch] = free[stage];
+    };
+    // In each round one micro-batch passes all stages forward, and then every stage runs the backward pass that is due.
+    for round in 0..count + stages {
+        if round < count {
+            (0..stages).for_each(|stage| run(stage, round, 1.0 / 3.0));
+        }
+        for stage in 0..stages {
+            if let Some(batch) = round
+                .checked_sub(stages - 1 - stage)
+                .filter(|batch| *batch < count)
+            {
+                run(stage, batch, 2.0 / 3.0);
+            }
+        }
+    }
+    free[0] - times.iter().sum::<f64>()
+}
+
+/// The pass over some responses, with the prompt of each run of responses to it once.
+fn packed(rows: &RolloutLengths, responses: &[usize]) -> PassWork {
+    let (group, mut work, mut last) = (rows.group(), PassWork::default(), None);
+    for &response in responses {
+        let prompt = rows.prompt(response / group) as f64;
+        if last.replace(response / group) != Some(response / group) {
+            work.tokens += prompt;
+            work.pairs += prompt * prompt / 2.0;
+        }
+        let own = rows.response(response) as f64;
+        work.tokens += own;
+        work.pairs += own * (prompt + own / 2.0);
+        work.outputs += own;
+    }
+    work
+}
+
+/// Continuous batching: a waiting response starts when a running one ends, and after the last has started the batch shrinks.
+fn decode(rows: &RolloutLengths, responses: &[usize], concurrent: usize) -> Sampling {
+    // The step at which each running response ends, and its context then.
+    let mut running: BinaryHeap<Reverse<(usize, usize)>> = BinaryHeap::new();
+    let (group, mut now, mut pairs) = (rows.group(), 0, 0.0);
+    for &response in responses {
+        if running.len() == concurrent {
+            now = running.pop().map_or(now, |Reverse((end, _))| end);
+        }
+        let (prompt, own) = (rows.prompt(response / group), rows.response(response));
+        running.push(Reverse((now + own, prompt + own)));
+        pairs += own as f64 * (prompt as f64 + own as f64 / 2.0);
+    }
+    let all = packed(rows, responses);
+    let last = running.into_sorted_vec();
+    // The work that is left after a step. The longest responses come first.
+    let after = |step: usize| {
+        let left = last.iter().take_while(|Reverse((end, _))| *end > step);
+        left.fold(PassWork::default(), |work, Reverse((end, context))| {
+            let tokens = (end - step) as f64;
+            work + PassWork::decoding(tokens, tokens * (*context as f64 - tokens / 2.0))
+        })
+    };
+    let halves = (1..).map(|i| last.len() >> i).take_while(|left| *left > 0);
+    let ends = halves.chain([0]).filter_map(|left| last.get(left));
+    let (mut steps, mut before, mut left) = (vec![], 0, PassWork::decoding(all.outputs, pairs));
+    for &Reverse((end, _)) in ends {
+        if end > before {
+            let (count, later) = ((end - before) as f64, after(end));
+            steps.push((count, (left + later * -1.0) * count.recip()));
+            (before, left) = (end, later);
+        }
+    }
+    Sampling {
+        prefill: PassWork {
+            tokens: all.tokens - all.outputs,
+            pairs: all.pairs - pairs,
+            outputs: all.outputs,
+        },
+        steps,
+    }
+}
+
+impl Sampling {
+    fn scaled(mut self, factor: f64) -> Sampling {
+        self.prefill = self.prefill * factor;
+        self.steps
+            .iter_mut()
+            .for_each(|(count, _)| *count *= factor);
+        self
+    }
+}
+
+impl PassWork {
+    /// A pass in which every token has an output.
+    pub fn decoding(tokens: f64, pairs: f64) -> PassWork {
+        PassWork {
+            tokens,
+            pairs,
+            outputs: tokens,
+        }
+    }
+}
+
+impl Add for PassWork {
+    type Output = PassWork;
+
+    fn add(self, other: PassWork) -> PassWork {
+        PassWork {
+            tokens: self.tokens + other.tokens,
+            pairs: self.pairs + other.pairs,
+            outputs: self.outputs + other.outputs,
+        }
+    }
+}
+
+impl Mul<f64> for PassWork {
+    type Output = PassWork;
+
+    fn mul(self, factor: f64) -> PassWork {
+        PassWork {
+            tokens: self.tokens * factor,
+            pairs: self.pairs * factor,
+            outputs: self.outputs * factor,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn table(responses: &[u32]) -> RolloutLengths {
+        RolloutLengths {
+            name: String::new(),
+            prompts: vec![10; responses.len()],
+            responses: responses.to_vec(),
+        }
+    }
+
+    #[test]
+    fn a_replica_decodes_until_its_longest_response_ends() {
+        let rows = table(&[2, 4, 6, 20, 4]);
+        let steps = |concurrent| -> Vec<(f64, f64)> {
+            let steps = decode(&rows, &[0, 1, 2, 3, 4], concurrent).steps;
+            let pairs: f64 = steps.iter().map(|(count, step)| count * step.pairs).sum();
+            assert!((pairs - (36.0 * 10.0 + 236.0)).abs() < 1e-9, "{pairs}");
+            steps
+                .iter()
+                .map(|(count, step)| (*count, (count * step.tokens).round()))
+                .collect()
+        };
+        assert_eq!(steps(8), [(4.0, 18.0), (2.0, 4.0), (14.0, 14.0)]);
+        // The long response starts at step 4, and the last one ends at 12.
+        assert_eq!(steps(2), [(12.0, 24.0), (12.0, 12.0)]);
+        assert_eq!(steps(1), [(36.0, 36.0)]);
+    }
+
+    #[test]
+    fn every_long_micro_batch_stalls_a_pipeline() {
+        let idle = |times: &[f64]| one_forward_one_backward_idle(times, 4).round();
+        assert_eq!([idle(&[3.0]), idle(&[3.0; 32])], [9.0, 9.0]);
+        let rare = [[30.0, 0.0, 0.0, 0.0, 0.0, 0.0, 0.0, 0.0]; 4].concat();
+        assert_eq!(idle(&rare), 4.0 * 90.0);
+    }
+
+    #[test]
+    fn replicas_in_lockstep_wait_for_the_largest_pass_of_each_round() {
+        let pass = |tokens| PassWork::decoding(tokens, 0.0);
+        let shares = [vec![
+            vec![pass(9.0), pass(1.0)],
+            vec![pass(2.0), pass(4.0), pass(3.0)],
+        ]];
+        let rows = Rows {
+            scale: 1.0,
+            ..Rows::default()
+        };
+        let of = |pace| {
+            let passes = rows.summary(&shares, pace, 1);
+            (passes.count, (passes.count * passes.mean.tokens).round())
+        };
+        assert_eq!(
+            [Pace::Free, Pace::Lockstep].map(of),
+            [(2.0, 10.0), (3.0, 16.0)]
+        );
+    }
+}
