@@ -123,6 +123,16 @@ fn a_run_leaves_metrics_samples_curves_a_manifest_and_a_checkpoint() {
         assert_eq!(sample["reward"], f64::from(u8::from(letters)), "{sample}");
     }
 
+    let lengths: Value = serde_json::from_str(&scene.read("run/lengths.json")).expect("JSON");
+    let responses = lengths["rollouts"][0]["responses"]
+        .as_array()
+        .expect("a list");
+    let tokens: u64 = responses.iter().filter_map(Value::as_u64).sum();
+    assert_eq!(
+        (responses.len(), &tokens.into()),
+        (3 * 5, &steps[2]["sampled_tokens"])
+    );
+
     assert!(scene.read("run/curves.svg").starts_with("<svg"));
     let manifest: Value = serde_json::from_str(&scene.read("run/manifest.json")).expect("JSON");
     assert_eq!(manifest["program"]["name"], "grpo");

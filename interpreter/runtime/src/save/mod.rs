@@ -9,6 +9,7 @@ mod directory;
 pub mod export;
 mod export_config;
 mod last;
+mod lengths;
 mod logs;
 mod resume_state;
 mod retention;
@@ -136,6 +137,7 @@ impl<'a> Saver<'a> {
 
     /// Logs an iteration's samples, for the next [`Saver::log_metrics`] to write.
     pub fn log_samples(&mut self, frame: &Frame) {
+        lengths::write(self.setup, frame);
         let write = |logs| samples::write(self.setup.graph, frame, logs);
         if let Some(Err(fault)) = self.logs.as_mut().map(write) {
             self.setup.warn_once(fault);

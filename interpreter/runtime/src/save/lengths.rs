@@ -1,0 +1,25 @@
+//! `lengths.json`: the token counts of the last iteration, from which `rlhf plan --like` forecasts other plans.
+
+use std::path::Path;
+
+use rlhf_base::disk;
+use rlhf_plan::estimate::lengths::{RolloutLengths, RunLengths};
+use rlhf_plan::job::LENGTHS;
+
+use crate::frame::Frame;
+use crate::setup::Setup;
+
+/// Replaces the file. A run does not need it, and the logs already warn of a full disk, so a failure is ignored.
+pub fn write(setup: &Setup, frame: &Frame) {
+    let mut rollouts: Vec<_> = frame.rollouts.iter().collect();
+    rollouts.sort_by_key(|(id, _)| id.0);
+    let rollouts = rollouts
+        .into_iter()
+        .map(|(id, rollout)| RolloutLengths::of(&setup.graph.rollout(*id).name, &rollout.rows));
+    let lengths = RunLengths {
+        rollouts: rollouts.collect(),
+    };
+    if let Ok(text) = serde_json::to_vec(&lengths) {
+        let _ = disk::put(&Path::new(&setup.job.out).join(LENGTHS), &text);
+    }
+}
