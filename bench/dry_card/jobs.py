@@ -88,6 +88,16 @@ JOBS = {
         gpus=2,
         mean_length=250,
     ),
+    "moe-ep": made_up(
+        PROGRAMS / "grpo.rlhf",
+        {"base": "Qwen3-30B-A3B"},
+        "4 layers of Qwen3-30B-A3B, GRPO, 8 × 8 responses of up to 4,096 tokens, experts divided between two replicas",
+        params={"batch": "8", "limit": "4096"},
+        flags=("--layout", "d2e2z1"),
+        layers=4,
+        gpus=2,
+        mean_length=1000,
+    ),
     "dapo-deltanet": made_up(
         ALGORITHMS / "dapo.rlhf",
         {"base": "Qwen3.5-9B"},
