@@ -30,7 +30,7 @@ fn part_tag(part: &Tensor) -> i32 {
     FIRST_PART + (part.numel() * part.kind().elt_size_in_bytes() % (1 << 30)) as i32
 }
 
-/// Largest [`Group::all_reduce`], in elements, that sends everything to everyone: more traffic than needed among three or more
+/// Elements that a member sends at most in a [`Group::all_reduce`] that sends everything to everyone: more traffic than needed among three or more
 /// members, but one round is faster than two.
 const SMALL: usize = 1 << 15;
 
@@ -235,7 +235,7 @@ impl Group for GlooGroup {
         self.sequence.issue(Collective::AllReduce, tensor);
         let flat = tensor.detach().view(-1);
         let size = self.members.len();
-        if flat.numel() <= SMALL {
+        if flat.numel() * (size - 1) <= SMALL {
             return self.reduce(|_| flat.shallow_clone(), &flat, how);
         }
         // Reduce-scatter, then all-gather.
