@@ -183,15 +183,12 @@ impl Prepared {
     fn drawn(&self) -> Rollout {
         let rows = rows(&self.fixture);
         let flat: Vec<f64> = self.fixture.logp.iter().flatten().copied().collect();
-        Rollout {
-            id: self.train.forwards[0].rollout,
-            logp: Tensor::from_slice(&flat),
-            finished: vec![true; rows.responses.len()],
-            texts: vec![Arc::from(""); rows.responses.len()],
-            rows,
-            chats: vec![],
-            episodes: vec![],
-        }
+        Rollout::whole(
+            self.train.forwards[0].rollout,
+            &rows,
+            &Tensor::from_slice(&flat),
+        )
+        .expect("a rollout")
     }
 }
 

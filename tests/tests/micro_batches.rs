@@ -178,11 +178,14 @@ impl Prepared {
                         .group
                         .map_or(1, |g| env.shapes.length(g).expect("a fixed axis"));
                     let made = drawn[from].pick(*rollout, &chosen.expect("sound"), group);
-                    bind(&graph, made.expect("sound"), members, &mut env, &mut drawn);
+                    bind(&graph, made, members, &mut env, &mut drawn);
                 }
                 NodeKind::Forward(forward) => {
-                    let scores =
-                        anchor.score(&drawn[&forward.rollout].rows, forward.temperature, false);
+                    let scores = anchor.score(
+                        &token_batch(&drawn[&forward.rollout]),
+                        forward.temperature,
+                        false,
+                    );
                     for (output, value) in &forward.outputs {
                         assert_eq!(*output, ForwardOutput::Logp);
                         let axes = graph.value(*value).ty.axes.clone();
@@ -215,7 +218,7 @@ impl Prepared {
             .train
             .forwards
             .iter()
-            .map(|f| self.drawn[&f.rollout].select(rows).expect("these rows"))
+            .map(|f| self.drawn[&f.rollout].select(rows))
             .collect();
         let mut env = self.env.restrict(self.rows, rows).expect("these rows");
         let done = measure(
@@ -264,14 +267,19 @@ fn sampled(graph: &Graph, rollout: RolloutId, draw: &Draw, policy: &Model) -> Ro
     // As an older version would have sampled.
     let tokens: Vec<f32> = rows.responses.iter().flatten().map(|t| *t as f32).collect();
     let shift = Tensor::from_slice(&tokens).sin() * 0.1;
-    Rollout {
-        id: rollout,
-        logp: own + shift,
-        finished: vec![true; rows.responses.len()],
-        texts: vec![Arc::from(""); rows.responses.len()],
-        rows,
-        chats: vec![],
-        episodes: vec![],
+    Rollout::whole(rollout, &rows, &(own + shift)).expect("a rollout")
+}
+
+fn token_batch(rollout: &Rollout) -> TokenBatch {
+    TokenBatch {
+        prompts: rollout
+            .own()
+            .step_by(rollout.group)
+            .map(|(_, own)| own.prompt.clone())
+            .collect(),
+        group: rollout.group,
+        responses: rollout.own().map(|(_, own)| own.tokens.clone()).collect(),
+        env_tokens: vec![],
     }
 }
 
@@ -284,11 +292,11 @@ fn bind(
 ) {
     let tokens = graph.rollout(made.id).tokens;
     let parents = graph.axis(tokens).parents.clone();
-    env.shapes.set_ragged(tokens, parents, made.rows.offsets());
+    env.shapes.set_ragged(tokens, parents, made.offsets());
     for (member, value) in members {
         assert_eq!(*member, Member::Logp);
         let axes = graph.value(*value).ty.axes.clone();
-        env.values.insert(*value, Value::num(axes, &made.logp));
+        env.values.insert(*value, Value::num(axes, &made.logp()));
     }
     drawn.insert(made.id, made);
 }

@@ -5,6 +5,8 @@
 mod adapters;
 #[path = "placement/late.rs"]
 mod late;
+#[path = "placement/sharded.rs"]
+mod sharded;
 #[path = "placement/uneven.rs"]
 mod uneven;
 
@@ -389,7 +391,15 @@ struct Alone {
 
 impl Alone {
     fn new(name: &str, text: &str) -> Alone {
+        Alone::with_files(name, text, &[])
+    }
+
+    /// [`Alone::new`] for a program that reads files with these names and contents.
+    fn with_files(name: &str, text: &str, files: &[(&str, &str)]) -> Alone {
         let scene = Scene::new();
+        for (name, text) in files {
+            scene.write(name, text);
+        }
         Checkpoint::new(9)
             .with_scalar_head()
             .write(&scene.path("judge"));

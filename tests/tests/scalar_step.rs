@@ -72,15 +72,8 @@ fn drawn(train: &Train) -> Rollout {
         responses: lists("responses"),
         env_tokens: vec![],
     };
-    Rollout {
-        id: train.forwards[0].rollout,
-        logp: Tensor::zeros([rows.tokens() as i64], (Kind::Float, tch::Device::Cpu)),
-        finished: vec![true; rows.responses.len()],
-        texts: vec![Arc::from(""); rows.responses.len()],
-        rows,
-        chats: vec![],
-        episodes: vec![],
-    }
+    let logp = Tensor::zeros([rows.tokens() as i64], (Kind::Float, tch::Device::Cpu));
+    Rollout::whole(train.forwards[0].rollout, &rows, &logp).expect("a rollout")
 }
 
 /// Two updates with passes of at most `micro_tokens`, and the parameters after them.
@@ -96,8 +89,8 @@ fn run(mut model: Model, micro_tokens: usize) -> (Vec<Update>, Tensor) {
     };
     let rollout = graph.rollout(train.forwards[0].rollout);
     let group = rollout.group.expect("the program has a group");
-    let rows = &drawn[0].rows;
-    env.shapes.set(rollout.rows, rows.prompts.len());
+    let rows = &drawn[0];
+    env.shapes.set(rollout.rows, rows.infos.len() / rows.group);
     env.shapes.set(group, rows.group);
     let parents = vec![rollout.rows, group];
     env.shapes

@@ -98,11 +98,6 @@ fn what_does_not_fit_is_said_with_both_sides() {
     refused(&["--plan", "pair.rlhf", "--ranks", "4"], 2, &sizes);
     let sizes = ["`--ranks 4`", "`--layout d2t1p1` is for 2"];
     refused(&["--layout", "d2", "--ranks", "4"], 2, &sizes);
-    refused(
-        &["--layout", "d3"],
-        1,
-        &["P210", "does not divide a minibatch of 2", "1, 2"],
-    );
     refused(&["--ranks", "0"], 2, &["1..="]);
     refused(&["--layout", "dp2"], 2, &["`d4t2p1`"]);
     refused(&["--plan", "wide.rlhf"], 1, &["P217", "wide.rlhf:2"]);

@@ -207,3 +207,116 @@ impl Slot {
         rank * others / ranks..((rank + 1) * others).div_ceil(ranks)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::micro_batch::{self, tests::Table};
+    use proptest::prelude::*;
+
+    /// Log-normal lengths, with σ 0.5 between prompts and 0.4 within a group.
+    fn long_tailed(prompts: usize, group: usize, seed: u64) -> Table {
+        let mut state = seed;
+        let mut uniform = move || {
+            state = state
+                .wrapping_mul(6364136223846793005)
+                .wrapping_add(1442695040888963407);
+            (state >> 11) as f64 / (1u64 << 53) as f64
+        };
+        let mut normal = move || (0..12).map(|_| uniform()).sum::<f64>() - 6.0;
+        let row = |_| {
+            let level = 4000.0 * (0.5 * normal()).exp();
+            (
+                150,
+                Vec::from_iter((0..group).map(|_| (level * (0.4 * normal()).exp()) as usize)),
+            )
+        };
+        Table((0..prompts).map(row).collect())
+    }
+
+    fn fullest_over_mean(loads: impl Iterator<Item = usize>) -> f64 {
+        let loads: Vec<f64> = loads.map(|load| load as f64).collect();
+        loads.iter().copied().fold(0.0, f64::max) * loads.len() as f64 / loads.iter().sum::<f64>()
+    }
+
+    fn imbalance(rows: &Table, shares: usize, unit: Unit) -> f64 {
+        let dealt = deal(rows, shares, unit);
+        let own = |share| Vec::from_iter((0..dealt.len()).filter(|r| dealt[*r] == share));
+        fullest_over_mean((0..shares).map(|share| micro_batch::tokens(rows, &own(share))))
+    }
+
+    #[test]
+    fn few_long_groups_are_split_until_replicas_are_even() {
+        for seed in 0..20 {
+            for (prompts, group, shares) in [(16, 32, 32), (32, 16, 32), (8, 8, 8), (5, 16, 7)] {
+                let rows = long_tailed(prompts, group, seed);
+                let found = imbalance(&rows, shares, Unit::Response);
+                assert!(found <= 1.06, "{found} for {prompts} × {group} on {shares}");
+            }
+            assert!(imbalance(&long_tailed(32, 16, seed), 32, Unit::Group) > 1.5);
+        }
+    }
+
+    #[test]
+    fn groups_stay_whole_where_splitting_gains_nothing() {
+        let is_whole = |rows: &Table, shares| {
+            let dealt = deal(rows, shares, Unit::Response);
+            dealt
+                .chunks(rows.group())
+                .all(|own| own.iter().all(|share| *share == own[0]))
+        };
+        assert!(is_whole(&long_tailed(512, 16, 1), 8));
+        assert!(is_whole(&Table(vec![(9000, vec![10; 8]); 3]), 2));
+        assert!(!is_whole(&Table(vec![(10, vec![9000; 8]); 3]), 2));
+    }
+
+    #[test]
+    fn sampling_spreads_each_group_over_the_replicas() {
+        let imbalance = |rows: &Table, shares: SamplingShares| {
+            fullest_over_mean((0..8).map(|d| shares.responses(d).map(|r| rows.response(r)).sum()))
+        };
+        let (mut spread, mut whole) = (0.0f64, 0.0f64);
+        for seed in 0..20 {
+            let rows = long_tailed(128, 16, seed);
+            spread = spread.max(imbalance(
+                &rows,
+                SamplingShares::new((128, 16), 8, (150, 16384)),
+            ));
+            whole = whole.max(imbalance(&rows, SamplingShares::whole((128, 16), 8)));
+        }
+        assert!(spread <= 1.1 && whole > 1.25, "{spread}, {whole}");
+    }
+
+    #[test]
+    fn a_long_prompt_is_prefilled_once_unless_a_replica_would_be_idle() {
+        assert_eq!(SamplingShares::new((8, 8), 4, (16000, 256)).size, 8);
+        assert_eq!(SamplingShares::new((2, 8), 4, (16000, 256)).size, 4);
+        assert_eq!(SamplingShares::new((8, 8), 1, (10, 256)).size, 8);
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
+
+        #[test]
+        fn every_response_is_sampled_once(
+            prompts in 0usize..9, group in 1usize..13, replicas in 1usize..20, prompt in 1usize..99,
+        ) {
+            let shares = SamplingShares::new((prompts, group), replicas, (prompt, 32));
+            let mut all = Vec::from_iter((0..replicas).flat_map(|d| shares.responses(d)));
+            all.sort_unstable();
+            prop_assert!(all.into_iter().eq(0..prompts * group));
+        }
+
+        #[test]
+        fn a_slot_is_held_within_its_replica_and_by_overlapping_ranks_elsewhere(
+            count in 1usize..70, replicas in 1usize..1100, tp in 1usize..9, others in 1usize..1100, at: (usize, usize),
+        ) {
+            let replica = at.1 % replicas;
+            let slot = Slot::new((at.0 % count, count), (replica, replicas));
+            let (rank, other) = (slot.holder(replicas * tp), slot.holder(others));
+            prop_assert_eq!(rank / tp, replica);
+            prop_assert!(Slot::overlapping(rank, replicas * tp, others).contains(&other));
+            prop_assert!(Slot::overlapping(other, others, replicas * tp).contains(&rank));
+        }
+    }
+}

@@ -1,7 +1,7 @@
 //! Lowering of a placement to the instruction list of every rank.
 //!
 //! All ranks walk the calls in one global order, and each records its part. A call is preceded by the inputs that the rank
-//! lacks, and followed by sends to ranks outside its mesh. So a rank receives as late as it can, disjoint meshes overlap, and
+//! lacks, and followed by sends to sections outside its mesh. So a rank receives as late as it can, disjoint meshes overlap, and
 //! every wait is for something earlier in that order: the lists cannot deadlock.
 
 use std::collections::BTreeSet;
@@ -10,6 +10,7 @@ use std::ops::Range;
 use rlhf_lang::graph::{Graph, NodeId, NodeKind, Scope};
 
 use crate::copies::{Copies, CopyId};
+use crate::dealing::Slot;
 use crate::layout::Mesh;
 use crate::needs::{Needs, scopes};
 use crate::placement::Placement;
@@ -23,8 +24,10 @@ pub(crate) struct Lowering<'g> {
     needs: Needs,
     /// The condition by which all ranks decide whether to read another batch.
     refill: Option<NodeId>,
-    /// Ranges of ranks that take part in the same calls and so need the same results; rank 0 is a range of its own.
+    /// Ranges of ranks that take part in the same calls and so need the same results.
     sections: Vec<Range<usize>>,
+    /// See [`RankProgram::reporter`].
+    reporter: usize,
     /// The step, then the evaluations.
     parts: Vec<ScopePlan>,
 }
@@ -49,15 +52,17 @@ impl<'g> Lowering<'g> {
                 .refill
                 .and_then(|refill| graph.node_of(refill.condition)),
             sections: vec![],
+            reporter: 0,
             parts: vec![],
         };
         lowering.sections = lowering.sections();
+        lowering.reporter = lowering.reporter();
         let parts = scopes(graph).map(|scope| lowering.part(scope));
         lowering.parts = parts.collect();
         lowering
     }
 
-    /// The ranks that run a node together; `None` if each rank that needs the result computes it.
+    /// The mesh of a node; `None` if each section that needs the result computes it.
     fn mesh(&self, id: NodeId) -> Option<&Mesh> {
         match &self.graph.dag.node(id).kind {
             NodeKind::Blend { .. } => Some(&self.copies.get(*self.copies.of.get(&id.0)?).mesh),
@@ -65,14 +70,47 @@ impl<'g> Lowering<'g> {
         }
     }
 
-    fn runs(&self, id: NodeId, rank: usize) -> bool {
-        self.mesh(id)
-            .is_none_or(|mesh| mesh.ranks().contains(&rank))
+    fn is_reward(&self, id: NodeId) -> bool {
+        matches!(self.graph.dag.node(id).kind, NodeKind::Reward { .. })
     }
 
+    /// The sections that have a rank of a node's mesh.
+    fn running(&self, id: NodeId) -> Option<&[Range<usize>]> {
+        let ranks = self.mesh(id)?.ranks();
+        let first = self
+            .sections
+            .partition_point(|section| section.end <= ranks.start);
+        Some(
+            &self.sections[first
+                ..self
+                    .sections
+                    .partition_point(|section| section.start < ranks.end)],
+        )
+    }
+
+    fn participants(&self, id: NodeId) -> Option<Range<usize>> {
+        let sections = self.running(id)?;
+        Some(sections.first()?.start..sections.last()?.end)
+    }
+
+    fn runs(&self, id: NodeId, rank: usize) -> bool {
+        self.participants(id)
+            .is_none_or(|ranks| ranks.contains(&rank))
+    }
+
+    /// If iterations overlap, the last training reports, since the ranks that sample do not wait for it.
+    fn reporter(&self) -> usize {
+        let trains = |id: &NodeId| matches!(self.graph.dag.node(*id).kind, NodeKind::Train(_));
+        let last = self.graph.order(Scope::Step).into_iter().rfind(trains);
+        last.filter(|_| self.copies.overlap())
+            .and_then(|id| self.mesh(id))
+            .map_or(0, |mesh| mesh.first)
+    }
+
+    /// A reward makes no section of its own, which would hold a copy of all responses.
     fn sections(&self) -> Vec<Range<usize>> {
-        let mut bounds = BTreeSet::from([0, 1, self.placement.ranks]);
-        for id in self.graph.dag.order() {
+        let mut bounds = BTreeSet::from([0, self.placement.ranks]);
+        for id in self.graph.dag.order().filter(|id| !self.is_reward(*id)) {
             if let Some(mesh) = self.mesh(id) {
                 bounds.extend([mesh.ranks().start, mesh.ranks().end]);
             }
@@ -97,10 +135,16 @@ impl<'g> Lowering<'g> {
         }
     }
 
-    /// Whether a rank needs the result of a node, by node.
+    /// Whether the section that begins with a rank needs the result of a node, by node.
     fn needed(&self, order: &[NodeId], scope: Scope, rank: usize) -> Vec<bool> {
         let mut needed = vec![false; self.nodes()];
-        if rank == 0 {
+        if rank
+            == if scope == Scope::Step {
+                self.reporter
+            } else {
+                0
+            }
+        {
             for id in self.needs.reported(scope) {
                 needed[id.0 as usize] = true;
             }
@@ -162,6 +206,7 @@ impl<'g> Lowering<'g> {
 
     pub fn program(&self, rank: usize) -> RankProgram {
         let mut lists = self.parts.iter().map(|part| self.list(part, rank));
+        let rewards = self.graph.dag.order().filter(|id| self.is_reward(*id));
         RankProgram {
             rank,
             ranks: self.placement.ranks,
@@ -172,6 +217,11 @@ impl<'g> Lowering<'g> {
             step: lists.next().unwrap_or_default(),
             evals: lists.collect(),
             overlaps: self.copies.overlap(),
+            sections: self.sections.clone(),
+            callers: rewards
+                .filter_map(|id| Some((id.0, self.participants(id)?)))
+                .collect(),
+            reporter: self.reporter,
         }
     }
 
@@ -235,55 +285,37 @@ impl<'g> Lowering<'g> {
         rank: usize,
         instructions: &mut Vec<Instruction>,
     ) {
-        let Some(mesh) = self.mesh(id) else {
+        let Some(source) = self.source(id).filter(|source| source.contains(&rank)) else {
             return;
         };
         for (section, needed) in self.sections.iter().zip(&part.needed) {
             if needed[id.0 as usize] && !self.runs(id, section.start) {
-                let own = self.receivers(mesh, rank, section);
+                let own = overlapping(rank, source, section)
+                    .filter(|to| self.senders(id, *to).contains(&rank));
                 instructions.extend(own.map(|to| Instruction::Send { node: id, to }));
             }
         }
     }
 
-    /// The ranks of a mesh that serve a receiver round-robin: those on its machine, if there are any.
-    fn senders(&self, mesh: &Mesh, to: usize) -> Range<usize> {
-        let near = intersection(&mesh.ranks(), &self.machine(to));
-        if near.is_empty() { mesh.ranks() } else { near }
+    /// The section that sends the results of a node: the first of the largest that run it.
+    fn source(&self, id: NodeId) -> Option<&Range<usize>> {
+        self.running(id)?
+            .iter()
+            .rev()
+            .max_by_key(|section| section.len())
     }
 
-    /// The ranks of a rank's machine.
-    fn machine(&self, rank: usize) -> Range<usize> {
-        let size = self.placement.machine.max(1);
-        let first = rank / size * size;
-        first..first + size
-    }
-
-    fn sender(&self, mesh: &Mesh, to: usize) -> usize {
-        let from = self.senders(mesh, to);
-        from.start + to % from.len()
-    }
-
-    /// The ranks of a section that this rank of a mesh sends to. They are computed rather than searched, so that the work of
-    /// all ranks is linear in the messages.
-    fn receivers(
-        &self,
-        mesh: &Mesh,
-        rank: usize,
-        section: &Range<usize>,
-    ) -> impl Iterator<Item = usize> {
-        let turns = |from: Range<usize>, among: Range<usize>| {
-            let (turn, count) = (rank - from.start, from.len());
-            let wait = (turn + count - among.start % count) % count;
-            (among.start + wait..among.end).step_by(count)
-        };
-        let near = turns(
-            self.senders(mesh, rank),
-            intersection(section, &self.machine(rank)),
-        );
-        let own: BTreeSet<usize> = near.chain(turns(mesh.ranks(), section.clone())).collect();
-        own.into_iter()
-            .filter(move |to| self.sender(mesh, *to) == rank)
+    /// The ranks that send a rank the results of a node: all that hold any of its responses, or one if the results have no tokens.
+    /// So the messages of all ranks are linear in their number.
+    fn senders(&self, id: NodeId, to: usize) -> Range<usize> {
+        let section = self.sections.iter().find(|section| section.contains(&to));
+        let all = section
+            .zip(self.source(id))
+            .map_or(0..0, |(own, source)| overlapping(to, own, source));
+        match self.graph.dag.node(id).kind {
+            NodeKind::Generate { .. } | NodeKind::Forward(_) => all,
+            _ => all.start..all.end.min(all.start + 1),
+        }
     }
 
     /// Inserts a reload before each copy's first use and an offload after its last.
@@ -331,8 +363,10 @@ impl<'g> Lowering<'g> {
     }
 }
 
-fn intersection(a: &Range<usize>, b: &Range<usize>) -> Range<usize> {
-    a.start.max(b.start)..a.end.min(b.end)
+/// The ranks of the section `other` that hold any of the responses that a rank holds in its `own`.
+fn overlapping(rank: usize, own: &Range<usize>, other: &Range<usize>) -> Range<usize> {
+    let found = Slot::overlapping(rank - own.start, own.len(), other.len());
+    other.start + found.start..other.start + found.end
 }
 
 /// The instruction list of one rank, under construction.
@@ -366,11 +400,8 @@ impl ListBuilder<'_, '_> {
             self.get(*read);
         }
         self.has[id.0 as usize] = true;
-        // A node that this rank does not run always has a mesh.
-        if let Some(mesh) = self.lowering.mesh(id) {
-            let from = self.lowering.sender(mesh, self.rank);
-            let node = id;
-            self.instructions.push(Instruction::Receive { node, from });
-        }
+        let senders = self.lowering.senders(id, self.rank);
+        self.instructions
+            .extend(senders.map(|from| Instruction::Receive { node: id, from }));
     }
 }

@@ -1,12 +1,10 @@
-//! Division of rows among data-parallel replicas and into micro-batches.
+//! Micro-batches: the passes in which each data-parallel replica computes the responses that it was [dealt](crate::dealing).
 //!
 //! The runtime runs exactly these passes and the planner prices them, so no other code splits rows. Every replica knows all
 //! lengths, and derives the same number of passes without communication.
 
-use std::cmp::Reverse;
-use std::ops::Range;
-
-use crate::dealing::Unit;
+use crate::coupling::Coupling;
+use crate::dealing::{self, Unit};
 use crate::layout::Layout;
 
 /// Micro-batches per pipeline stage: enough that most stages are busy at a time.
@@ -43,7 +41,7 @@ pub trait Lengths {
 pub struct Budget {
     /// Tokens at most, unless a single response with its prompt has more.
     pub tokens: usize,
-    /// The call's `micro`: this many prompts, whatever their tokens.
+    /// The call's `micro`: this many prompts with the replica's responses to them, whatever their tokens.
     pub prompts: Option<usize>,
     /// Whether groups stay whole. The MoE balance loss counts each prompt once, so it needs that.
     pub whole_groups: bool,
@@ -62,11 +60,23 @@ impl Budget {
         }
     }
 
-    /// The limit of a call with this layout.
+    /// The limit of a call with this layout, each of whose context-parallel ranks computes `tokens` at most.
     pub fn of(layout: &Layout, tokens: usize) -> Budget {
         Budget {
             prompts: layout.micro,
-            ..Budget::tokens(tokens)
+            ..Budget::tokens(tokens.saturating_mul(layout.cp))
+        }
+    }
+
+    /// The limit of an update. A loss that couples the responses of a row needs a second pass if they are on several replicas.
+    pub fn of_training(layout: &Layout, tokens: usize, coupling: Coupling) -> Budget {
+        Budget {
+            dealt: if coupling == Coupling::Row {
+                Unit::Group
+            } else {
+                Unit::Response
+            },
+            ..Budget::of(layout, tokens)
         }
     }
 
@@ -89,151 +99,144 @@ impl Budget {
     }
 }
 
-/// The micro-batches of one replica with `stages` pipeline stages, as ranges of its responses. Each is a run of whole groups, or a
-/// part of a group that exceeds the budget alone; every part includes the prompt.
-pub fn split(
-    rows: &impl Lengths,
-    budget: Budget,
-    stages: usize,
-) -> impl Iterator<Item = Range<usize>> {
-    let (count, group) = (rows.prompts(), rows.group());
-    let tokens = match stages {
-        1 => budget.tokens,
-        _ => budget.tokens.min(rows.total().div_ceil(PER_STAGE * stages)),
-    };
-    let end_of = move |start: usize| {
-        let prompt = start / group;
-        if let Some(each) = budget.prompts {
-            return count.min(prompt + each.max(1)) * group;
-        }
-        let is_whole =
-            start.is_multiple_of(group) && (budget.whole_groups || rows.row(prompt) <= tokens);
-        if is_whole {
-            group * fitting(prompt..count, tokens, |p| rows.row(p))
-        } else {
-            let capacity = tokens.saturating_sub(rows.prompt(prompt));
-            fitting(start..(prompt + 1) * group, capacity, |r| rows.response(r))
-        }
-    };
-    let from = move |start: usize| (start / group < count).then(|| start..end_of(start));
-    std::iter::successors(from(0), move |last| from(last.end))
-}
-
-/// The end of the longest prefix of `items` whose sizes fit in `capacity`; one item at least.
-fn fitting(items: Range<usize>, capacity: usize, size: impl Fn(usize) -> usize) -> usize {
-    let mut used = size(items.start);
-    let mut later = items.start + 1..items.end;
-    let overflows = |item: &usize| {
-        used = used.saturating_add(size(*item));
-        used > capacity
-    };
-    later.find(overflows).unwrap_or(items.end)
-}
-
-/// The passes of one replica.
+/// The passes of one share of a batch.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Schedule {
-    /// Indices of the replica's prompts in the minibatch, ascending.
-    pub prompts: Vec<usize>,
-    /// Micro-batches as ranges of the replica's responses, leaving out those without any output.
-    pub micro_batches: Vec<Range<usize>>,
-    /// Micro-batches of the replica that has most. Replicas that shard layers all run this many passes.
+    /// The responses of each micro-batch, ascending. Micro-batches without any output are left out.
+    pub micro_batches: Vec<Vec<usize>>,
+    /// Micro-batches of the share that has most. Replicas that communicate within a pass all run this many.
     pub most: usize,
-    /// Whether every prompt is in one micro-batch with all its responses, on every replica.
+    /// Whether every prompt is in one micro-batch with all its responses, in every share.
     pub has_whole_groups: bool,
 }
 
 impl Schedule {
-    /// The schedule of `replica` under a layout. `has_output` says whether the pass computes anything for a response.
+    /// The schedule of one of the layout's [shares](Layout::batch_shards). `has_output` says whether the pass computes anything
+    /// for a response.
     pub fn new(
         all: &impl Lengths,
         has_output: impl Fn(usize) -> bool,
-        (layout, replica): (&Layout, usize),
+        (layout, share): (&Layout, usize),
         budget: Budget,
     ) -> Schedule {
-        let sizes: Vec<usize> = (0..all.prompts()).map(|p| all.row(p)).collect();
-        let mut schedule = Schedule {
-            prompts: vec![],
-            micro_batches: vec![],
-            most: 0,
-            has_whole_groups: true,
-        };
-        for (index, prompts) in balanced(&sizes, layout.dp).into_iter().enumerate() {
-            let rows = Selected { all, prompts };
-            let mut ranges: Vec<_> = split(&rows, budget, layout.pp).collect();
-            schedule.has_whole_groups &= ranges
+        Schedule::all(all, has_output, layout, budget).swap_remove(share)
+    }
+
+    /// The schedules of all shares.
+    pub fn all(
+        all: &impl Lengths,
+        has_output: impl Fn(usize) -> bool,
+        layout: &Layout,
+        budget: Budget,
+    ) -> Vec<Schedule> {
+        let shares = dealing::deal(all, layout.batch_shards(), budget.unit());
+        Schedule::of_shares(all, &shares, has_output, layout, budget)
+    }
+
+    /// The schedules of all shares, given the share of each response.
+    pub fn of_shares(
+        all: &impl Lengths,
+        shares: &[usize],
+        has_output: impl Fn(usize) -> bool,
+        layout: &Layout,
+        budget: Budget,
+    ) -> Vec<Schedule> {
+        let mut responses = vec![vec![]; layout.batch_shards()];
+        for (response, share) in shares.iter().enumerate() {
+            responses[*share].push(response);
+        }
+        let mut passes = Vec::from_iter(
+            responses
                 .iter()
-                .all(|range| range.end.is_multiple_of(all.group()));
-            ranges.retain(|range| range.clone().any(|r| has_output(rows.among_all(r))));
-            schedule.most = schedule.most.max(ranges.len());
-            if index == replica {
-                (schedule.prompts, schedule.micro_batches) = (rows.prompts, ranges);
-            }
+                .map(|own| split(all, own, budget, layout.pp)),
+        );
+        let parts = passes
+            .iter()
+            .flatten()
+            .flat_map(|pass| by_prompt(pass, all.group()));
+        let has_whole_groups = parts.count() == all.prompts();
+        for own in &mut passes {
+            own.retain(|pass| pass.iter().any(|r| has_output(*r)));
         }
-        schedule
+        let most = passes.iter().map(Vec::len).max().unwrap_or(0);
+        let schedule = |micro_batches| Schedule {
+            micro_batches,
+            most,
+            has_whole_groups,
+        };
+        passes.into_iter().map(schedule).collect()
     }
 }
 
-/// Some prompts of a batch with their responses.
-struct Selected<'a, L> {
-    all: &'a L,
-    prompts: Vec<usize>,
+/// Ascending responses, divided into those of each prompt.
+pub fn by_prompt(responses: &[usize], group: usize) -> impl Iterator<Item = &[usize]> {
+    responses.chunk_by(move |a, b| a / group == b / group)
 }
 
-impl<L: Lengths> Selected<'_, L> {
-    fn among_all(&self, response: usize) -> usize {
-        let group = self.group();
-        self.prompts[response / group] * group + response % group
-    }
+/// The tokens of a pass over ascending responses, with each of their prompts once.
+pub fn tokens(all: &impl Lengths, responses: &[usize]) -> usize {
+    let prompts = by_prompt(responses, all.group()).map(|own| all.prompt(own[0] / all.group()));
+    prompts.sum::<usize>() + responses.iter().map(|r| all.response(*r)).sum::<usize>()
 }
 
-impl<L: Lengths> Lengths for Selected<'_, L> {
-    fn prompts(&self) -> usize {
-        self.prompts.len()
+/// The micro-batches of a replica with these ascending `responses` and `stages` pipeline stages. Each has consecutive prompts with
+/// all the replica's responses to them, or some responses of a prompt that exceeds the budget alone.
+pub fn split(
+    all: &impl Lengths,
+    responses: &[usize],
+    budget: Budget,
+    stages: usize,
+) -> Vec<Vec<usize>> {
+    let parts: Vec<&[usize]> = by_prompt(responses, all.group()).collect();
+    if let Some(each) = budget.prompts {
+        return parts.chunks(each.max(1)).map(<[_]>::concat).collect();
     }
-
-    fn group(&self) -> usize {
-        self.all.group()
-    }
-
-    fn prompt(&self, prompt: usize) -> usize {
-        self.all.prompt(self.prompts[prompt])
-    }
-
-    fn response(&self, response: usize) -> usize {
-        self.all.response(self.among_all(response))
-    }
-}
-
-/// Partitions items greedily: largest first, each to the lightest part. Within a part they keep their order.
-fn balanced(sizes: &[usize], parts: usize) -> Vec<Vec<usize>> {
-    let mut order: Vec<usize> = (0..sizes.len()).collect();
-    order.sort_by_key(|i| (Reverse(sizes[*i]), *i));
-    let mut found = vec![(0, vec![]); parts];
-    for i in order {
-        if let Some((held, part)) = found
-            .iter_mut()
-            .min_by_key(|(held, part)| (*held, part.len()))
-        {
-            *held += sizes[i];
-            part.push(i);
-        }
-    }
-    let sorted = |(_, mut part): (usize, Vec<usize>)| {
-        part.sort_unstable();
-        part
+    let limit = match stages {
+        1 => budget.tokens,
+        _ => budget
+            .tokens
+            .min(tokens(all, responses).div_ceil(PER_STAGE * stages)),
     };
-    found.into_iter().map(sorted).collect()
+    let size = |part: &&[usize]| tokens(all, part);
+    let mut passes = vec![];
+    for run in runs(&parts, limit, size) {
+        match run {
+            [part] if !budget.whole_groups && size(part) > limit => {
+                let capacity = limit.saturating_sub(all.prompt(part[0] / all.group()));
+                passes.extend(runs(part, capacity, |r| all.response(*r)).map(<[_]>::to_vec));
+            }
+            _ => passes.push(run.concat()),
+        }
+    }
+    passes
+}
+
+/// Divides items into the longest runs whose sizes fit in `capacity`; a run has one item at least.
+fn runs<T>(
+    mut items: &[T],
+    capacity: usize,
+    size: impl Fn(&T) -> usize,
+) -> impl Iterator<Item = &[T]> {
+    std::iter::from_fn(move || {
+        let mut used = size(items.first()?);
+        let fits = |item: &&T| {
+            used = used.saturating_add(size(item));
+            used <= capacity
+        };
+        let run;
+        (run, items) = items.split_at(1 + items[1..].iter().take_while(fits).count());
+        Some(run)
+    })
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use super::*;
     use proptest::prelude::*;
 
     /// Prompt lengths, and response lengths by prompt.
     #[derive(Clone, Debug)]
-    struct Table(Vec<(usize, Vec<usize>)>);
+    pub struct Table(pub Vec<(usize, Vec<usize>)>);
 
     impl Lengths for Table {
         fn prompts(&self) -> usize {
@@ -253,44 +256,48 @@ mod tests {
         }
     }
 
-    fn ranges(rows: &Table, budget: Budget, stages: usize) -> Vec<Range<usize>> {
-        split(rows, budget, stages).collect()
+    /// The sizes of the micro-batches of a replica that has all responses.
+    fn sizes(rows: &Table, budget: Budget, stages: usize) -> Vec<usize> {
+        let all = Vec::from_iter(0..rows.prompts() * rows.group());
+        let passes = split(rows, &all, budget, stages);
+        assert_eq!(passes.concat(), all);
+        passes.iter().map(Vec::len).collect()
     }
 
     #[test]
     fn only_a_group_that_is_too_long_alone_is_split() {
         let rows = Table(vec![(1, vec![1, 1]), (1, vec![1, 0]), (2, vec![4, 4])]);
-        let of = |tokens| ranges(&rows, Budget::tokens(tokens), 1);
-        assert_eq!(of(100), vec![0..6]);
-        assert_eq!(of(10), [0..4, 4..6]);
-        assert_eq!(of(9), [0..4, 4..5, 5..6]);
-        assert_eq!(of(1), [0..1, 1..2, 2..3, 3..4, 4..5, 5..6]);
+        let of = |tokens| sizes(&rows, Budget::tokens(tokens), 1);
+        assert_eq!(of(100), [6]);
+        assert_eq!(of(10), [4, 2]);
+        assert_eq!(of(9), [4, 1, 1]);
+        assert_eq!(of(1), [1; 6]);
         let whole = Budget {
             whole_groups: true,
             ..Budget::tokens(1)
         };
-        assert_eq!(ranges(&rows, whole, 1), [0..2, 2..4, 4..6]);
-        assert!(ranges(&Table(vec![]), whole, 2).is_empty());
+        assert_eq!(sizes(&rows, whole, 1), [2; 3]);
+        assert!(sizes(&Table(vec![]), whole, 2).is_empty());
+    }
+
+    #[test]
+    fn parts_of_several_groups_share_a_pass() {
+        let rows = Table(vec![(2, vec![3; 4]); 3]);
+        let passes = split(&rows, &[1, 4, 5, 6, 11], Budget::tokens(16), 1);
+        assert_eq!(passes, [vec![1, 4, 5, 6], vec![11]]);
     }
 
     #[test]
     fn a_pipeline_gets_micro_batches_to_fill_it() {
         let rows = Table(vec![(2, vec![2]); 8]);
         let budget = Budget::tokens(100);
-        assert_eq!(ranges(&rows, budget, 1).len(), 1);
-        assert_eq!(ranges(&rows, budget, 2), [0..2, 2..4, 4..6, 6..8]);
+        assert_eq!(sizes(&rows, budget, 1), [8]);
+        assert_eq!(sizes(&rows, budget, 2), [2; 4]);
         let three = Budget {
             prompts: Some(3),
             ..budget
         };
-        assert_eq!(ranges(&rows, three, 1), [0..3, 3..6, 6..8]);
-    }
-
-    #[test]
-    fn replicas_get_about_as_many_tokens_and_every_row_once() {
-        let parts = balanced(&[9, 1, 1, 1, 5, 4, 3], 3);
-        assert_eq!(parts, [vec![0], vec![1, 2, 4], vec![3, 5, 6]]);
-        assert_eq!(balanced(&[2], 2), [vec![0], vec![]]);
+        assert_eq!(sizes(&rows, three, 1), [3, 3, 2]);
     }
 
     fn uneven() -> impl Strategy<Value = Table> {
@@ -306,23 +313,19 @@ mod tests {
 
         #[test]
         fn every_response_with_tokens_is_in_one_pass_within_the_budget(
-            rows in uneven(), tokens in 1usize..90, dp in 1usize..5, pp in 1usize..3,
+            rows in uneven(), budget in 1usize..90, dp in 1usize..5, pp in 1usize..3,
         ) {
             let layout = Layout { dp, pp, ..Layout::default() };
             let has_tokens = |r| rows.response(r) > 0;
-            let of = |replica| Schedule::new(&rows, has_tokens, (&layout, replica), Budget::tokens(tokens));
-            let schedules: Vec<Schedule> = (0..dp).map(of).collect();
+            let schedules = Schedule::all(&rows, has_tokens, &layout, Budget::tokens(budget));
             let most = schedules.iter().map(|s| s.micro_batches.len()).max();
             let mut seen = vec![];
             for schedule in schedules {
                 prop_assert_eq!(Some(schedule.most), most);
-                let own = Selected { all: &rows, prompts: schedule.prompts };
-                for range in schedule.micro_batches {
-                    let prompts = range.start / own.group()..range.end.div_ceil(own.group());
-                    let responses: usize = range.clone().map(|r| own.response(r)).sum();
-                    let size = responses + prompts.map(|p| own.prompt(p)).sum::<usize>();
-                    prop_assert!(responses > 0 && (size <= tokens || range.len() == 1));
-                    seen.extend(range.map(|r| own.among_all(r)).filter(|r| has_tokens(*r)));
+                for pass in schedule.micro_batches {
+                    prop_assert!(tokens(&rows, &pass) <= budget || pass.len() == 1);
+                    prop_assert!(pass.iter().any(|r| has_tokens(*r)));
+                    seen.extend(pass.into_iter().filter(|r| has_tokens(*r)));
                 }
             }
             seen.sort_unstable();

@@ -1,4 +1,4 @@
-//! Data dependencies of nodes, and the results that rank 0 logs.
+//! Data dependencies of nodes, and the results that are logged.
 //!
 //! The graph's edges say which results a node reads. A rank that did not compute everything also needs the lengths of axes:
 //! per-token values mean nothing without the rollout whose tokens they belong to.
@@ -17,7 +17,7 @@ pub struct Needs {
     inputs: Vec<Vec<NodeId>>,
     /// The nodes that give a node's results their axis lengths; a receiver needs them too.
     lengths: Vec<Vec<NodeId>>,
-    /// The nodes that rank 0 logs, for the step and for each evaluation.
+    /// The nodes that are logged, for the step and for each evaluation.
     reported: Vec<Vec<NodeId>>,
 }
 
@@ -44,7 +44,7 @@ impl Needs {
             let rollout = node.kind.rollout().map(|r| producers.axes_of(r));
             let own = own.copied().chain(rollout.into_iter().flatten()).collect();
             let mut lengths = producers.lengths(own);
-            // Responses are sent without their prompts.
+            // Responses are sent without the text of their prompts.
             if let NodeKind::Generate { prompt, .. } = &node.kind {
                 lengths.extend(producers.read(*prompt));
             }
@@ -77,7 +77,7 @@ impl Needs {
         &self.lengths[id.0 as usize]
     }
 
-    /// The nodes whose results rank 0 reports: logged metrics, training statistics, and for `samples.jsonl` the responses of
+    /// The nodes whose results are reported: logged metrics, training statistics, and for `samples.jsonl` the responses of
     /// the step with their prompts and rewards.
     pub fn reported(&self, scope: Scope) -> &[NodeId] {
         match scope {
@@ -129,6 +129,37 @@ pub fn reward(graph: &Graph, rollout: RolloutId) -> Option<ValueId> {
         })
     };
     logged().or_else(external).or_else(bound)
+}
+
+/// The first rollout whose text the arguments of a reward read.
+pub fn scored_rollout(graph: &Graph, args: &[ExprRef]) -> Option<RolloutId> {
+    let mut open = Vec::from_iter(args.iter().rev().copied());
+    while let Some(e) = open.pop() {
+        let expr = graph.expr(e);
+        open.extend(expr.args.iter().rev());
+        let Op::Value(value) = expr.op else { continue };
+        match graph.node_of(value).map(|id| &graph.dag.node(id).kind) {
+            Some(NodeKind::Map { expr, .. }) => open.push(*expr),
+            Some(
+                NodeKind::Generate {
+                    members, rollout, ..
+                }
+                | NodeKind::Answer {
+                    members, rollout, ..
+                }
+                | NodeKind::Select {
+                    members, rollout, ..
+                },
+            ) if [Member::Text, Member::Chat]
+                .iter()
+                .any(|member| members.contains(&(*member, value))) =>
+            {
+                return Some(*rollout);
+            }
+            _ => {}
+        }
+    }
+    None
 }
 
 /// The node that produces each value, rollout and axis.
@@ -255,7 +286,7 @@ impl<'g> Producers<'g> {
                     let reward = reward(self.graph, *rollout);
                     nodes.extend(reward.and_then(|v| self.values.get(&v)));
                 }
-                // Rank 0 counts the tokens of the step's answers under every plan.
+                // The tokens of the step's answers are counted under every plan.
                 NodeKind::Answer { .. } if scope == Scope::Step => {
                     nodes.insert(*id);
                 }

@@ -4,8 +4,9 @@
 //! placement, so the order of instructions is known before anything starts.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 
-use rlhf_lang::graph::{Graph, NodeId, NodeKind};
+use rlhf_lang::graph::{Graph, NodeId, Scope};
 use serde::{Deserialize, Serialize};
 
 pub use crate::copies::{CopyId, WeightCopy};
@@ -32,21 +33,28 @@ pub struct RankProgram {
     pub evals: Vec<Vec<Instruction>>,
     /// Whether iterations overlap: some ranks sample with stale weights while others train on the iteration before.
     pub overlaps: bool,
+    /// The sections: ranges of ranks that take part in the same model calls. A section shares one copy of the values that it needs,
+    /// and evaluates expressions together.
+    pub sections: Vec<Range<usize>>,
+    /// The ranks that run a reward together, by node: the sections that have a rank of its mesh.
+    pub callers: BTreeMap<u32, Range<usize>>,
+    /// The first rank of the section that computes the step's metrics. That of rank 0 computes those of evaluations.
+    pub reporter: usize,
 }
 
 /// One instruction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Instruction {
-    /// Runs a node whose inputs are all present, with the other ranks of its mesh or alone.
+    /// Runs a node whose inputs are all present, with the other ranks of its mesh, or else of its section.
     Call(NodeId),
-    /// Sends the results of a node to a rank outside its mesh, and does not wait for it.
+    /// Sends the results of a node to a rank of another section, and does not wait for it.
     Send {
         /// The node that produced the results.
         node: NodeId,
         /// The receiving rank.
         to: usize,
     },
-    /// Waits for the results of a node that ran elsewhere.
+    /// Waits for the results of a node that ran elsewhere. A rank gets responses from every rank that holds some of its own.
     Receive {
         /// The node that produced the results.
         node: NodeId,
@@ -86,28 +94,47 @@ impl RankProgram {
         RankProgram::new(graph, &Placement::single(graph), 0)
     }
 
-    /// The ranks that run a node together; `None` if each rank that needs the result computes it.
-    pub fn mesh<'a>(&'a self, placement: &'a Placement, node: NodeId) -> Option<&'a Mesh> {
+    /// The ranks that run a node together; `None` if each section that needs the result computes it.
+    pub fn participants(&self, placement: &Placement, node: NodeId) -> Option<Range<usize>> {
         if self.toward.contains_key(&node.0) {
             // An EMA update runs on the mesh of its weights.
-            Some(&self.copy(*self.copy_of.get(&node.0)?).mesh)
-        } else {
-            placement.mesh(node)
+            return Some(self.copy(*self.copy_of.get(&node.0)?).mesh.ranks());
         }
+        self.callers
+            .get(&node.0)
+            .cloned()
+            .or(placement.mesh(node).map(Mesh::ranks))
     }
 
-    /// The index in the step's list from which instructions serve only logging: neither another rank nor the next iteration
-    /// reads their results.
-    pub fn reports(&self, graph: &Graph, placement: &Placement) -> usize {
-        let is_shared = |instruction: &Instruction| match instruction {
-            Instruction::Receive { .. } => false,
-            Instruction::Call(id) => {
-                let is_next = matches!(graph.dag.node(*id).kind, NodeKind::Next { .. });
-                is_next || self.mesh(placement, *id).is_some()
-            }
-            _ => true,
+    /// The section of a rank.
+    pub fn section(&self, rank: usize) -> &Range<usize> {
+        &self.sections[self.sections.partition_point(|section| section.end <= rank)]
+    }
+
+    /// The sections that make up the mesh of a model call.
+    pub fn sections_of(&self, mesh: &Mesh) -> &[Range<usize>] {
+        let before = |rank: usize| {
+            self.sections
+                .partition_point(|section| section.start < rank)
         };
-        self.step.iter().rposition(is_shared).map_or(0, |i| i + 1)
+        &self.sections[before(mesh.ranks().start)..before(mesh.ranks().end)]
+    }
+
+    /// The ranks from which this one receives the results of a node, ascending.
+    pub fn senders(&self, id: NodeId) -> Vec<usize> {
+        let sender = |instruction: &Instruction| match *instruction {
+            Instruction::Receive { node, from } if node == id => Some(from),
+            _ => None,
+        };
+        self.instructions().filter_map(sender).collect()
+    }
+
+    /// The instructions of the step or of an evaluation.
+    pub fn list(&self, scope: Scope) -> &[Instruction] {
+        match scope {
+            Scope::Step => &self.step,
+            Scope::Eval(index) => self.evals.get(index as usize).map_or(&[], Vec::as_slice),
+        }
     }
 
     /// The instructions of the step and of all evaluations.

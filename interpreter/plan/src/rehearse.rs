@@ -124,8 +124,8 @@ struct ScopeState<'a> {
     at: Vec<usize>,
     /// Ranks that are not blocked.
     ready: VecDeque<usize>,
-    /// Number of ranks that have reached a collective, by instruction.
-    arrived: HashMap<Instruction, usize>,
+    /// Number of ranks that have reached a collective, by instruction and its first rank.
+    arrived: HashMap<(Instruction, usize), usize>,
     /// Messages in flight: node, sender, receiver.
     sent: HashSet<(NodeId, usize, usize)>,
     /// Blocked receives: node, sender, receiver.
@@ -134,13 +134,9 @@ struct ScopeState<'a> {
 
 impl<'a> DryRun<'a> {
     fn run(&mut self, scope: Scope) -> Result<(), Mismatch> {
-        let list = |p: &'a RankProgram| match scope {
-            Scope::Step => p.step.as_slice(),
-            Scope::Eval(index) => p.evals.get(index as usize).map_or(&[][..], Vec::as_slice),
-        };
         let mut state = ScopeState {
             scope,
-            lists: self.programs.iter().map(list).collect(),
+            lists: self.programs.iter().map(|p| p.list(scope)).collect(),
             at: vec![0; self.programs.len()],
             ready: (0..self.programs.len()).collect(),
             arrived: HashMap::new(),
@@ -194,12 +190,15 @@ impl<'a> DryRun<'a> {
             Instruction::Reload(copy) => self.offloaded[rank][copy.0 as usize] = false,
             Instruction::Call(_) | Instruction::Reallocate { .. } => {
                 let group = self.group(instruction, rank);
-                let arrived = state.arrived.entry(instruction).or_default();
+                let arrived = state
+                    .arrived
+                    .entry((instruction, group.0.start))
+                    .or_default();
                 *arrived += 1;
                 if *arrived < group.len() {
                     return Ok(false);
                 }
-                state.arrived.remove(&instruction);
+                state.arrived.remove(&(instruction, group.0.start));
                 self.run_collective(state.scope, instruction, &group)?;
                 for other in group.ranks().filter(|other| *other != rank) {
                     state.at[other] += 1;
@@ -216,7 +215,9 @@ impl<'a> DryRun<'a> {
         let alone = rank..rank + 1;
         match instruction {
             Instruction::Call(id) => {
-                let ranks = self.mesh(id).map_or(alone, Mesh::ranks);
+                let ranks = self
+                    .participants(id)
+                    .unwrap_or_else(|| self.programs[0].section(rank).clone());
                 Participants(ranks.clone(), ranks)
             }
             Instruction::Reallocate { from, to } => {
@@ -227,8 +228,8 @@ impl<'a> DryRun<'a> {
         }
     }
 
-    fn mesh(&self, id: NodeId) -> Option<&Mesh> {
-        self.programs[0].mesh(self.placement, id)
+    fn participants(&self, id: NodeId) -> Option<Range<usize>> {
+        self.programs[0].participants(self.placement, id)
     }
 
     /// Checks that a rank has an instruction's inputs and weights.
@@ -352,8 +353,8 @@ impl<'a> DryRun<'a> {
         let lacks = |rank: usize, id: &NodeId| !self.has[rank][id.0 as usize];
         for id in self.graph.order(state.scope) {
             let everywhere = matches!(self.graph.dag.node(id).kind, NodeKind::Next { .. });
-            let ranks = match self.mesh(id) {
-                Some(mesh) => mesh.ranks(),
+            let ranks = match self.participants(id) {
+                Some(ranks) => ranks,
                 None if everywhere => 0..self.programs.len(),
                 None => continue,
             };
@@ -363,9 +364,16 @@ impl<'a> DryRun<'a> {
             }
         }
         let reported = self.needs.reported(state.scope);
-        if let Some(id) = reported.iter().find(|id| lacks(0, id)) {
-            let message = format!("rank 0 reports `{}` and does not get it", self.name(*id));
-            return Err(self.fault(vec![0], message, &[Instruction::Call(*id)]));
+        let rank = match state.scope {
+            Scope::Step => self.programs[0].reporter,
+            Scope::Eval(_) => 0,
+        };
+        if let Some(id) = reported.iter().find(|id| lacks(rank, id)) {
+            let message = format!(
+                "rank {rank} reports `{}` and does not get it",
+                self.name(*id)
+            );
+            return Err(self.fault(vec![rank], message, &[Instruction::Call(*id)]));
         }
         Ok(())
     }

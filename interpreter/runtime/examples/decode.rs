@@ -78,6 +78,7 @@ fn measure(arguments: &[String], part: &ModelPart) -> Outcome {
         ..Sampling::default()
     };
     let request = GenerationRequest {
+        first_samples: &[],
         prompts: &prompts,
         rows: &rows,
         group,

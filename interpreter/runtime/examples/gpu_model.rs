@@ -102,6 +102,7 @@ fn decode(model: &Model, rows: usize, sampling: &Sampling) -> Outcome<(Vec<Vec<u
     let prompts: Vec<Arc<[u32]>> = (0..rows).map(|r| ids(r, 44).into()).collect();
     let numbers: Vec<u64> = (0..rows as u64).collect();
     let request = GenerationRequest {
+        first_samples: &[],
         prompts: &prompts,
         rows: &numbers,
         group: 1,

@@ -47,6 +47,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let (mut room, mut unused, mut recomputed) = (0, 0, 0);
     let mut sample = |part: Range<usize>, cache: CacheSize| {
         let request = GenerationRequest {
+            first_samples: &[],
             prompts: &prompts[part.clone()],
             rows: &rows[part],
             group: GROUP,

@@ -27,6 +27,18 @@ pub struct EnvTokens {
     pub tokens: Vec<u32>,
 }
 
+/// The tokens of a response with the environment's between them, each with whether the model generated it.
+pub fn interleaved(tokens: &[u32], env_tokens: &[EnvTokens]) -> Vec<(u32, bool)> {
+    let (mut env_tokens, mut all) = (env_tokens.iter().peekable(), vec![]);
+    for (at, token) in tokens.iter().enumerate() {
+        let others = env_tokens.next_if(|reply| reply.before == at);
+        let others = others.iter().flat_map(|reply| &reply.tokens);
+        all.extend(others.map(|token| (*token, false)));
+        all.push((*token, true));
+    }
+    all
+}
+
 impl TokenBatch {
     /// Prompts with an empty response each.
     pub fn unanswered(prompts: Vec<Arc<[u32]>>) -> TokenBatch {
@@ -50,14 +62,7 @@ impl TokenBatch {
 
     /// All tokens after the prompt of a response, each with whether the model generated it.
     pub fn sequence(&self, response: usize) -> Vec<(u32, bool)> {
-        let (mut env_tokens, mut all) = (self.env_tokens(response).iter().peekable(), vec![]);
-        for (at, token) in self.responses[response].iter().enumerate() {
-            let others = env_tokens.next_if(|reply| reply.before == at);
-            let others = others.iter().flat_map(|reply| &reply.tokens);
-            all.extend(others.map(|token| (*token, false)));
-            all.push((*token, true));
-        }
-        all
+        interleaved(&self.responses[response], self.env_tokens(response))
     }
 
     /// The length of [`TokenBatch::sequence`].
@@ -98,36 +103,21 @@ impl TokenBatch {
         self.regrouped(self.prompts[prompts].to_vec(), group, range)
     }
 
-    /// The given prompts with all their responses, in that order.
-    pub fn select(&self, prompts: &[usize]) -> TokenBatch {
-        let own = prompts.iter().map(|p| self.prompts[*p].clone());
-        self.regrouped(own.collect(), self.group, self.responses_of(prompts))
-    }
-
     fn regrouped(
         &self,
         prompts: Vec<Arc<[u32]>>,
         group: usize,
-        responses: impl Iterator<Item = usize>,
+        responses: Range<usize>,
     ) -> TokenBatch {
-        TokenBatch::gathered(prompts, group, responses.map(|r| (self, r)))
-    }
-
-    fn gathered<'r>(
-        prompts: Vec<Arc<[u32]>>,
-        group: usize,
-        responses: impl Iterator<Item = (&'r TokenBatch, usize)>,
-    ) -> TokenBatch {
-        let both = responses.map(|(of, r)| (of.responses[r].clone(), of.env_tokens(r).to_vec()));
-        let (responses, mut env_tokens): (_, Vec<Vec<EnvTokens>>) = both.unzip();
-        if env_tokens.iter().all(Vec::is_empty) {
-            env_tokens.clear();
-        }
         TokenBatch {
             prompts,
             group,
-            responses,
-            env_tokens,
+            env_tokens: self
+                .env_tokens
+                .get(responses.clone())
+                .unwrap_or_default()
+                .to_vec(),
+            responses: self.responses[responses].to_vec(),
         }
     }
 
@@ -135,32 +125,6 @@ impl TokenBatch {
     pub fn responses_of<'a>(&self, prompts: &'a [usize]) -> impl Iterator<Item = usize> + use<'a> {
         let group = self.group;
         prompts.iter().flat_map(move |p| p * group..(p + 1) * group)
-    }
-
-    /// Some responses, each with its prompt, in groups of `group`. Where a group would have several
-    /// prompts every response is a group of its own.
-    pub fn select_responses(&self, responses: &[usize], group: usize) -> TokenBatch {
-        let prompt = |r: &usize| &self.prompts[r / self.group];
-        let group = group.max(1);
-        let alike = |of: &[usize]| of.iter().all(|r| prompt(r) == prompt(&of[0]));
-        let group = if responses.chunks(group).all(alike) {
-            group
-        } else {
-            1
-        };
-        let prompts = responses.chunks(group).map(|c| prompt(&c[0]).clone());
-        self.regrouped(prompts.collect(), group, responses.iter().copied())
-    }
-
-    /// Merges batches of the same prompts: each prompt has its responses of the first batch, then of the next.
-    pub fn side_by_side(parts: &[&TokenBatch]) -> TokenBatch {
-        let prompts = parts.first().map_or(vec![], |part| part.prompts.clone());
-        let group = parts.iter().map(|part| part.group).sum::<usize>().max(1);
-        let each =
-            (0..prompts.len()).flat_map(|p| parts.iter().map(move |part| (*part, p * part.group)));
-        let responses =
-            each.flat_map(|(part, first)| (first..first + part.group).map(move |r| (part, r)));
-        TokenBatch::gathered(prompts, group, responses)
     }
 }
 
@@ -210,18 +174,5 @@ mod tests {
             env_tokens: vec![],
         };
         assert_eq!(rows.select_part(5..6), part);
-    }
-
-    #[test]
-    fn rows_of_the_same_prompts_stand_side_by_side() {
-        let rows = |group, responses: &[&[u32]]| TokenBatch {
-            prompts: vec![vec![1].into(), vec![2].into()],
-            group,
-            responses: responses.iter().map(|r| r.to_vec()).collect(),
-            env_tokens: vec![],
-        };
-        let (one, two) = (rows(1, &[&[3], &[4]]), rows(2, &[&[5], &[], &[6], &[7, 8]]));
-        let all = rows(3, &[&[3], &[5], &[], &[4], &[6], &[7, 8]]);
-        assert_eq!(TokenBatch::side_by_side(&[&one, &two]), all);
     }
 }

@@ -90,6 +90,7 @@ impl Chat<'_> {
             return Err(Fault::new(message).help("`/clear` begins a new one"));
         }
         let request = GenerationRequest {
+            first_samples: &[],
             prompts: &[prompt.into()],
             rows: &[0],
             group: 1,
@@ -119,10 +120,10 @@ impl Chat<'_> {
             emit(Event::Text { text });
         };
         // A character whose bytes lie in several tokens is held back until it is complete.
-        let grown = |ids: &[u32]| {
+        let grown = |new: generate::NewToken| {
             send(
                 tokens
-                    .decode(ids)
+                    .decode(new.tokens)
                     .trim_end_matches(char::REPLACEMENT_CHARACTER),
             )
         };

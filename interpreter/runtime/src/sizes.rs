@@ -49,6 +49,8 @@ pub struct Sizes {
     pub optimizer_bucket: i64,
     /// Tokens of a chunk at least, where context-parallel ranks divide a sequence on its own: a tile of FlashAttention.
     pub context_chunk: usize,
+    /// Columns of hidden states that move between ranks at a time.
+    pub moved_columns: i64,
     /// Tokens of a KV page, in place of the device's choice. CPU kernels keep their layout, and only the scheduler counts so.
     pub page: Option<usize>,
     /// Capacity of the KV cache at most, in sequences of the longest length, whatever memory allows.
@@ -76,6 +78,7 @@ const REAL: Sizes = Sizes {
     bucket: 1 << 25,
     optimizer_bucket: 1 << 24,
     context_chunk: 128,
+    moved_columns: 512,
     page: None,
     cached_sequences: f64::INFINITY,
 };
@@ -101,6 +104,7 @@ const SMALL: Sizes = Sizes {
     bucket: 1000,
     optimizer_bucket: 1001,
     context_chunk: 1,
+    moved_columns: 7,
     page: Some(2),
     cached_sequences: 1.5,
 };

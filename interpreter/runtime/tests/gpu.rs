@@ -397,6 +397,7 @@ const PADDING_IDS: [u32; 4] = [1, 9, 10, 30];
 fn sample(model: &Model, sampling: &Sampling) -> Result<Generated, rlhf_runtime::fault::Fault> {
     let prompts: Vec<Arc<[u32]>> = [5, 1].map(|len| ids(len, len).into()).to_vec();
     let request = GenerationRequest {
+        first_samples: &[],
         prompts: &prompts,
         rows: &[4, 9],
         group: 2,

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use rlhf_lang::graph::{AxisId, Elem, Reward, RewardSource};
 use rlhf_lang::source::Span;
-use rlhf_runtime::rollout::reward_calls::{RewardCalls, result};
+use rlhf_runtime::rollout::reward_calls::{arguments, result};
 use rlhf_runtime::value::{Shapes, Value};
 use rlhf_workers::reward::{IMPORT_TIMEOUT, Pool, Python, RunContext};
 
@@ -46,9 +46,16 @@ fn arguments_are_broadcast_to_the_axes_of_the_result() {
     let response = Value::from_text(vec![b, g], vec![text("1"), text("2"), text("2"), None]);
     let answer = Value::from_text(vec![b], vec![text("1"), text("2")]);
     let pool = Pool::start(&reward, dir.path(), &python).unwrap();
-    let calls = RewardCalls::new(&reward, &[response, answer], &[b, g], &shapes, &[4, 9]).unwrap();
-    let scored = calls.make(&pool, &RunContext::default()).unwrap();
-    let value = result(&reward, &scored, &[b, g], &shapes).unwrap();
+    let args = [response, answer];
+    let answers = [[1, 2], [0, 3]].map(|own| {
+        let calls = arguments(&reward, &args, (&[b, g], &shapes), &own).unwrap();
+        pool.call((&own, &calls), &RunContext::default(), None)
+            .unwrap()
+    });
+    let scored = pool
+        .settle(answers.into(), 4, &|call| call.to_string())
+        .unwrap();
+    let value = result(&reward, (&scored.values, &[]), &[b, g], &shapes).unwrap();
     assert_eq!(value.numbers().unwrap(), [1.0, 0.0, 1.0, 0.0]);
     assert_eq!(scored.warning, None);
 }

@@ -87,7 +87,34 @@ pub struct Conversation {
     sampled: Option<(Arc<[u32]>, usize)>,
 }
 
+/// A [`Conversation`] that serializes with its variables and token ids, for another process.
+#[derive(Serialize, Deserialize)]
+pub struct ExactConversation {
+    messages: Arc<[Message]>,
+    variables: Option<Arc<Map<String, Json>>>,
+    sampled: Option<(Arc<[u32]>, usize)>,
+}
+
+impl From<ExactConversation> for Conversation {
+    fn from(exact: ExactConversation) -> Conversation {
+        Conversation {
+            messages: exact.messages,
+            variables: exact.variables,
+            sampled: exact.sampled,
+        }
+    }
+}
+
 impl Conversation {
+    /// The form that serializes without loss.
+    pub fn exact(&self) -> ExactConversation {
+        ExactConversation {
+            messages: self.messages.clone(),
+            variables: self.variables.clone(),
+            sampled: self.sampled.clone(),
+        }
+    }
+
     /// A conversation without template variables.
     pub fn new(messages: impl Into<Arc<[Message]>>) -> Conversation {
         Conversation {

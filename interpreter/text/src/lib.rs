@@ -15,7 +15,7 @@ pub mod tool_calls;
 use regex::Regex;
 use rlhf_lang::diag::{Diagnostic, Level};
 
-pub use conversation::{Conversation, Message};
+pub use conversation::{Conversation, ExactConversation, Message};
 pub use tokenizer::{
     EncodedExample, EndToken, MAX_BYTES_PER_TOKEN, Padding, TextOrChatRef, Tokenizer, Turn,
     decoded_tokens,

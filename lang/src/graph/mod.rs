@@ -471,6 +471,35 @@ impl Graph {
         self.most(train.over.or(first)?)
     }
 
+    /// Responses that an update computes, at most; `None` if that depends on the data.
+    pub fn responses_per_update(&self, train: &Train) -> Option<usize> {
+        let rounds = self
+            .refill
+            .filter(|_| train.over.is_none())
+            .map_or(1, |refill| refill.rounds);
+        let rows = train.minibatch.or(self
+            .trained_rows(train)
+            .map(|rows| rows.saturating_mul(rounds)))?;
+        let per_row = |forward: &Forward| {
+            let Rollout {
+                rows, over, group, ..
+            } = *self.rollout(forward.rollout);
+            let within = [self.steps(rows), over, group].into_iter().flatten();
+            within.fold(1, |count: usize, axis| {
+                count.saturating_mul(self.most(axis).unwrap_or(1))
+            })
+        };
+        Some(
+            rows.saturating_mul(
+                train
+                    .forwards
+                    .iter()
+                    .map(per_row)
+                    .fold(0, usize::saturating_add),
+            ),
+        )
+    }
+
     /// The ragged axis of steps whose elements are the rows along `axis`.
     pub fn steps(&self, axis: AxisId) -> Option<AxisId> {
         match self.axis(axis).size {

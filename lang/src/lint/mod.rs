@@ -49,7 +49,7 @@ mod m140_malformed_kl;
 mod p205_mesh_conflict;
 mod p206_no_such_gpu;
 mod p207_tp_across_nodes;
-mod p210_indivisible_dp;
+mod p210_idle_replicas;
 mod p214_unknown_call;
 mod p217_layout_mismatch;
 mod p219_idle_setting;
@@ -59,6 +59,7 @@ mod slopes;
 pub(crate) use allow::allow;
 pub use allow::allowed;
 pub(crate) use l010_bare_constant::check as bare_constants;
+pub use p210_idle_replicas::idle_replicas;
 
 use crate::diag::Diagnostic;
 use crate::graph::Graph;
@@ -193,7 +194,7 @@ rules! {
     P207 p207_tp_across_nodes: Plan(check),
     P208 p208_idle_mesh: Outside,
     P209 p209_realloc_heavy: Outside,
-    P210 p210_indivisible_dp: Plan(check),
+    P210 p210_idle_replicas: Plan(check),
     P211 p211_kv_too_small: Outside,
     P212 p212_stale_plan: Outside,
     P213 p213_offload_on_path: Outside,

@@ -2,9 +2,10 @@
 
 use rlhf_lang::diag::{Diagnostic, Level};
 use rlhf_lang::graph::{Graph, Node, NodeKind, Placed};
+use rlhf_lang::lint::idle_replicas;
 use rlhf_lang::source::Span;
 
-use super::{Placement, calls, model, update_rows};
+use super::{Placement, calls, model};
 use crate::layout::Layout;
 use crate::shape::{ModelShape, shares};
 
@@ -68,16 +69,11 @@ impl<'g> PlacedCall<'g> {
         let NodeKind::Train(train) = &self.node.kind else {
             return None;
         };
-        let (dp, rows) = (self.layout.dp, update_rows(graph, train)?);
-        if rows.is_multiple_of(dp) {
-            return None;
-        }
-        let message = format!("`dp: {dp}` does not divide a minibatch of {rows}");
-        let legal = divisors(rows as u64, |d| d <= 4 * dp as u64);
-        Some(
-            Diagnostic::error("P210", self.at("dp"), message)
-                .help(format!("valid values: {legal}")),
-        )
+        let (shares, responses) = (
+            self.layout.batch_shards(),
+            graph.responses_per_update(train)?,
+        );
+        idle_replicas(self.at("dp"), (self.layout.dp, shares), responses)
     }
 
     /// P217 for context parallelism, which the ranks do not run.

@@ -8,7 +8,7 @@ pub(crate) use place::like;
 
 use std::collections::BTreeMap;
 
-use rlhf_lang::graph::{Graph, ModelId, NodeId, NodeKind, Train};
+use rlhf_lang::graph::{Graph, ModelId, NodeId, NodeKind};
 use serde::{Deserialize, Serialize};
 
 use crate::layout::{Layout, Mesh, Offload};
@@ -31,15 +31,18 @@ impl Placement {
         Placement::symmetric(graph, Layout::default())
     }
 
-    /// Every model call on all ranks, in one layout; external rewards on rank 0. A call keeps only the settings that apply to
+    /// Every model call on all ranks, in one layout; external rewards beside their responses. A call keeps only the settings that apply to
     /// it: `generate` has no micro-batch and no `cp`.
     pub fn symmetric(graph: &Graph, layout: Layout) -> Placement {
-        let calls = calls(graph).map(|(id, kind)| (id.0, mesh(kind, 0, layout)));
-        Placement {
+        let calls = calls(graph).filter(|(_, kind)| model(kind).is_some());
+        let placement = Placement {
             ranks: layout.ranks(),
             machine: layout.ranks(),
-            calls: calls.collect(),
-        }
+            calls: calls
+                .map(|(id, kind)| (id.0, mesh(kind, 0, layout)))
+                .collect(),
+        };
+        placement.complete(graph)
     }
 
     /// Validates a stored placement: it places exactly the calls of this graph, on ranks that exist.
@@ -114,13 +117,8 @@ pub(crate) fn mesh(kind: &NodeKind, first: usize, layout: Layout) -> Mesh {
             decode: None,
             ..layout
         },
-        // A reward is called from one rank.
+        // A reward that a plan names is called from one rank.
         _ => Layout::default(),
     };
     Mesh { first, layout }
-}
-
-/// Rows per update, which replicas divide equally; `None` if that depends on the data.
-pub(crate) fn update_rows(graph: &Graph, train: &Train) -> Option<usize> {
-    train.minibatch.or(graph.trained_rows(train))
 }

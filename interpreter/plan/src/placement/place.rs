@@ -3,11 +3,14 @@
 use std::mem::discriminant;
 
 use rlhf_lang::diag::Diagnostic;
-use rlhf_lang::graph::{Cluster, Graph, NodeId, NodeKind, Placed, Scope, Setting, WrittenPlan};
+use rlhf_lang::graph::{
+    Cluster, Graph, NodeId, NodeKind, Placed, RewardSource, Scope, Setting, WrittenPlan,
+};
 use rlhf_lang::source::Span;
 
-use super::{Placement, calls, mesh, model, update_rows};
+use super::{Placement, calls, mesh, model};
 use crate::layout::{Layout, Mesh, Offload};
+use crate::needs::scored_rollout;
 
 impl Placement {
     /// The default placement on one machine: every call on all ranks, with as many data-parallel replicas as possible.
@@ -31,7 +34,7 @@ impl Placement {
     /// The placement of a `place` item. A name covers the calls of that name in the step and in evaluations.
     ///
     /// An unnamed call of an evaluation runs where the step has a call of the same kind and model, else any of that model;
-    /// other unnamed calls are data-parallel on all ranks, and rewards run on rank 0. Errors arise only for an item that was
+    /// other unnamed calls are data-parallel on all ranks, and rewards run beside their responses. Errors arise only for an item that was
     /// not checked with its program.
     pub fn of(graph: &Graph, place: &WrittenPlan) -> Result<Placement, Vec<Diagnostic>> {
         let ranks = place.cluster.devices();
@@ -65,6 +68,7 @@ impl Placement {
     /// Gives a mesh to every call that has none: that of a similar call of the step for evaluations, else all ranks.
     pub(crate) fn complete(mut self, graph: &Graph) -> Placement {
         let steps = |id: &NodeId| graph.dag.node(*id).scope == Scope::Step;
+        let named = self.calls.clone();
         for step in [true, false] {
             let open = calls(graph).filter(|(id, _)| steps(id) == step);
             for (id, kind) in open {
@@ -72,15 +76,36 @@ impl Placement {
                     continue;
                 }
                 let like = (!step).then(|| like(graph, id)).flatten();
-                let found = like.and_then(|other| self.mesh(other));
-                let own = match found {
+                let is_reward = model(kind).is_none();
+                let found = like.filter(|other| !is_reward || named.contains_key(&other.0));
+                let own = match found.and_then(|other| self.mesh(other)) {
                     Some(found) => mesh(kind, found.first, found.layout),
+                    None if is_reward => self.beside_responses(graph, kind).unwrap_or_default(),
                     None => widest(graph, kind, self.ranks),
                 };
                 self.calls.insert(id.0, own);
             }
         }
         self
+    }
+
+    /// The mesh of a reward that no plan names. In Python: the first pipeline stage of the call that samples its responses, one
+    /// caller to a rank. Else that call's first rank.
+    fn beside_responses(&self, graph: &Graph, kind: &NodeKind) -> Option<Mesh> {
+        let NodeKind::Reward { reward, args, .. } = kind else {
+            return None;
+        };
+        let sampled = graph.maker(scored_rollout(graph, args)?)?.rollout();
+        let (sampler, _) = calls(graph).find(|(_, kind)| kind.rollout() == sampled)?;
+        let Mesh { first, layout } = *self.mesh(sampler)?;
+        let ranks = match graph.rewards[reward.0 as usize].source {
+            RewardSource::Python { .. } => layout.dp * layout.tp,
+            _ => 1,
+        };
+        Some(Mesh {
+            first,
+            layout: Layout::of(ranks, 1, 1),
+        })
     }
 }
 
@@ -106,14 +131,13 @@ pub(crate) fn like(graph: &Graph, id: NodeId) -> Option<NodeId> {
     found.min_by_key(|(l, _)| 3 - l).map(|(_, other)| other)
 }
 
-/// A data-parallel mesh on the most ranks that divide an update's rows.
+/// A data-parallel mesh on all ranks, or on as many as an update has responses.
 fn widest(graph: &Graph, kind: &NodeKind, ranks: usize) -> Mesh {
-    let rows = match kind {
-        NodeKind::Train(train) => update_rows(graph, train),
+    let responses = match kind {
+        NodeKind::Train(train) => graph.responses_per_update(train),
         _ => None,
     };
-    let divides = |dp: &usize| rows.is_none_or(|rows| rows.is_multiple_of(*dp));
-    let dp = (1..=ranks).rev().find(divides).unwrap_or(1);
+    let dp = ranks.min(responses.unwrap_or(ranks)).max(1);
     mesh(kind, 0, Layout::of(dp, 1, 1))
 }
 

@@ -4,12 +4,12 @@ use std::fmt::Write;
 
 use rlhf_lang::graph::Graph;
 
-use super::{Placement, calls};
+use super::{Placement, calls, model};
 use crate::layout::{Layout, Mesh, Offload};
 
 impl Placement {
     /// The `place` item of this placement. Calls of one name, as the step and an evaluation may have, share the first one's
-    /// line.
+    /// line. A reward that several ranks call has none: it follows its responses.
     pub fn source(&self, graph: &Graph) -> String {
         self.source_on(graph, "")
     }
@@ -26,9 +26,11 @@ impl Placement {
         let mut text =
             format!("place {name} on cluster(nodes: {nodes}, gpus: {machine}{device}) {{\n");
         let mut said: Vec<&str> = vec![];
-        for (id, _) in calls(graph) {
+        for (id, kind) in calls(graph) {
             let name = graph.dag.node(id).name.as_str();
-            if let Some(mesh) = self.mesh(id).filter(|_| !said.contains(&name)) {
+            if let Some(mesh) = self.mesh(id).filter(|mesh| {
+                !said.contains(&name) && (model(kind).is_some() || mesh.layout.ranks() == 1)
+            }) {
                 said.push(name);
                 // Writing to a string cannot fail.
                 let _ = writeln!(text, "  {name} on {}", devices(mesh));

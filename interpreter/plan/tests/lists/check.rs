@@ -89,9 +89,10 @@ fn layouts_are_held_against_heads_layers_experts_and_rows() {
         ["Warning P218: `ep: 2` does nothing: no model here has experts"]
     );
     assert_eq!(
-        said(&sums, "d3", qwen),
-        ["Error P210: `dp: 3` does not divide a minibatch of 8"]
+        said(&sums, "d33", qwen),
+        ["Warning P210: `dp: 33` leaves replicas idle: an update has only 32 responses"]
     );
+    assert!(said(&sums, "d3", qwen).is_empty());
 }
 
 #[test]
@@ -187,9 +188,5 @@ fn what_a_plan_does_not_name_has_an_answer() {
     let mesh = |name: &str| *placement.mesh(sums.node(name)).expect("it is placed");
     assert_eq!(mesh("best"), mesh("roll"), "the step generates there, too");
     assert_eq!(mesh("ref").layout.dp, 6);
-    assert_eq!(
-        mesh("train policy").layout.dp,
-        4,
-        "8 rows have no 6 equal parts"
-    );
+    assert_eq!(mesh("train policy").layout.dp, 6);
 }

@@ -122,20 +122,16 @@ fn late_weights_follow_after_their_last_use_and_in_a_copy_of_their_own() {
     let steps = sums.steps(&apart);
     assert_eq!(
         steps[0].join(", "),
-        "sums, policy back, roll, roll > 1, policy d1t1p1 -> d1t1p1, policy away, r, train policy < 1"
+        "sums, policy back, roll, roll > 1, policy d1t1p1 -> d1t1p1, policy away"
     );
     assert_eq!(
         steps[1].join(", "),
-        "sums, policy d1t1p1 -> d1t1p1, roll < 0, ref, r, adv, train policy, train policy > 0"
+        "sums, policy d1t1p1 -> d1t1p1, roll < 0, ref, r, adv, train policy"
     );
     let programs = RankProgram::all(&sums.graph, &apart);
     assert!(programs.iter().all(|p| p.overlaps));
-    // The sampling rank reports after it has done the next rollout.
-    let reports = programs[0].reports(&sums.graph, &apart);
-    assert_eq!(
-        sums.words(&programs[0], &programs[0].step[reports..]),
-        ["r", "train policy < 1"]
-    );
+    // The training rank computes the metrics, so the sampling rank waits for nothing else.
+    assert_eq!(programs[0].reporter, 1);
     let alone = RankProgram::single(&sums.graph);
     assert_eq!((alone.copies.len(), alone.overlaps), (3, false));
     rehearse(&sums.graph, &apart, &programs).expect("the lists fit");
@@ -156,19 +152,41 @@ fn an_evaluation_and_what_never_changes_have_no_late_weights() {
 }
 
 #[test]
-fn results_come_from_the_same_machine_and_from_all_in_turn() {
+fn a_rank_gets_responses_from_the_ranks_that_hold_some_of_its_own() {
     let sums = program("sums", SUMS);
+    let lines = "roll on gpus(0, 6) { dp: 6 }\n ref on gpus(6, 10) { dp: 4 }\n train policy on gpus(6, 10) { dp: 4 }";
+    let programs = RankProgram::all(&sums.graph, &sums.on(10, lines));
+    assert_eq!(programs[0].sections, [0..6, 6..10]);
+    let senders = programs[6..]
+        .iter()
+        .map(|program| program.senders(sums.node("roll")));
+    assert_eq!(
+        senders.collect::<Vec<_>>(),
+        [[0, 1], [1, 2], [3, 4], [4, 5]]
+    );
+}
+
+#[test]
+fn a_python_reward_follows_its_responses_unless_the_plan_names_it() {
+    let declared = "reward exact(t: text) -> float = python(\"s.py:f\", timeout: 1, otherwise: 0)";
+    let text = SUMS.replace(
+        "  log reward",
+        "  s = exact(roll.text)\n  log s: mean(s)\n  log reward",
+    );
+    let sums = program("sums", &format!("{declared}\n{text}"));
     let lines =
-        "roll on gpus(0, 6) { dp: 6 }\n ref on gpus(6, 12) { dp: 6 }\n train policy on gpus(0, 1)";
-    let plan = format!("place p on cluster(nodes: 3, gpus: 4) {{\n{lines}\n}}\n");
-    let steps = sums.steps(&sums.place(&plan));
-    let senders = steps[6..].iter().map(|step| {
-        let received = step.iter().find_map(|word| word.strip_prefix("roll < "));
-        received
-            .expect("the anchor reads the responses")
-            .to_string()
-    });
-    assert_eq!(senders.collect::<Vec<_>>(), ["4", "5", "2", "3", "4", "5"]);
+        "roll on gpus(4, 8) { dp: 2, pp: 2 }\n ref on gpus(0, 4)\n train policy on gpus(0, 4)";
+    let reward = sums.node("s");
+    let follows = sums.on(8, lines);
+    assert_eq!(follows.mesh(reward).map(|mesh| mesh.ranks()), Some(4..6));
+    assert_eq!(sums.place(&follows.source(&sums.graph)), follows);
+    // A reward makes no section, and the one that has its rank evaluates its arguments.
+    let named = RankProgram::all(
+        &sums.graph,
+        &sums.on(8, &format!("{lines}\n s on gpus(1, 2)")),
+    );
+    assert_eq!(named[0].sections, [0..4, 4..8]);
+    assert_eq!(named[0].callers[&reward.0], 0..4);
 }
 
 #[test]

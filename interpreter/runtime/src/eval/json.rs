@@ -46,6 +46,7 @@ pub fn write(value: &Value, elem: Elem, shapes: &Shapes) -> Result<Json> {
         Data::Text(v) => v.iter().map(|t| serde_json::json!(t.as_deref())).collect(),
         Data::Chat(v) => v.iter().map(|c| serde_json::json!(c)).collect(),
         Data::Json(v) => v.iter().map(|x| Json::clone(x)).collect(),
+        Data::Sharded(_) => return write(&value.clone().gathered(shapes)?, elem, shapes),
     };
     let index = StorageIndex::new(&value.axes, shapes)?;
     index.nest(&items, &mut Vec::new())

@@ -13,7 +13,7 @@ use super::{Env, Evaluation, eval};
 use crate::fault::{Fault, Result};
 use crate::value::{
     Data, Shapes, Value, align, align_tensor, arange, dims, flat_indices, ragged_of, storage,
-    to_bools, to_f64s, to_i64s, tokens_of_rows,
+    to_bools, to_f64s, to_i64s,
 };
 
 /// Gather indices along one axis.
@@ -188,10 +188,10 @@ fn gather(
     // Source row of each result row, then source position of each token.
     let parents = graph.axis(tokens).parents.clone();
     let rows = to_i64s(&positions(&ragged.parents, index, &parents, shapes)?)?;
-    let (offsets, indices) = tokens_of_rows(&ragged, &rows)?;
+    let (selected, indices) = ragged.select(parents.clone(), &rows)?;
     let all = flat_indices(&x.axes, shapes)?.f_index_select(-1, &indices)?;
     let found = Value::new([&own[..], &parents, &[tokens]].concat(), x.data.take(&all)?);
-    shapes.set_ragged(tokens, parents, offsets);
+    shapes.insert_ragged(tokens, selected);
     align(&found, axes, shapes)
 }
 

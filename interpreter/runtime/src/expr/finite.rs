@@ -1,9 +1,11 @@
 //! Locates the first NaN or infinity of a value, for R401.
 
+use rlhf_comm::Combine;
 use rlhf_lang::graph::{AxisId, Graph};
+use tch::Kind;
 
 use crate::fault::{Fault, Result};
-use crate::value::{Data, Shapes, Value, align, storage, to_f64s};
+use crate::value::{Data, Shapes, Value, align, storage};
 
 /// The first element that is NaN or infinite.
 #[derive(Clone, Debug, PartialEq)]
@@ -14,7 +16,7 @@ pub struct NonFinite {
     pub place: String,
 }
 
-/// Looks for an element that is not finite, in the order of rows.
+/// Looks for an element that is not finite, in the order of rows. Collective if the value is sharded.
 pub fn first_non_finite(
     value: &Value,
     graph: &Graph,
@@ -23,7 +25,16 @@ pub fn first_non_finite(
     let Data::Num(tensor) = &value.data else {
         return Ok(None);
     };
-    let numbers = to_f64s(tensor)?;
+    let has_any = tensor
+        .f_isfinite()?
+        .f_logical_not()?
+        .f_any()?
+        .f_to_kind(Kind::Double)?;
+    if shapes.all_reduce(&has_any, Combine::Max).double_value(&[]) == 0.0 {
+        return Ok(None);
+    }
+    let (value, shapes) = &super::sharded::with_all_tokens(value, shapes, None)?;
+    let numbers = value.numbers()?;
     let Some(flat) = numbers.iter().position(|x| !x.is_finite()) else {
         return Ok(None);
     };

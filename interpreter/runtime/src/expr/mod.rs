@@ -1,18 +1,19 @@
 //! Evaluates the graph's expressions over named axes, with libtorch's autograd.
 //!
 //! Gradients flow from a root to every tensor in [`Env::values`] that requires them. A shared
-//! subexpression is computed once.
+//! subexpression is computed once. Where ranks share the responses ([`Shapes::group`]), they all evaluate an expression together.
 
 mod choose;
 mod demand;
 mod elementwise;
 mod finite;
 mod guard;
-mod hidden_states;
 mod reduce;
 mod sequence;
+mod sharded;
 mod steps;
 mod strings;
+mod tape;
 mod vocabulary;
 mod weighted_terms;
 
@@ -28,9 +29,9 @@ use crate::value::{Data, Shapes, Value, align, restrict};
 pub use choose::responses;
 pub use demand::{Demand, demand};
 pub use finite::{NonFinite, first_non_finite, require_finite};
-pub use hidden_states::{HiddenStates, addresses};
 use sequence::RowEnd;
-pub use vocabulary::{Distributions, VocabularyTape};
+pub use tape::{Tape, all_reduce};
+pub use vocabulary::{Distributions, addresses};
 pub use weighted_terms::WeightedTerms;
 
 /// The inputs of an evaluation.
@@ -44,8 +45,8 @@ pub struct Env {
     pub states: HashMap<StateId, Value>,
     /// Hidden states and LM head behind each full-vocabulary output of a forward pass.
     pub distributions: HashMap<ValueId, Rc<Distributions>>,
-    /// Vocabulary reductions recorded so far; set during an update only.
-    pub tape: Option<Rc<VocabularyTape>>,
+    /// All-reduces and vocabulary reductions recorded so far; set during an update only.
+    pub tape: Option<Rc<Tape>>,
     /// The current iteration, from 1.
     pub iteration: f64,
     /// Iterations of the run.
@@ -116,8 +117,13 @@ pub(crate) fn values_read(graph: &Graph, root: ExprRef) -> impl Iterator<Item = 
     })
 }
 
-/// The value of one expression, over the axes of its type.
+/// The value of one expression, over the axes of its type, with all its texts.
 pub fn eval(graph: &Graph, root: ExprRef, env: &Env) -> Result<Value> {
+    eval_sharded(graph, root, env)?.gathered(&env.shapes)
+}
+
+/// [`eval`], but texts stay with their holders.
+pub fn eval_sharded(graph: &Graph, root: ExprRef, env: &Env) -> Result<Value> {
     Ok(evaluated(graph, root, env)?.0)
 }
 
@@ -193,6 +199,7 @@ impl<'a> Evaluation<'a> {
             let e = ExprRef(i as u32);
             self.live[i] = self.is_live(e);
             let is_absent = |arg: &ExprRef| self.memo[arg.0 as usize].is_none();
+            let is_sharded = |arg: &ExprRef| self.value(*arg).sharded_items().is_some();
             let expr = self.graph.expr(e);
             let value = match expr.op {
                 Op::OverVocabulary(..) => self.over_vocabulary(e),
@@ -200,6 +207,8 @@ impl<'a> Evaluation<'a> {
                 Op::Vocabulary(_) => continue,
                 _ if expr.args.iter().any(is_absent) => continue,
                 Op::Pick(_) | Op::Top { .. } | Op::Restrict(_) => self.chosen(e),
+                Op::Stop | Op::Regroup(_) | Op::Len(_) => self.one(e),
+                _ if expr.args.iter().any(is_sharded) => self.on_sharded(e),
                 _ => self.one(e),
             };
             let mut value = value.map_err(|fault| fault.at(self.graph.expr(e).span))?;
@@ -229,9 +238,7 @@ impl<'a> Evaluation<'a> {
                 Some(Data::Num(t)) => t.requires_grad(),
                 _ => false,
             },
-            Op::Vocabulary(_) => self
-                .distributions(e)
-                .is_some_and(|of| of.states.grad.is_some()),
+            Op::Vocabulary(_) => self.distributions(e).is_some_and(|of| of.grad.is_some()),
             Op::Stop | Op::Len(_) | Op::Index(_) | Op::OnText(_) => false,
             Op::Unary(Unary::Not) => false,
             Op::Binary(op) if elementwise::gives_bool(*op) => false,
@@ -246,6 +253,10 @@ impl<'a> Evaluation<'a> {
     fn one(&self, e: ExprRef) -> Result<Value> {
         let expr = self.graph.expr(e);
         let shapes = &self.shapes;
+        let taped = (
+            shapes,
+            self.env.tape.as_deref().filter(|_| self.live[e.0 as usize]),
+        );
         let axes = &expr.ty.axes;
         let arg = |i: usize| -> Result<&Value> {
             let e = expr.args.get(i).ok_or_else(|| missing_operand(i))?;
@@ -279,11 +290,11 @@ impl<'a> Evaluation<'a> {
                 biased,
             } => {
                 let share = arg(1).map_or(Ok(0.0), Value::as_f64)?;
-                reduce::reduce(arg(0)?, *op, removed, (*biased, share), axes, shapes)
+                reduce::reduce(arg(0)?, *op, removed, (*biased, share), axes, taped)
             }
             Op::Shift { axis, by } => sequence::shift(arg(0)?, arg(1)?, *axis, *by, axes, shapes),
-            Op::First(axis) => sequence::end(arg(0)?, *axis, RowEnd::First, axes, shapes),
-            Op::Last(axis) => sequence::end(arg(0)?, *axis, RowEnd::Last, axes, shapes),
+            Op::First(axis) => sequence::end(arg(0)?, *axis, RowEnd::First, axes, taped),
+            Op::Last(axis) => sequence::end(arg(0)?, *axis, RowEnd::Last, axes, taped),
             Op::AtLast(axis) => sequence::at_last(arg(0)?, *axis, axes, shapes),
             Op::SuffixSum(axis) => {
                 sequence::running_sum(arg(0)?, arg(1)?, *axis, RowEnd::Last, axes, shapes)

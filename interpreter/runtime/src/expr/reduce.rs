@@ -2,13 +2,21 @@
 //!
 //! Over no elements every reduction is 0 (`any` false, `all` true), so that a response without tokens
 //! adds nothing to a loss and never makes it NaN. `std` and `var` of one element are none unless biased.
+//!
+//! Along a sharded token axis each rank reduces its own tokens, and the results are all-reduced.
 
+use std::sync::Arc;
+
+use rlhf_comm::Combine;
 use rlhf_lang::graph::{AxisId, Reduce};
 use tch::{Device, Kind, Tensor};
 
+use super::sharded::with_all_tokens;
+use super::tape::{self, Tape};
 use crate::fault::{Fault, Result};
 use crate::value::{
-    Data, Shapes, Value, align, arange, dims, flat_indices, ragged_of, storage, to_f64s, to_i64s,
+    Data, Ragged, Shapes, Value, align, arange, dims, flat_indices, ragged_of, storage, to_f64s,
+    to_i64s,
 };
 
 /// Reduces `value` along `removed`; the result is over `axes`. `share` is a quantile's q.
@@ -18,7 +26,7 @@ pub(super) fn reduce(
     removed: &[AxisId],
     (biased, share): (bool, f64),
     axes: &[AxisId],
-    shapes: &Shapes,
+    (shapes, tape): (&Shapes, Option<&Tape>),
 ) -> Result<Value> {
     if let Some(lost) = removed.iter().find(|a| !value.axes.contains(a)) {
         return Err(Fault::new(format!(
@@ -26,12 +34,17 @@ pub(super) fn reduce(
             lost.0
         )));
     }
+    let is_across = |ragged: &Arc<Ragged>| ragged.parents.iter().any(|a| removed.contains(a));
+    if op == Reduce::Quantile && shapes.sharded(&value.axes).is_some_and(is_across) {
+        let (all, whole) = with_all_tokens(value, shapes, tape)?;
+        return reduce(&all, op, removed, (biased, share), axes, (&whole, tape));
+    }
     let x = match op {
         Reduce::Count => present(value)?,
         Reduce::Any | Reduce::All => value.flags()?.f_to_kind(Kind::Double)?,
         _ => value.tensor()?,
     };
-    let fold = Fold::new(&x, &value.axes, removed, shapes)?;
+    let fold = Fold::new(&x, &value.axes, removed, (shapes, tape))?;
     let x = &fold.x;
     let mut data = match op {
         Reduce::Sum | Reduce::Count => Data::Num(fold.sum(x)?),
@@ -60,6 +73,7 @@ fn present(value: &Value) -> Result<Tensor> {
         Data::Text(v) => from(v.iter().map(|t| f64::from(t.is_some())).collect()),
         Data::Chat(v) => from(vec![1.0; v.len()]),
         Data::Json(v) => from(v.iter().map(|x| f64::from(!x.is_null())).collect()),
+        Data::Sharded(_) => value.tensor(),
     }
 }
 
@@ -72,7 +86,7 @@ fn sqrt_with_flat_zero(x: &Tensor) -> Result<Tensor> {
 }
 
 /// The input as `[kept…, elements]`, with the segments of its last dimension.
-struct Fold {
+struct Fold<'a> {
     x: Tensor,
     /// Segment id of each element, if the last dimension has several results.
     segments: Option<Tensor>,
@@ -80,10 +94,17 @@ struct Fold {
     counts: Tensor,
     /// The axes that stay, in the order of the result's dimensions.
     kept: Vec<AxisId>,
+    /// Set if other ranks have elements of the segments; with the tape, if the input has a gradient.
+    ranks: Option<(&'a Shapes, Option<&'a Tape>)>,
 }
 
-impl Fold {
-    fn new(x: &Tensor, axes: &[AxisId], removed: &[AxisId], shapes: &Shapes) -> Result<Fold> {
+impl<'a> Fold<'a> {
+    fn new(
+        x: &Tensor,
+        axes: &[AxisId],
+        removed: &[AxisId],
+        (shapes, tape): (&'a Shapes, Option<&'a Tape>),
+    ) -> Result<Fold<'a>> {
         let own = dims(axes, shapes);
         let remaining = |axes: &[AxisId]| -> Vec<AxisId> {
             let left = axes.iter().filter(|a| !removed.contains(a));
@@ -105,6 +126,7 @@ impl Fold {
                 segments: None,
                 counts: Tensor::from(n as f64),
                 kept,
+                ranks: None,
             })
         };
         let Some((token_axis, ragged)) = ragged_of(axes, shapes) else {
@@ -129,7 +151,8 @@ impl Fold {
         let copies = product(&reduced);
         let x = x.f_permute(&order)?;
         let parents = remaining(&ragged.parents);
-        if parents.is_empty() {
+        let ranks = shapes.sharded(axes).map(|_| (shapes, tape));
+        if parents.is_empty() && ranks.is_none() {
             return whole(x, lead, copies * tokens, kept_axes);
         }
         // Segment id of each row, then of each token.
@@ -140,15 +163,19 @@ impl Fold {
         let segments = of_row
             .f_index_select(0, &ragged.row_of()?)?
             .f_repeat(copies)?;
-        let ones = Tensor::f_ones(copies * tokens, (Kind::Double, Device::Cpu))?;
-        let counts = Tensor::f_zeros(count, (Kind::Double, Device::Cpu))?
-            .f_index_add(0, &segments, &ones)?;
+        let lengths = (0..ragged.rows()).map(|row| (copies as usize * ragged.length(row)) as f64);
+        let counts = Tensor::f_zeros(count, (Kind::Double, Device::Cpu))?.f_index_add(
+            0,
+            &of_row,
+            &Tensor::f_from_slice(&lengths.collect::<Vec<_>>())?,
+        )?;
         kept_axes.extend(&parents);
         Ok(Fold {
             x: reshape_last(&x, lead, copies * tokens)?,
             segments: Some(segments),
             counts,
             kept: kept_axes,
+            ranks,
         })
     }
 
@@ -162,9 +189,13 @@ impl Fold {
     }
 
     fn sum(&self, x: &Tensor) -> Result<Tensor> {
-        Ok(match &self.segments {
+        let own = match &self.segments {
             None => x.f_sum_dim_intlist(-1, false, Kind::Double)?,
             Some(ids) => self.results(x, 0.0)?.f_index_add(-1, ids, x)?,
+        };
+        Ok(match self.ranks {
+            Some((shapes, tape)) => tape::all_reduce(&own, shapes, tape),
+            None => own,
         })
     }
 
@@ -185,7 +216,12 @@ impl Fold {
         let squares = self.sum(&centred.f_square()?)?;
         // The mean of equal elements may be rounded, and their variance is 0 all the same.
         let x = self.x.f_detach()?;
-        let is_flat = self.max(&x)?.f_add(&self.max(&x.f_neg()?)?)?.f_eq(0.0)?;
+        let largest = |x: &Tensor| {
+            self.segments
+                .as_ref()
+                .map_or_else(|| self.max(x), |ids| self.largest(x, ids))
+        };
+        let is_flat = largest(&x)?.f_add(&largest(&x.f_neg()?)?)?.f_eq(0.0)?;
         let squares =
             squares.f_masked_fill(&is_flat.f_logical_and(&squares.f_isfinite()?)?, 0.0)?;
         let free = if biased {
@@ -212,7 +248,10 @@ impl Fold {
         let at = x
             .f_eq_tensor(&self.broadcast(&best)?)?
             .f_logical_and(&x.f_isfinite()?)?;
-        let ties = self.sum(&at.f_to_kind(Kind::Double)?)?.f_clamp_min(1.0)?;
+        let ties = self
+            .sum(&at.f_to_kind(Kind::Double)?)?
+            .f_detach()?
+            .f_clamp_min(1.0)?;
         let zero = Tensor::from(0.0);
         let shared = self.sum(&x.f_where_self(&at, &zero)?)?.f_div(&ties)?;
         // The value is `best` to the last bit; the difference is 0 and carries the gradient.
@@ -234,8 +273,12 @@ impl Fold {
                 });
             }
         }
-        let best: Vec<f64> = best.into_iter().map(|b| b.unwrap_or(0.0)).collect();
-        Ok(Tensor::f_from_slice(&best)?.f_reshape(result.size())?)
+        let best = Vec::from_iter(best.into_iter().map(|b| b.unwrap_or(f64::NEG_INFINITY)));
+        let mut best = Tensor::f_from_slice(&best)?.f_reshape(result.size())?;
+        if let Some((shapes, _)) = self.ranks {
+            best = shapes.all_reduce(&best, Combine::Max);
+        }
+        Ok(best.f_masked_fill(&self.counts.f_eq(0.0)?, 0.0)?)
     }
 
     /// Quantile, interpolated between two elements that share the gradient. None if any element is.

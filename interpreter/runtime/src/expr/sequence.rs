@@ -5,6 +5,7 @@ use std::sync::Arc;
 use rlhf_lang::graph::AxisId;
 use tch::{Device, Kind, Tensor};
 
+use super::tape::{self, Tape};
 use crate::fault::{Fault, Result};
 use crate::value::{Data, Ragged, Shapes, Value, align, arange, dims, ragged_of, to_f64s};
 
@@ -109,7 +110,7 @@ pub(super) fn end(
     axis: AxisId,
     which: RowEnd,
     axes: &[AxisId],
-    shapes: &Shapes,
+    (shapes, tape): (&Shapes, Option<&Tape>),
 ) -> Result<Value> {
     let rows = PackedRows::new(&x.axes, axis, shapes)?;
     let tensor = rows.tensor(x, shapes)?;
@@ -125,7 +126,10 @@ pub(super) fn end(
             RowEnd::Last => w[1] as i64 - 1,
         })
         .collect();
-    let y = with_zero(&tensor)?.f_index_select(-1, &Tensor::f_from_slice(&at)?)?;
+    let mut y = with_zero(&tensor)?.f_index_select(-1, &Tensor::f_from_slice(&at)?)?;
+    if shapes.sharded(&[axis]).is_some() {
+        y = tape::all_reduce(&y, shapes, tape);
+    }
     keep_bool(x, rows.per_row(&y, axes, shapes)?)
 }
 
@@ -148,7 +152,7 @@ pub(super) fn len(axis: AxisId, axes: &[AxisId], shapes: &Shapes) -> Result<Valu
     let value = match shapes.ragged(axis) {
         None => Value::scalar(shapes.length(axis)? as f64),
         Some(ragged) => {
-            let lengths: Vec<f64> = ragged.lengths().iter().map(|n| *n as f64).collect();
+            let lengths = Vec::from_iter((0..ragged.rows()).map(|row| ragged.length(row) as f64));
             Value::from_f64(ragged.parents.clone(), &lengths, shapes)?
         }
     };

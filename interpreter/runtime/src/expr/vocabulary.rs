@@ -2,24 +2,23 @@
 //!
 //! A forward pass leaves hidden states and its LM head. A reduction computes the logits of one chunk of tokens, evaluates
 //! its formula on them, and keeps one value per token. That value is a leaf of the loss; once its gradient is
-//! known, each chunk is recomputed and differentiated. The ranks of an update share the tokens: each goes to a rank of the
-//! replica that holds its hidden state. The host waits for the device a few times per reduction, not per chunk.
+//! known, each chunk is recomputed and differentiated. The ranks of a replica divide its tokens. The host waits
+//! for the device a few times per reduction, not per chunk.
+//!
+//! The program's value for a token is the address of its hidden state, a number, so selections and minibatches apply to it as to
+//! any other output. The states lie on the device of the rank that holds the token.
 
-use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::rc::Rc;
-use std::sync::Arc;
 
-use rlhf_comm::{Combine, Group};
 use rlhf_lang::graph::{AxisId, ExprRef, Forward, Graph, Op, Reduce, ValueId};
-use rlhf_plan::layout::{Mesh, part};
+use rlhf_plan::layout::part;
 use tch::{Device, Kind, Tensor};
 
-use super::hidden_states::{HiddenStates, StateRoutes};
 use super::{Env, Evaluation, elementwise};
 use crate::fault::{Fault, Result};
-use crate::model::{Config, ProcessGroups, linear_backward, logits, times, unwind_if_lost, wide};
+use crate::model::{Config, linear_backward, logits, times, wide};
 use crate::sizes::SIZES;
 use crate::value::{Data, Shapes, Value, align, numel};
 
@@ -29,7 +28,10 @@ const AXES: [AxisId; 2] = [AxisId(0), AxisId(1)];
 /// The next-token distributions of a forward pass.
 #[derive(Debug)]
 pub struct Distributions {
-    pub states: HiddenStates,
+    /// The final hidden states of this rank's tokens, `[tokens, hidden]`, in the model's dtype.
+    pub states: Tensor,
+    /// Accumulator for this rank's share of the gradient of `states`; set if the model is trained.
+    pub grad: Option<Tensor>,
     /// LM head, `[vocabulary, hidden]`.
     pub head: Tensor,
     /// Logit soft-capping: x becomes cap · tanh(x / cap).
@@ -37,14 +39,30 @@ pub struct Distributions {
     pub temperature: f64,
 }
 
+/// The addresses of so many hidden states, f64. Address 0 stands for a token that was not computed.
+pub fn addresses(tokens: usize) -> Tensor {
+    Tensor::arange_start(1, tokens as i64 + 1, (Kind::Double, Device::Cpu))
+}
+
 impl Distributions {
     /// The head may be flat.
-    pub fn new(states: HiddenStates, head: &Tensor, config: &Config, forward: &Forward) -> Self {
+    pub fn new(states: Tensor, head: &Tensor, config: &Config, forward: &Forward) -> Self {
         Distributions {
             states,
+            grad: None,
             head: head.reshape([(head.numel() / config.hidden) as i64, config.hidden as i64]),
             cap: config.logit_cap,
             temperature: forward.temperature,
+        }
+    }
+
+    /// The same distributions at other tokens.
+    pub fn with_states(&self, states: Tensor) -> Self {
+        Distributions {
+            states,
+            grad: None,
+            head: self.head.shallow_clone(),
+            ..*self
         }
     }
 
@@ -76,92 +94,9 @@ impl Env {
     }
 }
 
-/// The reductions of one update, which all its ranks evaluate in the same order.
+/// A reduction over the vocabulary, ready for its backward pass.
 #[derive(Debug)]
-pub struct VocabularyTape {
-    ranks: Arc<dyn Group>,
-    mesh: Mesh,
-    reductions: RefCell<BTreeMap<ExprRef, VocabularyReduction>>,
-}
-
-impl VocabularyTape {
-    /// A tape for the ranks of a trained model.
-    pub fn new(groups: &ProcessGroups) -> VocabularyTape {
-        VocabularyTape {
-            ranks: groups.all.clone(),
-            mesh: Mesh {
-                first: groups.all.members()[0],
-                layout: groups.layout,
-            },
-            reductions: RefCell::default(),
-        }
-    }
-
-    /// Adds this rank's share to the gradients of hidden states and of the LM head. Returns a surrogate with the gradient of
-    /// `loss` for all other leaves, through the reductions too.
-    pub fn backward(
-        &self,
-        graph: &Graph,
-        mut loss: Tensor,
-        d_head: Option<&Tensor>,
-    ) -> Result<Tensor> {
-        // In reverse, since a reduction may read an earlier one.
-        for reduction in self
-            .reductions
-            .borrow()
-            .values()
-            .rev()
-            .filter(|r| r.result.requires_grad())
-        {
-            // Keeps a reduction that only a metric reads in the autograd graph.
-            let with = &loss + reduction.result.sum(None) * 0.0;
-            let grad =
-                Tensor::f_run_backward(&[with], &[&reduction.result], true, false)?.remove(0);
-            if grad.any().int64_value(&[]) == 0 {
-                continue;
-            }
-            for (operand, grad) in reduction.backward(graph, &grad, d_head)? {
-                self.sum(&grad);
-                loss = &loss + (operand * grad).sum(None);
-            }
-        }
-        Ok(loss)
-    }
-
-    /// Divides tokens among the ranks. If a source is `trained`, a token stays in the replica that holds its state.
-    fn divide(
-        &self,
-        tokens: Vec<i64>,
-        trained: Option<(&HiddenStates, &[i64])>,
-    ) -> BTreeMap<usize, Vec<i64>> {
-        let mut pools = vec![(vec![], vec![]); trained.map_or(1, |_| self.mesh.layout.dp)];
-        for token in tokens {
-            let replica = trained.map_or(0, |(states, all)| states.locate(all[token as usize]).0);
-            pools[replica].0.push(token);
-        }
-        for rank in self.mesh.ranks() {
-            let seat = trained.and(self.mesh.coordinates(rank));
-            pools[seat.map_or(0, |seat| seat.dp)].1.push(rank);
-        }
-        let shares = pools.iter().flat_map(|(tokens, ranks)| {
-            let share = |(i, rank): (usize, &usize)| {
-                (*rank, tokens[part(tokens.len(), ranks.len(), i)].to_vec())
-            };
-            ranks.iter().enumerate().map(share)
-        });
-        shares.collect()
-    }
-
-    /// All-reduces the ranks' shares in place.
-    fn sum(&self, tensor: &Tensor) {
-        if self.ranks.members().len() > 1 && tensor.numel() > 0 {
-            unwind_if_lost(self.ranks.all_reduce(tensor, Combine::Sum));
-        }
-    }
-}
-
-#[derive(Debug)]
-struct VocabularyReduction {
+pub(super) struct VocabularyReduction {
     /// Expressions with the vocabulary axis, operands first, and last the reduction itself.
     parts: BTreeSet<ExprRef>,
     sources: BTreeMap<ExprRef, Source>,
@@ -169,17 +104,16 @@ struct VocabularyReduction {
     /// The tokens that this rank computes, on the host.
     own: Tensor,
     tiling: Tiling,
-    /// Chunks of the rank that has most.
-    chunks: usize,
     /// f64 `[tokens]`; 0 at tokens that a source has not computed, which nothing reads.
-    result: Tensor,
+    pub result: Tensor,
 }
 
 /// A forward pass that a reduction reads.
 #[derive(Debug)]
 struct Source {
     of: Rc<Distributions>,
-    routes: StateRoutes,
+    /// The row of its states for each token that this rank computes, on their device.
+    rows: Tensor,
 }
 
 /// An operand without the vocabulary axis.
@@ -227,7 +161,7 @@ impl Tiling {
     }
 }
 
-/// Consecutive tokens of this rank; none if only other ranks have so many chunks.
+/// Consecutive tokens of this rank.
 struct Chunk {
     tokens: Range<i64>,
     /// Hidden states `[tokens, hidden]` and logits `[tokens, vocabulary]`, by source.
@@ -237,17 +171,15 @@ struct Chunk {
 impl Evaluation<'_> {
     pub(super) fn over_vocabulary(&self, root: ExprRef) -> Result<Value> {
         let (axes, tape) = (&self.graph.expr(root).ty.axes, self.env.tape.as_ref());
-        if let Some(tape) = tape
-            && let Some(known) = tape.reductions.borrow().get(&root)
-        {
-            return Ok(Value::num(axes.clone(), &known.result));
+        if let Some(known) = tape.and_then(|tape| tape.reduction(root)) {
+            return Ok(Value::num(axes.clone(), &known));
         }
         let reduction = self.reduction(root)?;
         tch::no_grad(|| reduction.forward(self.graph))?;
         let result = reduction.result.shallow_clone();
         if let Some(tape) = tape {
-            tape.sum(&result);
-            tape.reductions.borrow_mut().insert(root, reduction);
+            tape.sum_within_replica(&result);
+            tape.record(root, reduction);
         }
         Ok(Value::num(
             axes.clone(),
@@ -288,44 +220,25 @@ impl Evaluation<'_> {
         }
         let computed = |token: &i64| sources.values().all(|(_, all)| all[*token as usize] > 0);
         let computed: Vec<i64> = (0..tokens as i64).filter(computed).collect();
-        let (rank, shares) = match &self.env.tape {
-            None => (0, BTreeMap::from([(0, computed)])),
-            Some(tape) => {
-                let mut all = sources.values().map(|(of, all)| (&of.states, &all[..]));
-                let trained = all.find(|(states, _)| states.grad.is_some());
-                (
-                    tape.ranks.members()[tape.ranks.place()],
-                    tape.divide(computed, trained),
-                )
-            }
-        };
+        let (place, ranks) = self
+            .env
+            .tape
+            .as_ref()
+            .map_or((0, 1), |tape| tape.place_in_replica());
+        let own = &computed[part(computed.len(), ranks, place)];
         let heads = sources.values().map(|(of, _)| &of.head);
         let head = heads.min_by_key(|head| head.size()[0]);
         let tiling = Tiling::of(head.expect("the vocabulary comes from a pass"));
-        let most = shares.values().map(Vec::len).max().unwrap_or(0);
-        let chunks = most.div_ceil(tiling.chunk as usize);
         let source = |(e, (of, all)): (&ExprRef, &(&Rc<Distributions>, Vec<i64>))| {
-            let wanted = |rank| {
-                Some(
-                    shares
-                        .get(&rank)?
-                        .iter()
-                        .map(|i| all[*i as usize])
-                        .collect(),
-                )
-            };
-            let routes = of
-                .states
-                .routes(rank, wanted, [tiling.chunk as usize, chunks])?;
-            Ok((
-                *e,
-                Source {
-                    of: Rc::clone(of),
-                    routes,
-                },
-            ))
+            let rows = Vec::from_iter(own.iter().map(|token| all[*token as usize] - 1));
+            let (of, rows) = (
+                Rc::clone(of),
+                Tensor::from_slice(&rows).to_device(of.states.device()),
+            );
+            (*e, Source { of, rows })
         };
-        let own = Tensor::from_slice(&shares[&rank]);
+        let sources = sources.iter().map(source).collect();
+        let own = Tensor::from_slice(own);
         let operand = |(e, all): (ExprRef, Tensor)| {
             let kind = match all.kind() {
                 Kind::Bool => Kind::Bool,
@@ -340,11 +253,10 @@ impl Evaluation<'_> {
         };
         Ok(VocabularyReduction {
             parts,
-            sources: sources.iter().map(source).collect::<Result<_>>()?,
+            sources,
             operands: operands.into_iter().map(operand).collect(),
             own,
             tiling,
-            chunks,
             result: Tensor::zeros([tokens as i64], (Kind::Double, Device::Cpu)),
         })
     }
@@ -354,8 +266,7 @@ impl VocabularyReduction {
     /// Fills the result at this rank's tokens.
     fn forward(&self, graph: &Graph) -> Result<()> {
         let own = Tensor::empty(self.own.size(), self.tiling.like);
-        for index in 0..self.chunks {
-            let chunk = self.chunk(index);
+        for chunk in self.chunks() {
             for slice in self.slices(&chunk) {
                 rows(&own, &slice).copy_(&self.of_slice(graph, &self.leaves(&chunk, &slice))?);
             }
@@ -370,22 +281,23 @@ impl VocabularyReduction {
         self.result.zeros_like().index_copy_(0, &self.own, &own)
     }
 
-    /// Collective over the replicas of the sources.
-    fn chunk(&self, index: usize) -> Chunk {
-        let [start, end] =
-            [index, index + 1].map(|i| (i as i64 * self.tiling.chunk).min(self.own.size()[0]));
-        let sources = self.sources.iter().map(|(e, Source { of, routes })| {
-            let hidden = of
-                .states
-                .read(routes, index, end - start)
-                .to_device(of.head.device());
-            let logits = logits(&hidden, &self.tiling.unpadded(&of.head));
-            (*e, [hidden, logits])
-        });
-        Chunk {
-            tokens: start..end,
-            sources: sources.collect(),
-        }
+    fn chunks(&self) -> impl Iterator<Item = Chunk> {
+        let (count, size) = (self.own.size()[0], self.tiling.chunk);
+        (0..count).step_by(size as usize).map(move |start| {
+            let tokens = start..count.min(start + size);
+            let sources = self.sources.iter().map(|(e, source)| {
+                let hidden = source
+                    .of
+                    .states
+                    .index_select(0, &rows(&source.rows, &tokens));
+                let logits = logits(&hidden, &self.tiling.unpadded(&source.of.head));
+                (*e, [hidden, logits])
+            });
+            Chunk {
+                sources: sources.collect(),
+                tokens,
+            }
+        })
     }
 
     fn slices(&self, chunk: &Chunk) -> impl Iterator<Item = Range<i64>> + use<> {
@@ -403,7 +315,7 @@ impl VocabularyReduction {
                 .detach();
             (
                 *e,
-                leaf.set_requires_grad(self.sources[e].of.states.grad.is_some()),
+                leaf.set_requires_grad(self.sources[e].of.grad.is_some()),
             )
         });
         let operands = self.operands.iter().map(|(e, Operand { all, own })| {
@@ -468,7 +380,7 @@ impl VocabularyReduction {
     }
 
     /// Returns each operand that requires a gradient, with this rank's share of it.
-    fn backward(
+    pub(super) fn backward(
         &self,
         graph: &Graph,
         grad: &Tensor,
@@ -484,12 +396,11 @@ impl VocabularyReduction {
             .iter()
             .filter(|(_, operand)| operand.all.requires_grad());
         let d_operands: BTreeMap<_, _> = live.map(|(e, _)| (*e, grad.zeros_like())).collect();
-        for index in 0..self.chunks {
-            let chunk = self.chunk(index);
+        for chunk in self.chunks() {
             let trained = self
                 .sources
                 .iter()
-                .filter(|(_, source)| source.of.states.grad.is_some());
+                .filter(|(_, source)| source.of.grad.is_some());
             let d_logits = trained.map(|(e, Source { of, .. })| {
                 (
                     *e,
@@ -513,10 +424,14 @@ impl VocabularyReduction {
                 }
             }
             for (e, d_logits) in &d_logits {
-                let Source { of, routes } = &self.sources[e];
+                let Source { of, rows: all } = &self.sources[e];
                 let d_hidden = times(d_logits, &self.tiling.unpadded(&of.head));
-                of.states.add_gradient(routes, index, &d_hidden);
-                if let Some(d_head) = d_head.filter(|_| !chunk.tokens.is_empty()) {
+                if let Some(grad) = &of.grad {
+                    let _ =
+                        grad.shallow_clone()
+                            .index_add_(0, &rows(all, &chunk.tokens), &d_hidden);
+                }
+                if let Some(d_head) = d_head {
                     linear_backward(
                         &chunk.sources[e][0],
                         d_logits,

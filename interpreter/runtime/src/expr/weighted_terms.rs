@@ -4,7 +4,9 @@
 //! term, denominators included. The gradient at a response then needs only the terms at that response.
 
 use std::collections::HashMap;
+use std::rc::Rc;
 
+use rlhf_comm::Combine;
 use rlhf_lang::graph::{AxisId, ExprRef, Graph, Train, ValueId};
 use rlhf_plan::coupling::Terms;
 use tch::{Device, Kind, Tensor};
@@ -17,7 +19,7 @@ use crate::value::{Data, Shapes, Value, align, restrict, storage};
 #[derive(Clone, Debug)]
 pub struct WeightedTerms {
     terms: Terms,
-    /// Axis lengths of the slice.
+    /// Axis lengths of the slice, which this rank evaluates alone.
     pub shapes: Shapes,
     constants: HashMap<ExprRef, Value>,
     /// d loss / d term; none for a term through which no gradient flows.
@@ -25,7 +27,7 @@ pub struct WeightedTerms {
 }
 
 impl WeightedTerms {
-    /// The weights and constants of the whole minibatch, whose values are in `env`.
+    /// The weights and constants of the whole minibatch, whose values are in `env`. Collective.
     pub fn new(graph: &Graph, train: &Train, env: &Env) -> Result<WeightedTerms> {
         let (terms, mut env) = (Terms::of(graph, train), env.clone());
         // No weight depends on the model's outputs, so zeros stand in for them.
@@ -34,13 +36,12 @@ impl WeightedTerms {
             let zeros = Tensor::f_zeros(storage(&axes, &env.shapes)?, (Kind::Double, Device::Cpu))?;
             env.values.insert(*id, Value::num(axes, &zeros));
         }
+        let tape = env.tape.insert(Rc::default()).clone();
         let mut upper = Evaluation::new(graph, &env, &[train.loss], &HashMap::new());
         upper.leaves = terms.terms.iter().map(|(term, _)| *term).collect();
         upper.run()?;
         let loss = upper.value(train.loss).tensor()?;
-        if loss.requires_grad() {
-            loss.backward();
-        }
+        tape.backward(graph, &upper.shapes, (&loss, tape.position()), None)?;
         // Contiguous, since selecting from a broadcast view would copy all of it for every micro-batch.
         let stored = |value: &Value, e: ExprRef| {
             let mut value = align(value, &graph.expr(e).ty.axes, &upper.shapes)?;
@@ -52,14 +53,18 @@ impl WeightedTerms {
         let weights = upper.leaves.iter().filter_map(|term| {
             let Value { axes, data } = upper.value(*term);
             let Data::Num(leaf) = data else { return None };
-            let grad = Some(leaf.grad()).filter(Tensor::defined)?;
+            let mut grad = Some(leaf.grad()).filter(Tensor::defined)?;
+            // Every replica has a part of the weight of a term that all of them have.
+            if upper.shapes.sharded(axes).is_none() {
+                grad = upper.shapes.all_reduce(&grad, Combine::Sum);
+            }
             Some(stored(&Value::num(axes.clone(), &grad), *term))
         });
         let constants = terms.constants.iter().map(|e| stored(upper.value(*e), *e));
         Ok(WeightedTerms {
             weights: weights.collect::<Result<_>>()?,
             constants: constants.collect::<Result<_>>()?,
-            shapes: upper.shapes.clone(),
+            shapes: upper.shapes.clone().among(None),
             terms,
         })
     }

@@ -4,6 +4,7 @@ mod episode;
 mod response_index;
 mod reward_info;
 mod rollout;
+mod wire;
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -11,6 +12,7 @@ use indexmap::IndexMap;
 use rlhf_data::Table;
 use rlhf_lang::graph::{AxisId, ExprRef, Graph, Metric, NodeId, RolloutId, StateId, ValueId};
 use rlhf_plan::job::Report;
+use rlhf_workers::reward::CallStream;
 
 use crate::data;
 use crate::expr::{self, Env};
@@ -19,7 +21,8 @@ use crate::value::{Data, Value, align};
 pub use episode::{Episode, EpisodeEnd};
 pub use response_index::{ResponseIndex, per_token};
 pub use reward_info::{EarlyRewards, LOGGED_SAMPLES, RewardInfo, ScoredResponses};
-pub use rollout::Rollout;
+pub use rollout::{LazyText, Response, ResponseInfo, Rollout};
+pub use wire::Contents;
 
 /// Indices of data rows by their axis, in the order in which the program names the data sets.
 pub type BatchRows = BTreeMap<AxisId, Vec<usize>>;
@@ -39,6 +42,8 @@ pub struct Frame {
     pub next: HashMap<StateId, Value>,
     /// Responses by rollout.
     pub rollouts: HashMap<RolloutId, Rollout>,
+    /// The calls of rewards that began while their responses were sampled, by node.
+    pub streamed_rewards: HashMap<NodeId, CallStream>,
     /// Rewards that were called early, and whose nodes have not run yet.
     pub early_rewards: EarlyRewards,
     /// Metrics and extra data of rewards, by node.
@@ -79,14 +84,13 @@ impl Frame {
         Ok(())
     }
 
-    /// The report of this frame.
-    pub fn finish(mut self, total_seconds: f64) -> Report {
-        self.metrics.extend(self.late_metrics);
+    /// The report of this frame, without its total time.
+    pub fn report(&self) -> Report {
+        let metrics = self.metrics.iter().chain(&self.late_metrics);
         Report {
             iteration: self.iteration,
-            metrics: self.metrics,
-            seconds: self.seconds,
-            total_seconds,
+            metrics: metrics.map(|(name, x)| (name.clone(), *x)).collect(),
+            seconds: self.seconds.clone(),
             sampled_tokens: self.sampled_tokens,
             answer_tokens: self.answer_tokens,
             ..Report::default()

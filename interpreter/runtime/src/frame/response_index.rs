@@ -1,10 +1,10 @@
 //! Gather and scatter of per-token and per-response tensors, for a subset of a batch's responses.
 
 use rlhf_lang::graph::ForwardOutput;
-use tch::{Kind, Tensor};
+use tch::{Device, Tensor};
 
-use crate::batch::TokenBatch;
 use crate::fault::Result;
+use crate::value::row_index;
 
 /// Indices of some responses, and of their tokens, in a larger batch.
 #[derive(Debug)]
@@ -12,57 +12,74 @@ pub struct ResponseIndex {
     tokens: Tensor,
     responses: Tensor,
     /// Tokens and responses of the larger batch.
-    all_tokens: i64,
-    all_responses: i64,
+    all_tokens: usize,
+    all_responses: usize,
+    is_ascending: bool,
 }
 
 impl ResponseIndex {
-    /// The index of some responses of `rows`.
-    pub fn of(rows: &TokenBatch, responses: impl Iterator<Item = usize>) -> Result<ResponseIndex> {
-        ResponseIndex::among(rows.responses.iter().map(Vec::len), responses)
-    }
-
-    /// The index of some responses, given the `lengths` of all.
-    pub fn among(
-        lengths: impl Iterator<Item = usize>,
-        responses: impl Iterator<Item = usize>,
-    ) -> Result<ResponseIndex> {
-        let responses: Vec<i64> = responses.map(|r| r as i64).collect();
-        let mut offsets = vec![0];
-        for length in lengths {
-            offsets.push(offsets[offsets.len() - 1] + length as i64);
+    /// The index of some responses, given the `offsets` of all and their end.
+    pub fn new(offsets: &[usize], responses: &[usize]) -> ResponseIndex {
+        let all_responses = offsets.len() - 1;
+        ResponseIndex {
+            tokens: row_index(
+                responses.iter().map(|r| offsets[*r]..offsets[r + 1]),
+                Device::Cpu,
+            ),
+            responses: row_index(responses.iter().map(|r| *r..r + 1), Device::Cpu),
+            all_tokens: offsets[all_responses],
+            all_responses,
+            is_ascending: responses.is_sorted(),
         }
-        let tokens: Vec<i64> = responses
-            .iter()
-            .flat_map(|r| offsets[*r as usize]..offsets[*r as usize + 1])
-            .collect();
-        Ok(ResponseIndex {
-            tokens: Tensor::f_from_slice(&tokens)?,
-            responses: Tensor::f_from_slice(&responses)?,
-            all_tokens: offsets[offsets.len() - 1],
-            all_responses: offsets.len() as i64 - 1,
-        })
     }
 
     /// Scatters an output of these responses into zeros of the larger batch's size.
     pub fn scatter(&self, output: ForwardOutput, tensor: &Tensor) -> Result<Tensor> {
-        let (at, count) = if per_token(output) {
-            (&self.tokens, self.all_tokens)
+        let mut shape = tensor.size();
+        shape[0] = if per_token(output) {
+            self.all_tokens
         } else {
-            (&self.responses, self.all_responses)
-        };
-        let zeros = Tensor::f_zeros([count], (Kind::Double, tensor.device()))?;
-        Ok(zeros.f_index_copy(0, at, &tensor.f_to_kind(Kind::Double)?)?)
+            self.all_responses
+        } as i64;
+        if self.is_ascending && shape == tensor.size() {
+            return Ok(tensor.shallow_clone());
+        }
+        let zeros = Tensor::f_zeros(shape, (tensor.kind(), tensor.device()))?;
+        self.write(output, &zeros, tensor)?;
+        Ok(zeros)
+    }
+
+    /// Writes an output of these responses into that of the larger batch.
+    pub fn write(&self, output: ForwardOutput, all: &Tensor, own: &Tensor) -> Result<()> {
+        let own = own.f_to_kind(all.kind())?;
+        let _ = all.shallow_clone().f_index_copy_(
+            0,
+            &self.index(output).to_device(all.device()),
+            &own,
+        )?;
+        Ok(())
+    }
+
+    /// Sets the flags of these responses' tokens.
+    pub fn mark_tokens(&self, flags: &Tensor) -> Result<()> {
+        let _ = flags.shallow_clone().f_index_fill_(0, &self.tokens, 1)?;
+        Ok(())
     }
 
     /// Gathers these responses' part of an output of the larger batch.
-    pub fn gather(&self, output: ForwardOutput, tensor: &Tensor) -> Result<Tensor> {
-        let at = if per_token(output) {
+    pub fn gather(&self, output: ForwardOutput, all: &Tensor) -> Result<Tensor> {
+        if self.is_ascending && self.index(output).size()[0] == all.size()[0] {
+            return Ok(all.shallow_clone());
+        }
+        Ok(all.f_index_select(0, &self.index(output).to_device(all.device()))?)
+    }
+
+    fn index(&self, output: ForwardOutput) -> &Tensor {
+        if per_token(output) {
             &self.tokens
         } else {
             &self.responses
-        };
-        Ok(tensor.f_index_select(0, at)?)
+        }
     }
 }
 

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, HashMap};
 
 use rlhf_lang::graph::{NodeId, RolloutId};
-use rlhf_workers::reward::{RewardLogs, Scored};
+use rlhf_workers::reward::{Answers, RewardLogs};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value as Json};
 
@@ -31,8 +31,8 @@ pub struct ScoredResponses {
     pub responses: Vec<usize>,
 }
 
-/// Results of rewards that were called concurrently with an earlier one, by node.
-pub type EarlyRewards = HashMap<NodeId, (rlhf_base::Result<Scored>, Option<ScoredResponses>)>;
+/// This rank's answers of rewards that were called concurrently with an earlier one, by node.
+pub type EarlyRewards = HashMap<NodeId, rlhf_base::Result<Answers>>;
 
 impl RewardInfo {
     /// Takes what the calls of a reward have logged.

@@ -1,66 +1,309 @@
-//! A rollout: prompts with their responses, as tokens and as text.
+//! A rollout: prompts with their responses. Every rank knows the lengths of all responses, and has the tokens of those it holds.
 
-use std::sync::Arc;
+use std::hash::{DefaultHasher, Hash, Hasher};
+use std::rc::Rc;
+use std::sync::{Arc, OnceLock};
 
-use rlhf_lang::graph::{ForwardOutput, RolloutId};
-use rlhf_text::Conversation;
+use rlhf_lang::graph::RolloutId;
+use rlhf_plan::dealing::Slot;
+use rlhf_plan::micro_batch::Lengths;
+use rlhf_text::{Conversation, Tokenizer};
 use tch::Tensor;
 
-use super::episode::Episode;
-use super::response_index::ResponseIndex;
-use crate::batch::TokenBatch;
-use crate::fault::Result;
+use super::episode::{Episode, EpisodeEnd};
+use crate::batch::{EnvTokens, TokenBatch};
+use crate::fault::{Fault, Result};
+use crate::value::pack_json;
 
 /// Prompts with their responses, sampled or taken from the data.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Rollout {
     /// The declaration in the graph.
     pub id: RolloutId,
-    /// Prompts and responses.
-    pub rows: TokenBatch,
-    /// Log-probability of each token as sampled, f32 `[tokens]`; zeros for texts of the data.
-    pub logp: Tensor,
-    /// Ended by EOS or a stop string, one a response.
-    pub finished: Vec<bool>,
-    /// Decoded responses; of an episode, its last turn.
-    pub texts: Vec<Arc<str>>,
-    /// The prompt of each response as messages.
+    /// Consecutive responses that share a prompt, at least 1.
+    pub group: usize,
+    pub infos: Vec<ResponseInfo>,
+    /// The responses that this rank has.
+    pub held: Vec<Option<Rc<Response>>>,
+    /// The prompt of each response as messages, without an environment's opening.
     pub chats: Vec<Conversation>,
-    /// One per response if an environment took part; else empty.
-    pub episodes: Vec<Episode>,
+}
+
+/// The facts about a response that every rank has.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct ResponseInfo {
+    /// Its identity within the iteration, which selections keep.
+    pub id: u64,
+    pub slot: Slot,
+    /// A hash of the prompt's tokens, and their number.
+    pub prompt_hash: u64,
+    pub prompt_tokens: usize,
+    /// Tokens of the model, and of the environment.
+    pub tokens: usize,
+    pub env_tokens: usize,
+    /// The length of its episode as [`pack_json`] gives it; 0 without an environment.
+    pub episode_words: usize,
+    /// Ended by EOS or a stop string; of an episode, by the environment.
+    pub finished: bool,
+    /// Of an episode: whether a request failed, its turns, and its reward.
+    pub has_failed: bool,
+    pub turns: usize,
+    pub reward: f64,
+}
+
+/// The contents of a response.
+#[derive(Clone, Debug, Default)]
+pub struct Response {
+    pub prompt: Arc<[u32]>,
+    pub tokens: Vec<u32>,
+    pub env_tokens: Vec<EnvTokens>,
+    /// The log-probability of each token as sampled; zeros for a text of the data.
+    pub logp: Vec<f32>,
+    pub episode: Option<Episode>,
+    /// The result of [`Response::text`], once something has read it.
+    pub text: LazyText,
+}
+
+/// A text that is decoded at most once, by whichever thread reads it first.
+pub type LazyText = Arc<OnceLock<Arc<str>>>;
+
+impl Response {
+    /// A sampled response with its tokens and their log-probabilities. An episode has its own prompt.
+    pub fn sampled(
+        prompt: Arc<[u32]>,
+        (tokens, logp): (Vec<u32>, Vec<f32>),
+        episode: Option<Episode>,
+    ) -> Response {
+        Response {
+            prompt: episode.as_ref().map_or(prompt, |own| own.prompt[..].into()),
+            env_tokens: episode
+                .as_ref()
+                .map_or(vec![], |own| own.env_tokens.clone()),
+            tokens,
+            logp,
+            episode,
+            text: LazyText::default(),
+        }
+    }
+
+    /// The decoded response; of an episode, its last turn.
+    pub fn text(&self, tokenizer: &Tokenizer) -> Arc<str> {
+        self.text
+            .get_or_init(|| tokenizer.decode(self.last_turn()).into())
+            .clone()
+    }
+
+    /// The tokens of the last turn.
+    pub fn last_turn(&self) -> &[u32] {
+        &self.tokens[self.env_tokens.last().map_or(0, |reply| reply.before)..]
+    }
+}
+
+impl ResponseInfo {
+    /// The facts of a response, without its identity and slot. An episode says itself whether it is `finished`.
+    pub fn of(response: &Response, finished: bool) -> Result<ResponseInfo> {
+        let mut hasher = DefaultHasher::new();
+        response.prompt.hash(&mut hasher);
+        let plain = ResponseInfo {
+            prompt_hash: hasher.finish(),
+            prompt_tokens: response.prompt.len(),
+            tokens: response.tokens.len(),
+            env_tokens: response
+                .env_tokens
+                .iter()
+                .map(|reply| reply.tokens.len())
+                .sum(),
+            finished,
+            ..ResponseInfo::default()
+        };
+        let Some(episode) = &response.episode else {
+            return Ok(plain);
+        };
+        Ok(ResponseInfo {
+            episode_words: pack_json(&[episode])?.numel(),
+            finished: episode.end == EpisodeEnd::Done,
+            has_failed: episode.has_failed,
+            turns: episode.rewards.len(),
+            reward: episode.reward,
+            ..plain
+        })
+    }
 }
 
 impl Rollout {
+    /// New responses, which get their identities here. They are in groups of `group` if all groups have one prompt each.
+    pub fn new(
+        id: RolloutId,
+        group: usize,
+        mut infos: Vec<ResponseInfo>,
+        (held, chats): (Vec<Option<Rc<Response>>>, Vec<Conversation>),
+    ) -> Rollout {
+        for (index, info) in (0..).zip(&mut infos) {
+            info.id = u64::from(id.0) << 32 | index;
+        }
+        Rollout {
+            id,
+            group: group.max(1),
+            infos,
+            held,
+            chats,
+        }
+    }
+
+    /// A rollout that one rank holds whole, with `logp` `[tokens]`.
+    pub fn whole(id: RolloutId, rows: &TokenBatch, logp: &Tensor) -> Result<Rollout> {
+        let (logp, offsets) = (
+            Vec::<f32>::try_from(logp.to_kind(tch::Kind::Float))?,
+            rows.offsets(),
+        );
+        let response = |r: usize| Response {
+            prompt: rows.prompts[r / rows.group].clone(),
+            tokens: rows.responses[r].clone(),
+            env_tokens: rows.env_tokens(r).to_vec(),
+            logp: logp[offsets[r]..offsets[r + 1]].to_vec(),
+            ..Response::default()
+        };
+        let held = Vec::from_iter((0..rows.responses.len()).map(|r| Some(Rc::new(response(r)))));
+        let infos = held.iter().flatten().map(|own| ResponseInfo::of(own, true));
+        let chats = vec![Conversation::user(""); held.len()];
+        Ok(Rollout::new(
+            id,
+            rows.group,
+            infos.collect::<Result<_>>()?,
+            (held, chats),
+        ))
+    }
+
+    /// Several rollouts of one declaration, one after the other. Each has groups of `group`, or of 1.
+    pub fn concat(parts: &[&Rollout]) -> Rollout {
+        let group = parts.iter().map(|part| part.group).min().unwrap_or(1);
+        let infos = parts.iter().flat_map(|part| part.infos.clone()).collect();
+        let held = parts.iter().flat_map(|part| part.held.clone()).collect();
+        let chats = parts.iter().flat_map(|part| part.chats.clone()).collect();
+        Rollout::new(parts[0].id, group, infos, (held, chats))
+    }
+
+    /// This rollout in groups of `group` if each has one prompt, and else with a prompt for every response.
+    pub fn regrouped(self, group: usize) -> Rollout {
+        let is_alike =
+            |of: &[ResponseInfo]| of.iter().all(|info| info.prompt_hash == of[0].prompt_hash);
+        let is_shared = group > 0 && self.infos.chunks(group).all(is_alike);
+        Rollout {
+            group: if is_shared { group } else { 1 },
+            ..self
+        }
+    }
+
     /// The given prompts with all their responses, in that order.
-    pub fn select(&self, prompts: &[usize]) -> Result<Rollout> {
-        let responses: Vec<usize> = self.rows.responses_of(prompts).collect();
-        self.with_rows(self.id, self.rows.select(prompts), &responses)
+    pub fn select(&self, prompts: &[usize]) -> Rollout {
+        self.with_responses(&Vec::from_iter(self.responses_of(prompts)))
     }
 
     /// Some responses of this rollout as another rollout, in groups of `group`.
-    pub fn pick(&self, id: RolloutId, responses: &[usize], group: usize) -> Result<Rollout> {
-        let rows = self.rows.select_responses(responses, group);
-        self.with_rows(id, rows, responses)
+    pub fn pick(&self, id: RolloutId, responses: &[usize], group: usize) -> Rollout {
+        Rollout {
+            id,
+            ..self.with_responses(responses).regrouped(group)
+        }
     }
 
-    fn with_rows(&self, id: RolloutId, rows: TokenBatch, responses: &[usize]) -> Result<Rollout> {
-        let index = ResponseIndex::of(&self.rows, responses.iter().copied())?;
-        Ok(Rollout {
-            id,
-            rows,
-            logp: index.gather(ForwardOutput::Logp, &self.logp)?,
-            finished: responses.iter().map(|r| self.finished[*r]).collect(),
-            texts: responses.iter().map(|r| self.texts[*r].clone()).collect(),
-            chats: responses
+    fn with_responses(&self, responses: &[usize]) -> Rollout {
+        Rollout {
+            infos: responses.iter().map(|r| self.infos[*r]).collect(),
+            held: responses.iter().map(|r| self.held[*r].clone()).collect(),
+            chats: responses.iter().map(|r| self.chats[*r].clone()).collect(),
+            ..*self
+        }
+    }
+
+    /// Indices of the responses to some prompts.
+    pub fn responses_of<'a>(&self, prompts: &'a [usize]) -> impl Iterator<Item = usize> + use<'a> {
+        let group = self.group;
+        prompts.iter().flat_map(move |p| p * group..(p + 1) * group)
+    }
+
+    /// A response that this rank holds.
+    pub fn held(&self, response: usize) -> Result<&Response> {
+        let held = self.held[response].as_deref();
+        held.ok_or_else(|| Fault::new("a response is read on a rank that does not hold it"))
+    }
+
+    /// The responses that this rank holds, with their indices.
+    pub fn own(&self) -> impl Iterator<Item = (usize, &Response)> + Clone {
+        let all = self.held.iter().enumerate();
+        all.filter_map(|(r, held)| Some((r, held.as_deref()?)))
+    }
+
+    /// The sampled log-probabilities of this rank's tokens, f32 `[tokens]`.
+    pub fn logp(&self) -> Tensor {
+        Tensor::from_slice(&Vec::from_iter(
+            self.own().flat_map(|(_, own)| own.logp.iter().copied()),
+        ))
+    }
+
+    /// The start of each response among this rank's tokens, and their number: `responses + 1` entries.
+    pub fn offsets(&self) -> Vec<usize> {
+        let mut offsets = vec![0];
+        for (r, held) in self.held.iter().enumerate() {
+            offsets.push(offsets[r] + held.as_ref().map_or(0, |own| own.tokens.len()));
+        }
+        offsets
+    }
+
+    /// Response tokens on all ranks.
+    pub fn tokens(&self) -> usize {
+        self.infos.iter().map(|info| info.tokens).sum()
+    }
+
+    /// The tokens of the longest response with its prompt.
+    pub fn longest(&self) -> usize {
+        let lengths = self
+            .infos
+            .iter()
+            .map(|info| info.prompt_tokens + info.tokens + info.env_tokens);
+        lengths.max().unwrap_or(0)
+    }
+
+    /// The largest token id that this rank has.
+    pub fn largest_token(&self) -> Option<u32> {
+        let largest = |(_, own): (usize, &Response)| {
+            let replies = own.env_tokens.iter().flat_map(|reply| &reply.tokens);
+            own.prompt
                 .iter()
-                .filter_map(|r| self.chats.get(*r))
-                .cloned()
-                .collect(),
-            episodes: responses
-                .iter()
-                .filter_map(|r| self.episodes.get(*r))
-                .cloned()
-                .collect(),
-        })
+                .chain(&own.tokens)
+                .chain(replies)
+                .max()
+                .copied()
+        };
+        self.own().filter_map(largest).max()
+    }
+
+    /// The prompt of a response that this rank holds, as messages.
+    pub fn chat(&self, response: usize) -> Conversation {
+        match self.held[response]
+            .as_ref()
+            .and_then(|own| own.episode.as_ref())
+        {
+            Some(episode) => self.chats[response].extended(&episode.opening),
+            None => self.chats[response].clone(),
+        }
+    }
+}
+
+impl Lengths for Rollout {
+    fn prompts(&self) -> usize {
+        self.infos.len() / self.group
+    }
+
+    fn group(&self) -> usize {
+        self.group
+    }
+
+    fn prompt(&self, prompt: usize) -> usize {
+        self.infos[prompt * self.group].prompt_tokens
+    }
+
+    fn response(&self, response: usize) -> usize {
+        self.infos[response].tokens + self.infos[response].env_tokens
     }
 }

@@ -137,7 +137,7 @@ impl External<'_> {
         let request = self.request;
         let (sampling, key) = (request.sampling, request.key);
         let (sampled, max_tokens) = (sequence.tokens.len(), self.left(sequence));
-        let (row, sample) = (request.rows[s / request.group], s % request.group);
+        let (row, sample) = request.key_of(s);
         let (seed, call, iteration) = (key.seed, key.call, key.iteration);
         let place = format!("{seed} {call} {iteration} {row} {sample} {sampled}");
         let ask = SampleRequest {

@@ -123,6 +123,8 @@ pub struct GenerationRequest<'a> {
     pub rows: &'a [u64],
     /// Responses per prompt.
     pub group: usize,
+    /// For each prompt, the sample number of its first response here, if other replicas sample some of its group. Empty means 0.
+    pub first_samples: &'a [usize],
     /// The sampling parameters.
     pub sampling: &'a Sampling,
     /// The call's part of the random key.
@@ -133,7 +135,26 @@ pub struct GenerationRequest<'a> {
     pub cache: CacheSize,
 }
 
+/// A response after its latest token.
+#[derive(Clone, Copy, Debug)]
+pub struct NewToken<'a> {
+    /// Its index among the responses of the request.
+    pub response: usize,
+    pub tokens: &'a [u32],
+    /// Whether that token ends the turn.
+    pub is_last: bool,
+}
+
 impl GenerationRequest<'_> {
+    /// The row and the sample number in the random key of a response.
+    fn key_of(&self, response: usize) -> (u64, usize) {
+        let (prompt, member) = (response / self.group, response % self.group);
+        (
+            self.rows[prompt],
+            self.first_samples.get(prompt).unwrap_or(&0) + member,
+        )
+    }
+
     /// Maximum responses in a step.
     fn max_running(&self) -> usize {
         self.max_rows.min(self.prompts.len() * self.group).max(1)
@@ -240,13 +261,13 @@ pub fn generate(
     stream(model, ending, request, poll, &|_| {})
 }
 
-/// [`generate`] with streaming: calls `on_token` with a response's tokens after each new one.
+/// [`generate`] with streaming: calls `on_token` after each new token.
 pub fn stream(
     model: &Model,
     ending: TokenizerInfo,
     request: &GenerationRequest,
     poll: &mut dyn FnMut(GenerationProgress) -> bool,
-    on_token: &dyn Fn(&[u32]),
+    on_token: &dyn Fn(NewToken),
 ) -> Result<Generated> {
     decode(model, ending, request, None, poll, on_token)
 }
@@ -284,7 +305,7 @@ fn decode(
     request: &GenerationRequest,
     environment: Option<&mut dyn Environment>,
     poll: &mut dyn FnMut(GenerationProgress) -> bool,
-    on_token: &dyn Fn(&[u32]),
+    on_token: &dyn Fn(NewToken),
 ) -> Result<Generated> {
     check(model, request)?;
     // The cached decoders need all layers of the stage in memory, in f32 or bf16.

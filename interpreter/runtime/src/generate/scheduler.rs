@@ -22,7 +22,7 @@ use super::environment::{EngineLoad, Environment, Observation, Turn};
 use super::pool::{Candidate, PagePool};
 use super::sampling::{DrawResult, receive_draws, send_draws};
 use super::{
-    CacheUsage, Generated, GenerationProgress, GenerationRequest, TokenizerInfo, data_row,
+    CacheUsage, Generated, GenerationProgress, GenerationRequest, NewToken, TokenizerInfo, data_row,
 };
 use crate::fault::{Fault, Result};
 use crate::model::Model;
@@ -38,7 +38,7 @@ pub(super) struct GenerationContext<'a> {
     pub ending: TokenizerInfo<'a>,
     /// Tokens that are banned before `min_tokens`: EOS and padding ids.
     pub banned_early: &'a [u32],
-    pub on_token: &'a dyn Fn(&[u32]),
+    pub on_token: &'a dyn Fn(NewToken),
 }
 
 /// The queues and sequences of a generation call.
@@ -561,10 +561,15 @@ impl<'a, 'p> Scheduler<'a, 'p> {
             sequence.tokens.push(draw.token);
             sequence.logp.push(draw.logp);
             self.progress.tokens += 1;
-            (self.call.on_token)(&sequence.tokens);
             let (ending, sampling) = (self.call.ending, self.call.request.sampling);
             sequence.finished = ending.ends_turn(sampling, &sequence.tokens, sequence.turn);
-            if sequence.finished || self.left(s) == 0 {
+            let is_last = sequence.finished || self.left(s) == 0;
+            (self.call.on_token)(NewToken {
+                response: s,
+                tokens: &self.sequences[s].tokens,
+                is_last,
+            });
+            if is_last {
                 self.end_turn(s);
                 return Ok(());
             }
@@ -681,13 +686,13 @@ impl CacheUsage {
 impl<'a> GenerationContext<'a> {
     /// The draw at a position of response `s`, whose logits are in `logits_row`.
     fn draw_request(&self, logits_row: usize, s: usize, position: usize) -> DrawRequest<'a> {
-        let GenerationRequest { rows, group, .. } = *self.request;
+        let (row, sample) = self.request.key_of(s);
         let sampling = self.request.sampling;
         let is_early = position < sampling.min_tokens && !sampling.ignore_eos;
         DrawRequest {
             logits_row,
-            row: rows[s / group],
-            sample: (s % group) as u32,
+            row,
+            sample: sample as u32,
             position: position as u32,
             banned: if is_early {
                 self.banned_early
@@ -699,12 +704,12 @@ impl<'a> GenerationContext<'a> {
     }
 
     fn explain(&self, fault: SampleError, s: usize, sequence: &ResponseState) -> Fault {
-        let GenerationRequest { rows, group, .. } = *self.request;
+        let (row, sample) = self.request.key_of(s);
         let what = match fault {
             SampleError::NotFinite { token } => format!("the logit of token {token} is not finite"),
             SampleError::NothingLeft => "no token has a probability above 0".into(),
         };
-        let (token, response, row) = (sequence.tokens.len(), s % group, data_row(rows[s / group]));
+        let (token, response, row) = (sequence.tokens.len(), sample, data_row(row));
         Fault::code(
             "R401",
             format!("{what} at token {token} of response {response} to row {row}"),

@@ -20,7 +20,7 @@ impl Rank<'_> {
         let job = self.setup.job;
         let node = job.graph.dag.node(id);
         let start = Instant::now();
-        // These two need no other rank, and serve the last report after the run's calls were cancelled.
+        // These two are too quick to be announced or timed.
         let is_local = matches!(node.kind, NodeKind::Load { .. } | NodeKind::Map { .. });
         if !is_local {
             if progress::is_given_up() {
@@ -83,11 +83,14 @@ impl Rank<'_> {
             }
             NodeKind::Generate { .. } => {
                 self.generator
-                    .generate(id, copies, self.comm.messages(), frame)
+                    .generate(id, (copies, self.comm.messages()), &self.rewards, frame)
             }
             NodeKind::Answer { .. } => rollout::answer(setup, node, frame),
             NodeKind::Select { .. } => rollout::select(setup, node, frame),
-            NodeKind::Reward { .. } => self.rewards.score(id, frame),
+            NodeKind::Reward { .. } => {
+                self.rewards
+                    .score(id, &**self.comm.group(&setup.program.callers[&id.0]), frame)
+            }
             NodeKind::Forward(forward) => {
                 let model = copies.model(id)?.view_in(copies.groups(id)?);
                 train::forward(setup, id, forward, &model, frame)

@@ -1,4 +1,4 @@
-//! The end of an iteration: the summary that the ranks exchange, and the report of rank 0.
+//! The end of an iteration: the tally that the ranks exchange, and the report of rank 0.
 //!
 //! If ranks [overlap iterations](rlhf_plan::program::RankProgram), one is closed when the calls of the next are done: a rank that
 //! samples the next waits for no training, and none gets further ahead.
@@ -7,17 +7,16 @@ use std::collections::{HashMap, VecDeque};
 use std::time::Instant;
 
 use rlhf_comm::Combine;
-use rlhf_lang::graph::Scope;
-use rlhf_plan::job::{Event, Report};
-use rlhf_plan::program::Instruction;
+use rlhf_plan::job::Event;
 use tch::Tensor;
 
 use super::Rank;
+use super::summary::Summary;
 use crate::events;
 use crate::fault::{Fault, Result, guarded};
 use crate::frame::Frame;
 use crate::ranks::Topic;
-use crate::save::Position;
+use crate::save::{Position, run_lengths};
 
 /// An iteration that this rank has begun, and that not all ranks are known to have finished.
 pub struct OpenIteration {
@@ -27,9 +26,9 @@ pub struct OpenIteration {
     pub before: Position,
     /// The start of its reported time.
     pub start: Instant,
-    /// The instructions that are left for the report alone.
-    pub rest: Vec<Instruction>,
-    /// This rank's summary, if it was sent without waiting for the others'.
+    /// Its metrics and samples, on rank 0 if its section has computed them.
+    pub summary: Option<Summary>,
+    /// This rank's tally, if it was sent without waiting for the others'.
     pub announced: Option<Tensor>,
     /// Bytes of weights that all ranks have moved, once they have said so.
     pub moved_bytes: u64,
@@ -39,24 +38,24 @@ impl Rank<'_> {
     /// Agrees with the other ranks whether it is time to save. Returns the bytes of weights that all ranks have
     /// moved since the last time.
     fn agree(&mut self) -> Result<u64> {
-        let summary = self.summary();
-        self.comm.all().all_reduce(&summary, Combine::Sum)?;
-        Ok(self.apply(&summary))
+        let tally = self.tally();
+        self.comm.all().all_reduce(&tally, Combine::Sum)?;
+        Ok(self.apply(&tally))
     }
 
-    /// Sends this rank's summary to all others, and waits for none.
+    /// Sends this rank's tally to all others, and waits for none.
     pub fn announce(&mut self) -> Result<Tensor> {
-        let summary = self.summary();
-        let parcel = vec![summary.shallow_clone()];
+        let tally = self.tally();
+        let parcel = vec![tally.shallow_clone()];
         let others = self.others();
         guarded(|| {
             let mut others = others.iter();
             others.try_for_each(|other| self.comm.messages().send(Topic::End, &parcel, *other))
         })?;
-        Ok(summary)
+        Ok(tally)
     }
 
-    /// Receives the others' summaries after [`Rank::announce`]. Returns the bytes of weights that all ranks have moved.
+    /// Receives the others' tallies after [`Rank::announce`]. Returns the bytes of weights that all ranks have moved.
     fn collect(&mut self, announced: Tensor) -> Result<u64> {
         let mut sum = announced;
         if self.comm.messages().is_fake() {
@@ -64,20 +63,20 @@ impl Rank<'_> {
         }
         for other in self.others() {
             let parcel = guarded(|| self.comm.messages().receive(Topic::End, other))?;
-            let summary = parcel.first();
-            // Not in place: this rank's summary may still be in flight.
-            sum = &sum + summary.ok_or_else(|| Fault::new("a rank that has nothing to report"))?;
+            let tally = parcel.first();
+            // Not in place: this rank's tally may still be in flight.
+            sum = &sum + tally.ok_or_else(|| Fault::new("a rank that has nothing to report"))?;
         }
         Ok(self.apply(&sum))
     }
 
-    /// The bytes of weights that this rank has moved since the last summary, and its two requests to save.
-    fn summary(&mut self) -> Tensor {
+    /// The bytes of weights that this rank has moved since the last tally, and its two requests to save.
+    fn tally(&mut self) -> Tensor {
         let [models, state] = self.saver.requests();
         Tensor::from_slice(&[self.copies.take_moved() as i64, models.into(), state.into()])
     }
 
-    /// Takes in the sum of all ranks' summaries. Returns the bytes that they moved.
+    /// Takes in the sum of all ranks' tallies. Returns the bytes that they moved.
     fn apply(&mut self, sum: &Tensor) -> u64 {
         self.saver.agreed([1, 2].map(|i| sum.int64_value(&[i]) > 0));
         sum.int64_value(&[0]) as u64
@@ -113,21 +112,28 @@ impl Rank<'_> {
             .announced
             .take()
             .map_or(Ok(ended.moved_bytes), |announced| self.collect(announced))?;
-        let mut frame = ended.frame;
-        self.run_list(&ended.rest, Scope::Step, &mut frame)?;
-        if self.setup.rank == 0 {
-            for metric in &self.setup.graph.metrics {
-                frame.report_metric(self.setup.graph, metric)?;
-            }
-            self.trainer.warn_of_zero_gradients(&frame);
-            self.saver.log_samples(&frame);
-        } else if self.setup.job.only_rank.is_none() {
-            return Ok(());
-        }
-        let mut report = Report {
-            moved_bytes,
-            ..frame.finish(ended.start.elapsed().as_secs_f64())
+        let (mut frame, is_alone) = (ended.frame, self.setup.job.only_rank.is_some());
+        let Summary {
+            mut report,
+            samples,
+            lengths,
+        } = match ended.summary {
+            Some(summary) => summary,
+            // A rank with fake peers logs its own times.
+            None if is_alone => Summary {
+                report: frame.report(),
+                samples: vec![],
+                lengths: run_lengths(self.setup, &frame),
+            },
+            None if self.setup.rank == 0 => self.receive_summary()?,
+            None => return Ok(()),
         };
+        frame.metrics.clone_from(&report.metrics);
+        self.trainer.warn_of_zero_gradients(&frame);
+        self.saver.log_samples(&samples, &lengths);
+        report.seconds.extend(frame.seconds);
+        (report.moved_bytes, report.total_seconds) =
+            (moved_bytes, ended.start.elapsed().as_secs_f64());
         if let Some(gpu_usage) = &self.gpu_usage {
             gpu_usage.read(&mut report);
         }

@@ -11,6 +11,7 @@ mod refill;
 mod schedule;
 mod shutdown;
 mod start;
+mod summary;
 mod transfer;
 
 use std::collections::VecDeque;
@@ -149,7 +150,7 @@ impl Rank<'_> {
 
     /// Opens an iteration and runs its calls.
     fn iterate(&mut self, iteration: usize, open: &mut VecDeque<OpenIteration>) -> Result<()> {
-        let Setup { job, program, .. } = self.setup;
+        let program = &self.setup.program;
         let start = Instant::now();
         if let Some(gpu_usage) = &self.gpu_usage {
             gpu_usage.begin();
@@ -163,18 +164,15 @@ impl Rank<'_> {
             frame,
             before,
             start,
-            rest: vec![],
+            summary: None,
             announced: None,
             moved_bytes: 0,
         });
         let newest = open.len() - 1;
         let own = &mut open[newest];
         let done = self.refill(&mut own.frame, &mut cursors)?;
-        let mut list = program.step.clone();
-        if program.overlaps {
-            own.rest = list.split_off(program.reports(&job.graph, &job.placement).max(done));
-        }
-        self.run_list(&list[done..], Scope::Step, &mut own.frame)?;
+        self.run_list(&program.step[done..], Scope::Step, &mut own.frame)?;
+        own.summary = self.summarize(&mut own.frame)?;
         self.schedule.advance(cursors, &mut own.frame);
         own.announced = program.overlaps.then(|| self.announce()).transpose()?;
         Ok(())
@@ -232,16 +230,16 @@ impl Rank<'_> {
             let mut frame = self.schedule.frame(iteration, rows)?;
             let scope = Scope::Eval(index as u32);
             self.run_list(&self.setup.program.evals[index], scope, &mut frame)?;
-            if self.setup.rank > 0 {
+            if self.setup.program.section(self.setup.rank).start > 0 {
                 continue;
             }
             for metric in &eval.metrics {
                 frame.report_metric(self.setup.graph, metric)?;
             }
-            let part = frame.finish(start.elapsed().as_secs_f64());
+            let part = frame.report();
             report.metrics.extend(part.metrics);
             report.seconds.extend(part.seconds);
-            report.total_seconds += part.total_seconds;
+            report.total_seconds += start.elapsed().as_secs_f64();
             report.sampled_tokens += part.sampled_tokens;
         }
         let is_reported = self.setup.evaluates_after(iteration) && self.setup.rank == 0;

@@ -1,14 +1,13 @@
 //! Dynamic sampling (`rounds:`): the beginning of the step runs for one batch after another until enough rows meet a condition.
 //!
-//! Then it runs once more for all these rows together. The results of models and rewards are concatenated, as if another rank had
-//! sent them; all else is computed anew. The rest of the step sees one large batch.
+//! Then it runs once more for all these rows together. The results of models and rewards are concatenated on the ranks that
+//! hold them; all else is computed anew. The rest of the step sees one large batch.
 
-use rlhf_lang::graph::{NodeId, Refill, Scope};
+use rlhf_lang::graph::{Refill, Scope};
 use rlhf_plan::program::Instruction;
-use tch::Tensor;
 
 use super::Rank;
-use super::transfer::{parcel, unpack};
+use super::transfer::join_rounds;
 use crate::fault::Result;
 use crate::frame::Frame;
 use crate::save::Cursors;
@@ -34,10 +33,12 @@ impl Rank<'_> {
                 Instruction::Call(id) if self.setup.job.placement.mesh(id).is_none() => {
                     self.call(id, frame)?
                 }
+                Instruction::Receive { node, from }
+                    if self.setup.program.senders(node)[0] != from => {}
                 Instruction::Call(id) | Instruction::Receive { node: id, .. } => {
-                    self.join(id, &rounds, frame)?
+                    let node = graph.dag.node(id);
+                    join_rounds(self.setup, node, &rounds, frame).map_err(|f| f.at(node.span))?
                 }
-
                 _ => {}
             }
         }
@@ -75,17 +76,5 @@ impl Rank<'_> {
             let wanted = |axis| axis == refill.rows;
             rows.extend(self.schedule.step_rows(first.iteration, cursors, wanted)?);
         }
-    }
-
-    fn join(&self, id: NodeId, rounds: &[Frame], frame: &mut Frame) -> Result<()> {
-        let node = self.setup.graph.dag.node(id);
-        let parcels = rounds.iter().map(|round| parcel(self.setup, node, round));
-        let parcels = parcels.collect::<Result<Vec<_>>>()?;
-        let joined = |i: usize| {
-            let parts: Vec<_> = parcels.iter().map(|parcel| &parcel[i]).collect();
-            Ok(Tensor::f_cat(&parts, 0)?)
-        };
-        let parcel = (0..parcels[0].len()).map(joined).collect::<Result<_>>()?;
-        unpack(self.setup, node, parcel, frame).map_err(|f| f.at(node.span))
     }
 }

@@ -1,7 +1,9 @@
 //! The data schedule and the carried state: the rows and the values of `state`s that each iteration begins with.
 
 use std::collections::{BTreeSet, HashMap};
+use std::sync::Arc;
 
+use rlhf_comm::Group;
 use rlhf_data::Table;
 use rlhf_lang::graph::{
     AxisId, Const, DataId, ExprRef, Graph, Node, NodeKind, RowOrder, Scope, State, StateId,
@@ -24,16 +26,22 @@ const BLOCK: usize = 1024;
 pub struct Schedule<'a> {
     setup: &'a Setup<'a>,
     position: Position,
+    /// The ranks that hold the values of a frame with this one.
+    section: Arc<dyn Group>,
 }
 
 impl<'a> Schedule<'a> {
     /// The position before the first iteration. D314 unless each data set of the step fills a batch.
-    pub fn new(setup: &'a Setup) -> Result<Self> {
+    pub fn new(setup: &'a Setup, section: Arc<dyn Group>) -> Result<Self> {
         let position = Position {
             cursors: Cursors::new(),
             states: first_states(setup.graph, &setup.tables),
         };
-        let schedule = Schedule { setup, position };
+        let schedule = Schedule {
+            setup,
+            position,
+            section,
+        };
         for (data, axis, _) in setup.graph.loads(Scope::Step) {
             schedule.batch_at(data, axis, 0)?;
         }
@@ -58,7 +66,7 @@ impl<'a> Schedule<'a> {
     /// A frame over some rows, with nothing computed yet.
     pub fn frame(&self, iteration: usize, rows: BatchRows) -> Result<Frame> {
         let mut env = Env {
-            shapes: Shapes::fixed(self.setup.graph),
+            shapes: Shapes::fixed(self.setup.graph).among(Some(self.section.clone())),
             iteration: iteration.max(1) as f64,
             iterations: self.setup.scheduled as f64,
             states: self.states_at(&rows)?,

@@ -10,10 +10,9 @@ use tch::Device;
 
 use super::Rank;
 use super::iteration_end::OpenIteration;
-use super::transfer::parcel;
 use crate::fault::{Fault, Result, guarded};
-use crate::ranks::Parcel;
-use crate::save::{RankStatus, TrainingState, Verdict};
+use crate::rollout;
+use crate::save::{RankStatus, StoredPart, TrainingState, Verdict};
 use crate::stop::{IS_ORPHANED, StopTime};
 
 impl Rank<'_> {
@@ -115,23 +114,32 @@ impl Rank<'_> {
             earliest: known.max(changes.latest_iteration()),
             changes: held.map(|(id, _)| (id.0, changes.count(id))).collect(),
             rollouts,
+            section: self.setup.program.section(self.setup.rank).clone(),
             failure: failure.map(|f| (f.diagnostic.code.clone(), f.diagnostic.message.clone())),
             is_asked: stop.is_asked(),
             is_early,
         }
     }
 
-    /// The parcel of a call with `stale` in an iteration, if this rank has its rollout.
+    /// This rank's parts of the rollout of a call with `stale` in an iteration, if it has that rollout.
     fn stale_rollout(
         &self,
         iteration: usize,
         node: u32,
         open: &VecDeque<OpenIteration>,
-    ) -> Option<Parcel> {
-        let call = self.setup.graph.dag.node(NodeId(node));
-        let found = open.iter().find(|open| open.frame.iteration == iteration);
-        let sampled = found.and_then(|open| parcel(self.setup, call, &open.frame).ok());
-        sampled.or_else(|| self.generator.restored(iteration, NodeId(node)))
+    ) -> Option<Vec<StoredPart>> {
+        if let Some(whole) = self.generator.restored(iteration, NodeId(node)) {
+            let is_first = self.setup.program.section(self.setup.rank).start == self.setup.rank;
+            let vectors = whole.iter().enumerate().filter(|_| is_first);
+            return Some(
+                vectors
+                    .map(|(index, all)| (index, 0, all.shallow_clone()))
+                    .collect(),
+            );
+        }
+        let id = self.setup.graph.dag.node(NodeId(node)).kind.rollout()?;
+        let open = open.iter().find(|open| open.frame.iteration == iteration)?;
+        rollout::stored_parts(open.frame.rollouts.get(&id)?).ok()
     }
 
     /// Writes the last save. The outer error is one of the connection, the inner one of the disk.
@@ -150,9 +158,15 @@ impl Rank<'_> {
         {
             self.setup.warn(fault);
         }
-        let own = |(node, rank): (&u32, &usize)| {
-            let parcel = self.stale_rollout(iteration + 1, *node, open);
-            (*node, parcel.filter(|_| *rank == self.setup.rank))
+        let section = self.setup.program.section(self.setup.rank);
+        let own = |(node, first): (&u32, &usize)| {
+            let parts = self.stale_rollout(iteration + 1, *node, open);
+            (
+                *node,
+                parts
+                    .filter(|_| *first == section.start)
+                    .unwrap_or_default(),
+            )
         };
         let training = TrainingState {
             copies: &self.copies,

@@ -18,7 +18,7 @@ use crate::fault::{Fault, Result};
 use crate::ranks::agreement::{self, MemorySizes};
 use crate::ranks::rendezvous::{Machines, Meeting};
 use crate::ranks::{Communicator, Restore, WeightCopies};
-use crate::rollout::{self, Environments, Generator, RolloutCall, StartingRewards};
+use crate::rollout::{self, Environments, Generator, Rewards, RolloutCall, StartingRewards};
 use crate::save::{ResumeState, RunLogs, Saver, Writers};
 use crate::setup::Setup;
 use crate::train::Trainer;
@@ -56,7 +56,7 @@ impl<'a> Rank<'a> {
         let program = RankProgram::new(&job.graph, &placement, world.rank());
         device::set_threads(job.threads)?;
 
-        let rewards = StartingRewards::new(job, &program);
+        let rewards = StartingRewards::new(job, world.rank());
         let setup = &*slot.insert(Setup::load(job, program, world.size(), device)?);
         let environments = Environments::start(job, setup.rank)?;
         let reports = setup.rank == job.only_rank.unwrap_or(0);
@@ -67,11 +67,12 @@ impl<'a> Rank<'a> {
             _ => None,
         };
         let mut copies = WeightCopies::connect(setup, &*world, machines)?;
-        let mut comm = Communicator::connect(world, device)?;
+        let mut comm = Communicator::connect(world, &setup.program, device)?;
         let mut sizes = MemorySizes::agree(job, comm.all())?;
         let planned_pass_tokens = sizes.pass_tokens;
         leave_room_for_fallbacks(setup, &mut sizes);
-        let mut schedule = Schedule::new(setup)?;
+        let mut schedule =
+            Schedule::new(setup, comm.group(setup.program.section(setup.rank)).clone())?;
         check_lengths(setup, &schedule)?;
         setup.check_vocabularies()?;
         warn_of_soft_caps(setup);
@@ -93,7 +94,7 @@ impl<'a> Rank<'a> {
         }
         saver.plan_exports(&copies)?;
         Ok(Rank {
-            rewards: rewards.join(setup)?,
+            rewards: Rewards::new(setup, rewards.join(job, comm.all())?),
             setup,
             watchdog,
             schedule,
@@ -164,8 +165,9 @@ fn check_lengths(setup: &Setup, schedule: &Schedule) -> Result<()> {
         if declared.over.is_some() || !graph.expr(call.prompt).ty.axes.contains(&declared.rows) {
             continue;
         }
-        let (_, prompts) = call.tokenize(&frame).map_err(|f| f.at(node.span))?;
-        call.check_lengths(&prompts, &frame)?;
+        let asked = call.prompts(&frame).map_err(|f| f.at(node.span))?;
+        call.tokenize(&asked, 0..asked.len(), &frame)
+            .map_err(|f| f.at(node.span))?;
     }
     Ok(())
 }

@@ -1,52 +1,131 @@
-//! The instructions that move data: results of calls to ranks that did not take part, and weights between copies.
+//! The instructions that move data: results of calls to sections that did not take part, and weights between copies.
 
 use std::time::Instant;
 
 use rlhf_kernels::cuda::nvtx;
-use rlhf_lang::graph::{Elem, ModelId, Node, NodeId, NodeKind, Scope};
+use rlhf_lang::graph::{
+    Elem, Forward, ForwardOutput, ModelId, Node, NodeId, NodeKind, Scope, ValueId,
+};
+use rlhf_plan::dealing::Slot;
 use rlhf_plan::program::CopyId;
 use tch::{Kind, Tensor};
 
 use super::Rank;
-use crate::expr::{Distributions, HiddenStates, addresses};
+use crate::expr::{Distributions, addresses};
 use crate::fault::{Fault, Result, guarded};
-use crate::frame::Frame;
+use crate::frame::{Frame, per_token};
 use crate::ranks::{Parcel, Topic, pack_json, unpack_json};
 use crate::rollout;
 use crate::setup::Setup;
 use crate::train::{distribution, metrics};
-use crate::value::{Data, Value, numel, storage};
+use crate::value::{Data, Ragged, Value, row_index, storage};
 
 impl Rank<'_> {
-    /// Sends the results of a node that this rank has.
+    /// Sends the results of a node to a rank of another section. Of responses and per-token values it gets those that it holds.
     pub fn send(&mut self, id: NodeId, to: usize, frame: &Frame) -> Result<()> {
-        let node = self.setup.graph.dag.node(id);
-        let mut parcel = parcel(self.setup, node, frame).map_err(|f| f.at(node.span))?;
-        if let Some(info) = frame.reward_info.get(&id) {
-            parcel.push(pack_json(&[info])?);
-        }
-        let seconds = frame.seconds.get(&node.name).copied().unwrap_or_default();
-        parcel.push(Tensor::from_slice(&[seconds]));
-        guarded(|| self.comm.messages().send(Topic::Results(id), &parcel, to))
-            .map_err(|f| f.at(node.span))
+        let (setup, node) = (self.setup, self.setup.graph.dag.node(id));
+        let (own, other) = (setup.program.section(setup.rank), setup.program.section(to));
+        let is_sent = |slot: Slot| {
+            own.start + slot.holder(own.len()) == setup.rank
+                && other.start + slot.holder(other.len()) == to
+        };
+        let is_first = own.start
+            + Slot::overlapping(to - other.start, other.len(), own.len()).start
+            == setup.rank;
+        guarded(|| {
+            let mut parcel = match &node.kind {
+                NodeKind::Generate { rollout, .. } => {
+                    let rollout = frame.rollout(setup.graph, *rollout)?;
+                    let sent = (0..rollout.infos.len()).filter(|r| is_sent(rollout.infos[*r].slot));
+                    rollout::to_parcel(rollout, &sent.collect::<Vec<_>>())?
+                }
+                NodeKind::Forward(forward) => {
+                    let mut parcel = vec![];
+                    for (output, id) in &forward.outputs {
+                        let mut all = flat(*id, frame)?;
+                        if per_token(*output) {
+                            let tokens = token_axis(setup, *id, frame)?;
+                            let sent = slots(tokens).filter(|(_, slot)| is_sent(*slot));
+                            let sent = sent.map(|(r, _)| tokens.offsets[r]..tokens.offsets[r + 1]);
+                            all = all.f_index_select(0, &row_index(sent, all.device()))?;
+                        }
+                        parcel.push(all.f_view(-1)?);
+                    }
+                    let head =
+                        distribution(forward).and_then(|id| frame.env.distributions.get(&id));
+                    parcel.extend(head.filter(|_| is_first).map(|of| of.head.reshape(-1)));
+                    parcel
+                }
+                NodeKind::Reward { value, .. } => {
+                    let info = frame.reward_info.get(&id).ok_or_else(absent)?;
+                    vec![flat(*value, frame)?, pack_json(&[info])?]
+                }
+                NodeKind::Train(train) => vec![Tensor::f_from_slice(&metrics::recorded(
+                    setup.graph,
+                    train,
+                    frame,
+                ))?],
+                _ => return Err(never_sent(node)),
+            };
+            let seconds = frame.seconds.get(&node.name).copied().unwrap_or_default();
+            parcel.push(Tensor::from_slice(&[seconds]));
+            self.comm.messages().send(Topic::Results(id), &parcel, to)
+        })
+        .map_err(|f| f.at(node.span))
     }
 
-    /// Waits for the results of a node that ran elsewhere.
+    /// Waits for the results of a node that ran in another section. The instruction of its first sender receives from all.
     pub fn receive(&mut self, id: NodeId, from: usize, frame: &mut Frame) -> Result<()> {
-        let node = self.setup.graph.dag.node(id);
+        let (setup, node) = (self.setup, self.setup.graph.dag.node(id));
+        let senders = setup.program.senders(id);
+        if senders[0] != from {
+            return Ok(());
+        }
         self.begin_instruction(&node.name, frame.iteration);
+        let (own, other) = (
+            setup.program.section(setup.rank),
+            setup.program.section(from),
+        );
+        let sender = |slot: Slot| {
+            let is_own = own.start + slot.holder(own.len()) == setup.rank;
+            is_own.then(|| other.start + slot.holder(other.len()) - from)
+        };
         guarded(|| {
-            let mut parcel = self.comm.messages().receive(Topic::Results(id), from)?;
-            let seconds = parcel.pop().ok_or_else(absent)?;
-            frame
-                .seconds
-                .insert(node.name.clone(), seconds.double_value(&[0]));
-            if let (NodeKind::Reward { .. }, 2..) = (&node.kind, parcel.len()) {
-                let mut info = unpack_json(&parcel.pop().ok_or_else(absent)?)?;
-                frame.record_reward_info(id, info.pop().ok_or_else(absent)?);
+            let mut parcels = self
+                .comm
+                .messages()
+                .receive_all(Topic::Results(id), &senders)?;
+            for parcel in &mut parcels {
+                let seconds = parcel.pop().ok_or_else(absent)?;
+                frame
+                    .seconds
+                    .insert(node.name.clone(), seconds.double_value(&[0]));
             }
-            unpack(self.setup, node, parcel, frame)?;
-            tch::no_grad(|| frame.env.settle(self.setup.graph))
+            match (&node.kind, &parcels[0][..]) {
+                (NodeKind::Generate { .. }, _) => {
+                    rollout::from_parcels((setup, node), &parcels, sender, frame)?
+                }
+                (NodeKind::Forward(forward), first) => {
+                    let outputs = (0..forward.outputs.len())
+                        .map(|at| joined_output((setup, forward, at), &parcels, sender, frame));
+                    bind_outputs(
+                        setup,
+                        forward,
+                        outputs.collect::<Result<_>>()?,
+                        first.last(),
+                        frame,
+                    )?;
+                }
+                (NodeKind::Reward { value, .. }, [scores, info]) => {
+                    frame.record_reward_info(id, unpack_json(info)?.pop().ok_or_else(absent)?);
+                    bind(setup, *value, scores, frame)?;
+                }
+                (NodeKind::Train(train), [numbers]) => {
+                    metrics::record(setup.graph, train, &Vec::try_from(numbers)?, frame)
+                }
+                _ => return Err(never_sent(node)),
+            }
+            tch::no_grad(|| frame.env.settle(setup.graph))
         })
         .map_err(|f| f.at(node.span))
     }
@@ -84,93 +163,132 @@ impl Rank<'_> {
     }
 }
 
-/// The results of a node, for a rank that did not run it.
-pub fn parcel(setup: &Setup, node: &Node, frame: &Frame) -> Result<Parcel> {
-    let number = |id| {
-        if let Some(of) = frame.env.distributions.get(id) {
-            return Ok(of.states.for_other_ranks().reshape(-1));
-        }
-        let value: &Value = frame.env.values.get(id).ok_or_else(absent)?;
-        match &value.data {
-            Data::Num(numbers) => Ok(numbers.detach().contiguous().view(-1)),
-            Data::Bool(flags) => Ok(flags.to_kind(Kind::Int64).contiguous().view(-1)),
-            Data::Text(texts) => pack_json(&texts.iter().map(Option::as_deref).collect::<Vec<_>>()),
-            _ => Err(Fault::new("a result of this type is not sent")),
-        }
+/// Binds the results that a node had in several rounds as those of one batch. Every response stays with its holder.
+pub fn join_rounds(setup: &Setup, node: &Node, rounds: &[Frame], frame: &mut Frame) -> Result<()> {
+    let joined = |id: ValueId| {
+        let parts = rounds.iter().map(|round| flat(id, round));
+        Ok::<_, Fault>(Tensor::f_cat(&parts.collect::<Result<Vec<_>>>()?, 0)?)
     };
     match &node.kind {
-        NodeKind::Generate { rollout, .. } => {
-            rollout::to_parcel(frame.rollout(setup.graph, *rollout)?)
-        }
+        NodeKind::Generate { .. } => rollout::join_rounds(setup, node, rounds, frame),
         NodeKind::Forward(forward) => {
-            let head = distribution(forward).and_then(|id| frame.env.distributions.get(&id));
-            // Later rounds have the head of the first.
-            let head = head.map(|of| match frame.round {
-                0 => Ok(of.head.reshape(-1)),
-                _ => Ok(of.head.narrow(0, 0, 0).flatten(0, 1)),
-            });
-            let outputs = forward.outputs.iter().map(|(_, id)| number(id));
-            outputs.chain(head).collect()
+            let head = distribution(forward).and_then(|id| rounds[0].env.distributions.get(&id));
+            let outputs = forward.outputs.iter().map(|(_, id)| joined(*id));
+            bind_outputs(
+                setup,
+                forward,
+                outputs.collect::<Result<_>>()?,
+                head.map(|of| &of.head),
+                frame,
+            )
         }
-        NodeKind::Reward { value, .. } => Ok(vec![number(value)?]),
-        NodeKind::Train(train) => {
-            let numbers = metrics::recorded(setup.graph, train, frame);
-            Ok(vec![Tensor::f_from_slice(&numbers)?])
-        }
+        NodeKind::Reward { value, .. } => bind(setup, *value, &joined(*value)?, frame),
         _ => Err(never_sent(node)),
     }
 }
 
-/// Binds the results of a node from its [`parcel`].
-pub fn unpack(setup: &Setup, node: &Node, parcel: Parcel, frame: &mut Frame) -> Result<()> {
-    let graph = setup.graph;
-    let value = |id, flat: &Tensor, frame: &Frame| {
-        let axes = graph.value(id).ty.axes.clone();
-        if graph.value(id).ty.elem == Elem::Text {
-            let texts = unpack_json::<String>(flat)?.into_iter();
-            let texts = texts.map(|text| Some(text.into())).collect();
-            return Ok(Value::from_text(axes, texts));
-        }
-        let sizes = storage(&axes, &frame.env.shapes)?;
-        let shaped = flat.f_reshape(sizes)?;
-        Ok::<_, Fault>(match flat.kind() {
-            Kind::Int64 => Value::bool(axes, &shaped.to_kind(Kind::Bool)),
-            _ => Value::num(axes, &shaped),
-        })
-    };
-    match &node.kind {
-        NodeKind::Generate { .. } => rollout::from_parcel(setup, node, &parcel, frame),
-        NodeKind::Forward(forward) => {
-            for ((_, id), numbers) in forward.outputs.iter().zip(&parcel) {
-                if distribution(forward) == Some(*id) {
-                    let head = parcel.last().ok_or_else(absent)?;
-                    let config = setup.config(forward.model);
-                    let shape = [numbers.numel() / config.hidden, config.hidden].map(|n| n as i64);
-                    let states = HiddenStates::whole(numbers.f_view(shape)?);
-                    let of = Distributions::new(states, head, config, forward);
-                    let tokens = numel(&graph.value(*id).ty.axes, &frame.env.shapes)?;
-                    frame
-                        .env
-                        .insert_distributions(graph, *id, of, &addresses(tokens, 0, 1));
-                    continue;
-                }
-                let value = value(*id, numbers, frame)?;
-                frame.env.values.insert(*id, value);
-            }
-            Ok(())
-        }
-        NodeKind::Reward { value: id, .. } => {
-            let value = value(*id, parcel.first().ok_or_else(absent)?, frame)?;
-            frame.env.values.insert(*id, value);
-            Ok(())
-        }
-        NodeKind::Train(train) => {
-            let numbers = Vec::<f64>::try_from(parcel.first().ok_or_else(absent)?)?;
-            metrics::record(graph, train, &numbers, frame);
-            Ok(())
-        }
-        _ => Err(never_sent(node)),
+/// This rank's elements of a result, as a vector; of distributions, the hidden states.
+fn flat(id: ValueId, frame: &Frame) -> Result<Tensor> {
+    if let Some(of) = frame.env.distributions.get(&id) {
+        return Ok(of.states.shallow_clone());
     }
+    match &frame.env.values.get(&id).ok_or_else(absent)?.data {
+        Data::Num(numbers) => Ok(numbers.detach().contiguous().view(-1)),
+        Data::Bool(flags) => Ok(flags.to_kind(Kind::Int64).contiguous().view(-1)),
+        Data::Text(texts) => pack_json(&texts.iter().map(Option::as_deref).collect::<Vec<_>>()),
+        _ => Err(Fault::new("a result of this type is not sent")),
+    }
+}
+
+/// Binds a result from the form of [`flat`].
+fn bind(setup: &Setup, id: ValueId, flat: &Tensor, frame: &mut Frame) -> Result<()> {
+    let ty = &setup.graph.value(id).ty;
+    let axes = ty.axes.clone();
+    let value = if ty.elem == Elem::Text {
+        let texts = unpack_json::<String>(flat)?.into_iter();
+        Value::from_text(axes, texts.map(|text| Some(text.into())).collect())
+    } else {
+        let shaped = flat.f_reshape(storage(&axes, &frame.env.shapes)?)?;
+        match flat.kind() {
+            Kind::Int64 => Value::bool(axes, &shaped),
+            _ => Value::num(axes, &shaped),
+        }
+    };
+    frame.env.values.insert(id, value);
+    Ok(())
+}
+
+/// Binds the outputs of a forward call. `head` is its LM head, if it has distributions.
+fn bind_outputs(
+    setup: &Setup,
+    forward: &Forward,
+    outputs: Vec<Tensor>,
+    head: Option<&Tensor>,
+    frame: &mut Frame,
+) -> Result<()> {
+    for ((output, id), own) in forward.outputs.iter().zip(outputs) {
+        if *output != ForwardOutput::Distribution {
+            bind(setup, *id, &own, frame)?;
+            continue;
+        }
+        let addresses = addresses(own.size()[0] as usize);
+        let of = Distributions::new(
+            own,
+            head.ok_or_else(absent)?,
+            setup.config(forward.model),
+            forward,
+        );
+        frame
+            .env
+            .insert_distributions(setup.graph, *id, of, &addresses);
+    }
+    Ok(())
+}
+
+/// Output `at` of a forward call from the parcels of its senders, which have their responses in order.
+fn joined_output(
+    (setup, forward, at): (&Setup, &Forward, usize),
+    parcels: &[Parcel],
+    sender: impl Fn(Slot) -> Option<usize>,
+    frame: &Frame,
+) -> Result<Tensor> {
+    let (output, id) = forward.outputs[at];
+    if !per_token(output) {
+        return Ok(parcels[0][at].shallow_clone());
+    }
+    let mut all = Tensor::f_cat(&Vec::from_iter(parcels.iter().map(|parcel| &parcel[at])), 0)?;
+    if output == ForwardOutput::Distribution {
+        let hidden = setup.config(forward.model).hidden as i64;
+        all = all.f_view([all.size()[0] / hidden, hidden])?;
+    }
+    let tokens = token_axis(setup, id, frame)?;
+    let mut arrived =
+        Vec::from_iter(slots(tokens).filter_map(|(r, slot)| Some((sender(slot)?, r))));
+    arrived.sort_unstable();
+    let places = arrived
+        .into_iter()
+        .map(|(_, r)| tokens.offsets[r]..tokens.offsets[r + 1]);
+    Ok(all
+        .f_empty_like()?
+        .f_index_copy_(0, &row_index(places, all.device()), &all)?)
+}
+
+/// The token axis of a per-token value.
+fn token_axis<'f>(setup: &Setup, id: ValueId, frame: &'f Frame) -> Result<&'f Ragged> {
+    let axis = setup.graph.value(id).ty.axes.last();
+    Ok(axis
+        .and_then(|axis| frame.env.shapes.ragged(*axis))
+        .ok_or_else(absent)?)
+}
+
+/// The rows of a token axis with their slots.
+fn slots(tokens: &Ragged) -> impl Iterator<Item = (usize, Slot)> {
+    tokens
+        .responses
+        .iter()
+        .flatten()
+        .map(|response| response.slot)
+        .enumerate()
 }
 
 fn absent() -> Fault {

@@ -15,9 +15,10 @@ use tch::{Device, Kind, Tensor};
 
 use crate::counts::{self, Payload};
 use crate::fault::{Fault, Result, guarded, unwind_if_lost};
+use crate::value::{pack_json, unpack_json};
 
 /// Tensors of one parcel at most.
-const MAX_TENSORS: usize = 5;
+const MAX_TENSORS: usize = 6;
 
 /// Bytes of the header before every parcel.
 #[cfg(test)]
@@ -32,6 +33,8 @@ pub enum Topic {
     Weights(CopyId),
     /// A rank's announcement that it has finished an iteration.
     End,
+    /// The metrics and samples of an iteration, for rank 0.
+    Summary,
     /// The last parcel of a rank that leaves its loop early.
     Leaving,
     /// Any parcel of a save, which has a group of its own.
@@ -40,6 +43,7 @@ pub enum Topic {
 
 const LEAVING: i64 = i64::MIN + 1;
 const CHECKPOINT: i64 = i64::MIN + 2;
+const SUMMARY: i64 = i64::MIN + 3;
 
 impl Topic {
     fn number(self) -> i64 {
@@ -47,6 +51,7 @@ impl Topic {
             Topic::Results(node) => i64::from(node.0),
             Topic::Weights(copy) => -1 - i64::from(copy.0),
             Topic::End => i64::MIN,
+            Topic::Summary => SUMMARY,
             Topic::Leaving => LEAVING,
             Topic::Checkpoint => CHECKPOINT,
         }
@@ -56,6 +61,7 @@ impl Topic {
         match number {
             0.. => Topic::Results(NodeId(number as u32)),
             i64::MIN => Topic::End,
+            SUMMARY => Topic::Summary,
             LEAVING => Topic::Leaving,
             CHECKPOINT => Topic::Checkpoint,
             _ => Topic::Weights(CopyId((-1 - number) as u32)),
@@ -196,47 +202,39 @@ impl Messages {
 }
 
 /// The dtypes that can be sent.
-const KINDS: [Kind; 4] = [Kind::Int64, Kind::Float, Kind::Double, Kind::BFloat16];
-
-/// Serializes values as JSON, eight bytes to an i64. Such tensors can be concatenated.
-pub fn pack_json<T: Serialize>(values: &[T]) -> Result<Tensor> {
-    let mut bytes = vec![];
-    for value in values {
-        serde_json::to_writer(&mut bytes, value).map_err(|e| Fault::new(e.to_string()))?;
-    }
-    bytes.resize(bytes.len().next_multiple_of(8), b' ');
-    let words = bytes.as_chunks().0.iter().copied().map(i64::from_le_bytes);
-    Ok(Tensor::f_from_slice(&words.collect::<Vec<_>>())?)
-}
-
-/// Reads the output of [`pack_json`].
-pub fn unpack_json<T: DeserializeOwned>(words: &Tensor) -> Result<Vec<T>> {
-    let bytes: Vec<u8> = Vec::<i64>::try_from(words)?
-        .into_iter()
-        .flat_map(i64::to_le_bytes)
-        .collect();
-    let values = serde_json::Deserializer::from_slice(&bytes).into_iter();
-    values
-        .map(|value| value.map_err(|e| Fault::new(e.to_string())))
-        .collect()
-}
+const KINDS: [Kind; 5] = [
+    Kind::Int64,
+    Kind::Float,
+    Kind::Double,
+    Kind::BFloat16,
+    Kind::Int,
+];
 
 /// Broadcasts values from the first member of a group.
 pub fn broadcast_json<T: Serialize + DeserializeOwned>(
     group: &dyn Group,
     own: Vec<T>,
 ) -> Result<Vec<T>> {
+    broadcast_json_from(group, own, 0)
+}
+
+/// Broadcasts values from one member of a group.
+pub fn broadcast_json_from<T: Serialize + DeserializeOwned>(
+    group: &dyn Group,
+    own: Vec<T>,
+    from: usize,
+) -> Result<Vec<T>> {
     if group.members().len() == 1 {
         return Ok(own);
     }
     let mut words = pack_json(&own)?;
     let length = Tensor::from_slice(&[words.numel() as i64]);
-    group.broadcast(&length, 0)?;
-    if group.place() > 0 {
+    group.broadcast(&length, from)?;
+    if group.place() != from {
         words = Tensor::empty([length.int64_value(&[0])], (Kind::Int64, Device::Cpu));
     }
     if words.numel() > 0 {
-        group.broadcast(&words, 0)?;
+        group.broadcast(&words, from)?;
     }
     unpack_json(&words)
 }

@@ -1,69 +1,84 @@
 //! `answer`: responses from the data. Texts get the end token, and messages continue a chat.
 
-use std::sync::Arc;
+use std::rc::Rc;
+use std::sync::{Arc, OnceLock};
 
+use rlhf_comm::Combine;
 use rlhf_lang::graph::{ExprRef, Member, Node, NodeKind};
+use rlhf_plan::dealing::Slot;
 use rlhf_text::{EncodedExample, TextOrChatRef};
-use tch::{Device, Kind, Tensor};
+use tch::Tensor;
 
 use super::members::bind_rollout;
 use super::prompts::{Prompt, RolloutCall, in_row, row_number};
-use crate::batch::TokenBatch;
 use crate::fault::{Fault, Result};
-use crate::frame::{Frame, Rollout};
+use crate::frame::{Frame, Response, ResponseInfo, Rollout};
 use crate::setup::Setup;
-use crate::value::{Data, Value};
+use crate::value::{Data, Value, gather_json};
 
 /// Binds texts of the data, or messages as the template renders them, as a rollout. Responses beyond the limit are truncated
-/// with a warning.
+/// with a warning. Each rank of the section tokenizes the rows that it holds.
 pub fn answer(setup: &Setup, node: &Node, frame: &mut Frame) -> Result<()> {
     let NodeKind::Answer { text, members, .. } = &node.kind else {
         return Err(Fault::new("a call that answers nothing"));
     };
     let call = RolloutCall::of(setup, node)?;
     let (max, asked) = (call.max_tokens, call.prompts(frame)?);
-    let mut answers = tokenize(call, &asked, *text, frame)?;
-    for remark in answers.iter_mut().flat_map(|a| a.warnings.drain(..)) {
+    let shapes = &frame.env.shapes;
+    let (place, ranks) = shapes.place();
+    let slots = Vec::from_iter((0..asked.len()).map(|r| Slot::new((r, asked.len()), (0, 1))));
+    let own = Vec::from_iter((0..asked.len()).filter(|r| slots[*r].holder(ranks) == place));
+    let mut answers = tokenize(call, (&asked, &own), *text, frame)?;
+    let mut remarks = Vec::from_iter(answers.iter_mut().flat_map(|a| a.warnings.drain(..)));
+    if let Some(section) = shapes.ranks() {
+        remarks = gather_json(section, remarks, 0)?;
+    }
+    for remark in remarks {
         setup.warn_once(Fault::from(Box::new(remark)).at(node.span));
     }
-    let take = |answer: &mut EncodedExample| Arc::from(std::mem::take(&mut answer.prompt));
-    let prompts: Vec<Arc<[u32]>> = answers.iter_mut().map(take).collect();
-    call.check_lengths(&prompts, frame)?;
-    let finished: Vec<bool> = answers.iter().map(|r| r.response.len() <= max).collect();
-    let truncated = finished.iter().filter(|whole| !**whole).count();
+    let lengths = own
+        .iter()
+        .zip(&answers)
+        .map(|(r, answer)| (*r, answer.prompt.len()));
+    call.check_lengths(&lengths.collect::<Vec<_>>(), frame)?;
+
+    let longest = answers.iter().map(|r| r.response.len()).max().unwrap_or(0);
+    let (mut held, mut infos, mut assistant) = (vec![None; asked.len()], vec![], vec![]);
+    for (r, mut answer) in own.into_iter().zip(answers) {
+        let finished = answer.response.len() <= max;
+        answer.response.truncate(max);
+        assistant.extend(answer.assistant.into_iter().take(max));
+        let response = Response {
+            prompt: answer.prompt.into(),
+            logp: vec![0.0; answer.response.len()],
+            tokens: answer.response,
+            text: Arc::new(OnceLock::from(Arc::from(answer.text))),
+            ..Response::default()
+        };
+        infos.push(ResponseInfo::of(&response, finished)?);
+        held[r] = Some(Rc::new(response));
+    }
+    let infos = ResponseInfo::all_gather((shapes.group(), ranks), &slots, infos)?;
+    let truncated = infos.iter().filter(|info| !info.finished).count();
     if truncated > 0 {
-        let longest = answers.iter().map(|r| r.response.len()).max().unwrap_or(0);
+        let longest = shapes
+            .all_reduce(&Tensor::from(longest as i64), Combine::Max)
+            .int64_value(&[]);
         let message = format!(
             "{truncated} of {} texts are longer than {max} tokens and were truncated",
-            answers.len()
+            infos.len()
         );
         setup.warn_once(Fault::code("D303", message).at(node.span).help(format!(
             "the longest has {longest} with its end token; a truncated text teaches the model not to stop"
         )));
     }
-    for answer in &mut answers {
-        answer.response.truncate(max);
-        answer.assistant.truncate(max);
-    }
-    let assistant: Vec<bool> = answers.iter().flat_map(|r| r.assistant.clone()).collect();
-    let texts = answers.iter().map(|r| r.text.as_str().into()).collect();
-    let rows = TokenBatch {
-        prompts,
-        group: 1,
-        responses: answers.into_iter().map(|r| r.response).collect(),
-        env_tokens: vec![],
-    };
-    frame.answer_tokens += rows.tokens() as u64;
-    let logp = Tensor::zeros([rows.tokens() as i64], (Kind::Float, Device::Cpu));
-    let rollout = Rollout {
-        id: call.rollout,
-        rows,
-        logp,
-        finished,
-        texts,
-        chats: asked.iter().map(Prompt::chat).collect(),
-        episodes: vec![],
-    };
+    let rollout = Rollout::new(
+        call.rollout,
+        1,
+        infos,
+        (held, asked.iter().map(Prompt::chat).collect()),
+    );
+    frame.answer_tokens += rollout.tokens() as u64;
     bind_rollout(setup, rollout, members, frame)?;
     for (_, id) in members.iter().filter(|(m, _)| *m == Member::Assistant) {
         let axes = setup.graph.value(*id).ty.axes.clone();
@@ -73,10 +88,10 @@ pub fn answer(setup: &Setup, node: &Node, frame: &mut Frame) -> Result<()> {
     Ok(())
 }
 
-/// Tokenizes the prompts of a rollout with their responses, without truncation.
+/// Tokenizes some prompts of a rollout with their responses, without truncation.
 fn tokenize(
     call: RolloutCall,
-    asked: &[Prompt],
+    (asked, own): (&[Prompt], &[usize]),
     text: ExprRef,
     frame: &Frame,
 ) -> Result<Vec<EncodedExample>> {
@@ -92,16 +107,15 @@ fn tokenize(
         }
     };
     let rows = call.rows(frame)?;
-    let answers = asked.iter().zip(responses).enumerate();
-    let answer = |(i, (asked, response)): (usize, (&Prompt, TextOrChatRef))| {
+    let answer = |&i: &usize| {
         let of_row = |diagnostic| in_row(diagnostic, row_number(&rows, i));
         let mut answer = tokens
-            .encode_example(asked.said(), response)
+            .encode_example(asked[i].said(), responses[i])
             .map_err(of_row)?;
         for remark in &mut answer.warnings {
             remark.message = format!("row {}: {}", row_number(&rows, i), remark.message);
         }
         Ok(answer)
     };
-    answers.map(answer).collect()
+    own.iter().map(answer).collect()
 }

@@ -1,21 +1,22 @@
 //! Rollouts derived from the tokens of another: some of its responses, all of them after other prompts, or their steps.
 
 use std::ops::Range;
-use std::sync::Arc;
+use std::rc::Rc;
+use std::sync::{Arc, OnceLock};
 
 use rlhf_lang::graph::{AxisId, Node, NodeKind, RolloutId, Selection};
 use rlhf_text::Tokenizer;
+use tch::Tensor;
 
 use super::members::bind_rollout;
 use super::prompts::{Prompt, in_row};
-use crate::batch::TokenBatch;
 use crate::expr;
 use crate::fault::{Fault, Result};
-use crate::frame::{Frame, Rollout, missing};
+use crate::frame::{Frame, Response, ResponseInfo, Rollout, missing};
 use crate::setup::Setup;
-use crate::value::{Shapes, align};
+use crate::value::{Shapes, align, all_gather_items};
 
-/// Runs a `Select` node: binds a rollout made of the tokens of `from`.
+/// Runs a `Select` node: binds a rollout made of the tokens of `from`, which stay with their holders.
 pub fn select(setup: &Setup, node: &Node, frame: &mut Frame) -> Result<()> {
     let NodeKind::Select {
         from,
@@ -38,7 +39,7 @@ pub fn select(setup: &Setup, node: &Node, frame: &mut Frame) -> Result<()> {
             let chosen = tch::no_grad(|| {
                 expr::responses(graph, by, parents(from), parents(rollout), &mut frame.env)
             })?;
-            whole.pick(rollout, &chosen, group)
+            Ok(whole.pick(rollout, &chosen, group))
         }
         Selection::Prompt {
             prompt,
@@ -52,11 +53,17 @@ pub fn select(setup: &Setup, node: &Node, frame: &mut Frame) -> Result<()> {
             let prompts = align(&prompts, parents(from), &frame.env.shapes)?;
             let rows = frame.prompt_rows(graph, from)?.into_iter();
             let rows: Vec<usize> = rows.flat_map(|row| vec![row; group]).collect();
-            let all: Vec<usize> = (0..rows.len()).collect();
-            let mut sampled = whole.pick(rollout, &all, 1)?;
             let prompts = Prompt::all(&prompts, chat, &rows)?;
-            sampled.rows.prompts = encoded(&prompts, &rows, setup.tokenizer(model))?;
-            sampled.pick(rollout, &all, group)
+            let prompted = with_prompts(
+                whole,
+                (&prompts, &rows),
+                setup.tokenizer(model),
+                &frame.env.shapes,
+            )?;
+            Ok(Rollout {
+                id: rollout,
+                ..prompted.regrouped(group)
+            })
         }
         Selection::Steps { separator, axis } => {
             let separator = expr::eval(graph, separator, &frame.env)?.texts()?[0]
@@ -82,66 +89,104 @@ fn split_steps(
     (rollout, axis): (RolloutId, AxisId),
     shapes: &mut Shapes,
 ) -> Result<Rollout> {
-    let graph = setup.graph;
-    let Some(NodeKind::Generate { model, .. } | NodeKind::Answer { model, .. }) =
-        graph.maker(rollout)
-    else {
-        return Err(missing(graph, rollout));
-    };
-    let tokens = setup.tokenizer(*model);
-    let parents = &graph.axis(axis).parents;
-    let per_row = whole.texts.len() / shapes.length(parents[0])?.max(1);
-    let mut steps = Rollout {
-        rows: TokenBatch::unanswered(vec![]),
-        logp: whole.logp.shallow_clone(),
-        ..whole.pick(rollout, &[], 1)?
-    };
-    let (mut offsets, mut rows) = (vec![0], vec![]);
+    let (graph, tokens) = (setup.graph, setup.tokenizer_of(rollout));
     let (most, decode) = (graph.most(axis).unwrap_or(1), |ids: &[u32]| {
         tokens.decode(ids)
     });
-    for (r, ids) in whole.rows.responses.iter().enumerate() {
-        for step in step_ranges(ids, separator, most, &decode) {
+    let (mut steps, mut infos, mut counts) = (vec![], vec![], vec![]);
+    for (r, own) in whole.own() {
+        let ids = &own.tokens;
+        let ranges = step_ranges(ids, separator, most, &decode);
+        counts.push(ranges.len() as i64);
+        for step in ranges {
             // Alone, a step would lose the space that some tokenizers drop at the beginning.
             let (before, with) = (decode(&ids[..step.start]), decode(&ids[..step.end]));
             let text = with.strip_prefix(&before).map(Arc::from);
-            steps
-                .texts
-                .push(text.unwrap_or_else(|| decode(&ids[step.clone()]).into()));
-            let prompt = [
-                &whole.rows.prompts[r / whole.rows.group],
-                &ids[..step.start],
-            ];
-            steps.rows.prompts.push(prompt.concat().into());
-            steps
-                .finished
-                .push(step.end < ids.len() || whole.finished[r]);
-            steps.rows.responses.push(ids[step].to_vec());
-            steps.chats.push(whole.chats[r].clone());
-            rows.push(r / per_row);
+            let response = Response {
+                prompt: [&own.prompt, &ids[..step.start]].concat().into(),
+                tokens: ids[step.clone()].to_vec(),
+                logp: own.logp[step.clone()].to_vec(),
+                text: Arc::new(text.map_or_else(OnceLock::new, OnceLock::from)),
+                ..Response::default()
+            };
+            infos.push(ResponseInfo::of(
+                &response,
+                step.end < ids.len() || whole.infos[r].finished,
+            )?);
+            steps.push(Rc::new(response));
         }
-        offsets.push(rows.len());
     }
-    shapes.set_ragged(axis, parents.clone(), offsets);
-    shapes.set_part(graph.rollout(rollout).rows, parents[0], rows);
-    Ok(steps)
+    let (_, ranks) = shapes.place();
+    if let Some(section) = shapes.ranks() {
+        let holders = Vec::from_iter(whole.infos.iter().map(|info| info.slot.holder(ranks)));
+        counts =
+            all_gather_items(section, &holders, &Tensor::f_from_slice(&counts)?)?.try_into()?;
+    }
+    // The response of each step.
+    let responses = Vec::from_iter(
+        counts
+            .iter()
+            .enumerate()
+            .flat_map(|(r, count)| vec![r; *count as usize]),
+    );
+    let slots = Vec::from_iter(responses.iter().map(|r| whole.infos[*r].slot));
+    let infos = ResponseInfo::all_gather((shapes.group(), ranks), &slots, infos)?;
+    let mut steps = steps.into_iter();
+    let held = responses
+        .iter()
+        .map(|r| whole.held[*r].as_ref().and_then(|_| steps.next()))
+        .collect();
+    let chats = responses.iter().map(|r| whole.chat(*r)).collect();
+
+    let parents = &graph.axis(axis).parents;
+    let per_row = whole.infos.len() / shapes.length(parents[0])?.max(1);
+    let offsets = (0..=counts.len()).map(|r| responses.partition_point(|of| *of < r));
+    shapes.set_ragged(axis, parents.clone(), offsets.collect());
+    shapes.set_part(
+        graph.rollout(rollout).rows,
+        parents[0],
+        responses.iter().map(|r| r / per_row).collect(),
+    );
+    Ok(Rollout::new(rollout, 1, infos, (held, chats)))
 }
 
-/// Tokenizes prompts; equal neighbours only once.
-fn encoded(asked: &[Prompt], rows: &[usize], tokens: &Tokenizer) -> Result<Vec<Arc<[u32]>>> {
-    let mut all = vec![];
-    for alike in asked.chunk_by(|a, b| a == b) {
-        let row = rows[all.len()] + 1;
-        let ids: Arc<[u32]> = tokens
-            .prompt(alike[0].said())
-            .map_err(|d| in_row(d, row))?
-            .into();
-        if ids.is_empty() {
-            return Err(Fault::new(format!("the prompt of row {row} has no tokens")));
+/// The responses of a rollout after other prompts, which belong to these rows of the data. Equal neighbours are tokenized once.
+fn with_prompts(
+    whole: &Rollout,
+    (asked, rows): (&[Prompt], &[usize]),
+    tokens: &Tokenizer,
+    shapes: &Shapes,
+) -> Result<Rollout> {
+    let (mut prompted, mut infos) = (whole.clone(), vec![]);
+    let mut last: Option<(&Prompt, Arc<[u32]>)> = None;
+    for (r, own) in whole.own() {
+        let prompt = match last.take().filter(|(before, _)| **before == asked[r]) {
+            Some((_, ids)) => ids,
+            None => tokens
+                .prompt(asked[r].said())
+                .map_err(|d| in_row(d, rows[r] + 1))?
+                .into(),
+        };
+        if prompt.is_empty() {
+            return Err(Fault::new(format!(
+                "the prompt of row {} has no tokens",
+                rows[r] + 1
+            )));
         }
-        all.extend(vec![ids; alike.len()]);
+        last = Some((&asked[r], prompt.clone()));
+        let response = Response {
+            prompt,
+            ..own.clone()
+        };
+        infos.push(ResponseInfo::of(&response, whole.infos[r].finished)?);
+        prompted.held[r] = Some(Rc::new(response));
     }
-    Ok(all)
+    let slots = Vec::from_iter(whole.infos.iter().map(|info| info.slot));
+    let infos = ResponseInfo::all_gather((shapes.group(), shapes.place().1), &slots, infos)?;
+    for (info, new) in prompted.infos.iter_mut().zip(infos) {
+        (info.prompt_hash, info.prompt_tokens) = (new.prompt_hash, new.prompt_tokens);
+    }
+    Ok(prompted)
 }
 
 /// The token range of each step. A step ends with the token that completes a separator; a blank one joins a neighbour, and step

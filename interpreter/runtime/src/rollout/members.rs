@@ -1,15 +1,25 @@
-//! The members of a rollout (`.text`, `.logp`, `.finished`…) as values of the program.
+//! The members of a rollout (`.text`, `.logp`, `.finished`…) as values of the program. Each rank makes the texts and per-token
+//! values of the responses that it holds.
 
+use std::ops::Range;
 use std::sync::Arc;
 
-use rlhf_lang::graph::{self, Member, NodeKind, ValueId};
-use rlhf_text::{Conversation, Message};
+use rlhf_lang::graph::{self, Member, NodeKind, RolloutId, ValueId};
+use rlhf_text::{Conversation, Message, Tokenizer};
 
 use super::rewards::report_failed_episodes;
 use crate::fault::Result;
-use crate::frame::{Frame, Rollout};
+use crate::frame::{Frame, LazyText, Response, ResponseInfo, Rollout};
 use crate::setup::Setup;
-use crate::value::{Data, Value};
+use crate::value::{Data, HeldResponse, Ragged, Value};
+
+/// The rule by which the tokens of a rollout's responses become `.text`.
+#[derive(Clone)]
+pub struct TextRule {
+    tokenizer: Arc<Tokenizer>,
+    /// Set with `include_stop: false`: the text ends before the stop string that ended the response.
+    excluding: Option<graph::Sampling>,
+}
 
 /// Adds a rollout to a frame: the lengths of its token axis, and the values of its members.
 pub fn bind_rollout(
@@ -21,66 +31,97 @@ pub fn bind_rollout(
     let graph = setup.graph;
     let graph::Rollout { rows, tokens, .. } = *graph.rollout(sampled.id);
     let shapes = &mut frame.env.shapes;
+    let (place, ranks) = shapes.place();
+    let holders = Vec::from_iter(sampled.infos.iter().map(|info| info.slot.holder(ranks)));
+    let responses = sampled
+        .infos
+        .iter()
+        .zip(&holders)
+        .map(|(info, &holder)| HeldResponse {
+            id: info.id,
+            slot: info.slot,
+            tokens: info.tokens,
+            holder,
+        });
     let parents = graph.axis(tokens).parents.clone();
-    shapes.set_ragged(tokens, parents, sampled.rows.offsets());
-    // For a rollout made by `split`: the earlier steps of each step's response.
+    shapes.insert_ragged(
+        tokens,
+        Ragged::of_responses(parents, responses.collect(), place),
+    );
+
+    // For a rollout made by `split`: the first step of each step's response.
     let first = graph.rollouts.iter().find(|r| r.rows == rows);
     let is_split = first.is_some_and(|first| first.tokens == tokens);
-    let steps = graph.steps(rows).filter(|_| is_split);
-    let steps = steps.and_then(|axis| shapes.ragged(axis));
-    let earlier = || {
-        steps
-            .iter()
-            .flat_map(|steps| steps.offsets.windows(2))
-            .flat_map(|own| (own[0]..own[1]).map(|step| own[0]..step))
+    let steps = graph
+        .steps(rows)
+        .filter(|_| is_split)
+        .and_then(|axis| shapes.ragged(axis));
+    let firsts = steps.iter().flat_map(|steps| steps.offsets.windows(2));
+    let firsts = Vec::from_iter(firsts.flat_map(|own| vec![own[0]; own[1] - own[0]]));
+
+    let rule = TextRule::of(setup, sampled.id);
+    let joined = |steps: Range<usize>| {
+        let held = sampled.held[steps].iter().flatten();
+        Vec::from_iter(held.map(|own| own.text(&rule.tokenizer))).concat()
     };
     for (member, id) in members {
         let axes = || graph.value(*id).ty.axes.clone();
         let numbers = |numbers: Vec<f64>| Value::from_f64(axes(), &numbers, shapes);
-        let chats = |chats| Value::new(axes(), Data::Chat(chats));
-        let episodes = sampled.episodes.iter();
-        let by_token = episodes
-            .clone()
-            .zip(&sampled.rows.responses)
-            .flat_map(|(episode, own)| episode.by_token(own.len()));
+        let of_infos =
+            |of: fn(&ResponseInfo) -> f64| numbers(sampled.infos.iter().map(of).collect());
+        let held = || sampled.held.iter().map(Option::as_deref).enumerate();
+        let texts = |of: &dyn Fn(usize, &Response) -> Arc<str>| {
+            let all = held().map(|(r, own)| Some(own.map_or_else(Arc::default, |own| of(r, own))));
+            Value::new(
+                axes(),
+                Data::sharded(Data::Text(all.collect()), holders.clone(), shapes),
+            )
+        };
+        let chats = |of: &dyn Fn(usize, &Response) -> Conversation| {
+            let all = held()
+                .map(|(r, own)| own.map_or_else(|| sampled.chats[r].clone(), |own| of(r, own)));
+            Value::new(
+                axes(),
+                Data::sharded(Data::Chat(all.collect()), holders.clone(), shapes),
+            )
+        };
+        let by_token = sampled.own().flat_map(|(_, own)| {
+            own.episode
+                .iter()
+                .flat_map(|episode| episode.by_token(own.tokens.len()))
+        });
         let value = match member {
-            Member::Text => Value::from_text(axes(), texts(setup, &sampled)),
-            Member::Logp => Value::num(axes(), &sampled.logp),
-            Member::Finished => Value::from_bool(axes(), &sampled.finished, shapes)?,
+            Member::Text => texts(&|_, own| rule.text(&own.text, &own.tokens, own.last_turn())),
+            Member::Logp => Value::num(axes(), &sampled.logp()),
+            Member::Finished => Value::from_bool(
+                axes(),
+                &Vec::from_iter(sampled.infos.iter().map(|info| info.finished)),
+                shapes,
+            )?,
             // Only conversations have it, and `answer` binds it.
             Member::Assistant => continue,
-            Member::Reward => numbers(episodes.map(|episode| episode.reward).collect())?,
-            Member::Turns => numbers(episodes.map(|e| e.rewards.len() as f64).collect())?,
+            Member::Reward => of_infos(|info| info.reward)?,
+            Member::Turns => of_infos(|info| info.turns as f64)?,
             Member::Turn => numbers(by_token.map(|(turn, _)| turn as f64).collect())?,
             Member::TurnReward => numbers(by_token.map(|(_, reward)| reward).collect())?,
-            Member::Chat => chats(
-                episodes
-                    .map(|e| Conversation::new(e.messages.clone()))
-                    .collect(),
-            ),
-            Member::Before => Value::from_text(
-                axes(),
-                earlier()
-                    .map(|steps| Some(sampled.texts[steps].concat().into()))
-                    .collect(),
-            ),
+            Member::Chat => chats(&|_, own| {
+                Conversation::new(own.episode.as_ref().map_or(vec![], |e| e.messages.clone()))
+            }),
+            Member::Before => texts(&|r, _| joined(firsts[r]..r).into()),
             Member::Step => numbers(
-                earlier()
-                    .flat_map(|steps| {
-                        vec![steps.len() as f64; sampled.rows.responses[steps.end].len()]
-                    })
+                sampled
+                    .own()
+                    .flat_map(|(r, own)| vec![(r - firsts[r]) as f64; own.tokens.len()])
                     .collect(),
             )?,
-            Member::History if steps.is_some() => chats(
-                earlier()
-                    .map(|steps| sampled.history_before(steps))
-                    .collect(),
-            ),
-            Member::History => chats(
-                (0..sampled.texts.len())
-                    .map(|r| sampled.history(r))
-                    .collect(),
-            ),
+            Member::History if steps.is_some() => chats(&|r, own| {
+                let before = Message::new("assistant", joined(firsts[r]..r));
+                sampled
+                    .chat(r)
+                    .followed_by(&[before])
+                    .with_token_ids(own.prompt.clone())
+            }),
+            Member::History => chats(&|r, own| history(sampled.chat(r), own, &rule.tokenizer)),
         };
         frame.env.values.insert(*id, value);
     }
@@ -89,20 +130,28 @@ pub fn bind_rollout(
     Ok(())
 }
 
-/// `.text` of each response: with `include_stop: false`, up to the stop string that ended it.
-fn texts(setup: &Setup, sampled: &Rollout) -> Vec<Option<Arc<str>>> {
-    let (model, sampling) = match setup.graph.maker(sampled.id) {
-        Some(NodeKind::Generate {
-            model, sampling, ..
-        }) if sampling.excludes_stop => (model, sampling),
-        _ => return sampled.texts.iter().cloned().map(Some).collect(),
-    };
-    let tokenizer = setup.tokenizer(*model);
-    let before_stop = |(text, tokens): (&Arc<str>, &Vec<u32>)| {
+impl TextRule {
+    pub fn of(setup: &Setup, rollout: RolloutId) -> TextRule {
+        let excluding = match setup.graph.maker(rollout) {
+            Some(NodeKind::Generate { sampling, .. }) => Some(sampling).filter(|s| s.excludes_stop),
+            _ => None,
+        };
+        TextRule {
+            tokenizer: setup.tokenizer_of(rollout).clone(),
+            excluding: excluding.cloned(),
+        }
+    }
+
+    /// `.text` of a response with these `tokens`. `decoded` caches the text of its `last_turn`.
+    pub fn text(&self, decoded: &LazyText, tokens: &[u32], last_turn: &[u32]) -> Arc<str> {
+        let text = decoded.get_or_init(|| self.tokenizer.decode(last_turn).into());
+        let Some(sampling) = &self.excluding else {
+            return text.clone();
+        };
         // A stop string within the first `min_tokens` ended nothing; the one that did reaches into the last token.
         let passed = match (sampling.min_tokens, tokens.split_last()) {
             (1.., Some((_, earlier))) => {
-                let [all, earlier] = [tokens, earlier].map(|ids| tokenizer.decode(ids).len());
+                let [all, earlier] = [tokens, earlier].map(|ids| self.tokenizer.decode(ids).len());
                 text.len().saturating_sub(all.saturating_sub(earlier))
             }
             _ => 0,
@@ -110,36 +159,27 @@ fn texts(setup: &Setup, sampled: &Rollout) -> Vec<Option<Arc<str>>> {
         let found = sampling.stop.iter().flat_map(|s| text.match_indices(s));
         let found = found.filter(|(at, stop)| at + stop.len() > passed);
         let end = found.map(|(at, _)| at).min();
-        Some(text[..end.unwrap_or(text.len())].into())
-    };
-    let responses = sampled.texts.iter().zip(&sampled.rows.responses);
-    responses.map(before_stop).collect()
+        text[..end.unwrap_or(text.len())].into()
+    }
 }
 
-impl Rollout {
-    /// The conversation before the step that follows `steps`.
-    fn history_before(&self, steps: std::ops::Range<usize>) -> Conversation {
-        let messages = Message::new("assistant", self.texts[steps.clone()].concat());
-        self.chats[steps.end]
-            .followed_by(&[messages])
-            .with_token_ids(self.rows.prompts[steps.end].clone())
-    }
-
-    /// The conversation up to the last token of a response.
-    fn history(&self, r: usize) -> Conversation {
-        let own = [Message::new("assistant", &*self.texts[r])];
-        let messages = self
-            .episodes
-            .get(r)
-            .map_or(&own[..], |episode| &episode.messages);
-        let read = messages
-            .iter()
-            .rposition(|message| message.role() == "assistant")
-            .map_or(0, |last| last + 1);
-        let prompt = self.rows.prompts[r / self.rows.group].iter().copied();
-        let ids = prompt.chain(self.rows.sequence(r).into_iter().map(|(token, _)| token));
-        self.chats[r]
-            .followed_by(&messages[..read])
-            .with_token_ids(ids.collect())
-    }
+/// The conversation up to the last token of a response to `prompt`.
+fn history(prompt: Conversation, response: &Response, tokenizer: &Tokenizer) -> Conversation {
+    let messages = match &response.episode {
+        Some(episode) => episode.messages.clone(),
+        None => vec![Message::new("assistant", &*response.text(tokenizer))],
+    };
+    let read = messages
+        .iter()
+        .rposition(|message| message.role() == "assistant")
+        .map_or(0, |last| last + 1);
+    let own = crate::batch::interleaved(&response.tokens, &response.env_tokens);
+    let ids = response
+        .prompt
+        .iter()
+        .copied()
+        .chain(own.into_iter().map(|(token, _)| token));
+    prompt
+        .followed_by(&messages[..read])
+        .with_token_ids(ids.collect())
 }

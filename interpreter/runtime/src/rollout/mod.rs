@@ -4,12 +4,14 @@
 
 mod answer;
 mod derived;
+mod early_rewards;
 mod engines;
 mod episode;
+mod holders;
 mod members;
-mod parcel;
 mod prompts;
 pub mod reward_calls;
+mod reward_pools;
 mod rewards;
 mod sampler;
 
@@ -22,14 +24,12 @@ use rlhf_kernels::philox;
 use rlhf_lang::graph::{ModelId, Node, NodeId, NodeKind, Scope};
 use rlhf_plan::job::{Event, Job};
 use rlhf_plan::kv_cache::CacheBudget;
-use rlhf_plan::layout::part;
 use rlhf_workers::reward::{self, Python};
-use tch::Tensor;
 
 use crate::fault::{Fault, Result};
-use crate::frame::Frame;
+use crate::frame::{Frame, LazyText, Response};
 use crate::generate::{
-    CacheSize, GenerationProgress, GenerationRequest, SampleKey, Sampling, TokenizerInfo,
+    CacheSize, GenerationProgress, GenerationRequest, NewToken, SampleKey, Sampling, TokenizerInfo,
 };
 use crate::ranks::{Messages, Parcel, WeightCopies};
 use crate::setup::Setup;
@@ -40,9 +40,11 @@ pub(crate) use derived::select;
 use engines::Engines;
 pub(crate) use engines::check_leaders;
 pub(crate) use episode::Environments;
-pub(crate) use parcel::{from_parcel, to_parcel};
+use holders::Assignment;
+pub(crate) use holders::{from_parcels, join_rounds, stored_parts, to_parcel};
 pub(crate) use prompts::RolloutCall;
-pub(crate) use rewards::{Rewards, StartingRewards};
+pub(crate) use reward_pools::StartingRewards;
+pub(crate) use rewards::Rewards;
 use sampler::{LocalSampler, RemoteSampler, SampleCall, Sampler};
 
 /// Runs the `generate` calls of this rank.
@@ -80,17 +82,16 @@ impl<'a> Generator<'a> {
     }
 
     /// The rollout that the resume state has for a call of an iteration, if this rank runs that call.
-    pub fn restored(&self, iteration: usize, node: NodeId) -> Option<Parcel> {
-        let parcel = self.restored.get(&(iteration, node.0))?;
-        Some(parcel.iter().map(Tensor::shallow_clone).collect())
+    pub fn restored(&self, iteration: usize, node: NodeId) -> Option<&Parcel> {
+        self.restored.get(&(iteration, node.0))
     }
 
     /// Samples the responses to every prompt. With `stale`, the call's copy of the weights is the late one.
     pub fn generate(
         &mut self,
         id: NodeId,
-        copies: &mut WeightCopies,
-        messages: &mut Messages,
+        (copies, messages): (&mut WeightCopies, &mut Messages),
+        rewards: &Rewards,
         frame: &mut Frame,
     ) -> Result<()> {
         let (setup, graph) = (self.setup, self.setup.graph);
@@ -104,14 +105,19 @@ impl<'a> Generator<'a> {
         else {
             return Err(Fault::new("a call that samples nothing"));
         };
-        if let Some(parcel) = self.restored(frame.iteration, id) {
-            return from_parcel(setup, node, &parcel, frame);
-        }
         let call = RolloutCall::of(setup, node)?;
         let (model, max_tokens) = (call.model, call.max_tokens);
-        let (asked, prompts) = call.tokenize(frame)?;
-        call.check_lengths(&prompts, frame)?;
+        let asked = call.prompts(frame)?;
+        let mesh = setup.job.placement.mesh(id).copied().unwrap_or_default();
+        let assignment = Assignment::new(call, mesh, &asked, frame)?;
+        if let Some(stored) = self.restored(frame.iteration, id) {
+            return assignment.restore((call, &asked), stored, frame);
+        }
+        let (shares, replica) = (assignment.shares, assignment.replica(setup.rank));
+        let (own, first_samples): (Vec<usize>, Vec<usize>) = shares.parts(replica).unzip();
+        let prompts = call.tokenize(&asked, own.iter().copied(), frame)?;
         let keys = sample_keys(&call.rows(frame)?);
+        let ranks = copies.model(id)?.groups.all.clone();
         let mut sampler: Box<dyn Sampler> = match engine {
             None => Box::new(LocalSampler::new(setup, id, copies)?),
             Some(engine) => {
@@ -119,13 +125,11 @@ impl<'a> Generator<'a> {
                 Box::new(RemoteSampler::new(setup, id, server, copies, messages)?)
             }
         };
-        let groups = sampler.groups().clone();
-        let replicas = &groups.data;
-        let own = part(prompts.len(), replicas.members().len(), replicas.place());
         let request = GenerationRequest {
-            prompts: &prompts[own.clone()],
-            rows: &keys[own.clone()],
-            group: frame.group_size(graph, call.rollout)?,
+            prompts: &prompts,
+            rows: &Vec::from_iter(own.iter().map(|prompt| keys[*prompt])),
+            group: shares.size,
+            first_samples: &first_samples,
             sampling: &Sampling {
                 temperature: sampling.temperature,
                 top_p: sampling.top_p,
@@ -142,18 +146,26 @@ impl<'a> Generator<'a> {
                 iteration: frame.iteration as u64,
             },
             max_rows: sampler.max_rows(),
-            cache: kv_cache(self.kv_caches.get(&id.0), &prompts[own.clone()]),
+            cache: kv_cache(self.kv_caches.get(&id.0), &prompts),
         };
         let mut episodes = None;
         if let Some(with) = with {
             let starts = episode::starts(call, with, &asked, &keys, frame)?
-                .drain(own)
+                .into_iter()
+                .enumerate();
+            let starts = starts
+                .filter_map(|(prompt, start)| own.binary_search(&prompt).ok().and(Some(start)))
                 .collect();
             episodes = Some(
                 self.environments
                     .episodes(call, with.env, starts, request.group),
             );
         }
+        let early = match (with, engine) {
+            (None, None) => rewards.early_calls(call, &assignment, frame)?,
+            _ => vec![],
+        };
+        let responses = Vec::from_iter(shares.responses(replica).map(|r| (r, LazyText::default())));
         let tokenizer = setup.tokenizer(model);
         let padding_ids = self.padding_ids.entry(model);
         let sampled = sampler.sample(SampleCall {
@@ -166,7 +178,16 @@ impl<'a> Generator<'a> {
                 decode: &|ids| tokenizer.decode(ids),
             },
             poll: &mut report_progress(node, frame.iteration, max_tokens),
+            on_token: &|new: NewToken| {
+                let (response, text) = &responses[new.response];
+                for calls in early.iter().filter(|_| new.is_last) {
+                    calls.begin(*response, new.tokens, text);
+                }
+            },
         })?;
+        frame
+            .streamed_rewards
+            .extend(early.into_iter().map(|calls| (calls.node, calls.stream)));
         for warning in &sampled.warnings {
             let warning = warning.clone().at(node.span);
             match warning.diagnostic.code.as_str() {
@@ -175,8 +196,27 @@ impl<'a> Generator<'a> {
                 code => setup.warn_once_on_rank(code.into(), warning),
             }
         }
-        let all = parcel::all_gather(&sampled, &groups)?;
-        parcel::bind(call, (asked, prompts), &all, frame)
+        let (mut logp, mut episodes) = (
+            sampled.generated.logp.into_iter(),
+            sampled.episodes.into_iter(),
+        );
+        let generated = sampled
+            .generated
+            .responses
+            .into_iter()
+            .zip(sampled.generated.finished);
+        let responses = responses.into_iter().zip(generated).enumerate().map(
+            |(at, ((r, text), (tokens, finished)))| {
+                let logp = logp.by_ref().take(tokens.len()).collect();
+                let response = Response::sampled(
+                    prompts[at / shares.size].clone(),
+                    (tokens, logp),
+                    episodes.next(),
+                );
+                (r, Response { text, ..response }, finished)
+            },
+        );
+        assignment.distribute((call, &asked), responses.collect(), &*ranks, frame)
     }
 }
 

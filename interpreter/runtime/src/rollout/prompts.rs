@@ -11,9 +11,6 @@ use crate::frame::Frame;
 use crate::setup::Setup;
 use crate::value::{Data, Value};
 
-/// The prompts of a rollout, and their token ids.
-pub type TokenizedPrompts = (Vec<Prompt>, Vec<Arc<[u32]>>);
-
 /// A prompt before tokenization.
 #[derive(PartialEq)]
 pub enum Prompt {
@@ -125,34 +122,43 @@ impl<'a> RolloutCall<'a> {
         Prompt::all(&value, self.chat, &self.rows(frame)?)
     }
 
-    /// Evaluates and tokenizes the prompts.
-    pub fn tokenize(self, frame: &Frame) -> Result<TokenizedPrompts> {
-        let (prompts, rows) = (self.prompts(frame)?, self.rows(frame)?);
-        let encode = |(i, prompt): (usize, &Prompt)| {
-            let ids = self.setup.tokenizer(self.model).prompt(prompt.said());
-            Ok(ids.map_err(|d| in_row(d, row_number(&rows, i)))?.into())
+    /// Tokenizes some of the prompts, and refuses those that the model cannot continue.
+    pub fn tokenize(
+        self,
+        asked: &[Prompt],
+        own: impl Iterator<Item = usize>,
+        frame: &Frame,
+    ) -> Result<Vec<Arc<[u32]>>> {
+        let (rows, mut lengths) = (self.rows(frame)?, vec![]);
+        let encode = |i: usize| {
+            let ids = self.setup.tokenizer(self.model).prompt(asked[i].said());
+            let ids = ids.map_err(|d| in_row(d, row_number(&rows, i)))?;
+            lengths.push((i, ids.len()));
+            Ok(ids.into())
         };
-        let ids: Result<_> = prompts.iter().enumerate().map(encode).collect();
-        Ok((prompts, ids?))
+        let ids = own.map(encode).collect::<Result<_>>()?;
+        self.check_lengths(&lengths, frame)?;
+        Ok(ids)
     }
 
-    /// Refuses prompts that leave too few positions for the response, and empty ones that a model has to continue.
-    pub fn check_lengths(self, prompts: &[Arc<[u32]>], frame: &Frame) -> Result<()> {
+    /// Refuses prompts that leave too few positions for the response, and empty ones that a model has to continue. `lengths` has
+    /// the index and the tokens of each.
+    pub fn check_lengths(self, lengths: &[(usize, usize)], frame: &Frame) -> Result<()> {
         let (graph, max) = (self.setup.graph, self.max_tokens);
-        let empty = prompts.iter().position(|prompt| prompt.is_empty());
-        if let (NodeKind::Generate { .. }, Some(i)) = (&self.node.kind, empty) {
-            let row = row_number(&self.rows(frame)?, i);
+        let empty = lengths.iter().find(|(_, length)| *length == 0);
+        if let (NodeKind::Generate { .. }, Some((i, _))) = (&self.node.kind, empty) {
+            let row = row_number(&self.rows(frame)?, *i);
             return Err(Fault::new(format!("the prompt of row {row} has no tokens"))
                 .at(graph.expr(self.prompt).span)
                 .help("a model needs at least one token to continue from"));
         }
         let positions = self.setup.config(self.model).positions;
-        let longest = prompts.iter().enumerate().max_by_key(|(_, p)| p.len());
-        let Some((at, prompt)) = longest.filter(|(_, p)| p.len() + max > positions) else {
+        let longest = lengths.iter().copied().max_by_key(|(_, length)| *length);
+        let Some((at, length)) = longest.filter(|(_, length)| length + max > positions) else {
             return Ok(());
         };
         let model = &graph.model(self.model).name;
-        let (row, length) = (row_number(&self.rows(frame)?, at), prompt.len());
+        let row = row_number(&self.rows(frame)?, at);
         let message = format!(
             "prompt of {length} tokens (row {row}) + response ≤ {max} exceeds `{model}`'s {positions} positions"
         );

@@ -1,239 +1,309 @@
-//! Calls of external rewards: their worker pools, the responses that they score, and the context that the run passes them.
+//! Calls of external rewards: the responses that they score, the ranks that make them, and the context that the run passes them.
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
-use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::thread::JoinHandle;
 
+use rlhf_comm::Group;
 use rlhf_lang::graph::{
-    AxisId, Elem, ExprRef, Graph, Member, Node, NodeId, NodeKind, Op, Reward, RewardId, RolloutId,
-    Scope,
+    AxisId, Elem, ExprRef, Graph, Node, NodeId, NodeKind, RewardId, RolloutId, Scope, ValueId,
 };
-use rlhf_plan::job::{FAILED, Job};
-use rlhf_plan::program::{Instruction, RankProgram};
-use rlhf_workers::reward::{ContextField, Pool, RunContext, Scored, TrainerState};
-use serde_json::Map;
+use rlhf_plan::job::FAILED;
+use rlhf_plan::needs::scored_rollout;
+use rlhf_workers::reward::{
+    Answers, CallStream, ContextField, Pool, RunContext, Scored, TrainerState,
+};
+use serde_json::{Map, Value as Json, json};
+use tch::Tensor;
 
-use super::reward_calls::{self, RewardCalls};
+use super::reward_calls;
+use super::reward_pools::{Callers, RewardPool};
 use crate::fault::{Fault, Result};
 use crate::frame::{Frame, RewardInfo, Rollout, ScoredResponses};
+use crate::ranks::broadcast_json_from;
 use crate::setup::{Setup, step_load};
-use crate::value::Shapes;
+use crate::value::{Move, Routes, Shapes, Value, align, gather_json, numel};
 use crate::{events, expr};
 
-/// A reward node whose arguments are evaluated.
-struct PreparedReward<'p> {
+/// The calls that this rank makes for a reward node. They hold no tensors, so that several rewards can be called concurrently.
+struct OwnCalls<'p> {
     node: NodeId,
-    pool: &'p Pool,
-    calls: RewardCalls,
-    setting: RunContext,
-    target: Option<ScoredResponses>,
+    /// None on a rank that is no caller.
+    pool: Option<&'p Pool>,
+    /// Their positions among all calls, ascending.
+    indices: Vec<usize>,
+    arguments: Vec<Vec<Json>>,
+    context: RunContext,
+    stream: Option<CallStream>,
 }
 
-/// The worker pools of the rewards that this rank calls.
+/// Runs the reward nodes of this rank.
 pub struct Rewards<'a> {
     setup: &'a Setup<'a>,
-    /// In the graph's order; none for a reward that is called elsewhere.
-    pools: Vec<Option<Pool>>,
+    /// In the graph's order.
+    pools: Vec<RewardPool>,
 }
 
-/// Worker pools that are importing their Python files, while models load.
-pub struct StartingRewards(Vec<Option<JoinHandle<rlhf_base::Result<Pool>>>>);
-
-impl StartingRewards {
-    /// Starts a pool for every reward that the rank's instructions call.
-    pub fn new(job: &Job, program: &RankProgram) -> StartingRewards {
-        let is_called = |reward: RewardId| {
-            program.instructions().any(|instruction| {
-                matches!(instruction, Instruction::Call(id)
-                    if matches!(job.graph.dag.node(*id).kind, NodeKind::Reward { reward: own, .. } if own == reward))
-            })
-        };
-        let start = |(id, reward): (RewardId, &Reward)| {
-            let (reward, base, python) =
-                (reward.clone(), PathBuf::from(&job.base), super::python(job));
-            let (answers, rank) = (Path::new(&job.out).join("answers"), program.rank);
-            let start = move || Pool::start(&reward, &base, &python)?.with_cache(&answers, rank);
-            is_called(id).then(|| std::thread::spawn(start))
-        };
-        StartingRewards(
-            (0..)
-                .map(RewardId)
-                .zip(&job.graph.rewards)
-                .map(start)
-                .collect(),
-        )
+impl<'a> Rewards<'a> {
+    pub fn new(setup: &'a Setup, pools: Vec<RewardPool>) -> Rewards<'a> {
+        Rewards { setup, pools }
     }
 
-    /// Waits until all pools are ready.
-    pub fn join<'a>(self, setup: &'a Setup) -> Result<Rewards<'a>> {
-        let mut pools = vec![];
-        for thread in self.0 {
-            let panicked = |_| Fault::new("a thread that starts a reward panicked");
-            let started = thread.map(|thread| thread.join().map_err(panicked));
-            pools.push(started.transpose()?.transpose()?);
-        }
-        Ok(Rewards { setup, pools })
-    }
-}
-
-impl Rewards<'_> {
     /// Calls a reward, concurrently with the reward nodes that directly follow it. Warns with R403 if calls failed and a default
-    /// took their place.
-    pub fn score(&self, id: NodeId, frame: &mut Frame) -> Result<()> {
+    /// took their place. Collective over `ranks`, the sections of its callers, which all get the scores.
+    pub fn score(&self, id: NodeId, ranks: &dyn Group, frame: &mut Frame) -> Result<()> {
         if !frame.early_rewards.contains_key(&id) {
             let ready = self.ready(id, frame)?;
             let results = std::thread::scope(|scope| {
-                let make = |r: &PreparedReward| r.calls.make(r.pool, &r.setting);
-                let threads: Vec<_> = ready.iter().map(|r| scope.spawn(move || make(r))).collect();
-                Vec::from_iter(threads.into_iter().map(|thread| thread.join()))
+                let make = |own: OwnCalls| match own.pool {
+                    Some(pool) => {
+                        pool.call((&own.indices, &own.arguments), &own.context, own.stream)
+                    }
+                    None => Ok(Answers::default()),
+                };
+                let threads = Vec::from_iter(
+                    ready
+                        .into_iter()
+                        .map(|own| (own.node, scope.spawn(move || make(own)))),
+                );
+                Vec::from_iter(
+                    threads
+                        .into_iter()
+                        .map(|(node, thread)| (node, thread.join())),
+                )
             });
-            for (ready, result) in ready.into_iter().zip(results) {
+            for (node, result) in results {
                 let panicked = |_| Fault::new("a thread that calls a reward panicked");
-                let result = result.map_err(panicked)?;
-                frame
-                    .early_rewards
-                    .insert(ready.node, (result, ready.target));
+                frame.early_rewards.insert(node, result.map_err(panicked)?);
             }
         }
-        let node = self.setup.graph.dag.node(id);
-        let (Some((result, target)), NodeKind::Reward { reward, value, .. }) =
-            (frame.early_rewards.remove(&id), &node.kind)
-        else {
-            return Err(Fault::new("a reward that was not called"));
-        };
-        let mut scored: Scored = result?;
-        let reward = &self.setup.graph.rewards[reward.0 as usize];
-        let axes = &self.setup.graph.value(*value).ty.axes;
-        let scores = reward_calls::result(reward, &scored, axes, &frame.env.shapes)?;
-        frame.env.values.insert(*value, scores);
-        if reward.result == Elem::Text {
-            scored.logs.extra.resize(scored.texts.len(), Map::new());
-            for (extra, text) in scored.logs.extra.iter_mut().zip(&scored.texts) {
-                extra.insert("text".into(), text.as_str().into());
-            }
+        let graph = self.setup.graph;
+        let answers = frame.early_rewards.remove(&id);
+        let answers = answers.ok_or_else(|| Fault::new("a reward that was not called"))??;
+        let (reward, _, value) = parts(graph.dag.node(id))?;
+        let (axes, first) = (
+            &graph.value(value).ty.axes,
+            self.callers(id, reward).1.first() - ranks.members()[0],
+        );
+        let answers = gather_json(ranks, vec![answers], first)?;
+
+        let (mut scores, mut details) = (vec![0.0; numel(axes, &frame.env.shapes)?], vec![]);
+        if ranks.place() == first {
+            let (scored, info) = self.settle(id, answers, frame)?;
+            (scores, details) = (scored.values, vec![(scored.texts, info)]);
         }
-        // A reward may log a `failed` of its own.
-        let is_taken = scored.logs.metrics.contains_key(FAILED);
-        let key = if is_taken { "calls/failed" } else { FAILED };
-        scored.logs.metrics.insert(key.into(), scored.failed);
-        let name = name(self.setup.graph, id);
-        frame.record_reward_info(id, RewardInfo::of(name, scored.logs, target));
-        if let Some(warning) = scored.warning {
-            events::emit(Fault::from(Box::new(warning)).at(node.span).warning());
-        }
+        let scores = Tensor::f_from_slice(&scores)?;
+        ranks.broadcast(&scores, first)?;
+        let (texts, info) = broadcast_json_from(ranks, details, first)?
+            .pop()
+            .unwrap_or_default();
+        let (declared, scores) = (&graph.rewards[reward.0 as usize], Vec::try_from(scores)?);
+        let scores = reward_calls::result(declared, (&scores, &texts), axes, &frame.env.shapes)?;
+        frame.env.values.insert(value, scores);
+        frame.record_reward_info(id, info);
         Ok(())
     }
 
-    /// A reward and those that directly follow it, as far as this rank calls them and has their arguments.
-    fn ready(&self, first: NodeId, frame: &Frame) -> Result<Vec<PreparedReward<'_>>> {
+    /// The results of all calls from the answers of all callers, with their metrics.
+    fn settle(
+        &self,
+        id: NodeId,
+        answers: Vec<Answers>,
+        frame: &Frame,
+    ) -> Result<(Scored, RewardInfo)> {
+        let (graph, node) = (self.setup.graph, self.setup.graph.dag.node(id));
+        let (reward, args, value) = parts(node)?;
+        let (axes, shapes) = (&graph.value(value).ty.axes, &frame.env.shapes);
+        let (count, rows) = (numel(axes, shapes)?, data_rows(graph, axes, frame)?);
+        let pool = self.pools[reward.0 as usize].pool()?;
+        let mut scored = pool.settle(answers, count, &|call| {
+            reward_calls::call_name(call, count, &rows)
+        })?;
+        let mut logs = std::mem::take(&mut scored.logs);
+        if pool.reward().result == Elem::Text {
+            logs.extra.resize(scored.texts.len(), Map::new());
+            for (extra, text) in logs.extra.iter_mut().zip(&scored.texts) {
+                extra.insert("text".into(), text.as_str().into());
+            }
+        } else {
+            scored.texts.clear();
+        }
+        // A reward may log a `failed` of its own.
+        let is_taken = logs.metrics.contains_key(FAILED);
+        let key = if is_taken { "calls/failed" } else { FAILED };
+        logs.metrics.insert(key.into(), scored.failed);
+        if let Some(warning) = scored.warning.take() {
+            events::emit(Fault::from(Box::new(warning)).at(node.span).warning());
+        }
+        let target = scored_responses(graph, args, axes, shapes);
+        Ok((scored, RewardInfo::of(name(graph, id), logs, target)))
+    }
+
+    /// A reward and those that directly follow it, as far as this section calls them and has their arguments.
+    fn ready(&self, first: NodeId, frame: &mut Frame) -> Result<Vec<OwnCalls<'_>>> {
         let graph = self.setup.graph;
         let order = graph.order(graph.dag.node(first).scope);
-        let mut ready = vec![self.with_arguments(first, frame)?];
+        let mut ready = vec![self.own_calls(first, frame)?];
         for id in order.into_iter().skip_while(|id| *id != first).skip(1) {
             let node = graph.dag.node(id);
             let NodeKind::Reward { args, .. } = &node.kind else {
                 break;
             };
-            let mesh = self.setup.job.placement.mesh(id);
-            let is_own = mesh.is_none_or(|mesh| mesh.ranks().contains(&self.setup.rank));
+            let is_own = self.setup.program.callers[&id.0].contains(&self.setup.rank);
             if !is_own || !args.iter().all(|arg| frame.env.knows(graph, *arg)) {
                 break;
             }
-            ready.push(
-                self.with_arguments(id, frame)
-                    .map_err(|f| f.at(node.span))?,
-            );
+            ready.push(self.own_calls(id, frame).map_err(|f| f.at(node.span))?);
         }
         Ok(ready)
     }
 
-    fn with_arguments(&self, id: NodeId, frame: &Frame) -> Result<PreparedReward<'_>> {
-        let graph = self.setup.graph;
-        let node = graph.dag.node(id);
-        let NodeKind::Reward {
-            reward,
-            args,
-            value,
-        } = &node.kind
-        else {
-            return Err(Fault::new(format!("`{}` is not a reward", node.name)));
-        };
-        let pool = self.pool(*reward)?;
-        let axes = &graph.value(*value).ty.axes;
-        let values = args
-            .iter()
-            .map(|a| expr::eval(graph, *a, &frame.env))
-            .collect::<Result<Vec<_>>>()?;
-        let shapes = &frame.env.shapes;
+    /// Evaluates the arguments of a reward, and brings those of each call to its caller. Collective over the section.
+    fn own_calls(&self, id: NodeId, frame: &mut Frame) -> Result<OwnCalls<'_>> {
+        let (graph, rank) = (self.setup.graph, self.setup.rank);
+        let (reward, args, value) = parts(graph.dag.node(id))?;
+        let (axes, shapes) = (&graph.value(value).ty.axes, &frame.env.shapes);
+        let (pool, callers) = self.callers(id, reward);
         let target = scored_responses(graph, args, axes, shapes);
-        let rows = axes
-            .first()
-            .map_or(Ok(vec![]), |axis| frame.data_rows(graph, *axis))?;
-        let calls = RewardCalls::new(pool.reward(), &values, axes, shapes, &rows)?;
-        Ok(PreparedReward {
+        let target = target
+            .and_then(|target| Some((frame.rollouts.get(&target.rollout)?, target.responses)));
+        let caller_of = match &target {
+            Some((sampled, responses)) => responses
+                .iter()
+                .map(|r| callers.of(sampled.infos[*r].slot))
+                .collect(),
+            None => vec![callers.first(); numel(axes, shapes)?],
+        };
+        let indices = Vec::from_iter((0..caller_of.len()).filter(|call| caller_of[*call] == rank));
+        // A caller in another section gets its arguments there.
+        let section = self.setup.program.section(rank);
+        let member = |call: usize| {
+            section
+                .contains(&caller_of[call])
+                .then(|| caller_of[call] - section.start)
+        };
+
+        let mut values = vec![];
+        for arg in args {
+            let value = align(&expr::eval_sharded(graph, *arg, &frame.env)?, axes, shapes)?;
+            values.push(match value.sharded_items().zip(shapes.group()) {
+                Some((sharded, group)) => Value::new(axes.clone(), sharded.moved(group, member)?),
+                None => value,
+            });
+        }
+        let workers = callers.has(rank).then(|| pool.pool()).transpose()?;
+        let context = workers.map(|workers| self.context(id, workers, &indices, frame));
+        let mut context = context.transpose()?.unwrap_or_default();
+        if let Some((sampled, responses)) = &target {
+            self.add_responses(&mut context, pool, (sampled, responses), &member, frame)?;
+        }
+        Ok(OwnCalls {
             node: id,
-            pool,
-            setting: self.setting(node, (pool, &calls), target.as_ref(), frame)?,
-            calls,
-            target,
+            pool: workers.map(Arc::as_ref),
+            arguments: reward_calls::arguments(
+                &graph.rewards[reward.0 as usize],
+                &values,
+                (axes, shapes),
+                &indices,
+            )?,
+            indices,
+            context,
+            stream: frame.streamed_rewards.remove(&id),
         })
     }
 
-    fn pool(&self, reward: RewardId) -> Result<&Pool> {
-        let pool = self.pools[reward.0 as usize].as_ref();
-        pool.ok_or_else(|| Fault::new("this rank calls no such reward"))
+    /// A reward's pool, and the ranks that call it for a node.
+    pub(super) fn callers(&self, id: NodeId, reward: RewardId) -> (&RewardPool, Callers) {
+        let (pool, mesh) = (
+            &self.pools[reward.0 as usize],
+            self.setup.job.placement.mesh(id),
+        );
+        (pool, pool.callers(mesh.map_or(0..1, |mesh| mesh.ranks())))
     }
 
-    /// The context that a reward's signature may ask for: tokens, prompts, data rows, the trainer's state.
-    fn setting(
+    /// The context of some calls of a node as far as it does not depend on responses: data rows and the trainer's state.
+    pub(super) fn context(
         &self,
-        node: &Node,
-        (pool, calls): (&Pool, &RewardCalls),
-        target: Option<&ScoredResponses>,
+        id: NodeId,
+        pool: &Pool,
+        calls: &[usize],
         frame: &Frame,
     ) -> Result<RunContext> {
-        let mut setting = RunContext {
+        let (graph, node) = (self.setup.graph, self.setup.graph.dag.node(id));
+        let mut context = RunContext {
             trainer_state: self.progress(node.scope, frame.iteration),
             ..RunContext::default()
         };
-        if let Some(data) = self.data_of(node) {
-            setting.data_source = self.setup.graph.data[data].path.clone();
-            if pool.asks(ContextField::Rows) {
-                let mut read = HashMap::new();
-                for row in calls.rows() {
-                    if let Entry::Vacant(unread) = read.entry(row) {
-                        unread.insert(Arc::new(self.setup.tables[data].for_rewards(row)?));
-                    }
-                    setting.rows.push(read[&row].clone());
+        let Some(data) = self.data_of(node) else {
+            return Ok(context);
+        };
+        context.data_source = graph.data[data].path.clone();
+        let axes = &graph.value(parts(node)?.2).ty.axes;
+        let rows = data_rows(graph, axes, frame)?;
+        if pool.asks(ContextField::Rows) && !rows.is_empty() {
+            let (each, mut read) = (numel(axes, &frame.env.shapes)? / rows.len(), HashMap::new());
+            for row in calls.iter().map(|call| rows[call / each]) {
+                if let Entry::Vacant(unread) = read.entry(row) {
+                    unread.insert(Arc::new(self.setup.tables[data].for_rewards(row)?));
                 }
+                context.rows.push(read[&row].clone());
             }
         }
-        let Some(ScoredResponses { rollout, responses }) = target else {
-            return Ok(setting);
+        Ok(context)
+    }
+
+    /// Adds the tokens and the prompts of the scored `responses` to the context of this rank's calls, if the function takes them.
+    /// `caller` gives the member of the section that makes a call. Collective over the section.
+    fn add_responses(
+        &self,
+        context: &mut RunContext,
+        pool: &RewardPool,
+        (sampled, responses): (&Rollout, &[usize]),
+        caller: &dyn Fn(usize) -> Option<usize>,
+        frame: &Frame,
+    ) -> Result<()> {
+        let graph = self.setup.graph;
+        let Some(section) = frame
+            .env
+            .shapes
+            .group()
+            .filter(|_| pool.asks_tokens || pool.asks_prompts)
+        else {
+            return Ok(());
         };
-        let Some(sampled) = frame.rollouts.get(rollout) else {
-            return Ok(setting);
+        let prompts = prompt(graph, sampled.id).filter(|_| pool.asks_prompts);
+        let prompts = prompts
+            .map(|prompt| frame.prompt_texts(graph, prompt, sampled.id))
+            .transpose()?;
+        let group = frame.group_size(graph, sampled.id)?.max(1);
+        let of_call = |call: usize| {
+            let r = responses[call];
+            let tokens = sampled.held[r]
+                .as_ref()
+                .filter(|_| pool.asks_tokens)
+                .map(|own| own.tokens.clone());
+            let prompt = pool.asks_prompts.then(|| {
+                prompts
+                    .as_ref()
+                    .map_or_else(|| json!(sampled.chat(r)), |all| all[r / group].clone())
+            });
+            (tokens, Vec::from_iter(prompt))
         };
-        if pool.asks(ContextField::CompletionIds) {
-            let tokens = responses.iter().map(|r| sampled.rows.responses[*r].clone());
-            setting.completion_ids = tokens.collect();
+        let moves = responses.iter().enumerate().filter_map(|(item, r)| {
+            let from = sampled.infos[*r].slot.holder(section.members().len());
+            Some(Move {
+                item,
+                from,
+                to: caller(item)?,
+            })
+        });
+        let mut own = Routes::new(section, moves).items(of_call)?;
+        own.sort_by_key(|(call, _)| *call);
+        for (_, (tokens, prompt)) in own {
+            context.completion_ids.extend(tokens);
+            context.prompts.extend(prompt);
         }
-        if let Some(prompt) =
-            prompt(self.setup.graph, *rollout).filter(|_| pool.asks(ContextField::Prompts))
-        {
-            let prompts = frame.prompt_texts(self.setup.graph, prompt, *rollout)?;
-            let group = frame.group_size(self.setup.graph, *rollout)?.max(1);
-            let own = responses.iter().map(|r| prompts[r / group].clone());
-            setting.prompts = own.collect();
-        } else if pool.asks(ContextField::Prompts) {
-            setting.prompts = responses
-                .iter()
-                .map(|r| serde_json::json!(sampled.chats[*r]))
-                .collect();
-        }
-        Ok(setting)
+        Ok(())
     }
 
     /// The index of the data set whose rows a reward is called on.
@@ -276,6 +346,24 @@ impl Rewards<'_> {
     }
 }
 
+/// The reward that a node calls, its arguments, and its result.
+fn parts(node: &Node) -> Result<(RewardId, &[ExprRef], ValueId)> {
+    match &node.kind {
+        NodeKind::Reward {
+            reward,
+            args,
+            value,
+        } => Ok((*reward, args, *value)),
+        _ => Err(Fault::new(format!("`{}` is not a reward", node.name))),
+    }
+}
+
+/// The data row at each position of the first of a reward's axes.
+fn data_rows(graph: &Graph, axes: &[AxisId], frame: &Frame) -> Result<Vec<usize>> {
+    axes.first()
+        .map_or(Ok(vec![]), |axis| frame.data_rows(graph, *axis))
+}
+
 /// The response that each call scores, given arguments that are broadcast to `axes`; none if they read no response.
 fn scored_responses(
     graph: &Graph,
@@ -283,7 +371,7 @@ fn scored_responses(
     axes: &[AxisId],
     shapes: &Shapes,
 ) -> Option<ScoredResponses> {
-    let rollout = args.iter().find_map(|arg| scored(graph, *arg))?;
+    let rollout = scored_rollout(graph, args)?;
     let lengths = |axes: &[AxisId]| -> Option<Vec<usize>> {
         axes.iter().map(|axis| shapes.length(*axis).ok()).collect()
     };
@@ -313,37 +401,6 @@ fn scored_responses(
         rollout,
         responses: (0..all.iter().product()).map(response).collect(),
     })
-}
-
-/// The rollout whose text an expression reads.
-fn scored(graph: &Graph, root: ExprRef) -> Option<RolloutId> {
-    let mut open = vec![root];
-    while let Some(e) = open.pop() {
-        let expr = graph.expr(e);
-        open.extend(expr.args.iter().rev());
-        let Op::Value(value) = expr.op else { continue };
-        match graph.node_of(value).map(|id| &graph.dag.node(id).kind) {
-            Some(NodeKind::Map { expr, .. }) => open.push(*expr),
-            Some(
-                NodeKind::Generate {
-                    members, rollout, ..
-                }
-                | NodeKind::Answer {
-                    members, rollout, ..
-                }
-                | NodeKind::Select {
-                    members, rollout, ..
-                },
-            ) if [Member::Text, Member::Chat]
-                .iter()
-                .any(|member| members.contains(&(*member, value))) =>
-            {
-                return Some(*rollout);
-            }
-            _ => {}
-        }
-    }
-    None
 }
 
 /// The prompt expression of a rollout; none for a selection, which keeps its prompts per response.
@@ -386,8 +443,8 @@ pub fn report_failed_episodes(graph: &Graph, sampled: &Rollout, frame: &mut Fram
         kind.rollout() == Some(sampled.id) && external(kind).is_some()
     };
     if let Some(id) = graph.dag.order().find(has_episodes) {
-        let failed = sampled.episodes.iter().filter(|e| e.has_failed).count();
-        let share = failed as f64 / sampled.episodes.len().max(1) as f64;
+        let failed = sampled.infos.iter().filter(|info| info.has_failed).count();
+        let share = failed as f64 / sampled.infos.len().max(1) as f64;
         frame
             .late_metrics
             .insert(format!("{}/{FAILED}", name(graph, id)), Some(share));

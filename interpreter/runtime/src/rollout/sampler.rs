@@ -8,7 +8,7 @@ use crate::counts::{self, Payload};
 use crate::fault::{Fault, Result};
 use crate::frame::Episode;
 use crate::generate::{
-    self, Environment, Generated, GenerationProgress, GenerationRequest, TokenizerInfo,
+    self, Environment, Generated, GenerationProgress, GenerationRequest, NewToken, TokenizerInfo,
 };
 use crate::model::{Model, ProcessGroups};
 use crate::ranks::{Messages, WeightCopies, broadcast_json};
@@ -16,9 +16,6 @@ use crate::setup::Setup;
 
 /// A source of responses for one `generate` call. All ranks of the call make one and use it together.
 pub trait Sampler {
-    /// The ranks that sample together. Their data-parallel replicas divide the prompts.
-    fn groups(&self) -> &ProcessGroups;
-
     /// Limit on the responses in flight.
     fn max_rows(&self) -> usize;
 
@@ -34,6 +31,8 @@ pub struct SampleCall<'a> {
     pub episodes: Option<Episodes<'a>>,
     /// Receives progress; see [`generate::generate`].
     pub poll: &'a mut dyn FnMut(GenerationProgress) -> bool,
+    /// Receives each token that the call's own ranks sample for a response of one turn.
+    pub on_token: &'a dyn Fn(NewToken),
 }
 
 /// The responses of one replica.
@@ -68,10 +67,6 @@ impl<'a> LocalSampler<'a> {
 }
 
 impl Sampler for LocalSampler<'_> {
-    fn groups(&self) -> &ProcessGroups {
-        &self.model.groups
-    }
-
     fn max_rows(&self) -> usize {
         self.max_rows
     }
@@ -82,11 +77,11 @@ impl Sampler for LocalSampler<'_> {
         let model = gathered.as_ref().unwrap_or(self.model);
         let (request, ending, poll) = (call.request, call.ending, call.poll);
         let sample = |environment: Option<&mut dyn Environment>| match environment {
-            None => generate::generate(model, ending, request, poll),
+            None => generate::stream(model, ending, request, poll, call.on_token),
             Some(env) => generate::generate_episodes(model, ending, request, env, poll),
         };
         let _payload = counts::sending(Payload::Activations);
-        let sampled = with_environment(call.episodes, &model.config, self.groups(), sample)?;
+        let sampled = with_environment(call.episodes, &model.config, &self.model.groups, sample)?;
         counts::add(|counts| counts.tokens += sampled.generated.logp.len() as u64);
         Ok(sampled)
     }
@@ -126,10 +121,6 @@ impl<'a> RemoteSampler<'a> {
 }
 
 impl Sampler for RemoteSampler<'_> {
-    fn groups(&self) -> &ProcessGroups {
-        &self.alone
-    }
-
     fn max_rows(&self) -> usize {
         self.engine.workers
     }

@@ -9,17 +9,21 @@ use rlhf_plan::job::LENGTHS;
 use crate::frame::Frame;
 use crate::setup::Setup;
 
-/// Replaces the file. A run does not need it, and the logs already warn of a full disk, so a failure is ignored.
-pub fn write(setup: &Setup, frame: &Frame) {
+/// The token counts of a frame's rollouts.
+pub fn run_lengths(setup: &Setup, frame: &Frame) -> RunLengths {
     let mut rollouts: Vec<_> = frame.rollouts.iter().collect();
     rollouts.sort_by_key(|(id, _)| id.0);
     let rollouts = rollouts
         .into_iter()
-        .map(|(id, rollout)| RolloutLengths::of(&setup.graph.rollout(*id).name, &rollout.rows));
-    let lengths = RunLengths {
+        .map(|(id, rollout)| RolloutLengths::of(&setup.graph.rollout(*id).name, rollout));
+    RunLengths {
         rollouts: rollouts.collect(),
-    };
-    if let Ok(text) = serde_json::to_vec(&lengths) {
+    }
+}
+
+/// Replaces the file. A run does not need it, and the logs already warn of a full disk, so a failure is ignored.
+pub fn write(setup: &Setup, lengths: &RunLengths) {
+    if let Ok(text) = serde_json::to_vec(lengths) {
         let _ = disk::put(&Path::new(&setup.job.out).join(LENGTHS), &text);
     }
 }

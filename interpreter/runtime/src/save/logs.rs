@@ -89,16 +89,16 @@ impl RunLogs {
 
     /// Appends a line to `metrics.jsonl`. `kind` is `step` or `eval`.
     pub fn metrics(&mut self, kind: &str, report: &Report) -> Result<()> {
-        self.metrics.push(&MetricsLine {
+        self.metrics.push(&json_line(&MetricsLine {
             kind: kind.into(),
             report: report.clone(),
-        })?;
+        })?);
         self.samples.flush().and(self.metrics.flush())
     }
 
-    /// Adds a line for `samples.jsonl`, which is written with the metrics of its iteration.
-    pub fn sample(&mut self, sample: &Sample) -> Result<()> {
-        self.samples.push(sample)
+    /// Adds a line of JSON for `samples.jsonl`, which is written with the metrics of its iteration.
+    pub fn sample(&mut self, line: &str) {
+        self.samples.push(line)
     }
 
     /// Syncs all lines so far to the disk. A run that resumes does not write them again.
@@ -116,12 +116,10 @@ impl RunLogs {
 }
 
 impl Log {
-    fn push(&mut self, line: &impl Serialize) -> Result<()> {
-        let text = serde_json::to_string(line).map_err(|e| Fault::new(e.to_string()))? + "\n";
+    fn push(&mut self, line: &str) {
         if self.unwritten.len() < UNWRITTEN {
-            self.unwritten += &rlhf_text::big_integers::unwrap(&text);
+            self.unwritten += &rlhf_text::big_integers::unwrap(line);
         }
-        Ok(())
     }
 
     /// The file is opened anew each time, in case someone has removed it.
@@ -147,6 +145,11 @@ impl Log {
         });
         appended.map_err(|e| cannot_write(&self.path, &e))
     }
+}
+
+/// A line of a log.
+pub fn json_line(line: &impl Serialize) -> Result<String> {
+    Ok(serde_json::to_string(line).map_err(|e| Fault::new(e.to_string()))? + "\n")
 }
 
 fn cannot_write(path: &Path, e: &std::io::Error) -> Fault {

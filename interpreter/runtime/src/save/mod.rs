@@ -30,21 +30,23 @@ use rlhf_checkpoint::continuation::Continuation;
 use rlhf_checkpoint::files::BASE_SUFFIX;
 use rlhf_kernels::cuda::nvtx;
 use rlhf_lang::graph::{Base, ModelId};
+use rlhf_plan::estimate::lengths::RunLengths;
 use rlhf_plan::job::Report;
 use rlhf_plan::program::CopyId;
 use rlhf_workers::process::Code;
 
 use crate::events;
 use crate::fault::{Fault, Result, guarded};
-use crate::frame::Frame;
 use crate::model::{Dtype, ModelPart, Replicas};
 use crate::ranks::{WeightCopies, read_model};
 use crate::setup::{Setup, continuation};
 use export::{Export, SourceCheckpoint};
+pub use lengths::run_lengths;
 pub use logs::RunLogs;
 pub use resume_state::{Cursors, Position, ResumeState};
 use retention::Score;
-pub use snapshot::TrainingState;
+pub use samples::sample_lines;
+pub use snapshot::{StoredPart, TrainingState};
 use timer::{SaveCost, SaveTimer};
 use verdict::{Decision, RollCallAnswer, roll_call};
 pub use verdict::{RankStatus, Verdict};
@@ -135,12 +137,11 @@ impl<'a> Saver<'a> {
         self.writers.saved_bytes.load(Ordering::Relaxed)
     }
 
-    /// Logs an iteration's samples, for the next [`Saver::log_metrics`] to write.
-    pub fn log_samples(&mut self, frame: &Frame) {
-        lengths::write(self.setup, frame);
-        let write = |logs| samples::write(self.setup.graph, frame, logs);
-        if let Some(Err(fault)) = self.logs.as_mut().map(write) {
-            self.setup.warn_once(fault);
+    /// Logs an iteration's lengths, and its samples for the next [`Saver::log_metrics`] to write.
+    pub fn log_samples(&mut self, lines: &[String], lengths: &RunLengths) {
+        if let Some(logs) = &mut self.logs {
+            lengths::write(self.setup, lengths);
+            lines.iter().for_each(|line| logs.sample(line));
         }
     }
 

@@ -1,16 +1,19 @@
 //! The responses of an iteration that `samples.jsonl` keeps.
 
-use rlhf_lang::graph::{Graph, NodeKind, Scope};
+use rlhf_lang::graph::{NodeKind, Scope};
 use rlhf_plan::needs;
 
-use super::logs::{EpisodeRecord, RunLogs, Sample};
+use super::logs::{EpisodeRecord, Sample, json_line};
 use crate::fault::Result;
 use crate::frame::{Frame, LOGGED_SAMPLES};
-use crate::value::Value;
+use crate::setup::Setup;
+use crate::value::{Value, gather_json};
 
-/// Appends the first responses of every rollout the step sampled.
-pub fn write(graph: &Graph, frame: &Frame, logs: &mut RunLogs) -> Result<()> {
-    for id in graph.order(Scope::Step) {
+/// The lines of the first responses of every rollout that the step sampled, on the first rank of the section. Their holders make
+/// them. Collective.
+pub fn sample_lines(setup: &Setup, frame: &Frame) -> Result<Vec<String>> {
+    let (graph, mut lines) = (setup.graph, vec![]);
+    for (call, id) in graph.order(Scope::Step).into_iter().enumerate() {
         let node = graph.dag.node(id);
         let NodeKind::Generate {
             prompt, rollout, ..
@@ -24,24 +27,24 @@ pub fn write(graph: &Graph, frame: &Frame, logs: &mut RunLogs) -> Result<()> {
         let prompts = frame.prompt_texts(graph, *prompt, *rollout)?;
         let rows = frame.prompt_rows(graph, *rollout)?;
         let batch = frame.env.shapes.length(graph.rollout(*rollout).rows)?;
-        let per_row = sampled.texts.len() / batch.max(1);
-        let group = sampled.texts.len() / rows.len().max(1);
+        let per_row = sampled.infos.len() / batch.max(1);
+        let group = sampled.infos.len() / rows.len().max(1);
         let reward = needs::reward(graph, *rollout);
         let rewards = reward.and_then(|value| frame.env.values.get(&value));
         let rewards = rewards.map_or(Ok(vec![]), Value::numbers)?;
-        for (r, text) in sampled.texts.iter().enumerate().take(LOGGED_SAMPLES) {
-            let episode = sampled.episodes.get(r);
-            logs.sample(&Sample {
+        for (r, own) in sampled.own().take_while(|(r, _)| *r < LOGGED_SAMPLES) {
+            let episode = own.episode.as_ref();
+            let line = json_line(&Sample {
                 iteration: frame.iteration,
                 call: &node.name,
                 row: rows[r / group],
                 sample: r % per_row.max(1),
                 prompt: episode.map_or_else(
                     || prompts[r / group].clone(),
-                    |_| serde_json::json!(sampled.chats[r]),
+                    |_| serde_json::json!(sampled.chat(r)),
                 ),
-                response: text,
-                finished: sampled.finished[r],
+                response: &own.text(setup.tokenizer_of(*rollout)),
+                finished: sampled.infos[r].finished,
                 reward: rewards.get(r).copied().filter(|x| x.is_finite()),
                 turns: episode.map(|episode| EpisodeRecord {
                     messages: &episode.messages,
@@ -50,7 +53,12 @@ pub fn write(graph: &Graph, frame: &Frame, logs: &mut RunLogs) -> Result<()> {
                 }),
                 extra: frame.reward_extras(*rollout, r),
             })?;
+            lines.push(((call, r), line));
         }
     }
-    Ok(())
+    if let Some(section) = frame.env.shapes.ranks() {
+        lines = gather_json(section, lines, 0)?;
+        lines.sort_unstable();
+    }
+    Ok(lines.into_iter().map(|(_, line)| line).collect())
 }

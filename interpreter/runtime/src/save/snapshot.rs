@@ -20,7 +20,7 @@ use super::{Saver, base_folder};
 use crate::fault::Result;
 use crate::model::io::stored_state::{LATE, MOMENTS, WEIGHTS, tensor_name};
 use crate::model::{AdapterMap, Buffer, OwnedPart, Rectangle, Replicas};
-use crate::ranks::{Parcel, WeightCopies};
+use crate::ranks::WeightCopies;
 use crate::setup::continuation;
 
 /// A save whose tensors are still those of the live models.
@@ -36,10 +36,13 @@ pub struct TrainingState<'a> {
     pub position: &'a Position,
     /// The iterations of skipped updates, by model.
     pub skipped: &'a BTreeMap<String, Vec<usize>>,
-    /// The calls with `stale` whose rollouts of the next iteration are stored in the place of late weights, by node. One rank has
-    /// each parcel.
-    pub rollouts: Vec<(u32, Option<Parcel>)>,
+    /// The calls with `stale` whose rollouts of the next iteration are stored in the place of late weights, by node, with this
+    /// rank's parts of them.
+    pub rollouts: Vec<(u32, Vec<StoredPart>)>,
 }
+
+/// A part of a vector of a stored rollout: the index of the vector, the offset, and the elements.
+pub type StoredPart = (usize, usize, Tensor);
 
 impl<'m> Snapshot<'m> {
     /// The bytes of a copy of its tensors.
@@ -192,12 +195,12 @@ impl Saver<'_> {
             let owned = local.model.owned_parts(buffer, &values);
             parts.extend(snapshot.add_parts(owned, values.kind(), name));
         }
-        for (node, parcel) in &training.rollouts {
-            let vectors = parcel.iter().flatten().enumerate();
-            for (index, vector) in vectors.filter(|(_, vector)| vector.numel() > 0) {
-                let part = OwnedPart::within(vector, 0, "", Rectangle::whole(&vector.size()));
+        for (node, own) in &training.rollouts {
+            for (index, start, vector) in own.iter().filter(|(.., vector)| vector.numel() > 0) {
+                let rows = *start as i64..*start as i64 + vector.size()[0];
+                let part = OwnedPart::within(vector, 0, "", Rectangle::of_vector(rows));
                 parts.extend(snapshot.add_parts(vec![part], vector.kind(), |_| {
-                    rollout_name(graph, *node, index)
+                    rollout_name(graph, *node, *index)
                 }));
             }
         }

@@ -1,6 +1,7 @@
 //! The roll call before a save. At the end of a run the ranks compare where they are, and decide what is consistent to save.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
 
@@ -35,8 +36,10 @@ pub struct RankStatus {
     pub earliest: usize,
     /// The number of changes that this start has made to each model that it holds; none for a model that is partly changed.
     pub changes: BTreeMap<u32, Option<usize>>,
-    /// The rollouts with `stale` that it has, as iteration and node.
+    /// The rollouts with `stale` that it has its part of, as iteration and node.
     pub rollouts: Vec<(usize, u32)>,
+    /// The ranks that have the other parts.
+    pub section: Range<usize>,
     /// The code and the message of its own failure.
     pub failure: Option<(String, String)>,
     /// Whether it was asked to stop.
@@ -64,7 +67,7 @@ pub struct Verdict {
     pub(super) saves_state: bool,
     /// Whether the models may be the best so far. A resumed run does not evaluate them again, so they are saved before the state.
     pub(super) is_scored: bool,
-    /// The rank that stores each rollout of the next iteration, by node.
+    /// The first rank of the section that stores each rollout of the next iteration, by node.
     pub rollouts: BTreeMap<u32, usize>,
 }
 
@@ -99,15 +102,24 @@ impl Verdict {
         let is_early = ranks.iter().any(|rank| rank.is_early);
         let mut changes: BTreeMap<u32, Option<usize>> = BTreeMap::new();
         let mut rollouts = BTreeMap::new();
-        for (number, rank) in ranks.iter().enumerate() {
+        for rank in ranks {
             for (model, count) in &rank.changes {
                 changes
                     .entry(*model)
                     .and_modify(|all| *all = all.filter(|all| Some(*all) == *count))
                     .or_insert(*count);
             }
-            for (_, node) in rank.rollouts.iter().filter(|(of, _)| *of == iteration + 1) {
-                rollouts.entry(*node).or_insert(number);
+            let is_whole = |own: &&(usize, u32)| {
+                ranks[rank.section.clone()]
+                    .iter()
+                    .all(|other| other.rollouts.contains(own))
+            };
+            for (_, node) in rank
+                .rollouts
+                .iter()
+                .filter(|own| own.0 == iteration + 1 && is_whole(own))
+            {
+                rollouts.entry(*node).or_insert(rank.section.start);
             }
         }
         let is_resumable = ranks.iter().all(|rank| rank.earliest <= iteration)
@@ -154,6 +166,7 @@ mod tests {
             done: 4,
             earliest: 3,
             rollouts: vec![(4, 7), (5, 7)],
+            section: 1..2,
             is_early: true,
             ..RankStatus::default()
         };
@@ -163,6 +176,19 @@ mod tests {
             (3, true, vec![0])
         );
         assert_eq!(verdict.rollouts, [(7, 1)].into());
+    }
+
+    #[test]
+    fn a_rollout_is_stored_only_by_a_section_that_has_all_of_it() {
+        let rank = |section, rollouts| RankStatus {
+            section,
+            rollouts,
+            ..trainer(3, Some(3))
+        };
+        let half = [rank(0..2, vec![(4, 7)]), rank(0..2, vec![])];
+        assert_eq!(Verdict::of(&half).rollouts, [].into());
+        let all = [&half[..], &[rank(2..3, vec![(4, 7)])]].concat();
+        assert_eq!(Verdict::of(&all).rollouts, [(7, 2)].into());
     }
 
     #[test]

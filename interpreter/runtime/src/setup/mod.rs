@@ -11,7 +11,9 @@ use std::sync::Arc;
 use rlhf_checkpoint::continuation::Continuation;
 use rlhf_checkpoint::files;
 use rlhf_data::Table;
-use rlhf_lang::graph::{Graph, Init, ModelId, ModelKind, NodeId, Schedule, Scope};
+use rlhf_lang::graph::{
+    Graph, Init, ModelId, ModelKind, NodeId, NodeKind, RolloutId, Schedule, Scope,
+};
 use rlhf_plan::job::Job;
 use rlhf_plan::layout::Layout;
 use rlhf_plan::program::{CopyId, RankProgram};
@@ -84,6 +86,16 @@ impl<'a> Setup<'a> {
 
     pub fn tokenizer(&self, model: ModelId) -> &Arc<Tokenizer> {
         &self.tokenizers[model.0 as usize]
+    }
+
+    /// The tokenizer of the model that made a rollout's tokens.
+    pub fn tokenizer_of(&self, rollout: RolloutId) -> &Arc<Tokenizer> {
+        match self.graph.maker(rollout) {
+            Some(NodeKind::Generate { model, .. } | NodeKind::Answer { model, .. }) => {
+                self.tokenizer(*model)
+            }
+            _ => unreachable!("only these calls make rollouts"),
+        }
     }
 
     /// The configuration of a whole model, with the head that its checkpoint has.

@@ -5,7 +5,6 @@ use std::sync::Arc;
 use rlhf_lang::graph::{Forward, ModelId, NodeKind, RolloutId};
 
 use super::Setup;
-use crate::batch::TokenBatch;
 use crate::fault::{Fault, Result};
 
 impl Setup<'_> {
@@ -41,15 +40,17 @@ impl Setup<'_> {
         Ok(())
     }
 
-    /// Refuses responses that the scoring model cannot read: too long, or with tokens beyond its vocabulary.
-    pub fn check_readable(&self, forward: &Forward, rows: &TokenBatch) -> Result<()> {
-        let graph = self.graph;
+    /// Refuses responses that the scoring model cannot read: too long, or with tokens beyond its vocabulary. The longest has
+    /// `length` tokens with its prompt, and `largest` is the largest token id.
+    pub fn check_readable(
+        &self,
+        forward: &Forward,
+        length: usize,
+        largest: Option<u32>,
+    ) -> Result<()> {
         let index = forward.model.0 as usize;
-        let (name, config) = (&graph.models[index].name, &self.configs[index]);
-        let longest = (0..rows.responses.len())
-            .map(|r| rows.prompts[r / rows.group].len() + rows.length(r))
-            .max();
-        if let Some(length) = longest.filter(|l| *l > config.positions) {
+        let (name, config) = (&self.graph.models[index].name, &self.configs[index]);
+        if length > config.positions {
             return Err(Fault::code(
                 "M119",
                 format!(
@@ -60,11 +61,7 @@ impl Setup<'_> {
             .at(forward.span)
             .help("lower the limit of the response axis, or leave out longer prompts"));
         }
-        let prompts = rows.prompts.iter().flat_map(|p| p.iter());
-        let replies = rows.env_tokens.iter().flatten().flat_map(|r| &r.tokens);
-        let responses = rows.responses.iter().flatten();
-        let largest = prompts.chain(replies).chain(responses).max();
-        if let Some(token) = largest.filter(|t| **t as usize >= config.vocab) {
+        if let Some(token) = largest.filter(|t| *t as usize >= config.vocab) {
             return Err(Fault::new(format!(
                 "token {token} is outside `{name}`'s vocabulary of {}; its tokenizer does not match its weights",
                 config.vocab

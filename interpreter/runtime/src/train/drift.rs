@@ -2,10 +2,12 @@
 //!
 //! The mean importance ratio cannot show it: over tokens drawn from q, the mean of p/q is 1 in expectation for any p.
 
+use rlhf_comm::Combine;
 use rlhf_lang::graph::{Forward, ForwardOutput, Graph, NodeKind, RolloutId, Selection, Train};
 use tch::{Kind, Tensor};
 
 use crate::fault::Fault;
+use crate::value::Shapes;
 
 /// The mean of |log ratio| above which R404 warns.
 const MEAN_LIMIT: f64 = 0.05;
@@ -32,13 +34,16 @@ pub struct OwnSamples {
 }
 
 impl Drift {
-    /// Compares log-probabilities `[tokens]`; none without tokens.
-    pub fn between(trained: &Tensor, sampled: &Tensor) -> Option<Drift> {
+    /// Compares log-probabilities `[tokens]`, over the ranks of `shapes`; none without tokens.
+    pub fn between(trained: &Tensor, sampled: &Tensor, shapes: &Shapes) -> Option<Drift> {
         let gap = trained.to_kind(Kind::Double) - sampled.to_kind(Kind::Double);
-        let mean = |of: Tensor| of.mean(Kind::Double).double_value(&[]);
-        (gap.numel() > 0).then(|| Drift {
-            mean: mean(gap.abs()),
-            outside: mean(gap.expm1().abs().gt(CLIP)),
+        let sums =
+            [gap.ones_like(), gap.abs(), gap.expm1().abs().gt(CLIP)].map(|of| of.sum(Kind::Double));
+        let sums = shapes.all_reduce(&Tensor::stack(&sums, 0), Combine::Sum);
+        let [tokens, gaps, outside] = [0, 1, 2].map(|at| sums.double_value(&[at]));
+        (tokens > 0.0).then(|| Drift {
+            mean: gaps / tokens,
+            outside: outside / tokens,
         })
     }
 
@@ -114,12 +119,20 @@ mod tests {
     fn ratios_that_average_one_are_drift_all_the_same() {
         // Ratios of 0.5, 1.5, 1 and 1.
         let trained = Tensor::from_slice(&[0.25f64, 0.75, 0.5, 0.5]).log();
-        let drift =
-            Drift::between(&trained, &Tensor::from_slice(&[0.5f64; 4]).log()).expect("tokens");
+        let drift = Drift::between(
+            &trained,
+            &Tensor::from_slice(&[0.5f64; 4]).log(),
+            &Shapes::default(),
+        )
+        .expect("tokens");
         assert!((drift.mean - 3f64.ln() / 4.0).abs() < 1e-12);
         assert_eq!(drift.outside, 0.5);
         assert_eq!(
-            Drift::between(&trained.narrow(0, 0, 0), &trained.narrow(0, 0, 0)),
+            Drift::between(
+                &trained.narrow(0, 0, 0),
+                &trained.narrow(0, 0, 0),
+                &Shapes::default()
+            ),
             None
         );
     }

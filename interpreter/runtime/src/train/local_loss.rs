@@ -1,7 +1,8 @@
 //! The gradient of a loss at one micro-batch, at a cost that does not grow with the minibatch.
 //!
 //! The loss's terms are evaluated on a window: the rows that the micro-batch touches, and where a term reads single responses,
-//! only its members of their groups. The few responses in a window that belong to other micro-batches have zeros.
+//! only its members of their groups. The few responses in a window that belong to other micro-batches have zeros, and those
+//! of other replicas have no tokens.
 
 use std::collections::HashMap;
 
@@ -10,7 +11,6 @@ use rlhf_plan::coupling::Coupling;
 use tch::Kind;
 
 use super::merged_forward::{OutputGradients, OutputSlice};
-use super::needed_rows::NeededRows;
 use super::outputs;
 use crate::expr::{Env, WeightedTerms};
 use crate::fault::{Fault, Result};
@@ -21,7 +21,6 @@ pub struct LocalLoss<'a> {
     graph: &'a Graph,
     train: &'a Train,
     rollouts: &'a [Rollout],
-    needed: &'a [NeededRows],
     coupling: Coupling,
     whole: WeightedTerms,
     /// By forward call: the minibatch row that each row of its rollout belongs to.
@@ -42,13 +41,12 @@ struct RowWindow {
 }
 
 impl<'a> LocalLoss<'a> {
-    /// Evaluates what all micro-batches share. `rollouts` and `needed` are by forward call.
+    /// Evaluates what all micro-batches share. `rollouts` are by forward call. Collective.
     pub fn new(
         graph: &'a Graph,
         train: &'a Train,
         env: &Env,
         rollouts: &'a [Rollout],
-        needed: &'a [NeededRows],
     ) -> Result<LocalLoss<'a>> {
         let axes = train
             .forwards
@@ -59,7 +57,6 @@ impl<'a> LocalLoss<'a> {
             graph,
             train,
             rollouts,
-            needed,
             coupling: Coupling::of(graph, train),
             whole: WeightedTerms::new(graph, train, env)?,
             origins: origins.collect::<Result<_>>()?,
@@ -97,7 +94,7 @@ impl<'a> LocalLoss<'a> {
                     continue;
                 };
                 let leaf = subset
-                    .scatter(*output, outputs)?
+                    .scatter(*output, &outputs.detach())?
                     .to_kind(Kind::Double)
                     .set_requires_grad(true);
                 self.evaluated += leaf.numel();
@@ -125,20 +122,14 @@ impl<'a> LocalLoss<'a> {
 
     /// Responses in each row of a piece's rollout.
     fn per_row(&self, piece: &OutputSlice) -> usize {
-        self.rollouts[piece.forward].rows.responses.len() / self.origins[piece.forward].len()
-    }
-
-    /// The responses of a piece among all of the minibatch.
-    fn responses(&self, piece: &OutputSlice) -> Vec<usize> {
-        let needed = &self.needed[piece.forward];
-        Vec::from_iter(piece.responses.iter().map(|r| needed.response(*r)))
+        self.rollouts[piece.forward].infos.len() / self.origins[piece.forward].len()
     }
 
     /// The rows that a piece touches.
     fn row_window(&mut self, piece: &OutputSlice) -> Result<RowWindow> {
         let axis = self.graph.origin(self.rollout(piece).rows);
         let (per_row, origins) = (self.per_row(piece), &self.origins[piece.forward]);
-        let rows = distinct(self.responses(piece).iter().map(|r| origins[r / per_row]));
+        let rows = distinct(piece.responses.iter().map(|r| origins[r / per_row]));
         match self.latest.take() {
             Some(latest) if latest.axis == axis && latest.rows == rows => Ok(latest),
             _ => Ok(RowWindow {
@@ -152,7 +143,7 @@ impl<'a> LocalLoss<'a> {
 
     /// Restricts `terms` to the positions that a piece has along the axes within a row. Returns the responses that are left of each row.
     fn narrow(&self, piece: &OutputSlice, terms: &mut WeightedTerms) -> Result<Vec<usize>> {
-        let (rollout, responses) = (self.rollout(piece), self.responses(piece));
+        let (rollout, responses) = (self.rollout(piece), piece.responses);
         let (mut members, mut stride) = (vec![0], self.per_row(piece));
         for axis in rollout.over.into_iter().chain(rollout.group) {
             let length = self.whole.shapes.length(axis)?;
@@ -187,15 +178,18 @@ impl<'a> LocalLoss<'a> {
             .flat_map(|row| members.iter().map(move |member| row * per_row + member))
             .collect();
         let place: HashMap<usize, usize> = all.iter().copied().zip(0..).collect();
-        let own: Option<Vec<usize>> = self
-            .responses(piece)
+        let own: Option<Vec<usize>> = piece
+            .responses
             .iter()
             .map(|r| place.get(r).copied())
             .collect();
         let own =
             own.ok_or_else(|| Fault::new("a response of a micro-batch lies outside its rows"))?;
-        let responses = &self.rollouts[piece.forward].rows.responses;
-        ResponseIndex::among(all.iter().map(|r| responses[*r].len()), own.into_iter())
+        let (held, mut offsets) = (&self.rollouts[piece.forward].held, vec![0]);
+        for (at, response) in all.iter().enumerate() {
+            offsets.push(offsets[at] + held[*response].as_ref().map_or(0, |own| own.tokens.len()));
+        }
+        Ok(ResponseIndex::new(&offsets, &own))
     }
 }
 

@@ -1,7 +1,7 @@
 //! The loss of a minibatch and its gradient.
 //!
 //! The autograd leaves of a loss are the model's outputs per token and per response, which are small. Its value and its metrics are
-//! evaluated once, on the whole minibatch, so the division into micro-batches cannot change a denominator. Each micro-batch gets
+//! evaluated once, by all replicas together, so the division into micro-batches cannot change a denominator. Each micro-batch gets
 //! its slice of the gradient: from its own outputs where that is possible, and otherwise after a forward pass over all.
 
 use std::rc::Rc;
@@ -9,18 +9,19 @@ use std::rc::Rc;
 use rlhf_kernels::cuda::nvtx;
 use rlhf_lang::graph::{ForwardOutput, Graph, Train};
 use rlhf_plan::coupling::Coupling;
+use rlhf_plan::micro_batch::Lengths;
 use tch::{Kind, Tensor};
 
 use super::drift::{Drift, OwnSamples};
 use super::local_loss::LocalLoss;
 use super::merged_forward::{ForwardOutputs, GradSource, MergedForward, OutputGradients};
 use super::micro_batches::Batching;
-use super::needed_rows::NeededRows;
+use super::shares::Shares;
 use super::step::Update;
-use super::{merged_forward, needed_rows, non_finite, outputs};
-use crate::expr::{self, Distributions, Env, VocabularyTape};
+use super::{merged_batch, merged_forward, needed_rows, non_finite, outputs};
+use crate::expr::{self, Distributions, Env, Tape, addresses};
 use crate::fault::Result;
-use crate::frame::Rollout;
+use crate::frame::{Contents, Rollout, per_token};
 use crate::model::Model;
 
 /// [`super::update`] without the optimizer step: computes loss and metrics, and accumulates the gradient. `grad_norm` is NaN.
@@ -33,8 +34,35 @@ pub fn measure(
     micro_tokens: usize,
 ) -> Result<Update> {
     let needed = needed_rows::by_forward(graph, train, env, rollouts)?;
-    let batching = Batching::training(model, micro_tokens);
-    let mut passes = merged_forward::merge(&train.forwards, &needed, &model.groups, batching)?;
+    let batching = Batching::training(model, micro_tokens, Coupling::of(graph, train));
+    let batches = merged_batch::merge(&train.forwards, rollouts, &needed);
+    let count = model.groups.layout.batch_shards();
+    let dealt = merged_batch::deal(
+        (graph, &train.forwards, &env.shapes),
+        (&batches, rollouts),
+        (count, batching.unit()),
+    )?;
+    // The loss may also read the tokens of responses that no pass computes.
+    let share_of = |id: u64| dealt.get(&id).copied().unwrap_or(id as usize % count);
+
+    let shares = Shares::new(&model.groups);
+    let fetch = |rollout: &Rollout| {
+        let dealt = Vec::from_iter(rollout.infos.iter().map(|info| share_of(info.id)));
+        shares.fetch(rollout, &dealt, Contents::Logp, &env.shapes)
+    };
+    let rollouts = &rollouts.iter().map(fetch).collect::<Result<Vec<_>>>()?;
+    shares.distribute(graph, train, env, share_of)?;
+    let mut passes = vec![];
+    for batch in &batches {
+        let dealt = Vec::from_iter(batch.responses.iter().map(|response| share_of(response.id)));
+        passes.push(MergedForward::new(
+            (batch, &dealt),
+            rollouts,
+            model,
+            batching,
+        )?);
+    }
+
     let mut loss = Loss {
         graph,
         train,
@@ -54,7 +82,7 @@ pub fn measure(
             pass.score(model)?
         });
     }
-    let (update, gradients) = loss.at_once(&passes, &outputs, model)?;
+    let (update, gradients) = loss.at_once(outputs, model)?;
     let balance = merged_forward::backward(&mut passes, model, GradSource::Known(&gradients))?;
     Ok(Update { balance, ..update })
 }
@@ -64,8 +92,9 @@ struct Loss<'a> {
     graph: &'a Graph,
     train: &'a Train,
     env: &'a mut Env,
+    /// By forward call: the responses of this rank's share, and the prompts that are computed.
     rollouts: &'a [Rollout],
-    needed: Vec<NeededRows>,
+    needed: Vec<Vec<usize>>,
 }
 
 /// Autograd leaves, by forward call and output.
@@ -76,8 +105,7 @@ impl Loss<'_> {
     fn is_separable(&self, passes: &[MergedForward]) -> bool {
         let rows = |pass: usize| self.graph.rollout(self.train.forwards[pass].rollout).rows;
         let has_prompt_per_row = |pass: usize| {
-            let prompts =
-                [&self.rollouts[pass].rows, &self.needed[pass].rows].map(|rows| rows.prompts.len());
+            let prompts = [self.rollouts[pass].prompts(), self.needed[pass].len()];
             let count = self.env.shapes.length(rows(0));
             rows(pass) == rows(0) && count.is_ok_and(|count| prompts == [count; 2])
         };
@@ -104,13 +132,13 @@ impl Loss<'_> {
         model: &mut Model,
     ) -> Result<Update> {
         let (graph, train) = (self.graph, self.train);
-        let mut local = LocalLoss::new(graph, train, self.env, self.rollouts, &self.needed)?;
+        let mut local = LocalLoss::new(graph, train, self.env, self.rollouts)?;
         let source = GradSource::Own(&mut |pieces| local.gradients(pieces));
         let balance = merged_forward::backward(passes, model, source)?;
         let differentiated = local.evaluated;
         let mut outputs = vec![];
         for pass in passes {
-            outputs.extend(pass.accumulated(model)?);
+            outputs.extend(pass.take_outputs(model));
         }
         self.bind(&outputs)?;
         let update = self.update(&tch::no_grad(|| self.value())?, &outputs)?;
@@ -121,56 +149,78 @@ impl Loss<'_> {
         })
     }
 
-    /// The loss and its gradients, given the outputs of the whole minibatch. Those of hidden states accumulate in `passes`.
+    /// The loss and its gradients, given all outputs of this replica.
     fn at_once(
         &mut self,
-        passes: &[MergedForward],
-        outputs: &ForwardOutputs,
+        outputs: ForwardOutputs,
         model: &mut Model,
     ) -> Result<(Update, OutputGradients)> {
         let _range = nvtx::range("loss");
-        let (graph, output) = (self.graph, ForwardOutput::Distribution);
-        let leaves = self.bind(outputs)?;
+        let graph = self.graph;
+        let tape = self
+            .env
+            .tape
+            .insert(Rc::new(Tape::new(&model.groups)))
+            .clone();
+        let leaves = self.bind(&outputs)?;
         let head = self.reads_vocabulary().then(|| model.whole_head());
-        let tape = Rc::new(VocabularyTape::new(&model.groups));
-        self.env.tape = Some(tape.clone());
-        for (index, outputs) in outputs {
+        let mut d_states = vec![];
+        for (index, own) in &outputs {
             let forward = &self.train.forwards[*index];
-            let states = passes.iter().find_map(|pass| pass.states(*index));
-            if let (Some(value), Some(addresses), Some(states), Some(head)) = (
-                outputs::distribution(forward),
-                outputs.get(output),
-                states,
-                &head,
-            ) {
-                let of = Distributions::new(states.shallow_clone(), head, &model.config, forward);
-                let addresses = self.needed[*index].scatter(output, addresses)?;
+            if let (Some(value), Some(states), Some(head)) =
+                (outputs::distribution(forward), &own.states, &head)
+            {
+                let grad = states.f_zeros_like()?;
+                let of = Distributions {
+                    grad: Some(grad.shallow_clone()),
+                    ..Distributions::new(states.shallow_clone(), head, &model.config, forward)
+                };
+                let addresses = addresses(own.is_computed.numel()) * &own.is_computed;
                 self.env.insert_distributions(graph, value, of, &addresses);
+                d_states.push((*index, ForwardOutput::Distribution, grad));
             }
         }
         let loss = self.value()?;
-        let update = self.update(&loss, outputs)?;
-        let loss = match head {
-            Some(_) => model.add_head_gradient(|d_head| tape.backward(graph, loss, d_head))?,
-            None => tape.backward(graph, loss, None)?,
+        let recorded = (&loss, tape.position());
+        let update = self.update(&loss, &outputs)?;
+        let backward =
+            |d_head: Option<&Tensor>| tape.backward(graph, &self.env.shapes, recorded, d_head);
+        match head {
+            Some(_) => model.add_head_gradient(backward)?,
+            None => backward(None)?,
+        }
+        for (.., grad) in &d_states {
+            tape.sum_within_replica(grad);
+        }
+        // A leaf that the loss does not reach has a gradient of zero.
+        let gradient = |(index, output, leaf): (usize, ForwardOutput, Tensor)| {
+            let gradient = Some(leaf.grad()).filter(Tensor::defined);
+            (index, output, gradient.unwrap_or_else(|| leaf.zeros_like()))
         };
-        Ok((update, self.gradients(&loss, leaves)?))
+        Ok((
+            update,
+            leaves.into_iter().map(gradient).chain(d_states).collect(),
+        ))
     }
 
-    /// Binds all outputs but distributions as values of the program, and returns them as autograd leaves.
+    /// Binds all outputs but distributions as values of the program, and returns them as autograd leaves. Collective.
     fn bind(&mut self, outputs: &ForwardOutputs) -> Result<Leaves> {
         let mut leaves = vec![];
-        for (index, outputs) in outputs {
+        for (index, own) in outputs {
             for (output, value) in &self.train.forwards[*index].outputs {
-                let is_leaf = *output != ForwardOutput::Distribution;
-                let Some(tensor) = outputs.get(*output).filter(|_| is_leaf) else {
+                let Some(tensor) = own.outputs.get(*output) else {
                     continue;
                 };
-                let leaf = self.needed[*index]
-                    .scatter(*output, &tensor.detach())?
+                let leaf = tensor
+                    .detach()
                     .to_kind(Kind::Double)
                     .set_requires_grad(true);
-                let shaped = outputs::value(self.graph, *value, &leaf, &self.env.shapes)?;
+                let all = if per_token(*output) {
+                    leaf.shallow_clone()
+                } else {
+                    expr::all_reduce(&leaf, &self.env.shapes, self.env.tape.as_deref())
+                };
+                let shaped = outputs::value(self.graph, *value, &all, &self.env.shapes)?;
                 self.env.values.insert(*value, shaped);
                 leaves.push((*index, *output, leaf));
             }
@@ -180,20 +230,6 @@ impl Loss<'_> {
 
     fn value(&self) -> Result<Tensor> {
         expr::eval(self.graph, self.train.loss, self.env)?.tensor()
-    }
-
-    /// d loss / d leaf for every leaf; zero for one the loss does not reach.
-    fn gradients(&self, loss: &Tensor, leaves: Leaves) -> Result<OutputGradients> {
-        if loss.requires_grad() {
-            loss.backward();
-        }
-        let gradient = |(index, output, leaf): (usize, ForwardOutput, Tensor)| {
-            let gradient = Some(leaf.grad())
-                .filter(Tensor::defined)
-                .unwrap_or_else(|| leaf.zeros_like());
-            Ok((index, output, self.needed[index].gather(output, &gradient)?))
-        };
-        leaves.into_iter().map(gradient).collect()
     }
 
     /// The measurements of the update; an error for a loss that is not finite.
@@ -211,21 +247,20 @@ impl Loss<'_> {
             grad_norm: f64::NAN,
             metrics,
             balance: None,
-            drift: self.drift(outputs)?,
-            differentiated: outputs.iter().map(|(_, outputs)| outputs.count()).sum(),
+            drift: self.drift(outputs),
+            differentiated: outputs.iter().map(|(_, own)| own.outputs.count()).sum(),
         })
     }
 
     /// The drift of the call over the model's own samples, if there is one with tokens.
-    fn drift(&self, outputs: &ForwardOutputs) -> Result<Option<Drift>> {
-        let own = OwnSamples::of(self.graph, self.train).map(|own| own.forward);
-        let found = outputs.iter().find(|(index, _)| Some(*index) == own);
-        let Some((index, logp)) =
-            found.and_then(|(index, outputs)| Some((*index, outputs.get(ForwardOutput::Logp)?)))
-        else {
-            return Ok(None);
-        };
-        let sampled = self.needed[index].gather(ForwardOutput::Logp, &self.rollouts[index].logp)?;
-        Ok(Drift::between(logp, &sampled))
+    fn drift(&self, outputs: &ForwardOutputs) -> Option<Drift> {
+        let index = OwnSamples::of(self.graph, self.train)?.forward;
+        let (_, own) = outputs.iter().find(|(call, _)| *call == index)?;
+        let [trained, sampled] = [
+            own.outputs.get(ForwardOutput::Logp)?,
+            &self.rollouts[index].logp(),
+        ]
+        .map(|logp| logp.masked_select(&own.is_computed));
+        Drift::between(&trained, &sampled, &self.env.shapes)
     }
 }

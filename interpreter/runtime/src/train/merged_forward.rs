@@ -1,91 +1,48 @@
-//! The forward and backward passes of a `train` block, over micro-batches and pipeline stages. Calls over the same prompts that
-//! request the same outputs at one temperature are merged into one pass: `win` and `lose` of a pair are branches of one prefix
-//! tree, as the responses of a group are.
-
-use std::ops::Range;
+//! The forward and backward passes over a [`MergedBatch`], by micro-batch and pipeline stage.
 
 use rlhf_kernels::cuda::nvtx;
 use rlhf_lang::graph::{Forward, ForwardOutput};
 use tch::Tensor;
 
-use super::micro_batches::{Batching, MicroBatch, MicroBatchSpan, PipelineAction, ReplicaBatch};
-use super::needed_rows::NeededRows;
-use super::outputs::{Outputs, SavedPass};
+use super::merged_batch::MergedBatch;
+use super::micro_batches::{Batching, MicroBatch, PipelineAction, ReplicaBatch};
+use super::outputs::{CallOutputs, Outputs, SavedPass};
 use super::{micro_batches, outputs};
-use crate::batch::TokenBatch;
-use crate::expr::{HiddenStates, addresses};
 use crate::fault::Result;
-use crate::frame::ResponseIndex;
-use crate::model::{Model, ProcessGroups, RouterStats, unwind_if_lost};
+use crate::frame::Rollout;
+use crate::model::{Model, RouterStats};
 
-/// One pass through the model for one or several `logp(…)`, `value(…)` or `score(…)` of the block.
+/// One pass through the model for one or several `logp(…)`, `value(…)` or `score(…)`.
 pub struct MergedForward<'a> {
-    /// The first of the calls; the others request the same outputs.
     forward: &'a Forward,
-    branches: Vec<MergedCall>,
     /// This replica's share of the merged batch.
     pub split: ReplicaBatch,
     open: Option<SavedPass>,
-    /// This replica's hidden states with their gradient, after a forward pass that requests distributions.
-    states: Option<HiddenStates>,
-    /// The outputs of the micro-batches that were differentiated on their own.
-    accumulated: Vec<Outputs>,
+    /// The outputs of the micro-batches so far, for each call with its index.
+    outputs: ForwardOutputs,
 }
 
-/// A forward call of the block, by its index, and its responses in the merged batch.
-struct MergedCall {
-    index: usize,
-    subset: ResponseIndex,
-    /// Range of the responses within each group of the tree.
-    members: Range<usize>,
-}
-
-/// The outputs of the block's forward calls, each with its index.
-pub type ForwardOutputs = Vec<(usize, Outputs)>;
+/// The outputs of forward calls, each with its index.
+pub type ForwardOutputs = Vec<(usize, CallOutputs)>;
 
 /// The loss's gradient with respect to outputs of forward calls, each with its index.
 pub type OutputGradients = Vec<(usize, ForwardOutput, Tensor)>;
 
 /// The outputs that one micro-batch computed for one forward call.
-pub struct OutputSlice {
+pub struct OutputSlice<'a> {
     /// The index of the forward call.
     pub forward: usize,
-    /// The responses, among the call's needed rows; ascending and never empty.
-    pub responses: Vec<usize>,
+    /// The responses, in the call's rollout; ascending and never empty.
+    pub responses: &'a [usize],
     pub outputs: Outputs,
 }
 
 /// The source of the gradient of a micro-batch's outputs.
 pub enum GradSource<'s> {
-    /// Precomputed for the whole minibatch.
+    /// Precomputed for all of this replica's outputs.
     Known(&'s OutputGradients),
     /// Computed from the micro-batch's own outputs, and of their shapes.
     Own(&'s mut dyn FnMut(&[OutputSlice]) -> Result<OutputGradients>),
-}
-
-/// Gradients by output, over the responses of a tree.
-type ByOutput = Vec<(ForwardOutput, Tensor)>;
-
-/// Merges the forward calls of a block, given the rows that each needs.
-pub fn merge<'a>(
-    forwards: &'a [Forward],
-    needed: &[NeededRows],
-    groups: &ProcessGroups,
-    batching: Batching,
-) -> Result<Vec<MergedForward<'a>>> {
-    let mut alike: Vec<Vec<usize>> = vec![];
-    for (index, forward) in forwards.iter().enumerate() {
-        let joins = |first: usize| {
-            outputs::same_head(&forwards[first], forward)
-                && needed[first].rows.prompts == needed[index].rows.prompts
-        };
-        match alike.iter_mut().find(|of| joins(of[0])) {
-            Some(of) => of.push(index),
-            None => alike.push(vec![index]),
-        }
-    }
-    let pass = |of: Vec<usize>| MergedForward::new(&forwards[of[0]], &of, needed, groups, batching);
-    alike.into_iter().map(pass).collect()
 }
 
 /// Runs the backward passes, which accumulate into the gradient of `model`. For an MoE, returns [`RouterStats::balance`] of their
@@ -119,172 +76,69 @@ fn total_routing(passes: &[MergedForward], model: &Model) -> Option<RouterStats>
     }
     let mut router_stats = RouterStats::default();
     for pass in passes {
-        for MicroBatch { rows, span, .. } in pass.split.micro_batches() {
+        for batch in &pass.split.micro_batches {
             let _range = nvtx::range("scoring pass");
-            // The tokens of a filler do not count.
-            let stats = match span {
-                Some(_) => &mut router_stats,
-                None => &mut RouterStats::default(),
+            let stats = if batch.is_filler() {
+                &mut RouterStats::default()
+            } else {
+                &mut router_stats
             };
-            outputs::count_routing(model, rows, pass.forward, stats);
+            outputs::count_routing(model, &batch.rows, pass.forward, stats);
         }
     }
     Some(router_stats.joined(&model.groups, routing.experts))
 }
 
-/// A forward pass without saved activations. Each replica computes its share, and all get the outputs of the whole batch. Hidden
-/// states, if the call requests distributions, stay with their replica.
-pub fn score(
-    split: &ReplicaBatch,
-    model: &Model,
-    forward: &Forward,
-) -> Result<(Outputs, Option<HiddenStates>)> {
-    forward_all(split, model, forward, |batch| {
-        let _range = nvtx::range("scoring pass");
-        outputs::score(model, &batch.rows, forward)
-    })
-}
-
-/// [`score`], where `run` gives the outputs and hidden states of a micro-batch.
-fn forward_all(
-    split: &ReplicaBatch,
-    model: &Model,
-    forward: &Forward,
-    mut run: impl FnMut(&MicroBatch) -> (Outputs, Option<Tensor>),
-) -> Result<(Outputs, Option<HiddenStates>)> {
-    let shape = [split.tokens, model.config.hidden].map(|n| n as i64);
-    let like = (model.dtype().kind(), model.device());
-    let states = outputs::distribution(forward)
-        .map(|_| Tensor::f_empty(shape, like))
-        .transpose()?;
-    let mut parts = vec![];
-    for batch in split.micro_batches() {
-        let (outputs, hidden) = run(batch);
-        if let (Some(span), Some(states), Some(hidden)) = (&batch.span, &states, hidden) {
-            span.of(ForwardOutput::Distribution, states)?.copy_(&hidden);
-        }
-        parts.extend(batch.span.is_some().then_some(outputs));
-    }
-    // Every stage takes a part of the loss.
-    let (stages, last) = (&model.groups.stages, model.groups.layout.pp - 1);
-    if let Some(states) = states
-        .as_ref()
-        .filter(|states| last > 0 && states.numel() > 0)
-    {
-        unwind_if_lost(stages.broadcast(states, last));
-    }
-    let states = states.map(|own| HiddenStates::sharded(own, &model.groups.data));
-    Ok((all_replicas(split, model, forward, &parts)?, states))
-}
-
-/// The outputs of all replicas, given those of this one's micro-batches.
-fn all_replicas(
-    split: &ReplicaBatch,
-    model: &Model,
-    forward: &Forward,
-    parts: &[Outputs],
-) -> Result<Outputs> {
-    let (replica, is_last) = (model.groups.data.place(), model.shard.is_last());
-    let own = || addresses(split.tokens, replica, model.groups.layout.dp) * i64::from(is_last);
-    // Concatenating copies the outputs, so a pass may still read its own.
-    let outputs = Outputs::joined(parts, model, forward)?.with_addresses(forward, own);
-    outputs.map(|output, outputs| {
-        let all = split.scatter(output, outputs)?;
-        model.groups.sum_over_rows(&all);
-        Ok(all)
-    })
-}
-
 impl<'a> MergedForward<'a> {
-    fn new(
-        forward: &'a Forward,
-        of: &[usize],
-        needed: &[NeededRows],
-        groups: &ProcessGroups,
+    /// `dealt` has the share of each response of the batch, and `rollouts` the responses of this rank's share, by call.
+    pub fn new(
+        (batch, dealt): (&MergedBatch<'a>, &[usize]),
+        rollouts: &[Rollout],
+        model: &Model,
         batching: Batching,
     ) -> Result<MergedForward<'a>> {
-        let parts: Vec<&TokenBatch> = of.iter().map(|i| &needed[*i].rows).collect();
-        let rows = match parts[..] {
-            [one] => one.clone(),
-            _ => TokenBatch::side_by_side(&parts),
+        let zeros = |call: &usize| {
+            (
+                *call,
+                CallOutputs::zeros(model, batch.forward, &rollouts[*call]),
+            )
         };
-        let (mut branches, mut before) = (vec![], 0);
-        for (index, part) in of.iter().zip(&parts) {
-            let own = (0..part.prompts.len()).flat_map(|p| {
-                let first = p * rows.group + before;
-                first..first + part.group
-            });
-            branches.push(MergedCall {
-                index: *index,
-                subset: ResponseIndex::of(&rows, own)?,
-                members: before..before + part.group,
-            });
-            before += part.group;
-        }
         Ok(MergedForward {
-            forward,
-            split: ReplicaBatch::new(&rows, forward, groups, batching)?,
-            branches,
+            forward: batch.forward,
+            split: ReplicaBatch::new((batch, dealt), rollouts, &model.groups, batching)?,
             open: None,
-            states: None,
-            accumulated: vec![],
+            outputs: batch.calls.iter().map(zeros).collect(),
         })
-    }
-
-    /// The outputs, after [`backward`] with [`GradSource::Own`].
-    pub fn accumulated(&self, model: &Model) -> Result<ForwardOutputs> {
-        self.by_branch(all_replicas(
-            &self.split,
-            model,
-            self.forward,
-            &self.accumulated,
-        )?)
     }
 
     /// Runs the forward pass without saving activations.
     pub fn score(&mut self, model: &Model) -> Result<ForwardOutputs> {
-        self.keep_states(score(&self.split, model, self.forward)?)
+        for batch in &self.split.micro_batches {
+            let _range = nvtx::range("scoring pass");
+            let (outputs, states) = outputs::score(model, &batch.rows, self.forward);
+            keep(&mut self.outputs, batch, &outputs, states)?;
+        }
+        Ok(self.take_outputs(model))
     }
 
-    /// Runs the forward pass of the only micro-batch and saves its activations, so that [`MergedForward::backward`] need not repeat
-    /// it.
+    /// Runs the forward pass of the only micro-batch and saves its activations, so that the backward pass need not repeat it.
     pub fn open(&mut self, model: &Model) -> Result<ForwardOutputs> {
-        let computed = forward_all(&self.split, model, self.forward, |batch| {
+        if let Some(batch) = self.split.micro_batches.first() {
             let saved = self
                 .open
                 .insert(SavedPass::forward(model, batch, self.forward));
             let states = outputs::distribution(self.forward).and_then(|_| saved.states(model));
-            (saved.outputs(), states)
-        })?;
-        self.keep_states(computed)
-    }
-
-    /// The hidden states behind the distributions of a forward call, if this pass has computed them. The loss accumulates their
-    /// gradient.
-    pub fn states(&self, call: usize) -> Option<&HiddenStates> {
-        let has_call = self.branches.iter().any(|branch| branch.index == call);
-        self.states.as_ref().filter(|_| has_call)
-    }
-
-    fn keep_states(
-        &mut self,
-        (outputs, states): (Outputs, Option<HiddenStates>),
-    ) -> Result<ForwardOutputs> {
-        self.states = states;
-        if let Some(states) = &mut self.states {
-            states.grad = Some(states.own.f_zeros_like()?);
+            keep(&mut self.outputs, batch, &saved.outputs(), states)?;
         }
-        self.by_branch(outputs)
+        Ok(self.take_outputs(model))
     }
 
-    fn by_branch(&self, outputs: Outputs) -> Result<ForwardOutputs> {
-        if let [one] = &self.branches[..] {
-            return Ok(vec![(one.index, outputs)]);
+    /// The outputs on every pipeline stage; also after [`backward`] with [`GradSource::Own`].
+    pub fn take_outputs(&mut self, model: &Model) -> ForwardOutputs {
+        for (_, outputs) in &self.outputs {
+            outputs.share_among_stages(model);
         }
-        let branches = self.branches.iter();
-        branches
-            .map(|b| Ok((b.index, outputs.select(&b.subset)?)))
-            .collect()
+        std::mem::take(&mut self.outputs)
     }
 
     /// Runs the micro-batches forward and backward in 1F1B order; `later` passes of the update follow. Returns the routing of this
@@ -296,52 +150,40 @@ impl<'a> MergedForward<'a> {
         whole: Option<&RouterStats>,
         later: usize,
     ) -> Result<RouterStats> {
-        let (batches, stages) = (self.split.micro_batches(), &model.groups.stages);
+        let (batches, stages) = (&self.split.micro_batches, &model.groups.stages);
         let (stage, stages) = (stages.place(), stages.members().len());
         let order = micro_batches::one_forward_one_backward(stage, stages, batches.len());
-        let mut known = vec![];
-        if let GradSource::Known(gradients) = source {
-            let branches: Vec<_> = self.branches.iter().map(|b| (b.index, &b.subset)).collect();
-            for (output, all) in self.over_tree(gradients, &branches)? {
-                known.push((output, self.split.gather(output, &all)?));
-            }
-        }
-        if let Some(d_states) = self.states.take().and_then(|states| states.grad) {
-            model.sum_within_replica(&d_states);
-            known.push((ForwardOutput::Distribution, d_states));
-        }
         let mut in_flight: Vec<Option<SavedPass>> =
             batches.iter().map(|_| self.open.take()).collect();
         let mut router_stats = RouterStats::default();
         for action in order {
             let (PipelineAction::Forward(i) | PipelineAction::Backward(i)) = action;
-            let MicroBatch { rows, span, .. } = &batches[i];
+            let batch = &batches[i];
             let saved = in_flight[i]
                 .take()
-                .unwrap_or_else(|| SavedPass::forward(model, &batches[i], self.forward));
+                .unwrap_or_else(|| SavedPass::forward(model, batch, self.forward));
             if action == PipelineAction::Forward(i) {
                 in_flight[i] = Some(saved);
                 continue;
             }
-            if let Some(own) = saved.router_stats().filter(|_| span.is_some()) {
+            if let Some(own) = saved.router_stats().filter(|_| !batch.is_filler()) {
                 router_stats.merge(own);
             }
-            let (saved, gradients) = match (span, &mut *source) {
+            let (saved, by_call) = match &mut *source {
                 // A filler has no part in the program's loss, nor in the balance loss.
-                (None, _) => (saved.part_of(Some(&RouterStats::default())), vec![]),
-                (Some(span), GradSource::Known(_)) => {
-                    let own = known
-                        .iter()
-                        .map(|(output, all)| Ok((*output, span.of(*output, all)?)));
-                    (saved.part_of(whole), own.collect::<Result<_>>()?)
-                }
-                (Some(span), GradSource::Own(differentiate)) => {
+                _ if batch.is_filler() => (saved.part_of(Some(&RouterStats::default())), vec![]),
+                GradSource::Known(all) => (saved.part_of(whole), slices_of(all, batch)?),
+                GradSource::Own(differentiate) => {
+                    let _range = nvtx::range("loss");
                     let outputs = saved.outputs();
-                    let gradients = self.differentiate(rows, span, &outputs, differentiate)?;
-                    self.accumulated.push(outputs);
-                    (saved.part_of(whole), gradients)
+                    keep(&mut self.outputs, batch, &outputs, None)?;
+                    (
+                        saved.part_of(whole),
+                        differentiate(&output_slices(batch, &outputs)?)?,
+                    )
                 }
             };
+            let gradients = over_micro_batch(by_call, batch)?;
             let backward = |model: &mut Model| {
                 saved.backward(model, |output| {
                     let (_, gradient) = gradients.iter().find(|(o, _)| *o == output)?;
@@ -356,64 +198,61 @@ impl<'a> MergedForward<'a> {
         }
         Ok(router_stats)
     }
+}
 
-    /// The gradient of a micro-batch's outputs, from the loss on each branch's slice of them.
-    fn differentiate(
-        &self,
-        rows: &TokenBatch,
-        span: &MicroBatchSpan,
-        outputs: &Outputs,
-        differentiate: &mut dyn FnMut(&[OutputSlice]) -> Result<OutputGradients>,
-    ) -> Result<ByOutput> {
-        let _range = nvtx::range("loss");
-        let (mut pieces, mut subset) = (vec![], vec![]);
-        for MergedCall { index, members, .. } in &self.branches {
-            let located = span
-                .responses
-                .clone()
-                .map(|r| self.split.locate(r))
-                .enumerate();
-            let (here, responses): (Vec<usize>, Vec<usize>) = located
-                .filter(|(_, (_, member))| members.contains(member))
-                .map(|(here, (prompt, member))| {
-                    (here, prompt * members.len() + member - members.start)
-                })
-                .unzip();
-            if responses.is_empty() {
-                continue;
-            }
-            let own = ResponseIndex::of(rows, here.into_iter())?;
-            pieces.push(OutputSlice {
-                forward: *index,
-                responses,
-                outputs: outputs.select(&own)?,
-            });
-            subset.push((*index, own));
+/// Writes a micro-batch's outputs, and its hidden states if this stage has them, into those of its calls.
+fn keep(
+    all: &mut ForwardOutputs,
+    batch: &MicroBatch,
+    outputs: &Outputs,
+    states: Option<Tensor>,
+) -> Result<()> {
+    for (call, all) in all {
+        if let Some(slice) = batch.slice(*call) {
+            all.write(slice, outputs, states.as_ref())?;
         }
-        let branches: Vec<_> = subset.iter().map(|(index, own)| (*index, own)).collect();
-        self.over_tree(&differentiate(&pieces)?, &branches)
     }
+    Ok(())
+}
 
-    /// Scatters the gradients of these branches into the order of the merged batch. An output without any is left out.
-    fn over_tree(
-        &self,
-        gradients: &OutputGradients,
-        branches: &[(usize, &ResponseIndex)],
-    ) -> Result<ByOutput> {
-        let mut all: ByOutput = vec![];
-        for (index, output, gradient) in gradients {
-            let Some((_, subset)) = branches.iter().find(|(branch, _)| branch == index) else {
-                continue;
-            };
-            let own = match self.branches.len() {
-                1 => gradient.shallow_clone(),
-                _ => subset.scatter(*output, gradient)?,
-            };
-            match all.iter_mut().find(|(known, _)| known == output) {
-                Some((_, sum)) => *sum += own,
-                None => all.push((*output, own)),
-            }
-        }
-        Ok(all)
+/// A micro-batch's outputs, by call.
+fn output_slices<'b>(batch: &'b MicroBatch, outputs: &Outputs) -> Result<Vec<OutputSlice<'b>>> {
+    let mut slices = vec![];
+    for slice in &batch.slices {
+        slices.push(OutputSlice {
+            forward: slice.call,
+            responses: &slice.responses,
+            outputs: outputs.select(&slice.in_micro_batch)?,
+        });
     }
+    Ok(slices)
+}
+
+/// A micro-batch's part of the gradients of whole calls.
+fn slices_of(all: &OutputGradients, batch: &MicroBatch) -> Result<OutputGradients> {
+    let mut own = vec![];
+    for (call, output, gradient) in all {
+        if let Some(slice) = batch.slice(*call) {
+            own.push((*call, *output, slice.in_call.gather(*output, gradient)?));
+        }
+    }
+    Ok(own)
+}
+
+/// Scatters the gradients of a micro-batch's slices into its own order. An output without any is left out.
+fn over_micro_batch(
+    gradients: OutputGradients,
+    batch: &MicroBatch,
+) -> Result<Vec<(ForwardOutput, Tensor)>> {
+    let mut all: Vec<(ForwardOutput, Tensor)> = vec![];
+    for (call, output, gradient) in gradients {
+        let Some(slice) = batch.slice(call) else {
+            continue;
+        };
+        match all.iter().find(|(known, _)| *known == output) {
+            Some((_, whole)) => slice.in_micro_batch.write(output, whole, &gradient)?,
+            None => all.push((output, slice.in_micro_batch.scatter(output, &gradient)?)),
+        }
+    }
+    Ok(all)
 }

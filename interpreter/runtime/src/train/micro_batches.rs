@@ -2,17 +2,15 @@
 //!
 //! [`rlhf_plan::micro_batch`] decides the boundaries. The model computes exactly the rows that it is given here.
 
-use std::ops::Range;
-
-use rlhf_lang::graph::{Forward, ForwardOutput};
+use rlhf_plan::coupling::Coupling;
+use rlhf_plan::dealing::Unit;
 use rlhf_plan::layout::Layout;
-use rlhf_plan::micro_batch::{Budget, Lengths, Schedule};
-use tch::Tensor;
+use rlhf_plan::micro_batch::{self, Budget, Lengths, Schedule};
 
-use super::outputs;
+use super::merged_batch::MergedBatch;
 use crate::batch::TokenBatch;
 use crate::fault::{Fault, Result};
-use crate::frame::{ResponseIndex, per_token};
+use crate::frame::{ResponseIndex, Rollout};
 use crate::model::{Model, ProcessGroups};
 use crate::sizes::SIZES;
 
@@ -26,39 +24,40 @@ pub struct Batching {
 
 impl Batching {
     /// For training, with at most `tokens` in a micro-batch. A trained copy has the layout of its `train`.
-    pub fn training(model: &Model, tokens: usize) -> Batching {
+    pub fn training(model: &Model, tokens: usize, coupling: Coupling) -> Batching {
         let layout = &model.groups.layout;
         Batching {
             budget: Budget {
                 whole_groups: model.config.balance().is_some(),
-                ..Budget::of(layout, tokens.min(SIZES.training_tokens))
+                ..Budget::of_training(layout, tokens.min(SIZES.training_tokens), coupling)
             },
             in_lockstep: (layout.dp > 1 && layout.zero >= 2) || model.exchanges_tokens(),
         }
     }
 
     /// For a call without a gradient. `layout` is the call's own: its copy of the weights may have that of another call.
-    pub fn scoring(model: &Model, layout: &Layout, rows: &TokenBatch) -> Batching {
-        let longest_prompt = rows.prompts.iter().map(|p| p.len()).max().unwrap_or(0);
+    pub fn scoring(model: &Model, layout: &Layout, rows: &Rollout) -> Batching {
+        let longest_prompt = (0..rows.prompts())
+            .map(|p| rows.prompt(p))
+            .max()
+            .unwrap_or(0);
         Batching {
             budget: Budget::of_scoring(layout, SIZES.scoring_tokens, longest_prompt),
             in_lockstep: model.is_sharded() || model.exchanges_tokens(),
         }
+    }
+
+    /// The smallest part of a batch that goes to a replica.
+    pub fn unit(&self) -> Unit {
+        self.budget.unit()
     }
 }
 
 /// This replica's share of a batch, in micro-batches.
 #[derive(Debug)]
 pub struct ReplicaBatch {
-    /// Indices of the replica's prompts in the minibatch, ascending.
-    prompts: Vec<usize>,
-    group: usize,
-    /// Response tokens of the replica.
-    pub tokens: usize,
-    /// The index of its responses in the batch; none if it has all.
-    index: Option<ResponseIndex>,
     /// The replica's micro-batches, then fillers.
-    micro_batches: Vec<MicroBatch>,
+    pub micro_batches: Vec<MicroBatch>,
     /// Micro-batches of the replica that has most.
     most: usize,
     /// Whether a prompt and all its responses are in one micro-batch, on every replica.
@@ -68,80 +67,54 @@ pub struct ReplicaBatch {
 /// The rows of one pass through the model.
 #[derive(Debug)]
 pub struct MicroBatch {
+    /// Prompts with fewer responses than others here are padded with empty ones.
     pub rows: TokenBatch,
-    /// Their range among the replica's rows. None for a filler: a pass over one token that keeps this replica's collectives in step
-    /// with the others', and adds nothing to any loss.
-    pub span: Option<MicroBatchSpan>,
-    /// Tokens of its prompt, if an earlier micro-batch has computed that for other responses of the group; else 0.
-    pub repeated: usize,
+    /// Its responses, by call. A filler has none: it is a pass over one token that keeps this replica's collectives in step with
+    /// the others', and adds nothing to any loss.
+    pub slices: Vec<CallSlice>,
+    /// For each prompt, whether another micro-batch computes it for the first responses of its group.
+    pub repeated: Vec<bool>,
 }
 
-/// Consecutive responses of a replica.
-#[derive(Clone, Debug)]
-pub struct MicroBatchSpan {
-    pub responses: Range<usize>,
-    tokens: Range<usize>,
-}
-
-impl MicroBatchSpan {
-    /// This micro-batch's slice of a tensor over all the replica's rows.
-    pub fn of(&self, output: ForwardOutput, outputs: &Tensor) -> Result<Tensor> {
-        let range = if per_token(output) {
-            &self.tokens
-        } else {
-            &self.responses
-        };
-        Ok(outputs.f_narrow(0, range.start as i64, range.len() as i64)?)
-    }
+/// The responses of one forward call in a micro-batch.
+#[derive(Debug)]
+pub struct CallSlice {
+    /// The index of the call.
+    pub call: usize,
+    /// Indices in the call's rollout, ascending.
+    pub responses: Vec<usize>,
+    pub in_micro_batch: ResponseIndex,
+    /// Their index among the responses of the call, and among its tokens on this replica.
+    pub in_call: ResponseIndex,
 }
 
 impl ReplicaBatch {
-    /// Divides the rows of a forward call among the replicas, and those of this one into micro-batches.
+    /// Divides this replica's share of a batch into micro-batches. `dealt` has the share of each response.
     pub fn new(
-        all: &TokenBatch,
-        forward: &Forward,
+        (batch, dealt): (&MergedBatch, &[usize]),
+        rollouts: &[Rollout],
         groups: &ProcessGroups,
         batching: Batching,
     ) -> Result<ReplicaBatch> {
-        let has_output =
-            |r: usize| outputs::has_output_per_response(forward) || !all.responses[r].is_empty();
-        let replica = (&groups.layout, groups.data.place());
-        let schedule = Schedule::new(all, has_output, replica, batching.budget);
-        let own = all.select(&schedule.prompts);
-        let offsets = own.offsets();
-        let repeated = |first: usize| {
-            let (prompt, member) = (first / own.group, first % own.group);
-            let start = schedule.prompts[prompt] * own.group;
-            let is_computed = (start..start + member).any(has_output);
-            if is_computed {
-                own.prompts[prompt].len()
-            } else {
-                0
-            }
-        };
-        let micro_batch = |responses: Range<usize>| MicroBatch {
-            repeated: repeated(responses.start),
-            rows: own.select_part(responses.clone()),
-            span: Some(MicroBatchSpan {
-                tokens: offsets[responses.start]..offsets[responses.end],
-                responses,
-            }),
-        };
-        let ranges = schedule.micro_batches.into_iter();
-        let mut micro_batches: Vec<_> = ranges.map(micro_batch).collect();
+        let has_output = |r: usize| batch.responses[r].has_output;
+        let schedule =
+            Schedule::of_shares(batch, dealt, has_output, &groups.layout, batching.budget)
+                .swap_remove(groups.batch.place());
+        let offsets = Vec::from_iter(rollouts.iter().map(Rollout::offsets));
+        let micro_batch =
+            |responses: &Vec<usize>| MicroBatch::new(batch, responses, rollouts, &offsets);
+        let mut micro_batches: Vec<_> = schedule
+            .micro_batches
+            .iter()
+            .map(micro_batch)
+            .collect::<Result<_>>()?;
         if batching.in_lockstep {
             micro_batches.resize_with(schedule.most, MicroBatch::filler);
         }
         micro_batches
             .iter()
             .try_for_each(|micro_batch| micro_batch.check(batching.budget))?;
-        let index = (groups.layout.dp > 1)
-            .then(|| ResponseIndex::of(all, all.responses_of(&schedule.prompts)));
         Ok(ReplicaBatch {
-            index: index.transpose()?,
-            prompts: schedule.prompts,
-            group: all.group,
-            tokens: own.tokens(),
             micro_batches,
             most: schedule.most,
             has_whole_groups: schedule.has_whole_groups,
@@ -152,35 +125,57 @@ impl ReplicaBatch {
     pub fn is_single(&self) -> bool {
         self.most <= 1
     }
-
-    /// The micro-batches of this replica, in their order.
-    pub fn micro_batches(&self) -> &[MicroBatch] {
-        &self.micro_batches
-    }
-
-    /// The index in the batch of the prompt of one of the replica's responses, and the response's index in its group.
-    pub fn locate(&self, response: usize) -> (usize, usize) {
-        (self.prompts[response / self.group], response % self.group)
-    }
-
-    /// Scatters this replica's output over the whole batch, with 0 for other replicas' rows.
-    pub fn scatter(&self, output: ForwardOutput, outputs: &Tensor) -> Result<Tensor> {
-        match &self.index {
-            Some(index) => index.scatter(output, outputs),
-            None => Ok(outputs.shallow_clone()),
-        }
-    }
-
-    /// Gathers this replica's part of an output over the whole batch.
-    pub fn gather(&self, output: ForwardOutput, outputs: &Tensor) -> Result<Tensor> {
-        match &self.index {
-            Some(index) => index.gather(output, outputs),
-            None => Ok(outputs.shallow_clone()),
-        }
-    }
 }
 
 impl MicroBatch {
+    /// The micro-batch of some `responses` of a batch. `offsets` are those of the `rollouts`.
+    fn new(
+        batch: &MergedBatch,
+        responses: &[usize],
+        rollouts: &[Rollout],
+        offsets: &[Vec<usize>],
+    ) -> Result<MicroBatch> {
+        let parts = Vec::from_iter(micro_batch::by_prompt(responses, batch.group()));
+        let group = parts.iter().map(|part| part.len()).max().unwrap_or(1);
+        let mut rows = TokenBatch {
+            prompts: vec![],
+            group,
+            responses: vec![vec![]; parts.len() * group],
+            env_tokens: vec![vec![]; parts.len() * group],
+        };
+        let (mut placed, mut repeated) = (vec![], vec![]);
+        for (prompt, part) in parts.iter().enumerate() {
+            for (here, response) in (prompt * group..).zip(*part) {
+                let response = batch.responses[*response];
+                let own = rollouts[response.call].held(response.index)?;
+                rows.prompts.resize(prompt + 1, own.prompt.clone());
+                (rows.responses[here], rows.env_tokens[here]) =
+                    (own.tokens.clone(), own.env_tokens.clone());
+                placed.push((here, response));
+            }
+            let first = part[0] / batch.group() * batch.group();
+            let counting = (first..first + batch.group()).find(|r| batch.responses[*r].has_output);
+            repeated.push(counting.is_some_and(|r| !part.contains(&r)));
+        }
+        let own_offsets = rows.offsets();
+        let slice = |&call: &usize| {
+            let own = placed.iter().filter(|(_, response)| response.call == call);
+            let (here, responses): (Vec<usize>, Vec<usize>) =
+                own.map(|(here, response)| (*here, response.index)).unzip();
+            (!here.is_empty()).then(|| CallSlice {
+                call,
+                in_micro_batch: ResponseIndex::new(&own_offsets, &here),
+                in_call: ResponseIndex::new(&offsets[call], &responses),
+                responses,
+            })
+        };
+        Ok(MicroBatch {
+            slices: batch.calls.iter().filter_map(slice).collect(),
+            rows,
+            repeated,
+        })
+    }
+
     fn filler() -> MicroBatch {
         let rows = TokenBatch {
             responses: vec![vec![0]],
@@ -188,19 +183,27 @@ impl MicroBatch {
         };
         MicroBatch {
             rows,
-            span: None,
-            repeated: 0,
+            slices: vec![],
+            repeated: vec![],
         }
+    }
+
+    pub fn is_filler(&self) -> bool {
+        self.slices.is_empty()
+    }
+
+    /// Its responses of a call, if it has any.
+    pub fn slice(&self, call: usize) -> Option<&CallSlice> {
+        self.slices.iter().find(|slice| slice.call == call)
     }
 
     /// Refuses a pass larger than the memory forecast counts on. On a small model nothing else would notice it.
     fn check(&self, budget: Budget) -> Result<()> {
         let (rows, tokens) = (&self.rows, self.rows.total());
-        let fits = match budget.prompts.filter(|_| self.span.is_some()) {
+        let fits = match budget.prompts {
             Some(most) => rows.prompts.len() <= most,
             None => {
-                let is_one_group =
-                    budget.whole_groups && self.span.is_some() && rows.prompts.len() == 1;
+                let is_one_group = budget.whole_groups && rows.prompts.len() == 1;
                 tokens <= budget.tokens.max(rows.prompt(0))
                     || rows.responses.len() == 1
                     || is_one_group

@@ -4,6 +4,7 @@ use std::collections::HashMap;
 
 use rlhf_lang::graph::{Forward, Graph, Train};
 use rlhf_plan::layout::part;
+use rlhf_plan::micro_batch::Lengths;
 
 use crate::data::permutation;
 use crate::expr::Env;
@@ -68,12 +69,12 @@ pub fn select(
         let whole = frame.rollout(graph, forward.rollout)?;
         let axis = graph.rollout(forward.rollout).rows;
         // A row may have several prompts, which stay together.
-        let each = whole.rows.prompts.len() / shapes.length(axis)?.max(1);
+        let each = whole.prompts() / shapes.length(axis)?.max(1);
         let own = left
             .get(&axis)
             .ok_or_else(|| missing(graph, forward.rollout))?;
         let prompts: Vec<usize> = own.iter().flat_map(|r| r * each..(r + 1) * each).collect();
-        whole.select(&prompts)
+        Ok(whole.select(&prompts))
     };
     let parts = train
         .forwards

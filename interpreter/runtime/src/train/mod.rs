@@ -4,6 +4,7 @@ mod drift;
 mod forward;
 mod local_loss;
 mod loss;
+mod merged_batch;
 mod merged_forward;
 pub(crate) mod metrics;
 mod micro_batches;
@@ -12,6 +13,7 @@ mod model_changes;
 mod needed_rows;
 mod non_finite;
 mod outputs;
+mod shares;
 mod step;
 
 use std::collections::BTreeMap;
@@ -114,8 +116,9 @@ impl<'a> Trainer<'a> {
         }
         let lr = lr.max(0.0);
         for forward in &train.forwards {
+            let rollout = frame.rollout(graph, forward.rollout)?;
             self.setup
-                .check_readable(forward, &frame.rollout(graph, forward.rollout)?.rows)?;
+                .check_readable(forward, rollout.longest(), rollout.largest_token())?;
         }
         let mut updates: Vec<Update> = vec![];
         let mut skips = false;

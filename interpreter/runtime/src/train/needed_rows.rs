@@ -1,63 +1,26 @@
 //! The rows that a training pass has to compute: those that the loss or a metric reads.
 
-use rlhf_lang::graph::{ExprRef, Forward, ForwardOutput, Graph, Train};
-use tch::Tensor;
+use rlhf_lang::graph::{ExprRef, Forward, Graph, Train};
+use rlhf_plan::micro_batch::Lengths;
 
-use crate::batch::TokenBatch;
 use crate::expr::{Env, demand};
 use crate::fault::Result;
-use crate::frame::{ResponseIndex, Rollout};
+use crate::frame::Rollout;
 
-/// The part of a rollout that a forward call has to compute.
-pub struct NeededRows {
-    /// Prompts with responses.
-    pub rows: TokenBatch,
-    /// Index into the whole rollout; `None` for all of it.
-    part: Option<ResponseIndex>,
-    /// Indices of the prompts in the whole batch.
-    prompts: Vec<usize>,
-}
-
-impl NeededRows {
-    /// The index of one of its responses in the whole rollout.
-    pub fn response(&self, response: usize) -> usize {
-        let group = self.rows.group;
-        self.prompts[response / group] * group + response % group
-    }
-
-    /// Scatters an output over the whole rollout, with 0 where nothing reads it.
-    pub fn scatter(&self, output: ForwardOutput, outputs: &Tensor) -> Result<Tensor> {
-        match &self.part {
-            Some(index) => index.scatter(output, outputs),
-            None => Ok(outputs.shallow_clone()),
-        }
-    }
-
-    /// Gathers the needed part of an output over the whole rollout.
-    pub fn gather(&self, output: ForwardOutput, outputs: &Tensor) -> Result<Tensor> {
-        match &self.part {
-            Some(index) => index.gather(output, outputs),
-            None => Ok(outputs.shallow_clone()),
-        }
-    }
-}
-
-/// The needed rows of each forward call of a minibatch.
+/// The prompts that each forward call of a minibatch has to compute, ascending.
 pub fn by_forward(
     graph: &Graph,
     train: &Train,
     env: &Env,
     rollouts: &[Rollout],
-) -> Result<Vec<NeededRows>> {
+) -> Result<Vec<Vec<usize>>> {
     let metrics = train.metrics.iter().map(|m| m.expr);
     let roots: Vec<ExprRef> = std::iter::once(train.loss).chain(metrics).collect();
     let of = |(forward, rollouts): (&Forward, &Rollout)| {
         let count = env.shapes.length(graph.rollout(forward.rollout).rows)?;
-        part(
-            &rollouts.rows,
-            &rows_read(graph, &roots, forward, env)?,
-            count,
-        )
+        let each = rollouts.prompts() / count.max(1);
+        let rows = rows_read(graph, &roots, forward, env)?.into_iter();
+        Ok(rows.flat_map(|row| row * each..(row + 1) * each).collect())
     };
     train.forwards.iter().zip(rollouts).map(of).collect()
 }
@@ -84,22 +47,4 @@ fn rows_read(graph: &Graph, roots: &[ExprRef], forward: &Forward, env: &Env) -> 
     Ok((0..positions.len())
         .filter(|row| outputs.clone().any(|rows| rows[positions[*row]]))
         .collect())
-}
-
-/// The prompts of some of the rows, out of `count`.
-fn part(rows: &TokenBatch, own: &[usize], count: usize) -> Result<NeededRows> {
-    if own.len() == count {
-        return Ok(NeededRows {
-            rows: rows.clone(),
-            part: None,
-            prompts: (0..rows.prompts.len()).collect(),
-        });
-    }
-    let each = rows.prompts.len() / count.max(1);
-    let prompts: Vec<usize> = own.iter().flat_map(|r| r * each..(r + 1) * each).collect();
-    Ok(NeededRows {
-        part: Some(ResponseIndex::of(rows, rows.responses_of(&prompts))?),
-        rows: rows.select(&prompts),
-        prompts,
-    })
 }

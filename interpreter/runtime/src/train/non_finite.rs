@@ -1,6 +1,6 @@
 //! Explains a loss that is NaN or infinite.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 
 use rlhf_lang::graph::show::formula;
 use rlhf_lang::graph::{Binary, ExprRef, Graph, NodeKind, Op, Reduce, Scope, Train, ValueId};
@@ -85,7 +85,14 @@ fn none_in(graph: &Graph, loss: ExprRef, env: &Env) -> Option<(ValueId, NonFinit
     // A value is computed from earlier ones, so this ends.
     loop {
         let none = |v| first_non_finite(graph, env, v).filter(|n| n.number.is_nan());
-        let nones = values_read(graph, from).filter_map(|v| Some((v, none(v)?)));
+        // An update on several ranks has only the per-token values that it reads. Others stand for what they were computed from.
+        let (mut read, mut open) = (BTreeSet::new(), vec![from]);
+        while let Some(e) = open.pop() {
+            let absent =
+                values_read(graph, e).filter(|v| read.insert(*v) && !env.values.contains_key(v));
+            open.extend(absent.filter_map(|v| maps.get(&v)));
+        }
+        let nones = read.into_iter().filter_map(|v| Some((v, none(v)?)));
         let Some((value, none)) = nones.min_by_key(|(v, _)| v.0) else {
             return found;
         };

@@ -3,19 +3,103 @@
 use rlhf_kernels::cuda::nvtx;
 use rlhf_lang::graph::{Forward, ForwardOutput, Graph, ValueId};
 use rlhf_plan::micro_batch::Lengths;
-use tch::{Device, Tensor};
+use tch::{Device, Kind, Tensor};
 
-use super::micro_batches::MicroBatch;
+use super::micro_batches::{CallSlice, MicroBatch};
 use crate::batch::TokenBatch;
 use crate::counts::{self, Payload};
-use crate::fault::Result;
-use crate::frame::{ResponseIndex, per_token};
+use crate::fault::{Result, unwind_if_lost};
+use crate::frame::{ResponseIndex, Rollout, per_token};
 use crate::model::{LivePass, Model, Packed, RouterStats, ScalarPass, ScalarValues, ValuedStates};
 use crate::value::{Shapes, Value};
 
 /// The output tensors of a pass, each `[tokens]` or `[responses]`.
 #[derive(Debug, Default)]
 pub struct Outputs(Vec<(ForwardOutput, Tensor)>);
+
+/// A replica's outputs of one forward call: over the tokens that it holds, or over all responses. What it has not computed is 0.
+#[derive(Debug)]
+pub struct CallOutputs {
+    pub outputs: Outputs,
+    /// The hidden states, `[tokens, hidden]` on the model's device, if the call requests distributions.
+    pub states: Option<Tensor>,
+    /// Whether each token was computed, bool `[tokens]`.
+    pub is_computed: Tensor,
+}
+
+impl CallOutputs {
+    /// The outputs before any pass, for the responses of a rollout that this rank holds.
+    pub fn zeros(model: &Model, forward: &Forward, rollout: &Rollout) -> CallOutputs {
+        let tokens = rollout
+            .own()
+            .map(|(_, own)| own.tokens.len() as i64)
+            .sum::<i64>();
+        let zeros = |output| {
+            let count = if per_token(output) {
+                tokens
+            } else {
+                rollout.infos.len() as i64
+            };
+            (
+                output,
+                Tensor::zeros([count], (model.dtype().wide().kind(), Device::Cpu)),
+            )
+        };
+        let outputs = match RequestedHead::of(forward) {
+            RequestedHead::Language { entropy: false } => vec![ForwardOutput::Logp],
+            RequestedHead::Language { entropy: true } => {
+                vec![ForwardOutput::Logp, ForwardOutput::Entropy]
+            }
+            RequestedHead::Scalar(_) => requested(forward),
+        };
+        let like = (model.dtype().kind(), model.device());
+        CallOutputs {
+            outputs: Outputs(outputs.into_iter().map(zeros).collect()),
+            states: distribution(forward)
+                .map(|_| Tensor::zeros([tokens, model.config.hidden as i64], like)),
+            is_computed: Tensor::zeros([tokens], (Kind::Bool, Device::Cpu)),
+        }
+    }
+
+    /// Takes in a slice of a micro-batch's outputs, and of its hidden states if this stage has them.
+    pub fn write(
+        &mut self,
+        slice: &CallSlice,
+        outputs: &Outputs,
+        states: Option<&Tensor>,
+    ) -> Result<()> {
+        let all = self
+            .outputs
+            .0
+            .iter()
+            .filter_map(|(output, all)| Some((*output, all, outputs.get(*output)?)));
+        let states = self
+            .states
+            .as_ref()
+            .zip(states)
+            .map(|(all, own)| (ForwardOutput::Distribution, all, own));
+        for (output, all, own) in all.chain(states) {
+            slice
+                .in_call
+                .write(output, all, &slice.in_micro_batch.gather(output, own)?)?;
+        }
+        slice.in_call.mark_tokens(&self.is_computed)
+    }
+
+    /// Gives every pipeline stage the outputs of the last one, since each takes a part of the loss.
+    pub fn share_among_stages(&self, model: &Model) {
+        let (stages, last) = (&model.groups.stages, model.groups.layout.pp - 1);
+        let all = self
+            .outputs
+            .0
+            .iter()
+            .map(|(_, all)| all)
+            .chain(&self.states);
+        for all in all.filter(|all| last > 0 && all.numel() > 0) {
+            unwind_if_lost(stages.broadcast(all, last));
+        }
+    }
+}
 
 impl Outputs {
     /// The tensor of an output, if it was requested.
@@ -34,41 +118,9 @@ impl Outputs {
 
     /// The outputs of some responses.
     pub fn select(&self, index: &ResponseIndex) -> Result<Outputs> {
-        self.map(|output, tensor| index.gather(output, tensor))
-    }
-
-    /// Maps each output's tensor.
-    pub fn map(
-        &self,
-        mut f: impl FnMut(ForwardOutput, &Tensor) -> Result<Tensor>,
-    ) -> Result<Outputs> {
         let each = self.0.iter();
-        let each = each.map(|(output, tensor)| Ok((*output, f(*output, tensor)?)));
+        let each = each.map(|(output, tensor)| Ok((*output, index.gather(*output, tensor)?)));
         Ok(Outputs(each.collect::<Result<_>>()?))
-    }
-
-    /// Concatenates the outputs of several micro-batches.
-    pub fn joined(parts: &[Outputs], model: &Model, forward: &Forward) -> Result<Outputs> {
-        empty_outputs(model, forward).map(|output, none| {
-            let of = parts.iter().filter_map(|part| part.get(output));
-            let of: Vec<&Tensor> = of.collect();
-            if of.is_empty() {
-                Ok(none.shallow_clone())
-            } else {
-                Ok(Tensor::f_cat(&of, 0)?)
-            }
-        })
-    }
-
-    /// Adds the addresses of the hidden states, if the call requests distributions.
-    pub fn with_addresses(
-        mut self,
-        forward: &Forward,
-        addresses: impl FnOnce() -> Tensor,
-    ) -> Outputs {
-        self.0
-            .extend(distribution(forward).map(|_| (ForwardOutput::Distribution, addresses())));
-        self
     }
 
     fn of_values(values: &ScalarValues, outputs: &[ForwardOutput]) -> Outputs {
@@ -98,20 +150,6 @@ pub fn value(graph: &Graph, id: ValueId, tensor: &Tensor, shapes: &Shapes) -> Re
 pub fn distribution(forward: &Forward) -> Option<ValueId> {
     let mut outputs = forward.outputs.iter();
     Some(outputs.find(|(o, _)| *o == ForwardOutput::Distribution)?.1)
-}
-
-/// The outputs of a pass over no rows.
-fn empty_outputs(model: &Model, forward: &Forward) -> Outputs {
-    let empty = || Tensor::zeros([0], (model.dtype().wide().kind(), Device::Cpu));
-    match RequestedHead::of(forward) {
-        RequestedHead::Language { entropy } => Outputs::of_scores(empty(), entropy.then(empty)),
-        RequestedHead::Scalar(_) => Outputs(
-            requested(forward)
-                .into_iter()
-                .map(|o| (o, empty()))
-                .collect(),
-        ),
-    }
 }
 
 /// Whether a call has an output for every response, also for one without tokens.
@@ -170,10 +208,10 @@ pub enum SavedPass {
 impl SavedPass {
     /// Runs the forward pass.
     pub fn forward(model: &Model, batch: &MicroBatch, forward: &Forward) -> SavedPass {
-        let (rows, repeated) = (&batch.rows, batch.repeated);
+        let rows = &batch.rows;
         let _range = nvtx::range("forward pass");
         let _payload = counts::forward_pass(rows.total());
-        let marked = |packed| Packed { repeated, ..packed };
+        let marked = |packed: Packed| packed.repeating(&batch.repeated);
         match RequestedHead::of(forward) {
             RequestedHead::Language { entropy } => {
                 let packed = marked(Packed::rows(rows, model.sharing()));

@@ -4,8 +4,10 @@
 //! the order in which its parts were summed. `none` is NaN.
 
 mod broadcast;
+mod routes;
 mod select;
 mod shapes;
+mod sharded;
 
 use std::sync::Arc;
 
@@ -18,16 +20,17 @@ use crate::fault::{Fault, Result};
 
 pub use broadcast::{align, numel, storage};
 pub(crate) use broadcast::{align_tensor, dims, flat_indices, ragged_of};
+pub use routes::{Move, Routes, all_gather_items, gather_json, pack_json, row_index, unpack_json};
 pub use select::restrict;
-pub(crate) use select::tokens_of_rows;
 pub(crate) use shapes::arange;
-pub use shapes::{Ragged, Shapes, Subset};
+pub use shapes::{HeldResponse, Ragged, Shapes, Subset};
+pub use sharded::ShardedItems;
 
 /// Elements over named axes.
 ///
 /// Without a ragged axis, storage has one dimension per axis in the order of `axes`. With one (always
 /// the last), storage is flat: the axes it is not ragged over keep their dimensions, in order, and one
-/// last dimension holds every token of every row. [`storage`] gives the sizes.
+/// last dimension holds every token of every row that this rank holds. [`storage`] gives the sizes.
 #[derive(Clone, Debug)]
 pub struct Value {
     /// The axes, outermost first.
@@ -49,6 +52,8 @@ pub enum Data {
     Chat(Vec<Conversation>),
     /// Lists and `json` values; null is none.
     Json(Vec<Arc<serde_json::Value>>),
+    /// One of the last three, of which other ranks hold some elements.
+    Sharded(Box<ShardedItems>),
 }
 
 impl Clone for Data {
@@ -60,6 +65,7 @@ impl Clone for Data {
             Data::Text(v) => Data::Text(v.clone()),
             Data::Chat(v) => Data::Chat(v.clone()),
             Data::Json(v) => Data::Json(v.clone()),
+            Data::Sharded(v) => Data::Sharded(v.clone()),
         }
     }
 }
@@ -143,6 +149,7 @@ impl Value {
             Data::Text(v) => v.iter().cloned().map(Scalar::Text).collect(),
             Data::Chat(v) => v.iter().cloned().map(Scalar::Chat).collect(),
             Data::Json(v) => v.iter().cloned().map(Scalar::Json).collect(),
+            other @ Data::Sharded(_) => return Err(other.instead_of("a value that this rank has")),
         })
     }
 
@@ -194,6 +201,7 @@ impl Data {
             Data::Text(_) => "text",
             Data::Chat(_) => "chat",
             Data::Json(_) => "lists or json values",
+            Data::Sharded(_) => "a sharded value",
         }
     }
 
@@ -209,6 +217,7 @@ impl Data {
             Data::Text(v) => Data::Text(take_vec(v, index)?),
             Data::Chat(v) => Data::Chat(take_vec(v, index)?),
             Data::Json(v) => Data::Json(take_vec(v, index)?),
+            Data::Sharded(v) => v.take(index)?,
         })
     }
 }

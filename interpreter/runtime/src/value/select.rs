@@ -49,8 +49,8 @@ pub fn restrict<K: Copy + Eq + Hash>(
     for (token_axis, ragged) in shapes.ragged_axes() {
         let mut parents = ragged.parents.iter().enumerate();
         if let Some((at, index)) = parents.find_map(|(at, p)| Some((at, indices.get(p)?))) {
-            let (offsets, tokens) = rows_of(ragged, at, index, shapes)?;
-            part.set_ragged(token_axis, ragged.parents.clone(), offsets);
+            let (selected, tokens) = rows_of(ragged, at, index, shapes)?;
+            part.insert_ragged(token_axis, selected);
             tokens_of.insert(token_axis, tokens);
         }
     }
@@ -61,24 +61,13 @@ pub fn restrict<K: Copy + Eq + Hash>(
     Ok((part, values))
 }
 
-/// The tokens of some rows of a ragged axis: the new offsets, and the old index of every token.
-pub(crate) fn tokens_of_rows(ragged: &Ragged, rows: &[i64]) -> Result<(Vec<usize>, Tensor)> {
-    let mut offsets = vec![0];
-    let mut tokens: Vec<i64> = Vec::new();
-    for row in rows.iter().map(|row| *row as usize) {
-        tokens.extend(ragged.offsets[row] as i64..ragged.offsets[row + 1] as i64);
-        offsets.push(tokens.len());
-    }
-    Ok((offsets, Tensor::f_from_slice(&tokens)?))
-}
-
-/// New offsets, and the old position of every token that is kept.
+/// The axis of the kept rows, and the old position of every token that is kept.
 fn rows_of(
     ragged: &Ragged,
     at: usize,
     index: &Tensor,
     shapes: &Shapes,
-) -> Result<(Vec<usize>, Tensor)> {
+) -> Result<(Ragged, Tensor)> {
     let sizes = storage(&ragged.parents, shapes)?;
     let outer: i64 = sizes[..at].iter().product();
     let inner: i64 = sizes[at + 1..].iter().product();
@@ -86,7 +75,7 @@ fn rows_of(
     let blocks = (0..outer).flat_map(|before| index.iter().map(move |i| (before, *i)));
     let firsts = blocks.map(|(before, i)| (before * sizes[at] + i) * inner);
     let kept: Vec<i64> = firsts.flat_map(|first| first..first + inner).collect();
-    tokens_of_rows(ragged, &kept)
+    ragged.select(ragged.parents.clone(), &kept)
 }
 
 fn one(

@@ -3,10 +3,12 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
+use rlhf_comm::{Combine, Group};
 use rlhf_lang::graph::{AxisId, AxisSize, Graph};
+use rlhf_plan::dealing::Slot;
 use tch::{Device, Kind, Tensor};
 
-use crate::fault::{Fault, Result};
+use crate::fault::{Fault, Result, unwind_if_lost};
 
 /// The current length of every axis in use.
 #[derive(Clone, Debug, Default)]
@@ -14,6 +16,8 @@ pub struct Shapes {
     dense: HashMap<AxisId, usize>,
     ragged: HashMap<AxisId, Arc<Ragged>>,
     parts: HashMap<AxisId, Arc<Subset>>,
+    /// The ranks that hold the responses and evaluate expressions together; none where this rank evaluates alone.
+    group: Option<Arc<dyn Group>>,
 }
 
 /// The rows kept by `rows D = B where …` or by a `top` along the rows.
@@ -32,10 +36,23 @@ pub struct Subset {
 pub struct Ragged {
     /// The parent axes, outermost first.
     pub parents: Vec<AxisId>,
-    /// Start of each row in the packed storage, then the end: `rows + 1` entries.
+    /// Start of each row in this rank's packed storage, then the end: `rows + 1` entries. A row of another rank is empty.
     pub offsets: Vec<usize>,
+    /// The response of each row, for an axis of tokens; none for an axis that every rank has whole.
+    pub responses: Option<Vec<HeldResponse>>,
     /// The row of each token.
     row_of: Vec<i64>,
+}
+
+/// A response as the row of a token axis.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct HeldResponse {
+    /// Its identity within the iteration, which selections keep.
+    pub id: u64,
+    pub slot: Slot,
+    pub tokens: usize,
+    /// The member of [`Shapes::group`] that has its tokens.
+    pub holder: usize,
 }
 
 impl Ragged {
@@ -49,6 +66,56 @@ impl Ragged {
             parents,
             row_of,
             offsets,
+            responses: None,
+        }
+    }
+
+    /// The token axis of these responses, as the member `place` stores it.
+    pub fn of_responses(
+        parents: Vec<AxisId>,
+        responses: Vec<HeldResponse>,
+        place: usize,
+    ) -> Ragged {
+        let mut offsets = vec![0];
+        for (row, response) in responses.iter().enumerate() {
+            offsets.push(
+                offsets[row]
+                    + if response.holder == place {
+                        response.tokens
+                    } else {
+                        0
+                    },
+            );
+        }
+        Ragged {
+            responses: Some(responses),
+            ..Ragged::new(parents, offsets)
+        }
+    }
+
+    /// Some rows as an axis over `parents`, and the old index of each of its tokens.
+    pub(crate) fn select(&self, parents: Vec<AxisId>, rows: &[i64]) -> Result<(Ragged, Tensor)> {
+        let rows = rows.iter().map(|row| *row as usize);
+        let (mut offsets, mut tokens) = (vec![0], vec![]);
+        for row in rows.clone() {
+            tokens.extend(self.offsets[row] as i64..self.offsets[row + 1] as i64);
+            offsets.push(tokens.len());
+        }
+        let selected = Ragged {
+            responses: self
+                .responses
+                .as_ref()
+                .map(|all| rows.map(|row| all[row]).collect()),
+            ..Ragged::new(parents, offsets)
+        };
+        Ok((selected, Tensor::f_from_slice(&tokens)?))
+    }
+
+    /// The length of a row, whichever rank holds it.
+    pub fn length(&self, row: usize) -> usize {
+        match &self.responses {
+            Some(responses) => responses[row].tokens,
+            None => self.offsets[row + 1] - self.offsets[row],
         }
     }
 
@@ -62,12 +129,12 @@ impl Ragged {
         Ok(Tensor::f_from_slice(&self.row_of)?)
     }
 
-    /// Tokens in all rows.
+    /// Tokens that this rank stores.
     pub fn tokens(&self) -> usize {
         self.offsets.last().copied().unwrap_or(0)
     }
 
-    /// The length of each row.
+    /// The tokens that this rank stores of each row.
     pub fn lengths(&self) -> Vec<usize> {
         self.offsets.windows(2).map(|w| w[1] - w[0]).collect()
     }
@@ -92,8 +159,48 @@ impl Shapes {
 
     /// Sets the rows of a ragged axis. `offsets` has one entry more than its parents have elements.
     pub fn set_ragged(&mut self, axis: AxisId, parents: Vec<AxisId>, offsets: Vec<usize>) {
-        self.ragged
-            .insert(axis, Arc::new(Ragged::new(parents, offsets)));
+        self.insert_ragged(axis, Ragged::new(parents, offsets));
+    }
+
+    /// Sets a ragged axis.
+    pub fn insert_ragged(&mut self, axis: AxisId, ragged: Ragged) {
+        self.ragged.insert(axis, Arc::new(ragged));
+    }
+
+    /// These shapes among other ranks, or on this rank alone. The holders of token axes must be members.
+    pub fn among(self, group: Option<Arc<dyn Group>>) -> Shapes {
+        Shapes { group, ..self }
+    }
+
+    /// The ranks that hold the responses, even if that is this one alone.
+    pub fn group(&self) -> Option<&dyn Group> {
+        self.group.as_deref()
+    }
+
+    /// This rank's index in [`Shapes::group`], and the number of its members.
+    pub fn place(&self) -> (usize, usize) {
+        self.group()
+            .map_or((0, 1), |group| (group.place(), group.members().len()))
+    }
+
+    /// [`Shapes::group`], if it has several members.
+    pub fn ranks(&self) -> Option<&dyn Group> {
+        self.group().filter(|group| group.members().len() > 1)
+    }
+
+    /// The token axis that ends `axes`, if several ranks share it.
+    pub fn sharded(&self, axes: &[AxisId]) -> Option<&Arc<Ragged>> {
+        let ragged = self.ranks().and(self.ragged(*axes.last()?))?;
+        ragged.responses.as_ref().and(Some(ragged))
+    }
+
+    /// The reduction of a tensor over the ranks, detached.
+    pub fn all_reduce(&self, own: &Tensor, how: Combine) -> Tensor {
+        let all = own.detach().contiguous().copy();
+        if let Some(group) = self.ranks().filter(|_| all.numel() > 0) {
+            unwind_if_lost(group.all_reduce(&all, how));
+        }
+        all
     }
 
     /// Sets the positions that a subset of `of` keeps.

@@ -56,6 +56,7 @@ fn rows_of_the_head_without_a_token_are_never_drawn() -> Outcome {
             ..plain()
         };
         let request = GenerationRequest {
+            first_samples: &[],
             prompts: &prompts,
             rows: &[0, 1],
             group: 10,
@@ -119,6 +120,7 @@ fn a_poll_that_says_no_ends_the_call_with_what_there_is() -> Outcome {
         ..plain()
     };
     let request = GenerationRequest {
+        first_samples: &[],
         prompts: &prompts,
         rows: &[0, 1, 2],
         group: 2,

@@ -41,6 +41,7 @@ fn twenty_prompts_continue_as_in_transformers() -> Outcome {
         ..Sampling::default()
     };
     let request = GenerationRequest {
+        first_samples: &[],
         prompts: &prompts,
         rows: &rows,
         group: 1,

@@ -60,6 +60,7 @@ fn run(
 ) -> Result<Generated, Fault> {
     let rows: Vec<u64> = (0..prompts.len() as u64).collect();
     let request = GenerationRequest {
+        first_samples: &[],
         prompts,
         rows: &rows,
         group,

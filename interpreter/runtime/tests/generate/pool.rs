@@ -17,6 +17,7 @@ fn sample(
         .map(|i| (0..1 + i * 7).map(|t| (i + t * 3) % 48).collect())
         .collect();
     let request = GenerationRequest {
+        first_samples: &[],
         prompts: &prompts,
         rows: &[0, 1, 2, 3, 4, 5],
         group: GROUP,

@@ -84,6 +84,7 @@ fn play_within(
         ..Sampling::default()
     };
     let request = GenerationRequest {
+        first_samples: &[],
         prompts: &prompts,
         rows: &[0, 1, 7],
         group: GROUP,
@@ -195,6 +196,7 @@ fn other_responses_decode_between_the_chunks_of_a_long_reply() -> Outcome {
     let mut model = load("mistral-window", Dtype::F32)?;
     model.config.positions = 4096;
     let request = GenerationRequest {
+        first_samples: &[],
         prompts: &prompts(&[&[5, 9]]),
         rows: &[0],
         group: 8,
@@ -253,6 +255,7 @@ fn a_response_enters_when_another_ends_and_takes_its_pages() -> Outcome {
         ..Sampling::default()
     };
     let request = GenerationRequest {
+        first_samples: &[],
         prompts: &prompts,
         rows: &rows,
         group: 4,

@@ -108,6 +108,7 @@ impl Scenario {
         // An environment brings its own prompts. Those of the request only bound the small pool.
         let bounds = vec![Arc::from(ids(0, 100)); self.prompts.len()];
         let request = GenerationRequest {
+            first_samples: &[],
             prompts: if self.replies.is_empty() {
                 &self.prompts
             } else {

@@ -8,6 +8,7 @@ mod python;
 pub(crate) mod results;
 pub(crate) mod retry;
 mod run_context;
+mod stream;
 pub(crate) mod worker;
 
 use std::path::{Path, PathBuf};
@@ -34,8 +35,9 @@ use crate::service::outage::Outage;
 use cache::ReplyCache;
 use results::CallResult;
 
-pub use results::RewardLogs;
+pub use results::{Answers, RewardLogs};
 pub use run_context::{ContextField, RunContext, TrainerState};
+pub use stream::CallStream;
 
 /// The Python that runs the user's code.
 #[derive(Clone, Debug)]
@@ -162,6 +164,26 @@ impl Pool {
         self
     }
 
+    /// The most ranks that may divide the calls of a batch. `workers:` is a limit for all of them together.
+    pub fn max_callers(&self) -> usize {
+        match &self.source {
+            Source::Python(workers) => workers.concurrency().unwrap_or(usize::MAX),
+            _ => 1,
+        }
+    }
+
+    /// This pool as that of one of so many callers.
+    pub fn shared_by(mut self, callers: usize) -> Pool {
+        if let Source::Python(workers) = &mut self.source
+            && let Some(all) = workers.concurrency()
+        {
+            let own = (all / callers).max(1);
+            workers.truncate(own);
+            self.reward.workers = Some(own);
+        }
+        self
+    }
+
     /// Whether the reward function takes this field of the [`RunContext`].
     pub fn asks(&self, part: ContextField) -> bool {
         match &self.source {
@@ -193,13 +215,45 @@ impl Pool {
         context: &RunContext,
         place: &dyn Fn(usize) -> String,
     ) -> Result<Scored> {
-        let answers = self.answers(calls, context)?;
+        let answers = self.answers(calls, context, vec![])?;
+        self.settle(vec![Answers(answers)], calls.len(), place)
+    }
+
+    /// Makes some calls of a batch: all, unless the reward [scores responses singly](Pool::calls_singly). `indices` are their
+    /// ascending positions in it, and `stream` may have begun with them.
+    pub fn call(
+        &self,
+        (indices, calls): (&[usize], &[Vec<Json>]),
+        context: &RunContext,
+        stream: Option<CallStream>,
+    ) -> Result<Answers> {
+        let mut early = stream.map_or(Ok(vec![]), CallStream::finish)?;
+        early.sort_by_key(|answer| answer.at);
+        for answer in &mut early {
+            answer.at = indices.partition_point(|index| *index < answer.at);
+        }
+        let mut answers = self.answers(calls, context, early)?;
+        for answer in &mut answers {
+            answer.at = indices.get(answer.at).copied().unwrap_or(0);
+        }
+        Ok(Answers(answers))
+    }
+
+    /// The results of a batch of `count` calls, given the answers of all its callers. It fails as [`Pool::score`] does.
+    pub fn settle(
+        &self,
+        answers: Vec<Answers>,
+        count: usize,
+        place: &dyn Fn(usize) -> String,
+    ) -> Result<Scored> {
+        let mut answers = Vec::from_iter(answers.into_iter().flat_map(|own| own.0));
+        answers.sort_by_key(|answer| answer.at);
         let otherwise = self.reward.otherwise.as_ref();
-        let mut texts = vec![String::new(); calls.len()];
+        let mut texts = vec![String::new(); count];
         if let Some(Const::Text(text)) = otherwise {
             texts.fill(text.clone());
         }
-        let mut values = vec![otherwise.and_then(Const::number).unwrap_or(0.0); calls.len()];
+        let mut values = vec![otherwise.and_then(Const::number).unwrap_or(0.0); count];
         let (mut failures, mut left) = (vec![], 0);
         let results = answers.iter().flat_map(|a| (a.at..).zip(&a.results));
         for (i, result) in results {
@@ -214,12 +268,12 @@ impl Pool {
                 CallResult::Error(failure) => failures.push((place(i), failure.clone())),
             }
         }
-        let warning = self.check_failures(&failures, left, calls.len())?;
+        let warning = self.check_failures(&failures, left, count)?;
         Ok(Scored {
             values,
             texts,
             logs: RewardLogs::of(&answers),
-            failed: failures.len() as f64 / calls.len().max(1) as f64,
+            failed: failures.len() as f64 / count.max(1) as f64,
             warning,
         })
     }

@@ -12,7 +12,7 @@ use serde_json::Value as Json;
 use super::limit;
 use super::results::{CallResult, CallResults};
 use super::run_context::RunContext;
-use super::worker::{CallStyle, Target, Worker};
+use super::worker::{CallStyle, DEFAULT_CONCURRENCY, Target, Worker};
 use crate::lock;
 use crate::service::outage::Cause;
 
@@ -72,6 +72,20 @@ impl Workers {
     /// Whether the function is called once per response.
     pub(super) fn calls_singly(&self) -> bool {
         self.style != CallStyle::Batch
+    }
+
+    /// The calls that may run at a time in the whole run, if that is limited.
+    pub(super) fn concurrency(&self) -> Option<usize> {
+        match self.style {
+            CallStyle::Each => self.target.reward.workers,
+            CallStyle::Concurrent => self.target.reward.workers.or(Some(DEFAULT_CONCURRENCY)),
+            CallStyle::Batch => Some(1),
+        }
+    }
+
+    /// Limits the number of processes.
+    pub(super) fn truncate(&mut self, count: usize) {
+        self.slots.truncate(count);
     }
 
     /// Starts all workers that are not running yet.

@@ -8,7 +8,7 @@ use serde_json::{Map, Value as Json};
 use crate::failure::Failure;
 
 /// The result of one call.
-#[derive(Clone, Debug, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum CallResult {
     /// A number; true and false are 1 and 0.
@@ -30,8 +30,12 @@ impl CallResult {
     }
 }
 
+/// The unchecked results of some calls of a batch, as one of its callers has them.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct Answers(pub(super) Vec<CallResults>);
+
 /// The results of consecutive calls.
-#[derive(Clone, Debug, Default, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct CallResults {
     /// Index of the first call.
     #[serde(default)]

@@ -30,11 +30,13 @@ pub(crate) struct Probe {
 }
 
 impl Pool {
-    /// The results of a batch in call order. R403 if an outage lasts longer than `timeout:`.
+    /// The results of a batch in call order. `early` has the first attempt at some calls, in that order. R403 if an outage
+    /// lasts longer than `timeout:`.
     pub(crate) fn answers(
         &self,
         calls: &[Vec<Json>],
         context: &RunContext,
+        mut early: Vec<CallResults>,
     ) -> Result<Vec<CallResults>> {
         let (mut answers, mut most_answered) = (vec![], 0);
         let (mut tries, mut outages) = (0, 0);
@@ -44,6 +46,8 @@ impl Pool {
             if most_answered == 0 {
                 answers.clear();
             }
+            answers.retain(|answer| self.calls_singly() && is_settled(answer));
+            answers.append(&mut early);
             answers = self.complete(answers, calls, context)?;
             let results = answers.iter().flat_map(|answer| &answer.results);
             let failures: Vec<&Failure> = results.clone().filter_map(CallResult::failure).collect();
@@ -56,13 +60,11 @@ impl Pool {
                 self.outage.end();
                 self.keep_probe(&answers, calls, context);
             }
-            let ends_run =
-                |f: &&Failure| self.reward.otherwise.is_none() && f.cause < Cause::Transient;
             let worst = failures.iter().max_by_key(|f| (f.cause, f.retry_after));
             let Some(&worst) = worst.filter(|f| f.cause > Cause::Result || answered == 0) else {
                 return Ok(answers);
             };
-            if self.is_trial || failures.iter().any(ends_run) {
+            if self.is_trial || answers.iter().any(|answer| self.ends_run(answer)) {
                 return Ok(answers);
             }
             if worst.cause == Cause::Refused
@@ -145,19 +147,30 @@ impl Pool {
         Ok(())
     }
 
-    /// Repeats the calls that are unresolved in `earlier`; all of them if the reward takes whole batches.
+    /// Whether a call has failed in a way that neither a retry nor `otherwise` mends.
+    pub(super) fn ends_run(&self, answer: &CallResults) -> bool {
+        let mut failures = answer.results.iter().filter_map(CallResult::failure);
+        self.reward.otherwise.is_none() && failures.any(|f| f.cause < Cause::Transient)
+    }
+
+    /// Makes the calls that `earlier` lacks. If one of those ends the run, only the calls before it, so that the first is reported.
     fn complete(
         &self,
         mut earlier: Vec<CallResults>,
         calls: &[Vec<Json>],
         context: &RunContext,
     ) -> Result<Vec<CallResults>> {
-        earlier.retain(|answer| self.calls_singly() && is_settled(answer));
         if earlier.is_empty() {
             earlier = self.ask(&self.cache, calls, context)?;
         } else {
+            let fatal = earlier
+                .iter()
+                .find(|answer| self.ends_run(answer))
+                .map(|answer| answer.at);
             let is_answered = |i: &usize| earlier.binary_search_by_key(i, |a| a.at).is_ok();
-            let open: Vec<usize> = (0..calls.len()).filter(|i| !is_answered(i)).collect();
+            let open: Vec<usize> = (0..fatal.unwrap_or(calls.len()))
+                .filter(|i| !is_answered(i))
+                .collect();
             let own: Vec<Vec<Json>> = open.iter().map(|i| calls[*i].clone()).collect();
             for mut answer in self.ask(&self.cache, &own, &context.select(&open))? {
                 answer.at = open[answer.at];
@@ -168,7 +181,7 @@ impl Pool {
         Ok(earlier)
     }
 
-    fn ask(
+    pub(super) fn ask(
         &self,
         cache: &ReplyCache,
         calls: &[Vec<Json>],
@@ -183,8 +196,8 @@ impl Pool {
         })
     }
 
-    /// Whether each call is scored on its own.
-    fn calls_singly(&self) -> bool {
+    /// Whether each call is scored on its own, so that calls may be made at any time and on any rank.
+    pub fn calls_singly(&self) -> bool {
         matches!(&self.source, Source::Python(workers) if workers.calls_singly())
     }
 

@@ -58,8 +58,16 @@ impl ContextField {
 }
 
 impl RunContext {
+    /// Appends the context of further calls of the same batch.
+    pub(super) fn append(&mut self, other: RunContext) {
+        self.completion_ids.extend(other.completion_ids);
+        self.prompts.extend(other.prompts);
+        self.rows.extend(other.rows);
+        (self.data_source, self.trainer_state) = (other.data_source, other.trainer_state);
+    }
+
     /// The context of a subset of the calls.
-    pub(super) fn select(&self, calls: &[usize]) -> RunContext {
+    pub fn select(&self, calls: &[usize]) -> RunContext {
         fn some<T: Clone>(all: &[T], calls: &[usize]) -> Vec<T> {
             calls.iter().filter_map(|i| all.get(*i).cloned()).collect()
         }

@@ -23,7 +23,7 @@ const CALLING: &str = include_str!("calling.py");
 const DRIVER: &str = include_str!("driver.py");
 
 /// Default number of concurrent calls of an async function.
-const DEFAULT_CONCURRENCY: usize = 256;
+pub(super) const DEFAULT_CONCURRENCY: usize = 256;
 
 /// Extra time for a worker that enforces timeouts itself to report one.
 const GRACE: Duration = Duration::from_secs(1);

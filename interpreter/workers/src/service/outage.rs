@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use rlhf_base::progress::{self, PULSE};
 use rlhf_lang::diag::Diagnostic;
 use rlhf_lang::source::Span;
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 
 use crate::lock;
 
@@ -20,7 +20,7 @@ const DEFAULT_LIMIT: Duration = Duration::from_secs(300);
 const MINUTE: Duration = Duration::from_secs(60);
 
 /// The cause of a failure, ordered from certainly the response's fault to certainly an outage.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Cause {
     /// The call returned a value that is not a score.

@@ -35,8 +35,8 @@ pub struct TrainExecutor {
     delta: Option<ChunkedDelta>,
     /// The tokens whose outputs are read. The last block computes no others.
     read: Option<Tensor>,
-    /// See [`Packed::repeated`].
-    repeated: i64,
+    /// The tokens that are not [`Packed::repeated`], unless that is all of them.
+    counted: Option<Tensor>,
     shard: Option<TokenShard>,
 }
 
@@ -106,7 +106,11 @@ impl TrainExecutor {
                 .map(|op| ChunkedDelta::new(op.shape, &packed.branches, like))
                 .map(expect_kernel),
             read: None,
-            repeated: packed.repeated as i64,
+            counted: (!packed.repeated.is_empty()).then(|| {
+                let tokens = (0i64..).zip(&packed.repeated).filter(|(_, is)| !**is);
+                Tensor::from_slice(&Vec::from_iter(tokens.map(|(token, _)| token)))
+                    .to_device(model.device())
+            }),
             shard: packed.shard.clone(),
         }
     }
@@ -361,7 +365,7 @@ impl TrainExecutor {
             Output::Moe(op) => {
                 let (partial, saved) = moe::forward(op, params, &x, self.expert_replicas.as_ref());
                 if let Some(stats) = &mut observers.router_stats {
-                    stats.add(&op.router, &saved.routes, self.repeated);
+                    stats.add(&op.router, &saved.routes, self.counted.as_ref());
                 }
                 let sum = added(block, params, self.tp.reduce(partial), residual);
                 (sum, SavedOutput::Moe(Box::new(saved)))

@@ -91,12 +91,18 @@ impl StoredState {
         }
     }
 
-    /// Reads a vector that one rank has stored; an empty one is not stored.
+    /// Reads a whole vector; an empty one is not stored.
     pub fn vector(&self, name: &str) -> Result<Option<Tensor>> {
-        let stored = self.parts.get(name).and_then(|parts| parts.first());
-        stored
-            .map(|(_, part)| Ok(part.whole()?.view(-1)))
-            .transpose()
+        let Some(parts) = self.parts.get(name) else {
+            return Ok(None);
+        };
+        let length = parts.iter().map(|(own, _)| own.rows.end).max().unwrap_or(0);
+        let all = Rectangle::of_vector(0..length).assemble(parts, |part, _| part.whole())?;
+        let lacking = || {
+            Fault::new(format!("`{}` lacks a part of `{name}`", self.dir.display()))
+                .help(INCOMPLETE)
+        };
+        Ok(Some(all.ok_or_else(lacking)?.view(-1)))
     }
 
     fn read(&self, tensor: &str, wanted: &Rectangle) -> Result<Tensor> {

@@ -110,10 +110,11 @@ impl Clone for RouterStats {
 }
 
 impl RouterStats {
-    /// Counts one layer of one pass, without its first `skipped` tokens. Sigmoid scores count as fractions of their sum, as in
+    /// Counts one layer of one pass, or only its `counted` tokens. Sigmoid scores count as fractions of their sum, as in
     /// DeepSeek-V3 (2024, arXiv:2412.19437, eq. 19).
-    pub(crate) fn add(&mut self, rule: &RouterRule, routes: &Routes, skipped: i64) {
-        let rest = |all: &Tensor| all.slice(0, skipped, None, 1);
+    pub(crate) fn add(&mut self, rule: &RouterRule, routes: &Routes, counted: Option<&Tensor>) {
+        let rest =
+            |all: &Tensor| counted.map_or(all.shallow_clone(), |own| all.index_select(0, own));
         let mut probabilities = rest(&routes.scores);
         if rule.scoring != Scoring::Softmax {
             probabilities = &probabilities / row_sums(&probabilities);

@@ -169,22 +169,6 @@ impl ProcessGroups {
         Ok(())
     }
 
-    /// Concatenates the replicas' vectors, which may differ in length.
-    pub fn concat_replicas(&self, own: &Tensor) -> rlhf_comm::Result<Tensor> {
-        let data = &self.data;
-        let count = data.members().len() as i64;
-        let lengths = Tensor::zeros([count], (Kind::Int64, Device::Cpu));
-        data.all_gather(&Tensor::from(own.numel() as i64), &lengths)?;
-        let longest = lengths.max().int64_value(&[]);
-        let all = Tensor::empty([count, longest], (own.kind(), own.device()));
-        data.all_gather(&padded(own, longest), &all)?;
-        let part = |replica| {
-            all.get(replica)
-                .narrow(0, 0, lengths.int64_value(&[replica]))
-        };
-        Ok(Tensor::cat(&Vec::from_iter((0..count).map(part)), 0))
-    }
-
     /// All-reduces per-row values over replicas and stages. A replica has zeros for the rows of others, and only the last stage has
     /// any values.
     pub fn sum_over_rows(&self, values: &Tensor) {

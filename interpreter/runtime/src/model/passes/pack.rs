@@ -4,6 +4,7 @@
 //! that is needed, so it is a target and not an input, unless its hidden state is wanted.
 
 use std::collections::HashMap;
+use std::ops::Range;
 
 use rlhf_kernels::tree_attention::Branch;
 use tch::{Device, Tensor};
@@ -41,8 +42,11 @@ pub struct Packed {
     pub distinct: Tensor,
     /// For each response token, its index in `distinct`, `[tokens]`.
     pub alike: Tensor,
-    /// Leading tokens that an earlier micro-batch has too: the prompt of a split group. The MoE load-balancing loss skips them.
-    pub repeated: usize,
+    /// The packed tokens of each prompt, under [`PrefixSharing::Prompts`].
+    pub prompts: Vec<Range<usize>>,
+    /// For each packed token, whether another micro-batch has it too: the prompt of a split group. Empty if none is. The MoE
+    /// load-balancing loss skips them.
+    pub repeated: Vec<bool>,
     /// Set if these are one rank's tokens of a larger batch, under context parallelism.
     pub shard: Option<TokenShard>,
 }
@@ -70,7 +74,8 @@ impl Packed {
             branches,
             distinct: Tensor::from_slice(&distinct),
             alike: Tensor::from_slice(&alike),
-            repeated: 0,
+            prompts: vec![],
+            repeated: vec![],
             shard: None,
         }
     }
@@ -91,6 +96,7 @@ impl Packed {
                 let end = *end.get_or_insert_with(|| packing.prompt(prompt));
                 packing.response(end, &response, response.len() - 1);
             }
+            packing.prompts.resize(p + 1, 0..0);
         }
         packing.finish()
     }
@@ -116,6 +122,15 @@ impl Packed {
         let mut packing = Packing::default();
         packing.prompt(ids);
         packing.finish()
+    }
+
+    /// Marks the tokens of the prompts that are `repeated`.
+    pub fn repeating(mut self, repeated: &[bool]) -> Packed {
+        for (tokens, _) in self.prompts.iter().zip(repeated).filter(|(_, is)| **is) {
+            self.repeated.resize(self.positions.len(), false);
+            self.repeated[tokens.clone()].fill(true);
+        }
+        self
     }
 
     /// Moves the tensors to a device.
@@ -151,6 +166,7 @@ struct Packing {
     targets: Vec<i64>,
     last: Vec<i64>,
     branches: Vec<Branch>,
+    prompts: Vec<Range<usize>>,
     sharing: PrefixSharing,
     /// The edges of the prefix tree: the packed index of a token id after a packed token, or at the start.
     next: HashMap<(Option<usize>, u32), usize>,
@@ -159,7 +175,10 @@ struct Packing {
 impl Packing {
     /// Adds a prompt; returns the index of its last token.
     fn prompt(&mut self, ids: &[u32]) -> usize {
-        self.insert(None, ids.iter().copied())[ids.len() - 1]
+        let start = self.ids.len();
+        let last = self.insert(None, ids.iter().copied())[ids.len() - 1];
+        self.prompts.push(start..self.ids.len());
+        last
     }
 
     /// Adds a response whose first `inputs` tokens are inputs; returns the last index. The tokens that the model wrote are targets.
@@ -211,6 +230,7 @@ impl Packing {
     fn finish(self) -> Packed {
         let inputs = (&self.ids[..], self.positions);
         Packed {
+            prompts: self.prompts,
             last: Tensor::from_slice(&self.last),
             ..Packed::new(inputs, self.branches, [&self.predicting, &self.targets])
         }

@@ -185,10 +185,14 @@ impl Partition {
         let own = self.chunks.iter().filter(|chunk| chunk.member == member);
         let mut tokens: Vec<usize> = own.flat_map(|chunk| chunk.tokens.clone()).collect();
         let mut branches = self.branches(&all.branches, member);
-        let mut repeated = tokens.partition_point(|token| *token < all.repeated);
+        let mut repeated = Vec::from_iter(
+            tokens
+                .iter()
+                .filter_map(|token| all.repeated.get(*token).copied()),
+        );
         let is_filler = tokens.is_empty();
         if is_filler {
-            (tokens, repeated) = (vec![0], 1);
+            (tokens, repeated) = (vec![0], vec![true]);
             branches.push(Branch {
                 before: vec![],
                 tokens: member * self.width..member * self.width + 1,

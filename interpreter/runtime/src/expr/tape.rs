@@ -1,0 +1,139 @@
+//! The backward pass through what libtorch's autograd does not see: all-reduces over replicas, and reductions over the vocabulary.
+//!
+//! The result of each is an autograd leaf. Every replica computes the same loss, from its own tokens and from such results, so the
+//! objective is the mean of their losses, and the gradient of an all-reduce is the all-reduced gradient of its result.
+
+use std::cell::RefCell;
+use std::sync::Arc;
+
+use rlhf_comm::{Combine, Group};
+use rlhf_lang::graph::{ExprRef, Graph};
+use tch::Tensor;
+
+use super::vocabulary::VocabularyReduction;
+use crate::fault::{Result, unwind_if_lost};
+use crate::model::ProcessGroups;
+use crate::value::Shapes;
+
+/// The recorded operations of one loss, which all ranks of an update evaluate in the same order.
+#[derive(Debug, Default)]
+pub struct Tape {
+    /// The groups that together are the ranks with this rank's tokens.
+    replica: Vec<Arc<dyn Group>>,
+    entries: RefCell<Vec<Entry>>,
+}
+
+#[derive(Debug)]
+enum Entry {
+    AllReduce { own: Tensor, sum: Tensor },
+    Vocabulary(ExprRef, VocabularyReduction),
+}
+
+/// The sum of a tensor over the ranks of `shapes`. With a tape it has a gradient.
+pub fn all_reduce(own: &Tensor, shapes: &Shapes, tape: Option<&Tape>) -> Tensor {
+    if shapes.ranks().is_none() {
+        return own.shallow_clone();
+    }
+    let sum = shapes.all_reduce(own, Combine::Sum);
+    let Some(tape) = tape else {
+        return sum;
+    };
+    let sum = sum.set_requires_grad(true);
+    tape.entries.borrow_mut().push(Entry::AllReduce {
+        own: own.shallow_clone(),
+        sum: sum.shallow_clone(),
+    });
+    sum
+}
+
+impl Tape {
+    /// A tape for the ranks of a trained model.
+    pub fn new(groups: &ProcessGroups) -> Tape {
+        Tape {
+            replica: [&groups.tensor, &groups.stages, &groups.context]
+                .map(Arc::clone)
+                .into(),
+            entries: RefCell::default(),
+        }
+    }
+
+    /// The number of entries so far.
+    pub fn position(&self) -> usize {
+        self.entries.borrow().len()
+    }
+
+    /// Differentiates `loss`, which the entries before `position` have led to. Adds this rank's share to the gradients of the
+    /// leaves, of hidden states and of the LM head.
+    pub fn backward(
+        &self,
+        graph: &Graph,
+        shapes: &Shapes,
+        (loss, position): (&Tensor, usize),
+        d_head: Option<&Tensor>,
+    ) -> Result<()> {
+        let replicas = shapes.ranks().map_or(1, |group| group.members().len());
+        let mut surrogate = loss / replicas as f64;
+        // In reverse, since an entry may read an earlier one.
+        for entry in self.entries.borrow()[..position].iter().rev() {
+            let result = match entry {
+                Entry::AllReduce { sum, .. } => sum,
+                Entry::Vocabulary(_, reduction) => &reduction.result,
+            };
+            if !result.requires_grad() {
+                continue;
+            }
+            // Keeps a result that the loss reads without a gradient in the autograd graph.
+            let with = &surrogate + result.sum(None) * 0.0;
+            let mut grad = Tensor::f_run_backward(&[with], &[result], true, false)?.remove(0);
+            if let Entry::AllReduce { .. } = entry {
+                grad = shapes.all_reduce(&grad, Combine::Sum);
+            }
+            if grad.any().int64_value(&[]) == 0 {
+                continue;
+            }
+            match entry {
+                Entry::AllReduce { own, .. } => surrogate = &surrogate + (own * grad).sum(None),
+                Entry::Vocabulary(_, reduction) => {
+                    for (operand, grad) in reduction.backward(graph, &grad, d_head)? {
+                        self.sum_within_replica(&grad);
+                        surrogate = &surrogate + (operand * grad).sum(None);
+                    }
+                }
+            }
+        }
+        if surrogate.requires_grad() {
+            surrogate.f_backward()?;
+        }
+        Ok(())
+    }
+
+    /// The result of a reduction over the vocabulary that was recorded.
+    pub(super) fn reduction(&self, root: ExprRef) -> Option<Tensor> {
+        self.entries.borrow().iter().find_map(|entry| match entry {
+            Entry::Vocabulary(e, reduction) if *e == root => Some(reduction.result.shallow_clone()),
+            _ => None,
+        })
+    }
+
+    pub(super) fn record(&self, root: ExprRef, reduction: VocabularyReduction) {
+        self.entries
+            .borrow_mut()
+            .push(Entry::Vocabulary(root, reduction));
+    }
+
+    /// This rank's index among the ranks with its tokens, and their number.
+    pub(super) fn place_in_replica(&self) -> (usize, usize) {
+        self.replica.iter().fold((0, 1), |(index, count), group| {
+            (index + count * group.place(), count * group.members().len())
+        })
+    }
+
+    /// All-reduces in place over the ranks with this rank's tokens.
+    pub fn sum_within_replica(&self, tensor: &Tensor) {
+        for group in &self.replica {
+            if group.members().len() > 1 && tensor.numel() > 0 {
+                unwind_if_lost(group.all_reduce(tensor, Combine::Sum));
+            }
+        }
+    }
+}

@@ -1,0 +1,223 @@
+//! Responses as flat tensors, for other ranks. The sizes of their contents follow from their [`ResponseInfo`].
+
+use std::rc::Rc;
+use std::sync::Arc;
+
+use rlhf_comm::Group;
+use rlhf_plan::dealing::Slot;
+use tch::Tensor;
+
+use super::rollout::{Response, ResponseInfo, Rollout};
+use crate::batch::EnvTokens;
+use crate::fault::Result;
+use crate::value::{Routes, all_gather_items, pack_json, unpack_json};
+
+/// The parts of a response that a receiver needs. Each includes those before it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Contents {
+    /// The tokens of the prompt and the response, for a forward call.
+    Tokens,
+    /// Their sampled log-probabilities, for training.
+    Logp,
+    /// The episode, for a holder.
+    Episode,
+}
+
+impl ResponseInfo {
+    const WORDS: usize = 5;
+
+    /// i64 `[infos, 5]`, without identities.
+    pub fn pack(infos: &[ResponseInfo]) -> Tensor {
+        let pair = |high: usize, low: usize| ((high as u64) << 32 | low as u64) as i64;
+        let words = infos.iter().flat_map(|info| {
+            let flags =
+                info.turns << 2 | usize::from(info.finished) << 1 | usize::from(info.has_failed);
+            [
+                info.prompt_hash as i64,
+                pair(info.slot.0 as usize, info.prompt_tokens),
+                pair(info.tokens, info.env_tokens),
+                pair(info.episode_words, flags),
+                info.reward.to_bits() as i64,
+            ]
+        });
+        Tensor::from_slice(&words.collect::<Vec<_>>())
+            .view([infos.len() as i64, Self::WORDS as i64])
+    }
+
+    /// Reads the output of [`ResponseInfo::pack`].
+    pub fn unpack(words: &Tensor) -> Result<Vec<ResponseInfo>> {
+        let pair = |word: i64| ((word as u64 >> 32) as usize, word as u32 as usize);
+        let info = |&[hash, prompt, lengths, episode, reward]: &[i64; Self::WORDS]| {
+            let [
+                (slot, prompt_tokens),
+                (tokens, env_tokens),
+                (episode_words, flags),
+            ] = [prompt, lengths, episode].map(pair);
+            ResponseInfo {
+                id: 0,
+                slot: Slot(slot as u32),
+                prompt_hash: hash as u64,
+                prompt_tokens,
+                tokens,
+                env_tokens,
+                episode_words,
+                finished: flags & 2 != 0,
+                has_failed: flags & 1 != 0,
+                turns: flags >> 2,
+                reward: f64::from_bits(reward as u64),
+            }
+        };
+        let words = Vec::<i64>::try_from(words.f_reshape(-1)?)?;
+        Ok(words.as_chunks().0.iter().map(info).collect())
+    }
+
+    /// The infos of all responses, which have these `slots` among the first `ranks` of a group. Each rank passes those of its slots.
+    pub fn all_gather(
+        (group, ranks): (Option<&dyn Group>, usize),
+        slots: &[Slot],
+        own: Vec<ResponseInfo>,
+    ) -> Result<Vec<ResponseInfo>> {
+        let mut all = own;
+        if let Some(group) = group {
+            let holders = Vec::from_iter(slots.iter().map(|slot| slot.holder(ranks)));
+            all = ResponseInfo::unpack(&all_gather_items(
+                group,
+                &holders,
+                &ResponseInfo::pack(&all),
+            )?)?;
+        }
+        let with_slot = |(info, slot): (ResponseInfo, &Slot)| ResponseInfo {
+            slot: *slot,
+            ..info
+        };
+        Ok(all.into_iter().zip(slots).map(with_slot).collect())
+    }
+}
+
+impl Rollout {
+    /// Moves responses along `routes`. The result has those that stay or come here. Collective.
+    pub fn moved(&self, routes: &Routes, contents: Contents) -> Result<Rollout> {
+        let mut moved = Rollout {
+            held: vec![None; self.held.len()],
+            ..self.clone()
+        };
+        for response in &routes.kept {
+            moved.held[*response].clone_from(&self.held[*response]);
+        }
+        let has_episodes = self.infos.iter().any(|info| info.episode_words > 0);
+        let parts = [Contents::Tokens, Contents::Logp, Contents::Episode].into_iter();
+        let parts =
+            parts.filter(|part| *part <= contents && (*part != Contents::Episode || has_episodes));
+        let exchange = |part| {
+            routes.vectors(
+                |own| self.pack(own, part),
+                |own| self.packed_size(own, part),
+            )
+        };
+        let parts = parts.map(exchange).collect::<Result<Vec<_>>>()?;
+        for (member, responses) in routes
+            .received()
+            .enumerate()
+            .filter(|(_, own)| !own.is_empty())
+        {
+            moved.unpack(
+                responses,
+                &Vec::from_iter(parts.iter().map(|part| part[member].shallow_clone())),
+            )?;
+        }
+        Ok(moved)
+    }
+
+    /// One part of some responses. [`Contents::Tokens`] is i32: for each its prompt, unless that is the previous one's, its tokens,
+    /// and each of the environment's after its position.
+    pub fn pack(&self, responses: &[usize], part: Contents) -> Result<Tensor> {
+        let (mut ids, mut logp, mut episodes) = (vec![], vec![], vec![]);
+        for (response, has_prompt) in self.with_prompts(responses) {
+            let own = self.held(response)?;
+            match part {
+                Contents::Tokens => {
+                    let prompt = own.prompt.iter().filter(|_| has_prompt);
+                    ids.extend(prompt.chain(&own.tokens).map(|id| *id as i32));
+                    for EnvTokens { before, tokens } in &own.env_tokens {
+                        ids.extend(tokens.iter().flat_map(|id| [*before as i32, *id as i32]));
+                    }
+                }
+                Contents::Logp => logp.extend(&own.logp),
+                Contents::Episode => episodes.push(pack_json(own.episode.as_slice())?),
+            }
+        }
+        Ok(match part {
+            Contents::Tokens => Tensor::f_from_slice(&ids)?,
+            Contents::Logp => Tensor::f_from_slice::<f32>(&logp)?,
+            Contents::Episode if episodes.is_empty() => Tensor::f_from_slice::<i64>(&[])?,
+            Contents::Episode => Tensor::f_cat(&episodes, 0)?,
+        })
+    }
+
+    fn packed_size(&self, responses: &[usize], part: Contents) -> usize {
+        let size = |(response, has_prompt): (usize, bool)| {
+            let info = &self.infos[response];
+            match part {
+                Contents::Tokens => {
+                    usize::from(has_prompt) * info.prompt_tokens + info.tokens + 2 * info.env_tokens
+                }
+                Contents::Logp => info.tokens,
+                Contents::Episode => info.episode_words,
+            }
+        };
+        self.with_prompts(responses).map(size).sum()
+    }
+
+    /// Takes in some responses from their first `parts`, as [`Rollout::pack`] gives them.
+    pub fn unpack(&mut self, responses: &[usize], parts: &[Tensor]) -> Result<()> {
+        let mut ids = Vec::<i32>::try_from(&parts[0])?
+            .into_iter()
+            .map(|id| id as u32);
+        let mut logp = parts
+            .get(1)
+            .map_or(Ok(vec![]), Vec::<f32>::try_from)?
+            .into_iter();
+        let mut episodes = parts.get(2).map_or(Ok(vec![]), unpack_json)?.into_iter();
+        let mut prompt: Arc<[u32]> = Arc::default();
+        for (response, has_prompt) in Vec::from_iter(self.with_prompts(responses)) {
+            let info = self.infos[response];
+            if has_prompt {
+                prompt = ids.by_ref().take(info.prompt_tokens).collect();
+            }
+            let tokens = ids.by_ref().take(info.tokens).collect();
+            let replies = Vec::from_iter(ids.by_ref().take(2 * info.env_tokens));
+            let reply = |pairs: &[[u32; 2]]| EnvTokens {
+                before: pairs[0][0] as usize,
+                tokens: pairs.iter().map(|[_, id]| *id).collect(),
+            };
+            let mut own = Response {
+                prompt: prompt.clone(),
+                tokens,
+                env_tokens: replies
+                    .as_chunks()
+                    .0
+                    .chunk_by(|a, b| a[0] == b[0])
+                    .map(reply)
+                    .collect(),
+                logp: logp.by_ref().take(info.tokens).collect(),
+                episode: episodes.next(),
+                ..Response::default()
+            };
+            // The episode also has the replies without tokens, which end a turn all the same.
+            if let Some(episode) = &own.episode {
+                own.env_tokens = episode.env_tokens.clone();
+            }
+            self.held[response] = Some(Rc::new(own));
+        }
+        Ok(())
+    }
+
+    /// Some responses, each with whether its prompt is another than that of the one before.
+    fn with_prompts<'a>(
+        &'a self,
+        responses: &'a [usize],
+    ) -> impl Iterator<Item = (usize, bool)> + 'a {
+        let hash = |at: usize| self.infos[responses[at]].prompt_hash;
+        (0..responses.len()).map(move |at| (responses[at], at == 0 || hash(at) != hash(at - 1)))
+    }
+}

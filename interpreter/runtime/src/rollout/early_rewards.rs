@@ -1,0 +1,157 @@
+//! Calls of rewards that begin as their responses end, while the replica samples the others.
+
+use std::cell::RefCell;
+use std::collections::HashMap;
+
+use rlhf_lang::graph::{AxisSize, ExprRef, Member, NodeId, NodeKind, Op};
+use rlhf_plan::program::Instruction;
+use rlhf_text::row::Scalar;
+use rlhf_workers::reward::{CallStream, RunContext, argument};
+use serde_json::Value as Json;
+
+use super::holders::Assignment;
+use super::members::TextRule;
+use super::prompts::RolloutCall;
+use super::reward_calls;
+use super::rewards::Rewards;
+use crate::expr::{self, subexpressions};
+use crate::fault::Result;
+use crate::frame::{Frame, LazyText};
+use crate::value::Value;
+
+/// The calls of one reward that this rank makes for responses of its own replica.
+pub struct EarlyCalls {
+    pub node: NodeId,
+    pub stream: CallStream,
+    /// The arguments and the context of each call that has not begun, by response. They lack its text and its tokens.
+    waiting: RefCell<HashMap<usize, (Vec<Json>, RunContext)>>,
+    /// The parameters that take the text, each with its position.
+    texts: Vec<(usize, (String, rlhf_lang::graph::Elem))>,
+    rule: TextRule,
+    asks_tokens: bool,
+}
+
+impl Rewards<'_> {
+    /// Prepares the rewards whose arguments are the text of a `generate` call's responses, and values that are known before it.
+    /// Collective over the section.
+    pub(super) fn early_calls(
+        &self,
+        call: RolloutCall,
+        assignment: &Assignment,
+        frame: &Frame,
+    ) -> Result<Vec<EarlyCalls>> {
+        let (setup, graph) = (call.setup, call.setup.graph);
+        let text = call
+            .node
+            .kind
+            .members()
+            .iter()
+            .find(|(member, _)| *member == Member::Text);
+        let Some((_, text)) = text else {
+            return Ok(vec![]);
+        };
+        let is_text = |arg: &ExprRef| graph.expr(*arg).op == Op::Value(*text);
+        // The length of a ragged axis may be that of the responses.
+        let has_lengths = |e: &ExprRef| {
+            graph
+                .expr(*e)
+                .ty
+                .axes
+                .iter()
+                .any(|a| matches!(graph.axis(*a).size, AxisSize::Ragged(_)))
+        };
+        let is_known = |arg: &ExprRef| {
+            frame.env.knows(graph, *arg) && !subexpressions(graph, *arg).iter().any(has_lengths)
+        };
+        // With `rounds:` the calls after the condition are made once for all rounds.
+        let condition = graph
+            .refill
+            .and_then(|refill| graph.node_of(refill.condition));
+        let list = setup.program.list(call.node.scope).iter();
+        let mut found = vec![];
+        for instruction in list.take_while(|i| Some(**i) != condition.map(Instruction::Call)) {
+            let Instruction::Call(id) = *instruction else {
+                continue;
+            };
+            let NodeKind::Reward {
+                reward,
+                args,
+                value,
+            } = &graph.dag.node(id).kind
+            else {
+                continue;
+            };
+            let (axes, shapes) = (&graph.value(*value).ty.axes, &frame.env.shapes);
+            if *axes != graph.value(*text).ty.axes
+                || !args.iter().any(is_text)
+                || !args.iter().all(|arg| is_text(arg) || is_known(arg))
+            {
+                continue;
+            }
+            let evaluated = |arg: &ExprRef| match is_text(arg) {
+                true => Ok(Value::from_text(vec![], vec![None])),
+                false => expr::eval(graph, *arg, &frame.env),
+            };
+            let values = args.iter().map(evaluated).collect::<Result<Vec<_>>>()?;
+            let (pool, callers) = self.callers(id, *reward);
+            let prompts = pool
+                .asks_prompts
+                .then(|| frame.prompt_texts(graph, call.prompt, call.rollout));
+            let prompts = prompts.transpose()?.unwrap_or_default();
+            if !callers.has(setup.rank) || !pool.pool()?.calls_singly() {
+                continue;
+            }
+            let own = assignment.shares.responses(assignment.replica(setup.rank));
+            let own =
+                Vec::from_iter(own.filter(|r| callers.of(assignment.slots[*r]) == setup.rank));
+            let declared = &graph.rewards[reward.0 as usize];
+            let arguments = reward_calls::arguments(declared, &values, (axes, shapes), &own)?;
+            let mut context = self.context(id, pool.pool()?, &own, frame)?;
+            let group = frame.group_size(graph, call.rollout)?;
+            context.prompts = own
+                .iter()
+                .filter_map(|r| prompts.get(r / group).cloned())
+                .collect();
+            let contexts = (0..own.len()).map(|at| context.select(&[at]));
+            let texts = declared
+                .params
+                .iter()
+                .cloned()
+                .enumerate()
+                .filter(|(at, _)| is_text(&args[*at]));
+            found.push(EarlyCalls {
+                node: id,
+                stream: CallStream::start(pool.pool()?.clone()),
+                waiting: RefCell::new(
+                    own.iter()
+                        .copied()
+                        .zip(arguments.into_iter().zip(contexts))
+                        .collect(),
+                ),
+                texts: texts.collect(),
+                rule: TextRule::of(setup, call.rollout),
+                asks_tokens: pool.asks_tokens,
+            });
+        }
+        Ok(found)
+    }
+}
+
+impl EarlyCalls {
+    /// Begins the call for a response that has ended, if this rank makes it. Its text is decoded on the stream's thread.
+    pub fn begin(&self, response: usize, tokens: &[u32], decoded: &LazyText) {
+        let Some((mut arguments, mut context)) = self.waiting.borrow_mut().remove(&response) else {
+            return;
+        };
+        let (tokens, decoded, rule) = (tokens.to_vec(), decoded.clone(), self.rule.clone());
+        let (texts, asks_tokens) = (self.texts.clone(), self.asks_tokens);
+        self.stream.submit(response, move || {
+            let text = Scalar::Text(Some(rule.text(&decoded, &tokens, &tokens)));
+            for (at, (name, elem)) in texts {
+                arguments[at] = argument(&name, elem, &text);
+            }
+            context.completion_ids.extend(asks_tokens.then_some(tokens));
+            (arguments, context)
+        });
+    }
+}

@@ -1,0 +1,260 @@
+//! The way of sampled responses to their holders: within the call's mesh, to other sections, and through a resume state.
+
+use std::rc::Rc;
+
+use rlhf_comm::Group;
+use rlhf_lang::graph::{Node, NodeKind};
+use rlhf_plan::dealing::{SamplingShares, Slot};
+use rlhf_plan::layout::Mesh;
+use tch::Tensor;
+
+use super::members::bind_rollout;
+use super::prompts::{Prompt, RolloutCall};
+use crate::fault::{Fault, Result};
+use crate::frame::{Contents, Episode, Frame, Response, ResponseInfo, Rollout};
+use crate::ranks::Parcel;
+use crate::save::StoredPart;
+use crate::setup::Setup;
+use crate::value::{Move, Routes, unpack_json};
+
+/// Prompts that every rank tokenizes, to estimate the length of all.
+const MEASURED_PROMPTS: usize = 16;
+
+/// The division of a `generate` call among its replicas.
+pub struct Assignment {
+    pub shares: SamplingShares,
+    /// The slot of each response. It lies among those of the replica that samples it.
+    pub slots: Vec<Slot>,
+    pub mesh: Mesh,
+    /// The replicas that divide the responses: 1 with an engine.
+    replicas: usize,
+}
+
+impl Assignment {
+    /// It follows from the prompts and the plan, and so is the same on all ranks and in a resumed run.
+    pub fn new(
+        call: RolloutCall,
+        mesh: Mesh,
+        asked: &[Prompt],
+        frame: &Frame,
+    ) -> Result<Assignment> {
+        let NodeKind::Generate { with, engine, .. } = &call.node.kind else {
+            return Err(Fault::new("a call that samples nothing"));
+        };
+        let batch = (
+            asked.len(),
+            frame.group_size(call.setup.graph, call.rollout)?,
+        );
+        let replicas = if engine.is_some() { 1 } else { mesh.layout.dp };
+        // An environment compares the beginnings of a group's episodes.
+        let shares = if replicas == 1 || with.is_some() {
+            SamplingShares::whole(batch, replicas)
+        } else {
+            let measured = (0..asked.len()).step_by(asked.len().div_ceil(MEASURED_PROMPTS).max(1));
+            let measured = call.tokenize(asked, measured, frame)?;
+            let mean = measured.iter().map(|ids| ids.len()).sum::<usize>() / measured.len().max(1);
+            SamplingShares::new(batch, replicas, (mean, call.max_tokens))
+        };
+        let mut slots = vec![Slot::default(); batch.0 * batch.1];
+        for replica in 0..replicas {
+            let own = Vec::from_iter(shares.responses(replica));
+            for (index, response) in own.iter().enumerate() {
+                slots[*response] = Slot::new((index, own.len()), (replica, replicas));
+            }
+        }
+        Ok(Assignment {
+            shares,
+            slots,
+            mesh,
+            replicas,
+        })
+    }
+
+    /// The replica of a global rank of the mesh.
+    pub fn replica(&self, rank: usize) -> usize {
+        self.mesh
+            .coordinates(rank)
+            .map_or(0, |at| at.dp % self.replicas)
+    }
+
+    /// Binds the rollout, given the responses of this rank's replica, each with its index and whether it finished. Collective over
+    /// the `mesh`.
+    pub fn distribute(
+        &self,
+        (call, asked): (RolloutCall, &[Prompt]),
+        sampled: Vec<(usize, Response, bool)>,
+        mesh: &dyn Group,
+        frame: &mut Frame,
+    ) -> Result<()> {
+        // A rank of the first pipeline stage speaks for each response.
+        let speakers = self.mesh.layout.dp * self.mesh.layout.tp;
+        let (mut held, mut own) = (vec![None; self.slots.len()], vec![]);
+        for (r, response, finished) in sampled {
+            if self.slots[r].holder(speakers) == mesh.place() {
+                own.push((r, ResponseInfo::of(&response, finished)?));
+            }
+            held[r] = Some(Rc::new(response));
+        }
+        own.sort_unstable_by_key(|(r, _)| *r);
+        let own = own.into_iter().map(|(_, info)| info).collect();
+        let infos = ResponseInfo::all_gather((Some(mesh), speakers), &self.slots, own)?;
+
+        let sections = call.setup.program.sections_of(&self.mesh);
+        let moves = self.slots.iter().enumerate().flat_map(|(item, slot)| {
+            sections.iter().map(move |section| {
+                let holder = section.start + slot.holder(section.len());
+                let to = holder - self.mesh.first;
+                let has_sampled = self.replica(holder) == slot.holder(self.replicas);
+                Move {
+                    item,
+                    from: if has_sampled {
+                        to
+                    } else {
+                        slot.holder(speakers)
+                    },
+                    to,
+                }
+            })
+        });
+        let rollout = sampled_rollout(call, asked, (infos, held), frame)?;
+        bind(
+            call,
+            rollout.moved(&Routes::new(mesh, moves), Contents::Episode)?,
+            frame,
+        )
+    }
+
+    /// Binds the rollout that a resume state has whole, in the vectors of [`stored_parts`]. Collective over the section.
+    pub fn restore(
+        &self,
+        (call, asked): (RolloutCall, &[Prompt]),
+        stored: &Parcel,
+        frame: &mut Frame,
+    ) -> Result<()> {
+        let [lengths, tokens, logp, episodes] = &stored[..] else {
+            return Err(Fault::new("a stored rollout lacks a part"));
+        };
+        let (shapes, group) = (&frame.env.shapes, self.slots.len() / asked.len().max(1));
+        let (place, ranks) = shapes.place();
+        let mut episodes = unpack_json::<Episode>(episodes)?.into_iter();
+        let (mut held, mut own, mut start) = (vec![], vec![], 0);
+        for (r, (length, slot)) in Vec::<i64>::try_from(lengths)?
+            .into_iter()
+            .zip(&self.slots)
+            .enumerate()
+        {
+            let (episode, mut response) = (episodes.next(), None);
+            if slot.holder(ranks) == place {
+                let ids = Vec::<i64>::try_from(tokens.f_narrow(0, start, length / 2)?)?;
+                let ids = ids.into_iter().map(|id| id as u32).collect();
+                let logp = logp.f_narrow(0, start, length / 2)?.try_into()?;
+                let prompt = call
+                    .tokenize(asked, [r / group].into_iter(), frame)?
+                    .remove(0);
+                let sampled = Response::sampled(prompt, (ids, logp), episode);
+                own.push(ResponseInfo::of(response.insert(sampled), length % 2 == 1)?);
+            }
+            held.push(response.map(Rc::new));
+            start += length / 2;
+        }
+        let infos = ResponseInfo::all_gather((shapes.group(), ranks), &self.slots, own)?;
+        bind(
+            call,
+            sampled_rollout(call, asked, (infos, held), frame)?,
+            frame,
+        )
+    }
+}
+
+/// This rank's parts of the four vectors in which a resume state has a rollout: twice the length of each response plus 1 if it
+/// finished, i64; their tokens, i64; the log-probabilities of these; and their episodes as JSON.
+pub fn stored_parts(rollout: &Rollout) -> Result<Vec<StoredPart>> {
+    let (mut parts, mut tokens, mut words) = (vec![], 0, 0);
+    for (r, (info, held)) in rollout.infos.iter().zip(&rollout.held).enumerate() {
+        if let Some(own) = held {
+            let ids = Vec::from_iter(own.tokens.iter().map(|id| i64::from(*id)));
+            parts.extend([
+                (
+                    0,
+                    r,
+                    Tensor::f_from_slice(&[2 * info.tokens as i64 + i64::from(info.finished)])?,
+                ),
+                (1, tokens, Tensor::f_from_slice(&ids)?),
+                (2, tokens, rollout.pack(&[r], Contents::Logp)?),
+                (3, words, rollout.pack(&[r], Contents::Episode)?),
+            ]);
+        }
+        (tokens, words) = (tokens + info.tokens, words + info.episode_words);
+    }
+    Ok(parts)
+}
+
+/// The infos of a rollout and the contents of some of its responses, for a rank of another section.
+pub fn to_parcel(rollout: &Rollout, responses: &[usize]) -> Result<Parcel> {
+    let contents = [Contents::Tokens, Contents::Logp, Contents::Episode]
+        .map(|part| rollout.pack(responses, part));
+    std::iter::once(Ok(ResponseInfo::pack(&rollout.infos).f_view(-1)?))
+        .chain(contents)
+        .collect()
+}
+
+/// Binds the rollout of a `generate` node from the parcels of its senders. `sender` says which of them has a slot, if that is one
+/// of this rank's.
+pub fn from_parcels(
+    (setup, node): (&Setup, &Node),
+    parcels: &[Parcel],
+    sender: impl Fn(Slot) -> Option<usize>,
+    frame: &mut Frame,
+) -> Result<()> {
+    let call = RolloutCall::of(setup, node)?;
+    let infos = ResponseInfo::unpack(&parcels[0][0])?;
+    let mut sent = vec![vec![]; parcels.len()];
+    for (r, info) in infos.iter().enumerate() {
+        if let Some(from) = sender(info.slot) {
+            sent[from].push(r);
+        }
+    }
+    let held = vec![None; infos.len()];
+    let mut rollout = sampled_rollout(call, &call.prompts(frame)?, (infos, held), frame)?;
+    for (responses, parcel) in sent.iter().zip(parcels) {
+        rollout.unpack(responses, &parcel[1..])?;
+    }
+    bind(call, rollout, frame)
+}
+
+/// Binds the rollouts that a `generate` node made in several rounds as one.
+pub fn join_rounds(setup: &Setup, node: &Node, rounds: &[Frame], frame: &mut Frame) -> Result<()> {
+    let call = RolloutCall::of(setup, node)?;
+    let parts = rounds
+        .iter()
+        .map(|round| round.rollout(setup.graph, call.rollout));
+    bind(
+        call,
+        Rollout::concat(&parts.collect::<Result<Vec<_>>>()?),
+        frame,
+    )
+}
+
+fn sampled_rollout(
+    call: RolloutCall,
+    asked: &[Prompt],
+    (infos, held): (Vec<ResponseInfo>, Vec<Option<Rc<Response>>>),
+    frame: &Frame,
+) -> Result<Rollout> {
+    let group = frame.group_size(call.setup.graph, call.rollout)?;
+    let chats = asked
+        .iter()
+        .flat_map(|prompt| vec![prompt.chat(); group])
+        .collect();
+    let rollout = Rollout::new(call.rollout, group, infos, (held, chats));
+    // Each episode has its own prompt.
+    Ok(match call.setup.graph.environment(call.rollout) {
+        Some(_) => rollout.regrouped(group),
+        None => rollout,
+    })
+}
+
+fn bind(call: RolloutCall, sampled: Rollout, frame: &mut Frame) -> Result<()> {
+    frame.sampled_tokens += sampled.tokens();
+    bind_rollout(call.setup, sampled, call.node.kind.members(), frame)
+}

@@ -1,0 +1,159 @@
+//! The worker pools of external rewards, and the ranks that call each.
+//!
+//! A Python function that scores one response at a time is called by all ranks of the reward's mesh, each for the responses that it
+//! sampled. Everything else sees whole batches, or shares a cache and a rate limit, and is called by the first rank.
+
+use std::ops::Range;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::thread::JoinHandle;
+
+use rlhf_comm::{Combine, Group};
+use rlhf_lang::graph::{NodeKind, RewardId};
+use rlhf_plan::dealing::Slot;
+use rlhf_plan::job::Job;
+use rlhf_workers::reward::{ContextField, Pool};
+use tch::Tensor;
+
+use crate::fault::{Fault, Result};
+
+/// Worker pools that are importing their Python files, while models load. In the graph's order.
+pub struct StartingRewards(Vec<Option<JoinHandle<rlhf_base::Result<Pool>>>>);
+
+/// A reward as every rank knows it.
+pub struct RewardPool {
+    /// Present on the ranks that call it.
+    pool: Option<Arc<Pool>>,
+    max_callers: usize,
+    /// Whether its function takes the tokens of responses, and their prompts.
+    pub asks_tokens: bool,
+    pub asks_prompts: bool,
+}
+
+/// The ranks that call a reward: so many, evenly spaced over its mesh.
+#[derive(Clone, Debug)]
+pub struct Callers {
+    mesh: Range<usize>,
+    count: usize,
+}
+
+impl StartingRewards {
+    /// Starts a pool for every reward whose mesh begins with this rank.
+    pub fn new(job: &Job, rank: usize) -> StartingRewards {
+        let start = |reward| {
+            meshes(job, reward)
+                .any(|mesh| mesh.start == rank)
+                .then(|| start(job, reward, rank))
+        };
+        StartingRewards(
+            (0..job.graph.rewards.len() as u32)
+                .map(RewardId)
+                .map(start)
+                .collect(),
+        )
+    }
+
+    /// Waits for the pools, tells `all` ranks how their functions are called, and starts those of the other callers.
+    pub fn join(self, job: &Job, all: &dyn Group) -> Result<Vec<RewardPool>> {
+        let (rank, mut pools) = (all.place(), vec![]);
+        for (id, thread) in (0..).map(RewardId).zip(self.0) {
+            let mut pool = thread.map(joined).transpose()?;
+            let asks = |pool: &Pool, field| i64::from(pool.asks(field));
+            let known = pool.as_ref().map_or([0; 3], |pool| {
+                let callers = pool.max_callers().min(all.members().len()) as i64;
+                [
+                    callers,
+                    asks(pool, ContextField::CompletionIds),
+                    asks(pool, ContextField::Prompts),
+                ]
+            });
+            let known = Tensor::from_slice(&known);
+            all.all_reduce(&known, Combine::Max)?;
+            let [callers, asks_tokens, asks_prompts] = [0, 1, 2].map(|at| known.int64_value(&[at]));
+            let max_callers = callers.max(1) as usize;
+            let own = meshes(job, id).map(|mesh| Callers::new(mesh, max_callers));
+            if let Some(count) = own
+                .filter(|callers| callers.has(rank))
+                .map(|callers| callers.count)
+                .max()
+            {
+                let own = pool
+                    .take()
+                    .map_or_else(|| joined(start(job, id, rank)), Ok)?;
+                pool = Some(own.shared_by(count));
+            }
+            pools.push(RewardPool {
+                pool: pool.map(Arc::new),
+                max_callers,
+                asks_tokens: asks_tokens > 0,
+                asks_prompts: asks_prompts > 0,
+            });
+        }
+        Ok(pools)
+    }
+}
+
+impl RewardPool {
+    /// This rank's workers.
+    pub fn pool(&self) -> Result<&Arc<Pool>> {
+        let pool = self.pool.as_ref();
+        pool.ok_or_else(|| Fault::new("this rank calls no such reward"))
+    }
+
+    /// The ranks that call it on a mesh.
+    pub fn callers(&self, mesh: Range<usize>) -> Callers {
+        Callers::new(mesh, self.max_callers)
+    }
+}
+
+impl Callers {
+    fn new(mesh: Range<usize>, most: usize) -> Callers {
+        Callers {
+            count: most.min(mesh.len()),
+            mesh,
+        }
+    }
+
+    /// The rank that checks the results of all calls.
+    pub fn first(&self) -> usize {
+        self.mesh.start
+    }
+
+    /// The rank that makes the call for a response.
+    pub fn of(&self, slot: Slot) -> usize {
+        self.rank(slot.holder(self.count))
+    }
+
+    pub fn has(&self, rank: usize) -> bool {
+        (0..self.count).any(|index| self.rank(index) == rank)
+    }
+
+    fn rank(&self, index: usize) -> usize {
+        self.mesh.start + index * self.mesh.len() / self.count
+    }
+}
+
+/// The ranks of each call of a reward.
+fn meshes(job: &Job, reward: RewardId) -> impl Iterator<Item = Range<usize>> {
+    let calls = job.graph.dag.order().filter(move |id| {
+        matches!(job.graph.dag.node(*id).kind, NodeKind::Reward { reward: own, .. } if own == reward)
+    });
+    calls.filter_map(|id| Some(job.placement.mesh(id)?.ranks()))
+}
+
+fn start(job: &Job, reward: RewardId, rank: usize) -> JoinHandle<rlhf_base::Result<Pool>> {
+    let (reward, python) = (
+        job.graph.rewards[reward.0 as usize].clone(),
+        super::python(job),
+    );
+    let (base, answers) = (
+        PathBuf::from(&job.base),
+        Path::new(&job.out).join("answers"),
+    );
+    std::thread::spawn(move || Pool::start(&reward, &base, &python)?.with_cache(&answers, rank))
+}
+
+fn joined(thread: JoinHandle<rlhf_base::Result<Pool>>) -> Result<Pool> {
+    let panicked = |_| Fault::new("a thread that starts a reward panicked");
+    Ok(thread.join().map_err(panicked)??)
+}

@@ -1,0 +1,187 @@
+//! The responses that one pass through a model computes, and their division among the replicas.
+//!
+//! Calls over the same prompts that request the same outputs at one temperature are merged: `win` and `lose` of a pair are branches
+//! of one prefix tree, as the responses of a group are.
+
+use std::collections::{BTreeMap, HashMap};
+
+use rlhf_lang::graph::{Forward, Graph};
+use rlhf_plan::dealing::{self, Unit};
+use rlhf_plan::micro_batch::Lengths;
+
+use super::outputs;
+use crate::fault::Result;
+use crate::frame::Rollout;
+use crate::value::Shapes;
+
+/// The prompts of one or several forward calls, each with its responses of the first call, then of the next.
+pub struct MergedBatch<'a> {
+    /// The first of the calls; the others request the same outputs.
+    pub forward: &'a Forward,
+    /// The indices of the calls.
+    pub calls: Vec<usize>,
+    pub responses: Vec<MergedResponse>,
+    /// The tokens of each prompt.
+    prompts: Vec<usize>,
+    group: usize,
+}
+
+/// A response of a merged batch.
+#[derive(Clone, Copy)]
+pub struct MergedResponse {
+    /// The index of its call, and its index in that call's rollout.
+    pub call: usize,
+    pub index: usize,
+    pub id: u64,
+    /// Whether the pass computes anything for it.
+    pub has_output: bool,
+    /// Tokens, the environment's included.
+    length: usize,
+}
+
+/// Merges forward calls, given their rollouts and the prompts that each needs.
+pub fn merge<'a>(
+    forwards: &'a [Forward],
+    rollouts: &[Rollout],
+    needed: &[Vec<usize>],
+) -> Vec<MergedBatch<'a>> {
+    let hashes = |call: usize| {
+        let rollout = &rollouts[call];
+        needed[call]
+            .iter()
+            .map(move |p| rollout.infos[p * rollout.group].prompt_hash)
+    };
+    let mut alike: Vec<Vec<usize>> = vec![];
+    for (call, forward) in forwards.iter().enumerate() {
+        let joins = |first: usize| {
+            outputs::same_head(&forwards[first], forward) && hashes(first).eq(hashes(call))
+        };
+        match alike.iter_mut().find(|of| joins(of[0])) {
+            Some(of) => of.push(call),
+            None => alike.push(vec![call]),
+        }
+    }
+    let batch = |calls: Vec<usize>| MergedBatch::new(&forwards[calls[0]], calls, rollouts, needed);
+    alike.into_iter().map(batch).collect()
+}
+
+/// The share of each response that the `batches` of an update compute, by its identity.
+pub fn deal(
+    (graph, forwards, shapes): (&Graph, &[Forward], &Shapes),
+    (batches, rollouts): (&[MergedBatch], &[Rollout]),
+    (shares, unit): (usize, Unit),
+) -> Result<HashMap<u64, usize>> {
+    let all = || batches.iter().flat_map(|batch| &batch.responses);
+    let dealt = batches
+        .iter()
+        .flat_map(|batch| dealing::deal(batch, shares, unit));
+    let dealt = HashMap::from_iter(all().map(|response| response.id).zip(dealt));
+    if dealt.len() == all().count() {
+        return Ok(dealt);
+    }
+    // A response that is computed twice has its per-token values on one replica. So the rows of the data stay whole.
+    let mut rows = vec![];
+    for (forward, rollout) in forwards.iter().zip(rollouts) {
+        let axis = graph.rollout(forward.rollout).rows;
+        let positions = shapes.positions(axis, graph.origin(axis))?;
+        rows.push((
+            graph.origin(axis),
+            rollout.infos.len() / positions.len().max(1),
+            positions,
+        ));
+    }
+    let row = |response: &MergedResponse| {
+        let (axis, each, positions) = &rows[response.call];
+        (*axis, positions[response.index / each])
+    };
+    let mut tokens = BTreeMap::new();
+    for batch in batches {
+        for (prompt, responses) in batch.responses.chunks(batch.group).enumerate() {
+            *tokens.entry(row(&responses[0])).or_default() += batch.row(prompt);
+        }
+    }
+    let dealt = dealing::deal(&RowTokens(tokens.values().copied().collect()), shares, unit);
+    let dealt = BTreeMap::from_iter(tokens.into_keys().zip(dealt));
+    let of_batch = |batch: &MergedBatch| {
+        let groups = batch.responses.chunks(batch.group);
+        Vec::from_iter(groups.flat_map(|own| {
+            own.iter()
+                .map(|response| (response.id, dealt[&row(&own[0])]))
+        }))
+    };
+    Ok(batches.iter().flat_map(of_batch).collect())
+}
+
+impl<'a> MergedBatch<'a> {
+    fn new(
+        forward: &'a Forward,
+        calls: Vec<usize>,
+        rollouts: &[Rollout],
+        needed: &[Vec<usize>],
+    ) -> Self {
+        let (mut responses, mut prompts) = (vec![], vec![]);
+        for at in 0..needed[calls[0]].len() {
+            let mut prompt = 0;
+            for &call in &calls {
+                for index in rollouts[call].responses_of(&needed[call][at..=at]) {
+                    let info = &rollouts[call].infos[index];
+                    prompt = prompt.max(info.prompt_tokens);
+                    responses.push(MergedResponse {
+                        call,
+                        index,
+                        id: info.id,
+                        has_output: info.tokens > 0 || outputs::has_output_per_response(forward),
+                        length: rollouts[call].response(index),
+                    });
+                }
+            }
+            prompts.push(prompt);
+        }
+        MergedBatch {
+            forward,
+            group: calls.iter().map(|call| rollouts[*call].group).sum(),
+            calls,
+            responses,
+            prompts,
+        }
+    }
+}
+
+impl Lengths for MergedBatch<'_> {
+    fn prompts(&self) -> usize {
+        self.prompts.len()
+    }
+
+    fn group(&self) -> usize {
+        self.group
+    }
+
+    fn prompt(&self, prompt: usize) -> usize {
+        self.prompts[prompt]
+    }
+
+    fn response(&self, response: usize) -> usize {
+        self.responses[response].length
+    }
+}
+
+/// The tokens of rows that are dealt out whole.
+struct RowTokens(Vec<usize>);
+
+impl Lengths for RowTokens {
+    fn prompts(&self) -> usize {
+        self.0.len()
+    }
+
+    fn group(&self) -> usize {
+        1
+    }
+
+    fn prompt(&self, _: usize) -> usize {
+        0
+    }
+
+    fn response(&self, response: usize) -> usize {
+        self.0[response]
+    }
+}

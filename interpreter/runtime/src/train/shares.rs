@@ -1,0 +1,212 @@
+//! The way of responses and their per-token values from their holders to the replicas that compute them, and back.
+//!
+//! A share of a batch goes to all ranks of one data-parallel replica, or of the replicas that context parallelism joins. Each rank
+//! gets it from the holders in its own section.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+use std::rc::Rc;
+
+use rlhf_comm::Group;
+use rlhf_lang::graph::{Graph, Train, ValueId};
+use rlhf_plan::layout::Mesh;
+
+use crate::expr::{Env, addresses, values_read};
+use crate::fault::Result;
+use crate::frame::{Contents, Rollout};
+use crate::model::ProcessGroups;
+use crate::value::{Data, HeldResponse, Move, Ragged, Routes, Shapes, Value, storage};
+
+/// The ranks of a call, by their share of a batch.
+pub struct Shares<'a> {
+    groups: &'a ProcessGroups,
+    /// Global ranks, ascending.
+    ranks: Vec<Vec<usize>>,
+}
+
+impl<'a> Shares<'a> {
+    pub fn new(groups: &'a ProcessGroups) -> Shares<'a> {
+        let mesh = Mesh {
+            first: groups.all.members()[0],
+            layout: groups.layout,
+        };
+        let mut ranks = vec![vec![]; mesh.layout.batch_shards()];
+        for (rank, at) in mesh
+            .ranks()
+            .filter_map(|rank| Some((rank, mesh.coordinates(rank)?)))
+        {
+            ranks[at.dp / mesh.layout.cp].push(rank);
+        }
+        Shares { groups, ranks }
+    }
+
+    /// A rollout with the responses that are `dealt` to this rank's share. Collective.
+    pub fn fetch(
+        &self,
+        rollout: &Rollout,
+        dealt: &[usize],
+        contents: Contents,
+        shapes: &Shapes,
+    ) -> Result<Rollout> {
+        let Some(section) = shapes.group() else {
+            return Ok(rollout.clone());
+        };
+        let holders = rollout
+            .infos
+            .iter()
+            .map(|info| info.slot.holder(section.members().len()));
+        rollout.moved(
+            &self.routes(section, holders.zip(dealt.iter().copied())),
+            contents,
+        )
+    }
+
+    /// The routes of a rollout's per-token outputs to their holders, in each of the run's `sections` that the mesh has.
+    pub fn to_holders(
+        &self,
+        rollout: &Rollout,
+        dealt: &[usize],
+        sections: &[Range<usize>],
+    ) -> Routes<'a> {
+        let mesh = self.groups.all.members();
+        let sections = Vec::from_iter(
+            sections
+                .iter()
+                .filter(|ranks| mesh.binary_search(&ranks.start).is_ok()),
+        );
+        let moves =
+            rollout
+                .infos
+                .iter()
+                .zip(dealt)
+                .enumerate()
+                .flat_map(|(item, (info, share))| {
+                    let computed = &self.ranks[*share];
+                    sections.iter().map(move |section| {
+                        let to = section.start + info.slot.holder(section.len());
+                        let from =
+                            computed[computed.binary_search(&to).unwrap_or(item % computed.len())];
+                        Move {
+                            item,
+                            from: from - mesh[0],
+                            to: to - mesh[0],
+                        }
+                    })
+                });
+        Routes::new(&*self.groups.all, moves)
+    }
+
+    /// Makes the shares the holders of a minibatch: each gets the tokens of the responses that `share_of` gives it, by their
+    /// identity. Sharded values that the block does not read are dropped. Collective.
+    pub fn distribute(
+        &self,
+        graph: &Graph,
+        train: &Train,
+        env: &mut Env,
+        share_of: impl Fn(u64) -> usize,
+    ) -> Result<()> {
+        let before = env.shapes.clone();
+        let Some(section) = before.group().filter(|_| !self.groups.is_alone()) else {
+            return Ok(());
+        };
+        let mut axes = BTreeMap::new();
+        for (axis, own) in before.ragged_axes() {
+            let Some(responses) = &own.responses else {
+                continue;
+            };
+            let dealt = Vec::from_iter(responses.iter().map(|r| HeldResponse {
+                holder: share_of(r.id),
+                ..*r
+            }));
+            let moves = responses
+                .iter()
+                .zip(&dealt)
+                .map(|(from, to)| (from.holder, to.holder));
+            let routes = self.routes(section, moves);
+            let after = Ragged::of_responses(own.parents.clone(), dealt, self.groups.batch.place());
+            env.shapes.insert_ragged(axis, after);
+            axes.insert(axis, (routes, own));
+        }
+        env.shapes = std::mem::take(&mut env.shapes).among(Some(self.groups.batch.clone()));
+
+        let roots = train
+            .metrics
+            .iter()
+            .map(|metric| metric.expr)
+            .chain([train.loss]);
+        let read: BTreeSet<ValueId> = roots.flat_map(|root| values_read(graph, root)).collect();
+        // In one order on all ranks.
+        for (id, value) in BTreeMap::from_iter(std::mem::take(&mut env.values)) {
+            let tokens = value
+                .axes
+                .last()
+                .and_then(|axis| Some((axes.get(axis)?, env.shapes.ragged(*axis)?)));
+            let moved = match tokens {
+                None if value.sharded_items().is_none() => value,
+                _ if !read.contains(&id) => continue,
+                None => self.moved_texts(value, section, &env.shapes)?,
+                Some(((routes, own), after)) => match env.distributions.get_mut(&id) {
+                    Some(of) => {
+                        let rows = value.numbers()?;
+                        let start = |row: usize| {
+                            rows.get(own.offsets[row])
+                                .map_or(0, |address| *address as usize - 1)
+                        };
+                        *of = Rc::new(
+                            of.with_states(routes.rows(&of.states, start, |row| own.length(row))?),
+                        );
+                        Value::num(value.axes.clone(), &addresses(after.tokens()))
+                    }
+                    None => {
+                        let sizes = storage(&value.axes, &before)?;
+                        let leading = sizes[..sizes.len() - 1].iter().product::<i64>() as usize;
+                        value.moved_tokens(routes, leading, [own, after])?
+                    }
+                },
+            };
+            env.values.insert(id, moved);
+        }
+        Ok(())
+    }
+
+    /// Deals the elements of a sharded text out to the shares in turn.
+    fn moved_texts(&self, value: Value, section: &dyn Group, shapes: &Shapes) -> Result<Value> {
+        let Some(sharded) = value.sharded_items() else {
+            return Ok(value);
+        };
+        let (members, count) = (self.members_in(section), self.ranks.len());
+        let items = sharded.moved(section, |item| members[item % count].iter().copied())?;
+        let holders = (0..sharded.holders.len())
+            .map(|item| item % count)
+            .collect();
+        Ok(Value::new(
+            value.axes,
+            Data::sharded(items, holders, shapes),
+        ))
+    }
+
+    /// The routes of items, each given as its holder and its share, to all ranks of that share in this section.
+    fn routes<'g>(
+        &self,
+        section: &'g dyn Group,
+        items: impl Iterator<Item = (usize, usize)>,
+    ) -> Routes<'g> {
+        let members = self.members_in(section);
+        let moves = items.enumerate().flat_map(|(item, (from, share))| {
+            members[share]
+                .iter()
+                .map(move |&to| Move { item, from, to })
+        });
+        Routes::new(section, moves)
+    }
+
+    /// The ranks of each share that are in a section, as its members.
+    fn members_in(&self, section: &dyn Group) -> Vec<Vec<usize>> {
+        let member = |rank: &usize| section.members().binary_search(rank).ok();
+        Vec::from_iter(
+            self.ranks
+                .iter()
+                .map(|ranks| ranks.iter().filter_map(member).collect()),
+        )
+    }
+}

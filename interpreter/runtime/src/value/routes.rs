@@ -1,0 +1,251 @@
+//! The collectives by which sharded values move: all-to-all along [`Routes`], and all-gather.
+//!
+//! Every member of a group enumerates the same moves, so sizes that follow from lengths are never sent.
+
+use std::ops::Range;
+
+use rlhf_comm::Group;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use tch::{Device, Tensor};
+
+use crate::fault::{Fault, Result, unwind_if_lost};
+use crate::sizes::SIZES;
+
+/// An item, such as a response, on its way from one member of a group to another, or to the same.
+#[derive(Clone, Copy, Debug)]
+pub struct Move {
+    pub item: usize,
+    pub from: usize,
+    pub to: usize,
+}
+
+/// The moves that concern this member. Its methods are collective over the group.
+pub struct Routes<'g> {
+    group: &'g dyn Group,
+    /// The items that stay here.
+    pub kept: Vec<usize>,
+    /// Items by the other member.
+    sent: Vec<Vec<usize>>,
+    received: Vec<Vec<usize>>,
+    /// Whether no item leaves any member, so that there is no collective.
+    is_local: bool,
+}
+
+impl<'g> Routes<'g> {
+    /// `moves` are those of all members, by ascending item. An item may go to several.
+    pub fn new(group: &'g dyn Group, moves: impl Iterator<Item = Move>) -> Routes<'g> {
+        let (place, none) = (group.place(), vec![vec![]; group.members().len()]);
+        let mut routes = Routes {
+            group,
+            kept: vec![],
+            sent: none.clone(),
+            received: none,
+            is_local: true,
+        };
+        for Move { item, from, to } in moves {
+            routes.is_local &= from == to;
+            match (from == place, to == place) {
+                (true, true) => routes.kept.push(item),
+                (true, false) => routes.sent[to].push(item),
+                (false, true) => routes.received[from].push(item),
+                (false, false) => {}
+            }
+        }
+        routes
+    }
+
+    /// The items that each other member sends here, in the order of the members.
+    pub fn received(&self) -> impl Iterator<Item = &[usize]> {
+        self.received.iter().map(Vec::as_slice)
+    }
+
+    /// Sends each member a vector that `pack` makes of its items, with `size` elements. Returns one for each list of
+    /// [`Routes::received`].
+    pub fn vectors(
+        &self,
+        pack: impl Fn(&[usize]) -> Result<Tensor>,
+        size: impl Fn(&[usize]) -> usize,
+    ) -> Result<Vec<Tensor>> {
+        let parts = self.sent.iter().map(|items| pack(items));
+        let sizes = self.received().map(|items| size(items) as i64);
+        self.exchange(
+            &parts.collect::<Result<Vec<_>>>()?,
+            &sizes.collect::<Vec<_>>(),
+        )
+    }
+
+    /// Moves items as JSON. Returns those that are here afterwards, kept ones included, in no order.
+    pub fn items<T: Serialize + DeserializeOwned>(
+        &self,
+        own: impl Fn(usize) -> T,
+    ) -> Result<Vec<(usize, T)>> {
+        let mut found = Vec::from_iter(self.kept.iter().map(|item| (*item, own(*item))));
+        if self.is_local {
+            return Ok(found);
+        }
+        let pack = |items: &Vec<usize>| pack_json(&Vec::from_iter(items.iter().map(|i| own(*i))));
+        let parts = self.sent.iter().map(pack).collect::<Result<Vec<_>>>()?;
+        let sent = vector(parts.iter().map(|part| part.numel() as i64));
+        let (sizes, ones) = (sent.zeros_like(), vec![1; parts.len()]);
+        unwind_if_lost(self.group.all_to_all(&sent, &ones, &sizes, &ones));
+        let words = self.exchange(&parts, &Vec::<i64>::try_from(sizes)?)?;
+        for (items, words) in self.received().zip(words) {
+            found.extend(items.iter().copied().zip(unpack_json(&words)?));
+        }
+        Ok(found)
+    }
+
+    /// Moves rows of a vector or a matrix, on its device. An item has `length` rows, which begin at `start` in its holder's `own`.
+    /// Returns the rows of the items that are here afterwards, by ascending item.
+    pub fn rows(
+        &self,
+        own: &Tensor,
+        start: impl Fn(usize) -> usize,
+        length: impl Fn(usize) -> usize,
+    ) -> Result<Tensor> {
+        let of = |item: &usize| start(*item)..start(*item) + length(*item);
+        let follows = |end: usize, rows: Range<usize>| {
+            (rows.is_empty() || rows.start == end).then_some(end + rows.len())
+        };
+        if self.is_local
+            && self.kept.iter().map(of).try_fold(0, follows) == Some(own.size()[0] as usize)
+        {
+            return Ok(own.shallow_clone());
+        }
+        let kept = row_index(self.kept.iter().map(of), own.device());
+        if self.is_local {
+            return Ok(own.f_index_select(0, &kept)?);
+        }
+        let arriving = || self.kept.iter().chain(self.received.iter().flatten());
+        let (places, total) = in_item_order(&Vec::from_iter(arriving().copied()), &length);
+        let (of_kept, of_received) = places.split_at(self.kept.len());
+        let [of_kept, of_received] =
+            [of_kept, of_received].map(|places| row_index(places.iter().cloned(), own.device()));
+        let sent = row_index(self.sent.iter().flatten().map(of), own.device());
+        let count = |items: &Vec<usize>| items.iter().map(|item| length(*item) as i64).sum();
+        let [send_rows, receive_rows] =
+            [&self.sent, &self.received].map(|all| Vec::from_iter(all.iter().map(count)));
+
+        let mut shape = own.size();
+        shape[0] = total as i64;
+        let all = Tensor::f_empty(&shape, (own.kind(), own.device()))?;
+        // Hidden states move in slices of columns, which bounds the buffers.
+        let slices = |rows: &Tensor| match rows.dim() {
+            1 => vec![rows.shallow_clone()],
+            _ => rows.split(SIZES.moved_columns, 1),
+        };
+        for (own, mut all) in slices(own).iter().zip(slices(&all)) {
+            let _ = all.f_index_copy_(0, &of_kept, &own.f_index_select(0, &kept)?)?;
+            let received =
+                self.all_to_all(&own.f_index_select(0, &sent)?, &send_rows, &receive_rows)?;
+            let _ = all.f_index_copy_(0, &of_received, &received)?;
+        }
+        Ok(all)
+    }
+
+    /// Sends each member its part, and returns parts of these `sizes`.
+    fn exchange(&self, parts: &[Tensor], sizes: &[i64]) -> Result<Vec<Tensor>> {
+        let rows = Vec::from_iter(parts.iter().map(|part| part.size()[0]));
+        let received = self.all_to_all(&Tensor::f_cat(parts, 0)?, &rows, sizes)?;
+        Ok(received.f_split_with_sizes(sizes, 0)?)
+    }
+
+    fn all_to_all(&self, send: &Tensor, send_rows: &[i64], receive_rows: &[i64]) -> Result<Tensor> {
+        let mut shape = send.size();
+        shape[0] = receive_rows.iter().sum();
+        let receive = Tensor::f_empty(shape, (send.kind(), send.device()))?;
+        if !self.is_local {
+            unwind_if_lost(
+                self.group
+                    .all_to_all(send, send_rows, &receive, receive_rows),
+            );
+        }
+        Ok(receive)
+    }
+}
+
+/// The rows of each of `items` in a tensor that has them by ascending item, and its number of rows.
+fn in_item_order(items: &[usize], length: impl Fn(usize) -> usize) -> (Vec<Range<usize>>, usize) {
+    let mut order = Vec::from_iter(0..items.len());
+    order.sort_unstable_by_key(|at| items[*at]);
+    let (mut places, mut end) = (vec![0..0; items.len()], 0);
+    for at in order {
+        places[at] = end..end + length(items[at]);
+        end = places[at].end;
+    }
+    (places, end)
+}
+
+/// All rows of some ranges, as an index on a device.
+pub fn row_index(ranges: impl Iterator<Item = Range<usize>>, device: Device) -> Tensor {
+    vector(ranges.flatten().map(|row| row as i64)).to_device(device)
+}
+
+fn vector(numbers: impl Iterator<Item = i64>) -> Tensor {
+    Tensor::from_slice(&numbers.collect::<Vec<_>>())
+}
+
+/// All-gathers a row for each item, `[items, …]`. A member passes those of the items that `holders` gives it, in their order.
+pub fn all_gather_items(group: &dyn Group, holders: &[usize], own: &Tensor) -> Result<Tensor> {
+    let mut counts = vec![0i64; group.members().len()];
+    if counts.len() == 1 || holders.is_empty() {
+        return Ok(own.shallow_clone());
+    }
+    holders.iter().for_each(|holder| counts[*holder] += 1);
+    let most = counts.iter().copied().max().unwrap_or(0);
+    // Parts are padded to one size by repeating their rows.
+    let mut shape = own.size();
+    let part = match std::mem::replace(&mut shape[0], most) {
+        0 => Tensor::f_zeros(&shape, (own.kind(), Device::Cpu))?,
+        held => own.f_index_select(0, &vector((0..most).map(|row| row % held)))?,
+    };
+    shape[0] *= counts.len() as i64;
+    let all = Tensor::f_empty(shape, (own.kind(), Device::Cpu))?;
+    unwind_if_lost(group.all_gather(&part, &all));
+    counts.fill(0);
+    let row = |holder: &usize| {
+        counts[*holder] += 1;
+        *holder as i64 * most + counts[*holder] - 1
+    };
+    Ok(all.f_index_select(0, &vector(holders.iter().map(row)))?)
+}
+
+/// Gathers the values of all members on the member `to`, in the order of the members. The others get none.
+pub fn gather_json<T: Clone + Serialize + DeserializeOwned>(
+    group: &dyn Group,
+    own: Vec<T>,
+    to: usize,
+) -> Result<Vec<T>> {
+    let moves = (0..group.members().len()).map(|from| Move {
+        item: from,
+        from,
+        to,
+    });
+    let mut all = Routes::new(group, moves).items(|_| own.clone())?;
+    all.sort_by_key(|(member, _)| *member);
+    Ok(all.into_iter().flat_map(|(_, values)| values).collect())
+}
+
+/// Serializes values as JSON, eight bytes to an i64. Such tensors can be concatenated.
+pub fn pack_json<T: Serialize>(values: &[T]) -> Result<Tensor> {
+    let mut bytes = vec![];
+    for value in values {
+        serde_json::to_writer(&mut bytes, value).map_err(|e| Fault::new(e.to_string()))?;
+    }
+    bytes.resize(bytes.len().next_multiple_of(8), b' ');
+    let words = bytes.as_chunks().0.iter().copied().map(i64::from_le_bytes);
+    Ok(Tensor::f_from_slice(&words.collect::<Vec<_>>())?)
+}
+
+/// Reads the output of [`pack_json`].
+pub fn unpack_json<T: DeserializeOwned>(words: &Tensor) -> Result<Vec<T>> {
+    let bytes: Vec<u8> = Vec::<i64>::try_from(words)?
+        .into_iter()
+        .flat_map(i64::to_le_bytes)
+        .collect();
+    let values = serde_json::Deserializer::from_slice(&bytes).into_iter();
+    values
+        .map(|value| value.map_err(|e| Fault::new(e.to_string())))
+        .collect()
+}

@@ -1,0 +1,94 @@
+//! Calls of a reward that begin while other responses are still being sampled.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::mpsc::{Receiver, Sender, channel};
+use std::thread::JoinHandle;
+
+use rlhf_base::progress::is_given_up;
+use rlhf_base::{Result, failure};
+use serde_json::Value as Json;
+
+use super::results::CallResults;
+use super::{Pool, RunContext};
+
+/// Makes the arguments and the context of one call, on the stream's thread.
+type Prepare = Box<dyn FnOnce() -> (Vec<Json>, RunContext) + Send>;
+
+/// A thread that makes the first attempt at each call as it is submitted. [`Pool::call`] takes its results.
+pub struct CallStream {
+    queue: Option<Sender<(usize, Prepare)>>,
+    thread: Option<JoinHandle<Result<Vec<CallResults>>>>,
+    is_abandoned: Arc<AtomicBool>,
+}
+
+impl CallStream {
+    /// A stream of a reward that [scores responses singly](Pool::calls_singly).
+    pub fn start(pool: Arc<Pool>) -> CallStream {
+        let ((queue, calls), is_abandoned) = (channel(), Arc::<AtomicBool>::default());
+        let flag = is_abandoned.clone();
+        CallStream {
+            queue: Some(queue),
+            thread: Some(std::thread::spawn(move || serve(&pool, &calls, &flag))),
+            is_abandoned,
+        }
+    }
+
+    /// Queues the call that has this index in the batch.
+    pub fn submit(
+        &self,
+        index: usize,
+        prepare: impl FnOnce() -> (Vec<Json>, RunContext) + Send + 'static,
+    ) {
+        if let Some(queue) = &self.queue {
+            // A thread that has ended leaves the call to `Pool::call`.
+            let _ = queue.send((index, Box::new(prepare)));
+        }
+    }
+
+    /// Waits for the results, each of one call and at its index in the batch.
+    pub(super) fn finish(mut self) -> Result<Vec<CallResults>> {
+        self.queue = None;
+        let joined = self.thread.take().map_or(Ok(Ok(vec![])), JoinHandle::join);
+        joined.unwrap_or_else(|_| Err(failure("a thread that calls a reward panicked")))
+    }
+}
+
+impl Drop for CallStream {
+    /// Waits for the calls in progress, so that the pool's workers can end.
+    fn drop(&mut self) {
+        self.is_abandoned.store(true, Ordering::Relaxed);
+        self.queue = None;
+        let _ = self.thread.take().map(JoinHandle::join);
+    }
+}
+
+/// Scores all waiting calls together, again and again, until one ends the run.
+fn serve(
+    pool: &Pool,
+    queue: &Receiver<(usize, Prepare)>,
+    is_abandoned: &AtomicBool,
+) -> Result<Vec<CallResults>> {
+    let mut answers: Vec<CallResults> = vec![];
+    while let Ok(first) = queue.recv() {
+        if is_abandoned.load(Ordering::Relaxed) || is_given_up() {
+            break;
+        }
+        let (mut indices, mut calls, mut context) = (vec![], vec![], RunContext::default());
+        for (index, prepare) in std::iter::once(first).chain(queue.try_iter()) {
+            let (arguments, own) = prepare();
+            indices.push(index);
+            calls.push(arguments);
+            context.append(own);
+        }
+        let mut new = pool.ask(&pool.cache, &calls, &context)?;
+        new.iter_mut()
+            .for_each(|answer| answer.at = indices[answer.at]);
+        let is_fatal = new.iter().any(|answer| pool.ends_run(answer));
+        answers.extend(new);
+        if is_fatal {
+            break;
+        }
+    }
+    Ok(answers)
+}

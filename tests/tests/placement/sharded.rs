@@ -1,0 +1,126 @@
+//! Sharded values: every operation that crosses responses gives the numbers of one rank, and a rank's work falls as ranks are added.
+
+use rlhf_plan::counts::RankCounts;
+use rlhf_plan::job::rank_counts;
+
+use super::*;
+
+/// Reductions over all tokens, in and above a loss; texts that meet texts of other ranks; and rollouts derived from others.
+const CROSSING: &str = r#"
+data sums = jsonl("sums.jsonl") { question: text, answer: text }
+model policy = causal("./mixture", optim: adamw(1e-3, eps: 1e-3))
+model student = causal("./model", optim: adamw(1e-3, eps: 1e-3))
+model critic = scalar("./model", per: token, optim: adamw(1e-3, eps: 1e-3))
+model teacher = frozen(student)
+reward single(t: text, a: text) -> float = python("score.py:single", timeout: 60)
+reward whole(completion: text) -> float = python("score.py:whole", timeout: 60)
+step over sums[B: 4], iterations: 2 {
+  roll  = generate(policy, question, temperature: 1, stop: ["a", "e", "i", "o", "u", "n", "r", "s"])[G: 3, T: ..40]
+  r     = single(roll.text, answer) + whole(roll.text)
+  best  = pick(roll, G, argmax(r, G))
+  twin  = count(roll.text == best.text, G)
+  label = if roll.logp > mean(roll.logp) then roll.text else "low"
+  steps = split(roll, "t")[S: ..3]
+  more  = generate(policy, steps)[U: ..2]
+  q     = logp(teacher, roll, prompt: question + roll.text)[V]
+  gain  = r + twin + chars(steps.before + more.text) + quantile(roll.logp, [B, G, T], 0.3) + std(roll.logp, [G, T])
+  train policy, minibatch: 2 {
+    lp = logp(policy, roll)
+    minimize -mean(lp * gain * chars(label)) / 99 + mean(last(lp, T) * chars(roll.text)) / 99 - mean(logp(policy, best))
+    log spread: std(lp), peak: max(lp), median: quantile(lp, [B, G, T], 0.5)
+  }
+  train student, minibatch: 2 {
+    p = logp(student, roll)[V]
+    minimize mean(sum(exp(p) * (p - q), V))
+  }
+  train critic {
+    v = value(critic, roll)
+    minimize mean(max(v, [G, T]) + var(v, [G, T]) + quantile(v, [G, T], 0.4) + (v.end - first(v, T)) ^ 2 + mean((v - mean(v, [G, T])) ^ 4, [G, T]))
+  }
+  log reward: mean(r), least: min(roll.logp), gain: mean(gain), low: mean(label == "low")
+}
+"#;
+
+/// `whole` reads the whole batch, so it must not be split.
+const REWARDS: &str = "
+def single(t, a, completion_ids, log_metric):
+    log_metric('ids', sum(completion_ids))
+    return (len(t) + len(a) + completion_ids[0]) % 5
+
+def whole(prompts, completions, completion_ids, **others):
+    ranks = sorted(completion_ids)
+    return [ranks.index(ids) / 3 + len(prompt) for prompt, ids in zip(prompts, completion_ids)]
+";
+
+#[test]
+fn operations_across_responses_give_the_numbers_of_one_rank() {
+    let alone = Alone::with_files("crossing", CROSSING, &[("score.py", REWARDS)]);
+    let plans: [Plan; 3] = [
+        ("d3", &[]),
+        ("d2p2", &[("more", 0, "d4"), ("train critic", 0, "d2t2")]),
+        (
+            "d2",
+            &[
+                ("roll", 2, "d3"),
+                ("q", 1, "d3"),
+                ("train student", 0, "d2t2"),
+                ("train critic", 4, "d1"),
+            ],
+        ),
+    ];
+    for (plan, settings) in plans.iter().zip([SMALL_SIZES, &[], SMALL_SIZES]) {
+        alone.holds_with(
+            &placement(&alone.graph, plan),
+            &format!("{plan:?}"),
+            settings,
+        );
+    }
+}
+
+/// Lengths are geometric, with a mean of about 50.
+const UNEVEN: &str = r#"
+data sums = jsonl("sums.jsonl") { question: text, answer: text }
+model policy = causal("./model", optim: adamw(1e-3))
+model anchor = frozen(policy)
+step over sums[B: 2], iterations: 1 {
+  roll = generate(policy, question, temperature: 1)[G: 32, T: ..120]
+  ref  = logp(anchor, roll)
+  r    = chars(roll.text)
+  train policy {
+    minimize mean(logp(policy, roll) * (r - mean(r, G) + ref))
+  }
+  log length: mean(len(roll, T))
+}
+"#;
+
+#[test]
+fn two_prompts_keep_four_replicas_equally_busy_and_each_text_is_made_once() {
+    let (scene, graph) = (Scene::new(), graph("uneven", UNEVEN));
+    let left = run(
+        &scene,
+        job(&scene, &graph, &placement(&graph, &("d4", &[]))),
+        "run",
+    );
+    let counts = |rank| {
+        serde_json::from_str::<RankCounts>(&scene.read(&format!("run/{}", rank_counts(rank))))
+    };
+    let ranks = Vec::from_iter((0..4).map(|rank| counts(rank).expect("counts")));
+    for call in ["ref", "train policy"] {
+        let tokens = Vec::from_iter(ranks.iter().map(|rank| rank.calls[call].tokens));
+        let (most, all) = (
+            tokens.iter().max().expect("ranks"),
+            tokens.iter().sum::<u64>(),
+        );
+        assert!(most * 4 * 10 <= all * 11, "{call}: {tokens:?}");
+    }
+    let (_, length) = left
+        .metrics
+        .iter()
+        .find(|(name, _)| name.ends_with("length"))
+        .expect("it is logged");
+    for rank in &ranks {
+        assert_eq!(rank.total().text_tokens, rank.calls["roll"].tokens);
+    }
+    let texts: u64 = ranks.iter().map(|rank| rank.total().text_tokens).sum();
+    assert_eq!(texts as f64, 64.0 * length);
+}
