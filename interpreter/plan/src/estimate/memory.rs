@@ -554,19 +554,15 @@ fn body(shape: &ModelShape, tokens: u64, kind: PassKind, layout: &Layout) -> u64
     .into_iter()
     .fold(0, u64::saturating_add)
     .div_ceil(tp);
-    let layer = if layout.sp {
-        residual.div_ceil(tp)
-    } else {
-        residual
-    }
-    .saturating_add(inner);
+    let local = |elements: u64| elements.div_ceil(if layout.sp { tp } else { 1 });
+    let layer = local(residual).saturating_add(inner);
     // The first stage keeps as many micro-batches as there are stages, of its own layers each.
     let kept = product(&[shape.layers.div_ceil(pp), pp]);
     let elements = match (kind, layout.recompute) {
         (PassKind::Scoring, _) => layer,
         (PassKind::Training, false) => layer.saturating_mul(kept),
         // The input of every layer, and all of one.
-        (PassKind::Training, true) => layer.saturating_add(product(&[kept, shape.hidden])),
+        (PassKind::Training, true) => layer.saturating_add(product(&[kept, local(shape.hidden)])),
     };
     product(&[tokens, elements])
 }
@@ -693,6 +689,23 @@ mod tests {
         );
         let memory = resident(huge.parameters(), Dtype::F32, Trained::By(Moments::Full));
         assert_eq!(memory.total(), u64::MAX);
+    }
+
+    #[test]
+    fn sequence_parallelism_shards_the_inputs_that_recomputation_keeps() {
+        let per_layer = |layout: &str| {
+            let layout = layout.parse().expect("a layout");
+            let of = |layers| {
+                body(
+                    &ModelShape { layers, ..SMALL },
+                    10,
+                    PassKind::Training,
+                    &layout,
+                )
+            };
+            of(4) - of(3)
+        };
+        assert_eq!(["t2rc", "t2sprc"].map(per_layer), [80, 40]);
     }
 
     #[test]
