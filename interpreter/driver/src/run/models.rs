@@ -106,6 +106,11 @@ pub fn plan(
     if let Some(available) = available {
         line += &format!(" of {}", number::bytes(available));
     }
+    // A save copies what it writes if memory allows, so that training goes on meanwhile.
+    let saved = forecast.host.map_or(0, |host| host.save_bytes);
+    if device == DeviceType::Cpu && saved > need.total() / 10 {
+        line += &format!(", and up to {} more during a save", number::bytes(saved));
+    }
     Ok(line)
 }
 
