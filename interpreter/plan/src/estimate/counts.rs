@@ -11,11 +11,10 @@ use serde::Serialize;
 use crate::coupling::Coupling;
 use crate::estimate::memory::{self, F32};
 use crate::estimate::rows::Pace;
-use crate::estimate::schedule::{self as micro_batch, Schedule};
 use crate::estimate::simulate::Calls;
 use crate::estimate::work::{Work, Workload};
 use crate::layout::{Coordinates, Layout, Mesh};
-use crate::micro_batch::Lengths;
+use crate::micro_batch::{self, Lengths, Schedule};
 use crate::placement::Placement;
 
 /// One rank's work in a forward or `train` call. The fields are those of [`Counts`](crate::counts::Counts).

@@ -18,7 +18,6 @@ pub mod profile;
 mod reallocation_cost;
 mod roofline;
 mod rows;
-pub mod schedule;
 pub mod search;
 pub mod simulate;
 pub mod work;

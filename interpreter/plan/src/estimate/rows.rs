@@ -12,10 +12,9 @@ use rlhf_lang::graph::{ModelId, NodeId, NodeKind};
 use crate::coupling::Coupling;
 use crate::dealing::{self, SamplingShares, Unit};
 use crate::estimate::lengths::RolloutLengths;
-use crate::estimate::schedule::Schedule;
 use crate::estimate::work::{Work, Workload};
 use crate::layout::Layout;
-use crate::micro_batch::{Budget, Lengths};
+use crate::micro_batch::{Budget, Lengths, Schedule};
 
 /// Minibatches that are priced; the others are taken to be like them.
 const PRICED: usize = 2;
