@@ -4,6 +4,7 @@ use std::path::Path;
 
 use rlhf_data::Extent;
 use rlhf_lang::graph::Graph;
+use rlhf_plan::estimate::work::RewardTime;
 
 use super::data_cache::{self, DataCache, RowLoader};
 use super::result_cache::ResultCache;
@@ -12,14 +13,14 @@ use super::view::View;
 use super::{Scripts, trial_key};
 use rlhf_workers::python;
 
-/// Seconds per response of each reward with all its workers busy, measured on the first rows on this machine; 0 if
+/// The time of each reward, measured on the first rows on this machine; 0 if
 /// unknown. Cached on disk, and measured only if scripts may run.
-pub fn reward_seconds(graph: &Graph, folder: &Path, scripts: Scripts) -> Vec<f64> {
-    let mut seconds = vec![0.0; graph.rewards.len()];
+pub fn reward_seconds(graph: &Graph, folder: &Path, scripts: Scripts) -> Vec<RewardTime> {
+    let mut seconds = vec![RewardTime::default(); graph.rewards.len()];
     if seconds.is_empty() {
         return seconds;
     }
-    let mut cache: ResultCache<Option<f64>> = ResultCache::user();
+    let mut cache: ResultCache<Option<RewardTime>> = ResultCache::user();
     let view = View::of(graph, folder);
     let data = graph.data.iter();
     let files: Vec<_> = data
@@ -38,7 +39,7 @@ pub fn reward_seconds(graph: &Graph, folder: &Path, scripts: Scripts) -> Vec<f64
         let index = scoring.reward.0 as usize;
         let reward = &graph.rewards[index];
         let of = (&view, scoring);
-        let Some(key) = trial_key("pace", reward, of, &stamps, (folder, &user)) else {
+        let Some(key) = trial_key("time", reward, of, &stamps, (folder, &user)) else {
             continue;
         };
         let measured = cache.get_or_compute(&key, || {
@@ -49,7 +50,9 @@ pub fn reward_seconds(graph: &Graph, folder: &Path, scripts: Scripts) -> Vec<f64
             let own = (folder, python.as_str());
             Some(seconds_per_call(&view, scoring, reward, &mut loader, own))
         });
-        seconds[index] = seconds[index].max(measured.unwrap_or(0.0));
+        if let Some(slower) = measured.filter(|time| time.seconds > seconds[index].seconds) {
+            seconds[index] = slower;
+        }
     }
     seconds
 }

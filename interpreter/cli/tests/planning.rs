@@ -324,6 +324,13 @@ fn a_slow_reward_is_part_of_an_iteration() {
     let time = |key: &str| reward[key].as_f64().expect("a number");
     // 64 prompts with 4 responses each.
     assert!(time("end") - time("start") >= 2.56, "{reward}");
+    // It runs on the ranks that sample, which the plan need not say.
+    assert_eq!(reward["count"], spans[0]["count"]);
+    assert!(
+        !forecast["place"].to_string().contains(" r on"),
+        "{}",
+        forecast["place"]
+    );
 }
 
 #[test]

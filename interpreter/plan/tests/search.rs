@@ -7,10 +7,10 @@ use rlhf_lang::plan::compile_plan;
 use rlhf_lang::source::Sources;
 use rlhf_plan::estimate::cluster::Cluster;
 use rlhf_plan::estimate::cost::Costs;
-use rlhf_plan::estimate::forecast::Forecast;
+use rlhf_plan::estimate::forecast::{Activity, Forecast};
 use rlhf_plan::estimate::search::{SearchBudget, SearchResult, search};
 use rlhf_plan::estimate::simulate::{Calls, Times, length};
-use rlhf_plan::estimate::work::{MeanLengths, PassLimits, Workload};
+use rlhf_plan::estimate::work::{MeanLengths, PassLimits, RewardTime, Workload};
 use rlhf_plan::kv_cache::CacheBudget;
 use rlhf_plan::layout::{Layout, Mesh};
 use rlhf_plan::placement::Placement;
@@ -245,6 +245,33 @@ fn late_weights_let_devices_sample_while_others_train() {
         (2, false, 2.0, 8.0),
     ];
     assert_eq!(spans, expected);
+}
+
+#[test]
+fn only_a_reward_with_workers_on_every_rank_is_faster_on_more_machines() {
+    let reward = "reward right(t: text) -> float = python(\"right.py:right\")\nmodel policy";
+    let graph = graph(
+        &GRPO
+            .replace("model policy", reward)
+            .replace("len(roll, T)", "right(roll.text)"),
+    );
+    let placement = Placement::symmetric(&graph, Layout::of(32, 1, 1));
+    let seconds = |is_per_rank| {
+        with(&graph, shape(16, 2048), &cluster("4x8:h100-80g"), |calls| {
+            let (rewards, mut costs) = (
+                [RewardTime {
+                    seconds: 0.5,
+                    is_per_rank,
+                }],
+                calls.costs,
+            );
+            costs.workload.rewards = &rewards;
+            let spans = Forecast::new(&Calls::new(costs), &placement).spans;
+            let reward = spans.iter().find(|span| span.kind == Activity::Reward);
+            reward.map(|span| (span.end - span.start).round())
+        })
+    };
+    assert_eq!([false, true].map(seconds), [Some(256.0), Some(64.0)]);
 }
 
 #[test]

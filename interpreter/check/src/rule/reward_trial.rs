@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use rlhf_data::{Extent, Row};
 use rlhf_lang::diag::{Diagnostic, Level};
 use rlhf_lang::graph::{Elem, Reward, RewardSource};
+use rlhf_plan::estimate::work::RewardTime;
 use rlhf_text::Tokenizer;
 use rlhf_text::row::Scalar;
 use rlhf_workers::process::Code;
@@ -220,7 +221,7 @@ pub fn seconds_per_call(
     reward: &Reward,
     loader: &mut RowLoader,
     (folder, python): (&Path, &str),
-) -> Option<f64> {
+) -> Option<RewardTime> {
     let answer = gold(view, scoring, reward).map(|(_, source, data)| (source, data));
     let (source, data) = answer.or(question(view, scoring))?;
     let first = loader.head(data)?;
@@ -235,7 +236,10 @@ pub fn seconds_per_call(
     };
     // Warm-up call.
     score(arguments.get(..1)?)?;
-    Some(score(&arguments)? / arguments.len() as f64)
+    Some(RewardTime {
+        seconds: score(&arguments)? / arguments.len() as f64,
+        is_per_rank: pool.max_callers() == usize::MAX,
+    })
 }
 
 /// At most `most` rows with the arguments of their calls, each with the gold answer as the response.

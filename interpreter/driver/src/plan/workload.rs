@@ -14,7 +14,7 @@ use rlhf_plan::estimate::cost::Costs;
 use rlhf_plan::estimate::lengths::RolloutLengths;
 use rlhf_plan::estimate::search::{SearchBudget, search};
 use rlhf_plan::estimate::simulate::Calls;
-use rlhf_plan::estimate::work::{Batch, MeanLengths, PassLimits, Work, Workload};
+use rlhf_plan::estimate::work::{Batch, MeanLengths, PassLimits, RewardTime, Work, Workload};
 use rlhf_plan::placement::Placement;
 use rlhf_plan::shape::{self, ModelShape};
 
@@ -87,8 +87,8 @@ pub struct DataProfile {
     pub lengths: MeanLengths,
     /// The lengths of a run's rollouts.
     recorded: Vec<RolloutLengths>,
-    /// Seconds per response of each reward.
-    rewards: Vec<f64>,
+    /// The time of each reward.
+    rewards: Vec<RewardTime>,
 }
 
 impl DataProfile {

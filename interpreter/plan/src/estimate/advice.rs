@@ -388,10 +388,12 @@ impl<'a> Advice<'a> {
     fn rewards(&self) -> Vec<Diagnostic> {
         let all = self.calls.all();
         let name = |call: &Call| &self.graph.dag.node(call.node).name;
-        let slow = all.iter().filter_map(|call| {
-            let Work::Reward(scoring) = call.work else {
-                return None;
-            };
+        let rewards = all
+            .iter()
+            .enumerate()
+            .filter(|(_, call)| call.model.is_none());
+        let slow = rewards.filter_map(|(i, call)| {
+            let scoring = self.seconds(i, self.placement.mesh(call.node)?);
             let (at, count) = call.needs.iter().find_map(|at| match all[*at].work {
                 Work::Generate(batch) => Some((*at, batch.prompts * batch.group)),
                 _ => None,

@@ -19,7 +19,7 @@ use crate::estimate::rows::Rows;
 use crate::estimate::work::Work;
 use crate::layout::{Mesh, Offload};
 use crate::needs::Needs;
-use crate::placement::Placement;
+use crate::placement::{self, Placement};
 use occupancy::{Eval, evals};
 pub use occupancy::{Occupancy, RangeMemory};
 
@@ -53,6 +53,8 @@ pub struct Call {
     pub needs: Vec<usize>,
     /// Whether it samples with stale weights, which are a copy of their own.
     pub late: bool,
+    /// For a reward, the call that samples its responses. Unless a plan names the reward, it runs beside that call.
+    pub follows: Option<usize>,
 }
 
 impl Call {
@@ -96,7 +98,9 @@ impl<'w> Calls<'w> {
             }
             upstream[id.0 as usize] = match workload.of(id) {
                 Some(work) => {
+                    let sampler = placement::sampler(graph, &graph.dag.node(id).kind);
                     all.push(Call {
+                        follows: all.iter().position(|call| Some(call.node) == sampler),
                         node: id,
                         model: workload.model(id),
                         work,
@@ -127,6 +131,17 @@ impl<'w> Calls<'w> {
         &self.all
     }
 
+    /// The mesh of a reward that follows its responses, given the meshes of the earlier calls.
+    pub(crate) fn following(&self, call: usize, meshes: &[Mesh]) -> Option<Mesh> {
+        let (graph, own) = (self.costs.workload.graph, &self.all[call]);
+        let sampler = &meshes[own.follows?];
+        Some(placement::beside(
+            graph,
+            &graph.dag.node(own.node).kind,
+            sampler,
+        ))
+    }
+
     /// The rows of a call.
     pub(crate) fn rows(&self, call: usize) -> &Rows {
         &self.rows[call]
@@ -136,7 +151,16 @@ impl<'w> Calls<'w> {
     pub(crate) fn seconds(&self, call: usize, mesh: &Mesh, pass_tokens: usize) -> f64 {
         let own = &self.all[call];
         match (own.work, own.model) {
-            (Work::Reward(seconds), _) => seconds,
+            (Work::Reward(seconds), _) => {
+                let Costs { workload, cluster } = &self.costs;
+                let time = match workload.graph.dag.node(own.node).kind {
+                    NodeKind::Reward { reward, .. } => workload.rewards.get(reward.0 as usize),
+                    _ => None,
+                };
+                // The ranks of one machine share its cores.
+                let machines = mesh.layout.ranks().div_ceil(cluster.devices);
+                seconds / time.filter(|time| time.is_per_rank).map_or(1, |_| machines) as f64
+            }
             (work, Some(model)) => {
                 let rows = (work, &self.rows[call]);
                 self.costs.seconds(rows, model, mesh, pass_tokens) + self.reload(own, mesh)

@@ -3,6 +3,7 @@
 use rlhf_lang::graph::{
     AxisId, Dtype, ForwardOutput, Graph, ModelId, ModelKind, NodeId, NodeKind, RolloutId, Train,
 };
+use serde::{Deserialize, Serialize};
 
 use crate::coupling::Coupling;
 use crate::estimate::lengths::RolloutLengths;
@@ -24,10 +25,19 @@ pub struct Workload<'g> {
     pub lengths: MeanLengths,
     /// The lengths of a run's rollouts. They replace the sample around the means for the rollouts of the same names.
     pub recorded: &'g [RolloutLengths],
-    /// Seconds per response of each external reward, in the graph's order; 0 if unknown.
-    pub rewards: &'g [f64],
+    /// The time of each external reward, in the graph's order; 0 if unknown.
+    pub rewards: &'g [RewardTime],
     /// Default sizes of passes.
     pub limits: PassLimits,
+}
+
+/// The measured time of an external reward.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct RewardTime {
+    /// Seconds per response, with all workers of one machine busy.
+    pub seconds: f64,
+    /// Whether every rank that calls it has workers of its own, so that more machines score faster.
+    pub is_per_rank: bool,
 }
 
 /// Tokens of a prompt and of a response, on average.
@@ -186,7 +196,7 @@ impl Workload<'_> {
                 let axes = graph.value(*value).ty.axes.iter();
                 let calls: f64 = axes.map(|axis| self.size(*axis)).product();
                 let each = self.rewards.get(reward.0 as usize);
-                Work::Reward(calls * each.copied().unwrap_or(0.0))
+                Work::Reward(calls * each.map_or(0.0, |time| time.seconds))
             }
             _ => return None,
         })

@@ -4,7 +4,7 @@ mod check;
 mod place;
 mod source;
 
-pub(crate) use place::like;
+pub(crate) use place::{beside, like, sampler};
 
 use std::collections::BTreeMap;
 

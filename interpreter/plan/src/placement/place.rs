@@ -80,7 +80,9 @@ impl Placement {
                 let found = like.filter(|other| !is_reward || named.contains_key(&other.0));
                 let own = match found.and_then(|other| self.mesh(other)) {
                     Some(found) => mesh(kind, found.first, found.layout),
-                    None if is_reward => self.beside_responses(graph, kind).unwrap_or_default(),
+                    None if is_reward => sampler(graph, kind)
+                        .and_then(|sampler| self.mesh(sampler))
+                        .map_or(Mesh::default(), |sampler| beside(graph, kind, sampler)),
                     None => widest(graph, kind, self.ranks),
                 };
                 self.calls.insert(id.0, own);
@@ -88,24 +90,26 @@ impl Placement {
         }
         self
     }
+}
 
-    /// The mesh of a reward that no plan names. In Python: the first pipeline stage of the call that samples its responses, one
-    /// caller to a rank. Else that call's first rank.
-    fn beside_responses(&self, graph: &Graph, kind: &NodeKind) -> Option<Mesh> {
-        let NodeKind::Reward { reward, args, .. } = kind else {
-            return None;
-        };
-        let sampled = graph.maker(scored_rollout(graph, args)?)?.rollout();
-        let (sampler, _) = calls(graph).find(|(_, kind)| kind.rollout() == sampled)?;
-        let Mesh { first, layout } = *self.mesh(sampler)?;
-        let ranks = match graph.rewards[reward.0 as usize].source {
-            RewardSource::Python { .. } => layout.dp * layout.tp,
-            _ => 1,
-        };
-        Some(Mesh {
-            first,
-            layout: Layout::of(ranks, 1, 1),
-        })
+/// The call that samples the responses of a reward.
+pub(crate) fn sampler(graph: &Graph, reward: &NodeKind) -> Option<NodeId> {
+    let NodeKind::Reward { args, .. } = reward else {
+        return None;
+    };
+    let sampled = graph.maker(scored_rollout(graph, args)?)?.rollout();
+    let (sampler, _) = calls(graph).find(|(_, kind)| kind.rollout() == sampled)?;
+    Some(sampler)
+}
+
+/// The mesh of a reward that no plan names. In Python: the first pipeline stage of its [`sampler`], one caller to a rank. Else
+/// that call's first rank.
+pub(crate) fn beside(graph: &Graph, reward: &NodeKind, sampler: &Mesh) -> Mesh {
+    let is_python = matches!(reward, NodeKind::Reward { reward, .. } if matches!(graph.rewards[reward.0 as usize].source, RewardSource::Python { .. }));
+    let Layout { dp, tp, .. } = sampler.layout;
+    Mesh {
+        first: sampler.first,
+        layout: Layout::of(if is_python { dp * tp } else { 1 }, 1, 1),
     }
 }
 

@@ -83,7 +83,9 @@ impl Search<'_> {
         let ready = needs.iter().map(|n| state.ends[*n]).fold(0.0, f64::max);
         let ranks = state.free.len() as f64;
         for at in 0..self.options[call].len() {
-            let (seconds, mesh) = self.options[call][at];
+            let following = self.prices.calls.following(call, &state.meshes);
+            let timed = |mesh| (self.prices.call(call, &mesh), mesh);
+            let (seconds, mesh) = following.map_or(self.options[call][at], timed);
             let devices = mesh.ranks();
             let before: Vec<f64> = state.free[devices.clone()].to_vec();
             let after = self.paths[call] - self.prices.least_seconds(call);

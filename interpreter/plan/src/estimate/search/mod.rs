@@ -122,8 +122,11 @@ fn symmetric(prices: &Prices) -> Vec<(Layout, Vec<Mesh>)> {
 
 fn placement(calls: &Calls, meshes: &[Mesh]) -> Placement {
     let cluster = calls.costs.cluster;
-    let placed = calls.all().iter().map(|call| call.node);
-    let placed = placed.zip(meshes.iter().copied()).chain(calls.alone());
+    let placed = calls.all().iter().zip(meshes);
+    let placed = placed.filter(|(call, _)| call.follows.is_none());
+    let placed = placed
+        .map(|(call, mesh)| (call.node, *mesh))
+        .chain(calls.alone());
     let placement = Placement {
         ranks: cluster.ranks(),
         machine: cluster.devices,
@@ -166,8 +169,8 @@ fn runners_up(
         .iter()
         .map(|(layout, meshes)| {
             let price = prices.of(meshes);
-            // A reward keeps its one rank, which is no added setting.
-            let sharding = meshes.iter().map(|mesh| Mesh {
+            // A reward keeps its ranks, which are no added setting.
+            let sharding = price.meshes.iter().map(|mesh| Mesh {
                 layout: Layout {
                     dp: mesh.layout.dp,
                     tp: mesh.layout.tp,

@@ -7,7 +7,7 @@ use foldhash::fast::FixedState;
 use rlhf_lang::graph::ModelId;
 
 use super::space::{self, Savings, WORTHWHILE};
-use crate::estimate::simulate::{self, Calls, Times};
+use crate::estimate::simulate::{self, Call, Calls, Times};
 use crate::layout::Mesh;
 
 /// The part of a GPU's memory that a chosen plan leaves free, for fragmentation and for errors of the estimates.
@@ -118,10 +118,11 @@ impl<'c> Prices<'c> {
     fn saved(&self, meshes: &[Mesh], savings: Savings) -> Vec<Mesh> {
         let all = self.calls.all();
         let frozen = |model| !all.iter().any(|c| c.model == model && c.trains());
-        let calls = all.iter().zip(meshes);
-        calls
-            .map(|(call, mesh)| savings.of(call, frozen(call.model), *mesh))
-            .collect()
+        let saved = |(i, call): (usize, &Call)| {
+            let following = self.calls.following(i, meshes);
+            following.unwrap_or_else(|| savings.of(call, frozen(call.model), meshes[i]))
+        };
+        all.iter().enumerate().map(saved).collect()
     }
 
     /// The price of these meshes as they are, with the `decode` and the micro-batches that memory allows.
@@ -190,6 +191,9 @@ impl<'c> Prices<'c> {
 
     /// Lower bound on a call's device-seconds.
     pub fn least_area(&self, call: usize) -> f64 {
+        if self.calls.all()[call].model.is_none() {
+            return self.least_seconds(call);
+        }
         let areas = self.options[call].iter();
         let areas = areas.map(|mesh| self.call(call, mesh) * mesh.layout.ranks() as f64);
         areas.reduce(f64::min).unwrap_or(0.0)

@@ -28,8 +28,12 @@ pub const WORTHWHILE: f64 = 0.01;
 pub fn options(calls: &Calls, call: &Call, seconds: impl Fn(&Mesh) -> f64) -> Vec<Mesh> {
     let cluster = calls.costs.cluster;
     let Some(model) = call.model else {
-        // A reward is called from one rank.
-        return vec![Mesh::default()];
+        // A reward that follows its responses has no choice. All devices give the bound on its time.
+        let ranks = call.follows.map_or(1, |_| cluster.ranks());
+        return vec![Mesh {
+            first: 0,
+            layout: Layout::of(ranks, 1, 1),
+        }];
     };
     let (mut fitting, mut smallest) = (vec![], None);
     let mut by_count: HashMap<usize, Vec<Layout>> = HashMap::new();

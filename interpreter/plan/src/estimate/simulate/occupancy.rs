@@ -124,6 +124,7 @@ pub(super) fn evals(costs: &Costs, step: &[Call]) -> Vec<Eval> {
                 longest: workload.longest(id)?,
                 needs: vec![],
                 late: false,
+                follows: None,
             },
             like: like.and_then(|like| step.iter().position(|call| call.node == like)),
             alone: placement::mesh(&graph.dag.node(id).kind, 0, layout),
