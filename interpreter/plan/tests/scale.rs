@@ -100,6 +100,23 @@ fn qwen3_30b_trains_on_eight_h100_with_its_optimizer_on_the_host() {
 }
 
 #[test]
+fn a_plan_offloads_no_more_than_the_host_holds() {
+    let job = grpo(
+        "Llama-3.1-70B",
+        "4x8:h100-80g",
+        [64, 8, 16],
+        [256, 2048, 2048],
+    );
+    let mut cluster = job.cluster();
+    cluster.device.host_memory = 1;
+    let found = job.with_calls(&cluster, |calls| search(calls, &[], &BRIEF));
+    assert_eq!(
+        found.expect("it fits").best.host.map(|host| host.offloaded),
+        Some(0)
+    );
+}
+
+#[test]
 fn ppo_with_two_70b_models_has_a_plan_on_128_a100() {
     let job = grpo("Llama-3.1-70B", "16x8:a100-80g", [512, 1, 128], [128; 3]);
     let forecast = planned(Job {

@@ -28,7 +28,7 @@ pub struct Prices<'c> {
 /// A plan with its price.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Price {
-    /// Seconds per iteration; for a plan that does not fit, [`NEVER`] plus the missing bytes.
+    /// Seconds per iteration; for a plan that does not fit, [`NEVER`] plus the bytes that a device lacks.
     pub seconds: f64,
     /// The meshes, with their memory savings applied.
     pub meshes: Vec<Mesh>,
@@ -86,11 +86,14 @@ impl<'c> Prices<'c> {
             return Some(plain).filter(|price| price.seconds < limit);
         }
         let least = self.exact(self.saved(meshes, Savings::MOST));
-        let best = if least.fits() || plain.fits() {
-            self.cheapest(meshes, plain, limit)
-        } else {
-            least
-        };
+        let mut best = plain;
+        // Fewer savings may fit where only the host lacks memory.
+        if best.fits() || least.seconds <= NEVER {
+            best = self.cheapest(meshes, best, limit);
+        }
+        if !best.fits() && least.seconds < best.seconds {
+            best = least;
+        }
         Some(best).filter(|price| price.seconds < limit)
     }
 
