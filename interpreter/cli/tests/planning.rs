@@ -168,7 +168,7 @@ fn what_cannot_be_planned_is_said_with_a_way_out() {
         2,
         &["for 2 devices", "has 8"],
     );
-    refused(&["--on", "8:h200", "--layout", "t3"], 1, &["P202"]);
+    refused(&["--on", "3:h200", "--layout", "t3"], 1, &["P202"]);
     let full = ["--on", "1:a100-80g", "--layout", "d1", "-o", "full.rlhf"];
     refused(&full, 1, &["P201", "which has 80 GB"]);
     assert!(!scene.path("full.rlhf").exists());
