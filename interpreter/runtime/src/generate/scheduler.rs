@@ -515,14 +515,21 @@ impl<'a, 'p> Scheduler<'a, 'p> {
         Ok(Some((work, draws)))
     }
 
-    /// The draw of a last stage that is fake. It repeats the prompt's last token, up to a length that is uniformly distributed.
+    /// The draw of a last stage that is fake. It picks tokens of the prompt, up to a length that is uniformly distributed.
     fn made_up_draw(&self, s: usize) -> Draw {
         let (request, response) = (self.call.request, &self.sequences[s]);
         let (least, most) = (request.sampling.min_tokens, request.sampling.max_tokens);
         let spread = most.saturating_sub(least) as f64 * request.stream().uniform(s as u64, 0, 0);
         let ends = response.tokens.len() - response.turn >= least + spread as usize;
-        let eos = self.call.ending.eos.first().filter(|_| ends);
-        let token = eos.or(self.prompts[response.prompt].tokens.last());
+        let (eos, prompt) = (self.call.ending.eos, &self.prompts[response.prompt].tokens);
+        let u = request
+            .stream()
+            .uniform(s as u64, 1, response.tokens.len() as u32);
+        let mut picks = prompt.iter().skip((u * prompt.len() as f64) as usize);
+        let token = eos
+            .first()
+            .filter(|_| ends)
+            .or(picks.find(|token| !eos.contains(token)));
         Draw {
             token: token.copied().unwrap_or(0),
             logp: 0.0,
