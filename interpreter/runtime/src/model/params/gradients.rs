@@ -142,7 +142,9 @@ impl Gradients {
         } else if self.zero_shards.zero > 0 {
             sums.send(elements, GradDestination::Shard(own));
         } else {
-            for piece in elements.split(SIZES.bucket, 0) {
+            // Only the last piece needs padding to equal shards.
+            let len = (SIZES.bucket / bucket.replicas).max(1) * bucket.replicas;
+            for piece in elements.split(len, 0) {
                 sums.send(&piece, GradDestination::Bucket(piece.shallow_clone()));
             }
         }
