@@ -1,8 +1,10 @@
-//! The counts that ranks report, and `--only-rank`, whose one rank does the work that it does among real peers.
+//! The counts that ranks report: the planner forecasts them, and a rank under `--only-rank` has those that it has among real peers.
 
 use rlhf_plan::counts::{Counts, RankCounts};
 use rlhf_plan::job::rank_counts;
-use rlhf_tests::Scene;
+use rlhf_plan::layout::Layout;
+use rlhf_tests::{Checkpoint, Scene};
+use serde_json::{Value, json};
 
 /// All responses have one length and no two prompts begin alike, so the work does not depend on what is sampled.
 const EVEN: &str = r#"
@@ -93,5 +95,80 @@ fn only_rank_needs_a_rank_of_the_plan_and_a_new_run() {
             ran.code == 2 && ran.err.contains(expected),
             "{words}: {ran:?}"
         );
+    }
+}
+
+/// Prompts and responses of uneven length, with a call that only scores and two updates.
+const UNEVEN: &str = r#"
+param base: checkpoint = "./model"
+data sums = jsonl("sums.jsonl") { question: text }
+model policy = causal(base, optim: adamw(1e-5))
+model anchor = frozen(policy)
+step over sums[B: 6], iterations: 1 {
+  roll = generate(policy, question, temperature: 1, stop: ["a", "e", "i", "o", "u", "n", "r", "s", "t", "l"])[G: 3, T: ..30]
+  ref  = logp(anchor, roll)
+  train policy, minibatch: 3, shuffle: false {
+    minimize mean((logp(policy, roll) - ref + 1) ^ 2)
+  }
+}
+"#;
+
+/// Runs a model under a layout, and holds the planner's counts for that run's lengths to those of every rank.
+fn assert_planned(scene: &Scene, model: &str, layout: &str) {
+    let (base, out) = (format!("base=./{model}"), format!("{model}-{layout}"));
+    let rlhf = |verb: &str, flags: &[&str]| {
+        let mut command = scene.command(&[verb, "main.rlhf", &base, "--layout", layout]);
+        let ran = command.args(flags).env("RLHF_TEST_SIZES", "small").output();
+        let ran = ran.expect("rlhf starts");
+        assert!(ran.status.success(), "{out}: {ran:?}");
+        ran.stdout
+    };
+    rlhf("run", &["--out", &out, "--threads", "1", "--no-save"]);
+    let plan = rlhf("plan", &["--like", &out, "--json"]);
+    let plan: Value = serde_json::from_slice(&plan).expect("a plan as JSON");
+    let ranks = layout.parse::<Layout>().expect("a layout").ranks();
+    let planned = plan["counts"].as_array().expect("a list");
+    assert_eq!(planned.len(), 2 * ranks, "{out}");
+    for entry in planned {
+        let (call, rank) = (entry["call"].as_str(), entry["rank"].as_u64());
+        let (call, rank) = call.zip(rank).expect("a call and a rank");
+        let counted = json!(counts(scene, &out, rank as usize).calls[call]);
+        assert!(counted["micro_batches"].as_u64() > Some(1), "{out}");
+        let fields = ["micro_batches", "tokens", "gathers", "weight_bytes"];
+        assert_eq!(
+            fields.map(|field| (field, &entry[field])),
+            fields.map(|field| (field, &counted[field])),
+            "{out}: the planner and rank {rank}, in `{call}`"
+        );
+    }
+}
+
+#[test]
+fn the_planner_counts_what_the_ranks_count() {
+    assert_planned(&scene(UNEVEN), "model", "d2z3");
+}
+
+#[test]
+fn twelve_plans_have_the_counts_of_the_planner() {
+    let scene = scene(UNEVEN);
+    let mut tied = Checkpoint::new(7);
+    tied.config["tie_word_embeddings"] = true.into();
+    tied.tensors.remove("lm_head.weight");
+    tied.write(&scene.path("tied"));
+    Checkpoint::new(7).with_experts(4).write(&scene.path("moe"));
+    let plans: [(&str, &[&str]); 3] = [
+        (
+            "model",
+            &[
+                "d3", "d2t2z1sp", "d3z2", "d2t2z3rc", "d2p2z3", "d4c2z1", "d2m1z2",
+            ],
+        ),
+        ("tied", &["d2p2z1", "t2p2"]),
+        ("moe", &["d2e2", "d4e2z3", "d2t2e4z2sp"]),
+    ];
+    for (model, layouts) in plans {
+        for layout in layouts {
+            assert_planned(&scene, model, layout);
+        }
     }
 }
