@@ -81,6 +81,45 @@ fn a_rank_alone_counts_what_it_counts_among_its_peers_and_leaves_no_checkpoint()
     assert!(scene.path("0/policy").is_dir(), "the real run begins anew");
 }
 
+/// Sampling with its reward, a teacher and training, each on other ranks.
+const APART: &str = r#"
+use std.kl { full_kl }
+data sums = jsonl("sums.jsonl") { question: text }
+reward length(response: text) -> float = python("length.py:score")
+model policy = causal("./model", optim: adamw(1e-5))
+model teacher = causal("./model")
+step over sums[B: 4], iterations: 2 {
+  roll = generate(policy, question, temperature: 1)[G: 2, T: ..6]
+  r    = length(roll.text)
+  ref  = logp(teacher, roll)
+  q    = logp(teacher, roll)[V]
+  train policy {
+    minimize mean(full_kl(logp(policy, roll)[V], q, V) - (r + ref) * logp(policy, roll))
+  }
+  log reward: mean(r)
+}
+place apart on cluster(gpus: 5) {
+  roll on gpus(0, 2) { dp: 2 }
+  ref on gpus(2, 3)
+  train policy on gpus(3, 5) { dp: 2 }
+}
+"#;
+
+#[test]
+fn a_rank_alone_makes_up_the_results_of_calls_on_other_ranks() {
+    let scene = scene(APART);
+    scene.write(
+        "length.py",
+        "def score(response):\n    return len(response)\n",
+    );
+    for (rank, call) in [(0, "roll"), (4, "train policy")] {
+        let out = rank.to_string();
+        scene.train(&["main.rlhf", "--out", &out, "--only-rank", &out]);
+        assert!(counts(&scene, &out, rank).calls[call].tokens > 0);
+        assert_eq!(scene.metrics(&out, "step").len(), 2);
+    }
+}
+
 #[test]
 fn only_rank_needs_a_rank_of_the_plan_and_a_new_run() {
     let scene = scene(EVEN);
@@ -160,7 +199,7 @@ fn twelve_plans_have_the_counts_of_the_planner() {
         (
             "model",
             &[
-                "d3", "d2t2z1sp", "d3z2", "d2t2z3rc", "d2p2z3", "d4c2z1", "d2m1z2",
+                "d3", "d2t2z1sp", "d3z2", "d2t2z3rc", "d2p2z3", "d4z1", "d2m1z2",
             ],
         ),
         ("tied", &["d2p2z1", "t2p2"]),

@@ -5,16 +5,19 @@
 //! |---|---|
 //! | all-gather | the own shard in every member's place. On the host, floats and the rows of a matrix are rotated by the distance to that member, so that peers have other rewards and lengths |
 //! | reduce-scatter, all-reduce | the own values: peers add zeros |
-//! | all-to-all | the rows that are sent, repeated as needed; so an exchange of sizes returns the own sizes |
+//! | all-to-all | the rows that are sent, repeated as needed; so an exchange of sizes returns the own sizes. For i32 on the host, which is token ids, pseudo-random ones |
 //! | receive, and a peer's broadcast | zeros |
 //! | adding to a counter of the store | every rank adds as much |
 
 use std::sync::Arc;
 
-use tch::{Device, Tensor};
+use tch::{Device, Kind, Tensor};
 
 use crate::alone::{LocalStore, copy};
 use crate::{Combine, Control, Group, Result, Sending, World, check};
+
+/// The number of ids that made-up tokens have; no vocabulary is smaller.
+const TOKEN_IDS: u64 = 32;
 
 /// A world in which only one rank exists.
 #[derive(Debug)]
@@ -143,7 +146,10 @@ impl Group for FakeGroup {
         self.check(send)?;
         let sides = [(send, send_rows), (receive, receive_rows)];
         let [sent, received] = check::splits(sides, self.place, self.members.len())?;
-        repeat(send, receive);
+        match (send.kind(), send.device()) {
+            (Kind::Int, Device::Cpu) => copy(&token_ids(receive.numel()), receive),
+            _ => repeat(send, receive),
+        }
         copy(&sent[self.place], &received[self.place]);
         Ok(())
     }
@@ -174,6 +180,19 @@ fn repeat(from: &Tensor, to: &Tensor) {
     let mut rows = to.narrow(0, 0, times * len).view([times, len]);
     rows.copy_(&from.expand([times, len], false));
     copy(&from.narrow(0, 0, rest), &to.narrow(0, times * len, rest));
+}
+
+/// Pseudo-random token ids, i32. Copies of this rank's own sequences would be packed as one.
+fn token_ids(count: usize) -> Tensor {
+    let mut state = 1u64;
+    let next = |_| {
+        // Knuth's linear congruential generator, of which the high bits are good.
+        state = state
+            .wrapping_mul(6364136223846793005)
+            .wrapping_add(1442695040888963407);
+        ((state >> 48) % TOKEN_IDS) as i32
+    };
+    Tensor::from_slice(&Vec::from_iter((0..count).map(next)))
 }
 
 #[cfg(test)]

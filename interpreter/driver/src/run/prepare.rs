@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use rlhf_base::disk;
 use rlhf_check::Scripts;
 use rlhf_lang::display::number;
+use rlhf_lang::graph::{Graph, NodeKind};
 use rlhf_plan::estimate::forecast::{Basis, Forecast, PeakMemory};
 use rlhf_plan::estimate::simulate::Calls;
 use rlhf_plan::job::{self, DeviceType, FORECAST, JOB, Job, PLAN, RANKS, RESUME};
@@ -56,7 +57,9 @@ pub(super) fn prepare(
     models::datasets(&mut resolved, &program.folder, reporter)?;
 
     let local = match options.only_rank {
-        Some(rank) => LocalRanks::only(rank, placement.ranks)?,
+        Some(rank) => {
+            check_peers_can_be_fake(graph).and(LocalRanks::only(rank, placement.ranks))?
+        }
         None => LocalRanks::new(launched, Some(placement.ranks))?,
     };
     let each = machine::threads(local.count, local.on_node);
@@ -178,6 +181,24 @@ fn snapshot_memory(device: DeviceType, counted: &[u64], on_node: usize) -> u64 {
     let on_host = counted.iter().max().filter(|_| device == DeviceType::Cpu);
     let free = models::free(DeviceType::Cpu, on_node).unwrap_or(0);
     free.saturating_sub(on_host.copied().unwrap_or(0)) / 2
+}
+
+/// Refuses `--only-rank` for calls whose ranks follow the replies that one of them gets.
+fn check_peers_can_be_fake(graph: &Graph) -> Result<()> {
+    for node in graph.dag.order().map(|id| graph.dag.node(id)) {
+        if let NodeKind::Generate { with, engine, .. } = &node.kind
+            && (with.is_some() || engine.is_some())
+        {
+            return Err(Error::usage(
+                format!(
+                    "`--only-rank` cannot make up what other ranks get from the environment or engine of `{}`",
+                    node.name
+                ),
+                "try the plan with a `generate` of the same lengths that has neither",
+            ));
+        }
+    }
+    Ok(())
 }
 
 fn has_iterations_left(options: &RunOptions, earlier: Option<&StoredRun>) -> Result<()> {

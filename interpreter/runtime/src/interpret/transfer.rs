@@ -8,17 +8,17 @@ use rlhf_lang::graph::{
 };
 use rlhf_plan::dealing::Slot;
 use rlhf_plan::program::CopyId;
-use tch::{Kind, Tensor};
+use tch::{Device, Kind, Tensor};
 
 use super::Rank;
 use crate::expr::{Distributions, addresses};
 use crate::fault::{Fault, Result, guarded};
-use crate::frame::{Frame, per_token};
-use crate::ranks::{Parcel, Topic, pack_json, unpack_json};
+use crate::frame::{Frame, RewardInfo, per_token};
+use crate::ranks::{Parcel, Topic, WeightCopies, pack_json, unpack_json};
 use crate::rollout;
 use crate::setup::Setup;
 use crate::train::{distribution, metrics};
-use crate::value::{Data, Ragged, Value, row_index, storage};
+use crate::value::{Data, Ragged, Value, numel, row_index, storage};
 
 impl Rank<'_> {
     /// Sends the results of a node to a rank of another section. Of responses and per-token values it gets those that it holds.
@@ -91,6 +91,10 @@ impl Rank<'_> {
             is_own.then(|| other.start + slot.holder(other.len()) - from)
         };
         guarded(|| {
+            if self.comm.messages().is_fake() {
+                make_up(setup, id, &self.copies, frame)?;
+                return tch::no_grad(|| frame.env.settle(setup.graph));
+            }
             let mut parcels = self
                 .comm
                 .messages()
@@ -160,6 +164,41 @@ impl Rank<'_> {
             *frame.seconds.entry(name).or_default() += start.elapsed().as_secs_f64();
         }
         Ok(())
+    }
+}
+
+/// Binds results in the place of those that fake peers would send: zeros from a model, and alternating scores from a reward.
+fn make_up(setup: &Setup, id: NodeId, copies: &WeightCopies, frame: &mut Frame) -> Result<()> {
+    let (graph, shapes) = (setup.graph, &frame.env.shapes);
+    let count = |id: ValueId| numel(&graph.value(id).ty.axes, shapes).map(|count| count as i64);
+    match &graph.dag.node(id).kind {
+        NodeKind::Generate { .. } => rollout::make_up(setup, id, frame),
+        NodeKind::Forward(forward) => {
+            let (config, dtype) = (setup.config(forward.model), copies.dtype(copies.id(id)?));
+            let matrix =
+                |rows| Tensor::zeros([rows, config.hidden as i64], (dtype.kind(), setup.device));
+            let zeros = |(output, id): &(ForwardOutput, ValueId)| {
+                Ok(match output {
+                    ForwardOutput::Distribution => matrix(count(*id)?),
+                    _ => Tensor::zeros([count(*id)?], (Kind::Double, Device::Cpu)),
+                })
+            };
+            let outputs = forward.outputs.iter().map(zeros).collect::<Result<_>>()?;
+            let head = distribution(forward).map(|_| matrix(config.vocab as i64));
+            bind_outputs(setup, forward, outputs, head.as_ref(), frame)
+        }
+        NodeKind::Reward { value, .. } => {
+            let flags = Tensor::arange(count(*value)?, (Kind::Int64, Device::Cpu)).remainder(2);
+            let scores = match graph.value(*value).ty.elem {
+                Elem::Text => pack_json(&vec![""; flags.numel()])?,
+                Elem::Bool => flags,
+                _ => flags.to_kind(Kind::Double),
+            };
+            frame.record_reward_info(id, RewardInfo::default());
+            bind(setup, *value, &scores, frame)
+        }
+        // Only the report reads the metrics of training.
+        _ => Ok(()),
     }
 }
 

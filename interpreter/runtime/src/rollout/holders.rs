@@ -3,11 +3,12 @@
 use std::rc::Rc;
 
 use rlhf_comm::Group;
-use rlhf_lang::graph::{Node, NodeKind};
+use rlhf_lang::graph::{Node, NodeId, NodeKind};
 use rlhf_plan::dealing::{SamplingShares, Slot};
 use rlhf_plan::layout::Mesh;
 use tch::Tensor;
 
+use super::made_up;
 use super::members::bind_rollout;
 use super::prompts::{Prompt, RolloutCall};
 use crate::fault::{Fault, Result};
@@ -89,7 +90,11 @@ impl Assignment {
         // A rank of the first pipeline stage speaks for each response.
         let speakers = self.mesh.layout.dp * self.mesh.layout.tp;
         let (mut held, mut own) = (vec![None; self.slots.len()], vec![]);
+        let mut known = vec![None; if mesh.is_fake() { self.slots.len() } else { 0 }];
         for (r, response, finished) in sampled {
+            if let Some(known) = known.get_mut(r) {
+                *known = Some(ResponseInfo::of(&response, finished)?);
+            }
             if self.slots[r].holder(speakers) == mesh.place() {
                 own.push((r, ResponseInfo::of(&response, finished)?));
             }
@@ -97,7 +102,11 @@ impl Assignment {
         }
         own.sort_unstable_by_key(|(r, _)| *r);
         let own = own.into_iter().map(|(_, info)| info).collect();
-        let infos = ResponseInfo::all_gather((Some(mesh), speakers), &self.slots, own)?;
+        let mut infos = ResponseInfo::all_gather((Some(mesh), speakers), &self.slots, own)?;
+        if mesh.is_fake() {
+            let group = frame.group_size(call.setup.graph, call.rollout)?;
+            infos = made_up::infos(&known, group, &self.slots);
+        }
 
         let sections = call.setup.program.sections_of(&self.mesh);
         let moves = self.slots.iter().enumerate().flat_map(|(item, slot)| {
@@ -220,6 +229,17 @@ pub fn from_parcels(
         rollout.unpack(responses, &parcel[1..])?;
     }
     bind(call, rollout, frame)
+}
+
+/// Binds a rollout in the place of one that fake peers in another section would send.
+pub fn make_up(setup: &Setup, id: NodeId, frame: &mut Frame) -> Result<()> {
+    let call = RolloutCall::of(setup, setup.graph.dag.node(id))?;
+    let asked = call.prompts(frame)?;
+    let mesh = setup.job.placement.mesh(id).copied().unwrap_or_default();
+    let slots = Assignment::new(call, mesh, &asked, frame)?.slots;
+    let prompts = call.tokenize(&asked, 0..asked.len(), frame)?;
+    let all = made_up::responses(&prompts, call.max_tokens, &slots, frame.env.shapes.place())?;
+    bind(call, sampled_rollout(call, &asked, all, frame)?, frame)
 }
 
 /// Binds the rollouts that a `generate` node made in several rounds as one.

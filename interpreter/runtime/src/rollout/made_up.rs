@@ -1,0 +1,75 @@
+//! The responses of fake peers, for a rank that runs alone. They have plausible lengths and tokens, and no meaning.
+
+use std::rc::Rc;
+use std::sync::Arc;
+
+use rlhf_kernels::philox::Stream;
+use rlhf_plan::dealing::Slot;
+
+use crate::fault::Result;
+use crate::frame::{Response, ResponseInfo};
+
+/// The responses that a rank has, by their index.
+type Held = Vec<Option<Rc<Response>>>;
+
+/// The infos of all responses, in groups of `group`, given those that this rank's replica has sampled. Each other response has the
+/// length of one of these.
+pub fn infos(sampled: &[Option<ResponseInfo>], group: usize, slots: &[Slot]) -> Vec<ResponseInfo> {
+    let mut known = Vec::from_iter(sampled.iter().flatten().copied());
+    if known.is_empty() {
+        known.push(ResponseInfo {
+            prompt_tokens: 1,
+            tokens: 1,
+            ..ResponseInfo::default()
+        });
+    }
+    let like = |response: usize| known[below(known.len(), response, 0)];
+    let mut all = vec![];
+    for (index, members) in sampled.chunks(group).enumerate() {
+        let prompt = members.iter().find_map(|member| *member);
+        let prompt = prompt.unwrap_or(ResponseInfo {
+            prompt_hash: index as u64,
+            ..like(all.len())
+        });
+        for member in members {
+            all.push(ResponseInfo {
+                slot: slots[all.len()],
+                prompt_hash: prompt.prompt_hash,
+                prompt_tokens: prompt.prompt_tokens,
+                ..member.unwrap_or(like(all.len()))
+            });
+        }
+    }
+    all
+}
+
+/// The infos of all responses to `prompts`, with lengths uniformly distributed up to `limit`, and the responses that rank `place` of
+/// a section holds. Their tokens are picked from their prompts.
+pub fn responses(
+    prompts: &[Arc<[u32]>],
+    limit: usize,
+    slots: &[Slot],
+    (place, ranks): (usize, usize),
+) -> Result<(Vec<ResponseInfo>, Held)> {
+    let (mut infos, mut held) = (vec![], vec![]);
+    for (r, &slot) in slots.iter().enumerate() {
+        let prompt = &prompts[r * prompts.len() / slots.len()];
+        let (tokens, is_held) = (1 + below(limit, r, 0), slot.holder(ranks) == place);
+        let len = if is_held { tokens } else { 0 };
+        let pick = |position| prompt[below(prompt.len(), r, 1 + position as u32)];
+        let ids = (0..len).map(pick).collect();
+        let response = Response::sampled(prompt.clone(), (ids, vec![0.0; len]), None);
+        infos.push(ResponseInfo {
+            slot,
+            tokens,
+            ..ResponseInfo::of(&response, tokens < limit)?
+        });
+        held.push(is_held.then(|| Rc::new(response)));
+    }
+    Ok((infos, held))
+}
+
+/// A pseudo-random number below `count`.
+fn below(count: usize, response: usize, position: u32) -> usize {
+    (Stream::new(0, 0, 0).uniform(response as u64, 0, position) * count as f64) as usize
+}
