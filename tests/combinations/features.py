@@ -16,6 +16,7 @@ class Family(NamedTuple):
     max_tp: int
     layers: int
     experts: int = 0
+    is_recurrent: bool = False
 
 
 class Feature(NamedTuple):
@@ -39,15 +40,15 @@ FAMILIES = {
     "mixtral": Family(max_tp=4, layers=2, experts=4),
     "glm4-moe": Family(max_tp=4, layers=2, experts=8),
     "qwen3-moe": Family(max_tp=2, layers=2, experts=5),
-    "qwen3-5": Family(max_tp=2, layers=4),
-    "qwen3-5-moe": Family(max_tp=2, layers=2, experts=4),
+    "qwen3-5": Family(max_tp=2, layers=4, is_recurrent=True),
+    "qwen3-5-moe": Family(max_tp=2, layers=2, experts=4, is_recurrent=True),
     "gpt-oss": Family(max_tp=4, layers=2, experts=4),
     "deepseek-v3": Family(max_tp=4, layers=2, experts=8),
     "glm4-moe-lite": Family(max_tp=4, layers=2, experts=8),
 }
 DEFAULT_FAMILY = "llama-tied-gqa"
 BALANCE_LOSS_FAMILIES = ["mixtral", "qwen3-moe", "qwen3-5-moe", "gpt-oss"]
-DELTA_FAMILIES = ["qwen3-5", "qwen3-5-moe"]
+DELTA_FAMILIES = [name for name, family in FAMILIES.items() if family.is_recurrent]
 # GPT-2 learns its positions, and the fixture has 128.
 LONG_CONTEXT_FAMILIES = [name for name in FAMILIES if name != "gpt2"]
 

@@ -9,11 +9,12 @@ from plans import ALL_CALLS, DEGREES, SETTINGS
 
 FIXED_SEEDS = [63, 293, 297, 408, 874, 1892, 1895, 2378, 2398, 3105, 3458, 3579, 3932, 4390, 4480, 4611]
 
-# The fixed seeds need only some values of these: there are more families than seeds, and `ep: 4` takes four ranks.
+# The fixed seeds need only some values of these: there are more families than seeds, and a degree of 4 takes four ranks.
 REQUIRED_VALUES: dict[str, list[object]] = {
     "family": [*BALANCE_LOSS_FAMILIES, *DELTA_FAMILIES, "llama-tied-gqa", "gemma2", "gpt2", "glm4-moe", "granite4", "deepseek-v3"],
     "teacher": ["qwen3-5"],
     "ep": [2],
+    "cp": [2],
 }
 CANDIDATE_SEEDS = 6000
 
@@ -34,6 +35,7 @@ def required() -> set[str]:
         ),
         *(f"{degree} in {call}" for degree in DEGREES for call in ("roll", "train policy")),
         "experts across replicas",
+        "cp in training",
         "default sizes",
         "small sizes on two GPUs",
     }
@@ -54,6 +56,8 @@ def covered(case: Case) -> set[str]:
         labels |= {f"{degree} in {call}" for degree in DEGREES if degree in mesh.settings}
     if training.get("ep", 1) > training.get("tp", 1):
         labels.add("experts across replicas")
+    if "cp" in training:
+        labels.add("cp in training")
     if not features.get("small_sizes"):
         labels.add("default sizes")
     elif features.get("cuda") and features.get("ranks") == 2:

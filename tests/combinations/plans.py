@@ -10,6 +10,7 @@ from program import CallKind, Program, block
 SETTINGS = {
     "sp": Feature(0.5, ["true"]),
     "ep": Feature(0.8, [2, 2, 4]),
+    "cp": Feature(0.6, [2, 2, 2, 3, 4]),
     "recompute": Feature(0.4, ["true"]),
     "micro": Feature(0.4, [1, 2]),
     "decode": Feature(0.55, [1, 2, 3, 6]),
@@ -37,7 +38,7 @@ Plan = dict[str, Mesh]
 
 
 def draw_plan(seed: int, features: Features) -> Plan:
-    """With the placement "shared", calls have one mesh and share weights, but differ in `micro` and `decode`."""
+    """With the placement "shared", calls have one mesh and share weights, but differ in `cp`, `micro` and `decode`."""
     program, ranks, placement = Program(features), features.get("ranks", 1), features["placement"]
     update_rows = features.get("minibatch", program.batch_size)
     common = common_limits([FAMILIES[call.family] for call in program.calls.values() if call.family])
@@ -105,7 +106,7 @@ def layout_flags(plan: Plan) -> list[str]:
     if ALL_CALLS not in plan:
         return []
     settings = {"dp": 1, **plan[ALL_CALLS].settings}
-    letters = {"dp": "d", "tp": "t", "pp": "p", "ep": "e", "zero": "z", "micro": "m", "decode": "g"}
+    letters = {"dp": "d", "tp": "t", "pp": "p", "ep": "e", "cp": "c", "zero": "z", "micro": "m", "decode": "g"}
     layout = "".join(f"{letter}{settings[name]}" for name, letter in letters.items() if name in settings)
     layout += "".join(word for name, word in {"sp": "sp", "recompute": "rc"}.items() if name in settings)
     layout += {"host": "oh", "optimizer": "oo"}.get(settings.get("offload", ""), "")
@@ -121,6 +122,8 @@ def applies(setting: str, value: Any, kind: CallKind, limits: Family, degrees: d
             # Replicas divide the experts too, except while they sample.
             ranks = tp if kind is CallKind.GENERATE else tp * degrees.get("dp", 1)
             return limits.experts > 0 and ranks % value == 0 and limits.experts % value == 0
+        case "cp":
+            return kind is not CallKind.GENERATE and degrees.get("dp", 1) % value == 0 and not limits.is_recurrent
         case "recompute":
             return kind is CallKind.TRAIN
         case "micro":
@@ -148,4 +151,5 @@ def common_limits(families: list[Family]) -> Family:
         max_tp=min(family.max_tp for family in families),
         layers=min(family.layers for family in families),
         experts=experts.pop() if len(experts) == 1 else 0,
+        is_recurrent=any(family.is_recurrent for family in families),
     )

@@ -162,6 +162,7 @@ const PLANS: [(&str, &str, &[Plan]); 4] = [
                     ("train critic", 4, "t4"),
                 ],
             ),
+            ("d2c2", &[("ref", 0, "d2")]),
         ],
     ),
     (
@@ -177,6 +178,8 @@ const PLANS: [(&str, &str, &[Plan]); 4] = [
             ("t2p2sp", &[("ref", 3, "d1"), ("roll", 1, "t2")]),
             ("d2p2z2rc", &[("roll", 0, "d4"), ("ref", 0, "t4")]),
             ("d4t2z1", &[("roll", 0, "d8")]),
+            ("d4c2z3", &[("ref", 0, "d4c4z3")]),
+            ("d2p2c2z1", &[("ref", 0, "d2t2c2sp")]),
         ],
     ),
     (
@@ -196,6 +199,7 @@ const PLANS: [(&str, &str, &[Plan]); 4] = [
                 ],
             ),
             ("d2t2z3rc", &[]),
+            ("d3c3", &[]),
         ],
     ),
     (

@@ -10,8 +10,8 @@ use rlhf_lang::lint::{RULES, Rule};
 use rlhf_lang::source::Sources;
 
 /// Codes beside those of data that need a checkpoint's files or a plan's placement.
-const ELSEWHERE: [&str; 10] = [
-    "M119", "M120", "P202", "P203", "P204", "P208", "P209", "P211", "P213", "P218",
+const ELSEWHERE: [&str; 11] = [
+    "M119", "M120", "P202", "P203", "P204", "P208", "P209", "P211", "P213", "P218", "P220",
 ];
 
 impl Folder {

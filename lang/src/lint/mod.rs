@@ -204,6 +204,7 @@ rules! {
     P217 p217_layout_mismatch: Plan(check),
     P218 p218_indivisible_experts: Outside,
     P219 p219_idle_setting: Plan(check),
+    P220 p220_indivisible_context: Outside,
     R401 r401_not_finite: Outside,
     R402 r402_rank_lost: Outside,
     R403 r403_reward_failed: Outside,

@@ -37,6 +37,7 @@ fn a_base_in_four_bits_is_the_same_however_it_is_cut() {
         &[
             ("t4", &[("roll", 0, "d2")]),
             ("d2p2z3", &[("ref", 1, "t2")]),
+            ("d2c2rc", &[]),
         ],
     );
 }

@@ -26,7 +26,7 @@ step over sums[B: 4], iterations: 3 {
 #[test]
 fn replicas_with_unequal_work_give_the_numbers_of_one_rank() {
     let alone = Alone::new("selected", SELECTED);
-    let plans: [Plan; 7] = [
+    let plans: [Plan; 8] = [
         ("d1", &[]),
         ("d2z2", &[]),
         ("d2z3", &[]),
@@ -34,6 +34,7 @@ fn replicas_with_unequal_work_give_the_numbers_of_one_rank() {
         ("d2t2z3sp", &[]),
         ("d2p2z3", &[]),
         ("d2e2", &[]),
+        ("d4e4c2z2", &[]),
     ];
     for plan in &plans {
         alone.holds_with(

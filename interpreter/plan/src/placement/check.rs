@@ -25,6 +25,7 @@ impl Placement {
                 problems.extend([
                     call.heads(name, shape),
                     call.stages(name, shape),
+                    call.recurrence(name, shape),
                     call.experts(name, shape, shapes),
                 ]);
             }
@@ -76,10 +77,26 @@ impl<'g> PlacedCall<'g> {
         idle_replicas(self.at("dp"), (self.layout.dp, shares), responses)
     }
 
-    /// P217 for context parallelism, which the ranks do not run.
+    /// P220: replicas that `cp` cannot divide into groups.
     fn context(&self) -> Option<Diagnostic> {
-        let message = format!("`cp: {}` is not supported", self.layout.cp);
-        (self.layout.cp > 1).then(|| Diagnostic::error("P217", self.at("cp"), message))
+        let Layout { dp, cp, .. } = self.layout;
+        (!dp.is_multiple_of(cp)).then(|| {
+            let message = format!("`cp: {cp}` does not divide `dp: {dp}`");
+            Diagnostic::error("P220", self.at("cp"), message).help(format!(
+                "`cp` of the `dp` replicas share their rows; valid values: {}",
+                divisors(dp as u64, |_| true)
+            ))
+        })
+    }
+
+    /// P220: a recurrent state, which passes from token to token.
+    fn recurrence(&self, model: &str, shape: &ModelShape) -> Option<Diagnostic> {
+        let cp = self.layout.cp;
+        (cp > 1 && shape.mixers.is_some_and(|mixers| mixers.state > 0)).then(|| {
+            let message = format!("`cp: {cp}` cannot shard the gated delta layers of `{model}`");
+            Diagnostic::error("P220", self.at("cp"), message)
+                .help("remove `cp`; `tp` with `sp`, `pp` and `recompute` also reduce activations")
+        })
     }
 
     /// P202 and P203: attention or KV heads that `tp` cannot shard.

@@ -88,6 +88,11 @@ fn layouts_are_held_against_heads_layers_experts_and_rows() {
         said(&sums, "t2e2", qwen),
         ["Warning P218: `ep: 2` does nothing: no model here has experts"]
     );
+    assert_eq!(said(&sums, "d4t2c2", qwen), Vec::<String>::new());
+    assert_eq!(
+        said(&sums, "d4c8", qwen),
+        ["Error P220: `cp: 8` does not divide `dp: 4`"]
+    );
     assert_eq!(
         said(&sums, "d33", qwen),
         ["Warning P210: `dp: 33` leaves replicas idle: an update has only 32 responses"]
@@ -137,6 +142,15 @@ fn a_sharding_that_a_kind_of_layer_cannot_have_is_refused_with_the_reason() {
         said(serde_json::json!({ "model_type": "qwen3_5_text" })),
         Vec::<String>::new()
     );
+}
+
+#[test]
+fn the_tokens_of_recurrent_layers_are_not_sharded() {
+    let config = serde_json::json!({ "model_type": "qwen3_5_text" });
+    let shape = ModelShape::from_config(&config).expect("a shape");
+    let said = said(&program("sums", SUMS), "d2c2", shape);
+    let expected = "Error P220: `cp: 2` cannot shard the gated delta layers of `policy`";
+    assert!(said.iter().any(|line| line == expected), "{said:?}");
 }
 
 #[test]

@@ -91,14 +91,14 @@ impl Selection {
 #[derive(Debug)]
 struct Partition {
     /// In packed order; none is empty.
-    chunks: Vec<Chunk>,
+    chunks: Vec<TokenChunk>,
     /// Tokens of the first member, which has most.
     width: usize,
 }
 
 /// Consecutive packed tokens of one member.
 #[derive(Debug)]
-struct Chunk {
+struct TokenChunk {
     tokens: Range<usize>,
     member: usize,
     /// The row of the first token among the member's.
@@ -119,7 +119,7 @@ impl Partition {
             let late = (0..members).map(|member| (member, count(member).div_ceil(2)));
             let mut at = start;
             for (member, len) in early.chain(late.rev()).filter(|(_, len)| *len > 0) {
-                chunks.push(Chunk {
+                chunks.push(TokenChunk {
                     tokens: at..at + len,
                     member,
                     row: held[member],
@@ -135,13 +135,13 @@ impl Partition {
     }
 
     /// The chunks that have some of these tokens, each cut to them.
-    fn pieces(&self, tokens: Range<usize>) -> impl Iterator<Item = Chunk> {
+    fn pieces(&self, tokens: Range<usize>) -> impl Iterator<Item = TokenChunk> {
         let first = self
             .chunks
             .partition_point(|chunk| chunk.tokens.end <= tokens.start);
         self.chunks[first..].iter().map_while(move |chunk| {
             let own = chunk.tokens.start.max(tokens.start)..chunk.tokens.end.min(tokens.end);
-            (!own.is_empty()).then(|| Chunk {
+            (!own.is_empty()).then(|| TokenChunk {
                 row: chunk.row + own.start - chunk.tokens.start,
                 member: chunk.member,
                 tokens: own,
@@ -157,7 +157,7 @@ impl Partition {
     }
 
     /// The gathered rows of a chunk.
-    fn gathered(&self, chunk: &Chunk) -> Range<usize> {
+    fn gathered(&self, chunk: &TokenChunk) -> Range<usize> {
         let start = chunk.member * self.width + chunk.row;
         start..start + chunk.tokens.len()
     }
