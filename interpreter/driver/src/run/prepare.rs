@@ -9,6 +9,7 @@ use rlhf_lang::graph::{Graph, NodeKind};
 use rlhf_plan::estimate::forecast::{Basis, Forecast, PeakMemory};
 use rlhf_plan::estimate::simulate::Calls;
 use rlhf_plan::job::{self, DeviceType, FORECAST, JOB, Job, PLAN, RANKS, RESUME};
+use rlhf_plan::layout::{Mesh, Offload};
 use rlhf_plan::program::RankProgram;
 use rlhf_plan::rehearse::rehearse;
 use rlhf_plan::shape::ModelShape;
@@ -114,11 +115,12 @@ pub(super) fn prepare(
     let counted: Vec<u64> = (0..ranks)
         .map(|rank| forecast.of(rank).map_or(0, PeakMemory::total))
         .collect();
+    let keeps_optimizer_on_host = |mesh: &Mesh| mesh.layout.offload == Some(Offload::Optimizer);
     let job = Job {
         snapshot_memory: match options.only_rank {
-            // It measures the snapshot that the plan's machines would take.
-            Some(_) => u64::MAX,
-            None => snapshot_memory(*device, &counted, local.on_node),
+            // It measures the snapshot that the plan's machines would take, unless that doubles state which is on the host.
+            Some(_) if !placement.calls.values().any(keeps_optimizer_on_host) => u64::MAX,
+            _ => snapshot_memory(*device, &counted, &forecast, local.on_node),
         },
         skip_non_finite: options
             .skip_non_finite
@@ -176,11 +178,21 @@ pub(super) fn prepare(
 }
 
 /// Returns the budget for save snapshots: half of the host memory that each of the `on_node` ranks leaves free. The rest is for
-/// the file being assembled, offloaded tensors and rewards.
-fn snapshot_memory(device: DeviceType, counted: &[u64], on_node: usize) -> u64 {
-    let on_host = counted.iter().max().filter(|_| device == DeviceType::Cpu);
+/// the file being assembled and for rewards.
+fn snapshot_memory(
+    device: DeviceType,
+    counted: &[u64],
+    forecast: &Forecast,
+    on_node: usize,
+) -> u64 {
+    let on_host = match device {
+        DeviceType::Cpu => counted.iter().max().copied(),
+        DeviceType::Cuda => forecast
+            .host
+            .map(|host| host.offloaded / on_node.max(1) as u64),
+    };
     let free = models::free(DeviceType::Cpu, on_node).unwrap_or(0);
-    free.saturating_sub(on_host.copied().unwrap_or(0)) / 2
+    free.saturating_sub(on_host.unwrap_or(0)) / 2
 }
 
 /// Refuses `--only-rank` for calls whose ranks follow the replies that one of them gets.
