@@ -3,7 +3,7 @@
 //!
 //! | operation | result |
 //! |---|---|
-//! | all-gather | the own shard in every member's place. On the host, floats and the rows of a matrix are rotated by the distance to that member, so that peers have other rewards and lengths |
+//! | all-gather | the own shard in every member's place. On the host, floats and the rows of a matrix are rotated differently for each member, so that peers have other rewards and lengths |
 //! | reduce-scatter, all-reduce | the own values: peers add zeros |
 //! | all-to-all | the rows that are sent, repeated as needed; so an exchange of sizes returns the own sizes. For i32 on the host, which is token ids, pseudo-random ones |
 //! | receive, and a peer's broadcast | zeros |
@@ -119,7 +119,9 @@ impl Group for FakeGroup {
         }
         let (rows, len) = (part.detach().atleast_1d(), part.numel() as i64);
         for member in 0..self.members.len() as i64 {
-            let rotated = rows.roll([member - self.place as i64], [0]);
+            // Replicas are a power of two apart, which alone would give few distinct rotations.
+            let distance = member - self.place as i64;
+            let rotated = rows.roll([distance + distance / 3], [0]);
             copy(&rotated, &whole.view(-1).narrow(0, member * len, len));
         }
         Ok(())
