@@ -21,7 +21,6 @@ use rlhf_kernels::philox::Stream;
 use rlhf_kernels::sample::Rule;
 use rlhf_plan::kv_cache;
 pub use rlhf_plan::kv_cache::CacheSize;
-use serde::{Deserialize, Serialize};
 use tch::Device;
 
 use crate::fault::{Fault, Result};
@@ -206,7 +205,7 @@ pub const RESIZE: &str = "the tokenizer has more tokens than the embedding has r
 pub const MAX_ROWS: usize = rlhf_plan::estimate::memory::DECODING_ROWS as usize;
 
 /// Responses and their log-probabilities.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq)]
 pub struct Generated {
     /// The tokens of `prompts · group` responses; the samples of a prompt are adjacent.
     pub responses: Vec<Vec<u32>>,

@@ -101,7 +101,7 @@ impl Rewards<'_> {
             if !callers.has(setup.rank) || !pool.pool()?.calls_singly() {
                 continue;
             }
-            let own = assignment.shares.responses(assignment.replica(setup.rank));
+            let own = assignment.responses(setup.rank);
             let own =
                 Vec::from_iter(own.filter(|r| callers.of(assignment.slots[*r]) == setup.rank));
             let declared = &graph.rewards[reward.0 as usize];

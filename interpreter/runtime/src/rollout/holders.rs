@@ -5,7 +5,7 @@ use std::rc::Rc;
 use rlhf_comm::Group;
 use rlhf_lang::graph::{Node, NodeId, NodeKind};
 use rlhf_plan::dealing::{SamplingShares, Slot};
-use rlhf_plan::layout::Mesh;
+use rlhf_plan::layout::{Layout, Mesh};
 use tch::Tensor;
 
 use super::made_up;
@@ -26,9 +26,9 @@ pub struct Assignment {
     pub shares: SamplingShares,
     /// The slot of each response. It lies among those of the replica that samples it.
     pub slots: Vec<Slot>,
-    pub mesh: Mesh,
-    /// The replicas that divide the responses: 1 with an engine.
-    replicas: usize,
+    /// The ranks of the call, and those that sample: with an engine, the first alone.
+    mesh: Mesh,
+    sampling: Mesh,
 }
 
 impl Assignment {
@@ -46,7 +46,15 @@ impl Assignment {
             asked.len(),
             frame.group_size(call.setup.graph, call.rollout)?,
         );
-        let replicas = if engine.is_some() { 1 } else { mesh.layout.dp };
+        let sampling = Mesh {
+            layout: if engine.is_some() {
+                Layout::default()
+            } else {
+                mesh.layout
+            },
+            ..mesh
+        };
+        let replicas = sampling.layout.dp;
         // An environment compares the beginnings of a group's episodes.
         let shares = if replicas == 1 || with.is_some() {
             SamplingShares::whole(batch, replicas)
@@ -67,15 +75,27 @@ impl Assignment {
             shares,
             slots,
             mesh,
-            replicas,
+            sampling,
         })
     }
 
-    /// The replica of a global rank of the mesh.
-    pub fn replica(&self, rank: usize) -> usize {
-        self.mesh
-            .coordinates(rank)
-            .map_or(0, |at| at.dp % self.replicas)
+    /// The replica of a global rank, if that samples.
+    fn replica(&self, rank: usize) -> Option<usize> {
+        self.sampling.coordinates(rank).map(|at| at.dp)
+    }
+
+    /// The [parts](SamplingShares::parts) of groups that a global rank samples.
+    pub fn parts(&self, rank: usize) -> impl Iterator<Item = (usize, usize)> {
+        self.replica(rank)
+            .into_iter()
+            .flat_map(|replica| self.shares.parts(replica))
+    }
+
+    /// The responses of these parts.
+    pub fn responses(&self, rank: usize) -> impl Iterator<Item = usize> {
+        self.replica(rank)
+            .into_iter()
+            .flat_map(|replica| self.shares.responses(replica))
     }
 
     /// Binds the rollout, given the responses of this rank's replica, each with its index and whether it finished. Collective over
@@ -88,7 +108,10 @@ impl Assignment {
         frame: &mut Frame,
     ) -> Result<()> {
         // A rank of the first pipeline stage speaks for each response.
-        let speakers = self.mesh.layout.dp * self.mesh.layout.tp;
+        let (replicas, speakers) = (
+            self.sampling.layout.dp,
+            self.sampling.layout.dp * self.sampling.layout.tp,
+        );
         let (mut held, mut own) = (vec![None; self.slots.len()], vec![]);
         let mut known = vec![None; if mesh.is_fake() { self.slots.len() } else { 0 }];
         for (r, response, finished) in sampled {
@@ -113,7 +136,7 @@ impl Assignment {
             sections.iter().map(move |section| {
                 let holder = section.start + slot.holder(section.len());
                 let to = holder - self.mesh.first;
-                let has_sampled = self.replica(holder) == slot.holder(self.replicas);
+                let has_sampled = self.replica(holder) == Some(slot.holder(replicas));
                 Move {
                     item,
                     from: if has_sampled {

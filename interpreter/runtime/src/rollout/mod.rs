@@ -114,8 +114,8 @@ impl<'a> Generator<'a> {
         if let Some(stored) = self.restored(frame.iteration, id) {
             return assignment.restore((call, &asked), stored, frame);
         }
-        let (shares, replica) = (assignment.shares, assignment.replica(setup.rank));
-        let (own, first_samples): (Vec<usize>, Vec<usize>) = shares.parts(replica).unzip();
+        let shares = assignment.shares;
+        let (own, first_samples): (Vec<usize>, Vec<usize>) = assignment.parts(setup.rank).unzip();
         let prompts = call.tokenize(&asked, own.iter().copied(), frame)?;
         let keys = sample_keys(&call.rows(frame)?);
         let ranks = copies.model(id)?.groups.all.clone();
@@ -166,7 +166,11 @@ impl<'a> Generator<'a> {
             (None, None) => rewards.early_calls(call, &assignment, frame)?,
             _ => vec![],
         };
-        let responses = Vec::from_iter(shares.responses(replica).map(|r| (r, LazyText::default())));
+        let responses = Vec::from_iter(
+            assignment
+                .responses(setup.rank)
+                .map(|r| (r, LazyText::default())),
+        );
         let tokenizer = setup.tokenizer(model);
         let padding_ids = self.padding_ids.entry(model);
         let sampled = sampler.sample(SampleCall {

@@ -11,7 +11,7 @@ use crate::generate::{
     self, Environment, Generated, GenerationProgress, GenerationRequest, NewToken, TokenizerInfo,
 };
 use crate::model::{Model, ProcessGroups};
-use crate::ranks::{Messages, WeightCopies, broadcast_json};
+use crate::ranks::{Messages, WeightCopies};
 use crate::setup::Setup;
 
 /// A source of responses for one `generate` call. All ranks of the call make one and use it together.
@@ -19,7 +19,7 @@ pub trait Sampler {
     /// Limit on the responses in flight.
     fn max_rows(&self) -> usize;
 
-    /// Samples the responses to this replica's prompts, and returns them on each of its ranks.
+    /// Samples the responses to this replica's prompts, and returns them on each of its ranks that samples.
     fn sample(&mut self, call: SampleCall) -> Result<Sampled>;
 }
 
@@ -87,7 +87,7 @@ impl Sampler for LocalSampler<'_> {
     }
 }
 
-/// Samples through an inference server. The call's first rank alone talks to it, and broadcasts the responses.
+/// Samples through an inference server. The call's first rank alone talks to it, and has the responses.
 pub struct RemoteSampler<'a> {
     setup: &'a Setup<'a>,
     id: NodeId,
@@ -127,24 +127,17 @@ impl Sampler for RemoteSampler<'_> {
 
     fn sample(&mut self, call: SampleCall) -> Result<Sampled> {
         let (request, ending, poll) = (call.request, call.ending, call.poll);
-        let (mesh, mut own) = (&*self.shard.groups.all, Sampled::default());
-        if mesh.place() == 0 {
-            let model = self.gathered.as_ref().unwrap_or(self.shard);
-            own = with_environment(call.episodes, &model.config, &self.alone, |environment| {
-                let Some(probe) = request.prompts.first() else {
-                    return Ok(Generated::default());
-                };
-                let server = self.engines.get(self.setup, self.engine, self.id, probe)?;
-                server.sync_weights(self.setup, self.id, request.key.iteration as usize, model)?;
-                server.generate(model, ending, request, environment, poll)
-            })?;
+        if self.shard.groups.all.place() > 0 {
+            return Ok(Sampled::default());
         }
-        let all = broadcast_json(mesh, vec![(own.generated, own.episodes)])?;
-        let (generated, episodes) = all.into_iter().next().unwrap_or_default();
-        Ok(Sampled {
-            generated,
-            episodes,
-            warnings: own.warnings,
+        let model = self.gathered.as_ref().unwrap_or(self.shard);
+        with_environment(call.episodes, &model.config, &self.alone, |environment| {
+            let Some(probe) = request.prompts.first() else {
+                return Ok(Generated::default());
+            };
+            let server = self.engines.get(self.setup, self.engine, self.id, probe)?;
+            server.sync_weights(self.setup, self.id, request.key.iteration as usize, model)?;
+            server.generate(model, ending, request, environment, poll)
         })
     }
 }
