@@ -35,7 +35,7 @@ step over sums[B: 4], iterations: 2 {
   }
   train critic {
     v = value(critic, roll)
-    minimize mean(max(v, [G, T]) + var(v, [G, T]) + quantile(v, [G, T], 0.4) + (v.end - first(v, T)) ^ 2 + mean((v - mean(v, [G, T])) ^ 4, [G, T]))
+    minimize mean(max(v, [G, T]) + var(v, [G, T]) + quantile(v, [G, T], 0.4) + mean(v.end * first(v, T), G) + mean(exp(v * mean(v, [G, T])), [G, T]))
   }
   log reward: mean(r), least: min(roll.logp), gain: mean(gain), low: mean(label == "low")
 }
@@ -82,10 +82,11 @@ const UNEVEN: &str = r#"
 data sums = jsonl("sums.jsonl") { question: text, answer: text }
 model policy = causal("./model", optim: adamw(1e-3))
 model anchor = frozen(policy)
+reward noted(t: text) -> float = python("score.py:noted", timeout: 60, workers: 4)
 step over sums[B: 2], iterations: 1 {
   roll = generate(policy, question, temperature: 1)[G: 32, T: ..120]
   ref  = logp(anchor, roll)
-  r    = chars(roll.text)
+  r    = chars(roll.text) + noted(roll.text)
   train policy {
     minimize mean(logp(policy, roll) * (r - mean(r, G) + ref))
   }
@@ -93,9 +94,20 @@ step over sums[B: 2], iterations: 1 {
 }
 "#;
 
+/// Each worker notes the lengths of its responses in a file of its own.
+const NOTING: &str = "
+import os, pathlib
+
+def noted(t, completion_ids):
+    with open(pathlib.Path(__file__).with_name(f'{os.getpid()}.lengths'), 'a') as file:
+        print(len(completion_ids), file=file)
+    return 0
+";
+
 #[test]
-fn two_prompts_keep_four_replicas_equally_busy_and_each_text_is_made_once() {
+fn four_replicas_share_two_prompts_evenly_and_each_scores_its_own_responses_as_they_end() {
     let (scene, graph) = (Scene::new(), graph("uneven", UNEVEN));
+    scene.write("score.py", NOTING);
     let left = run(
         &scene,
         job(&scene, &graph, &placement(&graph, &("d4", &[]))),
@@ -123,4 +135,24 @@ fn two_prompts_keep_four_replicas_equally_busy_and_each_text_is_made_once() {
     }
     let texts: u64 = ranks.iter().map(|rank| rank.total().text_tokens).sum();
     assert_eq!(texts as f64, 64.0 * length);
+
+    let files = std::fs::read_dir(scene.path(""))
+        .expect("a folder")
+        .flatten()
+        .map(|entry| entry.path());
+    let mut scored = vec![];
+    for file in files.filter(|path| path.extension().is_some_and(|end| end == "lengths")) {
+        let text = std::fs::read_to_string(file).expect("a file");
+        let lengths = Vec::from_iter(
+            text.lines()
+                .map(|line| line.parse::<u64>().expect("a length")),
+        );
+        // A replica decodes all its responses together, so the shortest ends first.
+        assert!(lengths.len() == 16 && lengths.is_sorted(), "{lengths:?}");
+        scored.push(lengths.iter().sum::<u64>());
+    }
+    let mut sampled = Vec::from_iter(ranks.iter().map(|rank| rank.calls["roll"].tokens));
+    scored.sort_unstable();
+    sampled.sort_unstable();
+    assert_eq!(scored, sampled);
 }
