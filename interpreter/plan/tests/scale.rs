@@ -117,6 +117,54 @@ fn a_plan_offloads_no_more_than_the_host_holds() {
 }
 
 #[test]
+fn a_32b_model_has_a_plan_at_128k_tokens_which_context_parallelism_makes_smaller() {
+    let job = grpo(
+        "Qwen2.5-32B",
+        "16x8:h100-80g",
+        [32, 8, 32],
+        [1024, 130_048, 130_048],
+    );
+    let forecast = planned(job);
+    assert!(forecast.busy > 0.9, "{}", forecast.place);
+    // Without recomputation one rank's activations of a response take several times a GPU.
+    let fits =
+        |layout| given(job, layout).peak().expect("devices").total() < forecast.device_memory;
+    assert_eq!(["d16t8z1sp", "d16t8c8z1sp"].map(fits), [false, true]);
+}
+
+#[test]
+fn few_long_responses_are_trained_with_context_parallelism() {
+    let forecast = planned(grpo(
+        "Qwen2.5-32B",
+        "16x8:h100-80g",
+        [2, 2, 2],
+        [1024, 130_048, 130_048],
+    ));
+    assert!(training(&forecast).cp > 1, "{}", forecast.place);
+}
+
+#[test]
+fn large_batches_of_long_responses_keep_all_devices_busy() {
+    for job in [
+        grpo(
+            "Qwen2.5-32B",
+            "16x8:h100-80g",
+            [512, 16, 32],
+            [256, 8000, 20480],
+        ),
+        grpo(
+            "Qwen3-30B-A3B",
+            "4x8:h100-80g",
+            [512, 16, 32],
+            [256, 5000, 8192],
+        ),
+    ] {
+        let forecast = planned(job);
+        assert!(forecast.busy > 0.9, "{}", forecast.place);
+    }
+}
+
+#[test]
 fn ppo_with_two_70b_models_has_a_plan_on_128_a100() {
     let job = grpo("Llama-3.1-70B", "16x8:a100-80g", [512, 1, 128], [128; 3]);
     let forecast = planned(Job {
