@@ -96,9 +96,10 @@ FEATURES = {
     "minibatch": Feature(0.4, [2]),
     "epochs": Feature(0.15, [2]),
     # The plan. `micro` is that of training and of scoring the second data set; plans.py has the other settings.
-    "ranks": Feature(0.7, [2] * 12 + [3, 4]),
+    "ranks": Feature(0.7, [2] * 12 + [3, 3, 4, 4]),
     "placement": Feature(1, ["per-call", "per-call", "shared", "layout"]),
     "data_parallel": Feature(0.2),
+    "rewards_on_samplers": Feature(0.6),
     "zero": Feature(0.85, [1, 2, 2, 3, 3]),
     "micro": Feature(0.35, [1, 2]),
     # The runs.
@@ -207,13 +208,10 @@ def consistent(drawn: Features) -> Features:
         drop("from_adapter")
     if get("ranks", 1) == 1:
         drop("data_parallel", "zero")
-    if get("ranks", 1) > 2:
-        # The number of replicas must divide the rows of an update.
-        drop("minibatch")
-        if get("selection") == "limit":
-            drop("train_over_selection")
     if get("interruption") == "failure":
         features["python_reward"] = True
+    if get("ranks", 1) == 1 or not (get("python_reward") or get("row_values")):
+        drop("rewards_on_samplers")
     if not get("interruption"):
         drop("interrupt_late", "continue_flag", "resume_on_one_rank")
     return features

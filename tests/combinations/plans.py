@@ -40,7 +40,6 @@ Plan = dict[str, Mesh]
 def draw_plan(seed: int, features: Features) -> Plan:
     """With the placement "shared", calls have one mesh and share weights, but differ in `cp`, `micro` and `decode`."""
     program, ranks, placement = Program(features), features.get("ranks", 1), features["placement"]
-    update_rows = features.get("minibatch", program.batch_size)
     common = common_limits([FAMILIES[call.family] for call in program.calls.values() if call.family])
 
     def draw_degrees(name: str, limits: Family, kind: CallKind) -> dict[str, int]:
@@ -48,8 +47,7 @@ def draw_plan(seed: int, features: Features) -> Plan:
             return {"dp": ranks}
         rng = random.Random(f"{seed} degrees of {name}")
         size = rng.choice([ranks, ranks, rng.randint(1, ranks)]) if placement == "per-call" else ranks
-        legal = [d for d in factorizations(size, limits) if kind is not CallKind.TRAIN or update_rows % d["dp"] == 0]
-        return {name: degree for name, degree in rng.choice(legal or [{}]).items() if degree > 1}
+        return {name: degree for name, degree in rng.choice(factorizations(size, limits)).items() if degree > 1}
 
     def draw_settings(name: str, limits: Family, kind: CallKind, degrees: dict[str, int]) -> dict[str, Any]:
         settings: dict[str, Any] = dict(degrees)
@@ -78,7 +76,9 @@ def draw_plan(seed: int, features: Features) -> Plan:
     for name, call in program.calls.items():
         rng = random.Random(f"{seed} ranks of {name}")
         if call.family is None:
-            plan[name] = Mesh(rng.randrange(ranks), {})
+            # A reward that the plan leaves out runs on the ranks that sampled.
+            if not features.get("rewards_on_samplers"):
+                plan[name] = Mesh(rng.randrange(ranks), {})
         elif placement == "shared":
             plan[name] = Mesh(0, draw_settings(name, FAMILIES[call.family], call.kind, shared))
         elif name == "train policy" or rng.random() >= UNPLACED:

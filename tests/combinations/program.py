@@ -36,14 +36,13 @@ class Program:
     def __init__(self, features: Features) -> None:
         self.get = features.get
         self.family: str = features["family"]
-        self.batch_size = 3 if self.get("ranks") == 3 else 4
         self.question = "sums.question" if self.get("second_data_set") else "question"
         self.loss_rows = "D" if self.get("selection") and not self.get("train_over_selection") else "B"
         self.kl_weight = "beta" if self.get("state") else "0.1"
 
         self.calls: dict[str, Call] = {}
         self.items: list[str] = []
-        self.batches = [f"sums[B: {self.batch_size}]"]
+        self.batches = ["sums[B: 4]"]
         self.before_training: list[str] = []
         self.advantage_terms = ["r - mean(r, G) + 0.1"]
         self.training = ["lp = logp(policy, roll)"]
@@ -128,14 +127,15 @@ class Program:
             self.items.append(f'env game(answer: text) = python("user_code.py:{environment}", {limits})')
             rewards.append("roll.reward")
             self.metrics.append("turns: mean(roll.turns)")
+        workers = 4 if self.get("rewards_on_samplers") else 1
         if self.get("python_reward"):
-            script = 'python("user_code.py:grade", timeout: 100, workers: 1)'
+            script = f'python("user_code.py:grade", timeout: 100, workers: {workers})'
             self.items.append(f"reward grade(t: text, a: text) -> float = {script}")
             self.before_training.append("graded = grade(roll.text, answer)")
             self.calls["graded"] = Call(CallKind.REWARD, None)
             rewards.append("graded")
         if self.get("row_values"):
-            script = 'python("user_code:compute_score", args: { weight: 0.1 }, timeout: 100, workers: 1)'
+            script = f'python("user_code:compute_score", args: {{ weight: 0.1 }}, timeout: 100, workers: {workers})'
             self.items.append(f"reward of_row(response: text, ground_truth: json) -> float = {script}")
             self.before_training.append("by_row = of_row(roll.text, truth)")
             self.calls["by_row"] = Call(CallKind.REWARD, None)
@@ -146,7 +146,7 @@ class Program:
         conditions = {
             "variance": "std(r, G) > 0",
             "limit": "std(r, G) > 0, limit: 2",
-            "rounds": f"max(r, G) > min(r, G) and max(len(roll, T), G) % 2 == 1, limit: {self.batch_size}, rounds: 3",
+            "rounds": "max(r, G) > min(r, G) and max(len(roll, T), G) % 2 == 1, limit: 4, rounds: 3",
             "all-but-one": "number(answer) < max(number(answer), B)",
             "one": "number(answer) == max(number(answer), B)",
             "sometimes-empty": "iteration != 2",
