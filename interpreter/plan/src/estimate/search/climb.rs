@@ -23,9 +23,11 @@ pub fn climb(prices: &Prices, initial: &[Vec<Mesh>], budget: &SearchBudget) -> P
     let pieces = |mesh: &&Mesh| mesh.layout.tp * mesh.layout.pp;
     let most = |of: &Vec<Mesh>| of.iter().rev().max_by_key(pieces).copied();
     let sharded = prices.options.iter().map(|of| most(of).unwrap_or_default());
-    starts.push(prices.of(&sharded.collect::<Vec<Mesh>>()));
+    let sharded: Vec<Mesh> = sharded.collect();
+    starts.push(prices.of(&sharded));
     starts.sort_by(|a, b| a.seconds.total_cmp(&b.seconds));
     starts.truncate(STARTS);
+    starts.insert(0, prices.of(&around_longest(prices, sharded)));
     let mut reached: Vec<Price> = starts
         .into_iter()
         .map(|start| improved(prices, start, &mut left))
@@ -84,6 +86,29 @@ pub fn simplified(prices: &Prices, mut best: Price) -> Price {
         }
     }
     best
+}
+
+/// The plan with the longest call on its fastest mesh, whose weights the other readers of its model share. If that mesh needs most
+/// of the memory, no change of a single call leads there.
+fn around_longest(prices: &Prices, mut meshes: Vec<Mesh>) -> Vec<Mesh> {
+    let calls = prices.calls.all();
+    let by_time = |a: &usize, b: &usize| {
+        prices
+            .least_seconds(*a)
+            .total_cmp(&prices.least_seconds(*b))
+    };
+    let longest = (0..calls.len()).max_by(by_time);
+    if let Some((longest, fastest)) = longest.and_then(|i| Some((i, prices.options[i].first()?))) {
+        for (i, call) in calls.iter().enumerate() {
+            if i == longest || call.model == calls[longest].model && !call.trains() {
+                let sharing = prices.options[i]
+                    .iter()
+                    .find(|mesh| mesh.shards_like(fastest));
+                meshes[i] = *sharing.unwrap_or(&meshes[i]);
+            }
+        }
+    }
+    meshes
 }
 
 /// Coordinate descent: gives each call in turn its best mesh, until none changes.

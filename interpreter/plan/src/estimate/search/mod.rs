@@ -60,11 +60,6 @@ pub fn search(
     let known: Vec<Vec<Mesh>> = known.iter().map(|p| calls.meshes(p)).collect();
     let mut initial: Vec<Vec<Mesh>> = known.clone();
     initial.extend(symmetric.iter().map(|(_, meshes)| meshes.clone()));
-    let fastest = prices
-        .options
-        .iter()
-        .map(|of| of.first().copied().unwrap_or_default());
-    initial.push(fastest.collect());
     let mut best = climb::climb(&prices, &initial, budget);
     let mut bound = prices.least();
     if calls.costs.cluster.ranks() <= exact::FEW {
