@@ -135,6 +135,17 @@ JOBS = {
         card="4090",
         mean_length=300,
     ),
+    "long-sequences": made_up(
+        PROGRAMS / "grpo.rlhf",
+        {"base": "Qwen3-8B"},
+        "4 layers of Qwen3-8B, GRPO, 2 responses of 32,000 tokens in one pass, cp 2, the optimizer on the host",
+        params={"batch": "1", "group": "2", "limit": "32000"},
+        flags=("--layout", "d2c2z1oo"),
+        layers=4,
+        gpus=2,
+        iterations=1,
+        mean_length=100_000_000,
+    ),
     "shared-prompts": made_up(
         PROGRAMS / "grpo.rlhf",
         {"base": "Qwen3-1.7B"},
