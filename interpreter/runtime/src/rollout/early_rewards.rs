@@ -4,6 +4,7 @@ use std::cell::RefCell;
 use std::collections::HashMap;
 
 use rlhf_lang::graph::{AxisSize, ExprRef, Member, NodeId, NodeKind, Op};
+use rlhf_plan::needs::scored_rollout;
 use rlhf_plan::program::Instruction;
 use rlhf_text::row::Scalar;
 use rlhf_workers::reward::{CallStream, RunContext, argument};
@@ -83,7 +84,7 @@ impl Rewards<'_> {
             };
             let (axes, shapes) = (&graph.value(*value).ty.axes, &frame.env.shapes);
             if *axes != graph.value(*text).ty.axes
-                || !args.iter().any(is_text)
+                || scored_rollout(graph, args) != Some(call.rollout)
                 || !args.iter().all(|arg| is_text(arg) || is_known(arg))
             {
                 continue;

@@ -229,9 +229,12 @@ impl Pool {
     ) -> Result<Answers> {
         let mut early = stream.map_or(Ok(vec![]), CallStream::finish)?;
         early.sort_by_key(|answer| answer.at);
-        for answer in &mut early {
-            answer.at = indices.partition_point(|index| *index < answer.at);
-        }
+        early.retain_mut(|answer| {
+            indices
+                .binary_search(&answer.at)
+                .map(|own| answer.at = own)
+                .is_ok()
+        });
         let mut answers = self.answers(calls, context, early)?;
         for answer in &mut answers {
             answer.at = indices.get(answer.at).copied().unwrap_or(0);
