@@ -41,6 +41,8 @@ impl Pool {
         let (mut answers, mut most_answered) = (vec![], 0);
         let (mut tries, mut outages) = (0, 0);
         self.outage.end();
+        // An early failure may have been an outage that is over by now, which no probe could show.
+        early.retain(|answer| is_settled(answer) || self.ends_run(answer));
         loop {
             let mut began = Instant::now();
             if most_answered == 0 {
