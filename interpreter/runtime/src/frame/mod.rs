@@ -11,6 +11,7 @@ use std::collections::{BTreeMap, HashMap};
 use indexmap::IndexMap;
 use rlhf_data::Table;
 use rlhf_lang::graph::{AxisId, ExprRef, Graph, Metric, NodeId, RolloutId, StateId, ValueId};
+use rlhf_plan::dealing::Slot;
 use rlhf_plan::job::Report;
 use rlhf_workers::reward::CallStream;
 
@@ -34,6 +35,8 @@ pub struct Frame {
     pub iteration: usize,
     /// The round of a step with `rounds:`, from 0.
     pub round: usize,
+    /// In the frame that joins the rounds: the slots that the responses of each rollout had in theirs.
+    pub joined_slots: HashMap<RolloutId, Vec<Slot>>,
     /// Rows of the data sets.
     pub rows: BatchRows,
     /// The program's values so far.

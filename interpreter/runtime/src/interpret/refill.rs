@@ -28,6 +28,13 @@ impl Rank<'_> {
         let all = rounds.iter().flat_map(|round| &round.rows[&refill.rows]);
         rows.insert(refill.rows, all.copied().collect());
         *frame = self.schedule.frame(frame.iteration, rows)?;
+        for (id, rollout) in rounds.iter().flat_map(|round| &round.rollouts) {
+            frame
+                .joined_slots
+                .entry(*id)
+                .or_default()
+                .extend(rollout.infos.iter().map(|info| info.slot));
+        }
         for &instruction in list {
             match instruction {
                 Instruction::Call(id) if self.setup.job.placement.mesh(id).is_none() => {

@@ -26,7 +26,13 @@ pub fn answer(setup: &Setup, node: &Node, frame: &mut Frame) -> Result<()> {
     let (max, asked) = (call.max_tokens, call.prompts(frame)?);
     let shapes = &frame.env.shapes;
     let (place, ranks) = shapes.place();
-    let slots = Vec::from_iter((0..asked.len()).map(|r| Slot::new((r, asked.len()), (0, 1))));
+    // The outputs of earlier rounds lie with the holders that their responses had then.
+    let joined = frame
+        .joined_slots
+        .get(&call.rollout)
+        .filter(|slots| slots.len() == asked.len());
+    let in_order = || Vec::from_iter((0..asked.len()).map(|r| Slot::new((r, asked.len()), (0, 1))));
+    let slots = joined.cloned().unwrap_or_else(in_order);
     let own = Vec::from_iter((0..asked.len()).filter(|r| slots[*r].holder(ranks) == place));
     let mut answers = tokenize(call, (&asked, &own), *text, frame)?;
     let mut remarks = Vec::from_iter(answers.iter_mut().flat_map(|a| a.warnings.drain(..)));
