@@ -106,6 +106,14 @@ impl RankProgram {
             .or(placement.mesh(node).map(Mesh::ranks))
     }
 
+    /// The first rank of the section that computes the metrics of the step or of an evaluation.
+    pub fn reporter_of(&self, scope: Scope) -> usize {
+        match scope {
+            Scope::Step => self.reporter,
+            Scope::Eval(_) => 0,
+        }
+    }
+
     /// The section of a rank.
     pub fn section(&self, rank: usize) -> &Range<usize> {
         &self.sections[self.sections.partition_point(|section| section.end <= rank)]

@@ -364,10 +364,7 @@ impl<'a> DryRun<'a> {
             }
         }
         let reported = self.needs.reported(state.scope);
-        let rank = match state.scope {
-            Scope::Step => self.programs[0].reporter,
-            Scope::Eval(_) => 0,
-        };
+        let rank = self.programs[0].reporter_of(state.scope);
         if let Some(id) = reported.iter().find(|id| lacks(rank, id)) {
             let message = format!(
                 "rank {rank} reports `{}` and does not get it",

@@ -35,12 +35,13 @@ pub fn answer(setup: &Setup, node: &Node, frame: &mut Frame) -> Result<()> {
     let slots = joined.cloned().unwrap_or_else(in_order);
     let own = Vec::from_iter((0..asked.len()).filter(|r| slots[*r].holder(ranks) == place));
     let mut answers = tokenize(call, (&asked, &own), *text, frame)?;
+    let reporter = setup.program.reporter_of(node.scope);
     let mut remarks = Vec::from_iter(answers.iter_mut().flat_map(|a| a.warnings.drain(..)));
     if let Some(section) = shapes.ranks() {
         remarks = gather_json(section, remarks, 0)?;
     }
     for remark in remarks {
-        setup.warn_once(Fault::from(Box::new(remark)).at(node.span));
+        setup.warn_once_by(reporter, Fault::from(Box::new(remark)).at(node.span));
     }
     let lengths = own
         .iter()
@@ -74,7 +75,7 @@ pub fn answer(setup: &Setup, node: &Node, frame: &mut Frame) -> Result<()> {
             "{truncated} of {} texts are longer than {max} tokens and were truncated",
             infos.len()
         );
-        setup.warn_once(Fault::code("D303", message).at(node.span).help(format!(
+        setup.warn_once_by(reporter, Fault::code("D303", message).at(node.span).help(format!(
             "the longest has {longest} with its end token; a truncated text teaches the model not to stop"
         )));
     }

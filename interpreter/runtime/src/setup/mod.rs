@@ -163,12 +163,17 @@ impl<'a> Setup<'a> {
 
     /// Shows a warning that every rank finds, once per code, or without a code once per message.
     pub fn warn_once(&self, fault: Fault) {
+        self.warn_once_by(0, fault);
+    }
+
+    /// [`Setup::warn_once`] for a warning that `rank` finds, and rank 0 may not.
+    pub fn warn_once_by(&self, rank: usize, fault: Fault) {
         let key = match fault.diagnostic.code.as_str() {
             "" => &fault.diagnostic.message,
             code => code,
         };
-        if self.warned.borrow_mut().insert(key.into()) {
-            self.warn(fault);
+        if self.warned.borrow_mut().insert(key.into()) && self.rank == rank {
+            events::emit(fault.warning());
         }
     }
 
