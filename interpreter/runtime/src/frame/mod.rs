@@ -18,11 +18,11 @@ use rlhf_workers::reward::CallStream;
 use crate::data;
 use crate::expr::{self, Env};
 use crate::fault::{Fault, Result};
-use crate::value::{Data, Value, align};
+use crate::value::{Value, align};
 pub use episode::{Episode, EpisodeEnd};
 pub use response_index::{ResponseIndex, per_token};
 pub use reward_info::{EarlyRewards, LOGGED_SAMPLES, RewardInfo, ScoredResponses};
-pub use rollout::{LazyText, Response, ResponseInfo, Rollout};
+pub use rollout::{LazyText, Response, ResponseInfo, Rollout, prompt_json};
 pub use wire::Contents;
 
 /// Indices of data rows by their axis, in the order in which the program names the data sets.
@@ -138,24 +138,6 @@ impl Frame {
             .collect();
         let value = tch::no_grad(|| expr::eval(graph, e, &self.env))?;
         align(&value, &axes, &self.env.shapes)
-    }
-
-    /// The prompts of a rollout as JSON: texts, or messages.
-    pub fn prompt_texts(
-        &self,
-        graph: &Graph,
-        prompt: ExprRef,
-        rollout: RolloutId,
-    ) -> Result<Vec<serde_json::Value>> {
-        let value = self.per_prompt(graph, prompt, rollout)?;
-        Ok(match &value.data {
-            Data::Chat(chats) => chats.iter().map(|chat| serde_json::json!(chat)).collect(),
-            _ => value
-                .texts()?
-                .iter()
-                .map(|t| serde_json::json!(t.as_deref()))
-                .collect(),
-        })
     }
 }
 

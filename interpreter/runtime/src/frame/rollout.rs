@@ -4,10 +4,11 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::rc::Rc;
 use std::sync::{Arc, OnceLock};
 
-use rlhf_lang::graph::RolloutId;
+use rlhf_lang::graph::{Elem, ExprRef, Graph, RolloutId};
 use rlhf_plan::dealing::Slot;
 use rlhf_plan::micro_batch::Lengths;
 use rlhf_text::{Conversation, Tokenizer};
+use serde_json::{Value as Json, json};
 use tch::Tensor;
 
 use super::episode::{Episode, EpisodeEnd};
@@ -66,6 +67,14 @@ pub struct Response {
 
 /// A text that is decoded at most once, by whichever thread reads it first.
 pub type LazyText = Arc<OnceLock<Arc<str>>>;
+
+/// A prompt as JSON, in the type of the expression that it came from: messages, or a text.
+pub fn prompt_json(graph: &Graph, prompt: ExprRef, chat: &Conversation) -> Json {
+    match (graph.expr(prompt).ty.elem, &chat.messages[..]) {
+        (Elem::Text, [only]) => json!(only.text()),
+        _ => json!(chat),
+    }
+}
 
 impl Response {
     /// A sampled response with its tokens and their log-probabilities. An episode has its own prompt.

@@ -12,12 +12,12 @@ use serde_json::Value as Json;
 
 use super::holders::Assignment;
 use super::members::TextRule;
-use super::prompts::RolloutCall;
+use super::prompts::{Prompt, RolloutCall};
 use super::reward_calls;
 use super::rewards::Rewards;
 use crate::expr::{self, subexpressions};
 use crate::fault::Result;
-use crate::frame::{Frame, LazyText};
+use crate::frame::{Frame, LazyText, prompt_json};
 use crate::value::Value;
 
 /// The calls of one reward that this rank makes for responses of its own replica.
@@ -37,7 +37,7 @@ impl Rewards<'_> {
     /// Collective over the section.
     pub(super) fn early_calls(
         &self,
-        call: RolloutCall,
+        (call, asked): (RolloutCall, &[Prompt]),
         assignment: &Assignment,
         frame: &Frame,
     ) -> Result<Vec<EarlyCalls>> {
@@ -95,10 +95,6 @@ impl Rewards<'_> {
             };
             let values = args.iter().map(evaluated).collect::<Result<Vec<_>>>()?;
             let (pool, callers) = self.callers(id, *reward);
-            let prompts = pool
-                .asks_prompts
-                .then(|| frame.prompt_texts(graph, call.prompt, call.rollout));
-            let prompts = prompts.transpose()?.unwrap_or_default();
             if !callers.has(setup.rank) || !pool.pool()?.calls_singly() {
                 continue;
             }
@@ -109,9 +105,11 @@ impl Rewards<'_> {
             let arguments = reward_calls::arguments(declared, &values, (axes, shapes), &own)?;
             let mut context = self.context(id, pool.pool()?, &own, frame)?;
             let group = frame.group_size(graph, call.rollout)?;
+            let prompt = |r: &usize| prompt_json(graph, call.prompt, &asked[r / group].chat());
             context.prompts = own
                 .iter()
-                .filter_map(|r| prompts.get(r / group).cloned())
+                .filter(|_| pool.asks_prompts)
+                .map(prompt)
                 .collect();
             let contexts = (0..own.len()).map(|at| context.select(&[at]));
             let texts = declared

@@ -163,7 +163,7 @@ impl<'a> Generator<'a> {
             );
         }
         let early = match (with, engine) {
-            (None, None) => rewards.early_calls(call, &assignment, frame)?,
+            (None, None) => rewards.early_calls((call, &asked), &assignment, frame)?,
             _ => vec![],
         };
         let responses = Vec::from_iter(

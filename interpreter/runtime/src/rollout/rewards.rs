@@ -19,7 +19,7 @@ use tch::Tensor;
 use super::reward_calls;
 use super::reward_pools::{Callers, RewardPool};
 use crate::fault::{Fault, Result};
-use crate::frame::{Frame, RewardInfo, Rollout, ScoredResponses};
+use crate::frame::{Frame, RewardInfo, Rollout, ScoredResponses, prompt_json};
 use crate::ranks::broadcast_json_from;
 use crate::setup::{Setup, step_load};
 use crate::value::{Move, Routes, Shapes, Value, align, gather_json, numel};
@@ -271,21 +271,16 @@ impl<'a> Rewards<'a> {
         else {
             return Ok(());
         };
-        let prompts = prompt(graph, sampled.id).filter(|_| pool.asks_prompts);
-        let prompts = prompts
-            .map(|prompt| frame.prompt_texts(graph, prompt, sampled.id))
-            .transpose()?;
-        let group = frame.group_size(graph, sampled.id)?.max(1);
+        let asked = prompt(graph, sampled.id);
         let of_call = |call: usize| {
             let r = responses[call];
             let tokens = sampled.held[r]
                 .as_ref()
                 .filter(|_| pool.asks_tokens)
                 .map(|own| own.tokens.clone());
-            let prompt = pool.asks_prompts.then(|| {
-                prompts
-                    .as_ref()
-                    .map_or_else(|| json!(sampled.chat(r)), |all| all[r / group].clone())
+            let prompt = pool.asks_prompts.then(|| match asked {
+                Some(asked) => prompt_json(graph, asked, &sampled.chats[r]),
+                None => json!(sampled.chat(r)),
             });
             (tokens, Vec::from_iter(prompt))
         };

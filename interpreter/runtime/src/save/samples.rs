@@ -5,7 +5,7 @@ use rlhf_plan::needs;
 
 use super::logs::{EpisodeRecord, Sample, json_line};
 use crate::fault::Result;
-use crate::frame::{Frame, LOGGED_SAMPLES};
+use crate::frame::{Frame, LOGGED_SAMPLES, prompt_json};
 use crate::setup::Setup;
 use crate::value::{Value, gather_json};
 
@@ -24,7 +24,6 @@ pub fn sample_lines(setup: &Setup, frame: &Frame) -> Result<Vec<String>> {
         let Some(sampled) = frame.rollouts.get(rollout) else {
             continue;
         };
-        let prompts = frame.prompt_texts(graph, *prompt, *rollout)?;
         let rows = frame.prompt_rows(graph, *rollout)?;
         let batch = frame.env.shapes.length(graph.rollout(*rollout).rows)?;
         let per_row = sampled.infos.len() / batch.max(1);
@@ -40,7 +39,7 @@ pub fn sample_lines(setup: &Setup, frame: &Frame) -> Result<Vec<String>> {
                 row: rows[r / group],
                 sample: r % per_row.max(1),
                 prompt: episode.map_or_else(
-                    || prompts[r / group].clone(),
+                    || prompt_json(graph, *prompt, &sampled.chats[r]),
                     |_| serde_json::json!(sampled.chat(r)),
                 ),
                 response: &own.text(setup.tokenizer_of(*rollout)),
