@@ -33,9 +33,10 @@ enum Item {
 }
 
 impl Data {
-    /// `items` with a holder for each, if `shapes` has several ranks.
+    /// `items` with a holder for each, if `shapes` has a group. Also in a group of one, so that all sections of a mesh agree
+    /// on what is sharded.
     pub fn sharded(items: Data, holders: Vec<usize>, shapes: &Shapes) -> Data {
-        match shapes.ranks() {
+        match shapes.group() {
             Some(_) => Data::Sharded(Box::new(ShardedItems { items, holders })),
             None => items,
         }
@@ -106,18 +107,24 @@ impl Value {
         let (Some(sharded), Some(group)) = (self.sharded_items(), shapes.group()) else {
             return Ok(self);
         };
-        let data = sharded.moved(group, |_| 0..group.members().len())?;
+        let data = match group.members().len() {
+            1 => sharded.items.clone(),
+            all => sharded.moved(group, |_| 0..all)?,
+        };
         Ok(Value { data, ..self })
     }
 
     /// The result of an element-wise operation of which each element is right only on its holder. Numbers are all-gathered, and
     /// other elements stay sharded.
     pub fn of_holders(self, holders: Vec<usize>, shapes: &Shapes) -> Result<Value> {
-        let (Data::Num(all) | Data::Bool(all), Some(group)) = (&self.data, shapes.ranks()) else {
+        let (Data::Num(all) | Data::Bool(all)) = &self.data else {
             return Ok(Value::new(
                 self.axes,
                 Data::sharded(self.data, holders, shapes),
             ));
+        };
+        let Some(group) = shapes.ranks() else {
+            return Ok(self);
         };
         let own = (0i64..)
             .zip(&holders)
