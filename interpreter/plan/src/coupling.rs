@@ -6,7 +6,7 @@
 use std::collections::{BTreeSet, HashMap};
 
 use rlhf_lang::graph::{
-    AxisId, AxisSize, Binary, Expr, ExprRef, Graph, Op, Reduce, RolloutId, Train, Unary,
+    AxisId, AxisSize, Binary, Expr, ExprRef, Forward, Graph, Op, Reduce, RolloutId, Train, Unary,
 };
 
 /// The extent of a coupling, narrowest first.
@@ -70,6 +70,40 @@ impl Terms {
             open.extend(expr.args.iter().map(|arg| (*arg, is_local)));
         }
         found
+    }
+
+    /// Whether a term has the tokens of responses that its pass does not compute, and that may so be on another replica.
+    pub fn read_other_tokens(&self, graph: &Graph, train: &Train) -> bool {
+        let by_row = Coupling::of(graph, train) == Coupling::Row;
+        let tokens = |forward: &Forward| graph.rollout(forward.rollout).tokens;
+        let is_tokens = |axis: &AxisId| {
+            graph
+                .rollouts
+                .iter()
+                .any(|r| graph.origin(r.tokens) == graph.origin(*axis))
+        };
+        self.terms.iter().any(|(term, pass)| {
+            let is_own = |axis: &AxisId| {
+                let mut sources = std::iter::successors(Some(*axis), |axis| graph.axis(*axis).of);
+                match by_row {
+                    true => {
+                        sources.any(|source| train.forwards.iter().any(|f| tokens(f) == source))
+                    }
+                    false => sources.any(|source| source == tokens(&train.forwards[*pass])),
+                }
+            };
+            let (mut open, mut seen) = (vec![*term], BTreeSet::new());
+            while let Some(e) = open.pop() {
+                let operands = graph
+                    .expr(e)
+                    .args
+                    .iter()
+                    .filter(|_| !self.constants.contains(&e));
+                open.extend(operands.filter(|arg| seen.insert(**arg)));
+            }
+            let mut axes = seen.iter().flat_map(|e| &graph.expr(*e).ty.axes);
+            axes.any(|axis| is_tokens(axis) && !is_own(axis))
+        })
     }
 }
 

@@ -77,6 +77,40 @@ fn operations_across_responses_give_the_numbers_of_one_rank() {
     }
 }
 
+/// Values of different rollouts that meet: in the terms of a loss, in a reward, and where rounds are joined.
+const MEETING: &str = r#"
+data sums = jsonl("sums.jsonl") { question: text, answer: text }
+model policy = causal("./model", optim: adamw(1e-3, eps: 1e-3))
+model anchor = frozen(policy)
+reward single(a: text, t: text) -> float = python("score.py:single", timeout: 60)
+step over sums[B: 4], iterations: 2 {
+  gold  = answer(question, answer + question)[W: ..12]
+  ref   = logp(anchor, gold)
+  other = generate(policy, question, temperature: 1)[U: ..4]
+  roll  = generate(policy, question, temperature: 1)[G: 2, T: ..60]
+  r     = single(other.text, roll.text)
+  rows D = B where mean(ref, W) < 0 and mean(r, G) > 2, limit: 4, rounds: 2
+  train policy {
+    lp = logp(policy, other)
+    minimize mean(mean(lp, U) * roll.logp * (r + chars(roll.text) + mean(ref, W))) / 99
+  }
+  log reward: mean(r), last: mean(last(ref, W) * chars(answer))
+}
+"#;
+
+#[test]
+fn values_of_different_rollouts_meet_as_on_one_rank() {
+    let alone = Alone::with_files("meeting", MEETING, &[("score.py", REWARDS)]);
+    let plans: [Plan; 2] = [("d2", &[]), ("d3", &[("roll", 1, "d2")])];
+    for plan in &plans {
+        alone.holds_with(
+            &placement(&alone.graph, plan),
+            &format!("{plan:?}"),
+            SMALL_SIZES,
+        );
+    }
+}
+
 /// Lengths are geometric, with a mean of about 50.
 const UNEVEN: &str = r#"
 data sums = jsonl("sums.jsonl") { question: text, answer: text }

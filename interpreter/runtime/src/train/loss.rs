@@ -8,7 +8,7 @@ use std::rc::Rc;
 
 use rlhf_kernels::cuda::nvtx;
 use rlhf_lang::graph::{ForwardOutput, Graph, Train};
-use rlhf_plan::coupling::Coupling;
+use rlhf_plan::coupling::{Coupling, Terms};
 use rlhf_plan::micro_batch::Lengths;
 use tch::{Kind, Tensor};
 
@@ -112,6 +112,11 @@ impl Loss<'_> {
         match (Coupling::of(self.graph, self.train), passes) {
             // All ranks evaluate such a loss together.
             _ if self.reads_vocabulary() => false,
+            _ if self.env.shapes.ranks().is_some()
+                && Terms::of(self.graph, self.train).read_other_tokens(self.graph, self.train) =>
+            {
+                false
+            }
             (Coupling::Response, _) => true,
             (Coupling::Row, [only]) => {
                 only.split.has_whole_groups && (0..self.needed.len()).all(has_prompt_per_row)
