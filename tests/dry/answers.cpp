@@ -30,20 +30,8 @@ thread_local std::optional<Histogram> histogram;
 // Elements of the input of the `nonzero` that is running.
 thread_local std::optional<int64_t> nonzero_elements;
 
-// Large destinations, such as offloaded weights and the snapshot of a save, become untouched zero pages and so take no memory of the host.
-void zero(char *host, size_t bytes) {
-    constexpr size_t LARGE = 256 << 10;
-    const size_t page = getpagesize();
-    const size_t head = -uintptr_t(host) % page;
-    if (bytes < LARGE || madvise(host + head, (bytes - head) / page * page, MADV_DONTNEED) != 0) {
-        std::memset(host, 0, bytes);
-        return;
-    }
-    const size_t tail = (bytes - head) % page;
-    std::memset(host, 0, head);
-    std::memset(host + bytes - tail, 0, tail);
-    log::sample_host_memory();
-}
+// Bytes from which a destination on the host stays untouched.
+constexpr size_t LARGE = 256 << 10;
 
 // Equal shares, and the remainder at random, so that a few tokens reach fewer experts than there are.
 void spread(std::span<int64_t> bins, int64_t total) {
@@ -56,6 +44,26 @@ template <class Function> Function *original(const char *mangled_name) {
 }
 
 }  // namespace
+
+void zero(char *host, size_t bytes) {
+    const size_t page = getpagesize();
+    const size_t head = -uintptr_t(host) % page;
+    if (bytes < LARGE || madvise(host + head, (bytes - head) / page * page, MADV_DONTNEED) != 0) {
+        std::memset(host, 0, bytes);
+        return;
+    }
+    const size_t tail = (bytes - head) % page;
+    std::memset(host, 0, head);
+    std::memset(host + bytes - tail, 0, tail);
+    log::sample_host_memory();
+}
+
+bool is_untouched(const char *host, size_t bytes) {
+    const size_t page = getpagesize();
+    unsigned char middle;
+    void *start = reinterpret_cast<void *>(uintptr_t(host + bytes / 2) / page * page);
+    return bytes >= LARGE && mincore(start, page, &middle) == 0 && !(middle & 1);
+}
 
 void fill(void *host, const void *device, size_t bytes) {
     const std::span integers(static_cast<int64_t *>(host), bytes / sizeof(int64_t));

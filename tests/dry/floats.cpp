@@ -6,8 +6,10 @@
 #include <torch/library.h>
 
 #include <algorithm>
+#include <cstring>
 #include <mutex>
 
+#include "answers.h"
 #include "log.h"
 #include "routing.h"
 
@@ -43,6 +45,18 @@ at::Tensor &copy(at::Tensor &to, const at::Tensor &from, bool non_blocking) {
     return to;
 }
 
+// A save's snapshot of offloaded tensors stays as untouched as they are.
+at::Tensor &copy_on_host(at::Tensor &to, const at::Tensor &from, bool non_blocking) {
+    const bool is_plain = to.is_floating_point() && to.scalar_type() == from.scalar_type() && to.sizes() == from.sizes() &&
+                          to.is_contiguous() && from.is_contiguous();
+    if (!is_plain || !answers::is_untouched(static_cast<const char *>(from.const_data_ptr()), from.nbytes())) {
+        return at::native::copy_(to, from, non_blocking);
+    }
+    answers::zero(static_cast<char *>(to.mutable_data_ptr()), to.nbytes());
+    std::memcpy(to.mutable_data_ptr(), from.const_data_ptr(), FILLED_ELEMENTS * from.element_size());
+    return to;
+}
+
 }  // namespace
 
 void install() {
@@ -51,6 +65,8 @@ void install() {
         // Destroying the library would undo the registration.
         auto *library = new torch::Library(torch::Library::IMPL, "aten", c10::DispatchKey::CUDA, __FILE__, __LINE__);
         library->impl("copy_", TORCH_FN(copy));
+        library = new torch::Library(torch::Library::IMPL, "aten", c10::DispatchKey::CPU, __FILE__, __LINE__);
+        library->impl("copy_", TORCH_FN(copy_on_host));
     });
 }
 
