@@ -199,7 +199,7 @@ fn twelve_plans_have_the_counts_of_the_planner() {
         (
             "model",
             &[
-                "d3", "d2t2z1sp", "d3z2", "d2t2z3rc", "d2p2z3", "d4z1", "d2m1z2",
+                "d3", "d2t2z1sp", "d3z2", "d2t2z3rc", "d2p2z3", "d4c2z1", "d2m1z2",
             ],
         ),
         ("tied", &["d2p2z1", "t2p2"]),
