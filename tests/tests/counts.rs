@@ -211,3 +211,21 @@ fn twelve_plans_have_the_counts_of_the_planner() {
         }
     }
 }
+
+#[test]
+fn a_frozen_model_has_its_own_context_parallelism() {
+    for (of_anchor, of_policy) in [(2, 1), (1, 2)] {
+        let scene = scene(&format!(
+            "{UNEVEN}
+place both on cluster(gpus: 2) {{
+  roll on gpus(0, 2) {{ dp: 2 }}
+  ref on gpus(0, 2) {{ dp: 2, cp: {of_anchor} }}
+  train policy on gpus(0, 2) {{ dp: 2, cp: {of_policy} }}
+}}"
+        ));
+        scene.train(&["main.rlhf", "--out", "run", "--no-save"]);
+        let calls = counts(&scene, "run", 0).calls;
+        let gathers_keys = ["ref", "train policy"].map(|call| calls[call].activation_bytes > 0);
+        assert_eq!(gathers_keys, [of_anchor > 1, of_policy > 1]);
+    }
+}

@@ -105,7 +105,8 @@ impl WeightCopies<'_> {
             };
             let mut model = match blank {
                 Some(blank) if self.is_restored(copy.model) => blank,
-                base => self.load(id, &part, base)?,
+                // It may be made from another copy, whose `cp` differs.
+                base => self.load(id, &part, base)?.with_groups(&part.groups),
             };
             if let (Some(routing), Some(weight)) = (&mut model.config.routing, declared.balance) {
                 routing.balance = weight;
@@ -204,7 +205,7 @@ impl WeightCopies<'_> {
                 return self.with_first_adapters(copy.model, base_of(copy.model, dtype)?);
             };
             let mut model = match self.sharded_like(copy.model, &copy.mesh) {
-                Some(other) => other.anchor(dtype).with_groups(&part.groups),
+                Some(other) => other.anchor(dtype),
                 None => base_of(copy.model, dtype)?,
             };
             let init = WeightInit {
