@@ -33,7 +33,7 @@ class Job:
     nodes: int = 1
     """Machines. With several the plan is searched for, and only some ranks run, each alone against fake peers."""
     only_ranks: tuple[int, ...] = (0, -1)
-    """Those ranks; a negative one counts from the end."""
+    """The ranks to run; a negative index counts from the end."""
     iterations: int = 2
     mean_length: int = 256
     """Mean tokens of a response before it is truncated at the program's limit."""

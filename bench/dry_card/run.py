@@ -28,11 +28,11 @@ class Forecast:
 
 @dataclass(frozen=True)
 class OnlyRank:
-    """What a rank that ran alone has counted, and its plan's forecast."""
+    """The counts of a rank under `--only-rank`, and its plan's forecast."""
 
     rank: int
     forecast_seconds: float
-    """Of one iteration on the real cluster."""
+    """Estimated seconds of one iteration on the real cluster."""
     counts: Json
     """Its `ranks/N.counts.json`; empty if it did not get that far."""
 

@@ -102,7 +102,7 @@ double host_time(Log &log) {
 
 bool is_call(const Range &range) { return range.name.starts_with("call "); }
 
-// Pinned buffers and copies from the card take no real memory here, but would beside a GPU.
+// Pinned buffers and copies from the card take no real memory here, but would with a real GPU.
 void add_untouched(Log &log) {
     int64_t size, resident, shared, text, libraries, writable;
     if (!(std::ifstream("/proc/self/statm") >> size >> resident >> shared >> text >> libraries >> writable)) return;

@@ -20,7 +20,7 @@ struct UniqueId {
 struct Communicator {
     std::string name;
     int size, rank;
-    // Whether the sizes of its messages follow from invented routing, so that they cannot be compared.
+    // Whether the sizes of its messages follow from synthetic routing, so that they cannot be compared.
     bool carries_tokens = false;
 };
 

@@ -1,4 +1,4 @@
-// Invented routing: what the host reads of the experts' offsets that expert-parallel ranks have gathered.
+// Synthetic routing: what the host reads of the experts' offsets that expert-parallel ranks have gathered.
 //
 // Every rank seems to have the tokens of this one, spread evenly. So two ranks disagree on the sizes of their all-to-alls.
 #pragma once

@@ -186,7 +186,8 @@ struct Members {
         return (box.posted == box.taken) == message.sends;
     }
 
-    // Moves the next piece of a ready message, and returns whether it is complete. A send is so once its last piece was taken.
+    // Moves the next piece of a ready message, and returns whether it is complete. A send is complete once its last piece was
+    // taken.
     bool advance(Message &message) const {
         Mailbox &box = mailbox(message);
         const size_t piece = std::min(ROOM, message.bytes - message.done);

@@ -15,7 +15,7 @@ pub struct Alone(Arc<LocalStore>);
 #[derive(Debug, Default)]
 pub(crate) struct LocalStore {
     values: Mutex<HashMap<String, String>>,
-    /// Ranks that do not exist, and add to a counter whenever this one does.
+    /// Number of fake peers. Each adds to a counter whenever this rank does.
     fake_peers: usize,
 }
 
@@ -59,7 +59,7 @@ impl World for Alone {
 }
 
 impl LocalStore {
-    /// The store of a rank that stands for so many.
+    /// The store of a rank that stands in for all `ranks`.
     pub(crate) fn standing_for(ranks: usize) -> LocalStore {
         LocalStore {
             values: Mutex::default(),

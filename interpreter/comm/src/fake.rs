@@ -16,7 +16,7 @@ use tch::{Device, Kind, Tensor};
 use crate::alone::{LocalStore, copy};
 use crate::{Combine, Control, Group, Result, Sending, World, check};
 
-/// The number of ids that made-up tokens have; no vocabulary is smaller.
+/// Range of synthetic token ids; no vocabulary is smaller.
 const TOKEN_IDS: u64 = 32;
 
 /// A world in which only one rank exists.
@@ -170,7 +170,7 @@ impl Group for FakeGroup {
     }
 }
 
-/// Fills `to` with the elements of `from`, over and over; with zeros if there are none. It allocates nothing.
+/// Fills `to` by repeating the elements of `from`, or with zeros if there are none. It does not allocate.
 fn repeat(from: &Tensor, to: &Tensor) {
     let (from, mut to) = (from.detach().view(-1), to.detach().view(-1));
     let (len, total) = (from.numel() as i64, to.numel() as i64);
@@ -188,7 +188,7 @@ fn repeat(from: &Tensor, to: &Tensor) {
 fn token_ids(count: usize) -> Tensor {
     let mut state = 1u64;
     let next = |_| {
-        // Knuth's linear congruential generator, of which the high bits are good.
+        // Knuth's linear congruential generator; only its high bits are used.
         state = state
             .wrapping_mul(6364136223846793005)
             .wrapping_add(1442695040888963407);

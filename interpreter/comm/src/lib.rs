@@ -109,7 +109,7 @@ pub trait Group: std::fmt::Debug {
     /// Global ranks of the members.
     fn members(&self) -> &[usize];
 
-    /// Whether the other members [do not exist](fake). Then nothing that arrives describes itself, as a header or JSON would.
+    /// Whether the other members are [fake]. Received data then has no valid header or JSON.
     fn is_fake(&self) -> bool {
         false
     }

@@ -39,7 +39,7 @@ pub struct Call {
     pub bytes: u64,
 }
 
-/// The destination of what is observed.
+/// The sink for observed calls.
 #[derive(Clone, Debug)]
 enum Calls {
     Logged(Arc<Mutex<Vec<Call>>>),
@@ -138,7 +138,7 @@ impl RecordedGroup {
         self.log_elements(kind, tensor.numel(), tensor, peer);
     }
 
-    /// Logs a call that moves so many `elements` of a tensor.
+    /// Logs a call that moves `elements` elements of a tensor.
     fn log_elements(&self, kind: Collective, elements: usize, of: &Tensor, peer: Option<usize>) {
         let members = self.group.members();
         let bytes = (elements * of.kind().elt_size_in_bytes()) as u64;

@@ -42,7 +42,7 @@ pub struct RankCounts {
     pub peak_memory: u64,
     /// Bytes of the tensors in the files that it wrote in saves.
     pub saved_bytes: u64,
-    /// Sums over all iterations: by a call's name, `move MODEL`, [`START`] and [`OTHER`].
+    /// Sums over all iterations, keyed by a call's name, `move MODEL`, [`START`] or [`OTHER`].
     pub calls: IndexMap<String, Counts>,
 }
 

@@ -72,7 +72,7 @@ impl Terms {
         found
     }
 
-    /// Whether a term has the tokens of responses that its pass does not compute, and that may so be on another replica.
+    /// Whether a term reads tokens of responses that its pass does not compute, which may therefore be on another replica.
     pub fn read_other_tokens(&self, graph: &Graph, train: &Train) -> bool {
         let by_row = Coupling::of(graph, train) == Coupling::Row;
         let tokens = |forward: &Forward| graph.rollout(forward.rollout).tokens;

@@ -10,14 +10,15 @@ use std::ops::Range;
 use crate::layout::part;
 use crate::micro_batch::Lengths;
 
-/// Percentages of the mean load up to which replicas take whole groups before single responses fill them up, in the order tried.
+/// Thresholds, in percent of the mean load, up to which a replica takes whole groups; single responses fill the rest. They are
+/// tried in this order.
 const WHOLE_PERCENT: [usize; 3] = [90, 60, 0];
 
-/// The per cent by which splitting more groups must lower the fullest replica's tokens.
+/// Minimum reduction of the largest load, in percent, that justifies splitting more groups.
 const GAIN_PERCENT: usize = 2;
 
-/// Response tokens, at their limit, that a part of a group has for each token of its prompt, at least. Prefilling a token costs a
-/// fraction of decoding one, so the repeated prefills stay cheap even for responses far below the limit.
+/// Minimum ratio of response tokens (at their limit) to prompt tokens in a part of a group. Prefilling a token costs a fraction of
+/// decoding one, so the repeated prefills stay cheap even for responses far below the limit.
 const DECODED_PER_PREFILLED: usize = 4;
 
 /// The smallest part of a batch that goes to a replica.
@@ -29,7 +30,7 @@ pub enum Unit {
     Group,
 }
 
-/// The share of each response, such that the fullest of the `shares` has few tokens, prompts included.
+/// Assigns each response to one of `shares` batch shards, keeping the largest token count low. Prompts are counted too.
 pub fn deal(all: &impl Lengths, shares: usize, unit: Unit) -> Vec<usize> {
     if shares == 1 {
         return vec![0; all.prompts() * all.group()];
@@ -51,18 +52,18 @@ pub fn deal(all: &impl Lengths, shares: usize, unit: Unit) -> Vec<usize> {
     best.shares
 }
 
-/// A greedy partition: largest first, each to the share where it ends soonest.
+/// A greedy partition (longest processing time first): each item goes to the share with the lowest resulting load.
 struct Deal {
-    /// By response.
+    /// The share of each response.
     shares: Vec<usize>,
-    /// Tokens by share.
+    /// The tokens of each share.
     loads: Vec<usize>,
-    /// The shares by their tokens.
+    /// The shares, ordered by their tokens.
     lightest: BTreeSet<(usize, usize)>,
 }
 
 impl Deal {
-    /// Deals the `groups`, which are sorted by size, whole while a share stays within `whole` tokens, and the others by response.
+    /// Assigns the `groups`, which are sorted by size: whole while a share stays within `whole` tokens, then response by response.
     fn new(
         all: &impl Lengths,
         groups: &[(Reverse<usize>, usize)],
@@ -129,9 +130,9 @@ impl Deal {
 pub struct SamplingShares {
     prompts: usize,
     replicas: usize,
-    /// Equal parts of each group.
+    /// Number of equal parts per group.
     parts: usize,
-    /// Responses of a part.
+    /// Responses per part.
     pub size: usize,
 }
 
@@ -186,18 +187,18 @@ impl SamplingShares {
     }
 }
 
-/// The position of a response in `0..1`, in fixed point. Among `n` ranks, the one at the same position holds its tokens.
+/// The position of a response in `0..1`, in fixed point. Among `n` ranks, rank `⌊position · n⌋` holds its tokens.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Slot(pub u32);
 
 impl Slot {
-    /// The middle of the `index`th of `count` equal intervals of a replica's own.
+    /// The midpoint of the `index`th of `count` equal subintervals of the replica's interval.
     pub fn new((index, count): (usize, usize), (replica, replicas): (usize, usize)) -> Slot {
         let numerator = (2 * (replica * count + index) + 1) as u128;
         Slot(((numerator << 31) / (count * replicas) as u128) as u32)
     }
 
-    /// Its holder among `ranks`.
+    /// The rank, among `ranks`, that holds this slot.
     pub fn holder(self, ranks: usize) -> usize {
         ((u64::from(self.0) * ranks as u64) >> 32) as usize
     }

@@ -55,7 +55,7 @@ fn is_one(size: &usize) -> bool {
 pub enum Offload {
     /// The model's weights and training state, between the calls that need them: `offload: host`.
     Host,
-    /// The optimizer's state, which each step takes through the device in buckets: `offload: optimizer`.
+    /// The optimizer state, which each step streams through the device in buckets: `offload: optimizer`.
     Optimizer,
 }
 
@@ -89,7 +89,7 @@ impl Layout {
         self.dp * self.tp * self.pp
     }
 
-    /// The shares into which a batch's rows are divided. Replica `r` takes share `r / cp`.
+    /// Number of shares of a batch: Megatron's data-parallel size, which excludes `cp`. Replica `r` takes share `r / cp`.
     pub fn batch_shards(&self) -> usize {
         self.dp.div_ceil(self.cp)
     }
@@ -330,7 +330,7 @@ impl Mesh {
             .collect()
     }
 
-    /// One rank for each of the [`Layout::batch_shards`], in their order: those with this place in their context-parallel groups.
+    /// One rank for each of the [`Layout::batch_shards`], in order: those with this rank's context-parallel rank.
     pub fn batch_group(&self, coords: Coordinates) -> Vec<usize> {
         let replicas = self.data_group(coords).into_iter();
         let cp = self.layout.cp;

@@ -98,7 +98,7 @@ impl<'g> Lowering<'g> {
             .is_none_or(|ranks| ranks.contains(&rank))
     }
 
-    /// If iterations overlap, the last training reports, since the ranks that sample do not wait for it.
+    /// The rank that reports metrics. If iterations overlap it belongs to the last `train` call, so sampling ranks do not wait.
     fn reporter(&self) -> usize {
         let trains = |id: &NodeId| matches!(self.graph.dag.node(*id).kind, NodeKind::Train(_));
         let last = self.graph.order(Scope::Step).into_iter().rfind(trains);
@@ -107,7 +107,7 @@ impl<'g> Lowering<'g> {
             .map_or(0, |mesh| mesh.first)
     }
 
-    /// A reward makes no section of its own, which would hold a copy of all responses.
+    /// The sections. A reward gets none of its own, which would hold a copy of all responses.
     fn sections(&self) -> Vec<Range<usize>> {
         let mut bounds = BTreeSet::from([0, self.placement.ranks]);
         for id in self.graph.dag.order().filter(|id| !self.is_reward(*id)) {

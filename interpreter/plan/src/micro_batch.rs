@@ -104,7 +104,7 @@ impl Budget {
 pub struct Schedule {
     /// The responses of each micro-batch, ascending. Micro-batches without any output are left out.
     pub micro_batches: Vec<Vec<usize>>,
-    /// Micro-batches of the share that has most. Replicas that communicate within a pass all run this many.
+    /// The largest number of micro-batches of any share. Replicas that communicate within a pass all run this many.
     pub most: usize,
     /// Whether every prompt is in one micro-batch with all its responses, in every share.
     pub has_whole_groups: bool,
@@ -211,7 +211,7 @@ pub fn split(
     passes
 }
 
-/// Divides items into the longest runs whose sizes fit in `capacity`; a run has one item at least.
+/// Divides items into the longest runs whose sizes fit in `capacity`; a run has at least one item.
 fn runs<T>(
     mut items: &[T],
     capacity: usize,

@@ -45,7 +45,7 @@ pub fn sending(payload: Payload) -> PayloadScope {
     PayloadScope(PAYLOAD.replace(payload))
 }
 
-/// Counts a forward pass over so many tokens, and opens its scope.
+/// Counts a forward pass and its tokens, and opens its scope.
 pub fn forward_pass(tokens: usize) -> PayloadScope {
     add(|counts| {
         counts.micro_batches += 1;

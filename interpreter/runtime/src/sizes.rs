@@ -47,7 +47,7 @@ pub struct Sizes {
     pub bucket: i64,
     /// Parameters whose offloaded optimizer state is copied to the GPU at a time.
     pub optimizer_bucket: i64,
-    /// Tokens of a chunk at least, where context-parallel ranks divide a sequence on its own: a tile of FlashAttention.
+    /// Minimum tokens per chunk when context-parallel ranks split a sequence on its own: one FlashAttention tile.
     pub context_chunk: usize,
     /// Columns of hidden states that move between ranks at a time.
     pub moved_columns: i64,

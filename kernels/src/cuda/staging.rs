@@ -86,7 +86,7 @@ impl Gpu {
     }
 }
 
-/// A stream beside libtorch's. Dropping it waits for its work.
+/// A CUDA stream separate from libtorch's. Dropping it waits for its work.
 struct CopyStream(sys::CUstream);
 
 impl CopyStream {

@@ -19,7 +19,7 @@ fn has_idle(analysis: &Analysis, call: &Placed) -> Option<Diagnostic> {
         .order()
         .map(|id| analysis.graph.dag.node(id))
         .find(|n| n.name == call.name)?;
-    // Pieces that are not as many as devices are P217's.
+    // P217 reports a layout whose product differs from the number of devices.
     if call.dp.saturating_mul(call.tp).saturating_mul(call.pp) != call.hi - call.lo {
         return None;
     }

@@ -30,8 +30,8 @@ fn part_tag(part: &Tensor) -> i32 {
     FIRST_PART + (part.numel() * part.kind().elt_size_in_bytes() % (1 << 30)) as i32
 }
 
-/// Elements that a member sends at most in a [`Group::all_reduce`] that sends everything to everyone: more traffic than needed among three or more
-/// members, but one round is faster than two.
+/// Maximum elements that a member sends in a direct [`Group::all_reduce`], in which everyone sends everything to everyone. Among
+/// three or more members that is more traffic than needed, but one round is faster than two.
 const SMALL: usize = 1 << 15;
 
 /// Elements of a shard that are exchanged at once; bounds the receive buffers.

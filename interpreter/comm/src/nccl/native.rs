@@ -186,7 +186,7 @@ pub(super) enum Operation<'a> {
     },
 }
 
-/// Tensors that are not empty, each with a group rank.
+/// Non-empty tensors, each with a group rank.
 pub(super) type Parts<'a> = &'a [(usize, Tensor)];
 
 /// Runs `queue` between `ncclGroupStart` and `ncclGroupEnd`, so that none of its operations waits for another.

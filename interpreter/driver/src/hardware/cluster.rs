@@ -101,8 +101,8 @@ pub fn local(ranks: usize, device: DeviceType) -> Result<Cluster> {
     })
 }
 
-/// Describes so many `machines` as being like this one, with `ranks` ranks in all. The cost model needs an even split; else it
-/// assumes one node.
+/// Describes a cluster of `machines` copies of this machine, with `ranks` ranks in total. The cost model needs an even split;
+/// otherwise it assumes one node.
 pub fn like_local(machines: Option<usize>, ranks: usize, device: DeviceType) -> Result<Cluster> {
     let nodes = machines.filter(|n| ranks.is_multiple_of(*n)).unwrap_or(1);
     Ok(Cluster {

@@ -57,7 +57,7 @@ impl LocalRanks {
         })
     }
 
-    /// One rank of several, which meets no other.
+    /// One rank of several, without a rendezvous: `--only-rank`.
     pub fn only(rank: usize, ranks: usize) -> Result<LocalRanks> {
         if ranks == 1 || rank >= ranks {
             return Err(Error::usage(

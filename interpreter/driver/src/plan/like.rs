@@ -9,10 +9,10 @@ use rlhf_plan::job::{self, Report};
 
 use crate::{Error, Result, RunDir};
 
-/// The last iterations whose mean stands for a run that recorded no lengths.
+/// Number of final iterations that are averaged for a run that recorded no lengths.
 const LAST: usize = 8;
 
-/// The lengths that a run directory tells.
+/// The lengths read from a run directory.
 #[derive(Debug, Default)]
 pub struct KnownLengths {
     /// Mean tokens of a prompt.

@@ -100,7 +100,7 @@ pub struct RunSummary {
     pub saved_iteration: Option<usize>,
     /// World size.
     pub ranks: usize,
-    /// The only rank that ran, which then reports in the place of rank 0.
+    /// The only rank that ran, which then reports instead of rank 0.
     pub only_rank: Option<usize>,
     /// Duration of this launch.
     pub seconds: f64,

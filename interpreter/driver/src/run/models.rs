@@ -106,7 +106,7 @@ pub fn plan(
     if let Some(available) = available {
         line += &format!(" of {}", number::bytes(available));
     }
-    // A save copies what it writes if memory allows, so that training goes on meanwhile.
+    // A save copies its tensors if memory allows, so that training continues during the write.
     let saved = forecast.host.map_or(0, |host| host.save_bytes);
     if device == DeviceType::Cpu && saved > need.total() / 10 {
         line += &format!(", and up to {} more during a save", number::bytes(saved));

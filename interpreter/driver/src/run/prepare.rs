@@ -118,7 +118,7 @@ pub(super) fn prepare(
     let keeps_optimizer_on_host = |mesh: &Mesh| mesh.layout.offload == Some(Offload::Optimizer);
     let job = Job {
         snapshot_memory: match options.only_rank {
-            // It measures the snapshot that the plan's machines would take, unless that doubles state which is on the host.
+            // A lone rank takes the snapshot that the plan's machines would take, unless that duplicates offloaded state.
             Some(_) if !placement.calls.values().any(keeps_optimizer_on_host) => u64::MAX,
             _ => snapshot_memory(*device, &counted, &forecast, local.on_node),
         },
@@ -195,7 +195,7 @@ fn snapshot_memory(
     free.saturating_sub(on_host.unwrap_or(0)) / 2
 }
 
-/// Refuses `--only-rank` for calls whose ranks follow the replies that one of them gets.
+/// Refuses `--only-rank` for calls with an environment or an engine, whose replies fake peers cannot supply.
 fn check_peers_can_be_fake(graph: &Graph) -> Result<()> {
     for node in graph.dag.order().map(|id| graph.dag.node(id)) {
         if let NodeKind::Generate { with, engine, .. } = &node.kind

@@ -39,7 +39,7 @@ pub struct DeviceSpec {
     pub bandwidth: f64,
     /// Fraction of that bandwidth that kernels reach.
     pub bandwidth_efficiency: f64,
-    /// Seconds that each kernel takes on the device beside its FLOPs and bytes.
+    /// Fixed device time per kernel in seconds, in addition to its FLOPs and memory traffic.
     pub kernel: f64,
     /// Seconds that the host takes to launch a kernel outside a CUDA graph.
     pub launch: f64,

@@ -10,7 +10,7 @@ pub(super) struct ProcessGroup {
     local: f64,
     inside: Link,
     between: Link,
-    /// Latencies that a collective takes.
+    /// Latency-bound steps of a collective.
     steps: f64,
 }
 

@@ -11,8 +11,8 @@ use crate::estimate::rows::{Pace, PassWork, Passes, Rows, Sampling};
 use crate::estimate::work::{Head, Work, Workload};
 use crate::layout::{Layout, Mesh, Offload, part};
 
-/// The part of the shorter of a layer's computation and its ZeRO traffic that their overlap does not hide on a GPU: NCCL's
-/// kernels take SMs and memory bandwidth.
+/// Fraction of the shorter of a layer's computation and its ZeRO communication that stays exposed when they overlap on a GPU:
+/// NCCL's kernels take SMs and memory bandwidth.
 const EXPOSED: f64 = 0.3;
 
 // The host's work, during which the device waits. The times are those of one core of an AMD EPYC.
@@ -21,7 +21,7 @@ const EXPOSED: f64 = 0.3;
 const HOST_PER_PASS: f64 = 0.5e-3;
 /// Seconds per response token to evaluate and differentiate a loss.
 const LOSS_PER_TOKEN: f64 = 70e-9;
-/// Seconds per sampled token to turn it into text.
+/// Seconds per sampled token to detokenize it.
 const TEXT_PER_TOKEN: f64 = 0.7e-6;
 /// Seconds per response token to send its values to another rank: about 12 bytes over gloo.
 const MESSAGES_PER_TOKEN: f64 = 30e-9;
@@ -365,7 +365,7 @@ impl CallCost<'_> {
             + alike.all_gather(bytes(experts / sharing as f64))
     }
 
-    /// Seconds of a computation beside communication on another stream. A CPU does both on the same cores.
+    /// Seconds of a computation overlapped with communication on another stream. A CPU does both on the same cores.
     fn overlapped(&self, compute: f64, communication: f64) -> f64 {
         let exposed = if self.cluster.device.is_host() {
             1.0
@@ -387,9 +387,9 @@ impl CallCost<'_> {
 /// The seconds of the parts of one pass on a rank.
 struct StageCost {
     layer: f64,
-    /// Of the last stage.
+    /// The LM head, on the last stage.
     head: f64,
-    /// Of each stage but the last.
+    /// The send to the next stage, on each stage but the last.
     transfer: f64,
     host: f64,
 }

@@ -124,11 +124,11 @@ fn shares(
 /// Bytes that a rank sends in one all-gather or reduce-scatter among its replicas.
 struct Traffic {
     layers: u64,
-    /// Of all its layers.
+    /// Bytes for all its layers.
     layer_bytes: u64,
-    /// Of its embeddings, final norm and head.
+    /// Bytes for its embeddings, final norm and head.
     end_bytes: u64,
-    /// Bytes per update beside those: the gradient of a tied embedding between pipeline stages.
+    /// Additional bytes per update: the gradient of a tied embedding between pipeline stages.
     tied_bytes: u64,
     /// Bytes of the all-reduce of LoRA's gradients, which replaces all other reductions.
     adapter_bytes: Option<u64>,

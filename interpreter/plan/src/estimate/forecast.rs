@@ -15,8 +15,7 @@ use crate::placement::Placement;
 /// Version of the JSON form of [`Forecast`]; it grows when readers must change.
 pub const FORMAT_VERSION: u32 = 1;
 
-/// The shortest and the longest iteration that a forecast for GPUs allows for, relative to its estimate. Most of the
-/// published steps of `bench/yardstick` lie between them.
+/// The range of a GPU forecast, as factors of its estimate. Most of the published steps of `bench/yardstick` lie within it.
 pub const RANGE: [f64; 2] = [0.7, 1.6];
 
 /// One iteration of the step under a plan.
@@ -45,7 +44,7 @@ pub struct Forecast {
     pub spans: Vec<Interval>,
     /// Peak memory, by range of devices with equal usage.
     pub memory: Vec<PeakMemory>,
-    /// Tokens of a training micro-batch at most, as a run with this much memory chooses them. 0 in older files.
+    /// Token budget of a training micro-batch, as a run with this much memory chooses it. 0 in older files.
     #[serde(default)]
     pub micro_batch_tokens: usize,
     /// Loading, saving and offloading; none in older files.

@@ -1,4 +1,4 @@
-//! The costs of a plan beside its iterations: loading, saving, and host memory for offloaded state.
+//! The costs of a plan outside its iterations: loading, saving, and host memory for offloaded state.
 
 use serde::{Deserialize, Serialize};
 
@@ -6,16 +6,16 @@ use crate::estimate::memory::{self, Role};
 use crate::estimate::simulate::{Calls, Occupancy};
 use crate::layout::{Layout, Mesh};
 
-/// The work of the machines' disks and the use of their memory.
+/// Disk I/O and host memory of the machines.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct HostCosts {
     /// Bytes of weights that all ranks together read at the start.
     pub load_bytes: u64,
-    /// Seconds of that.
+    /// Seconds to read them.
     pub load_seconds: f64,
     /// Bytes that all ranks together write in a save: the trained models and their resume state.
     pub save_bytes: u64,
-    /// Seconds of that. Training goes on meanwhile if the host has room for a copy.
+    /// Seconds to write them. Training continues meanwhile if the host has memory for a copy.
     pub save_seconds: f64,
     /// Bytes of offloaded weights and optimizer state on the fullest machine.
     pub offloaded: u64,

@@ -11,7 +11,7 @@ use crate::micro_batch::Lengths;
 const BETWEEN_PROMPTS: f64 = 0.6;
 const WITHIN_GROUP: f64 = 0.45;
 
-/// Responses of a table at most. A larger batch is represented by its first prompts.
+/// Maximum responses in a table. A larger batch is represented by its first prompts.
 const MAX_RESPONSES: usize = 1 << 17;
 
 /// The token counts of one iteration of a run: the content of [`LENGTHS`](crate::job::LENGTHS).

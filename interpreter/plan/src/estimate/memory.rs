@@ -148,7 +148,7 @@ pub(crate) fn static_memory(
     }
 }
 
-/// A replica's ZeRO shard of the `bytes` of a rank's `parameters`. Fewer replicas hold the same experts than the same others.
+/// A replica's ZeRO shard of the `bytes` of a rank's `parameters`. Experts are sharded over fewer replicas than the rest.
 fn zero_shard(bytes: u64, parameters: u64, shape: &ModelShape, layout: &Layout) -> u64 {
     let experts = match layout.expert_replicas() {
         1 => 0,
@@ -224,7 +224,7 @@ fn stage_experts(shape: &ModelShape, layout: &Layout) -> u64 {
     stage(shape.passes.routed_parameters, shape, layout).div_ceil(shards as u64)
 }
 
-/// The largest pipeline stage's part of parameters that all layers have together.
+/// The largest pipeline stage's part of `parameters`, a total over all layers.
 fn stage(parameters: u64, shape: &ModelShape, layout: &Layout) -> u64 {
     match layout.pp as u64 {
         1 => parameters,

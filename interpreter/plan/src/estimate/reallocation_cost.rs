@@ -8,7 +8,7 @@ use std::ops::Range;
 use crate::estimate::cluster::Cluster;
 use crate::layout::{Coordinates, Mesh};
 
-/// Machines of the target that are examined; the others are taken to be like them.
+/// Number of the target's machines that are examined; the others are assumed to be alike.
 const EXAMINED: usize = 8;
 
 /// Seconds to reshard `bytes` of weights from one mesh to another.

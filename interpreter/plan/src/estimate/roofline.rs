@@ -16,7 +16,7 @@ use crate::shape::ModelShape;
 const ATTENTION: f64 = 0.6;
 /// Rows of the busiest rank over the mean, where ranks hold whole experts.
 const IMBALANCE: f64 = 1.2;
-/// Reads and writes of the residual per layer, beside its matmuls: two norms, two additions.
+/// Reads and writes of the residual per layer, outside its matmuls: two norms, two additions.
 const RESIDUAL: f64 = 10.0;
 /// Reads and writes of a token's copy for one expert: into the first projection, out of the second, and the weighted sum.
 const ROUTED: f64 = 4.0;
@@ -83,7 +83,7 @@ impl Roofline<'_> {
         let (shape, tp) = (self.shape, self.layout.tp as f64);
         match op {
             Op::Forward | Op::Prefill | Op::Decode => self.layer(op, pass, self.element_size()),
-            // Beside reading the weights, it adds to their gradient in f32.
+            // It reads the weights, and also accumulates their gradient in f32.
             Op::Backward => {
                 2.0 * self.layer(Op::Forward, pass, self.element_size() / 2.0 + F32 as f64)
             }
@@ -141,7 +141,7 @@ impl Roofline<'_> {
         matmuls + attention + rest + self.kernels(op) * self.device.kernel
     }
 
-    /// Seconds of so many multiply-adds with weights of so many bytes.
+    /// Seconds of a matmul, from its multiply-adds and the bytes of its weights.
     fn matmul(&self, products: f64, bytes: f64) -> f64 {
         (2.0 * products / self.flops()).max(bytes / self.bandwidth())
     }

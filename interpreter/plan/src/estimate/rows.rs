@@ -16,7 +16,7 @@ use crate::estimate::work::{Work, Workload};
 use crate::layout::Layout;
 use crate::micro_batch::{Budget, Lengths, Schedule};
 
-/// Minibatches that are priced; the others are taken to be like them.
+/// Number of minibatches that are priced; the others are assumed to be alike.
 const PRICED: usize = 2;
 
 /// The size of a pass.
@@ -30,16 +30,16 @@ pub(crate) struct PassWork {
     pub outputs: f64,
 }
 
-/// The micro-batches that take a call's time: of one update, or of all rows of a forward call.
+/// The micro-batches that determine a call's time: those of one update, or of all rows of a forward call.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Passes {
     pub count: f64,
     pub mean: PassWork,
     /// The micro-batch with most tokens, which sets the time to fill and drain a pipeline.
     pub largest: PassWork,
-    /// The idle time of a 1F1B pipeline, over that of filling and draining it with the largest. Uneven passes stall it.
+    /// The 1F1B pipeline bubble, relative to filling and draining with the largest micro-batch. Uneven passes enlarge it.
     pub stalls: f64,
-    /// Whether any replica has more than one.
+    /// Whether any replica has more than one micro-batch.
     pub is_split: bool,
 }
 
@@ -55,7 +55,7 @@ pub(crate) struct Sampling {
 /// The coupling of the replicas' passes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum Pace {
-    /// Each replica runs its own.
+    /// Replicas run their passes independently.
     Free,
     /// Every pass has collectives among replicas, and lasts as long as the largest.
     Lockstep,
@@ -84,7 +84,7 @@ type Memo<K, V> = RefCell<HashMap<K, V, FixedState>>;
 pub(crate) struct Rows {
     /// The rows of each update of an epoch, or all rows of another call.
     pub batches: Vec<RolloutLengths>,
-    /// Tokens of a mean batch of the call, over those of the priced ones.
+    /// Ratio of the tokens in the call's mean batch to those in the priced batches.
     scale: f64,
     longest_prompt: usize,
     trains: bool,
@@ -92,13 +92,13 @@ pub(crate) struct Rows {
     limit: usize,
     /// Whether a replica gets whole groups: for a loss that couples their responses, and for episodes.
     has_whole_groups: bool,
-    /// By shares: the share of each response of each priced batch.
+    /// The share of each response of each priced batch, keyed by the number of shares.
     dealt: Memo<usize, Vec<Vec<usize>>>,
-    /// By replicas: the responses of those that may sample longest.
+    /// The responses of the replicas that may sample longest, keyed by the number of replicas.
     slowest: Memo<usize, Vec<Vec<usize>>>,
-    /// By shares, pipeline stages and budget: the passes at each [`Pace`].
+    /// The passes at each [`Pace`], keyed by shares, pipeline stages and budget.
     passes: Memo<(usize, usize, usize, Option<usize>), [Passes; 2]>,
-    /// By replicas and concurrent responses.
+    /// The sampling of the slowest replicas, keyed by replicas and concurrent responses.
     sampling: Memo<(usize, usize), Rc<[Sampling]>>,
 }
 
@@ -300,7 +300,7 @@ fn one_forward_one_backward_idle(times: &[f64], stages: usize) -> f64 {
     free[0] - times.iter().sum::<f64>()
 }
 
-/// The pass over some responses, with the prompt of each run of responses to it once.
+/// The work of a pass over some responses. Consecutive responses to one prompt share it.
 fn packed(rows: &RolloutLengths, responses: &[usize]) -> PassWork {
     let (group, mut work, mut last) = (rows.group(), PassWork::default(), None);
     for &response in responses {

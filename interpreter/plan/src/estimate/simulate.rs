@@ -53,7 +53,7 @@ pub struct Call {
     pub needs: Vec<usize>,
     /// Whether it samples with stale weights, which are a copy of their own.
     pub late: bool,
-    /// For a reward, the call that samples its responses. Unless a plan names the reward, it runs beside that call.
+    /// For a reward, the call that samples its responses. Unless a plan names the reward, it is colocated with that call.
     pub follows: Option<usize>,
 }
 
@@ -131,7 +131,7 @@ impl<'w> Calls<'w> {
         &self.all
     }
 
-    /// The mesh of a reward that follows its responses, given the meshes of the earlier calls.
+    /// The mesh of a reward that is colocated with its sampling, given the meshes of the earlier calls.
     pub(crate) fn following(&self, call: usize, meshes: &[Mesh]) -> Option<Mesh> {
         let (graph, own) = (self.costs.workload.graph, &self.all[call]);
         let sampler = &meshes[own.follows?];

@@ -54,7 +54,7 @@ pub struct MeanLengths {
 pub struct PassLimits {
     /// Tokens of a training micro-batch for which memory is counted.
     pub training: f64,
-    /// Tokens of a training micro-batch at most, whatever memory allows.
+    /// Maximum tokens of a training micro-batch, regardless of free memory.
     pub most_training: usize,
     /// Tokens of a micro-batch where no gradient is wanted.
     pub scoring: f64,
@@ -131,7 +131,7 @@ impl Batch {
         self.prompts * (self.prompt * self.prompt / 2.0 + self.group * own)
     }
 
-    /// The batch of the fullest of `shares`. With fewer prompts than shares, these divide the groups.
+    /// The largest of a batch's `shares`. With fewer prompts than shares, groups are split.
     pub fn own(&self, shares: usize) -> Batch {
         let each = self.prompts / shares as f64;
         Batch {

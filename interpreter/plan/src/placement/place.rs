@@ -102,8 +102,8 @@ pub(crate) fn sampler(graph: &Graph, reward: &NodeKind) -> Option<NodeId> {
     Some(sampler)
 }
 
-/// The mesh of a reward that no plan names. In Python: the first pipeline stage of its [`sampler`], one caller to a rank. Else
-/// that call's first rank.
+/// The mesh of a reward that no plan names. A Python reward gets the first pipeline stage of its [`sampler`], with one caller per
+/// rank. Any other reward gets that call's first rank.
 pub(crate) fn beside(graph: &Graph, reward: &NodeKind, sampler: &Mesh) -> Mesh {
     let is_python = matches!(reward, NodeKind::Reward { reward, .. } if matches!(graph.rewards[reward.0 as usize].source, RewardSource::Python { .. }));
     let Layout { dp, tp, .. } = sampler.layout;

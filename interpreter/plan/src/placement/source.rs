@@ -9,7 +9,7 @@ use crate::layout::{Layout, Mesh, Offload};
 
 impl Placement {
     /// The `place` item of this placement. Calls of one name, as the step and an evaluation may have, share the first one's
-    /// line. A reward that several ranks call has none: it follows its responses.
+    /// line. A reward that several ranks call has none: it is colocated with its sampling.
     pub fn source(&self, graph: &Graph) -> String {
         self.source_on(graph, "")
     }

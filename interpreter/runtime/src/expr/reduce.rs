@@ -94,7 +94,7 @@ struct Fold<'a> {
     counts: Tensor,
     /// The axes that stay, in the order of the result's dimensions.
     kept: Vec<AxisId>,
-    /// Set if other ranks have elements of the segments; with the tape, if the input has a gradient.
+    /// Set if the segments are sharded over ranks. The tape is present if the input requires a gradient.
     ranks: Option<(&'a Shapes, Option<&'a Tape>)>,
 }
 

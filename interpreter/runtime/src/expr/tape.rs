@@ -18,7 +18,7 @@ use crate::value::Shapes;
 /// The recorded operations of one loss, which all ranks of an update evaluate in the same order.
 #[derive(Debug, Default)]
 pub struct Tape {
-    /// The groups that together are the ranks with this rank's tokens.
+    /// The process groups that together span the ranks with this rank's tokens.
     replica: Vec<Arc<dyn Group>>,
     entries: RefCell<Vec<Entry>>,
 }

@@ -39,7 +39,7 @@ pub struct Distributions {
     pub temperature: f64,
 }
 
-/// The addresses of so many hidden states, f64. Address 0 stands for a token that was not computed.
+/// The addresses of a number of hidden states, f64. Address 0 marks a token that was not computed.
 pub fn addresses(tokens: usize) -> Tensor {
     Tensor::arange_start(1, tokens as i64 + 1, (Kind::Double, Device::Cpu))
 }

@@ -55,7 +55,7 @@ impl WeightedTerms {
             let Value { axes, data } = upper.value(*term);
             let Data::Num(leaf) = data else { return None };
             let mut grad = Some(leaf.grad()).filter(Tensor::defined)?;
-            // Every replica has a part of the weight of a term that all of them have.
+            // For a replicated term, each replica has only a partial sum of its weight.
             if upper.shapes.sharded(axes).is_none() {
                 grad = upper.shapes.all_reduce(&grad, Combine::Sum);
             }

@@ -35,7 +35,7 @@ pub struct Frame {
     pub iteration: usize,
     /// The round of a step with `rounds:`, from 0.
     pub round: usize,
-    /// In the frame that joins the rounds: the slots that the responses of each rollout had in theirs.
+    /// For the frame that joins the rounds: each rollout's slots, as its responses had them in their own rounds.
     pub joined_slots: HashMap<RolloutId, Vec<Slot>>,
     /// Rows of the data sets.
     pub rows: BatchRows,

@@ -30,7 +30,7 @@ pub struct Rollout {
     pub chats: Vec<Conversation>,
 }
 
-/// The facts about a response that every rank has.
+/// Metadata of a response, replicated on every rank.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ResponseInfo {
     /// Its identity within the iteration, which selections keep.
@@ -39,14 +39,14 @@ pub struct ResponseInfo {
     /// A hash of the prompt's tokens, and their number.
     pub prompt_hash: u64,
     pub prompt_tokens: usize,
-    /// Tokens of the model, and of the environment.
+    /// Numbers of tokens from the model and from the environment.
     pub tokens: usize,
     pub env_tokens: usize,
     /// The length of its episode as [`pack_json`] gives it; 0 without an environment.
     pub episode_words: usize,
-    /// Ended by EOS or a stop string; of an episode, by the environment.
+    /// Whether it ended by EOS or a stop string; an episode, by its environment.
     pub finished: bool,
-    /// Of an episode: whether a request failed, its turns, and its reward.
+    /// For an episode: whether a request failed, its number of turns, and its reward.
     pub has_failed: bool,
     pub turns: usize,
     pub reward: f64,
@@ -109,7 +109,7 @@ impl Response {
 }
 
 impl ResponseInfo {
-    /// The facts of a response, without its identity and slot. An episode says itself whether it is `finished`.
+    /// The metadata of a response, without its identity and slot. An episode has its own `finished` flag.
     pub fn of(response: &Response, finished: bool) -> Result<ResponseInfo> {
         let mut hasher = DefaultHasher::new();
         response.prompt.hash(&mut hasher);

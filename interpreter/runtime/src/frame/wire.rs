@@ -128,8 +128,8 @@ impl Rollout {
         Ok(moved)
     }
 
-    /// One part of some responses. [`Contents::Tokens`] is i32: for each its prompt, unless that is the previous one's, its tokens,
-    /// and each of the environment's after its position.
+    /// Serializes one part of some responses. [`Contents::Tokens`] is i32 and has, for each response: its prompt unless that
+    /// repeats the previous one, its tokens, and a position and an id for each token of the environment.
     pub fn pack(&self, responses: &[usize], part: Contents) -> Result<Tensor> {
         let (mut ids, mut logp, mut episodes) = (vec![], vec![], vec![]);
         for (response, has_prompt) in self.with_prompts(responses) {
@@ -168,7 +168,7 @@ impl Rollout {
         self.with_prompts(responses).map(size).sum()
     }
 
-    /// Takes in some responses from their first `parts`, as [`Rollout::pack`] gives them.
+    /// Deserializes some responses from their first `parts`, as [`Rollout::pack`] gives them.
     pub fn unpack(&mut self, responses: &[usize], parts: &[Tensor]) -> Result<()> {
         let mut ids = Vec::<i32>::try_from(&parts[0])?
             .into_iter()
@@ -212,7 +212,7 @@ impl Rollout {
         Ok(())
     }
 
-    /// Some responses, each with whether its prompt is another than that of the one before.
+    /// Some responses, each with whether its prompt differs from the previous response's.
     fn with_prompts<'a>(
         &'a self,
         responses: &'a [usize],

@@ -515,7 +515,7 @@ impl<'a, 'p> Scheduler<'a, 'p> {
         Ok(Some((work, draws)))
     }
 
-    /// The draw of a last stage that is fake. It picks tokens of the prompt, up to a length that is uniformly distributed.
+    /// Sampling for a fake last stage. It picks tokens of the prompt, up to a uniformly distributed length.
     fn made_up_draw(&self, s: usize) -> Draw {
         let (request, response) = (self.call.request, &self.sequences[s]);
         let (least, most) = (request.sampling.min_tokens, request.sampling.max_tokens);

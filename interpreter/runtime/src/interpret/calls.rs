@@ -20,7 +20,7 @@ impl Rank<'_> {
         let job = self.setup.job;
         let node = job.graph.dag.node(id);
         let start = Instant::now();
-        // These two are too quick to be announced or timed.
+        // `Load` and `Map` nodes are too quick to be announced or timed.
         let is_local = matches!(node.kind, NodeKind::Load { .. } | NodeKind::Map { .. });
         if !is_local {
             if progress::is_given_up() {

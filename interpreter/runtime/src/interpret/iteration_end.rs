@@ -76,7 +76,7 @@ impl Rank<'_> {
         Tensor::from_slice(&[self.copies.take_moved() as i64, models.into(), state.into()])
     }
 
-    /// Takes in the sum of all ranks' tallies. Returns the bytes that they moved.
+    /// Applies the sum of all ranks' tallies. Returns the bytes that they moved.
     fn apply(&mut self, sum: &Tensor) -> u64 {
         self.saver.agreed([1, 2].map(|i| sum.int64_value(&[i]) > 0));
         sum.int64_value(&[0]) as u64

@@ -31,7 +31,7 @@ impl Ledger {
         ledger
     }
 
-    /// Attributes everything since the last time to `name`.
+    /// Attributes all counts since the previous booking to `name`.
     pub fn book(&mut self, name: &str) {
         let total = counts::total();
         let new = total - std::mem::replace(&mut self.booked, total);

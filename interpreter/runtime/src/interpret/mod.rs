@@ -79,7 +79,7 @@ pub fn run(job: &Job, rank_args: Option<&RankArgs>, stop: &Arc<AtomicBool>) -> R
     drop((rank.rewards, rank.generator));
     if rank.setup.world_size > 1 {
         rank.ledger.book(OTHER);
-        // The counts are no reason to fail a run that has saved.
+        // A failure to write the counts does not fail a run that has saved.
         let _ = rank
             .ledger
             .write(job.out.as_ref(), rank.saver.saved_bytes());

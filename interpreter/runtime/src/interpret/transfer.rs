@@ -167,7 +167,7 @@ impl Rank<'_> {
     }
 }
 
-/// Binds results in the place of those that fake peers would send: zeros from a model, and alternating scores from a reward.
+/// Binds synthetic results for those that fake peers would send: zeros from a model, and alternating scores from a reward.
 fn make_up(setup: &Setup, id: NodeId, copies: &WeightCopies, frame: &mut Frame) -> Result<()> {
     let (graph, shapes) = (setup.graph, &frame.env.shapes);
     let count = |id: ValueId| numel(&graph.value(id).ty.axes, shapes).map(|count| count as i64);

@@ -100,7 +100,7 @@ impl Messages {
         self.ranks.place()
     }
 
-    /// Whether the other ranks do not exist. Then no header arrives, and a receiver makes up the parcel that it expects.
+    /// Whether the other ranks are fake. No header arrives then, and a receiver synthesizes the message that it expects.
     pub fn is_fake(&self) -> bool {
         self.ranks.is_fake()
     }

@@ -156,7 +156,7 @@ pub fn meet(
     })
 }
 
-/// The meeting of a rank whose peers do not exist. All are on its machine, which rehearses the routes of the plan's machines.
+/// The rendezvous of a rank with fake peers. All count as local to its machine, which rehearses the routes of the plan's machines.
 pub fn with_fake_peers(rank: usize, ranks: usize, kind: job::DeviceType) -> Result<Meeting> {
     Ok(Meeting {
         world: counted(Fake::new(rank, ranks)?),

@@ -1,4 +1,4 @@
-//! Calls of rewards that begin as their responses end, while the replica samples the others.
+//! Reward calls that start as each response ends, overlapped with the replica's remaining sampling.
 
 use std::cell::RefCell;
 use std::collections::HashMap;

@@ -1,4 +1,4 @@
-//! The way of sampled responses to their holders: within the call's mesh, to other sections, and through a resume state.
+//! Transfer of sampled responses to their holders: within the call's mesh, to other sections, and through a resume state.
 
 use std::rc::Rc;
 
@@ -32,7 +32,7 @@ pub struct Assignment {
 }
 
 impl Assignment {
-    /// It follows from the prompts and the plan, and so is the same on all ranks and in a resumed run.
+    /// The assignment depends only on the prompts and the plan, so it is the same on all ranks and in a resumed run.
     pub fn new(
         call: RolloutCall,
         mesh: Mesh,
@@ -107,7 +107,7 @@ impl Assignment {
         mesh: &dyn Group,
         frame: &mut Frame,
     ) -> Result<()> {
-        // A rank of the first pipeline stage speaks for each response.
+        // One rank of the first pipeline stage contributes each response's metadata.
         let (replicas, speakers) = (
             self.sampling.layout.dp,
             self.sampling.layout.dp * self.sampling.layout.tp,
@@ -254,7 +254,7 @@ pub fn from_parcels(
     bind(call, rollout, frame)
 }
 
-/// Binds a rollout in the place of one that fake peers in another section would send.
+/// Binds a synthetic rollout for one that fake peers in another section would send.
 pub fn make_up(setup: &Setup, id: NodeId, frame: &mut Frame) -> Result<()> {
     let call = RolloutCall::of(setup, setup.graph.dag.node(id))?;
     let asked = call.prompts(frame)?;

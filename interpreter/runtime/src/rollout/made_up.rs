@@ -1,4 +1,4 @@
-//! The responses of fake peers, for a rank that runs alone. They have plausible lengths and tokens, and no meaning.
+//! Synthetic responses of fake peers, for `--only-rank`. Their lengths and tokens are plausible but meaningless.
 
 use std::rc::Rc;
 use std::sync::Arc;

@@ -30,7 +30,7 @@ pub struct RewardPool {
     pub asks_prompts: bool,
 }
 
-/// The ranks that call a reward: so many, evenly spaced over its mesh.
+/// The ranks that call a reward, evenly spaced over its mesh.
 #[derive(Clone, Debug)]
 pub struct Callers {
     mesh: Range<usize>,

@@ -28,7 +28,7 @@ use crate::{events, expr};
 /// The calls that this rank makes for a reward node. They hold no tensors, so that several rewards can be called concurrently.
 struct OwnCalls<'p> {
     node: NodeId,
-    /// None on a rank that is no caller.
+    /// `None` on a rank that does not call the reward.
     pool: Option<&'p Pool>,
     /// Their positions among all calls, ascending.
     indices: Vec<usize>,

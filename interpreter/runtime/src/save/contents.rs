@@ -136,7 +136,7 @@ impl Directory {
         by_file
     }
 
-    /// Zeros in the place of the parts that fake peers would send for a file. They come in halves, so that they are assembled too.
+    /// Zeros for the parts of a file that fake peers would send. They are split in halves, so that assembly is exercised too.
     pub fn blank_parts(&self, file: usize) -> Vec<WritablePart<'static>> {
         let DirectoryKind::Model(export) = &self.content else {
             return vec![];
@@ -159,7 +159,7 @@ impl Directory {
         parts
     }
 
-    /// Writes one of its files into `dir`, or nowhere, given the parts of all holders. Tensors that are not finite are refused.
+    /// Writes one of its files into `dir`, or discards it, given the parts of all holders. Non-finite tensors are refused.
     pub fn write_file(
         &self,
         file: usize,

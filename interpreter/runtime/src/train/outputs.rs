@@ -61,7 +61,7 @@ impl CallOutputs {
         }
     }
 
-    /// Takes in a slice of a micro-batch's outputs, and of its hidden states if this stage has them.
+    /// Stores a slice of a micro-batch's outputs, and of its hidden states if this stage has them.
     pub fn write(
         &mut self,
         slice: &CallSlice,

@@ -1,4 +1,4 @@
-//! The way of responses and their per-token values from their holders to the replicas that compute them, and back.
+//! Transfer of responses and their per-token values from their holders to the replicas that compute them, and back.
 //!
 //! A share of a batch goes to all ranks of one data-parallel replica, or of the replicas that context parallelism joins. Each rank
 //! gets it from the holders in its own section.
@@ -135,7 +135,7 @@ impl<'a> Shares<'a> {
             .map(|metric| metric.expr)
             .chain([train.loss]);
         let read: BTreeSet<ValueId> = roots.flat_map(|root| values_read(graph, root)).collect();
-        // In one order on all ranks.
+        // The order is the same on all ranks.
         for (id, value) in BTreeMap::from_iter(std::mem::take(&mut env.values)) {
             let tokens = value
                 .axes
@@ -169,7 +169,7 @@ impl<'a> Shares<'a> {
         Ok(())
     }
 
-    /// Deals the elements of a sharded text out to the shares in turn.
+    /// Assigns the elements of a sharded text to the shares, round-robin.
     fn moved_texts(&self, value: Value, section: &dyn Group, shapes: &Shapes) -> Result<Value> {
         let Some(sharded) = value.sharded_items() else {
             return Ok(value);

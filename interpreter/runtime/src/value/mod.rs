@@ -52,7 +52,7 @@ pub enum Data {
     Chat(Vec<Conversation>),
     /// Lists and `json` values; null is none.
     Json(Vec<Arc<serde_json::Value>>),
-    /// One of the last three, of which other ranks hold some elements.
+    /// Texts, conversations or lists whose elements are sharded over ranks.
     Sharded(Box<ShardedItems>),
 }
 

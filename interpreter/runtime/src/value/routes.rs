@@ -12,7 +12,7 @@ use tch::{Device, Tensor};
 use crate::fault::{Fault, Result, unwind_if_lost};
 use crate::sizes::SIZES;
 
-/// An item, such as a response, on its way from one member of a group to another, or to the same.
+/// The transfer of an item, such as a response, from one member of a group to another or to itself.
 #[derive(Clone, Copy, Debug)]
 pub struct Move {
     pub item: usize,
@@ -25,7 +25,7 @@ pub struct Routes<'g> {
     group: &'g dyn Group,
     /// The items that stay here.
     pub kept: Vec<usize>,
-    /// Items by the other member.
+    /// The items sent to and received from each other member.
     sent: Vec<Vec<usize>>,
     received: Vec<Vec<usize>>,
     /// Whether no item leaves any member, so that there is no collective.

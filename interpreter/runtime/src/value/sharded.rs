@@ -24,7 +24,7 @@ pub struct ShardedItems {
     pub holders: Vec<usize>,
 }
 
-/// An element that is no number, as ranks send it.
+/// A non-numeric element in its serialized form.
 #[derive(Serialize, Deserialize)]
 enum Item {
     Text(Option<Arc<str>>),

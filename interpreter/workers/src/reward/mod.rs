@@ -172,7 +172,7 @@ impl Pool {
         }
     }
 
-    /// This pool as that of one of so many callers.
+    /// Limits this pool to its part of the workers, as one of `callers` callers.
     pub fn shared_by(mut self, callers: usize) -> Pool {
         if let Source::Python(workers) = &mut self.source
             && let Some(all) = workers.concurrency()

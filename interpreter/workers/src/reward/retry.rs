@@ -149,7 +149,7 @@ impl Pool {
         Ok(())
     }
 
-    /// Whether a call has failed in a way that neither a retry nor `otherwise` mends.
+    /// Whether a call has failed in a way that neither a retry nor `otherwise` handles.
     pub(super) fn ends_run(&self, answer: &CallResults) -> bool {
         let mut failures = answer.results.iter().filter_map(CallResult::failure);
         self.reward.otherwise.is_none() && failures.any(|f| f.cause < Cause::Transient)

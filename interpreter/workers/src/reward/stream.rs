@@ -63,7 +63,7 @@ impl Drop for CallStream {
     }
 }
 
-/// Scores all waiting calls together, again and again, until one ends the run.
+/// Scores the queued calls in batches, until a failure ends the run.
 fn serve(
     pool: &Pool,
     queue: &Receiver<(usize, Prepare)>,

@@ -164,7 +164,7 @@ fn runners_up(
         .iter()
         .map(|(layout, meshes)| {
             let price = prices.of(meshes);
-            // A reward keeps its ranks, which are no added setting.
+            // A reward keeps its ranks, which do not count as an added setting.
             let sharding = price.meshes.iter().map(|mesh| Mesh {
                 layout: Layout {
                     dp: mesh.layout.dp,

@@ -18,7 +18,7 @@ pub struct Prices<'c> {
     pub calls: &'c Calls<'c>,
     /// Candidate meshes, by call, the fastest first.
     pub options: Vec<Vec<Mesh>>,
-    /// By call, mesh and tokens of a training micro-batch; `None` stands for the best number.
+    /// Memoised times, keyed by call, mesh and tokens of a training micro-batch; `None` means the best size.
     seconds: RefCell<HashMap<(usize, Mesh, Option<usize>), f64, FixedState>>,
     moving: RefCell<HashMap<(ModelId, Mesh, Mesh), f64, FixedState>>,
     /// The number of plans whose memory was counted, which costs more than their time.
@@ -97,8 +97,8 @@ impl<'c> Prices<'c> {
         Some(best).filter(|price| price.seconds < limit)
     }
 
-    /// The fastest savings with which a plan fits, given its `plain` price without any. Savings that it does not need to fit may
-    /// still pay, by leaving more memory to the KV cache and to micro-batches.
+    /// The fastest memory savings with which a plan fits, given its `plain` price without any. Savings that are not needed to fit
+    /// may still help, by leaving more memory to the KV cache and to micro-batches.
     fn cheapest(&self, meshes: &[Mesh], plain: Price, limit: f64) -> Price {
         let (mut tried, mut best) = (vec![plain.meshes.clone()], plain);
         for savings in Savings::all() {

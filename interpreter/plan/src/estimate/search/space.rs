@@ -15,7 +15,7 @@ use crate::placement::Placement;
 
 /// Machines up to which every range is tried; of more, only the aligned ones and those at either end.
 const FEW: usize = 8;
-/// Tokens of the longest sequence that context parallelism leaves each rank at least.
+/// Minimum tokens of the longest sequence per context-parallel rank.
 const CONTEXT_TOKENS: f64 = 4096.0;
 /// The largest `ep`. Each member of an expert group has NCCL buffers for every other.
 const MAX_EP: usize = 64;

@@ -144,7 +144,7 @@ impl WeightFiles {
         indices.map(|index| &self.layout.parameters[*index])
     }
 
-    /// Writes one file into `dir` atomically, or nowhere. `whole` returns one parameter at a time, in the decoder's layout.
+    /// Writes one file into `dir` atomically, or discards it. `whole` returns one parameter at a time, in the decoder's layout.
     pub fn write(
         &self,
         file: usize,

@@ -46,7 +46,7 @@ struct ExchangedExperts {
     /// The copies of these tokens, sorted over all experts.
     order: Dispatch,
     exchange: TokenExchange,
-    /// The rows that came here, and the pass over them. After several rounds there are too many to keep, and they are sent again.
+    /// The received rows, and the pass over them. With several rounds they are too many to keep, and are dispatched again.
     received: Option<(Tensor, LocalExperts)>,
 }
 
@@ -261,7 +261,7 @@ impl ExchangedExperts {
     }
 }
 
-/// The fastest implementation for so many `copies` of tokens like `x`, which go to so many `experts`.
+/// The fastest implementation for `copies` token copies like `x`, routed to `experts` experts.
 fn path(op: &MoeOp, x: &Tensor, copies: usize, experts: usize) -> MoePath {
     let rule = op.router;
     if !MoePath::has_kernels(rule.experts, x.kind(), x.device()) {

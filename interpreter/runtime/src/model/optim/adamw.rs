@@ -27,7 +27,7 @@ pub enum MomentFormat {
 ///
 /// Weight decay is decoupled and applies to every parameter, norms and biases included.
 ///
-/// With `offload: optimizer` the state is in pinned host memory throughout, and a step takes it through the GPU in buckets.
+/// With `offload: optimizer` the state stays in pinned host memory, and a step streams it through the GPU in buckets.
 #[derive(Debug)]
 pub struct AdamW {
     betas: (f64, f64),

@@ -15,7 +15,7 @@ use crate::model::params::weights::Slot;
 pub(crate) enum ReplicaGroup {
     /// All replicas.
     Data,
-    /// Those with the same experts.
+    /// The replicas that hold the same experts.
     ExpertData,
 }
 
@@ -35,19 +35,19 @@ impl ReplicaGroup {
 pub(crate) struct Bucket {
     /// Its elements in the parameter map.
     pub range: Range<i64>,
-    /// The local layer that it belongs to; none for an end.
+    /// The local layer that it belongs to; none for the embedding, the final norm and the head.
     pub layer: Option<usize>,
     pub group: ReplicaGroup,
     /// This replica's group rank in `group`.
     pub place: i64,
     /// The size of `group`.
     pub replicas: i64,
-    /// The offset in a buffer of [`Storage::Sharded`] of the elements that it has of this bucket.
+    /// The offset of this bucket's elements in a [`Storage::Sharded`] buffer.
     pub sharded_at: i64,
 }
 
 impl Bucket {
-    /// Whether a buffer has only a part of it.
+    /// Whether a buffer with this `storage` holds only a shard of the bucket.
     pub(crate) fn is_sharded(&self, storage: Storage) -> bool {
         storage == Storage::Sharded && self.layer.is_some() && self.replicas > 1
     }
@@ -58,7 +58,7 @@ impl Bucket {
         self.range.start + own.start..self.range.start + own.end
     }
 
-    /// The elements of the parameter map that a buffer has of it, and their offset there.
+    /// The bucket's elements that a buffer holds, as a range of the parameter map, and their offset in the buffer.
     pub(crate) fn held(&self, storage: Storage) -> (Range<i64>, i64) {
         match storage {
             Storage::Replicated => (self.range.clone(), self.range.start),
@@ -73,7 +73,7 @@ impl Bucket {
         (at + own.start - held.start, length(&own))
     }
 
-    /// A view of all that a buffer has of it.
+    /// A view of the bucket's elements in a buffer.
     pub(crate) fn view(&self, buffer: &Tensor, storage: Storage) -> Tensor {
         let (held, at) = self.held(storage);
         buffer.narrow(0, at, length(&held))

@@ -11,7 +11,7 @@ use crate::model::parallel::process_groups::{all_gather_rows, reduce_scatter_row
 #[derive(Clone, Debug)]
 pub struct ContextParallel {
     pub group: Arc<dyn Group>,
-    /// Rows of the member that has most. The others are padded with zeros.
+    /// The largest number of rows on any member. The others are padded with zeros.
     pub width: i64,
 }
 

@@ -1,5 +1,5 @@
-//! Expert parallelism across replicas (Lepikhin et al., 2020, arXiv:2006.16668): all-to-alls take each copy of a token to the rank
-//! that holds its expert, and bring the result back.
+//! Expert parallelism across replicas (Lepikhin et al., 2020, arXiv:2006.16668): one all-to-all dispatches each copy of a token to
+//! the rank that holds its expert, and another returns the results to be combined.
 //!
 //! No token is dropped. Where uneven routing would send a rank more rows than its capacity, all ranks exchange in several rounds.
 
@@ -123,7 +123,7 @@ impl TokenExchange {
         all.iter().map(count).collect()
     }
 
-    /// A round's part of `rows`, of which each member has so many.
+    /// A round's part of `rows`, given each member's number of rows.
     fn part(&self, rows: &Tensor, counts: &[i64], round: usize) -> Tensor {
         if self.rounds == 1 {
             return rows.shallow_clone();

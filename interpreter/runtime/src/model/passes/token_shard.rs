@@ -1,4 +1,4 @@
-//! Context parallelism: the tokens of a packed batch that one rank computes, and the way from its outputs to those of the batch.
+//! Context parallelism: the tokens of a packed batch that one rank computes, and the mapping of its outputs to the batch's.
 //!
 //! As in Llama 3 (2024, arXiv:2407.21783, §3.3.2), a rank computes its own queries over the all-gathered keys and values, and
 //! has an early and a late chunk of a sequence, so that all ranks have equal parts of the causal triangle. Here each long branch
@@ -28,7 +28,7 @@ pub struct TokenShard {
 /// The tokens of a pass whose outputs are read.
 #[derive(Debug)]
 pub(crate) struct Selection {
-    /// This rank's packed rows of them, on the model's device. Under context parallelism a rank without any has its first row.
+    /// This rank's packed rows of these tokens, on the model's device. A context-parallel rank without any uses its first row.
     pub indices: Tensor,
     exchange: Option<Exchange>,
 }
@@ -106,13 +106,13 @@ struct TokenChunk {
 }
 
 impl Partition {
-    /// Divides a branch on its own if that gives chunks of `least` tokens, and consecutive shorter ones together.
+    /// Splits a branch on its own if that gives chunks of at least `least` tokens; consecutive shorter branches are split together.
     fn new(branches: &[Branch], members: usize, least: usize) -> Partition {
         let is_short = |branch: &Branch| branch.tokens.len() < 2 * members * least;
         let (mut chunks, mut held) = (vec![], vec![0; members]);
         for run in branches.chunk_by(|a, b| is_short(a) && is_short(b)) {
             let (start, end) = (run[0].tokens.start, run[run.len() - 1].tokens.end);
-            // A member gets as many tokens as dealing them out one by one would give it.
+            // A member gets as many tokens as a round-robin assignment would give it.
             let dealt = |member: usize, tokens: usize| (tokens + members - 1 - member) / members;
             let count = |member| dealt(member, end) - dealt(member, start);
             let early = (0..members).map(|member| (member, count(member) / 2));
@@ -134,7 +134,7 @@ impl Partition {
         }
     }
 
-    /// The chunks that have some of these tokens, each cut to them.
+    /// The chunks that overlap `tokens`, each clipped to that range.
     fn pieces(&self, tokens: Range<usize>) -> impl Iterator<Item = TokenChunk> {
         let first = self
             .chunks
