@@ -417,7 +417,7 @@ pub struct Run {
     /// Number of ranks and their parallelism
     #[command(flatten)]
     pub plan: Plan,
-    /// Run only rank N of the plan, against fake peers, to measure its memory and work. Metrics mean nothing, and saves are
+    /// Run only rank N of the plan, against fake peers, to measure its memory and work. Metrics are meaningless, and saves are
     /// discarded
     #[arg(long, value_name = "N", conflicts_with_all = ["keep", "keep_best", "push", "track", "resume", "continues", "restarts"])]
     pub only_rank: Option<usize>,

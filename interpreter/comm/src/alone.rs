@@ -60,7 +60,7 @@ impl World for Alone {
 
 impl LocalStore {
     /// The store of a rank that stands in for all `ranks`.
-    pub(crate) fn standing_for(ranks: usize) -> LocalStore {
+    pub(crate) fn with_fake_peers(ranks: usize) -> LocalStore {
         LocalStore {
             values: Mutex::default(),
             fake_peers: ranks - 1,

@@ -38,7 +38,7 @@ impl Fake {
     /// The world of global rank `rank` of `ranks`. It fails if there is no such rank.
     pub fn new(rank: usize, ranks: usize) -> Result<Fake> {
         check::members(&[rank], ranks)?;
-        let store = Arc::new(LocalStore::standing_for(ranks));
+        let store = Arc::new(LocalStore::with_fake_peers(ranks));
         Ok(Fake { rank, ranks, store })
     }
 

@@ -73,7 +73,7 @@ impl Terms {
     }
 
     /// Whether a term reads tokens of responses that its pass does not compute, which may therefore be on another replica.
-    pub fn read_other_tokens(&self, graph: &Graph, train: &Train) -> bool {
+    pub fn reads_other_tokens(&self, graph: &Graph, train: &Train) -> bool {
         let by_row = Coupling::of(graph, train) == Coupling::Row;
         let tokens = |forward: &Forward| graph.rollout(forward.rollout).tokens;
         let is_tokens = |axis: &AxisId| {
@@ -85,11 +85,10 @@ impl Terms {
         self.terms.iter().any(|(term, pass)| {
             let is_own = |axis: &AxisId| {
                 let mut sources = std::iter::successors(Some(*axis), |axis| graph.axis(*axis).of);
-                match by_row {
-                    true => {
-                        sources.any(|source| train.forwards.iter().any(|f| tokens(f) == source))
-                    }
-                    false => sources.any(|source| source == tokens(&train.forwards[*pass])),
+                if by_row {
+                    sources.any(|source| train.forwards.iter().any(|f| tokens(f) == source))
+                } else {
+                    sources.any(|source| source == tokens(&train.forwards[*pass]))
                 }
             };
             let (mut open, mut seen) = (vec![*term], BTreeSet::new());

@@ -5,7 +5,6 @@
 mod copies;
 pub mod counts;
 pub mod coupling;
-pub mod dealing;
 pub mod doctor;
 pub mod estimate;
 pub mod job;
@@ -14,6 +13,7 @@ pub mod layout;
 mod lower;
 pub mod micro_batch;
 pub mod needs;
+pub mod partition;
 pub mod placement;
 pub mod program;
 pub mod reallocate;

@@ -10,9 +10,9 @@ use std::ops::Range;
 use rlhf_lang::graph::{Graph, NodeId, NodeKind, Scope};
 
 use crate::copies::{Copies, CopyId};
-use crate::dealing::Slot;
 use crate::layout::Mesh;
 use crate::needs::{Needs, scopes};
+use crate::partition::Slot;
 use crate::placement::Placement;
 use crate::program::{Instruction, RankProgram};
 

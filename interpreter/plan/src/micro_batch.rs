@@ -1,11 +1,11 @@
-//! Micro-batches: the passes in which each data-parallel replica computes the responses that it was [dealt](crate::dealing).
+//! Micro-batches: the passes in which each data-parallel replica computes the responses that it was [assigned](crate::partition).
 //!
 //! The runtime runs exactly these passes and the planner prices them, so no other code splits rows. Every replica knows all
 //! lengths, and derives the same number of passes without communication.
 
 use crate::coupling::Coupling;
-use crate::dealing::{self, Unit};
 use crate::layout::Layout;
+use crate::partition::{self, Unit};
 
 /// Micro-batches per pipeline stage: enough that most stages are busy at a time.
 const PER_STAGE: usize = 2;
@@ -45,8 +45,8 @@ pub struct Budget {
     pub prompts: Option<usize>,
     /// Whether groups stay whole. The MoE balance loss counts each prompt once, so it needs that.
     pub whole_groups: bool,
-    /// The smallest part of a batch that is dealt to a replica, unless groups stay whole.
-    pub dealt: Unit,
+    /// The smallest part of a batch that is assigned to a replica, unless groups stay whole.
+    pub assigned: Unit,
 }
 
 impl Budget {
@@ -56,7 +56,7 @@ impl Budget {
             tokens,
             prompts: None,
             whole_groups: false,
-            dealt: Unit::Response,
+            assigned: Unit::Response,
         }
     }
 
@@ -71,7 +71,7 @@ impl Budget {
     /// The limit of an update. A loss that couples the responses of a row needs a second pass if they are on several replicas.
     pub fn of_training(layout: &Layout, tokens: usize, coupling: Coupling) -> Budget {
         Budget {
-            dealt: if coupling == Coupling::Row {
+            assigned: if coupling == Coupling::Row {
                 Unit::Group
             } else {
                 Unit::Response
@@ -89,12 +89,12 @@ impl Budget {
         )
     }
 
-    /// The smallest part of a batch that is dealt to a replica.
+    /// The smallest part of a batch that is assigned to a replica.
     pub fn unit(&self) -> Unit {
         if self.whole_groups {
             Unit::Group
         } else {
-            self.dealt
+            self.assigned
         }
     }
 }
@@ -129,7 +129,7 @@ impl Schedule {
         layout: &Layout,
         budget: Budget,
     ) -> Vec<Schedule> {
-        let shares = dealing::deal(all, layout.batch_shards(), budget.unit());
+        let shares = partition::partition(all, layout.batch_shards(), budget.unit());
         Schedule::of_shares(all, &shares, has_output, layout, budget)
     }
 

@@ -56,7 +56,7 @@ pub fn notes(forecast: &Forecast) -> Vec<String> {
     }
     if forecast.range.is_some_and(|range| !range.confirmed) {
         lines.push(format!(
-            "time    about {}, going by published steps of other systems; no real GPU has confirmed it",
+            "time    about {}, calibrated on published step times of other systems; no real GPU has confirmed it",
             duration(forecast.seconds)
         ));
     }

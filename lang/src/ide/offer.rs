@@ -494,8 +494,10 @@ impl<'d> Offers<'d> {
             "pp",
             "ep",
             "cp",
+            "sp",
             "zero",
             "micro",
+            "decode",
             "offload",
             "recompute",
         ] {

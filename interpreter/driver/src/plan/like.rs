@@ -41,7 +41,7 @@ pub fn read(path: &Path, observer: &dyn Observer) -> Result<KnownLengths> {
     let steps = run.metrics()?.steps;
     let response = run.graph().and_then(|graph| mean_response(&graph, &steps)).ok_or_else(|| {
         Error::usage(
-            format!("`--like {}`: the run has no lengths of responses", path.display()),
+            format!("`--like {}`: the run recorded no response lengths", path.display()),
             "it needs a finished iteration and its program; `--response-tokens` gives a mean length instead",
         )
     })?;

@@ -29,7 +29,7 @@ pub struct RunOptions {
     pub track: Vec<String>,
     /// Writes metrics and samples, but no model and no resume state.
     pub no_save: bool,
-    /// Runs only this rank of the plan, against fake peers, to measure its memory and its work. Its metrics mean nothing, and its
+    /// Runs only this rank of the plan, against fake peers, to measure its memory and its work. Its metrics are meaningless, and its
     /// saves are discarded.
     pub only_rank: Option<usize>,
     /// Number of the latest saves to keep as `checkpoint-<iteration>`.
@@ -81,7 +81,7 @@ impl RunOptions {
             )
         } else if self.only_rank.is_some() && (needs_save || goes_on || !self.track.is_empty()) {
             (
-                "`only_rank` leaves nothing to keep, to push, to resume or to track",
+                "`only_rank` cannot be combined with keeping checkpoints, pushing, resuming or tracking",
                 "unset one of them",
             )
         } else if !self.track.iter().all(is_tracker) {

@@ -203,7 +203,7 @@ fn check_peers_can_be_fake(graph: &Graph) -> Result<()> {
         {
             return Err(Error::usage(
                 format!(
-                    "`--only-rank` cannot make up what other ranks get from the environment or engine of `{}`",
+                    "`--only-rank` does not support the environment or engine of `{}`",
                     node.name
                 ),
                 "try the plan with a `generate` of the same lengths that has neither",
@@ -302,7 +302,7 @@ fn announce(
     }
     if let Some(rank) = job.only_rank {
         reporter.notice(format!(
-            "only rank {rank} of {ranks} runs, against fake peers: its metrics mean nothing, and its saves are discarded"
+            "only rank {rank} of {ranks} runs, against fake peers: its metrics are meaningless, and its saves are discarded"
         ));
     } else if local.count < local.ranks {
         reporter.note(format!(

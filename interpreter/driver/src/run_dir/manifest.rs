@@ -32,7 +32,7 @@ pub struct Manifest {
     /// Value of `--iterations`.
     iterations: Option<usize>,
     pub device: DeviceType,
-    /// Value of `--only-rank`, with which the metrics mean nothing.
+    /// Value of `--only-rank`, with which the metrics are meaningless.
     #[serde(skip_serializing_if = "Option::is_none")]
     only_rank: Option<usize>,
     /// Default dtype of models.

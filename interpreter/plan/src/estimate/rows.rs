@@ -10,11 +10,11 @@ use foldhash::fast::FixedState;
 use rlhf_lang::graph::{ModelId, NodeId, NodeKind};
 
 use crate::coupling::Coupling;
-use crate::dealing::{self, SamplingShares, Unit};
 use crate::estimate::lengths::RolloutLengths;
 use crate::estimate::work::{Work, Workload};
 use crate::layout::Layout;
 use crate::micro_batch::{Budget, Lengths, Schedule};
+use crate::partition::{self, SamplingShares, Unit};
 
 /// Number of minibatches that are priced; the others are assumed to be alike.
 const PRICED: usize = 2;
@@ -93,7 +93,7 @@ pub(crate) struct Rows {
     /// Whether a replica gets whole groups: for a loss that couples their responses, and for episodes.
     has_whole_groups: bool,
     /// The share of each response of each priced batch, keyed by the number of shares.
-    dealt: Memo<usize, Vec<Vec<usize>>>,
+    assigned: Memo<usize, Vec<Vec<usize>>>,
     /// The responses of the replicas that may sample longest, keyed by the number of replicas.
     slowest: Memo<usize, Vec<Vec<usize>>>,
     /// The passes at each [`Pace`], keyed by shares, pipeline stages and budget.
@@ -155,7 +155,7 @@ impl Rows {
         };
         let shape = &workload.shapes[model.0 as usize];
         Budget {
-            dealt: if self.has_whole_groups {
+            assigned: if self.has_whole_groups {
                 Unit::Group
             } else {
                 Unit::Response
@@ -175,14 +175,14 @@ impl Rows {
         let mut known = self.passes.borrow_mut();
         let both = known.entry(key).or_insert_with(|| {
             let priced = self.batches.iter().take(PRICED);
-            let deal = |rows| dealing::deal(rows, key.0, budget.unit());
-            let mut dealt = self.dealt.borrow_mut();
-            let dealt = dealt
+            let partition = |rows| partition::partition(rows, key.0, budget.unit());
+            let mut assigned = self.assigned.borrow_mut();
+            let assigned = assigned
                 .entry(key.0)
-                .or_insert_with(|| priced.clone().map(deal).collect());
-            let passes = |(rows, dealt): (&RolloutLengths, &Vec<usize>)| {
+                .or_insert_with(|| priced.clone().map(partition).collect());
+            let passes = |(rows, assigned): (&RolloutLengths, &Vec<usize>)| {
                 let schedules =
-                    Schedule::of_shares(rows, dealt, |r| rows.response(r) > 0, layout, budget);
+                    Schedule::of_shares(rows, assigned, |r| rows.response(r) > 0, layout, budget);
                 let work = |own: Schedule| {
                     own.micro_batches
                         .iter()
@@ -191,7 +191,7 @@ impl Rows {
                 };
                 schedules.into_iter().map(work).collect()
             };
-            let shares: Vec<Vec<Vec<PassWork>>> = priced.zip(&*dealt).map(passes).collect();
+            let shares: Vec<Vec<Vec<PassWork>>> = priced.zip(&*assigned).map(passes).collect();
             [Pace::Free, Pace::Lockstep].map(|pace| self.summary(&shares, pace, layout.pp))
         });
         both[pace as usize]

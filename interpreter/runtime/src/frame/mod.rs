@@ -11,8 +11,8 @@ use std::collections::{BTreeMap, HashMap};
 use indexmap::IndexMap;
 use rlhf_data::Table;
 use rlhf_lang::graph::{AxisId, ExprRef, Graph, Metric, NodeId, RolloutId, StateId, ValueId};
-use rlhf_plan::dealing::Slot;
 use rlhf_plan::job::Report;
+use rlhf_plan::partition::Slot;
 use rlhf_workers::reward::CallStream;
 
 use crate::data;

@@ -5,8 +5,8 @@ use std::rc::Rc;
 use std::sync::{Arc, OnceLock};
 
 use rlhf_lang::graph::{Elem, ExprRef, Graph, RolloutId};
-use rlhf_plan::dealing::Slot;
 use rlhf_plan::micro_batch::Lengths;
+use rlhf_plan::partition::Slot;
 use rlhf_text::{Conversation, Tokenizer};
 use serde_json::{Value as Json, json};
 use tch::Tensor;

@@ -4,7 +4,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use rlhf_comm::Group;
-use rlhf_plan::dealing::Slot;
+use rlhf_plan::partition::Slot;
 use tch::Tensor;
 
 use super::rollout::{Response, ResponseInfo, Rollout};

@@ -11,7 +11,7 @@ use crate::{counts, device};
 /// Attributes the running [`counts`] to calls.
 pub struct Ledger {
     rank: RankCounts,
-    /// The running counts at the last [`Ledger::book`].
+    /// The running counts at the last [`Ledger::attribute`].
     booked: Counts,
 }
 
@@ -27,12 +27,12 @@ impl Ledger {
             },
             booked: Counts::default(),
         };
-        ledger.book(START);
+        ledger.attribute(START);
         ledger
     }
 
     /// Attributes all counts since the previous booking to `name`.
-    pub fn book(&mut self, name: &str) {
+    pub fn attribute(&mut self, name: &str) {
         let total = counts::total();
         let new = total - std::mem::replace(&mut self.booked, total);
         if new != Counts::default() {

@@ -78,7 +78,7 @@ pub fn run(job: &Job, rank_args: Option<&RankArgs>, stop: &Arc<AtomicBool>) -> R
     // Workers, and what they have started, end before anybody hears that the run is over.
     drop((rank.rewards, rank.generator));
     if rank.setup.world_size > 1 {
-        rank.ledger.book(OTHER);
+        rank.ledger.attribute(OTHER);
         // A failure to write the counts does not fail a run that has saved.
         let _ = rank
             .ledger
@@ -181,9 +181,9 @@ impl Rank<'_> {
     /// Runs instructions of the step or of an evaluation.
     fn run_list(&mut self, list: &[Instruction], scope: Scope, frame: &mut Frame) -> Result<()> {
         for &instruction in list {
-            self.ledger.book(OTHER);
+            self.ledger.attribute(OTHER);
             self.execute(instruction, scope, frame)?;
-            self.ledger.book(&self.name_of(instruction));
+            self.ledger.attribute(&self.name_of(instruction));
         }
         Ok(())
     }

@@ -6,7 +6,7 @@ use rlhf_kernels::cuda::nvtx;
 use rlhf_lang::graph::{
     Elem, Forward, ForwardOutput, ModelId, Node, NodeId, NodeKind, Scope, ValueId,
 };
-use rlhf_plan::dealing::Slot;
+use rlhf_plan::partition::Slot;
 use rlhf_plan::program::CopyId;
 use tch::{Device, Kind, Tensor};
 
@@ -92,7 +92,7 @@ impl Rank<'_> {
         };
         guarded(|| {
             if self.comm.messages().is_fake() {
-                make_up(setup, id, &self.copies, frame)?;
+                synthesize(setup, id, &self.copies, frame)?;
                 return tch::no_grad(|| frame.env.settle(setup.graph));
             }
             let mut parcels = self
@@ -168,11 +168,11 @@ impl Rank<'_> {
 }
 
 /// Binds synthetic results for those that fake peers would send: zeros from a model, and alternating scores from a reward.
-fn make_up(setup: &Setup, id: NodeId, copies: &WeightCopies, frame: &mut Frame) -> Result<()> {
+fn synthesize(setup: &Setup, id: NodeId, copies: &WeightCopies, frame: &mut Frame) -> Result<()> {
     let (graph, shapes) = (setup.graph, &frame.env.shapes);
     let count = |id: ValueId| numel(&graph.value(id).ty.axes, shapes).map(|count| count as i64);
     match &graph.dag.node(id).kind {
-        NodeKind::Generate { .. } => rollout::make_up(setup, id, frame),
+        NodeKind::Generate { .. } => rollout::synthesize(setup, id, frame),
         NodeKind::Forward(forward) => {
             let (config, dtype) = (setup.config(forward.model), copies.dtype(copies.id(id)?));
             let matrix =

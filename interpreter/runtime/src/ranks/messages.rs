@@ -145,7 +145,7 @@ impl Messages {
     pub fn receive_all(&mut self, topic: Topic, from: &[usize]) -> Result<Vec<Parcel>> {
         let (mut parcels, mut open) = (vec![], vec![]);
         if self.is_fake() && !from.is_empty() {
-            let message = "`--only-rank` cannot make up a message that this rank waits for";
+            let message = "`--only-rank` cannot simulate a message that this rank waits for";
             return Err(Fault::new(message).help("try another rank, or run all of them"));
         }
         for &from in from {

@@ -5,7 +5,7 @@ use std::sync::{Arc, OnceLock};
 
 use rlhf_comm::Combine;
 use rlhf_lang::graph::{ExprRef, Member, Node, NodeKind};
-use rlhf_plan::dealing::Slot;
+use rlhf_plan::partition::Slot;
 use rlhf_text::{EncodedExample, TextOrChatRef};
 use tch::Tensor;
 

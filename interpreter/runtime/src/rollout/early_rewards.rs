@@ -89,9 +89,12 @@ impl Rewards<'_> {
             {
                 continue;
             }
-            let evaluated = |arg: &ExprRef| match is_text(arg) {
-                true => Ok(Value::from_text(vec![], vec![None])),
-                false => expr::eval(graph, *arg, &frame.env),
+            let evaluated = |arg: &ExprRef| {
+                if is_text(arg) {
+                    Ok(Value::from_text(vec![], vec![None]))
+                } else {
+                    expr::eval(graph, *arg, &frame.env)
+                }
             };
             let values = args.iter().map(evaluated).collect::<Result<Vec<_>>>()?;
             let (pool, callers) = self.callers(id, *reward);

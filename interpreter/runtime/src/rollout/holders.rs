@@ -4,13 +4,13 @@ use std::rc::Rc;
 
 use rlhf_comm::Group;
 use rlhf_lang::graph::{Node, NodeId, NodeKind};
-use rlhf_plan::dealing::{SamplingShares, Slot};
 use rlhf_plan::layout::{Layout, Mesh};
+use rlhf_plan::partition::{SamplingShares, Slot};
 use tch::Tensor;
 
-use super::made_up;
 use super::members::bind_rollout;
 use super::prompts::{Prompt, RolloutCall};
+use super::synthetic;
 use crate::fault::{Fault, Result};
 use crate::frame::{Contents, Episode, Frame, Response, ResponseInfo, Rollout};
 use crate::ranks::Parcel;
@@ -108,7 +108,7 @@ impl Assignment {
         frame: &mut Frame,
     ) -> Result<()> {
         // One rank of the first pipeline stage contributes each response's metadata.
-        let (replicas, speakers) = (
+        let (replicas, senders) = (
             self.sampling.layout.dp,
             self.sampling.layout.dp * self.sampling.layout.tp,
         );
@@ -118,17 +118,17 @@ impl Assignment {
             if let Some(known) = known.get_mut(r) {
                 *known = Some(ResponseInfo::of(&response, finished)?);
             }
-            if self.slots[r].holder(speakers) == mesh.place() {
+            if self.slots[r].holder(senders) == mesh.place() {
                 own.push((r, ResponseInfo::of(&response, finished)?));
             }
             held[r] = Some(Rc::new(response));
         }
         own.sort_unstable_by_key(|(r, _)| *r);
         let own = own.into_iter().map(|(_, info)| info).collect();
-        let mut infos = ResponseInfo::all_gather((Some(mesh), speakers), &self.slots, own)?;
+        let mut infos = ResponseInfo::all_gather((Some(mesh), senders), &self.slots, own)?;
         if mesh.is_fake() {
             let group = frame.group_size(call.setup.graph, call.rollout)?;
-            infos = made_up::infos(&known, group, &self.slots);
+            infos = synthetic::infos(&known, group, &self.slots);
         }
 
         let sections = call.setup.program.sections_of(&self.mesh);
@@ -142,7 +142,7 @@ impl Assignment {
                     from: if has_sampled {
                         to
                     } else {
-                        slot.holder(speakers)
+                        slot.holder(senders)
                     },
                     to,
                 }
@@ -255,13 +255,13 @@ pub fn from_parcels(
 }
 
 /// Binds a synthetic rollout for one that fake peers in another section would send.
-pub fn make_up(setup: &Setup, id: NodeId, frame: &mut Frame) -> Result<()> {
+pub fn synthesize(setup: &Setup, id: NodeId, frame: &mut Frame) -> Result<()> {
     let call = RolloutCall::of(setup, setup.graph.dag.node(id))?;
     let asked = call.prompts(frame)?;
     let mesh = setup.job.placement.mesh(id).copied().unwrap_or_default();
     let slots = Assignment::new(call, mesh, &asked, frame)?.slots;
     let prompts = call.tokenize(&asked, 0..asked.len(), frame)?;
-    let all = made_up::responses(&prompts, call.max_tokens, &slots, frame.env.shapes.place())?;
+    let all = synthetic::responses(&prompts, call.max_tokens, &slots, frame.env.shapes.place())?;
     bind(call, sampled_rollout(call, &asked, all, frame)?, frame)
 }
 

@@ -10,8 +10,8 @@ use std::thread::JoinHandle;
 
 use rlhf_comm::{Combine, Group};
 use rlhf_lang::graph::{NodeKind, RewardId};
-use rlhf_plan::dealing::Slot;
 use rlhf_plan::job::Job;
+use rlhf_plan::partition::Slot;
 use rlhf_workers::reward::{ContextField, Pool};
 use tch::Tensor;
 

@@ -2,8 +2,8 @@
 
 use rlhf_comm::Combine;
 use rlhf_lang::graph::{Forward, ForwardOutput, NodeId};
-use rlhf_plan::dealing;
 use rlhf_plan::micro_batch::Lengths;
+use rlhf_plan::partition;
 
 use super::merged_forward::MergedForward;
 use super::micro_batches::Batching;
@@ -29,17 +29,17 @@ pub fn forward(
     let rollout = frame.rollout(graph, forward.rollout)?;
     setup.check_readable(forward, rollout.longest(), rollout.largest_token())?;
     let batching = Batching::scoring(model, &setup.layout(node), rollout);
-    let dealt = dealing::deal(rollout, groups.layout.batch_shards(), batching.unit());
+    let assigned = partition::partition(rollout, groups.layout.batch_shards(), batching.unit());
     let shares = Shares::new(groups);
-    let own = [shares.fetch(rollout, &dealt, Contents::Tokens, &frame.env.shapes)?];
+    let own = [shares.fetch(rollout, &assigned, Contents::Tokens, &frame.env.shapes)?];
     let all = [Vec::from_iter(0..rollout.prompts())];
     let batch = &merged_batch::merge(std::slice::from_ref(forward), &own, &all)[0];
-    let (_, computed) = MergedForward::new((batch, &dealt), &own, model, batching)?
+    let (_, computed) = MergedForward::new((batch, &assigned), &own, model, batching)?
         .score(model)?
         .remove(0);
 
     let (routes, offsets) = (
-        shares.to_holders(rollout, &dealt, &setup.program.sections),
+        shares.to_holders(rollout, &assigned, &setup.program.sections),
         own[0].offsets(),
     );
     let on_holders = |own| routes.rows(own, |r| offsets[r], |r| rollout.infos[r].tokens);

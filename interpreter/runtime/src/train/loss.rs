@@ -37,26 +37,26 @@ pub fn measure(
     let batching = Batching::training(model, micro_tokens, Coupling::of(graph, train));
     let batches = merged_batch::merge(&train.forwards, rollouts, &needed);
     let count = model.groups.layout.batch_shards();
-    let dealt = merged_batch::deal(
+    let assigned = merged_batch::partition(
         (graph, &train.forwards, &env.shapes),
         (&batches, rollouts),
         (count, batching.unit()),
     )?;
     // The loss may also read the tokens of responses that no pass computes.
-    let share_of = |id: u64| dealt.get(&id).copied().unwrap_or(id as usize % count);
+    let share_of = |id: u64| assigned.get(&id).copied().unwrap_or(id as usize % count);
 
     let shares = Shares::new(&model.groups);
     let fetch = |rollout: &Rollout| {
-        let dealt = Vec::from_iter(rollout.infos.iter().map(|info| share_of(info.id)));
-        shares.fetch(rollout, &dealt, Contents::Logp, &env.shapes)
+        let assigned = Vec::from_iter(rollout.infos.iter().map(|info| share_of(info.id)));
+        shares.fetch(rollout, &assigned, Contents::Logp, &env.shapes)
     };
     let rollouts = &rollouts.iter().map(fetch).collect::<Result<Vec<_>>>()?;
     shares.distribute(graph, train, env, share_of)?;
     let mut passes = vec![];
     for batch in &batches {
-        let dealt = Vec::from_iter(batch.responses.iter().map(|response| share_of(response.id)));
+        let assigned = Vec::from_iter(batch.responses.iter().map(|response| share_of(response.id)));
         passes.push(MergedForward::new(
-            (batch, &dealt),
+            (batch, &assigned),
             rollouts,
             model,
             batching,
@@ -113,7 +113,7 @@ impl Loss<'_> {
             // All ranks evaluate such a loss together.
             _ if self.reads_vocabulary() => false,
             _ if self.env.shapes.ranks().is_some()
-                && Terms::of(self.graph, self.train).read_other_tokens(self.graph, self.train) =>
+                && Terms::of(self.graph, self.train).reads_other_tokens(self.graph, self.train) =>
             {
                 false
             }

@@ -6,8 +6,8 @@
 use std::collections::{BTreeMap, HashMap};
 
 use rlhf_lang::graph::{Forward, Graph};
-use rlhf_plan::dealing::{self, Unit};
 use rlhf_plan::micro_batch::Lengths;
+use rlhf_plan::partition::{self, Unit};
 
 use super::outputs;
 use crate::fault::Result;
@@ -66,18 +66,18 @@ pub fn merge<'a>(
 }
 
 /// The share of each response that the `batches` of an update compute, by its identity.
-pub fn deal(
+pub fn partition(
     (graph, forwards, shapes): (&Graph, &[Forward], &Shapes),
     (batches, rollouts): (&[MergedBatch], &[Rollout]),
     (shares, unit): (usize, Unit),
 ) -> Result<HashMap<u64, usize>> {
     let all = || batches.iter().flat_map(|batch| &batch.responses);
-    let dealt = batches
+    let assigned = batches
         .iter()
-        .flat_map(|batch| dealing::deal(batch, shares, unit));
-    let dealt = HashMap::from_iter(all().map(|response| response.id).zip(dealt));
-    if dealt.len() == all().count() {
-        return Ok(dealt);
+        .flat_map(|batch| partition::partition(batch, shares, unit));
+    let assigned = HashMap::from_iter(all().map(|response| response.id).zip(assigned));
+    if assigned.len() == all().count() {
+        return Ok(assigned);
     }
     // A response that is computed twice has its per-token values on one replica. So the rows of the data stay whole.
     let mut rows = vec![];
@@ -100,13 +100,14 @@ pub fn deal(
             *tokens.entry(row(&responses[0])).or_default() += batch.row(prompt);
         }
     }
-    let dealt = dealing::deal(&RowTokens(tokens.values().copied().collect()), shares, unit);
-    let dealt = BTreeMap::from_iter(tokens.into_keys().zip(dealt));
+    let assigned =
+        partition::partition(&RowTokens(tokens.values().copied().collect()), shares, unit);
+    let assigned = BTreeMap::from_iter(tokens.into_keys().zip(assigned));
     let of_batch = |batch: &MergedBatch| {
         let groups = batch.responses.chunks(batch.group);
         Vec::from_iter(groups.flat_map(|own| {
             own.iter()
-                .map(|response| (response.id, dealt[&row(&own[0])]))
+                .map(|response| (response.id, assigned[&row(&own[0])]))
         }))
     };
     Ok(batches.iter().flat_map(of_batch).collect())
@@ -165,7 +166,7 @@ impl Lengths for MergedBatch<'_> {
     }
 }
 
-/// The tokens of rows that are dealt out whole.
+/// The tokens of rows that are assigned out whole.
 struct RowTokens(Vec<usize>);
 
 impl Lengths for RowTokens {

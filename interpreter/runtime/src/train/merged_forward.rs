@@ -90,9 +90,9 @@ fn total_routing(passes: &[MergedForward], model: &Model) -> Option<RouterStats>
 }
 
 impl<'a> MergedForward<'a> {
-    /// `dealt` has the share of each response of the batch, and `rollouts` the responses of this rank's share, by call.
+    /// `assigned` has the share of each response of the batch, and `rollouts` the responses of this rank's share, by call.
     pub fn new(
-        (batch, dealt): (&MergedBatch<'a>, &[usize]),
+        (batch, assigned): (&MergedBatch<'a>, &[usize]),
         rollouts: &[Rollout],
         model: &Model,
         batching: Batching,
@@ -105,7 +105,7 @@ impl<'a> MergedForward<'a> {
         };
         Ok(MergedForward {
             forward: batch.forward,
-            split: ReplicaBatch::new((batch, dealt), rollouts, &model.groups, batching)?,
+            split: ReplicaBatch::new((batch, assigned), rollouts, &model.groups, batching)?,
             open: None,
             outputs: batch.calls.iter().map(zeros).collect(),
         })

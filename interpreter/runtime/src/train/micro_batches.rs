@@ -3,9 +3,9 @@
 //! [`rlhf_plan::micro_batch`] decides the boundaries. The model computes exactly the rows that it is given here.
 
 use rlhf_plan::coupling::Coupling;
-use rlhf_plan::dealing::Unit;
 use rlhf_plan::layout::Layout;
 use rlhf_plan::micro_batch::{self, Budget, Lengths, Schedule};
+use rlhf_plan::partition::Unit;
 
 use super::merged_batch::MergedBatch;
 use crate::batch::TokenBatch;
@@ -89,16 +89,16 @@ pub struct CallSlice {
 }
 
 impl ReplicaBatch {
-    /// Divides this replica's share of a batch into micro-batches. `dealt` has the share of each response.
+    /// Divides this replica's share of a batch into micro-batches. `assigned` has the share of each response.
     pub fn new(
-        (batch, dealt): (&MergedBatch, &[usize]),
+        (batch, assigned): (&MergedBatch, &[usize]),
         rollouts: &[Rollout],
         groups: &ProcessGroups,
         batching: Batching,
     ) -> Result<ReplicaBatch> {
         let has_output = |r: usize| batch.responses[r].has_output;
         let schedule =
-            Schedule::of_shares(batch, dealt, has_output, &groups.layout, batching.budget)
+            Schedule::of_shares(batch, assigned, has_output, &groups.layout, batching.budget)
                 .swap_remove(groups.batch.place());
         let offsets = Vec::from_iter(rollouts.iter().map(Rollout::offsets));
         let micro_batch =

@@ -40,11 +40,11 @@ impl<'a> Shares<'a> {
         Shares { groups, ranks }
     }
 
-    /// A rollout with the responses that are `dealt` to this rank's share. Collective.
+    /// A rollout with the responses that are `assigned` to this rank's share. Collective.
     pub fn fetch(
         &self,
         rollout: &Rollout,
-        dealt: &[usize],
+        assigned: &[usize],
         contents: Contents,
         shapes: &Shapes,
     ) -> Result<Rollout> {
@@ -56,7 +56,7 @@ impl<'a> Shares<'a> {
             .iter()
             .map(|info| info.slot.holder(section.members().len()));
         rollout.moved(
-            &self.routes(section, holders.zip(dealt.iter().copied())),
+            &self.routes(section, holders.zip(assigned.iter().copied())),
             contents,
         )
     }
@@ -65,7 +65,7 @@ impl<'a> Shares<'a> {
     pub fn to_holders(
         &self,
         rollout: &Rollout,
-        dealt: &[usize],
+        assigned: &[usize],
         sections: &[Range<usize>],
     ) -> Routes<'a> {
         let mesh = self.groups.all.members();
@@ -78,7 +78,7 @@ impl<'a> Shares<'a> {
             rollout
                 .infos
                 .iter()
-                .zip(dealt)
+                .zip(assigned)
                 .enumerate()
                 .flat_map(|(item, (info, share))| {
                     let computed = &self.ranks[*share];
@@ -114,16 +114,17 @@ impl<'a> Shares<'a> {
             let Some(responses) = &own.responses else {
                 continue;
             };
-            let dealt = Vec::from_iter(responses.iter().map(|r| HeldResponse {
+            let assigned = Vec::from_iter(responses.iter().map(|r| HeldResponse {
                 holder: share_of(r.id),
                 ..*r
             }));
             let moves = responses
                 .iter()
-                .zip(&dealt)
+                .zip(&assigned)
                 .map(|(from, to)| (from.holder, to.holder));
             let routes = self.routes(section, moves);
-            let after = Ragged::of_responses(own.parents.clone(), dealt, self.groups.batch.place());
+            let after =
+                Ragged::of_responses(own.parents.clone(), assigned, self.groups.batch.place());
             env.shapes.insert_ragged(axis, after);
             axes.insert(axis, (routes, own));
         }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use rlhf_comm::{Combine, Group};
 use rlhf_lang::graph::{AxisId, AxisSize, Graph};
-use rlhf_plan::dealing::Slot;
+use rlhf_plan::partition::Slot;
 use tch::{Device, Kind, Tensor};
 
 use crate::fault::{Fault, Result, unwind_if_lost};

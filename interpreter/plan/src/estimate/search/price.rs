@@ -13,14 +13,17 @@ use crate::layout::Mesh;
 /// The part of a GPU's memory that a chosen plan leaves free, for fragmentation and for errors of the estimates.
 const MARGIN: f64 = 0.04;
 
+/// Seconds that have been computed, by key.
+type Memo<K> = RefCell<HashMap<K, f64, FixedState>>;
+
 /// The prices of all plans.
 pub struct Prices<'c> {
     pub calls: &'c Calls<'c>,
     /// Candidate meshes, by call, the fastest first.
     pub options: Vec<Vec<Mesh>>,
     /// Memoised times, keyed by call, mesh and tokens of a training micro-batch; `None` means the best size.
-    seconds: RefCell<HashMap<(usize, Mesh, Option<usize>), f64, FixedState>>,
-    moving: RefCell<HashMap<(ModelId, Mesh, Mesh), f64, FixedState>>,
+    seconds: Memo<(usize, Mesh, Option<usize>)>,
+    moving: Memo<(ModelId, Mesh, Mesh)>,
     /// The number of plans whose memory was counted, which costs more than their time.
     pub counted: Cell<usize>,
 }

@@ -4,13 +4,13 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use rlhf_kernels::philox::Stream;
-use rlhf_plan::dealing::Slot;
+use rlhf_plan::partition::Slot;
 
 use crate::fault::Result;
 use crate::frame::{Response, ResponseInfo};
 
 /// The responses that a rank has, by their index.
-type Held = Vec<Option<Rc<Response>>>;
+type LocalResponses = Vec<Option<Rc<Response>>>;
 
 /// The infos of all responses, in groups of `group`, given those that this rank's replica has sampled. Each other response has the
 /// length of one of these.
@@ -50,7 +50,7 @@ pub fn responses(
     limit: usize,
     slots: &[Slot],
     (place, ranks): (usize, usize),
-) -> Result<(Vec<ResponseInfo>, Held)> {
+) -> Result<(Vec<ResponseInfo>, LocalResponses)> {
     let (mut infos, mut held) = (vec![], vec![]);
     for (r, &slot) in slots.iter().enumerate() {
         let prompt = &prompts[r * prompts.len() / slots.len()];

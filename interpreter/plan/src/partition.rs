@@ -31,7 +31,7 @@ pub enum Unit {
 }
 
 /// Assigns each response to one of `shares` batch shards, keeping the largest token count low. Prompts are counted too.
-pub fn deal(all: &impl Lengths, shares: usize, unit: Unit) -> Vec<usize> {
+pub fn partition(all: &impl Lengths, shares: usize, unit: Unit) -> Vec<usize> {
     if shares == 1 {
         return vec![0; all.prompts() * all.group()];
     }
@@ -39,12 +39,12 @@ pub fn deal(all: &impl Lengths, shares: usize, unit: Unit) -> Vec<usize> {
     groups.sort_unstable();
     let mean = groups.iter().map(|(size, _)| size.0).sum::<usize>() / shares;
     let gains = |new: usize, old: usize| new * (100 + GAIN_PERCENT) < old * 100;
-    let mut best = Deal::new(all, &groups, shares, usize::MAX);
+    let mut best = Partition::new(all, &groups, shares, usize::MAX);
     for percent in WHOLE_PERCENT {
         if unit == Unit::Group || all.group() == 1 || !gains(mean, best.fullest()) {
             break;
         }
-        let finer = Deal::new(all, &groups, shares, mean * percent / 100);
+        let finer = Partition::new(all, &groups, shares, mean * percent / 100);
         if gains(finer.fullest(), best.fullest()) {
             best = finer;
         }
@@ -53,7 +53,7 @@ pub fn deal(all: &impl Lengths, shares: usize, unit: Unit) -> Vec<usize> {
 }
 
 /// A greedy partition (longest processing time first): each item goes to the share with the lowest resulting load.
-struct Deal {
+struct Partition {
     /// The share of each response.
     shares: Vec<usize>,
     /// The tokens of each share.
@@ -62,16 +62,16 @@ struct Deal {
     lightest: BTreeSet<(usize, usize)>,
 }
 
-impl Deal {
+impl Partition {
     /// Assigns the `groups`, which are sorted by size: whole while a share stays within `whole` tokens, then response by response.
     fn new(
         all: &impl Lengths,
         groups: &[(Reverse<usize>, usize)],
         shares: usize,
         whole: usize,
-    ) -> Deal {
+    ) -> Partition {
         let group = all.group();
-        let mut deal = Deal {
+        let mut partition = Partition {
             shares: vec![0; all.prompts() * group],
             loads: vec![0; shares],
             lightest: (0..shares).map(|share| (0, share)).collect(),
@@ -79,9 +79,9 @@ impl Deal {
         let mut single = vec![];
         for &(Reverse(size), prompt) in groups {
             let (responses, (load, share)) =
-                (prompt * group..(prompt + 1) * group, deal.lightest());
+                (prompt * group..(prompt + 1) * group, partition.lightest());
             if load + size <= whole {
-                deal.add(responses, share, size);
+                partition.add(responses, share, size);
             } else {
                 single.extend(responses.map(|r| (Reverse(all.response(r)), r)));
             }
@@ -93,18 +93,22 @@ impl Deal {
                 all.prompt(response / group),
                 &mut with_prompt[response / group],
             );
-            let (load, share) = deal.lightest();
-            match known.iter().map(|share| (deal.loads[*share], *share)).min() {
+            let (load, share) = partition.lightest();
+            match known
+                .iter()
+                .map(|share| (partition.loads[*share], *share))
+                .min()
+            {
                 Some((own, share)) if own <= load + prompt => {
-                    deal.add(response..response + 1, share, size)
+                    partition.add(response..response + 1, share, size)
                 }
                 _ => {
                     known.push(share);
-                    deal.add(response..response + 1, share, prompt + size);
+                    partition.add(response..response + 1, share, prompt + size);
                 }
             }
         }
-        deal
+        partition
     }
 
     fn add(&mut self, responses: Range<usize>, share: usize, tokens: usize) {
@@ -241,8 +245,8 @@ mod tests {
     }
 
     fn imbalance(rows: &Table, shares: usize, unit: Unit) -> f64 {
-        let dealt = deal(rows, shares, unit);
-        let own = |share| Vec::from_iter((0..dealt.len()).filter(|r| dealt[*r] == share));
+        let assigned = partition(rows, shares, unit);
+        let own = |share| Vec::from_iter((0..assigned.len()).filter(|r| assigned[*r] == share));
         fullest_over_mean((0..shares).map(|share| micro_batch::tokens(rows, &own(share))))
     }
 
@@ -261,8 +265,8 @@ mod tests {
     #[test]
     fn groups_stay_whole_where_splitting_gains_nothing() {
         let is_whole = |rows: &Table, shares| {
-            let dealt = deal(rows, shares, Unit::Response);
-            dealt
+            let assigned = partition(rows, shares, Unit::Response);
+            assigned
                 .chunks(rows.group())
                 .all(|own| own.iter().all(|share| *share == own[0]))
         };
