@@ -12,8 +12,14 @@ impl Evaluation<'_> {
     /// The value of an expression, if an operand has sharded texts. Collective.
     pub(super) fn on_sharded(&mut self, e: ExprRef) -> Result<Value> {
         let (expr, mut holders) = (self.graph.expr(e), None);
+        // Elements per token stay with their tokens, and have no holders of their own: also in a group of one.
+        let tokens = expr
+            .ty
+            .axes
+            .last()
+            .and_then(|axis| self.shapes.ragged(*axis));
         let is_elementwise = matches!(expr.op, Op::OnText(_) | Op::Binary(_) | Op::Select)
-            && self.shapes.sharded(&expr.ty.axes).is_none();
+            && tokens.is_none_or(|tokens| tokens.responses.is_none());
         let mut replaced = vec![];
         for arg in &expr.args {
             let mut value = self.value(*arg).clone();

@@ -44,8 +44,8 @@ impl WeightedTerms {
         tape.backward(graph, &upper.shapes, (&loss, tape.position()), None)?;
         // Contiguous, since selecting from a broadcast view would copy all of it for every micro-batch.
         let stored = |value: &Value, e: ExprRef| {
-            let mut value =
-                align(value, &graph.expr(e).ty.axes, &upper.shapes)?.gathered(&upper.shapes)?;
+            let whole = value.clone().gathered(&upper.shapes)?;
+            let mut value = align(&whole, &graph.expr(e).ty.axes, &upper.shapes)?;
             if let Data::Num(tensor) | Data::Bool(tensor) = &mut value.data {
                 *tensor = tensor.f_detach()?.f_contiguous()?;
             }
