@@ -85,7 +85,7 @@ fn a_rank_alone_counts_what_it_counts_among_its_peers_and_leaves_no_checkpoint()
 const APART: &str = r#"
 use std.kl { full_kl }
 data sums = jsonl("sums.jsonl") { question: text }
-reward length(response: text) -> float = python("length.py:score")
+reward length(response: text) -> float = python("length.py:score", workers: 2)
 model policy = causal("./model", optim: adamw(1e-5))
 model teacher = causal("./model")
 step over sums[B: 4], iterations: 2 {
@@ -110,14 +110,15 @@ fn a_rank_alone_makes_up_the_results_of_calls_on_other_ranks() {
     let scene = scene(APART);
     scene.write(
         "length.py",
-        "def score(response):\n    return len(response)\n",
+        "def score(response):\n    print('scored')\n    return len(response)\n",
     );
-    for (rank, call) in [(0, "roll"), (4, "train policy")] {
+    for (rank, call) in [(1, "roll"), (4, "train policy")] {
         let out = rank.to_string();
         scene.train(&["main.rlhf", "--out", &out, "--only-rank", &out]);
         assert!(counts(&scene, &out, rank).calls[call].tokens > 0);
         assert_eq!(scene.metrics(&out, "step").len(), 2);
     }
+    assert!(scene.read("1/rewards.log").contains("scored"));
 }
 
 #[test]

@@ -38,11 +38,11 @@ pub struct Callers {
 }
 
 impl StartingRewards {
-    /// Starts a pool for every reward whose mesh begins with this rank.
+    /// Starts a pool for every reward whose mesh begins with this rank. Under `--only-rank` no other rank can tell how it is called.
     pub fn new(job: &Job, rank: usize) -> StartingRewards {
         let start = |reward| {
             meshes(job, reward)
-                .any(|mesh| mesh.start == rank)
+                .any(|mesh| mesh.start == rank || (job.only_rank.is_some() && mesh.contains(&rank)))
                 .then(|| start(job, reward, rank))
         };
         StartingRewards(
