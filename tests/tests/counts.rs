@@ -151,6 +151,12 @@ step over sums[B: 6], iterations: 1 {
     minimize mean((logp(policy, roll) - ref + 1) ^ 2)
   }
 }
+data held = jsonl("rows.jsonl") { question: text }
+eval every 1 over held {
+  roll = generate(policy, question, temperature: 0)[T: ..2]
+  ref  = logp(anchor, roll)
+  log ref: mean(ref)
+}
 "#;
 
 /// Runs a model under a layout, and holds the planner's counts for that run's lengths to those of every rank.

@@ -183,7 +183,9 @@ impl Rank<'_> {
         for &instruction in list {
             self.ledger.attribute(OTHER);
             self.execute(instruction, scope, frame)?;
-            self.ledger.attribute(&self.name_of(instruction));
+            let prefix = if scope == Scope::Step { "" } else { "eval " };
+            self.ledger
+                .attribute(&format!("{prefix}{}", self.name_of(instruction)));
         }
         Ok(())
     }
