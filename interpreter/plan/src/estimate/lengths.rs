@@ -60,10 +60,15 @@ impl RolloutLengths {
         let (prompts, responses) = match recorded.find(|r| r.name == *name && r.is_sound()) {
             Some(run) => {
                 let row = |prompt: usize| prompt % run.prompts.len();
+                // The limit does not bound an environment's replies.
+                let longest = workload
+                    .graph
+                    .environment(rollout)
+                    .map_or(limit.response as u32, |_| u32::MAX);
                 let response = |r: usize| {
                     let recorded =
                         run.responses[row(r / group) * run.group() + r % group % run.group()];
-                    recorded.min(limit.response as u32)
+                    recorded.min(longest)
                 };
                 (
                     (0..prompts).map(|p| run.prompts[row(p)]).collect(),
