@@ -77,6 +77,9 @@ fn a_rank_alone_counts_what_it_counts_among_its_peers_and_leaves_no_checkpoint()
         assert!(manifest.contains(&format!("\"only_rank\": {rank}")));
     }
 
+    let like = scene.rlhf(&["plan", "main.rlhf", "--like", "0"]);
+    assert!(like.code == 2 && like.err.contains("synthetic"), "{like:?}");
+
     scene.train(&[&run[..], &["0", "--continue", "--layout", "d1"]].concat());
     assert!(scene.path("0/policy").is_dir(), "the real run begins anew");
 }

@@ -26,6 +26,18 @@ pub struct KnownLengths {
 /// Reads the lengths of a run's last iteration. Of an older run only the mean response is known, from its metrics.
 pub fn read(path: &Path, observer: &dyn Observer) -> Result<KnownLengths> {
     let run = RunDir::new(path);
+    if run
+        .manifest()
+        .is_ok_and(|manifest| manifest.only_rank.is_some())
+    {
+        return Err(Error::usage(
+            format!(
+                "`--like {}`: most lengths of a run with `--only-rank` are synthetic",
+                path.display()
+            ),
+            "name a run of all ranks, or give a mean length with `--response-tokens`",
+        ));
+    }
     let mut rollouts = run
         .json::<RunLengths>(job::LENGTHS)
         .unwrap_or_default()
@@ -46,7 +58,7 @@ pub fn read(path: &Path, observer: &dyn Observer) -> Result<KnownLengths> {
         )
     })?;
     observer.message(&format!(
-        "`{}` has no {}: responses are assumed to vary around its mean of {response:.0} tokens",
+        "`{}` has no readable {}: responses are assumed to vary around its mean of {response:.0} tokens",
         path.display(),
         job::LENGTHS
     ));

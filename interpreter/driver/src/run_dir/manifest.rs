@@ -34,7 +34,7 @@ pub struct Manifest {
     pub device: DeviceType,
     /// Value of `--only-rank`, with which the metrics are meaningless.
     #[serde(skip_serializing_if = "Option::is_none")]
-    only_rank: Option<usize>,
+    pub(crate) only_rank: Option<usize>,
     /// Default dtype of models.
     pub dtype: Dtype,
     threads: usize,
