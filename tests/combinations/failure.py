@@ -16,7 +16,7 @@ class Failure(Exception):
 
 
 class Refused(Exception):
-    """`rlhf check` does not accept the program."""
+    """`rlhf check` does not accept the program, or its filter runs out of rows on one rank as under its plan."""
 
 
 class Cancelled(Exception):

@@ -17,6 +17,7 @@ from program import SFT_RUN
 # The time that a rank waits for another, which bounds the cost of a collective mismatch.
 PATIENCE_SECONDS = 90
 INTERRUPTED_CODE = 130
+NO_ROWS = "rows meet this condition"
 ONE_RANK = ["--layout", "d1"]
 KEEP_FLAGS = {"last": ["--keep", "2"], "best": ["--keep-best", "max:confidence"]}
 
@@ -55,7 +56,11 @@ class CaseRuns:
         flags = [*self.program, *self.device, *self.plan, "--out", "planned"]
         try:
             self.run_to_end("planned", flags, self.variables, Property.RUNS)
-        except Failure:
+        except Failure as failure:
+            if NO_ROWS in str(failure):
+                alone = self.command("reference", run_arguments([*self.program, "--out", "reference", *ONE_RANK]), {})
+                if str(failure).endswith(first_error(alone.output)) and NO_ROWS in alone.output:
+                    raise Refused(first_error(alone.output)) from None
             if not (self.folder / "planned" / "job.json").exists():
                 checked = self.command("check", ["check", PROGRAM, "--format", "concise"], self.variables)
                 if checked.code == 1:
