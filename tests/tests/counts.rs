@@ -198,6 +198,23 @@ fn the_planner_counts_what_the_ranks_count() {
 }
 
 #[test]
+fn the_planner_counts_the_long_replies_of_episodes() {
+    let program = UNEVEN.replace(
+        "question, temperature: 1, stop",
+        "chat(question), with: game(question), temperature: 1, stop",
+    );
+    let scene = scene(&format!(
+        "env game(question: text) = python(\"game.py:Game\", turns: 2)\n{program}"
+    ));
+    let game = "class Game:
+    def reset(self, question): pass
+    def step(self, text): return 'no ' * 20, 0, False
+";
+    scene.write("game.py", game);
+    assert_planned(&scene, "model", "d2");
+}
+
+#[test]
 fn twelve_plans_have_the_counts_of_the_planner() {
     let scene = scene(UNEVEN);
     let mut tied = Checkpoint::new(7);
