@@ -4,6 +4,7 @@
 
 #include <cstring>
 
+#include "answers.h"
 #include "card.h"
 #include "draws.h"
 #include "routing.h"
@@ -103,15 +104,16 @@ CUresult cuLaunchKernel(CUfunction function, unsigned grid_x, unsigned grid_y, u
     return CUDA_SUCCESS;
 }
 
-// Asynchronous copies. Only offloaded optimizer state takes them; the host's side stays untouched, and so takes no memory.
+// Asynchronous copies. Only offloaded optimizer state takes them; the host's side becomes zeros, which take no memory.
 
 CUresult cuMemcpyHtoDAsync(CUdeviceptr, const void *, size_t bytes, CUstream) {
     log::count({.bytes_to_device = int64_t(bytes)});
     return CUDA_SUCCESS;
 }
 
-CUresult cuMemcpyDtoHAsync(void *, CUdeviceptr, size_t bytes, CUstream) {
+CUresult cuMemcpyDtoHAsync(void *host, CUdeviceptr, size_t bytes, CUstream) {
     log::count({.bytes_to_host = int64_t(bytes)});
+    answers::zero(static_cast<char *>(host), bytes);
     return CUDA_SUCCESS;
 }
 
