@@ -56,7 +56,7 @@ impl Distributions {
         }
     }
 
-    /// The same distributions at other tokens.
+    /// These distributions with other hidden states, such as those of a batch shard's tokens.
     pub fn with_states(&self, states: Tensor) -> Self {
         Distributions {
             states,

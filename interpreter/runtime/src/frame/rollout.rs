@@ -33,7 +33,7 @@ pub struct Rollout {
 /// Metadata of a response, replicated on every rank.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ResponseInfo {
-    /// Its identity within the iteration, which selections keep.
+    /// The response's id within the iteration. Selecting rows preserves it.
     pub id: u64,
     pub slot: Slot,
     /// A hash of the prompt's tokens, and their number.

@@ -137,7 +137,7 @@ pub struct GenerationRequest<'a> {
 /// A response after its latest token.
 #[derive(Clone, Copy, Debug)]
 pub struct NewToken<'a> {
-    /// Its index among the responses of the request.
+    /// The index of the response in the request.
     pub response: usize,
     pub tokens: &'a [u32],
     /// Whether that token ends the turn.

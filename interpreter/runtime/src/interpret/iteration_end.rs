@@ -26,7 +26,7 @@ pub struct OpenIteration {
     pub before: Position,
     /// The start of its reported time.
     pub start: Instant,
-    /// Its metrics and samples, on rank 0 if its section has computed them.
+    /// The iteration's metrics and samples, on rank 0 if its section has computed them.
     pub summary: Option<Summary>,
     /// This rank's tally, if it was sent without waiting for the others'.
     pub announced: Option<Tensor>,

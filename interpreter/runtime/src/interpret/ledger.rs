@@ -12,7 +12,7 @@ use crate::{counts, device};
 pub struct Ledger {
     rank: RankCounts,
     /// The running counts at the last [`Ledger::attribute`].
-    booked: Counts,
+    attributed: Counts,
 }
 
 impl Ledger {
@@ -25,16 +25,16 @@ impl Ledger {
                 idle_memory: device::resident_memory(),
                 ..RankCounts::default()
             },
-            booked: Counts::default(),
+            attributed: Counts::default(),
         };
         ledger.attribute(START);
         ledger
     }
 
-    /// Attributes all counts since the previous booking to `name`.
+    /// Attributes to `name` all counts that are not yet attributed.
     pub fn attribute(&mut self, name: &str) {
         let total = counts::total();
-        let new = total - std::mem::replace(&mut self.booked, total);
+        let new = total - std::mem::replace(&mut self.attributed, total);
         if new != Counts::default() {
             *self.rank.calls.entry(name.into()).or_default() += new;
         }

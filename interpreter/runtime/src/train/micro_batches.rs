@@ -69,8 +69,8 @@ pub struct ReplicaBatch {
 pub struct MicroBatch {
     /// Prompts with fewer responses than others here are padded with empty ones.
     pub rows: TokenBatch,
-    /// Its responses, by call. A filler has none: it is a pass over one token that keeps this replica's collectives in step with
-    /// the others', and adds nothing to any loss.
+    /// The micro-batch's responses, by call. A filler has none: it is a dummy pass over one token, so that all replicas issue the
+    /// same collectives, and adds nothing to any loss.
     pub slices: Vec<CallSlice>,
     /// For each prompt, whether another micro-batch computes it for the first responses of its group.
     pub repeated: Vec<bool>,
@@ -192,7 +192,7 @@ impl MicroBatch {
         self.slices.is_empty()
     }
 
-    /// Its responses of a call, if it has any.
+    /// The micro-batch's responses of a call, if it has any.
     pub fn slice(&self, call: usize) -> Option<&CallSlice> {
         self.slices.iter().find(|slice| slice.call == call)
     }

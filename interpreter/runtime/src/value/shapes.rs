@@ -47,7 +47,7 @@ pub struct Ragged {
 /// A response as the row of a token axis.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct HeldResponse {
-    /// Its identity within the iteration, which selections keep.
+    /// The response's id within the iteration. Selecting rows preserves it.
     pub id: u64,
     pub slot: Slot,
     pub tokens: usize,

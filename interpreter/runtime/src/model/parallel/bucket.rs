@@ -33,7 +33,7 @@ impl ReplicaGroup {
 /// Consecutive parameters that the same replicas hold.
 #[derive(Clone, Debug)]
 pub(crate) struct Bucket {
-    /// Its elements in the parameter map.
+    /// The range of elements in the parameter map.
     pub range: Range<i64>,
     /// The local layer that it belongs to; none for the embedding, the final norm and the head.
     pub layer: Option<usize>,
