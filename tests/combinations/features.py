@@ -59,6 +59,8 @@ FEATURES = {
     "lora": Feature(0.3, ["plain", "plain", "4-bit"]),
     "from_adapter": Feature(0.5, ["continued", "continued", "merged"]),
     "bf16": Feature(0.08),
+    # The dtype comes from `--dtype` rather than from the declarations.
+    "dtype_flag": Feature(0.5),
     "adam_8bit": Feature(0.1),
     "weight_decay": Feature(0.3),
     "reference": Feature(0.5, ["frozen", "ema", "ema", "periodic"]),

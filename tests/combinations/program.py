@@ -298,6 +298,7 @@ class Program:
     def model(self, name: str, head: str, family: str, *options: str | None) -> None:
         # A GPU computes in bf16 unless the model says otherwise.
         dtype = "dtype: bf16" if self.get("bf16") else "dtype: f32" if self.get("cuda") else None
+        dtype = None if self.get("dtype_flag") else dtype
         start = f"{SFT_RUN}/policy-adapter" if name == "policy" and self.get("from_adapter") else family
         arguments = ", ".join(filter(None, [f'"./{start}"', *options, dtype]))
         self.items.append(f"model {name} = {head}({arguments})")

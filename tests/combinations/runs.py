@@ -32,6 +32,7 @@ class CaseRuns:
         self.on_gpu = bool(self.get("cuda") and os.environ.get("RLHF_CUDA"))
         self.program = [PROGRAM, "--seed", str(case.seed), *KEEP_FLAGS.get(self.get("keep", ""), [])]
         self.program += ["--skip-non-finite", "8"] if self.get("skip_non_finite") else []
+        self.program += ["--dtype", "bf16" if self.get("bf16") else "f32"] if self.get("dtype_flag") else []
         self.device = ["--device", "cuda"] if self.on_gpu else []
         self.plan = layout_flags(case.plan)
         self.variables = {"RLHF_TEST_SIZES": "small"} if self.get("small_sizes") else {}

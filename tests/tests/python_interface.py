@@ -103,6 +103,14 @@ class Case(unittest.TestCase):
 
 
 class Training(Case):
+    def test_params_come_from_files_and_the_dtype_is_an_argument(self) -> None:
+        Path("wrong.toml").write_text("# Too large.\nlr = 2\n")
+        error = rlhf.check("endless.rlhf", params="wrong.toml")[0]
+        self.assertEqual((error.code, error.file, error.line), ("E013", "wrong.toml", 2))
+        Path("untyped.rlhf").write_text(ENDLESS.replace("dtype: f32, ", ""))
+        plans = [rlhf.plan("untyped.rlhf", params=[Path("wrong.toml")], lr=0.1, dtype=d) for d in ("f32", "bf16")]
+        self.assertNotEqual(plans[0].memory, plans[1].memory)
+
     def test_params_arrive_as_given_and_rewards_run_in_this_python(self) -> None:
         Path("a=b.rlhf").write_text(PARAMS)
         Path("elsewhere").mkdir()

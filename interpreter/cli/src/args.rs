@@ -4,8 +4,8 @@ use std::path::PathBuf;
 
 use clap::builder::PossibleValuesParser;
 use clap::{ArgAction, Args, CommandFactory, Parser, Subcommand, ValueEnum};
-use rlhf_driver::PlacementOptions;
 use rlhf_driver::run::TRACKERS;
+use rlhf_driver::{Dtype, PlacementOptions};
 use rlhf_plan::job;
 use rlhf_plan::layout::Layout;
 
@@ -79,6 +79,9 @@ pub struct Check {
     /// Program files or names of shipped algorithms, and `name=value` to set their params
     #[arg(required = true, value_name = "FILE|name=value")]
     pub words: Vec<String>,
+    /// Files of params
+    #[command(flatten)]
+    pub params: ParamsFiles,
     /// Output format of diagnostics
     #[arg(long, value_enum, default_value_t = Format::Human)]
     pub format: Format,
@@ -88,6 +91,9 @@ pub struct Check {
     /// Estimate the plan for this cluster, such as 2x8:h100-80g, instead of the one that the program names
     #[arg(long, value_name = "CLUSTER")]
     pub on: Option<String>,
+    /// Dtype of the models that declare none, in the estimates for a cluster [default: f32 on CPUs, bf16 on GPUs]
+    #[arg(long, value_enum, value_name = "DTYPE")]
+    pub dtype: Option<DtypeArg>,
     /// Check every row of the data instead of the first 256
     #[arg(long)]
     pub all_rows: bool,
@@ -103,6 +109,19 @@ pub struct Check {
     /// Check again whenever the program, its libraries or its data change
     #[arg(long)]
     pub watch: bool,
+}
+
+/// `--params`, which goes with every `name=value`.
+#[derive(Clone, Debug, Default, Args)]
+pub struct ParamsFiles {
+    /// Read params from this TOML file. Can be repeated; a later file overrides an earlier one, and `name=value` overrides all
+    #[arg(
+        id = "params",
+        long = "params",
+        value_name = "FILE",
+        requires = "words"
+    )]
+    pub files: Vec<PathBuf>,
 }
 
 /// Level other than errors that fails a check.
@@ -129,6 +148,9 @@ pub struct Graph {
     /// A program file or the name of a shipped algorithm, and `name=value` to set its params
     #[arg(required = true, value_name = "FILE|name=value")]
     pub words: Vec<String>,
+    /// Files of params
+    #[command(flatten)]
+    pub params: ParamsFiles,
     /// Print the graph in Graphviz's DOT format
     #[arg(long, group = "form")]
     pub dot: bool,
@@ -181,10 +203,16 @@ pub struct PlanFor {
     /// A program file or the name of a shipped algorithm, and `name=value` to set its params
     #[arg(required = true, value_name = "FILE|name=value")]
     pub words: Vec<String>,
+    /// Files of params
+    #[command(flatten)]
+    pub params: ParamsFiles,
     /// Cluster to plan for: NODESxGPUS:TYPE, such as 2x8:h100-80g; a file such as cluster.toml; `local` for this machine; or
     /// `gpus` for this machine's GPUs [default: the cluster that the plan or the program names, else `local`]
     #[arg(long, value_name = "CLUSTER")]
     pub on: Option<String>,
+    /// Dtype of the models that declare none [default: that of the plan, else f32 on CPUs, bf16 on GPUs]
+    #[arg(long, value_enum, value_name = "DTYPE")]
+    pub dtype: Option<DtypeArg>,
     /// A plan to estimate instead of searching. `--ranks` alone sets the number of ranks on this machine
     #[command(flatten)]
     pub plan: Plan,
@@ -243,6 +271,9 @@ pub struct Benchmark {
     /// Device type to run the model on
     #[arg(long, value_enum, value_name = "DEVICE", default_value_t = DeviceArg::Cpu)]
     pub device: DeviceArg,
+    /// Dtype to run the model in [default: that of the checkpoint]
+    #[arg(long, value_enum, value_name = "DTYPE")]
+    pub dtype: Option<DtypeArg>,
     /// Options passed to lm-evaluation-harness, such as `--limit 100 --apply_chat_template`
     #[arg(last = true, value_name = "OPTION")]
     pub options: Vec<String>,
@@ -293,6 +324,9 @@ pub struct Chat {
     /// Device type to run the model on
     #[arg(long, value_enum, value_name = "DEVICE", default_value_t = DeviceArg::Cpu)]
     pub device: DeviceArg,
+    /// Dtype to run the model in [default: f32 on CPUs, bf16 on GPUs]
+    #[arg(long, value_enum, value_name = "DTYPE")]
+    pub dtype: Option<DtypeArg>,
 }
 
 fn trackers() -> PossibleValuesParser {
@@ -320,9 +354,15 @@ pub struct Profile {
     /// a model with the shape of SmolLM2-135M]
     #[arg(value_name = "FILE|name=value")]
     pub words: Vec<String>,
+    /// Files of params
+    #[command(flatten)]
+    pub params: ParamsFiles,
     /// Device type to measure
     #[arg(long, value_enum, value_name = "DEVICE", default_value_t = DeviceArg::Cpu)]
     pub device: DeviceArg,
+    /// Dtype of the models that declare none [default: f32 on CPUs, bf16 on GPUs]
+    #[arg(long, value_enum, value_name = "DTYPE")]
+    pub dtype: Option<DtypeArg>,
     /// Write the profile to this file instead of the cache directory, where the planner looks for it
     #[arg(short, long, value_name = "OUT")]
     pub output: Option<PathBuf>,
@@ -335,9 +375,15 @@ pub struct Doctor {
     /// [default: three models that use every kernel]
     #[arg(value_name = "FILE|name=value")]
     pub words: Vec<String>,
+    /// Files of params
+    #[command(flatten)]
+    pub params: ParamsFiles,
     /// Device type to check [default: cuda if there is a GPU]
     #[arg(long, value_enum, value_name = "DEVICE")]
     pub device: Option<DeviceArg>,
+    /// Dtype of the models that declare none [default: f32 on CPUs, bf16 on GPUs]
+    #[arg(long, value_enum, value_name = "DTYPE")]
+    pub dtype: Option<DtypeArg>,
     /// Print one JSON object instead of the table
     #[arg(long)]
     pub json: bool,
@@ -361,6 +407,24 @@ impl From<DeviceArg> for job::DeviceType {
     }
 }
 
+/// Dtype of a model's weights and activations.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum DtypeArg {
+    /// 32-bit floats
+    F32,
+    /// bfloat16; trained models keep master weights in f32
+    Bf16,
+}
+
+impl From<DtypeArg> for Dtype {
+    fn from(dtype: DtypeArg) -> Self {
+        match dtype {
+            DtypeArg::F32 => Dtype::F32,
+            DtypeArg::Bf16 => Dtype::Bf16,
+        }
+    }
+}
+
 /// `rlhf run`. No flag can be set by a program, and no param by a flag.
 #[derive(Clone, Debug, Args)]
 #[command(disable_help_flag = true)]
@@ -368,8 +432,11 @@ pub struct Run {
     /// A program file or the name of a shipped algorithm, and `name=value` to set its params
     #[arg(value_name = "FILE|name=value")]
     pub words: Vec<String>,
+    /// Files of params
+    #[command(flatten)]
+    pub params: ParamsFiles,
     /// Resume the run in this directory with its saved program, params, seed and plan. Runs its reward code
-    #[arg(long, value_name = "DIR", conflicts_with_all = ["words", "seed", "out", "watch"])]
+    #[arg(long, value_name = "DIR", conflicts_with_all = ["words", "params", "seed", "out", "watch"])]
     pub resume: Option<PathBuf>,
     /// Resume the run in the `--out` directory, or start it if there is none; for jobs that a scheduler restarts
     #[arg(long = "continue", requires = "out", conflicts_with_all = ["resume", "watch"])]
@@ -414,6 +481,9 @@ pub struct Run {
     /// Device type to train on [default: cpu]
     #[arg(long, value_enum, value_name = "DEVICE")]
     pub device: Option<DeviceArg>,
+    /// Dtype of the models that declare none [default: that of the plan file, else f32 on CPUs, bf16 on GPUs]
+    #[arg(long, value_enum, value_name = "DTYPE")]
+    pub dtype: Option<DtypeArg>,
     /// Number of ranks and their parallelism
     #[command(flatten)]
     pub plan: Plan,

@@ -2,8 +2,11 @@
 
 use std::path::Path;
 
+use rlhf_driver::params::Params;
 use rlhf_driver::program::{Overrides, algorithms};
 use rlhf_driver::{Error, Program, Result};
+
+use crate::args::ParamsFiles;
 
 /// Separates `name=value` arguments from the others. Refuses a name that is given twice, which would be ambiguous.
 pub fn split(words: &[String]) -> Result<(Vec<&str>, Overrides)> {
@@ -26,16 +29,24 @@ pub fn split(words: &[String]) -> Result<(Vec<&str>, Overrides)> {
 }
 
 /// Opens the one program that the arguments name, with their params.
-pub fn program(words: &[String]) -> Result<Program> {
-    let (name, params) = program_name(words)?;
-    open(name, &params)
+pub fn program(words: &[String], files: &ParamsFiles) -> Result<Program> {
+    let (name, overrides) = program_name(words)?;
+    open(name, &overrides, files)
 }
 
 /// Opens a program and sets its params.
-pub fn open(name: &str, params: &Overrides) -> Result<Program> {
-    let mut program = Program::open(name)?;
-    program.params.clone_from(params);
-    Ok(program)
+pub fn open(name: &str, overrides: &Overrides, files: &ParamsFiles) -> Result<Program> {
+    let program = Program::open(name)?;
+    params(overrides, files)?.apply(program)
+}
+
+/// Reads the params files, and puts `overrides` over them.
+pub fn params(overrides: &Overrides, files: &ParamsFiles) -> Result<Params> {
+    let mut params = Params::read(&files.files)?;
+    for (name, value) in overrides {
+        params.set(name, [value.clone()]);
+    }
+    Ok(params)
 }
 
 /// Returns the name of the one program in the arguments, and their params.

@@ -1,5 +1,6 @@
 //! [`check()`]: the compiler's diagnostics, then those of the data, the models, the rewards and the placement.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::path::Path;
 
@@ -8,13 +9,13 @@ use rlhf_hub::progress::SharedObserver;
 use rlhf_hub::{self as hub, HubModel};
 use rlhf_lang::diag::Diagnostic;
 use rlhf_lang::fix;
-use rlhf_lang::graph::Graph;
+use rlhf_lang::graph::{Dtype, Graph};
 use rlhf_lang::source::Sources;
 use rlhf_plan::estimate::cluster::Cluster;
 
 use crate::error::has_errors;
 use crate::hardware::cluster;
-use crate::plan::{placement, workload};
+use crate::plan::{dtypes, placement, workload};
 use crate::{Program, Result};
 
 /// Options of [`check()`]. The defaults are those of `rlhf check`.
@@ -30,6 +31,8 @@ pub struct CheckOptions {
     pub announce_scripts: bool,
     /// Receiver of status messages and progress.
     pub observer: SharedObserver,
+    /// Dtype of the models that declare none, in the estimates for a cluster; by default that of its devices.
+    pub dtype: Option<Dtype>,
 }
 
 /// Result of [`check()`].
@@ -143,7 +146,12 @@ impl Checker {
             Extent::Head
         };
         let mut found = self.session.check(graph, folder, extent, sources, observer);
-        let plan = placement::check(graph, folder, sources, (self.cluster.as_ref(), scripts));
+        let mut graph = Cow::Borrowed(graph);
+        if let Some(dtype) = self.options.dtype {
+            found.extend(dtypes::check_effect(&graph, dtype));
+            dtypes::declare(graph.to_mut(), dtype);
+        }
+        let plan = placement::check(&graph, folder, sources, (self.cluster.as_ref(), scripts));
         // M119 for an actual prompt is more precise than for the mean length.
         let has_long_prompt = found.iter().any(|d| d.code == "M119");
         found.extend(

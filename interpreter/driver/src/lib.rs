@@ -19,6 +19,8 @@ pub mod hardware;
 #[doc(hidden)]
 pub mod launch;
 #[doc(hidden)]
+pub mod params;
+#[doc(hidden)]
 pub mod plan;
 #[doc(hidden)]
 pub mod program;
@@ -39,6 +41,7 @@ pub use plan::{PlacementOptions, Plan, PlanOptions, plan};
 pub use program::Program;
 pub use rlhf_hub::progress::{Observer, Progress, SharedObserver, Task};
 pub use rlhf_lang::diag::{Diagnostic, Level};
+pub use rlhf_lang::graph::Dtype;
 pub use rlhf_lang::source::Sources;
 pub use rlhf_plan::job::{DeviceType, Report};
 pub use rlhf_plan::layout::Layout;

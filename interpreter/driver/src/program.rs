@@ -9,6 +9,7 @@ use rlhf_lang::diag::Level;
 use rlhf_lang::graph::{Const, Graph};
 use rlhf_lang::source::Sources;
 
+use crate::params::{Origin, Params};
 use crate::shipped_data;
 use crate::{Error, Result};
 
@@ -31,6 +32,8 @@ pub struct Program {
     pub file: Option<PathBuf>,
     /// Overridden params.
     pub params: Overrides,
+    /// Positions of the params that come from files, by name.
+    pub(crate) origins: Vec<(String, Origin)>,
     /// Texts of imported files, by the paths in the program. Other imports are read from `folder`.
     pub(crate) libraries: Vec<(String, String)>,
 }
@@ -71,15 +74,31 @@ impl Program {
             folder: folder.into(),
             file: None,
             params: vec![],
+            origins: vec![],
             libraries: vec![],
         }
     }
 
     /// Overrides a param, as `name=value` does on the command line. Unknown names and invalid values become diagnostics.
     pub fn with_param(mut self, name: &str, value: impl ToString) -> Program {
-        self.params.retain(|(other, _)| other != name);
-        self.params.push((name.into(), value.to_string()));
+        self.set_param(name, value.to_string());
         self
+    }
+
+    /// Overrides the params that a TOML file sets, as `--params` does. Later calls of this and of [`Program::with_param`] win.
+    ///
+    /// # Errors
+    ///
+    /// The file cannot be read, or holds anything but one number, boolean or string per key. Unknown names and invalid values
+    /// become diagnostics at their lines.
+    pub fn with_params_file(self, path: impl AsRef<Path>) -> Result<Program> {
+        Params::read(&[path])?.apply(self)
+    }
+
+    pub(crate) fn set_param(&mut self, name: &str, value: String) {
+        self.params.retain(|(other, _)| other != name);
+        self.origins.retain(|(other, _)| other != name);
+        self.params.push((name.into(), value));
     }
 
     fn of_file(path: &Path, bytes: Vec<u8>) -> Result<Program> {
@@ -104,12 +123,16 @@ impl Program {
             let known = known.map(|(_, text)| text.clone());
             known.or_else(|| String::from_utf8(read(&within(&self.folder, path)).ok()?).ok())
         };
-        compile::compile(&Request {
+        let mut compiled = compile::compile(&Request {
             name: &self.name,
             text: &self.text,
             overrides: &self.params,
             load: &load,
-        })
+        });
+        for (name, origin) in &self.origins {
+            origin.locate(name, &mut compiled.diagnostics, &mut compiled.sources);
+        }
+        compiled
     }
 
     /// Compiles to a graph, ignoring warnings. `consequence` ends the message for a file without a `step`.
@@ -152,7 +175,7 @@ pub fn algorithms() -> String {
 const LARGEST: u64 = 64 << 20;
 
 /// Reads a regular file. Anything else, such as a pipe, could block for ever.
-fn read(path: &Path) -> std::io::Result<Vec<u8>> {
+pub(crate) fn read(path: &Path) -> std::io::Result<Vec<u8>> {
     let facts = std::fs::metadata(path)?;
     if !facts.is_file() {
         return Err(std::io::Error::other("it is not a file"));

@@ -1,12 +1,13 @@
 """Checks, plans and runs `.rlhf` programs through the JSON output of the `rlhf` executable; see docs/reference/python.md.
 
 A program is a path or the name of a shipped algorithm. Further keywords set its params, as does `params`, which also
-takes names that are keywords of the function. `options` takes any flag of the command, as in `{"no_save": True}`.
+takes names that are keywords of the function, or the path of a TOML file, or a list of such paths. `options` takes any
+flag of the command, as in `{"no_save": True}`.
 """
 
 import json
 
-from ._command import NONE, Arguments, StrPath, arguments, capture
+from ._command import NONE, Arguments, Params, StrPath, arguments, capture
 from ._records import Diagnostic, Done, Error, Eval, Event, Iteration, Plan, Saved, failure, parse
 from ._run import Run
 from ._run_dir import RunDir, load_run
@@ -18,10 +19,10 @@ __all__ = [
 
 
 def check(
-    program: StrPath, /, *, params: Arguments = NONE, options: Arguments = NONE, **more: object
+    program: StrPath, /, *, params: Params = NONE, options: Arguments = NONE, **more: object
 ) -> list[Diagnostic]:
     """Returns a program's errors, warnings and hints. Raises `Error` only if it cannot be checked at all."""
-    ended = capture(arguments("check", {**options, "format": "json"}, program, dict(**params, **more)))
+    ended = capture(arguments("check", {**options, "format": "json"}, program, params, more))
     diagnostics = [parse(Diagnostic, json.loads(line)) for line in ended.stdout.splitlines()]
     if ended.returncode != 0 and not (ended.returncode == 1 and diagnostics):
         raise failure(diagnostics, ended.returncode, ended.stderr.decode(errors="replace"))
@@ -30,14 +31,15 @@ def check(
 
 def plan(
     program: StrPath, /, *, on: StrPath | None = None, layout: str | None = None,
-    params: Arguments = NONE, options: Arguments = NONE, like: StrPath | None = None, **more: object,
+    params: Params = NONE, options: Arguments = NONE, like: StrPath | None = None,
+    dtype: str | None = None, **more: object,
 ) -> Plan:  # fmt: skip
     """Searches for the fastest plan on a cluster such as `"2x8:h100-80g"`, or estimates a given `layout`.
 
     `like` is a run directory whose prompt and response lengths are assumed.
     """
-    flags = {"on": on, "layout": layout, "like": like, **options, "json": True}
-    ended = capture(arguments("plan", flags, program, dict(**params, **more)))
+    flags = {"on": on, "layout": layout, "like": like, "dtype": dtype, **options, "json": True}
+    ended = capture(arguments("plan", flags, program, params, more))
     answer = json.loads(ended.stdout or "{}")
     diagnostics = [parse(Diagnostic, fields) for fields in answer.get("diagnostics", [])]
     if ended.returncode != 0:
@@ -48,11 +50,11 @@ def plan(
 def run(
     program: StrPath, /, *, out: StrPath | None = None, iterations: int | None = None, seed: int | None = None,
     device: str | None = None, ranks: int | None = None, quiet: bool = False,
-    params: Arguments = NONE, options: Arguments = NONE, **more: object,
+    params: Params = NONE, options: Arguments = NONE, dtype: str | None = None, **more: object,
 ) -> Run:  # fmt: skip
     """Starts training and returns at once. Unless `quiet`, the command's table is copied to `sys.stderr`."""
-    flags = {"out": out, "iterations": iterations, "seed": seed, "device": device, "ranks": ranks, **options}
-    return Run(arguments("run", {**flags, "json": True}, program, dict(**params, **more)), out, quiet=quiet)
+    flags = {"out": out, "iterations": iterations, "seed": seed, "device": device, "ranks": ranks, "dtype": dtype}
+    return Run(arguments("run", {**flags, **options, "json": True}, program, params, more), out, quiet=quiet)
 
 
 def resume(

@@ -5,7 +5,7 @@ import os
 import shutil
 import subprocess
 import sys
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from importlib.metadata import distributions
 from pathlib import Path
 from types import MappingProxyType
@@ -14,6 +14,8 @@ from ._records import Diagnostic, Error
 
 StrPath = str | os.PathLike[str]
 Arguments = Mapping[str, object]
+#: Values by name, or TOML files of them.
+Params = Arguments | StrPath | Sequence[StrPath]
 NONE: Arguments = MappingProxyType({})
 
 
@@ -46,9 +48,15 @@ def environment() -> dict[str, str]:
     return {**os.environ, "RLHF_PYTHON": sys.executable, "PYTHONPATH": os.pathsep.join(filter(None, paths))}
 
 
-def arguments(verb: str, flags: Arguments, program: StrPath | None = None, params: Arguments = NONE) -> list[str]:
+def arguments(
+    verb: str, flags: Arguments, program: StrPath | None = None, params: Params = NONE, more: Arguments = NONE
+) -> list[str]:
     """Builds a command line. Flags and params that are `None` keep their defaults."""
     words = [executable(), verb]
+    if not isinstance(params, Mapping):
+        files = [params] if isinstance(params, str | os.PathLike) else params
+        words += [f"--params={os.fspath(file)}" for file in files]
+        params = NONE
     for name, value in flags.items():
         flag = "--" + name.replace("_", "-")
         if value is not None and value is not False:
@@ -58,7 +66,7 @@ def arguments(verb: str, flags: Arguments, program: StrPath | None = None, param
         path = os.fspath(program)
         # `lr=1.rlhf` alone would be read as a param.
         words += ["--", os.path.join(".", path) if "=" in path else path]
-    return words + [f"{name}={_text(value)}" for name, value in params.items() if value is not None]
+    return words + [f"{name}={_text(value)}" for name, value in dict(**params, **more).items() if value is not None]
 
 
 def _text(value: object) -> str:

@@ -13,7 +13,7 @@ use rlhf_reports::Score;
 use rlhf_workers::python;
 use serde_json::{Value, json};
 
-use crate::args::{Benchmark, DeviceArg, Report};
+use crate::args::{Benchmark, DeviceArg, DtypeArg, Report};
 
 /// `python -m lm_eval`, without the working directory on `sys.path`. Exits with 127 if the package is missing.
 const HARNESS: &str = "import importlib.util, runpy, sys
@@ -67,7 +67,13 @@ fn rate(args: &Benchmark, model: &SavedModel, out: &Path) -> Result<()> {
         DeviceArg::Cuda => "cuda",
     };
     // JSON allows commas in the path.
-    let model_args = json!({ "pretrained": model.folder().to_string_lossy() });
+    let mut model_args = json!({ "pretrained": model.folder().to_string_lossy() });
+    if let Some(dtype) = args.dtype {
+        model_args["dtype"] = json!(match dtype {
+            DtypeArg::F32 => "float32",
+            DtypeArg::Bf16 => "bfloat16",
+        });
+    }
     let mut command = Command::new(&python);
     command
         .args(["-c", HARNESS, "--model", "hf", "--tasks", &args.tasks])

@@ -115,7 +115,9 @@ fn job(args: &Chat, name: &str) -> Result<ChatJob> {
         checkpoint: dir.display().to_string(),
         adapter: hub::adapter(name, here).map(|dir| dir.display().to_string()),
         device: args.device.into(),
-        dtype: dtypes::on(args.device.into()),
+        dtype: args
+            .dtype
+            .map_or_else(|| dtypes::on(args.device.into()), Into::into),
         threads: machine::all_cores(),
         temperature: args.temperature,
         max_tokens: args.max_tokens as usize,

@@ -27,8 +27,13 @@ pub fn check(args: &Check) -> Result<u8> {
         no_scripts: args.no_scripts || args.format == Format::Github && !args.scripts,
         announce_scripts: args.format == Format::Human,
         observer: progress::verbose(),
+        dtype: args.dtype.map(Into::into),
     })?;
-    let open = || files.iter().map(|file| words::open(file, &params));
+    let open = || {
+        files
+            .iter()
+            .map(|file| words::open(file, &params, &args.params))
+    };
     if args.fix {
         open()
             .flatten()
@@ -40,7 +45,10 @@ pub fn check(args: &Check) -> Result<u8> {
     open().try_for_each(|program| words::file(&program?, "watch").map(drop))?;
     let mut watch = Watch::new()?;
     loop {
-        let results = check_all(&mut checker, watch.open(&files, &params, None)?);
+        let results = check_all(
+            &mut checker,
+            watch.open(&files, &params, &args.params, None)?,
+        );
         if args.format == Format::Human {
             terminal::clear();
         }

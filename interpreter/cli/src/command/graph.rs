@@ -19,7 +19,7 @@ pub fn graph(args: &Graph) -> Result<u8> {
     let output = args.output.as_deref();
     let is_program = output.and_then(Path::extension) == Some("rlhf".as_ref());
     outfile::check_writable(output, "a drawing", |_| !is_program)?;
-    let program = words::program(&args.words)?;
+    let program = words::program(&args.words, &args.params)?;
     if args.plan != Plan::default() && !args.program {
         return Err(Error::usage(
             "a plan does not change the graph",

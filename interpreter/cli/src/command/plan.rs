@@ -52,8 +52,9 @@ pub fn plan(args: &PlanFor) -> Result<u8> {
         seed: args.seed,
         observer: progress::verbose(),
         like: args.like.clone(),
+        dtype: args.dtype.map(Into::into),
     };
-    let plan = rlhf_driver::plan(&words::program(&args.words)?, &options)?;
+    let plan = rlhf_driver::plan(&words::program(&args.words, &args.params)?, &options)?;
     report::print(Format::Human, &plan.sources, &plan.diagnostics);
     write(args, &plan)
 }

@@ -16,6 +16,7 @@ use rlhf_driver::program::Overrides;
 use rlhf_driver::{Error, Event, Program, Result};
 use sha2::{Digest, Sha256};
 
+use crate::args::ParamsFiles;
 use crate::{signals, words};
 use inputs::{Content, Inputs};
 
@@ -82,15 +83,17 @@ impl Watch {
         })
     }
 
-    /// Opens programs, and from now on watches exactly the files that their checks read, and `plan`.
+    /// Opens programs, and from now on watches exactly the files that their checks read, the params files and `plan`.
     pub fn open(
         &mut self,
         names: &[&str],
         params: &Overrides,
+        files: &ParamsFiles,
         plan: Option<&Path>,
     ) -> Result<Vec<Result<Program>>> {
         loop {
-            let programs = Vec::from_iter(names.iter().map(|name| words::open(name, params)));
+            let programs =
+                Vec::from_iter(names.iter().map(|name| words::open(name, params, files)));
             let reads = programs
                 .iter()
                 .zip(names)
@@ -99,6 +102,7 @@ impl Watch {
                     // A deleted file may come back.
                     Err(_) => BTreeSet::from([name.into()]),
                 });
+            let reads = reads.chain(files.files.iter().cloned());
             // A file that was read before it was watched may have changed unnoticed.
             if !self.follow(&reads.chain(plan.map(PathBuf::from)).collect())? {
                 return Ok(programs);

@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use rlhf_base::untrusted;
+use rlhf_lang::diag::Diagnostic;
 use rlhf_lang::graph::{Dtype, Graph};
 use rlhf_plan::estimate::cluster::Cluster;
 use rlhf_plan::job::{DeviceType, JOB, PLAN};
@@ -12,6 +13,9 @@ use crate::hardware::gpus;
 
 /// Prefix of the line in a plan file that records its dtype. Plans of format 1 have none, and are f32.
 const PLAN_LINE: &str = "// Plan format 2. Default dtype: ";
+
+/// Value of that line for bf16 on CPUs. Plain `bf16` is a GPU's default, and means f32 on a CPU.
+const BF16_ON_CPUS: &str = "bf16, on CPUs too";
 
 /// Returns the default dtype on this machine's device. It is the same on all CPUs, since results depend on it.
 pub fn on(device: DeviceType) -> Dtype {
@@ -30,23 +34,36 @@ pub fn planned(cluster: &Cluster) -> Dtype {
     }
 }
 
-/// Whether a plan file was generated for f32, which it then keeps on GPUs too. False for a hand-written plan, or none.
-pub fn is_f32_plan(path: Option<&Path>) -> bool {
-    let Some((path, Ok(text))) = path.map(|path| (path, untrusted::read(path))) else {
-        return false;
-    };
-    match text.lines().find_map(|line| line.strip_prefix(PLAN_LINE)) {
+/// Returns the default dtype that a generated plan file keeps on every device: f32, or bf16 if that was chosen for CPUs.
+/// `None` for a hand-written plan, or none.
+pub fn of_plan(path: Option<&Path>) -> Option<Dtype> {
+    let path = path?;
+    let text = untrusted::read(path).ok()?;
+    let is_f32 = match text.lines().find_map(|line| line.strip_prefix(PLAN_LINE)) {
+        Some(said) if said.trim() == BF16_ON_CPUS => return Some(Dtype::Bf16),
         Some(said) => said.trim() == Dtype::F32.name(),
         None => {
             text.contains(fingerprint::LINE)
                 || path.ends_with(PLAN) && path.with_file_name(JOB).is_file()
         }
+    };
+    is_f32.then_some(Dtype::F32)
+}
+
+/// Formats the line that records the dtype of a plan for devices whose default is `usual`.
+pub fn plan_line(dtype: Dtype, usual: Dtype) -> String {
+    match (dtype, usual) {
+        (Dtype::Bf16, Dtype::F32) => format!("{PLAN_LINE}{BF16_ON_CPUS}\n"),
+        _ => format!("{PLAN_LINE}{}\n", dtype.name()),
     }
 }
 
-/// Formats the line that records a plan file's dtype.
-pub fn plan_line(dtype: Dtype) -> String {
-    format!("{PLAN_LINE}{}\n", dtype.name())
+/// Returns the default dtype that the planner assumes for a device type.
+pub fn planned_on(device: DeviceType) -> Dtype {
+    match device {
+        DeviceType::Cpu => Dtype::F32,
+        DeviceType::Cuda => Dtype::Bf16,
+    }
 }
 
 /// Sets the dtype of the models that declare none, so that the planner uses it on any device.
@@ -56,4 +73,24 @@ pub fn declare(graph: &mut Graph, dtype: Dtype) {
             model.dtype.get_or_insert(dtype);
         }
     }
+}
+
+/// Warns of a `--dtype` that no model follows, since each declares another.
+pub fn check_effect(graph: &Graph, dtype: Dtype) -> Option<Diagnostic> {
+    let loaded = || {
+        graph
+            .models
+            .iter()
+            .filter(|m| m.kind.checkpoint().is_some())
+    };
+    let first = loaded().next()?;
+    loaded()
+        .all(|m| m.dtype.is_some_and(|own| own != dtype))
+        .then(|| {
+            let name = dtype.name();
+            let message =
+                format!("`--dtype {name}` has no effect: every model declares its own dtype");
+            Diagnostic::warning("", first.span, message)
+                .help("remove `dtype:` from the models that follow the flag")
+        })
 }

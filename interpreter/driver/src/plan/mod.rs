@@ -47,6 +47,8 @@ pub struct PlanOptions {
     pub observer: SharedObserver,
     /// A run directory whose prompt and response lengths are assumed, unless the two options above give others.
     pub like: Option<PathBuf>,
+    /// Dtype of the models that declare none; by default that of the given plan, else f32 on CPUs and bf16 on GPUs.
+    pub dtype: Option<Dtype>,
 }
 
 /// Result of [`plan()`].
@@ -124,13 +126,20 @@ fn search_or_estimate(
     }
     let ranks = given.as_ref().map(|p| p.ranks).or(requested.ranks);
     let cluster = target_cluster(options, &graph, ranks)?;
-    let mut dtype = dtypes::planned(&cluster);
-    if dtype != Dtype::F32 && dtypes::is_f32_plan(requested.plan.as_deref()) {
-        dtype = Dtype::F32;
+    // The fingerprint is of the program alone, so it comes before the default dtype.
+    let fingerprint = fingerprint::line(&graph);
+    let usual = dtypes::planned(&cluster);
+    let written = || dtypes::of_plan(requested.plan.as_deref());
+    let dtype = options.dtype.or_else(written).unwrap_or(usual);
+    diagnostics.extend(options.dtype.and_then(|d| dtypes::check_effect(&graph, d)));
+    if dtype != usual {
         dtypes::declare(&mut graph, dtype);
-        observer.message(
-            "this plan was written for f32, so models without a `dtype:` stay in f32; a new plan uses bf16",
-        );
+        if options.dtype.is_none() {
+            let (dtype, usual) = (dtype.name(), usual.name());
+            observer.message(&format!(
+                "this plan was written for {dtype}, so models without a `dtype:` stay in {dtype}; a new plan uses {usual}"
+            ));
+        }
     }
     let (shapes, configs) = workload::models(&graph, &program.folder, observer)?;
     let data = DataProfile::with_options(&graph, &program.folder, options)?;
@@ -165,8 +174,8 @@ fn search_or_estimate(
         "// Written by `rlhf plan` for {}: {}.\n// Edit freely: `rlhf plan --plan` says what a change does.\n{}{}{}",
         forecast.cluster,
         headline(&forecast),
-        fingerprint::line(&graph),
-        dtypes::plan_line(dtype),
+        fingerprint,
+        dtypes::plan_line(dtype, usual),
         forecast.place
     );
     Ok(Plan {

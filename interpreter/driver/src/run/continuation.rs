@@ -23,7 +23,8 @@ pub enum Continuation {
     Done,
 }
 
-/// Decides how to continue in `dir`. Refuses if the run there has another program, other params or another seed.
+/// Decides how to continue in `dir`. Refuses if the run there has another program, other params, another seed or
+/// another dtype.
 pub fn decide(program: &Program, options: &RunOptions, dir: &Path) -> Result<Continuation> {
     let run = RunDir::new(dir);
     let saved = run.is_resumable();
@@ -43,7 +44,7 @@ pub fn decide(program: &Program, options: &RunOptions, dir: &Path) -> Result<Con
     let Some(manifest) = manifest.filter(|m| saved || over(m)) else {
         return Ok(Continuation::Begin);
     };
-    let changes = changes(program, options.seed, &run, &manifest);
+    let changes = changes(program, options, &run, &manifest);
     if !changes.is_empty() {
         let shown = dir.display().to_string();
         let resume = format!(
@@ -73,7 +74,12 @@ fn saved_nothing(run: &RunDir) -> bool {
 }
 
 /// Lists the differences between this request and the stored run's.
-fn changes(program: &Program, seed: u64, run: &RunDir, manifest: &Manifest) -> Vec<String> {
+fn changes(
+    program: &Program,
+    options: &RunOptions,
+    run: &RunDir,
+    manifest: &Manifest,
+) -> Vec<String> {
     // Comments and layout are ignored: those of a shipped program can change with an upgrade.
     let is_stored = |text: &str, copy: &Path, digest: &str| {
         manifest::sha256(text) == digest
@@ -99,8 +105,13 @@ fn changes(program: &Program, seed: u64, run: &RunDir, manifest: &Manifest) -> V
             changes.push(format!("`{name}` was {before} and is {now}"));
         }
     }
+    let seed = options.seed;
     if seed != manifest.seed {
         changes.push(format!("`--seed` was {} and is {seed}", manifest.seed));
+    }
+    if let Some(dtype) = options.dtype.filter(|dtype| *dtype != manifest.dtype) {
+        let (before, now) = (manifest.dtype.name(), dtype.name());
+        changes.push(format!("`--dtype` was {before} and is {now}"));
     }
     changes
 }

@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use rlhf_hub::progress::SharedObserver;
+use rlhf_lang::graph::Dtype;
 use rlhf_plan::job::DeviceType;
 
 use super::TRACKERS;
@@ -52,6 +53,9 @@ pub struct RunOptions {
     pub rank_executable: Option<PathBuf>,
     /// Receiver of download progress, and of status messages until the run is returned. Later ones are events.
     pub observer: SharedObserver,
+    /// Dtype of the models that declare none; by default that of the plan file, else f32 on CPUs and bf16 on GPUs. A resumed run
+    /// refuses any but its own.
+    pub dtype: Option<Dtype>,
 }
 
 impl RunOptions {

@@ -272,7 +272,8 @@ fn open_records(
         Manifest::create(job, &validated.program, &libraries, checkpoints)?
     };
     if job.placement.ranks > 1 {
-        let plan = job.placement.source(&job.graph) + &dtypes::plan_line(job.dtype);
+        let dtype = dtypes::plan_line(job.dtype, dtypes::planned_on(job.device));
+        let plan = job.placement.source(&job.graph) + &dtype;
         disk::put(&out.join(PLAN), plan.as_bytes())?;
     }
     Ok(manifest)

@@ -13,7 +13,7 @@ use rlhf_plan::job::DeviceType;
 use rlhf_plan::placement::Placement;
 
 use super::continuation::{self, Continuation};
-use super::{Origin, Request};
+use super::{Origin, Request, RunOptions};
 use crate::error::has_errors;
 use crate::plan::{dtypes, placement};
 use crate::run_dir::resume::{self, StoredRun};
@@ -61,6 +61,30 @@ pub(super) fn validate(request: &Request, observer: &dyn Observer) -> Result<Opt
     Ok(Some(Validated { lock, ..validated }))
 }
 
+/// Chooses the dtype of models that declare none. A resumed run keeps its own.
+fn dtype(options: &RunOptions, device: DeviceType, earlier: Option<&StoredRun>) -> Result<Dtype> {
+    let Some(earlier) = earlier else {
+        let written = || dtypes::of_plan(options.placement.plan.as_deref());
+        return Ok(options
+            .dtype
+            .or_else(written)
+            .unwrap_or_else(|| dtypes::on(device)));
+    };
+    let stored = earlier.job.dtype;
+    match options.dtype.filter(|dtype| *dtype != stored) {
+        None => Ok(stored),
+        Some(dtype) => Err(Error::usage(
+            format!(
+                "`{}` was started in {}, and cannot resume with `--dtype {}`",
+                earlier.dir.display(),
+                stored.name(),
+                dtype.name()
+            ),
+            "leave out `--dtype`; a new run can start from its model, as in `base=runs/grpo-1/policy`",
+        )),
+    }
+}
+
 fn check(
     request: &Request,
     program: Program,
@@ -73,20 +97,20 @@ fn check(
         .device
         .or(stored.map(|job| job.device))
         .unwrap_or_default();
-    let dtype = match stored {
-        Some(job) => job.dtype,
-        None if dtypes::is_f32_plan(options.placement.plan.as_deref()) => Dtype::F32,
-        None => dtypes::on(device),
+    let dtype = dtype(options, device, earlier.as_ref())?;
+    let declare_dtype = |graph: &mut Graph| {
+        if dtype != dtypes::planned_on(device) {
+            dtypes::declare(graph, dtype);
+        }
     };
     let compiled = program.compile();
     let (mut sources, mut diagnostics) = (compiled.sources, compiled.diagnostics);
     let (mut graph, mut placement, mut unavailable) = (compiled.graph, None, None);
     if let Some(graph) = &mut graph {
-        if matches!(
-            (device, dtype),
-            (DeviceType::Cuda, Dtype::F32) | (DeviceType::Cpu, Dtype::Bf16)
-        ) {
-            dtypes::declare(graph, dtype);
+        diagnostics.extend(options.dtype.and_then(|d| dtypes::check_effect(graph, d)));
+        // A search needs the dtype, and a plan file's fingerprint is of the program without it.
+        if options.placement.is_auto() {
+            declare_dtype(graph);
         }
         // A resumed run keeps the models that it began with.
         if earlier.is_none() {
@@ -122,6 +146,7 @@ fn check(
                 chosen
             }
         };
+        declare_dtype(graph);
     }
     // A missing checkpoint is resolved again before the launch, and is an error then.
     let is_deferred =

@@ -221,6 +221,7 @@ impl Manifest {
             params: overridden
                 .map(|p| (p.name.clone(), program::given(&p.value)))
                 .collect(),
+            origins: vec![],
             libraries: libraries.collect::<Result<_>>()?,
         })
     }

@@ -36,12 +36,12 @@ pub fn doctor(args: &Doctor) -> Result<u8> {
     };
     let (folder, dtype) = (
         tempfile::tempdir().map_err(Error::no_temp_dir)?,
-        dtypes::on(device),
+        args.dtype.map_or_else(|| dtypes::on(device), Into::into),
     );
     let job = DoctorJob {
         models: match &args.words[..] {
             [] => built_in(folder.path(), dtype).map_err(Error::no_temp_dir)?,
-            words => subjects::models(words, folder.path(), dtype)?,
+            words => subjects::models(words, &args.params, folder.path(), dtype)?,
         },
         device,
         gpu: 0,

@@ -94,8 +94,10 @@ const NOTICE: u16 = 300;
 /// Default of `--restarts` on a cluster.
 const RESTARTS: u32 = 3;
 
-/// Flags of `launch` itself that take a value.
-const VALUED: [&str; 5] = ["--nodes", "--gpus", "--notice", "--image", "--volume"];
+/// Flags that take a value and are not passed on: those of `launch` itself, and `--params`.
+const VALUED: [&str; 6] = [
+    "--nodes", "--gpus", "--notice", "--image", "--volume", "--params",
+];
 
 fn describe_job(cluster: &ClusterRun, words: &[String]) -> Result<ClusterJob> {
     let run = &cluster.run;
@@ -117,6 +119,7 @@ fn describe_job(cluster: &ClusterRun, words: &[String]) -> Result<ClusterJob> {
     }
     let mut all = vec!["run".to_string()];
     all.extend(passed(words));
+    all.extend(params_of_files(run)?);
     // A resumed run keeps its own plan.
     let has_plan = run.resume.is_some() || run.plan.layout.is_some() || run.plan.plan.is_some();
     if let Some(ranks) = ranks.filter(|_| run.plan.ranks.is_none() && !has_plan) {
@@ -141,6 +144,33 @@ fn describe_job(cluster: &ClusterRun, words: &[String]) -> Result<ClusterJob> {
         directory: Directory::of(run),
         restarts,
     })
+}
+
+/// Returns the params of `--params` as `name=value`: the nodes may lack the files, or start after these were edited.
+fn params_of_files(run: &Run) -> Result<Vec<String>> {
+    if run.params.files.is_empty() {
+        return Ok(vec![]);
+    }
+    let (name, given) = words::program_name(&run.words)?;
+    let params = words::params(&given, &run.params)?;
+    let mut all = match Program::open(name) {
+        Ok(program) => params.apply(program)?.params,
+        // The program may exist only in the container.
+        Err(_) => params.overrides()?,
+    };
+    all.retain(|param| !given.contains(param));
+    let word = |(name, value): (String, String)| {
+        let unfit = || {
+            Error::usage(
+                format!("`{name}` cannot be the name of a param"),
+                "`rlhf run FILE --help` lists the params",
+            )
+        };
+        words::is_name(&name)
+            .then(|| format!("{name}={value}"))
+            .ok_or_else(unfit)
+    };
+    all.into_iter().map(word).collect()
 }
 
 /// Returns the world size of the stored, the given or the program's plan, if there is one.
@@ -188,7 +218,7 @@ fn passed(words: &[String]) -> Vec<String> {
 fn program(run: &Run) -> Result<Program> {
     match &run.resume {
         Some(dir) => Ok(StoredRun::read(&RunDir::new(dir))?.program),
-        None => words::program(&run.words),
+        None => words::program(&run.words, &run.params),
     }
 }
 

@@ -45,7 +45,8 @@ pub fn profile(args: &Profile) -> Result<u8> {
         ));
     };
     let folder = tempfile::tempdir().map_err(Error::no_temp_dir)?;
-    let models = subjects::models(&args.words, folder.path(), dtypes::on(device))?;
+    let dtype = args.dtype.map_or_else(|| dtypes::on(device), Into::into);
+    let models = subjects::models(&args.words, &args.params, folder.path(), dtype)?;
     let launcher = Launcher::find(None)?;
     let mut inbox = Inbox::default();
     let handle = inbox.stop_handle();

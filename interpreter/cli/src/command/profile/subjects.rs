@@ -7,6 +7,7 @@ use rlhf_hub::{self as hub, Parts};
 use rlhf_lang::graph::{Dtype, Graph, ModelId};
 use rlhf_plan::estimate::work;
 
+use crate::args::ParamsFiles;
 use crate::{progress, words};
 
 /// Model configuration used if no program is named.
@@ -14,12 +15,17 @@ const SMOLLM2: &str = include_str!("smollm2.json");
 
 /// Returns the directory and dtype of each distinct model shape in the program that `words` name. Without a program it is
 /// SmolLM2's shape, whose `config.json` is written into `scratch`.
-pub fn models(words: &[String], scratch: &Path, usual: Dtype) -> Result<Vec<(String, Dtype)>> {
+pub fn models(
+    words: &[String],
+    files: &ParamsFiles,
+    scratch: &Path,
+    usual: Dtype,
+) -> Result<Vec<(String, Dtype)>> {
     if words.is_empty() {
         std::fs::write(scratch.join("config.json"), SMOLLM2).map_err(Error::no_temp_dir)?;
         return Ok(vec![(scratch.display().to_string(), usual)]);
     }
-    let program = words::program(words)?;
+    let program = words::program(words, files)?;
     let (graph, sources) = program.compile_graph("it has no models")?;
     distinct(&graph, &program.folder, usual).map_err(|error| error.with_sources(&sources))
 }

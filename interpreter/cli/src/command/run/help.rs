@@ -4,17 +4,17 @@ use rlhf_driver::shell::quoted;
 use rlhf_driver::{Result, program};
 use rlhf_lang::graph::{Const, Param};
 
-use crate::args::Cli;
+use crate::args::{Cli, ParamsFiles};
 use crate::{command, output};
 
 /// Prints the params of the program, if one is named, and the flags of every run.
-pub fn print(words: &[String]) -> Result<u8> {
+pub fn print(words: &[String], files: &ParamsFiles) -> Result<u8> {
     let mut run = Cli::subcommand(&["run"]);
     if words.is_empty() {
         output::out(&format!("{}\n", run.render_help()));
         return Ok(0);
     }
-    let program = crate::words::program(words)?;
+    let program = crate::words::program(words, files)?;
     let compiled = command::compile(&program);
     let mut text = String::new();
     if !compiled.file.doc.trim().is_empty() {

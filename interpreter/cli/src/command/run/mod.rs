@@ -15,7 +15,7 @@ use crate::{output, progress, words};
 /// Starts or resumes a run, and shows its events until it ends.
 pub fn run(args: &Run) -> Result<u8> {
     if args.help {
-        return help::print(&args.words);
+        return help::print(&args.words, &args.params);
     }
     let launched = LauncherEnv::detect()?;
     if args.watch && launched.is_some() {
@@ -52,7 +52,7 @@ pub fn run(args: &Run) -> Result<u8> {
 fn train(args: &Run, options: &RunOptions, mode: Mode) -> Result<RunSummary> {
     let mut run = match &args.resume {
         Some(dir) => rlhf_driver::resume(dir, options)?,
-        None => rlhf_driver::start(&words::program(&args.words)?, options)?,
+        None => rlhf_driver::start(&words::program(&args.words, &args.params)?, options)?,
     };
     let handle = run.stop_handle();
     signals::on_interrupt(move || handle.interrupt())?;
@@ -68,6 +68,7 @@ fn options(args: &Run, mode: Mode) -> RunOptions {
         iterations: args.iterations,
         seed: args.seed,
         device: args.device.map(Into::into),
+        dtype: args.dtype.map(Into::into),
         threads: args.threads,
         placement: args.plan.options(),
         track: args.track.clone(),

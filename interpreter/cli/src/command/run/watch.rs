@@ -13,7 +13,7 @@ use crate::{output, words};
 /// Runs until interrupted. If the changed program passes its checks, the current run saves and stops, and the next one gets a
 /// new directory. Otherwise the current run continues.
 pub fn run(args: &Run, options: &RunOptions, mode: Mode) -> Result<u8> {
-    words::file(&words::program(&args.words)?, "watch")?;
+    words::file(&words::program(&args.words, &args.params)?, "watch")?;
     let mut watch = Watch::new()?;
     let mut next = validate(args, options, &mut watch)?;
     loop {
@@ -69,7 +69,7 @@ pub fn run(args: &Run, options: &RunOptions, mode: Mode) -> Result<u8> {
 fn validate(args: &Run, options: &RunOptions, watch: &mut Watch) -> Result<Option<PendingRun>> {
     let (name, params) = words::program_name(&args.words)?;
     let program = watch
-        .open(&[name], &params, options.placement.file())?
+        .open(&[name], &params, &args.params, options.placement.file())?
         .remove(0);
     let pending = program.and_then(|program| PendingRun::new(&program, options));
     Ok(pending.inspect_err(|error| show(error, args, None)).ok())

@@ -1,0 +1,230 @@
+//! [`Params`]: values of a program's params, from TOML files and from the command line.
+
+use std::ops::Range;
+use std::path::Path;
+use std::sync::Arc;
+
+use indexmap::IndexMap;
+use rlhf_base::{disk, files};
+use rlhf_lang::diag::{Diagnostic, Label};
+use rlhf_lang::graph::Param;
+use rlhf_lang::source::{FileId, Source, Sources, Span};
+use toml::Spanned;
+use toml::de::{DeTable, DeValue};
+
+use crate::{Error, Program, Result, program};
+
+/// Maximum size of a params file, in bytes.
+const MAX_BYTES: usize = 1 << 20;
+
+/// Maximum number of keys in a params file. Each unknown one is a diagnostic.
+const MAX_KEYS: usize = 1000;
+
+const FORMAT: &str =
+    "a params file is TOML with a line per param, such as `lr = 1e-5` or `base = \"./model\"`";
+
+/// Params by name, in the order of their first mention, each with one value or with the values of a sweep.
+#[derive(Clone, Debug, Default)]
+pub struct Params {
+    pub(crate) values: IndexMap<String, Vec<Value>>,
+}
+
+/// One value of a param.
+#[derive(Clone, Debug)]
+pub(crate) struct Value {
+    /// The value as on a command line.
+    pub text: String,
+    origin: Option<Origin>,
+}
+
+/// Position of a value in a params file.
+#[derive(Clone, Debug)]
+pub(crate) struct Origin {
+    file: Arc<Source>,
+    key: Range<usize>,
+    value: Range<usize>,
+}
+
+impl Params {
+    /// Reads TOML files. A later file overrides an earlier one, and an array gives a param several values.
+    pub fn read(paths: &[impl AsRef<Path>]) -> Result<Params> {
+        let mut params = Params::default();
+        for path in paths {
+            params.parse(&Arc::new(source(path.as_ref())?))?;
+        }
+        Ok(params)
+    }
+
+    /// Replaces the values of a param.
+    pub fn set(&mut self, name: &str, values: impl IntoIterator<Item = String>) {
+        let values = values.into_iter().map(|text| Value { text, origin: None });
+        self.values.insert(name.into(), values.collect());
+    }
+
+    /// Sets the params of a program; refuses one with several values.
+    pub fn apply(&self, mut program: Program) -> Result<Program> {
+        // Paths need the params' types, which only files make worth a compilation.
+        let is_from_file = self.values.values().flatten().any(|v| v.origin.is_some());
+        let declared = is_from_file.then(|| program.compile().params);
+        for (name, value) in self.single_values()? {
+            value.assign(name, &mut program, declared.as_deref().unwrap_or_default());
+        }
+        Ok(program)
+    }
+
+    /// Returns the params as they are written; refuses one with several values.
+    pub fn overrides(&self) -> Result<program::Overrides> {
+        let values = self.single_values()?.into_iter();
+        Ok(values.map(|(n, v)| (n.into(), v.text.clone())).collect())
+    }
+
+    fn single_values(&self) -> Result<Vec<(&str, &Value)>> {
+        let mut all = vec![];
+        for (name, values) in &self.values {
+            let [value] = &values[..] else {
+                let message = format!("`{name}` has {} values, and a run takes one", values.len());
+                let help = format!("`rlhf sweep` runs them all; `{name}=VALUE` chooses one");
+                let origin = values.iter().find_map(|value| value.origin.as_ref());
+                return Err(match origin {
+                    Some(origin) => mistake(&origin.file, origin.key.clone(), message, &help),
+                    None => Error::usage(message, help),
+                });
+            };
+            all.push((name.as_str(), value));
+        }
+        Ok(all)
+    }
+
+    fn parse(&mut self, file: &Arc<Source>) -> Result<()> {
+        let table = DeTable::parse(&file.text).map_err(|e| {
+            let message = format!("`{}` is not valid TOML: {}", file.name, e.message());
+            mistake(file, e.span().unwrap_or_default(), message, FORMAT)
+        })?;
+        let mut entries = Vec::from_iter(table.get_ref().iter());
+        entries.sort_by_key(|(key, _)| key.span().start);
+        if let Some((key, _)) = entries.get(MAX_KEYS) {
+            let message = format!("`{}` has more than {MAX_KEYS} keys", file.name);
+            return Err(mistake(file, key.span(), message, FORMAT));
+        }
+        for (key, given) in entries {
+            let name: &str = key.get_ref();
+            let items: Vec<&Spanned<DeValue>> = match given.get_ref() {
+                DeValue::Array(items) => items.iter().collect(),
+                _ => vec![given],
+            };
+            if items.is_empty() {
+                let message = format!("`{name}` has no value");
+                let help = "give it one, or remove the line to keep the default";
+                return Err(mistake(file, given.span(), message, help));
+            }
+            let value = |item: &Spanned<DeValue>| -> Result<Value> {
+                let text = scalar(item, file).ok_or_else(|| {
+                    let kind = item.get_ref().type_str();
+                    let message = format!("`{name}` holds a TOML {kind}, which no param can be");
+                    let help =
+                        "a param is a number, a boolean or a string, at the top level of the file";
+                    mistake(file, key.span(), message, help)
+                })?;
+                let origin = Some(Origin {
+                    file: file.clone(),
+                    key: key.span(),
+                    value: item.span(),
+                });
+                Ok(Value { text, origin })
+            };
+            let values = items.into_iter().map(value).collect::<Result<_>>()?;
+            self.values.insert(name.into(), values);
+        }
+        Ok(())
+    }
+}
+
+impl Value {
+    /// Sets the param `name` of a program, whose params are `declared`.
+    pub fn assign(&self, name: &str, program: &mut Program, declared: &[Param]) {
+        let is_path = |p: &Param| p.name == name && ["path", "checkpoint"].contains(&&*p.ty);
+        let path = self
+            .origin
+            .as_ref()
+            .filter(|_| declared.iter().any(is_path));
+        let path = path.and_then(|origin| origin.path(&self.text, &program.folder));
+        program.set_param(name, path.unwrap_or_else(|| self.text.clone()));
+        if let Some(origin) = &self.origin {
+            program.origins.push((name.into(), origin.clone()));
+        }
+    }
+}
+
+impl Origin {
+    /// Returns the absolute path of a relative one that exists beside the params file, unless a program in `folder` finds
+    /// that file anyway.
+    fn path(&self, text: &str, folder: &Path) -> Option<String> {
+        let beside = disk::parent(Path::new(&self.file.name)).join(text);
+        let target = beside.canonicalize().ok().filter(|_| !text.is_empty())?;
+        let usual = files::find(folder, text).and_then(|path| path.canonicalize().ok());
+        let absolute = std::path::absolute(beside).ok()?;
+        (usual != Some(target)).then(|| absolute.display().to_string())
+    }
+
+    /// Points the compiler's diagnostics about the name or the value of the param `name` at its line. The file joins `sources`
+    /// only then, since a run stores its sources as libraries.
+    pub fn locate(&self, name: &str, diagnostics: &mut [Diagnostic], sources: &mut Sources) {
+        for d in diagnostics {
+            let starts = |rest: &str| d.message.starts_with(&format!("`{name}{rest}"));
+            let range = match &*d.code {
+                "E012" if d.message.ends_with(&format!("no parameter `{name}`")) => &self.key,
+                "E013" if starts("=") || starts("` cannot be") => &self.value,
+                _ => continue,
+            };
+            let known = sources.iter().find(|(_, s)| s.name == self.file.name);
+            let known = known.map(|(id, _)| id);
+            let id = known.unwrap_or_else(|| sources.add(Source::clone(&self.file)));
+            let span = Span::new(id, range.start, range.end);
+            let text = String::new();
+            d.labels.insert(0, Label { span, text });
+        }
+    }
+}
+
+/// Formats a TOML value as on a command line; `None` for an array or a table.
+fn scalar(value: &Spanned<DeValue>, file: &Source) -> Option<String> {
+    let written = || file.text.get(value.span()).map(str::to_string);
+    match value.get_ref() {
+        DeValue::String(text) => Some(text.to_string()),
+        DeValue::Integer(n) => match i64::from_str_radix(n.as_str(), n.radix()) {
+            Ok(n) => Some(n.to_string()),
+            Err(_) => written(),
+        },
+        DeValue::Float(x) => Some(x.as_str().into()),
+        DeValue::Boolean(_) | DeValue::Datetime(_) => written(),
+        DeValue::Array(_) | DeValue::Table(_) => None,
+    }
+}
+
+fn source(path: &Path) -> Result<Source> {
+    let name = path.display().to_string();
+    let unreadable = |why: &str| {
+        let near = files::nearest(path).filter(|_| !path.exists());
+        let help = near.map(|near| format!("a similar name exists: `{}`", near.display()));
+        let message = format!("the params file `{name}` cannot be read: {why}");
+        Error::usage(message, help.as_deref().unwrap_or(FORMAT))
+    };
+    let bytes = program::read(path).map_err(|e| unreadable(&e.to_string()))?;
+    if bytes.len() > MAX_BYTES {
+        return Err(unreadable("it is larger than 1 MB"));
+    }
+    let text = String::from_utf8(bytes).map_err(|_| unreadable("it is not UTF-8 text"))?;
+    let text = text.strip_prefix('\u{feff}').unwrap_or(&text);
+    Ok(Source::new(&name, text))
+}
+
+/// Makes a usage error that points into a params file.
+fn mistake(file: &Source, at: Range<usize>, message: String, help: &str) -> Error {
+    let mut error = Error::usage(message, help);
+    let id: FileId = error.sources.add(file.clone());
+    error.diagnostics[0].labels.push(Label {
+        span: Span::new(id, at.start, at.end),
+        text: String::new(),
+    });
+    error
+}
