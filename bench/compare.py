@@ -1,30 +1,42 @@
 """Times a training step of `rlhf` and of TRL on the same job, and prints both beside each other.
 
-The jobs are in jobs.py: SmolLM2-135M in f32 (bf16 on a GPU) on two threads. A step's seconds are the time between the lines
-that two consecutive steps print, so they hold everything a step costs; the first step of each run pays for warming up and is
-dropped. Generation is what each side reports for it; training is the rest of the step. Peak memory is the largest resident set
-of any process of the run. The matrix peak is the best large product of libtorch or NumPy in the same run.
+The jobs are in jobs.py: SmolLM2-135M on two threads. A step's seconds are the time between the lines that two consecutive
+steps print, so they hold everything a step costs; the first step of each run pays for warming up and is dropped. Generation is
+what each side reports for it; training is the rest of the step. Peak memory is the largest resident set of any process of the
+run. The matrix peak is the best large f32 product of libtorch or NumPy in the same run.
+
+In bf16, rlhf updates f32 master weights. So does TRL with `bf16=True` ("autocast"). With a model that is loaded in bf16
+("weights"), TRL has less to do, but rounds small updates away.
 """
 
 import argparse
-import json
 import os
-import shutil
 import subprocess
 import sys
-import tempfile
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
-from dataclasses import dataclass
+from contextlib import closing, contextmanager
+from dataclasses import asdict, dataclass
+from functools import partial
 from itertools import pairwise
 from pathlib import Path
 from statistics import median
-from typing import Any
 
 from jobs import JOBS, THREADS, arithmetic, rows
+from measuring import (
+    RESULTS_HELP,
+    ROOT,
+    Child,
+    Json,
+    Results,
+    Spread,
+    expect,
+    print_table,
+    rlhf_run,
+    scratch,
+    write_rows,
+)
 
-ROOT = Path(__file__).resolve().parent.parent
 DISTURBANCE = """
 import time
 while True:
@@ -34,70 +46,90 @@ while True:
 """
 
 
-@dataclass
-class Run:
-    steps: list[float]
-    generation: list[float]
-    peak_gb: float
-    first_loss: float
-
-    def row(self) -> tuple[float, float, float, float]:
-        step, generation = median(self.steps), median(self.generation)
-        return step, generation, step - generation, self.peak_gb
+@dataclass(frozen=True)
+class Training:
+    job: str
+    model: str
+    steps: int
+    device: str
 
 
-def main() -> int:
-    parser = argparse.ArgumentParser(prog="bench/run", description="Times a training step of rlhf and of TRL.")
+def main() -> None:
+    parser = argparse.ArgumentParser(
+        prog="bench/run",
+        description=__doc__,
+        epilog="Other comparisons: bench/run --decode, --race, --long-tail and --mixers. --smoke tries rlhf's side.",
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+    )
     parser.add_argument("--job", choices=JOBS, default="grpo", help="the training job to time")
+    parser.add_argument("--dtype", nargs="+", choices=["f32", "bf16"], help="by default f32 on a CPU, bf16 on a GPU")
+    parser.add_argument(
+        "--trl-bf16",
+        nargs="+",
+        choices=["autocast", "weights"],
+        default=["autocast", "weights"],
+        help="how TRL computes in bf16; by default both ways are timed",
+    )
     parser.add_argument("--only", choices=["trl", "rlhf"], help="time only one side")
     parser.add_argument("--steps", type=int, default=4, help="steps to run; the first is dropped")
     parser.add_argument("--device", choices=["cpu", "cuda"], default="cpu", help="device for both sides")
     parser.add_argument(
         "--disturbed", action="store_true", help="also time rlhf next to a process at 50 percent CPU load"
     )
-    parser.add_argument("--smoke", action="store_true", help="run every rlhf job on a tiny random model")
+    parser.add_argument("--results", type=Path, metavar="DIR", help=RESULTS_HELP)
     options = parser.parse_args()
     if options.steps < 2:
         parser.error("--steps: at least 2, since the first is dropped")
     os.environ["OMP_NUM_THREADS"] = str(THREADS)
 
-    job, model = options.job, Path(os.environ["RLHF_SMOLLM2"])
-    if options.smoke:
-        return smoke(model)
-    runs = {}
-    if options.only != "rlhf":
-        runs["TRL"] = measure(
-            job, [os.environ["RLHF_BENCH_PYTHON"], "bench/trl_step.py", job, model, options.steps, options.device]
-        )
-    if options.only != "trl":
-        runs["rlhf"] = rlhf(job, model, options.steps, options.device)
-    if options.disturbed:
-        with disturbance():
-            runs["disturbed"] = rlhf(job, model, options.steps, options.device)
-    losses = [run.first_loss for run in runs.values()]
-    if job != "grpo" and options.device == "cpu" and max(losses) - min(losses) > 1e-3:
-        sys.exit(f"the first losses are {losses}: the sides do not train on the same tokens")
-    show(runs, arithmetic(job, model), matrix_peak() if options.device == "cpu" else None)
-    return 0
+    training = Training(options.job, os.environ["RLHF_SMOLLM2"], options.steps, options.device)
+    dtypes = options.dtype or ["f32" if options.device == "cpu" else "bf16"]
+    sides: dict[str, Callable[[], Json]] = {}
+    for dtype in dtypes:
+        if options.only != "trl":
+            sides[f"rlhf {dtype}"] = partial(rlhf, training, dtype)
+        if options.disturbed:
+            sides[f"disturbed {dtype}"] = partial(disturbed, training, dtype)
+        if options.only != "rlhf":
+            precisions = ["f32"] if dtype == "f32" else [f"bf16 {way}" for way in options.trl_bf16]
+            sides |= {f"TRL {precision}": partial(trl, training, precision) for precision in precisions}
+    results = Results(options.results)
+    runs = {name: results.get(f"{options.job} {name}", asdict(training), side) for name, side in sides.items()}
+
+    if options.job != "grpo" and options.device == "cpu":
+        losses = [run["first_loss"] for run in runs.values()]
+        if max(losses) - min(losses) > (0.1 if "bf16" in dtypes else 1e-3):
+            sys.exit(f"the first losses are {losses}: the sides do not train on the same tokens")
+    peak = matrix_peak() if options.device == "cpu" and "f32" in dtypes else None
+    show(runs, arithmetic(options.job, Path(training.model)), peak)
 
 
-def show(runs: dict[str, Run], operations: float, peak: float | None) -> None:
-    print(
-        f"{'seconds per step':18}{'step':>8}{'generation':>12}{'training':>10}{'peak GB':>9}"
-        + ("  of the peak" if peak else "")
-    )
-    columns = "{:18}{:8.2f}{:12.2f}{:10.2f}{:9.2f}"
-    for name, run in runs.items():
-        print(columns.format(name, *run.row()) + (f"{100 * operations / peak / run.row()[0]:11.0f} %" if peak else ""))
-    for name, run in runs.items():
-        if name != "rlhf" and "rlhf" in runs:
-            ratios = [theirs / own if own else 0 for theirs, own in zip(run.row(), runs["rlhf"].row(), strict=True)]
-            print(columns.format(f"{name} / rlhf", *ratios))
-    for name, run in runs.items():
-        print(f"{name}: median of {len(run.steps)} steps of {min(run.steps):.2f} to {max(run.steps):.2f} s")
+def show(runs: dict[str, Json], operations: float, peak: float | None) -> None:
+    steps = {name: Spread.of(run["steps"]) for name, run in runs.items()}
     print(
         f"a step is {operations / 1e12:.2f} TFLOP" + (f"; the matrix peak is {peak / 1e9:.0f} GFLOP/s" if peak else "")
     )
+    table = [["", "steps", "seconds per step", "generation", "training", "peak GB", "of the matrix peak"]]
+    for name, run in runs.items():
+        step, generation = steps[name].middle, median(run["generation"])
+        share = f"{100 * operations / peak / step:.0f} %" if peak and name.endswith("f32") else ""
+        figures = [steps[name], generation, step - generation, run["peak_gb"]]
+        table.append([name, str(len(run["steps"])), *(f"{figure:.2f}" for figure in figures), share])
+    print_table(table)
+
+    best = min((name for name in steps if name.startswith("TRL")), key=lambda name: steps[name].middle, default="")
+    pairs = [
+        ("rlhf f32", "rlhf bf16"),
+        ("TRL f32", "rlhf f32"),
+        ("TRL bf16 autocast", "rlhf bf16"),
+        (best, "rlhf bf16"),
+    ]
+    pairs += [(f"disturbed {dtype}", f"rlhf {dtype}") for dtype in ("f32", "bf16")]
+    print()
+    for above, below in dict.fromkeys(pairs):
+        if above in steps and below in steps:
+            note = ", the fastest of TRL's" if (above, below) == (best, "rlhf bf16") else ""
+            print(f"{above}{note} ÷ {below}: {steps[above] / steps[below]:.2f}")
 
 
 def matrix_peak() -> float:
@@ -124,118 +156,41 @@ def disturbance() -> Iterator[None]:
             process.kill()
 
 
-def rlhf(job: str, model: Path, steps: int, device: str = "cpu") -> Run:
-    with tempfile.TemporaryDirectory(prefix="rlhf-bench-") as folder:
-        file = Path(folder) / "rows.jsonl"
-        file.write_text("".join(json.dumps(row) + "\n" for row in rows(job, model)))
-        return measure(
-            job,
-            [
-                os.environ.get("RLHF", ROOT / "rlhf"),
-                "run",
-                ROOT / "bench" / f"{job}_bench.rlhf",
-                f"base={model}",
-                f"file={file}",
-                "--iterations",
-                steps,
-                "--seed",
-                0,
-                "--threads",
-                THREADS,
-                "--device",
-                device,
-                "--json",
-                "--out",
-                Path(folder) / "run",
-            ],
-        )
+def disturbed(training: Training, dtype: str) -> Json:
+    with disturbance():
+        return rlhf(training, dtype)
 
 
-def measure(job: str, command: list[object]) -> Run:
-    """Runs a command and times its steps by the lines it prints."""
-    words = [str(word) for word in command]
-    print("running", Path(words[0]).name, Path(words[1]).name, file=sys.stderr, flush=True)
-    child = subprocess.Popen(words, cwd=ROOT, stdout=subprocess.PIPE, text=True)
-    lines = [(time.perf_counter(), line) for text in child.stdout or [] if (line := parsed(text))]
-    # Unlike wait(), wait4 tells the memory of the process and of those it waited for.
-    _, status, usage = os.wait4(child.pid, 0)
-    if status != 0:
-        sys.exit(f"the run ended with status {os.waitstatus_to_exitcode(status)}")
-    for _, line in lines:
-        if (length := line["metrics"]["length"]) != JOBS[job].tokens:
-            sys.exit(
-                f"responses of {length} tokens where the job has {JOBS[job].tokens}: the figures are not comparable"
-            )
-    scale = 1 if sys.platform == "darwin" else 1024
-    return Run(
-        steps=[after - before for (before, _), (after, _) in pairwise(lines)],
-        generation=[line["seconds"].get("roll", 0) for _, line in lines[1:]],
-        peak_gb=usage.ru_maxrss * scale / 1e9,
-        first_loss=lines[0][1]["metrics"]["policy.loss"],
-    )
+def rlhf(training: Training, dtype: str) -> Json:
+    with scratch() as folder:
+        file = write_rows(folder / "rows.jsonl", rows(training.job, Path(training.model)))
+        flags = {
+            "iterations": training.steps,
+            "dtype": dtype,
+            "threads": THREADS,
+            "device": training.device,
+            "out": folder / "run",
+        }
+        return timed(training, rlhf_run(f"{training.job}_bench.rlhf", {"base": training.model, "file": file}, flags))
 
 
-def parsed(text: str) -> dict[str, Any] | None:
-    """A step's line; None for anything else that is printed."""
-    try:
-        line = json.loads(text)
-    except ValueError:
-        return None
-    return line if isinstance(line, dict) and line.get("event") == "iteration" else None
+def trl(training: Training, precision: str) -> Json:
+    arguments = [training.job, training.model, training.steps, training.device, precision]
+    return timed(training, Child([sys.executable, ROOT / "bench" / "trl_step.py", *arguments]))
 
 
-def smoke(tokenizer_from: Path) -> int:
-    with tempfile.TemporaryDirectory(prefix="rlhf-bench-") as parent:
-        model = Path(parent) / "tiny"
-        write_tiny_model(model, tokenizer_from)
-        for job in JOBS:
-            print(f"bench smoke: a {job} step on a tiny model took {rlhf(job, model, 2).steps[0]:.2f} s")
-    return 0
-
-
-def write_tiny_model(into: Path, tokenizer_from: Path) -> None:
-    """Two random Llama layers behind the real tokenizer, so that the same program runs in a second."""
-    import numpy as np
-    from safetensors.numpy import save_file
-
-    into.mkdir()
-    for name in ("tokenizer.json", "tokenizer_config.json", "generation_config.json"):
-        shutil.copy(tokenizer_from / name, into)
-    config = json.loads((tokenizer_from / "config.json").read_text())
-    hidden, inner, heads, kv_heads, layers = 32, 64, 4, 2, 2
-    config |= {
-        "hidden_size": hidden,
-        "intermediate_size": inner,
-        "num_hidden_layers": layers,
-        "num_attention_heads": heads,
-        "num_key_value_heads": kv_heads,
-        "head_dim": hidden // heads,
+def timed(training: Training, child: Child) -> Json:
+    with closing(child):
+        events = list(child.events())
+    lengths = [event["metrics"]["length"] for event in events]
+    expect("the response tokens of each step", lengths, [JOBS[training.job].tokens] * training.steps)
+    return {
+        "steps": [after["at"] - before["at"] for before, after in pairwise(events)],
+        "generation": [event["seconds"].get("roll", 0) for event in events[1:]],
+        "peak_gb": child.peak_gb,
+        "first_loss": events[0]["metrics"]["policy.loss"],
     }
-    (into / "config.json").write_text(json.dumps(config))
-
-    narrow = hidden // heads * kv_heads
-    shapes = {
-        "self_attn.q_proj": (hidden, hidden),
-        "self_attn.k_proj": (narrow, hidden),
-        "self_attn.v_proj": (narrow, hidden),
-        "self_attn.o_proj": (hidden, hidden),
-        "mlp.gate_proj": (inner, hidden),
-        "mlp.up_proj": (inner, hidden),
-        "mlp.down_proj": (hidden, inner),
-    }
-    generator = np.random.default_rng(0)
-
-    def normal(shape: tuple[int, int]) -> Any:
-        return generator.normal(0, 0.1, shape).astype(np.float32)
-
-    ones = np.ones(hidden, np.float32)
-    tensors = {"model.embed_tokens.weight": normal((config["vocab_size"], hidden)), "model.norm.weight": ones}
-    for layer in range(layers):
-        at = f"model.layers.{layer}"
-        tensors |= {f"{at}.{name}.weight": normal(shape) for name, shape in shapes.items()}
-        tensors |= {f"{at}.{name}.weight": ones for name in ("input_layernorm", "post_attention_layernorm")}
-    save_file(tensors, into / "model.safetensors", metadata={"format": "pt"})
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    main()

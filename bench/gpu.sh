@@ -59,7 +59,7 @@ fi
 if [ -f "$model/tokenizer.json" ] && [ "${1:-}" != --quick ]; then
     sides=()
     folder_of trl >/dev/null || { say "$python has no TRL to compare with"; sides=(--only rlhf); }
-    RLHF="$target/release/rlhf" RLHF_SMOLLM2="$model" RLHF_BENCH_PYTHON="$python" \
+    RLHF="$target/release/rlhf" RLHF_SMOLLM2="$model" \
         part "$python" "$root/bench/compare.py" --device cuda --steps 3 "${sides[@]}" || failed=1
 fi
 exit $failed

@@ -30,10 +30,7 @@ def rows(name: str, model: Path) -> list[dict[str, str]]:
     sums = [json.loads(line) for line in SUMS.read_text().splitlines()]
     if name == "grpo":
         return sums
-    vocabulary = json.loads((model / "tokenizer.json").read_text())["model"]["vocab"]
-    words = [token[1:] for token in vocabulary if token[0] == "Ġ" and token[1:].isascii() and token[1:].isalpha()][
-        :5000
-    ]
+    words, vocabulary = one_token_words(model), vocabulary_of(model)
     firsts = iter(word for word in words if word in vocabulary)
     draw = random.Random(0)
 
@@ -42,6 +39,16 @@ def rows(name: str, model: Path) -> list[dict[str, str]]:
         return " ".join([next(firsts), *draw.choices(words, k=job.tokens - 2)])
 
     return [row | {"chosen": answer(), "rejected": answer()} for row in sums[: job.prompts]]
+
+
+def one_token_words(model: Path) -> list[str]:
+    """Common words that are one token after a space."""
+    tokens = vocabulary_of(model)
+    return [token[1:] for token in tokens if token[0] == "Ġ" and token[1:].isascii() and token[1:].isalpha()][:5000]
+
+
+def vocabulary_of(model: Path) -> dict[str, int]:
+    return dict(json.loads((model / "tokenizer.json").read_text())["model"]["vocab"])
 
 
 def templated(question: str, model: Path) -> str:

@@ -23,7 +23,8 @@ import tempfile
 from pathlib import Path
 from statistics import median
 
-from compare import ROOT, write_tiny_model
+from measuring import ROOT
+from tiny_model import write_tiny_model
 
 PROGRAM = ROOT / "bench" / "grpo_bench.rlhf"
 PLAN = """place grpo_bench on cluster(nodes: 1, gpus: 2) {

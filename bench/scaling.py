@@ -14,7 +14,8 @@ import tempfile
 from pathlib import Path
 from typing import Any
 
-from compare import ROOT, write_tiny_model
+from measuring import ROOT
+from tiny_model import write_tiny_model
 from tokenizers import Tokenizer, decoders, models, pre_tokenizers
 
 RANKS = (2, 4, 8)

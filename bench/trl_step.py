@@ -1,6 +1,6 @@
 """A job of bench/run on TRL. Each step prints a line like those of `rlhf run --json`.
 
-trl_step.py grpo|sft|dpo MODEL STEPS cpu|cuda
+trl_step.py grpo|sft|dpo MODEL STEPS cpu|cuda f32|"bf16 autocast"|"bf16 weights"
 """
 
 import json
@@ -14,6 +14,7 @@ from typing import Any
 import torch
 from datasets import Dataset
 from jobs import JOBS, THREADS, rows, templated
+from measuring import expect
 from transformers import TrainerCallback
 from trl import DPOConfig, DPOTrainer, GRPOConfig, GRPOTrainer, SFTConfig, SFTTrainer
 
@@ -100,27 +101,35 @@ def dpo(model: Path, settings: dict[str, Any]) -> Any:
     return trainer
 
 
-def main(job: str, model: str, steps: str, device: str) -> None:
+def shared_settings(output: str, device: str, precision: str) -> dict[str, Any]:
+    """TRL's defaults, except for rlhf's constant learning rate, and for activation checkpointing, which costs time."""
+    return {
+        "output_dir": output,
+        "model_init_kwargs": {"dtype": "bfloat16" if precision == "bf16 weights" else "float32"},
+        "use_cpu": device == "cpu",
+        "bf16": precision == "bf16 autocast",
+        "activation_checkpointing": False,
+        "lr_scheduler_type": "constant",
+        "max_grad_norm": 1.0,
+        "logging_steps": 1,
+        "save_strategy": "no",
+        "report_to": "none",
+        "disable_tqdm": True,
+    }
+
+
+def verify(trainer: Any, precision: str) -> None:
+    expect("TRL's activation checkpointing", trainer.model.is_activation_checkpointing, False)
+    expect("TRL's autocast", trainer.accelerator.native_amp, precision == "bf16 autocast")
+    expect("TRL's weights", trainer.model.dtype, torch.bfloat16 if precision == "bf16 weights" else torch.float32)
+
+
+def main(job: str, model: str, steps: str, device: str, precision: str) -> None:
     torch.set_num_threads(THREADS)
     with tempfile.TemporaryDirectory(prefix="rlhf-bench-") as output:
-        settings = {
-            "output_dir": output,
-            "model_init_kwargs": {"dtype": "float32"},
-            "use_cpu": device == "cpu",
-            "bf16": device == "cuda",
-            "activation_checkpointing": False,
-            "lr_scheduler_type": "constant",
-            "max_grad_norm": 1.0,
-            "max_steps": int(steps),
-            "seed": 0,
-            "logging_steps": 1,
-            "save_strategy": "no",
-            "report_to": "none",
-            "disable_tqdm": True,
-        }
+        settings = shared_settings(output, device, precision) | {"max_steps": int(steps), "seed": 0}
         trainer = {"grpo": grpo, "sft": sft, "dpo": dpo}[job](Path(model), settings)
-        if trainer.model.is_activation_checkpointing:
-            sys.exit("TRL would recompute activations: the figures would not be comparable")
+        verify(trainer, precision)
         trainer.add_callback(REPORT)
         trainer.train()
 

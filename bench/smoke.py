@@ -1,0 +1,32 @@
+"""Runs rlhf's side of every comparison of bench/run on a tiny random model, which is the race's classifier too."""
+
+import os
+from pathlib import Path
+
+import compare
+import decode
+import race
+from jobs import JOBS, THREADS
+from measuring import scratch
+from tiny_model import write_tiny_model
+
+
+def main() -> None:
+    with scratch() as folder:
+        model = str(folder / "tiny")
+        write_tiny_model(Path(model), Path(os.environ["RLHF_SMOLLM2"]))
+        for job, dtype in [*((job, "f32") for job in JOBS), ("grpo", "bf16")]:
+            seconds = compare.rlhf(compare.Training(job, model, 2, "cpu"), dtype)["steps"][0]
+            print(f"bench smoke: a {job} step in {dtype} took {seconds:.2f} s")
+
+        speed = decode.rlhf(decode.Decoding(model, "bf16", sequences=4, threads=THREADS, repeats=1))["speeds"][0]
+        print(f"bench smoke: decoding gave {speed:.0f} tokens per second")
+
+        settings = race.Settings(model, "bf16", THREADS, lr=1e-4, classifier=model)
+        prompts = [f"film number {number} is" for number in range(2 * settings.batch)]
+        run = race.rlhf(race.Race(settings, seed=0, target=1, prompts=prompts, held_out=["this film is"]))
+        print(f"bench smoke: {len(run['seconds'])} iterations of the race took {sum(run['seconds']):.2f} s")
+
+
+if __name__ == "__main__":
+    main()
