@@ -19,34 +19,32 @@ pub fn act_and_mul(activation: Activation, gate: &mut [Lanes], up: &[Lanes]) {
 
 /// Plain activation: `x = f(x)`, element-wise.
 pub fn apply(activation: Activation, x: &mut [Lanes]) {
+    let x = Lanes::floats_mut(x);
     match activation {
         Activation::Silu => silu_all(x),
         Activation::GeluTanh => gelu_tanh_all(x),
-        Activation::Gelu => x
-            .iter_mut()
-            .flat_map(|x| x.0.iter_mut())
-            .for_each(|x| *x = gelu(*x)),
+        Activation::Gelu => x.iter_mut().for_each(|x| *x = gelu(*x)),
     }
 }
 
 dispatch! {
-    fn silu_all(x: &mut [Lanes]) = silu_body
+    fn silu_all(x: &mut [f32]) = silu_body
 }
 
 #[inline(always)]
-fn silu_body<const FMA: bool>(x: &mut [Lanes]) {
-    for x in x.iter_mut().flat_map(|x| x.0.iter_mut()) {
+fn silu_body<const FMA: bool>(x: &mut [f32]) {
+    for x in x {
         *x = silu::<FMA>(*x);
     }
 }
 
 dispatch! {
-    fn gelu_tanh_all(x: &mut [Lanes]) = gelu_tanh_body
+    fn gelu_tanh_all(x: &mut [f32]) = gelu_tanh_body
 }
 
 #[inline(always)]
-fn gelu_tanh_body<const FMA: bool>(x: &mut [Lanes]) {
-    for x in x.iter_mut().flat_map(|x| x.0.iter_mut()) {
+fn gelu_tanh_body<const FMA: bool>(x: &mut [f32]) {
+    for x in x {
         *x = gelu_tanh::<FMA>(*x);
     }
 }
