@@ -115,6 +115,24 @@ impl<'a> Matrix<'a> {
     }
 }
 
+/// Asks Linux to back a CPU tensor that has not been written yet with transparent huge pages. Decoding a few sequences streams
+/// all weights in every step, and is then not held up by TLB misses.
+pub fn prefer_huge_pages(tensor: &Tensor) {
+    #[cfg(target_os = "linux")]
+    if tensor.device() == Device::Cpu {
+        const HUGE_PAGE: usize = 2 << 20;
+        let (start, bytes) = (
+            tensor.data_ptr().cast::<u8>(),
+            tensor.numel() * tensor.kind().elt_size_in_bytes(),
+        );
+        let before = start.align_offset(HUGE_PAGE).min(bytes);
+        let len = (bytes - before) / HUGE_PAGE * HUGE_PAGE;
+        // SAFETY: the range lies in the tensor, and the advice changes no contents. A refusal only costs speed.
+        unsafe { libc::madvise(start.add(before).cast(), len, libc::MADV_HUGEPAGE) };
+    }
+    let _ = tensor;
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -226,6 +226,7 @@ impl Model {
             let bytes = len as u64 * dtype.bytes() as u64;
             Fault::new(format!("no memory for {} MB of weights", bytes >> 20))
         })?;
+        rlhf_kernels::storage::prefer_huge_pages(&flat);
         let four_bits = (part.base == BaseFormat::Nf4)
             .then(|| Rc::new(FourBits::blank(&layout, (dtype.kind(), part.device))));
         let model = Model {
