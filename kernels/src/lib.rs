@@ -9,6 +9,8 @@
 pub mod activation;
 pub mod adamw;
 pub mod attention;
+#[cfg(target_arch = "x86_64")]
+mod avx512;
 pub mod cuda;
 pub mod delta;
 mod fast_path;

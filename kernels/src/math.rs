@@ -1,5 +1,7 @@
 //! Vectorisable elementary functions: exp, SiLU, GELU, their derivatives, and reductions.
 
+use half::bf16;
+
 use crate::simd::madd;
 
 const LOG2_E: f32 = std::f32::consts::LOG2_E;
@@ -37,6 +39,15 @@ pub(crate) fn exp<const FMA: bool>(x: f32) -> f32 {
         << 23;
     let y = y * f32::from_bits(power);
     if x < UNDERFLOW { 0.0 } else { y }
+}
+
+/// The nearest bf16, ties to even. Unlike `bf16::from_f32` it has no branches, so loops over it vectorise.
+#[inline(always)]
+pub(crate) fn round_to_bf16(x: f32) -> bf16 {
+    let bits = x.to_bits();
+    let rounded = bits.wrapping_add(0x7fff + (bits >> 16 & 1));
+    let quiet_nan = bits | 0x40_0000;
+    bf16::from_bits((if x.is_nan() { quiet_nan } else { rounded } >> 16) as u16)
 }
 
 /// Σ term(a, b) over two slices of one length, in an order that vectorises.
@@ -134,6 +145,16 @@ mod tests {
         assert_eq!(exp::<false>(0.0), 1.0);
         assert_eq!(exp::<false>(f32::NEG_INFINITY), 0.0);
         assert_eq!(exp::<false>(-1e30), 0.0);
+    }
+
+    #[test]
+    fn rounding_to_bf16_agrees_with_the_half_crate() {
+        for upper in 0..=u32::from(u16::MAX) {
+            for lower in [0, 1, 0x7fff, 0x8000, 0x8001, 0xffff] {
+                let x = f32::from_bits(upper << 16 | lower);
+                assert_eq!(round_to_bf16(x).to_bits(), bf16::from_f32(x).to_bits());
+            }
+        }
     }
 
     #[test]

@@ -74,6 +74,33 @@ impl<'a, T> SharedSlice<'a, T> {
         }
     }
 
+    /// Shares `len` elements from `start` on.
+    ///
+    /// # Safety
+    /// They are aligned, and live for `'a`.
+    pub(crate) unsafe fn from_raw(start: *mut T, len: usize) -> Self {
+        SharedSlice {
+            start,
+            len,
+            slice: PhantomData,
+        }
+    }
+
+    pub(crate) fn len(&self) -> usize {
+        self.len
+    }
+
+    /// The elements `at..at + len`, for reading.
+    ///
+    /// # Safety
+    /// Nothing writes the range while the slice lives.
+    #[inline(always)]
+    pub(crate) unsafe fn read(&self, at: usize, len: usize) -> &'a [T] {
+        assert!(at + len <= self.len, "range outside the shared slice");
+        // SAFETY: in bounds by the assertion, unchanged by the caller's promise.
+        unsafe { std::slice::from_raw_parts(self.start.add(at), len) }
+    }
+
     /// The elements `at..at + len`.
     ///
     /// # Safety

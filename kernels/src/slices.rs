@@ -1,16 +1,24 @@
 //! CPU tensors as slices. libtorch does not know of the borrows: callers pass tensors that do not overlap.
+//!
+//! Kernels compute in f32. A bf16 tensor is widened and rounded a chunk at a time, by the thread that works on the chunk.
 
 use std::ops::Deref;
 
+use half::bf16;
 use tch::kind::Element;
 use tch::{Device, Kind, Tensor};
+
+use crate::linear::tile::WeightElement;
+use crate::math::round_to_bf16;
+use crate::parallel::{CHUNK, SharedSlice, for_each, rows_per_chunk};
+use crate::simd::{dispatch, prefetch, streamed};
 
 /// A tensor's elements in f32; copied only if it has another dtype or is not contiguous.
 pub(crate) struct AsF32(Tensor);
 
 impl AsF32 {
     pub(crate) fn of(tensor: &Tensor) -> AsF32 {
-        AsF32(tensor.to_kind(Kind::Float).contiguous())
+        AsF32(converted(&tensor.contiguous(), Kind::Float))
     }
 }
 
@@ -26,32 +34,245 @@ impl Deref for AsF32 {
 pub(crate) fn written(shape: &[i64], kind: Kind, write: impl FnOnce(&mut [f32])) -> Tensor {
     let mut out = Tensor::empty(shape, (Kind::Float, Device::Cpu));
     write(slice_mut(&mut out));
-    out.to_kind(kind)
+    converted(&out, kind)
 }
 
-/// Updates a tensor in place, computing in f32.
-pub(crate) fn update(tensor: &mut Tensor, change: impl FnOnce(&mut [f32])) {
-    let AsF32(mut wide) = AsF32::of(tensor);
-    change(slice_mut(&mut wide));
-    if wide.data_ptr() != tensor.data_ptr() {
-        tensor.copy_(&wide);
+/// `to_kind` of a contiguous tensor. Between f32 and bf16 it runs on the kernels' threads, which are awake.
+fn converted(tensor: &Tensor, kind: Kind) -> Tensor {
+    let ((Kind::Float, Kind::BFloat16) | (Kind::BFloat16, Kind::Float)) = (tensor.kind(), kind)
+    else {
+        return tensor.to_kind(kind);
+    };
+    let out = Tensor::empty(tensor.size(), (kind, Device::Cpu));
+    let (from, to, len) = (Reals::of(tensor), Reals::of(&out), out.numel());
+    for_each(len.div_ceil(CHUNK), |chunk| {
+        let at = chunk * CHUNK;
+        let len = CHUNK.min(len - at);
+        // SAFETY: chunks do not overlap.
+        unsafe {
+            match to {
+                Reals::F32(to) => from.read(at, to.slice(at, len)),
+                Reals::Bf16(_) => to.write(at, from.in_f32(at, len, &mut vec![])),
+            }
+        }
+    });
+    out
+}
+
+/// Updates a tensor through a contiguous one: itself, or a copy.
+pub(crate) fn update(tensor: &mut Tensor, change: impl FnOnce(Reals)) {
+    let contiguous = tensor.contiguous();
+    change(Reals::of(&contiguous));
+    if !tensor.is_contiguous() {
+        tensor.copy_(&contiguous);
+    }
+}
+
+/// A matrix that [`map_rows`] writes.
+pub(crate) enum Output<'t> {
+    /// Every element is written before it is read.
+    Fresh(&'t mut Tensor),
+    /// The elements are read and changed.
+    InPlace(&'t mut Tensor),
+}
+
+/// Runs `work` on the index of each row and on that row of every matrix, in f32, on the pool.
+pub(crate) fn map_rows<const I: usize, const O: usize>(
+    inputs: [&Tensor; I],
+    outputs: [Output; O],
+    work: impl Fn(usize, [&[f32]; I], [&mut [f32]; O]) + Sync,
+) {
+    map_chunks(inputs, outputs, |first, rows, inputs, mut outputs| {
+        for row in 0..rows {
+            let span = |len: usize| row * (len / rows)..(row + 1) * (len / rows);
+            let outputs = outputs.each_mut().map(|chunk| {
+                let span = span(chunk.len());
+                &mut chunk[span]
+            });
+            work(first + row, inputs.map(|x| &x[span(x.len())]), outputs);
+        }
+    });
+}
+
+/// [`map_rows`] by chunks of [`rows_per_chunk`] of the first output. `work` gets the first row and the number of rows.
+pub(crate) fn map_chunks<const I: usize, const O: usize>(
+    inputs: [&Tensor; I],
+    outputs: [Output; O],
+    work: impl Fn(usize, usize, [&[f32]; I], [&mut [f32]; O]) + Sync,
+) {
+    let outputs = outputs.map(|output| match output {
+        Output::Fresh(tensor) => (tensor.contiguous(), tensor, false),
+        Output::InPlace(tensor) => (tensor.contiguous(), tensor, true),
+    });
+    let inputs = inputs.map(Tensor::contiguous);
+    let width = |matrix: &Tensor| matrix.size()[1] as usize;
+    let from = inputs.each_ref().map(|x| (Reals::of(x), width(x)));
+    let to = outputs.each_ref();
+    let to = to.map(|(y, _, is_read)| (Reals::of(y), width(y), *is_read));
+    let (rows, each) = (outputs[0].0.size()[0] as usize, rows_per_chunk(to[0].1));
+    for_each(rows.div_ceil(each), |chunk| {
+        let first = chunk * each;
+        let count = each.min(rows - first);
+        let (mut widened, mut unrounded) = ([const { vec![] }; I], [const { vec![] }; O]);
+        let (mut widened, mut buffers) = (widened.iter_mut(), unrounded.iter_mut());
+        // SAFETY: each row is in one chunk, and nothing writes the inputs.
+        unsafe {
+            let inputs = from.map(|(x, width)| {
+                let buffer = widened.next().expect("a buffer per input");
+                x.in_f32(first * width, count * width, buffer)
+            });
+            let outputs = to.map(|(y, width, is_read)| {
+                let buffer = buffers.next().expect("a buffer per output");
+                if let Reals::F32(y) = y {
+                    return y.slice(first * width, count * width);
+                }
+                buffer.resize(count * width, 0.0);
+                if is_read {
+                    y.read(first * width, buffer);
+                }
+                &mut buffer[..]
+            });
+            work(first, count, inputs, outputs);
+            for ((y, width, _), buffer) in to.iter().zip(&unrounded) {
+                y.write(first * width, buffer);
+            }
+        }
+    });
+    for (contiguous, tensor, _) in outputs {
+        if !tensor.is_contiguous() {
+            tensor.copy_(&contiguous);
+        }
+    }
+}
+
+/// Contiguous elements in f32 or bf16, of which several threads read and write disjoint ranges in f32.
+#[derive(Clone, Copy)]
+pub(crate) enum Reals<'a> {
+    F32(SharedSlice<'a, f32>),
+    Bf16(SharedSlice<'a, bf16>),
+}
+
+impl<'a> Reals<'a> {
+    pub(crate) fn of(tensor: &'a Tensor) -> Self {
+        let len = tensor.numel();
+        // SAFETY: the tensor owns `numel` aligned elements at `start`, which live as long as it does.
+        unsafe {
+            match tensor.kind() {
+                Kind::BFloat16 => {
+                    Reals::Bf16(SharedSlice::from_raw(start(tensor, Kind::BFloat16), len))
+                }
+                _ => Reals::F32(SharedSlice::from_raw(start(tensor, Kind::Float), len)),
+            }
+        }
+    }
+
+    pub(crate) fn len(&self) -> usize {
+        match self {
+            Reals::F32(x) => x.len(),
+            Reals::Bf16(x) => x.len(),
+        }
+    }
+
+    /// Starts to load the cache line of an element.
+    #[inline(always)]
+    pub(crate) fn prefetch(&self, at: usize) {
+        match self {
+            Reals::F32(x) => prefetch(x.pointer(at), 1),
+            Reals::Bf16(x) => prefetch(x.pointer(at), 1),
+        }
+    }
+
+    /// Copies the elements from `at` on into `to`.
+    ///
+    /// # Safety
+    /// No other thread writes the range meanwhile.
+    #[inline(always)]
+    pub(crate) unsafe fn read(&self, at: usize, to: &mut [f32]) {
+        // SAFETY: the caller's promise.
+        unsafe {
+            match self {
+                Reals::F32(x) => to.copy_from_slice(x.read(at, to.len())),
+                Reals::Bf16(x) => widen(x.read(at, to.len()), to),
+            }
+        }
+    }
+
+    /// Overwrites the elements from `at` on, rounding to the nearest.
+    ///
+    /// # Safety
+    /// No other thread accesses the range meanwhile.
+    #[inline(always)]
+    pub(crate) unsafe fn write(&self, at: usize, from: &[f32]) {
+        // SAFETY: the caller's promise.
+        unsafe {
+            match self {
+                Reals::F32(x) => x.slice(at, from.len()).copy_from_slice(from),
+                Reals::Bf16(x) => round(from, x.slice(at, from.len())),
+            }
+        }
+    }
+
+    /// The elements `at..at + len`: in place, or widened into `buffer`.
+    ///
+    /// # Safety
+    /// Nothing writes the range while the slice lives.
+    unsafe fn in_f32<'b>(&self, at: usize, len: usize, buffer: &'b mut Vec<f32>) -> &'b [f32]
+    where
+        'a: 'b,
+    {
+        // SAFETY: the caller's promise.
+        unsafe {
+            if let Reals::F32(x) = self {
+                return x.read(at, len);
+            }
+            buffer.resize(len, 0.0);
+            self.read(at, buffer);
+        }
+        buffer
+    }
+}
+
+impl<'a> From<&'a mut [f32]> for Reals<'a> {
+    fn from(floats: &'a mut [f32]) -> Self {
+        Reals::F32(SharedSlice::new(floats))
+    }
+}
+
+dispatch! { fn widen(from: &[bf16], to: &mut [f32]) = widen_body }
+
+#[inline(always)]
+fn widen_body<const FMA: bool>(from: &[bf16], to: &mut [f32]) {
+    for run in streamed([from.as_ptr()], from.len()) {
+        for (to, x) in to[run.clone()].iter_mut().zip(&from[run]) {
+            *to = x.value();
+        }
+    }
+}
+
+dispatch! { fn round(from: &[f32], to: &mut [bf16]) = round_body }
+
+#[inline(always)]
+fn round_body<const FMA: bool>(from: &[f32], to: &mut [bf16]) {
+    for (to, x) in to.iter_mut().zip(from) {
+        *to = round_to_bf16(*x);
     }
 }
 
 pub(crate) fn slice<T: Element>(tensor: &Tensor) -> &[T] {
     // SAFETY: the tensor owns `numel` aligned elements at `start`, which live as long as it does.
-    unsafe { std::slice::from_raw_parts(start(tensor), tensor.numel()) }
+    unsafe { std::slice::from_raw_parts(start(tensor, T::KIND), tensor.numel()) }
 }
 
 pub(crate) fn slice_mut<T: Element>(tensor: &mut Tensor) -> &mut [T] {
     // SAFETY: as above, and no other view of them is used meanwhile.
-    unsafe { std::slice::from_raw_parts_mut(start(tensor), tensor.numel()) }
+    unsafe { std::slice::from_raw_parts_mut(start(tensor, T::KIND), tensor.numel()) }
 }
 
-fn start<T: Element>(tensor: &Tensor) -> *mut T {
+/// The first element of a tensor of dtype `kind`. That is no `T::KIND`, since tch gives `bf16` the kind of f16.
+fn start<T>(tensor: &Tensor, kind: Kind) -> *mut T {
     assert_eq!(
         (tensor.kind(), tensor.device(), tensor.is_contiguous()),
-        (T::KIND, Device::Cpu, true)
+        (kind, Device::Cpu, true)
     );
     match tensor.numel() {
         0 => std::ptr::dangling_mut(),

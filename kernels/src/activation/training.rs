@@ -6,9 +6,8 @@ use tch::Tensor;
 use super::{Activation, gpu};
 use crate::cuda::{Out, Span};
 use crate::math::{gelu, gelu_grad, gelu_tanh, gelu_tanh_grad, silu, silu_grad};
-use crate::parallel::{SharedSlice, for_each_row};
 use crate::simd::dispatch;
-use crate::slices::{AsF32, update};
+use crate::slices::{Output, map_rows};
 use crate::variant::widened;
 use crate::{FastPath, Variant};
 
@@ -24,14 +23,9 @@ impl Variant {
         match self.or_fallback(FastPath::Activation) {
             Variant::Reference => out.copy_(&reference(gate, &widened(wide))),
             Variant::Gpu(machine) => gpu::forward(machine, gate, wide, &mut out)?,
-            Variant::Cpu => {
-                let wide = &*AsF32::of(wide);
-                update(&mut out, |out| {
-                    for_each_row(out, width, |row, out| {
-                        forward(f, &wide[row * pitch..][..pitch], out)
-                    })
-                });
-            }
+            Variant::Cpu => map_rows([wide], [Output::Fresh(&mut out)], |_, [wide], [out]| {
+                forward(f, wide, out)
+            }),
         }
         Ok(out)
     }
@@ -44,7 +38,6 @@ impl Variant {
         d_out: Tensor,
     ) -> Result<(Tensor, Tensor), String> {
         let f = gate.activation();
-        let pitch = wide.size()[1] as usize;
         let width = d_out.size()[1] as usize;
         let (mut d_wide, mut out) = (wide.empty_like(), d_out);
         match self.or_fallback(FastPath::Activation) {
@@ -62,16 +55,9 @@ impl Variant {
                 Out::of(&mut out)?,
             )?,
             Variant::Cpu => {
-                let wide = &*AsF32::of(wide);
-                update(&mut out, |out| {
-                    update(&mut d_wide, |d_wide| {
-                        let out = SharedSlice::new(out);
-                        for_each_row(d_wide, pitch, |row, d_wide| {
-                            // SAFETY: each row belongs to one thread.
-                            let out = unsafe { out.slice(row * width, width) };
-                            backward(f, &wide[row * pitch..][..pitch], d_wide, out);
-                        });
-                    })
+                let outputs = [Output::Fresh(&mut d_wide), Output::InPlace(&mut out)];
+                map_rows([wide], outputs, |_, [wide], [d_wide, out]| {
+                    backward(f, wide, d_wide, out)
                 });
             }
         }

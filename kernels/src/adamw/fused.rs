@@ -8,7 +8,8 @@ use super::{AdamW, Rates, bytes};
 use crate::cuda::{Out, Span};
 use crate::math::sum_of;
 use crate::parallel::{CHUNK, SharedSlice, for_each};
-use crate::slices::{slice, slice_mut};
+use crate::simd::streamed;
+use crate::slices::{Reals, slice, slice_mut};
 use crate::{FastPath, Variant};
 
 /// Elements that the reference takes at a time, which bounds its temporaries.
@@ -104,9 +105,11 @@ impl Variant {
             Variant::Cpu if first.kind() == Kind::Uint8 => {
                 rates.sweep_bytes(scale, gradient, weights, [first, second])
             }
-            Variant::Cpu => sweep(gradient, weights, [first, second], move |g, w, moments| {
-                rates.step(g * scale as f32, w, moments)
-            }),
+            Variant::Cpu => {
+                let step = move |g, w: &mut f32, moments| rates.step(g * scale as f32, w, moments);
+                sweep(gradient, weights, rounded.as_ref(), [first, second], step);
+                return Ok(());
+            }
         }
         if let Some(rounded) = rounded {
             rounded.copy_(weights);
@@ -144,7 +147,7 @@ impl Rates {
         weights: &mut Tensor,
         moments: [&mut Tensor; 2],
     ) {
-        sweep(gradient, weights, moments, move |g, w, codes| {
+        sweep(gradient, weights, None, moments, move |g, w, codes| {
             let moments = self.step(g * scale as f32, w, bytes::decode(codes));
             bytes::encode(moments, self.dither)
         })
@@ -164,10 +167,11 @@ impl Rates {
 fn sweep<M: Element + Copy + Send>(
     gradient: &Tensor,
     weights: &mut Tensor,
+    rounded: Option<&Tensor>,
     moments: [&mut Tensor; 2],
     step: impl Fn(f32, &mut f32, [M; 2]) -> [M; 2] + Sync + Copy,
 ) {
-    let gradient = slice::<f32>(gradient);
+    let (gradient, rounded) = (slice::<f32>(gradient), rounded.map(Reals::of));
     let weights = SharedSlice::new(slice_mut::<f32>(weights));
     let moments = moments.map(|moment| SharedSlice::new(slice_mut::<M>(moment)));
     for_each(gradient.len().div_ceil(CHUNK), |chunk| {
@@ -178,9 +182,18 @@ fn sweep<M: Element + Copy + Send>(
         let weights = unsafe { weights.slice(at, len) };
         // SAFETY: as above.
         let [first, second] = moments.map(|moment| unsafe { moment.slice(at, len) });
-        let moments = first.iter_mut().zip(second);
-        for ((w, (m, v)), g) in weights.iter_mut().zip(moments).zip(&gradient[at..]) {
-            [*m, *v] = step(*g, w, [*m, *v]);
+        let gradient = &gradient[at..][..len];
+        let floats = streamed([gradient.as_ptr(), weights.as_ptr()], len);
+        for (run, _) in floats.zip(streamed([first.as_ptr(), second.as_ptr()], len)) {
+            let moments = first[run.clone()].iter_mut().zip(&mut second[run.clone()]);
+            let weights = weights[run.clone()].iter_mut();
+            for ((w, (m, v)), g) in weights.zip(moments).zip(&gradient[run]) {
+                [*m, *v] = step(*g, w, [*m, *v]);
+            }
+        }
+        if let Some(rounded) = rounded {
+            // SAFETY: as above.
+            unsafe { rounded.write(at, weights) };
         }
     });
 }

@@ -1,59 +1,135 @@
 //! Batch-invariant GEMMs for CPU decoding: `y = x Wᵀ` over panels, with fused bias, LoRA, residual add or activation.
 //!
-//! Weights are read in place, `[out, in]` in f32, bf16 or NF4, and multiplied in f32. Each output is one sum in input order, so
-//! it does not depend on the other rows of the batch.
+//! Weights are read in place, `[out, in]` in f32, bf16 or NF4, and summed in f32. Each output is one sum in input order, so it
+//! does not depend on the other rows of the batch.
 
 #[cfg(target_arch = "x86_64")]
 mod avx2;
+#[cfg(target_arch = "x86_64")]
+mod avx512;
 pub(crate) mod tile;
+
+use std::ops::Range;
 
 use crate::activation::{self, Activation};
 use crate::panel::{LANES, Lanes, Panels};
 use crate::parallel::{SharedSlice, for_each};
+use crate::product::blocked::ranges;
 use crate::storage::{Elements, Matrix};
-use tile::{FULL, HALF, Half};
+use tile::{FULL, HALF, Half, WeightElement};
 
 /// Panels that one work item computes with the same weights: their inputs stay in the L2 cache.
 const PANELS: usize = 4;
 /// Output features per work item: the weights stay cached between panels, and there are enough items to balance threads.
 const FEATURES: usize = 48;
 
-/// Output features `first..first + out.len()` of `x`'s panel `p`, `out.len() ≤ HALF`.
-fn block(x: &Panels, p: usize, w: &Matrix, first: usize, out: &mut [Lanes]) {
-    let half = if x.live(p) <= LANES / 2 {
-        Half::Yes
-    } else {
-        Half::No
-    };
-    let size = if half == Half::Yes { HALF } else { FULL };
-    for (i, out) in out.chunks_mut(size).enumerate() {
-        let first = first + i * size;
+/// Outputs of two consecutive panels.
+type Block = [[Lanes; FEATURES]; 2];
+const EMPTY: Block = [[Lanes::ZERO; FEATURES]; 2];
+
+/// The panels and the output features of a [`Block`].
+struct Extent {
+    panels: Range<usize>,
+    features: Range<usize>,
+}
+
+/// A product `x Wᵀ`, to be computed block by block.
+struct Product<'a> {
+    x: &'a Panels,
+    w: Matrix<'a>,
+    /// `x` rounded to pairs of bf16, if the weights are bf16 and the CPU multiplies those.
+    #[cfg(target_arch = "x86_64")]
+    pairs: Option<Panels>,
+}
+
+impl<'a> Product<'a> {
+    fn new(x: &'a Panels, w: Matrix<'a>) -> Self {
+        check(x, &w);
+        Product {
+            x,
+            w,
+            #[cfg(target_arch = "x86_64")]
+            pairs: multiplies_bf16(&w).then(|| x.bf16_pairs()),
+        }
+    }
+
+    fn block(&self, extent: &Extent, out: &mut Block) {
+        let w = self.w.part(extent.features.start, extent.features.len());
         match w.elements {
-            Elements::F32(w) => tile::compute(x.panel(p), w, first, half, out),
-            Elements::Nf4(w) => {
-                tile::compute(x.panel(p), &w.part(first, out.len()).to_f32(), 0, half, out)
+            Elements::F32(w) => self.multiply(&extent.panels, w, out),
+            Elements::Bf16(w) => self.multiply(&extent.panels, w, out),
+            Elements::Nf4(w) => self.multiply(&extent.panels, &w.to_f32(), out),
+        }
+    }
+
+    /// Multiplies some panels with the rows `w`.
+    fn multiply<E: WeightElement>(&self, panels: &Range<usize>, w: &[E], out: &mut Block) {
+        let (x, features) = (self.x, w.len() / self.w.columns);
+        #[cfg(target_arch = "x86_64")]
+        {
+            let rows = panels.clone().map(|p| x.live(p)).sum();
+            let words = w.as_ptr().cast();
+            // SAFETY: the CPU has the instructions, and a row of `w` has a word for every feature of the panels.
+            unsafe {
+                if let Some(pairs) = &self.pairs {
+                    return avx512::compute::<2>(pairs.range(panels), rows, words, features, out);
+                } else if size_of::<E>() == size_of::<f32>() && crate::avx512::has_bf16() {
+                    return avx512::compute::<1>(x.range(panels), rows, words, features, out);
+                }
             }
-            Elements::Bf16(w) => tile::compute(x.panel(p), w, first, half, out),
+        }
+        for first in (0..features).step_by(HALF) {
+            for (p, out) in panels.clone().zip(&mut *out) {
+                let (half, size) = if x.live(p) <= LANES / 2 {
+                    (Half::Yes, HALF)
+                } else {
+                    (Half::No, FULL)
+                };
+                for tile in ranges(first..features.min(first + HALF), size) {
+                    tile::compute(x.panel(p), w, tile.start, half, &mut out[tile]);
+                }
+            }
         }
     }
 }
 
-/// Runs `each(panel, first, len)` over all panels and all blocks of at most [`HALF`] of `features` features.
-fn for_each_block(panels: usize, features: usize, each: impl Fn(usize, usize, usize) + Sync) {
+/// Whether inputs are rounded to bf16 for a product with `w`, as they are in training.
+fn multiplies_bf16(w: &Matrix) -> bool {
+    #[cfg(target_arch = "x86_64")]
+    let has_instructions = crate::avx512::has_bf16();
+    #[cfg(not(target_arch = "x86_64"))]
+    let has_instructions = false;
+    has_instructions && matches!(w.elements, Elements::Bf16(_)) && w.columns.is_multiple_of(2)
+}
+
+/// Computes all blocks of `panels` panels and `features` features, and gives `store` each panel, its first feature and outputs.
+fn for_each_block(
+    panels: usize,
+    features: usize,
+    compute: impl Fn(&Extent, &mut Block) + Sync,
+    store: impl Fn(usize, usize, &[Lanes]) + Sync,
+) {
     let across = features.div_ceil(FEATURES);
     for_each(panels.div_ceil(PANELS) * across, |item| {
-        let (group, chunk) = (item / across, item % across);
-        let group = group * PANELS..panels.min((group + 1) * PANELS);
-        let end = features.min((chunk + 1) * FEATURES);
-        let mut first = chunk * FEATURES;
-        while first < end {
-            let len = HALF.min(end - first);
-            for p in group.clone() {
-                each(p, first, len);
+        let (group, first) = (item / across * PANELS, item % across * FEATURES);
+        let mut block = EMPTY;
+        for panels in ranges(group..panels.min(group + PANELS), block.len()) {
+            let features = first..features.min(first + FEATURES);
+            let extent = Extent { panels, features };
+            compute(&extent, &mut block);
+            for (p, out) in extent.panels.zip(&block) {
+                store(p, first, &out[..extent.features.len()]);
             }
-            first += len;
         }
     });
+}
+
+impl Extent {
+    /// The computed outputs of each panel.
+    fn of<'b>(&self, block: &'b mut Block) -> impl Iterator<Item = &'b mut [Lanes]> {
+        let panels = block[..self.panels.len()].iter_mut();
+        panels.map(|out| &mut out[..self.features.len()])
+    }
 }
 
 fn check(x: &Panels, w: &Matrix) {
@@ -96,20 +172,30 @@ impl<'a> Linear<'a> {
         }
     }
 
-    /// A closure that computes a [`block`] of the layer's outputs for `x`, given the panel and the first feature.
-    fn outputs(&self, x: &Panels) -> impl Fn(usize, usize, &mut [Lanes]) + Sync {
+    /// A closure that computes a [`Block`] of the layer's outputs for `x`.
+    fn outputs<'x>(
+        &'x self,
+        x: &'x Panels,
+        narrowed: &'x mut Panels,
+    ) -> impl Fn(&Extent, &mut Block) + Sync {
+        let product = Product::new(x, self.weight);
         let term = self.low_rank.map(|LowRank { a, b }| {
-            let mut narrowed = Panels::new(a.rows);
-            project(x, &Linear::new(a, None), &mut narrowed);
-            (narrowed, b)
+            narrowed.widen(a.rows);
+            project(x, &Linear::new(a, None), narrowed);
+            Product::new(narrowed, b)
         });
-        move |p, first, out| {
-            block(x, p, &self.weight, first, out);
-            add_bias(self.bias, first, out);
-            if let Some((narrowed, b)) = &term {
-                let sums = &mut [Lanes::ZERO; HALF][..out.len()];
-                block(narrowed, p, b, first, sums);
-                add(out, sums);
+        move |extent, block| {
+            product.block(extent, block);
+            for out in extent.of(block) {
+                add_bias(self.bias, extent.features.start, out);
+            }
+            if let Some(term) = &term {
+                let mut sums = EMPTY;
+                term.block(extent, &mut sums);
+                extent
+                    .of(block)
+                    .zip(&sums)
+                    .for_each(|(out, sums)| add(out, sums));
             }
         }
     }
@@ -117,77 +203,82 @@ impl<'a> Linear<'a> {
 
 /// `y = x Wᵀ + b`.
 pub fn project(x: &Panels, layer: &Linear, y: &mut Panels) {
-    project_with(x, layer, y, |_, _, _| ());
+    project_with(x, layer, y, |_, _| ());
 }
 
-/// [`project`] with an epilogue, which gets the panel, the first feature and the outputs of each [`block`].
+/// [`project`] with an epilogue on each [`Block`].
 fn project_with(
     x: &Panels,
     layer: &Linear,
     y: &mut Panels,
-    epilogue: impl Fn(usize, usize, &mut [Lanes]) + Sync,
+    epilogue: impl Fn(&Extent, &mut Block) + Sync,
 ) {
-    let w = &layer.weight;
-    check(x, w);
+    let (features, mut narrowed) = (layer.weight.rows, Panels::default());
     y.resize(x.rows());
-    assert_eq!(w.rows, y.features(), "the output's features");
-    let out = SharedSlice::new(y.data_mut());
-    let outputs = layer.outputs(x);
-    for_each_block(x.panels(), w.rows, |p, first, len| {
+    assert_eq!(features, y.features(), "the output's features");
+    let (y, outputs) = (
+        SharedSlice::new(y.data_mut()),
+        layer.outputs(x, &mut narrowed),
+    );
+    let compute = |extent: &Extent, block: &mut Block| {
+        outputs(extent, block);
+        epilogue(extent, block);
+    };
+    for_each_block(x.panels(), features, compute, |p, first, out| {
         // SAFETY: panel and block of features are one item's alone.
-        let out = unsafe { out.slice(p * w.rows + first, len) };
-        outputs(p, first, out);
-        epilogue(p, first, out);
+        unsafe { y.slice(p * features + first, out.len()) }.copy_from_slice(out);
     });
 }
 
 /// `y += x Wᵀ + b`: a projection fused with the residual add.
 pub fn accumulate(x: &Panels, layer: &Linear, y: &mut Panels) {
-    let w = &layer.weight;
-    check(x, w);
-    assert_eq!((y.rows(), y.features()), (x.rows(), w.rows), "the output");
-    let out = SharedSlice::new(y.data_mut());
-    let outputs = layer.outputs(x);
-    for_each_block(x.panels(), w.rows, |p, first, len| {
-        let mut sums = [Lanes::ZERO; HALF];
-        outputs(p, first, &mut sums[..len]);
+    let (features, mut narrowed) = (layer.weight.rows, Panels::default());
+    assert_eq!((y.rows(), y.features()), (x.rows(), features), "the output");
+    let (y, outputs) = (
+        SharedSlice::new(y.data_mut()),
+        layer.outputs(x, &mut narrowed),
+    );
+    for_each_block(x.panels(), features, outputs, |p, first, out| {
         // SAFETY: panel and block of features are one item's alone.
-        let out = unsafe { out.slice(p * w.rows + first, len) };
-        add(out, &sums);
+        add(unsafe { y.slice(p * features + first, out.len()) }, out);
     });
 }
 
 /// `y = f(x Wᵀ + b)`: the up projection and activation of an ungated MLP.
 pub fn activated(x: &Panels, activation: Activation, layer: &Linear, y: &mut Panels) {
-    project_with(x, layer, y, |_, _, out| activation::apply(activation, out));
+    project_with(x, layer, y, |extent, block| {
+        extent
+            .of(block)
+            .for_each(|out| activation::apply(activation, out))
+    });
 }
 
 /// `y = f(x Gᵀ) · (x Uᵀ)`: the gate and up projections of a gated MLP, fused with SwiGLU or GeGLU.
 pub fn gated(x: &Panels, activation: Activation, gate: &Linear, up: &Linear, y: &mut Panels) {
-    check(x, &up.weight);
     assert_eq!(up.weight.rows, y.features(), "the output's features");
-    let up = up.outputs(x);
-    project_with(x, gate, y, |p, first, out| {
-        let ups = &mut [Lanes::ZERO; HALF][..out.len()];
-        up(p, first, ups);
-        activation::act_and_mul(activation, out, ups);
+    let mut narrowed = Panels::default();
+    let up = up.outputs(x, &mut narrowed);
+    project_with(x, gate, y, |extent, block| {
+        let mut ups = EMPTY;
+        up(extent, &mut ups);
+        for (out, ups) in extent.of(block).zip(&ups) {
+            activation::act_and_mul(activation, out, ups);
+        }
     });
 }
 
 /// The LM head: `y[r] = x[r] Wᵀ`, row-major `[rows, vocabulary]`.
 pub fn logits(x: &Panels, w: &Matrix, y: &mut [f32]) {
-    check(x, w);
     let vocabulary = w.rows;
     assert_eq!(y.len(), x.rows() * vocabulary, "the logits");
-    let out = SharedSlice::new(y);
-    for_each_block(x.panels(), vocabulary, |p, first, len| {
-        let mut sums = [Lanes::ZERO; HALF];
-        block(x, p, w, first, &mut sums[..len]);
+    let (y, product) = (SharedSlice::new(y), Product::new(x, *w));
+    let compute = |extent: &Extent, block: &mut Block| product.block(extent, block);
+    for_each_block(x.panels(), vocabulary, compute, |p, first, sums| {
         for lane in 0..x.live(p) {
             let row = p * LANES + lane;
             // SAFETY: row and block of features are one item's alone.
-            let out = unsafe { out.slice(row * vocabulary + first, len) };
-            for (o, s) in out.iter_mut().zip(&sums) {
+            let out = unsafe { y.slice(row * vocabulary + first, sums.len()) };
+            for (o, s) in out.iter_mut().zip(sums) {
                 *o = s.0[lane];
             }
         }

@@ -31,7 +31,9 @@ fn assert_close(ours: &[f32], theirs: &Tensor) {
     }
 }
 
-const SHAPES: [(i64, i64, i64); 6] = [
+const SHAPES: [(i64, i64, i64); 8] = [
+    (2, 70, 17),
+    (29, 34, 53),
     (1, 7, 5),
     (3, 64, 48),
     (8, 33, 13),
@@ -49,10 +51,12 @@ fn every_form_equals_libtorch() {
             let b = random([outputs, inputs]).to_kind(kind);
             let bias = random([1, outputs]);
             let bias_values = flat(&bias);
-            let (ya, yb) = (
-                x.matmul(&a.to_kind(Kind::Float).tr()),
-                x.matmul(&b.to_kind(Kind::Float).tr()),
-            );
+            let seen = if multiplies_bf16(&linear(&a).weight) {
+                x.to_kind(Kind::BFloat16).to_kind(Kind::Float)
+            } else {
+                x.shallow_clone()
+            };
+            let [ya, yb] = [&a, &b].map(|w| seen.matmul(&w.to_kind(Kind::Float).tr()));
             let input = panels(&x);
 
             let mut projected = Panels::new(outputs as usize);
@@ -84,17 +88,32 @@ fn every_form_equals_libtorch() {
 
 #[test]
 fn a_row_does_not_depend_on_the_rows_beside_it() {
-    let x = random([40, 129]);
-    let w = random([77, 129]);
-    let values = flat(&x);
-    let run = |first: usize, rows: usize| {
-        let input = Panels::from_rows(&values[first * 129..(first + rows) * 129], 129);
-        let mut y = vec![0f32; rows * 77];
-        logits(&input, &linear(&w).weight, &mut y);
-        y
-    };
-    let all = run(0, 40);
-    for (first, rows) in [(0, 1), (5, 1), (39, 1), (3, 8), (10, 30), (20, 17)] {
-        assert_eq!(run(first, rows), all[first * 77..(first + rows) * 77]);
+    for (kind, width) in [
+        (Kind::Float, 129),
+        (Kind::BFloat16, 129),
+        (Kind::BFloat16, 130),
+    ] {
+        let w = random([77, width as i64]).to_kind(kind);
+        let values = flat(&random([70, width as i64]));
+        let run = |first: usize, rows: usize| {
+            let input = Panels::from_rows(&values[first * width..(first + rows) * width], width);
+            let mut y = vec![0f32; rows * 77];
+            logits(&input, &linear(&w).weight, &mut y);
+            y
+        };
+        let all = run(0, 70);
+        for rows in 1..=40 {
+            let first = 7 * rows % 30;
+            assert_eq!(run(first, rows), all[first * 77..(first + rows) * 77]);
+        }
     }
+}
+
+#[test]
+fn every_f32_microkernel_gives_the_same_bits() {
+    let (x, w) = (panels(&random([16, 129])), random([FULL as i64, 129]));
+    let (mut fastest, mut tiled) = (Panels::new(FULL), [Lanes::ZERO; FULL]);
+    project(&x, &linear(&w), &mut fastest);
+    tile::compute(x.panel(0), &flat(&w), 0, Half::No, &mut tiled);
+    assert_eq!(fastest.panel(0), tiled);
 }

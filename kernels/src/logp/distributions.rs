@@ -6,9 +6,9 @@ use super::LogitTransform;
 use super::gpu::{Chunk, FoldMode, Sums};
 use crate::cuda::{Out, Span};
 use crate::math::{exp, largest, sum_of};
-use crate::parallel::{SharedSlice, for_each, for_each_row, rows_per_chunk};
+use crate::parallel::{SharedSlice, for_each, rows_per_chunk};
 use crate::simd::dispatch;
-use crate::slices::{AsF32, slice, slice_mut, update};
+use crate::slices::{AsF32, Output, map_rows, slice, slice_mut};
 use crate::{FastPath, Variant};
 
 /// Terms summed in f32 before accumulation continues in f64.
@@ -145,12 +145,13 @@ impl Distributions {
             self.on_gpu(|sums| sums.gradient(&machine, &chunk, d_logp, d_entropy, out))?;
             return Ok(d_logits);
         }
-        let (width, scale) = (logits.size()[1] as usize, (1.0 / self.temperature) as f32);
-        let (logits, targets) = (&*AsF32::of(logits), slice::<i64>(&self.targets));
+        let (scale, targets) = ((1.0 / self.temperature) as f32, slice::<i64>(&self.targets));
         let (tops, sums) = (slice::<f64>(&self.tops), slice::<f64>(&self.sums));
         let (d_logp, d_entropy) = (slice::<f32>(d_logp), d_entropy.map(slice::<f32>));
-        update(&mut d_logits, |out| {
-            for_each_row(out, width, |i, out| {
+        map_rows(
+            [logits],
+            [Output::Fresh(&mut d_logits)],
+            |i, [logits], [out]| {
                 let norm = sums[i].ln();
                 let row = RowStats {
                     scale,
@@ -160,12 +161,12 @@ impl Distributions {
                     d_logp: d_logp[i],
                     d_entropy: d_entropy.map_or(0.0, |d| d[i]),
                 };
-                grads(&logits[i * width..][..width], row, out);
+                grads(logits, row, out);
                 if let Some(chosen) = out.get_mut((targets[i] - first) as usize) {
                     *chosen += d_logp[i] * scale;
                 }
-            })
-        });
+            },
+        );
         Ok(d_logits)
     }
 

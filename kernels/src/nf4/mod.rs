@@ -11,7 +11,7 @@ use tch::{Device, Kind, Tensor};
 
 use crate::cuda::{Floats, Kernel, Out, Real, Span, launch, sources};
 use crate::parallel::for_each_row;
-use crate::slices::{AsF32, slice, slice_mut, update};
+use crate::slices::{AsF32, Output, map_rows, slice, slice_mut};
 use crate::storage::{Elements, Matrix};
 use crate::{FastPath, Variant};
 
@@ -177,8 +177,8 @@ impl Variant {
             return unsafe { launch(machine, &EXPAND, [rows as usize, 1, 1], &arguments) };
         }
         let rows = rows_of(&weights.blocks, &weights.columns);
-        update(out, |out| {
-            for_each_row(out, rows.columns, |row, out| rows.part(row, 1).expand(out))
+        map_rows([], [Output::Fresh(out)], |row, [], [out]| {
+            rows.part(row, 1).expand(out)
         });
         Ok(())
     }

@@ -10,8 +10,8 @@ use tch::{Kind, Tensor};
 use super::gpu;
 use crate::cuda::{Out, Span};
 use crate::math::sum_of;
-use crate::parallel::{SharedSlice, for_each, for_each_row, rows_per_chunk};
-use crate::slices::{AsF32, update};
+use crate::parallel::{SharedSlice, rows_per_chunk};
+use crate::slices::{AsF32, Output, map_chunks, map_rows};
 use crate::variant::widened;
 use crate::{FastPath, Variant};
 
@@ -40,15 +40,12 @@ impl Variant {
                 gpu::Norm::of(rule, weight, bias)?.write(machine, Span::of(x)?, Out::of(&mut y)?)?
             }
             Variant::Cpu => {
-                let (x, weight, bias) =
-                    (&*AsF32::of(x), factors(rule, weight), bias.map(AsF32::of));
-                let (bias, width) = (bias.as_deref().unwrap_or(&[]), weight.len());
-                update(&mut y, |y| {
-                    for_each_row(y, width, |row, y| {
-                        standardise(rule, &x[row * width..][..width], y);
-                        y.iter_mut().zip(&weight).for_each(|(y, w)| *y *= w);
-                        y.iter_mut().zip(bias).for_each(|(y, b)| *y += b);
-                    })
+                let (weight, bias) = (factors(rule, weight), bias.map(AsF32::of));
+                let bias = bias.as_deref().unwrap_or(&[]);
+                map_rows([x], [Output::Fresh(&mut y)], |_, [x], [y]| {
+                    standardise(rule, x, y);
+                    y.iter_mut().zip(&weight).for_each(|(y, w)| *y *= w);
+                    y.iter_mut().zip(bias).for_each(|(y, b)| *y += b);
                 });
             }
         }
@@ -86,43 +83,42 @@ impl Variant {
                 Ok(parts.sum_dim_intlist(0, false, None))
             }
             Variant::Cpu => {
-                let (x, d_y, weight) = (AsF32::of(x), AsF32::of(d_y), factors(rule, weight));
-                let mut sums = vec![];
-                update(d_x, |d_x| sums = backward(rule, &x, &weight, &d_y, d_x));
+                let sums = backward(rule, x, &factors(rule, weight), d_y, d_x);
                 Ok(Tensor::from_slice(&sums).view([2, width]))
             }
         }
     }
 }
 
-fn backward(rule: &Norm, x: &[f32], weight: &[f32], d_y: &[f32], d_x: &mut [f32]) -> Vec<f32> {
+fn backward(rule: &Norm, x: &Tensor, weight: &[f32], d_y: &Tensor, d_x: &mut Tensor) -> Vec<f32> {
     let width = weight.len();
-    let each = rows_per_chunk(width) * width;
-    let chunks = x.len().div_ceil(each);
-    let mut parts = vec![0.0; chunks * 2 * width];
-    let (shared, d_x) = (SharedSlice::new(&mut parts), SharedSlice::new(d_x));
-    for_each(chunks, |chunk| {
-        // SAFETY: each chunk has its own sums.
-        let (d_weight, d_bias) =
-            unsafe { shared.slice(chunk * 2 * width, 2 * width) }.split_at_mut(width);
-        let (mut normed, mut d_normed) = (vec![0.0; width], vec![0.0; width]);
-        for at in (chunk * each..x.len().min((chunk + 1) * each)).step_by(width) {
-            let scale = standardise(rule, &x[at..][..width], &mut normed);
-            let d_y = &d_y[at..][..width];
-            for i in 0..width {
-                d_normed[i] = d_y[i] * weight[i];
-                d_weight[i] += d_y[i] * normed[i];
-                d_bias[i] += d_y[i];
+    let each = rows_per_chunk(width);
+    let mut parts = vec![0.0; (x.size()[0] as usize).div_ceil(each) * 2 * width];
+    let shared = SharedSlice::new(&mut parts);
+    map_chunks(
+        [x, d_y],
+        [Output::InPlace(d_x)],
+        |first, _, [x, d_y], [d_x]| {
+            // SAFETY: each chunk has its own sums.
+            let (d_weight, d_bias) =
+                unsafe { shared.slice(first / each * 2 * width, 2 * width) }.split_at_mut(width);
+            let (mut normed, mut d_normed) = (vec![0.0; width], vec![0.0; width]);
+            for at in (0..x.len()).step_by(width) {
+                let scale = standardise(rule, &x[at..][..width], &mut normed);
+                let d_y = &d_y[at..][..width];
+                for i in 0..width {
+                    d_normed[i] = d_y[i] * weight[i];
+                    d_weight[i] += d_y[i] * normed[i];
+                    d_bias[i] += d_y[i];
+                }
+                let along = sum_of(&d_normed, &normed, |h, n| h * n) / width as f32;
+                let centre = centre(rule, &d_normed);
+                for ((d_x, h), n) in d_x[at..].iter_mut().zip(&d_normed).zip(&normed) {
+                    *d_x += (h - centre - n * along) * scale;
+                }
             }
-            let along = sum_of(&d_normed, &normed, |h, n| h * n) / width as f32;
-            let centre = centre(rule, &d_normed);
-            // SAFETY: each row is in one chunk.
-            let d_x = unsafe { d_x.slice(at, width) };
-            for ((d_x, h), n) in d_x.iter_mut().zip(&d_normed).zip(&normed) {
-                *d_x += (h - centre - n * along) * scale;
-            }
-        }
-    });
+        },
+    );
     let mut sums = vec![0.0; 2 * width];
     for part in parts.chunks_exact(2 * width) {
         sums.iter_mut().zip(part).for_each(|(sum, x)| *sum += x);

@@ -3,6 +3,7 @@
 //! x86 CPUs use our own kernels: libtorch partitions work statically, so all threads wait for one that was descheduled.
 
 pub(crate) mod blocked;
+pub(crate) mod pack;
 #[cfg(test)]
 mod tests;
 mod tile;
@@ -11,14 +12,17 @@ use half::bf16;
 use tch::{Device, Kind, Tensor};
 
 use crate::linear::tile::WeightElement;
-use crate::slices::{AsF32, update, written};
-use blocked::{Onto, Operand, Threads};
+use crate::slices::{Reals, update};
+use blocked::Threads;
+use pack::Operand;
 
 /// `a · b` in dtype `kind`: that of the operands, or a wider one.
 pub fn product(a: &Tensor, b: &Tensor, kind: Kind) -> Tensor {
     let shape = [a.size()[0], b.size()[1]];
     if is_ours(a, b) {
-        written(&shape, kind, |out| multiply(a, b, Onto::Zeros, out))
+        let out = Tensor::empty(shape, (kind, Device::Cpu));
+        multiply(a, b, None, Reals::of(&out));
+        out
     } else if kind != a.kind() && has_f32_output(a.device()) {
         a.mm_dtype_out(&Tensor::empty(shape, (kind, a.device())), b, kind)
     } else {
@@ -31,15 +35,16 @@ pub fn product_onto(start: &Tensor, a: &Tensor, b: &Tensor) -> Tensor {
     if !is_ours(a, b) {
         return start.addmm(a, b);
     }
-    written(&start.size(), start.kind(), |out| {
-        multiply(a, b, Onto::These(&AsF32::of(start)), out)
-    })
+    let start = start.contiguous();
+    let out = start.empty_like();
+    multiply(a, b, Some(Reals::of(&start)), Reals::of(&out));
+    out
 }
 
 /// `sum += a · b`. An accumulator of a wider dtype gets the product unrounded, if the device supports that.
 pub fn add_product(sum: &mut Tensor, a: &Tensor, b: &Tensor) {
     if is_ours(a, b) {
-        update(sum, |sum| multiply(a, b, Onto::Itself, sum));
+        update(sum, |sum| multiply(a, b, Some(sum), sum));
     } else if sum.kind() == a.kind() {
         let _ = sum.addmm_(a, b);
     } else if has_f32_output(a.device()) {
@@ -58,7 +63,7 @@ fn is_ours(a: &Tensor, b: &Tensor) -> bool {
     a.device() == Device::Cpu && tile::beats_library(a.kind()) && a.numel() > 0 && b.numel() > 0
 }
 
-fn multiply(a: &Tensor, b: &Tensor, onto: Onto, out: &mut [f32]) {
+fn multiply(a: &Tensor, b: &Tensor, onto: Option<Reals>, out: Reals) {
     assert_eq!(a.kind(), b.kind());
     let (a, b) = (&dense(a), &dense(&b.tr()));
     match a.kind() {

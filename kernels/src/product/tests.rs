@@ -1,10 +1,12 @@
 //! GEMMs against libtorch's in f64.
 
 use super::*;
+use crate::slices::{AsF32, written};
 use crate::variant::trials::{assert_near, numbers};
 
 /// Rows, depth and columns on both sides of a tile, a work item and a block.
-const SIZES: [[i64; 3]; 9] = [
+const SIZES: [[i64; 3]; 10] = [
+    [25, 1283, 65],
     [1, 1, 1],
     [6, 5, 16],
     [13, 321, 33],
@@ -41,6 +43,13 @@ fn products_are_the_plain_ones_in_every_order_of_the_factors() {
                 for b in orders(&b, kind) {
                     assert_near(&product(&a, &b, kind), &plain, error);
                     assert_near(&product_onto(&start.to_kind(kind), &a, &b), &added, error);
+                    if is_ours(&a, &b) {
+                        // Partial sums are not rounded.
+                        assert_eq!(
+                            product(&a, &b, kind),
+                            product(&a, &b, Kind::Float).to_kind(kind)
+                        );
+                    }
                     let mut sum = start.to_kind(Kind::Float);
                     add_product(&mut sum, &a, &b);
                     assert_near(&sum, &added, if is_ours(&a, &b) { 2e-6 } else { error });
@@ -63,20 +72,20 @@ fn tiles_of_both_sizes_and_any_threads_give_the_same_bits() {
         let (small, large) = unsafe {
             (
                 written(&[m, n], Kind::Float, |out| {
-                    blocked::multiply_by(
+                    blocked::multiply_by::<_, 1, _, _>(
                         tile::plain::<6, 16>,
                         both,
-                        Onto::Zeros,
-                        out,
+                        None,
+                        out.into(),
                         Threads::Caller,
                     )
                 }),
                 written(&[m, n], Kind::Float, |out| {
-                    blocked::multiply_by(
+                    blocked::multiply_by::<_, 1, _, _>(
                         tile::plain::<12, 32>,
                         both,
-                        Onto::Zeros,
-                        out,
+                        None,
+                        out.into(),
                         Threads::All,
                     )
                 }),

@@ -4,7 +4,8 @@ use tch::Kind;
 
 use crate::simd::{BASELINE_FMA, madd};
 
-/// `to[r][c] = from[r][c] + Σ_k a[k][r] · b[k][c]`, summed in the order of `k`; a null `from` stands for zeros.
+/// `to[r][c] = from[r][c] + Σ_k a[k][r] · b[k][c]`, summed in the order of `k`; a null `from` stands for zeros. The factors are
+/// [packed words](super::pack).
 ///
 /// # Safety
 /// `from` and `to` point at `R` rows of `C` elements, `pitch` apart, and the CPU has the microkernel's instructions.
@@ -38,7 +39,7 @@ pub(super) unsafe fn plain<const R: usize, const C: usize>(
 /// # Safety
 /// `from`, unless null, and `to` have `sums.len()` elements from `first` on.
 #[inline(always)]
-pub(super) unsafe fn store(sums: &[f32], from: *const f32, to: *mut f32, first: usize) {
+unsafe fn store(sums: &[f32], from: *const f32, to: *mut f32, first: usize) {
     for (at, sum) in (first..first + sums.len()).zip(sums) {
         // SAFETY: the caller's promise.
         unsafe {
@@ -53,7 +54,7 @@ pub(super) unsafe fn store(sums: &[f32], from: *const f32, to: *mut f32, first: 
 
 /// A [`Microkernel`] that is two vectors wide.
 macro_rules! vector_tile {
-    ($name:ident, $features:literal, $rows:literal, $lanes:literal, $broadcast:ident, $load:ident, $store:ident, $add:ident, $madd:ident) => {
+    ($name:ident, $features:literal, $rows:literal, $lanes:literal, $broadcast:ident, $load:ident, $store:ident, $add:ident, $madd:path) => {
         #[cfg(target_arch = "x86_64")]
         #[target_feature(enable = $features)]
         pub(super) unsafe fn $name(
@@ -94,13 +95,19 @@ macro_rules! vector_tile {
 
 vector_tile! { avx2, "avx2,fma", 6, 8, _mm256_set1_ps, _mm256_loadu_ps, _mm256_storeu_ps, _mm256_add_ps, _mm256_fmadd_ps }
 vector_tile! { avx512, "avx512f", 12, 16, _mm512_set1_ps, _mm512_loadu_ps, _mm512_storeu_ps, _mm512_add_ps, _mm512_fmadd_ps }
+vector_tile! { avx512_bf16, "avx512f,avx512bf16", 12, 16, _mm512_set1_ps, _mm512_loadu_ps, _mm512_storeu_ps, _mm512_add_ps, crate::avx512::madd::<2> }
 
-/// Whether our GEMM beats libtorch's for this dtype. Only libtorch uses native bf16 instructions.
+/// Whether our GEMM beats libtorch's for this dtype. Only libtorch uses Intel's AMX tiles.
 #[cfg(target_arch = "x86_64")]
 pub(super) fn beats_library(kind: Kind) -> bool {
-    crate::simd::avx2()
-        && (kind == Kind::Float
-            || kind == Kind::BFloat16 && !is_x86_feature_detected!("avx512bf16"))
+    static HAS_AMX_BF16: std::sync::LazyLock<bool> = std::sync::LazyLock::new(|| {
+        // `is_x86_feature_detected!` does not know AMX in stable Rust.
+        // SAFETY: every CPU with AVX2 has this leaf.
+        #[allow(unused_unsafe)] // The function is safe in newer versions of Rust.
+        let features = unsafe { std::arch::x86_64::__cpuid_count(7, 0) };
+        features.edx >> 22 & 1 == 1
+    });
+    crate::simd::avx2() && (kind == Kind::Float || kind == Kind::BFloat16 && !*HAS_AMX_BF16)
 }
 
 #[cfg(not(target_arch = "x86_64"))]

@@ -4,8 +4,7 @@ use tch::Tensor;
 
 use super::rotate_heads;
 use crate::cuda::{Floats, Kernel, Out, Real, Span, launch, sources};
-use crate::parallel::for_each_row;
-use crate::slices::{slice, update};
+use crate::slices::{Output, map_rows, slice};
 use crate::{FastPath, Variant};
 
 const ROTATE: Kernel = sources::ROTARY.kernel("rotary_lines", 128);
@@ -51,16 +50,14 @@ impl Variant {
             }
             Variant::Cpu => {
                 let (cos, sin, half) = (slice(cos), slice(sin), half as usize);
-                update(x, |x| {
-                    for_each_row(x, pitch as usize, |row, x| {
-                        let angles = row * half..(row + 1) * half;
-                        rotate_heads(
-                            &mut x[..(heads * width) as usize],
-                            width as usize,
-                            &cos[angles.clone()],
-                            &sin[angles],
-                        );
-                    })
+                map_rows([], [Output::InPlace(x)], |row, [], [x]| {
+                    let angles = row * half..(row + 1) * half;
+                    rotate_heads(
+                        &mut x[..(heads * width) as usize],
+                        width as usize,
+                        &cos[angles.clone()],
+                        &sin[angles],
+                    );
                 });
             }
             Variant::Gpu(machine) => {

@@ -14,9 +14,10 @@ use tch::Tensor;
 use crate::attention::{AttentionShape, ScoreConfig};
 use crate::math::{exp, largest, sum_of};
 use crate::parallel::{SharedSlice, for_each};
-use crate::product::blocked::{Onto, Operand, Threads, multiply, ranges};
+use crate::product::blocked::{Threads, multiply, ranges};
+use crate::product::pack::Operand;
 use crate::simd::dispatch;
-use crate::slices::{AsF32, slice_mut, written};
+use crate::slices::{AsF32, Reals, slice_mut, written};
 
 /// Tokens per query block.
 const QUERIES: usize = 32;
@@ -312,7 +313,8 @@ impl<'a> WorkItem<'a> {
             for (sum, (a, b)) in d_pair.iter_mut().zip(factors) {
                 let a = Operand::column_major(a, width);
                 let b = Operand::column_major(b, dim);
-                multiply(a, b, Onto::Itself, &mut sum[seen.clone()], Threads::Caller);
+                let sum = Reals::from(&mut sum[seen.clone()]);
+                multiply(a, b, Some(sum), sum, Threads::Caller);
             }
             let d_queries = Operand::row_major(&d_scores, width)
                 .times(Operand::column_major(&self.keys[seen], dim));
