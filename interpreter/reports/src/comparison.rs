@@ -1,113 +1,153 @@
-//! The page that compares runs.
+//! The page that compares runs, and the sections that a sweep's page shares with it.
 
 use rlhf_lang::display::markup::escaped;
 use rlhf_lang::display::number::duration;
 
+use crate::curve::{self, Seeds};
 use crate::document::{self, section};
 use crate::iteration::distinct;
-use crate::metrics::{self, Phase, Series, series};
+use crate::metrics::{self, Phase, Series};
+use crate::results;
 use crate::run::{Run, iterations};
 use crate::summary::Summary;
-use crate::{curve, results};
+use crate::variant::{ABSENT, SeedSummary, Variant, all_runs, results_table};
 
-/// CSS classes that colour runs; further runs reuse them.
-const COLOURS: [&str; 8] = [
-    "run0", "run1", "run2", "run3", "run4", "run5", "run6", "run7",
-];
-
-/// Placeholder for a missing value.
-const ABSENT: &str = "–";
-
-/// The results of several runs, the settings that differ, and one figure per metric with all runs overlaid.
+/// The results of several runs, the settings that differ, and one figure per metric with all runs overlaid. Runs that differ
+/// only in their seed share a line and a band.
 pub fn comparison_page(runs: &[Run]) -> String {
-    let names: Vec<&str> = runs.iter().map(|run| run.name.as_str()).collect();
+    let variants = &Variant::group(runs);
+    let names: Vec<&str> = variants.iter().map(|v| v.name.as_str()).collect();
     let title = names.join(" · ");
     let ends = runs
         .iter()
         .filter_map(|run| Some(format!("{}: {}", run.name, run.end.as_ref()?)));
-    let metrics = Metrics(runs.iter().map(series).collect());
-    let shown = metrics::results(runs);
+    let (runs, metrics) = (all_runs(variants), Metrics::of(variants, metrics::series));
+    let shown = metrics::results(&runs);
+    let mean_time =
+        |v: &Variant| v.runs.iter().map(Run::seconds).sum::<f64>() / v.runs.len() as f64;
+    let time = row(
+        "time",
+        variants.iter().map(|v| Some(duration(mean_time(v)))),
+    );
     let body = [
         document::head(
             &title,
             &[(runs.len().to_string(), "runs compared")],
             &ends.collect::<Vec<_>>().join(" "),
         ),
-        results::setup(runs),
-        cards(runs, &shown),
-        differences(runs),
-        curves(runs, &metrics, &shown),
-        summaries(runs, &metrics),
+        results::setup(&runs),
+        if has_bands(variants) {
+            results_over_seeds(variants, &shown)
+        } else {
+            cards(variants, &shown, |phase, name| lines(variants, phase, name))
+        },
+        differences(variants),
+        curves(variants, &metrics, &shown),
+        summaries(variants, &metrics, vec![time]),
     ];
     document::document(&title, &body.concat())
 }
 
-/// The results, each with a line per run above the overlaid curves.
-fn cards(runs: &[Run], shown: &[(Phase, String)]) -> String {
+/// The results as a table with a row per variant, above their curves.
+pub fn results_over_seeds(variants: &[Variant], shown: &[(Phase, String)]) -> String {
+    let cells = |row: Vec<String>| Vec::from_iter(row.iter().map(|cell| escaped(cell)));
+    let mut rows: Vec<Vec<String>> = results_table(variants).into_iter().map(cells).collect();
+    let heads = rows.remove(0);
+    for (row, label) in rows.iter_mut().zip(labels(variants)) {
+        row[0] = label;
+    }
+    let columns: Vec<(&str, &str)> = heads.iter().map(|head| (head.as_str(), "")).collect();
+    let meaning = if has_bands(variants) {
+        format!("{} {}", Variant::SPREAD, Variant::BAND)
+    } else {
+        String::new()
+    };
+    format!(
+        "<div class=\"runs variants\">{}</div><p>First → last. {meaning}</p>\n{}",
+        document::table(&columns, &rows),
+        cards(variants, shown, |_, _| String::new())
+    )
+}
+
+/// The curves of a metric in one phase, one per variant.
+pub fn seeds(variants: &[Variant], phase: Phase, name: &str) -> Vec<Seeds> {
+    let curve = |(i, variant): (usize, &Variant)| {
+        Seeds::of(i, variant.series(phase, name).iter().flatten())
+    };
+    variants.iter().enumerate().map(curve).collect()
+}
+
+fn has_bands(variants: &[Variant]) -> bool {
+    variants.iter().any(|variant| variant.runs.len() > 1)
+}
+
+/// The results, each with its `figures` (markup) above the overlaid curves.
+fn cards(
+    variants: &[Variant],
+    shown: &[(Phase, String)],
+    figures: impl Fn(Phase, &str) -> String,
+) -> String {
     let card = |(phase, name): &(Phase, String)| {
-        let of_run = |run: &Run| Series::logged(name, &run.steps, &run.evals).of_phase(*phase);
-        let all: Vec<Option<Series>> = runs.iter().map(of_run).collect();
-        let line = |(label, series): (String, &Option<Series>)| {
-            let figures = match series {
-                Some(series) => results::figures(series),
-                None => {
-                    format!("<p class=\"change\">{ABSENT}</p><p class=\"basis\">not logged</p>")
-                }
-            };
-            format!("<li><p>{label}</p>{figures}</li>")
-        };
-        let lines: String = labels(runs).zip(&all).map(line).collect();
-        let plot = overlaid(
-            name,
-            all.iter().map(Option::as_ref),
-            iterations(runs)?,
-            13.0,
-        );
-        Some(results::card(
-            *phase,
-            name,
-            &format!("<ul>{lines}</ul>"),
-            &plot,
-        ))
+        let iterations = iterations(&all_runs(variants))?;
+        let plot = curve::overlaid(name, &seeds(variants, *phase, name), iterations, 13.0);
+        Some(results::card(*phase, name, &figures(*phase, name), &plot))
     };
     results::row(&shown.iter().filter_map(card).collect::<String>(), "")
 }
 
-/// Plots one series per run in the run's colour.
-fn overlaid<'a>(
-    name: &str,
-    by_run: impl Iterator<Item = Option<&'a Series>>,
-    iterations: (f64, f64),
-    left: f64,
-) -> String {
-    let coloured = colours().zip(by_run);
-    let present: Vec<_> = coloured
-        .filter_map(|(colour, series)| Some((colour, series?)))
-        .collect();
-    curve::overlaid(name, &present, iterations, left)
+/// A result of variants with one run each, as a line per run.
+fn lines(variants: &[Variant], phase: Phase, name: &str) -> String {
+    let line = |(label, variant): (String, &Variant)| {
+        let figures = match variant.series(phase, name).iter().flatten().next() {
+            Some(series) => results::figures(series),
+            None => format!("<p class=\"change\">{ABSENT}</p><p class=\"basis\">not logged</p>"),
+        };
+        format!("<li><p>{label}</p>{figures}</li>")
+    };
+    let lines: String = labels(variants).zip(variants).map(line).collect();
+    format!("<ul>{lines}</ul>")
 }
 
-/// The leading and the other series of each run.
-struct Metrics(Vec<(Vec<Series>, Vec<Series>)>);
+/// The leading and the other series of a run.
+type RunSeries = (Vec<Series>, Vec<Series>);
+
+/// The series of each run, by variant.
+pub struct Metrics(Vec<Vec<RunSeries>>);
 
 impl Metrics {
+    /// Collects what `series` gives for each run.
+    pub fn of(variants: &[Variant], series: fn(&Run) -> RunSeries) -> Metrics {
+        Metrics(
+            variants
+                .iter()
+                .map(|v| v.runs.iter().map(series).collect())
+                .collect(),
+        )
+    }
+
     /// The names of the metrics that lead in any run, and of the others.
     fn names(&self) -> (Vec<&str>, Vec<&str>) {
-        let leading = distinct(self.0.iter().flat_map(|run| &run.0).map(|s| &*s.name));
-        let others = self.0.iter().flat_map(|run| &run.1).map(|s| &*s.name);
+        let runs = || self.0.iter().flatten();
+        let leading = distinct(runs().flat_map(|run| &run.0).map(|s| &*s.name));
+        let others = runs().flat_map(|run| &run.1).map(|s| &*s.name);
         let others = distinct(others.filter(|name| !leading.contains(name)));
         (leading, others)
     }
 
-    /// The series of a metric, by run.
-    fn named(&self, name: &str) -> impl Iterator<Item = Option<&Series>> {
-        self.0
-            .iter()
-            .map(move |(leading, others)| leading.iter().chain(others).find(|s| s.name == name))
+    /// The series of a metric in the runs that have it, by variant.
+    fn named(&self, name: &str) -> Vec<Vec<&Series>> {
+        let mut all = vec![];
+        for runs in &self.0 {
+            let found = runs.iter().filter_map(|(leading, others)| {
+                leading.iter().chain(others).find(|s| s.name == name)
+            });
+            all.push(found.collect());
+        }
+        all
     }
 }
 
-fn differences(runs: &[Run]) -> String {
+fn differences(variants: &[Variant]) -> String {
     let settings = |run: &Run| {
         let models = run
             .models
@@ -115,17 +155,28 @@ fn differences(runs: &[Run]) -> String {
             .map(|(name, source)| (format!("model {name}"), source.clone()));
         models.chain(run.settings.clone()).collect::<Vec<_>>()
     };
-    let settings: Vec<_> = runs.iter().map(settings).collect();
-    let names = distinct(settings.iter().flatten().map(|(name, _)| name.as_str()));
-    let rows = names.into_iter().map(|name| {
-        let values = settings
-            .iter()
-            .map(|of_run| Some(of_run.iter().find(|(n, _)| n == name)?.1.clone()));
-        row(name, values)
-    });
-    let rows: Vec<Vec<String>> = rows
-        .filter(|row| row[1..].iter().any(|cell| *cell != row[1]))
-        .collect();
+    let of_variant = |variant: &Variant| Vec::from_iter(variant.runs.iter().flat_map(settings));
+    let settings: Vec<_> = variants.iter().map(of_variant).collect();
+    let all = || settings.iter().flatten();
+    let rows = distinct(all().map(|(name, _)| name.as_str()))
+        .into_iter()
+        .filter_map(|name| {
+            let mut cells = vec![];
+            let mut varies = false;
+            for of_variant in &settings {
+                let values = distinct(
+                    of_variant
+                        .iter()
+                        .filter(|(n, _)| n == name)
+                        .map(|(_, value)| value.as_str()),
+                );
+                varies |= values.len() > 1;
+                cells.push((!values.is_empty()).then(|| values.join(", ")));
+            }
+            varies |= cells.iter().any(|cell| *cell != cells[0]);
+            varies.then(|| row(name, cells.into_iter()))
+        });
+    let rows: Vec<Vec<String>> = rows.collect();
     if rows.is_empty() {
         section(
             "Differences",
@@ -136,35 +187,34 @@ fn differences(runs: &[Run]) -> String {
         section(
             "Differences",
             "The settings that differ between the runs.",
-            &table(runs, &rows),
+            &table(variants, &rows),
         )
     }
 }
 
-fn curves(runs: &[Run], metrics: &Metrics, shown: &[(Phase, String)]) -> String {
-    let Some(iterations) = iterations(runs) else {
+/// The metrics that the results do not show.
+pub fn curves(variants: &[Variant], metrics: &Metrics, shown: &[(Phase, String)]) -> String {
+    let Some(iterations) = iterations(&all_runs(variants)) else {
         return String::new();
     };
     let figures = |class: &str, names: Vec<&str>, left: f64| {
-        let is_new = |name: &&str| {
-            metrics
-                .named(name)
-                .flatten()
-                .any(|s| !metrics::is_among(s, shown))
-        };
-        let figures = names.into_iter().filter(is_new).map(|name| {
-            curve::captioned(
-                name,
-                "",
-                &overlaid(name, metrics.named(name), iterations, left),
-            )
+        let figures = names.into_iter().filter_map(|name| {
+            let all = metrics.named(name);
+            let is_new = all.iter().flatten().any(|s| !metrics::is_among(s, shown));
+            let curves = all
+                .iter()
+                .enumerate()
+                .map(|(i, seeds)| Seeds::of(i, seeds.iter().copied()));
+            let plot =
+                is_new.then(|| curve::overlaid(name, &Vec::from_iter(curves), iterations, left));
+            Some(curve::captioned(name, "", &plot?))
         });
         format!(
             "<div class=\"{class}\">\n{}</div>\n",
             figures.collect::<String>()
         )
     };
-    let legend: String = labels(runs)
+    let legend: String = labels(variants)
         .map(|label| format!("<li>{label}</li>"))
         .collect();
     let (leading, others) = metrics.names();
@@ -177,15 +227,18 @@ fn curves(runs: &[Run], metrics: &Metrics, shown: &[(Phase, String)]) -> String 
     )
 }
 
-fn summaries(runs: &[Run], metrics: &Metrics) -> String {
-    let count = runs.iter().map(|run| Some(run.steps.len().to_string()));
-    let time = runs.iter().map(|run| Some(duration(run.seconds())));
-    let mut rows = vec![row("iterations", count), row("time", time)];
+/// The table of all metrics, after the number of iterations and the rows `more`.
+pub fn summaries(variants: &[Variant], metrics: &Metrics, more: Vec<Vec<String>>) -> String {
+    let count = variants
+        .iter()
+        .map(|v| Some(v.runs.first()?.steps.len().to_string()));
+    let mut rows = [vec![row("iterations", count)], more].concat();
     let (leading, others) = metrics.names();
-    let summary = |series: Option<&Series>| Some(series?.summary().to_string());
-    let changes = |name| row(name, metrics.named(name).map(summary));
+    let summary =
+        |seeds: Vec<&Series>| Some(SeedSummary::of(seeds.into_iter().map(Some))?.to_string());
+    let changes = |name| row(name, metrics.named(name).into_iter().map(summary));
     rows.extend(leading.into_iter().chain(others).map(changes));
-    section("Summary", Summary::RULE, &table(runs, &rows))
+    section("Summary", Summary::RULE, &table(variants, &rows))
 }
 
 fn row(name: &str, cells: impl Iterator<Item = Option<String>>) -> Vec<String> {
@@ -193,8 +246,10 @@ fn row(name: &str, cells: impl Iterator<Item = Option<String>>) -> Vec<String> {
     std::iter::once(escaped(name)).chain(cells).collect()
 }
 
-fn table(runs: &[Run], rows: &[Vec<String>]) -> String {
-    let heads: Vec<String> = std::iter::once(String::new()).chain(labels(runs)).collect();
+fn table(variants: &[Variant], rows: &[Vec<String>]) -> String {
+    let heads: Vec<String> = std::iter::once(String::new())
+        .chain(labels(variants))
+        .collect();
     let columns: Vec<(&str, &str)> = heads.iter().map(|head| (head.as_str(), "")).collect();
     format!(
         "<div class=\"runs\">{}</div>\n",
@@ -202,15 +257,16 @@ fn table(runs: &[Run], rows: &[Vec<String>]) -> String {
     )
 }
 
-/// Each run's colour and name, as markup.
-fn labels(runs: &[Run]) -> impl Iterator<Item = String> {
-    colours()
-        .zip(runs)
-        .map(|(colour, run)| format!("<i class=\"mean {colour}\"></i>{}", escaped(&run.name)))
-}
-
-fn colours() -> impl Iterator<Item = &'static str> {
-    COLOURS.into_iter().cycle()
+/// Each variant's colour and name, as markup.
+fn labels(variants: &[Variant]) -> impl Iterator<Item = String> {
+    let label = |(i, v): (usize, &Variant)| {
+        format!(
+            "<i class=\"mean {}\"></i>{}",
+            curve::colour(i),
+            escaped(&v.name)
+        )
+    };
+    variants.iter().enumerate().map(label)
 }
 
 #[cfg(test)]
@@ -247,7 +303,7 @@ mod tests {
         let (legend, figure) = figure.split_once("</ul>").expect("a line per run");
         assert_eq!(legend.matches("not logged").count(), 1);
         assert_eq!(
-            COLOURS.map(|colour| figure.contains(colour))[..3],
+            [0, 1, 2].map(|i| figure.contains(&curve::colour(i))),
             [true, true, false]
         );
         assert!(page.contains("&lt;1&gt;") && !page.contains("batch") && !page.contains("<a>"));

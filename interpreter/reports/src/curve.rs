@@ -1,4 +1,6 @@
-//! The plot of a metric over the iterations of a run.
+//! The plot of a metric over the iterations of a run, or of several runs with bands over their seeds.
+
+use std::collections::BTreeMap;
 
 use rlhf_lang::display::markup::escaped;
 
@@ -14,6 +16,10 @@ const TOP: f64 = 4.0;
 const HEIGHT: f64 = 80.0;
 /// The right edge of the plot: half a dot is beyond it.
 const WHOLE: f64 = 99.0;
+/// Colours of variants; further ones reuse them.
+const COLOURS: [&str; 8] = [
+    "#3b82d0", "#e07020", "#1f9e77", "#d04a8c", "#8f6bd6", "#b39410", "#28aec4", "#858b96",
+];
 
 /// A [`plot`] with the metric's name and summary as its caption.
 pub fn figure(series: &Series, iterations: (f64, f64), marks: &[f64], left: f64) -> String {
@@ -44,36 +50,90 @@ pub fn plot(series: &Series, iterations: (f64, f64), marks: &[f64], left: f64) -
 
 /// The plot of [`figure`] without its caption, for an `<svg>` of this size in pixels. Nothing is stretched, which only browsers
 /// would draw well.
-pub fn panel(
-    series: &Series,
-    iterations: (f64, f64),
-    (width, height): (f64, f64),
-    left: f64,
-) -> String {
-    let plot = Plot {
-        size: (width * (WHOLE - left) / 100.0, height * HEIGHT / 100.0),
-        ..Plot::of([series], iterations)
-    };
-    format!(
-        "{}<g transform=\"translate({:.1} {:.1})\">{}</g>",
-        axes(&plot, left),
-        width * left / 100.0,
-        height * TOP / 100.0,
-        plot.curves(series, &[])
-    )
+pub fn panel(series: &Series, iterations: (f64, f64), size: (f64, f64), left: f64) -> String {
+    let plot = Plot::of([series], iterations).sized(size, left);
+    plot.group(&plot.curves(series, &[]), size, left)
 }
 
-/// One metric of several runs in one plot, each under the class that gives it its colour.
-pub fn overlaid(name: &str, runs: &[(&str, &Series)], iterations: (f64, f64), left: f64) -> String {
-    let plot = Plot::of(runs.iter().map(|(_, series)| *series), iterations);
-    let curves = runs.iter().map(|(class, series)| {
-        format!(
-            "<g class=\"run {class}\">{}{}</g>",
-            plot.trend(&series.steps),
-            plot.evaluations(&series.evals)
-        )
-    });
-    plot.svg(name, &curves.collect::<String>(), left)
+/// One metric of several variants in one plot: a line for the mean over each one's seeds, above a band for their range.
+pub fn overlaid(name: &str, curves: &[Seeds], iterations: (f64, f64), left: f64) -> String {
+    let plot = Plot::of_seeds(curves, iterations);
+    plot.svg(name, &plot.bands(curves), left)
+}
+
+/// The plot of [`overlaid`] as a [`panel`].
+pub fn overlaid_panel(
+    curves: &[Seeds],
+    iterations: (f64, f64),
+    size: (f64, f64),
+    left: f64,
+) -> String {
+    let plot = Plot::of_seeds(curves, iterations).sized(size, left);
+    plot.group(&plot.bands(curves), size, left)
+}
+
+/// A metric of one variant, over its seeds.
+pub struct Seeds {
+    /// Index of the variant, which selects its colour.
+    variant: usize,
+    steps: Band,
+    evals: Band,
+}
+
+impl Seeds {
+    /// Combines one series per seed. Long ones are smoothed first, so that the band shows the seeds rather than the batches.
+    pub fn of<'a>(variant: usize, seeds: impl Iterator<Item = &'a Series> + Clone) -> Seeds {
+        let trend = |series: &Series| match series.steps.len() {
+            0..FEW => series.steps.clone(),
+            _ => smooth(&series.steps),
+        };
+        Seeds {
+            variant,
+            steps: Band::of(seeds.clone().flat_map(trend)),
+            evals: Band::of(seeds.flat_map(|series| series.evals.iter().copied())),
+        }
+    }
+}
+
+/// The lowest, the mean and the highest value at each iteration, downsampled.
+struct Band {
+    low: Vec<(f64, f64)>,
+    mean: Vec<(f64, f64)>,
+    high: Vec<(f64, f64)>,
+}
+
+impl Band {
+    fn of(points: impl Iterator<Item = (f64, f64)>) -> Band {
+        let mut values: BTreeMap<u64, Vec<f64>> = BTreeMap::new();
+        for (x, y) in points {
+            values.entry(x as u64).or_default().push(y);
+        }
+        let line = |reduce: fn(&[f64]) -> f64| {
+            let points = values.iter().map(|(x, ys)| (*x as f64, reduce(ys)));
+            last_of_each(&points.collect::<Vec<_>>())
+        };
+        Band {
+            low: line(|ys| ys.iter().copied().fold(f64::INFINITY, f64::min)),
+            mean: line(|ys| ys.iter().sum::<f64>() / ys.len() as f64),
+            high: line(|ys| ys.iter().copied().fold(f64::NEG_INFINITY, f64::max)),
+        }
+    }
+
+    /// The corners of its area: along the highest values, and back along the lowest.
+    fn outline(&self) -> impl Iterator<Item = &(f64, f64)> {
+        self.high.iter().chain(self.low.iter().rev())
+    }
+}
+
+/// The CSS class that colours a variant, by its index.
+pub fn colour(variant: usize) -> String {
+    format!("run{}", variant % COLOURS.len())
+}
+
+/// The CSS that `rule` makes of each class of [`colour`] and its value.
+pub fn palette(rule: impl Fn(&str, &str) -> String) -> String {
+    let colours = COLOURS.iter().enumerate();
+    colours.map(|(i, value)| rule(&colour(i), value)).collect()
 }
 
 /// The ranges of a figure.
@@ -91,12 +151,67 @@ impl Plot {
         let points = series
             .into_iter()
             .flat_map(|s| s.steps.iter().chain(&s.evals));
+        Plot::around(points, iterations)
+    }
+
+    fn of_seeds(curves: &[Seeds], iterations: (f64, f64)) -> Plot {
+        let bands = curves.iter().flat_map(|seeds| [&seeds.steps, &seeds.evals]);
+        Plot::around(bands.flat_map(Band::outline), iterations)
+    }
+
+    fn around<'a>(points: impl Iterator<Item = &'a (f64, f64)>, iterations: (f64, f64)) -> Plot {
         Plot {
             size: (1000.0, 1000.0),
             values: scale::extent(points.map(|p| p.1)),
             width: scale::extent([iterations.0, iterations.1].into_iter()),
             iterations,
         }
+    }
+
+    /// Gives the drawing area its size in pixels, within a panel.
+    fn sized(self, (width, height): (f64, f64), left: f64) -> Plot {
+        Plot {
+            size: (width * (WHOLE - left) / 100.0, height * HEIGHT / 100.0),
+            ..self
+        }
+    }
+
+    /// Draws all bands first, so that none covers a line.
+    fn bands(&self, curves: &[Seeds]) -> String {
+        let (mut areas, mut lines) = (String::new(), String::new());
+        for Seeds {
+            variant,
+            steps,
+            evals,
+        } in curves
+        {
+            if steps.mean.is_empty() && evals.mean.is_empty() {
+                continue;
+            }
+            let class = colour(*variant);
+            for band in [steps, evals]
+                .into_iter()
+                .filter(|band| band.low != band.high)
+            {
+                let corners: Vec<String> = band.outline().map(|p| self.place(*p)).collect();
+                areas += &format!(
+                    "<polygon class=\"band {class}\" points=\"{}\"/>",
+                    corners.join(" ")
+                );
+            }
+            let dotted = if steps.mean.len() < FEW {
+                &steps.mean[..]
+            } else {
+                &[]
+            };
+            lines += &format!(
+                "<g class=\"run {class}\">{}{}{}</g>",
+                self.line("mean", &steps.mean),
+                self.dots("dot", dotted),
+                self.evaluations(&evals.mean)
+            );
+        }
+        areas + &lines
     }
 
     fn curves(&self, series: &Series, marks: &[f64]) -> String {
@@ -162,6 +277,15 @@ impl Plot {
     fn evaluations(&self, evals: &[(f64, f64)]) -> String {
         let evals = last_of_each(evals);
         self.line("eval", &evals) + &self.dots("eval dot", &evals)
+    }
+
+    fn group(&self, content: &str, (width, height): (f64, f64), left: f64) -> String {
+        format!(
+            "{}<g transform=\"translate({:.1} {:.1})\">{content}</g>",
+            axes(self, left),
+            width * left / 100.0,
+            height * TOP / 100.0,
+        )
     }
 
     fn svg(&self, name: &str, content: &str, left: f64) -> String {
@@ -252,6 +376,15 @@ mod tests {
             Some(&(10_000.0, spike(10_000)))
         );
         assert_eq!(range(&points[..100]), points[..100]);
+    }
+
+    #[test]
+    fn a_band_spans_the_seeds_that_have_a_value() {
+        let points = [(1.0, 1.0), (2.0, 5.0), (1.0, 2.0), (1.0, 6.0)];
+        let band = Band::of(points.into_iter());
+        assert_eq!(band.mean, [(1.0, 3.0), (2.0, 5.0)]);
+        let outline: Vec<_> = band.outline().copied().collect();
+        assert_eq!(outline, [(1.0, 6.0), (2.0, 5.0), (2.0, 5.0), (1.0, 1.0)]);
     }
 
     #[test]

@@ -5,6 +5,7 @@ use rlhf_lang::display::number;
 use rlhf_plan::estimate::forecast::Forecast;
 
 use crate::bars::Bars;
+use crate::curve;
 use crate::iteration::Iteration;
 use crate::memory;
 use crate::timeline::class;
@@ -17,10 +18,11 @@ pub fn document(title: &str, body: &str) -> String {
          <meta http-equiv=\"Content-Security-Policy\" content=\"default-src 'none'; style-src 'unsafe-inline'\"/>\n\
          <meta name=\"viewport\" content=\"width=device-width, initial-scale=1\"/>\n\
          <meta name=\"color-scheme\" content=\"light dark\"/>\n\
-         <title>{}</title>\n<style>\n{}{}</style>\n</head>\n<body>\n{body}</body>\n</html>\n",
+         <title>{}</title>\n<style>\n{}{}{}\n</style>\n</head>\n<body>\n{body}</body>\n</html>\n",
         escaped(title),
         include_str!("drawing.css"),
         include_str!("page.css"),
+        curve::palette(|class, colour| format!(".{class}{{--curve:{colour}}}")),
     )
 }
 

@@ -19,6 +19,16 @@ pub enum Phase {
     Training,
 }
 
+impl Phase {
+    /// A metric's name in a table or an image that has both phases.
+    pub(crate) fn title(self, name: &str) -> String {
+        match self {
+            Phase::Evaluation => format!("{name} (eval)"),
+            Phase::Training => name.into(),
+        }
+    }
+}
+
 /// A metric over the iterations.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Series {
@@ -92,7 +102,7 @@ pub fn summaries(run: &Run, phase: Phase) -> Vec<(String, Summary)> {
 }
 
 /// The metrics on the first screen of a page: evaluations, then the main training metric.
-pub fn results(runs: &[Run]) -> Vec<(Phase, String)> {
+pub fn results(runs: &[&Run]) -> Vec<(Phase, String)> {
     let names = |phase: Phase, per_run: usize| {
         let mut seen = BTreeSet::new();
         let all = runs
@@ -115,24 +125,27 @@ pub fn is_among(series: &Series, results: &[(Phase, String)]) -> bool {
 
 /// The series of a run: evaluations and the headline topics, then all others in the order of the program.
 pub fn series(run: &Run) -> (Vec<Series>, Vec<Series>) {
-    let derived = [
-        (
-            "sampled tokens",
-            points(&run.steps, |r| {
-                Some(r.sampled_tokens as f64).filter(|n| *n > 0.0)
-            }),
-        ),
-        ("seconds", points(&run.steps, |r| Some(r.total_seconds))),
-    ];
-    let derived = derived.map(|(name, steps)| Series {
+    let (leading, mut others) = untimed(run);
+    others.extend(derived("seconds", run, |r| Some(r.total_seconds)));
+    (leading, others)
+}
+
+/// A series of the iterations that the program does not log; none without values.
+fn derived(name: &str, run: &Run, value: fn(&Report) -> Option<f64>) -> Option<Series> {
+    let series = Series {
         name: name.into(),
-        steps,
+        steps: points(&run.steps, value),
         evals: vec![],
-    });
+    };
+    (!series.is_empty()).then_some(series)
+}
+
+/// [`series`] without the time of the iterations.
+pub fn untimed(run: &Run) -> (Vec<Series>, Vec<Series>) {
+    let tokens = |r: &Report| Some(r.sampled_tokens as f64).filter(|n| *n > 0.0);
     let all = logged(run)
         .into_iter()
-        .chain(derived)
-        .filter(|s| !s.is_empty());
+        .chain(derived("sampled tokens", run, tokens));
     let (mut leading, mut others): (Vec<_>, Vec<_>) = all.partition(|s| s.steps.is_empty());
     for topic in [REWARD, KL, LENGTH, LOSS] {
         leading.extend(leader(&others, topic).map(|i| others.remove(i)));

@@ -1,10 +1,12 @@
-//! `curves.svg`: the curves of a run's page as one image.
+//! `curves.svg`: the curves of a run's page, or the bands of a sweep's, as one image.
 
 use rlhf_lang::display::markup::escaped;
+use rlhf_lang::display::number::count;
 
-use crate::curve;
-use crate::metrics::series;
+use crate::metrics::{self, Phase, Series};
 use crate::run::{Run, iterations};
+use crate::variant::{Variant, all_runs};
+use crate::{comparison, curve};
 
 const COLUMNS: usize = 3;
 /// Size of a panel with its caption, in pixels.
@@ -12,6 +14,12 @@ const WIDTH: usize = 330;
 const HEIGHT: usize = 210;
 const MARGIN: usize = 16;
 const CAPTION: usize = 30;
+/// Height of a line of the legend.
+const LINE: usize = 20;
+/// Size of a panel's plot with its axes.
+const PLOT: (f64, f64) = ((WIDTH - 2 * MARGIN) as f64, (HEIGHT - CAPTION) as f64);
+/// Width of the labels of the y axis, in percent.
+const LEFT: f64 = 16.0;
 
 /// CSS without variables, which image viewers do not support.
 const STYLE: &str = "polyline,path{fill:none;stroke:#3b82d0;stroke-width:2;stroke-linejoin:round;stroke-linecap:round}\
@@ -19,35 +27,121 @@ const STYLE: &str = "polyline,path{fill:none;stroke:#3b82d0;stroke-width:2;strok
 
 /// One panel per metric; none if nothing was logged.
 pub fn curves_svg(run: &Run) -> Option<String> {
-    let iterations = iterations([run])?;
-    let (mut all, others) = series(run);
-    all.extend(others);
-    if all.is_empty() {
+    let iterations = iterations(&[run])?;
+    let (leading, others) = metrics::series(run);
+    let panels = leading.iter().chain(&others).map(|series| Panel {
+        name: phase(series).title(&series.name),
+        note: series.summary().to_string(),
+        plot: curve::panel(series, iterations, PLOT, LEFT),
+    });
+    image(&run.name, &panels.collect::<Vec<_>>(), "", &[])
+}
+
+/// A panel per headline metric, with a line and a band over seeds per variant; none if nothing was logged.
+pub fn bands_svg(title: &str, variants: &[Variant]) -> Option<String> {
+    let runs = all_runs(variants);
+    let iterations = iterations(&runs)?;
+    let mut shown = metrics::results(&runs);
+    for series in runs.iter().flat_map(|run| metrics::untimed(run).0) {
+        let metric = (phase(&series), series.name);
+        let is_logged = || {
+            variants
+                .iter()
+                .any(|v| v.summary(metric.0, &metric.1).is_some())
+        };
+        if shown.len() < 2 * COLUMNS && !shown.contains(&metric) && is_logged() {
+            shown.push(metric);
+        }
+    }
+    let panels = shown.iter().map(|(phase, name)| Panel {
+        name: phase.title(name),
+        note: String::new(),
+        plot: curve::overlaid_panel(
+            &comparison::seeds(variants, *phase, name),
+            iterations,
+            PLOT,
+            LEFT,
+        ),
+    });
+    let colours = curve::palette(|class, colour| {
+        format!(
+            "polygon.{class},rect.{class}{{fill:{colour};stroke:{colour}}}.{class} path,.{class} polyline{{stroke:{colour}}}"
+        )
+    });
+    let entry = |(i, variant): (usize, &Variant)| {
+        format!(
+            "<rect class=\"{}\" y=\"-10\" width=\"10\" height=\"10\"/><text class=\"name\" x=\"17\">{} <tspan class=\"note\">{}</tspan></text>",
+            curve::colour(i),
+            escaped(&variant.name),
+            count(variant.runs.len(), "seed")
+        )
+    };
+    let mut legend: Vec<String> = variants.iter().enumerate().map(entry).collect();
+    let notes = [
+        Variant::BAND,
+        "The x axis is the iteration. Training metrics of long runs are moving averages.",
+    ];
+    legend.extend(notes.map(|note| format!("<text class=\"note\">{note}</text>")));
+    image(
+        title,
+        &panels.collect::<Vec<_>>(),
+        &(colours + ".band{opacity:.17}"),
+        &legend,
+    )
+}
+
+/// A plot (markup) with its caption.
+struct Panel {
+    name: String,
+    note: String,
+    plot: String,
+}
+
+fn phase(series: &Series) -> Phase {
+    if series.steps.is_empty() {
+        Phase::Evaluation
+    } else {
+        Phase::Training
+    }
+}
+
+/// Lays out panels in rows, above the lines (markup) of a legend; none without panels.
+fn image(title: &str, panels: &[Panel], style: &str, legend: &[String]) -> Option<String> {
+    if panels.is_empty() {
         return None;
     }
-    let (w, h) = (WIDTH - 2 * MARGIN, HEIGHT - CAPTION);
-    let panels = all.iter().enumerate().map(|(i, series)| {
+    let (w, h) = PLOT;
+    let placed = panels.iter().enumerate().map(|(i, panel)| {
         format!(
-            "<g transform=\"translate({} {})\"><text class=\"name\" y=\"20\">{}{} <tspan class=\"note\">{}</tspan></text>\
+            "<g transform=\"translate({} {})\"><text class=\"name\" y=\"20\">{} <tspan class=\"note\">{}</tspan></text>\
              <svg y=\"{CAPTION}\" width=\"{w}\" height=\"{h}\" overflow=\"visible\">{}</svg></g>\n",
             MARGIN + i % COLUMNS * WIDTH,
             CAPTION + i / COLUMNS * HEIGHT,
-            escaped(&series.name),
-            if series.steps.is_empty() { " (eval)" } else { "" },
-            series.summary(),
-            curve::panel(series, iterations, (w as f64, h as f64), 16.0),
+            escaped(&panel.name),
+            panel.note,
+            panel.plot,
         )
     });
-    let width = all.len().min(COLUMNS) * WIDTH;
-    let height = CAPTION + all.len().div_ceil(COLUMNS) * HEIGHT + MARGIN;
+    let bottom = CAPTION + panels.len().div_ceil(COLUMNS) * HEIGHT;
+    let lines = (1..).zip(legend).map(|(i, line)| {
+        format!(
+            "<g transform=\"translate({MARGIN} {})\">{line}</g>\n",
+            bottom + i * LINE
+        )
+    });
+    // A legend's sentence needs two columns.
+    let columns = panels
+        .len()
+        .clamp(if legend.is_empty() { 1 } else { 2 }, COLUMNS);
+    let (width, height) = (columns * WIDTH, bottom + legend.len() * LINE + MARGIN);
     Some(format!(
         "<svg xmlns=\"http://www.w3.org/2000/svg\" width=\"{width}\" height=\"{height}\" \
          viewBox=\"0 0 {width} {height}\" font-family=\"system-ui, sans-serif\">\n\
-         <style>{STYLE}{}</style>\n<rect class=\"paper\" width=\"100%\" height=\"100%\"/>\n\
+         <style>{STYLE}{style}{}</style>\n<rect class=\"paper\" width=\"100%\" height=\"100%\"/>\n\
          <text class=\"title\" x=\"{MARGIN}\" y=\"24\">{}</text>\n{}</svg>\n",
         include_str!("drawing.css"),
-        escaped(&run.name),
-        panels.collect::<String>()
+        escaped(title),
+        placed.chain(lines).collect::<String>()
     ))
 }
 

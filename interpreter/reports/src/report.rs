@@ -22,7 +22,7 @@ const FAR: f64 = 0.5;
 /// Renders a run as a self-contained HTML page: results, the other metrics and responses, then measured memory and time
 /// beside the forecast.
 pub fn report_page(run: &Run) -> String {
-    let runs = std::slice::from_ref(run);
+    let runs = &[run];
     let shown = metrics::results(runs);
     let body = [
         document::titled(&run.name, &run.title(), &status(run)),
@@ -62,7 +62,7 @@ fn status(run: &Run) -> String {
 fn cards(run: &Run, shown: &[(Phase, String)]) -> String {
     let card = |(phase, name): &(Phase, String)| {
         let series = Series::logged(name, &run.steps, &run.evals).of_phase(*phase)?;
-        let plot = curve::plot(&series, iterations([run])?, &[], 13.0);
+        let plot = curve::plot(&series, iterations(&[run])?, &[], 13.0);
         Some(results::card(
             *phase,
             name,
@@ -92,7 +92,7 @@ fn legend(run: &Run) -> String {
 /// The metrics that the results do not show: the headline ones, then all others, smaller.
 fn curves(run: &Run, shown: &[(Phase, String)]) -> String {
     let (leading, others) = series(run);
-    let Some(iterations) = iterations([run]) else {
+    let Some(iterations) = iterations(&[run]) else {
         return String::new();
     };
     let marks: Vec<f64> = run.evals.iter().map(|r| r.iteration as f64).collect();

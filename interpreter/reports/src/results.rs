@@ -11,9 +11,9 @@ use crate::run::Run;
 const LONGEST: usize = 120;
 
 /// The models and the params that all `runs` have in common.
-pub fn setup(runs: &[Run]) -> String {
+pub fn setup(runs: &[&Run]) -> String {
     let line = |title: &str, of: fn(&Run) -> &[(String, String)]| {
-        let entries: String = (runs.iter().take(1).flat_map(of))
+        let entries: String = (runs.iter().take(1).flat_map(|run| of(run)))
             .filter(|entry| runs.iter().all(|run| of(run).contains(entry)))
             .map(|(name, value)| {
                 let (name, value) = (escaped(name), escaped(&shortened(value)));

@@ -6,6 +6,9 @@ use rlhf_plan::job::{MetricsLine, Report};
 use crate::samples::{Sample, Samples};
 use crate::scores::Score;
 
+/// Name of the seed among [`Run::settings`].
+pub const SEED: &str = "--seed";
+
 /// The results of a run, and its forecast.
 #[derive(Clone, Debug, Default)]
 pub struct Run {
@@ -105,8 +108,12 @@ pub fn short_name(checkpoint: &str) -> String {
 }
 
 /// The first and the last iteration that has metrics in any of the runs.
-pub fn iterations<'a>(runs: impl IntoIterator<Item = &'a Run> + Copy) -> Option<(f64, f64)> {
-    let all = || runs.into_iter().flat_map(Run::reports).map(|r| r.iteration);
+pub fn iterations(runs: &[&Run]) -> Option<(f64, f64)> {
+    let all = || {
+        runs.iter()
+            .flat_map(|run| run.reports())
+            .map(|r| r.iteration)
+    };
     Some((all().min()? as f64, all().max()? as f64))
 }
 
