@@ -46,7 +46,9 @@ pub enum Command {
     Plan(PlanFor),
     /// Train the models of a program, or resume a run
     Run(Run),
-    /// Write an HTML report of a run, or a comparison of several runs
+    /// Train with every combination of several values of params, over several seeds, and write one report
+    Sweep(Sweep),
+    /// Write an HTML report of a run or a sweep, or a comparison of several
     Report(Report),
     /// Chat with a trained model
     Chat(Chat),
@@ -251,10 +253,11 @@ pub struct PlanFor {
 /// `rlhf report`
 #[derive(Debug, Args)]
 pub struct Report {
-    /// A run directory, such as runs/grpo-1. Several runs are compared
+    /// The directory of a run, such as runs/grpo-1, or of a sweep. Several are compared
     #[arg(required = true, value_name = "RUN")]
     pub runs: Vec<PathBuf>,
-    /// Write the report to this file [default: report.html in the run directory, or ./comparison.html for several runs]
+    /// Write the report to this file; a name that ends in .svg gets the curves as an image [default: report.html in the
+    /// directory, or ./comparison.html for several]
     #[arg(short, long, value_name = "FILE")]
     pub output: Option<PathBuf>,
 }
@@ -500,15 +503,88 @@ pub struct Run {
     /// Restart in a new run directory whenever the program changes and passes its checks
     #[arg(long, conflicts_with = "out")]
     pub watch: bool,
+    /// Form of the output
+    #[command(flatten)]
+    pub output: Output,
+    /// Print help; after a program, also list its params
+    #[arg(short, long, action = ArgAction::SetTrue)]
+    pub help: bool,
+}
+
+/// Output flags of runs and sweeps.
+#[derive(Clone, Debug, Args)]
+pub struct Output {
     /// Print only diagnostics and the final summary
     #[arg(long)]
     pub quiet: bool,
     /// Print events on standard output, one JSON object per line. The table goes to standard error
     #[arg(long)]
     pub json: bool,
-    /// Print help; after a program, also list its params
-    #[arg(short, long, action = ArgAction::SetTrue)]
-    pub help: bool,
+}
+
+/// `rlhf sweep`
+#[derive(Debug, Args)]
+pub struct Sweep {
+    /// A program file or the name of a shipped algorithm, and `name=a,b` to give its params one value or several; `\,` is a
+    /// comma within a value
+    #[arg(required = true, value_name = "FILE|name=a,b")]
+    pub words: Vec<String>,
+    /// Files of params
+    #[command(flatten)]
+    pub params: ParamsFiles,
+    /// Number of seeds for each variant
+    #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..))]
+    pub seeds: u16,
+    /// The first seed; the others follow it
+    #[arg(long, value_name = "N", default_value_t = 0)]
+    pub seed: u64,
+    /// Directory of the sweep; one that it has begun in is continued [default: runs/PROGRAM-sweep, followed by the names of the
+    /// params that vary]
+    #[arg(long, value_name = "DIR")]
+    pub out: Option<PathBuf>,
+    /// Check the variants and list the runs, without starting any
+    #[arg(long)]
+    pub dry_run: bool,
+    /// Stop each run after iteration N. Learning-rate and other schedules keep the program's length
+    #[arg(long, value_name = "N")]
+    pub iterations: Option<usize>,
+    /// Comma-separated experiment trackers to send each run to
+    #[arg(long, value_name = "TRACKER", value_delimiter = ',', value_parser = trackers())]
+    pub track: Vec<String>,
+    /// Write metrics and samples, but no models; an interrupted run then starts again
+    #[arg(long, conflicts_with_all = ["keep", "keep_best"])]
+    pub no_save: bool,
+    /// Also keep the last N checkpoints, as checkpoint-ITERATION
+    #[arg(long, value_name = "N")]
+    pub keep: Option<usize>,
+    /// Keep the checkpoint with the best value of this evaluation metric, as checkpoint-best. Best is highest, or lowest for a
+    /// loss; `max:NAME` or `min:NAME` sets the direction
+    #[arg(long, value_name = "METRIC")]
+    pub keep_best: Option<String>,
+    /// Skip up to N updates per model whose loss or gradient is NaN or infinite, instead of stopping the run
+    #[arg(long, value_name = "N")]
+    pub skip_non_finite: Option<usize>,
+    /// CPU threads per rank [default: the machine's cores, divided among its ranks]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..))]
+    pub threads: Option<u16>,
+    /// Device type to train on [default: cpu]
+    #[arg(long, value_enum, value_name = "DEVICE")]
+    pub device: Option<DeviceArg>,
+    /// Dtype of the models that declare none [default: that of the plan file, else f32 on CPUs, bf16 on GPUs]
+    #[arg(long, value_enum, value_name = "DTYPE")]
+    pub dtype: Option<DtypeArg>,
+    /// Number of ranks and their parallelism
+    #[command(flatten)]
+    pub plan: Plan,
+    /// Stop the run if no rank makes progress for this many seconds
+    #[arg(long, value_name = "SECONDS", default_value_t = 1800, value_parser = clap::value_parser!(u32).range(1..))]
+    pub patience: u32,
+    /// Resume a run automatically, at most N times, when a rank dies or stalls
+    #[arg(long, value_name = "N", default_value_t = 0)]
+    pub restarts: u32,
+    /// Form of the output
+    #[command(flatten)]
+    pub output: Output,
 }
 
 /// `rlhf launch`. Arguments that it does not know are passed to the `rlhf run` on each node.

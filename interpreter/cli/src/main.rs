@@ -1,6 +1,6 @@
 //! The `rlhf` command: arguments, signals and terminal output on top of [`rlhf_driver`].
 //!
-//! It links no libtorch: everything but `run`, `chat`, `eval`, `profile` and `doctor` answers in milliseconds on any machine.
+//! It links no libtorch: everything but `run`, `sweep`, `chat`, `eval`, `profile` and `doctor` answers in milliseconds on any machine.
 
 mod args;
 mod bug;
@@ -48,6 +48,7 @@ fn command() -> u8 {
         Command::Benchmark(args) => command::benchmark::benchmark(args),
         Command::Push(args) => command::push::push(args),
         Command::Run(args) => command::run::run(args),
+        Command::Sweep(args) => command::sweep::sweep(args),
         Command::Launch(args) => command::launch::launch(args),
         Command::Profile(args) => command::profile::profile(args),
         Command::Doctor(args) => command::doctor::doctor(args),
@@ -63,6 +64,7 @@ fn command() -> u8 {
             Command::Check(args) => report::print(args.format, sources, diagnostics),
             Command::Eval(args) => report::print(args.format, sources, diagnostics),
             Command::Run(args) => command::run::show(&error, args, None),
+            Command::Sweep(args) => command::sweep::show(&error, args),
             _ => report::print(Format::Human, sources, diagnostics),
         }
         if matches!(&cli.command, Command::Plan(args) if args.json) {

@@ -33,6 +33,8 @@ pub mod run_dir;
 #[doc(hidden)]
 pub mod shell;
 mod shipped_data;
+#[doc(hidden)]
+pub mod sweep;
 
 pub use check::{CheckOptions, CheckReport, Checker, check};
 pub use error::{Error, ErrorKind, Result};

@@ -61,6 +61,31 @@ impl Params {
         self.values.insert(name.into(), values.collect());
     }
 
+    /// Replaces the values of a param with those of a list such as `1e-6,4e-6`, in which `\,` is a comma within a value.
+    pub fn set_list(&mut self, name: &str, list: &str) -> Result<()> {
+        let mut values: Vec<String> = vec![];
+        for part in list.split(',') {
+            match values.last_mut() {
+                Some(last) if last.ends_with('\\') => {
+                    last.pop();
+                    *last += &format!(",{part}");
+                }
+                // A sentence would silently become a variant per clause.
+                Some(_) if part.starts_with(char::is_whitespace) => {
+                    return Err(Error::usage(
+                        format!(
+                            "`{name}={list}` has a comma before a space, so it could be one value or several"
+                        ),
+                        "separate values by a comma alone; write a comma within a value as `\\,`, or put the value in a `--params` file",
+                    ));
+                }
+                _ => values.push(part.into()),
+            }
+        }
+        self.set(name, values);
+        Ok(())
+    }
+
     /// Sets the params of a program; refuses one with several values.
     pub fn apply(&self, mut program: Program) -> Result<Program> {
         // Paths need the params' types, which only files make worth a compilation.

@@ -17,6 +17,7 @@ pub mod profile;
 pub mod push;
 pub mod report;
 pub mod run;
+pub mod sweep;
 
 use rlhf_driver::{Level, Program};
 use rlhf_lang::compile::Compiled;

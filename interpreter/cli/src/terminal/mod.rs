@@ -6,11 +6,12 @@ mod table;
 use std::time::{Duration, Instant};
 
 use indicatif::{ProgressBar, ProgressStyle};
-use rlhf_driver::{Event, Report, Status};
+use rlhf_driver::{Event, Report, SharedObserver, Status};
 use rlhf_lang::display::number;
 
+use crate::args::Output;
 use crate::output;
-use crate::progress::BARS;
+use crate::progress::{self, BARS};
 use crate::report::{self, Format};
 use table::Table;
 
@@ -27,6 +28,26 @@ pub enum Mode {
     QuietJson,
     /// Only diagnostics and notices: another process of the run shows the progress.
     Secondary,
+}
+
+impl Mode {
+    /// Returns the mode that the flags `--json` and `--quiet` select.
+    pub fn of(args: &Output) -> Mode {
+        match (args.json, args.quiet) {
+            (false, false) => Mode::Table,
+            (false, true) => Mode::Quiet,
+            (true, false) => Mode::Json,
+            (true, true) => Mode::QuietJson,
+        }
+    }
+
+    /// Returns the display of downloads and status messages.
+    pub fn observer(self) -> SharedObserver {
+        match self {
+            Mode::Table | Mode::Json => progress::verbose(),
+            _ => progress::bars_only(),
+        }
+    }
 }
 
 /// Clears the screen, if standard error is a terminal.
@@ -121,7 +142,8 @@ impl Terminal {
         }
     }
 
-    fn print(&self, line: &str) {
+    /// Prints a line for people, in any mode of the first process.
+    pub fn print(&self, line: &str) {
         BARS.suspend(|| match self.mode {
             Mode::Table | Mode::Quiet => output::out(&format!("{line}\n")),
             Mode::Json | Mode::QuietJson => output::err(&format!("{line}\n")),

@@ -5,9 +5,9 @@ use std::path::Path;
 
 use rlhf_base::untrusted;
 use rlhf_lang::fmt::same_code;
-use rlhf_plan::job::{JOB, MANIFEST, METRICS, PROGRAM, SAMPLES};
+use rlhf_plan::job::{DeviceType, JOB, MANIFEST, METRICS, PROGRAM, SAMPLES};
 
-use super::RunOptions;
+use super::{RunOptions, validate};
 use crate::run_dir::manifest::{self, Manifest};
 use crate::run_dir::resume::StoredRun;
 use crate::run_dir::{RunDir, create};
@@ -65,6 +65,39 @@ pub fn decide(program: &Program, options: &RunOptions, dir: &Path) -> Result<Con
         Some(iterations) if StoredRun::read(&run)?.has_reached(iterations) => Continuation::Done,
         _ => Continuation::Resume,
     })
+}
+
+/// Lists the differences from a stored run that a sweep refuses: those that `--continue` does, and the options that decide what
+/// the run computes and leaves behind.
+pub fn all_changes(program: &Program, options: &RunOptions, run: &RunDir) -> Vec<String> {
+    let Ok(manifest) = run.manifest() else {
+        return vec![];
+    };
+    let device = options.device.unwrap_or_default();
+    let options = RunOptions {
+        dtype: Some(validate::new_dtype(options, device)),
+        ..options.clone()
+    };
+    let mut changes = changes(program, &options, run, &manifest);
+    let iterations = |n: Option<usize>| n.map_or("absent".into(), |n| n.to_string());
+    let presence = |is_given: bool| String::from(if is_given { "given" } else { "absent" });
+    let name = |device: DeviceType| format!("{device:?}").to_lowercase();
+    for (flag, before, now) in [
+        (
+            "--iterations",
+            iterations(manifest.iterations),
+            iterations(options.iterations),
+        ),
+        ("--device", name(manifest.device), name(device)),
+        (
+            "--no-save",
+            presence(saved_nothing(run)),
+            presence(options.no_save),
+        ),
+    ] {
+        changes.extend((before != now).then(|| format!("`{flag}` was {before} and is {now}")));
+    }
+    changes
 }
 
 /// Whether the run had `--no-save` or `--only-rank`, and so left no model however far it came.

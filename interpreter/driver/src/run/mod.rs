@@ -22,10 +22,12 @@ use std::thread::JoinHandle;
 
 use crate::launch::{Inbox, LauncherEnv, StopHandle};
 use crate::{Error, Program, Result};
+pub(crate) use continuation::all_changes;
 pub use event::{Event, RunSummary, Status};
 pub use options::RunOptions;
 pub use trackers::TRACKERS;
 use validate::Validated;
+pub(crate) use validate::preflight;
 
 /// Stack of the supervising thread, as large as a main thread's: a restart compiles the program there.
 const STACK_BYTES: usize = 8 << 20;

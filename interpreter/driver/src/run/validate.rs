@@ -4,8 +4,8 @@ use std::fs::File;
 use std::sync::Arc;
 
 use rlhf_check::{Extent, Scripts, Session};
-use rlhf_hub::HubModel;
 use rlhf_hub::progress::Observer;
+use rlhf_hub::{self as hub, HubModel, Parts};
 use rlhf_lang::diag::{Diagnostic, Level};
 use rlhf_lang::graph::{Dtype, Graph};
 use rlhf_lang::source::Sources;
@@ -13,9 +13,9 @@ use rlhf_plan::job::DeviceType;
 use rlhf_plan::placement::Placement;
 
 use super::continuation::{self, Continuation};
-use super::{Origin, Request, RunOptions};
+use super::{Origin, Request, RunOptions, keep};
 use crate::error::has_errors;
-use crate::plan::{dtypes, placement};
+use crate::plan::{dtypes, placement, workload};
 use crate::run_dir::resume::{self, StoredRun};
 use crate::run_dir::{RunDir, create};
 use crate::{Error, PlacementOptions, Program, Result, shipped_data};
@@ -38,7 +38,9 @@ pub struct Validated {
 /// Validates a request. `None` if `--continue` finds nothing left to do.
 pub(super) fn validate(request: &Request, observer: &dyn Observer) -> Result<Option<Validated>> {
     let options = &request.options;
-    let begin = |program: &Program| check(request, program.clone(), None, observer).map(Some);
+    let mut session = Session::new(Scripts::Run);
+    let mut begin =
+        |program: &Program| check(request, program.clone(), None, &mut session, observer).map(Some);
     let dir = match (&request.origin, &options.out) {
         (Origin::New(program), Some(out)) if options.continues => {
             if request.is_first() {
@@ -57,18 +59,66 @@ pub(super) fn validate(request: &Request, observer: &dyn Observer) -> Result<Opt
     let lock = request.is_first().then(|| create::lock(dir)).transpose()?;
     let earlier = StoredRun::read(&RunDir::new(dir))?;
     shipped_data::restore(&earlier.program.text, &earlier.program.folder);
-    let validated = check(request, earlier.program.clone(), Some(earlier), observer)?;
+    let validated = check(
+        request,
+        earlier.program.clone(),
+        Some(earlier),
+        &mut session,
+        observer,
+    )?;
     Ok(Some(Validated { lock, ..validated }))
+}
+
+/// Checks a new run as far as is possible without its weights, and writes nothing. Returns its warnings.
+pub fn preflight(
+    program: &Program,
+    options: &RunOptions,
+    session: &mut Session,
+) -> Result<(Vec<Diagnostic>, Arc<Sources>)> {
+    let request = Request {
+        origin: Origin::New(program.clone()),
+        options: options.clone(),
+        launched: None,
+    };
+    let (folder, observer) = (&program.folder, &options.observer);
+    let run = check(&request, program.clone(), None, session, observer)?;
+    let checkpoints = workload::per_model(&run.graph, |_, _, checkpoint, span| {
+        Ok(hub::resolve(
+            checkpoint,
+            span,
+            folder,
+            Parts::Config,
+            observer,
+        )?)
+    });
+    let found = checkpoints.and_then(|checkpoints| {
+        keep::requested(options, &run.graph, None)?;
+        let shapes = placement::shapes(&run.graph, &checkpoints, folder)?;
+        let mut found = run.placement.check(&run.graph, &shapes);
+        found.retain(|d| d.level == Level::Error);
+        if found.is_empty() {
+            Ok(())
+        } else {
+            Err(Error::from(found))
+        }
+    });
+    found.map_err(|error| error.with_sources(&run.sources))?;
+    Ok((run.warnings, run.sources))
+}
+
+/// Chooses the dtype of a new run's models that declare none.
+pub fn new_dtype(options: &RunOptions, device: DeviceType) -> Dtype {
+    let written = || dtypes::of_plan(options.placement.plan.as_deref());
+    options
+        .dtype
+        .or_else(written)
+        .unwrap_or_else(|| dtypes::on(device))
 }
 
 /// Chooses the dtype of models that declare none. A resumed run keeps its own.
 fn dtype(options: &RunOptions, device: DeviceType, earlier: Option<&StoredRun>) -> Result<Dtype> {
     let Some(earlier) = earlier else {
-        let written = || dtypes::of_plan(options.placement.plan.as_deref());
-        return Ok(options
-            .dtype
-            .or_else(written)
-            .unwrap_or_else(|| dtypes::on(device)));
+        return Ok(new_dtype(options, device));
     };
     let stored = earlier.job.dtype;
     match options.dtype.filter(|dtype| *dtype != stored) {
@@ -89,6 +139,7 @@ fn check(
     request: &Request,
     program: Program,
     earlier: Option<StoredRun>,
+    session: &mut Session,
     observer: &dyn Observer,
 ) -> Result<Validated> {
     let (options, folder) = (&request.options, &program.folder);
@@ -120,7 +171,6 @@ fn check(
                 .find_map(|model| model.preview(observer).err());
         }
         rlhf_check::settle_tokenizers(graph, folder);
-        let mut session = Session::new(Scripts::Run);
         diagnostics.extend(session.check(graph, folder, Extent::Head, &mut sources, &()));
         placement = match &earlier {
             Some(earlier) if options.placement == PlacementOptions::default() => {

@@ -1,5 +1,6 @@
 //! Creation and locking of run directories.
 
+use std::ffi::OsStr;
 use std::fs::{File, create_dir_all};
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -36,7 +37,9 @@ pub fn create(wanted: Option<&Path>, program: &str) -> Result<PathBuf> {
     };
     if let Some(path) = wanted {
         let is_used = match std::fs::read_dir(path) {
-            Ok(entries) => Ok(entries.flatten().any(|entry| entry.file_name() != RANKS)),
+            Ok(entries) => Ok(entries
+                .flatten()
+                .any(|entry| entry.file_name() != RANKS && !is_unfinished(&entry.file_name()))),
             Err(e) if e.kind() == ErrorKind::NotFound => create_dir_all(path).map(|()| false),
             Err(e) => Err(e),
         };
@@ -64,6 +67,12 @@ pub fn create(wanted: Option<&Path>, program: &str) -> Result<PathBuf> {
         "every number is taken in `runs/`",
         "name a directory with `--out`",
     ))
+}
+
+/// Whether a name is that of a file which [`rlhf_base::disk::put`] was writing when its process was killed.
+pub fn is_unfinished(name: &OsStr) -> bool {
+    let random = name.to_str().and_then(|name| name.strip_prefix(".tmp"));
+    random.is_some_and(|random| random.len() == 6)
 }
 
 /// Returns the run directory of a process other than the first, with a folder for its ranks' logs: `expected`, on the local disk

@@ -11,6 +11,7 @@ use rlhf_lang::graph::{Const, Dtype};
 use rlhf_lang::source::Source;
 use rlhf_plan::doctor::Fallbacks;
 use rlhf_plan::job::{DeviceType, Job, MANIFEST, PROGRAM};
+use rlhf_reports::SEED;
 use rlhf_workers::process::environment::without_credentials;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
@@ -30,7 +31,7 @@ pub struct Manifest {
     overridden: Vec<String>,
     pub seed: u64,
     /// Value of `--iterations`.
-    iterations: Option<usize>,
+    pub iterations: Option<usize>,
     pub device: DeviceType,
     /// Value of `--only-rank`, with which the metrics are meaningless.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -249,7 +250,7 @@ impl Manifest {
         }
         all.extend(self.param_texts());
         all.extend([
-            ("--seed".into(), self.seed.to_string()),
+            (SEED.into(), self.seed.to_string()),
             ("--device".into(), text(json!(self.device))),
             ("default dtype".into(), self.dtype.name().into()),
             ("rlhf version".into(), self.versions.rlhf.clone()),

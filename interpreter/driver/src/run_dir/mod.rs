@@ -86,8 +86,16 @@ impl RunDir {
     /// Reads everything that `rlhf report` draws.
     #[doc(hidden)]
     pub fn report(&self) -> Result<rlhf_reports::Run> {
+        self.report_with(&self.read(job::SAMPLES).unwrap_or_default())
+    }
+
+    /// Reads what [`RunDir::report`] does, except for the responses.
+    pub(crate) fn results(&self) -> Result<rlhf_reports::Run> {
+        self.report_with("")
+    }
+
+    fn report_with(&self, samples: &str) -> Result<rlhf_reports::Run> {
         let (name, metrics) = (self.path.display().to_string(), self.metrics_text()?);
-        let samples = self.read(job::SAMPLES).unwrap_or_default();
         let mut run = rlhf_reports::Run::read(&name, metrics.lines(), samples.lines());
         run.forecast = self.json(job::FORECAST).ok().filter(Forecast::is_sound);
         if let Some(graph) = self.graph() {

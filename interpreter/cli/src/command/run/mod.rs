@@ -10,7 +10,7 @@ use crate::args::Run;
 use crate::report::{self, Format};
 use crate::signals::{self, INTERRUPTED};
 use crate::terminal::{Mode, Terminal};
-use crate::{output, progress, words};
+use crate::{output, words};
 
 /// Starts or resumes a run, and shows its events until it ends.
 pub fn run(args: &Run) -> Result<u8> {
@@ -25,12 +25,9 @@ pub fn run(args: &Run) -> Result<u8> {
         ));
     }
     let secondary = launched.filter(|launched| launched.task > 0);
-    let mode = match (args.json, args.quiet) {
-        _ if secondary.is_some() => Mode::Secondary,
-        (false, false) => Mode::Table,
-        (false, true) => Mode::Quiet,
-        (true, false) => Mode::Json,
-        (true, true) => Mode::QuietJson,
+    let mode = match secondary {
+        Some(_) => Mode::Secondary,
+        None => Mode::of(&args.output),
     };
     let options = options(args, mode);
     options.validate()?;
@@ -83,10 +80,7 @@ fn options(args: &Run, mode: Mode) -> RunOptions {
         patience: Some(args.patience),
         restarts: args.restarts,
         rank_executable: None,
-        observer: match mode {
-            Mode::Table | Mode::Json => progress::verbose(),
-            _ => progress::bars_only(),
-        },
+        observer: mode.observer(),
     }
 }
 
@@ -107,7 +101,7 @@ pub fn show(error: &Error, args: &Run, secondary: Option<&LauncherEnv>) {
         return;
     }
     report::print(Format::Human, sources, diagnostics);
-    for d in diagnostics.iter().filter(|_| args.json) {
+    for d in diagnostics.iter().filter(|_| args.output.json) {
         output::object(&report::event(sources, d));
     }
 }

@@ -20,6 +20,7 @@ use serde_json::{Map, Value, json};
 
 use super::reporter::Reporter;
 use crate::launch::Inbox;
+use crate::sweep;
 
 const TRACKER: &str = include_str!("tracker.py");
 
@@ -164,7 +165,7 @@ fn order(tracker: &str, job: &Job) -> Value {
         "tracker": tracker,
         "run": run.to_string_lossy(),
         "project": Path::new(&graph.name).file_stem().unwrap_or_default().to_string_lossy(),
-        "name": run.file_name().unwrap_or_default().to_string_lossy(),
+        "name": sweep::run_name(&run),
         "config": config,
         "ambiguous": logged_by_step(graph),
         "resumed": job.resume.is_some(),

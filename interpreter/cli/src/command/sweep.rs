@@ -1,0 +1,188 @@
+//! `rlhf sweep`
+
+use std::path::Path;
+
+use rlhf_driver::params::Params;
+use rlhf_driver::sweep::{RunState, Sweep, SweepEvent, SweepReport, SweepRun};
+use rlhf_driver::{Error, ErrorKind, Program, Result, RunOptions};
+use rlhf_lang::diag::Diagnostic;
+use rlhf_lang::source::Sources;
+use rlhf_reports::{Variant, results_table};
+use serde_json::{Value, json};
+
+use crate::args;
+use crate::report::{self, Format};
+use crate::signals::{self, INTERRUPTED};
+use crate::terminal::{Mode, Terminal};
+use crate::{output, words};
+
+/// Checks all variants, does the runs that are left, and prints the results. The exit code is 1 if a run failed.
+pub fn sweep(args: &args::Sweep) -> Result<u8> {
+    let (name, lists) = words::program_name(&args.words)?;
+    let program = Program::open(name)?;
+    let mut params = Params::read(&args.params.files)?;
+    for (name, list) in &lists {
+        params.set_list(name, list)?;
+    }
+    let mode = Mode::of(&args.output);
+    let mut sweep = Sweep::new(&program, &params, args.seeds.into(), &options(args, mode))?;
+    if !args.dry_run {
+        sweep.lock()?;
+    }
+    let (warnings, sources) = sweep.check()?;
+    diagnostics(args, &sources, &warnings);
+    let (runs, dir) = (sweep.runs(), sweep.dir().to_path_buf());
+    if args.dry_run {
+        list(args, &runs);
+        return Ok(0);
+    }
+    let (interrupter, handle) = (sweep.interrupter(), sweep.interrupter());
+    signals::on_interrupt(move || handle.interrupt())?;
+    let mut terminal = Terminal::new(mode);
+    let report = sweep.run(|event| match event {
+        SweepEvent::Turn(number, run) => {
+            terminal = Terminal::new(mode);
+            event_line(args, "run", json!(run));
+            terminal.print(&heading(number, runs.len(), &run));
+        }
+        SweepEvent::Run(event) => terminal.show(event),
+        SweepEvent::Failed(error) => show(&error, args),
+    })?;
+    terminal.print(&results(&report, &dir));
+    event_line(args, "summary", report.summary);
+    Ok(match (report.unfinished, report.failed) {
+        (0, 0) => 0,
+        (1.., _) if interrupter.is_interrupted() => INTERRUPTED,
+        _ => 1,
+    })
+}
+
+/// Prints an error that was not an event already.
+pub fn show(error: &Error, args: &args::Sweep) {
+    if error.kind != ErrorKind::Run {
+        diagnostics(args, &error.sources, &error.diagnostics);
+    }
+}
+
+fn diagnostics(args: &args::Sweep, sources: &Sources, diagnostics: &[Diagnostic]) {
+    report::print(Format::Human, sources, diagnostics);
+    for d in diagnostics.iter().filter(|_| args.output.json) {
+        output::object(&report::event(sources, d));
+    }
+}
+
+/// Prints an object as an event, with `--json`.
+fn event_line(args: &args::Sweep, event: &str, mut object: Value) {
+    if args.output.json {
+        object["event"] = event.into();
+        output::object(&object);
+    }
+}
+
+fn options(args: &args::Sweep, mode: Mode) -> RunOptions {
+    RunOptions {
+        out: args.out.clone(),
+        iterations: args.iterations,
+        seed: args.seed,
+        device: args.device.map(Into::into),
+        dtype: args.dtype.map(Into::into),
+        threads: args.threads,
+        placement: args.plan.options(),
+        track: args.track.clone(),
+        no_save: args.no_save,
+        keep: args.keep,
+        keep_best: args.keep_best.clone(),
+        skip_non_finite: args.skip_non_finite,
+        patience: Some(args.patience),
+        restarts: args.restarts,
+        observer: mode.observer(),
+        ..RunOptions::default()
+    }
+}
+
+fn state(run: &SweepRun) -> &'static str {
+    match run.state {
+        RunState::New => "new",
+        RunState::Saved => "saved",
+        RunState::Complete => "complete",
+    }
+}
+
+/// Prints the runs of `--dry-run`.
+fn list(args: &args::Sweep, runs: &[SweepRun]) {
+    if args.output.json {
+        return runs
+            .iter()
+            .for_each(|run| event_line(args, "run", json!(run)));
+    }
+    let row = |run: &SweepRun| {
+        let dir = run.dir.display().to_string();
+        vec![
+            run.variant.clone(),
+            run.seed.to_string(),
+            state(run).into(),
+            dir,
+        ]
+    };
+    let header = ["variant", "seed", "state", "directory"]
+        .map(String::from)
+        .into();
+    let rows: Vec<_> = std::iter::once(header)
+        .chain(runs.iter().map(row))
+        .collect();
+    output::out(&aligned(&rows));
+}
+
+/// Formats the line above a run's output.
+fn heading(number: usize, total: usize, run: &SweepRun) -> String {
+    let name = format!("{} seed {}", run.variant, run.seed);
+    let heading = format!("sweep {number}/{total}  {}", name.trim_start());
+    match run.state {
+        RunState::New => format!("\n{heading}"),
+        RunState::Saved => format!("\n{heading}, from its last save"),
+        RunState::Complete => format!("{heading} is complete"),
+    }
+}
+
+/// Formats the table of results, what it leaves out, and the files of the report.
+fn results(report: &SweepReport, dir: &Path) -> String {
+    let variants = &report.results.variants;
+    let mut text = format!("\n{}", aligned(&results_table(variants)));
+    if variants.iter().any(|variant| variant.runs.len() > 1) {
+        text += &format!("First → last. {}\n", Variant::SPREAD);
+    }
+    text.extend(
+        report
+            .results
+            .omissions
+            .iter()
+            .map(|line| format!("{line}\n")),
+    );
+    if report.failed + report.unfinished > 0 {
+        text += "The same command continues the sweep, and tries failed runs again.\n";
+    }
+    let files = ["report", "curves", "summary"]
+        .into_iter()
+        .zip(SweepReport::FILES);
+    let files = files.filter(|(_, name)| dir.join(name).exists());
+    let files = files.map(|(what, name)| format!("\n  {what:7}  {}", dir.join(name).display()));
+    text + &String::from_iter(files)
+}
+
+/// Formats rows with their columns aligned at the left.
+fn aligned(rows: &[Vec<String>]) -> String {
+    let cells = |column: usize| rows.iter().filter_map(move |row| row.get(column));
+    let width = |column| {
+        cells(column)
+            .map(|cell| console::measure_text_width(cell))
+            .max()
+    };
+    let widths: Vec<usize> = (0..).map_while(width).collect();
+    let line = |row: &Vec<String>| {
+        let cells = row.iter().zip(&widths);
+        let cells = cells
+            .map(|(cell, width)| console::pad_str(cell, *width, console::Alignment::Left, None));
+        format!("{}\n", Vec::from_iter(cells).join("   ").trim_end())
+    };
+    rows.iter().map(line).collect()
+}

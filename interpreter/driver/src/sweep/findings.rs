@@ -1,0 +1,88 @@
+//! The diagnostics of a sweep's variants: each distinct one once, with the variants that have it.
+
+use rlhf_lang::diag::{Diagnostic, Level};
+use rlhf_lang::source::{Sources, Span};
+
+use crate::error::has_errors;
+use crate::{Error, ErrorKind, Result};
+
+/// Maximum of variants that a diagnostic names.
+const NAMED: usize = 4;
+
+/// Diagnostics, with the texts of all variants that they point into.
+#[derive(Debug, Default)]
+pub struct Findings {
+    all: Vec<(Diagnostic, Vec<String>)>,
+    sources: Sources,
+    is_usage: bool,
+}
+
+impl Findings {
+    /// Adds the diagnostics of a variant.
+    pub fn add(&mut self, variant: &str, diagnostics: Vec<Diagnostic>, sources: &Sources) {
+        for mut d in diagnostics {
+            d.labels
+                .retain_mut(|label| self.adopt(&mut label.span, sources));
+            for (span, _) in d.fix.iter_mut().flat_map(|fix| &mut fix.edits) {
+                self.adopt(span, sources);
+            }
+            match self.all.iter_mut().find(|(known, _)| *known == d) {
+                Some((_, variants)) if variants.last().is_some_and(|last| last == variant) => {}
+                Some((_, variants)) => variants.push(variant.into()),
+                None => self.all.push((d, vec![variant.into()])),
+            }
+        }
+    }
+
+    /// Adds the error of a variant.
+    pub fn add_error(&mut self, variant: &str, error: Error) {
+        self.is_usage |= error.kind == ErrorKind::Usage;
+        self.add(variant, error.diagnostics, &error.sources);
+    }
+
+    /// Whether it has this warning.
+    pub fn has(&self, d: &Diagnostic) -> bool {
+        let is_same =
+            |(known, _): &(Diagnostic, _)| (&known.code, &known.message) == (&d.code, &d.message);
+        d.level != Level::Error && self.all.iter().any(is_same)
+    }
+
+    /// Returns the warnings, or fails if there is an error. A diagnostic that not all of the `total` variants have names them.
+    pub fn conclude(&self, total: usize) -> Result<(Vec<Diagnostic>, Sources)> {
+        let named = |(d, variants): &(Diagnostic, Vec<String>)| {
+            let mut d = d.clone();
+            if variants.len() < total {
+                let names = variants.iter().take(NAMED).map(|name| format!("`{name}`"));
+                let more = match variants.len().saturating_sub(NAMED) {
+                    0 => String::new(),
+                    more => format!(" and {more} more"),
+                };
+                d.message += &format!(" (in {}{more})", Vec::from_iter(names).join(", "));
+            }
+            d
+        };
+        let diagnostics: Vec<Diagnostic> = self.all.iter().map(named).collect();
+        if !has_errors(&diagnostics) {
+            return Ok((diagnostics, self.sources.clone()));
+        }
+        let mut error = Error::from(diagnostics).with_sources(&self.sources);
+        if self.is_usage {
+            error.kind = ErrorKind::Usage;
+        }
+        Err(error)
+    }
+
+    /// Points a span of `sources` at the same text among its own; false if `sources` lacks that text.
+    fn adopt(&mut self, span: &mut Span, sources: &Sources) -> bool {
+        let Some((_, source)) = sources.iter().find(|(id, _)| *id == span.file) else {
+            return false;
+        };
+        let known = self
+            .sources
+            .iter()
+            .find(|(_, s)| s.name == source.name && s.text == source.text);
+        let known = known.map(|(id, _)| id);
+        span.file = known.unwrap_or_else(|| self.sources.add(source.clone()));
+        true
+    }
+}

@@ -1,0 +1,317 @@
+//! [`Sweep`]: a run for every combination of params and seed, one after another, with one report.
+//!
+//! The run directories say how far a sweep has come, so it continues wherever it was killed. `sweep.json` only names them.
+
+mod findings;
+mod grid;
+mod record;
+mod report;
+
+use std::fs::File;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use rlhf_check::{Scripts, Session};
+use rlhf_lang::diag::Diagnostic;
+use rlhf_lang::source::Sources;
+use serde::Serialize;
+
+use crate::launch::{LauncherEnv, StopHandle};
+use crate::params::Params;
+use crate::run::{self, PendingRun};
+use crate::run_dir::create;
+use crate::run_dir::resume::StoredRun;
+use crate::{Error, Event, Program, Result, RunDir, RunOptions, Status};
+use findings::Findings;
+use record::Record;
+pub use report::{SweepReport, is_sweep, report};
+
+pub(crate) use record::run_name;
+
+/// Maximum number of runs in a sweep.
+const MAX_RUNS: usize = 1000;
+
+/// A sweep that has not started.
+pub struct Sweep {
+    dir: PathBuf,
+    options: RunOptions,
+    record: Record,
+    /// The program of each of the record's variants.
+    programs: Vec<Program>,
+    /// Warnings of the check, which the runs do not repeat.
+    findings: Findings,
+    interrupter: Interrupter,
+    lock: Option<File>,
+}
+
+/// One run of a sweep.
+#[derive(Clone, Debug, Serialize)]
+pub struct SweepRun {
+    /// Name of its variant; empty if no param varies.
+    pub variant: String,
+    /// Its seed.
+    pub seed: u64,
+    /// Its run directory.
+    pub dir: PathBuf,
+    /// How far it has come.
+    pub state: RunState,
+    #[serde(skip)]
+    index: usize,
+}
+
+/// Progress of a run, as its directory shows it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum RunState {
+    /// It has no save, and starts from the beginning.
+    New,
+    /// It resumes from its last save.
+    Saved,
+    /// It has done all its iterations.
+    Complete,
+}
+
+/// An event of [`Sweep::run`].
+pub enum SweepEvent {
+    /// The turn of the run with this number, from 1. A complete one is skipped.
+    Turn(usize, SweepRun),
+    /// An event of the current run.
+    Run(Event),
+    /// The current run has failed, and the sweep goes on.
+    Failed(Error),
+}
+
+/// Handle that interrupts a sweep from any thread.
+#[derive(Clone, Debug, Default)]
+pub struct Interrupter(Arc<Mutex<Interruption>>);
+
+#[derive(Debug, Default)]
+struct Interruption {
+    is_requested: bool,
+    current: Option<StopHandle>,
+}
+
+impl Interrupter {
+    /// Passes [`StopHandle::interrupt`] on to the current run, and starts no other.
+    pub fn interrupt(&self) {
+        let mut state = self.state();
+        state.is_requested = true;
+        state.current.iter().for_each(StopHandle::interrupt);
+    }
+
+    /// Whether the sweep was interrupted, through this handle or through the ranks of a run.
+    pub fn is_interrupted(&self) -> bool {
+        self.state().is_requested
+    }
+
+    fn state(&self) -> MutexGuard<'_, Interruption> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Sweep {
+    /// Compiles the grid of `params`, with `seeds` seeds from [`RunOptions::seed`] on. [`RunOptions::out`] is the sweep's
+    /// directory. Writes nothing.
+    ///
+    /// # Errors
+    ///
+    /// A variant does not compile, the grid is too large, or the directory has runs with other settings.
+    pub fn new(
+        program: &Program,
+        params: &Params,
+        seeds: usize,
+        options: &RunOptions,
+    ) -> Result<Sweep> {
+        options.validate()?;
+        if LauncherEnv::detect()?.is_some_and(|launched| launched.tasks > 1) {
+            return Err(Error::usage(
+                "a sweep runs in one process, and a launcher has started several",
+                "start one, with `--ranks` for the devices of its machine; `rlhf launch` runs one variant on several machines",
+            ));
+        }
+        let Some(end) = options.seed.checked_add(seeds as u64) else {
+            let message = format!("`--seed {}` leaves no room for the seeds", options.seed);
+            return Err(Error::usage(message, "choose a smaller one"));
+        };
+        let (variants, programs) = grid::expand(program, params, seeds)?;
+        let dir = options.out.clone();
+        let dir = dir.unwrap_or_else(|| grid::default_dir(&program.stem, params));
+        let record = Record::new(
+            &program.stem,
+            (options.seed..end).collect(),
+            variants,
+            Record::earlier(&dir)?,
+        );
+        let sweep = Sweep {
+            dir,
+            options: options.clone(),
+            record,
+            programs,
+            findings: Findings::default(),
+            interrupter: Interrupter::default(),
+            lock: None,
+        };
+        sweep.refuse_changes()?;
+        Ok(sweep)
+    }
+
+    /// Returns the sweep's directory.
+    pub fn dir(&self) -> &Path {
+        &self.dir
+    }
+
+    /// Returns the handle that interrupts [`Sweep::run`].
+    pub fn interrupter(&self) -> Interrupter {
+        self.interrupter.clone()
+    }
+
+    /// Lists the runs in their order: seed by seed, so that a sweep that is stopped early has every variant.
+    pub fn runs(&self) -> Vec<SweepRun> {
+        let mut all = vec![];
+        for &seed in &self.record.seeds {
+            for (index, variant) in self.record.variants.iter().enumerate() {
+                let dir = self.dir.join(variant.run_dir(seed));
+                all.push(SweepRun {
+                    variant: variant.name.clone(),
+                    seed,
+                    state: RunState::of(&RunDir::new(&dir)),
+                    dir,
+                    index,
+                });
+            }
+        }
+        all
+    }
+
+    /// Refuses if another sweep is running in the directory, and else keeps others out of it.
+    pub fn lock(&mut self) -> Result<()> {
+        if self.lock.is_none() && self.dir.exists() {
+            self.lock = Some(create::lock(&self.dir)?);
+        }
+        Ok(())
+    }
+
+    /// Checks every variant that has a run left to do, which **runs the program's reward code**. Returns the distinct warnings.
+    pub fn check(&mut self) -> Result<(Vec<Diagnostic>, Sources)> {
+        let (runs, mut session) = (self.runs(), Session::new(Scripts::Run));
+        let mut findings = Findings::default();
+        for (index, variant) in self.record.variants.iter().enumerate() {
+            let is_left = |run: &SweepRun| run.index == index && run.state != RunState::Complete;
+            if !runs.iter().any(is_left) {
+                continue;
+            }
+            match run::preflight(&self.programs[index], &self.options, &mut session) {
+                Ok((warnings, sources)) => findings.add(&variant.name, warnings, &sources),
+                Err(error) => findings.add_error(&variant.name, error),
+            }
+        }
+        self.findings = findings;
+        self.findings.conclude(self.programs.len())
+    }
+
+    /// Does the runs that are not complete, and writes the report, also after an interruption.
+    ///
+    /// # Errors
+    ///
+    /// The directory is in use or cannot be written. A run's failure is an event, and is in the report.
+    pub fn run(mut self, mut show: impl FnMut(SweepEvent)) -> Result<SweepReport> {
+        std::fs::create_dir_all(&self.dir).map_err(|e| record::unwritable(&self.dir, e))?;
+        self.lock()?;
+        self.record.save(&self.dir)?;
+        for (number, run) in (1..).zip(self.runs()) {
+            if self.interrupter.is_interrupted() {
+                break;
+            }
+            show(SweepEvent::Turn(number, run.clone()));
+            if run.state == RunState::Complete {
+                continue;
+            }
+            self.record.set_failure(&self.dir, &run, None)?;
+            if let Err(error) = self.train(&run, &mut show) {
+                // Ctrl-C also reaches the reward processes of a check.
+                if !self.interrupter.is_interrupted() {
+                    self.record.set_failure(&self.dir, &run, Some(&error))?;
+                }
+                show(SweepEvent::Failed(error));
+            }
+        }
+        let report = report(&self.dir)?;
+        report.write(&self.dir)?;
+        Ok(report)
+    }
+
+    fn train(&self, run: &SweepRun, show: &mut impl FnMut(SweepEvent)) -> Result<()> {
+        let pending = PendingRun::new(&self.programs[run.index], &self.options_of(run))?;
+        // The lock keeps an interrupt from falling between the test and the start.
+        let mut interruption = self.interrupter.state();
+        if interruption.is_requested {
+            return Ok(());
+        }
+        let mut started = pending.start()?;
+        interruption.current = Some(started.stop_handle());
+        drop(interruption);
+        for event in started.by_ref() {
+            match &event {
+                Event::Diagnostic { diagnostic, .. } if self.findings.has(diagnostic) => {}
+                _ => show(SweepEvent::Run(event)),
+            }
+        }
+        if started.wait()?.status != Status::Completed {
+            self.interrupter.state().is_requested = true;
+        }
+        Ok(())
+    }
+
+    fn options_of(&self, run: &SweepRun) -> RunOptions {
+        RunOptions {
+            out: Some(run.dir.clone()),
+            continues: true,
+            seed: run.seed,
+            ..self.options.clone()
+        }
+    }
+
+    /// Refuses to put runs into one report with earlier ones that had another program, other params or other options.
+    fn refuse_changes(&self) -> Result<()> {
+        for run in self.runs().iter().filter(|run| run.state != RunState::New) {
+            let changes = run::all_changes(
+                &self.programs[run.index],
+                &self.options_of(run),
+                &RunDir::new(&run.dir),
+            );
+            if !changes.is_empty() {
+                return Err(Error::usage(
+                    format!(
+                        "`{}` was started with different settings: {}",
+                        run.dir.display(),
+                        changes.join("; ")
+                    ),
+                    "restore them to continue the sweep, or begin a new one with another `--out`; a param's earlier value \
+                     and a new one, as in `lr=OLD,NEW`, extend it",
+                ));
+            }
+        }
+        Ok(())
+    }
+}
+
+impl RunState {
+    fn of(run: &RunDir) -> RunState {
+        let Ok(manifest) = run.manifest() else {
+            return RunState::New;
+        };
+        if !run.is_resumable() {
+            let is_complete = manifest.outcome.is_some_and(|outcome| outcome.completed);
+            return if is_complete {
+                RunState::Complete
+            } else {
+                RunState::New
+            };
+        }
+        // A run that `--iterations` ends keeps its resume state, and may have been killed before its manifest was finished.
+        match (manifest.iterations, StoredRun::read(run)) {
+            (Some(iterations), Ok(stored)) if stored.has_reached(iterations) => RunState::Complete,
+            _ => RunState::Saved,
+        }
+    }
+}

@@ -1,0 +1,126 @@
+//! The report of a sweep: its page, its image and `summary.json`. They hold no time and no absolute path.
+
+use std::path::Path;
+
+use indexmap::IndexMap;
+use rlhf_plan::job::CURVES;
+use rlhf_reports::{Phase, Run, Sweep, Variant, short_name};
+use serde_json::{Value, json};
+
+use super::RunState;
+use super::record::{self, RECORD, Record};
+use crate::{Result, RunDir};
+
+const FORMAT_VERSION: u32 = 1;
+
+/// Maximum of failures that the page spells out; the summary has all.
+const EXPLAINED: usize = 8;
+
+/// The results of a sweep's complete runs.
+#[derive(Clone, Debug)]
+pub struct SweepReport {
+    /// What the page and the image show.
+    pub results: Sweep,
+    /// Content of `summary.json`.
+    pub summary: Value,
+    /// Number of runs whose latest attempt failed.
+    pub failed: usize,
+    /// Number of the other runs that are not complete.
+    pub unfinished: usize,
+}
+
+/// Whether a directory is that of a sweep.
+pub fn is_sweep(dir: &Path) -> bool {
+    dir.join(RECORD).exists()
+}
+
+/// Reads the results of a sweep, which may still be running.
+pub fn report(dir: &Path) -> Result<SweepReport> {
+    let record = Record::read(dir)?;
+    let (mut variants, mut summaries) = (vec![], vec![]);
+    let (mut failures, mut unfinished) = (vec![], 0);
+    for stored in &record.variants {
+        let name = if stored.name.is_empty() {
+            &record.program
+        } else {
+            &stored.name
+        };
+        let mut variant = Variant {
+            name: name.clone(),
+            runs: vec![],
+        };
+        let (mut runs, mut seeds) = (vec![], vec![]);
+        for &seed in &record.seeds {
+            let run = RunDir::new(dir.join(stored.run_dir(seed)));
+            let (status, failure) = match (RunState::of(&run), stored.failures.get(&seed)) {
+                (RunState::Complete, _) => {
+                    variant.runs.push(relocatable(run.results()?));
+                    seeds.push(seed);
+                    ("complete", None)
+                }
+                (_, Some(failure)) => {
+                    failures.push(format!("`{name}` failed with seed {seed}: {failure}."));
+                    ("failed", Some(failure))
+                }
+                _ => {
+                    unfinished += 1;
+                    ("unfinished", None)
+                }
+            };
+            runs.push(json!({ "seed": seed, "dir": stored.run_dir(seed), "status": status, "failure": failure }));
+        }
+        let metrics = |phase| IndexMap::<_, _>::from_iter(variant.summaries(phase));
+        summaries.push(json!({
+            "name": name,
+            "params": stored.values,
+            "runs": runs,
+            "seeds": seeds,
+            "evals": metrics(Phase::Evaluation),
+            "steps": metrics(Phase::Training),
+        }));
+        variants.push(variant);
+    }
+    let (failed, total) = (failures.len(), variants.len() * record.seeds.len());
+    let counts = [(failed, "failed"), (unfinished, "not finished")]
+        .into_iter()
+        .filter(|(n, _)| *n > 0);
+    let counts = counts.map(|(n, what)| format!("Left out, {what}: {n} of {total} runs."));
+    Ok(SweepReport {
+        summary: json!({ "format_version": FORMAT_VERSION, "program": record.program, "variants": summaries }),
+        results: Sweep {
+            program: record.program,
+            variants,
+            seeds: record.seeds.len(),
+            omissions: counts.chain(failures.into_iter().take(EXPLAINED)).collect(),
+        },
+        failed,
+        unfinished,
+    })
+}
+
+impl SweepReport {
+    /// Names of the page, the image and the summary in a sweep's directory.
+    pub const FILES: [&str; 3] = ["report.html", CURVES, "summary.json"];
+
+    pub(super) fn write(&self, dir: &Path) -> Result<()> {
+        let [page, image, summary] = SweepReport::FILES.map(|name| dir.join(name));
+        record::write(&page, &self.results.page())?;
+        match self.results.svg() {
+            Some(svg) => record::write(&image, &svg)?,
+            // An earlier command's image would show other runs.
+            None => drop(std::fs::remove_file(image)),
+        }
+        record::write(&summary, &format!("{:#}\n", self.summary))
+    }
+}
+
+/// Shortens the absolute paths among a complete run's models and params.
+fn relocatable(mut run: Run) -> Run {
+    for (_, value) in run.models.iter_mut().chain(&mut run.params) {
+        if value.starts_with('/') {
+            *value = format!("…/{}", short_name(value));
+        }
+    }
+    run.end = None;
+    run
+}
