@@ -74,10 +74,25 @@ const ALGORITHMS: &[(&str, &str)] = &[
     ("gsm8k", include_str!("../../algorithms/gsm8k.rlhf")),
     ("retry", include_str!("../../algorithms/retry.rlhf")),
     ("guess", include_str!("../../algorithms/guess.rlhf")),
+    ("sentiment", include_str!("../../algorithms/sentiment.rlhf")),
+    ("family", include_str!("../../algorithms/family.rlhf")),
+    (
+        "calculator",
+        include_str!("../../algorithms/calculator.rlhf"),
+    ),
+    ("countdown", include_str!("../../algorithms/countdown.rlhf")),
 ];
 
 /// The rows and the environments that the programs read, by the paths that they write.
 const DATA: &[(&str, &str)] = &[
+    (
+        "envs/arithmetic.py",
+        include_str!("../../algorithms/envs/arithmetic.py"),
+    ),
+    (
+        "envs/family.py",
+        include_str!("../../algorithms/envs/family.py"),
+    ),
     (
         "envs/checker.py",
         include_str!("../../algorithms/envs/checker.py"),

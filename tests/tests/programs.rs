@@ -10,11 +10,14 @@ const CHECKPOINTS: [(&str, &str); 3] = [
     ("teacher_at", "./model"),
 ];
 
+/// The programs on public tasks, which have tests of their own.
+const TASKS: [&str; 4] = ["sentiment", "family", "calculator", "countdown"];
+
 fn scene() -> Scene {
     let scene = Scene::new();
     let mut model = Checkpoint::new(7);
     // A byte is a token, so the shipped rows are long.
-    model.config["max_position_embeddings"] = 512.into();
+    model.config["max_position_embeddings"] = 2048.into();
     model.write(&scene.path("model"));
     model.with_scalar_head().write(&scene.path("judge"));
     for (path, text) in rlhf_stdlib::data() {
@@ -41,7 +44,8 @@ fn scene() -> Scene {
 #[test]
 fn every_shipped_program_runs_and_logs_numbers() {
     let scene = scene();
-    for (name, text) in rlhf_stdlib::algorithms() {
+    let programs = rlhf_stdlib::algorithms().iter();
+    for (name, text) in programs.filter(|(name, _)| !TASKS.contains(name)) {
         let file = format!("{name}.rlhf");
         scene.write(&file, text);
         let given = CHECKPOINTS
@@ -66,6 +70,89 @@ fn every_shipped_program_runs_and_logs_numbers() {
             assert_eq!(metrics.iter().find(missing), None, "{name}");
         }
     }
+}
+
+/// A scene whose dataset `rows` has this row four times in each split.
+fn scene_with_rows(row: &str) -> Scene {
+    let scene = scene();
+    for split in ["train", "test"] {
+        scene.write(
+            &format!("rows/{split}.jsonl"),
+            &format!("{row}\n").repeat(4),
+        );
+    }
+    scene
+}
+
+/// Trains a program on a public task, checks the metrics that `bench/tasks` reads, and returns the first prompt.
+fn train_task(scene: &Scene, words: &[&str], reward: &str) -> String {
+    let common = ["base=./model", "batch=2", "--iterations=2", "--out=run"];
+    scene.train(&[words, &common[..]].concat());
+    assert_rewarded_without_failures(scene, "run", reward);
+    let metrics = &scene.metrics("run", "eval")[0]["metrics"];
+    assert!(metrics["held_reward"].is_number(), "{metrics}");
+    assert!(metrics["standard_error"].is_number(), "{metrics}");
+    scene.lines("run/samples.jsonl")[0]["prompt"].to_string()
+}
+
+#[test]
+fn sentiment_continues_the_first_four_words() {
+    let scene = scene_with_rows(r#"{"text": "a fine film , on the whole"}"#);
+    scene.write(
+        "length.py",
+        "def classifier(model, label):\n    return lambda text: len(text) / 100\n",
+    );
+    let program = include_str!("../../algorithms/sentiment.rlhf");
+    scene.write(
+        "mine.rlhf",
+        &program.replace("std.classifier:Classifier", "length.py:classifier"),
+    );
+    let words = ["mine.rlhf", "dataset=rows", "prompts=2"];
+    assert_eq!(train_task(&scene, &words, "positive"), r#""a fine film ,""#);
+}
+
+#[test]
+fn calculator_asks_the_problem_with_its_tool() {
+    let scene =
+        scene_with_rows(r#"{"Body": "Al has 2 figs.", "Question": "How many?", "Answer": "2"}"#);
+    scene.write(
+        "model/chat_template.jinja",
+        include_str!("../../interpreter/text/tests/fixtures/templates/own-tagged.jinja"),
+    );
+    let words = ["calculator", "dataset=rows", "problems=2", "group=2"];
+    let prompt = train_task(&scene, &words, "calculator");
+    assert!(prompt.contains("Al has 2 figs. How many?"), "{prompt}");
+}
+
+#[test]
+fn countdown_asks_for_the_target() {
+    let scene = scene_with_rows(r#"{"nums": [2, 3, 4], "target": 24}"#);
+    let words = ["countdown", "dataset=rows", "puzzles=2", "limit=8"];
+    let prompt = train_task(&scene, &words, "solves");
+    assert!(prompt.contains("Make 24 from 2, 3, 4."), "{prompt}");
+}
+
+#[test]
+fn real_packages_generate_and_verify_the_puzzles_of_family() {
+    let scene = scene();
+    let python = std::env::var("RLHF_LONG_PYTHON").expect("`./test --long` sets it");
+    let words = [
+        "run",
+        "family",
+        "base=./model",
+        "puzzles=2",
+        "--iterations=2",
+        "--out=run",
+    ];
+    let mut command = scene.command(&words);
+    let output = command
+        .env("RLHF_PYTHON", python)
+        .output()
+        .expect("rlhf starts");
+    assert!(output.status.success(), "{output:?}");
+    assert_rewarded_without_failures(&scene, "run", "right");
+    let prompt = scene.lines("run/samples.jsonl")[0]["prompt"].to_string();
+    assert!(prompt.contains(" is married to "), "{prompt}");
 }
 
 /// The fenced blocks of one language on a page of the manual, in order.

@@ -56,7 +56,12 @@ fn a_profile_of_gpus_that_are_not_there_says_so() {
 fn shipped_programs_are_checked_by_name() {
     let scene = Scene::new();
     for (name, _) in rlhf_stdlib::algorithms() {
-        let ran = scene.rlhf(&["check", name]);
+        let mut words = vec!["check", name];
+        // Their rewards need packages and a model that this Python may lack.
+        if ["sentiment", "family"].contains(name) {
+            words.push("--no-scripts");
+        }
+        let ran = scene.rlhf(&words);
         assert_eq!(ran.code, 0, "{name}: {}", ran.err);
     }
     assert!(!scene.exists("data"));
