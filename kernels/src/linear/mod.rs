@@ -27,7 +27,7 @@ const FEATURES: usize = 48;
 type Block = [[Lanes; FEATURES]; 2];
 const EMPTY: Block = [[Lanes::ZERO; FEATURES]; 2];
 
-/// The panels and the output features of a [`Block`].
+/// The panels and the output features that a [`Block`] covers.
 struct Extent {
     panels: Range<usize>,
     features: Range<usize>,
@@ -37,7 +37,7 @@ struct Extent {
 struct Product<'a> {
     x: &'a Panels,
     w: Matrix<'a>,
-    /// `x` rounded to pairs of bf16, if the weights are bf16 and the CPU multiplies those.
+    /// `x` rounded to pairs of bf16, if the weights are bf16 and the CPU has AVX-512 BF16.
     #[cfg(target_arch = "x86_64")]
     pairs: Option<Panels>,
 }
@@ -62,14 +62,14 @@ impl<'a> Product<'a> {
         }
     }
 
-    /// Multiplies some panels with the rows `w`.
+    /// Multiplies one or two panels by the weight rows `w`.
     fn multiply<E: WeightElement>(&self, panels: &Range<usize>, w: &[E], out: &mut Block) {
         let (x, features) = (self.x, w.len() / self.w.columns);
         #[cfg(target_arch = "x86_64")]
         {
             let rows = panels.clone().map(|p| x.live(p)).sum();
             let words = w.as_ptr().cast();
-            // SAFETY: the CPU has the instructions, and a row of `w` has a word for every feature of the panels.
+            // SAFETY: both branches require AVX-512 BF16, and a row of `w` has as many words as a panel has features.
             unsafe {
                 if let Some(pairs) = &self.pairs {
                     return avx512::compute::<2>(pairs.range(panels), rows, words, features, out);
@@ -94,6 +94,7 @@ impl<'a> Product<'a> {
 }
 
 /// Whether inputs are rounded to bf16 for a product with `w`, as they are in training.
+#[cfg(any(target_arch = "x86_64", test))]
 fn multiplies_bf16(w: &Matrix) -> bool {
     #[cfg(target_arch = "x86_64")]
     let has_instructions = crate::avx512::has_bf16();
