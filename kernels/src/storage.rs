@@ -115,11 +115,11 @@ impl<'a> Matrix<'a> {
     }
 }
 
-/// Asks Linux to back a CPU tensor that has not been written yet with transparent huge pages. Decoding a few sequences streams
-/// all weights in every step, and is then not held up by TLB misses.
+/// Asks Linux to back a contiguous CPU tensor with transparent huge pages; call it before the first write. Decoding a few
+/// sequences streams all weights in every step, and with small pages TLB misses limit its bandwidth.
 pub fn prefer_huge_pages(tensor: &Tensor) {
     #[cfg(target_os = "linux")]
-    if tensor.device() == Device::Cpu {
+    if tensor.device() == Device::Cpu && tensor.is_contiguous() {
         const HUGE_PAGE: usize = 2 << 20;
         let (start, bytes) = (
             tensor.data_ptr().cast::<u8>(),
