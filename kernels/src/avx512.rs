@@ -1,20 +1,20 @@
 //! AVX-512 building blocks that the GEMMs of decoding and of training share.
 //!
-//! Both work on 32-bit words. With `TERMS` = 1 a word is an f32. With `TERMS` = 2 it is two bf16 that follow each other in the
-//! inner dimension, the operand of AVX-512 BF16's dot product. Either is stored as the f32 with its bits.
+//! Both work on 32-bit words. With `TERMS` = 1 a word is an f32. With `TERMS` = 2 it is two consecutive bf16 of the
+//! inner dimension, the operand of AVX-512 BF16's dot product. Both are stored in the bits of an f32.
 
 use std::arch::x86_64::*;
 
 /// Words per vector.
 pub(crate) const WORDS: usize = 16;
 
-/// Whether the CPU has the AVX-512 that transposes words and multiplies f32.
+/// Whether the CPU has AVX-512 F and BW, which transposing words and multiplying f32 need.
 #[inline]
 pub(crate) fn is_available() -> bool {
     is_x86_feature_detected!("avx512f") && is_x86_feature_detected!("avx512bw")
 }
 
-/// Whether it also has AVX-512 BF16.
+/// Whether the CPU has AVX-512 F, BW and BF16.
 pub(crate) fn has_bf16() -> bool {
     is_available() && is_x86_feature_detected!("avx512bf16")
 }

@@ -59,7 +59,8 @@ pub(crate) struct SharedSlice<'a, T> {
     slice: PhantomData<&'a mut [T]>,
 }
 
-// SAFETY: a `SharedSlice` only gives access through `slice`, whose caller promises disjoint ranges.
+// SAFETY: a `SharedSlice` only gives access through unsafe methods, whose callers promise that a range which is
+// written is accessed by one thread alone.
 unsafe impl<T: Send> Send for SharedSlice<'_, T> {}
 // SAFETY: as above.
 unsafe impl<T: Send> Sync for SharedSlice<'_, T> {}
@@ -77,7 +78,7 @@ impl<'a, T> SharedSlice<'a, T> {
     /// Shares `len` elements from `start` on.
     ///
     /// # Safety
-    /// They are aligned, and live for `'a`.
+    /// The elements are aligned, and live for `'a`.
     pub(crate) unsafe fn from_raw(start: *mut T, len: usize) -> Self {
         SharedSlice {
             start,

@@ -37,7 +37,7 @@ pub(crate) fn written(shape: &[i64], kind: Kind, write: impl FnOnce(&mut [f32]))
     converted(&out, kind)
 }
 
-/// `to_kind` of a contiguous tensor. Between f32 and bf16 it runs on the kernels' threads, which are awake.
+/// `to_kind` of a contiguous tensor. Between f32 and bf16 it uses the kernels' thread pool, which saves waking libtorch's.
 fn converted(tensor: &Tensor, kind: Kind) -> Tensor {
     let ((Kind::Float, Kind::BFloat16) | (Kind::BFloat16, Kind::Float)) = (tensor.kind(), kind)
     else {
@@ -94,7 +94,8 @@ pub(crate) fn map_rows<const I: usize, const O: usize>(
     });
 }
 
-/// [`map_rows`] by chunks of [`rows_per_chunk`] of the first output. `work` gets the first row and the number of rows.
+/// [`map_rows`] on chunks of rows, sized by [`rows_per_chunk`] of the first output's width. `work` gets the index of the chunk's
+/// first row and its number of rows.
 pub(crate) fn map_chunks<const I: usize, const O: usize>(
     inputs: [&Tensor; I],
     outputs: [Output; O],
@@ -173,7 +174,7 @@ impl<'a> Reals<'a> {
         }
     }
 
-    /// Starts to load the cache line of an element.
+    /// Prefetches the cache line of an element.
     #[inline(always)]
     pub(crate) fn prefetch(&self, at: usize) {
         match self {
@@ -268,7 +269,7 @@ pub(crate) fn slice_mut<T: Element>(tensor: &mut Tensor) -> &mut [T] {
     unsafe { std::slice::from_raw_parts_mut(start(tensor, T::KIND), tensor.numel()) }
 }
 
-/// The first element of a tensor of dtype `kind`. That is no `T::KIND`, since tch gives `bf16` the kind of f16.
+/// The first element of a tensor of dtype `kind`. `T::KIND` cannot replace `kind`, since tch gives `bf16` that of f16.
 fn start<T>(tensor: &Tensor, kind: Kind) -> *mut T {
     assert_eq!(
         (tensor.kind(), tensor.device(), tensor.is_contiguous()),

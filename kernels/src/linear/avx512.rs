@@ -45,7 +45,10 @@ pub(super) unsafe fn compute<const TERMS: usize>(
     }
 }
 
-/// All lanes of `P` panels.
+/// Computes all lanes of `P` panels.
+///
+/// # Safety
+/// The panels have the same depth, and `w` points at `features` rows of that many words.
 #[inline]
 #[target_feature(enable = "avx512f,avx512bw,avx512bf16")]
 unsafe fn wide<const TERMS: usize, const P: usize>(
@@ -69,6 +72,9 @@ unsafe fn wide<const TERMS: usize, const P: usize>(
 }
 
 /// Output features `first..first + N` of [`wide`], whose weights start at `w`. Returns `N`.
+///
+/// # Safety
+/// The panels have the same depth, and `w` points at `N` rows of that many words.
 #[inline]
 #[target_feature(enable = "avx512f,avx512bw,avx512bf16")]
 unsafe fn tile<const TERMS: usize, const P: usize, const N: usize>(
@@ -81,7 +87,7 @@ unsafe fn tile<const TERMS: usize, const P: usize, const N: usize>(
     let mut sums = [[_mm512_setzero_ps(); P]; N];
     // SAFETY: all reads lie in `x` or in the `N` rows of `w`.
     unsafe {
-        // Three rows from a pointer are three address modes; twelve pointers would not fit the registers.
+        // One pointer addresses three rows, as `p`, `p + pitch` and `p + 2 · pitch`; twelve would not fit the registers.
         let mut rows: [*const f32; 4] = std::array::from_fn(|i| w.wrapping_add(3 * i * depth));
         // The next tile's weights follow these; they are prefetched while this tile is computed.
         let mut ahead = w.wrapping_add(N * depth);
@@ -112,7 +118,10 @@ unsafe fn tile<const TERMS: usize, const P: usize, const N: usize>(
     N
 }
 
-/// The first `R` lanes of a panel; the others become 0.
+/// Computes the first `R` lanes of a panel; the others become 0.
+///
+/// # Safety
+/// `w` points at `features` rows of `x.len()` words.
 #[inline]
 #[target_feature(enable = "avx512f,avx512bw,avx512bf16")]
 unsafe fn narrow<const TERMS: usize, const R: usize>(
@@ -138,7 +147,7 @@ unsafe fn narrow<const TERMS: usize, const R: usize>(
             };
             for (x, k) in whole.iter().zip((0..).step_by(WORDS)) {
                 let weights = load_transposed(|n| rows[n].add(k).cast(), size_of::<__m512>());
-                // The next rows follow these. They are prefetched in the order of their addresses, and not in bursts.
+                // The next sixteen rows are prefetched in address order, one cache line per step to avoid bursts.
                 let ahead = w.wrapping_add(WORDS * (depth + k));
                 // Unrolled by hand, so that the weights stay in registers.
                 macro_rules! steps {

@@ -83,7 +83,7 @@ pub(super) unsafe fn multiply_by<
     let (left, right) = buffer[first..].split_at_mut(size(&a));
     let (left, right) = (left.as_chunks_mut::<R>().0, right.as_chunks_mut::<C>().0);
     let blocks = a.depth.div_ceil(DEPTH * TERMS);
-    // Between blocks, the sums of a bf16 output stay in f32.
+    // A bf16 output keeps its partial sums in f32 between blocks, so that it is rounded once.
     let unrounded = (blocks > 1 && matches!(out, Reals::Bf16(_)))
         .then(|| tch::Tensor::empty([out.len() as i64], tch::kind::FLOAT_CPU));
     let partial = unrounded.as_ref().map_or(out, Reals::of);
