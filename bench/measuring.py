@@ -85,7 +85,7 @@ class Child:
                 continue
             if isinstance(event, dict) and event.get("event") in ("iteration", "eval"):
                 yield event | {"at": at}
-        # Unlike wait(), wait4 tells the memory of the process and of those it waited for.
+        # Unlike wait(), wait4 returns the peak memory of the process and of those it waited for.
         _, status, usage = os.wait4(self.process.pid, 0)
         self.process.returncode = os.waitstatus_to_exitcode(status)
         if status != 0:

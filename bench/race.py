@@ -5,7 +5,7 @@ and a classifier's probability of "positive" is the reward. For each seed both s
 same reward code and the same settings (race_bench.rlhf, trl_race.py); only their random numbers differ.
 
 After every iteration a side continues the held-out prompts greedily, so the result depends on its weights and not on its sampler.
-The clock is this script's, and stands still during evaluations.
+Times are measured by this script, and exclude the evaluations.
 
 The ratio depends on the length of the prompts, since rlhf computes a prompt once for its group and TRL once for each response.
 """
@@ -41,7 +41,7 @@ from measuring import (
 
 PROMPT_WORDS = 4
 INSTRUCTION = "Write a film review."
-# By the form of the prompt. The model learns faster in its chat template.
+# Learning rates by the form of the prompt. The model learns faster in its chat template.
 LEARNING_RATES = {"plain": 3e-4, "chat": 1e-4}
 # Curves agree if no iteration differs by more than this many standard errors.
 NOISE = 3

@@ -28,6 +28,6 @@ class Positive:
         with torch.inference_mode():
             logits = self.model(**self.tokenizer(completions, padding=True, return_tensors="pt")).logits
         log_metric("seconds", time.perf_counter() - start)
-        # It shows that the sides score the same prompts, and is small enough to be exact in f32.
+        # The checksum shows that the sides score the same prompts, and is small enough to be exact in f32.
         log_metric("checksum", sum(zlib.crc32(prompt.encode()) for prompt in prompts) % 2**20)
         return list(logits.float().softmax(-1)[:, -1].tolist())

@@ -88,7 +88,7 @@ impl Params {
 
     /// Sets the params of a program; refuses one with several values.
     pub fn apply(&self, mut program: Program) -> Result<Program> {
-        // Paths need the params' types, which only files make worth a compilation.
+        // Resolving a path beside a params file needs the param's type, so only values from files cost a compilation.
         let is_from_file = self.values.values().flatten().any(|v| v.origin.is_some());
         let declared = is_from_file.then(|| program.compile().params);
         for (name, value) in self.single_values()? {

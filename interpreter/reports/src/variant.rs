@@ -26,7 +26,7 @@ pub struct Variant {
 pub struct SeedSummary {
     /// The metric at the start of the runs.
     pub first: Spread,
-    /// The metric at their end.
+    /// The metric at the end of the runs.
     pub last: Spread,
     /// Whether no run has more than one value.
     #[serde(skip)]

@@ -16,7 +16,7 @@ use crate::signals::{self, INTERRUPTED};
 use crate::terminal::{Mode, Terminal};
 use crate::{output, words};
 
-/// Checks all variants, does the runs that are left, and prints the results. The exit code is 1 if a run failed.
+/// Checks all variants, executes the incomplete runs, and prints the results. The exit code is 1 if a run failed.
 pub fn sweep(args: &args::Sweep) -> Result<u8> {
     let (name, lists) = words::program_name(&args.words)?;
     let program = Program::open(name)?;

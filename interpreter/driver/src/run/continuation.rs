@@ -67,8 +67,8 @@ pub fn decide(program: &Program, options: &RunOptions, dir: &Path) -> Result<Con
     })
 }
 
-/// Lists the differences from a stored run that a sweep refuses: those that `--continue` does, and the options that decide what
-/// the run computes and leaves behind.
+/// Lists the differences from a stored run that a sweep refuses: those that `--continue` refuses, and the options that decide
+/// what the run computes and saves.
 pub fn all_changes(program: &Program, options: &RunOptions, run: &RunDir) -> Vec<String> {
     let Ok(manifest) = run.manifest() else {
         return vec![];

@@ -6,10 +6,10 @@ use rlhf_lang::source::{Sources, Span};
 use crate::error::has_errors;
 use crate::{Error, ErrorKind, Result};
 
-/// Maximum of variants that a diagnostic names.
+/// Maximum number of variants that a diagnostic names.
 const NAMED: usize = 4;
 
-/// Diagnostics, with the texts of all variants that they point into.
+/// Diagnostics, with the source texts that they point into.
 #[derive(Debug, Default)]
 pub struct Findings {
     all: Vec<(Diagnostic, Vec<String>)>,
@@ -40,7 +40,7 @@ impl Findings {
         self.add(variant, error.diagnostics, &error.sources);
     }
 
-    /// Whether it has this warning.
+    /// Whether a warning with this code and message is among the findings.
     pub fn has(&self, d: &Diagnostic) -> bool {
         let is_same =
             |(known, _): &(Diagnostic, _)| (&known.code, &known.message) == (&d.code, &d.message);
@@ -72,7 +72,7 @@ impl Findings {
         Err(error)
     }
 
-    /// Points a span of `sources` at the same text among its own; false if `sources` lacks that text.
+    /// Remaps a span from `sources` to the same text in the findings' sources; false if `sources` lacks its file.
     fn adopt(&mut self, span: &mut Span, sources: &Sources) -> bool {
         let Some((_, source)) = sources.iter().find(|(id, _)| *id == span.file) else {
             return false;

@@ -13,7 +13,7 @@ use super::record::Variant;
 use crate::params::{Params, Value};
 use crate::{Error, Program, Result};
 
-/// Maximum of characters of a value in a variant's name, and of a name or a value in a directory's.
+/// Maximum length in characters of a value in a variant's name, and of a param's name or value in a directory name.
 const LONGEST: usize = 48;
 
 /// Compiles every combination of the values, the last param varying fastest. Directories are not yet unique.

@@ -1,6 +1,6 @@
 //! [`Sweep`]: a run for every combination of params and seed, one after another, with one report.
 //!
-//! The run directories say how far a sweep has come, so it continues wherever it was killed. `sweep.json` only names them.
+//! Progress is read from the run directories, so a sweep can resume after a kill at any moment. `sweep.json` only names them.
 
 mod findings;
 mod grid;
@@ -47,13 +47,13 @@ pub struct Sweep {
 /// One run of a sweep.
 #[derive(Clone, Debug, Serialize)]
 pub struct SweepRun {
-    /// Name of its variant; empty if no param varies.
+    /// Name of the variant; empty if no param varies.
     pub variant: String,
-    /// Its seed.
+    /// Random seed.
     pub seed: u64,
-    /// Its run directory.
+    /// Run directory.
     pub dir: PathBuf,
-    /// How far it has come.
+    /// Progress of the run.
     pub state: RunState,
     #[serde(skip)]
     index: usize,
@@ -63,21 +63,21 @@ pub struct SweepRun {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum RunState {
-    /// It has no save, and starts from the beginning.
+    /// The run has no save, and starts from the beginning.
     New,
-    /// It resumes from its last save.
+    /// The run resumes from its last save.
     Saved,
-    /// It has done all its iterations.
+    /// The run has completed all its iterations.
     Complete,
 }
 
 /// An event of [`Sweep::run`].
 pub enum SweepEvent {
-    /// The turn of the run with this number, from 1. A complete one is skipped.
+    /// The next run, with its number from 1. A complete run is announced too, and then skipped.
     Turn(usize, SweepRun),
     /// An event of the current run.
     Run(Event),
-    /// The current run has failed, and the sweep goes on.
+    /// The current run has failed, and the sweep continues.
     Failed(Error),
 }
 
@@ -183,7 +183,7 @@ impl Sweep {
         all
     }
 
-    /// Refuses if another sweep is running in the directory, and else keeps others out of it.
+    /// Locks the sweep's directory, if it exists. Fails if another sweep is running there.
     pub fn lock(&mut self) -> Result<()> {
         if self.lock.is_none() && self.dir.exists() {
             self.lock = Some(create::lock(&self.dir)?);
@@ -191,7 +191,7 @@ impl Sweep {
         Ok(())
     }
 
-    /// Checks every variant that has a run left to do, which **runs the program's reward code**. Returns the distinct warnings.
+    /// Checks every variant that has an incomplete run, which **runs the program's reward code**. Returns the distinct warnings.
     pub fn check(&mut self) -> Result<(Vec<Diagnostic>, Sources)> {
         let (runs, mut session) = (self.runs(), Session::new(Scripts::Run));
         let mut findings = Findings::default();
@@ -209,7 +209,7 @@ impl Sweep {
         self.findings.conclude(self.programs.len())
     }
 
-    /// Does the runs that are not complete, and writes the report, also after an interruption.
+    /// Executes the incomplete runs, and writes the report, also after an interruption.
     ///
     /// # Errors
     ///
@@ -242,7 +242,7 @@ impl Sweep {
 
     fn train(&self, run: &SweepRun, show: &mut impl FnMut(SweepEvent)) -> Result<()> {
         let pending = PendingRun::new(&self.programs[run.index], &self.options_of(run))?;
-        // The lock keeps an interrupt from falling between the test and the start.
+        // The lock keeps an interrupt from being lost between the test and the start.
         let mut interruption = self.interrupter.state();
         if interruption.is_requested {
             return Ok(());

@@ -27,7 +27,7 @@ pub struct Record {
     pub seeds: Vec<u64>,
     /// The grid of the latest command.
     pub variants: Vec<Variant>,
-    /// Variants that only earlier commands had. They keep their directories for a later one.
+    /// Variants that only earlier commands had. Their directories stay reserved, in case a later command has them again.
     earlier: Vec<Variant>,
 }
 
@@ -39,7 +39,7 @@ pub struct Variant {
     pub dir: String,
     /// The params that vary, with texts as in `name`.
     pub values: IndexMap<String, Const>,
-    /// All params of the program, which identify it.
+    /// All params of the program, which identify the variant.
     pub params: IndexMap<String, Const>,
     /// Errors of the runs whose latest attempt failed, by seed.
     pub failures: BTreeMap<u64, String>,
@@ -80,7 +80,7 @@ impl Record {
             }
         }
         for variant in unknown {
-            // The same name means that a param has changed which does not vary. The runs there then refuse to continue.
+            // The same name with other params means that a fixed param has changed. The runs there then refuse to continue.
             if let Some(at) = earlier.iter().position(|old| old.name == variant.name) {
                 variant.dir = earlier.remove(at).dir;
                 continue;

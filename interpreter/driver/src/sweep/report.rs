@@ -13,7 +13,7 @@ use crate::{Result, RunDir};
 
 const FORMAT_VERSION: u32 = 1;
 
-/// Maximum of failures that the page spells out; the summary has all.
+/// Maximum number of failure messages on the page; the summary has all.
 const EXPLAINED: usize = 8;
 
 /// The results of a sweep's complete runs.
