@@ -221,6 +221,24 @@ fn a_module_that_the_reward_imports_is_looked_at_again_when_it_changes() {
 }
 
 #[test]
+fn a_column_that_identifies_the_problem_is_not_tried_as_its_answer() {
+    for (column, is_tried) in [("result", true), ("seed", false), ("task_id", false)] {
+        let folder = Folder::new();
+        folder.write(
+            "rows.jsonl",
+            &format!("{{\"question\": \"2\", \"{column}\": \"5\"}}\n"),
+        );
+        folder.write(
+            "exact.py",
+            &format!("def score(response, {column}): return 0\n"),
+        );
+        let mut session = Session::with(ResultCache::at(None), Scripts::Run);
+        let (_, found) = folder.check_in(&mut session, &SCORED.replace("answer", column));
+        assert_eq!(codes(&found).contains(&"D313"), is_tried, "{found:#?}");
+    }
+}
+
+#[test]
 fn without_a_python_it_is_not_known_whether_a_reward_is_sound() {
     let folder = Folder::new();
     folder.write("rows.jsonl", "{\"question\": \"2\", \"answer\": \"5\"}\n");

@@ -33,6 +33,8 @@ const DEPTH: usize = 2;
 const TIMEOUT: Duration = Duration::from_secs(10);
 /// Time for a trial on all rows.
 const TIME_FOR_ALL: Duration = Duration::from_secs(60);
+/// Last words of the name of a column that identifies a problem, and is no answer to it.
+const IDENTIFIERS: [&str; 5] = ["id", "idx", "index", "seed", "uid"];
 /// Usual names of the column with the gold answer.
 const GOLD: [&str; 7] = [
     "answer",
@@ -352,6 +354,10 @@ fn gold<'a>(
     });
     let others: Vec<_> = columns
         .filter(|(_, source, _)| !prompt.is_some_and(|p| p.columns().contains(source)))
+        .filter(|(name, ..)| {
+            let last_word = name.rsplit('_').next().unwrap_or(name);
+            !IDENTIFIERS.contains(&&*last_word.to_lowercase())
+        })
         .collect();
     let named = others.iter().find(|(name, ..)| {
         let name = name.to_lowercase();
