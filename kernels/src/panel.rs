@@ -98,20 +98,10 @@ impl Panels {
         &self.data[self.span(p)]
     }
 
-    /// Consecutive panels.
+    /// All panels, contiguous.
     #[cfg(target_arch = "x86_64")]
-    pub(crate) fn range(&self, panels: &Range<usize>) -> &[Lanes] {
-        &self.data[panels.start * self.features..panels.end * self.features]
-    }
-
-    /// The rows rounded to bf16, two consecutive features in the bits of each f32. The width is even.
-    #[cfg(target_arch = "x86_64")]
-    pub(crate) fn bf16_pairs(&self) -> Panels {
-        Panels {
-            data: pairs(self.data.as_chunks().0),
-            rows: self.rows,
-            features: self.features / 2,
-        }
+    pub(crate) fn data(&self) -> &[Lanes] {
+        &self.data
     }
 
     /// Panel `p`, for writing.
@@ -120,7 +110,7 @@ impl Panels {
         &mut self.data[span]
     }
 
-    /// All panels, contiguous.
+    /// All panels, for writing.
     pub(crate) fn data_mut(&mut self) -> &mut [Lanes] {
         &mut self.data
     }
@@ -204,24 +194,6 @@ impl Panels {
         }
         chosen
     }
-}
-
-#[cfg(target_arch = "x86_64")]
-crate::simd::dispatch! { fn pairs(features: &[[Lanes; 2]]) -> Vec<Lanes> = pairs_body }
-
-#[cfg(target_arch = "x86_64")]
-#[inline(always)]
-fn pairs_body<const FMA: bool>(features: &[[Lanes; 2]]) -> Vec<Lanes> {
-    let bits = |x: f32| u32::from(crate::math::round_to_bf16(x).to_bits());
-    let mut words = Vec::with_capacity(features.len());
-    for [even, odd] in features {
-        let mut word = Lanes::ZERO;
-        for lane in 0..LANES {
-            word.0[lane] = f32::from_bits(bits(even.0[lane]) | bits(odd.0[lane]) << 16);
-        }
-        words.push(word);
-    }
-    words
 }
 
 /// The elements of a tensor made by [`Panels::to_tensor`] or [`Panels::empty_tensor`].

@@ -4,42 +4,130 @@
 //! weights are transposed in registers, and output features fill the lanes. Both add the same words in the same order.
 
 use std::arch::x86_64::*;
+use std::borrow::Cow;
+use std::ops::Range;
 
 use super::Block;
-use crate::avx512::{WORDS, load_transposed, madd, transposed};
-use crate::panel::{LANES, Lanes};
+use crate::avx512::{WORDS, has_bf16, load_transposed, madd, transposed};
+use crate::math::round_to_bf16;
+use crate::panel::{LANES, Lanes, Panels};
+use crate::storage::{Elements, Matrix};
 
 /// Output features per tile of full panels: with two panels, 24 accumulators.
 const TILE: usize = 12;
+/// Rows of a panel up to which output features fill the lanes.
+const FEW: usize = LANES / 2;
 
-/// `out[p][n][lane] = Σ_k w[n][k] · x[p][k][lane]` for the first `rows` rows of one or two panels of `depth` words each.
-///
-/// # Safety
-/// `w` points at `features` rows of `depth > 0` words, and the CPU has AVX-512 BF16.
-#[target_feature(enable = "avx512f,avx512bw,avx512bf16")]
-pub(super) unsafe fn compute<const TERMS: usize>(
-    x: &[Lanes],
-    rows: usize,
-    w: *const f32,
-    features: usize,
-    out: &mut Block,
-) {
-    let depth = x.len() / rows.div_ceil(LANES);
-    let (first, second) = x.split_at(depth);
-    // SAFETY: the caller's promise.
-    unsafe {
-        if rows > LANES + LANES / 2 {
-            return wide::<TERMS, 2>([first, second], w, features, out);
+/// The inputs of a product as words.
+pub(super) struct Words<'a> {
+    /// Terms per word.
+    terms: usize,
+    /// Words per row.
+    depth: usize,
+    /// The panels of more than [`FEW`] rows.
+    panels: Cow<'a, [Lanes]>,
+    /// A last panel of fewer, `[depth][rows]` with the rows padded to a power of two. Every thread reads it, and a whole panel
+    /// would move up to sixteen times as many cache lines between their cores.
+    few: Vec<f32>,
+}
+
+impl<'a> Words<'a> {
+    /// `x` for a product with `w`; none if these kernels cannot compute that.
+    pub(super) fn new(x: &'a Panels, w: &Matrix) -> Option<Self> {
+        let terms = match w.elements {
+            Elements::Bf16(_) => 2,
+            Elements::F32(_) | Elements::Nf4(_) => 1,
+        };
+        // SAFETY: the CPU has the instructions.
+        (has_bf16() && w.columns.is_multiple_of(terms)).then(|| unsafe { Words::of(x, terms) })
+    }
+
+    #[target_feature(enable = "avx512f,avx512bw")]
+    fn of(x: &'a Panels, terms: usize) -> Self {
+        let (full, few_rows) = match x.rows() % LANES {
+            rows @ 1..=FEW => (x.rows() / LANES, rows.next_power_of_two()),
+            _ => (x.panels(), 0),
+        };
+        let (panels, last) = x.data().split_at(full * x.features());
+        let word = |features: &[Lanes]| {
+            let mut word = features[0];
+            if let [even, odd] = features {
+                let bits = |x: f32| u32::from(round_to_bf16(x).to_bits());
+                for lane in 0..LANES {
+                    word.0[lane] = f32::from_bits(bits(even.0[lane]) | bits(odd.0[lane]) << 16);
+                }
+            }
+            word
+        };
+        let mut few = vec![0.0; last.len() / terms * few_rows];
+        for (to, features) in few
+            .chunks_mut(few_rows.max(1))
+            .zip(last.chunks_exact(terms))
+        {
+            // SAFETY: the mask covers the elements of `to`.
+            unsafe {
+                let word = _mm512_load_ps(word(features).0.as_ptr());
+                _mm512_mask_storeu_ps(to.as_mut_ptr(), (1 << to.len()) - 1, word);
+            }
         }
-        let panels = [(first, rows), (second, rows.saturating_sub(LANES))];
-        for ((x, rows), out) in panels.into_iter().zip(out) {
-            match rows {
-                0 => {}
-                1 => narrow::<TERMS, 1>(x, w, features, out),
-                2 => narrow::<TERMS, 2>(x, w, features, out),
-                3..=4 => narrow::<TERMS, 4>(x, w, features, out),
-                5..=8 => narrow::<TERMS, 8>(x, w, features, out),
-                _ => wide::<TERMS, 1>([x], w, features, std::array::from_mut(out)),
+        let mut pairs = vec![];
+        if terms == 2 {
+            pairs.reserve(panels.len() / 2);
+            for features in panels.chunks_exact(2) {
+                pairs.push(word(features));
+            }
+        }
+        Words {
+            terms,
+            depth: x.features() / terms,
+            panels: if terms == 2 {
+                Cow::Owned(pairs)
+            } else {
+                Cow::Borrowed(panels)
+            },
+            few,
+        }
+    }
+
+    /// `out[p][n][lane] = Σ_k w[n][k] · x[p][k][lane]` for one or two panels, and some rows `w` of the matrix.
+    pub(super) fn multiply<E>(&self, panels: &Range<usize>, w: &[E], out: &mut Block) {
+        assert_eq!(size_of::<E>() * self.terms, size_of::<f32>());
+        let features = w.len() / (self.depth * self.terms);
+        // SAFETY: a `Words` exists only on a CPU with the instructions, and `w` has `features` rows.
+        unsafe {
+            match self.terms {
+                1 => self.compute::<1>(panels, w.as_ptr().cast(), features, out),
+                _ => self.compute::<2>(panels, w.as_ptr().cast(), features, out),
+            }
+        }
+    }
+
+    /// # Safety
+    /// `w` points at `features` rows of `depth` words.
+    #[target_feature(enable = "avx512f,avx512bw,avx512bf16")]
+    unsafe fn compute<const TERMS: usize>(
+        &self,
+        panels: &Range<usize>,
+        w: *const f32,
+        features: usize,
+        out: &mut Block,
+    ) {
+        let panel = |p: usize| self.panels.get(p * self.depth..(p + 1) * self.depth);
+        // SAFETY: the caller's promise.
+        unsafe {
+            if let (2, Some(first), Some(second)) =
+                (panels.len(), panel(panels.start), panel(panels.start + 1))
+            {
+                return wide::<TERMS, 2>([first, second], w, features, out);
+            }
+            for (p, out) in panels.clone().zip(out) {
+                match (panel(p), self.few.len() / self.depth) {
+                    (Some(x), _) => wide::<TERMS, 1>([x], w, features, std::array::from_mut(out)),
+                    (None, 1) => narrow::<TERMS, 1>(self.few.as_chunks().0, w, features, out),
+                    (None, 2) => narrow::<TERMS, 2>(self.few.as_chunks().0, w, features, out),
+                    (None, 4) => narrow::<TERMS, 4>(self.few.as_chunks().0, w, features, out),
+                    (None, _) => narrow::<TERMS, FEW>(self.few.as_chunks().0, w, features, out),
+                }
             }
         }
     }
@@ -118,14 +206,14 @@ unsafe fn tile<const TERMS: usize, const P: usize, const N: usize>(
     N
 }
 
-/// Computes the first `R` lanes of a panel; the others become 0.
+/// Computes `R` rows into the first lanes of a panel; the others become 0.
 ///
 /// # Safety
 /// `w` points at `features` rows of `x.len()` words.
 #[inline]
 #[target_feature(enable = "avx512f,avx512bw,avx512bf16")]
 unsafe fn narrow<const TERMS: usize, const R: usize>(
-    x: &[Lanes],
+    x: &[[f32; R]],
     w: *const f32,
     features: usize,
     out: &mut [Lanes],
@@ -140,8 +228,8 @@ unsafe fn narrow<const TERMS: usize, const R: usize>(
             std::array::from_fn(|n| w.wrapping_add(n.min(last) * depth));
         // SAFETY: each row has a word for every step of `x`.
         unsafe {
-            let mut add = |x: &Lanes, weights| {
-                for (sum, x) in sums[..R].iter_mut().zip(&x.0) {
+            let mut add = |x: &[f32; R], weights| {
+                for (sum, x) in sums.iter_mut().zip(x) {
                     *sum = madd::<TERMS>(_mm512_set1_ps(*x), weights, *sum);
                 }
             };

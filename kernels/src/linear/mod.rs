@@ -37,9 +37,9 @@ struct Extent {
 struct Product<'a> {
     x: &'a Panels,
     w: Matrix<'a>,
-    /// `x` rounded to pairs of bf16, if the weights are bf16 and the CPU has AVX-512 BF16.
+    /// `x` for the AVX-512 kernels, where they apply. With bf16 weights it is rounded to bf16, as in training.
     #[cfg(target_arch = "x86_64")]
-    pairs: Option<Panels>,
+    words: Option<avx512::Words<'a>>,
 }
 
 impl<'a> Product<'a> {
@@ -49,7 +49,7 @@ impl<'a> Product<'a> {
             x,
             w,
             #[cfg(target_arch = "x86_64")]
-            pairs: multiplies_bf16(&w).then(|| x.bf16_pairs()),
+            words: avx512::Words::new(x, &w),
         }
     }
 
@@ -64,20 +64,11 @@ impl<'a> Product<'a> {
 
     /// Multiplies one or two panels by the weight rows `w`.
     fn multiply<E: WeightElement>(&self, panels: &Range<usize>, w: &[E], out: &mut Block) {
-        let (x, features) = (self.x, w.len() / self.w.columns);
         #[cfg(target_arch = "x86_64")]
-        {
-            let rows = panels.clone().map(|p| x.live(p)).sum();
-            let words = w.as_ptr().cast();
-            // SAFETY: both branches require AVX-512 BF16, and a row of `w` has as many words as a panel has features.
-            unsafe {
-                if let Some(pairs) = &self.pairs {
-                    return avx512::compute::<2>(pairs.range(panels), rows, words, features, out);
-                } else if size_of::<E>() == size_of::<f32>() && crate::avx512::has_bf16() {
-                    return avx512::compute::<1>(x.range(panels), rows, words, features, out);
-                }
-            }
+        if let Some(words) = &self.words {
+            return words.multiply(panels, w, out);
         }
+        let (x, features) = (self.x, w.len() / self.w.columns);
         for first in (0..features).step_by(HALF) {
             for (p, out) in panels.clone().zip(&mut *out) {
                 let (half, size) = if x.live(p) <= LANES / 2 {
@@ -91,16 +82,6 @@ impl<'a> Product<'a> {
             }
         }
     }
-}
-
-/// Whether inputs are rounded to bf16 for a product with `w`, as they are in training.
-#[cfg(any(target_arch = "x86_64", test))]
-fn multiplies_bf16(w: &Matrix) -> bool {
-    #[cfg(target_arch = "x86_64")]
-    let has_instructions = crate::avx512::has_bf16();
-    #[cfg(not(target_arch = "x86_64"))]
-    let has_instructions = false;
-    has_instructions && matches!(w.elements, Elements::Bf16(_)) && w.columns.is_multiple_of(2)
 }
 
 /// Computes all blocks of `panels` panels and `features` features, and gives `store` each panel, its first feature and outputs.

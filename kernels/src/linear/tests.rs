@@ -1,7 +1,14 @@
 //! Linear layers against libtorch, in f32 and bf16, at sizes that leave partial tiles and partial panels.
 
 use super::*;
+#[cfg(target_arch = "x86_64")]
+use crate::avx512::has_bf16;
 use tch::{Kind, Tensor};
+
+#[cfg(not(target_arch = "x86_64"))]
+fn has_bf16() -> bool {
+    false
+}
 
 fn random(shape: [i64; 2]) -> Tensor {
     Tensor::randn(shape, tch::kind::FLOAT_CPU)
@@ -51,7 +58,7 @@ fn every_form_equals_libtorch() {
             let b = random([outputs, inputs]).to_kind(kind);
             let bias = random([1, outputs]);
             let bias_values = flat(&bias);
-            let seen = if multiplies_bf16(&linear(&a).weight) {
+            let seen = if kind == Kind::BFloat16 && inputs % 2 == 0 && has_bf16() {
                 x.to_kind(Kind::BFloat16).to_kind(Kind::Float)
             } else {
                 x.shallow_clone()
