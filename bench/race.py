@@ -261,7 +261,7 @@ def show_times(runs: dict[str, list[Json]], target: float) -> None:
     figures: dict[str, Callable[[Json], float]] = {
         "seconds of training to the target": to_target,
         "the same with start-up: imports and loading": lambda run: run["start"] + to_target(run),
-        "iterations": lambda run: len(run["seconds"]),
+        "iterations": lambda run: len(run["seconds"]) if to_target(run) < inf else inf,
         "seconds per iteration": lambda run: mean(run["seconds"]),
         "seconds per iteration in the reward": lambda run: mean(run["positive/seconds"]),
         "the reward's share of training, %": lambda run: 100 * sum(run["positive/seconds"]) / sum(run["seconds"]),
