@@ -33,9 +33,11 @@ def python_file(size):
     """A module of functions, as long as the program."""
     text, i = "import math\n", 0
     while len(text) < size:
-        text += (f"\n\ndef shape_{i}(rewards, limit=0.{i}5):\n    mean = sum(rewards) / len(rewards)\n"
-                 f"    spread = math.sqrt(sum((r - mean) ** 2 for r in rewards) / len(rewards)) + 1e-4\n"
-                 f"    return [max(-limit, min(limit, (r - mean) / spread / 2)) for r in rewards]\n")
+        text += (
+            f"\n\ndef shape_{i}(rewards, limit=0.{i}5):\n    mean = sum(rewards) / len(rewards)\n"
+            f"    spread = math.sqrt(sum((r - mean) ** 2 for r in rewards) / len(rewards)) + 1e-4\n"
+            f"    return [max(-limit, min(limit, (r - mean) / spread / 2)) for r in rewards]\n"
+        )
         i += 1
     return text
 
@@ -45,8 +47,9 @@ def save_to_screen(rlhf, folder, rounds):
     program = Path(folder) / "watched.rlhf"
     text = (ROOT / "algorithms/grpo.rlhf").read_text().replace('"data/', f'"{ROOT}/algorithms/data/')
     program.write_text(text)
-    watch = subprocess.Popen([rlhf, "check", "--watch", str(program)], stdout=subprocess.DEVNULL,
-                             stderr=subprocess.PIPE, text=True)
+    watch = subprocess.Popen(
+        [rlhf, "check", "--watch", str(program)], stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True
+    )
     taken = []
     watch.stderr.readline()
     for i in range(rounds):
@@ -75,24 +78,40 @@ def main():
         line("rlhf check grpo.rlhf", times([rlhf, "check", grpo], rounds, env))
         line("rlhf --version", times([rlhf, "--version"], rounds))
         line("check --watch, save to screen", save_to_screen(rlhf, folder, rounds // 3))
-        speed = subprocess.run([str(Path(options.target) / "examples/speed"), str(rounds * 10)],
-                               capture_output=True, text=True, check=True)
+        speed = subprocess.run(
+            [str(Path(options.target) / "examples/speed"), str(rounds * 10)], capture_output=True, text=True, check=True
+        )
         found = json.loads(speed.stdout)
-        print(f"edit to diagnostics, {found['lines']} lines, in process        {found['edit_p50_ms']:8.2f} ms p50 "
-              f"{found['edit_p95_ms']:8.2f} ms p95 of {found['rounds']}")
-        print(f"hover, in process                                    {found['hover_p50_ms']:8.4f} ms p50 "
-              f"{found['hover_max_ms']:8.4f} ms worst")
+        print(
+            f"edit to diagnostics, {found['lines']} lines, in process        {found['edit_p50_ms']:8.2f} ms p50 "
+            f"{found['edit_p95_ms']:8.2f} ms p95 of {found['rounds']}"
+        )
+        print(
+            f"hover, in process                                    {found['hover_p50_ms']:8.4f} ms p50 "
+            f"{found['hover_max_ms']:8.4f} ms worst"
+        )
         if options.smoke:
             return 0
         python = Path(folder) / "same.py"
         python.write_text(python_file(found["bytes"]))
-        ruff = [sys.executable, "-m", "pip", "install", "--quiet", "--disable-pip-version-check",
-                "--target", str(ROOT / ".venv-bench/ruff"), "ruff==0.17.6"]
+        ruff = [
+            sys.executable,
+            "-m",
+            "pip",
+            "install",
+            "--quiet",
+            "--disable-pip-version-check",
+            "--target",
+            str(ROOT / ".venv-bench/ruff"),
+            "ruff==0.17.6",
+        ]
         if not (ROOT / ".venv-bench/ruff/bin/ruff").exists():
             subprocess.run(ruff, check=True)
         exe = str(ROOT / ".venv-bench/ruff/bin/ruff")
-        line(f"ruff check of {python.stat().st_size} bytes of Python", times(
-            [exe, "check", "--no-cache", "--isolated", str(python)], rounds))
+        line(
+            f"ruff check of {python.stat().st_size} bytes of Python",
+            times([exe, "check", "--no-cache", "--isolated", str(python)], rounds),
+        )
     return 0
 
 

@@ -1,52 +1,95 @@
-"""Runs shipped programs with their defaults, keeps their curves in docs/results/curves and prints the page's table.
+"""Trains shipped programs with their defaults on several seeds, and prints the tables of docs/results/curves.md.
 
-    bench/curves [NAME…] [--from DIR]
-
-NAME is one of the programs that learn from a rule, all of them by default. A run is left in
-runs/curves/NAME; one that is complete there, or in DIR/NAME, is read instead of done again.
+Each program is a sweep in DIR/NAME, so the script continues where it was interrupted. The bands of each sweep are written to
+docs/results/curves/NAME.svg. Programs that start from other runs read the first seed of `sft` and of `reward`.
 """
 
 import argparse
 import json
 import shutil
-import subprocess
+from collections.abc import Sequence
+from dataclasses import dataclass
 from pathlib import Path
-from statistics import mean
+from typing import Any
 
-ROOT = Path(__file__).resolve().parent.parent
-NAMES = ["grpo", "remax", "raft", "rloo", "dapo"]
-
-
-def complete(run):
-    manifest = run / "manifest.json"
-    return manifest.exists() and json.loads(manifest.read_text())["outcome"]["completed"]
+from sweeps import ROOT, rlhf
 
 
-def row(name, run):
-    """A line of the table: rewards of the first five and the last ten iterations, held-out accuracy."""
-    lines = [json.loads(line) for line in (run / "metrics.jsonl").read_text().splitlines()]
-    rewards = [line["metrics"]["reward"] for line in lines if line["kind"] == "step"]
-    held = [line["metrics"]["accuracy"] for line in lines if line["kind"] == "eval"]
-    before, after = mean(rewards[:5]), mean(rewards[-10:])
-    return (f"| [{name}](curves/{name}.svg) | {before:.2f} | {after:.2f} | {after - before:+.2f} "
-            f"| {held[0]:.2f} | {held[-1]:.2f} |")
+@dataclass(frozen=True)
+class Table:
+    """Programs that log the same figures."""
+
+    programs: Sequence[str]
+    # A metric of the training iterations.
+    training: str
+    # A metric of the evaluations; none for programs that are judged by `held_score.rlhf`.
+    held_out: str | None
 
 
-def main():
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("names", nargs="*", metavar="NAME", default=NAMES)
-    parser.add_argument("--from", dest="source", type=Path, default=ROOT / "runs/curves", metavar="DIR")
+RULE = ["grpo", "dr_grpo", "dapo", "gspo", "cispo", "dppo", "gdpo", "rloo", "remax", "reinforce_pp", "vineppo", "raft"]
+# In the order in which they depend on each other.
+TABLES = [
+    Table(["sft"], "nll", "accuracy"),
+    Table(["reward", "dpo", "ipo", "kto", "orpo", "simpo"], "loss", "held_accuracy"),
+    Table([*RULE, "online_dpo", "retry", "guess"], "reward", "accuracy"),
+    Table(["distill"], "reverse_kl", "accuracy"),
+    Table(["opsd"], "right", "accuracy"),
+    Table(["ppo", "ppo_ema"], "score", None),
+]
+NAMES = [name for table in TABLES for name in table.programs]
+SAVED = ("sft", "reward", "ppo", "ppo_ema")
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(
+        prog="bench/curves", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.add_argument("names", nargs="*", metavar="NAME", default=NAMES, help="programs (default: all)")
+    parser.add_argument("--seeds", type=int, default=3, help="runs of each program (default: %(default)s)")
+    parser.add_argument("--from", dest="folder", type=Path, default=ROOT / "runs/curves", metavar="DIR")
     options = parser.parse_args()
-    rows = []
-    for name in options.names:
-        run = options.source / name
-        if not complete(run):
-            program = ROOT / f"algorithms/{name}.rlhf"
-            subprocess.run([ROOT / "rlhf", "run", program, *(["rounds=1"] if name == "dapo" else []), "--out", run], check=True)
-        shutil.copyfile(run / "curves.svg", ROOT / f"docs/results/curves/{name}.svg")
-        rows.append(row(name, run))
-    print("| program | reward, first 5 | last 10 | rise | held out, before | after |\n|---|---|---|---|---|---|")
-    print("\n".join(rows))
+    if unknown := sorted(set(options.names) - set(NAMES)):
+        parser.error(f"no curve is taken of {', '.join(unknown)}; choose from {', '.join(NAMES)}")
+    folder = options.folder.resolve()
+    (folder / "runs").mkdir(parents=True, exist_ok=True)
+    for name in ("sft", "reward"):
+        # Where the defaults of `ppo` and `distill` look.
+        if not (folder / "runs" / name).is_symlink():
+            (folder / "runs" / name).symlink_to(f"../{name}/seed-0")
+    lines = []
+    for table in TABLES:
+        if names := [name for name in table.programs if name in options.names]:
+            lines += ["", f"| program | `{table.training}`, first | last | held out, before | after, by seed |"]
+            lines += ["|---|---|---|---|---|", *(row(table, name, folder, options.seeds) for name in names)]
+    print("\n".join(lines))
+
+
+def row(table: Table, name: str, folder: Path, seeds: int) -> str:
+    params = ["base=runs/sft/policy"] if name == "reward" else []
+    saving = [] if name in SAVED else ["--no-save"]
+    summary = sweep(folder, ROOT / f"algorithms/{name}.rlhf", name, [*params, *saving, "--seeds", str(seeds)])
+    shutil.copyfile(folder / name / "curves.svg", ROOT / f"docs/results/curves/{name}.svg")
+    if table.held_out:
+        before, after = (summary["evals"][table.held_out][end]["values"] for end in ("first", "last"))
+    else:
+        before = [held_score(folder, "sft", 0)]
+        after = [held_score(folder, name, seed) for seed in range(seeds)]
+    first, last = (summary["steps"][table.training][end]["mean"] for end in ("first", "last"))
+    held_out = f"{sum(before) / len(before):.2f} | {', '.join(f'{x:.2f}' for x in after)}"
+    return f"| [{name}](curves/{name}.svg) | {first:.2f} | {last:.2f} | {held_out} |"
+
+
+def held_score(folder: Path, name: str, seed: int) -> float:
+    """The reward model's mean score of a saved policy's responses to held-out prompts."""
+    params = [f"base={name}/seed-{seed}/policy", "--seeds", "1", "--no-save"]
+    summary = sweep(folder, ROOT / "bench/held_score.rlhf", f"held_score/{name}-{seed}", params)
+    return float(summary["steps"]["score"]["last"]["mean"])
+
+
+def sweep(folder: Path, program: Path, out: str, arguments: list[str]) -> Any:
+    """Completes a sweep of one variant, and returns that variant's summary."""
+    rlhf("sweep", program, *arguments, "--out", out, "--quiet", cwd=folder)
+    return json.loads((folder / out / "summary.json").read_text())["variants"][0]
 
 
 if __name__ == "__main__":

@@ -8,7 +8,7 @@ import argparse
 from pathlib import Path
 
 import matplotlib.pyplot as plt
-from sweeps import ROOT, ensure, evaluations, local
+from sweeps import ROOT, evaluations, local, rlhf
 
 PROGRAMS = ROOT / "bench/frontier_programs"
 BETAS = {"dpo": ["0.1", "1"], "grpo": ["0.02", "0.1"], "ppo": ["0.02", "0.1"]}
@@ -19,13 +19,13 @@ Curves = dict[tuple[str, str], list[dict[str, float]]]
 
 def measure(folder: Path, data: list[str]) -> Curves:
     """The evaluations of each method and coefficient."""
-    ensure([folder / "sft"], "run", PROGRAMS / "sft.rlhf", *data, "--out", folder / "sft", "--continue")
+    rlhf("run", PROGRAMS / "sft.rlhf", *data, "--out", folder / "sft", "--continue")
     curves: Curves = {}
     for method, betas in BETAS.items():
         runs = {(method, beta): folder / method / f"beta={beta}" / "seed-0" for beta in betas}
         params = [f"base={folder / 'sft/policy'}", f"beta={','.join(betas)}", *data]
         flags = ["--dtype", "bf16", "--no-save", "--out", str(folder / method)]
-        ensure([*runs.values()], "sweep", PROGRAMS / f"{method}.rlhf", *params, *flags)
+        rlhf("sweep", PROGRAMS / f"{method}.rlhf", *params, *flags)
         curves |= {key: evaluations(run) for key, run in runs.items()}
     return curves
 

@@ -1,18 +1,17 @@
-"""What bench/tasks and bench/frontier share: starting the runs that are missing, and reading their evaluations."""
+"""What bench/curves, bench/tasks and bench/frontier share: starting runs, and reading their evaluations."""
 
 import json
 import os
 import subprocess
-from collections.abc import Sequence
+import sys
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
 
 
-def ensure(runs: Sequence[Path], *arguments: str | Path) -> None:
-    """Calls `rlhf` with the arguments, unless all these runs are complete."""
-    if not all(outcome(run).get("completed") for run in runs):
-        subprocess.run([os.environ.get("RLHF", ROOT / "rlhf"), *arguments], check=True)
+def rlhf(*arguments: str | Path, cwd: Path | None = None) -> None:
+    """Calls `rlhf`. A sweep and `run --continue` keep complete runs, and refuse those that had other settings."""
+    subprocess.run([os.environ.get("RLHF", ROOT / "rlhf"), *arguments], cwd=cwd, stdout=sys.stderr, check=True)
 
 
 def outcome(run: Path) -> dict[str, float]:

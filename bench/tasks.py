@@ -9,7 +9,7 @@ import sys
 from math import hypot
 from pathlib import Path
 
-from sweeps import ROOT, ensure, evaluations, local, outcome
+from sweeps import ROOT, evaluations, local, outcome, rlhf
 
 DTYPES = {"sentiment": "f32", "family": "f32", "calculator": "bf16"}
 SEEDS = 3
@@ -41,7 +41,7 @@ def main() -> int:
         runs = [folder / f"seed-{seed}" for seed in range(SEEDS)]
         data = local({"sentiment": options.sst2, "calculator": options.svamp}.get(name))
         flags = ["--seeds", str(SEEDS), "--dtype", DTYPES[name], "--no-save"]
-        ensure(runs, "sweep", ROOT / f"algorithms/{name}.rlhf", *data, *flags, "--out", folder)
+        rlhf("sweep", ROOT / f"algorithms/{name}.rlhf", *data, *flags, "--out", folder)
         rows += [row(name, seed, run) for seed, run in enumerate(runs)]
     print("| program | seed | held out, before | after | gain ± standard error | minutes |\n|---|---|---|---|---|---|")
     print("\n".join(line for line, _ in rows))
