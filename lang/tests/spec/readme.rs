@@ -35,7 +35,11 @@ fn the_readmes_highlights_are_figures_of_the_benchmarks() {
         cell.expect("the table has the row").trim()
     };
     for figure in [
-        format!("{} times as fast", cell("| GRPO", 4)),
+        format!("{} times as fast", cell("| GRPO", 5)),
+        format!(
+            "{} times in bf16",
+            cell("| | bf16; TRL with bf16 weights", 5)
+        ),
         format!("in {}", cell("| `rlhf check grpo`, cached", 2)),
     ] {
         assert!(readme.contains(&figure), "the README lacks `{figure}`");

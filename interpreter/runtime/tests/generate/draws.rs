@@ -77,23 +77,25 @@ fn sampled_log_probabilities_equal_the_models_score() -> Outcome {
 /// Generation multiplies bf16 weights in f32, so it equals an f32 model with the rounded weights; a bf16 model's own
 /// score rounds activations too and is only near.
 #[test]
-fn bf16_weights_are_read_exactly_and_computed_in_f32() -> Outcome {
+fn bf16_decoding_is_exact_unless_the_cpu_rounds_activations_to_bf16() -> Outcome {
+    #[cfg(target_arch = "x86_64")]
+    let rounds_activations = is_x86_feature_detected!("avx512bf16");
+    #[cfg(not(target_arch = "x86_64"))]
+    let rounds_activations = false;
     for name in FIXTURES {
         let half = load(name, Dtype::Bf16)?;
         let rounded = load(name, Dtype::F32)?;
         rounded.flat().shallow_clone().copy_(half.flat());
-        let (sampled, scored) = sampled_and_scored(&half, &rounded)?;
-        for (a, b) in sampled.iter().zip(&scored) {
-            assert!((a - b).abs() < 1e-3, "{name}: sampled {a}, scored {b}");
+        for (scorer, is_exact) in [(&rounded, !rounds_activations), (&half, false)] {
+            let (sampled, scored) = sampled_and_scored(&half, scorer)?;
+            let gaps = Vec::from_iter(sampled.iter().zip(&scored).map(|(a, b)| (a - b).abs()));
+            let mean = gaps.iter().sum::<f32>() / gaps.len() as f32;
+            assert!(mean < 0.05, "{name}: {mean} apart on average");
+            assert!(
+                !is_exact || gaps.iter().all(|gap| *gap < 1e-3),
+                "{name}: {gaps:?}"
+            );
         }
-        let (sampled, scored) = sampled_and_scored(&half, &half)?;
-        let apart: f32 = sampled
-            .iter()
-            .zip(&scored)
-            .map(|(a, b)| (a - b).abs())
-            .sum();
-        let mean = apart / sampled.len() as f32;
-        assert!(mean < 0.05, "{name}: {mean} apart on average");
     }
     Ok(())
 }
