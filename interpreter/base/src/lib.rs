@@ -1,8 +1,9 @@
-//! Helpers of every process that reads a program's inputs: paths, untrusted files, and progress for the watchdog.
+//! Helpers of every process that reads a program's inputs: paths, untrusted files, proxies, and progress for the watchdog.
 
 pub mod disk;
 pub mod files;
 pub mod progress;
+pub mod proxy;
 pub mod untrusted;
 
 use rlhf_lang::diag::Diagnostic;

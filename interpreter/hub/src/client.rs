@@ -7,12 +7,12 @@ use std::net::{SocketAddr, ToSocketAddrs};
 use std::sync::mpsc;
 use std::time::Duration;
 
+use rlhf_base::proxy::{self, Proxy};
 use ureq::{Agent, AgentBuilder, Response};
 use url::Url;
 
 use super::error::HubError;
 use super::progress::Observer;
-use super::proxy::Proxy;
 use super::repo_id::RepoId;
 use super::settings::Settings;
 
@@ -178,7 +178,11 @@ impl<'s> Client<'s> {
             .timeout_write(limit)
             .user_agent(concat!("rlhf/", env!("CARGO_PKG_VERSION")));
         if let Some(proxy) = proxy {
-            builder = builder.proxy(proxy.open()?);
+            let wrong = |_| {
+                HubError::permanent(format!("{} is not a usable proxy URL", proxy.variable))
+                    .help(proxy::EXPECTED)
+            };
+            builder = builder.proxy(ureq::Proxy::new(proxy.url()).map_err(wrong)?);
         }
         let agent = builder.build();
         agents.insert(key, agent.clone());

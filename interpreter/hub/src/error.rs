@@ -4,10 +4,10 @@ use std::io;
 use std::path::Path;
 use std::time::Duration;
 
+use rlhf_base::proxy::Proxy;
 use ureq::{ErrorKind, Response, Transport};
 use url::Url;
 
-use super::proxy::Proxy;
 use super::repo_id::RepoId;
 use super::settings::Settings;
 

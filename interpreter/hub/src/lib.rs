@@ -12,7 +12,6 @@ mod fetch;
 mod local;
 mod preview;
 pub mod progress;
-mod proxy;
 mod remote;
 mod repo_id;
 mod settings;

@@ -300,6 +300,15 @@ pub struct Judge {
     /// The lowest and the highest score; a number outside them is no score.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub range: Option<(f64, f64)>,
+    /// The system message, with the placeholders of `prompt`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub system: Option<String>,
+    /// Further fields of every request, `max_tokens` among them.
+    #[serde(default, skip_serializing_if = "serde_json::Map::is_empty")]
+    pub body: serde_json::Map<String, serde_json::Value>,
+    /// The URL of a proxy, or empty for a direct connection. `None` leaves the choice to the environment.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub proxy: Option<String>,
 }
 
 /// Where a header's value has `$NAME` or `${NAME}`, and the name.

@@ -1,15 +1,27 @@
-//! Servers that a program names: rewards and judges behind web addresses, and engines that sample.
+//! Servers that a program names: rewards and judges behind URLs, and engines that sample.
+
+use serde_json::{Map, Value as Json};
 
 use crate::ast::{self, Arg, Expr, ExprKind, Name};
 use crate::diag::Diagnostic;
 use crate::graph::{Elem, Engine, EngineKind, Judge, Reward, RewardSource, header_variables};
 use crate::source::Span;
 
-use super::args::{WORKERS, label, must};
+use super::args::{TOKENS, WORKERS, label, must};
 use super::{Env, Sema};
 
 /// A header with one of these in its name carries a secret.
 const SECRET_HEADERS: [&str; 5] = ["auth", "key", "token", "secret", "cookie"];
+
+/// Fields of a judge's request that `body:` may not set, each with the way out.
+const RESERVED_FIELDS: [(&str, &str); 6] = [
+    ("model", "it is the first argument of `grade`"),
+    ("messages", "they are the prompt and `system:`"),
+    ("temperature", "use the option `temperature:`"),
+    ("max_tokens", "use the option `max_tokens:`"),
+    ("stream", "remove it; the answer is read as a whole"),
+    ("n", "remove it; one answer is read"),
+];
 
 impl Sema<'_> {
     /// `vllm(server, timeout: 600)`
@@ -60,6 +72,10 @@ impl Sema<'_> {
             "pattern",
             "temperature",
             "range",
+            "system",
+            "max_tokens",
+            "body",
+            "proxy",
         ];
         let slots: Vec<_> = ["model", "prompt", "url"]
             .map(must)
@@ -83,10 +99,20 @@ impl Sema<'_> {
                 Some(e) => Some(self.score_range(e, result, env)?),
                 None => None,
             },
+            system: match found[11] {
+                Some(e) => Some(self.text_of(e, env, "system")?),
+                None => None,
+            },
+            body: self.judge_body(found[12], found[13], env)?,
+            proxy: match found[14] {
+                Some(e) => Some(self.proxy(e, env)?),
+                None => None,
+            },
         };
+        let messages = || judge.system.iter().chain([&judge.prompt]);
         if let Some((unseen, _)) = params
             .iter()
-            .find(|(name, _)| !judge.prompt.contains(&format!("{{{name}}}")))
+            .find(|(name, _)| !messages().any(|text| text.contains(&format!("{{{name}}}"))))
         {
             let d = Diagnostic::error(
                 "E034",
@@ -102,6 +128,63 @@ impl Sema<'_> {
         let mut reward = self.reward_of(r, (params, result), source, "token", &found[3..7])?;
         reward.timeout.get_or_insert(300.0);
         Some(reward)
+    }
+
+    /// `max_tokens: 512, body: { reasoning_effort: "low" }`. A body whose keys are not names is written as JSON text.
+    fn judge_body(
+        &mut self,
+        max_tokens: Option<&Expr>,
+        body: Option<&Expr>,
+        env: &mut Env,
+    ) -> Option<Map<String, Json>> {
+        let mut fields = Map::new();
+        if let Some(e) = body {
+            fields = match e.kind {
+                ExprKind::Record(_) => self.record_of(e, env, "body")?,
+                _ => match serde_json::from_str(&self.text_of(e, env, "body")?) {
+                    Ok(fields) => fields,
+                    Err(_) => {
+                        return self.bad_option(
+                            e,
+                            "body",
+                            "a record such as `{ seed: 1 }`, or a JSON object as text",
+                        );
+                    }
+                },
+            };
+            if let Some((key, help)) = RESERVED_FIELDS
+                .iter()
+                .find(|(key, _)| fields.contains_key(*key))
+            {
+                return self.fail(
+                    Diagnostic::error("E018", e.span, format!("`body` cannot set `{key}`"))
+                        .help(*help),
+                );
+            }
+        }
+        if let Some(e) = max_tokens {
+            fields.insert(
+                "max_tokens".into(),
+                self.whole(e, env, "max_tokens", (1, TOKENS))?.into(),
+            );
+        }
+        Some(fields)
+    }
+
+    /// `proxy: "http://proxy:3128"`
+    fn proxy(&mut self, e: &Expr, env: &mut Env) -> Option<String> {
+        let url = self.text_of(e, env, "proxy")?;
+        if url.contains('@') {
+            let d = Diagnostic::error(
+                "E018",
+                e.span,
+                "the proxy's credentials would be stored with every run",
+            );
+            return self.fail(d.help(
+                "leave `proxy:` out, and put the URL into the environment variable HTTPS_PROXY",
+            ));
+        }
+        Some(url)
     }
 
     /// `range: 0..10`

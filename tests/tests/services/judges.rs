@@ -234,3 +234,112 @@ fn a_refused_key_ends_the_run_before_any_update_whatever_otherwise_says() {
         ran.err
     );
 }
+
+/// Runs one iteration with a judge, and returns its reward and its share of failed calls.
+fn first_iteration(source: &str, variables: &[(&str, &str)]) -> [f64; 2] {
+    let scene = Scene::new();
+    scene.write("p.rlhf", &PROGRAM.replace("SOURCE", source));
+    let words = [
+        "run",
+        "p.rlhf",
+        "--out",
+        "run",
+        "--iterations",
+        "1",
+        "--threads",
+        "1",
+    ];
+    assert_says(&rlhf(&scene, &words, variables), 0, &[]);
+    ["reward", "judged/failed"].map(|name| curve(&scene, "run", name)[0])
+}
+
+#[test]
+fn a_request_has_the_system_message_the_token_limit_and_the_extra_fields() {
+    for body in [
+        "{ chat_template_kwargs: { enable_thinking: false } }",
+        r#""{\"chat_template_kwargs\": {\"enable_thinking\": false}}""#,
+    ] {
+        let last = Arc::new(Mutex::new(json!(null)));
+        let seen = last.clone();
+        let url = serve(move |request| {
+            *seen.lock().unwrap() = request.json();
+            completion("7")
+        });
+        let options = format!(r#", system: "Grade {{asked}}", max_tokens: 9, body: {body}"#);
+        assert_eq!(first_iteration(&grade(&url, &options), &[]), [7.0, 0.0]);
+        let request = last.lock().unwrap();
+        assert_eq!(
+            [0, 1].map(|at| &request["messages"][at]["role"]),
+            ["system", "user"]
+        );
+        let [system, user] = [0, 1].map(|at| request["messages"][at]["content"].as_str().unwrap());
+        assert!(
+            user.contains(system.strip_prefix("Grade ").unwrap()),
+            "{request}"
+        );
+        assert_eq!(request["max_tokens"], 9);
+        assert_eq!(
+            request["chat_template_kwargs"],
+            json!({ "enable_thinking": false })
+        );
+    }
+}
+
+#[test]
+fn only_an_answer_that_the_judge_has_finished_is_a_score() {
+    let parts = json!([{ "type": "thinking", "text": "Score: 1" }, { "type": "text", "text": "Score: " }, { "type": "text", "text": "16" }]);
+    // Seven prompts of eight get 8.
+    for (reason, message, expected) in [
+        ("stop", json!({ "content": parts }), [9.0, 0.0]),
+        ("abort", json!({ "content": "16" }), [8.0, 0.0]),
+        ("error", json!({ "content": "16" }), [8.0, 0.0]),
+        ("content_filter", json!({ "content": "16" }), [7.0, 0.125]),
+        ("tool_calls", json!({ "content": "16" }), [7.0, 0.125]),
+        (
+            "stop",
+            json!({ "content": "16", "refusal": "No." }),
+            [7.0, 0.125],
+        ),
+    ] {
+        let requests = AtomicUsize::new(0);
+        let url = serve(move |_| match requests.fetch_add(1, SeqCst) {
+            5 => {
+                Reply::Json(json!({ "choices": [{ "message": message, "finish_reason": reason }] }))
+            }
+            _ => completion("8"),
+        });
+        assert_eq!(
+            first_iteration(&grade(&url, ", otherwise: 0"), &[]),
+            expected,
+            "{reason}"
+        );
+    }
+}
+
+#[test]
+fn a_judge_outside_the_private_network_is_reached_through_the_proxy() {
+    let (direct, proxy) = (serve(|_| completion("1")), serve(|_| completion("2")));
+    let variables = [("http_proxy", &*proxy), ("no_proxy", "")];
+    let reward = |url: &str, options: &str| first_iteration(&grade(url, options), &variables)[0];
+    assert_eq!(reward("http://judge.invalid", ""), 2.0);
+    assert_eq!(reward(&direct, ""), 1.0);
+    assert_eq!(reward(&direct, &format!(", proxy: \"{proxy}\"")), 2.0);
+}
+
+#[test]
+fn unusable_options_of_a_judge_are_named() {
+    let scene = Scene::new();
+    for (option, says) in [
+        ("body: { stream: true }", "`body` cannot set `stream`"),
+        ("body: \"[1]\"", "a JSON object as text"),
+        (
+            "proxy: \"http://me:pass@127.0.0.1\"",
+            "credentials would be stored",
+        ),
+        ("proxy: \"ftp://127.0.0.1\"", "not a usable proxy URL"),
+    ] {
+        let source = grade(&serve(|_| completion("1")), &format!(", {option}"));
+        scene.write("p.rlhf", &PROGRAM.replace("SOURCE", &source));
+        assert_says(&run(&scene, &["p.rlhf"]), 1, &[says]);
+    }
+}

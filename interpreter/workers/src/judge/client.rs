@@ -7,6 +7,7 @@ use std::sync::{LazyLock, OnceLock};
 use regex::{Captures, Regex};
 use rlhf_base::failure;
 use rlhf_base::progress::is_given_up;
+use rlhf_base::proxy::{self, Proxy};
 use rlhf_lang::graph::{Elem, Judge, Reward};
 use rlhf_text::as_text;
 use serde_json::{Value as Json, json};
@@ -35,10 +36,26 @@ pub(crate) struct JudgeClient {
 }
 
 impl JudgeClient {
-    pub(crate) fn new(service: &Service, judge: &Judge) -> rlhf_base::Result<JudgeClient> {
+    pub(crate) fn new(
+        reward: &Reward,
+        service: &Service,
+        judge: &Judge,
+    ) -> rlhf_base::Result<JudgeClient> {
         let pattern = judge.pattern.as_deref().map(Regex::new).transpose();
+        let mut service = service.route("/chat/completions");
+        let proxy = match judge.proxy.as_deref() {
+            None => service.default_proxy(),
+            Some("") => None,
+            Some(url) => Some(Proxy::declared(url)),
+        };
+        if let Some(proxy) = proxy {
+            let wrong = format!("{} is not a usable proxy URL", proxy.variable);
+            service = service
+                .through(&proxy)
+                .ok_or_else(|| http::rejected(reward, &wrong, proxy::EXPECTED))?;
+        }
         Ok(JudgeClient {
-            service: service.route("/chat/completions"),
+            service,
             judge: judge.clone(),
             pattern: pattern.map_err(|e| failure(e.to_string()))?,
         })
@@ -110,7 +127,9 @@ impl JudgeClient {
                 }
                 let mut refused = match self.ask(reward.result, body) {
                     Ok((value, answer)) => {
-                        cache.write(json!({ "key": key, "value": value, "prompt": body["messages"][0]["content"], "answer": answer }));
+                        let prompt =
+                            &body["messages"][usize::from(self.judge.system.is_some())]["content"];
+                        cache.write(json!({ "key": key, "value": value, "prompt": prompt, "answer": answer }));
                         cache.remember(key, value);
                         continue;
                     }
@@ -143,8 +162,7 @@ impl JudgeClient {
     }
 
     fn request(&self, reward: &Reward, call: &[Json]) -> Json {
-        // A single pass, so that braces in a response stay text.
-        let prompt = PLACEHOLDER.replace_all(&self.judge.prompt, |found: &Captures| {
+        let argument = |found: &Captures| {
             let mut arguments = reward.params.iter().zip(call);
             match arguments.find(|((name, _), _)| *name == found[1]) {
                 None => found[0].into(),
@@ -153,10 +171,17 @@ impl JudgeClient {
                 }
                 Some((_, value)) => written(value),
             }
-        });
-        let mut body = json!({ "model": self.judge.model, "messages": [{ "role": "user", "content": prompt }] });
+        };
+        // A single pass, so that braces in a response stay text.
+        let message = |role: &str, text: &str| json!({ "role": role, "content": PLACEHOLDER.replace_all(text, argument) });
+        let system = self.judge.system.iter().map(|text| message("system", text));
+        let messages = Vec::from_iter(system.chain([message("user", &self.judge.prompt)]));
+        let mut body = json!({ "model": self.judge.model, "messages": messages });
         if let Some(temperature) = self.judge.temperature {
             body["temperature"] = temperature.into();
+        }
+        for (name, value) in &self.judge.body {
+            body[name] = value.clone();
         }
         body
     }
@@ -172,15 +197,40 @@ impl JudgeClient {
                 service.quoted(&answer.to_string())
             )));
         }
-        let text = service.redact(choice["message"]["content"].as_str().unwrap_or_default());
+        let text = service.redact(&content(&choice["message"]["content"]));
         let unread = |why: &str| json!({ "unread": format!("the judge's answer {why}: `{}`", service.quoted(&text)) });
-        let value = if choice["finish_reason"] == "length" {
-            unread("was truncated")
-        } else {
-            verdict::read(&text, result, self.pattern.as_ref())
-                .unwrap_or_else(|| unread(&format!("contains no clear {}", result.name())))
+        let value = match choice["finish_reason"].as_str().unwrap_or_default() {
+            // The server gave up, so the prompt is sent again and nothing is cached.
+            reason @ ("abort" | "error" | "insufficient_system_resource") => {
+                return Err(Failure {
+                    cause: Cause::Transient,
+                    ..service.bad_reply(&format!("the finish_reason `{reason}`"))
+                });
+            }
+            "length" | "model_length" | "max_tokens" | "repetition" => unread("was truncated"),
+            "content_filter" => unread("was stopped by a content filter"),
+            "tool_calls" | "function_call" => unread("is a tool call"),
+            _ if choice["message"]["refusal"]
+                .as_str()
+                .is_some_and(|why| !why.is_empty()) =>
+            {
+                unread("is a refusal")
+            }
+            _ => verdict::read(&text, result, self.pattern.as_ref())
+                .unwrap_or_else(|| unread(&format!("contains no clear {}", result.name()))),
         };
         Ok((value, text))
+    }
+}
+
+/// The text of a message's content: a string, or a list of parts, of which reasoning is left out.
+fn content(content: &Json) -> String {
+    match content {
+        Json::Array(parts) => {
+            let texts = parts.iter().filter(|part| part["type"] == "text");
+            texts.filter_map(|part| part["text"].as_str()).collect()
+        }
+        other => other.as_str().unwrap_or_default().into(),
     }
 }
 
@@ -191,6 +241,7 @@ fn advice(refused: &Failure) -> Option<&'static str> {
         401 => Some(
             "`token:` names the environment variable with the key; check that key and its account",
         ),
+        407 => Some("the proxy needs a login: set HTTPS_PROXY to `http://name:password@host:port`"),
         404 => Some(
             "check the model's name, and that the URL is the API's base URL, which usually ends with `/v1`",
         ),

@@ -127,7 +127,7 @@ impl Pool {
                 let service = http::connect(reward, url, headers)?;
                 match judge {
                     None => Source::Http(service),
-                    Some(judge) => Source::Grade(judge::JudgeClient::new(&service, judge)?),
+                    Some(judge) => Source::Grade(judge::JudgeClient::new(reward, &service, judge)?),
                 }
             }
         };

@@ -7,9 +7,10 @@ use std::sync::mpsc::channel;
 use std::time::{Duration, Instant, SystemTime};
 
 use rlhf_base::progress::receive;
+use rlhf_base::proxy::Proxy;
 use rlhf_lang::graph::header_variables;
 use serde_json::Value as Json;
-use url::Url;
+use url::{Host, Url};
 
 use crate::failure::Failure;
 use crate::process::environment::without_credentials;
@@ -17,6 +18,8 @@ use outage::Cause;
 
 /// Extra wait after a request's timeout, which the system's DNS lookup may exceed.
 const GRACE: Duration = Duration::from_secs(1);
+/// Redirects that a request follows.
+const REDIRECTS: u32 = 5;
 /// Characters of a reply that a message quotes.
 const QUOTED: usize = 160;
 /// Bytes of an error reply that are read.
@@ -31,6 +34,8 @@ pub(crate) struct Service {
     /// API keys to redact, since some services echo them in errors.
     keys: Vec<String>,
     limit: Option<Duration>,
+    redirects: u32,
+    proxy: Option<Proxy>,
 }
 
 /// The name of an environment variable that holds no valid key.
@@ -64,21 +69,55 @@ impl Service {
             headers.push((name.clone(), value + &template[copied..]));
         }
         let limit = timeout.and_then(|s| Duration::try_from_secs_f64(s).ok());
-        let mut builder = ureq::AgentBuilder::new();
-        if let Some(limit) = limit {
-            builder = builder.timeout(limit);
-        }
-        // A redirect drops `Authorization`, but would send any other header to another host.
-        if !extra.is_empty() {
-            builder = builder.redirects(0);
-        }
-        Ok(Service {
-            agent: builder.build(),
+        let mut service = Service {
+            agent: ureq::agent(),
             url: url.into(),
             headers,
             keys,
             limit,
+            // A redirect drops `Authorization`, but would send any other header to another host.
+            redirects: if extra.is_empty() { REDIRECTS } else { 0 },
+            proxy: None,
+        };
+        service.agent = service.builder().build();
+        Ok(service)
+    }
+
+    /// This client behind a proxy; `None` if the proxy's URL is unusable.
+    pub fn through(self, proxy: &Proxy) -> Option<Service> {
+        Some(Service {
+            agent: self
+                .builder()
+                .proxy(ureq::Proxy::new(proxy.url()).ok()?)
+                .build(),
+            proxy: Some(proxy.clone()),
+            ..self
         })
+    }
+
+    /// The proxy that the environment names for this service, unless its host is on a private network.
+    pub fn default_proxy(&self) -> Option<Proxy> {
+        let url = Url::parse(&self.url).ok()?;
+        let is_private = match url.host()? {
+            Host::Domain(name) => name
+                .rsplit_once('.')
+                .is_none_or(|(_, top)| ["local", "localhost", "internal", "svc"].contains(&top)),
+            Host::Ipv4(ip) => {
+                ip.is_loopback() || ip.is_private() || ip.is_link_local() || ip.is_unspecified()
+            }
+            Host::Ipv6(ip) => {
+                ip.is_loopback() || ip.is_unique_local() || ip.is_unicast_link_local()
+            }
+        };
+        Proxy::of(&url).filter(|_| !is_private)
+    }
+
+    fn builder(&self) -> ureq::AgentBuilder {
+        let builder = ureq::AgentBuilder::new().redirects(self.redirects);
+        match self.limit {
+            Some(limit) => builder.timeout(limit),
+            None => builder,
+        }
     }
 
     /// A client for `route` below this service's URL.
@@ -96,7 +135,15 @@ impl Service {
 
     /// The URL without credentials, for messages.
     pub fn shown(&self) -> String {
-        without_credentials(&self.url)
+        let url = without_credentials(&self.url);
+        match &self.proxy {
+            Some(proxy) => format!(
+                "{url} (through the proxy {} of {})",
+                proxy.host(),
+                proxy.variable
+            ),
+            None => url,
+        }
     }
 
     /// POSTs `body` and parses the reply, which must be shorter than `longest` bytes.
@@ -184,7 +231,16 @@ impl Service {
                     .or(error.message().map(String::from))
                     .unwrap_or_else(|| error.kind().to_string());
                 let cause = match error.kind() {
-                    ureq::ErrorKind::Dns | ureq::ErrorKind::ConnectionFailed => Cause::Unavailable,
+                    ureq::ErrorKind::Dns
+                    | ureq::ErrorKind::ConnectionFailed
+                    | ureq::ErrorKind::ProxyConnect => Cause::Unavailable,
+                    ureq::ErrorKind::ProxyUnauthorized => {
+                        return Err(Failure {
+                            status: Some(407),
+                            cause: Cause::Refused,
+                            ..self.bad_reply("status 407")
+                        });
+                    }
                     _ => Cause::Transient,
                 };
                 return Err(Failure::new(

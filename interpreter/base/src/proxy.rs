@@ -3,18 +3,28 @@
 use percent_encoding::percent_decode_str;
 use url::Url;
 
-use super::error::HubError;
+/// Help for a proxy URL that the HTTP client refuses.
+pub const EXPECTED: &str =
+    "expected `http://host:port`, `http://name:password@host:port` or `socks5://host:port`";
 
-/// A proxy from the environment.
+/// An HTTP or SOCKS proxy.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Proxy {
     /// URL of the proxy.
     address: String,
-    /// The variable that names it.
+    /// The environment variable or the option that names it.
     pub variable: String,
 }
 
 impl Proxy {
+    /// The proxy that a program gives as `proxy:`.
+    pub fn declared(address: &str) -> Proxy {
+        Proxy {
+            address: address.into(),
+            variable: "`proxy:`".into(),
+        }
+    }
+
     /// Returns the proxy for a URL; `None` for a direct connection.
     pub fn of(url: &Url) -> Option<Proxy> {
         Proxy::among(url, &|name| std::env::var(name).ok())
@@ -36,15 +46,8 @@ impl Proxy {
         Some(Proxy { address, variable })
     }
 
-    /// Converts to ureq's proxy.
-    pub fn open(&self) -> Result<ureq::Proxy, HubError> {
-        let wrong = || {
-            let what = format!("{} is not a usable proxy URL", self.variable);
-            HubError::permanent(what).help(
-                "expected `http://host:port`, `http://name:password@host:port` or \
-                `socks5://host:port`",
-            )
-        };
+    /// The URL as ureq reads it, with decoded credentials.
+    pub fn url(&self) -> String {
         let (scheme, user, host) = self.parts();
         let scheme = match scheme {
             // ureq's SOCKS5 always resolves host names at the proxy.
@@ -60,7 +63,7 @@ impl Proxy {
             }
         });
         let user = user.unwrap_or_default();
-        ureq::Proxy::new(format!("{scheme}://{user}{host}")).map_err(|_| wrong())
+        format!("{scheme}://{user}{host}")
     }
 
     /// Returns host and port, without credentials.
@@ -145,17 +148,8 @@ mod tests {
 
     #[test]
     fn a_password_is_sent_as_it_was_before_it_was_written_for_an_address() {
-        let proxy = |address: &str| Proxy {
-            address: address.into(),
-            variable: "HTTPS_PROXY".into(),
-        };
-        let coded = proxy("http://me:p%40ss@proxy:3128/");
-        let plain = ureq::Proxy::new("http://me:p@ss@proxy:3128").expect("a proxy");
-        assert_eq!(coded.open().expect("a proxy"), plain);
+        let coded = Proxy::declared("http://me:p%40ss@proxy:3128/");
+        assert_eq!(coded.url(), "http://me:p@ss@proxy:3128");
         assert_eq!(coded.host(), "proxy:3128");
-        let failure = proxy("ftp://proxy")
-            .open()
-            .expect_err("no proxy speaks ftp");
-        assert!(failure.what.contains("HTTPS_PROXY"), "{}", failure.what);
     }
 }
