@@ -83,6 +83,7 @@ FEATURES = {
     "stop": Feature(0.25),
     "stop_excluded": Feature(0.5),
     "min_p": Feature(0.12, [0.2]),
+    "renormalize": Feature(0.25, ["top_p: 0.8", "top_k: 12"]),
     "stale": Feature(0.25),
     "environment": Feature(0.2, ["Game", "FailingGame"]),
     "environment_factory": Feature(0.5),

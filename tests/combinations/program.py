@@ -115,6 +115,7 @@ class Program:
         options += ', stop: ["e", "7"], min_tokens: 2' if self.get("stop") else ""
         options += ", include_stop: false" if self.get("stop_excluded") else ""
         options += f", min_p: {self.get('min_p')}" if self.get("min_p") else ""
+        options += f", {self.get('renormalize')}, renormalize: true" if self.get("renormalize") else ""
         options += self.with_environment()
         question = f'{self.question} + join(nums, "+")' if self.get("row_values") else self.question
         max_tokens = 12 if self.get("environment") else 9

@@ -29,6 +29,8 @@ pub struct Sizes {
     pub sampled_rows: usize,
     /// Logits of one chunk of the head.
     pub head_logits: i64,
+    /// Tokens among which scoring first looks for the threshold of top-p.
+    pub top_p_candidates: i64,
     /// Logits of one chunk of a loss over the vocabulary on a GPU, for each model.
     pub loss_logits: i64,
     /// Alignment of a vocabulary chunk, in tokens, for efficient matrix products.
@@ -68,6 +70,7 @@ const REAL: Sizes = Sizes {
     episode_rows: 32,
     sampled_rows: 64,
     head_logits: memory::HEAD_LOGITS as i64,
+    top_p_candidates: 256,
     loss_logits: memory::LOSS_LOGITS as i64,
     vocabulary_block: 256,
     kept_logits: memory::KEPT_LOGITS as i64,
@@ -94,6 +97,7 @@ const SMALL: Sizes = Sizes {
     episode_rows: 2,
     sampled_rows: 2,
     head_logits: 128,
+    top_p_candidates: 2,
     loss_logits: 2048,
     vocabulary_block: 16,
     kept_logits: 256,

@@ -28,7 +28,7 @@ pub use model::{
 };
 pub use node::{
     Engine, EngineKind, Forward, ForwardOutput, Member, Node, NodeKind, Sampling, Scope, Selection,
-    Train, With,
+    Train, Truncation, With,
 };
 pub use place::{Cluster, Placed, Setting, WrittenPlan};
 
@@ -419,6 +419,18 @@ impl Graph {
             NodeKind::Generate { with, .. } => Some(with.as_ref()?.env),
             _ => None,
         }
+    }
+
+    /// Whether the program reads `.logp` of a sampled rollout, or of a selection from it.
+    pub fn reads_logp(&self, sampled: RolloutId) -> bool {
+        let reading = self.kinds().filter(|kind| {
+            kind.members()
+                .iter()
+                .any(|(member, _)| *member == Member::Logp)
+        });
+        reading
+            .filter_map(|kind| self.maker(kind.rollout()?)?.rollout())
+            .any(|rollout| rollout == sampled)
     }
 
     /// Whether the program reads what the episodes of an environment earn.

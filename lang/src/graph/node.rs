@@ -199,6 +199,14 @@ impl NodeKind {
         }
     }
 
+    /// Whether this call's sampler reports other log-probabilities than `.logp` stands for, so that a forward pass has to give them.
+    pub fn needs_rescoring(&self) -> bool {
+        match self {
+            NodeKind::Generate { sampling, .. } => sampling.scored_truncation().is_some(),
+            _ => false,
+        }
+    }
+
     /// The rollout it makes, if it makes one.
     pub fn rollout(&self) -> Option<RolloutId> {
         match self {
@@ -303,6 +311,9 @@ pub struct Forward {
     pub outputs: Vec<(ForwardOutput, ValueId)>,
     /// Temperature of `logp` and `entropy`.
     pub temperature: f64,
+    /// Truncation of `logp` and `entropy`, for a rollout with `renormalize: true`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub truncation: Option<Truncation>,
     /// The call.
     pub span: Span,
 }
@@ -392,6 +403,34 @@ pub struct Sampling {
     /// Whether `.text` ends before the stop string.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub excludes_stop: bool,
+    /// Whether the rollout's log-probabilities are those of the truncated distribution.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub renormalize: bool,
+}
+
+impl Sampling {
+    /// The filters that remove tokens before a draw, if any does.
+    pub fn truncation(&self) -> Option<Truncation> {
+        let filters = Truncation {
+            top_k: self.top_k,
+            top_p: self.top_p.filter(|p| *p < 1.0),
+            min_p: self.min_p,
+        };
+        (self.temperature > 0.0 && filters != Truncation::default()).then_some(filters)
+    }
+
+    /// The truncation under which the rollout is scored.
+    pub fn scored_truncation(&self) -> Option<Truncation> {
+        self.truncation().filter(|_| self.renormalize)
+    }
+}
+
+/// The filters of a next-token distribution, in the order in which they apply; see [`Sampling`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct Truncation {
+    pub top_k: Option<usize>,
+    pub top_p: Option<f64>,
+    pub min_p: Option<f64>,
 }
 
 /// The only thing that makes a new version of a model.

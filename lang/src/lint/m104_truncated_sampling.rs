@@ -35,6 +35,12 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
             continue;
         };
         let name = &analysis.graph.rollout(*rollout).name;
+        let help = match sampling.truncation() {
+            Some(_) => {
+                "add `renormalize: true` to score over the tokens that sampling keeps, or sample from the full distribution"
+            }
+            None => "sample from the full distribution when the loss uses an importance ratio",
+        };
         found.push(
             Diagnostic::warning(
                 "M104",
@@ -42,7 +48,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
                 format!("{cut} reshapes the distribution that `{name}.logp` is measured under; the ratio is biased"),
             )
             .label(analysis.home(ExprRef(ratio as u32)), "this ratio")
-            .help("sample from the full distribution when the loss uses an importance ratio"),
+            .help(help),
         );
     }
     found
@@ -53,6 +59,7 @@ fn truncation(sampling: &Sampling) -> Option<String> {
         return Some("`temperature: 0`".into());
     }
     match (sampling.top_p, sampling.top_k) {
+        _ if sampling.renormalize => None,
         (Some(p), _) if p < 1.0 => Some(format!("`top_p: {p}`")),
         (_, Some(k)) => Some(format!("`top_k: {k}`")),
         _ => sampling.min_p.map(|p| format!("`min_p: {p}`")),

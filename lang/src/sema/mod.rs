@@ -127,6 +127,8 @@ pub(crate) struct Origin {
     pub node: usize,
     /// Its sampling temperature; `None` for text of the data.
     pub temperature: Option<f64>,
+    /// The truncation under which the rollout is scored.
+    pub truncation: Option<crate::graph::Truncation>,
 }
 
 /// The walk's state.

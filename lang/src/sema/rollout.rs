@@ -34,6 +34,7 @@ impl Sema<'_> {
             label("engine"),
             label("min_p"),
             label("include_stop"),
+            label("renormalize"),
         ];
         let found = self.arguments("E016", callee, args, &slots)?;
         let scope = self.in_body(span, "generate")?;
@@ -75,6 +76,16 @@ impl Sema<'_> {
             Some(e) => !self.truth_of(e, env, "include_stop")?,
             None => false,
         };
+        let sampling = Sampling {
+            temperature,
+            top_p,
+            top_k,
+            min_tokens,
+            stop,
+            min_p,
+            excludes_stop,
+            renormalize: found[12].map_or(Some(false), |e| self.truth_of(e, env, "renormalize"))?,
+        };
         let stale = match found[7] {
             Some(e) => self.whole(e, env, "stale", (0, ROWS))?,
             None => 0,
@@ -103,6 +114,7 @@ impl Sema<'_> {
         self.origins.push(Origin {
             node: self.nodes.len(),
             temperature: Some(temperature),
+            truncation: sampling.scored_truncation(),
         });
         self.nodes.push(Node {
             name: name.text.clone(),
@@ -111,15 +123,7 @@ impl Sema<'_> {
                 model,
                 prompt,
                 chat,
-                sampling: Sampling {
-                    temperature,
-                    top_p,
-                    top_k,
-                    min_tokens,
-                    stop,
-                    min_p,
-                    excludes_stop,
-                },
+                sampling,
                 stale,
                 with,
                 engine,
@@ -176,6 +180,7 @@ impl Sema<'_> {
         self.origins.push(Origin {
             node: self.nodes.len(),
             temperature: None,
+            truncation: None,
         });
         self.nodes.push(Node {
             name: name.text.clone(),

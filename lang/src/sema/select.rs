@@ -385,7 +385,7 @@ impl Sema<'_> {
         let rollout = RolloutId(self.graph.rollouts.len() as u32);
         self.origins.push(Origin {
             node: self.nodes.len(),
-            temperature: self.origins[from.0 as usize].temperature,
+            ..self.origins[from.0 as usize]
         });
         self.nodes.push(Node {
             name: made.name.clone(),

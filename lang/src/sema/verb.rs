@@ -257,6 +257,9 @@ impl Sema<'_> {
             rollout,
             outputs: vec![],
             temperature,
+            truncation: self.origins[rollout.0 as usize]
+                .truncation
+                .filter(|_| distribution),
             span,
         };
         let live = self.live.as_ref().is_some_and(|l| l.model == model);

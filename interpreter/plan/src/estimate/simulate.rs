@@ -162,8 +162,12 @@ impl<'w> Calls<'w> {
                 seconds / time.filter(|time| time.is_per_rank).map_or(1, |_| machines) as f64
             }
             (work, Some(model)) => {
-                let rows = (work, &self.rows[call]);
-                self.costs.seconds(rows, model, mesh, pass_tokens) + self.reload(own, mesh)
+                let seconds = |work| {
+                    self.costs
+                        .seconds((work, &self.rows[call]), model, mesh, pass_tokens)
+                };
+                let rescoring = self.costs.workload.rescoring(own.node, work);
+                seconds(work) + rescoring.map_or(0.0, seconds) + self.reload(own, mesh)
             }
             _ => 0.0,
         }

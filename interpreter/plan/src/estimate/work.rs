@@ -224,6 +224,19 @@ impl Workload<'_> {
         Some(Work::Train(group, head, updates))
     }
 
+    /// The forward pass that follows the `work` of a `generate` node whose log-probabilities are rescored.
+    pub(crate) fn rescoring(&self, id: NodeId, work: Work) -> Option<Work> {
+        let kind = &self.graph.dag.node(id).kind;
+        match work {
+            Work::Generate(batch)
+                if kind.needs_rescoring() && self.graph.reads_logp(kind.rollout()?) =>
+            {
+                Some(Work::Score(batch, Head::Vocabulary))
+            }
+            _ => None,
+        }
+    }
+
     /// The workload with every response at its limit.
     pub(crate) fn at_limit(&self) -> Self {
         let mut workload = *self;

@@ -98,15 +98,15 @@ impl Assignment {
             .flat_map(|replica| self.shares.responses(replica))
     }
 
-    /// Binds the rollout, given the responses of this rank's replica, each with its index and whether it finished. Collective over
-    /// the `mesh`.
+    /// The rollout on its holders, given the responses of this rank's replica, each with its index and whether it finished.
+    /// Collective over the `mesh`.
     pub fn distribute(
         &self,
         (call, asked): (RolloutCall, &[Prompt]),
         sampled: Vec<(usize, Response, bool)>,
         mesh: &dyn Group,
-        frame: &mut Frame,
-    ) -> Result<()> {
+        frame: &Frame,
+    ) -> Result<Rollout> {
         // One rank of the first pipeline stage contributes each response's metadata.
         let (replicas, senders) = (
             self.sampling.layout.dp,
@@ -149,11 +149,7 @@ impl Assignment {
             })
         });
         let rollout = sampled_rollout(call, asked, (infos, held), frame)?;
-        bind(
-            call,
-            rollout.moved(&Routes::new(mesh, moves), Contents::Episode)?,
-            frame,
-        )
+        rollout.moved(&Routes::new(mesh, moves), Contents::Episode)
     }
 
     /// Binds the rollout that a resume state has whole, in the vectors of [`stored_parts`]. Collective over the section.
@@ -297,7 +293,8 @@ fn sampled_rollout(
     })
 }
 
-fn bind(call: RolloutCall, sampled: Rollout, frame: &mut Frame) -> Result<()> {
+/// Adds a sampled rollout to a frame.
+pub fn bind(call: RolloutCall, sampled: Rollout, frame: &mut Frame) -> Result<()> {
     frame.sampled_tokens += sampled.tokens();
     bind_rollout(call.setup, sampled, call.node.kind.members(), frame)
 }

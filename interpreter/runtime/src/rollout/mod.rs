@@ -1,6 +1,6 @@
 //! The calls that make rollouts and score them: `generate`, `answer`, selections, and external rewards.
 //!
-//! Nothing here knows of training. [`Generator`] and [`Rewards`] own the state that outlives an iteration.
+//! Nothing here changes a model. [`Generator`] and [`Rewards`] own the state that outlives an iteration.
 
 mod answer;
 mod derived;
@@ -35,7 +35,7 @@ use crate::generate::{
 use crate::ranks::{Messages, Parcel, WeightCopies};
 use crate::setup::Setup;
 use crate::sizes::SIZES;
-use crate::{events, watchdog};
+use crate::{events, train, watchdog};
 pub(crate) use answer::answer;
 pub(crate) use derived::select;
 use engines::Engines;
@@ -221,7 +221,22 @@ impl<'a> Generator<'a> {
                 (r, Response { text, ..response }, finished)
             },
         );
-        assignment.distribute((call, &asked), responses.collect(), &*ranks, frame)
+        let mut rollout =
+            assignment.distribute((call, &asked), responses.collect(), &*ranks, frame)?;
+        drop(sampler);
+        let inexact =
+            Vec::from_iter((0..rollout.infos.len()).filter(|_| node.kind.needs_rescoring()));
+        if !inexact.is_empty() && graph.reads_logp(call.rollout) {
+            let model = copies.model(id)?.view_in(copies.groups(id)?);
+            train::rescore(
+                (setup, id),
+                &model,
+                &mut rollout,
+                &inexact,
+                &frame.env.shapes,
+            )?;
+        }
+        holders::bind(call, rollout, frame)
     }
 }
 

@@ -75,7 +75,7 @@ impl OwnSamples {
                 sampling,
                 stale,
                 ..
-            } = sampler(graph, forward.rollout)?
+            } = sampler(graph, forward.rollout).filter(|kind| has_sampled_logp(graph, kind))?
             else {
                 return None;
             };
@@ -96,6 +96,14 @@ impl OwnSamples {
             .filter_map(own)
             .min_by_key(|own| own.stale)
     }
+}
+
+/// Whether a call's responses have their log-probabilities. Rescoring is skipped if the program does not read them.
+fn has_sampled_logp(graph: &Graph, kind: &NodeKind) -> bool {
+    !kind.needs_rescoring()
+        || kind
+            .rollout()
+            .is_some_and(|rollout| graph.reads_logp(rollout))
 }
 
 /// The call that made a rollout's responses; none if they are scored after another prompt.

@@ -1,17 +1,20 @@
-//! Forward calls without a gradient: `logp`, `value` and `score` outside a `train` block.
+//! Forward calls without a gradient: `logp`, `value` and `score` outside a `train` block, and the rescoring of sampled tokens.
+
+use std::rc::Rc;
 
 use rlhf_comm::Combine;
-use rlhf_lang::graph::{Forward, ForwardOutput, NodeId};
+use rlhf_lang::graph::{Forward, ForwardOutput, NodeId, NodeKind, ValueId};
 use rlhf_plan::micro_batch::Lengths;
 use rlhf_plan::partition;
+use tch::{Kind, Tensor};
 
 use super::merged_forward::MergedForward;
 use super::micro_batches::Batching;
 use super::shares::Shares;
 use super::{merged_batch, outputs};
 use crate::expr::{Distributions, addresses};
-use crate::fault::Result;
-use crate::frame::{Contents, Frame, per_token};
+use crate::fault::{Fault, Result};
+use crate::frame::{Contents, Frame, Rollout, per_token};
 use crate::model::Model;
 use crate::setup::Setup;
 use crate::value::Shapes;
@@ -28,10 +31,84 @@ pub fn forward(
     let (graph, groups) = (setup.graph, &model.groups);
     let rollout = frame.rollout(graph, forward.rollout)?;
     setup.check_readable(forward, rollout.longest(), rollout.largest_token())?;
+    let results = compute((setup, node), forward, model, rollout, &frame.env.shapes)?;
+    for (output, id, result) in results {
+        if output == ForwardOutput::Distribution {
+            // The head is read later, when the model may have changed or left its device.
+            let stays = !graph.changes(forward.model) && groups.layout.offload.is_none();
+            let head = if stays {
+                model.whole_head()
+            } else {
+                model.whole_head().copy()
+            };
+            let addresses = addresses(result.size()[0] as usize);
+            let of = Distributions::new(result, &head, &model.config, forward);
+            frame.env.insert_distributions(graph, id, of, &addresses);
+        } else {
+            let value = outputs::value(graph, id, &result, &frame.env.shapes)?;
+            frame.env.values.insert(id, value);
+        }
+    }
+    Ok(())
+}
+
+/// Replaces the sampled log-probabilities of some `responses` of a `generate` node by those of a forward pass with `model`, the
+/// weights that sampled. Collective over the node's mesh.
+pub fn rescore(
+    (setup, id): (&Setup, NodeId),
+    model: &Model,
+    rollout: &mut Rollout,
+    responses: &[usize],
+    shapes: &Shapes,
+) -> Result<()> {
+    let node = setup.graph.dag.node(id);
+    let NodeKind::Generate {
+        model: sampler,
+        sampling,
+        ..
+    } = &node.kind
+    else {
+        return Err(Fault::new("a call that samples nothing"));
+    };
+    let forward = Forward {
+        model: *sampler,
+        rollout: rollout.id,
+        // The output is bound to no value.
+        outputs: vec![(ForwardOutput::Logp, ValueId(u32::MAX))],
+        temperature: sampling.temperature,
+        truncation: sampling.scored_truncation(),
+        span: node.span,
+    };
+    let group = if responses.len() == rollout.infos.len() {
+        rollout.group
+    } else {
+        1
+    };
+    let picked = rollout.pick(rollout.id, responses, group);
+    let (.., logp) = compute((setup, id), &forward, model, &picked, shapes)?.remove(0);
+    drop(picked);
+    let mut logp = Vec::<f32>::try_from(logp.f_to_kind(Kind::Float)?)?.into_iter();
+    for response in responses {
+        if let Some(own) = rollout.held[*response].as_mut().map(Rc::make_mut) {
+            own.logp = logp.by_ref().take(own.tokens.len()).collect();
+        }
+    }
+    Ok(())
+}
+
+/// The outputs of a pass over a rollout, which the replicas divide among them.
+fn compute(
+    (setup, node): (&Setup, NodeId),
+    forward: &Forward,
+    model: &Model,
+    rollout: &Rollout,
+    shapes: &Shapes,
+) -> Result<Vec<(ForwardOutput, ValueId, Tensor)>> {
+    let groups = &model.groups;
     let batching = Batching::scoring(model, &setup.layout(node), rollout);
     let assigned = partition::partition(rollout, groups.layout.batch_shards(), batching.unit());
     let shares = Shares::new(groups);
-    let own = [shares.fetch(rollout, &assigned, Contents::Tokens, &frame.env.shapes)?];
+    let own = [shares.fetch(rollout, &assigned, Contents::Tokens, shapes)?];
     let all = [Vec::from_iter(0..rollout.prompts())];
     let batch = &merged_batch::merge(std::slice::from_ref(forward), &own, &all)[0];
     let (_, computed) = MergedForward::new((batch, &assigned), &own, model, batching)?
@@ -54,22 +131,5 @@ pub fn forward(
         };
         results.push((*output, *id, result));
     }
-    for (output, id, result) in results {
-        if output == ForwardOutput::Distribution {
-            // The head is read later, when the model may have changed or left its device.
-            let stays = !graph.changes(forward.model) && groups.layout.offload.is_none();
-            let head = if stays {
-                model.whole_head()
-            } else {
-                model.whole_head().copy()
-            };
-            let addresses = addresses(result.size()[0] as usize);
-            let of = Distributions::new(result, &head, &model.config, forward);
-            frame.env.insert_distributions(graph, id, of, &addresses);
-        } else {
-            let value = outputs::value(graph, id, &result, &frame.env.shapes)?;
-            frame.env.values.insert(id, value);
-        }
-    }
-    Ok(())
+    Ok(results)
 }

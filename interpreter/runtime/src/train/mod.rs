@@ -32,7 +32,7 @@ use crate::setup::Setup;
 use crate::stop::Stop;
 use crate::{events, expr};
 pub use drift::Drift;
-pub(crate) use forward::forward;
+pub(crate) use forward::{forward, rescore};
 pub use loss::measure;
 pub(crate) use model_changes::ModelChanges;
 pub(crate) use outputs::distribution;

@@ -166,8 +166,8 @@ pub fn score(model: &Model, rows: &TokenBatch, forward: &Forward) -> (Outputs, O
     match RequestedHead::of(forward) {
         RequestedHead::Language { entropy } => {
             let (scores, states) = match distribution(forward) {
-                Some(_) => model.score_with_states(rows, forward.temperature, entropy),
-                None => (model.score(rows, forward.temperature, entropy), None),
+                Some(_) => model.score_with_states(rows, forward, entropy),
+                None => (model.score(rows, forward, entropy), None),
             };
             (Outputs::of_scores(scores.logp, scores.entropy), states)
         }
@@ -215,12 +215,7 @@ impl SavedPass {
         match RequestedHead::of(forward) {
             RequestedHead::Language { entropy } => {
                 let packed = marked(Packed::rows(rows, model.sharing()));
-                SavedPass::Language(LivePass::of_packed(
-                    model,
-                    packed,
-                    forward.temperature,
-                    entropy,
-                ))
+                SavedPass::Language(LivePass::of_packed(model, packed, forward, entropy))
             }
             RequestedHead::Scalar(states) => {
                 let packed = marked(states.packed(rows, model.sharing()));
@@ -321,9 +316,9 @@ impl RequestedHead {
     }
 }
 
-/// Whether two calls request the same outputs at the same temperature.
+/// Whether two calls request the same outputs of the same distribution.
 pub fn same_head(a: &Forward, b: &Forward) -> bool {
-    a.temperature == b.temperature && requested(a) == requested(b)
+    (a.temperature, a.truncation) == (b.temperature, b.truncation) && requested(a) == requested(b)
 }
 
 /// The outputs that a call requests.

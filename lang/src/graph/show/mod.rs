@@ -58,6 +58,9 @@ fn describe(graph: &Graph, id: NodeId) -> String {
             if let Some(p) = sampling.min_p {
                 text += &format!(", min_p {p}");
             }
+            if sampling.scored_truncation().is_some() {
+                text += ", renormalized";
+            }
             if *stale > 0 {
                 text += &format!(", up to {stale} versions old");
             }

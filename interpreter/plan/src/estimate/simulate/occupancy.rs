@@ -209,7 +209,9 @@ impl Calls<'_> {
                 own: memory::activation_bytes(
                     workload,
                     model,
-                    call.longest,
+                    workload
+                        .rescoring(call.node, call.longest)
+                        .unwrap_or(call.longest),
                     &mesh.layout,
                     self.width(call),
                 )
@@ -225,7 +227,7 @@ impl Calls<'_> {
             if let (Work::Generate(usual), Some(decoding)) = (call.work, decodings[index]) {
                 need.frees_gradients = !device.is_host();
                 let capacity = decoding.capacity(self.cache_bytes(&shares, &need, &decoding));
-                need.own = decoding.peak(capacity);
+                need.own = need.own.max(decoding.peak(capacity));
                 caches.insert(call.node.0, decoding.budget(capacity));
                 let cap = usual
                     .own(mesh.layout.dp)

@@ -1,10 +1,12 @@
 //! The LM head with a chunked, vocabulary-parallel cross-entropy: log-probability and entropy per token, and their gradients.
 //!
-//! This file is the unfused path, for f64 and soft-capped logits.
+//! This file is the unfused path, for f64, soft-capped logits and truncated distributions.
 
 mod fused;
+mod truncation;
 
 use rlhf_comm::{Combine, Group};
+use rlhf_lang::graph::Truncation;
 use tch::{Device, Kind, Tensor};
 
 use crate::model::ops::{expect_kernel, times, wide};
@@ -18,12 +20,15 @@ pub struct LmHead<'m> {
     pub weight: &'m Tensor,
     /// The first token id of the shard.
     pub first: i64,
+    /// Tokens of all shards.
+    pub vocabulary: i64,
     /// The tensor-parallel group.
     pub group: &'m dyn Group,
     /// The soft cap c: logits x become c · tanh(x / c).
     pub cap: Option<f64>,
     /// Divisor of the logits; positive.
     pub temperature: f64,
+    pub truncation: Option<Truncation>,
     /// Maximum logits to save for backward; the rest is recomputed.
     pub kept: i64,
 }
@@ -49,8 +54,9 @@ impl LmHead<'_> {
         let mut entropies = Vec::new();
         let mut scratch = SoftmaxBuffer::new(self, hidden);
         for (start, len) in scratch.chunks() {
-            let logp = scratch.log_softmax(self, &hidden.narrow(0, start, len));
-            let (chosen, is_local) = self.local_targets(&targets.narrow(0, start, len));
+            let targets = targets.narrow(0, start, len);
+            let logp = scratch.log_softmax(self, &hidden.narrow(0, start, len), &targets);
+            let (chosen, is_local) = self.local_targets(&targets);
             let own = logp.gather(1, &chosen, false);
             logps.push(masked(own, &is_local).squeeze_dim(1));
             if want_entropy {
@@ -68,6 +74,11 @@ impl LmHead<'_> {
 
     fn is_alone(&self) -> bool {
         self.group.members().len() == 1
+    }
+
+    /// Tokens of the largest vocabulary shard. Sizes of collectives follow from it, since shards can differ by one.
+    fn widest_shard(&self) -> i64 {
+        (self.vocabulary as usize).div_ceil(self.group.members().len()) as i64
     }
 
     /// All-reduces the partial results of the vocabulary shards.
@@ -121,22 +132,23 @@ impl LmHead<'_> {
         let mut scratch = SoftmaxBuffer::new(self, hidden);
         let scale = 1.0 / self.temperature;
         for (start, len) in scratch.chunks() {
+            let targets = targets.narrow(0, start, len);
             let rows = hidden.narrow(0, start, len);
             let part = |t: &Tensor| t.narrow(0, start, len).unsqueeze(1);
             let d_chosen = part(d_logp) * scale;
             let mut d_logits = match entropy {
                 None => {
-                    let mut p = scratch.softmax(self, &rows);
+                    let mut p = scratch.softmax(self, &rows, &targets);
                     p.g_mul_(&-&d_chosen)
                 }
                 Some((entropy, d_entropy)) => {
-                    let logp = scratch.log_softmax(self, &rows);
+                    let logp = scratch.log_softmax(self, &rows, &targets);
                     let derivative =
                         (&logp + part(entropy)) * (part(d_entropy) * scale) + &d_chosen;
                     logp.exp() * -derivative
                 }
             };
-            let (chosen, is_local) = self.local_targets(&targets.narrow(0, start, len));
+            let (chosen, is_local) = self.local_targets(&targets);
             let _ = d_logits.scatter_add_(1, &chosen, &masked(d_chosen, &is_local));
             if let Some(derivative) = &scratch.derivative {
                 let _ = d_logits.g_mul_(derivative);
@@ -177,7 +189,7 @@ impl SoftmaxBuffer {
     fn new(head: &LmHead, hidden: &Tensor) -> SoftmaxBuffer {
         let vocabulary = head.weight.size()[0];
         let tokens = hidden.size()[0];
-        let rows = (SIZES.head_logits / vocabulary).clamp(1, tokens.max(1));
+        let rows = (SIZES.head_logits / head.widest_shard()).clamp(1, tokens.max(1));
         let buffer = |kind| Tensor::empty([rows, vocabulary], (kind, hidden.device()));
         SoftmaxBuffer {
             tokens,
@@ -195,18 +207,24 @@ impl SoftmaxBuffer {
             .map(move |start| (start, rows.min(tokens - start)))
     }
 
-    fn log_softmax(&mut self, head: &LmHead, hidden: &Tensor) -> Tensor {
+    fn log_softmax(&mut self, head: &LmHead, hidden: &Tensor, targets: &Tensor) -> Tensor {
         let out = self.normalized.narrow(0, 0, hidden.size()[0]);
         let logits = self.logits(head, hidden);
         let mut own = logits.internal_log_softmax_out(&out, 1, false);
-        if head.is_alone() {
-            return own;
+        if !head.is_alone() {
+            own += head.log_mass(&(row_max(&logits) - row_max(&own)));
         }
-        let sum = row_max(&logits) - row_max(&own);
-        own.g_add_(&head.log_mass(&sum))
+        drop(logits);
+        if let Some(filters) = head.truncation {
+            head.truncate(&mut own, targets, filters);
+        }
+        own
     }
 
-    fn softmax(&mut self, head: &LmHead, hidden: &Tensor) -> Tensor {
+    fn softmax(&mut self, head: &LmHead, hidden: &Tensor, targets: &Tensor) -> Tensor {
+        if head.truncation.is_some() {
+            return self.log_softmax(head, hidden, targets).exp_();
+        }
         let out = self.normalized.narrow(0, 0, hidden.size()[0]);
         let logits = self.logits(head, hidden);
         let mut own = logits.internal_softmax_out(&out, 1, false);

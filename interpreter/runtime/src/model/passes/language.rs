@@ -4,6 +4,7 @@
 //! layer and no collective. Under context parallelism a rank computes its own tokens; outputs and their gradients are those of the
 //! whole batch.
 
+use rlhf_lang::graph::{Forward, Truncation};
 use tch::{Device, Tensor};
 
 use crate::batch::TokenBatch;
@@ -17,21 +18,52 @@ use crate::model::passes::pack::{Packed, PrefixSharing};
 use crate::model::passes::token_shard::Selection;
 use crate::sizes::SIZES;
 
+/// The settings by which logits become a distribution.
+#[derive(Clone, Copy, Debug)]
+pub struct Softmax {
+    /// Divisor of the logits; 0 reads as 1.
+    temperature: f64,
+    truncation: Option<Truncation>,
+}
+
+impl From<f64> for Softmax {
+    fn from(temperature: f64) -> Softmax {
+        Softmax {
+            temperature,
+            truncation: None,
+        }
+    }
+}
+
+impl From<&Forward> for Softmax {
+    fn from(forward: &Forward) -> Softmax {
+        Softmax {
+            temperature: forward.temperature,
+            truncation: forward.truncation,
+        }
+    }
+}
+
 impl Model {
-    /// Log-probability of each response token at `temperature` (0 reads as 1), in batch order, and the entropy of each distribution
+    /// Log-probability of each response token, in batch order, and the entropy of each distribution
     /// if wanted. Saves nothing for backward.
-    pub fn score(&self, rows: &TokenBatch, temperature: f64, want_entropy: bool) -> TokenScores {
-        self.scored(rows, temperature, want_entropy).0
+    pub fn score(
+        &self,
+        rows: &TokenBatch,
+        softmax: impl Into<Softmax>,
+        want_entropy: bool,
+    ) -> TokenScores {
+        self.scored(rows, softmax, want_entropy).0
     }
 
     /// [`Model::score`] with the hidden state that predicts each token: see [`LivePass::states`].
     pub fn score_with_states(
         &self,
         rows: &TokenBatch,
-        temperature: f64,
+        softmax: impl Into<Softmax>,
         want_entropy: bool,
     ) -> (TokenScores, Option<Tensor>) {
-        let (scores, hidden, selection) = self.scored(rows, temperature, want_entropy);
+        let (scores, hidden, selection) = self.scored(rows, softmax, want_entropy);
         (scores, hidden.map(|own| selection.gathered(&own)))
     }
 
@@ -39,12 +71,12 @@ impl Model {
     fn scored(
         &self,
         rows: &TokenBatch,
-        temperature: f64,
+        softmax: impl Into<Softmax>,
         want_entropy: bool,
     ) -> (TokenScores, Option<Tensor>, Selection) {
         let (packed, selection) = self.token_shard(Packed::rows(rows, self.sharing()), predicting);
         let hidden = self.hidden(&packed, &selection.indices);
-        let head = head(self, temperature);
+        let head = head(self, softmax.into());
         let scores = packed.scores(self, &head, hidden.as_ref(), want_entropy);
         let scores = packed.per_token(&scores, &selection);
         let scores = scores.map(|values| values.to_device(Device::Cpu));
@@ -150,14 +182,20 @@ fn predicting(packed: &Packed) -> Tensor {
     packed.predicting.shallow_clone()
 }
 
-fn head(model: &Model, temperature: f64) -> LmHead<'_> {
+fn head(model: &Model, softmax: Softmax) -> LmHead<'_> {
     LmHead {
         weight: &model.weights.head,
         first: model.shard.vocabulary(&model.config).start as i64,
         group: &*model.groups.tensor,
         cap: model.config.logit_cap,
         kept: 0,
-        temperature: if temperature == 0.0 { 1.0 } else { temperature },
+        temperature: if softmax.temperature == 0.0 {
+            1.0
+        } else {
+            softmax.temperature
+        },
+        truncation: softmax.truncation,
+        vocabulary: model.config.vocab as i64,
     }
 }
 
@@ -243,7 +281,7 @@ impl Trunk {
 /// gradient of the whole batch.
 #[derive(Debug)]
 pub struct LivePass {
-    temperature: f64,
+    softmax: Softmax,
     trunk: Trunk,
     /// Scores of this rank's distinct tokens.
     scores: TokenScores,
@@ -253,16 +291,27 @@ pub struct LivePass {
 }
 
 impl LivePass {
-    /// Runs the model over the rows. `temperature` 0 reads as 1.
-    pub fn forward(model: &Model, rows: &TokenBatch, temperature: f64, want_entropy: bool) -> Self {
+    /// Runs the model over the rows.
+    pub fn forward(
+        model: &Model,
+        rows: &TokenBatch,
+        softmax: impl Into<Softmax>,
+        want_entropy: bool,
+    ) -> Self {
         let packed = Packed::rows(rows, model.sharing());
-        LivePass::of_packed(model, packed, temperature, want_entropy)
+        LivePass::of_packed(model, packed, softmax, want_entropy)
     }
 
     /// Runs the model over rows that [`Packed::rows`] has packed.
-    pub fn of_packed(model: &Model, packed: Packed, temperature: f64, want_entropy: bool) -> Self {
+    pub fn of_packed(
+        model: &Model,
+        packed: Packed,
+        softmax: impl Into<Softmax>,
+        want_entropy: bool,
+    ) -> Self {
         let trunk = Trunk::forward(model, packed, predicting);
-        let mut head = head(model, temperature);
+        let softmax = softmax.into();
+        let mut head = head(model, softmax);
         if !model.groups.layout.recompute {
             head.kept = SIZES.kept_logits;
         }
@@ -270,7 +319,7 @@ impl LivePass {
             .packed
             .scores(model, &head, trunk.hidden(model).as_ref(), want_entropy);
         LivePass {
-            temperature,
+            softmax,
             outputs: trunk.packed.per_token(&scores, &trunk.selection),
             trunk,
             scores,
@@ -338,7 +387,7 @@ impl LivePass {
         };
         let (d_logp, d_entropy) = (summed(d_logp), d_entropy.map(summed));
         let d_hidden = self.trunk.hidden(model).map(|hidden| {
-            let (head, d_weight) = (head(model, self.temperature), grads.head());
+            let (head, d_weight) = (head(model, self.softmax), grads.head());
             let (states, targets) = (packed.once(&hidden), packed.once(&packed.targets));
             let through_head = head.backward(
                 &states,

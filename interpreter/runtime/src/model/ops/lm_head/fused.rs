@@ -23,7 +23,10 @@ pub struct FusedSaved {
 impl LmHead<'_> {
     /// Whether the fused kernels support these hidden states.
     pub(super) fn is_fused(&self, hidden: &Tensor) -> bool {
-        hidden.kind() != Kind::Double && self.cap.is_none() && hidden.numel() > 0
+        hidden.kind() != Kind::Double
+            && self.cap.is_none()
+            && self.truncation.is_none()
+            && hidden.numel() > 0
     }
 
     /// See [`LmHead::forward`].
