@@ -1,7 +1,7 @@
 //! An NCCL communicator whose operations the watchdog tracks with CUDA events.
 
 use std::collections::VecDeque;
-use std::sync::mpsc::channel;
+use std::sync::mpsc::{RecvTimeoutError, channel};
 use std::sync::{Arc, Mutex, TryLockError};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -10,7 +10,7 @@ use cudarc::driver::{CudaEvent, CudaStream};
 
 use super::gpu::is_capturing;
 use super::native::{Handle, Id, Operation, group_call};
-use super::watchdog::Watchdog;
+use super::watchdog::{POLL, Watchdog};
 use crate::{CommError, Result, lock};
 
 /// Time for which an abort waits for a call to return. A call takes microseconds, unless it waits for other members.
@@ -63,8 +63,16 @@ impl Communicator {
             let joined = gpu.bind_thread();
             let _ = tell.send(joined.and_then(|()| Handle::join(id, (place, size), blocks)));
         });
-        let joined = told.recv_timeout(watchdog.timeout());
-        let handle = joined.map_err(|_| timed_out(&others, watchdog.timeout()))??;
+        let begun = Instant::now();
+        let handle = loop {
+            match told.recv_timeout(POLL) {
+                Ok(joined) => break joined?,
+                Err(RecvTimeoutError::Timeout) if begun.elapsed() < watchdog.timeout() => {
+                    watchdog.check()?
+                }
+                Err(_) => return Err(timed_out(&others, watchdog.timeout())),
+            }
+        };
         let open = Arc::new(CommState {
             handle,
             others,

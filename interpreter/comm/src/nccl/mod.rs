@@ -9,6 +9,7 @@
 //! A timeout or a failure on a GPU aborts all groups of this rank: every later call, except messages on the host, returns that
 //! error. Results of a failed operation are garbage; call [`Group::synchronize`] before keeping any.
 
+mod broadcaster;
 mod communicator;
 mod gpu;
 mod group;
@@ -22,6 +23,7 @@ use std::time::Duration;
 use crate::gloo::{Gloo, Membership};
 use crate::group_cache::{GroupCache, SharedGroup};
 use crate::{CommError, Control, Group, Result, Traffic, World};
+pub use broadcaster::Broadcaster;
 use gpu::Gpu;
 use group::NcclGroup;
 use watchdog::Watchdog;

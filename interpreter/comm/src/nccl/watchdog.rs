@@ -16,7 +16,7 @@ use super::gpu::Gpu;
 use crate::{CommError, Result, lock};
 
 /// The polling interval.
-const POLL: Duration = Duration::from_millis(100);
+pub(super) const POLL: Duration = Duration::from_millis(100);
 
 /// The watchdog that all groups of a rank share: they fail together.
 #[derive(Debug)]
