@@ -438,6 +438,9 @@ pub struct Report {
     /// Bytes of weights resharded between ranks.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub moved_bytes: u64,
+    /// Bytes of weights written or broadcast for inference servers, counted once for all servers.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub engine_bytes: u64,
     /// Bytes in use on the GPU of rank 0 after the iteration; absent on CPUs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub gpu_memory: Option<u64>,

@@ -19,3 +19,4 @@ pub mod program;
 pub mod reallocate;
 pub mod rehearse;
 pub mod shape;
+pub mod weight_sync;

@@ -5,6 +5,7 @@
 //! numbered. It serialises, so one compilation can be handed to every rank.
 
 mod dag;
+mod engine;
 mod expr;
 mod format;
 mod functions;
@@ -18,6 +19,7 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 
 pub use dag::{Dag, NodeId};
+pub use engine::{Engine, EngineKind, Transfer};
 pub use expr::{Binary, Elem, Expr, ExprRef, Op, Type};
 pub use format::DataFormat;
 pub(crate) use functions::Builtin;
@@ -27,8 +29,8 @@ pub use model::{
     RewardSource, header_variables,
 };
 pub use node::{
-    Engine, EngineKind, Forward, ForwardOutput, Member, Node, NodeKind, Sampling, Scope, Selection,
-    Train, Truncation, With,
+    Forward, ForwardOutput, Member, Node, NodeKind, Sampling, Scope, Selection, Train, Truncation,
+    With,
 };
 pub use place::{Cluster, Placed, Setting, WrittenPlan};
 

@@ -6,7 +6,7 @@ use std::sync::LazyLock;
 use regex::Regex;
 use serde::{Deserialize, Serialize};
 
-use super::{Elem, ExprRef, ModelId, NodeKind};
+use super::{Elem, ExprRef, ModelId};
 use crate::source::Span;
 
 /// A model.
@@ -46,14 +46,14 @@ impl super::Graph {
                 );
             }
         }
-        for id in self.dag.order() {
-            if let NodeKind::Generate {
-                engine: Some(engine),
-                ..
-            } = &self.dag.node(id).kind
-            {
-                names.extend(engine.token.as_deref());
-            }
+        for (.., engine) in self.engines() {
+            names.extend(
+                engine
+                    .token
+                    .as_deref()
+                    .into_iter()
+                    .chain(engine.admin_variable()),
+            );
         }
         names
     }

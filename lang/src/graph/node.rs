@@ -2,7 +2,9 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{AxisId, DataId, ExprRef, Metric, ModelId, RewardId, RolloutId, StateId, ValueId};
+use super::{
+    AxisId, DataId, Engine, ExprRef, Metric, ModelId, RewardId, RolloutId, StateId, ValueId,
+};
 use crate::source::Span;
 
 /// When a node runs.
@@ -202,7 +204,14 @@ impl NodeKind {
     /// Whether this call's sampler reports other log-probabilities than `.logp` stands for, so that a forward pass has to give them.
     pub fn needs_rescoring(&self) -> bool {
         match self {
-            NodeKind::Generate { sampling, .. } => sampling.scored_truncation().is_some(),
+            NodeKind::Generate {
+                sampling, engine, ..
+            } => {
+                sampling.scored_truncation().is_some()
+                    || engine
+                        .as_ref()
+                        .is_some_and(|engine| engine.kind.alters_logp(sampling))
+            }
             _ => false,
         }
     }
@@ -225,31 +234,6 @@ pub struct With {
     pub env: RewardId,
     /// What each episode is reset with, over the axes of the prompts.
     pub args: Vec<ExprRef>,
-}
-
-/// `engine: vllm(server)`
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Engine {
-    /// Whose routes it has.
-    pub kind: EngineKind,
-    /// Where it listens.
-    pub url: String,
-    /// Seconds that one request may take.
-    pub timeout: f64,
-    /// Requests at a time.
-    pub workers: usize,
-    /// The variable of the environment with its bearer token.
-    pub token: Option<String>,
-    /// The call that names it.
-    pub span: Span,
-}
-
-/// The servers that can sample.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum EngineKind {
-    Vllm,
-    Sglang,
 }
 
 /// How a rollout is made of another.

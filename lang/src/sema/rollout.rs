@@ -3,7 +3,8 @@
 use crate::ast::{Arg, AxisBinder, AxisSize as Size, Expr, Name};
 use crate::diag::Diagnostic;
 use crate::graph::{
-    AxisId, AxisSize, Elem, ExprRef, ModelId, Node, NodeKind, Rollout, RolloutId, Sampling, TextOp,
+    AxisId, AxisSize, Elem, EngineKind, ExprRef, ModelId, Node, NodeKind, Rollout, RolloutId,
+    Sampling, TextOp,
 };
 use crate::source::Span;
 
@@ -94,6 +95,15 @@ impl Sema<'_> {
             Some(e) => Some(Box::new(self.engine(e, env)?)),
             None => None,
         };
+        if temperature > 2.0
+            && engine
+                .as_ref()
+                .is_some_and(|engine| engine.kind == EngineKind::Vllm)
+        {
+            let message = format!("vLLM takes temperatures up to 2, and this is {temperature}");
+            let d = Diagnostic::error("E018", found[2]?.span, message);
+            return self.fail(d.help("lower it, or sample with `sglang(…)` or without `engine:`"));
+        }
         let mut asked = (prompt, found[1]?.span);
         let (with, over) = match found[8] {
             Some(_) if !chat => {

@@ -4,7 +4,9 @@ use serde_json::{Map, Value as Json};
 
 use crate::ast::{self, Arg, Expr, ExprKind, Name};
 use crate::diag::Diagnostic;
-use crate::graph::{Elem, Engine, EngineKind, Judge, Reward, RewardSource, header_variables};
+use crate::graph::{
+    Elem, Engine, EngineKind, Judge, Reward, RewardSource, Transfer, header_variables,
+};
 use crate::source::Span;
 
 use super::args::{TOKENS, WORKERS, label, must};
@@ -38,10 +40,30 @@ impl Sema<'_> {
             label("timeout"),
             label("workers"),
             label("token"),
+            label(match kind {
+                EngineKind::Vllm => "transfer",
+                EngineKind::Sglang => "admin",
+            }),
         ];
         let found = self.arguments("E016", callee, args, &slots)?;
-        let url = self.text_of(found[0]?, env, "url")?;
-        self.web_address(&url, found[0]?.span, "E018")?;
+        let url = self.texts_of(found[0]?, env, "url")?.join(" ");
+        if url.trim().is_empty() {
+            return self.bad_option(found[0]?, "url", "the URL of a server, or a list of them");
+        }
+        for url in Engine::split_urls(&url) {
+            self.web_address(&url, found[0]?.span, "E018")?;
+        }
+        let (admin, transfer) = match (kind, found[4]) {
+            (_, None) => (None, Transfer::Disk),
+            (EngineKind::Sglang, Some(e)) => {
+                (self.variable_names(e, env, "admin")?.pop(), Transfer::Disk)
+            }
+            (EngineKind::Vllm, Some(e)) => match &*self.text_of(e, env, "transfer")? {
+                "disk" => (None, Transfer::Disk),
+                "nccl" => (None, Transfer::Nccl),
+                _ => return self.bad_option(e, "transfer", "\"disk\" or \"nccl\""),
+            },
+        };
         Some(Engine {
             kind,
             url,
@@ -51,6 +73,8 @@ impl Sema<'_> {
                 Some(e) => self.variable_names(e, env, "token")?.pop(),
                 None => None,
             },
+            admin,
+            transfer,
             span: e.span,
         })
     }

@@ -328,7 +328,7 @@ impl Sema<'_> {
         what: &str,
     ) -> Option<Vec<String>> {
         let names = match what {
-            "token" => vec![self.text_of(e, env, what)?],
+            "token" | "admin" => vec![self.text_of(e, env, what)?],
             _ => self.texts_of(e, env, what)?,
         };
         let is_name = |name: &String| {

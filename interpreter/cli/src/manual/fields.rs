@@ -43,6 +43,7 @@ fn the_reference_has_every_field_of_the_metrics() {
         sampled_tokens: 1,
         answer_tokens: 1,
         moved_bytes: 1,
+        engine_bytes: 1,
         gpu_memory: Some(1),
         gpu_utilisation: Some(1.0),
     };

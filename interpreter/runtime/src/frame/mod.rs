@@ -4,6 +4,7 @@ mod episode;
 mod response_index;
 mod reward_info;
 mod rollout;
+mod weight_sync;
 mod wire;
 
 use std::collections::{BTreeMap, HashMap};
@@ -23,6 +24,7 @@ pub use episode::{Episode, EpisodeEnd};
 pub use response_index::{ResponseIndex, per_token};
 pub use reward_info::{EarlyRewards, LOGGED_SAMPLES, RewardInfo, ScoredResponses};
 pub use rollout::{LazyText, Response, ResponseInfo, Rollout, prompt_json};
+pub use weight_sync::WeightSyncCost;
 pub use wire::Contents;
 
 /// Indices of data rows by their axis, in the order in which the program names the data sets.
@@ -57,6 +59,8 @@ pub struct Frame {
     pub late_metrics: IndexMap<String, Option<f64>>,
     /// Seconds by call.
     pub seconds: IndexMap<String, f64>,
+    /// The weight syncs with inference servers, each with the name of its call.
+    pub weight_syncs: Vec<(String, WeightSyncCost)>,
     /// Tokens that were sampled.
     pub sampled_tokens: usize,
     /// Response tokens of `answer` calls.
@@ -96,6 +100,7 @@ impl Frame {
             seconds: self.seconds.clone(),
             sampled_tokens: self.sampled_tokens,
             answer_tokens: self.answer_tokens,
+            engine_bytes: self.weight_syncs.iter().map(|(_, cost)| cost.bytes).sum(),
             ..Report::default()
         }
     }

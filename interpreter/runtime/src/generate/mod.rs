@@ -29,7 +29,7 @@ use crate::sizes::SIZES;
 use cpu::CpuBackend;
 use cuda::{CudaBackend, Turns};
 pub use environment::{EngineLoad, Environment, Observation, Turn};
-pub use external::External;
+pub use external::{External, ServerPool};
 use scheduler::{GenerationContext, Scheduler};
 use uncached::Uncached;
 
@@ -85,7 +85,7 @@ pub struct SampleKey {
 pub struct TokenizerInfo<'a> {
     /// EOS tokens; the sampled one is part of the response.
     pub eos: &'a [u32],
-    /// Ids of the LM head that the tokenizer does not have, as in a padded vocabulary; they are never sampled.
+    /// Ids of the LM head that the tokenizer does not have, as in a padded vocabulary, ascending; they are never sampled.
     pub padding_ids: &'a [u32],
     /// Detokenizes, for stop strings.
     pub decode: &'a (dyn Fn(&[u32]) -> String + Sync),

@@ -42,9 +42,11 @@ impl Rank<'_> {
         })
         .map_err(|f| self.with_memory_forecast(id, f).at(node.span))?;
         if !is_local {
-            frame
-                .seconds
-                .insert(node.name.clone(), start.elapsed().as_secs_f64());
+            let syncing = frame.weight_sync(&node.name).unwrap_or_default().seconds();
+            frame.seconds.insert(
+                node.name.clone(),
+                (start.elapsed().as_secs_f64() - syncing).max(0.0),
+            );
         }
         Ok(())
     }

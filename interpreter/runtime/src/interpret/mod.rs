@@ -243,6 +243,7 @@ impl Rank<'_> {
             report.seconds.extend(part.seconds);
             report.total_seconds += start.elapsed().as_secs_f64();
             report.sampled_tokens += part.sampled_tokens;
+            report.engine_bytes += part.engine_bytes;
         }
         let is_reported = self.setup.evaluates_after(iteration) && self.setup.rank == 0;
         self.saver

@@ -52,6 +52,9 @@ impl Rank<'_> {
         for (name, seconds) in rounds.iter().flat_map(|round| &round.seconds) {
             *frame.seconds.entry(name.clone()).or_default() += seconds;
         }
+        frame
+            .weight_syncs
+            .extend(rounds.iter().flat_map(|round| round.weight_syncs.clone()));
         let count = Some(rounds.len() as f64);
         frame.merge_reward_info(rounds);
         let name = format!("{}.rounds", graph.dag.node(node).name);

@@ -2,6 +2,7 @@
 
 use std::collections::HashMap;
 use std::path::Path;
+use std::sync::Arc;
 
 use rlhf_kernels::FastPath;
 use rlhf_lang::graph::{Dtype, ExprRef, ModelId, NodeKind};
@@ -18,7 +19,7 @@ use crate::fault::{Fault, Result};
 use crate::ranks::agreement::{self, MemorySizes};
 use crate::ranks::rendezvous::{Machines, Meeting};
 use crate::ranks::{Communicator, Restore, WeightCopies};
-use crate::rollout::{self, Environments, Generator, Rewards, RolloutCall, StartingRewards};
+use crate::rollout::{Engines, Environments, Generator, Rewards, RolloutCall, StartingRewards};
 use crate::save::{ResumeState, RunLogs, Saver, Writers};
 use crate::setup::Setup;
 use crate::train::Trainer;
@@ -42,8 +43,7 @@ impl<'a> Rank<'a> {
             agreement::check_same_job(job, &resumed, &*world)?;
         }
         doctor::choose_kernels(job, device, &*world)?;
-        let writers = Writers::connect(job, &*world)?;
-        rollout::check_leaders(job)?;
+        let writers = Arc::new(Writers::connect(job, &*world)?);
         let mut placement = job.placement.clone();
         match machines.block() {
             // One machine can rehearse the routes of a plan for several.
@@ -73,7 +73,8 @@ impl<'a> Rank<'a> {
         leave_room_for_fallbacks(setup, &mut sizes);
         let mut schedule =
             Schedule::new(setup, comm.group(setup.program.section(setup.rank)).clone())?;
-        check_lengths(setup, &schedule)?;
+        let engines = Engines::connect(setup, writers.clone())?;
+        check_lengths(setup, &schedule, &engines)?;
         setup.check_vocabularies()?;
         warn_of_soft_caps(setup);
         copies.warm_up(comm.messages())?;
@@ -81,7 +82,7 @@ impl<'a> Rank<'a> {
         let skipped = resumed.updates.skipped.clone();
         let trainer = Trainer::new(setup, watchdog.stop(), &sizes, skipped);
         let mut saver = Saver::new(setup, writers, logs, resumed, planned_pass_tokens)?;
-        let mut generator = Generator::new(setup, environments, sizes.kv_caches);
+        let mut generator = Generator::new(setup, environments, engines, sizes.kv_caches);
         match saver.load_resume_state(&copies)? {
             None => copies.load_models(None, comm.messages())?,
             Some(state) => {
@@ -141,7 +142,7 @@ fn warn_of_soft_caps(setup: &Setup) {
 
 /// Tokenizes the prompts that depend on data alone, and refuses those that leave too few positions for the response, before any
 /// weight is read.
-fn check_lengths(setup: &Setup, schedule: &Schedule) -> Result<()> {
+fn check_lengths(setup: &Setup, schedule: &Schedule, engines: &Engines) -> Result<()> {
     let graph = setup.graph;
     for id in graph.dag.order() {
         let node = graph.dag.node(id);
@@ -166,7 +167,8 @@ fn check_lengths(setup: &Setup, schedule: &Schedule) -> Result<()> {
             continue;
         }
         let asked = call.prompts(&frame).map_err(|f| f.at(node.span))?;
-        call.tokenize(&asked, 0..asked.len(), &frame)
+        call.within(engines.context(id))
+            .tokenize(&asked, 0..asked.len(), &frame)
             .map_err(|f| f.at(node.span))?;
     }
     Ok(())

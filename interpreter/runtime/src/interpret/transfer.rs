@@ -37,7 +37,9 @@ impl Rank<'_> {
                 NodeKind::Generate { rollout, .. } => {
                     let rollout = frame.rollout(setup.graph, *rollout)?;
                     let sent = (0..rollout.infos.len()).filter(|r| is_sent(rollout.infos[*r].slot));
-                    rollout::to_parcel(rollout, &sent.collect::<Vec<_>>())?
+                    let mut parcel = rollout::to_parcel(rollout, &sent.collect::<Vec<_>>())?;
+                    parcel.push(pack_json(frame.weight_sync(&node.name).as_slice())?);
+                    parcel
                 }
                 NodeKind::Forward(forward) => {
                     let mut parcel = vec![];
@@ -106,7 +108,10 @@ impl Rank<'_> {
                     .insert(node.name.clone(), seconds.double_value(&[0]));
             }
             match (&node.kind, &parcels[0][..]) {
-                (NodeKind::Generate { .. }, _) => {
+                (NodeKind::Generate { .. }, [.., weight_sync]) => {
+                    if let Some(cost) = unpack_json(weight_sync)?.pop() {
+                        frame.record_weight_sync(&node.name, cost);
+                    }
                     rollout::from_parcels((setup, node), &parcels, sender, frame)?
                 }
                 (NodeKind::Forward(forward), first) => {

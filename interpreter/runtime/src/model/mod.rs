@@ -41,7 +41,7 @@ pub use ops::lm_head::TokenScores;
 pub use ops::router::RouterStats;
 pub use optim::adamw::{AdamW, MomentFormat};
 pub use optim::ema::Ema;
-pub use parallel::ownership::{ADAPTERS, OwnedPart, Replicas};
+pub use parallel::ownership::{ADAPTERS, OwnedPart, Replicas, WeightForm};
 pub use parallel::process_groups::{ProcessGroups, unwind_if_lost};
 pub use parallel::shard_map::{Buffer, ShardMap};
 pub use params::init::WeightInit;

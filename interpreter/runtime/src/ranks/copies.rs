@@ -30,23 +30,6 @@ pub struct LocalCopy {
     pub interim: Option<Model>,
 }
 
-/// The destination of a resharding.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-enum ReshardTarget {
-    Copy(CopyId),
-    /// The host memory of a rank, which hands the weights to an inference server.
-    Host(usize),
-}
-
-impl ReshardTarget {
-    fn copy(self) -> Option<CopyId> {
-        match self {
-            ReshardTarget::Copy(copy) => Some(copy),
-            ReshardTarget::Host(_) => None,
-        }
-    }
-}
-
 /// This rank's shards of all copies of the run's models.
 pub struct WeightCopies<'a> {
     pub(super) setup: &'a Setup<'a>,
@@ -58,7 +41,7 @@ pub struct WeightCopies<'a> {
     /// The iteration at whose end each copy had its weights. Every rank knows it of every copy that it reshards.
     versions: Vec<usize>,
     /// Resharding plans, each made on first use.
-    plans: HashMap<(CopyId, ReshardTarget, Buffer), ReshardPlan>,
+    plans: HashMap<(CopyId, CopyId), ReshardPlan>,
     machines: Machines,
     /// Bytes that this rank has sent since [`WeightCopies::take_moved`].
     moved: u64,
@@ -205,8 +188,17 @@ impl<'a> WeightCopies<'a> {
         let target = to.0 as usize;
         let local = self.local[target].as_ref();
         let weights = local.map(|local| local.tensor(Buffer::Weights));
-        let ends = (from, ReshardTarget::Copy(to));
-        self.moved += self.reshard(ends, self.buffer(from, to), weights, messages)?;
+        let source = self
+            .get(from)
+            .ok()
+            .map(|local| local.tensor(self.buffer(from, to)));
+        let device = self.setup.device;
+        self.moved += self.plan(from, to)?.execute(
+            Topic::Weights(to),
+            (source, weights),
+            device,
+            messages,
+        )?;
         self.versions[target] = iteration;
         if let Some(local) = self.local[target]
             .as_mut()
@@ -264,72 +256,21 @@ impl<'a> WeightCopies<'a> {
         Ok(())
     }
 
-    /// Gathers the weights that a call reads on the first rank of its mesh; none on other ranks, and if [`WeightCopies::model`] is not
-    /// sharded.
-    pub fn gather_on_first(
-        &mut self,
-        node: NodeId,
-        messages: &mut Messages,
-    ) -> Result<Option<Model>> {
-        let id = self.id(node)?;
-        let Mesh { first, layout, .. } = self.setup.program.copy(id).mesh;
-        if layout.tp * layout.pp == 1 && layout.zero < 3 {
-            return Ok(None);
-        }
-        let config = &self.setup.model_shape(self.setup.program.copy(id).model);
-        let all = (self.setup.rank == first)
-            .then(|| Model::blank(config, self.dtype(id), &ModelPart::whole()))
-            .transpose()?;
-        let weights = all.as_ref().map(|all| all.flat().shallow_clone());
-        let ends = (id, ReshardTarget::Host(first));
-        self.reshard(ends, Buffer::Weights, weights, messages)?;
-        Ok(all)
-    }
-
-    /// Reshards a copy's weights into another copy, or onto a host. Returns the bytes that this rank sent.
-    fn reshard(
-        &mut self,
-        (from, target): (CopyId, ReshardTarget),
-        buffer: Buffer,
-        target_buffer: Option<Tensor>,
-        messages: &mut Messages,
-    ) -> Result<u64> {
-        let (local, to) = (self.local[from.0 as usize].as_ref(), target.copy());
-        // An engine gets the weights from the host, with adapters merged.
-        let source_buffer = local.map(|local| match to {
-            None if !local.model.is_plain() => local.model.merged(local.model.dtype(), Device::Cpu),
-            _ => local.tensor(buffer),
-        });
-        let on = to.map_or(Device::Cpu, |_| self.setup.device);
-        let plan = self.plan((from, target, buffer))?;
-        let topic = Topic::Weights(to.unwrap_or(from));
-        plan.execute(topic, (source_buffer, target_buffer), on, messages)
-    }
-
-    fn plan(
-        &mut self,
-        (from, to, buffer): (CopyId, ReshardTarget, Buffer),
-    ) -> Result<&ReshardPlan> {
-        Ok(match self.plans.entry((from, to, buffer)) {
+    fn plan(&mut self, from: CopyId, to: CopyId) -> Result<&ReshardPlan> {
+        let buffer = self.buffer(from, to);
+        Ok(match self.plans.entry((from, to)) {
             Entry::Occupied(known) => known.into_mut(),
             Entry::Vacant(unknown) => {
-                let source = &self.setup.program.copy(from).mesh;
-                let target = match to {
-                    ReshardTarget::Copy(to) => self.setup.program.copy(to).mesh,
-                    ReshardTarget::Host(first) => Mesh {
-                        first,
-                        ..Mesh::default()
-                    },
-                };
+                let [source, target] = [from, to].map(|id| &self.setup.program.copy(id).mesh);
                 let model = self.setup.program.copy(from).model;
                 let config = &self.setup.model_shape(model);
                 let name = &self.setup.graph.model(model).name;
-                unknown.insert(match to.copy().and(trained_lora(self.setup, model)) {
+                unknown.insert(match trained_lora(self.setup, model) {
                     Some(lora) => {
                         let count = AdapterMap::new(config, &lora.into(), name)?.count;
-                        ReshardPlan::whole(count as u64, source, &target, &self.machines)?
+                        ReshardPlan::whole(count as u64, source, target, &self.machines)?
                     }
-                    None => ReshardPlan::new(config, (source, buffer), &target, &self.machines)?,
+                    None => ReshardPlan::new(config, (source, buffer), target, &self.machines)?,
                 })
             }
         })
@@ -350,9 +291,8 @@ impl<'a> WeightCopies<'a> {
             let Instruction::Reallocate { from, to } = *instruction else {
                 continue;
             };
-            let buffer = self.buffer(from, to);
-            let plan = self.plan((from, ReshardTarget::Copy(to), buffer))?;
-            plan.warm_up(Topic::Weights(to), on, messages)?;
+            self.plan(from, to)?
+                .warm_up(Topic::Weights(to), on, messages)?;
         }
         Ok(())
     }

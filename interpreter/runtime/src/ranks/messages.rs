@@ -29,7 +29,7 @@ pub const HEADER: i64 = 8 * (2 + 2 * MAX_TENSORS as i64);
 pub enum Topic {
     /// The results of a node.
     Results(NodeId),
-    /// Weights on their way to a copy, or from one to an engine.
+    /// Weights on their way to a copy.
     Weights(CopyId),
     /// A rank's announcement that it has finished an iteration.
     End,
@@ -37,7 +37,7 @@ pub enum Topic {
     Summary,
     /// The last parcel of a rank that leaves its loop early.
     Leaving,
-    /// Any parcel of a save, which has a group of its own.
+    /// Any parcel of a save, which has a group of its own, or of an export for an engine.
     Checkpoint,
 }
 

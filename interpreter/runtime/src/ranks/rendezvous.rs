@@ -80,6 +80,17 @@ pub fn meet(
     kind: job::DeviceType,
     (patience, waits): (Duration, Waits),
 ) -> Result<Meeting> {
+    // Every group connects all its members with each other: the usual 1,024 files are used up by some 300 ranks, or by the
+    // requests to four inference servers.
+    let maximum = getrlimit(Resource::Nofile).maximum;
+    // If the limit stays, a run that needs more reports that.
+    let _ = setrlimit(
+        Resource::Nofile,
+        Rlimit {
+            current: maximum,
+            maximum,
+        },
+    );
     // A machine without GPUs says so before it waits for others.
     let first = device::first(kind)?;
     let Some(&RankArgs {
@@ -94,16 +105,6 @@ pub fn meet(
             machines: Machines::blocks(1, 1),
         });
     };
-    // Every group connects all its members with each other: the usual 1,024 files are used up by some 300 ranks.
-    let maximum = getrlimit(Resource::Nofile).maximum;
-    // If the limit stays, a run that needs more reports that.
-    let _ = setrlimit(
-        Resource::Nofile,
-        Rlimit {
-            current: maximum,
-            maximum,
-        },
-    );
     if rank > 0 && gloo::is_silent(meet, patience.min(SILENCE)) {
         warn(
             &format!(

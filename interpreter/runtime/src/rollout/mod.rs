@@ -33,20 +33,21 @@ use crate::generate::{
     CacheSize, GenerationProgress, GenerationRequest, NewToken, SampleKey, Sampling, TokenizerInfo,
 };
 use crate::ranks::{Messages, Parcel, WeightCopies};
+use crate::save::live_export::LiveExport;
 use crate::setup::Setup;
 use crate::sizes::SIZES;
 use crate::{events, train, watchdog};
 pub(crate) use answer::answer;
 pub(crate) use derived::select;
-use engines::Engines;
-pub(crate) use engines::check_leaders;
+pub(crate) use engines::Engines;
+use engines::RemoteSampler;
 pub(crate) use episode::Environments;
 use holders::Assignment;
 pub(crate) use holders::{from_parcels, join_rounds, stored_parts, synthesize, to_parcel};
 pub(crate) use prompts::RolloutCall;
 pub(crate) use reward_pools::StartingRewards;
 pub(crate) use rewards::Rewards;
-use sampler::{LocalSampler, RemoteSampler, SampleCall, Sampler};
+use sampler::{LocalSampler, SampleCall, Sampler};
 
 /// Runs the `generate` calls of this rank.
 pub(crate) struct Generator<'a> {
@@ -65,12 +66,13 @@ impl<'a> Generator<'a> {
     pub fn new(
         setup: &'a Setup,
         environments: Environments,
+        engines: Engines,
         kv_caches: BTreeMap<u32, CacheBudget>,
     ) -> Self {
         Generator {
             setup,
             environments,
-            engines: Engines::default(),
+            engines,
             kv_caches,
             padding_ids: HashMap::new(),
             restored: HashMap::new(),
@@ -106,7 +108,7 @@ impl<'a> Generator<'a> {
         else {
             return Err(Fault::new("a call that samples nothing"));
         };
-        let call = RolloutCall::of(setup, node)?;
+        let call = RolloutCall::of(setup, node)?.within(self.engines.context(id));
         let (model, max_tokens) = (call.model, call.max_tokens);
         let asked = call.prompts(frame)?;
         let mesh = setup.job.placement.mesh(id).copied().unwrap_or_default();
@@ -121,10 +123,17 @@ impl<'a> Generator<'a> {
         let ranks = copies.model(id)?.groups.all.clone();
         let mut sampler: Box<dyn Sampler> = match engine {
             None => Box::new(LocalSampler::new(setup, id, copies)?),
-            Some(engine) => {
-                let server = (&mut self.engines, &**engine);
-                Box::new(RemoteSampler::new(setup, id, server, copies, messages)?)
-            }
+            Some(engine) => Box::new(RemoteSampler {
+                id,
+                engine,
+                engines: &mut self.engines,
+                model: LiveExport {
+                    setup,
+                    id: model,
+                    shard: copies.model(id)?,
+                },
+                messages,
+            }),
         };
         let request = GenerationRequest {
             prompts: &prompts,
@@ -224,8 +233,14 @@ impl<'a> Generator<'a> {
         let mut rollout =
             assignment.distribute((call, &asked), responses.collect(), &*ranks, frame)?;
         drop(sampler);
-        let inexact =
-            Vec::from_iter((0..rollout.infos.len()).filter(|_| node.kind.needs_rescoring()));
+        if let Some(cost) = sampled.weight_sync {
+            frame.record_weight_sync(&node.name, cost);
+        }
+        let inexact = if node.kind.needs_rescoring() {
+            (0..rollout.infos.len()).collect()
+        } else {
+            sampled.inexact
+        };
         if !inexact.is_empty() && graph.reads_logp(call.rollout) {
             let model = copies.model(id)?.view_in(copies.groups(id)?);
             train::rescore(

@@ -71,6 +71,8 @@ pub struct RolloutCall<'a> {
     pub rollout: RolloutId,
     /// The limit of the response axis.
     pub max_tokens: usize,
+    /// The context length of the call's inference servers, where known.
+    context: Option<usize>,
 }
 
 impl<'a> RolloutCall<'a> {
@@ -105,7 +107,13 @@ impl<'a> RolloutCall<'a> {
             chat,
             rollout,
             max_tokens,
+            context: None,
         })
+    }
+
+    /// This call with the context length of its inference servers.
+    pub fn within(self, context: Option<usize>) -> Self {
+        RolloutCall { context, ..self }
     }
 
     /// The data row of each prompt.
@@ -153,16 +161,26 @@ impl<'a> RolloutCall<'a> {
                 .help("a model needs at least one token to continue from"));
         }
         let positions = self.setup.config(self.model).positions;
+        let context = self.context.filter(|context| *context < positions);
+        let positions = context.unwrap_or(positions);
         let longest = lengths.iter().copied().max_by_key(|(_, length)| *length);
         let Some((at, length)) = longest.filter(|(_, length)| length + max > positions) else {
             return Ok(());
         };
         let model = &graph.model(self.model).name;
         let row = row_number(&self.rows(frame)?, at);
-        let message = format!(
-            "prompt of {length} tokens (row {row}) + response ≤ {max} exceeds `{model}`'s {positions} positions"
-        );
+        let limit = match context {
+            Some(_) => format!("the engine's context of {positions} tokens"),
+            None => format!("`{model}`'s {positions} positions"),
+        };
+        let message =
+            format!("prompt of {length} tokens (row {row}) + response ≤ {max} exceeds {limit}");
         let help = match positions.saturating_sub(length) {
+            _ if context.is_some() => format!(
+                "give the server {} more tokens of context (vLLM's `--max-model-len`, SGLang's `--context-length`) and a KV cache \
+                that holds them, or lower the response's limit",
+                length + max - positions
+            ),
             0 => "the prompt alone is too long: leave it out or shorten it".to_string(),
             room => format!("responses of at most {room} tokens fit, or leave out longer prompts"),
         };

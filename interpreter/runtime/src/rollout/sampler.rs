@@ -1,17 +1,16 @@
-//! The two ways to sample the responses of a call: decoding on its own ranks, and an inference server.
+//! The interface of samplers, and the sampler that decodes on the ranks of a call. `engines` has the other.
 
-use rlhf_lang::graph::{Engine, NodeId};
+use rlhf_lang::graph::NodeId;
 
-use super::engines::Engines;
 use super::episode::{Episodes, with_environment};
 use crate::counts::{self, Payload};
 use crate::fault::{Fault, Result};
-use crate::frame::Episode;
+use crate::frame::{Episode, WeightSyncCost};
 use crate::generate::{
     self, Environment, Generated, GenerationProgress, GenerationRequest, NewToken, TokenizerInfo,
 };
-use crate::model::{Model, ProcessGroups};
-use crate::ranks::{Messages, WeightCopies};
+use crate::model::Model;
+use crate::ranks::WeightCopies;
 use crate::setup::Setup;
 
 /// A source of responses for one `generate` call. All ranks of the call make one and use it together.
@@ -43,6 +42,10 @@ pub struct Sampled {
     pub episodes: Vec<Episode>,
     /// Warnings about the episodes, on the rank that ran the environment.
     pub warnings: Vec<Fault>,
+    /// Responses of the call whose log-probabilities need rescoring, beyond [`rlhf_lang::graph::NodeKind::needs_rescoring`].
+    pub inexact: Vec<usize>,
+    /// Present if an engine sampled.
+    pub weight_sync: Option<WeightSyncCost>,
 }
 
 /// Decodes with the call's copy of the weights.
@@ -84,60 +87,5 @@ impl Sampler for LocalSampler<'_> {
         let sampled = with_environment(call.episodes, &model.config, &self.model.groups, sample)?;
         counts::add(|counts| counts.tokens += sampled.generated.logp.len() as u64);
         Ok(sampled)
-    }
-}
-
-/// Samples through an inference server. The call's first rank alone talks to it, and has the responses.
-pub struct RemoteSampler<'a> {
-    setup: &'a Setup<'a>,
-    id: NodeId,
-    engines: &'a mut Engines,
-    engine: &'a Engine,
-    shard: &'a Model,
-    /// The whole model on the first rank, if `shard` is only a part of it.
-    gathered: Option<Model>,
-    alone: ProcessGroups,
-}
-
-impl<'a> RemoteSampler<'a> {
-    /// Gathers the weights on the call's first rank.
-    pub fn new(
-        setup: &'a Setup,
-        id: NodeId,
-        (engines, engine): (&'a mut Engines, &'a Engine),
-        copies: &'a mut WeightCopies,
-        messages: &mut Messages,
-    ) -> Result<Self> {
-        Ok(RemoteSampler {
-            gathered: copies.gather_on_first(id, messages)?,
-            shard: copies.model(id)?,
-            alone: ProcessGroups::alone(),
-            setup,
-            id,
-            engines,
-            engine,
-        })
-    }
-}
-
-impl Sampler for RemoteSampler<'_> {
-    fn max_rows(&self) -> usize {
-        self.engine.workers
-    }
-
-    fn sample(&mut self, call: SampleCall) -> Result<Sampled> {
-        let (request, ending, poll) = (call.request, call.ending, call.poll);
-        if self.shard.groups.all.place() > 0 {
-            return Ok(Sampled::default());
-        }
-        let model = self.gathered.as_ref().unwrap_or(self.shard);
-        with_environment(call.episodes, &model.config, &self.alone, |environment| {
-            let Some(probe) = request.prompts.first() else {
-                return Ok(Generated::default());
-            };
-            let server = self.engines.get(self.setup, self.engine, self.id, probe)?;
-            server.sync_weights(self.setup, self.id, request.key.iteration as usize, model)?;
-            server.generate(model, ending, request, environment, poll)
-        })
     }
 }

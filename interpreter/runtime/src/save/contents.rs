@@ -68,7 +68,7 @@ pub struct FileRanks {
 }
 
 /// A rank's report to rank 0 when it has written its part of a directory.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Receipt {
     pub failure: Option<rlhf_lang::diag::Diagnostic>,
     has_parts: bool,

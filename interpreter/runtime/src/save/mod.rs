@@ -10,6 +10,7 @@ pub mod export;
 mod export_config;
 mod last;
 mod lengths;
+pub mod live_export;
 mod logs;
 mod resume_state;
 mod retention;
@@ -98,7 +99,7 @@ impl<'a> Saver<'a> {
     /// Takes the checksums of the run's inputs. `logs` are present on rank 0.
     pub fn new(
         setup: &'a Setup,
-        writers: Writers,
+        writers: Arc<Writers>,
         logs: Option<RunLogs>,
         resumed: ResumeState,
         micro_tokens: usize,
@@ -106,7 +107,7 @@ impl<'a> Saver<'a> {
         let now = Instant::now();
         Ok(Saver {
             setup,
-            writers: Arc::new(writers),
+            writers,
             logs,
             scripts: Code::checksums(&setup.graph.rewards, setup.job.base.as_ref()),
             weights: match setup.rank {

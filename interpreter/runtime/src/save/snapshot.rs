@@ -19,7 +19,7 @@ use super::writers::{Save, Writers};
 use super::{Saver, base_folder};
 use crate::fault::Result;
 use crate::model::io::stored_state::{LATE, MOMENTS, WEIGHTS, tensor_name};
-use crate::model::{AdapterMap, Buffer, OwnedPart, Rectangle, Replicas};
+use crate::model::{AdapterMap, Buffer, OwnedPart, Rectangle, Replicas, WeightForm};
 use crate::ranks::WeightCopies;
 use crate::setup::continuation;
 
@@ -130,7 +130,7 @@ impl Saver<'_> {
             Replicas::OnlyThis => 0..1,
         };
         let parts = local.map(|model| {
-            let parts = model.owned_weights(replicas);
+            let parts = model.owned_weights(replicas, WeightForm::Merged);
             snapshot.add_parts(parts, model.dtype().kind(), str::to_string)
         });
         snapshot.save.directories.push(Directory {

@@ -30,11 +30,11 @@ use crate::ranks::{Messages, Topic, pack_json, unpack_json};
 pub struct Writers {
     group: Arc<dyn Group + Send + Sync>,
     /// The run directory, by the path that this rank has for it.
-    out: PathBuf,
+    pub out: PathBuf,
     /// Whether each rank sees the run directory. Rank 0 writes for those that do not.
     pub can_write: Vec<bool>,
-    /// Part of every staging directory's name. A network file system caches names, so none is used twice.
-    token: u64,
+    /// The id of this start, which is part of every staging directory's name. A network file system caches names, so none is used twice.
+    pub token: u64,
     saves: AtomicUsize,
     /// Bytes of the tensors in the files that this rank has written.
     pub saved_bytes: AtomicU64,
@@ -134,12 +134,15 @@ impl Writers {
         let model_count = save.directories.iter().filter(is_model).count();
         for directory in &save.directories {
             let dir = staging.join(&directory.name);
+            let target = (!messages.is_fake()).then_some(&*dir);
+            let written = write_files(&self.can_write, directory, target, fetch, &mut messages)?
+                .map(|bytes| {
+                    self.saved_bytes.fetch_add(bytes, Ordering::Relaxed);
+                });
             if messages.is_fake() {
-                let discarded = self.write_files(directory, None, fetch, &mut messages)?;
-                failure = failure.or(discarded.err());
+                failure = failure.or(written.err());
                 continue;
             }
-            let written = self.write_files(directory, Some(&dir), fetch, &mut messages)?;
             let Some(receipts) = self.gather(&mut messages, directory.receipt(written))? else {
                 continue;
             };
@@ -164,57 +167,6 @@ impl Writers {
             failure = failure.or(published.err());
         }
         Ok(failure)
-    }
-
-    /// Sends this rank's parts to their writers, and writes its own files, one at a time. The inner error is one of writing, after
-    /// which all that others send is still received.
-    fn write_files(
-        &self,
-        directory: &Directory,
-        dir: Option<&Path>,
-        fetch: FetchPart,
-        messages: &mut Messages,
-    ) -> Result<Result<()>> {
-        let (rank, files) = (self.group.place(), directory.files(&self.can_write));
-        let own = directory.parts_by_file(rank, files.len());
-        let mut written = Ok(());
-        for (file, parts) in files.iter().zip(&own) {
-            if !file.holders.contains(&rank) || file.writer == rank {
-                continue;
-            }
-            let labels: Vec<String> = parts
-                .iter()
-                .map(|(info, _)| info.rectangle.label(&info.tensor))
-                .collect();
-            send(messages, &labels, file.writer)?;
-            for (_, index) in parts {
-                // A part that cannot be made, for want of memory say, is an empty parcel: the ranks stay in step.
-                let part = guarded(|| Ok(fetch(*index).to_device(Device::Cpu)));
-                let parcel = Vec::from_iter(part.as_ref().ok().map(Tensor::shallow_clone));
-                messages.send(Topic::Checkpoint, &parcel, file.writer)?;
-                written = written.and(part.map(drop));
-            }
-        }
-        for (number, file) in (0..).zip(&files).filter(|(_, f)| f.writer == rank) {
-            let mut parts: Vec<WritablePart> = vec![];
-            let mut holders = file.holders.clone();
-            if messages.is_fake() && holders != (rank..rank + 1) {
-                (parts, holders) = (directory.blank_parts(number), 0..0);
-            }
-            for holder in holders {
-                if holder != rank {
-                    parts.extend(receive_parts(messages, holder)?);
-                    continue;
-                }
-                for (info, index) in &own[number] {
-                    parts.push((info.clone(), Box::new(|| fetch(*index))));
-                }
-            }
-            written = written.and_then(|()| guarded(|| directory.write_file(number, dir, &parts)));
-            let bytes = parts.iter().map(|(info, _)| info.bytes()).sum();
-            self.saved_bytes.fetch_add(bytes, Ordering::Relaxed);
-        }
-        Ok(written)
     }
 
     /// Lets every rank look for a directory that rank 0 makes: in its own run directory, and under the path that rank 0 has.
@@ -266,6 +218,56 @@ impl Writers {
     fn messages(&self) -> Messages {
         Messages::new(self.group.clone(), Device::Cpu)
     }
+}
+
+/// Sends this rank's parts to their writers, and writes its own files, one at a time. Returns the bytes of their tensors. The inner
+/// error is one of writing, after which all that others send is still received.
+pub(super) fn write_files(
+    can_write: &[bool],
+    directory: &Directory,
+    dir: Option<&Path>,
+    fetch: FetchPart,
+    messages: &mut Messages,
+) -> Result<Result<u64>> {
+    let (rank, files) = (messages.place(), directory.files(can_write));
+    let own = directory.parts_by_file(rank, files.len());
+    let (mut written, mut bytes) = (Ok(()), 0);
+    for (file, parts) in files.iter().zip(&own) {
+        if !file.holders.contains(&rank) || file.writer == rank {
+            continue;
+        }
+        let labels: Vec<String> = parts
+            .iter()
+            .map(|(info, _)| info.rectangle.label(&info.tensor))
+            .collect();
+        send(messages, &labels, file.writer)?;
+        for (_, index) in parts {
+            // A part that cannot be made, for want of memory say, is an empty parcel: the ranks stay in step.
+            let part = guarded(|| Ok(fetch(*index).to_device(Device::Cpu)));
+            let parcel = Vec::from_iter(part.as_ref().ok().map(Tensor::shallow_clone));
+            messages.send(Topic::Checkpoint, &parcel, file.writer)?;
+            written = written.and(part.map(drop));
+        }
+    }
+    for (number, file) in (0..).zip(&files).filter(|(_, f)| f.writer == rank) {
+        let mut parts: Vec<WritablePart> = vec![];
+        let mut holders = file.holders.clone();
+        if messages.is_fake() && holders != (rank..rank + 1) {
+            (parts, holders) = (directory.blank_parts(number), 0..0);
+        }
+        for holder in holders {
+            if holder != rank {
+                parts.extend(receive_parts(messages, holder)?);
+                continue;
+            }
+            for (info, index) in &own[number] {
+                parts.push((info.clone(), Box::new(|| fetch(*index))));
+            }
+        }
+        written = written.and_then(|()| guarded(|| directory.write_file(number, dir, &parts)));
+        bytes += parts.iter().map(|(info, _)| info.bytes()).sum::<u64>();
+    }
+    Ok(written.map(|()| bytes))
 }
 
 fn send<T: Serialize>(messages: &Messages, value: &T, to: usize) -> Result<()> {

@@ -59,9 +59,16 @@ impl Drift {
                 1.0 - CLIP,
                 1.0 + CLIP
             );
-            Fault::code("R404", message)
-                .at(train.forwards[own.forward].span)
-                .help("`rlhf doctor` with the same program checks the kernels; `dtype: f32` samples and scores with the same rounding")
+            let forward = &train.forwards[own.forward];
+            let help = match sampler(graph, forward.rollout) {
+                Some(NodeKind::Generate { engine: Some(engine), .. }) => format!(
+                    "{} computes with other kernels than training. Start it in the model's dtype and without quantization, or correct \
+                     the loss with `truncated_weight` of `std.ppo`",
+                    engine.kind.name()
+                ),
+                _ => "`rlhf doctor` with the same program checks the kernels; `dtype: f32` samples and scores with the same rounding".into(),
+            };
+            Fault::code("R404", message).at(forward.span).help(help)
         })
     }
 }

@@ -22,16 +22,20 @@ pub(crate) fn connect(
     url: &str,
     headers: &[(String, String)],
 ) -> rlhf_base::Result<Service> {
-    Service::new(url, reward.secrets.first(), headers, reward.timeout).map_err(
-        |MissingKey(name)| {
-            let message = format!(
-                "the environment variable `{name}` does not contain a token for `{}`",
-                reward.name
-            );
-            let help = format!("`export {name}=…` before the run; a token is one word");
-            Box::new(Diagnostic::error("D312", reward.span, message).help(help))
-        },
+    Service::new(
+        url,
+        reward.secrets.first().map(String::as_str),
+        headers,
+        reward.timeout,
     )
+    .map_err(|MissingKey(name)| {
+        let message = format!(
+            "the environment variable `{name}` does not contain a token for `{}`",
+            reward.name
+        );
+        let help = format!("`export {name}=…` before the run; a token is one word");
+        Box::new(Diagnostic::error("D312", reward.span, message).help(help))
+    })
 }
 
 /// R403 for an HTTP error that every request would get.

@@ -3,7 +3,8 @@
 pub(crate) mod outage;
 
 use std::io::{ErrorKind, Read};
-use std::sync::mpsc::channel;
+use std::sync::mpsc::{RecvTimeoutError, channel};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime};
 
 use rlhf_base::progress::receive;
@@ -13,6 +14,7 @@ use serde_json::Value as Json;
 use url::{Host, Url};
 
 use crate::failure::Failure;
+use crate::lock;
 use crate::process::environment::without_credentials;
 use outage::Cause;
 
@@ -25,7 +27,7 @@ const QUOTED: usize = 160;
 /// Bytes of an error reply that are read.
 const REFUSAL: u64 = 1 << 16;
 
-/// An HTTP client that POSTs JSON.
+/// An HTTP client of a JSON API.
 #[derive(Clone)]
 pub(crate) struct Service {
     agent: ureq::Agent,
@@ -36,6 +38,8 @@ pub(crate) struct Service {
     limit: Option<Duration>,
     redirects: u32,
     proxy: Option<Proxy>,
+    /// The time of the latest reply to any clone, if the timeout counts from there.
+    last_reply: Option<Arc<Mutex<Instant>>>,
 }
 
 /// The name of an environment variable that holds no valid key.
@@ -46,7 +50,7 @@ impl Service {
     /// `timeout` is that of one request, in seconds.
     pub fn new(
         url: &str,
-        token: Option<&String>,
+        token: Option<&str>,
         extra: &[(String, String)],
         timeout: Option<f64>,
     ) -> Result<Service, MissingKey> {
@@ -78,9 +82,19 @@ impl Service {
             // A redirect drops `Authorization`, but would send any other header to another host.
             redirects: if extra.is_empty() { REDIRECTS } else { 0 },
             proxy: None,
+            last_reply: None,
         };
         service.agent = service.builder().build();
         Ok(service)
+    }
+
+    /// This client with a timeout that starts again at every reply to any of its clones, for a server that queues requests.
+    pub fn with_idle_timeout(self) -> Service {
+        Service {
+            agent: ureq::AgentBuilder::new().redirects(self.redirects).build(),
+            last_reply: Some(Arc::new(Mutex::new(Instant::now()))),
+            ..self
+        }
     }
 
     /// This client behind a proxy; `None` if the proxy's URL is unusable.
@@ -148,9 +162,20 @@ impl Service {
 
     /// POSTs `body` and parses the reply, which must be shorter than `longest` bytes.
     pub fn ask(&self, body: &Json, longest: u64) -> Result<Json, Failure> {
-        let text = self.post_with_timeout(body, longest)?;
-        serde_json::from_slice(&text).map_err(|e| {
-            let start = self.quoted(&String::from_utf8_lossy(&text));
+        self.parse(&self.send_with_timeout(Some(body), longest)?)
+    }
+
+    /// GETs the URL and parses the reply; an empty one is null.
+    pub fn get(&self, longest: u64) -> Result<Json, Failure> {
+        match &self.send_with_timeout(None, longest)?[..] {
+            [] => Ok(Json::Null),
+            text => self.parse(text),
+        }
+    }
+
+    fn parse(&self, text: &[u8]) -> Result<Json, Failure> {
+        serde_json::from_slice(text).map_err(|e| {
+            let start = self.quoted(&String::from_utf8_lossy(text));
             if e.is_eof() {
                 let what = format!(
                     "the response from {} was interrupted after `{start}`",
@@ -165,7 +190,7 @@ impl Service {
 
     /// POSTs `body` and checks only the status.
     pub fn tell(&self, body: &Json) -> Result<(), Failure> {
-        self.post_with_timeout(body, REFUSAL).map(drop)
+        self.send_with_timeout(Some(body), REFUSAL).map(drop)
     }
 
     /// The error for an unusable reply.
@@ -196,28 +221,50 @@ impl Service {
     }
 
     /// Runs one request in a thread, so that the timeout holds whatever hangs.
-    fn post_with_timeout(&self, body: &Json, longest: u64) -> Result<Vec<u8>, Failure> {
+    fn send_with_timeout(&self, body: Option<&Json>, longest: u64) -> Result<Vec<u8>, Failure> {
         let service = self.clone();
-        let body = rlhf_text::big_integers::unwrap(&body.to_string()).to_string();
+        let body = body.map(|body| rlhf_text::big_integers::unwrap(&body.to_string()).to_string());
         let (send, answer) = channel();
         // The receiver may be gone.
-        std::thread::spawn(move || drop(send.send(service.post(&body, longest))));
-        let until = self
-            .limit
-            .and_then(|limit| Instant::now().checked_add(limit.saturating_add(GRACE)));
-        receive(&answer, until).unwrap_or_else(|_| Err(self.timeout_error()))
+        std::thread::spawn(move || drop(send.send(service.send(body.as_deref(), longest))));
+        let mut since = Instant::now();
+        loop {
+            let until = self
+                .limit
+                .and_then(|limit| since.checked_add(limit.saturating_add(GRACE)));
+            match (
+                receive(&answer, until),
+                self.last_reply.as_deref().map(lock),
+            ) {
+                (Ok(Ok(reply)), Some(mut last)) => {
+                    *last = Instant::now();
+                    return Ok(reply);
+                }
+                (Ok(result), _) => return result,
+                (Err(RecvTimeoutError::Timeout), Some(last)) if *last > since => since = *last,
+                (Err(_), _) => return Err(self.timeout_error()),
+            }
+        }
     }
 
-    fn post(&self, body: &str, longest: u64) -> Result<Vec<u8>, Failure> {
-        let request = self
-            .agent
-            .post(&self.url)
-            .set("Content-Type", "application/json");
+    /// POSTs a body, or GETs without one.
+    fn send(&self, body: Option<&str>, longest: u64) -> Result<Vec<u8>, Failure> {
+        let request = match body {
+            Some(_) => self
+                .agent
+                .post(&self.url)
+                .set("Content-Type", "application/json"),
+            None => self.agent.get(&self.url),
+        };
         let request = self
             .headers
             .iter()
             .fold(request, |request, (name, value)| request.set(name, value));
-        let answer = match request.send_string(body) {
+        let sent = match body {
+            Some(body) => request.send_string(body),
+            None => request.call(),
+        };
+        let answer = match sent {
             Ok(answer) if answer.status() < 300 => answer,
             Ok(answer) | Err(ureq::Error::Status(_, answer)) => return Err(self.refusal(answer)),
             Err(ureq::Error::Transport(error)) => {
@@ -268,9 +315,15 @@ impl Service {
         // The status suffices if the body is lost.
         let _ = answer.into_reader().take(REFUSAL).read_to_end(&mut text);
         let object: Json = serde_json::from_slice(&text).unwrap_or_default();
-        let message = ["/error/message", "/message", "/detail"]
-            .iter()
-            .find_map(|at| object.pointer(at)?.as_str());
+        let message = [
+            "/error/message",
+            "/message",
+            "/detail",
+            "/error_message",
+            "/error",
+        ]
+        .iter()
+        .find_map(|at| object.pointer(at)?.as_str());
         let text = String::from_utf8_lossy(&text);
         let said = self.quoted(message.or(text.trim().lines().next()).unwrap_or_default());
         // OpenAI reports an account without credit as 429.

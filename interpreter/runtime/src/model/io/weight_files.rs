@@ -151,12 +151,30 @@ impl WeightFiles {
         dir: Option<&Path>,
         whole: &dyn Fn(&Parameter) -> Result<Tensor>,
     ) -> Result<()> {
+        let tensors = self.files[file].iter().map(|t| {
+            let lazy = LazyTensor::fallible(t.kind, &t.shape, move || self.values(t, whole));
+            (t.name.clone(), lazy)
+        });
+        save::write_tensors(dir, &self.name(file), tensors.collect())
+    }
+
+    /// The tensors of all files.
+    pub(crate) fn tensors(&self) -> impl Iterator<Item = &SavedTensor> {
+        self.files.iter().flatten()
+    }
+
+    /// The elements of a tensor in their stored order. `whole` is that of [`WeightFiles::write`].
+    pub(crate) fn values(
+        &self,
+        tensor: &SavedTensor,
+        whole: &dyn Fn(&Parameter) -> Result<Tensor>,
+    ) -> Result<Tensor> {
         let parameter = |index: &usize| {
             let parameter = &self.layout.parameters[*index];
             let values = whole(parameter)?.reshape(&parameter.slot.shape[..]);
             Ok(to_stored(parameter.form, &values))
         };
-        let values = |tensor: &SavedTensor| match &tensor.source {
+        match &tensor.source {
             TensorSource::Parameters(indices) => match &indices[..] {
                 [one] => parameter(one),
                 several => {
@@ -168,13 +186,7 @@ impl WeightFiles {
             },
             TensorSource::Constant(values) => Ok(Tensor::from_slice(values)),
             TensorSource::Copied(source) => Ok(source.whole()?.to_kind(tensor.kind)),
-        };
-        let values = &values;
-        let tensors = self.files[file].iter().map(|t| {
-            let lazy = LazyTensor::fallible(t.kind, &t.shape, move || values(t));
-            (t.name.clone(), lazy)
-        });
-        save::write_tensors(dir, &self.name(file), tensors.collect())
+        }
     }
 
     /// Writes the index, if there are several files.

@@ -307,7 +307,7 @@ impl Model {
     }
 
     /// This rank's shard of a parameter without its adapter, in the form of [`Model::merged_piece`].
-    fn base_piece(&self, parameter: &Parameter) -> Option<(i64, Tensor)> {
+    pub(crate) fn base_piece(&self, parameter: &Parameter) -> Option<(i64, Tensor)> {
         let (own, at) = self.zero_shards.piece(&parameter.slot)?;
         let all = match &self.four_bits {
             Some(layers) if self.zero_shards.layer_of(&parameter.slot).is_some() => {

@@ -37,6 +37,14 @@ pub enum Replicas {
     OnlyThis,
 }
 
+/// The weights of a model that may have adapters.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize)]
+pub enum WeightForm {
+    Merged,
+    /// The frozen base alone, dequantized.
+    Base,
+}
+
 impl<'m> OwnedPart<'m> {
     /// The part that begins at element `at` of a flat buffer.
     pub fn within(buffer: &Tensor, at: i64, tensor: &'m str, rectangle: Rectangle) -> Self {
@@ -52,8 +60,8 @@ impl<'m> OwnedPart<'m> {
 }
 
 impl Model {
-    /// This rank's parts of the effective weights, in the model's dtype and with adapters merged.
-    pub fn owned_weights(&self, replicas: Replicas) -> Vec<OwnedPart<'_>> {
+    /// This rank's parts of the weights, in the model's dtype.
+    pub fn owned_weights(&self, replicas: Replicas, form: WeightForm) -> Vec<OwnedPart<'_>> {
         let shards = match replicas {
             Replicas::All => self.zero_shards.at_least_zero1(),
             Replicas::OnlyThis => self.zero_shards.clone(),
@@ -66,10 +74,10 @@ impl Model {
                 rectangle: region.rectangle,
                 numbers: Box::new(move || {
                     let parameter = &self.layout.parameters[index];
-                    let held = self
-                        .zero_shards
-                        .piece(&parameter.slot)
-                        .zip(self.merged_piece(parameter));
+                    let held = self.zero_shards.piece(&parameter.slot).zip(match form {
+                        WeightForm::Merged => self.merged_piece(parameter),
+                        WeightForm::Base => self.base_piece(parameter),
+                    });
                     let ((held, _), (_, values)) =
                         held.expect("a rank holds the weights that it owns");
                     let values = values.narrow(0, offset - held.start, area).view(shape);

@@ -112,6 +112,7 @@ pub fn with_environment(
         generated,
         episodes,
         warnings,
+        ..Sampled::default()
     })
 }
 

@@ -1,0 +1,32 @@
+//! The rules of weight sync with inference servers, which the ranks follow and the planner prices.
+
+use rlhf_checkpoint::Config;
+
+/// Loads into a server between two probes.
+pub const PROBE_EVERY: usize = 50;
+/// Tokens of a probe's prompt and of its response.
+pub const PROBE_TOKENS: usize = 32;
+
+/// The families whose adapters give the run's numbers in vLLM (`tests/engines/families.py`). A server may skip matrices of an adapter
+/// without an error, as vLLM does for Phi-3, and a probe cannot see that while the adapter is near zero.
+const SERVED_ADAPTERS: [&str; 14] = [
+    "llama",
+    "mistral",
+    "ministral3",
+    "qwen2",
+    "qwen3",
+    "gemma",
+    "gemma2",
+    "gemma3_text",
+    "olmo2",
+    "olmo3",
+    "granite",
+    "smollm3",
+    "seed_oss",
+    "gpt_neox",
+];
+
+/// Whether servers are given a model's LoRA adapters rather than merged weights.
+pub fn servers_read_adapters(config: &Config) -> bool {
+    config.composite.is_none() && SERVED_ADAPTERS.contains(&config.family.model_type)
+}

@@ -1,0 +1,80 @@
+//! The folders from which servers load weights: `engine-RANK-START/NUMBER-VERSION` in the run directory.
+//!
+//! A network file system caches names, so none is used twice.
+
+use std::collections::HashMap;
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use crate::fault::Result;
+use crate::save::Writers;
+
+const PREFIX: &str = "engine-";
+
+/// The exported versions of one leader. They are removed on drop.
+pub struct VersionFolders {
+    /// The run directory, absolute.
+    out: PathBuf,
+    name: String,
+    /// Absolute folders by version.
+    written: HashMap<String, PathBuf>,
+    count: usize,
+}
+
+impl VersionFolders {
+    /// Rank 0 removes the folders that a killed run has left.
+    pub fn new(rank: usize, writers: &Writers) -> Result<VersionFolders> {
+        let start = format!("{:016x}", writers.token);
+        let entries = (rank == 0)
+            .then(|| fs::read_dir(&writers.out).ok())
+            .flatten();
+        for entry in entries.into_iter().flatten().flatten() {
+            let name = entry.file_name();
+            let rest = name.to_str().and_then(|name| name.strip_prefix(PREFIX));
+            if rest.is_some_and(|rest| {
+                rest.starts_with(|c: char| c.is_ascii_digit()) && !rest.ends_with(&start)
+            }) {
+                remove(&entry.path());
+            }
+        }
+        Ok(VersionFolders {
+            out: std::path::absolute(&writers.out)?,
+            name: format!("{PREFIX}{rank}-{start}"),
+            written: HashMap::new(),
+            count: 0,
+        })
+    }
+
+    /// The absolute folder of a version. A new one is filled by `write`, which gets its path within the run directory.
+    pub fn get_or_write(
+        &mut self,
+        version: &str,
+        write: impl FnOnce(PathBuf) -> Result<()>,
+    ) -> Result<PathBuf> {
+        if !self.written.contains_key(version) {
+            self.count += 1;
+            let folder = Path::new(&self.name).join(format!("{}-{version}", self.count));
+            write(folder.clone())?;
+            self.written.insert(version.into(), self.out.join(folder));
+        }
+        Ok(self.written[version].clone())
+    }
+
+    /// Removes the versions that are no longer needed.
+    pub fn retain(&mut self, is_needed: impl Fn(&str) -> bool) {
+        for (_, folder) in self.written.extract_if(|version, _| !is_needed(version)) {
+            remove(&folder);
+        }
+    }
+}
+
+impl Drop for VersionFolders {
+    fn drop(&mut self) {
+        remove(&self.out.join(&self.name));
+    }
+}
+
+fn remove(folder: &Path) {
+    // A server may still have a file open on a network file system. The next start removes what stays.
+    let _ = fs::remove_dir_all(folder);
+}

@@ -1,0 +1,204 @@
+//! Sampling through inference servers (vLLM, SGLang).
+//!
+//! The first rank of a call, its leader, alone talks to the servers. The other ranks wait for its [tasks](tasks), so weights can be
+//! loaded at any moment, also into a server that restarts in the middle of the call.
+
+mod broadcast;
+mod folders;
+mod probe;
+mod sync;
+mod tasks;
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use rlhf_lang::graph::{Engine, Graph, NodeId, Transfer};
+use rlhf_workers::engine::Server;
+
+use super::episode::with_environment;
+use super::sampler::{SampleCall, Sampled, Sampler};
+use crate::fault::{Fault, Result};
+use crate::generate::{External, Generated};
+use crate::model::ProcessGroups;
+use crate::ranks::Messages;
+use crate::save::Writers;
+use crate::save::live_export::LiveExport;
+use crate::setup::Setup;
+use sync::{SyncState, WeightSync};
+use tasks::{CallEnd, CallRanks};
+
+/// The inference servers of a run, as one rank knows them.
+pub struct Engines {
+    /// The servers of the calls that this rank leads.
+    servers: HashMap<NodeId, Vec<Server>>,
+    writers: Arc<Writers>,
+    state: SyncState,
+}
+
+/// Samples one call through its servers. The leader has the responses.
+pub struct RemoteSampler<'a> {
+    pub id: NodeId,
+    pub engine: &'a Engine,
+    pub engines: &'a mut Engines,
+    pub model: LiveExport<'a>,
+    pub messages: &'a mut Messages,
+}
+
+impl Engines {
+    /// Waits for the servers of the calls that this rank leads, and checks that they can be used.
+    pub fn connect(setup: &Setup, writers: Arc<Writers>) -> Result<Engines> {
+        let (mut servers, mut leaders) = (HashMap::new(), HashMap::new());
+        for (id, _, engine) in setup.graph.engines() {
+            let fail = |message: String, help| {
+                Err(Fault::code("R408", message).at(engine.span).help(help))
+            };
+            if engine.transfer == Transfer::Nccl && !setup.device.is_cuda() {
+                return fail(
+                    "`transfer: \"nccl\"` needs GPUs, and this run is on CPUs".into(),
+                    "add `--device cuda`, or remove `transfer:`",
+                );
+            }
+            let leader = setup.job.placement.mesh(id).map_or(0, |mesh| mesh.first);
+            let urls = urls(setup.graph, engine)?;
+            for url in &urls {
+                if let Some(other) = leaders
+                    .insert(url.clone(), leader)
+                    .filter(|other| *other != leader)
+                {
+                    let message = format!(
+                        "ranks {other} and {leader} would both load weights into this engine"
+                    );
+                    return fail(
+                        message,
+                        "place the calls that share a server on the same ranks",
+                    );
+                }
+            }
+            if leader == setup.rank {
+                servers.insert(id, in_parallel(&urls, |url| Server::connect(engine, url))?);
+            }
+        }
+        Ok(Engines {
+            state: SyncState::new(setup.rank, &writers)?,
+            servers,
+            writers,
+        })
+    }
+
+    /// The shortest context of a call's servers, on its leader.
+    pub fn context(&self, call: NodeId) -> Option<usize> {
+        self.servers
+            .get(&call)?
+            .iter()
+            .map(|server| server.context)
+            .min()
+    }
+}
+
+impl Sampler for RemoteSampler<'_> {
+    fn max_rows(&self) -> usize {
+        self.engine.workers
+    }
+
+    fn sample(&mut self, call: SampleCall) -> Result<Sampled> {
+        let (request, ending, poll) = (call.request, call.ending, call.poll);
+        let mut config = self.model.shard.config.clone();
+        config.positions = config
+            .positions
+            .min(self.engines.context(self.id).unwrap_or(usize::MAX));
+        let Engines {
+            servers,
+            writers,
+            state,
+        } = &mut *self.engines;
+        let mut ranks = CallRanks {
+            model: self.model,
+            writers,
+            messages: self.messages,
+        };
+        let (mut sampled, mut end) = (Sampled::default(), CallEnd::default());
+        if let Some(servers) = servers.get(&self.id) {
+            sampled = with_environment(
+                call.episodes,
+                &config,
+                &ProcessGroups::alone(),
+                |environment| {
+                    let Some(prompt) = request.prompts.first() else {
+                        return Ok(Generated::default());
+                    };
+                    let when = (self.id, request.key.iteration as usize);
+                    let mut sync =
+                        WeightSync::run((self.engine, servers), when, prompt, &mut ranks, state)?;
+                    let mut external = External {
+                        pool: &mut sync,
+                        model: self.model.shard,
+                        positions: config.positions,
+                        ending,
+                        request,
+                    };
+                    let (generated, inexact) = external.generate(environment, poll)?;
+                    end = CallEnd {
+                        inexact,
+                        cost: sync.cost,
+                    };
+                    Ok(generated)
+                },
+            )?;
+            ranks.finish(end.clone())?;
+        } else {
+            end = ranks.follow()?;
+        }
+        Ok(Sampled {
+            inexact: end.inexact,
+            weight_sync: Some(end.cost),
+            ..sampled
+        })
+    }
+}
+
+/// The URLs of an engine's servers. The environment can replace them, since a resumed run keeps its params.
+fn urls(graph: &Graph, engine: &Engine) -> Result<Vec<String>> {
+    let variable = Engine::URLS_VARIABLE;
+    let given = Engine::split_urls(&std::env::var(variable).unwrap_or_default());
+    let fail = |wrong: &str, help| {
+        Err(Fault::code("R408", format!("{variable} {wrong}"))
+            .at(engine.span)
+            .help(help))
+    };
+    if given.is_empty() {
+        Ok(engine.urls())
+    } else if !graph.has_one_engine() {
+        fail(
+            "replaces the servers of one engine, and this program has several",
+            "unset it, and give the URLs as params",
+        )
+    } else if !given
+        .iter()
+        .all(|url| url.starts_with("http://") || url.starts_with("https://"))
+    {
+        fail(
+            "is not a list of URLs",
+            "separate them by spaces, as in `http://a:8000 http://b:8000`",
+        )
+    } else {
+        Ok(given)
+    }
+}
+
+/// Sends a request for each item at once. Returns the results in order, or the first failure.
+fn in_parallel<I: Sync, T: Send>(
+    items: &[I],
+    request: impl Fn(&I) -> rlhf_base::Result<T> + Sync,
+) -> Result<Vec<T>> {
+    std::thread::scope(|scope| {
+        let threads = Vec::from_iter(items.iter().map(|item| scope.spawn(|| request(item))));
+        threads
+            .into_iter()
+            .map(|thread| {
+                Ok(thread
+                    .join()
+                    .unwrap_or_else(|panic| std::panic::resume_unwind(panic))?)
+            })
+            .collect()
+    })
+}

@@ -1,0 +1,117 @@
+//! Probes: a server samples one response, and the ranks score it. A label says which weights a server was told to load; a probe shows
+//! that it computes with them.
+
+use rlhf_lang::graph::EngineKind;
+use rlhf_plan::weight_sync::PROBE_TOKENS;
+use rlhf_workers::engine::{SampleRequest, SampledResponse, Server};
+
+use super::tasks::CallRanks;
+use crate::fault::Result;
+
+/// Temperature of a probe. Above 1 it meets unlikely tokens, which tell weights and temperatures apart, and rounding counts less.
+const PROBE_TEMPERATURE: f64 = 1.5;
+/// Median difference of log-probabilities that other kernels and dtypes do not explain.
+const TOLERANCE: f64 = 0.1;
+/// A change of log-probabilities too large for a server to give the same bits.
+const CHANGED: f64 = 1e-3;
+
+/// The probes of one model on one server.
+pub struct Probes {
+    /// The request of every probe.
+    pub request: SampleRequest,
+    /// Probes of the first version and of the latest two.
+    earlier: Vec<Probe>,
+}
+
+/// A response of the server, and its log-probabilities by the weights that should have sampled it.
+struct Probe {
+    version: String,
+    sampled: SampledResponse,
+    own: Vec<f64>,
+}
+
+impl Probes {
+    /// Probes with the beginning of `prompt`, within so many positions.
+    pub fn new(prompt: &[u32], positions: usize) -> Probes {
+        let tokens = PROBE_TOKENS.min(positions / 2).max(1);
+        Probes {
+            request: SampleRequest {
+                prompt: prompt[..prompt.len().min(tokens)].to_vec(),
+                max_tokens: tokens,
+                temperature: PROBE_TEMPERATURE,
+                ..SampleRequest::default()
+            },
+            earlier: vec![],
+        }
+    }
+
+    /// Compares a server's response with the call's weights, which are `version`. The inner error says that it has other weights.
+    pub fn check(
+        &mut self,
+        server: &Server,
+        sampled: SampledResponse,
+        version: &str,
+        ranks: &CallRanks,
+    ) -> Result<rlhf_base::Result<()>> {
+        let other_weights = |how: String| {
+            let help = "it reads another folder under the run directory's path, quantizes the weights, or was started with another model";
+            Ok(Err(server.fault(
+                &format!("has different weights from `{version}`: {how}"),
+                help,
+            )))
+        };
+        let vocab = ranks.model.shard.config.vocab;
+        if let Some(token) = sampled.tokens.iter().find(|t| **t as usize >= vocab) {
+            return other_weights(format!(
+                "it returned token {token}, and the model has {vocab}"
+            ));
+        }
+        let scored = |temperature| ranks.score(&self.request.prompt, &sampled.tokens, temperature);
+        let own = scored(PROBE_TEMPERATURE)?;
+        let theirs = Vec::from_iter(sampled.logp.iter().map(|x| f64::from(*x)));
+        let is_stale = |p: &&Probe| {
+            p.version != version && p.sampled == sampled && distance(&p.own, &own) > CHANGED
+        };
+        if let Some(old) = self.earlier.iter().find(is_stale) {
+            let does = format!(
+                "samples with a stale version: it answers as `{}` did, not as `{version}`",
+                old.version
+            );
+            return Ok(Err(
+                server.fault(&does, "it has ignored the new weights; check its log")
+            ));
+        }
+        let gap = distance(&own, &theirs);
+        if gap > CHANGED && distance(&scored(1.0)?, &theirs) < TOLERANCE.min(gap / 2.0) {
+            let help = match server.kind {
+                EngineKind::Vllm => "start vLLM with `--logprobs-mode processed_logprobs`",
+                EngineKind::Sglang => "start SGLang without SGLANG_RETURN_ORIGINAL_LOGPROB",
+            };
+            let does = format!(
+                "gives the log-probabilities of temperature 1 when asked for {PROBE_TEMPERATURE}"
+            );
+            return Err(server.fault(&does, help).into());
+        }
+        if gap > TOLERANCE {
+            return other_weights(format!(
+                "its log-probabilities are off by {gap:.2} per token"
+            ));
+        }
+        if self.earlier.len() == 3 {
+            self.earlier.remove(1);
+        }
+        self.earlier.push(Probe {
+            version: version.into(),
+            sampled,
+            own,
+        });
+        Ok(Ok(()))
+    }
+}
+
+/// The median difference: an MoE router that rounds differently changes a few tokens by much.
+fn distance(a: &[f64], b: &[f64]) -> f64 {
+    let mut all: Vec<f64> = a.iter().zip(b).map(|(a, b)| (a - b).abs()).collect();
+    all.sort_by(f64::total_cmp);
+    all[all.len() / 2]
+}

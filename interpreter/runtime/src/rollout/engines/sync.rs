@@ -1,0 +1,351 @@
+//! Weight sync with inference servers: decides what each server lacks, sends it, and probes now and then.
+//!
+//! A model with LoRA is sent as its base, once, and then as adapters. The base comes from the ranks rather than from the server's own
+//! checkpoint, which an earlier run may have replaced, and which differs from an NF4 base or one with an adapter merged in.
+
+use std::collections::{HashMap, HashSet};
+use std::path::PathBuf;
+use std::time::Instant;
+
+use rlhf_lang::diag::Diagnostic;
+use rlhf_lang::graph::{Base, Engine, ModelId, NodeId, NodeKind, Scope, Transfer};
+use rlhf_plan::weight_sync::{self, PROBE_EVERY};
+use rlhf_workers::engine::{LABEL_PREFIX, Server, WeightVersion};
+
+use super::broadcast::BroadcastGroup;
+use super::folders::VersionFolders;
+use super::in_parallel;
+use super::probe::Probes;
+use super::tasks::CallRanks;
+use crate::events;
+use crate::fault::{Fault, Result};
+use crate::frame::WeightSyncCost;
+use crate::generate::ServerPool;
+use crate::model::WeightForm;
+use crate::save::{Writers, export};
+
+/// The first loads into a server, all of which are probed.
+const PROBED_LOADS: usize = 2;
+
+/// A leader's knowledge of its servers, between calls.
+pub struct SyncState {
+    /// The beginning of this start's labels. Two runs both have a `policy-3`.
+    prefix: String,
+    folders: VersionFolders,
+    /// The contents of each server that was loaded, by URL.
+    loaded: HashMap<String, ServerContents>,
+    /// Probes by URL and model.
+    probes: HashMap<(String, ModelId), Probes>,
+    /// Models whose adapters a server has refused or misread.
+    merged: HashSet<ModelId>,
+    broadcast: Option<BroadcastGroup>,
+}
+
+#[derive(Default)]
+struct ServerContents {
+    version: WeightVersion,
+    /// The server's failed requests before `version` was last confirmed.
+    failures: u64,
+    /// Loads of each model and form since the server started.
+    loads: HashMap<(ModelId, WeightForm), usize>,
+}
+
+/// The weight sync of one call, on its leader.
+pub struct WeightSync<'a, 'r> {
+    engine: &'a Engine,
+    servers: &'a [Server],
+    ranks: &'a mut CallRanks<'r>,
+    state: &'a mut SyncState,
+    /// The model's name, and the iterations that it was trained for: `policy-3`.
+    version: String,
+    /// A prompt for probes.
+    prompt: &'a [u32],
+    pub cost: WeightSyncCost,
+}
+
+impl SyncState {
+    pub fn new(rank: usize, writers: &Writers) -> Result<SyncState> {
+        Ok(SyncState {
+            prefix: format!("{LABEL_PREFIX}{:016x}-", writers.token),
+            folders: VersionFolders::new(rank, writers)?,
+            loaded: HashMap::new(),
+            probes: HashMap::new(),
+            merged: HashSet::new(),
+            broadcast: None,
+        })
+    }
+}
+
+impl<'a, 'r> WeightSync<'a, 'r> {
+    /// Gives all servers the weights that a call of an iteration reads.
+    pub fn run(
+        (engine, servers): (&'a Engine, &'a [Server]),
+        (call, iteration): (NodeId, usize),
+        prompt: &'a [u32],
+        ranks: &'a mut CallRanks<'r>,
+        state: &'a mut SyncState,
+    ) -> Result<Self> {
+        let (graph, model) = (ranks.model.setup.graph, ranks.model.id);
+        let node = graph.dag.node(call);
+        let lag = usize::from(matches!(node.kind, NodeKind::Generate { stale: 1.., .. }));
+        let trained = match node.scope {
+            _ if !graph.changes(model) => 0,
+            Scope::Step => iteration.saturating_sub(1 + lag),
+            Scope::Eval(_) => iteration,
+        };
+        let version = format!("{}-{trained}", graph.model(model).name);
+        let mut sync = WeightSync {
+            engine,
+            servers,
+            ranks,
+            state,
+            version,
+            prompt,
+            cost: WeightSyncCost::default(),
+        };
+        sync.update(&Vec::from_iter(servers))?;
+        Ok(sync)
+    }
+
+    /// Brings some servers up to date: with an adapter if they take it, and else with merged weights.
+    fn update(&mut self, servers: &[&Server]) -> Result<()> {
+        let model = self.ranks.model;
+        let mut sends_adapter = model.shard.adapters().is_some()
+            && self.engine.transfer == Transfer::Disk
+            && weight_sync::servers_read_adapters(&model.shard.config)
+            && !self.state.merged.contains(&model.id);
+        if sends_adapter && let Err(refusal) = self.deliver(servers, WeightForm::Base)? {
+            let message = format!(
+                "every version is sent as merged weights, because {}",
+                refusal.message
+            );
+            events::emit(
+                Fault::from(Box::new(Diagnostic {
+                    message,
+                    ..*refusal
+                }))
+                .warning(),
+            );
+            self.state.merged.insert(model.id);
+            sends_adapter = false;
+        }
+        if !sends_adapter {
+            self.deliver(servers, WeightForm::Merged)??;
+        }
+        let SyncState {
+            prefix,
+            folders,
+            loaded,
+            ..
+        } = &mut *self.state;
+        let labels = || {
+            loaded
+                .values()
+                .flat_map(|has| has.version.adapter.iter().chain([&has.version.label]))
+        };
+        folders.retain(|name| labels().any(|label| label.strip_prefix(&**prefix) == Some(name)));
+        Ok(())
+    }
+
+    /// Sends what the servers lack: the full weights in `form`, and the adapter if these are the base. The inner error is a refused
+    /// adapter or a failed probe.
+    fn deliver(&mut self, servers: &[&Server], form: WeightForm) -> Result<rlhf_base::Result<()>> {
+        let model = self.ranks.model;
+        let (name, adapter) = match form {
+            WeightForm::Merged => (self.version.clone(), None),
+            WeightForm::Base => (
+                format!("{}-base", model.setup.graph.model(model.id).name),
+                Some(format!("{}-adapter", self.version)),
+            ),
+        };
+        let wanted = WeightVersion {
+            label: self.label(&name),
+            adapter: adapter.as_ref().map(|name| self.label(name)),
+        };
+        self.confirm(servers)?;
+        let those = |differs: &dyn Fn(&WeightVersion) -> bool| {
+            Vec::from_iter(
+                servers
+                    .iter()
+                    .copied()
+                    .filter(|server| differs(&self.state.loaded[&server.url].version)),
+            )
+        };
+        let (outdated, lacking) = (
+            those(&|has| *has != wanted),
+            those(&|has| has.label != wanted.label),
+        );
+        // The adapter is tried first, so that no base is written in vain.
+        if let Err(refusal) = self.load_adapter(&lacking, adapter.as_deref())? {
+            return Ok(Err(refusal));
+        }
+        self.load_weights(&lacking, &name, form)?;
+        let mut due = vec![];
+        for server in &outdated {
+            let has = self.state.loaded.entry(server.url.clone()).or_default();
+            has.version = wanted.clone();
+            let loads = has.loads.entry((model.id, form)).or_default();
+            *loads += 1;
+            due.extend(
+                (*loads <= PROBED_LOADS || loads.is_multiple_of(PROBE_EVERY)).then_some(*server),
+            );
+        }
+        if let Err(refusal) = self.load_adapter(&outdated, adapter.as_deref())? {
+            return Ok(Err(refusal));
+        }
+        self.probe(&due)
+    }
+
+    /// Asks the servers which weights they have, and forgets the contents of those that have restarted.
+    fn confirm(&mut self, servers: &[&Server]) -> Result<()> {
+        let answers = in_parallel(servers, |server| Ok((server.label()?, server.failures())))?;
+        for (server, (label, failures)) in servers.iter().zip(answers) {
+            let has = self.state.loaded.entry(server.url.clone()).or_default();
+            if !has.loads.is_empty() && label != has.version.label {
+                if label.starts_with(LABEL_PREFIX) && !label.starts_with(&self.state.prefix) {
+                    return Err(server
+                        .fault(
+                            "has the weights of another run",
+                            "each run needs servers of its own",
+                        )
+                        .into());
+                }
+                let restart = server.fault(
+                    "has lost its weights, and gets them again",
+                    "it was probably restarted; check its log",
+                );
+                events::emit(Fault::from(restart).warning());
+                (*has, self.state.broadcast) = (ServerContents::default(), None);
+            }
+            has.failures = failures;
+        }
+        Ok(())
+    }
+
+    fn load_weights(&mut self, servers: &[&Server], name: &str, form: WeightForm) -> Result<()> {
+        let label = self.label(name);
+        match self.engine.transfer {
+            _ if servers.is_empty() => Ok(()),
+            Transfer::Disk => {
+                let folder = self.folder(name, |ranks, folder| ranks.write(form, folder))?;
+                timed(&mut self.cost.load, || {
+                    in_parallel(servers, |server| server.load(&folder, &label))
+                })
+                .map(drop)
+            }
+            Transfer::Nccl => timed(&mut self.cost.load, || {
+                let group = match self
+                    .state
+                    .broadcast
+                    .take()
+                    .filter(|group| group.has(servers))
+                {
+                    Some(group) => group,
+                    None => BroadcastGroup::connect(
+                        self.engine,
+                        servers,
+                        self.ranks.model.setup.device,
+                    )?,
+                };
+                self.cost.bytes += self
+                    .state
+                    .broadcast
+                    .insert(group)
+                    .send(self.ranks, &label)?;
+                Ok(())
+            }),
+        }
+    }
+
+    /// Loads the adapter if it has a `name`. The inner error is a server's refusal.
+    fn load_adapter(
+        &mut self,
+        servers: &[&Server],
+        name: Option<&str>,
+    ) -> Result<rlhf_base::Result<()>> {
+        let model = self.ranks.model;
+        let Some((name, adapters)) = name
+            .zip(model.shard.adapters())
+            .filter(|_| !servers.is_empty())
+        else {
+            return Ok(Ok(()));
+        };
+        // Every rank has all adapters.
+        let folder = self.folder(name, |ranks, folder| {
+            let flat = export::finite(name, model.shard.trained().shallow_clone())?;
+            let base = &model.setup.job.checkpoints[model.id.0 as usize];
+            adapters.save(&ranks.writers.out.join(folder), base, Base::Full.into())?;
+            Ok((flat.numel() * flat.kind().elt_size_in_bytes()) as u64)
+        })?;
+        let label = self.label(name);
+        let answers = timed(&mut self.cost.load, || {
+            in_parallel(servers, |server| server.load_adapter(&folder, &label))
+        })?;
+        Ok(answers.into_iter().collect())
+    }
+
+    /// The folder of a version. If it is new, `write` fills it and returns its bytes.
+    fn folder(
+        &mut self,
+        name: &str,
+        write: impl FnOnce(&mut CallRanks, PathBuf) -> Result<u64>,
+    ) -> Result<PathBuf> {
+        self.state.folders.get_or_write(name, |folder| {
+            self.cost.bytes += timed(&mut self.cost.write, || write(self.ranks, folder))?;
+            Ok(())
+        })
+    }
+
+    /// Probes servers. The inner error says that one has other weights.
+    fn probe(&mut self, servers: &[&Server]) -> Result<rlhf_base::Result<()>> {
+        let model = self.ranks.model;
+        for server in servers {
+            let has = &self.state.loaded[&server.url];
+            let probes = self.state.probes.entry((server.url.clone(), model.id));
+            let probes = probes.or_insert_with(|| {
+                Probes::new(
+                    self.prompt,
+                    server.context.min(model.shard.config.positions),
+                )
+            });
+            let verdict = timed(&mut self.cost.probe, || {
+                match server.sample(&probes.request, &has.version, has.failures)? {
+                    Some(sampled) => probes.check(server, sampled, &self.version, self.ranks),
+                    // The server has restarted. Its first request notices that too, and leads to a new load and probe.
+                    None => Ok(Ok(())),
+                }
+            })?;
+            if verdict.is_err() {
+                return Ok(verdict);
+            }
+        }
+        Ok(Ok(()))
+    }
+
+    fn label(&self, name: &str) -> String {
+        format!("{}{name}", self.state.prefix)
+    }
+}
+
+impl ServerPool for WeightSync<'_, '_> {
+    fn servers(&self) -> &[Server] {
+        self.servers
+    }
+
+    fn version(&self, server: usize) -> (WeightVersion, u64) {
+        let has = &self.state.loaded[&self.servers[server].url];
+        (has.version.clone(), has.failures)
+    }
+
+    fn restore(&mut self, server: usize) -> Result<()> {
+        self.update(&[&self.servers[server]])
+    }
+}
+
+/// Adds the time of some work to `seconds`.
+fn timed<T>(seconds: &mut f64, work: impl FnOnce() -> T) -> T {
+    let start = Instant::now();
+    let result = work();
+    *seconds += start.elapsed().as_secs_f64();
+    result
+}

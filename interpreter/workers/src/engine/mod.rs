@@ -1,0 +1,190 @@
+//! Client of a vLLM or SGLang server: the handshake, retries and errors. `weights` loads weights, and `sampling` samples.
+
+mod sampling;
+mod weights;
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Instant;
+
+use rlhf_base::Result;
+use rlhf_base::progress::{is_given_up, is_stopping};
+use rlhf_lang::diag::Diagnostic;
+use rlhf_lang::graph::{Engine, EngineKind};
+use rlhf_lang::source::Span;
+use serde_json::{Value as Json, json};
+
+use crate::failure::Failure;
+use crate::service::outage::{Cause, Outage, sleep_until};
+use crate::service::{MissingKey, Service};
+pub use sampling::{MAX_BANNED, SampleRequest, SampledResponse};
+pub use weights::{LABEL_PREFIX, TensorInfo, WeightVersion};
+
+/// Attempts of a request that times out, is interrupted or gets a server error.
+const TRIES: u32 = 3;
+/// Size limit of a reply that describes the server.
+const MAX_INFO_BYTES: u64 = 1 << 22;
+
+/// An inference server that has answered the handshake.
+#[derive(Clone)]
+pub struct Server {
+    pub kind: EngineKind,
+    pub url: String,
+    /// The most tokens of a prompt and its response together.
+    pub context: usize,
+    /// The version of the server's software.
+    release: String,
+    span: Span,
+    service: Service,
+    /// The client of the routes that change weights.
+    admin: Service,
+    outage: Arc<Outage>,
+    /// Requests that found the server unavailable or were interrupted. After one, it may have restarted.
+    failures: Arc<AtomicU64>,
+}
+
+impl Server {
+    /// The handshake: waits for the server at `url`, reads its release and context length, and tries its keys.
+    pub fn connect(declared: &Engine, url: &str) -> Result<Server> {
+        let (span, timeout) = (declared.span, Some(declared.timeout));
+        let client = |key: Option<&str>| {
+            Service::new(url, key, &[], timeout).map_err(|MissingKey(name)| {
+                let message = format!("the environment variable `{name}` does not contain a token");
+                let help = format!("`export {name}=…` before the run; a token is one word");
+                Box::new(Diagnostic::error("R408", span, message).help(help))
+            })
+        };
+        // Only a variable that the program names has to be set.
+        let admin = declared
+            .admin_variable()
+            .filter(|name| declared.admin.is_some() || std::env::var_os(name).is_some());
+        let mut server = Server {
+            kind: declared.kind,
+            url: url.into(),
+            context: usize::MAX,
+            release: String::new(),
+            span,
+            service: client(declared.token.as_deref())?.with_idle_timeout(),
+            admin: client(admin)?,
+            outage: Arc::new(Outage::new("R408", span, "the engine".into(), timeout)),
+            failures: Arc::default(),
+        };
+        let (ready, about, resume) = match server.kind {
+            EngineKind::Vllm => ("/health", "/version", "/resume"),
+            EngineKind::Sglang => ("/ready", "/server_info", "/continue_generation"),
+        };
+        server.request(|| server.get(ready))?;
+        let about = server.request(|| server.get(about))?;
+        server.release = server
+            .service
+            .quoted(about["version"].as_str().unwrap_or_default());
+        let models = server.request(|| server.get("/v1/models"))?;
+        // SGLang's longest prompt is a few tokens short of its context, and of its KV cache.
+        let limits = [
+            models["data"][0]["max_model_len"].as_u64(),
+            about["max_req_input_len"]
+                .as_u64()
+                .map(|prompt| prompt.saturating_add(1)),
+        ];
+        server.context = limits
+            .into_iter()
+            .flatten()
+            .min()
+            .map_or(usize::MAX, |tokens| tokens.max(2) as usize);
+        // Resuming changes nothing on a running server, and needs the same rights as loading weights.
+        server.request(|| server.command(resume, json!({})))?;
+        server.label()?;
+        Ok(server)
+    }
+
+    /// The number of failed requests so far.
+    pub fn failures(&self) -> u64 {
+        self.failures.load(Ordering::SeqCst)
+    }
+
+    /// R408: "vLLM 0.35.0 at URL `does`".
+    pub fn fault(&self, does: &str, help: &str) -> Box<Diagnostic> {
+        self.error(
+            format!(
+                "{} {} at {} {does}",
+                self.kind.name(),
+                self.release,
+                self.service.shown()
+            ),
+            help,
+        )
+    }
+
+    fn get(&self, route: &str) -> std::result::Result<Json, Failure> {
+        self.service.route(route).get(MAX_INFO_BYTES)
+    }
+
+    fn command(&self, route: &str, body: Json) -> std::result::Result<(), Failure> {
+        self.admin.route(route).tell(&body)
+    }
+
+    /// [`Server::retried`], with a failure as R408.
+    fn request<T>(&self, request: impl Fn() -> std::result::Result<T, Failure>) -> Result<T> {
+        self.retried(request)
+            .map_err(|refused| self.refusal(refused))
+    }
+
+    /// Waits out an outage, and retries a request after a transient failure.
+    fn retried<T>(
+        &self,
+        request: impl Fn() -> std::result::Result<T, Failure>,
+    ) -> std::result::Result<T, Failure> {
+        let mut tries = 0;
+        loop {
+            let refused = match request().inspect(|_| self.outage.end()) {
+                Err(refused) if !is_given_up() && !is_stopping() => refused,
+                result => return result,
+            };
+            // A gateway answers 502 while the server behind it is down.
+            let cause = if refused.status == Some(502) {
+                Cause::Unavailable
+            } else {
+                refused.cause
+            };
+            let now = Instant::now();
+            tries += u32::from(cause == Cause::Transient);
+            let next = match cause {
+                Cause::Unavailable => self
+                    .outage
+                    .next_try(now, &refused.what, refused.retry_after),
+                Cause::Transient if tries < TRIES => Ok(now + self.outage.pause(tries - 1)),
+                Cause::Transient => Err(format!("{} ({TRIES} times)", refused.what)),
+                _ => return Err(refused),
+            };
+            self.failures.fetch_add(1, Ordering::SeqCst);
+            sleep_until(next.map_err(|what| Failure { what, ..refused })?);
+        }
+    }
+
+    fn refusal(&self, refused: Failure) -> Box<Diagnostic> {
+        let help = match (refused.status, self.kind) {
+            (Some(401 | 403), EngineKind::Vllm) => {
+                "`token: \"NAME\"` names the environment variable with its key"
+            }
+            (Some(401 | 403), EngineKind::Sglang) => {
+                "SGLang loads weights only with `--admin-api-key`. `admin: \"NAME\"` names the environment variable with that key, \
+                and `token:` the one with its `--api-key`; `rlhf check` prints the command"
+            }
+            (Some(404), EngineKind::Vllm) => {
+                "start vLLM 0.35 or later with VLLM_SERVER_DEV_MODE=1, and give its URL without `/v1`; `rlhf check` prints the command"
+            }
+            (Some(404), EngineKind::Sglang) => {
+                "start SGLang 1.0 or later, and give its URL without `/v1`"
+            }
+            (Some(_), _) => "check its log",
+            (None, _) => {
+                "check that it is running; `timeout:` sets the seconds for which it may answer no request"
+            }
+        };
+        self.error(format!("the engine failed: {}", refused.what), help)
+    }
+
+    fn error(&self, message: String, help: &str) -> Box<Diagnostic> {
+        Box::new(Diagnostic::error("R408", self.span, message).help(help))
+    }
+}

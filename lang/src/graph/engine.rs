@@ -1,0 +1,118 @@
+//! The inference servers that sample for `generate` calls.
+
+use serde::{Deserialize, Serialize};
+
+use super::{Graph, ModelId, NodeId, NodeKind, Sampling};
+use crate::source::Span;
+
+/// `engine: vllm(server)`
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Engine {
+    pub kind: EngineKind,
+    /// The URLs of its servers, separated by spaces.
+    pub url: String,
+    /// Seconds for which a server may answer nobody.
+    pub timeout: f64,
+    /// Concurrent requests per server.
+    pub workers: usize,
+    /// The environment variable with the API key.
+    pub token: Option<String>,
+    /// The environment variable with SGLang's admin key.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub admin: Option<String>,
+    #[serde(default)]
+    pub transfer: Transfer,
+    /// The call that names it.
+    pub span: Span,
+}
+
+/// The servers that can sample.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum EngineKind {
+    Vllm,
+    Sglang,
+}
+
+/// The route of weights to a server.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Transfer {
+    /// Files in the run directory.
+    #[default]
+    Disk,
+    /// A broadcast between GPUs.
+    Nccl,
+}
+
+impl Engine {
+    /// The environment variable whose URLs replace those of a program's engine.
+    pub const URLS_VARIABLE: &str = "RLHF_SERVERS";
+    /// The environment variable from which SGLang's own clients read the admin key.
+    pub const ADMIN_VARIABLE: &str = "SGLANG_ADMIN_API_KEY";
+
+    /// The distinct URLs in a text that separates them by spaces or commas, without a final slash.
+    pub fn split_urls(text: &str) -> Vec<String> {
+        let mut urls: Vec<String> = vec![];
+        for url in text
+            .replace(",http", " http")
+            .split_whitespace()
+            .map(|url| url.trim_end_matches([',', '/']))
+        {
+            if !urls.iter().any(|known| known == url) {
+                urls.push(url.into());
+            }
+        }
+        urls
+    }
+
+    /// The URLs that the program names.
+    pub fn urls(&self) -> Vec<String> {
+        Engine::split_urls(&self.url)
+    }
+
+    /// The environment variable with the key that loads weights.
+    pub fn admin_variable(&self) -> Option<&str> {
+        let default = (self.kind == EngineKind::Sglang).then_some(Engine::ADMIN_VARIABLE);
+        self.admin.as_deref().or(self.token.as_deref()).or(default)
+    }
+}
+
+impl EngineKind {
+    /// The product's name.
+    pub fn name(self) -> &'static str {
+        match self {
+            EngineKind::Vllm => "vLLM",
+            EngineKind::Sglang => "SGLang",
+        }
+    }
+
+    /// Whether the server's log-probabilities differ from the full softmax at the call's temperature. Both servers leave out the
+    /// end tokens before `min_tokens`. vLLM also renormalizes after its filters, and raises temperatures to 0.01.
+    pub(super) fn alters_logp(self, sampling: &Sampling) -> bool {
+        let is_raised = sampling.temperature > 0.0 && sampling.temperature < 0.01;
+        sampling.min_tokens > 0
+            || self == EngineKind::Vllm && (sampling.truncation().is_some() || is_raised)
+    }
+}
+
+impl Graph {
+    /// The `generate` calls that have an engine, with their models.
+    pub fn engines(&self) -> impl Iterator<Item = (NodeId, ModelId, &Engine)> {
+        self.dag
+            .order()
+            .filter_map(|id| match &self.dag.node(id).kind {
+                NodeKind::Generate { model, engine, .. } => Some((id, *model, engine.as_deref()?)),
+                _ => None,
+            })
+    }
+
+    /// Whether the program has an engine, and all its calls name the same servers.
+    pub fn has_one_engine(&self) -> bool {
+        let mut all = self
+            .engines()
+            .map(|(.., engine)| (engine.kind, engine.urls()));
+        all.next()
+            .is_some_and(|first| all.all(|other| other == first))
+    }
+}
