@@ -49,7 +49,7 @@ pub struct ModelShape {
     pub passes: PassShape,
 }
 
-/// Properties of a model that change the memory of its passes, but not the time of an operation.
+/// Properties of a model that change the memory of its passes or its weight sync, but not the time of an operation.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PassShape {
     /// Whether training adds an MoE balance loss, which keeps groups whole.
@@ -58,6 +58,8 @@ pub struct PassShape {
     pub starts_from_adapter: bool,
     /// Whether LoRA leaves its experts without adapters.
     pub has_frozen_experts: bool,
+    /// Whether inference servers get its LoRA adapters rather than merged weights.
+    pub servers_read_adapters: bool,
     /// Experts per token; 0 for a dense model.
     pub chosen_experts: u64,
     /// Layers with experts.
@@ -261,6 +263,7 @@ impl ModelShape {
             passes: PassShape {
                 has_balance_loss: config.balance().is_some(),
                 starts_from_adapter: false,
+                servers_read_adapters: crate::weight_sync::servers_read_adapters(config),
                 has_frozen_experts: totals.has_bare_linears,
                 chosen_experts: routing.map_or(0, |routing| routing.top_k as u64),
                 moe_layers: totals.moe_layers,

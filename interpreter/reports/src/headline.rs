@@ -52,6 +52,12 @@ pub fn notes(forecast: &Forecast) -> Vec<String> {
             );
         }
         lines.push(line);
+        lines.extend(host.weight_sync.map(|sync| {
+            format!(
+                "engine  gets {} per iteration: writing {}, loading {}, probing {}; its sampling is priced as that of the ranks",
+                bytes(sync.bytes), duration(sync.write_seconds), duration(sync.load_seconds), duration(sync.probe_seconds)
+            )
+        }));
         lines.push("memory  a run sizes its KV cache and micro-batches by the memory that is free, so its peak can differ".into());
     }
     if forecast.range.is_some_and(|range| !range.confirmed) {

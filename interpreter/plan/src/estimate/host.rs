@@ -1,9 +1,10 @@
-//! The costs of a plan outside its iterations: loading, saving, and host memory for offloaded state.
+//! The costs of a plan beside computation: loading, saving, weight sync with servers, and host memory for offloaded state.
 
 use serde::{Deserialize, Serialize};
 
 use crate::estimate::memory::{self, Role};
 use crate::estimate::simulate::{Calls, Occupancy};
+use crate::estimate::weight_sync_cost::WeightSyncForecast;
 use crate::layout::{Layout, Mesh};
 
 /// Disk I/O and host memory of the machines.
@@ -21,6 +22,9 @@ pub struct HostCosts {
     pub offloaded: u64,
     /// Bytes of a machine's memory.
     pub memory: u64,
+    /// The weight sync with inference servers in an iteration. Its time is part of that of the `generate` calls.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub weight_sync: Option<WeightSyncForecast>,
 }
 
 impl HostCosts {
@@ -33,6 +37,10 @@ impl HostCosts {
             ..HostCosts::default()
         };
         let mut placed: Vec<_> = calls.all().iter().zip(meshes).collect();
+        let syncs = placed
+            .iter()
+            .filter_map(|(call, mesh)| WeightSyncForecast::of(calls, call, mesh));
+        costs.weight_sync = syncs.reduce(|a, b| a + b);
         placed.sort_by_key(|(call, _)| (call.model.map(|model| model.0), !call.trains()));
         placed.dedup_by_key(|(call, _)| call.model);
         for (call, mesh) in placed {

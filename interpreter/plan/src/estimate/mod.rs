@@ -20,4 +20,5 @@ mod roofline;
 mod rows;
 pub mod search;
 pub mod simulate;
+pub mod weight_sync_cost;
 pub mod work;

@@ -16,6 +16,7 @@ use crate::estimate::overlap;
 pub use crate::estimate::overlap::Task;
 use crate::estimate::reallocation_cost;
 use crate::estimate::rows::Rows;
+use crate::estimate::weight_sync_cost::WeightSyncForecast;
 use crate::estimate::work::Work;
 use crate::layout::{Mesh, Offload};
 use crate::needs::Needs;
@@ -167,7 +168,11 @@ impl<'w> Calls<'w> {
                         .seconds((work, &self.rows[call]), model, mesh, pass_tokens)
                 };
                 let rescoring = self.costs.workload.rescoring(own.node, work);
-                seconds(work) + rescoring.map_or(0.0, seconds) + self.reload(own, mesh)
+                let sync = WeightSyncForecast::of(self, own, mesh).unwrap_or_default();
+                sync.seconds()
+                    + seconds(work)
+                    + rescoring.map_or(0.0, seconds)
+                    + self.reload(own, mesh)
             }
             _ => 0.0,
         }

@@ -1,0 +1,103 @@
+//! The time that a call with an engine spends on bringing its servers up to date.
+
+use rlhf_lang::graph::{NodeKind, Transfer};
+use serde::{Deserialize, Serialize};
+
+use super::collectives::ProcessGroup;
+use super::memory::{self, F32};
+use super::simulate::{Call, Calls};
+use crate::layout::Mesh;
+use crate::weight_sync::{PROBE_EVERY, PROBE_TOKENS};
+
+/// The weight sync of one iteration.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct WeightSyncForecast {
+    /// Bytes of a version.
+    pub bytes: u64,
+    /// Seconds to write it; 0 with NCCL.
+    pub write_seconds: f64,
+    /// Seconds for the servers to read or receive it, all at once.
+    pub load_seconds: f64,
+    /// Seconds of probing, averaged over the iterations.
+    pub probe_seconds: f64,
+}
+
+impl WeightSyncForecast {
+    /// The sync before a call on a mesh; none without an engine, or if its servers have the weights already. Servers are assumed to
+    /// have the cluster's devices.
+    pub(crate) fn of(calls: &Calls, call: &Call, mesh: &Mesh) -> Option<WeightSyncForecast> {
+        let (workload, cluster) = (&calls.costs.workload, calls.costs.cluster);
+        let (graph, device) = (workload.graph, &cluster.device);
+        let engine_of = |call: &Call| match &graph.dag.node(call.node).kind {
+            NodeKind::Generate { engine, .. } => engine.as_deref(),
+            _ => None,
+        };
+        let (engine, model) = (engine_of(call)?, call.model?);
+        let sharing = Vec::from_iter(
+            calls
+                .all()
+                .iter()
+                .filter(|other| engine_of(other).is_some_and(|other| other.url == engine.url)),
+        );
+        let at = sharing.iter().position(|other| other.node == call.node)?;
+        let before = sharing[at.checked_sub(1).unwrap_or(sharing.len() - 1)];
+        if (before.model, before.late) == (call.model, call.late)
+            && (at > 0 || !graph.changes(model))
+        {
+            return None;
+        }
+        let shape = &workload.shapes[model.0 as usize];
+        let weights = shape.parameters() * memory::element_size(workload.dtype(model));
+        let (ranks, lora) = (mesh.layout.ranks(), graph.model(model).lora.as_ref());
+        let by_disk = |bytes: u64, machines: usize| {
+            (
+                bytes,
+                bytes as f64 / device.disk / machines as f64,
+                bytes as f64 / device.disk,
+            )
+        };
+        let (bytes, write_seconds, load_seconds) = match (
+            engine.transfer,
+            lora.filter(|_| shape.passes.servers_read_adapters),
+        ) {
+            (Transfer::Disk, Some(lora)) => by_disk(F32 * memory::adapters(shape, lora), 1),
+            (Transfer::Disk, None) => by_disk(weights, ranks.div_ceil(cluster.devices)),
+            (Transfer::Nccl, _) => {
+                let gathering =
+                    ProcessGroup::new(cluster, mesh.first, 1, ranks).all_reduce(weights as f64);
+                let between_machines = cluster.link(&(0..cluster.devices + 1));
+                (
+                    weights,
+                    0.0,
+                    gathering + weights as f64 / between_machines.bandwidth,
+                )
+            }
+        };
+        // A probe reads the weights once per token.
+        let probed_tokens = (engine.urls().len() * PROBE_TOKENS) as f64 / PROBE_EVERY as f64;
+        Some(WeightSyncForecast {
+            bytes,
+            write_seconds,
+            load_seconds,
+            probe_seconds: probed_tokens * weights as f64 / device.bandwidth,
+        })
+    }
+
+    /// Seconds of all phases.
+    pub fn seconds(&self) -> f64 {
+        self.write_seconds + self.load_seconds + self.probe_seconds
+    }
+}
+
+impl std::ops::Add for WeightSyncForecast {
+    type Output = Self;
+
+    fn add(self, other: Self) -> Self {
+        WeightSyncForecast {
+            bytes: self.bytes + other.bytes,
+            write_seconds: self.write_seconds + other.write_seconds,
+            load_seconds: self.load_seconds + other.load_seconds,
+            probe_seconds: self.probe_seconds + other.probe_seconds,
+        }
+    }
+}
