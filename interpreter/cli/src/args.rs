@@ -615,12 +615,37 @@ pub struct ClusterRun {
     pub notice: Option<u16>,
 }
 
+/// Inference servers that a job starts beside its ranks.
+#[derive(Debug, Args)]
+pub struct Servers {
+    /// Start this many servers of the program's `engine:` on every node, and sample through them instead of its URLs
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=64))]
+    pub servers: Option<u16>,
+    /// GPUs of each server (its tensor-parallel size), in addition to `--gpus`
+    #[arg(long, value_name = "N", default_value_t = 1, requires = "servers", value_parser = clap::value_parser!(u16).range(1..=64))]
+    pub server_gpus: u16,
+    /// Further options of each server's command, as shell text
+    #[arg(
+        long,
+        value_name = "TEXT",
+        requires = "servers",
+        allow_hyphen_values = true
+    )]
+    pub server_options: Option<String>,
+}
+
 /// `rlhf launch slurm`
 #[derive(Debug, Args)]
 pub struct Slurm {
     /// The run and its resources.
     #[command(flatten)]
     pub cluster: ClusterRun,
+    /// The inference servers.
+    #[command(flatten)]
+    pub engine: Servers,
+    /// Python environment that has vLLM or SGLang [default: the one on PATH]
+    #[arg(long, value_name = "DIR", requires = "servers")]
+    pub server_env: Option<PathBuf>,
     /// Print the batch script instead of submitting it
     #[arg(long)]
     pub print: bool,
@@ -641,6 +666,12 @@ pub struct Kubernetes {
     /// PersistentVolumeClaim for the run directory, and its mount path in every pod [default: rlhf-runs:/runs]
     #[arg(long, value_name = "CLAIM[:PATH]", value_parser = volume)]
     pub volume: Option<Volume>,
+    /// The inference servers.
+    #[command(flatten)]
+    pub engine: Servers,
+    /// Container image that has vLLM or SGLang [default: that of `--image`]
+    #[arg(long, value_name = "IMAGE", requires = "servers")]
+    pub server_image: Option<String>,
 }
 
 /// A volume that all pods of a job share.

@@ -302,3 +302,87 @@ fn a_name_puts_no_line_into_a_batch_script() {
     assert_eq!((ran.code, ran.out.as_str()), (2, ""));
     has(&ran.err, &["control character"]);
 }
+
+/// A scene with `served.rlhf`, which samples through vLLM.
+fn served() -> Scene {
+    let scene = Scene::new();
+    let program = r#"
+data sums = jsonl("sums.jsonl") { question: text }
+model policy = causal("org/it's", lora: { rank: 20 }, optim: adamw(1e-5))
+step over sums[B: 2], iterations: 1 {
+  roll = generate(policy, question, engine: vllm("http://localhost:8100", token: "KEY"))[T: ..4]
+  train policy { minimize -mean(logp(policy, roll)) }
+}
+"#;
+    scene.write("served.rlhf", program);
+    scene
+}
+
+#[test]
+fn a_slurm_job_starts_its_servers_on_their_own_gpus_and_tells_the_run() {
+    const SLURM: &str = r#"
+export CUDA_VISIBLE_DEVICES=2,3,4,5,6,7 KEY=secret
+vllm() { echo "on $CUDA_VISIBLE_DEVICES with $VLLM_API_KEY: $*"; }
+export -f vllm
+srun() { if [ $1 = --overlap ]; then "${@:4}"; else wait; echo "run through$RLHF_SERVERS: $*"; fi; }
+scontrol() { echo a b; }
+"#;
+    let scene = served();
+    let script = launch(&scene, "slurm served.rlhf --nodes 2 --gpus 2 --servers 2 --server-gpus 2 --server-options --enforce-eager --print").out;
+    has(&script, &["--gpus-per-node=6", "--ranks 4"]);
+    let mut bash = std::process::Command::new("bash");
+    let said = ran(bash
+        .args(["-c", &format!("{SLURM}{script}")])
+        .output()
+        .expect("bash starts"))
+    .out;
+    has(
+        &said,
+        &[
+            "on 4,5 with secret: serve org/it's",
+            "--max-lora-rank 32",
+            "--port 8101 --tensor-parallel-size 2 --enforce-eager",
+            "run through http://a:8100 http://b:8100 http://a:8101 http://b:8101:",
+        ],
+    );
+    assert_eq!(
+        said.matches("on 6,7 ").count(),
+        4,
+        "a server is restarted three times"
+    );
+    assert!(!said.contains("--server"), "{said}");
+}
+
+#[test]
+fn kubernetes_runs_servers_as_sidecars_that_see_the_run_directory() {
+    let scene = served();
+    let manifest = launch(
+        &scene,
+        "kubernetes served.rlhf --image own --nodes 2 --servers 1 --server-image theirs",
+    )
+    .out;
+    let (sidecars, run) = manifest
+        .split_once("      containers:")
+        .expect("a container");
+    has(
+        sidecars,
+        &[
+            "initContainers:",
+            "restartPolicy: Always",
+            "image: \"theirs\"",
+            "--port 8100",
+            "mountPath: \"/runs\"",
+        ],
+    );
+    has(
+        run,
+        &[
+            "image: \"own\"",
+            "http://rlhf-served-0.rlhf-served:8100 http://rlhf-served-1.rlhf-served:8100",
+        ],
+    );
+    has(
+        &launch(&scene, "kubernetes grpo --image own --servers 1").err,
+        &["with one engine"],
+    );
+}

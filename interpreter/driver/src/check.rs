@@ -16,6 +16,7 @@ use rlhf_plan::estimate::cluster::Cluster;
 use crate::error::has_errors;
 use crate::hardware::cluster;
 use crate::plan::{dtypes, placement, workload};
+use crate::servers::ServerCommand;
 use crate::{Program, Result};
 
 /// Options of [`check()`]. The defaults are those of `rlhf check`.
@@ -45,6 +46,8 @@ pub struct CheckReport {
     pub sources: Sources,
     /// One sentence for each hub model whose configuration was not available.
     pub unchecked: Vec<String>,
+    /// The shell command that starts each inference server of the program.
+    pub servers: Vec<String>,
 }
 
 impl CheckReport {
@@ -92,16 +95,18 @@ impl Checker {
     pub fn check(&mut self, program: &Program) -> CheckReport {
         let compiled = program.compile();
         let (mut sources, mut diagnostics) = (compiled.sources, compiled.diagnostics);
-        let mut unchecked = vec![];
+        let (mut unchecked, mut servers) = (vec![], vec![]);
         if let Some(graph) = &compiled.graph {
             let refusals = self.prefetch_configs(graph, &program.folder, &mut unchecked);
             diagnostics.extend(self.check_files(graph, &program.folder, &mut sources));
             diagnostics.extend(refusals);
+            servers = ServerCommand::all(graph, &program.folder, self.options.dtype);
         }
         CheckReport {
             diagnostics,
             sources,
             unchecked,
+            servers: servers.iter().map(ServerCommand::line).collect(),
         }
     }
 

@@ -31,6 +31,8 @@ pub mod run;
 #[doc(hidden)]
 pub mod run_dir;
 #[doc(hidden)]
+pub mod servers;
+#[doc(hidden)]
 pub mod shell;
 mod shipped_data;
 #[doc(hidden)]

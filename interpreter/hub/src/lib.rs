@@ -34,7 +34,7 @@ use settings::Settings;
 
 pub use dataset::{dataset, local_dataset};
 pub use directory::Parts;
-pub use local::{local_config, local_tokenizer};
+pub use local::{local_config, local_tokenizer, portable_name};
 
 /// The model that the shipped programs train.
 pub const DEFAULT_MODEL: &str = "HuggingFaceTB/SmolLM2-135M-Instruct";

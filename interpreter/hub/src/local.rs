@@ -18,6 +18,14 @@ pub fn local_config(checkpoint: &str, folder: &Path) -> Option<PathBuf> {
     with(checkpoint, folder, "config.json")
 }
 
+/// The name under which another program loads a checkpoint, or an adapter's base: an absolute path, or a hub id.
+pub fn portable_name(checkpoint: &str, folder: &Path) -> String {
+    let base = adapter(checkpoint, folder).and_then(|dir| adapter::base(&dir).ok());
+    let name = base.as_deref().unwrap_or(checkpoint);
+    let path = files::find(folder, &home(name)).and_then(|path| std::path::absolute(path).ok());
+    path.map_or(name.into(), |path| path.display().to_string())
+}
+
 fn with(checkpoint: &str, folder: &Path, file: &str) -> Option<PathBuf> {
     let expanded = home(checkpoint);
     let found = files::find(folder, &expanded).or_else(|| {

@@ -104,6 +104,9 @@ fn show(args: &Check, results: &[Result<Checked>], watched: Option<usize>) -> u8
             for line in &checked.report.unchecked {
                 output::err(&format!("{line}\n"));
             }
+            for command in &checked.report.servers {
+                output::err(&format!("start a server with:\n  {command}\n"));
+            }
             let last = i + 1 == results.len();
             let watched = watched.filter(|_| last).map(|n| number::count(n, "file"));
             let watched = watched.map_or(String::new(), |n| format!(", watching {n}"));

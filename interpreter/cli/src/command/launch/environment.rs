@@ -8,7 +8,8 @@ use rlhf_workers::process::environment::is_secret;
 use crate::args::Run;
 
 /// Prefixes of the variables that the kernels, NCCL, gloo, libtorch, the hub and trackers read.
-const PREFIXES: [&str; 15] = [
+const PREFIXES: [&str; 16] = [
+    "RLHF_SERVERS",
     "RLHF_DOCTOR",
     "RLHF_FALLBACK",
     "NCCL_",

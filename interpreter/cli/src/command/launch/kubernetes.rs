@@ -1,12 +1,15 @@
 //! `rlhf launch kubernetes`: the manifest of an indexed job and of the service that names its pods.
 
 use rlhf_driver::Result;
+use rlhf_lang::graph::Engine;
 
 use super::environment::Environment;
+use super::servers::{self, NodeServer};
 use super::{ClusterJob, Directory, NOTICE, fill};
 use crate::args::{Kubernetes, Volume};
 use crate::output;
 
+const SERVER: &str = include_str!("kubernetes_server.yaml");
 const MANIFEST: &str = include_str!("kubernetes.yaml");
 
 /// Rules for failed pods. Those that match none, such as killed ones, count against `backoffLimit`.
@@ -28,12 +31,30 @@ const NAME: usize = 50;
 
 /// Prints the manifest. The program is in the image, so it is not checked here.
 pub fn launch(args: &Kubernetes, job: &ClusterJob) -> Result<u8> {
-    let environment = Environment::of(&args.cluster.run);
+    let mut environment = Environment::of(&args.cluster.run);
+    let servers = servers::on_node(&args.cluster, &args.engine)?;
+    if !servers.is_empty() {
+        let name = &name(&job.name);
+        let urls = (0..args.cluster.nodes).flat_map(|pod| {
+            servers
+                .iter()
+                .map(move |server| format!("http://{name}-{pod}.{name}:{}", server.port))
+        });
+        environment
+            .settings
+            .insert(Engine::URLS_VARIABLE.into(), Vec::from_iter(urls).join(" "));
+    }
     let volume = match job.directory {
-        Directory::Unsaved => args.volume.clone(),
+        Directory::Unsaved if servers.is_empty() => args.volume.clone(),
         _ => Some(args.volume.clone().unwrap_or_default()),
     };
-    output::raw(&manifest(args, job, &environment, volume.as_ref()));
+    output::raw(&manifest(
+        args,
+        job,
+        &environment,
+        volume.as_ref(),
+        &servers,
+    ));
     if let Some(Volume { claim, path }) = &volume {
         output::err(&format!(
             "the pods wait for the PersistentVolumeClaim `{claim}`, which all of them write to (ReadWriteMany); use \
@@ -65,6 +86,7 @@ fn manifest(
     job: &ClusterJob,
     environment: &Environment,
     volume: Option<&Volume>,
+    servers: &[NodeServer],
 ) -> String {
     let settings = environment.portable().map(|(name, value)| {
         format!(
@@ -112,7 +134,31 @@ fn manifest(
         ("image", serde_json::json!(args.image).to_string()),
         ("command", serde_json::json!(words).to_string()),
     ];
-    fill(MANIFEST, &values)
+    let mut sidecars = String::from(if servers.is_empty() {
+        ""
+    } else {
+        "      initContainers:\n"
+    });
+    for server in servers {
+        let own = [
+            ("port", server.port.to_string()),
+            ("gpus", args.engine.server_gpus.to_string()),
+            (
+                "image",
+                serde_json::json!(args.server_image.as_ref().or(args.image.as_ref())).to_string(),
+            ),
+            (
+                "command",
+                serde_json::json!(["bash", "-c", server.command]).to_string(),
+            ),
+        ];
+        // The first value of a name counts.
+        sidecars += &fill(SERVER, &[&own[..], &values].concat());
+    }
+    fill(
+        MANIFEST,
+        &[&values[..], &[("servers", sidecars.trim_end().into())]].concat(),
+    )
 }
 
 /// Makes a valid Kubernetes name: lower-case letters, digits and inner dashes, beginning with a letter.

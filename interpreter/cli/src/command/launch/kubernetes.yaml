@@ -53,6 +53,7 @@ spec:
               labelSelector:
                 matchLabels:
                   job-name: @name@
+@servers@
       containers:
         - name: rlhf
           image: @image@

@@ -4,6 +4,7 @@
 mod environment;
 mod kubernetes;
 mod ray;
+mod servers;
 mod slurm;
 
 use std::path::{Path, PathBuf};
@@ -95,8 +96,18 @@ const NOTICE: u16 = 300;
 const RESTARTS: u32 = 3;
 
 /// Flags that take a value and are not passed on: those of `launch` itself, and `--params`.
-const VALUED: [&str; 6] = [
-    "--nodes", "--gpus", "--notice", "--image", "--volume", "--params",
+const VALUED: [&str; 11] = [
+    "--nodes",
+    "--gpus",
+    "--notice",
+    "--image",
+    "--volume",
+    "--params",
+    "--servers",
+    "--server-gpus",
+    "--server-options",
+    "--server-env",
+    "--server-image",
 ];
 
 fn describe_job(cluster: &ClusterRun, words: &[String]) -> Result<ClusterJob> {

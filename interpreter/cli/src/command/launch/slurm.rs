@@ -9,11 +9,13 @@ use rlhf_driver::{Error, Result};
 use rlhf_plan::job::RESUME;
 
 use super::environment::Environment;
+use super::servers::{self, NodeServer};
 use super::{ClusterJob, Directory, NOTICE, executable, fill};
 use crate::args::Slurm;
 use crate::output;
 
 const SCRIPT: &str = include_str!("slurm.sh");
+const SERVERS: &str = include_str!("slurm_servers.sh");
 const REQUEUE: &str = include_str!("slurm_requeue.sh");
 
 /// Prints the batch script or submits it.
@@ -59,8 +61,9 @@ fn script(args: &Slurm, job: &ClusterJob) -> Result<String> {
     } else {
         "#SBATCH --exclusive\n#SBATCH --mem=0"
     };
-    let gpus = args.cluster.gpus;
-    let gpus = gpus.map(|gpus| format!("#SBATCH --gpus-per-node={gpus}"));
+    let servers = servers::on_node(&args.cluster, &args.engine)?;
+    let gpus = gpus_before(args, servers.len());
+    let gpus = (gpus > 0).then(|| format!("#SBATCH --gpus-per-node={gpus}"));
     let srun = format!(
         "srun --kill-on-bad-exit=1 --cpu-bind=none {}",
         words.join(" ")
@@ -84,9 +87,44 @@ fn script(args: &Slurm, job: &ClusterJob) -> Result<String> {
         ("options", options.collect::<Vec<_>>().join("\n")),
         ("folder", quoted(&folder.display().to_string())),
         ("environment", exports.collect::<Vec<_>>().join("\n")),
+        ("servers", starting(args, &servers, job.restarts)),
         ("start", start),
     ];
     Ok(fill(SCRIPT, &values))
+}
+
+/// The GPUs of a node that the ranks and the first `servers` take.
+fn gpus_before(args: &Slurm, servers: usize) -> usize {
+    usize::from(args.cluster.gpus.unwrap_or(0)) + servers * usize::from(args.engine.server_gpus)
+}
+
+/// Returns the lines that start the servers and list them in the environment.
+fn starting(args: &Slurm, servers: &[NodeServer], restarts: u32) -> String {
+    if servers.is_empty() {
+        return String::new();
+    }
+    let path = args.server_env.iter().map(|dir| {
+        format!(
+            "PATH={}:\"$PATH\" ",
+            quoted(&dir.join("bin").to_string_lossy())
+        )
+    });
+    let path: String = path.collect();
+    let calls = servers
+        .iter()
+        .enumerate()
+        .map(|(at, NodeServer { command, port })| {
+            let (first, last) = (gpus_before(args, at) + 1, gpus_before(args, at + 1));
+            format!(
+                "serve {port} {first}-{last} {}",
+                quoted(&format!("{path}{command}"))
+            )
+        });
+    let values = [
+        ("restarts", restarts.to_string()),
+        ("calls", Vec::from_iter(calls).join("\n")),
+    ];
+    fill(SERVERS, &values).trim_end().into()
 }
 
 /// Returns the end of a script that runs `srun` and requeues its job; `None` for a run that saves nothing.

@@ -10,4 +10,5 @@
 @options@
 cd @folder@ || exit
 @environment@
+@servers@
 @start@
