@@ -179,16 +179,20 @@ ensure_tools() {
     export RLHF_TOOLS_PYTHON="$tools/bin/python"
 }
 
-# Sets RLHF_LONG_PYTHON to a Python that has the packages of RLHF_PYTHON, and those that only the long tests need.
+# Makes an environment that has the packages of RLHF_PYTHON, and more.
+ensure_layered() { # what, environment, requirements, options of pip…
+    local shared site
+    if is_installed "$2" "$3"; then return; fi
+    require python
+    shared="$("$RLHF_PYTHON" -c 'import sysconfig; print(sysconfig.get_path("purelib"))')"
+    PYTHONPATH="$shared" install "$@" --no-compile
+    for site in "$2"/lib/python3.*/site-packages; do printf '%s\n' "$shared" >"$site/shared.pth"; done
+}
+
+# Sets RLHF_LONG_PYTHON to a Python that also has the packages that only the long tests need.
 ensure_long() {
-    local long="$root/.venv-long" list="$root/tests/requirements-long.txt" shared site
-    if ! is_installed "$long" "$list"; then
-        require python
-        shared="$("$RLHF_PYTHON" -c 'import sysconfig; print(sysconfig.get_path("purelib"))')"
-        PYTHONPATH="$shared" install "packages of the long tests" "$long" "$list" --no-compile
-        for site in "$long"/lib/python3.*/site-packages; do printf '%s\n' "$shared" >"$site/shared.pth"; done
-    fi
-    export RLHF_LONG_PYTHON="$long/bin/python"
+    ensure_layered "packages of the long tests" "$root/.venv-long" "$root/tests/requirements-long.txt"
+    export RLHF_LONG_PYTHON="$root/.venv-long/bin/python"
 }
 
 # For executables that start without `rlhf`, which sets this path for the ranks.

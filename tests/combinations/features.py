@@ -85,6 +85,7 @@ FEATURES = {
     "min_p": Feature(0.12, [0.2]),
     "renormalize": Feature(0.25, ["top_p: 0.8", "top_k: 12"]),
     "stale": Feature(0.25),
+    "engine": Feature(0.1),
     "environment": Feature(0.2, ["Game", "FailingGame"]),
     "environment_factory": Feature(0.5),
     "python_reward": Feature(0.15),
@@ -182,6 +183,9 @@ def consistent(drawn: Features) -> Features:
     if get("cuda"):
         # The stand-in GPU is too slow for the features that multiply the tokens.
         drop("long_prompts", "steps", "continuation", "epochs")
+    if get("bf16"):
+        # The server computes in f32, which a probe of these random weights can tell from bf16.
+        drop("engine")
     if get("selection") == "rounds":
         drop("stale")
     if not get("selection"):

@@ -3,13 +3,16 @@
 import os
 import re
 import signal
+import subprocess
 import sys
+from collections.abc import Iterator
+from contextlib import contextmanager, nullcontext
 from pathlib import Path
 
 from cases import Case
 from compare import assert_close, assert_identical
 from failure import Failure, Property, Refused
-from files import PROGRAM, SFT_PROGRAM, write_case
+from files import HERE, PROGRAM, SFT_PROGRAM, write_case
 from plans import layout_flags
 from processes import Completed, Interruption, rank_processes, run_command, send, session_members
 from program import SFT_RUN
@@ -29,6 +32,7 @@ class CaseRuns:
         self.rlhf, self.case, self.folder = rlhf, case, folder
         self.get = case.features.get
         self.notes: list[str] = []
+        self.servers = ""
         self.on_gpu = bool(self.get("cuda") and os.environ.get("RLHF_CUDA"))
         self.program = [PROGRAM, "--seed", str(case.seed), *KEEP_FLAGS.get(self.get("keep", ""), [])]
         self.program += ["--skip-non-finite", "8"] if self.get("skip_non_finite") else []
@@ -45,12 +49,13 @@ class CaseRuns:
             self.notes.append("on the CPU, since RLHF_CUDA is not set")
         if self.get("from_adapter"):
             self.run_to_end(SFT_RUN, [SFT_PROGRAM, "--out", SFT_RUN], {}, Property.RUNS)
-        self.run_planned()
-        self.run_to_end("reference", [*self.program, "--out", "reference", *ONE_RANK], {}, Property.RUNS)
-        self.notes += assert_close(self.case.features, self.folder, "planned")
-        if self.get("interruption"):
-            self.run_interrupted()
-            self.resume()
+        with engine_server(self.folder) if self.get("engine") else nullcontext("") as self.servers:
+            self.run_planned()
+            self.run_to_end("reference", [*self.program, "--out", "reference", *ONE_RANK], {}, Property.RUNS)
+            self.notes += assert_close(self.case.features, self.folder, "planned")
+            if self.get("interruption"):
+                self.run_interrupted()
+                self.resume()
         return list(dict.fromkeys(self.notes))
 
     def run_planned(self) -> None:
@@ -123,11 +128,27 @@ class CaseRuns:
         with (self.folder / "commands.sh").open("a") as script:
             print(*(f"{variable}={value}" for variable, value in variables.items()), *command, file=script)
         inherited = {variable: value for variable, value in os.environ.items() if variable != "RLHF_TEST_SIZES"}
-        environment = {"RLHF_PYTHON": sys.executable} | inherited | variables
+        environment = {"RLHF_PYTHON": sys.executable} | inherited | variables | {"RLHF_SERVERS": self.servers}
         completed = run_command(command, self.folder / f"{name}.log", environment, interruption)
         if panic := re.search(r"^.*(panicked|bug in rlhf).*$", completed.output, re.MULTILINE):
             raise Failure(Property.RUNS, f"the {name} run panics: {first_error(completed.output)} {panic[0].strip()}")
         return completed
+
+
+@contextmanager
+def engine_server(folder: Path) -> Iterator[str]:
+    """Yields the URL of a server. RLHF_PYTHON has transformers."""
+    command = [os.environ.get("RLHF_PYTHON", HERE.parents[1] / ".venv/bin/python"), HERE / "engine_server.py"]
+    with (
+        (folder / "engine.log").open("w") as log,
+        subprocess.Popen(command, stdout=subprocess.PIPE, stderr=log) as server,
+    ):
+        try:
+            if not (url := server.stdout.readline().decode().strip()):
+                raise Failure(Property.RUNS, "the engine did not start; see engine.log")
+            yield url
+        finally:
+            server.kill()
 
 
 def run_arguments(flags: list[str]) -> list[str]:

@@ -1,9 +1,11 @@
 //! `generate(…, engine: …)`
 
+use std::collections::BTreeSet;
+
 use rlhf_tests::{Checkpoint, Scene};
 
 use crate::engine_server::{Flaw, start};
-use crate::{assert_says, curve, run};
+use crate::{assert_says, curve, rlhf, run};
 
 const GRPO: &str = r#"
 use std.grpo { group_relative }
@@ -86,6 +88,8 @@ fn what_is_wrong_with_an_engine_is_named() {
         ),
         // In the midst of the third call.
         (Flaw::Restarts(44), "stale version"),
+        (Flaw::Balanced, "list the servers behind it"),
+        (Flaw::Context(12), "exceeds the engine's context"),
         (Flaw::RawLogprobs, "log-probabilities of temperature 1"),
         (Flaw::Hangs, "did not answer in time (3 times)"),
     ] {
@@ -97,7 +101,12 @@ fn what_is_wrong_with_an_engine_is_named() {
                 GRPO,
                 &format!(", engine: {kind}(\"{url}\", timeout: {timeout}, token: \"KEY\")"),
             );
-            assert_says(&run(&scene, &["p.rlhf"]), 1, &["R408", says]);
+            let code = if matches!(flaw, Flaw::Context(_)) {
+                "M119"
+            } else {
+                "R408"
+            };
+            assert_says(&run(&scene, &["p.rlhf"]), 1, &[code, says]);
         }
     }
 }
@@ -122,7 +131,7 @@ fn late_weights_other_plans_retries_and_resuming_change_no_token() {
                     &[&["p.rlhf", "--continue", "--out", out], *words].concat(),
                 ),
                 0,
-                &[],
+                &["every version is sent as merged weights"],
             );
         }
         let names = std::fs::read_dir(scene.path(out))
@@ -201,4 +210,161 @@ fn every_turn_of_an_episode_is_a_request() {
         );
     }
     assert_eq!(curve(&scene, "d1", "reward"), curve(&scene, "d2", "reward"));
+}
+
+/// Runs two iterations with these arguments of `generate`, and returns the responses. Sampling and training must agree.
+fn responses(scene: &Scene, options: &str, out: &str, flags: &[&str]) -> Vec<String> {
+    write(scene, &GRPO.replace("T: ..3", "T: ..6"), options);
+    assert_says(
+        &run(
+            scene,
+            &[&["p.rlhf", "--iterations", "2", "--out", out], flags].concat(),
+        ),
+        0,
+        &[],
+    );
+    let apart = curve(scene, out, "apart");
+    assert!(apart.iter().all(|x| *x < 1e-5), "{options}: {apart:?}");
+    let samples = scene.lines(&format!("{out}/samples.jsonl"));
+    samples
+        .iter()
+        .map(|line| line["response"].as_str().unwrap().into())
+        .collect()
+}
+
+#[test]
+fn a_server_that_starts_late_or_restarts_within_a_call_changes_no_token() {
+    let scene = Scene::new();
+    let flaws = [
+        (Flaw::None, "vllm", "d1"),
+        (Flaw::Starting(2), "sglang", "p2"),
+        (Flaw::Crashes(24), "vllm", "t2"),
+        (Flaw::Crashes(24), "sglang", "d2z3"),
+    ];
+    let all = flaws.map(|(flaw, kind, layout)| {
+        let loads = 2 + usize::from(matches!(flaw, Flaw::Crashes(_)));
+        let (url, state) = start(&scene.path("model"), flaw);
+        let responses = responses(
+            &scene,
+            &format!(", engine: {kind}(\"{url}\")"),
+            layout,
+            &["--layout", layout],
+        );
+        assert_eq!(state.lock().unwrap().loaded.len(), loads);
+        responses
+    });
+    assert!(all.iter().all(|own| *own == all[0]), "{all:?}");
+}
+
+#[test]
+fn servers_share_a_call_by_whole_groups() {
+    let scene = Scene::new();
+    let [(a, first), (b, second)] = [(); 2].map(|()| start(&scene.path("model"), Flaw::None));
+    let shared = responses(
+        &scene,
+        &format!(", engine: vllm([\"{a}\", \"{b}\"], workers: 3)"),
+        "two",
+        &[],
+    );
+    for server in [first, second] {
+        // Each iteration has a probe and a group.
+        let prompts = &server.lock().unwrap().prompts;
+        assert_eq!(
+            Vec::from_iter(
+                prompts
+                    .chunks(9)
+                    .map(|own| BTreeSet::from_iter(&own[1..]).len())
+            ),
+            [1, 1]
+        );
+    }
+    assert_eq!(
+        responses(&scene, &format!(", engine: vllm(\"{a}\")"), "one", &[]),
+        shared
+    );
+    let (moved, state) = start(&scene.path("model"), Flaw::None);
+    assert_says(
+        &rlhf(
+            &scene,
+            &["run", "--resume", "one", "--iterations", "3"],
+            &[("RLHF_SERVERS", &moved)],
+        ),
+        0,
+        &[],
+    );
+    assert_eq!(state.lock().unwrap().loaded, ["policy-2"]);
+}
+
+#[test]
+fn the_ratio_starts_at_one_whatever_a_server_reports_and_wherever_it_stops() {
+    let scene = Scene::new();
+    let (url, _) = start(&scene.path("model"), Flaw::StopsEarly);
+    for (at, (kind, options)) in [
+        ("vllm", "top_k: 5"),
+        ("sglang", "top_k: 5"),
+        ("sglang", "top_k: 5, renormalize: true"),
+        ("sglang", "min_tokens: 5"),
+        ("vllm", r#"stop: ["a", "b", "c", "d", "e"]"#),
+    ]
+    .into_iter()
+    .enumerate()
+    {
+        let options = format!(", {options}, engine: {kind}(\"{url}\")");
+        let texts = responses(
+            &scene,
+            &options,
+            &at.to_string(),
+            &["--layout", ["d2", "d1"][at % 2]],
+        );
+        assert!(
+            texts.iter().any(|text| text.chars().count() == 6),
+            "{texts:?}"
+        );
+    }
+}
+
+#[test]
+fn a_missing_admin_key_is_named_before_any_weights_are_sent() {
+    let scene = Scene::new();
+    let (url, _) = start(&scene.path("model"), Flaw::NoAdminKey);
+    write(
+        &scene,
+        GRPO,
+        &format!(", engine: sglang(\"{url}\", admin: \"KEY\")"),
+    );
+    assert_says(
+        &run(&scene, &["p.rlhf"]),
+        1,
+        &["R408", "continue_generation", "--admin-api-key"],
+    );
+    assert_says(
+        &rlhf(&scene, &["check", "p.rlhf"], &[]),
+        0,
+        &["sglang.launch_server", "--admin-api-key \"${KEY:?}\""],
+    );
+}
+
+#[test]
+fn metrics_and_the_forecast_have_the_weight_sync() {
+    let scene = Scene::new();
+    let (url, _) = start(&scene.path("model"), Flaw::None);
+    scene.write("apart.rlhf", "place apart on cluster(nodes: 1, gpus: 2) {\n  train policy on gpus(0, 1) { dp: 1 }\n  roll on gpus(1, 2) { dp: 1 }\n}\n");
+    responses(
+        &scene,
+        &format!(", engine: vllm(\"{url}\")"),
+        "run",
+        &["--plan", "apart.rlhf"],
+    );
+    let forecast: serde_json::Value =
+        serde_json::from_str(&scene.read("run/forecast.json")).unwrap();
+    let bytes = forecast["host"]["weight_sync"]["bytes"].as_u64().unwrap();
+    for line in scene.metrics("run", "step") {
+        assert_eq!(line["engine_bytes"], bytes);
+        assert!(
+            ["roll/write", "roll/load", "roll/probe"]
+                .iter()
+                .all(|name| line["seconds"][name].is_f64()),
+            "{line}"
+        );
+    }
 }
