@@ -47,7 +47,7 @@ pub use parallel::shard_map::{Buffer, ShardMap};
 pub use params::init::WeightInit;
 pub use params::map::{ParameterMap, parameter_count};
 pub use params::weights::Weights;
-pub use passes::language::LivePass;
+pub use passes::language::{LivePass, Softmax};
 pub use passes::pack::{Packed, PrefixSharing};
 pub use passes::scalar::{ScalarPass, ScalarValues, ValuedStates};
 pub use rlhf_checkpoint::shard::ModelShard;

@@ -6,7 +6,7 @@ mod fused;
 mod truncation;
 
 use rlhf_comm::{Combine, Group};
-use rlhf_lang::graph::Truncation;
+use rlhf_kernels::sample::Rule;
 use tch::{Device, Kind, Tensor};
 
 use crate::model::ops::{expect_kernel, times, wide};
@@ -28,7 +28,8 @@ pub struct LmHead<'m> {
     pub cap: Option<f64>,
     /// Divisor of the logits; positive.
     pub temperature: f64,
-    pub truncation: Option<Truncation>,
+    /// The sampling rule whose top-k, top-p and min-p apply, if it has any.
+    pub truncation: Option<Rule>,
     /// Maximum logits to save for backward; the rest is recomputed.
     pub kept: i64,
 }

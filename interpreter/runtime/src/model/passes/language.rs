@@ -4,7 +4,7 @@
 //! layer and no collective. Under context parallelism a rank computes its own tokens; outputs and their gradients are those of the
 //! whole batch.
 
-use rlhf_lang::graph::{Forward, Truncation};
+use rlhf_kernels::sample::Rule;
 use tch::{Device, Tensor};
 
 use crate::batch::TokenBatch;
@@ -22,8 +22,9 @@ use crate::sizes::SIZES;
 #[derive(Clone, Copy, Debug)]
 pub struct Softmax {
     /// Divisor of the logits; 0 reads as 1.
-    temperature: f64,
-    truncation: Option<Truncation>,
+    pub temperature: f64,
+    /// See [`LmHead::truncation`].
+    pub truncation: Option<Rule>,
 }
 
 impl From<f64> for Softmax {
@@ -31,15 +32,6 @@ impl From<f64> for Softmax {
         Softmax {
             temperature,
             truncation: None,
-        }
-    }
-}
-
-impl From<&Forward> for Softmax {
-    fn from(forward: &Forward) -> Softmax {
-        Softmax {
-            temperature: forward.temperature,
-            truncation: forward.truncation,
         }
     }
 }

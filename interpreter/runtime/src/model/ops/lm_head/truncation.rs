@@ -3,7 +3,7 @@
 //! The filters amount to a threshold per row. It is found among the likeliest tokens of each vocabulary shard, so whole rows are
 //! sorted or all-gathered only where top-p keeps most of them.
 
-use rlhf_lang::graph::Truncation;
+use rlhf_kernels::sample::Rule;
 use tch::{Kind, Tensor};
 
 use super::LmHead;
@@ -17,10 +17,10 @@ const GROWTH: i64 = 16;
 
 impl LmHead<'_> {
     /// Truncates and renormalizes `logp` `[tokens, shard]` in place. The `targets` `[tokens]` are always kept.
-    pub(super) fn truncate(&self, logp: &mut Tensor, targets: &Tensor, filters: Truncation) {
+    pub(super) fn truncate(&self, logp: &mut Tensor, targets: &Tensor, filters: Rule) {
         let candidates = match filters {
-            Truncation { top_k: Some(k), .. } => k as i64,
-            Truncation { top_p: Some(_), .. } => SIZES.top_p_candidates,
+            Rule { top_k: Some(k), .. } => k as i64,
+            Rule { top_p: Some(_), .. } => SIZES.top_p_candidates,
             _ => 1,
         };
         let mut is_removed = logp.lt_tensor(&self.thresholds(logp, filters, candidates));
@@ -38,7 +38,7 @@ impl LmHead<'_> {
     }
 
     /// The lowest log-probability that is kept in each row, `[tokens, 1]`.
-    fn thresholds(&self, logp: &Tensor, filters: Truncation, candidates: i64) -> Tensor {
+    fn thresholds(&self, logp: &Tensor, filters: Rule, candidates: i64) -> Tensor {
         let sorted = self.likeliest(logp, candidates);
         let mut floor = sorted.narrow(1, 0, 1) + filters.min_p.map_or(REMOVED, f64::ln);
         if filters.top_k.is_some() {
