@@ -619,7 +619,7 @@ pub struct ClusterRun {
 #[derive(Debug, Args)]
 pub struct Servers {
     /// Start this many servers of the program's `engine:` on every node, and sample through them instead of its URLs
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=64))]
+    #[arg(long, value_name = "N", requires = "gpus", value_parser = clap::value_parser!(u16).range(1..=64))]
     pub servers: Option<u16>,
     /// GPUs of each server (its tensor-parallel size), in addition to `--gpus`
     #[arg(long, value_name = "N", default_value_t = 1, requires = "servers", value_parser = clap::value_parser!(u16).range(1..=64))]

@@ -10,6 +10,7 @@ fn launch(scene: &Scene, words: &str) -> Ran {
     let mut command = scene.command(&words);
     command
         .env("PATH", scene.path("bin"))
+        .env("KEY", "secret")
         .env("RLHF_PYTHON", "python3");
     ran(command.output().expect("rlhf starts"))
 }
@@ -358,7 +359,7 @@ fn kubernetes_runs_servers_as_sidecars_that_see_the_run_directory() {
     let scene = served();
     let manifest = launch(
         &scene,
-        "kubernetes served.rlhf --image own --nodes 2 --servers 1 --server-image theirs",
+        "kubernetes served.rlhf --image own --nodes 2 --gpus 1 --servers 1 --server-image theirs",
     )
     .out;
     let (sidecars, run) = manifest
@@ -382,7 +383,7 @@ fn kubernetes_runs_servers_as_sidecars_that_see_the_run_directory() {
         ],
     );
     has(
-        &launch(&scene, "kubernetes grpo --image own --servers 1").err,
+        &launch(&scene, "kubernetes grpo --image own --gpus 1 --servers 1").err,
         &["with one engine"],
     );
 }

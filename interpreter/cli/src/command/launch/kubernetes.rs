@@ -32,7 +32,7 @@ const NAME: usize = 50;
 /// Prints the manifest. The program is in the image, so it is not checked here.
 pub fn launch(args: &Kubernetes, job: &ClusterJob) -> Result<u8> {
     let mut environment = Environment::of(&args.cluster.run);
-    let servers = servers::on_node(&args.cluster, &args.engine)?;
+    let servers = servers::on_node(&args.cluster, &args.engine, "0.0.0.0")?;
     if !servers.is_empty() {
         let name = &name(&job.name);
         let urls = (0..args.cluster.nodes).flat_map(|pod| {

@@ -12,8 +12,8 @@ pub struct NodeServer {
     pub port: u16,
 }
 
-/// The servers of one node. Their ports count up from that of the program's first URL.
-pub fn on_node(cluster: &ClusterRun, args: &Servers) -> Result<Vec<NodeServer>> {
+/// The servers of one node, which listen at `host`. Their ports count up from that of the program's first URL.
+pub fn on_node(cluster: &ClusterRun, args: &Servers, host: &str) -> Result<Vec<NodeServer>> {
     let Some(count) = args.servers else {
         return Ok(vec![]);
     };
@@ -22,6 +22,20 @@ pub fn on_node(cluster: &ClusterRun, args: &Servers) -> Result<Vec<NodeServer>> 
         .compile()
         .graph
         .filter(|graph| graph.has_one_engine());
+    let engines = graph.iter().flat_map(|graph| graph.engines());
+    let keys = Vec::from_iter(engines.flat_map(|(.., engine)| {
+        engine
+            .token
+            .as_deref()
+            .into_iter()
+            .chain(engine.admin_variable())
+    }));
+    if let Some(key) = keys.iter().find(|key| std::env::var_os(key).is_none()) {
+        return Err(Error::usage(
+            format!("the servers need a key in `{key}`, which is not set"),
+            format!("`export {key}=$(openssl rand -hex 16)` makes one"),
+        ));
+    }
     let all = graph.map(|graph| {
         ServerCommand::all(&graph, &program.folder, cluster.run.dtype.map(Into::into))
     });
@@ -38,7 +52,7 @@ pub fn on_node(cluster: &ClusterRun, args: &Servers) -> Result<Vec<NodeServer>> 
     let server = |port| {
         let mut command = format!(
             "{} --tensor-parallel-size {}",
-            first.listening_at("0.0.0.0", port),
+            first.listening_at(host, port),
             args.server_gpus
         );
         command.extend(

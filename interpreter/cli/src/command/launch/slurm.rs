@@ -61,7 +61,7 @@ fn script(args: &Slurm, job: &ClusterJob) -> Result<String> {
     } else {
         "#SBATCH --exclusive\n#SBATCH --mem=0"
     };
-    let servers = servers::on_node(&args.cluster, &args.engine)?;
+    let servers = servers::on_node(&args.cluster, &args.engine, addresses(args).0)?;
     let gpus = gpus_before(args, servers.len());
     let gpus = (gpus > 0).then(|| format!("#SBATCH --gpus-per-node={gpus}"));
     let srun = format!(
@@ -93,6 +93,17 @@ fn script(args: &Slurm, job: &ClusterJob) -> Result<String> {
     Ok(fill(SCRIPT, &values))
 }
 
+/// The address at which servers listen, and the shell words for the hosts at which the run reaches them.
+fn addresses(args: &Slurm) -> (&'static str, &'static str) {
+    match args.cluster.nodes {
+        1 => ("127.0.0.1", "127.0.0.1"),
+        _ => (
+            "0.0.0.0",
+            "$(scontrol show hostnames \"$SLURM_JOB_NODELIST\")",
+        ),
+    }
+}
+
 /// The GPUs of a node that the ranks and the first `servers` take.
 fn gpus_before(args: &Slurm, servers: usize) -> usize {
     usize::from(args.cluster.gpus.unwrap_or(0)) + servers * usize::from(args.engine.server_gpus)
@@ -122,6 +133,7 @@ fn starting(args: &Slurm, servers: &[NodeServer], restarts: u32) -> String {
         });
     let values = [
         ("restarts", restarts.to_string()),
+        ("hosts", addresses(args).1.into()),
         ("calls", Vec::from_iter(calls).join("\n")),
     ];
     fill(SERVERS, &values).trim_end().into()
