@@ -207,7 +207,8 @@ impl JudgeClient {
                     ..service.bad_reply(&format!("the finish_reason `{reason}`"))
                 });
             }
-            "length" | "model_length" | "max_tokens" | "repetition" => unread("was truncated"),
+            "length" | "max_tokens" => unread("was truncated, and needs a larger `max_tokens:`"),
+            "model_length" | "repetition" => unread("was truncated"),
             "content_filter" => unread("was stopped by a content filter"),
             "tool_calls" | "function_call" => unread("is a tool call"),
             _ if choice["message"]["refusal"]
