@@ -44,7 +44,11 @@ pub fn median_iteration(run: &Run) -> Option<MedianIteration> {
         Some((blocks, expected)) => (blocks, Some(expected)),
         None => (one_by_one(run, median), None),
     };
-    let drawn = |name: &String| blocks.iter().any(|b| b.name == *name);
+    let drawn = |name: &String| {
+        blocks
+            .iter()
+            .any(|b| b.name == *name || expected.is_some() && b.name == call_of(name))
+    };
     let left_out = median.seconds.iter().filter(|(name, _)| !drawn(name));
     Some(MedianIteration {
         number: median.iteration,
@@ -67,7 +71,11 @@ pub fn median_iteration(run: &Run) -> Option<MedianIteration> {
 fn after(expected: &Iteration, measured: &Report) -> Vec<Block> {
     let mut placed: Vec<(&Block, Block)> = vec![];
     for call in &expected.blocks {
-        let Some(seconds) = measured.seconds.get(&call.name) else {
+        let parts = measured
+            .seconds
+            .iter()
+            .filter(|(name, _)| call_of(name) == call.name);
+        let Some(seconds) = parts.map(|(_, seconds)| *seconds).reduce(|a, b| a + b) else {
             continue;
         };
         // A call that is expected several times has one measured sum.
@@ -86,6 +94,11 @@ fn after(expected: &Iteration, measured: &Report) -> Vec<Block> {
         placed.push((call, block));
     }
     placed.into_iter().map(|(_, block)| block).collect()
+}
+
+/// The call that a measured time belongs to. A forecast counts the weight sync `roll/load` as part of `roll`.
+fn call_of(name: &str) -> &str {
+    name.split_once('/').map_or(name, |(call, _)| call)
 }
 
 /// All calls on one device, in their order, without those that are too short to be seen.
