@@ -100,16 +100,19 @@ impl LiveExport<'_> {
             }
             groups.all.all_reduce(&whole, Combine::Sum)?;
             rlhf_base::progress::advance();
-            export::finite(&self.setup.graph.model(self.id).name, whole)
+            Ok(whole)
         };
         if groups.all.place() > 0 {
             let mut parameters =
                 (0..export.files.sizes().len()).flat_map(|file| export.files.parameters(file));
             return parameters.try_for_each(|parameter| whole(parameter).map(drop));
         }
-        export
-            .files
-            .tensors()
-            .try_for_each(|tensor| export.files.values(tensor, &whole).map(&mut *send))
+        for tensor in export.files.tensors() {
+            send(export::finite(
+                &self.setup.graph.model(self.id).name,
+                export.files.values(tensor, &whole)?,
+            )?);
+        }
+        Ok(())
     }
 }

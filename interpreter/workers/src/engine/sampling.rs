@@ -10,8 +10,9 @@ use crate::service::outage::Cause;
 
 /// The most ids that vLLM takes in `logit_bias`.
 pub const MAX_BANNED: usize = 1024;
-/// The most stop strings that vLLM takes. The caller truncates a response at the others.
+/// The most stop strings that each server takes. The caller truncates a response at the others.
 const VLLM_STOPS: usize = 4;
+const SGLANG_STOPS: usize = 32;
 /// Size limit of a reply: bytes per token of prompt and response, and a constant.
 const MAX_REPLY_BYTES: (u64, u64) = (1 << 10, 1 << 16);
 
@@ -115,7 +116,6 @@ impl Server {
             "repetition_penalty": 1.0,
             "presence_penalty": 0.0,
             "frequency_penalty": 0.0,
-            "stop": ask.stop,
             "stop_token_ids": ask.eos,
             "ignore_eos": ask.eos.is_empty(),
         });
@@ -135,6 +135,7 @@ impl Server {
             EngineKind::Sglang => {
                 let own = json!({
                     "max_new_tokens": ask.max_tokens, "min_new_tokens": ask.min_tokens, "sampling_seed": ask.seed, "no_stop_trim": true,
+                    "stop": ask.stop[..ask.stop.len().min(SGLANG_STOPS)],
                 });
                 extend(&mut settings, own);
                 (

@@ -226,7 +226,17 @@ impl Service {
         let body = body.map(|body| rlhf_text::big_integers::unwrap(&body.to_string()).to_string());
         let (send, answer) = channel();
         // The receiver may be gone.
-        std::thread::spawn(move || drop(send.send(service.send(body.as_deref(), longest))));
+        let thread = std::thread::Builder::new()
+            .spawn(move || drop(send.send(service.send(body.as_deref(), longest))));
+        thread.map_err(|e| {
+            Failure::new(
+                Cause::Transient,
+                format!(
+                    "no thread for a request to {} ({e}); lower `workers:`",
+                    self.shown()
+                ),
+            )
+        })?;
         let mut since = Instant::now();
         loop {
             let until = self

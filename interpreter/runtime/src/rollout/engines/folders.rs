@@ -31,9 +31,12 @@ impl VersionFolders {
         for entry in entries.into_iter().flatten().flatten() {
             let name = entry.file_name();
             let rest = name.to_str().and_then(|name| name.strip_prefix(PREFIX));
-            if rest.is_some_and(|rest| {
-                rest.starts_with(|c: char| c.is_ascii_digit()) && !rest.ends_with(&start)
-            }) {
+            // Earlier versions of rlhf named no start.
+            let (rank, id) =
+                rest.map_or(("", ""), |rest| rest.split_once('-').unwrap_or((rest, "")));
+            let is_start =
+                id.is_empty() || id.len() == start.len() && u64::from_str_radix(id, 16).is_ok();
+            if rank.parse::<usize>().is_ok() && is_start && id != start {
                 remove(&entry.path());
             }
         }

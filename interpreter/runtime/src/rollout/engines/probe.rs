@@ -82,7 +82,13 @@ impl Probes {
             ));
         }
         let gap = distance(&own, &theirs);
-        if gap > CHANGED && distance(&scored(1.0)?, &theirs) < TOLERANCE.min(gap / 2.0) {
+        let is_suspect = gap
+            > if self.earlier.is_empty() {
+                CHANGED
+            } else {
+                TOLERANCE
+            };
+        if is_suspect && distance(&scored(1.0)?, &theirs) < TOLERANCE.min(gap / 2.0) {
             let help = match server.kind {
                 EngineKind::Vllm => "start vLLM with `--logprobs-mode processed_logprobs`",
                 EngineKind::Sglang => "start SGLang without SGLANG_RETURN_ORIGINAL_LOGPROB",

@@ -27,6 +27,9 @@ use crate::save::{Writers, export};
 /// The first loads into a server, all of which are probed.
 const PROBED_LOADS: usize = 2;
 
+/// The suffix of weights that never change: a frozen model, or the base under adapters. They are written once.
+const BASE: &str = "-base";
+
 /// A leader's knowledge of its servers, between calls.
 pub struct SyncState {
     /// The beginning of this start's labels. Two runs both have a `policy-3`.
@@ -88,12 +91,12 @@ impl<'a, 'r> WeightSync<'a, 'r> {
         let (graph, model) = (ranks.model.setup.graph, ranks.model.id);
         let node = graph.dag.node(call);
         let lag = usize::from(matches!(node.kind, NodeKind::Generate { stale: 1.., .. }));
-        let trained = match node.scope {
-            _ if !graph.changes(model) => 0,
-            Scope::Step => iteration.saturating_sub(1 + lag),
-            Scope::Eval(_) => iteration,
+        let name = &graph.model(model).name;
+        let version = match node.scope {
+            _ if !graph.changes(model) => format!("{name}-0{BASE}"),
+            Scope::Step => format!("{name}-{}", iteration.saturating_sub(1 + lag)),
+            Scope::Eval(_) => format!("{name}-{iteration}"),
         };
-        let version = format!("{}-{trained}", graph.model(model).name);
         let mut sync = WeightSync {
             engine,
             servers,
@@ -143,7 +146,10 @@ impl<'a, 'r> WeightSync<'a, 'r> {
                 .values()
                 .flat_map(|has| has.version.adapter.iter().chain([&has.version.label]))
         };
-        folders.retain(|name| labels().any(|label| label.strip_prefix(&**prefix) == Some(name)));
+        folders.retain(|name| {
+            name.ends_with(BASE)
+                || labels().any(|label| label.strip_prefix(&**prefix) == Some(name))
+        });
         Ok(())
     }
 
@@ -154,7 +160,7 @@ impl<'a, 'r> WeightSync<'a, 'r> {
         let (name, adapter) = match form {
             WeightForm::Merged => (self.version.clone(), None),
             WeightForm::Base => (
-                format!("{}-base", model.setup.graph.model(model.id).name),
+                format!("{}{BASE}", model.setup.graph.model(model.id).name),
                 Some(format!("{}-adapter", self.version)),
             ),
         };
@@ -186,9 +192,9 @@ impl<'a, 'r> WeightSync<'a, 'r> {
             has.version = wanted.clone();
             let loads = has.loads.entry((model.id, form)).or_default();
             *loads += 1;
-            due.extend(
-                (*loads <= PROBED_LOADS || loads.is_multiple_of(PROBE_EVERY)).then_some(*server),
-            );
+            // An adapter starts at zero, so a server that misreads it shows only later.
+            let is_early = *loads <= PROBED_LOADS || adapter.is_some() && loads.is_power_of_two();
+            due.extend((is_early || loads.is_multiple_of(PROBE_EVERY)).then_some(*server));
         }
         if let Err(refusal) = self.load_adapter(&outdated, adapter.as_deref())? {
             return Ok(Err(refusal));
