@@ -88,11 +88,27 @@ impl EngineKind {
     }
 
     /// Whether the server's log-probabilities differ from the full softmax at the call's temperature. Both servers leave out the
-    /// end tokens before `min_tokens`. vLLM also renormalizes after its filters, and raises temperatures to 0.01.
+    /// end tokens before `min_tokens`. vLLM also renormalizes after its filters, and raises temperatures to 0.01. SGLang
+    /// ignores the temperature with `top_k: 1`.
     pub(super) fn alters_logp(self, sampling: &Sampling) -> bool {
         let is_raised = sampling.temperature > 0.0 && sampling.temperature < 0.01;
         sampling.min_tokens > 0
-            || self == EngineKind::Vllm && (sampling.truncation().is_some() || is_raised)
+            || match self {
+                EngineKind::Vllm => sampling.truncation().is_some() || is_raised,
+                EngineKind::Sglang => sampling.top_k == Some(1),
+            }
+    }
+
+    /// The filter that the server combines with `top_p` in another way than scoring does: SGLang takes top-p of the mass before
+    /// top-k, and vLLM of the mass after min-p.
+    pub(crate) fn reordered_filter(self, sampling: &Sampling) -> Option<&'static str> {
+        let filters = sampling
+            .truncation()
+            .filter(|filters| filters.top_p.is_some())?;
+        match self {
+            EngineKind::Vllm => filters.min_p.and(Some("min_p")),
+            EngineKind::Sglang => filters.top_k.and(Some("top_k")),
+        }
     }
 }
 
@@ -105,6 +121,24 @@ impl Graph {
                 NodeKind::Generate { model, engine, .. } => Some((id, *model, engine.as_deref()?)),
                 _ => None,
             })
+    }
+
+    /// The other calls that use a server of this call.
+    pub fn calls_sharing_servers(&self, call: NodeId) -> Vec<NodeId> {
+        let NodeKind::Generate {
+            engine: Some(engine),
+            ..
+        } = &self.dag.node(call).kind
+        else {
+            return vec![];
+        };
+        let urls = engine.urls();
+        self.engines()
+            .filter(|(id, _, other)| {
+                *id != call && other.urls().iter().any(|url| urls.contains(url))
+            })
+            .map(|(id, ..)| id)
+            .collect()
     }
 
     /// Whether the program has an engine, and all its calls name the same servers.

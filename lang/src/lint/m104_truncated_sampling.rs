@@ -9,12 +9,19 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
     for id in analysis.graph.dag.order() {
         let node = analysis.graph.dag.node(id);
         let NodeKind::Generate {
-            rollout, sampling, ..
+            rollout,
+            sampling,
+            engine,
+            ..
         } = &node.kind
         else {
             continue;
         };
-        let Some(cut) = truncation(sampling) else {
+        let reordered = engine
+            .as_ref()
+            .and_then(|engine| Some((engine.kind.name(), engine.kind.reordered_filter(sampling)?)));
+        let is_corrected = sampling.scored_truncation().is_some() && reordered.is_none();
+        let Some(cut) = truncation(sampling).filter(|_| !is_corrected) else {
             continue;
         };
         let ratios: Vec<(usize, bool)> = analysis
@@ -35,11 +42,10 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
             continue;
         };
         let name = &analysis.graph.rollout(*rollout).name;
-        let help = match sampling.truncation() {
-            Some(_) => {
-                "add `renormalize: true` to score over the tokens that sampling keeps, or sample from the full distribution"
-            }
-            None => "sample from the full distribution when the loss uses an importance ratio",
+        let help = match (sampling.truncation(), reordered) {
+            (_, Some((engine, filter))) => format!("{engine} combines `top_p` and `{filter}` in its own order; use one of them, with `renormalize: true`"),
+            (Some(_), None) => "add `renormalize: true` to score over the tokens that sampling keeps, or sample from the full distribution".into(),
+            (None, None) => "sample from the full distribution when the loss uses an importance ratio".into(),
         };
         found.push(
             Diagnostic::warning(
@@ -59,7 +65,6 @@ fn truncation(sampling: &Sampling) -> Option<String> {
         return Some("`temperature: 0`".into());
     }
     match (sampling.top_p, sampling.top_k) {
-        _ if sampling.renormalize => None,
         (Some(p), _) if p < 1.0 => Some(format!("`top_p: {p}`")),
         (_, Some(k)) => Some(format!("`top_k: {k}`")),
         _ => sampling.min_p.map(|p| format!("`min_p: {p}`")),

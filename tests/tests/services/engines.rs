@@ -368,3 +368,47 @@ fn metrics_and_the_forecast_have_the_weight_sync() {
         );
     }
 }
+
+#[test]
+fn calls_that_share_a_server_begin_at_the_same_device() {
+    let scene = Scene::new();
+    let engine = ", engine: vllm(\"http://localhost:8000\")";
+    let second = format!(
+        "  other = generate(policy, chat(question){engine})[H: 2, U: ..5]\n  log other: mean(len(other, U))\n  train policy"
+    );
+    write(&scene, &GRPO.replace("  train policy", &second), engine);
+    scene.write("apart.rlhf", "place apart on cluster(nodes: 1, gpus: 2) {\n  train policy on gpus(0, 1) { dp: 1 }\n  roll on gpus(0, 1) { dp: 1 }\n  other on gpus(1, 2) { dp: 1 }\n}\n");
+    assert_says(
+        &rlhf(&scene, &["plan", "p.rlhf", "--plan", "apart.rlhf"], &[]),
+        1,
+        &["R408", "share a server"],
+    );
+    assert_says(
+        &rlhf(
+            &scene,
+            &[
+                "plan",
+                "p.rlhf",
+                "--on",
+                "1x8:h100-80g",
+                "--output",
+                "best.rlhf",
+            ],
+            &[],
+        ),
+        0,
+        &[],
+    );
+    assert_says(
+        &rlhf(&scene, &["plan", "p.rlhf", "--plan", "best.rlhf"], &[]),
+        0,
+        &[],
+    );
+}
+
+#[test]
+fn a_port_that_cannot_exist_is_an_error() {
+    let scene = Scene::new();
+    write(&scene, GRPO, ", engine: vllm(\"http://localhost:99999\")");
+    assert_says(&rlhf(&scene, &["check", "p.rlhf"], &[]), 1, &["65535"]);
+}

@@ -594,6 +594,7 @@ mod tests {
         tied: true,
         mixers: None,
         passes: PassShape {
+            servers_read_adapters: false,
             has_balance_loss: false,
             starts_from_adapter: false,
             has_frozen_experts: false,

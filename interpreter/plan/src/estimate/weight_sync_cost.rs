@@ -58,7 +58,7 @@ impl WeightSyncForecast {
         };
         let (bytes, write_seconds, load_seconds) = match (
             engine.transfer,
-            lora.filter(|_| shape.passes.servers_read_adapters),
+            lora.filter(|_| shape.passes.servers_read_adapters && before.model == call.model),
         ) {
             (Transfer::Disk, Some(lora)) => by_disk(F32 * memory::adapters(shape, lora), 1),
             (Transfer::Disk, None) => by_disk(weights, ranks.div_ceil(cluster.devices)),

@@ -1,7 +1,7 @@
 //! Checks of layouts against model shapes, before anything is loaded.
 
 use rlhf_lang::diag::{Diagnostic, Level};
-use rlhf_lang::graph::{Graph, Node, NodeKind, Placed};
+use rlhf_lang::graph::{Graph, Node, NodeId, NodeKind, Placed};
 use rlhf_lang::lint::idle_replicas;
 use rlhf_lang::source::Span;
 
@@ -19,7 +19,11 @@ impl Placement {
                 continue;
             };
             let call = PlacedCall::of(graph, graph.dag.node(id), mesh.layout);
-            let mut problems = vec![call.replicas(graph), call.context()];
+            let mut problems = vec![
+                call.replicas(graph),
+                call.context(),
+                self.shared_server(graph, id, &call),
+            ];
             if let Some(shape) = shapes.get(model.0 as usize) {
                 let name = &graph.model(model).name;
                 problems.extend([
@@ -41,6 +45,16 @@ impl Placement {
             }
         }
         found
+    }
+
+    /// R408: a call's first rank loads the weights, so two of them would overwrite each other's.
+    fn shared_server(&self, graph: &Graph, id: NodeId, call: &PlacedCall) -> Option<Diagnostic> {
+        let own = self.mesh(id)?.first;
+        graph.calls_sharing_servers(id).into_iter().find_map(|other| {
+            let first = self.mesh(other).filter(|mesh| mesh.first < own)?.first;
+            let message = format!("`{}` and `{}` share a server, and ranks {first} and {own} would both load weights into it", graph.dag.node(other).name, call.node.name);
+            Some(Diagnostic::error("R408", call.at("on"), message).help("let both calls begin at the same device, or give each its own server"))
+        })
     }
 }
 

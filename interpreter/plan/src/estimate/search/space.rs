@@ -37,7 +37,17 @@ pub fn options(calls: &Calls, call: &Call, seconds: impl Fn(&Mesh) -> f64) -> Ve
     };
     let (mut fitting, mut smallest) = (vec![], None);
     let mut by_count: HashMap<usize, Vec<Layout>> = HashMap::new();
-    for devices in ranges(cluster) {
+    // Calls that share a server need the same first rank.
+    let is_free = calls
+        .costs
+        .workload
+        .graph
+        .calls_sharing_servers(call.node)
+        .is_empty();
+    for devices in ranges(cluster)
+        .into_iter()
+        .filter(|devices| is_free || devices.start == 0)
+    {
         let layouts = by_count.entry(devices.len()).or_insert_with(|| {
             let mut all = layouts(calls, (call, model), devices.len());
             all.retain(|layout| {

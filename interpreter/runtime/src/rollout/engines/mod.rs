@@ -47,33 +47,16 @@ pub struct RemoteSampler<'a> {
 impl Engines {
     /// Waits for the servers of the calls that this rank leads, and checks that they can be used.
     pub fn connect(setup: &Setup, writers: Arc<Writers>) -> Result<Engines> {
-        let (mut servers, mut leaders) = (HashMap::new(), HashMap::new());
+        let mut servers = HashMap::new();
         for (id, _, engine) in setup.graph.engines() {
-            let fail = |message: String, help| {
-                Err(Fault::code("R408", message).at(engine.span).help(help))
-            };
             if engine.transfer == Transfer::Nccl && !setup.device.is_cuda() {
-                return fail(
-                    "`transfer: \"nccl\"` needs GPUs, and this run is on CPUs".into(),
-                    "add `--device cuda`, or remove `transfer:`",
-                );
+                let message = "`transfer: \"nccl\"` needs GPUs, and this run is on CPUs";
+                return Err(Fault::code("R408", message)
+                    .at(engine.span)
+                    .help("add `--device cuda`, or remove `transfer:`"));
             }
             let leader = setup.job.placement.mesh(id).map_or(0, |mesh| mesh.first);
             let urls = urls(setup.graph, engine)?;
-            for url in &urls {
-                if let Some(other) = leaders
-                    .insert(url.clone(), leader)
-                    .filter(|other| *other != leader)
-                {
-                    let message = format!(
-                        "ranks {other} and {leader} would both load weights into this engine"
-                    );
-                    return fail(
-                        message,
-                        "place the calls that share a server on the same ranks",
-                    );
-                }
-            }
             if leader == setup.rank {
                 servers.insert(id, in_parallel(&urls, |url| Server::connect(engine, url))?);
             }
@@ -178,7 +161,7 @@ fn urls(graph: &Graph, engine: &Engine) -> Result<Vec<String>> {
     {
         fail(
             "is not a list of URLs",
-            "separate them by spaces, as in `http://a:8000 http://b:8000`",
+            "each begins with `http://` or `https://`, as in `http://a:8000 http://b:8000`",
         )
     } else {
         Ok(given)
