@@ -54,8 +54,8 @@ pub struct State {
     responses: usize,
     /// The versions whose folders it was given.
     pub loaded: Vec<String>,
-    /// The prompts that it has answered.
-    pub prompts: Vec<Vec<u32>>,
+    /// The prompts that it has answered, with their temperatures, except to draw an unused id again.
+    pub prompts: Vec<(f64, Vec<u32>)>,
 }
 
 /// Gives its address and what it knows.
@@ -229,7 +229,12 @@ impl State {
             .map(|ids| serde_json::from_value(ids.clone()).unwrap());
         let (temperature, mut drawn) = (settings["temperature"].as_f64().unwrap(), vec![]);
         let model = Model::load(self.weights.path(), Dtype::F32).unwrap();
-        self.prompts.push(ids.clone());
+        if settings["logit_bias"]
+            .as_object()
+            .is_none_or(|banned| banned.is_empty())
+        {
+            self.prompts.push((temperature, ids.clone()));
+        }
         let most = if self.flaw == Flaw::StopsEarly {
             most.min(2)
         } else {

@@ -1,7 +1,5 @@
 //! `generate(…, engine: …)`
 
-use std::collections::BTreeSet;
-
 use rlhf_tests::{Checkpoint, Scene};
 
 use crate::engine_server::{Flaw, start};
@@ -267,15 +265,14 @@ fn servers_share_a_call_by_whole_groups() {
         &[],
     );
     for server in [first, second] {
-        // Each iteration has a probe and a group.
-        let prompts = &server.lock().unwrap().prompts;
-        assert_eq!(
-            Vec::from_iter(
-                prompts
-                    .chunks(9)
-                    .map(|own| BTreeSet::from_iter(&own[1..]).len())
-            ),
-            [1, 1]
+        // Each iteration gives it one group. Probes have other temperatures.
+        let mut prompts = server.lock().unwrap().prompts.clone();
+        prompts.retain(|(temperature, _)| *temperature == 0.8);
+        assert_eq!(prompts.len(), 16, "{prompts:?}");
+        assert!(
+            prompts
+                .chunks(8)
+                .all(|group| group.iter().all(|prompt| *prompt == group[0]))
         );
     }
     assert_eq!(

@@ -137,7 +137,9 @@ mod tests {
             "hidden_size": 8, "num_attention_heads": 1, "num_hidden_layers": 1,
             "intermediate_size": 8, "vocab_size": 8,
         });
-        let shape = ModelShape::from_config(&config).expect("all sizes");
+        let shape = ModelShape::from_config(&config)
+            .expect("all sizes")
+            .stored();
         let shared = |ranks: usize| Measurement {
             ranks,
             threads: 4 / ranks,
