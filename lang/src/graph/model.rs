@@ -275,7 +275,7 @@ pub enum RewardSource {
         headers: Vec<(String, String)>,
         /// Of `grade(…)`, whose requests are chat completions.
         #[serde(default, skip_serializing_if = "Option::is_none")]
-        judge: Option<Judge>,
+        judge: Option<Box<Judge>>,
     },
     /// `command("words")`: one JSON object per line in, one number per line out.
     Command {

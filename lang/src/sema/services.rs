@@ -265,7 +265,7 @@ impl Sema<'_> {
             url,
             span,
             headers,
-            judge,
+            judge: judge.map(Box::new),
         })
     }
 

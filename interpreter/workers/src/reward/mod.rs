@@ -75,7 +75,7 @@ enum Source {
     Python(Box<python::Workers>),
     Command(command::RewardCommand),
     Http(Service),
-    Grade(judge::JudgeClient),
+    Grade(Box<judge::JudgeClient>),
 }
 
 /// Results of a batch of calls.
@@ -127,7 +127,9 @@ impl Pool {
                 let service = http::connect(reward, url, headers)?;
                 match judge {
                     None => Source::Http(service),
-                    Some(judge) => Source::Grade(judge::JudgeClient::new(reward, &service, judge)?),
+                    Some(judge) => {
+                        Source::Grade(Box::new(judge::JudgeClient::new(reward, &service, judge)?))
+                    }
                 }
             }
         };
