@@ -46,6 +46,8 @@ def main() -> None:
     )
     parser.add_argument("names", nargs="*", metavar="NAME", default=NAMES, help="programs (default: all)")
     parser.add_argument("--seeds", type=int, default=3, help="runs of each program (default: %(default)s)")
+    parser.add_argument("--dtype", choices=["f32", "bf16"], default="f32", help="of all models (default: %(default)s)")
+    parser.add_argument("--threads", type=int, help="threads of each run (default: all cores)")
     parser.add_argument("--from", dest="folder", type=Path, default=ROOT / "runs/curves", metavar="DIR")
     options = parser.parse_args()
     if unknown := sorted(set(options.names) - set(NAMES)):
@@ -56,18 +58,19 @@ def main() -> None:
         # Where the defaults of `ppo` and `distill` look.
         if not (folder / "runs" / name).is_symlink():
             (folder / "runs" / name).symlink_to(f"../{name}/seed-0")
+    flags = ["--dtype", options.dtype, *(["--threads", str(options.threads)] if options.threads else [])]
     lines = []
     for table in TABLES:
         if names := [name for name in table.programs if name in options.names]:
             lines += ["", f"| program | `{table.training}`, first | last | held out, before | after, by seed |"]
-            lines += ["|---|---|---|---|---|", *(row(table, name, folder, options.seeds) for name in names)]
+            lines += ["|---|---|---|---|---|", *(row(table, name, folder, options.seeds, flags) for name in names)]
     print("\n".join(lines))
 
 
-def row(table: Table, name: str, folder: Path, seeds: int) -> str:
+def row(table: Table, name: str, folder: Path, seeds: int, flags: list[str]) -> str:
     params = ["base=runs/sft/policy"] if name == "reward" else []
     saving = [] if name in SAVED else ["--no-save"]
-    summary = sweep(folder, ROOT / f"algorithms/{name}.rlhf", name, [*params, *saving, "--seeds", str(seeds)])
+    summary = sweep(folder, ROOT / f"algorithms/{name}.rlhf", name, [*params, *saving, *flags, "--seeds", str(seeds)])
     shutil.copyfile(folder / name / "curves.svg", ROOT / f"docs/results/curves/{name}.svg")
     if table.held_out:
         before, after = (summary["evals"][table.held_out][end]["values"] for end in ("first", "last"))
