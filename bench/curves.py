@@ -30,7 +30,8 @@ RULE = ["grpo", "dr_grpo", "dapo", "gspo", "cispo", "dppo", "gdpo", "rloo", "rem
 # In the order in which they depend on each other.
 TABLES = [
     Table(["sft"], "nll", "accuracy"),
-    Table(["reward", "dpo", "ipo", "kto", "orpo", "simpo"], "loss", "held_accuracy"),
+    Table(["reward", "dpo", "ipo", "kto"], "loss", "held_accuracy"),
+    Table(["orpo", "simpo"], "loss", "held_margin"),
     Table([*RULE, "online_dpo", "retry", "guess"], "reward", "accuracy"),
     Table(["distill"], "reverse_kl", "accuracy"),
     Table(["opsd"], "right", "accuracy"),
