@@ -55,6 +55,10 @@ const ALGORITHMS: &[(&str, &str)] = &[
     ),
     ("dapo", include_str!("../../algorithms/dapo.rlhf")),
     ("dr_grpo", include_str!("../../algorithms/dr_grpo.rlhf")),
+    (
+        "async_grpo",
+        include_str!("../../algorithms/async_grpo.rlhf"),
+    ),
     ("gspo", include_str!("../../algorithms/gspo.rlhf")),
     ("cispo", include_str!("../../algorithms/cispo.rlhf")),
     ("ipo", include_str!("../../algorithms/ipo.rlhf")),

@@ -391,3 +391,37 @@ echo '{"event":"done","iteration":1,"stopped":false,"peak_memory":0}'
     assert_eq!(none.code, 1);
     holds(&none.err, &["`runs` is not a run directory"]);
 }
+
+#[test]
+fn partial_rollouts_are_advised_where_devices_wait_for_long_responses() {
+    let scene = scene();
+    scene.write("sums.jsonl", &"{\"question\": \"1 + 1 =\"}\n".repeat(128));
+    // Qwen2.5-7B.
+    let config = r#"{"hidden_size": 3584, "num_attention_heads": 28, "num_key_value_heads": 4, "num_hidden_layers": 28,
+        "intermediate_size": 18944, "vocab_size": 152064, "max_position_embeddings": 131072}"#;
+    scene.write("large/config.json", config);
+    let plan = |stale: &str, on: &str| {
+        let call = format!("stale: {stale})[G: 16, T: ..32768]");
+        let program = PROGRAM
+            .replace("temperature: 1)[G: 4, T: ..256]", &call)
+            .replace("B: 64", "B: 128");
+        scene.write("large.rlhf", &program.replace(", minibatch: 16", ""));
+        let ran = scene.rlhf(&[
+            "plan",
+            "large.rlhf",
+            "--on",
+            on,
+            "--response-tokens",
+            "11200",
+            "--json",
+        ]);
+        let forecast: Value = serde_json::from_str(&ran.out).unwrap();
+        (forecast["seconds"].as_f64().unwrap(), ran.err)
+    };
+    let ((whole, advice), (sliced, silence)) =
+        (plan("0", "8x8:h100-80g"), plan("0..3", "8x8:h100-80g"));
+    assert!((1.3..2.0).contains(&(whole / sliced)), "{whole} {sliced}");
+    holds(&advice, &["P221", "0..3"]);
+    assert!(!silence.contains("P221"), "{silence}");
+    holds(&plan("0..3", "8:h100-80g").1, &["do not pay"]);
+}

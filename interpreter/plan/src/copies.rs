@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use rlhf_lang::graph::{Base, Graph, ModelId, Node, NodeId, NodeKind, Scope};
+use rlhf_lang::graph::{Base, Graph, ModelId, Node, NodeId, NodeKind};
 use serde::{Deserialize, Serialize};
 
 use crate::layout::{Layout, Mesh, Offload};
@@ -150,12 +150,7 @@ impl Copies {
 
 /// Whether a call samples with stale weights. Evaluations use the newest, and a frozen model is never stale.
 pub(crate) fn samples_late(graph: &Graph, node: &Node) -> bool {
-    match node.kind {
-        NodeKind::Generate { model, stale, .. } => {
-            stale > 0 && node.scope == Scope::Step && graph.changes(model)
-        }
-        _ => false,
-    }
+    graph.staleness(node).lag() > 0
 }
 
 /// The layout of a model's stored weights. LoRA adapters are small and replicated, so of a LoRA model and of its frozen

@@ -27,6 +27,9 @@ pub struct Counts {
     pub value_bytes: u64,
     /// Tokens decoded to text.
     pub text_tokens: u64,
+    /// Decode steps and prefill chunks of responses, in a `generate` call.
+    #[serde(default)]
+    pub decode_steps: u64,
 }
 
 /// The counts of one rank since the run last started or resumed.
@@ -61,6 +64,7 @@ impl Counts {
             activation_bytes: f(self.activation_bytes, other.activation_bytes),
             value_bytes: f(self.value_bytes, other.value_bytes),
             text_tokens: f(self.text_tokens, other.text_tokens),
+            decode_steps: f(self.decode_steps, other.decode_steps),
         }
     }
 }

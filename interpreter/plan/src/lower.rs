@@ -4,7 +4,7 @@
 //! lacks, and followed by sends to sections outside its mesh. So a rank receives as late as it can, disjoint meshes overlap, and
 //! every wait is for something earlier in that order: the lists cannot deadlock.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use rlhf_lang::graph::{Graph, NodeId, NodeKind, Scope};
@@ -181,21 +181,32 @@ impl<'g> Lowering<'g> {
     }
 
     /// Schedules reallocations. A copy is refreshed just before its first use, a stale one just after its last: its ranks then
-    /// wait for the training of the previous iteration, and sample during that of this one.
+    /// wait for the training of the previous iteration, and sample during that of this one. A call that `rounds:` repeats uses its copy
+    /// up to the condition.
     fn moves(&self, order: &[NodeId]) -> Vec<(NodeId, CopyId, CopyId)> {
         let of = |id: &NodeId| self.copies.of.get(&id.0).copied();
         let is_late = |copy: &CopyId| self.copies.get(*copy).late;
         let mut fresh = BTreeSet::new();
         let mut moves = vec![];
+        let repeated = order
+            .iter()
+            .position(|id| Some(*id) == self.refill)
+            .unwrap_or(0);
+        let uses = order
+            .iter()
+            .enumerate()
+            .filter_map(|(at, id)| Some((of(id).filter(is_late)?, at.max(repeated))));
+        let last_uses = BTreeMap::from_iter(uses);
         for (at, id) in order.iter().enumerate() {
-            let before = at.checked_sub(1).and_then(|before| of(&order[before]));
-            let is_read = |copy: &CopyId| order[at..].iter().any(|later| of(later) == Some(*copy));
-            let left = before.filter(|copy| is_late(copy) && !is_read(copy));
+            let left = last_uses
+                .iter()
+                .filter(|(_, last)| **last + 1 == at)
+                .map(|(copy, _)| *copy);
             let read = of(id)
                 .into_iter()
                 .chain(self.copies.toward.get(&id.0).copied());
             let read = read.filter(|copy| !is_late(copy) && fresh.insert(*copy));
-            for copy in left.into_iter().chain(read) {
+            for copy in left.chain(read) {
                 let source = self.copies.source.get(&self.copies.get(copy).model);
                 let source = source.filter(|source| **source != copy);
                 moves.extend(source.map(|source| (*id, *source, copy)));

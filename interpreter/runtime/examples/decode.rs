@@ -79,6 +79,7 @@ fn measure(arguments: &[String], part: &ModelPart) -> Outcome {
     };
     let request = GenerationRequest {
         first_samples: &[],
+        slices: &[],
         prompts: &prompts,
         rows: &rows,
         group,

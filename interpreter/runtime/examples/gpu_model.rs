@@ -103,6 +103,7 @@ fn decode(model: &Model, rows: usize, sampling: &Sampling) -> Outcome<(Vec<Vec<u
     let numbers: Vec<u64> = (0..rows as u64).collect();
     let request = GenerationRequest {
         first_samples: &[],
+        slices: &[],
         prompts: &prompts,
         rows: &numbers,
         group: 1,

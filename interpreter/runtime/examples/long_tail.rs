@@ -48,6 +48,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let mut sample = |part: Range<usize>, cache: CacheSize| {
         let request = GenerationRequest {
             first_samples: &[],
+            slices: &[],
             prompts: &prompts[part.clone()],
             rows: &rows[part],
             group: GROUP,

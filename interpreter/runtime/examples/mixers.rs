@@ -65,6 +65,7 @@ fn step(model: &Model, prompts: usize, group: usize) -> Outcome<f64> {
     };
     let request = GenerationRequest {
         first_samples: &[],
+        slices: &[],
         prompts: &(0..prompts).map(prompt).collect::<Vec<Arc<[u32]>>>(),
         rows: &Vec::from_iter(0..prompts as u64),
         group,

@@ -91,6 +91,7 @@ impl Chat<'_> {
         }
         let request = GenerationRequest {
             first_samples: &[],
+            slices: &[],
             prompts: &[prompt.into()],
             rows: &[0],
             group: 1,

@@ -398,6 +398,7 @@ fn sample(model: &Model, sampling: &Sampling) -> Result<Generated, rlhf_runtime:
     let prompts: Vec<Arc<[u32]>> = [5, 1].map(|len| ids(len, len).into()).to_vec();
     let request = GenerationRequest {
         first_samples: &[],
+        slices: &[],
         prompts: &prompts,
         rows: &[4, 9],
         group: 2,

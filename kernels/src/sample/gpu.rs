@@ -11,13 +11,15 @@ use crate::philox::Stream;
 const SAMPLE: Kernel = sources::SAMPLE.kernel("sample_rows", 512);
 
 /// Fields of `struct Request` in the kernel.
-const REQUEST: usize = 7;
+const REQUEST: usize = 8;
 
 /// The draws of one sequence, one token per step, at the uniform numbers of [`Stream::uniform`].
 #[derive(Clone, Copy, Debug)]
 pub struct StepRequest<'a> {
     /// Row of the logits.
     pub logits_row: usize,
+    /// The random stream of its call and iteration.
+    pub stream: Stream,
     /// Row of the data, which keys the draw.
     pub row: u64,
     /// Index among the row's samples.
@@ -49,8 +51,6 @@ pub struct Logits<'a> {
     pub vocabulary: usize,
     /// Sampling parameters.
     pub rule: Rule,
-    /// The call's random stream.
-    pub stream: Stream,
 }
 
 /// The draws of all steps, each `[steps, requests]`, which the host reads later and decodes with [`drawn`].
@@ -77,7 +77,6 @@ struct SampleArguments {
     top_k: i64,
     top_p: f64,
     min_p: f64,
-    key: [u32; 2],
 }
 
 impl Requests {
@@ -96,6 +95,7 @@ impl Requests {
                 let runs = tokens.chunk_by(|a, b| b - a <= 1);
                 bans.extend(runs.map(|run| [run[0], run[run.len() - 1] + 1]));
             }
+            let [low, high] = request.stream.key().map(i64::from);
             let request: [i64; REQUEST] = [
                 request.logits_row as i64,
                 request.row as i64,
@@ -104,6 +104,7 @@ impl Requests {
                 first as i64,
                 bans.len() as i64,
                 i64::from(request.until),
+                high << 32 | low,
             ];
             entries.extend(request);
         }
@@ -156,7 +157,6 @@ impl Requests {
             top_k: top_k.map_or(0, |k| k.max(1) as i64),
             top_p: from.rule.top_p.unwrap_or(1.0),
             min_p: from.rule.min_p.unwrap_or(0.0),
-            key: from.stream.key(),
         };
         // SAFETY: the struct mirrors the kernel's, and the sizes fit.
         unsafe { launch(machine, &SAMPLE, [self.count, 1, 1], &arguments) }

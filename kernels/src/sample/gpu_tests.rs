@@ -23,7 +23,6 @@ fn by_kernel(
     kind: Kind,
     vocabulary: usize,
     rule: Rule,
-    stream: Stream,
     requests: &[StepRequest],
 ) -> Result<Vec<Result<Draw, SampleError>>, String> {
     let count = requests.len() as i64;
@@ -38,7 +37,6 @@ fn by_kernel(
         logits: Span::of(&logits)?,
         vocabulary,
         rule,
-        stream,
     };
     let history = History {
         tokens: Out::of(&mut all)?,
@@ -112,10 +110,10 @@ proptest! {
         let rows: Vec<f32> = logits.iter().rev().chain(&logits).copied().collect();
         let rule = Rule { temperature, top_k, top_p, min_p };
         let stream = Stream::new(seed, 1, 2);
-        let request = |logits_row, sample, until| StepRequest { logits_row, row: seed, sample, position: 40, banned: &banned, until };
+        let request = |logits_row, sample, until| StepRequest { stream, logits_row, row: seed, sample, position: 40, banned: &banned, until };
         // The last request's ban has ended.
         let requests = [request(1, 0, 50), request(0, 1, 44), request(1, 2, 43)];
-        let draws = by_kernel(&rows, kind, count, rule, stream, &requests).map_err(TestCaseError::fail)?;
+        let draws = by_kernel(&rows, kind, count, rule, &requests).map_err(TestCaseError::fail)?;
         for (request, draw) in requests.iter().zip(draws) {
             let u = stream.uniform(request.row, request.sample, request.position + STEP);
             let logits_row = &rows[request.logits_row * count..][..count];
@@ -148,6 +146,7 @@ fn a_banned_token_that_outweighs_all_others_leaves_them_as_they_are() -> Result<
     ];
     for rule in rules {
         let request = |sample| StepRequest {
+            stream,
             logits_row: 0,
             row: 0,
             sample,
@@ -156,7 +155,7 @@ fn a_banned_token_that_outweighs_all_others_leaves_them_as_they_are() -> Result<
             until: 99,
         };
         let requests: Vec<StepRequest> = (0..8).map(request).collect();
-        let draws = by_kernel(&logits, Kind::Float, logits.len(), rule, stream, &requests)?;
+        let draws = by_kernel(&logits, Kind::Float, logits.len(), rule, &requests)?;
         for (draw, sample) in draws.into_iter().zip(0..) {
             let u = stream.uniform(0, sample, STEP);
             assert!(
@@ -181,6 +180,7 @@ fn filters_keep_the_cpu_s_tokens_in_flat_and_in_peaked_rows() -> Result<(), Stri
     let banned: Vec<u32> = (8733..9000).chain([802, 8421]).collect();
     let stream = Stream::new(5, 6, 7);
     let request = |sample: u32| StepRequest {
+        stream,
         logits_row: sample as usize % 2,
         row: 0,
         sample,
@@ -200,7 +200,7 @@ fn filters_keep_the_cpu_s_tokens_in_flat_and_in_peaked_rows() -> Result<(), Stri
             top_p,
             ..PLAIN
         };
-        let draws = by_kernel(&logits, Kind::Float, VOCABULARY, rule, stream, &requests)?;
+        let draws = by_kernel(&logits, Kind::Float, VOCABULARY, rule, &requests)?;
         for (draw, request) in draws.into_iter().zip(&requests) {
             let u = stream.uniform(0, request.sample, STEP);
             let row = &logits[request.logits_row * VOCABULARY..][..VOCABULARY];
@@ -214,6 +214,7 @@ fn filters_keep_the_cpu_s_tokens_in_flat_and_in_peaked_rows() -> Result<(), Stri
 fn buffers_that_do_not_fit_are_refused() {
     let stream = Stream::new(1, 2, 3);
     let request = StepRequest {
+        stream,
         logits_row: 1,
         row: 0,
         sample: 0,
@@ -221,6 +222,6 @@ fn buffers_that_do_not_fit_are_refused() {
         banned: &[],
         until: 0,
     };
-    let error = by_kernel(&[0.0; 12], Kind::Float, 7, PLAIN, stream, &[request]);
+    let error = by_kernel(&[0.0; 12], Kind::Float, 7, PLAIN, &[request]);
     assert_eq!(error, Err("12 logits are not 2 rows of 7".into()));
 }

@@ -17,6 +17,8 @@ constexpr int AHEAD = 8;
 // position at which they end.
 struct Request {
     i64 logits_row, row, sample, position, banned, banned_end, until;
+    // The Philox key of its stream.
+    u32 key[2];
 };
 
 // Consecutive banned tokens.
@@ -41,7 +43,6 @@ struct Draws {
     // 0, 1 and 0 disable these filters.
     i64 top_k;
     double top_p, min_p;
-    u32 key[2];
 };
 
 // Sort key: by weight, then lower ids first; 0 for a weight of 0. A weight is at most 1, so 30 bits hold it.
@@ -390,7 +391,7 @@ KERNEL(sample_rows, sample::THREADS, sample::Draws, 1) {
             __syncthreads();
         }
         const double open = block_reduce<THREADS>(has_segment ? sums[threadIdx.x] : 0.0, 0.0, Sum());
-        const double target = philox::uniform(a.key, request.row, u32(request.sample), u32(position)) * open;
+        const double target = philox::uniform(request.key, request.row, u32(request.sample), u32(position)) * open;
         const Crossing segment = find_crossing(
             SEGMENTS, [&](int s) { return sums[s]; }, [&](double sum) { return sum > target; });
         if (segment.at >= 0) {

@@ -4,27 +4,24 @@ use tch::{Kind, Tensor};
 
 use super::Rule;
 use super::gpu::StepRequest;
-use crate::philox::Stream;
 
 /// Rows that are sorted at a time, which bounds the temporaries.
 const ROWS: usize = 16;
 
 /// The tokens and log-probabilities of step `step`, each `[requests]`, as [`drawn`](super::gpu::drawn) reads them. `logits` is
 /// `[rows, vocabulary]`, and there is at least one request.
-pub fn sample(
-    logits: &Tensor,
-    requests: &[StepRequest],
-    step: u32,
-    rule: &Rule,
-    stream: Stream,
-) -> [Tensor; 2] {
+pub fn sample(logits: &Tensor, requests: &[StepRequest], step: u32, rule: &Rule) -> [Tensor; 2] {
     let (device, vocabulary) = (logits.device(), logits.size()[1]);
     let draw = |requests: &[StepRequest]| {
         let (mut rows, mut uniforms, mut banned) = (vec![], vec![], vec![]);
         for (i, request) in (0..).zip(requests) {
             let position = request.position + step;
             rows.push(request.logits_row as i64);
-            uniforms.push(stream.uniform(request.row, request.sample, position));
+            uniforms.push(
+                request
+                    .stream
+                    .uniform(request.row, request.sample, position),
+            );
             let tokens = request.banned.iter().map(|token| i64::from(*token));
             let tokens = tokens.filter(|token| position < request.until && *token < vocabulary);
             banned.extend(tokens.map(|token| i * vocabulary + token));

@@ -45,6 +45,14 @@ impl Dag {
         }
     }
 
+    /// Changes the `stale:` of a `generate` call, to forecast its effect. No edge depends on it.
+    pub fn set_stale(&mut self, call: NodeId, new: super::Stale) {
+        let node = petgraph::data::DataMapMut::node_weight_mut(&mut self.inner, index(call));
+        if let Some(super::NodeKind::Generate { stale, .. }) = node.map(|node| &mut node.kind) {
+            *stale = new;
+        }
+    }
+
     /// All nodes in an order in which every source precedes its targets.
     pub fn order(&self) -> impl Iterator<Item = NodeId> + '_ {
         self.inner.nodes_iter().map(|i| NodeId(i.index() as u32))

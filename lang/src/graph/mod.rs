@@ -13,6 +13,7 @@ mod model;
 mod node;
 mod place;
 pub mod show;
+mod staleness;
 
 use std::collections::BTreeSet;
 
@@ -33,6 +34,7 @@ pub use node::{
     With,
 };
 pub use place::{Cluster, Placed, Setting, WrittenPlan};
+pub use staleness::{Stale, Staleness};
 
 use crate::source::Span;
 
@@ -423,13 +425,11 @@ impl Graph {
         }
     }
 
-    /// Whether the program reads `.logp` of a sampled rollout, or of a selection from it.
-    pub fn reads_logp(&self, sampled: RolloutId) -> bool {
-        let reading = self.kinds().filter(|kind| {
-            kind.members()
-                .iter()
-                .any(|(member, _)| *member == Member::Logp)
-        });
+    /// Whether the program reads a member of a sampled rollout, or of a selection from it.
+    pub fn reads(&self, sampled: RolloutId, wanted: Member) -> bool {
+        let reading = self
+            .kinds()
+            .filter(|kind| kind.members().iter().any(|(member, _)| *member == wanted));
         reading
             .filter_map(|kind| self.maker(kind.rollout()?)?.rollout())
             .any(|rollout| rollout == sampled)

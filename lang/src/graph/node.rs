@@ -54,8 +54,8 @@ pub enum NodeKind {
         chat: bool,
         /// How tokens are drawn.
         sampling: Sampling,
-        /// Weights up to so many versions old may sample.
-        stale: usize,
+        /// The age of the weights that sample; see [`super::Graph::staleness`].
+        stale: super::Stale,
         /// Who answers its turns.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         with: Option<With>,
@@ -359,6 +359,8 @@ pub enum Member {
     Before,
     /// Of steps: the step of each token of the whole responses, from 0.
     Step,
+    /// Weight versions since each token was sampled.
+    Age,
 }
 
 impl Member {

@@ -271,8 +271,8 @@ impl<'d> Offers<'d> {
                         self.member(name);
                     }
                 }
-                for name in [".text", ".logp", ".finished"] {
-                    if sampled || name != ".logp" {
+                for name in [".text", ".logp", ".age", ".finished"] {
+                    if sampled || !matches!(name, ".logp" | ".age") {
                         self.member(name);
                     }
                 }

@@ -387,6 +387,26 @@ impl<'g> Analysis<'g> {
         train.forwards.iter().find(samples).filter(|_| rewarded)
     }
 
+    /// The passes of a policy gradient over stale samples, each with the call that sampled.
+    pub(super) fn stale_passes<'t>(&self, train: &'t Train) -> Vec<(&'t Forward, &'g Node)> {
+        let (graph, read) = (self.graph, self.values_in(train.loss));
+        let with_sampler = |pass: &'t Forward| {
+            let maker = graph.maker(pass.rollout)?.rollout();
+            let node = graph
+                .dag
+                .order()
+                .map(|id| graph.dag.node(id))
+                .find(|node| node.kind.rollout() == maker)?;
+            let is_read = pass
+                .outputs
+                .iter()
+                .any(|(output, v)| *output == ForwardOutput::Logp && read.contains(v));
+            (is_read && graph.staleness(node).oldest > 0 && self.weighed(train).is_some())
+                .then_some((pass, node))
+        };
+        train.forwards.iter().filter_map(with_sampler).collect()
+    }
+
     /// The prompt of every call that has one.
     pub(super) fn prompts(&self) -> impl Iterator<Item = (&'g Node, ExprRef)> + use<'g> {
         let graph = self.graph;

@@ -6,10 +6,12 @@
 mod allow;
 mod analysis;
 mod e024_not_linear_over_rows;
+mod e027_prompt_not_known_early;
 mod l006_constant_metric;
 mod l009_undocumented_param;
 mod l010_bare_constant;
 mod l013_epochs_with_rounds;
+mod l015_paused_episodes;
 mod m101_unanchored_policy;
 mod m102_version_mixup;
 mod m103_temperature_mismatch;
@@ -46,6 +48,8 @@ mod m137_answer_in_prompt;
 mod m138_equal_responses;
 mod m139_kl_twice;
 mod m140_malformed_kl;
+mod m141_stale_without_weight;
+mod m142_stale_trust_region;
 mod p205_mesh_conflict;
 mod p206_no_such_gpu;
 mod p207_tp_across_nodes;
@@ -122,6 +126,7 @@ rules! {
     E024 e024_not_linear_over_rows: Graph(check),
     E025 e025_misplaced: Compiler,
     E026 e026_no_optimizer: Compiler,
+    E027 e027_prompt_not_known_early: Graph(check),
     E030 e030_no_such_axis: Compiler,
     E031 e031_ragged_mismatch: Compiler,
     E032 e032_not_a_scalar: Compiler,
@@ -145,6 +150,8 @@ rules! {
     L011 l011_unchanging_state: Compiler,
     L012 l012_impossible_case: Compiler,
     L013 l013_epochs_with_rounds: Graph(check),
+    L014 l014_plain_staleness: Compiler,
+    L015 l015_paused_episodes: Graph(check),
     M101 m101_unanchored_policy: Graph(check),
     M102 m102_version_mixup: Graph(check),
     M103 m103_temperature_mismatch: Graph(check),
@@ -185,6 +192,8 @@ rules! {
     M138 m138_equal_responses: Graph(check),
     M139 m139_kl_twice: Graph(check),
     M140 m140_malformed_kl: Graph(check),
+    M141 m141_stale_without_weight: Graph(check),
+    M142 m142_stale_trust_region: Graph(check),
     P201 p201_out_of_memory: Outside,
     P202 p202_heads_not_divisible: Outside,
     P203 p203_kv_heads_replicated: Outside,
@@ -205,6 +214,7 @@ rules! {
     P218 p218_indivisible_experts: Outside,
     P219 p219_idle_setting: Plan(check),
     P220 p220_indivisible_context: Outside,
+    P221 p221_partial_rollouts: Outside,
     R401 r401_not_finite: Outside,
     R402 r402_rank_lost: Outside,
     R403 r403_reward_failed: Outside,
@@ -301,4 +311,9 @@ pub(crate) fn check_plan(graph: &Graph, sources: &Sources) -> Vec<Diagnostic> {
         _ => vec![],
     });
     found.collect()
+}
+
+/// Whether a graph whose `stale:` was changed is free of E027.
+pub fn prompts_are_known_early(graph: &Graph, sources: &Sources) -> bool {
+    e027_prompt_not_known_early::check(&Analysis::new(graph, sources)).is_empty()
 }

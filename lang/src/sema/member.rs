@@ -6,7 +6,7 @@ use crate::source::Span;
 
 use super::{Sema, nearest};
 
-const MEMBERS: [(&str, Member, Elem); 11] = [
+const MEMBERS: [(&str, Member, Elem); 12] = [
     ("text", Member::Text, Elem::Text),
     ("logp", Member::Logp, Elem::Float),
     ("finished", Member::Finished, Elem::Bool),
@@ -17,6 +17,7 @@ const MEMBERS: [(&str, Member, Elem); 11] = [
     ("turns", Member::Turns, Elem::Int),
     ("chat", Member::Chat, Elem::Chat),
     ("before", Member::Before, Elem::Text),
+    ("age", Member::Age, Elem::Int),
     ("step", Member::Step, Elem::Int),
 ];
 
@@ -35,9 +36,9 @@ impl Sema<'_> {
             }
             return self.fail(match nearest(name, MEMBERS.iter().map(|(name, ..)| *name)) {
                 Some(near) => d.help(format!("a similar one: `{near}`")).guess(format!("use `{near}`"), vec![(span, near.to_string())]),
-                None if self.is_played(r) => d.help("the members are `text`, `logp`, `finished`, `reward`, `turn_reward`, `turn`, `turns` and `chat`"),
+                None if self.is_played(r) => d.help("the members are `text`, `logp`, `age`, `finished`, `reward`, `turn_reward`, `turn`, `turns` and `chat`"),
                 None if self.whole_of(r).is_some() => d.help("the members are `text`, `before`, `step`, `logp` and `finished`"),
-                None => d.help("the members are `text`, `logp`, `finished` and `assistant`"),
+                None => d.help("the members are `text`, `logp`, `age`, `finished` and `assistant`"),
             });
         };
         let rollout = self.graph.rollout(r).name.clone();
@@ -53,6 +54,10 @@ impl Sema<'_> {
             Member::Logp if self.origins[r.0 as usize].temperature.is_none() => (
                 format!("`{rollout}` was not sampled, so it has no `logp`"),
                 format!("`logp(m, {rollout})` scores it with a model"),
+            ),
+            Member::Age if self.origins[r.0 as usize].temperature.is_none() => (
+                format!("`{rollout}` was not sampled, so it has no `age`"),
+                "only the tokens of `generate` have one".into(),
             ),
             Member::Reward | Member::TurnReward | Member::Turn | Member::Turns | Member::Chat
                 if !self.is_played(r) =>
@@ -102,7 +107,12 @@ impl Sema<'_> {
         );
         let per_token = matches!(
             member,
-            Member::Step | Member::Logp | Member::Assistant | Member::Turn | Member::TurnReward
+            Member::Step
+                | Member::Logp
+                | Member::Age
+                | Member::Assistant
+                | Member::Turn
+                | Member::TurnReward
         );
         let axes = [
             Some(rollout.rows),

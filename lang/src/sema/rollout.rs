@@ -1,10 +1,10 @@
 //! `generate` and `answer`: prompts with responses, and the axes they introduce.
 
-use crate::ast::{Arg, AxisBinder, AxisSize as Size, Expr, Name};
+use crate::ast::{Arg, AxisBinder, AxisSize as Size, Expr, ExprKind, Name};
 use crate::diag::Diagnostic;
 use crate::graph::{
     AxisId, AxisSize, Elem, EngineKind, ExprRef, ModelId, Node, NodeKind, Rollout, RolloutId,
-    Sampling, TextOp,
+    Sampling, Stale, Staleness, TextOp,
 };
 use crate::source::Span;
 
@@ -88,8 +88,8 @@ impl Sema<'_> {
             renormalize: found[12].map_or(Some(false), |e| self.truth_of(e, env, "renormalize"))?,
         };
         let stale = match found[7] {
-            Some(e) => self.whole(e, env, "stale", (0, ROWS))?,
-            None => 0,
+            Some(e) => self.stale(e, env)?,
+            None => Stale::Plain(0),
         };
         let engine = match found[9] {
             Some(e) => Some(Box::new(self.engine(e, env)?)),
@@ -153,6 +153,49 @@ impl Sema<'_> {
             ));
         }
         Some(Val::Rollout(rollout))
+    }
+
+    /// `stale: 1` or `stale: 0..3`.
+    fn stale(&mut self, e: &Expr, env: &mut Env) -> Option<Stale> {
+        match &e.kind {
+            ExprKind::Range {
+                lo: Some(lo),
+                hi: Some(hi),
+            } => {
+                let newest = self.whole(lo, env, "stale", (0, Staleness::MAX))?;
+                let oldest = self.whole(hi, env, "stale", (0, Staleness::MAX))?;
+                if newest > oldest {
+                    let d = Diagnostic::error(
+                        "E018",
+                        e.span,
+                        format!("`stale: {newest}..{oldest}` is an empty range"),
+                    );
+                    return self.fail(
+                        d.help(format!("the smaller age comes first: `{oldest}..{newest}`")),
+                    );
+                }
+                Some(Stale::Range(newest, oldest))
+            }
+            ExprKind::Range { .. } => {
+                self.bad_option(e, "stale", "a range with both ends, such as `0..3`")
+            }
+            _ => {
+                let k = self.whole(e, env, "stale", (0, ROWS))?;
+                if k > 1 {
+                    let d = Diagnostic::warning(
+                        "L014",
+                        e.span,
+                        format!(
+                            "`stale: {k}` samples with weights that are one version old, as `stale: 1` does"
+                        ),
+                    );
+                    self.report(d.help(format!(
+                        "`stale: {k}..{k}` is exactly {k} versions old; `stale: 0..{k}` continues long responses under newer weights"
+                    )));
+                }
+                Some(Stale::Plain(k))
+            }
+        }
     }
 
     /// `answer(prompt, text)[W: ..max]`; `answer(messages)[W: ..max]` of a whole conversation.

@@ -172,9 +172,7 @@ impl Sema<'_> {
             })
         };
         let repeats = |node: &&Node| match &node.kind {
-            NodeKind::Generate { stale: 1.., .. } | NodeKind::Train(_) | NodeKind::Blend { .. } => {
-                false
-            }
+            NodeKind::Train(_) | NodeKind::Blend { .. } => false,
             NodeKind::Generate { rollout, .. } | NodeKind::Forward(Forward { rollout, .. }) => {
                 is_per_row(&[self.graph.rollout(*rollout).rows])
             }
@@ -188,7 +186,7 @@ impl Sema<'_> {
                 format!("`rounds:` cannot repeat `{}` for further rows", node.name),
             );
             let help = format!(
-                "calls above `rows` must read all of `{}`, and cannot train or be `stale`; move other calls below it",
+                "calls above `rows` must read all of `{}`, and cannot train; move other calls below it",
                 self.axis_name(rows)
             );
             return self.fail(d.label(node.span, "stands above").help(help));

@@ -3,6 +3,7 @@
 pub mod dtypes;
 mod fingerprint;
 mod like;
+mod partial_rollouts;
 pub mod placement;
 pub(crate) mod workload;
 
@@ -145,6 +146,7 @@ fn search_or_estimate(
     let data = DataProfile::with_options(&graph, &program.folder, options)?;
     let calls = workload::calls(&graph, &shapes, &data, &cluster);
     diagnostics.extend(workload::too_long(&calls));
+    let is_given = given.is_some();
     let (placement, forecast, runners_up, optimality_gap) = if let Some(mut placement) = given {
         if requested.layout.is_some() {
             // A layout does not say how ranks map to nodes.
@@ -169,6 +171,26 @@ fn search_or_estimate(
         let gap = Some(found.left).filter(|gap| gap.is_finite());
         (found.placement, found.best, found.runners_up, gap)
     };
+    diagnostics.extend(partial_rollouts::advice(
+        (&graph, sources),
+        forecast.seconds,
+        |changed| {
+            let calls = workload::calls(changed, &shapes, &data, &cluster);
+            if is_given {
+                return Some(Forecast::new(&calls, &placement).seconds);
+            }
+            let budget = SearchBudget {
+                seed: options.seed,
+                ..SearchBudget::default()
+            };
+            Some(
+                search(&calls, std::slice::from_ref(&placement), &budget)
+                    .ok()?
+                    .best
+                    .seconds,
+            )
+        },
+    ));
     let counts = counts::of(&calls, &placement, &configs);
     let text = format!(
         "// Written by `rlhf plan` for {}: {}.\n// Edit freely: `rlhf plan --plan` says what a change does.\n{}{}{}",

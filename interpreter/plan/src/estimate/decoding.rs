@@ -46,7 +46,9 @@ impl Decoding {
             return None;
         };
         let (shape, width) = (&workload.shapes[model.0 as usize], calls.width(call));
-        let own = batch.own(layout.dp);
+        let own = batch
+            .own(layout.dp)
+            .open(graph.staleness(graph.dag.node(call.node)));
         let rows = own.together(layout, &workload.limits).responses().round();
         let episodes = with
             .as_ref()

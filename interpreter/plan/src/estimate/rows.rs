@@ -7,7 +7,7 @@ use std::ops::{Add, Mul};
 use std::rc::Rc;
 
 use foldhash::fast::FixedState;
-use rlhf_lang::graph::{ModelId, NodeId, NodeKind};
+use rlhf_lang::graph::{ModelId, NodeId, NodeKind, Staleness};
 
 use crate::coupling::Coupling;
 use crate::estimate::lengths::RolloutLengths;
@@ -52,6 +52,15 @@ pub(crate) struct Sampling {
     pub steps: Vec<(f64, PassWork)>,
 }
 
+/// The tokens of a response that one call samples: all of them, except in a partial rollout.
+#[derive(Clone, Copy, Debug)]
+struct Slice {
+    response: usize,
+    /// Tokens of earlier slices, which are prefilled again.
+    start: usize,
+    tokens: usize,
+}
+
 /// The coupling of the replicas' passes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum Pace {
@@ -90,12 +99,13 @@ pub(crate) struct Rows {
     trains: bool,
     /// The limit of a response, in tokens.
     limit: usize,
+    staleness: Staleness,
     /// Whether a replica gets whole groups: for a loss that couples their responses, and for episodes.
     has_whole_groups: bool,
     /// The share of each response of each priced batch, keyed by the number of shares.
     assigned: Memo<usize, Vec<Vec<usize>>>,
     /// The responses of the replicas that may sample longest, keyed by the number of replicas.
-    slowest: Memo<usize, Vec<Vec<usize>>>,
+    slowest: Memo<usize, Vec<Vec<Slice>>>,
     /// The passes at each [`Pace`], keyed by shares, pipeline stages and budget.
     passes: Memo<(usize, usize, usize, Option<usize>), [Passes; 2]>,
     /// The sampling of the slowest replicas, keyed by replicas and concurrent responses.
@@ -129,6 +139,7 @@ impl Rows {
         };
         Rows {
             limit,
+            staleness: workload.graph.staleness(workload.graph.dag.node(node)),
             trains: matches!(work, Work::Train(..)),
             has_whole_groups: match &workload.graph.dag.node(node).kind {
                 NodeKind::Train(train) => Coupling::of(workload.graph, train) == Coupling::Row,
@@ -208,7 +219,7 @@ impl Rows {
             .or_insert_with(|| self.slowest_samplers(rows, replicas));
         let most = slowest.iter().map(Vec::len).max().unwrap_or(0);
         let concurrent = concurrent.min(most).max(1);
-        let schedule = |share: &Vec<usize>| decode(rows, share, concurrent).scaled(self.scale);
+        let schedule = |share: &Vec<Slice>| decode(rows, share, concurrent).scaled(self.scale);
         let mut known = self.sampling.borrow_mut();
         let entry = known.entry((replicas, concurrent));
         entry
@@ -217,14 +228,35 @@ impl Rows {
     }
 
     /// The responses of the replica that samples most tokens, and of the one whose longest response is longest.
-    fn slowest_samplers(&self, rows: &RolloutLengths, replicas: usize) -> Vec<Vec<usize>> {
+    fn slowest_samplers(&self, rows: &RolloutLengths, replicas: usize) -> Vec<Vec<Slice>> {
         let size = (rows.prompts(), rows.group());
         let shares = if self.has_whole_groups {
             SamplingShares::whole(size, replicas)
         } else {
             SamplingShares::new(size, replicas, (rows.mean().prompt as usize, self.limit))
         };
-        let lengths = |replica: usize| shares.responses(replica).map(|r| rows.response(r));
+        let (stale, last) = (self.staleness, self.staleness.slices() - 1);
+        // Each slice belongs to another batch, for which the responses of another replica stand.
+        let slices = |replica: usize| {
+            (0..=last).rev().flat_map(move |slice| {
+                let start = slice
+                    .checked_sub(1)
+                    .map_or(0, |before| stale.slice_end(before, self.limit));
+                let end = if slice == last {
+                    usize::MAX
+                } else {
+                    stale.slice_end(slice, self.limit)
+                };
+                let own = shares.responses((replica + slice * replicas / (last + 1)) % replicas);
+                own.filter(move |r| slice == 0 || rows.response(*r) > start)
+                    .map(move |response| Slice {
+                        response,
+                        start,
+                        tokens: rows.response(response).min(end) - start,
+                    })
+            })
+        };
+        let lengths = |replica: usize| slices(replica).map(|slice| slice.tokens);
         let tokens = |replica: usize| lengths(replica).sum::<usize>();
         let fullest = (0..replicas).max_by_key(|replica| tokens(*replica));
         let longest =
@@ -232,8 +264,7 @@ impl Rows {
         let both = fullest
             .into_iter()
             .chain(longest.filter(|_| longest != fullest));
-        both.map(|replica| shares.responses(replica).collect())
-            .collect()
+        both.map(|replica| slices(replica).collect()).collect()
     }
 
     /// Averages the slowest passes of the priced batches, given those of each share of each.
@@ -318,19 +349,34 @@ fn packed(rows: &RolloutLengths, responses: &[usize]) -> PassWork {
 }
 
 /// Continuous batching: a waiting response starts when a running one ends, and after the last has started the batch shrinks.
-fn decode(rows: &RolloutLengths, responses: &[usize], concurrent: usize) -> Sampling {
+fn decode(rows: &RolloutLengths, slices: &[Slice], concurrent: usize) -> Sampling {
     // The step at which each running response ends, and its context then.
     let mut running: BinaryHeap<Reverse<(usize, usize)>> = BinaryHeap::new();
     let (group, mut now, mut pairs) = (rows.group(), 0, 0.0);
-    for &response in responses {
+    let (mut prefill, mut shared) = (PassWork::default(), None);
+    for &Slice {
+        response,
+        start,
+        tokens: own,
+    } in slices
+    {
         if running.len() == concurrent {
             now = running.pop().map_or(now, |Reverse((end, _))| end);
         }
-        let (prompt, own) = (rows.prompt(response / group), rows.response(response));
+        let prompt = rows.prompt(response / group) + start;
+        let is_shared =
+            shared.replace((response / group, start)) == Some((response / group, start));
+        let read = if is_shared { start } else { prompt } as f64;
+        prefill = prefill
+            + PassWork {
+                tokens: read,
+                pairs: read * (prompt as f64 - read / 2.0),
+                outputs: own as f64,
+            };
         running.push(Reverse((now + own, prompt + own)));
         pairs += own as f64 * (prompt as f64 + own as f64 / 2.0);
     }
-    let all = packed(rows, responses);
+
     let last = running.into_sorted_vec();
     // The work that is left after a step. The longest responses come first.
     let after = |step: usize| {
@@ -342,7 +388,7 @@ fn decode(rows: &RolloutLengths, responses: &[usize], concurrent: usize) -> Samp
     };
     let halves = (1..).map(|i| last.len() >> i).take_while(|left| *left > 0);
     let ends = halves.chain([0]).filter_map(|left| last.get(left));
-    let (mut steps, mut before, mut left) = (vec![], 0, PassWork::decoding(all.outputs, pairs));
+    let (mut steps, mut before, mut left) = (vec![], 0, PassWork::decoding(prefill.outputs, pairs));
     for &Reverse((end, _)) in ends {
         if end > before {
             let (count, later) = ((end - before) as f64, after(end));
@@ -350,14 +396,7 @@ fn decode(rows: &RolloutLengths, responses: &[usize], concurrent: usize) -> Samp
             (before, left) = (end, later);
         }
     }
-    Sampling {
-        prefill: PassWork {
-            tokens: all.tokens - all.outputs,
-            pairs: all.pairs - pairs,
-            outputs: all.outputs,
-        },
-        steps,
-    }
+    Sampling { prefill, steps }
 }
 
 impl Sampling {
@@ -421,7 +460,12 @@ mod tests {
     fn a_replica_decodes_until_its_longest_response_ends() {
         let rows = table(&[2, 4, 6, 20, 4]);
         let steps = |concurrent| -> Vec<(f64, f64)> {
-            let steps = decode(&rows, &[0, 1, 2, 3, 4], concurrent).steps;
+            let whole = |response| Slice {
+                response,
+                start: 0,
+                tokens: rows.response(response),
+            };
+            let steps = decode(&rows, &[0, 1, 2, 3, 4].map(whole), concurrent).steps;
             let pairs: f64 = steps.iter().map(|(count, step)| count * step.pairs).sum();
             assert!((pairs - (36.0 * 10.0 + 236.0)).abs() < 1e-9, "{pairs}");
             steps
@@ -433,6 +477,26 @@ mod tests {
         // The long response starts at step 4, and the last one ends at 12.
         assert_eq!(steps(2), [(12.0, 24.0), (12.0, 12.0)]);
         assert_eq!(steps(1), [(36.0, 36.0)]);
+    }
+
+    #[test]
+    fn a_lap_lasts_as_long_as_its_longest_slice_and_prefills_the_earlier_ones() {
+        let rows = Rows {
+            batches: vec![table(&[2, 7, 20])],
+            scale: 1.0,
+            limit: 20,
+            staleness: Staleness {
+                newest: 0,
+                oldest: 3,
+            },
+            ..Rows::default()
+        };
+        let lap = &rows.sampling(1, 64)[0];
+        assert_eq!(lap.steps.iter().map(|(count, _)| count).sum::<f64>(), 5.0);
+        assert_eq!(
+            (lap.prefill.outputs, lap.prefill.tokens),
+            (29.0, 7.0 * 10.0 + 5.0 + 30.0)
+        );
     }
 
     #[test]

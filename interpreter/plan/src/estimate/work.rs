@@ -141,6 +141,14 @@ impl Batch {
         }
     }
 
+    /// The rows of the batches that a partial rollout samples together.
+    pub fn open(&self, staleness: rlhf_lang::graph::Staleness) -> Batch {
+        Batch {
+            prompts: self.prompts * staleness.slices() as f64,
+            ..*self
+        }
+    }
+
     /// The rows that a replica with these prompts decodes at a time, if memory allows.
     pub fn together(&self, layout: &Layout, limits: &PassLimits) -> Batch {
         let most = layout.decode.map_or(limits.decoding, |n| n as f64);
@@ -229,7 +237,10 @@ impl Workload<'_> {
         let kind = &self.graph.dag.node(id).kind;
         match work {
             Work::Generate(batch)
-                if kind.needs_rescoring() && self.graph.reads_logp(kind.rollout()?) =>
+                if kind.needs_rescoring()
+                    && self
+                        .graph
+                        .reads(kind.rollout()?, rlhf_lang::graph::Member::Logp) =>
             {
                 Some(Work::Score(batch, Head::Vocabulary))
             }

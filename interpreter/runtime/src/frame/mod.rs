@@ -8,6 +8,7 @@ mod weight_sync;
 mod wire;
 
 use std::collections::{BTreeMap, HashMap};
+use std::rc::Rc;
 
 use indexmap::IndexMap;
 use rlhf_data::Table;
@@ -15,6 +16,7 @@ use rlhf_lang::graph::{AxisId, ExprRef, Graph, Metric, NodeId, RolloutId, StateI
 use rlhf_plan::job::Report;
 use rlhf_plan::partition::Slot;
 use rlhf_workers::reward::CallStream;
+use serde::{Deserialize, Serialize};
 
 use crate::data;
 use crate::expr::{self, Env};
@@ -30,6 +32,19 @@ pub use wire::Contents;
 /// Indices of data rows by their axis, in the order in which the program names the data sets.
 pub type BatchRows = BTreeMap<AxisId, Vec<usize>>;
 
+/// A batch whose rows were read before its iteration, so that its responses can begin early.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct QueuedBatch {
+    /// The batch's number in the run, from 1. Without `rounds:` this is its iteration.
+    pub number: usize,
+    pub rows: Vec<usize>,
+    /// The `iteration` and the states that its prompts see. The states are by index, as the bits of f64.
+    pub iteration: usize,
+    pub states: BTreeMap<u32, Vec<u64>>,
+    /// For each position in the queue, the iteration in which the batch reached it.
+    pub reached: Vec<usize>,
+}
+
 /// The values of one iteration or one evaluation.
 #[derive(Default)]
 pub struct Frame {
@@ -41,6 +56,8 @@ pub struct Frame {
     pub joined_slots: HashMap<RolloutId, Vec<Slot>>,
     /// Rows of the data sets.
     pub rows: BatchRows,
+    /// For each row axis that `stale:` reads ahead: this frame's batch, then the following ones.
+    pub lookahead: BTreeMap<AxisId, Rc<[(QueuedBatch, Frame)]>>,
     /// The program's values so far.
     pub env: Env,
     /// The states of the next iteration.

@@ -60,6 +60,8 @@ pub struct Response {
     pub env_tokens: Vec<EnvTokens>,
     /// The log-probability of each token as sampled; zeros for a text of the data.
     pub logp: Vec<f32>,
+    /// The age of each token, on its holder; empty unless the program reads `.age`.
+    pub ages: Vec<u32>,
     pub episode: Option<Episode>,
     /// The result of [`Response::text`], once something has read it.
     pub text: LazyText,
@@ -90,6 +92,7 @@ impl Response {
                 .map_or(vec![], |own| own.env_tokens.clone()),
             tokens,
             logp,
+            ages: vec![],
             episode,
             text: LazyText::default(),
         }

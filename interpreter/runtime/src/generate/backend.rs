@@ -1,7 +1,6 @@
 //! The scheduler's interface to a device, like vLLM's model runner: prefills and decoding steps, each followed by sampling.
 
 use rlhf_kernels::attention::TokenSlot;
-use rlhf_kernels::philox::Stream;
 use rlhf_kernels::sample;
 pub(super) use rlhf_kernels::sample::gpu::StepRequest as DrawRequest;
 
@@ -67,14 +66,10 @@ impl<'a> DecodeStep<'a> {
 }
 
 /// Converts a draw for the CPU sampler, whose logits begin at row `first`.
-pub(super) fn cpu_request<'a>(
-    next: &DrawRequest<'a>,
-    first: usize,
-    stream: Stream,
-) -> sample::Request<'a> {
+pub(super) fn cpu_request<'a>(next: &DrawRequest<'a>, first: usize) -> sample::Request<'a> {
     sample::Request {
         row: next.logits_row - first,
         banned: next.banned,
-        u: stream.uniform(next.row, next.sample, next.position),
+        u: next.stream.uniform(next.row, next.sample, next.position),
     }
 }

@@ -3,7 +3,6 @@
 use rlhf_kernels::attention::TokenSlot;
 use rlhf_kernels::panel::{LANES, Panels};
 use rlhf_kernels::parallel;
-use rlhf_kernels::philox::Stream;
 use rlhf_kernels::sample::{self, Request, Rule};
 
 use super::GenerationRequest;
@@ -24,7 +23,6 @@ pub(super) struct CpuBackend<'m> {
     /// None on earlier pipeline stages, which sample nothing.
     head: Option<CpuHead<'m>>,
     rule: Rule,
-    stream: Stream,
     logits: Vec<f32>,
 }
 
@@ -36,7 +34,7 @@ impl<'m> CpuBackend<'m> {
             prefixes: PrefixCache::new(model, 1),
             head: CpuHead::new(model)?,
             rule: request.rule(),
-            stream: request.stream(),
+
             logits: Vec::new(),
         })
     }
@@ -83,7 +81,7 @@ impl<'m> CpuBackend<'m> {
                 (chunk[0].logits_row..=chunk[chunk.len() - 1].logits_row).collect();
             let requests: Vec<Request> = chunk
                 .iter()
-                .map(|draw| cpu_request(draw, rows[0], self.stream))
+                .map(|draw| cpu_request(draw, rows[0]))
                 .collect();
             if model.shard.tp.count == 1 {
                 sampled.extend(parallel::run(|| {

@@ -291,13 +291,7 @@ impl<'a> DeviceSampler<'a> {
         let mut next = next.narrow(0, 0, self.tokens.size()[1]);
         if !FastPath::Sampler.is_enabled() && !self.rows.is_empty() {
             let (step, request) = (counter.int64_value(&[0]), self.request);
-            let [tokens, logps] = plain::sample(
-                logits,
-                self.rows,
-                step as u32,
-                &request.rule(),
-                request.stream(),
-            );
+            let [tokens, logps] = plain::sample(logits, self.rows, step as u32, &request.rule());
             self.tokens.get(step).copy_(&tokens);
             self.logps.get(step).copy_(&logps);
             // An error code is no input for the next step.
@@ -309,7 +303,6 @@ impl<'a> DeviceSampler<'a> {
                 logits: Span::<Real>::of(logits)?,
                 vocabulary: logits.size()[1] as usize,
                 rule: self.request.rule(),
-                stream: self.request.stream(),
             };
             let history = History {
                 tokens: Out::of(&mut self.tokens)?,

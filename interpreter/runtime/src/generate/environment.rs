@@ -4,17 +4,20 @@ use serde::{Deserialize, Serialize};
 
 use crate::fault::Result;
 
-/// Answers the turns of a call's responses. Every `reset` and `step` leads to one [`Observation`], in any order. Ranks that
+/// Answers the turns of a call's responses. Every `reset`, `step` and `pause` leads to one [`Observation`], in any order. Ranks that
 /// share a model must get the same observations at the same time.
 pub trait Environment {
     /// Limit on the episodes that are open at a time, if the environment has one.
     fn max_episodes(&self) -> Option<usize>;
 
-    /// Opens the episode of a response.
+    /// Opens the episode of a response, or resumes it.
     fn reset(&mut self, response: usize);
 
     /// Submits a turn of the model, without waiting for the reply.
     fn step(&mut self, response: usize, turn: Turn);
+
+    /// Pauses an episode within a turn, at the end of its slice.
+    fn pause(&mut self, response: usize);
 
     /// Takes the observations that have arrived since the last call, by response.
     fn observations(&mut self, load: EngineLoad) -> Result<Vec<(usize, Observation)>>;
@@ -44,8 +47,14 @@ pub enum EngineLoad {
 pub enum Observation {
     /// The episode's prompt, which leaves at least one position free.
     Prompt(Vec<u32>),
+    /// A paused episode: its prompt, all tokens after that, and the start of the current turn among the model's own.
+    Resumed {
+        prompt: Vec<u32>,
+        context: Vec<u32>,
+        turn: usize,
+    },
     /// Tokens that the model reads before its next turn.
     Reply(Vec<u32>),
-    /// The episode has ended.
+    /// The episode has ended, or is paused.
     Over,
 }

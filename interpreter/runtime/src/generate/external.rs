@@ -50,8 +50,11 @@ struct RemoteSequence {
     server: usize,
     /// The prompt and all that followed it.
     context: Vec<u32>,
+    /// The model's tokens, and the log-probabilities of those that this call has sampled.
     tokens: Vec<u32>,
     logp: Vec<f32>,
+    /// The length at which it pauses.
+    end: usize,
     /// The index in `tokens` at which the current turn begins.
     turn: usize,
     finished: bool,
@@ -92,34 +95,58 @@ impl External<'_> {
         while progress.done < progress.rows && poll(progress) {
             let (mut observations, mut ended) = (vec![], vec![]);
             while let Some((s, server)) = router.admit() {
-                sequences[s].server = server;
+                let slice = request.slice(s);
+                sequences[s] = RemoteSequence {
+                    server,
+                    tokens: slice.prefix.to_vec(),
+                    end: slice.end,
+                    ..RemoteSequence::default()
+                };
                 match &mut environment {
+                    _ if slice.budget() == 0 => ended.push(s),
                     Some(environment) => environment.reset(s),
                     None => observations.push((
                         s,
-                        Observation::Prompt(request.prompts[s / request.group].to_vec()),
+                        Observation::Resumed {
+                            prompt: request.prompts[s / request.group].to_vec(),
+                            context: slice.prefix.to_vec(),
+                            turn: 0,
+                        },
                     )),
                 }
             }
             if let Some(environment) = &mut environment {
-                observations.extend(environment.observations(if in_flight == 0 {
-                    EngineLoad::Idle
-                } else {
-                    EngineLoad::Busy
-                })?);
+                observations.extend(environment.observations(
+                    if in_flight == 0 && ended.is_empty() {
+                        EngineLoad::Idle
+                    } else {
+                        EngineLoad::Busy
+                    },
+                )?);
             }
             for (s, observation) in observations {
                 match observation {
                     Observation::Prompt(tokens) | Observation::Reply(tokens) => {
                         sequences[s].context.extend(tokens);
                         sequences[s].turn = sequences[s].tokens.len();
-                        self.send(s, &sequences[s], &answers);
-                        in_flight += 1;
                     }
-                    Observation::Over => ended.push(s),
+                    Observation::Resumed {
+                        prompt,
+                        context,
+                        turn,
+                    } => {
+                        (sequences[s].context, sequences[s].turn) =
+                            ([prompt, context].concat(), turn)
+                    }
+                    Observation::Over => {
+                        ended.push(s);
+                        continue;
+                    }
                 }
+                self.send(s, &sequences[s], &answers);
+                in_flight += 1;
             }
-            let first = (in_flight > 0)
+            let first = (in_flight > 0 && ended.is_empty())
                 .then(|| arrived.recv_timeout(POLL_INTERVAL).ok())
                 .flatten();
             for (s, answer) in first.into_iter().chain(arrived.try_iter()) {
@@ -134,8 +161,11 @@ impl External<'_> {
                     finished: sequence.finished,
                     room: (self.left(sequence) > 0).then(|| self.free_positions(sequence) - 1),
                 };
-                progress.tokens += turn.tokens.len();
+                progress.tokens += turn.tokens.len().min(sequence.logp.len());
                 match &mut environment {
+                    Some(environment) if !turn.finished && turn.room.is_some() => {
+                        environment.pause(s)
+                    }
                     Some(environment) => environment.step(s, turn),
                     None => ended.push(s),
                 }
@@ -155,7 +185,10 @@ impl External<'_> {
                 .flat_map(|s| s.logp.iter().copied())
                 .collect(),
             finished: sequences.iter().map(|s| s.finished).collect(),
-            responses: sequences.into_iter().map(|s| s.tokens).collect(),
+            responses: sequences
+                .into_iter()
+                .map(|mut s| s.tokens.split_off(s.tokens.len() - s.logp.len()))
+                .collect(),
             complete: progress.done == progress.rows,
         };
         Ok((generated, with_bans))
@@ -174,9 +207,10 @@ impl External<'_> {
     fn send(&self, s: usize, sequence: &RemoteSequence, answers: &Answers) {
         let request = self.request;
         let (sampling, key) = (request.sampling, request.key);
-        let (sampled, max_tokens) = (sequence.tokens.len(), self.left(sequence));
+        let sampled = sequence.tokens.len();
+        let max_tokens = self.left(sequence).min(sequence.end - sampled);
         let (row, sample) = request.key_of(s);
-        let (seed, call, iteration) = (key.seed, key.call, key.iteration);
+        let (seed, call, iteration) = (key.seed, key.call, request.slice(s).iteration);
         let mut place = format!("{seed} {call} {iteration} {row} {sample} {sampled}");
         // A ban changes the log-probabilities that servers report, so padding ids are banned only once a response has drawn one.
         // With a new seed this is rejection sampling.
@@ -215,7 +249,7 @@ impl External<'_> {
         });
     }
 
-    /// Appends an answer up to where local decoding would have ended the turn, and returns whether it has ended. A server may stop
+    /// Appends an answer up to where local decoding would have ended the turn, and returns whether it has ended or paused. A server may stop
     /// earlier: at a stop string before `min_tokens`, or at an end token of its own.
     fn receive(
         &mut self,
@@ -260,7 +294,10 @@ impl External<'_> {
             sequence.finished =
                 self.ending
                     .ends_turn(self.request.sampling, &sequence.tokens, sequence.turn);
-            if sequence.finished || self.left(sequence) == 0 {
+            if sequence.finished
+                || self.left(sequence) == 0
+                || sequence.tokens.len() == sequence.end
+            {
                 return Ok(true);
             }
         }

@@ -124,6 +124,8 @@ pub struct GenerationRequest<'a> {
     pub group: usize,
     /// For each prompt, the sample number of its first response here, if other replicas sample some of its group. Empty means 0.
     pub first_samples: &'a [usize],
+    /// The part of each response that this call samples. Empty means all of each.
+    pub slices: &'a [Slice<'a>],
     /// The sampling parameters.
     pub sampling: &'a Sampling,
     /// The call's part of the random key.
@@ -132,6 +134,24 @@ pub struct GenerationRequest<'a> {
     pub max_rows: usize,
     /// Capacity of the KV cache. No response depends on it; one that exceeds it alone gets what it needs.
     pub cache: CacheSize,
+}
+
+/// The part of a response that one call of a partial rollout samples.
+#[derive(Clone, Copy, Debug)]
+pub struct Slice<'a> {
+    /// The tokens that earlier calls have sampled.
+    pub prefix: &'a [u32],
+    /// The length at which the response pauses. It is skipped if the prefix is that long.
+    pub end: usize,
+    /// Replaces [`SampleKey::iteration`], since one call continues batches of several iterations.
+    pub iteration: u64,
+}
+
+impl Slice<'_> {
+    /// Tokens that it samples at most.
+    pub fn budget(&self) -> usize {
+        self.end.saturating_sub(self.prefix.len())
+    }
 }
 
 /// A response after its latest token.
@@ -154,6 +174,21 @@ impl GenerationRequest<'_> {
         )
     }
 
+    fn slice(&self, response: usize) -> Slice<'_> {
+        self.slices.get(response).copied().unwrap_or(Slice {
+            prefix: &[],
+            end: self.sampling.max_tokens,
+            iteration: self.key.iteration,
+        })
+    }
+
+    /// The slices that have tokens to sample.
+    pub fn active_slices(&self) -> impl Iterator<Item = Slice<'_>> {
+        (0..self.prompts.len() * self.group)
+            .map(|s| self.slice(s))
+            .filter(|slice| slice.budget() > 0)
+    }
+
     /// Maximum responses in a step.
     fn max_running(&self) -> usize {
         self.max_rows.min(self.prompts.len() * self.group).max(1)
@@ -167,10 +202,23 @@ impl GenerationRequest<'_> {
             .map(|p| p.len().next_multiple_of(page))
             .collect();
         prompts.sort_unstable();
-        let live = kv_cache::live_prompts(prompts.len(), self.group, self.max_running());
-        let responses = self
-            .max_running()
-            .saturating_mul(self.sampling.max_tokens.next_multiple_of(page));
+        let mut ends = Vec::from_iter(
+            self.active_slices()
+                .map(|slice| slice.end.next_multiple_of(page)),
+        );
+        ends.sort_unstable();
+        // Skipped responses thin out their groups.
+        let group = if ends.len() < prompts.len() * self.group {
+            1
+        } else {
+            self.group
+        };
+        let live = kv_cache::live_prompts(prompts.len(), group, self.max_running());
+        let responses = ends
+            .into_iter()
+            .rev()
+            .take(self.max_running())
+            .fold(0, usize::saturating_add);
         responses.saturating_add(prompts.iter().rev().take(live).sum())
     }
 
@@ -187,8 +235,8 @@ impl GenerationRequest<'_> {
         }
     }
 
-    fn stream(&self) -> Stream {
-        Stream::new(self.key.seed, self.key.call, self.key.iteration)
+    fn stream(&self, response: usize) -> Stream {
+        Stream::new(self.key.seed, self.key.call, self.slice(response).iteration)
     }
 }
 
@@ -207,7 +255,7 @@ pub const MAX_ROWS: usize = rlhf_plan::estimate::memory::DECODING_ROWS as usize;
 /// Responses and their log-probabilities.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Generated {
-    /// The tokens of `prompts · group` responses; the samples of a prompt are adjacent.
+    /// The new tokens of `prompts · group` responses; the samples of a prompt are adjacent.
     pub responses: Vec<Vec<u32>>,
     /// Log-probability of every response token under the full softmax at the sampling temperature (1 for greedy), concatenated over
     /// responses.

@@ -24,6 +24,8 @@ pub(super) struct PagePool {
 #[derive(Clone, Copy, Debug)]
 struct Running {
     pages: usize,
+    /// See [`Candidate::prefix`].
+    prefix: usize,
     prompt: usize,
 }
 
@@ -40,6 +42,8 @@ pub(super) struct Candidate {
     pub response: usize,
     /// The context length after the prompt.
     pub tokens: usize,
+    /// The part of the context that earlier calls have made.
+    pub prefix: usize,
     pub prompt: usize,
     pub prompt_tokens: usize,
 }
@@ -56,14 +60,16 @@ impl PagePool {
         }
     }
 
-    /// Whether a response may start, if responses end at about `expected` tokens. Counting their expected pages, and not their
+    /// Whether a response may start, if responses grow by about `expected` tokens. Counting their expected pages, and not their
     /// current ones, keeps preemption rare.
     pub(super) fn admits(&self, candidate: &Candidate, expected: usize) -> bool {
-        let expected = expected.div_ceil(self.page);
-        let running = self.responses.values().map(|running| running.pages);
+        let running = self
+            .responses
+            .values()
+            .map(|running| (running.pages, running.prefix));
         let responses = running
-            .chain([candidate.tokens.div_ceil(self.page)])
-            .map(|pages| pages.max(expected));
+            .chain([(candidate.tokens.div_ceil(self.page), candidate.prefix)])
+            .map(|(pages, prefix)| pages.max((prefix + expected).div_ceil(self.page)));
         let others = self
             .prompts
             .iter()
@@ -87,6 +93,7 @@ impl PagePool {
         prompt.users += 1;
         let running = Running {
             pages: 0,
+            prefix: candidate.prefix,
             prompt: candidate.prompt,
         };
         self.responses.insert(candidate.response, running);

@@ -67,6 +67,9 @@ pub(super) struct Scheduler<'a, 'p> {
     in_flight: VecDeque<(Batch, Vec<DrawResult>)>,
     /// Tokens of all environment replies so far.
     replied: usize,
+    /// The largest budget of a slice, and the responses so far that had none.
+    budget: usize,
+    skipped: usize,
     progress: GenerationProgress,
 }
 
@@ -75,6 +78,7 @@ pub(super) struct Scheduler<'a, 'p> {
 struct ResponseState {
     /// The index of its prompt in the scheduler's `prompts`.
     prompt: usize,
+    /// The model's tokens, and the log-probabilities of those that this call has sampled.
     tokens: Vec<u32>,
     logp: Vec<f32>,
     finished: bool,
@@ -82,6 +86,8 @@ struct ResponseState {
     turn: usize,
     /// All tokens after the prompt, environment replies included.
     context: Vec<u32>,
+    /// The length of `context` at the start of the call.
+    prefix: usize,
     /// The context tokens in the KV cache, and the most that ever were.
     cached: usize,
     computed: usize,
@@ -140,6 +146,12 @@ impl<'a, 'p> Scheduler<'a, 'p> {
             is_step_due: false,
             in_flight: VecDeque::new(),
             replied: 0,
+            budget: request
+                .active_slices()
+                .map(|slice| slice.budget())
+                .max()
+                .unwrap_or(0),
+            skipped: 0,
             progress: GenerationProgress {
                 rows,
                 ..GenerationProgress::default()
@@ -152,7 +164,7 @@ impl<'a, 'p> Scheduler<'a, 'p> {
         mut self,
         poll: &mut dyn FnMut(GenerationProgress) -> bool,
     ) -> Result<Generated> {
-        if self.call.request.sampling.max_tokens == 0 {
+        if self.budget == 0 {
             self.progress.done = self.progress.rows;
         }
         let mut proceed = Ok(true);
@@ -174,11 +186,15 @@ impl<'a, 'p> Scheduler<'a, 'p> {
         // Drain the last stage's messages, which must not reach the next call.
         while self.receive_batch()?.is_some() {}
         proceed?;
+        crate::counts::add(|counts| counts.decode_steps += self.progress.steps as u64);
         let mut generated = Generated {
             complete: self.progress.done == self.progress.rows,
             ..Generated::default()
         };
-        for sequence in self.sequences {
+        for mut sequence in self.sequences {
+            sequence
+                .tokens
+                .drain(..sequence.tokens.len() - sequence.logp.len());
             generated.responses.push(sequence.tokens);
             generated.logp.extend(sequence.logp);
             generated.finished.push(sequence.finished);
@@ -200,9 +216,18 @@ impl<'a, 'p> Scheduler<'a, 'p> {
         let limit = limit.unwrap_or(request.max_running());
         while self.entered < self.progress.rows && self.open() < limit {
             let s = self.entered;
+            let slice = request.slice(s);
             match &mut self.environment {
+                _ if slice.budget() == 0 => {
+                    self.skipped += 1;
+                    self.end(s);
+                }
                 Some(environment) => environment.reset(s),
-                None => self.enqueue(s, request.prompts[s / request.group].clone()),
+                None => self.enqueue(
+                    s,
+                    request.prompts[s / request.group].clone(),
+                    slice.prefix.to_vec(),
+                ),
             }
             self.entered += 1;
         }
@@ -216,6 +241,7 @@ impl<'a, 'p> Scheduler<'a, 'p> {
             let candidate = Candidate {
                 response: s,
                 tokens: self.sequences[s].context.len(),
+                prefix: self.sequences[s].prefix,
                 prompt,
                 prompt_tokens: self.prompts[prompt].tokens.len(),
             };
@@ -239,11 +265,11 @@ impl<'a, 'p> Scheduler<'a, 'p> {
         }
     }
 
-    /// The estimated mean final length of a response; the limit until one has ended. The tokens of running responses count too,
+    /// The estimated mean growth of a response; the limit until one has ended. The tokens of running responses count too,
     /// since short ones end first.
     fn expected_length(&self) -> usize {
-        let limit = self.call.request.sampling.max_tokens;
-        match self.progress.done {
+        let limit = self.budget;
+        match self.progress.done - self.skipped {
             0 => limit,
             done => (self.progress.tokens / done).min(limit) + self.replied / done,
         }
@@ -296,7 +322,12 @@ impl<'a, 'p> Scheduler<'a, 'p> {
             .release(std::mem::take(&mut self.sequences[s].cached));
     }
 
-    fn enqueue(&mut self, s: usize, tokens: Arc<[u32]>) {
+    /// Queues a response to the prompt `tokens`, after which earlier calls have left `context`.
+    fn enqueue(&mut self, s: usize, tokens: Arc<[u32]>, context: Vec<u32>) {
+        let sequence = &mut self.sequences[s];
+        sequence.tokens = self.call.request.slice(s).prefix.to_vec();
+        (sequence.prefix, sequence.context) = (context.len(), context);
+        sequence.add_chunks(0, &self.backend.limits());
         let group = s / self.call.request.group;
         let mut own = self.groups[group].prompts.iter().copied();
         let known = own.find(|p| self.prompts[*p].tokens == tokens);
@@ -319,14 +350,23 @@ impl<'a, 'p> Scheduler<'a, 'p> {
         };
         let is_idle = (self.ready.is_empty() || self.is_stalled)
             && self.entering.is_empty()
-            && self.in_flight.is_empty();
+            && self.in_flight.is_empty()
+            && self.progress.done < self.progress.rows;
         for (s, observation) in environment.observations(if is_idle {
             EngineLoad::Idle
         } else {
             EngineLoad::Busy
         })? {
             match observation {
-                Observation::Prompt(tokens) => self.enqueue(s, tokens.into()),
+                Observation::Prompt(tokens) => self.enqueue(s, tokens.into(), vec![]),
+                Observation::Resumed {
+                    prompt,
+                    context,
+                    turn,
+                } => {
+                    self.sequences[s].turn = turn;
+                    self.enqueue(s, prompt.into(), context);
+                }
                 Observation::Reply(tokens) => {
                     let sequence = &mut self.sequences[s];
                     self.replied += tokens.len();
@@ -442,7 +482,7 @@ impl<'a, 'p> Scheduler<'a, 'p> {
             && let Some(&s) = self.ready.range(next..).next()
         {
             next = s + 1;
-            let (left, cached) = (self.left(s), self.sequences[s].cached);
+            let (left, cached) = (self.left_in_slice(s), self.sequences[s].cached);
             let count = self.sequences[s]
                 .due_rows()
                 .min(limits.tokens - step.tokens.len());
@@ -519,11 +559,11 @@ impl<'a, 'p> Scheduler<'a, 'p> {
     fn made_up_draw(&self, s: usize) -> Draw {
         let (request, response) = (self.call.request, &self.sequences[s]);
         let (least, most) = (request.sampling.min_tokens, request.sampling.max_tokens);
-        let spread = most.saturating_sub(least) as f64 * request.stream().uniform(s as u64, 0, 0);
+        let spread = most.saturating_sub(least) as f64 * request.stream(s).uniform(s as u64, 0, 0);
         let ends = response.tokens.len() - response.turn >= least + spread as usize;
         let (eos, prompt) = (self.call.ending.eos, &self.prompts[response.prompt].tokens);
         let u = request
-            .stream()
+            .stream(s)
             .uniform(s as u64, 1, response.tokens.len() as u32);
         let mut picks = prompt.iter().skip((u * prompt.len() as f64) as usize);
         let token = eos
@@ -580,6 +620,13 @@ impl<'a, 'p> Scheduler<'a, 'p> {
                 self.end_turn(s);
                 return Ok(());
             }
+            if self.left_in_slice(s) == 0 {
+                match &mut self.environment {
+                    Some(environment) => environment.pause(s),
+                    None => self.end(s),
+                }
+                return Ok(());
+            }
         }
         self.ready.insert(s);
         Ok(())
@@ -596,6 +643,11 @@ impl<'a, 'p> Scheduler<'a, 'p> {
     fn left(&self, s: usize) -> usize {
         let allowed = self.call.request.sampling.max_tokens - self.sequences[s].tokens.len();
         allowed.min(self.free_positions(s))
+    }
+
+    fn left_in_slice(&self, s: usize) -> usize {
+        self.left(s)
+            .min(self.call.request.slice(s).end - self.sequences[s].tokens.len())
     }
 
     fn end_turn(&mut self, s: usize) {
@@ -698,6 +750,7 @@ impl<'a> GenerationContext<'a> {
         let is_early = position < sampling.min_tokens && !sampling.ignore_eos;
         DrawRequest {
             logits_row,
+            stream: self.request.stream(s),
             row,
             sample: sample as u32,
             position: position as u32,

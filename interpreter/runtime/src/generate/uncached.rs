@@ -42,10 +42,7 @@ impl<'a> Uncached<'a> {
         let logits = self.model.whole_logits(own);
         let vocabulary = logits.size()[1] as usize;
         let logits = Vec::<f32>::try_from(logits.to_kind(Kind::Float).contiguous().view(-1))?;
-        let requests: Vec<_> = draws
-            .iter()
-            .map(|next| cpu_request(next, 0, self.request.stream()))
-            .collect();
+        let requests: Vec<_> = draws.iter().map(|next| cpu_request(next, 0)).collect();
         let rule = self.request.rule();
         Ok(sample::sample_rows(&logits, vocabulary, &rule, &requests))
     }

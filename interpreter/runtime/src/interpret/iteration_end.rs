@@ -3,7 +3,7 @@
 //! If ranks [overlap iterations](rlhf_plan::program::RankProgram), one is closed when the calls of the next are done: a rank that
 //! samples the next waits for no training, and none gets further ahead.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::VecDeque;
 use std::time::Instant;
 
 use rlhf_comm::Combine;
@@ -101,7 +101,7 @@ impl Rank<'_> {
         // An iteration without an update is not committed yet, and a reported one is never taken back.
         self.watchdog.stop().commit(oldest.frame.iteration)?;
         self.watchdog.stop().finished(oldest.frame.iteration);
-        self.generator.set_restored(HashMap::new());
+
         open.pop_front()
             .map_or(Ok(()), |oldest| self.report(oldest))
     }

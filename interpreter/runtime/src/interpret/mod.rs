@@ -7,6 +7,7 @@ mod calls;
 mod gpu_usage;
 mod iteration_end;
 mod ledger;
+mod lookahead;
 mod refill;
 mod schedule;
 mod shutdown;
@@ -140,7 +141,8 @@ impl Rank<'_> {
                     copies: &self.copies,
                     position: self.schedule.position(),
                     skipped: self.trainer.skipped(),
-                    rollouts: vec![],
+                    sampled_ahead: vec![],
+                    responses: self.generator.stored_responses(iteration)?,
                 };
                 self.saver.save_checkpoint(iteration, &training)?;
             }
@@ -156,10 +158,8 @@ impl Rank<'_> {
             gpu_usage.begin();
         }
         let before = self.schedule.position().clone();
-        let mut cursors = before.cursors.clone();
-        let rows = self.schedule.step_rows(iteration, &mut cursors, |_| true)?;
-        let frame = self.schedule.frame(iteration, rows)?;
-
+        let mut position = before.clone();
+        let frame = self.schedule.step_frame(iteration, &mut position, None)?;
         open.push_back(OpenIteration {
             frame,
             before,
@@ -170,10 +170,10 @@ impl Rank<'_> {
         });
         let newest = open.len() - 1;
         let own = &mut open[newest];
-        let done = self.refill(&mut own.frame, &mut cursors)?;
+        let done = self.refill(&mut own.frame, &mut position)?;
         self.run_list(&program.step[done..], Scope::Step, &mut own.frame)?;
         own.summary = self.summarize(&mut own.frame)?;
-        self.schedule.advance(cursors, &mut own.frame);
+        self.schedule.advance(position, &mut own.frame);
         own.announced = program.overlaps.then(|| self.announce()).transpose()?;
         Ok(())
     }

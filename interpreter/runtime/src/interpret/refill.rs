@@ -10,11 +10,11 @@ use super::Rank;
 use super::transfer::join_rounds;
 use crate::fault::Result;
 use crate::frame::Frame;
-use crate::save::Cursors;
+use crate::save::Position;
 
 impl Rank<'_> {
     /// Runs the step up to the condition of its `rounds:`, if it has one. Returns the number of instructions that it ran.
-    pub fn refill(&mut self, frame: &mut Frame, cursors: &mut Cursors) -> Result<usize> {
+    pub fn refill(&mut self, frame: &mut Frame, position: &mut Position) -> Result<usize> {
         let (graph, step) = (self.setup.graph, &self.setup.program.step);
         let condition = graph.refill.and_then(|r| graph.node_of(r.condition));
         let Some((refill, node)) = graph.refill.zip(condition) else {
@@ -22,12 +22,15 @@ impl Rank<'_> {
         };
         let before = step.iter().take_while(|i| **i != Instruction::Call(node));
         let list = &step[..=before.count()];
-        let rounds = self.rounds(refill, list, frame, cursors)?;
+        let rounds = self.rounds(refill, list, frame, position)?;
 
         let mut rows = frame.rows.clone();
         let all = rounds.iter().flat_map(|round| &round.rows[&refill.rows]);
         rows.insert(refill.rows, all.copied().collect());
-        *frame = self.schedule.frame(frame.iteration, rows)?;
+        *frame = Frame {
+            lookahead: frame.lookahead.clone(),
+            ..self.schedule.frame(frame.iteration, rows)?
+        };
         for (id, rollout) in rounds.iter().flat_map(|round| &round.rollouts) {
             frame
                 .joined_slots
@@ -68,13 +71,18 @@ impl Rank<'_> {
         refill: Refill,
         list: &[Instruction],
         first: &Frame,
-        cursors: &mut Cursors,
+        position: &mut Position,
     ) -> Result<Vec<Frame>> {
-        let (mut rounds, mut kept, mut rows) = (vec![], 0, first.rows.clone());
+        let (mut rounds, mut kept) = (vec![], 0);
         loop {
-            let mut frame = Frame {
-                round: rounds.len(),
-                ..self.schedule.frame(first.iteration, rows.clone())?
+            let mut frame = match rounds.last() {
+                None => Frame {
+                    lookahead: first.lookahead.clone(),
+                    ..self.schedule.frame(first.iteration, first.rows.clone())?
+                },
+                before => self
+                    .schedule
+                    .step_frame(first.iteration, position, before)?,
             };
             self.run_list(list, Scope::Step, &mut frame)?;
             let holds = frame.env.values[&refill.condition].numbers()?;
@@ -83,8 +91,6 @@ impl Rank<'_> {
             if kept >= refill.limit || rounds.len() == refill.rounds {
                 return Ok(rounds);
             }
-            let wanted = |axis| axis == refill.rows;
-            rows.extend(self.schedule.step_rows(first.iteration, cursors, wanted)?);
         }
     }
 }

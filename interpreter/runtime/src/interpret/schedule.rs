@@ -1,6 +1,6 @@
 //! The data schedule and the carried state: the rows and the values of `state`s that each iteration begins with.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
 use rlhf_comm::Group;
@@ -22,9 +22,12 @@ use crate::value::{Data, Shapes, Value};
 /// Rows on which a `where` condition is evaluated at a time.
 const BLOCK: usize = 1024;
 
+/// A data set of the step, the axis of its rows, and its `where`.
+pub(super) type Load = (DataId, AxisId, Option<ExprRef>);
+
 /// The run's position between iterations, from which the frame of the next one is made.
 pub struct Schedule<'a> {
-    setup: &'a Setup<'a>,
+    pub(super) setup: &'a Setup<'a>,
     position: Position,
     /// The ranks that hold the values of a frame with this one.
     section: Arc<dyn Group>,
@@ -35,6 +38,7 @@ impl<'a> Schedule<'a> {
     pub fn new(setup: &'a Setup, section: Arc<dyn Group>) -> Result<Self> {
         let position = Position {
             cursors: Cursors::new(),
+            queues: Default::default(),
             states: first_states(setup.graph, &setup.tables),
         };
         let schedule = Schedule {
@@ -57,9 +61,9 @@ impl<'a> Schedule<'a> {
         self.position = position;
     }
 
-    /// Moves past an iteration that has read the data up to `cursors`.
-    pub fn advance(&mut self, cursors: Cursors, frame: &mut Frame) {
-        self.position.cursors = cursors;
+    /// Moves past an iteration that has read the data up to `position`.
+    pub fn advance(&mut self, position: Position, frame: &mut Frame) {
+        self.position = position;
         self.position.states.extend(frame.next.drain());
     }
 
@@ -159,32 +163,60 @@ impl<'a> Schedule<'a> {
         Ok(())
     }
 
-    /// The next batch of each of the step's axes that is `wanted`.
-    pub fn step_rows(
+    /// The frame of an iteration, with the next batch of each data set. The round after `before` has a new batch only of the rows
+    /// that `rounds:` refills.
+    pub fn step_frame(
         &self,
         iteration: usize,
-        cursors: &mut Cursors,
-        wanted: impl Fn(AxisId) -> bool,
-    ) -> Result<BatchRows> {
-        let (graph, mut batches) = (self.setup.graph, BatchRows::new());
-        for (data, axis, filter) in graph
-            .loads(Scope::Step)
-            .filter(|(_, axis, _)| wanted(*axis))
-        {
-            let cursor = cursors
-                .entry(graph.data[data.0 as usize].name.clone())
-                .or_default();
-            let (rows, read) = match filter {
-                Some(filter) => self.filtered((data, axis, filter), iteration, *cursor)?,
-                None => (
-                    self.batch_at(data, axis, *cursor)?,
-                    graph.most(axis).unwrap_or(1),
-                ),
-            };
-            *cursor += read;
-            batches.insert(axis, rows);
+        position: &mut Position,
+        before: Option<&Frame>,
+    ) -> Result<Frame> {
+        let graph = self.setup.graph;
+        let (mut rows, mut lookahead) = (
+            before.map_or(BatchRows::new(), |before| before.rows.clone()),
+            BTreeMap::new(),
+        );
+        for load @ (_, axis, _) in graph.loads(Scope::Step) {
+            if before.is_some() && graph.refill.is_none_or(|refill| refill.rows != axis) {
+                continue;
+            }
+            if let Some(queue) = self.advance_queue(load, iteration, position)? {
+                rows.insert(axis, queue[0].0.rows.clone());
+                lookahead.insert(axis, queue.into());
+            } else {
+                rows.insert(
+                    axis,
+                    self.next_batch(load, iteration, &mut position.cursors)?,
+                );
+            }
         }
-        Ok(batches)
+        Ok(Frame {
+            round: before.map_or(0, |before| before.round + 1),
+            lookahead,
+            ..self.frame(iteration, rows)?
+        })
+    }
+
+    /// Reads the next batch of a data set.
+    pub(super) fn next_batch(
+        &self,
+        (data, axis, filter): Load,
+        iteration: usize,
+        cursors: &mut Cursors,
+    ) -> Result<Vec<usize>> {
+        let graph = self.setup.graph;
+        let cursor = cursors
+            .entry(graph.data[data.0 as usize].name.clone())
+            .or_default();
+        let (rows, read) = match filter {
+            Some(filter) => self.filtered((data, axis, filter), iteration, *cursor)?,
+            None => (
+                self.batch_at(data, axis, *cursor)?,
+                graph.most(axis).unwrap_or(1),
+            ),
+        };
+        *cursor += read;
+        Ok(rows)
     }
 
     /// The rows of an evaluation: all of its data set, or the first `n` of `[B: n]`.

@@ -11,8 +11,7 @@ use tch::Device;
 use super::Rank;
 use super::iteration_end::OpenIteration;
 use crate::fault::{Fault, Result, guarded};
-use crate::rollout;
-use crate::save::{RankStatus, StoredPart, TrainingState, Verdict};
+use crate::save::{RankStatus, TrainingState, Verdict};
 use crate::stop::{IS_ORPHANED, StopTime};
 
 impl Rank<'_> {
@@ -100,13 +99,19 @@ impl Rank<'_> {
         let (stop, changes) = (self.watchdog.stop(), &self.trainer.changes);
         let changed = self.setup.changed_models().into_iter();
         let held = changed.filter(|(_, copy)| self.copies.get(*copy).is_ok());
-        let iterations = open.iter().map(|open| open.frame.iteration);
-        let mut rollouts = vec![];
-        for iteration in iterations.chain([self.saver.resumed().iteration + 1]) {
-            let calls = self.setup.stale_calls().into_iter();
-            let own =
-                calls.filter(|(node, _)| self.stale_rollout(iteration, *node, open).is_some());
-            rollouts.extend(own.map(|(node, _)| (iteration, node)));
+        let next = self.saver.resumed().iteration + 1;
+        let mut rollouts = Vec::from_iter(
+            self.saver
+                .resumed_rollouts()
+                .into_iter()
+                .map(|node| (next, node)),
+        );
+        for (node, _) in self.setup.stale_calls() {
+            let id = self.setup.graph.dag.node(NodeId(node)).kind.rollout();
+            let bound = open
+                .iter()
+                .filter(|open| id.is_some_and(|id| open.frame.rollouts.contains_key(&id)));
+            rollouts.extend(bound.map(|open| (open.frame.iteration, node)));
         }
         let known = open.front().map_or(stop.done(), |o| o.frame.iteration - 1);
         RankStatus {
@@ -114,32 +119,11 @@ impl Rank<'_> {
             earliest: known.max(changes.latest_iteration()),
             changes: held.map(|(id, _)| (id.0, changes.count(id))).collect(),
             rollouts,
-            section: self.setup.program.section(self.setup.rank).clone(),
+
             failure: failure.map(|f| (f.diagnostic.code.clone(), f.diagnostic.message.clone())),
             is_asked: stop.is_asked(),
             is_early,
         }
-    }
-
-    /// This rank's parts of the rollout of a call with `stale` in an iteration, if it has that rollout.
-    fn stale_rollout(
-        &self,
-        iteration: usize,
-        node: u32,
-        open: &VecDeque<OpenIteration>,
-    ) -> Option<Vec<StoredPart>> {
-        if let Some(whole) = self.generator.restored(iteration, NodeId(node)) {
-            let is_first = self.setup.program.section(self.setup.rank).start == self.setup.rank;
-            let vectors = whole.iter().enumerate().filter(|_| is_first);
-            return Some(
-                vectors
-                    .map(|(index, all)| (index, 0, all.shallow_clone()))
-                    .collect(),
-            );
-        }
-        let id = self.setup.graph.dag.node(NodeId(node)).kind.rollout()?;
-        let open = open.iter().find(|open| open.frame.iteration == iteration)?;
-        rollout::stored_parts(open.frame.rollouts.get(&id)?).ok()
     }
 
     /// Writes the last save. The outer error is one of the connection, the inner one of the disk.
@@ -158,23 +142,14 @@ impl Rank<'_> {
         {
             self.setup.warn(fault);
         }
-        let section = self.setup.program.section(self.setup.rank);
-        let own = |(node, first): (&u32, &usize)| {
-            let parts = self.stale_rollout(iteration + 1, *node, open);
-            (
-                *node,
-                parts
-                    .filter(|_| *first == section.start)
-                    .unwrap_or_default(),
-            )
-        };
         let training = TrainingState {
             copies: &self.copies,
             position: open
                 .front()
                 .map_or(self.schedule.position(), |next| &next.before),
             skipped: self.trainer.skipped(),
-            rollouts: verdict.rollouts.iter().map(own).collect(),
+            sampled_ahead: verdict.rollouts.iter().copied().collect(),
+            responses: self.generator.stored_responses(iteration)?,
         };
         self.saver.save_last(verdict, &training)
     }

@@ -90,7 +90,7 @@ impl<'a> Rank<'a> {
                     &|id, part, local| saver.restore(&state.tensors, id, part, local);
                 copies.load_models(Some(restore), comm.messages())?;
                 schedule.resume(state.position);
-                generator.set_restored(state.rollouts);
+                generator.resume(saver.resumed().iteration, state.responses)?;
             }
         }
         saver.plan_exports(&copies)?;

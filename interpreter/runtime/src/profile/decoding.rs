@@ -71,6 +71,7 @@ fn steps(model: &Model, prompts: usize, group: usize, tokens: usize) -> Result<V
     let rows: Vec<u64> = (0..prompts as u64).collect();
     let request = GenerationRequest {
         first_samples: &[],
+        slices: &[],
         prompts: &vec![prompt; prompts],
         rows: &rows,
         group,

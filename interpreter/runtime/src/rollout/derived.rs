@@ -106,6 +106,7 @@ fn split_steps(
                 prompt: [&own.prompt, &ids[..step.start]].concat().into(),
                 tokens: ids[step.clone()].to_vec(),
                 logp: own.logp[step.clone()].to_vec(),
+                ages: own.ages.get(step.clone()).unwrap_or_default().to_vec(),
                 text: Arc::new(text.map_or_else(OnceLock::new, OnceLock::from)),
                 ..Response::default()
             };

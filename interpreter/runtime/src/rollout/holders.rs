@@ -1,22 +1,20 @@
-//! Transfer of sampled responses to their holders: within the call's mesh, to other sections, and through a resume state.
+//! Transfer of sampled responses to their holders: within the call's mesh, and to other sections.
 
 use std::rc::Rc;
 
 use rlhf_comm::Group;
-use rlhf_lang::graph::{Node, NodeId, NodeKind};
+use rlhf_lang::graph::{Member, Node, NodeId, NodeKind};
 use rlhf_plan::layout::{Layout, Mesh};
 use rlhf_plan::partition::{SamplingShares, Slot};
-use tch::Tensor;
 
 use super::members::bind_rollout;
 use super::prompts::{Prompt, RolloutCall};
 use super::synthetic;
 use crate::fault::{Fault, Result};
-use crate::frame::{Contents, Episode, Frame, Response, ResponseInfo, Rollout};
+use crate::frame::{Contents, Frame, Response, ResponseInfo, Rollout};
 use crate::ranks::Parcel;
-use crate::save::StoredPart;
 use crate::setup::Setup;
-use crate::value::{Move, Routes, unpack_json};
+use crate::value::{Move, Routes};
 
 /// Prompts that every rank tokenizes, to estimate the length of all.
 const MEASURED_PROMPTS: usize = 16;
@@ -152,69 +150,39 @@ impl Assignment {
         rollout.moved(&Routes::new(mesh, moves), Contents::Episode)
     }
 
-    /// Binds the rollout that a resume state has whole, in the vectors of [`stored_parts`]. Collective over the section.
-    pub fn restore(
+    /// Moves some responses from their holders back to the replicas that sampled them. Collective over the `mesh`.
+    pub fn recall(
         &self,
-        (call, asked): (RolloutCall, &[Prompt]),
-        stored: &Parcel,
-        frame: &mut Frame,
-    ) -> Result<()> {
-        let [lengths, tokens, logp, episodes] = &stored[..] else {
-            return Err(Fault::new("a stored rollout lacks a part"));
-        };
-        let (shapes, group) = (&frame.env.shapes, self.slots.len() / asked.len().max(1));
-        let (place, ranks) = shapes.place();
-        let mut episodes = unpack_json::<Episode>(episodes)?.into_iter();
-        let (mut held, mut own, mut start) = (vec![], vec![], 0);
-        for (r, (length, slot)) in Vec::<i64>::try_from(lengths)?
-            .into_iter()
-            .zip(&self.slots)
-            .enumerate()
-        {
-            let (episode, mut response) = (episodes.next(), None);
-            if slot.holder(ranks) == place {
-                let ids = Vec::<i64>::try_from(tokens.f_narrow(0, start, length / 2)?)?;
-                let ids = ids.into_iter().map(|id| id as u32).collect();
-                let logp = logp.f_narrow(0, start, length / 2)?.try_into()?;
-                let prompt = call
-                    .tokenize(asked, [r / group].into_iter(), frame)?
-                    .remove(0);
-                let sampled = Response::sampled(prompt, (ids, logp), episode);
-                own.push(ResponseInfo::of(response.insert(sampled), length % 2 == 1)?);
-            }
-            held.push(response.map(Rc::new));
-            start += length / 2;
-        }
-        let infos = ResponseInfo::all_gather((shapes.group(), ranks), &self.slots, own)?;
-        bind(
-            call,
-            sampled_rollout(call, asked, (infos, held), frame)?,
-            frame,
-        )
+        setup: &Setup,
+        rollout: &Rollout,
+        responses: &[usize],
+        mesh: &dyn Group,
+    ) -> Result<Rollout> {
+        let (holders, replicas) = (
+            setup.program.section(self.mesh.first).len(),
+            self.sampling.layout.dp,
+        );
+        let moves = responses.iter().flat_map(|&item| {
+            let slot = self.slots[item];
+            let samplers = self
+                .sampling
+                .ranks()
+                .filter(move |rank| self.replica(*rank) == Some(slot.holder(replicas)));
+            samplers.map(move |rank| Move {
+                item,
+                from: slot.holder(holders),
+                to: rank - self.mesh.first,
+            })
+        });
+        rollout.moved(&Routes::new(mesh, moves), Contents::Logp)
     }
-}
 
-/// This rank's parts of the four vectors in which a resume state has a rollout: twice the length of each response plus 1 if it
-/// finished, i64; their tokens, i64; the log-probabilities of these; and their episodes as JSON.
-pub fn stored_parts(rollout: &Rollout) -> Result<Vec<StoredPart>> {
-    let (mut parts, mut tokens, mut words) = (vec![], 0, 0);
-    for (r, (info, held)) in rollout.infos.iter().zip(&rollout.held).enumerate() {
-        if let Some(own) = held {
-            let ids = Vec::from_iter(own.tokens.iter().map(|id| i64::from(*id)));
-            parts.extend([
-                (
-                    0,
-                    r,
-                    Tensor::f_from_slice(&[2 * info.tokens as i64 + i64::from(info.finished)])?,
-                ),
-                (1, tokens, Tensor::f_from_slice(&ids)?),
-                (2, tokens, rollout.pack(&[r], Contents::Logp)?),
-                (3, words, rollout.pack(&[r], Contents::Episode)?),
-            ]);
-        }
-        (tokens, words) = (tokens + info.tokens, words + info.episode_words);
+    /// Whether a global rank is the first of a replica that samples.
+    pub fn leads_replica(&self, rank: usize) -> bool {
+        self.sampling
+            .coordinates(rank)
+            .is_some_and(|at| (at.tp, at.pp) == (0, 0))
     }
-    Ok(parts)
 }
 
 /// The infos of a rollout and the contents of some of its responses, for a rank of another section.
@@ -294,7 +262,18 @@ fn sampled_rollout(
 }
 
 /// Adds a sampled rollout to a frame.
-pub fn bind(call: RolloutCall, sampled: Rollout, frame: &mut Frame) -> Result<()> {
+pub fn bind(call: RolloutCall, mut sampled: Rollout, frame: &mut Frame) -> Result<()> {
+    if call.setup.graph.reads(call.rollout, Member::Age) {
+        // The responses of joined rounds have their ages.
+        for own in sampled
+            .held
+            .iter_mut()
+            .flatten()
+            .filter(|own| own.ages.is_empty())
+        {
+            Rc::make_mut(own).ages = super::lap::ages(call, own, frame);
+        }
+    }
     frame.sampled_tokens += sampled.tokens();
     bind_rollout(call.setup, sampled, call.node.kind.members(), frame)
 }

@@ -93,6 +93,13 @@ pub fn bind_rollout(
         let value = match member {
             Member::Text => texts(&|_, own| rule.text(&own.text, &own.tokens, own.last_turn())),
             Member::Logp => Value::num(axes(), &sampled.logp()),
+            Member::Age => numbers(
+                sampled
+                    .own()
+                    .flat_map(|(_, own)| &own.ages)
+                    .map(|age| f64::from(*age))
+                    .collect(),
+            )?,
             Member::Finished => Value::from_bool(
                 axes(),
                 &Vec::from_iter(sampled.infos.iter().map(|info| info.finished)),

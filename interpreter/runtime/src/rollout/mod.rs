@@ -8,7 +8,9 @@ mod early_rewards;
 mod engines;
 mod episode;
 mod holders;
+mod lap;
 mod members;
+mod open_responses;
 mod prompts;
 pub mod reward_calls;
 mod reward_pools;
@@ -21,29 +23,32 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Instant;
 
-use rlhf_kernels::philox;
-use rlhf_lang::graph::{ModelId, Node, NodeId, NodeKind, Scope};
+use rlhf_lang::graph::{Member, ModelId, Node, NodeId, NodeKind};
 use rlhf_plan::job::{Event, Job};
 use rlhf_plan::kv_cache::CacheBudget;
 use rlhf_workers::reward::{self, Python};
+use tch::Tensor;
 
 use crate::fault::{Fault, Result};
-use crate::frame::{Frame, LazyText, Response};
+use crate::frame::Frame;
 use crate::generate::{
-    CacheSize, GenerationProgress, GenerationRequest, NewToken, SampleKey, Sampling, TokenizerInfo,
+    CacheSize, GenerationProgress, GenerationRequest, NewToken, SampleKey, Sampling, Slice,
+    TokenizerInfo,
 };
-use crate::ranks::{Messages, Parcel, WeightCopies};
+use crate::ranks::{Messages, WeightCopies};
+use crate::save::StoredResponses;
 use crate::save::live_export::LiveExport;
 use crate::setup::Setup;
 use crate::sizes::SIZES;
-use crate::{events, train, watchdog};
+use crate::{events, watchdog};
 pub(crate) use answer::answer;
 pub(crate) use derived::select;
 pub(crate) use engines::Engines;
 use engines::RemoteSampler;
 pub(crate) use episode::Environments;
-use holders::Assignment;
-pub(crate) use holders::{from_parcels, join_rounds, stored_parts, synthesize, to_parcel};
+pub(crate) use holders::{from_parcels, join_rounds, synthesize, to_parcel};
+use lap::{Lap, LapResponse, call_key};
+use open_responses::{OpenBatch, OpenResponses};
 pub(crate) use prompts::RolloutCall;
 pub(crate) use reward_pools::StartingRewards;
 pub(crate) use rewards::Rewards;
@@ -58,8 +63,8 @@ pub(crate) struct Generator<'a> {
     kv_caches: BTreeMap<u32, CacheBudget>,
     /// Token ids of each model's LM head that its tokenizer does not have; computed on first use.
     padding_ids: HashMap<ModelId, Vec<u32>>,
-    /// Rollouts of the resume state, by iteration and node. They are not sampled again.
-    restored: HashMap<(usize, u32), Parcel>,
+    /// The responses of the calls with `stale`.
+    open: BTreeMap<NodeId, OpenResponses>,
 }
 
 impl<'a> Generator<'a> {
@@ -75,21 +80,44 @@ impl<'a> Generator<'a> {
             engines,
             kv_caches,
             padding_ids: HashMap::new(),
-            restored: HashMap::new(),
+            open: BTreeMap::new(),
         }
     }
 
-    /// Replaces the restored rollouts, which are by iteration and node.
-    pub fn set_restored(&mut self, rollouts: HashMap<(usize, u32), Parcel>) {
-        self.restored = rollouts;
+    /// Takes the responses of the resume state after `iteration`.
+    pub fn resume(
+        &mut self,
+        iteration: usize,
+        stored: Vec<(NodeId, StoredResponses)>,
+    ) -> Result<()> {
+        for (id, responses) in stored {
+            let first = self
+                .setup
+                .job
+                .placement
+                .mesh(id)
+                .map_or(0, |mesh| mesh.first);
+            let template = OpenBatch {
+                is_saved_here: self.setup.rank == first,
+                ..OpenBatch::default()
+            };
+            self.open.insert(
+                id,
+                OpenResponses::restore(iteration, &responses, &template)?,
+            );
+        }
+        Ok(())
     }
 
-    /// The rollout that the resume state has for a call of an iteration, if this rank runs that call.
-    pub fn restored(&self, iteration: usize, node: NodeId) -> Option<&Parcel> {
-        self.restored.get(&(iteration, node.0))
+    /// This rank's part of the open responses, for a save after `iteration`.
+    pub fn stored_responses(&self, iteration: usize) -> Result<Vec<(NodeId, [Tensor; 2])>> {
+        self.open
+            .iter()
+            .map(|(id, open)| Ok((*id, open.stored(iteration)?)))
+            .collect()
     }
 
-    /// Samples the responses to every prompt. With `stale`, the call's copy of the weights is the late one.
+    /// Runs a [lap](lap), and binds the responses to the frame's prompts.
     pub fn generate(
         &mut self,
         id: NodeId,
@@ -110,17 +138,12 @@ impl<'a> Generator<'a> {
         };
         let call = RolloutCall::of(setup, node)?.within(self.engines.context(id));
         let (model, max_tokens) = (call.model, call.max_tokens);
-        let asked = call.prompts(frame)?;
-        let mesh = setup.job.placement.mesh(id).copied().unwrap_or_default();
-        let assignment = Assignment::new(call, mesh, &asked, frame)?;
-        if let Some(stored) = self.restored(frame.iteration, id) {
-            return assignment.restore((call, &asked), stored, frame);
-        }
-        let shares = assignment.shares;
-        let (own, first_samples): (Vec<usize>, Vec<usize>) = assignment.parts(setup.rank).unzip();
-        let prompts = call.tokenize(&asked, own.iter().copied(), frame)?;
-        let keys = sample_keys(&call.rows(frame)?);
-        let ranks = copies.model(id)?.groups.all.clone();
+        let open = match call.staleness().oldest {
+            0 => &mut BTreeMap::new(),
+            _ => self.open.entry(id).or_default().during(frame.iteration),
+        };
+        let mut lap = Lap::new(call, id, frame, open)?;
+        let (prompts, slices) = (lap.per_group(|own| own.prompt.clone()), lap.slices());
         let mut sampler: Box<dyn Sampler> = match engine {
             None => Box::new(LocalSampler::new(setup, id, copies)?),
             Some(engine) => Box::new(RemoteSampler {
@@ -137,9 +160,10 @@ impl<'a> Generator<'a> {
         };
         let request = GenerationRequest {
             prompts: &prompts,
-            rows: &Vec::from_iter(own.iter().map(|prompt| keys[*prompt])),
-            group: shares.size,
-            first_samples: &first_samples,
+            rows: &lap.per_group(|own| lap.batches[own.batch].keys[own.prompt_index]),
+            group: lap.group,
+            first_samples: &lap.per_group(|own| own.sample),
+            slices: &slices,
             sampling: &Sampling {
                 temperature: sampling.temperature,
                 top_p: sampling.top_p,
@@ -152,37 +176,35 @@ impl<'a> Generator<'a> {
             },
             key: SampleKey {
                 seed: setup.job.seed,
-                call: call_key(node, frame),
+                call: call_key(node, lap.batches[0].key),
                 iteration: frame.iteration as u64,
             },
             max_rows: sampler.max_rows(),
             cache: kv_cache(self.kv_caches.get(&id.0), &prompts),
         };
-        let mut episodes = None;
-        if let Some(with) = with {
-            let starts = episode::starts(call, with, &asked, &keys, frame)?
-                .into_iter()
-                .enumerate();
-            let starts = starts
-                .filter_map(|(prompt, start)| own.binary_search(&prompt).ok().and(Some(start)))
-                .collect();
-            episodes = Some(
-                self.environments
-                    .episodes(call, with.env, starts, request.group),
-            );
-        }
-        let early = match (with, engine) {
-            (None, None) => rewards.early_calls((call, &asked), &assignment, frame)?,
+        let episodes = match with {
+            Some(with) => Some(self.environments.episodes(
+                call,
+                with.env,
+                lap.episodes(with, &slices)?,
+            )),
+            None => None,
+        };
+        let early = match (with, engine, &lap.batches[0]) {
+            (None, None, due) => rewards.early_calls((call, &due.asked), &due.assignment, frame)?,
             _ => vec![],
         };
-        let responses = Vec::from_iter(
-            assignment
-                .responses(setup.rank)
-                .map(|r| (r, LazyText::default())),
-        );
+        let begin_rewards = |own: &LapResponse, tokens: &[u32]| {
+            for calls in early.iter().filter(|_| own.batch == 0) {
+                calls.begin(own.index, tokens, &own.text);
+            }
+        };
+        for own in lap.responses.iter().filter(|own| own.state.has_ended) {
+            begin_rewards(own, &own.state.tokens);
+        }
         let tokenizer = setup.tokenizer(model);
         let padding_ids = self.padding_ids.entry(model);
-        let sampled = sampler.sample(SampleCall {
+        let mut sampled = sampler.sample(SampleCall {
             request: &request,
             episodes,
             ending: TokenizerInfo {
@@ -191,17 +213,18 @@ impl<'a> Generator<'a> {
                     .or_insert_with(|| tokenizer.padding_ids(setup.config(model).vocab)),
                 decode: &|ids| tokenizer.decode(ids),
             },
-            poll: &mut report_progress(node, frame.iteration, max_tokens),
+            poll: &mut report_progress(
+                node,
+                frame.iteration,
+                slices.iter().map(Slice::budget).sum(),
+            ),
             on_token: &|new: NewToken| {
-                let (response, text) = &responses[new.response];
-                for calls in early.iter().filter(|_| new.is_last) {
-                    calls.begin(*response, new.tokens, text);
+                if new.is_last {
+                    begin_rewards(&lap.responses[new.response], new.tokens);
                 }
             },
         })?;
-        frame
-            .streamed_rewards
-            .extend(early.into_iter().map(|calls| (calls.node, calls.stream)));
+        drop(sampler);
         for warning in &sampled.warnings {
             let warning = warning.clone().at(node.span);
             match warning.diagnostic.code.as_str() {
@@ -210,46 +233,24 @@ impl<'a> Generator<'a> {
                 code => setup.warn_once_on_rank(code.into(), warning),
             }
         }
-        let (mut logp, mut episodes) = (
-            sampled.generated.logp.into_iter(),
-            sampled.episodes.into_iter(),
+        let (inexact, weight_sync) = (
+            std::mem::take(&mut sampled.inexact),
+            sampled.weight_sync.take(),
         );
-        let generated = sampled
-            .generated
-            .responses
-            .into_iter()
-            .zip(sampled.generated.finished);
-        let responses = responses.into_iter().zip(generated).enumerate().map(
-            |(at, ((r, text), (tokens, finished)))| {
-                let logp = logp.by_ref().take(tokens.len()).collect();
-                let response = Response::sampled(
-                    prompts[at / shares.size].clone(),
-                    (tokens, logp),
-                    episodes.next(),
-                );
-                (r, Response { text, ..response }, finished)
-            },
-        );
-        let mut rollout =
-            assignment.distribute((call, &asked), responses.collect(), &*ranks, frame)?;
-        drop(sampler);
-        if let Some(cost) = sampled.weight_sync {
-            frame.record_weight_sync(&node.name, cost);
-        }
-        let inexact = if node.kind.needs_rescoring() {
-            (0..rollout.infos.len()).collect()
-        } else {
-            sampled.inexact
-        };
-        if !inexact.is_empty() && graph.reads_logp(call.rollout) {
+        lap.extend(sampled);
+        let rescores_all = node.kind.needs_rescoring();
+        if (rescores_all || !inexact.is_empty()) && graph.reads(call.rollout, Member::Logp) {
             let model = copies.model(id)?.view_in(copies.groups(id)?);
-            train::rescore(
-                (setup, id),
-                &model,
-                &mut rollout,
-                &inexact,
-                &frame.env.shapes,
-            )?;
+            lap.rescore(id, &model, |s| rescores_all || inexact.contains(&s))?;
+        }
+        // A rank that has the rollout may sync the late weights, so every replica records before the last collective.
+        lap.record(frame.iteration, open);
+        let rollout = lap.rollout(0, copies.model(id)?)?;
+        frame
+            .streamed_rewards
+            .extend(early.into_iter().map(|calls| (calls.node, calls.stream)));
+        if let Some(cost) = weight_sync {
+            frame.record_weight_sync(&node.name, cost);
         }
         holders::bind(call, rollout, frame)
     }
@@ -259,7 +260,7 @@ impl<'a> Generator<'a> {
 fn report_progress(
     node: &Node,
     iteration: usize,
-    max_tokens: usize,
+    total: usize,
 ) -> impl FnMut(GenerationProgress) -> bool {
     let (mut emitted, mut before) = (Instant::now(), GenerationProgress::default());
     move |progress| {
@@ -275,7 +276,7 @@ fn report_progress(
                 iteration,
                 call: node.name.clone(),
                 done: progress.tokens,
-                total: progress.rows * max_tokens,
+                total,
             });
         }
         true
@@ -288,26 +289,6 @@ fn kv_cache(budget: Option<&CacheBudget>, prompts: &[Arc<[u32]>]) -> CacheSize {
     let together = lengths.clone().sum::<usize>().min(SIZES.gpu_prefill_tokens);
     let largest = lengths.fold(together.max(SIZES.gpu_chunk_tokens), usize::max);
     budget.map_or(CacheSize::UNLIMITED, |b| b.beside_prefill(largest))
-}
-
-/// The RNG key of each prompt: its row in the data set, and above those 32 bits how many prompts of that row came before. With the
-/// call's name, the iteration, the seed, the sample and the position, no two tokens of a run share a random number.
-fn sample_keys(rows: &[usize]) -> Vec<u64> {
-    let mut before = HashMap::new();
-    rows.iter()
-        .map(|row| *row as u64 | *before.entry(row).and_modify(|n| *n += 1).or_insert(0u64) << 32)
-        .collect()
-}
-
-/// The RNG key of a call: evaluations and later rounds have other keys than the step.
-fn call_key(node: &Node, frame: &Frame) -> u64 {
-    match node.scope {
-        Scope::Step if frame.round > 0 => {
-            philox::hash(&format!("round {} {}", frame.round, node.name))
-        }
-        Scope::Step => philox::hash(&node.name),
-        Scope::Eval(index) => philox::hash(&format!("eval {index} {}", node.name)),
-    }
 }
 
 /// The interpreter and the log of reward and environment workers.

@@ -3,11 +3,11 @@
 use std::sync::Arc;
 
 use rlhf_lang::diag::Diagnostic;
-use rlhf_lang::graph::{AxisSize, ExprRef, ModelId, Node, NodeKind, RolloutId};
+use rlhf_lang::graph::{AxisSize, ExprRef, ModelId, Node, NodeKind, RolloutId, Staleness};
 use rlhf_text::{Conversation, TextOrChatRef};
 
 use crate::fault::{Fault, Result};
-use crate::frame::Frame;
+use crate::frame::{Frame, QueuedBatch};
 use crate::setup::Setup;
 use crate::value::{Data, Value};
 
@@ -121,11 +121,38 @@ impl<'a> RolloutCall<'a> {
         frame.prompt_rows(self.setup.graph, self.rollout)
     }
 
-    /// Evaluates the prompts.
+    pub fn staleness(self) -> Staleness {
+        self.setup.graph.staleness(self.node)
+    }
+
+    /// The batches that this call has open in a frame's iteration, oldest first; none unless it begins batches early.
+    pub fn queue(self, frame: &Frame) -> &[(QueuedBatch, Frame)] {
+        match (
+            self.staleness().lookahead(),
+            frame
+                .lookahead
+                .get(&self.setup.graph.rollout(self.rollout).rows),
+        ) {
+            (ahead @ 1.., Some(queue)) => &queue[..queue.len().min(ahead + 1)],
+            _ => &[],
+        }
+    }
+
+    /// The `turns:` of its environment, or 1.
+    pub fn max_turns(self) -> usize {
+        let graph = self.setup.graph;
+        graph
+            .environment(self.rollout)
+            .and_then(|env| graph.rewards[env.0 as usize].turns)
+            .unwrap_or(1)
+    }
+
+    /// Evaluates the prompts, as they were when the batch began.
     pub fn prompts(self, frame: &Frame) -> Result<Vec<Prompt>> {
         if let Some(earlier) = self.setup.graph.continued(self.prompt) {
             self.setup.check_vocabulary(self.model, earlier)?;
         }
+        let frame = self.queue(frame).first().map_or(frame, |(_, early)| early);
         let value = frame.per_prompt(self.setup.graph, self.prompt, self.rollout)?;
         Prompt::all(&value, self.chat, &self.rows(frame)?)
     }

@@ -2,10 +2,10 @@
 
 use rlhf_lang::graph::NodeId;
 
-use super::episode::{Episodes, with_environment};
+use super::episode::{Episodes, OpenEpisode, with_environment};
 use crate::counts::{self, Payload};
 use crate::fault::{Fault, Result};
-use crate::frame::{Episode, WeightSyncCost};
+use crate::frame::WeightSyncCost;
 use crate::generate::{
     self, Environment, Generated, GenerationProgress, GenerationRequest, NewToken, TokenizerInfo,
 };
@@ -39,7 +39,7 @@ pub struct SampleCall<'a> {
 pub struct Sampled {
     pub generated: Generated,
     /// One per response if the call has an environment.
-    pub episodes: Vec<Episode>,
+    pub episodes: Vec<OpenEpisode>,
     /// Warnings about the episodes, on the rank that ran the environment.
     pub warnings: Vec<Fault>,
     /// Responses of the call whose log-probabilities need rescoring, beyond [`rlhf_lang::graph::NodeKind::needs_rescoring`].

@@ -3,7 +3,7 @@
 //! It is of the end of an iteration, complete or absent, and independent of the layout. `state.json` is a [`ResumeState`]; the
 //! tensors are described in [`crate::model::io::stored_state`].
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::path::Path;
 
 use rlhf_data::Table;
@@ -16,17 +16,15 @@ use tch::{Kind, Tensor};
 use super::Saver;
 use super::snapshot::TrainingState;
 use crate::fault::{Fault, Result};
+use crate::frame::QueuedBatch;
 use crate::model::io::stored_state::{LATE, MOMENTS, StoredState, WEIGHTS};
 use crate::model::{Buffer, Model, ModelPart};
-use crate::ranks::{LocalCopy, Parcel, WeightCopies};
+use crate::ranks::{LocalCopy, WeightCopies};
 use crate::setup::step_load;
 use crate::value::{Data, Value};
 
 /// Changes when an older reader would go wrong.
-const FORMAT_VERSION: u32 = 3;
-
-/// The types of the tensors in a rollout's parcel, for those that are empty and so not stored.
-const ROLLOUT_KINDS: [Kind; 4] = [Kind::Int64, Kind::Int64, Kind::Float, Kind::Int64];
+const FORMAT_VERSION: u32 = 4;
 
 /// The contents of `state.json`.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -51,6 +49,9 @@ pub struct ResumeState {
     /// The position in the data. Since format 2.
     #[serde(default)]
     pub cursors: Cursors,
+    /// Since format 4.
+    #[serde(default)]
+    queues: Queues,
     /// The ranks that wrote a shard. Since format 3.
     #[serde(default)]
     pub shards: Vec<usize>,
@@ -74,6 +75,7 @@ pub struct UpdateCounts {
 #[derive(Clone, Debug)]
 pub struct Position {
     pub cursors: Cursors,
+    pub queues: Queues,
     /// The values of the program's `state`s.
     pub states: HashMap<StateId, Value>,
 }
@@ -81,13 +83,25 @@ pub struct Position {
 /// Rows that the step has read in all epochs, whether it took or skipped them, by the name of their data set.
 pub type Cursors = BTreeMap<String, usize>;
 
+/// The batches that were read ahead and not yet trained on, oldest first, by the name of their data set.
+pub type Queues = BTreeMap<String, VecDeque<QueuedBatch>>;
+
+/// The stored responses of a call with `stale`.
+pub enum StoredResponses {
+    /// Two i64 vectors from each rank that wrote any: metadata as JSON, and tokens with their log-probabilities.
+    Open(Vec<[Tensor; 2]>),
+    /// Format 3, the rollout of the next iteration: twice each response's length plus 1 if it finished, the tokens, their
+    /// log-probabilities, and the episodes as JSON.
+    Whole([Tensor; 4]),
+}
+
 /// The contents of a resume state beside `state.json`.
 pub struct Restored {
     /// Weights and moments, for [`Saver::restore`].
     pub tensors: StoredState,
     pub position: Position,
-    /// The `stale` rollouts of the next iteration that this rank needs, by iteration and node.
-    pub rollouts: HashMap<(usize, u32), Parcel>,
+    /// The responses of the calls with `stale` that this rank takes part in.
+    pub responses: Vec<(NodeId, StoredResponses)>,
 }
 
 impl UpdateCounts {
@@ -131,9 +145,10 @@ impl ResumeState {
     }
 }
 
-/// The name of a tensor of a stored rollout.
-pub fn rollout_name(graph: &Graph, node: u32, index: usize) -> String {
-    format!("next-rollout/{}/{index}", graph.dag.node(NodeId(node)).name)
+/// The names of the vectors of [`StoredResponses::Open`].
+pub fn response_vectors(graph: &Graph, node: NodeId, rank: usize) -> [String; 2] {
+    ["index", "tokens"]
+        .map(|part| format!("open-responses/{}/{rank}/{part}", graph.dag.node(node).name))
 }
 
 impl Saver<'_> {
@@ -169,6 +184,7 @@ impl Saver<'_> {
             evaluated: self.is_evaluated(iteration),
             updates,
             cursors: position.cursors.clone(),
+            queues: position.queues.clone(),
             data: self.setup.tables.iter().map(Table::checksum).collect(),
             scripts: self.scripts.clone(),
             weights: self.weights.clone(),
@@ -196,7 +212,7 @@ impl Saver<'_> {
             return Ok(None);
         };
         self.compare_inputs()?;
-        let (mut states, mut rollouts) = (HashMap::new(), HashMap::new());
+        let (mut states, mut responses) = (HashMap::new(), vec![]);
         let graph = self.setup.graph;
         for (i, state) in graph.states.iter().enumerate() {
             let text = self.resumed.states.get(&state.name);
@@ -215,24 +231,60 @@ impl Saver<'_> {
             states.insert(StateId(i as u32), value);
         }
         let stored = StoredState::open(dir, &self.resumed.shards)?;
-        for node in self.resumed_rollouts() {
-            if copies.part(copies.id(NodeId(node))?).is_some() {
-                let mut parcel = vec![];
-                for (index, kind) in ROLLOUT_KINDS.into_iter().enumerate() {
-                    let vector = stored.vector(&rollout_name(graph, node, index))?;
-                    parcel.push(vector.unwrap_or(Tensor::empty([0], (kind, tch::Device::Cpu))));
-                }
-                rollouts.insert((self.resumed.iteration + 1, node), parcel);
+        for node in graph
+            .dag
+            .order()
+            .filter(|id| graph.staleness(graph.dag.node(*id)).oldest > 0)
+        {
+            if copies.part(copies.id(node)?).is_some() {
+                responses.push((node, self.stored_responses(&stored, node)?));
             }
         }
         Ok(Some(Restored {
             tensors: stored,
             position: Position {
                 cursors: self.resumed.cursors.clone(),
+                queues: self.resumed.queues.clone(),
                 states,
             },
-            rollouts,
+            responses,
         }))
+    }
+
+    fn stored_responses(&self, stored: &StoredState, node: NodeId) -> Result<StoredResponses> {
+        let graph = self.setup.graph;
+        // An empty vector is not stored.
+        let vector = |name: &str| {
+            Ok::<_, Fault>(
+                stored
+                    .vector(name)?
+                    .unwrap_or(Tensor::empty([0], (Kind::Int64, tch::Device::Cpu))),
+            )
+        };
+        if self.resumed.format_version == 3 {
+            let part = |index| {
+                vector(&format!(
+                    "next-rollout/{}/{index}",
+                    graph.dag.node(node).name
+                ))
+            };
+            return Ok(StoredResponses::Whole([
+                part(0)?,
+                part(1)?,
+                part(2)?,
+                part(3)?,
+            ]));
+        }
+        let of_rank = |rank: &usize| {
+            let [index, tokens] = response_vectors(graph, node, *rank);
+            Ok([vector(&index)?, vector(&tokens)?])
+        };
+        self.resumed
+            .shards
+            .iter()
+            .map(of_rank)
+            .collect::<Result<_>>()
+            .map(StoredResponses::Open)
     }
 
     /// Fills a copy from the stored tensors. All its ranks take part. Copies that are synced from another are not stored.
@@ -256,12 +308,18 @@ impl Saver<'_> {
             interim,
         } = local;
         let late = self.late_copies(&self.resumed_rollouts());
-        if copy.late && late.contains_key(&copy.model) {
+        if copy.late {
             if self.resumed.format_version == 1 && model.adapters().is_some() {
                 let merged = interim.insert(Model::blank(&whole, model.dtype(), part)?);
                 return fill(merged, LATE, Buffer::Weights, merged.flat());
             }
-            fill(model, LATE, Buffer::Weights, model.trained())?;
+            // Stored rollouts replace the late weights. The newest sample any further round that `rounds:` now asks for.
+            let buffer = if late.contains_key(&copy.model) {
+                LATE
+            } else {
+                WEIGHTS
+            };
+            fill(model, buffer, Buffer::Weights, model.trained())?;
             model.after_step();
         } else if let Some(optimizer) = optimizer {
             let steps = self.resumed.updates.updates.get(name);
@@ -282,7 +340,7 @@ impl Saver<'_> {
     }
 
     /// The nodes whose rollouts the resumed state has.
-    fn resumed_rollouts(&self) -> Vec<u32> {
+    pub fn resumed_rollouts(&self) -> Vec<u32> {
         let name = |node: &u32| &self.setup.graph.dag.node(NodeId(*node)).name;
         let nodes = self.setup.stale_calls().into_iter().map(|(node, _)| node);
         nodes

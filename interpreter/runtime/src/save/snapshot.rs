@@ -7,13 +7,13 @@ use std::sync::Arc;
 use rlhf_base::files;
 use rlhf_checkpoint::adapter::Adapter;
 use rlhf_checkpoint::continuation::Continuation;
-use rlhf_lang::graph::{Base, ModelId};
+use rlhf_lang::graph::{Base, ModelId, NodeId};
 use rlhf_plan::job::{Job, RESUME};
 use rlhf_plan::program::CopyId;
 use tch::{Device, Kind, Tensor};
 
 use super::contents::{Directory, DirectoryKind, PartInfo, ResumeFiles};
-use super::resume_state::{Position, rollout_name};
+use super::resume_state::{Position, response_vectors};
 use super::retention::Score;
 use super::writers::{Save, Writers};
 use super::{Saver, base_folder};
@@ -36,13 +36,11 @@ pub struct TrainingState<'a> {
     pub position: &'a Position,
     /// The iterations of skipped updates, by model.
     pub skipped: &'a BTreeMap<String, Vec<usize>>,
-    /// The calls with `stale` whose rollouts of the next iteration are stored in the place of late weights, by node, with this
-    /// rank's parts of them.
-    pub rollouts: Vec<(u32, Vec<StoredPart>)>,
+    /// The calls that have sampled all of the next iteration, by node. Their late weights are not stored.
+    pub sampled_ahead: Vec<u32>,
+    /// This rank's vectors of [`super::StoredResponses::Open`], by call.
+    pub responses: Vec<(NodeId, [Tensor; 2])>,
 }
-
-/// A part of a vector of a stored rollout: the index of the vector, the offset, and the elements.
-pub type StoredPart = (usize, usize, Tensor);
 
 impl<'m> Snapshot<'m> {
     /// The bytes of a copy of its tensors.
@@ -182,8 +180,8 @@ impl Saver<'_> {
                 ]);
             }
         }
-        let stored: Vec<u32> = training.rollouts.iter().map(|(node, _)| *node).collect();
-        for (model, copy) in self.late_copies(&stored) {
+        let stored = &training.sampled_ahead;
+        for (model, copy) in self.late_copies(stored) {
             if let Ok(local) = copies.get(copy) {
                 let weights = local.model.trained().shallow_clone();
                 buffers.push((model, local, LATE, Buffer::Weights, weights));
@@ -195,16 +193,17 @@ impl Saver<'_> {
             let owned = local.model.owned_parts(buffer, &values);
             parts.extend(snapshot.add_parts(owned, values.kind(), name));
         }
-        for (node, own) in &training.rollouts {
-            for (index, start, vector) in own.iter().filter(|(.., vector)| vector.numel() > 0) {
-                let rows = *start as i64..*start as i64 + vector.size()[0];
-                let part = OwnedPart::within(vector, 0, "", Rectangle::of_vector(rows));
-                parts.extend(snapshot.add_parts(vec![part], vector.kind(), |_| {
-                    rollout_name(graph, *node, *index)
-                }));
+        for (node, vectors) in &training.responses {
+            let named = vectors
+                .iter()
+                .zip(response_vectors(graph, *node, self.setup.rank));
+            for (vector, name) in named.filter(|(vector, _)| vector.numel() > 0) {
+                let part =
+                    OwnedPart::within(vector, 0, "", Rectangle::of_vector(0..vector.size()[0]));
+                parts.extend(snapshot.add_parts(vec![part], vector.kind(), |_| name.clone()));
             }
         }
-        let state_json = self.resume_state(snapshot.save.iteration, training, &stored)?;
+        let state_json = self.resume_state(snapshot.save.iteration, training, stored)?;
         let job = Job {
             pass_tokens: self.micro_tokens,
             ..self.setup.job.clone()

@@ -1,7 +1,6 @@
 //! The roll call before a save. At the end of a run the ranks compare where they are, and decide what is consistent to save.
 
-use std::collections::BTreeMap;
-use std::ops::Range;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
@@ -36,10 +35,8 @@ pub struct RankStatus {
     pub earliest: usize,
     /// The number of changes that this start has made to each model that it holds; none for a model that is partly changed.
     pub changes: BTreeMap<u32, Option<usize>>,
-    /// The rollouts with `stale` that it has its part of, as iteration and node.
+    /// The rollouts of late weights that it knows to be complete, as iteration and node.
     pub rollouts: Vec<(usize, u32)>,
-    /// The ranks that have the other parts.
-    pub section: Range<usize>,
     /// The code and the message of its own failure.
     pub failure: Option<(String, String)>,
     /// Whether it was asked to stop.
@@ -67,8 +64,8 @@ pub struct Verdict {
     pub(super) saves_state: bool,
     /// Whether the models may be the best so far. A resumed run does not evaluate them again, so they are saved before the state.
     pub(super) is_scored: bool,
-    /// The first rank of the section that stores each rollout of the next iteration, by node.
-    pub rollouts: BTreeMap<u32, usize>,
+    /// The calls with late weights that have sampled all of the next iteration, by node.
+    pub rollouts: BTreeSet<u32>,
 }
 
 /// One roll call. `end` is called on rank 0 when all ranks have ended.
@@ -101,7 +98,7 @@ impl Verdict {
             .find_map(|(number, rank)| Some((number, rank.failure.clone()?)));
         let is_early = ranks.iter().any(|rank| rank.is_early);
         let mut changes: BTreeMap<u32, Option<usize>> = BTreeMap::new();
-        let mut rollouts = BTreeMap::new();
+        let mut rollouts = BTreeSet::new();
         for rank in ranks {
             for (model, count) in &rank.changes {
                 changes
@@ -109,18 +106,8 @@ impl Verdict {
                     .and_modify(|all| *all = all.filter(|all| Some(*all) == *count))
                     .or_insert(*count);
             }
-            let is_whole = |own: &&(usize, u32)| {
-                ranks[rank.section.clone()]
-                    .iter()
-                    .all(|other| other.rollouts.contains(own))
-            };
-            for (_, node) in rank
-                .rollouts
-                .iter()
-                .filter(|own| own.0 == iteration + 1 && is_whole(own))
-            {
-                rollouts.entry(*node).or_insert(rank.section.start);
-            }
+            let next = rank.rollouts.iter().filter(|(of, _)| *of == iteration + 1);
+            rollouts.extend(next.map(|(_, node)| *node));
         }
         let is_resumable = ranks.iter().all(|rank| rank.earliest <= iteration)
             && changes.values().all(Option::is_some);
@@ -166,7 +153,7 @@ mod tests {
             done: 4,
             earliest: 3,
             rollouts: vec![(4, 7), (5, 7)],
-            section: 1..2,
+
             is_early: true,
             ..RankStatus::default()
         };
@@ -175,20 +162,7 @@ mod tests {
             (verdict.iteration, verdict.saves_state, verdict.models),
             (3, true, vec![0])
         );
-        assert_eq!(verdict.rollouts, [(7, 1)].into());
-    }
-
-    #[test]
-    fn a_rollout_is_stored_only_by_a_section_that_has_all_of_it() {
-        let rank = |section, rollouts| RankStatus {
-            section,
-            rollouts,
-            ..trainer(3, Some(3))
-        };
-        let half = [rank(0..2, vec![(4, 7)]), rank(0..2, vec![])];
-        assert_eq!(Verdict::of(&half).rollouts, [].into());
-        let all = [&half[..], &[rank(2..3, vec![(4, 7)])]].concat();
-        assert_eq!(Verdict::of(&all).rollouts, [(7, 2)].into());
+        assert_eq!(verdict.rollouts, [7].into());
     }
 
     #[test]

@@ -3,7 +3,9 @@
 //! The mean importance ratio cannot show it: over tokens drawn from q, the mean of p/q is 1 in expectation for any p.
 
 use rlhf_comm::Combine;
-use rlhf_lang::graph::{Forward, ForwardOutput, Graph, NodeKind, RolloutId, Selection, Train};
+use rlhf_lang::graph::{
+    Forward, ForwardOutput, Graph, Member, NodeKind, RolloutId, Selection, Stale, Train,
+};
 use tch::{Kind, Tensor};
 
 use crate::fault::Fault;
@@ -47,9 +49,10 @@ impl Drift {
         })
     }
 
-    /// R404 if the same weights should have given the same log-probabilities and did not.
-    pub fn warning(self, graph: &Graph, train: &Train) -> Option<Fault> {
-        let own = OwnSamples::of(graph, train).filter(|own| own.stale == 0)?;
+    /// R404 if the same weights should have given the same log-probabilities and did not. Stale samples have the trained
+    /// weights only in iteration 1.
+    pub fn warning(self, graph: &Graph, train: &Train, iteration: usize) -> Option<Fault> {
+        let own = OwnSamples::of(graph, train).filter(|own| own.stale == 0 || iteration == 1)?;
         (self.mean > MEAN_LIMIT || self.outside > OUTSIDE_LIMIT).then(|| {
             let message = format!(
                 "sampling and scoring disagree: before the first update |log ratio| averages {:.3}, and {:.1} % of the \
@@ -93,7 +96,9 @@ impl OwnSamples {
             (has_logp && *model == train.model && sampling.temperature == forward.temperature)
                 .then_some(OwnSamples {
                     forward: index,
-                    stale: *stale,
+                    stale: match *stale {
+                        Stale::Plain(age) | Stale::Range(_, age) => age,
+                    },
                 })
         };
         train
@@ -110,7 +115,7 @@ fn has_sampled_logp(graph: &Graph, kind: &NodeKind) -> bool {
     !kind.needs_rescoring()
         || kind
             .rollout()
-            .is_some_and(|rollout| graph.reads_logp(rollout))
+            .is_some_and(|rollout| graph.reads(rollout, Member::Logp))
 }
 
 /// The call that made a rollout's responses; none if they are scored after another prompt.

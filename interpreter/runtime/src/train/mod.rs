@@ -172,7 +172,9 @@ impl<'a> Trainer<'a> {
                     }
                 };
                 if updates.is_empty()
-                    && let Some(warning) = done.drift.and_then(|drift| drift.warning(graph, train))
+                    && let Some(warning) = done
+                        .drift
+                        .and_then(|drift| drift.warning(graph, train, frame.iteration))
                 {
                     self.setup.warn_once(warning);
                 }

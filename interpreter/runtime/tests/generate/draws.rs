@@ -126,6 +126,7 @@ fn a_response_depends_on_neither_the_batch_nor_its_bounds() -> Outcome {
         let rows: Vec<u64> = (first as u64..(first + count) as u64).collect();
         let request = GenerationRequest {
             first_samples: &[],
+            slices: &[],
             prompts: &prompts[first..first + count],
             rows: &rows,
             group,
@@ -164,6 +165,7 @@ fn long_prompts_give_the_same_samples_whatever_is_computed_beside_them() -> Outc
     for row in [0, 17, 18, 23] {
         let request = GenerationRequest {
             first_samples: &[],
+            slices: &[],
             prompts: &prompts[row..=row],
             rows: &[row as u64],
             group: 2,
@@ -192,6 +194,7 @@ fn the_same_key_draws_the_same_and_every_part_of_it_matters() -> Outcome {
     let draw = |row: u64, key: SampleKey| {
         let request = GenerationRequest {
             first_samples: &[],
+            slices: &[],
             prompts: &prompts,
             rows: &[row],
             group: 2,

@@ -57,6 +57,7 @@ fn rows_of_the_head_without_a_token_are_never_drawn() -> Outcome {
         };
         let request = GenerationRequest {
             first_samples: &[],
+            slices: &[],
             prompts: &prompts,
             rows: &[0, 1],
             group: 10,
@@ -121,6 +122,7 @@ fn a_poll_that_says_no_ends_the_call_with_what_there_is() -> Outcome {
     };
     let request = GenerationRequest {
         first_samples: &[],
+        slices: &[],
         prompts: &prompts,
         rows: &[0, 1, 2],
         group: 2,

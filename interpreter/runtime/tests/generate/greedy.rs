@@ -42,6 +42,7 @@ fn twenty_prompts_continue_as_in_transformers() -> Outcome {
     };
     let request = GenerationRequest {
         first_samples: &[],
+        slices: &[],
         prompts: &prompts,
         rows: &rows,
         group: 1,

@@ -61,6 +61,7 @@ fn run(
     let rows: Vec<u64> = (0..prompts.len() as u64).collect();
     let request = GenerationRequest {
         first_samples: &[],
+        slices: &[],
         prompts,
         rows: &rows,
         group,

@@ -18,6 +18,7 @@ fn sample(
         .collect();
     let request = GenerationRequest {
         first_samples: &[],
+        slices: &[],
         prompts: &prompts,
         rows: &[0, 1, 2, 3, 4, 5],
         group: GROUP,

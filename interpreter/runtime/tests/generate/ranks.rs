@@ -121,6 +121,7 @@ fn draw(model: &Model, sampling: &Sampling) -> Result<Generated, Fault> {
     let prompts = prompts(&[&[5, 9, 31], &[17], &[40, 3, 3, 8, 22, 1, 19]]);
     let request = GenerationRequest {
         first_samples: &[],
+        slices: &[],
         prompts: &prompts,
         rows: &[0, 1, 7],
         group: 3,
@@ -223,6 +224,7 @@ fn a_call_that_fails_or_is_stopped_does_so_on_all_ranks_and_leaves_nothing_behin
                 model.flat().shallow_clone().copy_(&weights);
                 let request = GenerationRequest {
                     first_samples: &[],
+                    slices: &[],
                     prompts: &prompts(&[&[5, 9], &[17]]),
                     rows: &[0, 1],
                     group: 2,

@@ -85,6 +85,7 @@ fn play_within(
     };
     let request = GenerationRequest {
         first_samples: &[],
+        slices: &[],
         prompts: &prompts,
         rows: &[0, 1, 7],
         group: GROUP,
@@ -197,6 +198,7 @@ fn other_responses_decode_between_the_chunks_of_a_long_reply() -> Outcome {
     model.config.positions = 4096;
     let request = GenerationRequest {
         first_samples: &[],
+        slices: &[],
         prompts: &prompts(&[&[5, 9]]),
         rows: &[0],
         group: 8,
@@ -256,6 +258,7 @@ fn a_response_enters_when_another_ends_and_takes_its_pages() -> Outcome {
     };
     let request = GenerationRequest {
         first_samples: &[],
+        slices: &[],
         prompts: &prompts,
         rows: &rows,
         group: 4,

@@ -109,6 +109,7 @@ impl Scenario {
         let bounds = vec![Arc::from(ids(0, 100)); self.prompts.len()];
         let request = GenerationRequest {
             first_samples: &[],
+            slices: &[],
             prompts: if self.replies.is_empty() {
                 &self.prompts
             } else {

@@ -20,7 +20,8 @@ use crate::failure::Failure;
 use crate::failure_counts::FailureCounts;
 use crate::reward::{Python, interrupted, outage};
 use crate::service::outage::Outage;
-use replay::{Action, EpisodeLog, Slot};
+pub use replay::EpisodeLog;
+use replay::{Action, Slot};
 use supervisor::Supervisor;
 
 /// A request of an episode. The first is `Reset`, and only one is in flight at a time.
@@ -36,7 +37,7 @@ pub enum Request {
 }
 
 /// An environment's result for a request.
-#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct StepResult {
     /// One observation, or one per tool call.
@@ -48,7 +49,7 @@ pub struct StepResult {
 }
 
 /// The failure of a request.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct EpisodeFailure(Failure);
 
 /// An episode's id with the result of its request.
@@ -86,6 +87,11 @@ pub struct Environment {
 }
 
 impl EpisodeFailure {
+    /// Whether a [restored](Environment::restore) episode could not be brought back to its state.
+    pub fn is_divergence(&self) -> bool {
+        self.0.what == replay::DIVERGED
+    }
+
     /// A short description.
     pub fn what(&self) -> &str {
         &self.0.what
@@ -121,12 +127,7 @@ impl Environment {
     /// Sends a request without waiting. A new episode takes the first free slot.
     pub fn submit(&mut self, episode: usize, request: &Request) {
         let is_first = self.slots.is_empty();
-        let slot = self
-            .slot(Some(episode))
-            .or(self.slot(None))
-            .unwrap_or(self.slots.len());
-        self.slots
-            .resize_with(self.slots.len().max(slot + 1), || None);
+        let slot = self.claim(episode);
         let mut message = json!(request);
         message["needs_state"] =
             (self.has_state && !matches!(request, Request::Reset { .. })).into();
@@ -136,6 +137,20 @@ impl Environment {
             .get_or_insert_with(|| Slot::new(episode, has_state))
             .begin(message);
         self.send(slot);
+    }
+
+    /// The requests of an open episode with their results.
+    pub fn log(&self, episode: usize) -> EpisodeLog {
+        let slot = self
+            .slot(Some(episode))
+            .and_then(|slot| self.slots[slot].as_ref());
+        slot.map_or(vec![], |slot| slot.played.clone())
+    }
+
+    /// Reopens an episode of an earlier start, unless it is open. Its log is replayed before its next request.
+    pub fn restore(&mut self, episode: usize, log: EpisodeLog) {
+        let slot = self.claim(episode);
+        self.slots[slot].get_or_insert_with(|| Slot::restored(episode, log));
     }
 
     /// Frees the slot of a finished episode.
@@ -241,6 +256,17 @@ impl Environment {
             .counts
             .is_warning_due()
             .then(|| self.diagnostic(place, first, &help)))
+    }
+
+    /// The slot of an episode, which for a new one is free.
+    fn claim(&mut self, episode: usize) -> usize {
+        let slot = self
+            .slot(Some(episode))
+            .or(self.slot(None))
+            .unwrap_or(self.slots.len());
+        self.slots
+            .resize_with(self.slots.len().max(slot + 1), || None);
+        slot
     }
 
     /// The slot of an episode, or the first free one.

@@ -1,4 +1,4 @@
-//! Records an episode's requests, to replay it after an outage.
+//! Records an episode's requests, to replay it after an outage or in a resumed run.
 //!
 //! After a failure the slot first replays the probe, an earlier successful episode. If that succeeds again, the failure is the
 //! episode's own. If not, the slot waits, replays the episode up to the failed request, and retries that request.
@@ -15,7 +15,10 @@ use crate::reward::retry::TRIES;
 use crate::service::outage::{Cause, Outage};
 
 /// Requests with their results, from `reset` on.
-pub(super) type EpisodeLog = Vec<(Json, StepResult)>;
+pub type EpisodeLog = Vec<(Json, StepResult)>;
+
+/// The failure of a restored episode whose replay differs from its log.
+pub(super) const DIVERGED: &str = "it replied differently when its paused episode was replayed";
 
 /// The state of an open episode.
 pub(super) struct Slot {
@@ -24,6 +27,8 @@ pub(super) struct Slot {
     pub has_failed: bool,
     /// Whether a new worker needs the earlier requests.
     has_state: bool,
+    /// Whether no worker has seen `played` yet.
+    is_restored: bool,
     /// The episode's pending request.
     request: Json,
     phase: Phase,
@@ -57,11 +62,20 @@ impl Slot {
             played: vec![],
             has_failed: false,
             has_state,
+            is_restored: false,
             request: Json::Null,
             phase: Phase::Live,
             failure: None,
             tries: 0,
             pauses: 0,
+        }
+    }
+
+    pub fn restored(episode: usize, played: EpisodeLog) -> Slot {
+        Slot {
+            played,
+            is_restored: true,
+            ..Slot::new(episode, true)
         }
     }
 
@@ -72,6 +86,9 @@ impl Slot {
         }
         (self.request, self.phase, self.failure) = (request, Phase::Live, None);
         (self.tries, self.pauses) = (0, 0);
+        if std::mem::take(&mut self.is_restored) {
+            self.replay_from(0);
+        }
     }
 
     /// The request to send now.
@@ -174,7 +191,11 @@ impl Slot {
                     environment that is deterministic given its seed, the run continues automatically".into());
                 Err(error)
             }
-            _ => Ok(self.fail()),
+            _ => {
+                self.failure
+                    .get_or_insert_with(|| Failure::plain(DIVERGED.into()));
+                Ok(self.fail())
+            }
         }
     }
 

@@ -61,8 +61,10 @@ fn describe(graph: &Graph, id: NodeId) -> String {
             if sampling.scored_truncation().is_some() {
                 text += ", renormalized";
             }
-            if *stale > 0 {
-                text += &format!(", up to {stale} versions old");
+            match *stale {
+                super::Stale::Plain(0) => {}
+                super::Stale::Plain(_) => text += ", one version old",
+                super::Stale::Range(a, b) => text += &format!(", {a} to {b} versions old"),
             }
             if sampling.min_tokens > 0 {
                 text += &format!(", min_tokens {}", sampling.min_tokens);

@@ -231,6 +231,7 @@ impl Calls<'_> {
                 caches.insert(call.node.0, decoding.budget(capacity));
                 let cap = usual
                     .own(mesh.layout.dp)
+                    .open(workload.graph.staleness(workload.graph.dag.node(call.node)))
                     .together(&mesh.layout, &workload.limits)
                     .responses();
                 let running = decoding

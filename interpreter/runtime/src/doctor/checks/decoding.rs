@@ -215,6 +215,7 @@ pub fn sampler(s: &Subject) -> Built<'_> {
     let logits = s.random_as(logits_kind(s.kind, s.device), &[rows, vocabulary as i64]);
     let logits = logits.pow_tensor_scalar(3) * (vocabulary as f64).ln();
     let request = |row: i64| StepRequest {
+        stream: Stream::new(1, 2, row as u64 % 2),
         logits_row: row as usize,
         row: row as u64,
         sample: 1,
@@ -231,14 +232,11 @@ pub fn sampler(s: &Subject) -> Built<'_> {
         min_p: filter.map(|_| 0.01),
     };
     let rules = [rule(1.0, None), rule(0.7, Some(0.913)), rule(0.0, None)];
-    let (step, stream) = (
-        Tensor::zeros([1], (Kind::Int64, s.device)),
-        Stream::new(1, 2, 3),
-    );
+    let step = Tensor::zeros([1], (Kind::Int64, s.device));
     let moved = rules.len() * bytes(&logits);
     let draw = move |rule: Rule| -> std::result::Result<[Tensor; 2], String> {
         if !FastPath::Sampler.is_enabled() {
-            return Ok(plain::sample(&logits, &requests, 0, &rule, stream));
+            return Ok(plain::sample(&logits, &requests, 0, &rule));
         }
         let [mut next, mut tokens, mut logps] = [Kind::Int64, Kind::Int64, Kind::Float]
             .map(|kind| Tensor::zeros([rows], (kind, s.device)));
@@ -246,7 +244,6 @@ pub fn sampler(s: &Subject) -> Built<'_> {
             logits: Span::of(&logits)?,
             vocabulary,
             rule,
-            stream,
         };
         let history = History {
             tokens: Out::of(&mut tokens)?,

@@ -68,6 +68,7 @@ fn generation<'s>(s: &Subject, model: Model) -> Case<'s> {
     s.case(move || {
         let request = GenerationRequest {
             first_samples: &[],
+            slices: &[],
             prompts: &prompts,
             rows: &[0],
             group: 2,

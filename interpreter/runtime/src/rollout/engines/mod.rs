@@ -106,7 +106,8 @@ impl Sampler for RemoteSampler<'_> {
                 &config,
                 &ProcessGroups::alone(),
                 |environment| {
-                    let Some(prompt) = request.prompts.first() else {
+                    let Some(prompt) = request.active_slices().next().and(request.prompts.first())
+                    else {
                         return Ok(Generated::default());
                     };
                     let when = (self.id, request.key.iteration as usize);

@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use std::time::Instant;
 
 use rlhf_lang::diag::Diagnostic;
-use rlhf_lang::graph::{Base, Engine, ModelId, NodeId, NodeKind, Scope, Transfer};
+use rlhf_lang::graph::{Base, Engine, ModelId, NodeId, Scope, Transfer};
 use rlhf_plan::weight_sync::{self, PROBE_EVERY};
 use rlhf_workers::engine::{LABEL_PREFIX, Server, WeightVersion};
 
@@ -90,7 +90,7 @@ impl<'a, 'r> WeightSync<'a, 'r> {
     ) -> Result<Self> {
         let (graph, model) = (ranks.model.setup.graph, ranks.model.id);
         let node = graph.dag.node(call);
-        let lag = usize::from(matches!(node.kind, NodeKind::Generate { stale: 1.., .. }));
+        let lag = graph.staleness(node).lag();
         let name = &graph.model(model).name;
         let version = match node.scope {
             _ if !graph.changes(model) => format!("{name}-0{BASE}"),

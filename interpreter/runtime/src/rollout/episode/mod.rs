@@ -11,16 +11,16 @@ use rlhf_lang::graph::{NodeKind, RewardId, Scope, With};
 use rlhf_plan::job::Job;
 use rlhf_workers::episodes::{Environment as Workers, RewardUse};
 
-use super::call_key;
+use super::lap::{LapBatch, call_key};
 use super::prompts::{Prompt, RolloutCall};
 use super::reward_calls::cells;
 use super::sampler::Sampled;
 use crate::fault::Result;
-use crate::frame::Frame;
 use crate::generate::{Environment, Generated};
 use crate::model::{Config, ProcessGroups};
 use replica::ReplicaEnvironment;
-use runner::{EpisodeConfig, EpisodeRunner, EpisodeStart};
+pub(super) use runner::{EpisodeConfig, OpenEpisode};
+use runner::{EpisodeRunner, EpisodeStart};
 
 /// The worker pools of the environments that this rank runs.
 pub struct Environments(HashMap<RewardId, Workers>);
@@ -64,22 +64,16 @@ impl Environments {
         Ok(Environments(started))
     }
 
-    /// Prepares `group` episodes of a model for each start.
+    /// Prepares the episodes of a call.
     pub fn episodes<'a>(
         &'a mut self,
-        call: RolloutCall<'a>,
+        call: RolloutCall,
         env: RewardId,
-        starts: Vec<EpisodeStart>,
-        group: usize,
+        config: EpisodeConfig<'a>,
     ) -> Episodes<'a> {
         Episodes {
             workers: self.0.get_mut(&env),
-            config: EpisodeConfig {
-                starts,
-                group,
-                tokens: call.setup.tokenizer(call.model),
-                is_scored: call.setup.graph.reads_reward(env),
-            },
+            config,
             max_episodes: call.setup.graph.rewards[env.0 as usize].workers,
         }
     }
@@ -116,14 +110,15 @@ pub fn with_environment(
     })
 }
 
-/// The start of the episodes of each prompt. `keys` has the prompts' RNG keys.
+/// The start of the episodes of each prompt of a batch.
 pub(super) fn starts(
     call: RolloutCall,
     with: &With,
-    asked: &[Prompt],
-    keys: &[u64],
-    frame: &Frame,
+    batch: &LapBatch,
 ) -> Result<Vec<EpisodeStart>> {
+    let LapBatch {
+        frame, asked, keys, ..
+    } = batch;
     let (setup, node) = (call.setup, call.node);
     let params = &setup.graph.rewards[with.env.0 as usize].params;
     let mut columns = vec![];
@@ -134,10 +129,10 @@ pub(super) fn starts(
     let rows = call.rows(frame)?;
     // A group's episodes have one seed, and every evaluation has the same seeds.
     let iteration = match node.scope {
-        Scope::Step => frame.iteration,
+        Scope::Step => batch.key.0,
         Scope::Eval(_) => 0,
     };
-    let key = format!("{} {}", setup.job.seed, call_key(node, frame));
+    let key = format!("{} {}", setup.job.seed, call_key(node, batch.key));
     let start = |(i, asked): (usize, &Prompt)| EpisodeStart {
         chat: asked.chat(),
         arguments: columns
@@ -147,6 +142,8 @@ pub(super) fn starts(
         // 31 bits, which every generator takes.
         seed: (philox::hash(&format!("{} {iteration} {key}", keys[i])) >> 33) as u32,
         row: rows[i],
+        first_id: philox::hash(&format!("{i} {iteration} {key}")) as usize,
+        pause_after: batch.turn_end,
     };
     Ok(asked.iter().enumerate().map(start).collect())
 }

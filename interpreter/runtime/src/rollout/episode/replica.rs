@@ -3,9 +3,8 @@
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::runner::EpisodeRunner;
+use super::runner::{EpisodeRunner, OpenEpisode};
 use crate::fault::{Fault, Result};
-use crate::frame::Episode;
 use crate::generate::{EngineLoad, Environment, Observation, Turn};
 use crate::model::ProcessGroups;
 use crate::ranks::broadcast_json;
@@ -20,7 +19,7 @@ pub struct ReplicaEnvironment<'a> {
 
 impl ReplicaEnvironment<'_> {
     /// The episodes, on every rank, and the warnings, on the first.
-    pub fn finish(mut self) -> Result<(Vec<Episode>, Vec<Fault>)> {
+    pub fn finish(mut self) -> Result<(Vec<OpenEpisode>, Vec<Fault>)> {
         let (episodes, warnings) = self
             .runner
             .take()
@@ -54,6 +53,12 @@ impl Environment for ReplicaEnvironment<'_> {
     fn step(&mut self, response: usize, turn: Turn) {
         if let Some(runner) = &mut self.runner {
             runner.step(response, turn);
+        }
+    }
+
+    fn pause(&mut self, response: usize) {
+        if let Some(runner) = &mut self.runner {
+            runner.pause(response);
         }
     }
 

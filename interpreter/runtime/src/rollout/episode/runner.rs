@@ -1,34 +1,58 @@
 //! The rules of an episode: turns become requests to an environment, and its replies become tokens.
 
+use std::collections::HashMap;
 use std::time::Duration;
 
 use rlhf_text::tool_calls::{self, CallFormat, ParsedCall};
 use rlhf_text::{Conversation, MAX_BYTES_PER_TOKEN, Message, Tokenizer};
-use rlhf_workers::episodes::{Environment, EpisodeFailure, Request, StepResult};
+use rlhf_workers::episodes::{Environment, EpisodeFailure, EpisodeLog, Request, StepResult};
+use serde::{Deserialize, Serialize};
 use serde_json::{Value as Json, json};
 
-use crate::batch::EnvTokens;
+use crate::batch::{EnvTokens, interleaved};
 use crate::fault::{Fault, Result};
 use crate::frame::{Episode, EpisodeEnd};
-use crate::generate::{EngineLoad, Observation, RESIZE, Turn};
+use crate::generate::{EngineLoad, Observation, RESIZE, Slice, Turn};
 use crate::model::Config;
 
 /// Time that an idle engine waits for an observation. The ranks that share its model get a broadcast this often.
 const IDLE: Duration = Duration::from_millis(250);
 
 /// The initial state of the episodes of one prompt.
+#[derive(Clone)]
 pub struct EpisodeStart {
     pub chat: Conversation,
     pub arguments: Json,
     pub seed: u32,
     /// The row of the data, from 0.
     pub row: usize,
+    /// The workers' id of the group's first episode. It is the same in every call that continues the group.
+    pub first_id: usize,
+    /// The number of turns after which this call pauses an episode.
+    pub pause_after: usize,
 }
+
+/// The state of an episode between two calls, beside its record.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct EpisodeProgress {
+    /// Present while it is paused: its requests so far, if the environment has a state.
+    pub paused: Option<EpisodeLog>,
+    /// Its first failure, with the location.
+    failure: Option<(String, EpisodeFailure)>,
+}
+
+/// An episode that may have begun.
+pub type OpenEpisode = (Episode, EpisodeProgress);
 
 /// The episodes that one call runs.
 pub struct EpisodeConfig<'a> {
     pub starts: Vec<EpisodeStart>,
     pub group: usize,
+    /// Each episode as earlier calls have left it, and its slice.
+    pub open: Vec<OpenEpisode>,
+    pub slices: &'a [Slice<'a>],
+    /// The number of episodes, from the first, that must end in this call.
+    pub due: usize,
     pub tokens: &'a Tokenizer,
 
     /// Whether the program reads the episodes' rewards.
@@ -45,8 +69,11 @@ pub struct EpisodeRunner<'a> {
     episodes: Vec<Episode>,
     waiting: Vec<Waiting>,
     observations: Vec<(usize, Observation)>,
-    /// The first failure of each episode, with its location.
-    failures: Vec<Option<(String, EpisodeFailure)>>,
+    progress: Vec<EpisodeProgress>,
+    /// The index of each episode, by its workers' id.
+    indices: HashMap<usize, usize>,
+    /// The location of the first restored episode that diverged.
+    diverged: Option<String>,
 }
 
 /// The request that an episode has made last.
@@ -90,25 +117,38 @@ impl<'a> EpisodeRunner<'a> {
             config.tokens.check_reply(&Message::new("user", ""))?;
         }
         let count = config.starts.len() * config.group;
+        let (episodes, progress) = std::mem::take(&mut config.open).into_iter().unzip();
         Ok(EpisodeRunner {
             env,
             config,
             model,
             form,
-            episodes: vec![Episode::default(); count],
+            episodes,
             waiting: vec![Waiting::Reset; count],
             observations: vec![],
-            failures: vec![None; count],
+            progress,
+            indices: HashMap::new(),
+            diverged: None,
         })
     }
 
     pub(super) fn reset(&mut self, e: usize) {
+        self.indices.insert(self.id(e), e);
+        if let Some(log) = self.progress[e]
+            .paused
+            .take()
+            .filter(|_| self.env.has_state)
+        {
+            self.env.restore(self.id(e), log);
+            return self.resume(e);
+        }
+        // Stateless tools get a new worker after a pause, with a new seed.
         let start = self.start(e);
         let request = Request::Reset {
             arguments: start.arguments.clone(),
-            seed: start.seed,
+            seed: start.seed ^ self.config.slices[e].prefix.len() as u32,
         };
-        self.env.submit(e, &request);
+        self.env.submit(self.id(e), &request);
     }
 
     pub(super) fn step(
@@ -146,7 +186,7 @@ impl<'a> EpisodeRunner<'a> {
             );
         }
         let calls = attempts.iter().flatten().cloned().collect();
-        self.env.submit(e, &Request::Turn { text, calls });
+        self.env.submit(self.id(e), &Request::Turn { text, calls });
         self.waiting[e] = Waiting::Turn(PendingTurn {
             tokens: tokens.to_vec(),
             finished,
@@ -155,9 +195,19 @@ impl<'a> EpisodeRunner<'a> {
         });
     }
 
+    /// Pauses an episode. It keeps its worker if the environment has a state.
+    pub(super) fn pause(&mut self, e: usize) {
+        if !self.env.has_state {
+            self.env.release(self.id(e));
+        }
+        self.progress[e].paused = Some(self.env.log(self.id(e)));
+        self.observations.push((e, Observation::Over));
+    }
+
     pub(super) fn observations(&mut self, load: EngineLoad) -> Result<Vec<(usize, Observation)>> {
         let waits = load == EngineLoad::Idle && self.observations.is_empty();
-        for (e, outcome) in self.env.poll(if waits { IDLE } else { Duration::ZERO })? {
+        for (id, outcome) in self.env.poll(if waits { IDLE } else { Duration::ZERO })? {
+            let e = self.indices[&id];
             match (std::mem::take(&mut self.waiting[e]), outcome) {
                 (Waiting::Reset, Ok(outcome)) => self.open(e, outcome.observations.concat())?,
                 (Waiting::Turn(turn), Ok(outcome)) => self.reply(e, &turn, outcome)?,
@@ -171,14 +221,25 @@ impl<'a> EpisodeRunner<'a> {
         Ok(std::mem::take(&mut self.observations))
     }
 
-    /// The episodes, all of which have ended, and warnings about them.
-    pub(super) fn finish(mut self) -> Result<(Vec<Episode>, Vec<Fault>)> {
-        let failures: Vec<_> = self.failures.drain(..).flatten().collect();
-        let judged = self.env.check_failures(&failures, self.episodes.len())?;
+    /// The episodes, all of which have ended or paused, and warnings about them. Failures count when their batch is due.
+    pub(super) fn finish(mut self) -> Result<(Vec<OpenEpisode>, Vec<Fault>)> {
+        let failures = Vec::from_iter(
+            self.progress[..self.config.due]
+                .iter()
+                .filter_map(|own| own.failure.clone()),
+        );
+        let judged = self.env.check_failures(&failures, self.config.due)?;
         let mut warnings = Vec::from_iter(judged.map(|d| Fault::from(Box::new(d))));
         let others = self.env.warnings.drain(..);
         warnings.extend(others.map(|d| Fault::from(Box::new(d))));
         let name = &self.env.declared.name;
+        if let Some(location) = &self.diverged {
+            let message = format!(
+                "`{name}` replied differently when the resumed run replayed its paused episodes, first on {location}"
+            );
+            warnings.push(Fault::code("R406", message).help(
+   "such episodes end with the reward of `otherwise`, or 0; an environment that is deterministic given its seed resumes exactly"));
+        }
         let overflows = |episode: &Episode| episode.end == EpisodeEnd::Context;
         if let Some(e) = self.episodes.iter().position(overflows) {
             let message = format!(
@@ -193,8 +254,10 @@ impl<'a> EpisodeRunner<'a> {
         let is_truncated_at_once =
             |episode: &Episode| episode.end == EpisodeEnd::Tokens && episode.env_tokens.is_empty();
         if self.env.declared.turns > Some(1)
-            && !self.episodes.is_empty()
-            && self.episodes.iter().all(is_truncated_at_once)
+            && self.config.due > 0
+            && self.episodes[..self.config.due]
+                .iter()
+                .all(is_truncated_at_once)
         {
             let message = format!(
                 "no episode with `{name}` had a second turn: each used up its tokens in the first"
@@ -226,7 +289,38 @@ impl<'a> EpisodeRunner<'a> {
                 episode.prompt.clone_from(&first);
             }
         }
-        Ok((self.episodes, warnings))
+        Ok((
+            self.episodes.into_iter().zip(self.progress).collect(),
+            warnings,
+        ))
+    }
+
+    fn id(&self, e: usize) -> usize {
+        self.start(e).first_id.wrapping_add(e % self.config.group)
+    }
+
+    /// Gives the sampler the tokens of a paused episode.
+    fn resume(&mut self, e: usize) {
+        let (episode, tokens) = (&self.episodes[e], self.config.slices[e].prefix);
+        let last = episode.env_tokens.last();
+        let mut context = Vec::from_iter(
+            interleaved(tokens, &episode.env_tokens)
+                .into_iter()
+                .map(|(token, _)| token),
+        );
+        context.extend(
+            last.iter()
+                .filter(|reply| reply.before == tokens.len())
+                .flat_map(|reply| &reply.tokens),
+        );
+        self.observations.push((
+            e,
+            Observation::Resumed {
+                prompt: episode.prompt.clone(),
+                context,
+                turn: last.map_or(0, |reply| reply.before),
+            },
+        ));
     }
 
     fn start(&self, e: usize) -> &EpisodeStart {
@@ -242,6 +336,10 @@ impl<'a> EpisodeRunner<'a> {
     }
 
     fn open(&mut self, e: usize, opening: String) -> Result<()> {
+        if !self.episodes[e].prompt.is_empty() {
+            self.resume(e);
+            return Ok(());
+        }
         let positions = self.model.positions;
         let encode = || {
             self.config
@@ -293,9 +391,16 @@ impl<'a> EpisodeRunner<'a> {
             Ok(tokens) => {
                 let before =
                     episode.env_tokens.last().map_or(0, |reply| reply.before) + turn.tokens.len();
-                self.observations
-                    .push((e, Observation::Reply(tokens.clone())));
-                episode.env_tokens.push(EnvTokens { before, tokens });
+                episode.env_tokens.push(EnvTokens {
+                    before,
+                    tokens: tokens.clone(),
+                });
+                let turns = episode.rewards.len();
+                if before >= self.config.slices[e].end || turns >= self.start(e).pause_after {
+                    self.pause(e);
+                } else {
+                    self.observations.push((e, Observation::Reply(tokens)));
+                }
             }
             Err(end) => self.conclude(e, end),
         }
@@ -355,18 +460,27 @@ impl<'a> EpisodeRunner<'a> {
             return self.close(e);
         }
         self.waiting[e] = Waiting::Reward;
-        self.env.submit(e, &Request::Reward);
+        self.env.submit(self.id(e), &Request::Reward);
     }
 
     fn close(&mut self, e: usize) {
-        self.env.release(e);
+        self.env.release(self.id(e));
         self.observations.push((e, Observation::Over));
     }
 
     fn fail(&mut self, e: usize, waiting: Waiting, failed: EpisodeFailure) -> Result<()> {
         let location = self.location(e);
         self.episodes[e].has_failed = true;
-        self.failures[e].get_or_insert((location.clone(), failed.clone()));
+        let mut otherwise = self.env.otherwise(&location, &failed);
+        if failed.is_divergence() {
+            // An error here would make the run impossible to resume.
+            otherwise = otherwise.or(Ok(0.0));
+            self.diverged.get_or_insert(location);
+        } else {
+            self.progress[e]
+                .failure
+                .get_or_insert((location, failed.clone()));
+        }
         match waiting {
             // Stateless tools lose nothing with their worker.
             Waiting::Reset if !self.env.has_state => self.open(e, String::new()),
@@ -382,7 +496,7 @@ impl<'a> EpisodeRunner<'a> {
                 let episode = &mut self.episodes[e];
                 episode.rewards.fill(0.0);
                 (episode.reward, episode.end) = (0.0, EpisodeEnd::Failed);
-                self.add_reward(e, self.env.otherwise(&location, &failed)?);
+                self.add_reward(e, otherwise?);
                 self.close(e);
                 Ok(())
             }

@@ -1,0 +1,113 @@
+//! The queue of batches that partial rollouts read ahead. Every rank keeps it, as it keeps the data cursor.
+
+use std::collections::BTreeSet;
+
+use rlhf_lang::graph::{AxisId, ExprRef, Op, StateId};
+use tch::Tensor;
+
+use super::schedule::{Load, Schedule};
+use crate::expr;
+use crate::fault::Result;
+use crate::frame::{Frame, QueuedBatch};
+use crate::save::Position;
+use crate::value::{Data, Value};
+
+impl Schedule<'_> {
+    /// Fills the queue of a data set, and takes its oldest batch out. Returns that batch and the queued ones, each with the frame
+    /// of its prompts; none if no call reads this data set ahead.
+    pub(super) fn advance_queue(
+        &self,
+        load @ (data, axis, _): Load,
+        iteration: usize,
+        position: &mut Position,
+    ) -> Result<Option<Vec<(QueuedBatch, Frame)>>> {
+        let graph = self.setup.graph;
+        let calls = || {
+            graph
+                .lookahead_calls()
+                .filter(|(_, rows)| *rows == axis)
+                .map(|(node, _)| node)
+        };
+        let Some(depth) = calls().map(|node| graph.staleness(node).lookahead()).max() else {
+            return Ok(None);
+        };
+        let prompts = BTreeSet::from_iter(
+            calls()
+                .flat_map(|node| node.kind.exprs())
+                .flat_map(|e| graph.unfolded(e)),
+        );
+        let rounds = graph
+            .refill
+            .filter(|refill| refill.rows == axis)
+            .map_or(1, |refill| refill.rounds);
+        let usable = (self.setup.scheduled + 1 - iteration).saturating_mul(rounds);
+        let queue = position
+            .queues
+            .entry(graph.data[data.0 as usize].name.clone())
+            .or_default();
+        while queue.len() < usable.min(depth + 1) {
+            let number = queue.back().map_or(1, |last| last.number + 1);
+            // With `rounds:` the iteration that will use a batch is not known.
+            let seen = if rounds == 1 { number } else { iteration };
+            let rows = self.next_batch(load, seen, &mut position.cursors)?;
+            let mut batch = QueuedBatch {
+                number,
+                rows,
+                iteration: seen,
+                reached: vec![iteration; depth + 1],
+                ..QueuedBatch::default()
+            };
+            for (id, value) in self
+                .frame(seen, [(axis, batch.rows.clone())].into())?
+                .env
+                .states
+            {
+                if prompts.iter().any(|e| graph.expr(*e).op == Op::State(id)) {
+                    batch.states.insert(
+                        id.0,
+                        value.numbers()?.into_iter().map(f64::to_bits).collect(),
+                    );
+                }
+            }
+            queue.push_back(batch);
+        }
+        let mut batches = vec![];
+        for (at, batch) in queue.iter_mut().enumerate() {
+            batch.reached[at] = iteration;
+            batches.push((batch.clone(), self.prompt_frame(batch, axis, &prompts)?));
+        }
+        queue.pop_front();
+        Ok(Some(batches))
+    }
+
+    /// A frame over a queued batch, with the values that the expressions of its `prompts` read.
+    fn prompt_frame(
+        &self,
+        batch: &QueuedBatch,
+        axis: AxisId,
+        prompts: &BTreeSet<ExprRef>,
+    ) -> Result<Frame> {
+        let graph = self.setup.graph;
+        let mut frame = self.frame_over(batch.iteration, axis, batch.rows.clone())?;
+        for (StateId(id), value) in &mut frame.env.states {
+            let Some(bits) = batch.states.get(id) else {
+                continue;
+            };
+            let numbers = Vec::from_iter(bits.iter().copied().map(f64::from_bits));
+            let numbers = Tensor::f_from_slice(&numbers)?.f_reshape(value.tensor()?.size())?;
+            *value = match value.data {
+                Data::Bool(_) => Value::bool(value.axes.clone(), &numbers),
+                _ => Value::num(value.axes.clone(), &numbers),
+            };
+        }
+        for name in prompts {
+            if let (Op::Value(id), Some(definition)) =
+                (&graph.expr(*name).op, graph.definition(*name))
+            {
+                let value = expr::eval(graph, definition, &frame.env)?;
+                frame.env.values.insert(*id, value);
+            }
+        }
+        Ok(frame)
+    }
+}

@@ -1,0 +1,365 @@
+//! A lap: one `generate` call, which advances each open batch to the end of its slice and so completes the oldest.
+//!
+//! Without partial rollouts a lap has one batch of one slice. A response stays with the replica that began it. A lap samples only
+//! what its slices lack, so a resumed run may repeat a lap whose responses were stored.
+
+use std::collections::HashMap;
+use std::rc::Rc;
+use std::sync::Arc;
+
+use rlhf_comm::Combine;
+use rlhf_kernels::philox;
+use rlhf_lang::graph::{Node, NodeId, Scope, With};
+use tch::Tensor;
+
+use super::episode::{self, EpisodeConfig};
+use super::holders::Assignment;
+use super::open_responses::{BatchKey, OpenBatch, OpenBatches, OpenResponse};
+use super::prompts::{Prompt, RolloutCall};
+use super::sampler::Sampled;
+use crate::fault::{Result, unwind_if_lost};
+use crate::frame::{Frame, LazyText, Response, Rollout};
+use crate::generate::Slice;
+use crate::model::Model;
+use crate::train;
+
+/// This replica's part of a lap.
+pub struct Lap<'a> {
+    call: RolloutCall<'a>,
+    /// The open batches, oldest first.
+    pub batches: Vec<LapBatch<'a>>,
+    /// The responses of all batches, in that order.
+    pub responses: Vec<LapResponse>,
+    /// Consecutive responses that share a prompt.
+    pub group: usize,
+}
+
+/// A batch of a lap.
+pub struct LapBatch<'a> {
+    pub key: BatchKey,
+    /// The frame of its prompts.
+    pub frame: &'a Frame,
+    /// All its prompts, and their RNG keys.
+    pub asked: Vec<Prompt>,
+    pub keys: Vec<u64>,
+    pub assignment: Assignment,
+    /// The end of its slice, in tokens and in turns.
+    token_end: usize,
+    pub turn_end: usize,
+}
+
+/// A response that this replica samples.
+pub struct LapResponse {
+    /// The index of its batch in the lap, and its own in that batch.
+    pub batch: usize,
+    pub index: usize,
+    /// Its prompt's index in the batch, and its own in the group.
+    pub prompt_index: usize,
+    pub sample: usize,
+    pub prompt: Arc<[u32]>,
+    pub state: Rc<OpenResponse>,
+    /// Its length before the lap, and the length that it may reach. They are equal if it waits.
+    start: usize,
+    end: usize,
+    pub text: LazyText,
+}
+
+impl<'a> Lap<'a> {
+    /// The lap of a call in a frame, given the batches that earlier laps have begun.
+    pub fn new(
+        call: RolloutCall<'a>,
+        id: NodeId,
+        frame: &'a Frame,
+        open: &OpenBatches,
+    ) -> Result<Self> {
+        let (rank, stale) = (call.setup.rank, call.staleness());
+        let mesh = call
+            .setup
+            .job
+            .placement
+            .mesh(id)
+            .copied()
+            .unwrap_or_default();
+        let frames = match call.queue(frame) {
+            [] => vec![((frame.iteration, frame.round), frame)],
+            queue => queue
+                .iter()
+                .map(|(batch, frame)| ((batch.number, 0), frame))
+                .collect(),
+        };
+        let (mut batches, mut responses) = (vec![], vec![]);
+        for (at, (key, frame)) in frames.into_iter().enumerate() {
+            let (asked, slice) = (call.prompts(frame)?, stale.lookahead() - at);
+            let batch = LapBatch {
+                key,
+                frame,
+                keys: sample_keys(&call.rows(frame)?),
+                assignment: Assignment::new(call, mesh, &asked, frame)?,
+                asked,
+                token_end: stale.slice_end(slice, call.max_tokens),
+                turn_end: stale.slice_end(slice, call.max_turns()),
+            };
+            let prompts = call.tokenize(
+                &batch.asked,
+                batch.assignment.parts(rank).map(|(prompt, _)| prompt),
+                frame,
+            )?;
+            let checksums = Vec::from_iter(prompts.iter().map(|prompt| Some(checksum(prompt))));
+            let group = frame.group_size(call.setup.graph, call.rollout)?;
+            for (own, index) in batch.assignment.responses(rank).enumerate() {
+                let part = own / batch.assignment.shares.size;
+                let begun = open.get(&key).and_then(|batch| batch.responses.get(&index));
+                // A resumed run may have other prompts, if its data or its rewards have changed.
+                let begun =
+                    begun.filter(|state| state.prompt.is_none() || state.prompt == checksums[part]);
+                let state = begun.cloned().unwrap_or_else(|| {
+                    Rc::new(OpenResponse {
+                        prompt: checksums[part],
+                        ..OpenResponse::default()
+                    })
+                });
+                let turns = state
+                    .episode
+                    .as_ref()
+                    .map_or(0, |(episode, _)| episode.rewards.len());
+                let start = state.tokens.len();
+                responses.push(LapResponse {
+                    batch: at,
+                    index,
+                    prompt_index: index / group,
+                    sample: index % group,
+                    prompt: prompts[part].clone(),
+                    start,
+                    end: if state.has_ended || turns >= batch.turn_end {
+                        start
+                    } else {
+                        batch.token_end.max(start)
+                    },
+                    state,
+                    text: LazyText::default(),
+                });
+            }
+            batches.push(batch);
+        }
+        let divides_all = |size: &usize| {
+            batches
+                .iter()
+                .all(|batch| batch.assignment.shares.size.is_multiple_of(*size))
+        };
+        let group = (1..=batches[0].assignment.shares.size)
+            .rfind(divides_all)
+            .unwrap_or(1);
+        Ok(Lap {
+            call,
+            batches,
+            responses,
+            group,
+        })
+    }
+
+    /// A value for each group of responses that share a prompt, from its first response.
+    pub fn per_group<T>(&self, of: impl Fn(&LapResponse) -> T) -> Vec<T> {
+        self.responses.iter().step_by(self.group).map(of).collect()
+    }
+
+    pub fn slices(&self) -> Vec<Slice<'_>> {
+        let slices = self.responses.iter().map(|own| Slice {
+            prefix: &own.state.tokens,
+            end: own.end,
+            iteration: self.batches[own.batch].key.0 as u64,
+        });
+        slices.collect()
+    }
+
+    /// The episodes of the lap's responses.
+    pub fn episodes<'s>(&'s self, with: &With, slices: &'s [Slice]) -> Result<EpisodeConfig<'s>> {
+        let starts = self
+            .batches
+            .iter()
+            .map(|batch| episode::starts(self.call, with, batch));
+        let starts = starts.collect::<Result<Vec<_>>>()?;
+        Ok(EpisodeConfig {
+            starts: self.per_group(|own| starts[own.batch][own.prompt_index].clone()),
+            group: self.group,
+            open: self
+                .responses
+                .iter()
+                .map(|own| own.state.episode.clone().unwrap_or_default())
+                .collect(),
+            slices,
+            due: self.responses.partition_point(|own| own.batch == 0),
+            tokens: self.call.setup.tokenizer(self.call.model),
+            is_scored: self.call.setup.graph.reads_reward(with.env),
+        })
+    }
+
+    /// Appends the sampler's tokens to the responses.
+    pub fn extend(
+        &mut self,
+        Sampled {
+            generated,
+            episodes,
+            ..
+        }: Sampled,
+    ) {
+        let (mut logp, mut episodes) = (generated.logp.into_iter(), episodes.into_iter());
+        for (own, (tokens, finished)) in self
+            .responses
+            .iter_mut()
+            .zip(generated.responses.into_iter().zip(generated.finished))
+        {
+            let episode = episodes.next();
+            if own.end > own.start {
+                let state = Rc::make_mut(&mut own.state);
+                state.logp.extend(logp.by_ref().take(tokens.len()));
+                state.tokens.extend(tokens);
+                state.has_ended = match &episode {
+                    Some((_, progress)) => progress.paused.is_none(),
+                    None => finished || state.tokens.len() == self.call.max_tokens,
+                };
+                (state.finished, state.episode) = (finished, episode);
+            }
+        }
+    }
+
+    /// Replaces the log-probabilities of this lap's tokens by those of a forward pass with `model`, the weights that sampled them,
+    /// in the responses that are `inexact`. Collective over the call's mesh.
+    pub fn rescore(
+        &mut self,
+        id: NodeId,
+        model: &Model,
+        inexact: impl Fn(usize) -> bool,
+    ) -> Result<()> {
+        let (setup, mesh) = (self.call.setup, &*model.groups.all);
+        for (at, batch) in self.batches.iter().enumerate() {
+            let mut flags = vec![i64::from(mesh.is_fake()); batch.assignment.slots.len()];
+            for (s, own) in self
+                .responses
+                .iter()
+                .enumerate()
+                .filter(|(_, own)| own.batch == at)
+            {
+                flags[own.index] = i64::from(own.end > own.start && inexact(s));
+            }
+            let flags = Tensor::f_from_slice(&flags)?;
+            unwind_if_lost(mesh.all_reduce(&flags, Combine::Sum));
+            let flags = Vec::<i64>::try_from(flags)?;
+            let chosen = Vec::from_iter((0..flags.len()).filter(|r| flags[*r] > 0));
+            if chosen.is_empty() {
+                continue;
+            }
+            let mut rollout = self.rollout(at, model)?;
+            train::rescore(
+                (setup, id),
+                model,
+                &mut rollout,
+                &chosen,
+                &batch.frame.env.shapes,
+            )?;
+            let scored = batch.assignment.recall(setup, &rollout, &chosen, mesh)?;
+            for own in self
+                .responses
+                .iter_mut()
+                .filter(|own| own.batch == at && flags[own.index] > 0)
+            {
+                Rc::make_mut(&mut own.state).logp[own.start..]
+                    .copy_from_slice(&scored.held(own.index)?.logp[own.start..]);
+            }
+        }
+        Ok(())
+    }
+
+    /// Records the responses for later laps and for saves. `iteration` uses the oldest batch.
+    pub fn record(&self, iteration: usize, open: &mut OpenBatches) {
+        for (at, batch) in self.batches.iter().enumerate() {
+            let own = self.responses.iter().filter(|own| own.batch == at);
+            let recorded = OpenBatch {
+                responses: own.map(|own| (own.index, own.state.clone())).collect(),
+                used_in: (at == 0).then_some(iteration),
+                is_saved_here: batch.assignment.leads_replica(self.call.setup.rank),
+            };
+            open.insert(batch.key, recorded);
+        }
+    }
+
+    /// The responses of a batch so far, on their holders. Collective over the mesh of `model`.
+    pub fn rollout(&self, at: usize, model: &Model) -> Result<Rollout> {
+        let response = |own: &LapResponse| {
+            let state = &own.state;
+            let mut episode = state.episode.as_ref().map(|(episode, _)| episode.clone());
+            if let Some(paused) = episode.as_mut().filter(|_| !state.has_ended) {
+                paused
+                    .env_tokens
+                    .retain(|reply| reply.before < state.tokens.len());
+            }
+            let response = Response::sampled(
+                own.prompt.clone(),
+                (state.tokens.clone(), state.logp.clone()),
+                episode,
+            );
+            (
+                own.index,
+                Response {
+                    text: own.text.clone(),
+                    ..response
+                },
+                state.finished,
+            )
+        };
+        let (batch, own) = (
+            &self.batches[at],
+            self.responses.iter().filter(|own| own.batch == at),
+        );
+        batch.assignment.distribute(
+            (self.call, &batch.asked),
+            own.map(response).collect(),
+            &*model.groups.all,
+            batch.frame,
+        )
+    }
+}
+
+/// The age of each token of a response in the frame that uses it.
+pub fn ages(call: RolloutCall, response: &Response, frame: &Frame) -> Vec<u32> {
+    let (stale, turns, queued) = (
+        call.staleness(),
+        call.max_turns(),
+        call.queue(frame).first(),
+    );
+    let age = |position: usize| {
+        let turn = response
+            .env_tokens
+            .partition_point(|reply| reply.before <= position);
+        let slice = stale
+            .slice_of(position, call.max_tokens)
+            .max(stale.slice_of(turn, turns));
+        let sampled_in = queued.map_or(frame.iteration, |(batch, _)| {
+            batch.reached[stale.lookahead() - slice]
+        });
+        (frame.iteration.saturating_sub(1) - sampled_in.saturating_sub(1 + stale.lag())) as u32
+    };
+    (0..response.tokens.len()).map(age).collect()
+}
+
+/// The RNG key of each prompt: its row in the data set, and above those 32 bits how many prompts of that row came before. With the
+/// call's name, the iteration, the seed, the sample and the position, no two tokens of a run share a random number.
+fn sample_keys(rows: &[usize]) -> Vec<u64> {
+    let mut before = HashMap::new();
+    rows.iter()
+        .map(|row| *row as u64 | *before.entry(row).and_modify(|n| *n += 1).or_insert(0u64) << 32)
+        .collect()
+}
+
+/// The RNG key of a call: evaluations and later rounds have other keys than the step.
+pub fn call_key(node: &Node, (_, round): BatchKey) -> u64 {
+    match node.scope {
+        Scope::Step if round > 0 => philox::hash(&format!("round {round} {}", node.name)),
+        Scope::Step => philox::hash(&node.name),
+        Scope::Eval(index) => philox::hash(&format!("eval {index} {}", node.name)),
+    }
+}
+
+/// A hash of tokens that is the same in every build.
+fn checksum(tokens: &[u32]) -> u64 {
+    philox::hash(&format!("{tokens:?}"))
+}

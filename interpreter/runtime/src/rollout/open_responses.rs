@@ -1,0 +1,163 @@
+//! The responses that a call with `stale` has sampled ahead of their iteration, and their form in a resume state.
+
+use std::collections::BTreeMap;
+use std::rc::Rc;
+
+use serde::{Deserialize, Serialize};
+use tch::{Kind, Tensor};
+
+use super::episode::OpenEpisode;
+use crate::fault::{Fault, Result};
+use crate::save::StoredResponses;
+use crate::value::{pack_json, unpack_json};
+
+/// The iteration and the round in a batch's random key. A batch that begins early has its number and 0.
+pub type BatchKey = (usize, usize);
+
+pub type OpenBatches = BTreeMap<BatchKey, OpenBatch>;
+
+/// A response so far.
+#[derive(Clone, Default, Serialize, Deserialize)]
+pub struct OpenResponse {
+    /// The checksum of its prompt. Format 3 has none.
+    pub prompt: Option<u64>,
+    #[serde(skip)]
+    pub tokens: Vec<u32>,
+    #[serde(skip)]
+    pub logp: Vec<f32>,
+    /// Whether its last token is an EOS token or completes a stop string.
+    pub finished: bool,
+    /// False while it is paused.
+    pub has_ended: bool,
+    pub episode: Option<OpenEpisode>,
+}
+
+/// This replica's responses of a batch; until the first lap of a resumed run, those of all replicas.
+#[derive(Clone, Default)]
+pub struct OpenBatch {
+    pub responses: BTreeMap<usize, Rc<OpenResponse>>,
+    /// The iteration that has taken it from the queue.
+    pub used_in: Option<usize>,
+    /// Whether this rank writes them in a save.
+    pub is_saved_here: bool,
+}
+
+/// A call's open batches after its last two iterations. Sampling may be two iterations ahead of the one that a save is of.
+#[derive(Default)]
+pub struct OpenResponses(BTreeMap<usize, OpenBatches>);
+
+/// An entry of the stored index: the batch, the response's index in it, its number of tokens, and the rest.
+type Entry<R> = (BatchKey, usize, usize, R);
+
+impl OpenResponses {
+    /// Reads the responses of the resume state after `iteration`. `template` has the other fields of their batches.
+    pub fn restore(
+        iteration: usize,
+        stored: &StoredResponses,
+        template: &OpenBatch,
+    ) -> Result<Self> {
+        let mut batches = OpenBatches::new();
+        let mut add = |entries: Vec<Entry<OpenResponse>>, words: Vec<i64>| {
+            let mut rest = &words[..];
+            for (key, index, length, mut response) in entries {
+                let own = rest.split_off(..length).ok_or_else(|| {
+                    Fault::new("the resume state lacks tokens of its open responses")
+                        .help("copy the run directory again")
+                })?;
+                (response.tokens, response.logp) = own
+                    .iter()
+                    .map(|word| (*word as u32, f32::from_bits((word >> 32) as u32)))
+                    .unzip();
+                batches
+                    .entry(key)
+                    .or_insert_with(|| template.clone())
+                    .responses
+                    .insert(index, Rc::new(response));
+            }
+            Ok::<_, Fault>(())
+        };
+        match stored {
+            StoredResponses::Open(ranks) => {
+                for [index, tokens] in ranks {
+                    add(unpack_json(index)?, tokens.try_into()?)?;
+                }
+            }
+            StoredResponses::Whole([lengths, tokens, logp, episodes]) => {
+                let mut episodes = unpack_json(episodes)?
+                    .into_iter()
+                    .map(|episode| (episode, Default::default()));
+                let entry = |(index, length): (usize, i64)| {
+                    let response = OpenResponse {
+                        finished: length % 2 == 1,
+                        has_ended: true,
+                        episode: episodes.next(),
+                        ..OpenResponse::default()
+                    };
+                    ((iteration + 1, 0), index, length as usize / 2, response)
+                };
+                let tokens = Vec::<i64>::try_from(tokens)?
+                    .into_iter()
+                    .map(|token| token as u32);
+                let words = tokens
+                    .zip(Vec::<f32>::try_from(logp.f_to_kind(Kind::Float)?)?)
+                    .map(word);
+                add(
+                    Vec::<i64>::try_from(lengths)?
+                        .into_iter()
+                        .enumerate()
+                        .map(entry)
+                        .collect(),
+                    words.collect(),
+                )?;
+            }
+        }
+        Ok(OpenResponses([(iteration, batches)].into()))
+    }
+
+    /// The open batches of an iteration, for its laps to change.
+    pub fn during(&mut self, iteration: usize) -> &mut OpenBatches {
+        let inherited = self
+            .unused_after(iteration - 1)
+            .map(|(key, batch)| (*key, batch.clone()))
+            .collect();
+        self.0.retain(|of, _| of + 1 >= iteration);
+        self.0.entry(iteration).or_insert(inherited)
+    }
+
+    /// This rank's vectors of [`StoredResponses::Open`] for a save after `iteration`.
+    pub fn stored(&self, iteration: usize) -> Result<[Tensor; 2]> {
+        let (mut entries, mut words): (Vec<Entry<&OpenResponse>>, _) = (vec![], vec![]);
+        for (key, batch) in self
+            .unused_after(iteration)
+            .filter(|(_, batch)| batch.is_saved_here)
+        {
+            for (index, own) in &batch.responses {
+                entries.push((*key, *index, own.tokens.len(), own));
+                words.extend(
+                    own.tokens
+                        .iter()
+                        .copied()
+                        .zip(own.logp.iter().copied())
+                        .map(word),
+                );
+            }
+        }
+        Ok([pack_json(&entries)?, Tensor::f_from_slice(&words)?])
+    }
+
+    /// The batches that later iterations use. They include the laps of the next one that have run, whose weights may be gone.
+    fn unused_after(&self, iteration: usize) -> impl Iterator<Item = (&BatchKey, &OpenBatch)> {
+        let latest = self
+            .0
+            .range(..=iteration + 1)
+            .next_back()
+            .into_iter()
+            .flat_map(|(_, batches)| batches);
+        latest.filter(move |(key, batch)| batch.used_in.unwrap_or(key.0) > iteration)
+    }
+}
+
+/// A token in the low half, and the bits of its log-probability in the high half.
+fn word((token, logp): (u32, f32)) -> i64 {
+    i64::from(logp.to_bits()) << 32 | i64::from(token)
+}

@@ -1,0 +1,33 @@
+//! L015: more episodes stay open under partial rollouts than `workers:` allows to run.
+
+use super::analysis::Analysis;
+use crate::diag::Diagnostic;
+use crate::graph::Node;
+
+pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
+    let graph = analysis.graph;
+    let excess = |node: &Node| {
+        let (rollout, slices) = (node.kind.rollout()?, graph.staleness(node).slices());
+        let env = &graph.rewards[graph.environment(rollout)?.0 as usize];
+        let axes = &graph.axis(graph.rollout(rollout).tokens).parents;
+        let open = axes
+            .iter()
+            .filter_map(|axis| graph.most(*axis))
+            .fold(slices, usize::saturating_mul);
+        let workers = env
+            .workers
+            .filter(|workers| slices > 1 && *workers < open)?;
+        let message = format!(
+            "`{}` keeps up to {open} episodes of `{}` open, more than `workers: {workers}`",
+            node.name, env.name
+        );
+        let at = analysis.word(node.span, "stale").unwrap_or(node.span);
+        Some(Diagnostic::warning("L015", at, message).help(
+            "a paused episode keeps its process or session; raise `workers:` if that many are affordable, or use fewer slices",
+        ))
+    };
+    graph
+        .lookahead_calls()
+        .filter_map(|(node, _)| excess(node))
+        .collect()
+}
