@@ -84,7 +84,7 @@ FEATURES = {
     "stop_excluded": Feature(0.5),
     "min_p": Feature(0.12, [0.2]),
     "renormalize": Feature(0.25, ["top_p: 0.8", "top_k: 12"]),
-    "stale": Feature(0.25),
+    "stale": Feature(0.4, ["1", "0..1", "0..3", "1..3", "2..2"]),
     "engine": Feature(0.1),
     "environment": Feature(0.2, ["Game", "FailingGame"]),
     "environment_factory": Feature(0.5),
@@ -186,8 +186,6 @@ def consistent(drawn: Features) -> Features:
     if get("bf16"):
         # The server computes in f32, which a probe of these random weights can tell from bf16.
         drop("engine")
-    if get("selection") == "rounds":
-        drop("stale")
     if not get("selection"):
         drop("train_over_selection")
     if get("environment"):

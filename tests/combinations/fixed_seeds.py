@@ -7,7 +7,7 @@ from cases import Case, draw_case
 from features import BALANCE_LOSS_FAMILIES, DELTA_FAMILIES, FEATURES, SCENARIO_PERIOD, SCENARIOS, scenario
 from plans import ALL_CALLS, DEGREES, SETTINGS
 
-FIXED_SEEDS = [355, 1704, 1713, 1891, 2368, 2450, 2711, 3157, 3449, 3706, 3732, 3998, 4668, 5222, 5262, 5419]
+FIXED_SEEDS = [12, 563, 1454, 1528, 2368, 2455, 2556, 2838, 3529, 3668, 3810, 4021, 4991, 5233]
 
 # The fixed seeds need only some values of these: there are more families than seeds, and a degree of 4 takes four ranks.
 REQUIRED_VALUES: dict[str, list[object]] = {

@@ -111,7 +111,7 @@ class Program:
 
     def add_rollout_and_reward(self) -> None:
         options = f", temperature: {self.get('temperature')}" if self.get("temperature") else ""
-        options += ", stale: 1" if self.get("stale") else ""
+        options += f", stale: {self.get('stale')}" if self.get("stale") else ""
         options += ', stop: ["e", "7"], min_tokens: 2' if self.get("stop") else ""
         options += ", include_stop: false" if self.get("stop_excluded") else ""
         options += f", min_p: {self.get('min_p')}" if self.get("min_p") else ""
@@ -121,6 +121,8 @@ class Program:
         question = f'{self.question} + join(nums, "+")' if self.get("row_values") else self.question
         max_tokens = 12 if self.get("environment") else 9
         self.generate("roll", f"generate(policy, {self.prompt(question)}{options})[G: 3, T: ..{max_tokens}]")
+        if self.get("stale"):
+            self.advantage_terms.append("0.05 * roll.age")
         rewards = ['(if matches(roll.text, "[a-c]") then 1 else 0)']
         if environment := self.get("environment"):
             limits = "turns: 3, timeout: 100, otherwise: -1, workers: 3"

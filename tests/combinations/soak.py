@@ -39,7 +39,7 @@ reward good(said: text, n: int) -> float = grade("judge", "{{n}}. Rate: {{said}}
 state seen: int = 0
 
 step over sums[B: 4], iterations: {iterations} {{
-  roll = generate(policy, chat(question), temperature: 1, stale: 1, with: game(answer))[G: 2, T: ..8]
+  roll = generate(policy, chat(question), temperature: 1, stale: 1..3, with: game(answer))[G: 2, T: ..8]
   m = marks(roll.text, answer)
   g = good(roll.text, seen)
   ref = logp(anchor, roll)

@@ -166,6 +166,18 @@ def stale(scene):
     return max(late)
 
 
+def partial(scene):
+    """Tokens have the log-probabilities of the current or of the initial weights where their age says so."""
+    before = "now = logp(policy, roll)\n  old = logp(anchor, roll)"
+    expected = "if roll.age == 0 then now else if roll.age == iteration - 1 then old else roll.logp"
+    after = f"log named: max(abs(({expected}) - roll.logp)), moved: max(abs(now - roll.logp))"
+    parts = {"items": "model anchor = frozen(policy)", "before": before, "after": after, "options": "stale: 0..2", "iterations": 4}
+    scene.run("partial", "--iterations", "2", **parts).wait()
+    run = scene.run("partial", "--layout", "d2", **parts).wait()
+    assert min(run.curve("moved")[1:]) > 1e-3, run.curve("moved")
+    return max(run.curve("named"))
+
+
 def resumed(scene):
     whole = scene.run("whole", iterations=4).wait()
     scene.run("resumed", "--iterations", "2", iterations=4).wait()
@@ -267,7 +279,7 @@ def smollm2(scene):
     assert sent == [289, 20, 20] and max(run.curve("policy.drift")) < 0.1
 
 
-BOTH = [grpo, adapters, tools, stale, resumed, truncated, padding, stops, context, refusals, restarted]
+BOTH = [grpo, adapters, tools, stale, partial, resumed, truncated, padding, stops, context, refusals, restarted]
 SCENARIOS = {"vllm": [*BOTH, two_servers, nccl, smollm2], "sglang": BOTH}
 
 

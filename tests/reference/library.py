@@ -106,6 +106,15 @@ def policy():
         by=["lp"],
     )
 
+    def decoupled(lp, old, adv):
+        rows = []
+        for l, o, a in zip(lp, old, adv):
+            ratio = torch.exp(l - 0.9 * o)
+            rows.append(-torch.exp(-0.1 * o).clamp(max=1.1) * torch.minimum(ratio * a, ratio.clamp(0.8, 1.2) * a))
+        return every(rows)
+
+    case("mean(-decoupled(lp, 0.9 * old, old, adv, limit: 1.1), [B, T])", ["std.ppo"], world, decoupled, by=["lp"])
+
     def gspo_token(lp, old, adv):
         rows = []
         for l, o, a in zip(lp, old, adv):

@@ -5,6 +5,8 @@
 mod adapters;
 #[path = "placement/late.rs"]
 mod late;
+#[path = "placement/partial.rs"]
+mod partial;
 #[path = "placement/sharded.rs"]
 mod sharded;
 #[path = "placement/uneven.rs"]

@@ -1,0 +1,155 @@
+//! Partial rollouts (`stale: a..b`): no plan, clock or interruption changes their tokens.
+
+use rlhf_tests::Scene;
+use serde_json::Value;
+
+/// `newest` and `initial` are the errors of the tokens whose age names the current and the initial weights.
+const PROGRAM: &str = r#"param lr: float = 0.01
+data sums = jsonl("sums.jsonl") { question: text, answer: text }
+model policy = causal("./model", optim: adamw(lr: lr, eps: 1e-3))
+model anchor = frozen(policy)
+reward slow(text: text) -> float = python("user.py:slow", timeout: 60)
+env game() = python("user.py:Game", turns: 4, timeout: 60)
+state level: int = 0
+step over sums[B: 2], iterations: 6 {
+  asked = question + text(iteration)
+  roll = generate(policy, chat(asked), stop: ["a", "b", "c", "d", "e"], OPTIONS)[G: 4, T: ..24]
+  r = slow(roll.text)
+  // ROWS
+  now = logp(policy, roll)
+  ref = logp(anchor, roll)
+  train policy { minimize -mean(exp(logp(policy, roll) - roll.logp) * r) }
+  next level = level + 1
+  log newest: max(if roll.age == 0 then abs(now - roll.logp) else 0), age: max(roll.age)
+  log initial: max(if roll.age == iteration - 1 then abs(ref - roll.logp) else 0)
+}
+"#;
+
+const USER: &str = "import os, random, time
+def slow(text):
+    time.sleep(os.urandom(1)[0] / 20000)
+    return len(text) % 3
+class Game:
+    def reset(self):
+        self.total = random.randrange(9) + os.path.exists('changed')
+    def step(self, text):
+        self.total += len(text)
+        return str(self.total), 0, False
+";
+
+const APART: &str = "place p on cluster(gpus: 2) {
+  roll on gpus(0, 1) { decode: 4 }
+  now on gpus(1, 2)
+  ref on gpus(1, 2)
+  train policy on gpus(1, 2)
+}
+";
+
+fn scene(program: &str) -> Scene {
+    let scene = Scene::new();
+    scene.write("p.rlhf", program);
+    scene.write("user.py", USER);
+    scene.write("apart.rlhf", APART);
+    scene
+}
+
+fn samples(scene: &Scene, out: &str, words: &[&str]) -> Vec<Value> {
+    scene.train(&[&["p.rlhf", "--out", out], words].concat());
+    scene.lines(&format!("{out}/samples.jsonl"))
+}
+
+fn curve(scene: &Scene, run: &str, name: &str) -> Vec<f64> {
+    let steps = scene.metrics(run, "step");
+    steps
+        .iter()
+        .map(|step| step["metrics"][name].as_f64().unwrap())
+        .collect()
+}
+
+/// Runs a program whole, and then in parts under changing plans.
+fn resumes_under_any_plan(program: &str) -> Scene {
+    let scene = scene(program);
+    let whole = samples(&scene, "whole", &[]);
+    for name in ["newest", "initial"] {
+        assert!(
+            curve(&scene, "whole", name).iter().all(|gap| *gap < 1e-4),
+            "{name}"
+        );
+    }
+    samples(&scene, "parts", &["--iterations", "1", "--layout", "p2"]);
+    scene.train(&["--resume", "parts", "--iterations", "3", "--layout", "d2"]);
+    scene.train(&["--resume", "parts", "--plan", "apart.rlhf"]);
+    assert_eq!(scene.lines("parts/samples.jsonl"), whole);
+    assert_eq!(curve(&scene, "parts", "age"), curve(&scene, "whole", "age"));
+    scene
+}
+
+#[test]
+fn without_updates_slices_have_the_rows_and_tokens_of_whole_responses() {
+    for with in ["", ", with: game()"] {
+        let [whole, sliced] = ["0", "0..3"].map(|stale| {
+            samples(
+                &scene(&PROGRAM.replace("OPTIONS", &format!("stale: {stale}{with}"))),
+                "run",
+                &["lr=0"],
+            )
+        });
+        assert_eq!(whole, sliced);
+    }
+}
+
+#[test]
+fn a_prompt_sees_the_state_of_the_iteration_that_began_it() {
+    let scene = resumes_under_any_plan(
+        &PROGRAM
+            .replace("OPTIONS", "stale: 0..3")
+            .replace("text(iteration)", "text(level)"),
+    );
+    assert_eq!(
+        curve(&scene, "whole", "age"),
+        [0.0, 1.0, 2.0, 3.0, 3.0, 3.0]
+    );
+    for sample in scene.lines("whole/samples.jsonl") {
+        let level = sample["iteration"].as_u64().unwrap().saturating_sub(4);
+        assert!(
+            sample["prompt"].to_string().contains(&format!("={level}")),
+            "{sample}"
+        );
+    }
+}
+
+#[test]
+fn paused_episodes_are_replayed_in_refilled_batches() {
+    let rows = "rows D = B where sum(r, G) > 3, limit: 2, rounds: 2";
+    let scene = resumes_under_any_plan(
+        &PROGRAM
+            .replace("OPTIONS", "stale: 1..3, with: game()")
+            .replace("// ROWS", rows),
+    );
+    assert!(curve(&scene, "whole", "D.rounds").contains(&2.0));
+}
+
+#[test]
+fn an_episode_that_replays_differently_fails_and_the_run_continues() {
+    let scene = scene(&PROGRAM.replace("OPTIONS", "stale: 0..3, with: game()"));
+    samples(&scene, "run", &["--iterations", "2"]);
+    scene.write("changed", "");
+    let ran = scene.train(&["--resume", "run"]);
+    assert!(ran.err.contains("replied differently"), "{}", ran.err);
+    let mut failed = scene.lines("run/samples.jsonl");
+    failed.retain(|sample| sample["end"] == "failed");
+    assert!(!failed.is_empty() && failed.iter().all(|sample| sample["iteration"] != 6));
+}
+
+#[test]
+fn four_slices_take_a_quarter_of_the_decode_steps() {
+    let [whole, sliced] = ["0", "0..3"].map(|stale| {
+        let scene = scene(&PROGRAM.replace("OPTIONS", &format!("stale: {stale}, min_tokens: 24")));
+        samples(&scene, "run", &["--iterations", "1"]);
+        scene.train(&["--resume", "run", "--iterations", "3", "--layout", "d2"]);
+        let counts = scene.lines("run/ranks/0.counts.json");
+        counts[0]["calls"]["roll"]["decode_steps"].as_u64().unwrap()
+    });
+    // A response's first token comes from its prefill.
+    assert_eq!((whole, sliced), (2 * 23, 2 * 6));
+}
