@@ -15,6 +15,7 @@ pub mod fmt;
 pub mod graph;
 pub mod ide;
 pub mod lint;
+mod pattern;
 pub mod plan;
 pub mod reference;
 mod sema;

@@ -32,6 +32,9 @@ pub fn locate(
     folder: &Path,
     extent: Extent,
 ) -> Result<Option<Files>, Box<Diagnostic>> {
+    if data.pool.is_some() {
+        return Ok(None);
+    }
     let mut data = data.clone();
     if data.format == DataFormat::Hf {
         match hub::local_dataset(&data, folder) {

@@ -213,6 +213,7 @@ fn feed(
         },
         DataFormat::Csv => csv::read(data, path, extent, sink),
         DataFormat::Parquet => parquet::read(data, path, sink),
+        DataFormat::Pool => Ok(true),
         DataFormat::Range => Ok(range::read(data, sink)),
         DataFormat::Hf => Err(ReadError::new(
             data,
@@ -297,6 +298,7 @@ pub fn load(data: &Data, folder: &Path, scratch: &Path) -> Result<Table> {
         parts: opened,
     };
     let wrong = match table.rows() {
+        _ if data.pool.is_some() => None,
         0 => Some(no_rows(data)),
         _ => seen.problem(data),
     };
@@ -323,7 +325,7 @@ pub fn no_rows(data: &Data) -> Diagnostic {
     let help = match data.format {
         DataFormat::Csv => "write the column names on the first line and one row per line after it",
         DataFormat::Json => "write a list of objects that have the declared columns",
-        DataFormat::Parquet | DataFormat::Hf | DataFormat::Range => {
+        DataFormat::Parquet | DataFormat::Hf | DataFormat::Range | DataFormat::Pool => {
             "a data set has at least one row"
         }
         DataFormat::Jsonl => "write one JSON object per line, with the declared columns",

@@ -154,7 +154,7 @@ impl<'g> Lowering<'g> {
             let kind = &self.graph.dag.node(*id).kind;
             let takes_part = self.mesh(*id).is_some() && self.runs(*id, rank);
             // States and the data cursor are replicated on all ranks.
-            if takes_part || self.refill == Some(*id) || matches!(kind, NodeKind::Next { .. }) {
+            if takes_part || self.refill == Some(*id) || kind.carries() {
                 needed[id.0 as usize] = true;
             }
             if needed[id.0 as usize] {
@@ -280,7 +280,7 @@ impl<'g> Lowering<'g> {
             }
         }
         // States for the next iteration first, then results that are only logged.
-        let next = |id: &&NodeId| matches!(self.graph.dag.node(**id).kind, NodeKind::Next { .. });
+        let next = |id: &&NodeId| self.graph.dag.node(**id).kind.carries();
         let left = part.order.iter().filter(|id| needed[id.0 as usize]);
         for id in left.clone().filter(next).chain(left) {
             list.get(*id);

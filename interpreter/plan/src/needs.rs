@@ -97,8 +97,7 @@ pub(crate) fn scopes(graph: &Graph) -> impl Iterator<Item = Scope> {
 /// the first external reward, else the first number bound per response.
 pub fn reward(graph: &Graph, rollout: RolloutId) -> Option<ValueId> {
     let declared = graph.rollout(rollout);
-    let axes = [Some(declared.rows), declared.over, declared.group];
-    let axes: Vec<AxisId> = axes.into_iter().flatten().collect();
+    let axes = declared.axes();
     let fits = |value: &ValueId| {
         let ty = &graph.value(*value).ty;
         ty.axes == axes && matches!(ty.elem, Elem::Float | Elem::Int | Elem::Bool)
@@ -199,7 +198,10 @@ impl<'g> Producers<'g> {
                 if let NodeKind::Select { from, .. } = kind {
                     let rows = graph.rollout(rollout).rows;
                     made.extend([rows].into_iter().chain(graph.steps(rows)));
-                    made.retain(|axis| !producers.axes_of(*from).contains(axis));
+                    made.retain(|axis| {
+                        !producers.axes_of(*from).contains(axis)
+                            && !producers.loads.contains_key(axis)
+                    });
                 }
                 made.into_iter()
                     .for_each(|axis| producers.tokens.entry(axis).or_default().push(id));
@@ -244,8 +246,7 @@ impl<'g> Producers<'g> {
 
     fn axes_of(&self, rollout: RolloutId) -> Vec<AxisId> {
         let r = self.graph.rollout(rollout);
-        let axes = [Some(r.rows), r.over, r.group, Some(r.tokens)];
-        axes.into_iter().flatten().collect()
+        [r.axes(), vec![r.tokens]].concat()
     }
 
     /// The nodes that give axes their lengths.

@@ -7,7 +7,7 @@ use std::collections::{HashMap, HashSet, VecDeque};
 use std::ops::Range;
 
 use rlhf_lang::diag::Diagnostic;
-use rlhf_lang::graph::{Graph, ModelId, NodeId, NodeKind, Scope};
+use rlhf_lang::graph::{Graph, ModelId, NodeId, Scope};
 use rlhf_lang::source::Span;
 
 use crate::copies::CopyId;
@@ -352,7 +352,7 @@ impl<'a> DryRun<'a> {
         }
         let lacks = |rank: usize, id: &NodeId| !self.has[rank][id.0 as usize];
         for id in self.graph.order(state.scope) {
-            let everywhere = matches!(self.graph.dag.node(id).kind, NodeKind::Next { .. });
+            let everywhere = self.graph.dag.node(id).kind.carries();
             let ranks = match self.participants(id) {
                 Some(ranks) => ranks,
                 None if everywhere => 0..self.programs.len(),

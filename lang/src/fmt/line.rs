@@ -279,6 +279,12 @@ fn is_keyword(tokens: &Tokens, piece: Piece, i: usize) -> bool {
     match tokens.at(piece.first) {
         "param" => word == "in" && i > piece.first + 2,
         "rows" => word == "where" && i > piece.first + 3,
+        "step" => {
+            matches!(word, "where" | "by" | "weight")
+                && tokens.ends_value(i - 1)
+                && i > piece.first + 2
+                && !is_keyword(tokens, piece, i - 1)
+        }
         "eval" => word == "every" && i == piece.first + 1,
         _ => word == "on" && i > piece.first,
     }

@@ -91,6 +91,26 @@ pub struct Expr {
     pub span: Span,
 }
 
+impl Expr {
+    /// The operands that an operation has a derivative with respect to.
+    pub(crate) fn differentiable_args(&self) -> &[ExprRef] {
+        use {Binary as B, Unary as U};
+        match &self.op {
+            Op::Stop | Op::Keyed { .. } | Op::Len(_) | Op::Index(_) | Op::OnText(_) => &[],
+            Op::Unary(U::Not | U::Sign | U::Floor | U::Ceil | U::Round) => &[],
+            Op::Binary(B::Eq | B::Ne | B::Lt | B::Le | B::Gt | B::Ge | B::And | B::Or) => &[],
+            Op::Reduce {
+                op: Reduce::Any | Reduce::All | Reduce::Count | Reduce::Argmax,
+                ..
+            } => &[],
+            // The condition chooses, it does not carry.
+            Op::Select => &self.args[1..],
+            Op::Pick(_) => &self.args[..1],
+            _ => &self.args,
+        }
+    }
+}
+
 /// Operations. `x` is the first operand. Unless said otherwise the result has the union of the
 /// operands' axes.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -176,6 +196,26 @@ pub enum Op {
     OverVocabulary(Reduce, AxisId),
     /// Element-wise on text.
     OnText(TextOp),
+    /// For each element, the reduction of `x` over the elements along `axes` whose key, `args[1]`, matches its own. It has no gradient.
+    Keyed {
+        op: Reduce,
+        axes: Vec<AxisId>,
+        biased: bool,
+        matching: KeyMatch,
+    },
+    /// The texts along the axis, which is removed, with the separator `args[1]` between them.
+    JoinAlong(AxisId),
+    /// Uniform random numbers in [0, 1) from the stream with this number. The operands only give its axes their lengths.
+    Uniform(u32),
+}
+
+/// The elements that a keyed reduction takes. A key that is none matches nothing.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum KeyMatch {
+    /// `by:`
+    Equal,
+    /// `upto:`
+    AtMost,
 }
 
 /// Element-wise operations on two operands. A comparison with none is false, `Ne` included.

@@ -17,6 +17,9 @@ macro_rules! formats {
             /// Numbered rows without a file; the path is `start..stop`.
             #[serde(rename = "range")]
             Range,
+            /// Rows that the run appends; see [`super::Pool`].
+            #[serde(rename = "pool")]
+            Pool,
         }
 
         impl DataFormat {
@@ -35,6 +38,7 @@ macro_rules! formats {
                     $(DataFormat::$variant => $name,)*
                     DataFormat::Hf => "hf",
                     DataFormat::Range => "range",
+                    DataFormat::Pool => "pool",
                 }
             }
         }
@@ -50,10 +54,11 @@ formats! {
 
 impl DataFormat {
     pub fn all() -> impl Iterator<Item = DataFormat> {
-        DataFormat::FILES
-            .iter()
-            .copied()
-            .chain([DataFormat::Hf, DataFormat::Range])
+        DataFormat::FILES.iter().copied().chain([
+            DataFormat::Hf,
+            DataFormat::Range,
+            DataFormat::Pool,
+        ])
     }
 
     pub fn named(name: &str) -> Option<DataFormat> {

@@ -131,6 +131,8 @@ const OTHERS: &[(&str, Builtin)] = &[
     ("chat", Builtin::Chat),
     ("generate", Builtin::Generate),
     ("answer", Builtin::Answer),
+    ("uniform", Builtin::Uniform),
+    ("append", Builtin::Append),
     ("lerp", Builtin::Lerp),
     ("logp", Builtin::Pass(ForwardOutput::Logp)),
     ("entropy", Builtin::Pass(ForwardOutput::Entropy)),
@@ -160,6 +162,9 @@ pub(crate) enum Builtin {
     Chat,
     Generate,
     Answer,
+    Uniform,
+    /// Rows for a pool, behind `next`.
+    Append,
     /// Of two models, behind `next`.
     Lerp,
     /// One output of a pass over a rollout.

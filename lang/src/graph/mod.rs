@@ -4,6 +4,7 @@
 //! The graph holds no syntax: params are folded to their values, functions are inlined, axes are
 //! numbered. It serialises, so one compilation can be handed to every rank.
 
+mod arithmetic;
 mod dag;
 mod engine;
 mod expr;
@@ -12,6 +13,8 @@ mod functions;
 mod model;
 mod node;
 mod place;
+mod pool;
+mod rollout;
 pub mod show;
 mod staleness;
 
@@ -21,7 +24,7 @@ use serde::{Deserialize, Serialize};
 
 pub use dag::{Dag, NodeId};
 pub use engine::{Engine, EngineKind, Transfer};
-pub use expr::{Binary, Elem, Expr, ExprRef, Op, Type};
+pub use expr::{Binary, Elem, Expr, ExprRef, KeyMatch, Op, Type};
 pub use format::DataFormat;
 pub(crate) use functions::Builtin;
 pub use functions::{Reduce, TextOp, Unary};
@@ -34,6 +37,8 @@ pub use node::{
     With,
 };
 pub use place::{Cluster, Placed, Setting, WrittenPlan};
+pub use pool::{Append, Pool, Priority};
+pub use rollout::Rollout;
 pub use staleness::{Stale, Staleness};
 
 use crate::source::Span;
@@ -233,6 +238,9 @@ pub struct Data {
     pub config: Option<String>,
     /// Columns.
     pub columns: Vec<Column>,
+    /// Present for [`DataFormat::Pool`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pool: Option<Pool>,
     /// Whether the program has a reward in Python, which may ask for columns that are not declared.
     #[serde(default)]
     pub has_python_reward: bool,
@@ -267,23 +275,11 @@ pub struct State {
     /// The data set of which every row has its own.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub per: Option<DataId>,
+    /// A column of that data set; rows that are equal in it share their value.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub key: Option<usize>,
     /// The declaration.
     pub span: Span,
-}
-
-/// Prompts with responses.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Rollout {
-    /// The name it is bound to.
-    pub name: String,
-    /// The axis of prompts.
-    pub rows: AxisId,
-    /// A second axis of prompts, when every response of another rollout has its own prompt.
-    pub over: Option<AxisId>,
-    /// The axis of responses to one prompt, if any.
-    pub group: Option<AxisId>,
-    /// The ragged axis of response tokens.
-    pub tokens: AxisId,
 }
 
 /// Something a node produces.
@@ -469,6 +465,19 @@ impl Graph {
             })
     }
 
+    /// The `by` or `weight` of the batch along an axis.
+    pub fn priority(&self, rows: AxisId) -> Option<Priority> {
+        self.kinds().find_map(|kind| match *kind {
+            NodeKind::Load { axis, priority, .. } if axis == rows => priority,
+            _ => None,
+        })
+    }
+
+    /// The pool that a data set is.
+    pub fn pool(&self, data: DataId) -> Option<Pool> {
+        self.data[data.0 as usize].pool
+    }
+
     /// The node that makes a value.
     pub fn node_of(&self, value: ValueId) -> Option<NodeId> {
         self.dag
@@ -495,10 +504,11 @@ impl Graph {
             .trained_rows(train)
             .map(|rows| rows.saturating_mul(rounds)))?;
         let per_row = |forward: &Forward| {
-            let Rollout {
-                rows, over, group, ..
-            } = *self.rollout(forward.rollout);
-            let within = [self.steps(rows), over, group].into_iter().flatten();
+            let axes = self.rollout(forward.rollout).axes();
+            let within = self
+                .steps(axes[0])
+                .into_iter()
+                .chain(axes.into_iter().skip(1));
             within.fold(1, |count: usize, axis| {
                 count.saturating_mul(self.most(axis).unwrap_or(1))
             })

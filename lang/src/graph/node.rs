@@ -3,7 +3,8 @@
 use serde::{Deserialize, Serialize};
 
 use super::{
-    AxisId, DataId, Engine, ExprRef, Metric, ModelId, RewardId, RolloutId, StateId, ValueId,
+    Append, AxisId, DataId, Engine, ExprRef, Metric, ModelId, Priority, RewardId, RolloutId, Stale,
+    StateId, ValueId,
 };
 use crate::source::Span;
 
@@ -43,6 +44,8 @@ pub enum NodeKind {
         /// Rows for which this is false are passed over. It reads one row at a time.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         filter: Option<ExprRef>,
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        priority: Option<Priority>,
     },
     /// Samples responses.
     Generate {
@@ -55,7 +58,7 @@ pub enum NodeKind {
         /// How tokens are drawn.
         sampling: Sampling,
         /// The age of the weights that sample; see [`super::Graph::staleness`].
-        stale: super::Stale,
+        stale: Stale,
         /// Who answers its turns.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         with: Option<With>,
@@ -120,6 +123,8 @@ pub enum NodeKind {
         /// A scalar, or one number for each of some rows.
         expr: ExprRef,
     },
+    /// Adds rows to a pool, for later iterations.
+    Append(Append),
     /// Moves a frozen model's weights towards another's: w + rate · (v - w). The other is read as the
     /// iteration leaves it.
     Blend {
@@ -136,7 +141,19 @@ impl NodeKind {
     /// Every expression it holds.
     pub fn exprs(&self) -> Vec<ExprRef> {
         match self {
-            NodeKind::Load { filter, .. } => Vec::from_iter(*filter),
+            NodeKind::Load {
+                filter, priority, ..
+            } => filter
+                .iter()
+                .copied()
+                .chain(priority.map(Priority::expr))
+                .collect(),
+            NodeKind::Append(append) => append
+                .values
+                .iter()
+                .map(|(_, e, _)| *e)
+                .chain([append.condition])
+                .collect(),
             NodeKind::Forward(_) => vec![],
             NodeKind::Generate { prompt, with, .. } => {
                 let args = with.iter().flat_map(|with| &with.args);
@@ -146,7 +163,7 @@ impl NodeKind {
             NodeKind::Reward { args, .. } => args.clone(),
             NodeKind::Map { expr, .. } | NodeKind::Next { expr, .. } => vec![*expr],
             NodeKind::Blend { rate, .. } => vec![*rate],
-            &NodeKind::Select { mut by, .. } => vec![*by.operand()],
+            &NodeKind::Select { mut by, .. } => Vec::from_iter(by.operand().copied()),
             NodeKind::Train(t) => {
                 let metrics = t.metrics.iter().map(|m| m.expr);
                 std::iter::once(t.loss)
@@ -173,7 +190,7 @@ impl NodeKind {
             NodeKind::Generate { members, .. }
             | NodeKind::Answer { members, .. }
             | NodeKind::Select { members, .. } => members.iter().map(|(_, v)| *v).collect(),
-            NodeKind::Next { .. } | NodeKind::Blend { .. } => vec![],
+            NodeKind::Next { .. } | NodeKind::Append(_) | NodeKind::Blend { .. } => vec![],
             NodeKind::Forward(_) | NodeKind::Train(_) => {
                 let outputs = self.forwards().iter().flat_map(|f| &f.outputs);
                 outputs.map(|(_, v)| *v).collect()
@@ -189,6 +206,11 @@ impl NodeKind {
             NodeKind::Blend { model, .. } => Some(*model),
             _ => None,
         }
+    }
+
+    /// Whether it sets a state or a pool, of which every section has a copy.
+    pub fn carries(&self) -> bool {
+        matches!(self, NodeKind::Next { .. } | NodeKind::Append(_))
     }
 
     /// The members in use of the rollout that it makes.
@@ -266,21 +288,25 @@ pub enum Selection {
     },
     /// Every step of every response, with all that stands before it as its prompt.
     Steps {
-        /// The text with which a step ends.
-        separator: ExprRef,
+        /// The text with which a step ends, or a boolean per token with which one begins; none for the turns of episodes.
+        separator: Option<ExprRef>,
         /// The ragged axis of the steps.
         axis: AxisId,
     },
+    /// Its responses of earlier iterations, in this column of a pool's batch.
+    Pooled(usize),
 }
 
 impl Selection {
-    /// The one expression that it reads.
-    pub(crate) fn operand(&mut self) -> &mut ExprRef {
-        let (Selection::Pick { index: e, .. }
-        | Selection::Top { by: e, .. }
-        | Selection::Prompt { prompt: e, .. }
-        | Selection::Steps { separator: e, .. }) = self;
-        e
+    /// The expression that it reads.
+    pub(crate) fn operand(&mut self) -> Option<&mut ExprRef> {
+        match self {
+            Selection::Pick { index: e, .. }
+            | Selection::Top { by: e, .. }
+            | Selection::Prompt { prompt: e, .. } => Some(e),
+            Selection::Steps { separator, .. } => separator.as_mut(),
+            Selection::Pooled(_) => None,
+        }
     }
 }
 
@@ -361,6 +387,8 @@ pub enum Member {
     Step,
     /// Weight versions since each token was sampled.
     Age,
+    /// Of turns: the environment's text before each.
+    Observation,
 }
 
 impl Member {

@@ -271,6 +271,11 @@ impl<'d> Offers<'d> {
                         self.member(name);
                     }
                 }
+                if self.is_call_of("split", dot) {
+                    let is_turns = document.compiled.facts.episodes.contains(r);
+                    self.member(if is_turns { ".observation" } else { ".before" });
+                    self.member(".step");
+                }
                 for name in [".text", ".logp", ".age", ".finished"] {
                     if sampled || !matches!(name, ".logp" | ".age") {
                         self.member(name);

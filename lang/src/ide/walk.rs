@@ -155,7 +155,7 @@ impl<'f> Walk<'f> {
             ItemKind::Data(d) => {
                 self.source(&d.source, Chapter::Source);
                 for c in &d.columns {
-                    self.ty(&c.ty);
+                    self.word(c.ty.span, Chapter::Type);
                 }
             }
             ItemKind::Model(m) => self.source(&m.value, Chapter::Model),
@@ -169,7 +169,7 @@ impl<'f> Walk<'f> {
                 self.source(&r.source, Chapter::Source);
             }
             ItemKind::State(s) => {
-                self.ty(&s.ty);
+                self.word(s.ty.span, Chapter::Type);
                 self.expr(&s.init);
             }
             ItemKind::Fn(f) => self.function(f, item.span),
@@ -178,10 +178,12 @@ impl<'f> Walk<'f> {
                     self.open(item.span, VersionRead::Step, &batch.over);
                     self.binders(&batch.axes, item.span.lo);
                     batch.filter.iter().for_each(|e| self.expr(e));
+                    batch.priority.iter().for_each(|(_, e)| self.expr(e));
                 }
                 self.options(item.span, &s.options);
                 self.statements(&s.body);
                 self.step = self.scope.clone();
+                self.names_in_types();
             }
             ItemKind::Eval(e) => {
                 self.expr(&e.every);
@@ -199,12 +201,28 @@ impl<'f> Walk<'f> {
         }
     }
 
+    /// The brackets in the types of columns and states, which name the step's axes, data sets and columns.
+    fn names_in_types(&mut self) {
+        let types = self.file.items.iter().flat_map(|item| match &item.kind {
+            ItemKind::Data(d) => d.columns.iter().map(|c| &c.ty).collect(),
+            ItemKind::State(s) => vec![&s.ty],
+            _ => vec![],
+        });
+        for pattern in types.flat_map(|ty| ty.axes.iter().flatten()) {
+            if let AxisPattern::Name(name) = pattern {
+                self.reference(&name.text, name.span);
+            }
+        }
+    }
+
     fn open(&mut self, span: Span, place: VersionRead, over: &Name) {
         let data = self.items.get(&over.text).copied();
         let data = data.filter(|d| self.names.def(*d).kind == DefKind::Data);
         self.reference(&over.text, over.span);
         self.place = place;
-        self.data.extend(data);
+        // The columns of a pool are no names of the body.
+        let is_pool = |d: &DefId| matches!(&self.file.items[self.names.def(*d).item].kind, ItemKind::Data(d) if d.is_pool());
+        self.data.extend(data.filter(|d| !is_pool(d)));
         self.block(span);
     }
 
@@ -270,8 +288,7 @@ impl<'f> Walk<'f> {
             let known = known
                 .copied()
                 .find(|d| self.names.def(*d).name == name.text);
-            let is_state = self.place == VersionRead::Items;
-            match known.or_else(|| self.items.get(&name.text).copied().filter(|_| is_state)) {
+            match known {
                 Some(d) => self.mention(name.span, Target::Def(d)),
                 None => {
                     let from = self.file.items.get(self.index).map_or(0, |i| i.span.lo);
@@ -338,6 +355,16 @@ impl<'f> Walk<'f> {
                 StmtKind::Next { name, value } => {
                     self.word(s.span, Chapter::Statement);
                     self.reference(&name.text, name.span);
+                    // The labels of `append` are the columns of its pool.
+                    if let (Some(&pool), ExprKind::Call { args, .. }) =
+                        (self.items.get(&name.text), &value.kind)
+                    {
+                        for label in args.iter().filter_map(|arg| arg.label.as_ref()) {
+                            if let Some(column) = self.column(pool, &label.text) {
+                                self.mention(label.span, Target::Def(column));
+                            }
+                        }
+                    }
                     self.expr(value);
                 }
                 StmtKind::Bad => self.names.bad.push(s.span),

@@ -294,6 +294,25 @@ impl<'g> Analysis<'g> {
         Some((kind.rollout()?, *member))
     }
 
+    /// The forward pass that gives a value, and which of its outputs that is.
+    pub(super) fn output(&self, v: ValueId) -> Option<(&'g Forward, ForwardOutput)> {
+        let mut passes = self.graph.kinds().flat_map(NodeKind::forwards);
+        passes.find_map(|pass| Some((pass, pass.outputs.iter().find(|(_, own)| *own == v)?.0)))
+    }
+
+    /// The program's text of an expression; none for an inner part of a library function or of a built-in one.
+    pub(super) fn written(&self, e: ExprRef) -> Option<&'g str> {
+        let span = self.graph.expr(e).span;
+        let is_inner = self.users[e.0 as usize]
+            .iter()
+            .map(|user| self.graph.expr(*user))
+            .any(|user| {
+                user.span == span
+                    && !matches!(user.op, Op::Restrict(_) | Op::Regroup(_) | Op::AtSteps)
+            });
+        (!is_inner && span.file == FileId(0)).then(|| self.sources.get(span.file).slice(span))
+    }
+
     fn reads_text(&self, e: ExprRef) -> bool {
         let expr = self.graph.expr(e);
         let text = |a: &ExprRef| self.graph.expr(*a).ty.elem == Elem::Text;
@@ -474,7 +493,7 @@ impl<'g> Analysis<'g> {
                 && *rollout == r
             {
                 let mut by = *by;
-                found.extend(self.origins(*by.operand()));
+                found.extend(by.operand().into_iter().flat_map(|e| self.origins(*e)));
                 found.extend(self.choosers(*from));
             }
         }
@@ -569,7 +588,10 @@ fn made(kind: &NodeKind) -> Vec<ValueId> {
         | NodeKind::Select { members, .. } => members.iter().map(|(_, v)| *v).collect(),
         NodeKind::Forward(f) => f.outputs.iter().map(|(_, v)| *v).collect(),
         NodeKind::Reward { value, .. } | NodeKind::Map { value, .. } => vec![*value],
-        NodeKind::Train(_) | NodeKind::Next { .. } | NodeKind::Blend { .. } => vec![],
+        NodeKind::Train(_)
+        | NodeKind::Next { .. }
+        | NodeKind::Append(_)
+        | NodeKind::Blend { .. } => vec![],
     }
 }
 

@@ -18,7 +18,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
         else {
             continue;
         };
-        let live = analysis.live(train, true);
+        let live = analysis.live(train, false);
         let is_live = |e: &ExprRef| live[e.0 as usize];
         let mut cut = vec![false; graph.exprs.len()];
         for e in analysis.parts(train.loss) {
@@ -26,7 +26,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
             let over_rows = matches!(&expr.op, Op::Reduce { axes, .. } if axes.contains(&rows));
             let is_cut: Vec<bool> = expr.args.iter().map(|a| cut[a.0 as usize]).collect();
             let reduced = over_rows && is_live(&expr.args[0]);
-            if !reduced && !is_cut.contains(&true) {
+            if expr.op == Op::Stop || !reduced && !is_cut.contains(&true) {
                 continue;
             }
             cut[e.0 as usize] = true;
@@ -63,11 +63,11 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
                     ) =>
                 {
                     format!(
-                        "a mean over `{axis}` may only be added and scaled; any function may be applied to the per-response `mean(x, {tokens})`"
+                        "a mean over `{axis}` may only be added and scaled; any function may be applied to the per-response `mean(x, {tokens})`, or to a statistic of `stop(x)`"
                     )
                 }
                 _ => format!(
-                    "a differentiable sum or mean over `{axis}` may only be added and scaled; compute other statistics above `train`"
+                    "a differentiable sum or mean over `{axis}` may only be added and scaled; take other statistics of `stop(x)`"
                 ),
             };
             found.push(

@@ -23,6 +23,15 @@ fn unknown_input(analysis: &Analysis, node: &Node, rows: AxisId) -> Option<Diagn
             "{help}, or write `stale: 1`, which begins no batch early"
         )))
     };
+    if graph
+        .loads(node.scope)
+        .any(|(data, axis, _)| axis == rows && graph.pool(data).is_some())
+    {
+        return error(
+            "its pool has these rows".into(),
+            "take the prompts from a file",
+        );
+    }
     let exprs = node.kind.exprs();
     if let Some(value) = exprs
         .iter()
@@ -57,6 +66,16 @@ fn unknown_input(analysis: &Analysis, node: &Node, rows: AxisId) -> Option<Diagn
         );
     }
     let refill = graph.refill.filter(|refill| refill.rows == rows)?;
+    if exprs
+        .iter()
+        .flat_map(|e| graph.unfolded(*e))
+        .any(|e| matches!(graph.expr(e).op, Op::Uniform(_)))
+    {
+        return error(
+            "`rounds:` has decided its random numbers".into(),
+            "remove `uniform` from the prompt",
+        );
+    }
     if graph.value(refill.condition).span.lo < node.span.lo {
         return error(
             "`rounds:` has filled the batch".into(),

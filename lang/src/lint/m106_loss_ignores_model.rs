@@ -2,7 +2,7 @@
 
 use super::analysis::Analysis;
 use crate::diag::Diagnostic;
-use crate::graph::{Binary, Expr, ExprRef, Op, Reduce, Train, Unary};
+use crate::graph::{Binary, ExprRef, Op, Train};
 
 pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
     let mut found = vec![];
@@ -43,7 +43,7 @@ pub(super) fn differentiable(analysis: &Analysis, train: &Train) -> Vec<bool> {
             Op::Value(v) => values.contains(v),
             // x - x is 0 whatever x is.
             Op::Binary(Binary::Sub) if e.args[0] == e.args[1] => false,
-            _ => carrying(e).iter().any(|a| open[a.0 as usize]),
+            _ => e.differentiable_args().iter().any(|a| open[a.0 as usize]),
         };
     }
     open
@@ -61,22 +61,4 @@ pub(super) fn over_itself(analysis: &Analysis, train: &Train, root: ExprRef) -> 
             format!("this divides `{name}` by itself, which is 1; an importance ratio is `exp({name} - {roll}.logp)`")
         })
     })
-}
-
-/// The operands that an operation has a derivative with respect to.
-fn carrying(e: &Expr) -> &[ExprRef] {
-    use {Binary as B, Unary as U};
-    match &e.op {
-        Op::Stop | Op::Len(_) | Op::Index(_) | Op::OnText(_) => &[],
-        Op::Unary(U::Not | U::Sign | U::Floor | U::Ceil | U::Round) => &[],
-        Op::Binary(B::Eq | B::Ne | B::Lt | B::Le | B::Gt | B::Ge | B::And | B::Or) => &[],
-        Op::Reduce {
-            op: Reduce::Any | Reduce::All | Reduce::Count | Reduce::Argmax,
-            ..
-        } => &[],
-        // The condition chooses, it does not carry.
-        Op::Select => &e.args[1..],
-        Op::Pick(_) => &e.args[..1],
-        _ => &e.args,
-    }
 }

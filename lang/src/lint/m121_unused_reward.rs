@@ -21,8 +21,16 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
         }
     }
     for id in graph.dag.order() {
-        if let NodeKind::Next { expr, .. } = &graph.dag.node(id).kind {
-            reached.extend(analysis.origins(*expr));
+        if graph.dag.node(id).kind.carries() {
+            reached.extend(
+                graph
+                    .dag
+                    .node(id)
+                    .kind
+                    .exprs()
+                    .into_iter()
+                    .flat_map(|e| analysis.origins(e)),
+            );
         }
     }
     let mut found = vec![];

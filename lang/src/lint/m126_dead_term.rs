@@ -16,7 +16,9 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
             continue;
         }
         for term in terms(analysis, train.loss) {
-            let counts = is_penalty(analysis, term) || is_surrogate(analysis, train, term);
+            let counts = is_penalty(analysis, term)
+                || is_surrogate(analysis, train, term)
+                || is_of_samples(analysis, train, term);
             if open[term.0 as usize] || !counts {
                 continue;
             }
@@ -49,10 +51,26 @@ fn help(analysis: &Analysis, train: &Train, term: ExprRef) -> String {
         let behind = analysis.live(train, true)[term.0 as usize];
         behind.then(|| "`stop(…)` blocks the gradient; remove it to train on this term".into())
     };
+    if analysis
+        .origins(term)
+        .iter()
+        .all(|v| analysis.output(*v).is_none() && !analysis.logps.contains_key(v))
+    {
+        return "a length or a reward changes the model only through the advantage: add it to the reward".into();
+    }
+    let outputs = analysis
+        .leaves(term)
+        .into_iter()
+        .filter_map(|v| analysis.output(v));
+    let verb = outputs
+        .filter(|(pass, _)| pass.model == train.model)
+        .map(|(_, output)| output.name())
+        .next()
+        .unwrap_or("logp");
     let itself = over_itself(analysis, train, term);
     itself.or_else(stopped).unwrap_or_else(|| {
         format!(
-            "call `logp({name}, …)` inside `train {name}`; values computed above the block are constants"
+            "call `{verb}({name}, …)` inside `train {name}`; values computed above the block are constants"
         )
     })
 }
@@ -76,6 +94,19 @@ fn is_surrogate(analysis: &Analysis, train: &Train, term: ExprRef) -> bool {
     analysis.parts(term).into_iter().any(ratio)
 }
 
+/// A term that training was meant to change: an earlier pass of the trained model, or a property of its responses.
+fn is_of_samples(analysis: &Analysis, train: &Train, term: ExprRef) -> bool {
+    let is_own = |v| match analysis.output(v) {
+        Some((pass, _)) => pass.model == train.model && analysis.makers.contains_key(&v),
+        None => analysis.is_sampled(v) && analysis.weighed(train).is_some(),
+    };
+    let is_length = |e: &ExprRef| {
+        matches!(analysis.graph.expr(*e).op, Op::Len(_)) && analysis.weighed(train).is_some()
+    };
+    analysis.origins(term).into_iter().any(is_own)
+        || analysis.graph.unfolded(term).iter().any(is_length)
+}
+
 /// What a loss adds up, through signs, means and constant factors.
 fn terms(analysis: &Analysis, root: ExprRef) -> BTreeSet<ExprRef> {
     let (mut terms, mut seen, mut open) = (BTreeSet::new(), BTreeSet::new(), vec![root]);
@@ -84,9 +115,15 @@ fn terms(analysis: &Analysis, root: ExprRef) -> BTreeSet<ExprRef> {
             continue;
         }
         let expr = analysis.graph.expr(e);
-        let constant = |a: &ExprRef| analysis.values_in(*a).is_empty();
+        let constant = |a: &ExprRef| {
+            analysis.values_in(*a).is_empty()
+                && analysis
+                    .parts(*a)
+                    .iter()
+                    .all(|part| !matches!(analysis.graph.expr(*part).op, Op::Len(_)))
+        };
         match &expr.op {
-            _ if analysis.kl(e).is_some() => {
+            _ if analysis.kl(e).or(analysis.log_ratio(e)).is_some() => {
                 terms.insert(e);
             }
             Op::Binary(Binary::Add | Binary::Sub) => open.extend(&expr.args),
@@ -97,6 +134,9 @@ fn terms(analysis: &Analysis, root: ExprRef) -> BTreeSet<ExprRef> {
             } => open.extend(&expr.args),
             Op::Binary(Binary::Mul | Binary::Div) if expr.args.iter().any(constant) => {
                 open.extend(expr.args.iter().filter(|a| !constant(a)));
+            }
+            Op::Binary(Binary::Div) if analysis.values_in(expr.args[1]).is_empty() => {
+                open.push(expr.args[0])
             }
             _ => {
                 terms.insert(e);

@@ -31,6 +31,21 @@ fn away_from_one(analysis: &Analysis, e: ExprRef) -> Option<Diagnostic> {
     }
     analysis.ratio(expr.args[0])?;
     let (low, high) = (number(1)?, number(2)?);
+    let (below, above) = (1.0 - low, high - 1.0);
+    if below >= 0.7
+        && below != 1.0
+        && (above > 1.0 && above <= 1.5 || (below - above).abs() < 1e-9)
+        && below < 100.0
+    {
+        let message = format!(
+            "this lets a ratio go from {} to {}",
+            low as f32, high as f32
+        );
+        let d = Diagnostic::warning("M129", analysis.home(e), message);
+        return Some(d.help(
+            "`clip` and `hi` are distances from 1: for the limits 0.8 and 1.28, pass 0.2 and 0.28",
+        ));
+    }
     if low <= 1.0 && 1.0 <= high {
         return None;
     }

@@ -13,11 +13,18 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
         .filter_map(|id| match &graph.dag.node(id).kind {
             NodeKind::Generate { rollout, .. } => {
                 let roll = graph.rollout(*rollout);
-                Some((roll.rows, roll.group?))
+                let group = roll.group?;
+                Some(
+                    roll.axes()
+                        .into_iter()
+                        .filter(move |a| *a != group)
+                        .map(move |a| (a, group)),
+                )
             }
             _ => None,
         });
     let groups: Vec<_> = groups
+        .flatten()
         .filter(|(_, g)| graph.axis(*g).size != AxisSize::Fixed(1))
         .collect();
     let mut found: Vec<Diagnostic> = vec![];

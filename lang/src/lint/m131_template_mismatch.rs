@@ -2,7 +2,7 @@
 
 use super::analysis::Analysis;
 use crate::diag::Diagnostic;
-use crate::graph::{Elem, ExprRef, ModelId, Node, NodeKind, Op, Scope, TextOp};
+use crate::graph::{Elem, ExprRef, ModelId, NodeKind, Op, Scope, TextOp};
 use crate::source::Span;
 
 /// A `generate`.
@@ -47,7 +47,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
         .collect()
 }
 
-/// An evaluation that differs from all prompts of the step in having a `system:` message.
+/// An evaluation that differs from all prompts of the step in its `system:` message.
 fn systems(analysis: &Analysis) -> Vec<Diagnostic> {
     let graph = analysis.graph;
     let calls = analysis.prompts().filter_map(|(node, prompt)| {
@@ -72,7 +72,12 @@ fn systems(analysis: &Analysis) -> Vec<Diagnostic> {
                 graph
                     .unfolded(prompt)
                     .iter()
-                    .any(|e| graph.expr(*e).op == Op::OnText(TextOp::System)),
+                    .map(|e| graph.expr(*e))
+                    .find(|part| part.op == Op::OnText(TextOp::System))
+                    .map(|part| match &graph.expr(part.args[0]).op {
+                        Op::Text(text) => Some(text),
+                        _ => None,
+                    }),
             )
         })
     });
@@ -80,18 +85,23 @@ fn systems(analysis: &Analysis) -> Vec<Diagnostic> {
     evals
         .iter()
         .filter_map(|&(node, model, has)| {
-            let like = |calls: &[(&Node, ModelId, bool)], has: bool| {
-                calls
-                    .iter()
-                    .find(|call| (call.1, call.2) == (model, has))
-                    .map(|call| call.0.span)
+            // A message that is not constant may be any.
+            let alike = |a: Option<Option<&String>>, b| {
+                a == b || a.zip(b).is_some_and(|(a, b)| a.and(b).is_none())
             };
-            let trained =
-                like(&step, !has).filter(|_| like(&step, has).or(like(&evals, !has)).is_none())?;
-            let (here, there) = if has {
-                ("with", "without")
-            } else {
-                ("without", "with")
+            let mut own = step.iter().filter(|call| call.1 == model);
+            if own.clone().any(|call| {
+                evals
+                    .iter()
+                    .any(|eval| eval.1 == model && alike(call.2, eval.2))
+            }) {
+                return None;
+            }
+            let (trained, theirs) = own.next().map(|call| (call.0.span, call.2))?;
+            let (here, there) = match (has, theirs) {
+                (Some(_), Some(_)) => ("with", "with another"),
+                (Some(_), None) => ("with", "without"),
+                _ => ("without", "with"),
             };
             let message = format!(
                 "`{}` is evaluated {here} a `system:` message and trained {there} one",

@@ -50,6 +50,12 @@ mod m139_kl_twice;
 mod m140_malformed_kl;
 mod m141_stale_without_weight;
 mod m142_stale_trust_region;
+mod m143_constant_in_run;
+mod m144_pattern_mismatch;
+mod m145_failed_trial;
+mod m146_reversed_credit;
+mod m147_flat_evaluation;
+mod m148_ratio_across_prompts;
 mod p205_mesh_conflict;
 mod p206_no_such_gpu;
 mod p207_tp_across_nodes;
@@ -57,8 +63,10 @@ mod p210_idle_replicas;
 mod p214_unknown_call;
 mod p217_layout_mismatch;
 mod p219_idle_setting;
+mod ranges;
 mod signs;
 mod slopes;
+mod trial;
 
 pub(crate) use allow::allow;
 pub use allow::allowed;
@@ -152,6 +160,7 @@ rules! {
     L013 l013_epochs_with_rounds: Graph(check),
     L014 l014_plain_staleness: Compiler,
     L015 l015_paused_episodes: Graph(check),
+    L016 l016_misplaced_argument: Compiler,
     M101 m101_unanchored_policy: Graph(check),
     M102 m102_version_mixup: Graph(check),
     M103 m103_temperature_mismatch: Graph(check),
@@ -194,6 +203,12 @@ rules! {
     M140 m140_malformed_kl: Graph(check),
     M141 m141_stale_without_weight: Graph(check),
     M142 m142_stale_trust_region: Graph(check),
+    M143 m143_constant_in_run: Graph(check),
+    M144 m144_pattern_mismatch: Graph(check),
+    M145 m145_failed_trial: Graph(check),
+    M146 m146_reversed_credit: Graph(check),
+    M147 m147_flat_evaluation: Graph(check),
+    M148 m148_ratio_across_prompts: Graph(check),
     P201 p201_out_of_memory: Outside,
     P202 p202_heads_not_divisible: Outside,
     P203 p203_kv_heads_replicated: Outside,
@@ -296,6 +311,16 @@ pub(crate) fn check(graph: &Graph, sources: &Sources) -> Vec<Diagnostic> {
         .map(Diagnostic::span)
         .collect();
     found.retain(|d| d.code != "M138" || !biased.contains(&d.span()));
+    // The trial repeats what these rules say more exactly.
+    if found.iter().any(|d| {
+        broken(d)
+            || matches!(
+                d.code.as_str(),
+                "M108" | "M125" | "M126" | "M129" | "M130" | "M143"
+            )
+    }) {
+        found.retain(|d| d.code != "M145");
+    }
     // An objective with the wrong sign is clipped on the wrong side too.
     if found.iter().any(|d| d.code == "M125") {
         found.retain(|d| d.code != "M129");

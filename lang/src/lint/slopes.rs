@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use super::analysis::Analysis;
-use crate::graph::{AxisSize, Binary, ExprRef, Op, Reduce, Unary, ValueId};
+use crate::graph::{AxisSize, ExprRef, Op, Reduce, ValueId};
 
 /// Tokens of every response; no weight that people choose.
 pub(super) const TOKENS: f64 = 7.3;
@@ -66,34 +66,9 @@ fn number(analysis: &Analysis, e: ExprRef, known: &BTreeMap<ExprRef, f64>) -> Op
         } => arg(0)?,
         Op::Select => arg(if arg(0)? == 0.0 { 2 } else { 1 })?,
         Op::Clamp => arg(0)?.max(arg(1)?).min(arg(2)?),
-        Op::Unary(op) => {
-            let x = arg(0)?;
-            match op {
-                Unary::Neg => -x,
-                Unary::Exp => x.exp(),
-                Unary::Expm1 => x.exp_m1(),
-                Unary::Log => x.ln(),
-                Unary::Log1p => x.ln_1p(),
-                Unary::Relu => x.max(0.0),
-                Unary::Tanh => x.tanh(),
-                Unary::Sigmoid => 1.0 / (1.0 + (-x).exp()),
-                Unary::LogSigmoid => -(-x).exp().ln_1p(),
-                Unary::Softplus => x.exp().ln_1p(),
-                _ => return None,
-            }
-        }
-        Op::Binary(op) => {
-            let (x, y) = (arg(0)?, arg(1)?);
-            match op {
-                Binary::Add => x + y,
-                Binary::Sub => x - y,
-                Binary::Mul => x * y,
-                Binary::Div => x / y,
-                Binary::Pow => x.powf(y),
-                Binary::Min => x.min(y),
-                Binary::Max => x.max(y),
-                _ => return None,
-            }
+        Op::Unary(op) if !graph.expr(e).differentiable_args().is_empty() => op.apply(arg(0)?),
+        Op::Binary(op) if !graph.expr(e).differentiable_args().is_empty() => {
+            op.apply(arg(0)?, arg(1)?)
         }
         _ => return None,
     })

@@ -101,6 +101,60 @@ impl Sema<'_> {
         Some(found)
     }
 
+    /// L016: a param or a column in the position of another argument than the one that has its name.
+    pub(crate) fn misplaced_arguments(
+        &mut self,
+        callee: &Name,
+        args: &[Arg],
+        slots: &[Slot],
+        env: &Env,
+    ) {
+        let name = |i: usize| match args.get(i) {
+            Some(Arg {
+                label: None,
+                value:
+                    Expr {
+                        kind: ExprKind::Name(name),
+                        ..
+                    },
+                ..
+            }) => Some(name.as_str()),
+            _ => None,
+        };
+        let is_misplaced = |i: usize, given: &str| {
+            let Some(own) = slots
+                .iter()
+                .position(|slot| slot.name == given)
+                .filter(|own| *own != i)
+            else {
+                return false;
+            };
+            let is_given = args
+                .iter()
+                .enumerate()
+                .any(|(at, arg)| arg.label.as_ref().map_or(at == own, |l| l.text == given));
+            let (is_swap, is_column) = (
+                name(own) == Some(slots[i].name),
+                self.data_sets()
+                    .any(|data| data.columns.iter().any(|c| c.name == given)),
+            );
+            self.is_param(given) && (is_swap || !is_given) || is_column && is_swap
+        };
+        let mut named = (0..args.len()).filter_map(|i| Some((i, name(i)?)));
+        if let Some((i, given)) =
+            named.find(|(i, given)| env.module == 0 && is_misplaced(*i, given))
+        {
+            let message = format!(
+                "`{given}` is passed as `{}`, but `{}` has an argument `{given}`",
+                slots[i].name, callee.text
+            );
+            self.report(
+                Diagnostic::warning("L016", args[i].value.span, message)
+                    .help(format!("name the arguments, as in `{given}: {given}`")),
+            );
+        }
+    }
+
     fn no_such_label<T>(
         &mut self,
         code: &str,

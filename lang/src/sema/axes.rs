@@ -12,15 +12,9 @@ const ELEMENTS: usize = 1_000_000_000_000;
 
 impl Sema<'_> {
     /// Refuses a rollout whose sizes multiply to more than any machine holds.
-    pub(crate) fn fits_one_call(
-        &mut self,
-        axes: &[Option<AxisId>],
-        max: usize,
-        span: Span,
-    ) -> Option<()> {
+    pub(crate) fn fits_one_call(&mut self, axes: &[AxisId], max: usize, span: Span) -> Option<()> {
         let responses = axes
             .iter()
-            .flatten()
             .filter_map(|a| self.fixed_size(*a))
             .fold(1, usize::saturating_mul);
         if responses.saturating_mul(max) <= ELEMENTS {

@@ -2,7 +2,9 @@
 
 use crate::ast::{self, AxisBinder, Expr, ExprKind, Name};
 use crate::diag::Diagnostic;
-use crate::graph::{AxisId, AxisSize, Data, DataId, Elem, ExprRef, Node, NodeKind, Op, Type};
+use crate::graph::{
+    AxisId, AxisSize, Data, DataId, Elem, ExprRef, Node, NodeKind, Op, Priority, Type,
+};
 use crate::source::Span;
 
 use super::args::ROWS;
@@ -43,6 +45,7 @@ impl Sema<'_> {
             );
             return self.fail(d.help("declare a second `data` for the same file"));
         }
+        self.may_draw(data, &batch.over)?;
         // A wrong size is reported; the body is still read.
         let size = AxisSize::Fixed(size.unwrap_or(1));
         let name = batch
@@ -55,9 +58,16 @@ impl Sema<'_> {
         // A condition sees the columns of its own data set alone.
         let all = std::mem::replace(&mut self.body.as_mut()?.batches, vec![own]);
         let condition = batch.filter.as_ref().and_then(|e| self.filter(e, own, env));
+        let order = batch
+            .priority
+            .as_ref()
+            .and_then(|(word, e)| self.priority(word, e, own, env));
         self.body.as_mut()?.batches = all;
-        if let NodeKind::Load { filter, .. } = &mut self.nodes[own.load].kind {
-            *filter = condition;
+        if let NodeKind::Load {
+            filter, priority, ..
+        } = &mut self.nodes[own.load].kind
+        {
+            (*filter, *priority) = (condition, order);
         }
         Some(())
     }
@@ -87,6 +97,7 @@ impl Sema<'_> {
                 axis: rows,
                 columns: vec![],
                 filter: None,
+                priority: None,
             },
             span: at,
         });
@@ -137,10 +148,12 @@ impl Sema<'_> {
             .find(|batch| batch.data == data)
     }
 
+    /// The data sets whose columns are names in the body. Those of a pool need its name in front.
     pub(crate) fn data_sets(&self) -> impl Iterator<Item = &Data> {
         self.batches()
             .iter()
             .map(|batch| &self.graph.data[batch.data.0 as usize])
+            .filter(|data| data.pool.is_none())
     }
 
     /// Whether an axis is the rows of a data set, or some of them.
@@ -171,9 +184,11 @@ impl Sema<'_> {
 
     /// The column that a bare name stands for.
     pub(crate) fn column(&mut self, name: &str, span: Span) -> Option<ExprRef> {
-        let batches = self.batches().to_vec().into_iter();
+        let mut batches = self.batches().to_vec();
+        batches.retain(|batch| self.graph.pool(batch.data).is_none());
         let found: Vec<_> = batches
-            .filter_map(|batch| Some((batch.data, self.column_of(batch, name)?)))
+            .into_iter()
+            .filter_map(|batch| Some((batch.data, self.column_of(batch, name, &[])?)))
             .collect();
         if let [(a, _), (b, _), ..] = found[..] {
             let [a, b] = [a, b].map(|data| &self.graph.data[data.0 as usize].name);
@@ -199,16 +214,22 @@ impl Sema<'_> {
     }
 
     /// `maths.question`
-    pub(crate) fn member_column(&mut self, batch: Batch, name: &Name) -> Option<ExprRef> {
-        if let Some(column) = self.column_of(batch, &name.text) {
-            self.note_val(
-                name.span,
-                Some(self.graph.expr(column).span),
-                &Val::Expr(column),
-            );
-            return Some(column);
-        }
+    pub(crate) fn member_column(
+        &mut self,
+        batch: Batch,
+        name: &Name,
+        env: &mut Env,
+    ) -> Option<Val> {
         let data = &self.graph.data[batch.data.0 as usize];
+        if let Some(index) = data.columns.iter().position(|c| c.name == name.text) {
+            let declared = data.columns[index].span;
+            let val = match data.pool {
+                Some(_) => self.pool_column(batch, index, name, env)?,
+                None => Val::Expr(self.column_of(batch, &name.text, &[])?),
+            };
+            self.note_val(name.span, Some(declared), &val);
+            return Some(val);
+        }
         let names: Vec<&str> = data.columns.iter().map(|c| c.name.as_str()).collect();
         let d = Diagnostic::error(
             "E010",
@@ -218,8 +239,13 @@ impl Sema<'_> {
         self.fail(d.help(format!("it has `{}`", names.join("`, `"))))
     }
 
-    /// A column, loaded from now on.
-    fn column_of(&mut self, Batch { data, rows, load }: Batch, name: &str) -> Option<ExprRef> {
+    /// A column, loaded from now on. A cell of a pool may have `axes`.
+    pub(super) fn column_of(
+        &mut self,
+        Batch { data, rows, load }: Batch,
+        name: &str,
+        axes: &[AxisId],
+    ) -> Option<ExprRef> {
         let columns = &self.graph.data.get(data.0 as usize)?.columns;
         let index = columns.iter().position(|c| c.name == name)?;
         if let Some(known) = self.columns.get(&(load, index)) {
@@ -228,7 +254,7 @@ impl Sema<'_> {
         let (elem, span) = (columns[index].elem, columns[index].span);
         let ty = Type {
             elem,
-            axes: vec![rows],
+            axes: [&[rows], axes].concat(),
         };
         let value = self.value(name, ty.clone(), span);
         if let NodeKind::Load { columns, .. } = &mut self.nodes[load].kind {
@@ -245,9 +271,16 @@ impl Sema<'_> {
         if self.elem(x) != Elem::Bool {
             return self.wrong_type("`where`", "a boolean", x, e.span);
         }
-        let compares_rows = self.graph.exprs[first..]
-            .iter()
-            .any(|part| matches!(part.op, Op::Reduce { .. } | Op::Pick(_) | Op::Top { .. }));
+        let compares_rows = self.graph.exprs[first..].iter().any(|part| {
+            matches!(
+                part.op,
+                Op::Reduce { .. }
+                    | Op::Keyed { .. }
+                    | Op::JoinAlong(_)
+                    | Op::Pick(_)
+                    | Op::Top { .. }
+            )
+        });
         if compares_rows || self.nodes.len() > batch.load + 1 || self.ty(x).axes != [batch.rows] {
             let d = Diagnostic::error(
                 "E025",
@@ -261,7 +294,31 @@ impl Sema<'_> {
         Some(x)
     }
 
-    fn is_param(&self, name: &str) -> bool {
+    /// `by score`, `weight w`. Unlike `where`, it sees all rows at once.
+    fn priority(&mut self, word: &Name, e: &Expr, batch: Batch, env: &mut Env) -> Option<Priority> {
+        let x = self.expr(e, env)?;
+        self.need_number(&word.text, x, e.span)?;
+        if self.nodes.len() > batch.load + 1 || self.ty(x).axes.iter().any(|a| *a != batch.rows) {
+            let d = Diagnostic::error(
+                "E025",
+                e.span,
+                format!(
+                    "`{}` takes a number per row, from columns and states",
+                    word.text
+                ),
+            );
+            return self.fail(
+                d.help("keep rewards in a state per row; `weight` draws at random by itself"),
+            );
+        }
+        Some(if word.text == "by" {
+            Priority::Score(x)
+        } else {
+            Priority::Weight(x)
+        })
+    }
+
+    pub(super) fn is_param(&self, name: &str) -> bool {
         matches!(self.item(name, 0), Some(Def::Param(_)))
     }
 }

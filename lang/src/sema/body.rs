@@ -32,7 +32,14 @@ impl Sema<'_> {
     pub(crate) fn evaluation(&mut self, eval: &ast::Eval, span: Span) {
         let index = self.graph.evals.len() as u32;
         let every = self.whole(&eval.every, &mut Env::of(0), "every", (1, ROWS));
-        let Some(data) = self.data_set(&eval.over) else {
+        let Some(data) = self.data_set(&eval.over).and_then(|data| {
+            self.not_a_pool(
+                data,
+                eval.over.span,
+                "be evaluated on",
+                "evaluate on a file of held-out rows",
+            )
+        }) else {
             return;
         };
         let size = match &eval.axes[..] {
@@ -74,6 +81,21 @@ impl Sema<'_> {
             text: "step".into(),
             span: at,
         };
+        if let Some(word) = options
+            .iter()
+            .filter_map(|arg| arg.label.as_ref())
+            .find(|l| matches!(l.text.as_str(), "by" | "weight"))
+        {
+            let d = Diagnostic::error(
+                "E016",
+                word.span,
+                format!("`{}` belongs to a data set", word.text),
+            );
+            return self.report(d.help(format!(
+                "write it without the comma and the colon: `step over d[B: 4] {} …`",
+                word.text
+            )));
+        }
         let slots = [label("iterations"), label("epochs"), label("shuffle")];
         let Some(found) = self.arguments("E016", &callee, options, &slots) else {
             return;

@@ -69,6 +69,13 @@ impl Sema<'_> {
             Builtin::Text(TextOp::Text) => self.text(span, callee, args, env),
             Builtin::Text(TextOp::Join) => self.join_items(span, callee, args, env),
             Builtin::Text(op) => self.text_operator(op, span, callee, args, env),
+            Builtin::Uniform => self.uniform(span, callee, args, env),
+            Builtin::Append => {
+                let d = Diagnostic::error("E025", span, "`append` cannot appear here");
+                self.fail(d.help(
+                    "it adds rows to a `pool` after `next`: `next kept = append(B, said: roll)`",
+                ))
+            }
             Builtin::Lerp => {
                 let d = Diagnostic::error("E025", span, "`lerp` cannot appear here");
                 self.fail(d.help(
@@ -77,6 +84,57 @@ impl Sema<'_> {
             }
             _ => self.sequence(b, span, callee, args, env),
         }
+    }
+
+    /// `uniform([B, G])`. It is a node of its own, drawn once per iteration, so that no minibatch changes its numbers.
+    fn uniform(
+        &mut self,
+        span: Span,
+        callee: &Name,
+        args: &[Arg],
+        env: &mut Env,
+    ) -> Option<ExprRef> {
+        if args.len() > 1 {
+            let d = Diagnostic::error("E016", span, "`uniform` takes its axes as one list");
+            return self.fail(
+                d.help("as in `uniform([B, G])`, from 0 to 1; scale the result for another range"),
+            );
+        }
+        let found = self.arguments("E016", callee, args, &[may("axes")])?;
+        self.in_body(span, "uniform")?;
+        let named = found[0].map_or(Some(vec![]), |e| {
+            self.axes_argument(e, env, None, "drawn over")
+        })?;
+        let mut lengths = vec![];
+        for (axis, at) in named {
+            if let AxisSize::Vocabulary(_) = self.graph.axis(axis).size {
+                return self.fail(
+                    Diagnostic::error("E036", at, "`uniform` cannot draw over the vocabulary")
+                        .help("draw over rows, groups or tokens"),
+                );
+            }
+            lengths.push((
+                self.condition(axis).unwrap_or_else(|| self.index(axis, at)),
+                at,
+            ));
+        }
+        let ty = Type {
+            elem: Elem::Float,
+            axes: self.join(&mut lengths, span)?,
+        };
+        let stream = self
+            .graph
+            .exprs
+            .iter()
+            .filter(|e| matches!(e.op, Op::Uniform(_)))
+            .count();
+        let drawn = self.emit(
+            Op::Uniform(stream as u32),
+            lengths.into_iter().map(|(x, _)| x).collect(),
+            ty,
+            span,
+        );
+        Some(self.map(callee, drawn, span))
     }
 
     /// The lower limit of `clamp` is not above the upper one.
@@ -115,6 +173,13 @@ impl Sema<'_> {
         env: &mut Env,
     ) -> Option<ExprRef> {
         let name = callee.text.as_str();
+        if args
+            .iter()
+            .filter_map(|arg| arg.label.as_ref())
+            .any(|l| matches!(l.text.as_str(), "by" | "upto"))
+        {
+            return self.keyed(op, span, callee, args, env);
+        }
         let pairwise = match op {
             Reduce::Min => Some(Binary::Min),
             Reduce::Max => Some(Binary::Max),
@@ -138,6 +203,9 @@ impl Sema<'_> {
         let mut slots = vec![must("x"), may("axes")];
         if matches!(op, Reduce::Std | Reduce::Var) {
             slots.push(label("biased"));
+        }
+        if op != Reduce::Argmax {
+            slots.extend([label("by"), label("upto")]);
         }
         if op == Reduce::Quantile {
             slots = vec![must("x"), must("axes"), must("q")];
@@ -203,7 +271,7 @@ impl Sema<'_> {
     }
 
     /// The element type of a reduction.
-    fn reduced(&mut self, op: Reduce, name: &str, x: ExprRef, at: Span) -> Option<Elem> {
+    pub(super) fn reduced(&mut self, op: Reduce, name: &str, x: ExprRef, at: Span) -> Option<Elem> {
         let (is, number) = (self.elem(x), self.is_number(x));
         match op {
             Reduce::Any | Reduce::All if is == Elem::Bool => Some(Elem::Bool),
@@ -236,7 +304,15 @@ impl Sema<'_> {
         };
         let found = self.arguments("E016", callee, args, &slots)?;
         if b == Builtin::Index {
-            let axis = self.sequence_axis(found[0]?, env, None, name)?;
+            // Rows have no position, which minibatches would change.
+            let axis = match self.axes_argument(found[0]?, env, None, "taken along")?[..] {
+                [(group, _)]
+                    if self.fixed_size(group).is_some() && !self.is_rows(group) && !self.bare =>
+                {
+                    group
+                }
+                _ => self.sequence_axis(found[0]?, env, None, name)?,
+            };
             return Some(self.index(axis, span));
         }
         if b == Builtin::Len
@@ -372,6 +448,11 @@ impl Sema<'_> {
 
     /// The rollout an argument names, without complaint when it is something else.
     fn rollout_argument(&mut self, e: &Expr, env: &mut Env) -> Option<Val> {
+        if let ExprKind::Member { base, .. } = &e.kind
+            && self.named_batch(base, env).is_some()
+        {
+            return self.val(e, env);
+        }
         let ExprKind::Name(name) = &e.kind else {
             return None;
         };

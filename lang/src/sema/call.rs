@@ -127,15 +127,11 @@ impl Sema<'_> {
             d = d.help(format!("import it: `use {module} {{ {name} }}`"));
         } else if matches!(
             name,
-            "kl" | "kl_div"
-                | "kl_divergence"
-                | "jsd"
-                | "logits"
-                | "softmax"
-                | "log_softmax"
-                | "probs"
+            "kl" | "kl_div" | "kl_divergence" | "jsd" | "logits" | "probs"
         ) {
             d = d.help("use `full_kl(p, q, V)` from std.kl on `logp(m, roll)[V]` for the exact KL, or `k3(lp, ref)` for an estimate from the sampled tokens");
+        } else if let Some(help) = spelled_otherwise(name) {
+            d = d.help(help);
         } else if let Some(near) = nearest(name, names.iter().map(String::as_str)) {
             d = d
                 .help(format!("a similar name is in scope: `{near}`"))
@@ -170,6 +166,7 @@ impl Sema<'_> {
             .collect();
         let found = self.arguments("E016", callee, args, &slots)?;
         self.note_import(module, &f.name.text);
+        self.misplaced_arguments(callee, args, &slots, env);
         let mut inner = Env::of(module);
         let mut axes: Axes = vec![];
         // Axes first: the names in the other arguments' types may be among them.
@@ -486,4 +483,22 @@ fn patterns_text(patterns: &[AxisPattern]) -> String {
         })
         .collect();
     format!("[{}]", names.join(", "))
+}
+
+/// The help for a function of NumPy or PyTorch that the language writes in another way.
+fn spelled_otherwise(name: &str) -> Option<&'static str> {
+    Some(match name {
+        "sort" | "sorted" | "argsort" | "rank" | "topk" => {
+            "`top` takes the largest, `quantile` gives a threshold, `sum(1, G, upto: x)` is the rank of `x`, and `mean(x, G, upto: x)` its running mean in sorted order"
+        }
+        "mode" | "majority" | "vote" | "unique" => {
+            "`votes = sum(1, G, by: x)` counts equal values, and `pick(x, G, argmax(votes, G))` is the most frequent"
+        }
+        "median" => "write `quantile(x, G, 0.5)`",
+        "softmax" | "log_softmax" => {
+            "over a group write `exp(x) / sum(exp(x), G)`; `logp(m, roll)[V]` has the log-probabilities of the vocabulary"
+        }
+        "rand" | "random" | "bernoulli" => "`uniform([B, G])` draws numbers from 0 to 1",
+        _ => return None,
+    })
 }

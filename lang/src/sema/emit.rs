@@ -107,7 +107,11 @@ fn fingerprint(op: &Op, args: &[ExprRef], elem: Elem) -> u64 {
         Op::State(s) => s.hash(&mut hash),
         Op::Unary(u) => discriminant(u).hash(&mut hash),
         Op::Binary(b) => discriminant(b).hash(&mut hash),
-        Op::Reduce { op, axes, biased } => (discriminant(op), axes, biased).hash(&mut hash),
+        Op::Uniform(stream) => stream.hash(&mut hash),
+        Op::Reduce { op, axes, biased }
+        | Op::Keyed {
+            op, axes, biased, ..
+        } => (discriminant(op), axes, biased).hash(&mut hash),
         Op::Shift { axis, by } => (axis, by).hash(&mut hash),
         Op::Top { axis, into } => (axis, into).hash(&mut hash),
         Op::First(a)
@@ -121,6 +125,7 @@ fn fingerprint(op: &Op, args: &[ExprRef], elem: Elem) -> u64 {
         | Op::Vocabulary(a)
         | Op::Likeliest(a)
         | Op::OverVocabulary(_, a)
+        | Op::JoinAlong(a)
         | Op::Regroup(a)
         | Op::Restrict(a) => a.hash(&mut hash),
         Op::OnText(t) => discriminant(t).hash(&mut hash),

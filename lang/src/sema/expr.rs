@@ -79,7 +79,7 @@ impl Sema<'_> {
             }
             ExprKind::Member { base, member } => {
                 if let Some(batch) = self.named_batch(base, env) {
-                    return self.member_column(batch, member).map(Val::Expr);
+                    return self.member_column(batch, member, env);
                 }
                 return match self.val(base, env)? {
                     Val::Rollout(r) => {
@@ -166,7 +166,7 @@ impl Sema<'_> {
             ExprKind::Range { .. } => {
                 return self.fail(
                     Diagnostic::error("E017", e.span, "a range is not a value").help(
-                        "ranges come after `in` of a `param` and in brackets such as `[T: ..64]`",
+                        "ranges come after `in` of a `param`, after `stale:`, and in brackets such as `[T: ..64]`",
                     ),
                 );
             }

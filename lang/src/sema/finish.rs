@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::graph::{
-    AxisId, Edge, ExprRef, Forward, Graph, Metric, ModelId, Node, NodeId, NodeKind, Op, RolloutId,
-    Scope, ValueId,
+    AxisId, Edge, ExprRef, Forward, Graph, Metric, ModelId, Node, NodeId, NodeKind, Op, Priority,
+    RolloutId, Scope, ValueId,
 };
 
 use super::Sema;
@@ -69,11 +69,8 @@ fn live_nodes(nodes: &mut [Node], graph: &Graph) -> Vec<bool> {
         .extend(graph.refill.map(|refill| refill.condition));
     let mut kept = vec![false; nodes.len()];
     for (node, keep) in nodes.iter_mut().zip(&mut kept).rev() {
-        if let NodeKind::Load {
-            filter: Some(e), ..
-        } = node.kind
-        {
-            read(graph, e, &mut reads);
+        if let NodeKind::Load { .. } = node.kind {
+            node_reads(graph, &node.kind, &mut reads);
         }
         let used = |v: &ValueId| reads.values.contains(v);
         *keep = match &mut node.kind {
@@ -109,7 +106,7 @@ fn live_nodes(nodes: &mut [Node], graph: &Graph) -> Vec<bool> {
                 t.forwards.retain(|f| !f.outputs.is_empty());
                 true
             }
-            NodeKind::Next { .. } | NodeKind::Blend { .. } => true,
+            NodeKind::Next { .. } | NodeKind::Append(_) | NodeKind::Blend { .. } => true,
         };
         if *keep {
             node_reads(graph, &node.kind, &mut reads);
@@ -127,6 +124,11 @@ fn node_reads(graph: &Graph, kind: &NodeKind, reads: &mut Reads) {
     }
     if let NodeKind::Select { from, .. } = kind {
         reads.rollouts.insert(*from);
+    }
+    if let NodeKind::Append(append) = kind {
+        reads
+            .rollouts
+            .extend(append.rollouts.iter().map(|(_, r)| r));
     }
 }
 
@@ -228,8 +230,14 @@ fn renumber(kind: &mut NodeKind, expr: &impl Fn(&mut ExprRef), value: &impl Fn(&
     let pass = |f: &mut Forward| f.outputs.iter_mut().for_each(|(_, v)| value(v));
     match kind {
         NodeKind::Load {
-            columns, filter, ..
+            columns,
+            filter,
+            priority,
+            ..
         } => {
+            if let Some(Priority::Score(e) | Priority::Weight(e)) = priority {
+                expr(e);
+            }
             filter.iter_mut().for_each(expr);
             columns.iter_mut().for_each(|(_, v)| value(v));
         }
@@ -256,8 +264,12 @@ fn renumber(kind: &mut NodeKind, expr: &impl Fn(&mut ExprRef), value: &impl Fn(&
             members.iter_mut().for_each(|(_, v)| value(v));
         }
         NodeKind::Select { by, members, .. } => {
-            expr(by.operand());
+            by.operand().into_iter().for_each(expr);
             members.iter_mut().for_each(|(_, v)| value(v));
+        }
+        NodeKind::Append(append) => {
+            expr(&mut append.condition);
+            append.values.iter_mut().for_each(|(_, e, _)| expr(e));
         }
         NodeKind::Next { expr: e, .. } => expr(e),
         NodeKind::Blend { rate, .. } => expr(rate),

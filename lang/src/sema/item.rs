@@ -56,8 +56,12 @@ impl Sema<'_> {
     /// Gives data, rewards and models their names, so that models may refer to each other.
     fn declare(&mut self, file: &ast::File) {
         let mut items: Vec<&ast::Item> = file.items.iter().collect();
-        // A state per row names its data set, wherever that stands.
-        items.sort_by_key(|item| matches!(&item.kind, ItemKind::State(s) if s.ty.axes.is_some()));
+        // A state per row and a pool name a data set, wherever that stands.
+        items.sort_by_key(|item| match &item.kind {
+            ItemKind::State(s) if s.ty.axes.is_some() => 2,
+            ItemKind::Data(d) if d.is_pool() => 1,
+            _ => 0,
+        });
         for item in items {
             match &item.kind {
                 ItemKind::Data(d) => {
@@ -108,6 +112,18 @@ impl Sema<'_> {
         for data in &mut self.graph.data {
             data.has_python_reward = self.graph.rewards.iter().any(in_python);
         }
+    }
+
+    /// The program's `step`, as it is written.
+    pub(crate) fn written_step(&self) -> Option<&ast::Step> {
+        self.modules[0]
+            .file
+            .items
+            .iter()
+            .find_map(|item| match &item.kind {
+                ItemKind::Step(step) => Some(step),
+                _ => None,
+            })
     }
 
     /// The plan of a program, which has one.
@@ -179,6 +195,7 @@ impl Sema<'_> {
             }
         }
         self.idle_states();
+        self.idle_pools();
         for item in &file.items {
             if let ItemKind::Reward(r) = &item.kind
                 && let Some((Def::Reward(id), _)) = self.modules[0].names.get(&r.name.text)

@@ -1,12 +1,12 @@
 //! The members of rollouts. A node produces those that the program reads.
 
 use crate::diag::Diagnostic;
-use crate::graph::{Elem, ExprRef, Member, NodeKind, Op, RolloutId, Type};
+use crate::graph::{Elem, ExprRef, Member, NodeKind, Op, Reward, RolloutId, Type};
 use crate::source::Span;
 
 use super::{Sema, nearest};
 
-const MEMBERS: [(&str, Member, Elem); 12] = [
+const MEMBERS: [(&str, Member, Elem); 13] = [
     ("text", Member::Text, Elem::Text),
     ("logp", Member::Logp, Elem::Float),
     ("finished", Member::Finished, Elem::Bool),
@@ -18,6 +18,7 @@ const MEMBERS: [(&str, Member, Elem); 12] = [
     ("chat", Member::Chat, Elem::Chat),
     ("before", Member::Before, Elem::Text),
     ("age", Member::Age, Elem::Int),
+    ("observation", Member::Observation, Elem::Text),
     ("step", Member::Step, Elem::Int),
 ];
 
@@ -36,6 +37,7 @@ impl Sema<'_> {
             }
             return self.fail(match nearest(name, MEMBERS.iter().map(|(name, ..)| *name)) {
                 Some(near) => d.help(format!("a similar one: `{near}`")).guess(format!("use `{near}`"), vec![(span, near.to_string())]),
+                None if self.is_played(r) && self.whole_of(r).is_some() => d.help("the members are `text`, `observation`, `reward`, `step`, `logp` and `finished`"),
                 None if self.is_played(r) => d.help("the members are `text`, `logp`, `age`, `finished`, `reward`, `turn_reward`, `turn`, `turns` and `chat`"),
                 None if self.whole_of(r).is_some() => d.help("the members are `text`, `before`, `step`, `logp` and `finished`"),
                 None => d.help("the members are `text`, `logp`, `age`, `finished` and `assistant`"),
@@ -47,7 +49,10 @@ impl Sema<'_> {
                 format!("`{rollout}` is not made of steps, so it has no `{name}`"),
                 format!("divide it into steps first: `steps = split({rollout}, \"\\n\")[S: ..8]`"),
             ),
-            Member::Assistant if !self.of_messages(r) => (
+            Member::Observation if self.whole_of(r).is_none() || !self.is_played(r) => (
+ format!("`{rollout}` is not made of turns, so it has no `observation`"),
+ "divide the episodes of `generate(…, with: …)` first: `turns = split(play)[S: ..8]`".into()),
+Member::Assistant if !self.of_messages(r) => (
                 format!("the responses of `{rollout}` are not chat messages"),
                 "`answer(messages)` on a chat marks which tokens are the assistant's".into(),
             ),
@@ -80,10 +85,16 @@ impl Sema<'_> {
 
     /// Whether the responses are episodes with an environment.
     pub(crate) fn is_played(&self, r: RolloutId) -> bool {
+        self.environment_of(r).is_some()
+    }
+
+    pub(crate) fn environment_of(&self, r: RolloutId) -> Option<&Reward> {
         match &self.nodes[self.origins[r.0 as usize].node].kind {
-            NodeKind::Generate { with, .. } => with.is_some(),
-            NodeKind::Select { from, .. } => self.is_played(*from),
-            _ => false,
+            NodeKind::Generate { with, .. } => {
+                Some(&self.graph.rewards[with.as_ref()?.env.0 as usize])
+            }
+            NodeKind::Select { from, .. } => self.environment_of(*from),
+            _ => None,
         }
     }
 
@@ -114,15 +125,13 @@ impl Sema<'_> {
                 | Member::Turn
                 | Member::TurnReward
         );
-        let axes = [
-            Some(rollout.rows),
-            rollout.over,
-            rollout.group,
-            per_token.then_some(rollout.tokens),
-        ];
         let ty = Type {
             elem,
-            axes: axes.into_iter().flatten().collect(),
+            axes: rollout
+                .axes()
+                .into_iter()
+                .chain(per_token.then_some(rollout.tokens))
+                .collect(),
         };
         let node = self.origins[r.0 as usize].node;
         if let Some(&(_, value)) = self.nodes[node]

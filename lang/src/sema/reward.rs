@@ -139,6 +139,7 @@ impl Sema<'_> {
         let declared = self.graph.rewards[r.0 as usize].span;
         let slots: Vec<_> = params.iter().map(|(n, _)| must(n)).collect();
         let found = self.arguments("E034", callee, args, &slots)?;
+        self.misplaced_arguments(callee, args, &slots, env);
         let mut operands = vec![];
         for ((param, wants), e) in params.iter().zip(found) {
             let (x, at) = self.operand(e, env)?;

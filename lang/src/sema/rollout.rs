@@ -176,9 +176,8 @@ impl Sema<'_> {
                 }
                 Some(Stale::Range(newest, oldest))
             }
-            ExprKind::Range { .. } => {
-                self.bad_option(e, "stale", "a range with both ends, such as `0..3`")
-            }
+            ExprKind::Paren(inner) => self.stale(inner, env),
+            ExprKind::Range { .. } => self.bad_option(e, "stale", "a closed range"),
             _ => {
                 let k = self.whole(e, env, "stale", (0, ROWS))?;
                 if k > 1 {
@@ -337,14 +336,14 @@ impl Sema<'_> {
         Some((x, chat))
     }
 
-    /// One for each row of the step, or for each of a fixed axis beside it, or one for all.
+    /// One for each row of the step, or for each element of fixed axes beside it, or one for all.
     fn over_rows(&mut self, x: ExprRef, at: Span) -> Option<()> {
         self.axes_of_prompts(&self.ty(x).axes.clone(), at)
     }
 
     pub(crate) fn axes_of_prompts(&mut self, axes: &[AxisId], at: Span) -> Option<()> {
         let ragged = axes.iter().copied().find(|a| self.is_ragged(*a));
-        let shown = self.show_axes(axes);
+
         let what = self.quote(at);
         if let Some(t) = ragged {
             let t = self.axis_name(t).to_string();
@@ -356,13 +355,7 @@ impl Sema<'_> {
                 ),
             ));
         }
-        if axes.len() <= 2 {
-            return Some(());
-        }
-        self.fail(
-            Diagnostic::error("E037", at, format!("{what} has axes `{shown}`"))
-                .help("prompts and answers can have the row axis and at most one other axis"),
-        )
+        Some(())
     }
 
     /// The axes a bracket introduces, and the rollout over them.
@@ -387,12 +380,22 @@ impl Sema<'_> {
             Some(g) => Some(self.group(g, callee, binders, env)?),
             None => None,
         };
+        if let Some(shared) = group.filter(|g| *g == rows || over.contains(g)) {
+            let message = format!(
+                "`{}` cannot be the group of prompts over `{}`",
+                self.axis_name(shared),
+                self.show_axes(prompts)
+            );
+            return self.fail(Diagnostic::error("E037", binders[0].span, message).help(
+                "leave it out for one response per prompt, or introduce an axis with a new name",
+            ));
+        }
         let max = self.whole(max, env, &tokens.name.text, (1, TOKENS))?;
-        self.fits_one_call(&[Some(rows), over, group], max, tokens.span)?;
+        let parents = [&[rows], &over[..], group.as_slice()].concat();
+        self.fits_one_call(&parents, max, tokens.span)?;
         if !self.free_name(&tokens.name, env) {
             return None;
         }
-        let parents: Vec<AxisId> = [Some(rows), over, group].into_iter().flatten().collect();
         let axis = self.new_axis(
             &tokens.name.text,
             AxisSize::Ragged(max),
@@ -423,6 +426,21 @@ impl Sema<'_> {
         match &g.size {
             Some(Size::Fixed(n)) => {
                 let n = self.whole(n, env, &g.name.text, (1, GROUP))?;
+                if let Some((Val::Axis(known), first)) =
+                    env.find(&g.name.text).map(|l| (l.val.clone(), l.span))
+                    && self.fixed_size(known) == Some(n)
+                    && !self.is_rows(known)
+                {
+                    let name = &g.name.text;
+                    let d = Diagnostic::error(
+                        "E011",
+                        g.span,
+                        format!("the axis `{name}` exists already"),
+                    )
+                    .label(first, "introduced here");
+                    let d = d.help(format!("write `{name}` alone, as in `[{name}, U: ..64]`, to share it; a new name gives an independent axis"));
+                    return self.fail(d.fix("share the axis", vec![(g.span, name.clone())]));
+                }
                 if !self.free_name(&g.name, env) {
                     return None;
                 }
@@ -448,11 +466,15 @@ impl Sema<'_> {
         }
     }
 
-    /// The row axis of prompts, and the one beside it.
-    fn prompt_axes(&mut self, prompts: &[AxisId]) -> Option<(AxisId, Option<AxisId>)> {
+    /// The row axis of prompts, and those beside it.
+    fn prompt_axes(&mut self, prompts: &[AxisId]) -> Option<(AxisId, Vec<AxisId>)> {
         let rows = self.batches().first()?.rows;
         let own = prompts.iter().copied().find(|a| self.is_rows(*a));
-        let beside = prompts.iter().copied().find(|a| Some(*a) != own);
+        let beside = prompts
+            .iter()
+            .copied()
+            .filter(|a| Some(*a) != own)
+            .collect();
         Some((own.unwrap_or(rows), beside))
     }
 

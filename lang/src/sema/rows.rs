@@ -3,7 +3,8 @@
 use crate::ast::{Arg, Expr, ExprKind, Name};
 use crate::diag::Diagnostic;
 use crate::graph::{
-    AxisId, AxisSize, Binary, Elem, ExprRef, Forward, Node, NodeKind, Op, Refill, Scope, Type,
+    AxisId, AxisSize, Binary, Elem, ExprRef, Forward, Node, NodeKind, Op, Priority, Refill, Scope,
+    Type,
 };
 use crate::source::Span;
 
@@ -165,6 +166,28 @@ impl Sema<'_> {
                 "only one `rows` per step can have `rounds:`, and it must select from all rows",
             );
             return self.fail(d.help("remove `rounds:` here; combine two conditions with `and`"));
+        }
+        let is_drawn = |batch: &super::Batch| {
+            self.graph.pool(batch.data).is_some()
+                || matches!(
+                    self.nodes[batch.load].kind,
+                    NodeKind::Load {
+                        priority: Some(Priority::Score(_)),
+                        ..
+                    }
+                )
+        };
+        if self
+            .batches()
+            .iter()
+            .any(|batch| batch.rows == rows && is_drawn(batch))
+        {
+            let d = Diagnostic::error(
+                "E025",
+                at,
+                "`rounds:` cannot refill the rows of a pool, or rows that `by` chooses",
+            );
+            return self.fail(d.help("every round would take the same rows; use a larger batch"));
         }
         let is_per_row = |axes: &[AxisId]| {
             axes.first().is_some_and(|a| {

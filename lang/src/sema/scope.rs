@@ -96,7 +96,11 @@ impl Sema<'_> {
         let counter = match name {
             "iteration" => Op::Iteration,
             "iterations" => Op::Iterations,
-            _ => return self.unknown(name, span, env),
+            _ => {
+                return self
+                    .unqualified_pool_column(name, span)
+                    .and_then(|()| self.unknown(name, span, env));
+            }
         };
         let val = Val::Expr(self.counter(counter, span));
         self.note_val(span, None, &val);

@@ -3,8 +3,8 @@
 use crate::ast::{Arg, Expr, Name};
 use crate::diag::Diagnostic;
 use crate::graph::{
-    AxisId, AxisSize, Builtin, Const, Elem, ExprRef, ModelId, Node, NodeKind, Op, Reduce, Rollout,
-    RolloutId, Scope, Selection, Type,
+    AxisId, AxisSize, Binary, Builtin, Const, Elem, ExprRef, ModelId, Node, NodeKind, Op, Reduce,
+    Rollout, RolloutId, Scope, Selection, Type,
 };
 use crate::source::Span;
 
@@ -264,10 +264,7 @@ impl Sema<'_> {
             );
         }
         let of = self.graph.rollout(r).clone();
-        let allowed: Vec<AxisId> = [Some(of.rows), of.over, of.group]
-            .into_iter()
-            .flatten()
-            .collect();
+        let allowed = of.axes();
         let stray = self
             .ty(choice.by)
             .axes
@@ -282,6 +279,13 @@ impl Sema<'_> {
                 format!("`{n}` has no axis `{s}`, but the value that selects its responses does"),
             ));
         }
+        let is_one_row =
+            choice.axis == of.rows && choice.into.is_none() && self.ty(choice.by).axes.is_empty();
+        let choice = if is_one_row {
+            self.one_row(choice, callee)?
+        } else {
+            choice
+        };
         if choice.axis == of.rows && (choice.into.is_none() || self.ty(choice.by).axes != [of.rows])
         {
             let d = Diagnostic::error(
@@ -310,7 +314,7 @@ impl Sema<'_> {
         let rollout = Rollout {
             name: shown,
             rows: kept(Some(of.rows))?,
-            over: kept(of.over),
+            over: of.over.iter().filter_map(|a| kept(Some(*a))).collect(),
             group: kept(of.group),
             tokens,
         };
@@ -326,6 +330,30 @@ impl Sema<'_> {
             },
         };
         Some(self.derived_rollout(r, by, rollout, scope, span))
+    }
+
+    /// A `pick` along the rows as a `top` of one, since a rollout keeps its row axis.
+    fn one_row(
+        &mut self,
+        Choice {
+            axis, by, at, key, ..
+        }: Choice,
+        callee: &Name,
+    ) -> Option<Choice> {
+        let [one, zero] = [1.0, 0.0].map(|n| (self.number(n, true, at), at));
+        let position = self.index(axis, at);
+        let is_picked = self.pair(Binary::Eq, (position, at), (by, at), Elem::Bool, at)?;
+        let score = self.select((is_picked, at), one, zero, at)?;
+        let (by, key) = (self.map(callee, score, at), format!("row {key}"));
+        let into = self.derived(axis, &key, axis, None);
+        self.graph.axes[into.0 as usize].size = AxisSize::Fixed(1);
+        Some(Choice {
+            axis,
+            by,
+            at,
+            into: Some(into),
+            key,
+        })
     }
 
     /// `prompt:` of a pass: the tokens of `from` behind other prompts, over the same axes.

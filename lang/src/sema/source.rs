@@ -24,6 +24,7 @@ impl Sema<'_> {
         };
         let slots: &[_] = match format {
             DataFormat::Hf => &[must("id"), label("split"), label("config")],
+            DataFormat::Pool => return self.pool(d, callee, args),
             DataFormat::Range => return self.numbered_rows(d, callee, args),
             _ => &[must("path")],
         };
@@ -42,6 +43,7 @@ impl Sema<'_> {
             split,
             config,
             columns,
+            pool: None,
             has_python_reward: false,
             span: d.name.span,
             path_span: path.span,
@@ -77,13 +79,14 @@ impl Sema<'_> {
             split: None,
             config: None,
             columns,
+            pool: None,
             has_python_reward: false,
             span: d.name.span,
             path_span: d.source.span,
         })
     }
 
-    fn declared_columns(&mut self, d: &ast::Data) -> Option<Vec<Column>> {
+    pub(super) fn declared_columns(&mut self, d: &ast::Data) -> Option<Vec<Column>> {
         let mut columns: Vec<Column> = vec![];
         for c in &d.columns {
             if let Some(first) = columns.iter().find(|k| k.name == c.name.text) {

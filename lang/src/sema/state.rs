@@ -2,7 +2,9 @@
 
 use crate::ast::{self, Expr, ExprKind, Name};
 use crate::diag::Diagnostic;
-use crate::graph::{Const, Elem, ModelId, ModelKind, Node, NodeKind, Scope, State, StateId, Type};
+use crate::graph::{
+    Const, DataId, Elem, ModelId, ModelKind, Node, NodeKind, Scope, State, StateId, Type,
+};
 use crate::source::Span;
 
 use super::args::must;
@@ -11,16 +13,31 @@ use super::{Def, Env, Sema, Val};
 impl Sema<'_> {
     /// `state beta: float = 0.1`
     pub(crate) fn state(&mut self, s: &ast::State) -> Option<State> {
-        let (elem, per) = match s.ty.axes.as_deref() {
-            Some([ast::AxisPattern::Name(data)]) => (
+        if matches!(&s.ty.kind, ast::TypeKind::Name(n) if matches!(n.as_str(), "text" | "chat" | "rollout"))
+        {
+            let d = Diagnostic::error(
+                "E017",
+                s.ty.span,
+                format!("a state is a number, not {}", self.quote(s.ty.span)),
+            );
+            return self.fail(d.help(
+                "a pool carries texts and rollouts between iterations; `rlhf doc pool` shows how",
+            ));
+        }
+        let (elem, (per, key)) = match s.ty.axes.as_deref() {
+            Some([ast::AxisPattern::Name(of)]) => (
                 self.element(&ast::Type {
                     axes: None,
                     ..s.ty.clone()
                 })?,
-                Some(self.data_set(data)?),
+                self.state_rows(of).map(|(data, key)| (Some(data), key))?,
             ),
-            _ => (self.element(&s.ty)?, None),
+            _ => (self.element(&s.ty)?, (None, None)),
         };
+        if key.is_some() && elem != Elem::Float {
+            let d = Diagnostic::error("E017", s.ty.span, "a state per key is a `float`");
+            return self.fail(d.help("`next` gives each key the mean over its rows"));
+        }
         if !matches!(elem, Elem::Float | Elem::Int | Elem::Bool) {
             let text = self.quote(s.ty.span);
             return self.fail(
@@ -58,8 +75,35 @@ impl Sema<'_> {
             elem,
             init,
             per,
+            key,
             span: s.name.span,
         })
+    }
+
+    /// The data set of `float[sums]`; of `float[level]`, the first of the step that has this column, and its index.
+    fn state_rows(&mut self, of: &Name) -> Option<(DataId, Option<usize>)> {
+        let keyed = self
+            .written_step()
+            .into_iter()
+            .flat_map(|step| &step.batches)
+            .find_map(|batch| {
+                let Def::Data(data) = self.item(&batch.over.text, 0)? else {
+                    return None;
+                };
+                let columns = &self.graph.data[data.0 as usize].columns;
+                Some((
+                    data,
+                    Some(columns.iter().position(|c| {
+                        c.name == of.text && !c.elem.is_json() && c.elem != Elem::Chat
+                    })?),
+                ))
+            });
+        let (data, key) = match keyed.filter(|_| self.item(&of.text, 0).is_none()) {
+            Some(keyed) => keyed,
+            None => (self.data_set(of)?, None),
+        };
+        self.not_a_pool(data, of.span, "have states", "give the pool another column")?;
+        Some((data, key))
     }
 
     /// A state per row has the rows of its data set.
@@ -121,6 +165,7 @@ impl Sema<'_> {
         let done = match found.map(|(def, _)| def) {
             Some(Def::State(s)) => self.next_state(s, name, value, span, env),
             Some(Def::Model(m)) => self.next_model(m, name, value, span, env),
+            Some(Def::Data(d)) if self.graph.pool(d).is_some() => self.append(d, value, span, env),
             Some(Def::Poison) => None,
             None if self.is_lost(&name.text, env) => None,
             other => self.not_a_state(name, other.is_some(), env),

@@ -4,7 +4,7 @@
 //! same elements in the same order: ragged, `[B, G, S]`, and one row per step, `[B·G·S]`. A value is ragged unless it has
 //! an axis beside its steps, or goes to a call.
 
-use crate::ast::{Arg, AxisBinder, AxisSize as Size, Name};
+use crate::ast::{Arg, AxisBinder, AxisSize as Size, Expr, ExprKind, Name};
 use crate::diag::Diagnostic;
 use crate::graph::{
     AxisId, AxisSize, Binary, Const, Elem, ExprRef, NodeKind, Op, Rollout, RolloutId, Selection,
@@ -12,7 +12,7 @@ use crate::graph::{
 };
 use crate::source::Span;
 
-use super::args::{GROUP, must};
+use super::args::{GROUP, label, may, must};
 use super::{Env, LocalKind, Sema, Val};
 
 const EXAMPLE: &str = "as in `steps = split(roll, \"\\n\")[S: ..8]`";
@@ -28,7 +28,12 @@ impl Sema<'_> {
         env: &mut Env,
         name: &Name,
     ) -> Option<Val> {
-        let found = self.arguments("E016", callee, args, &[must("rollout"), must("separator")])?;
+        let found = self.arguments(
+            "E016",
+            callee,
+            args,
+            &[must("rollout"), may("separator"), label("at")],
+        )?;
         let scope = self.in_body(span, "split")?;
         let Val::Rollout(from) = self.val(found[0]?, env)? else {
             let message = format!(
@@ -38,24 +43,37 @@ impl Sema<'_> {
             return self.fail(Diagnostic::error("E017", found[0]?.span, message).help(EXAMPLE));
         };
         let whole = self.graph.rollout(from).clone();
-        if self.is_played(from) || self.graph.steps(whole.rows).is_some() {
+        if self.graph.steps(whole.rows).is_some() {
             let d = Diagnostic::error(
                 "E017",
                 found[0]?.span,
                 format!("`{}` has turns or steps already", whole.name),
             );
-            return self.fail(d.help(
-                "`split` takes single-turn responses; use `.turn` to distinguish the turns of an episode",
-            ));
+            return self.fail(d.help("split the rollout that they came from"));
         }
-        if let crate::ast::ExprKind::List(_) = found[1]?.kind {
-            return self.bad_option(found[1]?, "separator", "one text");
-        }
-        let separator = self.text_of(found[1]?, env, "separator")?;
-        if separator.is_empty() {
-            return self.bad_option(found[1]?, "separator", "one character or more");
-        }
-        let separator = self.constant(&Const::Text(separator), found[1]?.span);
+        let separator = match (self.is_played(from), found[1], found[2]) {
+            (true, None, None) => None,
+            (true, ..) => {
+                let d = Diagnostic::error(
+                    "E017",
+                    found[0]?.span,
+                    format!("`{}` has turns or steps already", whole.name),
+                );
+                return self.fail(d.help(format!(
+                    "`split({})[S: ..8]` gives the turns of its episodes",
+                    whole.name
+                )));
+            }
+            (false, Some(e), None) | (false, None, Some(e)) => {
+                Some(self.step_boundary(e, &whole, env)?)
+            }
+            _ => {
+                return self.fail(
+                    Diagnostic::error("E016", span, "`split` needs either a separator or `at:`")
+                        .help(EXAMPLE),
+                );
+            }
+        };
         let [
             AxisBinder {
                 name: named,
@@ -74,6 +92,18 @@ impl Sema<'_> {
             );
         };
         let most = self.whole(most, env, &named.text, (1, GROUP))?;
+        if let Some(turns) = self
+            .environment_of(from)
+            .and_then(|env| env.turns)
+            .filter(|turns| *turns > most)
+        {
+            let d = Diagnostic::error(
+                "E018",
+                *at,
+                format!("an episode may have {turns} turns, more than {most}"),
+            );
+            return self.fail(d.help(format!("write `{}: ..{turns}`", named.text)));
+        }
         self.free_name(named, env).then_some(())?;
         let of = self.graph.axis(whole.tokens).clone();
         let axis = self.new_axis(&named.text, AxisSize::Ragged(most), of.parents.clone(), *at);
@@ -92,7 +122,7 @@ impl Sema<'_> {
         let made = Rollout {
             name: name.text.clone(),
             rows,
-            over: None,
+            over: vec![],
             group: None,
             tokens,
         };
@@ -103,6 +133,31 @@ impl Sema<'_> {
             scope,
             span,
         )))
+    }
+
+    /// A constant separator, or a boolean for each token of `whole`.
+    fn step_boundary(&mut self, e: &Expr, whole: &Rollout, env: &mut Env) -> Option<ExprRef> {
+        if let ExprKind::List(_) = e.kind {
+            return self.bad_option(e, "separator", "one text");
+        }
+        let x = self.expr(e, env)?;
+        if self.elem(x) == Elem::Bool
+            && self.live.is_none()
+            && self.ty(x).axes.last() == Some(&whole.tokens)
+        {
+            return Some(x);
+        }
+        match self.as_const(x) {
+            Some(Const::Text(text)) if text.is_empty() => {
+                self.bad_option(e, "separator", "one character or more")
+            }
+            Some(Const::Text(_)) => Some(x),
+            _ => self.bad_option(
+                e,
+                "separator",
+                "a constant text, or above `train` a boolean per token",
+            ),
+        }
     }
 
     /// The rollout whose steps these are.

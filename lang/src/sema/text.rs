@@ -53,7 +53,10 @@ impl Sema<'_> {
                         at,
                         format!("this regular expression does not parse: {why}"),
                     )
-                    .help("escape a special character with `\\\\`, as in `\\\\(`"),
+                    .help(crate::pattern::tex_mistake(&pattern).map_or(
+                        "escape a special character with `\\\\`, as in `\\\\(`".into(),
+                        |m| m.help,
+                    )),
                 );
             }
         }
@@ -161,8 +164,23 @@ impl Sema<'_> {
         args: &[Arg],
         env: &mut Env,
     ) -> Option<ExprRef> {
+        if args.len() == 3
+            || args
+                .get(1)
+                .is_some_and(|arg| super::builtin::names_axes(&arg.value, env))
+        {
+            return self.join_along(span, callee, args, env);
+        }
         let found = self.arguments("E016", callee, args, &[must("list"), must("separator")])?;
         let (list, separator) = (self.operand(found[0], env)?, self.operand(found[1], env)?);
+        if self.elem(list.0) == Elem::Text && self.ty(list.0).axes.len() > 1 {
+            let d = Diagnostic::error(
+                "E017",
+                span,
+                "`join` of texts needs the axis along which they lie",
+            );
+            return self.fail(d.help("as in `join(roll.text, G, \"\\n\")`"));
+        }
         if !self.elem(list.0).is_json() {
             return self.wrong_type("`join`", "a column of lists", list.0, list.1);
         }
@@ -170,6 +188,58 @@ impl Sema<'_> {
             return self.wrong_type("`separator` of `join`", "text", separator.0, separator.1);
         }
         self.joined(TextOp::Join, [list, separator], span)
+    }
+
+    /// `join(roll.text, G, "\n")`
+    fn join_along(
+        &mut self,
+        span: Span,
+        callee: &Name,
+        args: &[Arg],
+        env: &mut Env,
+    ) -> Option<ExprRef> {
+        let found = self.arguments(
+            "E016",
+            callee,
+            args,
+            &[must("list"), must("axis"), must("separator")],
+        )?;
+        let (x, at) = self.operand(found[0], env)?;
+        if self.elem(x) != Elem::Text {
+            return self.wrong_type("`join` along an axis", "text", x, at);
+        }
+        let x = self.narrow_to_named(x, found[1]?, env);
+        let mut axes = self.ty(x).axes.clone();
+        let is_per_token = self
+            .graph
+            .rollouts
+            .iter()
+            .any(|r| axes.iter().any(|a| self.graph.origin(*a) == r.tokens));
+        let ([(axis, _)], false) = (
+            &self.axes_argument(found[1]?, env, Some((x, at)), "joined along")?[..],
+            is_per_token,
+        ) else {
+            let d = Diagnostic::error(
+                "E036",
+                found[1]?.span,
+                "`join` takes one axis, and no text per token",
+            );
+            return self
+                .fail(d.help("as in `join(roll.text, G, \"\\n\")`; join twice for two axes"));
+        };
+        axes.retain(|a| a != axis);
+        self.keeps_parents(&[*axis], &axes, at, span)?;
+        let separator = Const::Text(self.text_of(found[2]?, env, "separator")?);
+        let args = vec![x, self.constant(&separator, found[2]?.span)];
+        Some(self.emit(
+            Op::JoinAlong(*axis),
+            args,
+            Type {
+                elem: Elem::Text,
+                axes,
+            },
+            span,
+        ))
     }
 
     /// `opening(messages)`

@@ -3,8 +3,8 @@
 use crate::ast::{Arg, Expr, Name};
 use crate::diag::Diagnostic;
 use crate::graph::{
-    AxisId, Elem, ExprRef, Forward, ForwardOutput, ModelId, ModelKind, Node, NodeKind, Op, Per,
-    RolloutId, Scope, Type, ValueId,
+    Elem, ExprRef, Forward, ForwardOutput, ModelId, ModelKind, Node, NodeKind, Op, Per, RolloutId,
+    Scope, Type, ValueId,
 };
 use crate::source::Span;
 
@@ -136,10 +136,7 @@ impl Sema<'_> {
     /// What an output of a pass over a rollout is.
     fn output_type(&self, rollout: RolloutId, output: ForwardOutput) -> Type {
         let r = self.graph.rollout(rollout);
-        let mut axes: Vec<AxisId> = [Some(r.rows), r.over, r.group]
-            .into_iter()
-            .flatten()
-            .collect();
+        let mut axes = r.axes();
         if !matches!(output, ForwardOutput::End | ForwardOutput::Score) {
             axes.push(r.tokens);
         }

@@ -222,6 +222,8 @@ pub struct Batch {
     pub axes: Vec<AxisBinder>,
     /// What a row must meet to be taken.
     pub filter: Option<Expr>,
+    /// `by score` or `weight w`: the word and its value.
+    pub priority: Option<(Name, Expr)>,
 }
 
 /// `eval every n over d { body }`
@@ -510,4 +512,10 @@ pub enum BinaryOp {
     Rem,
     /// `^`, right-associative, tighter than prefix `-`.
     Pow,
+}
+
+impl Data {
+    pub fn is_pool(&self) -> bool {
+        matches!(&self.source.kind, ExprKind::Call { callee, .. } if callee.text == "pool")
+    }
 }

@@ -435,11 +435,13 @@ impl Builder<'_, '_> {
                 other => {
                     let lo = span.lo as usize + quotes + at;
                     let at = Span::new(span.file, lo, lo + 1 + other.len_utf8());
-                    self.report(
-                        Diagnostic::error("E001", at, format!("`\\{other}` is not an escape"))
-                            .help(format!("for a backslash itself write two, `\\\\{other}`, or make the string raw: `r\"…\"`"))
-                            .fix("double the backslash", vec![(at, format!("\\\\{other}"))]),
-                    );
+                    let d = Diagnostic::error("E001", at, format!("`\\{other}` is not an escape"));
+                    self.report(match crate::pattern::tex_command(&inner[lo - span.lo as usize - quotes..]) {
+ // Doubling is right for a text, and wrong for a pattern.
+ Some(command) => d.help(format!("write `r\"\\{command}{{…}}\"` for a text, and `r\"\\\\{command}\\{{…\\}}\"` for a regular expression")),
+ None => d.help(format!("for a backslash itself write two, `\\\\{other}`, or make the string raw: `r\"…\"`"))
+  .fix("double the backslash", vec![(at, format!("\\\\{other}"))]),
+});
                     out.push('\\');
                     out.push(other);
                 }

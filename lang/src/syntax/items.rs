@@ -227,7 +227,13 @@ fn block_head(builder: &Builder, pair: Pair<'_, Rule>) -> Option<ItemKind> {
                 over: builder.name(part),
                 axes: vec![],
                 filter: None,
+                priority: None,
             }),
+            Rule::priority => {
+                let mut parts = children(part);
+                batches.last_mut()?.priority =
+                    Some((builder.name(parts.next()?), builder.value(parts.next()?)));
+            }
             Rule::value => batches.last_mut()?.filter = Some(builder.value(part)),
             Rule::axes => batches.last_mut()?.axes = builder.axes(part),
             Rule::arg => options.extend(builder.arg(part)),

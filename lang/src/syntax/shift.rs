@@ -76,7 +76,7 @@ fields! {
     Fn { name, params, result, bindings, value }
     FnParam { name, ty, default }
     Step { batches, options, body }
-    Batch { over, axes, filter }
+    Batch { over, axes, filter, priority }
     Eval { every, over, axes, body }
     Place { program, cluster, calls }
     PlaceCall { span, name, devices, options }

@@ -21,7 +21,7 @@ state s: float = 0.1
 fn g(x: float) -> float {
   return if not true and false or x > 0 then 1 else 0
 }
-step over d[B: 4], iterations: 3 {
+step over d[B: 4] by s, e[C: 2] weight s, iterations: 3 {
   rows D = B where r > 0
   train m {
     minimize loss

@@ -93,14 +93,17 @@ fn a_function_that_is_not_imported_brings_its_import() {
 
 #[test]
 fn a_member_of_a_rollout_is_offered_behind_its_point() {
-    assert_eq!(labels(&in_step("x = roll.§")), ["finished", "logp", "text"]);
+    assert_eq!(
+        labels(&in_step("x = roll.§")),
+        ["age", "finished", "logp", "text"]
+    );
     assert_eq!(
         labels(&in_step("x = roll.te§")),
-        ["finished", "logp", "text"]
+        ["age", "finished", "logp", "text"]
     );
     assert_eq!(
         labels(&in_step("x = mean(roll.§")),
-        ["finished", "logp", "text"]
+        ["age", "finished", "logp", "text"]
     );
     assert!(labels(&in_step("x = r.§")).is_empty());
     let offers = in_step("w = answer(chat(question), answer)[W: ..8]\n  x = w.§");
@@ -191,6 +194,7 @@ fn environments_are_offered_behind_with_and_episodes_have_their_members() {
     );
     let play = "play = generate(anchor, chat(question), with: game())[U: ..8]";
     let members = [
+        "age",
         "chat",
         "finished",
         "logp",

@@ -310,7 +310,7 @@ fn a_judge_can_be_asked_about_every_response() {
         "{:?}",
         types(&g)
     );
-    assert!(g.rollouts[1].over.is_some());
+    assert!(!g.rollouts[1].over.is_empty());
 }
 
 #[test]

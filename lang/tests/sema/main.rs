@@ -4,6 +4,7 @@ mod calls;
 mod expression;
 mod fuzz;
 mod graph;
+mod mistakes;
 mod pages;
 mod rules;
 mod stdlib;

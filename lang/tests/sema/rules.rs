@@ -136,7 +136,7 @@ fn group_statistics_of_live_values_are_free_and_row_statistics_are_linear() {
     assert_eq!(messages(&check(&clean, &[])), "");
     assert_eq!(
         body("train policy {\n  lp = logp(policy, roll)\n  minimize std(sum(lp, T))\n}"),
-        "E024 `std(sum(lp, T))` `std(sum(lp, T))` is not linear in a differentiable value reduced over `B` | a differentiable sum or mean over `B` may only be added and scaled; compute other statistics above `train`"
+        "E024 `std(sum(lp, T))` `std(sum(lp, T))` is not linear in a differentiable value reduced over `B` | a differentiable sum or mean over `B` may only be added and scaled; take other statistics of `stop(x)`"
     );
 }
 

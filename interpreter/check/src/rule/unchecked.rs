@@ -2,7 +2,7 @@
 
 use rlhf_lang::diag::Diagnostic;
 use rlhf_lang::graph::show::formula;
-use rlhf_lang::graph::{Graph, Scope};
+use rlhf_lang::graph::{ExprRef, Graph, NodeKind, Op, Scope};
 
 use crate::finding::Subject;
 use crate::view::View;
@@ -30,8 +30,27 @@ pub fn check(graph: &Graph, view: &View) -> Vec<Diagnostic> {
         for ((part, subject), unknown) in parts.into_iter().zip(call.unknown) {
             let what = format!("the {part} of `{}` is not checked", call.name);
             let help = "if it is too long or does not fit the chat template, the run reports it";
-            found.extend(unknown.map(|e| hint(what, view.span(subject), e).help(help)));
+            found.extend(
+                unknown
+                    .filter(|e| !is_generated(graph, *e))
+                    .map(|e| hint(what, view.span(subject), e).help(help)),
+            );
         }
     }
     found
+}
+
+/// Whether a text comes from a model or a pool. Nobody expects it to be checked, so it gets no hint.
+fn is_generated(graph: &Graph, e: ExprRef) -> bool {
+    let mut makers = graph
+        .unfolded(e)
+        .into_iter()
+        .filter_map(|part| match graph.expr(part).op {
+            Op::Value(value) => graph.node_of(value),
+            _ => None,
+        });
+    makers.any(|id| match &graph.dag.node(id).kind {
+        NodeKind::Load { data, .. } => graph.pool(*data).is_some(),
+        kind => kind.rollout().is_some(),
+    })
 }

@@ -143,6 +143,8 @@ fn nones_are_counted_in_the_rows_that_are_used() {
 #[test]
 fn an_operand_that_only_a_run_has_is_named() {
     let first = "first = generate(policy, answer)[T: ..4]\n";
+    let generated = check("", &(first.to_string() + &told("question + first.text")));
+    assert!(generated.iter().all(|d| d.code != "D323"));
     for (body, part, operand) in [
         (told("question + text(iteration)"), "prompt", "iteration"),
         (told("question + text(_seen)"), "prompt", "_seen"),
@@ -150,16 +152,6 @@ fn an_operand_that_only_a_run_has_is_named() {
             told("question + text(max(level, B))"),
             "prompt",
             "max(level, B)",
-        ),
-        (
-            first.to_string() + &told("question + first.text"),
-            "prompt",
-            "first.text",
-        ),
-        (
-            first.to_string() + "told = answer(answer, first.text)[W: ..8]",
-            "response",
-            "first.text",
         ),
     ] {
         let found = check("", &body);

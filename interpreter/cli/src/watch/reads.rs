@@ -40,7 +40,9 @@ pub fn reads(program: &Program, compiled: &Compiled) -> BTreeSet<PathBuf> {
     paths.extend(scripts.clone().filter_map(|name| {
         Code::local_file(&program.folder, name).filter(|_| !name.ends_with(".py"))
     }));
-    let files = data.iter().filter(|d| d.format != DataFormat::Range);
+    let files = data
+        .iter()
+        .filter(|d| !matches!(d.format, DataFormat::Range | DataFormat::Pool));
     for path in files.map(|d| &d.path).chain(scripts) {
         paths.insert(within(&program.folder, path));
         paths.insert(PathBuf::from(path));

@@ -78,10 +78,7 @@ fn mean_response(graph: &Graph, steps: &[Report]) -> Option<f64> {
             return None;
         };
         let rollout = graph.rollout(*rollout);
-        let axes = [rollout.rows]
-            .into_iter()
-            .chain(rollout.over)
-            .chain(rollout.group);
+        let axes = rollout.axes().into_iter();
         axes.map(|axis| graph.most(axis).map(|n| n as f64))
             .product::<Option<f64>>()
     };

@@ -94,7 +94,7 @@ impl<'w> Calls<'w> {
                 read.flat_map(|n| upstream[n.0 as usize].clone()).collect();
             earlier.sort_unstable();
             earlier.dedup();
-            if let NodeKind::Next { .. } = graph.dag.node(id).kind {
+            if graph.dag.node(id).kind.carries() {
                 carried.extend(&earlier);
             }
             upstream[id.0 as usize] = match workload.of(id) {

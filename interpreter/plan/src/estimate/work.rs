@@ -320,7 +320,7 @@ impl Workload<'_> {
         let size = |axis| self.size(axis);
         let limit = size(rollout.tokens);
         Batch {
-            prompts: size(rollout.rows) * rollout.over.map_or(1.0, size),
+            prompts: size(rollout.rows) * rollout.over.iter().copied().map(size).product::<f64>(),
             group: rollout.group.map_or(1.0, size),
             prompt: earlier.prompt + earlier.response + self.lengths.prompt,
             response: self

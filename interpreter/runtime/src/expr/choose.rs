@@ -60,7 +60,7 @@ pub fn responses(
     env: &mut Env,
 ) -> Result<Vec<usize>> {
     let index = match *by {
-        Selection::Prompt { .. } | Selection::Steps { .. } => {
+        Selection::Prompt { .. } | Selection::Steps { .. } | Selection::Pooled(_) => {
             return Err(Fault::new("not a choice of responses"));
         }
         Selection::Pick { axis, index } => {

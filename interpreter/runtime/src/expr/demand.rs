@@ -64,6 +64,7 @@ impl RowMasks<'_> {
         let apart = match expr.op {
             Op::Top { into, .. } if self.shapes.part(into).is_some() => true,
             Op::Pick(axis) | Op::Top { axis, .. } => self.graph.origin(axis) != self.rows,
+            Op::Keyed { ref axes, .. } => axes.iter().all(|a| self.graph.origin(*a) != self.rows),
             _ => true,
         };
         let count = match expr.op {

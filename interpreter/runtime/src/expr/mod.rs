@@ -8,6 +8,8 @@ mod demand;
 mod elementwise;
 mod finite;
 mod guard;
+mod keyed;
+mod random;
 mod reduce;
 mod sequence;
 mod sharded;
@@ -29,6 +31,8 @@ use crate::value::{Data, Shapes, Value, align, restrict};
 pub use choose::responses;
 pub use demand::{Demand, demand};
 pub use finite::{NonFinite, first_non_finite, require_finite};
+pub use keyed::keys;
+pub use random::RandomKey;
 use sequence::RowEnd;
 pub use tape::{Tape, all_reduce};
 pub use vocabulary::{Distributions, addresses};
@@ -51,6 +55,7 @@ pub struct Env {
     pub iteration: f64,
     /// Iterations of the run.
     pub iterations: f64,
+    pub random: RandomKey,
 }
 
 impl Env {
@@ -207,7 +212,7 @@ impl<'a> Evaluation<'a> {
                 Op::Vocabulary(_) => continue,
                 _ if expr.args.iter().any(is_absent) => continue,
                 Op::Pick(_) | Op::Top { .. } | Op::Restrict(_) => self.chosen(e),
-                Op::Stop | Op::Regroup(_) | Op::Len(_) => self.one(e),
+                Op::Stop | Op::Regroup(_) | Op::Len(_) | Op::Keyed { .. } => self.one(e),
                 _ if expr.args.iter().any(is_sharded) => self.on_sharded(e),
                 _ => self.one(e),
             };
@@ -239,7 +244,7 @@ impl<'a> Evaluation<'a> {
                 _ => false,
             },
             Op::Vocabulary(_) => self.distributions(e).is_some_and(|of| of.grad.is_some()),
-            Op::Stop | Op::Len(_) | Op::Index(_) | Op::OnText(_) => false,
+            Op::Stop | Op::Len(_) | Op::Index(_) | Op::OnText(_) | Op::Keyed { .. } => false,
             Op::Unary(Unary::Not) => false,
             Op::Binary(op) if elementwise::gives_bool(*op) => false,
             Op::Reduce {
@@ -292,6 +297,20 @@ impl<'a> Evaluation<'a> {
                 let share = arg(1).map_or(Ok(0.0), Value::as_f64)?;
                 reduce::reduce(arg(0)?, *op, removed, (*biased, share), axes, taped)
             }
+            Op::Keyed {
+                op,
+                axes: along,
+                biased,
+                matching,
+            } => keyed::reduce(
+                [arg(0)?, arg(1)?],
+                (*op, *biased, *matching),
+                along,
+                axes,
+                shapes,
+            ),
+            Op::JoinAlong(_) => strings::join_along(arg(0)?, arg(1)?, axes, shapes),
+            Op::Uniform(stream) => random::uniform(self.graph, *stream, self.env, axes, shapes),
             Op::Shift { axis, by } => sequence::shift(arg(0)?, arg(1)?, *axis, *by, axes, shapes),
             Op::First(axis) => sequence::end(arg(0)?, *axis, RowEnd::First, axes, taped),
             Op::Last(axis) => sequence::end(arg(0)?, *axis, RowEnd::Last, axes, taped),

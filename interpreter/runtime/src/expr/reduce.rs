@@ -65,7 +65,7 @@ pub(super) fn reduce(
 }
 
 /// The mask that `count` sums: 1 for true, for a value that is not none, and for a conversation.
-fn present(value: &Value) -> Result<Tensor> {
+pub(super) fn present(value: &Value) -> Result<Tensor> {
     let from = |flags: Vec<f64>| -> Result<Tensor> { Ok(Tensor::f_from_slice(&flags)?) };
     match &value.data {
         Data::Bool(t) => Ok(t.f_to_kind(Kind::Double)?),

@@ -1,11 +1,11 @@
 //! Operations on texts and conversations: the row evaluator's [`text_op`], mapped over elements.
 
 use regex::Regex;
-use rlhf_lang::graph::{Expr, Graph, Op, TextOp};
+use rlhf_lang::graph::{AxisId, Expr, Graph, Op, TextOp};
 use rlhf_text::row::text_op;
 
 use crate::fault::{Fault, Result};
-use crate::value::{Shapes, Value, align};
+use crate::value::{Shapes, Value, align, numel};
 
 /// Evaluates `expr`, whose operation is `op` and whose operands are `args`.
 pub(super) fn apply(
@@ -35,6 +35,35 @@ pub(super) fn apply(
     };
     let results = results.collect::<Option<_>>().ok_or_else(wrong_type)?;
     Value::from_scalars(axes.clone(), expr.ty.elem, results, shapes)
+}
+
+/// Joins the texts along the axis of `x` that `axes` lacks. The result is none if one of them is.
+pub(super) fn join_along(
+    x: &Value,
+    separator: &Value,
+    axes: &[AxisId],
+    shapes: &Shapes,
+) -> Result<Value> {
+    let separator = separator.texts()?[0].as_deref().unwrap_or_default();
+    let mut parts = vec![vec![]; numel(axes, shapes)?];
+    for (segment, text) in super::keyed::segments(axes, &x.axes, shapes)?
+        .into_iter()
+        .zip(x.texts()?)
+    {
+        parts[segment as usize].push(text.as_deref());
+    }
+    let join = |own: Vec<Option<&str>>| {
+        Some(
+            own.into_iter()
+                .collect::<Option<Vec<_>>>()?
+                .join(separator)
+                .into(),
+        )
+    };
+    Ok(Value::from_text(
+        axes.to_vec(),
+        parts.into_iter().map(join).collect(),
+    ))
 }
 
 fn compile(pattern: Option<&Expr>) -> Result<Regex> {

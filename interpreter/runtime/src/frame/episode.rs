@@ -24,6 +24,9 @@ pub struct Episode {
     pub end: EpisodeEnd,
     /// Whether a request failed. With functions as tools the model is told, and the episode continues.
     pub has_failed: bool,
+    /// Of a single [turn](Episode::turn): the environment's text before it.
+    #[serde(skip)]
+    pub observation: String,
 }
 
 /// The reason for which an episode ended.
@@ -46,6 +49,34 @@ pub enum EpisodeEnd {
 }
 
 impl Episode {
+    /// One turn as an episode of its own.
+    pub fn turn(&self, turn: usize) -> Episode {
+        let is_own = |message: &Message| message.role() == "assistant";
+        let replies = self.messages.split(is_own).nth(turn).unwrap_or_default();
+        let reward = self.rewards.get(turn).copied().unwrap_or(0.0);
+        Episode {
+            observation: match turn {
+                0 => self.opening.clone(),
+                _ => Vec::from_iter(replies.iter().map(Message::text)).join("\n"),
+            },
+            messages: Vec::from_iter(
+                self.messages
+                    .iter()
+                    .filter(|m| is_own(m))
+                    .nth(turn)
+                    .cloned(),
+            ),
+            rewards: vec![reward],
+            reward,
+            end: if turn + 1 < self.rewards.len() {
+                EpisodeEnd::Done
+            } else {
+                self.end
+            },
+            ..Episode::default()
+        }
+    }
+
     /// The turn of each of the `tokens` that the model generated, and the reward there: a turn's reward is on its last token.
     pub fn by_token(&self, tokens: usize) -> impl Iterator<Item = (usize, f64)> {
         (0..tokens).map(move |at| {

@@ -1,6 +1,7 @@
 //! The values of one iteration or evaluation: what the calls of a program read and write.
 
 mod episode;
+mod pool;
 mod response_index;
 mod reward_info;
 mod rollout;
@@ -12,7 +13,9 @@ use std::rc::Rc;
 
 use indexmap::IndexMap;
 use rlhf_data::Table;
-use rlhf_lang::graph::{AxisId, ExprRef, Graph, Metric, NodeId, RolloutId, StateId, ValueId};
+use rlhf_lang::graph::{
+    AxisId, DataId, ExprRef, Graph, Metric, NodeId, RolloutId, StateId, ValueId,
+};
 use rlhf_plan::job::Report;
 use rlhf_plan::partition::Slot;
 use rlhf_workers::reward::CallStream;
@@ -21,8 +24,9 @@ use serde::{Deserialize, Serialize};
 use crate::data;
 use crate::expr::{self, Env};
 use crate::fault::{Fault, Result};
-use crate::value::{Value, align};
+use crate::value::{Value, align, numel};
 pub use episode::{Episode, EpisodeEnd};
+pub use pool::{PoolRow, PoolRows, PooledResponse};
 pub use response_index::{ResponseIndex, per_token};
 pub use reward_info::{EarlyRewards, LOGGED_SAMPLES, RewardInfo, ScoredResponses};
 pub use rollout::{LazyText, Response, ResponseInfo, Rollout, prompt_json};
@@ -62,6 +66,9 @@ pub struct Frame {
     pub env: Env,
     /// The states of the next iteration.
     pub next: HashMap<StateId, Value>,
+    /// The batches of pools by their axis, and the rows that pools gain.
+    pub pool_rows: HashMap<AxisId, Vec<Rc<PoolRow>>>,
+    pub appended: Vec<(DataId, Vec<PoolRow>)>,
     /// Responses by rollout.
     pub rollouts: HashMap<RolloutId, Rollout>,
     /// The calls of rewards that began while their responses were sampled, by node.
@@ -88,10 +95,13 @@ impl Frame {
     /// Loads a data set's columns at this frame's rows.
     pub fn load(
         &mut self,
-        table: &Table,
+        (graph, table): (&Graph, &Table),
         axis: AxisId,
         columns: &[(usize, ValueId)],
     ) -> Result<()> {
+        if self.pool_rows.contains_key(&axis) {
+            return self.load_pooled(graph, axis, columns);
+        }
         let taken: Vec<usize> = columns.iter().map(|(column, _)| *column).collect();
         let values = data::values(table, &taken, axis, &self.rows[&axis])?;
         let named = columns.iter().map(|(_, value)| *value);
@@ -136,7 +146,7 @@ impl Frame {
     pub fn prompt_rows(&self, graph: &Graph, rollout: RolloutId) -> Result<Vec<usize>> {
         let declared = graph.rollout(rollout);
         let shapes = &self.env.shapes;
-        let beside = declared.over.map_or(Ok(1), |a| shapes.length(a))?;
+        let beside = numel(&declared.over, shapes)?;
         let rows = self.data_rows(graph, declared.rows)?.into_iter();
         Ok(rows.flat_map(|r| std::iter::repeat_n(r, beside)).collect())
     }
@@ -152,11 +162,11 @@ impl Frame {
         group.map_or(Ok(1), |axis| self.env.shapes.length(axis))
     }
 
-    /// Evaluates an expression for each prompt of a rollout: broadcast over its rows and the axis beside them.
+    /// Evaluates an expression for each prompt of a rollout: broadcast over its rows and the axes beside them.
     pub fn per_prompt(&self, graph: &Graph, e: ExprRef, rollout: RolloutId) -> Result<Value> {
         let declared = graph.rollout(rollout);
         let axes: Vec<_> = std::iter::once(declared.rows)
-            .chain(declared.over)
+            .chain(declared.over.iter().copied())
             .collect();
         let value = tch::no_grad(|| expr::eval(graph, e, &self.env))?;
         align(&value, &axes, &self.env.shapes)

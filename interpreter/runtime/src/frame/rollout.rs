@@ -105,6 +105,17 @@ impl Response {
             .clone()
     }
 
+    /// All tokens that the model read to sample its token at `position`.
+    pub fn context(&self, position: usize) -> Vec<u32> {
+        let mut read = crate::batch::interleaved(&self.tokens[..=position], &self.env_tokens);
+        read.pop();
+        self.prompt
+            .iter()
+            .copied()
+            .chain(read.into_iter().map(|(token, _)| token))
+            .collect()
+    }
+
     /// The tokens of the last turn.
     pub fn last_turn(&self) -> &[u32] {
         &self.tokens[self.env_tokens.last().map_or(0, |reply| reply.before)..]

@@ -76,7 +76,11 @@ impl Rank<'_> {
                 axis,
                 columns,
                 ..
-            } => frame.load(&setup.tables[data.0 as usize], *axis, columns),
+            } => frame.load(
+                (setup.graph, &setup.tables[data.0 as usize]),
+                *axis,
+                columns,
+            ),
             NodeKind::Map { expr, value } => {
                 let computed =
                     tch::no_grad(|| expr::eval_kept(setup.graph, *expr, &mut frame.env))?;
@@ -109,6 +113,7 @@ impl Rank<'_> {
             } => self
                 .trainer
                 .update_ema((id, *model), *toward, *rate, copies, frame),
+            NodeKind::Append(append) => frame.append(setup.graph, append),
             NodeKind::Next { state, expr } => self.schedule.next_state(node, *state, *expr, frame),
         }
     }

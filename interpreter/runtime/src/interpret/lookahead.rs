@@ -18,7 +18,7 @@ impl Schedule<'_> {
     pub(super) fn advance_queue(
         &self,
         load @ (data, axis, _): Load,
-        iteration: usize,
+        (iteration, round): (usize, usize),
         position: &mut Position,
     ) -> Result<Option<Vec<(QueuedBatch, Frame)>>> {
         let graph = self.setup.graph;
@@ -46,10 +46,16 @@ impl Schedule<'_> {
             .entry(graph.data[data.0 as usize].name.clone())
             .or_default();
         while queue.len() < usable.min(depth + 1) {
-            let number = queue.back().map_or(1, |last| last.number + 1);
+            let number = queue
+                .back()
+                .map_or((iteration - 1) * rounds + round + 1, |last| last.number + 1);
             // With `rounds:` the iteration that will use a batch is not known.
             let seen = if rounds == 1 { number } else { iteration };
-            let rows = self.next_batch(load, seen, &mut position.cursors)?;
+            let rows = match self.next_batch(load, seen, &mut position.cursors) {
+                // `where` may have no rows yet. The open batches come first, and this one is read again later.
+                Err(_) if !queue.is_empty() => break,
+                rows => rows?,
+            };
             let mut batch = QueuedBatch {
                 number,
                 rows,

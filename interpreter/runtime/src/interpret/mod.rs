@@ -4,6 +4,7 @@
 //! batch; `run_list` walks this rank's instructions; `execute` does one. `calls.rs` hands each kind of call to its owner.
 
 mod calls;
+mod drawn_rows;
 mod gpu_usage;
 mod iteration_end;
 mod ledger;

@@ -1,5 +1,6 @@
 //! The data schedule and the carried state: the rows and the values of `state`s that each iteration begins with.
 
+use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
@@ -12,7 +13,7 @@ use tch::Tensor;
 
 use crate::data::{self, Order};
 use crate::expr;
-use crate::expr::Env;
+use crate::expr::{Env, RandomKey};
 use crate::fault::{Fault, Result};
 use crate::frame::{BatchRows, Frame};
 use crate::save::{Cursors, Position};
@@ -31,6 +32,8 @@ pub struct Schedule<'a> {
     position: Position,
     /// The ranks that hold the values of a frame with this one.
     section: Arc<dyn Group>,
+    /// All rows of the columns that `by`, `weight` and states per key read, by data set and column.
+    pub(super) whole_columns: RefCell<HashMap<(DataId, usize), Value>>,
 }
 
 impl<'a> Schedule<'a> {
@@ -39,14 +42,20 @@ impl<'a> Schedule<'a> {
         let position = Position {
             cursors: Cursors::new(),
             queues: Default::default(),
+            pools: Default::default(),
             states: first_states(setup.graph, &setup.tables),
         };
         let schedule = Schedule {
             setup,
             position,
             section,
+            whole_columns: RefCell::default(),
         };
-        for (data, axis, _) in setup.graph.loads(Scope::Step) {
+        for (data, axis, _) in setup
+            .graph
+            .loads(Scope::Step)
+            .filter(|(data, ..)| setup.graph.pool(*data).is_none())
+        {
             schedule.batch_at(data, axis, 0)?;
         }
         Ok(schedule)
@@ -65,6 +74,15 @@ impl<'a> Schedule<'a> {
     pub fn advance(&mut self, position: Position, frame: &mut Frame) {
         self.position = position;
         self.position.states.extend(frame.next.drain());
+        for (data, rows) in frame.appended.drain(..) {
+            if let Some(pool) = self.setup.graph.pool(data) {
+                self.position
+                    .pools
+                    .entry(data)
+                    .or_default()
+                    .extend(rows, pool);
+            }
+        }
     }
 
     /// A frame over some rows, with nothing computed yet.
@@ -74,12 +92,30 @@ impl<'a> Schedule<'a> {
             iteration: iteration.max(1) as f64,
             iterations: self.setup.scheduled as f64,
             states: self.states_at(&rows)?,
+            random: RandomKey {
+                seed: self.setup.job.seed,
+                round: 0,
+            },
             ..Env::default()
         };
         for (axis, rows) in &rows {
             env.shapes.set(*axis, rows.len());
         }
+        let graph = self.setup.graph;
+        let pools = graph
+            .loads(Scope::Step)
+            .filter(|(data, ..)| graph.pool(*data).is_some());
+        let pool_rows = pools.filter_map(|(data, axis, _)| {
+            Some((
+                axis,
+                rows.get(&axis)?
+                    .iter()
+                    .map(|row| self.position.pools[&data].0[row].clone())
+                    .collect(),
+            ))
+        });
         Ok(Frame {
+            pool_rows: pool_rows.collect(),
             iteration,
             rows,
             env,
@@ -100,7 +136,7 @@ impl<'a> Schedule<'a> {
             } = &graph.dag.node(id).kind
                 && *axis == of
             {
-                frame.load(&self.setup.tables[data.0 as usize], of, columns)?;
+                frame.load((graph, &self.setup.tables[data.0 as usize]), of, columns)?;
             }
         }
         Ok(frame)
@@ -143,15 +179,17 @@ impl<'a> Schedule<'a> {
             return Err(Fault::code("R401", message)
                 .help("every later iteration would read it; `if` or `clamp` keeps it finite"));
         }
-        let per = graph.states[state.0 as usize].per;
-        if let Some((_, batch, _)) = graph
+        let State { per, key, .. } = graph.states[state.0 as usize];
+        if let Some((data, batch, _)) = graph
             .loads(Scope::Step)
             .find(|(data, ..)| Some(*data) == per)
         {
             let mut all = self.position.states[&state].numbers()?;
             let rows = frame.data_rows(graph, *value.axes.first().unwrap_or(&batch))?;
-            for (row, number) in rows.into_iter().zip(numbers.iter().cycle()) {
-                all[row] = *number;
+            let written = rows.into_iter().zip(numbers.iter().copied().cycle());
+            match key {
+                Some(column) => set_by_key(&mut all, written, &self.row_keys(data, batch, column)?),
+                None => written.for_each(|(row, number)| all[row] = number),
             }
             let all = Tensor::f_from_slice(&all)?;
             value = match value.data {
@@ -176,11 +214,14 @@ impl<'a> Schedule<'a> {
             before.map_or(BatchRows::new(), |before| before.rows.clone()),
             BTreeMap::new(),
         );
-        for load @ (_, axis, _) in graph.loads(Scope::Step) {
+        let round = before.map_or(0, |before| before.round + 1);
+        for load @ (data, axis, _) in graph.loads(Scope::Step) {
             if before.is_some() && graph.refill.is_none_or(|refill| refill.rows != axis) {
                 continue;
             }
-            if let Some(queue) = self.advance_queue(load, iteration, position)? {
+            if graph.pool(data).is_some() {
+                rows.insert(axis, self.pool_batch(load, iteration, &rows)?);
+            } else if let Some(queue) = self.advance_queue(load, (iteration, round), position)? {
                 rows.insert(axis, queue[0].0.rows.clone());
                 lookahead.insert(axis, queue.into());
             } else {
@@ -190,11 +231,13 @@ impl<'a> Schedule<'a> {
                 );
             }
         }
-        Ok(Frame {
-            round: before.map_or(0, |before| before.round + 1),
+        let mut frame = Frame {
+            round,
             lookahead,
             ..self.frame(iteration, rows)?
-        })
+        };
+        frame.env.random.round = frame.round;
+        Ok(frame)
     }
 
     /// Reads the next batch of a data set.
@@ -208,9 +251,21 @@ impl<'a> Schedule<'a> {
         let cursor = cursors
             .entry(graph.data[data.0 as usize].name.clone())
             .or_default();
-        let (rows, read) = match filter {
-            Some(filter) => self.filtered((data, axis, filter), iteration, *cursor)?,
-            None => (
+        let (rows, read) = match (filter, graph.priority(axis)) {
+            (_, Some(priority)) => {
+                let all = (0..self.setup.tables[data.0 as usize].rows()).collect();
+                let drawn = self.draw((data, axis, filter), all, iteration, *cursor)?;
+                (
+                    self.filled(
+                        (data, axis, filter.unwrap_or(priority.expr())),
+                        iteration,
+                        drawn,
+                    )?,
+                    graph.most(axis).unwrap_or(1),
+                )
+            }
+            (Some(filter), None) => self.filtered((data, axis, filter), iteration, *cursor)?,
+            (None, None) => (
                 self.batch_at(data, axis, *cursor)?,
                 graph.most(axis).unwrap_or(1),
             ),
@@ -273,6 +328,21 @@ impl<'a> Schedule<'a> {
                 }
             }
         }
+        Ok((self.filled((data, axis, filter), iteration, taken)?, read))
+    }
+
+    /// A batch of the rows that a condition has left, which are repeated if they are too few.
+    fn filled(
+        &self,
+        (data, axis, filter): (DataId, AxisId, ExprRef),
+        iteration: usize,
+        taken: Vec<usize>,
+    ) -> Result<Vec<usize>> {
+        let (graph, all) = (self.setup.graph, self.setup.tables[data.0 as usize].rows());
+        let batch = graph.most(axis).unwrap_or(1);
+        if taken.len() == batch {
+            return Ok(taken);
+        }
         let message = format!(
             "iteration {iteration}: {} of {all} rows meet this condition; a batch has {batch}",
             taken.len()
@@ -284,7 +354,7 @@ impl<'a> Schedule<'a> {
         }
         self.setup
             .warn_once(fault.help("they are repeated to fill it"));
-        Ok((taken.into_iter().cycle().take(batch).collect(), read))
+        Ok(taken.into_iter().cycle().take(batch).collect())
     }
 
     /// The order of a data set's rows. Each data set of the step has its own.
@@ -314,4 +384,17 @@ fn first_states(graph: &Graph, tables: &[Table]) -> HashMap<StateId, Value> {
         .map(StateId)
         .zip(graph.states.iter().map(first))
         .collect()
+}
+
+/// Gives all rows of each written row's key the mean of the numbers that were written to that key.
+fn set_by_key(all: &mut [f64], written: impl Iterator<Item = (usize, f64)>, keys: &[u64]) {
+    let mut means: HashMap<u64, (f64, f64)> = HashMap::new();
+    for (row, number) in written {
+        let (count, mean) = means.entry(keys[row]).or_default();
+        *count += 1.0;
+        *mean += (number - *mean) / *count;
+    }
+    for (own, key) in all.iter_mut().zip(keys) {
+        *own = means.get(key).map_or(*own, |(_, mean)| *mean);
+    }
 }

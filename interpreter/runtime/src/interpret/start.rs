@@ -152,9 +152,9 @@ fn check_lengths(setup: &Setup, schedule: &Schedule, engines: &Engines) -> Resul
         let declared = graph.rollout(call.rollout);
         let rows = graph.origin(declared.rows);
         // A condition on rows may be there to leave out the long ones.
-        let takes_all = graph
-            .loads(node.scope)
-            .any(|(_, axis, filter)| axis == rows && filter.is_none());
+        let takes_all = graph.loads(node.scope).any(|(data, axis, filter)| {
+            axis == rows && filter.is_none() && graph.pool(data).is_none()
+        });
         let Some(table) = table_of(setup, call.prompt).filter(|_| takes_all) else {
             continue;
         };
@@ -163,7 +163,7 @@ fn check_lengths(setup: &Setup, schedule: &Schedule, engines: &Engines) -> Resul
         frame.env.settle(graph)?;
         // The arguments of an environment may give a prompt axes whose lengths only a run knows.
 
-        if declared.over.is_some() || !graph.expr(call.prompt).ty.axes.contains(&declared.rows) {
+        if !declared.over.is_empty() || !graph.expr(call.prompt).ty.axes.contains(&declared.rows) {
             continue;
         }
         let asked = call.prompts(&frame).map_err(|f| f.at(node.span))?;

@@ -14,7 +14,7 @@ use crate::expr;
 use crate::fault::{Fault, Result};
 use crate::frame::{Frame, Response, ResponseInfo, Rollout, missing};
 use crate::setup::Setup;
-use crate::value::{Shapes, align, all_gather_items};
+use crate::value::{Data, Shapes, Value, align, all_gather_items};
 
 /// Runs a `Select` node: binds a rollout made of the tokens of `from`, which stay with their holders.
 pub fn select(setup: &Setup, node: &Node, frame: &mut Frame) -> Result<()> {
@@ -65,14 +65,17 @@ pub fn select(setup: &Setup, node: &Node, frame: &mut Frame) -> Result<()> {
                 ..prompted.regrouped(group)
             })
         }
+        Selection::Pooled(column) => Ok(frame
+            .pooled_rollout(graph, rollout, column)
+            .regrouped(group)),
         Selection::Steps { separator, axis } => {
-            let separator = expr::eval(graph, separator, &frame.env)?.texts()?[0]
-                .clone()
-                .unwrap_or_default();
+            let separator = separator
+                .map(|e| expr::eval(graph, e, &frame.env))
+                .transpose()?;
             split_steps(
                 setup,
                 whole,
-                &separator,
+                separator.as_ref(),
                 (rollout, axis),
                 &mut frame.env.shapes,
             )
@@ -85,7 +88,7 @@ pub fn select(setup: &Setup, node: &Node, frame: &mut Frame) -> Result<()> {
 fn split_steps(
     setup: &Setup,
     whole: &Rollout,
-    separator: &str,
+    separator: Option<&Value>,
     (rollout, axis): (RolloutId, AxisId),
     shapes: &mut Shapes,
 ) -> Result<Rollout> {
@@ -94,16 +97,36 @@ fn split_steps(
         tokens.decode(ids)
     });
     let (mut steps, mut infos, mut counts) = (vec![], vec![], vec![]);
+    let mut flags = separator
+        .and_then(|at| at.numbers().ok())
+        .into_iter()
+        .flatten();
     for (r, own) in whole.own() {
         let ids = &own.tokens;
-        let ranges = step_ranges(ids, separator, most, &decode);
+        let ranges = match separator.map(|value| &value.data) {
+            Some(Data::Text(text)) => {
+                step_ranges(ids, text[0].as_deref().unwrap_or_default(), most, &decode)
+            }
+            Some(_) => {
+                let flags = Vec::from_iter(flags.by_ref().take(ids.len()));
+                ranges_from(
+                    (1..ids.len()).filter(|at| flags[*at] != 0.0).take(most - 1),
+                    ids.len(),
+                )
+            }
+            None => ranges_from(own.env_tokens.iter().map(|reply| reply.before), ids.len()),
+        };
         counts.push(ranges.len() as i64);
-        for step in ranges {
+        for (index, step) in ranges.into_iter().enumerate() {
             // Alone, a step would lose the space that some tokenizers drop at the beginning.
-            let (before, with) = (decode(&ids[..step.start]), decode(&ids[..step.end]));
-            let text = with.strip_prefix(&before).map(Arc::from);
+            let text = separator.and_then(|_| {
+                decode(&ids[..step.end])
+                    .strip_prefix(&decode(&ids[..step.start]))
+                    .map(Arc::from)
+            });
             let response = Response {
-                prompt: [&own.prompt, &ids[..step.start]].concat().into(),
+                prompt: own.context(step.start).into(),
+                episode: own.episode.as_ref().map(|episode| episode.turn(index)),
                 tokens: ids[step.clone()].to_vec(),
                 logp: own.logp[step.clone()].to_vec(),
                 ages: own.ages.get(step.clone()).unwrap_or_default().to_vec(),
@@ -188,6 +211,16 @@ fn with_prompts(
         (info.prompt_hash, info.prompt_tokens) = (new.prompt_hash, new.prompt_tokens);
     }
     Ok(prompted)
+}
+
+/// The parts of `0..len` that begin at 0 and at each of `starts`.
+fn ranges_from(starts: impl Iterator<Item = usize>, len: usize) -> Vec<Range<usize>> {
+    let bounds = Vec::from_iter([0].into_iter().chain(starts).chain([len]));
+    bounds
+        .windows(2)
+        .map(|pair| pair[0]..pair[1])
+        .filter(|range| !range.is_empty())
+        .collect()
 }
 
 /// The token range of each step. A step ends with the token that completes a separator; a blank one joins a neighbour, and step

@@ -114,6 +114,12 @@ pub fn bind_rollout(
             Member::Chat => chats(&|_, own| {
                 Conversation::new(own.episode.as_ref().map_or(vec![], |e| e.messages.clone()))
             }),
+            Member::Observation => texts(&|_, own| {
+                own.episode
+                    .as_ref()
+                    .map_or("", |turn| &turn.observation)
+                    .into()
+            }),
             Member::Before => texts(&|r, _| joined(firsts[r]..r).into()),
             Member::Step => numbers(
                 sampled

@@ -8,7 +8,7 @@ use tch::{Kind, Tensor};
 
 use super::episode::OpenEpisode;
 use crate::fault::{Fault, Result};
-use crate::save::StoredResponses;
+use crate::save::{StoredResponses, token_words};
 use crate::value::{pack_json, unpack_json};
 
 /// The iteration and the round in a batch's random key. A batch that begins early has its number and 0.
@@ -60,14 +60,7 @@ impl OpenResponses {
         let mut add = |entries: Vec<Entry<OpenResponse>>, words: Vec<i64>| {
             let mut rest = &words[..];
             for (key, index, length, mut response) in entries {
-                let own = rest.split_off(..length).ok_or_else(|| {
-                    Fault::new("the resume state lacks tokens of its open responses")
-                        .help("copy the run directory again")
-                })?;
-                (response.tokens, response.logp) = own
-                    .iter()
-                    .map(|word| (*word as u32, f32::from_bits((word >> 32) as u32)))
-                    .unzip();
+                (response.tokens, response.logp) = token_words::unpack(&mut rest, length)?;
                 batches
                     .entry(key)
                     .or_insert_with(|| template.clone())
@@ -98,9 +91,11 @@ impl OpenResponses {
                 let tokens = Vec::<i64>::try_from(tokens)?
                     .into_iter()
                     .map(|token| token as u32);
-                let words = tokens
-                    .zip(Vec::<f32>::try_from(logp.f_to_kind(Kind::Float)?)?)
-                    .map(word);
+                let (tokens, logp) = (
+                    Vec::from_iter(tokens),
+                    Vec::<f32>::try_from(logp.f_to_kind(Kind::Float)?)?,
+                );
+                let words = token_words::pack(&tokens, &logp);
                 add(
                     Vec::<i64>::try_from(lengths)?
                         .into_iter()
@@ -133,13 +128,7 @@ impl OpenResponses {
         {
             for (index, own) in &batch.responses {
                 entries.push((*key, *index, own.tokens.len(), own));
-                words.extend(
-                    own.tokens
-                        .iter()
-                        .copied()
-                        .zip(own.logp.iter().copied())
-                        .map(word),
-                );
+                words.extend(token_words::pack(&own.tokens, &own.logp));
             }
         }
         Ok([pack_json(&entries)?, Tensor::f_from_slice(&words)?])
@@ -155,9 +144,4 @@ impl OpenResponses {
             .flat_map(|(_, batches)| batches);
         latest.filter(move |(key, batch)| batch.used_in.unwrap_or(key.0) > iteration)
     }
-}
-
-/// A token in the low half, and the bits of its log-probability in the high half.
-fn word((token, logp): (u32, f32)) -> i64 {
-    i64::from(logp.to_bits()) << 32 | i64::from(token)
 }

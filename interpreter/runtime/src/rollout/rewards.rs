@@ -316,7 +316,9 @@ impl<'a> Rewards<'a> {
         let found = graph
             .loads(node.scope)
             .find(|(_, axis, _)| rows.is_none_or(|rows| rows == *axis));
-        found.map(|(data, ..)| data.0 as usize)
+        found
+            .filter(|(data, ..)| graph.pool(*data).is_none())
+            .map(|(data, ..)| data.0 as usize)
     }
 
     /// The trainer's state. An evaluation comes after its iteration, everything else is in the middle of it.
@@ -371,8 +373,7 @@ fn scored_responses(
         axes.iter().map(|axis| shapes.length(*axis).ok()).collect()
     };
     let declared = graph.rollout(rollout);
-    let own = [Some(declared.rows), declared.over, declared.group];
-    let own: Vec<AxisId> = own.into_iter().flatten().collect();
+    let own = declared.axes();
     // The calls may be made for a part of the rows.
     let along = own.iter().map(|own| {
         let mut places = axes.iter().map(|axis| shapes.positions(*axis, *own).ok());

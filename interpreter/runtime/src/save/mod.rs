@@ -12,11 +12,13 @@ mod last;
 mod lengths;
 pub mod live_export;
 mod logs;
+mod pools;
 mod resume_state;
 mod retention;
 mod samples;
 mod snapshot;
 mod timer;
+pub mod token_words;
 mod verdict;
 mod writers;
 

@@ -7,16 +7,16 @@ use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::path::Path;
 
 use rlhf_data::Table;
-use rlhf_lang::graph::{Graph, ModelId, NodeId, StateId};
+use rlhf_lang::graph::{DataId, Graph, ModelId, NodeId, StateId};
 use rlhf_plan::job::STATE;
 use rlhf_plan::program::CopyId;
 use serde::{Deserialize, Serialize};
-use tch::{Kind, Tensor};
+use tch::Tensor;
 
 use super::Saver;
 use super::snapshot::TrainingState;
 use crate::fault::{Fault, Result};
-use crate::frame::QueuedBatch;
+use crate::frame::{PoolRows, QueuedBatch};
 use crate::model::io::stored_state::{LATE, MOMENTS, StoredState, WEIGHTS};
 use crate::model::{Buffer, Model, ModelPart};
 use crate::ranks::{LocalCopy, WeightCopies};
@@ -76,6 +76,7 @@ pub struct UpdateCounts {
 pub struct Position {
     pub cursors: Cursors,
     pub queues: Queues,
+    pub pools: BTreeMap<DataId, PoolRows>,
     /// The values of the program's `state`s.
     pub states: HashMap<StateId, Value>,
 }
@@ -240,11 +241,23 @@ impl Saver<'_> {
                 responses.push((node, self.stored_responses(&stored, node)?));
             }
         }
+        let pools = (0..graph.data.len() as u32)
+            .map(DataId)
+            .filter(|data| graph.pool(*data).is_some());
+        let pools = pools
+            .map(|data| {
+                Ok((
+                    data,
+                    super::pools::read(self.setup, data, &stored, &self.resumed.shards)?,
+                ))
+            })
+            .collect::<Result<_>>()?;
         Ok(Some(Restored {
             tensors: stored,
             position: Position {
                 cursors: self.resumed.cursors.clone(),
                 queues: self.resumed.queues.clone(),
+                pools,
                 states,
             },
             responses,
@@ -253,17 +266,9 @@ impl Saver<'_> {
 
     fn stored_responses(&self, stored: &StoredState, node: NodeId) -> Result<StoredResponses> {
         let graph = self.setup.graph;
-        // An empty vector is not stored.
-        let vector = |name: &str| {
-            Ok::<_, Fault>(
-                stored
-                    .vector(name)?
-                    .unwrap_or(Tensor::empty([0], (Kind::Int64, tch::Device::Cpu))),
-            )
-        };
         if self.resumed.format_version == 3 {
             let part = |index| {
-                vector(&format!(
+                stored.vector(&format!(
                     "next-rollout/{}/{index}",
                     graph.dag.node(node).name
                 ))
@@ -277,7 +282,7 @@ impl Saver<'_> {
         }
         let of_rank = |rank: &usize| {
             let [index, tokens] = response_vectors(graph, node, *rank);
-            Ok([vector(&index)?, vector(&tokens)?])
+            Ok([stored.vector(&index)?, stored.vector(&tokens)?])
         };
         self.resumed
             .shards

@@ -193,15 +193,20 @@ impl Saver<'_> {
             let owned = local.model.owned_parts(buffer, &values);
             parts.extend(snapshot.add_parts(owned, values.kind(), name));
         }
+        let mut named = vec![];
         for (node, vectors) in &training.responses {
-            let named = vectors
-                .iter()
-                .zip(response_vectors(graph, *node, self.setup.rank));
-            for (vector, name) in named.filter(|(vector, _)| vector.numel() > 0) {
-                let part =
-                    OwnedPart::within(vector, 0, "", Rectangle::of_vector(0..vector.size()[0]));
-                parts.extend(snapshot.add_parts(vec![part], vector.kind(), |_| name.clone()));
-            }
+            named.extend(
+                response_vectors(graph, *node, self.setup.rank)
+                    .into_iter()
+                    .zip(vectors.iter().map(Tensor::shallow_clone)),
+            );
+        }
+        for (data, pool) in &training.position.pools {
+            named.extend(super::pools::vectors(self.setup, *data, pool)?);
+        }
+        for (name, vector) in named.iter().filter(|(_, vector)| vector.numel() > 0) {
+            let part = OwnedPart::within(vector, 0, "", Rectangle::of_vector(0..vector.size()[0]));
+            parts.extend(snapshot.add_parts(vec![part], vector.kind(), |_| name.clone()));
         }
         let state_json = self.resume_state(snapshot.save.iteration, training, stored)?;
         let job = Job {

@@ -123,7 +123,7 @@ fn sampler(graph: &Graph, rollout: RolloutId) -> Option<&NodeKind> {
     let mut kinds = graph.dag.order().map(|id| &graph.dag.node(id).kind);
     match kinds.find(|kind| kind.rollout() == Some(rollout))? {
         NodeKind::Select {
-            by: Selection::Prompt { .. } | Selection::Steps { .. },
+            by: Selection::Prompt { .. } | Selection::Steps { .. } | Selection::Pooled(_),
             ..
         } => None,
         NodeKind::Select { from, .. } => sampler(graph, *from),

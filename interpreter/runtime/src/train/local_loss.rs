@@ -145,7 +145,7 @@ impl<'a> LocalLoss<'a> {
     fn narrow(&self, piece: &OutputSlice, terms: &mut WeightedTerms) -> Result<Vec<usize>> {
         let (rollout, responses) = (self.rollout(piece), piece.responses);
         let (mut members, mut stride) = (vec![0], self.per_row(piece));
-        for axis in rollout.over.into_iter().chain(rollout.group) {
+        for axis in rollout.axes().into_iter().skip(1) {
             let length = self.whole.shapes.length(axis)?;
             stride /= length;
             let kept = distinct(responses.iter().map(|r| r / stride % length));

@@ -51,6 +51,10 @@ impl Environment for Echo {
             .push(((r + turn.tokens.len()) % self.slowest, r, heard));
     }
 
+    fn pause(&mut self, _: usize) {
+        unreachable!("these calls have no slices")
+    }
+
     fn observations(&mut self, _: EngineLoad) -> Result<Vec<(usize, Observation)>, Fault> {
         let due = self.coming.extract_if(.., |(looks, ..)| *looks == 0);
         let due = due.map(|(_, r, heard)| (r, heard)).collect();
@@ -185,6 +189,10 @@ impl Environment for OneLongReply {
         let reply = self.reply.take_if(|_| r == 0);
         self.coming
             .push((r, reply.map_or(Observation::Over, Observation::Reply)));
+    }
+
+    fn pause(&mut self, _: usize) {
+        unreachable!("these calls have no slices")
     }
 
     fn observations(&mut self, _: EngineLoad) -> Result<Vec<(usize, Observation)>, Fault> {

@@ -71,6 +71,10 @@ impl Environment for Scripted<'_> {
         self.env_tokens[episode].push(EnvTokens { before, tokens });
     }
 
+    fn pause(&mut self, _: usize) {
+        unreachable!("these calls have no slices")
+    }
+
     fn observations(&mut self, _: EngineLoad) -> Result<Vec<(usize, Observation)>, Fault> {
         let due = self.pending.extract_if(.., |(polls, ..)| *polls == 0);
         let due = due.map(|(_, episode, seen)| (episode, seen)).collect();

@@ -91,7 +91,7 @@ impl<'g> RowCompiler<'g> {
                     columns: loaded,
                     filter,
                     ..
-                } => {
+                } if graph.pool(*data).is_none() => {
                     let data = data.0 as usize;
                     for (column, value) in loaded {
                         columns.insert(*value, (&graph.data[data].columns[*column], data, *filter));

@@ -140,27 +140,10 @@ pub fn compare(op: Binary, a: &Scalar, b: &Scalar) -> bool {
 
 /// Applies an operator or a function of one number.
 pub(super) fn unary(op: Unary, x: f64) -> Scalar {
-    let log_sigmoid = |x: f64| x.min(0.0) - (-x.abs()).exp().ln_1p();
-    Scalar::Num(match op {
-        Unary::Not => return Scalar::Bool(x == 0.0),
-        Unary::Neg => -x,
-        Unary::Exp => x.exp(),
-        Unary::Log => x.ln(),
-        Unary::Log1p => x.ln_1p(),
-        Unary::Expm1 => x.exp_m1(),
-        Unary::Abs => x.abs(),
-        Unary::Sqrt => x.sqrt(),
-        Unary::Sigmoid => 1.0 / (1.0 + (-x).exp()),
-        Unary::LogSigmoid => log_sigmoid(x),
-        Unary::Softplus => -log_sigmoid(-x),
-        Unary::Relu if x < 0.0 => 0.0,
-        Unary::Relu => x,
-        Unary::Tanh => x.tanh(),
-        Unary::Sign => f64::from(x > 0.0) - f64::from(x < 0.0),
-        Unary::Floor => x.floor(),
-        Unary::Ceil => x.ceil(),
-        Unary::Round => x.round_ties_even(),
-    })
+    match op {
+        Unary::Not => Scalar::Bool(x == 0.0),
+        _ => Scalar::Num(op.apply(x)),
+    }
 }
 
 /// Applies a binary operator, `min` or `max`. Texts can only be compared.
@@ -173,16 +156,6 @@ pub(super) fn binary(op: Binary, a: &Scalar, b: &Scalar) -> Scalar {
         Eq | Ne | Lt | Le | Gt | Ge => return Scalar::Bool(compare(op, a, b)),
         And => return Scalar::Bool(x != 0.0 && y != 0.0),
         Or => return Scalar::Bool(x != 0.0 || y != 0.0),
-        Add => x + y,
-        Sub => x - y,
-        Mul => x * y,
-        Div => x / y,
-        // The remainder has the sign of the divisor.
-        Rem if x % y != 0.0 && (x % y < 0.0) != (y < 0.0) => x % y + y,
-        Rem => x % y,
-        Pow => x.powf(y),
-        Min | Max if x.is_nan() || y.is_nan() => f64::NAN,
-        Min => x.min(y),
-        Max => x.max(y),
+        _ => op.apply(x, y),
     })
 }

@@ -1,6 +1,8 @@
 //! Expressions as the language writes them.
 
-use crate::graph::{AxisId, AxisSize, Binary, Builtin, ExprRef, Graph, Op, Reduce, TextOp, Unary};
+use crate::graph::{
+    AxisId, AxisSize, Binary, Builtin, ExprRef, Graph, KeyMatch, Op, Reduce, TextOp, Unary,
+};
 
 /// Beyond this many operations an expression ends in `…`: shared parts are written out, so a formula
 /// can be far longer than the expression it shows.
@@ -63,6 +65,25 @@ impl Writer<'_> {
                 extra.extend(args.get(1).map(|share| self.write(*share, 0)));
                 self.call(Builtin::Reduce(*op), &args[..1], &extra)
             }
+            Op::Keyed {
+                op, axes, matching, ..
+            } => {
+                let label = match matching {
+                    KeyMatch::Equal => "by",
+                    KeyMatch::AtMost => "upto",
+                };
+                let key = format!("{label}: {}", self.write(args[1], 0));
+                self.call(Builtin::Reduce(*op), &args[..1], &[self.axes(axes), key])
+            }
+            Op::JoinAlong(a) => {
+                let separator = self.write(args[1], 0);
+                self.call(
+                    Builtin::Text(TextOp::Join),
+                    &args[..1],
+                    &[self.axis(*a), separator],
+                )
+            }
+            Op::Uniform(_) => self.call(Builtin::Uniform, &[], &[self.axes(&expr.ty.axes)]),
             Op::Shift { axis, by } => {
                 let fill = self.write(args[1], 0);
                 let extra = [

@@ -39,7 +39,10 @@ fn shape(graph: &Graph, id: NodeId) -> String {
     );
     let (open, close) = match node.kind {
         NodeKind::Load { .. } => ("[(", ")]"),
-        NodeKind::Map { .. } | NodeKind::Reward { .. } | NodeKind::Next { .. } => ("([", "])"),
+        NodeKind::Map { .. }
+        | NodeKind::Reward { .. }
+        | NodeKind::Next { .. }
+        | NodeKind::Append(_) => ("([", "])"),
         NodeKind::Train(_) | NodeKind::Blend { .. } => ("[[", "]]"),
         _ => ("[", "]"),
     };

@@ -32,7 +32,18 @@ fn describe(graph: &Graph, id: NodeId) -> String {
                 _ => "every row".into(),
             };
             let filter = filter.map(|e| format!(" where {}", short(&formula(graph, e))));
-            format!("load {size} of {}{}", data.path, filter.unwrap_or_default())
+            let priority = match graph.priority(*axis) {
+                Some(super::Priority::Score(e)) => format!(" by {}", short(&formula(graph, e))),
+                Some(super::Priority::Weight(e)) => {
+                    format!(" weight {}", short(&formula(graph, e)))
+                }
+                None => String::new(),
+            };
+            format!(
+                "load {size} of {}{}{priority}",
+                data.path,
+                filter.unwrap_or_default()
+            )
         }
         NodeKind::Generate {
             model,
@@ -91,7 +102,20 @@ fn describe(graph: &Graph, id: NodeId) -> String {
                 Selection::Prompt {
                     prompt: e, chat, ..
                 } => format!("put {from} behind {}", short(&prompt(graph, *e, *chat))),
-                Selection::Steps { separator, .. } => {
+                Selection::Pooled(_) => format!("replay earlier responses of {from}"),
+                Selection::Steps {
+                    separator: None, ..
+                } => format!("split {from} into turns"),
+                Selection::Steps {
+                    separator: Some(at),
+                    ..
+                } if graph.expr(*at).ty.elem == Elem::Bool => {
+                    format!("split {from} at {}", short(&formula(graph, *at)))
+                }
+                Selection::Steps {
+                    separator: Some(separator),
+                    ..
+                } => {
                     format!("split {from} after {}", short(&formula(graph, *separator)))
                 }
                 Selection::Pick { .. } => format!("pick one response of {from}"),
@@ -101,6 +125,7 @@ fn describe(graph: &Graph, id: NodeId) -> String {
                 },
             }
         }
+        NodeKind::Append(_) => "append rows for later iterations".into(),
         NodeKind::Next { .. } => "set for the next iteration".into(),
         NodeKind::Blend { model, toward, .. } => format!(
             "move {} towards {}",
@@ -195,15 +220,9 @@ fn label(graph: &Graph, from: NodeId, edge: &Edge) -> String {
 
 /// `tokens[B, G, T]`
 fn tokens(graph: &Graph, rollout: &Rollout) -> String {
-    let axes = [
-        Some(rollout.rows),
-        rollout.over,
-        rollout.group,
-        Some(rollout.tokens),
-    ];
     let ty = Type {
         elem: Elem::Int,
-        axes: axes.into_iter().flatten().collect(),
+        axes: [rollout.axes(), vec![rollout.tokens]].concat(),
     };
     let shown = graph.show_type(&ty);
     shown.replacen(Elem::Int.name(), "tokens", 1)

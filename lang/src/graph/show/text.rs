@@ -199,6 +199,22 @@ fn node(out: &mut String, graph: &Graph, id: NodeId) {
             );
             vec![]
         }
+        NodeKind::Append(append) => {
+            let values = append
+                .values
+                .iter()
+                .map(|(column, e, _)| (column, formula(graph, *e)));
+            for (column, cell) in values.chain(
+                append
+                    .rollouts
+                    .iter()
+                    .map(|(column, r)| (column, graph.rollout(*r).name.clone())),
+            ) {
+                let name = &graph.data[append.data.0 as usize].columns[*column].name;
+                push(out, format_args!("      {name} = {cell}"));
+            }
+            vec![]
+        }
         NodeKind::Next { state, expr } => {
             let state = &graph.states[state.0 as usize].name;
             push(

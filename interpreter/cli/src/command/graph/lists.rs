@@ -77,9 +77,10 @@ impl Writer<'_> {
             Instruction::Call(node) => {
                 let verb = match self.graph.dag.node(node).kind {
                     NodeKind::Load { .. } => "load",
-                    NodeKind::Map { .. } | NodeKind::Next { .. } | NodeKind::Select { .. } => {
-                        "compute"
-                    }
+                    NodeKind::Map { .. }
+                    | NodeKind::Next { .. }
+                    | NodeKind::Append(_)
+                    | NodeKind::Select { .. } => "compute",
                     _ => "call",
                 };
                 // All ranks have the same copies.

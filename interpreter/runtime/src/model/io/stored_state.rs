@@ -91,10 +91,10 @@ impl StoredState {
         }
     }
 
-    /// Reads a whole vector; an empty one is not stored.
-    pub fn vector(&self, name: &str) -> Result<Option<Tensor>> {
+    /// Reads a whole vector; an empty one is not stored, and reads as i64.
+    pub fn vector(&self, name: &str) -> Result<Tensor> {
         let Some(parts) = self.parts.get(name) else {
-            return Ok(None);
+            return Ok(Tensor::f_from_slice::<i64>(&[])?);
         };
         let length = parts.iter().map(|(own, _)| own.rows.end).max().unwrap_or(0);
         let all = Rectangle::of_vector(0..length).assemble(parts, |part, _| part.whole())?;
@@ -102,7 +102,7 @@ impl StoredState {
             Fault::new(format!("`{}` lacks a part of `{name}`", self.dir.display()))
                 .help(INCOMPLETE)
         };
-        Ok(Some(all.ok_or_else(lacking)?.view(-1)))
+        Ok(all.ok_or_else(lacking)?.view(-1))
     }
 
     fn read(&self, tensor: &str, wanted: &Rectangle) -> Result<Tensor> {

@@ -1,0 +1,211 @@
+//! Pools in a resume state. Rank 0 writes the cells, and each rank of its section the responses that it holds.
+
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::sync::Arc;
+
+use rlhf_lang::graph::DataId;
+use rlhf_plan::partition::Slot;
+use rlhf_text::ExactConversation;
+use rlhf_text::row::Scalar;
+use serde::{Deserialize, Serialize};
+use tch::Tensor;
+
+use super::token_words;
+use crate::fault::Result;
+use crate::frame::{Episode, PoolRow, PoolRows, PooledResponse, Response, ResponseInfo};
+use crate::model::io::stored_state::StoredState;
+use crate::setup::Setup;
+use crate::value::{pack_json, unpack_json};
+
+#[derive(Serialize, Deserialize)]
+struct StoredRow {
+    number: usize,
+    iteration: usize,
+    source: usize,
+    cells: BTreeMap<usize, Vec<Cell>>,
+}
+
+#[derive(Serialize, Deserialize)]
+enum Cell {
+    /// The bits of an f64.
+    Num(u64),
+    Bool(bool),
+    Text(Option<Arc<str>>),
+    Chat(ExactConversation),
+    Json(Arc<serde_json::Value>),
+}
+
+/// A response without its tokens, which are in another vector.
+#[derive(Serialize, Deserialize)]
+struct StoredResponse {
+    /// Its row's number, its column, and its index in the cell.
+    place: (usize, usize, usize),
+    slot: u32,
+    length: usize,
+    finished: bool,
+    prompt: Arc<[u32]>,
+    chat: ExactConversation,
+    episode: Option<Episode>,
+    /// Runs of equal ages, with their lengths.
+    ages: Vec<(u32, usize)>,
+}
+
+/// This rank's vectors of a pool, with their names.
+pub fn vectors(setup: &Setup, data: DataId, pool: &PoolRows) -> Result<Vec<(String, Tensor)>> {
+    let (mut rows, mut responses, mut words) = (vec![], vec![], vec![]);
+    for (&number, row) in pool
+        .0
+        .iter()
+        .filter(|_| setup.program.section(setup.rank).start == 0)
+    {
+        let cells = row
+            .cells
+            .iter()
+            .map(|(column, cells)| (*column, cells.iter().cloned().map(Cell::from).collect()));
+        rows.extend((setup.rank == 0).then(|| StoredRow {
+            number,
+            iteration: row.iteration,
+            source: row.source,
+            cells: cells.collect(),
+        }));
+        for (&column, cell) in &row.responses {
+            for (at, PooledResponse { info, held, chat }) in cell.iter().enumerate() {
+                let Some(own) = held else { continue };
+                words.extend(token_words::pack(&own.tokens, &own.logp));
+                responses.push(StoredResponse {
+                    place: (number, column, at),
+                    slot: info.slot.0,
+                    length: info.tokens,
+                    finished: info.finished,
+                    prompt: own.prompt.clone(),
+                    chat: chat.exact(),
+                    episode: own.episode.clone(),
+                    ages: own
+                        .ages
+                        .chunk_by(PartialEq::eq)
+                        .map(|run| (run[0], run.len()))
+                        .collect(),
+                });
+            }
+        }
+    }
+    let parts = [
+        pack_json(&rows)?,
+        pack_json(&responses)?,
+        Tensor::f_from_slice(&words)?,
+    ];
+    Ok(names(setup, data, setup.rank)
+        .into_iter()
+        .zip(parts)
+        .collect())
+}
+
+/// Reads a pool from the shards of these `ranks`, one at a time, and keeps the responses that this rank now holds.
+pub fn read(
+    setup: &Setup,
+    data: DataId,
+    stored: &StoredState,
+    ranks: &[usize],
+) -> Result<PoolRows> {
+    let section = setup.program.section(setup.rank);
+    let (mut rows, mut responses) = (BTreeMap::new(), BTreeMap::new());
+    for rank in ranks {
+        let [cells, index, words] = names(setup, data, *rank).map(|name| stored.vector(&name));
+        for StoredRow {
+            number,
+            iteration,
+            source,
+            cells,
+        } in unpack_json(&cells?)?
+        {
+            let cells = cells
+                .into_iter()
+                .map(|(column, own)| (column, own.into_iter().map(Scalar::from).collect()));
+            rows.insert(
+                number,
+                PoolRow {
+                    iteration,
+                    source,
+                    cells: cells.collect(),
+                    ..PoolRow::default()
+                },
+            );
+        }
+        let mut words = &Vec::<i64>::try_from(words?)?[..];
+        for own in unpack_json::<StoredResponse>(&index?)? {
+            let response = Response {
+                ages: own
+                    .ages
+                    .into_iter()
+                    .flat_map(|(age, count)| vec![age; count])
+                    .collect(),
+                ..Response::sampled(
+                    own.prompt,
+                    token_words::unpack(&mut words, own.length)?,
+                    own.episode,
+                )
+            };
+            let info = ResponseInfo {
+                slot: Slot(own.slot),
+                ..ResponseInfo::of(&response, own.finished)?
+            };
+            let held = (section.start + info.slot.holder(section.len()) == setup.rank)
+                .then(|| Rc::new(response));
+            responses.insert(
+                own.place,
+                PooledResponse {
+                    info,
+                    held,
+                    chat: own.chat.into(),
+                },
+            );
+        }
+    }
+    for ((number, column, _), response) in responses {
+        rows.entry(number)
+            .or_default()
+            .responses
+            .entry(column)
+            .or_default()
+            .push(response);
+    }
+    Ok(PoolRows(
+        rows.into_iter()
+            .map(|(number, row)| (number, Rc::new(row)))
+            .collect(),
+    ))
+}
+
+fn names(setup: &Setup, data: DataId, rank: usize) -> [String; 3] {
+    ["rows", "index", "tokens"].map(|part| {
+        format!(
+            "pool/{}/{rank}/{part}",
+            setup.graph.data[data.0 as usize].name
+        )
+    })
+}
+
+impl From<Scalar> for Cell {
+    fn from(scalar: Scalar) -> Cell {
+        match scalar {
+            Scalar::Num(x) => Cell::Num(x.to_bits()),
+            Scalar::Bool(b) => Cell::Bool(b),
+            Scalar::Text(text) => Cell::Text(text),
+            Scalar::Chat(chat) => Cell::Chat(chat.exact()),
+            Scalar::Json(json) => Cell::Json(json),
+        }
+    }
+}
+
+impl From<Cell> for Scalar {
+    fn from(cell: Cell) -> Scalar {
+        match cell {
+            Cell::Num(bits) => Scalar::Num(f64::from_bits(bits)),
+            Cell::Bool(b) => Scalar::Bool(b),
+            Cell::Text(text) => Scalar::Text(text),
+            Cell::Chat(chat) => Scalar::Chat(chat.into()),
+            Cell::Json(json) => Scalar::Json(json),
+        }
+    }
+}

@@ -1,0 +1,141 @@
+//! M144: a pattern or a constant text that cannot match what it is meant for.
+
+use regex_syntax::hir::{Hir, HirKind};
+
+use super::analysis::Analysis;
+use crate::diag::Diagnostic;
+use crate::graph::{Binary, Expr, ExprRef, Op, TextOp};
+use crate::pattern::{self, Mistake};
+
+pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
+    let mut found: Vec<Diagnostic> = vec![];
+    for expr in &analysis.graph.exprs {
+        if let Some(Mistake { message, help }) = mistake(analysis, expr) {
+            found.push(Diagnostic::warning("M144", expr.span, message).help(help));
+        }
+    }
+    found
+}
+
+fn mistake(analysis: &Analysis, expr: &Expr) -> Option<Mistake> {
+    let (subject, constant) = match expr.args[..] {
+        [a, b] if matches!(expr.op, Op::Binary(_)) && text(analysis, a).is_some() => {
+            (b, text(analysis, a)?)
+        }
+        [a, b] => (a, text(analysis, b)?),
+        _ => return None,
+    };
+    let found = |message: String, help: &str| {
+        Some(Mistake {
+            message,
+            help: help.into(),
+        })
+    };
+    match expr.op {
+        Op::OnText(op @ (TextOp::Matches | TextOp::Extract)) => {
+            let hir = regex_syntax::parse(constant).ok()?;
+            let is_sampled = analysis
+                .leaves(subject)
+                .into_iter()
+                .any(|v| analysis.is_sampled(v));
+            let own = match op {
+                TextOp::Extract => pattern::capture_mistake(&hir),
+                _ if hir.properties().minimum_len() == Some(0)
+                    && hir.properties().look_set().is_empty()
+                    && !constant.is_empty() =>
+                {
+                    found(
+                        "this pattern matches the empty text, and so every text".into(),
+                        "`matches` searches anywhere: use `+` for `*`, or anchor it with `^` and `$`",
+                    )
+                }
+                _ => None,
+            };
+            let general = if is_sampled {
+                pattern::mistake(constant, &hir)
+            } else {
+                pattern::tex_mistake(constant)
+            };
+            general
+                .or(own)
+                .or_else(|| wrong_case(analysis, subject, &pattern::required_text(&hir)))
+        }
+        Op::OnText(TextOp::Contains | TextOp::StartsWith | TextOp::EndsWith) => {
+            match [".*", ".+", "\\d+", "\\s*", "\\s+", "\\w+", "[0-9]"]
+                .into_iter()
+                .find(|syntax| constant.contains(syntax))
+            {
+                Some(syntax) => found(
+                    format!("this looks for `{syntax}` literally"),
+                    "`matches` takes a regular expression",
+                ),
+                None if constant.contains("\times") || constant.contains("\text") => found(
+                    "`\\t` is a tab here, and begins no TeX command".into(),
+                    "make the string raw: `r\"…\"`",
+                ),
+                None => wrong_case(analysis, subject, constant),
+            }
+        }
+        Op::Binary(Binary::Eq | Binary::Ne) => {
+            let made = analysis.graph.expr(analysis.bound(subject));
+            match made.op {
+                Op::OnText(TextOp::Trim) if constant.trim() != constant => found(
+                    format!("the result of `trim` never equals {constant:?}"),
+                    "remove the white space around it",
+                ),
+                Op::OnText(TextOp::Extract)
+                    if can_capture(text(analysis, made.args[1])?, constant) == Some(false) =>
+                {
+                    found(
+                        format!("the group of `extract` never matches {constant:?}"),
+                        "`extract` returns the first group alone, or none if nothing matches",
+                    )
+                }
+                _ => wrong_case(analysis, subject, constant),
+            }
+        }
+        _ => None,
+    }
+}
+
+fn text<'g>(analysis: &Analysis<'g>, e: ExprRef) -> Option<&'g str> {
+    match &analysis.graph.expr(e).op {
+        Op::Text(text) => Some(text),
+        _ => None,
+    }
+}
+
+/// Letters in `wanted` that a `lower` or an `upper` has removed from `subject`.
+fn wrong_case(analysis: &Analysis, subject: ExprRef, wanted: &str) -> Option<Mistake> {
+    let made = analysis.graph.expr(analysis.bound(subject));
+    let (function, converted) = match made.op {
+        Op::OnText(TextOp::Lower) => ("lower", wanted.to_lowercase()),
+        Op::OnText(TextOp::Upper) => ("upper", wanted.to_uppercase()),
+        Op::OnText(TextOp::Trim | TextOp::Extract) | Op::Restrict(_) => {
+            return wrong_case(analysis, made.args[0], wanted);
+        }
+        _ => return None,
+    };
+    (converted != wanted).then(|| Mistake {
+        message: format!("the result of `{function}` never has {wanted:?}"),
+        help: format!("write {converted:?}"),
+    })
+}
+
+/// Whether the first group of a pattern can be a text. The empty text is left out, since `x != ""` tests for none.
+fn can_capture(pattern: &str, wanted: &str) -> Option<bool> {
+    fn group(hir: &Hir) -> Option<&Hir> {
+        match hir.kind() {
+            HirKind::Capture(group) => Some(&group.sub),
+            other => other.subs().iter().find_map(group),
+        }
+    }
+    let hir = regex_syntax::parse(pattern).ok()?;
+    let group = Some(group(&hir).unwrap_or(&hir))
+        .filter(|group| group.properties().look_set().is_empty() && !wanted.is_empty())?;
+    Some(
+        regex::Regex::new(&format!("^(?:{group})$"))
+            .ok()?
+            .is_match(wanted),
+    )
+}

@@ -1,0 +1,194 @@
+//! M145: a loss that, in a [trial](super::trial), does not prefer the better responses.
+
+use super::analysis::Analysis;
+use super::ranges::{Interval, Ranges};
+use super::trial::{Mark, Trial};
+use crate::diag::Diagnostic;
+use crate::graph::{Binary, Elem, ExprRef, Forward, ForwardOutput, Op, TextOp, Train};
+use crate::source::Span;
+
+/// Parts of the names of columns that hold the right answer.
+const ANSWERS: [&str; 8] = [
+    "answer", "solution", "label", "target", "gold", "truth", "expected", "result",
+];
+/// Derivatives below this are rounding errors.
+const ZERO: f64 = 1e-9;
+
+/// The reason for which marked responses are better.
+#[derive(Clone, Copy, PartialEq)]
+enum Merit {
+    Right,
+    Rewarded,
+    Bonus,
+    NoPenalty,
+}
+
+pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
+    let ranges = Ranges::of_run(analysis);
+    let tried = analysis.trains().filter_map(|(train, span)| {
+        try_loss(analysis, &ranges, train, analysis.loss_place(train, span))
+    });
+    tried.collect()
+}
+
+fn try_loss(analysis: &Analysis, ranges: &Ranges, train: &Train, at: Span) -> Option<Diagnostic> {
+    let (graph, pass) = (analysis.graph, analysis.weighed(train)?);
+    let (parts, live) = (graph.unfolded(train.loss), analysis.live(train, false));
+    // The derivatives of all outcomes, unless the loss falls in one of them.
+    let derivatives = |mark, output| {
+        let trial = Trial::new(analysis, train, pass, mark)?;
+        trial
+            .derivatives(output)
+            .map(|d| d.filter(|d| *d > -ZERO))
+            .collect::<Option<Vec<_>>>()
+    };
+    let rises = |all: &[f64]| all.iter().any(|d| *d > ZERO);
+    for (mark, merit) in parts
+        .iter()
+        .filter(|e| !live[e.0 as usize])
+        .filter_map(|e| mark(analysis, ranges, pass, *e))
+    {
+        let Some(all) = derivatives(mark, ForwardOutput::Logp) else {
+            continue;
+        };
+        let own = graph.expr(mark.expr).span;
+        let (message, help) = match merit {
+            Merit::Right if !rises(&all) => (
+                "this loss makes right responses no more likely than wrong ones",
+                "check that the selected rows have both kinds, and that the baseline does not cancel the reward",
+            ),
+            _ if !rises(&all) => continue,
+            Merit::Right | Merit::Rewarded => (
+                "this loss makes better responses less likely",
+                "one sign is wrong between the reward and `minimize`: an advantage is `r - baseline`, and an objective is negated",
+            ),
+            Merit::Bonus => (
+                "this loss makes responses with the bonus less likely",
+                "add a positive bonus to the reward",
+            ),
+            Merit::NoPenalty if mark.values[0] < 0.0 => (
+                "this loss makes penalised responses more likely",
+                "the penalty is 0 or negative, so add it to the reward",
+            ),
+            Merit::NoPenalty => (
+                "this loss makes penalised responses more likely",
+                "the penalty is 0 or positive, so subtract it from the reward",
+            ),
+        };
+        return Some(
+            Diagnostic::warning("M145", at, message)
+                .label(own, "tried on responses that differ only here")
+                .help(help),
+        );
+    }
+    let (_, entropy) = pass
+        .outputs
+        .iter()
+        .find(|(output, _)| *output == ForwardOutput::Entropy)?;
+    let reward = parts
+        .iter()
+        .find(|e| matches!(graph.expr(**e).op, Op::Value(v) if analysis.is_reward(v)))?;
+    derivatives(
+        Mark {
+            expr: *reward,
+            values: [0.0, 1.0],
+        },
+        ForwardOutput::Entropy,
+    )
+    .filter(|all| rises(all))?;
+    let d = Diagnostic::warning(
+        "M145",
+        at,
+        "this loss grows with the entropy, so minimizing it reduces exploration",
+    );
+    Some(
+        d.label(graph.value(*entropy).span, "the entropy")
+            .help("subtract an entropy bonus from the loss"),
+    )
+}
+
+/// The values of an expression on worse and better responses of a pass, if the program tells which are better.
+fn mark(analysis: &Analysis, ranges: &Ranges, pass: &Forward, e: ExprRef) -> Option<(Mark, Merit)> {
+    let (graph, expr) = (analysis.graph, analysis.graph.expr(e));
+    if expr.ty.axes != graph.rollout(pass.rollout).axes() {
+        return None;
+    }
+    let is_response = |x: ExprRef| {
+        let leaves = analysis.leaves(x);
+        !leaves.is_empty()
+            && leaves.iter().all(|v| {
+                analysis
+                    .member(*v)
+                    .is_some_and(|(of, _)| of == pass.rollout)
+            })
+    };
+    let is_answer = |x: ExprRef| matches!(Vec::from_iter(analysis.leaves(x))[..], [v] if analysis.is_column(v) && ANSWERS.iter().any(|name| analysis.value_name(v).ends_with(name)) && !analysis.value_name(v).starts_with("wrong"));
+    let compares = || {
+        [[0, 1], [1, 0]]
+            .iter()
+            .any(|[a, b]| is_response(expr.args[*a]) && is_answer(expr.args[*b]))
+    };
+    let name = match expr.op {
+        Op::Value(v) => analysis.value_name(v),
+        _ => analysis
+            .written(e)
+            .and_then(called_function)
+            .unwrap_or_default(),
+    };
+    // The far end of a range that begins at 0.
+    let applied = match ranges.get(e) {
+        Interval(0.0, hi) if hi > 0.0 => Some(hi.min(1.0)),
+        Interval(lo, 0.0) if lo < 0.0 => Some(lo.max(-1.0)),
+        _ => None,
+    };
+    let (values, merit) = match expr.op {
+        Op::Binary(Binary::Eq)
+        | Op::OnText(TextOp::Contains | TextOp::StartsWith | TextOp::EndsWith)
+            if compares() =>
+        {
+            ([0.0, 1.0], Merit::Right)
+        }
+        Op::Binary(Binary::Ne) if compares() => ([1.0, 0.0], Merit::Right),
+        _ if name.contains("penalty") || name.contains("overlong") => {
+            ([applied?, 0.0], Merit::NoPenalty)
+        }
+        _ if name.contains("bonus") => ([0.0, applied.filter(|x| *x > 0.0)?], Merit::Bonus),
+        Op::Value(v)
+            if expr.ty.elem != Elem::Text
+                && analysis.is_reward(v)
+                && is_logged_reward(analysis, e) =>
+        {
+            ([0.0, 1.0], Merit::Rewarded)
+        }
+        _ => return None,
+    };
+    Some((Mark { expr: e, values }, merit))
+}
+
+/// Whether the metric `reward` is the mean of an expression, in a program without opponents.
+fn is_logged_reward(analysis: &Analysis, e: ExprRef) -> bool {
+    let graph = analysis.graph;
+    let is_mean = |logged: ExprRef| {
+        matches!(graph.expr(logged).op, Op::Reduce { .. }) && graph.expr(logged).args == [e]
+    };
+    graph
+        .metrics
+        .iter()
+        .any(|m| m.name == "reward" && is_mean(m.expr))
+        && analysis
+            .trains()
+            .filter(|(train, _)| analysis.weighed(train).is_some())
+            .count()
+            == 1
+}
+
+/// The function of a text that is one call.
+fn called_function(text: &str) -> Option<&str> {
+    let (name, rest) = text.split_once('(')?;
+    let mut depths = rest.bytes().scan(1, |depth, byte| {
+        *depth += i32::from(byte == b'(') - i32::from(byte == b')');
+        Some(*depth)
+    });
+    (depths.position(|depth| depth == 0)? + 1 == rest.len() && !name.contains([' ', '-']))
+        .then_some(name)
+}

@@ -1,0 +1,191 @@
+//! Interval analysis: the least and the largest value of every expression, none aside. Booleans are 0 and 1.
+
+use super::analysis::Analysis;
+use crate::graph::{
+    AxisId, AxisSize, Binary, Elem, Expr, ExprRef, ForwardOutput, Member, Op, Reduce, Schedule,
+    TextOp, Unary, ValueId,
+};
+
+const INFINITY: f64 = f64::INFINITY;
+const ANY: Interval = Interval(-INFINITY, INFINITY);
+const UNIT: Interval = Interval(0.0, 1.0);
+const NON_NEGATIVE: Interval = Interval(0.0, INFINITY);
+
+/// Both ends are included.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(super) struct Interval(pub f64, pub f64);
+
+/// The interval of each expression, by its index.
+pub(super) struct Ranges(Vec<Interval>);
+
+impl Ranges {
+    /// The ranges in a whole run.
+    pub fn of_run(analysis: &Analysis) -> Ranges {
+        Ranges::during(analysis, Interval(1.0, run_length(analysis).1))
+    }
+
+    /// The ranges in some iterations.
+    pub fn during(analysis: &Analysis, iterations: Interval) -> Ranges {
+        let mut ranges = Ranges(vec![]);
+        for expr in &analysis.graph.exprs {
+            let found = if expr.op == Op::Iteration {
+                iterations
+            } else {
+                ranges.derive(analysis, expr)
+            };
+            ranges
+                .0
+                .push(if expr.ty.elem == Elem::Bool && found.point().is_none() {
+                    UNIT
+                } else {
+                    found
+                });
+        }
+        ranges
+    }
+
+    pub fn get(&self, e: ExprRef) -> Interval {
+        self.0[e.0 as usize]
+    }
+
+    fn derive(&self, analysis: &Analysis, expr: &Expr) -> Interval {
+        let (graph, arg) = (analysis.graph, |i: usize| self.get(expr.args[i]));
+        let most = |axis: AxisId| match graph.refill {
+            Some(refill) if refill.rows == graph.origin(axis) => INFINITY,
+            // `by` and `weight` see all rows.
+            _ if graph.priority(axis).is_some() => INFINITY,
+            _ => graph.most(axis).map_or(INFINITY, |n| n as f64),
+        };
+        match &expr.op {
+            Op::Number(x) => Interval(*x, *x),
+            Op::Bool(b) => Interval::of([f64::from(*b)]),
+            Op::Iterations => run_length(analysis),
+            Op::Value(v) => analysis
+                .definition(*v)
+                .map_or_else(|| leaf(analysis, *v), |e| self.get(e)),
+            Op::Uniform(_) => Interval(0.0, 1f64.next_down()),
+            Op::Len(axis) => Interval(0.0, most(*axis)),
+            Op::Index(axis) => Interval(0.0, most(*axis) - 1.0),
+            Op::OnText(TextOp::Words | TextOp::Chars) => NON_NEGATIVE,
+            Op::Stop
+            | Op::Restrict(_)
+            | Op::Regroup(_)
+            | Op::AtSteps
+            | Op::Pick(_)
+            | Op::Top { .. } => arg(0),
+            Op::First(_) | Op::Last(_) | Op::AtLast(_) => arg(0).with(0.0),
+            Op::Shift { .. } => arg(0).union(arg(1)),
+            Op::Select => arg(0).point().map_or(arg(1).union(arg(2)), |holds| {
+                arg(if holds == 0.0 { 2 } else { 1 })
+            }),
+            Op::Clamp => binary(Binary::Min, binary(Binary::Max, arg(0), arg(1)), arg(2)),
+            Op::Unary(op) => unary(*op, arg(0)),
+            Op::Binary(op) => binary(*op, arg(0), arg(1)),
+            Op::Reduce { op, axes, .. } | Op::Keyed { op, axes, .. } => {
+                let (x, count) = (
+                    arg(0),
+                    Interval(0.0, axes.iter().map(|a| most(*a)).product()),
+                );
+                let is_full = expr.args.len() == 1
+                    && axes
+                        .iter()
+                        .all(|a| matches!(graph.axis(*a).size, AxisSize::Fixed(_)));
+                match op {
+                    Reduce::Sum => binary(Binary::Mul, x, count),
+                    Reduce::Count | Reduce::Argmax => count,
+                    Reduce::Std => Interval(0.0, (x.1 - x.0) * 0.71),
+                    Reduce::Var => Interval(0.0, (x.1 - x.0).powi(2) / 2.0),
+                    Reduce::Any | Reduce::All => UNIT,
+                    _ if is_full => x,
+                    _ => x.with(0.0),
+                }
+            }
+            _ => ANY,
+        }
+    }
+}
+
+impl Interval {
+    /// Its only value.
+    pub fn point(self) -> Option<f64> {
+        (self.0 == self.1).then_some(self.0)
+    }
+
+    fn of<const N: usize>(numbers: [f64; N]) -> Interval {
+        if numbers.iter().any(|x| x.is_nan()) {
+            return ANY;
+        }
+        numbers
+            .into_iter()
+            .fold(Interval(INFINITY, -INFINITY), Interval::with)
+    }
+
+    fn with(self, x: f64) -> Interval {
+        self.union(Interval(x, x))
+    }
+
+    fn union(self, other: Interval) -> Interval {
+        Interval(self.0.min(other.0), self.1.max(other.1))
+    }
+}
+
+pub(super) fn run_length(analysis: &Analysis) -> Interval {
+    match analysis.graph.schedule {
+        Schedule::Iterations(n) => Interval(n as f64, n as f64),
+        Schedule::Epochs(_) => Interval(1.0, INFINITY),
+    }
+}
+
+/// The range of a call's result.
+fn leaf(analysis: &Analysis, v: ValueId) -> Interval {
+    let graph = analysis.graph;
+    let turns = |r| {
+        graph
+            .environment(r)
+            .and_then(|env| graph.rewards[env.0 as usize].turns)
+            .map_or(INFINITY, |n| n as f64)
+    };
+    match analysis.member(v) {
+        _ if analysis.logps.contains_key(&v) => Interval(-INFINITY, 0.0),
+        Some((r, Member::Turns)) => Interval(0.0, turns(r)),
+        Some((r, Member::Turn)) => Interval(0.0, turns(r) - 1.0),
+        Some((_, Member::Age | Member::Step)) => NON_NEGATIVE,
+        _ if matches!(analysis.output(v), Some((_, ForwardOutput::Entropy))) => NON_NEGATIVE,
+        _ => ANY,
+    }
+}
+
+/// All functions but `abs` are monotonic.
+fn unary(op: Unary, x: Interval) -> Interval {
+    let ends = Interval::of([x.0, x.1].map(|end| op.apply(end)));
+    if op == Unary::Abs && x.0 < 0.0 && x.1 > 0.0 {
+        ends.with(0.0)
+    } else {
+        ends
+    }
+}
+
+fn binary(op: Binary, x: Interval, y: Interval) -> Interval {
+    // An infinite end is never reached, so 0 times it is 0.
+    let at = |(a, b): (f64, f64)| {
+        if op == Binary::Mul && (a == 0.0 || b == 0.0) {
+            0.0
+        } else {
+            op.apply(a, b)
+        }
+    };
+    let corners = Interval::of([(x.0, y.0), (x.0, y.1), (x.1, y.0), (x.1, y.1)].map(at));
+    match op {
+        _ if x.point().and(y.point()).is_some() => corners,
+        Binary::Add => Interval::of([x.0 + y.0, x.1 + y.1]),
+        Binary::Sub => Interval::of([x.0 - y.1, x.1 - y.0]),
+        Binary::Eq | Binary::Ne if x.0 <= y.1 && y.0 <= x.1 => UNIT,
+        Binary::Div if y.0 <= 0.0 && 0.0 <= y.1 => ANY,
+        Binary::Rem if x.0 >= 0.0 && x.1 < y.0 => x,
+        Binary::Rem if y.0 > 0.0 => Interval(0.0, y.1.next_down()),
+        Binary::Pow if y.point() == Some(2.0) && x.0 < 0.0 => corners.with(0.0),
+        Binary::Rem => ANY,
+        Binary::Pow if x.0 < 0.0 => ANY,
+        _ => corners,
+    }
+}

@@ -1,0 +1,361 @@
+//! A trial of a loss on a small made-up batch, without a model.
+//!
+//! All responses are alike, except that some of each row are *marked*: one chosen expression, such as "the answer is right", has
+//! another value there. Forward-mode differentiation tells how the loss changes when the marked responses become more likely.
+
+use std::collections::BTreeMap;
+
+use super::analysis::Analysis;
+use super::ranges::run_length;
+use crate::graph::{
+    AxisId, AxisSize, Binary, Elem, Expr, ExprRef, Forward, ForwardOutput, Op, Reduce, Train,
+    Unary, ValueId,
+};
+
+/// The batch has rows with one marked response, with half, and with all but one.
+const ROWS: usize = 3;
+const TOKENS: usize = 2;
+/// Limits on the elements of a value, and on the conditions that are tried both ways.
+const MAX_ELEMENTS: usize = 1024;
+const MAX_CONDITIONS: usize = 4;
+/// Every log-probability, and every other number that only a run knows.
+const LOGP: f64 = -0.7;
+const UNKNOWN: f64 = 0.5;
+
+/// The difference between marked responses and the others.
+#[derive(Clone, Copy)]
+pub(super) struct Mark {
+    pub expr: ExprRef,
+    /// Its value on the others, and on the marked ones.
+    pub values: [f64; 2],
+}
+
+pub(super) struct Trial<'a> {
+    analysis: &'a Analysis<'a>,
+    train: &'a Train,
+    pass: &'a Forward,
+    mark: Mark,
+    /// The expressions to evaluate, operands first.
+    parts: Vec<ExprRef>,
+    /// Conditions that the mark does not decide, such as a format or a threshold on the length.
+    conditions: Vec<ExprRef>,
+}
+
+/// A number and its derivative.
+#[derive(Clone, Copy, Default)]
+struct Dual(f64, f64);
+
+/// The elements of an expression in row-major order; none in a row that is not selected.
+type Elements = Vec<Option<Dual>>;
+
+/// An element's index along each axis.
+type Position = Vec<(AxisId, usize)>;
+
+impl<'a> Trial<'a> {
+    /// None if the loss has too many conditions.
+    pub fn new(
+        analysis: &'a Analysis,
+        train: &'a Train,
+        pass: &'a Forward,
+        mark: Mark,
+    ) -> Option<Self> {
+        let graph = analysis.graph;
+        let operands = |e: ExprRef| match graph.expr(e).op {
+            Op::Value(v) => Vec::from_iter(analysis.definition(v)),
+            _ => graph.expr(e).args.clone(),
+        };
+        let mut is_marked = vec![false; graph.exprs.len()];
+        for e in (0..is_marked.len() as u32).map(ExprRef) {
+            is_marked[e.0 as usize] =
+                e == mark.expr || operands(e).iter().any(|arg| is_marked[arg.0 as usize]);
+        }
+        let (mut parts, mut conditions, mut open) = (
+            vec![],
+            vec![],
+            Vec::from_iter(train.condition.into_iter().chain([train.loss])),
+        );
+        while let Some(e) = open.pop() {
+            if parts.contains(&e) {
+                continue;
+            }
+            parts.push(e);
+            match graph.expr(e) {
+                _ if e == mark.expr => {}
+                Expr {
+                    op: Op::Bool(_) | Op::Len(_),
+                    ..
+                } => {}
+                Expr { ty, .. } if ty.elem == Elem::Bool && !is_marked[e.0 as usize] => {
+                    conditions.push(e)
+                }
+                Expr {
+                    op: Op::OnText(_), ..
+                } => {}
+                _ => open.extend(operands(e)),
+            }
+        }
+        parts.sort_unstable();
+        (conditions.len() <= MAX_CONDITIONS && parts.contains(&mark.expr)).then_some(Trial {
+            analysis,
+            train,
+            pass,
+            mark,
+            parts,
+            conditions,
+        })
+    }
+
+    /// For each outcome of the conditions, the derivative of the loss as the pass's `output` rises: a log-probability at the marked
+    /// responses relative to their siblings, any other everywhere. None where the trial cannot evaluate the loss.
+    pub fn derivatives(&self, output: ForwardOutput) -> impl Iterator<Item = Option<f64>> {
+        (0..1usize << self.conditions.len())
+            .rev()
+            .map(move |outcomes| {
+                let mut known = BTreeMap::new();
+                // The rows of `train … over` come first, since the pass has only those.
+                let selected = self
+                    .train
+                    .condition
+                    .map(|e| self.analysis.graph.unfolded(e))
+                    .unwrap_or_default();
+                let (first, rest): (Vec<_>, Vec<_>) =
+                    self.parts.iter().partition(|e| selected.contains(e));
+                for e in first.into_iter().chain(rest) {
+                    let positions = self.positions(&self.analysis.graph.expr(e).ty.axes)?;
+                    let elements = match self.conditions.iter().position(|own| *own == e) {
+                        Some(bit) => {
+                            vec![Some(Dual((outcomes >> bit & 1) as f64, 0.0)); positions.len()]
+                        }
+                        None => positions
+                            .iter()
+                            .map(|at| self.element(e, at, output, &known))
+                            .collect::<Option<_>>()?,
+                    };
+                    known.insert(e, elements);
+                }
+                known[&self.train.loss][0]
+                    .map(|loss| loss.1)
+                    .filter(|derivative| derivative.is_finite())
+            })
+    }
+
+    /// The size of an axis in the trial. A selection of rows has all rows.
+    fn size(&self, axis: AxisId) -> usize {
+        let graph = self.analysis.graph;
+        match graph.axis(axis).size {
+            AxisSize::Ragged(_) => TOKENS,
+            AxisSize::Fixed(n) if graph.rollouts.iter().all(|r| graph.origin(r.rows) != axis) => n,
+            _ => ROWS,
+        }
+    }
+
+    fn positions(&self, axes: &[AxisId]) -> Option<Vec<Position>> {
+        let axes = Vec::from_iter(
+            axes.iter()
+                .map(|a| self.analysis.graph.origin(*a))
+                .map(|a| (a, self.size(a))),
+        );
+        let count = axes.iter().try_fold(1, |count, (_, size)| {
+            Some(count * size).filter(|n| *n <= MAX_ELEMENTS)
+        })?;
+        let position = |flat: usize| {
+            axes.iter()
+                .scan(count, |stride, (axis, size)| {
+                    *stride /= size;
+                    Some((*axis, flat / *stride % size))
+                })
+                .collect()
+        };
+        Some((0..count).map(position).collect())
+    }
+
+    fn index(&self, axis: AxisId, at: &Position) -> usize {
+        at.iter()
+            .rfind(|(own, _)| *own == self.analysis.graph.origin(axis))
+            .map_or(0, |(_, index)| *index)
+    }
+
+    /// Whether the response at a position is marked, and the share of its siblings that are.
+    fn marking(&self, at: &Position) -> (bool, f64) {
+        let rollout = self.analysis.graph.rollout(self.pass.rollout);
+        let row = self.index(rollout.rows, at);
+        let (index, marked, all) = match rollout
+            .group
+            .map(|group| (self.index(group, at), self.size(group)))
+        {
+            Some((index, size @ 2..)) => (index, [1, size / 2, size - 1][row], size),
+            _ => (row, 1, ROWS),
+        };
+        (index < marked, marked as f64 / all as f64)
+    }
+
+    /// One element of an expression. The outer none is an operation that the trial lacks.
+    fn element(
+        &self,
+        e: ExprRef,
+        at: &Position,
+        output: ForwardOutput,
+        known: &BTreeMap<ExprRef, Elements>,
+    ) -> Option<Option<Dual>> {
+        let (graph, constant) = (self.analysis.graph, |x| Some(Dual(x, 0.0)));
+        let read = |e: ExprRef, at: &Position| {
+            let flat = graph.expr(e).ty.axes.iter().fold(0, |flat, a| {
+                flat * self.size(graph.origin(*a)) + self.index(*a, at)
+            });
+            known[&e][flat]
+        };
+        let (expr, iterations) = (
+            graph.expr(e),
+            run_length(self.analysis).point().unwrap_or(100.0),
+        );
+        let arg = |i: usize| read(expr.args[i], at);
+        let token = |i: usize, axis: AxisId, t: usize| {
+            read(
+                expr.args[i],
+                &[&at[..], &[(graph.origin(axis), t)]].concat(),
+            )
+        };
+        let both = |op, a: Option<Dual>, b| Some(a?.binary(op, b?));
+        Some(match expr.op {
+            _ if e == self.mark.expr => constant(self.mark.values[usize::from(self.marking(at).0)]),
+            Op::Number(x) => constant(x),
+            Op::Bool(b) => constant(f64::from(b)),
+            Op::Value(v) => match (self.analysis.definition(v), self.train.condition) {
+                (Some(bound), _) => read(bound, at),
+                (None, Some(rows)) if self.pass.outputs.iter().any(|(_, own)| *own == v) => {
+                    read(rows, at).map(|_| self.leaf(v, at, output))
+                }
+                _ => Some(self.leaf(v, at, output)),
+            },
+            Op::State(_) | Op::Uniform(_) | Op::OnText(_) => constant(UNKNOWN),
+            Op::Len(_) => constant(TOKENS as f64),
+            Op::Iteration => constant(iterations / 2.0 + 0.7),
+            Op::Iterations => constant(iterations),
+            Op::Index(axis) => constant(self.index(axis, at) as f64),
+            Op::Stop => arg(0).and_then(|x| constant(x.0)),
+            Op::Unary(op) => arg(0).map(|x| x.unary(op)),
+            Op::Binary(op) => both(op, arg(0), arg(1)),
+            Op::Clamp => both(Binary::Min, both(Binary::Max, arg(0), arg(1)), arg(2)),
+            Op::Select => arg(0).and_then(|holds| arg(if holds.0 == 0.0 { 2 } else { 1 })),
+            Op::Restrict(_) => arg(1).filter(|holds| holds.0 != 0.0).and(arg(0)),
+            Op::First(axis) => token(0, axis, 0),
+            Op::Last(axis) => token(0, axis, TOKENS - 1),
+            Op::AtLast(axis) => arg(0).map(|x| {
+                if self.index(axis, at) + 1 == TOKENS {
+                    x
+                } else {
+                    Dual::default()
+                }
+            }),
+            Op::Shift { axis, by } => match usize::try_from(self.index(axis, at) as i64 - by) {
+                Ok(t) if t < TOKENS => token(0, axis, t),
+                _ => arg(1),
+            },
+            Op::SuffixSum(axis) => {
+                (self.index(axis, at)..TOKENS)
+                    .rev()
+                    .try_fold(Dual::default(), |later, t| {
+                        both(
+                            Binary::Add,
+                            token(0, axis, t),
+                            both(Binary::Mul, token(1, axis, t), Some(later)),
+                        )
+                    })
+            }
+            Op::Reduce {
+                op,
+                ref axes,
+                biased,
+            } => {
+                let elements = self
+                    .positions(axes)?
+                    .into_iter()
+                    .filter_map(|own| read(expr.args[0], &[&at[..], &own].concat()));
+                let elements = Vec::from_iter(elements);
+                Some(reduce(op, biased, &elements)?)
+                    .filter(|_| !elements.is_empty() || at.is_empty())
+            }
+            _ => return None,
+        })
+    }
+
+    /// A result of a call.
+    fn leaf(&self, v: ValueId, at: &Position, output: ForwardOutput) -> Dual {
+        let derivative = match self.marking(at) {
+            _ if !self.pass.outputs.contains(&(output, v)) => 0.0,
+            (is_marked, share) if output == ForwardOutput::Logp => f64::from(is_marked) - share,
+            _ => 1.0,
+        };
+        Dual(
+            if self.analysis.logps.contains_key(&v) {
+                LOGP
+            } else {
+                UNKNOWN
+            },
+            derivative,
+        )
+    }
+}
+
+impl Dual {
+    fn unary(self, op: Unary) -> Dual {
+        match op {
+            Unary::Not | Unary::Sign | Unary::Floor | Unary::Ceil | Unary::Round => {
+                Dual(op.apply(self.0), 0.0)
+            }
+            _ => self.by_differences(Dual::default(), |x, _| op.apply(x)),
+        }
+    }
+
+    fn binary(self, op: Binary, other: Dual) -> Dual {
+        use Binary::*;
+        match op {
+            Add | Sub => Dual(op.apply(self.0, other.0), op.apply(self.1, other.1)),
+            Mul => Dual(self.0 * other.0, self.1 * other.0 + self.0 * other.1),
+            Eq | Ne | Lt | Le | Gt | Ge | And | Or => Dual(op.apply(self.0, other.0), 0.0),
+            Div | Rem | Pow | Min | Max => self.by_differences(other, |x, y| op.apply(x, y)),
+        }
+    }
+
+    /// A function whose derivative is a central difference.
+    fn by_differences(self, other: Dual, f: impl Fn(f64, f64) -> f64) -> Dual {
+        const STEP: f64 = 1e-5;
+        let moved = |by: f64| f(self.0 + by * self.1, other.0 + by * other.1);
+        Dual(
+            f(self.0, other.0),
+            if (self.1, other.1) == (0.0, 0.0) {
+                0.0
+            } else {
+                (moved(STEP) - moved(-STEP)) / (2.0 * STEP)
+            },
+        )
+    }
+}
+
+fn reduce(op: Reduce, biased: bool, elements: &[Dual]) -> Option<Dual> {
+    let fold = |op| {
+        elements
+            .iter()
+            .copied()
+            .reduce(|a, b| a.binary(op, b))
+            .unwrap_or_default()
+    };
+    let per =
+        |sum: Dual, count: usize| sum.binary(Binary::Mul, Dual((count.max(1) as f64).recip(), 0.0));
+    let mean = per(fold(Binary::Add), elements.len());
+    Some(match op {
+        Reduce::Sum => fold(Binary::Add),
+        Reduce::Mean => mean,
+        Reduce::Min | Reduce::All => fold(Binary::Min),
+        Reduce::Max | Reduce::Any => fold(Binary::Max),
+        Reduce::Var => {
+            let offsets = elements.iter().map(|x| x.binary(Binary::Sub, mean));
+            let squares = offsets.fold(Dual::default(), |sum, x| {
+                sum.binary(Binary::Add, x.binary(Binary::Mul, x))
+            });
+            per(squares, elements.len().saturating_sub(usize::from(!biased)))
+        }
+        Reduce::Std => reduce(Reduce::Var, biased, elements)?.unary(Unary::Sqrt),
+        Reduce::Count | Reduce::Argmax | Reduce::Quantile => return None,
+    })
+}

@@ -1,0 +1,182 @@
+//! Mistakes in regular expressions that parse, and then do not match what was meant.
+
+use regex_syntax::hir::{Class, Hir, HirKind, Look};
+
+/// TeX commands that begin with a letter which is also an escape.
+const TEX: [&str; 12] = [
+    "boxed", "begin", "frac", "fbox", "dfrac", "tfrac", "textbf", "text{", "text\\{", "times",
+    "sqrt", "right",
+];
+/// Tags whose contents usually have several lines.
+const LONG_TAGS: [&str; 7] = [
+    "<think",
+    "<thought",
+    "<reason",
+    "<code",
+    "<scratch",
+    "<analysis",
+    "```",
+];
+
+pub(crate) struct Mistake {
+    pub message: String,
+    pub help: String,
+}
+
+/// The TeX command with which a text begins, without its backslash.
+pub(crate) fn tex_command(text: &str) -> Option<&'static str> {
+    let name = TEX.into_iter().find(|name| {
+        text.strip_prefix('\\')
+            .is_some_and(|rest| rest.starts_with(name))
+    })?;
+    Some(name.trim_end_matches(['\\', '{']))
+}
+
+/// A TeX command whose backslash is read as an escape.
+pub(crate) fn tex_mistake(pattern: &str) -> Option<Mistake> {
+    let escapes = pattern
+        .replace("\\\\", "")
+        .replace('\t', "\\t")
+        .replace('\r', "\\r");
+    let command = escapes
+        .match_indices('\\')
+        .find_map(|(at, _)| tex_command(&escapes[at..]))?;
+    Some(Mistake {
+        message: format!(
+            "`\\{}` is an escape, so this never matches `\\{command}`",
+            &command[..1]
+        ),
+        help: format!(
+            "a pattern needs two backslashes in a raw string, and escaped braces: `r\"\\\\{command}\\{{(.*?)\\}}\"`"
+        ),
+    })
+}
+
+/// The first mistake in a pattern that searches a response.
+pub(crate) fn mistake(pattern: &str, hir: &Hir) -> Option<Mistake> {
+    let found = |message: &str, help: &str| {
+        Some(Mistake {
+            message: message.into(),
+            help: help.into(),
+        })
+    };
+    let parts = sequence(hir);
+    let is = |at: usize, look| *parts[at].kind() == HirKind::Look(look);
+    let consumes = |parts: &[&Hir]| {
+        parts
+            .iter()
+            .any(|part| part.properties().minimum_len() > Some(0))
+    };
+    if let Some(tex) = tex_mistake(pattern) {
+        return Some(tex);
+    }
+    if (0..parts.len()).any(|at| {
+        is(at, Look::End) && consumes(&parts[at..]) || is(at, Look::Start) && consumes(&parts[..at])
+    }) {
+        return found(
+            "`^` and `$` are the ends of the whole text, so this never matches",
+            "escape a literal one, as in `r\"\\$\"`; after `(?m)` they are the ends of a line",
+        );
+    }
+    let spans_lines = |at: usize| {
+        let before = parts[..at]
+            .iter()
+            .rev()
+            .find_map(|part| literal(part))
+            .unwrap_or_default()
+            .to_lowercase();
+        let tag = &before[before.rfind('<').unwrap_or(0)..];
+        let is_whole = is(0, Look::Start) && (at == 1 || tag.starts_with("</"));
+        is_line(parts[at])
+            && consumes(&parts[at + 1..])
+            && (is_whole
+                || tag.starts_with("</")
+                || LONG_TAGS.iter().any(|long| tag.starts_with(long)))
+    };
+    if !pattern.contains("[^") && (0..parts.len()).any(spans_lines) {
+        return found(
+            "`.` stops at a line break, so this fails on text of several lines",
+            "begin the pattern with `(?s)`; write `[^\\n]` if one line is meant",
+        );
+    }
+    let classes = pattern
+        .split('[')
+        .skip(1)
+        .filter_map(|rest| Some(rest.split_once(']')?.0));
+    let is_words = |class: &str| {
+        class.contains('|')
+            && class
+                .split('|')
+                .all(|word| word.len() > 1 && word.chars().all(char::is_alphabetic))
+    };
+    if let Some(class) = classes.into_iter().find(|class| is_words(class)) {
+        return found(
+            &format!("`[{class}]` matches a single character"),
+            &format!("write `(?:{class})` for one of these words"),
+        );
+    }
+    None
+}
+
+/// A mistake in the first group, which `extract` returns.
+pub(crate) fn capture_mistake(hir: &Hir) -> Option<Mistake> {
+    let parts = match hir.kind() {
+        HirKind::Concat(parts) => &parts[..],
+        _ => std::slice::from_ref(hir),
+    };
+    let first_group = |hir: &Hir| match hir.kind() {
+        HirKind::Capture(group) if group.index == 1 => Some(group.sub.kind().clone()),
+        _ => None,
+    };
+    let is_repeated = |part: &Hir| matches!(part.kind(), HirKind::Repetition(r) if r.max != Some(1) && first_group(&r.sub).is_some());
+    let (message, help) = match first_group(parts.last()?) {
+        Some(HirKind::Repetition(r)) if !r.greedy => (
+            "a lazy group at the end of a pattern takes as little as it can",
+            "remove its `?`, or write what follows it",
+        ),
+        _ if parts.iter().any(is_repeated) => (
+            "a repeated group keeps only its last repetition",
+            "repeat inside the group, as in `([0-9]+)`, or write `(?:…)`",
+        ),
+        _ => return None,
+    };
+    Some(Mistake {
+        message: message.into(),
+        help: help.into(),
+    })
+}
+
+/// The literal text that every match contains.
+pub(crate) fn required_text(hir: &Hir) -> String {
+    sequence(hir).into_iter().filter_map(literal).collect()
+}
+
+/// The consecutive parts of a pattern, through its groups.
+fn sequence(hir: &Hir) -> Vec<&Hir> {
+    match hir.kind() {
+        HirKind::Concat(parts) => parts.iter().flat_map(sequence).collect(),
+        HirKind::Capture(group) => sequence(&group.sub),
+        _ => vec![hir],
+    }
+}
+
+fn literal(hir: &Hir) -> Option<&str> {
+    match hir.kind() {
+        HirKind::Literal(text) => std::str::from_utf8(&text.0).ok(),
+        _ => None,
+    }
+}
+
+/// Whether it is `.*` or `.+` without `(?s)`.
+fn is_line(hir: &Hir) -> bool {
+    let HirKind::Repetition(repeated) = hir.kind() else {
+        return false;
+    };
+    let HirKind::Class(Class::Unicode(class)) = repeated.sub.kind() else {
+        return false;
+    };
+    class
+        .iter()
+        .map(|range| (range.start(), range.end()))
+        .eq([('\0', '\t'), ('\u{b}', char::MAX)])
+}

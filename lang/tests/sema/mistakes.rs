@@ -1,0 +1,83 @@
+//! The general checks (ranges, patterns, the trial of the loss) on variants of one program, wrong ones and right ones.
+
+use rlhf_lang::diag::Level;
+
+use super::check;
+
+const PROGRAM: &str = r#"use std.grpo { soft_overlong }
+use std.ppo { clipped }
+data d = jsonl("d.jsonl") { question: text, answer: text }
+model policy = causal("model", optim: adamw(lr: cosine(1e-6, 5)))
+step over d[B: 4], iterations: 40 {
+  roll = generate(policy, chat(question))[G: 4, T: ..64]
+  said = extract(roll.text, "(yes|no)")
+  form = matches(roll.text, "so")
+  penalty = if roll.finished then 0 else 0.5
+  r = (if form and said == answer then 1 else 0) + soft_overlong(len(roll, T), 64, 16) - penalty
+  adv = r - mean(r, G)
+  rows D = B where std(r, G) > 0
+  train policy over D {
+    gain = clipped(exp(logp(policy, roll) - roll.logp), adv)
+    minimize mean(-gain)
+  }
+}
+"#;
+
+/// A text of the program, its replacement, and the codes of the warnings.
+#[rustfmt::skip]
+const VARIANTS: &[(&str, &str, &str)] = &[
+    ("cosine(1e-6, 5)", "linear(1e-6, 40)", ""),
+    ("cosine(1e-6, 5)", "cosine(1e-6, 500)", "M143"),
+    ("cosine(1e-6, 5)", "warmup(1e-6, 500)", "M143"),
+    ("64, 16", "2048, 512", "M143"),
+    ("if roll.finished", "if len(roll, T) <= 64", "M143"),
+    ("if roll.finished", "if len(roll, T) < 64", ""),
+    ("if roll.finished", "if roll.finished or iteration % 50 == 0", "M143"),
+    ("if roll.finished", "if mean(roll.logp, T) > 0.5", "M143"),
+    ("std(r, G) > 0", "std(r, G) >= 0", "M143"),
+    ("std(r, G) > 0", "mean(r, G) > 50", "M143"),
+    ("\"so\"", "\"<think>.*</think>\"", "M144"),
+    ("\"so\"", "\"(?s)<think>.*</think>\"", ""),
+    ("\"so\"", r#"r"\boxed\{""#, "M144"),
+    ("\"so\"", r#"r"\\boxed\{""#, ""),
+    ("\"so\"", "\"$[0-9]+\"", "M144"),
+    ("\"so\"", "\"[0-9]*\"", "M144"),
+    ("(yes|no)", "[yes|no]", "M144"),
+    ("(yes|no)", "is (.*?)", "M144"),
+    ("(yes|no)", "([0-9])+", "M144"),
+    ("form and", "form and said != \"Yes\" and", "M144"),
+    ("matches(roll.text, \"so\")", "contains(lower(roll.text), \"So\")", "M144"),
+    ("matches(roll.text, \"so\")", "contains(roll.text, \"a.*b\")", "M144"),
+    ("std(r, G) > 0", "std(r, G) == 0", "M145"),
+    ("std(r, G) > 0", "mean(r, G) < 0.5", ""),
+    ("then 1 else 0", "then 0 else 1", "M145"),
+    ("said == answer", "said != answer", "M145"),
+    ("r - mean(r, G)", "mean(r, G) - r", "M145"),
+    ("r - mean(r, G)", "mean(r, G)", "M145"),
+    ("+ soft_overlong", "- soft_overlong", "M145"),
+    ("- penalty", "+ penalty", "M145"),
+    ("-gain", "0.01 * entropy(policy, roll) - gain", "M145"),
+    ("-gain", "-0.01 * entropy(policy, roll) - gain", ""),
+    ("-gain", "0.01 * len(roll, T) - gain", "M126"),
+    ("adv)", "adv, 0.8, hi: 1.28)", "M129"),
+    ("adv)", "adv, 0.2, hi: 0.28)", ""),
+    ("-gain", "mean(gain, T, by: adv) - gain", "E025"),
+    ("-gain", "-gain * exp(mean(stop(gain)))", ""),
+];
+
+#[test]
+fn each_variant_has_its_warnings_and_no_others() {
+    let wrong = VARIANTS.iter().filter_map(|(old, new, expected)| {
+        assert!(PROGRAM.contains(old), "{old}");
+        let found = check(&PROGRAM.replace(old, new), &[]).diagnostics;
+        let codes = Vec::from_iter(
+            found
+                .iter()
+                .filter(|d| d.level != Level::Hint)
+                .map(|d| d.code.as_str()),
+        )
+        .join(" ");
+        (codes != *expected).then(|| format!("{new}: {codes}"))
+    });
+    assert_eq!(Vec::from_iter(wrong), [""; 0]);
+}
