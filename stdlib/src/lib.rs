@@ -59,6 +59,12 @@ const ALGORITHMS: &[(&str, &str)] = &[
         "async_grpo",
         include_str!("../../algorithms/async_grpo.rlhf"),
     ),
+    (
+        "replay_grpo",
+        include_str!("../../algorithms/replay_grpo.rlhf"),
+    ),
+    ("ttrl", include_str!("../../algorithms/ttrl.rlhf")),
+    ("gigpo", include_str!("../../algorithms/gigpo.rlhf")),
     ("gspo", include_str!("../../algorithms/gspo.rlhf")),
     ("cispo", include_str!("../../algorithms/cispo.rlhf")),
     ("ipo", include_str!("../../algorithms/ipo.rlhf")),
