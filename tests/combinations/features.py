@@ -76,6 +76,11 @@ FEATURES = {
     "filter": Feature(0.25, ["column", "few", "state"]),
     "selection": Feature(0.5, ["variance", "limit", "rounds", "rounds", "all-but-one", "one", "sometimes-empty"]),
     "train_over_selection": Feature(0.6),
+    "priority": Feature(0.2, ["by", "weight"]),
+    "pool": Feature(0.25, ["groups", "responses", "prompts"]),
+    "keyed": Feature(0.3, ["text", "tokens", "live"]),
+    "uniform": Feature(0.25),
+    "turns": Feature(0.5),
     "row_state": Feature(0.2),
     "state": Feature(0.3),
     # Sampling and rewards.
@@ -182,16 +187,18 @@ def consistent(drawn: Features) -> Features:
         drop("cuda")
     if get("cuda"):
         # The stand-in GPU is too slow for the features that multiply the tokens.
-        drop("long_prompts", "steps", "continuation", "epochs")
+        drop("long_prompts", "steps", "continuation", "epochs", "pool")
     if get("bf16"):
         # The server computes in f32, which a probe of these random weights can tell from bf16.
         drop("engine")
+    if get("selection") == "rounds" and get("priority"):
+        features["priority"] = "weight"
     if not get("selection"):
         drop("train_over_selection")
     if get("environment"):
         drop("steps", "raw_prompts")
     else:
-        drop("environment_factory")
+        drop("environment_factory", "turns")
     if not get("stop"):
         drop("stop_excluded")
     if get("raw_prompts") and get("continuation") == "turn":

@@ -7,7 +7,7 @@ from cases import Case, draw_case
 from features import BALANCE_LOSS_FAMILIES, DELTA_FAMILIES, FEATURES, SCENARIO_PERIOD, SCENARIOS, scenario
 from plans import ALL_CALLS, DEGREES, SETTINGS
 
-FIXED_SEEDS = [12, 563, 1454, 1528, 2368, 2455, 2556, 2838, 3529, 3668, 3810, 4021, 4991, 5233]
+FIXED_SEEDS = [372, 545, 598, 1075, 1756, 2005, 2489, 3534, 4496, 4754, 4909, 5118, 5626, 5799, 5896, 5900]
 
 # The fixed seeds need only some values of these: there are more families than seeds, and a degree of 4 takes four ranks.
 REQUIRED_VALUES: dict[str, list[object]] = {

@@ -63,6 +63,8 @@ class Program:
         self.add_coupling()
         self.add_continuation()
         self.add_second_data_set()
+        self.add_comparisons()
+        self.add_pool()
 
     def text(self) -> str:
         header = "train policy over D" if self.get("train_over_selection") else "train policy"
@@ -108,6 +110,8 @@ class Program:
         }
         if self.get("filter"):
             self.batches[0] += " where " + conditions[self.get("filter", "")]
+        if self.get("priority"):
+            self.batches[0] += f" {self.get('priority')} 1 + (number(answer) + iteration) % 4"
 
     def add_rollout_and_reward(self) -> None:
         options = f", temperature: {self.get('temperature')}" if self.get("temperature") else ""
@@ -298,6 +302,39 @@ class Program:
             self.forward("demo_logp", "logp(policy, demo)")
             self.metrics.append("demo_logp: mean(demo_logp)")
         self.loss_terms.append("-0.2 * mean(logp(policy, demo))")
+
+    def add_comparisons(self) -> None:
+        match self.get("keyed"):
+            case "text":
+                self.advantage_terms.append('0.3 * mean(r, [B, G], by: extract(roll.text, "[a-z]")) + 0.01 * chars(join(roll.text, G, ","))')
+            case "tokens":
+                self.advantage_terms.append("0.02 * mean(roll.logp, [G, T], upto: index(T) + index(G))")
+            case "live":
+                self.loss_terms.append("0.01 * " + self.average("lp * (mean(stop(lp), [B, G, T], by: index(T)) - mean(stop(lp)))"))
+        if self.get("uniform"):
+            self.loss_terms.append("-0.1 * " + self.average("lp * (uniform(T) - uniform(B))"))
+        if self.get("turns"):
+            self.before_training.append("turns = split(roll)[S: ..3]")
+            self.advantage_terms.append("at_last(mean(turns.reward, [G, S], by: turns.observation), T)")
+
+    def add_pool(self) -> None:
+        kind = self.get("pool")
+        if not kind:
+            return
+        rows = "D" if self.get("selection") else "B"
+        columns, cells = {
+            "groups": ("said: rollout, gain: float[G]", f"{rows}, said: roll, gain: r"),
+            "responses": ("said: rollout, gain: float", f"[{rows}, G], said: roll, gain: r, where: r > 0"),
+            "prompts": ("said: text, gain: float", f"{rows}, said: {self.question}, gain: mean(r, G)"),
+        }[kind]
+        self.items.append(f"data kept = pool(size: 5) {{ {columns} }}")
+        self.batches.append("kept[R: 3]")
+        self.after_training.append(f"next kept = append({cells})")
+        if kind == "prompts":
+            self.generate("replayed", f"generate(policy, {self.prompt('kept.said')})[P: ..3]")
+        else:
+            self.before_training.append("replayed = kept.said")
+        self.loss_terms.append("-0.3 * mean(exp(logp(policy, replayed) - replayed.logp) * (kept.gain + 0.1 * replayed.age))")
 
     def model(self, name: str, head: str, family: str, *options: str | None) -> None:
         # A GPU computes in bf16 unless the model says otherwise.

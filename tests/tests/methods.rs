@@ -70,6 +70,6 @@ macro_rules! methods {
 }
 
 methods! {
-    refilled smooth_dpo judged_dpo distill spin warm_ppo vineppo safe self_rewarding two_turns mix curriculum raft
-    process_rewards
-}
+refilled smooth_dpo judged_dpo distill spin warm_ppo vineppo safe self_rewarding two_turns mix curriculum raft
+process_rewards }
+methods! { adarft azr cov fr3e gigpo m2po repo sec ttrl }

@@ -153,3 +153,19 @@ fn four_slices_take_a_quarter_of_the_decode_steps() {
     // A response's first token comes from its prefill.
     assert_eq!((whole, sliced), (2 * 23, 2 * 6));
 }
+
+#[test]
+fn open_batches_are_trained_before_a_condition_without_rows_ends_the_run() {
+    let filtered = PROGRAM.replace(
+        "[B: 2]",
+        "[B: 2] where question != answer and iteration <= 3",
+    );
+    let scene = scene(&filtered.replace("OPTIONS", "stale: 0..3"));
+    assert!(
+        scene
+            .rlhf(&["run", "p.rlhf", "--out", "run"])
+            .err
+            .contains("D314")
+    );
+    assert_eq!(curve(&scene, "run", "age"), [0.0, 1.0, 2.0]);
+}
