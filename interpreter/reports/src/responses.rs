@@ -87,7 +87,12 @@ fn turns(sample: &Sample) -> String {
                 function["arguments"]
             );
         }
-        let (class, earned) = if role == "assistant" {
+        // An agent's messages have their thread, and the sampled ones their `model`.
+        let (thread, model) = (message["thread"].as_u64(), message["model"].as_str());
+        let label = thread.map_or(role.into(), |thread| {
+            format!("thread {thread} · {}", model.unwrap_or(role))
+        });
+        let (class, earned) = if role == "assistant" && thread.is_some() == model.is_some() {
             ("turn", rewards.next().filter(|r| **r != 0.0))
         } else {
             ("turn told", None)
@@ -95,7 +100,7 @@ fn turns(sample: &Sample) -> String {
         let earned = earned.map_or(String::new(), |r| format!(" · {}", metric(*r)));
         format!(
             "<div class=\"{class}\"><span class=\"role\">{}{earned}</span>{}</div>",
-            escaped(role),
+            escaped(&label),
             folded(&text)
         )
     };

@@ -25,18 +25,46 @@ pub struct EnvTokens {
     /// Index in the response of the token that follows them.
     pub before: usize,
     pub tokens: Vec<u32>,
+    /// The thread of these tokens and of the turn after them. Thread 0 follows the prompt; any other is a sequence of its own.
+    #[serde(default)]
+    pub thread: usize,
 }
 
-/// The tokens of a response with the environment's between them, each with whether the model generated it.
-pub fn interleaved(tokens: &[u32], env_tokens: &[EnvTokens]) -> Vec<(u32, bool)> {
-    let (mut env_tokens, mut all) = (env_tokens.iter().peekable(), vec![]);
-    for (at, token) in tokens.iter().enumerate() {
-        let others = env_tokens.next_if(|reply| reply.before == at);
-        let others = others.iter().flat_map(|reply| &reply.tokens);
-        all.extend(others.map(|token| (*token, false)));
-        all.push((*token, true));
+/// The tokens of a thread. Those of the model have their index in the response.
+pub type Thread = Vec<(u32, Option<usize>)>;
+
+/// The threads of a response, at least one, without its prompt.
+pub fn threads(tokens: &[u32], env_tokens: &[EnvTokens]) -> Vec<Thread> {
+    let (mut replies, mut all, mut current) = (env_tokens.iter().peekable(), vec![vec![]], 0);
+    for at in 0..=tokens.len() {
+        if let Some(reply) = replies.next_if(|reply| reply.before == at) {
+            current = reply.thread;
+            all.resize(all.len().max(current + 1), vec![]);
+            all[current].extend(reply.tokens.iter().map(|token| (*token, None)));
+        }
+        all[current].extend(tokens.get(at).map(|token| (*token, Some(at))));
     }
     all
+}
+
+/// All that the model has read and written in the thread of the last of `env_tokens`, up to the end of `tokens`.
+pub fn context(prompt: &[u32], tokens: &[u32], env_tokens: &[EnvTokens]) -> Vec<u32> {
+    let thread = last_thread(env_tokens);
+    let own = threads(tokens, env_tokens)
+        .swap_remove(thread)
+        .into_iter()
+        .map(|(token, _)| token);
+    prompt
+        .iter()
+        .copied()
+        .filter(|_| thread == 0)
+        .chain(own)
+        .collect()
+}
+
+/// The thread of the last turn.
+pub fn last_thread(env_tokens: &[EnvTokens]) -> usize {
+    env_tokens.last().map_or(0, |reply| reply.thread)
 }
 
 impl TokenBatch {
@@ -60,12 +88,7 @@ impl TokenBatch {
         self.env_tokens.get(response).map_or(&[], Vec::as_slice)
     }
 
-    /// All tokens after the prompt of a response, each with whether the model generated it.
-    pub fn sequence(&self, response: usize) -> Vec<(u32, bool)> {
-        interleaved(&self.responses[response], self.env_tokens(response))
-    }
-
-    /// The length of [`TokenBatch::sequence`].
+    /// The tokens of a response and of its environment.
     pub fn length(&self, response: usize) -> usize {
         let env_tokens = self
             .env_tokens(response)

@@ -29,8 +29,8 @@ pub use format::DataFormat;
 pub(crate) use functions::Builtin;
 pub use functions::{Reduce, TextOp, Unary};
 pub use model::{
-    Base, Dtype, Init, Judge, Lora, Model, ModelKind, Moments, Optim, Per, PythonOptions, Reward,
-    RewardSource, header_variables,
+    Agent, Base, Dtype, Init, Judge, Lora, Model, ModelKind, Moments, Optim, Per, PythonOptions,
+    Reward, RewardSource, header_variables,
 };
 pub use node::{
     Forward, ForwardOutput, Member, Node, NodeKind, Sampling, Scope, Selection, Train, Truncation,

@@ -250,6 +250,16 @@ pub struct PythonOptions {
     pub show: Option<String>,
     /// The methods of an environment that are tools; `None` leaves that to its class.
     pub tools: Option<Vec<String>>,
+    /// Present for `agent(…)`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub agent: Option<Agent>,
+}
+
+/// An environment that owns its loop, and calls the model through the OpenAI API.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Agent {
+    /// The most tokens in all threads of an episode, prompts included.
+    pub tokens: Option<usize>,
 }
 
 /// How a reward is called.

@@ -389,6 +389,10 @@ pub enum Member {
     Age,
     /// Of turns: the environment's text before each.
     Observation,
+    /// Of an agent: the `model` that the request of each token, or of each turn, has named.
+    Role,
+    /// The separate contexts of an episode.
+    Threads,
 }
 
 impl Member {

@@ -53,5 +53,5 @@ fn names_tools(env: &Reward) -> bool {
     };
     let is_class =
         function.starts_with(char::is_uppercase) && function.contains(char::is_lowercase);
-    env.turns.is_some() && !is_class && env.options.args.is_none()
+    env.turns.is_some() && !is_class && env.options.args.is_none() && env.options.agent.is_none()
 }

@@ -239,6 +239,7 @@ rules! {
     R407 r407_unlike_games: Outside,
     R408 r408_engine_failed: Outside,
     R409 r409_kernel_replaced: Outside,
+    R410 r410_ignored_request_field: Outside,
 }
 
 /// A diagnostic code with its explanation.

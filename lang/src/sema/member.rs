@@ -6,7 +6,7 @@ use crate::source::Span;
 
 use super::{Sema, nearest};
 
-const MEMBERS: [(&str, Member, Elem); 13] = [
+const MEMBERS: [(&str, Member, Elem); 15] = [
     ("text", Member::Text, Elem::Text),
     ("logp", Member::Logp, Elem::Float),
     ("finished", Member::Finished, Elem::Bool),
@@ -19,6 +19,8 @@ const MEMBERS: [(&str, Member, Elem); 13] = [
     ("before", Member::Before, Elem::Text),
     ("age", Member::Age, Elem::Int),
     ("observation", Member::Observation, Elem::Text),
+    ("role", Member::Role, Elem::Text),
+    ("threads", Member::Threads, Elem::Int),
     ("step", Member::Step, Elem::Int),
 ];
 
@@ -52,6 +54,8 @@ impl Sema<'_> {
             Member::Observation if self.whole_of(r).is_none() || !self.is_played(r) => (
  format!("`{rollout}` is not made of turns, so it has no `observation`"),
  "divide the episodes of `generate(…, with: …)` first: `turns = split(play)[S: ..8]`".into()),
+Member::Role | Member::Threads if self.environment_of(r).is_none_or(|env| env.options.agent.is_none()) => (
+ format!("`{rollout}` is not played by an agent, so it has no `{name}`"), "`rlhf doc agent` shows how to declare one".into()),
 Member::Assistant if !self.of_messages(r) => (
                 format!("the responses of `{rollout}` are not chat messages"),
                 "`answer(messages)` on a chat marks which tokens are the assistant's".into(),
@@ -116,15 +120,16 @@ Member::Assistant if !self.of_messages(r) => (
                 .filter(|_| member == Member::Step)
                 .unwrap_or(r),
         );
-        let per_token = matches!(
-            member,
-            Member::Step
-                | Member::Logp
-                | Member::Age
-                | Member::Assistant
-                | Member::Turn
-                | Member::TurnReward
-        );
+        let per_token = member == Member::Role && self.whole_of(r).is_none()
+            || matches!(
+                member,
+                Member::Step
+                    | Member::Logp
+                    | Member::Age
+                    | Member::Assistant
+                    | Member::Turn
+                    | Member::TurnReward
+            );
         let ty = Type {
             elem,
             axes: rollout

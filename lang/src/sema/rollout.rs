@@ -3,13 +3,13 @@
 use crate::ast::{Arg, AxisBinder, AxisSize as Size, Expr, ExprKind, Name};
 use crate::diag::Diagnostic;
 use crate::graph::{
-    AxisId, AxisSize, Elem, EngineKind, ExprRef, ModelId, Node, NodeKind, Rollout, RolloutId,
-    Sampling, Stale, Staleness, TextOp,
+    AxisId, AxisSize, Const, Elem, EngineKind, ExprRef, ModelId, Node, NodeKind, Rollout,
+    RolloutId, Sampling, Stale, Staleness, TextOp,
 };
 use crate::source::Span;
 
 use super::args::{GROUP, ROWS, TOKENS, label, may, must};
-use super::{Env, LocalKind, Origin, Sema, Val, describe};
+use super::{Def, Env, LocalKind, Origin, Sema, Val, describe};
 
 impl Sema<'_> {
     /// `generate(m, prompt, temperature: 1, …)[G: n, T: ..max]`
@@ -22,9 +22,17 @@ impl Sema<'_> {
         env: &mut Env,
         name: &Name,
     ) -> Option<Val> {
+        let with = args
+            .iter()
+            .find(|arg| arg.label.as_ref().is_some_and(|l| l.text == "with"));
+        let has_agent = with.map_or(Some(false), |arg| self.is_agent(&arg.value));
         let slots = [
             must("model"),
-            must("prompt"),
+            if has_agent == Some(false) {
+                must("prompt")
+            } else {
+                may("prompt")
+            },
             label("temperature"),
             label("top_p"),
             label("top_k"),
@@ -48,7 +56,14 @@ impl Sema<'_> {
         }
         let model = self.model_argument(found[0]?, "generate", env)?;
         self.reads_tokens(model, "generate", found[0]?.span)?;
-        let (prompt, chat) = self.prompt_argument(found[1]?, env)?;
+        let (prompt, chat) = match found[1] {
+            Some(e) if has_agent == Some(true) => {
+                let d = Diagnostic::error("E016", e.span, "an agent writes its own prompts");
+                return self.fail(d.help("remove this one, and pass the agent what it needs: `generate(policy, with: solver(question))`"));
+            }
+            Some(e) => self.prompt_argument(e, env)?,
+            None => (self.constant(&Const::Text(String::new()), span), true),
+        };
         let temperature = match found[2] {
             Some(e) => self.real(e, env, "temperature", (0.0, 100.0))?,
             None => 1.0,
@@ -104,7 +119,7 @@ impl Sema<'_> {
             let d = Diagnostic::error("E018", found[2]?.span, message);
             return self.fail(d.help("lower it, or sample with `sglang(…)` or without `engine:`"));
         }
-        let mut asked = (prompt, found[1]?.span);
+        let mut asked = (prompt, found[1].map_or(span, |e| e.span));
         let (with, over) = match found[8] {
             Some(_) if !chat => {
                 let d = Diagnostic::error(
@@ -153,6 +168,17 @@ impl Sema<'_> {
             ));
         }
         Some(Val::Rollout(rollout))
+    }
+
+    /// Whether `with:` calls an agent; none if it calls nothing that is declared.
+    fn is_agent(&self, with: &Expr) -> Option<bool> {
+        let ExprKind::Call { callee, .. } = &with.kind else {
+            return None;
+        };
+        let Def::Reward(env) = self.item(&callee.text, 0)? else {
+            return None;
+        };
+        Some(self.graph.rewards[env.0 as usize].options.agent.is_some())
     }
 
     /// `stale: 1` or `stale: 0..3`.

@@ -2,7 +2,9 @@
 
 use crate::ast::{self, Arg, Expr, ExprKind, Name, TypeKind};
 use crate::diag::Diagnostic;
-use crate::graph::{Column, Const, Data, DataFormat, Elem, PythonOptions, Reward, RewardSource};
+use crate::graph::{
+    Agent, Column, Const, Data, DataFormat, Elem, PythonOptions, Reward, RewardSource,
+};
 use crate::source::Span;
 
 use super::args::{ROWS, TOKENS, WORKERS, label, may, must};
@@ -203,8 +205,19 @@ impl Sema<'_> {
         let (callee, args) = self.source_call(&r.source)?;
         let first = match callee.text.as_str() {
             "python" => "path",
+            "agent"
+                if is_env
+                    && args
+                        .iter()
+                        .any(|arg| arg.label.as_ref().is_some_and(|l| l.text == "command")) =>
+            {
+                "command"
+            }
+            "agent" if is_env => "path",
             "openenv" if is_env => "url",
-            _ if is_env => return self.no_source("environment", callee, &["python", "openenv"]),
+            _ if is_env => {
+                return self.no_source("environment", callee, &["python", "openenv", "agent"]);
+            }
             "http" => "url",
             "grade" => return self.grade(r, (params, result), callee, args),
             "command" => "command",
@@ -221,8 +234,9 @@ impl Sema<'_> {
         slots.extend(is_env.then(|| label("turns")));
         slots.extend((callee.text == "http").then(|| label("headers")));
         let is_python = callee.text == "python";
-        slots.extend(is_python.then(|| label("args")));
-        slots.extend(is_env.then(|| label("show")));
+        let is_agent = callee.text == "agent";
+        slots.extend((is_python || is_agent).then(|| label("args")));
+        slots.extend(is_env.then(|| label(if is_agent { "tokens" } else { "show" })));
         slots.extend((is_env && is_python).then(|| label("tools")));
         let found = self.arguments("E016", callee, args, &slots)?;
         let option = |name: &str| found[slots.iter().position(|slot| slot.name == name)?];
@@ -235,6 +249,12 @@ impl Sema<'_> {
         let mut reward = self.reward_of(r, (params, result), source, secrets, &found[1..5])?;
         if let Some(e) = option("args") {
             reward.options.args = Some(self.record_of(e, &mut env, "args")?);
+        }
+        if is_agent {
+            let tokens = option("tokens").map_or(Some(None), |e| {
+                self.whole(e, &mut env, "tokens", (2, ROWS)).map(Some)
+            })?;
+            reward.options.agent = Some(Agent { tokens });
         }
         if let Some(e) = option("show") {
             reward.options.show = Some(self.text_of(e, &mut env, "show")?);

@@ -199,7 +199,7 @@ fn definition(env: &Reward, folder: &Path) -> Option<Definition> {
     let (Some(_), RewardSource::Python { file, function, .. }) = (env.turns, &env.source) else {
         return None;
     };
-    if env.options.tools.iter().any(|tools| !tools.is_empty()) {
+    if env.options.agent.is_some() || env.options.tools.iter().any(|tools| !tools.is_empty()) {
         return None;
     }
     let text = std::fs::read_to_string(Code::local_file(folder, file)?).ok()?;

@@ -44,9 +44,15 @@ pub fn check(reward: &Reward, folder: &Path) -> Option<Diagnostic> {
 
 /// Reports a missing executable, without starting it.
 fn program(reward: &Reward, folder: &Path) -> Option<Diagnostic> {
-    let RewardSource::Command { .. } = reward.source else {
+    let RewardSource::Command { command, .. } = &reward.source else {
         return None;
     };
+    // A shell runs an agent's command, so only a plain one is known to begin with a program.
+    if reward.options.agent.is_some()
+        && (command.contains(['=', ';', '&', '|', '$', '(', '~']) || command.starts_with("exec "))
+    {
+        return None;
+    }
     let python = Python {
         executable: PathBuf::new(),
         log: None,

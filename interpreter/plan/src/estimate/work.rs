@@ -316,6 +316,11 @@ impl Workload<'_> {
             .environment(rollout)
             .and_then(|env| graph.rewards[env.0 as usize].turns);
         let replies = (turns.unwrap_or(1) - 1) as f64 * self.lengths.prompt;
+        // An agent's `tokens:` bounds the memory of an episode.
+        let bound = graph
+            .environment(rollout)
+            .and_then(|env| graph.rewards[env.0 as usize].options.agent?.tokens)
+            .filter(|_| self.lengths.response.is_none());
         let rollout = graph.rollout(rollout);
         let size = |axis| self.size(axis);
         let limit = size(rollout.tokens);
@@ -328,7 +333,7 @@ impl Workload<'_> {
                 .response
                 .unwrap_or(limit)
                 .clamp(least.min(limit), limit)
-                + replies.min(limit),
+                + bound.map_or(replies.min(limit), |all| (all as f64 - limit).max(0.0)),
         }
     }
 

@@ -10,12 +10,16 @@ use crate::batch::EnvTokens;
 pub struct Episode {
     /// The text that `reset` returned, which ends the last message of the prompt.
     pub opening: String,
+    /// The messages of an agent's first request, which replace the prompt.
+    #[serde(default)]
+    pub request: Vec<Message>,
     /// The prompt's tokens, with the opening and the tools.
     pub prompt: Vec<u32>,
     /// The environment's reply before each turn but the first.
     #[serde(rename = "told")]
     pub env_tokens: Vec<EnvTokens>,
-    /// All messages after the prompt. The model has not read a final reply.
+    /// All messages after the prompt. The model has not read a final reply. An agent's have the key `thread`, and the
+    /// sampled ones their role as `model`.
     pub messages: Vec<Message>,
     /// The reward of each turn.
     pub rewards: Vec<f64>,
@@ -49,14 +53,29 @@ pub enum EpisodeEnd {
 }
 
 impl Episode {
+    /// The role of each turn of an agent.
+    pub fn roles(&self) -> impl Iterator<Item = &str> {
+        self.messages
+            .iter()
+            .filter_map(|message| message.get("model")?.as_str())
+    }
+
     /// One turn as an episode of its own.
     pub fn turn(&self, turn: usize) -> Episode {
-        let is_own = |message: &Message| message.role() == "assistant";
-        let replies = self.messages.split(is_own).nth(turn).unwrap_or_default();
+        let is_own = |message: &Message| {
+            message.role() == "assistant"
+                && message.get("thread").is_some() == message.get("model").is_some()
+        };
+        let replies = self
+            .messages
+            .split(is_own)
+            .nth(turn)
+            .filter(|_| turn > 0)
+            .unwrap_or(&self.request);
         let reward = self.rewards.get(turn).copied().unwrap_or(0.0);
         Episode {
             observation: match turn {
-                0 => self.opening.clone(),
+                0 if replies.is_empty() => self.opening.clone(),
                 _ => Vec::from_iter(replies.iter().map(Message::text)).join("\n"),
             },
             messages: Vec::from_iter(

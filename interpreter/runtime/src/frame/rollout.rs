@@ -12,7 +12,7 @@ use serde_json::{Value as Json, json};
 use tch::Tensor;
 
 use super::episode::{Episode, EpisodeEnd};
-use crate::batch::{EnvTokens, TokenBatch};
+use crate::batch::{self, EnvTokens, TokenBatch};
 use crate::fault::{Fault, Result};
 use crate::value::pack_json;
 
@@ -39,7 +39,7 @@ pub struct ResponseInfo {
     /// A hash of the prompt's tokens, and their number.
     pub prompt_hash: u64,
     pub prompt_tokens: usize,
-    /// Numbers of tokens from the model and from the environment.
+    /// Numbers of tokens from the model and from the environment. The marker of a reply's thread counts as one.
     pub tokens: usize,
     pub env_tokens: usize,
     /// The length of its episode as [`pack_json`] gives it; 0 without an environment.
@@ -105,15 +105,27 @@ impl Response {
             .clone()
     }
 
-    /// All tokens that the model read to sample its token at `position`.
+    /// All tokens that precede the model's token at `position`, or its end, in their thread.
     pub fn context(&self, position: usize) -> Vec<u32> {
-        let mut read = crate::batch::interleaved(&self.tokens[..=position], &self.env_tokens);
-        read.pop();
-        self.prompt
-            .iter()
-            .copied()
-            .chain(read.into_iter().map(|(token, _)| token))
-            .collect()
+        let replies = self
+            .env_tokens
+            .partition_point(|reply| reply.before <= position);
+        batch::context(
+            &self.prompt,
+            &self.tokens[..position],
+            &self.env_tokens[..replies],
+        )
+    }
+
+    /// The tokens of each thread; the first has the prompt.
+    pub fn thread_lengths(&self) -> Vec<usize> {
+        let mut lengths = Vec::from_iter(
+            batch::threads(&self.tokens, &self.env_tokens)
+                .iter()
+                .map(Vec::len),
+        );
+        lengths[0] += self.prompt.len();
+        lengths
     }
 
     /// The tokens of the last turn.
@@ -134,7 +146,7 @@ impl ResponseInfo {
             env_tokens: response
                 .env_tokens
                 .iter()
-                .map(|reply| reply.tokens.len())
+                .map(|reply| reply.tokens.len() + usize::from(reply.thread > 0))
                 .sum(),
             finished,
             ..ResponseInfo::default()
@@ -278,13 +290,18 @@ impl Rollout {
         self.infos.iter().map(|info| info.tokens).sum()
     }
 
-    /// The tokens of the longest response with its prompt.
+    /// The tokens of the longest sequence. Of episodes, whose threads are separate sequences, it knows those that this rank holds.
     pub fn longest(&self) -> usize {
-        let lengths = self
+        let plain = self
             .infos
             .iter()
-            .map(|info| info.prompt_tokens + info.tokens + info.env_tokens);
-        lengths.max().unwrap_or(0)
+            .filter(|info| info.env_tokens == 0)
+            .map(|info| info.prompt_tokens + info.tokens);
+        let episodes = self
+            .own()
+            .filter(|(_, own)| !own.env_tokens.is_empty())
+            .flat_map(|(_, own)| own.thread_lengths());
+        plain.chain(episodes).max().unwrap_or(0)
     }
 
     /// The largest token id that this rank has.
@@ -307,6 +324,9 @@ impl Rollout {
             .as_ref()
             .and_then(|own| own.episode.as_ref())
         {
+            Some(episode) if !episode.request.is_empty() => {
+                Conversation::new(episode.request.clone())
+            }
             Some(episode) => self.chats[response].extended(&episode.opening),
             None => self.chats[response].clone(),
         }

@@ -129,7 +129,8 @@ impl Rollout {
     }
 
     /// Serializes one part of some responses. [`Contents::Tokens`] is i32 and has, for each response: its prompt unless that
-    /// repeats the previous one, its tokens, and a position and an id for each token of the environment.
+    /// repeats the previous one, its tokens, and a position and an id for each token of the environment. A negative id
+    /// before a reply is its thread.
     pub fn pack(&self, responses: &[usize], part: Contents) -> Result<Tensor> {
         let (mut ids, mut logp, mut episodes) = (vec![], vec![], vec![]);
         for (response, has_prompt) in self.with_prompts(responses) {
@@ -138,7 +139,17 @@ impl Rollout {
                 Contents::Tokens => {
                     let prompt = own.prompt.iter().filter(|_| has_prompt);
                     ids.extend(prompt.chain(&own.tokens).map(|id| *id as i32));
-                    for EnvTokens { before, tokens } in &own.env_tokens {
+                    for EnvTokens {
+                        before,
+                        tokens,
+                        thread,
+                    } in &own.env_tokens
+                    {
+                        ids.extend(
+                            [*before as i32, -(*thread as i32)]
+                                .iter()
+                                .filter(|_| *thread > 0),
+                        );
                         ids.extend(tokens.iter().flat_map(|id| [*before as i32, *id as i32]));
                     }
                 }
@@ -188,7 +199,12 @@ impl Rollout {
             let replies = Vec::from_iter(ids.by_ref().take(2 * info.env_tokens));
             let reply = |pairs: &[[u32; 2]]| EnvTokens {
                 before: pairs[0][0] as usize,
-                tokens: pairs.iter().map(|[_, id]| *id).collect(),
+                thread: (pairs[0][1] as i32).min(0).unsigned_abs() as usize,
+                tokens: pairs
+                    .iter()
+                    .map(|[_, id]| *id)
+                    .filter(|id| *id as i32 >= 0)
+                    .collect(),
             };
             let mut own = Response {
                 prompt: prompt.clone(),

@@ -47,7 +47,9 @@ pub enum EngineLoad {
 pub enum Observation {
     /// The episode's prompt, which leaves at least one position free.
     Prompt(Vec<u32>),
-    /// A paused episode: its prompt, all tokens after that, and the start of the current turn among the model's own.
+    /// The limits of the next turn. It precedes the observation that begins that turn.
+    Limits(TurnLimits),
+    /// A paused episode, or one that changes its thread: its prompt, all tokens after that, and the start of the current turn among the model's own.
     Resumed {
         prompt: Vec<u32>,
         context: Vec<u32>,
@@ -57,4 +59,18 @@ pub enum Observation {
     Reply(Vec<u32>),
     /// The episode has ended, or is paused.
     Over,
+}
+
+/// The limits that an agent's request sets on one turn, beside those of the call.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TurnLimits {
+    pub max_tokens: Option<usize>,
+    pub stop: Vec<String>,
+}
+
+impl TurnLimits {
+    /// Tokens that a turn of this length may still sample.
+    pub(super) fn left(&self, sampled: usize) -> usize {
+        self.max_tokens.map_or(usize::MAX, |most| most - sampled)
+    }
 }

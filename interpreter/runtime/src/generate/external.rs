@@ -10,7 +10,7 @@ use rlhf_workers::engine::{MAX_BANNED, SampleRequest, SampledResponse, Server, W
 
 use super::{
     EngineLoad, Environment, Generated, GenerationProgress, GenerationRequest, Observation,
-    TokenizerInfo, Turn, check,
+    TokenizerInfo, Turn, TurnLimits, check,
 };
 use crate::fault::Result;
 use crate::model::Model;
@@ -57,6 +57,7 @@ struct RemoteSequence {
     end: usize,
     /// The index in `tokens` at which the current turn begins.
     turn: usize,
+    limits: TurnLimits,
     finished: bool,
     /// Padding ids that the server has sampled, and that were drawn again.
     rejected: Vec<u32>,
@@ -138,6 +139,10 @@ impl External<'_> {
                         (sequences[s].context, sequences[s].turn) =
                             ([prompt, context].concat(), turn)
                     }
+                    Observation::Limits(limits) => {
+                        sequences[s].limits = limits;
+                        continue;
+                    }
                     Observation::Over => {
                         ended.push(s);
                         continue;
@@ -201,6 +206,7 @@ impl External<'_> {
     fn left(&self, sequence: &RemoteSequence) -> usize {
         (self.request.sampling.max_tokens - sequence.tokens.len())
             .min(self.free_positions(sequence))
+            .min(sequence.limits.left(sequence.tokens.len() - sequence.turn))
     }
 
     /// Requests the rest of the current turn of response `s`, without waiting for it.
@@ -234,7 +240,7 @@ impl External<'_> {
             top_p: sampling.top_p,
             min_p: sampling.min_p,
             top_k: sampling.top_k,
-            stop: sampling.stop.clone(),
+            stop: [&sampling.stop[..], &sequence.limits.stop].concat(),
             eos: self.ending.eos.to_vec(),
             banned,
             // 31 bits, which every generator takes.
@@ -291,9 +297,11 @@ impl External<'_> {
             sequence.context.push(token);
             sequence.tokens.push(token);
             sequence.logp.push(logp);
-            sequence.finished =
-                self.ending
-                    .ends_turn(self.request.sampling, &sequence.tokens, sequence.turn);
+            sequence.finished = self.ending.ends_turn(
+                (self.request.sampling, &sequence.limits),
+                &sequence.tokens,
+                sequence.turn,
+            );
             if sequence.finished
                 || self.left(sequence) == 0
                 || sequence.tokens.len() == sequence.end

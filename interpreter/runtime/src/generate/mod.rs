@@ -28,7 +28,7 @@ use crate::model::{Dtype, Model};
 use crate::sizes::SIZES;
 use cpu::CpuBackend;
 use cuda::{CudaBackend, Turns};
-pub use environment::{EngineLoad, Environment, Observation, Turn};
+pub use environment::{EngineLoad, Environment, Observation, Turn, TurnLimits};
 pub use external::{External, ServerPool};
 use scheduler::{GenerationContext, Scheduler};
 use uncached::Uncached;
@@ -96,10 +96,17 @@ const MARGIN: usize = 8;
 
 impl TokenizerInfo<'_> {
     /// Whether the last of a response's tokens ends the turn that began at `turn`.
-    fn ends_turn(&self, sampling: &Sampling, tokens: &[u32], turn: usize) -> bool {
+    fn ends_turn(
+        &self,
+        (sampling, limits): (&Sampling, &TurnLimits),
+        tokens: &[u32],
+        turn: usize,
+    ) -> bool {
         let is_end =
             !sampling.ignore_eos && tokens.last().is_some_and(|last| self.eos.contains(last));
-        is_end || tokens.len() >= sampling.min_tokens && self.stops(&sampling.stop, &tokens[turn..])
+        is_end
+            || self.stops(&limits.stop, &tokens[turn..])
+            || tokens.len() >= sampling.min_tokens && self.stops(&sampling.stop, &tokens[turn..])
     }
 
     /// Whether a stop string occurs in the text of the last tokens, of which at least one per byte of the string is decoded.

@@ -18,7 +18,7 @@ use rlhf_kernels::attention::Prefix;
 use rlhf_kernels::sample::{Draw, SampleError};
 
 use super::backend::{Backend, BatchLimits, DecodeStep, DrawRequest};
-use super::environment::{EngineLoad, Environment, Observation, Turn};
+use super::environment::{EngineLoad, Environment, Observation, Turn, TurnLimits};
 use super::pool::{Candidate, PagePool};
 use super::sampling::{DrawResult, receive_draws, send_draws};
 use super::{
@@ -84,6 +84,7 @@ struct ResponseState {
     finished: bool,
     /// The start of its current turn in `tokens`.
     turn: usize,
+    limits: TurnLimits,
     /// All tokens after the prompt, environment replies included.
     context: Vec<u32>,
     /// The length of `context` at the start of the call.
@@ -217,6 +218,7 @@ impl<'a, 'p> Scheduler<'a, 'p> {
         while self.entered < self.progress.rows && self.open() < limit {
             let s = self.entered;
             let slice = request.slice(s);
+            self.sequences[s].tokens = slice.prefix.to_vec();
             match &mut self.environment {
                 _ if slice.budget() == 0 => {
                     self.skipped += 1;
@@ -325,7 +327,7 @@ impl<'a, 'p> Scheduler<'a, 'p> {
     /// Queues a response to the prompt `tokens`, after which earlier calls have left `context`.
     fn enqueue(&mut self, s: usize, tokens: Arc<[u32]>, context: Vec<u32>) {
         let sequence = &mut self.sequences[s];
-        sequence.tokens = self.call.request.slice(s).prefix.to_vec();
+        (sequence.computed, sequence.chunks) = (0, vec![]);
         (sequence.prefix, sequence.context) = (context.len(), context);
         sequence.add_chunks(0, &self.backend.limits());
         let group = s / self.call.request.group;
@@ -364,6 +366,7 @@ impl<'a, 'p> Scheduler<'a, 'p> {
                     context,
                     turn,
                 } => {
+                    self.release(s);
                     self.sequences[s].turn = turn;
                     self.enqueue(s, prompt.into(), context);
                 }
@@ -380,6 +383,7 @@ impl<'a, 'p> Scheduler<'a, 'p> {
                         self.waiting.insert(s);
                     }
                 }
+                Observation::Limits(limits) => self.sequences[s].limits = limits,
                 Observation::Over => self.end(s),
             }
         }
@@ -609,7 +613,11 @@ impl<'a, 'p> Scheduler<'a, 'p> {
             sequence.logp.push(draw.logp);
             self.progress.tokens += 1;
             let (ending, sampling) = (self.call.ending, self.call.request.sampling);
-            sequence.finished = ending.ends_turn(sampling, &sequence.tokens, sequence.turn);
+            sequence.finished = ending.ends_turn(
+                (sampling, &sequence.limits),
+                &sequence.tokens,
+                sequence.turn,
+            );
             let is_last = sequence.finished || self.left(s) == 0;
             (self.call.on_token)(NewToken {
                 response: s,
@@ -639,10 +647,18 @@ impl<'a, 'p> Scheduler<'a, 'p> {
         self.call.model.config.positions.saturating_sub(used)
     }
 
-    /// Tokens that a response may still sample.
+    /// Tokens that a response may still sample in this turn.
     fn left(&self, s: usize) -> usize {
-        let allowed = self.call.request.sampling.max_tokens - self.sequences[s].tokens.len();
-        allowed.min(self.free_positions(s))
+        let ResponseState {
+            tokens,
+            turn,
+            limits,
+            ..
+        } = &self.sequences[s];
+        let allowed = self.call.request.sampling.max_tokens - tokens.len();
+        allowed
+            .min(self.free_positions(s))
+            .min(limits.left(tokens.len() - turn))
     }
 
     fn left_in_slice(&self, s: usize) -> usize {

@@ -19,7 +19,7 @@ use super::prompts::{Prompt, RolloutCall};
 use super::sampler::Sampled;
 use crate::fault::{Result, unwind_if_lost};
 use crate::frame::{Frame, LazyText, Response, Rollout};
-use crate::generate::Slice;
+use crate::generate::{GenerationRequest, Slice};
 use crate::model::Model;
 use crate::train;
 
@@ -172,7 +172,11 @@ impl<'a> Lap<'a> {
     }
 
     /// The episodes of the lap's responses.
-    pub fn episodes<'s>(&'s self, with: &With, slices: &'s [Slice]) -> Result<EpisodeConfig<'s>> {
+    pub fn episodes<'s>(
+        &'s self,
+        with: &With,
+        request: &GenerationRequest<'s>,
+    ) -> Result<EpisodeConfig<'s>> {
         let starts = self
             .batches
             .iter()
@@ -186,7 +190,8 @@ impl<'a> Lap<'a> {
                 .iter()
                 .map(|own| own.state.episode.clone().unwrap_or_default())
                 .collect(),
-            slices,
+            slices: request.slices,
+            sampling: request.sampling,
             due: self.responses.partition_point(|own| own.batch == 0),
             tokens: self.call.setup.tokenizer(self.call.model),
             is_scored: self.call.setup.graph.reads_reward(with.env),

@@ -114,6 +114,23 @@ pub fn bind_rollout(
             Member::Chat => chats(&|_, own| {
                 Conversation::new(own.episode.as_ref().map_or(vec![], |e| e.messages.clone()))
             }),
+            Member::Threads => numbers(
+                held()
+                    .map(|(_, own)| own.map_or(0.0, |own| own.thread_lengths().len() as f64))
+                    .collect(),
+            )?
+            .of_holders(holders.clone(), shapes)?,
+            Member::Role if steps.is_some() => {
+                texts(&|_, own| token_roles(own).next().unwrap_or_default())
+            }
+            Member::Role => Value::from_text(
+                axes(),
+                sampled
+                    .own()
+                    .flat_map(|(_, own)| token_roles(own))
+                    .map(Some)
+                    .collect(),
+            ),
             Member::Observation => texts(&|_, own| {
                 own.episode
                     .as_ref()
@@ -186,13 +203,17 @@ fn history(prompt: Conversation, response: &Response, tokenizer: &Tokenizer) -> 
         .iter()
         .rposition(|message| message.role() == "assistant")
         .map_or(0, |last| last + 1);
-    let own = crate::batch::interleaved(&response.tokens, &response.env_tokens);
-    let ids = response
-        .prompt
-        .iter()
-        .copied()
-        .chain(own.into_iter().map(|(token, _)| token));
     prompt
         .followed_by(&messages[..read])
-        .with_token_ids(ids.collect())
+        .with_token_ids(response.context(response.tokens.len()).into())
+}
+
+/// The role of each token of an agent's episode.
+fn token_roles(response: &Response) -> impl Iterator<Item = Arc<str>> {
+    response.episode.iter().flat_map(|episode| {
+        let roles = Vec::from_iter(episode.roles().map(Arc::from));
+        episode
+            .by_token(response.tokens.len())
+            .map(move |(turn, _)| Arc::clone(&roles[turn]))
+    })
 }

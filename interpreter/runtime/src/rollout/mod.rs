@@ -186,7 +186,7 @@ impl<'a> Generator<'a> {
             Some(with) => Some(self.environments.episodes(
                 call,
                 with.env,
-                lap.episodes(with, &slices)?,
+                lap.episodes(with, &request)?,
             )),
             None => None,
         };

@@ -45,7 +45,11 @@ impl Environment for Echo {
                 .map_or(0, |env_tokens| env_tokens.before)
                 + turn.tokens.len();
             heard = Observation::Reply(tokens.clone());
-            self.env_tokens[r].push(EnvTokens { before, tokens });
+            self.env_tokens[r].push(EnvTokens {
+                thread: 0,
+                before,
+                tokens,
+            });
         }
         self.coming
             .push(((r + turn.tokens.len()) % self.slowest, r, heard));
@@ -237,6 +241,7 @@ fn other_responses_decode_between_the_chunks_of_a_long_reply() -> Outcome {
         .iter()
         .position(|token| ENDING.eos.contains(token));
     env_tokens[0].push(EnvTokens {
+        thread: 0,
         before: turn.ok_or("a turn")? + 1,
         tokens: reply,
     });

@@ -68,7 +68,11 @@ impl Environment for Scripted<'_> {
         let tokens = ids(turn.tokens[0], *len);
         self.send(episode, Observation::Reply(tokens.clone()));
         let before = (earlier + 1) * self.scenario.turn_tokens;
-        self.env_tokens[episode].push(EnvTokens { before, tokens });
+        self.env_tokens[episode].push(EnvTokens {
+            thread: 0,
+            before,
+            tokens,
+        });
     }
 
     fn pause(&mut self, _: usize) {

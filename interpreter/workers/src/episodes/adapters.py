@@ -4,8 +4,10 @@ import asyncio
 import functools
 import inspect
 import math
+import random
 import re
 import reprlib
+import sys
 import typing
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -14,6 +16,7 @@ from typing import Any
 from failures import InterfaceError, cause_of
 from observations import Transcript
 from tool_schema import of_function
+from user_code import attribute, import_code
 
 Json = dict[str, Any]
 
@@ -243,3 +246,18 @@ def awaited(found: Any) -> Any:
     except RuntimeError:  # `asyncio.run` in the user's code leaves none.
         asyncio.set_event_loop(loop := asyncio.new_event_loop())
     return loop.run_until_complete(found)
+
+
+def load(target: Json) -> Any:
+    """The class, function or object that the program names."""
+    if (found := attribute(import_code(target), target["name"])) is None:
+        raise InterfaceError(f"there is no `{target['name']}` in it")
+    return found
+
+
+def seed_generators(number: int) -> None:
+    random.seed(number)
+    if numpy := sys.modules.get("numpy"):
+        numpy.random.seed(number)
+    if torch := sys.modules.get("torch"):
+        torch.manual_seed(number)

@@ -4,17 +4,15 @@ import asyncio
 import dataclasses
 import json
 import os
-import random
 import signal
 import socket
-import sys
 import traceback
 from typing import Any, NoReturn
 
-from adapters import Adapter, Json, StepResult, adapter_for
-from failures import InterfaceError, check_signals, failure, received_signals, survive_job_signals
+from adapters import Adapter, Json, StepResult, adapter_for, load, seed_generators
+from agent import AgentAdapter
+from failures import check_signals, failure, received_signals, survive_job_signals
 from openenv_client import OpenEnvAdapter
-from user_code import attribute, import_code
 
 # Maximum characters of an observation: more than any context holds.
 MAX_CHARS = 8 << 20
@@ -22,13 +20,6 @@ MAX_CHARS = 8 << 20
 
 class Stopped(BaseException):
     """The supervisor has cancelled the request."""
-
-
-def load(target: Json) -> Any:
-    """The class, function or object that the program names."""
-    if (found := attribute(import_code(target), target["name"])) is None:
-        raise InterfaceError(f"there is no `{target['name']}` in it")
-    return found
 
 
 def send(channel: socket.socket, message: Json) -> None:
@@ -48,7 +39,9 @@ def work(channel: socket.socket, target: Json, source: Any) -> NoReturn:
         survive_job_signals()
         received_signals.clear()
         asyncio.set_event_loop(asyncio.new_event_loop())
-        if target["url"]:
+        if target["is_agent"]:
+            adapter = AgentAdapter(target, source, channel)
+        elif target["url"]:
             adapter = OpenEnvAdapter(target["url"], target["secrets"], target["show"])
         else:
             adapter = adapter_for(load(target) if source is None else source, target)
@@ -79,13 +72,15 @@ def answer(adapter: Adapter, request: Json) -> Json:
     if request["do"] == "describe":
         tools = {"tools": adapter.tools, "schemas": adapter.schemas()}
         return tools | {"has_state": adapter.has_state, "closes": adapter.closes, "warnings": adapter.warnings()}
+    if isinstance(adapter, AgentAdapter):
+        return adapter.answer(request)
     warnings = []
     if request["do"] == "reset":
         if request["is_first"] and isinstance(adapter, OpenEnvAdapter):
             warnings = adapter.try_seed(request["arguments"])
         # A signal between two turns may have ended a process of the episode; one before `reset` has not.
         received_signals.clear()
-        seed(request["seed"])
+        seed_generators(request["seed"])
         found = StepResult([adapter.reset(request["arguments"], request["seed"])])
     elif request["do"] == "turn":
         adapter.is_last_try = request["is_last_try"]
@@ -93,11 +88,3 @@ def answer(adapter: Adapter, request: Json) -> Json:
     else:
         found = StepResult([], adapter.final_reward())
     return dataclasses.asdict(found) | {"observations": [text[:MAX_CHARS] for text in found.observations], "warnings": warnings}
-
-
-def seed(number: int) -> None:
-    random.seed(number)
-    if numpy := sys.modules.get("numpy"):
-        numpy.random.seed(number)
-    if torch := sys.modules.get("torch"):
-        torch.manual_seed(number)

@@ -1,5 +1,6 @@
 //! Environments: the user's tools, classes and servers, with one worker process per open episode.
 
+mod chat_request;
 mod replay;
 mod supervisor;
 
@@ -20,6 +21,7 @@ use crate::failure::Failure;
 use crate::failure_counts::FailureCounts;
 use crate::reward::{Python, interrupted, outage};
 use crate::service::outage::Outage;
+pub use chat_request::{ChatRequest, Completion, Refusal};
 pub use replay::EpisodeLog;
 use replay::{Action, Slot};
 use supervisor::Supervisor;
@@ -34,6 +36,10 @@ pub enum Request {
     Turn { text: String, calls: Vec<ToolCall> },
     /// Asks for the episode's final reward, in addition to those of its turns.
     Reward,
+    /// The answer to an agent's request.
+    Complete(Completion),
+    /// The error with which an agent's request is answered.
+    Refuse { code: Refusal, message: String },
 }
 
 /// An environment's result for a request.
@@ -44,8 +50,11 @@ pub struct StepResult {
     pub observations: Vec<String>,
     pub reward: f64,
     pub done: bool,
-    /// Whether the environment has ended the episode at a limit of its own.
+    /// Whether the environment has ended the episode at a limit of its own, or an agent has given up at one of the run.
     pub truncated: bool,
+    /// Of an agent: its next request, or when it is done, any rewards by role.
+    pub request: Option<ChatRequest>,
+    pub role_rewards: BTreeMap<String, f64>,
 }
 
 /// The failure of a request.

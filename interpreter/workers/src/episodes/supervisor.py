@@ -18,8 +18,9 @@ import time
 from dataclasses import dataclass, field
 from typing import Any
 
-from adapters import Json
-from episode_worker import load, send, work
+from adapters import Json, load
+from agent_process import preload, run_function
+from episode_worker import send, work
 from failures import InterfaceError, failure, survive_job_signals
 from guard import POLL_INTERVAL, descendants, guard
 from user_code import take_socket
@@ -189,17 +190,19 @@ def lines(received: bytearray, chunk: bytes) -> list[Json]:
     return [json.loads(line) for line in whole]
 
 
-def main(settings: str, role: str = "supervisor") -> None:
+def main(settings: str, *roles: str) -> None:
+    if "agent" in roles:
+        run_function(json.loads(settings))
     target, channel = json.loads(settings), take_socket()
     sys.argv = [target["file"]]
-    if role == "worker":
+    if "worker" in roles:
         work(channel, target, None)
     guard(target["parent"], channel.fileno(), target["closing"] + 1)
     survive_job_signals()
     # Writing to a worker that has died is an error, not the end of this process.
     signal.signal(signal.SIGPIPE, signal.SIG_IGN)
     try:
-        source = None if target["url"] else load(target)
+        source = None if target["url"] else preload(target) if target["is_agent"] else load(target)
     except BaseException as raised:  # noqa: BLE001
         send(channel, {"error": failure(raised, target["file"])})
         return

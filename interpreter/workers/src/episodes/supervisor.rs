@@ -26,7 +26,7 @@ use crate::service::outage::Cause;
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The embedded Python modules, in import order.
-const MODULES: [(&str, &str); 9] = [
+const MODULES: [(&str, &str); 13] = [
     ("guard", GUARD),
     ("failures", FAILURES),
     ("user_code", USER_CODE),
@@ -34,6 +34,10 @@ const MODULES: [(&str, &str); 9] = [
     ("observations", include_str!("observations.py")),
     ("adapters", include_str!("adapters.py")),
     ("openenv_client", include_str!("openenv_client.py")),
+    ("chat_api", include_str!("chat_api.py")),
+    ("chat_server", include_str!("chat_server.py")),
+    ("agent_process", include_str!("agent_process.py")),
+    ("agent", include_str!("agent.py")),
     ("episode_worker", include_str!("episode_worker.py")),
     ("supervisor", include_str!("supervisor.py")),
 ];
@@ -92,6 +96,7 @@ impl Supervisor {
             "parent": std::process::id(), "file": "", "url": "", "params": params, "secrets": env.secrets,
             "timeout": env.timeout, "start": python.start.as_secs_f64(), "closing": CLOSE_TIMEOUT.as_secs_f64(),
             "show": env.options.show, "is_scored": rewards == RewardUse::Read,
+            "is_agent": env.options.agent.is_some(), "command": "", "folder": base, "args": env.options.args,
         });
         let (code, span, help) = match &env.source {
             RewardSource::Python {
@@ -110,7 +115,11 @@ impl Supervisor {
                     "`rlhf doc env` describes the kinds of environment",
                 )
             }
-            RewardSource::Http { url, span, .. } | RewardSource::Command { command: url, span } => {
+            RewardSource::Command { command, span } => {
+                target["command"] = json!(command);
+                ("D312", *span, "`rlhf doc agent` describes agents")
+            }
+            RewardSource::Http { url, span, .. } => {
                 target["url"] = json!(url);
                 (
                     "R406",

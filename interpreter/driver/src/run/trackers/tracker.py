@@ -220,7 +220,8 @@ def row_of(sample: dict[str, Any]) -> list[Any]:
 def transcript(messages: list[dict[str, Any]]) -> str:
     def line(message: dict[str, Any]) -> str:
         calls = [json.dumps(call.get("function", call), ensure_ascii=False) for call in message.get("tool_calls") or []]
-        return f"{message['role']}: " + " ".join(filter(None, [str(message.get("content") or ""), *calls]))
+        thread = f"[thread {message['thread']}] " if "thread" in message else ""
+        return f"{thread}{message.get('model', message['role'])}: " + " ".join(filter(None, [str(message.get("content") or ""), *calls]))
 
     return "\n".join(map(line, messages))
 

@@ -9,7 +9,7 @@ use std::ops::Range;
 use rlhf_kernels::tree_attention::Branch;
 use tch::{Device, Tensor};
 
-use crate::batch::TokenBatch;
+use crate::batch::{TokenBatch, last_thread, threads};
 use crate::model::passes::token_shard::TokenShard;
 
 /// The prefixes that packed sequences share.
@@ -90,11 +90,10 @@ impl Packed {
             let mut end = None;
             for response in rows
                 .responses_of(&[p])
-                .map(|r| rows.sequence(r))
-                .filter(|r| !r.is_empty())
+                .filter(|r| !rows.responses[*r].is_empty())
             {
                 let end = *end.get_or_insert_with(|| packing.prompt(prompt));
-                packing.response(end, &response, response.len() - 1);
+                packing.response(end, (rows, response), 1);
             }
             packing.prompts.resize(p + 1, 0..0);
         }
@@ -109,8 +108,8 @@ impl Packed {
         };
         for (p, prompt) in rows.prompts.iter().enumerate() {
             let end = packing.prompt(prompt);
-            for response in rows.responses_of(&[p]).map(|r| rows.sequence(r)) {
-                let last = packing.response(end, &response, response.len());
+            for response in rows.responses_of(&[p]) {
+                let last = packing.response(end, (rows, response), 0);
                 packing.last.push(last as i64);
             }
         }
@@ -181,18 +180,41 @@ impl Packing {
         last
     }
 
-    /// Adds a response whose first `inputs` tokens are inputs; returns the last index. The tokens that the model wrote are targets.
-    fn response(&mut self, after: usize, response: &[(u32, bool)], inputs: usize) -> usize {
-        let mut indices = vec![after];
-        let tokens = response[..inputs].iter().map(|(token, _)| *token);
-        indices.extend(self.insert(Some(after), tokens));
-        for (&index, &(token, is_own)) in indices.iter().zip(response) {
-            if is_own {
-                self.predicting.push(index as i64);
-                self.targets.push(i64::from(token));
+    /// Adds a response after the packed token `prompt`; returns its last index. The last `unread` tokens of each thread are no inputs.
+    fn response(
+        &mut self,
+        prompt: usize,
+        (rows, response): (&TokenBatch, usize),
+        unread: usize,
+    ) -> usize {
+        let (tokens, env_tokens, first) = (
+            &rows.responses[response],
+            rows.env_tokens(response),
+            self.targets.len(),
+        );
+        self.targets.extend(tokens.iter().copied().map(i64::from));
+        self.predicting.resize(self.targets.len(), 0);
+        let mut ends = vec![];
+        for thread in threads(tokens, env_tokens) {
+            let inputs = thread[..thread.len() - unread]
+                .iter()
+                .map(|(token, _)| *token);
+            // A later thread begins with tokens of the environment, so `prompt` predicts none of it.
+            let indices = [
+                vec![prompt],
+                self.insert(ends.is_empty().then_some(prompt), inputs),
+            ]
+            .concat();
+            for (index, own) in indices
+                .iter()
+                .zip(thread)
+                .filter_map(|(index, (_, own))| Some((*index, own?)))
+            {
+                self.predicting[first + own] = index as i64;
             }
+            ends.push(indices[indices.len() - 1]);
         }
-        indices[inputs]
+        ends[last_thread(env_tokens)]
     }
 
     /// Inserts tokens after a packed token, along existing edges and then as a new branch; returns their indices.

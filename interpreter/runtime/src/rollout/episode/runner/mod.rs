@@ -1,18 +1,22 @@
 //! The rules of an episode: turns become requests to an environment, and its replies become tokens.
 
+mod agent;
+
 use std::collections::HashMap;
 use std::time::Duration;
 
 use rlhf_text::tool_calls::{self, CallFormat, ParsedCall};
 use rlhf_text::{Conversation, MAX_BYTES_PER_TOKEN, Message, Tokenizer};
-use rlhf_workers::episodes::{Environment, EpisodeFailure, EpisodeLog, Request, StepResult};
+use rlhf_workers::episodes::{
+    ChatRequest, Environment, EpisodeFailure, EpisodeLog, Request, StepResult,
+};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value as Json, json};
 
-use crate::batch::{EnvTokens, interleaved};
+use crate::batch::{self, EnvTokens};
 use crate::fault::{Fault, Result};
 use crate::frame::{Episode, EpisodeEnd};
-use crate::generate::{EngineLoad, Observation, RESIZE, Slice, Turn};
+use crate::generate::{EngineLoad, Observation, RESIZE, Sampling, Slice, Turn};
 use crate::model::Config;
 
 /// Time that an idle engine waits for an observation. The ranks that share its model get a broadcast this often.
@@ -39,6 +43,8 @@ pub struct EpisodeProgress {
     pub paused: Option<EpisodeLog>,
     /// Its first failure, with the location.
     failure: Option<(String, EpisodeFailure)>,
+    /// The agent's request that is being answered, without its messages.
+    request: Option<ChatRequest>,
 }
 
 /// An episode that may have begun.
@@ -53,6 +59,7 @@ pub struct EpisodeConfig<'a> {
     pub slices: &'a [Slice<'a>],
     /// The number of episodes, from the first, that must end in this call.
     pub due: usize,
+    pub sampling: &'a Sampling,
     pub tokens: &'a Tokenizer,
 
     /// Whether the program reads the episodes' rewards.
@@ -74,6 +81,8 @@ pub struct EpisodeRunner<'a> {
     indices: HashMap<usize, usize>,
     /// The location of the first restored episode that diverged.
     diverged: Option<String>,
+    /// The model's tokens in each episode so far.
+    sampled: Vec<Vec<u32>>,
 }
 
 /// The request that an episode has made last.
@@ -119,6 +128,11 @@ impl<'a> EpisodeRunner<'a> {
         let count = config.starts.len() * config.group;
         let (episodes, progress) = std::mem::take(&mut config.open).into_iter().unzip();
         Ok(EpisodeRunner {
+            sampled: config
+                .slices
+                .iter()
+                .map(|slice| slice.prefix.to_vec())
+                .collect(),
             env,
             config,
             model,
@@ -160,8 +174,23 @@ impl<'a> EpisodeRunner<'a> {
             room,
         }: Turn,
     ) {
-        let text = self.config.tokens.decode(tokens);
         let episode = &self.episodes[e];
+        self.sampled[e].splice(
+            episode.env_tokens.last().map_or(0, |reply| reply.before)..,
+            tokens.iter().copied(),
+        );
+        if let Some(request) = self.progress[e].request.take() {
+            return self.complete(
+                e,
+                &request,
+                Turn {
+                    tokens,
+                    finished,
+                    room,
+                },
+            );
+        }
+        let text = self.config.tokens.decode(tokens);
         let asked = episode
             .env_tokens
             .last()
@@ -209,6 +238,9 @@ impl<'a> EpisodeRunner<'a> {
         for (id, outcome) in self.env.poll(if waits { IDLE } else { Duration::ZERO })? {
             let e = self.indices[&id];
             match (std::mem::take(&mut self.waiting[e]), outcome) {
+                (_, Ok(outcome)) if self.env.declared.options.agent.is_some() => {
+                    self.serve(e, outcome)
+                }
                 (Waiting::Reset, Ok(outcome)) => self.open(e, outcome.observations.concat())?,
                 (Waiting::Turn(turn), Ok(outcome)) => self.reply(e, &turn, outcome)?,
                 (Waiting::Reward, Ok(outcome)) => {
@@ -299,28 +331,49 @@ impl<'a> EpisodeRunner<'a> {
         self.start(e).first_id.wrapping_add(e % self.config.group)
     }
 
-    /// Gives the sampler the tokens of a paused episode.
+    /// Gives the sampler all tokens of an episode's current thread.
     fn resume(&mut self, e: usize) {
-        let (episode, tokens) = (&self.episodes[e], self.config.slices[e].prefix);
-        let last = episode.env_tokens.last();
-        let mut context = Vec::from_iter(
-            interleaved(tokens, &episode.env_tokens)
-                .into_iter()
-                .map(|(token, _)| token),
-        );
-        context.extend(
-            last.iter()
-                .filter(|reply| reply.before == tokens.len())
-                .flat_map(|reply| &reply.tokens),
-        );
+        self.send_limits(e);
+        let episode = &self.episodes[e];
+        let mut prompt = batch::context(&episode.prompt, &self.sampled[e], &episode.env_tokens);
+        // A thread that is passed as a prompt stays in the prefix cache while others run. A decode step reads its last token.
+        let has_threads = episode.env_tokens.iter().any(|reply| reply.thread > 0);
+        let context = prompt.split_off(if has_threads {
+            prompt.len() - 1
+        } else {
+            episode.prompt.len()
+        });
+        let turn = episode.env_tokens.last().map_or(0, |reply| reply.before);
         self.observations.push((
             e,
             Observation::Resumed {
-                prompt: episode.prompt.clone(),
+                prompt,
                 context,
-                turn: last.map_or(0, |reply| reply.before),
+                turn,
             },
         ));
+    }
+
+    /// Adds the tokens before the next turn, and pauses the episode if its slice has ended.
+    fn next_turn(&mut self, e: usize, tokens: Vec<u32>, thread: usize) {
+        let (episode, before) = (&mut self.episodes[e], self.sampled[e].len());
+        let (turns, previous) = (
+            episode.rewards.len(),
+            batch::last_thread(&episode.env_tokens),
+        );
+        episode.env_tokens.push(EnvTokens {
+            before,
+            tokens: tokens.clone(),
+            thread,
+        });
+        if before >= self.config.slices[e].end || turns >= self.start(e).pause_after {
+            self.pause(e);
+        } else if thread != previous {
+            self.resume(e);
+        } else {
+            self.send_limits(e);
+            self.observations.push((e, Observation::Reply(tokens)));
+        }
     }
 
     fn start(&self, e: usize) -> &EpisodeStart {
@@ -330,6 +383,9 @@ impl<'a> EpisodeRunner<'a> {
     fn location(&self, e: usize) -> String {
         let (row, response) = (self.start(e).row + 1, e % self.config.group + 1);
         match self.episodes[e].rewards.len() {
+            0 if self.env.declared.options.agent.is_some() => {
+                format!("row {row}, response {response}, before its first turn")
+            }
             0 => format!("row {row}, response {response}, in `reset`"),
             turn => format!("row {row}, response {response}, turn {turn}"),
         }
@@ -388,20 +444,7 @@ impl<'a> EpisodeRunner<'a> {
             episode.messages.extend(messages);
         }
         match next {
-            Ok(tokens) => {
-                let before =
-                    episode.env_tokens.last().map_or(0, |reply| reply.before) + turn.tokens.len();
-                episode.env_tokens.push(EnvTokens {
-                    before,
-                    tokens: tokens.clone(),
-                });
-                let turns = episode.rewards.len();
-                if before >= self.config.slices[e].end || turns >= self.start(e).pause_after {
-                    self.pause(e);
-                } else {
-                    self.observations.push((e, Observation::Reply(tokens)));
-                }
-            }
+            Ok(tokens) => self.next_turn(e, tokens, 0),
             Err(end) => self.conclude(e, end),
         }
         Ok(())

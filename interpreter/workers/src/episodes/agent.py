@@ -1,0 +1,138 @@
+"""The adapter of an agent that owns its loop: each of its requests is an observation, and a turn of the model answers it."""
+
+import hashlib
+import itertools
+import json
+import socket
+from typing import Any
+
+from adapters import Adapter, Json
+from agent_process import AgentProcess, client_variables, rewards
+from chat_api import ApiError, read_message, write_completion
+from chat_server import ChatServer, Exchange
+from failures import InterfaceError, received_signals
+
+# Seconds between two checks whether the agent has exited.
+POLL_INTERVAL = 0.02
+# Consecutive refusals by the rank after which an agent is ended.
+MAX_REFUSALS = 32
+
+
+class AgentAdapter(Adapter):
+    has_state = True
+
+    def __init__(self, target: Json, function: Any, channel: socket.socket) -> None:
+        super().__init__([])
+        self.target, self.function, self.channel = target, function, channel
+        self.episode: AgentEpisode | None = None
+
+    def answer(self, request: Json) -> Json:
+        if request["do"] == "reset" or not self.episode:
+            self.close()
+            received_signals.clear()
+            server = ChatServer()
+            variables = client_variables(server.url, server.key) | {"RLHF_SEED": str(request["seed"])}
+            process = AgentProcess(self.target, self.function, request["arguments"], variables, [self.channel, server.socket])
+            self.episode = AgentEpisode(self.target, server, process)
+        else:
+            self.episode.reply(request)
+        return self.episode.next_request()
+
+    def close(self) -> None:
+        if self.episode:
+            self.episode.close()
+
+
+class AgentEpisode:
+    def __init__(self, target: Json, server: ChatServer, process: AgentProcess) -> None:
+        self.target, self.server = target, server
+        self.process: AgentProcess | None = process
+        self.pending: Exchange | None = None
+        # The role of each turn, and the turns by the digest of their request with its answer.
+        self.roles: list[str] = []
+        self.turns: dict[bytes, int] = {}
+        # A request whose client timed out, with its answer. A retry gets that, so the timeout changes no token.
+        self.undelivered: tuple[Json, Json] | None = None
+        # The rank's refusals since the last turn.
+        self.refusals: list[Json] = []
+
+    def reply(self, answer: Json) -> None:
+        """Passes the rank's completion or refusal to the agent."""
+        if not (exchange := self.pending):
+            raise InterfaceError("it ended early when its episode was replayed")
+        if answer["do"] == "refuse":
+            self.refusals.append(answer)
+            exchange.refuse(ApiError(answer["message"], "messages", answer["code"]))
+        else:
+            completion = write_completion(exchange.chat, answer, len(self.roles))
+            said = read_message(completion["choices"][0]["message"], "message", {})
+            self.turns[digests(exchange.chat | {"messages": [*exchange.chat["messages"], said]})[-1]] = len(self.roles)
+            self.roles.append(exchange.chat["role"])
+            self.refusals.clear()
+            self.undelivered = (exchange.chat, completion) if exchange.is_abandoned() else None
+            exchange.complete(completion)
+        exchange.close()
+        self.pending = None
+
+    def next_request(self) -> Json:
+        """Waits until the agent asks for a completion, or ends."""
+        result = None
+        while self.process and len(self.refusals) < MAX_REFUSALS:
+            if not (exchange := self.server.accept(POLL_INTERVAL)):
+                if result := self.process.result():
+                    self.process = None
+            elif self.undelivered and self.undelivered[0] == exchange.chat:
+                exchange.complete(self.undelivered[1])
+                exchange.close()
+                self.undelivered = None
+            else:
+                self.pending = exchange
+                return {"request": self.continuation(exchange.chat)}
+        self.close()
+        if (not result or result[0] > 0) and self.refusals and self.refusals[-1]["code"] != "invalid_prompt":
+            return {"done": True, "truncated": True}
+        return self.outcome(*result) if result else failed(f"{MAX_REFUSALS} requests were refused: {self.refusals[-1]['message']}")
+
+    def continuation(self, chat: Json) -> Json:
+        """A request without the longest beginning that an earlier turn has made."""
+        for count, digest in reversed(list(enumerate(digests(chat)[:-1], 1))):
+            if digest in self.turns:
+                system = list(itertools.takewhile(lambda message: message["role"] == "system", chat["messages"]))
+                return chat | {"continues": self.turns[digest], "messages": chat["messages"][count:], "system": system}
+        return chat
+
+    def outcome(self, code: int, line: str) -> Json:
+        if code == 1 and line.endswith("}") and not self.target["command"]:
+            # Whether a failure is an outage is left to the probe, since the errors of this episode's server are none.
+            return {"error": json.loads(line) | {"cause": "call"}}
+        if code:
+            return failed(f"the agent was killed by signal {-code}" if code < 0 else f"the agent ended with exit status {code}")
+        try:
+            found = rewards(json.loads(line), "the command") if self.target["is_scored"] else 0
+        except ValueError:
+            raise InterfaceError(f"the last line of its output is not a reward: {line[-80:]!r}") from None
+        if not isinstance(found, dict):
+            return {"done": True, "reward": found}
+        if missing := [role for role in self.roles if role not in found]:
+            raise InterfaceError(f"it gave rewards for the roles {list(found)}, and none for the `model` {missing[0]!r} of its requests")
+        return {"done": True, "role_rewards": found}
+
+    def close(self) -> None:
+        self.server.socket.close()
+        if self.process:
+            self.process.kill()
+            self.process = None
+
+
+def digests(chat: Json) -> list[bytes]:
+    """A hash of each beginning of a request. It leaves out what clients change when they repeat an answer: ids and outer white space."""
+    running, found = hashlib.sha256(json.dumps([chat["role"], chat["variables"]]).encode()), []
+    for message in chat["messages"]:
+        text = message["content"].strip() if message["role"] == "assistant" else message["content"]
+        running.update(json.dumps([message["role"], text, [call["function"] for call in message.get("tool_calls", [])]], sort_keys=True).encode())
+        found.append(running.digest())
+    return found
+
+
+def failed(what: str) -> Json:
+    return {"error": {"what": what, "trace": "", "cause": "call"}}

@@ -1,0 +1,125 @@
+"""The process of one agent in one episode. Its arguments are a JSON line on standard input, and its result the last line of its output.
+
+A function runs in a fork that has its packages imported already. Its own files are imported again, since they may create a client.
+"""
+
+import asyncio
+import contextlib
+import importlib
+import inspect
+import json
+import os
+import signal
+import socket
+import sys
+import tempfile
+import threading
+from typing import Any, NoReturn
+
+from adapters import Json, awaited, load, number, seed_generators
+from failures import InterfaceError, failure
+
+MAX_RESULT_BYTES = 1 << 20
+
+
+def client_variables(url: str, key: str) -> dict[str, str]:
+    direct = ",".join(filter(None, [os.environ.get("no_proxy") or os.environ.get("NO_PROXY"), "127.0.0.1"]))
+    # The Agents SDK would upload its traces to OpenAI, with the episode's key.
+    variables = {"OPENAI_AGENTS_DISABLE_TRACING": "1", "NO_PROXY": direct, "no_proxy": direct}
+    return variables | {"OPENAI_BASE_URL": url, "OPENAI_API_BASE": url, "OPENAI_API_KEY": key}
+
+
+def preload(target: Json) -> Any:
+    """Imports an agent's function before any episode, and checks that it takes the program's arguments."""
+    if target["command"]:
+        return None
+    os.environ.update(client_variables("outside-an-episode://rlhf/v1", "none"))
+    function = load(target)
+    try:
+        signature = inspect.signature(function)
+        signature.bind(**dict.fromkeys([*target["params"], *(target["args"] or {}), *{"seed"} & signature.parameters.keys()]))
+    except TypeError as error:
+        raise InterfaceError(f"an agent is a function that takes the arguments of its `env` by name: {error}") from None
+    if "openai" in sys.modules:
+        # The client imports these at its first request, which would be once per episode.
+        with contextlib.suppress(ImportError):
+            importlib.import_module("openai.resources.chat")
+    return function
+
+
+class AgentProcess:
+    def __init__(self, target: Json, function: Any, arguments: Json, variables: dict[str, str], sockets: list[socket.socket]) -> None:
+        """`function` is None unless this process has imported it. The agent does not inherit `sockets`."""
+        self.output = tempfile.TemporaryFile()  # noqa: SIM115
+        with tempfile.TemporaryFile() as given:
+            given.write(json.dumps((target["args"] or {}) | arguments).encode() + b"\n")
+            given.seek(0)
+            can_fork = function and threading.active_count() == 1
+            self.pid = os.fork()
+            if self.pid:
+                return
+            os.dup2(given.fileno(), 0)
+        os.setpgid(0, 0)
+        os.dup2(self.output.fileno(), 1)
+        os.environ.update(variables)
+        for own in sockets:
+            os.close(own.detach())
+        if target["command"]:
+            os.chdir(target["folder"] or ".")
+            signal.signal(signal.SIGPIPE, signal.SIG_DFL)
+            os.execvp("sh", ["sh", "-c", target["command"]])
+        if can_fork:
+            forget_own_modules(function)
+            run_function(target)
+        os.execv(sys.executable, [sys.executable, *sys.orig_argv[1:], "agent"])
+
+    def result(self) -> tuple[int, str] | None:
+        """The exit code and the last line, once it has exited. What it has left running is killed."""
+        if not os.waitid(os.P_PID, self.pid, os.WEXITED | os.WNOHANG | os.WNOWAIT):
+            return None
+        code = self.kill()
+        with self.output:
+            self.output.seek(max(0, self.output.seek(0, os.SEEK_END) - MAX_RESULT_BYTES))
+            return code, self.output.read().decode(errors="replace").strip().rpartition("\n")[2]
+
+    def kill(self) -> int:
+        with contextlib.suppress(OSError):
+            os.killpg(self.pid, signal.SIGKILL)
+        return os.waitstatus_to_exitcode(os.waitpid(self.pid, 0)[1])
+
+
+def forget_own_modules(function: Any) -> None:
+    """Removes the modules of a function's package, and those in its folder that are not installed packages."""
+    package = function.__module__.partition(".")[0]
+    folder = os.path.dirname(getattr(sys.modules.get(package), "__file__", None) or "/nowhere/") + os.sep
+    for name, module in list(sys.modules.items()):
+        file = str(getattr(module, "__dict__", {}).get("__file__"))
+        is_beside = file.startswith(folder) and "-packages" not in file and name.partition(".")[0] not in sys.stdlib_module_names
+        if file.endswith(".py") and (is_beside or name.partition(".")[0] == package):
+            del sys.modules[name]
+
+
+def run_function(target: Json) -> NoReturn:
+    """Calls the agent, and writes its reward, or with exit code 1 its failure. What it prints goes to the log."""
+    output, own = os.dup(1), os.getpid()
+    os.dup2(2, 1)
+    try:
+        with open(0, closefd=False) as given:
+            arguments = json.load(given)
+        asyncio.set_event_loop(asyncio.new_event_loop())
+        seed = int(os.environ["RLHF_SEED"])
+        seed_generators(seed)
+        function = load(target)
+        seed_generators(seed)
+        found = awaited(function(**({"seed": seed} if "seed" in inspect.signature(function).parameters else {}) | arguments))
+        code, result = 0, rewards(found, target["name"]) if target["is_scored"] else 0
+    except BaseException as raised:  # noqa: BLE001
+        code, result = 1, failure(raised, target["file"])
+    if os.getpid() == own:
+        os.write(output, json.dumps(result).encode())
+    os._exit(code)
+
+
+def rewards(found: Any, source: str) -> float | Json:
+    """A reward, or one for each role."""
+    return {str(role): number(x, source) for role, x in found.items()} if isinstance(found, dict) else number(found, source)

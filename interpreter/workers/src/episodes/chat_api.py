@@ -1,0 +1,154 @@
+"""The JSON of OpenAI's chat completions API: requests are validated and normalised, and answers are written."""
+
+import contextlib
+import json
+import time
+from collections.abc import Iterator
+from typing import Any
+
+from adapters import Json
+
+ROLES = {"system": "system", "developer": "system", "user": "user", "assistant": "assistant", "tool": "tool"}
+# Fields that the program decides, with the values that ask for nothing.
+IGNORED: Json = {
+    "temperature": [],
+    "top_p": [1],
+    "frequency_penalty": [0],
+    "presence_penalty": [0],
+    "logit_bias": [{}],
+    "logprobs": [False],
+    "response_format": [{"type": "text"}],
+    "tool_choice": ["auto", "none"],
+}
+MAX_DEPTH = 64
+MAX_STOPS, MAX_NAME = 16, 256
+
+
+class ApiError(Exception):
+    """An error response."""
+
+    def __init__(self, message: str, param: str | None = None, code: str | None = None, status: int = 400) -> None:
+        self.status, self.body = status, {"error": {"message": message, "type": "invalid_request_error", "param": param, "code": code}}
+
+
+def parse_json(text: bytes | str) -> Any:
+    """JSON that a rank can read too: finite numbers, whole characters, and bounded nesting. ValueError otherwise."""
+    try:
+        value = json.loads(text, parse_int=lambda digits: int(digits) if len(digits) < 19 else float(digits))
+        json.dumps(value, allow_nan=False, ensure_ascii=False).encode()
+    except RecursionError:
+        raise ValueError("it is nested too deeply") from None
+    level = [value]
+    for _ in range(MAX_DEPTH):
+        level = [child for x in level if isinstance(x, dict | list) for child in (x.values() if isinstance(x, dict) else x)]
+    if level:
+        raise ValueError("it is nested too deeply")
+    return value
+
+
+def field(of: Any, path: str, kind: Any, default: Any = ...) -> Any:
+    """The field at the end of `path`, which is required unless it has a default."""
+    parent, _, name = path.rpartition(".")
+    if not isinstance(of, dict):
+        raise ApiError(f"'{parent or 'body'}' must be an object.", parent or None, "invalid_type")
+    if (value := of.get(name)) is None:
+        if default is ...:
+            raise ApiError(f"Missing required parameter: '{path}'.", path, "missing_required_parameter")
+        return default
+    if not isinstance(value, kind) or isinstance(value, bool) and kind is not bool:
+        raise ApiError(f"Invalid type for '{path}': expected {getattr(kind, '__name__', kind)}.", path, "invalid_type")
+    return value
+
+
+def require(holds: object, path: str, expected: str) -> None:
+    if not holds:
+        raise ApiError(f"Invalid '{path}': expected {expected}.", path, "invalid_value")
+
+
+def read_request(body: Any) -> Json:
+    """A request in the form of `ChatRequest`, with all its messages."""
+    messages, tools = field(body, "messages", list), field(body, "tools", list, [])
+    require(messages, "messages", "at least one message")
+    require(field(body, "n", int, 1) == 1, "n", "1; send a request for each answer")
+    require(not body.get("functions"), "functions", "none; use 'tools'")
+    require(len(field(body, "model", str)) <= MAX_NAME, "model", f"at most {MAX_NAME} characters")
+    for at, tool in enumerate(tools):
+        field(field(tool, f"tools[{at}].function", dict), f"tools[{at}].function.name", str)
+    limit = field(body, "max_completion_tokens", int, field(body, "max_tokens", int, None))
+    require(limit is None or limit > 0, "max_completion_tokens", "at least 1")
+    stop = field(body, "stop", str | list, [])
+    stop = [stop] if isinstance(stop, str) else stop
+    require(len(stop) <= MAX_STOPS and all(isinstance(s, str) and 0 < len(s) <= MAX_NAME for s in stop), "stop", "a few short strings")
+    field(body, "stream", bool, False)
+    field(body, "stream_options", dict, None)
+    called: dict[str, str] = {}
+    return {
+        "role": body["model"],
+        "continues": None,
+        "messages": [read_message(message, f"messages[{at}]", called) for at, message in enumerate(messages)],
+        "system": [],
+        "variables": field(body, "chat_template_kwargs", dict, {}) | ({"tools": tools} if tools else {}),
+        "calls_tools": bool(tools) and body.get("tool_choice") != "none",
+        "max_tokens": limit,
+        "stop": stop,
+        "ignored": {name: body[name] for name, neutral in IGNORED.items() if body.get(name) not in (None, *neutral)},
+    }
+
+
+def read_message(message: Any, path: str, called: dict[str, str]) -> Json:
+    """A message as chat templates take it. `called` collects the names of tool calls by their ids."""
+    role = field(message, f"{path}.role", str)
+    require(role in ROLES, f"{path}.role", "one of " + ", ".join(ROLES))
+    content = field(message, f"{path}.content", str | list, "" if role == "assistant" else ...)
+    if isinstance(content, list):
+        require(all(field(part, f"{path}.content[].type", str) == "text" for part in content), f"{path}.content", "text parts only")
+        content = "\n".join(field(part, f"{path}.content[].text", str) for part in content)
+    found: Json = {"role": ROLES[role], "content": content}
+    for at, call in enumerate(field(message, f"{path}.tool_calls", list, [])):
+        own = f"{path}.tool_calls[{at}]"
+        function = field(call, f"{own}.function", dict)
+        name = called[field(call, f"{own}.id", str)] = field(function, f"{own}.function.name", str)
+        arguments = field(function, f"{own}.function.arguments", str)
+        with contextlib.suppress(ValueError):
+            arguments = parse_json(arguments or "{}")
+        found.setdefault("tool_calls", []).append({"id": call["id"], "type": "function", "function": {"name": name, "arguments": arguments}})
+    if role == "tool":
+        found["tool_call_id"] = field(message, f"{path}.tool_call_id", str)
+        found["name"] = called.get(found["tool_call_id"], "unknown")
+    elif name := field(message, f"{path}.name", str, None):
+        found["name"] = name
+    return found
+
+
+def write_completion(request: Json, answer: Json, turn: int) -> Json:
+    """The response to a request, from the rank's `Completion`."""
+    text = answer["message"]["content"]
+    text = text[: min((text.index(stop) for stop in request["stop"] if stop in text), default=None)]
+    message, reason = {"role": "assistant", "content": text, "refusal": None}, "stop" if answer["finished"] else "length"
+    for at, call in enumerate(answer["message"].get("tool_calls", [])):
+        # Ids are unique in an episode, and have the nine characters that Mistral's templates require.
+        own = f"c{turn:05}{at:03}" if call["id"].startswith("call") else call["id"]
+        function = call["function"] | {"arguments": json.dumps(call["function"]["arguments"], ensure_ascii=False)}
+        message.setdefault("tool_calls", []).append({"id": own, "type": "function", "function": function})
+        message["content"], reason = text or None, "tool_calls"
+    usage = {name: answer[name] for name in ("prompt_tokens", "completion_tokens")}
+    return {
+        "id": f"chatcmpl-{turn}",
+        "object": "chat.completion",
+        "created": int(time.time()),
+        "model": request["role"],
+        "choices": [{"index": 0, "message": message, "logprobs": None, "finish_reason": reason}],
+        "usage": usage | {"total_tokens": sum(usage.values())},
+    }
+
+
+def chunks(completion: Json, options: Json) -> Iterator[Json]:
+    """A completion as a stream: the whole message, its finish reason, and the usage if `options` ask for it."""
+    (choice,) = completion["choices"]
+    head, delta = completion | {"object": "chat.completion.chunk", "usage": None}, dict(choice["message"])
+    if "tool_calls" in delta:
+        delta["tool_calls"] = [call | {"index": at} for at, call in enumerate(delta["tool_calls"])]
+    for part, reason in (delta, None), ({}, choice["finish_reason"]):
+        yield head | {"choices": [{"index": 0, "delta": part, "logprobs": None, "finish_reason": reason}]}
+    if options.get("include_usage"):
+        yield head | {"choices": [], "usage": completion["usage"]}

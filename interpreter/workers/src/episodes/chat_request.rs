@@ -1,0 +1,46 @@
+//! The messages between a rank and `agent.py`, which serves an agent's chat completions.
+
+use rlhf_text::Message;
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value as Json};
+
+/// An agent's request, validated and matched against its earlier ones.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct ChatRequest {
+    /// The request's `model`.
+    pub role: String,
+    /// The turn, from 0, whose request and answer it begins with.
+    pub continues: Option<usize>,
+    /// The messages after that answer, or all.
+    pub messages: Vec<Message>,
+    /// The leading system messages of a continued request, and the variables of the chat template, `tools` among them.
+    pub system: Vec<Message>,
+    pub variables: Map<String, Json>,
+    /// Whether tool calls are parsed.
+    pub calls_tools: bool,
+    pub max_tokens: Option<usize>,
+    pub stop: Vec<String>,
+    /// The sampling fields that it sets, which are the program's to decide.
+    pub ignored: Map<String, Json>,
+}
+
+/// The model's answer to a request.
+#[derive(Debug, Serialize)]
+pub struct Completion {
+    pub message: Message,
+    /// Whether it ended before any limit on tokens.
+    pub finished: bool,
+    pub prompt_tokens: usize,
+    pub completion_tokens: usize,
+}
+
+/// The `code` of an error response.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Refusal {
+    /// The episode has used up its turns or its tokens.
+    EpisodeLimit,
+    ContextLengthExceeded,
+    /// The chat template cannot render the request.
+    InvalidPrompt,
+}
