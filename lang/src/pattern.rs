@@ -18,6 +18,18 @@ const LONG_TAGS: [&str; 7] = [
     "```",
 ];
 
+/// Words that formats put in square brackets.
+const BRACKETED_TAGS: [&str; 8] = [
+    "answer",
+    "think",
+    "final",
+    "result",
+    "solution",
+    "end",
+    "done",
+    "tool_calls",
+];
+
 pub(crate) struct Mistake {
     pub message: String,
     pub help: String,
@@ -109,6 +121,15 @@ pub(crate) fn mistake(pattern: &str, hir: &Hir) -> Option<Mistake> {
                 .split('|')
                 .all(|word| word.len() > 1 && word.chars().all(char::is_alphabetic))
     };
+    if let Some(tag) = classes.clone().find(|class| {
+        BRACKETED_TAGS.contains(&class.trim_start_matches('/').to_lowercase().as_str())
+            && !pattern.contains(&format!("\\[{class}"))
+    }) {
+        return found(
+            &format!("`[{tag}]` matches a single character"),
+            &format!("escape the brackets: `r\"\\[{tag}\\]\"`"),
+        );
+    }
     if let Some(class) = classes.into_iter().find(|class| is_words(class)) {
         return found(
             &format!("`[{class}]` matches a single character"),
@@ -146,9 +167,24 @@ pub(crate) fn capture_mistake(hir: &Hir) -> Option<Mistake> {
     })
 }
 
-/// The literal text that every match contains.
+/// The literal text that every match contains, with the classes that have letters of one case only.
 pub(crate) fn required_text(hir: &Hir) -> String {
-    sequence(hir).into_iter().filter_map(literal).collect()
+    let text = |part: &Hir| match part.kind() {
+        HirKind::Repetition(repeated) if repeated.min > 0 => Some(required_text(&repeated.sub)),
+        HirKind::Class(Class::Unicode(class)) => {
+            let lie_within = |(a, z)| {
+                class
+                    .iter()
+                    .all(|range| a <= range.start() && range.end() <= z)
+            };
+            [('a', 'z'), ('A', 'Z')]
+                .into_iter()
+                .any(lie_within)
+                .then(|| part.to_string())
+        }
+        _ => literal(part).map(String::from),
+    };
+    sequence(hir).into_iter().filter_map(text).collect()
 }
 
 /// The consecutive parts of a pattern, through its groups.

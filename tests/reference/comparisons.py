@@ -30,6 +30,7 @@ step over d[B: 3] by -abs(id - 2 * iteration - 0.1), kept[R: 3] by kept.x, itera
   next q = q + id
   log rows: sum(id), q: sum(q), joined: sum(last_number(join(text(index(G)) + roll.text, G, ""))), sizes: sum(len(roll, T) ^ 2)
   log upto: sum(t * mean(t, [B, G, T], upto: t % 7)), cuts: sum(len(cuts, T) ^ 2), pooled: sum(kept.x * number(extract(kept.said.text, "[0-9]+")))
+  log rivals: sum(index(G) * x * last_number(pick(roll.text, G, (index(G) + 1) % 6)))
   log turns: sum((1 + index(S)) * mean(turn.reward, [K, S], by: turn.observation))
 """
 WALK = "class Walk:\n def reset(self): pass\n def step(self, text): return f'w3{int(text[-1:] or 0) % 2}', int(text[-1:] or 0), False\n"
@@ -63,6 +64,7 @@ def expected(iteration, samples, pool, q):
     found = {name: sum(own @ by_key(f, own, k) for own, k in zip(x.reshape(3, 6), key.reshape(3, 6))) for name, f in KEYED.items()}
     found |= {"rows": ids.sum(), "q": q[ids % 3].sum(), "joined": sum(own[-1] for own in words[5::6]), "sizes": np.square(lengths).sum()}
     found |= {"upto": sum(own * t[t % 7 <= own % 7].mean() for own in t), "pooled": np.square(sorted(pool[-5:])[-3:]).sum(), "turns": 0}
+    found["rivals"] = (np.arange(6) * x.reshape(3, 6) * np.roll(np.reshape([own[-1] for own in words], (3, 6)), -1, 1)).sum()
     found["cuts"] = sum(min(n, 3 - first % 3) ** 2 + max(0, n - 3 + first % 3) ** 2 for first, n in zip(x, lengths))
     for group in range(0, len(plays), 4):
         turns = [(i, r, s["turn_rewards"][i - 1] % 2 if i else -1) for s in plays[group : group + 4] for i, r in enumerate(s["turn_rewards"])]

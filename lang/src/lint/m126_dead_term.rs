@@ -49,7 +49,16 @@ fn help(analysis: &Analysis, train: &Train, term: ExprRef) -> String {
     let name = analysis.model_name(train.model);
     let stopped = || {
         let behind = analysis.live(train, true)[term.0 as usize];
-        behind.then(|| "`stop(…)` blocks the gradient; remove it to train on this term".into())
+        let has_stop = analysis
+            .parts(term)
+            .iter()
+            .any(|e| analysis.graph.expr(*e).op == Op::Stop);
+        let help = if has_stop {
+            "`stop(…)` blocks the gradient; remove it to train on this term"
+        } else {
+            "comparisons and rounding have no gradient; penalize the excess instead, as in `max(x - limit, 0)`"
+        };
+        behind.then(|| help.into())
     };
     if analysis
         .origins(term)

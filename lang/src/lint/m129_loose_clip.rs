@@ -69,12 +69,26 @@ fn optimistic(analysis: &Analysis, e: ExprRef, sign: Sign) -> Option<Diagnostic>
     if a.0 != b.0 || a.1 == b.1 {
         return None;
     }
+    if analysis
+        .word(analysis.home(e), "min")
+        .or(analysis.word(analysis.home(e), "max"))
+        .is_none()
+    {
+        let d = Diagnostic::warning(
+            "M129",
+            analysis.home(e),
+            "this clipped term has the wrong sign in the loss",
+        );
+        return Some(
+            d.help("an objective is subtracted from what `minimize` takes, and a loss is added"),
+        );
+    }
     let message = format!(
         "taking the {word} of the two terms disables the clip exactly where it should apply"
     );
     let d = Diagnostic::warning("M129", analysis.home(e), message);
     Some(d.help(format!(
-        "use `{right}(…)`, which takes the more pessimistic term"
+        "use `{right}(…)`, which takes the more pessimistic term, unless it is the term's sign that is wrong"
     )))
 }
 

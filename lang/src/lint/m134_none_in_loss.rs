@@ -1,14 +1,14 @@
 //! M134: what a model may not have written reaches a loss, a state or a prompt.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::analysis::Analysis;
 use crate::diag::Diagnostic;
-use crate::graph::{Elem, ExprRef, NodeKind, Op, Reduce, TextOp, Unary};
+use crate::graph::{Elem, ExprRef, NodeKind, Op, Reduce, TextOp, Unary, ValueId};
 
 pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
     let graph = analysis.graph;
-    let causes = causes(analysis);
+    let causes = causes(analysis, &pooled_causes(analysis));
     let mut reached: Vec<(ExprRef, Option<ExprRef>, &str)> = analysis
         .trains()
         .map(|(train, _)| (train.loss, train.condition, "the loss"))
@@ -48,8 +48,45 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
     found
 }
 
+/// The causes that `append` passes to the columns of pools, unless its condition looks at them.
+fn pooled_causes(analysis: &Analysis) -> BTreeMap<ValueId, BTreeSet<ExprRef>> {
+    let (graph, mut found) = (analysis.graph, BTreeMap::new());
+    for pair in graph
+        .kinds()
+        .flat_map(|a| graph.kinds().map(move |b| (a, b)))
+    {
+        if let (NodeKind::Append(append), NodeKind::Load { data, columns, .. }) = pair
+            && append.data == *data
+        {
+            let (causes, guarded) = (
+                causes(analysis, &BTreeMap::new()),
+                graph.unfolded(append.condition),
+            );
+            for (column, value) in columns {
+                let cell = append
+                    .values
+                    .iter()
+                    .filter(|(own, ..)| own == column)
+                    .flat_map(|(_, e, _)| &causes[e.0 as usize]);
+                found.insert(
+                    *value,
+                    cell.copied()
+                        .filter(|e| {
+                            !guarded.contains(e) && !guards_text(analysis, append.condition, *e)
+                        })
+                        .collect(),
+                );
+            }
+        }
+    }
+    found
+}
+
 /// For every expression, the readings of generated text by which it may be none.
-fn causes(analysis: &Analysis) -> Vec<BTreeSet<ExprRef>> {
+fn causes(
+    analysis: &Analysis,
+    pooled: &BTreeMap<ValueId, BTreeSet<ExprRef>>,
+) -> Vec<BTreeSet<ExprRef>> {
     let graph = analysis.graph;
     let mut causes: Vec<BTreeSet<ExprRef>> = vec![];
     for (e, expr) in (0..).map(ExprRef).zip(&graph.exprs) {
@@ -76,7 +113,10 @@ fn causes(analysis: &Analysis) -> Vec<BTreeSet<ExprRef>> {
             {
                 [e].into()
             }
-            Op::Value(v) => of(analysis.definition(v).as_slice()),
+            Op::Value(v) => pooled
+                .get(&v)
+                .cloned()
+                .unwrap_or_else(|| of(analysis.definition(v).as_slice())),
             Op::Select => {
                 // A comparison with none is false, so none takes the `else`.
                 let is_negated = graph.unfolded(expr.args[0]).iter().any(|e| {

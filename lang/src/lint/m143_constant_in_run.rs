@@ -14,6 +14,17 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
     // For each expression: whether it is constant although an operand is not, and nothing has been said of that.
     let mut collapsed: Vec<bool> = vec![];
     for (e, expr) in (0..).map(ExprRef).zip(&graph.exprs) {
+        if let Some(Interval(holds, _)) = ranges
+            .constant_band(analysis, expr)
+            .filter(|_| analysis.written(e).is_some() && !is_switched_off(analysis, e))
+        {
+            let message = format!(
+                "{} {} holds",
+                analysis.quote(expr.span),
+                if holds == 0.0 { "never" } else { "always" }
+            );
+            found.push(Diagnostic::warning("M143", expr.span, message).help("`x > low and x < high` is between two limits, and `x < low or x > high` outside them"));
+        }
         let varying = expr
             .args
             .iter()
@@ -79,7 +90,7 @@ fn is_switched_off(analysis: &Analysis, e: ExprRef) -> bool {
     })
 }
 
-/// Functions of the iteration alone that change their branch only after the run.
+/// Functions of the iteration alone that change their branch only after the run, and learning rates that pass 0 within it.
 fn late_schedules(analysis: &Analysis) -> Vec<Diagnostic> {
     let exprs = &analysis.graph.exprs;
     let Some(last) = run_length(analysis)
@@ -89,8 +100,21 @@ fn late_schedules(analysis: &Analysis) -> Vec<Diagnostic> {
         return vec![];
     };
     // A decay reaches its floor just after the last iteration.
-    let at = [1.0, last + 2.5, FAR].map(|i| Ranges::during(analysis, Interval(i, i)));
-    let mut found: Vec<Diagnostic> = vec![];
+    let at = [1.0, last + 2.5, FAR].map(|i| Ranges::at(analysis, i));
+    let (mut found, at_last) = (Vec::<Diagnostic>::new(), Ranges::at(analysis, last));
+    let rates = analysis
+        .graph
+        .models
+        .iter()
+        .filter_map(|model| Some(model.optim.as_ref()?.lr));
+    for lr in rates.filter(|lr| at_last.get(*lr).1 < 0.0) {
+        let d = Diagnostic::warning(
+            "M143",
+            analysis.home(lr),
+            format!("this learning rate is negative by iteration {last}"),
+        );
+        found.push(d.help("decay over `iterations`, or use `linear` or `cosine`"));
+    }
     for expr in exprs {
         if let [Some(first), Some(end), Some(far)] =
             at.each_ref().map(|ranges| branch(expr, ranges))

@@ -22,6 +22,19 @@ fn mistake(analysis: &Analysis, expr: &Expr) -> Option<Mistake> {
         [a, b] if matches!(expr.op, Op::Binary(_)) && text(analysis, a).is_some() => {
             (b, text(analysis, a)?)
         }
+        [a, b]
+            if matches!(expr.op, Op::OnText(TextOp::StartsWith | TextOp::EndsWith))
+                && text(analysis, a).is_some()
+                && analysis
+                    .leaves(b)
+                    .into_iter()
+                    .any(|v| analysis.is_sampled(v)) =>
+        {
+            return Some(Mistake {
+                message: "this searches a constant for the response".into(),
+                help: "the text that is searched comes first: swap the arguments".into(),
+            });
+        }
         [a, b] => (a, text(analysis, b)?),
         _ => return None,
     };

@@ -42,6 +42,22 @@ fn try_loss(analysis: &Analysis, ranges: &Ranges, train: &Train, at: Span) -> Op
             .map(|d| d.filter(|d| *d > -ZERO))
             .collect::<Option<Vec<_>>>()
     };
+    // A selection may keep only the rows with a certain number of right responses.
+    let is_flat_at_every_count = |mark| {
+        let size = graph
+            .rollout(pass.rollout)
+            .group
+            .and_then(|group| graph.most(group))
+            .unwrap_or(0);
+        Trial::new(analysis, train, pass, mark).is_some_and(|mut trial| {
+            (2..size).all(|count| {
+                trial.middle = Some(count);
+                trial
+                    .derivatives(ForwardOutput::Logp)
+                    .all(|d| d.is_some_and(|d| d > -ZERO))
+            })
+        })
+    };
     let rises = |all: &[f64]| all.iter().any(|d| *d > ZERO);
     for (mark, merit) in parts
         .iter()
@@ -53,7 +69,7 @@ fn try_loss(analysis: &Analysis, ranges: &Ranges, train: &Train, at: Span) -> Op
         };
         let own = graph.expr(mark.expr).span;
         let (message, help) = match merit {
-            Merit::Right if !rises(&all) => (
+            Merit::Right if !rises(&all) && is_flat_at_every_count(mark) => (
                 "this loss makes right responses no more likely than wrong ones",
                 "check that the selected rows have both kinds, and that the baseline does not cancel the reward",
             ),

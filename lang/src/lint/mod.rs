@@ -56,6 +56,7 @@ mod m145_failed_trial;
 mod m146_reversed_credit;
 mod m147_flat_evaluation;
 mod m148_ratio_across_prompts;
+mod m149_dropped_context;
 mod p205_mesh_conflict;
 mod p206_no_such_gpu;
 mod p207_tp_across_nodes;
@@ -209,6 +210,7 @@ rules! {
     M146 m146_reversed_credit: Graph(check),
     M147 m147_flat_evaluation: Graph(check),
     M148 m148_ratio_across_prompts: Graph(check),
+    M149 m149_dropped_context: Graph(check),
     P201 p201_out_of_memory: Outside,
     P202 p202_heads_not_divisible: Outside,
     P203 p203_kv_heads_replicated: Outside,

@@ -2,8 +2,8 @@
 
 use super::analysis::Analysis;
 use crate::graph::{
-    AxisId, AxisSize, Binary, Elem, Expr, ExprRef, ForwardOutput, Member, Op, Reduce, Schedule,
-    TextOp, Unary, ValueId,
+    AxisId, AxisSize, Binary, Elem, Expr, ExprRef, ForwardOutput, Member, NodeKind, Op, Reduce,
+    Schedule, TextOp, Unary, ValueId,
 };
 
 const INFINITY: f64 = f64::INFINITY;
@@ -19,19 +19,41 @@ pub(super) struct Interval(pub f64, pub f64);
 pub(super) struct Ranges(Vec<Interval>);
 
 impl Ranges {
-    /// The ranges in a whole run.
+    /// The ranges in a whole run. A state lies between 0, 1 and its first value if its update keeps it there.
     pub fn of_run(analysis: &Analysis) -> Ranges {
-        Ranges::during(analysis, Interval(1.0, run_length(analysis).1))
+        let graph = analysis.graph;
+        let mut states = Vec::from_iter(
+            graph
+                .states
+                .iter()
+                .map(|state| UNIT.with(state.init.number().unwrap_or(0.0))),
+        );
+        loop {
+            let ranges = Ranges::given(analysis, Interval(1.0, run_length(analysis).1), &states);
+            let escapes = |kind: &NodeKind| match *kind {
+                NodeKind::Next { state, expr } => Some(state.0 as usize)
+                    .filter(|s| states[*s].union(ranges.get(expr)) != states[*s]),
+                _ => None,
+            };
+            match graph.kinds().find_map(escapes) {
+                Some(state) => states[state] = ANY,
+                None => return ranges,
+            }
+        }
     }
 
-    /// The ranges in some iterations.
-    pub fn during(analysis: &Analysis, iterations: Interval) -> Ranges {
+    /// The ranges in one iteration.
+    pub fn at(analysis: &Analysis, iteration: f64) -> Ranges {
+        Ranges::given(analysis, Interval(iteration, iteration), &[])
+    }
+
+    fn given(analysis: &Analysis, iterations: Interval, states: &[Interval]) -> Ranges {
         let mut ranges = Ranges(vec![]);
         for expr in &analysis.graph.exprs {
-            let found = if expr.op == Op::Iteration {
-                iterations
-            } else {
-                ranges.derive(analysis, expr)
+            let found = match expr.op {
+                Op::Iteration => iterations,
+                Op::State(state) => states.get(state.0 as usize).copied().unwrap_or(ANY),
+                _ => ranges.derive(analysis, expr),
             };
             ranges
                 .0
@@ -46,6 +68,40 @@ impl Ranges {
 
     pub fn get(&self, e: ExprRef) -> Interval {
         self.0[e.0 as usize]
+    }
+
+    /// The only value of an `and` or an `or` of two comparisons of one number with constants, as in `x > 0 or x < 1`.
+    pub fn constant_band(&self, analysis: &Analysis, expr: &Expr) -> Option<Interval> {
+        let Op::Binary(joined @ (Binary::And | Binary::Or)) = expr.op else {
+            return None;
+        };
+        let comparison = |e: ExprRef| {
+            let Expr {
+                op: Op::Binary(op),
+                args,
+                ..
+            } = analysis.graph.expr(analysis.bound(e))
+            else {
+                return None;
+            };
+            let side = args
+                .iter()
+                .position(|arg| self.get(*arg).point().is_some())?;
+            let limit = self.get(args[side]).0;
+            Some((analysis.bound(args[1 - side]), limit, move |x| {
+                if side == 0 {
+                    op.apply(limit, x)
+                } else {
+                    op.apply(x, limit)
+                }
+            }))
+        };
+        let ((x, a, first), (y, b, second)) =
+            (comparison(expr.args[0])?, comparison(expr.args[1])?);
+        let values = Interval::of(
+            [-INFINITY, a, a.midpoint(b), b, INFINITY].map(|x| joined.apply(first(x), second(x))),
+        );
+        Some(values).filter(|values| x == y && values.point().is_some())
     }
 
     fn derive(&self, analysis: &Analysis, expr: &Expr) -> Interval {
@@ -66,7 +122,17 @@ impl Ranges {
             Op::Uniform(_) => Interval(0.0, 1f64.next_down()),
             Op::Len(axis) => Interval(0.0, most(*axis)),
             Op::Index(axis) => Interval(0.0, most(*axis) - 1.0),
-            Op::OnText(TextOp::Words | TextOp::Chars) => NON_NEGATIVE,
+            Op::OnText(TextOp::Words) => match graph.expr(analysis.bound(expr.args[0])).op {
+                // A word has at least one token.
+                Op::Value(v) => analysis
+                    .member(v)
+                    .filter(|(_, member)| *member == Member::Text)
+                    .map_or(NON_NEGATIVE, |(r, _)| {
+                        Interval(0.0, most(graph.rollout(r).tokens))
+                    }),
+                _ => NON_NEGATIVE,
+            },
+            Op::OnText(TextOp::Chars) => NON_NEGATIVE,
             Op::Stop
             | Op::Restrict(_)
             | Op::Regroup(_)
@@ -80,7 +146,10 @@ impl Ranges {
             }),
             Op::Clamp => binary(Binary::Min, binary(Binary::Max, arg(0), arg(1)), arg(2)),
             Op::Unary(op) => unary(*op, arg(0)),
-            Op::Binary(op) => binary(*op, arg(0), arg(1)),
+            Op::Binary(op) => {
+                self.constant_band(analysis, expr)
+                    .unwrap_or(binary(*op, arg(0), arg(1)))
+            }
             Op::Reduce { op, axes, .. } | Op::Keyed { op, axes, .. } => {
                 let (x, count) = (
                     arg(0),

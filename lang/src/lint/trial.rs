@@ -8,15 +8,16 @@ use std::collections::BTreeMap;
 use super::analysis::Analysis;
 use super::ranges::run_length;
 use crate::graph::{
-    AxisId, AxisSize, Binary, Elem, Expr, ExprRef, Forward, ForwardOutput, Op, Reduce, Train,
-    Unary, ValueId,
+    AxisId, AxisSize, Binary, Elem, Expr, ExprRef, Forward, ForwardOutput, KeyMatch, Op, Reduce,
+    Train, Unary, ValueId,
 };
 
 /// The batch has rows with one marked response, with half, and with all but one.
 const ROWS: usize = 3;
 const TOKENS: usize = 2;
-/// Limits on the elements of a value, and on the conditions that are tried both ways.
+/// Limits on the elements of a value, on those that a key is compared with, and on the conditions that are tried both ways.
 const MAX_ELEMENTS: usize = 1024;
+const MAX_KEYS: usize = 32;
 const MAX_CONDITIONS: usize = 4;
 /// Every log-probability, and every other number that only a run knows.
 const LOGP: f64 = -0.7;
@@ -35,6 +36,8 @@ pub(super) struct Trial<'a> {
     train: &'a Train,
     pass: &'a Forward,
     mark: Mark,
+    /// The marked responses of the second row, if not half.
+    pub middle: Option<usize>,
     /// The expressions to evaluate, operands first.
     parts: Vec<ExprRef>,
     /// Conditions that the mark does not decide, such as a format or a threshold on the length.
@@ -100,6 +103,7 @@ impl<'a> Trial<'a> {
             train,
             pass,
             mark,
+            middle: None,
             parts,
             conditions,
         })
@@ -183,7 +187,11 @@ impl<'a> Trial<'a> {
             .group
             .map(|group| (self.index(group, at), self.size(group)))
         {
-            Some((index, size @ 2..)) => (index, [1, size / 2, size - 1][row], size),
+            Some((index, size @ 2..)) => (
+                index,
+                [1, self.middle.unwrap_or(size / 2), size - 1][row],
+                size,
+            ),
             _ => (row, 1, ROWS),
         };
         (index < marked, marked as f64 / all as f64)
@@ -274,6 +282,29 @@ impl<'a> Trial<'a> {
                 let elements = Vec::from_iter(elements);
                 Some(reduce(op, biased, &elements)?)
                     .filter(|_| !elements.is_empty() || at.is_empty())
+            }
+            // Only keys that follow the mark differ in the trial.
+            Op::Keyed {
+                op,
+                ref axes,
+                biased,
+                matching,
+            } if graph.unfolded(expr.args[1]).contains(&self.mark.expr) => {
+                let compare = if matching == KeyMatch::Equal {
+                    Binary::Eq
+                } else {
+                    Binary::Le
+                };
+                let others = Some(self.positions(axes)?)
+                    .filter(|all| all.len() <= MAX_KEYS)?
+                    .into_iter()
+                    .map(|own| [&at[..], &own].concat());
+                let matched = others.filter(|own| {
+                    both(compare, read(expr.args[1], own), arg(1))
+                        .is_some_and(|holds| holds.0 != 0.0)
+                });
+                let elements = Vec::from_iter(matched.filter_map(|own| read(expr.args[0], &own)));
+                arg(1).and(constant(reduce(op, biased, &elements)?.0))
             }
             _ => return None,
         })

@@ -334,6 +334,20 @@ impl Sema<'_> {
     }
 
     pub(crate) fn one_fixed(&mut self, name: &str, axes: &[AxisId], span: Span) -> Option<usize> {
+        if self
+            .batches()
+            .iter()
+            .any(|batch| axes == [batch.rows] && self.graph.pool(batch.data).is_some())
+        {
+            let d = Diagnostic::error(
+                "E036",
+                span,
+                format!("`{name}` has nothing to choose from while the pool is empty"),
+            );
+            return self.fail(d.help(
+                "choose a pool's rows on the `step` line, as in `kept[R: 2] by kept.score`",
+            ));
+        }
         if let [a] = axes
             && !self.is_ragged(*a)
         {

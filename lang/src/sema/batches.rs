@@ -120,6 +120,14 @@ impl Sema<'_> {
             other => {
                 let is = if other.is_some() {
                     "is not a data set"
+                } else if self
+                    .graph
+                    .data
+                    .iter()
+                    .flat_map(|d| &d.columns)
+                    .any(|c| c.name == over.text)
+                {
+                    "is a column that cannot stand for a data set here"
                 } else {
                     "is not declared"
                 };

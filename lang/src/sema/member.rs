@@ -52,11 +52,20 @@ impl Sema<'_> {
                 format!("divide it into steps first: `steps = split({rollout}, \"\\n\")[S: ..8]`"),
             ),
             Member::Observation if self.whole_of(r).is_none() || !self.is_played(r) => (
- format!("`{rollout}` is not made of turns, so it has no `observation`"),
- "divide the episodes of `generate(…, with: …)` first: `turns = split(play)[S: ..8]`".into()),
-Member::Role | Member::Threads if self.environment_of(r).is_none_or(|env| env.options.agent.is_none()) => (
- format!("`{rollout}` is not played by an agent, so it has no `{name}`"), "`rlhf doc agent` shows how to declare one".into()),
-Member::Assistant if !self.of_messages(r) => (
+                format!("`{rollout}` is not made of turns, so it has no `observation`"),
+                "split episodes first: `turns = split(play)[S: ..8]`".into(),
+            ),
+            Member::Role | Member::Threads
+                if self
+                    .environment_of(r)
+                    .is_none_or(|env| env.options.agent.is_none()) =>
+            {
+                (
+                    format!("`{rollout}` is not played by an agent, so it has no `{name}`"),
+                    "`rlhf doc agent` shows how to declare one".into(),
+                )
+            }
+            Member::Assistant if !self.of_messages(r) => (
                 format!("the responses of `{rollout}` are not chat messages"),
                 "`answer(messages)` on a chat marks which tokens are the assistant's".into(),
             ),

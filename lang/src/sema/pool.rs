@@ -314,6 +314,14 @@ impl Sema<'_> {
         let from = match env.find(&source).map(|l| &l.val) {
             Some(Val::Rollout(r)) => *r,
             Some(Val::Poison) => return None,
+            _ if !source.is_empty() => {
+                let d = Diagnostic::error(
+                    "E025",
+                    name.span,
+                    format!("`{full}` is read above `{source}`, which fills it"),
+                );
+                return self.fail(d.help("for the `step` line and for prompts, append a column of numbers or texts, as in `born: iteration`"));
+            }
             _ => {
                 let d = Diagnostic::error(
                     "E025",
@@ -449,6 +457,21 @@ impl Sema<'_> {
         else {
             return Some(x);
         };
+        if axes
+            .iter()
+            .any(|a| self.axis_name(*a) == self.axis_name(stray))
+        {
+            let d = Diagnostic::error(
+                "E032",
+                e.span,
+                format!(
+                    "{} has only some entries of `{}`",
+                    self.quote(e.span),
+                    self.axis_name(stray)
+                ),
+            );
+            return self.fail(d.help("append the whole value, and choose with `where:`; `sum(1, G, upto: -r) <= 2` marks the two best"));
+        }
         let d = Diagnostic::error(
             "E032",
             e.span,

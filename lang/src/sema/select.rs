@@ -86,7 +86,12 @@ impl Sema<'_> {
             let (by, at) = self.operand(found[2], env)?;
             self.need_number(name, by, at)?;
             let by = self.beside_steps(by, of.0);
-            self.outside(by, at, axis, name)?;
+            let has_tokens = [of.0, by]
+                .iter()
+                .any(|x| self.ty(*x).axes.iter().any(|a| self.is_ragged(*a)));
+            if has_tokens || self.is_rows(axis) {
+                self.outside(by, at, axis, name)?;
+            }
             self.is_index(by, at, axis, size)?;
             return Some(Choice {
                 axis,
@@ -156,10 +161,10 @@ impl Sema<'_> {
                 at,
                 format!("`{name}` along `{along}` takes one index, and {text} still has the axis `{bad}`"),
             )
-            .help(format!(
-                "`argmax({}, {bad})` is the index of the largest",
-                text.trim_matches('`')
-            )),
+.help(match self.elem(x) {
+ Elem::Int => format!("an index per response picks numbers or texts within a group, without tokens; `argmax(x, {bad})` is a single index"),
+ _ => format!("`argmax({}, {bad})` is the index of the largest", text.trim_matches('`')),
+}),
         )
     }
 
@@ -226,6 +231,9 @@ impl Sema<'_> {
             if a != choice.axis && !old.contains(&a) {
                 axes.push(a);
             }
+        }
+        if choice.into.is_none() && self.ty(operands[1].0).axes.contains(&choice.axis) {
+            axes.push(choice.axis);
         }
         let ty = Type {
             elem: self.elem(x),

@@ -9,7 +9,7 @@ use std.ppo { clipped }
 data d = jsonl("d.jsonl") { question: text, answer: text }
 model policy = causal("model", optim: adamw(lr: cosine(1e-6, 5)))
 step over d[B: 4], iterations: 40 {
-  roll = generate(policy, chat(question))[G: 4, T: ..64]
+  roll = generate(policy, chat(question))[G: 8, T: ..64]
   said = extract(roll.text, "(yes|no)")
   form = matches(roll.text, "so")
   penalty = if roll.finished then 0 else 0.5
@@ -29,6 +29,18 @@ const VARIANTS: &[(&str, &str, &str)] = &[
     ("cosine(1e-6, 5)", "linear(1e-6, 40)", ""),
     ("cosine(1e-6, 5)", "cosine(1e-6, 500)", "M143"),
     ("cosine(1e-6, 5)", "warmup(1e-6, 500)", "M143"),
+    ("cosine(1e-6, 5)", "1e-6 * (1 - iteration / 30)", "M143"),
+    ("cosine(1e-6, 5)", "1e-6 * (1 - iteration / 41)", ""),
+    ("std(r, G) > 0", "mean(r, G) > 0 or 1 > mean(r, G)", "M143"),
+    ("std(r, G) > 0", "mean(r, G) > 0 and 1 > mean(r, G)", ""),
+    ("if roll.finished", "if words(roll.text) < 300", "M143"),
+    ("\"so\"", "\"[ANSWER]\"", "M144"),
+    ("matches(roll.text, \"so\")", "matches(lower(roll.text), \"is [A-D]\")", "M144"),
+    ("matches(roll.text, \"so\")", "matches(lower(roll.text), \"(?i)is [A-D]\")", ""),
+    ("matches(roll.text, \"so\")", "starts_with(\"So\", roll.text)", "M144"),
+    ("r - mean(r, G)", "sum(1, G, upto: -r) - 2.5", "M145"),
+    ("r - mean(r, G)", "sum(1, G, upto: r) - 2.5", ""),
+    ("std(r, G) > 0", "sum(if said == answer then 1 else 0, G) == 3", ""),
     ("64, 16", "2048, 512", "M143"),
     ("if roll.finished", "if len(roll, T) <= 64", "M143"),
     ("if roll.finished", "if len(roll, T) < 64", ""),

@@ -1,0 +1,41 @@
+//! M149: steps that are scored after a prompt which lacks the steps before them.
+
+use super::analysis::Analysis;
+use crate::diag::Diagnostic;
+use crate::graph::{Member, NodeKind, Selection};
+
+pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
+    let graph = analysis.graph;
+    let found = analysis.prompts().filter_map(|(node, prompt)| {
+        let NodeKind::Select { from, .. } = node.kind else {
+            return None;
+        };
+        let whole = graph.kinds().find_map(|kind| match *kind {
+            NodeKind::Select {
+                from: whole,
+                by: Selection::Steps { .. },
+                rollout,
+                ..
+            } if rollout == from => Some(&graph.rollout(whole).name),
+            _ => None,
+        })?;
+        let is_context = |v| {
+            matches!(
+                analysis.member(v),
+                Some((_, Member::Before | Member::History | Member::Observation))
+            )
+        };
+        let steps = &graph.rollout(from).name;
+        let d = Diagnostic::warning(
+            "M149",
+            node.span,
+            format!("each of `{steps}` directly follows this prompt, without those before it"),
+        );
+        (!analysis.leaves(prompt).into_iter().any(is_context)).then(|| {
+            d.help(format!(
+                "score `{whole}` instead, whose tokens keep their context"
+            ))
+        })
+    });
+    found.collect()
+}
