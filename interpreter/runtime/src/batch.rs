@@ -50,16 +50,27 @@ pub fn threads(tokens: &[u32], env_tokens: &[EnvTokens]) -> Vec<Thread> {
 /// All that the model has read and written in the thread of the last of `env_tokens`, up to the end of `tokens`.
 pub fn context(prompt: &[u32], tokens: &[u32], env_tokens: &[EnvTokens]) -> Vec<u32> {
     let thread = last_thread(env_tokens);
-    let own = threads(tokens, env_tokens)
-        .swap_remove(thread)
-        .into_iter()
-        .map(|(token, _)| token);
-    prompt
+    let own = turns(prompt, tokens, env_tokens).filter(|(own, _)| *own == thread);
+    Vec::from_iter(own.flat_map(|(_, parts)| parts)).concat()
+}
+
+/// Each turn's thread, with the tokens that the model reads before it and those that it writes.
+pub fn turns<'a>(
+    prompt: &'a [u32],
+    tokens: &'a [u32],
+    env_tokens: &'a [EnvTokens],
+) -> impl Iterator<Item = (usize, [&'a [u32]; 2])> {
+    let starts = env_tokens
         .iter()
-        .copied()
-        .filter(|_| thread == 0)
-        .chain(own)
-        .collect()
+        .map(|reply| (reply.thread, &reply.tokens[..], reply.before));
+    let ends = env_tokens
+        .iter()
+        .map(|reply| reply.before)
+        .chain([tokens.len()]);
+    std::iter::once((0, prompt, 0))
+        .chain(starts)
+        .zip(ends)
+        .map(|((thread, read, start), end)| (thread, [read, &tokens[start..end]]))
 }
 
 /// The thread of the last turn.

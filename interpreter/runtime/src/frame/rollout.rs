@@ -119,12 +119,12 @@ impl Response {
 
     /// The tokens of each thread; the first has the prompt.
     pub fn thread_lengths(&self) -> Vec<usize> {
-        let mut lengths = Vec::from_iter(
-            batch::threads(&self.tokens, &self.env_tokens)
-                .iter()
-                .map(Vec::len),
-        );
-        lengths[0] += self.prompt.len();
+        let mut lengths = vec![];
+        for (thread, [read, written]) in batch::turns(&self.prompt, &self.tokens, &self.env_tokens)
+        {
+            lengths.resize(lengths.len().max(thread + 1), 0);
+            lengths[thread] += read.len() + written.len();
+        }
         lengths
     }
 

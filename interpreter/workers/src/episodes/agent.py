@@ -14,8 +14,8 @@ from failures import InterfaceError, received_signals
 
 # Seconds between two checks whether the agent has exited.
 POLL_INTERVAL = 0.02
-# Consecutive refusals by the rank after which an agent is ended.
-MAX_REFUSALS = 32
+# Consecutive refusals after which the last is repeated without asking the rank, and after which the agent has failed.
+MAX_FORWARDED_REFUSALS, MAX_REFUSALS = 32, 2000
 
 
 class AgentAdapter(Adapter):
@@ -85,16 +85,17 @@ class AgentEpisode:
                 exchange.complete(self.undelivered[1])
                 exchange.close()
                 self.undelivered = None
+            elif len(self.refusals) >= MAX_FORWARDED_REFUSALS:
+                self.pending = exchange
+                self.reply(self.refusals[-1])
             else:
                 self.pending = exchange
                 return {"request": self.continuation(exchange.chat)}
         self.close()
-        if (not result or result[0] > 0) and self.refusals and self.refusals[-1]["code"] != "invalid_prompt":
-            return {"done": True, "truncated": True}
         return self.outcome(*result) if result else failed(f"{MAX_REFUSALS} requests were refused: {self.refusals[-1]['message']}")
 
     def continuation(self, chat: Json) -> Json:
-        """A request without the longest beginning that an earlier turn has made."""
+        """A request without the longest prefix that an earlier turn has made."""
         for count, digest in reversed(list(enumerate(digests(chat)[:-1], 1))):
             if digest in self.turns:
                 system = list(itertools.takewhile(lambda message: message["role"] == "system", chat["messages"]))
@@ -102,13 +103,17 @@ class AgentEpisode:
         return chat
 
     def outcome(self, code: int, line: str) -> Json:
-        if code == 1 and line.endswith("}") and not self.target["command"]:
-            # Whether a failure is an outage is left to the probe, since the errors of this episode's server are none.
-            return {"error": json.loads(line) | {"cause": "call"}}
+        raised = json.loads(line) if code == 1 and line.endswith("}") and not self.target["command"] else None
+        has_met_limit = self.refusals and self.refusals[-1]["code"] != "invalid_prompt"
+        if (raised.pop("is_refusal") if raised else code > 0) and has_met_limit:
+            return {"done": True, "truncated": True}
+        if raised:
+            return {"error": raised}
         if code:
-            return failed(f"the agent was killed by signal {-code}" if code < 0 else f"the agent ended with exit status {code}")
+            how = f"was killed by signal {-code}" if code < 0 else f"ended with exit status {code}"
+            return failed(f"the agent {how}; its error output is in rewards.log")
         try:
-            found = rewards(json.loads(line), "the command") if self.target["is_scored"] else 0
+            found = rewards(json.loads(line) if line.startswith("{") else float(line), "the command") if self.target["is_scored"] else 0
         except ValueError:
             raise InterfaceError(f"the last line of its output is not a reward: {line[-80:]!r}") from None
         if not isinstance(found, dict):
@@ -118,14 +123,14 @@ class AgentEpisode:
         return {"done": True, "role_rewards": found}
 
     def close(self) -> None:
-        self.server.socket.close()
+        self.server.close()
         if self.process:
             self.process.kill()
             self.process = None
 
 
 def digests(chat: Json) -> list[bytes]:
-    """A hash of each beginning of a request. It leaves out what clients change when they repeat an answer: ids and outer white space."""
+    """A hash of each prefix of a request. It leaves out what clients change when they repeat an answer: ids and outer white space."""
     running, found = hashlib.sha256(json.dumps([chat["role"], chat["variables"]]).encode()), []
     for message in chat["messages"]:
         text = message["content"].strip() if message["role"] == "assistant" else message["content"]

@@ -4,22 +4,34 @@ A function runs in a fork that has its packages imported already. Its own files 
 """
 
 import asyncio
+import atexit
 import contextlib
+import gc
 import importlib
 import inspect
+import io
 import json
 import os
 import signal
 import socket
 import sys
+import sysconfig
 import tempfile
 import threading
+import traceback
 from typing import Any, NoReturn
 
 from adapters import Json, awaited, load, number, seed_generators
-from failures import InterfaceError, failure
+from failures import InterfaceError, exception_chain, failure
 
 MAX_RESULT_BYTES = 1 << 20
+# The address that clients get while an agent is preloaded. No request can be sent to it.
+NO_EPISODE_URL = "outside-an-episode://rlhf/v1"
+
+
+def can_fork() -> bool:
+    """Whether this process has no other thread that a fork would need. tqdm's only redraws progress bars."""
+    return sum(type(thread).__name__ != "TMonitor" for thread in threading.enumerate()) == 1 and sys.platform == "linux"
 
 
 def client_variables(url: str, key: str) -> dict[str, str]:
@@ -33,7 +45,7 @@ def preload(target: Json) -> Any:
     """Imports an agent's function before any episode, and checks that it takes the program's arguments."""
     if target["command"]:
         return None
-    os.environ.update(client_variables("outside-an-episode://rlhf/v1", "none"))
+    os.environ.update(client_variables(NO_EPISODE_URL, "none"))
     function = load(target)
     try:
         signature = inspect.signature(function)
@@ -54,24 +66,21 @@ class AgentProcess:
         with tempfile.TemporaryFile() as given:
             given.write(json.dumps((target["args"] or {}) | arguments).encode() + b"\n")
             given.seek(0)
-            can_fork = function and threading.active_count() == 1
+            is_preloaded = bool(function) and can_fork()
             self.pid = os.fork()
             if self.pid:
                 return
-            os.dup2(given.fileno(), 0)
-        os.setpgid(0, 0)
-        os.dup2(self.output.fileno(), 1)
-        os.environ.update(variables)
-        for own in sockets:
-            os.close(own.detach())
-        if target["command"]:
-            os.chdir(target["folder"] or ".")
-            signal.signal(signal.SIGPIPE, signal.SIG_DFL)
-            os.execvp("sh", ["sh", "-c", target["command"]])
-        if can_fork:
-            forget_own_modules(function)
-            run_function(target)
-        os.execv(sys.executable, [sys.executable, *sys.orig_argv[1:], "agent"])
+            try:
+                os.setpgid(0, 0)
+                os.dup2(given.fileno(), 0)
+                os.dup2(self.output.fileno(), 1)
+                os.environ.update(variables)
+                for own in sockets:
+                    os.close(own.detach())
+                become_agent(target, is_preloaded)
+            except BaseException:  # noqa: BLE001 - the fork must not return into its worker's code
+                traceback.print_exc()
+                os._exit(127)
 
     def result(self) -> tuple[int, str] | None:
         """The exit code and the last line, once it has exited. What it has left running is killed."""
@@ -88,21 +97,38 @@ class AgentProcess:
         return os.waitstatus_to_exitcode(os.waitpid(self.pid, 0)[1])
 
 
-def forget_own_modules(function: Any) -> None:
-    """Removes the modules of a function's package, and those in its folder that are not installed packages."""
-    package = function.__module__.partition(".")[0]
-    folder = os.path.dirname(getattr(sys.modules.get(package), "__file__", None) or "/nowhere/") + os.sep
+def become_agent(target: Json, is_preloaded: bool) -> NoReturn:
+    if target["command"]:
+        os.chdir(target["folder"] or ".")
+        signal.signal(signal.SIGPIPE, signal.SIG_DFL)
+        os.execvp("sh", ["sh", "-c", target["command"]])
+    if is_preloaded:
+        forget_own_modules(target["file"].partition(".")[0])
+        run_function(target)
+    os.execv(sys.executable, [sys.executable, *sys.orig_argv[1:], "agent"])
+
+
+def forget_own_modules(package: str) -> None:
+    """Removes a package, and all that are not installed, from `sys.modules`. One with compiled code cannot be imported twice."""
+    own, compiled, stdlib = {package}, set(), sysconfig.get_path("stdlib")
     for name, module in list(sys.modules.items()):
         file = str(getattr(module, "__dict__", {}).get("__file__"))
-        is_beside = file.startswith(folder) and "-packages" not in file and name.partition(".")[0] not in sys.stdlib_module_names
-        if file.endswith(".py") and (is_beside or name.partition(".")[0] == package):
-            del sys.modules[name]
+        if file.endswith(".so"):
+            compiled.add(name.partition(".")[0])
+        elif file.endswith(".py") and os.path.isabs(file) and "-packages/" not in file and not file.startswith(stdlib):
+            own.add(name.partition(".")[0])
+    own -= compiled | sys.stdlib_module_names | {"__main__"}
+    for name in [name for name in sys.modules if name.partition(".")[0] in own]:
+        del sys.modules[name]
 
 
 def run_function(target: Json) -> NoReturn:
     """Calls the agent, and writes its reward, or with exit code 1 its failure. What it prints goes to the log."""
     output, own = os.dup(1), os.getpid()
     os.dup2(2, 1)
+    # Only the exit handlers and the files of this episode are finished below.
+    atexit._clear()
+    gc.freeze()
     try:
         with open(0, closefd=False) as given:
             arguments = json.load(given)
@@ -114,10 +140,25 @@ def run_function(target: Json) -> NoReturn:
         found = awaited(function(**({"seed": seed} if "seed" in inspect.signature(function).parameters else {}) | arguments))
         code, result = 0, rewards(found, target["name"]) if target["is_scored"] else 0
     except BaseException as raised:  # noqa: BLE001
-        code, result = 1, failure(raised, target["file"])
+        code, result = 1, agent_failure(raised, target["file"])
     if os.getpid() == own:
+        atexit._run_exitfuncs()
+        for file in [sys.stdout, *(x for x in gc.get_objects() if type(x) in (io.TextIOWrapper, io.BufferedWriter))]:
+            with contextlib.suppress(OSError, ValueError):
+                file.flush()
         os.write(output, json.dumps(result).encode())
     os._exit(code)
+
+
+def agent_failure(error: BaseException, path: str) -> Json:
+    """Describes an exception, and whether a request to the episode's server has led to it."""
+    urls = ""
+    for link in exception_chain(error):
+        with contextlib.suppress(AttributeError, RuntimeError):
+            urls += f" {getattr(link, 'request_info', getattr(link, 'request', link)).url}"  # type: ignore[union-attr]
+    if NO_EPISODE_URL in urls:
+        error = InterfaceError("an installed package has created its client before the episode; import it inside the function")
+    return failure(error, path) | {"is_refusal": os.environ.get("OPENAI_BASE_URL", NO_EPISODE_URL) in urls}
 
 
 def rewards(found: Any, source: str) -> float | Json:

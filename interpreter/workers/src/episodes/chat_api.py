@@ -75,7 +75,7 @@ def read_request(body: Any) -> Json:
     for at, tool in enumerate(tools):
         field(field(tool, f"tools[{at}].function", dict), f"tools[{at}].function.name", str)
     limit = field(body, "max_completion_tokens", int, field(body, "max_tokens", int, None))
-    require(limit is None or limit > 0, "max_completion_tokens", "at least 1")
+    require(limit is None or limit > 0, "max_tokens" if limit == body.get("max_tokens") else "max_completion_tokens", "at least 1")
     stop = field(body, "stop", str | list, [])
     stop = [stop] if isinstance(stop, str) else stop
     require(len(stop) <= MAX_STOPS and all(isinstance(s, str) and 0 < len(s) <= MAX_NAME for s in stop), "stop", "a few short strings")

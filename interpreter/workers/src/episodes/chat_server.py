@@ -3,6 +3,7 @@
 import contextlib
 import json
 import secrets
+import selectors
 import socket
 from http.server import BaseHTTPRequestHandler
 from urllib.parse import unquote
@@ -21,12 +22,24 @@ class ChatServer:
     def __init__(self) -> None:
         self.socket = socket.create_server(("127.0.0.1", 0), backlog=1024)
         self.url, self.key = f"http://127.0.0.1:{self.socket.getsockname()[1]}/v1", "sk-" + secrets.token_hex(24)
+        # Clients open connections before they need them, so one is read only when it has data.
+        self.waiting = selectors.PollSelector()
+        self.waiting.register(self.socket, selectors.EVENT_READ, self.socket)
+
+    def close(self) -> None:
+        for key in list(self.waiting.get_map().values()):
+            self.waiting.unregister(key.fd).data.close()
 
     def accept(self, seconds: float) -> "Exchange | None":
-        """The next connection, if it comes in time and asks for a completion. Any other is answered here."""
-        self.socket.settimeout(seconds)
+        """The next request, if it comes in time and asks for a completion. Any other is answered here."""
+        ready = [key.data for key, _ in self.waiting.select(seconds)]
         try:
-            exchange = Exchange(self.socket.accept()[0], self.key)
+            if ready == [self.socket]:
+                connection = self.socket.accept()[0]
+                self.waiting.register(connection, selectors.EVENT_READ, connection)
+            if not (connections := [own for own in ready if own is not self.socket]):
+                return None
+            exchange = Exchange(self.waiting.unregister(connections[0]).data, self.key)
         except OSError:
             return None
         if exchange.chat and not exchange.is_abandoned():

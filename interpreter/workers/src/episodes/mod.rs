@@ -53,7 +53,7 @@ pub struct StepResult {
     /// Whether the environment has ended the episode at a limit of its own, or an agent has given up at one of the run.
     pub truncated: bool,
     /// Of an agent: its next request, or when it is done, any rewards by role.
-    pub request: Option<ChatRequest>,
+    pub request: Option<Box<ChatRequest>>,
     pub role_rewards: BTreeMap<String, f64>,
 }
 

@@ -126,7 +126,9 @@ impl Slot {
             }
             (Phase::Replay(_), Ok(_)) => self.diverged(outage),
             (Phase::Probe(probe, at), Ok(outcome)) => {
-                let has_ended = outcome.done || outcome.truncated;
+                // The recorded answers do not fit an agent that asks something else.
+                let has_ended =
+                    outcome.done || outcome.truncated || outcome.request != probe[at].1.request;
                 if at + 1 < probe.len() && !has_ended {
                     self.phase = Phase::Probe(probe, at + 1);
                     return Ok(now);

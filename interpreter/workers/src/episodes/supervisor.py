@@ -19,7 +19,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from adapters import Json, load
-from agent_process import preload, run_function
+from agent_process import can_fork, preload, run_function
 from episode_worker import send, work
 from failures import InterfaceError, failure, survive_job_signals
 from guard import POLL_INTERVAL, descendants, guard
@@ -108,13 +108,13 @@ class Supervisor:
 
     def start(self, slot: int) -> None:
         own, theirs = socket.socketpair()
-        can_fork = threading.active_count() == 1 and sys.platform == "linux"
+        is_forkable = can_fork()
         pid = os.fork()
         if pid == 0:
             os.setpgid(0, 0)
             for channel in (own, self.channel, *(worker.channel for worker in self.workers.values())):
                 channel.close()
-            if can_fork:
+            if is_forkable:
                 work(theirs, self.target, self.source)
             os.dup2(theirs.fileno(), 0)
             os.execv(sys.executable, [sys.executable, *sys.orig_argv[1:], "worker"])

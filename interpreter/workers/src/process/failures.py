@@ -99,15 +99,21 @@ def cause_of(error: BaseException) -> str:
     """`unavailable`, `transient` or `call`, as in `outage.rs`. The innermost exception of the chain that is known decides."""
     if received_signals:
         return "transient"
+    chain = exception_chain(error)
+    if any(map(is_from_response, chain)):
+        return "call"
+    return next(filter(None, map(own_cause, reversed(chain))), "call")
+
+
+def exception_chain(error: BaseException) -> list[BaseException]:
+    """An exception and those that led to it, the outermost first."""
     chain: list[BaseException] = []
     link: BaseException | None = error
     while link is not None and not any(link is seen for seen in chain):
         chain.append(link)
         grouped = getattr(link, "exceptions", None) if type(link).__name__.endswith("Group") else None
         link = grouped[0] if grouped else link.__cause__ or link.__context__
-    if any(map(is_from_response, chain)):
-        return "call"
-    return next(filter(None, map(own_cause, reversed(chain))), "call")
+    return chain
 
 
 def own_cause(error: BaseException) -> str | None:

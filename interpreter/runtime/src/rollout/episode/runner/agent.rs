@@ -11,7 +11,7 @@ use crate::frame::EpisodeEnd;
 use crate::generate::{Observation, Turn, TurnLimits};
 
 /// A request that gets no turn: the episode's end if the agent gives up, and its error.
-type Refused = (EpisodeEnd, Refusal, String);
+type RequestError = (EpisodeEnd, Refusal, String);
 
 impl EpisodeRunner<'_> {
     /// Begins the turn that an agent asks for, or ends its episode.
@@ -37,7 +37,7 @@ impl EpisodeRunner<'_> {
                 .min(self.tokens_left(e) - tokens.len()),
         );
         let episode = &mut self.episodes[e];
-        (episode.end, self.progress[e].request) = (EpisodeEnd::Done, Some(request));
+        (episode.end, self.progress[e].request) = (EpisodeEnd::Done, Some(*request));
         if episode.rewards.is_empty() {
             (episode.request, episode.prompt) = (messages, tokens.clone());
             self.send_limits(e);
@@ -61,6 +61,7 @@ impl EpisodeRunner<'_> {
             tokens, finished, ..
         }: Turn,
     ) {
+        let is_spent = self.tokens_left(e) == 0;
         let (episode, tokenizer) = (&mut self.episodes[e], self.config.tokens);
         let context = batch::context(&episode.prompt, &self.sampled[e], &episode.env_tokens);
         let prompt = &context[..context.len() - tokens.len()];
@@ -82,7 +83,8 @@ impl EpisodeRunner<'_> {
         );
         episode.rewards.push(0.0);
         if !finished
-            && (self.sampled[e].len() == self.config.sampling.max_tokens
+            && (is_spent
+                || self.sampled[e].len() == self.config.sampling.max_tokens
                 || context.len() == self.model.positions)
         {
             episode.end = EpisodeEnd::Tokens;
@@ -113,7 +115,11 @@ impl EpisodeRunner<'_> {
     }
 
     /// The tokens that the model reads before it answers a request, and their thread.
-    fn tokenize(&mut self, e: usize, request: &ChatRequest) -> Result<(Vec<u32>, usize), Refused> {
+    fn tokenize(
+        &mut self,
+        e: usize,
+        request: &ChatRequest,
+    ) -> Result<(Vec<u32>, usize), RequestError> {
         let limit = |end, what: &str| {
             (
                 end,

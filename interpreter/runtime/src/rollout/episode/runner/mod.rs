@@ -1,6 +1,7 @@
 //! The rules of an episode: turns become requests to an environment, and its replies become tokens.
 
 mod agent;
+mod warnings;
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -61,7 +62,6 @@ pub struct EpisodeConfig<'a> {
     pub due: usize,
     pub sampling: &'a Sampling,
     pub tokens: &'a Tokenizer,
-
     /// Whether the program reads the episodes' rewards.
     pub is_scored: bool,
 }
@@ -264,38 +264,8 @@ impl<'a> EpisodeRunner<'a> {
         let mut warnings = Vec::from_iter(judged.map(|d| Fault::from(Box::new(d))));
         let others = self.env.warnings.drain(..);
         warnings.extend(others.map(|d| Fault::from(Box::new(d))));
+        warnings.extend(self.warnings_of_ends());
         let name = &self.env.declared.name;
-        if let Some(location) = &self.diverged {
-            let message = format!(
-                "`{name}` replied differently when the resumed run replayed its paused episodes, first on {location}"
-            );
-            warnings.push(Fault::code("R406", message).help(
-   "such episodes end with the reward of `otherwise`, or 0; an environment that is deterministic given its seed resumes exactly"));
-        }
-        let overflows = |episode: &Episode| episode.end == EpisodeEnd::Context;
-        if let Some(e) = self.episodes.iter().position(overflows) {
-            let message = format!(
-                "the reply of `{name}` on {} does not fit into the model's {} positions",
-                self.location(e),
-                self.model.positions
-            );
-            warnings.push(Fault::code("M119", message).help(
-                "such episodes end unfinished; replies are never truncated, so shorten it in the environment",
-            ));
-        }
-        let is_truncated_at_once =
-            |episode: &Episode| episode.end == EpisodeEnd::Tokens && episode.env_tokens.is_empty();
-        if self.env.declared.turns > Some(1)
-            && self.config.due > 0
-            && self.episodes[..self.config.due]
-                .iter()
-                .all(is_truncated_at_once)
-        {
-            let message = format!(
-                "no episode with `{name}` had a second turn: each used up its tokens in the first"
-            );
-            warnings.push(Fault::new(message).help("the limit of the response axis is for all turns together; raise it, or end turns with `stop:`"));
-        }
         let groups = self.episodes.chunks_mut(self.config.group);
         for (start, group) in self.config.starts.iter().zip(groups) {
             let mut prompts = group
@@ -313,7 +283,7 @@ impl<'a> EpisodeRunner<'a> {
                 );
                 warnings.push(Fault::code("R407", message).help(
                     "their mean reward is not a valid baseline; take \
-                    randomness from `random` or from the `seed` that `reset` may take",
+                    randomness from `random` or from the `seed` that its code may take",
                 ));
             }
             // An episode that never began is an empty response to its group's prompt.
