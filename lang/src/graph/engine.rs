@@ -78,6 +78,20 @@ impl Engine {
     }
 }
 
+/// The help for a text that is not the URL of a server.
+pub fn url_mistake(text: &str) -> Option<&'static str> {
+    let Some(address) = text
+        .strip_prefix("http://")
+        .or(text.strip_prefix("https://"))
+    else {
+        return Some(
+            "a URL begins with `http://` or `https://`, as in `\"http://localhost:8000\"`",
+        );
+    };
+    let (_, port) = address.split(['/', '?', '#']).next()?.rsplit_once(':')?;
+    (port.parse::<u128>().ok()? > u16::MAX.into()).then_some("a port is a number up to 65535")
+}
+
 impl EngineKind {
     /// The product's name.
     pub fn name(self) -> &'static str {

@@ -23,7 +23,7 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 
 pub use dag::{Dag, NodeId};
-pub use engine::{Engine, EngineKind, Transfer};
+pub use engine::{Engine, EngineKind, Transfer, url_mistake};
 pub use expr::{Binary, Elem, Expr, ExprRef, KeyMatch, Op, Type};
 pub use format::DataFormat;
 pub(crate) use functions::Builtin;

@@ -270,13 +270,8 @@ impl Sema<'_> {
     }
 
     fn web_address(&mut self, text: &str, span: Span, code: &str) -> Option<()> {
-        let help = match text
-            .strip_prefix("http://")
-            .or(text.strip_prefix("https://"))
-        {
-            Some(rest) if has_valid_port(rest) => return Some(()),
-            Some(_) => "a port is a number up to 65535",
-            None => "a URL begins with `http://` or `https://`, as in `\"http://localhost:8000\"`",
+        let Some(help) = crate::graph::url_mistake(text) else {
+            return Some(());
         };
         let d = Diagnostic::error(code, span, format!("`{text}` is not a URL"));
         self.fail(d.help(help))
@@ -311,13 +306,4 @@ impl Sema<'_> {
         }
         Some(headers)
     }
-}
-
-/// False if the digits after the host are too large for a port. `address` is a URL without its scheme.
-fn has_valid_port(address: &str) -> bool {
-    let authority = address.split(['/', '?', '#']).next().unwrap_or_default();
-    let port = authority
-        .rsplit_once(':')
-        .and_then(|(_, port)| port.parse::<u128>().ok());
-    port.is_none_or(|port| port <= u16::MAX.into())
 }

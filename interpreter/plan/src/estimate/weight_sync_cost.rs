@@ -1,6 +1,6 @@
 //! The time that a call with an engine spends on bringing its servers up to date.
 
-use rlhf_lang::graph::{NodeKind, Transfer};
+use rlhf_lang::graph::Transfer;
 use serde::{Deserialize, Serialize};
 
 use super::collectives::ProcessGroup;
@@ -28,16 +28,13 @@ impl WeightSyncForecast {
     pub(crate) fn of(calls: &Calls, call: &Call, mesh: &Mesh) -> Option<WeightSyncForecast> {
         let (workload, cluster) = (&calls.costs.workload, calls.costs.cluster);
         let (graph, device) = (workload.graph, &cluster.device);
-        let engine_of = |call: &Call| match &graph.dag.node(call.node).kind {
-            NodeKind::Generate { engine, .. } => engine.as_deref(),
-            _ => None,
-        };
-        let (engine, model) = (engine_of(call)?, call.model?);
+        let (_, model, engine) = graph.engines().find(|(id, ..)| *id == call.node)?;
+        let others = graph.calls_sharing_servers(call.node);
         let sharing = Vec::from_iter(
             calls
                 .all()
                 .iter()
-                .filter(|other| engine_of(other).is_some_and(|other| other.url == engine.url)),
+                .filter(|own| own.node == call.node || others.contains(&own.node)),
         );
         let at = sharing.iter().position(|other| other.node == call.node)?;
         let before = sharing[at.checked_sub(1).unwrap_or(sharing.len() - 1)];

@@ -156,14 +156,11 @@ fn urls(graph: &Graph, engine: &Engine) -> Result<Vec<String>> {
             "replaces the servers of one engine, and this program has several",
             "unset it, and give the URLs as params",
         )
-    } else if !given
+    } else if let Some(help) = given
         .iter()
-        .all(|url| url.starts_with("http://") || url.starts_with("https://"))
+        .find_map(|url| rlhf_lang::graph::url_mistake(url))
     {
-        fail(
-            "is not a list of URLs",
-            "each begins with `http://` or `https://`, as in `http://a:8000 http://b:8000`",
-        )
+        fail("is not a list of URLs", help)
     } else {
         Ok(given)
     }
