@@ -39,10 +39,28 @@ step over d[B: 1] weight level, iterations: 600 {
   log level: mean(level), u: uniform(), v: mean(uniform(B))
 }
 """
+# Each of these reads all twelve rows once: in four iterations, and in the four rounds of one.
+READ_AHEAD = """
+state seen: int[d] = 0
+step over d[B: 3] by id - 100 * seen, iterations: 4 {
+  roll = generate(policy, question, stale: 0..3)[T: ..4]
+  train policy { minimize mean(exp(logp(policy, roll) - roll.logp)) }
+  next seen = seen + 1
+  log ids: sum(id)
+}
+"""
+ROUNDS = """
+step over d[B: 3] by id, iterations: 1 {
+  roll = generate(policy, question)[T: ..1]
+  rows D = B where len(roll, T) > 0, limit: 12, rounds: 4
+  train policy over D { minimize mean(logp(policy, roll)) }
+  log ids: sum(id)
+}
+"""
 
 
 def run(rlhf, folder, program, name, *flags):
-    (folder / "p.rlhf").write_text(HEAD + program)
+    (folder / "p.rlhf").write_text((HEAD.replace('model")', 'model", optim: adamw(1e-4))') if "train" in program else HEAD) + program)
     done = subprocess.run([rlhf, "run", "p.rlhf", "--out", name, "--threads", "1", *flags], cwd=folder, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr
     return [line["metrics"] for line in lines(folder / name / "metrics.jsonl")]
@@ -87,6 +105,8 @@ def main(rlhf, fixtures, folder):
             for name, value in expected(iteration, lines(folder / layout / "samples.jsonl"), pool, q).items():
                 assert np.isclose(step[name], value, rtol=1e-12), (layout, iteration, name, step[name], value)
         assert len(steps) == 4 and steps[-1]["pooled"] > 0
+    for name, program in ("ahead", READ_AHEAD), ("rounds", ROUNDS):
+        assert sum(step["ids"] for step in run(rlhf, folder, program, name)) == sum(range(12)), name
     level, u, v = np.array([[step[name] for name in ("level", "u", "v")] for step in run(rlhf, folder, DRAWN, "drawn")]).T
     # Three standard errors, and the Kolmogorov-Smirnov bound at 0.1 %.
     assert level.min() == 1 and abs(level.mean() - 5 / 3) < 0.058 and abs(np.corrcoef(u, v)[0, 1]) < 0.123

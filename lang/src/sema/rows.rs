@@ -3,8 +3,7 @@
 use crate::ast::{Arg, Expr, ExprKind, Name};
 use crate::diag::Diagnostic;
 use crate::graph::{
-    AxisId, AxisSize, Binary, Elem, ExprRef, Forward, Node, NodeKind, Op, Priority, Refill, Scope,
-    Type,
+    AxisId, AxisSize, Binary, Elem, ExprRef, Forward, Node, NodeKind, Op, Refill, Scope, Type,
 };
 use crate::source::Span;
 
@@ -167,26 +166,12 @@ impl Sema<'_> {
             );
             return self.fail(d.help("remove `rounds:` here; combine two conditions with `and`"));
         }
-        let is_drawn = |batch: &super::Batch| {
-            self.graph.pool(batch.data).is_some()
-                || matches!(
-                    self.nodes[batch.load].kind,
-                    NodeKind::Load {
-                        priority: Some(Priority::Score(_)),
-                        ..
-                    }
-                )
-        };
         if self
             .batches()
             .iter()
-            .any(|batch| batch.rows == rows && is_drawn(batch))
+            .any(|batch| batch.rows == rows && self.graph.pool(batch.data).is_some())
         {
-            let d = Diagnostic::error(
-                "E025",
-                at,
-                "`rounds:` cannot refill the rows of a pool, or rows that `by` chooses",
-            );
+            let d = Diagnostic::error("E025", at, "`rounds:` cannot refill the rows of a pool");
             return self.fail(d.help("every round would take the same rows; use a larger batch"));
         }
         let is_per_row = |axes: &[AxisId]| {

@@ -8,7 +8,7 @@ mod rollout;
 mod weight_sync;
 mod wire;
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::rc::Rc;
 
 use indexmap::IndexMap;
@@ -56,6 +56,8 @@ pub struct Frame {
     pub iteration: usize,
     /// The round of a step with `rounds:`, from 0.
     pub round: usize,
+    /// The rows that the earlier rounds of this iteration have read.
+    pub earlier_rows: BTreeSet<usize>,
     /// For the frame that joins the rounds: each rollout's slots, as its responses had them in their own rounds.
     pub joined_slots: HashMap<RolloutId, Vec<Slot>>,
     /// Rows of the data sets.

@@ -1,5 +1,7 @@
 //! Batches that are drawn from all rows at once: by `weight`, by `by`, and from pools.
 
+use std::collections::BTreeSet;
+
 use rlhf_kernels::philox::{self, Stream};
 use rlhf_lang::graph::{AxisId, DataId, NodeKind, Priority, Scope};
 
@@ -10,7 +12,7 @@ use crate::value::{Shapes, Value, align};
 use crate::{data, expr};
 
 impl Schedule<'_> {
-    /// The batch of a pool, which is short while the pool is. `earlier` has the batches before it on the `step` line.
+    /// The batch of a pool, or all its rows if they are fewer. `earlier` has the batches before it on the `step` line.
     pub(super) fn pool_batch(
         &self,
         load @ (data, ..): Load,
@@ -27,21 +29,24 @@ impl Schedule<'_> {
             .get(&data)
             .into_iter()
             .flat_map(|pool| &pool.0);
-        let candidates = rows
-            .filter(|(_, row)| per.is_none_or(|(_, axis, _)| earlier[&axis].contains(&row.source)));
+        let sources = per.map(|(_, axis, _)| BTreeSet::from_iter(&earlier[&axis]));
+        let candidates =
+            rows.filter(|(_, row)| sources.as_ref().is_none_or(|own| own.contains(&row.source)));
         self.draw(
             load,
             candidates.map(|(number, _)| *number).collect(),
+            &BTreeSet::new(),
             iteration,
             iteration,
         )
     }
 
-    /// Up to a batch of distinct `candidates`. `key` differs between the draws from one data set.
+    /// Up to a batch of distinct `candidates`. `by` takes the `pending` ones last. `key` differs between the draws from one data set.
     pub(super) fn draw(
         &self,
         (data, axis, filter): Load,
         candidates: Vec<usize>,
+        pending: &BTreeSet<usize>,
         iteration: usize,
         key: usize,
     ) -> Result<Vec<usize>> {
@@ -91,6 +96,9 @@ impl Schedule<'_> {
             }
         }
         ranked.sort_by(|a, b| a.0.total_cmp(&b.0).then(a.1.total_cmp(&b.1)));
+        if let Some(Priority::Score(_)) = priority {
+            ranked.sort_by_key(|(.., row)| pending.contains(row));
+        }
         Ok(ranked
             .into_iter()
             .take(graph.most(axis).unwrap_or(1))
@@ -98,7 +106,7 @@ impl Schedule<'_> {
             .collect())
     }
 
-    /// A number for each row of a data set, equal where a column is.
+    /// A key per row; rows with equal values in `column` have equal keys.
     pub(super) fn row_keys(&self, data: DataId, axis: AxisId, column: usize) -> Result<Vec<u64>> {
         let mut shapes = Shapes::default();
         shapes.set(axis, self.setup.tables[data.0 as usize].rows());
@@ -115,9 +123,6 @@ impl Schedule<'_> {
         candidates: Vec<usize>,
     ) -> Result<Frame> {
         let graph = self.setup.graph;
-        if graph.pool(data).is_some() {
-            return self.frame_over(iteration, rows, candidates);
-        }
         let mut frame = self.frame(iteration, [(rows, candidates)].into())?;
         for kind in graph.kinds() {
             if let NodeKind::Load { axis, columns, .. } = kind
@@ -128,7 +133,13 @@ impl Schedule<'_> {
                         .into_iter()
                         .flat_map(|e| expr::values_read(graph, e)),
                 );
-                for (column, id) in columns.iter().filter(|(_, id)| read.contains(id)) {
+                let columns =
+                    Vec::from_iter(columns.iter().copied().filter(|(_, id)| read.contains(id)));
+                if graph.pool(data).is_some() {
+                    frame.load((graph, &self.setup.tables[data.0 as usize]), rows, &columns)?;
+                    continue;
+                }
+                for (column, id) in &columns {
                     frame
                         .env
                         .values

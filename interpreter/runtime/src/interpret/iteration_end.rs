@@ -101,7 +101,6 @@ impl Rank<'_> {
         // An iteration without an update is not committed yet, and a reported one is never taken back.
         self.watchdog.stop().commit(oldest.frame.iteration)?;
         self.watchdog.stop().finished(oldest.frame.iteration);
-
         open.pop_front()
             .map_or(Ok(()), |oldest| self.report(oldest))
     }

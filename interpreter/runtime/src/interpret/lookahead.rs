@@ -19,6 +19,7 @@ impl Schedule<'_> {
         &self,
         load @ (data, axis, _): Load,
         (iteration, round): (usize, usize),
+        earlier_rows: &BTreeSet<usize>,
         position: &mut Position,
     ) -> Result<Option<Vec<(QueuedBatch, Frame)>>> {
         let graph = self.setup.graph;
@@ -40,6 +41,12 @@ impl Schedule<'_> {
             .refill
             .filter(|refill| refill.rows == axis)
             .map_or(1, |refill| refill.rounds);
+        let is_adaptive = graph.priority(axis).is_some_and(|priority| {
+            graph
+                .unfolded(priority.expr())
+                .iter()
+                .any(|e| matches!(graph.expr(*e).op, Op::State(_)))
+        });
         let usable = (self.setup.scheduled + 1 - iteration).saturating_mul(rounds);
         let queue = position
             .queues
@@ -50,21 +57,27 @@ impl Schedule<'_> {
                 .back()
                 .map_or((iteration - 1) * rounds + round + 1, |last| last.number + 1);
             // With `rounds:` the iteration that will use a batch is not known.
-            let seen = if rounds == 1 { number } else { iteration };
-            let rows = match self.next_batch(load, seen, &mut position.cursors) {
-                // `where` may have no rows yet. The open batches come first, and this one is read again later.
-                Err(_) if !queue.is_empty() => break,
-                rows => rows?,
-            };
+            let prompt_iteration = if rounds == 1 { number } else { iteration };
+            let queued = queue
+                .iter()
+                .filter(|_| rounds > 1 || is_adaptive)
+                .flat_map(|batch| &batch.rows);
+            let pending = queued.chain(earlier_rows).copied().collect();
+            let rows =
+                match self.next_batch(load, prompt_iteration, &pending, &mut position.cursors) {
+                    // `where` may have no rows yet. The open batches come first, and this one is read again later.
+                    Err(fault) if fault.diagnostic.code == "D314" && !queue.is_empty() => break,
+                    rows => rows?,
+                };
             let mut batch = QueuedBatch {
                 number,
                 rows,
-                iteration: seen,
+                iteration: prompt_iteration,
                 reached: vec![iteration; depth + 1],
                 ..QueuedBatch::default()
             };
             for (id, value) in self
-                .frame(seen, [(axis, batch.rows.clone())].into())?
+                .frame(prompt_iteration, [(axis, batch.rows.clone())].into())?
                 .env
                 .states
             {

@@ -215,24 +215,34 @@ impl<'a> Schedule<'a> {
             BTreeMap::new(),
         );
         let round = before.map_or(0, |before| before.round + 1);
+        let earlier = before
+            .zip(graph.refill)
+            .into_iter()
+            .flat_map(|(before, refill)| {
+                before.earlier_rows.iter().chain(&before.rows[&refill.rows])
+            });
+        let earlier_rows = BTreeSet::from_iter(earlier.copied());
         for load @ (data, axis, _) in graph.loads(Scope::Step) {
             if before.is_some() && graph.refill.is_none_or(|refill| refill.rows != axis) {
                 continue;
             }
             if graph.pool(data).is_some() {
                 rows.insert(axis, self.pool_batch(load, iteration, &rows)?);
-            } else if let Some(queue) = self.advance_queue(load, (iteration, round), position)? {
+            } else if let Some(queue) =
+                self.advance_queue(load, (iteration, round), &earlier_rows, position)?
+            {
                 rows.insert(axis, queue[0].0.rows.clone());
                 lookahead.insert(axis, queue.into());
             } else {
                 rows.insert(
                     axis,
-                    self.next_batch(load, iteration, &mut position.cursors)?,
+                    self.next_batch(load, iteration, &earlier_rows, &mut position.cursors)?,
                 );
             }
         }
         let mut frame = Frame {
             round,
+            earlier_rows,
             lookahead,
             ..self.frame(iteration, rows)?
         };
@@ -240,11 +250,12 @@ impl<'a> Schedule<'a> {
         Ok(frame)
     }
 
-    /// Reads the next batch of a data set.
+    /// Reads the next batch of a data set. The `pending` rows were read already, and their results have not reached the states.
     pub(super) fn next_batch(
         &self,
         (data, axis, filter): Load,
         iteration: usize,
+        pending: &BTreeSet<usize>,
         cursors: &mut Cursors,
     ) -> Result<Vec<usize>> {
         let graph = self.setup.graph;
@@ -254,7 +265,7 @@ impl<'a> Schedule<'a> {
         let (rows, read) = match (filter, graph.priority(axis)) {
             (_, Some(priority)) => {
                 let all = (0..self.setup.tables[data.0 as usize].rows()).collect();
-                let drawn = self.draw((data, axis, filter), all, iteration, *cursor)?;
+                let drawn = self.draw((data, axis, filter), all, pending, iteration, *cursor)?;
                 (
                     self.filled(
                         (data, axis, filter.unwrap_or(priority.expr())),

@@ -119,7 +119,6 @@ impl Rank<'_> {
             earliest: known.max(changes.latest_iteration()),
             changes: held.map(|(id, _)| (id.0, changes.count(id))).collect(),
             rollouts,
-
             failure: failure.map(|f| (f.diagnostic.code.clone(), f.diagnostic.message.clone())),
             is_asked: stop.is_asked(),
             is_early,
