@@ -32,6 +32,7 @@ fn declared(format: &str, path: &str, columns: &[(&str, Elem)]) -> Data {
         config: None,
         columns: columns.iter().map(column).collect(),
         span: Span::default(),
+        pool: None,
         has_python_reward: false,
         path_span: Span::default(),
     }

@@ -22,6 +22,7 @@ fn set(split: Option<&str>, config: Option<&str>) -> Data {
             span: Span::default(),
         }],
         span: Span::default(),
+        pool: None,
         has_python_reward: false,
         path_span: Span::default(),
     }

@@ -39,6 +39,7 @@ fn rows_stay_on_the_disk() {
             config: None,
             columns: [("t", Elem::Text), ("i", Elem::Int)].map(column).into(),
             span: Span::default(),
+            pool: None,
             has_python_reward: false,
             path_span: Span::default(),
         };

@@ -21,6 +21,7 @@ fn set(format: &str, path: &str) -> Data {
             span: Span::default(),
         }],
         span: Span::default(),
+        pool: None,
         has_python_reward: false,
         path_span: Span::default(),
     }

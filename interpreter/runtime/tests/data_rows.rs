@@ -27,6 +27,7 @@ fn cells_are_taken_in_the_order_of_the_batch() {
             .map(column)
             .into(),
         span: Span::default(),
+        pool: None,
         has_python_reward: false,
         path_span: Span::default(),
     };

@@ -24,6 +24,7 @@ pub fn declared(format: &str, file: &str, columns: &[(&str, Elem)]) -> Data {
             })
             .collect(),
         span: Span::default(),
+        pool: None,
         has_python_reward: false,
         path_span: Span::default(),
     }

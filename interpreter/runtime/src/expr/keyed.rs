@@ -129,9 +129,9 @@ impl Statistics {
         self.squares += offset * (x - self.mean);
     }
 
-    /// The result, with the conventions of [`super::reduce`] for no element and for one.
+    /// The result, with the conventions of [`super::reduce`] for no element. A unique key is common, so its variance is 0.
     fn result(&self, op: Reduce, biased: bool) -> f64 {
-        let variance = || self.squares / (self.count - f64::from(!biased));
+        let variance = || self.squares / (self.count - f64::from(!biased)).max(1.0);
         match op {
             Reduce::All => f64::from(self.sum == self.count),
             _ if self.count == 0.0 => 0.0,

@@ -34,7 +34,6 @@ impl<'m> CpuBackend<'m> {
             prefixes: PrefixCache::new(model, 1),
             head: CpuHead::new(model)?,
             rule: request.rule(),
-
             logits: Vec::new(),
         })
     }

@@ -104,7 +104,11 @@ impl<'a> Lap<'a> {
                 batch.assignment.parts(rank).map(|(prompt, _)| prompt),
                 frame,
             )?;
-            let checksums = Vec::from_iter(prompts.iter().map(|prompt| Some(checksum(prompt))));
+            let checksums = Vec::from_iter(
+                prompts
+                    .iter()
+                    .map(|prompt| (stale.oldest > 0).then(|| checksum(prompt))),
+            );
             let group = frame.group_size(call.setup.graph, call.rollout)?;
             for (own, index) in batch.assignment.responses(rank).enumerate() {
                 let part = own / batch.assignment.shares.size;

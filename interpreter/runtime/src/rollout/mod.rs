@@ -164,16 +164,7 @@ impl<'a> Generator<'a> {
             group: lap.group,
             first_samples: &lap.per_group(|own| own.sample),
             slices: &slices,
-            sampling: &Sampling {
-                temperature: sampling.temperature,
-                top_p: sampling.top_p,
-                min_p: sampling.min_p,
-                top_k: sampling.top_k,
-                min_tokens: sampling.min_tokens,
-                max_tokens,
-                stop: sampling.stop.clone(),
-                ignore_eos: false,
-            },
+            sampling: &sampler_options(sampling, max_tokens),
             key: SampleKey {
                 seed: setup.job.seed,
                 call: call_key(node, lap.batches[0].key),
@@ -225,14 +216,7 @@ impl<'a> Generator<'a> {
             },
         })?;
         drop(sampler);
-        for warning in &sampled.warnings {
-            let warning = warning.clone().at(node.span);
-            match warning.diagnostic.code.as_str() {
-                // The environment decides how often its failures are reported.
-                "R406" => events::emit(warning.warning()),
-                code => setup.warn_once_on_rank(code.into(), warning),
-            }
-        }
+        report_warnings(setup, node, &sampled.warnings);
         let (inexact, weight_sync) = (
             std::mem::take(&mut sampled.inexact),
             sampled.weight_sync.take(),
@@ -253,6 +237,30 @@ impl<'a> Generator<'a> {
             frame.record_weight_sync(&node.name, cost);
         }
         holders::bind(call, rollout, frame)
+    }
+}
+
+fn sampler_options(sampling: &rlhf_lang::graph::Sampling, max_tokens: usize) -> Sampling {
+    Sampling {
+        temperature: sampling.temperature,
+        top_p: sampling.top_p,
+        min_p: sampling.min_p,
+        top_k: sampling.top_k,
+        min_tokens: sampling.min_tokens,
+        max_tokens,
+        stop: sampling.stop.clone(),
+        ignore_eos: false,
+    }
+}
+
+fn report_warnings(setup: &Setup, node: &Node, warnings: &[Fault]) {
+    for warning in warnings {
+        let warning = warning.clone().at(node.span);
+        match warning.diagnostic.code.as_str() {
+            // The environment decides how often its failures are reported.
+            "R406" => events::emit(warning.warning()),
+            code => setup.warn_once_on_rank(code.into(), warning),
+        }
     }
 }
 

@@ -42,12 +42,12 @@ pub struct OpenBatch {
     pub is_saved_here: bool,
 }
 
-/// A call's open batches after its last two iterations. Sampling may be two iterations ahead of the one that a save is of.
+/// A call's open batches after its last two iterations. Sampling may be two iterations ahead of the saved iteration.
 #[derive(Default)]
 pub struct OpenResponses(BTreeMap<usize, OpenBatches>);
 
 /// An entry of the stored index: the batch, the response's index in it, its number of tokens, and the rest.
-type Entry<R> = (BatchKey, usize, usize, R);
+type IndexEntry<R> = (BatchKey, usize, usize, R);
 
 impl OpenResponses {
     /// Reads the responses of the resume state after `iteration`. `template` has the other fields of their batches.
@@ -57,7 +57,7 @@ impl OpenResponses {
         template: &OpenBatch,
     ) -> Result<Self> {
         let mut batches = OpenBatches::new();
-        let mut add = |entries: Vec<Entry<OpenResponse>>, words: Vec<i64>| {
+        let mut add = |entries: Vec<IndexEntry<OpenResponse>>, words: Vec<i64>| {
             let mut rest = &words[..];
             for (key, index, length, mut response) in entries {
                 (response.tokens, response.logp) = token_words::unpack(&mut rest, length)?;
@@ -75,35 +75,9 @@ impl OpenResponses {
                     add(unpack_json(index)?, tokens.try_into()?)?;
                 }
             }
-            StoredResponses::Whole([lengths, tokens, logp, episodes]) => {
-                let mut episodes = unpack_json(episodes)?
-                    .into_iter()
-                    .map(|episode| (episode, Default::default()));
-                let entry = |(index, length): (usize, i64)| {
-                    let response = OpenResponse {
-                        finished: length % 2 == 1,
-                        has_ended: true,
-                        episode: episodes.next(),
-                        ..OpenResponse::default()
-                    };
-                    ((iteration + 1, 0), index, length as usize / 2, response)
-                };
-                let tokens = Vec::<i64>::try_from(tokens)?
-                    .into_iter()
-                    .map(|token| token as u32);
-                let (tokens, logp) = (
-                    Vec::from_iter(tokens),
-                    Vec::<f32>::try_from(logp.f_to_kind(Kind::Float)?)?,
-                );
-                let words = token_words::pack(&tokens, &logp);
-                add(
-                    Vec::<i64>::try_from(lengths)?
-                        .into_iter()
-                        .enumerate()
-                        .map(entry)
-                        .collect(),
-                    words.collect(),
-                )?;
+            StoredResponses::Whole(vectors) => {
+                let (entries, words) = from_format_3(iteration, vectors)?;
+                add(entries, words)?;
             }
         }
         Ok(OpenResponses([(iteration, batches)].into()))
@@ -116,12 +90,16 @@ impl OpenResponses {
             .map(|(key, batch)| (*key, batch.clone()))
             .collect();
         self.0.retain(|of, _| of + 1 >= iteration);
+        // Only saves still read the earlier iteration.
+        for (_, batches) in self.0.range_mut(..iteration) {
+            batches.retain(|_, batch| batch.is_saved_here);
+        }
         self.0.entry(iteration).or_insert(inherited)
     }
 
     /// This rank's vectors of [`StoredResponses::Open`] for a save after `iteration`.
     pub fn stored(&self, iteration: usize) -> Result<[Tensor; 2]> {
-        let (mut entries, mut words): (Vec<Entry<&OpenResponse>>, _) = (vec![], vec![]);
+        let (mut entries, mut words): (Vec<IndexEntry<&OpenResponse>>, _) = (vec![], vec![]);
         for (key, batch) in self
             .unused_after(iteration)
             .filter(|(_, batch)| batch.is_saved_here)
@@ -144,4 +122,39 @@ impl OpenResponses {
             .flat_map(|(_, batches)| batches);
         latest.filter(move |(key, batch)| batch.used_in.unwrap_or(key.0) > iteration)
     }
+}
+
+/// The index and the packed tokens of the one whole rollout that format 3 stores.
+fn from_format_3(
+    iteration: usize,
+    [lengths, tokens, logp, episodes]: &[Tensor; 4],
+) -> Result<(Vec<IndexEntry<OpenResponse>>, Vec<i64>)> {
+    let mut episodes = unpack_json(episodes)?
+        .into_iter()
+        .map(|episode| (episode, Default::default()));
+    let entry = |(index, length): (usize, i64)| {
+        let response = OpenResponse {
+            finished: length % 2 == 1,
+            has_ended: true,
+            episode: episodes.next(),
+            ..OpenResponse::default()
+        };
+        ((iteration + 1, 0), index, length as usize / 2, response)
+    };
+    let tokens = Vec::<i64>::try_from(tokens)?
+        .into_iter()
+        .map(|token| token as u32);
+    let (tokens, logp) = (
+        Vec::from_iter(tokens),
+        Vec::<f32>::try_from(logp.f_to_kind(Kind::Float)?)?,
+    );
+    let words = token_words::pack(&tokens, &logp);
+    Ok((
+        Vec::<i64>::try_from(lengths)?
+            .into_iter()
+            .enumerate()
+            .map(entry)
+            .collect(),
+        words.collect(),
+    ))
 }

@@ -153,7 +153,6 @@ mod tests {
             done: 4,
             earliest: 3,
             rollouts: vec![(4, 7), (5, 7)],
-
             is_early: true,
             ..RankStatus::default()
         };
