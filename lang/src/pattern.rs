@@ -211,8 +211,9 @@ fn is_line(hir: &Hir) -> bool {
     let HirKind::Class(Class::Unicode(class)) = repeated.sub.kind() else {
         return false;
     };
-    class
-        .iter()
-        .map(|range| (range.start(), range.end()))
-        .eq([('\0', '\t'), ('\u{b}', char::MAX)])
+    repeated.max.is_none()
+        && class
+            .iter()
+            .map(|range| (range.start(), range.end()))
+            .eq([('\0', '\t'), ('\u{b}', char::MAX)])
 }

@@ -271,6 +271,10 @@ impl<'d> Offers<'d> {
                         self.member(name);
                     }
                 }
+                if document.compiled.facts.agents.contains(r) {
+                    self.member(".role");
+                    self.member(".threads");
+                }
                 if self.is_call_of("split", dot) {
                     let is_turns = document.compiled.facts.episodes.contains(r);
                     self.member(if is_turns { ".observation" } else { ".before" });

@@ -4,6 +4,9 @@ use super::analysis::Analysis;
 use crate::diag::Diagnostic;
 use crate::graph::Node;
 
+/// The limit without `workers:`.
+const MANY_PROCESSES: usize = 1024;
+
 pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
     let graph = analysis.graph;
     let excess = |node: &Node| {
@@ -14,16 +17,21 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
             .iter()
             .filter_map(|axis| graph.most(*axis))
             .fold(slices, usize::saturating_mul);
-        let workers = env
+        if slices == 1 || open <= env.workers.unwrap_or(MANY_PROCESSES) {
+            return None;
+        }
+        let limit = env
             .workers
-            .filter(|workers| slices > 1 && *workers < open)?;
+            .map(|workers| format!(", more than `workers: {workers}`"));
         let message = format!(
-            "`{}` keeps up to {open} episodes of `{}` open, more than `workers: {workers}`",
-            node.name, env.name
+            "`{}` keeps up to {open} episodes of `{}` open{}",
+            node.name,
+            env.name,
+            limit.unwrap_or_default()
         );
         let at = analysis.word(node.span, "stale").unwrap_or(node.span);
         Some(Diagnostic::warning("L015", at, message).help(
-            "a paused episode keeps its process or session; raise `workers:` if that many are affordable, or use fewer slices",
+            "a paused episode with state keeps its process or session; raise `workers:` if that many are affordable, or use fewer slices",
         ))
     };
     graph

@@ -76,7 +76,7 @@ fn mistake(analysis: &Analysis, expr: &Expr) -> Option<Mistake> {
         Op::OnText(TextOp::Contains | TextOp::StartsWith | TextOp::EndsWith) => {
             match [".*", ".+", "\\d+", "\\s*", "\\s+", "\\w+", "[0-9]"]
                 .into_iter()
-                .find(|syntax| constant.contains(syntax))
+                .find(|syntax| constant.replace("**", "").contains(syntax))
             {
                 Some(syntax) => found(
                     format!("this looks for `{syntax}` literally"),

@@ -11,6 +11,17 @@ use crate::source::Span;
 const ANSWERS: [&str; 8] = [
     "answer", "solution", "label", "target", "gold", "truth", "expected", "result",
 ];
+/// Parts of the names of columns that hold a wrong one.
+const WRONG: [&str; 8] = [
+    "wrong",
+    "incorrect",
+    "reject",
+    "bad",
+    "false",
+    "neg",
+    "decoy",
+    "distract",
+];
 /// Derivatives below this are rounding errors.
 const ZERO: f64 = 1e-9;
 
@@ -138,11 +149,10 @@ fn mark(analysis: &Analysis, ranges: &Ranges, pass: &Forward, e: ExprRef) -> Opt
                     .is_some_and(|(of, _)| of == pass.rollout)
             })
     };
-    let is_answer = |x: ExprRef| matches!(Vec::from_iter(analysis.leaves(x))[..], [v] if analysis.is_column(v) && ANSWERS.iter().any(|name| analysis.value_name(v).ends_with(name)) && !analysis.value_name(v).starts_with("wrong"));
     let compares = || {
         [[0, 1], [1, 0]]
             .iter()
-            .any(|[a, b]| is_response(expr.args[*a]) && is_answer(expr.args[*b]))
+            .any(|[a, b]| is_response(expr.args[*a]) && is_answer(analysis, expr.args[*b]))
     };
     let name = match expr.op {
         Op::Value(v) => analysis.value_name(v),
@@ -165,9 +175,10 @@ fn mark(analysis: &Analysis, ranges: &Ranges, pass: &Forward, e: ExprRef) -> Opt
             ([0.0, 1.0], Merit::Right)
         }
         Op::Binary(Binary::Ne) if compares() => ([1.0, 0.0], Merit::Right),
-        _ if name.contains("penalty") || name.contains("overlong") => {
-            ([applied?, 0.0], Merit::NoPenalty)
-        }
+        _ if name.contains("penalty") || name.contains("overlong") => (
+            [applied.filter(|_| !is_factor(analysis, e))?, 0.0],
+            Merit::NoPenalty,
+        ),
         _ if name.contains("bonus") => ([0.0, applied.filter(|x| *x > 0.0)?], Merit::Bonus),
         Op::Value(v)
             if expr.ty.elem != Elem::Text
@@ -179,6 +190,32 @@ fn mark(analysis: &Analysis, ranges: &Ranges, pass: &Forward, e: ExprRef) -> Opt
         _ => return None,
     };
     Some((Mark { expr: e, values }, merit))
+}
+
+/// Whether an expression reads only a column that is named like the right answer.
+fn is_answer(analysis: &Analysis, e: ExprRef) -> bool {
+    let [v] = Vec::from_iter(analysis.leaves(e))[..] else {
+        return false;
+    };
+    let name = analysis.value_name(v);
+    analysis.is_column(v)
+        && ANSWERS.iter().any(|part| name.ends_with(part))
+        && !WRONG.iter().any(|part| name.contains(part))
+}
+
+/// Whether it multiplies another number per response, so that 0 does not mean "no penalty".
+fn is_factor(analysis: &Analysis, e: ExprRef) -> bool {
+    let graph = analysis.graph;
+    let mut users = analysis.users[e.0 as usize]
+        .iter()
+        .map(|user| graph.expr(*user));
+    users.any(|user| {
+        user.op == Op::Binary(Binary::Mul)
+            && user
+                .args
+                .iter()
+                .all(|arg| !graph.expr(*arg).ty.axes.is_empty())
+    })
 }
 
 /// Whether the metric `reward` is the mean of an expression, in a program without opponents.

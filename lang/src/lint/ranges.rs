@@ -1,4 +1,4 @@
-//! Interval analysis: the least and the largest value of every expression, none aside. Booleans are 0 and 1.
+//! Interval analysis: the least and the largest value of every expression, ignoring missing values. Booleans are 0 and 1.
 
 use super::analysis::Analysis;
 use crate::graph::{
@@ -162,6 +162,7 @@ impl Ranges {
                 match op {
                     Reduce::Sum => binary(Binary::Mul, x, count),
                     Reduce::Count | Reduce::Argmax => count,
+                    // Two values at the ends have the largest spread: 1/√2 of their distance, rounded up.
                     Reduce::Std => Interval(0.0, (x.1 - x.0) * 0.71),
                     Reduce::Var => Interval(0.0, (x.1 - x.0).powi(2) / 2.0),
                     Reduce::Any | Reduce::All => UNIT,

@@ -37,13 +37,24 @@ impl Sema<'_> {
                     self.axis_name(rollout.tokens)
                 )));
             }
-            return self.fail(match nearest(name, MEMBERS.iter().map(|(name, ..)| *name)) {
-                Some(near) => d.help(format!("a similar one: `{near}`")).guess(format!("use `{near}`"), vec![(span, near.to_string())]),
-                None if self.is_played(r) && self.whole_of(r).is_some() => d.help("the members are `text`, `observation`, `reward`, `step`, `logp` and `finished`"),
-                None if self.is_played(r) => d.help("the members are `text`, `logp`, `age`, `finished`, `reward`, `turn_reward`, `turn`, `turns` and `chat`"),
-                None if self.whole_of(r).is_some() => d.help("the members are `text`, `before`, `step`, `logp` and `finished`"),
-                None => d.help("the members are `text`, `logp`, `age`, `finished` and `assistant`"),
-            });
+            if let Some(near) = nearest(name, MEMBERS.iter().map(|(name, ..)| *name)) {
+                let d = d.help(format!("a similar one: `{near}`"));
+                return self.fail(d.guess(format!("use `{near}`"), vec![(span, near.to_string())]));
+            }
+            let members = match (self.is_played(r), self.whole_of(r)) {
+                (true, Some(_)) => "`observation`, `reward`, `step`, `logp` and `finished`",
+                (true, None) => {
+                    "`logp`, `age`, `finished`, `reward`, `turn_reward`, `turn`, `turns` and `chat`"
+                }
+                (false, Some(_)) => "`before`, `step`, `logp` and `finished`",
+                (false, None) => "`logp`, `age`, `finished` and `assistant`",
+            };
+            let of_agent = if self.is_of_agent(r) {
+                "`role`, `threads`, "
+            } else {
+                ""
+            };
+            return self.fail(d.help(format!("the members are `text`, {of_agent}{members}")));
         };
         let rollout = self.graph.rollout(r).name.clone();
         let (message, help) = match member {
@@ -55,16 +66,10 @@ impl Sema<'_> {
                 format!("`{rollout}` is not made of turns, so it has no `observation`"),
                 "split episodes first: `turns = split(play)[S: ..8]`".into(),
             ),
-            Member::Role | Member::Threads
-                if self
-                    .environment_of(r)
-                    .is_none_or(|env| env.options.agent.is_none()) =>
-            {
-                (
-                    format!("`{rollout}` is not played by an agent, so it has no `{name}`"),
-                    "`rlhf doc agent` shows how to declare one".into(),
-                )
-            }
+            Member::Role | Member::Threads if !self.is_of_agent(r) => (
+                format!("`{rollout}` is not played by an agent, so it has no `{name}`"),
+                "`rlhf doc agent` shows how to declare one".into(),
+            ),
             Member::Assistant if !self.of_messages(r) => (
                 format!("the responses of `{rollout}` are not chat messages"),
                 "`answer(messages)` on a chat marks which tokens are the assistant's".into(),
@@ -99,6 +104,11 @@ impl Sema<'_> {
     /// Whether the responses are episodes with an environment.
     pub(crate) fn is_played(&self, r: RolloutId) -> bool {
         self.environment_of(r).is_some()
+    }
+
+    pub(crate) fn is_of_agent(&self, r: RolloutId) -> bool {
+        self.environment_of(r)
+            .is_some_and(|env| env.options.agent.is_some())
     }
 
     pub(crate) fn environment_of(&self, r: RolloutId) -> Option<&Reward> {

@@ -155,17 +155,19 @@ impl Sema<'_> {
         };
         let (text, bad) = (self.quote(at), self.axis_name(bad).to_string());
         let along = self.axis_name(axis).to_string();
-        self.fail(
-            Diagnostic::error(
-                "E030",
-                at,
-                format!("`{name}` along `{along}` takes one index, and {text} still has the axis `{bad}`"),
-            )
-.help(match self.elem(x) {
- Elem::Int => format!("an index per response picks numbers or texts within a group, without tokens; `argmax(x, {bad})` is a single index"),
- _ => format!("`argmax({}, {bad})` is the index of the largest", text.trim_matches('`')),
-}),
-        )
+        let message = format!(
+            "`{name}` along `{along}` takes one index, and {text} still has the axis `{bad}`"
+        );
+        let help = match self.elem(x) {
+            Elem::Int => format!(
+                "an index per response picks numbers or texts within a group, without tokens; `argmax(x, {bad})` is a single index"
+            ),
+            _ => format!(
+                "`argmax({}, {bad})` is the index of the largest",
+                text.trim_matches('`')
+            ),
+        };
+        self.fail(Diagnostic::error("E030", at, message).help(help))
     }
 
     /// E018 for what is no index of an axis: a reward where its place was meant, or one past the end.

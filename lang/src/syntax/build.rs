@@ -435,13 +435,11 @@ impl Builder<'_, '_> {
                 other => {
                     let lo = span.lo as usize + quotes + at;
                     let at = Span::new(span.file, lo, lo + 1 + other.len_utf8());
-                    let d = Diagnostic::error("E001", at, format!("`\\{other}` is not an escape"));
-                    self.report(match crate::pattern::tex_command(&inner[lo - span.lo as usize - quotes..]) {
- // Doubling is right for a text, and wrong for a pattern.
- Some(command) => d.help(format!("write `r\"\\{command}{{…}}\"` for a text, and `r\"\\\\{command}\\{{…\\}}\"` for a regular expression")),
- None => d.help(format!("for a backslash itself write two, `\\\\{other}`, or make the string raw: `r\"…\"`"))
-  .fix("double the backslash", vec![(at, format!("\\\\{other}"))]),
-});
+                    self.report(unknown_escape(
+                        other,
+                        &inner[lo - span.lo as usize - quotes..],
+                        at,
+                    ));
                     out.push('\\');
                     out.push(other);
                 }
@@ -499,4 +497,21 @@ fn unicode_escape(text: &str) -> Option<(char, usize)> {
     let valid = !digits.is_empty() && digits.len() <= 6;
     let code = u32::from_str_radix(digits, 16).ok().filter(|_| valid)?;
     Some((char::from_u32(code)?, end + 1))
+}
+
+/// E001 for a backslash before `letter`, at the start of `rest`.
+fn unknown_escape(letter: char, rest: &str, at: Span) -> Diagnostic {
+    let d = Diagnostic::error("E001", at, format!("`\\{letter}` is not an escape"));
+    // Doubling is right for a text, and wrong for a pattern.
+    if let Some(command) = crate::pattern::tex_command(rest) {
+        let help = format!(
+            "write `r\"\\{command}{{…}}\"` for a text, and `r\"\\\\{command}\\{{…\\}}\"` for a regular expression"
+        );
+        return d.help(help);
+    }
+    let help = format!(
+        "for a backslash itself write two, `\\\\{letter}`, or make the string raw: `r\"…\"`"
+    );
+    d.help(help)
+        .fix("double the backslash", vec![(at, format!("\\\\{letter}"))])
 }

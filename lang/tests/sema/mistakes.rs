@@ -68,6 +68,7 @@ const VARIANTS: &[(&str, &str, &str)] = &[
     ("r - mean(r, G)", "mean(r, G)", "M145"),
     ("+ soft_overlong", "- soft_overlong", "M145"),
     ("- penalty", "+ penalty", "M145"),
+    ("- penalty", "+ chars(roll.text) * penalty", ""),
     ("-gain", "0.01 * entropy(policy, roll) - gain", "M145"),
     ("-gain", "-0.01 * entropy(policy, roll) - gain", ""),
     ("-gain", "0.01 * len(roll, T) - gain", "M126"),
