@@ -84,6 +84,7 @@ const ALGORITHMS: &[(&str, &str)] = &[
     ("gsm8k", include_str!("../../algorithms/gsm8k.rlhf")),
     ("retry", include_str!("../../algorithms/retry.rlhf")),
     ("guess", include_str!("../../algorithms/guess.rlhf")),
+    ("spiral", include_str!("../../algorithms/spiral.rlhf")),
     ("sentiment", include_str!("../../algorithms/sentiment.rlhf")),
     ("family", include_str!("../../algorithms/family.rlhf")),
     (
@@ -106,6 +107,14 @@ const DATA: &[(&str, &str)] = &[
     (
         "envs/checker.py",
         include_str!("../../algorithms/envs/checker.py"),
+    ),
+    (
+        "envs/kuhn.py",
+        include_str!("../../algorithms/envs/kuhn.py"),
+    ),
+    (
+        "data/deals.jsonl",
+        include_str!("../../algorithms/data/deals.jsonl"),
     ),
     (
         "envs/secret.py",
