@@ -482,15 +482,27 @@ fn a_run_of_format_1_resumes() {
 /// of `d2t2z1`, with the rollout of the third iteration, whose loss is not finite.
 #[test]
 fn full_weights_of_formats_2_and_3_resume_under_another_layout() {
+    ends_like_an_unbroken_run(&["run-format-3", "run-format-2-full"]);
+}
+
+/// The sample is of `d2` after two iterations.
+#[test]
+fn open_responses_and_a_pool_of_format_4_resume() {
+    ends_like_an_unbroken_run(&["run-format-4"]);
+}
+
+/// Resumes stored runs of the first one's program.
+fn ends_like_an_unbroken_run(names: &[&str]) {
     let scene = Scene::new();
     let program = format!(
-        "{}/stored/run-format-3/program.rlhf",
-        env!("CARGO_MANIFEST_DIR")
+        "{}/stored/{}/program.rlhf",
+        env!("CARGO_MANIFEST_DIR"),
+        names[0]
     );
     std::fs::copy(program, scene.path("p.rlhf")).expect("a program");
     scene.train(&["p.rlhf", "--out", "whole", "--skip-non-finite", "1"]);
     let whole = scene.metrics("whole", "step");
-    for name in ["run-format-2-full", "run-format-3"] {
+    for name in names {
         let steps = resumed(name, &["--skip-non-finite", "1", "--layout", "d2z3"]);
         assert_eq!(steps.len(), 5);
         for (ours, theirs) in steps.iter().zip(&whole) {
