@@ -93,6 +93,7 @@ FEATURES = {
     "engine": Feature(0.1),
     "environment": Feature(0.2, ["Game", "FailingGame"]),
     "environment_factory": Feature(0.5),
+    "agent": Feature(0.4),
     "python_reward": Feature(0.15),
     "row_values": Feature(0.15),
     "steps": Feature(0.25, ["rule", "rollouts", "reward-model", "logp"]),
@@ -191,14 +192,14 @@ def consistent(drawn: Features) -> Features:
     if get("bf16"):
         # The server computes in f32, which a probe of these random weights can tell from bf16.
         drop("engine")
-    if get("selection") == "rounds" and get("priority"):
-        features["priority"] = "weight"
     if not get("selection"):
         drop("train_over_selection")
     if get("environment"):
         drop("steps", "raw_prompts")
     else:
-        drop("environment_factory", "turns")
+        drop("environment_factory", "turns", "agent")
+    if get("agent"):
+        drop("environment_factory")
     if not get("stop"):
         drop("stop_excluded")
     if get("raw_prompts") and get("continuation") == "turn":

@@ -22,6 +22,13 @@ CHAT_TEMPLATE = (
     "{% for m in messages %}{{ '<|im_start|>' + m.role[0] + ' ' + m.content + '<|im_end|>' }}{% endfor %}"
     "{% if add_generation_prompt %}{{ '<|im_start|>a ' }}{% endif %}"
 )
+CALL = '<tool_call>{"name": "count", "arguments": {}}</tool_call>'
+TOOL_TEMPLATE = (
+    "{% for t in tools or [] %}{{ t.function.name }}{% endfor %}"
+    "{% for m in messages %}{{ '<|im_start|>' + m.role[0] + ' ' + (m.content or '') }}{% for c in m.tool_calls or [] %}"
+    '<tool_call>{"name": "{{ c.function.name }}", "arguments": {{ c.function.arguments | tojson }}}</tool_call>'
+    "{% endfor %}<|im_end|>{% endfor %}{% if add_generation_prompt %}<|im_start|>a {% endif %}"
+)
 # Tokens of demonstrations. A batch has three, so one of two replicas gets two, which exceed the token budget of a
 # scoring pass together: the default of 4,096, or the small one.
 LONG_DEMO_LENGTHS = [2150, 2100, 2050]
@@ -89,3 +96,14 @@ def write_checkpoint(fixture: Path, folder: Path, features: Features) -> None:
     }
     for name, content in files.items():
         (folder / name).write_text(json.dumps(content))
+
+
+def add_tool_calls(checkpoint: Path) -> None:
+    """Makes each of the last four tokens a whole call of the tool `count`."""
+    tokenizer = json.loads((checkpoint / "tokenizer.json").read_text())
+    tokenizer["model"]["vocab"] = dict(list(tokenizer["model"]["vocab"].items())[:44])
+    for i in range(4):
+        call = {"id": 44 + i, "content": CALL.replace("{}", "{" + " " * i + "}"), "special": False}
+        tokenizer["added_tokens"].append(tokenizer["added_tokens"][0] | call)
+    (checkpoint / "tokenizer.json").write_text(json.dumps(tokenizer))
+    (checkpoint / "chat_template.jinja").write_text(TOOL_TEMPLATE)

@@ -80,7 +80,7 @@ class Program:
             "log " + ", ".join(self.metrics),
         ]
         evaluation = [
-            f"greedy = generate(policy, {self.prompt('question')}, temperature: 0{self.with_environment()})[T: ..3]",
+            f"greedy = generate(policy, {self.opening('question')}, temperature: 0)[T: ..3]",
             "greedy_logp = logp(policy, greedy)",
             "log confidence: mean(greedy_logp)",
         ]
@@ -121,10 +121,9 @@ class Program:
         options += f", min_p: {self.get('min_p')}" if self.get("min_p") else ""
         options += f", {self.get('renormalize')}, renormalize: true" if self.get("renormalize") else ""
         options += ', engine: sglang("http://replaced.invalid")' if self.get("engine") else ""
-        options += self.with_environment()
         question = f'{self.question} + join(nums, "+")' if self.get("row_values") else self.question
         max_tokens = 12 if self.get("environment") else 9
-        self.generate("roll", f"generate(policy, {self.prompt(question)}{options})[G: 3, T: ..{max_tokens}]")
+        self.generate("roll", f"generate(policy, {self.opening(question)}{options})[G: 3, T: ..{max_tokens}]")
         if self.get("stale"):
             self.advantage_terms.append("0.05 * roll.age")
         rewards = ['(if matches(roll.text, "[a-c]") then 1 else 0)']
@@ -132,7 +131,12 @@ class Program:
             limits = "turns: 3, timeout: 100, otherwise: -1, workers: 3"
             if self.get("environment_factory"):
                 environment, limits = "make", f'args: {{ name: "{environment}" }}, {limits}'
-            self.items.append(f'env game(answer: text) = python("user_code.py:{environment}", {limits})')
+            source = f'python("user_code.py:{environment}", {limits})'
+            if self.get("agent"):
+                fails = "true" if environment == "FailingGame" else "false"
+                source = f'agent("user_code.py:agent", args: {{ fails: {fails} }}, turns: 4, timeout: 100, otherwise: -1, workers: 3)'
+                self.advantage_terms.append("0.3 * sum(roll.turn_reward, T, by: roll.role) + 0.01 * roll.threads")
+            self.items.append(f"env game(answer: text) = {source}")
             rewards.append("roll.reward")
             self.metrics.append("turns: mean(roll.turns)")
         workers = 4 if self.get("rewards_on_samplers") else 1
@@ -269,7 +273,7 @@ class Program:
             self.training.append("total = 0.1 * sum(lp, T)")
         terms = {
             "response": f"-mean(log_sigmoid(total + r), [{rows}, G])",
-            "group": f"-mean(log_sigmoid(total - mean(total, G)), [{rows}, G])",
+            "group": f"-mean(log_sigmoid(total - mean(total, G) - 0.3 * pick(total, G, (index(G) + 1) % 3)), [{rows}, G])",
             "pair": f"-mean(log_sigmoid(margin), {rows})",
             # Live numbers choose the responses, whose lengths are the denominator.
             "live-pick": f"-mean(pick(lp, G, argmax(total, G)), [{rows}, T])",
@@ -363,8 +367,9 @@ class Program:
     def prompt(self, text: str) -> str:
         return text if self.get("raw_prompts") else f"chat({text})"
 
-    def with_environment(self) -> str:
-        return ", with: game(answer)" if self.get("environment") else ""
+    def opening(self, text: str) -> str:
+        prompt = [] if self.get("agent") else [self.prompt(text)]
+        return ", ".join([*prompt, "with: game(answer)"] if self.get("environment") else prompt)
 
     def average(self, per_token: str, tokens: str = "T") -> str:
         if self.get("mean_per_response"):

@@ -1,6 +1,9 @@
 """The environments and the reward that generated programs call. Copied beside each program."""
 
+import json
+import os
 import random
+import urllib.request
 from pathlib import Path
 from typing import Any
 
@@ -50,6 +53,26 @@ class WithHistory:
 
 def make(name: str) -> WithHistory:
     return WithHistory({"Game": Game, "FailingGame": FailingGame}[name]())
+
+
+def agent(answer: str, fails: bool = False) -> dict[str, float]:
+    """Three threads: the first is continued after a sub-agent's, and the last is a summary."""
+
+    def say(role: str, history: list[dict[str, str]], text: str, **limits: Any) -> list[dict[str, str]]:
+        messages = [*history, {"role": "user", "content": text}]
+        body = json.dumps({"model": role, "messages": messages, "max_tokens": 4} | limits).encode()
+        key = {"Authorization": "Bearer " + os.environ["OPENAI_API_KEY"]}
+        with urllib.request.urlopen(urllib.request.Request(os.environ["OPENAI_BASE_URL"] + "/chat/completions", body, key)) as reply:
+            return [*messages, json.load(reply)["choices"][0]["message"]]
+
+    if fails and answer in ("6", "42"):
+        raise RuntimeError("it fails before its first request")
+    first = say("solver", [], answer + "!" * random.randint(0, 3), stop=["e", "."])
+    advice = say("adviser", [], "hint " + answer, max_tokens=2)[-1]["content"]
+    if fails and "b" in advice:
+        raise RuntimeError("it fails between requests")
+    summary = say("solver", first, "try " + advice)[-1]["content"]
+    return {"solver": len(say("solver", [], "so " + summary)[-1]["content"]) / 4, "adviser": -0.1 * len(summary)}
 
 
 def compute_score(data_source: str, solution_str: str, ground_truth: Any, extra_info: Any, weight: float) -> float:

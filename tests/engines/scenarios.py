@@ -11,7 +11,7 @@ from pathlib import Path
 from statistics import mean
 
 import numpy
-from files import FIXTURES, data_sets, write_checkpoint
+from files import FIXTURES, add_tool_calls, data_sets, write_checkpoint
 from safetensors.numpy import load_file, save_file
 from servers import HERE, Run, Server, free_url, wait_until
 
@@ -24,7 +24,7 @@ data sums = jsonl("sums.jsonl") {{ question: text }}
 model policy = causal({model}, dtype: {dtype}, optim: adamw({lr}))
 {items}
 step over sums[B: 4], iterations: {iterations} {{
-  roll = generate(policy, chat(question), {options}, engine: {engine})[G: 4, T: ..{limit}]
+  roll = generate(policy, {prompt}{options}, engine: {engine})[G: 4, T: ..{limit}]
   r = {reward}
   {before}
   train policy {{
@@ -41,6 +41,7 @@ DEFAULTS = {
     "dtype": "f32",
     "lr": 3e-3,
     "iterations": 2,
+    "prompt": "chat(question), ",
     "options": "temperature: 0.8",
     "limit": 8,
     "reward": 'if matches(roll.text, "^[a-m]") then 1 else 0',
@@ -57,13 +58,6 @@ TOOLS = {
     "reward": "roll.reward",
     "after": "log turns: max(roll.turns)",
 }
-CALL = '<tool_call>{"name": "count", "arguments": {}}</tool_call>'
-TOOL_TEMPLATE = (
-    "{% for t in tools or [] %}{{ t.function.name }}{% endfor %}"
-    "{% for m in messages %}{{ '<|im_start|>' + m.role[0] + ' ' + (m.content or '') }}{% for c in m.tool_calls or [] %}"
-    '<tool_call>{"name": "{{ c.function.name }}", "arguments": {{ c.function.arguments | tojson }}}</tool_call>'
-    "{% endfor %}<|im_end|>{% endfor %}{% if add_generation_prompt %}<|im_start|>a {% endif %}"
-)
 
 
 def widen_mlps(checkpoint, width=64):
@@ -90,11 +84,7 @@ class Scene:
         tokenizer = json.loads((folder / "model/tokenizer.json").read_text())
         tokenizer["model"]["vocab"] = dict(list(tokenizer["model"]["vocab"].items())[:44])
         (folder / "padded/tokenizer.json").write_text(json.dumps(tokenizer))
-        for i in range(4):
-            call = {"id": 44 + i, "content": CALL.replace("{}", "{" + " " * i + "}"), "special": False}
-            tokenizer["added_tokens"].append(tokenizer["added_tokens"][0] | call)
-        (folder / "caller/tokenizer.json").write_text(json.dumps(tokenizer))
-        (folder / "caller/chat_template.jinja").write_text(TOOL_TEMPLATE)
+        add_tool_calls(folder / "caller")
         # Every special token ends a response. The server also gets end tokens that the other checkpoints lack.
         (folder / "padded/generation_config.json").write_text(json.dumps({"eos_token_id": [2, 0, 1, 3, 4, 20]}))
         self.server = self.new_server(self.url)
@@ -150,6 +140,16 @@ def adapters(scene):
 def tools(scene):
     run = scene.run("tools", **TOOLS).wait()
     assert min(run.curve("reward")) > 0 and max(run.curve("turns")) > 1, run.said()
+    return apart(run)
+
+
+def agent(scene):
+    """Threads, and the limits of single requests."""
+    shutil.copy(HERE.parent / "combinations/user_code.py", scene.folder)
+    items = 'env solver(answer: text) = agent("user_code.py:agent", turns: 4, timeout: 900)'
+    after = "turns = split(roll)[S: ..4]\n  log threads: min(roll.threads), longest: max(len(turns, T))"
+    run = scene.run("agent", items=items, prompt="", options="with: solver(question)", limit=40, after=after).wait()
+    assert run.curve("threads") == [3, 3] and run.curve("longest") == [4, 4], run.said()
     return apart(run)
 
 
@@ -279,7 +279,7 @@ def smollm2(scene):
     assert sent == [289, 20, 20] and max(run.curve("policy.drift")) < 0.1
 
 
-BOTH = [grpo, adapters, tools, stale, partial, resumed, truncated, padding, stops, context, refusals, restarted]
+BOTH = [grpo, adapters, tools, agent, stale, partial, resumed, truncated, padding, stops, context, refusals, restarted]
 SCENARIOS = {"vllm": [*BOTH, two_servers, nccl, smollm2], "sglang": BOTH}
 
 

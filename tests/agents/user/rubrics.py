@@ -1,0 +1,33 @@
+"""Environments of `verifiers`, and the function that runs one of their rollouts."""
+
+import os
+
+import verifiers as vf
+from datasets import Dataset
+
+
+def count() -> int:
+    """Counts."""
+    return 1
+
+
+def tool_calls(completion):
+    return sum(message["role"] == "tool" for message in completion)
+
+
+def only_the_answer(completion, answer):
+    text = completion[-1]["content"] or ""
+    return len(answer) / len(text) if answer in text else 0
+
+
+rows = Dataset.from_list([{"question": "unused"}])
+ENVIRONMENTS = {
+    "tools": vf.ToolEnv(dataset=rows, tools=[count], max_turns=3, rubric=vf.Rubric([tool_calls])),
+    "sums": vf.SingleTurnEnv(dataset=rows, rubric=vf.Rubric([only_the_answer])),
+}
+
+
+async def run(question, name, answer=""):
+    client = vf.ClientConfig(api_base_url=os.environ["OPENAI_BASE_URL"], api_key_var="OPENAI_API_KEY")
+    row = {"prompt": [{"role": "user", "content": question}], "answer": answer, "example_id": 0}
+    return (await ENVIRONMENTS[name].run_rollout(row, client, "policy", {}))["reward"]
