@@ -23,7 +23,7 @@ step over rows[B: 16], iterations: 100 {
     lp = logp(policy, roll)
     minimize -mean(decoupled(lp, stop(lp), roll.logp, r - mean(r, G)))
   }
-  log median: quantile(len(roll, T), 0.5), longest: max(len(roll, T))
+  log median: quantile(len(roll, T), [B, G], 0.5), longest: max(len(roll, T))
 }
 """
 
