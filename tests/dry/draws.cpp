@@ -91,7 +91,7 @@ int64_t length_of(uint64_t response, double mean) {
 
 int64_t token_of(const Launch &launch, const sample::Request &request, int64_t step) {
     static const Vocabulary vocabulary = read_vocabulary();
-    const uint64_t call = mix(launch.arguments.key[0], launch.arguments.key[1]);
+    const uint64_t call = mix(request.key[0], request.key[1]);
     const uint64_t response = mix(mix(call, request.row), request.sample);
     const Tokens &ending = vocabulary.endings[mix(response, 0) % vocabulary.endings.size()];
     const int64_t length = std::max<int64_t>(length_of(response, vocabulary.mean_length), ending.size());
