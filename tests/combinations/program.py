@@ -318,7 +318,7 @@ class Program:
         if self.get("uniform"):
             self.loss_terms.append("-0.1 * " + self.average("lp * (uniform(T) - uniform(B))"))
         if self.get("turns"):
-            self.before_training.append("turns = split(roll)[S: ..3]")
+            self.before_training.append("turns = split(roll)[S: ..4]")
             self.advantage_terms.append("at_last(mean(turns.reward, [G, S], by: turns.observation), T)")
 
     def add_pool(self) -> None:
