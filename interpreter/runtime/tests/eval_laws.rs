@@ -137,6 +137,7 @@ const SURROGATES: &[(&str, Per)] = &[
     ("dual_clipped(exp(lp - old), adv)", Per::Token),
     ("cispo(exp(lp - old), adv, lp)", Per::Token),
     ("cispo(exp(lp - old), adv, lp, lo: 0.2, hi: 4)", Per::Token),
+    ("decoupled(lp, stop(lp), old, adv)", Per::Token),
     ("sapo(exp(lp - old), adv)", Per::Token),
     ("dppo(lp, old, adv, 0.05)", Per::Token),
     ("gmpo(lp, old, adv, T)", Per::Response),
