@@ -146,9 +146,9 @@ def verifiers():
 
 
 def learning():
-    """SmolLM2 in an environment of `verifiers` that rewards a sum's result, the more the less stands beside it."""
+    """SmolLM2 in an environment of `verifiers` that rewards a sum's right equation, and nothing else."""
     parts = {"rows": "data/sums.jsonl", "params": "question: text, answer: text", "columns": "question, answer", "model": SMOLLM2}
-    sizes = {"lr": 2e-5, "batch": 3, "group": 6, "iterations": 16, "limit": 16}
+    sizes = {"lr": 1e-5, "batch": 3, "group": 6, "iterations": 12, "limit": 16}
     reward = start("learning", "--no-save", agent='"rubrics.py:run", args: { name: "sums" }', **parts, **sizes).wait().curve("reward")
     assert mean(reward[-4:]) > 2 * mean(reward[:4]), reward
     return f"reward {mean(reward[:4]):.2f} to {mean(reward[-4:]):.2f}"

@@ -1,6 +1,7 @@
 """Environments of `verifiers`, and the function that runs one of their rollouts."""
 
 import os
+import re
 
 import verifiers as vf
 from datasets import Dataset
@@ -15,15 +16,15 @@ def tool_calls(completion):
     return sum(message["role"] == "tool" for message in completion)
 
 
-def only_the_answer(completion, answer):
+def right_equation(completion, answer):
     text = completion[-1]["content"] or ""
-    return len(answer) / len(text) if answer in text else 0
+    return float(bool(re.fullmatch(rf"\d+ \+ \d+ = {answer}\.?", text.strip())))
 
 
 rows = Dataset.from_list([{"question": "unused"}])
 ENVIRONMENTS = {
     "tools": vf.ToolEnv(dataset=rows, tools=[count], max_turns=3, rubric=vf.Rubric([tool_calls])),
-    "sums": vf.SingleTurnEnv(dataset=rows, rubric=vf.Rubric([only_the_answer])),
+    "sums": vf.SingleTurnEnv(dataset=rows, rubric=vf.Rubric([right_equation])),
 }
 
 
