@@ -132,15 +132,26 @@ impl Sema<'_> {
             );
         }
         let key = format!("top {} {} {count}", axis.0, by.0);
+        Some(self.top_choice(axis, (by, at), count, key))
+    }
+
+    /// The choice of the `count` largest entries along an axis, with a new axis for them.
+    fn top_choice(
+        &mut self,
+        axis: AxisId,
+        (by, at): (ExprRef, Span),
+        count: usize,
+        key: String,
+    ) -> Choice {
         let into = self.derived(axis, &key, axis, None);
         self.graph.axes[into.0 as usize].size = AxisSize::Fixed(count);
-        Some(Choice {
+        Choice {
             axis,
             by,
             at,
             into: Some(into),
             key,
-        })
+        }
     }
 
     /// An index is a number for each of the other axes.
@@ -355,15 +366,7 @@ impl Sema<'_> {
         let is_picked = self.pair(Binary::Eq, (position, at), (by, at), Elem::Bool, at)?;
         let score = self.select((is_picked, at), one, zero, at)?;
         let (by, key) = (self.map(callee, score, at), format!("row {key}"));
-        let into = self.derived(axis, &key, axis, None);
-        self.graph.axes[into.0 as usize].size = AxisSize::Fixed(1);
-        Some(Choice {
-            axis,
-            by,
-            at,
-            into: Some(into),
-            key,
-        })
+        Some(self.top_choice(axis, (by, at), 1, key))
     }
 
     /// `prompt:` of a pass: the tokens of `from` behind other prompts, over the same axes.
