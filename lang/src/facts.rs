@@ -27,7 +27,7 @@ pub struct Facts {
     pub rollouts: Vec<Rollout>,
     /// Those of them that were played with an environment.
     pub episodes: Vec<RolloutId>,
-    /// Those whose environment is an agent.
+    /// The rollouts whose environment is an agent.
     pub agents: Vec<RolloutId>,
 }
 

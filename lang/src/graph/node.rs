@@ -293,7 +293,7 @@ pub enum Selection {
         /// The ragged axis of the steps.
         axis: AxisId,
     },
-    /// Its responses of earlier iterations, in this column of a pool's batch.
+    /// The rollout's responses from earlier iterations, in this column of a pool's batch.
     Pooled(usize),
 }
 

@@ -176,7 +176,7 @@ impl Ranges {
 }
 
 impl Interval {
-    /// Its only value.
+    /// The value of an interval whose ends are equal.
     pub fn point(self) -> Option<f64> {
         (self.0 == self.1).then_some(self.0)
     }

@@ -27,7 +27,7 @@ const UNKNOWN: f64 = 0.5;
 #[derive(Clone, Copy)]
 pub(super) struct Mark {
     pub expr: ExprRef,
-    /// Its value on the others, and on the marked ones.
+    /// The expression's value on unmarked and on marked responses.
     pub values: [f64; 2],
 }
 

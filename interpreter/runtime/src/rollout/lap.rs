@@ -53,12 +53,12 @@ pub struct LapResponse {
     /// The index of its batch in the lap, and its own in that batch.
     pub batch: usize,
     pub index: usize,
-    /// Its prompt's index in the batch, and its own in the group.
+    /// The prompt's index in the batch, and the response's index in the group.
     pub prompt_index: usize,
     pub sample: usize,
     pub prompt: Arc<[u32]>,
     pub state: Rc<OpenResponse>,
-    /// Its length before the lap, and the length that it may reach. They are equal if it waits.
+    /// The response's length before sampling, and the length that it may reach. They are equal if it waits.
     start: usize,
     end: usize,
     pub text: LazyText,

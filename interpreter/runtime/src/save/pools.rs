@@ -39,7 +39,7 @@ enum Cell {
 /// A response without its tokens, which are in another vector.
 #[derive(Serialize, Deserialize)]
 struct StoredResponse {
-    /// Its row's number, its column, and its index in the cell.
+    /// The response's row number, column, and index in the cell.
     place: (usize, usize, usize),
     slot: u32,
     length: usize,

@@ -42,7 +42,7 @@ pub struct EpisodeStart {
 pub struct EpisodeProgress {
     /// Present while it is paused: its requests so far, if the environment has a state.
     pub paused: Option<EpisodeLog>,
-    /// Its first failure, with the location.
+    /// The episode's first failure, with its location.
     failure: Option<(String, EpisodeFailure)>,
     /// The agent's request that is being answered, without its messages.
     request: Option<ChatRequest>,
