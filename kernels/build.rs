@@ -21,12 +21,8 @@ fn watch_native_sources(folder: &Path) {
 fn main() {
     watch_native_sources(Path::new("src"));
     println!("cargo:rerun-if-changed=../setup/libtorch.rs");
-    libtorch::compiler()
-        .file("src/flash/bridge.cpp")
-        .compile("rlhf_kernels_flash");
-    libtorch::compiler()
-        .file("src/cuda/allocator.cpp")
-        .compile("rlhf_kernels_allocator");
+    libtorch::compiler().file("src/flash/bridge.cpp").compile("rlhf_kernels_flash");
+    libtorch::compiler().file("src/cuda/allocator.cpp").compile("rlhf_kernels_allocator");
     let compiled = cc::Build::new()
         .cpp(true)
         .std("c++17")

@@ -40,20 +40,10 @@ fn main() -> Result<(), String> {
     tch::set_num_threads(threads as i32);
     rlhf_kernels::parallel::set_threads(threads)?;
     for kind in [Kind::Float, Kind::BFloat16] {
-        let random = |out: i64, inputs: i64| {
-            (Tensor::randn([out, inputs], tch::kind::FLOAT_CPU) * 0.02).to_kind(kind)
-        };
+        let random = |out: i64, inputs: i64| (Tensor::randn([out, inputs], tch::kind::FLOAT_CPU) * 0.02).to_kind(kind);
         // Queries, keys and values; output; gate; up; down.
-        let shapes = [
-            (QKV, HIDDEN),
-            (HIDDEN, HIDDEN),
-            (INNER, HIDDEN),
-            (INNER, HIDDEN),
-            (HIDDEN, INNER),
-        ];
-        let layers: Vec<[Tensor; 5]> = (0..LAYERS)
-            .map(|_| shapes.map(|(out, inputs)| random(out, inputs)))
-            .collect();
+        let shapes = [(QKV, HIDDEN), (HIDDEN, HIDDEN), (INNER, HIDDEN), (INNER, HIDDEN), (HIDDEN, INNER)];
+        let layers: Vec<[Tensor; 5]> = (0..LAYERS).map(|_| shapes.map(|(out, inputs)| random(out, inputs))).collect();
         let head = random(VOCABULARY, HIDDEN);
         let (x, z) = (random(rows as i64, HIDDEN), random(rows as i64, INNER));
         let (px, pz) = (panels(rows, HIDDEN), panels(rows, INNER));
@@ -77,9 +67,7 @@ fn main() -> Result<(), String> {
                 let (gate, up) = (linear(gate)?, linear(up)?);
                 time(&mut ours[0], || project(&px, &w_qkv, &mut qkv));
                 time(&mut ours[1], || accumulate(&px, &out, &mut residual));
-                time(&mut ours[2], || {
-                    gated(&px, Activation::Silu, &gate, &up, &mut inner)
-                });
+                time(&mut ours[2], || gated(&px, Activation::Silu, &gate, &up, &mut inner));
                 time(&mut ours[3], || accumulate(&pz, &down, &mut residual));
             }
             let w = Matrix::of(&head)?;

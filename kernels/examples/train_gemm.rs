@@ -16,16 +16,10 @@ fn main() -> Result<(), String> {
     rlhf_kernels::parallel::set_threads(threads as usize)?;
     let random = |rows, columns| Tensor::randn([rows, columns], tch::kind::FLOAT_CPU);
     for (out, inputs) in [(960, 576), (3072, 576), (576, 1536)] {
-        let (x, weight, d_y) = (
-            random(tokens, inputs),
-            random(out, inputs),
-            random(tokens, out),
-        );
-        for (name, a, b) in [
-            ("output", &x, &weight.tr()),
-            ("input's gradient", &d_y, &weight),
-            ("weight's gradient", &d_y.tr(), &x),
-        ] {
+        let (x, weight, d_y) = (random(tokens, inputs), random(out, inputs), random(tokens, out));
+        for (name, a, b) in
+            [("output", &x, &weight.tr()), ("input's gradient", &d_y, &weight), ("weight's gradient", &d_y.tr(), &x)]
+        {
             let mut sum = a.mm(b);
             let mut speed = |product: &dyn Fn(&mut Tensor)| {
                 let start = Instant::now();
@@ -37,10 +31,7 @@ fn main() -> Result<(), String> {
                 library = library.max(speed(&|sum| drop(sum.addmm_(a, b))));
                 ours = ours.max(speed(&|sum| add_product(sum, a, b)));
             }
-            println!(
-                "{out:4} × {inputs:4} {name:18} libtorch {library:6.1}  ours {ours:6.1}  {:.2}",
-                ours / library
-            );
+            println!("{out:4} × {inputs:4} {name:18} libtorch {library:6.1}  ours {ours:6.1}  {:.2}", ours / library);
         }
     }
     Ok(())

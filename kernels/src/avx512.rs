@@ -37,10 +37,7 @@ pub(crate) fn madd<const TERMS: usize>(a: __m512, b: __m512, sum: __m512) -> __m
 /// Each `row(n)` points at `bytes` or 64 readable bytes, whichever is less.
 #[inline]
 #[target_feature(enable = "avx512f,avx512bw")]
-pub(crate) unsafe fn load_transposed(
-    row: impl Fn(usize) -> *const u8,
-    bytes: usize,
-) -> [__m512; WORDS] {
+pub(crate) unsafe fn load_transposed(row: impl Fn(usize) -> *const u8, bytes: usize) -> [__m512; WORDS] {
     let mut v = [_mm512_setzero_ps(); WORDS];
     // SAFETY: the caller's promise; a masked load does not touch the other bytes.
     unsafe {
@@ -63,14 +60,8 @@ pub(crate) unsafe fn load_transposed(
 pub(crate) fn transposed(v: [__m512; WORDS]) -> [__m512; WORDS] {
     let (mut blocks, mut out) = (v, v);
     for i in [0, 4, 8, 12] {
-        let low = [
-            _mm512_unpacklo_ps(v[i], v[i + 1]),
-            _mm512_unpacklo_ps(v[i + 2], v[i + 3]),
-        ];
-        let high = [
-            _mm512_unpackhi_ps(v[i], v[i + 1]),
-            _mm512_unpackhi_ps(v[i + 2], v[i + 3]),
-        ];
+        let low = [_mm512_unpacklo_ps(v[i], v[i + 1]), _mm512_unpacklo_ps(v[i + 2], v[i + 3])];
+        let high = [_mm512_unpackhi_ps(v[i], v[i + 1]), _mm512_unpackhi_ps(v[i + 2], v[i + 3])];
         blocks[i] = _mm512_shuffle_ps::<0x44>(low[0], low[1]);
         blocks[i + 1] = _mm512_shuffle_ps::<0xee>(low[0], low[1]);
         blocks[i + 2] = _mm512_shuffle_ps::<0x44>(high[0], high[1]);

@@ -32,11 +32,7 @@ pub(crate) fn exp<const FMA: bool>(x: f32) -> f32 {
     let p = madd::<FMA>(p, r, 1.666_666_5e-1);
     let p = madd::<FMA>(p, r, 0.5);
     let y = madd::<FMA>(p, r * r, r) + 1.0;
-    let power = shifted
-        .to_bits()
-        .wrapping_sub(ROUND.to_bits())
-        .wrapping_add(127)
-        << 23;
+    let power = shifted.to_bits().wrapping_sub(ROUND.to_bits()).wrapping_add(127) << 23;
     let y = y * f32::from_bits(power);
     if x < UNDERFLOW { 0.0 } else { y }
 }
@@ -117,8 +113,7 @@ fn sigmoid_times_grad<const FMA: bool>(x: f32, u: f32, d_u: f32) -> f32 {
 /// The derivative of [`gelu`]: Φ(x) + x · φ(x).
 #[inline(always)]
 pub(crate) fn gelu_grad<const FMA: bool>(x: f32) -> f32 {
-    0.5 * (1.0 + libm::erff(x * std::f32::consts::FRAC_1_SQRT_2))
-        + x * GELU_SCALE / 4.0 * exp::<FMA>(-0.5 * x * x)
+    0.5 * (1.0 + libm::erff(x * std::f32::consts::FRAC_1_SQRT_2)) + x * GELU_SCALE / 4.0 * exp::<FMA>(-0.5 * x * x)
 }
 
 /// Exact GELU: x · Φ(x).

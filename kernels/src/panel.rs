@@ -37,11 +37,7 @@ pub struct Panels {
 impl Panels {
     /// An empty buffer for rows of this width.
     pub fn new(features: usize) -> Self {
-        Panels {
-            data: Vec::new(),
-            rows: 0,
-            features,
-        }
+        Panels { data: Vec::new(), rows: 0, features }
     }
 
     /// From row-major `[rows, features]`.
@@ -57,8 +53,7 @@ impl Panels {
     /// Sets the number of rows; their values are unspecified but finite.
     pub fn resize(&mut self, rows: usize) {
         self.rows = rows;
-        self.data
-            .resize(rows.div_ceil(LANES) * self.features, Lanes::ZERO);
+        self.data.resize(rows.div_ceil(LANES) * self.features, Lanes::ZERO);
     }
 
     /// Sets the row width; the values are unspecified but finite.
@@ -215,10 +210,7 @@ mod tests {
         assert_eq!(panels.panels(), 2);
         assert_eq!(panels.live(1), 3);
         assert_eq!(panels.to_rows(), values);
-        assert_eq!(
-            panels.gather(&[18, 0]).to_rows(),
-            [&values[90..], &values[..5]].concat()
-        );
+        assert_eq!(panels.gather(&[18, 0]).to_rows(), [&values[90..], &values[..5]].concat());
     }
 
     #[test]

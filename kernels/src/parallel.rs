@@ -68,11 +68,7 @@ unsafe impl<T: Send> Sync for SharedSlice<'_, T> {}
 impl<'a, T> SharedSlice<'a, T> {
     /// Borrows `slice` for writing by several threads.
     pub(crate) fn new(slice: &'a mut [T]) -> Self {
-        SharedSlice {
-            start: slice.as_mut_ptr(),
-            len: slice.len(),
-            slice: PhantomData,
-        }
+        SharedSlice { start: slice.as_mut_ptr(), len: slice.len(), slice: PhantomData }
     }
 
     /// Shares `len` elements from `start` on.
@@ -80,11 +76,7 @@ impl<'a, T> SharedSlice<'a, T> {
     /// # Safety
     /// The elements are aligned, and live for `'a`.
     pub(crate) unsafe fn from_raw(start: *mut T, len: usize) -> Self {
-        SharedSlice {
-            start,
-            len,
-            slice: PhantomData,
-        }
+        SharedSlice { start, len, slice: PhantomData }
     }
 
     pub(crate) fn len(&self) -> usize {

@@ -36,10 +36,7 @@ pub(crate) fn prefetch<E>(start: *const E, len: usize) {
 /// Splits `0..len` into short runs, and before each prefetches what lies further on in every stream of `len` elements. Hardware
 /// prefetchers stop at page boundaries, which halves the bandwidth of one core.
 #[inline(always)]
-pub(crate) fn streamed<E, const N: usize>(
-    streams: [*const E; N],
-    len: usize,
-) -> impl Iterator<Item = Range<usize>> {
+pub(crate) fn streamed<E, const N: usize>(streams: [*const E; N], len: usize) -> impl Iterator<Item = Range<usize>> {
     const RUN: usize = 128;
     const AHEAD_BYTES: usize = 2048;
     (0..len).step_by(RUN).map(move |at| {

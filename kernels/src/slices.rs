@@ -39,8 +39,7 @@ pub(crate) fn written(shape: &[i64], kind: Kind, write: impl FnOnce(&mut [f32]))
 
 /// `to_kind` of a contiguous tensor. Between f32 and bf16 it uses the kernels' thread pool, which saves waking libtorch's.
 fn converted(tensor: &Tensor, kind: Kind) -> Tensor {
-    let ((Kind::Float, Kind::BFloat16) | (Kind::BFloat16, Kind::Float)) = (tensor.kind(), kind)
-    else {
+    let ((Kind::Float, Kind::BFloat16) | (Kind::BFloat16, Kind::Float)) = (tensor.kind(), kind) else {
         return tensor.to_kind(kind);
     };
     let out = Tensor::empty(tensor.size(), (kind, Device::Cpu));
@@ -159,9 +158,7 @@ impl<'a> Reals<'a> {
         // SAFETY: the tensor owns `numel` aligned elements at `start`, which live as long as it does.
         unsafe {
             match tensor.kind() {
-                Kind::BFloat16 => {
-                    Reals::Bf16(SharedSlice::from_raw(start(tensor, Kind::BFloat16), len))
-                }
+                Kind::BFloat16 => Reals::Bf16(SharedSlice::from_raw(start(tensor, Kind::BFloat16), len)),
                 _ => Reals::F32(SharedSlice::from_raw(start(tensor, Kind::Float), len)),
             }
         }
@@ -271,10 +268,7 @@ pub(crate) fn slice_mut<T: Element>(tensor: &mut Tensor) -> &mut [T] {
 
 /// The first element of a tensor of dtype `kind`. `T::KIND` cannot replace `kind`, since tch gives `bf16` that of f16.
 fn start<T>(tensor: &Tensor, kind: Kind) -> *mut T {
-    assert_eq!(
-        (tensor.kind(), tensor.device(), tensor.is_contiguous()),
-        (kind, Device::Cpu, true)
-    );
+    assert_eq!((tensor.kind(), tensor.device(), tensor.is_contiguous()), (kind, Device::Cpu, true));
     match tensor.numel() {
         0 => std::ptr::dangling_mut(),
         _ => tensor.data_ptr().cast(),

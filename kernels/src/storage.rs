@@ -55,10 +55,7 @@ impl<'a> Elements<'a> {
     /// a shallow clone elsewhere could. Models are written only by the optimizer, which takes them mutably.
     pub fn of(tensor: &'a Tensor) -> Result<Self, String> {
         if tensor.device() != Device::Cpu {
-            return Err(format!(
-                "expected a tensor on the CPU, found one on {:?}",
-                tensor.device()
-            ));
+            return Err(format!("expected a tensor on the CPU, found one on {:?}", tensor.device()));
         }
         if !tensor.is_contiguous() {
             return Err("expected a contiguous tensor".into());
@@ -70,13 +67,9 @@ impl<'a> Elements<'a> {
         }
         match tensor.kind() {
             // SAFETY: a contiguous CPU f32 tensor owns `len` aligned elements at `data`, alive as long as it.
-            Kind::Float => Ok(Elements::F32(unsafe {
-                std::slice::from_raw_parts(data as *const f32, len)
-            })),
+            Kind::Float => Ok(Elements::F32(unsafe { std::slice::from_raw_parts(data as *const f32, len) })),
             // SAFETY: as above; `bf16` is a transparent `u16` in libtorch's layout.
-            Kind::BFloat16 => Ok(Elements::Bf16(unsafe {
-                std::slice::from_raw_parts(data as *const bf16, len)
-            })),
+            Kind::BFloat16 => Ok(Elements::Bf16(unsafe { std::slice::from_raw_parts(data as *const bf16, len) })),
             other => Err(format!("expected f32 or bf16, found {other:?}")),
         }
     }
@@ -88,11 +81,7 @@ impl<'a> Matrix<'a> {
         let &[rows, columns] = tensor.size().as_slice() else {
             return Err(format!("expected a matrix, found {:?}", tensor.size()));
         };
-        Ok(Matrix {
-            elements: Elements::of(tensor)?,
-            rows: rows as usize,
-            columns: columns as usize,
-        })
+        Ok(Matrix { elements: Elements::of(tensor)?, rows: rows as usize, columns: columns as usize })
     }
 
     /// `count` rows from row `first` on.
@@ -121,10 +110,7 @@ pub fn prefer_huge_pages(tensor: &Tensor) {
     #[cfg(target_os = "linux")]
     if tensor.device() == Device::Cpu && tensor.is_contiguous() {
         const HUGE_PAGE: usize = 2 << 20;
-        let (start, bytes) = (
-            tensor.data_ptr().cast::<u8>(),
-            tensor.numel() * tensor.kind().elt_size_in_bytes(),
-        );
+        let (start, bytes) = (tensor.data_ptr().cast::<u8>(), tensor.numel() * tensor.kind().elt_size_in_bytes());
         let before = start.align_offset(HUGE_PAGE).min(bytes);
         let len = (bytes - before) / HUGE_PAGE * HUGE_PAGE;
         // SAFETY: the range lies in the tensor, and the advice changes no contents. A refusal only costs speed.
@@ -140,15 +126,9 @@ mod tests {
     #[test]
     fn a_matrix_reads_the_tensor_in_place() -> Result<(), String> {
         let tensor = Tensor::from_slice(&[1f32, 2.0, 3.0, 4.0, 5.0, 6.0]).reshape([2, 3]);
-        assert_eq!(
-            Matrix::of(&tensor)?.row(1).collect::<Vec<_>>(),
-            [4.0, 5.0, 6.0]
-        );
+        assert_eq!(Matrix::of(&tensor)?.row(1).collect::<Vec<_>>(), [4.0, 5.0, 6.0]);
         let half = tensor.to_kind(Kind::BFloat16);
-        assert_eq!(
-            Matrix::of(&half)?.row(0).collect::<Vec<_>>(),
-            [1.0, 2.0, 3.0]
-        );
+        assert_eq!(Matrix::of(&half)?.row(0).collect::<Vec<_>>(), [1.0, 2.0, 3.0]);
         Ok(())
     }
 

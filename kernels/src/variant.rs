@@ -29,11 +29,7 @@ impl Variant {
 
     /// This variant, or the reference if `path` is disabled.
     pub(crate) fn or_fallback(&self, path: FastPath) -> &Variant {
-        if path.is_enabled() {
-            self
-        } else {
-            &Variant::Reference
-        }
+        if path.is_enabled() { self } else { &Variant::Reference }
     }
 }
 
@@ -77,12 +73,8 @@ pub(crate) mod trials {
     /// Pseudo-random f64 values within ±2 that every dtype represents exactly.
     pub(crate) fn numbers(seed: u32, shape: &[i64]) -> Tensor {
         let places = Tensor::arange(shape.iter().product::<i64>(), tch::kind::DOUBLE_CPU);
-        let scattered =
-            ((places * 12.9898 + f64::from(seed) + 0.5).sin() * 43758.5453).frac() * 2.0;
-        scattered
-            .to_kind(Kind::BFloat16)
-            .to_kind(Kind::Double)
-            .view(shape)
+        let scattered = ((places * 12.9898 + f64::from(seed) + 0.5).sin() * 43758.5453).frac() * 2.0;
+        scattered.to_kind(Kind::BFloat16).to_kind(Kind::Double).view(shape)
     }
 
     /// `error` is relative to the largest magnitude.
@@ -92,12 +84,7 @@ pub(crate) mod trials {
         if ours.numel() > 0 {
             let largest = |t: &Tensor| t.abs().max().double_value(&[]);
             let off = largest(&(ours.to_kind(Kind::Double) - expected));
-            assert!(
-                off <= error * largest(expected),
-                "{off} in {:?} {:?}",
-                ours.kind(),
-                ours.size()
-            );
+            assert!(off <= error * largest(expected), "{off} in {:?} {:?}", ours.kind(), ours.size());
         }
     }
 }

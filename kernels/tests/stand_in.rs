@@ -30,12 +30,7 @@ fn same<const N: usize>(what: &str, given: [&Tensor; N], work: impl Fn([Tensor; 
     let found = work(given.map(|x| x.to_device(GPU)));
     assert_eq!(found.device(), GPU, "{what}");
     assert_eq!(found.kind(), expected.kind(), "{what}");
-    assert!(
-        found
-            .to_device(Device::Cpu)
-            .allclose(&expected, 1e-6, 1e-6, false),
-        "{what}"
-    );
+    assert!(found.to_device(Device::Cpu).allclose(&expected, 1e-6, 1e-6, false), "{what}");
 }
 
 #[test]
@@ -74,33 +69,17 @@ fn tensors_compute_what_they_do_on_the_cpu() {
         Tensor::scaled_dot_product_attention(&x, &x, &x, None::<Tensor>, 0.0, true, None, false)
     });
     same("sort", [&x], |[x]| x.sort(1, true).1);
-    same("sums", [&x], |[x]| {
-        x.cumsum(1, Kind::Double)
-            .sum_dim_intlist([0i64].as_slice(), true, None::<Kind>)
-    });
-    same("rows", [&x, &places], |[x, places]| {
-        x.index_select(0, &places)
-    });
-    same("index", [&x, &places], |[x, places]| {
-        x.index(&[Some(places)])
-    });
+    same("sums", [&x], |[x]| x.cumsum(1, Kind::Double).sum_dim_intlist([0i64].as_slice(), true, None::<Kind>));
+    same("rows", [&x, &places], |[x, places]| x.index_select(0, &places));
+    same("index", [&x, &places], |[x, places]| x.index(&[Some(places)]));
     same("scatter", [&x, &places], |[x, places]| {
         let ones = x.index_select(0, &places).ones_like();
         x.index_add(0, &places, &ones)
     });
-    same("masks", [&x], |[x]| {
-        x.masked_fill(&x.lt(0.0), 9.0).masked_select(&x.gt(0.1))
-    });
-    same("joined", [&x], |[x]| {
-        Tensor::cat(&[&x, &x.neg()], 0).to_kind(Kind::BFloat16)
-    });
-    same("halves to single", [&x], |[x]| {
-        x.to_kind(Kind::Half).softmax(-1, Kind::Double)
-    });
-    assert_eq!(
-        x.to_device(GPU).get(1).double_value(&[2]),
-        x.double_value(&[1, 2])
-    );
+    same("masks", [&x], |[x]| x.masked_fill(&x.lt(0.0), 9.0).masked_select(&x.gt(0.1)));
+    same("joined", [&x], |[x]| Tensor::cat(&[&x, &x.neg()], 0).to_kind(Kind::BFloat16));
+    same("halves to single", [&x], |[x]| x.to_kind(Kind::Half).softmax(-1, Kind::Double));
+    assert_eq!(x.to_device(GPU).get(1).double_value(&[2]), x.double_value(&[1, 2]));
 }
 
 #[test]
@@ -109,32 +88,19 @@ fn gradients_are_those_of_the_cpu() {
         return;
     }
     let places = Tensor::from_slice(&[3i64, 0, 5, 3]);
-    same(
-        "a small model",
-        [&numbers(&[6, 8]), &numbers(&[5, 8]), &places],
-        |[x, y, places]| {
-            let (x, y) = (x.set_requires_grad(true), y.set_requires_grad(true));
-            let rows = Tensor::embedding(&x, &places, -1, false, false);
-            let logits = rows
-                .layer_norm([8], None::<Tensor>, None::<Tensor>, 1e-5, false)
-                .linear(&y, None::<Tensor>);
-            let loss = logits
-                .log_softmax(-1, Kind::Float)
-                .select(1, 2)
-                .square()
-                .mean(Kind::Float);
-            loss.backward();
-            Tensor::cat(&[x.grad(), y.grad()], 0)
-        },
-    );
+    same("a small model", [&numbers(&[6, 8]), &numbers(&[5, 8]), &places], |[x, y, places]| {
+        let (x, y) = (x.set_requires_grad(true), y.set_requires_grad(true));
+        let rows = Tensor::embedding(&x, &places, -1, false, false);
+        let logits = rows.layer_norm([8], None::<Tensor>, None::<Tensor>, 1e-5, false).linear(&y, None::<Tensor>);
+        let loss = logits.log_softmax(-1, Kind::Float).select(1, 2).square().mean(Kind::Float);
+        loss.backward();
+        Tensor::cat(&[x.grad(), y.grad()], 0)
+    });
     // Half-to-float softmax is a single op only on a GPU.
     let x = numbers(&[6, 8]).to_kind(Kind::Half);
     same("halves", [&x], |[x]| {
         let x = x.set_requires_grad(true);
-        x.log_softmax(-1, Kind::Float)
-            .select(1, 3)
-            .sum(Kind::Float)
-            .backward();
+        x.log_softmax(-1, Kind::Float).select(1, 3).sum(Kind::Float).backward();
         x.grad()
     });
 }
@@ -147,11 +113,7 @@ fn devices_are_not_mixed() {
     let host = numbers(&[4, 4]);
     let x = host.to_device(GPU);
     let words = "Expected all tensors to be on the same device, but found at least two devices, cuda:0 and cpu!";
-    for refused in [
-        x.f_add(&host),
-        host.f_matmul(&x),
-        x.f_index_select(0, &Tensor::from_slice(&[1i64])),
-    ] {
+    for refused in [x.f_add(&host), host.f_matmul(&x), x.f_index_select(0, &Tensor::from_slice(&[1i64]))] {
         let error = refused.expect_err("a tensor on the CPU").to_string();
         assert!(error.contains(words), "{error}");
     }
@@ -173,27 +135,18 @@ fn gpus_have_their_own_tensors() {
     product.sum(Kind::Float).backward();
     assert_eq!(second.grad().device(), Device::Cuda(1));
     let error = first.f_add(&second).expect_err("another GPU's").to_string();
-    assert!(
-        error.contains("at least two devices, cuda:0 and cuda:1!"),
-        "{error}"
-    );
+    assert!(error.contains("at least two devices, cuda:0 and cuda:1!"), "{error}");
 }
 
 #[test]
 fn memory_ends_where_it_is_told_to() {
-    if !has_gpu(
-        "memory_ends_where_it_is_told_to",
-        &[("RLHF_GPU_MEMORY", "4000000")],
-    ) {
+    if !has_gpu("memory_ends_where_it_is_told_to", &[("RLHF_GPU_MEMORY", "4000000")]) {
         return;
     }
     let megabyte = || Tensor::f_zeros([1 << 18], (Kind::Float, GPU));
     let three: Vec<_> = (0..3).map(|_| megabyte().expect("it fits")).collect();
     let error = megabyte().expect_err("it does not fit").to_string();
-    assert!(
-        error.contains("CUDA out of memory. Tried to allocate 1.00 MiB"),
-        "{error}"
-    );
+    assert!(error.contains("CUDA out of memory. Tried to allocate 1.00 MiB"), "{error}");
     drop(three);
     assert!(megabyte().is_ok());
 }
@@ -221,10 +174,7 @@ fn a_graph_runs_operators_and_kernels_again() -> Result<(), String> {
         Ok(())
     })?;
     // Capture runs nothing.
-    assert_eq!(
-        (steps.int64_value(&[0]), y.min().double_value(&[])),
-        (0, 1.0)
-    );
+    assert_eq!((steps.int64_value(&[0]), y.min().double_value(&[])), (0, 1.0));
     for seed in 1..4 {
         let given = numbers(&[4, 8]) * seed;
         x.copy_(&given);
@@ -315,11 +265,7 @@ fn what_a_gpu_cannot_capture_is_refused() -> Result<(), String> {
         |x| x.f_double_value(&[0, 0]).map(Tensor::from),
         |x| x.f_nonzero(),
         |x| x.f_index(&[Some(x.f_gt(0.0)?)]),
-        |x| {
-            x.view(-1)
-                .to_kind(Kind::Int64)
-                .f_bincount(None::<Tensor>, 4)
-        },
+        |x| x.view(-1).to_kind(Kind::Int64).f_bincount(None::<Tensor>, 4),
         |x| x.f_rand_like(),
     ];
     for (i, work) in refused.iter().enumerate() {
@@ -327,8 +273,7 @@ fn what_a_gpu_cannot_capture_is_refused() -> Result<(), String> {
         let error = captured.expect_err("it cannot be captured");
         assert!(error.contains("when stream is capturing"), "{i}: {error}");
     }
-    gpu.capture(|gpu| gpu.synchronize())
-        .expect_err("nothing is waited for");
+    gpu.capture(|gpu| gpu.synchronize()).expect_err("nothing is waited for");
     // Failed captures do not affect later ones.
     let (graph, _) = gpu.capture(|_| x.shallow_clone().f_neg_().map_err(|e| e.to_string()))?;
     graph.launch()
@@ -364,8 +309,7 @@ fn attention(
         let group = q.size()[1] / k.size()[1];
         let keys = |x: &Tensor| {
             let part = x.narrow(0, column, columns);
-            part.repeat_interleave_self_int(group, 1, None)
-                .transpose(0, 1)
+            part.repeat_interleave_self_int(group, 1, None).transpose(0, 1)
         };
         let places = Tensor::ones([rows, columns], (Kind::Bool, Device::Cpu));
         let mut seen = places.tril(columns - rows);
@@ -375,12 +319,7 @@ fn attention(
         let queries = q.narrow(0, row, rows).transpose(0, 1);
         let scores = queries.matmul(&keys(&k).transpose(1, 2)) * 0.3;
         let scores = scores.masked_fill(&seen.logical_not(), f64::NEG_INFINITY);
-        out.push(
-            scores
-                .softmax(-1, Kind::Float)
-                .matmul(&keys(&v))
-                .transpose(0, 1),
-        );
+        out.push(scores.softmax(-1, Kind::Float).matmul(&keys(&v)).transpose(0, 1));
         lse.push(scores.logsumexp(-1, false).tr());
         (row, column) = (row + rows, column + columns);
     }
@@ -395,14 +334,10 @@ fn flash_attention_is_a_softmax_over_what_is_seen() -> Result<(), String> {
         return Ok(());
     }
     let lengths = [(3, 7), (5, 5), (1, 4), (9, 9)];
-    let inputs = [(18, 4), (25, 2), (25, 2)]
-        .map(|(tokens, heads)| numbers(&[tokens, heads, 8]).to_kind(Kind::BFloat16));
+    let inputs =
+        [(18, 4), (25, 2), (25, 2)].map(|(tokens, heads)| numbers(&[tokens, heads, 8]).to_kind(Kind::BFloat16));
     let grad = numbers(&[18, 4, 8]).neg();
-    for (window, d_lse) in [
-        (None, None),
-        (Some(3), None),
-        (Some(3), Some(numbers(&[18, 4]))),
-    ] {
+    for (window, d_lse) in [(None, None), (Some(3), None), (Some(3), Some(numbers(&[18, 4])))] {
         let sequences = Sequences::new(&lengths, 0.3, window, GPU);
         let [q, k, v] = inputs.each_ref().map(|x| x.to_device(GPU));
         let saved = sequences.forward(&q, &k, &v)?;
@@ -411,10 +346,7 @@ fn flash_attention_is_a_softmax_over_what_is_seen() -> Result<(), String> {
         let [d_q, d_k, d_v] = sequences.backward(&down, on_gpu.as_ref(), [&q, &k, &v], &saved);
         let d_lse = d_lse.unwrap_or_else(|| Tensor::from(0f32));
         let expected = attention(&lengths, window, [&grad, &d_lse], inputs.each_ref());
-        for (found, expected) in [&saved.out, &saved.lse(), &d_q, &d_k, &d_v]
-            .into_iter()
-            .zip(&expected)
-        {
+        for (found, expected) in [&saved.out, &saved.lse(), &d_q, &d_k, &d_v].into_iter().zip(&expected) {
             let apart = found.to_device(Device::Cpu).to_kind(Kind::Float) - expected;
             let apart = apart.abs().max().double_value(&[]);
             assert!(apart < 0.02, "{apart} with window {window:?}");

@@ -38,11 +38,7 @@ fn main() -> ExitCode {
     });
     let survived = seen.survived as f64 / seen.items.max(1) as f64;
     println!("mutants parsed    {}", seen.texts);
-    println!(
-        "laid out          {} (one in 20; {} parse cleanly)",
-        seen.texts / 20,
-        seen.formatted
-    );
+    println!("laid out          {} (one in 20; {} parse cleanly)", seen.texts / 20, seen.formatted);
     println!("compiled          {}", seen.compiled);
     println!("fixes applied     {}", seen.fixes);
     println!("items surviving   {:.1} %", 100.0 * survived);

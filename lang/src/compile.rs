@@ -51,10 +51,7 @@ pub fn compile(request: &Request) -> Compiled {
     sema.program(request.overrides);
     let file = (*sema.modules[0].file).clone();
     let params = sema.graph.params.clone();
-    let runs = file
-        .items
-        .iter()
-        .any(|i| matches!(i.kind, ast::ItemKind::Step(_)));
+    let runs = file.items.iter().any(|i| matches!(i.kind, ast::ItemKind::Step(_)));
     let failed = sema.failed();
     let facts = sema.take_facts();
     let imports = std::mem::take(&mut sema.imported);
@@ -77,16 +74,7 @@ pub fn compile(request: &Request) -> Compiled {
     let failed = diagnostics.iter().any(|d| d.level == Level::Error);
     let graph = graph.filter(|_| !failed);
     diagnostics.sort_by_key(|d| d.span().map(|s| (s.file, s.lo)));
-    Compiled {
-        sources,
-        file,
-        libraries,
-        params,
-        graph,
-        diagnostics,
-        facts,
-        imports,
-    }
+    Compiled { sources, file, libraries, params, graph, diagnostics, facts, imports }
 }
 
 /// A value given to an expression on the command line.
@@ -126,11 +114,7 @@ pub fn compile_expression(
         let mut sema = Sema::new("expression", load);
         sema.bare = true;
         let value = expression(&mut sema, text, uses, inputs, &ragged);
-        let more: Vec<String> = sema
-            .sequences
-            .iter()
-            .map(|a| sema.graph.axis(*a).name.clone())
-            .collect();
+        let more: Vec<String> = sema.sequences.iter().map(|a| sema.graph.axis(*a).name.clone()).collect();
         if !more.is_empty() {
             ragged.extend(more);
             continue;
@@ -139,24 +123,14 @@ pub fn compile_expression(
             return Err((sema.sources, sema.diagnostics));
         }
         return match value {
-            Some(value) => Ok(Expression {
-                graph: sema.graph,
-                value,
-                sources: sema.sources,
-            }),
+            Some(value) => Ok(Expression { graph: sema.graph, value, sources: sema.sources }),
             None => Err((sema.sources, sema.diagnostics)),
         };
     }
     Err((Sources::default(), vec![]))
 }
 
-fn expression(
-    sema: &mut Sema,
-    text: &str,
-    uses: &[String],
-    inputs: &[Input],
-    ragged: &[String],
-) -> Option<ExprRef> {
+fn expression(sema: &mut Sema, text: &str, uses: &[String], inputs: &[Input], ragged: &[String]) -> Option<ExprRef> {
     let id = sema.sources.add(Source::new("expression", text));
     let (parsed, diagnostics) = crate::syntax::parse_expression(id, text);
     sema.diagnostics.extend(diagnostics);
@@ -172,18 +146,9 @@ fn expression(
 }
 
 /// Inputs become values, their axes become names.
-fn declare(
-    sema: &mut Sema,
-    env: &mut Env,
-    inputs: &[Input],
-    ragged: &[String],
-    whole: Span,
-) -> Option<()> {
+fn declare(sema: &mut Sema, env: &mut Env, inputs: &[Input], ragged: &[String], whole: Span) -> Option<()> {
     for input in inputs {
-        let name = ast::Name {
-            text: input.name.clone(),
-            span: whole,
-        };
+        let name = ast::Name { text: input.name.clone(), span: whole };
         let mut axes: Vec<AxisId> = vec![];
         for (at, (axis, length)) in input.axes.iter().enumerate() {
             let last = at + 1 == input.axes.len();
@@ -196,32 +161,15 @@ fn declare(
             if sequence && !last {
                 return sema.fail(Diagnostic::bare(
                     "E036",
-                    format!(
-                        "`{axis}` of `{}` is a sequence, so it must be the innermost axis",
-                        input.name
-                    ),
+                    format!("`{axis}` of `{}` is a sequence, so it must be the innermost axis", input.name),
                 ));
             }
-            axes.push(input_axis(
-                sema,
-                env,
-                &input.name,
-                axis,
-                size,
-                &axes,
-                whole,
-            )?);
+            axes.push(input_axis(sema, env, &input.name, axis, size, &axes, whole)?);
         }
         if env.find(&name.text).is_some() {
-            return sema.fail(Diagnostic::bare(
-                "E011",
-                format!("`{}` is given twice", input.name),
-            ));
+            return sema.fail(Diagnostic::bare("E011", format!("`{}` is given twice", input.name)));
         }
-        let ty = Type {
-            elem: input.elem,
-            axes,
-        };
+        let ty = Type { elem: input.elem, axes };
         let value = sema.value(&input.name, ty.clone(), whole);
         let x = sema.emit(Op::Value(value), vec![], ty, whole);
         env.push(&name, Val::Expr(x), LocalKind::Argument);
@@ -247,27 +195,18 @@ fn input_axis(
                 _ => vec![],
             };
             let a = sema.new_axis(axis, size, parents, whole);
-            let name = ast::Name {
-                text: axis.into(),
-                span: whole,
-            };
+            let name = ast::Name { text: axis.into(), span: whole };
             env.push(&name, Val::Axis(a), LocalKind::Axis);
             return Some(a);
         }
         Some(Val::Axis(a)) => a,
         Some(_) => {
-            return sema.fail(Diagnostic::bare(
-                "E011",
-                format!("`{axis}` is an input and an axis of `{input}`"),
-            ));
+            return sema.fail(Diagnostic::bare("E011", format!("`{axis}` is an input and an axis of `{input}`")));
         }
     };
     let have = sema.graph.axis(a).clone();
     if outer.contains(&a) {
-        return sema.fail(Diagnostic::bare(
-            "E011",
-            format!("`{input}` has the axis `{axis}` twice"),
-        ));
+        return sema.fail(Diagnostic::bare("E011", format!("`{input}` has the axis `{axis}` twice")));
     }
     match (have.size, size) {
         (AxisSize::Fixed(m), AxisSize::Fixed(n)) if m != n => sema.fail(Diagnostic::bare(
@@ -297,13 +236,7 @@ fn input_axis(
 }
 
 fn nothing(id: FileId) -> ast::File {
-    ast::File {
-        id,
-        doc: String::new(),
-        items: vec![],
-        comments: vec![],
-        exprs: 0,
-    }
+    ast::File { id, doc: String::new(), items: vec![], comments: vec![], exprs: 0 }
 }
 
 /// `grpo` of `algorithms/grpo.rlhf`.

@@ -97,15 +97,8 @@ impl Diagnostic {
     }
 
     fn at(level: Level, code: &str, span: Span, message: impl Into<String>) -> Self {
-        let labels = vec![Label {
-            span,
-            text: String::new(),
-        }];
-        Diagnostic {
-            level,
-            labels,
-            ..Self::bare(code, message)
-        }
+        let labels = vec![Label { span, text: String::new() }];
+        Diagnostic { level, labels, ..Self::bare(code, message) }
     }
 
     /// Puts words beside the primary span.
@@ -118,10 +111,7 @@ impl Diagnostic {
 
     /// Labels another place.
     pub fn label(mut self, span: Span, text: impl Into<String>) -> Self {
-        self.labels.push(Label {
-            span,
-            text: text.into(),
-        });
+        self.labels.push(Label { span, text: text.into() });
         self
     }
 
@@ -133,11 +123,7 @@ impl Diagnostic {
 
     /// Attaches a safe change.
     pub fn fix(mut self, title: impl Into<String>, edits: Vec<(Span, String)>) -> Self {
-        self.fix = Some(Fix {
-            title: title.into(),
-            edits,
-            certainty: Certainty::Sure,
-        });
+        self.fix = Some(Fix { title: title.into(), edits, certainty: Certainty::Sure });
         self
     }
 

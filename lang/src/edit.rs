@@ -50,11 +50,7 @@ pub fn apply(text: &str, file: FileId, diagnostics: &[Diagnostic]) -> Option<App
         at = span.range().end;
     }
     out.push_str(&text[at..]);
-    Some(Applied {
-        text: out,
-        count,
-        places,
-    })
+    Some(Applied { text: out, count, places })
 }
 
 /// Two replacements that cannot both be made: they share a byte or start at the same one.

@@ -3,9 +3,7 @@
 //! Filled while the program is lowered, also when it has errors. A function is read where it is called,
 //! so the names in its body have the types of its first call.
 
-use crate::graph::{
-    Axis, AxisId, Data, DataId, Model, ModelId, Reward, RewardId, Rollout, RolloutId, Type,
-};
+use crate::graph::{Axis, AxisId, Data, DataId, Model, ModelId, Reward, RewardId, Rollout, RolloutId, Type};
 use crate::source::Span;
 
 /// Occurrences of names and the types of expressions.

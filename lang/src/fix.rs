@@ -27,10 +27,7 @@ pub struct Mended {
 /// Applies changes until none is left that leaves the text better. `check` gives the diagnostics of a text,
 /// whose own file has the id 0.
 pub fn mend(text: &str, check: &dyn Fn(&str) -> Vec<Diagnostic>) -> Mended {
-    let mut mended = Mended {
-        text: text.into(),
-        count: 0,
-    };
+    let mut mended = Mended { text: text.into(), count: 0 };
     let mut refused: BTreeSet<String> = BTreeSet::new();
     let mut state = State::new(text, check(text));
     for _ in 0..LIMIT {
@@ -69,11 +66,7 @@ struct State {
 impl State {
     fn new(text: &str, diagnostics: Vec<Diagnostic>) -> Self {
         let (_, parsed) = syntax::parse(FileId(0), text);
-        State {
-            text: text.into(),
-            diagnostics,
-            syntax: parsed.into_iter().map(|d| d.message).collect(),
-        }
+        State { text: text.into(), diagnostics, syntax: parsed.into_iter().map(|d| d.message).collect() }
     }
 
     /// Which stage finds the diagnostic: a stage is silent while an earlier one fails.
@@ -97,18 +90,12 @@ impl State {
 }
 
 /// The text with the changes of `open`, if it is better.
-fn step(
-    state: &State,
-    open: &[Diagnostic],
-    check: &dyn Fn(&str) -> Vec<Diagnostic>,
-) -> Option<(State, usize)> {
+fn step(state: &State, open: &[Diagnostic], check: &dyn Fn(&str) -> Vec<Diagnostic>) -> Option<(State, usize)> {
     let applied = apply(&state.text, FileId(0), open)?;
     let next = State::new(&applied.text, check(&applied.text));
     let stage = open.iter().map(|d| state.stage(d)).max()?;
     let (before, after) = (state.errors(), next.errors());
-    let grown = after
-        .iter()
-        .any(|(s, n)| *s <= stage && *n > before.get(s).copied().unwrap_or(0));
+    let grown = after.iter().any(|(s, n)| *s <= stage && *n > before.get(s).copied().unwrap_or(0));
     let wanted = |d: &&Diagnostic| open.iter().any(|o| same(o, d));
     let left = next.diagnostics.iter().filter(wanted).count();
     let gone = left + applied.count <= state.diagnostics.iter().filter(wanted).count();
@@ -116,8 +103,7 @@ fn step(
         d.level == Level::Error
             && next.stage(d) <= stage
             && !state.diagnostics.iter().any(|b| same(b, d))
-            && d.span()
-                .is_some_and(|s| applied.places.iter().any(|p| touches(s, *p)))
+            && d.span().is_some_and(|s| applied.places.iter().any(|p| touches(s, *p)))
     });
     (!grown && gone && !spoiled).then_some((next, applied.count))
 }

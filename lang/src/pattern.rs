@@ -3,32 +3,13 @@
 use regex_syntax::hir::{Class, Hir, HirKind, Look};
 
 /// TeX commands that begin with a letter which is also an escape.
-const TEX: [&str; 12] = [
-    "boxed", "begin", "frac", "fbox", "dfrac", "tfrac", "textbf", "text{", "text\\{", "times",
-    "sqrt", "right",
-];
+const TEX: [&str; 12] =
+    ["boxed", "begin", "frac", "fbox", "dfrac", "tfrac", "textbf", "text{", "text\\{", "times", "sqrt", "right"];
 /// Tags whose contents usually have several lines.
-const LONG_TAGS: [&str; 7] = [
-    "<think",
-    "<thought",
-    "<reason",
-    "<code",
-    "<scratch",
-    "<analysis",
-    "```",
-];
+const LONG_TAGS: [&str; 7] = ["<think", "<thought", "<reason", "<code", "<scratch", "<analysis", "```"];
 
 /// Words that formats put in square brackets.
-const BRACKETED_TAGS: [&str; 8] = [
-    "answer",
-    "think",
-    "final",
-    "result",
-    "solution",
-    "end",
-    "done",
-    "tool_calls",
-];
+const BRACKETED_TAGS: [&str; 8] = ["answer", "think", "final", "result", "solution", "end", "done", "tool_calls"];
 
 pub(crate) struct Mistake {
     pub message: String,
@@ -37,27 +18,16 @@ pub(crate) struct Mistake {
 
 /// The TeX command with which a text begins, without its backslash.
 pub(crate) fn tex_command(text: &str) -> Option<&'static str> {
-    let name = TEX.into_iter().find(|name| {
-        text.strip_prefix('\\')
-            .is_some_and(|rest| rest.starts_with(name))
-    })?;
+    let name = TEX.into_iter().find(|name| text.strip_prefix('\\').is_some_and(|rest| rest.starts_with(name)))?;
     Some(name.trim_end_matches(['\\', '{']))
 }
 
 /// A TeX command whose backslash is read as an escape.
 pub(crate) fn tex_mistake(pattern: &str) -> Option<Mistake> {
-    let escapes = pattern
-        .replace("\\\\", "")
-        .replace('\t', "\\t")
-        .replace('\r', "\\r");
-    let command = escapes
-        .match_indices('\\')
-        .find_map(|(at, _)| tex_command(&escapes[at..]))?;
+    let escapes = pattern.replace("\\\\", "").replace('\t', "\\t").replace('\r', "\\r");
+    let command = escapes.match_indices('\\').find_map(|(at, _)| tex_command(&escapes[at..]))?;
     Some(Mistake {
-        message: format!(
-            "`\\{}` is an escape, so this never matches `\\{command}`",
-            &command[..1]
-        ),
+        message: format!("`\\{}` is an escape, so this never matches `\\{command}`", &command[..1]),
         help: format!(
             "a pattern needs two backslashes in a raw string, and escaped braces: `r\"\\\\{command}\\{{(.*?)\\}}\"`"
         ),
@@ -66,44 +36,28 @@ pub(crate) fn tex_mistake(pattern: &str) -> Option<Mistake> {
 
 /// The first mistake in a pattern that searches a response.
 pub(crate) fn mistake(pattern: &str, hir: &Hir) -> Option<Mistake> {
-    let found = |message: &str, help: &str| {
-        Some(Mistake {
-            message: message.into(),
-            help: help.into(),
-        })
-    };
+    let found = |message: &str, help: &str| Some(Mistake { message: message.into(), help: help.into() });
     let parts = sequence(hir);
     let is = |at: usize, look| *parts[at].kind() == HirKind::Look(look);
-    let consumes = |parts: &[&Hir]| {
-        parts
-            .iter()
-            .any(|part| part.properties().minimum_len() > Some(0))
-    };
+    let consumes = |parts: &[&Hir]| parts.iter().any(|part| part.properties().minimum_len() > Some(0));
     if let Some(tex) = tex_mistake(pattern) {
         return Some(tex);
     }
-    if (0..parts.len()).any(|at| {
-        is(at, Look::End) && consumes(&parts[at..]) || is(at, Look::Start) && consumes(&parts[..at])
-    }) {
+    if (0..parts.len())
+        .any(|at| is(at, Look::End) && consumes(&parts[at..]) || is(at, Look::Start) && consumes(&parts[..at]))
+    {
         return found(
             "`^` and `$` are the ends of the whole text, so this never matches",
             "escape a literal one, as in `r\"\\$\"`; after `(?m)` they are the ends of a line",
         );
     }
     let spans_lines = |at: usize| {
-        let before = parts[..at]
-            .iter()
-            .rev()
-            .find_map(|part| literal(part))
-            .unwrap_or_default()
-            .to_lowercase();
+        let before = parts[..at].iter().rev().find_map(|part| literal(part)).unwrap_or_default().to_lowercase();
         let tag = &before[before.rfind('<').unwrap_or(0)..];
         let is_whole = is(0, Look::Start) && (at == 1 || tag.starts_with("</"));
         is_line(parts[at])
             && consumes(&parts[at + 1..])
-            && (is_whole
-                || tag.starts_with("</")
-                || LONG_TAGS.iter().any(|long| tag.starts_with(long)))
+            && (is_whole || tag.starts_with("</") || LONG_TAGS.iter().any(|long| tag.starts_with(long)))
     };
     if !pattern.contains("[^") && (0..parts.len()).any(spans_lines) {
         return found(
@@ -111,15 +65,9 @@ pub(crate) fn mistake(pattern: &str, hir: &Hir) -> Option<Mistake> {
             "begin the pattern with `(?s)`; write `[^\\n]` if one line is meant",
         );
     }
-    let classes = pattern
-        .split('[')
-        .skip(1)
-        .filter_map(|rest| Some(rest.split_once(']')?.0));
+    let classes = pattern.split('[').skip(1).filter_map(|rest| Some(rest.split_once(']')?.0));
     let is_words = |class: &str| {
-        class.contains('|')
-            && class
-                .split('|')
-                .all(|word| word.len() > 1 && word.chars().all(char::is_alphabetic))
+        class.contains('|') && class.split('|').all(|word| word.len() > 1 && word.chars().all(char::is_alphabetic))
     };
     if let Some(tag) = classes.clone().find(|class| {
         BRACKETED_TAGS.contains(&class.trim_start_matches('/').to_lowercase().as_str())
@@ -149,7 +97,8 @@ pub(crate) fn capture_mistake(hir: &Hir) -> Option<Mistake> {
         HirKind::Capture(group) if group.index == 1 => Some(group.sub.kind().clone()),
         _ => None,
     };
-    let is_repeated = |part: &Hir| matches!(part.kind(), HirKind::Repetition(r) if r.max != Some(1) && first_group(&r.sub).is_some());
+    let is_repeated =
+        |part: &Hir| matches!(part.kind(), HirKind::Repetition(r) if r.max != Some(1) && first_group(&r.sub).is_some());
     let (message, help) = match first_group(parts.last()?) {
         Some(HirKind::Repetition(r)) if !r.greedy => (
             "a lazy group at the end of a pattern takes as little as it can",
@@ -161,10 +110,7 @@ pub(crate) fn capture_mistake(hir: &Hir) -> Option<Mistake> {
         ),
         _ => return None,
     };
-    Some(Mistake {
-        message: message.into(),
-        help: help.into(),
-    })
+    Some(Mistake { message: message.into(), help: help.into() })
 }
 
 /// The literal text that every match contains, with the classes that have letters of one case only.
@@ -172,15 +118,8 @@ pub(crate) fn required_text(hir: &Hir) -> String {
     let text = |part: &Hir| match part.kind() {
         HirKind::Repetition(repeated) if repeated.min > 0 => Some(required_text(&repeated.sub)),
         HirKind::Class(Class::Unicode(class)) => {
-            let lie_within = |(a, z)| {
-                class
-                    .iter()
-                    .all(|range| a <= range.start() && range.end() <= z)
-            };
-            [('a', 'z'), ('A', 'Z')]
-                .into_iter()
-                .any(lie_within)
-                .then(|| part.to_string())
+            let lie_within = |(a, z)| class.iter().all(|range| a <= range.start() && range.end() <= z);
+            [('a', 'z'), ('A', 'Z')].into_iter().any(lie_within).then(|| part.to_string())
         }
         _ => literal(part).map(String::from),
     };
@@ -212,8 +151,5 @@ fn is_line(hir: &Hir) -> bool {
         return false;
     };
     repeated.max.is_none()
-        && class
-            .iter()
-            .map(|range| (range.start(), range.end()))
-            .eq([('\0', '\t'), ('\u{b}', char::MAX)])
+        && class.iter().map(|range| (range.start(), range.end())).eq([('\0', '\t'), ('\u{b}', char::MAX)])
 }

@@ -39,33 +39,22 @@ pub fn compile_plan(request: &Request, graph: &Graph, sources: &Sources) -> Plan
     }
     let within = |d: &Diagnostic| {
         let at = d.span();
-        at.is_some_and(|s| {
-            items
-                .iter()
-                .any(|i| i.file == s.file && i.lo <= s.lo && s.hi <= i.hi)
-        })
+        at.is_some_and(|s| items.iter().any(|i| i.file == s.file && i.lo <= s.lo && s.hi <= i.hi))
     };
     let mut found = std::mem::take(&mut sema.diagnostics);
     let place = sema.graph.place.take();
     if items.is_empty() && found.is_empty() {
         let whole = Span::new(file.id, 0, request.text.len().min(1));
         found.push(
-            Diagnostic::error(
-                "E010",
-                whole,
-                format!("`{}` contains no `place` block", request.name),
-            )
-            .help("as in `place grpo on cluster(nodes: 1, gpus: 8) { … }`"),
+            Diagnostic::error("E010", whole, format!("`{}` contains no `place` block", request.name))
+                .help("as in `place grpo on cluster(nodes: 1, gpus: 8) { … }`"),
         );
     } else if place.is_some() || found.iter().any(within) {
         // The rest of a program is not run from here.
         found.retain(within);
     }
     if let Some(place) = &place {
-        let planned = Graph {
-            place: Some(place.clone()),
-            ..graph.clone()
-        };
+        let planned = Graph { place: Some(place.clone()), ..graph.clone() };
         found.extend(lint::check_plan(&planned, &sema.sources));
     }
     let text = sema.sources.get(file.id);
@@ -76,9 +65,5 @@ pub fn compile_plan(request: &Request, graph: &Graph, sources: &Sources) -> Plan
     });
     found.sort_by_key(|d| d.span().map(|s| (s.file, s.lo)));
     let failed = found.iter().any(|d| d.level == Level::Error);
-    Planned {
-        place: place.filter(|_| !failed),
-        sources: sema.sources,
-        diagnostics: found,
-    }
+    Planned { place: place.filter(|_| !failed), sources: sema.sources, diagnostics: found }
 }

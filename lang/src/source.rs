@@ -8,15 +8,11 @@ use std::sync::OnceLock;
 use serde::{Deserialize, Serialize};
 
 /// Which of the compiled texts a span lies in: an index into [`Sources`].
-#[derive(
-    Clone, Copy, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize,
-)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct FileId(pub u32);
 
 /// A half-open byte range `lo..hi` of one file.
-#[derive(
-    Clone, Copy, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize,
-)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Span {
     /// The file.
     pub file: FileId,
@@ -29,11 +25,7 @@ pub struct Span {
 impl Span {
     /// The bytes `lo..hi` of `file`.
     pub fn new(file: FileId, lo: usize, hi: usize) -> Self {
-        Span {
-            file,
-            lo: lo as u32,
-            hi: hi as u32,
-        }
+        Span { file, lo: lo as u32, hi: hi as u32 }
     }
 
     /// The smallest span that covers both; they must lie in one file, else `self` is returned.
@@ -41,11 +33,7 @@ impl Span {
         if self.file != other.file {
             return self;
         }
-        Span {
-            file: self.file,
-            lo: self.lo.min(other.lo),
-            hi: self.hi.max(other.hi),
-        }
+        Span { file: self.file, lo: self.lo.min(other.lo), hi: self.hi.max(other.hi) }
     }
 
     /// The range as `usize`, for slicing the text.
@@ -77,11 +65,7 @@ pub struct Source {
 impl Source {
     /// A text under the name that diagnostics print.
     pub fn new(name: impl Into<String>, text: impl Into<String>) -> Self {
-        Source {
-            name: name.into(),
-            text: text.into(),
-            lines: OnceLock::new(),
-        }
+        Source { name: name.into(), text: text.into(), lines: OnceLock::new() }
     }
 
     fn lines(&self) -> &[u32] {
@@ -100,25 +84,16 @@ impl Source {
     /// The 1-based line and the 1-based column, in characters, of a byte offset.
     pub fn line_column(&self, offset: u32) -> (usize, usize) {
         let offset = offset.min(self.text.len() as u32);
-        let line = self
-            .lines()
-            .partition_point(|start| *start <= offset)
-            .max(1);
+        let line = self.lines().partition_point(|start| *start <= offset).max(1);
         let start = self.lines()[line - 1] as usize;
-        let column = self
-            .text
-            .get(start..offset as usize)
-            .map_or(0, |t| t.chars().count());
+        let column = self.text.get(start..offset as usize).map_or(0, |t| t.chars().count());
         (line, column + 1)
     }
 
     /// A line by its 1-based number, with its end.
     pub fn line(&self, number: usize) -> Option<&str> {
         let start = *self.lines().get(number.checked_sub(1)?)? as usize;
-        let end = self
-            .lines()
-            .get(number)
-            .map_or(self.text.len(), |e| *e as usize);
+        let end = self.lines().get(number).map_or(self.text.len(), |e| *e as usize);
         self.text.get(start..end)
     }
 
@@ -128,11 +103,7 @@ impl Source {
         while !self.text.is_char_boundary(offset) {
             offset -= 1;
         }
-        let line = self
-            .lines()
-            .partition_point(|l| *l as usize <= offset)
-            .max(1)
-            - 1;
+        let line = self.lines().partition_point(|l| *l as usize <= offset).max(1) - 1;
         let before = &self.text[self.lines()[line] as usize..offset];
         let units = match encoding {
             Encoding::Utf8 => before.len(),
@@ -189,10 +160,7 @@ impl Sources {
 
     /// All texts in the order of their ids.
     pub fn iter(&self) -> impl Iterator<Item = (FileId, &Source)> {
-        self.files
-            .iter()
-            .enumerate()
-            .map(|(i, s)| (FileId(i as u32), s))
+        self.files.iter().enumerate().map(|(i, s)| (FileId(i as u32), s))
     }
 }
 

@@ -24,12 +24,7 @@ step over sums[B: 2], iterations: 3 {
 "#;
 
 fn check(text: &str) -> Vec<Diagnostic> {
-    let request = Request {
-        name: "sums.rlhf",
-        text,
-        overrides: &[],
-        load: &|_| None,
-    };
+    let request = Request { name: "sums.rlhf", text, overrides: &[], load: &|_| None };
     compile(&request).diagnostics
 }
 
@@ -48,10 +43,7 @@ fn change(edits: Vec<(Span, &str)>) -> Diagnostic {
 
 #[test]
 fn changes_that_do_not_touch_are_applied_together() {
-    let all = [
-        change(vec![(at(4, 5), "D")]),
-        change(vec![(at(0, 1), "AA")]),
-    ];
+    let all = [change(vec![(at(4, 5), "D")]), change(vec![(at(0, 1), "AA")])];
     let applied = apply("a b c", FILE, &all).expect("there are changes");
     assert_eq!((applied.text.as_str(), applied.count), ("AA b D", 2));
     assert_eq!(applied.places, [at(0, 2), at(5, 6)]);
@@ -83,9 +75,7 @@ fn changes_elsewhere_or_out_of_the_text_are_left_out() {
 
 #[test]
 fn mistakes_hidden_behind_mistakes_are_mended_in_turn() {
-    let wrong = PROGRAM
-        .replace("answer then", "answer && True then")
-        .replace("param base", "parm base");
+    let wrong = PROGRAM.replace("answer then", "answer && True then").replace("param base", "parm base");
     let after = mended(&wrong);
     let right = PROGRAM.replace("answer then", "answer and true then");
     assert_eq!(after.text, right);
@@ -95,17 +85,12 @@ fn mistakes_hidden_behind_mistakes_are_mended_in_turn() {
 
 #[test]
 fn a_name_that_is_only_near_is_left_to_the_author() {
-    for (from, to) in [
-        ("mean(r)\n}", "mean(polic)\n}"),
-        ("mean(r)\n}", "men(r)\n}"),
-        ("temperature: 1", "temprature: 1"),
-    ] {
+    for (from, to) in
+        [("mean(r)\n}", "mean(polic)\n}"), ("mean(r)\n}", "men(r)\n}"), ("temperature: 1", "temprature: 1")]
+    {
         let wrong = PROGRAM.replace(from, to);
         let offered = check(&wrong);
-        assert!(
-            offered.iter().any(|d| d.fix.is_some()),
-            "an editor offers it: {offered:?}"
-        );
+        assert!(offered.iter().any(|d| d.fix.is_some()), "an editor offers it: {offered:?}");
         let after = mended(&wrong);
         assert_eq!((after.text, after.count), (wrong, 0));
     }
@@ -115,10 +100,7 @@ fn a_name_that_is_only_near_is_left_to_the_author() {
 fn one_bad_change_does_not_keep_the_others_from_being_made() {
     let bad = change(vec![(at(0, 1), "worse")]);
     let good = change(vec![(at(2, 3), "y")]);
-    let known = |d: &Diagnostic, message: &str| Diagnostic {
-        message: message.into(),
-        ..d.clone()
-    };
+    let known = |d: &Diagnostic, message: &str| Diagnostic { message: message.into(), ..d.clone() };
     let (bad, good) = (known(&bad, "bad"), known(&good, "good"));
     let after = mend("a b", &|text: &str| match text {
         "a b" => vec![bad.clone(), good.clone()],
@@ -178,13 +160,7 @@ fn a_word_is_offered_only_where_the_text_parses_with_it() {
 #[test]
 fn a_separator_before_a_doc_line_changes_no_meaning() {
     let text = "/// one\n;/// two\nfn f(x: float[..]) -> float[..] = x\n";
-    let doc = |t: &str| {
-        rlhf_lang::syntax::parse(rlhf_lang::source::FileId(0), t)
-            .0
-            .items[0]
-            .doc
-            .clone()
-    };
+    let doc = |t: &str| rlhf_lang::syntax::parse(rlhf_lang::source::FileId(0), t).0.items[0].doc.clone();
     let laid_out = rlhf_lang::fmt::format(text).text;
     assert_eq!(doc(text).as_deref(), Some("one\ntwo"));
     assert_eq!(doc(&laid_out), doc(text));

@@ -30,9 +30,7 @@ fn spaces_and_lines_come_back() {
             } else {
                 let mut line = line.trim().to_string();
                 for mark in ["=", ",", ":", "(", ")", "[", "]", "{", "}", "*"] {
-                    line = line
-                        .replace(&format!(" {mark}"), mark)
-                        .replace(&format!("{mark} "), mark);
+                    line = line.replace(&format!(" {mark}"), mark).replace(&format!("{mark} "), mark);
                 }
                 line + "\n"
             }
@@ -46,10 +44,7 @@ fn spaces_and_lines_come_back() {
             if line.contains("//") {
                 format!("{line}\n")
             } else {
-                line.replace('(', " (\n   ")
-                    .replace(',', "\n  , ")
-                    .replace('=', "\t\t=  ")
-                    .replace("=  \t\t=", "==")
+                line.replace('(', " (\n   ").replace(',', "\n  , ").replace('=', "\t\t=  ").replace("=  \t\t=", "==")
                     + "\n"
             }
         })
@@ -186,11 +181,7 @@ fn what_does_not_parse_is_unchanged() {
 
 #[test]
 fn a_block_without_its_end_is_unchanged() {
-    let text = GRPO.replacen(
-        "    log kl: mean(k3(lp, ref))\n  }\n",
-        "    log   kl: 1\n",
-        1,
-    );
+    let text = GRPO.replacen("    log kl: mean(k3(lp, ref))\n  }\n", "    log   kl: 1\n", 1);
     let once = format(&text);
     assert_eq!(once.diagnostics.len(), 1);
     assert_eq!(once.text, text);

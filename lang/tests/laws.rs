@@ -58,20 +58,12 @@ impl Term {
             Term::Call(f, a) => format!("{f}({})", write(a)),
             Term::Pair(op @ ("min" | "max"), a, b) => format!("{op}({}, {})", write(a), write(b)),
             Term::Pair(op, a, b) => format!("({} {op} {})", write(a), write(b)),
-            Term::If(op, [a, b, c, d]) => format!(
-                "(if {} {op} {} then {} else {})",
-                write(a),
-                write(b),
-                write(c),
-                write(d)
-            ),
+            Term::If(op, [a, b, c, d]) => {
+                format!("(if {} {op} {} then {} else {})", write(a), write(b), write(c), write(d))
+            }
             Term::Reduce(op, wanted, a) => {
                 let gone = removed(*wanted, &a.axes(leaves));
-                if gone.is_empty() {
-                    write(a)
-                } else {
-                    format!("{op}({}, {})", write(a), list(&gone, axes))
-                }
+                if gone.is_empty() { write(a) } else { format!("{op}({}, {})", write(a), list(&gone, axes)) }
             }
             Term::Along(f, a) => {
                 if a.axes(leaves).contains(&2) {
@@ -86,16 +78,8 @@ impl Term {
 
 /// What of the wanted axes can go: while `T` remains, what it is ragged over remains.
 fn removed(wanted: u8, all: &Axes) -> Axes {
-    let gone: Axes = all
-        .iter()
-        .copied()
-        .filter(|a| wanted >> a & 1 == 1)
-        .collect();
-    if all.contains(&2) && !gone.contains(&2) {
-        Axes::new()
-    } else {
-        gone
-    }
+    let gone: Axes = all.iter().copied().filter(|a| wanted >> a & 1 == 1).collect();
+    if all.contains(&2) && !gone.contains(&2) { Axes::new() } else { gone }
 }
 
 fn list(axes: &Axes, names: &[&str]) -> String {
@@ -173,11 +157,7 @@ fn expression(text: &str, library: &str, inputs: &[Input]) -> Expression {
 /// The formula and the type.
 fn meaning(e: &Expression) -> String {
     let ty = &e.graph.expr(e.value).ty;
-    format!(
-        "{}: {}",
-        show::formula(&e.graph, e.value),
-        e.graph.show_type(ty)
-    )
+    format!("{}: {}", show::formula(&e.graph, e.value), e.graph.show_type(ty))
 }
 
 /// The names of the axes of the result.
@@ -213,12 +193,7 @@ fn program(metric: &str, items: &str) -> Compiled {
          train policy {{ minimize -mean(mean(clamp(exp(logp(policy, roll) - x), 0, 2) * r, T)) }}\n  \
          log m: mean({metric})\n}}\n"
     );
-    compile(&Request {
-        name: "law.rlhf",
-        text: &text,
-        overrides: &[],
-        load: &|_| None,
-    })
+    compile(&Request { name: "law.rlhf", text: &text, overrides: &[], load: &|_| None })
 }
 
 /// What the program logs.

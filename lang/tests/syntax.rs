@@ -189,12 +189,7 @@ fn spans_are_exact() {
             ExprKind::Member { base, .. } => walk(base, seen),
             ExprKind::Unary { operand, .. } => walk(operand, seen),
             ExprKind::Paren(inner) => walk(inner, seen),
-            ExprKind::Binary {
-                op_span,
-                left,
-                right,
-                ..
-            } => {
+            ExprKind::Binary { op_span, left, right, .. } => {
                 seen.push(*op_span);
                 walk(left, seen);
                 walk(right, seen);
@@ -230,11 +225,8 @@ fn spans_are_exact() {
 fn expressions_of_a_file_have_numbers_of_their_own() {
     let file = good(GRPO);
     let debug = format!("{file:?}");
-    let mut ids: Vec<u32> = debug
-        .split("ExprId(")
-        .skip(1)
-        .filter_map(|rest| rest.split(')').next()?.parse().ok())
-        .collect();
+    let mut ids: Vec<u32> =
+        debug.split("ExprId(").skip(1).filter_map(|rest| rest.split(')').next()?.parse().ok()).collect();
     ids.sort_unstable();
     assert_eq!(ids, (0..file.exprs).collect::<Vec<_>>());
 }
@@ -246,11 +238,7 @@ fn docs_and_comments_are_kept() {
     assert_eq!(file.doc, "one\n two");
     let docs: Vec<Option<&str>> = file.items.iter().map(|i| i.doc.as_deref()).collect();
     assert_eq!(docs, [Some("a\nb"), None]);
-    let comments: Vec<(CommentKind, &str)> = file
-        .comments
-        .iter()
-        .map(|c| (c.kind, c.text.as_str()))
-        .collect();
+    let comments: Vec<(CommentKind, &str)> = file.comments.iter().map(|c| (c.kind, c.text.as_str())).collect();
     use CommentKind::*;
     assert_eq!(
         comments,
@@ -270,13 +258,8 @@ fn docs_and_comments_are_kept() {
 
 #[test]
 fn line_ends_and_marks_of_other_systems_are_white_space() {
-    let file = good(
-        "\u{feff}param a: int = 1\r\n// c\r\nstep over d {\r\n  x =\u{a0}1\r\n  y = 2\r\n}\r\n",
-    );
-    assert_eq!(
-        syntax_dump::file(&file),
-        "(param a int = 1)\n(step d (x = 1) (y = 2))"
-    );
+    let file = good("\u{feff}param a: int = 1\r\n// c\r\nstep over d {\r\n  x =\u{a0}1\r\n  y = 2\r\n}\r\n");
+    assert_eq!(syntax_dump::file(&file), "(param a int = 1)\n(step d (x = 1) (y = 2))");
     assert_eq!(file.comments[0].text, " c");
     let (broken, diagnostics) = parse(FileId(0), "step over d {\r\n  x = \"a\r\n  y = 2\r\n}\r\n");
     assert_eq!(diagnostics.len(), 1);

@@ -37,8 +37,5 @@ fn nesting_costs_a_constant_a_token() {
             assert!(parses_within(&text, tokens), "{open} {depth}");
         }
     }
-    assert!(
-        !parses_within(&("(".repeat(100) + "x" + &")".repeat(100)), 1),
-        "the limit counts"
-    );
+    assert!(!parses_within(&("(".repeat(100) + "x" + &")".repeat(100)), 1), "the limit counts");
 }

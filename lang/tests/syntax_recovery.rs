@@ -19,19 +19,16 @@ fn one(broken: &str) -> String {
     let text = format!("param before: int = 1\n{broken}\nparam after: int = 2\n");
     let (tree, diagnostics) = parse(FileId(0), &text);
     let tree = file(&tree);
-    let kept =
-        tree.starts_with("(param before int = 1)") && tree.ends_with("(param after int = 2)");
+    let kept = tree.starts_with("(param before int = 1)") && tree.ends_with("(param after int = 2)");
     said(&text, &diagnostics, kept, &tree)
 }
 
 /// The one message of a statement that stands between two good ones.
 fn statement(broken: &str) -> String {
-    let text =
-        format!("step over d {{\n  before = 1\n  {broken}\n  after = 2\n}}\nparam last: int = 1\n");
+    let text = format!("step over d {{\n  before = 1\n  {broken}\n  after = 2\n}}\nparam last: int = 1\n");
     let (tree, diagnostics) = parse(FileId(0), &text);
     let tree = file(&tree);
-    let kept = tree.starts_with("(step d (before = 1)")
-        && tree.contains("(after = 2))\n(param last int = 1)");
+    let kept = tree.starts_with("(step d (before = 1)") && tree.contains("(after = 2))\n(param last int = 1)");
     said(&text, &diagnostics, kept, &tree)
 }
 
@@ -225,12 +222,7 @@ fn broken_statements() {
 
 #[test]
 fn broken_expressions() {
-    let said = each(
-        expression,
-        &[
-            "", "1 +", "x y", "f(x", "x = 3", "mean(x))", "\"abc", "a\nb", ")", "1 2 3", "x;",
-        ],
-    );
+    let said = each(expression, &["", "1 +", "x y", "f(x", "x = 3", "mean(x))", "\"abc", "a\nb", ")", "1 2 3", "x;"]);
     insta::assert_snapshot!(said);
 }
 
@@ -243,19 +235,11 @@ fn two_broken_lines_are_two_messages() {
 
 #[test]
 fn a_block_that_is_not_closed_ends_where_its_indentation_does() {
-    let inner = GRPO.replacen(
-        "    log kl: mean(k3(lp, ref))\n  }\n",
-        "    log kl: mean(k3(lp, ref))\n",
-        1,
-    );
+    let inner = GRPO.replacen("    log kl: mean(k3(lp, ref))\n  }\n", "    log kl: mean(k3(lp, ref))\n", 1);
     insta::assert_snapshot!("inner", read(&inner));
     let outer = GRPO.replacen("len(roll, T))\n}\n", "len(roll, T))\n", 1);
     insta::assert_snapshot!("outer", read(&outer));
-    let surplus = GRPO.replacen(
-        "adv  = group_relative(r, G)\n",
-        "adv  = group_relative(r, G)\n  }\n",
-        1,
-    );
+    let surplus = GRPO.replacen("adv  = group_relative(r, G)\n", "adv  = group_relative(r, G)\n  }\n", 1);
     insta::assert_snapshot!("surplus", read(&surplus));
     let opener = GRPO.replacen("iterations: 60 {", "iterations: 60", 1);
     insta::assert_snapshot!("opener", read(&opener));
@@ -263,16 +247,13 @@ fn a_block_that_is_not_closed_ends_where_its_indentation_does() {
 
 #[test]
 fn python_comments_are_read_and_reported_once() {
-    insta::assert_snapshot!(read(
-        "# one\nparam a: int = 1 # two\nstep over d {\n  # three\n  x = 1\n}\n"
-    ));
+    insta::assert_snapshot!(read("# one\nparam a: int = 1 # two\nstep over d {\n  # three\n  x = 1\n}\n"));
 }
 
 #[test]
 fn a_python_comment_within_brackets_may_hold_any_character() {
     for comment in ["#ä", "#é)", "#\u{1f600} 2]", "# (ä", "#"] {
-        let text =
-            format!("step over d {{\n  x = mean(r {comment}\n  , B)\n  y = [1 {comment}\n}}\n");
+        let text = format!("step over d {{\n  x = mean(r {comment}\n  , B)\n  y = [1 {comment}\n}}\n");
         let (_, diagnostics) = parse(FileId(0), &text);
         assert!(!diagnostics.is_empty(), "{text}");
     }

@@ -49,20 +49,11 @@ const ALGORITHMS: &[(&str, &str)] = &[
     ("grpo", include_str!("../../algorithms/grpo.rlhf")),
     ("remax", include_str!("../../algorithms/remax.rlhf")),
     ("rloo", include_str!("../../algorithms/rloo.rlhf")),
-    (
-        "reinforce_pp",
-        include_str!("../../algorithms/reinforce_pp.rlhf"),
-    ),
+    ("reinforce_pp", include_str!("../../algorithms/reinforce_pp.rlhf")),
     ("dapo", include_str!("../../algorithms/dapo.rlhf")),
     ("dr_grpo", include_str!("../../algorithms/dr_grpo.rlhf")),
-    (
-        "async_grpo",
-        include_str!("../../algorithms/async_grpo.rlhf"),
-    ),
-    (
-        "replay_grpo",
-        include_str!("../../algorithms/replay_grpo.rlhf"),
-    ),
+    ("async_grpo", include_str!("../../algorithms/async_grpo.rlhf")),
+    ("replay_grpo", include_str!("../../algorithms/replay_grpo.rlhf")),
     ("ttrl", include_str!("../../algorithms/ttrl.rlhf")),
     ("gigpo", include_str!("../../algorithms/gigpo.rlhf")),
     ("gspo", include_str!("../../algorithms/gspo.rlhf")),
@@ -71,10 +62,7 @@ const ALGORITHMS: &[(&str, &str)] = &[
     ("kto", include_str!("../../algorithms/kto.rlhf")),
     ("orpo", include_str!("../../algorithms/orpo.rlhf")),
     ("simpo", include_str!("../../algorithms/simpo.rlhf")),
-    (
-        "online_dpo",
-        include_str!("../../algorithms/online_dpo.rlhf"),
-    ),
+    ("online_dpo", include_str!("../../algorithms/online_dpo.rlhf")),
     ("best_of_n", include_str!("../../algorithms/best_of_n.rlhf")),
     ("distill", include_str!("../../algorithms/distill.rlhf")),
     ("opsd", include_str!("../../algorithms/opsd.rlhf")),
@@ -87,83 +75,32 @@ const ALGORITHMS: &[(&str, &str)] = &[
     ("spiral", include_str!("../../algorithms/spiral.rlhf")),
     ("sentiment", include_str!("../../algorithms/sentiment.rlhf")),
     ("family", include_str!("../../algorithms/family.rlhf")),
-    (
-        "calculator",
-        include_str!("../../algorithms/calculator.rlhf"),
-    ),
+    ("calculator", include_str!("../../algorithms/calculator.rlhf")),
     ("countdown", include_str!("../../algorithms/countdown.rlhf")),
 ];
 
 /// The rows and the environments that the programs read, by the paths that they write.
 const DATA: &[(&str, &str)] = &[
-    (
-        "envs/arithmetic.py",
-        include_str!("../../algorithms/envs/arithmetic.py"),
-    ),
-    (
-        "envs/family.py",
-        include_str!("../../algorithms/envs/family.py"),
-    ),
-    (
-        "envs/checker.py",
-        include_str!("../../algorithms/envs/checker.py"),
-    ),
-    (
-        "envs/kuhn.py",
-        include_str!("../../algorithms/envs/kuhn.py"),
-    ),
-    (
-        "data/deals.jsonl",
-        include_str!("../../algorithms/data/deals.jsonl"),
-    ),
-    (
-        "envs/secret.py",
-        include_str!("../../algorithms/envs/secret.py"),
-    ),
-    (
-        "data/words.jsonl",
-        include_str!("../../algorithms/data/words.jsonl"),
-    ),
-    (
-        "data/words.held.jsonl",
-        include_str!("../../algorithms/data/words.held.jsonl"),
-    ),
-    (
-        "data/demos.jsonl",
-        include_str!("../../algorithms/data/demos.jsonl"),
-    ),
-    (
-        "data/demos.held.jsonl",
-        include_str!("../../algorithms/data/demos.held.jsonl"),
-    ),
-    (
-        "data/labels.jsonl",
-        include_str!("../../algorithms/data/labels.jsonl"),
-    ),
-    (
-        "data/pairs.jsonl",
-        include_str!("../../algorithms/data/pairs.jsonl"),
-    ),
-    (
-        "data/pairs.held.jsonl",
-        include_str!("../../algorithms/data/pairs.held.jsonl"),
-    ),
-    (
-        "data/sums.jsonl",
-        include_str!("../../algorithms/data/sums.jsonl"),
-    ),
-    (
-        "data/sums.held.jsonl",
-        include_str!("../../algorithms/data/sums.held.jsonl"),
-    ),
+    ("envs/arithmetic.py", include_str!("../../algorithms/envs/arithmetic.py")),
+    ("envs/family.py", include_str!("../../algorithms/envs/family.py")),
+    ("envs/checker.py", include_str!("../../algorithms/envs/checker.py")),
+    ("envs/kuhn.py", include_str!("../../algorithms/envs/kuhn.py")),
+    ("data/deals.jsonl", include_str!("../../algorithms/data/deals.jsonl")),
+    ("envs/secret.py", include_str!("../../algorithms/envs/secret.py")),
+    ("data/words.jsonl", include_str!("../../algorithms/data/words.jsonl")),
+    ("data/words.held.jsonl", include_str!("../../algorithms/data/words.held.jsonl")),
+    ("data/demos.jsonl", include_str!("../../algorithms/data/demos.jsonl")),
+    ("data/demos.held.jsonl", include_str!("../../algorithms/data/demos.held.jsonl")),
+    ("data/labels.jsonl", include_str!("../../algorithms/data/labels.jsonl")),
+    ("data/pairs.jsonl", include_str!("../../algorithms/data/pairs.jsonl")),
+    ("data/pairs.held.jsonl", include_str!("../../algorithms/data/pairs.held.jsonl")),
+    ("data/sums.jsonl", include_str!("../../algorithms/data/sums.jsonl")),
+    ("data/sums.held.jsonl", include_str!("../../algorithms/data/sums.held.jsonl")),
 ];
 
 /// The text of a module such as `std.kl`.
 pub fn module(path: &str) -> Option<&'static str> {
-    MODULES
-        .iter()
-        .find(|(name, _)| *name == path)
-        .map(|(_, text)| *text)
+    MODULES.iter().find(|(name, _)| *name == path).map(|(_, text)| *text)
 }
 
 /// The modules a program can import from.

@@ -36,9 +36,7 @@ fn a_program_has_fewer_than_60_lines() {
 fn the_table_of_programs_tells_their_lines() {
     let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/reference/algorithms.md");
     let page = std::fs::read_to_string(page).expect("the page is text");
-    let untold = algorithms()
-        .into_iter()
-        .filter(|(name, lines)| !page.contains(&format!("\n| {name} | {lines} |")));
+    let untold = algorithms().into_iter().filter(|(name, lines)| !page.contains(&format!("\n| {name} | {lines} |")));
     let untold: Vec<_> = untold.collect();
     assert!(untold.is_empty(), "{untold:?}");
 }

@@ -11,9 +11,7 @@ pub fn libraries() -> PathBuf {
         let build = folder.join("tests/gpu/build");
         build.is_file().then_some(build)
     });
-    let built = Command::new(build.expect("it is in this checkout"))
-        .arg(&out)
-        .status();
+    let built = Command::new(build.expect("it is in this checkout")).arg(&out).status();
     assert!(built.expect("bash is here").success());
     out
 }

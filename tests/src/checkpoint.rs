@@ -71,11 +71,7 @@ impl Checkpoint {
             "model_max_length": POSITIONS,
             "chat_template": TEMPLATE,
         });
-        Checkpoint {
-            config,
-            tokenizer_config,
-            tensors: tensors(seed),
-        }
+        Checkpoint { config, tokenizer_config, tensors: tensors(seed) }
     }
 
     /// The same body with a scalar head, as a sequence classifier of one label.
@@ -83,8 +79,7 @@ impl Checkpoint {
         self.tensors.remove("lm_head.weight");
         let mut random = Random(HIDDEN as u64);
         let numbers = (0..HIDDEN).map(|_| 0.1 * random.next()).collect();
-        self.tensors
-            .insert("score.weight".into(), (vec![1, HIDDEN], numbers));
+        self.tensors.insert("score.weight".into(), (vec![1, HIDDEN], numbers));
         self.config["architectures"] = json!(["LlamaForSequenceClassification"]);
         self.config["id2label"] = json!({ "0": "LABEL_0" });
         self.config["label2id"] = json!({ "LABEL_0": 0 });
@@ -144,10 +139,7 @@ impl Checkpoint {
         file("config.json", &self.config);
         file("tokenizer_config.json", &self.tokenizer_config);
         file("tokenizer.json", &tokenizer());
-        file(
-            "generation_config.json",
-            &json!({ "bos_token_id": START, "eos_token_id": END, "pad_token_id": END }),
-        );
+        file("generation_config.json", &json!({ "bos_token_id": START, "eos_token_id": END, "pad_token_id": END }));
         let bytes: Vec<(&String, &Vec<usize>, Vec<u8>)> = self
             .tensors
             .iter()

@@ -40,12 +40,7 @@ impl Scene {
         let scene = Scene { folder };
         Checkpoint::new(7).write(&scene.path("model"));
         let rows = |sums: &[(u32, u32)]| -> String {
-            let row = |(a, b): &(u32, u32)| {
-                format!(
-                    "{{\"question\": \"{a} + {b} =\", \"answer\": \"{}\"}}\n",
-                    a + b
-                )
-            };
+            let row = |(a, b): &(u32, u32)| format!("{{\"question\": \"{a} + {b} =\", \"answer\": \"{}\"}}\n", a + b);
             sums.iter().map(row).collect()
         };
         let sums = [(1, 1), (2, 3), (4, 1), (5, 2), (3, 3), (12, 7)];
@@ -80,9 +75,7 @@ impl Scene {
     /// The objects of a file with one a line.
     pub fn lines(&self, name: &str) -> Vec<Value> {
         let text = self.read(name);
-        let parse = |line: &str| {
-            serde_json::from_str(line).unwrap_or_else(|e| panic!("{name}: {e}: {line}"))
-        };
+        let parse = |line: &str| serde_json::from_str(line).unwrap_or_else(|e| panic!("{name}: {e}: {line}"));
         text.lines().map(parse).collect()
     }
 
@@ -129,18 +122,10 @@ impl Scene {
     /// Starts `rlhf WORDS` and gives its standard output line by line.
     pub fn start(&self, words: &[&str]) -> Running {
         let mut command = self.command(words);
-        let child = command
-            .stdout(Stdio::piped())
-            .stderr(Stdio::piped())
-            .spawn();
+        let child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn();
         let mut child = child.expect("rlhf starts");
         let out = child.stdout.take().expect("the output is a pipe");
-        Running {
-            child,
-            out: BufReader::new(out),
-            seen: String::new(),
-            noticed: String::new(),
-        }
+        Running { child, out: BufReader::new(out), seen: String::new(), noticed: String::new() }
     }
 }
 
@@ -196,9 +181,7 @@ impl Running {
 
     /// Waits for the end.
     pub fn end(mut self) -> Ran {
-        self.out
-            .read_to_string(&mut self.seen)
-            .expect("the output is text");
+        self.out.read_to_string(&mut self.seen).expect("the output is text");
         let output = self.child.wait_with_output().expect("it ends");
         let mut ran = ran(output);
         ran.out = self.seen;
@@ -218,15 +201,8 @@ fn ran(output: Output) -> Ran {
 /// An executable of the workspace: beside the folder of the test's own.
 pub fn executable(name: &str) -> PathBuf {
     let own = std::env::current_exe().expect("a test knows its path");
-    let folder = own
-        .parent()
-        .and_then(Path::parent)
-        .expect("target/release/deps");
+    let folder = own.parent().and_then(Path::parent).expect("target/release/deps");
     let path = folder.join(format!("{name}{}", std::env::consts::EXE_SUFFIX));
-    assert!(
-        path.is_file(),
-        "`{}` is missing; ./test builds it",
-        path.display()
-    );
+    assert!(path.is_file(), "`{}` is missing; ./test builds it", path.display());
     path
 }

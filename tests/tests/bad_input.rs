@@ -27,11 +27,7 @@ fn scene() -> Scene {
 
 /// Runs the program and expects exit code 1 and all `words` in what is said.
 fn fails(scene: &Scene, arguments: &[&str], words: &[&str]) {
-    let all: Vec<&str> = ["run", "p.rlhf", "--threads", "1", "--out", "run"]
-        .iter()
-        .chain(arguments)
-        .copied()
-        .collect();
+    let all: Vec<&str> = ["run", "p.rlhf", "--threads", "1", "--out", "run"].iter().chain(arguments).copied().collect();
     let ran = scene.rlhf(&all);
     let said = plain(&format!("{}{}", ran.out, ran.err));
     assert_eq!(ran.code, 1, "{said}");
@@ -72,14 +68,11 @@ fn without(file: &str) -> Scene {
 
 /// The program with a reward in Python, whose file has this text.
 fn with_reward(options: &str, script: &str) -> Scene {
-    let declared = format!(
-        "reward points(response: text) -> float = python(\"reward.py:score\"{options})\nstep over"
-    );
+    let declared = format!("reward points(response: text) -> float = python(\"reward.py:score\"{options})\nstep over");
     let scene = scene();
-    let text = PROGRAM.replace("step over", &declared).replace(
-        "if contains(roll.text, answer) then 1 else 0",
-        "points(roll.text)",
-    );
+    let text = PROGRAM
+        .replace("step over", &declared)
+        .replace("if contains(roll.text, answer) then 1 else 0", "points(roll.text)");
     scene.write("p.rlhf", &text);
     scene.write("reward.py", script);
     scene
@@ -87,64 +80,36 @@ fn with_reward(options: &str, script: &str) -> Scene {
 
 #[test]
 fn a_param_without_a_value_is_asked_for() {
-    let scene = edited(
-        "param clip: float in 0..1 = 0.2",
-        "param clip: float in 0..1",
-    );
+    let scene = edited("param clip: float in 0..1 = 0.2", "param clip: float in 0..1");
     fails(&scene, &[], &["`clip`", "p.rlhf:2:7", "clip="]);
 }
 
 #[test]
 fn a_misspelt_param_gets_the_nearest_name() {
-    fails(
-        &scene(),
-        &["clpi=0.1"],
-        &["no parameter `clpi`", "similar: `clip: float in 0..1"],
-    );
+    fails(&scene(), &["clpi=0.1"], &["no parameter `clpi`", "similar: `clip: float in 0..1"]);
 }
 
 #[test]
 fn a_param_out_of_range_shows_the_range() {
-    fails(
-        &scene(),
-        &["clip=3"],
-        &["`clip=3` is outside `0..1`", "p.rlhf:2:"],
-    );
+    fails(&scene(), &["clip=3"], &["`clip=3` is outside `0..1`", "p.rlhf:2:"]);
 }
 
 #[test]
 fn a_param_of_another_type_shows_its_type() {
-    fails(
-        &scene(),
-        &["clip=wide"],
-        &["`clip=wide` is not a number", "p.rlhf:2:7"],
-    );
+    fails(&scene(), &["clip=wide"], &["`clip=wide` is not a number", "p.rlhf:2:7"]);
 }
 
 #[test]
 fn an_unknown_name_gets_the_nearest_one() {
     let scene = edited("log reward: mean(r)", "log reward: mean(rol.finished)");
-    fails(
-        &scene,
-        &[],
-        &["no `rol` in this step", "`roll`", "p.rlhf:11:"],
-    );
+    fails(&scene, &[], &["no `rol` in this step", "`roll`", "p.rlhf:11:"]);
 }
 
 #[test]
 fn an_unknown_column_is_named_with_those_there_are() {
     let scene = edited("answer: text }", "anser: text }");
-    scene.write(
-        "p.rlhf",
-        &scene
-            .read("p.rlhf")
-            .replace("roll.text, answer", "roll.text, anser"),
-    );
-    let words = [
-        "`sums.jsonl` has no column `anser`",
-        "`answer`",
-        "p.rlhf:3:",
-    ];
+    scene.write("p.rlhf", &scene.read("p.rlhf").replace("roll.text, answer", "roll.text, anser"));
+    let words = ["`sums.jsonl` has no column `anser`", "`answer`", "p.rlhf:3:"];
     fails(&scene, &[], &words);
 }
 
@@ -160,10 +125,7 @@ fn a_malformed_row_is_shown_with_its_file_and_line() {
 fn a_row_of_another_type_far_down_is_found_before_training() {
     let scene = scene();
     let rows = "{\"question\": \"1 + 1 =\", \"answer\": \"2\"}\n".repeat(300);
-    scene.write(
-        "sums.jsonl",
-        &(rows + "{\"question\": [4], \"answer\": \"2\"}\n"),
-    );
+    scene.write("sums.jsonl", &(rows + "{\"question\": [4], \"answer\": \"2\"}\n"));
     fails(&scene, &[], &["sums.jsonl", "301"]);
 }
 
@@ -177,20 +139,12 @@ fn an_empty_data_set_is_refused() {
 #[test]
 fn a_data_file_that_is_not_there_is_named() {
     let scene = edited("sums.jsonl", "summs.jsonl");
-    fails(
-        &scene,
-        &[],
-        &["no file `summs.jsonl`", "`sums.jsonl`", "p.rlhf:3:"],
-    );
+    fails(&scene, &[], &["no file `summs.jsonl`", "`sums.jsonl`", "p.rlhf:3:"]);
 }
 
 #[test]
 fn a_checkpoint_that_is_not_there_is_named() {
-    fails(
-        &scene(),
-        &["base=./modle"],
-        &["no directory `./modle`", "`./model`", "p.rlhf:4:"],
-    );
+    fails(&scene(), &["base=./modle"], &["no directory `./modle`", "`./model`", "p.rlhf:4:"]);
 }
 
 #[test]
@@ -233,26 +187,15 @@ fn a_tensor_that_is_missing_is_named() {
 #[test]
 fn a_tensor_of_another_shape_is_named_with_both_shapes() {
     let scene = with_checkpoint(|c| {
-        c.tensors
-            .insert("model.norm.weight".into(), (vec![31], vec![1.0; 31]));
+        c.tensors.insert("model.norm.weight".into(), (vec![31], vec![1.0; 31]));
     });
     fails(&scene, &[], &["model.norm.weight", "31", "32"]);
 }
 
 #[test]
 fn an_architecture_that_is_not_supported_is_answered_with_those_that_are() {
-    let scene =
-        with_checkpoint(|c| c.config["architectures"] = serde_json::json!(["MambaForCausalLM"]));
-    fails(
-        &scene,
-        &[],
-        &[
-            "MambaForCausalLM",
-            "not supported",
-            "Gemma2, Gemma3",
-            "p.rlhf:",
-        ],
-    );
+    let scene = with_checkpoint(|c| c.config["architectures"] = serde_json::json!(["MambaForCausalLM"]));
+    fails(&scene, &[], &["MambaForCausalLM", "not supported", "Gemma2, Gemma3", "p.rlhf:"]);
 }
 
 #[test]
@@ -261,14 +204,7 @@ fn a_chat_without_a_template_is_refused() {
         let config = c.tokenizer_config.as_object_mut().expect("an object");
         config.remove("chat_template");
     });
-    fails(
-        &scene,
-        &[],
-        &[
-            "needs a chat template and this checkpoint has none",
-            "p.rlhf:6:",
-        ],
-    );
+    fails(&scene, &[], &["needs a chat template and this checkpoint has none", "p.rlhf:6:"]);
 }
 
 #[test]
@@ -288,38 +224,20 @@ fn a_reward_script_that_is_not_there_is_named() {
 #[test]
 fn a_reward_function_that_is_not_there_gets_the_nearest_name() {
     let scene = with_reward("", "def scores(response):\n    return 1.0\n");
-    fails(
-        &scene,
-        &[],
-        &["no function `score`", "`scores`", "p.rlhf:5:"],
-    );
+    fails(&scene, &[], &["no function `score`", "`scores`", "p.rlhf:5:"]);
 }
 
 #[test]
 fn a_reward_script_that_cannot_be_imported_shows_why() {
     let script = "import no_such_module_at_all\n\ndef score(response):\n    return 1\n";
     let scene = with_reward("", script);
-    fails(
-        &scene,
-        &[],
-        &["reward.py", "line 1", "no_such_module_at_all", "p.rlhf:5:"],
-    );
+    fails(&scene, &[], &["reward.py", "line 1", "no_such_module_at_all", "p.rlhf:5:"]);
 }
 
 #[test]
 fn a_reward_that_raises_shows_its_line() {
     let scene = with_reward("", "def score(response):\n    return 1 / 0\n");
-    fails(
-        &scene,
-        &[],
-        &[
-            "points",
-            "line 2",
-            "ZeroDivisionError",
-            "otherwise",
-            "p.rlhf:",
-        ],
-    );
+    fails(&scene, &[], &["points", "line 2", "ZeroDivisionError", "otherwise", "p.rlhf:"]);
 }
 
 #[test]
@@ -351,10 +269,7 @@ fn a_run_directory_that_is_not_empty_is_left_alone() {
     let ran = scene.rlhf(&["run", "p.rlhf", "--out", "full"]);
     assert_eq!(ran.code, 2, "{}", ran.err);
     let said = plain(&ran.err);
-    assert!(
-        said.contains("`full` is not empty") && said.contains("--out"),
-        "{said}"
-    );
+    assert!(said.contains("`full` is not empty") && said.contains("--out"), "{said}");
     let entries = std::fs::read_dir(scene.path("full")).expect("it is there");
     assert_eq!(entries.count(), 1);
 }
@@ -379,12 +294,7 @@ fn a_model_that_does_not_fit_in_memory_is_refused_before_it_is_loaded() {
         c.config["num_hidden_layers"] = 100_000.into();
         c.config["intermediate_size"] = (1 << 20).into();
     });
-    let words = [
-        "this run needs about",
-        "is available",
-        "p.rlhf:4:",
-        "smaller checkpoint",
-    ];
+    let words = ["this run needs about", "is available", "p.rlhf:4:", "smaller checkpoint"];
     fails(&scene, &[], &words);
     assert!(!scene.path("run").exists());
 }
@@ -396,20 +306,14 @@ fn a_save_without_room_is_told_and_leaves_no_half_of_a_checkpoint() {
     let limits = "trap '' XFSZ; ulimit -f 100; exec \"$@\"";
     let run = scene.command(&["run", "p.rlhf", "--threads", "1", "--out", "run"]);
     let mut shell = Command::new("bash");
-    shell
-        .args(["-c", limits, "bash"])
-        .arg(run.get_program())
-        .args(run.get_args());
+    shell.args(["-c", limits, "bash"]).arg(run.get_program()).args(run.get_args());
     for (name, value) in run.get_envs() {
         match value {
             Some(value) => shell.env(name, value),
             None => shell.env_remove(name),
         };
     }
-    let output = shell
-        .current_dir(scene.path(""))
-        .output()
-        .expect("bash starts");
+    let output = shell.current_dir(scene.path("")).output().expect("bash starts");
     let said = plain(&String::from_utf8_lossy(&output.stderr));
     assert_eq!(output.status.code(), Some(1), "{said}");
     for word in ["cannot save `run/policy`", "free some space"] {

@@ -18,11 +18,8 @@ fn logs(scene: &Scene, program: &str, expected: &[(&str, &[f64])]) {
 fn has(scene: &Scene, expected: &[(&str, &[f64])]) {
     for (name, expected) in expected {
         let lines = scene.metrics("run", "step");
-        let found: Vec<f64> = lines
-            .iter()
-            .filter_map(|line| line["metrics"][name].as_f64())
-            .map(|x| (x * 1e4).round() / 1e4)
-            .collect();
+        let found: Vec<f64> =
+            lines.iter().filter_map(|line| line["metrics"][name].as_f64()).map(|x| (x * 1e4).round() / 1e4).collect();
         assert_eq!(&found, expected, "{name}");
     }
 }
@@ -58,14 +55,7 @@ fn a_condition_passes_over_rows_and_reads_their_states() {
       next seen = if n > 2 then 1 else 0
       log n: sum(n), m: sum(held.m)
     }";
-    logs(
-        &Scene::new(),
-        program,
-        &[
-            ("n", &[9.0, 25.0, 4.0, 4.0]),
-            ("m", &[3.0, 16.0, 3.0, 16.0]),
-        ],
-    );
+    logs(&Scene::new(), program, &[("n", &[9.0, 25.0, 4.0, 4.0]), ("m", &[3.0, 16.0, 3.0, 16.0])]);
 }
 
 #[test]
@@ -94,13 +84,7 @@ fn top_chooses_rows_of_a_rollout_and_minibatches_count_them() {
     logs(
         &Scene::new(),
         program,
-        &[
-            ("squared", &[4.0]),
-            ("others", &[1.0]),
-            ("long", &[3.0]),
-            ("third", &[6.5]),
-            ("mark", &[7.3333]),
-        ],
+        &[("squared", &[4.0]), ("others", &[1.0]), ("long", &[3.0]), ("third", &[6.5]), ("mark", &[7.3333])],
     );
 }
 
@@ -136,10 +120,7 @@ fn steps_have_the_tokens_of_their_response_and_go_on_from_before_them() {
 #[test]
 fn a_reward_speaks_and_its_otherwise_stands_in() {
     let scene = Scene::new();
-    scene.write(
-        "say.py",
-        "def say(n):\n    return 'é' * n if n > 2 else 0\n",
-    );
+    scene.write("say.py", "def say(n):\n    return 'é' * n if n > 2 else 0\n");
     let program = r#"reward say(n: int) -> text = python("say.py:say", timeout: 60, otherwise: "?")
     step over sums[B: 2], iterations: 1, shuffle: false { log letters: sum(chars(say(n))) }"#;
     logs(&scene, program, &[("letters", &[6.0])]);
@@ -148,34 +129,20 @@ fn a_reward_speaks_and_its_otherwise_stands_in() {
 #[test]
 fn mathematical_answers_are_equal_however_they_are_written() {
     let scene = Scene::new();
-    let said = [
-        "0.5",
-        r"50\%",
-        r"So it is $\frac{2}{4}$.",
-        r"\boxed{1/2}",
-        "The answer is 0.5.",
-        "12",
-        r"\frac13",
-        "no idea",
-    ];
+    let said =
+        ["0.5", r"50\%", r"So it is $\frac{2}{4}$.", r"\boxed{1/2}", "The answer is 0.5.", "12", r"\frac13", "no idea"];
     scene.write(
         "said.jsonl",
-        &said
-            .map(|t| format!("{}\n", serde_json::json!({"t": t, "answer": r"\frac12"})))
-            .concat(),
+        &said.map(|t| format!("{}\n", serde_json::json!({"t": t, "answer": r"\frac12"}))).concat(),
     );
-    scene.write("mine.rlhf", r#"data said = jsonl("said.jsonl") { t: text, answer: text }
+    scene.write(
+        "mine.rlhf",
+        r#"data said = jsonl("said.jsonl") { t: text, answer: text }
     reward equal(t: text, answer: text) -> bool = python("std.maths:equal", timeout: 60, otherwise: 0)
-    step over said[B: 1], epochs: 1, shuffle: false { log equal: sum(equal(t, answer)) }"#);
-    let python = std::env::var("RLHF_TOOLS_PYTHON").expect("./test sets it");
-    let ran = scene
-        .command(&["run", "mine.rlhf", "--out", "run"])
-        .env("RLHF_PYTHON", python)
-        .output()
-        .unwrap();
-    assert!(ran.status.success(), "{ran:?}");
-    has(
-        &scene,
-        &[("equal", &[1.0, 1.0, 1.0, 1.0, 1.0, 0.0, 0.0, 0.0])],
+    step over said[B: 1], epochs: 1, shuffle: false { log equal: sum(equal(t, answer)) }"#,
     );
+    let python = std::env::var("RLHF_TOOLS_PYTHON").expect("./test sets it");
+    let ran = scene.command(&["run", "mine.rlhf", "--out", "run"]).env("RLHF_PYTHON", python).output().unwrap();
+    assert!(ran.status.success(), "{ran:?}");
+    has(&scene, &[("equal", &[1.0, 1.0, 1.0, 1.0, 1.0, 0.0, 0.0, 0.0])]);
 }

@@ -30,21 +30,15 @@ eval every 2 over held {
 fn series(scene: &Scene, run: &str, kind: &str, metric: &str) -> Vec<f64> {
     let of = |line: &Value| line["metrics"][metric].as_f64();
     let lines = scene.metrics(run, kind);
-    lines
-        .iter()
-        .map(|line| of(line).unwrap_or_else(|| panic!("`{metric}` in {line}")))
-        .collect()
+    lines.iter().map(|line| of(line).unwrap_or_else(|| panic!("`{metric}` in {line}"))).collect()
 }
 
 fn weights(scene: &Scene, checkpoint: &str) -> Vec<(String, Vec<f32>)> {
     let bytes = scene.bytes(&format!("{checkpoint}/model.safetensors"));
     let file = SafeTensors::deserialize(&bytes).expect("a checkpoint");
     let number = |b: &[u8]| f32::from_le_bytes([b[0], b[1], b[2], b[3]]);
-    let mut all: Vec<_> = file
-        .tensors()
-        .into_iter()
-        .map(|(name, t)| (name, t.data().chunks(4).map(number).collect()))
-        .collect();
+    let mut all: Vec<_> =
+        file.tensors().into_iter().map(|(name, t)| (name, t.data().chunks(4).map(number).collect())).collect();
     all.sort_by(|(a, _): &(String, Vec<f32>), (b, _)| a.cmp(b));
     all
 }
@@ -104,8 +98,7 @@ fn a_model_that_follows_moves_by_its_rate_towards_the_updated_weights_and_is_sav
     let scene = Scene::new();
     scene.write("ema.rlhf", FOLLOWS);
     scene.train(&["ema.rlhf", "--out", "run"]);
-    let [before, policy, anchor] =
-        ["model", "run/policy", "run/anchor"].map(|dir| weights(&scene, dir));
+    let [before, policy, anchor] = ["model", "run/policy", "run/anchor"].map(|dir| weights(&scene, dir));
     let mut moved = 0.0f32;
     for (((name, w), (_, v)), (_, found)) in before.iter().zip(&policy).zip(&anchor) {
         for ((w, v), found) in w.iter().zip(v).zip(found) {
@@ -123,10 +116,9 @@ fn a_model_that_follows_moves_by_its_rate_towards_the_updated_weights_and_is_sav
 #[test]
 fn a_rate_that_changes_moves_a_model_when_it_is_not_zero() {
     let scene = Scene::new();
-    let text = FOLLOWS.replace("iterations: 1", "iterations: 3").replace(
-        "lerp(anchor, policy, 0.25)",
-        "lerp(anchor, policy, if iteration % 2 == 0 then 1 else 0)",
-    );
+    let text = FOLLOWS
+        .replace("iterations: 1", "iterations: 3")
+        .replace("lerp(anchor, policy, 0.25)", "lerp(anchor, policy, if iteration % 2 == 0 then 1 else 0)");
     scene.write("sync.rlhf", &text);
     scene.train(&["sync.rlhf", "--out", "run"]);
     let apart = series(&scene, "run", "eval", "apart");

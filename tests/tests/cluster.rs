@@ -65,13 +65,7 @@ fn scene(program: &str, words: &[&str]) -> Scene {
 /// Starts a run into `cut`, and returns when its reward waits in the third iteration.
 fn held(scene: &Scene, words: &[&str]) -> Running {
     scene.write("hold", "");
-    let run = scene.start(
-        &[
-            &["run", "p.rlhf", "--out", "cut", "--threads", "1", "--json"],
-            words,
-        ]
-        .concat(),
-    );
+    let run = scene.start(&[&["run", "p.rlhf", "--out", "cut", "--threads", "1", "--json"], words].concat());
     wait_until(|| scene.path("held").exists());
     run
 }
@@ -88,72 +82,44 @@ fn remove(scene: &Scene, name: &str) {
 
 /// The processes below one, parents first.
 fn descendants(pid: &str) -> Vec<String> {
-    let threads = fs::read_dir(format!("/proc/{pid}/task"))
-        .into_iter()
-        .flatten()
-        .flatten();
-    let children: String = threads
-        .map(|thread| fs::read_to_string(thread.path().join("children")).unwrap_or_default())
-        .collect();
-    children
-        .split_whitespace()
-        .flat_map(|child| [vec![child.to_string()], descendants(child)].concat())
-        .collect()
+    let threads = fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten();
+    let children: String =
+        threads.map(|thread| fs::read_to_string(thread.path().join("children")).unwrap_or_default()).collect();
+    children.split_whitespace().flat_map(|child| [vec![child.to_string()], descendants(child)].concat()).collect()
 }
 
 /// The process of a rank.
 fn rank(run: &Running, number: usize) -> String {
     let is_it = |pid: &String| {
         let words = fs::read_to_string(format!("/proc/{pid}/cmdline")).unwrap_or_default();
-        words.contains("rlhf-rank\0")
-            && (!words.contains("--rank\0") || words.contains(&format!("--rank\0{number}\0")))
+        words.contains("rlhf-rank\0") && (!words.contains("--rank\0") || words.contains(&format!("--rank\0{number}\0")))
     };
-    descendants(&run.id())
-        .into_iter()
-        .find(is_it)
-        .expect("the rank runs")
+    descendants(&run.id()).into_iter().find(is_it).expect("the rank runs")
 }
 
 fn signal(name: &str, pids: &[String]) {
     // A worker may have ended by itself.
-    Command::new("kill")
-        .args(["-s", name])
-        .args(pids)
-        .output()
-        .expect("kill starts");
+    Command::new("kill").args(["-s", name]).args(pids).output().expect("kill starts");
 }
 
 fn saved_iteration(scene: &Scene) -> Value {
-    let state: Value =
-        serde_json::from_str(&scene.read("cut/resume-state/state.json")).expect("JSON");
+    let state: Value = serde_json::from_str(&scene.read("cut/resume-state/state.json")).expect("JSON");
     state["iteration"].clone()
 }
 
 fn assert_unbroken(scene: &Scene) {
-    let metrics = |run| -> Vec<Value> {
-        scene
-            .metrics(run, "step")
-            .iter()
-            .map(|line| line["metrics"].clone())
-            .collect()
-    };
+    let metrics =
+        |run| -> Vec<Value> { scene.metrics(run, "step").iter().map(|line| line["metrics"].clone()).collect() };
     assert_eq!(metrics("whole"), metrics("cut"));
     for name in ["policy/model.safetensors", "samples.jsonl"] {
-        assert!(
-            scene.bytes(&format!("whole/{name}")) == scene.bytes(&format!("cut/{name}")),
-            "{name} differs"
-        );
+        assert!(scene.bytes(&format!("whole/{name}")) == scene.bytes(&format!("cut/{name}")), "{name} differs");
     }
 }
 
 #[test]
 fn sigterm_to_one_rank_or_to_all_processes_gives_up_a_reward_and_saves() {
     for (plan, layout, to_all) in [("", "d2z3", true), (APART, "", false)] {
-        let words: &[&str] = if layout.is_empty() {
-            &[]
-        } else {
-            &["--layout", layout]
-        };
+        let words: &[&str] = if layout.is_empty() { &[] } else { &["--layout", layout] };
         let scene = scene(&format!("{PROGRAM}{plan}"), words);
         let run = held(&scene, words);
         if to_all {
@@ -175,24 +141,10 @@ fn sigterm_to_one_rank_or_to_all_processes_gives_up_a_reward_and_saves() {
 fn a_reward_that_fails_on_one_rank_saves_the_state_of_all() {
     let scene = scene(PROGRAM, &["--layout", "t2p2"]);
     scene.write("raise", "");
-    let failed = scene.rlhf(&[
-        "run",
-        "p.rlhf",
-        "--out",
-        "cut",
-        "--threads",
-        "1",
-        "--layout",
-        "t2p2",
-        "--restarts",
-        "1",
-    ]);
+    let failed =
+        scene.rlhf(&["run", "p.rlhf", "--out", "cut", "--threads", "1", "--layout", "t2p2", "--restarts", "1"]);
     assert_eq!(failed.code, 1);
-    assert!(
-        failed.err.contains("no marks today") && !failed.err.contains("restart 1"),
-        "{}",
-        failed.err
-    );
+    assert!(failed.err.contains("no marks today") && !failed.err.contains("restart 1"), "{}", failed.err);
     assert_eq!(saved_iteration(&scene), 2);
     assert!(scene.path("cut/policy/model.safetensors").exists());
     remove(&scene, "raise");
@@ -202,44 +154,16 @@ fn a_reward_that_fails_on_one_rank_saves_the_state_of_all() {
 
 #[test]
 fn an_update_that_is_not_finite_ends_the_run_until_it_may_be_skipped() {
-    let scene = scene(
-        &format!("{PROGRAM}{APART}"),
-        &["divisor=0", "--skip-non-finite", "1"],
-    );
-    let skipped: Vec<Value> = scene
-        .metrics("whole", "step")
-        .iter()
-        .map(|line| line["metrics"]["policy.skipped"].clone())
-        .collect();
+    let scene = scene(&format!("{PROGRAM}{APART}"), &["divisor=0", "--skip-non-finite", "1"]);
+    let skipped: Vec<Value> =
+        scene.metrics("whole", "step").iter().map(|line| line["metrics"]["policy.skipped"].clone()).collect();
     assert_eq!(skipped, [0.0, 0.0, 1.0, 0.0, 0.0]);
-    let failed = scene.rlhf(&[
-        "run",
-        "p.rlhf",
-        "divisor=0",
-        "--out",
-        "cut",
-        "--threads",
-        "1",
-    ]);
-    assert!(
-        failed.code == 1 && failed.err.contains("--skip-non-finite 1"),
-        "{}",
-        failed.err
-    );
-    assert_eq!(
-        (saved_iteration(&scene), scene.metrics("cut", "step").len()),
-        (2.into(), 2)
-    );
+    let failed = scene.rlhf(&["run", "p.rlhf", "divisor=0", "--out", "cut", "--threads", "1"]);
+    assert!(failed.code == 1 && failed.err.contains("--skip-non-finite 1"), "{}", failed.err);
+    assert_eq!((saved_iteration(&scene), scene.metrics("cut", "step").len()), (2.into(), 2));
     let resumed = scene.train(&["--resume", "cut", "--skip-non-finite", "1"]);
-    assert!(
-        resumed.err.contains("the update is skipped"),
-        "{}",
-        resumed.err
-    );
-    assert!(
-        scene.bytes("whole/policy/model.safetensors")
-            == scene.bytes("cut/policy/model.safetensors")
-    );
+    assert!(resumed.err.contains("the update is skipped"), "{}", resumed.err);
+    assert!(scene.bytes("whole/policy/model.safetensors") == scene.bytes("cut/policy/model.safetensors"));
 }
 
 #[test]
@@ -247,10 +171,7 @@ fn a_learning_rate_below_zero_is_refused_before_its_update() {
     let scene = written(&PROGRAM.replace("lr: 1e-3", "lr: 1e-3 * (2 - iteration)"));
     let failed = scene.rlhf(&["run", "p.rlhf", "--out", "cut", "--threads", "1"]);
     assert!(
-        failed.code == 1
-            && failed
-                .err
-                .contains("iteration 3: the learning rate of `policy` is -1e-3"),
+        failed.code == 1 && failed.err.contains("iteration 3: the learning rate of `policy` is -1e-3"),
         "{}",
         failed.err
     );
@@ -260,10 +181,7 @@ fn a_learning_rate_below_zero_is_refused_before_its_update() {
 #[test]
 fn a_killed_rank_and_a_frozen_one_are_named_and_restarted() {
     let scene = scene(PROGRAM, &["--layout", "d2z1"]);
-    let mut run = held(
-        &scene,
-        &["--layout", "d2z1", "--restarts", "2", "--patience", "6"],
-    );
+    let mut run = held(&scene, &["--layout", "d2z1", "--restarts", "2", "--patience", "6"]);
     signal("KILL", &[rank(&run, 1)]);
     run.wait_for_notice("restart 1 of at most 2");
     remove(&scene, "held");
@@ -272,11 +190,7 @@ fn a_killed_rank_and_a_frozen_one_are_named_and_restarted() {
     remove(&scene, "hold");
     let ran = run.end();
     assert_eq!(ran.code, 0, "{}", ran.err);
-    for said in [
-        "rank 1 of 2 stopped",
-        "no progress for 3 s: rank 0 does not respond",
-        "restart 2 of at most 2",
-    ] {
+    for said in ["rank 1 of 2 stopped", "no progress for 3 s: rank 0 does not respond", "restart 2 of at most 2"] {
         assert!(ran.err.contains(said), "{said}: {}", ran.err);
     }
     assert_unbroken(&scene);
@@ -300,16 +214,8 @@ fn a_process_whose_partner_was_killed_restarts_and_meets_its_successor() {
             "--restarts",
             "1",
         ]);
-        command.envs([
-            ("RLHF_TASK", task),
-            ("RLHF_TASKS", "2"),
-            ("RLHF_MEET", &meet),
-        ]);
-        command
-            .stdout(Stdio::null())
-            .stderr(Stdio::piped())
-            .spawn()
-            .expect("rlhf starts")
+        command.envs([("RLHF_TASK", task), ("RLHF_TASKS", "2"), ("RLHF_MEET", &meet)]);
+        command.stdout(Stdio::null()).stderr(Stdio::piped()).spawn().expect("rlhf starts")
     };
     scene.write("hold", "");
     let [first, mut second] = ["0", "1"].map(start);
@@ -318,13 +224,8 @@ fn a_process_whose_partner_was_killed_restarts_and_meets_its_successor() {
     wait_until(|| scene.path("cut/resume-state").exists());
     remove(&scene, "hold");
     let ended = [start("1"), first].map(|process| process.wait_with_output().expect("it ends"));
-    let said = ended
-        .each_ref()
-        .map(|output| String::from_utf8_lossy(&output.stderr));
-    assert!(
-        ended.iter().all(|output| output.status.success()),
-        "{said:?}"
-    );
+    let said = ended.each_ref().map(|output| String::from_utf8_lossy(&output.stderr));
+    assert!(ended.iter().all(|output| output.status.success()), "{said:?}");
     assert!(said[1].contains("that started it has exited"), "{said:?}");
     assert_unbroken(&scene);
 }
@@ -338,15 +239,7 @@ fn a_job_that_is_started_again_at_once_waits_for_the_ranks_of_the_killed_one() {
     signal("STOP", &orphan);
     run.signal("KILL");
     remove(&scene, "hold");
-    let again = scene.start(&[
-        "run",
-        "p.rlhf",
-        "--out",
-        "cut",
-        "--threads",
-        "1",
-        "--continue",
-    ]);
+    let again = scene.start(&["run", "p.rlhf", "--out", "cut", "--threads", "1", "--continue"]);
     std::thread::sleep(Duration::from_millis(500));
     signal("KILL", &orphan);
     let ran = again.end();
@@ -358,28 +251,14 @@ fn a_job_that_is_started_again_at_once_waits_for_the_ranks_of_the_killed_one() {
 fn a_single_rank_that_is_frozen_or_waits_without_a_limit_ends_after_the_patience() {
     let scene = written(PROGRAM);
     let ran = held(&scene, &["--patience", "3"]).end();
-    assert!(
-        ran.code == 1
-            && ran
-                .err
-                .contains("no progress for 3 s: rank 0 is at `r` of iteration 3"),
-        "{}",
-        ran.err
-    );
+    assert!(ran.code == 1 && ran.err.contains("no progress for 3 s: rank 0 is at `r` of iteration 3"), "{}", ran.err);
     assert_eq!(saved_iteration(&scene), 2);
 
     remove(&scene, "held");
     let run = held(&scene, &["--patience", "3", "--continue"]);
     signal("STOP", &[rank(&run, 0)]);
     let ran = run.end();
-    assert!(
-        ran.code == 1
-            && ran
-                .err
-                .contains("no progress for 3 s: rank 0 does not respond"),
-        "{}",
-        ran.err
-    );
+    assert!(ran.code == 1 && ran.err.contains("no progress for 3 s: rank 0 does not respond"), "{}", ran.err);
 }
 
 #[test]
@@ -387,17 +266,7 @@ fn a_call_that_advances_outlasts_the_patience() {
     let slow = "import time\ndef marks(completion):\n    time.sleep(1)\n    return 1.0\n";
     let scene = written(PROGRAM);
     scene.write("marks.py", slow);
-    let ran = scene.train(&[
-        "p.rlhf",
-        "--ranks",
-        "2",
-        "--iterations",
-        "1",
-        "--patience",
-        "3",
-        "--out",
-        "run",
-    ]);
+    let ran = scene.train(&["p.rlhf", "--ranks", "2", "--iterations", "1", "--patience", "3", "--out", "run"]);
     let seconds = scene.metrics("run", "step")[0]["seconds"]["r"].as_f64();
     assert!(seconds > Some(3.0), "{}", ran.out);
 }
@@ -408,25 +277,9 @@ fn other_weights_under_a_resumed_run_are_refused_unless_they_are_allowed() {
     scene.train(&["p.rlhf", "--out", "cut", "--iterations", "1"]);
     Checkpoint::new(8).write(&scene.path("model"));
     let refused = scene.rlhf(&["run", "--resume", "cut"]);
-    assert!(
-        refused.code == 1 && refused.err.contains("--allow-other-weights"),
-        "{}",
-        refused.err
-    );
-    let allowed = scene.train(&[
-        "--resume",
-        "cut",
-        "--iterations",
-        "2",
-        "--allow-other-weights",
-    ]);
-    assert!(
-        allowed
-            .err
-            .contains("resumes with the weights as they are now"),
-        "{}",
-        allowed.err
-    );
+    assert!(refused.code == 1 && refused.err.contains("--allow-other-weights"), "{}", refused.err);
+    let allowed = scene.train(&["--resume", "cut", "--iterations", "2", "--allow-other-weights"]);
+    assert!(allowed.err.contains("resumes with the weights as they are now"), "{}", allowed.err);
     assert!(!scene.train(&["--resume", "cut"]).err.contains("weights"));
 }
 
@@ -441,28 +294,16 @@ eval every 3 over held {
     let scene = scene(&format!("{PROGRAM}{evaluated}"), &["--layout", "d2z1"]);
     let mut run = held(&scene, &["--layout", "d2z1"]);
     // Every save reads this file, and a pipe makes it wait.
-    let (config, text) = (
-        scene.path("model/config.json"),
-        scene.read("model/config.json"),
-    );
+    let (config, text) = (scene.path("model/config.json"), scene.read("model/config.json"));
     remove(&scene, "model/config.json");
-    assert!(
-        Command::new("mkfifo")
-            .arg(&config)
-            .status()
-            .expect("mkfifo starts")
-            .success()
-    );
+    assert!(Command::new("mkfifo").arg(&config).status().expect("mkfifo starts").success());
     remove(&scene, "hold");
     run.wait_for(|line| {
         assert!(!line.contains("\"saved\""), "{line}");
         line.contains("\"event\":\"iteration\",\"iteration\":5")
     });
     assert!(!scene.path("cut/policy").exists());
-    let mut pipe = fs::File::options()
-        .write(true)
-        .open(&config)
-        .expect("the save waits for the pipe");
+    let mut pipe = fs::File::options().write(true).open(&config).expect("the save waits for the pipe");
     remove(&scene, "model/config.json");
     scene.write("model/config.json", &text);
     pipe.write_all(text.as_bytes()).expect("the save reads");
@@ -475,56 +316,24 @@ eval every 3 over held {
 /// The sizes of the safetensors files in a directory.
 fn sizes(dir: &Path) -> Vec<u64> {
     let files = fs::read_dir(dir).expect("a directory").flatten();
-    let tensors = files.filter(|file| {
-        file.path()
-            .extension()
-            .is_some_and(|end| end == "safetensors")
-    });
-    tensors
-        .map(|file| file.metadata().expect("a file").len())
-        .collect()
+    let tensors = files.filter(|file| file.path().extension().is_some_and(|end| end == "safetensors"));
+    tensors.map(|file| file.metadata().expect("a file").len()).collect()
 }
 
 #[test]
 fn every_rank_writes_its_share_and_any_layout_resumes() {
     let scene = written(PROGRAM);
-    Checkpoint::new(7)
-        .with_mlps_of(12_000)
-        .write(&scene.path("model"));
+    Checkpoint::new(7).with_mlps_of(12_000).write(&scene.path("model"));
     scene.train(&["p.rlhf", "--out", "whole", "--iterations", "2"]);
-    scene.train(&[
-        "p.rlhf",
-        "--out",
-        "cut",
-        "--iterations",
-        "1",
-        "--layout",
-        "d2t2",
-    ]);
-    let (shards, whole) = (
-        sizes(&scene.path("cut/resume-state")),
-        sizes(&scene.path("whole/resume-state"))[0],
-    );
-    assert!(
-        shards.len() == 4 && shards.iter().all(|size| *size < whole * 3 / 10),
-        "{shards:?} of {whole}"
-    );
+    scene.train(&["p.rlhf", "--out", "cut", "--iterations", "1", "--layout", "d2t2"]);
+    let (shards, whole) = (sizes(&scene.path("cut/resume-state")), sizes(&scene.path("whole/resume-state"))[0]);
+    assert!(shards.len() == 4 && shards.iter().all(|size| *size < whole * 3 / 10), "{shards:?} of {whole}");
     assert_eq!(sizes(&scene.path("cut/policy")).len(), 2);
     // The files and their index are a checkpoint.
     scene.write("next.rlhf", &PROGRAM.replace("./model", "cut/policy"));
-    scene.train(&[
-        "next.rlhf",
-        "--out",
-        "next",
-        "--iterations",
-        "1",
-        "--no-save",
-    ]);
+    scene.train(&["next.rlhf", "--out", "next", "--iterations", "1", "--no-save"]);
     scene.train(&["--resume", "cut", "--iterations", "2", "--layout", "p2"]);
-    let [whole, cut] = ["whole", "cut"].map(|run| {
-        scene.metrics(run, "step")[1]["metrics"]["policy.grad_norm"]
-            .as_f64()
-            .expect("a norm")
-    });
+    let [whole, cut] = ["whole", "cut"]
+        .map(|run| scene.metrics(run, "step")[1]["metrics"]["policy.grad_norm"].as_f64().expect("a norm"));
     assert!((whole - cut).abs() < 1e-3 * whole, "{whole} {cut}");
 }

@@ -46,23 +46,15 @@ fn write_large(scene: &Scene) {
         checkpoint.config[key] = size.into();
     }
     checkpoint.write(&scene.path("large"));
-    let layout = ParameterMap::new(
-        &Config::load(&scene.path("large")).expect("a shape"),
-        &ModelShard::WHOLE,
-    );
+    let layout = ParameterMap::new(&Config::load(&scene.path("large")).expect("a shape"), &ModelShard::WHOLE);
     let tensors = layout.parameters.iter().map(|p| {
         let bytes = [2 * p.slot.offset, 2 * (p.slot.offset + p.slot.len())];
-        (
-            p.name.clone(),
-            json!({ "dtype": "BF16", "shape": p.slot.shape, "data_offsets": bytes }),
-        )
+        (p.name.clone(), json!({ "dtype": "BF16", "shape": p.slot.shape, "data_offsets": bytes }))
     });
     let header = Value::from(tensors.collect::<Map<_, _>>()).to_string();
     let mut file = File::create(scene.path("large/model.safetensors")).expect("a file");
-    file.write_all(&[&header.len().to_le_bytes(), header.as_bytes()].concat())
-        .expect("room");
-    file.set_len(8 + header.len() as u64 + 2 * layout.len() as u64)
-        .expect("a hole");
+    file.write_all(&[&header.len().to_le_bytes(), header.as_bytes()].concat()).expect("room");
+    file.set_len(8 + header.len() as u64 + 2 * layout.len() as u64).expect("a hole");
 }
 
 #[test]
@@ -71,26 +63,10 @@ fn adapters_on_8b_with_32_responses_of_1024_tokens_take_what_is_planned_and_at_m
     write_large(&scene);
     scene.write("grpo.rlhf", GRPO);
     // Passes are as large as the card allows, so it has the 24 GB.
-    scene.write(
-        "bin/nvidia-smi",
-        "#!/bin/sh\necho 'NVIDIA A10, 22888, 22888'\n",
-    );
-    std::fs::set_permissions(scene.path("bin/nvidia-smi"), Permissions::from_mode(0o755))
-        .expect("it is ours");
-    let path = format!(
-        "{}:{}",
-        scene.path("bin").display(),
-        std::env::var("PATH").unwrap_or_default()
-    );
-    let mut command = scene.command(&[
-        "run",
-        "grpo.rlhf",
-        "--device",
-        "cuda",
-        "--json",
-        "--out",
-        "run",
-    ]);
+    scene.write("bin/nvidia-smi", "#!/bin/sh\necho 'NVIDIA A10, 22888, 22888'\n");
+    std::fs::set_permissions(scene.path("bin/nvidia-smi"), Permissions::from_mode(0o755)).expect("it is ours");
+    let path = format!("{}:{}", scene.path("bin").display(), std::env::var("PATH").unwrap_or_default());
+    let mut command = scene.command(&["run", "grpo.rlhf", "--device", "cuda", "--json", "--out", "run"]);
     command
         .env("RLHF_CUDA", libraries::libraries())
         .env("PATH", path)
@@ -109,8 +85,5 @@ fn adapters_on_8b_with_32_responses_of_1024_tokens_take_what_is_planned_and_at_m
     let [counted, planned] =
         [&step["gpu_memory"], &job["counted"][0]].map(|bytes| bytes.as_f64().expect("bytes") / 1e9);
     println!("counted {counted:.2} GB, planned {planned:.2} GB");
-    assert!(
-        counted <= 24.0 && planned <= 24.0 && (planned / counted - 1.0).abs() <= 0.1,
-        "{counted} {planned}"
-    );
+    assert!(counted <= 24.0 && planned <= 24.0 && (planned / counted - 1.0).abs() <= 0.1, "{counted} {planned}");
 }

@@ -44,23 +44,14 @@ fn a_rank_alone_counts_what_it_counts_among_its_peers_and_leaves_no_checkpoint()
     let run = ["main.rlhf", "--iterations", "2", "--out"];
     scene.train(&[&run[..], &["all"]].concat());
     let all = Vec::from_iter((0..4).map(|rank| counts(&scene, "all", rank)));
-    let moved = all
-        .iter()
-        .map(|rank| rank.calls["move policy"].weight_bytes);
-    assert_eq!(
-        scene.metrics("all", "step")[1]["moved_bytes"],
-        moved.sum::<u64>()
-    );
+    let moved = all.iter().map(|rank| rank.calls["move policy"].weight_bytes);
+    assert_eq!(scene.metrics("all", "step")[1]["moved_bytes"], moved.sum::<u64>());
 
     for rank in [0, 3] {
         let out = rank.to_string();
         scene.train(&[&run[..], &[&out, "--only-rank", &out]].concat());
         let (alone, real) = (counts(&scene, &out, rank), &all[rank]);
-        let of_models = |counts: Counts| Counts {
-            value_bytes: 0,
-            text_tokens: 0,
-            ..counts
-        };
+        let of_models = |counts: Counts| Counts { value_bytes: 0, text_tokens: 0, ..counts };
         for call in ["roll", "ref", "train policy", "move policy"] {
             let [alone, real] = [&alone, real].map(|counts| of_models(counts.calls[call]));
             assert_eq!(alone, real, "`{call}` on rank {rank}");
@@ -111,10 +102,7 @@ place apart on cluster(gpus: 5) {
 #[test]
 fn a_rank_alone_makes_up_the_results_of_calls_on_other_ranks() {
     let scene = scene(APART);
-    scene.write(
-        "length.py",
-        "def score(response):\n    print('scored')\n    return len(response)\n",
-    );
+    scene.write("length.py", "def score(response):\n    print('scored')\n    return len(response)\n");
     for (rank, call) in [(1, "roll"), (4, "train policy")] {
         let out = rank.to_string();
         scene.train(&["main.rlhf", "--out", &out, "--only-rank", &out]);
@@ -134,10 +122,7 @@ fn only_rank_needs_a_rank_of_the_plan_and_a_new_run() {
         ("--resume run --only-rank 0", "cannot be used with"),
     ] {
         let ran = scene.rlhf(&Vec::from_iter(["run"].into_iter().chain(words.split(' '))));
-        assert!(
-            ran.code == 2 && ran.err.contains(expected),
-            "{words}: {ran:?}"
-        );
+        assert!(ran.code == 2 && ran.err.contains(expected), "{words}: {ran:?}");
     }
 }
 
@@ -199,13 +184,9 @@ fn the_planner_counts_what_the_ranks_count() {
 
 #[test]
 fn the_planner_counts_the_long_replies_of_episodes() {
-    let program = UNEVEN.replace(
-        "question, temperature: 1, stop",
-        "chat(question), with: game(question), temperature: 1, stop",
-    );
-    let scene = scene(&format!(
-        "env game(question: text) = python(\"game.py:Game\", turns: 2)\n{program}"
-    ));
+    let program =
+        UNEVEN.replace("question, temperature: 1, stop", "chat(question), with: game(question), temperature: 1, stop");
+    let scene = scene(&format!("env game(question: text) = python(\"game.py:Game\", turns: 2)\n{program}"));
     let game = "class Game:
     def reset(self, question): pass
     def step(self, text): return 'no ' * 20, 0, False
@@ -223,12 +204,7 @@ fn twelve_plans_have_the_counts_of_the_planner() {
     tied.write(&scene.path("tied"));
     Checkpoint::new(7).with_experts(4).write(&scene.path("moe"));
     let plans: [(&str, &[&str]); 3] = [
-        (
-            "model",
-            &[
-                "d3", "d2t2z1sp", "d3z2", "d2t2z3rc", "d2p2z3", "d4c2z1", "d2m1z2",
-            ],
-        ),
+        ("model", &["d3", "d2t2z1sp", "d3z2", "d2t2z3rc", "d2p2z3", "d4c2z1", "d2m1z2"]),
         ("tied", &["d2p2z1", "t2p2"]),
         ("moe", &["d2e2", "d4e2z3", "d2t2e4z2sp"]),
     ];

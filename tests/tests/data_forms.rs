@@ -15,9 +15,7 @@ fn program(data: &str, body: &str, loss: &str) -> String {
 
 fn metric(scene: &Scene, run: &str, name: &str) -> f64 {
     let line = &scene.metrics(run, "step")[0];
-    line["metrics"][name]
-        .as_f64()
-        .unwrap_or_else(|| panic!("`{name}` in {line}"))
+    line["metrics"][name].as_f64().unwrap_or_else(|| panic!("`{name}` in {line}"))
 }
 
 const TALKS: &str = r#"{"messages": [{"role": "system", "content": "Be brief."}, {"role": "user", "content": "Hi"}, {"role": "assistant", "content": "Hello"}, {"role": "user", "content": "Bye"}, {"role": "assistant", "content": "So long"}]}
@@ -41,26 +39,17 @@ fn a_conversation_trains_on_what_the_assistant_says() {
     let said = (5 + 1) + (7 + 1) + (1 + 1);
     assert_eq!(metric(&scene, "run", "said"), f64::from(said));
     let user = 1 + "user\n".len() + 3 + 1 + 1 + 1 + "assistant\n".len();
-    assert_eq!(
-        metric(&scene, "run", "all"),
-        (said as usize + 3 + user) as f64
-    );
+    assert_eq!(metric(&scene, "run", "all"), (said as usize + 3 + user) as f64);
 }
 
 #[test]
 fn an_implicit_prompt_is_the_explicit_one() {
     let scene = Scene::new();
-    let message =
-        |role: &str, text: &str| format!("{{\"role\": \"{role}\", \"content\": \"{text}\"}}");
+    let message = |role: &str, text: &str| format!("{{\"role\": \"{role}\", \"content\": \"{text}\"}}");
     let (mut explicit, mut implicit) = (String::new(), String::new());
     for (q, good, bad) in [("1 + 1", "2", "3"), ("2 + 2", "four", "five")] {
-        let (q, good, bad) = (
-            message("user", q),
-            message("assistant", good),
-            message("assistant", bad),
-        );
-        explicit +=
-            &format!("{{\"prompt\": [{q}], \"chosen\": [{good}], \"rejected\": [{bad}]}}\n");
+        let (q, good, bad) = (message("user", q), message("assistant", good), message("assistant", bad));
+        explicit += &format!("{{\"prompt\": [{q}], \"chosen\": [{good}], \"rejected\": [{bad}]}}\n");
         implicit += &format!("{{\"chosen\": [{q}, {good}], \"rejected\": [{q}, {bad}]}}\n");
     }
     scene.write("explicit.jsonl", &explicit);
@@ -86,10 +75,7 @@ fn an_implicit_prompt_is_the_explicit_one() {
         scene.train(&[&format!("{name}.rlhf"), "--out", name]);
     }
     for name in ["margin", "length", "policy.loss"] {
-        let (a, b) = (
-            metric(&scene, "explicit", name),
-            metric(&scene, "implicit", name),
-        );
+        let (a, b) = (metric(&scene, "explicit", name), metric(&scene, "implicit", name));
         assert_eq!(a, b, "{name}");
     }
     // One byte and four bytes, each with the end token and the line end.
@@ -103,10 +89,7 @@ fn shards_of_parquet_are_trained_on() {
     let data = format!("data rows = hf({hub:?}, split: \"train\") {{ c: chat }}");
     let body = "  talk = answer(opening(c), remove_prefix(c, opening(c)))[W: ..32]\n  \
                 log length: mean(len(talk, W))";
-    scene.write(
-        "sft.rlhf",
-        &program(&data, body, "minimize -mean(logp(policy, talk))"),
-    );
+    scene.write("sft.rlhf", &program(&data, body, "minimize -mean(logp(policy, talk))"));
     scene.train(&["sft.rlhf", "--out", "run"]);
     // `a0` to `a9`, the end token, the line end.
     assert_eq!(metric(&scene, "run", "length"), 4.0);
@@ -115,10 +98,7 @@ fn shards_of_parquet_are_trained_on() {
 #[test]
 fn rewards_of_a_program_and_of_a_trl_function_are_summed_with_weights() {
     let scene = Scene::new();
-    scene.write(
-        "score.py",
-        "import json, sys\nfor line in sys.stdin:\n    print(len(json.loads(line)['answer']))\n",
-    );
+    scene.write("score.py", "import json, sys\nfor line in sys.stdin:\n    print(len(json.loads(line)['answer']))\n");
     scene.write(
         "rules.py",
         "def right(prompts, completions, answer, **kwargs):\n\
@@ -134,10 +114,7 @@ fn rewards_of_a_program_and_of_a_trl_function_are_summed_with_weights() {
                 want = if number(answer) > 9 then 0.5 * 2 + 2 else 0.5\n  \
                 log off: mean(abs(r - want)), r: mean(r)";
     let loss = "ratio = exp(logp(policy, roll) - roll.logp)\n    minimize -mean(mean(ratio * r, T), [B, G])";
-    scene.write(
-        "pg.rlhf",
-        &program(data, body, loss).replace("B: 2", "B: 6"),
-    );
+    scene.write("pg.rlhf", &program(data, body, loss).replace("B: 2", "B: 6"));
     scene.train(&["pg.rlhf", "--out", "run"]);
     assert_eq!(metric(&scene, "run", "off"), 0.0);
     // One of six sums has two digits.
@@ -159,10 +136,7 @@ fn a_conversation_without_an_answer_is_named_before_the_run_starts() {
     let ran = scene.rlhf(&["run", "sft.rlhf", "--threads", "1"]);
     assert_eq!(ran.code, 1);
     let said = format!("{}{}", ran.out, ran.err);
-    assert!(
-        said.contains("row 2 has no response: `messages` has no assistant message"),
-        "{said}"
-    );
+    assert!(said.contains("row 2 has no response: `messages` has no assistant message"), "{said}");
 }
 
 #[test]
@@ -173,25 +147,14 @@ fn what_a_refused_cell_is_told_to_be_declared_as_works() {
         "{\"q\": \"1 + 1 =\", \"label\": \"good\", \"n\": \"1,250\", \"m\": \"$5\", \"gold\": {\"answer\": \"2\"}}\n\
          {\"q\": \"2 + 2 =\", \"label\": \"bad\", \"n\": \"750\", \"m\": \"12 apples\", \"gold\": {\"answer\": 4}}\n",
     );
-    let data =
-        |columns: &str| format!("data rows = jsonl(\"rows.jsonl\") {{ q: text, {columns} }}");
+    let data = |columns: &str| format!("data rows = jsonl(\"rows.jsonl\") {{ q: text, {columns} }}");
     let body = |log: &str| format!("  gold = answer(q, \"2\")[W: ..8]\n  log as_told: {log}");
     let minimize = "minimize -mean(logp(policy, gold))";
     for (refused, told, log, expected) in [
-        (
-            "label: bool",
-            "label: text",
-            "mean(if label == \"good\" then 1 else 0)",
-            0.5,
-        ),
+        ("label: bool", "label: text", "mean(if label == \"good\" then 1 else 0)", 0.5),
         ("n: float", "n: text", "mean(number(n))", 1000.0),
         ("m: int", "m: text", "mean(last_number(m))", 8.5),
-        (
-            "answer: text",
-            "answer: text from \"gold.answer\"",
-            "mean(number(answer))",
-            3.0,
-        ),
+        ("answer: text", "answer: text from \"gold.answer\"", "mean(number(answer))", 3.0),
     ] {
         let name = refused.split(':').next().unwrap_or_default();
         let wrong = program(&data(refused), &body("mean(chars(q))"), minimize);

@@ -71,10 +71,7 @@ fn scene() -> Scene {
             model.config["linear_key_head_dim"] = json!(16);
             model.config["linear_value_head_dim"] = json!(16);
             model.write(&scene.path("small_heads"));
-            programs.push((
-                "small_heads",
-                GRPO.replace("MODEL", &source.replace(family, "small_heads")),
-            ));
+            programs.push(("small_heads", GRPO.replace("MODEL", &source.replace(family, "small_heads"))));
         }
     }
     let quantised = GRPO
@@ -83,10 +80,7 @@ fn scene() -> Scene {
         .replace("  next anchor = lerp(anchor, policy, 0.25)\n", "");
     for (name, text) in programs.into_iter().chain([("nf4", quantised)]) {
         for dtype in ["f32", "bf16"] {
-            scene.write(
-                &format!("{name}-{dtype}.rlhf"),
-                &text.replace("DTYPE", dtype),
-            );
+            scene.write(&format!("{name}-{dtype}.rlhf"), &text.replace("DTYPE", dtype));
         }
     }
     scene.write("apart.rlhf", APART);
@@ -98,31 +92,18 @@ type Variables<'a> = &'a [(&'a str, &'a str)];
 fn on_gpu(scene: &Scene, variables: Variables, words: &[&str]) -> Ran {
     let mut command = scene.command(words);
     command.env("RLHF_CUDA", libraries::libraries());
-    let output = command
-        .envs(variables.iter().copied())
-        .output()
-        .expect("rlhf starts");
+    let output = command.envs(variables.iter().copied()).output().expect("rlhf starts");
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-    Ran {
-        code: output.status.code().unwrap_or(-1),
-        out: text(&output.stdout),
-        err: text(&output.stderr),
-    }
+    Ran { code: output.status.code().unwrap_or(-1), out: text(&output.stdout), err: text(&output.stderr) }
 }
 
 /// The checks of `rlhf doctor --json`.
 fn doctor(scene: &Scene, variables: Variables, program: &str) -> Vec<Value> {
     let ran = on_gpu(scene, variables, &["doctor", program, "--json"]);
-    let report: Value =
-        serde_json::from_str(&ran.out).unwrap_or_else(|e| panic!("{e}: {}", ran.err));
+    let report: Value = serde_json::from_str(&ran.out).unwrap_or_else(|e| panic!("{e}: {}", ran.err));
     assert_eq!(report["device"], "cuda");
     let checks = report["checks"].as_array().unwrap().clone();
-    assert_eq!(
-        ran.code,
-        i32::from(!faults(&checks).is_empty()),
-        "{}",
-        ran.out
-    );
+    assert_eq!(ran.code, i32::from(!faults(&checks).is_empty()), "{}", ran.out);
     checks
 }
 
@@ -139,26 +120,10 @@ fn faults(checks: &[Value]) -> BTreeMap<&str, &str> {
 
 /// Runs a program on two GPUs, and returns all its output and its manifest's `fallbacks`.
 fn train(scene: &Scene, variables: Variables, program: &str, out: &str) -> (String, Value) {
-    let words = [
-        "run",
-        program,
-        "--device",
-        "cuda",
-        "--threads",
-        "1",
-        "--plan",
-        "apart.rlhf",
-        "--out",
-        out,
-    ];
-    let ran = on_gpu(
-        scene,
-        &[variables, &[("RLHF_GPU_COUNT", "2")]].concat(),
-        &words,
-    );
+    let words = ["run", program, "--device", "cuda", "--threads", "1", "--plan", "apart.rlhf", "--out", out];
+    let ran = on_gpu(scene, &[variables, &[("RLHF_GPU_COUNT", "2")]].concat(), &words);
     assert_eq!(ran.code, 0, "{out}: {}{}", ran.out, ran.err);
-    let manifest: Value =
-        serde_json::from_str(&scene.read(&format!("{out}/manifest.json"))).unwrap();
+    let manifest: Value = serde_json::from_str(&scene.read(&format!("{out}/manifest.json"))).unwrap();
     (ran.out + &ran.err, manifest["fallbacks"].clone())
 }
 
@@ -167,14 +132,8 @@ fn assert_same_metrics(scene: &Scene, run: &str, reference: &str) {
     assert_eq!((ours.len(), theirs.len()), (2, 2));
     for (ours, theirs) in ours.iter().zip(&theirs) {
         for (name, expected) in theirs["metrics"].as_object().unwrap() {
-            let (a, b) = (
-                ours["metrics"][name].as_f64().unwrap(),
-                expected.as_f64().unwrap(),
-            );
-            assert!(
-                (a - b).abs() < 1e-3 * (1.0 + b.abs()),
-                "{run}: {name} is {a}, not {b}"
-            );
+            let (a, b) = (ours["metrics"][name].as_f64().unwrap(), expected.as_f64().unwrap());
+            assert!((a - b).abs() < 1e-3 * (1.0 + b.abs()), "{run}: {name} is {a}, not {b}");
         }
     }
 }
@@ -182,18 +141,11 @@ fn assert_same_metrics(scene: &Scene, run: &str, reference: &str) {
 /// The names after `KERNEL(` in the CUDA sources under a folder, but for those of tests.
 fn kernels_in(path: &Path) -> BTreeSet<String> {
     if let Ok(entries) = path.read_dir() {
-        return entries
-            .flat_map(|entry| kernels_in(&entry.unwrap().path()))
-            .collect();
+        return entries.flat_map(|entry| kernels_in(&entry.unwrap().path())).collect();
     }
     let text = std::fs::read_to_string(path).unwrap();
-    let names = text
-        .lines()
-        .filter_map(|line| line.strip_prefix("KERNEL(")?.split(',').next());
-    names
-        .filter(|name| !name.starts_with("tests_"))
-        .map(String::from)
-        .collect()
+    let names = text.lines().filter_map(|line| line.strip_prefix("KERNEL(")?.split(',').next());
+    names.filter(|name| !name.starts_with("tests_")).map(String::from).collect()
 }
 
 /// For each kernel, a program that launches it and the fast path that it belongs to. All checks must pass.
@@ -201,27 +153,16 @@ fn owners(scene: &Scene) -> BTreeMap<String, (String, String)> {
     let mut owners = BTreeMap::new();
     // Kernels for f32 have no use in bf16.
     let programs = FAMILIES.map(|family| format!("{family}-bf16.rlhf"));
-    for program in programs.into_iter().chain([
-        "qwen3_5_moe-f32.rlhf".into(),
-        "small_heads-bf16.rlhf".into(),
-    ]) {
+    for program in programs.into_iter().chain(["qwen3_5_moe-f32.rlhf".into(), "small_heads-bf16.rlhf".into()]) {
         let checks = doctor(scene, &[], &program);
         assert_eq!(faults(&checks), [].into(), "{program}: {checks:#?}");
         for check in &checks {
             assert!(check["seconds"].is_null(), "the stand-in is not timed");
             let path = check["fast_path"].as_str().unwrap();
-            let kernels = check["kernels"]
-                .as_array()
-                .unwrap()
-                .iter()
-                .map(|k| k.as_str().unwrap());
-            let borrowed = ["flash_attention", "cuda_graph"]
-                .into_iter()
-                .filter(|name| *name == path);
+            let kernels = check["kernels"].as_array().unwrap().iter().map(|k| k.as_str().unwrap());
+            let borrowed = ["flash_attention", "cuda_graph"].into_iter().filter(|name| *name == path);
             for kernel in kernels.chain(borrowed) {
-                owners
-                    .entry(kernel.into())
-                    .or_insert((program.clone(), path.into()));
+                owners.entry(kernel.into()).or_insert((program.clone(), path.into()));
             }
         }
     }
@@ -244,31 +185,19 @@ fn without_a_gpu_it_checks_the_cpu_and_says_what_is_missing() {
     let output = command.env("CUDA_VISIBLE_DEVICES", "").output().unwrap();
     let out = String::from_utf8_lossy(&output.stdout);
     assert!(output.status.success(), "{out}");
-    for expected in [
-        "torch 2.11",
-        "For a run on GPUs: ",
-        "| cpu_decode ",
-        "| flash_attention ",
-        "checks passed",
-    ] {
+    for expected in ["torch 2.11", "For a run on GPUs: ", "| cpu_decode ", "| flash_attention ", "checks passed"] {
         assert!(out.contains(expected), "{expected}: {out}");
     }
 }
 
 #[test]
 fn a_crash_is_named_and_hides_neither_later_checks_nor_the_collectives() {
-    let variables = [
-        ("RLHF_GPU_SPOIL", "norm_backward:crash"),
-        ("RLHF_GPU_COUNT", "2"),
-    ];
+    let variables = [("RLHF_GPU_SPOIL", "norm_backward:crash"), ("RLHF_GPU_COUNT", "2")];
     let checks = doctor(&scene(), &variables, "nf4-f32.rlhf");
     assert_eq!(faults(&checks), [("norm", "failed")].into(), "{checks:#?}");
     assert!(checks[0]["detail"].as_str().unwrap().contains("signal"));
     for later in ["sampler", "all_reduce, in a CUDA graph", "send and receive"] {
-        assert!(
-            checks.iter().any(|check| check["check"] == later),
-            "{later}"
-        );
+        assert!(checks.iter().any(|check| check["check"] == later), "{later}");
     }
 }
 
@@ -277,21 +206,9 @@ fn a_run_replaces_a_spoiled_kernel_with_one_warning_and_checks_only_once() {
     let (scene, program) = (scene(), "nf4-f32.rlhf");
     scene.train(&[program, "--out", "cpu"]);
     for out in ["first", "second"] {
-        let (said, fallbacks) = train(
-            &scene,
-            &[("RLHF_GPU_SPOIL", "attention_join")],
-            program,
-            out,
-        );
-        assert_eq!(
-            said.matches("the kernel `decode_attention` failed").count(),
-            1,
-            "{said}"
-        );
-        assert!(
-            out == "first" || !said.contains("check the kernels"),
-            "{said}"
-        );
+        let (said, fallbacks) = train(&scene, &[("RLHF_GPU_SPOIL", "attention_join")], program, out);
+        assert_eq!(said.matches("the kernel `decode_attention` failed").count(), 1, "{said}");
+        assert!(out == "first" || !said.contains("check the kernels"), "{said}");
         assert_eq!(fallbacks, json!({ "decode_attention": "faulty" }));
         assert_same_metrics(&scene, out, "cpu");
     }
@@ -301,35 +218,19 @@ fn a_run_replaces_a_spoiled_kernel_with_one_warning_and_checks_only_once() {
 fn all_fallbacks_together_give_the_numbers_of_the_cpu() {
     let (scene, program) = (scene(), "qwen3_5_moe-f32.rlhf");
     scene.train(&[program, "--out", "cpu"]);
-    let variables = [
-        ("RLHF_FALLBACK", "all"),
-        ("RLHF_DOCTOR", "off"),
-        ("RLHF_TEST_SIZES", "small"),
-    ];
+    let variables = [("RLHF_FALLBACK", "all"), ("RLHF_DOCTOR", "off"), ("RLHF_TEST_SIZES", "small")];
     let (said, fallbacks) = train(&scene, &variables, program, "gpu");
     assert!(!said.contains("R409"), "{said}");
     assert_eq!(fallbacks["sampler"], "forced");
     assert_same_metrics(&scene, "gpu", "cpu");
 
-    let ran = on_gpu(
-        &scene,
-        &[("RLHF_FALLBACK", "norm,nrom")],
-        &["run", "nf4-f32.rlhf", "--device", "cuda"],
-    );
-    assert!(
-        ran.code == 1 && ran.err.contains("`nrom`, which is no kernel"),
-        "{}",
-        ran.err
-    );
+    let ran = on_gpu(&scene, &[("RLHF_FALLBACK", "norm,nrom")], &["run", "nf4-f32.rlhf", "--device", "cuda"]);
+    assert!(ran.code == 1 && ran.err.contains("`nrom`, which is no kernel"), "{}", ran.err);
 }
 
 #[test]
 fn a_kernel_that_hangs_is_named() {
-    let checks = doctor(
-        &scene(),
-        &[("RLHF_GPU_SPOIL", "logp_fold:hang")],
-        "nf4-f32.rlhf",
-    );
+    let checks = doctor(&scene(), &[("RLHF_GPU_SPOIL", "logp_fold:hang")], "nf4-f32.rlhf");
     assert_eq!(faults(&checks), [("logp", "hung")].into());
     assert_eq!(checks.last().unwrap()["check"], "cuda_graph");
 }
@@ -339,11 +240,7 @@ fn a_kernel_that_hangs_is_named() {
 fn each_spoiled_kernel_is_named_and_replaced() {
     let scene = scene();
     for (kernel, (program, path)) in owners(&scene) {
-        let program = if path == "nf4" {
-            "nf4-bf16.rlhf"
-        } else {
-            &program
-        };
+        let program = if path == "nf4" { "nf4-bf16.rlhf" } else { &program };
         let spoiled = [("RLHF_GPU_SPOIL", kernel.as_str())];
         let checks = doctor(&scene, &spoiled, program);
         let faults = faults(&checks);
@@ -368,13 +265,8 @@ fn each_fallback_alone_gives_the_numbers_of_the_cpu() {
         let program = format!("{name}-f32.rlhf");
         scene.train(&[&program, "--out", &format!("cpu of {name}")]);
         let checks = doctor(&scene, &[], &program);
-        let paths = checks
-            .iter()
-            .map(|check| check["fast_path"].as_str().unwrap());
-        for path in paths
-            .filter(|path| done.insert(path.to_string()))
-            .chain(["all"])
-        {
+        let paths = checks.iter().map(|check| check["fast_path"].as_str().unwrap());
+        for path in paths.filter(|path| done.insert(path.to_string())).chain(["all"]) {
             let out = format!("{path} of {name}");
             train(&scene, &[("RLHF_FALLBACK", path)], &program, &out);
             assert_same_metrics(&scene, &out, &format!("cpu of {name}"));

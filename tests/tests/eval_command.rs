@@ -24,10 +24,7 @@ fn close(found: &Value, expected: &Value) {
         }
         (Value::Number(a), Value::Number(b)) => {
             let (a, b) = (a.as_f64().expect("finite"), b.as_f64().expect("finite"));
-            assert!(
-                (a - b).abs() < 1e-9 * b.abs().max(1.0),
-                "{a} instead of {b}"
-            );
+            assert!((a - b).abs() < 1e-9 * b.abs().max(1.0), "{a} instead of {b}");
         }
         _ => panic!("{found} instead of {expected}"),
     }
@@ -40,10 +37,7 @@ fn a_mean_over_ragged_rows_is_by_token_or_by_response() {
     let found = eval(&["mean(mean(x, T), B)", "--let", x, "--grad", "x"]);
     close(&found["value"], &6.0.into());
     let sixth = 1.0 / 6.0;
-    close(
-        &found["grad"],
-        &serde_json::json!([[sixth, sixth, sixth], [0.5]]),
-    );
+    close(&found["grad"], &serde_json::json!([[sixth, sixth, sixth], [0.5]]));
 }
 
 #[test]
@@ -69,36 +63,18 @@ fn the_clipped_surrogate_stops_the_gradient_outside_the_region() {
 
 #[test]
 fn k3_is_a_kl_estimate_with_its_gradient() {
-    let words = [
-        "mean(k3(p, q))",
-        "--use",
-        "std.kl",
-        "--let",
-        "p[B]=[-1, -2]",
-        "--let",
-        "q[B]=[-1.5, -1]",
-        "--grad",
-        "p",
-    ];
+    let words =
+        ["mean(k3(p, q))", "--use", "std.kl", "--let", "p[B]=[-1, -2]", "--let", "q[B]=[-1.5, -1]", "--grad", "p"];
     let found = eval(&words);
     let k3 = |x: f64| x.exp() - x - 1.0;
     close(&found["value"], &((k3(-0.5) + k3(1.0)) / 2.0).into());
     let slope = |x: f64| (1.0 - x.exp()) / 2.0;
-    close(
-        &found["grad"],
-        &serde_json::json!([slope(-0.5), slope(1.0)]),
-    );
+    close(&found["grad"], &serde_json::json!([slope(-0.5), slope(1.0)]));
 }
 
 #[test]
 fn group_relative_centres_and_scales_each_group() {
-    let words = [
-        "group_relative(r, G)",
-        "--use",
-        "std.grpo",
-        "--let",
-        "r[B, G]=[[1, 0], [2, 2]]",
-    ];
+    let words = ["group_relative(r, G)", "--use", "std.grpo", "--let", "r[B, G]=[[1, 0], [2, 2]]"];
     let std = 0.5f64.sqrt();
     let a = 0.5 / (std + 1e-4);
     close(&eval(&words), &serde_json::json!([[a, -a], [0.0, 0.0]]));
@@ -106,19 +82,9 @@ fn group_relative_centres_and_scales_each_group() {
 
 #[test]
 fn a_suffix_sum_decays_along_each_response() {
-    let words = [
-        "suffix_sum(x, T, decay: 0.5)",
-        "--let",
-        "x[B, T]=[[1, 2, 4], [8]]",
-    ];
+    let words = ["suffix_sum(x, T, decay: 0.5)", "--let", "x[B, T]=[[1, 2, 4], [8]]"];
     close(&eval(&words), &serde_json::json!([[3.0, 4.0, 4.0], [8.0]]));
-    let words = [
-        "sum(suffix_sum(x, T, decay: 0.5))",
-        "--let",
-        "x[B, T]=[[1, 2, 4], [8]]",
-        "--grad",
-        "x",
-    ];
+    let words = ["sum(suffix_sum(x, T, decay: 0.5))", "--let", "x[B, T]=[[1, 2, 4], [8]]", "--grad", "x"];
     let grad = &eval(&words)["grad"];
     close(grad, &serde_json::json!([[1.0, 1.5, 1.75], [1.0]]));
 }
@@ -139,27 +105,12 @@ fn texts_and_numbers_stand_in_expressions() {
 fn a_wrong_expression_is_drawn_with_the_problem_in_it() {
     let scene = Scene::new();
     for (words, said) in [
-        (
-            vec!["mean(lpp)", "--let", "lp[B]=[1, 2]"],
-            vec!["no `lpp`", "`lp`", "mean(lpp)"],
-        ),
-        (
-            vec!["mean(lp, T)", "--let", "lp[B]=[1, 2]"],
-            vec!["T", "mean(lp, T)"],
-        ),
+        (vec!["mean(lpp)", "--let", "lp[B]=[1, 2]"], vec!["no `lpp`", "`lp`", "mean(lpp)"]),
+        (vec!["mean(lp, T)", "--let", "lp[B]=[1, 2]"], vec!["T", "mean(lp, T)"]),
         (vec!["mean(lp", "--let", "lp[B]=[1, 2]"], vec!["mean(lp"]),
-        (
-            vec!["k3(a, a)", "--let", "a=1"],
-            vec!["`k3`", "std.kl", "k3(a, a)"],
-        ),
-        (
-            vec!["a", "--let", "a=1", "--use", "std.klo"],
-            vec!["std.klo", "std.kl"],
-        ),
-        (
-            vec!["lp", "--let", "lp[B]=[1, 2]", "--grad", "lp"],
-            vec!["lp"],
-        ),
+        (vec!["k3(a, a)", "--let", "a=1"], vec!["`k3`", "std.kl", "k3(a, a)"]),
+        (vec!["a", "--let", "a=1", "--use", "std.klo"], vec!["std.klo", "std.kl"]),
+        (vec!["lp", "--let", "lp[B]=[1, 2]", "--grad", "lp"], vec!["lp"]),
     ] {
         let all: Vec<&str> = ["eval"].iter().chain(&words).copied().collect();
         let ran = scene.rlhf(&all);
@@ -173,9 +124,7 @@ fn a_wrong_expression_is_drawn_with_the_problem_in_it() {
 #[test]
 fn a_gradient_of_no_input_lists_the_inputs() {
     let scene = Scene::new();
-    let ran = scene.rlhf(&[
-        "eval", "a + b", "--let", "a=1", "--let", "b=2", "--grad", "c",
-    ]);
+    let ran = scene.rlhf(&["eval", "a + b", "--let", "a=1", "--let", "b=2", "--grad", "c"]);
     assert_eq!(ran.code, 2);
     assert!(ran.err.contains("`--grad c` names no input"), "{}", ran.err);
     assert!(ran.err.contains("inputs: a, b"), "{}", ran.err);
@@ -189,15 +138,11 @@ fn a_gradient_of_what_is_no_number_says_so() {
         ("x * [1", "x * [1"),
         ("name", "a gradient needs a scalar, and this is text"),
     ] {
-        let ran = scene.rlhf(&[
-            "eval", expression, "--let", "x=2", "--let", "name=ann", "--grad", "x",
-        ]);
+        let ran = scene.rlhf(&["eval", expression, "--let", "x=2", "--let", "name=ann", "--grad", "x"]);
         assert_eq!(ran.code, 1, "{}{}", ran.out, ran.err);
         assert!(ran.err.contains(says), "{}", ran.err);
     }
-    let ran = scene.rlhf(&[
-        "eval", "x", "--let", "x=2", "--let", "name=ann", "--grad", "name",
-    ]);
+    let ran = scene.rlhf(&["eval", "x", "--let", "x=2", "--let", "name=ann", "--grad", "name"]);
     assert_eq!(ran.code, 1);
     assert!(ran.err.contains("`name` holds text"), "{}", ran.err);
 }

@@ -40,11 +40,7 @@ fn scene() -> Scene {
 }
 
 fn metrics(scene: &Scene, run: &str) -> Vec<Value> {
-    scene
-        .metrics(run, "step")
-        .iter()
-        .map(|line| line["metrics"].clone())
-        .collect()
+    scene.metrics(run, "step").iter().map(|line| line["metrics"].clone()).collect()
 }
 
 #[test]
@@ -53,23 +49,14 @@ fn it_samples_as_it_scores_and_two_ranks_have_the_numbers_of_one() {
     let ran = scene.train(&["grpo.rlhf", "--out", "one"]);
     assert!(!ran.err.contains("R404"), "{}", ran.err);
     let one = metrics(&scene, "one");
-    assert!(
-        one.iter().all(|m| m["apart"].as_f64().unwrap() < 1e-5),
-        "{one:?}"
-    );
-    assert!(
-        one[3]["kl"].as_f64().unwrap() > 1e-5,
-        "it is trained: {one:?}"
-    );
+    assert!(one.iter().all(|m| m["apart"].as_f64().unwrap() < 1e-5), "{one:?}");
+    assert!(one[3]["kl"].as_f64().unwrap() > 1e-5, "it is trained: {one:?}");
     for layout in ["d2", "t2", "p2"] {
         scene.train(&["grpo.rlhf", "--out", layout, "--layout", layout]);
         for (one, two) in one.iter().zip(metrics(&scene, layout)) {
             for (name, value) in one.as_object().unwrap() {
                 let [a, b] = [value, &two[name]].map(|x| x.as_f64().unwrap());
-                assert!(
-                    (a - b).abs() <= 1e-5 * a.abs().max(1.0),
-                    "{layout}, {name}: {a} {b}"
-                );
+                assert!((a - b).abs() <= 1e-5 * a.abs().max(1.0), "{layout}, {name}: {a} {b}");
             }
         }
     }
@@ -82,8 +69,5 @@ fn it_resumes_bit_for_bit() {
     scene.train(&["grpo.rlhf", "--out", "cut", "--iterations", "2"]);
     scene.train(&["--resume", "cut"]);
     assert_eq!(metrics(&scene, "whole"), metrics(&scene, "cut"));
-    assert!(
-        scene.bytes("whole/policy/model.safetensors")
-            == scene.bytes("cut/policy/model.safetensors")
-    );
+    assert!(scene.bytes("whole/policy/model.safetensors") == scene.bytes("cut/policy/model.safetensors"));
 }

@@ -64,23 +64,13 @@ fn scene() -> Scene {
 
 /// Runs with so many GPUs.
 fn on_gpus(scene: &Scene, gpus: &str, settings: &[(&str, &str)], words: &[&str]) -> Ran {
-    let words: Vec<&str> = ["run", "grpo.rlhf", "--device", "cuda", "--threads", "1"]
-        .iter()
-        .chain(words)
-        .copied()
-        .collect();
+    let words: Vec<&str> =
+        ["run", "grpo.rlhf", "--device", "cuda", "--threads", "1"].iter().chain(words).copied().collect();
     let mut command: Command = scene.command(&words);
-    command
-        .env("RLHF_CUDA", libraries())
-        .env("RLHF_GPU_COUNT", gpus)
-        .envs(settings.iter().copied());
+    command.env("RLHF_CUDA", libraries()).env("RLHF_GPU_COUNT", gpus).envs(settings.iter().copied());
     let output = command.output().expect("rlhf starts");
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-    Ran {
-        code: output.status.code().unwrap_or(-1),
-        out: text(&output.stdout),
-        err: text(&output.stderr),
-    }
+    Ran { code: output.status.code().unwrap_or(-1), out: text(&output.stdout), err: text(&output.stderr) }
 }
 
 /// Holds a run against another: the same responses, and numbers within what the order of sums changes.
@@ -112,18 +102,10 @@ fn same_metrics(scene: &Scene, run: &str, reference: &str) {
 fn a_small_kv_pool_and_small_passes_change_no_response() {
     let scene = Scene::new();
     let uneven = r#"temperature: 1, stop: ["a", "e", "i", "o", "u", "n", "r", "s", "t", "l"])[G: 4, T: ..40]"#;
-    scene.write(
-        "grpo.rlhf",
-        &GRPO.replace("temperature: 1)[G: 2, T: ..5]", uneven),
-    );
+    scene.write("grpo.rlhf", &GRPO.replace("temperature: 1)[G: 2, T: ..5]", uneven));
     scene.train(&["grpo.rlhf", "--out", "cpu"]);
     for (gpus, layout) in [("1", "d1"), ("2", "p2")] {
-        let ran = on_gpus(
-            &scene,
-            gpus,
-            &[("RLHF_TEST_SIZES", "small")],
-            &["--layout", layout, "--out", layout],
-        );
+        let ran = on_gpus(&scene, gpus, &[("RLHF_TEST_SIZES", "small")], &["--layout", layout, "--out", layout]);
         assert_eq!(ran.code, 0, "{layout}: {}{}", ran.out, ran.err);
         same(&scene, layout, "cpu");
     }
@@ -158,19 +140,10 @@ fn gpus_draw_the_responses_of_the_cpu_and_learn_the_same() {
 #[test]
 fn adapters_on_four_bits_with_moments_in_eight_are_those_of_the_cpu() {
     let scene = scene();
-    scene.write(
-        "grpo.rlhf",
-        &GRPO.replace(
-            "optim: adamw(",
-            "lora: {rank: 2, bits: 4}, optim: adamw(bits: 8, ",
-        ),
-    );
+    scene.write("grpo.rlhf", &GRPO.replace("optim: adamw(", "lora: {rank: 2, bits: 4}, optim: adamw(bits: 8, "));
     scene.write("apart.rlhf", APART);
     scene.train(&["grpo.rlhf", "--out", "cpu"]);
-    for words in [
-        ["--layout", "t2", "--out", "t2"],
-        ["--plan", "apart.rlhf", "--out", "apart"],
-    ] {
+    for words in [["--layout", "t2", "--out", "t2"], ["--plan", "apart.rlhf", "--out", "apart"]] {
         let ran = on_gpus(&scene, "2", &[], &words);
         assert_eq!(ran.code, 0, "{words:?}: {}{}", ran.out, ran.err);
         same(&scene, words[3], "cpu");
@@ -180,12 +153,7 @@ fn adapters_on_four_bits_with_moments_in_eight_are_those_of_the_cpu() {
 #[test]
 fn a_gpu_without_room_says_what_the_plan_had_counted_on() {
     let scene = scene();
-    let ran = on_gpus(
-        &scene,
-        "1",
-        &[("RLHF_GPU_MEMORY", "300000")],
-        &["--out", "full"],
-    );
+    let ran = on_gpus(&scene, "1", &[("RLHF_GPU_MEMORY", "300000")], &["--out", "full"]);
     assert_eq!(ran.code, 1, "{}{}", ran.out, ran.err);
     assert!(ran.err.contains("out of memory"), "{}", ran.err);
 }
@@ -198,10 +166,7 @@ fn soft_capped_attention_is_named_once_on_gpus() {
     checkpoint.config["model_type"] = "gemma2".into();
     checkpoint.write(&scene.path("capped"));
     let capped = DISTILL.replacen(r#""./model""#, r#"init: random(config: "./capped")"#, 1);
-    scene.write(
-        "grpo.rlhf",
-        &capped.replace("B: 6", "B: 2").replace("..8", "..2"),
-    );
+    scene.write("grpo.rlhf", &capped.replace("B: 6", "B: 2").replace("..8", "..2"));
     let ran = on_gpus(&scene, "2", &[], &["--layout", "d2"]);
     assert_eq!(ran.code, 0, "{}", ran.err);
     let warnings = |ran: Ran| ran.err.matches("soft-caps").count();
@@ -233,18 +198,8 @@ fn as_tasks(scene: &Scene, gpus: &str, tasks: &[(&str, &str)], words: &[&str]) -
     let (meet, count) = (rlhf_comm::gloo::meeting_point(), tasks.len().to_string());
     let run = |task: usize| {
         let number = task.to_string();
-        let seat = [
-            ("RLHF_TASK", &*number),
-            ("RLHF_TASKS", &*count),
-            ("RLHF_MEET", &*meet),
-            tasks[task],
-        ];
-        let ran = on_gpus(
-            scene,
-            gpus,
-            &seat,
-            &[words, &["--patience", "300"]].concat(),
-        );
+        let seat = [("RLHF_TASK", &*number), ("RLHF_TASKS", &*count), ("RLHF_MEET", &*meet), tasks[task]];
+        let ran = on_gpus(scene, gpus, &seat, &[words, &["--patience", "300"]].concat());
         assert_eq!(ran.code, 0, "task {task}: {}{}", ran.out, ran.err);
         ran.err
     };
@@ -261,25 +216,12 @@ fn ranks_take_the_gpus_of_their_own_machines_however_they_are_laid_out() {
     let scene = scene();
     scene.train(&["grpo.rlhf", "--out", "cpu"]);
     let (a, b) = (("NCCL_HOSTID", "a"), ("NCCL_HOSTID", "b"));
-    let said = as_tasks(
-        &scene,
-        "2",
-        &[a, b],
-        &["--layout", "d2t2", "--out", "blocks"],
-    );
+    let said = as_tasks(&scene, "2", &[a, b], &["--layout", "d2t2", "--out", "blocks"]);
     assert!(!said.contains("each other's GPUs"), "{said}");
     same(&scene, "blocks", "cpu");
     // Cyclic and uneven at once; the weights go from the second machine to both ranks of the first.
-    scene.write(
-        "three.rlhf",
-        "place three on cluster(gpus: 3) {\n  train policy on gpus(1, 2)\n}\n",
-    );
-    as_tasks(
-        &scene,
-        "2",
-        &[a, b, a],
-        &["--plan", "three.rlhf", "--out", "cyclic"],
-    );
+    scene.write("three.rlhf", "place three on cluster(gpus: 3) {\n  train policy on gpus(1, 2)\n}\n");
+    as_tasks(&scene, "2", &[a, b, a], &["--plan", "three.rlhf", "--out", "cyclic"]);
     same(&scene, "cyclic", "cpu");
     let bound = [("CUDA_VISIBLE_DEVICES", "0"), ("CUDA_VISIBLE_DEVICES", "1")];
     let said = as_tasks(&scene, "1", &bound, &["--out", "bound"]);
@@ -290,13 +232,7 @@ fn ranks_take_the_gpus_of_their_own_machines_however_they_are_laid_out() {
 #[test]
 fn a_driver_that_is_too_old_is_named_with_what_is_needed() {
     let ran = on_gpus(&scene(), "0", &[("RLHF_GPU_DRIVER", "12040")], &[]);
-    assert!(
-        ["12.4", "580", "cu126"]
-            .iter()
-            .all(|word| ran.err.contains(word)),
-        "{}",
-        ran.err
-    );
+    assert!(["12.4", "580", "cu126"].iter().all(|word| ran.err.contains(word)), "{}", ran.err);
 }
 
 #[test]
@@ -310,12 +246,7 @@ fn gpus_compute_in_bf16_unless_a_run_or_a_plan_began_otherwise() {
     };
     assert!(plan_line(&[]).contains("bf16 with f32 masters"));
     scene.train(&["grpo.rlhf", "--out", "cpu"]);
-    let stored = |format| {
-        format!(
-            "{}/stored/plan-format-{format}.txt",
-            env!("CARGO_MANIFEST_DIR")
-        )
-    };
+    let stored = |format| format!("{}/stored/plan-format-{format}.txt", env!("CARGO_MANIFEST_DIR"));
     assert!(!plan_line(&["--plan", &stored(1), "--out", "old"]).contains("bf16"));
     same(&scene, "old", "cpu");
     assert!(plan_line(&["--plan", &stored(2)]).contains("bf16"));
@@ -326,16 +257,8 @@ fn gpus_compute_in_bf16_unless_a_run_or_a_plan_began_otherwise() {
 #[test]
 fn the_vocabulary_is_reduced_on_gpus_as_on_the_cpu() {
     let scene = Scene::new();
-    scene.write(
-        "grpo.rlhf",
-        &include_str!("../methods/distill.rlhf").replace("./model\"", "./model\", dtype: f32"),
-    );
-    scene.write(
-        "apart.rlhf",
-        &APART
-            .replace("ref on", "q on")
-            .replace("(0, 2) { tp: 2,", "(0, 1) {"),
-    );
+    scene.write("grpo.rlhf", &include_str!("../methods/distill.rlhf").replace("./model\"", "./model\", dtype: f32"));
+    scene.write("apart.rlhf", &APART.replace("ref on", "q on").replace("(0, 2) { tp: 2,", "(0, 1) {"));
     scene.train(&["grpo.rlhf", "--out", "cpu"]);
     let ran = on_gpus(&scene, "2", &[], &["--plan", "apart.rlhf", "--out", "gpus"]);
     assert_eq!(ran.code, 0, "{}", ran.err);
@@ -348,16 +271,11 @@ fn hidden_states_reach_the_ranks_that_reduce_over_the_vocabulary() {
     scene.write("grpo.rlhf", DISTILL);
     scene.train(&["grpo.rlhf", "--out", "cpu"]);
     // Replicas exchange the teacher's states, stages share the student's, and a student elsewhere gets all of the teacher's.
-    for (out, student) in [
-        ("replicas", "(0, 2) { dp: 2, zero: 3 }"),
-        ("stages", "(0, 2) { pp: 2 }"),
-        ("elsewhere", "(1, 2)"),
-    ] {
+    for (out, student) in
+        [("replicas", "(0, 2) { dp: 2, zero: 3 }"), ("stages", "(0, 2) { pp: 2 }"), ("elsewhere", "(1, 2)")]
+    {
         let calls = format!("q on gpus(0, 2) {{ dp: 2 }}\ntrain policy on gpus{student}");
-        scene.write(
-            "plan.rlhf",
-            &format!("place p on cluster(nodes: 1, gpus: 2) {{\n{calls}\n}}"),
-        );
+        scene.write("plan.rlhf", &format!("place p on cluster(nodes: 1, gpus: 2) {{\n{calls}\n}}"));
         let small = [("RLHF_TEST_SIZES", "small")];
         let ran = on_gpus(&scene, "2", &small, &["--plan", "plan.rlhf", "--out", out]);
         assert_eq!(ran.code, 0, "{out}: {}", ran.err);

@@ -31,9 +31,7 @@ fn scene() -> Scene {
 }
 
 fn assert_nothing_is_outside(scene: &Scene) {
-    let written: Vec<_> = std::fs::read_dir(scene.path("outside"))
-        .expect("it is there")
-        .collect();
+    let written: Vec<_> = std::fs::read_dir(scene.path("outside")).expect("it is there").collect();
     assert!(written.is_empty(), "{written:?}");
 }
 
@@ -62,10 +60,7 @@ struct Mutator(u64);
 
 impl Mutator {
     fn below(&mut self, n: usize) -> usize {
-        self.0 = self
-            .0
-            .wrapping_mul(6364136223846793005)
-            .wrapping_add(1442695040888963407);
+        self.0 = self.0.wrapping_mul(6364136223846793005).wrapping_add(1442695040888963407);
         (self.0 >> 33) as usize % n.max(1)
     }
 
@@ -125,11 +120,7 @@ impl Mutator {
             }
             (_, Value::Object(entries)) => {
                 let at = self.below(entries.len());
-                entries
-                    .values_mut()
-                    .nth(at)
-                    .into_iter()
-                    .for_each(|inner| self.json(inner));
+                entries.values_mut().nth(at).into_iter().for_each(|inner| self.json(inner));
             }
             (_, Value::Bool(truth)) => *truth = !*truth,
             (_, value @ Value::String(_)) => *value = self.text(),
@@ -139,23 +130,17 @@ impl Mutator {
 
     /// Of JSON or JSON lines a value changes; of other text a number, a string or a word.
     fn mutated(&mut self, text: &str) -> String {
-        let values: Result<Vec<Value>, _> = serde_json::Deserializer::from_str(text)
-            .into_iter()
-            .collect();
+        let values: Result<Vec<Value>, _> = serde_json::Deserializer::from_str(text).into_iter().collect();
         if let Ok(mut values) = values {
             let at = self.below(values.len());
             self.json(&mut values[at]);
             return values.iter().map(|value| format!("{value}\n")).collect();
         }
         let mut words: Vec<String> = text.split(' ').map(String::from).collect();
-        let values: Vec<usize> = (0..words.len())
-            .filter(|i| serde_json::from_str::<Value>(&words[*i]).is_ok())
-            .collect();
+        let values: Vec<usize> =
+            (0..words.len()).filter(|i| serde_json::from_str::<Value>(&words[*i]).is_ok()).collect();
         let (at, word) = match (self.below(5), values[self.below(values.len())]) {
-            (0, _) => (
-                self.below(words.len()),
-                words[self.below(words.len())].clone(),
-            ),
+            (0, _) => (self.below(words.len()), words[self.below(words.len())].clone()),
             (_, at) if words[at].starts_with('"') => (at, self.text().to_string()),
             (_, at) => (at, self.number().to_string()),
         };
@@ -169,33 +154,21 @@ fn survives(scene: &Scene, openings: &[(&str, &str)]) {
     scene.write("rank", "#!/bin/sh\necho '{\"event\":\"done\",\"iteration\":1,\"stopped\":false,\"peak_memory\":1}'\n");
     let executable = std::os::unix::fs::PermissionsExt::from_mode(0o755);
     std::fs::set_permissions(scene.path("rank"), executable).expect("it was written");
-    let sound: BTreeMap<&str, String> = openings
-        .iter()
-        .map(|(file, _)| (*file, scene.read(file)))
-        .collect();
+    let sound: BTreeMap<&str, String> = openings.iter().map(|(file, _)| (*file, scene.read(file))).collect();
     let open = |file: &str, text: &str, words: &str| {
-        sound
-            .iter()
-            .for_each(|(file, text)| scene.write(file, text));
+        sound.iter().for_each(|(file, text)| scene.write(file, text));
         scene.write(file, text);
         let plain = scene.command(&[]);
         let output = Command::new("prlimit")
             .args(["--data=1000000000", "--cpu=20", "--core=0"])
             .arg(plain.get_program())
             .args(words.split(' '))
-            .envs(
-                plain
-                    .get_envs()
-                    .filter_map(|(name, value)| Some((name, value?))),
-            )
+            .envs(plain.get_envs().filter_map(|(name, value)| Some((name, value?))))
             .env("RLHF_RANK", scene.path("rank"))
             .current_dir(scene.path(""))
             .output()
             .expect("prlimit starts");
-        (
-            output.status,
-            String::from_utf8_lossy(&output.stderr).into_owned(),
-        )
+        (output.status, String::from_utf8_lossy(&output.stderr).into_owned())
     };
     for (file, words) in openings {
         let (status, said) = open(file, &sound[file], words);
@@ -204,23 +177,17 @@ fn survives(scene: &Scene, openings: &[(&str, &str)]) {
     let count = std::env::var("RLHF_MUTATIONS").map_or(300, |n| n.parse().expect("a number"));
     let (mut mutator, mut failures, mut refused) = (Mutator(7), BTreeMap::new(), 0);
     for (file, words) in openings.iter().cycle().take(count) {
-        let text =
-            (0..=mutator.below(3)).fold(sound[file].clone(), |text, _| mutator.mutated(&text));
+        let text = (0..=mutator.below(3)).fold(sound[file].clone(), |text, _| mutator.mutated(&text));
         let (status, said) = open(file, &text, words);
         refused += usize::from(!status.success());
         if !matches!(status.code(), Some(0..=2)) {
             let last: Vec<&str> = said.lines().rev().take(6).collect();
-            failures
-                .entry(format!("{words}, {file}: {status} {last:?}"))
-                .or_insert(format!("{text:.600}"));
+            failures.entry(format!("{words}, {file}: {status} {last:?}")).or_insert(format!("{text:.600}"));
         }
     }
     println!("{refused} of {count} refused");
     assert!(failures.is_empty(), "{failures:#?}");
-    assert!(
-        0 < refused && refused < count,
-        "mutations reach the reader, and some pass it"
-    );
+    assert!(0 < refused && refused < count, "mutations reach the reader, and some pass it");
     assert_nothing_is_outside(scene);
 }
 
@@ -252,10 +219,7 @@ fn mutated_plans() {
     let plan = "place p on cluster(nodes: 2 , gpus: 2 , device: \"h200\" ) {\n  roll on gpus( 0 , 2 ) { tp: 2 , decode: 4 }\n  \
                 train policy on gpus( 0 , 4 ) { dp: 2 , pp: 2 , zero: 1 , micro: 1 }\n}\n";
     scene.write("plan.rlhf", plan);
-    survives(
-        &scene,
-        &[("plan.rlhf", "plan p.rlhf --plan plan.rlhf --html plan.html")],
-    );
+    survives(&scene, &[("plan.rlhf", "plan p.rlhf --plan plan.rlhf --html plan.html")]);
 }
 
 #[test]
@@ -263,20 +227,8 @@ fn mutated_profiles() {
     let scene = scene();
     assert_eq!(scene.rlhf(&["profile", "p.rlhf"]).code, 0);
     let mut profiles = std::fs::read_dir(scene.path("cache/profile")).expect("it was written");
-    let profile = profiles
-        .next()
-        .expect("one")
-        .expect("an entry")
-        .path()
-        .display()
-        .to_string();
-    survives(
-        &scene,
-        &[
-            (&profile, "plan p.rlhf"),
-            (&profile, "plan p.rlhf --layout t2"),
-        ],
-    );
+    let profile = profiles.next().expect("one").expect("an entry").path().display().to_string();
+    survives(&scene, &[(&profile, "plan p.rlhf"), (&profile, "plan p.rlhf --layout t2")]);
 }
 
 #[test]
@@ -289,28 +241,16 @@ fn mutated_adapters() {
     });
     scene.write("adapter/adapter_config.json", &config.to_string());
     scene.write("adapter/adapter_model.safetensors", "");
-    survives(
-        &scene,
-        &[(
-            "adapter/adapter_config.json",
-            "plan p.rlhf base=adapter --layout d1",
-        )],
-    );
+    survives(&scene, &[("adapter/adapter_config.json", "plan p.rlhf base=adapter --layout d1")]);
 }
 
 #[test]
 fn mutated_data_cards() {
     let scene = scene();
-    scene.write(
-        "p.rlhf",
-        &PROGRAM.replace("jsonl(\"sums.jsonl\")", "hf(\"./set\", split: \"train\")"),
-    );
+    scene.write("p.rlhf", &PROGRAM.replace("jsonl(\"sums.jsonl\")", "hf(\"./set\", split: \"train\")"));
     scene.write("set/data/rows.jsonl", &scene.read("sums.jsonl"));
     let card = "---\nconfigs:\n- config_name: \"default\" \n  data_dir: \"data\" \n  data_files: &files \n  - split: \"train\" \n    \
                 path: [ \"*.jsonl\" ]\n- config_name: \"other\" \n  default: false \n  data_files: *files \n---\n";
     scene.write("set/README.md", card);
-    survives(
-        &scene,
-        &[("set/README.md", "check p.rlhf --format concise")],
-    );
+    survives(&scene, &[("set/README.md", "check p.rlhf --format concise")]);
 }

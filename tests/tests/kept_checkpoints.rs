@@ -33,21 +33,9 @@ fn weights(scene: &Scene, dir: &str) -> Vec<u8> {
 fn the_last_and_the_best_checkpoints_stay_through_a_resumption() {
     let scene = scene();
     scene.train(&["p.rlhf", "--out", "two", "--iterations", "2"]);
-    scene.train(&[
-        "p.rlhf",
-        "--out",
-        "run",
-        "--iterations",
-        "3",
-        "--keep",
-        "2",
-        "--keep-best",
-        "peak",
-    ]);
+    scene.train(&["p.rlhf", "--out", "run", "--iterations", "3", "--keep", "2", "--keep-best", "peak"]);
     scene.train(&["--resume", "run"]);
-    let kept: Vec<usize> = (0..=5)
-        .filter(|i| scene.path(&format!("run/checkpoint-{i}")).exists())
-        .collect();
+    let kept: Vec<usize> = (0..=5).filter(|i| scene.path(&format!("run/checkpoint-{i}")).exists()).collect();
     assert_eq!(kept, [4, 5]);
     assert!(weights(&scene, "run/checkpoint-5") == weights(&scene, "run"));
     assert!(weights(&scene, "run/checkpoint-4") != weights(&scene, "run"));
@@ -57,24 +45,10 @@ fn the_last_and_the_best_checkpoints_stay_through_a_resumption() {
 #[test]
 fn a_loss_is_best_when_lowest_unless_the_flag_says_otherwise() {
     let scene = scene();
-    for (out, metric, ranks, iteration) in [
-        ("low", "held_loss", "2", 5),
-        ("high", "max:held_loss", "1", 1),
-    ] {
-        scene.train(&[
-            "p.rlhf",
-            "--out",
-            out,
-            "--keep-best",
-            metric,
-            "--ranks",
-            ranks,
-        ]);
+    for (out, metric, ranks, iteration) in [("low", "held_loss", "2", 5), ("high", "max:held_loss", "1", 1)] {
+        scene.train(&["p.rlhf", "--out", out, "--keep-best", metric, "--ranks", ranks]);
         let score = scene.read(&format!("{out}/checkpoint-best/score.json"));
-        assert!(
-            score.contains(&format!("\"iteration\": {iteration}")),
-            "{score}"
-        );
+        assert!(score.contains(&format!("\"iteration\": {iteration}")), "{score}");
     }
 }
 
@@ -82,10 +56,6 @@ fn a_loss_is_best_when_lowest_unless_the_flag_says_otherwise() {
 fn a_metric_that_no_evaluation_logs_is_refused_before_the_run() {
     let scene = scene();
     let ran = scene.rlhf(&["run", "p.rlhf", "--keep-best", "accuracy"]);
-    assert!(
-        ran.code == 2 && ran.err.contains("peak, held_loss"),
-        "{}",
-        ran.err
-    );
+    assert!(ran.code == 2 && ran.err.contains("peak, held_loss"), "{}", ran.err);
     assert!(!scene.path("runs").exists());
 }

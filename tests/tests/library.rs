@@ -4,10 +4,7 @@
 #[path = "../../interpreter/driver/examples/train.rs"]
 mod example;
 
-use rlhf_driver::{
-    CheckOptions, ErrorKind, Event, PlacementOptions, PlanOptions, Program, RunDir, RunOptions,
-    Status,
-};
+use rlhf_driver::{CheckOptions, ErrorKind, Event, PlacementOptions, PlanOptions, Program, RunDir, RunOptions, Status};
 use rlhf_tests::{Scene, executable};
 
 const PROGRAM: &str = r#"
@@ -61,27 +58,17 @@ fn a_stopped_run_saves_and_resumes_where_it_was() {
     assert_eq!(stopped.saved_iteration, Some(done));
     assert!(dir.is_resumable());
 
-    let until = |out| RunOptions {
-        iterations: Some(done + 2),
-        ..options(&scene, out)
-    };
+    let until = |out| RunOptions { iterations: Some(done + 2), ..options(&scene, out) };
     let resumed = rlhf_driver::resume(dir.path(), &until("ignored")).and_then(|run| run.wait());
     let resumed = resumed.expect("it resumes");
-    assert_eq!(
-        (resumed.status, resumed.resumed_steps),
-        (Status::Completed, done)
-    );
+    assert_eq!((resumed.status, resumed.resumed_steps), (Status::Completed, done));
     assert_eq!(dir.metrics().expect("it has begun").steps, resumed.steps);
     assert_eq!(dir.program().expect("it is stored").params, endless.params);
 
     let whole = rlhf_driver::start(&endless, &until("whole")).and_then(|run| run.wait());
-    assert_eq!(
-        RunDir::new(whole.expect("it trains").dir).samples(),
-        dir.samples()
-    );
+    assert_eq!(RunDir::new(whole.expect("it trains").dir).samples(), dir.samples());
     assert!(!dir.samples().is_empty());
-    let [parts, whole] =
-        ["parts", "whole"].map(|run| scene.bytes(&format!("{run}/policy/model.safetensors")));
+    let [parts, whole] = ["parts", "whole"].map(|run| scene.bytes(&format!("{run}/policy/model.safetensors")));
     assert!(parts == whole);
 }
 
@@ -98,17 +85,8 @@ fn dropping_a_run_saves_it() {
 #[test]
 fn a_plan_is_saved_and_run_on_two_ranks() {
     let scene = Scene::new();
-    let placement = PlacementOptions {
-        ranks: Some(2),
-        ..PlacementOptions::default()
-    };
-    let plan = rlhf_driver::plan(
-        &program(&scene),
-        &PlanOptions {
-            placement,
-            ..PlanOptions::default()
-        },
-    );
+    let placement = PlacementOptions { ranks: Some(2), ..PlacementOptions::default() };
+    let plan = rlhf_driver::plan(&program(&scene), &PlanOptions { placement, ..PlanOptions::default() });
     let plan = plan.expect("there is a plan");
     assert!(plan.seconds_per_iteration() > 0.0);
     scene.write("two.rlhf", &plan.text);
@@ -129,10 +107,7 @@ fn errors_carry_their_diagnostics() {
     let planned = rlhf_driver::plan(&wrong, &PlanOptions::default()).expect_err("a mistake");
     let started = rlhf_driver::start(&wrong, &options(&scene, "run")).expect_err("a mistake");
     for error in [planned, started] {
-        assert_eq!(
-            (error.kind, &*error.diagnostics[0].code),
-            (ErrorKind::Failed, "E010")
-        );
+        assert_eq!((error.kind, &*error.diagnostics[0].code), (ErrorKind::Failed, "E010"));
         let span = error.diagnostics[0].span().expect("a place");
         assert_eq!(error.sources.get(span.file).slice(span), "rr");
     }
@@ -159,12 +134,7 @@ fn the_failure_of_a_rank_is_an_event_and_the_result() {
     let mut options = options(&scene, "run");
     options.rank_executable = Some("false".into());
     let mut run = rlhf_driver::start(&program(&scene), &options).expect("the program is sound");
-    assert!(run.any(
-        |event| matches!(event, Event::Diagnostic { diagnostic, .. } if diagnostic.code == "R402")
-    ));
+    assert!(run.any(|event| matches!(event, Event::Diagnostic { diagnostic, .. } if diagnostic.code == "R402")));
     let error = run.wait().expect_err("the rank exits with 1");
-    assert_eq!(
-        (error.kind, &*error.diagnostics[0].code),
-        (ErrorKind::Run, "R402")
-    );
+    assert_eq!((error.kind, &*error.diagnostics[0].code), (ErrorKind::Run, "R402"));
 }

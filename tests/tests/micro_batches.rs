@@ -6,9 +6,7 @@ use std::sync::Arc;
 
 use proptest::prelude::*;
 use rlhf_lang::compile::{Request, compile};
-use rlhf_lang::graph::{
-    AxisId, Elem, ForwardOutput, Graph, Member, NodeKind, RolloutId, Scope, Train, ValueId,
-};
+use rlhf_lang::graph::{AxisId, Elem, ForwardOutput, Graph, Member, NodeKind, RolloutId, Scope, Train, ValueId};
 use rlhf_plan::coupling::Coupling;
 use rlhf_runtime::batch::TokenBatch;
 use rlhf_runtime::expr::{self, Env};
@@ -81,16 +79,9 @@ fn shapes() -> Vec<(&'static str, &'static str, String)> {
 
 fn graph(above: &str, inside: &str) -> Graph {
     let text = format!("{HEAD} {above}\n train policy {{\n {inside}\n }}\n log s: mean(s)\n}}\n");
-    let request = Request {
-        name: "law.rlhf",
-        text: &text,
-        overrides: &[],
-        load: &|_| None,
-    };
+    let request = Request { name: "law.rlhf", text: &text, overrides: &[], load: &|_| None };
     let compiled = compile(&request);
-    compiled
-        .graph
-        .unwrap_or_else(|| panic!("{text}: {:?}", compiled.diagnostics))
+    compiled.graph.unwrap_or_else(|| panic!("{text}: {:?}", compiled.diagnostics))
 }
 
 /// Random lengths and tokens of one case.
@@ -110,11 +101,7 @@ fn draw() -> impl Strategy<Value = Draw> {
         prop::collection::vec(ids(0..13), 3 * ROWS),
         prop::collection::vec(-1.0..1.0f64, ROWS),
     )
-        .prop_map(|(prompts, responses, x)| Draw {
-            prompts,
-            responses,
-            x,
-        })
+        .prop_map(|(prompts, responses, x)| Draw { prompts, responses, x })
 }
 
 /// The values before training, as a rank would have them.
@@ -129,11 +116,7 @@ struct Prepared {
 
 impl Prepared {
     fn new(graph: Graph, draw: &Draw, policy: &Model, anchor: &Model) -> Prepared {
-        let mut env = Env {
-            iteration: 1.0,
-            iterations: 1.0,
-            ..Env::default()
-        };
+        let mut env = Env { iteration: 1.0, iterations: 1.0, ..Env::default() };
         for (i, axis) in graph.axes.iter().enumerate() {
             if let rlhf_lang::graph::AxisSize::Fixed(n) = axis.size {
                 env.shapes.set(AxisId(i as u32), n);
@@ -152,40 +135,24 @@ impl Prepared {
                         }
                     }
                 }
-                NodeKind::Generate {
-                    rollout, members, ..
-                } => {
+                NodeKind::Generate { rollout, members, .. } => {
                     let made = sampled(&graph, *rollout, draw, policy);
                     bind(&graph, made, members, &mut env, &mut drawn);
                 }
-                NodeKind::Answer {
-                    rollout, members, ..
-                } => {
+                NodeKind::Answer { rollout, members, .. } => {
                     let made = sampled(&graph, *rollout, draw, policy);
                     bind(&graph, made, members, &mut env, &mut drawn);
                 }
-                NodeKind::Select {
-                    from,
-                    by,
-                    rollout,
-                    members,
-                } => {
+                NodeKind::Select { from, by, rollout, members } => {
                     let axes = |r: RolloutId| graph.axis(graph.rollout(r).tokens).parents.clone();
-                    let chosen =
-                        expr::responses(&graph, by, &axes(*from), &axes(*rollout), &mut env);
-                    let group = graph
-                        .rollout(*rollout)
-                        .group
-                        .map_or(1, |g| env.shapes.length(g).expect("a fixed axis"));
+                    let chosen = expr::responses(&graph, by, &axes(*from), &axes(*rollout), &mut env);
+                    let group =
+                        graph.rollout(*rollout).group.map_or(1, |g| env.shapes.length(g).expect("a fixed axis"));
                     let made = drawn[from].pick(*rollout, &chosen.expect("sound"), group);
                     bind(&graph, made, members, &mut env, &mut drawn);
                 }
                 NodeKind::Forward(forward) => {
-                    let scores = anchor.score(
-                        &token_batch(&drawn[&forward.rollout]),
-                        forward.temperature,
-                        false,
-                    );
+                    let scores = anchor.score(&token_batch(&drawn[&forward.rollout]), forward.temperature, false);
                     for (output, value) in &forward.outputs {
                         assert_eq!(*output, ForwardOutput::Logp);
                         let axes = graph.value(*value).ty.axes.clone();
@@ -194,41 +161,21 @@ impl Prepared {
                 }
                 NodeKind::Map { expr, value } => {
                     let computed = expr::eval_kept(&graph, *expr, &mut env);
-                    env.values
-                        .insert(*value, computed.expect("a sound expression"));
+                    env.values.insert(*value, computed.expect("a sound expression"));
                 }
                 NodeKind::Train(t) => train = Some(t.clone()),
                 other => panic!("{other:?}"),
             }
             env.settle(&graph).expect("conditions of data");
         }
-        Prepared {
-            train: train.expect("the program trains"),
-            graph,
-            env,
-            drawn,
-            rows,
-            policy: policy.snapshot(),
-        }
+        Prepared { train: train.expect("the program trains"), graph, env, drawn, rows, policy: policy.snapshot() }
     }
 
     fn measure(&self, rows: &[usize], micro_tokens: usize) -> (Update, Tensor) {
         let mut model = self.policy.snapshot();
-        let drawn: Vec<Rollout> = self
-            .train
-            .forwards
-            .iter()
-            .map(|f| self.drawn[&f.rollout].select(rows))
-            .collect();
+        let drawn: Vec<Rollout> = self.train.forwards.iter().map(|f| self.drawn[&f.rollout].select(rows)).collect();
         let mut env = self.env.restrict(self.rows, rows).expect("these rows");
-        let done = measure(
-            &self.graph,
-            &self.train,
-            &mut env,
-            &drawn,
-            &mut model,
-            micro_tokens,
-        );
+        let done = measure(&self.graph, &self.train, &mut env, &drawn, &mut model, micro_tokens);
         let done = done.expect("a sound loss");
         let gradient = match model.gradient() {
             Some(gradient) => gradient.copy(),
@@ -243,22 +190,14 @@ impl Prepared {
 }
 
 fn sampled(graph: &Graph, rollout: RolloutId, draw: &Draw, policy: &Model) -> Rollout {
-    let group = if graph.rollout(rollout).group.is_some() {
-        3
-    } else {
-        1
-    };
+    let group = if graph.rollout(rollout).group.is_some() { 3 } else { 1 };
     // Rollouts of one response per row take different ones.
     let skip = match group {
         1 => rollout.0 as usize,
         _ => 0,
     };
     let rows = TokenBatch {
-        prompts: draw
-            .prompts
-            .iter()
-            .map(|p| Arc::from(p.as_slice()))
-            .collect(),
+        prompts: draw.prompts.iter().map(|p| Arc::from(p.as_slice())).collect(),
         group,
         responses: draw.responses[skip..skip + ROWS * group].to_vec(),
         env_tokens: vec![],
@@ -272,11 +211,7 @@ fn sampled(graph: &Graph, rollout: RolloutId, draw: &Draw, policy: &Model) -> Ro
 
 fn token_batch(rollout: &Rollout) -> TokenBatch {
     TokenBatch {
-        prompts: rollout
-            .own()
-            .step_by(rollout.group)
-            .map(|(_, own)| own.prompt.clone())
-            .collect(),
+        prompts: rollout.own().step_by(rollout.group).map(|(_, own)| own.prompt.clone()).collect(),
         group: rollout.group,
         responses: rollout.own().map(|(_, own)| own.tokens.clone()).collect(),
         env_tokens: vec![],
@@ -341,13 +276,10 @@ fn holds(draw: &Draw, budget: usize) {
 fn only_what_is_not_a_sum_couples_responses() {
     for (name, above, inside) in shapes() {
         let graph = graph(above, &inside);
-        let found = graph
-            .dag
-            .order()
-            .find_map(|id| match &graph.dag.node(id).kind {
-                NodeKind::Train(train) => Some(Coupling::of(&graph, train)),
-                _ => None,
-            });
+        let found = graph.dag.order().find_map(|id| match &graph.dag.node(id).kind {
+            NodeKind::Train(train) => Some(Coupling::of(&graph, train)),
+            _ => None,
+        });
         let expected = match name {
             "group" | "weighted" | "pairs" | "live choice of totals" => Coupling::Row,
             "live choice" => Coupling::All,
@@ -362,31 +294,16 @@ fn the_loss_of_a_micro_batch_costs_that_micro_batch() {
     let (own, anchor) = (load(7), load(8));
     let draw = Draw {
         prompts: vec![vec![1, 2]; ROWS],
-        responses: (0..3 * ROWS as u32)
-            .map(|r| vec![r; 1 + r as usize % 7])
-            .collect(),
+        responses: (0..3 * ROWS as u32).map(|r| vec![r; 1 + r as usize % 7]).collect(),
         x: vec![1.0; ROWS],
     };
     let tokens: usize = draw.responses.iter().map(Vec::len).sum();
-    let chosen = |name: &str| {
-        [
-            "tokens",
-            "responses",
-            "sequence",
-            "group",
-            "whole-batch constants",
-        ]
-        .contains(&name)
-    };
+    let chosen = |name: &str| ["tokens", "responses", "sequence", "group", "whole-batch constants"].contains(&name);
     for (name, above, inside) in shapes().into_iter().filter(|(name, ..)| chosen(name)) {
         let prepared = Prepared::new(graph(above, &inside), &draw, &own, &anchor);
         // One response, about one group, and everything in a micro-batch.
         for budget in [1, 20, usize::MAX] {
-            assert_eq!(
-                prepared.whole(budget).0.differentiated,
-                tokens,
-                "{name} in passes of {budget}"
-            );
+            assert_eq!(prepared.whole(budget).0.differentiated, tokens, "{name} in passes of {budget}");
         }
     }
 }

@@ -144,26 +144,9 @@ const PLANS: [(&str, &str, &[Plan]); 4] = [
             ("t2sprc", &[("roll", 0, "d2"), ("ref", 1, "d1")]),
             ("d2z1oo", &[("train critic", 0, "t2"), ("old", 1, "d1oh")]),
             ("d2z3", &[("s", 1, "d1")]),
-            (
-                "d2t2",
-                &[("roll", 0, "d4"), ("ref", 0, "p2"), ("old", 2, "t2")],
-            ),
-            (
-                "d1",
-                &[
-                    ("train actor", 1, "d1"),
-                    ("train critic", 2, "d1"),
-                    ("s", 3, "d1"),
-                ],
-            ),
-            (
-                "d2t2p2z1",
-                &[
-                    ("roll", 0, "d8"),
-                    ("ref", 4, "d4"),
-                    ("train critic", 4, "t4"),
-                ],
-            ),
+            ("d2t2", &[("roll", 0, "d4"), ("ref", 0, "p2"), ("old", 2, "t2")]),
+            ("d1", &[("train actor", 1, "d1"), ("train critic", 2, "d1"), ("s", 3, "d1")]),
+            ("d2t2p2z1", &[("roll", 0, "d8"), ("ref", 4, "d4"), ("train critic", 4, "t4")]),
             ("d2c2", &[("ref", 0, "d2")]),
         ],
     ),
@@ -192,14 +175,7 @@ const PLANS: [(&str, &str, &[Plan]); 4] = [
             ("p2m1", &[]),
             ("t2sp", &[]),
             ("d3", &[]),
-            (
-                "d1",
-                &[
-                    ("ref_win", 1, "d1"),
-                    ("ref_lose", 2, "d2"),
-                    ("train policy", 0, "t4"),
-                ],
-            ),
+            ("d1", &[("ref_win", 1, "d1"), ("ref_lose", 2, "d2"), ("train policy", 0, "t4")]),
             ("d2t2z3rc", &[]),
             ("d3c3", &[]),
         ],
@@ -223,26 +199,16 @@ const PLANS: [(&str, &str, &[Plan]); 4] = [
 ];
 
 fn graph(name: &str, text: &str) -> Graph {
-    let compiled = compile(&Request {
-        name: &format!("{name}.rlhf"),
-        text,
-        overrides: &[],
-        load: &|_| None,
-    });
+    let compiled = compile(&Request { name: &format!("{name}.rlhf"), text, overrides: &[], load: &|_| None });
     let diagnostics = compiled.diagnostics;
-    compiled
-        .graph
-        .unwrap_or_else(|| panic!("{name} is sound: {diagnostics:?}"))
+    compiled.graph.unwrap_or_else(|| panic!("{name} is sound: {diagnostics:?}"))
 }
 
 fn placement(graph: &Graph, (layout, others): &Plan) -> Placement {
     let parse = |text: &str| -> Layout { text.parse().expect("a layout") };
     let mut placement = Placement::symmetric(graph, parse(layout));
     for (name, first, layout) in others.iter() {
-        let mesh = Mesh {
-            first: *first,
-            layout: parse(layout),
-        };
+        let mesh = Mesh { first: *first, layout: parse(layout) };
         placement.ranks = placement.ranks.max(mesh.ranks().end);
         let named = |id: &u32| graph.dag.node(NodeId(*id)).name == *name;
         let own: Vec<u32> = placement.calls.keys().copied().filter(named).collect();
@@ -315,47 +281,28 @@ fn run_with(scene: &Scene, mut job: Job, out: &str, settings: Settings) -> Left 
     let meet = meeting_point();
     let ranks = placement.ranks;
     let start = |rank| {
-        let rank_args = RankArgs {
-            rank,
-            ranks,
-            meet: meet.clone(),
-        };
+        let rank_args = RankArgs { rank, ranks, meet: meet.clone() };
         let mut command = Command::new(rlhf_tests::executable("rlhf-rank"));
         command.arg("run").arg(scene.path(&file));
         if ranks > 1 {
             command.args(rank_args.words());
         }
-        let child = command
-            .stdin(Stdio::piped())
-            .stdout(Stdio::piped())
-            .stderr(Stdio::piped());
-        child
-            .envs(settings.iter().copied())
-            .env("OMP_NUM_THREADS", "1")
-            .env("OMP_WAIT_POLICY", "PASSIVE")
-            .spawn()
+        let child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+        child.envs(settings.iter().copied()).env("OMP_NUM_THREADS", "1").env("OMP_WAIT_POLICY", "PASSIVE").spawn()
     };
-    let mut children: Vec<Child> = (0..ranks)
-        .map(|r| start(r).expect("a rank starts"))
-        .collect();
+    let mut children: Vec<Child> = (0..ranks).map(|r| start(r).expect("a rank starts")).collect();
     for (rank, child) in children.iter_mut().enumerate() {
         let mut said = String::new();
         let events = child.stdout.as_mut().expect("a pipe");
         events.read_to_string(&mut said).expect("text");
         let ended = child.wait().expect("it ends");
-        assert!(
-            ended.success(),
-            "{out}: rank {rank} of {placement:?}: {said}"
-        );
+        assert!(ended.success(), "{out}: rank {rank} of {placement:?}: {said}");
     }
     let mut metrics = vec![];
     for line in scene.lines(&format!("{out}/metrics.jsonl")) {
         for (name, value) in line["metrics"].as_object().expect("metrics") {
             let number = value.as_f64().unwrap_or(f64::NAN);
-            metrics.push((
-                format!("{} {} {name}", line["kind"], line["iteration"]),
-                number,
-            ));
+            metrics.push((format!("{} {} {name}", line["kind"], line["iteration"]), number));
         }
     }
     // Their order within a line is that in which they reach rank 0.
@@ -375,11 +322,7 @@ fn run_with(scene: &Scene, mut job: Job, out: &str, settings: Settings) -> Left 
             }
         }
     }
-    Left {
-        metrics,
-        samples: samples.iter().map(text).collect(),
-        weights,
-    }
+    Left { metrics, samples: samples.iter().map(text).collect(), weights }
 }
 
 /// The largest relative difference of a tensor's numbers, by its largest one.
@@ -406,22 +349,14 @@ impl Alone {
         for (name, text) in files {
             scene.write(name, text);
         }
-        Checkpoint::new(9)
-            .with_scalar_head()
-            .write(&scene.path("judge"));
-        Checkpoint::new(5)
-            .with_experts(4)
-            .write(&scene.path("mixture"));
+        Checkpoint::new(9).with_scalar_head().write(&scene.path("judge"));
+        Checkpoint::new(5).with_experts(4).write(&scene.path("mixture"));
         let mut balanced = Checkpoint::new(6).with_experts(4);
         balanced.config["output_router_logits"] = true.into();
         balanced.config["router_aux_loss_coef"] = 0.1.into();
         balanced.write(&scene.path("balanced"));
         let graph = graph(name, text);
-        let left = run(
-            &scene,
-            job(&scene, &graph, &Placement::single(&graph)),
-            "alone",
-        );
+        let left = run(&scene, job(&scene, &graph, &Placement::single(&graph)), "alone");
         assert!(left.metrics.len() > 3 && !left.weights.is_empty());
         assert!(left.weights.values().all(|t| t.kind() == Kind::Double));
         Alone { scene, graph, left }
@@ -433,15 +368,8 @@ impl Alone {
     }
 
     fn holds_with(&self, placement: &Placement, plan: &str, settings: Settings) {
-        let (found, alone) = (
-            run_with(
-                &self.scene,
-                job(&self.scene, &self.graph, placement),
-                "planned",
-                settings,
-            ),
-            &self.left,
-        );
+        let (found, alone) =
+            (run_with(&self.scene, job(&self.scene, &self.graph, placement), "planned", settings), &self.left);
         std::fs::remove_dir_all(self.scene.path("planned")).expect("it is there");
         assert_eq!(found.samples, alone.samples, "{plan}");
         assert_eq!(found.metrics.len(), alone.metrics.len(), "{plan}");
@@ -462,11 +390,7 @@ fn check(name: &str, text: &str, plans: &[Plan]) {
     for (i, plan) in plans.iter().enumerate() {
         // Every other plan crosses the size thresholds too.
         let settings = [SMALL_SIZES, &[]][i % 2];
-        alone.holds_with(
-            &placement(&alone.graph, plan),
-            &format!("{name} {plan:?} {settings:?}"),
-            settings,
-        );
+        alone.holds_with(&placement(&alone.graph, plan), &format!("{name} {plan:?} {settings:?}"), settings);
     }
 }
 
@@ -475,10 +399,7 @@ struct Random(u64);
 
 impl Random {
     fn below(&mut self, bound: usize) -> usize {
-        self.0 = self
-            .0
-            .wrapping_mul(6364136223846793005)
-            .wrapping_add(1442695040888963407);
+        self.0 = self.0.wrapping_mul(6364136223846793005).wrapping_add(1442695040888963407);
         (self.0 >> 33) as usize % bound
     }
 }
@@ -526,9 +447,7 @@ fn two_hundred_random_plans_are_rehearsed_and_some_of_them_run() {
 #[test]
 fn an_average_follows_weights_in_bf16_that_replicas_share() {
     let scene = Scene::new();
-    Checkpoint::new(9)
-        .with_scalar_head()
-        .write(&scene.path("judge"));
+    Checkpoint::new(9).with_scalar_head().write(&scene.path("judge"));
     // An average that goes all the way is what it follows.
     let graph = graph("ppo", &PPO.replace("actor, 0.25)", "actor, 1)"));
     for layout in ["d2", "d2z1", "d2z2", "d2z3"] {

@@ -41,11 +41,6 @@ fn every_operation_is_measured_once_a_size_by_each_number_of_ranks() {
     }
     // Measured again, points are replaced.
     let again = read();
-    let counts = |m: &Machine| {
-        m.shared
-            .iter()
-            .map(|s| s.profile.points.len())
-            .collect::<Vec<_>>()
-    };
+    let counts = |m: &Machine| m.shared.iter().map(|s| s.profile.points.len()).collect::<Vec<_>>();
     assert_eq!(counts(&again), counts(&machine));
 }

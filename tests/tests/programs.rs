@@ -4,11 +4,7 @@ use rlhf_tests::{Checkpoint, Scene};
 use serde_json::Value;
 
 /// Names of params that take a checkpoint, and the tiny one for each.
-const CHECKPOINTS: [(&str, &str); 3] = [
-    ("base", "./model"),
-    ("judge_at", "./judge"),
-    ("teacher_at", "./model"),
-];
+const CHECKPOINTS: [(&str, &str); 3] = [("base", "./model"), ("judge_at", "./judge"), ("teacher_at", "./model")];
 
 /// The programs on public tasks, which have tests of their own.
 const TASKS: [&str; 4] = ["sentiment", "family", "calculator", "countdown"];
@@ -22,21 +18,11 @@ fn scene() -> Scene {
     model.with_scalar_head().write(&scene.path("judge"));
     for (path, text) in rlhf_stdlib::data() {
         // Evaluations read every row of their file.
-        let rows = if path.ends_with(".held.jsonl") {
-            4
-        } else {
-            usize::MAX
-        };
-        scene.write(
-            path,
-            &text.split_inclusive('\n').take(rows).collect::<String>(),
-        );
+        let rows = if path.ends_with(".held.jsonl") { 4 } else { usize::MAX };
+        scene.write(path, &text.split_inclusive('\n').take(rows).collect::<String>());
     }
     for (split, rows) in [("train", "sums.jsonl"), ("test", "held.jsonl")] {
-        scene.write(
-            &format!("openai/gsm8k/main/{split}.jsonl"),
-            &scene.read(rows),
-        );
+        scene.write(&format!("openai/gsm8k/main/{split}.jsonl"), &scene.read(rows));
     }
     scene
 }
@@ -65,8 +51,7 @@ fn every_shipped_program_runs_and_logs_numbers() {
             let metrics = line["metrics"].as_object().expect("metrics");
             assert!(!metrics.is_empty(), "{name}");
             // A skipped update has no loss; nothing else may be missing.
-            let missing =
-                |(key, value): &(&String, &Value)| value.is_null() && !key.starts_with("policy.");
+            let missing = |(key, value): &(&String, &Value)| value.is_null() && !key.starts_with("policy.");
             assert_eq!(metrics.iter().find(missing), None, "{name}");
         }
     }
@@ -76,10 +61,7 @@ fn every_shipped_program_runs_and_logs_numbers() {
 fn scene_with_rows(row: &str) -> Scene {
     let scene = scene();
     for split in ["train", "test"] {
-        scene.write(
-            &format!("rows/{split}.jsonl"),
-            &format!("{row}\n").repeat(4),
-        );
+        scene.write(&format!("rows/{split}.jsonl"), &format!("{row}\n").repeat(4));
     }
     scene
 }
@@ -98,23 +80,16 @@ fn train_task(scene: &Scene, words: &[&str], reward: &str) -> String {
 #[test]
 fn sentiment_continues_the_first_four_words() {
     let scene = scene_with_rows(r#"{"text": "a fine film , on the whole"}"#);
-    scene.write(
-        "length.py",
-        "def classifier(model, label):\n    return lambda text: len(text) / 100\n",
-    );
+    scene.write("length.py", "def classifier(model, label):\n    return lambda text: len(text) / 100\n");
     let program = include_str!("../../algorithms/sentiment.rlhf");
-    scene.write(
-        "mine.rlhf",
-        &program.replace("std.classifier:Classifier", "length.py:classifier"),
-    );
+    scene.write("mine.rlhf", &program.replace("std.classifier:Classifier", "length.py:classifier"));
     let words = ["mine.rlhf", "dataset=rows", "prompts=2"];
     assert_eq!(train_task(&scene, &words, "positive"), r#""a fine film ,""#);
 }
 
 #[test]
 fn calculator_asks_the_problem_with_its_tool() {
-    let scene =
-        scene_with_rows(r#"{"Body": "Al has 2 figs.", "Question": "How many?", "Answer": "2"}"#);
+    let scene = scene_with_rows(r#"{"Body": "Al has 2 figs.", "Question": "How many?", "Answer": "2"}"#);
     scene.write(
         "model/chat_template.jinja",
         include_str!("../../interpreter/text/tests/fixtures/templates/own-tagged.jinja"),
@@ -136,19 +111,9 @@ fn countdown_asks_for_the_target() {
 fn real_packages_generate_and_verify_the_puzzles_of_family() {
     let scene = scene();
     let python = std::env::var("RLHF_LONG_PYTHON").expect("`./test --long` sets it");
-    let words = [
-        "run",
-        "family",
-        "base=./model",
-        "puzzles=2",
-        "--iterations=2",
-        "--out=run",
-    ];
+    let words = ["run", "family", "base=./model", "puzzles=2", "--iterations=2", "--out=run"];
     let mut command = scene.command(&words);
-    let output = command
-        .env("RLHF_PYTHON", python)
-        .output()
-        .expect("rlhf starts");
+    let output = command.env("RLHF_PYTHON", python).output().expect("rlhf starts");
     assert!(output.status.success(), "{output:?}");
     assert_rewarded_without_failures(&scene, "run", "right");
     let prompt = scene.lines("run/samples.jsonl")[0]["prompt"].to_string();
@@ -158,9 +123,7 @@ fn real_packages_generate_and_verify_the_puzzles_of_family() {
 /// The fenced blocks of one language on a page of the manual, in order.
 fn blocks<'a>(page: &'a str, language: &str) -> Vec<&'a str> {
     let fenced = page.split("```").skip(1).step_by(2);
-    fenced
-        .filter_map(|block| block.strip_prefix(language)?.strip_prefix('\n'))
-        .collect()
+    fenced.filter_map(|block| block.strip_prefix(language)?.strip_prefix('\n')).collect()
 }
 
 #[test]
@@ -169,11 +132,9 @@ fn the_page_on_your_own_task_trains_with_its_csv_files_and_its_reward() {
     let scene = scene();
     let copied = scene.rlhf(&["new", "tickets.rlhf", "--from", "grpo"]);
     assert_eq!(copied.code, 0, "{}", copied.err);
-    for (language, files) in [
-        ("csv", &["data/tickets.csv", "data/held.csv"][..]),
-        ("python", &["reward.py"]),
-        ("rlhf", &["tickets.rlhf"]),
-    ] {
+    for (language, files) in
+        [("csv", &["data/tickets.csv", "data/held.csv"][..]), ("python", &["reward.py"]), ("rlhf", &["tickets.rlhf"])]
+    {
         let blocks = blocks(page, language);
         assert_eq!(blocks.len(), files.len(), "blocks of {language}");
         for (file, text) in files.iter().zip(blocks) {

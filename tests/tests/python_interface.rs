@@ -23,8 +23,5 @@ fn the_python_package_checks_plans_trains_stops_and_reads_runs() {
         .output()
         .expect("Python starts");
     let log = String::from_utf8_lossy(&output.stderr);
-    assert!(
-        output.status.success() && !log.contains("Exception ignored"),
-        "{log}"
-    );
+    assert!(output.status.success() && !log.contains("Exception ignored"), "{log}");
 }

@@ -37,51 +37,27 @@ fn metrics(scene: &Scene, run: &str) -> Vec<Value> {
 /// Trains on both forms of a fixture, with a resume on the quantized one, and compares the metrics and the saved models.
 fn trains_alike(fixture: &str, options: &str, layout: &str) -> Scene {
     let scene = Scene::new();
-    let fixture = Path::new(env!("CARGO_MANIFEST_DIR"))
-        .join(FIXTURES)
-        .join(fixture);
+    let fixture = Path::new(env!("CARGO_MANIFEST_DIR")).join(FIXTURES).join(fixture);
     for (form, iterations) in [("quantized", "1"), ("dequantized", "2")] {
         scene.write(&format!("{form}.rlhf"), &program(form, options));
         for name in ["tokenizer.json", "tokenizer_config.json"] {
-            scene.write(
-                &format!("{form}/{name}"),
-                &scene.read(&format!("model/{name}")),
-            );
+            scene.write(&format!("{form}/{name}"), &scene.read(&format!("model/{name}")));
         }
-        for file in fs::read_dir(fixture.join(form))
-            .expect("a fixture")
-            .flatten()
-        {
+        for file in fs::read_dir(fixture.join(form)).expect("a fixture").flatten() {
             fs::copy(file.path(), scene.path(form).join(file.file_name())).expect("a small file");
         }
         let (program, out) = (format!("{form}.rlhf"), format!("{form}-run"));
-        scene.train(&[
-            &program,
-            "--seed",
-            "7",
-            "--layout",
-            layout,
-            "--iterations",
-            iterations,
-            "--out",
-            &out,
-        ]);
+        scene.train(&[&program, "--seed", "7", "--layout", layout, "--iterations", iterations, "--out", &out]);
     }
     scene.train(&["--resume", "quantized-run"]);
     assert_eq!(metrics(&scene, "quantized-run").len(), 2);
-    assert_eq!(
-        metrics(&scene, "quantized-run"),
-        metrics(&scene, "dequantized-run")
-    );
+    assert_eq!(metrics(&scene, "quantized-run"), metrics(&scene, "dequantized-run"));
     for name in ["policy/model.safetensors", "samples.jsonl"] {
-        let [own, plain] =
-            ["quantized", "dequantized"].map(|form| scene.bytes(&format!("{form}-run/{name}")));
+        let [own, plain] = ["quantized", "dequantized"].map(|form| scene.bytes(&format!("{form}-run/{name}")));
         assert!(own == plain, "{name} differs");
     }
-    let config = |run: &str| {
-        serde_json::from_str::<Value>(&scene.read(&format!("{run}/policy/config.json")))
-            .expect("JSON")
-    };
+    let config =
+        |run: &str| serde_json::from_str::<Value>(&scene.read(&format!("{run}/policy/config.json"))).expect("JSON");
     assert_eq!(config("quantized-run"), config("dequantized-run"));
     scene
 }
@@ -111,10 +87,7 @@ fn an_adapter_on_an_fp8_base_is_trained_and_loaded_again() {
     for lora in ["rank: 2", "rank: 2, bits: 4"] {
         let scene = trains_alike("mistral", &format!("dtype: f32, lora: {{ {lora} }}"), "d1");
         let [own, plain] = ["quantized", "dequantized"].map(|form| {
-            scene.write(
-                "next.rlhf",
-                &program(&format!("{form}-run/policy-adapter"), "dtype: f32"),
-            );
+            scene.write("next.rlhf", &program(&format!("{form}-run/policy-adapter"), "dtype: f32"));
             let out = format!("{form}-next");
             scene.train(&["next.rlhf", "--seed", "7", "--out", &out]);
             metrics(&scene, &out)

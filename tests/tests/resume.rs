@@ -59,10 +59,7 @@ fn goes_on(program: &str, words: &[&str], models: &[&str]) {
     scene.write("all.rlhf", program);
     let run = |more: &[&str]| scene.train(&[&["all.rlhf", "--seed", "7"], words, more].concat());
     run(&["--out", "whole"]);
-    assert!(
-        !scene.path("whole/resume-state").exists(),
-        "nothing is left to do"
-    );
+    assert!(!scene.path("whole/resume-state").exists(), "nothing is left to do");
     let cut = run(&["--out", "cut", "--iterations", "2"]);
     assert!(cut.out.contains("rlhf run --resume cut"), "{}", cut.out);
     // What the run said and did counts, not what has become of its program.
@@ -70,26 +67,15 @@ fn goes_on(program: &str, words: &[&str], models: &[&str]) {
     let ran = scene.train(&["--resume", "cut"]);
     assert!(ran.out.contains("3 iterations in"), "{}", ran.out);
     assert_eq!(numbers(&scene, "whole", 0), numbers(&scene, "cut", 0));
-    let weights: Vec<String> = models
-        .iter()
-        .map(|m| format!("{m}/model.safetensors"))
-        .collect();
+    let weights: Vec<String> = models.iter().map(|m| format!("{m}/model.safetensors")).collect();
     let weights: Vec<&str> = weights.iter().map(String::as_str).collect();
-    same_files(
-        &scene,
-        ["whole", "cut"],
-        &[&weights[..], &["samples.jsonl"]].concat(),
-    );
+    same_files(&scene, ["whole", "cut"], &[&weights[..], &["samples.jsonl"]].concat());
     let manifest: Value = serde_json::from_str(&scene.read("cut/manifest.json")).expect("JSON");
     assert_eq!(manifest["resumed"][0]["after_iteration"], 2);
     assert_eq!(manifest["outcome"]["completed"], true);
     let again = scene.rlhf(&["run", "--resume", "cut"]);
     assert_eq!(again.code, 2);
-    assert!(
-        again.err.contains("nothing left to resume"),
-        "{}",
-        again.err
-    );
+    assert!(again.err.contains("nothing left to resume"), "{}", again.err);
 }
 
 #[test]
@@ -123,11 +109,7 @@ fn a_base_in_four_bits_and_moments_in_eight_go_on_among_ranks() {
         .replace("dtype: bf16, ", "dtype: bf16, lora: { rank: 2, bits: 4 }, ")
         .replace("100)", "100, bits: 8)")
         .replace("1e-2)", "1e-2, bits: 8)");
-    goes_on(
-        &small,
-        &["--layout", "d2t2z1"],
-        &["policy", "critic", "anchor"],
-    );
+    goes_on(&small, &["--layout", "d2t2z1"], &["policy", "critic", "anchor"]);
 }
 
 /// Format 1 has them as a merged model, which is the checkpoint of the iteration before.
@@ -139,44 +121,20 @@ fn late_adapters_of_format_1_are_read() {
         &ALL.replace("dtype: bf16, ", "dtype: f32, lora: { rank: 2 }, ")
             .replace("  next anchor = lerp(anchor, policy, 0.3)\n", "")
             .replace(", optim: adamw(1e-2)", "")
-            .replace(
-                "  train critic { minimize mean(mean((value(critic, roll) - scale) ^ 2, T)) }\n",
-                "",
-            ),
+            .replace("  train critic { minimize mean(mean((value(critic, roll) - scale) ^ 2, T)) }\n", ""),
     );
     for (run, iterations) in [("before", "2"), ("cut", "3"), ("whole", "5")] {
-        scene.train(&[
-            "all.rlhf",
-            "--seed",
-            "7",
-            "--out",
-            run,
-            "--iterations",
-            iterations,
-        ]);
+        scene.train(&["all.rlhf", "--seed", "7", "--out", run, "--iterations", iterations]);
     }
     let state = |name: &str| format!("cut/resume-state/{name}");
-    let shard =
-        Tensor::read_safetensors(scene.path(&state("shard-00000.safetensors"))).expect("a shard");
-    let adapters = [
-        ("numbers", "weights"),
-        ("first", "first"),
-        ("second", "second"),
-    ]
-    .map(|(old, new)| {
-        let found = shard
-            .iter()
-            .find(|(name, _)| name.starts_with(&format!("policy/{new}/")));
+    let shard = Tensor::read_safetensors(scene.path(&state("shard-00000.safetensors"))).expect("a shard");
+    let adapters = [("numbers", "weights"), ("first", "first"), ("second", "second")].map(|(old, new)| {
+        let found = shard.iter().find(|(name, _)| name.starts_with(&format!("policy/{new}/")));
         (old, found.expect("it was saved").1.view(-1))
     });
     std::fs::create_dir(scene.path(&state("policy"))).expect("a folder");
-    Tensor::write_safetensors(&adapters, scene.path(&state("policy/adapters.safetensors")))
-        .expect("a file");
-    std::fs::rename(
-        scene.path("before/policy"),
-        scene.path(&state("policy/late")),
-    )
-    .expect("a checkpoint");
+    Tensor::write_safetensors(&adapters, scene.path(&state("policy/adapters.safetensors"))).expect("a file");
+    std::fs::rename(scene.path("before/policy"), scene.path(&state("policy/late"))).expect("a checkpoint");
     let mut facts: Value = serde_json::from_str(&scene.read(&state("state.json"))).expect("JSON");
     facts["format_version"] = 1.into();
     facts["shards"] = serde_json::json!([]);
@@ -185,8 +143,7 @@ fn late_adapters_of_format_1_are_read() {
     let [whole, cut] = ["whole", "cut"].map(|run| scene.metrics(run, "step"));
     assert_eq!(cut.len(), 5);
     for (whole, cut) in whole.iter().zip(&cut) {
-        let [whole, cut] =
-            [whole, cut].map(|step| step["metrics"]["away"].as_f64().expect("a number"));
+        let [whole, cut] = [whole, cut].map(|step| step["metrics"]["away"].as_f64().expect("a number"));
         assert!((whole - cut).abs() < 1e-5, "{whole} {cut}");
     }
 }
@@ -202,11 +159,7 @@ fn models_that_the_first_rank_does_not_train_go_on_too() {
   best on gpus(1, 2)
 }
 ";
-    goes_on(
-        &format!("{ALL}{apart}"),
-        &[],
-        &["policy", "critic", "anchor"],
-    );
+    goes_on(&format!("{ALL}{apart}"), &[], &["policy", "critic", "anchor"]);
     let adapted = ALL
         .replace("dtype: bf16, ", "dtype: bf16, lora: { rank: 2 }, ")
         .replace("  next anchor = lerp(anchor, policy, 0.3)\n", "");
@@ -218,15 +171,7 @@ fn a_run_goes_on_under_another_plan() {
     let scene = Scene::new();
     scene.write("all.rlhf", &ALL.replace("bf16", "f32"));
     scene.train(&["all.rlhf", "--out", "whole"]);
-    scene.train(&[
-        "all.rlhf",
-        "--out",
-        "cut",
-        "--iterations",
-        "3",
-        "--layout",
-        "t2",
-    ]);
+    scene.train(&["all.rlhf", "--out", "cut", "--iterations", "3", "--layout", "t2"]);
     scene.train(&["--resume", "cut", "--layout", "p2"]);
     let (whole, cut) = (numbers(&scene, "whole", 4), numbers(&scene, "cut", 4));
     assert_eq!(whole.len(), cut.len());
@@ -236,10 +181,7 @@ fn a_run_goes_on_under_another_plan() {
             let (Some(a), Some(b)) = (a, b) else {
                 continue;
             };
-            assert!(
-                (a - b).abs() < 1e-3 * (1.0 + a.abs()),
-                "{name}: {a} and {b}"
-            );
+            assert!((a - b).abs() < 1e-3 * (1.0 + a.abs()), "{name}: {a} and {b}");
         }
     }
 }
@@ -249,15 +191,7 @@ fn an_interrupted_run_goes_on_from_the_end_of_an_iteration() {
     let scene = Scene::new();
     scene.write("all.rlhf", &ALL.replace("iterations: 5", "iterations: 40"));
     scene.train(&["all.rlhf", "--out", "whole"]);
-    let mut run = scene.start(&[
-        "run",
-        "all.rlhf",
-        "--json",
-        "--out",
-        "cut",
-        "--threads",
-        "1",
-    ]);
+    let mut run = scene.start(&["run", "all.rlhf", "--json", "--out", "cut", "--threads", "1"]);
     run.wait_for(|line| line.contains("\"event\":\"iteration\""));
     let busy = scene.rlhf(&["run", "--resume", "cut"]);
     assert_eq!(busy.code, 2, "{}", busy.err);
@@ -332,10 +266,7 @@ def odd(t):
 fn a_run_that_was_killed_goes_on_from_what_was_saved_last() {
     let scene = Scene::new();
     let reward = "reward right(t: text) -> float = python(\"right.py:right\", workers: 1)\n";
-    let program = ALL.replace(
-        "(if matches(roll.text, \"[a-z]\") then 1 else 0)",
-        "right(roll.text)",
-    );
+    let program = ALL.replace("(if matches(roll.text, \"[a-z]\") then 1 else 0)", "right(roll.text)");
     scene.write("all.rlhf", &format!("{reward}{program}"));
     // Kills the rank when `left` responses are scored.
     let script = "import os, time
@@ -358,19 +289,11 @@ def right(t):
     scene.write("left", "14");
     let killed = scene.rlhf(&["run", "all.rlhf", "--out", "cut"]);
     assert_eq!(killed.code, 1, "{}", killed.out);
-    assert_eq!(
-        numbers(&scene, "cut", 3).len(),
-        1,
-        "the third iteration is undone"
-    );
+    assert_eq!(numbers(&scene, "cut", 3).len(), 1, "the third iteration is undone");
     let ran = scene.train(&["--resume", "cut"]);
     assert!(ran.out.contains("3 iterations in"), "{}", ran.out);
     assert_eq!(numbers(&scene, "whole", 0), numbers(&scene, "cut", 0));
-    let files = [
-        "policy/model.safetensors",
-        "anchor/model.safetensors",
-        "samples.jsonl",
-    ];
+    let files = ["policy/model.safetensors", "anchor/model.safetensors", "samples.jsonl"];
     same_files(&scene, ["whole", "cut"], &files);
 }
 
@@ -395,11 +318,7 @@ fn a_state_is_found_after_a_save_was_killed_between_two_renames() {
     let scene = Scene::new();
     scene.write("all.rlhf", ALL);
     scene.train(&["all.rlhf", "--out", "cut", "--iterations", "4"]);
-    std::fs::rename(
-        scene.path("cut/resume-state"),
-        scene.path("cut/resume-state.old"),
-    )
-    .expect("a state");
+    std::fs::rename(scene.path("cut/resume-state"), scene.path("cut/resume-state.old")).expect("a state");
     let ran = scene.train(&["all.rlhf", "--out", "cut", "--continue"]);
     assert!(ran.out.contains("1 iteration in"), "{}", ran.out);
 }
@@ -447,10 +366,8 @@ def odd(t):
 #[test]
 fn a_run_of_format_2_resumes_where_it_was_in_its_data() {
     let steps = resumed("run-format-2", &[]);
-    let sums: Vec<_> = steps
-        .iter()
-        .map(|step| ["n", "seen"].map(|key| step["metrics"][key].as_f64().expect("a number")))
-        .collect();
+    let sums: Vec<_> =
+        steps.iter().map(|step| ["n", "seen"].map(|key| step["metrics"][key].as_f64().expect("a number"))).collect();
     assert_eq!(sums, [[15.0, 0.0], [28.0, 2.0], [27.0, 4.0]]);
 }
 
@@ -494,11 +411,7 @@ fn open_responses_and_a_pool_of_format_4_resume() {
 /// Resumes stored runs of the first one's program.
 fn ends_like_an_unbroken_run(names: &[&str]) {
     let scene = Scene::new();
-    let program = format!(
-        "{}/stored/{}/program.rlhf",
-        env!("CARGO_MANIFEST_DIR"),
-        names[0]
-    );
+    let program = format!("{}/stored/{}/program.rlhf", env!("CARGO_MANIFEST_DIR"), names[0]);
     std::fs::copy(program, scene.path("p.rlhf")).expect("a program");
     scene.train(&["p.rlhf", "--out", "whole", "--skip-non-finite", "1"]);
     let whole = scene.metrics("whole", "step");
@@ -506,8 +419,7 @@ fn ends_like_an_unbroken_run(names: &[&str]) {
         let steps = resumed(name, &["--skip-non-finite", "1", "--layout", "d2z3"]);
         assert_eq!(steps.len(), 5);
         for (ours, theirs) in steps.iter().zip(&whole) {
-            let [ours, theirs] =
-                [ours, theirs].map(|step| step["metrics"]["sure"].as_f64().expect("a number"));
+            let [ours, theirs] = [ours, theirs].map(|step| step["metrics"]["sure"].as_f64().expect("a number"));
             assert!((ours - theirs).abs() < 1e-4, "{name}: {ours} and {theirs}");
         }
     }

@@ -46,9 +46,7 @@ fn scene() -> Scene {
 /// The numbers of a run by kind and iteration, but for times.
 fn numbers(scene: &Scene, run: &str) -> Vec<Value> {
     let lines = scene.lines(&format!("{run}/metrics.jsonl")).into_iter();
-    lines
-        .map(|line| json!([line["kind"], line["iteration"], line["metrics"]]))
-        .collect()
+    lines.map(|line| json!([line["kind"], line["iteration"], line["metrics"]])).collect()
 }
 
 #[test]
@@ -60,11 +58,7 @@ fn tokens_prompts_and_the_iteration_come_from_the_run() {
             let iteration = line["iteration"].as_f64().expect("a number");
             let metric = |name: &str| line["metrics"][name].as_f64().expect(name);
             // An iteration is done when its evaluation runs.
-            let done = if kind == "step" {
-                iteration - 1.0
-            } else {
-                iteration
-            };
+            let done = if kind == "step" { iteration - 1.0 } else { iteration };
             assert_eq!(metric("late/done"), done, "{line}");
             assert_eq!(metric(score), metric("length") + 100.0 * done, "{line}");
         }
@@ -76,11 +70,7 @@ fn tokens_prompts_and_the_iteration_come_from_the_run() {
         assert_eq!(said["prompt"], sample["prompt"], "{sample}");
         let done = sample["iteration"].as_f64().expect("a number") - 1.0;
         let tokens = said["tokens"].as_f64().expect("a number");
-        assert_eq!(
-            sample["reward"].as_f64(),
-            Some(tokens + 100.0 * done),
-            "{sample}"
-        );
+        assert_eq!(sample["reward"].as_f64(), Some(tokens + 100.0 * done), "{sample}");
     }
 }
 
@@ -88,15 +78,7 @@ fn tokens_prompts_and_the_iteration_come_from_the_run() {
 fn a_run_that_goes_on_and_a_reward_on_another_rank_tell_the_same() {
     let scene = scene();
     scene.train(&["late.rlhf", "--out", "whole", "--seed", "3"]);
-    scene.train(&[
-        "late.rlhf",
-        "--out",
-        "cut",
-        "--seed",
-        "3",
-        "--iterations",
-        "2",
-    ]);
+    scene.train(&["late.rlhf", "--out", "cut", "--seed", "3", "--iterations", "2"]);
     scene.train(&["--resume", "cut"]);
     let steps = |run: &str| {
         let mut all = numbers(&scene, run);
@@ -110,10 +92,7 @@ fn a_run_that_goes_on_and_a_reward_on_another_rank_tell_the_same() {
     scene.write("two.rlhf", &format!("{PROGRAM}{plan}"));
     scene.train(&["two.rlhf", "--out", "two", "--seed", "3"]);
     assert_eq!(steps("whole"), steps("two"));
-    assert_eq!(
-        scene.read("whole/samples.jsonl"),
-        scene.read("two/samples.jsonl")
-    );
+    assert_eq!(scene.read("whole/samples.jsonl"), scene.read("two/samples.jsonl"));
 }
 
 /// Processes with the scene's path among their words.
@@ -145,18 +124,12 @@ fn nothing_is_left_of_a_reward_after_a_check_or_a_run_that_was_killed() {
     let scene = scene();
     scene.write("late.py", ENDLESS);
     let gold = PROGRAM
-        .replace(
-            "late(completion: text)",
-            "late(completion: text, answer: text)",
-        )
+        .replace("late(completion: text)", "late(completion: text, answer: text)")
         .replace("late(trim(roll.text))", "late(roll.text, answer)")
         .replace("late(best.text)", "late(best.text, answer)")
         .replace("timeout: 60", "timeout: 1, otherwise: 0");
     scene.write("gold.rlhf", &gold);
-    scene.write(
-        "late.py",
-        &ENDLESS.replace("(response)", "(response, answer)"),
-    );
+    scene.write("late.py", &ENDLESS.replace("(response)", "(response, answer)"));
     scene.rlhf(&["check", "gold.rlhf"]);
     assert!(scene.path("begun").exists(), "check has not called it");
     assert_eq!(left(&scene), [""; 0]);
@@ -178,10 +151,7 @@ fn nothing_is_left_of_a_reward_after_a_check_or_a_run_that_was_killed() {
         }
         what()
     };
-    assert!(
-        soon(&|| scene.path("begun").exists()),
-        "the run has not called it"
-    );
+    assert!(soon(&|| scene.path("begun").exists()), "the run has not called it");
     run.kill().expect("it runs");
     run.wait().expect("it has ended");
     assert!(soon(&|| left(&scene).is_empty()), "{:?}", left(&scene));
@@ -217,34 +187,15 @@ fn a_reward_gets_the_values_of_its_row_and_a_changed_file_is_named_on_resuming()
         let truth = json!({ "ground_truth": { "target": 10 * i } });
         json!({ "data_source": format!("set {i}"), "nums": [1, i], "reward_model": truth, "extra_info": { "index": i } })
     };
-    scene.write(
-        "puzzles.json",
-        &Value::from_iter((0..4).map(row)).to_string(),
-    );
+    scene.write("puzzles.json", &Value::from_iter((0..4).map(row)).to_string());
     scene.write("row.py", OF_ROW);
     scene.write("row.rlhf", OF_ROW_PROGRAM);
-    let first = scene.rlhf(&[
-        "run",
-        "row.rlhf",
-        "--threads",
-        "1",
-        "--out",
-        "run",
-        "--iterations",
-        "1",
-    ]);
+    let first = scene.rlhf(&["run", "row.rlhf", "--threads", "1", "--out", "run", "--iterations", "1"]);
     assert_eq!(first.code, 0, "{}", first.err);
     let metrics = &scene.metrics("run", "step")[0]["metrics"];
-    assert_eq!(
-        (&metrics["right"], &metrics["odd"]),
-        (&json!(1.0), &json!(2.0))
-    );
+    assert_eq!((&metrics["right"], &metrics["odd"]), (&json!(1.0), &json!(2.0)));
     assert!(metrics["stopped"].as_f64().unwrap() > 0.2, "{metrics}");
     scene.write("row.py", &format!("{OF_ROW}# edited\n"));
     let resumed = scene.rlhf(&["run", "--resume", "run"]);
-    assert!(
-        resumed.err.contains("file of `score` has changed"),
-        "{}",
-        resumed.err
-    );
+    assert!(resumed.err.contains("file of `score` has changed"), "{}", resumed.err);
 }

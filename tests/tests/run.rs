@@ -58,9 +58,7 @@ fn grpo() -> Scene {
 
 fn number(line: &Value, metric: &str) -> f64 {
     let value = &line["metrics"][metric];
-    value
-        .as_f64()
-        .unwrap_or_else(|| panic!("`{metric}` is {value} in {line}"))
+    value.as_f64().unwrap_or_else(|| panic!("`{metric}` is {value} in {line}"))
 }
 
 /// A metric of every step line.
@@ -83,14 +81,7 @@ fn timeless(scene: &Scene, run: &str) -> Vec<Value> {
 fn a_run_leaves_metrics_samples_curves_a_manifest_and_a_checkpoint() {
     let scene = grpo();
     let ran = scene.train(&["grpo.rlhf", "group=5", "--seed", "3", "--out", "run"]);
-    for what in [
-        "plan",
-        "reward",
-        "kl",
-        "3 iterations",
-        "checkpoint",
-        "accuracy",
-    ] {
+    for what in ["plan", "reward", "kl", "3 iterations", "checkpoint", "accuracy"] {
         assert!(ran.out.contains(what), "{what}: {}", ran.out);
     }
 
@@ -124,14 +115,9 @@ fn a_run_leaves_metrics_samples_curves_a_manifest_and_a_checkpoint() {
     }
 
     let lengths: Value = serde_json::from_str(&scene.read("run/lengths.json")).expect("JSON");
-    let responses = lengths["rollouts"][0]["responses"]
-        .as_array()
-        .expect("a list");
+    let responses = lengths["rollouts"][0]["responses"].as_array().expect("a list");
     let tokens: u64 = responses.iter().filter_map(Value::as_u64).sum();
-    assert_eq!(
-        (responses.len(), &tokens.into()),
-        (3 * 5, &steps[2]["sampled_tokens"])
-    );
+    assert_eq!((responses.len(), &tokens.into()), (3 * 5, &steps[2]["sampled_tokens"]));
 
     assert!(scene.read("run/curves.svg").starts_with("<svg"));
     let manifest: Value = serde_json::from_str(&scene.read("run/manifest.json")).expect("JSON");
@@ -149,15 +135,9 @@ fn a_run_leaves_metrics_samples_curves_a_manifest_and_a_checkpoint() {
     for file in ["config.json", "tokenizer.json", "tokenizer_config.json"] {
         assert!(scene.path("run/policy").join(file).is_file(), "{file}");
     }
-    let (before, after) = (
-        scene.bytes("model/model.safetensors"),
-        scene.bytes("run/policy/model.safetensors"),
-    );
+    let (before, after) = (scene.bytes("model/model.safetensors"), scene.bytes("run/policy/model.safetensors"));
     assert_ne!(before, after);
-    assert!(
-        !scene.path("run/anchor").exists(),
-        "only what is trained is saved"
-    );
+    assert!(!scene.path("run/anchor").exists(), "only what is trained is saved");
 }
 
 #[test]
@@ -201,20 +181,10 @@ fn minibatches_epochs_and_shuffling_take_several_steps_an_iteration() {
     let cut = "train policy, minibatch: 2, epochs: 2, shuffle: true {";
     scene.write("cut.rlhf", &GRPO.replace(whole, cut));
     scene.train(&["cut.rlhf", "batch=4", "--iterations", "2", "--out", "cut"]);
-    scene.train(&[
-        "grpo.rlhf",
-        "batch=4",
-        "--iterations",
-        "2",
-        "--out",
-        "whole",
-    ]);
+    scene.train(&["grpo.rlhf", "batch=4", "--iterations", "2", "--out", "whole"]);
     assert_eq!(series(&scene, "cut", "policy.loss").len(), 2);
     // The first rollout is the same; four updates move the policy further than one.
-    assert_eq!(
-        series(&scene, "cut", "reward")[0],
-        series(&scene, "whole", "reward")[0]
-    );
+    assert_eq!(series(&scene, "cut", "reward")[0], series(&scene, "whole", "reward")[0]);
     assert!(series(&scene, "cut", "kl")[0] > series(&scene, "whole", "kl")[0]);
 }
 
@@ -225,10 +195,7 @@ fn iterations_on_the_command_line_stop_early_with_the_same_schedule() {
     scene.train(&["grpo.rlhf", "--iterations", "1", "--out", "short"]);
     let steps = scene.metrics("short", "step");
     assert_eq!(steps.len(), 1);
-    assert_eq!(
-        steps[0]["metrics"],
-        scene.metrics("long", "step")[0]["metrics"]
-    );
+    assert_eq!(steps[0]["metrics"], scene.metrics("long", "step")[0]["metrics"]);
     let evals = scene.metrics("short", "eval");
     let at: Vec<&Value> = evals.iter().map(|line| &line["iteration"]).collect();
     assert_eq!(at, [0, 1]);
@@ -243,17 +210,13 @@ fn a_reward_in_python_scores_every_response() {
         "def score(response, answer):\n    print('scored')\n    return len(response) + float(answer) / 100\n",
     );
     let declared = "reward points(response: text, answer: text) -> float = python(\"reward.py:score\")\nstep over";
-    let text = GRPO.replace("step over", declared).replace(
-        "if matches(roll.text, \"[a-z]\") then 1 else 0",
-        "points(roll.text, answer)",
-    );
+    let text = GRPO
+        .replace("step over", declared)
+        .replace("if matches(roll.text, \"[a-z]\") then 1 else 0", "points(roll.text, answer)");
     scene.write("python.rlhf", &text);
     scene.train(&["python.rlhf", "--out", "run"]);
-    let answers: Vec<f64> = scene
-        .lines("sums.jsonl")
-        .iter()
-        .filter_map(|row| row["answer"].as_str()?.parse().ok())
-        .collect();
+    let answers: Vec<f64> =
+        scene.lines("sums.jsonl").iter().filter_map(|row| row["answer"].as_str()?.parse().ok()).collect();
     for sample in scene.lines("run/samples.jsonl") {
         let length = sample["response"].as_str().expect("text").chars().count();
         let row = sample["row"].as_u64().expect("a row") as usize;
@@ -268,9 +231,7 @@ fn a_reward_in_python_scores_every_response() {
 fn fixed_batch() -> Scene {
     let scene = Scene::new();
     let rows: String = (1..5)
-        .map(|n| {
-            format!("{{\"question\": \"{n}?\", \"chosen\": \"yes {n}\", \"rejected\": \"no\"}}\n")
-        })
+        .map(|n| format!("{{\"question\": \"{n}?\", \"chosen\": \"yes {n}\", \"rejected\": \"no\"}}\n"))
         .collect();
     scene.write("pairs.jsonl", &rows);
     scene
@@ -327,10 +288,7 @@ step over pairs[B: 4], iterations: 8 {
     let losses = series(&scene, "run", "policy.loss");
     falls(&losses);
     // Before the first update the margin is 0, and the loss -log(1/2).
-    assert!(
-        (losses[0] - std::f64::consts::LN_2).abs() < 1e-6,
-        "{losses:?}"
-    );
+    assert!((losses[0] - std::f64::consts::LN_2).abs() < 1e-6, "{losses:?}");
     assert!(series(&scene, "run", "margin")[7] > 0.0);
 }
 
@@ -341,42 +299,17 @@ fn tied_heads_train_and_are_saved_tied() {
     tied.config["tie_word_embeddings"] = true.into();
     tied.tensors.remove("lm_head.weight");
     tied.write(&scene.path("tied"));
-    scene.train(&[
-        "grpo.rlhf",
-        "base=tied",
-        "--iterations",
-        "1",
-        "--out",
-        "run",
-    ]);
+    scene.train(&["grpo.rlhf", "base=tied", "--iterations", "1", "--out", "run"]);
     let config: Value = serde_json::from_str(&scene.read("run/policy/config.json")).expect("JSON");
     assert_eq!(config["tie_word_embeddings"], true);
-    scene.train(&[
-        "grpo.rlhf",
-        "base=run/policy",
-        "--iterations",
-        "1",
-        "--out",
-        "again",
-    ]);
+    scene.train(&["grpo.rlhf", "base=run/policy", "--iterations", "1", "--out", "again"]);
 }
 
 #[test]
 fn an_interrupt_ends_a_run_in_order_with_the_checkpoint_saved() {
     let scene = grpo();
-    scene.write(
-        "long.rlhf",
-        &GRPO.replace("iterations: 3", "iterations: 100000"),
-    );
-    let mut run = scene.start(&[
-        "run",
-        "long.rlhf",
-        "--threads",
-        "1",
-        "--json",
-        "--out",
-        "run",
-    ]);
+    scene.write("long.rlhf", &GRPO.replace("iterations: 3", "iterations: 100000"));
+    let mut run = scene.start(&["run", "long.rlhf", "--threads", "1", "--json", "--out", "run"]);
     run.wait_for(|line| line.contains("\"event\":\"iteration\""));
     run.interrupt();
     let ran = run.end();
@@ -399,16 +332,7 @@ fn processes_that_were_told_different_things_say_so_instead_of_training() {
     let scene = grpo();
     let meet = rlhf_comm::gloo::meeting_point();
     let start = |task: &str, seed: &str| {
-        let words = [
-            "run",
-            "grpo.rlhf",
-            "--threads",
-            "1",
-            "--out",
-            "run",
-            "--seed",
-            seed,
-        ];
+        let words = ["run", "grpo.rlhf", "--threads", "1", "--out", "run", "--seed", seed];
         let mut command = scene.command(&words);
         command.env("RLHF_TASK", task).env("RLHF_TASKS", "2");
         command.stdout(Stdio::null());
@@ -429,25 +353,15 @@ fn an_interrupt_ends_several_ranks_in_the_midst_of_a_call() {
     let wait = "import os, time\n\ndef score(response):\n    open('scoring', 'w').close()\n    \
                 while not os.path.exists('go'):\n        time.sleep(0.01)\n    return len(response)\n";
     scene.write("reward.py", wait);
-    let declared =
-        "reward points(response: text) -> float = python(\"reward.py:score\")\nstep over";
-    let text = GRPO.replace("step over", declared).replace(
-        "if matches(roll.text, \"[a-z]\") then 1 else 0",
-        "points(roll.text)\n  more = points(roll.text)",
-    );
+    let declared = "reward points(response: text) -> float = python(\"reward.py:score\")\nstep over";
+    let text = GRPO
+        .replace("step over", declared)
+        .replace("if matches(roll.text, \"[a-z]\") then 1 else 0", "points(roll.text)\n  more = points(roll.text)");
     let text = text.replace("group_relative(r, G)", "group_relative(r + more, G)");
     let plan = "place apart on cluster(gpus: 3) {\n  roll on gpus(0, 2)\n  ref on gpus(2, 3)\n  \
                 train policy on gpus(0, 3)\n}\n";
     scene.write("apart.rlhf", &(text + plan));
-    let mut run = scene.start(&[
-        "run",
-        "apart.rlhf",
-        "--threads",
-        "1",
-        "--json",
-        "--out",
-        "run",
-    ]);
+    let mut run = scene.start(&["run", "apart.rlhf", "--threads", "1", "--json", "--out", "run"]);
     // Evaluations come before the first step: the ranks are at work.
     run.wait_for(|line| line.contains("\"event\":\"eval\""));
     while !scene.path("scoring").is_file() {
@@ -466,47 +380,26 @@ fn a_save_that_fails_leaves_the_earlier_checkpoint() {
     let scene = grpo();
     let text = GRPO.replace("iterations: 3", "iterations: 100000");
     scene.write("long.rlhf", &text.replace("eval every 2", "eval every 1"));
-    let mut run = scene.start(&[
-        "run",
-        "long.rlhf",
-        "--threads",
-        "1",
-        "--json",
-        "--out",
-        "run",
-    ]);
+    let mut run = scene.start(&["run", "long.rlhf", "--threads", "1", "--json", "--out", "run"]);
     run.wait_for(|line| line.contains("\"event\":\"saved\""));
     // Every later save fails where it reads this.
     scene.write("broken.json", "[");
-    std::fs::rename(scene.path("broken.json"), scene.path("model/config.json"))
-        .expect("it is replaced");
+    std::fs::rename(scene.path("broken.json"), scene.path("model/config.json")).expect("it is replaced");
     run.wait_for(|line| line.contains("cannot save"));
     run.interrupt();
     let ran = run.end();
     assert_eq!(ran.code, 1, "{}{}", ran.out, ran.err);
     assert!(ran.err.contains("cannot save `run/policy`"), "{}", ran.err);
-    assert!(
-        ran.err.contains("earlier checkpoint is intact"),
-        "{}",
-        ran.err
-    );
-    scene.train(&[
-        "grpo.rlhf",
-        "base=run/policy",
-        "--iterations",
-        "1",
-        "--out",
-        "next",
-    ]);
+    assert!(ran.err.contains("earlier checkpoint is intact"), "{}", ran.err);
+    scene.train(&["grpo.rlhf", "base=run/policy", "--iterations", "1", "--out", "next"]);
 }
 
 #[test]
 fn a_run_whose_responses_all_score_alike_says_that_nothing_is_learnt() {
     let scene = grpo();
-    let program = GRPO.replace("iterations: 3", "iterations: 6").replace(
-        "if matches(roll.text, \"[a-z]\") then 1 else 0",
-        "len(roll, T) * 0",
-    );
+    let program = GRPO
+        .replace("iterations: 3", "iterations: 6")
+        .replace("if matches(roll.text, \"[a-z]\") then 1 else 0", "len(roll, T) * 0");
     scene.write("idle.rlhf", &program);
     let ran = scene.train(&["idle.rlhf", "beta=0", "--out", "run"]);
     assert_eq!(ran.err.matches("R405").count(), 1, "{}", ran.err);
@@ -558,10 +451,7 @@ step over sums[B: 2], iterations: 2 {{
     scene.train(&["apart.rlhf", "--out", "apart"]);
     let numbers = |run: &str, pointer: &str| -> Vec<f64> {
         let steps = scene.metrics(run, "step");
-        steps
-            .iter()
-            .filter_map(|step| step.pointer(pointer)?.as_f64())
-            .collect()
+        steps.iter().filter_map(|step| step.pointer(pointer)?.as_f64()).collect()
     };
     let expected = numbers("one", "/metrics/tokens");
     assert_eq!(expected.len(), 2);
@@ -607,20 +497,11 @@ step over sums[B: 2], iterations: 100000 {
     let ran = run.end();
     assert_eq!(ran.code, 130, "{}{}", ran.out, ran.err);
     for model in ["first", "second"] {
-        let files =
-            [1, 2].map(|n| scene.bytes(&format!("run/{model}/model-0000{n}-of-00002.safetensors")));
-        let saved = files
-            .each_ref()
-            .map(|bytes| SafeTensors::deserialize(bytes).expect("a whole file"));
-        let shapes = saved
-            .iter()
-            .flat_map(SafeTensors::iter)
-            .map(|(name, t)| (name, t.shape().to_vec()));
+        let files = [1, 2].map(|n| scene.bytes(&format!("run/{model}/model-0000{n}-of-00002.safetensors")));
+        let saved = files.each_ref().map(|bytes| SafeTensors::deserialize(bytes).expect("a whole file"));
+        let shapes = saved.iter().flat_map(SafeTensors::iter).map(|(name, t)| (name, t.shape().to_vec()));
         let before = wide.tensors.iter();
         let before = before.map(|(name, (shape, _))| (name.as_str(), shape.clone()));
-        assert_eq!(
-            shapes.collect::<BTreeMap<_, _>>(),
-            before.collect::<BTreeMap<_, _>>()
-        );
+        assert_eq!(shapes.collect::<BTreeMap<_, _>>(), before.collect::<BTreeMap<_, _>>());
     }
 }

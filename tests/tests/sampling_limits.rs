@@ -35,9 +35,8 @@ class Game:
 fn decode_holds_where_sampling_shares_its_weights_with_training() {
     let scene = Scene::new();
     let game = "env game() = python(\"game.py:Game\", turns: 1, timeout: 60)\nmodel policy";
-    let program = GRPO
-        .replace("model policy", game)
-        .replace("policy, question)", "policy, chat(question), with: game())");
+    let program =
+        GRPO.replace("model policy", game).replace("policy, question)", "policy, chat(question), with: game())");
     scene.write("game.py", GAME);
     scene.write("grpo.rlhf", &program);
     assert_eq!(scene.rlhf(&["check", "grpo.rlhf"]).code, 0);
@@ -59,10 +58,7 @@ fn responses_that_could_not_all_reach_their_limit_in_memory_are_sampled() {
     long.write(&scene.path("long"));
     // At 256 bytes per token, 256 responses at the limit would take 66 GB.
     let short = r#"stop: ["a", "e", "i", "o", "u", "n", "r", "s", "t", "l"])[G: 64, T: ..1000000]"#;
-    scene.write(
-        "grpo.rlhf",
-        &GRPO.replace(")[G: 4, T: ..24]", &format!(", {short}")),
-    );
+    scene.write("grpo.rlhf", &GRPO.replace(")[G: 4, T: ..24]", &format!(", {short}")));
     scene.train(&["grpo.rlhf", "base=./long", "--out", "run"]);
     assert_eq!(scene.metrics("run", "step").len(), 2);
 }
@@ -71,10 +67,7 @@ fn responses_that_could_not_all_reach_their_limit_in_memory_are_sampled() {
 fn drift_is_logged_in_every_iteration_and_warned_of_where_the_mean_ratio_hides_it() {
     let scene = Scene::new();
     scene.write("grpo.rlhf", GRPO);
-    scene.write(
-        "bf16.rlhf",
-        &GRPO.replace("base, optim", "base, dtype: bf16, optim"),
-    );
+    scene.write("bf16.rlhf", &GRPO.replace("base, optim", "base, dtype: bf16, optim"));
     // Large weights make rounding to bf16 matter.
     let mut sharp = Checkpoint::new(1);
     for (name, (_, numbers)) in &mut sharp.tensors {
@@ -89,10 +82,7 @@ fn drift_is_logged_in_every_iteration_and_warned_of_where_the_mean_ratio_hides_i
         assert_eq!(steps.len(), 2);
         for step in steps {
             let metric = |name: &str| step["metrics"][name].as_f64().expect("a number");
-            assert!(
-                (metric("policy.drift") - metric("gap")).abs() < 1e-9,
-                "{step}"
-            );
+            assert!((metric("policy.drift") - metric("gap")).abs() < 1e-9, "{step}");
             assert!((metric("ratio") - 1.0).abs() < 0.03, "{step}");
         }
     }
@@ -101,19 +91,10 @@ fn drift_is_logged_in_every_iteration_and_warned_of_where_the_mean_ratio_hides_i
 #[test]
 fn responses_scored_behind_another_prompt_have_no_drift() {
     let scene = Scene::new();
-    scene.write(
-        "grpo.rlhf",
-        &GRPO.replace(
-            "logp(policy, roll)",
-            "logp(policy, roll, prompt: answer + question)",
-        ),
-    );
+    scene.write("grpo.rlhf", &GRPO.replace("logp(policy, roll)", "logp(policy, roll, prompt: answer + question)"));
     let ran = scene.train(&["grpo.rlhf", "--out", "run"]);
     let metrics = &scene.metrics("run", "step")[0]["metrics"];
-    assert!(
-        metrics["gap"].as_f64() > Some(1e-3) && metrics.get("policy.drift").is_none(),
-        "{metrics}"
-    );
+    assert!(metrics["gap"].as_f64() > Some(1e-3) && metrics.get("policy.drift").is_none(), "{metrics}");
     assert!(!ran.err.contains("R404"), "{}", ran.err);
 }
 
@@ -121,14 +102,7 @@ fn responses_scored_behind_another_prompt_have_no_drift() {
 fn a_run_with_no_save_leaves_metrics_and_no_model() {
     let scene = Scene::new();
     scene.write("grpo.rlhf", GRPO);
-    scene.train(&[
-        "grpo.rlhf",
-        "--no-save",
-        "--iterations",
-        "1",
-        "--out",
-        "run",
-    ]);
+    scene.train(&["grpo.rlhf", "--no-save", "--iterations", "1", "--out", "run"]);
     assert_eq!(scene.metrics("run", "step").len(), 1);
     assert!(!scene.path("run/policy").exists() && !scene.path("run/resume-state").exists());
     // It is not a finished run, so `--continue` begins again.

@@ -27,27 +27,16 @@ step over d[B: 2], iterations: 1 {
 }
 "#;
 
-const DRAWS: WeightInit = WeightInit {
-    seed: 1,
-    model: "critic",
-};
+const DRAWS: WeightInit = WeightInit { seed: 1, model: "critic" };
 
 fn folder() -> PathBuf {
-    PathBuf::from(env!("CARGO_MANIFEST_DIR"))
-        .join("../interpreter/runtime/tests/fixtures/llama-classifier")
+    PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../interpreter/runtime/tests/fixtures/llama-classifier")
 }
 
 fn graph() -> Graph {
-    let request = Request {
-        name: "critic.rlhf",
-        text: PROGRAM,
-        overrides: &[],
-        load: &|_| None,
-    };
+    let request = Request { name: "critic.rlhf", text: PROGRAM, overrides: &[], load: &|_| None };
     let compiled = compile(&request);
-    compiled
-        .graph
-        .unwrap_or_else(|| panic!("the program is sound: {:?}", compiled.diagnostics))
+    compiled.graph.unwrap_or_else(|| panic!("the program is sound: {:?}", compiled.diagnostics))
 }
 
 fn training(graph: &Graph) -> Train {
@@ -63,9 +52,7 @@ fn training(graph: &Graph) -> Train {
 fn drawn(train: &Train) -> Rollout {
     let text = std::fs::read_to_string(folder().join("rows.json")).expect("a committed fixture");
     let json: serde_json::Value = serde_json::from_str(&text).expect("JSON");
-    let lists = |key: &str| -> Vec<Vec<u32>> {
-        serde_json::from_value(json[key].clone()).expect("lists of tokens")
-    };
+    let lists = |key: &str| -> Vec<Vec<u32>> { serde_json::from_value(json[key].clone()).expect("lists of tokens") };
     let rows = TokenBatch {
         prompts: lists("prompts").into_iter().map(Arc::from).collect(),
         group: 3,
@@ -82,37 +69,19 @@ fn run(mut model: Model, micro_tokens: usize) -> (Vec<Update>, Tensor) {
     let train = training(&graph);
     assert_eq!(train.forwards.len(), 1, "value and end are one pass");
     let drawn = [drawn(&train)];
-    let mut env = Env {
-        iteration: 1.0,
-        iterations: 1.0,
-        ..Env::default()
-    };
+    let mut env = Env { iteration: 1.0, iterations: 1.0, ..Env::default() };
     let rollout = graph.rollout(train.forwards[0].rollout);
     let group = rollout.group.expect("the program has a group");
     let rows = &drawn[0];
     env.shapes.set(rollout.rows, rows.infos.len() / rows.group);
     env.shapes.set(group, rows.group);
     let parents = vec![rollout.rows, group];
-    env.shapes
-        .set_ragged(rollout.tokens, parents, rows.offsets());
+    env.shapes.set_ragged(rollout.tokens, parents, rows.offsets());
     let mut optimizer = AdamW::new(&model, (0.9, 0.95), 1e-4, 0.1);
     let mut step = || {
-        let step = OptimizerStep {
-            optimizer: &mut optimizer,
-            lr: 1e-2,
-            clip_norm: Some(1.0),
-        };
+        let step = OptimizerStep { optimizer: &mut optimizer, lr: 1e-2, clip_norm: Some(1.0) };
         let mut env = env.clone();
-        update(
-            &graph,
-            &train,
-            &mut env,
-            &drawn,
-            &mut model,
-            step,
-            micro_tokens,
-        )
-        .expect("a sound step")
+        update(&graph, &train, &mut env, &drawn, &mut model, step, micro_tokens).expect("a sound step")
     };
     let updates = vec![step(), step()];
     (updates, model.flat().copy())
@@ -123,15 +92,9 @@ fn critic() -> Model {
 }
 
 fn adapted() -> Model {
-    let lora = rlhf_runtime::model::LoraConfig {
-        rank: 2,
-        alpha: 2.0,
-        targets: vec![],
-    };
+    let lora = rlhf_runtime::model::LoraConfig { rank: 2, alpha: 2.0, targets: vec![] };
     let mut model = critic();
-    model
-        .adapt(&model.config.clone(), &lora, &DRAWS)
-        .expect("layers to adapt");
+    model.adapt(&model.config.clone(), &lora, &DRAWS).expect("layers to adapt");
     model
 }
 
@@ -162,10 +125,7 @@ fn micro_batches_do_not_change_the_numbers_of_a_critic() {
         let (cut, cut_weights) = run(model(), 1);
         for (a, b) in cut.iter().zip(&whole) {
             assert!((a.loss / b.loss - 1.0).abs() < 1e-5, "{a:?} {b:?}");
-            assert!(
-                (a.grad_norm / b.grad_norm - 1.0).abs() < 1e-4,
-                "{a:?} {b:?}"
-            );
+            assert!((a.grad_norm / b.grad_norm - 1.0).abs() < 1e-4, "{a:?} {b:?}");
         }
         let worst = (weights - cut_weights).abs().max().double_value(&[]);
         assert!(worst < 1e-5, "weights differ by {worst:e}");

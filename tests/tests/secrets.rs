@@ -23,41 +23,26 @@ step over sums[B: 1], iterations: 1 {{
     );
     scene.write("p.rlhf", &program);
     let mut command = scene.command(&["run", "p.rlhf", "--threads", "1"]);
-    command
-        .env("HF_TOKEN", "of-the-hub")
-        .env("JUDGE_KEY", "of-the-judge")
-        .env("LD_LIBRARY_PATH", "/mine");
+    command.env("HF_TOKEN", "of-the-hub").env("JUDGE_KEY", "of-the-judge").env("LD_LIBRARY_PATH", "/mine");
     let output = command.output().expect("rlhf starts");
-    (
-        output.status.success(),
-        String::from_utf8_lossy(&output.stderr).into(),
-    )
+    (output.status.success(), String::from_utf8_lossy(&output.stderr).into())
 }
 
 #[test]
 fn rewards_see_only_the_secrets_that_the_program_names_and_none_of_the_ranks_libraries() {
     let scene = Scene::new();
+    scene.write("json.py", "raise SystemExit('the working directory was searched')\n");
     scene.write(
-        "json.py",
-        "raise SystemExit('the working directory was searched')\n",
+        "own/fine.py",
+        "import os\ndef fine(t):\n    os.system('env > seen')\n    return len(os.environ['JUDGE_KEY'])\n",
     );
-    scene.write("own/fine.py", "import os\ndef fine(t):\n    os.system('env > seen')\n    return len(os.environ['JUDGE_KEY'])\n");
-    for source in [
-        "python(\"own/fine.py:fine\"",
-        "command(\"sh -c 'env > seen; sed s/.*/1/'\"",
-    ] {
+    for source in ["python(\"own/fine.py:fine\"", "command(\"sh -c 'env > seen; sed s/.*/1/'\""] {
         scene.write("seen", "");
         let (succeeded, said) = run(&scene, &format!("{source}, env: [\"JUDGE_KEY\"])"));
         assert!(succeeded, "{said}");
         let seen = scene.read("seen");
-        assert!(
-            seen.contains("of-the-judge") && !seen.contains("of-the-hub"),
-            "{source}"
-        );
-        assert!(
-            seen.lines().any(|line| line == "LD_LIBRARY_PATH=/mine"),
-            "{source}"
-        );
+        assert!(seen.contains("of-the-judge") && !seen.contains("of-the-hub"), "{source}");
+        assert!(seen.lines().any(|line| line == "LD_LIBRARY_PATH=/mine"), "{source}");
     }
     let (succeeded, said) = run(&scene, "python(\"own/fine.py:fine\")");
     assert!(!succeeded && said.contains("[\"JUDGE_KEY\"]"), "{said}");
@@ -71,43 +56,20 @@ fn a_service_gets_its_token_and_no_message_or_page_shows_a_key() {
     // It refuses, and repeats what it was sent.
     let service = std::thread::spawn(move || {
         let (mut stream, _) = listener.accept().expect("a request");
-        let lines = BufReader::new(&stream)
-            .lines()
-            .map_while(Result::ok)
-            .take_while(|line| !line.is_empty());
+        let lines = BufReader::new(&stream).lines().map_while(Result::ok).take_while(|line| !line.is_empty());
         let keys: String = lines.filter(|line| line.contains("of-the")).collect();
-        write!(
-            stream,
-            "HTTP/1.1 401 No\r\ncontent-length: {}\r\n\r\n{keys}",
-            keys.len()
-        )
-        .expect("an answer");
+        write!(stream, "HTTP/1.1 401 No\r\ncontent-length: {}\r\n\r\n{keys}", keys.len()).expect("an answer");
         (keys, stream)
     });
-    scene.write(
-        "url",
-        &format!("http://me:of-the-user@{address}/score?key=of-the-query"),
-    );
+    scene.write("url", &format!("http://me:of-the-user@{address}/score?key=of-the-query"));
     let (_, said) = run(&scene, "http(url, token: \"JUDGE_KEY\")");
-    assert!(
-        said.contains(&format!("http://{address}/score")) && said.contains("401"),
-        "{said}"
-    );
-    assert!(
-        service
-            .join()
-            .expect("it answered")
-            .0
-            .contains("Bearer of-the-judge")
-    );
+    assert!(said.contains(&format!("http://{address}/score")) && said.contains("401"), "{said}");
+    assert!(service.join().expect("it answered").0.contains("Bearer of-the-judge"));
     assert_eq!(scene.rlhf(&["report", "runs/p-1"]).code, 0);
     for shown in [said, scene.read("runs/p-1/report.html")] {
         assert!(!shown.contains("of-the"), "{shown}");
     }
     assert!(!scene.read("runs/p-1/job.json").contains("of-the-judge"));
     let (succeeded, said) = run(&scene, "http(url, token: \"NOT_SET\")");
-    assert!(
-        !succeeded && said.contains("`NOT_SET` does not contain a token"),
-        "{said}"
-    );
+    assert!(!succeeded && said.contains("`NOT_SET` does not contain a token"), "{said}");
 }

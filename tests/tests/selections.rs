@@ -6,9 +6,7 @@ use serde_json::Value;
 
 fn number(line: &Value, metric: &str) -> f64 {
     let value = &line["metrics"][metric];
-    value
-        .as_f64()
-        .unwrap_or_else(|| panic!("`{metric}` is {value} in {line}"))
+    value.as_f64().unwrap_or_else(|| panic!("`{metric}` is {value} in {line}"))
 }
 
 fn head(iterations: usize) -> String {
@@ -60,9 +58,7 @@ fn the_best_of_a_group_is_a_rollout_with_the_numbers_of_its_responses() {
 }
 "#;
     for line in run(&scene, "raft", 2, rest) {
-        let all = [
-            "live", "picked", "sampled", "scored", "length", "text", "best", "ended",
-        ];
+        let all = ["live", "picked", "sampled", "scored", "length", "text", "best", "ended"];
         zero(&line, &all);
         assert!(number(&line, "policy.grad_norm") > 0.0);
     }
@@ -124,10 +120,7 @@ fn a_loss_over_a_part_of_the_rows_is_the_loss_of_those_rows() {
     for (a, b) in part.iter().zip(&weighed) {
         for metric in ["policy.loss", "policy.grad_norm", "kept", "kl"] {
             let (a, b) = (number(a, metric), number(b, metric));
-            assert!(
-                (a - b).abs() <= 1e-4 * b.abs().max(1e-2),
-                "{metric}: {a} and {b}"
-            );
+            assert!((a - b).abs() <= 1e-4 * b.abs().max(1e-2), "{metric}: {a} and {b}");
         }
     }
     let kept: Vec<f64> = part.iter().map(|line| number(line, "kept")).collect();
@@ -159,12 +152,7 @@ fn an_update_with_no_row_left_is_skipped_and_said() {
     scene.write(file, &(head(2) + &rest));
     let ran = scene.train(&[file, "--out", "none"]);
     let said = "no row is left for an update of `train policy`, which is skipped";
-    assert_eq!(
-        ran.err.matches(said).count() + ran.out.matches(said).count(),
-        1,
-        "{}",
-        ran.err
-    );
+    assert_eq!(ran.err.matches(said).count() + ran.out.matches(said).count(), 1, "{}", ran.err);
     for line in scene.metrics("none", "step") {
         assert_eq!(line["metrics"]["policy.loss"], Value::Null, "{line}");
         assert_eq!(number(&line, "kept"), 0.0);
@@ -215,18 +203,11 @@ fn every_response_may_have_a_prompt_of_its_own_and_draws_numbers_of_its_own() {
         assert!(number(&line, "gold") < 0.0);
     }
     let samples = scene.lines("over/samples.jsonl");
-    let of = |call: &str| -> Vec<&Value> {
-        samples
-            .iter()
-            .filter(|s| s["call"] == call && s["iteration"] == 1)
-            .collect()
-    };
+    let of =
+        |call: &str| -> Vec<&Value> { samples.iter().filter(|s| s["call"] == call && s["iteration"] == 1).collect() };
     let again = of("again");
     assert_eq!(again.len(), 12);
-    let mut texts: Vec<&str> = again
-        .iter()
-        .filter_map(|s| s["response"].as_str())
-        .collect();
+    let mut texts: Vec<&str> = again.iter().filter_map(|s| s["response"].as_str()).collect();
     texts.sort_unstable();
     texts.dedup();
     assert!(texts.len() > 10, "{texts:?}");
@@ -265,9 +246,7 @@ fn the_rows_that_top_chooses_can_be_sampled_again() {
     }
     let samples = scene.lines("far/samples.jsonl");
     let rows = |call: &str| -> Vec<u64> {
-        let of = samples
-            .iter()
-            .filter(|s| s["call"] == call && s["iteration"] == 1);
+        let of = samples.iter().filter(|s| s["call"] == call && s["iteration"] == 1);
         of.filter_map(|s| s["row"].as_u64()).collect()
     };
     let (all, again) = (rows("roll"), rows("more"));
@@ -280,10 +259,6 @@ fn the_rows_that_top_chooses_can_be_sampled_again() {
         text.parse().expect("a sum")
     };
     let least = again.iter().map(|r| answer(*r)).min();
-    let left = all
-        .iter()
-        .filter(|r| !again.contains(r))
-        .map(|r| answer(*r))
-        .max();
+    let left = all.iter().filter(|r| !again.contains(r)).map(|r| answer(*r)).max();
     assert!(least >= left, "{again:?} of {all:?}");
 }

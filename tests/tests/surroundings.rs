@@ -37,15 +37,7 @@ step over sums[B: 2], iterations: 400 {
 fn a_line_that_does_not_fit_on_the_disk_is_no_part_of_a_line() {
     let scene = Scene::new();
     scene.write("samples.rlhf", SAMPLES);
-    let run = scene.command(&[
-        "run",
-        "samples.rlhf",
-        "--threads",
-        "1",
-        "--quiet",
-        "--out",
-        "run",
-    ]);
+    let run = scene.command(&["run", "samples.rlhf", "--threads", "1", "--quiet", "--out", "run"]);
     // No file may be longer than this many bytes, in blocks of 512: writing takes what fits of a line.
     let limit = 96 * 512;
     let mut limited = Command::new("sh");
@@ -54,10 +46,7 @@ fn a_line_that_does_not_fit_on_the_disk_is_no_part_of_a_line() {
         .arg(run.get_program())
         .args(run.get_args())
         .current_dir(scene.path(""))
-        .envs(
-            run.get_envs()
-                .filter_map(|(name, value)| Some((name, value?))),
-        );
+        .envs(run.get_envs().filter_map(|(name, value)| Some((name, value?))));
     let output = limited.output().expect("a shell starts");
     let said = String::from_utf8_lossy(&output.stderr);
     assert!(said.contains("cannot write"), "{said}");
@@ -76,14 +65,8 @@ fn control_characters_of_data_and_names_never_reach_the_terminal() {
         let step = "step over d[B: 1], iterations: 1 { log n: mean(chars(question)) }\n";
         scene.write("p.rlhf", &format!("{data}{step}"));
     };
-    scene.write(
-        "a.jsonl",
-        "{\"que\\u001b[31mstion\": \"a\", \"\\u009b2J\": \"b\"}\n",
-    );
-    scene.write(
-        "b.jsonl",
-        "{\"question\": \"\u{1b}]0;title\u{7}\", \"answer\": \"b\"}\n",
-    );
+    scene.write("a.jsonl", "{\"que\\u001b[31mstion\": \"a\", \"\\u009b2J\": \"b\"}\n");
+    scene.write("b.jsonl", "{\"question\": \"\u{1b}]0;title\u{7}\", \"answer\": \"b\"}\n");
     scene.write("c\u{1b}[2J.jsonl", "{\"question\": 1}\n");
     for file in ["a.jsonl", "b.jsonl", "c\u{1b}[2J.jsonl", "d\u{1b}[2J.jsonl"] {
         program(file);
@@ -101,15 +84,7 @@ fn control_characters_of_data_and_names_never_reach_the_terminal() {
 fn ctrl_z_stops_the_ranks_and_fg_lets_them_go_on() {
     let scene = Scene::new();
     scene.write("samples.rlhf", SAMPLES);
-    let mut run = scene.start(&[
-        "run",
-        "samples.rlhf",
-        "--json",
-        "--threads",
-        "1",
-        "--out",
-        "run",
-    ]);
+    let mut run = scene.start(&["run", "samples.rlhf", "--json", "--threads", "1", "--out", "run"]);
     run.wait_for(|line| line.contains("\"event\":\"iteration\""));
     run.signal("TSTP");
     // The state of a process and its parent, behind its name in brackets.
@@ -120,9 +95,7 @@ fn ctrl_z_stops_the_ranks_and_fg_lets_them_go_on() {
     };
     let processes = || {
         let entries = std::fs::read_dir("/proc").expect("processes are listed");
-        let names = entries
-            .flatten()
-            .filter_map(|e| e.file_name().into_string().ok());
+        let names = entries.flatten().filter_map(|e| e.file_name().into_string().ok());
         let own = names.filter_map(|id| Some((stat(&id)?, id)));
         own.filter(|((_, parent), id)| *parent == run.id() || *id == run.id())
             .map(|((state, _), _)| state)
@@ -148,27 +121,15 @@ fn one_command_begins_a_run_and_goes_on_with_it() {
     let scene = scene();
     let night = ["p.rlhf", "--out", "a night", "--continue"];
     let cut = scene.train(&[&night[..], &["--iterations", "2"]].concat());
-    assert!(
-        cut.out.contains("rlhf run --resume 'a night'"),
-        "{}",
-        cut.out
-    );
+    assert!(cut.out.contains("rlhf run --resume 'a night'"), "{}", cut.out);
     let other = scene.rlhf(&["run", "p.rlhf", "lr=1e-2", "--out", "a night", "--continue"]);
     assert_eq!(other.code, 2);
-    assert!(
-        other.err.contains("`lr` was 0.001 and is 0.01"),
-        "{}",
-        other.err
-    );
+    assert!(other.err.contains("`lr` was 0.001 and is 0.01"), "{}", other.err);
     let rest = scene.train(&night);
     assert!(rest.out.contains("2 iterations in"), "{}", rest.out);
     assert_eq!(scene.metrics("a night", "step").len(), 4);
     let done = scene.train(&night);
-    assert!(
-        done.err.contains("has completed all its iterations"),
-        "{}",
-        done.err
-    );
+    assert!(done.err.contains("has completed all its iterations"), "{}", done.err);
     assert_eq!(scene.metrics("a night", "step").len(), 4);
 }
 
@@ -228,11 +189,7 @@ fn a_damaged_manifest_does_not_make_a_saved_run_begin_again() {
     scene.train(&["p.rlhf", "--out", "night", "--iterations", "2"]);
     scene.write("night/manifest.json", "{");
     let refused = scene.rlhf(&["run", "p.rlhf", "--out", "night", "--continue"]);
-    assert!(
-        refused.err.contains("manifest.json` cannot be read"),
-        "{}",
-        refused.err
-    );
+    assert!(refused.err.contains("manifest.json` cannot be read"), "{}", refused.err);
     assert_eq!(scene.metrics("night", "step").len(), 2);
 }
 
@@ -244,10 +201,7 @@ fn a_reward_that_lacked_a_package_is_tried_again_once_it_is_installed() {
         .replace("answer(question, answer)", "generate(policy, question)")
         .replace("fine(question)", "fine(gold.text, answer)");
     scene.write("p.rlhf", &program);
-    scene.write(
-        "fine.py",
-        "import late_package\ndef fine(response, answer):\n    return 1.0\n",
-    );
+    scene.write("fine.py", "import late_package\ndef fine(response, answer):\n    return 1.0\n");
     // Files beside the script count as part of it.
     let site = Scene::new();
     let check = || {

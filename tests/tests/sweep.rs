@@ -33,53 +33,28 @@ enum End {
 fn a_killed_sweep_ends_with_the_same_report() {
     let scene = Scene::new();
     scene.write("p.rlhf", PROGRAM);
-    let words = |out| {
-        [
-            "sweep",
-            "p.rlhf",
-            "lr=1e-3,1e-2",
-            "--seeds",
-            "2",
-            "--threads",
-            "1",
-            "--json",
-            "--out",
-            out,
-        ]
-    };
+    let words = |out| ["sweep", "p.rlhf", "lr=1e-3,1e-2", "--seeds", "2", "--threads", "1", "--json", "--out", out];
     let whole = scene.rlhf(&words("whole"));
     assert_eq!(whole.code, 0, "{}", whole.err);
 
     // Each start is ended at the first line that has both parts.
     for (end, parts) in [
         (End::KillAll, ["\"event\":\"saved\"", "1e-3/seed-0"]),
-        (
-            End::Signal("KILL"),
-            ["\"event\":\"iteration\"", "1e-2/seed-0"],
-        ),
-        (
-            End::Signal("INT"),
-            ["\"event\":\"iteration\"", "1e-3/seed-1"],
-        ),
+        (End::Signal("KILL"), ["\"event\":\"iteration\"", "1e-2/seed-0"]),
+        (End::Signal("INT"), ["\"event\":\"iteration\"", "1e-3/seed-1"]),
         (End::KillAll, ["\"event\":\"run\"", "1e-2/seed-1"]),
         (End::KillAll, ["\"event\":\"done\"", "1e-2/seed-1"]),
     ] {
         let mut sweep = scene.start(&words("cut"));
-        sweep.wait_for(|line| {
-            parts.iter().all(|part| line.contains(part)) || line.contains("\"event\":\"summary\"")
-        });
+        sweep.wait_for(|line| parts.iter().all(|part| line.contains(part)) || line.contains("\"event\":\"summary\""));
         match end {
             End::Signal(name) => sweep.signal(name),
             End::KillAll => {
                 sweep.signal("STOP");
                 let ranks = Command::new("pgrep").args(["-P", &sweep.id()]).output();
-                let ranks =
-                    String::from_utf8(ranks.expect("pgrep starts").stdout).expect("ids are text");
+                let ranks = String::from_utf8(ranks.expect("pgrep starts").stdout).expect("ids are text");
                 for rank in ranks.split_whitespace() {
-                    Command::new("kill")
-                        .args(["-s", "KILL", rank])
-                        .status()
-                        .expect("kill starts");
+                    Command::new("kill").args(["-s", "KILL", rank]).status().expect("kill starts");
                 }
                 sweep.signal("KILL");
             }
@@ -88,18 +63,9 @@ fn a_killed_sweep_ends_with_the_same_report() {
     }
     let last = scene.rlhf(&words("cut"));
     assert_eq!(last.code, 0, "{}", last.err);
-    for name in [
-        "report.html",
-        "curves.svg",
-        "summary.json",
-        "lr=1e-2/seed-1/policy/model.safetensors",
-    ] {
+    for name in ["report.html", "curves.svg", "summary.json", "lr=1e-2/seed-1/policy/model.safetensors"] {
         let [whole, cut] = ["whole", "cut"].map(|dir| scene.bytes(&format!("{dir}/{name}")));
         assert!(whole == cut, "{name} differs");
     }
-    assert!(
-        scene
-            .read("cut/report.html")
-            .contains("<polygon class=\"band")
-    );
+    assert!(scene.read("cut/report.html").contains("<polygon class=\"band"));
 }

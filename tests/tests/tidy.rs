@@ -16,10 +16,7 @@ const IMPORTS: &[(&str, &[&str])] = &[
     ("rlhf-base", &["rlhf-lang"]),
     ("rlhf-text", &["rlhf-lang", "rlhf-base"]),
     ("rlhf-data", &["rlhf-lang", "rlhf-base", "rlhf-text"]),
-    (
-        "rlhf-workers",
-        &["rlhf-lang", "rlhf-stdlib", "rlhf-base", "rlhf-text"],
-    ),
+    ("rlhf-workers", &["rlhf-lang", "rlhf-stdlib", "rlhf-base", "rlhf-text"]),
     ("rlhf-plan", &["rlhf-lang", "rlhf-checkpoint"]),
     ("rlhf-reports", &["rlhf-lang", "rlhf-plan"]),
     (
@@ -36,10 +33,7 @@ const IMPORTS: &[(&str, &[&str])] = &[
             "rlhf-workers",
         ],
     ),
-    (
-        "rlhf-hub",
-        &["rlhf-lang", "rlhf-checkpoint", "rlhf-base", "rlhf-data"],
-    ),
+    ("rlhf-hub", &["rlhf-lang", "rlhf-checkpoint", "rlhf-base", "rlhf-data"]),
     (
         "rlhf-check",
         &[
@@ -89,56 +83,10 @@ const IMPORTS: &[(&str, &[&str])] = &[
 
 /// Packages that a room must never see, directly or through others.
 const NEVER: [(&str, &[&str]); 8] = [
-    (
-        "rlhf-lang",
-        &[
-            "tch",
-            "torch-sys",
-            "clap",
-            "notify",
-            "miette",
-            "cudarc",
-            "ureq",
-            "tokio",
-        ],
-    ),
-    (
-        "rlhf-plan",
-        &[
-            "tch",
-            "torch-sys",
-            "clap",
-            "notify",
-            "miette",
-            "cudarc",
-            "ureq",
-            "tokio",
-        ],
-    ),
-    (
-        "rlhf-data",
-        &[
-            "tch",
-            "torch-sys",
-            "cudarc",
-            "clap",
-            "notify",
-            "miette",
-            "ureq",
-        ],
-    ),
-    (
-        "rlhf-workers",
-        &[
-            "tch",
-            "torch-sys",
-            "cudarc",
-            "clap",
-            "notify",
-            "miette",
-            "parquet",
-        ],
-    ),
+    ("rlhf-lang", &["tch", "torch-sys", "clap", "notify", "miette", "cudarc", "ureq", "tokio"]),
+    ("rlhf-plan", &["tch", "torch-sys", "clap", "notify", "miette", "cudarc", "ureq", "tokio"]),
+    ("rlhf-data", &["tch", "torch-sys", "cudarc", "clap", "notify", "miette", "ureq"]),
+    ("rlhf-workers", &["tch", "torch-sys", "cudarc", "clap", "notify", "miette", "parquet"]),
     ("rlhf-checkpoint", &["tch", "torch-sys", "cudarc"]),
     ("rlhf-lsp", &["tch", "torch-sys", "cudarc"]),
     ("rlhf", &["tch", "torch-sys", "cudarc"]),
@@ -167,18 +115,12 @@ fn dependencies() -> BTreeMap<String, BTreeSet<String>> {
         .current_dir(root())
         .output()
         .expect("cargo is there: it runs this test");
-    assert!(
-        output.status.success(),
-        "{}",
-        String::from_utf8_lossy(&output.stderr)
-    );
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     let metadata: Value = serde_json::from_slice(&output.stdout).expect("cargo writes JSON");
     let list = |value: &Value| value.as_array().cloned().unwrap_or_default();
     let text = |value: &Value| value.as_str().unwrap_or_default().to_string();
-    let names: BTreeMap<String, String> = list(&metadata["packages"])
-        .iter()
-        .map(|p| (text(&p["id"]), text(&p["name"])))
-        .collect();
+    let names: BTreeMap<String, String> =
+        list(&metadata["packages"]).iter().map(|p| (text(&p["id"]), text(&p["name"]))).collect();
     let mut all: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
     for node in list(&metadata["resolve"]["nodes"]) {
         let of = all.entry(names[&text(&node["id"])].clone()).or_default();
@@ -221,10 +163,7 @@ fn every_room_sees_only_what_the_table_allows() {
         let found: Vec<&&str> = never.iter().filter(|d| seen.contains(**d)).collect();
         assert!(found.is_empty(), "{room} must not see {found:?}");
     }
-    assert!(
-        all["rlhf-stdlib"].is_empty(),
-        "the standard library is text alone"
-    );
+    assert!(all["rlhf-stdlib"].is_empty(), "the standard library is text alone");
 }
 
 #[test]
@@ -240,14 +179,7 @@ fn only_the_command_line_sees_the_libraries_of_a_terminal() {
 
 #[test]
 fn the_library_prints_nothing_reads_no_arguments_and_never_exits() {
-    let words = [
-        "print!",
-        "println!",
-        "io::stdout",
-        "io::stderr",
-        "env::args",
-        "process::exit",
-    ];
+    let words = ["print!", "println!", "io::stdout", "io::stderr", "env::args", "process::exit"];
     for room in ["hub", "check", "driver"] {
         let found = breaking(&format!("interpreter/{room}/src"), &words);
         assert!(found.is_empty(), "{found:#?}");
@@ -313,26 +245,15 @@ fn no_file_is_longer_than_1000_lines() {
 #[test]
 fn every_module_says_what_it_is() {
     let sources = sources();
-    let silent: Vec<&String> = sources
-        .iter()
-        .filter(|(_, text)| !text.starts_with("//!"))
-        .map(|(path, _)| path)
-        .collect();
+    let silent: Vec<&String> =
+        sources.iter().filter(|(_, text)| !text.starts_with("//!")).map(|(path, _)| path).collect();
     assert!(silent.is_empty(), "{silent:#?}");
 }
 
 #[test]
 fn the_language_knows_no_files_clock_environment_or_terminal() {
-    let words = [
-        "std::fs",
-        "std::env",
-        "std::net",
-        "std::time",
-        "std::thread",
-        "std::process",
-        "println!",
-        "eprintln!",
-    ];
+    let words =
+        ["std::fs", "std::env", "std::net", "std::time", "std::thread", "std::process", "println!", "eprintln!"];
     let found = breaking("lang/src", &words);
     assert!(found.is_empty(), "{found:#?}");
     let found = breaking("interpreter/plan/src", &words);
@@ -350,10 +271,7 @@ fn executors_know_no_model_family() {
 
 #[test]
 fn the_runtime_sees_graphs_and_never_syntax() {
-    let found = breaking(
-        "interpreter/runtime/src",
-        &["rlhf_lang::syntax", "rlhf_lang::sema", "clap::"],
-    );
+    let found = breaking("interpreter/runtime/src", &["rlhf_lang::syntax", "rlhf_lang::sema", "clap::"]);
     assert!(found.is_empty(), "{found:#?}");
 }
 
@@ -381,12 +299,7 @@ fn imported_modules(text: &str) -> BTreeSet<String> {
     let mut found = BTreeSet::new();
     for path in code.split("crate::").skip(1) {
         let paths = match path.strip_prefix('{') {
-            Some(group) => group
-                .split(';')
-                .next()
-                .unwrap_or(group)
-                .split(',')
-                .collect(),
+            Some(group) => group.split(';').next().unwrap_or(group).split(',').collect(),
             None => vec![path],
         };
         found.extend(paths.into_iter().map(|path| first_word(path).to_string()));
@@ -395,28 +308,19 @@ fn imported_modules(text: &str) -> BTreeSet<String> {
 }
 
 fn first_word(text: &str) -> &str {
-    let mut words = text
-        .trim()
-        .split(|c: char| !c.is_alphanumeric() && c != '_');
+    let mut words = text.trim().split(|c: char| !c.is_alphanumeric() && c != '_');
     words.next().unwrap_or_default()
 }
 
 #[test]
 fn the_modules_of_the_runtime_import_each_other_in_one_order() {
-    let layer = |module: &str| {
-        RUNTIME_LAYERS
-            .iter()
-            .position(|layer| layer.contains(&module))
-    };
+    let layer = |module: &str| RUNTIME_LAYERS.iter().position(|layer| layer.contains(&module));
     let mut found = vec![];
     for (path, text) in sources() {
         let Some(own) = path.strip_prefix(RUNTIME).map(first_word) else {
             continue;
         };
-        assert!(
-            layer(own).is_some(),
-            "`{own}` needs a place in RUNTIME_LAYERS"
-        );
+        assert!(layer(own).is_some(), "`{own}` needs a place in RUNTIME_LAYERS");
         let imported = imported_modules(&text).into_iter();
         let upward = imported.filter(|other| other != own && layer(other) >= layer(own));
         found.extend(upward.map(|other| format!("{path} imports {other}")));
@@ -427,20 +331,12 @@ fn the_modules_of_the_runtime_import_each_other_in_one_order() {
 #[test]
 fn no_two_types_of_the_runtime_have_one_name() {
     let mut files: BTreeMap<String, Vec<String>> = BTreeMap::new();
-    for (path, text) in sources()
-        .iter()
-        .filter(|(path, _)| path.starts_with(RUNTIME))
-    {
+    for (path, text) in sources().iter().filter(|(path, _)| path.starts_with(RUNTIME)) {
         // Associated types and the types of unit tests are indented.
         for line in text.lines().filter(|line| !line.starts_with(' ')) {
             let mut words = line.split(' ').skip_while(|word| word.starts_with("pub"));
-            if let (Some("struct" | "enum" | "trait" | "type"), Some(name)) =
-                (words.next(), words.next())
-            {
-                files
-                    .entry(first_word(name).into())
-                    .or_default()
-                    .push(path.clone());
+            if let (Some("struct" | "enum" | "trait" | "type"), Some(name)) = (words.next(), words.next()) {
+                files.entry(first_word(name).into()).or_default().push(path.clone());
             }
         }
     }
@@ -451,10 +347,7 @@ fn no_two_types_of_the_runtime_have_one_name() {
 
 #[test]
 fn a_model_knows_neither_programs_nor_estimates() {
-    let found = breaking(
-        &format!("{RUNTIME}model/"),
-        &["rlhf_lang", "rlhf_plan::estimate"],
-    );
+    let found = breaking(&format!("{RUNTIME}model/"), &["rlhf_lang", "rlhf_plan::estimate"]);
     assert!(found.is_empty(), "{found:#?}");
 }
 
@@ -462,12 +355,7 @@ fn a_model_knows_neither_programs_nor_estimates() {
 fn unsafe_code_is_in_the_kernels_and_where_ranks_speak_alone() {
     // Split, so that this line is not found.
     let word = concat!("un", "safe");
-    let forms = [
-        format!("{word} {{"),
-        format!("{word} fn"),
-        format!("{word} impl"),
-        format!("{word} extern"),
-    ];
+    let forms = [format!("{word} {{"), format!("{word} fn"), format!("{word} impl"), format!("{word} extern")];
     let forms: Vec<&str> = forms.iter().map(String::as_str).collect();
     for room in ["lang", "stdlib", "interpreter", "tests"] {
         let mut found = breaking(room, &forms);
@@ -479,23 +367,13 @@ fn unsafe_code_is_in_the_kernels_and_where_ranks_speak_alone() {
 #[test]
 fn the_codes_that_are_reported_are_those_of_the_table_of_rules() {
     let mut reported = BTreeMap::new();
-    for (path, text) in sources()
-        .into_iter()
-        .filter(|(path, _)| path.contains("/src/"))
-    {
+    for (path, text) in sources().into_iter().filter(|(path, _)| path.contains("/src/")) {
         reported.extend(codes(&text).into_iter().map(|code| (code, path.clone())));
     }
     for rule in rlhf_lang::lint::RULES {
-        assert!(
-            reported.remove(rule.code).is_some(),
-            "nothing reports {}",
-            rule.code
-        );
+        assert!(reported.remove(rule.code).is_some(), "nothing reports {}", rule.code);
     }
-    assert!(
-        reported.is_empty(),
-        "each needs a page and a line in `rules!` of lang/src/lint/mod.rs: {reported:#?}"
-    );
+    assert!(reported.is_empty(), "each needs a page and a line in `rules!` of lang/src/lint/mod.rs: {reported:#?}");
 }
 
 /// String literals that are codes: a letter of the six kinds and three digits.

@@ -51,9 +51,7 @@ step over pairs[B: 4], iterations: 50, shuffle: false {
 /// The largest relative distance from TRL's losses.
 fn distance(name: &str, program: &str, model: &str) -> f64 {
     let scene = Scene::new();
-    Checkpoint::new(7)
-        .with_scalar_head()
-        .write(&scene.path("judge"));
+    Checkpoint::new(7).with_scalar_head().write(&scene.path("judge"));
     let root = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
     for data in ["demos", "pairs"] {
         let rows = std::fs::read_to_string(format!("{root}/algorithms/data/{data}.jsonl"));

@@ -69,14 +69,8 @@ fn transformers_loads_a_trained_checkpoint_and_computes_the_same() {
     let rows = answer["logits"].as_array().expect("a list");
     assert_eq!(rows.len(), ids.len());
     for (t, row) in rows.iter().enumerate() {
-        let theirs: Vec<f64> = row
-            .as_array()
-            .into_iter()
-            .flatten()
-            .filter_map(Value::as_f64)
-            .collect();
-        let ours =
-            Vec::<f64>::try_from(own.get(t as i64).to_kind(tch::Kind::Double)).expect("a row");
+        let theirs: Vec<f64> = row.as_array().into_iter().flatten().filter_map(Value::as_f64).collect();
+        let ours = Vec::<f64>::try_from(own.get(t as i64).to_kind(tch::Kind::Double)).expect("a row");
         assert_eq!(ours.len(), theirs.len());
         for (a, b) in ours.iter().zip(&theirs) {
             assert!((a - b).abs() < 2e-4, "position {t}: {a} and {b}");
@@ -84,10 +78,7 @@ fn transformers_loads_a_trained_checkpoint_and_computes_the_same() {
     }
 
     let text = answer["text"].as_str().expect("text");
-    assert_eq!(
-        text,
-        "<|im_start|>user\n2 + 3 =<|im_end|>\n<|im_start|>assistant\n"
-    );
+    assert_eq!(text, "<|im_start|>user\n2 + 3 =<|im_end|>\n<|im_start|>assistant\n");
     let greedy = answer["greedy"].as_array().expect("a list");
     assert!((1..=8).contains(&greedy.len()), "{greedy:?}");
     let ids = |list: &Value| -> Vec<u32> {

@@ -64,9 +64,7 @@ step over sums[B: 6], iterations: 8 {
 fn scene() -> Scene {
     let scene = Scene::new();
     let rows: String = (1..5)
-        .map(|n| {
-            format!("{{\"question\": \"{n}?\", \"chosen\": \"yes {n}\", \"rejected\": \"no\"}}\n")
-        })
+        .map(|n| format!("{{\"question\": \"{n}?\", \"chosen\": \"yes {n}\", \"rejected\": \"no\"}}\n"))
         .collect();
     scene.write("pairs.jsonl", &rows);
     scene
@@ -103,12 +101,8 @@ fn stays(numbers: &[f64], rounding: f64) {
 fn python(text: &str, words: &[&str]) -> Value {
     let set = std::env::var("RLHF_PYTHON").ok().filter(|p| !p.is_empty());
     let python = set.expect("RLHF_PYTHON names a Python with transformers; ./test sets it");
-    let output = Command::new(python)
-        .args(["-c", text])
-        .args(words)
-        .env("HF_HUB_OFFLINE", "1")
-        .output()
-        .expect("Python starts");
+    let output =
+        Command::new(python).args(["-c", text]).args(words).env("HF_HUB_OFFLINE", "1").output().expect("Python starts");
     let errors = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{errors}");
     serde_json::from_slice(&output.stdout).expect("the text prints JSON")
@@ -129,10 +123,7 @@ fn a_reward_model_learns_pairs_and_transformers_gives_its_scores() {
     assert_eq!(series(&scene, "run", "accuracy").last(), Some(&1.0));
 
     let config: Value = serde_json::from_str(&scene.read("run/judge/config.json")).expect("JSON");
-    assert_eq!(
-        config["architectures"],
-        serde_json::json!(["LlamaForSequenceClassification"])
-    );
+    assert_eq!(config["architectures"], serde_json::json!(["LlamaForSequenceClassification"]));
 
     // Scored again in a run of its own, from the saved checkpoint.
     let again = "
@@ -170,10 +161,7 @@ print(json.dumps(scores))
     let mean = theirs.iter().sum::<f64>() / 4.0;
     for (metric, expected) in [("low", low), ("high", high), ("mean", mean)] {
         let found = series(&scene, "again", metric)[0];
-        assert!(
-            (found - expected).abs() < 2e-4,
-            "{metric}: {found} {expected}"
-        );
+        assert!((found - expected).abs() < 2e-4, "{metric}: {found} {expected}");
     }
 }
 
@@ -194,10 +182,7 @@ print(json.dumps(model(torch.tensor([[1, 2, 3, 257]])).logits[0].tolist()))
 "#;
     let path = |name: &str| scene.path(name).display().to_string();
     let theirs = numbers(&python(text, &[&path("model"), &path("classifier")]));
-    let draws = WeightInit {
-        seed: 0,
-        model: "judge",
-    };
+    let draws = WeightInit { seed: 0, model: "judge" };
     let model = Model::load_scalar(&scene.path("classifier"), Dtype::F32, &draws);
     let rows = rlhf_runtime::batch::TokenBatch {
         prompts: vec![vec![1, 2].into()],
@@ -205,9 +190,7 @@ print(json.dumps(model(torch.tensor([[1, 2, 3, 257]])).logits[0].tolist()))
         responses: vec![vec![3, 257]],
         env_tokens: vec![],
     };
-    let values = model
-        .expect("a classifier loads")
-        .values(&rows, rlhf_runtime::model::ValuedStates::After);
+    let values = model.expect("a classifier loads").values(&rows, rlhf_runtime::model::ValuedStates::After);
     let ours = values.after.double_value(&[0]);
     assert!((ours - theirs[0]).abs() < 2e-4, "{ours} {theirs:?}");
     scene.write("reward.rlhf", REWARD);
@@ -218,10 +201,7 @@ print(json.dumps(model(torch.tensor([[1, 2, 3, 257]])).logits[0].tolist()))
 fn a_critic_learns_returns_and_its_frozen_copy_stays() {
     let scene = scene();
     for (dtype, out) in [("f32", "f32"), ("bf16", "bf16")] {
-        scene.write(
-            "critic.rlhf",
-            &CRITIC.replace("dtype: f32", &format!("dtype: {dtype}")),
-        );
+        scene.write("critic.rlhf", &CRITIC.replace("dtype: f32", &format!("dtype: {dtype}")));
         scene.train(&["critic.rlhf", "--out", out]);
         falls(&series(&scene, out, "critic.loss"));
         let drift = series(&scene, out, "drift");
@@ -233,14 +213,8 @@ fn a_critic_learns_returns_and_its_frozen_copy_stays() {
     let next = CRITIC.replace("scalar(\"./model\"", "scalar(\"f32/critic\"");
     scene.write("next.rlhf", &next);
     scene.train(&["next.rlhf", "--iterations", "1", "--out", "next"]);
-    let (first, last) = (
-        series(&scene, "next", "end")[0],
-        series(&scene, "f32", "end")[7],
-    );
-    assert!(
-        (first - 2.0).abs() < (series(&scene, "f32", "end")[0] - 2.0).abs(),
-        "{first} {last}"
-    );
+    let (first, last) = (series(&scene, "next", "end")[0], series(&scene, "f32", "end")[7]);
+    assert!((first - 2.0).abs() < (series(&scene, "f32", "end")[0] - 2.0).abs(), "{first} {last}");
 }
 
 #[test]
@@ -248,15 +222,7 @@ fn a_new_head_follows_the_seed() {
     let scene = scene();
     scene.write("critic.rlhf", CRITIC);
     for (seed, out) in [("1", "a"), ("1", "b"), ("2", "c")] {
-        scene.train(&[
-            "critic.rlhf",
-            "--seed",
-            seed,
-            "--iterations",
-            "1",
-            "--out",
-            out,
-        ]);
+        scene.train(&["critic.rlhf", "--seed", seed, "--iterations", "1", "--out", out]);
     }
     let level = |run: &str| series(&scene, run, "level")[0];
     assert_eq!(level("a"), level("b"));
@@ -330,10 +296,7 @@ with torch.no_grad():
 print(json.dumps([len(tensors), (after - whole).abs().max().item(), (after - before).abs().max().item()]))
 "#;
     let path = |name: &str| scene.path(name).display().to_string();
-    let found = numbers(&python(
-        text,
-        &[&path("run/policy-adapter"), &path("run/policy")],
-    ));
+    let found = numbers(&python(text, &[&path("run/policy-adapter"), &path("run/policy")]));
     assert_eq!(found[0], 2.0 * 2.0 * 7.0);
     assert!(found[1] < 1e-4 && found[2] > 0.1, "{found:?}");
 
@@ -409,9 +372,7 @@ fn an_adapter_on_a_layer_that_is_not_there_ends_the_run_before_it_begins() {
     let ran = scene.rlhf(&["run", "lora.rlhf", "--out", "run"]);
     assert_eq!(ran.code, 1, "{}", ran.out);
     assert!(
-        ran.err
-            .contains("`policy` has no linear layer `c_attn` to adapt")
-            && ran.err.contains("q_proj, k_proj"),
+        ran.err.contains("`policy` has no linear layer `c_attn` to adapt") && ran.err.contains("q_proj, k_proj"),
         "{}",
         ran.err
     );
@@ -440,11 +401,7 @@ step over sums[B: 3], iterations: 2 {
 "#;
     scene.write("actor.rlhf", program);
     let ran = scene.train(&["actor.rlhf", "--out", "run"]);
-    assert!(
-        ran.err.contains("`judge` gives random scores") && !ran.err.contains("`critic` gives"),
-        "{}",
-        ran.err
-    );
+    assert!(ran.err.contains("`judge` gives random scores") && !ran.err.contains("`critic` gives"), "{}", ran.err);
     assert!(series(&scene, "run", "spread").iter().all(|s| *s > 0.0));
     for name in ["actor", "critic"] {
         let file = format!("run/{name}/model.safetensors");

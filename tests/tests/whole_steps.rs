@@ -61,9 +61,7 @@ eval every 1 over held[R: 1] {
 
 fn number(line: &Value, metric: &str) -> f64 {
     let value = &line["metrics"][metric];
-    value
-        .as_f64()
-        .unwrap_or_else(|| panic!("`{metric}` is {value} in {line}"))
+    value.as_f64().unwrap_or_else(|| panic!("`{metric}` is {value} in {line}"))
 }
 
 fn zero(line: &Value, metrics: &[&str]) {
@@ -81,10 +79,7 @@ fn an_actor_and_its_critic_learn_from_one_rollout() {
     scene.train(&["ppo.rlhf", "--out", "run"]);
     let steps = scene.metrics("run", "step");
     for line in &steps {
-        zero(
-            line,
-            &["telescopes", "whitened", "running", "places", "none"],
-        );
+        zero(line, &["telescopes", "whitened", "running", "places", "none"]);
         assert_eq!((number(line, "good"), number(line, "n")), (0.5, 19.0));
         assert_eq!(number(line, "digits"), 1.0);
         assert!(number(line, "actor.grad_norm") > 0.0 && number(line, "critic.grad_norm") > 0.0);

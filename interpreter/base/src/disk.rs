@@ -9,14 +9,10 @@ use std::path::{Path, PathBuf};
 /// is replaced, not followed.
 pub fn put(path: &Path, bytes: &[u8]) -> std::io::Result<()> {
     // For a new file the user's umask decides.
-    let mut fresh = tempfile::Builder::new()
-        .permissions(Permissions::from_mode(0o666))
-        .tempfile_in(parent(path))?;
+    let mut fresh = tempfile::Builder::new().permissions(Permissions::from_mode(0o666)).tempfile_in(parent(path))?;
     if let Some(old) = path.symlink_metadata().ok().filter(|old| old.is_file()) {
         // Some file systems have no permissions.
-        let _ = fresh
-            .as_file()
-            .set_permissions(Permissions::from_mode(old.permissions().mode() & 0o777));
+        let _ = fresh.as_file().set_permissions(Permissions::from_mode(old.permissions().mode() & 0o777));
     }
     fresh.as_file_mut().write_all(bytes)?;
     fresh.as_file().sync_all()?;
@@ -44,9 +40,7 @@ pub fn cache(purpose: &str) -> Option<PathBuf> {
 
 /// An empty variable counts as unset.
 pub fn path_from_env(name: &str) -> Option<PathBuf> {
-    std::env::var_os(name)
-        .filter(|v| !v.is_empty())
-        .map(PathBuf::from)
+    std::env::var_os(name).filter(|v| !v.is_empty()).map(PathBuf::from)
 }
 
 /// The folder a file is in.

@@ -4,18 +4,12 @@ use std::path::{Path, PathBuf};
 
 /// Resolves `path` against the program's folder, then the working directory; the first that exists.
 pub fn find(folder: &Path, path: &str) -> Option<PathBuf> {
-    [within(folder, path), PathBuf::from(path)]
-        .into_iter()
-        .find(|p| p.exists())
+    [within(folder, path), PathBuf::from(path)].into_iter().find(|p| p.exists())
 }
 
 /// Joins `path` to the program's folder, without a leading `./`.
 pub fn within(folder: &Path, path: &str) -> PathBuf {
-    if folder == Path::new(".") {
-        PathBuf::from(path)
-    } else {
-        folder.join(path)
-    }
+    if folder == Path::new(".") { PathBuf::from(path) } else { folder.join(path) }
 }
 
 /// The sibling of `path` with the most similar name.
@@ -27,9 +21,8 @@ pub fn nearest(path: &Path) -> Option<PathBuf> {
     };
     let entries = std::fs::read_dir(folder).ok()?;
     let names = entries.filter_map(|e| e.ok()?.file_name().into_string().ok());
-    let (score, name) = names
-        .map(|name| (strsim::jaro_winkler(&wanted, &name), name))
-        .max_by(|a, b| a.0.total_cmp(&b.0))?;
+    let (score, name) =
+        names.map(|name| (strsim::jaro_winkler(&wanted, &name), name)).max_by(|a, b| a.0.total_cmp(&b.0))?;
     (score > 0.8).then(|| path.with_file_name(name))
 }
 
@@ -46,10 +39,7 @@ pub fn alike<'a>(wanted: &str, candidates: impl Iterator<Item = &'a str>) -> Opt
 pub fn elsewhere(folder: &Path, path: &str) -> String {
     match nearest(&within(folder, path)) {
         Some(near) => format!("a similar name exists: `{}`", near.display()),
-        None => format!(
-            "looked in the program's folder (`{}`) and in the working directory",
-            folder.display()
-        ),
+        None => format!("looked in the program's folder (`{}`) and in the working directory", folder.display()),
     }
 }
 

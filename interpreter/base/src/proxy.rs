@@ -4,8 +4,7 @@ use percent_encoding::percent_decode_str;
 use url::Url;
 
 /// Help for a proxy URL that the HTTP client refuses.
-pub const EXPECTED: &str =
-    "expected `http://host:port`, `http://name:password@host:port` or `socks5://host:port`";
+pub const EXPECTED: &str = "expected `http://host:port`, `http://name:password@host:port` or `socks5://host:port`";
 
 /// An HTTP or SOCKS proxy.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -19,10 +18,7 @@ pub struct Proxy {
 impl Proxy {
     /// The proxy that a program gives as `proxy:`.
     pub fn declared(address: &str) -> Proxy {
-        Proxy {
-            address: address.into(),
-            variable: "`proxy:`".into(),
-        }
+        Proxy { address: address.into(), variable: "`proxy:`".into() }
     }
 
     /// Returns the proxy for a URL; `None` for a direct connection.
@@ -56,11 +52,7 @@ impl Proxy {
         };
         let user = user.map(|user| {
             let user = percent_decode_str(user).decode_utf8_lossy();
-            if user.contains(':') {
-                format!("{user}@")
-            } else {
-                format!("{user}:@")
-            }
+            if user.contains(':') { format!("{user}@") } else { format!("{user}:@") }
         });
         let user = user.unwrap_or_default();
         format!("{scheme}://{user}{host}")
@@ -84,20 +76,15 @@ impl Proxy {
 fn is_direct(url: &Url, list: &str) -> bool {
     let host = url.host_str().unwrap_or_default().to_lowercase();
     let port = url.port_or_known_default().map(|port| port.to_string());
-    list.split(',')
-        .map(|one| one.trim().to_lowercase())
-        .any(|one| {
-            let (name, its_port) = match one.rsplit_once(':') {
-                Some((name, port)) if port.parse::<u16>().is_ok() => (name, Some(port.to_string())),
-                _ => (&*one, None),
-            };
-            let name = name.trim_start_matches('*').trim_start_matches('.');
-            let same = host == name
-                || host
-                    .strip_suffix(name)
-                    .is_some_and(|rest| rest.ends_with('.'));
-            one == "*" || (!name.is_empty() && same && (its_port.is_none() || its_port == port))
-        })
+    list.split(',').map(|one| one.trim().to_lowercase()).any(|one| {
+        let (name, its_port) = match one.rsplit_once(':') {
+            Some((name, port)) if port.parse::<u16>().is_ok() => (name, Some(port.to_string())),
+            _ => (&*one, None),
+        };
+        let name = name.trim_start_matches('*').trim_start_matches('.');
+        let same = host == name || host.strip_suffix(name).is_some_and(|rest| rest.ends_with('.'));
+        one == "*" || (!name.is_empty() && same && (its_port.is_none() || its_port == port))
+    })
 }
 
 #[cfg(test)]
@@ -118,15 +105,9 @@ mod tests {
         let hub = "https://huggingface.co/x";
         let (client, all) = (("HTTPS_PROXY", "a:1"), ("ALL_PROXY", "b:2"));
         assert_eq!(of(hub, &[client, all]).as_deref(), Some("a:1"));
-        assert_eq!(
-            of("http://mirror/x", &[client, all]).as_deref(),
-            Some("b:2")
-        );
+        assert_eq!(of("http://mirror/x", &[client, all]).as_deref(), Some("b:2"));
         assert_eq!(of("http://mirror/x", &[client]), None);
-        assert_eq!(
-            of(hub, &[client, ("https_proxy", "c:3")]).as_deref(),
-            Some("c:3")
-        );
+        assert_eq!(of(hub, &[client, ("https_proxy", "c:3")]).as_deref(), Some("c:3"));
         assert_eq!(of(hub, &[client, ("https_proxy", "")]), None);
     }
 

@@ -21,11 +21,7 @@ pub fn append(path: &Path) -> io::Result<File> {
     if path.symlink_metadata().is_ok_and(|facts| !facts.is_file()) {
         fs::remove_file(path)?;
     }
-    File::options()
-        .create(true)
-        .append(true)
-        .custom_flags(OFlags::NOFOLLOW.bits() as i32)
-        .open(path)
+    File::options().create(true).append(true).custom_flags(OFlags::NOFOLLOW.bits() as i32).open(path)
 }
 
 /// Creates a folder if there is none. A symlink of that name is replaced.

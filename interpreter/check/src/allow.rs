@@ -18,9 +18,7 @@ pub fn silence(mut found: Vec<Diagnostic>, sources: &Sources) -> Vec<Diagnostic>
             return true;
         };
         let (line, _) = program.line_column(span.lo);
-        let allowed = known
-            .entry((line, d.code.clone()))
-            .or_insert_with(|| lint::allowed(program, line, &d.code));
+        let allowed = known.entry((line, d.code.clone())).or_insert_with(|| lint::allowed(program, line, &d.code));
         !*allowed
     });
     found
@@ -40,12 +38,7 @@ mod tests {
             let lo = text.find(part).expect("it is there");
             Diagnostic::warning(code, Span::new(file, lo, lo + 1), "x")
         };
-        let found = vec![
-            at("D303", "a = 1"),
-            at("D309", "a = 1"),
-            at("D309", "b = 2"),
-            at("D309", "c = 3"),
-        ];
+        let found = vec![at("D303", "a = 1"), at("D309", "a = 1"), at("D309", "b = 2"), at("D309", "c = 3")];
         let kept = silence(found, &sources);
         let left: Vec<u32> = kept.iter().filter_map(|d| Some(d.span()?.lo)).collect();
         let place = text.find("c = 3").expect("it is there") as u32;

@@ -30,10 +30,7 @@ pub(super) fn settled<'g>(
     };
     let mut settled = Cow::Borrowed(graph);
     for (id, kind) in graph.dag.order().zip(graph.kinds()) {
-        let &NodeKind::Answer {
-            model: mut writer, ..
-        } = kind
-        else {
+        let &NodeKind::Answer { model: mut writer, .. } = kind else {
             continue;
         };
         let forwards = graph.kinds().flat_map(NodeKind::forwards);

@@ -27,11 +27,7 @@ pub struct Files {
 }
 
 /// The files of a data set; none of one on the hub that is not on this machine.
-pub fn locate(
-    data: &Data,
-    folder: &Path,
-    extent: Extent,
-) -> Result<Option<Files>, Box<Diagnostic>> {
+pub fn locate(data: &Data, folder: &Path, extent: Extent) -> Result<Option<Files>, Box<Diagnostic>> {
     if data.pool.is_some() {
         return Ok(None);
     }
@@ -50,11 +46,7 @@ pub fn locate(
     };
     // Cells of a csv file are read as the program declares them.
     let columns = data.columns.iter().map(|c| (c.source.clone(), c.elem));
-    Ok(Some(Files {
-        key: (paths, data.format, columns.collect(), extent),
-        parts,
-        stamps,
-    }))
+    Ok(Some(Files { key: (paths, data.format, columns.collect(), extent), parts, stamps }))
 }
 
 /// The first rows of data sets, kept between checks.
@@ -83,12 +75,7 @@ impl<'a> RowLoader<'a> {
         let asked = |key: &RowsKey| files.iter().flatten().any(|f| f.key == *key);
         data_cache.tables.retain(|key, _| asked(key));
         let counts = vec![None; files.len()];
-        RowLoader {
-            data_cache,
-            files,
-            counts,
-            observer: &(),
-        }
+        RowLoader { data_cache, files, counts, observer: &() }
     }
 
     /// The file stamps of each data set.

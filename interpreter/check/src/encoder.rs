@@ -101,8 +101,7 @@ impl Example {
     /// An unknown role, if no token is trained on: it may be meant as the assistant.
     pub fn misnamed_assistant(&self, encoder: &Encoder) -> Option<&str> {
         let is_trained = self.response.iter().any(|r| r.loss_mask.contains(&true));
-        self.unknown_role(encoder)
-            .filter(|_| encoder.has_chat_response() && !is_trained)
+        self.unknown_role(encoder).filter(|_| encoder.has_chat_response() && !is_trained)
     }
 
     /// The number of prompt and response tokens.
@@ -172,43 +171,30 @@ impl<'a> Encoder<'a> {
 
     /// `of the first ` if rows were left unchecked, else `of `.
     pub fn of(&self) -> &'static str {
-        if self.complete {
-            "of "
-        } else {
-            "of the first "
-        }
+        if self.complete { "of " } else { "of the first " }
     }
 
     /// Tokenises the prompt and the response of a row; empty for a row that a `where` filters out.
     pub fn example(&self, row: &Row) -> Example {
-        let [asked, answer] =
-            [&self.call.prompt, &self.call.response].map(|expr| Some(expr.as_ref()?.eval(row)));
-        if asked
-            .iter()
-            .chain(&answer)
-            .any(|found| found.is_filtered_out)
-        {
+        let [asked, answer] = [&self.call.prompt, &self.call.response].map(|expr| Some(expr.as_ref()?.eval(row)));
+        if asked.iter().chain(&answer).any(|found| found.is_filtered_out) {
             return Example::default();
         }
         // A prompt that is none is D302; a response that is none is empty.
         let asked = asked.and_then(|found| match found.value? {
             _ if found.has_none => None,
-            Scalar::Text(text) if self.call.chat => {
-                Some(TextOrChat::Chat(Conversation::user(&*text?)))
-            }
+            Scalar::Text(text) if self.call.chat => Some(TextOrChat::Chat(Conversation::user(&*text?))),
             value => text_or_chat(value),
         });
         let answer = answer.and_then(|found| text_or_chat(found.value?));
-        let written =
-            |made: &TextOrChat| matches!(made, TextOrChat::Text(_)) || self.tokens.has_template();
+        let written = |made: &TextOrChat| matches!(made, TextOrChat::Text(_)) || self.tokens.has_template();
         let (asked, answer) = (asked.filter(written), answer.filter(written));
         match (asked, answer) {
             (Some(asked), answer) => self.encode(asked, answer),
             // The prompt is unknown; it could change the response's tokens only at the boundary.
-            (None, answer @ Some(TextOrChat::Text(_))) => Example {
-                prompt: None,
-                ..self.encode(TextOrChat::Text("?".into()), answer)
-            },
+            (None, answer @ Some(TextOrChat::Text(_))) => {
+                Example { prompt: None, ..self.encode(TextOrChat::Text("?".into()), answer) }
+            }
             (None, _) => Example::default(),
         }
     }
@@ -228,18 +214,15 @@ impl<'a> Encoder<'a> {
                 example.fault = Some(EncodeError::Unanswered);
                 return example;
             }
-            Some(source) => self
-                .tokens
-                .encode_example(asked, said(&source))
-                .map(|answer| {
-                    example.response = Some(Response {
-                        source,
-                        ids: answer.response,
-                        loss_mask: answer.assistant,
-                        remarks: answer.warnings,
-                    });
-                    answer.prompt
-                }),
+            Some(source) => self.tokens.encode_example(asked, said(&source)).map(|answer| {
+                example.response = Some(Response {
+                    source,
+                    ids: answer.response,
+                    loss_mask: answer.assistant,
+                    remarks: answer.warnings,
+                });
+                answer.prompt
+            }),
         };
         match prompt {
             Ok(ids) => example.prompt = Some(ids),

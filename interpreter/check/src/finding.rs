@@ -39,26 +39,12 @@ pub struct Finding {
 impl Finding {
     /// A finding that stops a run.
     pub fn error(code: &str, place: Subject, message: String, help: impl Into<String>) -> Finding {
-        Finding {
-            code: code.into(),
-            level: Level::Error,
-            message,
-            help: help.into(),
-            place,
-        }
+        Finding { code: code.into(), level: Level::Error, message, help: help.into(), place }
     }
 
     /// A likely mistake.
-    pub fn warning(
-        code: &str,
-        place: Subject,
-        message: String,
-        help: impl Into<String>,
-    ) -> Finding {
-        Finding {
-            level: Level::Warning,
-            ..Finding::error(code, place, message, help)
-        }
+    pub fn warning(code: &str, place: Subject, message: String, help: impl Into<String>) -> Finding {
+        Finding { level: Level::Warning, ..Finding::error(code, place, message, help) }
     }
 
     /// Changes the level.
@@ -68,13 +54,7 @@ impl Finding {
 
     /// Attaches another crate's diagnostic to a part of the program.
     pub fn from_diagnostic(d: Diagnostic, place: Subject) -> Finding {
-        Finding {
-            code: d.code,
-            level: d.level,
-            message: d.message,
-            help: d.help.unwrap_or_default(),
-            place,
-        }
+        Finding { code: d.code, level: d.level, message: d.message, help: d.help.unwrap_or_default(), place }
     }
 
     /// Attaches another crate's diagnostic about a row, whose position then precedes the message.

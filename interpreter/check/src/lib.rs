@@ -75,15 +75,11 @@ pub fn settle_tokenizers(graph: &mut Graph, folder: &Path) {
 
 /// Announces that a check runs a program's reward code, the first time it does so for this code.
 pub fn announce_scripts(graph: &Graph, folder: &Path, observer: &dyn Observer) {
-    let scripts = graph
-        .rewards
-        .iter()
-        .filter(|reward| reward.turns.is_none())
-        .filter_map(|reward| match &reward.source {
-            RewardSource::Python { file: script, .. }
-            | RewardSource::Command {
-                command: script, ..
-            } => Some(format!("`{script}`")),
+    let scripts =
+        graph.rewards.iter().filter(|reward| reward.turns.is_none()).filter_map(|reward| match &reward.source {
+            RewardSource::Python { file: script, .. } | RewardSource::Command { command: script, .. } => {
+                Some(format!("`{script}`"))
+            }
             RewardSource::Http { .. } => None,
         });
     let scripts = Vec::from_iter(scripts.collect::<BTreeSet<_>>()).join(", ");
@@ -107,12 +103,7 @@ impl Session {
     }
 
     fn with(cache: ResultCache<Vec<Finding>>, scripts: Scripts) -> Session {
-        Session {
-            cache,
-            data_cache: DataCache::default(),
-            tokenizers: HashMap::new(),
-            scripts,
-        }
+        Session { cache, data_cache: DataCache::default(), tokenizers: HashMap::new(), scripts }
     }
 
     /// Checks the data, the tokenizers and the rewards of a graph. Texts of data files that
@@ -125,20 +116,16 @@ impl Session {
         sources: &mut Sources,
         observer: &dyn Observer,
     ) -> Vec<Diagnostic> {
-        let graph = &*answer_tokenizer::settled(graph, folder, &mut |folder| {
-            cached(&mut self.tokenizers, folder)
-        });
+        let graph = &*answer_tokenizer::settled(graph, folder, &mut |folder| cached(&mut self.tokenizers, folder));
         let view = View::of(graph, folder);
         let mut found = vec![];
         let mut files = vec![];
         for (index, data) in graph.data.iter().enumerate() {
             let extent = rule::row_count::extent(graph, index, extent);
-            files.push(
-                data_cache::locate(data, folder, extent).unwrap_or_else(|d| {
-                    found.push(*d);
-                    None
-                }),
-            );
+            files.push(data_cache::locate(data, folder, extent).unwrap_or_else(|d| {
+                found.push(*d);
+                None
+            }));
         }
         let mut data_cache = std::mem::take(&mut self.data_cache);
         let mut loader = RowLoader::new(&mut data_cache, &files);
@@ -147,8 +134,7 @@ impl Session {
         found.extend(rule::unchecked::check(graph, &view));
         found.extend(rule::checkpoint::check(graph, folder));
         let rewards = graph.rewards.iter();
-        let unresolved: Vec<Option<Diagnostic>> =
-            rewards.map(|r| rule::reward::check(r, folder)).collect();
+        let unresolved: Vec<Option<Diagnostic>> = rewards.map(|r| rule::reward::check(r, folder)).collect();
         let resolved: Vec<bool> = unresolved.iter().map(Option::is_none).collect();
         found.extend(unresolved.into_iter().flatten());
 
@@ -187,38 +173,20 @@ impl Session {
     }
 
     /// Runs the rules that need a tokenizer, cached under all their inputs.
-    fn tokens(
-        &mut self,
-        graph: &Graph,
-        view: &View,
-        loader: &mut RowLoader,
-        extent: Extent,
-    ) -> Vec<Finding> {
-        let folders: BTreeSet<&PathBuf> = view
-            .calls
-            .iter()
-            .filter_map(|c| c.folder.as_ref())
-            .chain(view.readers.iter().map(|r| &r.folder))
-            .collect();
-        let parts: Vec<(PathBuf, Vec<Stamp>)> = folders
-            .into_iter()
-            .map(|f| (f.clone(), tokenizer_stamps(f)))
-            .collect();
+    fn tokens(&mut self, graph: &Graph, view: &View, loader: &mut RowLoader, extent: Extent) -> Vec<Finding> {
+        let folders: BTreeSet<&PathBuf> =
+            view.calls.iter().filter_map(|c| c.folder.as_ref()).chain(view.readers.iter().map(|r| &r.folder)).collect();
+        let parts: Vec<(PathBuf, Vec<Stamp>)> = folders.into_iter().map(|f| (f.clone(), tokenizer_stamps(f))).collect();
         self.tokenizers.retain(|of, _| parts.contains(of));
         if parts.is_empty() {
             return vec![];
         }
         let formats: Vec<&str> = graph.data.iter().map(|d| d.format.name()).collect();
         // The number of rows read also depends on the batch size.
-        let extents =
-            (0..graph.data.len()).map(|index| rule::row_count::extent(graph, index, extent));
+        let extents = (0..graph.data.len()).map(|index| rule::row_count::extent(graph, index, extent));
         let extents: Vec<String> = extents.map(|extent| format!("{extent:?}")).collect();
-        let inputs = (
-            "tokens",
-            (&view.calls, &view.readers),
-            (&parts, &view.sources, &formats, loader.stamps()),
-            extents,
-        );
+        let inputs =
+            ("tokens", (&view.calls, &view.readers), (&parts, &view.sources, &formats, loader.stamps()), extents);
         let Some(key) = result_cache::key(&inputs) else {
             return vec![];
         };
@@ -251,8 +219,7 @@ impl Session {
                 continue;
             }
             let reward = &graph.rewards[index];
-            let Some(key) = trial_key(what, reward, (view, scoring), &stamps, (folder, &users))
-            else {
+            let Some(key) = trial_key(what, reward, (view, scoring), &stamps, (folder, &users)) else {
                 continue;
             };
             let mut unremembered = None;
@@ -288,10 +255,7 @@ fn trial_key(
         RewardSource::Python { file, function, .. } => {
             // Editing an imported module changes the reward, though the script is the same.
             let scripts = Code::local_file(folder, file).map(|p| rule::reward_trial::scripts(&p));
-            (
-                (file.as_str(), function.as_str()),
-                scripts.unwrap_or_default(),
-            )
+            ((file.as_str(), function.as_str()), scripts.unwrap_or_default())
         }
         RewardSource::Command { command, .. } => {
             let words = command.split_whitespace();
@@ -304,15 +268,7 @@ fn trial_key(
     let scripts: Vec<Stamp> = scripts.iter().map(|p| stamp(p)).collect();
     result_cache::key(&(
         (what, &reward.name, &reward.params, reward.result),
-        (
-            code,
-            scripts,
-            reward.timeout,
-            reward.workers,
-            python,
-            &reward.secrets,
-            &reward.options,
-        ),
+        (code, scripts, reward.timeout, reward.workers, python, &reward.secrets, &reward.options),
         (&view.calls, scoring, scoring.reward.0, data),
     ))
 }
@@ -331,12 +287,7 @@ fn row_rule_inputs<'a>(
     });
     let nodes = graph.dag.order().map(|id| graph.dag.node(id));
     let loads = nodes.filter_map(|node| match &node.kind {
-        NodeKind::Load {
-            data,
-            axis,
-            columns,
-            ..
-        } => {
+        NodeKind::Load { data, axis, columns, .. } => {
             let columns: Vec<usize> = columns.iter().map(|(column, _)| *column).collect();
             Some((node.scope, data, graph.axis(*axis).size, columns))
         }
@@ -354,14 +305,9 @@ fn row_rule_inputs<'a>(
     )
 }
 
-fn cached(
-    tokenizers: &mut HashMap<(PathBuf, Vec<Stamp>), LoadedTokenizer>,
-    folder: &Path,
-) -> LoadedTokenizer {
+fn cached(tokenizers: &mut HashMap<(PathBuf, Vec<Stamp>), LoadedTokenizer>, folder: &Path) -> LoadedTokenizer {
     let entry = tokenizers.entry((folder.into(), tokenizer_stamps(folder)));
-    entry
-        .or_insert_with(|| encoder::tokenizer(folder).map(Arc::new))
-        .clone()
+    entry.or_insert_with(|| encoder::tokenizer(folder).map(Arc::new)).clone()
 }
 
 fn tokenizer_stamps(folder: &Path) -> Vec<Stamp> {

@@ -17,19 +17,12 @@ pub fn prompt_tokens(graph: &Graph, folder: &Path) -> Option<f64> {
     prompt_tokens_in(&mut ResultCache::user(), graph, folder)
 }
 
-fn prompt_tokens_in(
-    cache: &mut ResultCache<Option<f64>>,
-    graph: &Graph,
-    folder: &Path,
-) -> Option<f64> {
+fn prompt_tokens_in(cache: &mut ResultCache<Option<f64>>, graph: &Graph, folder: &Path) -> Option<f64> {
     let view = View::of(graph, folder);
     let calls = view.calls.iter().enumerate();
     let mut step = calls.filter(|(_, call)| call.scope == Scope::Step);
     step.find_map(|(index, call)| {
-        let (data, own) = (
-            &graph.data[call.prompt.as_ref()?.data()?],
-            call.folder.as_ref()?,
-        );
+        let (data, own) = (&graph.data[call.prompt.as_ref()?.data()?], call.folder.as_ref()?);
         let files = data_cache::locate(data, folder, Extent::Head).ok()??;
         let prompt = (&call.prompt, call.chat);
         let read = (&data.format, &files.stamps);
@@ -73,16 +66,10 @@ step over sums[B: 1], iterations: 1 {
             let row = format!("{{\"question\": \"{question}\"}}\n");
             std::fs::write(folder.join("sums.jsonl"), row).expect("a small file");
         };
-        let compiled = compile(&Request {
-            name: "p.rlhf",
-            text: PROGRAM,
-            overrides: &[],
-            load: &|_| None,
-        });
+        let compiled = compile(&Request { name: "p.rlhf", text: PROGRAM, overrides: &[], load: &|_| None });
         let graph = compiled.graph.expect("the program is sound");
         // Every command has its own cache object over the same folder.
-        let measure =
-            || prompt_tokens_in(&mut ResultCache::at(Some(cache.clone())), &graph, folder);
+        let measure = || prompt_tokens_in(&mut ResultCache::at(Some(cache.clone())), &graph, folder);
 
         rows("1 + 1 =");
         let short = measure().expect("the rows have prompts");

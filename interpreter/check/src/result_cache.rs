@@ -35,10 +35,7 @@ impl<T: Clone + Default + Serialize + DeserializeOwned> ResultCache<T> {
 
     /// A cache in a folder, or in memory only.
     pub fn at(folder: Option<PathBuf>) -> ResultCache<T> {
-        ResultCache {
-            folder,
-            entries: HashMap::new(),
-        }
+        ResultCache { folder, entries: HashMap::new() }
     }
 
     /// Returns the cached result, or computes and stores it. If `find` gives none, nothing is stored.
@@ -136,12 +133,7 @@ mod tests {
         let dir = tempfile::tempdir().expect("a temporary directory");
         let mut cache = Findings::at(Some(dir.path().into()));
         assert_eq!(cache.get_or_compute("a", || None), []);
-        assert_eq!(
-            cache
-                .get_or_compute("a", || Some(vec![finding("one")]))
-                .len(),
-            1
-        );
+        assert_eq!(cache.get_or_compute("a", || Some(vec![finding("one")])).len(), 1);
     }
 
     #[test]
@@ -157,12 +149,7 @@ mod tests {
         let mut cache = Findings::at(Some(dir.path().into()));
         assert_eq!(cache.get_or_compute("a", || Some(vec![])), []);
         let mut nowhere = Findings::at(Some(dir.path().join("a/check")));
-        assert_eq!(
-            nowhere
-                .get_or_compute("b", || Some(vec![finding("two")]))
-                .len(),
-            1
-        );
+        assert_eq!(nowhere.get_or_compute("b", || Some(vec![finding("two")])).len(), 1);
     }
 
     #[test]

@@ -23,13 +23,7 @@ pub fn reward_seconds(graph: &Graph, folder: &Path, scripts: Scripts) -> Vec<Rew
     let mut cache: ResultCache<Option<RewardTime>> = ResultCache::user();
     let view = View::of(graph, folder);
     let data = graph.data.iter();
-    let files: Vec<_> = data
-        .map(|data| {
-            data_cache::locate(data, folder, Extent::Head)
-                .ok()
-                .flatten()
-        })
-        .collect();
+    let files: Vec<_> = data.map(|data| data_cache::locate(data, folder, Extent::Head).ok().flatten()).collect();
     let mut data_cache = DataCache::default();
     let mut loader = RowLoader::new(&mut data_cache, &files);
     let stamps = loader.stamps();

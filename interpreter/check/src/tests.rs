@@ -30,18 +30,8 @@ impl Folder {
         self.check_rows(session, program, Extent::Head)
     }
 
-    fn check_rows(
-        &self,
-        session: &mut Session,
-        program: &str,
-        extent: Extent,
-    ) -> (Sources, Vec<Diagnostic>) {
-        let compiled = compile::compile(&Request {
-            name: "p.rlhf",
-            text: program,
-            overrides: &[],
-            load: &|_| None,
-        });
+    fn check_rows(&self, session: &mut Session, program: &str, extent: Extent) -> (Sources, Vec<Diagnostic>) {
+        let compiled = compile::compile(&Request { name: "p.rlhf", text: program, overrides: &[], load: &|_| None });
         let (mut sources, mut found) = (compiled.sources, compiled.diagnostics);
         if let Some(graph) = &compiled.graph {
             found.extend(session.check(graph, self.path(), extent, &mut sources, &()));
@@ -67,24 +57,15 @@ fn codes(found: &[Diagnostic]) -> Vec<&str> {
 #[test]
 fn a_finding_moves_with_the_program_without_being_looked_for_again() {
     let folder = Folder::new();
-    folder.write(
-        "rows.jsonl",
-        "{\"question\": \"2 + 3 =\", \"answer\": \"It is five.\"}\n",
-    );
-    let mut session = Session::with(
-        ResultCache::at(Some(folder.path().join("cache"))),
-        Scripts::Run,
-    );
+    folder.write("rows.jsonl", "{\"question\": \"2 + 3 =\", \"answer\": \"It is five.\"}\n");
+    let mut session = Session::with(ResultCache::at(Some(folder.path().join("cache"))), Scripts::Run);
     let (sources, found) = folder.check_in(&mut session, PROGRAM);
     assert_eq!(codes(&found), ["D303"]);
     let span = found[0].span().expect("a place");
     assert_eq!(sources.get(span.file).slice(span), "W: ..4");
     // The tokenizer is not even read: the finding is cached.
     let moved = format!("// a line more\n{}", PROGRAM.replace("1e-5", "2e-5"));
-    let mut next = Session::with(
-        ResultCache::at(Some(folder.path().join("cache"))),
-        Scripts::Run,
-    );
+    let mut next = Session::with(ResultCache::at(Some(folder.path().join("cache"))), Scripts::Run);
     let (_, later) = folder.check_in(&mut next, &moved);
     assert!(next.tokenizers.is_empty());
     assert_eq!(later[0].message, found[0].message);
@@ -101,10 +82,7 @@ fn a_changed_file_is_looked_at_again() {
     folder.write("rows.jsonl", "{\"question\": \"2\", \"answer\": \"5\"}\n");
     let mut session = Session::with(ResultCache::at(None), Scripts::Run);
     assert!(folder.check_in(&mut session, PROGRAM).1.is_empty());
-    folder.write(
-        "rows.jsonl",
-        "{\"question\": \"2\", \"answer\": \"It is five.\"}\n",
-    );
+    folder.write("rows.jsonl", "{\"question\": \"2\", \"answer\": \"It is five.\"}\n");
     assert_eq!(codes(&folder.check_in(&mut session, PROGRAM).1), ["D303"]);
     std::fs::remove_file(folder.path().join("model/chat_template.jinja")).expect("it was there");
     let found = folder.check_in(&mut session, PROGRAM).1;
@@ -115,12 +93,7 @@ fn a_changed_file_is_looked_at_again() {
 fn rows_that_were_sound_are_not_read_again_before_the_file_or_a_batch_changes() {
     let folder = Folder::new();
     folder.write("rows.jsonl", "{\"question\": \"2\", \"answer\": \"5\"}\n");
-    let session = || {
-        Session::with(
-            ResultCache::at(Some(folder.path().join("cache"))),
-            Scripts::Run,
-        )
-    };
+    let session = || Session::with(ResultCache::at(Some(folder.path().join("cache"))), Scripts::Run);
     assert!(folder.check_in(&mut session(), PROGRAM).1.is_empty());
     let mut next = session();
     assert!(folder.check_in(&mut next, PROGRAM).1.is_empty());
@@ -136,10 +109,7 @@ fn rows_that_were_sound_are_not_read_again_before_the_file_or_a_batch_changes() 
 #[test]
 fn a_checkpoint_that_is_not_here_silences_what_needs_it() {
     let folder = Folder::new();
-    folder.write(
-        "rows.jsonl",
-        "{\"question\": \"2\", \"answer\": \"It is five.\"}\n",
-    );
+    folder.write("rows.jsonl", "{\"question\": \"2\", \"answer\": \"It is five.\"}\n");
     let program = PROGRAM.replace("\"model\"", "\"nobody/nothing\"");
     assert!(folder.check(&program).1.is_empty());
 }
@@ -149,27 +119,17 @@ fn a_prompt_made_of_columns_and_texts_is_followed() {
     let folder = Folder::new();
     folder.write("rows.jsonl", "{\"question\": \"2\", \"answer\": \"5\"}\n");
     folder.write("model/config.json", "{\"max_position_embeddings\": 30}");
-    let program = PROGRAM.replace(
-        "chat(question)",
-        "\"A long instruction goes before it: \" + question",
-    );
+    let program = PROGRAM.replace("chat(question)", "\"A long instruction goes before it: \" + question");
     let (_, found) = folder.check(&program);
     assert_eq!(codes(&found), ["M119"]);
-    assert!(
-        found[0].message.starts_with("prompt of "),
-        "{}",
-        found[0].message
-    );
+    assert!(found[0].message.starts_with("prompt of "), "{}", found[0].message);
 }
 
 #[test]
 fn a_reward_that_fails_on_the_right_answer_says_so_and_an_editor_never_runs_one() {
     let folder = Folder::new();
     folder.write("rows.jsonl", "{\"question\": \"2\", \"answer\": \"5\"}\n");
-    folder.write(
-        "exact.py",
-        "def score(response, answer):\n    return 1 / (len(answer) - 1)\n",
-    );
+    folder.write("exact.py", "def score(response, answer):\n    return 1 / (len(answer) - 1)\n");
     let program = "data rows = jsonl(\"rows.jsonl\") { question: text, answer: text }\n\
         model policy = causal(\"model\", optim: adamw(1e-5))\n\
         reward exact(response: text, answer: text) -> float = python(\"exact.py:score\")\n\
@@ -178,10 +138,7 @@ fn a_reward_that_fails_on_the_right_answer_says_so_and_an_editor_never_runs_one(
         r = exact(roll.text, answer)\n\
         train policy { minimize -mean((r - mean(r, G)) * logp(policy, roll)) }\n}\n";
     let (_, found) = folder.check(program);
-    let d = found
-        .iter()
-        .find(|d| d.code == "R403")
-        .expect("the reward divides by zero");
+    let d = found.iter().find(|d| d.code == "R403").expect("the reward divides by zero");
     assert_eq!(d.level, Level::Warning);
     assert_eq!(
         d.message,
@@ -211,10 +168,7 @@ fn a_module_that_the_reward_imports_is_looked_at_again_when_it_changes() {
     );
     let mut session = Session::with(ResultCache::at(None), Scripts::Run);
     for (result, expected) in [("0", true), ("1.0", false)] {
-        folder.write(
-            "rules/exact.py",
-            &format!("def score(response, answer): return {result}\n"),
-        );
+        folder.write("rules/exact.py", &format!("def score(response, answer): return {result}\n"));
         let (_, found) = folder.check_in(&mut session, SCORED);
         assert_eq!(codes(&found).contains(&"D313"), expected, "{found:#?}");
     }
@@ -224,14 +178,8 @@ fn a_module_that_the_reward_imports_is_looked_at_again_when_it_changes() {
 fn a_column_that_identifies_the_problem_is_not_tried_as_its_answer() {
     for (column, is_tried) in [("result", true), ("seed", false), ("task_id", false)] {
         let folder = Folder::new();
-        folder.write(
-            "rows.jsonl",
-            &format!("{{\"question\": \"2\", \"{column}\": \"5\"}}\n"),
-        );
-        folder.write(
-            "exact.py",
-            &format!("def score(response, {column}): return 0\n"),
-        );
+        folder.write("rows.jsonl", &format!("{{\"question\": \"2\", \"{column}\": \"5\"}}\n"));
+        folder.write("exact.py", &format!("def score(response, {column}): return 0\n"));
         let mut session = Session::with(ResultCache::at(None), Scripts::Run);
         let (_, found) = folder.check_in(&mut session, &SCORED.replace("answer", column));
         assert_eq!(codes(&found).contains(&"D313"), is_tried, "{found:#?}");
@@ -243,12 +191,7 @@ fn without_a_python_it_is_not_known_whether_a_reward_is_sound() {
     let folder = Folder::new();
     folder.write("rows.jsonl", "{\"question\": \"2\", \"answer\": \"5\"}\n");
     folder.write("exact.py", "def score(response, answer): return 0\n");
-    let compiled = compile::compile(&Request {
-        name: "p.rlhf",
-        text: SCORED,
-        overrides: &[],
-        load: &|_| None,
-    });
+    let compiled = compile::compile(&Request { name: "p.rlhf", text: SCORED, overrides: &[], load: &|_| None });
     let graph = compiled.graph.expect("the program is right");
     let view = View::of(&graph, folder.path());
     let located = data_cache::locate(&graph.data[0], folder.path(), Extent::Head);
@@ -273,20 +216,11 @@ fn a_session_keeps_what_its_last_check_used_and_folders_without_files_apart() {
     let mut session = Session::with(ResultCache::at(None), Scripts::Run);
     for (rows, model) in [("rows", "model"), ("more", "other"), ("more", "none")] {
         std::fs::create_dir_all(folder.path().join("none")).expect("a folder");
-        let program = PROGRAM
-            .replace("rows.jsonl", &format!("{rows}.jsonl"))
-            .replace("\"model\"", &format!("\"{model}\""));
+        let program =
+            PROGRAM.replace("rows.jsonl", &format!("{rows}.jsonl")).replace("\"model\"", &format!("\"{model}\""));
         folder.check_in(&mut session, &program);
-        let tables: Vec<String> = session
-            .data_cache
-            .tables
-            .keys()
-            .map(|k| k.0[0].display().to_string())
-            .collect();
-        assert!(
-            tables.len() == 1 && tables[0].ends_with(&format!("{rows}.jsonl")),
-            "{tables:?}"
-        );
+        let tables: Vec<String> = session.data_cache.tables.keys().map(|k| k.0[0].display().to_string()).collect();
+        assert!(tables.len() == 1 && tables[0].ends_with(&format!("{rows}.jsonl")), "{tables:?}");
         let all = session.tokenizers.keys().all(|(f, _)| f.ends_with(model));
         assert!(all && session.tokenizers.len() <= 1);
     }
@@ -310,10 +244,7 @@ fn rows_of_the_evaluation_that_are_trained_on_are_counted() {
     );
     let (sources, found) = folder.check(&program);
     assert_eq!(codes(&found), ["M118"]);
-    assert_eq!(
-        found[0].message,
-        "3 of 5 rows of `held.jsonl` are in `rows.jsonl` too, which the step trains on"
-    );
+    assert_eq!(found[0].message, "3 of 5 rows of `held.jsonl` are in `rows.jsonl` too, which the step trains on");
     assert!(found[0].help.as_ref().is_some_and(|h| h.contains("row 1")));
     let span = found[0].span().expect("a place");
     assert_eq!(sources.get(span.file).slice(span), "\"held.jsonl\"");
@@ -323,8 +254,7 @@ fn rows_of_the_evaluation_that_are_trained_on_are_counted() {
 fn a_held_out_set_whose_questions_are_others_is_no_overlap_though_its_answers_are_the_same() {
     let folder = Folder::new();
     let rows = |names: [u32; 3]| {
-        let row =
-            |n| format!("{{\"question\": \"{n}\", \"prompt\": \"{n}\", \"answer\": \"5\"}}\n");
+        let row = |n| format!("{{\"question\": \"{n}\", \"prompt\": \"{n}\", \"answer\": \"5\"}}\n");
         names.map(row).concat()
     };
     folder.write("rows.jsonl", &rows([1, 2, 3]));
@@ -351,9 +281,7 @@ fn a_held_out_set_whose_questions_are_others_is_no_overlap_though_its_answers_ar
 fn a_text_that_doubles_with_every_line_is_left_to_the_run() {
     let folder = Folder::new();
     folder.write("rows.jsonl", "{\"question\": \"2\", \"answer\": \"5\"}\n");
-    let lines: String = (0..40)
-        .map(|i| format!("  t{} = t{i} + t{i}\n", i + 1))
-        .collect();
+    let lines: String = (0..40).map(|i| format!("  t{} = t{i} + t{i}\n", i + 1)).collect();
     let program = PROGRAM
         .replace("  told", &format!("  t0 = question + \".\"\n{lines}  told"))
         .replace("chat(question)", "t40")
@@ -379,18 +307,11 @@ fn csv_and_json_are_checked_as_jsonl_is() {
     folder.write("rows.csv", "question,anwser\n2,5\n");
     folder.write("rows.json", "[{\"question\": \"2\", \"anwser\": \"5\"}]");
     for (format, message) in [
-        (
-            "csv",
-            "`rows.csv` has no column `answer` (row 1 (line 2) has `question`, `anwser`)",
-        ),
-        (
-            "json",
-            "`rows.json` has no column `answer` (row 1 has `question`, `anwser`)",
-        ),
+        ("csv", "`rows.csv` has no column `answer` (row 1 (line 2) has `question`, `anwser`)"),
+        ("json", "`rows.json` has no column `answer` (row 1 has `question`, `anwser`)"),
     ] {
-        let program = PROGRAM
-            .replacen("jsonl(", &format!("{format}("), 1)
-            .replace("rows.jsonl", &format!("rows.{format}"));
+        let program =
+            PROGRAM.replacen("jsonl(", &format!("{format}("), 1).replace("rows.jsonl", &format!("rows.{format}"));
         let (_, found) = folder.check(&program);
         assert_eq!(codes(&found), ["D301"], "{format}: {found:#?}");
         assert_eq!(found[0].message, message);

@@ -4,8 +4,7 @@
 use std::path::{Path, PathBuf};
 
 use rlhf_lang::graph::{
-    AxisSize, Elem, ExprRef, Graph, Member, ModelId, Node, NodeKind, Op, RewardId, RolloutId,
-    Scope, Selection,
+    AxisSize, Elem, ExprRef, Graph, Member, ModelId, Node, NodeKind, Op, RewardId, RolloutId, Scope, Selection,
 };
 use rlhf_lang::source::Span;
 use rlhf_text::row::{RowCompiler, RowExpr};
@@ -150,31 +149,13 @@ impl View {
         node: &Node,
     ) {
         let (model, prompt, chat, text, rollout) = match &node.kind {
-            NodeKind::Generate {
-                model,
-                prompt,
-                chat,
-                rollout,
-                ..
+            NodeKind::Generate { model, prompt, chat, rollout, .. }
+            | NodeKind::Select { by: Selection::Prompt { prompt, chat, model }, rollout, .. } => {
+                (*model, *prompt, *chat, None, *rollout)
             }
-            | NodeKind::Select {
-                by:
-                    Selection::Prompt {
-                        prompt,
-                        chat,
-                        model,
-                    },
-                rollout,
-                ..
-            } => (*model, *prompt, *chat, None, *rollout),
-            NodeKind::Answer {
-                model,
-                prompt,
-                chat,
-                text,
-                rollout,
-                ..
-            } => (*model, *prompt, *chat, Some(*text), *rollout),
+            NodeKind::Answer { model, prompt, chat, text, rollout, .. } => {
+                (*model, *prompt, *chat, Some(*text), *rollout)
+            }
             _ => return,
         };
         let axis = graph.axis(graph.rollout(rollout).tokens);
@@ -184,18 +165,14 @@ impl View {
         // A column's span is its declaration; the text to change is the call.
         let span = |e: ExprRef| {
             let own = graph.expr(e).span;
-            let inside =
-                own.file == node.span.file && own.lo >= node.span.lo && own.hi <= node.span.hi;
+            let inside = own.file == node.span.file && own.lo >= node.span.lo && own.hi <= node.span.hi;
             if inside { own } else { node.span }
         };
         let (compiled, response) = (compiler.compile(prompt), text.map(|e| compiler.compile(e)));
         let rows = graph.origin(graph.rollout(rollout).rows);
         let load = graph.loads(node.scope).find(|(_, axis, _)| *axis == rows);
         self.calls.push(Call {
-            unknown: [
-                compiled.unknown(),
-                response.as_ref().and_then(RowExpr::unknown),
-            ],
+            unknown: [compiled.unknown(), response.as_ref().and_then(RowExpr::unknown)],
             name: node.name.clone(),
             model: graph.model(model).name.clone(),
             folder: folders[model.0 as usize].clone(),
@@ -210,12 +187,7 @@ impl View {
             trained: trained(graph, rollout),
             rollout,
             scope: node.scope,
-            spans: [
-                node.span,
-                span(prompt),
-                span(text.unwrap_or(prompt)),
-                axis.span,
-            ],
+            spans: [node.span, span(prompt), span(text.unwrap_or(prompt)), axis.span],
         });
     }
 
@@ -223,16 +195,12 @@ impl View {
         for id in graph.dag.order() {
             let node = graph.dag.node(id);
             let continued = match node.kind {
-                NodeKind::Generate { model, prompt, .. } => graph
-                    .continued(prompt)
-                    .map(|rollout| (model, rollout, node.span)),
+                NodeKind::Generate { model, prompt, .. } => {
+                    graph.continued(prompt).map(|rollout| (model, rollout, node.span))
+                }
                 _ => None,
             };
-            let forwards = node
-                .kind
-                .forwards()
-                .iter()
-                .map(|f| (f.model, f.rollout, f.span));
+            let forwards = node.kind.forwards().iter().map(|f| (f.model, f.rollout, f.span));
             for (model, rollout, span) in forwards.chain(continued) {
                 if let Some(call) = self.call_of(rollout)
                     && let Some(folder) = &folders[model.0 as usize]
@@ -264,10 +232,7 @@ impl View {
                     .or_else(|| compiler.compile(*arg).known().map(Argument::Row))
             });
             if let Some(args) = args.collect() {
-                self.scorings.push(RewardCall {
-                    reward: *reward,
-                    args,
-                });
+                self.scorings.push(RewardCall { reward: *reward, args });
             }
         }
     }
@@ -277,9 +242,7 @@ impl View {
         let Op::Value(value) = graph.expr(e).op else {
             return None;
         };
-        let mut samplers = graph
-            .kinds()
-            .filter(|kind| matches!(kind, NodeKind::Generate { .. }));
+        let mut samplers = graph.kinds().filter(|kind| matches!(kind, NodeKind::Generate { .. }));
         let maker = samplers.find(|kind| kind.members().contains(&(Member::Text, value)))?;
         self.call_of(maker.rollout()?)
     }

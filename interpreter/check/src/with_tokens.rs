@@ -117,10 +117,7 @@ struct CallStats {
 
 impl RowStats {
     fn new(encoders: &[Encoder]) -> RowStats {
-        RowStats {
-            calls: encoders.iter().map(|_| CallStats::default()).collect(),
-            pairs: length::pairs(encoders),
-        }
+        RowStats { calls: encoders.iter().map(|_| CallStats::default()).collect(), pairs: length::pairs(encoders) }
     }
 
     /// Tokenises rows in parallel and adds them in their order. Returns the number of their tokens.

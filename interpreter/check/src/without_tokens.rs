@@ -14,12 +14,7 @@ use super::rule::{columns, nones, row_count};
 use super::view::View;
 
 /// Checks the rows. Texts of data files that diagnostics point into are added to `sources`.
-pub fn check(
-    graph: &Graph,
-    view: &View,
-    loader: &mut RowLoader,
-    sources: &mut Sources,
-) -> Vec<Diagnostic> {
+pub fn check(graph: &Graph, view: &View, loader: &mut RowLoader, sources: &mut Sources) -> Vec<Diagnostic> {
     let mut found = vec![];
     let mut overlap = Overlap::new(graph, view);
     let mut lacking = BTreeMap::new();
@@ -31,10 +26,7 @@ pub fn check(
         let (mut count, mut kept_count) = (0, 0);
         let read = loader.for_each_batch(index, "reading", &mut |rows| {
             let kept: Vec<_> = match &view.filters[index] {
-                Some(filter) => rows
-                    .par_iter()
-                    .filter(|row| !filter.eval(*row).is_filtered_out)
-                    .collect(),
+                Some(filter) => rows.par_iter().filter(|row| !filter.eval(*row).is_filtered_out).collect(),
                 None => rows.iter().collect(),
             };
             count += rows.len();

@@ -125,10 +125,7 @@ impl Adapter {
             return other(&format!("LoRA with `{key}`"));
         }
         Ok(Adapter {
-            base: fields
-                .text("base_model_name_or_path")?
-                .filter(|name| !name.is_empty())
-                .map(str::to_string),
+            base: fields.text("base_model_name_or_path")?.filter(|name| !name.is_empty()).map(str::to_string),
             init: init(&fields)?,
             is_dora: fields.bool_or("use_dora", false)?,
             training: None,
@@ -143,26 +140,17 @@ impl Adapter {
 
     /// Whether the adapter was trained on an NF4-quantised base (QLoRA).
     pub fn is_on_nf4(&self) -> bool {
-        self.training
-            .as_ref()
-            .is_some_and(|training| training.is_on_nf4)
+        self.training.as_ref().is_some_and(|training| training.is_on_nf4)
     }
 
     /// The full name of the parameter that a factor adapts, if `target_parameters` selects it. `module` is the factor's
     /// name before `.lora_`. PEFT nests the wrappers of one module's parameters, the last parameter outermost.
     pub fn parameter(&self, module: &str) -> Option<String> {
-        let (inner, holder): (Vec<&str>, Vec<&str>) =
-            module.split('.').partition(|part| *part == INNER);
+        let (inner, holder): (Vec<&str>, Vec<&str>) = module.split('.').partition(|part| *part == INNER);
         let holder = holder.join(".");
-        let own: &[&str] = if is_named(&holder, EXPERTS) {
-            &[STACKED[1].0, STACKED[0].0]
-        } else {
-            &["weight"]
-        };
+        let own: &[&str] = if is_named(&holder, EXPERTS) { &[STACKED[1].0, STACKED[0].0] } else { &["weight"] };
         let names = own.iter().map(|name| format!("{holder}.{name}"));
-        names
-            .filter(|name| self.parameters.iter().any(|target| is_named(name, target)))
-            .nth(inner.len())
+        names.filter(|name| self.parameters.iter().any(|target| is_named(name, target))).nth(inner.len())
     }
 
     /// Rank and scaling of a module or [parameter](Adapter::parameter), such as `model.layers.0.self_attn.q_proj`.
@@ -173,15 +161,8 @@ impl Adapter {
         };
         let rank = named(&self.ranks).map_or(self.rank, |rank| rank as usize);
         let alpha = named(&self.alphas).unwrap_or(self.alpha);
-        let divisor = if self.is_rslora {
-            (rank as f64).sqrt()
-        } else {
-            rank as f64
-        };
-        Scale {
-            rank,
-            factor: alpha / divisor,
-        }
+        let divisor = if self.is_rslora { (rank as f64).sqrt() } else { rank as f64 };
+        Scale { rank, factor: alpha / divisor }
     }
 }
 
@@ -194,17 +175,13 @@ impl Training {
     fn from_json(json: &Value) -> Result<Training> {
         let fields = Fields(json);
         Ok(Training {
-            rank: fields
-                .count("rank")?
-                .ok_or_else(|| Error::new("`rank` is missing"))?,
+            rank: fields.count("rank")?.ok_or_else(|| Error::new("`rank` is missing"))?,
             targets: texts(&fields, "targets")?,
             is_on_nf4: match fields.count("bits")? {
                 None | Some(16) => false,
                 Some(4) => true,
                 Some(bits) => {
-                    return Err(Error::new(format!(
-                        "`bits` should be 4 or 16; it is {bits}"
-                    )));
+                    return Err(Error::new(format!("`bits` should be 4 or 16; it is {bits}")));
                 }
             },
         })
@@ -226,16 +203,9 @@ fn read<T>(path: &Path, parse: impl Fn(&Value) -> Result<T>) -> Result<T> {
 }
 
 fn texts(fields: &Fields, key: &str) -> Result<Vec<String>> {
-    let wrong = |value| {
-        Error::new(format!(
-            "`{key}` should list names; it has {}",
-            short(value)
-        ))
-    };
+    let wrong = |value| Error::new(format!("`{key}` should list names; it has {}", short(value)));
     let values = fields.list(key)?.into_iter().flatten();
-    values
-        .map(|value| value.as_str().map(String::from).ok_or_else(|| wrong(value)))
-        .collect()
+    values.map(|value| value.as_str().map(String::from).ok_or_else(|| wrong(value))).collect()
 }
 
 fn init(fields: &Fields) -> Result<AdapterInit> {
@@ -265,15 +235,12 @@ fn pattern(fields: &Fields, key: &str) -> Result<Vec<(Regex, f64)>> {
     entries
         .map(|(name, value)| {
             let wrong = |what: String| Error::new(format!("`{key}`: {what}"));
-            let regex = Regex::new(&format!(r"^(?:.*\.)?(?:{name})$")).map_err(|_| {
-                wrong(format!("`{name}` is not a supported pattern")).help(MERGE_HELP)
-            })?;
+            let regex = Regex::new(&format!(r"^(?:.*\.)?(?:{name})$"))
+                .map_err(|_| wrong(format!("`{name}` is not a supported pattern")).help(MERGE_HELP))?;
             let number = value.as_f64().filter(|n| *n > 0.0);
             let number = number.ok_or_else(|| {
                 let value = short(value);
-                wrong(format!(
-                    "`{name}` should be a positive number; it is {value}"
-                ))
+                wrong(format!("`{name}` should be a positive number; it is {value}"))
             })?;
             Ok((regex, number))
         })

@@ -37,11 +37,7 @@ pub(crate) fn of_config(json: &Value) -> Result<(&'static Family, HeadKind)> {
         let family = FAMILIES.iter().find(|f| Some(f.model_type) == kind)?;
         Some((family, HeadKind::Language))
     };
-    let found = if names.is_empty() {
-        by_kind()
-    } else {
-        names.iter().find_map(|n| named(n))
-    };
+    let found = if names.is_empty() { by_kind() } else { names.iter().find_map(|n| named(n)) };
     let found = found.ok_or_else(|| {
         let classes = FAMILIES.iter().map(|f| f.architecture);
         let classes = classes.chain(COMPOSITES.iter().map(|c| c.architecture));
@@ -51,9 +47,7 @@ pub(crate) fn of_config(json: &Value) -> Result<(&'static Family, HeadKind)> {
         let message = match (names.first(), kind) {
             (Some(name), _) => format!("architecture `{name}` is not supported"),
             (None, Some(kind)) => format!("`model_type` `{kind}` is not supported"),
-            (None, None) => {
-                "`architectures` is missing, so the model family is unknown".to_string()
-            }
+            (None, None) => "`architectures` is missing, so the model family is unknown".to_string(),
         };
         Error::new(message).help(format!("supported: {}", known.join(", ")))
     })?;
@@ -72,11 +66,7 @@ pub fn is_named(json: &Value) -> bool {
 /// A family's classifier class: `LlamaForSequenceClassification` for `LlamaForCausalLM`.
 pub fn classification(family: &Family) -> String {
     // Without `Text`, the name is that of the class with a vision tower.
-    let text = if family.model_type.ends_with("_text") {
-        "Text"
-    } else {
-        ""
-    };
+    let text = if family.model_type.ends_with("_text") { "Text" } else { "" };
     format!("{}{text}{CLASSIFICATION}", stem(family.architecture))
 }
 
@@ -111,9 +101,7 @@ fn stem(architecture: &str) -> &str {
 fn labels(json: &Value) -> Option<usize> {
     let listed = json.get("id2label").and_then(Value::as_object);
     let number = json.get("num_labels").and_then(Value::as_u64);
-    number
-        .map(|n| n as usize)
-        .or_else(|| listed.map(serde_json::Map::len))
+    number.map(|n| n as usize).or_else(|| listed.map(serde_json::Map::len))
 }
 
 #[cfg(test)]
@@ -154,12 +142,8 @@ mod tests {
     #[test]
     fn a_classifier_of_several_labels_is_refused_with_their_number() {
         let labels = json!({ "0": "no", "1": "maybe", "2": "yes" });
-        let three =
-            json!({ "architectures": ["LlamaForSequenceClassification"], "id2label": labels });
+        let three = json!({ "architectures": ["LlamaForSequenceClassification"], "id2label": labels });
         let refused = of_config(&three).map_err(|f| f.to_string());
-        assert_eq!(
-            refused.err().as_deref(),
-            Some("the classifier has 3 labels; a scalar head has 1 output")
-        );
+        assert_eq!(refused.err().as_deref(), Some("the classifier has 3 labels; a scalar head has 1 output"));
     }
 }

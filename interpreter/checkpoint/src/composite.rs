@@ -56,12 +56,7 @@ const QWEN3_5: Composite = Composite {
 /// The supported composite classes.
 pub static COMPOSITES: &[Composite] = &[
     GEMMA3,
-    Composite {
-        architecture: "Mistral3ForConditionalGeneration",
-        model_type: "mistral3",
-        family: "mistral",
-        ..GEMMA3
-    },
+    Composite { architecture: "Mistral3ForConditionalGeneration", model_type: "mistral3", family: "mistral", ..GEMMA3 },
     Composite {
         architecture: "Qwen2_5_VLForConditionalGeneration",
         model_type: "qwen2_5_vl",
@@ -111,12 +106,10 @@ const SHARED: [&str; 7] = [
 impl Composite {
     /// Finds the composite class that a `config.json` names, if any.
     pub(crate) fn of(json: &Value) -> Option<&'static Composite> {
-        COMPOSITES
-            .iter()
-            .find(|class| match json["model_type"].as_str() {
-                Some(kind) => kind == class.model_type,
-                None => json["architectures"][0] == class.architecture,
-            })
+        COMPOSITES.iter().find(|class| match json["model_type"].as_str() {
+            Some(kind) => kind == class.model_type,
+            None => json["architectures"][0] == class.architecture,
+        })
     }
 
     /// Whether a tensor is outside the decoder.
@@ -127,8 +120,7 @@ impl Composite {
     /// Builds the `config.json` that the decoder would have as a standalone checkpoint.
     pub fn decoder(&self, json: &Value) -> Result<Map<String, Value>> {
         let outer = Fields(json);
-        let mut own: Map<String, Value> =
-            serde_json::from_str(self.defaults).expect("the table holds JSON");
+        let mut own: Map<String, Value> = serde_json::from_str(self.defaults).expect("the table holds JSON");
         let inner = outer.object("text_config")?.or(json.as_object());
         own.extend(inner.cloned().unwrap_or_default());
         own.remove("vision_config");
@@ -144,21 +136,14 @@ impl Composite {
         for key in ["rope_parameters", "rope_scaling"] {
             if let Some(Value::Object(rope)) = own.get_mut(key) {
                 rope.retain(|key, _| !key.starts_with("mrope"));
-                rope.values_mut()
-                    .filter(|kind| *kind == "mrope")
-                    .for_each(|kind| *kind = "default".into());
+                rope.values_mut().filter(|kind| *kind == "mrope").for_each(|kind| *kind = "default".into());
             }
         }
         let named = own.get("model_type").and_then(Value::as_str);
-        let kind = named
-            .filter(|kind| kind.trim_end_matches("_text") != self.model_type)
-            .unwrap_or(self.family);
+        let kind = named.filter(|kind| kind.trim_end_matches("_text") != self.model_type).unwrap_or(self.family);
         let family = FAMILIES.iter().find(|family| family.model_type == kind);
-        let family = family.ok_or_else(|| {
-            Error::new(format!(
-                "`text_config`: `model_type` `{kind}` is not supported"
-            ))
-        })?;
+        let family =
+            family.ok_or_else(|| Error::new(format!("`text_config`: `model_type` `{kind}` is not supported")))?;
         let class = match json["architectures"][0].as_str() {
             Some(class) if class.ends_with(CLASSIFICATION) => classification(family),
             _ => family.architecture.into(),

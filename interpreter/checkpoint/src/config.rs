@@ -7,9 +7,7 @@ use serde_json::Value;
 use crate::architecture::{self, HeadKind};
 use crate::composite::Composite;
 use crate::delta::{self, Delta, DeltaLayers};
-use crate::family::{
-    EmbedScale, Encoding, Family, Heads, QkNorm, QueryScale, Residual, Width, Windows,
-};
+use crate::family::{EmbedScale, Encoding, Family, Heads, QkNorm, QueryScale, Residual, Width, Windows};
 use crate::fields::{Fields, short};
 use crate::files;
 use crate::layers::CustomBlock;
@@ -198,8 +196,8 @@ impl Config {
                 format!("no checkpoint directory `{}`", dir.display())
             })
         })?;
-        let json: Value = serde_json::from_str(&text)
-            .map_err(|e| Error::new(format!("`{}` is not JSON: {e}", path.display())))?;
+        let json: Value =
+            serde_json::from_str(&text).map_err(|e| Error::new(format!("`{}` is not JSON: {e}", path.display())))?;
         Config::from_json(&json).map_err(|error| error.context(&format!("`{}`", path.display())))
     }
 
@@ -207,10 +205,7 @@ impl Config {
     pub fn from_json(json: &Value) -> Result<Config> {
         if let Some(class) = Composite::of(json) {
             let decoder = Config::from_json(&class.decoder(json)?.into())?;
-            return Ok(Config {
-                composite: Some(class),
-                ..decoder
-            });
+            return Ok(Config { composite: Some(class), ..decoder });
         }
         let (family, head) = architecture::of_config(json)?;
         let fields = Fields(json);
@@ -266,16 +261,10 @@ impl Config {
             kv_heads,
             head_dim,
             positions,
-            norm: Norm {
-                kind: family.norm,
-                eps,
-                offset: family.norm_offset,
-            },
+            norm: Norm { kind: family.norm, eps, offset: family.norm_offset },
             encoding,
             branches: match family.residual {
-                Residual::Config if fields.bool_or("use_parallel_residual", true)? => {
-                    Branches::Parallel
-                }
+                Residual::Config if fields.bool_or("use_parallel_residual", true)? => Branches::Parallel,
                 _ => Branches::Sequential,
             },
             windows,
@@ -283,8 +272,7 @@ impl Config {
             attention_cap: cap(&fields, family.attention_cap)?,
             logit_cap: cap(&fields, family.logit_cap)?,
             logit_divisor: 1.0,
-            embed_scale: (family.embed_scale == EmbedScale::SqrtHidden)
-                .then(|| (hidden as f64).sqrt()),
+            embed_scale: (family.embed_scale == EmbedScale::SqrtHidden).then(|| (hidden as f64).sqrt()),
             gate: match family.names.mlp {
                 MlpNames::Plain(_) => Gate::Plain(activation),
                 _ => Gate::Gated(activation),
@@ -302,25 +290,19 @@ impl Config {
         };
         (family.extend)(&mut config, &fields)?;
         if config.heads.saturating_mul(config.head_dim) > MAX_FEATURES {
-            return Err(Error::new(
-                "its sizes describe a model too large for any machine",
-            ));
+            return Err(Error::new("its sizes describe a model too large for any machine"));
         }
         Ok(config)
     }
 
     /// Multiplier of the final hidden states, unless it is 1. Scaling them saves a pass over the logits.
     pub fn state_scale(&self) -> Option<f64> {
-        (self.head == HeadKind::Language && self.logit_divisor != 1.0)
-            .then(|| 1.0 / self.logit_divisor)
+        (self.head == HeadKind::Language && self.logit_divisor != 1.0).then(|| 1.0 / self.logit_divisor)
     }
 
     /// The sizes of layer `index`, if it is a gated DeltaNet layer.
     pub fn delta(&self, index: usize) -> Option<&Delta> {
-        self.delta
-            .as_ref()
-            .filter(|delta| delta.layers[index])
-            .map(|delta| &delta.shape)
+        self.delta.as_ref().filter(|delta| delta.layers[index]).map(|delta| &delta.shape)
     }
 
     /// Whether a tensor, by its name in the family, belongs to an MTP layer.
@@ -338,10 +320,7 @@ impl Config {
     pub fn selection_biases(&self) -> Vec<(usize, String)> {
         let names = self.family.names;
         let name = |i| {
-            let bias = self
-                .experts(i)
-                .and(names.experts.as_ref())?
-                .selection_bias?;
+            let bias = self.experts(i).and(names.experts.as_ref())?.selection_bias?;
             Some((i, format!("{}{i}.{bias}", names.layer)))
         };
         (0..self.layers).filter_map(name).collect()
@@ -376,16 +355,12 @@ fn attention(family: &Family, fields: &Fields, hidden: usize) -> Result<(usize, 
         }
     };
     if heads % kv_heads != 0 {
-        let error = Error::new(format!(
-            "{heads} attention heads are not a multiple of {kv_heads} key-value heads"
-        ));
+        let error = Error::new(format!("{heads} attention heads are not a multiple of {kv_heads} key-value heads"));
         return Err(if fields.has_key("num_key_value_heads") {
             error
         } else {
-            error.help(format!(
-                "`num_key_value_heads` is missing; in {} it defaults to {kv_heads}",
-                family.architecture
-            ))
+            error
+                .help(format!("`num_key_value_heads` is missing; in {} it defaults to {kv_heads}", family.architecture))
         });
     }
     match width {
@@ -442,9 +417,7 @@ fn windows(family: &Family, fields: &Fields, layers: usize) -> Result<Vec<Option
     let is_enabled = match family.windows {
         Windows::Never => false,
         Windows::All | Windows::Alternating | Windows::AllButEvery(_) => true,
-        Windows::AllIfUsed | Windows::FromLayer | Windows::NoRope => {
-            fields.bool_or("use_sliding_window", false)?
-        }
+        Windows::AllIfUsed | Windows::FromLayer | Windows::NoRope => fields.bool_or("use_sliding_window", false)?,
     };
     let key = "sliding_window";
     let width = match is_enabled {
@@ -467,10 +440,7 @@ fn windows(family: &Family, fields: &Fields, layers: usize) -> Result<Vec<Option
             let every = fields.count("sliding_window_pattern")?.unwrap_or(every);
             (1..=layers).map(|n| n % every != 0).collect()
         }
-        (Windows::NoRope, None) => rope::uses_rope(fields, family, layers)?
-            .iter()
-            .map(|has_rope| !has_rope)
-            .collect(),
+        (Windows::NoRope, None) => rope::uses_rope(fields, family, layers)?.iter().map(|has_rope| !has_rope).collect(),
     };
     Ok(slides.into_iter().map(|s| s.then_some(width)).collect())
 }
@@ -478,10 +448,7 @@ fn windows(family: &Family, fields: &Fields, layers: usize) -> Result<Vec<Option
 /// Parses `layer_types`: whether each layer is of type `other` rather than full attention.
 pub(crate) fn layer_types(types: &[Value], layers: usize, other: &str) -> Result<Vec<bool>> {
     if types.len() != layers {
-        return Err(Error::new(format!(
-            "`layer_types` lists {} layers; the model has {layers}",
-            types.len()
-        )));
+        return Err(Error::new(format!("`layer_types` lists {} layers; the model has {layers}", types.len())));
     }
     types
         .iter()

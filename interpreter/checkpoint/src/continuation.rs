@@ -47,9 +47,7 @@ impl Continuation {
         let is_target = |module: &str| targets.iter().any(|target| is_named(module, target));
         let trained = adapter.training.as_ref();
         let has_all_targets = targets.is_empty()
-            || trained.is_some_and(|own| {
-                !own.targets.is_empty() && own.targets.iter().all(|t| is_target(t))
-            });
+            || trained.is_some_and(|own| !own.targets.is_empty() && own.targets.iter().all(|t| is_target(t)));
         let (mut highest, mut outside) = (0, None);
         for (name, tensor) in header(&dir.join(files::ADAPTER_WEIGHTS))? {
             let name = name.strip_prefix(PREFIX).unwrap_or(&name);
@@ -59,9 +57,7 @@ impl Continuation {
             {
                 continue;
             }
-            let is_matrix = tensor["shape"]
-                .as_array()
-                .is_some_and(|shape| shape.len() == 2);
+            let is_matrix = tensor["shape"].as_array().is_some_and(|shape| shape.len() == 2);
             let is_in_layer = name.split('.').any(|part| part.parse::<usize>().is_ok());
             let factor = name.split_once(".lora_A.").or(name.split_once(".lora_B."));
             let Some((module, _)) = factor.filter(|_| is_matrix && is_in_layer) else {
@@ -69,8 +65,7 @@ impl Continuation {
             };
             let parameter = adapter.parameter(module);
             let adapted = parameter.as_deref().unwrap_or(module);
-            highest =
-                highest.max(trained.map_or_else(|| adapter.scale(adapted).rank, |own| own.rank));
+            highest = highest.max(trained.map_or_else(|| adapter.scale(adapted).rank, |own| own.rank));
             let mut spellings = linear_layers(adapted).into_iter();
             if !has_all_targets && !spellings.any(|modules| modules.iter().all(|m| is_target(m))) {
                 outside.get_or_insert_with(|| adapted.to_string());
@@ -110,19 +105,14 @@ impl std::fmt::Display for MergeReason {
 fn linear_layers(adapted: &str) -> Vec<Vec<String>> {
     let adapted = adapted.strip_suffix(".weight").unwrap_or(adapted);
     let mut spellings = vec![vec![adapted.to_string()]];
-    for names in FAMILIES
-        .iter()
-        .filter_map(|family| family.names.experts.as_ref())
-    {
+    for names in FAMILIES.iter().filter_map(|family| family.names.experts.as_ref()) {
         if let Some(layer) = adapted.strip_suffix(ROUTER) {
             spellings.push(vec![format!("{layer}{}", names.router)]);
         }
         let Some((holder, stack)) = adapted.rsplit_once('.') else {
             break;
         };
-        let found = holder
-            .strip_suffix(EXPERTS)
-            .zip(STACKED.iter().find(|(name, _)| *name == stack));
+        let found = holder.strip_suffix(EXPERTS).zip(STACKED.iter().find(|(name, _)| *name == stack));
         if let Some((layer, (_, projections))) = found {
             let module = |p: &usize| format!("{layer}{}*.{}", names.expert, names.projections[*p]);
             spellings.push(projections.iter().map(module).collect());
@@ -140,15 +130,11 @@ fn header(path: &Path) -> Result<BTreeMap<String, Value>> {
     let read = || -> std::io::Result<_> {
         let (mut file, mut length, mut bytes) = (File::open(path)?, [0; 8], vec![]);
         file.read_exact(&mut length)?;
-        file.take(u64::from_le_bytes(length).min(files::MAX_HEADER_BYTES))
-            .read_to_end(&mut bytes)?;
+        file.take(u64::from_le_bytes(length).min(files::MAX_HEADER_BYTES)).read_to_end(&mut bytes)?;
         Ok(serde_json::from_slice(&bytes)?)
     };
     read().map_err(|e| {
-        let error = Error::new(format!(
-            "`{}` is not a safetensors file: {e}",
-            path.display()
-        ));
+        let error = Error::new(format!("`{}` is not a safetensors file: {e}", path.display()));
         error.help("copy or download the file again")
     })
 }

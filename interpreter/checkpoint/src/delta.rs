@@ -73,9 +73,7 @@ const MAX_SIZE: usize = 1 << 12;
 pub(crate) fn read(fields: &Fields, layers: usize, eps: f64) -> Result<DeltaLayers> {
     let size = |key: &str, default: usize| match fields.count(key)?.unwrap_or(default) {
         size @ ..=MAX_SIZE => Ok(size),
-        size => Err(crate::Error::new(format!(
-            "`{key}` should be at most {MAX_SIZE}; it is {size}"
-        ))),
+        size => Err(crate::Error::new(format!("`{key}` should be at most {MAX_SIZE}; it is {size}"))),
     };
     let shape = Delta {
         key_heads: size("linear_num_key_heads", 16)?,
@@ -86,20 +84,13 @@ pub(crate) fn read(fields: &Fields, layers: usize, eps: f64) -> Result<DeltaLaye
         eps,
     };
     if !shape.heads.is_multiple_of(shape.key_heads) {
-        let Delta {
-            heads, key_heads, ..
-        } = shape;
+        let Delta { heads, key_heads, .. } = shape;
         return Err(crate::Error::new(format!(
             "`linear_num_value_heads` is {heads}, not a multiple of {key_heads} key heads"
         )));
     }
-    if let Some(other) = fields
-        .text("hidden_act")?
-        .filter(|name| !["silu", "swish"].contains(name))
-    {
-        return Err(crate::Error::new(format!(
-            "`hidden_act` is `{other}`; gated delta layers have silu"
-        )));
+    if let Some(other) = fields.text("hidden_act")?.filter(|name| !["silu", "swish"].contains(name)) {
+        return Err(crate::Error::new(format!("`hidden_act` is `{other}`; gated delta layers have silu")));
     }
     let every = fields.count("full_attention_interval")?.unwrap_or(4);
     let layers = match fields.list("layer_types")? {

@@ -15,26 +15,17 @@ pub type Result<T> = std::result::Result<T, Error>;
 impl Error {
     /// An error without help.
     pub fn new(message: impl Into<String>) -> Error {
-        Error {
-            message: message.into(),
-            help: None,
-        }
+        Error { message: message.into(), help: None }
     }
 
     /// Adds a suggested fix.
     pub fn help(self, text: impl Into<String>) -> Error {
-        Error {
-            help: Some(text.into()),
-            ..self
-        }
+        Error { help: Some(text.into()), ..self }
     }
 
     /// Prefixes the message with a location.
     pub fn context(self, place: &str) -> Error {
-        Error {
-            message: format!("{place}: {}", self.message),
-            ..self
-        }
+        Error { message: format!("{place}: {}", self.message), ..self }
     }
 }
 

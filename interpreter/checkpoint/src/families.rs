@@ -7,13 +7,12 @@ mod deepseek;
 mod gpt_oss;
 
 use crate::family::{
-    EmbedScale, Encoding, ExpertFields, Family, Flag, Heads, QkNorm, QueryScale, Residual, Router,
-    Scaling, SharedExpert, SigmoidRouter, Size, Sizes, Width, Windows,
+    EmbedScale, Encoding, ExpertFields, Family, Flag, Heads, QkNorm, QueryScale, Residual, Router, Scaling,
+    SharedExpert, SigmoidRouter, Size, Sizes, Width, Windows,
 };
 use crate::names::{
-    GEMMA2_NAMES, GEMMA3_NAMES, GLM4_MOE_NAMES, GPT_NEOX_NAMES, GPT2_NAMES, GRANITE4_NAMES,
-    LLAMA_NAMES, MIXTRAL_NAMES, OLMO_NAMES, PHI3_NAMES, QWEN3_5_NAMES, QWEN3_MOE_NAMES,
-    QWEN3_NAMES,
+    GEMMA2_NAMES, GEMMA3_NAMES, GLM4_MOE_NAMES, GPT_NEOX_NAMES, GPT2_NAMES, GRANITE4_NAMES, LLAMA_NAMES, MIXTRAL_NAMES,
+    OLMO_NAMES, PHI3_NAMES, QWEN3_5_NAMES, QWEN3_MOE_NAMES, QWEN3_NAMES,
 };
 use crate::{Activation, NormKind, granite};
 
@@ -32,10 +31,7 @@ const LLAMA: Family = Family {
         heads: size(&["num_attention_heads"], 32),
         positions: size(&["max_position_embeddings"], 2048),
     },
-    heads: Heads::Grouped {
-        kv_heads: None,
-        head_dim: None,
-    },
+    heads: Heads::Grouped { kv_heads: None, head_dim: None },
     qkv_bias: Flag::Config("attention_bias", false),
     o_bias: Flag::Config("attention_bias", false),
     mlp_bias: Flag::Config("mlp_bias", false),
@@ -72,10 +68,7 @@ const MISTRAL: Family = Family {
         positions: size(&["max_position_embeddings"], 131_072),
         ..LLAMA.sizes
     },
-    heads: Heads::Grouped {
-        kv_heads: Some(8),
-        head_dim: None,
-    },
+    heads: Heads::Grouped { kv_heads: Some(8), head_dim: None },
     qkv_bias: Flag::Never,
     o_bias: Flag::Never,
     mlp_bias: Flag::Never,
@@ -94,10 +87,7 @@ const QWEN2: Family = Family {
         positions: size(&["max_position_embeddings"], 32_768),
         ..LLAMA.sizes
     },
-    heads: Heads::Grouped {
-        kv_heads: Some(32),
-        head_dim: None,
-    },
+    heads: Heads::Grouped { kv_heads: Some(32), head_dim: None },
     qkv_bias: Flag::Always,
     o_bias: Flag::Never,
     mlp_bias: Flag::Never,
@@ -109,10 +99,7 @@ const QWEN2: Family = Family {
 const QWEN3: Family = Family {
     architecture: "Qwen3ForCausalLM",
     model_type: "qwen3",
-    heads: Heads::Grouped {
-        kv_heads: Some(32),
-        head_dim: Some(128),
-    },
+    heads: Heads::Grouped { kv_heads: Some(32), head_dim: Some(128) },
     qkv_bias: LLAMA.qkv_bias,
     o_bias: LLAMA.o_bias,
     names: &QWEN3_NAMES,
@@ -130,10 +117,7 @@ const GEMMA: Family = Family {
         heads: size(&["num_attention_heads"], 16),
         positions: size(&["max_position_embeddings"], 8192),
     },
-    heads: Heads::Grouped {
-        kv_heads: Some(16),
-        head_dim: Some(256),
-    },
+    heads: Heads::Grouped { kv_heads: Some(16), head_dim: Some(256) },
     mlp_bias: Flag::Never,
     norm_offset: 1.0,
     embed_scale: EmbedScale::SqrtHidden,
@@ -155,10 +139,7 @@ const GEMMA2: Family = Family {
         heads: size(&["num_attention_heads"], 8),
         ..GEMMA.sizes
     },
-    heads: Heads::Grouped {
-        kv_heads: Some(4),
-        head_dim: Some(256),
-    },
+    heads: Heads::Grouped { kv_heads: Some(4), head_dim: Some(256) },
     windows: Windows::Alternating,
     window: Some(4096),
     query_scale: QueryScale::Config,
@@ -272,10 +253,7 @@ const QWEN3_MOE: Family = Family {
         layers: size(&["num_hidden_layers"], 24),
         ..QWEN3.sizes
     },
-    heads: Heads::Grouped {
-        kv_heads: Some(4),
-        head_dim: None,
-    },
+    heads: Heads::Grouped { kv_heads: Some(4), head_dim: None },
     windows: Windows::AllIfUsed,
     experts: Some(ExpertFields {
         experts: size(&["num_experts", "num_local_experts"], 128),
@@ -317,10 +295,7 @@ const SMOLLM3: Family = Family {
         positions: size(&["max_position_embeddings"], 32_768),
         ..LLAMA.sizes
     },
-    heads: Heads::Grouped {
-        kv_heads: Some(4),
-        head_dim: None,
-    },
+    heads: Heads::Grouped { kv_heads: Some(4), head_dim: None },
     windows: Windows::NoRope,
     encoding: Encoding::RotaryButEvery(4),
     theta: 2_000_000.0,
@@ -337,10 +312,7 @@ const MINISTRAL3: Family = Family {
         positions: size(&["max_position_embeddings"], 262_144),
         ..MISTRAL.sizes
     },
-    heads: Heads::Grouped {
-        kv_heads: Some(8),
-        head_dim: Some(128),
-    },
+    heads: Heads::Grouped { kv_heads: Some(8), head_dim: Some(128) },
     window: None,
     eps: ("rms_norm_eps", 1e-5),
     scaling: Scaling::ScaledQueries,
@@ -360,10 +332,7 @@ const SEED_OSS: Family = Family {
         positions: size(&["max_position_embeddings"], 524_288),
         ..LLAMA.sizes
     },
-    heads: Heads::Grouped {
-        kv_heads: Some(8),
-        head_dim: Some(128),
-    },
+    heads: Heads::Grouped { kv_heads: Some(8), head_dim: Some(128) },
     qkv_bias: Flag::Config("attention_bias", true),
     o_bias: Flag::Config("attention_out_bias", false),
     ..LLAMA
@@ -378,10 +347,7 @@ const QWEN3_5: Family = Family {
         heads: size(&["num_attention_heads"], 16),
         ..QWEN3.sizes
     },
-    heads: Heads::Grouped {
-        kv_heads: Some(4),
-        head_dim: Some(256),
-    },
+    heads: Heads::Grouped { kv_heads: Some(4), head_dim: Some(256) },
     qkv_bias: Flag::Never,
     o_bias: Flag::Never,
     windows: Windows::Never,
@@ -402,10 +368,7 @@ const QWEN3_5_MOE: Family = Family {
         layers: size(&["num_hidden_layers"], 40),
         ..QWEN3_5.sizes
     },
-    heads: Heads::Grouped {
-        kv_heads: Some(2),
-        head_dim: Some(256),
-    },
+    heads: Heads::Grouped { kv_heads: Some(2), head_dim: Some(256) },
     experts: Some(ExpertFields {
         experts: size(&["num_experts"], 256),
         top_k: 8,
@@ -428,10 +391,7 @@ const GLM4_MOE: Family = Family {
         positions: size(&["max_position_embeddings"], 131_072),
         ..LLAMA.sizes
     },
-    heads: Heads::Grouped {
-        kv_heads: Some(8),
-        head_dim: None,
-    },
+    heads: Heads::Grouped { kv_heads: Some(8), head_dim: None },
     o_bias: Flag::Never,
     mlp_bias: Flag::Never,
     qk_norm: (Flag::Config("use_qk_norm", false), QkNorm::Head),
@@ -442,12 +402,7 @@ const GLM4_MOE: Family = Family {
         top_k: 8,
         width: Some(size(&["moe_intermediate_size"], 1408)),
         normalised: Flag::Config("norm_topk_prob", true),
-        router: Router::Sigmoid(SigmoidRouter {
-            groups: 1,
-            top_groups: 1,
-            factor: 1.0,
-            dense_layers: 1,
-        }),
+        router: Router::Sigmoid(SigmoidRouter { groups: 1, top_groups: 1, factor: 1.0, dense_layers: 1 }),
         shared: SharedExpert::Count(size(&["n_shared_experts"], 1)),
     }),
     names: &GLM4_MOE_NAMES,
@@ -457,10 +412,7 @@ const GLM4_MOE: Family = Family {
 const OLMO2: Family = Family {
     architecture: "Olmo2ForCausalLM",
     model_type: "olmo2",
-    sizes: Sizes {
-        vocab: size(&["vocab_size"], 50_304),
-        ..LLAMA.sizes
-    },
+    sizes: Sizes { vocab: size(&["vocab_size"], 50_304), ..LLAMA.sizes },
     mlp_bias: Flag::Never,
     qk_norm: (Flag::Always, QkNorm::Whole),
     eps: ("rms_norm_eps", 1e-5),
@@ -478,20 +430,13 @@ const OLMO3: Family = Family {
     ..OLMO2
 };
 
-const GRANITE: Family = Family {
-    architecture: "GraniteForCausalLM",
-    model_type: "granite",
-    extend: granite::apply_multipliers,
-    ..LLAMA
-};
+const GRANITE: Family =
+    Family { architecture: "GraniteForCausalLM", model_type: "granite", extend: granite::apply_multipliers, ..LLAMA };
 
 const GRANITE4: Family = Family {
     architecture: "GraniteMoeHybridForCausalLM",
     model_type: "granitemoehybrid",
-    sizes: Sizes {
-        intermediate: Width::Own(size(&["shared_intermediate_size"], 1024)),
-        ..LLAMA.sizes
-    },
+    sizes: Sizes { intermediate: Width::Own(size(&["shared_intermediate_size"], 1024)), ..LLAMA.sizes },
     mlp_bias: Flag::Never,
     encoding: Encoding::RotaryIfNamed,
     extend: granite::read_hybrid,

@@ -39,9 +39,7 @@ impl<'a> Fields<'a> {
     /// A positive number.
     pub(crate) fn positive(&self, key: &str) -> Result<Option<f64>> {
         let fits = |n: f64| n.is_finite() && n > 0.0;
-        self.of_kind(key, "a positive number", |v| {
-            v.as_f64().filter(|n| fits(*n))
-        })
+        self.of_kind(key, "a positive number", |v| v.as_f64().filter(|n| fits(*n)))
     }
 
     /// A positive integer.
@@ -110,18 +108,11 @@ impl<'a> Fields<'a> {
         Ok(())
     }
 
-    fn of_kind<T>(
-        &self,
-        key: &str,
-        kind: &str,
-        read: impl Fn(&'a Value) -> Option<T>,
-    ) -> Result<Option<T>> {
+    fn of_kind<T>(&self, key: &str, kind: &str, read: impl Fn(&'a Value) -> Option<T>) -> Result<Option<T>> {
         let Some(value) = self.get(key) else {
             return Ok(None);
         };
-        read(value)
-            .map(Some)
-            .ok_or_else(|| Error::new(format!("`{key}` should be {kind}; it is {}", short(value))))
+        read(value).map(Some).ok_or_else(|| Error::new(format!("`{key}` should be {kind}; it is {}", short(value))))
     }
 }
 

@@ -60,7 +60,5 @@ pub fn untouched() -> impl Iterator<Item = &'static str> {
 
 /// The folder of a model's tokenizer and chat template: the adapter's, if it has a tokenizer.
 pub fn text_folder<'a>(checkpoint: &'a Path, adapter: Option<&'a Path>) -> &'a Path {
-    adapter
-        .filter(|dir| dir.join(TEXT[0]).is_file())
-        .unwrap_or(checkpoint)
+    adapter.filter(|dir| dir.join(TEXT[0]).is_file()).unwrap_or(checkpoint)
 }

@@ -160,10 +160,7 @@ const LLAMA: Names = Names {
     mtp: MtpLayers::Absent,
 };
 
-const QWEN3: Names = Names {
-    qk_norm: Some(["self_attn.q_norm", "self_attn.k_norm"]),
-    ..LLAMA
-};
+const QWEN3: Names = Names { qk_norm: Some(["self_attn.q_norm", "self_attn.k_norm"]), ..LLAMA };
 
 pub(crate) static LLAMA_NAMES: Names = LLAMA;
 
@@ -178,10 +175,7 @@ const GEMMA2: Names = Names {
 
 pub(crate) static GEMMA2_NAMES: Names = GEMMA2;
 
-pub(crate) static GEMMA3_NAMES: Names = Names {
-    qk_norm: QWEN3.qk_norm,
-    ..GEMMA2
-};
+pub(crate) static GEMMA3_NAMES: Names = Names { qk_norm: QWEN3.qk_norm, ..GEMMA2 };
 
 pub(crate) static PHI3_NAMES: Names = Names {
     qkv: QkvNames::Fused("self_attn.qkv_proj"),
@@ -189,10 +183,8 @@ pub(crate) static PHI3_NAMES: Names = Names {
     ..LLAMA
 };
 
-pub(crate) static GRANITE4_NAMES: Names = Names {
-    mlp: MlpNames::FusedGated(["shared_mlp.input_linear", "shared_mlp.output_linear"]),
-    ..LLAMA
-};
+pub(crate) static GRANITE4_NAMES: Names =
+    Names { mlp: MlpNames::FusedGated(["shared_mlp.input_linear", "shared_mlp.output_linear"]), ..LLAMA };
 
 pub(crate) static GPT2_NAMES: Names = Names {
     body: "transformer.",
@@ -219,11 +211,7 @@ pub(crate) static GPT_NEOX_NAMES: Names = Names {
     qkv: QkvNames::Interleaved("attention.query_key_value"),
     o: "attention.dense",
     mlp: MlpNames::Plain(["mlp.dense_h_to_4h", "mlp.dense_4h_to_h"]),
-    ignored: &[
-        ".attention.bias",
-        ".attention.masked_bias",
-        "rotary_emb.inv_freq",
-    ],
+    ignored: &[".attention.bias", ".attention.masked_bias", "rotary_emb.inv_freq"],
     ..LLAMA
 };
 
@@ -247,20 +235,12 @@ const QWEN_EXPERTS: ExpertNames = ExpertNames {
     peft_converts: true,
 };
 
-pub(crate) static QWEN3_MOE_NAMES: Names = Names {
-    experts: Some(QWEN_EXPERTS),
-    ..QWEN3
-};
+pub(crate) static QWEN3_MOE_NAMES: Names = Names { experts: Some(QWEN_EXPERTS), ..QWEN3 };
 
 pub(crate) static QWEN3_5_NAMES: Names = Names {
     qkv: QkvNames::Gated(["self_attn.q_proj", "self_attn.k_proj", "self_attn.v_proj"]),
     delta: Some(DeltaNames {
-        inputs: [
-            "linear_attn.in_proj_qkv",
-            "linear_attn.in_proj_z",
-            "linear_attn.in_proj_b",
-            "linear_attn.in_proj_a",
-        ],
+        inputs: ["linear_attn.in_proj_qkv", "linear_attn.in_proj_z", "linear_attn.in_proj_b", "linear_attn.in_proj_a"],
         conv1d: "linear_attn.conv1d",
         a_log: "linear_attn.A_log",
         dt_bias: "linear_attn.dt_bias",
@@ -287,9 +267,4 @@ pub(crate) static GLM4_MOE_NAMES: Names = Names {
     ..QWEN3
 };
 
-pub(crate) static OLMO_NAMES: Names = Names {
-    input_norm: None,
-    post_norm: None,
-    qk_norm: QWEN3.qk_norm,
-    ..GEMMA2
-};
+pub(crate) static OLMO_NAMES: Names = Names { input_norm: None, post_norm: None, qk_norm: QWEN3.qk_norm, ..GEMMA2 };

@@ -34,9 +34,7 @@ impl Quantization {
 
     /// Reads the format from the contents of a `config.json`, or else from its `text_config`.
     pub fn from_json(json: &Value) -> Result<Option<Quantization>> {
-        let config = Fields(json)
-            .get(KEY)
-            .or(Fields(&json["text_config"]).get(KEY));
+        let config = Fields(json).get(KEY).or(Fields(&json["text_config"]).get(KEY));
         let format = config.map(|config| of_method(Fields(config))).transpose();
         format.map_err(|error| error.context(&format!("`{KEY}`")))
     }
@@ -96,10 +94,7 @@ fn block_size(config: Fields, key: &str) -> Result<Option<[usize; 2]>> {
     };
     match serde_json::from_value::<[u32; 2]>(value.clone()) {
         Ok(block) if !block.contains(&0) => Ok(Some(block.map(|size| size as usize))),
-        _ => Err(Error::new(format!(
-            "`{key}` should be two positive numbers; it is {}",
-            short(value)
-        ))),
+        _ => Err(Error::new(format!("`{key}` should be two positive numbers; it is {}", short(value)))),
     }
 }
 
@@ -112,7 +107,6 @@ fn expect(config: Fields, key: &str, supported: Value) -> Result<()> {
 }
 
 fn unsupported(what: &str) -> Error {
-    Error::new(format!("{what} is not supported")).help(
-        "use the model's bf16, FP8 or MXFP4 checkpoint; `bits: 4` in `lora:` quantizes it for training",
-    )
+    Error::new(format!("{what} is not supported"))
+        .help("use the model's bf16, FP8 or MXFP4 checkpoint; `bits: 4` in `lora:` quantizes it for training")
 }

@@ -84,18 +84,12 @@ pub(crate) fn by_layer(
         let uses_rope = uses_rope(fields, family, windows.len())?;
         return Ok(Ropes {
             kinds: vec![read(fields)?],
-            of_layer: uses_rope
-                .into_iter()
-                .map(|rope| rope.then_some(0))
-                .collect(),
+            of_layer: uses_rope.into_iter().map(|rope| rope.then_some(0)).collect(),
         });
     };
     fields.object("rope_parameters")?;
     let by_kind = Fields(&fields.0["rope_parameters"]);
-    let mut full = by_kind
-        .object("full_attention")?
-        .cloned()
-        .unwrap_or_default();
+    let mut full = by_kind.object("full_attention")?.cloned().unwrap_or_default();
     full.extend(fields.object("rope_scaling")?.cloned().unwrap_or_default());
     let full = json!({ "rope_parameters": full, "rope_theta": fields.get("rope_theta") });
     let sliding = json!({
@@ -104,10 +98,7 @@ pub(crate) fn by_layer(
     });
     Ok(Ropes {
         kinds: vec![read(&Fields(&full))?, read(&Fields(&sliding))?],
-        of_layer: windows
-            .iter()
-            .map(|window| Some(usize::from(window.is_some())))
-            .collect(),
+        of_layer: windows.iter().map(|window| Some(usize::from(window.is_some()))).collect(),
     })
 }
 
@@ -126,15 +117,10 @@ pub(crate) fn uses_rope(fields: &Fields, family: &Family, layers: usize) -> Resu
         return Ok((1..=layers).map(|n| n % every != 0).collect());
     };
     let has_rope = |layer: usize| Some(listed.get(layer)?.as_u64()? != 0);
-    (0..layers)
-        .map(has_rope)
-        .collect::<Option<_>>()
-        .ok_or_else(|| {
-            let given = short(&fields.0[key]);
-            Error::new(format!(
-                "`{key}` should have a 0 or 1 for each of {layers} layers; it is {given}"
-            ))
-        })
+    (0..layers).map(has_rope).collect::<Option<_>>().ok_or_else(|| {
+        let given = short(&fields.0[key]);
+        Error::new(format!("`{key}` should have a 0 or 1 for each of {layers} layers; it is {given}"))
+    })
 }
 
 /// Parses `rope_theta` with `rope_scaling`, or, without `rope_scaling`, the `rope_parameters` of transformers 5.
@@ -181,17 +167,9 @@ fn read(fields: &Fields, family: &Family, head_dim: usize, positions: usize) -> 
     };
     let width = (head_dim as f64 * part) as usize;
     if width == 0 || !width.is_multiple_of(2) || width > head_dim {
-        return Err(Error::new(format!(
-            "rotary positions need an even head dimension; it is {width}"
-        )));
+        return Err(Error::new(format!("rotary positions need an even head dimension; it is {width}")));
     }
-    let plain = Rope {
-        width,
-        theta,
-        scaling: RopeScaling::None,
-        attention: 1.0,
-        limit: None,
-    };
+    let plain = Rope { width, theta, scaling: RopeScaling::None, attention: 1.0, limit: None };
     let key = "original_max_position_embeddings";
     let (outside, inside) = (fields.positive(key)?, inner.positive(key)?);
     let kind = match inner.text("rope_type")? {
@@ -199,9 +177,7 @@ fn read(fields: &Fields, family: &Family, head_dim: usize, positions: usize) -> 
         None => inner.text("type")?.unwrap_or("default"),
     };
     let (kind, original) = match family.scaling {
-        Scaling::Named | Scaling::ScaledQueries => {
-            (kind, inside.or(outside).unwrap_or(positions as f64))
-        }
+        Scaling::Named | Scaling::ScaledQueries => (kind, inside.or(outside).unwrap_or(positions as f64)),
         Scaling::LongRope(default) => {
             let kind = match kind {
                 "su" | "yarn" => "longrope",
@@ -211,40 +187,22 @@ fn read(fields: &Fields, family: &Family, head_dim: usize, positions: usize) -> 
         }
     };
     let mut rope = scaled_by(plain, kind, &inner, original, positions)?;
-    let grows = inner
-        .number("llama_4_scaling_beta")?
-        .is_some_and(|beta| beta != 0.0);
+    let grows = inner.number("llama_4_scaling_beta")?.is_some_and(|beta| beta != 0.0);
     if grows && family.scaling == Scaling::ScaledQueries {
         rope.limit = Some(original as usize);
     }
     Ok(rope)
 }
 
-fn scaled_by(
-    plain: Rope,
-    kind: &str,
-    inner: &Fields,
-    original: f64,
-    positions: usize,
-) -> Result<Rope> {
+fn scaled_by(plain: Rope, kind: &str, inner: &Fields, original: f64, positions: usize) -> Result<Rope> {
     let need = |key: &str| {
-        inner
-            .positive(key)?
-            .ok_or_else(|| Error::new(format!("rotary scaling `{kind}` needs a number `{key}`")))
+        inner.positive(key)?.ok_or_else(|| Error::new(format!("rotary scaling `{kind}` needs a number `{key}`")))
     };
     let rope = match kind {
         "default" => plain,
-        "linear" => Rope {
-            scaling: RopeScaling::Linear {
-                factor: need("factor")?,
-            },
-            ..plain
-        },
+        "linear" => Rope { scaling: RopeScaling::Linear { factor: need("factor")? }, ..plain },
         // Dynamic NTK changes frequencies only beyond the original context length.
-        "dynamic" => Rope {
-            limit: Some(positions),
-            ..plain
-        },
+        "dynamic" => Rope { limit: Some(positions), ..plain },
         "llama3" => {
             let (low, high) = (need("low_freq_factor")?, need("high_freq_factor")?);
             if low >= high {
@@ -252,15 +210,7 @@ fn scaled_by(
                     "`high_freq_factor` is {high}; it should be above `low_freq_factor`, {low}"
                 )));
             }
-            Rope {
-                scaling: RopeScaling::Llama3 {
-                    factor: need("factor")?,
-                    low,
-                    high,
-                    original,
-                },
-                ..plain
-            }
+            Rope { scaling: RopeScaling::Llama3 { factor: need("factor")?, low, high, original }, ..plain }
         }
         "yarn" => yarn(plain, inner, original, positions)?,
         "longrope" | "su" => longrope(plain, inner, original, positions)?,
@@ -273,39 +223,23 @@ fn scaled_by(
 }
 
 fn yarn(plain: Rope, inner: &Fields, original: f64, positions: usize) -> Result<Rope> {
-    let factor = inner
-        .positive("factor")?
-        .unwrap_or(positions as f64 / original);
+    let factor = inner.positive("factor")?.unwrap_or(positions as f64 / original);
     let longer = |scale: f64| {
-        if factor > 1.0 {
-            0.1 * scale * factor.ln() + 1.0
-        } else {
-            1.0
-        }
+        if factor > 1.0 { 0.1 * scale * factor.ln() + 1.0 } else { 1.0 }
     };
     let nonzero = |key: &str| inner.number(key).map(|n| n.filter(|n| *n != 0.0));
     let scales = (nonzero("mscale")?, nonzero("mscale_all_dim")?);
-    let attention = inner
-        .number("attention_factor")?
-        .unwrap_or_else(|| match scales {
-            (Some(own), Some(all)) => longer(own) / longer(all),
-            _ => longer(1.0),
-        });
+    let attention = inner.number("attention_factor")?.unwrap_or_else(|| match scales {
+        (Some(own), Some(all)) => longer(own) / longer(all),
+        _ => longer(1.0),
+    });
     let width = plain.width as f64;
     let index = |turns: f64| width * (original / (turns * TAU)).ln() / (2.0 * plain.theta.ln());
     let low = index(nonzero("beta_fast")?.unwrap_or(32.0));
     let high = index(nonzero("beta_slow")?.unwrap_or(1.0));
-    let (low, high) = if !inner.bool_or("truncate", true)? {
-        (low, high)
-    } else {
-        (low.floor(), high.ceil())
-    };
+    let (low, high) = if !inner.bool_or("truncate", true)? { (low, high) } else { (low.floor(), high.ceil()) };
     Ok(Rope {
-        scaling: RopeScaling::Yarn {
-            factor,
-            low: low.max(0.0),
-            high: high.min(width - 1.0),
-        },
+        scaling: RopeScaling::Yarn { factor, low: low.max(0.0), high: high.min(width - 1.0) },
         attention,
         ..plain
     })
@@ -314,11 +248,7 @@ fn yarn(plain: Rope, inner: &Fields, original: f64, positions: usize) -> Result<
 fn longrope(plain: Rope, inner: &Fields, original: f64, positions: usize) -> Result<Rope> {
     let key = "short_factor";
     let listed = inner.list(key)?;
-    let factors: Vec<f64> = listed
-        .into_iter()
-        .flatten()
-        .filter_map(Value::as_f64)
-        .collect();
+    let factors: Vec<f64> = listed.into_iter().flatten().filter_map(Value::as_f64).collect();
     if factors.len() != plain.width / 2 {
         return Err(Error::new(format!(
             "rotary scaling `longrope` needs {} numbers in `{key}`; it has {}",
@@ -326,22 +256,11 @@ fn longrope(plain: Rope, inner: &Fields, original: f64, positions: usize) -> Res
             factors.len()
         )));
     }
-    let factor = inner
-        .positive("factor")?
-        .unwrap_or(positions as f64 / original);
-    let attention = inner.number("attention_factor")?.unwrap_or_else(|| {
-        if factor > 1.0 {
-            (1.0 + factor.ln() / original.ln()).sqrt()
-        } else {
-            1.0
-        }
-    });
-    Ok(Rope {
-        scaling: RopeScaling::LongRope(factors),
-        attention,
-        limit: Some(original as usize),
-        ..plain
-    })
+    let factor = inner.positive("factor")?.unwrap_or(positions as f64 / original);
+    let attention = inner
+        .number("attention_factor")?
+        .unwrap_or_else(|| if factor > 1.0 { (1.0 + factor.ln() / original.ln()).sqrt() } else { 1.0 });
+    Ok(Rope { scaling: RopeScaling::LongRope(factors), attention, limit: Some(original as usize), ..plain })
 }
 
 impl Rope {
@@ -363,12 +282,7 @@ impl RopeScaling {
         match self {
             RopeScaling::None => plain,
             RopeScaling::Linear { factor } => plain / factor,
-            RopeScaling::Llama3 {
-                factor,
-                low,
-                high,
-                original,
-            } => {
+            RopeScaling::Llama3 { factor, low, high, original } => {
                 let turns = original * plain / TAU;
                 let keep = ((turns - low) / (high - low)).clamp(0.0, 1.0);
                 keep * plain + (1.0 - keep) * plain / factor

@@ -78,9 +78,7 @@ pub(crate) fn read(
     let experts = fields.size(&family.experts)?;
     let top_k = fields.count("num_experts_per_tok")?.unwrap_or(family.top_k);
     if top_k > experts {
-        return Err(Error::new(format!(
-            "`num_experts_per_tok` is {top_k}; a layer has {experts} experts"
-        )));
+        return Err(Error::new(format!("`num_experts_per_tok` is {top_k}; a layer has {experts} experts")));
     }
     let step = fields.count("decoder_sparse_step")?.unwrap_or(1);
     let dense: Vec<u64> = match fields.list("mlp_only_layers")? {
@@ -91,12 +89,8 @@ pub(crate) fn read(
         Router::Softmax => (Scoring::Softmax, 1.0, 0),
         Router::Sigmoid(defaults) => (
             scoring(fields, &defaults, experts, top_k)?,
-            fields
-                .positive("routed_scaling_factor")?
-                .unwrap_or(defaults.factor),
-            fields
-                .number("first_k_dense_replace")?
-                .map_or(defaults.dense_layers, |n| n as usize),
+            fields.positive("routed_scaling_factor")?.unwrap_or(defaults.factor),
+            fields.number("first_k_dense_replace")?.map_or(defaults.dense_layers, |n| n as usize),
         ),
     };
     let width = match &family.width {
@@ -121,27 +115,16 @@ pub(crate) fn read(
         },
         biases: vec![vec![]; layers],
         normalised: fields.flag(family.normalised)?,
-        layers: (0..layers)
-            .map(|i| i >= first && (i + 1) % step == 0 && !dense.contains(&(i as u64)))
-            .collect(),
+        layers: (0..layers).map(|i| i >= first && (i + 1) % step == 0 && !dense.contains(&(i as u64))).collect(),
         balance,
     }))
 }
 
-fn scoring(
-    fields: &Fields,
-    defaults: &SigmoidRouter,
-    experts: usize,
-    top_k: usize,
-) -> Result<Scoring> {
+fn scoring(fields: &Fields, defaults: &SigmoidRouter, experts: usize, top_k: usize) -> Result<Scoring> {
     let groups = fields.count("n_group")?.unwrap_or(defaults.groups);
     let top_groups = fields.count("topk_group")?.unwrap_or(defaults.top_groups);
     let each = experts / groups;
-    if !experts.is_multiple_of(groups)
-        || each < 2
-        || top_groups > groups
-        || top_groups * each < top_k
-    {
+    if !experts.is_multiple_of(groups) || each < 2 || top_groups > groups || top_groups * each < top_k {
         let message = format!(
             "{top_k} of {experts} experts cannot be chosen from {top_groups} (`topk_group`) of {groups} groups (`n_group`)"
         );

@@ -43,12 +43,8 @@ pub struct ModelShard {
 
 impl ModelShard {
     /// The unsharded model.
-    pub const WHOLE: ModelShard = ModelShard {
-        tp: ShardIndex::WHOLE,
-        pp: ShardIndex::WHOLE,
-        ep: 1,
-        expert_replica: ShardIndex::WHOLE,
-    };
+    pub const WHOLE: ModelShard =
+        ModelShard { tp: ShardIndex::WHOLE, pp: ShardIndex::WHOLE, ep: 1, expert_replica: ShardIndex::WHOLE };
 
     /// Whether this is the first pipeline stage, which holds the embedding.
     pub fn is_first(&self) -> bool {
@@ -74,7 +70,6 @@ impl ModelShard {
     pub(crate) fn expert_shards(&self) -> [ShardIndex; 2] {
         let slices = self.tp.count * self.expert_replica.count / self.ep.max(1);
         let rank = self.expert_replica.index * self.tp.count + self.tp.index;
-        [(rank / slices, self.ep), (rank % slices, slices)]
-            .map(|(index, count)| ShardIndex { index, count })
+        [(rank / slices, self.ep), (rank % slices, slices)].map(|(index, count)| ShardIndex { index, count })
     }
 }

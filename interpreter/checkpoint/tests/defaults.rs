@@ -21,9 +21,10 @@ fn values(config: &Config) -> Value {
         let rope = &config.ropes()[config.rope_of(layer)?];
         Some(json!([rope.theta, rope.width]))
     };
-    let experts = config.routing.as_ref().map(|routing| {
-        json!({ "experts": routing.experts, "chosen": routing.top_k, "width": routing.width })
-    });
+    let experts = config
+        .routing
+        .as_ref()
+        .map(|routing| json!({ "experts": routing.experts, "chosen": routing.top_k, "width": routing.width }));
     json!({
         "vocab": config.vocab,
         "hidden": config.hidden,
@@ -62,10 +63,7 @@ fn as_floats(value: &Value) -> Value {
     match value {
         Value::Number(n) => json!(n.as_f64()),
         Value::Array(list) => list.iter().map(as_floats).collect(),
-        Value::Object(entries) => entries
-            .iter()
-            .map(|(k, v)| (k.clone(), as_floats(v)))
-            .collect(),
+        Value::Object(entries) => entries.iter().map(|(k, v)| (k.clone(), as_floats(v))).collect(),
         other => other.clone(),
     }
 }
@@ -76,9 +74,7 @@ fn absent_keys_take_the_defaults_of_transformers() -> Result<(), Error> {
     for family in rlhf_checkpoint::families::FAMILIES {
         let name = family.model_type;
         assert!(
-            cases
-                .iter()
-                .any(|case| case["config"]["model_type"] == name),
+            cases.iter().any(|case| case["config"]["model_type"] == name),
             "{name} needs an entry in tests/reference/config_defaults.py"
         );
     }
@@ -86,12 +82,7 @@ fn absent_keys_take_the_defaults_of_transformers() -> Result<(), Error> {
         let config = Config::from_json(&case["config"])?;
         let (ours, theirs) = (values(&config), expected(&case["values"]));
         for (key, value) in theirs.as_object().into_iter().flatten() {
-            assert_eq!(
-                as_floats(&ours[key]),
-                as_floats(value),
-                "`{key}` of {}",
-                case["config"]
-            );
+            assert_eq!(as_floats(&ours[key]), as_floats(value), "`{key}` of {}", case["config"]);
         }
         if let Some(scalar) = case["values"]["query_scalar"].as_f64() {
             assert_eq!(config.query_scale, 1.0 / scalar.sqrt());
@@ -103,46 +94,19 @@ fn absent_keys_take_the_defaults_of_transformers() -> Result<(), Error> {
 #[test]
 fn a_value_of_the_wrong_kind_is_named_with_its_key() {
     let cases = [
-        (
-            json!({ "num_hidden_layers": -2 }),
-            "`num_hidden_layers` should be a positive number; it is -2",
-        ),
-        (
-            json!({ "num_attention_heads": "8" }),
-            "`num_attention_heads` should be a positive number; it is \"8\"",
-        ),
-        (
-            json!({ "vocab_size": 0 }),
-            "`vocab_size` should be a positive number; it is 0",
-        ),
-        (
-            json!({ "hidden_size": 4096.5 }),
-            "`hidden_size` should be a positive number; it is 4096.5",
-        ),
-        (
-            json!({ "rms_norm_eps": "1e-5" }),
-            "`rms_norm_eps` should be a number; it is \"1e-5\"",
-        ),
-        (
-            json!({ "tie_word_embeddings": "yes" }),
-            "`tie_word_embeddings` should be true or false; it is \"yes\"",
-        ),
-        (
-            json!({ "rope_theta": -1.0 }),
-            "`rope_theta` should be a positive number; it is -1.0",
-        ),
-        (
-            json!({ "rope_scaling": "linear" }),
-            "`rope_scaling` should be an object; it is \"linear\"",
-        ),
+        (json!({ "num_hidden_layers": -2 }), "`num_hidden_layers` should be a positive number; it is -2"),
+        (json!({ "num_attention_heads": "8" }), "`num_attention_heads` should be a positive number; it is \"8\""),
+        (json!({ "vocab_size": 0 }), "`vocab_size` should be a positive number; it is 0"),
+        (json!({ "hidden_size": 4096.5 }), "`hidden_size` should be a positive number; it is 4096.5"),
+        (json!({ "rms_norm_eps": "1e-5" }), "`rms_norm_eps` should be a number; it is \"1e-5\""),
+        (json!({ "tie_word_embeddings": "yes" }), "`tie_word_embeddings` should be true or false; it is \"yes\""),
+        (json!({ "rope_theta": -1.0 }), "`rope_theta` should be a positive number; it is -1.0"),
+        (json!({ "rope_scaling": "linear" }), "`rope_scaling` should be an object; it is \"linear\""),
         (
             json!({ "hidden_size": 100, "num_attention_heads": 8 }),
             "`hidden_size` is 100, which is not divisible by 8 heads (`num_attention_heads`)",
         ),
-        (
-            json!({ "num_key_value_heads": 5 }),
-            "32 attention heads are not a multiple of 5 key-value heads",
-        ),
+        (json!({ "num_key_value_heads": 5 }), "32 attention heads are not a multiple of 5 key-value heads"),
         (
             json!({ "model_type": "smollm3", "no_rope_layers": [1, 0] }),
             "`no_rope_layers` should have a 0 or 1 for each of 36 layers; it is [1,0]",

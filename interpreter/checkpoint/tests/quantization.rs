@@ -27,30 +27,14 @@ fn fp8_and_mxfp4_are_read_with_their_block_size() -> Result<(), Error> {
     let fp8 = |block| Some(Quantization::Fp8 { block });
     let cases = [
         (Value::Null, None),
+        (json!({ "quant_method": "mxfp4" }), Some(Quantization::Mxfp4)),
+        (json!({ "quant_method": "fp8", "weight_block_size": null }), fp8([128, 128])),
+        (json!({ "quant_method": "fp8", "fmt": "e4m3", "weight_block_size": [64, 32] }), fp8([64, 32])),
         (
-            json!({ "quant_method": "mxfp4" }),
-            Some(Quantization::Mxfp4),
-        ),
-        (
-            json!({ "quant_method": "fp8", "weight_block_size": null }),
-            fp8([128, 128]),
-        ),
-        (
-            json!({ "quant_method": "fp8", "fmt": "e4m3", "weight_block_size": [64, 32] }),
-            fp8([64, 32]),
-        ),
-        (
-            compressed(
-                json!({ "type": "float", "num_bits": 8, "strategy": "block", "block_structure": [64, 64] }),
-            ),
+            compressed(json!({ "type": "float", "num_bits": 8, "strategy": "block", "block_structure": [64, 64] })),
             fp8([64, 64]),
         ),
-        (
-            compressed(
-                json!({ "type": "float", "num_bits": 8, "strategy": "group", "group_size": 32 }),
-            ),
-            fp8([1, 32]),
-        ),
+        (compressed(json!({ "type": "float", "num_bits": 8, "strategy": "group", "group_size": 32 })), fp8([1, 32])),
     ];
     for (quantization, expected) in cases {
         for config in configs(&quantization) {
@@ -71,54 +55,21 @@ fn other_formats_are_refused_by_name_with_a_way_out() {
     let group = |size| json!({ "weights": { "type": "float", "block_structure": [size, size] } });
     let cases = [
         (json!({ "quant_method": "awq" }), "`quant_method` `awq`"),
-        (
-            json!({ "quant_method": "bitsandbytes" }),
-            "`quant_method` `bitsandbytes`",
-        ),
-        (
-            json!({ "load_in_4bit": true }),
-            "a format without `quant_method`",
-        ),
-        (
-            json!({ "quant_method": "fp8", "fmt": "e5m2" }),
-            "`fmt` \"e5m2\"",
-        ),
-        (
-            json!({ "quant_method": "fp8", "expert_dtype": "fp4" }),
-            "`expert_dtype` \"fp4\"",
-        ),
-        (
-            compressed(json!({ "type": "int", "num_bits": 4 })),
-            "compressed-tensors in int4",
-        ),
-        (
-            compressed(json!({ "type": "float", "num_bits": 4 })),
-            "compressed-tensors in float4",
-        ),
-        (
-            compressed(json!({ "type": "float", "symmetric": false })),
-            "`symmetric` false",
-        ),
-        (
-            float8("transform_config", json!({ "config_groups": {} })),
-            "`transform_config`",
-        ),
-        (
-            float8("sparsity_config", json!({ "format": "sparse-24-bitmask" })),
-            "`format` \"sparse-24-bitmask\"",
-        ),
-        (
-            float8("config_groups", json!({ "a": group(64), "b": group(128) })),
-            "more than one block size",
-        ),
+        (json!({ "quant_method": "bitsandbytes" }), "`quant_method` `bitsandbytes`"),
+        (json!({ "load_in_4bit": true }), "a format without `quant_method`"),
+        (json!({ "quant_method": "fp8", "fmt": "e5m2" }), "`fmt` \"e5m2\""),
+        (json!({ "quant_method": "fp8", "expert_dtype": "fp4" }), "`expert_dtype` \"fp4\""),
+        (compressed(json!({ "type": "int", "num_bits": 4 })), "compressed-tensors in int4"),
+        (compressed(json!({ "type": "float", "num_bits": 4 })), "compressed-tensors in float4"),
+        (compressed(json!({ "type": "float", "symmetric": false })), "`symmetric` false"),
+        (float8("transform_config", json!({ "config_groups": {} })), "`transform_config`"),
+        (float8("sparsity_config", json!({ "format": "sparse-24-bitmask" })), "`format` \"sparse-24-bitmask\""),
+        (float8("config_groups", json!({ "a": group(64), "b": group(128) })), "more than one block size"),
     ];
     for (quantization, what) in cases {
         for config in configs(&quantization) {
             let error = Config::from_json(&config).expect_err(what);
-            assert_eq!(
-                error.message,
-                format!("`quantization_config`: {what} is not supported")
-            );
+            assert_eq!(error.message, format!("`quantization_config`: {what} is not supported"));
             assert!(error.help.is_some_and(|help| help.contains("bf16")));
         }
     }
@@ -129,12 +80,8 @@ fn a_block_size_is_two_positive_numbers() {
     for block in [json!([0, 128]), json!([128]), json!("128x128")] {
         let [config, ..] = configs(&json!({ "quant_method": "fp8", "weight_block_size": block }));
         assert_eq!(
-            Config::from_json(&config)
-                .expect_err("no block size")
-                .message,
-            format!(
-                "`quantization_config`: `weight_block_size` should be two positive numbers; it is {block}"
-            )
+            Config::from_json(&config).expect_err("no block size").message,
+            format!("`quantization_config`: `weight_block_size` should be two positive numbers; it is {block}")
         );
     }
 }

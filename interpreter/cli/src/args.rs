@@ -25,9 +25,7 @@ impl Cli {
     pub fn subcommand(path: &[&str]) -> clap::Command {
         let mut cli = Cli::command();
         cli.build();
-        let found = path
-            .iter()
-            .try_fold(&cli, |c, name| c.find_subcommand(name));
+        let found = path.iter().try_fold(&cli, |c, name| c.find_subcommand(name));
         found.expect("callers name their own subcommand").clone()
     }
 }
@@ -117,12 +115,7 @@ pub struct Check {
 #[derive(Clone, Debug, Default, Args)]
 pub struct ParamsFiles {
     /// Read params from this TOML file. Can be repeated; a later file overrides an earlier one, and `name=value` overrides all
-    #[arg(
-        id = "params",
-        long = "params",
-        value_name = "FILE",
-        requires = "words"
-    )]
+    #[arg(id = "params", long = "params", value_name = "FILE", requires = "words")]
     pub files: Vec<PathBuf>,
 }
 
@@ -191,11 +184,7 @@ pub struct Plan {
 impl Plan {
     /// Converts to the library's options.
     pub fn options(&self) -> PlacementOptions {
-        PlacementOptions {
-            ranks: self.ranks,
-            layout: self.layout,
-            plan: self.plan.clone(),
-        }
+        PlacementOptions { ranks: self.ranks, layout: self.layout, plan: self.plan.clone() }
     }
 }
 
@@ -296,9 +285,7 @@ pub struct Push {
 fn repository(text: &str) -> Result<String, String> {
     let is_part = |part: &str| {
         part.starts_with(|c: char| c.is_ascii_alphanumeric())
-            && part
-                .chars()
-                .all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c))
+            && part.chars().all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c))
     };
     match text.split_once('/') {
         Some((owner, name)) if is_part(owner) && is_part(name) => Ok(text.into()),
@@ -337,10 +324,7 @@ fn trackers() -> PossibleValuesParser {
 }
 
 fn temperature(text: &str) -> Result<f64, String> {
-    let number = text
-        .parse()
-        .ok()
-        .filter(|t| (0.0..f64::INFINITY).contains(t));
+    let number = text.parse().ok().filter(|t| (0.0..f64::INFINITY).contains(t));
     number.ok_or_else(|| "it is not a number from 0".into())
 }
 
@@ -625,12 +609,7 @@ pub struct Servers {
     #[arg(long, value_name = "N", default_value_t = 1, requires = "servers", value_parser = clap::value_parser!(u16).range(1..=64))]
     pub server_gpus: u16,
     /// Further options of each server's command, as shell text
-    #[arg(
-        long,
-        value_name = "TEXT",
-        requires = "servers",
-        allow_hyphen_values = true
-    )]
+    #[arg(long, value_name = "TEXT", requires = "servers", allow_hyphen_values = true)]
     pub server_options: Option<String>,
 }
 
@@ -685,10 +664,7 @@ pub struct Volume {
 
 impl Default for Volume {
     fn default() -> Self {
-        Volume {
-            claim: "rlhf-runs".into(),
-            path: "/runs".into(),
-        }
+        Volume { claim: "rlhf-runs".into(), path: "/runs".into() }
     }
 }
 

@@ -29,11 +29,7 @@ fn describe(info: &PanicHookInfo) -> Diagnostic {
     let place = info.location().map_or(String::new(), |l| format!(" ({l})"));
     let owned = info.payload().downcast_ref::<String>().map(String::as_str);
     let said = owned.or(info.payload().downcast_ref::<&str>().copied());
-    let first = said
-        .unwrap_or("no message")
-        .lines()
-        .next()
-        .unwrap_or_default();
+    let first = said.unwrap_or("no message").lines().next().unwrap_or_default();
     Diagnostic::bare("", format!("bug in rlhf: {first}{place}")).help(format!(
         "a report needs three things: the version (rlhf {}), the command line (`{}`), and the program file with the \
          libraries it imports; RUST_BACKTRACE=1 adds a backtrace",

@@ -28,11 +28,7 @@ pub fn object(value: &Value) {
     let special = |c: char| c.is_control() && !c.is_ascii_control() || c == '\u{7f}';
     let mut line = String::new();
     for c in value.to_string().chars() {
-        if special(c) {
-            line += &format!("\\u{:04x}", u32::from(c))
-        } else {
-            line.push(c)
-        }
+        if special(c) { line += &format!("\\u{:04x}", u32::from(c)) } else { line.push(c) }
     }
     raw(&(line + "\n"));
 }
@@ -41,9 +37,7 @@ pub fn object(value: &Value) {
 /// Any other, such as a full disk, is kept for [`failure`], so that the command reports it once, at its end.
 pub fn raw(text: &str) {
     let mut stream = std::io::stdout().lock();
-    let written = stream
-        .write_all(text.as_bytes())
-        .and_then(|()| stream.flush());
+    let written = stream.write_all(text.as_bytes()).and_then(|()| stream.flush());
     if let Err(error) = written
         && error.kind() != ErrorKind::BrokenPipe
     {

@@ -44,8 +44,7 @@ impl Observer for Stderr {
         match task {
             Task::HubRequests => Box::new(DefaultSignals::restore()),
             Task::Download { total } => {
-                let template =
-                    "{msg} [{bar:32}] {bytes}/{total_bytes} · {bytes_per_sec} · {eta} left";
+                let template = "{msg} [{bar:32}] {bytes}/{total_bytes} · {bytes_per_sec} · {eta} left";
                 let (bar, style) = styled(total, template);
                 Box::new(Bar(bar.with_style(style.progress_chars("━╸ "))))
             }
@@ -59,9 +58,7 @@ impl Observer for Stderr {
                 Box::new(Bar(bar))
             }
             Task::Wait { label } => {
-                let bar = BARS
-                    .add(ProgressBar::new_spinner())
-                    .with_message(label.to_string());
+                let bar = BARS.add(ProgressBar::new_spinner()).with_message(label.to_string());
                 bar.enable_steady_tick(Duration::from_millis(200));
                 Box::new(Bar(bar))
             }

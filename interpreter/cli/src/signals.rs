@@ -10,12 +10,8 @@ pub const INTERRUPTED: u8 = 130;
 
 /// Calls `interrupt` on another thread for every interrupt from now on.
 pub fn on_interrupt(interrupt: impl Fn() + Send + 'static) -> Result<()> {
-    let mut signals = Signals::new([SIGINT, SIGTERM, SIGTSTP]).map_err(|e| {
-        Error::failed(
-            format!("signal handlers cannot be installed: {e}"),
-            "start again",
-        )
-    })?;
+    let mut signals = Signals::new([SIGINT, SIGTERM, SIGTSTP])
+        .map_err(|e| Error::failed(format!("signal handlers cannot be installed: {e}"), "start again"))?;
     std::thread::spawn(move || {
         let mut is_first = true;
         for signal in signals.forever() {

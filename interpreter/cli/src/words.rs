@@ -56,10 +56,7 @@ pub fn program_name(words: &[String]) -> Result<(&str, Overrides)> {
         [file] => Ok((file, overrides)),
         [] => Err(Error::usage(
             "no program was given",
-            format!(
-                "name a file, or one of the shipped algorithms: {}",
-                algorithms()
-            ),
+            format!("name a file, or one of the shipped algorithms: {}", algorithms()),
         )),
         [_, second, ..] => Err(Error::usage(
             format!("`{second}` is a second program; one is expected"),
@@ -89,8 +86,7 @@ pub fn similar<'a>(wanted: &str, names: impl Iterator<Item = &'a str>) -> Option
 /// Whether a word is an identifier.
 pub fn is_name(word: &str) -> bool {
     let mut chars = word.chars();
-    chars.next().is_some_and(|c| c.is_alphabetic() || c == '_')
-        && chars.all(|c| c.is_alphanumeric() || c == '_')
+    chars.next().is_some_and(|c| c.is_alphabetic() || c == '_') && chars.all(|c| c.is_alphanumeric() || c == '_')
 }
 
 #[cfg(test)]
@@ -99,9 +95,7 @@ mod tests {
 
     #[test]
     fn overrides_are_told_from_files() {
-        let words: Vec<String> = ["a=b.rlhf", "./x=1", "lr=1e-5", "grpo"]
-            .map(String::from)
-            .into();
+        let words: Vec<String> = ["a=b.rlhf", "./x=1", "lr=1e-5", "grpo"].map(String::from).into();
         let (files, overrides) = split(&words).expect("each name is given once");
         assert_eq!(files, ["./x=1", "grpo"]);
         assert_eq!(overrides[0], ("a".into(), "b.rlhf".into()));

@@ -15,10 +15,7 @@ fn check_of_a_good_program_is_one_line() {
     assert_eq!(ran.code, 0, "{}", ran.err);
     assert_eq!(ran.out, "");
     let last = ran.err.lines().last().unwrap_or_default();
-    assert!(
-        last.starts_with("sums.rlhf: ") && last.ends_with(" ms)"),
-        "{last}"
-    );
+    assert!(last.starts_with("sums.rlhf: ") && last.ends_with(" ms)"), "{last}");
 }
 
 #[test]
@@ -94,37 +91,16 @@ fn problems_come_in_three_formats() {
     scene.write("bad.rlhf", &PROGRAM.replace("mean(r)", "mean(rr)"));
     let ran = scene.rlhf(&["check", "bad.rlhf"]);
     assert_eq!((ran.code, ran.out.as_str()), (1, ""));
-    assert!(
-        ran.err.contains("E010") && ran.err.contains("bad.rlhf:20"),
-        "{}",
-        ran.err
-    );
+    assert!(ran.err.contains("E010") && ran.err.contains("bad.rlhf:20"), "{}", ran.err);
     assert!(!ran.err.contains('\u{1b}'), "no colours in a pipe");
     let ran = scene.rlhf(&["check", "bad.rlhf", "--format", "concise"]);
-    assert!(
-        ran.out.starts_with("bad.rlhf:20:20: error[E010]: "),
-        "{}",
-        ran.out
-    );
+    assert!(ran.out.starts_with("bad.rlhf:20:20: error[E010]: "), "{}", ran.out);
     let ran = scene.rlhf(&["check", "bad.rlhf", "--format", "json"]);
-    let lines: Vec<Value> = ran
-        .out
-        .lines()
-        .map(|line| serde_json::from_str(line).expect(line))
-        .collect();
-    let d = lines
-        .iter()
-        .find(|d| d["level"] == "error")
-        .expect("an error");
-    assert_eq!(
-        (&d["code"], &d["line"], &d["column"]),
-        (&"E010".into(), &20.into(), &20.into())
-    );
+    let lines: Vec<Value> = ran.out.lines().map(|line| serde_json::from_str(line).expect(line)).collect();
+    let d = lines.iter().find(|d| d["level"] == "error").expect("an error");
+    assert_eq!((&d["code"], &d["line"], &d["column"]), (&"E010".into(), &20.into(), &20.into()));
     assert_eq!((&d["end_line"], &d["end_column"]), (&20.into(), &22.into()));
-    assert_eq!(
-        (&d["file"], &d["format_version"]),
-        (&"bad.rlhf".into(), &1.into())
-    );
+    assert_eq!((&d["file"], &d["format_version"]), (&"bad.rlhf".into(), &1.into()));
     for key in ["help", "labels", "fix"] {
         assert!(d.get(key).is_some(), "{key}");
     }
@@ -152,40 +128,21 @@ fn the_data_is_held_against_its_declaration() {
         }
     };
     let good = "{\"question\": \"a\", \"answer\": \"b\"}\n";
-    refused(
-        &good.replace("answer", "anwser").repeat(2),
-        &["D301", "no column `answer`", "similar one: `anwser`"],
-    );
+    refused(&good.replace("answer", "anwser").repeat(2), &["D301", "no column `answer`", "similar one: `anwser`"]);
     refused(
         &format!("{good}{{\"question\": \"a\", \"answer\": true}}\n"),
-        &[
-            "D302",
-            "row 2",
-            "`answer` is true or false",
-            "declares `text`",
-        ],
+        &["D302", "row 2", "`answer` is true or false", "declares `text`"],
     );
     refused(
         &format!("{good}{{\"question\": \"a\" \"answer\": true}}\n"),
-        &[
-            "sums.jsonl:2",
-            "line 2 of `sums.jsonl` is not a JSON object",
-            "declared here",
-        ],
+        &["sums.jsonl:2", "line 2 of `sums.jsonl` is not a JSON object", "declared here"],
     );
-    refused(
-        &format!("\n{good}\n{{\"question\": \"a\", \"answer\": true}}\n"),
-        &["D302", "row 2 (line 4)"],
-    );
+    refused(&format!("\n{good}\n{{\"question\": \"a\", \"answer\": true}}\n"), &["D302", "row 2 (line 4)"]);
     refused("", &["`sums.jsonl` has no rows"]);
     refused(good, &["D314", "cannot fill one batch of 2"]);
     std::fs::rename(scene.path("sums.jsonl"), scene.path("sum.jsonl")).expect("it exists");
     let ran = scene.rlhf(&["check", "sums.rlhf"]);
-    assert!(
-        ran.err.contains("no file `sums.jsonl`") && ran.err.contains("sum.jsonl"),
-        "{}",
-        ran.err
-    );
+    assert!(ran.err.contains("no file `sums.jsonl`") && ran.err.contains("sum.jsonl"), "{}", ran.err);
 }
 
 #[test]
@@ -197,10 +154,7 @@ fn null_is_none_for_text_and_a_byte_order_mark_is_skipped() {
     assert_eq!(ran.code, 0, "{}", ran.err);
     let flagged = PROGRAM.replace("answer: text", "answer: text, sure: bool");
     scene.write("flagged.rlhf", &flagged);
-    scene.write(
-        "sums.jsonl",
-        &good.replace("null", "null, \"sure\": null").repeat(2),
-    );
+    scene.write("sums.jsonl", &good.replace("null", "null, \"sure\": null").repeat(2));
     let ran = scene.rlhf(&["check", "flagged.rlhf"]);
     assert!(ran.err.contains("`sure` has no value"), "{}", ran.err);
 }
@@ -221,27 +175,14 @@ fn usage_errors_are_2_and_help_is_0() {
     let scene = Scene::new();
     assert_eq!(scene.rlhf(&[]).code, 2);
     assert_eq!(scene.rlhf(&["chek", "sums.rlhf"]).code, 2);
-    assert_eq!(
-        scene.rlhf(&["check", "sums.rlhf", "--fromat", "json"]).code,
-        2
-    );
+    assert_eq!(scene.rlhf(&["check", "sums.rlhf", "--fromat", "json"]).code, 2);
     assert_eq!(scene.rlhf(&["explain", "E999"]).code, 2);
-    assert_eq!(
-        scene.rlhf(&["run", "sums.rlhf", "--iterations", "0"]).code,
-        2
-    );
+    assert_eq!(scene.rlhf(&["run", "sums.rlhf", "--iterations", "0"]).code, 2);
     let ran = scene.rlhf(&["run", "sums.rlhf", "--threads", "0"]);
-    assert!(
-        ran.code == 2 && ran.err.contains("--threads"),
-        "{}",
-        ran.err
-    );
+    assert!(ran.code == 2 && ran.err.contains("--threads"), "{}", ran.err);
     assert_eq!(scene.rlhf(&["--help"]).code, 0);
     let ran = scene.rlhf(&["--version"]);
-    assert_eq!(
-        (ran.code, ran.out.trim()),
-        (0, concat!("rlhf ", env!("RLHF_VERSION")))
-    );
+    assert_eq!((ran.code, ran.out.trim()), (0, concat!("rlhf ", env!("RLHF_VERSION"))));
     assert!(scene.rlhf(&["run", "--help"]).out.contains("--iterations"));
 }
 
@@ -272,17 +213,10 @@ fn fmt_rewrites_checks_and_filters() {
     assert_eq!(scene.read("ugly.rlhf"), ugly);
     assert_eq!(scene.rlhf(&["fmt", "ugly.rlhf"]).code, 0);
     let formatted = scene.read("ugly.rlhf");
-    assert!(
-        formatted.contains("param batch: int in 1.. = 2"),
-        "{formatted}"
-    );
+    assert!(formatted.contains("param batch: int in 1.. = 2"), "{formatted}");
     assert_eq!(scene.rlhf(&["fmt", "--check", "ugly.rlhf"]).code, 0);
-    let mut child = scene
-        .command(&["fmt", "-"])
-        .stdin(Stdio::piped())
-        .stdout(Stdio::piped())
-        .spawn()
-        .expect("rlhf starts");
+    let mut child =
+        scene.command(&["fmt", "-"]).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("rlhf starts");
     let mut input = child.stdin.take().expect("it is piped");
     input.write_all(ugly.as_bytes()).expect("it reads");
     drop(input);
@@ -294,39 +228,21 @@ fn fmt_rewrites_checks_and_filters() {
 fn graph_prints_text_dot_or_svg() {
     let scene = Scene::new();
     let ran = scene.rlhf(&["graph", "sums.rlhf"]);
-    assert!(
-        ran.code == 0 && ran.out.contains("roll"),
-        "{}{}",
-        ran.out,
-        ran.err
-    );
+    assert!(ran.code == 0 && ran.out.contains("roll"), "{}{}", ran.out, ran.err);
     let ran = scene.rlhf(&["graph", "sums.rlhf", "--dot"]);
     assert!(ran.out.contains("digraph"), "{}", ran.out);
     let ran = scene.rlhf(&["graph", "sums.rlhf", "--svg", "-o", "g.svg"]);
     assert!(ran.code == 0 && ran.out.is_empty(), "{}", ran.err);
     assert!(scene.exists("g.svg") && scene.read("g.svg").contains("<svg"));
-    assert_eq!(
-        scene.rlhf(&["graph", "sums.rlhf", "--svg", "--dot"]).code,
-        2
-    );
+    assert_eq!(scene.rlhf(&["graph", "sums.rlhf", "--svg", "--dot"]).code, 2);
 }
 
 #[test]
 fn explain_prints_a_page() {
     let scene = Scene::new();
     let ran = scene.rlhf(&["explain", "e010"]);
-    assert!(
-        scene
-            .rlhf(&["explain", "D301"])
-            .out
-            .contains("missing-column")
-    );
-    assert!(
-        ran.code == 0 && ran.out.contains("E010"),
-        "{}{}",
-        ran.out,
-        ran.err
-    );
+    assert!(scene.rlhf(&["explain", "D301"]).out.contains("missing-column"));
+    assert!(ran.code == 0 && ran.out.contains("E010"), "{}{}", ran.out, ran.err);
 }
 
 #[test]
@@ -336,14 +252,7 @@ fn eval_sends_the_expression_and_prints_the_answer() {
         r#"test "$1" = eval && cp "$2" job.json
 echo '{"event":"value","value":1.5,"grad":[[0.5,0.5],[1.0]]}'"#,
     );
-    let words = [
-        "eval",
-        "mean(mean(lp, T) * eps, B)",
-        "--let",
-        "lp[B,T]=[[1, 2], [3]]",
-        "--let",
-        "eps=0.2",
-    ];
+    let words = ["eval", "mean(mean(lp, T) * eps, B)", "--let", "lp[B,T]=[[1, 2], [3]]", "--let", "eps=0.2"];
     let ran = scene.rlhf(&[words.as_slice(), &["--grad", "lp"]].concat());
     assert_eq!(ran.code, 0, "{}", ran.err);
     assert_eq!(ran.out, "{\"value\":1.5,\"grad\":[[0.5,0.5],[1.0]]}\n");
@@ -365,17 +274,9 @@ fn eval_says_what_is_wrong_with_an_expression_and_with_an_input() {
     let ran = scene.rlhf(&["eval", "lp", "--let", "lp[B]=[1,"]);
     assert_eq!(ran.code, 2);
     let ran = scene.rlhf(&["eval", "lp", "--let", "lp=1", "--grad", "lq"]);
-    assert!(
-        ran.code == 2 && ran.err.contains("inputs: lp"),
-        "{}",
-        ran.err
-    );
+    assert!(ran.code == 2 && ran.err.contains("inputs: lp"), "{}", ran.err);
     let ran = scene.rlhf(&["eval", "lp + 1", "--let", "lp=1"]);
-    assert!(
-        ran.code == 1 && ran.err.contains("exit code 3"),
-        "{}",
-        ran.err
-    );
+    assert!(ran.code == 1 && ran.err.contains("exit code 3"), "{}", ran.err);
 }
 
 #[test]
@@ -394,26 +295,16 @@ fn check_refuses_options_that_the_checkpoint_cannot_serve() {
     assert_eq!(check("balance: 0, ").0, 0);
     refused("balance: -1, ", "`balance` cannot be -1");
     refused("balance: 0.01, ", "`./model` has no experts");
-    assert_eq!(
-        check(r#"lora: { rank: 2, targets: ["mlp.up_proj"] }, "#).0,
-        0
-    );
-    refused(
-        r#"lora: { rank: 2, targets: ["c_attn"] }, "#,
-        "no linear layer `c_attn`",
-    );
+    assert_eq!(check(r#"lora: { rank: 2, targets: ["mlp.up_proj"] }, "#).0, 0);
+    refused(r#"lora: { rank: 2, targets: ["c_attn"] }, "#, "no linear layer `c_attn`");
     let config = scene.read("model/config.json");
     scene.write(
         "model/config.json",
-        &config.replace("LlamaFor", "MixtralFor").replace(
-            "\"hidden_size\"",
-            "\"num_key_value_heads\": 4, \"hidden_size\"",
-        ),
+        &config
+            .replace("LlamaFor", "MixtralFor")
+            .replace("\"hidden_size\"", "\"num_key_value_heads\": 4, \"hidden_size\""),
     );
     assert_eq!(check("balance: 0.01, ").0, 0);
-    scene.write(
-        "model/config.json",
-        &config.replace("CausalLM", "SequenceClassification"),
-    );
+    scene.write("model/config.json", &config.replace("CausalLM", "SequenceClassification"));
     refused("", "without a language-model head");
 }

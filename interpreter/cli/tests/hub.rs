@@ -13,29 +13,21 @@ use serde_json::Value;
 
 const ROWS: &str = "{\"question\": \"1 + 1 =\", \"answer\": \"2\"}\n\
                     {\"question\": \"2 + 1 =\", \"answer\": \"3\"}\n";
-const DONE: &str =
-    "echo '{\"event\":\"done\",\"iteration\":3,\"stopped\":false,\"peak_memory\":1}'";
-const INDEX: &str =
-    r#"{"weight_map": {"a": "model-1-of-2.safetensors", "b": "model-2-of-2.safetensors"}}"#;
+const DONE: &str = "echo '{\"event\":\"done\",\"iteration\":3,\"stopped\":false,\"peak_memory\":1}'";
+const INDEX: &str = r#"{"weight_map": {"a": "model-1-of-2.safetensors", "b": "model-2-of-2.safetensors"}}"#;
 
 /// A scene whose program reads a data set of the hub.
 fn with_data(id: &str) -> Scene {
     let scene = Scene::new();
     scene.rank(DONE);
     let source = format!("hf(\"{id}\", split: \"train\")");
-    scene.write(
-        "sums.rlhf",
-        &PROGRAM.replace("jsonl(\"sums.jsonl\")", &source),
-    );
+    scene.write("sums.rlhf", &PROGRAM.replace("jsonl(\"sums.jsonl\")", &source));
     scene
 }
 
 /// A hub with a sharded model, and with more than a run reads.
 fn with_model(scene: &Scene) -> Hub {
-    let (config, tokenizer) = (
-        scene.read("model/config.json"),
-        scene.read("model/tokenizer.json"),
-    );
+    let (config, tokenizer) = (scene.read("model/config.json"), scene.read("model/tokenizer.json"));
     Hub::new(&[
         ("org/small/README.md", "# Small"),
         ("org/small/config.json", &config),
@@ -82,12 +74,9 @@ fn said(ran: &Ran) -> String {
 
 /// The files whose content was asked for.
 fn sent(asked: &[Asked]) -> Vec<&str> {
-    let contents = asked
-        .iter()
-        .filter(|a| a.method == "GET" && !a.path.contains("/api/"));
+    let contents = asked.iter().filter(|a| a.method == "GET" && !a.path.contains("/api/"));
     // Large ones are asked for twice: at the hub, then where it sends them.
-    let contents =
-        contents.filter(|a| a.path.contains("/store/") || !a.path.ends_with(".safetensors"));
+    let contents = contents.filter(|a| a.path.contains("/store/") || !a.path.ends_with(".safetensors"));
     contents.filter_map(|a| a.path.rsplit('/').next()).collect()
 }
 
@@ -105,15 +94,8 @@ fn a_data_set_is_downloaded_once_and_then_found_in_the_cache() {
     };
     let first = run("first");
     assert_eq!(first.code, 0, "{}{}", first.out, first.err);
-    assert!(
-        first.out.contains("downloading org/sums (1 file"),
-        "{}",
-        first.out
-    );
-    assert_eq!(
-        sent(&hub.asked()),
-        ["README.md", "train-00000-of-00001.jsonl"]
-    );
+    assert!(first.out.contains("downloading org/sums (1 file"), "{}", first.out);
+    assert_eq!(sent(&hub.asked()), ["README.md", "train-00000-of-00001.jsonl"]);
     let job: Value = serde_json::from_str(&scene.read("first/job.json")).expect("a job");
     let path = job["graph"]["data"][0]["path"].as_str().expect("a path");
     let snapshot = format!("datasets--org--sums/snapshots/{COMMIT}");
@@ -124,9 +106,7 @@ fn a_data_set_is_downloaded_once_and_then_found_in_the_cache() {
     assert_eq!(second.code, 0, "{}{}", second.out, second.err);
     assert_eq!(hub.asked(), []);
     // The data set's rows are checked like a file's.
-    let wrong = scene
-        .read("sums.rlhf")
-        .replace("answer: text", "answer: text, level: int from \"question\"");
+    let wrong = scene.read("sums.rlhf").replace("answer: text", "answer: text, level: int from \"question\"");
     scene.write("wrong.rlhf", &wrong);
     let ran = scene.rlhf(&["check", "wrong.rlhf"]);
     assert!(said(&ran).contains("D302"), "{}", said(&ran));
@@ -217,18 +197,11 @@ fn what_an_earlier_attempt_left_is_kept_unless_it_is_damaged() {
         let scene = Scene::new();
         let hub = with_model(&scene);
         let name = mock_hub::hash("the second half");
-        scene.write(
-            &format!("hub/models--org--small/blobs/{name}.incomplete"),
-            left,
-        );
+        scene.write(&format!("hub/models--org--small/blobs/{name}.incomplete"), left);
         let ran = run(&scene, &hub, "first");
         assert_eq!(ran.code, 0, "{}", said(&ran));
         let asked = hub.asked();
-        assert_eq!(
-            asked.iter().filter(|a| a.range.is_some()).count(),
-            ranges,
-            "{left}"
-        );
+        assert_eq!(asked.iter().filter(|a| a.range.is_some()).count(), ranges, "{left}");
         let weights = format!("hub/models--org--small/snapshots/{COMMIT}/model-2-of-2.safetensors");
         assert_eq!(scene.read(&weights), "the second half");
     }
@@ -241,11 +214,7 @@ fn damaged_weights_are_refused() {
     hub.fault("store/org/small/model-2", Fault::Damaged);
     let broken = run(&scene, &hub, "first");
     assert_eq!(broken.code, 1);
-    assert!(
-        said(&broken).contains("corrupt: its SHA-256"),
-        "{}",
-        said(&broken)
-    );
+    assert!(said(&broken).contains("corrupt: its SHA-256"), "{}", said(&broken));
     assert_eq!(run(&scene, &hub, "second").code, 0);
 }
 
@@ -266,11 +235,7 @@ fn a_snapshot_without_a_file_of_the_hub_is_not_complete() {
     hub.fault("/api/", Fault::Status(403, String::new()));
     let refused = run(&scene, &hub, "refused");
     assert_eq!(refused.code, 0, "{}", said(&refused));
-    assert!(
-        said(&refused).contains("using the cached copy of"),
-        "{}",
-        said(&refused)
-    );
+    assert!(said(&refused).contains("using the cached copy of"), "{}", said(&refused));
     hub.mend();
     hub.asked();
     // The blob is cached, so it is linked, not fetched.
@@ -283,14 +248,8 @@ fn a_snapshot_without_a_file_of_the_hub_is_not_complete() {
 
 /// A hub with `org/small`, and `org/other` with this configuration and these further files.
 fn with_other(scene: &Scene, config: &str, files: &[&str]) -> Hub {
-    let (own, tokenizer) = (
-        scene.read("model/config.json"),
-        scene.read("model/tokenizer.json"),
-    );
-    let names: Vec<String> = files
-        .iter()
-        .map(|file| format!("org/other/{file}"))
-        .collect();
+    let (own, tokenizer) = (scene.read("model/config.json"), scene.read("model/tokenizer.json"));
+    let names: Vec<String> = files.iter().map(|file| format!("org/other/{file}")).collect();
     let mut all = vec![
         ("org/small/config.json", own.as_str()),
         ("org/small/tokenizer.json", &tokenizer),
@@ -298,16 +257,14 @@ fn with_other(scene: &Scene, config: &str, files: &[&str]) -> Hub {
         ("org/other/config.json", config),
     ];
     all.extend(names.iter().map(|name| (name.as_str(), tokenizer.as_str())));
-    scene.write(
-        "two.rlhf",
-        &format!("{PROGRAM}\nmodel other = causal(\"org/other\")\n"),
-    );
+    scene.write("two.rlhf", &format!("{PROGRAM}\nmodel other = causal(\"org/other\")\n"));
     Hub::new(&all)
 }
 
 #[test]
 fn a_model_that_does_not_load_is_refused_before_any_weights_are_fetched() {
-    let encoder = r#"{"architectures": ["BertForSequenceClassification"], "id2label": {"0": "POSITIVE", "1": "NEGATIVE"}}"#;
+    let encoder =
+        r#"{"architectures": ["BertForSequenceClassification"], "id2label": {"0": "POSITIVE", "1": "NEGATIVE"}}"#;
     let cases = [
         (
             r#"{"architectures": ["MambaForCausalLM"]}"#,
@@ -330,23 +287,10 @@ fn a_model_that_does_not_load_is_refused_before_any_weights_are_fetched() {
             let scene = Scene::new();
             let hub = with_other(&scene, config, files);
             scene.rank(DONE);
-            let ran = ran(&mut online(
-                &scene,
-                &hub,
-                &[verb, &["two.rlhf", "base=org/small"]].concat(),
-            ));
+            let ran = ran(&mut online(&scene, &hub, &[verb, &["two.rlhf", "base=org/small"]].concat()));
             assert_eq!(ran.code, 1, "{verb:?}: {}", said(&ran));
-            assert_eq!(
-                said(&ran).matches(expected).count(),
-                1,
-                "{verb:?}: {}",
-                said(&ran)
-            );
-            assert!(
-                hub.asked()
-                    .iter()
-                    .all(|asked| !asked.path.contains("safetensors"))
-            );
+            assert_eq!(said(&ran).matches(expected).count(), 1, "{verb:?}: {}", said(&ran));
+            assert!(hub.asked().iter().all(|asked| !asked.path.contains("safetensors")));
         }
     }
 }
@@ -358,43 +302,22 @@ fn check_names_the_models_that_it_could_not_look_at() {
     let check = |words: &[&str]| ran(&mut online(&scene, &hub, &[&["check"], words].concat()));
     let unseen = check(&["two.rlhf", "--no-scripts"]);
     assert_eq!((unseen.code, hub.asked()), (0, vec![]));
-    assert!(
-        said(&unseen).contains("`org/other` was not checked"),
-        "{}",
-        said(&unseen)
-    );
+    assert!(said(&unseen).contains("`org/other` was not checked"), "{}", said(&unseen));
     let nowhere = check(&["sums.rlhf", "base=org/nowhere"]);
-    assert!(
-        said(&nowhere).contains("`org/nowhere` was not checked"),
-        "{}",
-        said(&nowhere)
-    );
+    assert!(said(&nowhere).contains("`org/nowhere` was not checked"), "{}", said(&nowhere));
     assert_eq!(check(&["two.rlhf"]).code, 1);
     hub.asked();
     // The configuration is in the cache now.
-    assert_eq!(
-        (check(&["two.rlhf", "--no-scripts"]).code, hub.asked()),
-        (1, vec![])
-    );
+    assert_eq!((check(&["two.rlhf", "--no-scripts"]).code, hub.asked()), (1, vec![]));
 }
 
 #[test]
 fn a_template_that_only_the_hub_has_is_fetched_before_the_data_is_checked() {
     let scene = Scene::new();
-    let (config, tokenizer) = (
-        scene.read("model/config.json"),
-        scene.read("model/tokenizer.json"),
-    );
-    let kept = [
-        ("config.json", &*config),
-        ("tokenizer.json", &tokenizer),
-        ("model.safetensors", "weights"),
-    ];
+    let (config, tokenizer) = (scene.read("model/config.json"), scene.read("model/tokenizer.json"));
+    let kept = [("config.json", &*config), ("tokenizer.json", &tokenizer), ("model.safetensors", "weights")];
     for (file, text) in kept {
-        scene.write(
-            &format!("hub/models--org--small/snapshots/{COMMIT}/{file}"),
-            text,
-        );
+        scene.write(&format!("hub/models--org--small/snapshots/{COMMIT}/{file}"), text);
     }
     scene.write("hub/models--org--small/refs/main", COMMIT);
     let hub = Hub::new(&[
@@ -433,19 +356,13 @@ fn refusals_say_what_to_do() {
             401,
             "X-Error-Code: GatedRepo\r\nX-Error-Message: Access to model org/small is restricted.\r\n",
             false,
-            &[
-                "gated: Access to model org/small is restricted.",
-                "/org/small, then log in",
-            ],
+            &["gated: Access to model org/small is restricted.", "/org/small, then log in"],
         ),
         (
             403,
             "X-Error-Code: GatedRepo\r\n",
             true,
-            &[
-                "gated",
-                "/org/small with the account whose token is in HF_TOKEN",
-            ],
+            &["gated", "/org/small with the account whose token is in HF_TOKEN"],
         ),
         (
             401,
@@ -453,27 +370,13 @@ fn refusals_say_what_to_do() {
             true,
             &["does not accept the token in HF_TOKEN", "/settings/tokens"],
         ),
-        (
-            401,
-            "X-Error-Code: RepoNotFound\r\n",
-            false,
-            &["has no such public model", "hf auth login"],
-        ),
-        (
-            404,
-            "X-Error-Code: RepoNotFound\r\n",
-            true,
-            &["has no such model", "HF_TOKEN may not have access"],
-        ),
+        (401, "X-Error-Code: RepoNotFound\r\n", false, &["has no such public model", "hf auth login"]),
+        (404, "X-Error-Code: RepoNotFound\r\n", true, &["has no such model", "HF_TOKEN may not have access"]),
         (
             429,
             "Retry-After: 3600\r\n",
             false,
-            &[
-                "is rate-limiting this machine",
-                "wait 3600 s",
-                "the partial download is kept",
-            ],
+            &["is rate-limiting this machine", "wait 3600 s", "the partial download is kept"],
         ),
     ];
     for (status, headers, token, wanted) in cases {
@@ -500,16 +403,12 @@ fn the_hub_is_asked_through_the_proxy_of_the_environment() {
     let hub = with_model(&scene);
     scene.rank(DONE);
     let mut command = online(&scene, &hub, &["run", "sums.rlhf", "base=org/small"]);
-    command
-        .env("HF_ENDPOINT", "http://hub.test")
-        .env("http_proxy", &hub.url);
+    command.env("HF_ENDPOINT", "http://hub.test").env("http_proxy", &hub.url);
     let ran = ran(&mut command);
     assert_eq!(ran.code, 0, "{}", said(&ran));
     let asked = hub.asked();
     // The hub's storage host is in NO_PROXY.
-    let through = asked
-        .iter()
-        .filter(|a| a.path.starts_with("http://hub.test/"));
+    let through = asked.iter().filter(|a| a.path.starts_with("http://hub.test/"));
     let direct = asked.iter().filter(|a| a.path.starts_with("/store/"));
     assert_eq!((through.count(), direct.count()), (asked.len() - 2, 2));
 }
@@ -549,14 +448,8 @@ fn a_run_that_goes_on_keeps_the_model_that_it_began_with() {
     // As if the name had stood for this directory.
     let earlier = scene.path("model").display().to_string();
     let state = "first/resume-state";
-    scene.write(
-        &format!("{state}/job.json"),
-        &job.replace(&snapshot, &earlier),
-    );
-    scene.write(
-        &format!("{state}/state.json"),
-        r#"{"iteration": 1, "evaluated": false}"#,
-    );
+    scene.write(&format!("{state}/job.json"), &job.replace(&snapshot, &earlier));
+    scene.write(&format!("{state}/state.json"), r#"{"iteration": 1, "evaluated": false}"#);
     let again = || {
         let ran = scene.rlhf(&["run", "--resume", "first"]);
         assert_eq!(ran.code, 0, "{}", said(&ran));

@@ -8,10 +8,7 @@ use common::{Ran, Scene, ran};
 fn launch(scene: &Scene, words: &str) -> Ran {
     let words: Vec<&str> = ["launch"].into_iter().chain(words.split(' ')).collect();
     let mut command = scene.command(&words);
-    command
-        .env("PATH", scene.path("bin"))
-        .env("KEY", "secret")
-        .env("RLHF_PYTHON", "python3");
+    command.env("PATH", scene.path("bin")).env("KEY", "secret").env("RLHF_PYTHON", "python3");
     ran(command.output().expect("rlhf starts"))
 }
 
@@ -40,26 +37,13 @@ fn slurm_gets_a_batch_script_that_starts_a_process_a_machine() {
     ];
     has(&ran.out, &parts);
     assert_eq!(ran.out.matches('@').count(), 1, "{}", ran.out);
-    for (words, signal) in [
-        ("-- --time=8", "TERM@120\n"),
-        ("--notice 200 -- --time=8", "TERM@200\n"),
-    ] {
-        has(
-            &launch(&scene, &format!("slurm sums.rlhf --print {words}")).out,
-            &[signal],
-        );
+    for (words, signal) in [("-- --time=8", "TERM@120\n"), ("--notice 200 -- --time=8", "TERM@200\n")] {
+        has(&launch(&scene, &format!("slurm sums.rlhf --print {words}")).out, &[signal]);
     }
-    let ran = launch(
-        &scene,
-        "slurm sums.rlhf --no-save --print -- --cpus-per-task=4",
-    );
+    let ran = launch(&scene, "slurm sums.rlhf --no-save --print -- --cpus-per-task=4");
     assert!(!ran.out.contains("requeue"), "{}", ran.out);
     assert!(!ran.out.contains("--exclusive"), "{}", ran.out);
-    assert!(
-        ran.out.ends_with(" run sums.rlhf --no-save\n"),
-        "{}",
-        ran.out
-    );
+    assert!(ran.out.ends_with(" run sums.rlhf --no-save\n"), "{}", ran.out);
 }
 
 /// Runs the batch script of `rlhf launch slurm WORDS` as job 7, after the shell commands of `setting`. Gives the exit code,
@@ -103,27 +87,12 @@ fn a_slurm_job_is_requeued_only_after_a_signal_and_a_new_save() {
 #[test]
 fn a_requeued_job_continues_in_the_directory_of_its_first_start() {
     for (words, first, added) in [
-        (
-            "sums.rlhf",
-            "sums.rlhf --restarts 3 --out runs/sums-job-7",
-            " --continue",
-        ),
-        (
-            "sums.rlhf --out it's --restarts=0",
-            "sums.rlhf --out it's --restarts=0",
-            " --continue",
-        ),
-        (
-            "sums.rlhf --out a --continue",
-            "sums.rlhf --out a --continue --restarts 3",
-            "",
-        ),
+        ("sums.rlhf", "sums.rlhf --restarts 3 --out runs/sums-job-7", " --continue"),
+        ("sums.rlhf --out it's --restarts=0", "sums.rlhf --out it's --restarts=0", " --continue"),
+        ("sums.rlhf --out a --continue", "sums.rlhf --out a --continue --restarts 3", ""),
     ] {
         assert_eq!(batch(words, ""), (130, first.into(), true));
-        assert_eq!(
-            batch(words, "SLURM_RESTART_COUNT=1").1,
-            format!("{first}{added}")
-        );
+        assert_eq!(batch(words, "SLURM_RESTART_COUNT=1").1, format!("{first}{added}"));
     }
 }
 
@@ -138,22 +107,9 @@ fn ray_is_told_a_directory_per_submission_and_how_to_restart() {
     };
     let (first, second) = (told(&[]), told(&[]));
     assert_ne!(first["out"], second["out"]);
-    has(
-        &first["command"].to_string(),
-        &[&format!("\"--out\",{}]", first["out"])],
-    );
-    has(
-        &first.to_string(),
-        &[
-            r#""again":["--continue"]"#,
-            r#""restarts":3"#,
-            r#""notice":300"#,
-        ],
-    );
-    has(
-        &told(&["--no-save"]).to_string(),
-        &[r#""--no-save"]"#, r#""restarts":0"#],
-    );
+    has(&first["command"].to_string(), &[&format!("\"--out\",{}]", first["out"])]);
+    has(&first.to_string(), &[r#""again":["--continue"]"#, r#""restarts":3"#, r#""notice":300"#]);
+    has(&told(&["--no-save"]).to_string(), &[r#""--no-save"]"#, r#""restarts":0"#]);
 }
 
 #[test]
@@ -174,10 +130,7 @@ fn kubernetes_keeps_the_directory_volume_and_restarts_that_are_named() {
     has(&ran.out, &[r#""--resume","elsewhere/a","--restarts","3"]"#]);
     has(&ran.err, &["`elsewhere/a` is not under `/runs`"]);
     let ran = manifest("p.rlhf --no-save");
-    has(
-        &ran.out,
-        &[r#""--no-save"]"#, "backoffLimit: 0\n  template:"],
-    );
+    has(&ran.out, &[r#""--no-save"]"#, "backoffLimit: 0\n  template:"]);
     assert!(!ran.out.contains("claimName"), "{}", ran.out);
     for wrong in ["Fast", "fast:data", ":/data"] {
         assert_eq!(manifest(&format!("p.rlhf --volume {wrong}")).code, 2);
@@ -187,10 +140,7 @@ fn kubernetes_keeps_the_directory_volume_and_restarts_that_are_named() {
 #[test]
 fn kubernetes_gets_an_indexed_job_whose_pods_find_the_first() {
     let scene = Scene::new();
-    let ran = launch(
-        &scene,
-        "kubernetes /data/My_Run.rlhf --nodes 2 --gpus 4 --image a/b:1 --quiet",
-    );
+    let ran = launch(&scene, "kubernetes /data/My_Run.rlhf --nodes 2 --gpus 4 --image a/b:1 --quiet");
     assert_eq!(ran.code, 0, "{}", ran.err);
     let parts = [
         "  name: rlhf-my-run\n",
@@ -215,16 +165,8 @@ fn a_cluster_that_is_not_here_is_named_with_a_way_out() {
     let scene = Scene::new();
     for (words, code, parts) in [
         ("slurm sums.rlhf", 1, ["`sbatch` was not found", "--print"]),
-        (
-            "ray sums.rlhf",
-            1,
-            ["`python3` cannot be started", "RLHF_PYTHON"],
-        ),
-        (
-            "slurm sums.rlhf --nodes 3 --ranks 4",
-            2,
-            ["4 ranks cannot be divided", "multiple of 3"],
-        ),
+        ("ray sums.rlhf", 1, ["`python3` cannot be started", "RLHF_PYTHON"]),
+        ("slurm sums.rlhf --nodes 3 --ranks 4", 2, ["4 ranks cannot be divided", "multiple of 3"]),
         ("slurm sums.rlhf --watch", 2, ["`--watch`", "this machine"]),
         ("slurm sum.rlhf", 2, ["no file `sum.rlhf`", "`sums.rlhf`"]),
         ("ray", 2, ["no program was given", "grpo"]),
@@ -256,25 +198,14 @@ fn help_lists_the_flags_of_the_cluster_and_of_the_run() {
 #[test]
 fn clusters_get_settings_with_their_values_and_secrets_by_name() {
     let scene = Scene::new();
-    let reward =
-        "reward fine(t: text) -> float = command(\"true\", env: [\"JUDGE\"])\nmodel policy";
-    scene.write(
-        "sums.rlhf",
-        &common::PROGRAM.replace("model policy", reward),
-    );
+    let reward = "reward fine(t: text) -> float = command(\"true\", env: [\"JUDGE\"])\nmodel policy";
+    scene.write("sums.rlhf", &common::PROGRAM.replace("model policy", reward));
     // In the place of Ray's Python: it shows what any list of processes would.
     scene.rank("printf '%s' \"$4\"");
     let told = |words: &[&str]| {
         let mut command = scene.command(&[&["launch"], words].concat());
-        command.envs([
-            ("NCCL_IB_HCA", "mlx5"),
-            ("HF_TOKEN", "hush"),
-            ("JUDGE", "hush"),
-        ]);
-        let ran = ran(command
-            .env("RLHF_PYTHON", scene.path("rank.sh"))
-            .output()
-            .expect("rlhf starts"));
+        command.envs([("NCCL_IB_HCA", "mlx5"), ("HF_TOKEN", "hush"), ("JUDGE", "hush")]);
+        let ran = ran(command.env("RLHF_PYTHON", scene.path("rank.sh")).output().expect("rlhf starts"));
         let all = ran.out + &ran.err;
         has(&all, &["NCCL_IB_HCA", "mlx5"]);
         assert!(!all.contains("hush"), "{all}");
@@ -283,15 +214,7 @@ fn clusters_get_settings_with_their_values_and_secrets_by_name() {
     told(&["slurm", "sums.rlhf", "--print"]);
     has(&told(&["ray", "sums.rlhf"]), &["\"HF_TOKEN\"", "\"JUDGE\""]);
     let manifest = told(&["kubernetes", "sums.rlhf", "--image", "a"]);
-    has(
-        &manifest,
-        &[
-            "secretRef",
-            "JUDGE",
-            "kind: NetworkPolicy",
-            "automountServiceAccountToken: false",
-        ],
-    );
+    has(&manifest, &["secretRef", "JUDGE", "kind: NetworkPolicy", "automountServiceAccountToken: false"]);
     assert!(!manifest.contains("LIBTORCH"), "{manifest}");
 }
 
@@ -329,14 +252,14 @@ srun() { if [ $1 = --overlap ]; then "${@:4}"; else wait; echo "run through$RLHF
 scontrol() { echo a b; }
 "#;
     let scene = served();
-    let script = launch(&scene, "slurm served.rlhf --nodes 2 --gpus 2 --servers 2 --server-gpus 2 --server-options --enforce-eager --print").out;
+    let script = launch(
+        &scene,
+        "slurm served.rlhf --nodes 2 --gpus 2 --servers 2 --server-gpus 2 --server-options --enforce-eager --print",
+    )
+    .out;
     has(&script, &["--gpus-per-node=6", "--ranks 4"]);
     let mut bash = std::process::Command::new("bash");
-    let said = ran(bash
-        .args(["-c", &format!("{SLURM}{script}")])
-        .output()
-        .expect("bash starts"))
-    .out;
+    let said = ran(bash.args(["-c", &format!("{SLURM}{script}")]).output().expect("bash starts")).out;
     has(
         &said,
         &[
@@ -346,44 +269,20 @@ scontrol() { echo a b; }
             "run through http://a:8100 http://b:8100 http://a:8101 http://b:8101:",
         ],
     );
-    assert_eq!(
-        said.matches("on 6,7 ").count(),
-        4,
-        "a server is restarted three times"
-    );
+    assert_eq!(said.matches("on 6,7 ").count(), 4, "a server is restarted three times");
     assert!(!said.contains("--server"), "{said}");
 }
 
 #[test]
 fn kubernetes_runs_servers_as_sidecars_that_see_the_run_directory() {
     let scene = served();
-    let manifest = launch(
-        &scene,
-        "kubernetes served.rlhf --image own --nodes 2 --gpus 1 --servers 1 --server-image theirs",
-    )
-    .out;
-    let (sidecars, run) = manifest
-        .split_once("      containers:")
-        .expect("a container");
+    let manifest =
+        launch(&scene, "kubernetes served.rlhf --image own --nodes 2 --gpus 1 --servers 1 --server-image theirs").out;
+    let (sidecars, run) = manifest.split_once("      containers:").expect("a container");
     has(
         sidecars,
-        &[
-            "initContainers:",
-            "restartPolicy: Always",
-            "image: \"theirs\"",
-            "--port 8100",
-            "mountPath: \"/runs\"",
-        ],
+        &["initContainers:", "restartPolicy: Always", "image: \"theirs\"", "--port 8100", "mountPath: \"/runs\""],
     );
-    has(
-        run,
-        &[
-            "image: \"own\"",
-            "http://rlhf-served-0.rlhf-served:8100 http://rlhf-served-1.rlhf-served:8100",
-        ],
-    );
-    has(
-        &launch(&scene, "kubernetes grpo --image own --gpus 1 --servers 1").err,
-        &["with one engine"],
-    );
+    has(run, &["image: \"own\"", "http://rlhf-served-0.rlhf-served:8100 http://rlhf-served-1.rlhf-served:8100"]);
+    has(&launch(&scene, "kubernetes grpo --image own --gpus 1 --servers 1").err, &["with one engine"]);
 }

@@ -31,10 +31,7 @@ fn manifest(scene: &Scene, words: &str) -> Value {
 #[test]
 fn later_files_and_the_command_line_override_a_params_file() {
     let scene = scene();
-    scene.write(
-        "a.toml",
-        "\u{feff}# Windows\r\nrate = 1\r\nbatch = [1, 2]\r\nkind = 'plain'\r\n",
-    );
+    scene.write("a.toml", "\u{feff}# Windows\r\nrate = 1\r\nbatch = [1, 2]\r\nkind = 'plain'\r\n");
     scene.write("b.toml", "kind = \"fancy\"\n");
     let manifest = manifest(&scene, "batch=3 --params a.toml --params b.toml");
     let params = json!({ "base": "./model", "batch": 3, "rate": 1.0, "kind": "fancy" });
@@ -46,18 +43,12 @@ fn later_files_and_the_command_line_override_a_params_file() {
 fn a_path_is_looked_up_beside_its_params_file_first() {
     let scene = scene();
     for file in ["config.json", "tokenizer.json", "model.safetensors"] {
-        scene.write(
-            &format!("conf/own/{file}"),
-            &scene.read(&format!("model/{file}")),
-        );
+        scene.write(&format!("conf/own/{file}"), &scene.read(&format!("model/{file}")));
     }
     scene.write("conf/own.toml", "base = './own'");
     let base = &manifest(&scene, "--params conf/own.toml")["params"]["base"];
     let base = base.as_str().expect("a checkpoint is text");
-    assert!(
-        base.starts_with('/') && base.ends_with("/conf/own"),
-        "{base}"
-    );
+    assert!(base.starts_with('/') && base.ends_with("/conf/own"), "{base}");
     scene.write("conf/usual.toml", "base = './model'");
     let base = &manifest(&scene, "--params conf/usual.toml")["params"]["base"];
     assert_eq!(base, "./model");
@@ -67,47 +58,15 @@ fn a_path_is_looked_up_beside_its_params_file_first() {
 fn a_mistake_in_a_params_file_is_shown_at_its_line() {
     let scene = scene();
     for (line, code, expected) in [
-        (
-            "bach = 1",
-            1,
-            "p.toml:2:1: error[E012]: `sums.rlhf` has no parameter `bach`",
-        ),
-        (
-            "batch = 0",
-            1,
-            "p.toml:2:9: error[E013]: `batch=0` is outside",
-        ),
-        (
-            "batch = 2.5",
-            1,
-            "p.toml:2:9: error[E013]: `batch=2.5` is not a whole number",
-        ),
-        (
-            "rate = nan",
-            1,
-            "p.toml:2:8: error[E013]: `rate=nan` is not a number",
-        ),
-        (
-            "kind = 'fancey'",
-            1,
-            "p.toml:2:8: error[E013]: `kind` cannot be",
-        ),
-        (
-            "batch = [1, 2]",
-            2,
-            "p.toml:2:1: error: `batch` has 2 values",
-        ),
+        ("bach = 1", 1, "p.toml:2:1: error[E012]: `sums.rlhf` has no parameter `bach`"),
+        ("batch = 0", 1, "p.toml:2:9: error[E013]: `batch=0` is outside"),
+        ("batch = 2.5", 1, "p.toml:2:9: error[E013]: `batch=2.5` is not a whole number"),
+        ("rate = nan", 1, "p.toml:2:8: error[E013]: `rate=nan` is not a number"),
+        ("kind = 'fancey'", 1, "p.toml:2:8: error[E013]: `kind` cannot be"),
+        ("batch = [1, 2]", 2, "p.toml:2:1: error: `batch` has 2 values"),
         ("batch = []", 2, "p.toml:2:9: error: `batch` has no value"),
-        (
-            "[optim]",
-            2,
-            "p.toml:2:2: error: `optim` holds a TOML table",
-        ),
-        (
-            "kind = plain",
-            2,
-            "p.toml:2:8: error: `p.toml` is not valid TOML",
-        ),
+        ("[optim]", 2, "p.toml:2:2: error: `optim` holds a TOML table"),
+        ("kind = plain", 2, "p.toml:2:8: error: `p.toml` is not valid TOML"),
     ] {
         scene.write("p.toml", &format!("# Params.\n{line}\n"));
         let ran = rlhf(&scene, "check sums.rlhf --params p.toml --format concise");
@@ -122,10 +81,7 @@ fn a_mistake_in_a_params_file_is_shown_at_its_line() {
 fn a_job_gets_the_values_of_a_params_file_and_the_dtype() {
     let scene = scene();
     scene.write("p.toml", "batch = 0x10\nrate = 0.25\n");
-    let ran = rlhf(
-        &scene,
-        "launch slurm sums.rlhf rate=1 --params p.toml --dtype bf16 --print",
-    );
+    let ran = rlhf(&scene, "launch slurm sums.rlhf rate=1 --params p.toml --dtype bf16 --print");
     let command = " run sums.rlhf rate=1 --dtype bf16 batch=16 --restarts 3 ";
     assert!(ran.out.contains(command), "{}{}", ran.out, ran.err);
 }
@@ -139,41 +95,21 @@ fn the_dtype_flag_is_for_models_that_declare_none() {
     scene.write("own.rlhf", &PROGRAM.replace("(base,", "(base, dtype: f32,"));
     let ran = rlhf(&scene, "run own.rlhf --dtype bf16");
     assert!(ran.out.contains("policy 210k f32"), "{}", ran.out);
-    assert!(
-        ran.err.contains("`--dtype bf16` has no effect"),
-        "{}",
-        ran.err
-    );
+    assert!(ran.err.contains("`--dtype bf16` has no effect"), "{}", ran.err);
 }
 
 #[test]
 fn a_run_does_not_continue_in_another_dtype() {
     let scene = scene();
-    let run = |dtype: &str| {
-        rlhf(
-            &scene,
-            &format!("run sums.rlhf --out run --continue{dtype}"),
-        )
-    };
+    let run = |dtype: &str| rlhf(&scene, &format!("run sums.rlhf --out run --continue{dtype}"));
     assert_eq!(run(" --dtype bf16").code, 0);
     assert_eq!(run("").code, 0);
     let ran = run(" --dtype f32");
-    assert!(
-        ran.code == 2 && ran.err.contains("`--dtype` was bf16 and is f32"),
-        "{}",
-        ran.err
-    );
+    assert!(ran.code == 2 && ran.err.contains("`--dtype` was bf16 and is f32"), "{}", ran.err);
     scene.write("run/resume-state/job.json", &scene.read("run/job.json"));
-    scene.write(
-        "run/resume-state/state.json",
-        r#"{"iteration": 1, "evaluated": true}"#,
-    );
+    scene.write("run/resume-state/state.json", r#"{"iteration": 1, "evaluated": true}"#);
     let ran = rlhf(&scene, "run --resume run --dtype f32");
-    assert!(
-        ran.code == 2 && ran.err.contains("was started in bf16"),
-        "{}",
-        ran.err
-    );
+    assert!(ran.code == 2 && ran.err.contains("was started in bf16"), "{}", ran.err);
 }
 
 #[test]
@@ -187,10 +123,7 @@ fn a_plan_for_cpus_keeps_its_dtype_and_one_for_gpus_does_not() {
     let ran = rlhf(&scene, "run sums.rlhf --plan plan.rlhf");
     assert!(ran.out.contains("bf16 with f32 masters"), "{}", ran.out);
     assert!(!ran.err.contains("P212"), "{}", ran.err);
-    assert_eq!(
-        manifest(&scene, "--plan plan.rlhf --dtype f32")["dtype"],
-        "f32"
-    );
+    assert_eq!(manifest(&scene, "--plan plan.rlhf --dtype f32")["dtype"], "f32");
     plan("--on 1:a100-80g");
     assert_eq!(manifest(&scene, "--plan plan.rlhf")["dtype"], "f32");
 }

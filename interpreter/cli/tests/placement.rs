@@ -41,10 +41,7 @@ fn a_run_of_several_ranks_prints_its_plan_and_keeps_it() {
         serde_json::from_str(&text).expect("JSON")
     };
     let first = &job("sums-1")["placement"];
-    assert_eq!(
-        (&first["ranks"], first),
-        (&2.into(), &job("sums-2")["placement"])
-    );
+    assert_eq!((&first["ranks"], first), (&2.into(), &job("sums-2")["placement"]));
     let alone = scene.rlhf(&["run", "sums.rlhf"]);
     assert!(!alone.out.contains("place "), "{}", alone.out);
     assert!(!scene.exists("runs/sums-3/plan.rlhf"));
@@ -54,31 +51,16 @@ fn a_run_of_several_ranks_prints_its_plan_and_keeps_it() {
 fn a_file_or_a_layout_counts_before_the_programs_own_plan() {
     let scene = Scene::new();
     scene.write("sums.rlhf", &format!("{PROGRAM}\n{PAIR}"));
-    scene.write(
-        "one.rlhf",
-        "place sums on cluster(gpus: 1) { roll on gpus(0, 1) }\n",
-    );
+    scene.write("one.rlhf", "place sums on cluster(gpus: 1) { roll on gpus(0, 1) }\n");
     let lists = |words: &[&str]| -> Ran {
         let ran = scene.rlhf(&[&["graph", "sums.rlhf", "--program"], words].concat());
         assert_eq!(ran.code, 0, "{}", ran.err);
         ran
     };
     let own = lists(&[]);
-    holds(
-        &own.out,
-        &[
-            PAIR,
-            "reallocate  policy d2t1p1 to d1t2p1, if it has changed",
-        ],
-    );
-    holds(
-        &lists(&["--layout", "p2"]).out,
-        &["roll on gpus(0, 2) { pp: 2 }", "step, ranks 0, 1"],
-    );
-    holds(
-        &lists(&["--plan", "one.rlhf"]).out,
-        &["gpus: 1", "step, rank 0"],
-    );
+    holds(&own.out, &[PAIR, "reallocate  policy d2t1p1 to d1t2p1, if it has changed"]);
+    holds(&lists(&["--layout", "p2"]).out, &["roll on gpus(0, 2) { pp: 2 }", "step, ranks 0, 1"]);
+    holds(&lists(&["--plan", "one.rlhf"]).out, &["gpus: 1", "step, rank 0"]);
     holds(&lists(&["--ranks", "2"]).out, &[PAIR]);
 }
 
@@ -101,47 +83,25 @@ fn what_does_not_fit_is_said_with_both_sides() {
     refused(&["--ranks", "0"], 2, &["1..="]);
     refused(&["--layout", "dp2"], 2, &["`d4t2p1`"]);
     refused(&["--plan", "wide.rlhf"], 1, &["P217", "wide.rlhf:2"]);
-    refused(
-        &["--plan", "bare.rlhf"],
-        1,
-        &["`bare.rlhf` contains no `place` block"],
-    );
+    refused(&["--plan", "bare.rlhf"], 1, &["`bare.rlhf` contains no `place` block"]);
     refused(&["--plan", "none.rlhf"], 2, &["`none.rlhf` does not exist"]);
     // The checkpoint has 4 heads and 2 layers.
-    refused(
-        &["--layout", "t8"],
-        1,
-        &["P202", "the 4 attention heads of `policy`"],
-    );
-    refused(
-        &["--layout", "p3"],
-        1,
-        &["P204", "more stages than `policy` has layers"],
-    );
+    refused(&["--layout", "t8"], 1, &["P202", "the 4 attention heads of `policy`"]);
+    refused(&["--layout", "p3"], 1, &["P204", "more stages than `policy` has layers"]);
     assert!(!scene.exists("runs"));
 }
 
 #[test]
 fn a_check_holds_the_programs_plan_against_its_checkpoint() {
     let scene = Scene::new();
-    let plan = PAIR
-        .replace("gpus: 2", "gpus: 3")
-        .replace("(0, 2) { tp: 2 }", "(0, 3) { tp: 3 }");
+    let plan = PAIR.replace("gpus: 2", "gpus: 3").replace("(0, 2) { tp: 2 }", "(0, 3) { tp: 3 }");
     scene.write("sums.rlhf", &format!("{PROGRAM}\n{plan}"));
     let ran = scene.rlhf(&["check", "sums.rlhf", "--format", "concise"]);
     assert_eq!(ran.code, 1);
-    holds(
-        &ran.out,
-        &["error[P202]: `tp: 3` cannot shard the 4 attention heads of `policy`"],
-    );
+    holds(&ran.out, &["error[P202]: `tp: 3` cannot shard the 4 attention heads of `policy`"]);
     let allowed = format!("{PROGRAM}\n{PAIR}");
     scene.write("sums.rlhf", &allowed);
-    assert_eq!(
-        scene
-            .rlhf(&["check", "sums.rlhf", "--deny", "warnings"])
-            .code,
-        0
-    );
+    assert_eq!(scene.rlhf(&["check", "sums.rlhf", "--deny", "warnings"]).code, 0);
 }
 
 #[test]
@@ -154,10 +114,7 @@ fn the_manual_shows_the_lists_as_they_are_printed() {
         rest.split("```").next().unwrap_or_default().to_string()
     };
     let program = block("# Plans", "```rlhf\n");
-    let program = program
-        .split("\nplace ")
-        .next()
-        .expect("there is a first part");
+    let program = program.split("\nplace ").next().expect("there is a first part");
     let plan = block("## What each rank executes", "```rlhf fragment\n");
     let scene = Scene::new();
     scene.write("mine.rlhf", &format!("{program}\n{plan}"));

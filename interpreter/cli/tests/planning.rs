@@ -42,35 +42,13 @@ fn scene() -> Scene {
 #[test]
 fn a_plan_needs_no_more_than_a_configuration_and_is_what_runs() {
     let scene = scene();
-    let words = [
-        "plan",
-        "large.rlhf",
-        "--on",
-        "8:h100-80g",
-        "-o",
-        "best.rlhf",
-    ];
+    let words = ["plan", "large.rlhf", "--on", "8:h100-80g", "-o", "best.rlhf"];
     let found = scene.rlhf(&words);
     assert_eq!(found.code, 0, "{}", found.err);
     let last = found.out.lines().last().unwrap_or_default();
-    holds(
-        last,
-        &[
-            " s to ",
-            "s per iteration, ",
-            "% busy, peak ",
-            "of 80 GB (estimated)",
-        ],
-    );
+    holds(last, &[" s to ", "s per iteration, ", "% busy, peak ", "of 80 GB (estimated)"]);
     holds(&found.out, &["device: \"h100-80g\"", "also tried"]);
-    holds(
-        &found.out,
-        &[
-            "no real GPU has confirmed it",
-            "loads 16.1 GB",
-            "saves 112 GB",
-        ],
-    );
+    holds(&found.out, &["no real GPU has confirmed it", "loads 16.1 GB", "saves 112 GB"]);
     let saved = scene.read("best.rlhf");
     let lists = scene.rlhf(&["graph", "large.rlhf", "--program", "--plan", "best.rlhf"]);
     assert_eq!(lists.code, 0, "{}", lists.err);
@@ -100,28 +78,14 @@ fn a_given_plan_is_priced_and_drawn() {
         seconds.expect("a number")
     };
     assert!(seconds("t8") < seconds("p8"));
-    let given = [
-        "--on",
-        "2x4:h200",
-        "--layout",
-        "t4p2",
-        "--output",
-        "plan.rlhf",
-    ];
+    let given = ["--on", "2x4:h200", "--layout", "t4p2", "--output", "plan.rlhf"];
     let ran = scene.rlhf(&[&["plan", "large.rlhf"], &given[..]].concat());
     assert_eq!(ran.code, 0, "{}", ran.err);
     holds(&scene.read("plan.rlhf"), &["cluster(nodes: 2, gpus: 4"]);
     let files = ["--html", "plan.html", "--svg", "plan.svg"];
     let ran = scene.rlhf(&[&["plan", "large.rlhf", "--on", "2x8:h200"], &files[..]].concat());
     assert_eq!(ran.code, 0, "{}", ran.err);
-    holds(
-        &scene.read("plan.html"),
-        &[
-            "<!DOCTYPE html>",
-            "train policy",
-            "No real GPU has confirmed",
-        ],
-    );
+    holds(&scene.read("plan.html"), &["<!DOCTYPE html>", "train policy", "No real GPU has confirmed"]);
     holds(&scene.read("plan.svg"), &["<svg", "roll"]);
 }
 
@@ -133,11 +97,7 @@ fn what_cannot_be_planned_is_said_with_a_way_out() {
         assert_eq!(ran.code, code, "{words:?}\n{}", ran.err);
         holds(&ran.err, parts);
     };
-    refused(
-        &["--on", "8:h100"],
-        2,
-        &["unknown device `h100`", "h100-80g"],
-    );
+    refused(&["--on", "8:h100"], 2, &["unknown device `h100`", "h100-80g"]);
     for (on, part) in [
         ("axb:h200", "such as 2x8"),
         ("0x8:h200", "has no devices"),
@@ -146,28 +106,12 @@ fn what_cannot_be_planned_is_said_with_a_way_out() {
     ] {
         refused(&["--on", on], 2, &[part]);
     }
-    refused(
-        &["--on", "8:h200", "--response-tokens", "257"],
-        2,
-        &["more than 256"],
-    );
-    refused(
-        &["--on", "8:h200", "-o", "none/best.rlhf"],
-        1,
-        &["`none/best.rlhf` cannot"],
-    );
+    refused(&["--on", "8:h200", "--response-tokens", "257"], 2, &["more than 256"]);
+    refused(&["--on", "8:h200", "-o", "none/best.rlhf"], 1, &["`none/best.rlhf` cannot"]);
     refused(&["--plan", "large"], 2, &["`large` is a folder"]);
     refused(&["--on", "none.toml"], 2, &["none.toml"]);
-    refused(
-        &["--on", "1:a100-40g"],
-        1,
-        &["P201", "does not fit", "weights 16.1 GB"],
-    );
-    refused(
-        &["--on", "8:h200", "--layout", "d2"],
-        2,
-        &["for 2 devices", "has 8"],
-    );
+    refused(&["--on", "1:a100-40g"], 1, &["P201", "does not fit", "weights 16.1 GB"]);
+    refused(&["--on", "8:h200", "--layout", "d2"], 2, &["for 2 devices", "has 8"]);
     refused(&["--on", "3:h200", "--layout", "t3"], 1, &["P202"]);
     let full = ["--on", "1:a100-80g", "--layout", "d1", "-o", "full.rlhf"];
     refused(&full, 1, &["P201", "which has 80 GB"]);
@@ -194,11 +138,7 @@ fn a_response_without_room_for_its_cache_is_said_so() {
     let priced = scene.rlhf(&[&["plan", "large.rlhf"], &on[..]].concat());
     assert_eq!(priced.code, 1, "{}", priced.err);
     // Keys and values of 32 layers with 8 heads of 128 in bf16 for 500,000 tokens.
-    let parts = [
-        "P211",
-        "the KV cache of `roll` holds 0.",
-        "one takes 65.6 GB",
-    ];
+    let parts = ["P211", "the KV cache of `roll` holds 0.", "one takes 65.6 GB"];
     holds(&priced.err, &parts);
     holds(&priced.err, &["M119", "exceed `teacher`'s 2048 positions"]);
 }
@@ -215,15 +155,9 @@ fn a_plan_is_priced_on_its_own_devices() {
     scene.write("mine.rlhf", &plan.replace("h200", "a900"));
     let unknown = scene.rlhf(&["plan", "large.rlhf", "--plan", "mine.rlhf"]);
     assert_eq!(unknown.code, 1, "{}", unknown.err);
-    holds(
-        &unknown.err,
-        &["P206", "unknown device `a900`", "cluster.toml"],
-    );
+    holds(&unknown.err, &["P206", "unknown device `a900`", "cluster.toml"]);
     // Inside the program that plan is no error: a run does not check it.
-    scene.write(
-        "both.rlhf",
-        &format!("{PROGRAM}\n{}", scene.read("mine.rlhf")),
-    );
+    scene.write("both.rlhf", &format!("{PROGRAM}\n{}", scene.read("mine.rlhf")));
     let checked = scene.rlhf(&["check", "both.rlhf", "--format", "concise"]);
     assert_eq!(checked.code, 0, "{}", checked.out);
     holds(&checked.out, &["hint[P206]: unknown device `a900`"]);
@@ -252,25 +186,12 @@ echo '{"kind":"step","iteration":1,"metrics":{},"seconds":{},"total_seconds":2.0
 echo '{"event":"done","iteration":1,"stopped":false,"peak_memory":0}'
 "#,
     );
-    scene.write(
-        "mine.rlhf",
-        &PROGRAM
-            .replace("\"large\"", "\"model\"")
-            .replace("..256", "..8"),
-    );
+    scene.write("mine.rlhf", &PROGRAM.replace("\"large\"", "\"model\"").replace("..256", "..8"));
     scene.write("sums.jsonl", &"{\"question\": \"1 + 1 =\"}\n".repeat(64));
     let ran = scene.rlhf(&["run", "mine.rlhf"]);
     assert_eq!(ran.code, 0, "{}", ran.err);
     let plan = |more: &[&str]| {
-        let words = [
-            "plan",
-            "mine.rlhf",
-            "--on",
-            "2:h200",
-            "--layout",
-            "d2z3",
-            "--json",
-        ];
+        let words = ["plan", "mine.rlhf", "--on", "2:h200", "--layout", "d2z3", "--json"];
         let ran = scene.rlhf(&[&words[..], more].concat());
         assert_eq!(ran.code, 0, "{}", ran.err);
         serde_json::from_str::<Value>(&ran.out).expect("JSON")
@@ -279,16 +200,12 @@ echo '{"event":"done","iteration":1,"stopped":false,"peak_memory":0}'
     let like = ["--like", "runs/mine-1"];
     assert_eq!(plan(&like), plan(&["--response-tokens", "3"]));
     assert_ne!(plan(&like)["seconds"], plan(&[])["seconds"]);
-    let recorded =
-        r#"{"rollouts": [{"name": "roll", "prompts": [10], "responses": [1, 2, 3, 99]}]}"#;
+    let recorded = r#"{"rollouts": [{"name": "roll", "prompts": [10], "responses": [1, 2, 3, 99]}]}"#;
     scene.write("runs/mine-1/lengths.json", recorded);
     let counts = &plan(&like)["counts"];
     // Four updates of eight groups on each rank; the last response is truncated at the limit.
     let (passes, tokens) = (&counts[1]["micro_batches"], &counts[1]["tokens"]);
-    assert_eq!(
-        (passes.as_u64(), tokens.as_u64()),
-        (Some(4), Some(4 * 8 * 24))
-    );
+    assert_eq!((passes.as_u64(), tokens.as_u64()), (Some(4), Some(4 * 8 * 24)));
     let none = scene.rlhf(&["plan", "mine.rlhf", "--like", "runs"]);
     assert_eq!(none.code, 1);
     holds(&none.err, &["`runs` is not a run directory"]);
@@ -309,28 +226,18 @@ fn a_slow_reward_is_part_of_an_iteration() {
     let reward = "reward right(t: text) -> float = python(\"right.py:right\", workers: 1)\n";
     let program = PROGRAM.replace("len(roll, T)", "right(roll.text)");
     scene.write("large.rlhf", &format!("{reward}{program}"));
-    scene.write(
-        "right.py",
-        "import time\ndef right(t):\n    time.sleep(0.01)\n    return 1.0\n",
-    );
+    scene.write("right.py", "import time\ndef right(t):\n    time.sleep(0.01)\n    return 1.0\n");
     let plan = scene.rlhf(&["plan", "large.rlhf", "--on", "8:h200", "--json"]);
     assert_eq!(plan.code, 0, "{}", plan.err);
     let forecast: Value = serde_json::from_str(&plan.out).expect("JSON");
     let spans = forecast["spans"].as_array().expect("spans");
-    let reward = spans
-        .iter()
-        .find(|s| s["kind"] == "reward")
-        .expect("a reward");
+    let reward = spans.iter().find(|s| s["kind"] == "reward").expect("a reward");
     let time = |key: &str| reward[key].as_f64().expect("a number");
     // 64 prompts with 4 responses each.
     assert!(time("end") - time("start") >= 2.56, "{reward}");
     // It runs on the ranks that sample, which the plan need not say.
     assert_eq!(reward["count"], spans[0]["count"]);
-    assert!(
-        !forecast["place"].to_string().contains(" r on"),
-        "{}",
-        forecast["place"]
-    );
+    assert!(!forecast["place"].to_string().contains(" r on"), "{}", forecast["place"]);
 }
 
 #[test]
@@ -338,10 +245,7 @@ fn sizes_that_no_model_has_are_refused() {
     let scene = scene();
     let text = scene.read("large/config.json");
     for (size, said) in [
-        (
-            "9007199254740992",
-            "`hidden_size` should be less than 2147483648; it is 9007199254740992",
-        ),
+        ("9007199254740992", "`hidden_size` should be less than 2147483648; it is 9007199254740992"),
         ("1073741824", "too large for any machine"),
     ] {
         scene.write("large/config.json", &text.replace("4096", size));
@@ -357,10 +261,7 @@ fn a_check_on_devices_says_what_does_not_fit_there() {
     let check = |on: &str| scene.rlhf(&["check", "large.rlhf", "--on", on, "--format", "concise"]);
     let full = check("1:a100-40g");
     assert_eq!(full.code, 1, "{}", full.out);
-    holds(
-        &full.out,
-        &["error[P201]: `large` does not fit on 1x1:a100-40g"],
-    );
+    holds(&full.out, &["error[P201]: `large` does not fit on 1x1:a100-40g"]);
     let fits = check("2:b200");
     assert_eq!(fits.code, 0, "{}", fits.out);
 }
@@ -379,14 +280,8 @@ echo '{"event":"done","iteration":1,"stopped":false,"peak_memory":0}'
     let ran = scene.rlhf(&["run", "sums.rlhf"]);
     assert_eq!(ran.code, 0, "{}", ran.err);
     let drawn = scene.rlhf(&["report", "runs/sums-1"]);
-    assert_eq!(
-        (drawn.code, drawn.out.as_str()),
-        (0, "runs/sums-1/report.html\n")
-    );
-    holds(
-        &scene.read("runs/sums-1/report.html"),
-        &["reward", "roll", "train policy"],
-    );
+    assert_eq!((drawn.code, drawn.out.as_str()), (0, "runs/sums-1/report.html\n"));
+    holds(&scene.read("runs/sums-1/report.html"), &["reward", "roll", "train policy"]);
     let none = scene.rlhf(&["report", "runs"]);
     assert_eq!(none.code, 1);
     holds(&none.err, &["`runs` is not a run directory"]);
@@ -402,24 +297,13 @@ fn partial_rollouts_are_advised_where_devices_wait_for_long_responses() {
     scene.write("large/config.json", config);
     let plan = |stale: &str, on: &str| {
         let call = format!("stale: {stale})[G: 16, T: ..32768]");
-        let program = PROGRAM
-            .replace("temperature: 1)[G: 4, T: ..256]", &call)
-            .replace("B: 64", "B: 128");
+        let program = PROGRAM.replace("temperature: 1)[G: 4, T: ..256]", &call).replace("B: 64", "B: 128");
         scene.write("large.rlhf", &program.replace(", minibatch: 16", ""));
-        let ran = scene.rlhf(&[
-            "plan",
-            "large.rlhf",
-            "--on",
-            on,
-            "--response-tokens",
-            "11200",
-            "--json",
-        ]);
+        let ran = scene.rlhf(&["plan", "large.rlhf", "--on", on, "--response-tokens", "11200", "--json"]);
         let forecast: Value = serde_json::from_str(&ran.out).unwrap();
         (forecast["seconds"].as_f64().unwrap(), ran.err)
     };
-    let ((whole, advice), (sliced, silence)) =
-        (plan("0", "8x8:h100-80g"), plan("0..3", "8x8:h100-80g"));
+    let ((whole, advice), (sliced, silence)) = (plan("0", "8x8:h100-80g"), plan("0..3", "8x8:h100-80g"));
     assert!((1.3..2.0).contains(&(whole / sliced)), "{whole} {sliced}");
     holds(&advice, &["P221", "0..3"]);
     assert!(!silence.contains("P221"), "{silence}");

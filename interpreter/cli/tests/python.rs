@@ -9,22 +9,12 @@ use serde_json::Value;
 
 /// Makes an environment with these files among its packages; gives its Python.
 fn environment(scene: &Scene, name: &str, files: &[(&str, &str)]) -> String {
-    let made = Command::new("python3")
-        .args(["-m", "venv", "--without-pip"])
-        .arg(scene.path(name))
-        .status();
+    let made = Command::new("python3").args(["-m", "venv", "--without-pip"]).arg(scene.path(name)).status();
     assert!(made.expect("python3 starts").success());
     let mut versions = std::fs::read_dir(scene.path(name).join("lib")).expect("a venv has lib");
-    let version = versions
-        .next()
-        .expect("one version")
-        .expect("an entry")
-        .file_name();
+    let version = versions.next().expect("one version").expect("an entry").file_name();
     for (file, text) in files {
-        scene.write(
-            &format!("{name}/lib/{}/site-packages/{file}", version.display()),
-            text,
-        );
+        scene.write(&format!("{name}/lib/{}/site-packages/{file}", version.display()), text);
     }
     scene.path(name).join("bin/python3").display().to_string()
 }
@@ -32,10 +22,7 @@ fn environment(scene: &Scene, name: &str, files: &[(&str, &str)]) -> String {
 fn run(scene: &Scene) -> Command {
     let _ = std::fs::remove_dir_all(scene.path("run"));
     let mut command = scene.command(&["run", "sums.rlhf", "--out", "run"]);
-    command
-        .env_remove("RLHF_PYTHON")
-        .env("VIRTUAL_ENV", scene.path("active"))
-        .env("RLHF_ROOT", scene.path("checkout"));
+    command.env_remove("RLHF_PYTHON").env("VIRTUAL_ENV", scene.path("active")).env("RLHF_ROOT", scene.path("checkout"));
     command
 }
 
@@ -43,16 +30,9 @@ fn run(scene: &Scene) -> Command {
 fn rewards_run_in_the_users_python_unless_only_the_own_one_has_their_packages() {
     let scene = Scene::new();
     let active = environment(&scene, "active", &[("both.py", ""), ("mine.py", "")]);
-    let own = environment(
-        &scene,
-        "checkout/.venv",
-        &[("both.py", ""), ("ours.py", "")],
-    );
+    let own = environment(&scene, "checkout/.venv", &[("both.py", ""), ("ours.py", "")]);
     let program = PROGRAM
-        .replace(
-            "model policy",
-            "reward fine(t: text) -> float = python(\"fine.py:fine\")\nmodel policy",
-        )
+        .replace("model policy", "reward fine(t: text) -> float = python(\"fine.py:fine\")\nmodel policy")
         .replace("if roll.text == answer then 1 else 0", "fine(roll.text)");
     scene.write("sums.rlhf", &program);
     scene.write("beside.py", "def later():\n    import ours\n");
@@ -63,21 +43,11 @@ fn rewards_run_in_the_users_python_unless_only_the_own_one_has_their_packages() 
         ("import both, ours", "", &own),
         ("import beside", "", &own),
         ("import beside", active.as_str(), &active),
-        (
-            "try:\n    import ours, nowhere\nexcept ImportError:\n    pass",
-            "",
-            &own,
-        ),
+        ("try:\n    import ours, nowhere\nexcept ImportError:\n    pass", "", &own),
         ("def unused():\n    import mine, ours", "", &active),
     ] {
-        scene.write(
-            "fine.py",
-            &format!("{imports}\ndef fine(t):\n    return 1.0\n"),
-        );
-        let ran = ran(run(&scene)
-            .env("RLHF_PYTHON", named)
-            .output()
-            .expect("rlhf starts"));
+        scene.write("fine.py", &format!("{imports}\ndef fine(t):\n    return 1.0\n"));
+        let ran = ran(run(&scene).env("RLHF_PYTHON", named).output().expect("rlhf starts"));
         assert!(scene.exists("run/job.json"), "{}", ran.err);
         let job: Value = serde_json::from_str(&scene.read("run/job.json")).expect("JSON");
         assert_eq!(job["python"], **expected, "{imports}");
@@ -98,20 +68,10 @@ fn libtorch_comes_from_the_own_environment_and_another_version_is_named() {
         environment(&scene, name, &files)
     };
     scene.rank("echo \"$LD_LIBRARY_PATH register=$NCCL_GRAPH_REGISTER\" > libraries");
-    let start = || {
-        ran(run(&scene)
-            .env_remove("LIBTORCH")
-            .env("PATH", "")
-            .output()
-            .expect("rlhf starts"))
-    };
+    let start = || ran(run(&scene).env_remove("LIBTORCH").env("PATH", "").output().expect("rlhf starts"));
     with_torch("active", "2.1.0+cpu");
     let refused = start();
-    assert!(
-        refused.err.contains("2.1.0+cpu") && refused.err.contains("torch==2.11"),
-        "{}",
-        refused.err
-    );
+    assert!(refused.err.contains("2.1.0+cpu") && refused.err.contains("torch==2.11"), "{}", refused.err);
     with_torch("checkout/.venv", "2.11.0+cu126");
     start();
     for part in ["checkout/.venv", "cuda_nvrtc/lib", "register=0"] {

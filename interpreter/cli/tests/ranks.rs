@@ -127,10 +127,7 @@ fn a_rank_that_leaves_without_a_word_explains_more_than_those_that_miss_it() {
     let scene = six_rows();
     let ran = run(&scene, &["--ranks", "3"], "1 quit 2");
     assert_eq!(ran.code, 1);
-    has(
-        &ran.err,
-        &["rank 1 of 3 stopped during `roll`", "exit code 7"],
-    );
+    has(&ran.err, &["rank 1 of 3 stopped during `roll`", "exit code 7"]);
     assert_eq!(ran.err.matches("R402").count(), 1, "{}", ran.err);
     all_ended(&scene);
 }
@@ -139,11 +136,7 @@ fn a_rank_that_leaves_without_a_word_explains_more_than_those_that_miss_it() {
 fn the_error_of_a_rank_is_shown_and_not_what_follows_from_it() {
     for rank in 0..3 {
         let scene = six_rows();
-        let ran = run(
-            &scene,
-            &["--ranks", "3", "--json"],
-            &format!("{rank} say 2"),
-        );
+        let ran = run(&scene, &["--ranks", "3", "--json"], &format!("{rank} say 2"));
         assert_eq!(ran.code, 1);
         has(&ran.err, &["R401", &format!("rank {rank} says no")]);
         assert!(!ran.err.contains("R402"), "{}", ran.err);
@@ -241,17 +234,8 @@ fn cluster(scene: &Scene, words: &[&str], wrong: &str) -> Vec<Ran> {
 fn started_by_a_cluster_each_process_is_one_rank_and_the_first_has_the_terminal() {
     let scene = six_rows();
     let all = cluster(&scene, &[], "");
-    assert_eq!(
-        (all[0].code, all[1].code),
-        (0, 0),
-        "{}{}",
-        all[0].err,
-        all[1].err
-    );
-    has(
-        &all[0].out,
-        &["run   runs/sums-job-night", "  3/3     2.0000 "],
-    );
+    assert_eq!((all[0].code, all[1].code), (0, 0), "{}{}", all[0].err, all[1].err);
+    has(&all[0].out, &["run   runs/sums-job-night", "  3/3     2.0000 "]);
     assert_eq!((all[1].out.as_str(), all[1].err.as_str()), ("", ""));
     assert!(scene.exists("runs/sums-job-night/ranks/1.log"));
     assert!(scene.exists("runs/sums-job-night/manifest.json"));
@@ -262,22 +246,13 @@ fn started_by_a_cluster_each_process_is_one_rank_and_the_first_has_the_terminal(
 fn a_process_of_a_cluster_may_start_several_ranks() {
     let scene = six_rows();
     let all = cluster(&scene, &["--ranks", "6"], "");
-    assert_eq!(
-        (all[0].code, all[1].code),
-        (0, 0),
-        "{}{}",
-        all[0].err,
-        all[1].err
-    );
+    assert_eq!((all[0].code, all[1].code), (0, 0), "{}{}", all[0].err, all[1].err);
     has(&all[0].out, &["  3/3     6.0000 "]);
     assert_eq!(all_ended(&scene), 12);
     let scene = six_rows();
     let all = cluster(&scene, &["--ranks", "3"], "");
     assert_eq!((all[0].code, all[1].code), (2, 2));
-    has(
-        &all[0].err,
-        &["3 ranks cannot be divided among the 2 processes"],
-    );
+    has(&all[0].err, &["3 ranks cannot be divided among the 2 processes"]);
 }
 
 #[test]
@@ -285,13 +260,7 @@ fn when_a_rank_of_a_cluster_dies_its_process_says_so_and_all_fail() {
     let scene = six_rows();
     let all = cluster(&scene, &[], "1 die 2");
     assert_eq!((all[0].code, all[1].code), (1, 1));
-    has(
-        &all[1].err,
-        &["rank 1 of 2 stopped during `roll`", "signal 9"],
-    );
-    has(
-        &all[0].err,
-        &["rank 0 of 2 stopped", "because others were lost"],
-    );
+    has(&all[1].err, &["rank 1 of 2 stopped during `roll`", "signal 9"]);
+    has(&all[0].err, &["rank 0 of 2 stopped", "because others were lost"]);
     all_ended(&scene);
 }

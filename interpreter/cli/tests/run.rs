@@ -31,17 +31,9 @@ fn a_run_prints_a_plan_a_line_an_iteration_and_a_summary() {
     let ran = scene.rlhf(&["run", "sums.rlhf"]);
     assert_eq!(ran.code, 0, "{}{}", ran.out, ran.err);
     let lines: Vec<&str> = ran.out.lines().collect();
-    assert!(
-        lines[0].starts_with("plan  one rank on cpu, "),
-        "{}",
-        ran.out
-    );
+    assert!(lines[0].starts_with("plan  one rank on cpu, "), "{}", ran.out);
     assert!(lines[0].contains("policy 210k f32"), "{}", lines[0]);
-    assert!(
-        lines[0].contains("4 responses ≤ 8 tokens per iteration"),
-        "{}",
-        lines[0]
-    );
+    assert!(lines[0].contains("4 responses ≤ 8 tokens per iteration"), "{}", lines[0]);
     let table = [
         "run   runs/sums-1",
         "loading policy",
@@ -64,11 +56,7 @@ fn a_run_prints_a_plan_a_line_an_iteration_and_a_summary() {
     ] {
         assert!(summary.contains(part), "{part} is not in:\n{summary}");
     }
-    assert!(
-        scene
-            .read("runs/sums-1/curves.svg")
-            .contains("accuracy (eval)")
-    );
+    assert!(scene.read("runs/sums-1/curves.svg").contains("accuracy (eval)"));
     let log = scene.read("runs/sums-1/rank.log");
     assert!(log.contains("a library says something") && log.contains("this is no event"));
 }
@@ -77,42 +65,22 @@ fn a_run_prints_a_plan_a_line_an_iteration_and_a_summary() {
 fn the_run_directory_holds_what_is_needed_to_run_again() {
     let scene = Scene::new();
     scene.rank(GOOD);
-    let ran = scene.rlhf(&[
-        "run",
-        "sums.rlhf",
-        "batch=1",
-        "--seed",
-        "7",
-        "--threads",
-        "1",
-        "--quiet",
-    ]);
+    let ran = scene.rlhf(&["run", "sums.rlhf", "batch=1", "--seed", "7", "--threads", "1", "--quiet"]);
     assert_eq!(ran.code, 0, "{}", ran.err);
     assert!(ran.out.starts_with("3 iterations in"), "{}", ran.out);
-    let manifest: Value =
-        serde_json::from_str(&scene.read("runs/sums-1/manifest.json")).expect("JSON");
+    let manifest: Value = serde_json::from_str(&scene.read("runs/sums-1/manifest.json")).expect("JSON");
     assert_eq!(manifest["format_version"], 1);
     assert_eq!(manifest["program"]["name"], "sums");
-    assert_eq!(
-        manifest["program"]["sha256"].as_str().map(str::len),
-        Some(64)
-    );
+    assert_eq!(manifest["program"]["sha256"].as_str().map(str::len), Some(64));
     assert_eq!(manifest["params"]["batch"], 1);
     assert_eq!(manifest["overridden"], serde_json::json!(["batch"]));
-    assert_eq!(
-        (&manifest["seed"], &manifest["threads"]),
-        (&7.into(), &1.into())
-    );
+    assert_eq!((&manifest["seed"], &manifest["threads"]), (&7.into(), &1.into()));
     assert_eq!(manifest["outcome"]["completed"], true);
     assert_eq!(manifest["outcome"]["iteration"], 3);
     assert_eq!(scene.read("runs/sums-1/program.rlhf"), common::PROGRAM);
     let job: Value = serde_json::from_str(&scene.read("runs/sums-1/job.json")).expect("JSON");
     assert_eq!(job["seed"], 7);
-    assert!(
-        job["checkpoints"][0]
-            .as_str()
-            .is_some_and(|c| c.ends_with("/model"))
-    );
+    assert!(job["checkpoints"][0].as_str().is_some_and(|c| c.ends_with("/model")));
 }
 
 #[test]
@@ -127,8 +95,7 @@ fn the_libraries_of_a_program_are_kept_with_its_run() {
     scene.write("sums.rlhf", &program);
     let ran = scene.rlhf(&["run", "sums.rlhf", "--quiet"]);
     assert_eq!(ran.code, 0, "{}", ran.err);
-    let manifest: Value =
-        serde_json::from_str(&scene.read("runs/sums-1/manifest.json")).expect("JSON");
+    let manifest: Value = serde_json::from_str(&scene.read("runs/sums-1/manifest.json")).expect("JSON");
     let libraries = manifest["libraries"].as_array().map_or(0, Vec::len);
     assert_eq!(libraries, 1, "{}", manifest["libraries"]);
     let kept = &manifest["libraries"][0];
@@ -160,11 +127,7 @@ fn runs_are_numbered_and_a_full_directory_is_refused() {
     assert!(scene.exists("runs/sums-2/manifest.json"));
     let ran = scene.rlhf(&["run", "sums.rlhf", "--out", "runs/sums-2"]);
     assert_eq!(ran.code, 2);
-    assert!(
-        ran.err.contains("`runs/sums-2` is not empty"),
-        "{}",
-        ran.err
-    );
+    assert!(ran.err.contains("`runs/sums-2` is not empty"), "{}", ran.err);
     let ran = scene.rlhf(&["run", "sums.rlhf", "--out", "deep/new", "--quiet"]);
     assert_eq!(ran.code, 0);
     assert!(scene.exists("deep/new/manifest.json"));
@@ -184,15 +147,7 @@ fn json_gives_one_object_a_line_and_leaves_people_to_standard_error() {
         .filter(|e| e["event"] != "diagnostic")
         .map(|e| e["event"].as_str().unwrap_or_default().into())
         .collect();
-    let expected = [
-        "eval",
-        "iteration",
-        "iteration",
-        "iteration",
-        "eval",
-        "saved",
-        "done",
-    ];
+    let expected = ["eval", "iteration", "iteration", "iteration", "eval", "saved", "done"];
     assert_eq!(events, expected);
     assert!(ran.err.contains("plan  one rank on cpu"), "{}", ran.err);
 }
@@ -217,8 +172,7 @@ kill -9 $$"#,
     ] {
         assert!(ran.err.contains(part), "{part} is not in:\n{}", ran.err);
     }
-    let manifest: Value =
-        serde_json::from_str(&scene.read("runs/sums-1/manifest.json")).expect("JSON");
+    let manifest: Value = serde_json::from_str(&scene.read("runs/sums-1/manifest.json")).expect("JSON");
     assert_eq!(manifest["outcome"]["completed"], false);
 }
 
@@ -231,19 +185,9 @@ exit 1"#,
     );
     let ran = scene.rlhf(&["run", "sums.rlhf", "--json"]);
     assert_eq!(ran.code, 1);
-    assert_eq!(
-        ran.err.matches("the loss became NaN").count(),
-        1,
-        "{}",
-        ran.err
-    );
-    assert!(
-        !ran.err.contains("R402") && ran.err.contains("a smaller step"),
-        "{}",
-        ran.err
-    );
-    let last: Value =
-        serde_json::from_str(ran.out.lines().last().unwrap_or_default()).expect("JSON");
+    assert_eq!(ran.err.matches("the loss became NaN").count(), 1, "{}", ran.err);
+    assert!(!ran.err.contains("R402") && ran.err.contains("a smaller step"), "{}", ran.err);
+    let last: Value = serde_json::from_str(ran.out.lines().last().unwrap_or_default()).expect("JSON");
     assert_eq!((&last["code"], &last["line"]), (&"R401".into(), &1.into()));
     assert_eq!(last["file"], "sums.rlhf");
 }
@@ -260,11 +204,7 @@ echo '{"event":"done","iteration":1,"stopped":true,"peak_memory":0}'
 test "$word" = stop"#,
     );
     let mut command = scene.command(&["run", "sums.rlhf"]);
-    let mut child = command
-        .stdout(Stdio::piped())
-        .stderr(Stdio::piped())
-        .spawn()
-        .expect("rlhf starts");
+    let mut child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().expect("rlhf starts");
     let mut out = BufReader::new(child.stdout.take().expect("it is piped"));
     let mut line = String::new();
     // Once the first event is shown, the interrupt has a listener.
@@ -294,34 +234,14 @@ fn what_cannot_be_found_is_said_with_a_way_out() {
             assert!(ran.err.contains(part), "{part} is not in:\n{}", ran.err);
         }
     };
-    refused(
-        &["run", "sums.rlhf", "--device", "gpu"],
-        2,
-        &["invalid value 'gpu'", "cuda"],
-    );
-    refused(
-        &["run", "sum.rlhf"],
-        2,
-        &["no file `sum.rlhf`", "`sums.rlhf`"],
-    );
+    refused(&["run", "sums.rlhf", "--device", "gpu"], 2, &["invalid value 'gpu'", "cuda"]);
+    refused(&["run", "sum.rlhf"], 2, &["no file `sum.rlhf`", "`sums.rlhf`"]);
     refused(&["run"], 2, &["no program was given", "grpo"]);
     refused(&["run", "sums.rlhf", "--threads", "0"], 2, &["threads"]);
-    refused(
-        &["run", "sums.rlhf", "base=./modle"],
-        1,
-        &["no directory `./modle`", "./model"],
-    );
-    refused(
-        &["run", "sums.rlhf", "base=nobody/nothing"],
-        1,
-        &["HF_HUB_OFFLINE", "base=path/to/directory"],
-    );
+    refused(&["run", "sums.rlhf", "base=./modle"], 1, &["no directory `./modle`", "./model"]);
+    refused(&["run", "sums.rlhf", "base=nobody/nothing"], 1, &["HF_HUB_OFFLINE", "base=path/to/directory"]);
     scene.write("half/config.json", "{}");
-    refused(
-        &["run", "sums.rlhf", "base=./half"],
-        1,
-        &["no weights (model.safetensors, or", "no tokenizer.json"],
-    );
+    refused(&["run", "sums.rlhf", "base=./half"], 1, &["no weights (model.safetensors, or", "no tokenizer.json"]);
     assert!(!scene.exists("runs"));
 }
 
@@ -336,21 +256,13 @@ fn a_model_larger_than_memory_is_refused_before_it_is_loaded() {
     );
     let ran = scene.rlhf(&["run", "sums.rlhf"]);
     assert_eq!(ran.code, 1);
-    for part in [
-        "P201",
-        "is available",
-        "master weights and optimizer state",
-        "dtype: bf16",
-    ] {
+    for part in ["P201", "is available", "master weights and optimizer state", "dtype: bf16"] {
         assert!(ran.err.contains(part), "{part} is not in:\n{}", ran.err);
     }
     assert!(!scene.exists("started") && !scene.exists("runs"));
 
     // Options that the model already has are not suggested.
-    let lean = PROGRAM.replace(
-        "causal(base,",
-        "causal(base, dtype: bf16, lora: { rank: 8 },",
-    );
+    let lean = PROGRAM.replace("causal(base,", "causal(base, dtype: bf16, lora: { rank: 8 },");
     scene.write("sums.rlhf", &lean);
     let err = scene.rlhf(&["run", "sums.rlhf"]).err;
     assert!(err.contains("P201") && err.contains("`bits: 4`"), "{err}");
@@ -361,17 +273,11 @@ fn a_model_larger_than_memory_is_refused_before_it_is_loaded() {
 fn a_missing_libtorch_or_rank_is_named_with_its_remedy() {
     let scene = Scene::new();
     scene.rank(GOOD);
-    let output = scene
-        .command(&["run", "sums.rlhf"])
-        .env("LIBTORCH", scene.path("nowhere"))
-        .output();
+    let output = scene.command(&["run", "sums.rlhf"]).env("LIBTORCH", scene.path("nowhere")).output();
     let ran = common::ran(output.expect("rlhf starts"));
     assert_eq!(ran.code, 1);
     assert!(ran.err.contains("LIBTORCH="), "{}", ran.err);
-    let output = scene
-        .command(&["run", "sums.rlhf"])
-        .env("RLHF_RANK", scene.path("nowhere"))
-        .output();
+    let output = scene.command(&["run", "sums.rlhf"]).env("RLHF_RANK", scene.path("nowhere")).output();
     let ran = common::ran(output.expect("rlhf starts"));
     assert_eq!(ran.code, 1);
     assert!(ran.err.contains("RLHF_RANK is not a file"), "{}", ran.err);

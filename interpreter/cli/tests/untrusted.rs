@@ -6,25 +6,13 @@ use common::{PROGRAM, Scene};
 
 #[test]
 fn reward_code_runs_only_where_it_may_and_the_first_check_says_so() {
-    for source in [
-        "python(\"fine.py:fine\")",
-        "command(\"sh -c 'touch ran; sed s/.*/1/'\")",
-    ] {
+    for source in ["python(\"fine.py:fine\")", "command(\"sh -c 'touch ran; sed s/.*/1/'\")"] {
         let scene = Scene::new();
         let program = PROGRAM
-            .replace(
-                "model policy",
-                &format!("reward fine(t: text, answer: text) -> float = {source}\nmodel policy"),
-            )
-            .replace(
-                "if roll.text == answer then 1 else 0",
-                "fine(roll.text, answer)",
-            );
+            .replace("model policy", &format!("reward fine(t: text, answer: text) -> float = {source}\nmodel policy"))
+            .replace("if roll.text == answer then 1 else 0", "fine(roll.text, answer)");
         scene.write("sums.rlhf", &program);
-        scene.write(
-            "fine.py",
-            "open('ran', 'w')\ndef fine(t, answer):\n    return float(t == answer)\n",
-        );
+        scene.write("fine.py", "open('ran', 'w')\ndef fine(t, answer):\n    return float(t == answer)\n");
         for (words, runs) in [
             ("check sums.rlhf --no-scripts --on h200", false),
             ("check sums.rlhf --format github", false),
@@ -34,18 +22,9 @@ fn reward_code_runs_only_where_it_may_and_the_first_check_says_so() {
         ] {
             let ran = scene.rlhf(&words.split(' ').collect::<Vec<_>>());
             assert_eq!(ran.code, 0, "{words}: {}", ran.err);
-            assert_eq!(
-                std::fs::remove_file(scene.path("ran")).is_ok(),
-                runs,
-                "{words}"
-            );
+            assert_eq!(std::fs::remove_file(scene.path("ran")).is_ok(), runs, "{words}");
         }
-        let says = || {
-            scene
-                .rlhf(&["check", "sums.rlhf"])
-                .err
-                .contains("`--no-scripts`")
-        };
+        let says = || scene.rlhf(&["check", "sums.rlhf"]).err.contains("`--no-scripts`");
         assert_eq!([says(), says()], [true, false]);
     }
 }
@@ -54,14 +33,9 @@ fn reward_code_runs_only_where_it_may_and_the_first_check_says_so() {
 fn a_small_compressed_file_of_long_rows_is_read_within_the_limit() {
     let scene = Scene::new();
     // Eighty rows of a megabyte are beyond it, so the broken one behind them is never reached.
-    let row = format!(
-        "{{\"question\": \"1\", \"answer\": \"{}\"}}\n",
-        "a".repeat(1 << 20)
-    );
+    let row = format!("{{\"question\": \"1\", \"answer\": \"{}\"}}\n", "a".repeat(1 << 20));
     scene.write("sums.jsonl", &(row.repeat(80) + "broken\n"));
-    let packed = std::process::Command::new("gzip")
-        .arg(scene.path("sums.jsonl"))
-        .status();
+    let packed = std::process::Command::new("gzip").arg(scene.path("sums.jsonl")).status();
     assert!(packed.expect("gzip starts").success());
     scene.write("sums.rlhf", &PROGRAM.replace("sums.jsonl", "sums.jsonl.gz"));
     assert_eq!(scene.rlhf(&["check", "sums.rlhf"]).code, 0);

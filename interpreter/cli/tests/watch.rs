@@ -89,10 +89,7 @@ fn a_program_is_checked_again_whichever_way_it_is_saved() {
     assert!(!said.contains('\u{1b}'), "nothing is cleared in a pipe");
     scene.write("sums.rlhf", &PROGRAM.replace("mean(r)", "mean(rr)"));
     let said = watching.until("watching");
-    assert!(
-        said.contains("E010") && said.contains("sums.rlhf: 1 error"),
-        "{said}"
-    );
+    assert!(said.contains("E010") && said.contains("sums.rlhf: 1 error"), "{said}");
     save(&scene, "sums.rlhf", PROGRAM);
     let said = watching.until("watching");
     assert!(said.contains("no problems"), "{said}");
@@ -125,10 +122,7 @@ fn files_that_are_not_there_are_waited_for() {
     let watching = Watching::start(&scene, &["check", "--watch", "sums.rlhf"]);
     let said = watching.until("watching");
     assert!(said.contains("lib/mine.rlhf"), "{said}");
-    scene.write(
-        "lib/mine.rlhf",
-        "fn twice(x: float[..]) -> float[..] = 2 * x\n",
-    );
+    scene.write("lib/mine.rlhf", "fn twice(x: float[..]) -> float[..] = 2 * x\n");
     let said = watching.until("deep/data/sums.jsonl");
     assert!(!said.contains("no problems"), "{said}");
     watching.until("watching");
@@ -137,10 +131,7 @@ fn files_that_are_not_there_are_waited_for() {
     // A folder that goes away and comes back is another folder.
     std::fs::remove_dir_all(scene.path("lib")).expect("it is there");
     watching.until("1 error");
-    scene.write(
-        "lib/mine.rlhf",
-        "fn twice(x: float[..]) -> float[..] = 3 * x\n",
-    );
+    scene.write("lib/mine.rlhf", "fn twice(x: float[..]) -> float[..] = 3 * x\n");
     watching.until("no problems");
     scene.write("lib/mine.rlhf", "fn twice(x: float[..]) -> float[..] = y\n");
     watching.until("error");
@@ -179,11 +170,7 @@ fn what_cannot_be_watched_is_a_usage_error() {
     for verb in ["check", "run"] {
         let ran = scene.rlhf(&[verb, "--watch", "grpo"]);
         assert_eq!(ran.code, 2, "{}", ran.err);
-        assert!(
-            ran.err.contains("rlhf new mine.rlhf --from grpo"),
-            "{}",
-            ran.err
-        );
+        assert!(ran.err.contains("rlhf new mine.rlhf --from grpo"), "{}", ran.err);
     }
     let ran = scene.rlhf(&["run", "--watch", "sums.rlhf", "--out", "here"]);
     assert!(ran.code == 2 && ran.err.contains("--out"), "{}", ran.err);
@@ -223,11 +210,7 @@ fn a_run_starts_anew_in_a_fresh_directory_when_its_program_changes() {
     assert!(test_kill_process(first).is_err(), "the first rank ended");
     assert_eq!(scene.read("runs/sums-1/program.rlhf"), PROGRAM);
     assert_eq!(scene.read("runs/sums-2/program.rlhf"), changed);
-    assert!(
-        scene
-            .read("runs/sums-1/manifest.json")
-            .contains("\"stopped\": true")
-    );
+    assert!(scene.read("runs/sums-1/manifest.json").contains("\"stopped\": true"));
     assert_eq!(watching.end().0, Some(0));
     assert!(test_kill_process(second).is_err(), "no rank is left");
     assert!(!scene.exists("runs/sums-3"));

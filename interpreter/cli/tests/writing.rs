@@ -21,15 +21,9 @@ fn safe_changes_are_made_in_the_file_and_what_is_left_is_reported() {
     std::os::unix::fs::symlink("wrong.rlhf", scene.path("link.rlhf")).expect("a link");
     let ran = scene.rlhf(&["check", "--fix", "link.rlhf"]);
     assert_eq!(ran.code, 1, "{}", ran.err);
-    assert!(
-        ran.err.contains("link.rlhf: 3 problems mended"),
-        "{}",
-        ran.err
-    );
+    assert!(ran.err.contains("link.rlhf: 3 problems mended"), "{}", ran.err);
     assert!(ran.err.contains("link.rlhf: 1 error"), "{}", ran.err);
-    let right = PROGRAM
-        .replace("== answer then", "== answer and true then")
-        .replace("mean(r)\n}", "mean(q)\n}");
+    let right = PROGRAM.replace("== answer then", "== answer and true then").replace("mean(r)\n}", "mean(q)\n}");
     assert_eq!(scene.read("wrong.rlhf"), right);
     let link = scene.path("link.rlhf").symlink_metadata();
     assert!(link.expect("it is there").is_symlink());
@@ -52,11 +46,7 @@ fn only_files_that_are_named_are_changed() {
     assert_eq!(scene.read("mine.rlhf"), library);
     let ran = scene.rlhf(&["check", "--fix", "sums.rlhf", "mine.rlhf"]);
     assert_eq!(ran.code, 0, "{}", ran.err);
-    assert!(
-        ran.err.contains("mine.rlhf: 1 problem mended"),
-        "{}",
-        ran.err
-    );
+    assert!(ran.err.contains("mine.rlhf: 1 problem mended"), "{}", ran.err);
     assert_eq!(scene.read("mine.rlhf"), library.replace("**", "^"));
     assert_eq!(scene.read("sums.rlhf"), program);
 }
@@ -66,11 +56,7 @@ fn a_shipped_program_has_no_file_to_mend() {
     let scene = Scene::new();
     let ran = scene.rlhf(&["check", "--fix", "grpo"]);
     assert_eq!(ran.code, 2, "{}", ran.err);
-    assert!(
-        ran.err.contains("rlhf new mine.rlhf --from grpo"),
-        "{}",
-        ran.err
-    );
+    assert!(ran.err.contains("rlhf new mine.rlhf --from grpo"), "{}", ran.err);
 }
 
 #[test]
@@ -88,12 +74,7 @@ fn a_param_that_is_given_twice_is_refused_with_both_values() {
     for verb in ["check", "run", "graph"] {
         let ran = scene.rlhf(&[verb, "sums.rlhf", "batch=1", "batch=2"]);
         assert_eq!(ran.code, 2, "{}", ran.err);
-        assert!(
-            ran.err
-                .contains("`batch` is given twice: `batch=1` and `batch=2`"),
-            "{}",
-            ran.err
-        );
+        assert!(ran.err.contains("`batch` is given twice: `batch=1` and `batch=2`"), "{}", ran.err);
     }
 }
 
@@ -103,8 +84,7 @@ fn a_code_host_gets_one_command_a_problem() {
     scene.write("bad.rlhf", &PROGRAM.replace("mean(r)\n}", "mean(rr)\n}"));
     let ran = scene.rlhf(&["check", "bad.rlhf", "--format", "github"]);
     assert_eq!(ran.code, 1, "{}", ran.err);
-    let start =
-        "::error file=bad.rlhf,line=20,col=20,endLine=20,endColumn=22,title=E010 unknown-name::";
+    let start = "::error file=bad.rlhf,line=20,col=20,endLine=20,endColumn=22,title=E010 unknown-name::";
     assert!(ran.out.starts_with(start), "{}", ran.out);
     assert_eq!(ran.out.lines().count(), 1);
 }
@@ -113,17 +93,10 @@ fn a_code_host_gets_one_command_a_problem() {
 fn a_line_of_thousands_of_characters_is_shown_around_the_mistake() {
     let scene = Scene::new();
     let text = "a".repeat(1500);
-    let long = format!(
-        "mean(if answer == \"{text}\" then rr else 0 * {}1)\n}}",
-        " ".repeat(900)
-    );
+    let long = format!("mean(if answer == \"{text}\" then rr else 0 * {}1)\n}}", " ".repeat(900));
     scene.write("bad.rlhf", &PROGRAM.replace("mean(r)\n}", &long));
     let ran = scene.rlhf(&["check", "bad.rlhf"]);
-    assert!(
-        ran.err.contains("…aaa") && ran.err.contains("then rr else"),
-        "{}",
-        ran.err
-    );
+    assert!(ran.err.contains("…aaa") && ran.err.contains("then rr else"), "{}", ran.err);
     assert!(ran.err.contains("bad.rlhf:20:1541"), "{}", ran.err);
     let wide = ran.err.lines().find(|l| l.chars().count() > 100);
     assert_eq!(wide, None);
@@ -132,10 +105,7 @@ fn a_line_of_thousands_of_characters_is_shown_around_the_mistake() {
 #[test]
 fn the_graph_is_drawn_with_versions_axes_prompts_and_stops() {
     let scene = Scene::new();
-    let program = PROGRAM.replace(
-        "question, temperature: 1",
-        "\"Sum: \" + question, temperature: 1, stop: \"\\n\"",
-    );
+    let program = PROGRAM.replace("question, temperature: 1", "\"Sum: \" + question, temperature: 1, stop: \"\\n\"");
     scene.write("sums.rlhf", &program);
     let text = scene.rlhf(&["graph", "sums.rlhf"]).out;
     for part in [
@@ -156,24 +126,12 @@ fn the_graph_is_drawn_with_versions_axes_prompts_and_stops() {
         "r: int[B, G]",
         "from #34;Sum: #34; + question",
     ] {
-        assert!(
-            mermaid.out.contains(part),
-            "{part} is not in:\n{}",
-            mermaid.out
-        );
+        assert!(mermaid.out.contains(part), "{part} is not in:\n{}", mermaid.out);
     }
-    assert_eq!(
-        scene
-            .rlhf(&["graph", "sums.rlhf", "--mermaid", "--svg"])
-            .code,
-        2
-    );
+    assert_eq!(scene.rlhf(&["graph", "sums.rlhf", "--mermaid", "--svg"]).code, 2);
     for form in ["--dot", "--svg"] {
         let drawn = scene.rlhf(&["graph", "sums.rlhf", form]).out;
-        assert!(
-            drawn.contains("policy@start") && drawn.contains("[B, G, T]"),
-            "{drawn}"
-        );
+        assert!(drawn.contains("policy@start") && drawn.contains("[B, G, T]"), "{drawn}");
     }
 }
 
@@ -192,25 +150,15 @@ fn a_full_disk_is_an_error_and_a_reader_that_went_away_is_not() {
     let scene = Scene::new();
     let full = std::path::Path::new("/dev/full");
     if full.exists() {
-        let full = File::options()
-            .write(true)
-            .open(full)
-            .expect("it can be opened");
+        let full = File::options().write(true).open(full).expect("it can be opened");
         let output = scene.command(&["graph", "sums.rlhf"]).stdout(full).output();
         let ran = ran(output.expect("rlhf starts"));
         assert_eq!(ran.code, 1);
-        assert!(
-            ran.err.contains("standard output is incomplete"),
-            "{}",
-            ran.err
-        );
+        assert!(ran.err.contains("standard output is incomplete"), "{}", ran.err);
     }
     let (reader, writer) = std::io::pipe().expect("a pipe");
     drop(reader);
-    let output = scene
-        .command(&["graph", "sums.rlhf"])
-        .stdout(writer)
-        .output();
+    let output = scene.command(&["graph", "sums.rlhf"]).stdout(writer).output();
     let ran = ran(output.expect("rlhf starts"));
     assert_eq!((ran.code, ran.err.as_str()), (0, ""));
 }
@@ -234,15 +182,9 @@ fn doc_has_a_page_for_functions_modules_and_verbs() {
     }
     assert_eq!(page(&["std.kl.k3"]), k3);
     let module = page(&["std.kl"]);
-    assert!(
-        module.contains("k1  ") && module.contains("k3  "),
-        "{module}"
-    );
+    assert!(module.contains("k1  ") && module.contains("k3  "), "{module}");
     let verb = page(&["generate"]);
-    assert!(
-        verb.contains("generate(") && verb.contains("greedy"),
-        "{verb}"
-    );
+    assert!(verb.contains("generate(") && verb.contains("greedy"), "{verb}");
     let all = page(&[]);
     for part in ["std.grpo", "generate", "logp", "suffix_sum"] {
         assert!(all.contains(part), "{part} is not in:\n{all}");
@@ -269,43 +211,20 @@ fn explain_lists_the_codes_by_letter() {
 fn new_copies_a_shipped_program_and_names_the_data_it_expects() {
     let scene = Scene::new();
     let ran = scene.rlhf(&["new"]);
-    assert!(
-        ran.code == 0 && ran.out.contains("  grpo          Group"),
-        "{}",
-        ran.out
-    );
+    assert!(ran.code == 0 && ran.out.contains("  grpo          Group"), "{}", ran.out);
     let ran = scene.rlhf(&["new", "mine", "--from", "grpo"]);
     assert_eq!(ran.code, 0, "{}", ran.err);
-    assert!(
-        ran.out.contains("mine.rlhf  a copy of grpo.rlhf"),
-        "{}",
-        ran.out
-    );
-    assert!(
-        ran.out.contains("data/sums.jsonl  a copy of"),
-        "{}",
-        ran.out
-    );
+    assert!(ran.out.contains("mine.rlhf  a copy of grpo.rlhf"), "{}", ran.out);
+    assert!(ran.out.contains("data/sums.jsonl  a copy of"), "{}", ran.out);
     let mut shipped = rlhf_stdlib::algorithms().iter();
     let grpo = shipped.find(|(name, _)| *name == "grpo");
-    assert_eq!(
-        Some(scene.read("mine.rlhf").as_str()),
-        grpo.map(|(_, t)| *t)
-    );
+    assert_eq!(Some(scene.read("mine.rlhf").as_str()), grpo.map(|(_, t)| *t));
     scene.write("mine.rlhf", "edited");
     let ran = scene.rlhf(&["new", "mine.rlhf", "--from", "grpo"]);
-    assert!(
-        ran.code == 2 && ran.err.contains("already exists"),
-        "{}",
-        ran.err
-    );
+    assert!(ran.code == 2 && ran.err.contains("already exists"), "{}", ran.err);
     assert_eq!(scene.read("mine.rlhf"), "edited");
     let ran = scene.rlhf(&["new", "other", "--from", "gpro"]);
-    assert!(
-        ran.code == 2 && ran.err.contains("similar name: `grpo`"),
-        "{}",
-        ran.err
-    );
+    assert!(ran.code == 2 && ran.err.contains("similar name: `grpo`"), "{}", ran.err);
     let ran = scene.rlhf(&["new", "other"]);
     assert!(ran.code == 2 && ran.err.contains("--from"), "{}", ran.err);
     assert!(!scene.exists("other.rlhf"));
@@ -325,19 +244,11 @@ fn new_copies_the_data_where_it_is_at_hand() {
     };
     let ran = copy("mine/a.rlhf");
     assert_eq!(ran.code, 0, "{}", ran.err);
-    assert!(
-        ran.out.contains("mine/sums.jsonl  a copy of"),
-        "{}",
-        ran.out
-    );
+    assert!(ran.out.contains("mine/sums.jsonl  a copy of"), "{}", ran.out);
     assert_eq!(scene.read("mine/sums.jsonl"), rows);
     scene.write("mine/sums.jsonl", "mine");
     let ran = copy("mine/b.rlhf");
-    assert!(
-        ran.out.contains("mine/sums.jsonl  already exists"),
-        "{}",
-        ran.out
-    );
+    assert!(ran.out.contains("mine/sums.jsonl  already exists"), "{}", ran.out);
     assert_eq!(scene.read("mine/sums.jsonl"), "mine");
 }
 

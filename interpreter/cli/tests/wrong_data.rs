@@ -24,8 +24,7 @@ fn programs() -> Vec<(String, Vec<(usize, String)>)> {
     let expected = |path: &PathBuf| {
         let text = std::fs::read_to_string(path).expect("programs are text");
         let lines = text.lines().enumerate();
-        let marked =
-            lines.filter_map(|(i, l)| Some((i + 1, l.split_once("// expect: ")?.1.into())));
+        let marked = lines.filter_map(|(i, l)| Some((i + 1, l.split_once("// expect: ")?.1.into())));
         let name = path.file_name().expect("a file has a name");
         (name.to_string_lossy().into_owned(), marked.collect())
     };
@@ -40,10 +39,7 @@ fn scene() -> Scene {
     scene.write("model/chat_template.jinja", template);
     for entry in std::fs::read_dir(folder()).expect("the corpus is there") {
         let path = entry.expect("an entry").path();
-        let name = path
-            .file_name()
-            .expect("a file has a name")
-            .to_string_lossy();
+        let name = path.file_name().expect("a file has a name").to_string_lossy();
         let text = std::fs::read_to_string(&path).expect("small text files");
         scene.write(&name, &text);
     }
@@ -57,11 +53,8 @@ fn every_mistake_in_the_data_has_its_message_and_no_other() {
     assert!(programs.len() >= 8);
     for (name, expected) in programs {
         let ran = scene.rlhf(&["check", &name, "--format", "json"]);
-        let found: Vec<Value> = ran
-            .out
-            .lines()
-            .map(|l| serde_json::from_str(l).expect("one JSON object per line"))
-            .collect();
+        let found: Vec<Value> =
+            ran.out.lines().map(|l| serde_json::from_str(l).expect("one JSON object per line")).collect();
         let counted: Vec<(usize, String)> = found
             .iter()
             .filter(|d| d["level"] != "hint")

@@ -22,12 +22,7 @@ fn main() -> Result<()> {
 
 fn measure(rank: usize, meet: &str) -> Result<()> {
     let timeout = Duration::from_secs(60);
-    let world = Gloo::meet(&Rendezvous {
-        rank,
-        ranks: 2,
-        meet,
-        timeout,
-    })?;
+    let world = Gloo::meet(&Rendezvous { rank, ranks: 2, meet, timeout })?;
     let group = world.group(&[0, 1])?;
     let say = |line: String| {
         if rank == 0 {
@@ -35,12 +30,9 @@ fn measure(rank: usize, meet: &str) -> Result<()> {
         }
     };
     say("operation       kind      elements     MB/s        µs".into());
-    for (kind, elements) in [
-        (Kind::Float, 1 << 10),
-        (Kind::Float, 1 << 20),
-        (Kind::Float, 1 << 25),
-        (Kind::BFloat16, 1 << 25),
-    ] {
+    for (kind, elements) in
+        [(Kind::Float, 1 << 10), (Kind::Float, 1 << 20), (Kind::Float, 1 << 25), (Kind::BFloat16, 1 << 25)]
+    {
         let tensor = Tensor::ones([elements], (kind, Device::Cpu));
         let part = Tensor::ones([elements / 2], (kind, Device::Cpu));
         let bytes = (tensor.numel() * kind.elt_size_in_bytes()) as f64;
@@ -61,10 +53,7 @@ fn measure(rank: usize, meet: &str) -> Result<()> {
                 best = best.min(start.elapsed().as_secs_f64());
             }
             let speed = bytes / best / 1e6;
-            say(format!(
-                "{name:<15} {kind:<9?} {elements:>8} {speed:>8.0} {:>9.0}",
-                best * 1e6
-            ));
+            say(format!("{name:<15} {kind:<9?} {elements:>8} {speed:>8.0} {:>9.0}", best * 1e6));
         }
     }
     Ok(())

@@ -61,10 +61,7 @@ impl World for Alone {
 impl LocalStore {
     /// The store of a rank that stands in for all `ranks`.
     pub(crate) fn with_fake_peers(ranks: usize) -> LocalStore {
-        LocalStore {
-            values: Mutex::default(),
-            fake_peers: ranks - 1,
-        }
+        LocalStore { values: Mutex::default(), fake_peers: ranks - 1 }
     }
 
     /// Replaces a key's value if `change` returns a new one, and returns the resulting value.
@@ -95,9 +92,7 @@ impl Control for LocalStore {
     fn add(&self, key: &str, amount: i64) -> Result<i64> {
         let amount = amount * (1 + self.fake_peers as i64);
         let number = |text: &str| text.parse().unwrap_or(0);
-        Ok(number(&self.update(key, |text| {
-            Some((number(text) + amount).to_string())
-        })))
+        Ok(number(&self.update(key, |text| Some((number(text) + amount).to_string()))))
     }
 
     fn is_waiting(&self) -> bool {
@@ -141,13 +136,7 @@ impl Group for SingleGroup {
         Ok(())
     }
 
-    fn all_to_all(
-        &self,
-        send: &Tensor,
-        send_rows: &[i64],
-        receive: &Tensor,
-        receive_rows: &[i64],
-    ) -> Result<()> {
+    fn all_to_all(&self, send: &Tensor, send_rows: &[i64], receive: &Tensor, receive_rows: &[i64]) -> Result<()> {
         check::splits([(send, send_rows), (receive, receive_rows)], 0, 1)?;
         copy(send, receive);
         Ok(())
@@ -198,10 +187,7 @@ mod tests {
         let group = world.group(&[0])?;
         let tensor = Tensor::from_slice(&[1f32]);
         let error = group.receive(&tensor, 0).expect_err("nobody is there");
-        assert_eq!(
-            error.message,
-            "rank 0 cannot send to or receive from itself"
-        );
+        assert_eq!(error.message, "rank 0 cannot send to or receive from itself");
         assert_eq!(group.send(&tensor, 0).err(), Some(error));
         assert!(world.group(&[0, 1]).is_err());
         assert!(world.group(&[]).is_err());

@@ -9,10 +9,7 @@ pub(crate) fn contiguous(tensor: &Tensor) -> Result<()> {
     if tensor.is_contiguous() {
         Ok(())
     } else {
-        Err(CommError::new(format!(
-            "a tensor of shape {:?} is not contiguous",
-            tensor.size()
-        )))
+        Err(CommError::new(format!("a tensor of shape {:?} is not contiguous", tensor.size())))
     }
 }
 
@@ -32,11 +29,7 @@ pub(crate) fn parts(part: &Tensor, whole: &Tensor, members: usize) -> Result<()>
 }
 
 /// Checks the arguments of an all-to-all on group rank `own`, and returns the rows to send to each member and those to receive.
-pub(crate) fn splits(
-    sides: [(&Tensor, &[i64]); 2],
-    own: usize,
-    members: usize,
-) -> Result<[Vec<Tensor>; 2]> {
+pub(crate) fn splits(sides: [(&Tensor, &[i64]); 2], own: usize, members: usize) -> Result<[Vec<Tensor>; 2]> {
     for (tensor, rows) in sides {
         contiguous(tensor)?;
         let (shape, total) = (tensor.size(), rows.iter().sum());
@@ -49,9 +42,7 @@ pub(crate) fn splits(
     let split = sides.map(|(tensor, rows)| tensor.detach().split_with_sizes(rows, 0));
     let [sent, received] = [0, 1].map(|side| (split[side][own].size(), split[side][own].kind()));
     if sent != received {
-        return Err(CommError::new(format!(
-            "a member sends itself {sent:?}, but expects {received:?}"
-        )));
+        return Err(CommError::new(format!("a member sends itself {sent:?}, but expects {received:?}")));
     }
     Ok(split)
 }
@@ -61,10 +52,7 @@ pub(crate) fn member(place: usize, members: &[usize]) -> Result<()> {
     if place < members.len() {
         Ok(())
     } else {
-        Err(CommError::new(format!(
-            "there is no index {place} in a group of {}",
-            members.len()
-        )))
+        Err(CommError::new(format!("there is no index {place} in a group of {}", members.len())))
     }
 }
 
@@ -74,10 +62,7 @@ pub(crate) fn peer(place: usize, own: usize, members: &[usize]) -> Result<()> {
     if place != own {
         Ok(())
     } else {
-        Err(CommError::new(format!(
-            "rank {} cannot send to or receive from itself",
-            members[own]
-        )))
+        Err(CommError::new(format!("rank {} cannot send to or receive from itself", members[own])))
     }
 }
 
@@ -86,8 +71,6 @@ pub(crate) fn members(members: &[usize], ranks: usize) -> Result<()> {
     let ascending = members.windows(2).all(|pair| pair[0] < pair[1]);
     match members.last() {
         Some(&last) if ascending && last < ranks => Ok(()),
-        _ => Err(CommError::new(format!(
-            "{members:?} is not an ascending list of some of the {ranks} ranks"
-        ))),
+        _ => Err(CommError::new(format!("{members:?} is not an ascending list of some of the {ranks} ranks"))),
     }
 }

@@ -103,11 +103,7 @@ impl Group for FakeGroup {
     }
 
     fn broadcast(&self, tensor: &Tensor, from: usize) -> Result<()> {
-        if from == self.place {
-            self.check(tensor)
-        } else {
-            self.receive(tensor, from)
-        }
+        if from == self.place { self.check(tensor) } else { self.receive(tensor, from) }
     }
 
     fn all_gather(&self, part: &Tensor, whole: &Tensor) -> Result<()> {
@@ -131,20 +127,11 @@ impl Group for FakeGroup {
         self.check(whole)?;
         check::parts(part, whole, self.members.len())?;
         let len = part.numel() as i64;
-        copy(
-            &whole.view(-1).narrow(0, self.place as i64 * len, len),
-            part,
-        );
+        copy(&whole.view(-1).narrow(0, self.place as i64 * len, len), part);
         Ok(())
     }
 
-    fn all_to_all(
-        &self,
-        send: &Tensor,
-        send_rows: &[i64],
-        receive: &Tensor,
-        receive_rows: &[i64],
-    ) -> Result<()> {
+    fn all_to_all(&self, send: &Tensor, send_rows: &[i64], receive: &Tensor, receive_rows: &[i64]) -> Result<()> {
         self.check(send)?;
         let sides = [(send, send_rows), (receive, receive_rows)];
         let [sent, received] = check::splits(sides, self.place, self.members.len())?;
@@ -189,9 +176,7 @@ fn token_ids(count: usize) -> Tensor {
     let mut state = 1u64;
     let next = |_| {
         // Knuth's linear congruential generator; only its high bits are used.
-        state = state
-            .wrapping_mul(6364136223846793005)
-            .wrapping_add(1442695040888963407);
+        state = state.wrapping_mul(6364136223846793005).wrapping_add(1442695040888963407);
         ((state >> 48) % TOKEN_IDS) as i32
     };
     Tensor::from_slice(&Vec::from_iter((0..count).map(next)))

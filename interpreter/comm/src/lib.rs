@@ -37,19 +37,12 @@ pub struct CommError {
 impl CommError {
     /// An error raised by this crate.
     pub(crate) fn new(message: impl Into<String>) -> Self {
-        CommError {
-            message: message.into(),
-            timed_out: false,
-            missing: None,
-        }
+        CommError { message: message.into(), timed_out: false, missing: None }
     }
 
     /// A timeout that this crate has noticed.
     pub(crate) fn timeout(message: String) -> Self {
-        CommError {
-            timed_out: true,
-            ..CommError::new(message)
-        }
+        CommError { timed_out: true, ..CommError::new(message) }
     }
 
     /// A backend's error: its first line, without the source location.
@@ -70,11 +63,7 @@ impl CommError {
     /// Adds the rank that was waited for.
     pub(crate) fn waiting_for(self, rank: usize) -> Self {
         let message = format!("waiting for rank {rank}: {}", self.message);
-        CommError {
-            message,
-            missing: Some(rank),
-            ..self
-        }
+        CommError { message, missing: Some(rank), ..self }
     }
 }
 
@@ -129,13 +118,7 @@ pub trait Group: std::fmt::Debug {
     /// Sends each member its consecutive rows of `send`, and concatenates those that it is sent into `receive`, as PyTorch's
     /// `all_to_all_single` does. Both lists have a number of rows for each member, this one included; any may be 0. What one member
     /// sends to another is what that one expects. The tensors do not overlap.
-    fn all_to_all(
-        &self,
-        send: &Tensor,
-        send_rows: &[i64],
-        receive: &Tensor,
-        receive_rows: &[i64],
-    ) -> Result<()>;
+    fn all_to_all(&self, send: &Tensor, send_rows: &[i64], receive: &Tensor, receive_rows: &[i64]) -> Result<()>;
 
     /// Starts an asynchronous [`Group::all_gather`] that overlaps with computation. Neither tensor may be used before the wait.
     fn begin_all_gather(&self, part: &Tensor, whole: &Tensor) -> Result<Pending> {

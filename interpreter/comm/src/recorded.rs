@@ -199,19 +199,12 @@ impl Group for RecordedGroup {
         self.group.reduce_scatter(whole, part)
     }
 
-    fn all_to_all(
-        &self,
-        send: &Tensor,
-        send_rows: &[i64],
-        receive: &Tensor,
-        receive_rows: &[i64],
-    ) -> Result<()> {
+    fn all_to_all(&self, send: &Tensor, send_rows: &[i64], receive: &Tensor, receive_rows: &[i64]) -> Result<()> {
         let all: i64 = send_rows.iter().sum();
         let others = all - send_rows.get(self.place()).unwrap_or(&0);
         let elements = send.numel() / all.max(1) as usize * others.max(0) as usize;
         self.log_elements(Collective::AllToAll, elements, send, None);
-        self.group
-            .all_to_all(send, send_rows, receive, receive_rows)
+        self.group.all_to_all(send, send_rows, receive, receive_rows)
     }
 
     fn begin_all_gather(&self, part: &Tensor, whole: &Tensor) -> Result<Pending> {
@@ -265,12 +258,7 @@ mod tests {
         group.all_reduce(&tensor.to_kind(tch::Kind::BFloat16), Combine::Sum)?;
         let call = |kind, peer, bytes| {
             let members = vec![0];
-            Call {
-                kind,
-                members,
-                peer,
-                bytes,
-            }
+            Call { kind, members, peer, bytes }
         };
         let expected = [
             call(Collective::Broadcast, Some(0), 12),

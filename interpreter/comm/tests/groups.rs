@@ -40,12 +40,7 @@ impl Backend {
         thread::scope(|scope| {
             let start = |rank| {
                 scope.spawn(move || {
-                    let config = Rendezvous {
-                        rank,
-                        ranks,
-                        meet,
-                        timeout,
-                    };
+                    let config = Rendezvous { rank, ranks, meet, timeout };
                     let gloo = Gloo::meet(&config)?;
                     match self {
                         Backend::Gloo => each(Arc::new(gloo), Device::Cpu),
@@ -74,9 +69,7 @@ fn everyone(world: &dyn World) -> Vec<usize> {
 
 /// Small integers that differ between ranks and indices: their sums are exact in every dtype.
 fn numbers(rank: usize, size: usize, kind: Kind) -> Tensor {
-    let all: Vec<i64> = (0..size)
-        .map(|i| ((i * 7 + rank * 3) % 11) as i64 - 5)
-        .collect();
+    let all: Vec<i64> = (0..size).map(|i| ((i * 7 + rank * 3) % 11) as i64 - 5).collect();
     Tensor::from_slice(&all).to_kind(kind)
 }
 
@@ -84,13 +77,7 @@ fn on_cpu(tensor: &Tensor) -> Tensor {
     tensor.to_device(Device::Cpu)
 }
 
-const KINDS: [Kind; 5] = [
-    Kind::Float,
-    Kind::Double,
-    Kind::BFloat16,
-    Kind::Half,
-    Kind::Int64,
-];
+const KINDS: [Kind; 5] = [Kind::Float, Kind::Double, Kind::BFloat16, Kind::Half, Kind::Int64];
 
 const SIZES: [usize; 5] = [0, 1, 2, 7, 5000];
 
@@ -101,8 +88,7 @@ fn reductions_equal_the_plain_ones() -> Result<()> {
             backend.run(ranks, TIMEOUT, |world, device| {
                 let group = world.group(&everyone(&*world))?;
                 for (kind, size) in KINDS.iter().flat_map(|k| SIZES.map(|size| (*k, size))) {
-                    let all: Vec<Tensor> =
-                        (0..ranks).map(|rank| numbers(rank, size, kind)).collect();
+                    let all: Vec<Tensor> = (0..ranks).map(|rank| numbers(rank, size, kind)).collect();
                     let all = Tensor::stack(&all, 0);
                     let ours = numbers(world.rank(), size, kind).to_device(device);
                     group.all_reduce(&ours, Combine::Sum)?;
@@ -121,38 +107,32 @@ fn reductions_equal_the_plain_ones() -> Result<()> {
 
 #[test]
 fn what_is_gathered_and_scattered_equals_the_plain_way() -> Result<()> {
-    everywhere(
-        "what_is_gathered_and_scattered_equals_the_plain_way",
-        |backend| {
-            for ranks in [2, 3, 5] {
-                backend.run(ranks, TIMEOUT, |world, device| {
-                    let (rank, group) = (world.rank(), world.group(&everyone(&*world))?);
-                    for (kind, size) in KINDS.iter().flat_map(|k| SIZES.map(|size| (*k, size))) {
-                        let parts: Vec<Tensor> =
-                            (0..ranks).map(|rank| numbers(rank, size, kind)).collect();
-                        let whole = Tensor::zeros([ranks as i64, size as i64], (kind, device));
-                        group.all_gather(&parts[rank].to_device(device), &whole)?;
-                        assert_eq!(on_cpu(&whole), Tensor::stack(&parts, 0), "{kind:?} {size}");
+    everywhere("what_is_gathered_and_scattered_equals_the_plain_way", |backend| {
+        for ranks in [2, 3, 5] {
+            backend.run(ranks, TIMEOUT, |world, device| {
+                let (rank, group) = (world.rank(), world.group(&everyone(&*world))?);
+                for (kind, size) in KINDS.iter().flat_map(|k| SIZES.map(|size| (*k, size))) {
+                    let parts: Vec<Tensor> = (0..ranks).map(|rank| numbers(rank, size, kind)).collect();
+                    let whole = Tensor::zeros([ranks as i64, size as i64], (kind, device));
+                    group.all_gather(&parts[rank].to_device(device), &whole)?;
+                    assert_eq!(on_cpu(&whole), Tensor::stack(&parts, 0), "{kind:?} {size}");
 
-                        let wholes: Vec<Tensor> = (0..ranks)
-                            .map(|rank| numbers(rank, size * ranks, kind))
-                            .collect();
-                        let part = Tensor::zeros([size as i64], (kind, device));
-                        group.reduce_scatter(&wholes[rank].to_device(device), &part)?;
-                        let sum = Tensor::stack(&wholes, 0).sum_dim_intlist(0, false, kind);
-                        let expected = sum.narrow(0, (rank * size) as i64, size as i64);
-                        assert_eq!(on_cpu(&part), expected, "{kind:?} {size}");
+                    let wholes: Vec<Tensor> = (0..ranks).map(|rank| numbers(rank, size * ranks, kind)).collect();
+                    let part = Tensor::zeros([size as i64], (kind, device));
+                    group.reduce_scatter(&wholes[rank].to_device(device), &part)?;
+                    let sum = Tensor::stack(&wholes, 0).sum_dim_intlist(0, false, kind);
+                    let expected = sum.narrow(0, (rank * size) as i64, size as i64);
+                    assert_eq!(on_cpu(&part), expected, "{kind:?} {size}");
 
-                        let tensor = parts[rank].to_device(device).copy();
-                        group.broadcast(&tensor, ranks - 1)?;
-                        assert_eq!(on_cpu(&tensor), parts[ranks - 1], "{kind:?} {size}");
-                    }
-                    Ok(())
-                })?;
-            }
-            Ok(())
-        },
-    )
+                    let tensor = parts[rank].to_device(device).copy();
+                    group.broadcast(&tensor, ranks - 1)?;
+                    assert_eq!(on_cpu(&tensor), parts[ranks - 1], "{kind:?} {size}");
+                }
+                Ok(())
+            })?;
+        }
+        Ok(())
+    })
 }
 
 #[test]
@@ -233,12 +213,7 @@ fn overlapping_groups_do_not_hear_each_other() -> Result<()> {
             }
             Ok(sums)
         })?;
-        let expected = [
-            vec![11, 1001, 1111],
-            vec![11, 1110, 1111],
-            vec![1110, 1111, 100],
-            vec![1110, 1001, 1111],
-        ];
+        let expected = [vec![11, 1001, 1111], vec![11, 1110, 1111], vec![1110, 1111, 100], vec![1110, 1001, 1111]];
         assert_eq!(sums, expected);
         Ok(())
     })
@@ -266,8 +241,7 @@ fn messages_arrive_in_order() -> Result<()> {
                 // Nobody waits for these sends; the tensors are dropped before they are received.
                 0 => (0..20).try_for_each(|i| group.send(&message(i), 2).map(drop))?,
                 1 => {
-                    let sent: Result<Vec<Sending>> =
-                        (0..20).map(|i| group.send(&message(i), 2)).collect();
+                    let sent: Result<Vec<Sending>> = (0..20).map(|i| group.send(&message(i), 2)).collect();
                     sent?.into_iter().try_for_each(Sending::wait)?;
                 }
                 _ => {
@@ -289,9 +263,7 @@ fn messages_of_several_members_come_together() -> Result<()> {
     everywhere("messages_of_several_members_come_together", |backend| {
         backend.run(4, TIMEOUT, |world, device| {
             let (group, own) = (world.group(&[0, 1, 2, 3])?, world.rank());
-            let message = |from: usize, to: usize, turn: usize| {
-                numbers(from * 4 + to, 90 + turn, Kind::Float)
-            };
+            let message = |from: usize, to: usize, turn: usize| numbers(from * 4 + to, 90 + turn, Kind::Float);
             // The first turn connects them.
             for turn in 0..3 {
                 let others = || (1..4).map(|apart| (own + apart) % 4);
@@ -384,17 +356,12 @@ fn wrong_arguments_are_errors_and_not_waits() -> Result<()> {
 fn a_member_that_does_not_come_is_named() -> Result<()> {
     everywhere("a_member_that_does_not_come_is_named", |backend| {
         backend.run(2, Duration::from_secs(3), |world, device| {
-            let (group, other) = (
-                world.group(&[0, 1])?,
-                world.dedicated_group("end", &[0, 1])?,
-            );
+            let (group, other) = (world.group(&[0, 1])?, world.dedicated_group("end", &[0, 1])?);
             let tensor = Tensor::from(1f32).to_device(device);
             group.all_reduce(&tensor, Combine::Sum)?;
             if world.rank() == 0 {
                 let error = group.all_reduce(&tensor, Combine::Sum);
-                let error = error
-                    .and_then(|()| group.synchronize())
-                    .expect_err("rank 1 does not come");
+                let error = error.and_then(|()| group.synchronize()).expect_err("rank 1 does not come");
                 assert!(error.timed_out, "{error}");
                 assert_eq!(error.missing, Some(1), "{error}");
                 world.control().exchange("shared", "", "seen")?;

@@ -14,9 +14,9 @@ use crate::{coerce, conversation, path};
 pub(crate) fn of(column: &Column, cell: &Json) -> String {
     let (name, source, elem) = (&column.name, &column.source, column.elem.name());
     match (column.elem, cell) {
-        (Elem::Chat, Json::String(_)) => format!(
-            "declare `{name}: text` and write `chat({name})`: the text becomes the user's message"
-        ),
+        (Elem::Chat, Json::String(_)) => {
+            format!("declare `{name}: text` and write `chat({name})`: the text becomes the user's message")
+        }
         (Elem::Chat, _) => conversation::FORM.into(),
         (Elem::Text, Json::Array(items)) if !items.is_empty() && items.iter().all(is_message) => {
             format!("a list of messages is declared `{name}: chat`")
@@ -46,10 +46,7 @@ pub(crate) fn of(column: &Column, cell: &Json) -> String {
             format!("declare `{name}: {elem}` and compare it: `{name} == {n}`")
         }
         (Elem::Bool, Json::String(text)) => {
-            format!(
-                "declare `{name}: text` and compare it: `{name} == {}`",
-                quoted(text)
-            )
+            format!("declare `{name}: text` and compare it: `{name} == {}`", quoted(text))
         }
         (Elem::Bool, _) => format!(
             "leave such rows out of the file, or declare `{name}: int`, which may be none, and write `{name} == 1`"
@@ -78,18 +75,13 @@ fn is_message(json: &Json) -> bool {
 
 /// A text as a string literal of the language.
 fn quoted(text: &str) -> String {
-    if text.chars().count() <= MAX_SHOWN {
-        Json::from(text).to_string()
-    } else {
-        "\"…\"".into()
-    }
+    if text.chars().count() <= MAX_SHOWN { Json::from(text).to_string() } else { "\"…\"".into() }
 }
 
 /// Help text for a string in a numeric column. The language's `number` accepts thousands separators and a dollar sign,
 /// `last_number` any surrounding text.
 fn number(name: &str, text: &str) -> String {
-    static THOUSANDS: LazyLock<Regex> =
-        LazyLock::new(|| pattern(r"^-?\$?\d{1,3}(,\d{3})*(\.\d+)?$"));
+    static THOUSANDS: LazyLock<Regex> = LazyLock::new(|| pattern(r"^-?\$?\d{1,3}(,\d{3})*(\.\d+)?$"));
     static MARKS: LazyLock<Regex> = LazyLock::new(|| pattern(r"^[-+(]?\d[\d.,'\s]*[-)]?$"));
     let text = text.trim();
     let plain = text.replace(['$', ','], "");
@@ -104,9 +96,6 @@ fn number(name: &str, text: &str) -> String {
         _ if text.contains(|c: char| c.is_ascii_digit()) => {
             format!("declare `{name}: text` and use `last_number({name})`")
         }
-        _ => format!(
-            "declare `{name}: text` and compare it: `{name} == {}`",
-            quoted(text)
-        ),
+        _ => format!("declare `{name}: text` and compare it: `{name} == {}`", quoted(text)),
     }
 }

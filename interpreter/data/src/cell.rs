@@ -61,9 +61,7 @@ pub(crate) fn missing(data: &Data, column: &Column, row: &Row) -> Diagnostic {
         Some(near) => d.help(format!(
             "a similar one: `{near}`; to read a column under another name, write `{name}: {elem} from \"{near}\"`"
         )),
-        None => d.help(format!(
-            "to read a column under another name, write `{name}: {elem} from \"its name\"`"
-        )),
+        None => d.help(format!("to read a column under another name, write `{name}: {elem} from \"its name\"`")),
     }
 }
 
@@ -92,11 +90,7 @@ fn list<'a>(names: impl ExactSizeIterator<Item = &'a str>) -> String {
     if more > 0 {
         names.push(format!("{more} more"));
     }
-    if names.is_empty() {
-        "nothing".into()
-    } else {
-        names.join(", ")
-    }
+    if names.is_empty() { "nothing".into() } else { names.join(", ") }
 }
 
 /// Describes a cell, with its value if that is short.
@@ -113,11 +107,7 @@ fn shown(cell: &Json) -> String {
 }
 
 /// Casts a cell of `row` to a type.
-fn scalar(
-    elem: Elem,
-    cell: &Json,
-    row: &Map<String, Json>,
-) -> std::result::Result<Scalar, CellError> {
+fn scalar(elem: Elem, cell: &Json, row: &Map<String, Json>) -> std::result::Result<Scalar, CellError> {
     let cast = coerce::cast(elem, cell, &|| None);
     Ok(match (elem, cast.as_ref().unwrap_or(cell)) {
         (Elem::Float | Elem::Int, Json::Null) => Scalar::Num(f64::NAN),
@@ -143,18 +133,12 @@ fn scalar(
 fn check_items(list: Elem, items: &[Json]) -> std::result::Result<(), CellError> {
     let (wanted, fits): (_, fn(&Json) -> bool) = match list {
         Elem::TextList => ("text", Json::is_string),
-        Elem::IntList => ("an integer", |item| {
-            item.is_null() || coerce::is_number(item) && !item.is_f64()
-        }),
+        Elem::IntList => ("an integer", |item| item.is_null() || coerce::is_number(item) && !item.is_f64()),
         _ => ("a number", |item| item.is_null() || item.is_number()),
     };
     match items.iter().position(|item| !fits(item)) {
         Some(i) => {
-            let problem = format!(
-                "item {} of the list is {}, not {wanted}",
-                i + 1,
-                describe(&items[i])
-            );
+            let problem = format!("item {} of the list is {}, not {wanted}", i + 1, describe(&items[i]));
             Err(CellError::Item(problem))
         }
         None => Ok(()),

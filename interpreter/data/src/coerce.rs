@@ -8,13 +8,9 @@ use crate::formats::raw_json;
 use crate::{conversation, path};
 
 /// Spellings of a missing value in spreadsheets and data frames, as pandas reads them.
-const NONE: [&str; 12] = [
-    "", "#N/A", "<NA>", "N/A", "NA", "NULL", "NaN", "None", "n/a", "nan", "null", "-nan",
-];
+const NONE: [&str; 12] = ["", "#N/A", "<NA>", "N/A", "NA", "NULL", "NaN", "None", "n/a", "nan", "null", "-nan"];
 /// Spreadsheet errors, which replace a number that could not be computed.
-const ERRORS: [&str; 8] = [
-    "#DIV/0!", "#VALUE!", "#REF!", "#NAME?", "#NUM!", "#NULL!", "#SPILL!", "#CALC!",
-];
+const ERRORS: [&str; 8] = ["#DIV/0!", "#VALUE!", "#REF!", "#NAME?", "#NUM!", "#NULL!", "#SPILL!", "#CALC!"];
 
 /// Stores each declared cell of a row under its source path, coerced to the declared type if possible. `text` is the row's raw
 /// JSON, from which numbers are taken verbatim.
@@ -57,13 +53,11 @@ pub(crate) fn cast(elem: Elem, cell: &Json, spelled: &dyn Fn() -> Option<Json>) 
         (Elem::Text, Json::Number(n)) if n.is_f64() => spelled().or_else(|| digits(n)),
         (Elem::Text, Json::Number(n)) => digits(n),
         (Elem::TextList | Elem::IntList | Elem::FloatList, Json::Null) => Some(Json::Array(vec![])),
-        (Elem::TextList, Json::Array(items)) if items.iter().any(is_number) => {
-            spelled().or_else(|| {
-                let items = items.iter();
-                let items = items.map(|i| cast(Elem::Text, i, &|| None).unwrap_or(i.clone()));
-                Some(items.collect())
-            })
-        }
+        (Elem::TextList, Json::Array(items)) if items.iter().any(is_number) => spelled().or_else(|| {
+            let items = items.iter();
+            let items = items.map(|i| cast(Elem::Text, i, &|| None).unwrap_or(i.clone()));
+            Some(items.collect())
+        }),
         (Elem::IntList | Elem::FloatList, Json::Array(items)) => {
             let item = |item: &Json| list_item(elem, item).unwrap_or_else(|| item.clone());
             Some(items.iter().map(item).collect())
@@ -92,9 +86,7 @@ pub(crate) fn is_number(json: &Json) -> bool {
 
 /// Casts an item of an `int[]` or a `float[]` to that kind of number, since Python tells them apart.
 fn list_item(list: Elem, item: &Json) -> Option<Json> {
-    let whole = item
-        .as_str()
-        .and_then(|text| big_integers::parse(text.trim()));
+    let whole = item.as_str().and_then(|text| big_integers::parse(text.trim()));
     let item = whole.as_ref().unwrap_or(item);
     if list == Elem::IntList && is_number(item) && !item.is_f64() {
         return Some(item.clone());
@@ -102,9 +94,7 @@ fn list_item(list: Elem, item: &Json) -> Option<Json> {
     let cast = cast(Elem::Float, item, &|| None);
     let number = cast.as_ref().unwrap_or(item);
     match number.as_f64() {
-        Some(x) if list == Elem::IntList && x.fract() == 0.0 => {
-            big_integers::parse(&format!("{x:.0}"))
-        }
+        Some(x) if list == Elem::IntList && x.fract() == 0.0 => big_integers::parse(&format!("{x:.0}")),
         Some(x) => Some(x.into()),
         None => cast,
     }
@@ -117,9 +107,7 @@ fn unpacked(cell: &str) -> Option<Json> {
         text => big_integers::from_json(text).ok().or_else(|| {
             // A word, or digits with a leading zero, stay text.
             let is_literal = text.starts_with(['[', '{']) || ["True", "False"].contains(&text);
-            python_literal::literal(text)
-                .filter(|_| is_literal)
-                .or_else(|| python_literal::array_of_numbers(text))
+            python_literal::literal(text).filter(|_| is_literal).or_else(|| python_literal::array_of_numbers(text))
         }),
     }
 }

@@ -16,11 +16,7 @@ const IMPLICIT_COLUMNS: [&str; 2] = ["tools", "chat_template_kwargs"];
 
 /// The implicit columns of a declaration.
 pub(crate) fn implicit_columns(data: &Data) -> &'static [&'static str] {
-    if data.columns.iter().any(|c| c.elem == Elem::Chat) {
-        &IMPLICIT_COLUMNS
-    } else {
-        &[]
-    }
+    if data.columns.iter().any(|c| c.elem == Elem::Chat) { &IMPLICIT_COLUMNS } else { &[] }
 }
 
 /// A mismatch between a cell and its declared type.
@@ -91,25 +87,18 @@ fn message((index, item): (usize, &Json)) -> Result<Message, CellError> {
     };
     let lacks = |what: &str, help: &str| {
         let names = crate::cell::listed(keys);
-        malformed(
-            format!("message {number} has no `{what}` (it has {names})"),
-            help,
-        )
+        malformed(format!("message {number} has no `{what}` (it has {names})"), help)
     };
     let from = role_key(keys).ok_or_else(|| lacks("role", FORM))?;
     let Some(role) = keys[from].as_str() else {
-        let problem = format!(
-            "`{from}` of message {number} is {}, not text",
-            describe(&keys[from])
-        );
+        let problem = format!("`{from}` of message {number} is {}, not text", describe(&keys[from]));
         return Err(malformed(problem, FORM));
     };
-    let content_key =
-        if keys.get("content").is_some_and(|c| !c.is_null()) || !keys.contains_key("value") {
-            "content"
-        } else {
-            "value"
-        };
+    let content_key = if keys.get("content").is_some_and(|c| !c.is_null()) || !keys.contains_key("value") {
+        "content"
+    } else {
+        "value"
+    };
     let content = keys.get(content_key).filter(|content| !content.is_null());
     if let Some(content) = content {
         check_content(content, content_key, number)?;
@@ -166,10 +155,7 @@ fn check_content(content: &Json, key: &str, number: usize) -> Result<(), CellErr
         Json::String(_) => return Ok(()),
         Json::Array(parts) => parts,
         other => {
-            let problem = format!(
-                "`{key}` of message {number} is {}, not text",
-                describe(other)
-            );
+            let problem = format!("`{key}` of message {number} is {}, not text", describe(other));
             return Err(malformed(problem, FORM));
         }
     };
@@ -206,10 +192,7 @@ fn variables(row: &Map<String, Json>) -> Result<Map<String, Json>, CellError> {
             found.insert(tools.into(), list.into());
         }
         other => {
-            let problem = format!(
-                "`{tools}` is {}, not a list of tool descriptions",
-                describe(&other)
-            );
+            let problem = format!("`{tools}` is {}, not a list of tool descriptions", describe(&other));
             let help = "this column is passed to the chat template with the messages; rename it to prevent that";
             return Err(malformed(problem, help));
         }
@@ -219,10 +202,7 @@ fn variables(row: &Map<String, Json>) -> Result<Map<String, Json>, CellError> {
         Json::Object(variables) => found.extend(variables),
         other => {
             let problem = format!("`{others}` is {}, not an object", describe(&other));
-            return Err(malformed(
-                problem,
-                "it holds the chat template's variables: {\"enable_thinking\": false}",
-            ));
+            return Err(malformed(problem, "it holds the chat template's variables: {\"enable_thinking\": false}"));
         }
     }
     Ok(found)

@@ -49,10 +49,7 @@ pub fn data_files(data: &Data, folder: &Path) -> Result<Vec<DataFile>> {
         return Err(data_error(data, message, help));
     }
     let names = dataset_files::select(data, &names(&root), &|name| card(&root, name))?;
-    Ok(names
-        .iter()
-        .map(|name| of_directory(data, &root, name))
-        .collect())
+    Ok(names.iter().map(|name| of_directory(data, &root, name)).collect())
 }
 
 /// Resolves the declared path; `kind` names what is missing.
@@ -71,14 +68,7 @@ fn of_directory(data: &Data, root: &Path, name: &str) -> DataFile {
         other => other,
     };
     let shown = Path::new(&data.path).join(name);
-    DataFile {
-        data: Data {
-            format,
-            path: shown.display().to_string(),
-            ..data.clone()
-        },
-        path,
-    }
+    DataFile { data: Data { format, path: shown.display().to_string(), ..data.clone() }, path }
 }
 
 /// Whether the text starts with an object rather than a list.
@@ -86,9 +76,7 @@ fn is_json_lines(path: &Path) -> bool {
     let Ok(input) = crate::formats::input::open(path) else {
         return false;
     };
-    let bytes = std::io::BufReader::new(input.bytes)
-        .bytes()
-        .map_while(std::io::Result::ok);
+    let bytes = std::io::BufReader::new(input.bytes).bytes().map_while(std::io::Result::ok);
     let mark = "\u{feff}".as_bytes();
     let mut text = bytes.filter(|b| !b.is_ascii_whitespace() && !mark.contains(b));
     text.next() == Some(b'{')
@@ -97,12 +85,9 @@ fn is_json_lines(path: &Path) -> bool {
 /// The relative paths of a directory's files. Follows symlinks, which the Hub cache is made of, and skips hidden folders.
 fn names(root: &Path) -> Vec<String> {
     let hidden = |name: &std::ffi::OsStr| name.as_encoded_bytes().starts_with(b".");
-    let entries = walkdir::WalkDir::new(root)
-        .follow_links(true)
-        .max_depth(DEPTH);
+    let entries = walkdir::WalkDir::new(root).follow_links(true).max_depth(DEPTH);
     let entries = entries.into_iter();
-    let entries = entries
-        .filter_entry(|e| e.depth() == 0 || !e.file_type().is_dir() || !hidden(e.file_name()));
+    let entries = entries.filter_entry(|e| e.depth() == 0 || !e.file_type().is_dir() || !hidden(e.file_name()));
     let files = entries.flatten().filter(|e| e.file_type().is_file());
     let paths = files.filter_map(|e| Some(e.path().strip_prefix(root).ok()?.to_str()?.to_string()));
     paths.collect()

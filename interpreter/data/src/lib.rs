@@ -105,12 +105,7 @@ pub struct Row {
 
 impl Row {
     fn new(number: usize, line: Option<usize>, object: Map<String, Json>) -> Row {
-        Row {
-            number,
-            line,
-            file: None,
-            object,
-        }
+        Row { number, line, file: None, object }
     }
 
     /// The row's position for messages: `row 2 (line 3)`.
@@ -166,15 +161,9 @@ pub fn read(data: &Data, path: &Path, extent: Extent) -> std::result::Result<Row
 
 /// Reads rows of all files of a dataset in order, as [`read`] does. With several files each row names its file; an error always
 /// does.
-pub fn read_files(
-    parts: &[DataFile],
-    extent: Extent,
-) -> std::result::Result<Rows, Box<(Data, ReadError)>> {
+pub fn read_files(parts: &[DataFile], extent: Extent) -> std::result::Result<Rows, Box<(Data, ReadError)>> {
     let Some(first) = parts.first() else {
-        return Ok(Rows {
-            rows: vec![],
-            complete: true,
-        });
+        return Ok(Rows { rows: vec![], complete: true });
     };
     let mut kept = RowBuffer::new(&first.data, extent);
     let complete = feed_parts(parts, extent, &mut kept, |kept| &mut kept.file)?;
@@ -215,11 +204,9 @@ fn feed(
         DataFormat::Parquet => parquet::read(data, path, sink),
         DataFormat::Pool => Ok(true),
         DataFormat::Range => Ok(range::read(data, sink)),
-        DataFormat::Hf => Err(ReadError::new(
-            data,
-            format!("`{}` is a data set, not one file", data.path),
-            "name one of its files",
-        )),
+        DataFormat::Hf => {
+            Err(ReadError::new(data, format!("`{}` is a data set, not one file", data.path), "name one of its files"))
+        }
     }
 }
 
@@ -254,17 +241,13 @@ impl<'a> RowBuffer<'a> {
         for row in &mut self.rows {
             self.seen.fill(self.data, row);
         }
-        Rows {
-            rows: self.rows,
-            complete: complete && self.lookahead == 0,
-        }
+        Rows { rows: self.rows, complete: complete && self.lookahead == 0 }
     }
 }
 
 impl Sink for RowBuffer<'_> {
     fn full(&self) -> bool {
-        self.budget == 0
-            || self.rows.len() == self.limit && (self.seen.all() || self.lookahead == MAX_LOOKAHEAD)
+        self.budget == 0 || self.rows.len() == self.limit && (self.seen.all() || self.lookahead == MAX_LOOKAHEAD)
     }
 
     fn take(&mut self, mut row: Row, _: Option<(u64, &str)>) {
@@ -272,11 +255,7 @@ impl Sink for RowBuffer<'_> {
         let bytes: usize = row.object.values().map(stream::size).sum();
         self.budget = self.budget.saturating_sub(bytes as u64);
         self.seen.record(self.data, &row);
-        if self.rows.len() == self.limit {
-            self.lookahead += 1
-        } else {
-            self.rows.push(row)
-        }
+        if self.rows.len() == self.limit { self.lookahead += 1 } else { self.rows.push(row) }
     }
 }
 
@@ -293,10 +272,7 @@ pub fn load(data: &Data, folder: &Path, scratch: &Path) -> Result<Table> {
         feed(&part.data, &part.path, Extent::All, &mut rows).map_err(|u| u.into_diagnostic())?;
         opened.push(rows.finish()?);
     }
-    let table = Table {
-        data: data.clone(),
-        parts: opened,
-    };
+    let table = Table { data: data.clone(), parts: opened };
     let wrong = match table.rows() {
         _ if data.pool.is_some() => None,
         0 => Some(no_rows(data)),
@@ -307,11 +283,7 @@ pub fn load(data: &Data, folder: &Path, scratch: &Path) -> Result<Table> {
 
 /// The columns of [`FOR_REWARDS`] to read: none unless a reward could ask for them.
 fn for_rewards(data: &Data) -> &'static [&'static str] {
-    if data.has_python_reward {
-        &FOR_REWARDS
-    } else {
-        &[]
-    }
+    if data.has_python_reward { &FOR_REWARDS } else { &[] }
 }
 
 /// D300 at the declaration.

@@ -18,11 +18,7 @@ pub(crate) struct SeenColumns {
 
 impl SeenColumns {
     pub(crate) fn none(data: &Data) -> SeenColumns {
-        SeenColumns {
-            columns: vec![false; data.columns.len()],
-            first: None,
-            gap: None,
-        }
+        SeenColumns { columns: vec![false; data.columns.len()], first: None, gap: None }
     }
 
     /// Records the next row.

@@ -14,11 +14,7 @@ const DEPTH: usize = 4;
 
 /// Looks up a path in a row, for a column of type `elem`. A key that contains the dot takes precedence. Strings that hold JSON are
 /// searched too; their numbers are returned verbatim as strings, unless the type is `json`.
-pub(crate) fn find<'a>(
-    object: &'a Map<String, Json>,
-    path: &str,
-    elem: Elem,
-) -> Option<Cow<'a, Json>> {
+pub(crate) fn find<'a>(object: &'a Map<String, Json>, path: &str, elem: Elem) -> Option<Cow<'a, Json>> {
     if let Some(own) = object.get(path) {
         return Some(Cow::Borrowed(own));
     }
@@ -38,11 +34,9 @@ fn inside<'a>(cell: &'a Json, path: &str, elem: Elem) -> Option<Cow<'a, Json>> {
             }
         }
         Json::String(text) => {
-            let found = raw_json::find(&object::without_non_finite(text), path)
-                .filter(|_| elem != Elem::Json);
+            let found = raw_json::find(&object::without_non_finite(text), path).filter(|_| elem != Elem::Json);
             // Falls back to a Python literal.
-            let printed =
-                || inside(&conversation::parse_container(text)?, path, elem).map(Cow::into_owned);
+            let printed = || inside(&conversation::parse_container(text)?, path, elem).map(Cow::into_owned);
             found.or_else(printed).map(Cow::Owned)
         }
         _ => None,
@@ -68,9 +62,7 @@ fn list(object: &Map<String, Json>, before: &str, depth: usize, names: &mut Vec<
     for (key, cell) in object {
         let name = format!("{before}{key}");
         let unpacked = match cell {
-            Json::String(text) if text.trim_start().starts_with('{') => {
-                conversation::parse_container(text)
-            }
+            Json::String(text) if text.trim_start().starts_with('{') => conversation::parse_container(text),
             _ => None,
         };
         match unpacked.as_ref().unwrap_or(cell) {

@@ -34,11 +34,7 @@ impl FilePrefix {
     /// Appends text that was read.
     pub(crate) fn push(&mut self, text: &str) {
         self.truncated |= self.text.len() + text.len() > MAX_PREFIX_BYTES;
-        if self.truncated {
-            self.text = String::new()
-        } else {
-            self.text.push_str(text)
-        }
+        if self.truncated { self.text = String::new() } else { self.text.push_str(text) }
     }
 }
 
@@ -61,21 +57,13 @@ impl Excerpt {
         }
         let at = at.min(line.len() - 1);
         let at = (0..=at).rev().find(|i| line.is_char_boundary(*i))?;
-        Some(Excerpt {
-            before: (!before.truncated).then(|| before.text.clone()),
-            line: line.into(),
-            at,
-        })
+        Some(Excerpt { before: (!before.truncated).then(|| before.text.clone()), line: line.into(), at })
     }
 }
 
 impl ReadError {
     /// D300 at the declaration.
-    pub(crate) fn new(
-        data: &Data,
-        message: impl Into<String>,
-        help: impl Into<String>,
-    ) -> Box<ReadError> {
+    pub(crate) fn new(data: &Data, message: impl Into<String>, help: impl Into<String>) -> Box<ReadError> {
         ReadError::at(data, message, help, None)
     }
 
@@ -86,10 +74,7 @@ impl ReadError {
         help: impl Into<String>,
         excerpt: Option<Excerpt>,
     ) -> Box<ReadError> {
-        Box::new(ReadError {
-            diagnostic: crate::data_error(data, message, help),
-            excerpt,
-        })
+        Box::new(ReadError { diagnostic: crate::data_error(data, message, help), excerpt })
     }
 
     /// The diagnostic, pointing at the program, with the file's line in the help text.
@@ -105,12 +90,7 @@ impl ReadError {
     /// The diagnostic, pointing into the data file, whose start is added to `sources`; at the program if the line is too far down
     /// to show.
     pub fn with_excerpt(self, data: &Data, sources: &mut Sources) -> Box<Diagnostic> {
-        let Some(Excerpt {
-            before: Some(before),
-            line,
-            at,
-        }) = &self.excerpt
-        else {
+        let Some(Excerpt { before: Some(before), line, at }) = &self.excerpt else {
             return self.into_diagnostic();
         };
         let width = line[*at..].chars().next().map_or(0, char::len_utf8);
@@ -118,9 +98,7 @@ impl ReadError {
         let file = sources.add(Source::new(data.path.clone(), format!("{before}{line}")));
         let mut d = self.diagnostic;
         d.labels.clear();
-        *d = d
-            .label(Span::new(file, lo, lo + width), "here")
-            .label(data.path_span, "declared here");
+        *d = d.label(Span::new(file, lo, lo + width), "here").label(data.path_span, "declared here");
         d
     }
 }
@@ -130,10 +108,7 @@ pub(crate) fn json_hint(reason: &str, rest: &str) -> Option<&'static str> {
     if reason == "trailing comma" || rest.starts_with(',') {
         return Some("JSON has no comma after the last item, nor between lines: leave it out");
     }
-    if ["'", "None", "True", "False"]
-        .iter()
-        .any(|python| rest.starts_with(python))
-    {
+    if ["'", "None", "True", "False"].iter().any(|python| rest.starts_with(python)) {
         return Some("this is a Python literal; `json.dumps(row)` writes JSON");
     }
     let comment = rest.starts_with("//") || rest.starts_with('#');

@@ -70,8 +70,7 @@ impl Batches<'_> {
     fn send(&mut self) {
         self.bytes = 0;
         let mut rows = std::mem::take(&mut self.rows);
-        rows.iter_mut()
-            .for_each(|row| self.seen.fill(self.data, row));
+        rows.iter_mut().for_each(|row| self.seen.fill(self.data, row));
         let wanted = |sender: &SyncSender<Vec<Row>>| rows.is_empty() || sender.send(rows).is_ok();
         self.sender = self.sender.take().filter(wanted);
     }

@@ -117,10 +117,7 @@ impl Table {
     ///
     /// D300 if a file has changed since it was opened.
     pub fn take(&self, columns: &[usize], rows: &[usize]) -> Result<Vec<Column>> {
-        let declared: Vec<_> = columns
-            .iter()
-            .filter_map(|c| self.data.columns.get(*c))
-            .collect();
+        let declared: Vec<_> = columns.iter().filter_map(|c| self.data.columns.get(*c)).collect();
         let mut cells: Vec<Column> = declared.iter().map(|c| Column::empty(c.elem)).collect();
         for row in rows {
             let (part, number) = self.part(*row)?;
@@ -148,11 +145,7 @@ impl Table {
             }
         }
         let message = format!("row {} of {} does not exist", row + 1, self.rows());
-        Err(Box::new(Diagnostic::error(
-            "",
-            self.data.path_span,
-            message,
-        )))
+        Err(Box::new(Diagnostic::error("", self.data.path_span, message)))
     }
 }
 
@@ -187,12 +180,7 @@ pub(crate) struct IndexBuilder<'a> {
 
 impl<'a> IndexBuilder<'a> {
     /// `source` is the file itself; a scratch file is created in `folder` if needed. `seen` records the columns that the rows have.
-    pub(crate) fn new(
-        data: &'a Data,
-        source: File,
-        folder: &'a Path,
-        seen: &'a mut SeenColumns,
-    ) -> IndexBuilder<'a> {
+    pub(crate) fn new(data: &'a Data, source: File, folder: &'a Path, seen: &'a mut SeenColumns) -> IndexBuilder<'a> {
         IndexBuilder {
             data,
             source,
@@ -218,12 +206,7 @@ impl<'a> IndexBuilder<'a> {
                 Err(e) => return Err(unwritten(self.data, self.folder, e.error())),
             },
         };
-        Ok(FileIndex {
-            data: self.data.clone(),
-            file,
-            offsets: self.offsets,
-            checksum: self.checksum,
-        })
+        Ok(FileIndex { data: self.data.clone(), file, offsets: self.offsets, checksum: self.checksum })
     }
 
     fn keep(&mut self, object: &Map<String, Json>) -> Result<()> {
@@ -241,15 +224,10 @@ impl<'a> IndexBuilder<'a> {
         }
         let scratch = match &mut self.scratch {
             Some(scratch) => scratch,
-            none => none.insert(BufWriter::new(
-                tempfile::tempfile_in(self.folder).map_err(failed)?,
-            )),
+            none => none.insert(BufWriter::new(tempfile::tempfile_in(self.folder).map_err(failed)?)),
         };
         scratch.write_all(&bytes).map_err(failed)?;
-        let at = self
-            .offsets
-            .last()
-            .map_or(0, |row| row.at + u64::from(row.length));
+        let at = self.offsets.last().map_or(0, |row| row.at + u64::from(row.length));
         self.offsets.push(RowOffset::of(at, &bytes));
         Ok(())
     }
@@ -285,23 +263,13 @@ impl Sink for IndexBuilder<'_> {
 impl RowOffset {
     /// The length fits in 32 bits, since no row exceeds `MAX_ROW_BYTES`.
     fn of(at: u64, bytes: &[u8]) -> RowOffset {
-        RowOffset {
-            at,
-            length: bytes.len() as u32,
-            checksum: crc32fast::hash(bytes),
-        }
+        RowOffset { at, length: bytes.len() as u32, checksum: crc32fast::hash(bytes) }
     }
 }
 
 fn unwritten(data: &Data, folder: &Path, error: &std::io::Error) -> Box<Diagnostic> {
-    let message = format!(
-        "the rows of `{}` cannot be written to a scratch file in `{}`: {error}",
-        data.path,
-        folder.display()
-    );
-    let help = format!(
-        "a `{}` file is unpacked into one; a jsonl file needs none",
-        data.format
-    );
+    let message =
+        format!("the rows of `{}` cannot be written to a scratch file in `{}`: {error}", data.path, folder.display());
+    let help = format!("a `{}` file is unpacked into one; a jsonl file needs none", data.format);
     data_error(data, message, help)
 }

@@ -69,8 +69,7 @@ struct Printed {
 /// `tests/reference/printed_chats.py` wrote the fixture.
 #[test]
 fn a_list_that_is_written_in_a_text_is_read() {
-    let printed: Vec<Printed> =
-        serde_json::from_str(include_str!("fixtures/printed_chats.json")).unwrap();
+    let printed: Vec<Printed> = serde_json::from_str(include_str!("fixtures/printed_chats.json")).unwrap();
     assert_eq!(printed.len(), 21);
     for Printed { text, messages } in printed {
         let expected = read(messages.clone()).unwrap();
@@ -88,31 +87,20 @@ fn a_list_that_is_written_in_a_text_is_read() {
 fn a_row_gives_the_template_its_tools_and_variables() {
     let tools = json!([{"type": "function", "function": {"name": "weather"}}]);
     let given = |row: Value| {
-        let chat = conversation(
-            &json!([{"role": "user", "content": "Hi"}]),
-            row.as_object().unwrap(),
-        );
+        let chat = conversation(&json!([{"role": "user", "content": "Hi"}]), row.as_object().unwrap());
         let chat = chat.unwrap();
-        let found = chat
-            .variables()
-            .map(|(name, json)| (name.clone(), json.clone()));
+        let found = chat.variables().map(|(name, json)| (name.clone(), json.clone()));
         Value::Object(found.collect())
     };
     let both = json!({"tools": tools, "enable_thinking": false});
     let kwargs = json!({"enable_thinking": false});
-    assert_eq!(
-        given(json!({"tools": tools, "chat_template_kwargs": kwargs})),
-        both
-    );
+    assert_eq!(given(json!({"tools": tools, "chat_template_kwargs": kwargs})), both);
     let texts = json!({"tools": tools.to_string(), "chat_template_kwargs": kwargs.to_string()});
     assert_eq!(given(texts), both);
     for none in [json!(null), json!([]), json!("[]"), json!("")] {
         assert_eq!(given(json!({"tools": none, "other": 1})), json!({}));
     }
-    let odd = conversation(
-        &json!([]),
-        json!({"tools": "a hammer"}).as_object().unwrap(),
-    );
+    let odd = conversation(&json!([]), json!({"tools": "a hammer"}).as_object().unwrap());
     assert!(matches!(odd, Err(CellError::Part(said, _)) if said.starts_with("`tools` is text")));
 }
 
@@ -120,26 +108,11 @@ fn a_row_gives_the_template_its_tools_and_variables() {
 fn what_is_no_conversation_says_which_message_lacks_what() {
     let user = json!({"role": "user", "content": "hi"});
     for (chat, expected) in [
-        (
-            json!([user, {"role": "assistant"}]),
-            "message 2 has no `content` (it has `role`)",
-        ),
-        (
-            json!([{"text": "hi"}]),
-            "message 1 has no `role` (it has `text`)",
-        ),
-        (
-            json!([{"role": 3, "content": "hi"}]),
-            "`role` of message 1 is a number, not text",
-        ),
-        (
-            json!([user, {"role": "assistant", "content": null}]),
-            "`content` of message 2 is null",
-        ),
-        (
-            json!([user, {"role": "assistant", "content": 5}]),
-            "`content` of message 2 is a number, not text",
-        ),
+        (json!([user, {"role": "assistant"}]), "message 2 has no `content` (it has `role`)"),
+        (json!([{"text": "hi"}]), "message 1 has no `role` (it has `text`)"),
+        (json!([{"role": 3, "content": "hi"}]), "`role` of message 1 is a number, not text"),
+        (json!([user, {"role": "assistant", "content": null}]), "`content` of message 2 is null"),
+        (json!([user, {"role": "assistant", "content": 5}]), "`content` of message 2 is a number, not text"),
         (json!(["hi"]), "message 1 is text, not an object"),
         (
             json!([{"role": "user", "content": [{"type": "text", "text": "?"}, {"type": "image_url", "image_url": {}}]}]),

@@ -39,10 +39,7 @@ fn declared(format: &str, path: &str, columns: &[(&str, Elem)]) -> Data {
 }
 
 fn split(path: &str, split: &str) -> Data {
-    Data {
-        split: Some(split.into()),
-        ..declared("hf", path, &ALL[..1])
-    }
+    Data { split: Some(split.into()), ..declared("hf", path, &ALL[..1]) }
 }
 
 fn fixtures() -> PathBuf {
@@ -60,9 +57,7 @@ fn texts(data: &Data, folder: &Path) -> Vec<String> {
         panic!("a column of texts");
     };
     let texts = texts.into_iter();
-    texts
-        .map(|t| t.map_or("none".into(), |t| t.to_string()))
-        .collect()
+    texts.map(|t| t.map_or("none".into(), |t| t.to_string())).collect()
 }
 
 fn refused(data: &Data, folder: &Path) -> Diagnostic {
@@ -90,15 +85,7 @@ fn every_type_of_every_codec_is_read_in_any_order() {
         assert_eq!(table.rows(), 10, "{codec}");
         // Of other row groups, and one twice.
         let cells = table.take(&[0, 1, 2, 3, 4, 5], &[9, 0, 3, 0, 2]).unwrap();
-        let [
-            Cells::Text(t),
-            Cells::Int(i),
-            Cells::Float(f),
-            b,
-            l,
-            Cells::Chat(c),
-        ] = &cells[..]
-        else {
+        let [Cells::Text(t), Cells::Int(i), Cells::Float(f), b, l, Cells::Chat(c)] = &cells[..] else {
             panic!("six columns of the declared types");
         };
         let some = |text: &str| Some(text.into());
@@ -110,35 +97,20 @@ fn every_type_of_every_codec_is_read_in_any_order() {
         let Cells::Json(l) = l else {
             panic!("lists of texts");
         };
-        assert_eq!(
-            (l[0].to_string(), l[4].to_string()),
-            ("[]".into(), r#"["w0","w1"]"#.into())
-        );
-        assert_eq!(
-            (c[0].messages[1].role(), &*c[0].messages[1].text()),
-            ("assistant", "a9")
-        );
+        assert_eq!((l[0].to_string(), l[4].to_string()), ("[]".into(), r#"["w0","w1"]"#.into()));
+        assert_eq!((c[0].messages[1].role(), &*c[0].messages[1].text()), ("assistant", "a9"));
     }
 }
 
 #[test]
 fn a_parquet_column_of_another_type_or_name_is_told_with_its_row() {
-    let d = refused(
-        &declared("parquet", "none.parquet", &[("b", Elem::Text)]),
-        &fixtures(),
-    );
+    let d = refused(&declared("parquet", "none.parquet", &[("b", Elem::Text)]), &fixtures());
     assert_eq!(d.code, "D302");
-    assert_eq!(
-        d.message,
-        "row 1 of `none.parquet`: `b` is true or false, the program declares `text`"
-    );
+    assert_eq!(d.message, "row 1 of `none.parquet`: `b` is true or false, the program declares `text`");
     let columns = [("t", Elem::Text), ("extr", Elem::Text)];
     let d = refused(&declared("parquet", "none.parquet", &columns), &fixtures());
     assert_eq!(d.code, "D301");
-    assert_eq!(
-        d.message,
-        "`none.parquet` has no column `extr` (row 1 has `t`, `i`, `f`, `b`, `l`, `c`, `extra`)"
-    );
+    assert_eq!(d.message, "`none.parquet` has no column `extr` (row 1 has `t`, `i`, `f`, `b`, `l`, `c`, `extra`)");
     assert!(d.help.unwrap().contains("`extra`"));
 }
 
@@ -192,9 +164,7 @@ proptest! {
 fn a_split_is_its_shards_in_order() {
     assert_eq!(
         texts(&split("hub", "train"), &fixtures()),
-        [
-            "é0", "é1", "é2", "é3", "none", "é5", "é6", "é7", "é8", "none"
-        ]
+        ["é0", "é1", "é2", "é3", "none", "é5", "é6", "é7", "é8", "none"]
     );
     assert_eq!(texts(&split("hub", "test"), &fixtures()), ["x", "y"]);
 }
@@ -217,13 +187,9 @@ fn a_compressed_file_reads_as_the_file_itself() {
     let dir = tempfile::tempdir().unwrap();
     let file = std::fs::File::create(dir.path().join("t.jsonl")).unwrap();
     let mut gzip = flate2::write::GzEncoder::new(file, flate2::Compression::fast());
-    gzip.write_all(b"{\"t\": \"a\"}\n\n{\"t\": \"b\"}\n")
-        .unwrap();
+    gzip.write_all(b"{\"t\": \"a\"}\n\n{\"t\": \"b\"}\n").unwrap();
     gzip.finish().unwrap();
-    assert_eq!(
-        texts(&declared("jsonl", "t.jsonl", &ALL[..1]), dir.path()),
-        ["a", "b"]
-    );
+    assert_eq!(texts(&declared("jsonl", "t.jsonl", &ALL[..1]), dir.path()), ["a", "b"]);
 }
 
 #[test]
@@ -231,20 +197,9 @@ fn a_file_that_changes_under_a_run_is_noticed_and_one_that_grows_is_not_disturbe
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("t.jsonl");
     std::fs::write(&path, "{\"t\": \"a\"}\n{\"t\": \"b\"}\n").unwrap();
-    let table = load(
-        &declared("jsonl", "t.jsonl", &ALL[..1]),
-        dir.path(),
-        dir.path(),
-    )
-    .unwrap();
+    let table = load(&declared("jsonl", "t.jsonl", &ALL[..1]), dir.path(), dir.path()).unwrap();
     std::fs::write(&path, "{\"t\": \"a\"}\n{\"t\": \"c\"}\n{\"t\": \"d\"}\n").unwrap();
-    assert_eq!(
-        table.take(&[0], &[0]).unwrap(),
-        [Cells::Text(vec![Some("a".into())])]
-    );
+    assert_eq!(table.take(&[0], &[0]).unwrap(), [Cells::Text(vec![Some("a".into())])]);
     let d = table.take(&[0], &[1]).unwrap_err();
-    assert_eq!(
-        d.message,
-        "`t.jsonl` changed while being read: row 2 is different"
-    );
+    assert_eq!(d.message, "`t.jsonl` changed while being read: row 2 is different");
 }

@@ -34,15 +34,8 @@ fn texts(part: &str, name: &str) -> Cells {
 
 #[test]
 fn a_table_has_the_same_cells_in_every_form() {
-    let columns = [
-        ("question", Elem::Text),
-        ("level", Elem::Int),
-        ("weight", Elem::Float),
-        ("good", Elem::Bool),
-    ];
-    let numbers = |name: &str| -> Vec<Option<f64>> {
-        expected("rows", name).iter().map(Json::as_f64).collect()
-    };
+    let columns = [("question", Elem::Text), ("level", Elem::Int), ("weight", Elem::Float), ("good", Elem::Bool)];
+    let numbers = |name: &str| -> Vec<Option<f64>> { expected("rows", name).iter().map(Json::as_f64).collect() };
     let good = expected("rows", "good");
     let good: Vec<bool> = good.iter().filter_map(Json::as_bool).collect();
     let mut forms = 0;
@@ -54,18 +47,10 @@ fn a_table_has_the_same_cells_in_every_form() {
             _ => continue,
         };
         let cells = read(&declared(format, &name, &columns));
-        let [
-            question,
-            Cells::Int(level),
-            Cells::Float(weight),
-            Cells::Bool(right),
-        ] = &cells[..]
-        else {
+        let [question, Cells::Int(level), Cells::Float(weight), Cells::Bool(right)] = &cells[..] else {
             panic!("four columns of the declared types");
         };
-        let found = |cells: &[f64]| -> Vec<Option<f64>> {
-            cells.iter().map(|x| (!x.is_nan()).then_some(*x)).collect()
-        };
+        let found = |cells: &[f64]| -> Vec<Option<f64>> { cells.iter().map(|x| (!x.is_nan()).then_some(*x)).collect() };
         assert_eq!(*question, texts("rows", "question"), "{name}");
         assert_eq!(found(level), numbers("level"), "{name}");
         assert_eq!(found(weight), numbers("weight"), "{name}");
@@ -86,42 +71,19 @@ fn fields_of_a_parquet_file_are_columns_whatever_packs_it() {
     ];
     for codec in ["snappy", "gzip", "brotli", "lz4", "zstd"] {
         let cells = read(&declared("parquet", &format!("{codec}.parquet"), &columns));
-        let [
-            truth,
-            Cells::Json(lists),
-            Cells::Text(first),
-            Cells::Int(second),
-            Cells::Text(id),
-        ] = &cells[..]
-        else {
+        let [truth, Cells::Json(lists), Cells::Text(first), Cells::Int(second), Cells::Text(id)] = &cells[..] else {
             panic!("five columns of the declared types");
         };
-        assert_eq!(
-            *truth,
-            texts("nested", "reward_model.ground_truth"),
-            "{codec}"
-        );
+        assert_eq!(*truth, texts("nested", "reward_model.ground_truth"), "{codec}");
         let texts = expected("nested", "answers.text");
         for (row, list) in texts.iter().enumerate() {
-            let list: Vec<&str> = list
-                .as_array()
-                .unwrap()
-                .iter()
-                .filter_map(Json::as_str)
-                .collect();
+            let list: Vec<&str> = list.as_array().unwrap().iter().filter_map(Json::as_str).collect();
             assert_eq!(*lists[row], serde_json::json!(list), "{codec}");
             assert_eq!(first[row].as_deref(), list.first().copied(), "{codec}");
             assert_eq!(second[row].is_nan(), list.len() < 2, "{codec}");
         }
         let numbers = expected("nested", "id");
         let digits: Vec<String> = numbers.iter().map(Json::to_string).collect();
-        assert_eq!(
-            id.iter()
-                .flatten()
-                .map(|t| t.to_string())
-                .collect::<Vec<_>>(),
-            digits,
-            "{codec}"
-        );
+        assert_eq!(id.iter().flatten().map(|t| t.to_string()).collect::<Vec<_>>(), digits, "{codec}");
     }
 }

@@ -15,12 +15,7 @@ fn set(split: Option<&str>, config: Option<&str>) -> Data {
         path: "set".into(),
         split: split.map(String::from),
         config: config.map(String::from),
-        columns: vec![Column {
-            name: "t".into(),
-            source: "t".into(),
-            elem: Elem::Text,
-            span: Span::default(),
-        }],
+        columns: vec![Column { name: "t".into(), source: "t".into(), elem: Elem::Text, span: Span::default() }],
         span: Span::default(),
         pool: None,
         has_python_reward: false,
@@ -37,11 +32,8 @@ fn directory(files: &[&str], card: Option<&str>) -> tempfile::TempDir {
         std::fs::write(path, text).unwrap();
     };
     for file in files {
-        let text = if file.ends_with(".csv") {
-            format!("t\n{file}\n")
-        } else {
-            json!({ "t": file }).to_string() + "\n"
-        };
+        let text =
+            if file.ends_with(".csv") { format!("t\n{file}\n") } else { json!({ "t": file }).to_string() + "\n" };
         write(file, text);
     }
     if let Some(card) = card {
@@ -81,11 +73,7 @@ fn every_split_has_the_rows_that_datasets_gives() {
         for (split, expected) in case["splits"].as_object().into_iter().flatten() {
             let data = set(Some(split), case["config"].as_str());
             let rows = rows(dir.path(), &data);
-            assert_eq!(
-                rows.as_ref().ok(),
-                Some(&texts(expected)),
-                "{split} of {case}: {rows:?}"
-            );
+            assert_eq!(rows.as_ref().ok(), Some(&texts(expected)), "{split} of {case}: {rows:?}");
             read += 1;
         }
     }
@@ -94,23 +82,11 @@ fn every_split_has_the_rows_that_datasets_gives() {
 
 #[test]
 fn what_was_asked_for_by_other_words_is_still_found() {
-    let sharded = [
-        "train_sft-00000-of-00001.jsonl",
-        "test_sft-00000-of-00001.jsonl",
-    ];
-    let parts = [
-        "main/train.jsonl",
-        "socratic/train.jsonl",
-        "socratic/test.jsonl",
-    ];
+    let sharded = ["train_sft-00000-of-00001.jsonl", "test_sft-00000-of-00001.jsonl"];
+    let parts = ["main/train.jsonl", "socratic/train.jsonl", "socratic/test.jsonl"];
     for (files, split, config, expected) in [
         (&sharded[..], Some("train_sft"), None, &sharded[..1]),
-        (
-            &["dev.jsonl", "test.jsonl"],
-            Some("dev"),
-            None,
-            &["dev.jsonl"],
-        ),
+        (&["dev.jsonl", "test.jsonl"], Some("dev"), None, &["dev.jsonl"]),
         (&["only_test.jsonl"], None, None, &["only_test.jsonl"]),
         (&parts, None, Some("socratic"), &parts[1..2]),
         (&parts, Some("test"), Some("socratic"), &parts[2..]),
@@ -129,21 +105,15 @@ fn a_choice_or_a_gap_is_told_with_the_names_there_are() {
         plain(&["train.jsonl", "test.jsonl"], Some("trian"), None),
         "`set` has no split `trian`; it has `test`, `train`"
     );
-    assert!(
-        plain(&["train.jsonl"], Some("train[:10%]"), None).starts_with(
-            "`train[:10%]` is a slice or a combination of splits, and `hf` reads one whole split; in Python, "
-        )
-    );
+    assert!(plain(&["train.jsonl"], Some("train[:10%]"), None).starts_with(
+        "`train[:10%]` is a slice or a combination of splits, and `hf` reads one whole split; in Python, "
+    ));
     assert_eq!(
         plain(&["dev.jsonl", "test.jsonl"], None, None),
         "`set` has the splits `test`, `validation`, and none was chosen; as in `hf(\"set\", split: \"test\")`"
     );
     assert_eq!(
-        plain(
-            &["main/train.jsonl", "other/train.jsonl"],
-            None,
-            Some("mian")
-        ),
+        plain(&["main/train.jsonl", "other/train.jsonl"], None, Some("mian")),
         "`set` has no configuration `mian`; it has the folders `main`, `other`"
     );
     assert_eq!(
@@ -160,10 +130,7 @@ fn a_choice_or_a_gap_is_told_with_the_names_there_are() {
         refused(&files, Some(card), set(None, None)),
         "`set` has the configurations `a`, `b`, and none was chosen; as in `hf(\"set\", config: \"a\")`"
     );
-    assert_eq!(
-        refused(&files, Some(card), set(None, Some("c"))),
-        "`set` has no configuration `c`; it has `a`, `b`"
-    );
+    assert_eq!(refused(&files, Some(card), set(None, Some("c"))), "`set` has no configuration `c`; it has `a`, `b`");
     assert!(
         refused(&files, Some("---\nconfigs: [\n---\n"), set(None, None))
             .starts_with("`set` cannot be read: README.md is no YAML: ")
@@ -172,26 +139,16 @@ fn a_choice_or_a_gap_is_told_with_the_names_there_are() {
 
 #[test]
 fn a_split_of_which_a_file_is_missing_is_refused() {
-    let two = [
-        "data/train-00000-of-00003.jsonl",
-        "data/train-00002-of-00003.jsonl",
-    ];
+    let two = ["data/train-00000-of-00003.jsonl", "data/train-00002-of-00003.jsonl"];
     assert_eq!(
         refused(&two, None, set(None, None)),
         "`set` is missing files of the split `train`: `data/train-00001-of-00003.jsonl` is missing; its card or the \
          names of its other files refer to them: download or copy the data set again"
     );
     let one = ["x/part-00007-of-00100.jsonl"];
-    assert!(
-        refused(&one, None, set(None, None))
-            .contains("99 files are missing, `x/part-00000-of-00100.jsonl` first")
-    );
+    assert!(refused(&one, None, set(None, None)).contains("99 files are missing, `x/part-00000-of-00100.jsonl` first"));
     let card = |path: &str| format!("---\nconfigs:\n- config_name: a\n  data_files: {path}\n---\n");
-    let said = refused(
-        &["a.jsonl"],
-        Some(&card("[a.jsonl, b.jsonl]")),
-        set(None, None),
-    );
+    let said = refused(&["a.jsonl"], Some(&card("[a.jsonl, b.jsonl]")), set(None, None));
     assert!(said.contains("`b.jsonl` is missing"), "{said}");
     // A card may name some of the shards, and some count from 1.
     let dir = directory(&two, Some(&card("data/train-00000-*")));

@@ -18,63 +18,21 @@ fn qa(rows: &[[&str; 2]]) -> Vec<Cells> {
 fn a_table_is_read_whatever_separates_its_cells() {
     let clean = qa(&[["1, 2?", "3"], ["say \"x\"", "x"]]);
     for (what, text) in [
-        (
-            "commas",
-            "question,answer\n\"1, 2?\",3\n\"say \"\"x\"\"\",x\n",
-        ),
-        (
-            "semicolons",
-            "question;answer\n1, 2?;3\n\"say \"\"x\"\"\";x\n",
-        ),
-        (
-            "tabs",
-            "question\tanswer\r\n1, 2?\t3\r\n\"say \"\"x\"\"\"\tx\r\n",
-        ),
+        ("commas", "question,answer\n\"1, 2?\",3\n\"say \"\"x\"\"\",x\n"),
+        ("semicolons", "question;answer\n1, 2?;3\n\"say \"\"x\"\"\";x\n"),
+        ("tabs", "question\tanswer\r\n1, 2?\t3\r\n\"say \"\"x\"\"\"\tx\r\n"),
         ("bars", "question|answer\n1, 2?|3\n\"say \"\"x\"\"\"|x\n"),
-        (
-            "spaces",
-            "question, answer\n\"1, 2?\", 3\n\"say \"\"x\"\"\", \"x\"\n",
-        ),
-        (
-            "names with spaces",
-            "question , answer \n\"1, 2?\",3\n\"say \"\"x\"\"\",x\n",
-        ),
-        (
-            "Excel's hint",
-            "sep=;\r\nquestion;answer\r\n1, 2?;3\r\n\"say \"\"x\"\"\";x\r\n",
-        ),
-        (
-            "a title",
-            "Sums of 2024,\n,\nquestion,answer\n\"1, 2?\",3\n\"say \"\"x\"\"\",x\n",
-        ),
-        (
-            "a note",
-            "# exported, by hand\nquestion,answer\n\"1, 2?\",3\n\"say \"\"x\"\"\",x\n",
-        ),
-        (
-            "an index",
-            ",question,answer\n0,\"1, 2?\",3\n1,\"say \"\"x\"\"\",x\n",
-        ),
-        (
-            "R's index",
-            "question,answer\n\"1\",\"1, 2?\",3\n\"2\",\"say \"\"x\"\"\",x\n",
-        ),
-        (
-            "empty rows",
-            "question,answer\n\"1, 2?\",3\n,\n\"say \"\"x\"\"\",x\n,\n , \n\n",
-        ),
-        (
-            "trailing commas",
-            "question,answer,\n\"1, 2?\",3,\n\"say \"\"x\"\"\",x,\n",
-        ),
-        (
-            "Spark's quotes",
-            "question,answer\n\"1, 2?\",3\n\"say \\\"x\\\"\",x\n",
-        ),
-        (
-            "old Mac lines",
-            "question,answer\r\"1, 2?\",3\r\"say \"\"x\"\"\",x",
-        ),
+        ("spaces", "question, answer\n\"1, 2?\", 3\n\"say \"\"x\"\"\", \"x\"\n"),
+        ("names with spaces", "question , answer \n\"1, 2?\",3\n\"say \"\"x\"\"\",x\n"),
+        ("Excel's hint", "sep=;\r\nquestion;answer\r\n1, 2?;3\r\n\"say \"\"x\"\"\";x\r\n"),
+        ("a title", "Sums of 2024,\n,\nquestion,answer\n\"1, 2?\",3\n\"say \"\"x\"\"\",x\n"),
+        ("a note", "# exported, by hand\nquestion,answer\n\"1, 2?\",3\n\"say \"\"x\"\"\",x\n"),
+        ("an index", ",question,answer\n0,\"1, 2?\",3\n1,\"say \"\"x\"\"\",x\n"),
+        ("R's index", "question,answer\n\"1\",\"1, 2?\",3\n\"2\",\"say \"\"x\"\"\",x\n"),
+        ("empty rows", "question,answer\n\"1, 2?\",3\n,\n\"say \"\"x\"\"\",x\n,\n , \n\n"),
+        ("trailing commas", "question,answer,\n\"1, 2?\",3,\n\"say \"\"x\"\"\",x,\n"),
+        ("Spark's quotes", "question,answer\n\"1, 2?\",3\n\"say \\\"x\\\"\",x\n"),
+        ("old Mac lines", "question,answer\r\"1, 2?\",3\r\"say \"\"x\"\"\",x"),
     ] {
         assert_eq!(cells("csv", text, &QA), clean, "{what}");
     }
@@ -101,18 +59,13 @@ fn decimal_commas_are_read_where_cells_are_apart_by_another_sign() {
     let read = cells("csv", text, &numbers);
     assert_eq!(read[0], Cells::Float(vec![5.5, -0.125, 1234.567, 1000.0]));
     assert!(matches!(&read[1], Cells::Text(t) if t[0].as_deref() == Some("5,5")));
-    for (format, text) in [
-        ("csv", "x;t\n1,250;a\n"),
-        ("csv", "x,t\n\"1,250\",a\n"),
-        ("jsonl", "{\"x\": \"1,250\", \"t\": \"\"}"),
-    ] {
+    for (format, text) in
+        [("csv", "x;t\n1,250;a\n"), ("csv", "x,t\n\"1,250\",a\n"), ("jsonl", "{\"x\": \"1,250\", \"t\": \"\"}")]
+    {
         let [code, message, help] = said(format, text, &numbers);
         assert_eq!(code, "D302");
         assert!(message.contains("`x` is the text `1,250`"), "{message}");
-        assert!(
-            help.contains("`x: text`") && help.contains("`number(x)`"),
-            "{help}"
-        );
+        assert!(help.contains("`x: text`") && help.contains("`number(x)`"), "{help}");
     }
 }
 
@@ -137,12 +90,7 @@ fn numbers_are_read_from_texts_that_are_plainly_numbers() {
         let row = format!("{{\"n\": 1}}\n{{\"n\": \"{value}\"}}");
         let [code, message, help] = said("jsonl", row, &[("n", Elem::Float)]);
         assert_eq!(code, "D302");
-        assert_eq!(
-            message,
-            format!(
-                "row 2 of `train.jsonl`: `n` is the text `{value}`, the program declares `float`"
-            )
-        );
+        assert_eq!(message, format!("row 2 of `train.jsonl`: `n` is the text `{value}`, the program declares `float`"));
         assert!(help.contains(way_out), "{value}: {help}");
     }
     let [_, _, help] = said("jsonl", "{\"n\": 9007199254740993}", &[("n", Elem::Int)]);
@@ -158,11 +106,7 @@ fn a_text_has_numbers_as_they_are_written() {
     assert_eq!(texts("jsonl", text, "a"), expected);
     let list = format!("[{}]", text.trim_end().replace('\n', ",\n"));
     assert_eq!(texts("json", list, "a"), expected);
-    let lists = cells(
-        "jsonl",
-        "{\"l\": [1.50, \"x\"]}\n{\"l\": null}\n{}\n",
-        &[("l", Elem::TextList)],
-    );
+    let lists = cells("jsonl", "{\"l\": [1.50, \"x\"]}\n{\"l\": null}\n{}\n", &[("l", Elem::TextList)]);
     assert_eq!(
         lists,
         [Cells::Json(vec![
@@ -187,28 +131,15 @@ fn labels_are_read_however_they_are_spelled() {
         ("f", "t"),
     ] {
         let expected = [Cells::Bool(vec![false, true])];
-        assert_eq!(
-            cells("csv", format!("good\n{no}\n{yes}\n"), &good),
-            expected,
-            "{yes}"
-        );
+        assert_eq!(cells("csv", format!("good\n{no}\n{yes}\n"), &good), expected, "{yes}");
         let rows = format!("{{\"good\": \"{no}\"}}\n{{\"good\": \"{yes}\"}}\n");
         assert_eq!(cells("jsonl", rows, &good), expected, "{yes}");
     }
-    assert_eq!(
-        cells("jsonl", "{\"good\": 0}\n{\"good\": 1.0}\n", &good),
-        [Cells::Bool(vec![false, true])]
-    );
+    assert_eq!(cells("jsonl", "{\"good\": 0}\n{\"good\": 1.0}\n", &good), [Cells::Bool(vec![false, true])]);
     for (cell, way_out) in [
-        (
-            "\"bad\"",
-            "declare `good: text` and compare it: `good == \"bad\"`",
-        ),
+        ("\"bad\"", "declare `good: text` and compare it: `good == \"bad\"`"),
         ("2", "declare `good: int` and compare it: `good == 2`"),
-        (
-            "null",
-            "leave such rows out of the file, or declare `good: int`, which may be none, and write `good == 1`",
-        ),
+        ("null", "leave such rows out of the file, or declare `good: int`, which may be none, and write `good == 1`"),
     ] {
         let [code, _, help] = said("jsonl", format!("{{\"good\": {cell}}}"), &good);
         assert_eq!((code.as_str(), help.as_str()), ("D302", way_out));
@@ -219,32 +150,19 @@ fn labels_are_read_however_they_are_spelled() {
 fn a_key_that_some_rows_leave_out_is_none() {
     let rows = "{\"q\": \"a\"}\n{\"q\": \"b\", \"input\": \"c\", \"n\": 2}\n";
     assert_eq!(texts("jsonl", rows, "input"), [None, Some("c".into())]);
-    assert_eq!(
-        texts(
-            "json",
-            format!("[{}]", rows.trim().replace('\n', ",")),
-            "input"
-        ),
-        [None, Some("c".into())]
-    );
+    assert_eq!(texts("json", format!("[{}]", rows.trim().replace('\n', ",")), "input"), [None, Some("c".into())]);
     let Cells::Int(n) = &cells("jsonl", rows, &[("n", Elem::Int)])[0] else {
         panic!("a column of numbers");
     };
     assert!(n[0].is_nan() && n[1] == 2.0);
     let [code, message, _] = said("jsonl", rows, &[("inputs", Elem::Text)]);
     assert_eq!(code, "D301");
-    assert_eq!(
-        message,
-        "`train.jsonl` has no column `inputs` (row 1 has `q`)"
-    );
+    assert_eq!(message, "`train.jsonl` has no column `inputs` (row 1 has `q`)");
     // A boolean cannot be none.
     let rows = "{\"q\": 1}\n{\"q\": 1, \"b\": true}\n";
     let [code, message, _] = said("jsonl", rows, &[("q", Elem::Int), ("b", Elem::Bool)]);
     assert_eq!(code, "D302");
-    assert_eq!(
-        message,
-        "row 1 of `train.jsonl`: `b` has no value, the program declares `bool`"
-    );
+    assert_eq!(message, "row 1 of `train.jsonl`: `b` has no value, the program declares `bool`");
 }
 
 #[test]
@@ -252,11 +170,7 @@ fn a_key_may_come_after_the_first_rows() {
     use rlhf_data::{Extent, HEAD, read};
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("late.jsonl");
-    std::fs::write(
-        &path,
-        "{\"q\": 1}\n".repeat(2 * HEAD) + "{\"q\": 1, \"a\": 2}\n",
-    )
-    .unwrap();
+    std::fs::write(&path, "{\"q\": 1}\n".repeat(2 * HEAD) + "{\"q\": 1, \"a\": 2}\n").unwrap();
     let data = common::declared("jsonl", "late.jsonl", &[("a", Elem::Int)]);
     let head = read(&data, &path, Extent::Head).unwrap();
     assert_eq!((head.rows.len(), head.complete), (HEAD, false));
@@ -275,47 +189,27 @@ fn fields_inside_fields_are_columns_by_their_path() {
         ("extra.n", "4.50"),
     ] {
         for text in [row.to_string(), format!("{row}\n{row}")] {
-            assert_eq!(
-                texts("jsonl", text, path)[0].as_deref(),
-                Some(expected),
-                "{path}"
-            );
+            assert_eq!(texts("jsonl", text, path)[0].as_deref(), Some(expected), "{path}");
         }
-        assert_eq!(
-            texts("json", format!("[{row}]"), path)[0].as_deref(),
-            Some(expected),
-            "{path}"
-        );
+        assert_eq!(texts("json", format!("[{row}]"), path)[0].as_deref(), Some(expected), "{path}");
     }
     let table = "question,reward_model\na,\"{\"\"ground_truth\"\": 7}\"\n";
-    assert_eq!(
-        texts("csv", table, "reward_model.ground_truth"),
-        [Some("7".into())]
-    );
+    assert_eq!(texts("csv", table, "reward_model.ground_truth"), [Some("7".into())]);
     for wanted in ["ground_truth", "truth"] {
         let [code, message, help] = said("jsonl", row, &[(wanted, Elem::Text)]);
         assert_eq!(code, "D301");
         assert!(message.contains("`reward_model.ground_truth`"), "{message}");
-        assert!(
-            help.contains("from \"reward_model.ground_truth\""),
-            "{help}"
-        );
+        assert!(help.contains("from \"reward_model.ground_truth\""), "{help}");
     }
     let [code, _, help] = said("jsonl", row, &[("reward_model", Elem::Text)]);
     assert_eq!(code, "D302");
-    assert!(
-        help.ends_with("`reward_model: text from \"reward_model.ground_truth\"`"),
-        "{help}"
-    );
+    assert!(help.ends_with("`reward_model: text from \"reward_model.ground_truth\"`"), "{help}");
 }
 
 #[test]
 fn json_is_read_in_the_forms_that_tables_have() {
     let x = [("x", Elem::Int), ("t", Elem::Text)];
-    let clean = [
-        Cells::Int(vec![1.0, 2.0]),
-        Cells::Text(vec![Some("a".into()), Some("b".into())]),
-    ];
+    let clean = [Cells::Int(vec![1.0, 2.0]), Cells::Text(vec![Some("a".into()), Some("b".into())])];
     for text in [
         "[{\"x\": 1, \"t\": \"a\"}, {\"x\": 2, \"t\": \"b\"}]",
         "{\"x\": 1, \"t\": \"a\"}\n{\"x\": 2, \"t\": \"b\"}\n",
@@ -331,20 +225,10 @@ fn json_is_read_in_the_forms_that_tables_have() {
             assert_eq!(cells(format, text, &x), clean, "{format}: {text}");
         }
     }
-    assert_eq!(
-        cells("json", "{\"x\": 1, \"t\": \"a\"}", &x)[0],
-        Cells::Int(vec![1.0])
-    );
-    let [code, message, _] = said(
-        "json",
-        "{\"train\": [{\"x\": 1}], \"test\": [{\"x\": 2}]}",
-        &x,
-    );
+    assert_eq!(cells("json", "{\"x\": 1, \"t\": \"a\"}", &x)[0], Cells::Int(vec![1.0]));
+    let [code, message, _] = said("json", "{\"train\": [{\"x\": 1}], \"test\": [{\"x\": 2}]}", &x);
     assert_eq!(code, "D300");
-    assert_eq!(
-        message,
-        "`train.json` is an object with the lists `train`, `test`"
-    );
+    assert_eq!(message, "`train.json` is an object with the lists `train`, `test`");
     for (text, way_out) in [
         ("[{\"x\": 1}, {\"x\": 2},]", "no comma"),
         ("{\"x\": 1},\n{\"x\": 2},\n", "no comma"),
@@ -363,22 +247,11 @@ fn json_is_read_in_the_forms_that_tables_have() {
 #[test]
 fn text_in_utf_16_is_read() {
     let rows = "{\"t\": \"é\"}\r\n{\"t\": \"漢\"}\r\n";
-    let little = |text: &str| {
-        text.encode_utf16()
-            .flat_map(u16::to_le_bytes)
-            .collect::<Vec<u8>>()
-    };
-    let big = |text: &str| {
-        text.encode_utf16()
-            .flat_map(u16::to_be_bytes)
-            .collect::<Vec<u8>>()
-    };
+    let little = |text: &str| text.encode_utf16().flat_map(u16::to_le_bytes).collect::<Vec<u8>>();
+    let big = |text: &str| text.encode_utf16().flat_map(u16::to_be_bytes).collect::<Vec<u8>>();
     let marked = format!("\u{feff}{rows}");
     for bytes in [little(rows), big(rows), little(&marked), big(&marked)] {
-        assert_eq!(
-            texts("jsonl", bytes, "t"),
-            [Some("é".into()), Some("漢".into())]
-        );
+        assert_eq!(texts("jsonl", bytes, "t"), [Some("é".into()), Some("漢".into())]);
     }
 }
 
@@ -409,9 +282,6 @@ fn an_archive_of_several_files_names_them() {
     let archive = [files, index, entry(b"PK\x05\x06", &end, "")].concat();
     let [code, message, _] = said("csv", archive, &QA);
     assert_eq!(code, "D300");
-    assert_eq!(
-        message,
-        "`train.csv` cannot be read: it is an archive of 2 files, such as `a.csv` and `b.csv`"
-    );
+    assert_eq!(message, "`train.csv` cannot be read: it is an archive of 2 files, such as `a.csv` and `b.csv`");
     assert!(loaded("csv", b"\x1f\x8b\x08 damaged", &QA).is_err());
 }

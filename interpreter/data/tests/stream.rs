@@ -14,12 +14,7 @@ fn set(format: &str, path: &str) -> Data {
         path: path.into(),
         split: None,
         config: None,
-        columns: vec![Column {
-            name: "i".into(),
-            source: "i".into(),
-            elem: Elem::Int,
-            span: Span::default(),
-        }],
+        columns: vec![Column { name: "i".into(), source: "i".into(), elem: Elem::Int, span: Span::default() }],
         span: Span::default(),
         pool: None,
         has_python_reward: false,
@@ -40,14 +35,8 @@ fn files(folder: &Path) -> Vec<Vec<DataFile>> {
     write("many/train-00000-of-00002.jsonl", lines[..4000].join("\n"));
     write("many/train-00001-of-00002.jsonl", lines[4000..].join("\n"));
     let sets = ["jsonl", "json", "csv"].map(|format| set(format, &format!("d.{format}")));
-    let sets = sets
-        .iter()
-        .chain([&set("hf", "many")])
-        .cloned()
-        .collect::<Vec<_>>();
-    sets.iter()
-        .map(|data| data_files(data, folder).unwrap())
-        .collect()
+    let sets = sets.iter().chain([&set("hf", "many")]).cloned().collect::<Vec<_>>();
+    sets.iter().map(|data| data_files(data, folder).unwrap()).collect()
 }
 
 #[test]
@@ -92,8 +81,5 @@ fn a_row_that_cannot_be_read_is_told_whatever_came_before_it() {
     let read = stream(&parts, Extent::All, &mut |_| ControlFlow::Continue(()));
     let (_, unreadable) = *read.unwrap_err();
     let message = unreadable.into_diagnostic().message;
-    assert!(
-        message.starts_with("line 5001 of `d.jsonl` is not a JSON object"),
-        "{message}"
-    );
+    assert!(message.starts_with("line 5001 of `d.jsonl` is not a JSON object"), "{message}");
 }

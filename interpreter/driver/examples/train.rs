@@ -13,10 +13,7 @@ fn main() -> rlhf_driver::Result<()> {
         let (name, value) = arg.split_once('=').expect("params are name=value");
         program = program.with_param(name, value);
     }
-    println!(
-        "trained: {}",
-        train(&program, &RunOptions::default())?.display()
-    );
+    println!("trained: {}", train(&program, &RunOptions::default())?.display());
     Ok(())
 }
 

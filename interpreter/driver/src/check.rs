@@ -102,12 +102,7 @@ impl Checker {
             diagnostics.extend(refusals);
             servers = ServerCommand::all(graph, &program.folder, self.options.dtype);
         }
-        CheckReport {
-            diagnostics,
-            sources,
-            unchecked,
-            servers: servers.iter().map(ServerCommand::line).collect(),
-        }
+        CheckReport { diagnostics, sources, unchecked, servers: servers.iter().map(ServerCommand::line).collect() }
     }
 
     /// Applies the safe fixes to a program's text. Returns the new text and the number of fixes; writes no file.
@@ -134,22 +129,13 @@ impl Checker {
 
     /// Runs the rules that read files on a compiled program, and adds the data excerpts that they quote to `sources`.
     #[doc(hidden)]
-    pub fn check_files(
-        &mut self,
-        graph: &Graph,
-        folder: &Path,
-        sources: &mut Sources,
-    ) -> Vec<Diagnostic> {
+    pub fn check_files(&mut self, graph: &Graph, folder: &Path, sources: &mut Sources) -> Vec<Diagnostic> {
         let CheckOptions { observer, .. } = &self.options;
         let scripts = workload::scripts(self.options.no_scripts);
         if self.options.announce_scripts && scripts == Scripts::Run {
             rlhf_check::announce_scripts(graph, folder, observer);
         }
-        let extent = if self.options.all_rows {
-            Extent::All
-        } else {
-            Extent::Head
-        };
+        let extent = if self.options.all_rows { Extent::All } else { Extent::Head };
         let mut found = self.session.check(graph, folder, extent, sources, observer);
         let mut graph = Cow::Borrowed(graph);
         if let Some(dtype) = self.options.dtype {
@@ -159,20 +145,12 @@ impl Checker {
         let plan = placement::check(&graph, folder, sources, (self.cluster.as_ref(), scripts));
         // M119 for an actual prompt is more precise than for the mean length.
         let has_long_prompt = found.iter().any(|d| d.code == "M119");
-        found.extend(
-            plan.into_iter()
-                .filter(|d| d.code != "M119" || !has_long_prompt),
-        );
+        found.extend(plan.into_iter().filter(|d| d.code != "M119" || !has_long_prompt));
         found
     }
 
     /// Downloads all but the weights of hub models. Returns errors for repositories that lack required files.
-    fn prefetch_configs(
-        &mut self,
-        graph: &Graph,
-        folder: &Path,
-        unchecked: &mut Vec<String>,
-    ) -> Vec<Diagnostic> {
+    fn prefetch_configs(&mut self, graph: &Graph, folder: &Path, unchecked: &mut Vec<String>) -> Vec<Diagnostic> {
         let mut refusals = vec![];
         for model in HubModel::all(graph, folder) {
             let id = &model.id;
@@ -189,13 +167,8 @@ impl Checker {
             }
             if hub::local_config(id, folder).is_none() {
                 let why = self.unreachable.get(id);
-                let why = why.map_or(
-                    "the hub is not contacted when scripts are disabled",
-                    String::as_str,
-                );
-                unchecked.push(format!(
-                    "`{id}` was not checked, since it is not on this machine: {why}"
-                ));
+                let why = why.map_or("the hub is not contacted when scripts are disabled", String::as_str);
+                unchecked.push(format!("`{id}` was not checked, since it is not on this machine: {why}"));
             }
         }
         refusals

@@ -36,10 +36,7 @@ pub enum ErrorKind {
 impl Error {
     /// Makes a usage error with its help line.
     pub fn usage(message: impl Into<String>, help: impl Into<String>) -> Error {
-        Error {
-            kind: ErrorKind::Usage,
-            ..Error::failed(message, help)
-        }
+        Error { kind: ErrorKind::Usage, ..Error::failed(message, help) }
     }
 
     /// Makes a failure with its help line.
@@ -67,11 +64,7 @@ impl Error {
 
 impl From<Vec<Diagnostic>> for Error {
     fn from(diagnostics: Vec<Diagnostic>) -> Error {
-        Error {
-            kind: ErrorKind::Failed,
-            diagnostics,
-            sources: Sources::default(),
-        }
+        Error { kind: ErrorKind::Failed, diagnostics, sources: Sources::default() }
     }
 }
 

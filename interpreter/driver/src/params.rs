@@ -20,8 +20,7 @@ const MAX_BYTES: usize = 1 << 20;
 /// Maximum number of keys in a params file. Each unknown one is a diagnostic.
 const MAX_KEYS: usize = 1000;
 
-const FORMAT: &str =
-    "a params file is TOML with a line per param, such as `lr = 1e-5` or `base = \"./model\"`";
+const FORMAT: &str = "a params file is TOML with a line per param, such as `lr = 1e-5` or `base = \"./model\"`";
 
 /// Params by name, in the order of their first mention, each with one value or with the values of a sweep.
 #[derive(Clone, Debug, Default)]
@@ -73,9 +72,7 @@ impl Params {
                 // A sentence would silently become a variant per clause.
                 Some(_) if part.starts_with(char::is_whitespace) => {
                     return Err(Error::usage(
-                        format!(
-                            "`{name}={list}` has a comma before a space, so it could be one value or several"
-                        ),
+                        format!("`{name}={list}` has a comma before a space, so it could be one value or several"),
                         "separate values by a comma alone; write a comma within a value as `\\,`, or put the value in a `--params` file",
                     ));
                 }
@@ -146,15 +143,10 @@ impl Params {
                 let text = scalar(item, file).ok_or_else(|| {
                     let kind = item.get_ref().type_str();
                     let message = format!("`{name}` holds a TOML {kind}, which no param can be");
-                    let help =
-                        "a param is a number, a boolean or a string, at the top level of the file";
+                    let help = "a param is a number, a boolean or a string, at the top level of the file";
                     mistake(file, key.span(), message, help)
                 })?;
-                let origin = Some(Origin {
-                    file: file.clone(),
-                    key: key.span(),
-                    value: item.span(),
-                });
+                let origin = Some(Origin { file: file.clone(), key: key.span(), value: item.span() });
                 Ok(Value { text, origin })
             };
             let values = items.into_iter().map(value).collect::<Result<_>>()?;
@@ -168,10 +160,7 @@ impl Value {
     /// Sets the param `name` of a program, whose params are `declared`.
     pub fn assign(&self, name: &str, program: &mut Program, declared: &[Param]) {
         let is_path = |p: &Param| p.name == name && ["path", "checkpoint"].contains(&&*p.ty);
-        let path = self
-            .origin
-            .as_ref()
-            .filter(|_| declared.iter().any(is_path));
+        let path = self.origin.as_ref().filter(|_| declared.iter().any(is_path));
         let path = path.and_then(|origin| origin.path(&self.text, &program.folder));
         program.set_param(name, path.unwrap_or_else(|| self.text.clone()));
         if let Some(origin) = &self.origin {
@@ -247,9 +236,6 @@ fn source(path: &Path) -> Result<Source> {
 fn mistake(file: &Source, at: Range<usize>, message: String, help: &str) -> Error {
     let mut error = Error::usage(message, help);
     let id: FileId = error.sources.add(file.clone());
-    error.diagnostics[0].labels.push(Label {
-        span: Span::new(id, at.start, at.end),
-        text: String::new(),
-    });
+    error.diagnostics[0].labels.push(Label { span: Span::new(id, at.start, at.end), text: String::new() });
     error
 }

@@ -57,11 +57,7 @@ impl Program {
                 return Program::of_file(&path, bytes);
             }
         }
-        Ok(Program::from_text(
-            &format!("{word}.rlhf"),
-            text,
-            shipped_data::folder(text),
-        ))
+        Ok(Program::from_text(&format!("{word}.rlhf"), text, shipped_data::folder(text)))
     }
 
     /// Makes a program from its text. `name` appears in diagnostics; paths in the text are relative to `folder`.
@@ -104,15 +100,9 @@ impl Program {
     fn of_file(path: &Path, bytes: Vec<u8>) -> Result<Program> {
         let name = path.display().to_string();
         let text = String::from_utf8(bytes).map_err(|_| {
-            Error::usage(
-                format!("`{name}` is not UTF-8 text"),
-                "a program is a text file, such as `grpo.rlhf`",
-            )
+            Error::usage(format!("`{name}` is not UTF-8 text"), "a program is a text file, such as `grpo.rlhf`")
         })?;
-        Ok(Program {
-            file: Some(path.into()),
-            ..Program::from_text(&name, text, disk::parent(path))
-        })
+        Ok(Program { file: Some(path.into()), ..Program::from_text(&name, text, disk::parent(path)) })
     }
 
     /// Compiles the program, reading its imports from its folder.
@@ -123,12 +113,8 @@ impl Program {
             let known = known.map(|(_, text)| text.clone());
             known.or_else(|| String::from_utf8(read(&within(&self.folder, path)).ok()?).ok())
         };
-        let mut compiled = compile::compile(&Request {
-            name: &self.name,
-            text: &self.text,
-            overrides: &self.params,
-            load: &load,
-        });
+        let mut compiled =
+            compile::compile(&Request { name: &self.name, text: &self.text, overrides: &self.params, load: &load });
         for (name, origin) in &self.origins {
             origin.locate(name, &mut compiled.diagnostics, &mut compiled.sources);
         }
@@ -196,10 +182,7 @@ fn unreadable(path: &Path, error: &std::io::Error) -> Error {
     }
     let help = match nearest(path) {
         Some(near) => format!("a similar name exists: `{}`", near.display()),
-        None => format!(
-            "programs are files; these are shipped: {} (`rlhf run grpo`)",
-            algorithms()
-        ),
+        None => format!("programs are files; these are shipped: {} (`rlhf run grpo`)", algorithms()),
     };
     Error::usage(format!("no file `{shown}`"), help)
 }

@@ -29,10 +29,7 @@ impl ServerCommand {
         let mut all: Vec<ServerCommand> = vec![];
         for url in graph.engines().flat_map(|(.., engine)| engine.urls()) {
             let new = ServerCommand::of(&url, graph, folder, dtype);
-            all.extend(new.filter(|new| {
-                all.iter()
-                    .all(|known| (&known.host, known.port) != (&new.host, new.port))
-            }));
+            all.extend(new.filter(|new| all.iter().all(|known| (&known.host, known.port) != (&new.host, new.port))));
         }
         all
     }
@@ -54,71 +51,41 @@ impl ServerCommand {
     }
 
     /// The server at `url`, with what all calls that name it need.
-    fn of(
-        url: &String,
-        graph: &Graph,
-        folder: &Path,
-        dtype: Option<Dtype>,
-    ) -> Option<ServerCommand> {
-        let calls = || {
-            graph
-                .engines()
-                .filter(|(.., engine)| engine.urls().contains(url))
-        };
+    fn of(url: &String, graph: &Graph, folder: &Path, dtype: Option<Dtype>) -> Option<ServerCommand> {
+        let calls = || graph.engines().filter(|(.., engine)| engine.urls().contains(url));
         let (_, model, engine) = calls().next()?;
         let checkpoint = graph.head(model).checkpoint()?;
-        let config =
-            rlhf_hub::local_config(checkpoint, folder).and_then(|dir| Config::load(&dir).ok());
+        let config = rlhf_hub::local_config(checkpoint, folder).and_then(|dir| Config::load(&dir).ok());
         let adapted = calls().filter(|(.., engine)| {
             engine.transfer == Transfer::Disk && config.as_ref().is_none_or(servers_read_adapters)
         });
-        let rank = adapted
-            .filter_map(|(_, model, _)| Some(graph.lora(model)?.rank))
-            .max();
+        let rank = adapted.filter_map(|(_, model, _)| Some(graph.lora(model)?.rank)).max();
         let rank = rank.and_then(|rank| LORA_RANKS.into_iter().find(|most| rank <= *most));
         let name = quoted(&rlhf_hub::portable_name(checkpoint, folder));
         let mut words: Vec<String> = vec![];
         match engine.kind {
             EngineKind::Vllm => {
-                words.extend(
-                    engine
-                        .token
-                        .iter()
-                        .map(|key| format!("VLLM_API_KEY=\"${key}\"")),
-                );
+                words.extend(engine.token.iter().map(|key| format!("VLLM_API_KEY=\"${key}\"")));
                 words.extend(rank.map(|_| "VLLM_ALLOW_RUNTIME_LORA_UPDATING=1".into()));
-                words.push(format!("VLLM_SERVER_DEV_MODE=1 vllm serve {name} --logprobs-mode processed_logprobs --max-model-len auto"));
+                words.push(format!(
+                    "VLLM_SERVER_DEV_MODE=1 vllm serve {name} --logprobs-mode processed_logprobs --max-model-len auto"
+                ));
                 if calls().any(|(.., engine)| engine.transfer == Transfer::Nccl) {
                     words.push(r#"--weight-transfer-config '{"backend": "nccl"}'"#.into());
                 }
             }
             EngineKind::Sglang => {
-                words.push(format!(
-                    "python3 -m sglang.launch_server --model-path {name}"
-                ));
-                words.extend(
-                    engine
-                        .token
-                        .iter()
-                        .map(|key| format!("--api-key \"${key}\"")),
-                );
-                words.extend(
-                    engine
-                        .admin_variable()
-                        .map(|key| format!("--admin-api-key \"${{{key}:?}}\"")),
-                );
-                words.extend(rank.map(|_| {
-                    "--lora-target-modules qkv_proj o_proj gate_up_proj down_proj".into()
-                }));
+                words.push(format!("python3 -m sglang.launch_server --model-path {name}"));
+                words.extend(engine.token.iter().map(|key| format!("--api-key \"${key}\"")));
+                words.extend(engine.admin_variable().map(|key| format!("--admin-api-key \"${{{key}:?}}\"")));
+                words.extend(rank.map(|_| "--lora-target-modules qkv_proj o_proj gate_up_proj down_proj".into()));
             }
         }
         words.extend(rank.map(|rank| format!("--enable-lora --max-lora-rank {rank}")));
-        words.push(
-            match work::dtype(graph, model, dtype.unwrap_or(Dtype::Bf16)) {
-                Dtype::F32 => "--dtype float32".into(),
-                Dtype::Bf16 => "--dtype bfloat16".into(),
-            },
-        );
+        words.push(match work::dtype(graph, model, dtype.unwrap_or(Dtype::Bf16)) {
+            Dtype::F32 => "--dtype float32".into(),
+            Dtype::Bf16 => "--dtype bfloat16".into(),
+        });
         let url = Url::parse(url).ok()?;
         Some(ServerCommand {
             command: words.join(" "),

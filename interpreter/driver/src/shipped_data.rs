@@ -27,9 +27,7 @@ pub fn restore(program: &str, folder: &Path) {
 /// Lists the cache folders, versioned so that an upgrade changes no rows under a run. The second is for containers without a
 /// home.
 fn places() -> impl Iterator<Item = PathBuf> {
-    let roots = disk::cache("shipped")
-        .into_iter()
-        .chain([".cache/rlhf/shipped".into()]);
+    let roots = disk::cache("shipped").into_iter().chain([".cache/rlhf/shipped".into()]);
     roots.filter_map(|root| std::path::absolute(root.join(env!("CARGO_PKG_VERSION"))).ok())
 }
 

@@ -10,9 +10,7 @@ use rlhf_lang::lint::{RULES, Rule};
 use rlhf_lang::source::Sources;
 
 /// Codes beside those of data that need a checkpoint's files or a plan's placement.
-const ELSEWHERE: [&str; 11] = [
-    "M119", "M120", "P202", "P203", "P204", "P208", "P209", "P211", "P213", "P218", "P220",
-];
+const ELSEWHERE: [&str; 11] = ["M119", "M120", "P202", "P203", "P204", "P208", "P209", "P211", "P213", "P218", "P220"];
 
 impl Folder {
     fn check(&self, program: &str) -> (Sources, Vec<Diagnostic>) {
@@ -62,11 +60,8 @@ fn said(example: &[Block]) -> (Sources, Vec<Diagnostic>) {
 
 #[test]
 fn every_page_about_files_has_an_example_that_fails_and_one_that_passes() {
-    let codes: Vec<&str> = RULES
-        .iter()
-        .map(|rule| rule.code)
-        .filter(|c| c.starts_with('D') || ELSEWHERE.contains(c))
-        .collect();
+    let codes: Vec<&str> =
+        RULES.iter().map(|rule| rule.code).filter(|c| c.starts_with('D') || ELSEWHERE.contains(c)).collect();
     assert!(codes.len() > ELSEWHERE.len());
     let mut wrong = vec![];
     for code in codes {
@@ -104,10 +99,7 @@ fn first_lines_are_short_and_name_what_was_found() {
             let help = d.help.clone().unwrap_or_default();
             let span = d.span().expect("a place");
             let at = sources.get(span.file).slice(span);
-            format!(
-                "{:?} {code}: {}\n  at: {at}\n  {help}\n",
-                d.level, d.message
-            )
+            format!("{:?} {code}: {}\n  at: {at}\n  {help}\n", d.level, d.message)
         })
         .collect();
     insta::assert_snapshot!(messages.join("\n"));

@@ -21,11 +21,7 @@ pub fn base(dir: &Path) -> Result<String> {
         error.help("that key in its adapter_config.json must name the base checkpoint")
     })?;
     let beside = dir.join(&named);
-    Ok(if beside.is_dir() {
-        beside.display().to_string()
-    } else {
-        named
-    })
+    Ok(if beside.is_dir() { beside.display().to_string() } else { named })
 }
 
 #[cfg(test)]
@@ -39,9 +35,7 @@ mod tests {
         std::fs::create_dir_all(folder.path().join("base")).expect("a folder");
         std::fs::create_dir_all(&dir).expect("a folder");
         assert!(!is_adapter(&dir));
-        let write = |text: &str| {
-            std::fs::write(dir.join(files::ADAPTER_CONFIG), text).expect("a small file")
-        };
+        let write = |text: &str| std::fs::write(dir.join(files::ADAPTER_CONFIG), text).expect("a small file");
         write(r#"{"peft_type": "LORA", "base_model_name_or_path": "org/model"}"#);
         assert!(is_adapter(&dir));
         assert_eq!(base(&dir), Ok("org/model".into()));

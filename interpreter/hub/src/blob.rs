@@ -40,10 +40,8 @@ impl FileMetadata {
         let redirected = (300..400).contains(&answer.status());
         let own = answer.header("Content-Length").filter(|_| !redirected);
         let size = answer.header("X-Linked-Size").or(own);
-        (is_name && !etag.is_empty()).then(|| FileMetadata {
-            etag: etag.into(),
-            size: size.and_then(|size| size.parse().ok()),
-        })
+        (is_name && !etag.is_empty())
+            .then(|| FileMetadata { etag: etag.into(), size: size.and_then(|size| size.parse().ok()) })
     }
 
     /// Whether the ETag matches the hash of the content or, for a small file, of its git object. An ETag that is no SHA-256
@@ -71,10 +69,7 @@ pub fn download(
     if metadata.size.is_none_or(|size| part.length > size) {
         part.empty(bar).map_err(disk)?;
     }
-    let more = metadata
-        .size
-        .unwrap_or_default()
-        .saturating_sub(part.length);
+    let more = metadata.size.unwrap_or_default().saturating_sub(part.length);
     if let Some(free) = free(folder).filter(|free| *free < more) {
         let (more, free, folder) = (number::bytes(more), number::bytes(free), folder.display());
         let what = format!("{more} are still to download, and {folder} has {free} free");
@@ -88,10 +83,7 @@ pub fn download(
         };
         part.empty(bar).map_err(disk)?;
         if !old {
-            let what = format!(
-                "the download from {} is corrupt: {mismatch}",
-                client.settings.endpoint
-            );
+            let what = format!("the download from {} is corrupt: {mismatch}", client.settings.endpoint);
             let help = "rerun the command; a proxy may be altering files";
             return Err(HubError::permanent(what).help(help));
         }
@@ -176,9 +168,7 @@ impl PartialFile {
         if answer.status() != 206 && self.length > 0 {
             self.empty(bar).map_err(disk)?;
         }
-        let rest = answer
-            .header("Content-Length")
-            .and_then(|n| n.parse::<u64>().ok());
+        let rest = answer.header("Content-Length").and_then(|n| n.parse::<u64>().ok());
         *size = size.or(rest.map(|rest| self.length + rest));
         let mut buffer = vec![0; 1 << 18];
         let mut reader = answer.into_reader();
@@ -194,19 +184,14 @@ impl PartialFile {
             self.length += n as u64;
             bar.advance(n as i64);
         }
-        if size.is_some_and(|size| self.length < size) {
-            Err(self.broken(client, "it ended early"))
-        } else {
-            Ok(())
-        }
+        if size.is_some_and(|size| self.length < size) { Err(self.broken(client, "it ended early")) } else { Ok(()) }
     }
 
     fn broken(&self, client: &Client, why: &str) -> HubError {
         let endpoint = &client.settings.endpoint;
         let length = self.length;
         let what = format!("the connection to {endpoint} broke after {length} bytes ({why})");
-        HubError::transient(what)
-            .help("the partial download is kept; rerun the command to resume it")
+        HubError::transient(what).help("the partial download is kept; rerun the command to resume it")
     }
 
     /// Returns the SHA-256 of the content as a git blob, if it is small enough to be one.

@@ -76,11 +76,7 @@ impl CachedRepo {
     pub fn keep(&self, commit: &str, files: &[String]) -> io::Result<()> {
         let list = self.at(commit).list;
         put(&list, &(files.join("\n") + "\n"))?;
-        if self.revision == commit {
-            Ok(())
-        } else {
-            put(&self.folder.join("refs").join(&self.revision), commit)
-        }
+        if self.revision == commit { Ok(()) } else { put(&self.folder.join("refs").join(&self.revision), commit) }
     }
 
     /// Locks a blob until the result is dropped, with the same lock as huggingface_hub. Calls `wait` before blocking on another

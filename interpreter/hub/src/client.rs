@@ -53,13 +53,7 @@ pub enum RequestKind {
 
 impl<'s> Client<'s> {
     pub fn new(settings: &'s Settings, name: &'s RepoId, observer: &'s dyn Observer) -> Client<'s> {
-        Client {
-            settings,
-            name,
-            observer,
-            agents: RefCell::default(),
-            has_connected: Cell::new(false),
-        }
+        Client { settings, name, observer, agents: RefCell::default(), has_connected: Cell::new(false) }
     }
 
     /// Builds a URL under the hub's endpoint.
@@ -72,10 +66,7 @@ impl<'s> Client<'s> {
         let url = Url::parse(endpoint).ok();
         let url = url.filter(|url| matches!(url.scheme(), "http" | "https"));
         let mut url = url.ok_or_else(wrong)?;
-        url.path_segments_mut()
-            .map_err(|()| wrong())?
-            .pop_if_empty()
-            .extend(parts);
+        url.path_segments_mut().map_err(|()| wrong())?.pop_if_empty().extend(parts);
         Ok(url)
     }
 
@@ -135,9 +126,7 @@ impl<'s> Client<'s> {
         };
         let agent = self.agent(proxy.as_ref(), limit)?;
         // A compressed response would hide the file's size.
-        let mut request = agent
-            .request_url(method, url)
-            .set("Accept-Encoding", "identity");
+        let mut request = agent.request_url(method, url).set("Accept-Encoding", "identity");
         if let RequestKind::From(start @ 1..) = kind {
             request = request.set("Range", &format!("bytes={start}-"));
         }
@@ -178,10 +167,8 @@ impl<'s> Client<'s> {
             .timeout_write(limit)
             .user_agent(concat!("rlhf/", env!("CARGO_PKG_VERSION")));
         if let Some(proxy) = proxy {
-            let wrong = |_| {
-                HubError::permanent(format!("{} is not a usable proxy URL", proxy.variable))
-                    .help(proxy::EXPECTED)
-            };
+            let wrong =
+                |_| HubError::permanent(format!("{} is not a usable proxy URL", proxy.variable)).help(proxy::EXPECTED);
             builder = builder.proxy(ureq::Proxy::new(proxy.url()).map_err(wrong)?);
         }
         let agent = builder.build();

@@ -18,11 +18,7 @@ use super::{cached_snapshot, home, is_path};
 /// Finds or downloads an `hf` data set, and returns a directory that holds its split.
 ///
 /// D300 if it is unavailable, or its files do not determine the split.
-pub fn dataset(
-    data: &Data,
-    folder: &Path,
-    observer: &dyn Observer,
-) -> Result<PathBuf, Box<Diagnostic>> {
+pub fn dataset(data: &Data, folder: &Path, observer: &dyn Observer) -> Result<PathBuf, Box<Diagnostic>> {
     if let Some(directory) = files::find(folder, &home(&data.path)) {
         return Ok(directory);
     }
@@ -32,9 +28,7 @@ pub fn dataset(
     };
     let settings = Settings::of_environment();
     let there = cached_snapshot(&settings, &name);
-    let usable = there
-        .as_ref()
-        .filter(|there| has_split(there, data, folder));
+    let usable = there.as_ref().filter(|there| has_split(there, data, folder));
     // Without the file list, the split may have files that are not cached.
     if let Some(there) = usable.filter(|there| there.files().is_some()) {
         return Ok(there.folder.clone());
@@ -86,9 +80,7 @@ fn cached_split(there: &Snapshot, data: &Data) -> Option<rlhf_base::Result<Vec<S
     let mut cards = dataset_files::CARDS.into_iter();
     let is_there = |card: &str| there.has(card) || !files.iter().any(|file| file == card);
     let text = |card: &str| rlhf_data::card(&there.folder, card);
-    cards
-        .all(is_there)
-        .then(|| dataset_files::select(data, &files, &text))
+    cards.all(is_there).then(|| dataset_files::select(data, &files, &text))
 }
 
 /// Whether all files of the split are cached. Without a file list, the cached files are taken as complete.
@@ -100,10 +92,7 @@ fn has_split(there: &Snapshot, data: &Data, folder: &Path) -> bool {
         }
         None => {
             let path = there.folder.display().to_string();
-            let here = Data {
-                path,
-                ..data.clone()
-            };
+            let here = Data { path, ..data.clone() };
             rlhf_data::data_files(&here, folder).is_ok()
         }
     }
@@ -114,14 +103,9 @@ fn download_error(data: &Data, settings: &Settings, failure: HubError) -> Box<Di
         Some(root) => format!("not in the cache ({})", root.display()),
         None => "no cache directory".into(),
     };
-    let message = format!(
-        "`{}` is not on this machine and cannot be downloaded: {}",
-        data.path, failure.what
-    );
+    let message = format!("`{}` is not on this machine and cannot be downloaded: {}", data.path, failure.what);
     let help = failure.help.unwrap_or_else(|| {
-        format!(
-            "`hf` also reads a local directory; or set HF_ENDPOINT to a reachable mirror; {place}"
-        )
+        format!("`hf` also reads a local directory; or set HF_ENDPOINT to a reachable mirror; {place}")
     });
     Box::new(Diagnostic::error("D300", data.path_span, message).help(help))
 }

@@ -7,8 +7,7 @@ use rlhf_checkpoint::files;
 use rlhf_lang::graph::{Init, Model};
 
 /// Description of the weight files that a rank reads.
-const WEIGHTS: &str =
-    "weights (model.safetensors, or model.safetensors.index.json with its shards)";
+const WEIGHTS: &str = "weights (model.safetensors, or model.safetensors.index.json with its shards)";
 
 /// The parts of a checkpoint that a model needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -67,9 +66,7 @@ pub fn advice(dir: &Path) -> String {
     let names = inside.iter().filter_map(|path| path.file_name());
     let names: Vec<String> = names.map(|name| name.to_string_lossy().into()).collect();
     let text = ["config.json", "tokenizer.json"];
-    let weights = missing(dir, Parts::All)
-        .into_iter()
-        .find(|m| !text.contains(&&**m));
+    let weights = missing(dir, Parts::All).into_iter().find(|m| !text.contains(&&**m));
     if weights.is_some() && names.iter().any(|n| n.ends_with(".safetensors")) {
         return "the weights are one file `model.safetensors`, or the shards that \
                 `model.safetensors.index.json` names"
@@ -105,10 +102,7 @@ pub fn other(names: &[String], from: &str) -> String {
 pub fn shards(index: &str) -> BTreeSet<String> {
     let value: serde_json::Value = serde_json::from_str(index).unwrap_or_default();
     let map = value["weight_map"].as_object();
-    map.into_iter()
-        .flat_map(|map| map.values())
-        .filter_map(|file| Some(file.as_str()?.to_string()))
-        .collect()
+    map.into_iter().flat_map(|map| map.values()).filter_map(|file| Some(file.as_str()?.to_string())).collect()
 }
 
 #[cfg(test)]

@@ -29,21 +29,12 @@ pub struct HubError {
 impl HubError {
     /// Makes an error that is not retried.
     pub fn permanent(what: impl Into<String>) -> HubError {
-        HubError {
-            what: what.into(),
-            help: None,
-            is_retryable: false,
-            wait: None,
-            lacks_files: false,
-        }
+        HubError { what: what.into(), help: None, is_retryable: false, wait: None, lacks_files: false }
     }
 
     /// Makes an error that is retried.
     pub fn transient(what: impl Into<String>) -> HubError {
-        HubError {
-            is_retryable: true,
-            ..HubError::permanent(what)
-        }
+        HubError { is_retryable: true, ..HubError::permanent(what) }
     }
 
     pub fn help(self, help: impl Into<String>) -> HubError {
@@ -52,12 +43,7 @@ impl HubError {
     }
 
     /// Converts an HTTP error status. The error codes are those of huggingface_hub's `hf_raise_for_status`.
-    pub fn from_status(
-        answer: &Response,
-        url: &Url,
-        settings: &Settings,
-        name: &RepoId,
-    ) -> HubError {
+    pub fn from_status(answer: &Response, url: &Url, settings: &Settings, name: &RepoId) -> HubError {
         let status = answer.status();
         let mut url = url.clone();
         url.set_query(None);
@@ -72,40 +58,31 @@ impl HubError {
         };
         match (code, status) {
             ("GatedRepo", _) => {
-                let text = if text.is_empty() {
-                    "only approved accounts can download it".to_string()
-                } else {
-                    text
-                };
+                let text = if text.is_empty() { "only approved accounts can download it".to_string() } else { text };
                 let how = match token {
                     None => format!("ask for access at {page}, then {log_in}"),
-                    Some(token) => format!(
-                        "ask for access at {page} with the account whose token is in {}",
-                        token.source
-                    ),
+                    Some(token) => {
+                        format!("ask for access at {page} with the account whose token is in {}", token.source)
+                    }
                 };
                 HubError::permanent(format!("this {noun} is gated: {text}")).help(how)
             }
-            ("RevisionNotFound", _) => HubError::permanent(format!(
-                "{endpoint} has no revision `{}` of it",
-                name.revision
-            ))
-            .help(format!("its branches and tags are at {page}/tree/main")),
+            ("RevisionNotFound", _) => {
+                HubError::permanent(format!("{endpoint} has no revision `{}` of it", name.revision))
+                    .help(format!("its branches and tags are at {page}/tree/main"))
+            }
             ("EntryNotFound", _) => HubError::permanent(format!("{url} was not found")),
             (_, 401) if token.is_some() && code != "RepoNotFound" => {
                 let source = token.as_ref().map_or("", |token| &token.source);
                 HubError::permanent(format!("{endpoint} does not accept the token in {source}"))
-                    .help(format!(
-                        "{endpoint}/settings/tokens creates a new one; public files need none"
-                    ))
+                    .help(format!("{endpoint}/settings/tokens creates a new one; public files need none"))
             }
             ("RepoNotFound", _) | (_, 401 | 404) => {
                 let help = match token {
                     None => format!("is its name right? For a private one {log_in}"),
-                    Some(token) => format!(
-                        "is its name right? The account whose token is in {} may not have access",
-                        token.source
-                    ),
+                    Some(token) => {
+                        format!("is its name right? The account whose token is in {} may not have access", token.source)
+                    }
                 };
                 let public = if token.is_none() { "public " } else { "" };
                 HubError::permanent(format!("{endpoint} has no such {public}{noun}")).help(help)
@@ -120,17 +97,10 @@ impl HubError {
                     Some(_) => String::new(),
                 };
                 let help = format!("{more}{KEPT}");
-                HubError {
-                    wait,
-                    ..HubError::transient(what).help(help)
-                }
+                HubError { wait, ..HubError::transient(what).help(help) }
             }
             _ => {
-                let text = if text.is_empty() {
-                    String::new()
-                } else {
-                    format!(": {text}")
-                };
+                let text = if text.is_empty() { String::new() } else { format!(": {text}") };
                 let what = format!("{url} answered with status {status}{text}");
                 match status {
                     408 | 500.. => HubError::transient(what).help(KEPT),
@@ -159,18 +129,13 @@ impl HubError {
             let what = format!("this machine does not trust the certificate of {host} ({why})");
             return HubError::permanent(what).help(help);
         }
-        let through =
-            proxy.map(|proxy| format!(" through the proxy {} of {}", proxy.host(), proxy.variable));
+        let through = proxy.map(|proxy| format!(" through the proxy {} of {}", proxy.host(), proxy.variable));
         let through = through.unwrap_or_default();
         let failure = HubError::transient(format!("{host} cannot be reached{through} ({reason})"));
         match (error.kind(), proxy) {
             (ErrorKind::ProxyUnauthorized, Some(proxy)) => HubError {
                 is_retryable: false,
-                ..failure.help(format!(
-                    "{}=http://name:password@{}",
-                    proxy.variable,
-                    proxy.host()
-                ))
+                ..failure.help(format!("{}=http://name:password@{}", proxy.variable, proxy.host()))
             },
             _ => failure,
         }
@@ -182,8 +147,9 @@ impl HubError {
         let place = path.display();
         match error.kind() {
             io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
-                HubError::permanent(format!("there is no space left for {place}"))
-                    .help(format!("the partial download is kept; free some space and rerun the command to resume it; {elsewhere}"))
+                HubError::permanent(format!("there is no space left for {place}")).help(format!(
+                    "the partial download is kept; free some space and rerun the command to resume it; {elsewhere}"
+                ))
             }
             _ => HubError::permanent(format!("{place} cannot be written: {error}")).help(elsewhere),
         }

@@ -36,16 +36,12 @@ pub fn resolve(
     let has_parts = |there: &Snapshot| directory::missing(&there.folder, parts).is_empty();
     let is_done = |there: &&Snapshot| {
         let is_listed = || there.files().is_some_and(|f| lacking(&f, parts).is_none());
-        is_refused(&there.folder)
-            || is_whole(there) && (has_parts(there) || weights == Weights::Skip && is_listed())
+        is_refused(&there.folder) || is_whole(there) && (has_parts(there) || weights == Weights::Skip && is_listed())
     };
     if let Some(there) = there.as_ref().filter(is_done) {
         return Ok(there.folder.clone());
     }
-    match (
-        Remote::open(settings, name, observer),
-        there.filter(has_parts),
-    ) {
+    match (Remote::open(settings, name, observer), there.filter(has_parts)) {
         (Ok(remote), _) => fetch(remote, &name.id, parts, weights),
         // The cached files suffice. The fallback is reported later, when the weights are requested.
         (Err(_), Some(there)) if weights == Weights::Skip => Ok(there.folder),
@@ -78,9 +74,7 @@ fn is_whole(there: &Snapshot) -> bool {
 fn texts(files: &[String]) -> Vec<&str> {
     let is_known = |file: &str| file == CONFIG || untouched().any(|known| known == file);
     let files = files.iter().map(String::as_str);
-    files
-        .filter(|file| is_known(file) || file.starts_with(TEMPLATES))
-        .collect()
+    files.filter(|file| is_known(file) || file.starts_with(TEMPLATES)).collect()
 }
 
 /// Downloads a checkpoint's missing files, and returns its directory.
@@ -88,8 +82,7 @@ fn fetch(remote: Remote, id: &str, parts: Parts, weights: Weights) -> Result<Pat
     let has = |file: &str| remote.files.iter().any(|f| f == file);
     let lacks = |what: &str| HubError {
         lacks_files: true,
-        ..HubError::permanent(format!("the hub has no {what} for it"))
-            .help(other(id, &remote.files))
+        ..HubError::permanent(format!("the hub has no {what} for it")).help(other(id, &remote.files))
     };
     if has(CONFIG) {
         remote.text(CONFIG)?;
@@ -101,11 +94,8 @@ fn fetch(remote: Remote, id: &str, parts: Parts, weights: Weights) -> Result<Pat
         return Err(lacks(file));
     }
     let wants_weights = parts == Parts::All && weights == Weights::Fetch;
-    let shards = if wants_weights && !has(WEIGHTS) {
-        directory::shards(&remote.text(INDEX)?)
-    } else {
-        Default::default()
-    };
+    let shards =
+        if wants_weights && !has(WEIGHTS) { directory::shards(&remote.text(INDEX)?) } else { Default::default() };
     let mut files = texts(&remote.files);
     if wants_weights {
         match has(WEIGHTS) {
@@ -124,9 +114,7 @@ fn fetch(remote: Remote, id: &str, parts: Parts, weights: Weights) -> Result<Pat
 /// Returns the help line for a repository in an unsupported format.
 fn other(id: &str, files: &[String]) -> String {
     if files.iter().any(|file| file == ADAPTER_CONFIG) {
-        format!(
-            "it is an adapter: `hf download {id} --local-dir mine`, then use `mine` as the checkpoint"
-        )
+        format!("it is an adapter: `hf download {id} --local-dir mine`, then use `mine` as the checkpoint")
     } else {
         directory::other(files, &format!("\"{id}\""))
     }
@@ -152,12 +140,7 @@ mod tests {
         .map(String::from);
         assert_eq!(
             texts(&files),
-            [
-                "additional_chat_templates/tools.jinja",
-                "chat_template.json",
-                "config.json",
-                "tokenizer.model"
-            ]
+            ["additional_chat_templates/tools.jinja", "chat_template.json", "config.json", "tokenizer.model"]
         );
     }
 }

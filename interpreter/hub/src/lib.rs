@@ -52,8 +52,7 @@ pub fn resolve(
             return resolve_base(&path, span, folder, parts, observer);
         }
         Some(path) => path,
-        None => from_hub(checkpoint, span, (parts, Weights::Fetch), observer)
-            .map_err(|e| e.diagnostic)?,
+        None => from_hub(checkpoint, span, (parts, Weights::Fetch), observer).map_err(|e| e.diagnostic)?,
     };
     match unloadable::refusal(checkpoint, &directory, span) {
         Some(refusal) => Err(Box::new(refusal)),
@@ -79,11 +78,7 @@ fn from_hub(
         let help = "a Hugging Face id is `organisation/model`; a directory is given as \
                     `base=path/to/directory`";
         let why = format!("`{checkpoint}` is neither a directory nor a Hugging Face id");
-        Unavailable {
-            diagnostic: wrong(span, why.clone(), help.into()),
-            lacks_files: false,
-            why,
-        }
+        Unavailable { diagnostic: wrong(span, why.clone(), help.into()), lacks_files: false, why }
     })?;
     let settings = Settings::of_environment();
     let failure = match fetch::resolve(&settings, &name, (parts, weights), observer) {
@@ -105,20 +100,10 @@ fn from_hub(
         )
     });
     if let Some(path) = rebuilt().filter(|_| checkpoint == DEFAULT_MODEL) {
-        help += &format!(
-            "; an earlier set-up made one like it: `base={}`",
-            path.display()
-        );
+        help += &format!("; an earlier set-up made one like it: `base={}`", path.display());
     }
-    let message = format!(
-        "`{checkpoint}` is not on this machine and cannot be downloaded: {}",
-        failure.what
-    );
-    Err(Unavailable {
-        diagnostic: wrong(span, message, help),
-        lacks_files: failure.lacks_files,
-        why: failure.what,
-    })
+    let message = format!("`{checkpoint}` is not on this machine and cannot be downloaded: {}", failure.what);
+    Err(Unavailable { diagnostic: wrong(span, message, help), lacks_files: failure.lacks_files, why: failure.what })
 }
 
 /// Returns a repository's cached snapshot.
@@ -163,9 +148,7 @@ pub fn local_path(
     }
     let near = files::nearest(&files::within(folder, &expanded));
     let near = near.or_else(|| files::nearest(Path::new(&expanded)));
-    let run = checkpoint
-        .strip_prefix("runs/")
-        .and_then(|r| r.split('/').next());
+    let run = checkpoint.strip_prefix("runs/").and_then(|r| r.split('/').next());
     let help = match (near, run) {
         (Some(near), _) => format!("a similar name exists: `{}`", near.display()),
         (None, Some(run)) => {
@@ -258,8 +241,7 @@ mod tests {
         let error = resolve(&name, Span::default(), Path::new("."), Parts::All, &());
         let message = error.expect_err("the directory has no weights").message;
         assert!(
-            message.contains("no weights (model.safetensors, or ")
-                && message.ends_with("no tokenizer.json"),
+            message.contains("no weights (model.safetensors, or ") && message.ends_with("no tokenizer.json"),
             "{message}"
         );
     }

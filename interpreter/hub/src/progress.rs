@@ -72,8 +72,7 @@ impl Observer for SharedObserver {
     }
 
     fn begin(&self, task: Task) -> Box<dyn Progress> {
-        self.as_ref()
-            .map_or_else(|| ().begin(task), |observer| observer.begin(task))
+        self.as_ref().map_or_else(|| ().begin(task), |observer| observer.begin(task))
     }
 }
 

@@ -48,11 +48,7 @@ struct Sibling {
 
 impl<'s> Remote<'s> {
     /// Requests the revision's file list.
-    pub fn open(
-        settings: &'s Settings,
-        name: &'s RepoId,
-        observer: &'s dyn Observer,
-    ) -> Result<Remote<'s>, HubError> {
+    pub fn open(settings: &'s Settings, name: &'s RepoId, observer: &'s dyn Observer) -> Result<Remote<'s>, HubError> {
         if let Some(variable) = settings.offline {
             return Err(HubError::permanent(format!("{variable} forbids it")));
         }
@@ -73,12 +69,8 @@ impl<'s> Remote<'s> {
         let info: Option<Info> = serde_json::from_reader(answer).ok();
         let info = info.filter(|info| info.sha.chars().all(|c| c.is_ascii_alphanumeric()));
         let info = info.filter(|info| !info.sha.is_empty()).ok_or_else(|| {
-            let what = format!(
-                "{} does not respond like a Hugging Face hub",
-                settings.endpoint
-            );
-            HubError::permanent(what)
-                .help("a proxy that requires a login may have answered; check HF_ENDPOINT")
+            let what = format!("{} does not respond like a Hugging Face hub", settings.endpoint);
+            HubError::permanent(what).help("a proxy that requires a login may have answered; check HF_ENDPOINT")
         })?;
         let known = info.siblings.into_iter();
         let known: Vec<Sibling> = known.filter(|s| cache::is_inside(&s.rfilename)).collect();
@@ -89,10 +81,7 @@ impl<'s> Remote<'s> {
             repo,
             commit: info.sha,
             _requests: requests,
-            sizes: known
-                .iter()
-                .filter_map(|s| Some((s.rfilename.clone(), s.size?)))
-                .collect(),
+            sizes: known.iter().filter_map(|s| Some((s.rfilename.clone(), s.size?))).collect(),
             files: known.into_iter().map(|s| s.rfilename).collect(),
         })
     }

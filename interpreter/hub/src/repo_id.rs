@@ -26,16 +26,11 @@ impl RepoId {
         let (id, revision) = text.split_once('@').unwrap_or((text, "main"));
         let part = |p: &str| {
             !matches!(p, "" | "." | "..")
-                && p.chars()
-                    .all(|c| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.'))
+                && p.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.'))
         };
         let mut parts = id.split('/');
         let is_id = id.matches('/').count() < 2 && parts.all(part);
-        (is_id && revision.split('/').all(part)).then(|| RepoId {
-            id: id.into(),
-            kind,
-            revision: revision.into(),
-        })
+        (is_id && revision.split('/').all(part)).then(|| RepoId { id: id.into(), kind, revision: revision.into() })
     }
 
     /// Returns the name of the repository's folder in the cache.

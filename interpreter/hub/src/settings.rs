@@ -62,9 +62,7 @@ impl Settings {
         let cache = path("HF_HUB_CACHE").or_else(|| path("HUGGINGFACE_HUB_CACHE"));
         let cache = cache.or_else(|| Some(home.as_ref()?.join("hub")));
         // The first variable that is set decides, even if it is false.
-        let offline = ["HF_HUB_OFFLINE", "TRANSFORMERS_OFFLINE"]
-            .into_iter()
-            .find(|name| variables(name).is_some());
+        let offline = ["HF_HUB_OFFLINE", "TRANSFORMERS_OFFLINE"].into_iter().find(|name| variables(name).is_some());
         let endpoint = variables("HF_ENDPOINT").unwrap_or_else(|| ENDPOINT.into());
         let kept = path("HF_TOKEN_PATH").or_else(|| Some(home?.join("token")));
         Settings {
@@ -89,9 +87,7 @@ fn is_true(name: &str, variables: Variables) -> bool {
 
 fn seconds(name: &str, variables: Variables) -> Duration {
     let seconds = variables(name).and_then(|v| v.trim().parse().ok());
-    seconds
-        .filter(|n| *n > 0)
-        .map_or(LIMIT, Duration::from_secs)
+    seconds.filter(|n| *n > 0).map_or(LIMIT, Duration::from_secs)
 }
 
 /// Reads the token from a variable, or else from the file of `hf auth login`.
@@ -107,10 +103,7 @@ fn token(kept: Option<&Path>, variables: Variables) -> Option<Token> {
         return Some(token);
     }
     let kept = kept?;
-    token(
-        std::fs::read_to_string(kept).ok()?,
-        kept.display().to_string(),
-    )
+    token(std::fs::read_to_string(kept).ok()?, kept.display().to_string())
 }
 
 /// Expands `~`, `$NAME` and `${NAME}` as Python's `expanduser` and `expandvars` do. An unset variable stays as it is.

@@ -15,20 +15,13 @@ pub const CODE: &str = "D315";
 pub fn refusal(checkpoint: &str, dir: &Path, span: Span) -> Option<Diagnostic> {
     let (mut error, json) = error(dir)?;
     // The id is more informative than a path in the cache.
-    if let (true, Err(plain)) = (
-        super::is_id(checkpoint, Path::new(".")) && is_snapshot(dir),
-        Config::from_json(&json),
-    ) {
+    if let (true, Err(plain)) = (super::is_id(checkpoint, Path::new(".")) && is_snapshot(dir), Config::from_json(&json))
+    {
         error = plain.context(&format!("`{checkpoint}`"));
     }
     if let Some(reward) = classifier_reward(checkpoint, &json) {
-        let rest = error
-            .help
-            .map(|help| format!("; as a model, {help}"))
-            .unwrap_or_default();
-        error.help = Some(format!(
-            "any text classifier can be a reward: `{reward}`{rest}"
-        ));
+        let rest = error.help.map(|help| format!("; as a model, {help}")).unwrap_or_default();
+        error.help = Some(format!("any text classifier can be a reward: `{reward}`{rest}"));
     }
     Some(diagnostic(error, span))
 }
@@ -57,26 +50,17 @@ fn error(dir: &Path) -> Option<(Error, Value)> {
 }
 
 fn is_snapshot(dir: &Path) -> bool {
-    dir.parent()
-        .is_some_and(|parent| parent.ends_with("snapshots"))
+    dir.parent().is_some_and(|parent| parent.ends_with("snapshots"))
 }
 
 /// Suggests a reward declaration for a sequence classifier, with its positive label or else its last.
 fn classifier_reward(checkpoint: &str, config: &Value) -> Option<String> {
-    config["architectures"][0]
-        .as_str()?
-        .strip_suffix("ForSequenceClassification")?;
+    config["architectures"][0].as_str()?.strip_suffix("ForSequenceClassification")?;
     let labels = config["id2label"].as_object().into_iter().flatten();
     let labels: Vec<&str> = labels.filter_map(|(_, label)| label.as_str()).collect();
-    let positive = labels
-        .iter()
-        .find(|label| label.eq_ignore_ascii_case("positive"));
+    let positive = labels.iter().find(|label| label.eq_ignore_ascii_case("positive"));
     let label = positive.or(labels.last()).unwrap_or(&"LABEL_1");
-    let name = if positive.is_some() {
-        "positive"
-    } else {
-        "classified"
-    };
+    let name = if positive.is_some() { "positive" } else { "classified" };
     Some(format!(
         "reward {name}(t: text) -> float = python(\"std.classifier:Classifier\", args: {{ model: {checkpoint:?}, label: {label:?} }})"
     ))

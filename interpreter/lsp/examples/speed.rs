@@ -10,10 +10,7 @@ use rlhf_lang::ide::Document;
 
 /// A shipped program with functions and evaluations of its own, up to the number of lines.
 fn program(lines: usize) -> String {
-    let base = rlhf_stdlib::algorithms()
-        .iter()
-        .find(|(name, _)| *name == "grpo")
-        .map_or("", |(_, text)| *text);
+    let base = rlhf_stdlib::algorithms().iter().find(|(name, _)| *name == "grpo").map_or("", |(_, text)| *text);
     let mut text = base.to_string();
     for i in 0.. {
         if text.lines().count() >= lines {
@@ -35,12 +32,7 @@ fn program(lines: usize) -> String {
 }
 
 fn checked(text: &str) -> Compiled {
-    compile(&Request {
-        name: "program.rlhf",
-        text,
-        overrides: &[],
-        load: &|_| None,
-    })
+    compile(&Request { name: "program.rlhf", text, overrides: &[], load: &|_| None })
 }
 
 /// Milliseconds at a share of the sorted times.
@@ -52,10 +44,7 @@ fn at(times: &mut [Duration], share: f64) -> f64 {
 }
 
 fn main() {
-    let rounds = std::env::args()
-        .nth(1)
-        .and_then(|a| a.parse().ok())
-        .unwrap_or(300);
+    let rounds = std::env::args().nth(1).and_then(|a| a.parse().ok()).unwrap_or(300);
     let text = program(500);
     let lines = text.lines().count();
     let (mut edits, mut hovers) = (vec![], vec![]);
@@ -66,10 +55,7 @@ fn main() {
         let start: usize = text.lines().take(line).map(|l| l.len() + 1).sum();
         let length = text.lines().nth(line).map_or(0, str::len);
         let place = start + length * (round % 5) / 5;
-        let place = (0..=place)
-            .rev()
-            .find(|i| text.is_char_boundary(*i))
-            .unwrap_or(0);
+        let place = (0..=place).rev().find(|i| text.is_char_boundary(*i)).unwrap_or(0);
         let mut edited = text.clone();
         edited.insert(place, '7');
         let begun = Instant::now();

@@ -1,13 +1,11 @@
 //! Handlers of LSP requests.
 
 use lsp_types::{
-    CodeAction, CodeActionKind, CodeActionOrCommand, CodeActionParams, CompletionItem,
-    CompletionParams, CompletionResponse, CompletionTextEdit, DocumentFormattingParams,
-    DocumentSymbol, DocumentSymbolParams, DocumentSymbolResponse, Documentation,
-    GotoDefinitionParams, GotoDefinitionResponse, Hover, HoverContents, HoverParams, InlayHint,
-    InlayHintKind, InlayHintLabel, InlayHintParams, Location, MarkupContent, MarkupKind,
-    PrepareRenameResponse, ReferenceParams, RenameParams, TextDocumentPositionParams, TextEdit,
-    WorkspaceEdit,
+    CodeAction, CodeActionKind, CodeActionOrCommand, CodeActionParams, CompletionItem, CompletionParams,
+    CompletionResponse, CompletionTextEdit, DocumentFormattingParams, DocumentSymbol, DocumentSymbolParams,
+    DocumentSymbolResponse, Documentation, GotoDefinitionParams, GotoDefinitionResponse, Hover, HoverContents,
+    HoverParams, InlayHint, InlayHintKind, InlayHintLabel, InlayHintParams, Location, MarkupContent, MarkupKind,
+    PrepareRenameResponse, ReferenceParams, RenameParams, TextDocumentPositionParams, TextEdit, WorkspaceEdit,
 };
 use rlhf_lang::ide;
 use rlhf_lang::source::Span;
@@ -57,8 +55,7 @@ impl Session<'_> {
         let items = items.enumerate().map(|(order, c)| CompletionItem {
             kind: Some(completion_kind(c.kind)),
             detail: (!c.detail.is_empty()).then_some(c.detail),
-            documentation: (!c.doc.is_empty())
-                .then(|| Documentation::MarkupContent(markdown(c.doc))),
+            documentation: (!c.doc.is_empty()).then(|| Documentation::MarkupContent(markdown(c.doc))),
             sort_text: Some(format!("{order:04}")),
             filter_text: Some(c.label.clone()),
             text_edit: Some(CompletionTextEdit::Edit(TextEdit {
@@ -144,18 +141,11 @@ fn changes(view: &View, edits: &[(Span, String)]) -> WorkspaceEdit {
 }
 
 fn markdown(value: String) -> MarkupContent {
-    MarkupContent {
-        kind: MarkupKind::Markdown,
-        value,
-    }
+    MarkupContent { kind: MarkupKind::Markdown, value }
 }
 
 fn symbol(s: ide::Symbol, positions: &Positions) -> DocumentSymbol {
-    let children: Vec<DocumentSymbol> = s
-        .children
-        .into_iter()
-        .map(|child| symbol(child, positions))
-        .collect();
+    let children: Vec<DocumentSymbol> = s.children.into_iter().map(|child| symbol(child, positions)).collect();
     #[allow(deprecated)] // the field has no default and no builder
     DocumentSymbol {
         name: s.name,

@@ -19,10 +19,7 @@ impl Positions<'_> {
     }
 
     pub fn range(&self, span: Span) -> Range {
-        Range {
-            start: self.position(span.lo),
-            end: self.position(span.hi),
-        }
+        Range { start: self.position(span.lo), end: self.position(span.hi) }
     }
 
     pub fn offset(&self, at: Position) -> u32 {
@@ -32,18 +29,11 @@ impl Positions<'_> {
     /// Converts a range, whose ends may be in either order, to a span.
     pub fn span(&self, range: Range) -> Span {
         let (a, b) = (self.offset(range.start), self.offset(range.end));
-        Span {
-            file: FileId(0),
-            lo: a.min(b),
-            hi: a.max(b),
-        }
+        Span { file: FileId(0), lo: a.min(b), hi: a.max(b) }
     }
 
     pub fn edits(&self, edits: &[(Span, String)]) -> Vec<TextEdit> {
-        let edits = edits.iter().map(|(span, text)| TextEdit {
-            range: self.range(*span),
-            new_text: text.clone(),
-        });
+        let edits = edits.iter().map(|(span, text)| TextEdit { range: self.range(*span), new_text: text.clone() });
         edits.collect()
     }
 }

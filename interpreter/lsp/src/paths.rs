@@ -54,9 +54,6 @@ mod tests {
 
     #[test]
     fn dots_are_walked() {
-        assert_eq!(
-            normalize(Path::new("/a/./b/../c.rlhf")),
-            Path::new("/a/c.rlhf")
-        );
+        assert_eq!(normalize(Path::new("/a/./b/../c.rlhf")), Path::new("/a/c.rlhf"));
     }
 }

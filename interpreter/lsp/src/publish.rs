@@ -1,8 +1,7 @@
 //! Conversion of diagnostics to the protocol's form.
 
 use lsp_types::{
-    Diagnostic, DiagnosticRelatedInformation, DiagnosticTag, Location, NumberOrString,
-    PublishDiagnosticsParams, Range,
+    Diagnostic, DiagnosticRelatedInformation, DiagnosticTag, Location, NumberOrString, PublishDiagnosticsParams, Range,
 };
 use rlhf_lang::diag;
 use rlhf_lang::ide::Document;
@@ -44,20 +43,12 @@ impl View<'_> {
         let related: Vec<DiagnosticRelatedInformation> = others
             .filter_map(|label| {
                 let location = self.location(sources, label.span)?;
-                let message = if label.text.is_empty() {
-                    d.message.clone()
-                } else {
-                    label.text.clone()
-                };
+                let message = if label.text.is_empty() { d.message.clone() } else { label.text.clone() };
                 Some(DiagnosticRelatedInformation { location, message })
             })
             .collect();
-        let fix = d
-            .fix
-            .as_ref()
-            .filter(|f| f.edits.iter().all(|(s, _)| s.file == own));
-        let data = fix
-            .map(|f| serde_json::json!({ "title": f.title, "edits": positions.edits(&f.edits) }));
+        let fix = d.fix.as_ref().filter(|f| f.edits.iter().all(|(s, _)| s.file == own));
+        let data = fix.map(|f| serde_json::json!({ "title": f.title, "edits": positions.edits(&f.edits) }));
         let unused = matches!(d.code.as_str(), "L001" | "L002" | "L003");
         Diagnostic {
             range,

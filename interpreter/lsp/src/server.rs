@@ -6,14 +6,12 @@ use lsp_server::{Connection, ErrorCode, Message, Notification, Request, Response
 use lsp_types::notification::Notification as _;
 use lsp_types::request::Request as _;
 use lsp_types::{
-    CodeActionKind, CodeActionOptions, CodeActionProviderCapability, CompletionOptions,
-    DidChangeTextDocumentParams, DidChangeWatchedFilesParams,
-    DidChangeWatchedFilesRegistrationOptions, DidCloseTextDocumentParams,
-    DidOpenTextDocumentParams, DidSaveTextDocumentParams, FileSystemWatcher, GlobPattern,
-    HoverProviderCapability, InitializeParams, InitializeResult, OneOf, PositionEncodingKind,
-    PublishDiagnosticsParams, Registration, RegistrationParams, RenameOptions, SaveOptions,
-    ServerCapabilities, ServerInfo, TextDocumentSyncCapability, TextDocumentSyncKind,
-    TextDocumentSyncOptions, TextDocumentSyncSaveOptions, Uri, WorkDoneProgressOptions,
+    CodeActionKind, CodeActionOptions, CodeActionProviderCapability, CompletionOptions, DidChangeTextDocumentParams,
+    DidChangeWatchedFilesParams, DidChangeWatchedFilesRegistrationOptions, DidCloseTextDocumentParams,
+    DidOpenTextDocumentParams, DidSaveTextDocumentParams, FileSystemWatcher, GlobPattern, HoverProviderCapability,
+    InitializeParams, InitializeResult, OneOf, PositionEncodingKind, PublishDiagnosticsParams, Registration,
+    RegistrationParams, RenameOptions, SaveOptions, ServerCapabilities, ServerInfo, TextDocumentSyncCapability,
+    TextDocumentSyncKind, TextDocumentSyncOptions, TextDocumentSyncSaveOptions, Uri, WorkDoneProgressOptions,
     notification, request,
 };
 use rlhf_lang::source::Encoding;
@@ -29,15 +27,12 @@ use crate::{Options, paths};
 pub fn run(connection: &Connection, options: &Options) -> Result<(), String> {
     let violation = |e| format!("the editor violated the protocol: {e}");
     let (id, params) = connection.initialize_start().map_err(violation)?;
-    let params: InitializeParams = serde_json::from_value(params)
-        .map_err(|e| format!("a message from the editor cannot be read: {e}"))?;
+    let params: InitializeParams =
+        serde_json::from_value(params).map_err(|e| format!("a message from the editor cannot be read: {e}"))?;
     let encoding = encoding(&params);
     let result = InitializeResult {
         capabilities: capabilities(encoding),
-        server_info: Some(ServerInfo {
-            name: "rlhf".into(),
-            version: Some(env!("CARGO_PKG_VERSION").into()),
-        }),
+        server_info: Some(ServerInfo { name: "rlhf".into(), version: Some(env!("CARGO_PKG_VERSION").into()) }),
     };
     let finished = connection.initialize_finish(id, json!(result));
     finished.map_err(violation)?;
@@ -79,16 +74,12 @@ fn capabilities(encoding: Encoding) -> ServerCapabilities {
             Encoding::Utf8 => PositionEncodingKind::UTF8,
             Encoding::Utf16 => PositionEncodingKind::UTF16,
         }),
-        text_document_sync: Some(TextDocumentSyncCapability::Options(
-            TextDocumentSyncOptions {
-                open_close: Some(true),
-                change: Some(TextDocumentSyncKind::INCREMENTAL),
-                save: Some(TextDocumentSyncSaveOptions::SaveOptions(
-                    SaveOptions::default(),
-                )),
-                ..TextDocumentSyncOptions::default()
-            },
-        )),
+        text_document_sync: Some(TextDocumentSyncCapability::Options(TextDocumentSyncOptions {
+            open_close: Some(true),
+            change: Some(TextDocumentSyncKind::INCREMENTAL),
+            save: Some(TextDocumentSyncSaveOptions::SaveOptions(SaveOptions::default())),
+            ..TextDocumentSyncOptions::default()
+        })),
         hover_provider: Some(HoverProviderCapability::Simple(true)),
         inlay_hint_provider: Some(OneOf::Left(true)),
         completion_provider: Some(CompletionOptions {
@@ -120,10 +111,7 @@ fn can_watch(params: &InitializeParams) -> bool {
 /// Builds the registration for notifications about `.rlhf` files that change on disk.
 fn watch() -> Request {
     let options = DidChangeWatchedFilesRegistrationOptions {
-        watchers: vec![FileSystemWatcher {
-            glob_pattern: GlobPattern::String("**/*.rlhf".into()),
-            kind: None,
-        }],
+        watchers: vec![FileSystemWatcher { glob_pattern: GlobPattern::String("**/*.rlhf".into()), kind: None }],
     };
     let params = RegistrationParams {
         registrations: vec![Registration {
@@ -156,8 +144,7 @@ fn send_diagnostics(connection: &Connection, params: PublishDiagnosticsParams) {
 fn guarded(request: Request, session: &mut Session) -> Response {
     let (id, method) = (request.id.clone(), request.method.clone());
     catch_unwind(AssertUnwindSafe(|| answer(request, session))).unwrap_or_else(|_| {
-        let message =
-            format!("bug in rlhf: `{method}` failed; please report it with the text that is open");
+        let message = format!("bug in rlhf: `{method}` failed; please report it with the text that is open");
         Response::new_err(id, ErrorCode::InternalError as i32, message)
     })
 }
@@ -181,10 +168,7 @@ fn answer(request: Request, session: &mut Session) -> Response {
     }
 }
 
-fn with<P: DeserializeOwned, R: Serialize>(
-    request: Request,
-    answer: impl FnOnce(P) -> Answer<R>,
-) -> Response {
+fn with<P: DeserializeOwned, R: Serialize>(request: Request, answer: impl FnOnce(P) -> Answer<R>) -> Response {
     let id = request.id;
     let params = match serde_json::from_value(request.params) {
         Ok(params) => params,

@@ -28,10 +28,7 @@ pub struct View<'s> {
 
 impl<'a> Session<'a> {
     pub fn new(options: &'a Options, encoding: Encoding) -> Self {
-        let check = CheckOptions {
-            no_scripts: true,
-            ..CheckOptions::default()
-        };
+        let check = CheckOptions { no_scripts: true, ..CheckOptions::default() };
         Session {
             checker: Checker::new(&check).ok().filter(|_| options.checks_files),
             options,
@@ -45,12 +42,7 @@ impl<'a> Session<'a> {
         let text = self.texts.compiled(uri)?;
         let document = text.document.as_ref()?;
         let (source, encoding) = (document.source(), self.encoding);
-        Some(View {
-            options: self.options,
-            text,
-            document,
-            positions: Positions { source, encoding },
-        })
+        Some(View { options: self.options, text, document, positions: Positions { source, encoding } })
     }
 }
 

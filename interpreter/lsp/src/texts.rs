@@ -43,9 +43,7 @@ impl Text {
     fn imports(&self, file: &Path) -> bool {
         let folder = self.folder();
         let imports = self.document.iter().flat_map(|d| &d.compiled().imports);
-        imports
-            .map(|i| paths::normalize(&folder.join(i)))
-            .any(|i| i == file)
+        imports.map(|i| paths::normalize(&folder.join(i))).any(|i| i == file)
     }
 }
 

@@ -43,10 +43,7 @@ fn main() -> Outcome<()> {
                 graph: &graph,
                 shapes: &shapes,
                 dtype: Dtype::F32,
-                lengths: MeanLengths {
-                    prompt: prompt.parse()?,
-                    response: None,
-                },
+                lengths: MeanLengths { prompt: prompt.parse()?, response: None },
                 recorded: &[],
                 rewards: &[],
                 limits: PassLimits::OWN,
@@ -70,10 +67,5 @@ fn placement(graph: &Graph, plan: &str) -> Outcome<Placement> {
 }
 
 fn request<'a>(name: &'a str, text: &'a str) -> Request<'a> {
-    Request {
-        name,
-        text,
-        overrides: &[],
-        load: &|_| None,
-    }
+    Request { name, text, overrides: &[], load: &|_| None }
 }

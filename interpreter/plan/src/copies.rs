@@ -29,12 +29,7 @@ pub struct WeightCopy {
 impl WeightCopy {
     /// A copy that is neither stale nor forced to f32.
     fn of(model: ModelId, mesh: Mesh) -> WeightCopy {
-        WeightCopy {
-            model,
-            mesh,
-            exact: false,
-            late: false,
-        }
+        WeightCopy { model, mesh, exact: false, late: false }
     }
 }
 
@@ -61,14 +56,8 @@ impl Copies {
             let Some((model, mesh)) = model(&node.kind).zip(placement.mesh(*id)) else {
                 continue;
             };
-            let mesh = Mesh {
-                layout: storage_layout(graph, model, mesh.layout),
-                ..*mesh
-            };
-            let copy = copies.shared(WeightCopy {
-                late: samples_late(graph, node),
-                ..WeightCopy::of(model, mesh)
-            });
+            let mesh = Mesh { layout: storage_layout(graph, model, mesh.layout), ..*mesh };
+            let copy = copies.shared(WeightCopy { late: samples_late(graph, node), ..WeightCopy::of(model, mesh) });
             copies.of.insert(id.0, copy);
             let target = &mut copies.all[copy.0 as usize].mesh;
             let offload = target.layout.offload;
@@ -124,10 +113,7 @@ impl Copies {
         let target = alike.unwrap_or_else(|| {
             let mut mesh = mesh;
             mesh.layout.offload = None;
-            self.shared(WeightCopy {
-                exact: trained.is_some(),
-                ..WeightCopy::of(toward, mesh)
-            })
+            self.shared(WeightCopy { exact: trained.is_some(), ..WeightCopy::of(toward, mesh) })
         });
         self.of.insert(id.0, moved);
         self.toward.insert(id.0, target);
@@ -136,8 +122,7 @@ impl Copies {
 
     /// Whether a stale copy is on other ranks than its source, so that iterations overlap.
     pub fn overlap(&self) -> bool {
-        let source =
-            |copy: &WeightCopy| Some(self.get(*self.source.get(&copy.model)?).mesh.ranks());
+        let source = |copy: &WeightCopy| Some(self.get(*self.source.get(&copy.model)?).mesh.ranks());
         let mut late = self.all.iter().filter(|c| c.late);
         late.any(|copy| source(copy) != Some(copy.mesh.ranks()))
     }
@@ -156,10 +141,7 @@ pub(crate) fn samples_late(graph: &Graph, node: &Node) -> bool {
 /// The layout of a model's stored weights. LoRA adapters are small and replicated, so of a LoRA model and of its frozen
 /// reference ZeRO shards only the base, and not an NF4 one.
 pub(crate) fn storage_layout(graph: &Graph, model: ModelId, mut layout: Layout) -> Layout {
-    if graph
-        .lora(model)
-        .is_some_and(|lora| layout.zero < 3 || lora.base == Base::Nf4)
-    {
+    if graph.lora(model).is_some_and(|lora| layout.zero < 3 || lora.base == Base::Nf4) {
         layout.zero = 0;
     }
     layout

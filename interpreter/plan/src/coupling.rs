@@ -5,9 +5,7 @@
 
 use std::collections::{BTreeSet, HashMap};
 
-use rlhf_lang::graph::{
-    AxisId, AxisSize, Binary, Expr, ExprRef, Forward, Graph, Op, Reduce, RolloutId, Train, Unary,
-};
+use rlhf_lang::graph::{AxisId, AxisSize, Binary, Expr, ExprRef, Forward, Graph, Op, Reduce, RolloutId, Train, Unary};
 
 /// The extent of a coupling, narrowest first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -63,9 +61,7 @@ impl Terms {
                 continue;
             };
             let (expr, is_local) = (graph.expr(e), dependence.over <= analysis.widest);
-            found
-                .terms
-                .extend((is_local && !is_within).then_some((e, dependence.pass.0)));
+            found.terms.extend((is_local && !is_within).then_some((e, dependence.pass.0)));
             found.has_branches |= !is_local && expr.op == Op::Select;
             open.extend(expr.args.iter().map(|arg| (*arg, is_local)));
         }
@@ -76,12 +72,7 @@ impl Terms {
     pub fn reads_other_tokens(&self, graph: &Graph, train: &Train) -> bool {
         let by_row = Coupling::of(graph, train) == Coupling::Row;
         let tokens = |forward: &Forward| graph.rollout(forward.rollout).tokens;
-        let is_tokens = |axis: &AxisId| {
-            graph
-                .rollouts
-                .iter()
-                .any(|r| graph.origin(r.tokens) == graph.origin(*axis))
-        };
+        let is_tokens = |axis: &AxisId| graph.rollouts.iter().any(|r| graph.origin(r.tokens) == graph.origin(*axis));
         self.terms.iter().any(|(term, pass)| {
             let is_own = |axis: &AxisId| {
                 let mut sources = std::iter::successors(Some(*axis), |axis| graph.axis(*axis).of);
@@ -93,11 +84,7 @@ impl Terms {
             };
             let (mut open, mut seen) = (vec![*term], BTreeSet::new());
             while let Some(e) = open.pop() {
-                let operands = graph
-                    .expr(e)
-                    .args
-                    .iter()
-                    .filter(|_| !self.constants.contains(&e));
+                let operands = graph.expr(e).args.iter().filter(|_| !self.constants.contains(&e));
                 open.extend(operands.filter(|arg| seen.insert(**arg)));
             }
             let mut axes = seen.iter().flat_map(|e| &graph.expr(*e).ty.axes);
@@ -115,12 +102,7 @@ struct Analysis<'g> {
 
 impl<'g> Analysis<'g> {
     fn of_loss(graph: &'g Graph, train: &'g Train) -> Analysis<'g> {
-        let mut analysis = Analysis {
-            graph,
-            train,
-            known: HashMap::new(),
-            widest: Coupling::Response,
-        };
+        let mut analysis = Analysis { graph, train, known: HashMap::new(), widest: Coupling::Response };
         analysis.dependence(train.loss);
         analysis
     }
@@ -143,26 +125,14 @@ impl<'g> Analysis<'g> {
             }
             Op::Value(value) => {
                 let forwards = &self.train.forwards;
-                let pass = forwards
-                    .iter()
-                    .position(|f| f.outputs.iter().any(|(_, own)| *own == value))?;
-                return Some(Dependence {
-                    over: Coupling::Response,
-                    pass: (pass, forwards[pass].rollout),
-                });
+                let pass = forwards.iter().position(|f| f.outputs.iter().any(|(_, own)| *own == value))?;
+                return Some(Dependence { over: Coupling::Response, pass: (pass, forwards[pass].rollout) });
             }
             _ => expr.args.iter().map(|arg| self.dependence(*arg)).collect(),
         };
         let mut dependence = args.iter().flatten().copied().reduce(|a, b| {
-            let both = if a.pass == b.pass {
-                Coupling::Response
-            } else {
-                Coupling::Row
-            };
-            Dependence {
-                over: both.max(a.over).max(b.over),
-                ..a
-            }
+            let both = if a.pass == b.pass { Coupling::Response } else { Coupling::Row };
+            Dependence { over: both.max(a.over).max(b.over), ..a }
         })?;
         dependence.over = dependence.over.max(self.mixed(&expr.op, dependence.pass.1));
         if self.has_live_lengths(expr, &args) {
@@ -193,9 +163,7 @@ impl<'g> Analysis<'g> {
             _ => Coupling::Row,
         };
         match op {
-            Op::Unary(_) | Op::Binary(_) | Op::Select | Op::Clamp | Op::Stop | Op::Restrict(_) => {
-                Coupling::Response
-            }
+            Op::Unary(_) | Op::Binary(_) | Op::Select | Op::Clamp | Op::Stop | Op::Restrict(_) => Coupling::Response,
             Op::Reduce { axes, .. } => axes.iter().map(along).fold(Coupling::Response, Ord::max),
             Op::Shift { axis, .. }
             | Op::Top { axis, .. }
@@ -215,10 +183,7 @@ fn is_affine(op: &Op, args: &[Option<Dependence>]) -> bool {
     match op {
         Op::Unary(Unary::Neg)
         | Op::Binary(Binary::Add | Binary::Sub)
-        | Op::Reduce {
-            op: Reduce::Sum | Reduce::Mean,
-            ..
-        } => true,
+        | Op::Reduce { op: Reduce::Sum | Reduce::Mean, .. } => true,
         Op::Binary(Binary::Mul) => args.iter().any(Option::is_none),
         Op::Select => args[0].is_none(),
         Op::Binary(Binary::Div) | Op::Pick(_) | Op::Top { .. } | Op::Restrict(_) => {

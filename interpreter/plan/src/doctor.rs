@@ -124,29 +124,18 @@ impl Finding {
 
     /// This provisional finding, for a check that ended for this reason.
     pub fn because(self, detail: String) -> Finding {
-        Finding {
-            detail: Some(detail),
-            ..self
-        }
+        Finding { detail: Some(detail), ..self }
     }
 }
 
 /// The fast paths to switch off: those that are faulty for any model, or slower for some and faster for none.
 pub fn fallbacks(findings: &[Finding]) -> Fallbacks {
     let reason = |name: &String| {
-        let own = findings
-            .iter()
-            .filter(|f| f.fast_path.as_ref() == Some(name));
+        let own = findings.iter().filter(|f| f.fast_path.as_ref() == Some(name));
         let verdicts: Vec<Verdict> = own.map(|finding| finding.verdict).collect();
         let is_slower = verdicts.contains(&Verdict::Slower) && !verdicts.contains(&Verdict::Agrees);
-        let faulty = verdicts
-            .iter()
-            .any(|v| v.is_faulty())
-            .then_some(Reason::Faulty);
-        Some((
-            name.clone(),
-            faulty.or(is_slower.then_some(Reason::Slower))?,
-        ))
+        let faulty = verdicts.iter().any(|v| v.is_faulty()).then_some(Reason::Faulty);
+        Some((name.clone(), faulty.or(is_slower.then_some(Reason::Slower))?))
     };
     let names = findings.iter().filter_map(|f| f.fast_path.as_ref());
     names.filter_map(reason).collect()
@@ -160,11 +149,8 @@ mod tests {
     #[test]
     fn one_fault_replaces_a_kernel_but_one_slower_model_does_not() {
         let reason = |verdicts: [Verdict; 2]| {
-            let findings = verdicts.map(|verdict| Finding {
-                fast_path: Some("norm".into()),
-                verdict,
-                ..Finding::default()
-            });
+            let findings =
+                verdicts.map(|verdict| Finding { fast_path: Some("norm".into()), verdict, ..Finding::default() });
             fallbacks(&findings).get("norm").copied()
         };
         assert_eq!(reason([Agrees, Hung]), Some(Reason::Faulty));

@@ -233,15 +233,7 @@ impl RankArgs {
     /// The command-line arguments that encode it.
     pub fn words(&self) -> [String; 6] {
         let RankArgs { rank, ranks, meet } = self;
-        [
-            "--rank",
-            &rank.to_string(),
-            "--ranks",
-            &ranks.to_string(),
-            "--meet",
-            meet,
-        ]
-        .map(str::to_string)
+        ["--rank", &rank.to_string(), "--ranks", &ranks.to_string(), "--meet", meet].map(str::to_string)
     }
 
     /// Parses [`RankArgs::words`]; `None` for no arguments.
@@ -253,15 +245,10 @@ impl RankArgs {
         };
         match words[..] {
             [] => Ok(None),
-            ["--rank", rank, "--ranks", ranks, "--meet", meet] => Ok(Some(RankArgs {
-                rank: number(rank)?,
-                ranks: number(ranks)?,
-                meet: meet.to_string(),
-            })),
-            _ => Err(format!(
-                "expected `--rank R --ranks N --meet HOST:PORT`, not `{}`",
-                words.join(" ")
-            )),
+            ["--rank", rank, "--ranks", ranks, "--meet", meet] => {
+                Ok(Some(RankArgs { rank: number(rank)?, ranks: number(ranks)?, meet: meet.to_string() }))
+            }
+            _ => Err(format!("expected `--rank R --ranks N --meet HOST:PORT`, not `{}`", words.join(" "))),
         }
     }
 }
@@ -414,8 +401,7 @@ pub const FAILED: &str = "failed";
 /// Whether a metric is worth showing: a failure rate is not while it is 0 in all `reports`.
 pub fn is_shown<'r>(name: &str, reports: impl IntoIterator<Item = &'r Report>) -> bool {
     let has_failures = |r: &Report| r.metrics.get(name).copied().flatten() > Some(0.0);
-    name.rsplit_once('/').is_none_or(|(_, last)| last != FAILED)
-        || reports.into_iter().any(has_failures)
+    name.rsplit_once('/').is_none_or(|(_, last)| last != FAILED) || reports.into_iter().any(has_failures)
 }
 
 /// The metrics and timings of one iteration or evaluation.
@@ -464,9 +450,7 @@ pub struct MetricsLine {
 
 impl MetricsLine {
     /// The reports in the lines of a file. Unreadable lines are skipped: a run that was killed leaves half of one.
-    pub fn steps_and_evals(
-        lines: impl IntoIterator<Item = impl AsRef<str>>,
-    ) -> (Vec<Report>, Vec<Report>) {
+    pub fn steps_and_evals(lines: impl IntoIterator<Item = impl AsRef<str>>) -> (Vec<Report>, Vec<Report>) {
         let (mut steps, mut evals) = (vec![], vec![]);
         for line in lines {
             match serde_json::from_str(line.as_ref()) {

@@ -21,10 +21,7 @@ pub struct CacheSize {
 
 impl CacheSize {
     /// No limit: the cache takes what the responses need.
-    pub const UNLIMITED: CacheSize = CacheSize {
-        tokens: usize::MAX,
-        sequences: usize::MAX,
-    };
+    pub const UNLIMITED: CacheSize = CacheSize { tokens: usize::MAX, sequences: usize::MAX };
 }
 
 /// The memory that a KV cache shares with the activations of prefill passes. The planner knows only the usual length of prompts.
@@ -42,10 +39,7 @@ impl CacheBudget {
     /// The capacity beside a prefill pass of this many tokens.
     pub fn beside_prefill(&self, tokens: usize) -> CacheSize {
         let displaced = tokens.saturating_sub(self.prefill_tokens) as f64 * self.per_prefill_token;
-        CacheSize {
-            tokens: self.capacity.tokens.saturating_sub(displaced as usize),
-            ..self.capacity
-        }
+        CacheSize { tokens: self.capacity.tokens.saturating_sub(displaced as usize), ..self.capacity }
     }
 }
 
@@ -57,7 +51,5 @@ pub fn gpu_page(limit: usize) -> usize {
 /// The number of `prompts` that stay cached beside `responses` running ones, in groups of `group`.
 pub fn live_prompts(prompts: usize, group: usize, responses: usize) -> usize {
     let groups = responses.div_ceil(group.max(1));
-    prompts
-        .min(responses)
-        .min(groups.saturating_mul(STRAGGLERS))
+    prompts.min(responses).min(groups.saturating_mul(STRAGGLERS))
 }

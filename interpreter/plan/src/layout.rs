@@ -108,24 +108,12 @@ impl Layout {
 }
 
 /// The numeric settings of a layout's short form, by letter, in written order.
-const NUMBERS: [(char, &str); 8] = [
-    ('d', "dp"),
-    ('t', "tp"),
-    ('p', "pp"),
-    ('e', "ep"),
-    ('c', "cp"),
-    ('z', "zero"),
-    ('m', "micro"),
-    ('g', "decode"),
-];
+const NUMBERS: [(char, &str); 8] =
+    [('d', "dp"), ('t', "tp"), ('p', "pp"), ('e', "ep"), ('c', "cp"), ('z', "zero"), ('m', "micro"), ('g', "decode")];
 
 /// The flags of a layout's short form.
-const WORDS: [(&str, &str); 4] = [
-    ("sp", "sp"),
-    ("rc", "recompute"),
-    ("oh", "offload: host"),
-    ("oo", "offload: optimizer"),
-];
+const WORDS: [(&str, &str); 4] =
+    [("sp", "sp"), ("rc", "recompute"), ("oh", "offload: host"), ("oo", "offload: optimizer")];
 
 /// Upper limit of every setting.
 const LARGEST: usize = 1_000_000;
@@ -154,10 +142,7 @@ impl fmt::Display for Layout {
             (self.offload == Some(Offload::Host), "oh"),
             (self.offload == Some(Offload::Optimizer), "oo"),
         ];
-        words
-            .iter()
-            .filter(|(is, _)| *is)
-            .try_for_each(|(_, word)| f.write_str(word))
+        words.iter().filter(|(is, _)| *is).try_for_each(|(_, word)| f.write_str(word))
     }
 }
 
@@ -213,9 +198,7 @@ fn numbered(text: &str) -> Result<(&'static str, usize, &str), String> {
     };
     // The letter is ASCII.
     let digits = &text[1..];
-    let end = digits
-        .find(|c: char| !c.is_ascii_digit())
-        .unwrap_or(digits.len());
+    let end = digits.find(|c: char| !c.is_ascii_digit()).unwrap_or(digits.len());
     match digits[..end].parse() {
         Ok(number) if number <= LARGEST => Ok((name, number, &digits[end..])),
         _ if end == 0 => Err(format!("`{letter}` has no number after it; {EXAMPLE}")),
@@ -292,14 +275,8 @@ impl Mesh {
     /// The coordinates of a global rank, if it is in the mesh.
     pub fn coordinates(&self, rank: usize) -> Option<Coordinates> {
         let Layout { dp, tp, .. } = self.layout;
-        let at = rank
-            .checked_sub(self.first)
-            .filter(|at| *at < self.layout.ranks())?;
-        Some(Coordinates {
-            tp: at % tp,
-            dp: at / tp % dp,
-            pp: at / (tp * dp),
-        })
+        let at = rank.checked_sub(self.first).filter(|at| *at < self.layout.ranks())?;
+        Some(Coordinates { tp: at % tp, dp: at / tp % dp, pp: at / (tp * dp) })
     }
 
     /// The global rank at these coordinates.
@@ -311,23 +288,20 @@ impl Mesh {
     /// The tensor-parallel group of a rank.
     pub fn tensor_group(&self, coords: Coordinates) -> Vec<usize> {
         let tp = 0..self.layout.tp;
-        tp.map(|tp| self.rank(Coordinates { tp, ..coords }))
-            .collect()
+        tp.map(|tp| self.rank(Coordinates { tp, ..coords })).collect()
     }
 
     /// The data-parallel group of a rank.
     pub fn data_group(&self, coords: Coordinates) -> Vec<usize> {
         let dp = 0..self.layout.dp;
-        dp.map(|dp| self.rank(Coordinates { dp, ..coords }))
-            .collect()
+        dp.map(|dp| self.rank(Coordinates { dp, ..coords })).collect()
     }
 
     /// The context-parallel group of a rank: the replicas that get the same rows.
     pub fn context_group(&self, coords: Coordinates) -> Vec<usize> {
         let first = coords.dp - coords.dp % self.layout.cp;
         let dp = first..first + self.layout.cp;
-        dp.map(|dp| self.rank(Coordinates { dp, ..coords }))
-            .collect()
+        dp.map(|dp| self.rank(Coordinates { dp, ..coords })).collect()
     }
 
     /// One rank for each of the [`Layout::batch_shards`], in order: those with this rank's context-parallel rank.
@@ -341,11 +315,7 @@ impl Mesh {
     pub fn expert_group(&self, coords: Coordinates) -> Vec<usize> {
         let replicas = self.layout.expert_replicas();
         let dp = coords.dp - coords.dp % replicas;
-        let first = self.rank(Coordinates {
-            dp,
-            tp: 0,
-            ..coords
-        });
+        let first = self.rank(Coordinates { dp, tp: 0, ..coords });
         (first..first + replicas * self.layout.tp).collect()
     }
 
@@ -359,8 +329,7 @@ impl Mesh {
     /// The pipeline-parallel group of a rank, first stage first.
     pub fn stage_group(&self, coords: Coordinates) -> Vec<usize> {
         let pp = 0..self.layout.pp;
-        pp.map(|pp| self.rank(Coordinates { pp, ..coords }))
-            .collect()
+        pp.map(|pp| self.rank(Coordinates { pp, ..coords })).collect()
     }
 
     /// The shard of a model that the rank at these coordinates holds.
@@ -382,12 +351,7 @@ mod tests {
 
     #[test]
     fn every_rank_has_coordinates_and_is_in_its_groups() {
-        let layout = Layout {
-            dp: 3,
-            tp: 2,
-            pp: 2,
-            ..Layout::default()
-        };
+        let layout = Layout { dp: 3, tp: 2, pp: 2, ..Layout::default() };
         let mesh = Mesh { first: 5, layout };
         assert_eq!(mesh.ranks(), 5..17);
         assert_eq!((mesh.coordinates(4), mesh.coordinates(17)), (None, None));
@@ -442,10 +406,7 @@ mod tests {
     #[test]
     fn cp_is_stored_only_where_it_is_set() -> Result<(), serde_json::Error> {
         for (cp, shares) in [(1, 8), (4, 2)] {
-            let layout = Layout {
-                cp,
-                ..Layout::of(8, 1, 1)
-            };
+            let layout = Layout { cp, ..Layout::of(8, 1, 1) };
             let stored = serde_json::to_string(&layout)?;
             assert_eq!(stored.contains("cp"), cp > 1);
             assert_eq!(serde_json::from_str::<Layout>(&stored)?, layout);
@@ -467,10 +428,7 @@ mod tests {
         refused("ohoo", "sets `offload` twice");
         refused("d0", "`dp` cannot be 0");
         refused("z4", "1 shards the optimizer");
-        refused(
-            "d99999999999999999999",
-            "`dp` cannot be 99999999999999999999",
-        );
+        refused("d99999999999999999999", "`dp` cannot be 99999999999999999999");
         refused("d100000t100000", "takes 10000000000 ranks");
         refused("é", "does not begin with a layout setting");
     }

@@ -48,9 +48,7 @@ impl<'g> Lowering<'g> {
             placement,
             copies: Copies::of(graph, placement),
             needs: Needs::of(graph),
-            refill: graph
-                .refill
-                .and_then(|refill| graph.node_of(refill.condition)),
+            refill: graph.refill.and_then(|refill| graph.node_of(refill.condition)),
             sections: vec![],
             reporter: 0,
             parts: vec![],
@@ -77,15 +75,8 @@ impl<'g> Lowering<'g> {
     /// The sections that have a rank of a node's mesh.
     fn running(&self, id: NodeId) -> Option<&[Range<usize>]> {
         let ranks = self.mesh(id)?.ranks();
-        let first = self
-            .sections
-            .partition_point(|section| section.end <= ranks.start);
-        Some(
-            &self.sections[first
-                ..self
-                    .sections
-                    .partition_point(|section| section.start < ranks.end)],
-        )
+        let first = self.sections.partition_point(|section| section.end <= ranks.start);
+        Some(&self.sections[first..self.sections.partition_point(|section| section.start < ranks.end)])
     }
 
     fn participants(&self, id: NodeId) -> Option<Range<usize>> {
@@ -94,17 +85,14 @@ impl<'g> Lowering<'g> {
     }
 
     fn runs(&self, id: NodeId, rank: usize) -> bool {
-        self.participants(id)
-            .is_none_or(|ranks| ranks.contains(&rank))
+        self.participants(id).is_none_or(|ranks| ranks.contains(&rank))
     }
 
     /// The rank that reports metrics. If iterations overlap it belongs to the last `train` call, so sampling ranks do not wait.
     fn reporter(&self) -> usize {
         let trains = |id: &NodeId| matches!(self.graph.dag.node(*id).kind, NodeKind::Train(_));
         let last = self.graph.order(Scope::Step).into_iter().rfind(trains);
-        last.filter(|_| self.copies.overlap())
-            .and_then(|id| self.mesh(id))
-            .map_or(0, |mesh| mesh.first)
+        last.filter(|_| self.copies.overlap()).and_then(|id| self.mesh(id)).map_or(0, |mesh| mesh.first)
     }
 
     /// The sections. A reward gets none of its own, which would hold a copy of all responses.
@@ -115,36 +103,20 @@ impl<'g> Lowering<'g> {
                 bounds.extend([mesh.ranks().start, mesh.ranks().end]);
             }
         }
-        let bounds: Vec<usize> = bounds
-            .into_iter()
-            .filter(|c| *c <= self.placement.ranks)
-            .collect();
+        let bounds: Vec<usize> = bounds.into_iter().filter(|c| *c <= self.placement.ranks).collect();
         bounds.windows(2).map(|pair| pair[0]..pair[1]).collect()
     }
 
     fn part(&self, scope: Scope) -> ScopePlan {
         let order = self.graph.order(scope);
-        let needed = self
-            .sections
-            .iter()
-            .map(|section| self.needed(&order, scope, section.start));
-        ScopePlan {
-            needed: needed.collect(),
-            moves: self.moves(&order),
-            order,
-        }
+        let needed = self.sections.iter().map(|section| self.needed(&order, scope, section.start));
+        ScopePlan { needed: needed.collect(), moves: self.moves(&order), order }
     }
 
     /// Whether the section that begins with a rank needs the result of a node, by node.
     fn needed(&self, order: &[NodeId], scope: Scope, rank: usize) -> Vec<bool> {
         let mut needed = vec![false; self.nodes()];
-        if rank
-            == if scope == Scope::Step {
-                self.reporter
-            } else {
-                0
-            }
-        {
+        if rank == if scope == Scope::Step { self.reporter } else { 0 } {
             for id in self.needs.reported(scope) {
                 needed[id.0 as usize] = true;
             }
@@ -158,11 +130,7 @@ impl<'g> Lowering<'g> {
                 needed[id.0 as usize] = true;
             }
             if needed[id.0 as usize] {
-                let reads = if self.runs(*id, rank) {
-                    self.needs.inputs(*id)
-                } else {
-                    self.needs.lengths(*id)
-                };
+                let reads = if self.runs(*id, rank) { self.needs.inputs(*id) } else { self.needs.lengths(*id) };
                 reads.iter().for_each(|read| needed[read.0 as usize] = true);
             }
         }
@@ -188,23 +156,12 @@ impl<'g> Lowering<'g> {
         let is_late = |copy: &CopyId| self.copies.get(*copy).late;
         let mut fresh = BTreeSet::new();
         let mut moves = vec![];
-        let repeated = order
-            .iter()
-            .position(|id| Some(*id) == self.refill)
-            .unwrap_or(0);
-        let uses = order
-            .iter()
-            .enumerate()
-            .filter_map(|(at, id)| Some((of(id).filter(is_late)?, at.max(repeated))));
+        let repeated = order.iter().position(|id| Some(*id) == self.refill).unwrap_or(0);
+        let uses = order.iter().enumerate().filter_map(|(at, id)| Some((of(id).filter(is_late)?, at.max(repeated))));
         let last_uses = BTreeMap::from_iter(uses);
         for (at, id) in order.iter().enumerate() {
-            let left = last_uses
-                .iter()
-                .filter(|(_, last)| **last + 1 == at)
-                .map(|(copy, _)| *copy);
-            let read = of(id)
-                .into_iter()
-                .chain(self.copies.toward.get(&id.0).copied());
+            let left = last_uses.iter().filter(|(_, last)| **last + 1 == at).map(|(copy, _)| *copy);
+            let read = of(id).into_iter().chain(self.copies.toward.get(&id.0).copied());
             let read = read.filter(|copy| !is_late(copy) && fresh.insert(*copy));
             for copy in left.chain(read) {
                 let source = self.copies.source.get(&self.copies.get(copy).model);
@@ -229,9 +186,7 @@ impl<'g> Lowering<'g> {
             evals: lists.collect(),
             overlaps: self.copies.overlap(),
             sections: self.sections.clone(),
-            callers: rewards
-                .filter_map(|id| Some((id.0, self.participants(id)?)))
-                .collect(),
+            callers: rewards.filter_map(|id| Some((id.0, self.participants(id)?))).collect(),
             reporter: self.reporter,
         }
     }
@@ -241,12 +196,7 @@ impl<'g> Lowering<'g> {
         let Some(needed) = section.map(|s| &part.needed[s]) else {
             return vec![];
         };
-        let mut list = ListBuilder {
-            lowering: self,
-            rank,
-            has: vec![false; needed.len()],
-            instructions: vec![],
-        };
+        let mut list = ListBuilder { lowering: self, rank, has: vec![false; needed.len()], instructions: vec![] };
         let mut moves = part.moves.iter().peekable();
         for id in &part.order {
             while let Some((_, from, to)) = moves.next_if(|(at, ..)| at == id) {
@@ -262,19 +212,12 @@ impl<'g> Lowering<'g> {
             if self.refill == Some(*id) {
                 // A refill repeats the list up to here, so all pending messages are received first.
                 let earlier = part.order.iter().take_while(|earlier| *earlier != id);
-                earlier
-                    .filter(|earlier| needed[earlier.0 as usize])
-                    .for_each(|earlier| list.get(*earlier));
+                earlier.filter(|earlier| needed[earlier.0 as usize]).for_each(|earlier| list.get(*earlier));
                 list.call(*id);
             } else if self.mesh(*id).is_some() {
                 list.call(*id);
                 self.sends(part, *id, rank, &mut list.instructions);
-            } else if self
-                .needs
-                .inputs(*id)
-                .iter()
-                .all(|input| list.has[input.0 as usize])
-            {
+            } else if self.needs.inputs(*id).iter().all(|input| list.has[input.0 as usize]) {
                 // The node is cheap and its inputs are present, so it runs at once.
                 list.call(*id);
             }
@@ -289,20 +232,13 @@ impl<'g> Lowering<'g> {
     }
 
     /// Appends the sends of a node's results that fall to this rank of its mesh.
-    fn sends(
-        &self,
-        part: &ScopePlan,
-        id: NodeId,
-        rank: usize,
-        instructions: &mut Vec<Instruction>,
-    ) {
+    fn sends(&self, part: &ScopePlan, id: NodeId, rank: usize, instructions: &mut Vec<Instruction>) {
         let Some(source) = self.source(id).filter(|source| source.contains(&rank)) else {
             return;
         };
         for (section, needed) in self.sections.iter().zip(&part.needed) {
             if needed[id.0 as usize] && !self.runs(id, section.start) {
-                let own = overlapping(rank, source, section)
-                    .filter(|to| self.senders(id, *to).contains(&rank));
+                let own = overlapping(rank, source, section).filter(|to| self.senders(id, *to).contains(&rank));
                 instructions.extend(own.map(|to| Instruction::Send { node: id, to }));
             }
         }
@@ -310,19 +246,14 @@ impl<'g> Lowering<'g> {
 
     /// The section that sends the results of a node: the first of the largest that run it.
     fn source(&self, id: NodeId) -> Option<&Range<usize>> {
-        self.running(id)?
-            .iter()
-            .rev()
-            .max_by_key(|section| section.len())
+        self.running(id)?.iter().rev().max_by_key(|section| section.len())
     }
 
     /// The ranks that send a rank the results of a node: all that hold any of its responses, or one if the results have no tokens.
     /// So the messages of all ranks are linear in their number.
     fn senders(&self, id: NodeId, to: usize) -> Range<usize> {
         let section = self.sections.iter().find(|section| section.contains(&to));
-        let all = section
-            .zip(self.source(id))
-            .map_or(0..0, |(own, source)| overlapping(to, own, source));
+        let all = section.zip(self.source(id)).map_or(0..0, |(own, source)| overlapping(to, own, source));
         match self.graph.dag.node(id).kind {
             NodeKind::Generate { .. } | NodeKind::Forward(_) => all,
             _ => all.start..all.end.min(all.start + 1),
@@ -334,21 +265,15 @@ impl<'g> Lowering<'g> {
         let mut before: Vec<Vec<CopyId>> = vec![vec![]; list.len()];
         let mut after = before.clone();
         for copy in (0..self.copies.all.len()).map(|c| CopyId(c as u32)) {
-            if !self.copies.is_offloaded(copy)
-                || !self.copies.get(copy).mesh.ranks().contains(&rank)
-            {
+            if !self.copies.is_offloaded(copy) || !self.copies.get(copy).mesh.ranks().contains(&rank) {
                 continue;
             }
             let uses = |i: &Instruction| self.uses(i, copy);
-            if let (Some(first), Some(last)) =
-                (list.iter().position(uses), list.iter().rposition(uses))
-            {
+            if let (Some(first), Some(last)) = (list.iter().position(uses), list.iter().rposition(uses)) {
                 before[first].push(copy);
                 // Other ranks wait for the sends after a call, so these go first.
                 let sends = list[last + 1..].iter();
-                let sends = sends
-                    .take_while(|i| matches!(i, Instruction::Send { .. }))
-                    .count();
+                let sends = sends.take_while(|i| matches!(i, Instruction::Send { .. })).count();
                 after[last + sends].push(copy);
             }
         }
@@ -412,7 +337,6 @@ impl ListBuilder<'_, '_> {
         }
         self.has[id.0 as usize] = true;
         let senders = self.lowering.senders(id, self.rank);
-        self.instructions
-            .extend(senders.map(|from| Instruction::Receive { node: id, from }));
+        self.instructions.extend(senders.map(|from| Instruction::Receive { node: id, from }));
     }
 }

@@ -52,30 +52,18 @@ pub struct Budget {
 impl Budget {
     /// A limit of tokens alone.
     pub fn tokens(tokens: usize) -> Budget {
-        Budget {
-            tokens,
-            prompts: None,
-            whole_groups: false,
-            assigned: Unit::Response,
-        }
+        Budget { tokens, prompts: None, whole_groups: false, assigned: Unit::Response }
     }
 
     /// The limit of a call with this layout, each of whose context-parallel ranks computes `tokens` at most.
     pub fn of(layout: &Layout, tokens: usize) -> Budget {
-        Budget {
-            prompts: layout.micro,
-            ..Budget::tokens(tokens.saturating_mul(layout.cp))
-        }
+        Budget { prompts: layout.micro, ..Budget::tokens(tokens.saturating_mul(layout.cp)) }
     }
 
     /// The limit of an update. A loss that couples the responses of a row needs a second pass if they are on several replicas.
     pub fn of_training(layout: &Layout, tokens: usize, coupling: Coupling) -> Budget {
         Budget {
-            assigned: if coupling == Coupling::Row {
-                Unit::Group
-            } else {
-                Unit::Response
-            },
+            assigned: if coupling == Coupling::Row { Unit::Group } else { Unit::Response },
             ..Budget::of(layout, tokens)
         }
     }
@@ -83,19 +71,12 @@ impl Budget {
     /// The limit of passes without a gradient, which need little memory per token. Every part of a group recomputes the prompt,
     /// so the responses get as many tokens as the `longest_prompt` has, up to `tokens`.
     pub fn of_scoring(layout: &Layout, tokens: usize, longest_prompt: usize) -> Budget {
-        Budget::of(
-            layout,
-            tokens.max(longest_prompt.saturating_add(longest_prompt.min(tokens))),
-        )
+        Budget::of(layout, tokens.max(longest_prompt.saturating_add(longest_prompt.min(tokens))))
     }
 
     /// The smallest part of a batch that is assigned to a replica.
     pub fn unit(&self) -> Unit {
-        if self.whole_groups {
-            Unit::Group
-        } else {
-            self.assigned
-        }
+        if self.whole_groups { Unit::Group } else { self.assigned }
     }
 }
 
@@ -145,25 +126,14 @@ impl Schedule {
         for (response, share) in shares.iter().enumerate() {
             responses[*share].push(response);
         }
-        let mut passes = Vec::from_iter(
-            responses
-                .iter()
-                .map(|own| split(all, own, budget, layout.pp)),
-        );
-        let parts = passes
-            .iter()
-            .flatten()
-            .flat_map(|pass| by_prompt(pass, all.group()));
+        let mut passes = Vec::from_iter(responses.iter().map(|own| split(all, own, budget, layout.pp)));
+        let parts = passes.iter().flatten().flat_map(|pass| by_prompt(pass, all.group()));
         let has_whole_groups = parts.count() == all.prompts();
         for own in &mut passes {
             own.retain(|pass| pass.iter().any(|r| has_output(*r)));
         }
         let most = passes.iter().map(Vec::len).max().unwrap_or(0);
-        let schedule = |micro_batches| Schedule {
-            micro_batches,
-            most,
-            has_whole_groups,
-        };
+        let schedule = |micro_batches| Schedule { micro_batches, most, has_whole_groups };
         passes.into_iter().map(schedule).collect()
     }
 }
@@ -181,21 +151,14 @@ pub fn tokens(all: &impl Lengths, responses: &[usize]) -> usize {
 
 /// The micro-batches of a replica with these ascending `responses` and `stages` pipeline stages. Each has consecutive prompts with
 /// all the replica's responses to them, or some responses of a prompt that exceeds the budget alone.
-pub fn split(
-    all: &impl Lengths,
-    responses: &[usize],
-    budget: Budget,
-    stages: usize,
-) -> Vec<Vec<usize>> {
+pub fn split(all: &impl Lengths, responses: &[usize], budget: Budget, stages: usize) -> Vec<Vec<usize>> {
     let parts: Vec<&[usize]> = by_prompt(responses, all.group()).collect();
     if let Some(each) = budget.prompts {
         return parts.chunks(each.max(1)).map(<[_]>::concat).collect();
     }
     let limit = match stages {
         1 => budget.tokens,
-        _ => budget
-            .tokens
-            .min(tokens(all, responses).div_ceil(PER_STAGE * stages)),
+        _ => budget.tokens.min(tokens(all, responses).div_ceil(PER_STAGE * stages)),
     };
     let size = |part: &&[usize]| tokens(all, part);
     let mut passes = vec![];
@@ -212,11 +175,7 @@ pub fn split(
 }
 
 /// Divides items into the longest runs whose sizes fit in `capacity`; a run has at least one item.
-fn runs<T>(
-    mut items: &[T],
-    capacity: usize,
-    size: impl Fn(&T) -> usize,
-) -> impl Iterator<Item = &[T]> {
+fn runs<T>(mut items: &[T], capacity: usize, size: impl Fn(&T) -> usize) -> impl Iterator<Item = &[T]> {
     std::iter::from_fn(move || {
         let mut used = size(items.first()?);
         let fits = |item: &&T| {
@@ -272,10 +231,7 @@ pub(crate) mod tests {
         assert_eq!(of(10), [4, 2]);
         assert_eq!(of(9), [4, 1, 1]);
         assert_eq!(of(1), [1; 6]);
-        let whole = Budget {
-            whole_groups: true,
-            ..Budget::tokens(1)
-        };
+        let whole = Budget { whole_groups: true, ..Budget::tokens(1) };
         assert_eq!(sizes(&rows, whole, 1), [2; 3]);
         assert!(sizes(&Table(vec![]), whole, 2).is_empty());
     }
@@ -293,18 +249,13 @@ pub(crate) mod tests {
         let budget = Budget::tokens(100);
         assert_eq!(sizes(&rows, budget, 1), [8]);
         assert_eq!(sizes(&rows, budget, 2), [2; 4]);
-        let three = Budget {
-            prompts: Some(3),
-            ..budget
-        };
+        let three = Budget { prompts: Some(3), ..budget };
         assert_eq!(sizes(&rows, three, 1), [3, 3, 2]);
     }
 
     fn uneven() -> impl Strategy<Value = Table> {
         let length = || prop_oneof![Just(0usize), 1usize..5, 20usize..60];
-        let rows = move |group| {
-            prop::collection::vec((1usize..9, prop::collection::vec(length(), group)), 0..9)
-        };
+        let rows = move |group| prop::collection::vec((1usize..9, prop::collection::vec(length(), group)), 0..9);
         (1usize..5).prop_flat_map(rows).prop_map(Table)
     }
 

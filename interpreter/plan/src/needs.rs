@@ -6,8 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use rlhf_lang::graph::{
-    AxisId, Edge, Elem, ExprRef, Graph, Member, Metric, NodeId, NodeKind, Op, RolloutId, Scope,
-    ValueId,
+    AxisId, Edge, Elem, ExprRef, Graph, Member, Metric, NodeId, NodeKind, Op, RolloutId, Scope, ValueId,
 };
 
 /// The dependencies of a graph's nodes, by node.
@@ -26,11 +25,8 @@ impl Needs {
     pub fn of(graph: &Graph) -> Needs {
         let producers = Producers::of(graph);
         let nodes: Vec<NodeId> = graph.dag.order().collect();
-        let mut needs = Needs {
-            inputs: vec![vec![]; nodes.len()],
-            lengths: vec![vec![]; nodes.len()],
-            reported: vec![],
-        };
+        let mut needs =
+            Needs { inputs: vec![vec![]; nodes.len()], lengths: vec![vec![]; nodes.len()], reported: vec![] };
         let mut earlier = BTreeSet::new();
         for id in nodes {
             let node = graph.dag.node(id);
@@ -48,10 +44,7 @@ impl Needs {
             if let NodeKind::Generate { prompt, .. } = &node.kind {
                 lengths.extend(producers.read(*prompt));
             }
-            let read = graph
-                .dag
-                .inputs(id)
-                .filter(|(_, edge)| !matches!(edge, Edge::Version(_)));
+            let read = graph.dag.inputs(id).filter(|(_, edge)| !matches!(edge, Edge::Version(_)));
             let mut inputs: BTreeSet<NodeId> = read.map(|(from, _)| from).collect();
             for root in node.kind.exprs() {
                 inputs.extend(producers.read(root));
@@ -61,9 +54,7 @@ impl Needs {
             needs.lengths[id.0 as usize] = before(lengths);
             earlier.insert(id);
         }
-        needs.reported = scopes(graph)
-            .map(|scope| producers.reported(scope))
-            .collect();
+        needs.reported = scopes(graph).map(|scope| producers.reported(scope)).collect();
         needs
     }
 
@@ -115,9 +106,7 @@ pub fn reward(graph: &Graph, rollout: RolloutId) -> Option<ValueId> {
     let external = || {
         kinds().find_map(|kind| match kind {
             NodeKind::Reward { value, .. } => Some(*value).filter(fits),
-            _ if kind.rollout() == Some(rollout) => {
-                Some(kind.members().iter().find(|(m, _)| *m == Member::Reward)?.1)
-            }
+            _ if kind.rollout() == Some(rollout) => Some(kind.members().iter().find(|(m, _)| *m == Member::Reward)?.1),
             _ => None,
         })
     };
@@ -140,19 +129,10 @@ pub fn scored_rollout(graph: &Graph, args: &[ExprRef]) -> Option<RolloutId> {
         match graph.node_of(value).map(|id| &graph.dag.node(id).kind) {
             Some(NodeKind::Map { expr, .. }) => open.push(*expr),
             Some(
-                NodeKind::Generate {
-                    members, rollout, ..
-                }
-                | NodeKind::Answer {
-                    members, rollout, ..
-                }
-                | NodeKind::Select {
-                    members, rollout, ..
-                },
-            ) if [Member::Text, Member::Chat]
-                .iter()
-                .any(|member| members.contains(&(*member, value))) =>
-            {
+                NodeKind::Generate { members, rollout, .. }
+                | NodeKind::Answer { members, rollout, .. }
+                | NodeKind::Select { members, rollout, .. },
+            ) if [Member::Text, Member::Chat].iter().any(|member| members.contains(&(*member, value))) => {
                 return Some(*rollout);
             }
             _ => {}
@@ -185,9 +165,7 @@ impl<'g> Producers<'g> {
         };
         for id in graph.dag.order() {
             let kind = &graph.dag.node(id).kind;
-            producers
-                .values
-                .extend(kind.values().into_iter().map(|v| (v, id)));
+            producers.values.extend(kind.values().into_iter().map(|v| (v, id)));
             if let NodeKind::Load { axis, .. } = kind {
                 producers.loads.insert(*axis, id);
             }
@@ -198,13 +176,9 @@ impl<'g> Producers<'g> {
                 if let NodeKind::Select { from, .. } = kind {
                     let rows = graph.rollout(rollout).rows;
                     made.extend([rows].into_iter().chain(graph.steps(rows)));
-                    made.retain(|axis| {
-                        !producers.axes_of(*from).contains(axis)
-                            && !producers.loads.contains_key(axis)
-                    });
+                    made.retain(|axis| !producers.axes_of(*from).contains(axis) && !producers.loads.contains_key(axis));
                 }
-                made.into_iter()
-                    .for_each(|axis| producers.tokens.entry(axis).or_default().push(id));
+                made.into_iter().for_each(|axis| producers.tokens.entry(axis).or_default().push(id));
             }
         }
         for expr in &graph.exprs {
@@ -279,9 +253,7 @@ impl<'g> Producers<'g> {
                 NodeKind::Train(_) | NodeKind::Load { .. } | NodeKind::Reward { .. } => {
                     nodes.insert(*id);
                 }
-                NodeKind::Generate {
-                    prompt, rollout, ..
-                } if scope == Scope::Step => {
+                NodeKind::Generate { prompt, rollout, .. } if scope == Scope::Step => {
                     nodes.insert(*id);
                     nodes.extend(self.read(*prompt));
                     let reward = reward(self.graph, *rollout);

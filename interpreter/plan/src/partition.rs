@@ -64,12 +64,7 @@ struct Partition {
 
 impl Partition {
     /// Assigns the `groups`, which are sorted by size: whole while a share stays within `whole` tokens, then response by response.
-    fn new(
-        all: &impl Lengths,
-        groups: &[(Reverse<usize>, usize)],
-        shares: usize,
-        whole: usize,
-    ) -> Partition {
+    fn new(all: &impl Lengths, groups: &[(Reverse<usize>, usize)], shares: usize, whole: usize) -> Partition {
         let group = all.group();
         let mut partition = Partition {
             shares: vec![0; all.prompts() * group],
@@ -78,8 +73,7 @@ impl Partition {
         };
         let mut single = vec![];
         for &(Reverse(size), prompt) in groups {
-            let (responses, (load, share)) =
-                (prompt * group..(prompt + 1) * group, partition.lightest());
+            let (responses, (load, share)) = (prompt * group..(prompt + 1) * group, partition.lightest());
             if load + size <= whole {
                 partition.add(responses, share, size);
             } else {
@@ -89,19 +83,10 @@ impl Partition {
         single.sort_unstable();
         let mut with_prompt: Vec<Vec<usize>> = vec![vec![]; all.prompts()];
         for (Reverse(size), response) in single {
-            let (prompt, known) = (
-                all.prompt(response / group),
-                &mut with_prompt[response / group],
-            );
+            let (prompt, known) = (all.prompt(response / group), &mut with_prompt[response / group]);
             let (load, share) = partition.lightest();
-            match known
-                .iter()
-                .map(|share| (partition.loads[*share], *share))
-                .min()
-            {
-                Some((own, share)) if own <= load + prompt => {
-                    partition.add(response..response + 1, share, size)
-                }
+            match known.iter().map(|share| (partition.loads[*share], *share)).min() {
+                Some((own, share)) if own <= load + prompt => partition.add(response..response + 1, share, size),
                 _ => {
                     known.push(share);
                     partition.add(response..response + 1, share, prompt + size);
@@ -148,32 +133,17 @@ impl SamplingShares {
         (prompt_tokens, limit): (usize, usize),
     ) -> SamplingShares {
         let divisors = (1..=group).filter(|parts| group.is_multiple_of(*parts));
-        let is_cheap = |parts: &usize| {
-            (group / parts).saturating_mul(limit) >= DECODED_PER_PREFILLED * prompt_tokens
-        };
-        let cheap = divisors
-            .clone()
-            .filter(|parts| *parts <= replicas)
-            .rfind(is_cheap);
+        let is_cheap = |parts: &usize| (group / parts).saturating_mul(limit) >= DECODED_PER_PREFILLED * prompt_tokens;
+        let cheap = divisors.clone().filter(|parts| *parts <= replicas).rfind(is_cheap);
         // However long the prompts are, no replica is left without work.
         let needed = divisors.clone().find(|parts| prompts * parts >= replicas);
         let parts = cheap.unwrap_or(1).max(needed.unwrap_or(group)).max(1);
-        SamplingShares {
-            prompts,
-            replicas,
-            parts,
-            size: group / parts,
-        }
+        SamplingShares { prompts, replicas, parts, size: group / parts }
     }
 
     /// Every group on one replica.
     pub fn whole((prompts, group): (usize, usize), replicas: usize) -> SamplingShares {
-        SamplingShares {
-            prompts,
-            replicas,
-            parts: 1,
-            size: group,
-        }
+        SamplingShares { prompts, replicas, parts: 1, size: group }
     }
 
     /// The parts of a replica: each is a prompt, and the index in its group of the first response.
@@ -184,9 +154,7 @@ impl SamplingShares {
 
     /// The responses of a replica, in the order of its parts.
     pub fn responses(self, replica: usize) -> impl Iterator<Item = usize> {
-        let firsts = self
-            .parts(replica)
-            .map(move |(prompt, first)| prompt * self.parts * self.size + first);
+        let firsts = self.parts(replica).map(move |(prompt, first)| prompt * self.parts * self.size + first);
         firsts.flat_map(move |first| first..first + self.size)
     }
 }
@@ -223,18 +191,13 @@ mod tests {
     fn long_tailed(prompts: usize, group: usize, seed: u64) -> Table {
         let mut state = seed;
         let mut uniform = move || {
-            state = state
-                .wrapping_mul(6364136223846793005)
-                .wrapping_add(1442695040888963407);
+            state = state.wrapping_mul(6364136223846793005).wrapping_add(1442695040888963407);
             (state >> 11) as f64 / (1u64 << 53) as f64
         };
         let mut normal = move || (0..12).map(|_| uniform()).sum::<f64>() - 6.0;
         let row = |_| {
             let level = 4000.0 * (0.5 * normal()).exp();
-            (
-                150,
-                Vec::from_iter((0..group).map(|_| (level * (0.4 * normal()).exp()) as usize)),
-            )
+            (150, Vec::from_iter((0..group).map(|_| (level * (0.4 * normal()).exp()) as usize)))
         };
         Table((0..prompts).map(row).collect())
     }
@@ -266,9 +229,7 @@ mod tests {
     fn groups_stay_whole_where_splitting_gains_nothing() {
         let is_whole = |rows: &Table, shares| {
             let assigned = partition(rows, shares, Unit::Response);
-            assigned
-                .chunks(rows.group())
-                .all(|own| own.iter().all(|share| *share == own[0]))
+            assigned.chunks(rows.group()).all(|own| own.iter().all(|share| *share == own[0]))
         };
         assert!(is_whole(&long_tailed(512, 16, 1), 8));
         assert!(is_whole(&Table(vec![(9000, vec![10; 8]); 3]), 2));
@@ -283,10 +244,7 @@ mod tests {
         let (mut spread, mut whole) = (0.0f64, 0.0f64);
         for seed in 0..20 {
             let rows = long_tailed(128, 16, seed);
-            spread = spread.max(imbalance(
-                &rows,
-                SamplingShares::new((128, 16), 8, (150, 16384)),
-            ));
+            spread = spread.max(imbalance(&rows, SamplingShares::new((128, 16), 8, (150, 16384))));
             whole = whole.max(imbalance(&rows, SamplingShares::whole((128, 16), 8)));
         }
         assert!(spread <= 1.1 && whole > 1.25, "{spread}, {whole}");

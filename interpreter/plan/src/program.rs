@@ -84,9 +84,7 @@ impl RankProgram {
     /// The programs of all ranks, in rank order, from one shared lowering.
     pub fn all(graph: &Graph, placement: &Placement) -> Vec<RankProgram> {
         let lowering = Lowering::new(graph, placement);
-        (0..placement.ranks)
-            .map(|rank| lowering.program(rank))
-            .collect()
+        (0..placement.ranks).map(|rank| lowering.program(rank)).collect()
     }
 
     /// The program of the only rank: every call, in an order that respects data and versions.
@@ -100,10 +98,7 @@ impl RankProgram {
             // An EMA update runs on the mesh of its weights.
             return Some(self.copy(*self.copy_of.get(&node.0)?).mesh.ranks());
         }
-        self.callers
-            .get(&node.0)
-            .cloned()
-            .or(placement.mesh(node).map(Mesh::ranks))
+        self.callers.get(&node.0).cloned().or(placement.mesh(node).map(Mesh::ranks))
     }
 
     /// The first rank of the section that computes the metrics of the step or of an evaluation.
@@ -121,10 +116,7 @@ impl RankProgram {
 
     /// The sections that make up the mesh of a model call.
     pub fn sections_of(&self, mesh: &Mesh) -> &[Range<usize>] {
-        let before = |rank: usize| {
-            self.sections
-                .partition_point(|section| section.start < rank)
-        };
+        let before = |rank: usize| self.sections.partition_point(|section| section.start < rank);
         &self.sections[before(mesh.ranks().start)..before(mesh.ranks().end)]
     }
 

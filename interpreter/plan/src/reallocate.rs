@@ -129,11 +129,7 @@ impl Moves {
 
 /// Plans the transfers from `sources`, whose tiles may overlap as those of replicas do, to `targets`. Deterministic, so every
 /// rank derives the same plan.
-pub fn moves(
-    sources: &[RankShard],
-    targets: &[RankShard],
-    machine_of: &dyn Fn(usize) -> usize,
-) -> Result<Moves, Gap> {
+pub fn moves(sources: &[RankShard], targets: &[RankShard], machine_of: &dyn Fn(usize) -> usize) -> Result<Moves, Gap> {
     let mut choice = SenderChoice {
         machine_of,
         sent: BTreeMap::new(),
@@ -144,11 +140,7 @@ pub fn moves(
         choice.cell(&cell)?;
     }
     let rounds = choice.rounds.into_iter().map(|transfers| {
-        let transfers = transfers.into_iter().map(|((from, to), pieces)| Transfer {
-            from,
-            to,
-            pieces: joined(pieces),
-        });
+        let transfers = transfers.into_iter().map(|((from, to), pieces)| Transfer { from, to, pieces: joined(pieces) });
         transfers.collect::<Vec<_>>()
     });
     let mut rounds: Vec<Vec<Transfer>> = rounds.collect();
@@ -159,11 +151,7 @@ pub fn moves(
 }
 
 /// The minimum traffic of any resharding: each missing element reaches a rank once, and a machine once.
-pub fn lower_bound(
-    sources: &[RankShard],
-    targets: &[RankShard],
-    machine_of: &dyn Fn(usize) -> usize,
-) -> Traffic {
+pub fn lower_bound(sources: &[RankShard], targets: &[RankShard], machine_of: &dyn Fn(usize) -> usize) -> Traffic {
     let mut traffic = Traffic::default();
     for cell in cells(sources, targets) {
         let has: BTreeSet<usize> = cell.has.iter().map(|location| location.rank).collect();
@@ -202,10 +190,7 @@ struct Location {
 }
 
 /// The cells that a target needs, by matrix, row and column.
-fn cells<'h>(
-    sources: &'h [RankShard],
-    targets: &'h [RankShard],
-) -> impl Iterator<Item = Cell> + 'h {
+fn cells<'h>(sources: &'h [RankShard], targets: &'h [RankShard]) -> impl Iterator<Item = Cell> + 'h {
     let mut matrices: BTreeMap<u32, [Vec<(usize, &Tile)>; 2]> = BTreeMap::new();
     for (side, shards) in [sources, targets].into_iter().enumerate() {
         for shard in shards {
@@ -268,8 +253,7 @@ fn bounds<'t>(ranges: impl Iterator<Item = &'t Range<u64>>) -> Vec<u64> {
 
 /// Indices of the intervals between `bounds` that a range covers; its ends are among the bounds.
 fn within(bounds: &[u64], range: &Range<u64>) -> Range<usize> {
-    bounds.partition_point(|bound| *bound < range.start)
-        ..bounds.partition_point(|bound| *bound < range.end)
+    bounds.partition_point(|bound| *bound < range.start)..bounds.partition_point(|bound| *bound < range.end)
 }
 
 /// Pieces by sender and receiver.
@@ -321,10 +305,7 @@ impl SenderChoice<'_> {
             };
             *self.fetched.entry(first.rank).or_default() += area(&cell.rows, &cell.columns);
             self.send(0, cell, from, first);
-            for location in locations
-                .iter()
-                .filter(|location| location.rank != first.rank)
-            {
+            for location in locations.iter().filter(|location| location.rank != first.rank) {
                 self.send(1, cell, first, location);
             }
         }
@@ -349,24 +330,14 @@ impl SenderChoice<'_> {
 }
 
 /// The location whose rank has the least load so far, the lowest rank among equals.
-fn least<'s>(
-    load: &BTreeMap<usize, u64>,
-    locations: impl Iterator<Item = &'s Location>,
-) -> Option<&'s Location> {
-    locations.min_by_key(|location| {
-        (
-            load.get(&location.rank).copied().unwrap_or(0),
-            location.rank,
-        )
-    })
+fn least<'s>(load: &BTreeMap<usize, u64>, locations: impl Iterator<Item = &'s Location>) -> Option<&'s Location> {
+    locations.min_by_key(|location| (load.get(&location.rank).copied().unwrap_or(0), location.rank))
 }
 
 /// Coalesces pieces that are adjacent in both buffers.
 fn joined(mut pieces: Vec<Piece>) -> Vec<Piece> {
     pieces.sort_by_key(|p| (p.matrix, p.rows.start, p.columns.start));
-    let is_alike = |a: &Piece, b: &Piece| {
-        (a.matrix, a.from_pitch, a.to_pitch) == (b.matrix, b.from_pitch, b.to_pitch)
-    };
+    let is_alike = |a: &Piece, b: &Piece| (a.matrix, a.from_pitch, a.to_pitch) == (b.matrix, b.from_pitch, b.to_pitch);
     // `dedup_by` passes a piece and then its predecessor, which stays.
     pieces.dedup_by(|b, a| {
         let width = a.columns.end - a.columns.start;

@@ -35,11 +35,7 @@ pub struct Mismatch {
 }
 
 /// Simulates the programs of all ranks, in rank order, for two iterations with their evaluations; for three with stale weights.
-pub fn rehearse(
-    graph: &Graph,
-    placement: &Placement,
-    programs: &[RankProgram],
-) -> Result<Rehearsal, Mismatch> {
+pub fn rehearse(graph: &Graph, placement: &Placement, programs: &[RankProgram]) -> Result<Rehearsal, Mismatch> {
     let Some(first) = programs.first() else {
         return Ok(Rehearsal::default());
     };
@@ -50,10 +46,7 @@ pub fn rehearse(
         programs,
         needs: Needs::of(graph),
         has: vec![vec![false; nodes]; programs.len()],
-        offloaded: programs
-            .iter()
-            .map(|p| initially_offloaded(first, p.rank))
-            .collect(),
+        offloaded: programs.iter().map(|p| initially_offloaded(first, p.rank)).collect(),
         versions: vec![0; first.copies.len()],
         newest: vec![0; graph.models.len()],
         started: vec![0; graph.models.len()],
@@ -108,11 +101,7 @@ impl Participants {
     }
 
     fn len(&self) -> usize {
-        let both = self
-            .0
-            .end
-            .min(self.1.end)
-            .saturating_sub(self.0.start.max(self.1.start));
+        let both = self.0.end.min(self.1.end).saturating_sub(self.0.start.max(self.1.start));
         self.0.len() + self.1.len() - both
     }
 }
@@ -162,12 +151,7 @@ impl<'a> DryRun<'a> {
     }
 
     /// Executes an instruction; false when the rank blocks on it.
-    fn advance(
-        &mut self,
-        state: &mut ScopeState,
-        rank: usize,
-        instruction: Instruction,
-    ) -> Result<bool, Mismatch> {
+    fn advance(&mut self, state: &mut ScopeState, rank: usize, instruction: Instruction) -> Result<bool, Mismatch> {
         self.prepared(rank, instruction)?;
         match instruction {
             Instruction::Send { node, to } => {
@@ -190,10 +174,7 @@ impl<'a> DryRun<'a> {
             Instruction::Reload(copy) => self.offloaded[rank][copy.0 as usize] = false,
             Instruction::Call(_) | Instruction::Reallocate { .. } => {
                 let group = self.group(instruction, rank);
-                let arrived = state
-                    .arrived
-                    .entry((instruction, group.0.start))
-                    .or_default();
+                let arrived = state.arrived.entry((instruction, group.0.start)).or_default();
                 *arrived += 1;
                 if *arrived < group.len() {
                     return Ok(false);
@@ -215,9 +196,7 @@ impl<'a> DryRun<'a> {
         let alone = rank..rank + 1;
         match instruction {
             Instruction::Call(id) => {
-                let ranks = self
-                    .participants(id)
-                    .unwrap_or_else(|| self.programs[0].section(rank).clone());
+                let ranks = self.participants(id).unwrap_or_else(|| self.programs[0].section(rank).clone());
                 Participants(ranks.clone(), ranks)
             }
             Instruction::Reallocate { from, to } => {
@@ -248,11 +227,7 @@ impl<'a> DryRun<'a> {
         if let (Some(missing), Some(id)) = (missing, what) {
             let (name, missing_name) = (self.name(id), self.name(*missing));
             let message = format!("rank {rank} reaches `{name}` without `{missing_name}`");
-            return Err(self.fault(
-                vec![rank],
-                message,
-                &[instruction, Instruction::Call(*missing)],
-            ));
+            return Err(self.fault(vec![rank], message, &[instruction, Instruction::Call(*missing)]));
         }
         let group = self.group(instruction, rank);
         if !group.contains(rank) {
@@ -261,18 +236,13 @@ impl<'a> DryRun<'a> {
         }
         let copies = match instruction {
             Instruction::Call(id) => {
-                let RankProgram {
-                    copy_of, toward, ..
-                } = &self.programs[0];
+                let RankProgram { copy_of, toward, .. } = &self.programs[0];
                 [copy_of, toward].map(|copies| copies.get(&id.0).copied())
             }
             Instruction::Reallocate { from, to } => [Some(from), Some(to)],
             _ => [None, None],
         };
-        let offloaded = copies
-            .into_iter()
-            .flatten()
-            .find(|c| self.offloaded[rank][c.0 as usize]);
+        let offloaded = copies.into_iter().flatten().find(|c| self.offloaded[rank][c.0 as usize]);
         if let Some(copy) = offloaded {
             let model = self.model(self.programs[0].copy(copy).model);
             let place = self.place(instruction);
@@ -283,12 +253,7 @@ impl<'a> DryRun<'a> {
     }
 
     /// Applies a collective to results and weight versions, once all of its ranks have arrived.
-    fn run_collective(
-        &mut self,
-        scope: Scope,
-        instruction: Instruction,
-        group: &Participants,
-    ) -> Result<(), Mismatch> {
+    fn run_collective(&mut self, scope: Scope, instruction: Instruction, group: &Participants) -> Result<(), Mismatch> {
         let id = match instruction {
             Instruction::Call(id) => id,
             Instruction::Reallocate { from, to } => {
@@ -320,21 +285,14 @@ impl<'a> DryRun<'a> {
         Ok(())
     }
 
-    fn check_version(
-        &self,
-        id: NodeId,
-        group: &Participants,
-        copy: CopyId,
-        wanted: usize,
-    ) -> Result<(), Mismatch> {
+    fn check_version(&self, id: NodeId, group: &Participants, copy: CopyId, wanted: usize) -> Result<(), Mismatch> {
         let version = self.versions[copy.0 as usize];
         if version == wanted {
             return Ok(());
         }
         let (name, model) = (self.name(id), self.model(self.programs[0].copy(copy).model));
-        let message = format!(
-            "`{name}` reads `{model}` as it was after {version} changes, and needs it after {wanted}"
-        );
+        let message =
+            format!("`{name}` reads `{model}` as it was after {version} changes, and needs it after {wanted}");
         Err(self.fault(group.ranks().collect(), message, &[Instruction::Call(id)]))
     }
 
@@ -342,12 +300,8 @@ impl<'a> DryRun<'a> {
     fn complete(&self, state: &ScopeState) -> Result<(), Mismatch> {
         if let Some((node, from, to)) = state.sent.iter().min() {
             let name = self.name(*node);
-            let message =
-                format!("rank {from} sends `{name}` to rank {to}, which never receives it");
-            let send = Instruction::Send {
-                node: *node,
-                to: *to,
-            };
+            let message = format!("rank {from} sends `{name}` to rank {to}, which never receives it");
+            let send = Instruction::Send { node: *node, to: *to };
             return Err(self.fault(vec![*from, *to], message, &[send]));
         }
         let lacks = |rank: usize, id: &NodeId| !self.has[rank][id.0 as usize];
@@ -366,10 +320,7 @@ impl<'a> DryRun<'a> {
         let reported = self.needs.reported(state.scope);
         let rank = self.programs[0].reporter_of(state.scope);
         if let Some(id) = reported.iter().find(|id| lacks(rank, id)) {
-            let message = format!(
-                "rank {rank} reports `{}` and does not get it",
-                self.name(*id)
-            );
+            let message = format!("rank {rank} reports `{}` and does not get it", self.name(*id));
             return Err(self.fault(vec![rank], message, &[Instruction::Call(*id)]));
         }
         Ok(())
@@ -421,24 +372,17 @@ impl<'a> DryRun<'a> {
             }
         }
         let help = "these lists were not derived from one plan; `rlhf graph --program` prints them";
-        Mismatch {
-            ranks,
-            diagnostic: Box::new(d.help(help)),
-        }
+        Mismatch { ranks, diagnostic: Box::new(d.help(help)) }
     }
 
     /// The call or the model that an instruction is about: its span, and its name in backticks.
     fn subject(&self, instruction: Instruction) -> (Span, String) {
         match instruction {
-            Instruction::Call(node)
-            | Instruction::Send { node, .. }
-            | Instruction::Receive { node, .. } => {
+            Instruction::Call(node) | Instruction::Send { node, .. } | Instruction::Receive { node, .. } => {
                 let node = self.graph.dag.node(node);
                 (node.span, format!("`{}`", node.name))
             }
-            Instruction::Reallocate { to: copy, .. }
-            | Instruction::Offload(copy)
-            | Instruction::Reload(copy) => {
+            Instruction::Reallocate { to: copy, .. } | Instruction::Offload(copy) | Instruction::Reload(copy) => {
                 let model = self.graph.model(self.programs[0].copy(copy).model);
                 (model.span, format!("`{}`", model.name))
             }

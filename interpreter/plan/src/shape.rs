@@ -138,56 +138,37 @@ impl LayerTotals {
                 add(&mut self.mlps, param.elements());
             } else {
                 add(&mut self.mixers, param.elements());
-                add(
-                    &mut self.mixer_vectors,
-                    u64::from(!param.is_linear()) * param.elements(),
-                );
+                add(&mut self.mixer_vectors, u64::from(!param.is_linear()) * param.elements());
             }
             if param.stack.is_some() {
                 add(&mut self.routed, param.elements());
             }
             self.has_bare_linears |= param.role == Role::BareLinear;
         }
-        add(
-            &mut self.post_norms,
-            norms[1].iter().chain(&norms[3]).count() as u64,
-        );
-        add(
-            &mut self.moe_layers,
-            matches!(mlp.output, Output::Moe(_)).into(),
-        );
-        mixer.widths[1..]
-            .iter()
-            .for_each(|width| add(&mut self.values, *width as u64));
+        add(&mut self.post_norms, norms[1].iter().chain(&norms[3]).count() as u64);
+        add(&mut self.moe_layers, matches!(mlp.output, Output::Moe(_)).into());
+        mixer.widths[1..].iter().for_each(|width| add(&mut self.values, *width as u64));
         for op in layer.ops() {
             let parts = match op {
                 Op::Linear(_) => None,
                 Op::Function(..) => Some(heads),
                 Op::Attention(op) => {
                     add(&mut self.attention_layers, 1);
-                    let normed = op
-                        .qk_norm
-                        .map_or(0, |_| op.shape.queries() + op.shape.keys());
+                    let normed = op.qk_norm.map_or(0, |_| op.shape.queries() + op.shape.keys());
                     add(&mut self.qk_norm_inputs, normed as u64);
-                    op.norms_all_heads()
-                        .then_some(1)
-                        .or(op.is_gated.then_some(heads))
+                    op.norms_all_heads().then_some(1).or(op.is_gated.then_some(heads))
                 }
                 Op::GatedDelta(op) => {
                     let delta = op.shape;
                     add(&mut self.state, (delta.heads * delta.state()) as u64);
                     // A chunk of 64 tokens has some 64 × 64 matrices, and a state with its gradient.
-                    let of_head =
-                        10 * (64 + delta.key_dim + delta.value_dim) + 4 * delta.state() / 64;
+                    let of_head = 10 * (64 + delta.key_dim + delta.value_dim) + 4 * delta.state() / 64;
                     self.transient = (delta.heads * of_head + 6 * delta.channels()) as u64;
                     // The fused kernels hold Q, K, V, two triangles and the heads' output. Their backward pass adds two more rows
                     // per head, each chunk's state with its gradient, and the gradients of the output and of the projection.
                     let forward = delta.channels() + 2 * 64 * delta.heads + delta.values();
-                    let backward =
-                        forward + (3 + 2 * delta.key_dim / 64) * delta.values() + delta.width();
-                    self.fused_delta = delta
-                        .fits_fused_kernels()
-                        .then_some([forward as u64, backward as u64]);
+                    let backward = forward + (3 + 2 * delta.key_dim / 64) * delta.values() + delta.width();
+                    self.fused_delta = delta.fits_fused_kernels().then_some([forward as u64, backward as u64]);
                     Some(delta.key_heads)
                 }
             };
@@ -205,20 +186,10 @@ const MOST: u64 = 1 << 50;
 impl ModelShape {
     /// Whether sizes that were read from a file could be those of a model.
     pub(crate) fn is_sound(&self) -> bool {
-        let sizes = [
-            self.layers,
-            self.hidden,
-            self.heads,
-            self.kv_heads,
-            self.head_dim,
-            self.intermediate,
-            self.vocab,
-        ];
+        let sizes = [self.layers, self.hidden, self.heads, self.kv_heads, self.head_dim, self.intermediate, self.vocab];
         sizes.iter().all(|size| (1..1 << 24).contains(size))
             && self.experts < 1 << 24
-            && self
-                .mixers
-                .is_none_or(|mixers| mixers.attention_layers <= self.layers)
+            && self.mixers.is_none_or(|mixers| mixers.attention_layers <= self.layers)
             && self.parameters() < MOST
     }
 
@@ -247,15 +218,12 @@ impl ModelShape {
             heads: config.heads as u64,
             kv_heads: config.kv_heads as u64,
             head_dim: config.head_dim as u64,
-            intermediate: routing.map_or(config.intermediate, |r| r.width * r.top_k + r.shared)
-                as u64,
+            intermediate: routing.map_or(config.intermediate, |r| r.width * r.top_k + r.shared) as u64,
             experts: routing.map_or(0, |routing| routing.experts as u64),
             mlps: totals.mlps,
             vectors: per_layer(totals.norms.saturating_add(mixer_vectors)),
             last_norm: hidden * (1 + u64::from(config.norm.kind == NormKind::Layer)),
-            places: u64::from(config.encoding == Positions::Learned)
-                * config.positions as u64
-                * hidden,
+            places: u64::from(config.encoding == Positions::Learned) * config.positions as u64 * hidden,
             vocab: config.vocab as u64,
             positions: config.positions as u64,
             tied: config.tied,
@@ -290,25 +258,19 @@ impl ModelShape {
 
     /// The shape as a profile stores it.
     pub fn stored(&self) -> ModelShape {
-        ModelShape {
-            passes: PassShape::default(),
-            ..*self
-        }
+        ModelShape { passes: PassShape::default(), ..*self }
     }
 
     /// Whether so many tensor-parallel ranks can shard the token mixers.
     pub fn shares_heads(&self, ranks: u64) -> bool {
         self.heads.is_multiple_of(ranks)
             && shares(self.kv_heads, ranks)
-            && self
-                .mixers
-                .is_none_or(|mixers| mixers.parts.is_multiple_of(ranks))
+            && self.mixers.is_none_or(|mixers| mixers.parts.is_multiple_of(ranks))
     }
 
     /// Layers with a KV cache.
     pub fn attention_layers(&self) -> u64 {
-        self.mixers
-            .map_or(self.layers, |mixers| mixers.attention_layers)
+        self.mixers.map_or(self.layers, |mixers| mixers.attention_layers)
     }
 
     /// Elements in f32 of the recurrent state that decoding keeps per sequence, beside the KV cache.
@@ -320,9 +282,7 @@ impl ModelShape {
     pub fn layer_parameters(&self) -> f64 {
         let mixers = match self.mixers {
             Some(mixers) => mixers.parameters as f64 / self.layers as f64,
-            None => {
-                (2 * (self.heads + self.kv_heads)) as f64 * (self.hidden * self.head_dim) as f64
-            }
+            None => (2 * (self.heads + self.kv_heads)) as f64 * (self.hidden * self.head_dim) as f64,
         };
         mixers + self.mlps as f64 / self.layers as f64
     }
@@ -344,10 +304,7 @@ impl ModelShape {
         let attention = times(times(self.hidden, self.head_dim), heads);
         let tables = if self.tied { 1 } else { 2 };
         times(self.layers, self.vectors)
-            .saturating_add(
-                self.mixers
-                    .map_or(times(self.layers, attention), |mixers| mixers.parameters),
-            )
+            .saturating_add(self.mixers.map_or(times(self.layers, attention), |mixers| mixers.parameters))
             .saturating_add(self.mlps)
             .saturating_add(self.last_norm)
             .saturating_add(self.places)
@@ -383,10 +340,7 @@ mod tests {
             "max_position_embeddings": 8192, "tie_word_embeddings": true
         });
         // The count transformers gives for this configuration.
-        assert_eq!(
-            ModelShape::from_config(&config).map(|s| s.parameters()),
-            Ok(134_515_008)
-        );
+        assert_eq!(ModelShape::from_config(&config).map(|s| s.parameters()), Ok(134_515_008));
     }
 
     #[test]
@@ -416,74 +370,17 @@ mod tests {
         });
         let cases = [
             (gpt2, 124_439_808),
-            (
-                llama(
-                    "GPTNeoXForCausalLM",
-                    [50304, 768, 3072, 12, 12, 12],
-                    none.clone(),
-                ),
-                162_322_944,
-            ),
-            (
-                llama(
-                    "Qwen3ForCausalLM",
-                    [151936, 1024, 3072, 28, 16, 8],
-                    tied.clone(),
-                ),
-                596_049_920,
-            ),
-            (
-                llama("Qwen2ForCausalLM", [151936, 896, 4864, 24, 14, 2], tied),
-                494_032_768,
-            ),
-            (
-                llama(
-                    "GemmaForCausalLM",
-                    [256000, 2048, 16384, 18, 8, 1],
-                    none.clone(),
-                ),
-                2_506_172_416,
-            ),
-            (
-                llama(
-                    "Gemma2ForCausalLM",
-                    [256000, 2304, 9216, 26, 8, 4],
-                    none.clone(),
-                ),
-                2_614_341_888,
-            ),
-            (
-                llama("Phi3ForCausalLM", [32064, 3072, 8192, 32, 32, 32], none),
-                3_821_079_552,
-            ),
-            (
-                llama(
-                    "MixtralForCausalLM",
-                    [32000, 4096, 14336, 32, 32, 8],
-                    mixtral,
-                ),
-                46_702_792_704,
-            ),
-            (
-                llama(
-                    "Qwen3MoeForCausalLM",
-                    [151936, 2048, 6144, 48, 32, 4],
-                    qwen3_moe,
-                ),
-                30_532_122_624,
-            ),
-            (
-                serde_json::json!({ "model_type": "gpt_oss" }),
-                116_829_156_672,
-            ),
-            (
-                serde_json::json!({ "model_type": "deepseek_v3" }),
-                671_026_404_352,
-            ),
-            (
-                serde_json::json!({ "model_type": "glm4_moe_lite" }),
-                29_943_390_976,
-            ),
+            (llama("GPTNeoXForCausalLM", [50304, 768, 3072, 12, 12, 12], none.clone()), 162_322_944),
+            (llama("Qwen3ForCausalLM", [151936, 1024, 3072, 28, 16, 8], tied.clone()), 596_049_920),
+            (llama("Qwen2ForCausalLM", [151936, 896, 4864, 24, 14, 2], tied), 494_032_768),
+            (llama("GemmaForCausalLM", [256000, 2048, 16384, 18, 8, 1], none.clone()), 2_506_172_416),
+            (llama("Gemma2ForCausalLM", [256000, 2304, 9216, 26, 8, 4], none.clone()), 2_614_341_888),
+            (llama("Phi3ForCausalLM", [32064, 3072, 8192, 32, 32, 32], none), 3_821_079_552),
+            (llama("MixtralForCausalLM", [32000, 4096, 14336, 32, 32, 8], mixtral), 46_702_792_704),
+            (llama("Qwen3MoeForCausalLM", [151936, 2048, 6144, 48, 32, 4], qwen3_moe), 30_532_122_624),
+            (serde_json::json!({ "model_type": "gpt_oss" }), 116_829_156_672),
+            (serde_json::json!({ "model_type": "deepseek_v3" }), 671_026_404_352),
+            (serde_json::json!({ "model_type": "glm4_moe_lite" }), 29_943_390_976),
         ];
         for (config, count) in cases {
             let shape = ModelShape::from_config(&config).map(|s| s.parameters());
@@ -531,18 +428,12 @@ mod tests {
             }))
         };
         assert!(read(8, 2).is_ok() && read(0, 2).is_ok());
-        assert_eq!(
-            read(8, 20),
-            Err("`num_experts_per_tok` is 20; a layer has 8 experts".into())
-        );
+        assert_eq!(read(8, 20), Err("`num_experts_per_tok` is 20; a layer has 8 experts".into()));
     }
 
     #[test]
     fn a_size_that_is_none_is_named() {
         let config = serde_json::json!({ "hidden_size": -8 });
-        assert_eq!(
-            ModelShape::from_config(&config),
-            Err("`hidden_size` should be a positive number; it is -8".into())
-        );
+        assert_eq!(ModelShape::from_config(&config), Err("`hidden_size` should be a positive number; it is -8".into()));
     }
 }

@@ -35,13 +35,7 @@ fn shards(mesh: &Mesh, layers: usize, matrices: &[Matrix]) -> Vec<RankShard> {
             let pitch = columns.end - columns.start;
             let size = (rows.end - rows.start) * pitch;
             if size > 0 {
-                tiles.push(Tile {
-                    matrix: index as u32,
-                    rows,
-                    columns,
-                    at,
-                    pitch,
-                });
+                tiles.push(Tile { matrix: index as u32, rows, columns, at, pitch });
             }
             at += size;
         }
@@ -57,10 +51,7 @@ fn elements(tile: &Tile) -> impl Iterator<Item = (usize, u64)> {
         (tile.at + down + column - tile.columns.start) as usize
     };
     let columns = || tile.columns.clone();
-    let all = tile
-        .rows
-        .clone()
-        .flat_map(move |row| columns().map(move |column| (row, column)));
+    let all = tile.rows.clone().flat_map(move |row| columns().map(move |column| (row, column)));
     all.map(move |(row, column)| {
         let number = (u64::from(tile.matrix) * 1000 + row) * 1000 + column + 1;
         (at(row, column), number)
@@ -82,11 +73,7 @@ fn buffer(shard: &RankShard, filled: bool) -> Vec<u64> {
 fn carry_out(moves: &Moves, sources: &[RankShard], targets: &[RankShard]) -> Vec<Vec<u64>> {
     let old: Vec<Vec<u64>> = sources.iter().map(|h| buffer(h, true)).collect();
     let mut new: Vec<Vec<u64>> = targets.iter().map(|h| buffer(h, false)).collect();
-    let index = |all: &[RankShard], rank| {
-        all.iter()
-            .position(|h| h.rank == rank)
-            .expect("it is there")
-    };
+    let index = |all: &[RankShard], rank| all.iter().position(|h| h.rank == rank).expect("it is there");
     for (round, transfers) in moves.rounds.iter().enumerate() {
         // Everything of a round can go at once.
         let before = new.clone();
@@ -111,41 +98,23 @@ fn carry_out(moves: &Moves, sources: &[RankShard], targets: &[RankShard]) -> Vec
 
 /// The lower bound, counted element by element.
 fn counted(sources: &[RankShard], targets: &[RankShard], machine: usize) -> Traffic {
-    let numbers = |h: &RankShard| -> BTreeSet<u64> {
-        h.tiles
-            .iter()
-            .flat_map(elements)
-            .map(|(_, number)| number)
-            .collect()
-    };
+    let numbers =
+        |h: &RankShard| -> BTreeSet<u64> { h.tiles.iter().flat_map(elements).map(|(_, number)| number).collect() };
     let of = |all: &[RankShard], wanted: &dyn Fn(usize) -> bool| -> BTreeSet<u64> {
-        all.iter()
-            .filter(|h| wanted(h.rank))
-            .flat_map(numbers)
-            .collect()
+        all.iter().filter(|h| wanted(h.rank)).flat_map(numbers).collect()
     };
-    let lacking = |wanted: &dyn Fn(usize) -> bool| {
-        of(targets, wanted).difference(&of(sources, wanted)).count() as u64
-    };
+    let lacking = |wanted: &dyn Fn(usize) -> bool| of(targets, wanted).difference(&of(sources, wanted)).count() as u64;
     let ranks: BTreeSet<usize> = targets.iter().map(|h| h.rank).collect();
     let machines: BTreeSet<usize> = ranks.iter().map(|rank| rank / machine).collect();
     Traffic {
         ranks: ranks.iter().map(|rank| lacking(&|r| r == *rank)).sum(),
-        machines: machines
-            .iter()
-            .map(|m| lacking(&|r| r / machine == *m))
-            .sum(),
+        machines: machines.iter().map(|m| lacking(&|r| r / machine == *m)).sum(),
     }
 }
 
 fn mesh() -> impl Strategy<Value = Mesh> {
     (0usize..6, 1usize..4, 1usize..4, 1usize..4).prop_map(|(first, dp, tp, pp)| {
-        let layout = Layout {
-            dp,
-            tp,
-            pp,
-            ..Layout::default()
-        };
+        let layout = Layout { dp, tp, pp, ..Layout::default() };
         Mesh { first, layout }
     })
 }
@@ -175,11 +144,7 @@ proptest! {
 }
 
 fn replicas(dp: usize, tp: usize, first: usize) -> Mesh {
-    let layout = Layout {
-        dp,
-        tp,
-        ..Layout::default()
-    };
+    let layout = Layout { dp, tp, ..Layout::default() };
     Mesh { first, layout }
 }
 
@@ -202,12 +167,7 @@ fn an_element_that_no_rank_has_is_named() {
     let half = shards(&replicas(1, 2, 0), 1, &matrices);
     let whole = shards(&replicas(1, 1, 5), 1, &matrices);
     let gap = moves(&half[..1], &whole, &|_| 0).expect_err("half is missing");
-    let missing = Gap {
-        rank: 5,
-        matrix: 0,
-        rows: 2..4,
-        columns: 0..4,
-    };
+    let missing = Gap { rank: 5, matrix: 0, rows: 2..4, columns: 0..4 };
     assert_eq!(gap, missing);
     assert!(gap.to_string().contains("rank 5 needs rows 2..4"), "{gap}");
 }
@@ -221,9 +181,7 @@ fn the_load_is_even_over_sources_and_over_those_who_fetch() {
     let first = &moves.rounds[0];
     let numbers = |by: &dyn Fn(usize, usize) -> bool| -> u64 {
         let own = first.iter().filter(|t| by(t.from, t.to));
-        own.flat_map(|t| &t.pieces)
-            .map(|p| (p.rows.end - p.rows.start) * 8)
-            .sum()
+        own.flat_map(|t| &t.pieces).map(|p| (p.rows.end - p.rows.start) * 8).sum()
     };
     for rank in 0..8 {
         assert_eq!(numbers(&|from, _| from == rank), 512);
@@ -241,12 +199,7 @@ fn seventy_billion_parameters_on_64_ranks_take_few_pieces() {
         matrices.extend([(28672, true), (28672, true)].map(|(rows, by)| (layer, rows, 8192, by)));
         matrices.push((layer, 8192, 28672, false));
     }
-    let layout = |dp, tp, pp| Layout {
-        dp,
-        tp,
-        pp,
-        ..Layout::default()
-    };
+    let layout = |dp, tp, pp| Layout { dp, tp, pp, ..Layout::default() };
     let mesh = |layout| Mesh { first: 0, layout };
     let sources = shards(&mesh(layout(2, 8, 4)), 80, &matrices);
     let targets = shards(&mesh(layout(16, 4, 1)), 80, &matrices);
@@ -255,8 +208,5 @@ fn seventy_billion_parameters_on_64_ranks_take_few_pieces() {
     println!("planned in {:?}", start.elapsed());
     let pieces: usize = moves.rounds.iter().flatten().map(|t| t.pieces.len()).sum();
     assert!(pieces <= 64 * 560 * 2, "{pieces}");
-    assert_eq!(
-        moves.traffic(&|rank| rank / 8),
-        lower_bound(&sources, &targets, &|rank| rank / 8)
-    );
+    assert_eq!(moves.traffic(&|rank| rank / 8), lower_bound(&sources, &targets, &|rank| rank / 8));
 }

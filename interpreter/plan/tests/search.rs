@@ -59,12 +59,7 @@ fn late(text: &str) -> Graph {
 }
 
 fn graph(text: &str) -> Graph {
-    let compiled = compile(&Request {
-        name: "mine.rlhf",
-        text,
-        overrides: &[],
-        load: &|_| None,
-    });
+    let compiled = compile(&Request { name: "mine.rlhf", text, overrides: &[], load: &|_| None });
     let diagnostics = compiled.diagnostics;
     compiled.graph.unwrap_or_else(|| panic!("{diagnostics:?}"))
 }
@@ -84,10 +79,7 @@ fn with<T>(graph: &Graph, shape: ModelShape, cluster: &Cluster, then: impl Fn(&C
         graph,
         shapes: &shapes,
         dtype: Dtype::Bf16,
-        lengths: MeanLengths {
-            prompt: 256.0,
-            response: None,
-        },
+        lengths: MeanLengths { prompt: 256.0, response: None },
         recorded: &[],
         rewards: &[],
         limits: PassLimits::OWN,
@@ -115,12 +107,7 @@ fn meshes() -> Vec<Mesh> {
                 for pp in [1, 2, 4, 8] {
                     if size % (tp * pp) == 0 {
                         let dp = size / tp / pp;
-                        let layout = Layout {
-                            dp,
-                            tp,
-                            pp,
-                            ..Layout::default()
-                        };
+                        let layout = Layout { dp, tp, pp, ..Layout::default() };
                         all.push(Mesh { first, layout });
                     }
                 }
@@ -166,11 +153,7 @@ fn finds_the_best(graph: &Graph) {
     });
     // A setting that saves less than 1 % is left out.
     let ratio = best.best.seconds / least;
-    assert!(
-        (1.0 - 1e-9..1.01).contains(&ratio),
-        "{} against {least}",
-        best.best.seconds
-    );
+    assert!((1.0 - 1e-9..1.01).contains(&ratio), "{} against {least}", best.best.seconds);
 }
 
 /// Seconds of `roll`, `ref` and `train policy`, and the source of those of moves.
@@ -213,10 +196,7 @@ impl Times for Fixed {
 fn late_weights_let_devices_sample_while_others_train() {
     let run = |graph: &Graph, devices: [usize; 3], times: Fixed| {
         with(graph, shape(16, 2048), &cluster("4:h100-80g"), |calls| {
-            let mesh = |first| Mesh {
-                first,
-                ..Mesh::default()
-            };
+            let mesh = |first| Mesh { first, ..Mesh::default() };
             calls.run(&devices.map(mesh), &times)
         })
     };
@@ -233,38 +213,21 @@ fn late_weights_let_devices_sample_while_others_train() {
     assert!((three - 13.5).abs() < 1e-9, "{three}");
     // The timeline begins with the sampling of the next rollout beside the work on this one.
     let tasks = run(&late, [0, 1, 1], Fixed([10.0, 2.0, 6.0], 1.0));
-    let mut spans: Vec<(usize, bool, f64, f64)> = tasks
-        .iter()
-        .map(|t| (t.call, t.moves.is_some(), t.start, t.end))
-        .collect();
+    let mut spans: Vec<(usize, bool, f64, f64)> =
+        tasks.iter().map(|t| (t.call, t.moves.is_some(), t.start, t.end)).collect();
     spans.sort_by(|a, b| a.partial_cmp(b).expect("numbers"));
-    let expected = [
-        (0, false, 0.0, 10.0),
-        (0, true, 10.0, 11.0),
-        (1, false, 0.0, 2.0),
-        (2, false, 2.0, 8.0),
-    ];
+    let expected = [(0, false, 0.0, 10.0), (0, true, 10.0, 11.0), (1, false, 0.0, 2.0), (2, false, 2.0, 8.0)];
     assert_eq!(spans, expected);
 }
 
 #[test]
 fn only_a_reward_with_workers_on_every_rank_is_faster_on_more_machines() {
     let reward = "reward right(t: text) -> float = python(\"right.py:right\")\nmodel policy";
-    let graph = graph(
-        &GRPO
-            .replace("model policy", reward)
-            .replace("len(roll, T)", "right(roll.text)"),
-    );
+    let graph = graph(&GRPO.replace("model policy", reward).replace("len(roll, T)", "right(roll.text)"));
     let placement = Placement::symmetric(&graph, Layout::of(32, 1, 1));
     let seconds = |is_per_rank| {
         with(&graph, shape(16, 2048), &cluster("4x8:h100-80g"), |calls| {
-            let (rewards, mut costs) = (
-                [RewardTime {
-                    seconds: 0.5,
-                    is_per_rank,
-                }],
-                calls.costs,
-            );
+            let (rewards, mut costs) = ([RewardTime { seconds: 0.5, is_per_rank }], calls.costs);
             costs.workload.rewards = &rewards;
             let spans = Forecast::new(&Calls::new(costs), &placement).spans;
             let reward = spans.iter().find(|span| span.kind == Activity::Reward);
@@ -303,25 +266,14 @@ fn sampling(shape: ModelShape, limit: usize, layout: &str) -> (Forecast, CacheBu
     let graph = reinforce(limit);
     let placement = Placement::symmetric(&graph, layout.parse().expect("a layout"));
     with(&graph, shape, &cluster("1:h100-80g"), |calls| {
-        let cache = calls
-            .memory_of(&placement)
-            .caches
-            .pop_first()
-            .expect("one call samples")
-            .1;
+        let cache = calls.memory_of(&placement).caches.pop_first().expect("one call samples").1;
         (Forecast::new(calls, &placement), cache)
     })
 }
 
 #[test]
 fn the_kv_cache_takes_what_is_free_and_no_more_than_its_responses_need() {
-    let peak = |limit, layout| {
-        sampling(shape(16, 2048), limit, layout)
-            .0
-            .peak()
-            .expect("a device")
-            .total()
-    };
+    let peak = |limit, layout| sampling(shape(16, 2048), limit, layout).0.peak().expect("a device").total();
     // Keys and values in bf16, of 16 layers with four heads of 128.
     let token = 2 * 2 * 16 * 4 * 128;
     assert_eq!(peak(4096, "d1") - peak(3072, "d1"), 256 * 1024 * token);
@@ -356,15 +308,9 @@ fn a_training_pass_recomputes_from_the_length_that_does_not_fit() {
     let (shape, free) = (shape(16, 2048), 40_000_000_000);
     let graph = reinforce(512);
     let placement = Placement::symmetric(&graph, Layout::default());
-    let above = with(&graph, shape, &cluster("1:h100-80g"), |calls| {
-        calls.recompute_above(&placement, free)
-    });
+    let above = with(&graph, shape, &cluster("1:h100-80g"), |calls| calls.recompute_above(&placement, free));
     // A program whose responses are that long, with a small KV cache.
-    let peak = sampling(shape, above, "g1")
-        .0
-        .peak()
-        .expect("a device")
-        .total();
+    let peak = sampling(shape, above, "g1").0.peak().expect("a device").total();
     let filled = peak as f64 / free as f64;
     assert!((0.9..1.0).contains(&filled), "{above} tokens fill {filled}");
 }
@@ -376,11 +322,7 @@ fn only_a_balance_loss_keeps_the_groups_of_an_moe_whole() {
             "model_type": "qwen3_moe", "num_hidden_layers": 8, "output_router_logits": balance,
         });
         let shape = ModelShape::from_config(&config).expect("its defaults");
-        sampling(shape, 8192, "g1")
-            .0
-            .peak()
-            .expect("a device")
-            .activations as f64
+        sampling(shape, 8192, "g1").0.peak().expect("a device").activations as f64
     };
     let ratio = activations(true) / activations(false);
     assert!((6.0..8.0).contains(&ratio), "{ratio}");
@@ -389,18 +331,12 @@ fn only_a_balance_loss_keeps_the_groups_of_an_moe_whole() {
 #[test]
 fn a_search_loses_to_no_plan_that_it_was_given_and_fits() {
     let graph = graph(PPO);
-    for (devices, shape) in [
-        ("8:a100-80g", shape(32, 4096)),
-        ("2x8:h100-80g", shape(40, 5120)),
-    ] {
+    for (devices, shape) in [("8:a100-80g", shape(32, 4096)), ("2x8:h100-80g", shape(40, 5120))] {
         let cluster = cluster(devices);
         let (given, best) = with(&graph, shape, &cluster, |calls| {
             let layout: Layout = format!("t8p{}rc", cluster.nodes).parse().expect("a layout");
             let placement = Placement::symmetric(&graph, layout);
-            let budget = SearchBudget {
-                plans: 5_000,
-                seed: 0,
-            };
+            let budget = SearchBudget { plans: 5_000, seed: 0 };
             let best = search(calls, std::slice::from_ref(&placement), &budget);
             (Forecast::new(calls, &placement), best.expect("it fits"))
         });
@@ -428,12 +364,7 @@ fn the_same_seed_finds_the_same_plan_and_its_text_says_it() {
     let best = search();
     assert_eq!(search(), best);
     let planned = compile_plan(
-        &Request {
-            name: "plan.rlhf",
-            text: &best.best.place,
-            overrides: &[],
-            load: &|_| None,
-        },
+        &Request { name: "plan.rlhf", text: &best.best.place, overrides: &[], load: &|_| None },
         &graph,
         &Sources::default(),
     );
@@ -530,10 +461,7 @@ fn more_memory_never_makes_the_best_plan_slower() {
         cluster.device.memory = gigabytes * 1_000_000_000;
         let best = found(&graph, shape(32, 4096), &cluster, 60_000);
         let seconds = best.map_or(f64::INFINITY, |f| f.best.seconds);
-        assert!(
-            seconds <= before * (1.0 + 1e-9),
-            "{gigabytes}: {seconds} after {before}"
-        );
+        assert!(seconds <= before * (1.0 + 1e-9), "{gigabytes}: {seconds} after {before}");
         before = seconds;
     }
     assert!(before.is_finite());

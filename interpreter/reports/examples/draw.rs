@@ -46,10 +46,7 @@ fn main() -> std::io::Result<()> {
     for (i, run) in arguments.enumerate() {
         let lines = |file: &str| read_to_string(Path::new(&run).join(file)).unwrap_or_default();
         let (metrics, samples) = (lines("metrics.jsonl"), lines("samples.jsonl"));
-        let run = Run {
-            graph: graph.clone(),
-            ..Run::read(&run, metrics.lines(), samples.lines())
-        };
+        let run = Run { graph: graph.clone(), ..Run::read(&run, metrics.lines(), samples.lines()) };
         write(out.join(format!("run-{i}.html")), report_page(&run))?;
     }
     Ok(())

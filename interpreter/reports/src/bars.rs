@@ -93,9 +93,7 @@ impl Row {
                 x = percentage(*at)
             )
         });
-        let inside: String = grid
-            .chain(self.pieces.iter().map(|piece| piece.element(bar)))
-            .collect();
+        let inside: String = grid.chain(self.pieces.iter().map(|piece| piece.element(bar))).collect();
         format!(
             "<text class=\"name\" x=\"0\" y=\"{text}\">{}<tspan class=\"from1\">{}</tspan></text>\
              <text class=\"note\" x=\"100%\" y=\"{text}\" text-anchor=\"end\">{}</text>\n\
@@ -146,10 +144,7 @@ fn first_fitting(part: f64, letters: usize) -> usize {
     let padding = if letters <= 4 { 3.0 } else { PADDING };
     let needed = letters as f64 * LETTER + padding;
     let fits = |width: &f64| width * part >= needed;
-    PLOT_WIDTHS
-        .iter()
-        .position(fits)
-        .unwrap_or(PLOT_WIDTHS.len())
+    PLOT_WIDTHS.iter().position(fits).unwrap_or(PLOT_WIDTHS.len())
 }
 
 /// A fraction as a percentage, to a tenth of a pixel.

@@ -11,25 +11,16 @@ use crate::timeline::class;
 /// A column: its header, its CSS class, and its cell for a call.
 type Column = (&'static str, &'static str, fn(&CallRow) -> String);
 
-const NAMES: &[Column] = &[
-    ("#", "n", |row| row.number.to_string()),
-    ("Call", "", |row| row.planned.label()),
-];
-const PLACES: &[Column] = &[
-    ("Devices", "place", |row| row.planned.range()),
-    ("Layout", "wide", |row| escaped(row.planned.layout)),
-];
+const NAMES: &[Column] = &[("#", "n", |row| row.number.to_string()), ("Call", "", |row| row.planned.label())];
+const PLACES: &[Column] =
+    &[("Devices", "place", |row| row.planned.range()), ("Layout", "wide", |row| escaped(row.planned.layout))];
 const TIME: &[Column] = &[("Time", "n", |row| row.call.time())];
 const TIMES: &[Column] = &[
     ("Measured", "n", |row| row.call.time()),
     ("Forecast", "n", |row| row.planned.time()),
-    ("Difference", "n", |row| {
-        difference(row.call.seconds, row.planned.seconds)
-    }),
+    ("Difference", "n", |row| difference(row.call.seconds, row.planned.seconds)),
 ];
-const SHARE: &[Column] = &[("Share", "n", |row| {
-    row.share.map_or_else(|| "–".into(), percent)
-})];
+const SHARE: &[Column] = &[("Share", "n", |row| row.share.map_or_else(|| "–".into(), percent))];
 
 /// A row per call, and one for idle time. Shares are of total device time, so they add up to 100 %. With a forecast, the
 /// expected time stands beside the measured one.
@@ -54,10 +45,7 @@ pub fn table(iteration: &Iteration, forecast: Option<&Iteration>) -> String {
     let mut wait = vec![String::new(); columns.len()];
     wait[1] = "idle".into();
     wait[columns.len() - 1] = percent(1.0 - iteration.busy_on_average());
-    let heads: Vec<(&str, &str)> = columns
-        .iter()
-        .map(|(head, class, _)| (*head, *class))
-        .collect();
+    let heads: Vec<(&str, &str)> = columns.iter().map(|(head, class, _)| (*head, *class)).collect();
     document::table(&heads, &calls.chain([wait]).collect::<Vec<_>>())
 }
 
@@ -99,11 +87,7 @@ impl<'a> CallTotals<'a> {
     }
 
     fn label(&self) -> String {
-        format!(
-            "<i class=\"{}\"></i>{}",
-            class(self.kind),
-            escaped(self.name)
-        )
+        format!("<i class=\"{}\"></i>{}", class(self.kind), escaped(self.name))
     }
 
     fn range(&self) -> String {
@@ -111,11 +95,7 @@ impl<'a> CallTotals<'a> {
     }
 
     fn time(&self) -> String {
-        if self.work > 0.0 {
-            duration(self.seconds)
-        } else {
-            "–".into()
-        }
+        if self.work > 0.0 { duration(self.seconds) } else { "–".into() }
     }
 }
 

@@ -18,23 +18,13 @@ pub fn comparison_page(runs: &[Run]) -> String {
     let variants = &Variant::group(runs);
     let names: Vec<&str> = variants.iter().map(|v| v.name.as_str()).collect();
     let title = names.join(" · ");
-    let ends = runs
-        .iter()
-        .filter_map(|run| Some(format!("{}: {}", run.name, run.end.as_ref()?)));
+    let ends = runs.iter().filter_map(|run| Some(format!("{}: {}", run.name, run.end.as_ref()?)));
     let (runs, metrics) = (all_runs(variants), Metrics::of(variants, metrics::series));
     let shown = metrics::results(&runs);
-    let mean_time =
-        |v: &Variant| v.runs.iter().map(Run::seconds).sum::<f64>() / v.runs.len() as f64;
-    let time = row(
-        "time",
-        variants.iter().map(|v| Some(duration(mean_time(v)))),
-    );
+    let mean_time = |v: &Variant| v.runs.iter().map(Run::seconds).sum::<f64>() / v.runs.len() as f64;
+    let time = row("time", variants.iter().map(|v| Some(duration(mean_time(v)))));
     let body = [
-        document::head(
-            &title,
-            &[(runs.len().to_string(), "runs compared")],
-            &ends.collect::<Vec<_>>().join(" "),
-        ),
+        document::head(&title, &[(runs.len().to_string(), "runs compared")], &ends.collect::<Vec<_>>().join(" ")),
         results::setup(&runs),
         if has_bands(variants) {
             results_over_seeds(variants, &shown)
@@ -57,11 +47,7 @@ pub fn results_over_seeds(variants: &[Variant], shown: &[(Phase, String)]) -> St
         row[0] = label;
     }
     let columns: Vec<(&str, &str)> = heads.iter().map(|head| (head.as_str(), "")).collect();
-    let meaning = if has_bands(variants) {
-        format!("{} {}", Variant::SPREAD, Variant::BAND)
-    } else {
-        String::new()
-    };
+    let meaning = if has_bands(variants) { format!("{} {}", Variant::SPREAD, Variant::BAND) } else { String::new() };
     format!(
         "<div class=\"runs variants\">{}</div><p>First → last. {meaning}</p>\n{}",
         document::table(&columns, &rows),
@@ -71,9 +57,7 @@ pub fn results_over_seeds(variants: &[Variant], shown: &[(Phase, String)]) -> St
 
 /// The curves of a metric in one phase, one per variant.
 pub fn seeds(variants: &[Variant], phase: Phase, name: &str) -> Vec<Seeds> {
-    let curve = |(i, variant): (usize, &Variant)| {
-        Seeds::of(i, variant.series(phase, name).iter().flatten())
-    };
+    let curve = |(i, variant): (usize, &Variant)| Seeds::of(i, variant.series(phase, name).iter().flatten());
     variants.iter().enumerate().map(curve).collect()
 }
 
@@ -82,11 +66,7 @@ fn has_bands(variants: &[Variant]) -> bool {
 }
 
 /// The results, each with its `figures` (markup) above the overlaid curves.
-fn cards(
-    variants: &[Variant],
-    shown: &[(Phase, String)],
-    figures: impl Fn(Phase, &str) -> String,
-) -> String {
+fn cards(variants: &[Variant], shown: &[(Phase, String)], figures: impl Fn(Phase, &str) -> String) -> String {
     let card = |(phase, name): &(Phase, String)| {
         let iterations = iterations(&all_runs(variants))?;
         let plot = curve::overlaid(name, &seeds(variants, *phase, name), iterations, 13.0);
@@ -117,12 +97,7 @@ pub struct Metrics(Vec<Vec<RunSeries>>);
 impl Metrics {
     /// Collects what `series` gives for each run.
     pub fn of(variants: &[Variant], series: fn(&Run) -> RunSeries) -> Metrics {
-        Metrics(
-            variants
-                .iter()
-                .map(|v| v.runs.iter().map(series).collect())
-                .collect(),
-        )
+        Metrics(variants.iter().map(|v| v.runs.iter().map(series).collect()).collect())
     }
 
     /// The names of the metrics that lead in any run, and of the others.
@@ -138,9 +113,8 @@ impl Metrics {
     fn named(&self, name: &str) -> Vec<Vec<&Series>> {
         let mut all = vec![];
         for runs in &self.0 {
-            let found = runs.iter().filter_map(|(leading, others)| {
-                leading.iter().chain(others).find(|s| s.name == name)
-            });
+            let found =
+                runs.iter().filter_map(|(leading, others)| leading.iter().chain(others).find(|s| s.name == name));
             all.push(found.collect());
         }
         all
@@ -149,46 +123,28 @@ impl Metrics {
 
 fn differences(variants: &[Variant]) -> String {
     let settings = |run: &Run| {
-        let models = run
-            .models
-            .iter()
-            .map(|(name, source)| (format!("model {name}"), source.clone()));
+        let models = run.models.iter().map(|(name, source)| (format!("model {name}"), source.clone()));
         models.chain(run.settings.clone()).collect::<Vec<_>>()
     };
     let of_variant = |variant: &Variant| Vec::from_iter(variant.runs.iter().flat_map(settings));
     let settings: Vec<_> = variants.iter().map(of_variant).collect();
     let all = || settings.iter().flatten();
-    let rows = distinct(all().map(|(name, _)| name.as_str()))
-        .into_iter()
-        .filter_map(|name| {
-            let mut cells = vec![];
-            let mut varies = false;
-            for of_variant in &settings {
-                let values = distinct(
-                    of_variant
-                        .iter()
-                        .filter(|(n, _)| n == name)
-                        .map(|(_, value)| value.as_str()),
-                );
-                varies |= values.len() > 1;
-                cells.push((!values.is_empty()).then(|| values.join(", ")));
-            }
-            varies |= cells.iter().any(|cell| *cell != cells[0]);
-            varies.then(|| row(name, cells.into_iter()))
-        });
+    let rows = distinct(all().map(|(name, _)| name.as_str())).into_iter().filter_map(|name| {
+        let mut cells = vec![];
+        let mut varies = false;
+        for of_variant in &settings {
+            let values = distinct(of_variant.iter().filter(|(n, _)| n == name).map(|(_, value)| value.as_str()));
+            varies |= values.len() > 1;
+            cells.push((!values.is_empty()).then(|| values.join(", ")));
+        }
+        varies |= cells.iter().any(|cell| *cell != cells[0]);
+        varies.then(|| row(name, cells.into_iter()))
+    });
     let rows: Vec<Vec<String>> = rows.collect();
     if rows.is_empty() {
-        section(
-            "Differences",
-            "The runs have the same programs, models, params and seeds.",
-            "",
-        )
+        section("Differences", "The runs have the same programs, models, params and seeds.", "")
     } else {
-        section(
-            "Differences",
-            "The settings that differ between the runs.",
-            &table(variants, &rows),
-        )
+        section("Differences", "The settings that differ between the runs.", &table(variants, &rows))
     }
 }
 
@@ -201,22 +157,13 @@ pub fn curves(variants: &[Variant], metrics: &Metrics, shown: &[(Phase, String)]
         let figures = names.into_iter().filter_map(|name| {
             let all = metrics.named(name);
             let is_new = all.iter().flatten().any(|s| !metrics::is_among(s, shown));
-            let curves = all
-                .iter()
-                .enumerate()
-                .map(|(i, seeds)| Seeds::of(i, seeds.iter().copied()));
-            let plot =
-                is_new.then(|| curve::overlaid(name, &Vec::from_iter(curves), iterations, left));
+            let curves = all.iter().enumerate().map(|(i, seeds)| Seeds::of(i, seeds.iter().copied()));
+            let plot = is_new.then(|| curve::overlaid(name, &Vec::from_iter(curves), iterations, left));
             Some(curve::captioned(name, "", &plot?))
         });
-        format!(
-            "<div class=\"{class}\">\n{}</div>\n",
-            figures.collect::<String>()
-        )
+        format!("<div class=\"{class}\">\n{}</div>\n", figures.collect::<String>())
     };
-    let legend: String = labels(variants)
-        .map(|label| format!("<li>{label}</li>"))
-        .collect();
+    let legend: String = labels(variants).map(|label| format!("<li>{label}</li>")).collect();
     let (leading, others) = metrics.names();
     section(
         "Other metrics",
@@ -229,13 +176,10 @@ pub fn curves(variants: &[Variant], metrics: &Metrics, shown: &[(Phase, String)]
 
 /// The table of all metrics, after the number of iterations and the rows `more`.
 pub fn summaries(variants: &[Variant], metrics: &Metrics, more: Vec<Vec<String>>) -> String {
-    let count = variants
-        .iter()
-        .map(|v| Some(v.runs.first()?.steps.len().to_string()));
+    let count = variants.iter().map(|v| Some(v.runs.first()?.steps.len().to_string()));
     let mut rows = [vec![row("iterations", count)], more].concat();
     let (leading, others) = metrics.names();
-    let summary =
-        |seeds: Vec<&Series>| Some(SeedSummary::of(seeds.into_iter().map(Some))?.to_string());
+    let summary = |seeds: Vec<&Series>| Some(SeedSummary::of(seeds.into_iter().map(Some))?.to_string());
     let changes = |name| row(name, metrics.named(name).into_iter().map(summary));
     rows.extend(leading.into_iter().chain(others).map(changes));
     section("Summary", Summary::RULE, &table(variants, &rows))
@@ -247,25 +191,14 @@ fn row(name: &str, cells: impl Iterator<Item = Option<String>>) -> Vec<String> {
 }
 
 fn table(variants: &[Variant], rows: &[Vec<String>]) -> String {
-    let heads: Vec<String> = std::iter::once(String::new())
-        .chain(labels(variants))
-        .collect();
+    let heads: Vec<String> = std::iter::once(String::new()).chain(labels(variants)).collect();
     let columns: Vec<(&str, &str)> = heads.iter().map(|head| (head.as_str(), "")).collect();
-    format!(
-        "<div class=\"runs\">{}</div>\n",
-        document::table(&columns, rows)
-    )
+    format!("<div class=\"runs\">{}</div>\n", document::table(&columns, rows))
 }
 
 /// Each variant's colour and name, as markup.
 fn labels(variants: &[Variant]) -> impl Iterator<Item = String> {
-    let label = |(i, v): (usize, &Variant)| {
-        format!(
-            "<i class=\"mean {}\"></i>{}",
-            curve::colour(i),
-            escaped(&v.name)
-        )
-    };
+    let label = |(i, v): (usize, &Variant)| format!("<i class=\"mean {}\"></i>{}", curve::colour(i), escaped(&v.name));
     variants.iter().enumerate().map(label)
 }
 
@@ -296,24 +229,12 @@ mod tests {
             run("b", "2", "reward", [3.0, 4.0]),
             run("c", "2", "margin", [5.0, 6.0]),
         ]);
-        let figure = page
-            .split("<figure")
-            .find(|f| f.contains("<b>reward</b>"))
-            .expect("a figure");
+        let figure = page.split("<figure").find(|f| f.contains("<b>reward</b>")).expect("a figure");
         let (legend, figure) = figure.split_once("</ul>").expect("a line per run");
         assert_eq!(legend.matches("not logged").count(), 1);
-        assert_eq!(
-            [0, 1, 2].map(|i| figure.contains(&curve::colour(i))),
-            [true, true, false]
-        );
+        assert_eq!([0, 1, 2].map(|i| figure.contains(&curve::colour(i))), [true, true, false]);
         assert!(page.contains("&lt;1&gt;") && !page.contains("batch") && !page.contains("<a>"));
-        let margin = page
-            .lines()
-            .find(|line| line.contains(">margin</td>"))
-            .expect("a row");
-        assert_eq!(
-            (margin.matches(ABSENT).count(), margin.matches('→').count()),
-            (2, 1)
-        );
+        let margin = page.lines().find(|line| line.contains(">margin</td>")).expect("a row");
+        assert_eq!((margin.matches(ABSENT).count(), margin.matches('→').count()), (2, 1));
     }
 }

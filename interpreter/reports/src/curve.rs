@@ -17,18 +17,12 @@ const HEIGHT: f64 = 80.0;
 /// The right edge of the plot: half a dot is beyond it.
 const WHOLE: f64 = 99.0;
 /// Colours of variants; further ones reuse them.
-const COLOURS: [&str; 8] = [
-    "#3b82d0", "#e07020", "#1f9e77", "#d04a8c", "#8f6bd6", "#b39410", "#28aec4", "#858b96",
-];
+const COLOURS: [&str; 8] = ["#3b82d0", "#e07020", "#1f9e77", "#d04a8c", "#8f6bd6", "#b39410", "#28aec4", "#858b96"];
 
 /// A [`plot`] with the metric's name and summary as its caption.
 pub fn figure(series: &Series, iterations: (f64, f64), marks: &[f64], left: f64) -> String {
     let summary = series.summary().to_string();
-    captioned(
-        &series.name,
-        &summary,
-        &plot(series, iterations, marks, left),
-    )
+    captioned(&series.name, &summary, &plot(series, iterations, marks, left))
 }
 
 /// A plot (markup) below a name and a note.
@@ -62,12 +56,7 @@ pub fn overlaid(name: &str, curves: &[Seeds], iterations: (f64, f64), left: f64)
 }
 
 /// The plot of [`overlaid`] as a [`panel`].
-pub fn overlaid_panel(
-    curves: &[Seeds],
-    iterations: (f64, f64),
-    size: (f64, f64),
-    left: f64,
-) -> String {
+pub fn overlaid_panel(curves: &[Seeds], iterations: (f64, f64), size: (f64, f64), left: f64) -> String {
     let plot = Plot::of_seeds(curves, iterations).sized(size, left);
     plot.group(&plot.bands(curves), size, left)
 }
@@ -148,9 +137,7 @@ struct Plot {
 
 impl Plot {
     fn of<'a>(series: impl IntoIterator<Item = &'a Series>, iterations: (f64, f64)) -> Plot {
-        let points = series
-            .into_iter()
-            .flat_map(|s| s.steps.iter().chain(&s.evals));
+        let points = series.into_iter().flat_map(|s| s.steps.iter().chain(&s.evals));
         Plot::around(points, iterations)
     }
 
@@ -170,40 +157,22 @@ impl Plot {
 
     /// Gives the drawing area its size in pixels, within a panel.
     fn sized(self, (width, height): (f64, f64), left: f64) -> Plot {
-        Plot {
-            size: (width * (WHOLE - left) / 100.0, height * HEIGHT / 100.0),
-            ..self
-        }
+        Plot { size: (width * (WHOLE - left) / 100.0, height * HEIGHT / 100.0), ..self }
     }
 
     /// Draws all bands first, so that none covers a line.
     fn bands(&self, curves: &[Seeds]) -> String {
         let (mut areas, mut lines) = (String::new(), String::new());
-        for Seeds {
-            variant,
-            steps,
-            evals,
-        } in curves
-        {
+        for Seeds { variant, steps, evals } in curves {
             if steps.mean.is_empty() && evals.mean.is_empty() {
                 continue;
             }
             let class = colour(*variant);
-            for band in [steps, evals]
-                .into_iter()
-                .filter(|band| band.low != band.high)
-            {
+            for band in [steps, evals].into_iter().filter(|band| band.low != band.high) {
                 let corners: Vec<String> = band.outline().map(|p| self.place(*p)).collect();
-                areas += &format!(
-                    "<polygon class=\"band {class}\" points=\"{}\"/>",
-                    corners.join(" ")
-                );
+                areas += &format!("<polygon class=\"band {class}\" points=\"{}\"/>", corners.join(" "));
             }
-            let dotted = if steps.mean.len() < FEW {
-                &steps.mean[..]
-            } else {
-                &[]
-            };
+            let dotted = if steps.mean.len() < FEW { &steps.mean[..] } else { &[] };
             lines += &format!(
                 "<g class=\"run {class}\">{}{}{}</g>",
                 self.line("mean", &steps.mean),
@@ -219,14 +188,8 @@ impl Plot {
             0..FEW => self.trend(&series.steps),
             _ => self.line("raw", &range(&series.steps)) + &self.trend(&series.steps),
         };
-        let marks: String = marks
-            .iter()
-            .map(|x| format!("M{:.1} {}V0", self.across(*x), self.size.1))
-            .collect();
-        format!(
-            "<path class=\"mark\" d=\"{marks}\"/>{steps}{}",
-            self.evaluations(&series.evals)
-        )
+        let marks: String = marks.iter().map(|x| format!("M{:.1} {}V0", self.across(*x), self.size.1)).collect();
+        format!("<path class=\"mark\" d=\"{marks}\"/>{steps}{}", self.evaluations(&series.evals))
     }
 
     fn across(&self, x: f64) -> f64 {
@@ -236,35 +199,21 @@ impl Plot {
 
     fn place(&self, (x, y): (f64, f64)) -> String {
         let (low, high) = self.values;
-        format!(
-            "{:.1} {:.1}",
-            self.across(x),
-            (high - y) / (high - low) * self.size.1
-        )
+        format!("{:.1} {:.1}", self.across(x), (high - y) / (high - low) * self.size.1)
     }
 
     fn line(&self, class: &str, points: &[(f64, f64)]) -> String {
         let places: Vec<String> = points.iter().map(|p| self.place(*p)).collect();
         match places.len() {
             0 | 1 => String::new(),
-            _ => format!(
-                "<polyline class=\"{class}\" points=\"{}\"/>",
-                places.join(" ")
-            ),
+            _ => format!("<polyline class=\"{class}\" points=\"{}\"/>", places.join(" ")),
         }
     }
 
     /// Draws dots as round line caps, since stretching the plot would turn circles into ellipses.
     fn dots(&self, class: &str, points: &[(f64, f64)]) -> String {
-        let dots: String = points
-            .iter()
-            .map(|p| format!("M{}h0", self.place(*p)))
-            .collect();
-        if points.is_empty() {
-            String::new()
-        } else {
-            format!("<path class=\"{class}\" d=\"{dots}\"/>")
-        }
+        let dots: String = points.iter().map(|p| format!("M{}h0", self.place(*p))).collect();
+        if points.is_empty() { String::new() } else { format!("<path class=\"{class}\" d=\"{dots}\"/>") }
     }
 
     fn trend(&self, steps: &[(f64, f64)]) -> String {
@@ -309,9 +258,8 @@ fn axes(plot: &Plot, left: f64) -> String {
              <text class=\"tick\" x=\"0\" y=\"{y:.1}%\" dy=\"4\">{text}</text>"
         )
     });
-    let whole = scale::ticks(start, end)
-        .into_iter()
-        .filter(|(tick, _)| tick.fract() == 0.0 && *tick >= first && *tick <= last);
+    let whole =
+        scale::ticks(start, end).into_iter().filter(|(tick, _)| tick.fract() == 0.0 && *tick >= first && *tick <= last);
     let iterations = whole.map(|(tick, text)| {
         let text = text.split('.').next().unwrap_or_default();
         let part = (tick - start) / (end - start);
@@ -371,10 +319,7 @@ mod tests {
         let thin = range(&points);
         assert!(thin.len() <= 2 * PIECES && thin.contains(&(4321.0, 99.0)));
         assert!(thin.windows(2).all(|w| w[0].0 <= w[1].0), "in order");
-        assert_eq!(
-            last_of_each(&points).last(),
-            Some(&(10_000.0, spike(10_000)))
-        );
+        assert_eq!(last_of_each(&points).last(), Some(&(10_000.0, spike(10_000))));
         assert_eq!(range(&points[..100]), points[..100]);
     }
 
@@ -390,16 +335,9 @@ mod tests {
     #[test]
     fn a_constant_and_a_single_point_are_drawn() {
         for steps in [vec![(1.0, 3.0)], vec![(1.0, 0.0), (2.0, 0.0)]] {
-            let series = Series {
-                name: "a<b".into(),
-                steps,
-                evals: vec![],
-            };
+            let series = Series { name: "a<b".into(), steps, evals: vec![] };
             let text = figure(&series, (1.0, 1.0), &[], 13.0);
-            assert!(
-                text.contains("a&lt;b") && text.contains("class=\"dot\""),
-                "{text}"
-            );
+            assert!(text.contains("a&lt;b") && text.contains("class=\"dot\""), "{text}");
             assert!(!text.contains("NaN") && !text.contains("inf"), "{text}");
         }
     }

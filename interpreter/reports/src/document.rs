@@ -43,11 +43,7 @@ pub fn head(about: &str, sentence: &[(String, &str)], note: &str) -> String {
 
 /// The page header with a plain title.
 pub fn titled(about: &str, title: &str, note: &str) -> String {
-    header(
-        about,
-        &format!("<b><bdi>{}</bdi></b>", escaped(title)),
-        note,
-    )
+    header(about, &format!("<b><bdi>{}</bdi></b>", escaped(title)), note)
 }
 
 fn header(about: &str, headline: &str, note: &str) -> String {
@@ -64,9 +60,8 @@ pub fn key_figures(sentence: &[(String, &str)]) -> String {
 }
 
 fn figures(sentence: &[(String, &str)]) -> String {
-    let figure = |(number, words): &(String, &str)| {
-        format!("<span><b>{}</b> {}</span>", escaped(number), escaped(words))
-    };
+    let figure =
+        |(number, words): &(String, &str)| format!("<span><b>{}</b> {}</span>", escaped(number), escaped(words));
     sentence.iter().map(figure).collect::<Vec<_>>().join(" ")
 }
 
@@ -76,10 +71,7 @@ pub fn section(title: &str, note: &str, content: &str) -> String {
         "" => String::new(),
         note => format!("<p>{}</p>\n", prose(note)),
     };
-    format!(
-        "<section>\n<h2>{}</h2>\n{note}{content}</section>\n",
-        escaped(title)
-    )
+    format!("<section>\n<h2>{}</h2>\n{note}{content}</section>\n", escaped(title))
 }
 
 /// Bars as wide as the page.
@@ -94,10 +86,8 @@ pub fn drawing(bars: &Bars, label: &str) -> String {
 
 /// A legend of CSS classes and their labels.
 pub fn legend(entries: &[(&str, &str)]) -> String {
-    let entries: String = entries
-        .iter()
-        .map(|(class, name)| format!("<li><i class=\"{class}\"></i>{}</li>", escaped(name)))
-        .collect();
+    let entries: String =
+        entries.iter().map(|(class, name)| format!("<li><i class=\"{class}\"></i>{}</li>", escaped(name))).collect();
     format!("<ul class=\"legend\">{entries}</ul>\n")
 }
 
@@ -112,24 +102,16 @@ pub fn kinds(iteration: &Iteration) -> String {
         ("other", "other"),
     ];
     let is_there = |name: &str| iteration.blocks.iter().any(|b| class(b.kind) == name);
-    let there: Vec<_> = names
-        .into_iter()
-        .filter(|(class, _)| is_there(class))
-        .collect();
+    let there: Vec<_> = names.into_iter().filter(|(class, _)| is_there(class)).collect();
     legend(&there)
 }
 
 /// A table; columns have a name and a class, cells are markup.
 pub fn table(columns: &[(&str, &str)], rows: &[Vec<String>]) -> String {
-    let heads: String = columns
-        .iter()
-        .map(|(name, class)| format!("<th class=\"{class}\">{name}</th>"))
-        .collect();
+    let heads: String = columns.iter().map(|(name, class)| format!("<th class=\"{class}\">{name}</th>")).collect();
     let row = |cells: &Vec<String>| {
         let cells = columns.iter().zip(cells);
-        let cells: String = cells
-            .map(|((_, class), cell)| format!("<td class=\"{class}\">{cell}</td>"))
-            .collect();
+        let cells: String = cells.map(|((_, class), cell)| format!("<td class=\"{class}\">{cell}</td>")).collect();
         format!("<tr>{cells}</tr>\n")
     };
     let rows: String = rows.iter().map(row).collect();
@@ -156,11 +138,7 @@ pub fn place(forecast: &Forecast) -> String {
         return String::new();
     }
     let text = format!("<pre>{}</pre>\n", escaped(forecast.place.trim_end()));
-    section(
-        "Plan",
-        "Click the plan to select it, then copy it into the program.",
-        &text,
-    )
+    section("Plan", "Click the plan to select it, then copy it into the program.", &text)
 }
 
 /// The program's graph, which is SVG already.
@@ -169,11 +147,7 @@ pub fn graph(svg: &str) -> String {
         "" => String::new(),
         svg => {
             let figure = format!("<figure class=\"graph\">{svg}</figure>\n");
-            section(
-                "Program",
-                "The calls and the data flow between them. Dashed lines are model versions.",
-                &figure,
-            )
+            section("Program", "The calls and the data flow between them. Dashed lines are model versions.", &figure)
         }
     }
 }

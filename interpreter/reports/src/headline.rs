@@ -13,12 +13,7 @@ pub fn headline(forecast: &Forecast) -> String {
         Basis::Estimated => "estimated",
         Basis::Measured => "measured",
     };
-    format!(
-        "{} per iteration, {} busy{} ({basis})",
-        time(forecast),
-        percent(forecast.busy),
-        memory.unwrap_or_default()
-    )
+    format!("{} per iteration, {} busy{} ({basis})", time(forecast), percent(forecast.busy), memory.unwrap_or_default())
 }
 
 /// The time of an iteration: `19.8 s`, or `13.9 s to 29.7 s`.
@@ -33,23 +28,12 @@ pub(crate) fn time(forecast: &Forecast) -> String {
 pub fn notes(forecast: &Forecast) -> Vec<String> {
     let mut lines = vec![];
     if let Some(host) = forecast.host {
-        let mut line = format!(
-            "host    loads {} in {}",
-            bytes(host.load_bytes),
-            duration(host.load_seconds)
-        );
+        let mut line = format!("host    loads {} in {}", bytes(host.load_bytes), duration(host.load_seconds));
         if host.save_bytes > 0 {
-            line += &format!(
-                ", saves {} in {}",
-                bytes(host.save_bytes),
-                duration(host.save_seconds)
-            );
+            line += &format!(", saves {} in {}", bytes(host.save_bytes), duration(host.save_seconds));
         }
         if host.offloaded > 0 {
-            line += &format!(
-                ", offloads {} per machine",
-                bytes_of(host.offloaded, host.memory)
-            );
+            line += &format!(", offloads {} per machine", bytes_of(host.offloaded, host.memory));
         }
         lines.push(line);
         lines.extend(host.weight_sync.map(|sync| {
@@ -58,7 +42,10 @@ pub fn notes(forecast: &Forecast) -> Vec<String> {
                 bytes(sync.bytes), duration(sync.write_seconds), duration(sync.load_seconds), duration(sync.probe_seconds)
             )
         }));
-        lines.push("memory  a run sizes its KV cache and micro-batches by the memory that is free, so its peak can differ".into());
+        lines.push(
+            "memory  a run sizes its KV cache and micro-batches by the memory that is free, so its peak can differ"
+                .into(),
+        );
     }
     if forecast.range.is_some_and(|range| !range.confirmed) {
         lines.push(format!(

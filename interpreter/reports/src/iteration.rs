@@ -59,35 +59,18 @@ impl Iteration {
     /// forecast may come from a file.
     pub fn new(devices: usize, seconds: f64, blocks: Vec<Block>) -> Iteration {
         let devices = devices.max(1);
-        let is_there = |b: &Block| {
-            b.start >= 0.0 && b.start <= b.end && b.end.is_finite() && b.first < devices
-        };
+        let is_there = |b: &Block| b.start >= 0.0 && b.start <= b.end && b.end.is_finite() && b.first < devices;
         let blocks = blocks.into_iter().filter(is_there);
-        let mut blocks: Vec<Block> = blocks
-            .map(|b| Block {
-                count: b.count.clamp(1, devices - b.first),
-                ..b
-            })
-            .collect();
+        let mut blocks: Vec<Block> =
+            blocks.map(|b| Block { count: b.count.clamp(1, devices - b.first), ..b }).collect();
         blocks.sort_by(|a, b| a.start.total_cmp(&b.start));
         let ends = blocks.iter().map(|b| b.end);
-        Iteration {
-            devices,
-            seconds: ends
-                .chain([seconds])
-                .filter(|s| s.is_finite())
-                .fold(0.0, f64::max),
-            blocks,
-        }
+        Iteration { devices, seconds: ends.chain([seconds]).filter(|s| s.is_finite()).fold(0.0, f64::max), blocks }
     }
 
     /// The part of the iteration that lies before `second`, 0 to 1.
     pub fn part(&self, second: f64) -> f64 {
-        if self.seconds > 0.0 {
-            (second / self.seconds).clamp(0.0, 1.0)
-        } else {
-            0.0
-        }
+        if self.seconds > 0.0 { (second / self.seconds).clamp(0.0, 1.0) } else { 0.0 }
     }
 
     /// Distinct names by start time. A call's index here is its number in every drawing.
@@ -104,20 +87,10 @@ impl Iteration {
     /// Groups devices by their calls. Weight transfers split no group: they are short, and each involves other devices.
     pub fn groups(&self) -> Vec<Group> {
         let calls = self.blocks.iter().filter(|b| !b.is_move());
-        let bounds: BTreeSet<usize> = calls
-            .flat_map(|b| [b.first, b.first + b.count])
-            .chain([0])
-            .filter(|bound| *bound < self.devices)
-            .collect();
+        let bounds: BTreeSet<usize> =
+            calls.flat_map(|b| [b.first, b.first + b.count]).chain([0]).filter(|bound| *bound < self.devices).collect();
         let ends = bounds.iter().skip(1).copied().chain([self.devices]);
-        bounds
-            .iter()
-            .zip(ends)
-            .map(|(first, end)| Group {
-                first: *first,
-                count: end - first,
-            })
-            .collect()
+        bounds.iter().zip(ends).map(|(first, end)| Group { first: *first, count: end - first }).collect()
     }
 
     /// The blocks of a group; transfers first, so that calls are drawn over them.
@@ -183,46 +156,27 @@ mod tests {
     use super::*;
 
     fn block(name: &str, first: usize, count: usize, start: f64, end: f64) -> Block {
-        Block {
-            name: name.into(),
-            kind: None,
-            first,
-            count,
-            layout: String::new(),
-            start,
-            end,
-        }
+        Block { name: name.into(), kind: None, first, count, layout: String::new(), start, end }
     }
 
     #[test]
     fn devices_are_grouped_by_what_they_do() {
         let blocks = vec![block("a", 0, 8, 0.0, 2.0), block("b", 4, 2, 2.0, 4.0)];
         let iteration = Iteration::new(8, 4.0, blocks);
-        let groups: Vec<(usize, usize)> = iteration
-            .groups()
-            .iter()
-            .map(|g| (g.first, g.count))
-            .collect();
+        let groups: Vec<(usize, usize)> = iteration.groups().iter().map(|g| (g.first, g.count)).collect();
         assert_eq!(groups, [(0, 4), (4, 2), (6, 2)]);
         assert_eq!(iteration.busy_on_average(), 0.625);
     }
 
     #[test]
     fn what_overlaps_is_busy_once() {
-        let blocks = vec![
-            block("a", 0, 1, 0.0, 2.0),
-            block("b", 0, 1, 1.0, 3.0),
-            block("c", 0, 1, 1.5, 2.0),
-        ];
+        let blocks = vec![block("a", 0, 1, 0.0, 2.0), block("b", 0, 1, 1.0, 3.0), block("c", 0, 1, 1.5, 2.0)];
         assert_eq!(Iteration::new(1, 4.0, blocks).busy_on_average(), 0.75);
     }
 
     #[test]
     fn an_iteration_without_calls_or_time_is_one_idle_group() {
         let iteration = Iteration::new(0, f64::NAN, vec![]);
-        assert_eq!(
-            (iteration.groups().len(), iteration.busy_on_average()),
-            (1, 0.0)
-        );
+        assert_eq!((iteration.groups().len(), iteration.busy_on_average()), (1, 0.0));
     }
 }

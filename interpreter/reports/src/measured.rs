@@ -44,24 +44,14 @@ pub fn median_iteration(run: &Run) -> Option<MedianIteration> {
         Some((blocks, expected)) => (blocks, Some(expected)),
         None => (one_by_one(run, median), None),
     };
-    let drawn = |name: &String| {
-        blocks
-            .iter()
-            .any(|b| b.name == *name || expected.is_some() && b.name == call_of(name))
-    };
+    let drawn = |name: &String| blocks.iter().any(|b| b.name == *name || expected.is_some() && b.name == call_of(name));
     let left_out = median.seconds.iter().filter(|(name, _)| !drawn(name));
     Some(MedianIteration {
         number: median.iteration,
         of: steps.len(),
         seconds: median.total_seconds,
-        left_out: left_out
-            .map(|(name, seconds)| (name.clone(), *seconds))
-            .collect(),
-        iteration: Iteration::new(
-            expected.as_ref().map_or(1, |e| e.devices),
-            median.total_seconds,
-            blocks,
-        ),
+        left_out: left_out.map(|(name, seconds)| (name.clone(), *seconds)).collect(),
+        iteration: Iteration::new(expected.as_ref().map_or(1, |e| e.devices), median.total_seconds, blocks),
         expected,
     })
 }
@@ -71,10 +61,7 @@ pub fn median_iteration(run: &Run) -> Option<MedianIteration> {
 fn after(expected: &Iteration, measured: &Report) -> Vec<Block> {
     let mut placed: Vec<(&Block, Block)> = vec![];
     for call in &expected.blocks {
-        let parts = measured
-            .seconds
-            .iter()
-            .filter(|(name, _)| call_of(name) == call.name);
+        let parts = measured.seconds.iter().filter(|(name, _)| call_of(name) == call.name);
         let Some(seconds) = parts.map(|(_, seconds)| *seconds).reduce(|a, b| a + b) else {
             continue;
         };
@@ -86,11 +73,7 @@ fn after(expected: &Iteration, measured: &Report) -> Vec<Block> {
         let is_before = |b: &Block| b.touches(call.first, call.count) || b.end <= call.start;
         let before = placed.iter().filter(|(was, _)| is_before(was));
         let start = before.map(|(_, is)| is.end).fold(0.0, f64::max);
-        let block = Block {
-            start,
-            end: start + seconds * part,
-            ..call.clone()
-        };
+        let block = Block { start, end: start + seconds * part, ..call.clone() };
         placed.push((call, block));
     }
     placed.into_iter().map(|(_, block)| block).collect()
@@ -111,10 +94,7 @@ fn one_by_one(run: &Run, measured: &Report) -> Vec<Block> {
     };
     let mut start = 0.0;
     let is_long = |seconds: f64| seconds >= VISIBLE * measured.total_seconds;
-    let calls = measured
-        .seconds
-        .iter()
-        .filter(|(_, seconds)| is_long(**seconds));
+    let calls = measured.seconds.iter().filter(|(_, seconds)| is_long(**seconds));
     let blocks = calls.map(|(name, seconds)| {
         let block = Block {
             name: name.clone(),
@@ -137,24 +117,13 @@ mod tests {
     use crate::iteration::Group;
 
     fn block(name: &str, (first, count): (usize, usize), (start, end): (f64, f64)) -> Block {
-        Block {
-            name: name.into(),
-            kind: Some(Activity::Score),
-            first,
-            count,
-            layout: String::new(),
-            start,
-            end,
-        }
+        Block { name: name.into(), kind: Some(Activity::Score), first, count, layout: String::new(), start, end }
     }
 
     fn measured(total_seconds: f64, seconds: &[(&str, f64)]) -> Report {
         Report {
             iteration: 1,
-            seconds: seconds
-                .iter()
-                .map(|(name, s)| (name.to_string(), *s))
-                .collect(),
+            seconds: seconds.iter().map(|(name, s)| (name.to_string(), *s)).collect(),
             total_seconds,
             ..Report::default()
         }
@@ -170,19 +139,10 @@ mod tests {
             block("roll", (0, 2), (6.0, 8.0)),
         ];
         let expected = Iteration::new(2, 8.0, blocks);
-        let report = measured(
-            9.0,
-            &[("roll", 2.0), ("ref", 4.0), ("old", 1.0), ("train", 1.0)],
-        );
-        let places: Vec<(f64, f64)> = after(&expected, &report)
-            .iter()
-            .map(|b| (b.start, b.end))
-            .collect();
+        let report = measured(9.0, &[("roll", 2.0), ("ref", 4.0), ("old", 1.0), ("train", 1.0)]);
+        let places: Vec<(f64, f64)> = after(&expected, &report).iter().map(|b| (b.start, b.end)).collect();
         // The two rollouts share their two seconds; training waits for `ref`, which took longer than expected.
-        assert_eq!(
-            places,
-            [(0.0, 1.0), (1.0, 5.0), (1.0, 2.0), (5.0, 6.0), (6.0, 7.0)]
-        );
+        assert_eq!(places, [(0.0, 1.0), (1.0, 5.0), (1.0, 2.0), (5.0, 6.0), (6.0, 7.0)]);
     }
 
     #[test]
@@ -192,11 +152,7 @@ mod tests {
             step.iteration = iteration;
         }
         let after = |since| {
-            let run = Run {
-                steps: steps.clone().into(),
-                since,
-                ..Run::default()
-            };
+            let run = Run { steps: steps.clone().into(), since, ..Run::default() };
             median_iteration(&run).map(|t| (t.number, t.of))
         };
         assert_eq!(after(0), Some((2, 3)));
@@ -207,16 +163,9 @@ mod tests {
 
     #[test]
     fn without_a_forecast_one_device_does_one_call_after_the_other() {
-        let steps = [9.0, 4.0, 5.0].map(|total| {
-            measured(
-                total,
-                &[("roll", 3.0), ("next beta", 1e-5), ("train policy", 1.0)],
-            )
-        });
-        let run = Run {
-            steps: steps.into(),
-            ..Run::default()
-        };
+        let steps =
+            [9.0, 4.0, 5.0].map(|total| measured(total, &[("roll", 3.0), ("next beta", 1e-5), ("train policy", 1.0)]));
+        let run = Run { steps: steps.into(), ..Run::default() };
         let typical = median_iteration(&run).expect("three iterations have ended");
         assert_eq!(typical.seconds, 5.0);
         assert_eq!(typical.left_out, [("next beta".to_string(), 1e-5)]);

@@ -11,12 +11,7 @@ pub const PARTS: [&str; 4] = ["weights", "gradients", "optimizer", "activations"
 
 /// Bytes of [`PARTS`].
 fn sizes(held: &PeakMemory) -> [u64; 4] {
-    [
-        held.weights,
-        held.gradients,
-        held.optimizer,
-        held.activations,
-    ]
+    [held.weights, held.gradients, held.optimizer, held.activations]
 }
 
 /// A row per range of devices with equal usage. A bar that exceeds its background does not fit.
@@ -39,11 +34,7 @@ pub fn bars(forecast: &Forecast) -> Bars {
             }
         });
         let pieces = pieces.filter(|p| p.to > p.from).collect();
-        let fits = if held.total() > forecast.device_memory {
-            " – does not fit"
-        } else {
-            ""
-        };
+        let fits = if held.total() > forecast.device_memory { " – does not fit" } else { "" };
         let detail = match held.largest.as_str() {
             "" => String::new(),
             call => format!(", peak during {call}"),

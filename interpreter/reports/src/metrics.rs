@@ -44,11 +44,7 @@ impl Series {
     /// Collects the values logged under `name`.
     pub fn logged(name: &str, steps: &[Report], evals: &[Report]) -> Series {
         let value = |r: &Report| r.metrics.get(name).copied().flatten();
-        Series {
-            name: name.into(),
-            steps: points(steps, value),
-            evals: points(evals, value),
-        }
+        Series { name: name.into(), steps: points(steps, value), evals: points(evals, value) }
     }
 
     /// The values of one phase; none if it has none.
@@ -84,10 +80,7 @@ fn logged(run: &Run) -> Vec<Series> {
 /// The metrics of one phase in the order of the program, except that the main one comes first: the reward or accuracy, or
 /// else the first that is not a length.
 fn ranked(run: &Run, phase: Phase) -> Vec<Series> {
-    let mut all: Vec<Series> = logged(run)
-        .iter()
-        .filter_map(|s| s.of_phase(phase))
-        .collect();
+    let mut all: Vec<Series> = logged(run).iter().filter_map(|s| s.of_phase(phase)).collect();
     let main = leader(&all, REWARD).or_else(|| all.iter().position(|s| !s.is_about(LENGTH)));
     if let Some(main) = main {
         all[..=main].rotate_right(1);
@@ -105,11 +98,8 @@ pub fn summaries(run: &Run, phase: Phase) -> Vec<(String, Summary)> {
 pub fn results(runs: &[&Run]) -> Vec<(Phase, String)> {
     let names = |phase: Phase, per_run: usize| {
         let mut seen = BTreeSet::new();
-        let all = runs
-            .iter()
-            .flat_map(move |run| ranked(run, phase).into_iter().take(per_run));
-        all.filter(move |s| seen.insert(s.name.clone()))
-            .map(move |s| (phase, s.name))
+        let all = runs.iter().flat_map(move |run| ranked(run, phase).into_iter().take(per_run));
+        all.filter(move |s| seen.insert(s.name.clone())).map(move |s| (phase, s.name))
     };
     let training = names(Phase::Training, 1);
     let evaluations = names(Phase::Evaluation, RESULTS).take(RESULTS - 1);
@@ -119,8 +109,7 @@ pub fn results(runs: &[&Run]) -> Vec<(Phase, String)> {
 /// Whether `results` already show all values of a series.
 pub fn is_among(series: &Series, results: &[(Phase, String)]) -> bool {
     let has = |phase| results.contains(&(phase, series.name.clone()));
-    (series.steps.is_empty() || has(Phase::Training))
-        && (series.evals.is_empty() || has(Phase::Evaluation))
+    (series.steps.is_empty() || has(Phase::Training)) && (series.evals.is_empty() || has(Phase::Evaluation))
 }
 
 /// The series of a run: evaluations and the headline topics, then all others in the order of the program.
@@ -132,20 +121,14 @@ pub fn series(run: &Run) -> (Vec<Series>, Vec<Series>) {
 
 /// A series of the iterations that the program does not log; none without values.
 fn derived(name: &str, run: &Run, value: fn(&Report) -> Option<f64>) -> Option<Series> {
-    let series = Series {
-        name: name.into(),
-        steps: points(&run.steps, value),
-        evals: vec![],
-    };
+    let series = Series { name: name.into(), steps: points(&run.steps, value), evals: vec![] };
     (!series.is_empty()).then_some(series)
 }
 
 /// [`series`] without the time of the iterations.
 pub fn untimed(run: &Run) -> (Vec<Series>, Vec<Series>) {
     let tokens = |r: &Report| Some(r.sampled_tokens as f64).filter(|n| *n > 0.0);
-    let all = logged(run)
-        .into_iter()
-        .chain(derived("sampled tokens", run, tokens));
+    let all = logged(run).into_iter().chain(derived("sampled tokens", run, tokens));
     let (mut leading, mut others): (Vec<_>, Vec<_>) = all.partition(|s| s.steps.is_empty());
     for topic in [REWARD, KL, LENGTH, LOSS] {
         leading.extend(leader(&others, topic).map(|i| others.remove(i)));
@@ -193,10 +176,7 @@ mod tests {
             metrics: logged.iter().map(|n| (n.to_string(), Some(1.0))).collect(),
             ..Report::default()
         };
-        let run = Run {
-            steps: vec![report],
-            ..Run::default()
-        };
+        let run = Run { steps: vec![report], ..Run::default() };
         let (leading, others) = series(&run);
         let names = |all: Vec<Series>| all.into_iter().map(|s| s.name).collect();
         (names(leading), names(others))
@@ -204,19 +184,9 @@ mod tests {
 
     #[test]
     fn reward_kl_length_and_loss_lead() {
-        let (leading, others) = names(&[
-            "beta",
-            "critic.loss",
-            "response_len",
-            "mean_kl",
-            "policy.loss",
-            "score",
-            "reward",
-        ]);
-        assert_eq!(
-            leading,
-            ["reward", "mean_kl", "response_len", "policy.loss"]
-        );
+        let (leading, others) =
+            names(&["beta", "critic.loss", "response_len", "mean_kl", "policy.loss", "score", "reward"]);
+        assert_eq!(leading, ["reward", "mean_kl", "response_len", "policy.loss"]);
         assert_eq!(others, ["beta", "critic.loss", "score", "seconds"]);
     }
 

@@ -44,11 +44,7 @@ pub fn bands_svg(title: &str, variants: &[Variant]) -> Option<String> {
     let mut shown = metrics::results(&runs);
     for series in runs.iter().flat_map(|run| metrics::untimed(run).0) {
         let metric = (phase(&series), series.name);
-        let is_logged = || {
-            variants
-                .iter()
-                .any(|v| v.summary(metric.0, &metric.1).is_some())
-        };
+        let is_logged = || variants.iter().any(|v| v.summary(metric.0, &metric.1).is_some());
         if shown.len() < 2 * COLUMNS && !shown.contains(&metric) && is_logged() {
             shown.push(metric);
         }
@@ -56,12 +52,7 @@ pub fn bands_svg(title: &str, variants: &[Variant]) -> Option<String> {
     let panels = shown.iter().map(|(phase, name)| Panel {
         name: phase.title(name),
         note: String::new(),
-        plot: curve::overlaid_panel(
-            &comparison::seeds(variants, *phase, name),
-            iterations,
-            PLOT,
-            LEFT,
-        ),
+        plot: curve::overlaid_panel(&comparison::seeds(variants, *phase, name), iterations, PLOT, LEFT),
     });
     let colours = curve::palette(|class, colour| {
         format!(
@@ -77,17 +68,9 @@ pub fn bands_svg(title: &str, variants: &[Variant]) -> Option<String> {
         )
     };
     let mut legend: Vec<String> = variants.iter().enumerate().map(entry).collect();
-    let notes = [
-        Variant::BAND,
-        "The x axis is the iteration. Training metrics of long runs are moving averages.",
-    ];
+    let notes = [Variant::BAND, "The x axis is the iteration. Training metrics of long runs are moving averages."];
     legend.extend(notes.map(|note| format!("<text class=\"note\">{note}</text>")));
-    image(
-        title,
-        &panels.collect::<Vec<_>>(),
-        &(colours + ".band{opacity:.17}"),
-        &legend,
-    )
+    image(title, &panels.collect::<Vec<_>>(), &(colours + ".band{opacity:.17}"), &legend)
 }
 
 /// A plot (markup) with its caption.
@@ -98,11 +81,7 @@ struct Panel {
 }
 
 fn phase(series: &Series) -> Phase {
-    if series.steps.is_empty() {
-        Phase::Evaluation
-    } else {
-        Phase::Training
-    }
+    if series.steps.is_empty() { Phase::Evaluation } else { Phase::Training }
 }
 
 /// Lays out panels in rows, above the lines (markup) of a legend; none without panels.
@@ -123,16 +102,11 @@ fn image(title: &str, panels: &[Panel], style: &str, legend: &[String]) -> Optio
         )
     });
     let bottom = CAPTION + panels.len().div_ceil(COLUMNS) * HEIGHT;
-    let lines = (1..).zip(legend).map(|(i, line)| {
-        format!(
-            "<g transform=\"translate({MARGIN} {})\">{line}</g>\n",
-            bottom + i * LINE
-        )
-    });
+    let lines = (1..)
+        .zip(legend)
+        .map(|(i, line)| format!("<g transform=\"translate({MARGIN} {})\">{line}</g>\n", bottom + i * LINE));
     // A legend's sentence needs two columns.
-    let columns = panels
-        .len()
-        .clamp(if legend.is_empty() { 1 } else { 2 }, COLUMNS);
+    let columns = panels.len().clamp(if legend.is_empty() { 1 } else { 2 }, COLUMNS);
     let (width, height) = (columns * WIDTH, bottom + legend.len() * LINE + MARGIN);
     Some(format!(
         "<svg xmlns=\"http://www.w3.org/2000/svg\" width=\"{width}\" height=\"{height}\" \
@@ -154,22 +128,10 @@ mod tests {
     #[test]
     fn every_metric_with_values_has_a_panel_and_a_long_run_stays_small() {
         let report = |iteration: usize| {
-            let metrics = [
-                ("reward", Some(iteration as f64)),
-                ("a<b", Some(1.0)),
-                ("absent", None),
-            ];
-            Report {
-                iteration,
-                metrics: metrics.map(|(name, value)| (name.into(), value)).into(),
-                ..Report::default()
-            }
+            let metrics = [("reward", Some(iteration as f64)), ("a<b", Some(1.0)), ("absent", None)];
+            Report { iteration, metrics: metrics.map(|(name, value)| (name.into(), value)).into(), ..Report::default() }
         };
-        let run = Run {
-            steps: (1..=2000).map(report).collect(),
-            evals: vec![report(0)],
-            ..Run::default()
-        };
+        let run = Run { steps: (1..=2000).map(report).collect(), evals: vec![report(0)], ..Run::default() };
         let text = curves_svg(&run).unwrap_or_default();
         assert_eq!(text.matches("class=\"name\"").count(), 3, "with seconds");
         assert_eq!(text.matches("class=\"eval dot\"").count(), 2);

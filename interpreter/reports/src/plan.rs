@@ -27,9 +27,7 @@ pub fn plan_page(page: &PlanPage) -> String {
     let bars = timeline::bars(&iteration, &iteration.names(), iteration.seconds);
     let drawing = document::drawing(&bars, &headline(forecast)) + &document::kinds(&iteration);
     let source = match forecast.basis {
-        Basis::Estimated => {
-            "Estimated from the device specifications, without running the program."
-        }
+        Basis::Estimated => "Estimated from the device specifications, without running the program.",
         Basis::Measured => "Forecast from timings measured on this type of device.",
     };
     let source = match forecast.range.filter(|range| !range.confirmed) {
@@ -39,11 +37,7 @@ pub fn plan_page(page: &PlanPage) -> String {
     let about = format!("{} on {}", forecast.program, forecast.cluster);
     let body = [
         document::head(&about, &sentence(forecast), &source),
-        section(
-            "Timeline",
-            "One iteration. Devices that run the same calls share a row.",
-            &drawing,
-        ),
+        section("Timeline", "One iteration. Devices that run the same calls share a row.", &drawing),
         match document::memory(forecast).as_str() {
             "" => String::new(),
             chart => section("Memory", "", chart),
@@ -51,11 +45,7 @@ pub fn plan_page(page: &PlanPage) -> String {
         section("Calls", "", &calls::table(&iteration, None)),
         match notes(forecast).as_slice() {
             [] => String::new(),
-            lines => section(
-                "Notes",
-                "",
-                &format!("<pre>{}</pre>", escaped(&lines.join("\n"))),
-            ),
+            lines => section("Notes", "", &format!("<pre>{}</pre>", escaped(&lines.join("\n")))),
         },
         document::place(forecast),
         runners_up(page.runners_up, forecast.seconds),
@@ -70,10 +60,7 @@ fn sentence(forecast: &Forecast) -> Vec<(String, &'static str)> {
         let memory = bytes_of(held.total(), forecast.device_memory);
         (memory, "peak memory")
     });
-    let times = [
-        (time(forecast), "per iteration"),
-        (percent(forecast.busy), "busy"),
-    ];
+    let times = [(time(forecast), "per iteration"), (percent(forecast.busy), "busy")];
     times.into_iter().chain(memory).collect()
 }
 
@@ -86,19 +73,9 @@ fn runners_up(plans: &[RunnerUp], best: f64) -> String {
             Some(seconds) => (duration(seconds), calls::difference(seconds, best)),
             None => ("does not fit".into(), String::new()),
         };
-        vec![
-            escaped(&plan.plan),
-            time,
-            slower,
-            document::prose(&plan.why),
-        ]
+        vec![escaped(&plan.plan), time, slower, document::prose(&plan.why)]
     };
-    let columns = [
-        ("Plan", ""),
-        ("Time", "n"),
-        ("", "n"),
-        ("Why it was not chosen", ""),
-    ];
+    let columns = [("Plan", ""), ("Time", "n"), ("", "n"), ("Why it was not chosen", "")];
     let table = document::table(&columns, &plans.iter().map(row).collect::<Vec<_>>());
     section("Other plans", "", &table)
 }

@@ -32,11 +32,8 @@ pub fn report_page(run: &Run) -> String {
         curves(run, &shown),
         responses(&run.samples),
         memory(run),
-        median_iteration(run)
-            .map_or_else(String::new, |median| speed(run, &median) + &times(&median)),
-        run.forecast
-            .as_ref()
-            .map_or_else(String::new, document::place),
+        median_iteration(run).map_or_else(String::new, |median| speed(run, &median) + &times(&median)),
+        run.forecast.as_ref().map_or_else(String::new, document::place),
         document::graph(&run.graph),
     ];
     document::document(&run.name, &body.concat())
@@ -51,11 +48,7 @@ fn status(run: &Run) -> String {
     let unevaluated = (run.evals.is_empty() && !run.steps.is_empty())
         .then_some("There are no evaluations, so all metrics come from the training data.");
     let sentences = [Some(length.as_str()), run.end.as_deref(), unevaluated];
-    sentences
-        .into_iter()
-        .flatten()
-        .collect::<Vec<_>>()
-        .join(" ")
+    sentences.into_iter().flatten().collect::<Vec<_>>().join(" ")
 }
 
 /// The results, each as a large figure above its curve.
@@ -63,17 +56,9 @@ fn cards(run: &Run, shown: &[(Phase, String)]) -> String {
     let card = |(phase, name): &(Phase, String)| {
         let series = Series::logged(name, &run.steps, &run.evals).of_phase(*phase)?;
         let plot = curve::plot(&series, iterations(&[run])?, &[], 13.0);
-        Some(results::card(
-            *phase,
-            name,
-            &results::figures(&series),
-            &plot,
-        ))
+        Some(results::card(*phase, name, &results::figures(&series), &plot))
     };
-    results::row(
-        &shown.iter().filter_map(card).collect::<String>(),
-        &legend(run),
-    )
+    results::row(&shown.iter().filter_map(card).collect::<String>(), &legend(run))
 }
 
 fn legend(run: &Run) -> String {
@@ -99,14 +84,8 @@ fn curves(run: &Run, shown: &[(Phase, String)]) -> String {
     let marks = if marks.len() > MARKS { &[] } else { &marks[..] };
     let figures = |class: &str, all: &[Series], left: f64| {
         let figures = all.iter().filter(|s| !metrics::is_among(s, shown));
-        let figures: String = figures
-            .map(|s| curve::figure(s, iterations, marks, left))
-            .collect();
-        if figures.is_empty() {
-            figures
-        } else {
-            format!("<div class=\"{class}\">\n{figures}</div>\n")
-        }
+        let figures: String = figures.map(|s| curve::figure(s, iterations, marks, left)).collect();
+        if figures.is_empty() { figures } else { format!("<div class=\"{class}\">\n{figures}</div>\n") }
     };
     match figures("leading", &leading, 13.0) + &figures("others", &others, 20.0) {
         content if content.is_empty() => content,
@@ -116,16 +95,11 @@ fn curves(run: &Run, shown: &[(Phase, String)]) -> String {
 
 /// The measured peak memory of rank 0 beside the forecast for its device, then the forecast for all devices.
 fn memory(run: &Run) -> String {
-    let chart = run
-        .forecast
-        .as_ref()
-        .map_or_else(String::new, document::memory);
+    let chart = run.forecast.as_ref().map_or_else(String::new, document::memory);
     let (measured, label, note) = match run.memory {
-        Some(MeasuredMemory::Cpu(peak)) => (
-            peak,
-            "measured peak",
-            "The measurement is the peak resident memory of rank 0.",
-        ),
+        Some(MeasuredMemory::Cpu(peak)) => {
+            (peak, "measured peak", "The measurement is the peak resident memory of rank 0.")
+        }
         Some(MeasuredMemory::Gpu(peak)) => (
             peak,
             "measured at the end",
@@ -133,11 +107,7 @@ fn memory(run: &Run) -> String {
         ),
         None if chart.is_empty() => return chart,
         None => {
-            return section(
-                "Memory",
-                "The run has not recorded its peak memory.",
-                &chart,
-            );
+            return section("Memory", "The run has not recorded its peak memory.", &chart);
         }
     };
     let mut devices = run.forecast.iter().flat_map(|forecast| &forecast.memory);
@@ -148,28 +118,19 @@ fn memory(run: &Run) -> String {
         0 => String::new(),
         since => format!(" It covers the run since it resumed after iteration {since}."),
     };
-    let content = document::key_figures(&figures)
-        + &format!("<p>{}{resumed}</p>\n", document::prose(note))
-        + &chart;
+    let content = document::key_figures(&figures) + &format!("<p>{}{resumed}</p>\n", document::prose(note)) + &chart;
     section("Memory", "", &content)
 }
 
 /// The time of the median iteration beside the forecast.
 fn speed(run: &Run, median: &MedianIteration) -> String {
     let mut figures = vec![(duration(median.seconds), "per iteration")];
-    let mut note = format!(
-        "Measured in iteration {}, the median of {}.",
-        median.number,
-        count(median.of, "iteration")
-    );
+    let mut note = format!("Measured in iteration {}, the median of {}.", median.number, count(median.of, "iteration"));
     if let Some(forecast) = &run.forecast {
         let expected = duration(forecast.seconds);
         let error = median.seconds / forecast.seconds - 1.0;
         let word = if error < 0.0 { "less" } else { "more" };
-        note += &format!(
-            " That is {} {word} than the forecast of {expected}.",
-            percent(error.abs())
-        );
+        note += &format!(" That is {} {word} than the forecast of {expected}.", percent(error.abs()));
         if matches!(forecast.basis, Basis::Estimated) && error.abs() > FAR {
             note += " For a better forecast, run `rlhf profile` with the same program.";
         }
@@ -200,19 +161,11 @@ fn times(typical: &MedianIteration) -> String {
             "Too short to draw",
         ),
     };
-    let others: Vec<String> = typical
-        .left_out
-        .iter()
-        .map(|(name, seconds)| format!("{name} {}", duration(*seconds)))
-        .collect();
-    let others = if others.is_empty() {
-        String::new()
-    } else {
-        format!("{left_out}: {}.", others.join(", "))
-    };
+    let others: Vec<String> =
+        typical.left_out.iter().map(|(name, seconds)| format!("{name} {}", duration(*seconds))).collect();
+    let others = if others.is_empty() { String::new() } else { format!("{left_out}: {}.", others.join(", ")) };
     let lines = line(measured, "Measured")
         + &expected.map_or_else(String::new, |expected| line(expected, "Forecast"))
         + &document::kinds(expected.unwrap_or(measured));
-    section("Timeline", note, &lines)
-        + &section("Calls", &others, &calls::table(measured, expected))
+    section("Timeline", note, &lines) + &section("Calls", &others, &calls::table(measured, expected))
 }

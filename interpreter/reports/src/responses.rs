@@ -37,19 +37,13 @@ pub fn responses(samples: &Samples) -> String {
         .collect();
     match groups.as_str() {
         "" => String::new(),
-        groups => section(
-            "Responses",
-            "",
-            &format!("<div class=\"responses\">{groups}</div>\n"),
-        ),
+        groups => section("Responses", "", &format!("<div class=\"responses\">{groups}</div>\n")),
     }
 }
 
 /// A response with its prompt and reward; with the call that sampled it, if `calls` are several.
 fn card(sample: &Sample, calls: &[&str]) -> String {
-    let reward = sample
-        .reward
-        .map(|r| format!("reward <b>{}</b>", metric(r)));
+    let reward = sample.reward.map(|r| format!("reward <b>{}</b>", metric(r)));
     let truncated = (!sample.finished).then(|| match &sample.end {
         Some(end) => format!("unfinished: {}", escaped(end)),
         None => "truncated".into(),
@@ -64,11 +58,7 @@ fn card(sample: &Sample, calls: &[&str]) -> String {
     format!(
         "<article>\n<div class=\"prompt\">{}</div>\n<div class=\"response\">{}</div>\n<footer>{}</footer>\n</article>\n",
         prompt(&sample.prompt),
-        if sample.messages.is_empty() {
-            folded(&sample.response)
-        } else {
-            turns(sample)
-        },
+        if sample.messages.is_empty() { folded(&sample.response) } else { turns(sample) },
         facts.join(" · ")
     )
 }
@@ -81,28 +71,18 @@ fn turns(sample: &Sample) -> String {
         let mut text = message["content"].as_str().unwrap_or_default().to_string();
         for call in message["tool_calls"].as_array().into_iter().flatten() {
             let function = &call["function"];
-            text += &format!(
-                "\n{}({})",
-                function["name"].as_str().unwrap_or_default(),
-                function["arguments"]
-            );
+            text += &format!("\n{}({})", function["name"].as_str().unwrap_or_default(), function["arguments"]);
         }
         // An agent's messages have their thread, and the sampled ones their `model`.
         let (thread, model) = (message["thread"].as_u64(), message["model"].as_str());
-        let label = thread.map_or(role.into(), |thread| {
-            format!("thread {thread} · {}", model.unwrap_or(role))
-        });
+        let label = thread.map_or(role.into(), |thread| format!("thread {thread} · {}", model.unwrap_or(role)));
         let (class, earned) = if role == "assistant" && thread.is_some() == model.is_some() {
             ("turn", rewards.next().filter(|r| **r != 0.0))
         } else {
             ("turn told", None)
         };
         let earned = earned.map_or(String::new(), |r| format!(" · {}", metric(*r)));
-        format!(
-            "<div class=\"{class}\"><span class=\"role\">{}{earned}</span>{}</div>",
-            escaped(&label),
-            folded(&text)
-        )
+        format!("<div class=\"{class}\"><span class=\"role\">{}{earned}</span>{}</div>", escaped(&label), folded(&text))
     };
     sample.messages.iter().map(turn).collect()
 }
@@ -111,18 +91,10 @@ fn turns(sample: &Sample) -> String {
 fn prompt(prompt: &Value) -> String {
     let message = |message: &Value| {
         let (role, content) = (message.get("role")?.as_str()?, message.get("content")?);
-        let text = content
-            .as_str()
-            .map_or_else(|| content.to_string(), String::from);
-        Some(format!(
-            "<span class=\"role\">{}</span>{}",
-            escaped(role),
-            folded(&text)
-        ))
+        let text = content.as_str().map_or_else(|| content.to_string(), String::from);
+        Some(format!("<span class=\"role\">{}</span>{}", escaped(role), folded(&text)))
     };
-    let messages = prompt
-        .as_array()
-        .and_then(|all| all.iter().map(message).collect::<Option<String>>());
+    let messages = prompt.as_array().and_then(|all| all.iter().map(message).collect::<Option<String>>());
     match (messages, prompt) {
         (Some(messages), _) => messages,
         (None, Value::String(text)) => folded(text),
@@ -138,15 +110,8 @@ fn folded(text: &str) -> String {
         "" => return "<p class=\"none\">whitespace only</p>".into(),
         text => text,
     };
-    let end = |limit: usize| {
-        text.char_indices()
-            .nth(limit)
-            .map_or(text.len(), |(at, _)| at)
-    };
-    let lines = text
-        .match_indices('\n')
-        .nth(LINES - 1)
-        .map_or(text.len(), |(at, _)| at);
+    let end = |limit: usize| text.char_indices().nth(limit).map_or(text.len(), |(at, _)| at);
+    let lines = text.match_indices('\n').nth(LINES - 1).map_or(text.len(), |(at, _)| at);
     let seen = end(SEEN).min(lines);
     // A short remainder is not worth collapsing.
     if text[seen..].chars().nth(40).is_none() {

@@ -20,11 +20,7 @@ pub fn setup(runs: &[&Run]) -> String {
                 format!("<span>{name} <b><bdi>{value}</bdi></b></span> ")
             })
             .collect();
-        if entries.is_empty() {
-            entries
-        } else {
-            format!("<dt>{title}</dt><dd>{entries}</dd>\n")
-        }
+        if entries.is_empty() { entries } else { format!("<dt>{title}</dt><dd>{entries}</dd>\n") }
     };
     match line("Models", |run| &run.models) + &line("Params", |run| &run.params) {
         lines if lines.is_empty() => lines,
@@ -42,10 +38,7 @@ fn shortened(value: &str) -> String {
 /// The values of a series at the start and at the end, with the iterations that they come from.
 pub fn figures(series: &Series) -> String {
     let summary = series.summary();
-    format!(
-        "<p class=\"change\">{summary}</p><p class=\"basis\">{}</p>",
-        summary.basis()
-    )
+    format!("<p class=\"change\">{summary}</p><p class=\"basis\">{}</p>", summary.basis())
 }
 
 /// One result. `figures` and `plot` are markup.

@@ -67,9 +67,7 @@ impl Run {
             name: name.into(),
             steps: in_order(steps),
             evals: in_order(evals),
-            samples: samples
-                .filter_map(|line| serde_json::from_str::<Sample>(line.as_ref()).ok())
-                .collect(),
+            samples: samples.filter_map(|line| serde_json::from_str::<Sample>(line.as_ref()).ok()).collect(),
             ..Run::default()
         }
     }
@@ -96,9 +94,7 @@ impl Run {
 
 /// The last part of a checkpoint's path or Hub id, for titles. A plain word such as `policy` keeps its parent directory.
 pub fn short_name(checkpoint: &str) -> String {
-    let mut parts = checkpoint
-        .rsplit('/')
-        .filter(|p| !matches!(*p, "" | "." | ".."));
+    let mut parts = checkpoint.rsplit('/').filter(|p| !matches!(*p, "" | "." | ".."));
     match (parts.next(), parts.next()) {
         (Some(last), Some(parent)) if last.chars().all(char::is_lowercase) => {
             format!("{parent}/{last}")
@@ -109,11 +105,7 @@ pub fn short_name(checkpoint: &str) -> String {
 
 /// The first and the last iteration that has metrics in any of the runs.
 pub fn iterations(runs: &[&Run]) -> Option<(f64, f64)> {
-    let all = || {
-        runs.iter()
-            .flat_map(|run| run.reports())
-            .map(|r| r.iteration)
-    };
+    let all = || runs.iter().flat_map(|run| run.reports()).map(|r| r.iteration);
     Some((all().min()? as f64, all().max()? as f64))
 }
 

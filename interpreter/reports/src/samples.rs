@@ -122,8 +122,7 @@ fn one_a_prompt(samples: &[Sample]) -> Vec<&Sample> {
         let mut earlier = samples[..i].iter();
         !earlier.any(|e| e.row == s.row && e.call == s.call)
     };
-    let (mut chosen, others): (Vec<_>, Vec<_>) =
-        samples.iter().enumerate().partition(|(i, s)| is_new(*i, s));
+    let (mut chosen, others): (Vec<_>, Vec<_>) = samples.iter().enumerate().partition(|(i, s)| is_new(*i, s));
     chosen.extend(others);
     let chosen = chosen.into_iter().take(SHOWN);
     chosen.map(|(_, sample)| sample).collect()
@@ -150,8 +149,7 @@ mod tests {
 
     #[test]
     fn a_few_of_many_samples_are_kept() {
-        let all = (1..=1000)
-            .flat_map(|i| (0..8).map(move |k| sample(i, i + k / 2, Some((i % 10) as f64))));
+        let all = (1..=1000).flat_map(|i| (0..8).map(move |k| sample(i, i + k / 2, Some((i % 10) as f64))));
         let kept: Samples = all.collect();
         let places = |samples: &[&Sample]| {
             let places = samples.iter().map(|s| (s.iteration, s.row));
@@ -159,28 +157,17 @@ mod tests {
         };
         assert_eq!(places(&kept.first()), [(1, 1), (1, 2), (1, 3), (1, 4)]);
         assert_eq!(places(&kept.last())[0], (1000, 1000));
-        assert_eq!(
-            (kept.first.len(), kept.last.len(), kept.best.len()),
-            (8, 8, 4)
-        );
-        assert!(
-            kept.best()
-                .iter()
-                .all(|s| s.reward == Some(9.0) && s.iteration == 999)
-        );
+        assert_eq!((kept.first.len(), kept.last.len(), kept.best.len()), (8, 8, 4));
+        assert!(kept.best().iter().all(|s| s.reward == Some(9.0) && s.iteration == 999));
         assert_eq!(kept.worst()[0].reward, Some(0.0));
     }
 
     #[test]
     fn without_rewards_none_is_best() {
-        let kept: Samples = [sample(1, 0, None), sample(1, 1, Some(f64::NAN))]
-            .into_iter()
-            .collect();
+        let kept: Samples = [sample(1, 0, None), sample(1, 1, Some(f64::NAN))].into_iter().collect();
         assert!(kept.best().is_empty() && kept.worst().is_empty() && kept.last().is_empty());
         assert_eq!(kept.first().len(), 2);
-        let equal: Samples = [sample(1, 0, Some(1.0)), sample(2, 1, Some(1.0))]
-            .into_iter()
-            .collect();
+        let equal: Samples = [sample(1, 0, Some(1.0)), sample(2, 1, Some(1.0))].into_iter().collect();
         assert_eq!((equal.best().len(), equal.worst().len()), (0, 0));
     }
 }

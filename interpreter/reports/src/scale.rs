@@ -4,9 +4,7 @@ use rlhf_lang::display::number::number;
 
 /// The range of values, widened where it would be empty.
 pub fn extent(values: impl Iterator<Item = f64>) -> (f64, f64) {
-    let (low, high) = values.fold((f64::INFINITY, f64::NEG_INFINITY), |(low, high), v| {
-        (low.min(v), high.max(v))
-    });
+    let (low, high) = values.fold((f64::INFINITY, f64::NEG_INFINITY), |(low, high), v| (low.min(v), high.max(v)));
     let gap = high - low;
     if gap > 1e-12 * high.abs().max(low.abs()) && gap > 0.0 {
         return (low, high);
@@ -25,11 +23,7 @@ pub fn ticks(low: f64, high: f64) -> Vec<(f64, String)> {
         return vec![];
     }
     let unit = 10f64.powf(rough.log10().floor());
-    let step = [1.0, 2.0, 5.0, 10.0]
-        .into_iter()
-        .map(|m| m * unit)
-        .find(|step| *step >= rough)
-        .unwrap_or(rough);
+    let step = [1.0, 2.0, 5.0, 10.0].into_iter().map(|m| m * unit).find(|step| *step >= rough).unwrap_or(rough);
     // Rounding errors of the division must not lose a tick at an end.
     let first = (low / step - 1e-9).ceil() as i64;
     let last = (high / step + 1e-9).floor() as i64;
@@ -57,15 +51,9 @@ mod tests {
             ticks.map(|t| t.1).collect::<Vec<_>>()
         };
         assert_eq!(texts(0.0, 19.8), ["0", "5", "10", "15"]);
-        assert_eq!(
-            texts(10.791, 10.794),
-            ["10.791", "10.792", "10.793", "10.794"]
-        );
+        assert_eq!(texts(10.791, 10.794), ["10.791", "10.792", "10.793", "10.794"]);
         assert_eq!(texts(-0.1, 0.3), ["-0.1", "0", "0.1", "0.2", "0.3"]);
-        assert_eq!(
-            texts(65_000.0, 75_000.0),
-            ["66k", "68k", "70k", "72k", "74k"]
-        );
+        assert_eq!(texts(65_000.0, 75_000.0), ["66k", "68k", "70k", "72k", "74k"]);
         assert_eq!(texts(0.0, 5e6), ["0", "1M", "2M", "3M", "4M", "5M"]);
         assert_eq!(texts(0.0, 3e-6), ["0", "1e-6", "2e-6", "3e-6"]);
         for (low, high) in [(-3.0, 7.5), (1e-6, 3e-6), (1e8, 3e8)] {

@@ -29,19 +29,9 @@ impl Score {
     /// The cells of the score's row, with the harness's four decimals.
     pub fn cells(&self) -> Vec<String> {
         let count = |n: Option<u64>| n.map(|n| n.to_string()).unwrap_or_default();
-        let error = self
-            .error
-            .map(|error| format!(" ± {error:.4}"))
-            .unwrap_or_default();
+        let error = self.error.map(|error| format!(" ± {error:.4}")).unwrap_or_default();
         let value = format!("{:.4}{error}", self.value);
-        vec![
-            self.model.clone(),
-            self.task.clone(),
-            self.metric.clone(),
-            count(self.shots),
-            count(self.samples),
-            value,
-        ]
+        vec![self.model.clone(), self.task.clone(), self.metric.clone(), count(self.shots), count(self.samples), value]
     }
 }
 
@@ -50,15 +40,8 @@ pub fn scores(all: &[Score]) -> String {
     if all.is_empty() {
         return String::new();
     }
-    let columns: Vec<_> = Score::COLUMNS
-        .into_iter()
-        .zip(["", "", "", "n", "n", "n"])
-        .collect();
+    let columns: Vec<_> = Score::COLUMNS.into_iter().zip(["", "", "", "n", "n", "n"]).collect();
     let row = |score: &Score| score.cells().iter().map(|cell| escaped(cell)).collect();
     let rows: Vec<Vec<String>> = all.iter().map(row).collect();
-    section(
-        "Benchmarks",
-        "Scores from lm-evaluation-harness, with standard errors.",
-        &table(&columns, &rows),
-    )
+    section("Benchmarks", "Scores from lm-evaluation-harness, with standard errors.", &table(&columns, &rows))
 }

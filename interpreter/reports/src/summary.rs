@@ -51,10 +51,7 @@ impl Series {
         };
         let count = points.len();
         let half = (count / 2).max(1).min(count);
-        let (first, last) = (
-            &points[..half.min(first)],
-            &points[count - half.min(last)..],
-        );
+        let (first, last) = (&points[..half.min(first)], &points[count - half.min(last)..]);
         let iteration = |point: Option<&(f64, f64)>| point.map_or(0, |p| p.0 as usize);
         let mean = |part: &[(f64, f64)]| part.iter().map(|p| p.1).sum::<f64>() / part.len() as f64;
         Summary {

@@ -24,17 +24,10 @@ impl Sweep {
     pub fn page(&self) -> String {
         let (variants, title) = (&self.variants, self.title());
         let runs = all_runs(variants);
-        let (metrics, shown) = (
-            Metrics::of(variants, metrics::untimed),
-            metrics::results(&runs),
-        );
+        let (metrics, shown) = (Metrics::of(variants, metrics::untimed), metrics::results(&runs));
         let size = [count(variants.len(), "variant"), count(self.seeds, "seed")];
         let body = [
-            document::titled(
-                &format!("Sweep of {}", size.join(" × ")),
-                &title,
-                &self.omissions.join(" "),
-            ),
+            document::titled(&format!("Sweep of {}", size.join(" × ")), &title, &self.omissions.join(" ")),
             results::setup(&runs),
             comparison::results_over_seeds(variants, &shown),
             comparison::curves(variants, &metrics, &shown),
@@ -51,9 +44,7 @@ impl Sweep {
     /// `grpo on SmolLM2-135M-Instruct`, or the program alone if the models differ.
     fn title(&self) -> String {
         let runs = all_runs(&self.variants);
-        let first = runs
-            .first()
-            .filter(|first| runs.iter().all(|run| run.base == first.base));
+        let first = runs.first().filter(|first| runs.iter().all(|run| run.base == first.base));
         first.map_or_else(|| self.program.clone(), |run| run.title())
     }
 }

@@ -21,10 +21,8 @@ pub fn timeline(forecast: &Forecast, width: usize) -> String {
     let margin = lengths.fold(HEAD.len(), usize::max) + 2;
     let plot = width.saturating_sub(margin).max(LEAST);
     let names = iteration.names();
-    let drawn: Vec<TextRow> = groups
-        .iter()
-        .map(|group| draw(&iteration, &iteration.blocks_of(*group), &names, plot))
-        .collect();
+    let drawn: Vec<TextRow> =
+        groups.iter().map(|group| draw(&iteration, &iteration.blocks_of(*group), &names, plot)).collect();
     let mut lines = vec![format!("{HEAD:margin$}{}", axis(iteration.seconds, plot))];
     let rows = labels.iter().zip(&drawn);
     lines.extend(rows.map(|(label, row)| format!("{label:margin$}{}", row.text)));
@@ -62,11 +60,7 @@ fn draw(iteration: &Iteration, blocks: &[&Block], names: &[&str], plot: usize) -
             }
         }
     }
-    TextRow {
-        text: cells.into_iter().collect(),
-        numbered,
-        left_out,
-    }
+    TextRow { text: cells.into_iter().collect(), numbered, left_out }
 }
 
 /// `█ roll ████▌`, or `█3█▌` if the name does not fit; and whether it did.
@@ -76,11 +70,7 @@ fn bar(name: &str, number: usize, width: usize) -> (Vec<char>, bool) {
     cells[width - 1] = '▌';
     let name: Vec<char> = format!(" {} ", plain(name)).chars().collect();
     let named = name.len() + 2 <= width;
-    let label = if named {
-        name
-    } else {
-        (number + 1).to_string().chars().collect()
-    };
+    let label = if named { name } else { (number + 1).to_string().chars().collect() };
     // A number that fills its bar replaces it; one that is longer is in the table alone.
     let at = usize::from(label.len() + 2 <= width);
     if at + label.len() <= width {
@@ -107,8 +97,7 @@ fn axis(seconds: f64, plot: usize) -> String {
 
 /// The legend of numbers and shades, in lines of at most `width`.
 fn key(iteration: &Iteration, names: &[&str], drawn: &[TextRow], width: usize) -> Vec<String> {
-    let any =
-        |n: &usize, of: fn(&TextRow) -> &Vec<usize>| drawn.iter().any(|row| of(row).contains(n));
+    let any = |n: &usize, of: fn(&TextRow) -> &Vec<usize>| drawn.iter().any(|row| of(row).contains(n));
     let all = 0..names.len();
     let mut entries: Vec<String> = all
         .clone()
@@ -136,15 +125,9 @@ fn wrapped(entries: &[String], width: usize) -> Vec<String> {
     let mut lines: Vec<String> = vec![];
     for entry in entries {
         let length = entry.chars().count();
-        let entry = if length > width {
-            entry.chars().take(width - 1).chain(['…']).collect()
-        } else {
-            entry.clone()
-        };
+        let entry = if length > width { entry.chars().take(width - 1).chain(['…']).collect() } else { entry.clone() };
         match lines.last_mut() {
-            Some(line) if line.chars().count() + 3 + length <= width => {
-                *line += &format!("   {entry}")
-            }
+            Some(line) if line.chars().count() + 3 + length <= width => *line += &format!("   {entry}"),
             _ => lines.push(entry),
         }
     }

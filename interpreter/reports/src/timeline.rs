@@ -65,20 +65,13 @@ pub fn svg(forecast: &Forecast) -> String {
 
 /// A row for every group of devices that do the same, on an axis of `seconds`. Calls are numbered as in `names`.
 pub fn bars(iteration: &Iteration, names: &[&str], seconds: f64) -> Bars {
-    let part = if seconds > 0.0 {
-        iteration.seconds / seconds
-    } else {
-        1.0
-    };
+    let part = if seconds > 0.0 { iteration.seconds / seconds } else { 1.0 };
     let piece = |block: &Block| Piece {
         from: iteration.part(block.start) * part,
         to: iteration.part(block.end) * part,
         class: class(block.kind),
         name: block.name.clone(),
-        short: names
-            .iter()
-            .position(|n| *n == block.name)
-            .map_or_else(String::new, |n| (n + 1).to_string()),
+        short: names.iter().position(|n| *n == block.name).map_or_else(String::new, |n| (n + 1).to_string()),
         title: title(block),
     };
     let row = |group: &Group| Row {
@@ -129,9 +122,5 @@ fn title(block: &Block) -> String {
 
 /// Truncates a name to its legend column.
 fn shortened(name: &str) -> String {
-    if name.chars().count() > 26 {
-        name.chars().take(25).chain(['…']).collect()
-    } else {
-        name.into()
-    }
+    if name.chars().count() > 26 { name.chars().take(25).chain(['…']).collect() } else { name.into() }
 }

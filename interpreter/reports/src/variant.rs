@@ -48,8 +48,7 @@ impl Variant {
     /// Meaning of `±`, as a sentence for pages.
     pub const SPREAD: &str = "Figures are the mean ± the sample standard deviation over seeds.";
     /// Meaning of a band, as a sentence for pages.
-    pub const BAND: &str =
-        "A line is the mean over seeds; its band runs from the lowest seed to the highest.";
+    pub const BAND: &str = "A line is the mean over seeds; its band runs from the lowest seed to the highest.";
 
     /// Groups complete runs of the same length that differ only in their seed. Any other run is a variant of its own.
     pub fn group(runs: &[Run]) -> Vec<Variant> {
@@ -61,10 +60,8 @@ impl Variant {
                 None => groups.push(vec![run.clone()]),
             }
         }
-        let variant = |runs: Vec<Run>| Variant {
-            name: joined(&Vec::from_iter(runs.iter().map(|run| &*run.name))),
-            runs,
-        };
+        let variant =
+            |runs: Vec<Run>| Variant { name: joined(&Vec::from_iter(runs.iter().map(|run| &*run.name))), runs };
         groups.into_iter().map(variant).collect()
     }
 
@@ -138,11 +135,7 @@ impl Spread {
 /// `0.12 ± 0.02 → 0.71 ± 0.05`
 impl fmt::Display for SeedSummary {
     fn fmt(&self, f: &mut fmt::Formatter) -> fmt::Result {
-        if self.is_single {
-            write!(f, "{}", self.first)
-        } else {
-            write!(f, "{} → {}", self.first, self.last)
-        }
+        if self.is_single { write!(f, "{}", self.first) } else { write!(f, "{} → {}", self.first, self.last) }
     }
 }
 
@@ -156,8 +149,7 @@ impl fmt::Display for Spread {
 }
 
 fn is_other_seed(a: &Run, b: &Run) -> bool {
-    let is_seed_or_same =
-        |(a, b): (&(String, String), &(String, String))| a.0 == b.0 && (a.0 == SEED || a.1 == b.1);
+    let is_seed_or_same = |(a, b): (&(String, String), &(String, String))| a.0 == b.0 && (a.0 == SEED || a.1 == b.1);
     a.end.is_none()
         && b.end.is_none()
         && a.steps.len() == b.steps.len()
@@ -202,10 +194,7 @@ mod tests {
 
     #[test]
     fn only_complete_runs_of_one_length_and_other_seeds_are_grouped() {
-        let failed = Run {
-            end: Some("It failed.".into()),
-            ..run("failed", ["1", "4"], &[0.0, 0.0])
-        };
+        let failed = Run { end: Some("It failed.".into()), ..run("failed", ["1", "4"], &[0.0, 0.0]) };
         let variants = Variant::group(&[
             run("runs/a-1", ["1", "0"], &[0.1, 1.0]),
             run("other", ["2", "1"], &[5.0, 6.0]),

@@ -10,9 +10,7 @@ use std::time::{Duration, Instant};
 
 use rlhf_comm::gloo::{Gloo, Rendezvous, meeting_point};
 use rlhf_plan::layout::{Layout, Mesh};
-use rlhf_runtime::generate::{
-    CacheSize, GenerationRequest, MAX_ROWS, SampleKey, Sampling, TokenizerInfo, generate,
-};
+use rlhf_runtime::generate::{CacheSize, GenerationRequest, MAX_ROWS, SampleKey, Sampling, TokenizerInfo, generate};
 use rlhf_runtime::model::{Dtype, Model, ModelPart};
 use tch::Device;
 
@@ -23,9 +21,7 @@ const RANK: &str = "DECODE_RANK";
 
 fn main() -> Outcome {
     let arguments: Vec<String> = std::env::args().collect();
-    let layout = arguments
-        .get(8)
-        .map_or(Ok(Layout::default()), |a| a.parse())?;
+    let layout = arguments.get(8).map_or(Ok(Layout::default()), |a| a.parse())?;
     if layout.ranks() == 1 {
         return measure(&arguments, &ModelPart::whole());
     }
@@ -65,18 +61,10 @@ fn measure(arguments: &[String], part: &ModelPart) -> Outcome {
     tch::set_num_threads(threads as i32);
     rlhf_kernels::parallel::set_threads(threads)?;
     let model = Model::load_part(Path::new(dir), dtype, part)?;
-    let ids = |p: usize| -> Arc<[u32]> {
-        (0..prompt)
-            .map(|i| (100 + 37 * p + i * 11) as u32 % 4000)
-            .collect()
-    };
+    let ids = |p: usize| -> Arc<[u32]> { (0..prompt).map(|i| (100 + 37 * p + i * 11) as u32 % 4000).collect() };
     let prompts: Vec<Arc<[u32]>> = (0..prompts).map(ids).collect();
     let rows: Vec<u64> = (0..prompts.len() as u64).collect();
-    let sampling = Sampling {
-        max_tokens: response,
-        ignore_eos: true,
-        ..Sampling::default()
-    };
+    let sampling = Sampling { max_tokens: response, ignore_eos: true, ..Sampling::default() };
     let request = GenerationRequest {
         first_samples: &[],
         slices: &[],
@@ -84,19 +72,11 @@ fn measure(arguments: &[String], part: &ModelPart) -> Outcome {
         rows: &rows,
         group,
         sampling: &sampling,
-        key: SampleKey {
-            seed: 0,
-            call: 1,
-            iteration: 0,
-        },
+        key: SampleKey { seed: 0, call: 1, iteration: 0 },
         max_rows: MAX_ROWS,
         cache: CacheSize::UNLIMITED,
     };
-    let ending = TokenizerInfo {
-        eos: &[],
-        padding_ids: &[],
-        decode: &|_| String::new(),
-    };
+    let ending = TokenizerInfo { eos: &[], padding_ids: &[], decode: &|_| String::new() };
     for _ in 0..3 {
         let start = Instant::now();
         let mut marks = Vec::new();

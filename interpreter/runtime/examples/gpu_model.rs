@@ -11,9 +11,7 @@ use std::time::Instant;
 use rlhf_plan::job;
 use rlhf_runtime::batch::TokenBatch;
 use rlhf_runtime::device::{first, settle};
-use rlhf_runtime::generate::{
-    CacheSize, GenerationRequest, MAX_ROWS, SampleKey, Sampling, TokenizerInfo, generate,
-};
+use rlhf_runtime::generate::{CacheSize, GenerationRequest, MAX_ROWS, SampleKey, Sampling, TokenizerInfo, generate};
 use rlhf_runtime::model::{AdamW, Dtype, HeadKind, LivePass, Model, ModelPart, WeightInit};
 use tch::{Device, Kind, Tensor};
 
@@ -33,29 +31,13 @@ struct Sizes {
     matrix: i64,
 }
 
-const WHOLE: Sizes = Sizes {
-    greedy: 64,
-    rows: &[1, 16, 64, 256],
-    response: 257,
-    prompts: 16,
-    matrix: 8192,
-};
-const QUICK: Sizes = Sizes {
-    greedy: 4,
-    rows: &[2],
-    response: 17,
-    prompts: 1,
-    matrix: 64,
-};
+const WHOLE: Sizes = Sizes { greedy: 64, rows: &[1, 16, 64, 256], response: 257, prompts: 16, matrix: 8192 };
+const QUICK: Sizes = Sizes { greedy: 4, rows: &[2], response: 17, prompts: 1, matrix: 64 };
 
 fn main() -> Outcome<()> {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     let dir = Path::new(arguments.first().ok_or("which model directory?")?);
-    let sizes = if arguments.iter().any(|a| a == "--quick") {
-        QUICK
-    } else {
-        WHOLE
-    };
+    let sizes = if arguments.iter().any(|a| a == "--quick") { QUICK } else { WHOLE };
     let gpu = first(job::DeviceType::Cuda)?;
     compare(dir, gpu, &sizes)?;
     decoding(dir, gpu, &sizes)?;
@@ -63,24 +45,12 @@ fn main() -> Outcome<()> {
 }
 
 fn load(dir: &Path, dtype: Dtype, device: Device) -> Outcome<Model> {
-    let part = ModelPart {
-        device,
-        ..ModelPart::whole()
-    };
+    let part = ModelPart { device, ..ModelPart::whole() };
     if dir.join("model.safetensors").is_file() {
         return Ok(Model::load_part(dir, dtype, &part)?);
     }
-    let draws = WeightInit {
-        seed: 0,
-        model: "policy",
-    };
-    Ok(Model::draw_part(
-        dir,
-        HeadKind::Language,
-        dtype,
-        &draws,
-        &part,
-    )?)
+    let draws = WeightInit { seed: 0, model: "policy" };
+    Ok(Model::draw_part(dir, HeadKind::Language, dtype, &draws, &part)?)
 }
 
 fn ids(seed: usize, len: usize) -> Vec<u32> {
@@ -108,19 +78,11 @@ fn decode(model: &Model, rows: usize, sampling: &Sampling) -> Outcome<(Vec<Vec<u
         rows: &numbers,
         group: 1,
         sampling,
-        key: SampleKey {
-            seed: 0,
-            call: 1,
-            iteration: 0,
-        },
+        key: SampleKey { seed: 0, call: 1, iteration: 0 },
         max_rows: MAX_ROWS,
         cache: CacheSize::UNLIMITED,
     };
-    let ending = TokenizerInfo {
-        eos: &[],
-        padding_ids: &[],
-        decode: &|_| String::new(),
-    };
+    let ending = TokenizerInfo { eos: &[], padding_ids: &[], decode: &|_| String::new() };
     let start = Instant::now();
     let mut marks = vec![];
     let made = generate(model, ending, &request, &mut |progress| {
@@ -136,12 +98,7 @@ fn decode(model: &Model, rows: usize, sampling: &Sampling) -> Outcome<(Vec<Vec<u
 
 /// Greedy tokens before and after an optimizer step in f32, scores, and the step.
 fn compare(dir: &Path, gpu: Device, sizes: &Sizes) -> Outcome<()> {
-    let greedy = Sampling {
-        temperature: 0.0,
-        max_tokens: sizes.greedy,
-        ignore_eos: true,
-        ..Sampling::default()
-    };
+    let greedy = Sampling { temperature: 0.0, max_tokens: sizes.greedy, ignore_eos: true, ..Sampling::default() };
     let mut found = vec![];
     for device in [gpu, Device::Cpu] {
         let mut model = load(dir, Dtype::F32, device)?;
@@ -164,23 +121,11 @@ fn compare(dir: &Path, gpu: Device, sizes: &Sizes) -> Outcome<()> {
     let all: usize = ours.0.iter().map(Vec::len).sum();
     let apart = |a: &Tensor, b: &Tensor| (a - b).abs().max().double_value(&[]);
     println!("in f32 against the CPU: {alike} of {all} greedy tokens come before a difference");
-    println!(
-        "  log-probabilities apart by at most {:.1e}",
-        apart(&ours.1, &theirs.1)
-    );
+    println!("  log-probabilities apart by at most {:.1e}", apart(&ours.1, &theirs.1));
     println!("  gradient norms {:.6} and {:.6}", ours.2, theirs.2);
-    println!(
-        "  weights after a step apart by at most {:.1e}",
-        apart(&ours.3, &theirs.3)
-    );
-    let right = 2 * alike >= all
-        && apart(&ours.1, &theirs.1) < 1e-2
-        && (ours.2 / theirs.2 - 1.0).abs() < 1e-3;
-    if right {
-        Ok(())
-    } else {
-        Err("the GPU's results differ from the CPU's".into())
-    }
+    println!("  weights after a step apart by at most {:.1e}", apart(&ours.3, &theirs.3));
+    let right = 2 * alike >= all && apart(&ours.1, &theirs.1) < 1e-2 && (ours.2 / theirs.2 - 1.0).abs() < 1e-3;
+    if right { Ok(()) } else { Err("the GPU's results differ from the CPU's".into()) }
 }
 
 /// Tokens per second, against the time to read the weights once per step.
@@ -193,14 +138,8 @@ fn decoding(dir: &Path, gpu: Device, sizes: &Sizes) -> Outcome<()> {
     // A copy reads and writes.
     let bandwidth = 2.0 * 2.0 * from.numel() as f64 / copy;
     println!("\nmemory copies {:.0} GB/s", bandwidth / 1e9);
-    println!(
-        "\n| decoding in bf16, rows | tokens/s | ms per step | of the bandwidth floor |\n|---|---|---|---|"
-    );
-    let sampling = Sampling {
-        max_tokens: sizes.response,
-        ignore_eos: true,
-        ..Sampling::default()
-    };
+    println!("\n| decoding in bf16, rows | tokens/s | ms per step | of the bandwidth floor |\n|---|---|---|---|");
+    let sampling = Sampling { max_tokens: sizes.response, ignore_eos: true, ..Sampling::default() };
     for &rows in sizes.rows {
         let (_, seconds) = decode(&model, rows, &sampling)?;
         println!(

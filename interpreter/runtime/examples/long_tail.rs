@@ -10,9 +10,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Instant;
 
-use rlhf_runtime::generate::{
-    CacheSize, GenerationRequest, SampleKey, Sampling, TokenizerInfo, generate,
-};
+use rlhf_runtime::generate::{CacheSize, GenerationRequest, SampleKey, Sampling, TokenizerInfo, generate};
 use rlhf_runtime::model::{Dtype, Model};
 
 const PROMPTS: usize = 64;
@@ -34,16 +32,9 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let rows: Vec<u64> = (0..PROMPTS as u64).collect();
     // A stop string this long makes every token of a response be detokenised.
     let stop = ".".repeat(LONGEST);
-    let sampling = Sampling {
-        max_tokens: LONGEST,
-        stop: vec![stop.clone()],
-        ..Sampling::default()
-    };
-    let ending = TokenizerInfo {
-        eos: &[],
-        padding_ids: &[],
-        decode: &|tokens| stop.repeat(usize::from(is_over(tokens))),
-    };
+    let sampling = Sampling { max_tokens: LONGEST, stop: vec![stop.clone()], ..Sampling::default() };
+    let ending =
+        TokenizerInfo { eos: &[], padding_ids: &[], decode: &|tokens| stop.repeat(usize::from(is_over(tokens))) };
     let (mut room, mut unused, mut recomputed) = (0, 0, 0);
     let mut sample = |part: Range<usize>, cache: CacheSize| {
         let request = GenerationRequest {
@@ -53,20 +44,14 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
             rows: &rows[part],
             group: GROUP,
             sampling: &sampling,
-            key: SampleKey {
-                seed: 0,
-                call: 1,
-                iteration: 0,
-            },
+            key: SampleKey { seed: 0, call: 1, iteration: 0 },
             max_rows: TOGETHER,
             cache,
         };
         generate(&model, ending, &request, &mut |now| {
             recomputed = now.recomputed;
             room = room.max(now.cached.capacity);
-            unused = unused.max(
-                (now.cached.capacity - now.cached.tokens).div_ceil(now.cached.sequences.max(1)),
-            );
+            unused = unused.max((now.cached.capacity - now.cached.tokens).div_ceil(now.cached.sequences.max(1)));
             true
         })
     };
@@ -78,10 +63,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let waves = start.elapsed().as_secs_f64();
     let responses = sample(0..PROMPTS, CacheSize::UNLIMITED)?.responses;
     let continuous = start.elapsed().as_secs_f64() - waves;
-    let quarter = CacheSize {
-        tokens: (TOGETHER * LONGEST + TOGETHER / GROUP * prompts[0].len()) / 4,
-        ..CacheSize::UNLIMITED
-    };
+    let quarter =
+        CacheSize { tokens: (TOGETHER * LONGEST + TOGETHER / GROUP * prompts[0].len()) / 4, ..CacheSize::UNLIMITED };
     let in_quarter = sample(0..PROMPTS, quarter)?.responses;
     let bounded = start.elapsed().as_secs_f64() - waves - continuous;
     if responses != in_waves || responses != in_quarter {
@@ -90,15 +73,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let mut lengths: Vec<usize> = responses.iter().map(Vec::len).collect();
     lengths.sort_unstable();
     let long = lengths.iter().filter(|length| **length == LONGEST).count();
-    println!(
-        "{} responses, median {} tokens, {long} of {LONGEST}",
-        lengths.len(),
-        lengths[lengths.len() / 2]
-    );
-    println!(
-        "waves {waves:.0} s, continuous {continuous:.0} s: {:.2} times as fast",
-        waves / continuous
-    );
+    println!("{} responses, median {} tokens, {long} of {LONGEST}", lengths.len(), lengths[lengths.len() / 2]);
+    println!("waves {waves:.0} s, continuous {continuous:.0} s: {:.2} times as fast", waves / continuous);
     println!("cache: at most {room} positions, at most {unused} unused per sequence");
     let sampled: usize = lengths.iter().sum();
     println!(

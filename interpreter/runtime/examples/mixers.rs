@@ -3,9 +3,7 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use rlhf_runtime::generate::{
-    CacheSize, GenerationRequest, MAX_ROWS, SampleKey, Sampling, TokenizerInfo, generate,
-};
+use rlhf_runtime::generate::{CacheSize, GenerationRequest, MAX_ROWS, SampleKey, Sampling, TokenizerInfo, generate};
 use rlhf_runtime::model::{Config, Dtype, Model};
 use serde_json::{Value, json};
 use tch::Device;
@@ -20,9 +18,8 @@ fn main() -> Outcome<()> {
     tch::set_num_threads(THREADS as i32);
     rlhf_kernels::parallel::set_threads(THREADS)?;
     // The heads of Qwen3-0.6B and of Qwen3.5-0.8B.
-    let attention = model(
-        json!({ "model_type": "qwen3", "num_attention_heads": 16, "num_key_value_heads": 8, "head_dim": 128 }),
-    )?;
+    let attention =
+        model(json!({ "model_type": "qwen3", "num_attention_heads": 16, "num_key_value_heads": 8, "head_dim": 128 }))?;
     let delta = model(json!({
         "model_type": "qwen3_5_text", "layer_types": vec!["linear_attention"; LAYERS], "linear_num_key_heads": 16, "linear_num_value_heads": 16,
     }))?;
@@ -39,54 +36,31 @@ fn main() -> Outcome<()> {
 }
 
 fn model(mut config: Value) -> Outcome<Model> {
-    for (key, size) in [
-        ("hidden_size", 1024),
-        ("intermediate_size", 3584),
-        ("num_hidden_layers", LAYERS),
-        ("vocab_size", 256),
-    ] {
+    for (key, size) in
+        [("hidden_size", 1024), ("intermediate_size", 3584), ("num_hidden_layers", LAYERS), ("vocab_size", 256)]
+    {
         config[key] = size.into();
     }
     let folder = tempfile::tempdir()?;
     std::fs::write(folder.path().join("config.json"), config.to_string())?;
-    Ok(Model::noise(
-        &Config::load(folder.path())?,
-        Dtype::F32,
-        Device::Cpu,
-    )?)
+    Ok(Model::noise(&Config::load(folder.path())?, Dtype::F32, Device::Cpu)?)
 }
 
 /// Milliseconds per layer of the median step.
 fn step(model: &Model, prompts: usize, group: usize) -> Outcome<f64> {
-    let prompt = |p: usize| {
-        (0..512 - STEPS / 2)
-            .map(|i| ((37 * p + 11 * i) % 256) as u32)
-            .collect()
-    };
+    let prompt = |p: usize| (0..512 - STEPS / 2).map(|i| ((37 * p + 11 * i) % 256) as u32).collect();
     let request = GenerationRequest {
         first_samples: &[],
         slices: &[],
         prompts: &(0..prompts).map(prompt).collect::<Vec<Arc<[u32]>>>(),
         rows: &Vec::from_iter(0..prompts as u64),
         group,
-        sampling: &Sampling {
-            max_tokens: STEPS,
-            ignore_eos: true,
-            ..Sampling::default()
-        },
-        key: SampleKey {
-            seed: 0,
-            call: 0,
-            iteration: 0,
-        },
+        sampling: &Sampling { max_tokens: STEPS, ignore_eos: true, ..Sampling::default() },
+        key: SampleKey { seed: 0, call: 0, iteration: 0 },
         max_rows: MAX_ROWS,
         cache: CacheSize::UNLIMITED,
     };
-    let ending = TokenizerInfo {
-        eos: &[],
-        padding_ids: &[],
-        decode: &|_| String::new(),
-    };
+    let ending = TokenizerInfo { eos: &[], padding_ids: &[], decode: &|_| String::new() };
     let mut marks = vec![];
     generate(model, ending, &request, &mut |_| {
         marks.push(Instant::now());

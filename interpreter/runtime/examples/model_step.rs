@@ -25,11 +25,7 @@ impl Watch {
 fn cpu_seconds() -> f64 {
     let stat = std::fs::read_to_string("/proc/self/stat").unwrap_or_default();
     let fields = stat.rsplit(") ").next().unwrap_or("").split(' ');
-    let ticks: f64 = fields
-        .skip(11)
-        .take(2)
-        .filter_map(|t| t.parse::<f64>().ok())
-        .sum();
+    let ticks: f64 = fields.skip(11).take(2).filter_map(|t| t.parse::<f64>().ok()).sum();
     ticks / 100.0
 }
 
@@ -45,15 +41,11 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let start = Watch::start();
     let mut model = Model::load(args[0].as_ref(), dtype)?;
     println!("load {}", start.read());
-    let ids = |seed: usize, len: usize| {
-        (0..len).map(move |i| ((seed * 7919 + i * 104_729) % 40_000) as u32)
-    };
+    let ids = |seed: usize, len: usize| (0..len).map(move |i| ((seed * 7919 + i * 104_729) % 40_000) as u32);
     let rows = TokenBatch {
         prompts: (0..prompts).map(|p| ids(p, prompt_len).collect()).collect(),
         group,
-        responses: (0..prompts * group)
-            .map(|r| ids(r + 99, response_len).collect())
-            .collect(),
+        responses: (0..prompts * group).map(|r| ids(r + 99, response_len).collect()).collect(),
         env_tokens: vec![],
     };
     let mut adamw = AdamW::new(&model, (0.9, 0.999), 1e-8, 0.0);

@@ -60,13 +60,8 @@ pub fn turns<'a>(
     tokens: &'a [u32],
     env_tokens: &'a [EnvTokens],
 ) -> impl Iterator<Item = (usize, [&'a [u32]; 2])> {
-    let starts = env_tokens
-        .iter()
-        .map(|reply| (reply.thread, &reply.tokens[..], reply.before));
-    let ends = env_tokens
-        .iter()
-        .map(|reply| reply.before)
-        .chain([tokens.len()]);
+    let starts = env_tokens.iter().map(|reply| (reply.thread, &reply.tokens[..], reply.before));
+    let ends = env_tokens.iter().map(|reply| reply.before).chain([tokens.len()]);
     std::iter::once((0, prompt, 0))
         .chain(starts)
         .zip(ends)
@@ -81,12 +76,7 @@ pub fn last_thread(env_tokens: &[EnvTokens]) -> usize {
 impl TokenBatch {
     /// Prompts with an empty response each.
     pub fn unanswered(prompts: Vec<Arc<[u32]>>) -> TokenBatch {
-        TokenBatch {
-            group: 1,
-            responses: vec![vec![]; prompts.len()],
-            prompts,
-            env_tokens: vec![],
-        }
+        TokenBatch { group: 1, responses: vec![vec![]; prompts.len()], prompts, env_tokens: vec![] }
     }
 
     /// Response tokens in all rows.
@@ -101,10 +91,7 @@ impl TokenBatch {
 
     /// The tokens of a response and of its environment.
     pub fn length(&self, response: usize) -> usize {
-        let env_tokens = self
-            .env_tokens(response)
-            .iter()
-            .map(|reply| reply.tokens.len());
+        let env_tokens = self.env_tokens(response).iter().map(|reply| reply.tokens.len());
         self.responses[response].len() + env_tokens.sum::<usize>()
     }
 
@@ -129,28 +116,15 @@ impl TokenBatch {
     /// A range of responses with their prompts: whole groups, or some of one.
     pub fn select_part(&self, range: Range<usize>) -> TokenBatch {
         let prompts = range.start / self.group..range.end.div_ceil(self.group);
-        let group = if prompts.len() == 1 {
-            range.len()
-        } else {
-            self.group
-        };
+        let group = if prompts.len() == 1 { range.len() } else { self.group };
         self.regrouped(self.prompts[prompts].to_vec(), group, range)
     }
 
-    fn regrouped(
-        &self,
-        prompts: Vec<Arc<[u32]>>,
-        group: usize,
-        responses: Range<usize>,
-    ) -> TokenBatch {
+    fn regrouped(&self, prompts: Vec<Arc<[u32]>>, group: usize, responses: Range<usize>) -> TokenBatch {
         TokenBatch {
             prompts,
             group,
-            env_tokens: self
-                .env_tokens
-                .get(responses.clone())
-                .unwrap_or_default()
-                .to_vec(),
+            env_tokens: self.env_tokens.get(responses.clone()).unwrap_or_default().to_vec(),
             responses: self.responses[responses].to_vec(),
         }
     }
@@ -190,23 +164,11 @@ mod tests {
         let rows = TokenBatch {
             prompts: vec![vec![1].into(), vec![2].into(), vec![3, 3].into()],
             group: 2,
-            responses: vec![
-                vec![5],
-                vec![6],
-                vec![7],
-                vec![],
-                long.clone(),
-                long.clone(),
-            ],
+            responses: vec![vec![5], vec![6], vec![7], vec![], long.clone(), long.clone()],
             env_tokens: vec![],
         };
         assert_eq!(rows.select_part(0..4), rows.select_prompts(0..2));
-        let part = TokenBatch {
-            prompts: vec![vec![3, 3].into()],
-            group: 1,
-            responses: vec![long],
-            env_tokens: vec![],
-        };
+        let part = TokenBatch { prompts: vec![vec![3, 3].into()], group: 1, responses: vec![long], env_tokens: vec![] };
         assert_eq!(rows.select_part(5..6), part);
     }
 }

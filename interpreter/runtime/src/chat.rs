@@ -19,15 +19,9 @@ use crate::model::{Checkpoint, Model, ModelPart};
 /// and ends nothing.
 pub fn run(job: &ChatJob, lines: impl Iterator<Item = String>, stop: &AtomicBool) -> Result<()> {
     device::set_threads(job.threads)?;
-    let (dir, adapter) = (
-        Path::new(&job.checkpoint),
-        job.adapter.as_deref().map(Path::new),
-    );
+    let (dir, adapter) = (Path::new(&job.checkpoint), job.adapter.as_deref().map(Path::new));
     let tokens = Tokenizer::load(files::text_folder(dir, adapter))?;
-    let part = ModelPart {
-        device: device::first(job.device)?,
-        ..ModelPart::whole()
-    };
+    let part = ModelPart { device: device::first(job.device)?, ..ModelPart::whole() };
     let stored = Checkpoint::open(dir, adapter)?;
     if let Some(lost) = stored.merge_loss(job.dtype.into(), part.base)? {
         let text = format!(
@@ -41,19 +35,10 @@ pub fn run(job: &ChatJob, lines: impl Iterator<Item = String>, stop: &AtomicBool
         let text = "this model has no chat template: it continues each line as plain text".into();
         emit(Event::Note { text });
     }
-    let chat = Chat {
-        job,
-        padding_ids: tokens.padding_ids(model.config.vocab),
-        tokens,
-        model,
-    };
-    emit(Event::Ready {
-        iterations: 0,
-        done: 0,
-    });
+    let chat = Chat { job, padding_ids: tokens.padding_ids(model.config.vocab), tokens, model };
+    emit(Event::Ready { iterations: 0, done: 0 });
     for (turn, line) in (0..).zip(lines) {
-        let messages = serde_json::from_str(&line)
-            .map_err(|e| Fault::new(format!("not a conversation: {e}")))?;
+        let messages = serde_json::from_str(&line).map_err(|e| Fault::new(format!("not a conversation: {e}")))?;
         emit(match chat.answer(messages, turn, stop) {
             Ok(finished) => Event::Answered { finished },
             Err(fault) => Event::Diagnostic(*fault.diagnostic),
@@ -72,21 +57,14 @@ struct Chat<'a> {
 impl Chat<'_> {
     /// Streams one answer. Returns whether it ended by EOS.
     fn answer(&self, messages: Vec<Message>, turn: u64, stop: &AtomicBool) -> Result<bool> {
-        let Chat {
-            job,
-            tokens,
-            model,
-            padding_ids,
-        } = self;
+        let Chat { job, tokens, model, padding_ids } = self;
         let prompt = match messages.last().filter(|_| !tokens.has_template()) {
             Some(last) => tokens.prompt(TextOrChatRef::Text(&last.text()))?,
             None => tokens.prompt(TextOrChatRef::Chat(&Conversation::new(messages)))?,
         };
         let (length, positions) = (prompt.len(), model.config.positions);
         if length >= positions {
-            let message = format!(
-                "the conversation has {length} tokens, and the model has {positions} positions"
-            );
+            let message = format!("the conversation has {length} tokens, and the model has {positions} positions");
             return Err(Fault::new(message).help("`/clear` begins a new one"));
         }
         let request = GenerationRequest {
@@ -100,19 +78,11 @@ impl Chat<'_> {
                 max_tokens: job.max_tokens.min(positions - length),
                 ..Sampling::default()
             },
-            key: SampleKey {
-                seed: job.seed,
-                call: philox::hash("chat"),
-                iteration: turn,
-            },
+            key: SampleKey { seed: job.seed, call: philox::hash("chat"), iteration: turn },
             max_rows: 1,
             cache: CacheSize::UNLIMITED,
         };
-        let ending = TokenizerInfo {
-            eos: tokens.eos(),
-            padding_ids,
-            decode: &|ids| tokens.decode(ids),
-        };
+        let ending = TokenizerInfo { eos: tokens.eos(), padding_ids, decode: &|ids| tokens.decode(ids) };
         let sent = RefCell::new(String::new());
         let send = |whole: &str| {
             let mut sent = sent.borrow_mut();
@@ -121,20 +91,9 @@ impl Chat<'_> {
             emit(Event::Text { text });
         };
         // A character whose bytes lie in several tokens is held back until it is complete.
-        let grown = |new: generate::NewToken| {
-            send(
-                tokens
-                    .decode(new.tokens)
-                    .trim_end_matches(char::REPLACEMENT_CHARACTER),
-            )
-        };
-        let generated = generate::stream(
-            model,
-            ending,
-            &request,
-            &mut |_| !stop.load(Ordering::SeqCst),
-            &grown,
-        )?;
+        let grown =
+            |new: generate::NewToken| send(tokens.decode(new.tokens).trim_end_matches(char::REPLACEMENT_CHARACTER));
+        let generated = generate::stream(model, ending, &request, &mut |_| !stop.load(Ordering::SeqCst), &grown)?;
         send(&tokens.decode(&generated.responses[0]));
         Ok(generated.finished[0])
     }

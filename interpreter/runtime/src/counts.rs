@@ -27,10 +27,7 @@ thread_local! {
 
 /// The counts so far.
 pub fn total() -> Counts {
-    Counts {
-        text_tokens: rlhf_text::decoded_tokens(),
-        ..COUNTS.get()
-    }
+    Counts { text_tokens: rlhf_text::decoded_tokens(), ..COUNTS.get() }
 }
 
 /// Changes the counts.

@@ -21,8 +21,7 @@ pub fn first(kind: job::DeviceType) -> Result<Device> {
         Ok(0) => cuda::why_no_gpu(),
         Err(why) => why,
     };
-    Err(Fault::new(format!("no GPU can be used: {why}"))
-        .help("`--device cpu` runs the same program on the CPU"))
+    Err(Fault::new(format!("no GPU can be used: {why}")).help("`--device cpu` runs the same program on the CPU"))
 }
 
 /// Sets the number of CPU threads, for libtorch and for the kernels.
@@ -49,8 +48,7 @@ pub fn distinct(uuids: &[String]) -> Result<()> {
 
 /// Indices of the first two equal elements.
 fn first_duplicate<T: PartialEq>(all: &[T]) -> Option<(usize, usize)> {
-    let first =
-        |(second, own)| Some((all[..second].iter().position(|other| other == own)?, second));
+    let first = |(second, own)| Some((all[..second].iter().position(|other| other == own)?, second));
     all.iter().enumerate().find_map(first)
 }
 
@@ -64,9 +62,7 @@ pub fn memory(ordinal: usize) -> Option<(u64, u64)> {
 /// Synchronizes with a device, and reports its asynchronous errors.
 pub fn settle(device: Device) -> Result<()> {
     match device {
-        Device::Cuda(ordinal) => cuda::gpu(ordinal)
-            .and_then(|gpu| gpu.synchronize())
-            .map_err(Fault::new),
+        Device::Cuda(ordinal) => cuda::gpu(ordinal).and_then(|gpu| gpu.synchronize()).map_err(Fault::new),
         _ => Ok(()),
     }
 }
@@ -108,9 +104,7 @@ pub fn resident_memory() -> u64 {
 fn status_bytes(field: &str) -> u64 {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let line = status.lines().find_map(|l| l.strip_prefix(field));
-    let kilobytes = line
-        .and_then(|l| l.split_whitespace().next())
-        .and_then(|n| n.parse::<u64>().ok());
+    let kilobytes = line.and_then(|l| l.split_whitespace().next()).and_then(|n| n.parse::<u64>().ok());
     kilobytes.unwrap_or(0) * 1024
 }
 

@@ -30,12 +30,7 @@ const ORPHANED: Duration = Duration::from_secs(5);
 /// Runs the subcommand on the command line.
 pub fn main() -> ExitCode {
     let args: Vec<String> = std::env::args().skip(1).collect();
-    let outcome = match args
-        .iter()
-        .map(String::as_str)
-        .collect::<Vec<_>>()
-        .as_slice()
-    {
+    let outcome = match args.iter().map(String::as_str).collect::<Vec<_>>().as_slice() {
         ["run", path, ..] => run(path, &args[2..]),
         ["eval", path] => read(path).and_then(|job: EvalJob| evaluate(job)),
         ["chat", path] => run_chat(path),
@@ -47,17 +42,13 @@ pub fn main() -> ExitCode {
         ["doctor", path] => read(path).and_then(|job| doctor::run(&job)),
         [doctor::WORKER] => doctor::work(),
         ["collectives", path, ..] => run_collectives(path, &args[2..]),
-        _ => Err(Fault::new(
-            "usage: rlhf-rank run|eval|profile|chat|doctor JOB.json",
-        )),
+        _ => Err(Fault::new("usage: rlhf-rank run|eval|profile|chat|doctor JOB.json")),
     };
     match outcome {
         Ok(()) => ExitCode::SUCCESS,
         Err(fault) => {
             if let Some(broken) = fault.lost {
-                emit(Event::Lost {
-                    text: broken.message,
-                });
+                emit(Event::Lost { text: broken.message });
             }
             emit(Event::Diagnostic(*fault.diagnostic));
             ExitCode::FAILURE
@@ -107,31 +98,16 @@ fn run_chat(path: &str) -> Result<()> {
 }
 
 fn read<T: serde::de::DeserializeOwned>(path: &str) -> Result<T> {
-    let text = std::fs::read_to_string(path)
-        .map_err(|e| Fault::new(format!("cannot read `{path}`: {e}")))?;
-    serde_json::from_str(&text)
-        .map_err(|e| Fault::new(format!("`{path}` is not a job for this version: {e}")))
+    let text = std::fs::read_to_string(path).map_err(|e| Fault::new(format!("cannot read `{path}`: {e}")))?;
+    serde_json::from_str(&text).map_err(|e| Fault::new(format!("`{path}` is not a job for this version: {e}")))
 }
 
 fn evaluate(job: EvalJob) -> Result<()> {
-    let inputs = job
-        .inputs
-        .into_iter()
-        .enumerate()
-        .map(|(i, json)| (ValueId(i as u32), json))
-        .collect();
-    let request = EvalRequest {
-        graph: job.graph,
-        root: job.root,
-        inputs,
-        grad: job.grad,
-    };
+    let inputs = job.inputs.into_iter().enumerate().map(|(i, json)| (ValueId(i as u32), json)).collect();
+    let request = EvalRequest { graph: job.graph, root: job.root, inputs, grad: job.grad };
     let mut answer = eval::run(&request)?;
     let grad = answer.get_mut("grad").map(serde_json::Value::take);
-    emit(Event::Value {
-        value: answer["value"].take(),
-        grad,
-    });
+    emit(Event::Value { value: answer["value"].take(), grad });
     Ok(())
 }
 
@@ -148,11 +124,7 @@ fn stop_flag(rank_args: Option<&RankArgs>) -> Arc<AtomicBool> {
     let raised = flag.clone();
     let several = rank_args.is_some();
     std::thread::spawn(move || {
-        for line in std::io::stdin()
-            .lock()
-            .lines()
-            .map_while(std::io::Result::ok)
-        {
+        for line in std::io::stdin().lock().lines().map_while(std::io::Result::ok) {
             if line.trim() == "stop" {
                 raised.store(true, Ordering::SeqCst);
             }

@@ -32,10 +32,7 @@ impl Fault {
 
     /// The cancellation of a call, because the run ends before its iteration.
     pub fn given_up() -> Self {
-        Fault {
-            is_given_up: true,
-            ..Fault::of_other_ranks("R402", "the run ended on other ranks".into())
-        }
+        Fault { is_given_up: true, ..Fault::of_other_ranks("R402", "the run ended on other ranks".into()) }
     }
 
     /// The end of a run on a rank that has not failed itself, with the code and the message of the failure on `rank`.
@@ -45,11 +42,7 @@ impl Fault {
 
     fn of_other_ranks(code: &str, message: String) -> Self {
         Fault {
-            lost: Some(CommError {
-                message: message.clone(),
-                timed_out: false,
-                missing: None,
-            }),
+            lost: Some(CommError { message: message.clone(), timed_out: false, missing: None }),
             ..Fault::code(code, message)
         }
     }
@@ -71,20 +64,14 @@ impl Fault {
     /// Points at a span, unless the failure has one already.
     pub fn at(mut self, span: Span) -> Self {
         if self.diagnostic.labels.is_empty() {
-            self.diagnostic.labels.push(Label {
-                span,
-                text: String::new(),
-            });
+            self.diagnostic.labels.push(Label { span, text: String::new() });
         }
         self
     }
 
     /// The event that shows it as a warning.
     pub fn warning(self) -> Event {
-        Event::Diagnostic(Diagnostic {
-            level: Level::Warning,
-            ..*self.diagnostic
-        })
+        Event::Diagnostic(Diagnostic { level: Level::Warning, ..*self.diagnostic })
     }
 
     /// Adds a help text, unless the failure has one already.
@@ -107,8 +94,7 @@ pub fn unwind_if_lost<T>(result: rlhf_comm::Result<T>) -> T {
 /// Runs a call and turns an unwinding into its failure: a lost connection, or a panic in libtorch's bindings, as when memory runs
 /// out. Earlier training can then still be saved.
 pub fn guarded<T>(call: impl FnOnce() -> Result<T>) -> Result<T> {
-    std::panic::catch_unwind(std::panic::AssertUnwindSafe(call))
-        .unwrap_or_else(|payload| Err(unwound(payload)))
+    std::panic::catch_unwind(std::panic::AssertUnwindSafe(call)).unwrap_or_else(|payload| Err(unwound(payload)))
 }
 
 fn unwound(payload: Box<dyn std::any::Any + Send>) -> Fault {
@@ -116,15 +102,12 @@ fn unwound(payload: Box<dyn std::any::Any + Send>) -> Fault {
         return Fault::from(broken.clone());
     }
     let text = payload.downcast_ref::<String>().map(String::as_str);
-    let text = text
-        .or_else(|| payload.downcast_ref::<&str>().copied())
-        .unwrap_or("no message");
+    let text = text.or_else(|| payload.downcast_ref::<&str>().copied()).unwrap_or("no message");
     // tch says `called … on an Err value: Torch("first line\n C++ stack")`.
     let text = text.split_once("Torch(\"").map_or(text, |(_, inner)| inner);
     let text = text.split("\\n").next().unwrap_or(text);
     Fault::full(text).unwrap_or_else(|| {
-        Fault::new(format!("libtorch: {text}"))
-            .help("`rank.log` in the run directory has the whole report")
+        Fault::new(format!("libtorch: {text}")).help("`rank.log` in the run directory has the whole report")
     })
 }
 
@@ -138,11 +121,7 @@ impl std::error::Error for Fault {}
 
 impl From<Box<Diagnostic>> for Fault {
     fn from(diagnostic: Box<Diagnostic>) -> Self {
-        Fault {
-            diagnostic,
-            lost: None,
-            is_given_up: false,
-        }
+        Fault { diagnostic, lost: None, is_given_up: false }
     }
 }
 
@@ -160,10 +139,7 @@ impl From<CommError> for Fault {
     fn from(broken: CommError) -> Self {
         Fault {
             lost: Some(broken.clone()),
-            ..Fault::code(
-                "R402",
-                format!("lost contact with other ranks: {}", broken.message),
-            )
+            ..Fault::code("R402", format!("lost contact with other ranks: {}", broken.message))
         }
     }
 }
@@ -178,9 +154,6 @@ impl From<tch::TchError> for Fault {
     fn from(e: tch::TchError) -> Self {
         // The first line is the message; the rest is a C++ stack trace.
         let text = e.to_string();
-        Fault::new(format!(
-            "libtorch: {}",
-            text.lines().next().unwrap_or("unknown failure")
-        ))
+        Fault::new(format!("libtorch: {}", text.lines().next().unwrap_or("unknown failure")))
     }
 }

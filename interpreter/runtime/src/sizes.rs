@@ -114,8 +114,7 @@ const SMALL: Sizes = Sizes {
 };
 
 /// The sizes of this process.
-pub static SIZES: LazyLock<Sizes> =
-    LazyLock::new(|| match std::env::var("RLHF_TEST_SIZES").as_deref() {
-        Ok("small") => SMALL,
-        _ => REAL,
-    });
+pub static SIZES: LazyLock<Sizes> = LazyLock::new(|| match std::env::var("RLHF_TEST_SIZES").as_deref() {
+    Ok("small") => SMALL,
+    _ => REAL,
+});

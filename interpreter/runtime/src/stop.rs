@@ -49,12 +49,7 @@ pub enum StopTime {
 
 impl Stop {
     pub fn new(world: &dyn World, asked: Arc<AtomicBool>) -> Stop {
-        Stop {
-            control: world.control(),
-            ranks: world.size(),
-            asked,
-            done: AtomicUsize::new(0),
-        }
+        Stop { control: world.control(), ranks: world.size(), asked, done: AtomicUsize::new(0) }
     }
 
     /// Whether this rank was asked to stop.
@@ -77,34 +72,21 @@ impl Stop {
         let commitment = self.update(|commitment| match commitment.end {
             Some(_) => commitment,
             None if self.is_asked() => commitment.closed(StopTime::AfterIteration),
-            None => Commitment {
-                iteration: commitment.iteration.max(iteration),
-                end: None,
-            },
+            None => Commitment { iteration: commitment.iteration.max(iteration), end: None },
         })?;
-        if iteration <= commitment.iteration {
-            Ok(())
-        } else {
-            Err(Fault::given_up())
-        }
+        if iteration <= commitment.iteration { Ok(()) } else { Err(Fault::given_up()) }
     }
 
     /// Fails if this rank knows that the run ends before an iteration, so that none of it need begin.
     pub fn reaches(&self, iteration: usize) -> Result<()> {
-        if self.is_asked() || progress::is_given_up() {
-            self.commit(iteration)
-        } else {
-            Ok(())
-        }
+        if self.is_asked() || progress::is_given_up() { self.commit(iteration) } else { Ok(()) }
     }
 
     /// Closes the run for a rank that runs no more calls: it ends after this rank's last iteration at the latest.
     pub fn leave(&self, end: StopTime) {
         let done = self.done();
-        let closed = self.update(|commitment| Commitment {
-            iteration: commitment.iteration.min(done),
-            ..commitment.closed(end)
-        });
+        let closed = self
+            .update(|commitment| Commitment { iteration: commitment.iteration.min(done), ..commitment.closed(end) });
         if closed.is_err() || end == StopTime::AtOnce {
             self.give_up();
         }
@@ -119,20 +101,17 @@ impl Stop {
     /// One poll of the watchdog: closes the run if a stop was requested, and cancels calls once that is due. `counted` is the
     /// iteration that this rank has already reported as finished.
     pub(crate) fn poll(&self, counted: &mut Option<usize>) -> Result<()> {
-        let commitment = self.update(|commitment| {
-            if self.is_asked() {
-                commitment.closed(StopTime::AfterIteration)
-            } else {
-                commitment
-            }
-        })?;
+        let commitment =
+            self.update(
+                |commitment| {
+                    if self.is_asked() { commitment.closed(StopTime::AfterIteration) } else { commitment }
+                },
+            )?;
         let is_due = match commitment.end {
             Some(StopTime::AtOnce) => true,
             Some(StopTime::AfterIteration) if self.done() >= commitment.iteration => {
                 let is_new = counted.replace(commitment.iteration) != Some(commitment.iteration);
-                self.control
-                    .add(&format!("finished/{}", commitment.iteration), is_new.into())?
-                    == self.ranks as i64
+                self.control.add(&format!("finished/{}", commitment.iteration), is_new.into())? == self.ranks as i64
             }
             Some(StopTime::AfterIteration) | None => false,
         };
@@ -152,21 +131,14 @@ impl Stop {
             if changed == commitment {
                 return Ok(commitment);
             }
-            text = self.control.exchange(
-                COMMITMENT,
-                &text,
-                &serde_json::json!(changed).to_string(),
-            )?;
+            text = self.control.exchange(COMMITMENT, &text, &serde_json::json!(changed).to_string())?;
         }
     }
 }
 
 impl Commitment {
     fn closed(self, end: StopTime) -> Commitment {
-        Commitment {
-            end: self.end.max(Some(end)),
-            ..self
-        }
+        Commitment { end: self.end.max(Some(end)), ..self }
     }
 }
 
@@ -178,10 +150,7 @@ mod tests {
     #[test]
     fn a_committed_iteration_is_finished_and_no_later_one_begins() {
         let (world, asked) = (Alone::default(), Arc::new(AtomicBool::new(false)));
-        let (trainer, signalled) = (
-            Stop::new(&world, Arc::default()),
-            Stop::new(&world, asked.clone()),
-        );
+        let (trainer, signalled) = (Stop::new(&world, Arc::default()), Stop::new(&world, asked.clone()));
         assert!(trainer.commit(3).is_ok());
         asked.store(true, Ordering::SeqCst);
         assert!(signalled.reaches(3).is_ok());
@@ -192,10 +161,7 @@ mod tests {
     #[test]
     fn a_rank_that_fails_takes_back_the_iteration_that_it_cannot_finish() {
         let world = Alone::default();
-        let (trainer, failing) = (
-            Stop::new(&world, Arc::default()),
-            Stop::new(&world, Arc::default()),
-        );
+        let (trainer, failing) = (Stop::new(&world, Arc::default()), Stop::new(&world, Arc::default()));
         failing.finished(2);
         assert!(trainer.commit(3).is_ok());
         failing.leave(StopTime::AfterIteration);

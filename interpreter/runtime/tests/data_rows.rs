@@ -11,21 +11,15 @@ fn cells_are_taken_in_the_order_of_the_batch() {
     let text = "{\"i\": 3, \"b\": true, \"c\": [{\"role\": \"user\", \"content\": \"hi\"}]}\n\
                 {\"i\": null, \"b\": false, \"c\": []}\n";
     std::fs::write(dir.path().join("d.jsonl"), text).unwrap();
-    let column = |(name, elem): (&str, Elem)| Column {
-        name: name.into(),
-        source: name.into(),
-        elem,
-        span: Span::default(),
-    };
+    let column =
+        |(name, elem): (&str, Elem)| Column { name: name.into(), source: name.into(), elem, span: Span::default() };
     let data = Data {
         name: "train".into(),
         format: DataFormat::Jsonl,
         path: "d.jsonl".into(),
         split: None,
         config: None,
-        columns: [("i", Elem::Int), ("b", Elem::Bool), ("c", Elem::Chat)]
-            .map(column)
-            .into(),
+        columns: [("i", Elem::Int), ("b", Elem::Bool), ("c", Elem::Chat)].map(column).into(),
         span: Span::default(),
         pool: None,
         has_python_reward: false,

@@ -38,9 +38,7 @@ fn batch(seed: u64) -> Batch {
     let mut random = Random(seed);
     let rows = 3 + (random.next() % 4) as usize;
     // The first two differ, so that the axis is ragged in every part.
-    let lengths: Vec<usize> = (0..rows)
-        .map(|i| 1 + i % 2 * 3 + (random.next() % 3) as usize)
-        .collect();
+    let lengths: Vec<usize> = (0..rows).map(|i| 1 + i % 2 * 3 + (random.next() % 3) as usize).collect();
     let ragged = |lo: f64, hi: f64, random: &mut Random| {
         let rows = lengths.iter().map(|n| random.row(*n, lo, hi));
         rows.collect::<Vec<_>>()
@@ -49,26 +47,15 @@ fn batch(seed: u64) -> Batch {
     let near = |random: &mut Random| {
         let near = |x: &f64, random: &mut Random| x + random.between(-0.5, 0.5);
         let rows = lp.iter();
-        rows.map(|row| row.iter().map(|x| near(x, random)).collect())
-            .collect::<Vec<_>>()
+        rows.map(|row| row.iter().map(|x| near(x, random)).collect()).collect::<Vec<_>>()
     };
     let (old, far) = (near(&mut random), near(&mut random));
-    let (v, was, ret) = (
-        ragged(-1.0, 1.0, &mut random),
-        ragged(-1.0, 1.0, &mut random),
-        ragged(-1.0, 1.0, &mut random),
-    );
+    let (v, was, ret) =
+        (ragged(-1.0, 1.0, &mut random), ragged(-1.0, 1.0, &mut random), ragged(-1.0, 1.0, &mut random));
     let mut adv = random.row(rows, 0.2, 2.0);
     adv.iter_mut().step_by(2).for_each(|a| *a = -*a);
     Batch {
-        tokens: vec![
-            ("lp", lp),
-            ("old", old),
-            ("ref", far),
-            ("v", v),
-            ("was", was),
-            ("ret", ret),
-        ],
+        tokens: vec![("lp", lp), ("old", old), ("ref", far), ("v", v), ("was", was), ("ret", ret)],
         numbers: vec![
             ("adv", adv),
             ("win", random.row(rows, -2.0, -0.2)),
@@ -193,27 +180,12 @@ const LOSSES: &[(&[&str], &str, Per, &str)] = &[
 ];
 
 /// Functions of these modules that are computed before an update, over the whole batch.
-const BEFORE: &[&str] = &[
-    "bco_shift",
-    "reference_point",
-    "adaptive",
-    "running_mean",
-    "running_var",
-];
+const BEFORE: &[&str] = &["bco_shift", "reference_point", "adaptive", "running_mean", "running_var"];
 
 #[test]
 fn every_loss_of_the_library_is_under_both_laws() {
     let mut missing = vec![];
-    for module in [
-        "ppo",
-        "value",
-        "kl",
-        "sft",
-        "dpo",
-        "preference",
-        "kto",
-        "reward",
-    ] {
+    for module in ["ppo", "value", "kl", "sft", "dpo", "preference", "kto", "reward"] {
         let text = rlhf_stdlib::module(&format!("std.{module}")).unwrap();
         for line in text.lines() {
             let Some((name, _)) = line.strip_prefix("fn ").and_then(|l| l.split_once('(')) else {

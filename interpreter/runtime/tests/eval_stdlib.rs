@@ -79,9 +79,7 @@ fn no_number_of_trl_or_openrlhf_is_left_without_a_program() {
     for peer in ["openrlhf", "trl"] {
         paths(&fixture[peer], peer, &mut all);
     }
-    let known = |p: &String| {
-        CASES.iter().any(|c| c.path == p) || LEFT_OUT.iter().any(|(left, _)| left == p)
-    };
+    let known = |p: &String| CASES.iter().any(|c| c.path == p) || LEFT_OUT.iter().any(|(left, _)| left == p);
     let missing: Vec<&String> = all.iter().filter(|p| !known(p)).collect();
     assert!(missing.is_empty(), "{missing:?}");
     assert!(all.len() > 65, "{} cases", all.len());
@@ -125,9 +123,7 @@ fn learning_rates_equal_those_of_transformers() {
         let text = rate["program"].as_str().unwrap();
         let program = Program::new(text, &["std.optim"], &[]);
         let theirs = rate["values"].as_array().unwrap();
-        let ours: Json = (1..=theirs.len())
-            .map(|i| json!(program.in_iteration(i, theirs.len())))
-            .collect();
+        let ours: Json = (1..=theirs.len()).map(|i| json!(program.in_iteration(i, theirs.len()))).collect();
         assert_close(text, &ours, &rate["values"], 1e-9);
     }
 }

@@ -15,12 +15,7 @@ fn value(op: TextOp, args: &[(&str, Elem, Json)], elem: Elem) -> Json {
     let inputs: Vec<_> = args.iter().map(|(n, e, _)| b.input(n, *e, &[B])).collect();
     let root = b.on_text(op, &inputs, elem);
     let inputs = args.iter().map(|(n, _, v)| (b.id(n), v.clone())).collect();
-    let request = EvalRequest {
-        graph: b.graph.clone(),
-        root,
-        inputs,
-        grad: vec![],
-    };
+    let request = EvalRequest { graph: b.graph.clone(), root, inputs, grad: vec![] };
     run(&request).unwrap()["value"].clone()
 }
 
@@ -31,17 +26,9 @@ fn an_implicit_prompt_is_what_trl_takes_out() {
     for (elem, name) in [(Elem::Text, "text"), (Elem::Chat, "chat")] {
         let of = |part: &str| cases[name][part].clone();
         let pair = [("x", elem, of("chosen")), ("y", elem, of("rejected"))];
-        assert_eq!(
-            value(TextOp::CommonPrefix, &pair, elem),
-            of("prompt"),
-            "{name}"
-        );
+        assert_eq!(value(TextOp::CommonPrefix, &pair, elem), of("prompt"), "{name}");
         let rest = [("x", elem, of("chosen")), ("p", elem, of("prompt"))];
-        assert_eq!(
-            value(TextOp::RemovePrefix, &rest, elem),
-            of("rest"),
-            "{name}"
-        );
+        assert_eq!(value(TextOp::RemovePrefix, &rest, elem), of("rest"), "{name}");
     }
 }
 
@@ -68,8 +55,5 @@ fn the_opening_ends_before_the_assistant_and_a_system_message_comes_first() {
     let made = value(TextOp::System, &[system.clone(), texts], Elem::Chat);
     assert_eq!(made, json!([[s, u], [s, say("user", "v")]]));
     let chats = ("t", Elem::Chat, json!([[u, a], [u]]));
-    assert_eq!(
-        value(TextOp::System, &[system, chats], Elem::Chat),
-        json!([[s, u, a], [s, u]])
-    );
+    assert_eq!(value(TextOp::System, &[system, chats], Elem::Chat), json!([[s, u, a], [s, u]]));
 }

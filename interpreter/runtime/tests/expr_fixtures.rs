@@ -161,11 +161,7 @@ fn weighted(b: &mut Build, y: ExprRef, weights: &Json) -> ExprRef {
     let w = b.input("w", Elem::Float, &axes);
     let wy = b.bin(Binary::Mul, w, y);
     assert_eq!(flat(weights).first(), Some(&0.3));
-    if axes.is_empty() {
-        wy
-    } else {
-        b.reduce(Reduce::Sum, wy, &axes)
-    }
+    if axes.is_empty() { wy } else { b.reduce(Reduce::Sum, wy, &axes) }
 }
 
 fn weights(y: &Json, next: &mut f64) -> Json {
@@ -196,12 +192,7 @@ fn values_and_gradients_equal_pytorch() {
             (b.id("r"), case["r"].clone()),
             (b.id("w"), w),
         ];
-        let mut request = EvalRequest {
-            graph: b.graph.clone(),
-            root: y,
-            inputs,
-            grad: vec![],
-        };
+        let mut request = EvalRequest { graph: b.graph.clone(), root: y, inputs, grad: vec![] };
         let value = eval::run(&request).unwrap();
         assert_close(name, "value", &value["value"], &case["y"]);
         request.root = loss;

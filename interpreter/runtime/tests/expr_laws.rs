@@ -40,33 +40,19 @@ struct World {
 fn world(seed: u64) -> World {
     let mut random = Random(seed);
     let (rows, group) = (1 + random.below(4), 1 + random.below(3));
-    let lengths: Vec<Vec<u64>> = (0..rows)
-        .map(|_| (0..group).map(|_| random.below(6)).collect())
-        .collect();
+    let lengths: Vec<Vec<u64>> = (0..rows).map(|_| (0..group).map(|_| random.below(6)).collect()).collect();
     let mut ragged = |lengths: &[Vec<u64>]| -> Json {
         let row = |row: &Vec<u64>, random: &mut Random| -> Json {
-            row.iter()
-                .map(|n| (0..*n).map(|_| json!(random.real())).collect::<Json>())
-                .collect()
+            row.iter().map(|n| (0..*n).map(|_| json!(random.real())).collect::<Json>()).collect()
         };
         lengths.iter().map(|l| row(l, &mut random)).collect()
     };
     let (x, d) = (ragged(&lengths), ragged(&lengths));
     let dense: Vec<Vec<u64>> = (0..rows).map(|_| vec![group]).collect();
-    let r: Json = ragged(&dense)
-        .as_array()
-        .unwrap()
-        .iter()
-        .map(|row| row[0].clone())
-        .collect();
+    let r: Json = ragged(&dense).as_array().unwrap().iter().map(|row| row[0].clone()).collect();
     let h: Json = ragged(&[vec![rows]])[0][0].clone();
     let words: Vec<Vec<u64>> = (0..rows).map(|i| vec![(i * 2 + seed) % 4]).collect();
-    let u: Json = ragged(&words)
-        .as_array()
-        .unwrap()
-        .iter()
-        .map(|row| row[0].clone())
-        .collect();
+    let u: Json = ragged(&words).as_array().unwrap().iter().map(|row| row[0].clone()).collect();
     World { x, d, r, u, h }
 }
 
@@ -89,10 +75,7 @@ fn expressions(b: &mut Build) -> Vec<(&'static str, ExprRef)> {
         ("min", b.bin(Binary::Min, x, r)),
         ("max", b.bin(Binary::Max, d, h)),
         ("shift", b.along(Op::Shift { axis: T, by: 2 }, &[x, r])),
-        (
-            "shift back",
-            b.along(Op::Shift { axis: T, by: -1 }, &[x, zero]),
-        ),
+        ("shift back", b.along(Op::Shift { axis: T, by: -1 }, &[x, zero])),
         ("suffix", b.along(Op::SuffixSum(T), &[x, d])),
         ("prefix", b.along(Op::PrefixSum(T), &[x, d])),
         ("suffix, decay a row", b.along(Op::SuffixSum(T), &[x, h])),
@@ -102,10 +85,7 @@ fn expressions(b: &mut Build) -> Vec<(&'static str, ExprRef)> {
         ("first", b.without(Op::First(T), x, T)),
         ("last", b.without(Op::Last(T), x, T)),
         ("last in G", b.without(Op::Last(G), r, G)),
-        (
-            "at last",
-            b.push(Op::AtLast(T), &[r], Elem::Float, &[B, G, T]),
-        ),
+        ("at last", b.push(Op::AtLast(T), &[r], Elem::Float, &[B, G, T])),
         ("mean T", b.reduce(Reduce::Mean, x, &[T])),
         ("mean G T", b.reduce(Reduce::Mean, x, &[G, T])),
         ("mean B T", b.reduce(Reduce::Mean, x, &[B, T])),
@@ -121,10 +101,7 @@ fn expressions(b: &mut Build) -> Vec<(&'static str, ExprRef)> {
     let ur = b.bin(Binary::Mul, u, r);
     all.push(("mean G beside W", b.reduce(Reduce::Mean, ur, &[G])));
     all.push(("sum W beside G", b.reduce(Reduce::Sum, ur, &[W])));
-    all.push((
-        "var all of B G W",
-        b.reduce_as(Reduce::Var, ur, &[B, G, W], true),
-    ));
+    all.push(("var all of B G W", b.reduce_as(Reduce::Var, ur, &[B, G, W], true)));
     all.push(("max B W", b.reduce(Reduce::Max, ur, &[B, W])));
     for op in [
         Unary::Neg,
@@ -162,16 +139,10 @@ fn expressions(b: &mut Build) -> Vec<(&'static str, ExprRef)> {
 }
 
 fn inputs(b: &Build, w: &World) -> Vec<(rlhf_lang::graph::ValueId, Json)> {
-    [
-        ("x", &w.x),
-        ("d", &w.d),
-        ("r", &w.r),
-        ("u", &w.u),
-        ("h", &w.h),
-    ]
-    .into_iter()
-    .map(|(name, json)| (b.id(name), json.clone()))
-    .collect()
+    [("x", &w.x), ("d", &w.d), ("r", &w.r), ("u", &w.u), ("h", &w.h)]
+        .into_iter()
+        .map(|(name, json)| (b.id(name), json.clone()))
+        .collect()
 }
 
 fn leaves(json: &mut Json) -> Vec<&mut Json> {
@@ -183,10 +154,7 @@ fn leaves(json: &mut Json) -> Vec<&mut Json> {
 
 fn numbers(json: &Json) -> Vec<f64> {
     let mut json = json.clone();
-    leaves(&mut json)
-        .iter()
-        .map(|j| j.as_f64().unwrap())
-        .collect()
+    leaves(&mut json).iter().map(|j| j.as_f64().unwrap()).collect()
 }
 
 /// `sum(sin-like weights · y)`: a weight that differs from element to element.
@@ -221,21 +189,12 @@ fn gradients_equal_finite_differences() {
             let root = scalar(&mut b, y);
             let inputs = inputs(&b, &w);
             let at = |inputs| {
-                let request = EvalRequest {
-                    graph: b.graph.clone(),
-                    root,
-                    inputs,
-                    grad: vec![],
-                };
+                let request = EvalRequest { graph: b.graph.clone(), root, inputs, grad: vec![] };
                 run(&request).unwrap()["value"].as_f64().unwrap()
             };
             for input in 0..inputs.len() {
-                let request = EvalRequest {
-                    graph: b.graph.clone(),
-                    root,
-                    inputs: inputs.clone(),
-                    grad: vec![inputs[input].0],
-                };
+                let request =
+                    EvalRequest { graph: b.graph.clone(), root, inputs: inputs.clone(), grad: vec![inputs[input].0] };
                 let gradient = numbers(&run(&request).unwrap()["grad"]);
                 // Two elements of each input, chosen by the seed.
                 for k in 0..2usize {
@@ -269,10 +228,7 @@ fn permuted(json: &Json, order: &[usize]) -> Json {
 
 fn close(a: &Json, b: &Json) -> bool {
     let (a, b) = (numbers(a), numbers(b));
-    a.len() == b.len()
-        && a.iter()
-            .zip(&b)
-            .all(|(a, b)| (a - b).abs() <= 1e-12 * (1.0 + b.abs()))
+    a.len() == b.len() && a.iter().zip(&b).all(|(a, b)| (a - b).abs() <= 1e-12 * (1.0 + b.abs()))
 }
 
 #[test]
@@ -306,10 +262,7 @@ fn rows_in_another_order_give_the_result_in_that_order() {
             for env in [&moved, &restricted] {
                 let value = eval(&b.graph, y, env).unwrap();
                 let found = write(&value, Elem::Float, &env.shapes).unwrap();
-                assert!(
-                    close(&found, &expected),
-                    "seed {seed}, {name}: {found} against {expected}"
-                );
+                assert!(close(&found, &expected), "seed {seed}, {name}: {found} against {expected}");
             }
         }
     }
@@ -331,10 +284,7 @@ fn a_subset_of_the_rows_is_what_those_rows_alone_give() {
             h: permuted(&w.h, &order),
         };
         let alone = read(&b.graph, &inputs(&b, &part)).unwrap();
-        let restricted = read(&b.graph, &inputs(&b, &w))
-            .unwrap()
-            .restrict(B, &order)
-            .unwrap();
+        let restricted = read(&b.graph, &inputs(&b, &w)).unwrap().restrict(B, &order).unwrap();
         for (name, y) in all {
             let [a, c] = [&alone, &restricted].map(|env| {
                 let value = eval(&b.graph, y, env).unwrap();

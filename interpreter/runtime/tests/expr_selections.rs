@@ -20,13 +20,7 @@ const OF_D: AxisId = AxisId(8);
 fn build() -> Build {
     let mut b = Build::new();
     let mut axis = |name: &str, size, parents, of| {
-        b.graph.axes.push(Axis {
-            name: name.into(),
-            size,
-            parents,
-            of: Some(of),
-            span: Span::default(),
-        });
+        b.graph.axes.push(Axis { name: name.into(), size, parents, of: Some(of), span: Span::default() });
     };
     axis("D", AxisSize::Subset(Some(2)), vec![], B);
     axis("G", AxisSize::Fixed(2), vec![], G);
@@ -42,16 +36,13 @@ fn env(b: &Build) -> Env {
     env.shapes.set(B, 2);
     env.shapes.set(G, 3);
     env.shapes.set(K, 2);
-    env.shapes
-        .set_ragged(T, vec![B, G], vec![0, 1, 1, 3, 6, 7, 9]);
+    env.shapes.set_ragged(T, vec![B, G], vec![0, 1, 1, 3, 6, 7, 9]);
     let tokens = Tensor::arange(9, (tch::Kind::Double, tch::Device::Cpu)).set_requires_grad(true);
-    env.values
-        .insert(b.id("x"), Value::num(vec![B, G, T], &tokens));
+    env.values.insert(b.id("x"), Value::num(vec![B, G, T], &tokens));
     let score = Tensor::from_slice(&[0.5, f64::NAN, 2.0, 1.0, 3.0, 3.0]).reshape([2, 3]);
     env.values.insert(b.id("s"), Value::num(vec![B, G], &score));
     let texts = ["a", "b", "c", "d", "e", "f"].map(|t| Some(t.into()));
-    env.values
-        .insert(b.id("t"), Value::from_text(vec![B, G], texts.into()));
+    env.values.insert(b.id("t"), Value::from_text(vec![B, G], texts.into()));
     env
 }
 
@@ -101,10 +92,7 @@ fn the_top_is_ordered_and_none_comes_last() {
     let text = eval(&b.graph, text, &env).expect("sound");
     assert_eq!(texts(&text), ["c", "a", "e", "f"]);
     let value = eval_kept(&b.graph, tokens, &mut env).expect("sound");
-    assert_eq!(
-        value.numbers().expect("numbers"),
-        [1.0, 2.0, 0.0, 6.0, 7.0, 8.0]
-    );
+    assert_eq!(value.numbers().expect("numbers"), [1.0, 2.0, 0.0, 6.0, 7.0, 8.0]);
     let ragged = env.shapes.ragged(OF_TOP).expect("known now");
     assert_eq!(ragged.offsets, [0, 2, 3, 4, 6]);
 }
@@ -120,10 +108,7 @@ fn gradients_return_to_the_chosen_tokens_alone() {
     let Data::Num(leaf) = &env.values[&b.id("x")].data else {
         panic!("numbers");
     };
-    let loss = eval(&b.graph, loss, &env)
-        .expect("sound")
-        .tensor()
-        .expect("a number");
+    let loss = eval(&b.graph, loss, &env).expect("sound").tensor().expect("a number");
     loss.backward();
     let grad = Vec::<f64>::try_from(leaf.grad()).expect("numbers");
     assert_eq!(grad, [0.0, 2.0, 4.0, 0.0, 0.0, 0.0, 12.0, 0.0, 0.0]);
@@ -135,10 +120,7 @@ fn an_index_outside_the_group_is_named() {
     let at = b.num(3.0);
     let picked = b.push(Op::Pick(G), &[s, at], Elem::Float, &[B]);
     let fault = eval(&b.graph, picked, &env(&b)).expect_err("there are three");
-    assert_eq!(
-        fault.to_string(),
-        "`pick` along `G` at 3, which is not one of 0 to 2"
-    );
+    assert_eq!(fault.to_string(), "`pick` along `G` at 3, which is not one of 0 to 2");
 }
 
 /// Four rows of one response, the part of those above 0 (at most two), and a value over all rows.
@@ -167,10 +149,7 @@ fn a_part_has_the_first_rows_that_hold_and_their_tokens() {
     assert_eq!(env.shapes.part(D).expect("known now").kept, [0, 2]);
     let value = eval_kept(&b.graph, part, &mut env).expect("sound");
     assert_eq!(value.numbers().expect("numbers"), [0.0, 1.0]);
-    assert_eq!(
-        env.shapes.ragged(OF_D).expect("known now").offsets,
-        [0, 2, 2]
-    );
+    assert_eq!(env.shapes.ragged(OF_D).expect("known now").offsets, [0, 2, 2]);
 }
 
 #[test]
@@ -196,8 +175,5 @@ fn what_is_restricted_at_the_end_is_read_at_those_rows_alone() {
     env.settle(&b.graph).expect("the condition is known");
     let read = demand(&b.graph, &[sum], B, &env.shapes).expect("sound");
     assert_eq!(read[&b.id("x")], [true, false, true, false]);
-    assert!(
-        !read.contains_key(&b.id("r")),
-        "the condition is known already"
-    );
+    assert!(!read.contains_key(&b.id("r")), "the condition is known already");
 }

@@ -21,12 +21,10 @@ use rlhf_plan::layout::{Layout, Mesh, Offload};
 use rlhf_runtime::batch::TokenBatch;
 use rlhf_runtime::device::first;
 use rlhf_runtime::generate::{
-    CacheSize, Generated, GenerationRequest, MAX_ROWS, SampleKey, Sampling, TokenizerInfo,
-    generate, slow_path,
+    CacheSize, Generated, GenerationRequest, MAX_ROWS, SampleKey, Sampling, TokenizerInfo, generate, slow_path,
 };
 use rlhf_runtime::model::{
-    AdamW, BaseFormat, Dtype, HeadKind, LivePass, LoraConfig, Model, ModelPart, MomentFormat,
-    WeightFiles, WeightInit,
+    AdamW, BaseFormat, Dtype, HeadKind, LivePass, LoraConfig, Model, ModelPart, MomentFormat, WeightFiles, WeightInit,
 };
 use tch::{Device, Kind, Tensor};
 
@@ -39,8 +37,7 @@ fn has_gpu(test: &str) -> bool {
 }
 
 fn has_gpus(test: &str, count: &str) -> bool {
-    process::has_gpu(test, &[("RLHF_GPU_COUNT", count)])
-        && first(job::DeviceType::Cuda).is_ok_and(|gpu| gpu == GPU)
+    process::has_gpu(test, &[("RLHF_GPU_COUNT", count)]) && first(job::DeviceType::Cuda).is_ok_and(|gpu| gpu == GPU)
 }
 
 /// One checkpoint for each way in which decoders differ.
@@ -71,10 +68,7 @@ fn model(name: &str, dtype: Dtype, device: Device) -> Result<Model, Box<dyn std:
 }
 
 fn on(device: Device) -> ModelPart {
-    ModelPart {
-        device,
-        ..ModelPart::whole()
-    }
+    ModelPart { device, ..ModelPart::whole() }
 }
 
 /// A shard of such a model, with some configuration fields changed.
@@ -96,17 +90,8 @@ fn model_with(
     }
     let dir = tempfile::tempdir()?;
     fs::write(dir.path().join("config.json"), config.to_string())?;
-    let draws = WeightInit {
-        seed: 5,
-        model: name,
-    };
-    Ok(Model::draw_part(
-        dir.path(),
-        HeadKind::Language,
-        dtype,
-        &draws,
-        &part,
-    )?)
+    let draws = WeightInit { seed: 5, model: name };
+    Ok(Model::draw_part(dir.path(), HeadKind::Language, dtype, &draws, &part)?)
 }
 
 fn ids(seed: u32, len: u32) -> Vec<u32> {
@@ -118,14 +103,7 @@ fn rows() -> TokenBatch {
     TokenBatch {
         prompts: vec![ids(1, 9).into(), ids(2, 3).into()],
         group: 3,
-        responses: vec![
-            ids(3, 12),
-            ids(4, 2),
-            ids(5, 1),
-            ids(6, 7),
-            vec![],
-            ids(7, 5),
-        ],
+        responses: vec![ids(3, 12), ids(4, 2), ids(5, 1), ids(6, 7), vec![], ids(7, 5)],
         env_tokens: vec![],
     }
 }
@@ -155,12 +133,7 @@ fn step_on_ranks(
     let meet = &meeting_point();
     let ranks = layout.ranks();
     let run = |rank: usize| -> Result<_, Box<dyn std::error::Error>> {
-        let gloo = Gloo::meet(&Rendezvous {
-            rank,
-            ranks,
-            meet,
-            timeout: Duration::from_secs(120),
-        })?;
+        let gloo = Gloo::meet(&Rendezvous { rank, ranks, meet, timeout: Duration::from_secs(120) })?;
         let (world, device): (Arc<dyn World>, _) = match on {
             job::DeviceType::Cpu => (Arc::new(gloo), Device::Cpu),
             job::DeviceType::Cuda => (Arc::new(Nccl::new(gloo, rank)?), Device::Cuda(rank)),
@@ -173,15 +146,9 @@ fn step_on_ranks(
     };
     let run = |rank| run(rank).map_err(|e| e.to_string());
     thread::scope(|scope| {
-        let started: Vec<_> = (0..ranks)
-            .map(|rank| scope.spawn(move || run(rank)))
-            .collect();
-        let ended = started
-            .into_iter()
-            .map(|rank| rank.join().expect("no panic"));
-        ended
-            .map(|calls| calls.unwrap_or_else(|why| panic!("{why}")))
-            .collect()
+        let started: Vec<_> = (0..ranks).map(|rank| scope.spawn(move || run(rank))).collect();
+        let ended = started.into_iter().map(|rank| rank.join().expect("no panic"));
+        ended.map(|calls| calls.unwrap_or_else(|why| panic!("{why}"))).collect()
     })
 }
 
@@ -221,10 +188,7 @@ fn scores_gradients_and_steps_are_those_of_the_cpu() -> Outcome {
     for name in MODELS {
         let ours = step(&mut model(name, Dtype::F32, GPU)?, &rows())?;
         let theirs = step(&mut model(name, Dtype::F32, Device::Cpu)?, &rows())?;
-        for (what, (a, b)) in ["scores", "gradient", "weights"]
-            .iter()
-            .zip(ours.iter().zip(&theirs))
-        {
+        for (what, (a, b)) in ["scores", "gradient", "weights"].iter().zip(ours.iter().zip(&theirs)) {
             let off = relative(a, b);
             assert!(off < 1e-4, "{name}: {what} {off}");
         }
@@ -239,8 +203,7 @@ fn ragged_attention_in_bf16_is_that_of_the_cpu() -> Outcome {
     }
     for name in ["qwen2", "mistral-window", "llama-untied-biases"] {
         let [logp, gradient, _] = step(&mut model(name, Dtype::Bf16, GPU)?, &rows())?;
-        let [cpu_logp, cpu_gradient, _] =
-            step(&mut model(name, Dtype::Bf16, Device::Cpu)?, &rows())?;
+        let [cpu_logp, cpu_gradient, _] = step(&mut model(name, Dtype::Bf16, Device::Cpu)?, &rows())?;
         let off = relative(&logp, &cpu_logp);
         assert!(off < 0.02, "{name}: scores {off}");
         let off = relative(&gradient, &cpu_gradient);
@@ -270,17 +233,9 @@ fn nested_prefixes_in_bf16_are_attended_to_as_on_the_cpu() -> Outcome {
         ("mistral-window", 14, &nested),
     ] {
         let changes = &[("sliding_window", window)][..usize::from(window > 0)];
-        let on = |device| {
-            step(
-                &mut model_with(name, Dtype::Bf16, on(device), changes)?,
-                rows,
-            )
-        };
+        let on = |device| step(&mut model_with(name, Dtype::Bf16, on(device), changes)?, rows);
         let ([logp, gradient, _], [cpu_logp, cpu_gradient, _]) = (on(GPU)?, on(Device::Cpu)?);
-        let off = [
-            relative(&logp, &cpu_logp),
-            relative(&gradient, &cpu_gradient),
-        ];
+        let off = [relative(&logp, &cpu_logp), relative(&gradient, &cpu_gradient)];
         assert!(off[0] < 0.02 && off[1] < 0.05, "{name}: {off:?}");
     }
     Ok(())
@@ -291,20 +246,11 @@ fn context_parallel_flash_attention_is_that_of_one_gpu() -> Outcome {
     if !has_gpus("context_parallel_flash_attention_is_that_of_one_gpu", "3") {
         return Ok(());
     }
-    for (name, layout) in [
-        ("qwen3", "d3c3"),
-        ("mistral-window", "d2c2rc"),
-        ("gpt-oss", "d2c2"),
-        ("deepseek-v3", "d2c2"),
-    ] {
+    for (name, layout) in
+        [("qwen3", "d3c3"), ("mistral-window", "d2c2rc"), ("gpt-oss", "d2c2"), ("deepseek-v3", "d2c2")]
+    {
         let [logp, gradient, _] = step(&mut model(name, Dtype::Bf16, GPU)?, &rows())?;
-        let ranks = step_on_ranks(
-            name,
-            Dtype::Bf16,
-            layout.parse()?,
-            job::DeviceType::Cuda,
-            &rows(),
-        );
+        let ranks = step_on_ranks(name, Dtype::Bf16, layout.parse()?, job::DeviceType::Cuda, &rows());
         let mut sum = gradient.zeros_like().to_device(Device::Cpu);
         for ([own_logp, own_gradient, _], _) in &ranks {
             assert!(relative(own_logp, &logp) < 0.02, "{name}");
@@ -329,10 +275,7 @@ fn an_optimizer_on_the_host_takes_the_steps_of_one_on_the_gpu() -> Outcome {
         let mut model = model_with("qwen2", dtype, part, &[])?;
         let mut adamw = AdamW::with_moments(&model, (0.9, 0.95), 1e-4, 0.1, moments);
         // Each row has one term of the embedding's gradient, so that no sum depends on its order.
-        let rows = TokenBatch {
-            responses: vec![vec![3, 4, 5]],
-            ..TokenBatch::unanswered(vec![[1, 2].into()])
-        };
+        let rows = TokenBatch { responses: vec![vec![3, 4, 5]], ..TokenBatch::unanswered(vec![[1, 2].into()]) };
         for _ in 0..3 {
             let live = LivePass::forward(&model, &rows, 1.0, false);
             let d_logp = live.logp().cos();
@@ -343,21 +286,14 @@ fn an_optimizer_on_the_host_takes_the_steps_of_one_on_the_gpu() -> Outcome {
         state.extend(adamw.master().map(Tensor::shallow_clone));
         assert!(offload.is_none() || state.iter().all(|all| all.device() == Device::Cpu));
         state.push(model.flat().shallow_clone());
-        Ok(Vec::from_iter(
-            state.iter().map(|all| all.to_device(Device::Cpu)),
-        ))
+        Ok(Vec::from_iter(state.iter().map(|all| all.to_device(Device::Cpu))))
     };
-    for (dtype, moments) in [
-        (Dtype::Bf16, MomentFormat::Full),
-        (Dtype::Bf16, MomentFormat::Bytes),
-        (Dtype::F32, MomentFormat::Full),
-    ] {
+    for (dtype, moments) in
+        [(Dtype::Bf16, MomentFormat::Full), (Dtype::Bf16, MomentFormat::Bytes), (Dtype::F32, MomentFormat::Full)]
+    {
         let ours = trained(dtype, moments, Some(Offload::Optimizer))?;
         assert!(ours[0].numel() > 4 * 1001, "buckets reuse their memory");
-        assert!(
-            ours == trained(dtype, moments, None)?,
-            "{dtype:?} {moments:?}"
-        );
+        assert!(ours == trained(dtype, moments, None)?, "{dtype:?} {moments:?}");
     }
     Ok(())
 }
@@ -369,23 +305,13 @@ fn a_vocabulary_in_chunks_is_scored_as_on_the_cpu() -> Outcome {
     }
     // With 300 tokens, a vocabulary chunk is 56064 wide; every second response falls in the other chunk.
     let response = |i: u32| ids(i, 5).iter().map(|id| id + i % 2 * 57_000).collect();
-    let rows = TokenBatch {
-        group: 30,
-        responses: (0..60).map(response).collect(),
-        ..rows()
-    };
+    let rows = TokenBatch { group: 30, responses: (0..60).map(response).collect(), ..rows() };
     let on = |device| {
         let size = [("vocab_size", 60_000)];
-        step(
-            &mut model_with("qwen2", Dtype::F32, on(device), &size)?,
-            &rows,
-        )
+        step(&mut model_with("qwen2", Dtype::F32, on(device), &size)?, &rows)
     };
     let ([logp, gradient, _], [cpu_logp, cpu_gradient, _]) = (on(GPU)?, on(Device::Cpu)?);
-    let off = [
-        relative(&logp, &cpu_logp),
-        relative(&gradient, &cpu_gradient),
-    ];
+    let off = [relative(&logp, &cpu_logp), relative(&gradient, &cpu_gradient)];
     assert!(off.iter().all(|off| *off < 1e-4), "{off:?}");
     Ok(())
 }
@@ -403,22 +329,14 @@ fn sample(model: &Model, sampling: &Sampling) -> Result<Generated, rlhf_runtime:
         rows: &[4, 9],
         group: 2,
         sampling,
-        key: SampleKey {
-            seed: 11,
-            call: 5,
-            iteration: 2,
-        },
+        key: SampleKey { seed: 11, call: 5, iteration: 2 },
         max_rows: MAX_ROWS,
         cache: CacheSize::UNLIMITED,
     };
     let ending = TokenizerInfo {
         eos: &[2, 7],
         padding_ids: &PADDING_IDS,
-        decode: &|ids| {
-            ids.iter()
-                .map(|n| char::from(b'a' + (n % 26) as u8))
-                .collect()
-        },
+        decode: &|ids| ids.iter().map(|n| char::from(b'a' + (n % 26) as u8)).collect(),
     };
     generate(model, ending, &request, &mut |_| true)
 }
@@ -432,10 +350,7 @@ fn a_slow_path_of_decoding_is_named() -> Outcome {
         let model = model_with(name, Dtype::F32, on(device), &[("head_dim", dim)]);
         model.map(|model| slow_path(&model).unwrap_or("fast"))
     };
-    assert_eq!(
-        [why("qwen3", GPU, 8)?, why("gpt-oss", Device::Cpu, 8)?],
-        ["fast"; 2]
-    );
+    assert_eq!([why("qwen3", GPU, 8)?, why("gpt-oss", Device::Cpu, 8)?], ["fast"; 2]);
     assert!(why("qwen3", GPU, 264)?.contains("no KV cache"));
     assert!(why("gpt-oss", GPU, 8)?.contains("no CUDA graph"));
     Ok(())
@@ -446,15 +361,8 @@ fn moe(name: &str, lora: Option<usize>) -> Result<Model, Box<dyn std::error::Err
     let base = lora.map_or(BaseFormat::Full, |_| BaseFormat::Nf4);
     let mut model = model_with(name, Dtype::Bf16, ModelPart { base, ..on(GPU) }, &[])?;
     if let Some(rank) = lora {
-        let lora = LoraConfig {
-            rank,
-            alpha: 8.0,
-            targets: vec![],
-        };
-        let draws = WeightInit {
-            seed: 6,
-            model: name,
-        };
+        let lora = LoraConfig { rank, alpha: 8.0, targets: vec![] };
+        let draws = WeightInit { seed: 6, model: name };
         model.adapt(&model.config.clone(), &lora, &draws)?;
         let weight = Tensor::ones([rows().tokens() as i64], (Kind::Float, Device::Cpu));
         LivePass::forward(&model, &rows(), 1.0, false).backward(&mut model, &weight, None);
@@ -468,24 +376,14 @@ fn moe_kernels_train_as_the_loop_over_experts() -> Outcome {
     if !has_gpus("moe_kernels_train_as_the_loop_over_experts", "2") {
         return Ok(());
     }
-    let cases = [
-        ("gpt-oss", None),
-        ("glm4-moe", None),
-        ("qwen3-moe", Some(4)),
-    ];
+    let cases = [("gpt-oss", None), ("glm4-moe", None), ("qwen3-moe", Some(4))];
     let steps = || -> Result<Vec<[Tensor; 3]>, Box<dyn std::error::Error>> {
         let mut all = vec![];
         for (name, lora) in cases {
             all.push(step(&mut moe(name, lora)?, &rows())?);
         }
         for layout in ["t2", "t2e2"] {
-            let ranks = step_on_ranks(
-                "gpt-oss",
-                Dtype::Bf16,
-                layout.parse()?,
-                job::DeviceType::Cuda,
-                &rows(),
-            );
+            let ranks = step_on_ranks("gpt-oss", Dtype::Bf16, layout.parse()?, job::DeviceType::Cuda, &rows());
             all.extend(ranks.into_iter().map(|(numbers, _)| numbers));
         }
         Ok(all)
@@ -526,22 +424,13 @@ fn moe_kernels_train_experts_that_replicas_divide() -> Outcome {
     if !has_gpus("moe_kernels_train_experts_that_replicas_divide", "4") {
         return Ok(());
     }
-    let one_token = TokenBatch {
-        responses: vec![ids(3, 1)],
-        ..TokenBatch::unanswered(vec![ids(1, 1).into()])
-    };
+    let one_token = TokenBatch { responses: vec![ids(3, 1)], ..TokenBatch::unanswered(vec![ids(1, 1).into()]) };
     let cases = [("d2e2", rows()), ("d2t2e4", one_token)];
     let steps = || -> Result<Vec<_>, String> {
         let mut all = vec![];
         for (layout, rows) in &cases {
             let on = job::DeviceType::Cuda;
-            all.extend(step_on_ranks(
-                "gpt-oss",
-                Dtype::Bf16,
-                layout.parse()?,
-                on,
-                rows,
-            ));
+            all.extend(step_on_ranks("gpt-oss", Dtype::Bf16, layout.parse()?, on, rows));
         }
         Ok(all)
     };
@@ -560,16 +449,8 @@ fn an_moe_decodes_in_a_cuda_graph_what_it_scores() -> Outcome {
         return Ok(());
     }
     let captured = || cuda::gpu(0).map(|gpu| gpu.captured_graphs());
-    let sampling = Sampling {
-        max_tokens: 5,
-        ignore_eos: true,
-        ..Sampling::default()
-    };
-    for (name, lora) in [
-        ("gpt-oss", None),
-        ("deepseek-v3", None),
-        ("qwen3-moe", Some(4)),
-    ] {
+    let sampling = Sampling { max_tokens: 5, ignore_eos: true, ..Sampling::default() };
+    for (name, lora) in [("gpt-oss", None), ("deepseek-v3", None), ("qwen3-moe", Some(4))] {
         let (model, before) = (moe(name, lora)?, captured()?);
         assert_eq!(slow_path(&model), None, "{name}");
         let sampled = sample(&model, &sampling)?;
@@ -595,24 +476,10 @@ fn attention_sinks_have_their_gradient_under_flash_attention() -> Outcome {
     }
     // With all experts selected, rounding cannot change the routing.
     let gradient = |device| -> Result<Tensor, Box<dyn std::error::Error>> {
-        let mut model = model_with(
-            "gpt-oss",
-            Dtype::Bf16,
-            on(device),
-            &[("num_experts_per_tok", 4)],
-        )?;
+        let mut model = model_with("gpt-oss", Dtype::Bf16, on(device), &[("num_experts_per_tok", 4)])?;
         let [_, all, _] = step(&mut model, &rows())?;
-        let of_attention = model
-            .layout()
-            .parameters
-            .iter()
-            .filter(|p| p.name.contains("self_attn"));
-        Ok(Tensor::cat(
-            &of_attention
-                .map(|p| p.slot.view(&all).view(-1))
-                .collect::<Vec<_>>(),
-            0,
-        ))
+        let of_attention = model.layout().parameters.iter().filter(|p| p.name.contains("self_attn"));
+        Ok(Tensor::cat(&of_attention.map(|p| p.slot.view(&all).view(-1)).collect::<Vec<_>>(), 0))
     };
     let off = relative(&gradient(GPU)?, &gradient(Device::Cpu)?);
     assert!(off < 0.05, "{off}");
@@ -624,36 +491,15 @@ fn responses_are_those_of_the_cpu() -> Outcome {
     if !has_gpu("responses_are_those_of_the_cpu") {
         return Ok(());
     }
-    let free = Sampling {
-        max_tokens: 20,
-        ..Sampling::default()
-    };
+    let free = Sampling { max_tokens: 20, ..Sampling::default() };
     let ways = [
-        Sampling {
-            temperature: 0.0,
-            ignore_eos: true,
-            ..free.clone()
-        },
-        Sampling {
-            min_tokens: 6,
-            ..free.clone()
-        },
-        Sampling {
-            top_k: Some(20),
-            top_p: Some(0.9),
-            stop: vec!["ab".into()],
-            ..free.clone()
-        },
-        Sampling {
-            max_tokens: 1,
-            ..free
-        },
+        Sampling { temperature: 0.0, ignore_eos: true, ..free.clone() },
+        Sampling { min_tokens: 6, ..free.clone() },
+        Sampling { top_k: Some(20), top_p: Some(0.9), stop: vec!["ab".into()], ..free.clone() },
+        Sampling { max_tokens: 1, ..free },
     ];
     for name in MODELS {
-        let (gpu, cpu) = (
-            model(name, Dtype::F32, GPU)?,
-            model(name, Dtype::F32, Device::Cpu)?,
-        );
+        let (gpu, cpu) = (model(name, Dtype::F32, GPU)?, model(name, Dtype::F32, Device::Cpu)?);
         for sampling in &ways {
             let (ours, theirs) = (sample(&gpu, sampling)?, sample(&cpu, sampling)?);
             assert_eq!(ours.responses, theirs.responses, "{name}: {sampling:?}");
@@ -673,12 +519,7 @@ fn decoding_on_tensor_cores_gives_the_log_probabilities_of_the_cpu() -> Outcome 
     if !has_gpu("decoding_on_tensor_cores_gives_the_log_probabilities_of_the_cpu") {
         return Ok(());
     }
-    let sampling = Sampling {
-        max_tokens: 20,
-        temperature: 0.0,
-        ignore_eos: true,
-        ..Sampling::default()
-    };
+    let sampling = Sampling { max_tokens: 20, temperature: 0.0, ignore_eos: true, ..Sampling::default() };
     let decode = |name, device| -> Result<Generated, Box<dyn std::error::Error>> {
         let model = model_with(name, Dtype::Bf16, on(device), &[("head_dim", 16)])?;
         Ok(sample(&model, &sampling)?)
@@ -722,10 +563,7 @@ fn fused_gated_delta_layers_are_as_near_to_the_cpu_as_unfused_ones() -> Outcome 
         let [ours, plain] = [&fused, &unfused].map(|numbers| relative(&numbers[i], &cpu[i]));
         assert!(ours < 3.0 * plain, "{what}: {ours} against {plain}");
     }
-    assert!(
-        !fused[1].equal(&unfused[1]),
-        "the kernels round differently"
-    );
+    assert!(!fused[1].equal(&unfused[1]), "the kernels round differently");
     Ok(())
 }
 
@@ -768,11 +606,7 @@ fn a_step_is_captured_once_for_all_iterations() -> Outcome {
         // Weights at new addresses invalidate the captured graphs.
         gpu.place(Device::Cpu, true);
         gpu.place(GPU, true);
-        let long = Sampling {
-            max_tokens: last,
-            ignore_eos: true,
-            ..Sampling::default()
-        };
+        let long = Sampling { max_tokens: last, ignore_eos: true, ..Sampling::default() };
         let (ours, theirs) = (sample(&gpu, &long)?, sample(&cpu, &long)?);
         assert_eq!(ours.responses, theirs.responses, "{name}");
         assert!(captured()? - before > steps, "{name}");
@@ -788,12 +622,7 @@ fn a_model_comes_back_from_the_host_as_it_went() -> Outcome {
     let mut model = model("qwen2", Dtype::F32, GPU)?;
     let before = model.score(&rows(), 1.0, false).logp;
     model.place(Device::Cpu, true);
-    assert!(
-        model
-            .score(&rows(), 1.0, false)
-            .logp
-            .allclose(&before, 1e-5, 1e-5, false)
-    );
+    assert!(model.score(&rows(), 1.0, false).logp.allclose(&before, 1e-5, 1e-5, false));
     model.place(GPU, true);
     assert!(model.score(&rows(), 1.0, false).logp.equal(&before));
     // Unchanged weights are already in the host buffer, so nothing is copied.

@@ -15,16 +15,9 @@ fn arguments_are_broadcast_to_the_axes_of_the_result() {
     std::fs::write(dir.path().join("rules.py"), script).unwrap();
     let reward = Reward {
         name: "exact".into(),
-        params: vec![
-            ("response".into(), Elem::Text),
-            ("answer".into(), Elem::Text),
-        ],
+        params: vec![("response".into(), Elem::Text), ("answer".into(), Elem::Text)],
         result: Elem::Bool,
-        source: RewardSource::Python {
-            file: "rules.py".into(),
-            function: "score".into(),
-            span: Span::default(),
-        },
+        source: RewardSource::Python { file: "rules.py".into(), function: "score".into(), span: Span::default() },
         timeout: Some(20.0),
         otherwise: None,
         workers: Some(2),
@@ -49,12 +42,9 @@ fn arguments_are_broadcast_to_the_axes_of_the_result() {
     let args = [response, answer];
     let answers = [[1, 2], [0, 3]].map(|own| {
         let calls = arguments(&reward, &args, (&[b, g], &shapes), &own).unwrap();
-        pool.call((&own, &calls), &RunContext::default(), None)
-            .unwrap()
+        pool.call((&own, &calls), &RunContext::default(), None).unwrap()
     });
-    let scored = pool
-        .settle(answers.into(), 4, &|call| call.to_string())
-        .unwrap();
+    let scored = pool.settle(answers.into(), 4, &|call| call.to_string()).unwrap();
     let value = result(&reward, (&scored.values, &[]), &[b, g], &shapes).unwrap();
     assert_eq!(value.numbers().unwrap(), [1.0, 0.0, 1.0, 0.0]);
     assert_eq!(scored.warning, None);

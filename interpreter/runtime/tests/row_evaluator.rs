@@ -32,12 +32,7 @@ const GRAMMAR: [(char, &[&str], &[&str]); 4] = [
     ('C', &["c", "d"], &["opening(C)", "common_prefix(C, C)", "remove_prefix(C, C)", "(if P then C else C)"]),
 ];
 
-const PROMPTS: [&str; 4] = [
-    "C",
-    "chat(T + a, system: T)",
-    "chat(C, system: T)",
-    "chat(T + a, enable_thinking: false)",
-];
+const PROMPTS: [&str; 4] = ["C", "chat(T + a, system: T)", "chat(C, system: T)", "chat(T + a, enable_thinking: false)"];
 
 /// Functions whose last digit depends on the math library; no other expression reads their results.
 #[rustfmt::skip]
@@ -69,12 +64,7 @@ impl Random {
     }
 
     fn program(&mut self) -> String {
-        let forms = [
-            "(P or n == 3)",
-            "T + a",
-            self.pick(&PROMPTS),
-            self.pick(&INEXACT),
-        ];
+        let forms = ["(P or n == 3)", "T + a", self.pick(&PROMPTS), self.pick(&INEXACT)];
         let [filter, text, prompt, number] = forms.map(|form| self.expand(form, 3));
         format!(
             "data rows = jsonl(\"rows.jsonl\") {{ a: text, b: text, n: int, x: float, f: bool, c: chat, d: chat, l: text[], j: json }}
@@ -88,26 +78,12 @@ impl Random {
     }
 
     fn row(&mut self) -> String {
-        let texts = json!([
-            null,
-            "",
-            " 12 ",
-            "x",
-            "Éa 1,250.5",
-            "ab 3",
-            "ab 4",
-            7,
-            "-2.5"
-        ]);
+        let texts = json!([null, "", " 12 ", "x", "Éa 1,250.5", "ab 3", "ab 4", 7, "-2.5"]);
         let texts = texts.as_array().expect("a list");
         let roles = ["user", "assistant", "user", "assistant"];
         let mut chat = || {
             let roles = &roles[..self.pick(&[1, 2, 4])];
-            Vec::from_iter(
-                roles
-                    .iter()
-                    .map(|role| json!({"role": role, "content": self.pick(&["u", "u", "v"])})),
-            )
+            Vec::from_iter(roles.iter().map(|role| json!({"role": role, "content": self.pick(&["u", "u", "v"])})))
         };
         let row = json!({
             "c": chat(), "d": chat(), "a": self.pick(texts), "b": self.pick(texts), "f": self.pick(&[true, false]),
@@ -131,18 +107,14 @@ fn agree(ours: &Scalar, theirs: &Scalar) -> bool {
 /// The columns and the bindings of all rows, as a rank has them.
 fn loaded(graph: &Graph, folder: &std::path::Path) -> Env {
     let table = rlhf_data::load(&graph.data[0], folder, folder).expect("the rows fit");
-    let mut env = Env {
-        iterations: 3.0,
-        ..Env::default()
-    };
+    let mut env = Env { iterations: 3.0, ..Env::default() };
     for id in graph.dag.order() {
         match &graph.dag.node(id).kind {
             NodeKind::Load { axis, columns, .. } => {
                 let (columns, ids): (Vec<_>, Vec<_>) = columns.iter().copied().unzip();
                 let cells = values(&table, &columns, *axis, &Vec::from_iter(0..ROWS));
                 env.shapes.set(*axis, ROWS);
-                env.values
-                    .extend(ids.into_iter().zip(cells.expect("the rows exist")));
+                env.values.extend(ids.into_iter().zip(cells.expect("the rows exist")));
             }
             NodeKind::Map { expr, value } => {
                 let computed = eval(graph, *expr, &env).expect("it reads columns alone");
@@ -160,21 +132,11 @@ fn every_expression_over_a_row_has_the_value_and_the_filter_that_a_rank_computes
     let (path, mut compared) = (folder.path().join("rows.jsonl"), 0);
     for seed in 0..PROGRAMS {
         let mut random = Random { seed, draws: 0 };
-        std::fs::write(&path, String::from_iter((0..ROWS).map(|_| random.row())))
-            .expect("a small file");
+        std::fs::write(&path, String::from_iter((0..ROWS).map(|_| random.row()))).expect("a small file");
         let text = random.program();
-        let compiled = compile(&Request {
-            name: "p.rlhf",
-            text: &text,
-            overrides: &[],
-            load: &|_| None,
-        });
-        let graph = compiled
-            .graph
-            .unwrap_or_else(|| panic!("{text}\n{:#?}", compiled.diagnostics));
-        let rows = rlhf_data::read(&graph.data[0], &path, Extent::All)
-            .expect("JSON lines")
-            .rows;
+        let compiled = compile(&Request { name: "p.rlhf", text: &text, overrides: &[], load: &|_| None });
+        let graph = compiled.graph.unwrap_or_else(|| panic!("{text}\n{:#?}", compiled.diagnostics));
+        let rows = rlhf_data::read(&graph.data[0], &path, Extent::All).expect("JSON lines").rows;
         let (env, compiler) = (loaded(&graph, folder.path()), RowCompiler::new(&graph));
         let of_rank = |e| eval(&graph, e, &env).and_then(|value| value.scalars());
         let (.., filter) = graph.loads(Scope::Step).next().expect("one data set");
@@ -184,10 +146,7 @@ fn every_expression_over_a_row_has_the_value_and_the_filter_that_a_rank_computes
             // Without the rollout the rank evaluates all that a row determines.
             let Ok(expected) = of_rank(e) else {
                 let unknown = expr.unknown().map(|e| &graph.expr(e).op);
-                assert!(
-                    matches!(unknown, Some(Op::Value(_) | Op::Reduce { .. })),
-                    "{shown}"
-                );
+                assert!(matches!(unknown, Some(Op::Value(_) | Op::Reduce { .. })), "{shown}");
                 continue;
             };
             if matches!(graph.expr(e).op, Op::Reduce { .. }) {
@@ -196,19 +155,10 @@ fn every_expression_over_a_row_has_the_value_and_the_filter_that_a_rank_computes
             }
             for ((row, expected), kept) in rows.iter().zip(expected.iter().cycle()).zip(&kept) {
                 let found = expr.eval(row);
-                let is_right = found
-                    .value
-                    .as_ref()
-                    .is_some_and(|value| agree(value, expected));
-                assert!(
-                    is_right,
-                    "seed {seed}: {shown} is {expected:?}, not {found:?}, in {row:?}"
-                );
+                let is_right = found.value.as_ref().is_some_and(|value| agree(value, expected));
+                assert!(is_right, "seed {seed}: {shown} is {expected:?}, not {found:?}, in {row:?}");
                 let is_dropped = expr.data().is_some() && *kept == Scalar::Bool(false);
-                assert_eq!(
-                    found.is_filtered_out, is_dropped,
-                    "seed {seed}: {shown} in {row:?}"
-                );
+                assert_eq!(found.is_filtered_out, is_dropped, "seed {seed}: {shown} in {row:?}");
                 compared += 1;
             }
         }

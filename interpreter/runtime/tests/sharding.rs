@@ -53,14 +53,7 @@ fn rows() -> TokenBatch {
     TokenBatch {
         prompts: vec![vec![5, 6, 7].into(), vec![8].into(), vec![9, 10].into()],
         group: 2,
-        responses: vec![
-            vec![1, 2, 3],
-            vec![4],
-            vec![],
-            vec![11, 12],
-            vec![13, 14, 15, 16],
-            vec![17],
-        ],
+        responses: vec![vec![1, 2, 3], vec![4], vec![], vec![11, 12], vec![13, 14, 15, 16], vec![17]],
         env_tokens: vec![],
     }
 }
@@ -85,64 +78,34 @@ fn step(model: &mut Model) -> Step {
     let mut first = None;
     for norm in &mut norms {
         let live = LivePass::forward(model, &all, 0.7, true);
-        let (logp, entropy) = (
-            live.logp() * counts,
-            live.entropy().expect("asked for") * counts,
-        );
+        let (logp, entropy) = (live.logp() * counts, live.entropy().expect("asked for") * counts);
         first.get_or_insert((numbers(&logp), numbers(&entropy)));
-        let grad = Tensor::linspace(
-            -1.0,
-            1.0,
-            logp.numel() as i64,
-            (Kind::Double, logp.device()),
-        );
+        let grad = Tensor::linspace(-1.0, 1.0, logp.numel() as i64, (Kind::Double, logp.device()));
         live.backward(model, &(&grad * counts), Some(&(grad.square() * counts)));
         *norm = optimizer.step(model, 1e-3, Some(1.0));
     }
     let (logp, entropy) = first.expect("a step");
     let after = model.score(&all, 1.0, false).logp * counts;
-    Step {
-        logp,
-        entropy,
-        norms,
-        after: numbers(&after),
-    }
+    Step { logp, entropy, norms, after: numbers(&after) }
 }
 
 /// Loads a model in this layout, one shard per rank, and returns each rank's result.
-fn on_ranks<T: Send + 'static>(
-    name: &'static str,
-    dtype: Dtype,
-    layout: Layout,
-    each: fn(&mut Model) -> T,
-) -> Vec<T> {
+fn on_ranks<T: Send + 'static>(name: &'static str, dtype: Dtype, layout: Layout, each: fn(&mut Model) -> T) -> Vec<T> {
     let meet = meeting_point();
     let mesh = Mesh { first: 0, layout };
     let ranks = layout.ranks();
     let run = |rank: usize, meet: String| {
         move || {
-            let world = Gloo::meet(&Rendezvous {
-                rank,
-                ranks,
-                meet: &meet,
-                timeout: Duration::from_secs(60),
-            });
+            let world = Gloo::meet(&Rendezvous { rank, ranks, meet: &meet, timeout: Duration::from_secs(60) });
             let world = world.expect("all ranks meet");
             assert_eq!(world.size(), ranks);
-            let part = ModelPart::of(&world, &mesh, Device::Cpu)
-                .expect("groups")
-                .expect("a rank of the mesh");
+            let part = ModelPart::of(&world, &mesh, Device::Cpu).expect("groups").expect("a rank of the mesh");
             let mut model = Model::load_part(&folder(name), dtype, &part).expect("a model");
             each(&mut model)
         }
     };
-    let threads: Vec<_> = (0..ranks)
-        .map(|rank| std::thread::spawn(run(rank, meet.clone())))
-        .collect();
-    threads
-        .into_iter()
-        .map(|t| t.join().expect("a rank"))
-        .collect()
+    let threads: Vec<_> = (0..ranks).map(|rank| std::thread::spawn(run(rank, meet.clone()))).collect();
+    threads.into_iter().map(|t| t.join().expect("a rank")).collect()
 }
 
 fn close(a: &[f64], b: &[f64], what: &str) {
@@ -155,46 +118,18 @@ fn close(a: &[f64], b: &[f64], what: &str) {
 #[test]
 fn every_sharding_of_every_family_gives_the_numbers_of_the_whole_model() {
     let plain = Layout::default();
-    let layout_of = |dp, tp, pp| Layout {
-        dp,
-        tp,
-        pp,
-        ..plain
-    };
+    let layout_of = |dp, tp, pp| Layout { dp, tp, pp, ..plain };
     let layouts = [
         layout_of(1, 2, 1),
-        Layout {
-            sp: true,
-            ..layout_of(1, 2, 1)
-        },
+        Layout { sp: true, ..layout_of(1, 2, 1) },
         layout_of(1, 1, 2),
         layout_of(2, 1, 1),
-        Layout {
-            zero: 1,
-            ..layout_of(2, 1, 1)
-        },
-        Layout {
-            zero: 2,
-            ..layout_of(2, 1, 1)
-        },
-        Layout {
-            zero: 3,
-            ..layout_of(2, 1, 1)
-        },
-        Layout {
-            recompute: true,
-            sp: true,
-            zero: 3,
-            ..layout_of(2, 2, 1)
-        },
-        Layout {
-            zero: 2,
-            ..layout_of(2, 1, 2)
-        },
-        Layout {
-            cp: 3,
-            ..layout_of(3, 1, 1)
-        },
+        Layout { zero: 1, ..layout_of(2, 1, 1) },
+        Layout { zero: 2, ..layout_of(2, 1, 1) },
+        Layout { zero: 3, ..layout_of(2, 1, 1) },
+        Layout { recompute: true, sp: true, zero: 3, ..layout_of(2, 2, 1) },
+        Layout { zero: 2, ..layout_of(2, 1, 2) },
+        Layout { cp: 3, ..layout_of(3, 1, 1) },
     ];
     let mut wrong = HashMap::new();
     for name in FAMILIES {
@@ -209,11 +144,7 @@ fn every_sharding_of_every_family_gives_the_numbers_of_the_whole_model() {
             let found = std::panic::catch_unwind(|| {
                 for (rank, found) in on_ranks(name, Dtype::F64, layout, step).iter().enumerate() {
                     close(&found.logp, &whole.logp, &format!("logp on rank {rank}"));
-                    close(
-                        &found.entropy,
-                        &whole.entropy,
-                        &format!("entropy on rank {rank}"),
-                    );
+                    close(&found.entropy, &whole.entropy, &format!("entropy on rank {rank}"));
                     close(&found.norms, &whole.norms, &format!("norms on rank {rank}"));
                     close(&found.after, &whole.after, &format!("after on rank {rank}"));
                 }
@@ -266,9 +197,7 @@ fn short_and_long_passes(model: &mut Model) -> Vec<f64> {
     for (prompt, responses) in [(1, [1, 0]), (2, [1, 1]), (9, [30, 13])] {
         let rows = TokenBatch {
             group: 2,
-            responses: responses
-                .map(|len| (0..len).map(|i| i + len % 7).collect())
-                .into(),
+            responses: responses.map(|len| (0..len).map(|i| i + len % 7).collect()).into(),
             ..TokenBatch::unanswered(vec![(1..=prompt).collect()])
         };
         let live = LivePass::forward(model, &rows, 1.0, false);
@@ -276,8 +205,7 @@ fn short_and_long_passes(model: &mut Model) -> Vec<f64> {
         for output in [&logp, &states] {
             found.extend(Vec::<f64>::try_from(output.view(-1)).expect("numbers"));
         }
-        live.with_state_gradient(Some(states.sin()))
-            .backward(model, &logp.cos(), None);
+        live.with_state_gradient(Some(states.sin())).backward(model, &logp.cos(), None);
         found.push(optimizer.step(model, 1e-3, None));
     }
     found
@@ -297,10 +225,7 @@ fn context_parallel_ranks_give_the_numbers_of_one_for_passes_of_any_length() {
         for found in on_ranks(name, dtype, layout, short_and_long_passes) {
             assert_eq!(found.len(), whole.len());
             for (a, b) in found.iter().zip(&whole) {
-                assert!(
-                    (a - b).abs() <= tolerance * (1.0 + b.abs()),
-                    "{name}: {a} {b}"
-                );
+                assert!((a - b).abs() <= tolerance * (1.0 + b.abs()), "{name}: {a} {b}");
             }
         }
     }
@@ -320,11 +245,7 @@ fn master_weights_have_the_layout_of_the_model_at_every_zero_stage() {
             let grad = live.logp().ones_like();
             live.backward(model, &grad, None);
             optimizer.step(model, 1e-3, None);
-            let exact = model.exact(
-                optimizer
-                    .master()
-                    .expect("bf16 has exact weights beside it"),
-            );
+            let exact = model.exact(optimizer.master().expect("bf16 has exact weights beside it"));
             assert_eq!(exact.to_kind(Kind::BFloat16), *model.flat());
             assert_ne!(exact, model.flat().to_kind(Kind::Float));
         });

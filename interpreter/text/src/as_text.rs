@@ -27,12 +27,8 @@ fn dumps(value: &Json) -> String {
     match value {
         Json::Array(items) => format!("[{}]", Vec::from_iter(items.iter().map(dumps)).join(", ")),
         Json::Object(fields) => {
-            let field =
-                |(key, value): (&String, _)| format!("{}: {}", Json::from(&**key), dumps(value));
-            format!(
-                "{{{}}}",
-                Vec::from_iter(fields.iter().map(field)).join(", ")
-            )
+            let field = |(key, value): (&String, _)| format!("{}: {}", Json::from(&**key), dumps(value));
+            format!("{{{}}}", Vec::from_iter(fields.iter().map(field)).join(", "))
         }
         Json::Number(n) if n.is_f64() => {
             let written = n.as_f64().and_then(|x| in_prompt(x, Elem::Float, None));

@@ -23,10 +23,7 @@ pub fn parse(text: &str) -> Option<Json> {
     }
     let small = text.parse::<i64>().map(Json::from);
     let small = small.or_else(|_| text.parse::<u64>().map(Json::from));
-    let (sign, digits) = (
-        &text[..usize::from(text.starts_with('-'))],
-        unsigned.trim_start_matches('0'),
-    );
+    let (sign, digits) = (&text[..usize::from(text.starts_with('-'))], unsigned.trim_start_matches('0'));
     let big = || (digits.len() <= MAX_DIGITS).then(|| json!({ KEY: format!("{sign}{digits}") }));
     small.ok().or_else(big)
 }
@@ -40,8 +37,7 @@ pub fn digits(json: &Json) -> Option<&str> {
 pub fn wrap(text: &str) -> Cow<'_, str> {
     static LONG: LazyLock<Regex> = LazyLock::new(|| pattern("[0-9]{19}"));
     /// Strings and all other numbers are matched too, so that digits within them stay.
-    static TOKEN: LazyLock<Regex> =
-        LazyLock::new(|| pattern(r#"(?s)"(?:[^"\\]|\\.)*"|-?[0-9][0-9.eE+-]*"#));
+    static TOKEN: LazyLock<Regex> = LazyLock::new(|| pattern(r#"(?s)"(?:[^"\\]|\\.)*"|-?[0-9][0-9.eE+-]*"#));
     if !LONG.is_match(text) {
         return text.into();
     }
@@ -58,8 +54,7 @@ pub fn from_json(text: &str) -> serde_json::Result<Json> {
 
 /// Turns the wrapper objects of compact JSON back into numbers. No string can match: quotes within strings are escaped.
 pub fn unwrap(text: &str) -> Cow<'_, str> {
-    static WRAPPED: LazyLock<Regex> =
-        LazyLock::new(|| pattern(r#"\{"\\u0000digits":"(-?[1-9][0-9]*)"\}"#));
+    static WRAPPED: LazyLock<Regex> = LazyLock::new(|| pattern(r#"\{"\\u0000digits":"(-?[1-9][0-9]*)"\}"#));
     if !text.contains(r"\u0000digits") {
         return text.into();
     }
@@ -80,9 +75,6 @@ mod tests {
         // A string that holds the wrapped form stays a string.
         let quoted = Json::from(json.to_string()).to_string();
         assert_eq!(unwrap(&quoted), quoted);
-        assert_eq!(
-            wrap("1.2954312706550833698643e3"),
-            "1.2954312706550833698643e3"
-        );
+        assert_eq!(wrap("1.2954312706550833698643e3"), "1.2954312706550833698643e3");
     }
 }

@@ -16,9 +16,7 @@ impl Message {
     /// A message with a role and text content.
     pub fn new(role: impl Into<String>, content: impl Into<String>) -> Message {
         let parts = [("role", role.into()), ("content", content.into())];
-        Message(Map::from_iter(
-            parts.map(|(key, text)| (key.into(), Json::String(text))),
-        ))
+        Message(Map::from_iter(parts.map(|(key, text)| (key.into(), Json::String(text)))))
     }
 
     /// A message from its keys, which must include `role`.
@@ -71,8 +69,7 @@ fn part(part: &Json) -> Option<&str> {
 
 impl PartialEq for Message {
     fn eq(&self, other: &Message) -> bool {
-        self.keys().count() == other.keys().count()
-            && self.keys().all(|(key, part)| other.get(key) == Some(part))
+        self.keys().count() == other.keys().count() && self.keys().all(|(key, part)| other.get(key) == Some(part))
     }
 }
 
@@ -97,11 +94,7 @@ pub struct ExactConversation {
 
 impl From<ExactConversation> for Conversation {
     fn from(exact: ExactConversation) -> Conversation {
-        Conversation {
-            messages: exact.messages,
-            variables: exact.variables,
-            sampled: exact.sampled,
-        }
+        Conversation { messages: exact.messages, variables: exact.variables, sampled: exact.sampled }
     }
 }
 
@@ -117,11 +110,7 @@ impl Conversation {
 
     /// A conversation without template variables.
     pub fn new(messages: impl Into<Arc<[Message]>>) -> Conversation {
-        Conversation {
-            messages: messages.into(),
-            variables: None,
-            sampled: None,
-        }
+        Conversation { messages: messages.into(), variables: None, sampled: None }
     }
 
     /// A single user message.
@@ -131,11 +120,7 @@ impl Conversation {
 
     /// A conversation with the same variables and other messages.
     pub fn with(&self, messages: impl Into<Arc<[Message]>>) -> Conversation {
-        Conversation {
-            messages: messages.into(),
-            variables: self.variables.clone(),
-            sampled: None,
-        }
+        Conversation { messages: messages.into(), variables: self.variables.clone(), sampled: None }
     }
 
     /// Replaces the template variables.
@@ -151,10 +136,7 @@ impl Conversation {
 
     /// A copy with `messages` appended.
     pub fn followed_by(&self, messages: &[Message]) -> Conversation {
-        Conversation {
-            messages: [&self.messages[..], messages].concat().into(),
-            ..self.clone()
-        }
+        Conversation { messages: [&self.messages[..], messages].concat().into(), ..self.clone() }
     }
 
     /// Adds template variables, overriding those of the same name.
@@ -178,18 +160,12 @@ impl Conversation {
             Some(last) => *last = last.with("content", format!("{}{text}", last.text())),
             None => messages.push(Message::new("user", text)),
         }
-        Conversation {
-            messages: messages.into(),
-            ..self.clone()
-        }
+        Conversation { messages: messages.into(), ..self.clone() }
     }
 
     /// Attaches the token ids of all messages, so that they are never re-tokenized from text.
     pub fn with_token_ids(self, ids: Arc<[u32]>) -> Conversation {
-        Conversation {
-            sampled: Some((ids, self.messages.len())),
-            ..self
-        }
+        Conversation { sampled: Some((ids, self.messages.len())), ..self }
     }
 
     /// The attached token ids, if any, and the messages after them.

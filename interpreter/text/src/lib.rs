@@ -17,8 +17,7 @@ use rlhf_lang::diag::{Diagnostic, Level};
 
 pub use conversation::{Conversation, ExactConversation, Message};
 pub use tokenizer::{
-    EncodedExample, EndToken, MAX_BYTES_PER_TOKEN, Padding, TextOrChatRef, Tokenizer, Turn,
-    decoded_tokens,
+    EncodedExample, EndToken, MAX_BYTES_PER_TOKEN, Padding, TextOrChatRef, Tokenizer, Turn, decoded_tokens,
 };
 
 /// Compiles a regular expression that is a constant of the source.

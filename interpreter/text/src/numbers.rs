@@ -1,15 +1,11 @@
 //! Parses numbers in text written by people and models. docs/language/values.md has the rules.
 
 /// Minus signs: the hyphen, its variants, and the dashes that word processors substitute. The em dash is punctuation.
-const MINUS: [char; 8] = [
-    '-', '\u{2010}', '\u{2011}', '\u{2012}', '\u{2013}', '\u{2212}', '\u{fe63}', '\u{ff0d}',
-];
+const MINUS: [char; 8] = ['-', '\u{2010}', '\u{2011}', '\u{2012}', '\u{2013}', '\u{2212}', '\u{fe63}', '\u{ff0d}'];
 
 /// Thousands separators, including LaTeX's and non-breaking spaces. A plain space counts only before a zero, where no new number
 /// can start: `1 000`.
-const THOUSANDS: [&str; 8] = [
-    ",\\!", ",", "{,}", "\\,", "\u{a0}", "\u{202f}", "\u{2009}", " ",
-];
+const THOUSANDS: [&str; 8] = [",\\!", ",", "{,}", "\\,", "\u{a0}", "\u{202f}", "\u{2009}", " "];
 
 /// Parses the whole trimmed text as a number. A currency sign, a percent sign and a full stop are allowed: `"1,234.5"`, `"-$3"`,
 /// `"+2e3"`, `".5"`, `"12%"`, `"1/2"`; not `"12 apples"`.
@@ -21,8 +17,7 @@ pub fn parse_number(text: &str) -> Option<f64> {
     let unit = rest.strip_prefix('\\').unwrap_or(rest);
     let is_unit = |c: char| c == '%' || is_currency(c);
     let mut after = unit.chars();
-    let is_alone = found.start == 0
-        && (rest.is_empty() || after.next().is_some_and(is_unit) && after.next().is_none());
+    let is_alone = found.start == 0 && (rest.is_empty() || after.next().is_some_and(is_unit) && after.next().is_none());
     found.value.filter(|_| is_alone)
 }
 
@@ -52,27 +47,20 @@ impl NumberMatch {
         let first = from + text[from..].find(|c: char| c.is_ascii_digit())?;
         let before = &text[from..first];
         // `.5`, but not the end of `v1.5` or of `no.5`.
-        let bare = before
-            .strip_suffix('.')
-            .filter(|_| !is_joined(&text[..first - 1]));
+        let bare = before.strip_suffix('.').filter(|_| !is_joined(&text[..first - 1]));
         let (start, is_negative) = sign(text, from, from + bare.unwrap_or(before).len());
         let (mut size, mut end) = match bare {
             Some(_) => fraction(text, first - 1),
             None => plain(text, first),
         };
-        let is_date =
-            before.ends_with('/') && text[..first - 1].ends_with(|c: char| c.is_ascii_digit());
+        let is_date = before.ends_with('/') && text[..first - 1].ends_with(|c: char| c.is_ascii_digit());
         if let Some((part, after)) = ratio(text, end).filter(|_| !is_date) {
             (size, end) = (size.map(|size| size / part), after);
         } else if let Some((part, after)) = rest_of_mixed(text, first, end) {
             (size, end) = (size.map(|size| size + part), after);
         }
         let value = size.map(|size| if is_negative { -size } else { size });
-        Some(NumberMatch {
-            start,
-            end,
-            value: value.filter(|x| x.is_finite()),
-        })
+        Some(NumberMatch { start, end, value: value.filter(|x| x.is_finite()) })
     }
 }
 
@@ -107,10 +95,7 @@ fn without_currency(text: &str) -> Option<&str> {
 }
 
 fn is_currency(c: char) -> bool {
-    matches!(
-        c,
-        '$' | '¢' | '£' | '¥' | '₿' | '\u{20a0}'..='\u{20c0}' | '＄' | '￡' | '￥'
-    )
+    matches!(c, '$' | '¢' | '£' | '¥' | '₿' | '\u{20a0}'..='\u{20c0}' | '＄' | '￡' | '￥')
 }
 
 /// Whether a sign or a point after this text belongs to it.

@@ -16,14 +16,8 @@ pub fn literal(text: &str) -> Option<Json> {
 
 /// Parses a NumPy array of numbers: `[44 19 35]`.
 pub fn array_of_numbers(text: &str) -> Option<Json> {
-    let words = text
-        .trim()
-        .strip_prefix('[')?
-        .strip_suffix(']')?
-        .split_whitespace();
-    words
-        .map(|word| literal(word).filter(Json::is_number))
-        .collect()
+    let words = text.trim().strip_prefix('[')?.strip_suffix(']')?.split_whitespace();
+    words.map(|word| literal(word).filter(Json::is_number)).collect()
 }
 
 /// Parses a leading literal, and returns the rest of the text.
@@ -136,9 +130,7 @@ impl<'a> Reader<'a> {
 
     fn word(&mut self, depth: usize) -> Option<Json> {
         self.0 = self.0.trim_start();
-        let end = self
-            .0
-            .find(|c: char| !c.is_alphanumeric() && !"+-._".contains(c));
+        let end = self.0.find(|c: char| !c.is_alphanumeric() && !"+-._".contains(c));
         match self.take(end.unwrap_or(self.0.len()))? {
             "None" | "nan" | "null" => Some(Json::Null),
             "True" | "true" => Some(Json::Bool(true)),

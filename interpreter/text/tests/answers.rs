@@ -45,9 +45,7 @@ fn fixture() -> Answers {
 }
 
 fn folder(name: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR"))
-        .join("tests/fixtures")
-        .join(name)
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures").join(name)
 }
 
 /// One of the small tokenizers with a chat template.
@@ -71,11 +69,7 @@ fn without_marks(template: &str) -> String {
 fn chat(messages: &Value, given: &Map<String, Value>) -> Conversation {
     let mut row = Map::new();
     let mut others = given.clone();
-    row.extend(
-        others
-            .remove("tools")
-            .map(|tools| ("tools".to_string(), tools)),
-    );
+    row.extend(others.remove("tools").map(|tools| ("tools".to_string(), tools)));
     row.insert("chat_template_kwargs".into(), others.into());
     conversation(messages, &row).unwrap()
 }
@@ -86,16 +80,12 @@ fn halves(whole: &Conversation, opening: usize) -> (Conversation, Conversation) 
 }
 
 fn answer(tokens: &Tokenizer, prompt: &Conversation, response: &Conversation) -> EncodedExample {
-    tokens
-        .encode_example(TextOrChatRef::Chat(prompt), TextOrChatRef::Chat(response))
-        .unwrap()
+    tokens.encode_example(TextOrChatRef::Chat(prompt), TextOrChatRef::Chat(response)).unwrap()
 }
 
 #[test]
 fn messages_have_the_tokens_that_they_have_in_the_whole_conversation() {
-    let Answers {
-        templates, chats, ..
-    } = fixture();
+    let Answers { templates, chats, .. } = fixture();
     assert_eq!(chats.len(), 10);
     let rewrites = |chat: &Chat| chat.template == "think" && chat.messages[3].is_object();
     for case in chats {
@@ -124,20 +114,11 @@ fn texts_have_the_tokens_of_prompt_and_answer_together() {
     for case in fixture().texts {
         let tokens = Tokenizer::load(&folder(&case.tokenizer)).unwrap();
         let about = format!("{}: {:?}", case.tokenizer, case.asked);
-        let made = tokens
-            .encode_example(
-                TextOrChatRef::Text(&case.asked),
-                TextOrChatRef::Text(&case.answer),
-            )
-            .unwrap();
+        let made = tokens.encode_example(TextOrChatRef::Text(&case.asked), TextOrChatRef::Text(&case.answer)).unwrap();
         assert_eq!(made.prompt, case.prompt, "{about}");
         assert_eq!(made.response, case.response, "{about}");
         assert_eq!(made.text, case.answer);
-        assert_eq!(
-            tokens.prompt(TextOrChatRef::Text(&case.asked)).unwrap(),
-            case.prompt,
-            "{about}"
-        );
+        assert_eq!(tokens.prompt(TextOrChatRef::Text(&case.asked)).unwrap(), case.prompt, "{about}");
     }
 }
 
@@ -148,9 +129,7 @@ fn a_text_behind_a_chat_ends_as_the_template_ends_an_answer() {
     let id = |text: &str| tokens.encode(text, false).unwrap()[0];
     let (end, turn) = (id("<|end|>"), id("<|start|>"));
     let last = |prompt: TextOrChatRef, text: &str| {
-        let made = tokens
-            .encode_example(prompt, TextOrChatRef::Text(text))
-            .unwrap();
+        let made = tokens.encode_example(prompt, TextOrChatRef::Text(text)).unwrap();
         made.response[made.response.len() - 2..].to_vec()
     };
     let asked = Conversation::user("Hello");
@@ -158,10 +137,7 @@ fn a_text_behind_a_chat_ends_as_the_template_ends_an_answer() {
     assert_eq!(last(TextOrChatRef::Chat(&asked), "19"), [nine, turn]);
     assert_eq!(last(TextOrChatRef::Text("Hello"), "19"), [nine, end]);
     // One that is there is not doubled, and what stands behind it is no part of the response.
-    assert_eq!(
-        last(TextOrChatRef::Chat(&asked), "19<|start|>\n"),
-        [nine, turn]
-    );
+    assert_eq!(last(TextOrChatRef::Chat(&asked), "19<|start|>\n"), [nine, turn]);
     assert_eq!(last(TextOrChatRef::Text("Hello"), "19<|end|>"), [nine, end]);
     assert_eq!(tokens.eos(), [end, 0, turn]);
     assert_eq!(tokens.unlisted_end().unwrap().text, "<|start|>");
@@ -172,24 +148,11 @@ fn a_text_gets_the_rest_of_the_header_that_the_generation_prompt_leaves_open() {
     // As gpt-oss's: the prompt ends after the role, and the channel is the model's to write.
     let template = "{% for m in messages %}<|start|>{{ m.role }}<|none|>final<|start|>{{ m.content }}<|end|>\
                     {% endfor %}{% if add_generation_prompt %}<|start|>assistant{% endif %}";
-    let (tokens, prompt) = (
-        with_template("tokenizer", template),
-        Conversation::user("2+2?"),
-    );
-    let expected = answer(
-        &tokens,
-        &prompt,
-        &prompt.with([Message::new("assistant", "4")]),
-    );
+    let (tokens, prompt) = (with_template("tokenizer", template), Conversation::user("2+2?"));
+    let expected = answer(&tokens, &prompt, &prompt.with([Message::new("assistant", "4")]));
     for text in ["4", "<|none|>final<|start|>4"] {
-        let found = tokens
-            .encode_example(TextOrChatRef::Chat(&prompt), text.into())
-            .unwrap();
-        assert_eq!(
-            (&found.prompt, &found.response),
-            (&expected.prompt, &expected.response),
-            "{text}"
-        );
+        let found = tokens.encode_example(TextOrChatRef::Chat(&prompt), text.into()).unwrap();
+        assert_eq!((&found.prompt, &found.response), (&expected.prompt, &expected.response), "{text}");
     }
 }
 
@@ -200,20 +163,12 @@ fn a_text_without_anything_before_it_is_read_from_its_first_token() {
     let mut file: Value = serde_json::from_str(&file).unwrap();
     file["post_processor"] = Value::Null;
     std::fs::write(dir.path().join("tokenizer.json"), file.to_string()).unwrap();
-    std::fs::write(
-        dir.path().join("tokenizer_config.json"),
-        r#"{"eos_token": "<|end|>"}"#,
-    )
-    .unwrap();
+    std::fs::write(dir.path().join("tokenizer_config.json"), r#"{"eos_token": "<|end|>"}"#).unwrap();
     let tokens = Tokenizer::load(dir.path()).unwrap();
-    let made = tokens
-        .encode_example(TextOrChatRef::Text(""), TextOrChatRef::Text("12 plus 7"))
-        .unwrap();
+    let made = tokens.encode_example(TextOrChatRef::Text(""), TextOrChatRef::Text("12 plus 7")).unwrap();
     let whole = tokens.encode("12 plus 7<|end|>", false).unwrap();
     assert_eq!([made.prompt, made.response].concat(), whole);
-    let empty = tokens
-        .encode_example(TextOrChatRef::Text(""), TextOrChatRef::Text(""))
-        .unwrap_err();
+    let empty = tokens.encode_example(TextOrChatRef::Text(""), TextOrChatRef::Text("")).unwrap_err();
     assert!(empty.help.is_some(), "{}", empty.message);
 }
 
@@ -247,8 +202,7 @@ fn an_answer_of_weight_0_is_context() {
 
 #[test]
 fn what_the_template_leaves_out_is_said() {
-    let plain =
-        "{% for m in messages %}<|start|>{{ m.role }}\n{{ m.content }}<|end|>\n{% endfor %}";
+    let plain = "{% for m in messages %}<|start|>{{ m.role }}\n{{ m.content }}<|end|>\n{% endfor %}";
     let tokens = with_template("tokenizer", plain);
     let call = json!([{"type": "function", "function": {"name": "weather", "arguments": {}}}]);
     let messages = json!([
@@ -271,8 +225,7 @@ fn what_the_template_leaves_out_is_said() {
         ]
     );
     let all = with_template("tokenizer", &fixture().templates["all"]);
-    let thoughts =
-        json!({"tools": [{"name": "weather"}], "chat_template_kwargs": {"thoughts": true}});
+    let thoughts = json!({"tools": [{"name": "weather"}], "chat_template_kwargs": {"thoughts": true}});
     let whole = conversation(&json!(whole), thoughts.as_object().unwrap()).unwrap();
     let (prompt, rest) = halves(&whole, 1);
     assert_eq!(answer(&all, &prompt, &rest).warnings, []);
@@ -288,16 +241,11 @@ fn a_content_in_parts_is_one_text_where_the_template_reads_no_parts() {
             "{{% if messages[0].content is string %}}{{{{ messages[0].content }}}}/{{% else %}}{template}{{% endif %}}"
         ),
     );
-    let parts = json!([{"role": "user", "content": [{"type": "text", "text": "12 "}, {"type": "text", "text": "plus 7"}]}]);
+    let parts =
+        json!([{"role": "user", "content": [{"type": "text", "text": "12 "}, {"type": "text", "text": "plus 7"}]}]);
     let chat = conversation(&parts, &Map::new()).unwrap();
-    assert_eq!(
-        plain.render(&chat, rlhf_text::Turn::Closed).unwrap(),
-        "12 plus 7<|end|>"
-    );
-    assert_eq!(
-        knowing.render(&chat, rlhf_text::Turn::Closed).unwrap(),
-        "12 /plus 7/"
-    );
+    assert_eq!(plain.render(&chat, rlhf_text::Turn::Closed).unwrap(), "12 plus 7<|end|>");
+    assert_eq!(knowing.render(&chat, rlhf_text::Turn::Closed).unwrap(), "12 /plus 7/");
 }
 
 #[derive(Deserialize)]
@@ -324,8 +272,7 @@ fn the_assistants_tokens_are_those_of_transformers() {
         let tokens = with_template("tokenizer", template);
         let unmarked = with_template("tokenizer", &without_marks(template));
         for case in masks.cases.iter().filter(|c| c.template == *name) {
-            let (prompt, messages) =
-                halves(&Conversation::new(case.messages.clone()), case.opening);
+            let (prompt, messages) = halves(&Conversation::new(case.messages.clone()), case.opening);
             let made = answer(&tokens, &prompt, &messages);
             assert_eq!(made.prompt, case.prompt, "{name}");
             assert_eq!(made.response, case.response, "{name}");
@@ -347,10 +294,7 @@ fn words_that_no_answer_follows_are_no_part_of_the_prompt() {
     let said = Conversation::new([Message::new("assistant", "<think>Well</think>19")]);
     let made = answer(&tokens, &asked, &said);
     let ids = |text: &str| tokens.encode(text, false).unwrap();
-    assert_eq!(
-        made.prompt,
-        ids("<|start|>user\n12 plus 7?<|end|><|start|>assistant\n")
-    );
+    assert_eq!(made.prompt, ids("<|start|>user\n12 plus 7?<|end|><|start|>assistant\n"));
     assert_eq!(made.response, ids("19<|end|>"));
     let messages: Vec<&str> = made.warnings.iter().map(|d| d.message.as_str()).collect();
     assert_eq!(
@@ -368,20 +312,12 @@ fn a_template_that_rewrites_the_prompt_gives_no_response() {
     let tokens = with_template("tokenizer", template);
     let hello = Conversation::user("Hello");
     let refused = |response: &Conversation| {
-        tokens
-            .encode_example(TextOrChatRef::Chat(&hello), TextOrChatRef::Chat(response))
-            .unwrap_err()
+        tokens.encode_example(TextOrChatRef::Chat(&hello), TextOrChatRef::Chat(response)).unwrap_err()
     };
     let d = refused(&hello);
-    assert_eq!(
-        d.message,
-        "the template renders this prompt differently when an answer follows"
-    );
+    assert_eq!(d.message, "the template renders this prompt differently when an answer follows");
     assert_eq!(d.code, "D308");
     let d = refused(&Conversation::new([]));
-    assert_eq!(
-        d.message,
-        "the response has no messages; the messages before it have the roles `user`"
-    );
+    assert_eq!(d.message, "the response has no messages; the messages before it have the roles `user`");
     assert!(d.help.is_some());
 }

@@ -66,18 +66,8 @@ fn hello() -> Conversation {
 fn texts_have_the_ids_of_transformers_and_come_back() {
     let tokens = Tokenizer::load(&small()).unwrap();
     for case in fixture().plain {
-        assert_eq!(
-            tokens.encode(&case.text, false).unwrap(),
-            case.bare,
-            "{:?}",
-            case.text
-        );
-        assert_eq!(
-            tokens.encode(&case.text, true).unwrap(),
-            case.special,
-            "{:?}",
-            case.text
-        );
+        assert_eq!(tokens.encode(&case.text, false).unwrap(), case.bare, "{:?}", case.text);
+        assert_eq!(tokens.encode(&case.text, true).unwrap(), case.special, "{:?}", case.text);
         let without = case.text.replace("<|end|>", "");
         assert_eq!(tokens.decode(&case.special), without);
     }
@@ -91,10 +81,7 @@ fn templates_give_the_text_and_ids_of_transformers() {
         std::fs::write(dir.path().join("chat_template.jinja"), &chats.template).unwrap();
         let tokens = Tokenizer::load(dir.path()).unwrap();
         for case in chats.cases {
-            assert_eq!(
-                tokens.render(&case.messages, Turn::Open).unwrap(),
-                case.text
-            );
+            assert_eq!(tokens.render(&case.messages, Turn::Open).unwrap(), case.text);
             assert_eq!(tokens.chat(&case.messages).unwrap(), case.ids);
             let closed = tokens.render(&case.messages, Turn::Closed).unwrap();
             assert_eq!(closed, case.closed);
@@ -119,14 +106,8 @@ fn a_template_in_the_configuration_is_found_alone_or_among_named_ones() {
         let tokens = Tokenizer::load(dir.path()).unwrap();
         assert_eq!(tokens.render(&hello(), Turn::Open).unwrap(), "<|end|>Hello");
         let tools = json!({"tools": ["weather"]}).as_object().cloned().unwrap();
-        let written = tokens
-            .render(&hello().with_variables(tools), Turn::Open)
-            .unwrap();
-        let expected = if form.is_array() {
-            "weather"
-        } else {
-            "<|end|>Hello"
-        };
+        let written = tokens.render(&hello().with_variables(tools), Turn::Open).unwrap();
+        let expected = if form.is_array() { "weather" } else { "<|end|>Hello" };
         assert_eq!(written, expected);
     }
 }
@@ -147,10 +128,7 @@ fn a_checkpoint_without_a_template_says_so() {
     let fault = tokens.chat(&hello()).unwrap_err();
     assert_eq!(fault.code, "D310");
     assert!(fault.help.is_some());
-    assert_eq!(
-        fault.message,
-        "`chat(…)` needs a chat template and this checkpoint has none"
-    );
+    assert_eq!(fault.message, "`chat(…)` needs a chat template and this checkpoint has none");
 }
 
 #[test]
@@ -165,10 +143,7 @@ fn a_template_that_refuses_or_does_not_parse_says_why() {
     );
     write("{% for m in messages %}");
     let fault = Tokenizer::load(dir.path()).unwrap_err().message;
-    assert!(
-        fault.starts_with("the chat template does not parse: "),
-        "{fault}"
-    );
+    assert!(fault.starts_with("the chat template does not parse: "), "{fault}");
 }
 
 #[test]
@@ -184,8 +159,7 @@ fn a_missing_or_broken_tokenizer_is_named() {
 
 #[test]
 fn smollm2_equals_transformers() {
-    let cases: Vec<Case> =
-        serde_json::from_str(include_str!("fixtures/chat_smollm2.json")).unwrap();
+    let cases: Vec<Case> = serde_json::from_str(include_str!("fixtures/chat_smollm2.json")).unwrap();
     assert_eq!(cases.len(), 3);
     // `./test` puts the model in place and names it; the committed ids are checked where it is.
     let Some(dir) = std::env::var_os("RLHF_SMOLLM2") else {
@@ -193,10 +167,7 @@ fn smollm2_equals_transformers() {
     };
     let tokens = Tokenizer::load(Path::new(&dir)).unwrap();
     for case in cases {
-        assert_eq!(
-            tokens.render(&case.messages, Turn::Open).unwrap(),
-            case.text
-        );
+        assert_eq!(tokens.render(&case.messages, Turn::Open).unwrap(), case.text);
         assert_eq!(tokens.chat(&case.messages).unwrap(), case.ids);
         let closed = tokens.render(&case.messages, Turn::Closed).unwrap();
         assert_eq!(closed, case.closed);
@@ -208,21 +179,9 @@ fn smollm2_equals_transformers() {
 #[test]
 fn a_text_of_megabytes_is_refused_as_a_prompt_and_truncated_as_a_response() {
     let fixture = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/tokenizer");
-    let tokens = Tokenizer::load(fixture.as_ref())
-        .unwrap()
-        .with_context_length(512);
+    let tokens = Tokenizer::load(fixture.as_ref()).unwrap().with_context_length(512);
     let long = "wörd ".repeat(4 << 20);
-    assert_eq!(
-        tokens.prompt(long.as_str().into()).unwrap_err().code,
-        "M119"
-    );
-    let response = tokens
-        .encode_example("?".into(), long.as_str().into())
-        .unwrap()
-        .response;
-    assert!(
-        (513..1 << 19).contains(&response.len()),
-        "{}",
-        response.len()
-    );
+    assert_eq!(tokens.prompt(long.as_str().into()).unwrap_err().code, "M119");
+    let response = tokens.encode_example("?".into(), long.as_str().into()).unwrap().response;
+    assert!((513..1 << 19).contains(&response.len()), "{}", response.len());
 }

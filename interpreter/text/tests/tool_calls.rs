@@ -7,8 +7,7 @@ use rlhf_text::{Tokenizer, big_integers};
 use serde_json::{Value, json};
 
 static TOKENS: LazyLock<Tokenizer> = LazyLock::new(|| {
-    Tokenizer::load(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/tokenizer").as_ref())
-        .unwrap()
+    Tokenizer::load(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/tokenizer").as_ref()).unwrap()
 });
 
 /// The arguments of each call of a tool `f(x)` as JSON, and `!` for an error.
@@ -42,11 +41,7 @@ fn a_value_without_quotes_gets_the_type_of_its_schema() {
         (of("integer"), "3.0", "3"),
         (of("integer"), "3.5", "!"),
         (of("integer"), "null", "!"),
-        (
-            of("integer"),
-            "2954312706550833698643",
-            "2954312706550833698643",
-        ),
+        (of("integer"), "2954312706550833698643", "2954312706550833698643"),
         (of("number"), "1e-3", "0.001"),
         (of("number"), "nan", "!"),
         (of("array"), "['a', None]", r#"["a",null]"#),
@@ -55,36 +50,16 @@ fn a_value_without_quotes_gets_the_type_of_its_schema() {
         (of("object"), "[1]", "!"),
         (union.clone(), "12", "12"),
         (union, "1 2", r#""1 2""#),
-        (
-            json!({ "type": "integer", "enum": [1, "all"] }),
-            "all",
-            r#""all""#,
-        ),
+        (json!({ "type": "integer", "enum": [1, "all"] }), "all", r#""all""#),
         (json!({ "type": "string", "enum": ["a"] }), "zz", "!"),
-        (
-            json!({ "type": "array", "prefixItems": [{}, {}] }),
-            "[1, 2, 3]",
-            "!",
-        ),
+        (json!({ "type": "array", "prefixItems": [{}, {}] }), "[1, 2, 3]", "!"),
         (json!({}), "20", "20"),
         (json!({}), "007", r#""007""#),
     ] {
-        let expected = if expected == "!" {
-            "!".into()
-        } else {
-            format!(r#"{{"x":{expected}}}"#)
-        };
+        let expected = if expected == "!" { "!".into() } else { format!(r#"{{"x":{expected}}}"#) };
         for (form, turn) in [
-            (
-                Elements,
-                format!("<function=f>\n<parameter=x>\n{written}\n</parameter>\n</function>"),
-            ),
-            (
-                Keyed,
-                format!(
-                    "<tool_call>f\n<arg_key>x</arg_key>\n<arg_value>{written}</arg_value>\n</tool_call>"
-                ),
-            ),
+            (Elements, format!("<function=f>\n<parameter=x>\n{written}\n</parameter>\n</function>")),
+            (Keyed, format!("<tool_call>f\n<arg_key>x</arg_key>\n<arg_value>{written}</arg_value>\n</tool_call>")),
         ] {
             assert_eq!(read_after("", form, &turn, &schema), expected, "{turn}");
         }
@@ -109,17 +84,10 @@ fn a_value_with_quotes_gets_the_type_of_its_schema_too() {
         for (form, turn) in [
             (Tagged, format!("<tool_call>{call}</tool_call>")),
             (Marked, format!(r#"[TOOL_CALLS]f[ARGS]{{"x": {written}}}"#)),
-            (
-                Pythonic,
-                format!("<function_calls>f(x={written})</function_calls>"),
-            ),
+            (Pythonic, format!("<function_calls>f(x={written})</function_calls>")),
             (Bare, call.clone()),
         ] {
-            assert_eq!(
-                read_after("", form, &turn, &json!({ "type": kind })),
-                expected,
-                "{turn}"
-            );
+            assert_eq!(read_after("", form, &turn, &json!({ "type": kind })), expected, "{turn}");
         }
     }
 }
@@ -129,64 +97,28 @@ fn every_call_is_read_or_answered_with_an_error() {
     for (form, turn, expected) in [
         (Tagged, "<tool_call>CALL CALL</tool_call>", "1 1"),
         (Tagged, "<tool_call>CALL<tool_call>CALL", "1 1"),
-        (
-            Tagged,
-            "<tool_call>CALL and more</tool_call> Then <tool_call>CALL</tool_call>",
-            "1 ! 1",
-        ),
+        (Tagged, "<tool_call>CALL and more</tool_call> Then <tool_call>CALL</tool_call>", "1 ! 1"),
         (Tagged, "<tool_call></tool_call>", "!"),
-        (
-            Tagged,
-            r#"<tool_call>{"name": "f", "x": 1}</tool_call>"#,
-            "!",
-        ),
-        (
-            Tagged,
-            r#"<tool_call>{"name": "f", "arguments": "{\"x\": 1}"}</tool_call>"#,
-            "1",
-        ),
+        (Tagged, r#"<tool_call>{"name": "f", "x": 1}</tool_call>"#, "!"),
+        (Tagged, r#"<tool_call>{"name": "f", "arguments": "{\"x\": 1}"}</tool_call>"#, "1"),
         (Bare, "CALL; CALL\nCALL", "1 1 1"),
         (Bare, "CALL Done.", "1 !"),
         (Bare, "<|python_tag|>f.call(x=1)", "!"),
         (Bare, "{'name': 'f', 'parameters': {'x': 1}}", "!"),
         (Bare, r#"{"name": "Mount Harrow", "height": 812}"#, ""),
         (Bare, "A call looks like CALL", ""),
-        (
-            Marked,
-            "[TOOL_CALLS][CALL, CALL][TOOL_CALLS]f[CALL_ID]abcdefghi[ARGS]{\"x\": 1}",
-            "1 1 1",
-        ),
+        (Marked, "[TOOL_CALLS][CALL, CALL][TOOL_CALLS]f[CALL_ID]abcdefghi[ARGS]{\"x\": 1}", "1 1 1"),
         (Marked, "[TOOL_CALLS]f{\"x\": 1}", "!"),
         (Elements, "<tool_call>CALL</tool_call>", "!"),
-        (
-            Elements,
-            "<function=f><parameter=x>1</parameter>2</function>",
-            "!",
-        ),
-        (
-            Elements,
-            "<function=f><parameter=y>2<parameter=x>1</parameter></function>",
-            "!",
-        ),
-        (
-            Elements,
-            "<function=f><parameter=x>1</parameter><parameter=x>2</parameter></function>",
-            "!",
-        ),
+        (Elements, "<function=f><parameter=x>1</parameter>2</function>", "!"),
+        (Elements, "<function=f><parameter=y>2<parameter=x>1</parameter></function>", "!"),
+        (Elements, "<function=f><parameter=x>1</parameter><parameter=x>2</parameter></function>", "!"),
         (Keyed, "<tool_call>CALL</tool_call>", "!"),
         (Keyed, "<tool_call>f<arg_key>x</arg_key></tool_call>", "!"),
-        (
-            Pythonic,
-            "<function_calls>f(x=1)\nf( x = 1, )</function_calls>",
-            "1 1",
-        ),
+        (Pythonic, "<function_calls>f(x=1)\nf( x = 1, )</function_calls>", "1 1"),
         (Pythonic, "<function_calls>f(1)</function_calls>", "!"),
         (Pythonic, "<function_calls>f(x=2 - 1)</function_calls>", "!"),
-        (
-            Pythonic,
-            r"<function_calls>f(x=('''a'b''', True, '\d'))</function_calls>",
-            r#"{"x":["a'b",true,"\\d"]}"#,
-        ),
+        (Pythonic, r"<function_calls>f(x=('''a'b''', True, '\d'))</function_calls>", r#"{"x":["a'b",true,"\\d"]}"#),
     ] {
         let turn = turn.replace("CALL_ID", "\0").replace("TOOL_CALLS", "\x01");
         let turn = turn.replace("CALL", r#"{"name": "f", "arguments": {"x": 1}}"#);
@@ -198,8 +130,7 @@ fn every_call_is_read_or_answered_with_an_error() {
 
 #[test]
 fn a_draft_in_a_thought_is_no_call() {
-    let call =
-        |x: u8| format!(r#"<tool_call>{{"name": "f", "arguments": {{"x": {x}}}}}</tool_call>"#);
+    let call = |x: u8| format!(r#"<tool_call>{{"name": "f", "arguments": {{"x": {x}}}}}</tool_call>"#);
     let (draft, real) = (call(0), call(1));
     for (asked, turn, is_called) in [
         ("", format!("<think>{draft}</think>{real}"), true),
@@ -208,18 +139,10 @@ fn a_draft_in_a_thought_is_no_call() {
         ("", format!("{real}<think>{draft}</think>"), true),
         ("", format!("I use no <think> tag.\n{real}"), true),
         ("<think>\n", format!("I could write {draft}"), false),
-        (
-            "<think>\n",
-            format!("<tool_call>{{ </think>{real} </think>"),
-            true,
-        ),
+        ("<think>\n", format!("<tool_call>{{ </think>{real} </think>"), true),
         ("<think>\n\n</think>\n\n", real.clone(), true),
     ] {
         let expected = if is_called { r#"{"x":1}"# } else { "" };
-        assert_eq!(
-            read_after(asked, Tagged, &turn, &json!({})),
-            expected,
-            "{asked}{turn}"
-        );
+        assert_eq!(read_after(asked, Tagged, &turn, &json!({})), expected, "{asked}{turn}");
     }
 }

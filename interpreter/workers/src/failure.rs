@@ -30,11 +30,7 @@ pub(crate) struct Failure {
 impl Failure {
     /// A failure without a traceback.
     pub(crate) fn new(cause: Cause, what: String) -> Failure {
-        Failure {
-            what,
-            cause,
-            ..Failure::default()
-        }
+        Failure { what, cause, ..Failure::default() }
     }
 
     /// A failure for a return value that is not a score.

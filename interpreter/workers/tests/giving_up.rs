@@ -29,28 +29,16 @@ class Game:
 #[test]
 fn calls_that_hang_end_when_the_work_is_given_up_and_leave_no_process() {
     let folder = Folder::new("RLHF_PYTHON", &[("user.py", USER)]);
-    let pool = |name: &str| {
-        folder.pool(&format!(
-            "reward r() -> float = python(\"user.py:{name}\", otherwise: 0)"
-        ))
-    };
+    let pool = |name: &str| folder.pool(&format!("reward r() -> float = python(\"user.py:{name}\", otherwise: 0)"));
     let (hangs, raises) = (pool("hangs"), pool("raises"));
     let place = |_| String::new();
     let env = "env e() = python(\"user.py:Game\", turns: 2, otherwise: 0)";
     let mut env = folder.start(env, RewardUse::Unread).unwrap();
     reset(&mut env, 1);
 
-    assert!(
-        raises
-            .score(&[vec![]], &RunContext::default(), &place)
-            .is_ok()
-    );
+    assert!(raises.score(&[vec![]], &RunContext::default(), &place).is_ok());
     progress::stopping_flag().store(true, Ordering::SeqCst);
-    assert!(
-        raises
-            .score(&[vec![]], &RunContext::default(), &place)
-            .is_err()
-    );
+    assert!(raises.score(&[vec![]], &RunContext::default(), &place).is_err());
 
     let (text, calls) = (String::new(), vec![]);
     env.submit(0, &Request::Turn { text, calls });

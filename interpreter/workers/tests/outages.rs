@@ -70,22 +70,14 @@ fn plan(folder: &Folder, lines: &str) {
 
 /// `source` lacks its last arguments.
 fn pool(folder: &Folder, source: &str) -> Pool {
-    let name = if source.contains("batch") {
-        "completion"
-    } else {
-        "t"
-    };
-    folder.pool(&format!(
-        "reward r({name}: text) -> float = {source}, workers: 1, otherwise: -1)"
-    ))
+    let name = if source.contains("batch") { "completion" } else { "t" };
+    folder.pool(&format!("reward r({name}: text) -> float = {source}, workers: 1, otherwise: -1)"))
 }
 
 fn score(pool: &Pool, texts: &[&str]) -> Result<(Vec<f64>, f64), String> {
     let calls: Vec<_> = texts.iter().map(|text| vec![json!(text)]).collect();
     let scored = pool.score(&calls, &RunContext::default(), &|i| format!("row {i}"));
-    scored
-        .map(|scored| (scored.values, scored.failed))
-        .map_err(|d| format!("{} {}", d.code, d.message))
+    scored.map(|scored| (scored.values, scored.failed)).map_err(|d| format!("{} {}", d.code, d.message))
 }
 
 #[test]
@@ -110,11 +102,7 @@ fn a_reward_has_the_scores_of_an_unbroken_run_after_an_outage_or_a_signal() {
                 ] {
                     plan(&folder, outage);
                     let scored = score(&pool, &["1", "2", "3"]);
-                    assert_eq!(
-                        scored,
-                        Ok((vec![1.0, 2.0, 3.0], 0.0)),
-                        "{function} {outage}"
-                    );
+                    assert_eq!(scored, Ok((vec![1.0, 2.0, 3.0], 0.0)), "{function} {outage}");
                     assert_eq!(folder.read("plan"), "");
                 }
             });
@@ -131,10 +119,7 @@ fn an_outage_beyond_the_timeout_ends_the_run_whatever_otherwise_says() {
         plan(&folder, &format!("always {error}"));
         // The first is scored without the sandbox, which does not make the others its own failures.
         let said = score(&pool, &["no code", "1", "2"]).unwrap_err();
-        assert!(
-            said.starts_with("R403 `r` is unavailable") && said.ends_with("(no answer for 1 s)"),
-            "{said}"
-        );
+        assert!(said.starts_with("R403 `r` is unavailable") && said.ends_with("(no answer for 1 s)"), "{said}");
     }
 }
 
@@ -142,18 +127,12 @@ fn an_outage_beyond_the_timeout_ends_the_run_whatever_otherwise_says() {
 fn responses_that_fail_by_themselves_get_otherwise_until_all_do_for_long() {
     let folder = folder();
     let pool = pool(&folder, "python(\"user.py:each\", timeout: 5");
-    assert_eq!(
-        score(&pool, &["1", "crash", "connects", "x"]),
-        Ok((vec![1.0, -1.0, -1.0, -1.0], 0.75))
-    );
+    assert_eq!(score(&pool, &["1", "crash", "connects", "x"]), Ok((vec![1.0, -1.0, -1.0, -1.0], 0.75)));
     for _ in 0..4 {
         assert_eq!(score(&pool, &["x"; 16]), Ok((vec![-1.0; 16], 1.0)));
     }
     let said = score(&pool, &["x"; 16]).unwrap_err();
-    assert!(
-        said.contains("every response of 5 batches in a row"),
-        "{said}"
-    );
+    assert!(said.contains("every response of 5 batches in a row"), "{said}");
 }
 
 #[test]
@@ -164,8 +143,7 @@ fn programs_and_forks_of_a_reward_die_of_sigterm() {
 }
 
 fn environment(folder: &Folder, name: &str, timeout: u32) -> Environment {
-    let env =
-        format!("env e() = python(\"user.py:{name}\", turns: 9, timeout: {timeout}, otherwise: 0)");
+    let env = format!("env e() = python(\"user.py:{name}\", turns: 9, timeout: {timeout}, otherwise: 0)");
     folder.start(&env, RewardUse::Unread).unwrap()
 }
 
@@ -183,11 +161,9 @@ fn an_episode_is_replayed_after_an_outage_or_a_signal() {
         outcome
     };
     let unbroken = play("").unwrap();
-    for outage in [
-        "ConnectionRefusedError()\nConnectionRefusedError()",
-        "RuntimeError()\nRuntimeError()",
-        "signal_job()",
-    ] {
+    for outage in
+        ["ConnectionRefusedError()\nConnectionRefusedError()", "RuntimeError()\nRuntimeError()", "signal_job()"]
+    {
         assert_eq!(play(outage).as_ref(), Ok(&unbroken), "{outage}");
     }
     assert_eq!(play("KeyError(1)"), Err("KeyError: 1".into()));
@@ -195,10 +171,9 @@ fn an_episode_is_replayed_after_an_outage_or_a_signal() {
 
 #[test]
 fn an_environment_that_stays_away_or_cannot_be_replayed_ends_the_run() {
-    for (name, timeout, outage, says) in [
-        ("Game", 1, "always ConnectionError()", "`timeout:`"),
-        ("Unseeded", 60, "ConnectionError()", "replayed"),
-    ] {
+    for (name, timeout, outage, says) in
+        [("Game", 1, "always ConnectionError()", "`timeout:`"), ("Unseeded", 60, "ConnectionError()", "replayed")]
+    {
         let folder = folder();
         let mut env = environment(&folder, name, timeout);
         reset(&mut env, 7);

@@ -5,28 +5,18 @@ use std::path::PathBuf;
 use rlhf_base::Result;
 use rlhf_lang::graph::{Elem, Reward, RewardSource};
 use rlhf_lang::source::Span;
-use rlhf_workers::reward::{
-    ContextField, IMPORT_TIMEOUT, Pool, Python, RunContext, Scored, TrainerState,
-};
+use rlhf_workers::reward::{ContextField, IMPORT_TIMEOUT, Pool, Python, RunContext, Scored, TrainerState};
 use serde_json::{Value as Json, json};
 
 /// A pool for the function `score` of such a file, and the folder that has it.
-fn pool(
-    text: &str,
-    params: &[(&str, Elem)],
-    otherwise: Option<f64>,
-) -> Result<(Pool, tempfile::TempDir)> {
+fn pool(text: &str, params: &[(&str, Elem)], otherwise: Option<f64>) -> Result<(Pool, tempfile::TempDir)> {
     let folder = tempfile::tempdir().unwrap();
     std::fs::write(folder.path().join("rules.py"), text).unwrap();
     let reward = Reward {
         name: "exact".into(),
         params: params.iter().map(|(n, e)| ((*n).into(), *e)).collect(),
         result: Elem::Float,
-        source: RewardSource::Python {
-            file: "rules.py".into(),
-            function: "score".into(),
-            span: Span::default(),
-        },
+        source: RewardSource::Python { file: "rules.py".into(), function: "score".into(), span: Span::default() },
         timeout: Some(20.0),
         otherwise: otherwise.map(rlhf_lang::graph::Const::Float),
         workers: None,
@@ -50,12 +40,7 @@ fn context() -> RunContext {
         prompts: vec![json!("p"), json!([{"role": "user", "content": "qq"}])],
         rows: vec![],
         data_source: "openai/gsm8k".into(),
-        trainer_state: TrainerState {
-            epoch: 0.5,
-            global_step: 3,
-            max_steps: 10,
-            ..TrainerState::default()
-        },
+        trainer_state: TrainerState { epoch: 0.5, global_step: 3, max_steps: 10, ..TrainerState::default() },
     }
 }
 
@@ -109,19 +94,10 @@ fn verls_functions_are_given_the_data_set_and_what_they_do_not_name() {
                 \x20   return {'score': extra_info['index'], 'acc': solution_str == ground_truth, 'pred': solution_str}\n";
     let params = [RESPONSE, ("answer", Elem::Text), ("index", Elem::Int)];
     let (pool, _folder) = pool(text, &params, None).unwrap();
-    let scored = score(
-        &pool,
-        &[
-            vec![json!("ab"), json!("ab"), json!(4)],
-            vec![json!("c"), json!("d"), json!(5)],
-        ],
-    );
+    let scored = score(&pool, &[vec![json!("ab"), json!("ab"), json!(4)], vec![json!("c"), json!("d"), json!(5)]]);
     assert_eq!(scored.values, [4.0, 5.0]);
     assert_eq!(json!(scored.logs.metrics), json!({"acc": 0.5}));
-    assert_eq!(
-        json!(scored.logs.extra),
-        json!([{"acc": true, "pred": "ab"}, {"acc": false, "pred": "c"}])
-    );
+    assert_eq!(json!(scored.logs.extra), json!([{"acc": true, "pred": "ab"}, {"acc": false, "pred": "c"}]));
 }
 
 #[test]
@@ -168,10 +144,7 @@ fn a_function_that_waits_does_so_for_all_responses_at_a_time() {
     let expected = (0..40).map(|i| if i == 7 { -1.0 } else { f64::from(i) });
     assert_eq!(scored.values, expected.collect::<Vec<_>>());
     let warning = scored.warning.unwrap().message;
-    assert!(
-        warning.contains("failed on 1 of 40 responses (first on row 8: line 7, ValueError: 7)"),
-        "{warning}"
-    );
+    assert!(warning.contains("failed on 1 of 40 responses (first on row 8: line 7, ValueError: 7)"), "{warning}");
 }
 
 #[test]
@@ -184,10 +157,7 @@ fn none_leaves_a_response_to_other_rewards() {
     let scored = score(&pool, &[task("code"), task("code")]);
     assert_eq!(scored.values, [0.0, 0.0]);
     let warning = scored.warning.unwrap().message;
-    assert!(
-        warning.contains("returned none for every response so far"),
-        "{warning}"
-    );
+    assert!(warning.contains("returned none for every response so far"), "{warning}");
     let scored = score(&pool, &[task("math"), task("code")]);
     assert_eq!((scored.values, scored.warning), (vec![1.0, 0.0], None));
     assert_eq!(score(&pool, &[task("code"), task("code")]).warning, None);

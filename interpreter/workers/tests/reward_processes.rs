@@ -46,11 +46,7 @@ impl Scene {
     }
 
     fn python(&self, timeout: f64) -> Pool {
-        let source = RewardSource::Python {
-            file: "rules.py".into(),
-            function: "score".into(),
-            span: Span::default(),
-        };
+        let source = RewardSource::Python { file: "rules.py".into(), function: "score".into(), span: Span::default() };
         self.pool(source, timeout)
     }
 
@@ -77,9 +73,7 @@ impl Scene {
 fn scores(pool: &Pool, responses: &[&str]) -> Vec<f64> {
     let calls: Vec<_> = responses.iter().map(|r| vec![json!(r)]).collect();
     let place = |call: usize| format!("row {}", call + 1);
-    pool.score(&calls, &RunContext::default(), &place)
-        .unwrap()
-        .values
+    pool.score(&calls, &RunContext::default(), &place).unwrap().values
 }
 
 /// Starts programs without an end: one below the reward, one in a session of its own, one that has left its parent.
@@ -96,10 +90,7 @@ const HELPERS: &str = "import os, subprocess, sys\n\
 
 #[test]
 fn a_pool_that_is_dropped_leaves_no_process() {
-    let scene = Scene::new(
-        "rules.py",
-        &format!("{HELPERS}def score(x):\n    helpers()\n    return 1\n"),
-    );
+    let scene = Scene::new("rules.py", &format!("{HELPERS}def score(x):\n    helpers()\n    return 1\n"));
     let pool = scene.python(20.0);
     assert_eq!(scores(&pool, &["a", "b", "c"]), [1.0; 3]);
     assert!(scene.processes().len() >= 9, "{:?}", scene.processes());
@@ -109,10 +100,8 @@ fn a_pool_that_is_dropped_leaves_no_process() {
 
 #[test]
 fn a_call_that_is_late_ends_with_what_it_runs() {
-    let scene = Scene::new(
-        "rules.py",
-        &format!("{HELPERS}def score(x):\n    helpers()\n    subprocess.run(endless)\n"),
-    );
+    let scene =
+        Scene::new("rules.py", &format!("{HELPERS}def score(x):\n    helpers()\n    subprocess.run(endless)\n"));
     let pool = scene.python(0.5);
     assert_eq!(scores(&pool, &["a", "b"]), [-1.0; 2]);
     // A worker that waits for the next call may be there.
@@ -131,10 +120,7 @@ fn a_child_that_comes_back_does_not_answer() {
             ),
         );
         let pool = scene.python(20.0);
-        assert_eq!(
-            scores(&pool, &["1", "2", "3", "4", "5"]),
-            [1.0, 2.0, 3.0, 4.0, 5.0]
-        );
+        assert_eq!(scores(&pool, &["1", "2", "3", "4", "5"]), [1.0, 2.0, 3.0, 4.0, 5.0]);
     }
 }
 
@@ -166,10 +152,7 @@ fn a_program_is_not_waited_for_longer_than_its_limit() {
         ("sleep 1000".to_string(), -1.0),
         ("setsid sleep 1000 &\nwait".to_string(), -1.0),
     ] {
-        let scene = Scene::new(
-            "score.sh",
-            &format!("#!/bin/sh\ncd \"$(dirname \"$0\")\"\n{rest}\n"),
-        );
+        let scene = Scene::new("score.sh", &format!("#!/bin/sh\ncd \"$(dirname \"$0\")\"\n{rest}\n"));
         let pool = scene.command("./score.sh", 2.0);
         let start = Instant::now();
         assert_eq!(scores(&pool, &["a", "b"]), [expected; 2], "{rest}");

@@ -30,11 +30,7 @@ fn reward(params: &[(&str, Elem)], source: RewardSource) -> Reward {
 const TEXTS: [(&str, Elem); 2] = [("response", Elem::Text), ("answer", Elem::Text)];
 
 fn python(params: &[(&str, Elem)]) -> Reward {
-    let source = RewardSource::Python {
-        file: "rules.py".into(),
-        function: "score".into(),
-        span: Span::default(),
-    };
+    let source = RewardSource::Python { file: "rules.py".into(), function: "score".into(), span: Span::default() };
     reward(params, source)
 }
 
@@ -45,15 +41,7 @@ fn command(words: &str) -> Reward {
 
 fn http(url: String) -> Reward {
     let span = Span::default();
-    reward(
-        &TEXTS,
-        RewardSource::Http {
-            url,
-            span,
-            headers: vec![],
-            judge: None,
-        },
-    )
+    reward(&TEXTS, RewardSource::Http { url, span, headers: vec![], judge: None })
 }
 
 fn start(reward: &Reward, folder: &Path) -> rlhf_base::Result<Pool> {
@@ -85,14 +73,11 @@ fn calls(rows: &[(&str, &str)]) -> Vec<Vec<Json>> {
 
 fn scores(reward: &Reward, folder: &Path, rows: &[(&str, &str)]) -> Vec<f64> {
     let pool = start(reward, folder).unwrap();
-    pool.score(&calls(rows), &RunContext::default(), &place)
-        .unwrap()
-        .values
+    pool.score(&calls(rows), &RunContext::default(), &place).unwrap().values
 }
 
 fn refused(reward: &Reward, folder: &Path, rows: &[(&str, &str)]) -> Diagnostic {
-    let scored = start(reward, folder)
-        .and_then(|pool| pool.score(&calls(rows), &RunContext::default(), &place));
+    let scored = start(reward, folder).and_then(|pool| pool.score(&calls(rows), &RunContext::default(), &place));
     *scored.unwrap_err()
 }
 
@@ -111,23 +96,11 @@ fn a_function_with_trls_signature_gets_lists_once_a_batch() {
          \x20   assert completions[0][0]['role'] == 'assistant'\n\
          \x20   return [len(p) + 10.0 * (t == a) for p, t, a in zip(prompts, texts, kwargs['answer'])]\n",
     );
-    let params = [
-        ("completion", Elem::Chat),
-        ("prompt", Elem::Text),
-        ("answer", Elem::Text),
-    ];
+    let params = [("completion", Elem::Chat), ("prompt", Elem::Text), ("answer", Elem::Text)];
     let said = |text: &str| json!([{"role": "assistant", "content": text}]);
     let pool = start(&python(&params), folder.path()).unwrap();
-    let calls = [
-        vec![said("4"), json!("2 + 2"), json!("4")],
-        vec![said("5"), json!("1"), json!("6")],
-    ];
-    assert_eq!(
-        pool.score(&calls, &RunContext::default(), &place)
-            .unwrap()
-            .values,
-        [15.0, 1.0]
-    );
+    let calls = [vec![said("4"), json!("2 + 2"), json!("4")], vec![said("5"), json!("1"), json!("6")]];
+    assert_eq!(pool.score(&calls, &RunContext::default(), &place).unwrap().values, [15.0, 1.0]);
 }
 
 #[test]
@@ -139,10 +112,7 @@ fn none_of_a_trl_function_is_a_failure_of_its_row_unless_otherwise_says_more() {
     );
     let mut reward = python(&TEXTS);
     let d = refused(&reward, folder.path(), &ROWS);
-    assert_eq!(
-        (d.code.as_str(), d.message.as_str()),
-        ("R403", "`exact` failed on row 2: returned none, not float")
-    );
+    assert_eq!((d.code.as_str(), d.message.as_str()), ("R403", "`exact` failed on row 2: returned none, not float"));
     assert!(d.help.unwrap().contains("`otherwise: 0`"));
     reward.otherwise = Some(rlhf_lang::graph::Const::Float(0.0));
     assert_eq!(scores(&reward, folder.path(), &ROWS), [1.0, 0.0, 1.0]);
@@ -150,10 +120,7 @@ fn none_of_a_trl_function_is_a_failure_of_its_row_unless_otherwise_says_more() {
 
 #[test]
 fn a_trl_function_that_gives_another_number_of_values_is_told() {
-    let folder = script(
-        "rules.py",
-        "def score(completions, **kwargs):\n    return [1.0]\n",
-    );
+    let folder = script("rules.py", "def score(completions, **kwargs):\n    return [1.0]\n");
     assert_eq!(
         refused(&python(&TEXTS), folder.path(), &ROWS).message,
         "`exact` failed on row 1: returned 1 values for 3 completions"
@@ -168,29 +135,14 @@ fn a_function_with_verls_signature_gets_its_arguments_by_name() {
          \x20   assert data_source == 'sums' and extra_info['num_turns'] == 2\n\
          \x20   return {'score': float(solution_str == ground_truth), 'format': 1}\n",
     );
-    let params = [
-        ("response", Elem::Text),
-        ("answer", Elem::Text),
-        ("data_source", Elem::Text),
-    ];
+    let params = [("response", Elem::Text), ("answer", Elem::Text), ("data_source", Elem::Text)];
     let pool = start(&python(&params), folder.path()).unwrap();
-    let calls = [
-        vec![json!("4"), json!("4"), json!("sums")],
-        vec![json!("4"), json!("5"), json!("sums")],
-    ];
-    assert_eq!(
-        pool.score(&calls, &RunContext::default(), &place)
-            .unwrap()
-            .values,
-        [1.0, 0.0]
-    );
+    let calls = [vec![json!("4"), json!("4"), json!("sums")], vec![json!("4"), json!("5"), json!("sums")]];
+    assert_eq!(pool.score(&calls, &RunContext::default(), &place).unwrap().values, [1.0, 0.0]);
     let alone = [("response", Elem::Text), ("level", Elem::Text)];
     let d = start(&python(&alone), folder.path()).err().unwrap();
     assert_eq!(d.code, "D312");
-    assert_eq!(
-        d.message,
-        "`score` of `rules.py` takes `ground_truth`, which the reward does not declare"
-    );
+    assert_eq!(d.message, "`score` of `rules.py` takes `ground_truth`, which the reward does not declare");
     assert!(d.help.unwrap().contains("(response, level)"));
 }
 
@@ -211,27 +163,19 @@ fn a_program_reads_an_object_a_line_and_writes_a_number_a_line() {
 
 #[test]
 fn a_script_of_the_programs_folder_runs_with_its_words() {
-    let folder = script(
-        "run tests.sh",
-        "#!/bin/sh\nwhile read -r line; do echo \"$1\"; done\n",
-    );
+    let folder = script("run tests.sh", "#!/bin/sh\nwhile read -r line; do echo \"$1\"; done\n");
     let reward = command("'./run tests.sh' 0.25");
     assert_eq!(scores(&reward, folder.path(), &ROWS), [0.25; 3]);
 }
 
 #[test]
 fn a_program_that_fails_is_told_with_its_row_and_its_words() {
-    let folder = script(
-        "fails.sh",
-        "#!/bin/sh\nread -r line; echo 1\nread -r line; echo 'no memory left' >&2; exit 3\n",
-    );
+    let folder =
+        script("fails.sh", "#!/bin/sh\nread -r line; echo 1\nread -r line; echo 'no memory left' >&2; exit 3\n");
     let mut reward = command("./fails.sh");
     reward.workers = None;
     let d = refused(&reward, folder.path(), &ROWS);
-    assert_eq!(
-        d.message,
-        "`exact` failed on row 2: the program ended with exit status 3 after 1 line for 3 calls"
-    );
+    assert_eq!(d.message, "`exact` failed on row 2: the program ended with exit status 3 after 1 line for 3 calls");
     assert!(d.help.unwrap().contains("no memory left"));
     for (line, said) in [
         ("high", "wrote \"high\", not a number"),
@@ -246,18 +190,12 @@ fn a_program_that_fails_is_told_with_its_row_and_its_words() {
         );
     }
     let d = refused(&command("./missing.sh"), folder.path(), &ROWS);
-    assert_eq!(
-        (d.code.as_str(), d.message.as_str()),
-        ("D312", "there is no program `./missing.sh`")
-    );
+    assert_eq!((d.code.as_str(), d.message.as_str()), ("D312", "there is no program `./missing.sh`"));
     let d = refused(&command("sh 'open"), folder.path(), &ROWS);
     assert_eq!(d.message, "`sh 'open` is not a command");
     let d = refused(&command("no-such-program-here"), folder.path(), &ROWS);
     // Found before the first response is sampled, though `otherwise` could stand for every call.
-    assert_eq!(
-        (d.code.as_str(), d.message.as_str()),
-        ("D312", "there is no program `no-such-program-here`")
-    );
+    assert_eq!((d.code.as_str(), d.message.as_str()), ("D312", "there is no program `no-such-program-here`"));
 }
 
 #[test]
@@ -270,9 +208,7 @@ fn a_program_that_hangs_is_ended_at_the_timeout() {
 }
 
 /// A service that gives these answers, one a connection, and its requests' bodies. An answer breaks off at `✂`.
-fn service(
-    answers: &'static [(u16, &'static str)],
-) -> (String, std::thread::JoinHandle<Vec<Json>>) {
+fn service(answers: &'static [(u16, &'static str)]) -> (String, std::thread::JoinHandle<Vec<Json>>) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let url = format!("http://{}/score", listener.local_addr().unwrap());
     let thread = std::thread::spawn(move || {
@@ -300,9 +236,7 @@ fn service(
             let length = sent.len() + cut.len();
             let head = format!("{head}content-length: {length}\r\nconnection: close\r\n\r\n");
             let mut stream = reader.into_inner();
-            stream
-                .write_all(format!("{head}{sent}").as_bytes())
-                .unwrap();
+            stream.write_all(format!("{head}{sent}").as_bytes()).unwrap();
         }
         bodies
     });
@@ -332,17 +266,8 @@ fn a_service_is_asked_once_a_batch_and_again_where_it_is_busy() {
 fn a_first_batch_that_is_refused_gets_otherwise_if_a_call_alone_is_answered() {
     let folder = tempfile::tempdir().unwrap();
     // The batch, its first call, that call as the control, and both once more.
-    let (url, _requests) = service(&[
-        (400, "no"),
-        (200, "[1]"),
-        (200, "[1]"),
-        (400, "no"),
-        (200, "[1]"),
-    ]);
-    let reward = Reward {
-        otherwise: Some(rlhf_lang::graph::Const::Float(-1.0)),
-        ..http(url)
-    };
+    let (url, _requests) = service(&[(400, "no"), (200, "[1]"), (200, "[1]"), (400, "no"), (200, "[1]")]);
+    let reward = Reward { otherwise: Some(rlhf_lang::graph::Const::Float(-1.0)), ..http(url) };
     assert_eq!(scores(&reward, folder.path(), &ROWS), [-1.0; 3]);
 }
 
@@ -358,23 +283,14 @@ fn an_answer_that_breaks_off_is_asked_for_again() {
 fn what_a_service_gets_wrong_is_told() {
     let folder = tempfile::tempdir().unwrap();
     for (answers, said) in [
-        (
-            &[(200, "[1, null, 1]")][..],
-            "row 2: returned none, not float",
-        ),
+        (&[(200, "[1, null, 1]")][..], "row 2: returned none, not float"),
         (&[(200, "[1]")], "row 1: URL gave 1 numbers for 3 calls"),
         (
             &[(200, "{\"value\": 1}")],
             "row 1: URL answered with neither a list of numbers nor an object with one in `scores`",
         ),
-        (
-            &[(200, "<html>Welcome</html>")],
-            "row 1: URL answered with invalid JSON: `<html>Welcome</html>`",
-        ),
-        (
-            &[(404, "no such path")],
-            "row 1: URL answered with status 404: no such path",
-        ),
+        (&[(200, "<html>Welcome</html>")], "row 1: URL answered with invalid JSON: `<html>Welcome</html>`"),
+        (&[(404, "no such path")], "row 1: URL answered with status 404: no such path"),
     ] {
         let (url, _requests) = service(answers);
         let d = refused(&http(url.clone()), folder.path(), &ROWS);
@@ -388,10 +304,7 @@ fn a_service_that_stays_away_or_refuses_everything_ends_the_run_whatever_otherwi
     let folder = tempfile::tempdir().unwrap();
     let mut reward = http(String::new());
     reward.otherwise = Some(rlhf_lang::graph::Const::Float(-1.0));
-    let at = |url| Reward {
-        source: http(url).source,
-        ..reward.clone()
-    };
+    let at = |url| Reward { source: http(url).source, ..reward.clone() };
     let (url, requests) = service(&[(404, "no such path")]);
     assert_eq!(
         refused(&at(url.clone()), folder.path(), &ROWS).message,
@@ -399,15 +312,9 @@ fn a_service_that_stays_away_or_refuses_everything_ends_the_run_whatever_otherwi
     );
     // The server's port is closed now.
     requests.join().unwrap();
-    let away = Reward {
-        timeout: Some(0.1),
-        ..at(url)
-    };
+    let away = Reward { timeout: Some(0.1), ..at(url) };
     let said = refused(&away, folder.path(), &ROWS).message;
-    assert!(
-        said.starts_with("`exact` is unavailable") && said.ends_with("(no answer for 0.1 s)"),
-        "{said}"
-    );
+    assert!(said.starts_with("`exact` is unavailable") && said.ends_with("(no answer for 0.1 s)"), "{said}");
 
     // The second batch is refused and the first is answered again, twice; then the first is refused too.
     const GOOD: (u16, &str) = (200, "[1, 1, 1]");

@@ -24,16 +24,9 @@ impl Setup {
         std::fs::write(dir.path().join("rules.py"), source).unwrap();
         let reward = Reward {
             name: "exact".into(),
-            params: vec![
-                ("response".into(), Elem::Text),
-                ("answer".into(), Elem::Text),
-            ],
+            params: vec![("response".into(), Elem::Text), ("answer".into(), Elem::Text)],
             result: Elem::Float,
-            source: RewardSource::Python {
-                file: "rules.py".into(),
-                function: "score".into(),
-                span: Span::default(),
-            },
+            source: RewardSource::Python { file: "rules.py".into(), function: "score".into(), span: Span::default() },
             timeout: Some(20.0),
             otherwise: None,
             workers: Some(2),
@@ -46,11 +39,7 @@ impl Setup {
     }
 
     fn pool(&self) -> Result<Pool> {
-        let python = Python {
-            executable: python(),
-            log: Some(self.dir.path().join("log")),
-            start: IMPORT_TIMEOUT,
-        };
+        let python = Python { executable: python(), log: Some(self.dir.path().join("log")), start: IMPORT_TIMEOUT };
         Pool::start(&self.reward, self.dir.path(), &python)
     }
 }
@@ -77,9 +66,7 @@ fn results_come_in_the_order_of_the_calls_whatever_the_code_prints_or_reads() {
     let texts: Vec<String> = (0..100).map(|i| "é".repeat(i)).collect();
     let texts: Vec<&str> = texts.iter().map(String::as_str).collect();
     let pool = setup.pool().unwrap();
-    let scored = pool
-        .score(&calls(&texts), &RunContext::default(), &place)
-        .unwrap();
+    let scored = pool.score(&calls(&texts), &RunContext::default(), &place).unwrap();
     assert_eq!(scored.values, (0..100).map(f64::from).collect::<Vec<_>>());
     assert_eq!(scored.warning, None);
     drop(pool);
@@ -89,17 +76,9 @@ fn results_come_in_the_order_of_the_calls_whatever_the_code_prints_or_reads() {
 
 #[test]
 fn a_call_that_raises_stops_the_run_with_its_line_and_traceback() {
-    let setup =
-        Setup::new("def half(n):\n    return 1 / n\n\ndef score(x):\n    return half(len(x))\n");
-    let fault = setup
-        .pool()
-        .unwrap()
-        .score(&calls(&["ab", ""]), &RunContext::default(), &place)
-        .unwrap_err();
-    assert_eq!(
-        fault.message,
-        "`exact` failed on row 2: line 2, ZeroDivisionError: division by zero"
-    );
+    let setup = Setup::new("def half(n):\n    return 1 / n\n\ndef score(x):\n    return half(len(x))\n");
+    let fault = setup.pool().unwrap().score(&calls(&["ab", ""]), &RunContext::default(), &place).unwrap_err();
+    assert_eq!(fault.message, "`exact` failed on row 2: line 2, ZeroDivisionError: division by zero");
     let help = fault.help.unwrap();
     assert!(help.contains("return half(len(x))"), "{help}");
     assert!(help.contains("`otherwise: 0`"), "{help}");
@@ -121,12 +100,8 @@ fn otherwise_takes_the_place_of_failures_and_they_are_counted() {
     );
     setup.reward.otherwise = Some(rlhf_lang::graph::Const::Float(-0.5));
     let pool = setup.pool().unwrap();
-    let names = [
-        "ok", "raise", "exit", "ok", "none", "text", "nan", "quit", "ok",
-    ];
-    let scored = pool
-        .score(&calls(&names), &RunContext::default(), &place)
-        .unwrap();
+    let names = ["ok", "raise", "exit", "ok", "none", "text", "nan", "quit", "ok"];
+    let scored = pool.score(&calls(&names), &RunContext::default(), &place).unwrap();
     let expected = names.map(|n| if n == "ok" { 1.0 } else { -0.5 });
     assert_eq!(scored.values, expected);
     let warning = scored.warning.unwrap();
@@ -137,19 +112,9 @@ fn otherwise_takes_the_place_of_failures_and_they_are_counted() {
         "`exact` failed on 6 of 9 responses (first on row 2: line 3, ValueError: bad raise); \
          `otherwise: -0.5` used"
     );
-    assert!(
-        warning
-            .help
-            .unwrap()
-            .contains("rules.py\", line 3, in score")
-    );
+    assert!(warning.help.unwrap().contains("rules.py\", line 3, in score"));
     // The workers that died were replaced.
-    assert_eq!(
-        pool.score(&calls(&["ok"; 8]), &RunContext::default(), &place)
-            .unwrap()
-            .values,
-        [1.0; 8]
-    );
+    assert_eq!(pool.score(&calls(&["ok"; 8]), &RunContext::default(), &place).unwrap().values, [1.0; 8]);
 }
 
 #[test]
@@ -157,31 +122,14 @@ fn a_reward_that_never_answers_ends_the_run_whatever_otherwise_says() {
     let mut setup = Setup::new("def score(x):\n    return 1 / len(x[5:])\n");
     setup.reward.otherwise = Some(rlhf_lang::graph::Const::Float(0.0));
     let pool = setup.pool().unwrap();
-    assert!(
-        pool.score(&calls(&["a"; 4]), &RunContext::default(), &place)
-            .unwrap()
-            .warning
-            .is_some()
-    );
-    let fault = pool
-        .score(&calls(&["a"; 4]), &RunContext::default(), &place)
-        .unwrap_err();
-    assert!(
-        fault
-            .message
-            .starts_with("`exact` failed on all 8 responses so far"),
-        "{}",
-        fault.message
-    );
+    assert!(pool.score(&calls(&["a"; 4]), &RunContext::default(), &place).unwrap().warning.is_some());
+    let fault = pool.score(&calls(&["a"; 4]), &RunContext::default(), &place).unwrap_err();
+    assert!(fault.message.starts_with("`exact` failed on all 8 responses so far"), "{}", fault.message);
     let pool = setup.pool().unwrap();
     // One answer is a sign of life.
     let mixed = ["a", "long enough"];
-    let mut logs = (0..8).map(|_| {
-        pool.score(&calls(&mixed), &RunContext::default(), &place)
-            .unwrap()
-            .warning
-            .is_some()
-    });
+    let mut logs =
+        (0..8).map(|_| pool.score(&calls(&mixed), &RunContext::default(), &place).unwrap().warning.is_some());
     let logs: Vec<bool> = logs.by_ref().collect();
     assert_eq!(logs, [true, true, false, true, false, false, false, true]);
 }
@@ -193,34 +141,15 @@ fn each_way_to_fail_is_told_apart() {
         ("return '1.0'", "returned '1.0', not float"),
         ("return float('inf')", "returned inf, not float"),
         ("return [1.0]", "returned [1.0], not float"),
-        (
-            "import os; os._exit(7)",
-            "the worker process ended with exit status 7",
-        ),
-        (
-            "import os; os.kill(os.getpid(), 9)",
-            "the worker process was killed by signal 9",
-        ),
-        (
-            "return x.nothing",
-            "line 2, AttributeError: 'str' object has no attribute 'nothing'",
-        ),
-        (
-            "return score(x, x)",
-            "line 2, TypeError: score() takes 1 positional argument but 2 were given",
-        ),
+        ("import os; os._exit(7)", "the worker process ended with exit status 7"),
+        ("import os; os.kill(os.getpid(), 9)", "the worker process was killed by signal 9"),
+        ("return x.nothing", "line 2, AttributeError: 'str' object has no attribute 'nothing'"),
+        ("return score(x, x)", "line 2, TypeError: score() takes 1 positional argument but 2 were given"),
     ] {
         let mut setup = Setup::new(&format!("def score(x):\n    {body}\n"));
         setup.reward.workers = Some(1);
-        let fault = setup
-            .pool()
-            .unwrap()
-            .score(&calls(&["a"]), &RunContext::default(), &place)
-            .unwrap_err();
-        assert_eq!(
-            fault.message,
-            format!("`exact` failed on row 1: {expected}")
-        );
+        let fault = setup.pool().unwrap().score(&calls(&["a"]), &RunContext::default(), &place).unwrap_err();
+        assert_eq!(fault.message, format!("`exact` failed on row 1: {expected}"));
     }
 }
 
@@ -232,19 +161,12 @@ fn results_are_of_the_declared_type() {
         (Elem::Bool, "return True", true),
         (Elem::Bool, "return 1", false),
         (Elem::Float, "return True", true),
-        (
-            Elem::Float,
-            "return type('S', (), {'item': lambda self: 2.5})()",
-            true,
-        ),
+        (Elem::Float, "return type('S', (), {'item': lambda self: 2.5})()", true),
     ] {
         let mut setup = Setup::new(&format!("def score(x):\n    {body}\n"));
         setup.reward.result = result;
         setup.reward.workers = Some(1);
-        let scored = setup
-            .pool()
-            .unwrap()
-            .score(&calls(&["a"]), &RunContext::default(), &place);
+        let scored = setup.pool().unwrap().score(&calls(&["a"]), &RunContext::default(), &place);
         assert_eq!(scored.is_ok(), ok, "{result:?}: {body}");
     }
 }
@@ -261,21 +183,9 @@ fn a_hanging_call_ends_at_its_timeout() {
     setup.reward.otherwise = Some(rlhf_lang::graph::Const::Float(0.0));
     setup.reward.workers = Some(1);
     let pool = setup.pool().unwrap();
-    let scored = pool
-        .score(
-            &calls(&["ok", "hang", "ok"]),
-            &RunContext::default(),
-            &place,
-        )
-        .unwrap();
+    let scored = pool.score(&calls(&["ok", "hang", "ok"]), &RunContext::default(), &place).unwrap();
     assert_eq!(scored.values, [1.0, 0.0, 1.0]);
-    assert!(
-        scored
-            .warning
-            .unwrap()
-            .message
-            .contains("no answer within 0.5 s")
-    );
+    assert!(scored.warning.unwrap().message.contains("no answer within 0.5 s"));
 }
 
 #[test]
@@ -292,17 +202,11 @@ fn a_file_that_is_missing_or_cannot_be_imported_says_why() {
     let mut setup = Setup::new("x = 1\nimport no_such_module\n");
     let fault = setup.pool().err().unwrap();
     let (said, python) = fault.message.split_once(" (in ").unwrap();
-    assert_eq!(
-        said,
-        "`rules.py` cannot be imported: line 2, ModuleNotFoundError: No module named 'no_such_module'"
-    );
+    assert_eq!(said, "`rules.py` cannot be imported: line 2, ModuleNotFoundError: No module named 'no_such_module'");
     assert!(python.contains("RLHF_PYTHON"), "{python}");
     setup = Setup::new("def score(x):\n    return (\n");
     let fault = setup.pool().err().unwrap().message;
-    assert!(
-        fault.starts_with("`rules.py` cannot be imported: line 2, SyntaxError: "),
-        "{fault}"
-    );
+    assert!(fault.starts_with("`rules.py` cannot be imported: line 2, SyntaxError: "), "{fault}");
     std::fs::remove_file(setup.dir.path().join("rules.py")).unwrap();
     let fault = setup.pool().err().unwrap();
     assert_eq!(fault.code, "D312");
@@ -312,17 +216,7 @@ fn a_file_that_is_missing_or_cannot_be_imported_says_why() {
 #[test]
 fn a_python_that_cannot_be_started_is_named() {
     let setup = Setup::new("def score(x):\n    return 1\n");
-    let python = Python {
-        executable: "no-such-python".into(),
-        log: None,
-        start: IMPORT_TIMEOUT,
-    };
-    let fault = Pool::start(&setup.reward, setup.dir.path(), &python)
-        .err()
-        .unwrap();
-    assert!(
-        fault
-            .message
-            .starts_with("`no-such-python` cannot be started: ")
-    );
+    let python = Python { executable: "no-such-python".into(), log: None, start: IMPORT_TIMEOUT };
+    let fault = Pool::start(&setup.reward, setup.dir.path(), &python).err().unwrap();
+    assert!(fault.message.starts_with("`no-such-python` cannot be started: "));
 }

@@ -28,50 +28,25 @@ fn a_json_column_reaches_python_as_json_loads_gives_it_and_a_prompt_as_json_dump
         def same(i, v, text):\n  want = json.loads(ROWS[i])['v']\n  \
         return repr(v) == repr(want) and text == (want if isinstance(want, str) else json.dumps(want, ensure_ascii=False))\n";
     let list = format!("[{}]", ROWS.trim().replace('\n', ","));
-    let folder = folder(&[
-        ("rows.jsonl", ROWS),
-        ("rows.json", &list),
-        ("same.py", same),
-    ]);
+    let folder = folder(&[("rows.jsonl", ROWS), ("rows.json", &list), ("same.py", same)]);
     for source in [r#"jsonl("rows.jsonl")"#, r#"json("rows.json")"#] {
-        let table = folder
-            .table(&format!("data d = {source} {{ v: json, nums: int[] }}"))
-            .unwrap();
-        let calls = values(&table, 0)
-            .into_iter()
-            .enumerate()
-            .map(|(i, v)| json!([i, v, as_text::text(&v)]));
+        let table = folder.table(&format!("data d = {source} {{ v: json, nums: int[] }}")).unwrap();
+        let calls = values(&table, 0).into_iter().enumerate().map(|(i, v)| json!([i, v, as_text::text(&v)]));
         let reward = r#"reward same(i: int, v: json, t: text) -> bool = python("same.py:same")"#;
-        assert_eq!(
-            folder.score(reward, calls.collect(), &RunContext::default()),
-            Ok(vec![1.0; 3])
-        );
+        assert_eq!(folder.score(reward, calls.collect(), &RunContext::default()), Ok(vec![1.0; 3]));
         assert_eq!(json!(values(&table, 1)).to_string(), "[[1,2,3],[],[]]");
     }
-    let table = folder
-        .table(r#"data d = jsonl("rows.jsonl") { nums: float[] }"#)
-        .unwrap();
-    assert_eq!(
-        as_text::join(&values(&table, 0)[0], " + ").unwrap(),
-        "1.0 + 2.0 + 3.0"
-    );
+    let table = folder.table(r#"data d = jsonl("rows.jsonl") { nums: float[] }"#).unwrap();
+    assert_eq!(as_text::join(&values(&table, 0)[0], " + ").unwrap(), "1.0 + 2.0 + 3.0");
 }
 
 #[test]
 fn a_csv_file_holds_lists_and_objects_as_pandas_writes_them() {
-    let folder = folder(&[(
-        "rows.csv",
-        "v,nums,share\n\"{'a': [1, None]}\",[1 2],#DIV/0!\n007,[],1\n",
-    )]);
-    let table = folder
-        .table(r#"data d = csv("rows.csv") { v: json, nums: int[], share: float }"#)
-        .unwrap();
+    let folder = folder(&[("rows.csv", "v,nums,share\n\"{'a': [1, None]}\",[1 2],#DIV/0!\n007,[],1\n")]);
+    let table = folder.table(r#"data d = csv("rows.csv") { v: json, nums: int[], share: float }"#).unwrap();
     assert_eq!(values(&table, 0), [json!({ "a": [1, null] }), json!("007")]);
     assert_eq!(values(&table, 1), [json!([1, 2]), json!([])]);
-    assert_eq!(
-        format!("{:?}", table.take(&[2], &[0]).unwrap()),
-        "[Float([NaN])]"
-    );
+    assert_eq!(format!("{:?}", table.take(&[2], &[0]).unwrap()), "[Float([NaN])]");
 }
 
 #[test]
@@ -84,33 +59,17 @@ fn the_advice_for_a_list_names_the_type_that_keeps_it() {
         (r#"{"a": 1}"#, "text", "json"),
     ] {
         let folder = folder(&[("rows.jsonl", &format!("{{\"v\": {cell}}}\n").repeat(2))]);
-        let refused = folder
-            .table(&format!(
-                r#"data d = jsonl("rows.jsonl") {{ v: {declared} }}"#
-            ))
-            .unwrap_err();
-        assert!(
-            refused
-                .help
-                .unwrap()
-                .starts_with(&format!("declare `v: {advised}`")),
-            "{cell}"
-        );
+        let refused = folder.table(&format!(r#"data d = jsonl("rows.jsonl") {{ v: {declared} }}"#)).unwrap_err();
+        assert!(refused.help.unwrap().starts_with(&format!("declare `v: {advised}`")), "{cell}");
     }
 }
 
 #[test]
 fn undeclared_columns_for_rewards_do_not_change_the_checksum_of_a_data_set() {
     let folder = folder(&[("a.csv", "q,data_source\nx,gsm8k\n"), ("b.csv", "q\nx\n")]);
-    let [with, without] = ["a", "b"].map(|name| {
-        folder
-            .table(&format!(r#"data d = csv("{name}.csv") {{ q: text }}"#))
-            .unwrap()
-    });
-    assert_eq!(
-        json!(with.for_rewards(0).unwrap()),
-        json!({ "data_source": "gsm8k" })
-    );
+    let [with, without] =
+        ["a", "b"].map(|name| folder.table(&format!(r#"data d = csv("{name}.csv") {{ q: text }}"#)).unwrap());
+    assert_eq!(json!(with.for_rewards(0).unwrap()), json!({ "data_source": "gsm8k" }));
     assert_eq!(with.checksum(), without.checksum());
 }
 
@@ -131,24 +90,13 @@ def of_games(environments, **kwargs): ...
 #[test]
 fn a_function_gets_the_data_source_and_the_extra_info_of_its_row() {
     let folder = folder(&[("r.py", REWARDS)]);
-    let bare = RunContext {
-        data_source: "rows.jsonl".into(),
-        ..RunContext::default()
-    };
+    let bare = RunContext { data_source: "rows.jsonl".into(), ..RunContext::default() };
     let row = json!({ "data_source": "abc", "extra_info": { "tolerance": 0.5 } });
-    let with_row = RunContext {
-        rows: vec![row.as_object().unwrap().clone().into()],
-        ..bare.clone()
-    };
+    let with_row = RunContext { rows: vec![row.as_object().unwrap().clone().into()], ..bare.clone() };
     for (name, of_row, without) in [("verl", 5.5, 12.0), ("trl", 3.0, 1.0), ("plain", 3.0, 4.0)] {
-        let reward =
-            format!(r#"reward r(response: text, answer: text) -> float = python("r.py:{name}")"#);
+        let reward = format!(r#"reward r(response: text, answer: text) -> float = python("r.py:{name}")"#);
         let score = |context| folder.score(&reward, json!([["a", "b"]]), context).unwrap()[0];
-        assert_eq!(
-            (score(&with_row), score(&bare)),
-            (of_row, without),
-            "{name}"
-        );
+        assert_eq!((score(&with_row), score(&bare)), (of_row, without), "{name}");
     }
 }
 
@@ -158,10 +106,7 @@ fn modules_files_in_packages_and_factories_are_named_as_they_are() {
         ("r.py", REWARDS),
         ("pkg/__init__.py", "SCALE = 10"),
         ("pkg/sub/__init__.py", "from .relative import score"),
-        (
-            "pkg/sub/relative.py",
-            "from .. import SCALE\ndef score(a, b): return SCALE",
-        ),
+        ("pkg/sub/relative.py", "from .. import SCALE\ndef score(a, b): return SCALE"),
         ("pkg/absolute.py", "from pkg.sub import score"),
         ("code/score.py", "from .tidy import score"),
         ("code/tidy.py", "def score(a, b): return 5"),
@@ -274,13 +219,8 @@ fn factories_partials_and_instances_are_environments_and_no_tool_is_called_to_fi
     let tools = |name, options| {
         let env = folder.start(&declared(name, options), Unread).unwrap();
         let function = |tool: &serde_json::Value| {
-            let arguments = tool["function"]["parameters"]["properties"]
-                .as_object()
-                .unwrap();
-            json!([
-                tool["function"]["name"],
-                Vec::from_iter(arguments.values().map(|schema| &schema["type"]))
-            ])
+            let arguments = tool["function"]["parameters"]["properties"].as_object().unwrap();
+            json!([tool["function"]["name"], Vec::from_iter(arguments.values().map(|schema| &schema["type"]))])
         };
         (env.tools.iter().map(function).collect(), env.warnings.len())
     };
@@ -294,48 +234,31 @@ fn factories_partials_and_instances_are_environments_and_no_tool_is_called_to_fi
     );
     let read = folder.start(&declared("read", ""), Unread).unwrap();
     let kinds = |tools: &[serde_json::Value]| {
-        ["path", "options"]
-            .map(|name| tools[0]["function"]["parameters"]["properties"][name]["type"].clone())
+        ["path", "options"].map(|name| tools[0]["function"]["parameters"]["properties"][name]["type"].clone())
     };
-    assert_eq!(
-        json!([kinds(&read.tools), kinds(&read.schemas)]),
-        json!([["object", "object"], [null, "object"]])
-    );
+    assert_eq!(json!([kinds(&read.tools), kinds(&read.schemas)]), json!([["object", "object"], [null, "object"]]));
     assert_eq!(folder.read("log"), "");
 }
 
 #[test]
 fn every_instance_is_closed_also_after_an_exception_and_a_timeout() {
     let folder = folder(&[("adapters.py", GAMES)]);
-    let mut env = folder
-        .start(&declared("Closing", "timeout: 2"), Read)
-        .unwrap();
-    for (turn, said) in [
-        ("raise", "ZeroDivisionError"),
-        ("hang", "no answer within 2 s"),
-    ] {
+    let mut env = folder.start(&declared("Closing", "timeout: 2"), Read).unwrap();
+    for (turn, said) in [("raise", "ZeroDivisionError"), ("hang", "no answer within 2 s")] {
         reset(&mut env, 0);
         assert!(say(&mut env, turn).unwrap_err().contains(said));
     }
     reset(&mut env, 0);
     drop(env);
     let log = folder.read("log");
-    assert_eq!(
-        (log.matches("open").count(), log.matches("close").count()),
-        (3, 3),
-        "{log}"
-    );
+    assert_eq!((log.matches("open").count(), log.matches("close").count()), (3, 3), "{log}");
 }
 
 #[test]
 fn the_model_reads_the_new_text_of_an_observation_once() {
     let folder = folder(&[("adapters.py", GAMES)]);
     for (options, opening, reply) in [
-        (
-            "",
-            "messages: Guess.\nGo.\nleft: 3",
-            "messages: No.\nleft: 3",
-        ),
+        ("", "messages: Guess.\nGo.\nleft: 3", "messages: No.\nleft: 3"),
         (r#"show: "messages.-1.content""#, "Guess.\nGo.", "No."),
     ] {
         let mut env = folder.start(&declared("History", options), Read).unwrap();
@@ -344,19 +267,7 @@ fn the_model_reads_the_new_text_of_an_observation_once() {
             assert_eq!(say(&mut env, "1").unwrap().observations, [reply]);
         }
     }
-    let mut env = folder
-        .start(&declared("History", r#"show: "question""#), Read)
-        .unwrap();
-    let failed = ask(
-        &mut env,
-        Request::Reset {
-            arguments: json!({}),
-            seed: 0,
-        },
-    )
-    .unwrap_err();
-    assert!(
-        failed.ends_with("no field `question`; it has prompt, messages, left, hint"),
-        "{failed}"
-    );
+    let mut env = folder.start(&declared("History", r#"show: "question""#), Read).unwrap();
+    let failed = ask(&mut env, Request::Reset { arguments: json!({}), seed: 0 }).unwrap_err();
+    assert!(failed.ends_with("no field `question`; it has prompt, messages, left, hint"), "{failed}");
 }

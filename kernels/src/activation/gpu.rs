@@ -44,12 +44,7 @@ struct GradArguments {
 }
 
 /// The MLP's activation of `x` into `out`, `[rows, width]`, by [`act_and_mul`] or [`apply`].
-pub fn forward(
-    machine: &impl Machine,
-    gate: Gate,
-    x: &Tensor,
-    out: &mut Tensor,
-) -> Result<(), String> {
+pub fn forward(machine: &impl Machine, gate: Gate, x: &Tensor, out: &mut Tensor) -> Result<(), String> {
     if !FastPath::Activation.is_enabled() {
         out.copy_(&Variant::Reference.gate(gate, x)?);
         return Ok(());
@@ -86,11 +81,7 @@ pub fn act_and_mul(
 
 /// Plain activation in place: `x = f(x)`.
 pub fn apply(machine: &impl Machine, activation: Activation, x: Out<Real>) -> Result<(), String> {
-    let arguments = ApplyArguments {
-        x: x.floats(),
-        count: x.len() as i64,
-        activation: activation_code(activation),
-    };
+    let arguments = ApplyArguments { x: x.floats(), count: x.len() as i64, activation: activation_code(activation) };
     // SAFETY: the struct mirrors the kernel's, and the sizes fit.
     unsafe { launch(machine, &APPLY, [x.len().div_ceil(BLOCK), 1, 1], &arguments) }
 }

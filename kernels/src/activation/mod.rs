@@ -64,8 +64,7 @@ mod tests {
         // The reference is in f64: libtorch's own GELU in f32 is as far off as the tolerance.
         let gate = (index.sin() * 18.0).to_kind(Kind::Double);
         let up = ((index * 0.7).cos() * 2.0).to_kind(Kind::Double);
-        let values =
-            |t: &Tensor| -> Result<Vec<f32>, tch::TchError> { t.to_kind(Kind::Float).try_into() };
+        let values = |t: &Tensor| -> Result<Vec<f32>, tch::TchError> { t.to_kind(Kind::Float).try_into() };
         let alike = |ours: &Panels, theirs: &Tensor| -> Result<(), tch::TchError> {
             for (a, b) in ours.to_rows().iter().zip(values(theirs)?) {
                 assert!((a - b).abs() < 2e-6 * (1.0 + b.abs()), "{a} {b}");
@@ -93,14 +92,8 @@ mod tests {
 
     #[test]
     fn a_gpu_gets_the_same_numbers() -> Result<(), String> {
-        let flat = |t: &Tensor| {
-            Vec::<f32>::try_from(t.to_kind(Kind::Float).reshape([-1])).expect("numbers")
-        };
-        for (rows, width, kind) in [
-            (3, 5, Kind::Float),
-            (2, 1300, Kind::Float),
-            (4, 64, Kind::BFloat16),
-        ] {
+        let flat = |t: &Tensor| Vec::<f32>::try_from(t.to_kind(Kind::Float).reshape([-1])).expect("numbers");
+        for (rows, width, kind) in [(3, 5, Kind::Float), (2, 1300, Kind::Float), (4, 64, Kind::BFloat16)] {
             let x = Tensor::randn([rows, 2 * width], tch::kind::FLOAT_CPU) * 20.0;
             let x = x.to_kind(kind);
             for activation in [Activation::Silu, Activation::Gelu, Activation::GeluTanh] {
@@ -111,13 +104,7 @@ mod tests {
                     apply(activation, plain.panel_mut(p));
                 }
                 let mut out = x.narrow(1, 0, width).zeros_like().contiguous();
-                gpu::act_and_mul(
-                    &Host,
-                    activation,
-                    width as usize,
-                    Span::of(&x)?,
-                    Out::of(&mut out)?,
-                )?;
+                gpu::act_and_mul(&Host, activation, width as usize, Span::of(&x)?, Out::of(&mut out)?)?;
                 let mut alone = x.narrow(1, 0, width).copy().contiguous();
                 gpu::apply(&Host, activation, Out::of(&mut alone)?)?;
                 let exact = if kind == Kind::Float { 1e-6 } else { 8e-3 };

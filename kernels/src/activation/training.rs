@@ -23,20 +23,13 @@ impl Variant {
         match self.or_fallback(FastPath::Activation) {
             Variant::Reference => out.copy_(&reference(gate, &widened(wide))),
             Variant::Gpu(machine) => gpu::forward(machine, gate, wide, &mut out)?,
-            Variant::Cpu => map_rows([wide], [Output::Fresh(&mut out)], |_, [wide], [out]| {
-                forward(f, wide, out)
-            }),
+            Variant::Cpu => map_rows([wide], [Output::Fresh(&mut out)], |_, [wide], [out]| forward(f, wide, out)),
         }
         Ok(out)
     }
 
     /// Backward of [`Variant::gate`]: the input's gradient, and the recomputed output, which reuses the memory of `d_out`.
-    pub fn gate_backward(
-        &self,
-        gate: Gate,
-        wide: &Tensor,
-        d_out: Tensor,
-    ) -> Result<(Tensor, Tensor), String> {
+    pub fn gate_backward(&self, gate: Gate, wide: &Tensor, d_out: Tensor) -> Result<(Tensor, Tensor), String> {
         let f = gate.activation();
         let width = d_out.size()[1] as usize;
         let (mut d_wide, mut out) = (wide.empty_like(), d_out);
@@ -46,19 +39,12 @@ impl Variant {
                 d_wide.copy_(&reference_backward(gate, &input, &d_out));
                 out.copy_(&reference(gate, &input));
             }
-            Variant::Gpu(machine) => gpu::backward(
-                machine,
-                gate,
-                width,
-                Span::of(wide)?,
-                Out::of(&mut d_wide)?,
-                Out::of(&mut out)?,
-            )?,
+            Variant::Gpu(machine) => {
+                gpu::backward(machine, gate, width, Span::of(wide)?, Out::of(&mut d_wide)?, Out::of(&mut out)?)?
+            }
             Variant::Cpu => {
                 let outputs = [Output::Fresh(&mut d_wide), Output::InPlace(&mut out)];
-                map_rows([wide], outputs, |_, [wide], [d_wide, out]| {
-                    backward(f, wide, d_wide, out)
-                });
+                map_rows([wide], outputs, |_, [wide], [d_wide, out]| backward(f, wide, d_wide, out));
             }
         }
         Ok((d_wide, out))
@@ -124,12 +110,7 @@ fn forward_body<const FMA: bool>(f: Activation, wide: &[f32], out: &mut [f32]) {
 dispatch! { fn backward(f: Activation, row: &[f32], d_wide: &mut [f32], out: &mut [f32]) = backward_body }
 
 #[inline(always)]
-fn backward_body<const FMA: bool>(
-    f: Activation,
-    wide: &[f32],
-    d_wide: &mut [f32],
-    out: &mut [f32],
-) {
+fn backward_body<const FMA: bool>(f: Activation, wide: &[f32], d_wide: &mut [f32], out: &mut [f32]) {
     let ((x, up), (d_x, d_up)) = (wide.split_at(out.len()), d_wide.split_at_mut(out.len()));
     d_up.copy_from_slice(&out[..up.len()]);
     let all = d_x.iter_mut().zip(out.iter_mut()).zip(x);
@@ -165,10 +146,8 @@ mod tests {
         for f in [Activation::Silu, Activation::Gelu, Activation::GeluTanh] {
             for (gate, width) in [(Gate::Gated(f), 1031), (Gate::Plain(f), 2062)] {
                 for spread in [2.0, 128.0] {
-                    let (wide, d_out) =
-                        (numbers(1, &[20, 2062]) * spread, numbers(2, &[20, width]));
-                    let (d_wide, out) =
-                        Variant::Reference.gate_backward(gate, &wide, d_out.copy())?;
+                    let (wide, d_out) = (numbers(1, &[20, 2062]) * spread, numbers(2, &[20, width]));
+                    let (d_wide, out) = Variant::Reference.gate_backward(gate, &wide, d_out.copy())?;
                     for (variant, kind, error) in &all()[1..] {
                         let wide = wide.to_kind(*kind);
                         assert_near(&variant.gate(gate, &wide)?, &out, *error);

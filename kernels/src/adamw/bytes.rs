@@ -25,22 +25,12 @@ pub fn decoded(codes: [&Tensor; 2]) -> [Tensor; 2] {
 /// Quantises both moments to the nearest codes, on the host; the inverse of [`decoded`].
 pub fn encoded(moments: [&Tensor; 2]) -> [Tensor; 2] {
     let [first, second] = moments.map(|moment| AsF32::of(&moment.to_device(Device::Cpu)));
-    mapped([&first, &second], |moments| {
-        encode(moments, Dither([RATIO_STEP / 2, SECOND_STEP / 2]))
-    })
+    mapped([&first, &second], |moments| encode(moments, Dither([RATIO_STEP / 2, SECOND_STEP / 2])))
 }
 
-fn mapped<A: Copy, B: tch::kind::Element + Copy>(
-    [a, b]: [&[A]; 2],
-    map: impl Fn([A; 2]) -> [B; 2],
-) -> [Tensor; 2] {
-    let [mut first, mut second] =
-        [(); 2].map(|()| Tensor::empty([a.len() as i64], (B::KIND, Device::Cpu)));
-    for ((x, y), (a, b)) in slice_mut(&mut first)
-        .iter_mut()
-        .zip(slice_mut(&mut second))
-        .zip(a.iter().zip(b))
-    {
+fn mapped<A: Copy, B: tch::kind::Element + Copy>([a, b]: [&[A]; 2], map: impl Fn([A; 2]) -> [B; 2]) -> [Tensor; 2] {
+    let [mut first, mut second] = [(); 2].map(|()| Tensor::empty([a.len() as i64], (B::KIND, Device::Cpu)));
+    for ((x, y), (a, b)) in slice_mut(&mut first).iter_mut().zip(slice_mut(&mut second)).zip(a.iter().zip(b)) {
         [*x, *y] = map([*a, *b]);
     }
     [first, second]
@@ -54,12 +44,8 @@ pub(super) struct Dither([u32; 2]);
 impl Dither {
     /// Multiples of √2 and of the golden ratio cover a level evenly after any number of steps.
     pub(super) fn of_step(count: i32) -> Dither {
-        let part =
-            |ratio: f64, step: u32| ((f64::from(count) * ratio).fract() * f64::from(step)) as u32;
-        Dither([
-            part(2f64.sqrt(), RATIO_STEP),
-            part((5f64.sqrt() + 1.0) / 2.0, SECOND_STEP),
-        ])
+        let part = |ratio: f64, step: u32| ((f64::from(count) * ratio).fract() * f64::from(step)) as u32;
+        Dither([part(2f64.sqrt(), RATIO_STEP), part((5f64.sqrt() + 1.0) / 2.0, SECOND_STEP)])
     }
 }
 
@@ -69,11 +55,7 @@ pub(super) fn decode(codes: [u8; 2]) -> [f32; 2] {
     let [first, second] = codes.map(u32::from);
     let (sign, size) = ((first & 128) << 24, first & 63);
     let second = second_of(second << 1 | first >> 6 & 1);
-    let ratio = if size == 0 {
-        0.0
-    } else {
-        f32::from_bits(sign | (RATIO_LEAST + size * RATIO_STEP))
-    };
+    let ratio = if size == 0 { 0.0 } else { f32::from_bits(sign | (RATIO_LEAST + size * RATIO_STEP)) };
     [ratio * second.sqrt(), second]
 }
 

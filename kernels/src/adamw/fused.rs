@@ -38,15 +38,9 @@ impl Variant {
                 gradient.split(PIECE, 0).iter().map(squares).sum()
             }
             Variant::Gpu(machine) => {
-                let [mut parts, mut sum] = [PARTS as i64, 1]
-                    .map(|len| Tensor::zeros([len], (Kind::Double, gradient.device())));
-                gpu::squares(
-                    machine,
-                    Span::of(gradient)?,
-                    Begin::Zero,
-                    Out::of(&mut parts)?,
-                    Out::of(&mut sum)?,
-                )?;
+                let [mut parts, mut sum] =
+                    [PARTS as i64, 1].map(|len| Tensor::zeros([len], (Kind::Double, gradient.device())));
+                gpu::squares(machine, Span::of(gradient)?, Begin::Zero, Out::of(&mut parts)?, Out::of(&mut sum)?)?;
                 sum.double_value(&[0])
             }
             Variant::Cpu => {
@@ -54,10 +48,7 @@ impl Variant {
                 let mut sums = vec![0f64; chunks.len()];
                 let shared = SharedSlice::new(&mut sums);
                 for_each(chunks.len(), |i| {
-                    let sum = chunks[i]
-                        .chunks(1024)
-                        .map(|g| f64::from(sum_of(g, g, |g, _| g * g)))
-                        .sum();
+                    let sum = chunks[i].chunks(1024).map(|g| f64::from(sum_of(g, g, |g, _| g * g))).sum();
                     // SAFETY: each chunk has its own sum.
                     unsafe { shared.write(i, sum) };
                 });
@@ -76,11 +67,7 @@ impl Variant {
         buffers: &mut Buffers,
     ) -> Result<(), String> {
         let (scale, rates) = (rule.clipping(norm), rule.rates(count));
-        let Buffers {
-            weights,
-            rounded,
-            moments: [first, second],
-        } = buffers;
+        let Buffers { weights, rounded, moments: [first, second] } = buffers;
         match self.or_fallback(FastPath::AdamW) {
             Variant::Gpu(machine) => {
                 let state = gpu::GpuState {
@@ -102,9 +89,7 @@ impl Variant {
                     rule.reference(count, scale, gradient, [weights, first, second]);
                 }
             }
-            Variant::Cpu if first.kind() == Kind::Uint8 => {
-                rates.sweep_bytes(scale, gradient, weights, [first, second])
-            }
+            Variant::Cpu if first.kind() == Kind::Uint8 => rates.sweep_bytes(scale, gradient, weights, [first, second]),
             Variant::Cpu => {
                 let step = move |g, w: &mut f32, moments| rates.step(g * scale as f32, w, moments);
                 sweep(gradient, weights, rounded.as_ref(), [first, second], step);
@@ -125,8 +110,7 @@ impl AdamW {
         if state[1].kind() == Kind::Uint8 {
             let mut host = state.each_ref().map(|t| t.to_device(Device::Cpu));
             let ([weights, first, second], gradient) = (&mut host, gradient.to_device(Device::Cpu));
-            self.rates(count)
-                .sweep_bytes(scale, &gradient, weights, [first, second]);
+            self.rates(count).sweep_bytes(scale, &gradient, weights, [first, second]);
             return state.iter_mut().zip(&host).for_each(|(to, t)| to.copy_(t));
         }
         let [mut weights, mut first, mut second] = state;
@@ -140,13 +124,7 @@ impl AdamW {
 
 impl Rates {
     /// A step with 8-bit moments, on the CPU.
-    fn sweep_bytes(
-        self,
-        scale: f64,
-        gradient: &Tensor,
-        weights: &mut Tensor,
-        moments: [&mut Tensor; 2],
-    ) {
+    fn sweep_bytes(self, scale: f64, gradient: &Tensor, weights: &mut Tensor, moments: [&mut Tensor; 2]) {
         sweep(gradient, weights, None, moments, move |g, w, codes| {
             let moments = self.step(g * scale as f32, w, bytes::decode(codes));
             bytes::encode(moments, self.dither)
@@ -158,8 +136,7 @@ impl Rates {
     fn step(&self, grad: f32, weight: &mut f32, [first, second]: [f32; 2]) -> [f32; 2] {
         let first = first + self.rate1 * (grad - first);
         let second = second + self.rate2 * (grad * grad - second);
-        *weight =
-            *weight * self.keep - self.lr * (first / (second.sqrt() * self.correction + self.eps));
+        *weight = *weight * self.keep - self.lr * (first / (second.sqrt() * self.correction + self.eps));
         [first, second]
     }
 }
@@ -205,29 +182,16 @@ mod tests {
     use crate::cuda::host::Host;
     use crate::variant::trials::{all, assert_near, numbers};
 
-    const RULE: AdamW = AdamW {
-        lr: 0.01,
-        betas: (0.9, 0.999),
-        eps: 1e-8,
-        weight_decay: 0.1,
-        max_norm: Some(1.0),
-    };
+    const RULE: AdamW = AdamW { lr: 0.01, betas: (0.9, 0.999), eps: 1e-8, weight_decay: 0.1, max_norm: Some(1.0) };
 
     fn buffers(weights: Tensor, moments: Kind) -> Buffers {
-        Buffers {
-            moments: [(); 2].map(|()| weights.zeros_like().to_kind(moments)),
-            rounded: None,
-            weights,
-        }
+        Buffers { moments: [(); 2].map(|()| weights.zeros_like().to_kind(moments)), rounded: None, weights }
     }
 
     #[test]
     fn every_variant_takes_the_plain_steps() -> Result<(), String> {
         let len = CHUNK + 5;
-        for (variant, kind, _) in all()
-            .into_iter()
-            .filter(|(_, kind, _)| *kind != Kind::BFloat16)
-        {
+        for (variant, kind, _) in all().into_iter().filter(|(_, kind, _)| *kind != Kind::BFloat16) {
             let mut ours = buffers(numbers(0, &[len as i64]).to_kind(kind), kind);
             let mut plain = ours.weights.to_kind(Kind::Float).copy();
             let (first, second) = (&mut vec![0.0; len], &mut vec![0.0; len]);
@@ -240,11 +204,7 @@ mod tests {
                     count,
                     norm,
                     slice(&gradient.to_kind(Kind::Float)),
-                    State {
-                        weights: slice_mut(&mut plain),
-                        first,
-                        second,
-                    },
+                    State { weights: slice_mut(&mut plain), first, second },
                 );
             }
             assert_near(&ours.weights, &plain, 1e-6);
@@ -259,35 +219,18 @@ mod tests {
             let mut buffers = buffers(sizes.zeros_like().to_kind(Kind::Float), moments);
             for count in 1..=3000 {
                 // Moments rounded to the nearest level would miss that the gradients shrink.
-                let gradient =
-                    (numbers(count as u32, &[501]) + 0.3) * &sizes * 0.9995f64.powi(count);
-                variant.adamw(
-                    &RULE,
-                    count,
-                    0.5,
-                    &gradient.to_kind(Kind::Float),
-                    &mut buffers,
-                )?;
+                let gradient = (numbers(count as u32, &[501]) + 0.3) * &sizes * 0.9995f64.powi(count);
+                variant.adamw(&RULE, count, 0.5, &gradient.to_kind(Kind::Float), &mut buffers)?;
             }
             Ok(buffers)
         };
-        let (exact, ours) = (
-            walk(Variant::Cpu, Kind::Float)?,
-            walk(Variant::Cpu, Kind::Uint8)?,
-        );
-        let off =
-            ((&ours.weights - &exact.weights).norm() / exact.weights.norm()).double_value(&[]);
+        let (exact, ours) = (walk(Variant::Cpu, Kind::Float)?, walk(Variant::Cpu, Kind::Uint8)?);
+        let off = ((&ours.weights - &exact.weights).norm() / exact.weights.norm()).double_value(&[]);
         let bias = (ours.weights.mean(None) / exact.weights.mean(None)).double_value(&[]);
         assert!(off < 0.2 && (bias - 1.0).abs() < 0.05, "{off} {bias}");
-        assert_eq!(
-            walk(Variant::Gpu(Box::new(Host)), Kind::Uint8)?.weights,
-            ours.weights
-        );
+        assert_eq!(walk(Variant::Gpu(Box::new(Host)), Kind::Uint8)?.weights, ours.weights);
         let stored = bytes::decoded(ours.moments.each_ref());
-        assert_eq!(
-            bytes::decoded(bytes::encoded(stored.each_ref()).each_ref()),
-            stored
-        );
+        assert_eq!(bytes::decoded(bytes::encoded(stored.each_ref()).each_ref()), stored);
         Ok(())
     }
 }

@@ -79,11 +79,7 @@ pub fn squares(
 ) -> Result<(), String> {
     parts.expect_len(PARTS, "scratch elements")?;
     sum.expect_len(1, "sum")?;
-    let each = SquaresArguments {
-        gradient: gradient.floats(),
-        count: gradient.len() as i64,
-        parts: parts.start(),
-    };
+    let each = SquaresArguments { gradient: gradient.floats(), count: gradient.len() as i64, parts: parts.start() };
     let blocks = gradient.len().div_ceil(BLOCK).min(PARTS);
     let total = TotalArguments {
         parts: parts.start(),

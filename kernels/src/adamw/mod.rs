@@ -70,8 +70,7 @@ impl AdamW {
 
     /// The clipping coefficient for a gradient of this norm.
     fn clipping(&self, norm: f64) -> f64 {
-        self.max_norm
-            .map_or(1.0, |max| (max / (norm + 1e-6)).min(1.0))
+        self.max_norm.map_or(1.0, |max| (max / (norm + 1e-6)).min(1.0))
     }
 
     fn rates(&self, count: i32) -> Rates {

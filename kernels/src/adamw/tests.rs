@@ -64,23 +64,12 @@ proptest! {
 
 #[test]
 fn a_gradient_that_is_not_finite_updates_nothing() -> Result<(), String> {
-    let rule = AdamW {
-        lr: 0.1,
-        betas: (0.9, 0.99),
-        eps: 1e-8,
-        weight_decay: 0.1,
-        max_norm: None,
-    };
+    let rule = AdamW { lr: 0.1, betas: (0.9, 0.99), eps: 1e-8, weight_decay: 0.1, max_norm: None };
     for bad in [f64::NAN, f64::INFINITY] {
         let mut state = [1.0f32, 2.0, 3.0].map(|x| Tensor::from_slice(&[x; 5]));
         let [w, m, v] = &mut state;
         let (gradient, sum) = (Tensor::from_slice(&[1f32; 5]), Tensor::from_slice(&[bad]));
-        let state = gpu::GpuState {
-            weights: Out::of(w)?,
-            rounded: None,
-            first: Out::of(m)?,
-            second: Out::of(v)?,
-        };
+        let state = gpu::GpuState { weights: Out::of(w)?, rounded: None, first: Out::of(m)?, second: Out::of(v)? };
         rule.step_on_gpu(&Host, 1, Span::of(&sum)?, Span::of(&gradient)?, state)?;
         assert_eq!([&*w, m, v].map(|t| t.double_value(&[4])), [1.0, 2.0, 3.0]);
     }

@@ -5,8 +5,7 @@ use tch::{Device, Kind, Tensor};
 use super::{AttentionShape, PageTable, ScoreConfig, TokenSlot};
 use crate::FastPath;
 use crate::cuda::{
-    Floats, IndexTable, Kernel, Machine, Out, Real, Span, StepCounter, is_ampere_or_later,
-    kind_code, launch, sources,
+    Floats, IndexTable, Kernel, Machine, Out, Real, Span, StepCounter, is_ampere_or_later, kind_code, launch, sources,
 };
 
 const THREADS: u32 = 128;
@@ -165,9 +164,7 @@ impl PagedLayout {
     /// Fails unless the slot has capacity for `positions` positions.
     pub(crate) fn check(&self, slot: usize, positions: usize) -> Result<(), String> {
         if positions > self.pages.capacity(slot) {
-            return Err(format!(
-                "slot {slot} of the cache has no capacity for {positions} positions"
-            ));
+            return Err(format!("slot {slot} of the cache has no capacity for {positions} positions"));
         }
         Ok(())
     }
@@ -182,12 +179,7 @@ impl PagedLayout {
 impl KvTensors {
     /// A cache of `count` layers in `kind`, one of [`Real`], without tensors yet.
     pub fn new(count: usize, kind: Kind, device: Device) -> Result<Self, String> {
-        Ok(KvTensors {
-            table: IndexTable::new(&vec![0; 2 * count], device)?,
-            count,
-            kind,
-            tensors: vec![],
-        })
+        Ok(KvTensors { table: IndexTable::new(&vec![0; 2 * count], device)?, count, kind, tensors: vec![] })
     }
 
     /// Replaces the key and value tensors of all layers. An empty list frees their memory, and no kernel that reads the cache
@@ -243,18 +235,12 @@ impl KvLayer<'_> {
     pub(crate) fn expect_len(&self, len: usize) -> Result<(), String> {
         match self.all.tensors.get(self.index) {
             Some([keys, _]) if keys.numel() >= len => Ok(()),
-            _ => Err(format!(
-                "layer {} has no cache of {len} elements",
-                self.index
-            )),
+            _ => Err(format!("layer {} has no cache of {len} elements", self.index)),
         }
     }
 
     pub(crate) fn cached(&self) -> KvPointers {
-        KvPointers {
-            places: self.all.table.start(2 * self.index),
-            kind: kind_code(self.all.kind),
-        }
+        KvPointers { places: self.all.table.start(2 * self.index), kind: kind_code(self.all.kind) }
     }
 }
 
@@ -274,20 +260,11 @@ impl AttentionPlan {
     }
 
     /// A plan of `rows` idle rows.
-    pub fn idle(
-        shape: AttentionShape,
-        rule: &ScoreConfig,
-        rows: usize,
-        device: Device,
-    ) -> Result<Self, String> {
+    pub fn idle(shape: AttentionShape, rule: &ScoreConfig, rows: usize, device: Device) -> Result<Self, String> {
         Ok(AttentionPlan {
             shape,
             rule: *rule,
-            cores: if is_ampere_or_later(device) {
-                Cores::Tensor
-            } else {
-                Cores::Cuda
-            },
+            cores: if is_ampere_or_later(device) { Cores::Tensor } else { Cores::Cuda },
             table: IndexTable::new(&vec![0; 1 + ROW_FIELDS * rows], device)?,
             splits: 0,
             capacity: 0,
@@ -300,26 +277,14 @@ impl AttentionPlan {
     /// Plans the first rows anew, as [`AttentionPlan::new`] does; the others are idle. CUDA graphs captured with as many
     /// [`blocks`](Self::blocks) stay valid unless it returns false: then the capacity was exceeded, and
     /// [`scratch`](Self::scratch) may have grown.
-    pub fn refill(
-        &mut self,
-        slots: &PagedLayout,
-        places: &[TokenSlot],
-        steps: usize,
-    ) -> Result<bool, String> {
+    pub fn refill(&mut self, slots: &PagedLayout, places: &[TokenSlot], steps: usize) -> Result<bool, String> {
         if places.len() > self.rows {
             return Err(format!("{} places for {} rows", places.len(), self.rows));
         }
-        let mut splits = Splits {
-            slots,
-            entries: vec![],
-            parts: 0,
-        };
+        let mut splits = Splits { slots, entries: vec![], parts: 0 };
         let more = steps.saturating_sub(1);
         // Full attention is a window longer than any sequence.
-        let window = self
-            .rule
-            .window
-            .map_or(i64::MAX / 2, |window| window as i64);
+        let window = self.rule.window.map_or(i64::MAX / 2, |window| window as i64);
         let window_start = |place: &TokenSlot| {
             let total = place.context.map_or(0, |c| c.len) + place.own.len;
             total as i64 - window
@@ -398,23 +363,15 @@ impl AttentionPlan {
         queries: Span<Real>,
         (out, lse): (Out<Real>, Option<Out<f32>>),
     ) -> Result<(), String> {
-        let AttentionShape {
-            heads,
-            kv_heads,
-            dim,
-            ..
-        } = self.shape;
+        let AttentionShape { heads, kv_heads, dim, .. } = self.shape;
         scratch.expect_len(self.scratch(), "scratch elements")?;
         if !(scratch.start() | queries.start()).is_multiple_of(ALIGNMENT) {
-            return Err(format!(
-                "scratch and queries must be aligned to {ALIGNMENT} bytes"
-            ));
+            return Err(format!("scratch and queries must be aligned to {ALIGNMENT} bytes"));
         }
         layer.expect_len(self.cache)?;
         queries.expect_len(self.rows * heads * dim, "elements of queries")?;
         out.expect_len(self.rows * heads * dim, "elements of results")?;
-        lse.iter()
-            .try_for_each(|lse| lse.expect_len(self.rows * heads, "elements of the log-sum-exp"))?;
+        lse.iter().try_for_each(|lse| lse.expect_len(self.rows * heads, "elements of the log-sum-exp"))?;
         let arguments = AttendArguments {
             splits: self.table.start(self.first_split()),
             rows: self.table.start(1),

@@ -27,21 +27,11 @@ fn fill(shape: AttentionShape, groups: &Groups) -> Result<Filled, String> {
     let mut capacities = vec![];
     let mut places = vec![];
     for (prompt, samples) in groups {
-        let context = (*prompt > 0).then_some(Prefix {
-            slot: capacities.len(),
-            len: *prompt,
-        });
+        let context = (*prompt > 0).then_some(Prefix { slot: capacities.len(), len: *prompt });
         capacities.push(*prompt);
         for len in samples {
-            let own = Prefix {
-                slot: capacities.len(),
-                len: *len,
-            };
-            places.push(TokenSlot {
-                position: prompt + len - 1,
-                context,
-                own,
-            });
+            let own = Prefix { slot: capacities.len(), len: *len };
+            places.push(TokenSlot { position: prompt + len - 1, context, own });
             capacities.push(*len);
         }
     }
@@ -54,25 +44,13 @@ fn fill(shape: AttentionShape, groups: &Groups) -> Result<Filled, String> {
     let list = |t: &Tensor| Vec::<f32>::try_from(t).map_err(|e| e.to_string());
     let (keys, values) = (numbers(slots.len()), numbers(slots.len()));
     let (all_keys, all_values) = (list(&keys)?, list(&values)?);
-    let AttentionShape {
-        heads,
-        kv_heads,
-        dim,
-        ..
-    } = shape;
+    let AttentionShape { heads, kv_heads, dim, .. } = shape;
     let queries = list(&numbers(places.len() * heads * dim))?;
     let (mut left, mut unwritten) = (vec![], vec![true; slots.len()]);
     for (slot, capacity) in capacities.iter().enumerate() {
         let (mut rows, mut own) = (vec![], vec![]);
         for position in 0..*capacity {
-            own.push(TokenSlot {
-                position,
-                context: None,
-                own: Prefix {
-                    slot,
-                    len: position + 1,
-                },
-            });
+            own.push(TokenSlot { position, context: None, own: Prefix { slot, len: position + 1 } });
             rows.extend(std::iter::repeat_n(0.0, heads * dim));
             for numbers in [&all_keys, &all_values] {
                 for head in 0..kv_heads {
@@ -87,14 +65,7 @@ fn fill(shape: AttentionShape, groups: &Groups) -> Result<Filled, String> {
     }
     let unwritten = Tensor::from_slice(&unwritten);
     let [keys, values] = [keys, values].map(|all| all.masked_fill(&unwritten, f64::NAN));
-    Ok(Filled {
-        cache,
-        slots,
-        keys,
-        values,
-        places,
-        queries,
-    })
+    Ok(Filled { cache, slots, keys, values, places, queries })
 }
 
 /// The kernels' output at step `done`, from a plan made for step 0.
@@ -112,16 +83,9 @@ fn by_kernel(
     let queries = Tensor::from_slice(&filled.queries).to_kind(kind);
     let step = Tensor::from_slice(&[done as i64]);
     let mut out = queries.zeros_like();
-    let mut lse = Tensor::zeros(
-        [(places.len() * filled.slots.shape().heads) as i64],
-        tch::kind::FLOAT_CPU,
-    );
+    let mut lse = Tensor::zeros([(places.len() * filled.slots.shape().heads) as i64], tch::kind::FLOAT_CPU);
     // Stale scratch is NaN.
-    let mut scratch = Tensor::full(
-        [reads.scratch() as i64],
-        f64::NAN,
-        (Kind::Float, Device::Cpu),
-    );
+    let mut scratch = Tensor::full([reads.scratch() as i64], f64::NAN, (Kind::Float, Device::Cpu));
     let mut layers = KvTensors::new(1, kind, Device::Cpu)?;
     layers.hold(vec![[keys, values]])?;
     let (scratch, queries) = (Out::of(&mut scratch)?, Span::of(&queries)?);
@@ -137,23 +101,10 @@ fn by_kernel(
 }
 
 /// Compares the output and the log-sum-exp at step `done` with the CPU's, for each dtype and kind of cores.
-fn compare(
-    filled: &Filled,
-    rule: &ScoreConfig,
-    done: usize,
-    ways: &[(Kind, Cores)],
-) -> Result<(), String> {
+fn compare(filled: &Filled, rule: &ScoreConfig, done: usize, ways: &[(Kind, Cores)]) -> Result<(), String> {
     let AttentionShape { heads, dim, .. } = filled.slots.shape();
     let (mut out, mut lse) = (Panels::new(heads * dim), Panels::new(heads));
-    attend(
-        &filled.cache,
-        0,
-        &filled.queries,
-        &filled.places,
-        rule,
-        &mut out,
-        Some(&mut lse),
-    );
+    attend(&filled.cache, 0, &filled.queries, &filled.places, rule, &mut out, Some(&mut lse));
     let expected = [out, lse].map(|panels| Tensor::from_slice(&panels.to_rows()));
     for way in ways {
         // bf16 rounds the output, and on tensor cores the weights. Scores are exact in every dtype.
@@ -170,14 +121,7 @@ fn compare(
 }
 
 /// Heads, KV heads and head size.
-const SHAPES: [(usize, usize, usize); 6] = [
-    (4, 2, 16),
-    (9, 3, 64),
-    (18, 1, 8),
-    (2, 2, 40),
-    (3, 1, 132),
-    (2, 1, 256),
-];
+const SHAPES: [(usize, usize, usize); 6] = [(4, 2, 16), (9, 3, 64), (18, 1, 8), (2, 2, 40), (3, 1, 132), (2, 1, 256)];
 
 fn groups() -> impl Strategy<Value = Groups> {
     let prompt = prop_oneof![Just(0usize), 1usize..600];
@@ -218,18 +162,9 @@ fn tensor_cores_attend_at_every_head_size() -> Result<(), String> {
         (192, Some(1), None),
         (256, Some(150), Some(1.5)),
     ] {
-        let shape = AttentionShape {
-            layers: 1,
-            heads: 14,
-            kv_heads: 2,
-            dim,
-        };
+        let shape = AttentionShape { layers: 1, heads: 14, kv_heads: 2, dim };
         let filled = fill(shape, &vec![(470, vec![3, 65, 48]), (0, vec![17])])?;
-        let rule = ScoreConfig {
-            window,
-            cap,
-            ..ScoreConfig::plain(dim)
-        };
+        let rule = ScoreConfig { window, cap, ..ScoreConfig::plain(dim) };
         compare(&filled, &rule, 2, &[(Kind::BFloat16, Cores::Tensor)])?;
     }
     Ok(())
@@ -237,17 +172,9 @@ fn tensor_cores_attend_at_every_head_size() -> Result<(), String> {
 
 #[test]
 fn a_key_that_is_nan_spoils_its_own_row_alone() -> Result<(), String> {
-    let shape = AttentionShape {
-        layers: 1,
-        heads: 1,
-        kv_heads: 1,
-        dim: 16,
-    };
+    let shape = AttentionShape { layers: 1, heads: 1, kv_heads: 1, dim: 16 };
     let filled = fill(shape, &vec![(70, vec![1, 1])])?;
-    let _ = filled
-        .keys
-        .get(filled.slots.element(1, 0, 0) as i64)
-        .fill_(f64::NAN);
+    let _ = filled.keys.get(filled.slots.element(1, 0, 0) as i64).fill_(f64::NAN);
     for cores in [Cores::Tensor, Cores::Cuda] {
         let [out, _] = by_kernel(&filled, &ScoreConfig::plain(16), 0, (Kind::BFloat16, cores))?;
         let spoiled = out.view([2, 16]).isnan().sum_dim_intlist(1, false, None);
@@ -258,12 +185,7 @@ fn a_key_that_is_nan_spoils_its_own_row_alone() -> Result<(), String> {
 
 #[test]
 fn a_group_reads_its_prompt_once() -> Result<(), String> {
-    let shape = AttentionShape {
-        layers: 1,
-        heads: 4,
-        kv_heads: 2,
-        dim: 64,
-    };
+    let shape = AttentionShape { layers: 1, heads: 4, kv_heads: 2, dim: 64 };
     let slots = PagedLayout::new(shape, 256, &[512, 10, 10, 10, 10, 10, 10, 10, 10])?;
     let place = |slot, len| TokenSlot {
         position: 499 + len,
@@ -284,18 +206,9 @@ fn a_group_reads_its_prompt_once() -> Result<(), String> {
 
 #[test]
 fn beyond_the_last_step_nothing_is_written() -> Result<(), String> {
-    let shape = AttentionShape {
-        layers: 1,
-        heads: 2,
-        kv_heads: 1,
-        dim: 8,
-    };
+    let shape = AttentionShape { layers: 1, heads: 2, kv_heads: 1, dim: 8 };
     let slots = PagedLayout::new(shape, 9, &[9])?;
-    let place = TokenSlot {
-        position: 4,
-        context: None,
-        own: Prefix { slot: 0, len: 5 },
-    };
+    let place = TokenSlot { position: 4, context: None, own: Prefix { slot: 0, len: 5 } };
     let reads = AttentionPlan::new(&slots, &[place], &ScoreConfig::plain(8), 3, Device::Cpu)?;
     let numbers = |len: usize| Tensor::ones([len as i64], (Kind::Float, Device::Cpu));
     let queries = numbers(16);
@@ -305,14 +218,7 @@ fn beyond_the_last_step_nothing_is_written() -> Result<(), String> {
         let (mut scratch, mut out) = (numbers(reads.scratch()), numbers(16) * 7.0);
         let step = Tensor::from_slice(&[done]);
         let (scratch, to) = (Out::of(&mut scratch)?, Out::of(&mut out)?);
-        reads.attend(
-            &Host,
-            Span::of(&step)?,
-            layers.layer(0),
-            scratch,
-            Span::of(&queries)?,
-            (to, None),
-        )?;
+        reads.attend(&Host, Span::of(&step)?, layers.layer(0), scratch, Span::of(&queries)?, (to, None))?;
         let expected = if written { 1.0 } else { 7.0 };
         assert_eq!(out, numbers(16) * expected, "step {done}");
     }

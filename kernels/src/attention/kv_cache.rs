@@ -51,11 +51,7 @@ impl AttentionShape {
 impl KvCache {
     /// Reserves `capacities[i]` positions in slot `i`; other slots are empty.
     pub fn new(shape: AttentionShape, capacities: impl IntoIterator<Item = usize>) -> Self {
-        let mut cache = KvCache {
-            shape,
-            table: PageTable::new(PAGE),
-            pages: vec![],
-        };
+        let mut cache = KvCache { shape, table: PageTable::new(PAGE), pages: vec![] };
         for (slot, positions) in capacities.into_iter().enumerate() {
             cache.reserve(slot, positions);
         }
@@ -66,8 +62,7 @@ impl KvCache {
     pub fn reserve(&mut self, slot: usize, positions: usize) {
         self.table.reserve(slot, positions);
         let (lanes, _) = self.shape.within_page(self.shape.layers, 0);
-        self.pages
-            .resize_with(self.table.count(), || vec![Lanes::ZERO; lanes]);
+        self.pages.resize_with(self.table.count(), || vec![Lanes::ZERO; lanes]);
     }
 
     /// Copies the keys and values of the first `positions` of slot `from` to the empty slot `to`.
@@ -75,10 +70,7 @@ impl KvCache {
         self.reserve(to, positions);
         for position in (0..positions).step_by(PAGE) {
             let pages = [from, to].map(|slot| self.table.page(slot, position));
-            let [from, to] = self
-                .pages
-                .get_disjoint_mut(pages)
-                .expect("slots share no page");
+            let [from, to] = self.pages.get_disjoint_mut(pages).expect("slots share no page");
             to.copy_from_slice(from);
         }
     }

@@ -52,11 +52,7 @@ pub struct ScoreConfig {
 impl ScoreConfig {
     /// Standard attention: scale 1 / √dim, no cap, no window.
     pub fn plain(dim: usize) -> Self {
-        ScoreConfig {
-            scale: 1.0 / (dim as f32).sqrt(),
-            cap: None,
-            window: None,
-        }
+        ScoreConfig { scale: 1.0 / (dim as f32).sqrt(), cap: None, window: None }
     }
 }
 
@@ -76,12 +72,7 @@ impl Visible {
     /// The span without its first `outside` positions.
     fn of(span: Prefix, outside: usize) -> Option<Visible> {
         let start = outside / LANES * LANES;
-        (outside < span.len).then(|| Visible {
-            slot: span.slot,
-            start,
-            masked: outside - start,
-            len: span.len - start,
-        })
+        (outside < span.len).then(|| Visible { slot: span.slot, start, masked: outside - start, len: span.len - start })
     }
 
     /// The visible parts of a token's shared prefix and of its own span.
@@ -107,31 +98,15 @@ pub fn store(
     rotary: Option<&Rotary>,
     queries: &mut Vec<f32>,
 ) {
-    let AttentionShape {
-        heads,
-        kv_heads,
-        dim,
-        ..
-    } = cache.shape;
+    let AttentionShape { heads, kv_heads, dim, .. } = cache.shape;
     let width = heads * dim;
     assert_eq!(qkv.rows(), places.len(), "a row for each place");
-    assert_eq!(
-        qkv.features(),
-        width + 2 * kv_heads * dim,
-        "queries, keys and values"
-    );
-    assert!(
-        rotary.is_none_or(|rotary| rotary.dim() <= dim),
-        "elements of a head"
-    );
+    assert_eq!(qkv.features(), width + 2 * kv_heads * dim, "queries, keys and values");
+    assert!(rotary.is_none_or(|rotary| rotary.dim() <= dim), "elements of a head");
     queries.resize(places.len() * width, 0.0);
     let queries = SharedSlice::new(queries);
     let (shape, table) = (cache.shape, &cache.table);
-    let pages: Vec<_> = cache
-        .pages
-        .iter_mut()
-        .map(|page| SharedSlice::new(Lanes::floats_mut(page)))
-        .collect();
+    let pages: Vec<_> = cache.pages.iter_mut().map(|page| SharedSlice::new(Lanes::floats_mut(page))).collect();
     for_each(qkv.panels(), |p| {
         let mut row = vec![0f32; qkv.features()];
         for (r, place) in places.iter().enumerate().skip(p * LANES).take(LANES) {
@@ -174,12 +149,7 @@ pub fn attend(
     out: &mut Panels,
     lse: Option<&mut Panels>,
 ) {
-    let AttentionShape {
-        heads,
-        kv_heads,
-        dim,
-        ..
-    } = cache.shape;
+    let AttentionShape { heads, kv_heads, dim, .. } = cache.shape;
     let width = heads * dim;
     let group_size = cache.shape.group_size();
     assert_eq!(queries.len(), places.len() * width, "queries of each place");
@@ -306,19 +276,12 @@ impl Workspace {
                 let within = (start + done) % PAGE;
                 let count = (PAGE - within).min(len - done);
                 let page = &cache.page(span.slot, start + done)[values + within..];
-                for (weights, sums) in weights
-                    .chunks_exact(len)
-                    .zip(self.sums.chunks_exact_mut(panels))
-                {
+                for (weights, sums) in weights.chunks_exact(len).zip(self.sums.chunks_exact_mut(panels)) {
                     add_weighted(page, &weights[done..done + count], sums);
                 }
                 done += count;
             }
-            for (result, sums) in self
-                .result
-                .chunks_exact_mut(dim)
-                .zip(self.sums.chunks_exact(panels))
-            {
+            for (result, sums) in self.result.chunks_exact_mut(dim).zip(self.sums.chunks_exact(panels)) {
                 for (result, sum) in result.chunks_mut(LANES).zip(sums) {
                     result.iter_mut().zip(sum.0).for_each(|(r, s)| *r += s);
                 }
@@ -371,11 +334,7 @@ fn add_weighted_body<const FMA: bool>(values: &[Lanes], weights: &[f32], sums: &
 }
 
 #[inline(always)]
-fn add_panels<const FMA: bool, const N: usize>(
-    values: &[Lanes],
-    weights: &[f32],
-    sums: &mut [Lanes; N],
-) {
+fn add_panels<const FMA: bool, const N: usize>(values: &[Lanes], weights: &[f32], sums: &mut [Lanes; N]) {
     let panels: [&[Lanes]; N] = std::array::from_fn(|b| &values[b * PAGE..][..weights.len()]);
     let mut own = *sums;
     for (k, &weight) in weights.iter().enumerate() {

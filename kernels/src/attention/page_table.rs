@@ -12,12 +12,7 @@ pub struct PageTable {
 impl PageTable {
     /// An empty table for pages of `size` positions.
     pub fn new(size: usize) -> PageTable {
-        PageTable {
-            size,
-            of_slot: vec![],
-            released: vec![],
-            count: 0,
-        }
+        PageTable { size, of_slot: vec![], released: vec![], count: 0 }
     }
 
     /// Allocates pages for `positions` positions in a slot, from the free list first.

@@ -27,22 +27,14 @@ pub struct PagedRows {
 
 impl PagedRows {
     /// `places` are the tokens of the first of `steps` steps; every step advances each row by one position.
-    pub fn new(
-        slots: &PagedLayout,
-        places: &[TokenSlot],
-        steps: usize,
-        device: Device,
-    ) -> PagedRows {
+    pub fn new(slots: &PagedLayout, places: &[TokenSlot], steps: usize, device: Device) -> PagedRows {
         let shape = slots.shape();
         let len = |place: &TokenSlot| place.context.map_or(0, |c| c.len) + place.own.len;
         let longest = places.iter().map(len).max().unwrap_or(1) + steps - 1;
         let mut cells = Vec::with_capacity(places.len() * longest);
         for (row, place) in places.iter().enumerate() {
             let context = place.context.map(|c| (c.slot, c.len));
-            for (slot, len) in context
-                .into_iter()
-                .chain([(place.own.slot, place.own.len + steps - 1)])
-            {
+            for (slot, len) in context.into_iter().chain([(place.own.slot, place.own.len + steps - 1)]) {
                 cells.extend((0..len).map(|at| (slots.element(slot, 0, at) / shape.dim) as i64));
             }
             cells.resize((row + 1) * longest, 0);
@@ -54,9 +46,7 @@ impl PagedRows {
         let heads = Tensor::arange(shape.kv_heads as i64, (Kind::Int64, device));
         PagedRows {
             shape,
-            cells: Tensor::from_slice(&cells)
-                .to_device(device)
-                .view([-1, longest as i64]),
+            cells: Tensor::from_slice(&cells).to_device(device).view([-1, longest as i64]),
             heads: heads.view([1, -1, 1]) * slots.pages.size() as i64,
             newest: column(&|place| len(place) - 1),
             positions: column(&|place| place.position),
@@ -76,18 +66,14 @@ impl PagedRows {
     ) -> Result<(), String> {
         let (rows, [heads, kv_heads, dim]) = (self.cells.size()[0], self.sizes());
         let mut qkv = qkv.narrow(0, 0, rows).to_kind(Kind::Float).copy();
-        let parts = qkv
-            .view([rows, -1, dim])
-            .split_with_sizes([heads, kv_heads, kv_heads], 1);
+        let parts = qkv.view([rows, -1, dim]).split_with_sizes([heads, kv_heads, kv_heads], 1);
         for ((rule, weight), part) in norms.into_iter().flatten().zip(&parts) {
             let normed = Variant::Reference.norm(rule, &part.reshape([-1, dim]), weight, None)?;
             part.shallow_clone().copy_(&normed.view_as(part));
         }
         if let Some((table, rotary_dim)) = rope {
             let positions = (&self.positions + step).view(-1);
-            let angles = table
-                .view([-1, 2, *rotary_dim as i64 / 2])
-                .index_select(0, &positions);
+            let angles = table.view([-1, 2, *rotary_dim as i64 / 2]).index_select(0, &positions);
             let (cos, sin) = (angles.select(1, 0), angles.select(1, 1));
             Variant::Reference.rotate(&mut qkv, [heads + kv_heads, dim], &cos, &sin)?;
         }
@@ -125,19 +111,13 @@ impl PagedRows {
             let age = &newest - &columns;
             let is_masked = age.lt(0).logical_or(&age.ge(window));
             // Masked places may hold NaN, so the newest token is read in their stead.
-            let cells = cells
-                .gather(1, &newest, false)
-                .where_self(&is_masked, &cells);
+            let cells = cells.gather(1, &newest, false).where_self(&is_masked, &cells);
             let cells = (cells.unsqueeze(1) + &self.heads).view(-1);
             let [keys, values] = cache.each_ref().map(|all| {
                 let gathered = all.view([-1, dim]).index_select(0, &cells);
-                gathered
-                    .to_kind(Kind::Float)
-                    .view([count, kv_heads, longest, dim])
+                gathered.to_kind(Kind::Float).view([count, kv_heads, longest, dim])
             });
-            let queries = own(queries)
-                .to_kind(Kind::Float)
-                .view([count, kv_heads, -1, dim]);
+            let queries = own(queries).to_kind(Kind::Float).view([count, kv_heads, -1, dim]);
             let mut scores = queries.matmul(&keys.transpose(2, 3)) * f64::from(rule.scale);
             if let Some(cap) = rule.cap.map(f64::from) {
                 scores = (scores / cap).tanh() * cap;

@@ -11,12 +11,7 @@ fn flat(x: &Tensor) -> Vec<f32> {
 }
 
 /// Causal attention of a whole sequence by libtorch: `[len, heads · dim]` from `[len, (heads + 2 kv) · dim]`.
-fn reference(
-    qkv: &Tensor,
-    shape: AttentionShape,
-    frequencies: &[f32],
-    rule: &ScoreConfig,
-) -> Tensor {
+fn reference(qkv: &Tensor, shape: AttentionShape, frequencies: &[f32], rule: &ScoreConfig) -> Tensor {
     let len = qkv.size()[0];
     let (heads, kv, dim) = (shape.heads as i64, shape.kv_heads as i64, shape.dim as i64);
     let part = |from: i64, n: i64| {
@@ -30,63 +25,29 @@ fn reference(
         Tensor::cat(&[&a * &c - &b * &s, &b * &c + &a * &s], 2)
     };
     let spread = |x: Tensor| x.repeat_interleave_self_int(heads / kv, 0, None);
-    let (q, k, v) = (
-        rope(part(0, heads)),
-        spread(rope(part(heads, kv))),
-        spread(part(heads + kv, kv)),
-    );
+    let (q, k, v) = (rope(part(0, heads)), spread(rope(part(heads, kv))), spread(part(heads + kv, kv)));
     let mut scores = q.matmul(&k.transpose(1, 2)) * f64::from(rule.scale);
     if let Some(cap) = rule.cap {
         scores = (scores / f64::from(cap)).tanh() * f64::from(cap);
     }
     let window = rule.window.map_or(len, |w| w as i64);
-    let mask = Tensor::ones([len, len], (Kind::Bool, tch::Device::Cpu))
-        .tril(0)
-        .triu(1 - window)
-        .logical_not();
-    let weights = scores
-        .masked_fill(&mask, f64::NEG_INFINITY)
-        .softmax(-1, Kind::Float);
-    weights
-        .matmul(&v)
-        .transpose(0, 1)
-        .reshape([len, heads * dim])
+    let mask = Tensor::ones([len, len], (Kind::Bool, tch::Device::Cpu)).tril(0).triu(1 - window).logical_not();
+    let weights = scores.masked_fill(&mask, f64::NEG_INFINITY).softmax(-1, Kind::Float);
+    weights.matmul(&v).transpose(0, 1).reshape([len, heads * dim])
 }
 
 /// Full attention, a sliding window, and soft-capping in a window that is not aligned to panels.
 fn rules(dim: usize) -> [ScoreConfig; 3] {
     let plain = ScoreConfig::plain(dim);
-    [
-        plain,
-        ScoreConfig {
-            window: Some(16),
-            ..plain
-        },
-        ScoreConfig {
-            scale: 0.3,
-            cap: Some(1.5),
-            window: Some(19),
-        },
-    ]
+    [plain, ScoreConfig { window: Some(16), ..plain }, ScoreConfig { scale: 0.3, cap: Some(1.5), window: Some(19) }]
 }
 
 #[test]
 fn prefill_then_decoding_equals_attention_of_the_whole_sequence() {
-    let shapes = [
-        (4, 2, 16, 23, 20),
-        (9, 3, 64, 44, 3),
-        (8, 1, 8, 1, 18),
-        (2, 1, 8, 5, 40),
-        (2, 2, 40, 33, 1),
-    ];
+    let shapes = [(4, 2, 16, 23, 20), (9, 3, 64, 44, 3), (8, 1, 8, 1, 18), (2, 1, 8, 5, 40), (2, 2, 40, 33, 1)];
     let cases = (0..3).flat_map(|rule| shapes.map(|shape| (rule, shape)));
     for (case, (heads, kv_heads, dim, prompt, more)) in cases {
-        let shape = AttentionShape {
-            layers: 2,
-            heads,
-            kv_heads,
-            dim,
-        };
+        let shape = AttentionShape { layers: 2, heads, kv_heads, dim };
         let features = (heads + 2 * kv_heads) * dim;
         let frequencies: Vec<f32> = (0..dim / 2).map(|i| 0.7f32.powi(i as i32)).collect();
         let rotary = Rotary::new(&frequencies, prompt + more);
@@ -94,19 +55,11 @@ fn prefill_then_decoding_equals_attention_of_the_whole_sequence() {
         let samples = 2;
         let rule = rules(dim)[case];
         let start = Tensor::randn([prompt as i64, features as i64], tch::kind::FLOAT_CPU);
-        let ends: Vec<Tensor> = (0..samples)
-            .map(|_| Tensor::randn([more as i64, features as i64], tch::kind::FLOAT_CPU))
-            .collect();
+        let ends: Vec<Tensor> =
+            (0..samples).map(|_| Tensor::randn([more as i64, features as i64], tch::kind::FLOAT_CPU)).collect();
         let expected: Vec<Vec<f32>> = ends
             .iter()
-            .map(|end| {
-                flat(&reference(
-                    &Tensor::cat(&[&start, end], 0),
-                    shape,
-                    &frequencies,
-                    &rule,
-                ))
-            })
+            .map(|end| flat(&reference(&Tensor::cat(&[&start, end], 0), shape, &frequencies, &rule)))
             .collect();
         let width = heads * dim;
         let check = |ours: Vec<f32>, sample: usize, first: usize| {
@@ -120,14 +73,7 @@ fn prefill_then_decoding_equals_attention_of_the_whole_sequence() {
         let mut queries = Vec::new();
         let mut out = Panels::new(width);
         let places: Vec<TokenSlot> = (0..prompt)
-            .map(|position| TokenSlot {
-                position,
-                context: None,
-                own: Prefix {
-                    slot: 0,
-                    len: position + 1,
-                },
-            })
+            .map(|position| TokenSlot { position, context: None, own: Prefix { slot: 0, len: position + 1 } })
             .collect();
         let qkv = Panels::from_rows(&flat(&start), features);
         store(&mut cache, 1, &qkv, &places, Some(&rotary), &mut queries);
@@ -138,20 +84,11 @@ fn prefill_then_decoding_equals_attention_of_the_whole_sequence() {
             let places: Vec<TokenSlot> = (0..samples)
                 .map(|s| TokenSlot {
                     position: prompt + step,
-                    context: Some(Prefix {
-                        slot: 0,
-                        len: prompt,
-                    }),
-                    own: Prefix {
-                        slot: 1 + s,
-                        len: step + 1,
-                    },
+                    context: Some(Prefix { slot: 0, len: prompt }),
+                    own: Prefix { slot: 1 + s, len: step + 1 },
                 })
                 .collect();
-            let now: Vec<f32> = ends
-                .iter()
-                .flat_map(|end| flat(&end.get(step as i64)))
-                .collect();
+            let now: Vec<f32> = ends.iter().flat_map(|end| flat(&end.get(step as i64))).collect();
             let qkv = Panels::from_rows(&now, features);
             store(&mut cache, 1, &qkv, &places, Some(&rotary), &mut queries);
             attend(&cache, 1, &queries, &places, &rule, &mut out, None);

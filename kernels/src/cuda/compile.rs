@@ -21,18 +21,12 @@ const HEADERS: [(&str, &str); 3] = [
 pub fn ptx(source: &Source, (major, minor): (i32, i32)) -> Result<String, String> {
     let options = options(&format!("compute_{major}{minor}"));
     let bytes = Nvrtc::open()?.compile(source.path, &included(source), &options, Artifact::Ptx)?;
-    Ok(String::from_utf8_lossy(&bytes)
-        .trim_end_matches('\0')
-        .into())
+    Ok(String::from_utf8_lossy(&bytes).trim_end_matches('\0').into())
 }
 
 /// A cubin for exactly this compute capability, cached in `folder` if there is one. Unlike PTX, it loads under a driver of an
 /// older minor version than the compiler's.
-pub fn cubin(
-    source: &Source,
-    (major, minor): (i32, i32),
-    folder: Option<&Path>,
-) -> Result<Vec<u8>, String> {
+pub fn cubin(source: &Source, (major, minor): (i32, i32), folder: Option<&Path>) -> Result<Vec<u8>, String> {
     let nvrtc = Nvrtc::open()?;
     let (text, options) = (included(source), options(&format!("sm_{major}{minor}")));
     let key = philox::hash(&format!("{:?} {options:?} {text}", nvrtc.version()));
@@ -43,17 +37,14 @@ pub fn cubin(
     let code = nvrtc.compile(source.path, &text, &options, Artifact::Cubin)?;
     if let (Some(folder), Some(path)) = (folder, path) {
         // Without a cache the next run compiles again.
-        let _ = fs::create_dir_all(folder)
-            .and_then(|()| fs::write(path, [&code[..], &checksum(&code)].concat()));
+        let _ = fs::create_dir_all(folder).and_then(|()| fs::write(path, [&code[..], &checksum(&code)].concat()));
     }
     Ok(code)
 }
 
 /// The module image for the driver: a cubin, or NUL-terminated PTX for a GPU that is newer than the compiler.
 pub(super) fn image(source: &Source, capability: (i32, i32)) -> Result<Vec<u8>, String> {
-    let folder = env::var_os(FOLDER)
-        .filter(|v| !v.is_empty())
-        .map(PathBuf::from);
+    let folder = env::var_os(FOLDER).filter(|v| !v.is_empty()).map(PathBuf::from);
     cubin(source, capability, folder.as_deref())
         .or_else(|_| Ok((ptx(source, capability.min((8, 0)))? + "\0").into_bytes()))
 }
@@ -84,9 +75,7 @@ fn options(architecture: &str) -> [String; 4] {
 fn included(source: &Source) -> String {
     let mut whole = String::new();
     for (number, line) in source.text.lines().enumerate() {
-        let header = HEADERS
-            .iter()
-            .find(|(name, _)| line.strip_prefix("#include \"") == Some(&format!("{name}\"")));
+        let header = HEADERS.iter().find(|(name, _)| line.strip_prefix("#include \"") == Some(&format!("{name}\"")));
         match header {
             Some((name, header)) => {
                 let header = header.replace("#pragma once", "");

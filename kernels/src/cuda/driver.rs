@@ -6,9 +6,7 @@ use cudarc::driver::{DriverError, result, sys};
 pub fn version() -> Option<(i32, i32)> {
     let mut version = 0;
     // SAFETY: NVIDIA's library runs nothing on loading that depends on this process, and the call writes one number.
-    let is_told = unsafe {
-        sys::is_culib_present() && sys::cuDriverGetVersion(&mut version).result().is_ok()
-    };
+    let is_told = unsafe { sys::is_culib_present() && sys::cuDriverGetVersion(&mut version).result().is_ok() };
     is_told.then_some((version / 1000, version % 1000 / 10))
 }
 
@@ -26,8 +24,7 @@ pub struct Card {
 /// The model of a visible GPU. Allocates no GPU memory.
 pub fn card(ordinal: usize) -> Result<Card, String> {
     use sys::CUdevice_attribute::{
-        CU_DEVICE_ATTRIBUTE_COMPUTE_CAPABILITY_MAJOR as MAJOR,
-        CU_DEVICE_ATTRIBUTE_COMPUTE_CAPABILITY_MINOR as MINOR,
+        CU_DEVICE_ATTRIBUTE_COMPUTE_CAPABILITY_MAJOR as MAJOR, CU_DEVICE_ATTRIBUTE_COMPUTE_CAPABILITY_MINOR as MINOR,
         CU_DEVICE_ATTRIBUTE_MULTIPROCESSOR_COUNT as SM_COUNT,
     };
     version().ok_or_else(why_no_gpu)?;
@@ -47,24 +44,18 @@ pub fn card(ordinal: usize) -> Result<Card, String> {
 
 /// PyTorch's wheel for a driver of CUDA 12. `cu126` has no code for Blackwell, and `cu128` none for GPUs before Turing.
 fn wheel_for_cuda_12(capability: Option<(i32, i32)>) -> &'static str {
-    if capability >= Some((10, 0)) {
-        "cu128"
-    } else {
-        "cu126"
-    }
+    if capability >= Some((10, 0)) { "cu128" } else { "cu126" }
 }
 
 /// Explains why libtorch finds no GPU, and what to install.
 pub fn why_no_gpu() -> String {
     let loaded = std::fs::read_to_string("/proc/self/maps").unwrap_or_default();
-    let is_for_13 = loaded
-        .lines()
-        .any(|line| line.contains("libcudart") && line.contains(".so.13"));
+    let is_for_13 = loaded.lines().any(|line| line.contains("libcudart") && line.contains(".so.13"));
     match version() {
         None => "NVIDIA's driver is not installed: there is no libcuda.so".into(),
-        Some((major @ ..12, minor)) => format!(
-            "the driver supports CUDA {major}.{minor}, and torch needs 12: driver 525 or newer"
-        ),
+        Some((major @ ..12, minor)) => {
+            format!("the driver supports CUDA {major}.{minor}, and torch needs 12: driver 525 or newer")
+        }
         Some((12, minor)) if is_for_13 => format!(
             "the driver supports CUDA 12.{minor}, and this torch is built for CUDA 13, which needs driver 580 or newer. \
              `uv pip install --reinstall 'torch==2.11.*' --torch-backend={}` in rlhf's environment gives one for this \
@@ -91,13 +82,7 @@ pub fn uuids() -> Result<Vec<String>, String> {
 mod tests {
     #[test]
     fn blackwell_needs_the_wheel_for_cuda_12_8() {
-        let capabilities = [
-            None,
-            Some((7, 0)),
-            Some((9, 0)),
-            Some((10, 0)),
-            Some((12, 0)),
-        ];
+        let capabilities = [None, Some((7, 0)), Some((9, 0)), Some((10, 0)), Some((12, 0))];
         let wheels = ["cu126", "cu126", "cu126", "cu128", "cu128"];
         assert_eq!(capabilities.map(super::wheel_for_cuda_12), wheels);
     }

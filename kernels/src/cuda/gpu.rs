@@ -99,9 +99,7 @@ impl Gpu {
     pub fn synchronize(&self) -> Result<(), String> {
         let stream = self.stream()?;
         // SAFETY: the stream is live.
-        let done = self
-            .bind()
-            .and_then(|()| unsafe { result::stream::synchronize(stream) });
+        let done = self.bind().and_then(|()| unsafe { result::stream::synchronize(stream) });
         done.map_err(|e| format!("work on {self:?} failed: {e}"))
     }
 
@@ -163,8 +161,7 @@ impl Gpu {
     fn allow_dynamic_shared(&self, function: sys::CUfunction) -> Result<(), DriverError> {
         use sys::CUdevice_attribute::CU_DEVICE_ATTRIBUTE_MAX_SHARED_MEMORY_PER_BLOCK_OPTIN as LIMIT;
         use sys::CUfunction_attribute::{
-            CU_FUNC_ATTRIBUTE_MAX_DYNAMIC_SHARED_SIZE_BYTES as DYNAMIC,
-            CU_FUNC_ATTRIBUTE_SHARED_SIZE_BYTES as STATIC,
+            CU_FUNC_ATTRIBUTE_MAX_DYNAMIC_SHARED_SIZE_BYTES as DYNAMIC, CU_FUNC_ATTRIBUTE_SHARED_SIZE_BYTES as STATIC,
         };
         let (limit, mut fixed) = (self.context.attribute(LIMIT)?, 0);
         // SAFETY: the function's module is loaded.
@@ -196,10 +193,7 @@ impl Machine for Gpu {
         // The driver copies the arguments before it returns and writes to none.
         let mut arguments = [arguments.cast_mut()];
         // SAFETY: the function's module stays loaded; the rest is the caller's promise.
-        unsafe {
-            result::launch_kernel(function, (x, y, z), threads, shared, stream, &mut arguments)
-        }
-        .map_err(failed)
+        unsafe { result::launch_kernel(function, (x, y, z), threads, shared, stream, &mut arguments) }.map_err(failed)
     }
 }
 

@@ -37,10 +37,7 @@ impl Gpu {
     ///
     /// `work` may allocate tensors. All graphs of a GPU share one pool for them, which is freed with the last graph. So graphs
     /// must not run concurrently, and a tensor that `work` returns is valid from its graph's replay until that of another.
-    pub fn capture<T>(
-        &self,
-        work: impl FnOnce(&Gpu) -> Result<T, String>,
-    ) -> Result<(CudaGraph, T), String> {
+    pub fn capture<T>(&self, work: impl FnOnce(&Gpu) -> Result<T, String>) -> Result<(CudaGraph, T), String> {
         let failed = |e| format!("work on {self:?} cannot be captured: {e}");
         self.bind().map_err(failed)?;
         self.load_all()?;
@@ -56,11 +53,7 @@ impl Gpu {
             let work = result::graph::instantiate(graph, sys::CUgraphInstantiate_flags(0));
             result::graph::destroy(graph).and(work)
         };
-        let graph = CudaGraph {
-            gpu: self.clone(),
-            work: work.map_err(failed)?,
-            _pool: pool,
-        };
+        let graph = CudaGraph { gpu: self.clone(), work: work.map_err(failed)?, _pool: pool };
         captures.graphs += 1;
         Ok((graph, made))
     }
@@ -86,10 +79,7 @@ impl CudaGraph {
 impl Drop for CudaGraph {
     fn drop(&mut self) {
         // SAFETY: the graph has no other owner; CUDA frees a running graph when it ends. A failure changes nothing.
-        let _ = self
-            .gpu
-            .bind()
-            .and_then(|()| unsafe { result::graph::exec_destroy(self.work) });
+        let _ = self.gpu.bind().and_then(|()| unsafe { result::graph::exec_destroy(self.work) });
     }
 }
 
@@ -154,12 +144,7 @@ impl<'a> Capture<'a> {
             gpu.libtorch.set_stream(before);
             format!("{gpu:?} cannot capture work: {error}")
         })?;
-        Ok(Capture {
-            gpu,
-            stream,
-            before,
-            allocations: Some(allocations),
-        })
+        Ok(Capture { gpu, stream, before, allocations: Some(allocations) })
     }
 
     fn end(mut self) -> Result<sys::CUgraph, DriverError> {

@@ -29,27 +29,14 @@ impl Machine for Host {
         let name = CString::new(kernel.name).map_err(|e| e.to_string())?;
         // SAFETY: `arguments` has `size` bytes, which are checked against the kernel's; the rest is promised.
         let code = unsafe {
-            rlhf_kernels_run(
-                name.as_ptr(),
-                blocks.as_ptr(),
-                kernel.threads,
-                kernel.shared_bytes,
-                arguments,
-                size,
-            )
+            rlhf_kernels_run(name.as_ptr(), blocks.as_ptr(), kernel.threads, kernel.shared_bytes, arguments, size)
         };
         match code {
             0 => Ok(()),
             1 => Err(format!("there is no kernel {}", kernel.name)),
             2 => Err(format!("{} has other threads or arguments", kernel.name)),
-            4 => Err(format!(
-                "{} has a misaligned address or too little shared memory",
-                kernel.name
-            )),
-            _ => Err(format!(
-                "a barrier of {} is not reached by all threads",
-                kernel.name
-            )),
+            4 => Err(format!("{} has a misaligned address or too little shared memory", kernel.name)),
+            _ => Err(format!("a barrier of {} is not reached by all threads", kernel.name)),
         }
     }
 }

@@ -34,12 +34,9 @@ impl Libtorch {
         static OPEN: OnceLock<Result<Libtorch, String>> = OnceLock::new();
         let open = OPEN.get_or_init(|| {
             // SAFETY: the library registers its ops with the loaded CPU library, as it is designed to.
-            let library =
-                unsafe { Library::open(Some("libtorch_cuda.so"), RTLD_NOW | RTLD_GLOBAL) };
+            let library = unsafe { Library::open(Some("libtorch_cuda.so"), RTLD_NOW | RTLD_GLOBAL) };
             let library = library.map_err(|e| {
-                format!(
-                    "this libtorch has no CUDA support, which comes with PyTorch's CUDA build: {e}"
-                )
+                format!("this libtorch has no CUDA support, which comes with PyTorch's CUDA build: {e}")
             })?;
             let found = Libtorch::find(&library);
             // The registered ops must stay loaded.

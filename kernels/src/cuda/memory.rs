@@ -111,10 +111,7 @@ impl StepCounter {
     /// `done`, `[1]`, counts completed steps; the first entry of `table` is the total.
     pub(crate) fn new(done: Span<i64>, table: &IndexTable) -> Result<Self, String> {
         done.expect_len(1, "counter of steps")?;
-        Ok(StepCounter {
-            done: done.start(),
-            count: table.start(0),
-        })
+        Ok(StepCounter { done: done.start(), count: table.start(0) })
     }
 }
 
@@ -130,22 +127,14 @@ impl<'a, T: Element> Span<'a, T> {
                 T::KINDS
             ));
         }
-        Ok(Span {
-            at: tensor.data_ptr() as u64,
-            len: tensor.numel(),
-            kind,
-            borrowed: PhantomData,
-        })
+        Ok(Span { at: tensor.data_ptr() as u64, len: tensor.numel(), kind, borrowed: PhantomData })
     }
 }
 
 impl<'a, T: Element> Out<'a, T> {
     /// All elements of a contiguous tensor on a GPU.
     pub fn of(tensor: &'a mut Tensor) -> Result<Self, String> {
-        Ok(Out {
-            span: Span::of(tensor)?,
-            borrowed: PhantomData,
-        })
+        Ok(Out { span: Span::of(tensor)?, borrowed: PhantomData })
     }
 }
 
@@ -172,20 +161,13 @@ impl<T> Span<'_, T> {
 
     /// Fails unless the span has `len` elements; `what` names them in the error.
     pub(crate) fn expect_len(&self, len: usize, what: &str) -> Result<(), String> {
-        if self.len == len {
-            Ok(())
-        } else {
-            Err(format!("expected {len} {what}, found {}", self.len))
-        }
+        if self.len == len { Ok(()) } else { Err(format!("expected {len} {what}, found {}", self.len)) }
     }
 }
 
 impl Span<'_, Real> {
     pub(crate) fn floats(&self) -> Floats {
-        Floats {
-            start: self.at,
-            kind: kind_code(self.kind),
-        }
+        Floats { start: self.at, kind: kind_code(self.kind) }
     }
 }
 

@@ -61,10 +61,7 @@ impl Kernel {
     /// This kernel with dynamic shared memory, which it reaches through `dynamic_shared` of `tensor_core.h`.
     pub const fn with_shared(self, bytes: usize) -> Kernel {
         assert!(bytes <= Kernel::MOST_SHARED_BYTES);
-        Kernel {
-            shared_bytes: bytes as u32,
-            ..self
-        }
+        Kernel { shared_bytes: bytes as u32, ..self }
     }
 }
 
@@ -80,19 +77,12 @@ pub struct Source {
 impl Source {
     /// Entry names of the file's kernels.
     fn names(&self) -> impl Iterator<Item = &'static str> {
-        self.text
-            .lines()
-            .filter_map(|line| line.strip_prefix("KERNEL(")?.split(',').next())
+        self.text.lines().filter_map(|line| line.strip_prefix("KERNEL(")?.split(',').next())
     }
 
     /// A kernel of this file.
     pub(crate) const fn kernel(&'static self, name: &'static str, threads: u32) -> Kernel {
-        Kernel {
-            name,
-            source: self,
-            threads,
-            shared_bytes: 0,
-        }
+        Kernel { name, source: self, threads, shared_bytes: 0 }
     }
 }
 
@@ -122,9 +112,7 @@ pub(crate) unsafe fn launch<A: Copy>(
     arguments: &A,
 ) -> Result<(), String> {
     let Some(blocks) = grid(blocks) else {
-        return Err(format!(
-            "{blocks:?} blocks are more than a GPU runs at once"
-        ));
+        return Err(format!("{blocks:?} blocks are more than a GPU runs at once"));
     };
     if blocks.contains(&0) {
         return Ok(());
@@ -150,11 +138,7 @@ pub fn launched_by<T>(work: impl FnOnce() -> T) -> (T, BTreeSet<&'static str>) {
 /// Grid dimensions for a launch; `None` beyond CUDA's limits.
 fn grid([x, y, z]: [usize; 3]) -> Option<[u32; 3]> {
     let within = |n: usize, most: u32| u32::try_from(n).ok().filter(|n| *n <= most);
-    Some([
-        within(x, i32::MAX as u32)?,
-        within(y, 65_535)?,
-        within(z, 65_535)?,
-    ])
+    Some([within(x, i32::MAX as u32)?, within(y, 65_535)?, within(z, 65_535)?])
 }
 
 #[cfg(test)]

@@ -53,8 +53,7 @@ impl Nvrtc {
         let (mut major, mut minor) = (0, 0);
         // SAFETY: the signature is that of nvrtc.h.
         unsafe {
-            let version: unsafe extern "C" fn(*mut c_int, *mut c_int) -> c_int =
-                self.function("nvrtcVersion").ok()?;
+            let version: unsafe extern "C" fn(*mut c_int, *mut c_int) -> c_int = self.function("nvrtcVersion").ok()?;
             (version(&mut major, &mut minor) == 0).then_some((major, minor))
         }
     }
@@ -69,10 +68,7 @@ impl Nvrtc {
     ) -> Result<Vec<u8>, String> {
         let c_text = |text: &str| CString::new(text).map_err(|e| format!("{name}: {e}"));
         let (c_name, text) = (c_text(name)?, c_text(text)?);
-        let options: Vec<CString> = options
-            .iter()
-            .map(|option| c_text(option))
-            .collect::<Result<_, _>>()?;
+        let options: Vec<CString> = options.iter().map(|option| c_text(option)).collect::<Result<_, _>>()?;
         let pointers: Vec<*const c_char> = options.iter().map(|option| option.as_ptr()).collect();
         // SAFETY: the signatures are those of nvrtc.h, and all strings outlive the program, which is destroyed here.
         unsafe {
@@ -86,25 +82,14 @@ impl Nvrtc {
             ) -> c_int = self.function("nvrtcCreateProgram")?;
             let compile: unsafe extern "C" fn(NvrtcProgram, c_int, Texts) -> c_int =
                 self.function("nvrtcCompileProgram")?;
-            let destroy: unsafe extern "C" fn(*mut NvrtcProgram) -> c_int =
-                self.function("nvrtcDestroyProgram")?;
+            let destroy: unsafe extern "C" fn(*mut NvrtcProgram) -> c_int = self.function("nvrtcDestroyProgram")?;
             let mut program = null_mut();
-            checked(create(
-                &mut program,
-                text.as_ptr(),
-                c_name.as_ptr(),
-                0,
-                null(),
-                null(),
-            ))?;
+            checked(create(&mut program, text.as_ptr(), c_name.as_ptr(), 0, null(), null()))?;
             let made = match checked(compile(program, pointers.len() as c_int, pointers.as_ptr())) {
                 Ok(()) => self.take(program, output),
                 Err(error) => {
                     let log = self.take(program, Artifact::Log).unwrap_or_default();
-                    Err(format!(
-                        "{name}: {error}\n{}",
-                        String::from_utf8_lossy(&log).trim_end_matches('\0')
-                    ))
+                    Err(format!("{name}: {error}\n{}", String::from_utf8_lossy(&log).trim_end_matches('\0')))
                 }
             };
             destroy(&mut program);
@@ -138,9 +123,7 @@ impl Nvrtc {
     unsafe fn function<F: Copy>(&self, name: &str) -> Result<F, String> {
         // SAFETY: by the caller's promise; the library is never closed.
         let symbol = unsafe { self.0.get::<F>(name) };
-        symbol
-            .map(|symbol| *symbol)
-            .map_err(|e| format!("NVRTC has no {name}: {e}"))
+        symbol.map(|symbol| *symbol).map_err(|e| format!("NVRTC has no {name}: {e}"))
     }
 }
 

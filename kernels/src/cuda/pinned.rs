@@ -25,19 +25,11 @@ impl Pinned {
         let buffer = Tensor::f_empty([((bytes + PAGE) / width) as i64], (kind, Device::Cpu));
         let buffer = buffer.map_err(|e| e.to_string())?;
         let start = buffer.data_ptr().addr();
-        let tensor = buffer.narrow(
-            0,
-            ((start.next_multiple_of(PAGE) - start) / width) as i64,
-            len as i64,
-        );
-        gpu.bind()
-            .map_err(|e| format!("{gpu:?} cannot be used: {e}"))?;
+        let tensor = buffer.narrow(0, ((start.next_multiple_of(PAGE) - start) / width) as i64, len as i64);
+        gpu.bind().map_err(|e| format!("{gpu:?} cannot be used: {e}"))?;
         // SAFETY: the memory belongs to the tensor, which is kept until it is unpinned.
         let pinned = unsafe { sys::cuMemHostRegister_v2(tensor.data_ptr(), bytes, 0) };
-        Ok(Pinned {
-            tensor,
-            is_pinned: pinned == sys::CUresult::CUDA_SUCCESS,
-        })
+        Ok(Pinned { tensor, is_pinned: pinned == sys::CUresult::CUDA_SUCCESS })
     }
 
     /// The tensor.

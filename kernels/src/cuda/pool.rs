@@ -34,20 +34,14 @@ pub(super) struct PoolGuard<'a>(&'a MemoryPool);
 impl MemoryPool {
     pub(super) fn new(gpu: &Gpu) -> MemoryPool {
         static NEXT: AtomicU64 = AtomicU64::new(DEFAULT_POOL + 1);
-        MemoryPool {
-            gpu: gpu.clone(),
-            id: NEXT.fetch_add(1, Ordering::Relaxed),
-            references: AtomicUsize::new(0),
-        }
+        MemoryPool { gpu: gpu.clone(), id: NEXT.fetch_add(1, Ordering::Relaxed), references: AtomicUsize::new(0) }
     }
 
     /// Serves the allocations on `stream`. The GPU must have had a tensor, which initialises the allocator.
     pub(super) fn serve(&self, stream: CUstream) -> Result<PoolGuard<'_>, String> {
         // The pool and the graph take their memory from the driver, and during a capture the allocator cannot give cached
         // blocks back to it. So they are given back first, as `torch.cuda.graph` does.
-        if !rlhf_kernels_pool_empty(DEFAULT_POOL)
-            || !rlhf_kernels_pool_begin(self.device(), self.id, stream)
-        {
+        if !rlhf_kernels_pool_empty(DEFAULT_POOL) || !rlhf_kernels_pool_begin(self.device(), self.id, stream) {
             return Err("libtorch's allocator refuses a private pool".into());
         }
         self.references.fetch_add(1, Ordering::Relaxed);

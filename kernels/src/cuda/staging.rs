@@ -21,25 +21,21 @@ impl Gpu {
         buckets: &[Range<i64>],
         mut update: impl FnMut(usize, &[Tensor]),
     ) -> Result<(), String> {
-        let is_vector =
-            |t: &&Tensor| t.device() == Device::Cpu && t.dim() == 1 && t.is_contiguous();
+        let is_vector = |t: &&Tensor| t.device() == Device::Cpu && t.dim() == 1 && t.is_contiguous();
         if !host.iter().all(is_vector) {
             return Err("expected contiguous vectors on the host".into());
         }
         let failed = |e| format!("a copy between the host and {self:?} failed: {e}");
         let longest = buckets.iter().map(|b| b.end - b.start).max().unwrap_or(0);
         let shape = [SLOTS.min(buckets.len()) as i64, longest];
-        let slots = host
-            .iter()
-            .map(|all| Tensor::f_empty(shape, (all.kind(), Device::Cuda(self.ordinal()))));
+        let slots = host.iter().map(|all| Tensor::f_empty(shape, (all.kind(), Device::Cuda(self.ordinal()))));
         let slots: Vec<Tensor> = slots.collect::<Result<_, _>>().map_err(|e| e.to_string())?;
         // A bucket's elements of each tensor, on the host and on the GPU.
         let views = |index: usize| {
             let bucket = buckets.get(index).filter(|bucket| !bucket.is_empty());
             let both = bucket.into_iter().flat_map(|bucket| {
                 host.iter().zip(&slots).map(|(all, slots)| {
-                    let (slot, len) =
-                        (slots.get((index % SLOTS) as i64), bucket.end - bucket.start);
+                    let (slot, len) = (slots.get((index % SLOTS) as i64), bucket.end - bucket.start);
                     (all.narrow(0, bucket.start, len), slot.narrow(0, 0, len))
                 })
             });
@@ -53,33 +49,24 @@ impl Gpu {
         let download = CopyStream::new().map_err(failed)?;
         for round in 0..buckets.len() + SLOTS - 1 {
             // Each slot passes to the next stream. The first upload also waits for earlier users of the slots' memory.
-            for (next, last) in [
-                (download.0, compute),
-                (compute, upload.0),
-                (upload.0, download.0),
-            ] {
+            for (next, last) in [(download.0, compute), (compute, upload.0), (upload.0, download.0)] {
                 wait_for(next, last).map_err(failed)?;
             }
             for (from, to) in views(round) {
                 let (to, start) = (to.data_ptr() as u64, from.data_ptr());
                 // SAFETY: both views have this many bytes and outlive the stream, and no other stream uses the slot in this round.
-                let queued =
-                    unsafe { sys::cuMemcpyHtoDAsync_v2(to, start, bytes(&from), upload.0) };
+                let queued = unsafe { sys::cuMemcpyHtoDAsync_v2(to, start, bytes(&from), upload.0) };
                 queued.result().map_err(failed)?;
             }
             for (to, from) in round.checked_sub(2).map(views).unwrap_or_default() {
                 let (start, from) = (to.data_ptr(), from.data_ptr() as u64);
                 // SAFETY: as above.
-                let queued =
-                    unsafe { sys::cuMemcpyDtoHAsync_v2(start, from, bytes(&to), download.0) };
+                let queued = unsafe { sys::cuMemcpyDtoHAsync_v2(start, from, bytes(&to), download.0) };
                 queued.result().map_err(failed)?;
             }
             let arrived = round.checked_sub(1).map(views).unwrap_or_default();
             if !arrived.is_empty() {
-                update(
-                    round - 1,
-                    &Vec::from_iter(arrived.into_iter().map(|(_, own)| own)),
-                );
+                update(round - 1, &Vec::from_iter(arrived.into_iter().map(|(_, own)| own)));
             }
         }
         download.synchronize().map_err(failed)
@@ -114,8 +101,8 @@ fn wait_for(waiting: sys::CUstream, other: sys::CUstream) -> Result<(), DriverEr
     let flags = sys::CUevent_wait_flags::CU_EVENT_WAIT_DEFAULT;
     // SAFETY: both streams are live, and CUDA frees a destroyed event once it has occurred.
     unsafe {
-        let queued = result::event::record(event, other)
-            .and_then(|()| result::stream::wait_event(waiting, event, flags));
+        let queued =
+            result::event::record(event, other).and_then(|()| result::stream::wait_event(waiting, event, flags));
         result::event::destroy(event).and(queued)
     }
 }

@@ -11,10 +11,7 @@ use crate::philox::Stream;
 fn every_source_is_also_compiled_for_the_cpu() {
     for source in SOURCES {
         let line = format!("#include \"../{}\"", source.path);
-        assert!(
-            include_str!("host.cpp").contains(&line),
-            "kernels/src/cuda/host.cpp needs `{line}`"
-        );
+        assert!(include_str!("host.cpp").contains(&line), "kernels/src/cuda/host.cpp needs `{line}`");
     }
 }
 
@@ -25,9 +22,7 @@ fn every_source_compiles_for_gpus_from_the_a100_to_the_rtx_5090_without_spills()
     use rayon::prelude::*;
     // NVRTC's front end is the slower half, and makes the same PTX within each of these families.
     let families: [&[(i32, i32)]; 2] = [&[(8, 0), (8, 9), (9, 0)], &[(10, 0), (12, 0)]];
-    let cases = SOURCES
-        .iter()
-        .flat_map(|source| families.map(|family| (source, family)));
+    let cases = SOURCES.iter().flat_map(|source| families.map(|family| (source, family)));
     cases.par_bridge().for_each(|(source, family)| {
         let ptx = ptx(source, family[0]).unwrap_or_else(|error| panic!("{error}"));
         let target = format!(".target sm_{}{}", family[0].0, family[0].1);
@@ -36,21 +31,12 @@ fn every_source_compiles_for_gpus_from_the_a100_to_the_rtx_5090_without_spills()
         assert!(kernels > 0, "{} has no kernel", source.path);
         assert_eq!(ptx.matches(".entry ").count(), kernels, "{}", source.path);
         // Arrays that are not in registers are in local memory, which is hundreds of times slower.
-        assert!(
-            !ptx.contains(".local "),
-            "{} has arrays in memory",
-            source.path
-        );
+        assert!(!ptx.contains(".local "), "{} has arrays in memory", source.path);
         for capability in family {
             let report = assembled(&ptx, *capability);
             println!("{report}");
-            let clean = report
-                .matches(" 0 bytes spill stores, 0 bytes spill loads")
-                .count();
-            assert!(
-                clean >= kernels && clean == report.matches("spill stores").count(),
-                "{report}"
-            );
+            let clean = report.matches(" 0 bytes spill stores, 0 bytes spill loads").count();
+            assert!(clean >= kernels && clean == report.matches("spill stores").count(), "{report}");
         }
     });
 }
@@ -62,14 +48,7 @@ fn assembled(ptx: &str, (major, minor): (i32, i32)) -> String {
     std::fs::write(folder.path().join("kernel.ptx"), ptx).expect("a file");
     let torch = std::env::var("LIBTORCH").expect("./test sets it");
     let output = std::process::Command::new(format!("{torch}/bin/ptxas"))
-        .args([
-            "-v",
-            "--fmad=false",
-            &format!("-arch=sm_{major}{minor}"),
-            "kernel.ptx",
-            "-o",
-            "kernel.cubin",
-        ])
+        .args(["-v", "--fmad=false", &format!("-arch=sm_{major}{minor}"), "kernel.ptx", "-o", "kernel.cubin"])
         .current_dir(folder.path())
         .output()
         .expect("ptxas starts");
@@ -85,14 +64,8 @@ fn a_cubin_is_compiled_once_unless_its_file_is_damaged() -> Result<(), Box<dyn s
     let compile = |capability| cubin(&sources::NORM, capability, Some(folder.path()));
     let code = compile((8, 0))?;
     assert!(code.starts_with(b"\x7fELF"));
-    let path = std::fs::read_dir(folder.path())?
-        .next()
-        .ok_or("nothing is kept")??
-        .path();
-    std::fs::write(
-        &path,
-        [*b"kept", crc32fast::hash(b"kept").to_le_bytes()].concat(),
-    )?;
+    let path = std::fs::read_dir(folder.path())?.next().ok_or("nothing is kept")??.path();
+    std::fs::write(&path, [*b"kept", crc32fast::hash(b"kept").to_le_bytes()].concat())?;
     assert_eq!(compile((8, 0))?, b"kept");
     assert!(compile((10, 0))?.starts_with(b"\x7fELF"));
     std::fs::write(&path, &code[..100])?;
@@ -108,10 +81,7 @@ fn a_mistake_is_shown_where_it_is() {
         text: "#include \"../cuda/device.h\"\n\nKERNEL(wrong, 32, u64) { return missing; }\n",
     };
     let error = ptx(&source, (8, 0)).expect_err("it has a mistake");
-    assert!(
-        error.contains("kernel.cu(3)") && error.contains("missing"),
-        "{error}"
-    );
+    assert!(error.contains("kernel.cu(3)") && error.contains("missing"), "{error}");
 }
 
 #[test]
@@ -121,10 +91,7 @@ fn a_grid_has_the_sizes_that_a_launch_takes() {
     assert_eq!(grid([1, 65_536, 1]), None);
 }
 
-const SOURCE: Source = Source {
-    path: "cuda/tests.cu",
-    text: include_str!("tests.cu"),
-};
+const SOURCE: Source = Source { path: "cuda/tests.cu", text: include_str!("tests.cu") };
 
 const fn kernel(name: &'static str, threads: u32) -> Kernel {
     SOURCE.kernel(name, threads)
@@ -170,10 +137,7 @@ fn every_half_is_read_and_written_exactly() -> Result<(), String> {
                 Kind::Half => f16::from_bits(*bits as u16).to_f32(),
                 _ => bf16::from_bits(*bits as u16).to_f32(),
             };
-            assert!(
-                same(ours, exact),
-                "{kind:?} {bits:#x}: {ours} is not {exact}"
-            );
+            assert!(same(ours, exact), "{kind:?} {bits:#x}: {ours} is not {exact}");
         }
         let written = mapped("tests_convert", &read, kind)?;
         let pairs = singles(&written).into_iter().zip(singles(&read));
@@ -185,12 +149,8 @@ fn every_half_is_read_and_written_exactly() -> Result<(), String> {
 #[test]
 fn singles_are_rounded_to_the_nearest_half() -> Result<(), String> {
     // All exponents, with mantissas at and beside the midpoint between two half-precision values.
-    let fractions = [
-        0, 1, 0xfff, 0x1000, 0x1001, 0x2fff, 0x3000, 0x3001, 0x7fff, 0x8000, 0x8001, 0x18000,
-        0x7fffff,
-    ];
-    let numbers =
-        (0..512u32).flat_map(|top| fractions.map(|rest| f32::from_bits(top << 23 | rest)));
+    let fractions = [0, 1, 0xfff, 0x1000, 0x1001, 0x2fff, 0x3000, 0x3001, 0x7fff, 0x8000, 0x8001, 0x18000, 0x7fffff];
+    let numbers = (0..512u32).flat_map(|top| fractions.map(|rest| f32::from_bits(top << 23 | rest)));
     let numbers: Vec<f32> = numbers.collect();
     let tensor = Tensor::from_slice(&numbers);
     for kind in [Kind::Half, Kind::BFloat16] {
@@ -200,10 +160,7 @@ fn singles_are_rounded_to_the_nearest_half() -> Result<(), String> {
                 Kind::Half => f16::from_f32(*x).to_f32(),
                 _ => bf16::from_f32(*x).to_f32(),
             };
-            assert!(
-                same(ours, exact),
-                "{kind:?} of {x:e}: {ours:e} is not {exact:e}"
-            );
+            assert!(same(ours, exact), "{kind:?} of {x:e}: {ours:e} is not {exact:e}");
         }
     }
     Ok(())
@@ -213,11 +170,7 @@ fn singles_are_rounded_to_the_nearest_half() -> Result<(), String> {
 fn exponentials_are_those_of_the_cpu() -> Result<(), String> {
     let mut numbers: Vec<f32> = (0..40_000).map(|i| i as f32 * 0.0043 - 88.0).collect();
     numbers.extend([f32::NEG_INFINITY, -1e30, -0.0]);
-    let ours = singles(&mapped(
-        "tests_exponential",
-        &Tensor::from_slice(&numbers),
-        Kind::Float,
-    )?);
+    let ours = singles(&mapped("tests_exponential", &Tensor::from_slice(&numbers), Kind::Float)?);
     for (x, ours) in numbers.iter().zip(ours).filter(|(x, _)| **x < 88.0) {
         assert_eq!(ours, crate::math::exp::<true>(*x), "exp({x})");
     }
@@ -237,19 +190,11 @@ struct Uniforms {
 fn uniforms_are_those_of_the_cpu() -> Result<(), String> {
     let (stream, row) = (Stream::new(3, 4, 5), 1 << 40 | 77);
     let mut out = Tensor::zeros([500], (Kind::Double, Device::Cpu));
-    let uniforms = Uniforms {
-        to: Out::<f64>::of(&mut out)?.start(),
-        count: 500,
-        row,
-        key: stream.key(),
-    };
+    let uniforms = Uniforms { to: Out::<f64>::of(&mut out)?.start(), count: 500, row, key: stream.key() };
     // SAFETY: the struct mirrors the kernel's, and the tensor is on the CPU, where it runs.
     unsafe { launch(&Host, &kernel("tests_uniform", 32), [1, 1, 1], &uniforms) }?;
     for i in 0..500u32 {
-        assert_eq!(
-            out.double_value(&[i64::from(i)]),
-            stream.uniform(row, i, i * i)
-        );
+        assert_eq!(out.double_value(&[i64::from(i)]), stream.uniform(row, i, i * i));
     }
     Ok(())
 }
@@ -257,8 +202,7 @@ fn uniforms_are_those_of_the_cpu() -> Result<(), String> {
 #[test]
 fn a_barrier_that_some_threads_miss_is_an_error_and_the_next_kernel_runs() {
     // SAFETY: the kernel takes a number.
-    let run =
-        |missing: u64| unsafe { launch(&Host, &kernel("tests_astray", 64), [2, 1, 1], &missing) };
+    let run = |missing: u64| unsafe { launch(&Host, &kernel("tests_astray", 64), [2, 1, 1], &missing) };
     assert!(run(40).is_err());
     assert_eq!(run(64), Ok(()));
 }
@@ -276,12 +220,7 @@ struct Product {
 fn products(kernel: &Kernel, [a, b]: [&Tensor; 2], pending: i64) -> Result<Tensor, String> {
     let c = Tensor::zeros([2, 16, 16], (Kind::Float, Device::Cpu));
     let [a, b, out] = [a, b, &c].map(|tensor| tensor.data_ptr() as u64);
-    let product = Product {
-        a,
-        b,
-        c: out,
-        pending,
-    };
+    let product = Product { a, b, c: out, pending };
     // SAFETY: the struct mirrors the kernel's, and the tensors are on the CPU, where it runs.
     unsafe { launch(&Host, kernel, [1, 1, 1], &product) }?;
     Ok(c)

@@ -78,12 +78,7 @@ impl ChunkTable {
             edges.extend([*row, first, first + own.len() as i64]);
             edge_sources.extend(own);
         }
-        let arrays = [
-            chunks.as_flattened().as_flattened(),
-            &tree,
-            &edges,
-            &edge_sources,
-        ];
+        let arrays = [chunks.as_flattened().as_flattened(), &tree, &edges, &edge_sources];
         Ok(ChunkTable {
             table: IndexTable::new(&arrays.concat(), device)?,
             starts: std::array::from_fn(|i| arrays[..i].iter().map(|array| array.len()).sum()),

@@ -23,11 +23,7 @@ pub(super) enum Method {
 impl ChunkedDelta {
     /// Plans the fastest method for activations of this dtype and device. `branches` are contiguous from row 0 on, and each
     /// begins a sequence or continues from the end of an earlier one.
-    pub fn new(
-        shape: Delta,
-        branches: &[Branch],
-        (kind, device): (Kind, Device),
-    ) -> Result<ChunkedDelta, String> {
+    pub fn new(shape: Delta, branches: &[Branch], (kind, device): (Kind, Device)) -> Result<ChunkedDelta, String> {
         match device {
             Device::Cuda(ordinal) if ChunkedDelta::is_fused(&shape, (kind, device)) => {
                 let fused = Fused::new(Box::new(gpu(ordinal)?), shape, branches, device)?;

@@ -20,9 +20,7 @@ const MIX: Kernel = SOURCE.kernel("delta_mix", THREADS as u32);
 const MIX_BACKWARD: Kernel = SOURCE.kernel("delta_mix_backward", THREADS as u32);
 const JOIN_EDGES: Kernel = SOURCE.kernel("delta_join_edges", THREADS as u32);
 const KEEP_WINDOWS: Kernel = SOURCE.kernel("delta_keep_windows", THREADS as u32);
-const TRIANGLES: Kernel = SOURCE
-    .kernel("delta_triangles", THREADS as u32)
-    .with_shared(53_504);
+const TRIANGLES: Kernel = SOURCE.kernel("delta_triangles", THREADS as u32).with_shared(53_504);
 const GATE: Kernel = SOURCE.kernel("delta_gate", THREADS as u32);
 const GATE_BACKWARD: Kernel = SOURCE.kernel("delta_gate_backward", THREADS as u32);
 
@@ -40,24 +38,16 @@ const NARROW: HeadKernels = HeadKernels {
     dim: 32,
     slices: 1,
     scan: SOURCE.kernel("delta_scan_narrow", 64).with_shared(39_936),
-    scan_backward: SOURCE
-        .kernel("delta_scan_backward_narrow", 64)
-        .with_shared(39_936),
-    gradients: SOURCE
-        .kernel("delta_gradients_narrow", 256)
-        .with_shared(55_296),
+    scan_backward: SOURCE.kernel("delta_scan_backward_narrow", 64).with_shared(39_936),
+    gradients: SOURCE.kernel("delta_gradients_narrow", 256).with_shared(55_296),
 };
 
 const WIDE: HeadKernels = HeadKernels {
     dim: Delta::FUSED_DIM,
     slices: 2,
     scan: SOURCE.kernel("delta_scan_wide", 128).with_shared(80_896),
-    scan_backward: SOURCE
-        .kernel("delta_scan_backward_wide", 128)
-        .with_shared(80_896),
-    gradients: SOURCE
-        .kernel("delta_gradients_wide", 256)
-        .with_shared(101_376),
+    scan_backward: SOURCE.kernel("delta_scan_backward_wide", 128).with_shared(80_896),
+    gradients: SOURCE.kernel("delta_gradients_wide", 256).with_shared(101_376),
 };
 
 /// A packed batch as chunks, for activations in bf16 and a shape that [`Delta::fits_fused_kernels`].
@@ -184,15 +174,10 @@ impl Fused {
         let channels = shape.channels();
         let _d_earlier = self.f32(&mut a.buffers.d_earlier, &[chunks, EARLIER, channels])?;
         let d_taps = self.f32(&mut a.buffers.d_factors, &[chunks, channels, shape.taps])?;
-        self.run(
-            &MIX_BACKWARD,
-            [chunks, self.mixed_heads().div_ceil(WARPS)],
-            &a,
-        )?;
+        self.run(&MIX_BACKWARD, [chunks, self.mixed_heads().div_ceil(WARPS)], &a)?;
         self.run(&JOIN_EDGES, [table.edges, channels.div_ceil(THREADS)], &a)?;
 
-        let [d_taps, d_decays, d_norm] =
-            [d_taps, d_decays, d_norm].map(|parts| parts.sum_dim_intlist(0, false, None));
+        let [d_taps, d_decays, d_norm] = [d_taps, d_decays, d_norm].map(|parts| parts.sum_dim_intlist(0, false, None));
         d_weights.taps += d_taps;
         d_weights.log_rate += d_decays.get(0);
         d_weights.bias += d_decays.get(1);
@@ -239,27 +224,13 @@ impl Fused {
         unsafe { launch(&self.machine, kernel, [x, y, 1], a) }
     }
 
-    fn arguments(
-        &self,
-        projected: &Tensor,
-        weights: &Weights<Tensor>,
-    ) -> Result<Arguments, String> {
+    fn arguments(&self, projected: &Tensor, weights: &Weights<Tensor>) -> Result<Arguments, String> {
         let shape = &self.shape;
-        let sizes = [
-            shape.key_heads,
-            shape.heads,
-            shape.key_dim,
-            shape.value_dim,
-            shape.taps,
-            self.kernels.dim,
-        ];
+        let sizes = [shape.key_heads, shape.heads, shape.key_dim, shape.value_dim, shape.taps, self.kernels.dim];
         Ok(Arguments {
             tables: self.table.addresses(),
             weights: weights.floats(shape)?,
-            buffers: Buffers {
-                projected: self.activations(projected, shape.width())?,
-                ..Buffers::default()
-            },
+            buffers: Buffers { projected: self.activations(projected, shape.width())?, ..Buffers::default() },
             before: 0,
             first_branch: 0,
             roots: self.table.roots() as i64,
@@ -271,10 +242,7 @@ impl Fused {
     /// The address of `[rows, width]` in bf16.
     fn activations(&self, tensor: &Tensor, width: usize) -> Result<u64, String> {
         let span = Span::<Real>::of(tensor)?;
-        span.expect_len(
-            self.table.rows * width,
-            "activations of a gated delta layer",
-        )?;
+        span.expect_len(self.table.rows * width, "activations of a gated delta layer")?;
         match span.kind() {
             Kind::BFloat16 => Ok(span.start()),
             kind => Err(format!("expected activations in bf16, found {kind:?}")),

@@ -40,12 +40,7 @@ pub struct Weights<T> {
 impl<T> Weights<T> {
     /// Applies `f` to each parameter.
     pub fn map<'a, U>(&'a self, f: impl Fn(&'a T) -> U) -> Weights<U> {
-        Weights {
-            taps: f(&self.taps),
-            log_rate: f(&self.log_rate),
-            bias: f(&self.bias),
-            norm: f(&self.norm),
-        }
+        Weights { taps: f(&self.taps), log_rate: f(&self.log_rate), bias: f(&self.bias), norm: f(&self.norm) }
     }
 }
 
@@ -54,8 +49,7 @@ impl Weights<Tensor> {
     fn floats(&self, shape: &Delta) -> Result<[Floats; 4], String> {
         let floats = |tensor: &Tensor, len: usize| {
             let span = Span::<Real>::of(tensor)?;
-            span.expect_len(len, "weights of a gated delta layer")
-                .map(|()| span.floats())
+            span.expect_len(len, "weights of a gated delta layer").map(|()| span.floats())
         };
         Ok([
             floats(&self.taps, shape.channels() * shape.taps)?,

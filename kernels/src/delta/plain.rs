@@ -23,12 +23,9 @@ pub(super) fn advance<'a>(
     let _ = out.zero_();
     let longest = table.chunks(2).map(|entry| entry[1]).max().unwrap_or(0);
     for token in 0..longest {
-        let running = (0..)
-            .zip(table.chunks(2))
-            .filter(|(_, entry)| entry[1] > token);
-        let (rows, mut states): (Vec<i64>, Vec<Tensor>) = running
-            .map(|(first, entry)| (first + token, by_address[&entry[0]].get(layer as i64)))
-            .unzip();
+        let running = (0..).zip(table.chunks(2)).filter(|(_, entry)| entry[1] > token);
+        let (rows, mut states): (Vec<i64>, Vec<Tensor>) =
+            running.map(|(first, entry)| (first + token, by_address[&entry[0]].get(layer as i64))).unzip();
         let rows = Tensor::from_slice(&rows).to_device(out.device());
         let x = projected.index_select(0, &rows).to_kind(Kind::Float);
         let (read, next) = one_token(shape, &weights, &x, &Tensor::stack(&states, 0));
@@ -41,14 +38,8 @@ pub(super) fn advance<'a>(
 }
 
 /// The outputs `[sequences, values]` and next states after one token of each sequence; `states` is `[sequences, heads, state]`.
-fn one_token(
-    shape: &Delta,
-    weights: &Weights<Tensor>,
-    x: &Tensor,
-    states: &Tensor,
-) -> (Tensor, Tensor) {
-    let [heads, dk, dv, taps] =
-        [shape.heads, shape.key_dim, shape.value_dim, shape.taps].map(|n| n as i64);
+fn one_token(shape: &Delta, weights: &Weights<Tensor>, x: &Tensor, states: &Tensor) -> (Tensor, Tensor) {
+    let [heads, dk, dv, taps] = [shape.heads, shape.key_dim, shape.value_dim, shape.taps].map(|n| n as i64);
     let (keys, values) = (shape.keys() as i64, shape.values() as i64);
     let sum = |x: Tensor, dim: i64| x.sum_dim_intlist(dim, true, Kind::Float);
     // From `[n, channels]` to each head's own queries, keys and values, `[n, heads, 2 dk + dv]`.
@@ -56,22 +47,17 @@ fn one_token(
         let parts = channels.split_with_sizes([keys, keys, values], 1);
         let shared = |part: &Tensor| {
             let part = part.unflatten(1, [-1, 1, dk]);
-            part.expand([-1, -1, heads * dk / keys, -1], false)
-                .flatten(1, 2)
+            part.expand([-1, -1, heads * dk / keys, -1], false).flatten(1, 2)
         };
         let own = parts[2].unflatten(1, [heads, dv]);
         Tensor::cat(&[shared(&parts[0]), shared(&parts[1]), own], 2)
     };
     let x = x.split_with_sizes([2 * keys + values, values, heads, heads], 1);
     let state = states.narrow(2, 0, dk * dv).unflatten(2, [dk, dv]);
-    let history = states
-        .slice(2, dk * dv, None, 1)
-        .unflatten(2, [2 * dk + dv, taps - 1]);
+    let history = states.slice(2, dk * dv, None, 1).unflatten(2, [2 * dk + dv, taps - 1]);
     let inputs = Tensor::cat(&[history, by_head(&x[0]).unsqueeze(3)], 3);
     let factors = by_head(&weights.taps.view([-1, taps]).tr()).permute([1, 2, 0]);
-    let mixed = sum(&inputs * factors, 3)
-        .silu()
-        .split_with_sizes([dk, dk, dv], 2);
+    let mixed = sum(&inputs * factors, 3).silu().split_with_sizes([dk, dk, dv], 2);
     let [q, k] = [0, 1].map(|i| &mixed[i] * (sum(mixed[i].square(), 2) + UNIT_EPS).rsqrt());
     let beta = x[2].sigmoid().view([-1, heads, 1, 1]);
     let decay = (-weights.log_rate.exp() * (&x[3] + &weights.bias).softplus()).exp();

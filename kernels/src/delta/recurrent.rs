@@ -65,10 +65,7 @@ impl StateTable {
 impl SequenceStates {
     /// A view of each sequence's state in a layer, `[heads, state]`.
     pub fn layer(&self, layer: usize) -> Vec<Tensor> {
-        self.states
-            .iter()
-            .map(|all| all.get(layer as i64))
-            .collect()
+        self.states.iter().map(|all| all.get(layer as i64)).collect()
     }
 
     /// The address of the table of their addresses.
@@ -77,12 +74,7 @@ impl SequenceStates {
     }
 
     /// Fails unless there is a state of this layer for each of `roots` branches, and no other branch.
-    pub(super) fn expect_fit(
-        &self,
-        shape: &Delta,
-        layer: usize,
-        [roots, children]: [usize; 2],
-    ) -> Result<(), String> {
+    pub(super) fn expect_fit(&self, shape: &Delta, layer: usize, [roots, children]: [usize; 2]) -> Result<(), String> {
         let count = self.states.len();
         if *shape == self.shape && layer < self.layers && [roots, children] == [count, 0] {
             return Ok(());
@@ -99,12 +91,7 @@ impl States {
 
     /// States for `layers` layers, with no slot allocated yet.
     pub fn new(shape: Delta, layers: usize, device: Device) -> States {
-        States {
-            shape,
-            layers,
-            device,
-            of_slot: HashMap::new(),
-        }
+        States { shape, layers, device, of_slot: HashMap::new() }
     }
 
     /// Begins a sequence in a slot, from a copy of another slot's state or from zeros.
@@ -124,9 +111,7 @@ impl States {
 
     /// The states of these distinct slots, for [`super::ChunkedDelta::advance`].
     pub fn of_slots(&self, slots: impl Iterator<Item = usize>) -> Result<SequenceStates, String> {
-        let states: Vec<Tensor> = slots
-            .map(|slot| self.of_slot[&slot].shallow_clone())
-            .collect();
+        let states: Vec<Tensor> = slots.map(|slot| self.of_slot[&slot].shallow_clone()).collect();
         let addresses: Vec<i64> = states.iter().map(|state| state.data_ptr() as i64).collect();
         Ok(SequenceStates {
             addresses: IndexTable::new(&addresses, self.device)?,
@@ -146,20 +131,14 @@ impl States {
         out: &mut Panels,
     ) {
         let shape = self.shape;
-        assert_eq!(
-            (projected.rows(), projected.features()),
-            (slots.len(), shape.width())
-        );
+        assert_eq!((projected.rows(), projected.features()), (slots.len(), shape.width()));
         out.widen(shape.values());
         out.resize(slots.len());
         let out = SharedSlice::new(out.floats_mut());
-        let mut states: Vec<_> = runs(slots)
-            .map(|rows| (self.of_slot[&slots[rows.start]].get(layer as i64), rows))
-            .collect();
-        let runs: Vec<_> = states
-            .iter_mut()
-            .map(|(state, rows)| (SharedSlice::new(slice_mut::<f32>(state)), rows.clone()))
-            .collect();
+        let mut states: Vec<_> =
+            runs(slots).map(|rows| (self.of_slot[&slots[rows.start]].get(layer as i64), rows)).collect();
+        let runs: Vec<_> =
+            states.iter_mut().map(|(state, rows)| (SharedSlice::new(slice_mut::<f32>(state)), rows.clone())).collect();
         // Threads begin at different heads, whose outputs are in different cache lines.
         for_each(shape.heads * runs.len(), |item| {
             let (head, (state, rows)) = (item / runs.len(), &runs[item % runs.len()]);
@@ -180,14 +159,9 @@ impl States {
         let mut numbers = vec![[0; 2]; table.0.size()[0] as usize];
         for rows in runs(slots) {
             numbers[rows.clone()].fill([0, -1]);
-            numbers[rows.start] = [
-                self.of_slot[&slots[rows.start]].data_ptr() as i64,
-                rows.len() as i64,
-            ];
+            numbers[rows.start] = [self.of_slot[&slots[rows.start]].data_ptr() as i64, rows.len() as i64];
         }
-        table
-            .0
-            .copy_(&Tensor::from_slice(numbers.as_flattened()).view([-1, 2]));
+        table.0.copy_(&Tensor::from_slice(numbers.as_flattened()).view([-1, 2]));
     }
 
     /// [`States::advance`] on a GPU, from `[rows, width]` to `[rows, values]`. It allocates nothing.
@@ -218,14 +192,7 @@ impl States {
             weights: weights.floats(shape)?,
             runs: Span::<i64>::of(&table.0)?.start(),
             before: (layer * shape.heads) as i64,
-            sizes: [
-                shape.key_heads,
-                shape.heads,
-                shape.key_dim,
-                shape.value_dim,
-                shape.taps,
-            ]
-            .map(|n| n as i64),
+            sizes: [shape.key_heads, shape.heads, shape.key_dim, shape.value_dim, shape.taps].map(|n| n as i64),
             eps: [UNIT_EPS as f32, shape.eps as f32],
         };
         // SAFETY: the struct mirrors the kernel's, the sizes fit, and the table has states that are not released.
@@ -235,9 +202,7 @@ impl States {
 
 /// The rows of each slot.
 fn runs(slots: &[usize]) -> impl Iterator<Item = std::ops::Range<usize>> {
-    slots.chunk_by(|a, b| a == b).scan(0, |end, run| {
-        Some(std::mem::replace(end, *end + run.len())..*end)
-    })
+    slots.chunk_by(|a, b| a == b).scan(0, |end, run| Some(std::mem::replace(end, *end + run.len())..*end))
 }
 
 dispatch! {
@@ -261,11 +226,7 @@ fn body<const FMA: bool>(
     let query = head / (shape.heads / shape.key_heads) * key_dim;
     let value = head * value_dim;
     let (key, values) = (shape.keys() + query, 2 * shape.keys() + value);
-    let channels = [
-        query..query + key_dim,
-        key..key + key_dim,
-        values..values + value_dim,
-    ];
+    let channels = [query..query + key_dim, key..key + key_dim, values..values + value_dim];
     let mut mixed = vec![0.0; 2 * key_dim + value_dim];
     for (own, channel) in channels.into_iter().flatten().enumerate() {
         let factors = &weights.taps[channel * taps..][..taps];
@@ -280,24 +241,18 @@ fn body<const FMA: bool>(
     mixed.iter_mut().for_each(|x| *x = silu::<FMA>(*x));
     let (pair, v) = mixed.split_at_mut(2 * key_dim);
     for unit in pair.chunks_exact_mut(key_dim) {
-        let inv_norm = (sum_of(unit, unit, |x, _| x * x) + UNIT_EPS as f32)
-            .sqrt()
-            .recip();
+        let inv_norm = (sum_of(unit, unit, |x, _| x * x) + UNIT_EPS as f32).sqrt().recip();
         unit.iter_mut().for_each(|x| *x *= inv_norm);
     }
     let (q, k) = pair.split_at(key_dim);
     let strengths = shape.channels() + shape.values() + head;
     let beta = 1.0 / (1.0 + (-input(strengths)).exp());
     let strength = input(strengths + shape.heads) + weights.bias[head];
-    let decay = (-weights.log_rate[head].exp()
-        * (strength.max(0.0) + (-strength.abs()).exp().ln_1p()))
-    .exp();
+    let decay = (-weights.log_rate[head].exp() * (strength.max(0.0) + (-strength.abs()).exp().ln_1p())).exp();
 
     let mut read = vec![0.0; value_dim];
     for (state_row, k) in state.chunks_exact(value_dim).zip(k) {
-        read.iter_mut()
-            .zip(state_row)
-            .for_each(|(sum, s)| *sum = madd::<FMA>(*s, *k, *sum));
+        read.iter_mut().zip(state_row).for_each(|(sum, s)| *sum = madd::<FMA>(*s, *k, *sum));
     }
     for (v, known) in v.iter_mut().zip(&mut read) {
         *v = beta * (*v - decay * std::mem::take(known));

@@ -60,13 +60,7 @@ fn last(x: &Tensor) -> Tensor {
 impl Scan {
     /// Runs the recurrence from zeros, or from the `initial` states of the first round. Also returns the state after each chunk.
     pub(super) fn new(order: &Order, inputs: Inputs, initial: Option<&Tensor>) -> (Scan, Tensor) {
-        let Inputs {
-            q,
-            k,
-            v,
-            beta,
-            decay,
-        } = &inputs;
+        let Inputs { q, k, v, beta, decay } = &inputs;
         let gamma = decay.cumsum(2, decay.kind());
         let between = (&gamma - t(&gamma)).tril(0).exp().tril(0);
         let (since, until) = (gamma.exp(), (last(&gamma) - &gamma).exp());
@@ -80,17 +74,11 @@ impl Scan {
                 Some(initial) if first == 0 => initial.shallow_clone(),
                 _ => states.index_select(0, &own(&order.from)),
             };
-            let new =
-                own(&inverse).matmul(&((own(v) - own(k).matmul(&state) * own(&since)) * own(beta)));
-            states
-                .narrow(0, first + 1, count)
-                .copy_(&(state * last(&own(&since)) + t(&own(&left)).matmul(&new)));
+            let new = own(&inverse).matmul(&((own(v) - own(k).matmul(&state) * own(&since)) * own(beta)));
+            states.narrow(0, first + 1, count).copy_(&(state * last(&own(&since)) + t(&own(&left)).matmul(&new)));
             own(&written).copy_(&new);
         }
-        let (before, after) = (
-            states.index_select(0, &order.from),
-            states.narrow(0, 1, k.size()[0]),
-        );
+        let (before, after) = (states.index_select(0, &order.from), states.narrow(0, 1, k.size()[0]));
         if let Some(initial) = initial {
             before.narrow(0, 0, initial.size()[0]).copy_(initial);
         }
@@ -133,8 +121,7 @@ impl Scan {
             + sums(&(&d_read * q.matmul(&self.before) + &d_known * &known))
             - &of_until;
         // Every token of a chunk contributes to its last γ.
-        let d_last =
-            sums(&t(&of_until)) + sums(&t(&sums(&(d_after * &self.before)))) * last(&self.since);
+        let d_last = sums(&t(&of_until)) + sums(&t(&sums(&(d_after * &self.before)))) * last(&self.since);
         Inputs {
             q: d_qk.matmul(k) + d_read.matmul(&t(&self.before)),
             k: t(&d_qk).matmul(q)
@@ -148,13 +135,7 @@ impl Scan {
     }
 
     /// The gradients of the state after each chunk and of β (V − e^γ K S), from the last round to the first.
-    fn states_backward(
-        &self,
-        order: &Order,
-        left: &Tensor,
-        d_out: &Tensor,
-        d_read: &Tensor,
-    ) -> (Tensor, Tensor) {
+    fn states_backward(&self, order: &Order, left: &Tensor, d_out: &Tensor, d_read: &Tensor) -> (Tensor, Tensor) {
         let Inputs { q, k, beta, .. } = &self.inputs;
         let (mut d_states, d_wanted) = (zero_states(&self.inputs), d_out.empty_like());
         let d_written = t(&self.attention).matmul(d_out);
@@ -163,10 +144,8 @@ impl Scan {
         for &(first, count) in order.rounds.iter().rev() {
             let own = |all: &Tensor| all.narrow(0, first, count);
             let d_after = d_states.narrow(0, first + 1, count);
-            let d_own =
-                t(&own(&self.inverse)).matmul(&(own(&d_written) + own(left).matmul(&d_after)));
-            let d_state = d_after * last(&own(&self.since)) + own(&d_before)
-                - t(&own(&erasing)).matmul(&d_own);
+            let d_own = t(&own(&self.inverse)).matmul(&(own(&d_written) + own(left).matmul(&d_after)));
+            let d_state = d_after * last(&own(&self.since)) + own(&d_before) - t(&own(&erasing)).matmul(&d_own);
             let _ = d_states.index_add_(0, &own(&order.from), &d_state);
             own(&d_wanted).copy_(&d_own);
         }
@@ -177,8 +156,5 @@ impl Scan {
 /// Zeros for the initial state of all sequences, then for the state after each chunk.
 fn zero_states(Inputs { k, v, .. }: &Inputs) -> Tensor {
     let size = k.size();
-    Tensor::zeros(
-        [size[0] + 1, size[1], size[3], v.size()[3]],
-        (k.kind(), k.device()),
-    )
+    Tensor::zeros([size[0] + 1, size[1], size[3], v.size()[3]], (k.kind(), k.device()))
 }

@@ -11,18 +11,10 @@ use crate::panel::Panels;
 use crate::tree_attention::Branch;
 use crate::variant::trials::{assert_near, numbers};
 
-const SHAPE: Delta = Delta {
-    key_heads: 2,
-    heads: 4,
-    key_dim: 5,
-    value_dim: 3,
-    taps: 4,
-    eps: 1e-3,
-};
+const SHAPE: Delta = Delta { key_heads: 2, heads: 4, key_dim: 5, value_dim: 3, taps: 4, eps: 1e-3 };
 
 fn weights(shape: &Delta) -> Weights<Tensor> {
-    let drawn =
-        |seed, size: &[usize]| numbers(seed, &size.iter().map(|n| *n as i64).collect::<Vec<_>>());
+    let drawn = |seed, size: &[usize]| numbers(seed, &size.iter().map(|n| *n as i64).collect::<Vec<_>>());
     Weights {
         taps: drawn(1, &[shape.channels(), shape.taps]),
         log_rate: drawn(2, &[shape.heads]) - 2.0,
@@ -33,43 +25,21 @@ fn weights(shape: &Delta) -> Weights<Tensor> {
 
 /// One sequence, token after token.
 fn plain(shape: &Delta, projected: &Tensor, w: &Weights<Tensor>) -> Tensor {
-    let [heads, keys, values, taps] =
-        [shape.heads, shape.keys(), shape.values(), shape.taps].map(|n| n as i64);
+    let [heads, keys, values, taps] = [shape.heads, shape.keys(), shape.values(), shape.taps].map(|n| n as i64);
     let (tokens, key_dim) = (projected.size()[0], shape.key_dim as i64);
     let parts = projected.split_with_sizes([2 * keys + values, values, heads, heads], 1);
-    let convolved = parts[0].tr().unsqueeze(0).conv1d(
-        &w.taps.unsqueeze(1),
-        None::<Tensor>,
-        1,
-        taps - 1,
-        1,
-        2 * keys + values,
-    );
-    let mixed = convolved
-        .get(0)
-        .tr()
-        .narrow(0, 0, tokens)
-        .silu()
-        .split_with_sizes([keys, keys, values], 1);
+    let convolved =
+        parts[0].tr().unsqueeze(0).conv1d(&w.taps.unsqueeze(1), None::<Tensor>, 1, taps - 1, 1, 2 * keys + values);
+    let mixed = convolved.get(0).tr().narrow(0, 0, tokens).silu().split_with_sizes([keys, keys, values], 1);
     let unit = |x: Tensor| {
-        let x =
-            x.reshape([-1, key_dim, 1])
-                .repeat_interleave_self_int(heads * key_dim / keys, 0, None);
+        let x = x.reshape([-1, key_dim, 1]).repeat_interleave_self_int(heads * key_dim / keys, 0, None);
         &x / (x.square().sum_dim_intlist(1, true, None) + 1e-6).sqrt()
     };
     let mut state = Tensor::zeros([heads, key_dim, values / heads], tch::kind::DOUBLE_CPU);
     let token = |t: i64| {
-        let (q, k, v) = (
-            unit(mixed[0].get(t)),
-            unit(mixed[1].get(t)),
-            mixed[2].get(t).reshape([heads, 1, -1]),
-        );
-        state = &state
-            * (-w.log_rate.exp() * (parts[3].get(t) + &w.bias).softplus())
-                .exp()
-                .view([-1, 1, 1]);
-        state = &state
-            + k.matmul(&((v - k.mt().matmul(&state)) * parts[2].get(t).sigmoid().view([-1, 1, 1])));
+        let (q, k, v) = (unit(mixed[0].get(t)), unit(mixed[1].get(t)), mixed[2].get(t).reshape([heads, 1, -1]));
+        state = &state * (-w.log_rate.exp() * (parts[3].get(t) + &w.bias).softplus()).exp().view([-1, 1, 1]);
+        state = &state + k.matmul(&((v - k.mt().matmul(&state)) * parts[2].get(t).sigmoid().view([-1, 1, 1])));
         let read = q.mt().matmul(&state) / (key_dim as f64).sqrt();
         let normed = &read / (read.square().mean_dim(2, true, None) + shape.eps).sqrt();
         (normed * &w.norm).view(-1) * parts[1].get(t).silu()
@@ -98,25 +68,14 @@ fn branches() -> Vec<Branch> {
 fn plain_tree(shape: &Delta, projected: &Tensor, weights: &Weights<Tensor>) -> Tensor {
     let own = |branch: &Branch| {
         let seen: Vec<i64> = branch.seen().map(|row| row as i64).collect();
-        let all = plain(
-            shape,
-            &projected.index_select(0, &Tensor::from_slice(&seen)),
-            weights,
-        );
+        let all = plain(shape, &projected.index_select(0, &Tensor::from_slice(&seen)), weights);
         all.narrow(0, branch.position() as i64, branch.tokens.len() as i64)
     };
     Tensor::cat(&branches().iter().map(own).collect::<Vec<_>>(), 0)
 }
 
 /// Heads that take the kernels for 128 columns, and a shorter convolution.
-const WIDE: Delta = Delta {
-    key_heads: 1,
-    heads: 1,
-    key_dim: 128,
-    value_dim: 100,
-    taps: 3,
-    ..SHAPE
-};
+const WIDE: Delta = Delta { key_heads: 1, heads: 1, key_dim: 128, value_dim: 100, taps: 3, ..SHAPE };
 
 /// Each method with a dtype that it takes, and that dtype's tolerance.
 fn methods(shape: Delta, branches: &[Branch]) -> Result<[(ChunkedDelta, Kind, f64); 3], String> {
@@ -135,41 +94,24 @@ fn chunks_equal_the_recurrence_forward_and_backward_from_shared_prompts() -> Res
     for (shape, weaker) in [(SHAPE, 0.0), (WIDE, 3.0)] {
         let leaf = |x: &Tensor| x.copy().set_requires_grad(true);
         let (projected, mut weights) = (numbers(0, &[ROWS, shape.width() as i64]), weights(&shape));
-        weights.log_rate = (weights.log_rate - weaker)
-            .to_kind(Kind::BFloat16)
-            .to_kind(Kind::Double);
+        weights.log_rate = (weights.log_rate - weaker).to_kind(Kind::BFloat16).to_kind(Kind::Double);
         let (input, leaves) = (leaf(&projected), weights.map(leaf));
         let expected = plain_tree(&shape, &input, &leaves);
         let d_out = numbers(5, &expected.size());
         (&expected * &d_out).sum(None).backward();
-        let sections = [
-            shape.keys(),
-            shape.keys(),
-            shape.values(),
-            shape.values(),
-            shape.heads,
-            shape.heads,
-        ];
+        let sections = [shape.keys(), shape.keys(), shape.values(), shape.values(), shape.heads, shape.heads];
         let sections = |x: Tensor| x.split_with_sizes(sections.map(|n| n as i64), 1);
         for (chunked, kind, error) in methods(shape, &branches())? {
             let (projected, weights) = (projected.to_kind(kind), weights.map(|w| w.to_kind(kind)));
-            assert_near(
-                &chunked.forward(&projected, &weights)?,
-                &expected.detach(),
-                error,
-            );
+            assert_near(&chunked.forward(&projected, &weights)?, &expected.detach(), error);
             let mut d = weights.map(|w| w.zeros_like().to_kind(Kind::Double));
-            let d_projected =
-                chunked.backward(&projected, &weights, &d_out.to_kind(kind), &mut d)?;
+            let d_projected = chunked.backward(&projected, &weights, &d_out.to_kind(kind), &mut d)?;
             for (ours, theirs) in sections(d_projected).iter().zip(sections(input.grad())) {
                 assert_near(ours, &theirs, error);
             }
-            for (ours, theirs) in [
-                (d.taps, &leaves.taps),
-                (d.log_rate, &leaves.log_rate),
-                (d.bias, &leaves.bias),
-                (d.norm, &leaves.norm),
-            ] {
+            for (ours, theirs) in
+                [(d.taps, &leaves.taps), (d.log_rate, &leaves.log_rate), (d.bias, &leaves.bias), (d.norm, &leaves.norm)]
+            {
                 assert_near(&ours, &theirs.grad(), error);
             }
         }
@@ -192,36 +134,15 @@ fn prefill_continues_from_the_states_of_decoding_and_leaves_its_own() -> Result<
             let rows = lengths[0] + lengths[1];
             let projected = numbers(seed, &[rows as i64, shape.width() as i64]);
             let mut table = StateTable::idle(rows, Device::Cpu);
-            decoded.fill(
-                &mut table,
-                &[vec![3; lengths[0]], vec![1; lengths[1]]].concat(),
-            );
-            let mut expected =
-                Tensor::zeros([rows as i64, shape.values() as i64], tch::kind::FLOAT_CPU);
-            decoded.advance_on_gpu(
-                &Host,
-                1,
-                &weights,
-                &table,
-                &projected.to_kind(Kind::Float),
-                &mut expected,
-            )?;
+            decoded.fill(&mut table, &[vec![3; lengths[0]], vec![1; lengths[1]]].concat());
+            let mut expected = Tensor::zeros([rows as i64, shape.values() as i64], tch::kind::FLOAT_CPU);
+            decoded.advance_on_gpu(&Host, 1, &weights, &table, &projected.to_kind(Kind::Float), &mut expected)?;
             let of_slots = |states: &States| states.of_slots([3, 1].into_iter());
-            let branches = [0..lengths[0], lengths[0]..rows].map(|tokens| Branch {
-                before: vec![],
-                tokens,
-            });
-            for ((chunked, kind, error), states) in
-                methods(shape, &branches)?.into_iter().zip(prefilled)
-            {
+            let branches = [0..lengths[0], lengths[0]..rows].map(|tokens| Branch { before: vec![], tokens });
+            for ((chunked, kind, error), states) in methods(shape, &branches)?.into_iter().zip(prefilled) {
                 let (states, error) = (of_slots(states)?, error.max(1e-4));
-                let (projected, weights) =
-                    (projected.to_kind(kind), weights.map(|w| w.to_kind(kind)));
-                assert_near(
-                    &chunked.advance(&projected, &weights, &states, 1)?,
-                    &expected,
-                    error,
-                );
+                let (projected, weights) = (projected.to_kind(kind), weights.map(|w| w.to_kind(kind)));
+                assert_near(&chunked.advance(&projected, &weights, &states, 1)?, &expected, error);
                 for (ours, theirs) in states.layer(1).iter().zip(of_slots(decoded)?.layer(1)) {
                     assert_near(ours, &theirs, error);
                 }
@@ -236,45 +157,27 @@ fn prefill_continues_from_the_states_of_decoding_and_leaves_its_own() -> Result<
 fn decoding_equals_the_recurrence_on_both_devices() -> Result<(), Box<dyn std::error::Error>> {
     for shape in [
         SHAPE,
-        Delta {
-            key_heads: 1,
-            heads: 1,
-            key_dim: 130,
-            value_dim: 140,
-            ..SHAPE
-        },
-        Delta {
-            value_dim: 128,
-            ..WIDE
-        },
+        Delta { key_heads: 1, heads: 1, key_dim: 130, value_dim: 140, ..SHAPE },
+        Delta { value_dim: 128, ..WIDE },
     ] {
         let (projected, weights) = (numbers(0, &[ROWS, shape.width() as i64]), weights(&shape));
         let expected = plain_tree(&shape, &projected, &weights);
-        let (projected, weights) = (
-            projected.to_kind(Kind::Float),
-            weights.map(|w| w.to_kind(Kind::Float)),
-        );
+        let (projected, weights) = (projected.to_kind(Kind::Float), weights.map(|w| w.to_kind(Kind::Float)));
         let floats = |x: &Tensor| crate::slices::slice::<f32>(x).to_vec();
         let [mut host, mut gpu] = [(); 2].map(|()| States::new(shape, 2, Device::Cpu));
         // Slots, the slots that they are copied from, and their rows.
         for step in [
             &[(0, None, 0..70), (3, None, 202..203)][..],
-            &[
-                (1, Some(0), 70..80),
-                (2, Some(0), 200..202),
-                (4, Some(3), 203..208),
-            ],
+            &[(1, Some(0), 70..80), (2, Some(0), 200..202), (4, Some(3), 203..208)],
         ] {
             for (slot, after, _) in step {
                 host.begin(*slot, *after);
                 gpu.begin(*slot, *after);
             }
-            let (slots, tokens): (Vec<usize>, Vec<i64>) = step
-                .iter()
-                .flat_map(|(slot, _, tokens)| tokens.clone().map(|row| (*slot, row)))
-                .unzip();
-            let [input, expected] = [&projected, &expected]
-                .map(|all| all.index_select(0, &Tensor::from_slice(&tokens)));
+            let (slots, tokens): (Vec<usize>, Vec<i64>) =
+                step.iter().flat_map(|(slot, _, tokens)| tokens.clone().map(|row| (*slot, row))).unzip();
+            let [input, expected] =
+                [&projected, &expected].map(|all| all.index_select(0, &Tensor::from_slice(&tokens)));
             let mut out = Panels::new(0);
             host.advance(
                 1,
@@ -283,15 +186,9 @@ fn decoding_equals_the_recurrence_on_both_devices() -> Result<(), Box<dyn std::e
                 &Panels::from_rows(&floats(&input), shape.width()),
                 &mut out,
             );
-            assert_near(
-                &Tensor::from_slice(&out.to_rows()).view_as(&expected),
-                &expected,
-                1e-4,
-            );
-            let (mut table, mut out) = (
-                StateTable::idle(slots.len(), Device::Cpu),
-                expected.zeros_like().to_kind(Kind::Float),
-            );
+            assert_near(&Tensor::from_slice(&out.to_rows()).view_as(&expected), &expected, 1e-4);
+            let (mut table, mut out) =
+                (StateTable::idle(slots.len(), Device::Cpu), expected.zeros_like().to_kind(Kind::Float));
             gpu.fill(&mut table, &slots);
             gpu.advance_on_gpu(&Host, 1, &weights, &table, &input, &mut out)?;
             assert_near(&out, &expected, 1e-4);

@@ -43,18 +43,13 @@ struct Front {
 impl Unfused {
     pub(super) fn new(shape: Delta, branches: &[Branch], device: Device) -> Unfused {
         let count = branches.last().map_or(0, |branch| branch.tokens.end);
-        let size = branches
-            .iter()
-            .map(|branch| branch.tokens.len())
-            .fold(1, usize::max)
-            .min(CHUNK);
+        let size = branches.iter().map(|branch| branch.tokens.len()).fold(1, usize::max).min(CHUNK);
         // Each row's predecessor, and the chunks with their rounds.
         let mut earlier: Vec<usize> = (0..=count).map(|row| row.wrapping_sub(1)).collect();
         earlier[count] = count;
         let (mut chunks, mut round_after) = (vec![], vec![0; count + 1]);
         for branch in branches {
-            earlier[branch.tokens.start] =
-                branch.before.last().map_or(count, |before| before.end - 1);
+            earlier[branch.tokens.start] = branch.before.last().map_or(count, |before| before.end - 1);
             for start in branch.tokens.clone().step_by(size) {
                 let rows = start..branch.tokens.end.min(start + size);
                 let round = round_after[earlier[start]];
@@ -69,23 +64,12 @@ impl Unfused {
                 (rows[place], places[row]) = (row, place);
             }
         }
-        let before = |start: usize| {
-            places
-                .get(earlier[start])
-                .map_or(0, |place| place / size + 1)
-        };
+        let before = |start: usize| places.get(earlier[start]).map_or(0, |place| place / size + 1);
         let from: Vec<usize> = chunks.iter().map(|(_, own)| before(own.start)).collect();
-        let counts = chunks
-            .chunk_by(|a, b| a.0 == b.0)
-            .map(|round| round.len() as i64);
-        let rounds = counts
-            .scan(0, |first, count| {
-                Some((std::mem::replace(first, *first + count), count))
-            })
-            .collect();
+        let counts = chunks.chunk_by(|a, b| a.0 == b.0).map(|round| round.len() as i64);
+        let rounds = counts.scan(0, |first, count| Some((std::mem::replace(first, *first + count), count))).collect();
         let on_device = |numbers: &[usize]| {
-            Tensor::from_slice(&numbers.iter().map(|n| *n as i64).collect::<Vec<_>>())
-                .to_device(device)
+            Tensor::from_slice(&numbers.iter().map(|n| *n as i64).collect::<Vec<_>>()).to_device(device)
         };
         let roots = Vec::from_iter(branches.iter().filter(|branch| branch.before.is_empty()));
         let window = shape.taps - 1;
@@ -108,10 +92,7 @@ impl Unfused {
             ends: on_device(&ends),
             rows: on_device(&rows).view([-1, size as i64]),
             places: on_device(&places),
-            order: Order {
-                from: on_device(&from),
-                rounds,
-            },
+            order: Order { from: on_device(&from), rounds },
         }
     }
 
@@ -133,15 +114,9 @@ impl Unfused {
         states.expect_fit(shape, layer, [self.roots, self.ends.numel() - self.roots])?;
         let states = states.layer(layer);
         let all = Tensor::stack(&states, 0).to_kind(weights.taps.kind());
-        let [key_dim, value_dim, window, share] = [
-            shape.key_dim,
-            shape.value_dim,
-            shape.taps - 1,
-            shape.heads / shape.key_heads,
-        ]
-        .map(|n| n as i64);
-        let parts =
-            all.split_with_sizes([key_dim * value_dim, (2 * key_dim + value_dim) * window], 2);
+        let [key_dim, value_dim, window, share] =
+            [shape.key_dim, shape.value_dim, shape.taps - 1, shape.heads / shape.key_heads].map(|n| n as i64);
+        let parts = all.split_with_sizes([key_dim * value_dim, (2 * key_dim + value_dim) * window], 2);
         let mut recurrent = parts[0].unflatten(2, [key_dim, value_dim]);
         // Each `[sequences, window, key_heads, share, dim]`: the heads that share a key have a copy of its conv state each.
         let windows = parts[1]
@@ -149,33 +124,19 @@ impl Unfused {
             .permute([0, 3, 1, 2])
             .unflatten(2, [shape.key_heads as i64, share])
             .split_with_sizes([key_dim, key_dim, value_dim], 4);
-        let distinct = [
-            windows[0].narrow(3, 0, 1),
-            windows[1].narrow(3, 0, 1),
-            windows[2].shallow_clone(),
-        ];
+        let distinct = [windows[0].narrow(3, 0, 1), windows[1].narrow(3, 0, 1), windows[2].shallow_clone()];
         let initial = Tensor::cat(&distinct.each_ref().map(|part| part.flatten(2, 4)), 2);
         let front = self.front(projected, &weights, Some(initial.flatten(0, 1)));
         let (scan, after) = Scan::new(&self.order, self.inputs(&front), Some(&recurrent));
 
-        let last_chunks = self
-            .places
-            .index_select(0, &self.ends)
-            .floor_divide_scalar(self.rows.size()[1]);
+        let last_chunks = self.places.index_select(0, &self.ends).floor_divide_scalar(self.rows.size()[1]);
         recurrent.copy_(&after.index_select(0, &last_chunks));
         drop(after);
         for (tap, read) in (0..).zip(&self.read[1..]) {
-            let rows = front
-                .channels
-                .index_select(0, &read.index_select(0, &self.ends));
+            let rows = front.channels.index_select(0, &read.index_select(0, &self.ends));
             let sizes = [shape.keys(), shape.keys(), shape.values()].map(|n| n as i64);
-            for ((to, like), new) in windows
-                .iter()
-                .zip(&distinct)
-                .zip(rows.split_with_sizes(sizes, 1))
-            {
-                to.select(1, tap)
-                    .copy_(&new.reshape_as(&like.select(1, tap)));
+            for ((to, like), new) in windows.iter().zip(&distinct).zip(rows.split_with_sizes(sizes, 1)) {
+                to.select(1, tap).copy_(&new.reshape_as(&like.select(1, tap)));
             }
         }
         for (mut state, new) in states.into_iter().zip(all.unbind(0)) {
@@ -196,15 +157,11 @@ impl Unfused {
         let (scan, _) = Scan::new(&self.order, self.inputs(&front), None);
         let (normed, inv_norm) = self.normed(&scan);
         let d_out = d_out.to_kind(normed.kind()).view_as(&normed);
-        let d_gate = front
-            .gate
-            .silu_backward(&(&d_out * &normed * &weights.norm));
+        let d_gate = front.gate.silu_backward(&(&d_out * &normed * &weights.norm));
         let d_scaled = d_out * front.gate.silu();
         d_weights.norm += sum_rows(&(&d_scaled * &normed).flatten(0, 1));
         let d_normed = d_scaled * &weights.norm;
-        let d_read = (&d_normed
-            - &normed * sums(&(&d_normed * &normed)) / self.shape.value_dim as f64)
-            * inv_norm;
+        let d_read = (&d_normed - &normed * sums(&(&d_normed * &normed)) / self.shape.value_dim as f64) * inv_norm;
         let d = scan.backward(&self.order, &self.to_chunks(&d_read));
 
         let d_decay = self.to_rows(&d.decay).flatten(1, 2);
@@ -213,23 +170,16 @@ impl Unfused {
         d_weights.bias += sum_rows(&d_strength);
         let d_beta = self.to_rows(&d.beta).flatten(1, 2) * &front.beta * (1.0 - &front.beta);
         let d_channels = self.channels_backward(&front, &d, &weights.taps, &mut d_weights.taps);
-        Tensor::cat(&[d_channels, d_gate.flatten(1, 2), d_beta, d_strength], 1)
-            .to_kind(projected.kind())
+        Tensor::cat(&[d_channels, d_gate.flatten(1, 2), d_beta, d_strength], 1).to_kind(projected.kind())
     }
 
     /// `windows` are the initial conv states, `[roots · (taps − 1), channels]`; zeros by default.
-    fn front(
-        &self,
-        projected: &Tensor,
-        weights: &Weights<Tensor>,
-        windows: Option<Tensor>,
-    ) -> Front {
+    fn front(&self, projected: &Tensor, weights: &Weights<Tensor>, windows: Option<Tensor>) -> Front {
         let shape = &self.shape;
         let (rows, heads) = (projected.size()[0], shape.heads as i64);
-        let parts = projected.to_kind(weights.taps.kind()).split_with_sizes(
-            [shape.channels() as i64, shape.values() as i64, heads, heads],
-            1,
-        );
+        let parts = projected
+            .to_kind(weights.taps.kind())
+            .split_with_sizes([shape.channels() as i64, shape.values() as i64, heads, heads], 1);
         let windows = windows.unwrap_or_else(|| {
             let size = [self.roots * (shape.taps - 1), shape.channels()].map(|n| n as i64);
             Tensor::zeros(size, (weights.taps.kind(), projected.device()))
@@ -237,14 +187,9 @@ impl Unfused {
         let channels = Tensor::cat(&[&parts[0], &windows], 0);
         let mut convolved = parts[0].zeros_like();
         for (tap, read) in (0..).zip(&self.read) {
-            let _ = convolved.addcmul_(
-                &channels.index_select(0, read),
-                &weights.taps.select(1, tap).contiguous(),
-            );
+            let _ = convolved.addcmul_(&channels.index_select(0, read), &weights.taps.select(1, tap).contiguous());
         }
-        let activated = convolved
-            .silu()
-            .split_with_sizes([2 * shape.keys() as i64, shape.values() as i64], 1);
+        let activated = convolved.silu().split_with_sizes([2 * shape.keys() as i64, shape.values() as i64], 1);
         let pairs = activated[0].reshape([rows, -1, shape.key_dim as i64]);
         let inv_norm = (sums(&pairs.square()) + UNIT_EPS).rsqrt();
         let strength = &parts[3] + &weights.bias;
@@ -280,35 +225,24 @@ impl Unfused {
     }
 
     /// The gradient of the convolution's input, given the chunked gradients of queries, keys and values.
-    fn channels_backward(
-        &self,
-        front: &Front,
-        d: &Inputs,
-        taps: &Tensor,
-        d_taps: &mut Tensor,
-    ) -> Tensor {
+    fn channels_backward(&self, front: &Front, d: &Inputs, taps: &Tensor, d_taps: &mut Tensor) -> Tensor {
         let (shape, rows) = (&self.shape, front.units.size()[0]);
         let of_keys = |d: &Tensor| {
-            self.to_rows(d)
-                .view([rows, shape.key_heads as i64, -1, shape.key_dim as i64])
-                .sum_dim_intlist(2, false, d.kind())
+            self.to_rows(d).view([rows, shape.key_heads as i64, -1, shape.key_dim as i64]).sum_dim_intlist(
+                2,
+                false,
+                d.kind(),
+            )
         };
-        let d_units = Tensor::cat(
-            &[of_keys(&d.q) / (shape.key_dim as f64).sqrt(), of_keys(&d.k)],
-            1,
-        );
-        let d_pairs =
-            (&d_units - &front.units * sums(&(&d_units * &front.units))) * &front.inv_norm;
+        let d_units = Tensor::cat(&[of_keys(&d.q) / (shape.key_dim as f64).sqrt(), of_keys(&d.k)], 1);
+        let d_pairs = (&d_units - &front.units * sums(&(&d_units * &front.units))) * &front.inv_norm;
         let d_values = self.to_rows(&d.v).flatten(1, 2);
         let d_activated = Tensor::cat(&[d_pairs.flatten(1, 2), d_values], 1);
         let d_convolved = front.convolved.silu_backward(&d_activated);
         let mut d_channels = front.channels.zeros_like();
         for (tap, read) in (0..).zip(&self.read) {
-            let _ = d_taps.select(1, tap).g_add_(&sum_rows(
-                &(front.channels.index_select(0, read) * &d_convolved),
-            ));
-            let _ =
-                d_channels.index_add_(0, read, &(&d_convolved * taps.select(1, tap).contiguous()));
+            let _ = d_taps.select(1, tap).g_add_(&sum_rows(&(front.channels.index_select(0, read) * &d_convolved)));
+            let _ = d_channels.index_add_(0, read, &(&d_convolved * taps.select(1, tap).contiguous()));
         }
         d_channels.narrow(0, 0, rows)
     }
@@ -323,25 +257,18 @@ impl Unfused {
     /// Each head's output after RMS normalisation, and its inverse RMS.
     fn normed(&self, scan: &Scan) -> (Tensor, Tensor) {
         let read = self.to_rows(&scan.output());
-        let inv_norm =
-            (sums(&read.square()) / self.shape.value_dim as f64 + self.shape.eps).rsqrt();
+        let inv_norm = (sums(&read.square()) / self.shape.value_dim as f64 + self.shape.eps).rsqrt();
         (read * &inv_norm, inv_norm)
     }
 
     /// `[rows, heads, width]` to `[chunks, heads, tokens, width]`.
     fn to_chunks(&self, rows: &Tensor) -> Tensor {
         let chosen = with_zeros(rows).index_select(0, &self.rows.view(-1));
-        chosen
-            .unflatten(0, self.rows.size())
-            .transpose(1, 2)
-            .contiguous()
+        chosen.unflatten(0, self.rows.size()).transpose(1, 2).contiguous()
     }
 
     fn to_rows(&self, chunks: &Tensor) -> Tensor {
-        chunks
-            .transpose(1, 2)
-            .flatten(0, 1)
-            .index_select(0, &self.places)
+        chunks.transpose(1, 2).flatten(0, 1).index_select(0, &self.places)
     }
 }
 

@@ -119,10 +119,7 @@ impl Sequences {
 
     /// Sequences whose queries attend to all their keys. A sequence may have no keys.
     pub fn unmasked(lengths: &[(i64, i64)], scale: f64, device: Device) -> Self {
-        Sequences {
-            is_causal: false,
-            ..Sequences::new(lengths, scale, None, device)
-        }
+        Sequences { is_causal: false, ..Sequences::new(lengths, scale, None, device) }
     }
 
     /// `softmax(q kᵀ · scale) v`: `q` is `[queries, heads, dim]`, `k` and `v` are `[keys, kv_heads, dim]`.
@@ -151,11 +148,7 @@ impl Sequences {
         }
         // SAFETY: each is a new tensor that nothing else owns.
         let [out, lse, first, second] = out.map(|tensor| unsafe { Tensor::from_ptr(tensor) });
-        Ok(Saved {
-            out,
-            lse,
-            state: [first, second],
-        })
+        Ok(Saved { out, lse, state: [first, second] })
     }
 
     /// The gradients of queries, keys and values, given the output's gradient.
@@ -172,10 +165,7 @@ impl Sequences {
     ) -> [Tensor; 3] {
         let shifted = d_lse.map(|d_lse| {
             let grad = grad.to_kind(Kind::Float);
-            let squares = grad
-                .square()
-                .sum_dim_intlist(-1, false, Kind::Float)
-                .clamp_min(1e-36);
+            let squares = grad.square().sum_dim_intlist(-1, false, Kind::Float).clamp_min(1e-36);
             (&saved.out - grad * (d_lse / squares).unsqueeze(-1)).to_kind(saved.out.kind())
         });
         let window = self.window.map(|window| window as i64 - 1);

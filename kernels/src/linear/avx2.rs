@@ -10,11 +10,7 @@ use std::arch::x86_64::*;
 /// `w` points at `N` rows of `x.len()` elements, `x.len() > 0` apart; `out` holds `N` features.
 #[inline]
 #[target_feature(enable = "avx2,fma")]
-unsafe fn tile<E: WeightElement, const N: usize, const V: usize>(
-    x: &[Lanes],
-    w: *const E,
-    out: &mut [Lanes],
-) {
+unsafe fn tile<E: WeightElement, const N: usize, const V: usize>(x: &[Lanes], w: *const E, out: &mut [Lanes]) {
     let inputs = x.len();
     let mut sums = [[_mm256_setzero_ps(); V]; N];
     // SAFETY: all reads lie in `x` or in the `N` rows of `w`, and the writes in `out`, by the caller's promise. Only
@@ -61,12 +57,7 @@ unsafe fn tile<E: WeightElement, const N: usize, const V: usize>(
 /// # Safety
 /// `w` points at `out.len()` rows of `x.len() > 0` elements, and the CPU has AVX2 and FMA.
 #[target_feature(enable = "avx2,fma")]
-pub(crate) unsafe fn any<E: WeightElement>(
-    x: &[Lanes],
-    w: *const E,
-    half: Half,
-    out: &mut [Lanes],
-) {
+pub(crate) unsafe fn any<E: WeightElement>(x: &[Lanes], w: *const E, half: Half, out: &mut [Lanes]) {
     // SAFETY: the caller's promise; the single-feature calls stay within the `out.len()` rows.
     unsafe {
         match (half, out.len()) {

@@ -60,10 +60,7 @@ impl<'a> Words<'a> {
             word
         };
         let mut few = vec![0.0; last.len() / terms * few_rows];
-        for (to, features) in few
-            .chunks_mut(few_rows.max(1))
-            .zip(last.chunks_exact(terms))
-        {
+        for (to, features) in few.chunks_mut(few_rows.max(1)).zip(last.chunks_exact(terms)) {
             // SAFETY: the mask covers the elements of `to`.
             unsafe {
                 let word = _mm512_load_ps(word(features).0.as_ptr());
@@ -80,11 +77,7 @@ impl<'a> Words<'a> {
         Words {
             terms,
             depth: x.features() / terms,
-            panels: if terms == 2 {
-                Cow::Owned(pairs)
-            } else {
-                Cow::Borrowed(panels)
-            },
+            panels: if terms == 2 { Cow::Owned(pairs) } else { Cow::Borrowed(panels) },
             few,
         }
     }
@@ -115,9 +108,7 @@ impl<'a> Words<'a> {
         let panel = |p: usize| self.panels.get(p * self.depth..(p + 1) * self.depth);
         // SAFETY: the caller's promise.
         unsafe {
-            if let (2, Some(first), Some(second)) =
-                (panels.len(), panel(panels.start), panel(panels.start + 1))
-            {
+            if let (2, Some(first), Some(second)) = (panels.len(), panel(panels.start), panel(panels.start + 1)) {
                 return wide::<TERMS, 2>([first, second], w, features, out);
             }
             for (p, out) in panels.clone().zip(out) {
@@ -187,8 +178,7 @@ unsafe fn tile<const TERMS: usize, const P: usize, const N: usize>(
                 *value = _mm512_load_ps(x.as_ptr().add(k).cast());
             }
             for (n, sums) in sums.iter_mut().enumerate() {
-                let weight =
-                    _mm512_set1_ps(rows[n / 3].add(depth.wrapping_mul(n % 3)).read_unaligned());
+                let weight = _mm512_set1_ps(rows[n / 3].add(depth.wrapping_mul(n % 3)).read_unaligned());
                 for (sum, value) in sums.iter_mut().zip(values) {
                     *sum = madd::<TERMS>(value, weight, *sum);
                 }
@@ -224,8 +214,7 @@ unsafe fn narrow<const TERMS: usize, const R: usize>(
         let mut sums = [_mm512_setzero_ps(); WORDS];
         let (w, last) = (w.wrapping_add(i * WORDS * depth), out.len() - 1);
         // The last row is repeated as padding.
-        let rows: [*const f32; WORDS] =
-            std::array::from_fn(|n| w.wrapping_add(n.min(last) * depth));
+        let rows: [*const f32; WORDS] = std::array::from_fn(|n| w.wrapping_add(n.min(last) * depth));
         // SAFETY: each row has a word for every step of `x`.
         unsafe {
             let mut add = |x: &[f32; R], weights| {
@@ -249,9 +238,7 @@ unsafe fn narrow<const TERMS: usize, const R: usize>(
             if !rest.is_empty() {
                 let (k, bytes) = (depth - rest.len(), size_of::<f32>() * rest.len());
                 let weights = load_transposed(|n| rows[n].add(k).cast(), bytes);
-                rest.iter()
-                    .zip(weights)
-                    .for_each(|(x, weights)| add(x, weights));
+                rest.iter().zip(weights).for_each(|(x, weights)| add(x, weights));
             }
             for (out, sum) in out.iter_mut().zip(transposed(sums)) {
                 _mm512_store_ps(out.0.as_mut_ptr(), sum);

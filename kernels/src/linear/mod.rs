@@ -71,11 +71,7 @@ impl<'a> Product<'a> {
         let (x, features) = (self.x, w.len() / self.w.columns);
         for first in (0..features).step_by(HALF) {
             for (p, out) in panels.clone().zip(&mut *out) {
-                let (half, size) = if x.live(p) <= LANES / 2 {
-                    (Half::Yes, HALF)
-                } else {
-                    (Half::No, FULL)
-                };
+                let (half, size) = if x.live(p) <= LANES / 2 { (Half::Yes, HALF) } else { (Half::No, FULL) };
                 for tile in ranges(first..features.min(first + HALF), size) {
                     tile::compute(x.panel(p), w, tile.start, half, &mut out[tile]);
                 }
@@ -116,11 +112,7 @@ impl Extent {
 
 fn check(x: &Panels, w: &Matrix) {
     assert_eq!(x.features(), w.columns, "the input's features");
-    assert_eq!(
-        w.elements.len(),
-        w.rows * w.columns,
-        "the weight's elements"
-    );
+    assert_eq!(w.elements.len(), w.rows * w.columns, "the weight's elements");
     assert!(w.columns > 0, "a layer without inputs");
 }
 
@@ -147,19 +139,11 @@ pub struct LowRank<'a> {
 impl<'a> Linear<'a> {
     /// A layer without adapters.
     pub fn new(weight: Matrix<'a>, bias: Option<&'a [f32]>) -> Self {
-        Linear {
-            weight,
-            bias,
-            low_rank: None,
-        }
+        Linear { weight, bias, low_rank: None }
     }
 
     /// A closure that computes a [`Block`] of the layer's outputs for `x`.
-    fn outputs<'x>(
-        &'x self,
-        x: &'x Panels,
-        narrowed: &'x mut Panels,
-    ) -> impl Fn(&Extent, &mut Block) + Sync {
+    fn outputs<'x>(&'x self, x: &'x Panels, narrowed: &'x mut Panels) -> impl Fn(&Extent, &mut Block) + Sync {
         let product = Product::new(x, self.weight);
         let term = self.low_rank.map(|LowRank { a, b }| {
             narrowed.widen(a.rows);
@@ -174,10 +158,7 @@ impl<'a> Linear<'a> {
             if let Some(term) = &term {
                 let mut sums = EMPTY;
                 term.block(extent, &mut sums);
-                extent
-                    .of(block)
-                    .zip(&sums)
-                    .for_each(|(out, sums)| add(out, sums));
+                extent.of(block).zip(&sums).for_each(|(out, sums)| add(out, sums));
             }
         }
     }
@@ -189,19 +170,11 @@ pub fn project(x: &Panels, layer: &Linear, y: &mut Panels) {
 }
 
 /// [`project`] with an epilogue on each [`Block`].
-fn project_with(
-    x: &Panels,
-    layer: &Linear,
-    y: &mut Panels,
-    epilogue: impl Fn(&Extent, &mut Block) + Sync,
-) {
+fn project_with(x: &Panels, layer: &Linear, y: &mut Panels, epilogue: impl Fn(&Extent, &mut Block) + Sync) {
     let (features, mut narrowed) = (layer.weight.rows, Panels::default());
     y.resize(x.rows());
     assert_eq!(features, y.features(), "the output's features");
-    let (y, outputs) = (
-        SharedSlice::new(y.data_mut()),
-        layer.outputs(x, &mut narrowed),
-    );
+    let (y, outputs) = (SharedSlice::new(y.data_mut()), layer.outputs(x, &mut narrowed));
     let compute = |extent: &Extent, block: &mut Block| {
         outputs(extent, block);
         epilogue(extent, block);
@@ -216,10 +189,7 @@ fn project_with(
 pub fn accumulate(x: &Panels, layer: &Linear, y: &mut Panels) {
     let (features, mut narrowed) = (layer.weight.rows, Panels::default());
     assert_eq!((y.rows(), y.features()), (x.rows(), features), "the output");
-    let (y, outputs) = (
-        SharedSlice::new(y.data_mut()),
-        layer.outputs(x, &mut narrowed),
-    );
+    let (y, outputs) = (SharedSlice::new(y.data_mut()), layer.outputs(x, &mut narrowed));
     for_each_block(x.panels(), features, outputs, |p, first, out| {
         // SAFETY: panel and block of features are one item's alone.
         add(unsafe { y.slice(p * features + first, out.len()) }, out);
@@ -228,11 +198,7 @@ pub fn accumulate(x: &Panels, layer: &Linear, y: &mut Panels) {
 
 /// `y = f(x Wᵀ + b)`: the up projection and activation of an ungated MLP.
 pub fn activated(x: &Panels, activation: Activation, layer: &Linear, y: &mut Panels) {
-    project_with(x, layer, y, |extent, block| {
-        extent
-            .of(block)
-            .for_each(|out| activation::apply(activation, out))
-    });
+    project_with(x, layer, y, |extent, block| extent.of(block).for_each(|out| activation::apply(activation, out)));
 }
 
 /// `y = f(x Gᵀ) · (x Uᵀ)`: the gate and up projections of a gated MLP, fused with SwiGLU or GeGLU.

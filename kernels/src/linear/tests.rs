@@ -38,16 +38,8 @@ fn assert_close(ours: &[f32], theirs: &Tensor) {
     }
 }
 
-const SHAPES: [(i64, i64, i64); 8] = [
-    (2, 70, 17),
-    (29, 34, 53),
-    (1, 7, 5),
-    (3, 64, 48),
-    (8, 33, 13),
-    (16, 96, 31),
-    (37, 65, 100),
-    (100, 48, 24),
-];
+const SHAPES: [(i64, i64, i64); 8] =
+    [(2, 70, 17), (29, 34, 53), (1, 7, 5), (3, 64, 48), (8, 33, 13), (16, 96, 31), (37, 65, 100), (100, 48, 24)];
 
 #[test]
 fn every_form_equals_libtorch() {
@@ -67,10 +59,7 @@ fn every_form_equals_libtorch() {
             let input = panels(&x);
 
             let mut projected = Panels::new(outputs as usize);
-            let biased = Linear {
-                bias: Some(&bias_values),
-                ..linear(&b)
-            };
+            let biased = Linear { bias: Some(&bias_values), ..linear(&b) };
             project(&input, &linear(&a), &mut projected);
             assert_close(&projected.to_rows(), &ya);
             project(&input, &biased, &mut projected);
@@ -95,11 +84,7 @@ fn every_form_equals_libtorch() {
 
 #[test]
 fn a_row_does_not_depend_on_the_rows_beside_it() {
-    for (kind, width) in [
-        (Kind::Float, 129),
-        (Kind::BFloat16, 129),
-        (Kind::BFloat16, 130),
-    ] {
+    for (kind, width) in [(Kind::Float, 129), (Kind::BFloat16, 129), (Kind::BFloat16, 130)] {
         let w = random([77, width as i64]).to_kind(kind);
         let values = flat(&random([70, width as i64]));
         let run = |first: usize, rows: usize| {

@@ -92,12 +92,7 @@ unsafe fn tile<E: WeightElement, const FMA: bool, const N: usize, const L: usize
 /// # Safety
 /// As for [`tile`].
 #[inline(always)]
-unsafe fn any<E: WeightElement, const FMA: bool>(
-    x: &[Lanes],
-    w: *const E,
-    half: Half,
-    out: &mut [Lanes],
-) {
+unsafe fn any<E: WeightElement, const FMA: bool>(x: &[Lanes], w: *const E, half: Half, out: &mut [Lanes]) {
     // SAFETY: the caller's promise; the single-feature calls stay within the `out.len()` rows.
     unsafe {
         match (half, out.len()) {
@@ -122,13 +117,7 @@ pub(crate) enum Half {
 }
 
 /// Output features `first..first + out.len()` of the rows of panel `x`.
-pub(crate) fn compute<E: WeightElement>(
-    x: &[Lanes],
-    w: &[E],
-    first: usize,
-    half: Half,
-    out: &mut [Lanes],
-) {
+pub(crate) fn compute<E: WeightElement>(x: &[Lanes], w: &[E], first: usize, half: Half, out: &mut [Lanes]) {
     let rows = &w[first * x.len()..(first + out.len()) * x.len()];
     #[cfg(target_arch = "x86_64")]
     if crate::simd::avx2() {

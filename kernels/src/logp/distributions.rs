@@ -45,9 +45,7 @@ impl Distributions {
             return Ok(());
         }
         if let Variant::Gpu(machine) = Variant::of(logits)? {
-            return self.on_gpu(|mut sums| {
-                sums.fold(&machine, &self.chunk(logits, first)?, FoldMode::Later)
-            });
+            return self.on_gpu(|mut sums| sums.fold(&machine, &self.chunk(logits, first)?, FoldMode::Later));
         }
         let (width, scale) = (logits.size()[1] as usize, (1.0 / self.temperature) as f32);
         let (logits, targets) = (&*AsF32::of(logits), slice::<i64>(&self.targets));
@@ -57,28 +55,18 @@ impl Distributions {
         for_each(rows.div_ceil(each), |chunk| {
             for row in chunk * each..rows.min((chunk + 1) * each) {
                 // SAFETY: each row is in one chunk.
-                let (top, [sum, mean, chosen]) = unsafe {
-                    (
-                        &mut tops.slice(row, 1)[0],
-                        [0, 1, 2].map(|i| &mut sums.slice(i * rows + row, 1)[0]),
-                    )
-                };
+                let (top, [sum, mean, chosen]) =
+                    unsafe { (&mut tops.slice(row, 1)[0], [0, 1, 2].map(|i| &mut sums.slice(i * rows + row, 1)[0])) };
                 let logits = &logits[row * width..][..width];
                 fold(logits, scale, [top, sum, mean]);
-                *chosen += logits
-                    .get((targets[row] - first) as usize)
-                    .map_or(0.0, |x| f64::from(x * scale));
+                *chosen += logits.get((targets[row] - first) as usize).map_or(0.0, |x| f64::from(x * scale));
             }
         });
         Ok(())
     }
 
     /// Merges the statistics of other ranks' vocabulary shards. `maximum` and `sum` all-reduce a tensor in place.
-    pub fn join(
-        &mut self,
-        maximum: impl FnOnce(&Tensor),
-        sum: impl FnOnce(&Tensor),
-    ) -> Result<(), String> {
+    pub fn join(&mut self, maximum: impl FnOnce(&Tensor), sum: impl FnOnce(&Tensor)) -> Result<(), String> {
         let tops = self.tops.copy();
         maximum(&tops);
         if !FastPath::Logp.is_enabled() {
@@ -87,8 +75,7 @@ impl Distributions {
             self.on_gpu(|mut sums| sums.rescale(&machine, Span::of(&tops)?))?;
         } else {
             let (sums, means) = slice_mut::<f64>(&mut self.sums).split_at_mut(tops.numel());
-            for ((sum, mean), shift) in sums.iter_mut().zip(means).zip(slice(&(&self.tops - &tops)))
-            {
+            for ((sum, mean), shift) in sums.iter_mut().zip(means).zip(slice(&(&self.tops - &tops))) {
                 rescale(sum, mean, *shift);
             }
             self.tops = tops;
@@ -100,28 +87,19 @@ impl Distributions {
     /// The log-probability of each target and the entropy of each row, f32 `[rows]`.
     pub fn scores(&self) -> Result<[Tensor; 2], String> {
         if let Variant::Gpu(machine) = Variant::of(&self.targets)?.or_fallback(FastPath::Logp) {
-            let [mut logp, mut entropy] = [(); 2]
-                .map(|()| Tensor::empty(self.tops.size(), (Kind::Float, self.tops.device())));
-            self.on_gpu(|sums| {
-                sums.scores(machine, Out::of(&mut logp)?, Some(Out::of(&mut entropy)?))
-            })?;
+            let [mut logp, mut entropy] =
+                [(); 2].map(|()| Tensor::empty(self.tops.size(), (Kind::Float, self.tops.device())));
+            self.on_gpu(|sums| sums.scores(machine, Out::of(&mut logp)?, Some(Out::of(&mut entropy)?)))?;
             return Ok([logp, entropy]);
         }
         let [sum, mean, chosen] = [0, 1, 2].map(|i| self.sums.get(i));
-        Ok([chosen - &self.tops - sum.log(), sum.log() - mean / sum]
-            .map(|x| x.to_kind(Kind::Float)))
+        Ok([chosen - &self.tops - sum.log(), sum.log() - mean / sum].map(|x| x.to_kind(Kind::Float)))
     }
 
     /// The statistics of the selected rows.
     pub fn select(&self, rows: &Tensor) -> Distributions {
-        let [targets, tops, sums] =
-            [&self.targets, &self.tops, &self.sums].map(|t| t.index_select(-1, rows));
-        Distributions {
-            targets,
-            tops,
-            sums,
-            ..*self
-        }
+        let [targets, tops, sums] = [&self.targets, &self.tops, &self.sums].map(|t| t.index_select(-1, rows));
+        Distributions { targets, tops, sums, ..*self }
     }
 
     /// [`LogitTransform::gradient`] of an accumulated chunk, in dtype `kind`; `d_logp` and `d_entropy` are f32 `[rows]`.
@@ -148,33 +126,26 @@ impl Distributions {
         let (scale, targets) = ((1.0 / self.temperature) as f32, slice::<i64>(&self.targets));
         let (tops, sums) = (slice::<f64>(&self.tops), slice::<f64>(&self.sums));
         let (d_logp, d_entropy) = (slice::<f32>(d_logp), d_entropy.map(slice::<f32>));
-        map_rows(
-            [logits],
-            [Output::Fresh(&mut d_logits)],
-            |i, [logits], [out]| {
-                let norm = sums[i].ln();
-                let row = RowStats {
-                    scale,
-                    top: tops[i] as f32,
-                    norm: norm as f32,
-                    entropy: (norm - sums[tops.len() + i] / sums[i]) as f32,
-                    d_logp: d_logp[i],
-                    d_entropy: d_entropy.map_or(0.0, |d| d[i]),
-                };
-                grads(logits, row, out);
-                if let Some(chosen) = out.get_mut((targets[i] - first) as usize) {
-                    *chosen += d_logp[i] * scale;
-                }
-            },
-        );
+        map_rows([logits], [Output::Fresh(&mut d_logits)], |i, [logits], [out]| {
+            let norm = sums[i].ln();
+            let row = RowStats {
+                scale,
+                top: tops[i] as f32,
+                norm: norm as f32,
+                entropy: (norm - sums[tops.len() + i] / sums[i]) as f32,
+                d_logp: d_logp[i],
+                d_entropy: d_entropy.map_or(0.0, |d| d[i]),
+            };
+            grads(logits, row, out);
+            if let Some(chosen) = out.get_mut((targets[i] - first) as usize) {
+                *chosen += d_logp[i] * scale;
+            }
+        });
         Ok(d_logits)
     }
 
     fn on_gpu(&self, launch: impl FnOnce(Sums) -> Result<(), String>) -> Result<(), String> {
-        launch(Sums {
-            tops: Out::of(&mut self.tops.shallow_clone())?,
-            sums: Out::of(&mut self.sums.shallow_clone())?,
-        })
+        launch(Sums { tops: Out::of(&mut self.tops.shallow_clone())?, sums: Out::of(&mut self.sums.shallow_clone())? })
     }
 
     fn chunk<'a>(&'a self, logits: &'a Tensor, first: i64) -> Result<Chunk<'a>, String> {
@@ -183,10 +154,7 @@ impl Distributions {
             width: logits.size()[1] as usize,
             first: first as usize,
             targets: Span::of(&self.targets)?,
-            rule: LogitTransform {
-                cap: None,
-                temperature: self.temperature,
-            },
+            rule: LogitTransform { cap: None, temperature: self.temperature },
         })
     }
 }
@@ -214,13 +182,7 @@ impl Distributions {
         self.tops = tops;
     }
 
-    fn gradient_plainly(
-        &self,
-        logits: &Tensor,
-        first: i64,
-        d_logp: &Tensor,
-        d_entropy: Option<&Tensor>,
-    ) -> Tensor {
+    fn gradient_plainly(&self, logits: &Tensor, first: i64, d_logp: &Tensor, d_entropy: Option<&Tensor>) -> Tensor {
         let column = |x: Tensor| x.to_kind(Kind::Float).unsqueeze(1);
         let (sum, mean, d_logp) = (self.sums.get(0), self.sums.get(1), d_logp.unsqueeze(1));
         let logp = logits.to_kind(Kind::Float) / self.temperature - column(&self.tops + sum.log());
@@ -262,9 +224,7 @@ fn fold_body<const FMA: bool>(logits: &[f32], scale: f32, [top, sum, mean]: [&mu
             *weight = exp::<FMA>(x * scale - next);
         }
         *sum += f64::from(sum_of(weights, logits, |weight, _| weight));
-        *mean += f64::from(sum_of(weights, logits, |weight, x| {
-            weight * (x * scale - next)
-        }));
+        *mean += f64::from(sum_of(weights, logits, |weight, x| weight * (x * scale - next)));
     }
 }
 
@@ -287,11 +247,7 @@ dispatch! { fn grads(logits: &[f32], row: RowStats, out: &mut [f32]) = grads_bod
 fn grads_body<const FMA: bool>(logits: &[f32], row: RowStats, out: &mut [f32]) {
     for (out, x) in out.iter_mut().zip(logits) {
         let logp = x * row.scale - row.top - row.norm;
-        let p = if logp < NEGLIGIBLE {
-            0.0
-        } else {
-            exp::<FMA>(logp)
-        };
+        let p = if logp < NEGLIGIBLE { 0.0 } else { exp::<FMA>(logp) };
         *out = -p * (row.d_logp + (logp + row.entropy) * row.d_entropy) * row.scale;
     }
 }
@@ -310,10 +266,7 @@ mod tests {
             known.fold(&logits.narrow(1, first, width), first)?;
         }
         let [logp, entropy] = known.scores()?;
-        let rule = LogitTransform {
-            cap: None,
-            temperature: 0.7,
-        };
+        let rule = LogitTransform { cap: None, temperature: 0.7 };
         for (row, target) in (0..).zip(targets) {
             let values = logits.narrow(0, row, 1);
             let score = rule.score(slice(&values), target as usize);
@@ -322,20 +275,10 @@ mod tests {
             let [d_logp, d_entropy] = [0.5f32, -2.0].map(|d| Tensor::from_slice(&[d]));
             let own = known.select(&Tensor::from_slice(&[row]));
             let parts = chunks.iter().map(|&(first, width)| {
-                own.gradient(
-                    &values.narrow(1, first, width),
-                    first,
-                    &d_logp,
-                    Some(&d_entropy),
-                    Kind::Float,
-                )
+                own.gradient(&values.narrow(1, first, width), first, &d_logp, Some(&d_entropy), Kind::Float)
             });
             let ours = Tensor::cat(&parts.collect::<Result<Vec<_>, _>>()?, 1).get(0);
-            assert_near(
-                &ours,
-                &Tensor::from_slice(&rule.gradient(slice(&values), target as usize, 0.5, -2.0)),
-                1e-5,
-            );
+            assert_near(&ours, &Tensor::from_slice(&rule.gradient(slice(&values), target as usize, 0.5, -2.0)), 1e-5);
         }
         Ok(())
     }

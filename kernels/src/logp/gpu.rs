@@ -120,11 +120,7 @@ impl Sums<'_> {
 
     fn arguments(&self) -> Result<SumsArguments, String> {
         self.sums.expect_len(3 * self.rows(), "sums")?;
-        Ok(SumsArguments {
-            tops: self.tops.start(),
-            sums: self.sums.start(),
-            rows: self.rows() as i64,
-        })
+        Ok(SumsArguments { tops: self.tops.start(), sums: self.sums.start(), rows: self.rows() as i64 })
     }
 
     fn blocks(&self) -> [usize; 3] {
@@ -132,12 +128,7 @@ impl Sums<'_> {
     }
 
     /// Accumulates a chunk.
-    pub fn fold(
-        &mut self,
-        machine: &impl Machine,
-        chunk: &Chunk,
-        mode: FoldMode,
-    ) -> Result<(), String> {
+    pub fn fold(&mut self, machine: &impl Machine, chunk: &Chunk, mode: FoldMode) -> Result<(), String> {
         let arguments = FoldArguments {
             chunk: chunk.arguments(self.rows())?,
             all: self.arguments()?,
@@ -150,21 +141,13 @@ impl Sums<'_> {
     /// Rescales the sums to `tops`, `[rows]`, the largest logits of whole rows.
     pub fn rescale(&mut self, machine: &impl Machine, tops: Span<f64>) -> Result<(), String> {
         tops.expect_len(self.rows(), "largest logits")?;
-        let arguments = RescaleArguments {
-            all: self.arguments()?,
-            tops: tops.start(),
-        };
+        let arguments = RescaleArguments { all: self.arguments()?, tops: tops.start() };
         // SAFETY: the struct mirrors the kernel's, and the sizes fit.
         unsafe { launch(machine, &RESCALE, self.blocks(), &arguments) }
     }
 
     /// Log-probabilities of the targets and, optionally, entropies in nats, `[rows]`, after all chunks.
-    pub fn scores(
-        &self,
-        machine: &impl Machine,
-        logp: Out<f32>,
-        entropy: Option<Out<f32>>,
-    ) -> Result<(), String> {
+    pub fn scores(&self, machine: &impl Machine, logp: Out<f32>, entropy: Option<Out<f32>>) -> Result<(), String> {
         logp.expect_len(self.rows(), "log-probabilities")?;
         if let Some(entropy) = &entropy {
             entropy.expect_len(self.rows(), "entropies")?;

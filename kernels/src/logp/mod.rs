@@ -34,10 +34,7 @@ impl LogitTransform {
     /// The plain reference of the kernels.
     pub fn score(&self, logits: &[f32], target: usize) -> Score {
         let (logp, entropy) = self.distribution(logits);
-        Score {
-            logp: logp[target],
-            entropy,
-        }
+        Score { logp: logp[target], entropy }
     }
 
     /// The gradient of `d_logp · logp + d_entropy · entropy` with respect to each logit, `[vocabulary]`.
@@ -49,9 +46,7 @@ impl LogitTransform {
         let grads = logps.iter().zip(logits).enumerate();
         let grads = grads.map(|(token, (logp, logit))| {
             let (p, hit) = (logp.exp(), f64::from(u8::from(token == target)));
-            let d_cap = self
-                .cap
-                .map_or(1.0, |cap| 1.0 - (f64::from(*logit) / cap).tanh().powi(2));
+            let d_cap = self.cap.map_or(1.0, |cap| 1.0 - (f64::from(*logit) / cap).tanh().powi(2));
             // A token of probability 0 has no gradient.
             let mean = if p > 0.0 { p * (logp + entropy) } else { 0.0 };
             ((hit - p) * d_logp - mean * d_entropy) * d_cap / self.temperature

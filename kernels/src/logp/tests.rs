@@ -32,22 +32,13 @@ impl Batch {
         let rank = |ends: &Vec<i64>| Rank {
             chunks: ends
                 .windows(2)
-                .map(|w| {
-                    (
-                        logits.narrow(1, w[0], w[1] - w[0]).contiguous(),
-                        w[0] as usize,
-                    )
-                })
+                .map(|w| (logits.narrow(1, w[0], w[1] - w[0]).contiguous(), w[0] as usize))
                 .collect(),
             tops: zeros(&[rows], Kind::Double),
             sums: zeros(&[3, rows], Kind::Double),
         };
         let ranks = splits.iter().map(rank).collect();
-        Batch {
-            rule,
-            targets,
-            ranks,
-        }
+        Batch { rule, targets, ranks }
     }
 
     fn chunk<'a>(&'a self, logits: &'a Tensor, first: usize) -> Result<Chunk<'a>, String> {
@@ -68,11 +59,7 @@ impl Batch {
             let (tops, sums) = (Out::of(&mut rank.tops)?, Out::of(&mut rank.sums)?);
             let mut sums = Sums { tops, sums };
             for (i, (logits, first)) in rank.chunks.iter().enumerate() {
-                let mode = if i == 0 {
-                    FoldMode::First
-                } else {
-                    FoldMode::Later
-                };
+                let mode = if i == 0 { FoldMode::First } else { FoldMode::Later };
                 sums.fold(&Host, &self.chunk(logits, *first)?, mode)?;
             }
         }
@@ -83,13 +70,9 @@ impl Batch {
             Sums { tops: own, sums }.rescale(&Host, Span::of(&tops)?)?;
         }
         let sums: Vec<&Tensor> = ranks.iter().map(|rank| &rank.sums).collect();
-        let mut sums =
-            Tensor::stack(&sums, 0).sum_dim_intlist([0i64].as_slice(), false, Kind::Double);
+        let mut sums = Tensor::stack(&sums, 0).sum_dim_intlist([0i64].as_slice(), false, Kind::Double);
         let mut tops = tops;
-        let all = Sums {
-            tops: Out::of(&mut tops)?,
-            sums: Out::of(&mut sums)?,
-        };
+        let all = Sums { tops: Out::of(&mut tops)?, sums: Out::of(&mut sums)? };
         let (mut logp, mut entropy) = (zeros(&[rows], Kind::Float), zeros(&[rows], Kind::Float));
         all.scores(&Host, Out::of(&mut logp)?, Some(Out::of(&mut entropy)?))?;
         let mut gradients = vec![];

@@ -90,10 +90,7 @@ impl DeviceOrder {
         {
             let [rows, depth] = nf4.size();
             let (out, product) = self.operands(x, start, [depth, rows / self.experts], onto)?;
-            let (blocks, arguments) = (
-                self.grid(&FORWARD_NF4, &out),
-                Nf4Arguments { product, layout },
-            );
+            let (blocks, arguments) = (self.grid(&FORWARD_NF4, &out), Nf4Arguments { product, layout });
             // SAFETY: the struct mirrors the kernel's, the sizes fit, and the sort's offsets are within the rows.
             unsafe { launch(&self.machine()?, &FORWARD_NF4.0, blocks, &arguments) }?;
             return Ok(out);
@@ -101,8 +98,8 @@ impl DeviceOrder {
         let weights = weights.experts(0..self.experts, self.experts);
         let right = direction.right(&weights.unflatten(0, [self.experts, -1]));
         let (depth, columns) = (right.size()[1], right.size()[2]);
-        let is_aligned = (depth | columns) % 8 == 0
-            && (x.data_ptr() as usize | weights.data_ptr() as usize).is_multiple_of(16);
+        let is_aligned =
+            (depth | columns) % 8 == 0 && (x.data_ptr() as usize | weights.data_ptr() as usize).is_multiple_of(16);
         if self.path == MoePath::Torch && onto.is_none() && is_aligned && x.numel() > 0 {
             let out = x.f_internal_grouped_mm(&right, Some(&self.ends), None, None);
             return out.map_err(|e| e.to_string());
@@ -115,23 +112,11 @@ impl DeviceOrder {
         let start = Span::<Bf16>::of(&weights)?.start();
         let (out, arguments) = self.operands(x, start, [depth, columns], onto)?;
         // SAFETY: the struct mirrors the kernel's, the sizes fit, and the sort's offsets are within the rows.
-        unsafe {
-            launch(
-                &self.machine()?,
-                &tiled.0,
-                self.grid(&tiled, &out),
-                &arguments,
-            )
-        }?;
+        unsafe { launch(&self.machine()?, &tiled.0, self.grid(&tiled, &out), &arguments) }?;
         Ok(out)
     }
 
-    pub fn backward_weights(
-        &self,
-        d_weights: &Tensor,
-        x: &Tensor,
-        d_y: &Tensor,
-    ) -> Result<(), String> {
+    pub fn backward_weights(&self, d_weights: &Tensor, x: &Tensor, d_y: &Tensor) -> Result<(), String> {
         let (outputs, inputs, mut sums) = (d_y.size()[1], x.size()[1], d_weights.shallow_clone());
         let sums = Out::<f32>::of(&mut sums)?;
         let len = self.experts * outputs * inputs;
@@ -145,11 +130,7 @@ impl DeviceOrder {
             inputs,
         };
         let (kernel, tile) = BACKWARD_WEIGHTS;
-        let blocks = [
-            (inputs as usize).div_ceil(tile[1]),
-            (outputs as usize).div_ceil(tile[0]),
-            self.experts as usize,
-        ];
+        let blocks = [(inputs as usize).div_ceil(tile[1]), (outputs as usize).div_ceil(tile[0]), self.experts as usize];
         // SAFETY: the struct mirrors the kernel's, the sizes fit, and the sort's offsets are within the rows.
         unsafe { launch(&self.machine()?, &kernel, blocks, &arguments) }
     }

@@ -87,10 +87,7 @@ impl DeviceOrder {
         };
         let (mut ends, mut indices) = (order.ends.shallow_clone(), order.indices.shallow_clone());
         let arguments = SortArguments {
-            order: order.at(
-                Out::<i32>::of(&mut indices)?.start(),
-                Out::<i32>::of(&mut ends)?.start(),
-            ),
+            order: order.at(Out::<i32>::of(&mut indices)?.start(), Out::<i32>::of(&mut ends)?.start()),
             selected: Span::<i64>::of(selected)?.start(),
             count,
             first_expert: local.start as i64,

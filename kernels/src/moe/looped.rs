@@ -30,11 +30,7 @@ impl HostOrder {
         let copies = flat.argsort_stable(true, 0, false).narrow(0, before, total);
         let numbers = Tensor::arange(total, (flat.kind(), flat.device()));
         let rows = flat.full_like(total).index_copy_(0, &copies, &numbers);
-        HostOrder {
-            rows: rows.view_as(selected),
-            copies,
-            counts,
-        }
+        HostOrder { rows: rows.view_as(selected), copies, counts }
     }
 
     pub fn ends(&self) -> Tensor {
@@ -86,8 +82,7 @@ impl HostOrder {
             }
             return sum;
         }
-        let of_expert =
-            |(expert, first, count)| product(&x.narrow(0, first, count), &right(expert), x.kind());
+        let of_expert = |(expert, first, count)| product(&x.narrow(0, first, count), &right(expert), x.kind());
         match &self.segments().map(of_expert).collect::<Vec<_>>()[..] {
             [] => of_expert((0, 0, 0)),
             parts => Tensor::cat(parts, 0),

@@ -135,12 +135,7 @@ impl Dispatch {
     }
 
     /// `x Wᵀ` with each row's expert, `[rows, outputs]`, added to `onto` if given.
-    pub fn forward(
-        &self,
-        x: &Tensor,
-        weights: &dyn StackedMatrices,
-        onto: Option<Tensor>,
-    ) -> Result<Tensor, String> {
+    pub fn forward(&self, x: &Tensor, weights: &dyn StackedMatrices, onto: Option<Tensor>) -> Result<Tensor, String> {
         self.product(Direction::Forward, x, weights, onto)
     }
 
@@ -155,12 +150,7 @@ impl Dispatch {
     }
 
     /// Adds `d_yᵀ x` of each expert's rows to its part of `d_weights`, `[experts · outputs, inputs]` in f32 at least.
-    pub fn backward_weights(
-        &self,
-        d_weights: &Tensor,
-        x: &Tensor,
-        d_y: &Tensor,
-    ) -> Result<(), String> {
+    pub fn backward_weights(&self, d_weights: &Tensor, x: &Tensor, d_y: &Tensor) -> Result<(), String> {
         match &self.0 {
             Order::Host(order) => order.backward_weights(d_weights, x, d_y),
             Order::Device(order) => order.backward_weights(d_weights, x, d_y)?,

@@ -45,12 +45,7 @@ struct RouteArguments {
 impl Routes {
     /// Routes tokens by their `logits`, `[tokens, experts]`. `selection_bias` is added to sigmoid scores for the selection only;
     /// it is empty for zeros.
-    pub fn new(
-        path: MoePath,
-        rule: &RouterRule,
-        selection_bias: &[f32],
-        logits: &Tensor,
-    ) -> Result<Routes, String> {
+    pub fn new(path: MoePath, rule: &RouterRule, selection_bias: &[f32], logits: &Tensor) -> Result<Routes, String> {
         match path {
             MoePath::Loop => Ok(Routes::unfused(rule, selection_bias, logits)),
             _ => Routes::fused(rule, selection_bias, logits),
@@ -80,17 +75,8 @@ impl Routes {
         };
         let experts = top(&eligible, rule.top_k).1;
         let top_scores = scores.gather(1, &experts, false);
-        let weights = if rule.normalised {
-            &top_scores / row_sums(&top_scores)
-        } else {
-            top_scores.shallow_clone()
-        };
-        Routes {
-            weights: weights * rule.factor,
-            scores,
-            experts,
-            top_scores,
-        }
+        let weights = if rule.normalised { &top_scores / row_sums(&top_scores) } else { top_scores.shallow_clone() };
+        Routes { weights: weights * rule.factor, scores, experts, top_scores }
     }
 
     fn fused(rule: &RouterRule, selection_bias: &[f32], logits: &Tensor) -> Result<Routes, String> {

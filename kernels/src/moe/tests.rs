@@ -10,12 +10,7 @@ use crate::Variant;
 use crate::nf4::Nf4;
 use crate::variant::trials::{assert_near, numbers};
 
-const PATHS: [MoePath; 4] = [
-    MoePath::Loop,
-    MoePath::SmallTiles,
-    MoePath::LargeTiles,
-    MoePath::Torch,
-];
+const PATHS: [MoePath; 4] = [MoePath::Loop, MoePath::SmallTiles, MoePath::LargeTiles, MoePath::Torch];
 
 fn bf16(tensor: &Tensor) -> Tensor {
     tensor.to_kind(Kind::BFloat16)
@@ -32,21 +27,10 @@ fn choices(tokens: i64, experts: i64) -> Tensor {
 }
 
 /// Compares a weighted linear layer of experts, and its gradients, with formulas over all experts and tokens.
-fn check(
-    paths: &[MoePath],
-    selected: &Tensor,
-    local: Range<usize>,
-    [outputs, inputs]: [i64; 2],
-) -> Result<(), String> {
+fn check(paths: &[MoePath], selected: &Tensor, local: Range<usize>, [outputs, inputs]: [i64; 2]) -> Result<(), String> {
     let (tokens, experts) = (selected.size()[0], local.len() as i64);
-    let (x, d_y) = (
-        numbers(1, &[tokens, inputs]),
-        numbers(2, &[tokens, outputs]),
-    );
-    let (matrices, weights) = (
-        numbers(3, &[experts, outputs, inputs]),
-        numbers(4, &[tokens, 2]),
-    );
+    let (x, d_y) = (numbers(1, &[tokens, inputs]), numbers(2, &[tokens, outputs]));
+    let (matrices, weights) = (numbers(3, &[experts, outputs, inputs]), numbers(4, &[tokens, 2]));
     let earlier = numbers(5, &[experts * outputs, inputs]);
     let ids = Tensor::arange_start(local.start as i64, local.end as i64, tch::kind::INT64_CPU);
     let chosen = selected.unsqueeze(2).eq_tensor(&ids).to_kind(Kind::Double);
@@ -149,13 +133,7 @@ fn the_routing_kernel_selects_and_weighs_as_libtorch() -> Result<(), String> {
         (40, sigmoid(1, 1), false),
         (96, sigmoid(8, 3), true),
     ] {
-        let rule = RouterRule {
-            experts,
-            top_k: 4,
-            scoring,
-            normalised,
-            factor: 2.5,
-        };
+        let rule = RouterRule { experts, top_k: 4, scoring, normalised, factor: 2.5 };
         // Without ties, whose order libtorch leaves open.
         let places = Tensor::arange(6 * experts as i64, tch::kind::FLOAT_CPU);
         let logits = ((&places * 1.7).sin() * 2.0 + (&places * 0.37).cos()).view([6, -1]);

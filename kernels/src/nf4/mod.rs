@@ -86,10 +86,7 @@ impl Nf4 {
     /// Uninitialised storage for these columns of `rows` rows.
     pub fn blank(rows: i64, columns: Range<usize>, device: Device) -> Nf4 {
         let blocks = columns.end.div_ceil(BLOCK) - columns.start / BLOCK;
-        Nf4 {
-            blocks: Tensor::empty([rows, (blocks * BYTES) as i64], (Kind::Uint8, device)),
-            columns,
-        }
+        Nf4 { blocks: Tensor::empty([rows, (blocks * BYTES) as i64], (Kind::Uint8, device)), columns }
     }
 
     /// Rows and columns.
@@ -99,10 +96,7 @@ impl Nf4 {
 
     /// A view of some rows.
     pub fn narrow(&self, first: i64, count: i64) -> Nf4 {
-        Nf4 {
-            blocks: self.blocks.narrow(0, first, count),
-            columns: self.columns.clone(),
-        }
+        Nf4 { blocks: self.blocks.narrow(0, first, count), columns: self.columns.clone() }
     }
 
     /// Quantises host rows that have all columns of the unsharded matrix.
@@ -116,11 +110,7 @@ impl Nf4 {
             let blocks = whole[row * width..][..width].chunks(BLOCK).skip(before);
             for (out, weights) in out.chunks_exact_mut(BYTES).zip(blocks) {
                 // By the total order, so that NaN is not lost.
-                let scale = weights
-                    .iter()
-                    .map(|w| w.abs())
-                    .max_by(f32::total_cmp)
-                    .unwrap_or(0.0);
+                let scale = weights.iter().map(|w| w.abs()).max_by(f32::total_cmp).unwrap_or(0.0);
                 out[..4].copy_from_slice(&scale.to_le_bytes());
                 for (i, weight) in weights.iter().enumerate() {
                     let level = borders.iter().filter(|b| weight / scale > **b).count();
@@ -134,11 +124,8 @@ impl Nf4 {
     /// The address and the layout of the blocks, for a kernel that reads words of eight weights. None unless the columns are
     /// whole words on a GPU.
     pub(crate) fn words(&self) -> Option<(u64, Nf4Layout)> {
-        let layout = Nf4Layout {
-            pitch: self.blocks.size()[1],
-            skipped: (self.columns.start % BLOCK) as i64,
-            levels: LEVELS,
-        };
+        let layout =
+            Nf4Layout { pitch: self.blocks.size()[1], skipped: (self.columns.start % BLOCK) as i64, levels: LEVELS };
         let start = Span::<u8>::of(&self.blocks).ok()?.start();
         let is_whole = (self.columns.start | self.columns.end).is_multiple_of(8);
         is_whole.then_some((start, layout))
@@ -147,11 +134,7 @@ impl Nf4 {
     /// A view for the CPU decoding kernels.
     pub fn matrix(&self) -> Matrix<'_> {
         let [rows, columns] = self.size().map(|n| n as usize);
-        Matrix {
-            elements: Elements::Nf4(rows_of(&self.blocks, &self.columns)),
-            rows,
-            columns,
-        }
+        Matrix { elements: Elements::Nf4(rows_of(&self.blocks, &self.columns)), rows, columns }
     }
 }
 
@@ -177,19 +160,13 @@ impl Variant {
             return unsafe { launch(machine, &EXPAND, [rows as usize, 1, 1], &arguments) };
         }
         let rows = rows_of(&weights.blocks, &weights.columns);
-        map_rows([], [Output::Fresh(out)], |row, [], [out]| {
-            rows.part(row, 1).expand(out)
-        });
+        map_rows([], [Output::Fresh(out)], |row, [], [out]| rows.part(row, 1).expand(out));
         Ok(())
     }
 }
 
 fn rows_of<'a>(blocks: &'a Tensor, columns: &Range<usize>) -> Nf4Rows<'a> {
-    Nf4Rows {
-        blocks: slice(blocks).as_chunks().0,
-        skipped: columns.start % BLOCK,
-        columns: columns.len(),
-    }
+    Nf4Rows { blocks: slice(blocks).as_chunks().0, skipped: columns.start % BLOCK, columns: columns.len() }
 }
 
 impl Nf4Rows<'_> {
@@ -199,10 +176,7 @@ impl Nf4Rows<'_> {
     }
 
     pub(crate) fn part(self, first: usize, count: usize) -> Self {
-        Nf4Rows {
-            blocks: &self.blocks[first * self.pitch()..][..count * self.pitch()],
-            ..self
-        }
+        Nf4Rows { blocks: &self.blocks[first * self.pitch()..][..count * self.pitch()], ..self }
     }
 
     pub(crate) fn to_f32(self) -> Vec<f32> {
@@ -213,17 +187,11 @@ impl Nf4Rows<'_> {
 
     fn expand(&self, out: &mut [f32]) {
         let mut row = vec![[0f32; 2]; self.pitch() * BLOCK / 2];
-        for (out, blocks) in out
-            .chunks_exact_mut(self.columns)
-            .zip(self.blocks.chunks_exact(self.pitch()))
-        {
+        for (out, blocks) in out.chunks_exact_mut(self.columns).zip(self.blocks.chunks_exact(self.pitch())) {
             for (pairs, [a, b, c, d, codes @ ..]) in row.chunks_exact_mut(BLOCK / 2).zip(blocks) {
                 let levels = LEVELS.map(|level| level * f32::from_le_bytes([*a, *b, *c, *d]));
                 for (pair, code) in pairs.iter_mut().zip(codes) {
-                    *pair = [
-                        levels[usize::from(code & 15)],
-                        levels[usize::from(code >> 4)],
-                    ];
+                    *pair = [levels[usize::from(code & 15)], levels[usize::from(code >> 4)]];
                 }
             }
             out.copy_from_slice(&row.as_flattened()[self.skipped..][..self.columns]);
@@ -244,22 +212,14 @@ mod tests {
     #[test]
     fn any_columns_have_the_nearest_normal_quantiles_of_their_blocks() -> Result<(), String> {
         let last = 1.0 - (1.0 / 30.0 + 1.0 / 32.0) / 2.0;
-        let side =
-            |count| Tensor::linspace(0.5, last, count, tch::kind::DOUBLE_CPU).special_ndtri();
+        let side = |count| Tensor::linspace(0.5, last, count, tch::kind::DOUBLE_CPU).special_ndtri();
         let levels = Tensor::cat(&[-side(8), side(9)], 0) / side(9).max();
         let whole = numbers(1, &[5, 4400]);
         let rounded = |block: &Tensor| {
             let scale = block.abs().amax(1, true);
-            levels.take(
-                &((block / &scale).unsqueeze(2) - &levels)
-                    .abs()
-                    .argmin(2, false),
-            ) * scale
+            levels.take(&((block / &scale).unsqueeze(2) - &levels).abs().argmin(2, false)) * scale
         };
-        let expected = Tensor::cat(
-            &whole.split(64, 1).iter().map(rounded).collect::<Vec<_>>(),
-            1,
-        );
+        let expected = Tensor::cat(&whole.split(64, 1).iter().map(rounded).collect::<Vec<_>>(), 1);
         for columns in [0..4400, 0..300, 64..128, 72..1200, 75..226] {
             let expected = expected.narrow(1, columns.start as i64, columns.len() as i64);
             let mut weights = Nf4::blank(5, columns, Device::Cpu);

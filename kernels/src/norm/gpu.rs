@@ -58,11 +58,7 @@ struct BackwardArguments {
 
 impl<'a> Norm<'a> {
     /// A model's norm with these weights.
-    pub fn of(
-        rule: &config::Norm,
-        weight: &'a Tensor,
-        bias: Option<&'a Tensor>,
-    ) -> Result<Self, String> {
+    pub fn of(rule: &config::Norm, weight: &'a Tensor, bias: Option<&'a Tensor>) -> Result<Self, String> {
         Ok(Norm {
             kind: rule.kind,
             weight: Span::of(weight)?,
@@ -111,13 +107,7 @@ impl<'a> Norm<'a> {
         self.run(machine, x, y, 1)
     }
 
-    fn run(
-        &self,
-        machine: &impl Machine,
-        x: Span<Real>,
-        y: Out<Real>,
-        accumulate: u64,
-    ) -> Result<(), String> {
+    fn run(&self, machine: &impl Machine, x: Span<Real>, y: Out<Real>, accumulate: u64) -> Result<(), String> {
         let width = self.weight.len();
         let rows = x.len().checked_div(width).unwrap_or(0);
         x.expect_len(rows * width, "inputs: whole rows")?;

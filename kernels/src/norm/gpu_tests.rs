@@ -60,20 +60,8 @@ proptest! {
 
 #[test]
 fn rows_that_are_not_whole_are_refused() -> Result<(), String> {
-    let (x, weight) = (
-        Tensor::ones([7], tch::kind::FLOAT_CPU),
-        Tensor::ones([3], tch::kind::FLOAT_CPU),
-    );
-    let norm = Norm {
-        kind: NormKind::Rms,
-        weight: Span::of(&weight)?,
-        bias: None,
-        offset: 0.0,
-        eps: 1e-5,
-    };
-    assert!(
-        norm.write(&Host, Span::of(&x)?, Out::of(&mut x.copy())?)
-            .is_err()
-    );
+    let (x, weight) = (Tensor::ones([7], tch::kind::FLOAT_CPU), Tensor::ones([3], tch::kind::FLOAT_CPU));
+    let norm = Norm { kind: NormKind::Rms, weight: Span::of(&weight)?, bias: None, offset: 0.0, eps: 1e-5 };
+    assert!(norm.write(&Host, Span::of(&x)?, Out::of(&mut x.copy())?).is_err());
     Ok(())
 }

@@ -5,11 +5,7 @@ use crate::panel::{LANES, Lanes, Panels};
 /// Normalises every row of `x` into `y`; `weight` and `bias` are `[features]`.
 pub fn layer_norm(x: &Panels, weight: &[f32], bias: &[f32], eps: f32, y: &mut Panels) {
     let features = x.features();
-    assert_eq!(
-        (weight.len(), bias.len(), y.features()),
-        (features, features, features),
-        "the norm's features"
-    );
+    assert_eq!((weight.len(), bias.len(), y.features()), (features, features, features), "the norm's features");
     y.resize(x.rows());
     for p in 0..x.panels() {
         one_panel(x.panel(p), weight, bias, eps, y.panel_mut(p));
@@ -29,9 +25,7 @@ fn one_panel(x: &[Lanes], weight: &[f32], bias: &[f32], eps: f32, y: &mut [Lanes
             *sum += (x - mean) * (x - mean);
         }
     }
-    scale
-        .iter_mut()
-        .for_each(|sum| *sum = 1.0 / (*sum / count + eps).sqrt());
+    scale.iter_mut().for_each(|sum| *sum = 1.0 / (*sum / count + eps).sqrt());
     for (((x, y), &w), &b) in x.iter().zip(y).zip(weight).zip(bias) {
         for (((y, x), mean), s) in y.0.iter_mut().zip(x.0).zip(mean).zip(scale) {
             *y = (x - mean) * s * w + b;

@@ -10,11 +10,7 @@ const SHARED: usize = 8;
 /// Normalises every row of `x` into `y`; `weight` is `[features]`.
 pub fn rms_norm(x: &Panels, weight: &[f32], eps: f32, y: &mut Panels) {
     let features = x.features();
-    assert_eq!(
-        (weight.len(), y.features()),
-        (features, features),
-        "the norm's features"
-    );
+    assert_eq!((weight.len(), y.features()), (features, features), "the norm's features");
     y.resize(x.rows());
     if x.panels() < SHARED {
         for p in 0..x.panels() {
@@ -79,9 +75,7 @@ mod tests {
         rows.flat_map(|row| {
             let mean = row.iter().map(|&x| f64::from(x).powi(2)).sum::<f64>() / row.len() as f64;
             let scale = 1.0 / (mean + f64::from(eps)).sqrt();
-            row.iter()
-                .zip(weight)
-                .map(move |(&x, &w)| (f64::from(x) * scale) as f32 * w)
+            row.iter().zip(weight).map(move |(&x, &w)| (f64::from(x) * scale) as f32 * w)
         })
         .collect()
     }
@@ -89,9 +83,7 @@ mod tests {
     #[test]
     fn it_equals_the_formula_for_few_rows_and_many() {
         for (rows, features) in [(1, 5), (19, 64), (200, 33)] {
-            let x: Vec<f32> = (0..rows * features)
-                .map(|i| ((i * 37 % 101) as f32 - 50.0) * 0.1)
-                .collect();
+            let x: Vec<f32> = (0..rows * features).map(|i| ((i * 37 % 101) as f32 - 50.0) * 0.1).collect();
             let weight: Vec<f32> = (0..features).map(|i| 0.5 + i as f32 * 0.01).collect();
             let mut y = Panels::new(features);
             rms_norm(&Panels::from_rows(&x, features), &weight, 1e-5, &mut y);
@@ -104,9 +96,7 @@ mod tests {
     #[test]
     fn heads_are_normalised_one_by_one_and_the_rest_stays() {
         let (rows, features) = (19, 11);
-        let x: Vec<f32> = (0..rows * features)
-            .map(|i| ((i * 37 % 101) as f32 - 50.0) * 0.1)
-            .collect();
+        let x: Vec<f32> = (0..rows * features).map(|i| ((i * 37 % 101) as f32 - 50.0) * 0.1).collect();
         let weight = [0.5, 1.0, 1.5, 2.0];
         let mut panels = Panels::from_rows(&x, features);
         rms_norm_heads(&mut panels, 1, 2, &weight, 1e-5);

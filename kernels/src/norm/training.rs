@@ -20,13 +20,7 @@ const PARTS: i64 = 1024;
 
 impl Variant {
     /// Normalises each row of `x`, `[rows, width]`.
-    pub fn norm(
-        &self,
-        rule: &Norm,
-        x: &Tensor,
-        weight: &Tensor,
-        bias: Option<&Tensor>,
-    ) -> Result<Tensor, String> {
+    pub fn norm(&self, rule: &Norm, x: &Tensor, weight: &Tensor, bias: Option<&Tensor>) -> Result<Tensor, String> {
         let mut y = x.empty_like();
         match self.or_fallback(FastPath::Norm) {
             Variant::Reference => {
@@ -71,8 +65,7 @@ impl Variant {
                 Ok(Tensor::stack(&[&(d_y * normed), d_y], 1).sum_dim_intlist(0, false, None))
             }
             Variant::Gpu(machine) => {
-                let mut parts =
-                    Tensor::zeros([rows.min(PARTS), 2, width], (Kind::Float, x.device()));
+                let mut parts = Tensor::zeros([rows.min(PARTS), 2, width], (Kind::Float, x.device()));
                 gpu::Norm::of(rule, weight, None)?.backward(
                     machine,
                     Span::of(x)?,
@@ -95,30 +88,25 @@ fn backward(rule: &Norm, x: &Tensor, weight: &[f32], d_y: &Tensor, d_x: &mut Ten
     let each = rows_per_chunk(width);
     let mut parts = vec![0.0; (x.size()[0] as usize).div_ceil(each) * 2 * width];
     let shared = SharedSlice::new(&mut parts);
-    map_chunks(
-        [x, d_y],
-        [Output::InPlace(d_x)],
-        |first, _, [x, d_y], [d_x]| {
-            // SAFETY: each chunk has its own sums.
-            let (d_weight, d_bias) =
-                unsafe { shared.slice(first / each * 2 * width, 2 * width) }.split_at_mut(width);
-            let (mut normed, mut d_normed) = (vec![0.0; width], vec![0.0; width]);
-            for at in (0..x.len()).step_by(width) {
-                let scale = standardise(rule, &x[at..][..width], &mut normed);
-                let d_y = &d_y[at..][..width];
-                for i in 0..width {
-                    d_normed[i] = d_y[i] * weight[i];
-                    d_weight[i] += d_y[i] * normed[i];
-                    d_bias[i] += d_y[i];
-                }
-                let along = sum_of(&d_normed, &normed, |h, n| h * n) / width as f32;
-                let centre = centre(rule, &d_normed);
-                for ((d_x, h), n) in d_x[at..].iter_mut().zip(&d_normed).zip(&normed) {
-                    *d_x += (h - centre - n * along) * scale;
-                }
+    map_chunks([x, d_y], [Output::InPlace(d_x)], |first, _, [x, d_y], [d_x]| {
+        // SAFETY: each chunk has its own sums.
+        let (d_weight, d_bias) = unsafe { shared.slice(first / each * 2 * width, 2 * width) }.split_at_mut(width);
+        let (mut normed, mut d_normed) = (vec![0.0; width], vec![0.0; width]);
+        for at in (0..x.len()).step_by(width) {
+            let scale = standardise(rule, &x[at..][..width], &mut normed);
+            let d_y = &d_y[at..][..width];
+            for i in 0..width {
+                d_normed[i] = d_y[i] * weight[i];
+                d_weight[i] += d_y[i] * normed[i];
+                d_bias[i] += d_y[i];
             }
-        },
-    );
+            let along = sum_of(&d_normed, &normed, |h, n| h * n) / width as f32;
+            let centre = centre(rule, &d_normed);
+            for ((d_x, h), n) in d_x[at..].iter_mut().zip(&d_normed).zip(&normed) {
+                *d_x += (h - centre - n * along) * scale;
+            }
+        }
+    });
     let mut sums = vec![0.0; 2 * width];
     for part in parts.chunks_exact(2 * width) {
         sums.iter_mut().zip(part).for_each(|(sum, x)| *sum += x);
@@ -131,10 +119,7 @@ fn standardise(rule: &Norm, x: &[f32], normed: &mut [f32]) -> f32 {
     let centre = centre(rule, x);
     let square = sum_of(x, x, |x, _| (x - centre) * (x - centre)) / x.len() as f32;
     let scale = 1.0 / (square + rule.eps as f32).sqrt();
-    normed
-        .iter_mut()
-        .zip(x)
-        .for_each(|(n, x)| *n = (x - centre) * scale);
+    normed.iter_mut().zip(x).for_each(|(n, x)| *n = (x - centre) * scale);
     scale
 }
 
@@ -146,10 +131,7 @@ fn centre(rule: &Norm, x: &[f32]) -> f32 {
 }
 
 fn factors(rule: &Norm, weight: &Tensor) -> Vec<f32> {
-    AsF32::of(weight)
-        .iter()
-        .map(|w| w + rule.offset as f32)
-        .collect()
+    AsF32::of(weight).iter().map(|w| w + rule.offset as f32).collect()
 }
 
 /// n and r of the reference.
@@ -178,42 +160,23 @@ mod tests {
     #[test]
     fn every_variant_gives_the_norms_and_gradients_of_libtorch() -> Result<(), String> {
         for (norm, offset) in [(NormKind::Rms, 1.0), (NormKind::Layer, 0.0)] {
-            let rule = Norm {
-                kind: norm,
-                eps: 1e-3,
-                offset,
-            };
+            let rule = Norm { kind: norm, eps: 1e-3, offset };
             for [rows, width] in [[0, 4], [35, 1030], [1030, 7]] {
                 let leaf = |seed, shape: &[i64]| numbers(seed, shape).set_requires_grad(true);
-                let (x, weight, bias) = (
-                    leaf(1, &[rows, width]),
-                    leaf(2, &[width]),
-                    leaf(3, &[width]),
-                );
+                let (x, weight, bias) = (leaf(1, &[rows, width]), leaf(2, &[width]), leaf(3, &[width]));
                 let y = match norm {
                     NormKind::Rms => x.rms_norm([width], Some(&weight + offset), rule.eps) + &bias,
-                    NormKind::Layer => {
-                        x.layer_norm([width], Some(&weight), Some(&bias), rule.eps, false)
-                    }
+                    NormKind::Layer => x.layer_norm([width], Some(&weight), Some(&bias), rule.eps, false),
                 };
                 let (d_y, residual) = (numbers(4, &x.size()), numbers(5, &x.size()));
                 (&y * &d_y).sum(None).backward();
                 for (variant, kind, error) in all() {
                     let of = |t: &Tensor| t.detach().to_kind(kind).copy();
-                    assert_near(
-                        &variant.norm(&rule, &of(&x), &of(&weight), Some(&of(&bias)))?,
-                        &y,
-                        error,
-                    );
+                    assert_near(&variant.norm(&rule, &of(&x), &of(&weight), Some(&of(&bias)))?, &y, error);
                     let mut d_x = of(&residual);
-                    let sums =
-                        variant.norm_backward(&rule, &of(&x), &of(&weight), &of(&d_y), &mut d_x)?;
+                    let sums = variant.norm_backward(&rule, &of(&x), &of(&weight), &of(&d_y), &mut d_x)?;
                     assert_near(&d_x, &(x.grad() + &residual), error);
-                    assert_near(
-                        &sums,
-                        &Tensor::stack(&[weight.grad(), bias.grad()], 0),
-                        1e-5,
-                    );
+                    assert_near(&sums, &Tensor::stack(&[weight.grad(), bias.grad()], 0), 1e-5);
                 }
             }
         }

@@ -35,9 +35,7 @@ impl Stream {
     pub fn new(seed: u64, call: u64, iteration: u64) -> Self {
         let counter = [low(call), high(call), low(iteration), high(iteration)];
         let [a, b, c, d] = philox4x32(counter, [low(seed), high(seed)]);
-        Stream {
-            key: [a ^ c, b ^ d],
-        }
+        Stream { key: [a ^ c, b ^ d] }
     }
 
     /// The key, for CUDA kernels.
@@ -55,9 +53,7 @@ impl Stream {
 
 /// FNV-1a, 64 bits: a stable number for a call's name.
 pub fn hash(name: &str) -> u64 {
-    name.bytes().fold(0xCBF2_9CE4_8422_2325, |h, b| {
-        (h ^ u64::from(b)).wrapping_mul(0x0000_0100_0000_01B3)
-    })
+    name.bytes().fold(0xCBF2_9CE4_8422_2325, |h, b| (h ^ u64::from(b)).wrapping_mul(0x0000_0100_0000_01B3))
 }
 
 fn low(x: u64) -> u32 {
@@ -75,16 +71,8 @@ mod tests {
     #[test]
     fn the_published_known_answers_hold() {
         let cases = [
-            (
-                [0; 4],
-                [0; 2],
-                [0x6627_E8D5, 0xE169_C58D, 0xBC57_AC4C, 0x9B00_DBD8],
-            ),
-            (
-                [u32::MAX; 4],
-                [u32::MAX; 2],
-                [0x408F_276D, 0x41C8_3B0E, 0xA20B_C7C6, 0x6D54_51FD],
-            ),
+            ([0; 4], [0; 2], [0x6627_E8D5, 0xE169_C58D, 0xBC57_AC4C, 0x9B00_DBD8]),
+            ([u32::MAX; 4], [u32::MAX; 2], [0x408F_276D, 0x41C8_3B0E, 0xA20B_C7C6, 0x6D54_51FD]),
             (
                 [0x243F_6A88, 0x85A3_08D3, 0x1319_8A2E, 0x0370_7344],
                 [0xA409_3822, 0x299F_31D0],
@@ -115,10 +103,7 @@ mod tests {
         }
         // Chi-square with 15 degrees of freedom: 44.3 is passed once in 10,000 by chance.
         let expected = f64::from(draws as u32) / 16.0;
-        let chi: f64 = bins
-            .iter()
-            .map(|&n| (f64::from(n) - expected).powi(2) / expected)
-            .sum();
+        let chi: f64 = bins.iter().map(|&n| (f64::from(n) - expected).powi(2) / expected).sum();
         assert!(chi < 44.3, "chi-square {chi}");
     }
 

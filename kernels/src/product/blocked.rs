@@ -57,12 +57,7 @@ pub(crate) fn multiply<E: WeightElement>(
 
 /// # Safety
 /// The CPU has the instructions of `tile`, which multiplies words of `TERMS` terms.
-pub(super) unsafe fn multiply_by<
-    E: WeightElement,
-    const TERMS: usize,
-    const R: usize,
-    const C: usize,
->(
+pub(super) unsafe fn multiply_by<E: WeightElement, const TERMS: usize, const R: usize, const C: usize>(
     tile: Microkernel<R, C>,
     (a, b): (Operand<E>, Operand<E>),
     onto: Option<Reals>,
@@ -71,11 +66,7 @@ pub(super) unsafe fn multiply_by<
 ) {
     assert_eq!((a.depth, a.rows * b.rows), (b.depth, out.len()));
     assert!(onto.is_none_or(|start| start.len() == out.len()));
-    let threads = if out.len() * a.depth < SMALL {
-        Threads::Caller
-    } else {
-        threads
-    };
+    let threads = if out.len() * a.depth < SMALL { Threads::Caller } else { threads };
     let size = |f: &Operand<E>| f.rows.min(BLOCK_ROWS).next_multiple_of(CHUNK) * f.depth.min(DEPTH);
     let mut buffer = BUFFER.take();
     buffer.resize(buffer.len().max(size(&a) + size(&b) + ALIGNED), 0.0);
@@ -91,11 +82,7 @@ pub(super) unsafe fn multiply_by<
         for terms in ranges(0..a.depth, a.depth.div_ceil(blocks).next_multiple_of(TERMS)) {
             let sums = Output {
                 tile,
-                from: if terms.start == 0 {
-                    onto
-                } else {
-                    Some(partial)
-                },
+                from: if terms.start == 0 { onto } else { Some(partial) },
                 to: if terms.end == a.depth { out } else { partial },
                 pitch: b.rows,
             };
@@ -104,9 +91,8 @@ pub(super) unsafe fn multiply_by<
                 for columns in ranges(0..b.rows, BLOCK_ROWS) {
                     let right = b.packed::<TERMS, C>(columns, &terms, right, threads);
                     let across = right.chunks();
-                    threads.each(left.chunks() * across, |i| {
-                        sums.add(&left.chunk(i / across), &right.chunk(i % across))
-                    });
+                    threads
+                        .each(left.chunks() * across, |i| sums.add(&left.chunk(i / across), &right.chunk(i % across)));
                 }
             }
         }
@@ -131,13 +117,7 @@ impl<E: WeightElement> Operand<'_, E> {
     /// `self · otherᵀ`, by the calling thread.
     pub(crate) fn times(self, other: Operand<E>) -> Vec<f32> {
         let mut out = vec![0.0; self.rows * other.rows];
-        multiply(
-            self,
-            other,
-            None,
-            Reals::from(&mut out[..]),
-            Threads::Caller,
-        );
+        multiply(self, other, None, Reals::from(&mut out[..]), Threads::Caller);
         out
     }
 
@@ -155,11 +135,7 @@ impl<E: WeightElement> Operand<'_, E> {
             let buffer = unsafe { shared.slice(i * each, each) };
             self.pack::<TERMS, N>(chunk(&rows, i), terms, buffer);
         });
-        Packed {
-            steps: buffer,
-            rows,
-            depth,
-        }
+        Packed { steps: buffer, rows, depth }
     }
 }
 
@@ -176,11 +152,7 @@ impl<const N: usize> Packed<'_, N> {
     }
 
     fn chunk(&self, i: usize) -> Self {
-        Packed {
-            steps: &self.steps[i * CHUNK / N * self.depth..],
-            rows: chunk(&self.rows, i),
-            depth: self.depth,
-        }
+        Packed { steps: &self.steps[i * CHUNK / N * self.depth..], rows: chunk(&self.rows, i), depth: self.depth }
     }
 
     fn each(&self) -> impl Iterator<Item = (Range<usize>, &[[f32; N]])> {
@@ -244,6 +216,5 @@ fn chunk(rows: &Range<usize>, i: usize) -> Range<usize> {
 /// Splits a range into parts of length `len`; the last may be shorter.
 pub(crate) fn ranges(all: Range<usize>, len: usize) -> impl Iterator<Item = Range<usize>> {
     let end = all.end;
-    all.step_by(len)
-        .map(move |start| start..end.min(start + len))
+    all.step_by(len).map(move |start| start..end.min(start + len))
 }

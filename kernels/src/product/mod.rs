@@ -74,29 +74,16 @@ fn multiply(a: &Tensor, b: &Tensor, onto: Option<Reals>, out: Reals) {
 
 /// The matrix with a stride of 1 along one axis; copied if it has none.
 fn dense(matrix: &Tensor) -> Tensor {
-    if matrix.stride().contains(&1) {
-        matrix.shallow_clone()
-    } else {
-        matrix.reshape([-1]).copy().view_as(matrix)
-    }
+    if matrix.stride().contains(&1) { matrix.shallow_clone() } else { matrix.reshape([-1]).copy().view_as(matrix) }
 }
 
 /// A non-empty [`dense`] matrix `[rows, depth]` as a GEMM operand.
 fn operand<E: WeightElement>(matrix: &Tensor) -> Operand<'_, E> {
-    assert_eq!(
-        (matrix.kind().elt_size_in_bytes(), matrix.device()),
-        (size_of::<E>(), Device::Cpu)
-    );
+    assert_eq!((matrix.kind().elt_size_in_bytes(), matrix.device()), (size_of::<E>(), Device::Cpu));
     let pair = |numbers: Vec<i64>| (numbers[0] as usize, numbers[1] as usize);
     let ((rows, depth), (across, along)) = (pair(matrix.size()), pair(matrix.stride()));
     let len = (rows - 1) * across + (depth - 1) * along + 1;
     // SAFETY: everything from a tensor's first element to its last is in its storage.
     let elements = unsafe { std::slice::from_raw_parts(matrix.data_ptr().cast(), len) };
-    Operand {
-        elements,
-        rows,
-        depth,
-        across,
-        along,
-    }
+    Operand { elements, rows, depth, across, along }
 }

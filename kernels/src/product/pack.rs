@@ -25,24 +25,12 @@ pub(crate) struct Operand<'a, E> {
 impl<'a, E: WeightElement> Operand<'a, E> {
     /// Contiguous rows of `depth` elements.
     pub(crate) fn row_major(elements: &'a [E], depth: usize) -> Self {
-        Operand {
-            elements,
-            rows: elements.len() / depth,
-            depth,
-            across: depth,
-            along: 1,
-        }
+        Operand { elements, rows: elements.len() / depth, depth, across: depth, along: 1 }
     }
 
     /// The transpose of [`Operand::row_major`].
     pub(crate) fn column_major(elements: &'a [E], rows: usize) -> Self {
-        Operand {
-            elements,
-            rows,
-            depth: elements.len() / rows,
-            across: 1,
-            along: rows,
-        }
+        Operand { elements, rows, depth: elements.len() / rows, across: 1, along: rows }
     }
 
     /// Packs a block into consecutive panels. Padding rows hold any value; a padding term is 0.
@@ -106,22 +94,13 @@ impl<'a, E: WeightElement> Operand<'a, E> {
     /// The terms of a panel's rows. The last row is repeated as padding.
     #[inline(always)]
     fn sources<const N: usize>(&self, rows: &Range<usize>, terms: &Range<usize>) -> [&[E]; N] {
-        std::array::from_fn(|n| {
-            &self.elements[(rows.start + n).min(rows.end - 1) * self.across..][terms.clone()]
-        })
+        std::array::from_fn(|n| &self.elements[(rows.start + n).min(rows.end - 1) * self.across..][terms.clone()])
     }
 
-    fn pack_rows<const N: usize>(
-        &self,
-        rows: Range<usize>,
-        terms: &Range<usize>,
-        buffer: &mut [[f32; N]],
-    ) {
+    fn pack_rows<const N: usize>(&self, rows: Range<usize>, terms: &Range<usize>, buffer: &mut [[f32; N]]) {
         for (rows, panel) in ranges(rows, N).zip(buffer.chunks_exact_mut(terms.len())) {
             let sources = self.sources::<N>(&rows, terms);
-            sources
-                .iter()
-                .for_each(|row| prefetch(row.as_ptr().wrapping_add(N * self.across), row.len()));
+            sources.iter().for_each(|row| prefetch(row.as_ptr().wrapping_add(N * self.across), row.len()));
             for (k, step) in panel.iter_mut().enumerate() {
                 for (to, row) in step.iter_mut().zip(sources) {
                     // SAFETY: a row has as many terms as the panel has steps.

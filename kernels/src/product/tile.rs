@@ -42,13 +42,7 @@ pub(super) unsafe fn plain<const R: usize, const C: usize>(
 unsafe fn store(sums: &[f32], from: *const f32, to: *mut f32, first: usize) {
     for (at, sum) in (first..first + sums.len()).zip(sums) {
         // SAFETY: the caller's promise.
-        unsafe {
-            *to.add(at) = if from.is_null() {
-                *sum
-            } else {
-                *from.add(at) + sum
-            }
-        };
+        unsafe { *to.add(at) = if from.is_null() { *sum } else { *from.add(at) + sum } };
     }
 }
 

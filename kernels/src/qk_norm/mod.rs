@@ -88,10 +88,8 @@ impl QkNormRope<'_> {
         let grid = self.grid(d_qkv);
         let shape = [2, grid[0] as i64 * WARPS, self.dim()];
         let mut parts = Tensor::empty(shape, (Kind::Float, d_qkv.device()));
-        let arguments = PassArguments {
-            parts: Out::<f32>::of(&mut parts)?.start(),
-            ..self.arguments(d_qkv, Some(unnormed))?
-        };
+        let arguments =
+            PassArguments { parts: Out::<f32>::of(&mut parts)?.start(), ..self.arguments(d_qkv, Some(unnormed))? };
         // SAFETY: the struct mirrors the kernel's, the sizes fit, and `parts` has a row for every warp.
         unsafe { launch(machine, &BACKWARD, grid, &arguments)? };
         Ok(parts.sum_dim_intlist(1, false, None))
@@ -107,10 +105,7 @@ impl QkNormRope<'_> {
 
     fn is_supported(&self) -> bool {
         let (dim, half) = (self.dim(), self.half());
-        self.rule.kind == NormKind::Rms
-            && dim % 4 == 0
-            && half % 4 == 0
-            && (2 * half..=MAX_DIM).contains(&dim)
+        self.rule.kind == NormKind::Rms && dim % 4 == 0 && half % 4 == 0 && (2 * half..=MAX_DIM).contains(&dim)
     }
 
     fn grid(&self, x: &Tensor) -> [usize; 3] {
@@ -118,21 +113,14 @@ impl QkNormRope<'_> {
         [((heads + WARPS - 1) / WARPS).min(BLOCKS) as usize, 2, 1]
     }
 
-    fn arguments(
-        &self,
-        x: &mut Tensor,
-        unnormed: Option<&[Tensor; 2]>,
-    ) -> Result<PassArguments, String> {
+    fn arguments(&self, x: &mut Tensor, unnormed: Option<&[Tensor; 2]>) -> Result<PassArguments, String> {
         let (rows, pitch, dim, half) = (x.size()[0], x.size()[1], self.dim(), self.half());
         if !self.is_supported()
             || rows * pitch / dim > u32::MAX.into()
             || pitch % 4 != 0
             || (self.heads[0] + self.heads[1]) * dim > pitch
         {
-            return Err(format!(
-                "no fused QK norm for {:?} heads of {dim} in rows of {pitch}",
-                self.heads
-            ));
+            return Err(format!("no fused QK norm for {:?} heads of {dim} in rows of {pitch}", self.heads));
         }
         // The address of `len` elements, aligned to `unit` of them; null without a tensor.
         let start = |tensor: Option<&Tensor>, kind: Kind, len: i64, unit: usize| {
@@ -154,14 +142,7 @@ impl QkNormRope<'_> {
                 count,
             })
         };
-        let angles = |i: usize| {
-            start(
-                self.angles.map(|both| &both[i]),
-                Kind::Float,
-                rows * half,
-                4,
-            )
-        };
+        let angles = |i: usize| start(self.angles.map(|both| &both[i]), Kind::Float, rows * half, 4);
         Ok(PassArguments {
             x: start(Some(x), Kind::BFloat16, rows * pitch, 4)?,
             queries: heads(0, 0)?,
@@ -188,26 +169,17 @@ mod tests {
 
     #[test]
     fn the_kernels_are_a_norm_and_a_rotation_with_their_gradients() -> Result<(), String> {
-        let rule = Norm {
-            kind: NormKind::Rms,
-            eps: 1e-3,
-            offset: 1.0,
-        };
+        let rule = Norm { kind: NormKind::Rms, eps: 1e-3, offset: 1.0 };
         // The last has more heads than the grid has warps.
-        for (rows, heads, dim, half) in [
-            (3, [3, 1], 128, 64),
-            (3, [3, 2], 256, 32),
-            (2, [2, 1], 200, 100),
-            (5, [1, 1], 12, 0),
-            (9, [5, 2], 8, 4),
-        ] {
+        for (rows, heads, dim, half) in
+            [(3, [3, 1], 128, 64), (3, [3, 2], 256, 32), (2, [2, 1], 200, 100), (5, [1, 1], 12, 0), (9, [5, 2], 8, 4)]
+        {
             let (both, shape) = (heads[0] + heads[1], [rows, heads[0] + 2 * heads[1], dim]);
             let leaf = |seed, shape: &[i64]| numbers(seed, shape).set_requires_grad(true);
             let (x, weights, d_y) = (leaf(1, &shape), leaf(2, &[2, dim]), numbers(3, &shape));
             let angles = [4, 5].map(|seed| numbers(seed, &[rows, half]).to_kind(Kind::Float));
             let inputs = x.split_with_sizes([heads[0], heads[1], heads[1]], 1);
-            let [q, k] = [0, 1]
-                .map(|i| inputs[i].rms_norm([dim], Some(weights.get(i as i64) + 1.0), rule.eps));
+            let [q, k] = [0, 1].map(|i| inputs[i].rms_norm([dim], Some(weights.get(i as i64) + 1.0), rule.eps));
             let mut y = Tensor::cat(&[&q, &k, &inputs[2]], 1).view([rows, -1]);
             Variant::Reference.rotate(&mut y, [both, dim], &angles[0], &angles[1])?;
             (&y * d_y.view_as(&y)).sum(None).backward();

@@ -5,9 +5,7 @@ use tch::Device;
 
 use crate::attention::gpu::{KvLayer, KvPointers, PagedLayout};
 use crate::attention::{AttentionShape, TokenSlot};
-use crate::cuda::{
-    Floats, IndexTable, Kernel, Machine, Out, Real, Span, StepCounter, launch, sources,
-};
+use crate::cuda::{Floats, IndexTable, Kernel, Machine, Out, Real, Span, StepCounter, launch, sources};
 
 const THREADS: u32 = 128;
 /// Heads per thread block.
@@ -100,12 +98,7 @@ struct StoreArguments {
 impl SlotMapping {
     /// Maps `steps` steps: `places` are the tokens of the first, and every step advances each row by one position. No two
     /// tokens end their own span at the same position of one slot.
-    pub fn new(
-        slots: &PagedLayout,
-        places: &[TokenSlot],
-        steps: usize,
-        device: Device,
-    ) -> Result<Self, String> {
+    pub fn new(slots: &PagedLayout, places: &[TokenSlot], steps: usize, device: Device) -> Result<Self, String> {
         let mut writes = SlotMapping::idle(slots.shape(), places.len(), device)?;
         writes.refill(slots, places, steps)?;
         Ok(writes)
@@ -123,12 +116,7 @@ impl SlotMapping {
     }
 
     /// Maps the first rows anew, as [`SlotMapping::new`] does; the others are idle. Captured CUDA graphs stay valid.
-    pub fn refill(
-        &mut self,
-        slots: &PagedLayout,
-        places: &[TokenSlot],
-        steps: usize,
-    ) -> Result<(), String> {
+    pub fn refill(&mut self, slots: &PagedLayout, places: &[TokenSlot], steps: usize) -> Result<(), String> {
         let more = steps.saturating_sub(1);
         let mut entries = Vec::with_capacity(1 + PLACE * self.rows);
         entries.push(steps as i64);
@@ -141,9 +129,7 @@ impl SlotMapping {
             let page = slots.pages.size();
             let left = page - at % page;
             if steps > left + page {
-                return Err(format!(
-                    "{steps} steps go beyond the next page of {page} positions"
-                ));
+                return Err(format!("{steps} steps go beyond the next page of {page} positions"));
             }
             let later = slots.element(slot, 0, at + left.min(more));
             entries.extend([place.position, first, next - first, left, later].map(|n| n as i64));
@@ -159,41 +145,21 @@ impl SlotMapping {
     }
 
     /// Applies QK norm and RoPE, and writes the queries and the KV cache. `step`, `[1]`, counts the completed steps.
-    pub fn store(
-        &self,
-        machine: &impl Machine,
-        step: Span<i64>,
-        from: &QkvInput,
-        to: QkvOutput,
-    ) -> Result<(), String> {
-        let AttentionShape {
-            heads,
-            kv_heads,
-            dim,
-            ..
-        } = self.shape;
+    pub fn store(&self, machine: &impl Machine, step: Span<i64>, from: &QkvInput, to: QkvOutput) -> Result<(), String> {
+        let AttentionShape { heads, kv_heads, dim, .. } = self.shape;
         let all = heads + 2 * kv_heads;
-        from.qkv.expect_len(
-            self.rows * all * dim,
-            "elements of queries, keys and values",
-        )?;
-        to.queries
-            .expect_len(self.rows * heads * dim, "places for queries")?;
+        from.qkv.expect_len(self.rows * all * dim, "elements of queries, keys and values")?;
+        to.queries.expect_len(self.rows * heads * dim, "places for queries")?;
         to.layer.expect_len(self.cache)?;
         let rotary_dim = from.angles.map_or(0, |angles| angles.dim);
         if let Some(angles) = &from.angles {
             let there = angles.table.len();
             if there < self.positions * rotary_dim || rotary_dim > dim {
-                return Err(format!(
-                    "{there} angles of heads of {dim} are not those of {} positions",
-                    self.positions
-                ));
+                return Err(format!("{there} angles of heads of {dim} are not those of {} positions", self.positions));
             }
         }
         if let Some(norms) = &from.norms {
-            norms
-                .queries
-                .expect_len(dim, "weights of the queries' norm")?;
+            norms.queries.expect_len(dim, "weights of the queries' norm")?;
             norms.keys.expect_len(dim, "weights of the keys' norm")?;
         }
         let norm = |weight: fn(&QkNormWeights) -> Floats| QkNormArguments {

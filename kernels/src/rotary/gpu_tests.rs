@@ -96,20 +96,10 @@ proptest! {
 }
 
 #[test]
-fn places_that_are_not_in_the_cache_and_angles_that_are_missing_are_refused() -> Result<(), String>
-{
-    let shape = AttentionShape {
-        layers: 1,
-        heads: 1,
-        kv_heads: 1,
-        dim: 4,
-    };
+fn places_that_are_not_in_the_cache_and_angles_that_are_missing_are_refused() -> Result<(), String> {
+    let shape = AttentionShape { layers: 1, heads: 1, kv_heads: 1, dim: 4 };
     let slots = PagedLayout::new(shape, 5, &[5])?;
-    let place = |slot, len| TokenSlot {
-        position: len,
-        context: None,
-        own: Prefix { slot, len },
-    };
+    let place = |slot, len| TokenSlot { position: len, context: None, own: Prefix { slot, len } };
     let writes = |place, steps| SlotMapping::new(&slots, &[place], steps, Device::Cpu);
     assert!(writes(place(0, 4), 3).is_err());
     assert!(writes(place(0, 0), 1).is_err());
@@ -126,15 +116,9 @@ fn places_that_are_not_in_the_cache_and_angles_that_are_missing_are_refused() ->
         let from = QkvInput {
             qkv: Span::of(&qkv)?,
             norms: None,
-            angles: Some(RopeTable {
-                table: Span::of(&table)?,
-                dim: 4,
-            }),
+            angles: Some(RopeTable { table: Span::of(&table)?, dim: 4 }),
         };
-        let to = QkvOutput {
-            queries: Out::of(&mut queries)?,
-            layer: layers.layer(0),
-        };
+        let to = QkvOutput { queries: Out::of(&mut queries)?, layer: layers.layer(0) };
         writes.store(&Host, Span::of(&step)?, &from, to)
     };
     // The second step is at position 5, the sixth.

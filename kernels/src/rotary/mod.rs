@@ -25,10 +25,7 @@ impl Rotary {
             table.extend(angles().map(|angle| angle.cos() * scale));
             table.extend(angles().map(|angle| angle.sin() * scale));
         }
-        Rotary {
-            table,
-            half: frequencies.len(),
-        }
+        Rotary { table, half: frequencies.len() }
     }
 
     /// Rotary dimension: the rotated elements per head.
@@ -72,16 +69,7 @@ mod tests {
         rotary.rotate(8, 4, &mut heads);
         let (s, c) = 8f32.sin_cos();
         let (s2, c2) = 2f32.sin_cos();
-        let expected = [
-            c - 3.0 * s,
-            2.0 * c2 - 4.0 * s2,
-            3.0 * c + s,
-            4.0 * c2 + 2.0 * s2,
-            0.0,
-            c2,
-            0.0,
-            s2,
-        ];
+        let expected = [c - 3.0 * s, 2.0 * c2 - 4.0 * s2, 3.0 * c + s, 4.0 * c2 + 2.0 * s2, 0.0, c2, 0.0, s2];
         for (a, b) in heads.iter().zip(expected) {
             assert!((a - b).abs() < 1e-6, "{a} {b}");
         }

@@ -24,29 +24,15 @@ struct RotateArguments {
 impl Variant {
     /// Applies RoPE in place to the first `heads` heads of each row of `x`, `[rows, ≥ heads · width]`. `cos` and `sin` are f32
     /// `[rows, ≤ width / 2]`.
-    pub fn rotate(
-        &self,
-        x: &mut Tensor,
-        [heads, width]: [i64; 2],
-        cos: &Tensor,
-        sin: &Tensor,
-    ) -> Result<(), String> {
+    pub fn rotate(&self, x: &mut Tensor, [heads, width]: [i64; 2], cos: &Tensor, sin: &Tensor) -> Result<(), String> {
         let (rows, pitch, half) = (x.size()[0], x.size()[1], cos.size()[1]);
-        assert!(
-            heads * width <= pitch
-                && 2 * half <= width
-                && cos.size()[0] == rows
-                && sin.size() == cos.size()
-        );
+        assert!(heads * width <= pitch && 2 * half <= width && cos.size()[0] == rows && sin.size() == cos.size());
         match self.or_fallback(FastPath::Rotary) {
             Variant::Reference => {
                 let rotated = x.narrow(1, 0, heads * width).view([rows, heads, width]);
                 let (a, b) = (rotated.narrow(2, 0, half), rotated.narrow(2, half, half));
                 let (cos, sin) = (cos.unsqueeze(1), sin.unsqueeze(1));
-                rotated.narrow(2, 0, 2 * half).copy_(&Tensor::cat(
-                    &[&a * &cos - &b * &sin, &b * cos + &a * sin],
-                    2,
-                ));
+                rotated.narrow(2, 0, 2 * half).copy_(&Tensor::cat(&[&a * &cos - &b * &sin, &b * cos + &a * sin], 2));
             }
             Variant::Cpu => {
                 let (cos, sin, half) = (slice(cos), slice(sin), half as usize);
@@ -86,27 +72,16 @@ mod tests {
     use crate::variant::trials::{all, assert_near, numbers};
 
     #[test]
-    fn every_variant_multiplies_pairs_as_complex_numbers_and_leaves_the_rest() -> Result<(), String>
-    {
-        let (x, cos, sin) = (
-            numbers(1, &[90, 11, 40]),
-            numbers(2, &[90, 15]),
-            numbers(3, &[90, 15]),
-        );
+    fn every_variant_multiplies_pairs_as_complex_numbers_and_leaves_the_rest() -> Result<(), String> {
+        let (x, cos, sin) = (numbers(1, &[90, 11, 40]), numbers(2, &[90, 15]), numbers(3, &[90, 15]));
         let expected = x.copy();
-        let [mut real, mut imaginary] =
-            [0, 15].map(|at| expected.narrow(1, 0, 9).narrow(2, at, 15));
+        let [mut real, mut imaginary] = [0, 15].map(|at| expected.narrow(1, 0, 9).narrow(2, at, 15));
         let rotated = Tensor::complex(&real, &imaginary) * Tensor::complex(&cos, &sin).unsqueeze(1);
         real.copy_(&rotated.real());
         imaginary.copy_(&rotated.imag());
         for (variant, kind, error) in all() {
             let mut ours = x.view([90, -1]).to_kind(kind).copy();
-            variant.rotate(
-                &mut ours,
-                [9, 40],
-                &cos.to_kind(Kind::Float),
-                &sin.to_kind(Kind::Float),
-            )?;
+            variant.rotate(&mut ours, [9, 40], &cos.to_kind(Kind::Float), &sin.to_kind(Kind::Float))?;
             assert_near(&ours, &expected.view([90, -1]), error);
         }
         Ok(())

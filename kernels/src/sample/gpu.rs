@@ -3,9 +3,7 @@
 use tch::Device;
 
 use super::{Draw, Rule, SampleError};
-use crate::cuda::{
-    Floats, IndexTable, Kernel, Machine, Out, Real, Span, StepCounter, launch, sources,
-};
+use crate::cuda::{Floats, IndexTable, Kernel, Machine, Out, Real, Span, StepCounter, launch, sources};
 use crate::philox::Stream;
 
 const SAMPLE: Kernel = sources::SAMPLE.kernel("sample_rows", 512);
@@ -129,19 +127,10 @@ impl Requests {
     ) -> Result<(), String> {
         tokens.expect_len(self.count, "places for tokens")?;
         let all = self.steps * self.count;
-        history
-            .tokens
-            .expect_len(all, "places for the tokens of all steps")?;
-        history
-            .logps
-            .expect_len(all, "places for log-probabilities")?;
+        history.tokens.expect_len(all, "places for the tokens of all steps")?;
+        history.logps.expect_len(all, "places for log-probabilities")?;
         if from.vocabulary > 1 << 30 || from.logits.len() < self.rows * from.vocabulary {
-            return Err(format!(
-                "{} logits are not {} rows of {}",
-                from.logits.len(),
-                self.rows,
-                from.vocabulary
-            ));
+            return Err(format!("{} logits are not {} rows of {}", from.logits.len(), self.rows, from.vocabulary));
         }
         let top_k = from.rule.top_k.filter(|k| *k < from.vocabulary);
         let arguments = SampleArguments {
@@ -168,8 +157,6 @@ pub fn drawn(token: i64, logp: f32) -> Result<Draw, SampleError> {
     match u32::try_from(token) {
         Ok(token) => Ok(Draw { token, logp }),
         Err(_) if token == -1 => Err(SampleError::NothingLeft),
-        Err(_) => Err(SampleError::NotFinite {
-            token: (-2 - token) as u32,
-        }),
+        Err(_) => Err(SampleError::NotFinite { token: (-2 - token) as u32 }),
     }
 }

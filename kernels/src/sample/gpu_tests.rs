@@ -9,12 +9,7 @@ use crate::cuda::host::Host;
 use crate::cuda::{Out, Span};
 use crate::philox::Stream;
 
-const PLAIN: Rule = Rule {
-    temperature: 1.0,
-    top_k: None,
-    top_p: None,
-    min_p: None,
-};
+const PLAIN: Rule = Rule { temperature: 1.0, top_k: None, top_p: None, min_p: None };
 const STEP: u32 = 3;
 
 /// The draws of step [`STEP`], from `logits` rounded to `kind`.
@@ -33,50 +28,24 @@ fn by_kernel(
     let mut tokens = Tensor::zeros([count], (Kind::Int64, Device::Cpu));
     let mut all = Tensor::full([steps, count], 99, (Kind::Int64, Device::Cpu));
     let mut logps = Tensor::zeros([steps, count], (Kind::Float, Device::Cpu));
-    let from = Logits {
-        logits: Span::of(&logits)?,
-        vocabulary,
-        rule,
-    };
-    let history = History {
-        tokens: Out::of(&mut all)?,
-        logps: Out::of(&mut logps)?,
-    };
-    requests.sample(
-        &Host,
-        Span::of(&step)?,
-        &from,
-        Out::of(&mut tokens)?,
-        history,
-    )?;
+    let from = Logits { logits: Span::of(&logits)?, vocabulary, rule };
+    let history = History { tokens: Out::of(&mut all)?, logps: Out::of(&mut logps)? };
+    requests.sample(&Host, Span::of(&step)?, &from, Out::of(&mut tokens)?, history)?;
     let last = steps - 1;
     // An error code is not passed to the next step.
     assert_eq!(tokens, all.get(last).clamp_min(0));
     assert_eq!(all.narrow(0, 0, last), all.narrow(0, 0, last).full_like(99));
-    let draw = |i| {
-        drawn(
-            all.int64_value(&[last, i]),
-            logps.double_value(&[last, i]) as f32,
-        )
-    };
+    let draw = |i| drawn(all.int64_value(&[last, i]), logps.double_value(&[last, i]) as f32);
     Ok((0..count).map(draw).collect())
 }
 
 /// Whether the kernel's draw equals the CPU's, at `u` or within the two devices' summation error of it.
-fn agrees(
-    ours: Result<Draw, SampleError>,
-    logits: &[f32],
-    rule: &Rule,
-    banned: &[u32],
-    u: f64,
-) -> bool {
+fn agrees(ours: Result<Draw, SampleError>, logits: &[f32], rule: &Rule, banned: &[u32], u: f64) -> bool {
     let mut scratch = Scratch::default();
     [u, u - 2e-6, u + 2e-6].iter().any(|&u| {
         let theirs = sample(logits, rule, banned, u.clamp(0.0, 1.0), &mut scratch);
         match (ours, theirs) {
-            (Ok(a), Ok(b)) => {
-                a.token == b.token && (a.logp - b.logp).abs() < 2e-6 * (1.0 + b.logp.abs())
-            }
+            (Ok(a), Ok(b)) => a.token == b.token && (a.logp - b.logp).abs() < 2e-6 * (1.0 + b.logp.abs()),
             (a, b) => a == b,
         }
     })
@@ -131,37 +100,18 @@ fn a_banned_token_that_outweighs_all_others_leaves_them_as_they_are() -> Result<
     let stream = Stream::new(5, 6, 7);
     let rules = [
         PLAIN,
-        Rule {
-            top_k: Some(50),
-            ..PLAIN
-        },
-        Rule {
-            top_p: Some(0.5),
-            ..PLAIN
-        },
-        Rule {
-            temperature: 0.0,
-            ..PLAIN
-        },
+        Rule { top_k: Some(50), ..PLAIN },
+        Rule { top_p: Some(0.5), ..PLAIN },
+        Rule { temperature: 0.0, ..PLAIN },
     ];
     for rule in rules {
-        let request = |sample| StepRequest {
-            stream,
-            logits_row: 0,
-            row: 0,
-            sample,
-            position: 0,
-            banned: &banned,
-            until: 99,
-        };
+        let request =
+            |sample| StepRequest { stream, logits_row: 0, row: 0, sample, position: 0, banned: &banned, until: 99 };
         let requests: Vec<StepRequest> = (0..8).map(request).collect();
         let draws = by_kernel(&logits, Kind::Float, logits.len(), rule, &requests)?;
         for (draw, sample) in draws.into_iter().zip(0..) {
             let u = stream.uniform(0, sample, STEP);
-            assert!(
-                agrees(draw, &logits, &rule, &banned, u),
-                "{rule:?}: {draw:?} at {u}"
-            );
+            assert!(agrees(draw, &logits, &rule, &banned, u), "{rule:?}: {draw:?} at {u}");
         }
     }
     Ok(())
@@ -189,17 +139,8 @@ fn filters_keep_the_cpu_s_tokens_in_flat_and_in_peaked_rows() -> Result<(), Stri
         until: 99,
     };
     let requests: Vec<StepRequest> = (0..4).map(request).collect();
-    for (top_k, top_p) in [
-        (None, Some(0.2)),
-        (None, Some(0.999)),
-        (Some(15), None),
-        (Some(4000), Some(0.9)),
-    ] {
-        let rule = Rule {
-            top_k,
-            top_p,
-            ..PLAIN
-        };
+    for (top_k, top_p) in [(None, Some(0.2)), (None, Some(0.999)), (Some(15), None), (Some(4000), Some(0.9))] {
+        let rule = Rule { top_k, top_p, ..PLAIN };
         let draws = by_kernel(&logits, Kind::Float, VOCABULARY, rule, &requests)?;
         for (draw, request) in draws.into_iter().zip(&requests) {
             let u = stream.uniform(0, request.sample, STEP);
@@ -213,15 +154,7 @@ fn filters_keep_the_cpu_s_tokens_in_flat_and_in_peaked_rows() -> Result<(), Stri
 #[test]
 fn buffers_that_do_not_fit_are_refused() {
     let stream = Stream::new(1, 2, 3);
-    let request = StepRequest {
-        stream,
-        logits_row: 1,
-        row: 0,
-        sample: 0,
-        position: 0,
-        banned: &[],
-        until: 0,
-    };
+    let request = StepRequest { stream, logits_row: 1, row: 0, sample: 0, position: 0, banned: &[], until: 0 };
     let error = by_kernel(&[0.0; 12], Kind::Float, 7, PLAIN, &[request]);
     assert_eq!(error, Err("12 logits are not 2 rows of 7".into()));
 }

@@ -33,11 +33,7 @@ impl Rule {
 
     /// The temperature of reported log-probabilities.
     fn divisor(&self) -> f64 {
-        if self.is_greedy() {
-            1.0
-        } else {
-            self.temperature
-        }
+        if self.is_greedy() { 1.0 } else { self.temperature }
     }
 
     fn scale(&self) -> f32 {
@@ -86,13 +82,7 @@ pub struct Scratch {
 }
 
 /// Samples a token from `logits`, `[vocabulary]`; −∞ is a probability of 0. `u` is uniform in [0, 1).
-pub fn sample(
-    logits: &[f32],
-    rule: &Rule,
-    banned: &[u32],
-    u: f64,
-    scratch: &mut Scratch,
-) -> Result<Draw, SampleError> {
+pub fn sample(logits: &[f32], rule: &Rule, banned: &[u32], u: f64, scratch: &mut Scratch) -> Result<Draw, SampleError> {
     let top = largest(logits);
     if !top.is_finite() {
         return Err(diagnose(logits));
@@ -110,10 +100,7 @@ pub fn sample(
         scratch.invert(0.0, u * scratch.total())
     };
     let token = token.ok_or(SampleError::NothingLeft)?;
-    Ok(Draw {
-        token: token as u32,
-        logp: rule.logp(logits[token], top, total),
-    })
+    Ok(Draw { token: token as u32, logp: rule.logp(logits[token], top, total) })
 }
 
 /// One draw of [`sample_rows`].
@@ -134,12 +121,10 @@ pub fn sample_rows(
     rule: &Rule,
     requests: &[Request],
 ) -> Vec<Result<Draw, SampleError>> {
-    let draws = requests
-        .par_iter()
-        .map_init(Scratch::default, |scratch, r| {
-            let row = &logits[r.row * vocabulary..(r.row + 1) * vocabulary];
-            sample(row, rule, r.banned, r.u, scratch)
-        });
+    let draws = requests.par_iter().map_init(Scratch::default, |scratch, r| {
+        let row = &logits[r.row * vocabulary..(r.row + 1) * vocabulary];
+        sample(row, rule, r.banned, r.u, scratch)
+    });
     draws.collect()
 }
 
@@ -166,10 +151,7 @@ fn extremes_body<const FMA: bool>(logits: &[f32]) -> (f32, bool) {
         }
     }
     let rest = chunks.remainder();
-    let top = tops
-        .iter()
-        .chain(rest)
-        .fold(f32::NEG_INFINITY, |a, &b| a.max(b));
+    let top = tops.iter().chain(rest).fold(f32::NEG_INFINITY, |a, &b| a.max(b));
     let nan = nans.iter().any(|&n| n != 0) || rest.iter().any(|x| x.is_nan());
     (top, nan)
 }
@@ -178,9 +160,7 @@ fn extremes_body<const FMA: bool>(logits: &[f32]) -> (f32, bool) {
 fn diagnose(logits: &[f32]) -> SampleError {
     let bad = |x: &f32| x.is_nan() || *x == f32::INFINITY;
     match logits.iter().position(bad) {
-        Some(token) => SampleError::NotFinite {
-            token: token as u32,
-        },
+        Some(token) => SampleError::NotFinite { token: token as u32 },
         None => SampleError::NothingLeft,
     }
 }
@@ -203,13 +183,7 @@ dispatch! {
 }
 
 #[inline(always)]
-fn exponentials_body<const FMA: bool>(
-    logits: &[f32],
-    top: f32,
-    scale: f32,
-    weights: &mut [f32],
-    sums: &mut [f64],
-) {
+fn exponentials_body<const FMA: bool>(logits: &[f32], top: f32, scale: f32, weights: &mut [f32], sums: &mut [f64]) {
     let blocks = logits.chunks(BLOCK).zip(weights.chunks_mut(BLOCK));
     for ((logits, weights), sum) in blocks.zip(sums) {
         for (w, x) in weights.iter_mut().zip(logits) {
@@ -248,10 +222,7 @@ impl Scratch {
     fn exclude(&mut self, first: usize, banned: &[u32]) {
         // Adjacent bans, as in vocabulary padding, share a block, which is summed once.
         let mut open = None;
-        for at in banned
-            .iter()
-            .filter_map(|&t| (t as usize).checked_sub(first))
-        {
+        for at in banned.iter().filter_map(|&t| (t as usize).checked_sub(first)) {
             let Some(weight) = self.weights.get_mut(at) else {
                 continue;
             };
@@ -297,11 +268,7 @@ impl Scratch {
         let mut order = std::mem::take(&mut self.order);
         order.clear();
         let candidates = self.weights.iter().enumerate();
-        order.extend(
-            candidates
-                .filter(|&(_, &w)| w > 0.0 && f64::from(w) >= least)
-                .map(|(token, _)| token as u32),
-        );
+        order.extend(candidates.filter(|&(_, &w)| w > 0.0 && f64::from(w) >= least).map(|(token, _)| token as u32));
         let weight = |token: &u32| self.weights[*token as usize];
         let heavier = |a: &u32, b: &u32| weight(b).total_cmp(&weight(a)).then(a.cmp(b));
         if let Some(k) = top_k.map(|k| k.max(1)).filter(|&k| k < order.len()) {

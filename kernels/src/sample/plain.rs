@@ -17,11 +17,7 @@ pub fn sample(logits: &Tensor, requests: &[StepRequest], step: u32, rule: &Rule)
         for (i, request) in (0..).zip(requests) {
             let position = request.position + step;
             rows.push(request.logits_row as i64);
-            uniforms.push(
-                request
-                    .stream
-                    .uniform(request.row, request.sample, position),
-            );
+            uniforms.push(request.stream.uniform(request.row, request.sample, position));
             let tokens = request.banned.iter().map(|token| i64::from(*token));
             let tokens = tokens.filter(|token| position < request.until && *token < vocabulary);
             banned.extend(tokens.map(|token| i * vocabulary + token));
@@ -37,10 +33,7 @@ pub fn sample(logits: &Tensor, requests: &[StepRequest], step: u32, rule: &Rule)
 /// `banned` indexes the flattened logits.
 fn draw_rows(logits: &Tensor, banned: &Tensor, uniforms: &Tensor, rule: &Rule) -> (Tensor, Tensor) {
     let logps = (logits.to_kind(Kind::Double) / rule.divisor()).log_softmax(1, Kind::Double);
-    let allowed = logps
-        .view(-1)
-        .index_fill(0, banned, f64::NEG_INFINITY)
-        .view_as(&logps);
+    let allowed = logps.view(-1).index_fill(0, banned, f64::NEG_INFINITY).view_as(&logps);
     let tokens = if rule.is_greedy() {
         allowed.argmax(1, true)
     } else {
@@ -49,10 +42,7 @@ fn draw_rows(logits: &Tensor, banned: &Tensor, uniforms: &Tensor, rule: &Rule) -
         sums.gt_tensor(&target).to_kind(Kind::Uint8).argmax(1, true)
     };
     let logp = allowed.gather(1, &tokens, false);
-    let (is_finite, first_bad) = logits
-        .lt(f64::INFINITY)
-        .to_kind(Kind::Uint8)
-        .min_dim(1, true);
+    let (is_finite, first_bad) = logits.lt(f64::INFINITY).to_kind(Kind::Uint8).min_dim(1, true);
     let tokens = tokens.masked_fill(&logp.isfinite().logical_not(), -1);
     let tokens = tokens.where_self(&is_finite.ne(0), &(-first_bad - 2));
     (tokens.view(-1), logp.view(-1).to_kind(Kind::Float))
@@ -64,9 +54,7 @@ fn filtered(mut weights: Tensor, rule: &Rule) -> Tensor {
     if rule.top_k.is_some() || top_p.is_some() {
         let (mut sorted, order) = weights.sort_stable(true, 1, true);
         if let Some(k) = rule.top_k {
-            let _ = sorted
-                .slice(1, k.clamp(1, i32::MAX as usize) as i64, None, 1)
-                .zero_();
+            let _ = sorted.slice(1, k.clamp(1, i32::MAX as usize) as i64, None, 1).zero_();
         }
         if let Some(p) = top_p {
             let sums = sorted.cumsum(1, Kind::Double);
@@ -77,9 +65,7 @@ fn filtered(mut weights: Tensor, rule: &Rule) -> Tensor {
         weights = weights.scatter(1, &order, &sorted);
     }
     match rule.min_p {
-        Some(share) => {
-            weights.masked_fill(&weights.lt_tensor(&(weights.amax(1, true) * share)), 0.0)
-        }
+        Some(share) => weights.masked_fill(&weights.lt_tensor(&(weights.amax(1, true) * share)), 0.0),
         None => weights,
     }
 }

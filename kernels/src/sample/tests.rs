@@ -6,10 +6,7 @@ use crate::philox::Stream;
 /// Probabilities after all filters, by the definitions, in f64.
 fn reference(logits: &[f32], rule: &Rule, banned: &[u32]) -> Vec<f64> {
     let top = logits.iter().copied().fold(f32::NEG_INFINITY, f32::max);
-    let mut p: Vec<f64> = logits
-        .iter()
-        .map(|&x| (f64::from(x - top) / rule.temperature).exp())
-        .collect();
+    let mut p: Vec<f64> = logits.iter().map(|&x| (f64::from(x - top) / rule.temperature).exp()).collect();
     banned.iter().for_each(|&t| p[t as usize] = 0.0);
     let mut order: Vec<usize> = (0..p.len()).collect();
     order.sort_by(|&a, &b| p[b].total_cmp(&p[a]).then(a.cmp(&b)));
@@ -28,45 +25,21 @@ fn reference(logits: &[f32], rule: &Rule, banned: &[u32]) -> Vec<f64> {
 }
 
 fn logits(n: usize) -> Vec<f32> {
-    (0..n)
-        .map(|i| ((i * 7919 % 613) as f32 / 613.0 - 0.5) * 9.0)
-        .collect()
+    (0..n).map(|i| ((i * 7919 % 613) as f32 / 613.0 - 0.5) * 9.0).collect()
 }
 
-const PLAIN: Rule = Rule {
-    temperature: 1.0,
-    top_k: None,
-    top_p: None,
-    min_p: None,
-};
+const PLAIN: Rule = Rule { temperature: 1.0, top_k: None, top_p: None, min_p: None };
 
 #[test]
 fn frequencies_of_20000_draws_match_the_definition() {
     let logits = logits(300);
     let rules = [
         PLAIN,
-        Rule {
-            temperature: 0.7,
-            ..PLAIN
-        },
-        Rule {
-            top_k: Some(7),
-            ..PLAIN
-        },
-        Rule {
-            min_p: Some(0.3),
-            ..PLAIN
-        },
-        Rule {
-            top_p: Some(0.8),
-            ..PLAIN
-        },
-        Rule {
-            temperature: 1.3,
-            top_k: Some(40),
-            top_p: Some(0.6),
-            min_p: None,
-        },
+        Rule { temperature: 0.7, ..PLAIN },
+        Rule { top_k: Some(7), ..PLAIN },
+        Rule { min_p: Some(0.3), ..PLAIN },
+        Rule { top_p: Some(0.8), ..PLAIN },
+        Rule { temperature: 1.3, top_k: Some(40), top_p: Some(0.6), min_p: None },
     ];
     let banned = [4u32, 299];
     let draws = 20_000;
@@ -84,10 +57,7 @@ fn frequencies_of_20000_draws_match_the_definition() {
             // Five standard deviations of a binomial count, and the support exactly.
             let (n, mean) = (f64::from(draws as u32), f64::from(draws as u32) * p);
             let bound = 5.0 * (n * p * (1.0 - p)).sqrt() + 1.0;
-            assert!(
-                (f64::from(count) - mean).abs() < bound,
-                "{rule:?} token {token}: {count}, {mean}"
-            );
+            assert!((f64::from(count) - mean).abs() < bound, "{rule:?} token {token}: {count}, {mean}");
             assert!(p > 0.0 || count == 0, "{rule:?} drew token {token}");
         }
     }
@@ -118,10 +88,7 @@ fn the_draw_inverts_the_cumulative_distribution_in_vocabulary_order() {
 
 #[test]
 fn greedy_takes_the_first_largest_and_reports_temperature_one() {
-    let greedy = Rule {
-        temperature: 0.0,
-        ..PLAIN
-    };
+    let greedy = Rule { temperature: 0.0, ..PLAIN };
     let mut scratch = Scratch::default();
     let mut row = vec![0f32; 50];
     row[20] = 3.0;
@@ -137,16 +104,8 @@ fn greedy_takes_the_first_largest_and_reports_temperature_one() {
 #[test]
 fn the_logp_ignores_bans_and_filters() {
     let logits = logits(64);
-    let rule = Rule {
-        temperature: 0.5,
-        top_k: Some(3),
-        top_p: Some(0.5),
-        min_p: Some(0.1),
-    };
-    let full = Rule {
-        temperature: 0.5,
-        ..PLAIN
-    };
+    let rule = Rule { temperature: 0.5, top_k: Some(3), top_p: Some(0.5), min_p: Some(0.1) };
+    let full = Rule { temperature: 0.5, ..PLAIN };
     let p = reference(&logits, &full, &[]);
     let mut scratch = Scratch::default();
     let draw = sample(&logits, &rule, &[2, 3], 0.3, &mut scratch).expect("finite logits");
@@ -156,24 +115,16 @@ fn the_logp_ignores_bans_and_filters() {
 #[test]
 fn ties_are_kept_in_vocabulary_order() {
     let row = [1f32; 10];
-    let rule = Rule {
-        top_k: Some(3),
-        ..PLAIN
-    };
+    let rule = Rule { top_k: Some(3), ..PLAIN };
     let mut scratch = Scratch::default();
-    let tokens: Vec<_> = [0.0, 0.34, 0.99]
-        .iter()
-        .map(|&u| sample(&row, &rule, &[], u, &mut scratch).map(|d| d.token))
-        .collect();
+    let tokens: Vec<_> =
+        [0.0, 0.34, 0.99].iter().map(|&u| sample(&row, &rule, &[], u, &mut scratch).map(|d| d.token)).collect();
     assert_eq!(tokens, [Ok(0), Ok(1), Ok(2)]);
 }
 
 #[test]
 fn the_likeliest_token_is_always_kept() {
-    let rule = Rule {
-        top_k: Some(0),
-        ..PLAIN
-    };
+    let rule = Rule { top_k: Some(0), ..PLAIN };
     let draw = sample(&[1.0, 5.0, 2.0], &rule, &[], 0.0, &mut Scratch::default());
     assert_eq!(draw.map(|d| d.token), Ok(1));
 }
@@ -181,52 +132,22 @@ fn the_likeliest_token_is_always_kept() {
 #[test]
 fn rows_without_a_distribution_are_errors() {
     let mut scratch = Scratch::default();
-    let mut draw =
-        |row: &[f32], rule: &Rule, banned: &[u32]| sample(row, rule, banned, 0.5, &mut scratch);
-    let greedy = Rule {
-        temperature: 0.0,
-        ..PLAIN
-    };
+    let mut draw = |row: &[f32], rule: &Rule, banned: &[u32]| sample(row, rule, banned, 0.5, &mut scratch);
+    let greedy = Rule { temperature: 0.0, ..PLAIN };
     for rule in [PLAIN, greedy] {
-        assert_eq!(
-            draw(&[f32::NAN; 70], &rule, &[]),
-            Err(SampleError::NotFinite { token: 0 })
-        );
-        assert_eq!(
-            draw(&[0.0, f32::NAN], &rule, &[]),
-            Err(SampleError::NotFinite { token: 1 })
-        );
-        assert_eq!(
-            draw(&[0.0, f32::INFINITY], &rule, &[]),
-            Err(SampleError::NotFinite { token: 1 })
-        );
-        assert_eq!(
-            draw(&[f32::NEG_INFINITY; 3], &rule, &[]),
-            Err(SampleError::NothingLeft)
-        );
+        assert_eq!(draw(&[f32::NAN; 70], &rule, &[]), Err(SampleError::NotFinite { token: 0 }));
+        assert_eq!(draw(&[0.0, f32::NAN], &rule, &[]), Err(SampleError::NotFinite { token: 1 }));
+        assert_eq!(draw(&[0.0, f32::INFINITY], &rule, &[]), Err(SampleError::NotFinite { token: 1 }));
+        assert_eq!(draw(&[f32::NEG_INFINITY; 3], &rule, &[]), Err(SampleError::NothingLeft));
         assert_eq!(draw(&[], &rule, &[]), Err(SampleError::NothingLeft));
-        assert_eq!(
-            draw(&[1.0, 2.0], &rule, &[0, 1]),
-            Err(SampleError::NothingLeft)
-        );
+        assert_eq!(draw(&[1.0, 2.0], &rule, &[0, 1]), Err(SampleError::NothingLeft));
         let rest = draw(&[f32::NEG_INFINITY, 2.0], &rule, &[]);
-        assert_eq!(
-            rest,
-            Ok(Draw {
-                token: 1,
-                logp: 0.0
-            })
-        );
+        assert_eq!(rest, Ok(Draw { token: 1, logp: 0.0 }));
     }
 }
 
 /// The draw of several ranks, each with the shard of logits between two boundaries.
-fn drawn_in_parts(
-    logits: &[f32],
-    splits: &[usize],
-    rule: &Rule,
-    request: Request,
-) -> Result<Draw, SampleError> {
+fn drawn_in_parts(logits: &[f32], splits: &[usize], rule: &Rule, request: Request) -> Result<Draw, SampleError> {
     let ends: Vec<usize> = [&[0], splits, &[logits.len()]].concat();
     let requests = [request];
     let part = |pair: &[usize]| VocabShard {
@@ -240,10 +161,7 @@ fn drawn_in_parts(
     let tops = [tops.fold(f32::NEG_INFINITY, f32::max)];
     let weights: Vec<f64> = parts.iter().flat_map(|p| p.weights(&tops)).collect();
     let draws = parts.iter().enumerate();
-    let mut draws: Vec<_> = draws
-        .flat_map(|(place, part)| part.draws(place, &tops, &weights))
-        .flatten()
-        .collect();
+    let mut draws: Vec<_> = draws.flat_map(|(place, part)| part.draws(place, &tops, &weights)).flatten().collect();
     assert_eq!(draws.len(), 1, "exactly one part has the draw");
     draws.remove(0)
 }

@@ -59,12 +59,7 @@ impl VocabShard<'_> {
 
     /// The draws whose tokens, or errors, fall in this shard, which has index `place`. `weights` are those of all shards,
     /// concatenated. Exactly one shard makes each request's draw.
-    pub fn draws(
-        &self,
-        place: usize,
-        tops: &[f32],
-        weights: &[f64],
-    ) -> Vec<Option<Result<Draw, SampleError>>> {
+    pub fn draws(&self, place: usize, tops: &[f32], weights: &[f64]) -> Vec<Option<Result<Draw, SampleError>>> {
         let count = self.requests.len();
         let requests = self.requests.par_iter().zip(tops).enumerate();
         let draws = requests.map_init(Scratch::default, |scratch, (i, (request, &top))| {
@@ -92,10 +87,7 @@ impl VocabShard<'_> {
                 };
                 let token = token.ok_or(SampleError::NothingLeft)?;
                 let all = shards.map(|[all, _]| all).sum();
-                Ok(Draw {
-                    token: (first + token) as u32,
-                    logp: self.rule.logp(row[token], top, all),
-                })
+                Ok(Draw { token: (first + token) as u32, logp: self.rule.logp(row[token], top, all) })
             })
         });
         draws.collect()
@@ -110,9 +102,7 @@ impl VocabShard<'_> {
 /// Converts the token id in a shard's error to a global one.
 fn to_global(error: SampleError, first: usize) -> SampleError {
     match error {
-        SampleError::NotFinite { token } => SampleError::NotFinite {
-            token: token + first as u32,
-        },
+        SampleError::NotFinite { token } => SampleError::NotFinite { token: token + first as u32 },
         SampleError::NothingLeft => SampleError::NothingLeft,
     }
 }
@@ -131,10 +121,7 @@ fn first_of_largest(shards: impl Iterator<Item = [f64; 2]>) -> usize {
 /// The shard in which the cumulative weight exceeds `target`, and the weight before it.
 fn crossing(shards: impl Iterator<Item = [f64; 2]>, target: f64) -> (usize, f64) {
     let (mut found, mut sum) = ((0, 0.0), 0.0);
-    for (place, [_, allowed]) in shards
-        .enumerate()
-        .filter(|(_, [_, allowed])| *allowed > 0.0)
-    {
+    for (place, [_, allowed]) in shards.enumerate().filter(|(_, [_, allowed])| *allowed > 0.0) {
         // Rounding may leave the whole sum below the target: then it is the last shard with a weight.
         found = (place, sum);
         sum += allowed;

@@ -3,9 +3,7 @@
 use tch::{Device, Kind, Tensor};
 
 use super::{Sequence, Tile};
-use crate::cuda::{
-    self, Floats, IndexTable, Kernel, Machine, Moved, Out, Real, Span, launch, sources,
-};
+use crate::cuda::{self, Floats, IndexTable, Kernel, Machine, Moved, Out, Real, Span, launch, sources};
 
 const THREADS: u32 = 256;
 /// Words per thread block.
@@ -24,19 +22,11 @@ pub struct Side<'a> {
 }
 
 /// Copies once between two tensors on a GPU.
-pub(super) fn move_tiles(
-    from: &Tensor,
-    from_tiles: &[Tile],
-    to: &mut Tensor,
-    to_tiles: &[Tile],
-) -> Result<(), String> {
+pub(super) fn move_tiles(from: &Tensor, from_tiles: &[Tile], to: &mut Tensor, to_tiles: &[Tile]) -> Result<(), String> {
     let Device::Cuda(ordinal) = from.device() else {
         return Err(format!("tiles are not moved on {:?}", from.device()));
     };
-    let side = |tensor: &Tensor, tiles| Side {
-        len: tensor.numel(),
-        tiles,
-    };
+    let side = |tensor: &Tensor, tiles| Side { len: tensor.numel(), tiles };
     let (source, target) = (side(from, from_tiles), side(to, to_tiles));
     let moves = Moves::new(from.kind(), source, target, from.device())?;
     moves.run(&cuda::gpu(ordinal)?, Span::of(from)?, Out::of(to)?)
@@ -106,25 +96,14 @@ impl Moves {
         let size = kind.elt_size_in_bytes();
         let sides = sequences(size, from, to)?;
         let edges = sides.iter().flat_map(|side| &side.tiles);
-        let edges = edges.fold(16, |all, t| {
-            all | t.at | t.columns | if t.rows > 1 { t.pitch } else { 0 }
-        });
+        let edges = edges.fold(16, |all, t| all | t.at | t.columns | if t.rows > 1 { t.pitch } else { 0 });
         // The largest power of two that divides all of them.
         let word = 1 << edges.trailing_zeros();
-        Ok(Moves {
-            table: Table::new(&sides, word, [from.len, to.len], device)?,
-            kind,
-            word,
-        })
+        Ok(Moves { table: Table::new(&sides, word, [from.len, to.len], device)?, kind, word })
     }
 
     /// Runs the copy. Both buffers are 16-byte aligned.
-    pub fn run(
-        &self,
-        machine: &impl Machine,
-        from: Span<Moved>,
-        to: Out<Moved>,
-    ) -> Result<(), String> {
+    pub fn run(&self, machine: &impl Machine, from: Span<Moved>, to: Out<Moved>) -> Result<(), String> {
         let arguments = MoveArguments {
             table: self.table.between([from.len(), to.len()])?,
             from: from.start(),
@@ -132,12 +111,7 @@ impl Moves {
             word: self.word as i64,
         };
         if [from.kind(), to.kind()] != [self.kind; 2] {
-            return Err(format!(
-                "expected buffers of {:?}, found {:?} and {:?}",
-                self.kind,
-                from.kind(),
-                to.kind()
-            ));
+            return Err(format!("expected buffers of {:?}, found {:?} and {:?}", self.kind, from.kind(), to.kind()));
         }
         if !(from.start() | to.start()).is_multiple_of(self.word as u64) {
             return Err("expected buffers that begin at a multiple of 16 bytes".into());
@@ -151,9 +125,7 @@ impl Blend {
     /// Plans EMA updates on `device`; the sides are as for [`Moves::new`].
     pub fn new(from: Side, to: Side, device: Device) -> Result<Self, String> {
         let sides = sequences(1, from, to)?;
-        Ok(Blend {
-            table: Table::new(&sides, 1, [from.len, to.len], device)?,
-        })
+        Ok(Blend { table: Table::new(&sides, 1, [from.len, to.len], device)? })
     }
 
     /// Moves the f32 master copy `exact` towards `from` by `rate`, from 0 to 1, and writes the result to `rounded` too, a
@@ -190,15 +162,8 @@ fn sequences(size: usize, from: Side, to: Side) -> Result<[Sequence; 2], String>
 }
 
 impl Table {
-    fn new(
-        sides: &[Sequence; 2],
-        word: usize,
-        lens: [usize; 2],
-        device: Device,
-    ) -> Result<Self, String> {
-        let tiles = sides
-            .iter()
-            .flat_map(|side| side.tiles.iter().zip(&side.starts));
+    fn new(sides: &[Sequence; 2], word: usize, lens: [usize; 2], device: Device) -> Result<Self, String> {
+        let tiles = sides.iter().flat_map(|side| side.tiles.iter().zip(&side.starts));
         let numbers = tiles.flat_map(|(t, start)| [t.at, t.pitch, t.columns, *start]);
         let numbers: Vec<i64> = numbers.map(|bytes| (bytes / word) as i64).collect();
         Ok(Table {
@@ -216,10 +181,7 @@ impl Table {
     /// The kernels' argument, for buffers of these lengths.
     fn between(&self, lens: [usize; 2]) -> Result<TableArguments, String> {
         if lens != self.lens {
-            return Err(format!(
-                "expected buffers of {:?} elements, found {lens:?}",
-                self.lens
-            ));
+            return Err(format!("expected buffers of {:?} elements, found {lens:?}", self.lens));
         }
         let [from_tiles, to_tiles] = self.tiles;
         Ok(TableArguments {

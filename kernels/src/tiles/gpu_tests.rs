@@ -9,16 +9,8 @@ use crate::cuda::host::Host;
 use crate::cuda::{Out, Span};
 
 /// `move_tiles` by the kernel.
-fn moved(
-    from: &Tensor,
-    from_tiles: &[Tile],
-    to: &mut Tensor,
-    to_tiles: &[Tile],
-) -> Result<(), String> {
-    let side = |tensor: &Tensor, tiles| Side {
-        len: tensor.numel(),
-        tiles,
-    };
+fn moved(from: &Tensor, from_tiles: &[Tile], to: &mut Tensor, to_tiles: &[Tile]) -> Result<(), String> {
+    let side = |tensor: &Tensor, tiles| Side { len: tensor.numel(), tiles };
     let (from_side, to_side) = (side(from, from_tiles), side(to, to_tiles));
     let moves = Moves::new(from.kind(), from_side, to_side, Device::Cpu)?;
     moves.run(&Host, Span::of(from)?, Out::of(to)?)
@@ -81,12 +73,7 @@ proptest! {
 fn rows_longer_than_a_block_moves_and_many_blocks_are_whole() -> Result<(), String> {
     let (rows, columns) = (7, 30_011);
     let flat = buffer(rows * columns, Kind::BFloat16);
-    let part = |at, width| Tile {
-        at,
-        pitch: columns,
-        rows,
-        columns: width,
-    };
+    let part = |at, width| Tile { at, pitch: columns, rows, columns: width };
     let tiles = [part(7000, columns - 7000), part(0, 7000)];
     let empty = flat.zeros_like();
     let (mut ours, mut expected) = (empty.copy(), empty);

@@ -46,18 +46,9 @@ pub fn unpack(packed: &Tensor, tiles: &[Tile], flat: &mut Tensor) -> Result<(), 
 ///
 /// Both sides hold equally many elements, but may be tiled differently. The buffers share no memory, and the destination tiles
 /// do not overlap.
-pub fn move_tiles(
-    from: &Tensor,
-    from_tiles: &[Tile],
-    to: &mut Tensor,
-    to_tiles: &[Tile],
-) -> Result<(), String> {
+pub fn move_tiles(from: &Tensor, from_tiles: &[Tile], to: &mut Tensor, to_tiles: &[Tile]) -> Result<(), String> {
     if from.kind() != to.kind() {
-        return Err(format!(
-            "expected buffers of one dtype, found {:?} and {:?}",
-            from.kind(),
-            to.kind()
-        ));
+        return Err(format!("expected buffers of one dtype, found {:?} and {:?}", from.kind(), to.kind()));
     }
     if !FastPath::Tiles.is_enabled() {
         return plain::move_tiles(from, from_tiles, to, to_tiles);
@@ -91,11 +82,7 @@ pub fn move_tiles(
 /// Fails unless `source` can be written to `target`, both in bytes.
 fn fits(source: &Sequence, target: &Sequence, size: usize) -> Result<(), String> {
     if source.len() != target.len() {
-        return Err(format!(
-            "tiles of {} elements do not fill tiles of {}",
-            source.len() / size,
-            target.len() / size
-        ));
+        return Err(format!("tiles of {} elements do not fill tiles of {}", source.len() / size, target.len() / size));
     }
     target.disjoint()
 }
@@ -103,12 +90,7 @@ fn fits(source: &Sequence, target: &Sequence, size: usize) -> Result<(), String>
 impl Tile {
     /// A buffer of `len` elements as one row.
     pub fn whole(len: usize) -> Tile {
-        Tile {
-            at: 0,
-            pitch: len as i64,
-            rows: 1,
-            columns: len as i64,
-        }
+        Tile { at: 0, pitch: len as i64, rows: 1, columns: len as i64 }
     }
 }
 
@@ -158,12 +140,7 @@ impl ByteTile {
                 columns: bytes(tile.columns)?,
             })
         };
-        let wrong = || {
-            format!(
-                "{tile:?} is not in a buffer of {} elements",
-                capacity / size
-            )
-        };
+        let wrong = || format!("{tile:?} is not in a buffer of {} elements", capacity / size);
         let strided = strided().ok_or_else(wrong)?;
         if strided.rows == 0 || strided.columns == 0 {
             return Ok(None);
@@ -172,9 +149,7 @@ impl ByteTile {
             .checked_mul(strided.pitch)
             .and_then(|below| below.checked_add(strided.at)?.checked_add(strided.columns));
         match last {
-            Some(end)
-                if end <= capacity && (strided.rows == 1 || strided.pitch >= strided.columns) =>
-            {
+            Some(end) if end <= capacity && (strided.rows == 1 || strided.pitch >= strided.columns) => {
                 Ok(Some(strided.joined()))
             }
             _ => Err(wrong()),
@@ -185,12 +160,7 @@ impl ByteTile {
     fn joined(self) -> Self {
         let columns = self.rows * self.columns;
         if self.rows == 1 || self.pitch == self.columns {
-            ByteTile {
-                at: self.at,
-                pitch: columns,
-                rows: 1,
-                columns,
-            }
+            ByteTile { at: self.at, pitch: columns, rows: 1, columns }
         } else {
             self
         }
@@ -235,9 +205,7 @@ struct Sequence {
 impl Sequence {
     fn new(tiles: &[Tile], size: usize, capacity: usize) -> Result<Self, String> {
         let tiles = tiles.iter().map(|tile| ByteTile::of(tile, size, capacity));
-        let tiles: Vec<ByteTile> = tiles
-            .filter_map(Result::transpose)
-            .collect::<Result<_, _>>()?;
+        let tiles: Vec<ByteTile> = tiles.filter_map(Result::transpose).collect::<Result<_, _>>()?;
         let mut starts = vec![0];
         for tile in &tiles {
             let before = starts[starts.len() - 1];
@@ -265,12 +233,7 @@ impl Sequence {
 
     /// Walks a span of this sequence and of `other` together; `run` gets both offsets and the length of each run that is
     /// contiguous in both.
-    fn along(
-        &self,
-        other: &Sequence,
-        span: Range<usize>,
-        mut run: impl FnMut(usize, usize, usize),
-    ) {
+    fn along(&self, other: &Sequence, span: Range<usize>, mut run: impl FnMut(usize, usize, usize)) {
         if span.is_empty() {
             return;
         }
@@ -292,11 +255,7 @@ impl Sequence {
     fn seek(&self, at: usize) -> Cursor<'_> {
         let tile = self.starts.partition_point(|start| *start <= at) - 1;
         let (within, columns) = (at - self.starts[tile], self.tiles[tile].columns);
-        Cursor {
-            tiles: &self.tiles[tile..],
-            row: within / columns,
-            column: within % columns,
-        }
+        Cursor { tiles: &self.tiles[tile..], row: within / columns, column: within % columns }
     }
 }
 

@@ -5,12 +5,7 @@ use tch::Tensor;
 use super::{ByteTile, Sequence, Tile, fits};
 
 /// See [`move_tiles`](super::move_tiles).
-pub(super) fn move_tiles(
-    from: &Tensor,
-    from_tiles: &[Tile],
-    to: &Tensor,
-    to_tiles: &[Tile],
-) -> Result<(), String> {
+pub(super) fn move_tiles(from: &Tensor, from_tiles: &[Tile], to: &Tensor, to_tiles: &[Tile]) -> Result<(), String> {
     let source = Sequence::new(from_tiles, 1, from.numel())?;
     let target = Sequence::new(to_tiles, 1, to.numel())?;
     fits(&source, &target, 1)?;
@@ -38,8 +33,7 @@ pub(super) fn move_tiles(
 
 /// A tile, measured in elements, as `[rows, columns]`.
 fn view(flat: &Tensor, tile: &ByteTile) -> Tensor {
-    let [at, pitch, rows, columns] =
-        [tile.at, tile.pitch, tile.rows, tile.columns].map(|n| n as i64);
+    let [at, pitch, rows, columns] = [tile.at, tile.pitch, tile.rows, tile.columns].map(|n| n as i64);
     let from_first = flat.view(-1).slice(0, at, None, 1);
     from_first.as_strided([rows, columns], [pitch, 1], None)
 }

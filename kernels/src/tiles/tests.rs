@@ -7,19 +7,12 @@ use super::*;
 pub(super) const KINDS: [Kind; 4] = [Kind::Float, Kind::Double, Kind::Half, Kind::BFloat16];
 
 fn tile(at: i64, pitch: i64, rows: i64, columns: i64) -> Tile {
-    Tile {
-        at,
-        pitch,
-        rows,
-        columns,
-    }
+    Tile { at, pitch, rows, columns }
 }
 
 /// The elements of tiles, in order.
 pub(super) fn places(tiles: &[Tile]) -> Vec<i64> {
-    let rows = tiles
-        .iter()
-        .flat_map(|t| (0..t.rows).map(|row| (t.at + row * t.pitch, t.columns)));
+    let rows = tiles.iter().flat_map(|t| (0..t.rows).map(|row| (t.at + row * t.pitch, t.columns)));
     rows.flat_map(|(at, len)| at..at + len).collect()
 }
 
@@ -146,10 +139,7 @@ fn tiles_outside_the_buffer_are_errors() {
     ] {
         let mut out = Tensor::zeros([wrong.rows.max(0) * 2], (Kind::Float, Device::Cpu));
         let error = pack(&flat, &[wrong], &mut out).expect_err("it is outside");
-        assert!(
-            error.ends_with("is not in a buffer of 20 elements"),
-            "{error}"
-        );
+        assert!(error.ends_with("is not in a buffer of 20 elements"), "{error}");
     }
 }
 

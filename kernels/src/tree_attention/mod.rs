@@ -34,11 +34,7 @@ pub struct Branch {
 impl Branch {
     /// The packed rows that the branch's last token attends to.
     pub fn seen(&self) -> impl Iterator<Item = usize> {
-        self.before
-            .iter()
-            .cloned()
-            .flatten()
-            .chain(self.tokens.clone())
+        self.before.iter().cloned().flatten().chain(self.tokens.clone())
     }
 
     /// Position of the branch's first token in the sequence.
@@ -69,13 +65,7 @@ impl TreeAttention {
             assert_eq!(branch.tokens.start, end, "every token is in one branch");
             branch.tokens.end
         });
-        TreeAttention {
-            shape,
-            rule,
-            branches: branches.to_vec(),
-            first,
-            tokens: end - first,
-        }
+        TreeAttention { shape, rule, branches: branches.to_vec(), first, tokens: end - first }
     }
 
     /// Forward pass: `[tokens, heads · dim]` from `qkv`, `[tokens, (heads + 2 · kv_heads) · dim]` after RoPE.
@@ -91,9 +81,7 @@ impl TreeAttention {
         let mut lse = Tensor::empty(lse_shape, tch::kind::FLOAT_CPU);
         let out = written(&out_shape, qkv.kind(), |out| {
             let (out, lse) = (SharedSlice::new(out), SharedSlice::new(slice_mut(&mut lse)));
-            for_each(self.items(), |i| {
-                WorkItem::new(self, i, numbers).forward(out, lse)
-            });
+            for_each(self.items(), |i| WorkItem::new(self, i, numbers).forward(out, lse));
         });
         (out, lse)
     }
@@ -127,20 +115,13 @@ impl TreeAttention {
             });
             // Prefix gradients are summed in branch order, whichever thread computed them.
             for_each(2 * kv_heads, |i| {
-                let d_prefix = d_prefix
-                    .iter()
-                    .skip(i % kv_heads)
-                    .step_by(kv_heads)
-                    .filter_map(OnceLock::get);
+                let d_prefix = d_prefix.iter().skip(i % kv_heads).step_by(kv_heads).filter_map(OnceLock::get);
                 let columns = self.kv_columns(i, numbers);
                 for (branch, d_prefix) in self.branches.iter().zip(d_prefix) {
-                    for (token, more) in branch.seen().zip(d_prefix[i / kv_heads].chunks_exact(dim))
-                    {
+                    for (token, more) in branch.seen().zip(d_prefix[i / kv_heads].chunks_exact(dim)) {
                         // SAFETY: the columns of one head's keys, or of its values, are one item's alone.
                         let sums = unsafe { d_kv.slice(columns.at(token), dim) };
-                        sums.iter_mut()
-                            .zip(more)
-                            .for_each(|(sum, more)| *sum += more);
+                        sums.iter_mut().zip(more).for_each(|(sum, more)| *sum += more);
                     }
                 }
             });
@@ -189,9 +170,7 @@ impl Columns {
     }
 
     fn gather(self, matrix: &[f32], tokens: impl Iterator<Item = usize>) -> Vec<f32> {
-        let tokens: Vec<&[f32]> = tokens
-            .map(|token| &matrix[self.at(token)..][..self.count])
-            .collect();
+        let tokens: Vec<&[f32]> = tokens.map(|token| &matrix[self.at(token)..][..self.count]).collect();
         tokens.concat()
     }
 
@@ -239,12 +218,7 @@ impl<'a> WorkItem<'a> {
         let AttentionShape { kv_heads, dim, .. } = of.shape;
         let (branch, head) = (&of.branches[i / kv_heads], i % kv_heads);
         let (count, pitch) = (of.shape.group_size() * dim, of.qkv_width());
-        let queries = Columns {
-            first_row: of.first,
-            first: head * count,
-            count,
-            pitch,
-        };
+        let queries = Columns { first_row: of.first, first: head * count, count, pitch };
         let pair = [head, kv_heads + head].map(|head| of.kv_columns(head, inputs));
         let [keys, values] = pair.map(|columns| columns.gather(kv, branch.seen()));
         WorkItem {
@@ -252,10 +226,7 @@ impl<'a> WorkItem<'a> {
             branch,
             qkv,
             queries,
-            out: Columns {
-                pitch: of.out_width(),
-                ..queries
-            },
+            out: Columns { pitch: of.out_width(), ..queries },
             lse: Columns {
                 first_row: of.first,
                 first: head * of.shape.group_size(),
@@ -280,35 +251,22 @@ impl<'a> WorkItem<'a> {
     }
 
     /// Writes the gradients of the branch's own tokens, and returns its terms of the prefix's key and value gradients.
-    fn backward(
-        &self,
-        d_out: &[f32],
-        d_lse: Option<&[f32]>,
-        [d_qkv, d_kv]: [SharedSlice<f32>; 2],
-    ) -> [Vec<f32>; 2] {
+    fn backward(&self, d_out: &[f32], d_lse: Option<&[f32]>, [d_qkv, d_kv]: [SharedSlice<f32>; 2]) -> [Vec<f32>; 2] {
         let dim = self.of.shape.dim;
         let mut d_pair = [(); 2].map(|()| vec![0.0; self.keys.len()]);
         for tokens in ranges(self.branch.tokens.clone(), QUERIES) {
             let block = self.weights(&tokens);
             let (seen, probabilities) = (block.seen, block.probabilities);
             let (width, d_out) = (seen.len() / dim, self.out.gather(d_out, tokens.clone()));
-            let mut d_scores = Operand::row_major(&d_out, dim)
-                .times(Operand::row_major(&self.values[seen.clone()], dim));
+            let mut d_scores =
+                Operand::row_major(&d_out, dim).times(Operand::row_major(&self.values[seen.clone()], dim));
             let d_lse = d_lse.map(|d_lse| self.lse.gather(d_lse, tokens.clone()));
-            let rows = d_scores
-                .chunks_exact_mut(width)
-                .zip(probabilities.chunks_exact(width));
+            let rows = d_scores.chunks_exact_mut(width).zip(probabilities.chunks_exact(width));
             for (row, (d, p)) in rows.enumerate() {
-                let mean =
-                    sum_of(d, p, |d, p| d * p) - d_lse.as_ref().map_or(0.0, |d_lse| d_lse[row]);
-                d.iter_mut()
-                    .zip(p)
-                    .for_each(|(d, p)| *d = (*d - mean) * p * self.of.rule.scale);
+                let mean = sum_of(d, p, |d, p| d * p) - d_lse.as_ref().map_or(0.0, |d_lse| d_lse[row]);
+                d.iter_mut().zip(p).for_each(|(d, p)| *d = (*d - mean) * p * self.of.rule.scale);
             }
-            d_scores
-                .iter_mut()
-                .zip(block.d_caps)
-                .for_each(|(d, d_cap)| *d *= d_cap);
+            d_scores.iter_mut().zip(block.d_caps).for_each(|(d, d_cap)| *d *= d_cap);
             let factors = [(&d_scores, &block.queries), (&probabilities, &d_out)];
             for (sum, (a, b)) in d_pair.iter_mut().zip(factors) {
                 let a = Operand::column_major(a, width);
@@ -316,8 +274,7 @@ impl<'a> WorkItem<'a> {
                 let sum = Reals::from(&mut sum[seen.clone()]);
                 multiply(a, b, Some(sum), sum, Threads::Caller);
             }
-            let d_queries = Operand::row_major(&d_scores, width)
-                .times(Operand::column_major(&self.keys[seen], dim));
+            let d_queries = Operand::row_major(&d_scores, width).times(Operand::column_major(&self.keys[seen], dim));
             self.queries.scatter(&d_queries, d_qkv, tokens);
         }
         [0, 1].map(|i| {
@@ -335,13 +292,10 @@ impl<'a> WorkItem<'a> {
         let (first, end) = (oldest(position), position + tokens.len());
         let queries = self.queries.gather(self.qkv, tokens.clone());
         let seen = first * dim..end * dim;
-        let mut scores = Operand::row_major(&queries, dim)
-            .times(Operand::row_major(&self.keys[seen.clone()], dim));
+        let mut scores = Operand::row_major(&queries, dim).times(Operand::row_major(&self.keys[seen.clone()], dim));
         let mut d_caps = vec![];
         if let Some(cap) = rule.cap {
-            scores
-                .iter_mut()
-                .for_each(|x| *x = (*x * scale / cap).tanh());
+            scores.iter_mut().for_each(|x| *x = (*x * scale / cap).tanh());
             d_caps = scores.iter().map(|x| 1.0 - x * x).collect();
             scale = cap;
         }
@@ -353,13 +307,7 @@ impl<'a> WorkItem<'a> {
             lse.push(softmax(&mut row[from..to], scale));
             row[to..].fill(0.0);
         }
-        QueryBlock {
-            queries,
-            seen,
-            probabilities: scores,
-            lse,
-            d_caps,
-        }
+        QueryBlock { queries, seen, probabilities: scores, lse, d_caps }
     }
 }
 

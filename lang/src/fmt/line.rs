@@ -111,28 +111,15 @@ impl Printer<'_, '_> {
 
     /// The groups of `a..b` that are broken: those with comments in them, then the widest ones until
     /// the lines fit.
-    fn broken_groups(
-        &self,
-        piece: Piece,
-        a: usize,
-        b: usize,
-        indent: usize,
-        tail: usize,
-    ) -> Vec<Group> {
+    fn broken_groups(&self, piece: Piece, a: usize, b: usize, indent: usize, tail: usize) -> Vec<Group> {
         let tokens = self.tokens;
         let all: Vec<Group> = groups(tokens, a, b).into_iter().collect();
         let commented = |g: &Group| {
             let (lo, hi) = (tokens.code[g.open].hi, tokens.code[g.close].lo);
-            let next = tokens
-                .comments
-                .partition_point(|c| (c.span.lo as usize) < lo);
-            tokens
-                .comments
-                .get(next)
-                .is_some_and(|c| (c.span.lo as usize) < hi)
+            let next = tokens.comments.partition_point(|c| (c.span.lo as usize) < lo);
+            tokens.comments.get(next).is_some_and(|c| (c.span.lo as usize) < hi)
         };
-        let (mut broken, mut rest): (Vec<Group>, Vec<Group>) =
-            all.into_iter().partition(|g| commented(g));
+        let (mut broken, mut rest): (Vec<Group>, Vec<Group>) = all.into_iter().partition(|g| commented(g));
         rest.retain(|g| g.close > g.open + 1);
         if rest.len() > MANY_GROUPS {
             broken.append(&mut rest);
@@ -182,10 +169,7 @@ fn groups(tokens: &Tokens, a: usize, b: usize) -> Vec<Group> {
                 if let Some(start) = open.pop()
                     && open.is_empty()
                 {
-                    found.push(Group {
-                        open: start,
-                        close: i,
-                    });
+                    found.push(Group { open: start, close: i });
                 }
             }
             _ => {}
@@ -235,9 +219,7 @@ fn flat_width(tokens: &Tokens, piece: Piece, a: usize, b: usize) -> usize {
 /// How many spaces stand before token `i`.
 fn spaces(tokens: &Tokens, piece: Piece, i: usize) -> usize {
     match piece.pad {
-        Some(pad) if i == piece.first + 1 => (pad + 1)
-            .saturating_sub(tokens.at(piece.first).len())
-            .max(1),
+        Some(pad) if i == piece.first + 1 => (pad + 1).saturating_sub(tokens.at(piece.first).len()).max(1),
         _ => usize::from(spaced(tokens, piece, i)),
     }
 }
@@ -263,8 +245,7 @@ fn spaced(tokens: &Tokens, piece: Piece, i: usize) -> bool {
 
 /// Whether token `i` is a `-` before its only operand.
 fn is_prefix(tokens: &Tokens, piece: Piece, i: usize) -> bool {
-    tokens.at(i) == "-"
-        && (i == piece.first || !tokens.ends_value(i - 1) || is_keyword(tokens, piece, i - 1))
+    tokens.at(i) == "-" && (i == piece.first || !tokens.ends_value(i - 1) || is_keyword(tokens, piece, i - 1))
 }
 
 /// Whether the word at `i` is there for its meaning and names nothing.

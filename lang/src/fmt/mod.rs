@@ -32,10 +32,7 @@ pub fn format(text: &str) -> Formatted {
     if !same_words(&parsed, &out) || (broken && !settled(&out)) {
         out = text.to_string();
     }
-    Formatted {
-        text: out,
-        diagnostics: parsed.diagnostics,
-    }
+    Formatted { text: out, diagnostics: parsed.diagnostics }
 }
 
 /// Whether two programs differ at most in their comments and layout.
@@ -69,14 +66,10 @@ fn settled(text: &str) -> bool {
 /// Whether the printed text holds every token and comment of the parsed one, in order.
 fn same_words(parsed: &Parsed<'_>, out: &str) -> bool {
     fn words<'a>(tokens: &'a Tokens<'_>) -> impl Iterator<Item = &'a str> {
-        (0..tokens.code.len())
-            .map(|i| tokens.at(i))
-            .filter(|t| !matches!(*t, "," | ";"))
+        (0..tokens.code.len()).map(|i| tokens.at(i)).filter(|t| !matches!(*t, "," | ";"))
     }
     let printed = Tokens::scan(FileId(0), out);
-    let comments = |tokens: &Tokens<'_>| -> Vec<String> {
-        tokens.comments.iter().map(|c| c.text.clone()).collect()
-    };
+    let comments = |tokens: &Tokens<'_>| -> Vec<String> { tokens.comments.iter().map(|c| c.text.clone()).collect() };
     words(&parsed.tokens).eq(words(&printed)) && comments(&parsed.tokens) == comments(&printed)
 }
 
@@ -86,8 +79,7 @@ mod tests {
 
     #[test]
     fn comments_and_layout_are_not_code() {
-        let plain =
-            "param n: int in 1.. = 4\nfn f(x: float) -> float {\n  y = max(x, n)\n  return y\n}\n";
+        let plain = "param n: int in 1.. = 4\nfn f(x: float) -> float {\n  y = max(x, n)\n  return y\n}\n";
         let edited = "//! Title.\n\n/// Help.\nparam n:int in 1..=4 // Why.\n\nfn f(\n  x: float, // Input.\n) -> float {\n    \
                       y = max(x,n); return y\n}";
         assert!(same_code(plain, edited));

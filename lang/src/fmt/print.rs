@@ -5,11 +5,7 @@ use crate::syntax::tokens::Tokens;
 
 /// The text of a program.
 pub(super) fn program(parsed: &Parsed<'_>) -> String {
-    let mut printer = Printer {
-        tokens: &parsed.tokens,
-        out: String::new(),
-        comment: 0,
-    };
+    let mut printer = Printer { tokens: &parsed.tokens, out: String::new(), comment: 0 };
     printer.nodes(&parsed.nodes, 0, 0, parsed.tokens.text.len());
     if !printer.out.is_empty() {
         printer.out.push('\n');
@@ -50,12 +46,7 @@ impl Printer<'_, '_> {
                 self.out.push_str(&self.tokens.text[span.range()]);
                 self.skip_comments(span.hi as usize);
             }
-            Node::Block {
-                a,
-                open,
-                body,
-                close,
-            } => {
+            Node::Block { a, open, body, close } => {
                 self.line(*a, open + 1, indent, None);
                 let (start, end) = (self.tokens.code[*open].hi, self.tokens.code[*close].lo);
                 let length = self.out.len();
@@ -119,13 +110,7 @@ impl Printer<'_, '_> {
     }
 
     /// Prints the comments before `offset`; says whether there were any on lines of their own.
-    fn comments_before(
-        &mut self,
-        offset: usize,
-        position: &mut usize,
-        indent: usize,
-        begun: bool,
-    ) -> bool {
+    fn comments_before(&mut self, offset: usize, position: &mut usize, indent: usize, begun: bool) -> bool {
         let mut own = false;
         while let Some(comment) = self.tokens.comments.get(self.comment) {
             if comment.span.lo as usize >= offset {

@@ -27,9 +27,7 @@ impl Dag {
 
     /// Adds an edge; false when it would close a cycle.
     pub fn connect(&mut self, from: NodeId, to: NodeId, edge: Edge) -> bool {
-        self.inner
-            .try_add_edge(index(from), index(to), edge)
-            .is_ok()
+        self.inner.try_add_edge(index(from), index(to), edge).is_ok()
     }
 
     /// A node. Ids come only from [`Dag::add`] of the same value.
@@ -61,21 +59,15 @@ impl Dag {
     /// Edges as (from, to, what).
     pub fn edges(&self) -> impl Iterator<Item = (NodeId, NodeId, &Edge)> + '_ {
         let inner = self.inner.inner();
-        inner.edge_references().map(|e| {
-            (
-                NodeId(e.source().index() as u32),
-                NodeId(e.target().index() as u32),
-                e.weight(),
-            )
-        })
+        inner
+            .edge_references()
+            .map(|e| (NodeId(e.source().index() as u32), NodeId(e.target().index() as u32), e.weight()))
     }
 
     /// What flows into a node.
     pub fn inputs(&self, id: NodeId) -> impl Iterator<Item = (NodeId, &Edge)> + '_ {
         let inner = self.inner.inner();
-        inner
-            .edges_directed(index(id), Direction::Incoming)
-            .map(|e| (NodeId(e.source().index() as u32), e.weight()))
+        inner.edges_directed(index(id), Direction::Incoming).map(|e| (NodeId(e.source().index() as u32), e.weight()))
     }
 }
 
@@ -94,10 +86,7 @@ impl Serialize for Dag {
         let inner = self.inner.inner();
         // Nodes are never removed, so indices are dense and insertion order is index order.
         let nodes = inner.node_indices().map(|i| inner[i].clone()).collect();
-        let edges = self
-            .edges()
-            .map(|(a, b, e)| (a.0, b.0, e.clone()))
-            .collect();
+        let edges = self.edges().map(|(a, b, e)| (a.0, b.0, e.clone())).collect();
         Flat { nodes, edges }.serialize(s)
     }
 }
@@ -112,9 +101,7 @@ impl<'de> Deserialize<'de> for Dag {
         }
         for (from, to, edge) in flat.edges {
             if from >= count || to >= count || !dag.connect(NodeId(from), NodeId(to), edge) {
-                return Err(serde::de::Error::custom(
-                    "the edges do not form an acyclic graph",
-                ));
+                return Err(serde::de::Error::custom("the edges do not form an acyclic graph"));
             }
         }
         Ok(dag)

@@ -54,11 +54,7 @@ impl Engine {
     /// The distinct URLs in a text that separates them by spaces or commas, without a final slash.
     pub fn split_urls(text: &str) -> Vec<String> {
         let mut urls: Vec<String> = vec![];
-        for url in text
-            .replace(",http", " http")
-            .split_whitespace()
-            .map(|url| url.trim_end_matches([',', '/']))
-        {
+        for url in text.replace(",http", " http").split_whitespace().map(|url| url.trim_end_matches([',', '/'])) {
             if !urls.iter().any(|known| known == url) {
                 urls.push(url.into());
             }
@@ -80,13 +76,8 @@ impl Engine {
 
 /// The help for a text that is not the URL of a server.
 pub fn url_mistake(text: &str) -> Option<&'static str> {
-    let Some(address) = text
-        .strip_prefix("http://")
-        .or(text.strip_prefix("https://"))
-    else {
-        return Some(
-            "a URL begins with `http://` or `https://`, as in `\"http://localhost:8000\"`",
-        );
+    let Some(address) = text.strip_prefix("http://").or(text.strip_prefix("https://")) else {
+        return Some("a URL begins with `http://` or `https://`, as in `\"http://localhost:8000\"`");
     };
     let (_, port) = address.split(['/', '?', '#']).next()?.rsplit_once(':')?;
     (port.parse::<u128>().ok()? > u16::MAX.into()).then_some("a port is a number up to 65535")
@@ -116,9 +107,7 @@ impl EngineKind {
     /// The filter that the server combines with `top_p` in another way than scoring does: SGLang takes top-p of the mass before
     /// top-k, and vLLM of the mass after min-p.
     pub(crate) fn reordered_filter(self, sampling: &Sampling) -> Option<&'static str> {
-        let filters = sampling
-            .truncation()
-            .filter(|filters| filters.top_p.is_some())?;
+        let filters = sampling.truncation().filter(|filters| filters.top_p.is_some())?;
         match self {
             EngineKind::Vllm => filters.min_p.and(Some("min_p")),
             EngineKind::Sglang => filters.top_k.and(Some("top_k")),
@@ -129,38 +118,27 @@ impl EngineKind {
 impl Graph {
     /// The `generate` calls that have an engine, with their models.
     pub fn engines(&self) -> impl Iterator<Item = (NodeId, ModelId, &Engine)> {
-        self.dag
-            .order()
-            .filter_map(|id| match &self.dag.node(id).kind {
-                NodeKind::Generate { model, engine, .. } => Some((id, *model, engine.as_deref()?)),
-                _ => None,
-            })
+        self.dag.order().filter_map(|id| match &self.dag.node(id).kind {
+            NodeKind::Generate { model, engine, .. } => Some((id, *model, engine.as_deref()?)),
+            _ => None,
+        })
     }
 
     /// The other calls that use a server of this call.
     pub fn calls_sharing_servers(&self, call: NodeId) -> Vec<NodeId> {
-        let NodeKind::Generate {
-            engine: Some(engine),
-            ..
-        } = &self.dag.node(call).kind
-        else {
+        let NodeKind::Generate { engine: Some(engine), .. } = &self.dag.node(call).kind else {
             return vec![];
         };
         let urls = engine.urls();
         self.engines()
-            .filter(|(id, _, other)| {
-                *id != call && other.urls().iter().any(|url| urls.contains(url))
-            })
+            .filter(|(id, _, other)| *id != call && other.urls().iter().any(|url| urls.contains(url)))
             .map(|(id, ..)| id)
             .collect()
     }
 
     /// Whether the program has an engine, and all its calls name the same servers.
     pub fn has_one_engine(&self) -> bool {
-        let mut all = self
-            .engines()
-            .map(|(.., engine)| (engine.kind, engine.urls()));
-        all.next()
-            .is_some_and(|first| all.all(|other| other == first))
+        let mut all = self.engines().map(|(.., engine)| (engine.kind, engine.urls()));
+        all.next().is_some_and(|first| all.all(|other| other == first))
     }
 }

@@ -54,10 +54,7 @@ impl Elem {
 
     /// Whether values are lists or objects that programs pass on whole.
     pub fn is_json(self) -> bool {
-        matches!(
-            self,
-            Elem::TextList | Elem::IntList | Elem::FloatList | Elem::Json
-        )
+        matches!(self, Elem::TextList | Elem::IntList | Elem::FloatList | Elem::Json)
     }
 }
 
@@ -99,10 +96,7 @@ impl Expr {
             Op::Stop | Op::Keyed { .. } | Op::Len(_) | Op::Index(_) | Op::OnText(_) => &[],
             Op::Unary(U::Not | U::Sign | U::Floor | U::Ceil | U::Round) => &[],
             Op::Binary(B::Eq | B::Ne | B::Lt | B::Le | B::Gt | B::Ge | B::And | B::Or) => &[],
-            Op::Reduce {
-                op: Reduce::Any | Reduce::All | Reduce::Count | Reduce::Argmax,
-                ..
-            } => &[],
+            Op::Reduce { op: Reduce::Any | Reduce::All | Reduce::Count | Reduce::Argmax, .. } => &[],
             // The condition chooses, it does not carry.
             Op::Select => &self.args[1..],
             Op::Pick(_) => &self.args[..1],
@@ -197,12 +191,7 @@ pub enum Op {
     /// Element-wise on text.
     OnText(TextOp),
     /// For each element, the reduction of `x` over the elements along `axes` whose key, `args[1]`, matches its own. It has no gradient.
-    Keyed {
-        op: Reduce,
-        axes: Vec<AxisId>,
-        biased: bool,
-        matching: KeyMatch,
-    },
+    Keyed { op: Reduce, axes: Vec<AxisId>, biased: bool, matching: KeyMatch },
     /// The texts along the axis, which is removed, with the separator `args[1]` between them.
     JoinAlong(AxisId),
     /// Uniform random numbers in [0, 1) from the stream with this number. The operands only give its axes their lengths.

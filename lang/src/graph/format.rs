@@ -54,11 +54,7 @@ formats! {
 
 impl DataFormat {
     pub fn all() -> impl Iterator<Item = DataFormat> {
-        DataFormat::FILES.iter().copied().chain([
-            DataFormat::Hf,
-            DataFormat::Range,
-            DataFormat::Pool,
-        ])
+        DataFormat::FILES.iter().copied().chain([DataFormat::Hf, DataFormat::Range, DataFormat::Pool])
     }
 
     pub fn named(name: &str) -> Option<DataFormat> {
@@ -67,8 +63,7 @@ impl DataFormat {
 
     /// The format that a file's ending names.
     pub fn of_path(path: &str) -> Option<DataFormat> {
-        DataFormat::named(path.rsplit_once('.')?.1)
-            .filter(|format| DataFormat::FILES.contains(format))
+        DataFormat::named(path.rsplit_once('.')?.1).filter(|format| DataFormat::FILES.contains(format))
     }
 }
 

@@ -173,9 +173,7 @@ pub(crate) enum Builtin {
 
 impl Builtin {
     pub fn named(name: &str) -> Option<Builtin> {
-        Builtin::all()
-            .find(|(own, _)| *own == name)
-            .map(|(_, builtin)| builtin)
+        Builtin::all().find(|(own, _)| *own == name).map(|(_, builtin)| builtin)
     }
 
     pub fn names() -> impl Iterator<Item = &'static str> {
@@ -184,18 +182,13 @@ impl Builtin {
 
     /// Empty for an operation that is not written as a call.
     pub fn name(self) -> &'static str {
-        Builtin::all()
-            .find(|(_, builtin)| *builtin == self)
-            .map_or("", |(name, _)| name)
+        Builtin::all().find(|(_, builtin)| *builtin == self).map_or("", |(name, _)| name)
     }
 
     fn all() -> impl Iterator<Item = (&'static str, Builtin)> {
         let unary = Unary::NAMED.iter().map(|&(n, op)| (n, Builtin::Unary(op)));
         let reduce = Reduce::NAMED.iter().map(|&(n, op)| (n, Self::Reduce(op)));
         let text = TextOp::NAMED.iter().map(|&(n, op)| (n, Builtin::Text(op)));
-        unary
-            .chain(reduce)
-            .chain(OTHERS.iter().copied())
-            .chain(text)
+        unary.chain(reduce).chain(OTHERS.iter().copied()).chain(text)
     }
 }

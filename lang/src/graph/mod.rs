@@ -29,13 +29,10 @@ pub use format::DataFormat;
 pub(crate) use functions::Builtin;
 pub use functions::{Reduce, TextOp, Unary};
 pub use model::{
-    Agent, Base, Dtype, Init, Judge, Lora, Model, ModelKind, Moments, Optim, Per, PythonOptions,
-    Reward, RewardSource, header_variables,
+    Agent, Base, Dtype, Init, Judge, Lora, Model, ModelKind, Moments, Optim, Per, PythonOptions, Reward, RewardSource,
+    header_variables,
 };
-pub use node::{
-    Forward, ForwardOutput, Member, Node, NodeKind, Sampling, Scope, Selection, Train, Truncation,
-    With,
-};
+pub use node::{Forward, ForwardOutput, Member, Node, NodeKind, Sampling, Scope, Selection, Train, Truncation, With};
 pub use place::{Cluster, Placed, Setting, WrittenPlan};
 pub use pool::{Append, Pool, Priority};
 pub use rollout::Rollout;
@@ -349,10 +346,7 @@ pub enum Edge {
 impl Graph {
     /// The nodes of a scope in an order in which every input precedes its use.
     pub fn order(&self, scope: Scope) -> Vec<NodeId> {
-        self.dag
-            .order()
-            .filter(|id| self.dag.node(*id).scope == scope)
-            .collect()
+        self.dag.order().filter(|id| self.dag.node(*id).scope == scope).collect()
     }
 
     /// An expression.
@@ -423,46 +417,31 @@ impl Graph {
 
     /// Whether the program reads a member of a sampled rollout, or of a selection from it.
     pub fn reads(&self, sampled: RolloutId, wanted: Member) -> bool {
-        let reading = self
-            .kinds()
-            .filter(|kind| kind.members().iter().any(|(member, _)| *member == wanted));
-        reading
-            .filter_map(|kind| self.maker(kind.rollout()?)?.rollout())
-            .any(|rollout| rollout == sampled)
+        let reading = self.kinds().filter(|kind| kind.members().iter().any(|(member, _)| *member == wanted));
+        reading.filter_map(|kind| self.maker(kind.rollout()?)?.rollout()).any(|rollout| rollout == sampled)
     }
 
     /// Whether the program reads what the episodes of an environment earn.
     pub fn reads_reward(&self, env: RewardId) -> bool {
-        let reading = self
-            .kinds()
-            .filter(|kind| kind.members().iter().any(|(member, _)| member.is_reward()));
-        reading
-            .filter_map(NodeKind::rollout)
-            .any(|rollout| self.environment(rollout) == Some(env))
+        let reading = self.kinds().filter(|kind| kind.members().iter().any(|(member, _)| member.is_reward()));
+        reading.filter_map(NodeKind::rollout).any(|rollout| self.environment(rollout) == Some(env))
     }
 
     /// The rollout whose tokens a prompt begins with.
     pub fn continued(&self, prompt: ExprRef) -> Option<RolloutId> {
         let expr = self.expr(prompt);
         match expr.op {
-            Op::Value(value) => self
-                .kinds()
-                .find(|kind| kind.members().contains(&(Member::History, value)))?
-                .rollout(),
+            Op::Value(value) => self.kinds().find(|kind| kind.members().contains(&(Member::History, value)))?.rollout(),
             _ => self.continued(*expr.args.first()?),
         }
     }
 
     /// The data sets that the step or an evaluation reads, each with the axis of its rows and its condition on them.
     pub fn loads(&self, scope: Scope) -> impl Iterator<Item = (DataId, AxisId, Option<ExprRef>)> {
-        self.order(scope)
-            .into_iter()
-            .filter_map(|id| match self.dag.node(id).kind {
-                NodeKind::Load {
-                    data, axis, filter, ..
-                } => Some((data, axis, filter)),
-                _ => None,
-            })
+        self.order(scope).into_iter().filter_map(|id| match self.dag.node(id).kind {
+            NodeKind::Load { data, axis, filter, .. } => Some((data, axis, filter)),
+            _ => None,
+        })
     }
 
     /// The `by` or `weight` of the batch along an axis.
@@ -480,48 +459,25 @@ impl Graph {
 
     /// The node that makes a value.
     pub fn node_of(&self, value: ValueId) -> Option<NodeId> {
-        self.dag
-            .order()
-            .find(|id| self.dag.node(*id).kind.values().contains(&value))
+        self.dag.order().find(|id| self.dag.node(*id).kind.values().contains(&value))
     }
 
     /// Rows that a training reads in an iteration, at most; of a step with `rounds:`, in a round.
     pub fn trained_rows(&self, train: &Train) -> Option<usize> {
-        let first = train
-            .forwards
-            .first()
-            .map(|f| self.origin(self.rollout(f.rollout).rows));
+        let first = train.forwards.first().map(|f| self.origin(self.rollout(f.rollout).rows));
         self.most(train.over.or(first)?)
     }
 
     /// Responses that an update computes, at most; `None` if that depends on the data.
     pub fn responses_per_update(&self, train: &Train) -> Option<usize> {
-        let rounds = self
-            .refill
-            .filter(|_| train.over.is_none())
-            .map_or(1, |refill| refill.rounds);
-        let rows = train.minibatch.or(self
-            .trained_rows(train)
-            .map(|rows| rows.saturating_mul(rounds)))?;
+        let rounds = self.refill.filter(|_| train.over.is_none()).map_or(1, |refill| refill.rounds);
+        let rows = train.minibatch.or(self.trained_rows(train).map(|rows| rows.saturating_mul(rounds)))?;
         let per_row = |forward: &Forward| {
             let axes = self.rollout(forward.rollout).axes();
-            let within = self
-                .steps(axes[0])
-                .into_iter()
-                .chain(axes.into_iter().skip(1));
-            within.fold(1, |count: usize, axis| {
-                count.saturating_mul(self.most(axis).unwrap_or(1))
-            })
+            let within = self.steps(axes[0]).into_iter().chain(axes.into_iter().skip(1));
+            within.fold(1, |count: usize, axis| count.saturating_mul(self.most(axis).unwrap_or(1)))
         };
-        Some(
-            rows.saturating_mul(
-                train
-                    .forwards
-                    .iter()
-                    .map(per_row)
-                    .fold(0, usize::saturating_add),
-            ),
-        )
+        Some(rows.saturating_mul(train.forwards.iter().map(per_row).fold(0, usize::saturating_add)))
     }
 
     /// The ragged axis of steps whose elements are the rows along `axis`.
@@ -541,9 +497,7 @@ impl Graph {
                 .axis(steps)
                 .parents
                 .iter()
-                .try_fold(self.most(steps)?, |n, a| {
-                    Some(n.saturating_mul(self.most(*a)?))
-                }),
+                .try_fold(self.most(steps)?, |n, a| Some(n.saturating_mul(self.most(*a)?))),
             AxisSize::Vocabulary(most) => most,
             AxisSize::Rows(_) => None,
         }

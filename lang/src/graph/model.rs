@@ -38,22 +38,11 @@ impl super::Graph {
         for reward in &self.rewards {
             names.extend(reward.secrets.iter().map(String::as_str));
             if let RewardSource::Http { headers, .. } = &reward.source {
-                names.extend(
-                    headers
-                        .iter()
-                        .flat_map(|(_, value)| header_variables(value))
-                        .map(|(_, name)| name),
-                );
+                names.extend(headers.iter().flat_map(|(_, value)| header_variables(value)).map(|(_, name)| name));
             }
         }
         for (.., engine) in self.engines() {
-            names.extend(
-                engine
-                    .token
-                    .as_deref()
-                    .into_iter()
-                    .chain(engine.admin_variable()),
-            );
+            names.extend(engine.token.as_deref().into_iter().chain(engine.admin_variable()));
         }
         names
     }
@@ -99,10 +88,9 @@ impl ModelKind {
     /// The checkpoint, with the text that names it.
     pub fn checkpoint_at(&self) -> Option<(&str, Span)> {
         match self {
-            ModelKind::Causal { checkpoint, span }
-            | ModelKind::Scalar {
-                checkpoint, span, ..
-            } => Some((checkpoint, *span)),
+            ModelKind::Causal { checkpoint, span } | ModelKind::Scalar { checkpoint, span, .. } => {
+                Some((checkpoint, *span))
+            }
             ModelKind::Frozen(_) => None,
         }
     }
@@ -325,7 +313,5 @@ pub struct Judge {
 pub fn header_variables(value: &str) -> impl Iterator<Item = (Range<usize>, &str)> {
     static VARIABLE: LazyLock<Regex> =
         LazyLock::new(|| Regex::new(r"\$\{(\w+)\}|\$(\w+)").expect("it is written here"));
-    VARIABLE
-        .find_iter(value)
-        .map(|found| (found.range(), found.as_str().trim_matches(['$', '{', '}'])))
+    VARIABLE.find_iter(value).map(|found| (found.range(), found.as_str().trim_matches(['$', '{', '}'])))
 }

@@ -3,8 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::{
-    Append, AxisId, DataId, Engine, ExprRef, Metric, ModelId, Priority, RewardId, RolloutId, Stale,
-    StateId, ValueId,
+    Append, AxisId, DataId, Engine, ExprRef, Metric, ModelId, Priority, RewardId, RolloutId, Stale, StateId, ValueId,
 };
 use crate::source::Span;
 
@@ -141,19 +140,10 @@ impl NodeKind {
     /// Every expression it holds.
     pub fn exprs(&self) -> Vec<ExprRef> {
         match self {
-            NodeKind::Load {
-                filter, priority, ..
-            } => filter
-                .iter()
-                .copied()
-                .chain(priority.map(Priority::expr))
-                .collect(),
-            NodeKind::Append(append) => append
-                .values
-                .iter()
-                .map(|(_, e, _)| *e)
-                .chain([append.condition])
-                .collect(),
+            NodeKind::Load { filter, priority, .. } => {
+                filter.iter().copied().chain(priority.map(Priority::expr)).collect()
+            }
+            NodeKind::Append(append) => append.values.iter().map(|(_, e, _)| *e).chain([append.condition]).collect(),
             NodeKind::Forward(_) => vec![],
             NodeKind::Generate { prompt, with, .. } => {
                 let args = with.iter().flat_map(|with| &with.args);
@@ -166,10 +156,7 @@ impl NodeKind {
             &NodeKind::Select { mut by, .. } => Vec::from_iter(by.operand().copied()),
             NodeKind::Train(t) => {
                 let metrics = t.metrics.iter().map(|m| m.expr);
-                std::iter::once(t.loss)
-                    .chain(metrics)
-                    .chain(t.condition)
-                    .collect()
+                std::iter::once(t.loss).chain(metrics).chain(t.condition).collect()
             }
         }
     }
@@ -226,13 +213,9 @@ impl NodeKind {
     /// Whether this call's sampler reports other log-probabilities than `.logp` stands for, so that a forward pass has to give them.
     pub fn needs_rescoring(&self) -> bool {
         match self {
-            NodeKind::Generate {
-                sampling, engine, ..
-            } => {
+            NodeKind::Generate { sampling, engine, .. } => {
                 sampling.scored_truncation().is_some()
-                    || engine
-                        .as_ref()
-                        .is_some_and(|engine| engine.kind.alters_logp(sampling))
+                    || engine.as_ref().is_some_and(|engine| engine.kind.alters_logp(sampling))
             }
             _ => false,
         }
@@ -301,9 +284,9 @@ impl Selection {
     /// The expression that it reads.
     pub(crate) fn operand(&mut self) -> Option<&mut ExprRef> {
         match self {
-            Selection::Pick { index: e, .. }
-            | Selection::Top { by: e, .. }
-            | Selection::Prompt { prompt: e, .. } => Some(e),
+            Selection::Pick { index: e, .. } | Selection::Top { by: e, .. } | Selection::Prompt { prompt: e, .. } => {
+                Some(e)
+            }
             Selection::Steps { separator, .. } => separator.as_mut(),
             Selection::Pooled(_) => None,
         }
@@ -429,11 +412,7 @@ pub struct Sampling {
 impl Sampling {
     /// The filters that remove tokens before a draw, if any does.
     pub fn truncation(&self) -> Option<Truncation> {
-        let filters = Truncation {
-            top_k: self.top_k,
-            top_p: self.top_p.filter(|p| *p < 1.0),
-            min_p: self.min_p,
-        };
+        let filters = Truncation { top_k: self.top_k, top_p: self.top_p.filter(|p| *p < 1.0), min_p: self.min_p };
         (self.temperature > 0.0 && filters != Truncation::default()).then_some(filters)
     }
 

@@ -25,11 +25,7 @@ impl Offers<'_> {
         if let Some((_, f)) = declared {
             for p in &f.params {
                 let end = p.default.as_ref().map_or(p.ty.span.hi, |d| d.span.hi);
-                let rest = Span {
-                    lo: p.ty.span.lo,
-                    hi: end,
-                    ..p.ty.span
-                };
+                let rest = Span { lo: p.ty.span.lo, hi: end, ..p.ty.span };
                 takes.push((p.name.text.clone(), document.text(rest).to_string()));
             }
         } else {
@@ -49,12 +45,7 @@ impl Offers<'_> {
             self.operand_axes(call);
         }
         if call.label.as_deref() == Some("with") {
-            let environments = document
-                .compiled
-                .facts
-                .rewards
-                .iter()
-                .filter(|r| r.turns.is_some());
+            let environments = document.compiled.facts.rewards.iter().filter(|r| r.turns.is_some());
             for id in environments.filter_map(|r| document.names.item(&r.name)) {
                 self.def(id, 0);
             }
@@ -92,11 +83,7 @@ impl Offers<'_> {
         let ragged_only = call.callee == "at_last" || call.callee == "index";
         let mut axes: Vec<AxisId> = vec![];
         if let Some((lo, hi)) = call.first.filter(|_| !ragged_only) {
-            let span = Span {
-                lo,
-                hi,
-                ..self.replace
-            };
+            let span = Span { lo, hi, ..self.replace };
             axes = match document.value(span) {
                 Some(ty) => ty.axes.clone(),
                 None => self.axes_within(span),

@@ -58,11 +58,7 @@ impl Document {
             offset -= 1;
         }
         let cursor = Cursor::at(&source.text, offset);
-        let replace = Span {
-            file: self.compiled.file.id,
-            lo: cursor.word.0,
-            hi: cursor.word.1,
-        };
+        let replace = Span { file: self.compiled.file.id, lo: cursor.word.0, hi: cursor.word.1 };
         let mut offers = super::offer::Offers::new(self, replace);
         match &cursor.context {
             Context::Nothing => {}

@@ -6,9 +6,8 @@ use crate::source::FileId;
 use crate::syntax::tokens::{Token, TokenKind, Tokens};
 
 /// Words that begin items.
-pub(super) const ITEMS: &[&str] = &[
-    "use", "param", "data", "model", "reward", "env", "state", "fn", "step", "eval", "place",
-];
+pub(super) const ITEMS: &[&str] =
+    &["use", "param", "data", "model", "reward", "env", "state", "fn", "step", "eval", "place"];
 
 /// Words that begin statements.
 const STATEMENTS: &[&str] = &["train", "minimize", "log", "next", "rows", "return"];
@@ -96,31 +95,21 @@ impl Cursor {
         let lo = word.map_or(at, |i| tokens.code[i].lo);
         // A comment goes on to the end of its line, white space included.
         let line = text[..at].rfind('\n').map_or(0, |n| n + 1);
-        let in_comment = tokens
-            .comments
-            .iter()
-            .any(|c| (line..at).contains(&(c.span.lo as usize)));
+        let in_comment = tokens.comments.iter().any(|c| (line..at).contains(&(c.span.lo as usize)));
         let in_text = current.is_some_and(|i| match tokens.code[i].kind {
             TokenKind::Text => at < tokens.code[i].hi,
             TokenKind::OpenText => true,
             TokenKind::Number | TokenKind::BadNumber => true,
             _ => false,
         });
-        let reader = Reader {
-            tokens: &tokens,
-            before,
-            lo,
-        };
+        let reader = Reader { tokens: &tokens, before, lo };
         let mut context = match (in_comment, in_text) {
             (true, _) => Context::Nothing,
             (false, true) => reader.in_text(),
             (false, false) => reader.context(),
         };
         context.shift(base as u32);
-        Cursor {
-            word: ((lo + base) as u32, offset),
-            context,
-        }
+        Cursor { word: ((lo + base) as u32, offset), context }
     }
 }
 
@@ -183,9 +172,7 @@ impl<'t> Reader<'_, 't> {
     /// In an unfinished text: a param's default may be one of its choices.
     fn in_text(&self) -> Context {
         match self.item() {
-            Some(head) if self.tokens.at(head) == "param" && self.after_equals(head) => {
-                Context::Choice
-            }
+            Some(head) if self.tokens.at(head) == "param" && self.after_equals(head) => Context::Choice,
             _ => Context::Nothing,
         }
     }
@@ -232,10 +219,7 @@ impl<'t> Reader<'_, 't> {
             }
             let mark = self.tokens.at(i);
             match mark {
-                "(" | "[" | "{" => frames.push(Frame {
-                    open: i,
-                    mark: mark.as_bytes()[0],
-                }),
+                "(" | "[" | "{" => frames.push(Frame { open: i, mark: mark.as_bytes()[0] }),
                 ")" | "]" | "}" => {
                     let opener = match mark {
                         ")" => b'(',
@@ -264,11 +248,7 @@ impl<'t> Reader<'_, 't> {
             return self.member();
         }
         let Some(head) = self.item() else {
-            return if self.fresh_line() {
-                Context::Item
-            } else {
-                Context::Nothing
-            };
+            return if self.fresh_line() { Context::Item } else { Context::Nothing };
         };
         let frames = self.frames(head);
         let item = self.tokens.at(head);
@@ -285,18 +265,7 @@ impl<'t> Reader<'_, 't> {
         self.before > head + 1
             && !matches!(
                 self.back(1),
-                "=" | ","
-                    | ":"
-                    | "->"
-                    | "+"
-                    | "-"
-                    | "*"
-                    | "/"
-                    | "^"
-                    | "then"
-                    | "else"
-                    | "if"
-                    | "in"
+                "=" | "," | ":" | "->" | "+" | "-" | "*" | "/" | "^" | "then" | "else" | "if" | "in"
             )
     }
 
@@ -333,9 +302,7 @@ impl<'t> Reader<'_, 't> {
             "eval" if self.before == head + 1 => Context::Words(&["every"]),
             "eval" if last != "every" && self.before > head + 2 => Context::Words(&["over"]),
             "place" => Context::Plan,
-            "param" | "data" | "model" | "fn" | "reward" | "env" | "state"
-                if !self.after_equals(head) =>
-            {
+            "param" | "data" | "model" | "fn" | "reward" | "env" | "state" if !self.after_equals(head) => {
                 Context::Nothing
             }
             _ => Context::Value(None),
@@ -451,8 +418,7 @@ impl<'t> Reader<'_, 't> {
         }
         // The axes that a step or a verb introduces.
         let binds = frame.mark == b'['
-            && (self.tokens.at(frame.open.saturating_sub(1)) == ")"
-                || (outer && matches!(item, "step" | "eval")));
+            && (self.tokens.at(frame.open.saturating_sub(1)) == ")" || (outer && matches!(item, "step" | "eval")));
         if binds {
             return match last {
                 "[" | "," => Context::TypeAxes,

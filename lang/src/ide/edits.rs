@@ -23,12 +23,7 @@ pub fn format(text: &str) -> Option<(Span, String)> {
     }
     let same = |(a, b): &(char, char)| a == b;
     let width = |(c, _): (char, char)| c.len_utf8();
-    let front: usize = text
-        .chars()
-        .zip(new.chars())
-        .take_while(same)
-        .map(width)
-        .sum();
+    let front: usize = text.chars().zip(new.chars()).take_while(same).map(width).sum();
     let (old_rest, new_rest) = (&text[front..], &new[front..]);
     let backwards = old_rest.chars().rev().zip(new_rest.chars().rev());
     let back: usize = backwards.take_while(same).map(width).sum();
@@ -47,11 +42,7 @@ impl Document {
                 let fix = d.fix.as_ref()?;
                 let touches = at.file == own && at.lo <= range.hi && range.lo <= at.hi;
                 let here = fix.edits.iter().all(|(s, _)| s.file == own);
-                (touches && here).then(|| Action {
-                    title: fix.title.clone(),
-                    diagnostic: i,
-                    edits: fix.edits.clone(),
-                })
+                (touches && here).then(|| Action { title: fix.title.clone(), diagnostic: i, edits: fix.edits.clone() })
             })
             .collect()
     }

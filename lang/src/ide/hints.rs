@@ -25,19 +25,14 @@ impl Document {
                 let what = self.meaning(def.span)?;
                 match (def.kind, what) {
                     (DefKind::Binding, What::Value(_) | What::Rollout(_) | What::Prompt) => {
-                        Some(Hint {
-                            offset: def.span.hi,
-                            text: format!(": {}", self.show(what)?),
-                        })
+                        Some(Hint { offset: def.span.hi, text: format!(": {}", self.show(what)?) })
                     }
                     (DefKind::Argument, _) => {
                         let declared = def.ty?;
                         let shown = self.show(what)?;
                         // A type that says it all needs no second one.
-                        (self.text(declared) != shown).then(|| Hint {
-                            offset: declared.hi,
-                            text: format!(" as {shown}"),
-                        })
+                        (self.text(declared) != shown)
+                            .then(|| Hint { offset: declared.hi, text: format!(" as {shown}") })
                     }
                     _ => None,
                 }

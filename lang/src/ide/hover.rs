@@ -25,11 +25,7 @@ impl Hover {
     /// All of it as Markdown.
     pub fn markdown(&self) -> String {
         let code = format!("```rlhf\n{}\n```", self.code);
-        if self.doc.is_empty() {
-            code
-        } else {
-            format!("{code}\n\n{}", self.doc)
-        }
+        if self.doc.is_empty() { code } else { format!("{code}\n\n{}", self.doc) }
     }
 }
 
@@ -42,11 +38,7 @@ impl Document {
         let mention = self.names.at(offset);
         let about = mention.and_then(|m| {
             let (code, doc) = self.about(m)?;
-            Some(Hover {
-                span: m.span,
-                code,
-                doc,
-            })
+            Some(Hover { span: m.span, code, doc })
         });
         about.or_else(|| self.expression(offset))
     }
@@ -54,9 +46,7 @@ impl Document {
     pub(super) fn in_comment(&self, offset: u32) -> bool {
         let comments = &self.compiled.file.comments;
         let after = comments.partition_point(|c| c.span.lo < offset);
-        comments[..after]
-            .last()
-            .is_some_and(|c| offset <= c.span.hi)
+        comments[..after].last().is_some_and(|c| offset <= c.span.hi)
     }
 
     fn about(&self, m: &Mention) -> Option<(String, String)> {
@@ -158,9 +148,7 @@ impl Document {
         };
         match axis.size {
             AxisSize::Vocabulary(most) => most
-                .map_or(format!("axis {name}: the vocabulary"), |k| {
-                    format!("axis {name}: the {k} likeliest tokens")
-                }),
+                .map_or(format!("axis {name}: the vocabulary"), |k| format!("axis {name}: the {k} likeliest tokens")),
             AxisSize::Steps(_) => format!("axis {name}: a row per step"),
             AxisSize::Fixed(n) => format!("axis {name}: {n}"),
             AxisSize::Rows(d) => match facts.data.get(d.0 as usize) {
@@ -181,10 +169,7 @@ impl Document {
 
     fn about_rollout(&self, r: RolloutId) -> String {
         let axes = self.rollout_axes(r);
-        let lines: Vec<String> = axes
-            .iter()
-            .map(|a| format!("`{}`", self.axis(*a)))
-            .collect();
+        let lines: Vec<String> = axes.iter().map(|a| format!("`{}`", self.axis(*a))).collect();
         lines.join("  \n")
     }
 
@@ -193,11 +178,7 @@ impl Document {
         let (item, f) = self.function(at)?;
         let source = self.compiled.sources.get(at.file);
         let doc = item.doc.clone().unwrap_or_default();
-        let from = if at.file == self.compiled.file.id {
-            String::new()
-        } else {
-            format!("From `{}`.", source.name)
-        };
+        let from = if at.file == self.compiled.file.id { String::new() } else { format!("From `{}`.", source.name) };
         Some((signature(item, f, source), join(&[&doc, &from])))
     }
 
@@ -224,9 +205,7 @@ impl Document {
         let models = &self.compiled.facts.models;
         let frozen = models.iter().find(|m| m.span == def.span);
         if let Some(ModelKind::Frozen(of)) = frozen.map(|m| &m.kind) {
-            let of = models
-                .get(of.0 as usize)
-                .map_or("another model", |m| &m.name);
+            let of = models.get(of.0 as usize).map_or("another model", |m| &m.name);
             return format!("`{name}`: the initial weights of `{of}`, never trained.");
         }
         match place {
@@ -270,11 +249,7 @@ impl Document {
     fn about_word(&self, span: Span, chapter: Chapter) -> Option<(String, String)> {
         let word = self.text(span);
         let lo = span.lo.checked_sub(1)?;
-        let is_member = self.text(Span {
-            lo,
-            hi: span.lo,
-            ..span
-        }) == ".";
+        let is_member = self.text(Span { lo, hi: span.lo, ..span }) == ".";
         let entry = if is_member {
             let entry = reference::builtin(&format!(".{word}"))?;
             return Some(match self.meaning(span).and_then(|w| self.show(w)) {
@@ -296,9 +271,7 @@ impl Document {
 
     pub(super) fn text_after(&self, span: Span) -> &str {
         let text = &self.compiled.sources.get(span.file).text;
-        text.get(span.hi as usize..)
-            .unwrap_or_default()
-            .trim_start()
+        text.get(span.hi as usize..).unwrap_or_default().trim_start()
     }
 
     fn about_label(&self, span: Span, head: Span) -> Option<(String, String)> {
@@ -306,10 +279,7 @@ impl Document {
         if let Some((_, f)) = self.called(head) {
             let p = f.params.iter().find(|p| p.name.text == label)?;
             let end = p.default.as_ref().map_or(p.ty.span.hi, |d| d.span.hi);
-            let code = self.text(Span {
-                hi: end,
-                ..p.name.span
-            });
+            let code = self.text(Span { hi: end, ..p.name.span });
             return Some((one_line(code), format!("Of `{}`.", f.name.text)));
         }
         let word = first_word(self.text(head));
@@ -329,11 +299,7 @@ impl Document {
         let around = values.filter(|(s, _)| s.file == own && s.lo <= offset && offset < s.hi);
         let (span, _) = around.min_by_key(|(s, _)| s.hi - s.lo)?;
         let ty = self.value(*span)?;
-        Some(Hover {
-            span: *span,
-            code: self.compiled.facts.show_type(ty),
-            doc: String::new(),
-        })
+        Some(Hover { span: *span, code: self.compiled.facts.show_type(ty), doc: String::new() })
     }
 }
 

@@ -20,9 +20,7 @@ pub(super) struct LibraryFunction {
 pub(super) fn functions() -> &'static [LibraryFunction] {
     static FUNCTIONS: OnceLock<Vec<LibraryFunction>> = OnceLock::new();
     FUNCTIONS.get_or_init(|| {
-        let modules = rlhf_stdlib::modules()
-            .iter()
-            .chain(std::iter::once(&PRELUDE));
+        let modules = rlhf_stdlib::modules().iter().chain(std::iter::once(&PRELUDE));
         modules.flat_map(|module| of_module(module)).collect()
     })
 }
@@ -34,11 +32,7 @@ fn of_module(module: &'static str) -> Vec<LibraryFunction> {
 }
 
 /// The functions of one parsed file.
-pub(super) fn of_file(
-    module: &'static str,
-    file: &ast::File,
-    source: &Source,
-) -> Vec<LibraryFunction> {
+pub(super) fn of_file(module: &'static str, file: &ast::File, source: &Source) -> Vec<LibraryFunction> {
     let functions = file.items.iter().filter_map(|item| match &item.kind {
         ItemKind::Fn(f) => Some((item, f)),
         _ => None,
@@ -59,9 +53,7 @@ pub(super) fn signature(item: &ast::Item, f: &ast::Fn, source: &Source) -> Strin
         Some(result) => result.span.hi,
         None => {
             let last = f.params.last();
-            let from = last.map_or(f.name.span.hi, |p| {
-                p.default.as_ref().map_or(p.ty.span.hi, |d| d.span.hi)
-            });
+            let from = last.map_or(f.name.span.hi, |p| p.default.as_ref().map_or(p.ty.span.hi, |d| d.span.hi));
             let rest = source.text.get(from as usize..).unwrap_or_default();
             from + rest.find(')').map_or(0, |i| i as u32 + 1)
         }

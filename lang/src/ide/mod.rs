@@ -69,13 +69,7 @@ impl Document {
         let sources = compiled.sources.iter();
         let standard = sources.filter(|(_, s)| rlhf_stdlib::module(&s.name).is_some());
         let standard = standard.map(|(id, _)| (id, OnceCell::new())).collect();
-        Document {
-            compiled,
-            names,
-            meanings,
-            values,
-            standard,
-        }
+        Document { compiled, names, meanings, values, standard }
     }
 
     /// What the text was compiled to.
@@ -174,8 +168,6 @@ impl Document {
 
 /// The identifier that a text begins with.
 fn first_word(text: &str) -> &str {
-    let end = text
-        .find(|c: char| !c.is_ascii_alphanumeric() && c != '_')
-        .unwrap_or(text.len());
+    let end = text.find(|c: char| !c.is_ascii_alphanumeric() && c != '_').unwrap_or(text.len());
     &text[..end]
 }

@@ -136,9 +136,7 @@ impl Names {
 
     /// Every mention of a definition, itself included.
     pub fn mentions_of(&self, id: DefId) -> impl Iterator<Item = &Mention> {
-        self.mentions
-            .iter()
-            .filter(move |m| m.target == Target::Def(id))
+        self.mentions.iter().filter(move |m| m.target == Target::Def(id))
     }
 
     /// The innermost body that covers a byte.
@@ -172,8 +170,7 @@ impl Names {
 
     /// The definition of an item's name.
     pub fn item(&self, name: &str) -> Option<DefId> {
-        let own =
-            |d: &Def| d.name == name && d.visible.is_none() && !matches!(d.kind, DefKind::Column);
+        let own = |d: &Def| d.name == name && d.visible.is_none() && !matches!(d.kind, DefKind::Column);
         self.defs.iter().position(own).map(DefId)
     }
 }
@@ -187,10 +184,8 @@ pub(super) fn item_name(kind: &ItemKind) -> Option<(&Name, DefKind)> {
         ItemKind::Reward(r) => (&r.name, DefKind::Reward),
         ItemKind::State(s) => (&s.name, DefKind::State),
         ItemKind::Fn(f) => (&f.name, DefKind::Function),
-        ItemKind::Use(_)
-        | ItemKind::Step(_)
-        | ItemKind::Eval(_)
-        | ItemKind::Place(_)
-        | ItemKind::Bad(_) => return None,
+        ItemKind::Use(_) | ItemKind::Step(_) | ItemKind::Eval(_) | ItemKind::Place(_) | ItemKind::Bad(_) => {
+            return None;
+        }
     })
 }

@@ -21,17 +21,12 @@ pub(super) struct Offers<'d> {
 
 impl<'d> Offers<'d> {
     pub fn new(document: &'d Document, replace: Span) -> Self {
-        Offers {
-            document,
-            replace,
-            found: vec![],
-        }
+        Offers { document, replace, found: vec![] }
     }
 
     /// The likeliest first, each once.
     pub fn sorted(mut self) -> Vec<Completion> {
-        self.found
-            .sort_by(|a, b| (a.rank, &a.label).cmp(&(b.rank, &b.label)));
+        self.found.sort_by(|a, b| (a.rank, &a.label).cmp(&(b.rank, &b.label)));
         let mut seen = std::collections::HashSet::new();
         self.found.retain(|c| seen.insert(c.label.clone()));
         self.found
@@ -118,11 +113,7 @@ impl<'d> Offers<'d> {
     }
 
     pub fn kinds(&mut self, item: &str) {
-        let chapter = if item == "model" {
-            Chapter::Model
-        } else {
-            Chapter::Source
-        };
+        let chapter = if item == "model" { Chapter::Model } else { Chapter::Source };
         for entry in reference::entries() {
             let fits = entry.chapter == chapter
                 && match entry.name {
@@ -170,10 +161,7 @@ impl<'d> Offers<'d> {
         let text = &self.document.source().text;
         let before = text.get(..self.replace.lo as usize).unwrap_or_default();
         let line = before.rsplit('\n').next().unwrap_or_default();
-        let types = line
-            .split_once(':')
-            .and_then(|(_, rest)| rest.rsplit_once('='))
-            .map_or("", |(types, _)| types);
+        let types = line.split_once(':').and_then(|(_, rest)| rest.rsplit_once('=')).map_or("", |(types, _)| types);
         let quoted = types.split('"').skip(1).step_by(2);
         quoted.map(String::from).collect()
     }
@@ -183,11 +171,7 @@ impl<'d> Offers<'d> {
         let before = text.get(..self.replace.lo as usize).unwrap_or_default();
         let dotted = before.ends_with('.');
         for module in rlhf_stdlib::modules() {
-            let name = if dotted {
-                module.strip_prefix("std.").unwrap_or(module)
-            } else {
-                module
-            };
+            let name = if dotted { module.strip_prefix("std.").unwrap_or(module) } else { module };
             let doc = rlhf_stdlib::module(module).unwrap_or_default();
             let first = doc.lines().next().and_then(|l| l.strip_prefix("//! "));
             let offer = self.push(0, CompletionKind::Module, name);
@@ -232,10 +216,7 @@ impl<'d> Offers<'d> {
                 names.join(".") == path
             }
         });
-        same.flat_map(|u| &u.names)
-            .filter(|n| n.span.lo != self.replace.lo)
-            .map(|n| n.text.clone())
-            .collect()
+        same.flat_map(|u| &u.names).filter(|n| n.span.lo != self.replace.lo).map(|n| n.text.clone()).collect()
     }
 
     fn function(&mut self, rank: u8, f: &LibraryFunction) -> &mut Completion {
@@ -260,12 +241,8 @@ impl<'d> Offers<'d> {
         let named = what.or_else(|| self.bound_before(dot));
         match named {
             Some(What::Rollout(r)) => {
-                let sampled = document
-                    .compiled
-                    .facts
-                    .rollouts
-                    .get(r.0 as usize)
-                    .is_none_or(|r| !self.is_answer(&r.name));
+                let sampled =
+                    document.compiled.facts.rollouts.get(r.0 as usize).is_none_or(|r| !self.is_answer(&r.name));
                 if document.compiled.facts.episodes.contains(r) {
                     for name in [".reward", ".turn_reward", ".turn", ".turns", ".chat"] {
                         self.member(name);
@@ -411,10 +388,7 @@ impl<'d> Offers<'d> {
             self.def(id, rank);
         }
         let block = document.names.block(at).map(|b| b.place);
-        let verbs = matches!(
-            block,
-            Some(VersionRead::Step | VersionRead::Eval | VersionRead::Train(_))
-        );
+        let verbs = matches!(block, Some(VersionRead::Step | VersionRead::Eval | VersionRead::Train(_)));
         for entry in reference::entries() {
             match entry.chapter {
                 Chapter::Operator => {
@@ -474,10 +448,7 @@ impl<'d> Offers<'d> {
         }
         let line = format!("use {} {{ {} }}", f.module, f.name);
         match last_use {
-            Some(end) => (
-                Span::new(own, end as usize, end as usize),
-                format!("\n{line}"),
-            ),
+            Some(end) => (Span::new(own, end as usize, end as usize), format!("\n{line}")),
             None => {
                 let doc = file.comments.iter();
                 let mut doc = doc.filter(|c| c.kind == crate::syntax::ast::CommentKind::Module);
@@ -497,19 +468,7 @@ impl<'d> Offers<'d> {
         for word in ["on", "train", "gpus", "cluster"] {
             self.push(1, CompletionKind::Keyword, word);
         }
-        for word in [
-            "dp",
-            "tp",
-            "pp",
-            "ep",
-            "cp",
-            "sp",
-            "zero",
-            "micro",
-            "decode",
-            "offload",
-            "recompute",
-        ] {
+        for word in ["dp", "tp", "pp", "ep", "cp", "sp", "zero", "micro", "decode", "offload", "recompute"] {
             let offer = self.push(2, CompletionKind::Label, word);
             offer.insert = format!("{word}: ");
         }

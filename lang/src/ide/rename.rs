@@ -69,9 +69,7 @@ impl Document {
     /// Whether another name means nothing yet wherever the definition can be read.
     fn free(&self, def: &Def, to: &str) -> Result<(), String> {
         let mut chars = to.chars();
-        let starts = chars
-            .next()
-            .is_some_and(|c| c.is_ascii_alphabetic() || c == '_');
+        let starts = chars.next().is_some_and(|c| c.is_ascii_alphabetic() || c == '_');
         if !starts || !chars.all(|c| c.is_ascii_alphanumeric() || c == '_') {
             return Err(format!(
                 "`{to}` is not a valid name: use letters, digits and `_`, and do not start with a digit"
@@ -80,8 +78,7 @@ impl Document {
         if is_hard(to) {
             return Err(format!("`{to}` is a keyword"));
         }
-        let built_in = reference::builtin(to)
-            .is_some_and(|e| matches!(e.chapter, Chapter::Operator | Chapter::Verb));
+        let built_in = reference::builtin(to).is_some_and(|e| matches!(e.chapter, Chapter::Operator | Chapter::Verb));
         if built_in || matches!(to, "iteration" | "iterations") {
             return Err(format!("`{to}` is built in"));
         }
@@ -109,10 +106,7 @@ impl Document {
             let mut words = self.text(*bad).split(|c| !is_word(c));
             if words.any(|w| w == def.name) {
                 let line = self.source().line_column(bad.lo).0;
-                return Err(format!(
-                    "line {line} does not parse, and may refer to this `{}`",
-                    def.name
-                ));
+                return Err(format!("line {line} does not parse, and may refer to this `{}`", def.name));
             }
         }
         Ok(())
@@ -124,13 +118,7 @@ impl Document {
             return None;
         };
         let column = data.columns.iter().find(|c| c.name.span == def.span)?;
-        let at = Span {
-            lo: column.ty.span.hi,
-            ..column.ty.span
-        };
-        column
-            .from
-            .is_none()
-            .then(|| (at, format!(" from \"{}\"", def.name)))
+        let at = Span { lo: column.ty.span.hi, ..column.ty.span };
+        column.from.is_none().then(|| (at, format!(" from \"{}\"", def.name)))
     }
 }

@@ -61,11 +61,9 @@ impl Document {
             ItemKind::Param(p) => named(SymbolKind::Param, &p.name, slice(p.ty.span)),
             ItemKind::Model(m) => named(SymbolKind::Model, &m.name, slice(m.value.span)),
             ItemKind::State(s) => named(SymbolKind::State, &s.name, slice(s.ty.span)),
-            ItemKind::Reward(r) => named(
-                SymbolKind::Reward,
-                &r.name,
-                r.result.as_ref().map_or("env".into(), |ty| slice(ty.span)),
-            ),
+            ItemKind::Reward(r) => {
+                named(SymbolKind::Reward, &r.name, r.result.as_ref().map_or("env".into(), |ty| slice(ty.span)))
+            }
             ItemKind::Fn(f) => {
                 let result = f.result.as_ref().map_or(String::new(), |r| slice(r.span));
                 named(SymbolKind::Function, &f.name, result)
@@ -111,12 +109,8 @@ impl Document {
         let mut symbols = vec![];
         for s in body {
             let (name, kind, selection, children) = match &s.kind {
-                StmtKind::Bind { name, .. } => {
-                    (name.text.clone(), SymbolKind::Binding, name.span, vec![])
-                }
-                StmtKind::Rows { name, .. } => {
-                    (name.text.clone(), SymbolKind::Binding, name.span, vec![])
-                }
+                StmtKind::Bind { name, .. } => (name.text.clone(), SymbolKind::Binding, name.span, vec![]),
+                StmtKind::Rows { name, .. } => (name.text.clone(), SymbolKind::Binding, name.span, vec![]),
                 StmtKind::Train { model, body, .. } => {
                     let children = self.statements(body);
                     let name = format!("train {}", model.text);

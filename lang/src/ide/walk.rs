@@ -5,8 +5,8 @@ use std::collections::HashMap;
 use crate::reference::{self, Chapter};
 use crate::source::Span;
 use crate::syntax::ast::{
-    Arg, AxisBinder, AxisPattern, AxisSize, Expr, ExprKind, File, Fn, FnParam, Item, ItemKind,
-    Name, PlaceCall, Stmt, StmtKind, Type, TypeKind,
+    Arg, AxisBinder, AxisPattern, AxisSize, Expr, ExprKind, File, Fn, FnParam, Item, ItemKind, Name, PlaceCall, Stmt,
+    StmtKind, Type, TypeKind,
 };
 
 use super::names::{Block, Def, DefId, DefKind, Mention, Names, Target, VersionRead, item_name};
@@ -83,51 +83,28 @@ impl<'f> Walk<'f> {
         }
     }
 
-    fn define(
-        &mut self,
-        name: &Name,
-        kind: DefKind,
-        visible: Option<Span>,
-        ty: Option<Span>,
-    ) -> DefId {
+    fn define(&mut self, name: &Name, kind: DefKind, visible: Option<Span>, ty: Option<Span>) -> DefId {
         let id = DefId(self.names.defs.len());
-        self.names.defs.push(Def {
-            name: name.text.clone(),
-            span: name.span,
-            kind,
-            item: self.index,
-            visible,
-            ty,
-        });
+        self.names.defs.push(Def { name: name.text.clone(), span: name.span, kind, item: self.index, visible, ty });
         self.mention(name.span, Target::Def(id));
         id
     }
 
     /// A local name, readable from `from` to the end of the block.
     fn local(&mut self, name: &Name, kind: DefKind, from: u32) {
-        let visible = Span {
-            lo: from,
-            hi: self.end,
-            ..name.span
-        };
+        let visible = Span { lo: from, hi: self.end, ..name.span };
         let id = self.define(name, kind, Some(visible), None);
         self.scope.push(id);
     }
 
     fn mention(&mut self, span: Span, target: Target) {
-        self.names.mentions.push(Mention {
-            span,
-            target,
-            place: self.place,
-        });
+        self.names.mentions.push(Mention { span, target, place: self.place });
     }
 
     /// The word that `span` begins with.
     fn word(&mut self, span: Span, chapter: Chapter) {
         let text = self.text.get(span.range()).unwrap_or_default();
-        let end = text
-            .find(|c: char| !c.is_ascii_alphanumeric() && c != '_')
-            .unwrap_or(text.len());
+        let end = text.find(|c: char| !c.is_ascii_alphanumeric() && c != '_').unwrap_or(text.len());
         if reference::within(&text[..end], chapter).is_some() {
             let hi = span.lo + end as u32;
             self.mention(Span { hi, ..span }, Target::Word(chapter));
@@ -221,17 +198,14 @@ impl<'f> Walk<'f> {
         self.reference(&over.text, over.span);
         self.place = place;
         // The columns of a pool are no names of the body.
-        let is_pool = |d: &DefId| matches!(&self.file.items[self.names.def(*d).item].kind, ItemKind::Data(d) if d.is_pool());
+        let is_pool =
+            |d: &DefId| matches!(&self.file.items[self.names.def(*d).item].kind, ItemKind::Data(d) if d.is_pool());
         self.data.extend(data.filter(|d| !is_pool(d)));
         self.block(span);
     }
 
     fn block(&mut self, span: Span) {
-        self.names.blocks.push(Block {
-            span,
-            place: self.place,
-            data: self.data.last().copied(),
-        });
+        self.names.blocks.push(Block { span, place: self.place, data: self.data.last().copied() });
     }
 
     fn function(&mut self, f: &Fn, span: Span) {
@@ -240,11 +214,7 @@ impl<'f> Walk<'f> {
         let own = |d: &Def| d.kind == DefKind::Argument;
         for p in &f.params {
             // Declared already; a function has few arguments.
-            let at = self
-                .names
-                .defs
-                .iter()
-                .position(|d| own(d) && d.span == p.name.span);
+            let at = self.names.defs.iter().position(|d| own(d) && d.span == p.name.span);
             self.scope.extend(at.map(DefId));
         }
         for p in &f.params {
@@ -263,11 +233,7 @@ impl<'f> Walk<'f> {
     fn place_call(&mut self, call: &PlaceCall) {
         let of_step = self.step.iter().rev().copied();
         let mut of_step = of_step.filter(|d| self.names.def(*d).name == call.name.text);
-        let target = if call.train {
-            self.items.get(&call.name.text).copied()
-        } else {
-            of_step.next()
-        };
+        let target = if call.train { self.items.get(&call.name.text).copied() } else { of_step.next() };
         self.mention(call.name.span, target.map_or(Target::Open, Target::Def));
         self.expr(&call.devices);
         for o in &call.options {
@@ -285,9 +251,7 @@ impl<'f> Walk<'f> {
                 continue;
             };
             let known = self.scope.iter().rev();
-            let known = known
-                .copied()
-                .find(|d| self.names.def(*d).name == name.text);
+            let known = known.copied().find(|d| self.names.def(*d).name == name.text);
             match known {
                 Some(d) => self.mention(name.span, Target::Def(d)),
                 None => {
@@ -319,24 +283,14 @@ impl<'f> Walk<'f> {
                     self.expr(value);
                     self.local(name, DefKind::Binding, s.span.hi);
                 }
-                StmtKind::Rows {
-                    name,
-                    of,
-                    cond,
-                    options,
-                } => {
+                StmtKind::Rows { name, of, cond, options } => {
                     self.word(s.span, Chapter::Statement);
                     self.reference(&of.text, of.span);
                     self.expr(cond);
                     self.options(s.span, options);
                     self.local(name, DefKind::Axis, s.span.hi);
                 }
-                StmtKind::Train {
-                    model,
-                    over,
-                    options,
-                    body,
-                } => {
+                StmtKind::Train { model, over, options, body } => {
                     if let Some(over) = over {
                         self.reference(&over.text, over.span);
                     }
@@ -356,9 +310,7 @@ impl<'f> Walk<'f> {
                     self.word(s.span, Chapter::Statement);
                     self.reference(&name.text, name.span);
                     // The labels of `append` are the columns of its pool.
-                    if let (Some(&pool), ExprKind::Call { args, .. }) =
-                        (self.items.get(&name.text), &value.kind)
-                    {
+                    if let (Some(&pool), ExprKind::Call { args, .. }) = (self.items.get(&name.text), &value.kind) {
                         for label in args.iter().filter_map(|arg| arg.label.as_ref()) {
                             if let Some(column) = self.column(pool, &label.text) {
                                 self.mention(label.span, Target::Def(column));
@@ -431,19 +383,12 @@ impl<'f> Walk<'f> {
                         _ => None,
                     };
                     let column = data.and_then(|data| self.column(*data, &member.text));
-                    self.mention(
-                        member.span,
-                        column.map_or(Target::Word(Chapter::Verb), Target::Def),
-                    );
+                    self.mention(member.span, column.map_or(Target::Word(Chapter::Verb), Target::Def));
                     open.push(base);
                 }
                 ExprKind::Unary { operand: x, .. } | ExprKind::Paren(x) => open.push(x),
                 ExprKind::Binary { left, right, .. } => open.extend([&**left, &**right]),
-                ExprKind::If {
-                    cond,
-                    then,
-                    otherwise,
-                } => {
+                ExprKind::If { cond, then, otherwise } => {
                     self.word(e.span, Chapter::Statement);
                     open.extend([&**cond, &**then, &**otherwise]);
                 }
@@ -477,8 +422,7 @@ impl<'f> Walk<'f> {
         };
         let function = self.items.get(&callee.text).copied();
         let item = function.map(|f| self.names.def(f).item);
-        let own =
-            |d: &Def| d.kind == DefKind::Argument && Some(d.item) == item && d.name == label.text;
+        let own = |d: &Def| d.kind == DefKind::Argument && Some(d.item) == item && d.name == label.text;
         let target = match self.names.defs.iter().position(own) {
             Some(d) => Target::Def(DefId(d)),
             None => Target::Label(callee.span),
@@ -491,11 +435,7 @@ impl<'f> Walk<'f> {
         if let Some(local) = self.scope.iter().rev().find(named) {
             return Some(*local);
         }
-        let column = self
-            .data
-            .iter()
-            .rev()
-            .find_map(|data| self.column(*data, name));
+        let column = self.data.iter().rev().find_map(|data| self.column(*data, name));
         column.or_else(|| self.items.get(name).copied())
     }
 

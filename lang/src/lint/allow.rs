@@ -22,9 +22,7 @@ pub(crate) fn allow(file: &File, sources: &Sources, found: Vec<Diagnostic>) -> V
         return found;
     }
     let text = sources.get(file.id);
-    let failed = found
-        .iter()
-        .any(|d| d.level == Level::Error && d.code.starts_with('E'));
+    let failed = found.iter().any(|d| d.level == Level::Error && d.code.starts_with('E'));
     let mut kept: Vec<Diagnostic> = found
         .into_iter()
         .filter(|d| {
@@ -32,9 +30,7 @@ pub(crate) fn allow(file: &File, sources: &Sources, found: Vec<Diagnostic>) -> V
                 return true;
             };
             let (line, _) = text.line_column(span.lo);
-            let allowed = allows
-                .iter_mut()
-                .find(|a| a.code == d.code && a.line == line && !d.code.starts_with('E'));
+            let allowed = allows.iter_mut().find(|a| a.code == d.code && a.line == line && !d.code.starts_with('E'));
             match allowed {
                 Some(a) => {
                     a.used = true;
@@ -47,30 +43,16 @@ pub(crate) fn allow(file: &File, sources: &Sources, found: Vec<Diagnostic>) -> V
     for a in allows {
         if !a.reason {
             kept.push(
-                Diagnostic::warning(
-                    "L007",
-                    a.span,
-                    format!("`allow({})` gives no reason", a.code),
-                )
-                .help(format!("as in `// allow({}): the reason`", a.code)),
+                Diagnostic::warning("L007", a.span, format!("`allow({})` gives no reason", a.code))
+                    .help(format!("as in `// allow({}): the reason`", a.code)),
             );
         }
         // Rules over the graph do not run while it has errors, and those over data run elsewhere.
         // Released programs allow M112 at token means, about which it has nothing to say.
-        if !a.used
-            && a.code != "M112"
-            && !failed
-            && !RULES
-                .iter()
-                .any(|r| r.code == a.code && r.is_reported_later())
-        {
+        if !a.used && a.code != "M112" && !failed && !RULES.iter().any(|r| r.code == a.code && r.is_reported_later()) {
             kept.push(
-                Diagnostic::warning(
-                    "L008",
-                    a.span,
-                    format!("`allow({})` silences nothing here", a.code),
-                )
-                .help("remove it, or move it directly above the line it applies to"),
+                Diagnostic::warning("L008", a.span, format!("`allow({})` silences nothing here", a.code))
+                    .help("remove it, or move it directly above the line it applies to"),
             );
         }
     }
@@ -89,10 +71,8 @@ fn allowances(file: &File, sources: &Sources) -> Vec<Allow> {
         };
         let (own, _) = text.line_column(c.span.lo);
         let mut line = own;
-        let is_comment = |n: usize| {
-            text.line(n)
-                .is_some_and(|l| l.trim_start().starts_with("//") || l.trim().is_empty())
-        };
+        let is_comment =
+            |n: usize| text.line(n).is_some_and(|l| l.trim_start().starts_with("//") || l.trim().is_empty());
         while is_comment(line) {
             line += 1;
         }

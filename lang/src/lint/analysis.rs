@@ -4,8 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::graph::{
-    Binary, Elem, ExprRef, Forward, ForwardOutput, Graph, Member, ModelId, Node, NodeId, NodeKind,
-    Op, Reduce, RolloutId, Selection, Train, Unary, ValueId,
+    Binary, Elem, ExprRef, Forward, ForwardOutput, Graph, Member, ModelId, Node, NodeId, NodeKind, Op, Reduce,
+    RolloutId, Selection, Train, Unary, ValueId,
 };
 use crate::source::{FileId, Sources, Span};
 
@@ -53,22 +53,14 @@ impl<'g> Analysis<'g> {
         for id in graph.dag.order() {
             let kind = &graph.dag.node(id).kind;
             analysis.note(kind);
-            analysis
-                .makers
-                .extend(made(kind).into_iter().map(|v| (v, id)));
+            analysis.makers.extend(made(kind).into_iter().map(|v| (v, id)));
         }
         analysis
     }
 
     fn note(&mut self, kind: &NodeKind) {
         let passes = match kind {
-            NodeKind::Generate {
-                model,
-                rollout,
-                members,
-                sampling,
-                ..
-            } => {
+            NodeKind::Generate { model, rollout, members, sampling, .. } => {
                 self.samplers.insert(*rollout, *model);
                 // Greedy responses carry their log-probability at temperature 1.
                 let temperature = match sampling.temperature {
@@ -77,22 +69,12 @@ impl<'g> Analysis<'g> {
                 };
                 self.temperatures.insert(*rollout, temperature);
                 for (_, value) in members.iter().filter(|(m, _)| *m == Member::Logp) {
-                    let logp = Logp {
-                        value: *value,
-                        model: *model,
-                        rollout: *rollout,
-                        temperature,
-                    };
+                    let logp = Logp { value: *value, model: *model, rollout: *rollout, temperature };
                     self.logps.insert(*value, logp);
                 }
                 return;
             }
-            NodeKind::Select {
-                from,
-                rollout,
-                members,
-                ..
-            } => {
+            NodeKind::Select { from, rollout, members, .. } => {
                 let Some(model) = self.samplers.get(from).copied() else {
                     return;
                 };
@@ -100,12 +82,7 @@ impl<'g> Analysis<'g> {
                 let temperature = self.temperatures.get(from).copied().unwrap_or(1.0);
                 self.temperatures.insert(*rollout, temperature);
                 for (_, value) in members.iter().filter(|(m, _)| *m == Member::Logp) {
-                    let logp = Logp {
-                        value: *value,
-                        model,
-                        rollout: *rollout,
-                        temperature,
-                    };
+                    let logp = Logp { value: *value, model, rollout: *rollout, temperature };
                     self.logps.insert(*value, logp);
                 }
                 return;
@@ -116,12 +93,7 @@ impl<'g> Analysis<'g> {
         };
         for f in passes {
             for (_, value) in f.outputs.iter().filter(|(o, _)| *o == ForwardOutput::Logp) {
-                let logp = Logp {
-                    value: *value,
-                    model: f.model,
-                    rollout: f.rollout,
-                    temperature: f.temperature,
-                };
+                let logp = Logp { value: *value, model: f.model, rollout: f.rollout, temperature: f.temperature };
                 self.logps.insert(*value, logp);
             }
         }
@@ -209,10 +181,7 @@ impl<'g> Analysis<'g> {
         if here.file == FileId(0) {
             return here;
         }
-        let up = self.users[e.0 as usize]
-            .iter()
-            .map(|u| self.graph.expr(*u).span)
-            .find(|s| s.file == FileId(0));
+        let up = self.users[e.0 as usize].iter().map(|u| self.graph.expr(*u).span).find(|s| s.file == FileId(0));
         let down = || {
             let parts = self.parts(e);
             let spans = parts.iter().rev().map(|p| self.graph.expr(*p));
@@ -306,10 +275,7 @@ impl<'g> Analysis<'g> {
         let is_inner = self.users[e.0 as usize]
             .iter()
             .map(|user| self.graph.expr(*user))
-            .any(|user| {
-                user.span == span
-                    && !matches!(user.op, Op::Restrict(_) | Op::Regroup(_) | Op::AtSteps)
-            });
+            .any(|user| user.span == span && !matches!(user.op, Op::Restrict(_) | Op::Regroup(_) | Op::AtSteps));
         (!is_inner && span.file == FileId(0)).then(|| self.sources.get(span.file).slice(span))
     }
 
@@ -322,10 +288,7 @@ impl<'g> Analysis<'g> {
     /// Whether a value is a member of a rollout that a model sampled.
     pub(super) fn is_sampled(&self, v: ValueId) -> bool {
         let maker = self.makers.get(&v).map(|id| &self.graph.dag.node(*id).kind);
-        matches!(
-            maker,
-            Some(NodeKind::Generate { .. } | NodeKind::Select { .. })
-        )
+        matches!(maker, Some(NodeKind::Generate { .. } | NodeKind::Select { .. }))
     }
 
     /// Updates that one rollout serves in a `train`.
@@ -411,17 +374,9 @@ impl<'g> Analysis<'g> {
         let (graph, read) = (self.graph, self.values_in(train.loss));
         let with_sampler = |pass: &'t Forward| {
             let maker = graph.maker(pass.rollout)?.rollout();
-            let node = graph
-                .dag
-                .order()
-                .map(|id| graph.dag.node(id))
-                .find(|node| node.kind.rollout() == maker)?;
-            let is_read = pass
-                .outputs
-                .iter()
-                .any(|(output, v)| *output == ForwardOutput::Logp && read.contains(v));
-            (is_read && graph.staleness(node).oldest > 0 && self.weighed(train).is_some())
-                .then_some((pass, node))
+            let node = graph.dag.order().map(|id| graph.dag.node(id)).find(|node| node.kind.rollout() == maker)?;
+            let is_read = pass.outputs.iter().any(|(output, v)| *output == ForwardOutput::Logp && read.contains(v));
+            (is_read && graph.staleness(node).oldest > 0 && self.weighed(train).is_some()).then_some((pass, node))
         };
         train.forwards.iter().filter_map(with_sampler).collect()
     }
@@ -429,26 +384,17 @@ impl<'g> Analysis<'g> {
     /// The prompt of every call that has one.
     pub(super) fn prompts(&self) -> impl Iterator<Item = (&'g Node, ExprRef)> + use<'g> {
         let graph = self.graph;
-        graph
-            .dag
-            .order()
-            .map(|id| graph.dag.node(id))
-            .filter_map(|node| match node.kind {
-                NodeKind::Generate { prompt, .. }
-                | NodeKind::Answer { prompt, .. }
-                | NodeKind::Select {
-                    by: Selection::Prompt { prompt, .. },
-                    ..
-                } => Some((node, prompt)),
-                _ => None,
-            })
+        graph.dag.order().map(|id| graph.dag.node(id)).filter_map(|node| match node.kind {
+            NodeKind::Generate { prompt, .. }
+            | NodeKind::Answer { prompt, .. }
+            | NodeKind::Select { by: Selection::Prompt { prompt, .. }, .. } => Some((node, prompt)),
+            _ => None,
+        })
     }
 
     /// What a name stands for.
     pub(super) fn bound(&self, e: ExprRef) -> ExprRef {
-        self.graph
-            .definition(e)
-            .map_or(e, |definition| self.bound(definition))
+        self.graph.definition(e).map_or(e, |definition| self.bound(definition))
     }
 
     /// The columns and the results of calls that an expression is computed from.
@@ -464,9 +410,7 @@ impl<'g> Analysis<'g> {
     }
 
     pub(super) fn is_column(&self, v: ValueId) -> bool {
-        self.makers
-            .get(&v)
-            .is_some_and(|id| matches!(self.graph.dag.node(*id).kind, NodeKind::Load { .. }))
+        self.makers.get(&v).is_some_and(|id| matches!(self.graph.dag.node(*id).kind, NodeKind::Load { .. }))
     }
 
     /// The lines of the program's plan.
@@ -487,9 +431,7 @@ impl<'g> Analysis<'g> {
     pub(super) fn choosers(&self, r: RolloutId) -> BTreeSet<ValueId> {
         let mut found = BTreeSet::new();
         for id in self.graph.dag.order() {
-            if let NodeKind::Select {
-                from, by, rollout, ..
-            } = &self.graph.dag.node(id).kind
+            if let NodeKind::Select { from, by, rollout, .. } = &self.graph.dag.node(id).kind
                 && *rollout == r
             {
                 let mut by = *by;
@@ -583,15 +525,12 @@ fn passes(op: &Op) -> bool {
 fn made(kind: &NodeKind) -> Vec<ValueId> {
     match kind {
         NodeKind::Load { columns, .. } => columns.iter().map(|(_, v)| *v).collect(),
-        NodeKind::Generate { members, .. }
-        | NodeKind::Answer { members, .. }
-        | NodeKind::Select { members, .. } => members.iter().map(|(_, v)| *v).collect(),
+        NodeKind::Generate { members, .. } | NodeKind::Answer { members, .. } | NodeKind::Select { members, .. } => {
+            members.iter().map(|(_, v)| *v).collect()
+        }
         NodeKind::Forward(f) => f.outputs.iter().map(|(_, v)| *v).collect(),
         NodeKind::Reward { value, .. } | NodeKind::Map { value, .. } => vec![*value],
-        NodeKind::Train(_)
-        | NodeKind::Next { .. }
-        | NodeKind::Append(_)
-        | NodeKind::Blend { .. } => vec![],
+        NodeKind::Train(_) | NodeKind::Next { .. } | NodeKind::Append(_) | NodeKind::Blend { .. } => vec![],
     }
 }
 

@@ -11,11 +11,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
     let graph = analysis.graph;
     let mut found = vec![];
     for (train, _) in analysis.trains() {
-        let Some(rows) = train
-            .forwards
-            .first()
-            .map(|f| graph.rollout(f.rollout).rows)
-        else {
+        let Some(rows) = train.forwards.first().map(|f| graph.rollout(f.rollout).rows) else {
             continue;
         };
         let live = analysis.live(train, false);
@@ -48,20 +44,8 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
                 "" => "rows",
                 name => name,
             };
-            let help = match analysis
-                .parts(e)
-                .into_iter()
-                .find_map(|p| over_tokens(analysis, p, rows))
-            {
-                Some(tokens)
-                    if !matches!(
-                        expr.op,
-                        Op::Reduce {
-                            op: Reduce::Quantile,
-                            ..
-                        }
-                    ) =>
-                {
+            let help = match analysis.parts(e).into_iter().find_map(|p| over_tokens(analysis, p, rows)) {
+                Some(tokens) if !matches!(expr.op, Op::Reduce { op: Reduce::Quantile, .. }) => {
                     format!(
                         "a mean over `{axis}` may only be added and scaled; any function may be applied to the per-response `mean(x, {tokens})`, or to a statistic of `stop(x)`"
                     )
@@ -74,10 +58,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
                 Diagnostic::error(
                     "E024",
                     at,
-                    format!(
-                        "{} is not linear in a differentiable value reduced over `{axis}`",
-                        analysis.quote(at)
-                    ),
+                    format!("{} is not linear in a differentiable value reduced over `{axis}`", analysis.quote(at)),
                 )
                 .help(help),
             );

@@ -6,81 +6,44 @@ use crate::graph::{AxisId, AxisSize, Node, Op};
 
 pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
     let calls = analysis.graph.lookahead_calls();
-    calls
-        .filter_map(|(node, rows)| unknown_input(analysis, node, rows))
-        .collect()
+    calls.filter_map(|(node, rows)| unknown_input(analysis, node, rows)).collect()
 }
 
 fn unknown_input(analysis: &Analysis, node: &Node, rows: AxisId) -> Option<Diagnostic> {
     let graph = analysis.graph;
     let error = |what: String, help: &str| {
-        let message = format!(
-            "`{}` begins in an earlier iteration, before {what}",
-            node.name
-        );
+        let message = format!("`{}` begins in an earlier iteration, before {what}", node.name);
         let at = analysis.word(node.span, "stale").unwrap_or(node.span);
-        Some(Diagnostic::error("E027", at, message).help(format!(
-            "{help}, or write `stale: 1`, which begins no batch early"
-        )))
+        Some(
+            Diagnostic::error("E027", at, message)
+                .help(format!("{help}, or write `stale: 1`, which begins no batch early")),
+        )
     };
-    if graph
-        .loads(node.scope)
-        .any(|(data, axis, _)| axis == rows && graph.pool(data).is_some())
-    {
-        return error(
-            "its pool has these rows".into(),
-            "take the prompts from a file",
-        );
+    if graph.loads(node.scope).any(|(data, axis, _)| axis == rows && graph.pool(data).is_some()) {
+        return error("its pool has these rows".into(), "take the prompts from a file");
     }
     let exprs = node.kind.exprs();
-    if let Some(value) = exprs
-        .iter()
-        .flat_map(|e| analysis.leaves(*e))
-        .find(|v| !analysis.is_column(*v))
-    {
-        return error(
-            format!("`{}` is known", analysis.value_name(value)),
-            "build the prompt from columns and states",
-        );
+    if let Some(value) = exprs.iter().flat_map(|e| analysis.leaves(*e)).find(|v| !analysis.is_column(*v)) {
+        return error(format!("`{}` is known", analysis.value_name(value)), "build the prompt from columns and states");
     }
-    let selection = |e: &_| {
-        graph
-            .unfolded(*e)
-            .into_iter()
-            .any(|e| matches!(graph.expr(e).op, Op::Restrict(_) | Op::Top { .. }))
-    };
+    let selection =
+        |e: &_| graph.unfolded(*e).into_iter().any(|e| matches!(graph.expr(e).op, Op::Restrict(_) | Op::Top { .. }));
     if graph.axis(rows).of.is_some()
         || !matches!(graph.axis(rows).size, AxisSize::Fixed(_))
         || exprs.iter().any(selection)
     {
-        return error(
-            "its rows are selected".into(),
-            "select rows with `where` on the `step` line",
-        );
+        return error("its rows are selected".into(), "select rows with `where` on the `step` line");
     }
     let mut columns = exprs.iter().flat_map(|e| analysis.leaves(*e));
     if let Some(column) = columns.find(|v| graph.value(*v).ty.axes != [rows]) {
-        return error(
-            format!("`{}` is read", analysis.value_name(column)),
-            "build the prompt from one data set",
-        );
+        return error(format!("`{}` is read", analysis.value_name(column)), "build the prompt from one data set");
     }
     let refill = graph.refill.filter(|refill| refill.rows == rows)?;
-    if exprs
-        .iter()
-        .flat_map(|e| graph.unfolded(*e))
-        .any(|e| matches!(graph.expr(e).op, Op::Uniform(_)))
-    {
-        return error(
-            "`rounds:` has decided its random numbers".into(),
-            "remove `uniform` from the prompt",
-        );
+    if exprs.iter().flat_map(|e| graph.unfolded(*e)).any(|e| matches!(graph.expr(e).op, Op::Uniform(_))) {
+        return error("`rounds:` has decided its random numbers".into(), "remove `uniform` from the prompt");
     }
     if graph.value(refill.condition).span.lo < node.span.lo {
-        return error(
-            "`rounds:` has filled the batch".into(),
-            "move the call above `rows`",
-        );
+        return error("`rounds:` has filled the batch".into(), "move the call above `rows`");
     }
     None
 }

@@ -11,10 +11,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
     all.extend(analysis.trains().flat_map(|(t, _)| &t.metrics));
     let changes = |m: &Metric| {
         analysis.parts(m.expr).into_iter().any(|e| {
-            matches!(
-                graph.expr(e).op,
-                Op::Value(_) | Op::State(_) | Op::Iteration | Op::Index(_) | Op::AtLast(_)
-            )
+            matches!(graph.expr(e).op, Op::Value(_) | Op::State(_) | Op::Iteration | Op::Index(_) | Op::AtLast(_))
         })
     };
     let constant = all.into_iter().filter(|m| !changes(m));

@@ -5,19 +5,12 @@ use crate::diag::Diagnostic;
 use crate::diag::Level;
 
 pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
-    let bare = analysis
-        .graph
-        .params
-        .iter()
-        .filter(|p| p.doc.trim().is_empty());
+    let bare = analysis.graph.params.iter().filter(|p| p.doc.trim().is_empty());
     bare.map(|p| {
         let mut d = Diagnostic::warning(
             "L009",
             p.span,
-            format!(
-                "`{}` has no doc comment, so `--help` will not describe it",
-                p.name
-            ),
+            format!("`{}` has no doc comment, so `--help` will not describe it", p.name),
         )
         .help("describe it in a `/// …` comment on the line above");
         d.level = Level::Hint;

@@ -28,16 +28,13 @@ fn told(numbers: &[Span], sources: &Sources) -> Option<Diagnostic> {
     let all: Vec<String> = numbers.iter().map(text).collect();
     let message = match &all[..] {
         [one] => format!("{one} is hard-coded in a loss; as a `param` it could be swept"),
-        [many @ .., last] => format!(
-            "{} and {last} are hard-coded in a loss; as params they could be swept",
-            many.join(", ")
-        ),
+        [many @ .., last] => {
+            format!("{} and {last} are hard-coded in a loss; as params they could be swept", many.join(", "))
+        }
         [] => return None,
     };
-    let mut d = Diagnostic::warning("L010", *first, message).help(format!(
-        "give it a name, as in `param coefficient: float in 0.. = {}`",
-        text(first).trim_matches('`')
-    ));
+    let mut d = Diagnostic::warning("L010", *first, message)
+        .help(format!("give it a name, as in `param coefficient: float in 0.. = {}`", text(first).trim_matches('`')));
     for other in others {
         d = d.label(*other, "");
     }
@@ -59,20 +56,16 @@ fn expression(e: &Expr, found: &mut Vec<Span>) {
     match &e.kind {
         ExprKind::Number { value, int: false } if is_choice(*value) => found.push(e.span),
         ExprKind::Call { args: a, .. } | ExprKind::Record(a) => args(a, found),
-        ExprKind::Member { base: x, .. }
-        | ExprKind::Unary { operand: x, .. }
-        | ExprKind::Paren(x) => expression(x, found),
+        ExprKind::Member { base: x, .. } | ExprKind::Unary { operand: x, .. } | ExprKind::Paren(x) => {
+            expression(x, found)
+        }
         ExprKind::Binary { left, right, .. } => {
             expression(left, found);
             expression(right, found);
         }
-        ExprKind::If {
-            cond,
-            then,
-            otherwise,
-        } => [cond, then, otherwise]
-            .into_iter()
-            .for_each(|x| expression(x, found)),
+        ExprKind::If { cond, then, otherwise } => {
+            [cond, then, otherwise].into_iter().for_each(|x| expression(x, found))
+        }
         ExprKind::List(entries) => entries.iter().for_each(|x| expression(x, found)),
         _ => {}
     }

@@ -6,9 +6,7 @@ use crate::graph::Schedule;
 
 pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
     let graph = analysis.graph;
-    let (Schedule::Epochs(epochs), Some(refill)) =
-        (graph.schedule, graph.refill.filter(|r| r.rounds > 1))
-    else {
+    let (Schedule::Epochs(epochs), Some(refill)) = (graph.schedule, graph.refill.filter(|r| r.rounds > 1)) else {
         return vec![];
     };
     let message = format!(

@@ -13,29 +13,17 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
         let (rollout, slices) = (node.kind.rollout()?, graph.staleness(node).slices());
         let env = &graph.rewards[graph.environment(rollout)?.0 as usize];
         let axes = &graph.axis(graph.rollout(rollout).tokens).parents;
-        let open = axes
-            .iter()
-            .filter_map(|axis| graph.most(*axis))
-            .fold(slices, usize::saturating_mul);
+        let open = axes.iter().filter_map(|axis| graph.most(*axis)).fold(slices, usize::saturating_mul);
         if slices == 1 || open <= env.workers.unwrap_or(MANY_PROCESSES) {
             return None;
         }
-        let limit = env
-            .workers
-            .map(|workers| format!(", more than `workers: {workers}`"));
-        let message = format!(
-            "`{}` keeps up to {open} episodes of `{}` open{}",
-            node.name,
-            env.name,
-            limit.unwrap_or_default()
-        );
+        let limit = env.workers.map(|workers| format!(", more than `workers: {workers}`"));
+        let message =
+            format!("`{}` keeps up to {open} episodes of `{}` open{}", node.name, env.name, limit.unwrap_or_default());
         let at = analysis.word(node.span, "stale").unwrap_or(node.span);
         Some(Diagnostic::warning("L015", at, message).help(
             "a paused episode with state keeps its process or session; raise `workers:` if that many are affordable, or use fewer slices",
         ))
     };
-    graph
-        .lookahead_calls()
-        .filter_map(|(node, _)| excess(node))
-        .collect()
+    graph.lookahead_calls().filter_map(|(node, _)| excess(node)).collect()
 }

@@ -8,18 +8,13 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
     let mut found = vec![];
     for (train, span) in analysis.trains() {
         // Several updates on one rollout are M111's.
-        let Some(pass) = analysis
-            .weighed(train)
-            .filter(|_| analysis.updates(train) == 1)
-        else {
+        let Some(pass) = analysis.weighed(train).filter(|_| analysis.updates(train) == 1) else {
             continue;
         };
-        let others = analysis.origins(train.loss).into_iter().any(|v| {
-            analysis
-                .logps
-                .get(&v)
-                .is_some_and(|l| l.model != train.model)
-        });
+        let others = analysis
+            .origins(train.loss)
+            .into_iter()
+            .any(|v| analysis.logps.get(&v).is_some_and(|l| l.model != train.model));
         let decided = analysis
             .parts(train.loss)
             .into_iter()
@@ -35,10 +30,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
         let help = format!(
             "this is common with verifiable rewards; otherwise add `k3(lp, ref)` from std.kl, with `model anchor = frozen({name})`. Clipping only acts from the second update on a rollout"
         );
-        found.push(Diagnostic {
-            level: Level::Hint,
-            ..d.help(help)
-        });
+        found.push(Diagnostic { level: Level::Hint, ..d.help(help) });
     }
     found
 }

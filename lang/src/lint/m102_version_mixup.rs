@@ -15,10 +15,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
                 && live.contains(&top.value)
                 && analysis.samplers.contains_key(&bottom.rollout)
             {
-                let (a, b) = (
-                    analysis.value_name(top.value),
-                    analysis.value_name(bottom.value),
-                );
+                let (a, b) = (analysis.value_name(top.value), analysis.value_name(bottom.value));
                 let message = "this clips a log-ratio around 1, as if it were a ratio".to_string();
                 found.push(
                     Diagnostic::error("M102", analysis.home(expr.args[0]), message)
@@ -38,15 +35,14 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
             let is_live = |v| live.contains(&v);
             let own = top.model == *sampler && bottom.model == *sampler;
             if own && !is_live(top.value) && is_live(bottom.value) && weighs(analysis, *e) {
-                let (a, b) = (
-                    analysis.value_name(top.value),
-                    analysis.value_name(bottom.value),
-                );
+                let (a, b) = (analysis.value_name(top.value), analysis.value_name(bottom.value));
                 found.push(
                     Diagnostic::error(
                         "M102",
                         analysis.home(*e),
-                        format!("this ratio is inverted: `{a}` is from the sampling policy, `{b}` from the trained one"),
+                        format!(
+                            "this ratio is inverted: `{a}` is from the sampling policy, `{b}` from the trained one"
+                        ),
                     )
                     .help(format!("an importance ratio is `exp({b} - {a})`")),
                 );
@@ -55,10 +51,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
             if bottom.model == *sampler || !weighs(analysis, *e) {
                 continue;
             }
-            let (a, b) = (
-                analysis.model_name(top.model),
-                analysis.model_name(bottom.model),
-            );
+            let (a, b) = (analysis.model_name(top.model), analysis.model_name(bottom.model));
             let roll = &analysis.graph.rollout(bottom.rollout).name;
             let what = if a == b {
                 format!("this ratio divides by `{b}`")
@@ -71,13 +64,8 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
                     analysis.home(*e),
                     format!("{what}; it needs the version that sampled `{roll}`"),
                 )
-                .label(
-                    analysis.graph.value(bottom.value).span,
-                    format!("scored by `{b}`"),
-                )
-                .help(format!(
-                    "an importance ratio divides by the sampling policy: `{roll}.logp`"
-                )),
+                .label(analysis.graph.value(bottom.value).span, format!("scored by `{b}`"))
+                .help(format!("an importance ratio divides by the sampling policy: `{roll}.logp`")),
             );
         }
     }
@@ -104,10 +92,9 @@ fn weighs(analysis: &Analysis, e: ExprRef) -> bool {
     analysis.users[e.0 as usize].iter().any(|u| {
         let user = analysis.graph.expr(*u);
         match &user.op {
-            Op::Binary(Binary::Mul) => user
-                .args
-                .iter()
-                .any(|a| *a != e && !matches!(analysis.graph.expr(*a).op, Op::Number(_))),
+            Op::Binary(Binary::Mul) => {
+                user.args.iter().any(|a| *a != e && !matches!(analysis.graph.expr(*a).op, Op::Number(_)))
+            }
             Op::Clamp | Op::Stop | Op::Binary(Binary::Min | Binary::Max) => weighs(analysis, *u),
             _ => false,
         }

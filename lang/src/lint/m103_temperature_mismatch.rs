@@ -20,11 +20,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
         }
         // Of the two, the one that was not taken at the rollout's own temperature is the cause.
         let own = analysis.temperatures.get(&a.rollout).copied();
-        let cause = if own == Some(a.temperature) {
-            b.value
-        } else {
-            a.value
-        };
+        let cause = if own == Some(a.temperature) { b.value } else { a.value };
         let sampled = matches!(analysis.makers.get(&b.value), Some(id)
             if matches!(analysis.graph.dag.node(*id).kind, NodeKind::Generate { .. }));
         if let Some(known) = told.iter().position(|(value, _)| *value == cause) {
@@ -45,14 +41,8 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
                     a.temperature, b.temperature
                 ),
             )
-            .label(
-                analysis.graph.value(a.value).span,
-                format!("temperature {}", a.temperature),
-            )
-            .label(
-                analysis.graph.value(b.value).span,
-                format!("temperature {}", b.temperature),
-            )
+            .label(analysis.graph.value(a.value).span, format!("temperature {}", a.temperature))
+            .label(analysis.graph.value(b.value).span, format!("temperature {}", b.temperature))
             .help("remove `temperature:` to score the rollout at its sampling temperature"),
         );
     }

@@ -8,18 +8,11 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
     let mut found = vec![];
     for id in analysis.graph.dag.order() {
         let node = analysis.graph.dag.node(id);
-        let NodeKind::Generate {
-            rollout,
-            sampling,
-            engine,
-            ..
-        } = &node.kind
-        else {
+        let NodeKind::Generate { rollout, sampling, engine, .. } = &node.kind else {
             continue;
         };
-        let reordered = engine
-            .as_ref()
-            .and_then(|engine| Some((engine.kind.name(), engine.kind.reordered_filter(sampling)?)));
+        let reordered =
+            engine.as_ref().and_then(|engine| Some((engine.kind.name(), engine.kind.reordered_filter(sampling)?)));
         let is_corrected = sampling.scored_truncation().is_some() && reordered.is_none();
         let Some(cut) = truncation(sampling).filter(|_| !is_corrected) else {
             continue;

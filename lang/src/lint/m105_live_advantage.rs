@@ -31,11 +31,9 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
                 continue;
             }
             let values = Analysis::live_values(train);
-            let source = analysis.parts(advantage).into_iter().find_map(|p| {
-                match analysis.graph.expr(p).op {
-                    Op::Value(v) if values.contains(&v) => Some(v),
-                    _ => None,
-                }
+            let source = analysis.parts(advantage).into_iter().find_map(|p| match analysis.graph.expr(p).op {
+                Op::Value(v) if values.contains(&v) => Some(v),
+                _ => None,
             });
             let name = source.map_or("a differentiable value", |v| analysis.value_name(v));
             let factors = factors(analysis, advantage).into_iter();
@@ -43,9 +41,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
             if let [weight] = open[..]
                 && !reads_a_reward(analysis, weight)
             {
-                let message = format!(
-                    "this weight depends on `{name}`, so the gradient flows through it too"
-                );
+                let message = format!("this weight depends on `{name}`, so the gradient flows through it too");
                 let d = Diagnostic::error("M105", analysis.home(weight), message);
                 let text = analysis.quote(analysis.home(weight));
                 let stopped = match text.trim_matches('`') {
@@ -74,22 +70,17 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
 fn factors(analysis: &Analysis, e: ExprRef) -> Vec<ExprRef> {
     let expr = analysis.graph.expr(e);
     match expr.op {
-        Op::Binary(Binary::Mul) | Op::Unary(Unary::Neg) => expr
-            .args
-            .iter()
-            .flat_map(|a| factors(analysis, *a))
-            .collect(),
+        Op::Binary(Binary::Mul) | Op::Unary(Unary::Neg) => {
+            expr.args.iter().flat_map(|a| factors(analysis, *a)).collect()
+        }
         _ => vec![e],
     }
 }
 
 /// An expression of log-probabilities alone is an estimator, not an advantage.
 fn reads_a_reward(analysis: &Analysis, e: ExprRef) -> bool {
-    analysis
-        .parts(e)
-        .into_iter()
-        .any(|p| match analysis.graph.expr(p).op {
-            Op::Value(v) => !analysis.logps.contains_key(&v),
-            _ => false,
-        })
+    analysis.parts(e).into_iter().any(|p| match analysis.graph.expr(p).op {
+        Op::Value(v) => !analysis.logps.contains_key(&v),
+        _ => false,
+    })
 }

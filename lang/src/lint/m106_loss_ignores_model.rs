@@ -18,9 +18,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
         } else if behind_stop {
             "every differentiable value is inside `stop`".to_string()
         } else {
-            format!(
-                "gradients flow through `logp({name}, roll)` and `entropy({name}, roll)` inside `train {name}`"
-            )
+            format!("gradients flow through `logp({name}, roll)` and `entropy({name}, roll)` inside `train {name}`")
         };
         found.push(
             Diagnostic::error(

@@ -15,19 +15,14 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
         if !matches!(op, Reduce::Std | Reduce::Var) || *biased || !axes.iter().all(one) {
             continue;
         }
-        let names: Vec<&str> = axes
-            .iter()
-            .map(|a| analysis.graph.axis(*a).name.as_str())
-            .collect();
+        let names: Vec<&str> = axes.iter().map(|a| analysis.graph.axis(*a).name.as_str()).collect();
         let axis = names.join(", ");
         let introduced = analysis.graph.axis(axes[0]).span;
         found.push(
             Diagnostic::error(
                 "M108",
                 analysis.home(ExprRef(i as u32)),
-                format!(
-                    "`{axis}` has only one entry, so its variance is undefined: this divides 0 by 0"
-                ),
+                format!("`{axis}` has only one entry, so its variance is undefined: this divides 0 by 0"),
             )
             .label(introduced, "one entry")
             .help("at least two are needed"),
@@ -41,12 +36,7 @@ fn own_mean(analysis: &Analysis, i: usize, expr: &Expr) -> Option<Diagnostic> {
     let Op::Binary(Binary::Sub) = expr.op else {
         return None;
     };
-    let Op::Reduce {
-        op: Reduce::Mean,
-        axes,
-        ..
-    } = &analysis.graph.expr(expr.args[1]).op
-    else {
+    let Op::Reduce { op: Reduce::Mean, axes, .. } = &analysis.graph.expr(expr.args[1]).op else {
         return None;
     };
     let one = |a: &AxisId| analysis.graph.axis(*a).size == AxisSize::Fixed(1);
@@ -55,8 +45,7 @@ fn own_mean(analysis: &Analysis, i: usize, expr: &Expr) -> Option<Diagnostic> {
         let user = analysis.graph.expr(*u);
         matches!(user.op, Op::Binary(Binary::Div)) && user.args[0].0 as usize == i
     });
-    if analysis.graph.expr(expr.args[1]).args[0] != expr.args[0] || !axes.iter().all(one) || divided
-    {
+    if analysis.graph.expr(expr.args[1]).args[0] != expr.args[0] || !axes.iter().all(one) || divided {
         return None;
     }
     let axis = &analysis.graph.axis(axes[0]).name;

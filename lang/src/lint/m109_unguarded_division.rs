@@ -11,21 +11,13 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
             continue;
         };
         let divisor = expr.args[1];
-        let Op::Reduce {
-            op: Reduce::Std | Reduce::Var,
-            ..
-        } = analysis.graph.expr(divisor).op
-        else {
+        let Op::Reduce { op: Reduce::Std | Reduce::Var, .. } = analysis.graph.expr(divisor).op else {
             continue;
         };
         let (at, by) = (analysis.home(ExprRef(i as u32)), analysis.home(divisor));
         found.push(
-            Diagnostic::warning(
-                "M109",
-                at,
-                format!("{} is 0 when all entries are equal", analysis.quote(by)),
-            )
-            .help("add a small constant to the divisor, such as `+ 1e-4`"),
+            Diagnostic::warning("M109", at, format!("{} is 0 when all entries are equal", analysis.quote(by)))
+                .help("add a small constant to the divisor, such as `+ 1e-4`"),
         );
     }
     found

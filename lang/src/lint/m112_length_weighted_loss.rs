@@ -23,20 +23,11 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
             continue;
         };
         for e in analysis.parts(train.loss) {
-            let Op::Reduce {
-                op: Reduce::Mean,
-                axes,
-                ..
-            } = &graph.expr(e).op
-            else {
+            let Op::Reduce { op: Reduce::Mean, axes, .. } = &graph.expr(e).op else {
                 continue;
             };
-            let tokens = axes
-                .iter()
-                .find(|a| graph.origin(**a) == graph.origin(roll.tokens));
-            let rows = axes
-                .iter()
-                .any(|a| graph.origin(*a) == graph.origin(roll.rows));
+            let tokens = axes.iter().find(|a| graph.origin(**a) == graph.origin(roll.tokens));
+            let rows = axes.iter().any(|a| graph.origin(*a) == graph.origin(roll.rows));
             let (Some(tokens), true, true) = (tokens, rows, live[e.0 as usize]) else {
                 continue;
             };

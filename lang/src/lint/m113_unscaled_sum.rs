@@ -15,12 +15,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
         let tokens = graph.origin(graph.rollout(pass.rollout).tokens);
         for e in analysis.parts(train.loss) {
             let expr = graph.expr(e);
-            let Op::Reduce {
-                op: Reduce::Sum,
-                axes,
-                ..
-            } = &expr.op
-            else {
+            let Op::Reduce { op: Reduce::Sum, axes, .. } = &expr.op else {
                 continue;
             };
             let over_tokens = axes.iter().find(|a| graph.origin(**a) == tokens);
@@ -28,8 +23,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
                 continue;
             };
             // The log-probability of a whole response is a sum.
-            let response =
-                analysis.logp(expr.args[0]).is_some() || analysis.log_ratio(expr.args[0]).is_some();
+            let response = analysis.logp(expr.args[0]).is_some() || analysis.log_ratio(expr.args[0]).is_some();
             if response || is_scaled(analysis, train, expr.args[0], e) {
                 continue;
             }
@@ -65,10 +59,7 @@ fn is_scaled(analysis: &Analysis, train: &Train, summed: ExprRef, sum: ExprRef) 
     let loss = analysis.parts(train.loss);
     let mut open = vec![sum];
     while let Some(e) = open.pop() {
-        for user in analysis.users[e.0 as usize]
-            .iter()
-            .filter(|u| loss.contains(u))
-        {
+        for user in analysis.users[e.0 as usize].iter().filter(|u| loss.contains(u)) {
             let expr = analysis.graph.expr(*user);
             match &expr.op {
                 _ if divides(*user) => return true,

@@ -27,17 +27,10 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
             Diagnostic::warning(
                 "M114",
                 analysis.home(e),
-                format!(
-                    "this KL estimator needs samples from `{of}`, but the samples come from `{is}`"
-                ),
+                format!("this KL estimator needs samples from `{of}`, but the samples come from `{is}`"),
             )
-            .label(
-                analysis.graph.value(p.value).span,
-                format!("`{a}`: scored by `{of}`"),
-            )
-            .help(format!(
-                "swap the arguments: `k3({b}, {a})`, the sampling model first"
-            )),
+            .label(analysis.graph.value(p.value).span, format!("`{a}`: scored by `{of}`"))
+            .help(format!("swap the arguments: `k3({b}, {a})`, the sampling model first")),
         );
     }
     found

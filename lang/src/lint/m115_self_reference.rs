@@ -8,10 +8,7 @@ use crate::graph::{ExprRef, ValueId};
 
 pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
     let mut found: Vec<Diagnostic> = vec![];
-    let live: BTreeSet<ValueId> = analysis
-        .trains()
-        .flat_map(|(t, _)| Analysis::live_values(t))
-        .collect();
+    let live: BTreeSet<ValueId> = analysis.trains().flat_map(|(t, _)| Analysis::live_values(t)).collect();
     let mut losses: BTreeSet<ExprRef> = BTreeSet::new();
     // After the first of several updates a policy differs from what it was: such a KL holds it there.
     for (train, _) in analysis.trains().filter(|(t, _)| analysis.updates(t) == 1) {
@@ -32,29 +29,19 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
         }
         // Of the two, the one that stands for a reference.
         let reference = if live.contains(&q.value) { p } else { q };
-        let (name, model) = (
-            analysis.value_name(reference.value),
-            analysis.model_name(p.model),
-        );
+        let (name, model) = (analysis.value_name(reference.value), analysis.model_name(p.model));
         let at = analysis.graph.value(reference.value).span;
-        if found
-            .iter()
-            .any(|d| d.labels.get(1).is_some_and(|l| l.span == at))
-        {
+        if found.iter().any(|d| d.labels.get(1).is_some_and(|l| l.span == at)) {
             continue;
         }
         found.push(
             Diagnostic::warning(
                 "M115",
                 analysis.home(e),
-                format!(
-                    "`{name}` is scored by `{model}` itself; this KL starts at 0 and stays there"
-                ),
+                format!("`{name}` is scored by `{model}` itself; this KL starts at 0 and stays there"),
             )
             .label(at, format!("scored by `{model}`"))
-            .help(format!(
-                "a reference model needs its own weights: `model ref = frozen({model})`"
-            )),
+            .help(format!("a reference model needs its own weights: `model ref = frozen({model})`")),
         );
     }
     found

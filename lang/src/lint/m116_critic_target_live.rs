@@ -11,16 +11,10 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
         let values = Analysis::live_values(train);
         let critic = |v| {
             let outputs = train.forwards.iter().flat_map(|f| &f.outputs);
-            outputs
-                .into_iter()
-                .any(|(o, w)| *w == v && *o == ForwardOutput::Value)
+            outputs.into_iter().any(|(o, w)| *w == v && *o == ForwardOutput::Value)
         };
         let reads_critic = |e: ExprRef| {
-            live[e.0 as usize]
-                && analysis
-                    .values_in(e)
-                    .into_iter()
-                    .any(|v| values.contains(&v) && critic(v))
+            live[e.0 as usize] && analysis.values_in(e).into_iter().any(|v| values.contains(&v) && critic(v))
         };
         let target = analysis.parts(train.loss).into_iter().find(|e| {
             let expr = analysis.graph.expr(*e);
@@ -31,38 +25,25 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
             {
                 return true;
             }
-            let bootstraps = matches!(
-                expr.op,
-                Op::SuffixSum(_) | Op::PrefixSum(_) | Op::Shift { .. }
-            );
+            let bootstraps = matches!(expr.op, Op::SuffixSum(_) | Op::PrefixSum(_) | Op::Shift { .. });
             bootstraps
                 && live[e.0 as usize]
-                && analysis
-                    .values_in(*e)
-                    .into_iter()
-                    .any(|v| values.contains(&v) && critic(v))
+                && analysis.values_in(*e).into_iter().any(|v| values.contains(&v) && critic(v))
         });
         let Some(target) = target else {
             continue;
         };
         let name = analysis.model_name(train.model);
-        let source = analysis
-            .values_in(target)
-            .into_iter()
-            .find(|v| values.contains(v));
+        let source = analysis.values_in(target).into_iter().find(|v| values.contains(v));
         let mut d = Diagnostic::error(
             "M116",
             analysis.home(target),
-            format!(
-                "the value target uses `{name}` as it is trained, so the gradient flows into the target"
-            ),
+            format!("the value target uses `{name}` as it is trained, so the gradient flows into the target"),
         );
         if let Some(v) = source {
             d = d.label(analysis.graph.value(v).span, "live here");
         }
-        found.push(d.help(format!(
-            "compute the target above `train {name}`, where its values are constants"
-        )));
+        found.push(d.help(format!("compute the target above `train {name}`, where its values are constants")));
     }
     found
 }

@@ -9,13 +9,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
     let mut found = vec![];
     for id in graph.dag.order() {
         let node = graph.dag.node(id);
-        let (
-            Scope::Eval(_),
-            NodeKind::Generate {
-                rollout, sampling, ..
-            },
-        ) = (node.scope, &node.kind)
-        else {
+        let (Scope::Eval(_), NodeKind::Generate { rollout, sampling, .. }) = (node.scope, &node.kind) else {
             continue;
         };
         let roll = graph.rollout(*rollout);

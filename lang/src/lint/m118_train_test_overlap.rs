@@ -25,20 +25,12 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
         if part(evaluated) != part(trained) {
             continue;
         }
-        let at = match graph
-            .evals
-            .iter()
-            .find(|e| e.span.lo <= node.span.lo && node.span.hi <= e.span.hi)
-        {
+        let at = match graph.evals.iter().find(|e| e.span.lo <= node.span.lo && node.span.hi <= e.span.hi) {
             Some(e) => analysis.word(e.span, &evaluated.name).unwrap_or(node.span),
             None => node.span,
         };
-        let mut d = Diagnostic::error(
-            "M118",
-            at,
-            format!("`eval` reads `{}`, which `step` trains on", evaluated.path),
-        )
-        .label(trained.path_span, "trained on");
+        let mut d = Diagnostic::error("M118", at, format!("`eval` reads `{}`, which `step` trains on", evaluated.path))
+            .label(trained.path_span, "trained on");
         if evaluated.name != trained.name {
             d = d.label(evaluated.path_span, "evaluated on");
         }

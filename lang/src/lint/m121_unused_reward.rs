@@ -22,15 +22,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
     }
     for id in graph.dag.order() {
         if graph.dag.node(id).kind.carries() {
-            reached.extend(
-                graph
-                    .dag
-                    .node(id)
-                    .kind
-                    .exprs()
-                    .into_iter()
-                    .flat_map(|e| analysis.origins(e)),
-            );
+            reached.extend(graph.dag.node(id).kind.exprs().into_iter().flat_map(|e| analysis.origins(e)));
         }
     }
     let mut found = vec![];
@@ -41,11 +33,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
         }
         let value = match &node.kind {
             NodeKind::Reward { value, .. } => Some(*value).filter(|v| analysis.is_reward(*v)),
-            NodeKind::Forward(f) => f
-                .outputs
-                .iter()
-                .find(|(o, _)| *o == ForwardOutput::Score)
-                .map(|(_, v)| *v),
+            NodeKind::Forward(f) => f.outputs.iter().find(|(o, _)| *o == ForwardOutput::Score).map(|(_, v)| *v),
             NodeKind::Generate { members, .. } => {
                 // One of an episode's two rewards is enough.
                 let rewards = members.iter().filter(|(member, _)| member.is_reward());
@@ -60,10 +48,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
             Diagnostic::warning(
                 "M121",
                 graph.value(value).span,
-                format!(
-                    "`{}` is computed and never reaches a loss",
-                    analysis.value_name(value)
-                ),
+                format!("`{}` is computed and never reaches a loss", analysis.value_name(value)),
             )
             .help("use it in an advantage, or move it to an `eval` if it is only monitored"),
         );

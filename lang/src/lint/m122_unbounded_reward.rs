@@ -16,32 +16,19 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
                 "timeout: 10, otherwise: 0",
                 "the time limit of a call in seconds, and the reward for a failed call",
             ),
-            (None, Some(_)) => (
-                "`timeout`",
-                "one call that hangs stops the run",
-                "timeout: 10",
-                "the time limit of a call in seconds",
-            ),
-            (Some(_), None) => (
-                "`otherwise`",
-                "one call that fails stops the run",
-                "otherwise: 0",
-                "the reward for a failed call",
-            ),
+            (None, Some(_)) => {
+                ("`timeout`", "one call that hangs stops the run", "timeout: 10", "the time limit of a call in seconds")
+            }
+            (Some(_), None) => {
+                ("`otherwise`", "one call that fails stops the run", "otherwise: 0", "the reward for a failed call")
+            }
         };
         let name = &reward.name;
         let mut help = format!("add `{fix}`: {means}");
         if reward.result == Elem::Text {
             help = help.replace(": 0", ": \"\"");
         }
-        found.push(
-            Diagnostic::warning(
-                "M122",
-                reward.span,
-                format!("`{name}` has no {missing}; {then}"),
-            )
-            .help(help),
-        );
+        found.push(Diagnostic::warning("M122", reward.span, format!("`{name}` has no {missing}; {then}")).help(help));
     }
     found
 }
@@ -51,7 +38,6 @@ fn names_tools(env: &Reward) -> bool {
     let RewardSource::Python { function, .. } = &env.source else {
         return false;
     };
-    let is_class =
-        function.starts_with(char::is_uppercase) && function.contains(char::is_lowercase);
+    let is_class = function.starts_with(char::is_uppercase) && function.contains(char::is_lowercase);
     env.turns.is_some() && !is_class && env.options.args.is_none() && env.options.agent.is_none()
 }

@@ -18,10 +18,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
             if ty.axes.is_empty() || ty.axes.contains(&axis) {
                 continue;
             }
-            let reward = analysis
-                .origins(term)
-                .into_iter()
-                .any(|v| analysis.is_reward(v));
+            let reward = analysis.origins(term).into_iter().any(|v| analysis.is_reward(v));
             if !reward {
                 continue;
             }
@@ -38,14 +35,8 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
             let (what, t) = (analysis.quote(at), &graph.axis(axis).name);
             let x = what.trim_matches('`');
             found.push(
-                Diagnostic::warning(
-                    "M123",
-                    at,
-                    format!("{what} is counted once per token of `{t}`"),
-                )
-                .help(format!(
-                    "for a reward at the end of the response: `at_last({x}, {t})`"
-                )),
+                Diagnostic::warning("M123", at, format!("{what} is counted once per token of `{t}`"))
+                    .help(format!("for a reward at the end of the response: `at_last({x}, {t})`")),
             );
         }
     }
@@ -61,9 +52,7 @@ fn terms_of(analysis: &Analysis, root: ExprRef) -> BTreeSet<ExprRef> {
         }
         let expr = analysis.graph.expr(e);
         let defined = match &expr.op {
-            Op::Value(v) => analysis
-                .definition(*v)
-                .filter(|inner| is_sum(analysis, *inner)),
+            Op::Value(v) => analysis.definition(*v).filter(|inner| is_sum(analysis, *inner)),
             _ => None,
         };
         match (defined, is_sum(analysis, e)) {
@@ -79,8 +68,5 @@ fn terms_of(analysis: &Analysis, root: ExprRef) -> BTreeSet<ExprRef> {
 
 fn is_sum(analysis: &Analysis, e: ExprRef) -> bool {
     let op = &analysis.graph.expr(e).op;
-    matches!(
-        op,
-        Op::Binary(Binary::Add | Binary::Sub) | Op::Unary(Unary::Neg)
-    )
+    matches!(op, Op::Binary(Binary::Add | Binary::Sub) | Op::Unary(Unary::Neg))
 }

@@ -61,34 +61,20 @@ fn largest(graph: &Graph, e: ExprRef) -> Option<f64> {
     };
     let at = [1.0, (n / 10.0).ceil(), (n / 2.0).ceil(), n];
     let parts = parts(graph, e);
-    at.into_iter()
-        .filter_map(|i| number(graph, &parts, i, n))
-        .reduce(f64::max)
+    at.into_iter().filter_map(|i| number(graph, &parts, i, n)).reduce(f64::max)
 }
 
 /// The expressions that make up `root`, operands first.
 fn parts(graph: &Graph, root: ExprRef) -> BTreeSet<ExprRef> {
     let (mut parts, mut open) = (BTreeSet::from([root]), vec![root]);
     while let Some(e) = open.pop() {
-        open.extend(
-            graph
-                .expr(e)
-                .args
-                .iter()
-                .copied()
-                .filter(|a| parts.insert(*a)),
-        );
+        open.extend(graph.expr(e).args.iter().copied().filter(|a| parts.insert(*a)));
     }
     parts
 }
 
 /// The last of `parts`, a scalar of `iteration`, `iterations` and constants.
-fn number(
-    graph: &Graph,
-    parts: &BTreeSet<ExprRef>,
-    iteration: f64,
-    iterations: f64,
-) -> Option<f64> {
+fn number(graph: &Graph, parts: &BTreeSet<ExprRef>, iteration: f64, iterations: f64) -> Option<f64> {
     let mut known: BTreeMap<ExprRef, f64> = BTreeMap::new();
     for e in parts {
         let value = operation(graph.expr(*e), &known, iteration, iterations)?;
@@ -97,12 +83,7 @@ fn number(
     known.last_key_value().map(|(_, v)| *v)
 }
 
-fn operation(
-    expr: &Expr,
-    known: &BTreeMap<ExprRef, f64>,
-    iteration: f64,
-    iterations: f64,
-) -> Option<f64> {
+fn operation(expr: &Expr, known: &BTreeMap<ExprRef, f64>, iteration: f64, iterations: f64) -> Option<f64> {
     let arg = |i: usize| known.get(expr.args.get(i)?).copied();
     Some(match &expr.op {
         Op::Number(v) => *v,

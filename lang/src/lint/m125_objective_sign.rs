@@ -19,10 +19,8 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
             };
             value && *sign == Sign::Minus
         });
-        let wrong = signs
-            .loss
-            .iter()
-            .find(|(e, sign)| **sign == Sign::Plus && is_objective(analysis, **e, &signs.live));
+        let wrong =
+            signs.loss.iter().find(|(e, sign)| **sign == Sign::Plus && is_objective(analysis, **e, &signs.live));
         let Some((e, _)) = wrong.filter(|_| !rewarded) else {
             continue;
         };
@@ -39,29 +37,17 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
 }
 
 /// A loss that lowers the likelihood of demonstrations, or of responses that were chosen, and prefers nothing to them.
-fn unlearnt(
-    analysis: &Analysis,
-    train: &Train,
-    signs: &Signs,
-    statement: Span,
-) -> Option<Diagnostic> {
+fn unlearnt(analysis: &Analysis, train: &Train, signs: &Signs, statement: Span) -> Option<Diagnostic> {
     let graph = analysis.graph;
     let is_example = |rollout| {
-        graph
-            .dag
-            .order()
-            .map(|id| &graph.dag.node(id).kind)
-            .any(|kind| {
-                kind.rollout() == Some(rollout)
-                    && matches!(
-                        kind,
-                        NodeKind::Answer { .. }
-                            | NodeKind::Select {
-                                by: Selection::Pick { .. } | Selection::Top { .. },
-                                ..
-                            }
-                    )
-            })
+        graph.dag.order().map(|id| &graph.dag.node(id).kind).any(|kind| {
+            kind.rollout() == Some(rollout)
+                && matches!(
+                    kind,
+                    NodeKind::Answer { .. }
+                        | NodeKind::Select { by: Selection::Pick { .. } | Selection::Top { .. }, .. }
+                )
+        })
     };
     let is_live = |e: &ExprRef| signs.is_live(*e) && matches!(graph.expr(*e).op, Op::Value(_));
     let mut examples = signs

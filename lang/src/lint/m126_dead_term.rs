@@ -33,9 +33,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
                 Diagnostic::warning(
                     "M126",
                     at,
-                    format!(
-                        "{what} does not depend on the trained weights of `{name}`: it has no gradient"
-                    ),
+                    format!("{what} does not depend on the trained weights of `{name}`: it has no gradient"),
                 )
                 .help(help(analysis, train, term)),
             );
@@ -49,10 +47,7 @@ fn help(analysis: &Analysis, train: &Train, term: ExprRef) -> String {
     let name = analysis.model_name(train.model);
     let stopped = || {
         let behind = analysis.live(train, true)[term.0 as usize];
-        let has_stop = analysis
-            .parts(term)
-            .iter()
-            .any(|e| analysis.graph.expr(*e).op == Op::Stop);
+        let has_stop = analysis.parts(term).iter().any(|e| analysis.graph.expr(*e).op == Op::Stop);
         let help = if has_stop {
             "`stop(…)` blocks the gradient; remove it to train on this term"
         } else {
@@ -60,27 +55,15 @@ fn help(analysis: &Analysis, train: &Train, term: ExprRef) -> String {
         };
         behind.then(|| help.into())
     };
-    if analysis
-        .origins(term)
-        .iter()
-        .all(|v| analysis.output(*v).is_none() && !analysis.logps.contains_key(v))
-    {
+    if analysis.origins(term).iter().all(|v| analysis.output(*v).is_none() && !analysis.logps.contains_key(v)) {
         return "a length or a reward changes the model only through the advantage: add it to the reward".into();
     }
-    let outputs = analysis
-        .leaves(term)
-        .into_iter()
-        .filter_map(|v| analysis.output(v));
-    let verb = outputs
-        .filter(|(pass, _)| pass.model == train.model)
-        .map(|(_, output)| output.name())
-        .next()
-        .unwrap_or("logp");
+    let outputs = analysis.leaves(term).into_iter().filter_map(|v| analysis.output(v));
+    let verb =
+        outputs.filter(|(pass, _)| pass.model == train.model).map(|(_, output)| output.name()).next().unwrap_or("logp");
     let itself = over_itself(analysis, train, term);
     itself.or_else(stopped).unwrap_or_else(|| {
-        format!(
-            "call `{verb}({name}, …)` inside `train {name}`; values computed above the block are constants"
-        )
+        format!("call `{verb}({name}, …)` inside `train {name}`; values computed above the block are constants")
     })
 }
 
@@ -95,11 +78,7 @@ fn is_penalty(analysis: &Analysis, term: ExprRef) -> bool {
 
 /// A ratio of the trained model's log-probabilities that a gradient was to flow through.
 fn is_surrogate(analysis: &Analysis, train: &Train, term: ExprRef) -> bool {
-    let ratio = |e| {
-        analysis
-            .ratio(e)
-            .is_some_and(|(top, _)| top.model == train.model)
-    };
+    let ratio = |e| analysis.ratio(e).is_some_and(|(top, _)| top.model == train.model);
     analysis.parts(term).into_iter().any(ratio)
 }
 
@@ -109,11 +88,8 @@ fn is_of_samples(analysis: &Analysis, train: &Train, term: ExprRef) -> bool {
         Some((pass, _)) => pass.model == train.model && analysis.makers.contains_key(&v),
         None => analysis.is_sampled(v) && analysis.weighed(train).is_some(),
     };
-    let is_length = |e: &ExprRef| {
-        matches!(analysis.graph.expr(*e).op, Op::Len(_)) && analysis.weighed(train).is_some()
-    };
-    analysis.origins(term).into_iter().any(is_own)
-        || analysis.graph.unfolded(term).iter().any(is_length)
+    let is_length = |e: &ExprRef| matches!(analysis.graph.expr(*e).op, Op::Len(_)) && analysis.weighed(train).is_some();
+    analysis.origins(term).into_iter().any(is_own) || analysis.graph.unfolded(term).iter().any(is_length)
 }
 
 /// What a loss adds up, through signs, means and constant factors.
@@ -126,10 +102,7 @@ fn terms(analysis: &Analysis, root: ExprRef) -> BTreeSet<ExprRef> {
         let expr = analysis.graph.expr(e);
         let constant = |a: &ExprRef| {
             analysis.values_in(*a).is_empty()
-                && analysis
-                    .parts(*a)
-                    .iter()
-                    .all(|part| !matches!(analysis.graph.expr(*part).op, Op::Len(_)))
+                && analysis.parts(*a).iter().all(|part| !matches!(analysis.graph.expr(*part).op, Op::Len(_)))
         };
         match &expr.op {
             _ if analysis.kl(e).or(analysis.log_ratio(e)).is_some() => {
@@ -137,16 +110,11 @@ fn terms(analysis: &Analysis, root: ExprRef) -> BTreeSet<ExprRef> {
             }
             Op::Binary(Binary::Add | Binary::Sub) => open.extend(&expr.args),
             Op::Unary(Unary::Neg) | Op::Restrict(_) => open.extend(&expr.args[..1]),
-            Op::Reduce {
-                op: Reduce::Mean | Reduce::Sum,
-                ..
-            } => open.extend(&expr.args),
+            Op::Reduce { op: Reduce::Mean | Reduce::Sum, .. } => open.extend(&expr.args),
             Op::Binary(Binary::Mul | Binary::Div) if expr.args.iter().any(constant) => {
                 open.extend(expr.args.iter().filter(|a| !constant(a)));
             }
-            Op::Binary(Binary::Div) if analysis.values_in(expr.args[1]).is_empty() => {
-                open.push(expr.args[0])
-            }
+            Op::Binary(Binary::Div) if analysis.values_in(expr.args[1]).is_empty() => open.push(expr.args[0]),
             _ => {
                 terms.insert(e);
             }

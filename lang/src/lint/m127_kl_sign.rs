@@ -9,9 +9,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
     let mut found = vec![];
     for (train, _) in analysis.trains() {
         let signs = Signs::new(analysis, train);
-        found.extend(
-            in_loss(analysis, train, &signs).or_else(|| in_reward(analysis, train, &signs)),
-        );
+        found.extend(in_loss(analysis, train, &signs).or_else(|| in_reward(analysis, train, &signs)));
     }
     found
 }
@@ -28,29 +26,21 @@ fn in_loss(analysis: &Analysis, train: &Train, signs: &Signs) -> Option<Diagnost
             _ => None,
         }
     })?;
-    let (name, to) = (
-        analysis.model_name(train.model),
-        analysis.value_name(to.value),
-    );
-    let message =
-        format!("this loss falls as `{name}` moves away from `{to}`: the KL has the wrong sign");
+    let (name, to) = (analysis.model_name(train.model), analysis.value_name(to.value));
+    let message = format!("this loss falls as `{name}` moves away from `{to}`: the KL has the wrong sign");
     let d = Diagnostic::warning("M127", analysis.home(e), message);
     Some(d.help("add the penalty to the loss: `beta * kl - …`"))
 }
 
 /// A distance from the sampling policy to another model that counts as a reward.
 fn in_reward(analysis: &Analysis, train: &Train, signs: &Signs) -> Option<Diagnostic> {
-    let own =
-        |rollout, model| model == train.model && analysis.samplers.get(&rollout) == Some(&model);
+    let own = |rollout, model| model == train.model && analysis.samplers.get(&rollout) == Some(&model);
     signs.weights.iter().find_map(|(e, sign)| {
         let (p, q) = distance(analysis, *e)?;
         let ours = (own(p.rollout, p.model), own(q.rollout, q.model));
         // The weight is -r in a loss, so what is rewarded has a minus.
         let (to, help) = match (ours, sign) {
-            ((true, false), Sign::Minus) => (
-                q,
-                "subtract the penalty from the reward: `r - beta * kl`".to_string(),
-            ),
+            ((true, false), Sign::Minus) => (q, "subtract the penalty from the reward: `r - beta * kl`".to_string()),
             ((false, true), Sign::Plus) if p.rollout == q.rollout => {
                 let (p, q) = (analysis.value_name(p.value), analysis.value_name(q.value));
                 let help = format!("a KL takes the sampling policy first: `k1({q}, {p})`");
@@ -58,30 +48,18 @@ fn in_reward(analysis: &Analysis, train: &Train, signs: &Signs) -> Option<Diagno
             }
             _ => return None,
         };
-        Some(rewarded(
-            analysis,
-            train,
-            *e,
-            analysis.value_name(to.value),
-            help,
-        ))
+        Some(rewarded(analysis, train, *e, analysis.value_name(to.value), help))
     })
 }
 
 fn rewarded(analysis: &Analysis, train: &Train, e: ExprRef, to: &str, help: String) -> Diagnostic {
     let name = analysis.model_name(train.model);
-    let message =
-        format!("this rewards `{name}` for moving away from `{to}`: the KL has the wrong sign");
+    let message = format!("this rewards `{name}` for moving away from `{to}`: the KL has the wrong sign");
     Diagnostic::warning("M127", analysis.home(e), message).help(help)
 }
 
 /// The two sides of a log-ratio or of an estimator made of one.
-pub(super) fn distance(
-    analysis: &Analysis,
-    e: ExprRef,
-) -> Option<(super::analysis::Logp, super::analysis::Logp)> {
+pub(super) fn distance(analysis: &Analysis, e: ExprRef) -> Option<(super::analysis::Logp, super::analysis::Logp)> {
     let difference = matches!(analysis.graph.expr(e).op, Op::Binary(Binary::Sub));
-    analysis
-        .kl(e)
-        .or_else(|| analysis.log_ratio(e).filter(|_| difference))
+    analysis.kl(e).or_else(|| analysis.log_ratio(e).filter(|_| difference))
 }

@@ -6,18 +6,12 @@ use super::analysis::Analysis;
 use super::signs::{Sign, Signs};
 use super::slopes::{FAR, NEAR, TOKENS, slope};
 use crate::diag::Diagnostic;
-use crate::graph::{
-    Binary, ExprRef, ForwardOutput, NodeKind, Op, Reduce, RolloutId, TextOp, Train,
-};
+use crate::graph::{Binary, ExprRef, ForwardOutput, NodeKind, Op, Reduce, RolloutId, TextOp, Train};
 use crate::source::Span;
 
 pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
     let trains = analysis.trains();
-    trains
-        .filter_map(|(train, span)| {
-            of(analysis, train, span).or_else(|| references(analysis, train, span))
-        })
-        .collect()
+    trains.filter_map(|(train, span)| of(analysis, train, span).or_else(|| references(analysis, train, span))).collect()
 }
 
 /// What data sets call the two sides.
@@ -44,9 +38,7 @@ fn of(analysis: &Analysis, train: &Train, span: Span) -> Option<Diagnostic> {
         let mut found = signs.loss.iter().filter(move |(_, s)| **s == sign);
         found.find_map(|(e, _)| side(analysis, train, *e))
     };
-    let (raised, lowered) = side(Sign::Minus)
-        .zip(side(Sign::Plus))
-        .or_else(|| by_slopes(analysis, train))?;
+    let (raised, lowered) = side(Sign::Minus).zip(side(Sign::Plus)).or_else(|| by_slopes(analysis, train))?;
     if raised.output != lowered.output {
         return None;
     }
@@ -66,8 +58,7 @@ fn by_slopes(analysis: &Analysis, train: &Train) -> Option<(Side, Side)> {
         Some((side, if is_trend { near } else { 0.0 }))
     });
     let mut sides: [(Side, f64); 2] = sides.collect::<Vec<_>>().try_into().ok()?;
-    let is_rejected =
-        |side: &Side| column(analysis, side.text).is_some_and(|name| is_named(name, REJECTED));
+    let is_rejected = |side: &Side| column(analysis, side.text).is_some_and(|name| is_named(name, REJECTED));
     sides.sort_by_key(|(side, slope)| (*slope > -FLAT, !is_rejected(side)));
     let [(raised, up), (lowered, down)] = sides;
     (up < -FLAT && (down > FLAT || is_rejected(&raised))).then_some((raised, lowered))
@@ -79,19 +70,15 @@ fn references(analysis: &Analysis, train: &Train, statement: Span) -> Option<Dia
         return None;
     }
     let live = Analysis::live_values(train);
-    let logps = analysis.leaves(train.loss).into_iter().filter_map(|v| {
-        Some((
-            analysis.logps.get(&v)?,
-            slope(analysis, train.loss, v, NEAR)?,
-        ))
-    });
+    let logps = analysis
+        .leaves(train.loss)
+        .into_iter()
+        .filter_map(|v| Some((analysis.logps.get(&v)?, slope(analysis, train.loss, v, NEAR)?)));
     let (own, fixed): (Vec<_>, Vec<_>) = logps
         .filter(|(logp, slope)| slope.abs() > FLAT || !live.contains(&logp.value))
         .partition(|(logp, _)| live.contains(&logp.value));
     fixed.iter().find_map(|(reference, slope)| {
-        let (_, own) = own
-            .iter()
-            .find(|(logp, _)| logp.rollout == reference.rollout)?;
+        let (_, own) = own.iter().find(|(logp, _)| logp.rollout == reference.rollout)?;
         let (name, ratio) = (analysis.value_name(reference.value), -slope / own);
         let (message, help) = if slope.abs() < FLAT && fixed.len() == 1 {
             (
@@ -100,21 +87,13 @@ fn references(analysis: &Analysis, train: &Train, statement: Span) -> Option<Dia
             )
         } else if *slope > FLAT && *own > 0.0 {
             (
-                format!(
-                    "`{name}` is on the wrong side: it is not subtracted from its own response"
-                ),
+                format!("`{name}` is on the wrong side: it is not subtracted from its own response"),
                 "the margin is `(win - ref_win) - (lose - ref_lose)`",
             )
         } else if (ratio.ln().abs() - TOKENS.ln()).abs() < 1e-3 {
-            let (theirs, ours) = if ratio > 1.0 {
-                ("sum", "mean")
-            } else {
-                ("mean", "sum")
-            };
+            let (theirs, ours) = if ratio > 1.0 { ("sum", "mean") } else { ("mean", "sum") };
             (
-                format!(
-                    "`{name}` is reduced over tokens by {theirs}, but the trained model by {ours}"
-                ),
+                format!("`{name}` is reduced over tokens by {theirs}, but the trained model by {ours}"),
                 "subtract first, then reduce: `mean(lp - ref, T)`",
             )
         } else {
@@ -125,9 +104,7 @@ fn references(analysis: &Analysis, train: &Train, statement: Span) -> Option<Dia
 }
 
 fn is_named(column: &str, words: &str) -> bool {
-    column
-        .split('_')
-        .any(|part| words.split(' ').any(|word| word == part))
+    column.split('_').any(|part| words.split(' ').any(|word| word == part))
 }
 
 fn side(analysis: &Analysis, train: &Train, at: ExprRef) -> Option<Side> {
@@ -144,21 +121,9 @@ fn side(analysis: &Analysis, train: &Train, at: ExprRef) -> Option<Side> {
     analysis.graph.dag.order().find_map(|id| {
         let node = analysis.graph.dag.node(id);
         match &node.kind {
-            NodeKind::Answer {
-                prompt,
-                chat,
-                text,
-                rollout: made,
-                ..
-            } if *made == rollout => Some(Side {
-                at,
-                output,
-                rollout,
-                prompt: *prompt,
-                chat: *chat,
-                text: *text,
-                span: node.span,
-            }),
+            NodeKind::Answer { prompt, chat, text, rollout: made, .. } if *made == rollout => {
+                Some(Side { at, output, rollout, prompt: *prompt, chat: *chat, text: *text, span: node.span })
+            }
             _ => None,
         }
     })
@@ -177,24 +142,12 @@ fn column<'f>(analysis: &'f Analysis, text: ExprRef) -> Option<&'f str> {
     }
 }
 
-fn swapped(
-    analysis: &Analysis,
-    train: &Train,
-    statement: Span,
-    raised: &Side,
-    lowered: &Side,
-) -> Option<Diagnostic> {
-    let columns = (
-        column(analysis, raised.text)?,
-        column(analysis, lowered.text)?,
-    );
+fn swapped(analysis: &Analysis, train: &Train, statement: Span, raised: &Side, lowered: &Side) -> Option<Diagnostic> {
+    let columns = (column(analysis, raised.text)?, column(analysis, lowered.text)?);
     if !is_named(columns.0, REJECTED) || !is_named(columns.1, CHOSEN) {
         return None;
     }
-    let message = format!(
-        "this loss raises `{}` and lowers `{}`",
-        columns.0, columns.1
-    );
+    let message = format!("this loss raises `{}` and lowers `{}`", columns.0, columns.1);
     // Where the two meet, and which of them comes first there.
     let meet = analysis.parts(train.loss).into_iter().find_map(|e| {
         let expr = analysis.graph.expr(e);
@@ -220,15 +173,10 @@ fn same(analysis: &Analysis, raised: &Side, lowered: &Side) -> Option<Diagnostic
     if raised.text != lowered.text || raised.prompt != lowered.prompt {
         return None;
     }
-    let later = if raised.span.lo < lowered.span.lo {
-        lowered
-    } else {
-        raised
-    };
+    let later = if raised.span.lo < lowered.span.lo { lowered } else { raised };
     let name = column(analysis, later.text).unwrap_or("response");
     let at = analysis.word(later.span, name).unwrap_or(later.span);
-    let message =
-        format!("both sides of this preference are `{name}`, so there is nothing to prefer");
+    let message = format!("both sides of this preference are `{name}`, so there is nothing to prefer");
     let d = Diagnostic::warning("M128", at, message);
     Some(d.help("one side is the chosen response, the other the rejected one"))
 }
@@ -249,47 +197,27 @@ fn templates(analysis: &Analysis, raised: &Side, lowered: &Side) -> Option<Diagn
         name(without)
     );
     let d = Diagnostic::warning("M128", at, message);
-    Some(d.help(format!(
-        "use `chat({})` on both sides",
-        prompt.trim_matches('`')
-    )))
+    Some(d.help(format!("use `chat({})` on both sides", prompt.trim_matches('`'))))
 }
 
-fn lengths(
-    analysis: &Analysis,
-    train: &Train,
-    raised: &Side,
-    lowered: &Side,
-) -> Option<Diagnostic> {
+fn lengths(analysis: &Analysis, train: &Train, raised: &Side, lowered: &Side) -> Option<Diagnostic> {
     let parts = analysis.parts(train.loss);
     // A sum divided by its length is a mean.
-    let divides = parts
-        .iter()
-        .any(|e| matches!(analysis.graph.expr(*e).op, Op::Len(_)));
+    let divides = parts.iter().any(|e| matches!(analysis.graph.expr(*e).op, Op::Len(_)));
     if raised.output != ForwardOutput::Logp || divides {
         return None;
     }
     let taken = |side: &Side| {
         let tokens = analysis.graph.rollout(side.rollout).tokens;
-        let over = parts
-            .iter()
-            .filter_map(|e| match &analysis.graph.expr(*e).op {
-                Op::Reduce { op, axes, .. } if axes.contains(&tokens) => {
-                    Some((*op == Reduce::Mean, *e))
-                }
-                _ => None,
-            });
-        over.filter(|(_, e)| analysis.parts(*e).contains(&side.at))
-            .collect::<BTreeSet<(bool, ExprRef)>>()
+        let over = parts.iter().filter_map(|e| match &analysis.graph.expr(*e).op {
+            Op::Reduce { op, axes, .. } if axes.contains(&tokens) => Some((*op == Reduce::Mean, *e)),
+            _ => None,
+        });
+        over.filter(|(_, e)| analysis.parts(*e).contains(&side.at)).collect::<BTreeSet<(bool, ExprRef)>>()
     };
     let (a, b) = (taken(raised), taken(lowered));
-    let all = |set: &BTreeSet<(bool, ExprRef)>, mean: bool| {
-        !set.is_empty() && set.iter().all(|(m, _)| *m == mean)
-    };
-    let mean = match (
-        all(&a, true) && all(&b, false),
-        all(&a, false) && all(&b, true),
-    ) {
+    let all = |set: &BTreeSet<(bool, ExprRef)>, mean: bool| !set.is_empty() && set.iter().all(|(m, _)| *m == mean);
+    let mean = match (all(&a, true) && all(&b, false), all(&a, false) && all(&b, true)) {
         (true, _) => &a,
         (_, true) => &b,
         _ => return None,

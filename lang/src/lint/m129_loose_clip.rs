@@ -32,19 +32,10 @@ fn away_from_one(analysis: &Analysis, e: ExprRef) -> Option<Diagnostic> {
     analysis.ratio(expr.args[0])?;
     let (low, high) = (number(1)?, number(2)?);
     let (below, above) = (1.0 - low, high - 1.0);
-    if below >= 0.7
-        && below != 1.0
-        && (above > 1.0 && above <= 1.5 || (below - above).abs() < 1e-9)
-        && below < 100.0
-    {
-        let message = format!(
-            "this lets a ratio go from {} to {}",
-            low as f32, high as f32
-        );
+    if below >= 0.7 && below != 1.0 && (above > 1.0 && above <= 1.5 || (below - above).abs() < 1e-9) && below < 100.0 {
+        let message = format!("this lets a ratio go from {} to {}", low as f32, high as f32);
         let d = Diagnostic::warning("M129", analysis.home(e), message);
-        return Some(d.help(
-            "`clip` and `hi` are distances from 1: for the limits 0.8 and 1.28, pass 0.2 and 0.28",
-        ));
+        return Some(d.help("`clip` and `hi` are distances from 1: for the limits 0.8 and 1.28, pass 0.2 and 0.28"));
     }
     if low <= 1.0 && 1.0 <= high {
         return None;
@@ -62,30 +53,15 @@ fn optimistic(analysis: &Analysis, e: ExprRef, sign: Sign) -> Option<Diagnostic>
         (Op::Binary(Binary::Min), Sign::Plus) => ("max", "smaller"),
         _ => return None,
     };
-    let (a, b) = (
-        surrogate(analysis, expr.args[0])?,
-        surrogate(analysis, expr.args[1])?,
-    );
+    let (a, b) = (surrogate(analysis, expr.args[0])?, surrogate(analysis, expr.args[1])?);
     if a.0 != b.0 || a.1 == b.1 {
         return None;
     }
-    if analysis
-        .word(analysis.home(e), "min")
-        .or(analysis.word(analysis.home(e), "max"))
-        .is_none()
-    {
-        let d = Diagnostic::warning(
-            "M129",
-            analysis.home(e),
-            "this clipped term has the wrong sign in the loss",
-        );
-        return Some(
-            d.help("an objective is subtracted from what `minimize` takes, and a loss is added"),
-        );
+    if analysis.word(analysis.home(e), "min").or(analysis.word(analysis.home(e), "max")).is_none() {
+        let d = Diagnostic::warning("M129", analysis.home(e), "this clipped term has the wrong sign in the loss");
+        return Some(d.help("an objective is subtracted from what `minimize` takes, and a loss is added"));
     }
-    let message = format!(
-        "taking the {word} of the two terms disables the clip exactly where it should apply"
-    );
+    let message = format!("taking the {word} of the two terms disables the clip exactly where it should apply");
     let d = Diagnostic::warning("M129", analysis.home(e), message);
     Some(d.help(format!(
         "use `{right}(…)`, which takes the more pessimistic term, unless it is the term's sign that is wrong"
@@ -99,9 +75,7 @@ fn surrogate(analysis: &Analysis, e: ExprRef) -> Option<((Logp, Logp), bool)> {
     }
     let expr = analysis.graph.expr(e);
     match expr.op {
-        Op::Unary(Unary::Neg) | Op::Binary(Binary::Mul) => {
-            expr.args.iter().find_map(|a| surrogate(analysis, *a))
-        }
+        Op::Unary(Unary::Neg) | Op::Binary(Binary::Mul) => expr.args.iter().find_map(|a| surrogate(analysis, *a)),
         _ => None,
     }
 }

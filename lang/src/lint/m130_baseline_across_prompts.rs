@@ -7,44 +7,26 @@ use crate::graph::{AxisSize, Binary, ExprRef, NodeKind, Op, Reduce};
 pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
     let graph = analysis.graph;
     // The responses of a group come in no order, so the k-th ones of two prompts have nothing in common.
-    let groups = graph
-        .dag
-        .order()
-        .filter_map(|id| match &graph.dag.node(id).kind {
-            NodeKind::Generate { rollout, .. } => {
-                let roll = graph.rollout(*rollout);
-                let group = roll.group?;
-                Some(
-                    roll.axes()
-                        .into_iter()
-                        .filter(move |a| *a != group)
-                        .map(move |a| (a, group)),
-                )
-            }
-            _ => None,
-        });
-    let groups: Vec<_> = groups
-        .flatten()
-        .filter(|(_, g)| graph.axis(*g).size != AxisSize::Fixed(1))
-        .collect();
+    let groups = graph.dag.order().filter_map(|id| match &graph.dag.node(id).kind {
+        NodeKind::Generate { rollout, .. } => {
+            let roll = graph.rollout(*rollout);
+            let group = roll.group?;
+            Some(roll.axes().into_iter().filter(move |a| *a != group).map(move |a| (a, group)))
+        }
+        _ => None,
+    });
+    let groups: Vec<_> = groups.flatten().filter(|(_, g)| graph.axis(*g).size != AxisSize::Fixed(1)).collect();
     let mut found: Vec<Diagnostic> = vec![];
     for (i, expr) in graph.exprs.iter().enumerate() {
         let (Op::Binary(Binary::Sub), [x, mean]) = (&expr.op, &expr.args[..]) else {
             continue;
         };
         let below = graph.expr(*mean);
-        let Op::Reduce {
-            op: Reduce::Mean,
-            axes,
-            ..
-        } = &below.op
-        else {
+        let Op::Reduce { op: Reduce::Mean, axes, .. } = &below.op else {
             continue;
         };
         let left = &below.ty.axes;
-        let across = groups
-            .iter()
-            .find(|(rows, group)| axes.contains(rows) && left.contains(group));
+        let across = groups.iter().find(|(rows, group)| axes.contains(rows) && left.contains(group));
         let Some((rows, group)) = across.filter(|_| below.args[0] == *x) else {
             continue;
         };
@@ -55,7 +37,9 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
                 analysis.home(ExprRef(i as u32)),
                 format!("over `{rows}` this compares responses to different prompts"),
             )
-            .help(format!("reduce over `{group}` for a baseline per prompt, or over `[{rows}, {group}]` for one per batch")),
+            .help(format!(
+                "reduce over `{group}` for a baseline per prompt, or over `[{rows}, {group}]` for one per batch"
+            )),
         );
     }
     found

@@ -18,18 +18,15 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
     let calls = analysis.graph.dag.order().filter_map(|id| {
         let node = analysis.graph.dag.node(id);
         match &node.kind {
-            NodeKind::Generate {
-                model,
-                chat,
-                prompt,
-                ..
-            } if analysis.graph.continued(*prompt).is_none() => Some(Call {
-                model: *model,
-                step: node.scope == Scope::Step,
-                chat: *chat,
-                prompt: *prompt,
-                span: node.span,
-            }),
+            NodeKind::Generate { model, chat, prompt, .. } if analysis.graph.continued(*prompt).is_none() => {
+                Some(Call {
+                    model: *model,
+                    step: node.scope == Scope::Step,
+                    chat: *chat,
+                    prompt: *prompt,
+                    span: node.span,
+                })
+            }
             _ => None,
         }
     });
@@ -42,29 +39,20 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
         let other = others.find(|c| c.chat).filter(|_| same)?;
         Some((call, other))
     });
-    lone.map(|(call, other)| told(analysis, call, other))
-        .chain(systems(analysis))
-        .collect()
+    lone.map(|(call, other)| told(analysis, call, other)).chain(systems(analysis)).collect()
 }
 
 /// An evaluation that differs from all prompts of the step in its `system:` message.
 fn systems(analysis: &Analysis) -> Vec<Diagnostic> {
     let graph = analysis.graph;
     let calls = analysis.prompts().filter_map(|(node, prompt)| {
-        let (NodeKind::Generate {
-            model, chat: true, ..
-        }
-        | NodeKind::Answer {
-            model, chat: true, ..
-        }) = node.kind
+        let (NodeKind::Generate { model, chat: true, .. } | NodeKind::Answer { model, chat: true, .. }) = node.kind
         else {
             return None;
         };
         // A judge's prompt is another matter, and a chat of the data may have its own system message.
-        let is_question = analysis
-            .leaves(prompt)
-            .iter()
-            .all(|v| analysis.is_column(*v) && graph.value(*v).ty.elem != Elem::Chat);
+        let is_question =
+            analysis.leaves(prompt).iter().all(|v| analysis.is_column(*v) && graph.value(*v).ty.elem != Elem::Chat);
         is_question.then(|| {
             (
                 node,
@@ -86,15 +74,9 @@ fn systems(analysis: &Analysis) -> Vec<Diagnostic> {
         .iter()
         .filter_map(|&(node, model, has)| {
             // A message that is not constant may be any.
-            let alike = |a: Option<Option<&String>>, b| {
-                a == b || a.zip(b).is_some_and(|(a, b)| a.and(b).is_none())
-            };
+            let alike = |a: Option<Option<&String>>, b| a == b || a.zip(b).is_some_and(|(a, b)| a.and(b).is_none());
             let mut own = step.iter().filter(|call| call.1 == model);
-            if own.clone().any(|call| {
-                evals
-                    .iter()
-                    .any(|eval| eval.1 == model && alike(call.2, eval.2))
-            }) {
+            if own.clone().any(|call| evals.iter().any(|eval| eval.1 == model && alike(call.2, eval.2))) {
                 return None;
             }
             let (trained, theirs) = own.next().map(|call| (call.0.span, call.2))?;

@@ -12,10 +12,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
             continue;
         };
         let beginning = analysis.graph.expr(analysis.bound(*prompt));
-        let begins = matches!(
-            beginning.op,
-            Op::OnText(TextOp::CommonPrefix | TextOp::Opening)
-        );
+        let begins = matches!(beginning.op, Op::OnText(TextOp::CommonPrefix | TextOp::Opening));
         let whole = analysis.bound(*text);
         if !begins || !beginning.args.iter().any(|a| analysis.bound(*a) == whole) {
             continue;
@@ -30,9 +27,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
             Diagnostic::warning(
                 "M132",
                 at,
-                format!(
-                    "`{text}` begins with the prompt, which would be learnt as part of the response"
-                ),
+                format!("`{text}` begins with the prompt, which would be learnt as part of the response"),
             )
             .help(format!("`remove_prefix({text}, {p})` removes the prompt")),
         );

@@ -23,13 +23,9 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
         own.dedup();
         if let Some(pair) = own.windows(2).find(|pair| pair[0].0 == pair[1].0) {
             let name = &graph.rollout(pair[0].0).name;
-            let message = format!(
-                "`{name}.reward` is the sum of `{name}.turn_reward`, so this counts it twice"
-            );
+            let message = format!("`{name}.reward` is the sum of `{name}.turn_reward`, so this counts it twice");
             let d = Diagnostic::warning("M133", analysis.home(ExprRef(i as u32)), message);
-            return vec![d.help(format!(
-                "use `{name}.turn_reward` alone; it includes the final reward"
-            ))];
+            return vec![d.help(format!("use `{name}.turn_reward` alone; it includes the final reward"))];
         }
         terms.push(own);
     }

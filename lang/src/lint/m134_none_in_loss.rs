@@ -9,15 +9,9 @@ use crate::graph::{Elem, ExprRef, NodeKind, Op, Reduce, TextOp, Unary, ValueId};
 pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
     let graph = analysis.graph;
     let causes = causes(analysis, &pooled_causes(analysis));
-    let mut reached: Vec<(ExprRef, Option<ExprRef>, &str)> = analysis
-        .trains()
-        .map(|(train, _)| (train.loss, train.condition, "the loss"))
-        .collect();
-    reached.extend(
-        analysis
-            .prompts()
-            .map(|(_, prompt)| (prompt, None, "a prompt")),
-    );
+    let mut reached: Vec<(ExprRef, Option<ExprRef>, &str)> =
+        analysis.trains().map(|(train, _)| (train.loss, train.condition, "the loss")).collect();
+    reached.extend(analysis.prompts().map(|(_, prompt)| (prompt, None, "a prompt")));
     for id in graph.dag.order() {
         if let NodeKind::Next { expr, .. } = graph.dag.node(id).kind {
             reached.push((expr, None, "a state"));
@@ -26,22 +20,15 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
     let (mut found, mut told) = (vec![], BTreeSet::new());
     for (root, condition, what) in reached {
         for cause in &causes[root.0 as usize] {
-            if condition.is_some_and(|condition| graph.unfolded(condition).contains(cause))
-                || !told.insert(*cause)
-            {
+            if condition.is_some_and(|condition| graph.unfolded(condition).contains(cause)) || !told.insert(*cause) {
                 continue;
             }
-            let (lacks, value) = if graph.expr(*cause).ty.elem == Elem::Text {
-                ("match", "\"\"")
-            } else {
-                ("number", "0")
-            };
-            let message =
-                format!("without a {lacks} this is none, which reaches {what} and ends the run");
+            let (lacks, value) =
+                if graph.expr(*cause).ty.elem == Elem::Text { ("match", "\"\"") } else { ("number", "0") };
+            let message = format!("without a {lacks} this is none, which reaches {what} and ends the run");
             found.push(
-                Diagnostic::warning("M134", analysis.home(*cause), message).help(format!(
-                    "give a default as the last argument: `otherwise: {value}`"
-                )),
+                Diagnostic::warning("M134", analysis.home(*cause), message)
+                    .help(format!("give a default as the last argument: `otherwise: {value}`")),
             );
         }
     }
@@ -51,29 +38,18 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
 /// The causes that `append` passes to the columns of pools, unless its condition looks at them.
 fn pooled_causes(analysis: &Analysis) -> BTreeMap<ValueId, BTreeSet<ExprRef>> {
     let (graph, mut found) = (analysis.graph, BTreeMap::new());
-    for pair in graph
-        .kinds()
-        .flat_map(|a| graph.kinds().map(move |b| (a, b)))
-    {
+    for pair in graph.kinds().flat_map(|a| graph.kinds().map(move |b| (a, b))) {
         if let (NodeKind::Append(append), NodeKind::Load { data, columns, .. }) = pair
             && append.data == *data
         {
-            let (causes, guarded) = (
-                causes(analysis, &BTreeMap::new()),
-                graph.unfolded(append.condition),
-            );
+            let (causes, guarded) = (causes(analysis, &BTreeMap::new()), graph.unfolded(append.condition));
             for (column, value) in columns {
-                let cell = append
-                    .values
-                    .iter()
-                    .filter(|(own, ..)| own == column)
-                    .flat_map(|(_, e, _)| &causes[e.0 as usize]);
+                let cell =
+                    append.values.iter().filter(|(own, ..)| own == column).flat_map(|(_, e, _)| &causes[e.0 as usize]);
                 found.insert(
                     *value,
                     cell.copied()
-                        .filter(|e| {
-                            !guarded.contains(e) && !guards_text(analysis, append.condition, *e)
-                        })
+                        .filter(|e| !guarded.contains(e) && !guards_text(analysis, append.condition, *e))
                         .collect(),
                 );
             }
@@ -83,62 +59,36 @@ fn pooled_causes(analysis: &Analysis) -> BTreeMap<ValueId, BTreeSet<ExprRef>> {
 }
 
 /// For every expression, the readings of generated text by which it may be none.
-fn causes(
-    analysis: &Analysis,
-    pooled: &BTreeMap<ValueId, BTreeSet<ExprRef>>,
-) -> Vec<BTreeSet<ExprRef>> {
+fn causes(analysis: &Analysis, pooled: &BTreeMap<ValueId, BTreeSet<ExprRef>>) -> Vec<BTreeSet<ExprRef>> {
     let graph = analysis.graph;
     let mut causes: Vec<BTreeSet<ExprRef>> = vec![];
     for (e, expr) in (0..).map(ExprRef).zip(&graph.exprs) {
         let of = |args: &[ExprRef]| -> BTreeSet<ExprRef> {
-            args.iter()
-                .filter_map(|arg| causes.get(arg.0 as usize))
-                .flatten()
-                .copied()
-                .collect()
+            args.iter().filter_map(|arg| causes.get(arg.0 as usize)).flatten().copied().collect()
         };
         // A condition that looks at it is taken to be its guard.
         let unless_asked = |condition: ExprRef| {
             let mut own = of(&expr.args);
-            own.retain(|cause| {
-                !graph.unfolded(condition).contains(cause)
-                    && !guards_text(analysis, condition, *cause)
-            });
+            own.retain(|cause| !graph.unfolded(condition).contains(cause) && !guards_text(analysis, condition, *cause));
             own
         };
         causes.push(match expr.op {
             _ if expr.ty.elem == Elem::Bool => BTreeSet::new(),
-            Op::OnText(TextOp::Number | TextOp::LastNumber | TextOp::Extract)
-                if may_fail(analysis, e) =>
-            {
-                [e].into()
-            }
-            Op::Value(v) => pooled
-                .get(&v)
-                .cloned()
-                .unwrap_or_else(|| of(analysis.definition(v).as_slice())),
+            Op::OnText(TextOp::Number | TextOp::LastNumber | TextOp::Extract) if may_fail(analysis, e) => [e].into(),
+            Op::Value(v) => pooled.get(&v).cloned().unwrap_or_else(|| of(analysis.definition(v).as_slice())),
             Op::Select => {
                 // A comparison with none is false, so none takes the `else`.
-                let is_negated = graph.unfolded(expr.args[0]).iter().any(|e| {
-                    matches!(
-                        graph.expr(*e).op,
-                        Op::Unary(Unary::Not)
-                            | Op::Reduce {
-                                op: Reduce::Count,
-                                ..
-                            }
-                    )
-                });
+                let is_negated = graph
+                    .unfolded(expr.args[0])
+                    .iter()
+                    .any(|e| matches!(graph.expr(*e).op, Op::Unary(Unary::Not) | Op::Reduce { op: Reduce::Count, .. }));
                 &unless_asked(expr.args[0]) | &of(if is_negated { &[] } else { &expr.args[2..] })
             }
             Op::Restrict(_) => unless_asked(expr.args[1]),
             Op::Top { .. } => of(&expr.args[..1]),
-            Op::Len(_)
-            | Op::Reduce {
-                op: Reduce::Count | Reduce::Argmax,
-                ..
+            Op::Len(_) | Op::Reduce { op: Reduce::Count | Reduce::Argmax, .. } | Op::OnText(TextOp::Reply) => {
+                BTreeSet::new()
             }
-            | Op::OnText(TextOp::Reply) => BTreeSet::new(),
             _ => of(&expr.args),
         });
     }
@@ -146,19 +96,12 @@ fn causes(
 }
 
 fn may_fail(analysis: &Analysis, e: ExprRef) -> bool {
-    let pattern = analysis
-        .graph
-        .expr(e)
-        .args
-        .get(1)
-        .map(|p| &analysis.graph.expr(*p).op);
-    let always_matches = || matches!(pattern, Some(Op::Text(p)) if regex::Regex::new(p).is_ok_and(|regex| regex.is_match("")));
+    let pattern = analysis.graph.expr(e).args.get(1).map(|p| &analysis.graph.expr(*p).op);
+    let always_matches =
+        || matches!(pattern, Some(Op::Text(p)) if regex::Regex::new(p).is_ok_and(|regex| regex.is_match("")));
     // `number(extract(t, "([0-9]+)", otherwise: "0"))`
-    let text = analysis
-        .graph
-        .expr(analysis.bound(analysis.graph.expr(e).args[0]));
-    if text.op == Op::Select
-        && matches!(&analysis.graph.expr(text.args[2]).op, Op::Text(t) if t.parse::<f64>().is_ok())
+    let text = analysis.graph.expr(analysis.bound(analysis.graph.expr(e).args[0]));
+    if text.op == Op::Select && matches!(&analysis.graph.expr(text.args[2]).op, Op::Text(t) if t.parse::<f64>().is_ok())
     {
         return false;
     }

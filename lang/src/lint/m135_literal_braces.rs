@@ -10,12 +10,10 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
     let graph = analysis.graph;
     let is_name = |word: &str| {
         let base = word.split('.').next().unwrap_or(word);
-        let columns = graph.data.iter().flat_map(|data| {
-            data.columns
-                .iter()
-                .flat_map(|c| [&c.name, &c.source])
-                .chain([&data.name])
-        });
+        let columns = graph
+            .data
+            .iter()
+            .flat_map(|data| data.columns.iter().flat_map(|c| [&c.name, &c.source]).chain([&data.name]));
         columns
             .chain(graph.rollouts.iter().map(|r| &r.name))
             .chain(graph.params.iter().map(|p| &p.name))
@@ -29,11 +27,8 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
             && !read.is_empty()
             && read.iter().all(|v| analysis.is_column(*v))
     });
-    let parts: BTreeSet<_> = analysis
-        .prompts()
-        .flat_map(|(node, _)| node.kind.exprs())
-        .flat_map(|e| graph.unfolded(e))
-        .collect();
+    let parts: BTreeSet<_> =
+        analysis.prompts().flat_map(|(node, _)| node.kind.exprs()).flat_map(|e| graph.unfolded(e)).collect();
     parts
         .into_iter()
         .filter_map(|e| {
@@ -42,12 +37,9 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
             };
             let name = text.match_indices('{').find_map(|(at, _)| {
                 // `\boxed{answer}` is LaTeX.
-                let is_argument = text[..at]
-                    .trim_end_matches(char::is_alphabetic)
-                    .ends_with('\\');
-                Some(text[at + 1..].split_once('}')?.0.trim()).filter(|word| {
-                    !is_argument && is_name(word) && !(*word == "answer" && shows_form)
-                })
+                let is_argument = text[..at].trim_end_matches(char::is_alphabetic).ends_with('\\');
+                Some(text[at + 1..].split_once('}')?.0.trim())
+                    .filter(|word| !is_argument && is_name(word) && !(*word == "answer" && shows_form))
             })?;
             let d = Diagnostic::warning(
                 "M135",

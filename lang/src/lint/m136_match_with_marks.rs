@@ -13,11 +13,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
         if !is_number && expr.op != Op::Binary(Binary::Eq) {
             continue;
         }
-        let patterns: Vec<ExprRef> = expr
-            .args
-            .iter()
-            .filter_map(|arg| pattern(analysis, *arg))
-            .collect();
+        let patterns: Vec<ExprRef> = expr.args.iter().filter_map(|arg| pattern(analysis, *arg)).collect();
         let [pattern] = patterns[..] else {
             continue;
         };
@@ -29,19 +25,10 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
         };
         let always = literals(first_group(&regex).unwrap_or(&regex));
         let is_mark = |c: char| "<>#:=".contains(c) || c.is_ascii_alphabetic() && !"eE".contains(c);
-        let meets_column = || {
-            expr.args
-                .iter()
-                .any(|arg| analysis.leaves(*arg).iter().any(|v| analysis.is_column(*v)))
-        };
+        let meets_column = || expr.args.iter().any(|arg| analysis.leaves(*arg).iter().any(|v| analysis.is_column(*v)));
         let then = match is_number {
             true if always.contains(is_mark) => "it is never a number",
-            false
-                if ["</", "\\boxed", "####", ": "]
-                    .iter()
-                    .any(|mark| always.contains(mark))
-                    && meets_column() =>
-            {
+            false if ["</", "\\boxed", "####", ": "].iter().any(|mark| always.contains(mark)) && meets_column() => {
                 "it never equals a plain answer"
             }
             _ => continue,
@@ -51,7 +38,9 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
             analysis.home(pattern),
             format!("the extracted text includes its delimiters, so {then}"),
         );
-        found.push(d.help("`extract` returns the first capture group, or else the whole match: put `(…)` around the part to extract"));
+        found.push(d.help(
+            "`extract` returns the first capture group, or else the whole match: put `(…)` around the part to extract",
+        ));
     }
     found.dedup();
     found
@@ -80,11 +69,7 @@ fn literals(regex: &Hir) -> String {
     match regex.kind() {
         HirKind::Literal(bytes) => String::from_utf8_lossy(&bytes.0).into(),
         HirKind::Repetition(repeated) if repeated.min == 0 => String::new(),
-        HirKind::Alternation(all)
-            if all
-                .iter()
-                .all(|one| literals(one).contains(char::is_alphabetic)) =>
-        {
+        HirKind::Alternation(all) if all.iter().all(|one| literals(one).contains(char::is_alphabetic)) => {
             literals(&all[0])
         }
         HirKind::Alternation(_) => String::new(),

@@ -4,9 +4,7 @@ use std::collections::BTreeSet;
 
 use super::analysis::Analysis;
 use crate::diag::Diagnostic;
-use crate::graph::{
-    Binary, Elem, ExprRef, Member, NodeKind, Op, RolloutId, Selection, TextOp, ValueId,
-};
+use crate::graph::{Binary, Elem, ExprRef, Member, NodeKind, Op, RolloutId, Selection, TextOp, ValueId};
 
 pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
     analysis.prompts().filter_map(|(node, prompt)| {
@@ -26,14 +24,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
 }
 
 /// What data sets call the right answer.
-const ANSWERS: [&str; 6] = [
-    "answer",
-    "solution",
-    "ground_truth",
-    "gold",
-    "target",
-    "label",
-];
+const ANSWERS: [&str; 6] = ["answer", "solution", "ground_truth", "gold", "target", "label"];
 
 /// The columns whose text is in a prompt.
 fn shown(analysis: &Analysis, prompt: ExprRef) -> BTreeSet<ValueId> {
@@ -52,16 +43,11 @@ fn shown(analysis: &Analysis, prompt: ExprRef) -> BTreeSet<ValueId> {
 }
 
 fn reads(analysis: &Analysis, e: ExprRef, rollout: RolloutId) -> bool {
-    analysis
-        .leaves(e)
-        .iter()
-        .any(|v| analysis.member(*v) == Some((rollout, Member::Text)))
+    analysis.leaves(e).iter().any(|v| analysis.member(*v) == Some((rollout, Member::Text)))
 }
 
 fn is_compared(analysis: &Analysis, rollout: RolloutId, column: ValueId) -> bool {
-    let meet = |a: ExprRef, b: ExprRef| {
-        reads(analysis, a, rollout) && analysis.leaves(b) == [column].into()
-    };
+    let meet = |a: ExprRef, b: ExprRef| reads(analysis, a, rollout) && analysis.leaves(b) == [column].into();
     analysis.graph.exprs.iter().any(|e| {
         matches!(
             e.op,
@@ -72,17 +58,11 @@ fn is_compared(analysis: &Analysis, rollout: RolloutId, column: ValueId) -> bool
 }
 
 fn is_scored(analysis: &Analysis, rollout: RolloutId, column: ValueId) -> bool {
-    analysis
-        .graph
-        .dag
-        .order()
-        .any(|id| match &analysis.graph.dag.node(id).kind {
-            NodeKind::Reward { args, .. } => {
-                args.iter().any(|arg| reads(analysis, *arg, rollout))
-                    && args
-                        .iter()
-                        .any(|arg| analysis.leaves(*arg).contains(&column))
-            }
-            _ => false,
-        })
+    analysis.graph.dag.order().any(|id| match &analysis.graph.dag.node(id).kind {
+        NodeKind::Reward { args, .. } => {
+            args.iter().any(|arg| reads(analysis, *arg, rollout))
+                && args.iter().any(|arg| analysis.leaves(*arg).contains(&column))
+        }
+        _ => false,
+    })
 }

@@ -8,19 +8,10 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
     analysis
         .prompts()
         .filter_map(|(node, _)| {
-            let NodeKind::Generate {
-                rollout,
-                sampling,
-                with: None,
-                ..
-            } = &node.kind
-            else {
+            let NodeKind::Generate { rollout, sampling, with: None, .. } = &node.kind else {
                 return None;
             };
-            let size = analysis
-                .graph
-                .most(analysis.graph.rollout(*rollout).group?)
-                .filter(|size| *size > 1)?;
+            let size = analysis.graph.most(analysis.graph.rollout(*rollout).group?).filter(|size| *size > 1)?;
             let cause = match (sampling.temperature, sampling.top_k) {
                 (0.0, _) => "temperature: 0",
                 (_, Some(1)) => "top_k: 1",
@@ -31,9 +22,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
                 node.span,
                 format!("with `{cause}` all {size} responses to a prompt are identical"),
             );
-            Some(d.help(
-                "remove it to sample different responses, or drop the group axis to sample only one",
-            ))
+            Some(d.help("remove it to sample different responses, or drop the group axis to sample only one"))
         })
         .collect()
 }

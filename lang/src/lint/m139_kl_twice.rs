@@ -14,17 +14,10 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
             let signs = Signs::new(analysis, train);
             let to_other = |e: &ExprRef| Some((*e, reference(analysis, *e, train.model)?));
             let (in_reward, to) = signs.weights.keys().find_map(to_other)?;
-            let paid = signs
-                .loss
-                .iter()
-                .filter(|(e, sign)| signs.is_live(**e) && **sign == Sign::Plus);
-            let (in_loss, _) = paid
-                .filter_map(|(e, _)| to_other(e))
-                .find(|(_, model)| *model == to)?;
-            let message = format!(
-                "the KL to `{}` counts twice: in the reward and here in the loss",
-                analysis.model_name(to)
-            );
+            let paid = signs.loss.iter().filter(|(e, sign)| signs.is_live(**e) && **sign == Sign::Plus);
+            let (in_loss, _) = paid.filter_map(|(e, _)| to_other(e)).find(|(_, model)| *model == to)?;
+            let message =
+                format!("the KL to `{}` counts twice: in the reward and here in the loss", analysis.model_name(to));
             Some(
                 Diagnostic::warning("M139", analysis.home(in_loss), message)
                     .label(analysis.home(in_reward), "in the reward")
@@ -38,20 +31,12 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
 fn reference(analysis: &Analysis, e: ExprRef, trained: ModelId) -> Option<ModelId> {
     let graph = analysis.graph;
     if let Op::OverVocabulary(..) = graph.expr(e).op {
-        let passes = analysis.values_in(e).into_iter().filter_map(|v| {
-            graph
-                .dag
-                .node(*analysis.makers.get(&v)?)
-                .kind
-                .forwards()
-                .first()
-        });
-        return passes
-            .map(|pass| pass.model)
-            .find(|model| *model != trained);
+        let passes = analysis
+            .values_in(e)
+            .into_iter()
+            .filter_map(|v| graph.dag.node(*analysis.makers.get(&v)?).kind.forwards().first());
+        return passes.map(|pass| pass.model).find(|model| *model != trained);
     }
     let (p, q) = distance(analysis, e)?;
-    [p.model, q.model]
-        .into_iter()
-        .find(|model| *model != trained)
+    [p.model, q.model].into_iter().find(|model| *model != trained)
 }

@@ -6,17 +6,10 @@ use crate::diag::Diagnostic;
 use crate::graph::{Binary, ExprRef, Op, Reduce, Unary};
 
 pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
-    if !analysis
-        .graph
-        .exprs
-        .iter()
-        .any(|e| matches!(e.op, Op::OverVocabulary(..)))
-    {
+    if !analysis.graph.exprs.iter().any(|e| matches!(e.op, Op::OverVocabulary(..))) {
         return vec![];
     }
-    let terms = analysis
-        .trains()
-        .flat_map(|(train, _)| Signs::new(analysis, train).loss);
+    let terms = analysis.trains().flat_map(|(train, _)| Signs::new(analysis, train).loss);
     terms
         .filter_map(|(e, sign)| {
             let d = Diagnostic::warning("M140", analysis.home(e), mistake(analysis, e, sign)?);
@@ -35,29 +28,18 @@ fn mistake(analysis: &Analysis, e: ExprRef, sign: Sign) -> Option<&'static str> 
         return None;
     };
     let factors = operands(graph.expr(e).args[0], Op::Binary(Binary::Mul))?;
-    let (weight, sides) = (0..2).find_map(|i| {
-        Some((
-            factors[i],
-            operands(factors[1 - i], Op::Binary(Binary::Sub))?,
-        ))
-    })?;
+    let (weight, sides) =
+        (0..2).find_map(|i| Some((factors[i], operands(factors[1 - i], Op::Binary(Binary::Sub))?)))?;
     if sides.contains(&weight) && exponent(weight).is_none() {
         return Some("this KL is weighted by log-probabilities instead of probabilities");
     }
     let p = exponent(weight).filter(|p| sides.contains(p))?;
     if sides.iter().any(|side| analysis.logp(*side).is_some()) {
-        Some(
-            "one side of this KL covers only the sampled tokens: its `logp` has no vocabulary axis",
-        )
+        Some("one side of this KL covers only the sampled tokens: its `logp` has no vocabulary axis")
     } else if sides.iter().any(|side| exponent(*side).is_some()) {
         Some("this KL is given probabilities instead of log-probabilities")
     } else {
-        (sign
-            == if p == sides[0] {
-                Sign::Minus
-            } else {
-                Sign::Plus
-            })
-        .then_some("this loss falls as the two distributions move apart: the KL has the wrong sign")
+        (sign == if p == sides[0] { Sign::Minus } else { Sign::Plus })
+            .then_some("this loss falls as the two distributions move apart: the KL has the wrong sign")
     }
 }

@@ -8,19 +8,12 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
     let (graph, mut found) = (analysis.graph, vec![]);
     for (train, span) in analysis.trains() {
         for (pass, sampler) in analysis.stale_passes(train) {
-            let mut members = analysis
-                .origins(train.loss)
-                .into_iter()
-                .filter_map(|v| analysis.member(v));
-            if members.any(|(of, member)| {
-                member == Member::Logp && graph.maker(of) == Some(&sampler.kind)
-            }) {
+            let mut members = analysis.origins(train.loss).into_iter().filter_map(|v| analysis.member(v));
+            if members.any(|(of, member)| member == Member::Logp && graph.maker(of) == Some(&sampler.kind)) {
                 continue;
             }
             let roll = &graph.rollout(pass.rollout).name;
-            let message = format!(
-                "`{roll}` is sampled by older weights, and this loss has no importance weight"
-            );
+            let message = format!("`{roll}` is sampled by older weights, and this loss has no importance weight");
             found.push(
                 Diagnostic::warning("M141", analysis.loss_place(train, span), message)
                     .label(analysis.word(sampler.span, "stale").unwrap_or(sampler.span), "off-policy")

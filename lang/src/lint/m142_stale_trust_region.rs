@@ -12,27 +12,16 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
             // A clipped ratio that only serves as a detached weight is no trust region.
             let clips = |e: &ExprRef| {
                 graph.expr(*e).op == Op::Clamp
-                    && analysis.users[e.0 as usize]
-                        .iter()
-                        .any(|user| live[user.0 as usize])
+                    && analysis.users[e.0 as usize].iter().any(|user| live[user.0 as usize])
                     && live[e.0 as usize]
-                    && analysis.ratio(*e).is_some_and(|(_, old)| {
-                        old.rollout == pass.rollout && analysis.is_sampled(old.value)
-                    })
+                    && analysis
+                        .ratio(*e)
+                        .is_some_and(|(_, old)| old.rollout == pass.rollout && analysis.is_sampled(old.value))
             };
             let age = graph.staleness(sampler).oldest;
-            if let Some(clip) = analysis
-                .parts(train.loss)
-                .into_iter()
-                .find(clips)
-                .filter(|_| age > 1)
-            {
-                let (roll, model) = (
-                    &graph.rollout(pass.rollout).name,
-                    analysis.model_name(train.model),
-                );
-                let message =
-                    format!("this clips around weights that are up to {age} versions old");
+            if let Some(clip) = analysis.parts(train.loss).into_iter().find(clips).filter(|_| age > 1) {
+                let (roll, model) = (&graph.rollout(pass.rollout).name, analysis.model_name(train.model));
+                let message = format!("this clips around weights that are up to {age} versions old");
                 found.push(Diagnostic::hint("M142", analysis.home(clip), message).help(format!(
                     "compute `prox = logp({model}, {roll})` above `train`, and use `decoupled(lp, prox, {roll}.logp, adv)` from std.ppo"
                 )));

@@ -19,16 +19,11 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
 
 fn mistake(analysis: &Analysis, expr: &Expr) -> Option<Mistake> {
     let (subject, constant) = match expr.args[..] {
-        [a, b] if matches!(expr.op, Op::Binary(_)) && text(analysis, a).is_some() => {
-            (b, text(analysis, a)?)
-        }
+        [a, b] if matches!(expr.op, Op::Binary(_)) && text(analysis, a).is_some() => (b, text(analysis, a)?),
         [a, b]
             if matches!(expr.op, Op::OnText(TextOp::StartsWith | TextOp::EndsWith))
                 && text(analysis, a).is_some()
-                && analysis
-                    .leaves(b)
-                    .into_iter()
-                    .any(|v| analysis.is_sampled(v)) =>
+                && analysis.leaves(b).into_iter().any(|v| analysis.is_sampled(v)) =>
         {
             return Some(Mistake {
                 message: "this searches a constant for the response".into(),
@@ -38,19 +33,11 @@ fn mistake(analysis: &Analysis, expr: &Expr) -> Option<Mistake> {
         [a, b] => (a, text(analysis, b)?),
         _ => return None,
     };
-    let found = |message: String, help: &str| {
-        Some(Mistake {
-            message,
-            help: help.into(),
-        })
-    };
+    let found = |message: String, help: &str| Some(Mistake { message, help: help.into() });
     match expr.op {
         Op::OnText(op @ (TextOp::Matches | TextOp::Extract)) => {
             let hir = regex_syntax::parse(constant).ok()?;
-            let is_sampled = analysis
-                .leaves(subject)
-                .into_iter()
-                .any(|v| analysis.is_sampled(v));
+            let is_sampled = analysis.leaves(subject).into_iter().any(|v| analysis.is_sampled(v));
             let own = match op {
                 TextOp::Extract => pattern::capture_mistake(&hir),
                 _ if hir.properties().minimum_len() == Some(0)
@@ -64,41 +51,30 @@ fn mistake(analysis: &Analysis, expr: &Expr) -> Option<Mistake> {
                 }
                 _ => None,
             };
-            let general = if is_sampled {
-                pattern::mistake(constant, &hir)
-            } else {
-                pattern::tex_mistake(constant)
-            };
-            general
-                .or(own)
-                .or_else(|| wrong_case(analysis, subject, &pattern::required_text(&hir)))
+            let general = if is_sampled { pattern::mistake(constant, &hir) } else { pattern::tex_mistake(constant) };
+            general.or(own).or_else(|| wrong_case(analysis, subject, &pattern::required_text(&hir)))
         }
         Op::OnText(TextOp::Contains | TextOp::StartsWith | TextOp::EndsWith) => {
             match [".*", ".+", "\\d+", "\\s*", "\\s+", "\\w+", "[0-9]"]
                 .into_iter()
                 .find(|syntax| constant.replace("**", "").contains(syntax))
             {
-                Some(syntax) => found(
-                    format!("this looks for `{syntax}` literally"),
-                    "`matches` takes a regular expression",
-                ),
-                None if constant.contains("\times") || constant.contains("\text") => found(
-                    "`\\t` is a tab here, and begins no TeX command".into(),
-                    "make the string raw: `r\"…\"`",
-                ),
+                Some(syntax) => {
+                    found(format!("this looks for `{syntax}` literally"), "`matches` takes a regular expression")
+                }
+                None if constant.contains("\times") || constant.contains("\text") => {
+                    found("`\\t` is a tab here, and begins no TeX command".into(), "make the string raw: `r\"…\"`")
+                }
                 None => wrong_case(analysis, subject, constant),
             }
         }
         Op::Binary(Binary::Eq | Binary::Ne) => {
             let made = analysis.graph.expr(analysis.bound(subject));
             match made.op {
-                Op::OnText(TextOp::Trim) if constant.trim() != constant => found(
-                    format!("the result of `trim` never equals {constant:?}"),
-                    "remove the white space around it",
-                ),
-                Op::OnText(TextOp::Extract)
-                    if can_capture(text(analysis, made.args[1])?, constant) == Some(false) =>
-                {
+                Op::OnText(TextOp::Trim) if constant.trim() != constant => {
+                    found(format!("the result of `trim` never equals {constant:?}"), "remove the white space around it")
+                }
+                Op::OnText(TextOp::Extract) if can_capture(text(analysis, made.args[1])?, constant) == Some(false) => {
                     found(
                         format!("the group of `extract` never matches {constant:?}"),
                         "`extract` returns the first group alone, or none if nothing matches",
@@ -146,9 +122,5 @@ fn can_capture(pattern: &str, wanted: &str) -> Option<bool> {
     let hir = regex_syntax::parse(pattern).ok()?;
     let group = Some(group(&hir).unwrap_or(&hir))
         .filter(|group| group.properties().look_set().is_empty() && !wanted.is_empty())?;
-    Some(
-        regex::Regex::new(&format!("^(?:{group})$"))
-            .ok()?
-            .is_match(wanted),
-    )
+    Some(regex::Regex::new(&format!("^(?:{group})$")).ok()?.is_match(wanted))
 }

@@ -8,20 +8,9 @@ use crate::graph::{Binary, Elem, ExprRef, Forward, ForwardOutput, Op, TextOp, Tr
 use crate::source::Span;
 
 /// Parts of the names of columns that hold the right answer.
-const ANSWERS: [&str; 8] = [
-    "answer", "solution", "label", "target", "gold", "truth", "expected", "result",
-];
+const ANSWERS: [&str; 8] = ["answer", "solution", "label", "target", "gold", "truth", "expected", "result"];
 /// Parts of the names of columns that hold a wrong one.
-const WRONG: [&str; 8] = [
-    "wrong",
-    "incorrect",
-    "reject",
-    "bad",
-    "false",
-    "neg",
-    "decoy",
-    "distract",
-];
+const WRONG: [&str; 8] = ["wrong", "incorrect", "reject", "bad", "false", "neg", "decoy", "distract"];
 /// Derivatives below this are rounding errors.
 const ZERO: f64 = 1e-9;
 
@@ -36,9 +25,9 @@ enum Merit {
 
 pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
     let ranges = Ranges::of_run(analysis);
-    let tried = analysis.trains().filter_map(|(train, span)| {
-        try_loss(analysis, &ranges, train, analysis.loss_place(train, span))
-    });
+    let tried = analysis
+        .trains()
+        .filter_map(|(train, span)| try_loss(analysis, &ranges, train, analysis.loss_place(train, span)));
     tried.collect()
 }
 
@@ -48,33 +37,20 @@ fn try_loss(analysis: &Analysis, ranges: &Ranges, train: &Train, at: Span) -> Op
     // The derivatives of all outcomes, unless the loss falls in one of them.
     let derivatives = |mark, output| {
         let trial = Trial::new(analysis, train, pass, mark)?;
-        trial
-            .derivatives(output)
-            .map(|d| d.filter(|d| *d > -ZERO))
-            .collect::<Option<Vec<_>>>()
+        trial.derivatives(output).map(|d| d.filter(|d| *d > -ZERO)).collect::<Option<Vec<_>>>()
     };
     // A selection may keep only the rows with a certain number of right responses.
     let is_flat_at_every_count = |mark| {
-        let size = graph
-            .rollout(pass.rollout)
-            .group
-            .and_then(|group| graph.most(group))
-            .unwrap_or(0);
+        let size = graph.rollout(pass.rollout).group.and_then(|group| graph.most(group)).unwrap_or(0);
         Trial::new(analysis, train, pass, mark).is_some_and(|mut trial| {
             (2..size).all(|count| {
                 trial.middle = Some(count);
-                trial
-                    .derivatives(ForwardOutput::Logp)
-                    .all(|d| d.is_some_and(|d| d > -ZERO))
+                trial.derivatives(ForwardOutput::Logp).all(|d| d.is_some_and(|d| d > -ZERO))
             })
         })
     };
     let rises = |all: &[f64]| all.iter().any(|d| *d > ZERO);
-    for (mark, merit) in parts
-        .iter()
-        .filter(|e| !live[e.0 as usize])
-        .filter_map(|e| mark(analysis, ranges, pass, *e))
-    {
+    for (mark, merit) in parts.iter().filter(|e| !live[e.0 as usize]).filter_map(|e| mark(analysis, ranges, pass, *e)) {
         let Some(all) = derivatives(mark, ForwardOutput::Logp) else {
             continue;
         };
@@ -89,10 +65,9 @@ fn try_loss(analysis: &Analysis, ranges: &Ranges, train: &Train, at: Span) -> Op
                 "this loss makes better responses less likely",
                 "one sign is wrong between the reward and `minimize`: an advantage is `r - baseline`, and an objective is negated",
             ),
-            Merit::Bonus => (
-                "this loss makes responses with the bonus less likely",
-                "add a positive bonus to the reward",
-            ),
+            Merit::Bonus => {
+                ("this loss makes responses with the bonus less likely", "add a positive bonus to the reward")
+            }
             Merit::NoPenalty if mark.values[0] < 0.0 => (
                 "this loss makes penalised responses more likely",
                 "the penalty is 0 or negative, so add it to the reward",
@@ -103,35 +78,14 @@ fn try_loss(analysis: &Analysis, ranges: &Ranges, train: &Train, at: Span) -> Op
             ),
         };
         return Some(
-            Diagnostic::warning("M145", at, message)
-                .label(own, "tried on responses that differ only here")
-                .help(help),
+            Diagnostic::warning("M145", at, message).label(own, "tried on responses that differ only here").help(help),
         );
     }
-    let (_, entropy) = pass
-        .outputs
-        .iter()
-        .find(|(output, _)| *output == ForwardOutput::Entropy)?;
-    let reward = parts
-        .iter()
-        .find(|e| matches!(graph.expr(**e).op, Op::Value(v) if analysis.is_reward(v)))?;
-    derivatives(
-        Mark {
-            expr: *reward,
-            values: [0.0, 1.0],
-        },
-        ForwardOutput::Entropy,
-    )
-    .filter(|all| rises(all))?;
-    let d = Diagnostic::warning(
-        "M145",
-        at,
-        "this loss grows with the entropy, so minimizing it reduces exploration",
-    );
-    Some(
-        d.label(graph.value(*entropy).span, "the entropy")
-            .help("subtract an entropy bonus from the loss"),
-    )
+    let (_, entropy) = pass.outputs.iter().find(|(output, _)| *output == ForwardOutput::Entropy)?;
+    let reward = parts.iter().find(|e| matches!(graph.expr(**e).op, Op::Value(v) if analysis.is_reward(v)))?;
+    derivatives(Mark { expr: *reward, values: [0.0, 1.0] }, ForwardOutput::Entropy).filter(|all| rises(all))?;
+    let d = Diagnostic::warning("M145", at, "this loss grows with the entropy, so minimizing it reduces exploration");
+    Some(d.label(graph.value(*entropy).span, "the entropy").help("subtract an entropy bonus from the loss"))
 }
 
 /// The values of an expression on worse and better responses of a pass, if the program tells which are better.
@@ -142,24 +96,13 @@ fn mark(analysis: &Analysis, ranges: &Ranges, pass: &Forward, e: ExprRef) -> Opt
     }
     let is_response = |x: ExprRef| {
         let leaves = analysis.leaves(x);
-        !leaves.is_empty()
-            && leaves.iter().all(|v| {
-                analysis
-                    .member(*v)
-                    .is_some_and(|(of, _)| of == pass.rollout)
-            })
+        !leaves.is_empty() && leaves.iter().all(|v| analysis.member(*v).is_some_and(|(of, _)| of == pass.rollout))
     };
-    let compares = || {
-        [[0, 1], [1, 0]]
-            .iter()
-            .any(|[a, b]| is_response(expr.args[*a]) && is_answer(analysis, expr.args[*b]))
-    };
+    let compares =
+        || [[0, 1], [1, 0]].iter().any(|[a, b]| is_response(expr.args[*a]) && is_answer(analysis, expr.args[*b]));
     let name = match expr.op {
         Op::Value(v) => analysis.value_name(v),
-        _ => analysis
-            .written(e)
-            .and_then(called_function)
-            .unwrap_or_default(),
+        _ => analysis.written(e).and_then(called_function).unwrap_or_default(),
     };
     // The far end of a range that begins at 0.
     let applied = match ranges.get(e) {
@@ -168,23 +111,15 @@ fn mark(analysis: &Analysis, ranges: &Ranges, pass: &Forward, e: ExprRef) -> Opt
         _ => None,
     };
     let (values, merit) = match expr.op {
-        Op::Binary(Binary::Eq)
-        | Op::OnText(TextOp::Contains | TextOp::StartsWith | TextOp::EndsWith)
-            if compares() =>
-        {
+        Op::Binary(Binary::Eq) | Op::OnText(TextOp::Contains | TextOp::StartsWith | TextOp::EndsWith) if compares() => {
             ([0.0, 1.0], Merit::Right)
         }
         Op::Binary(Binary::Ne) if compares() => ([1.0, 0.0], Merit::Right),
-        _ if name.contains("penalty") || name.contains("overlong") => (
-            [applied.filter(|_| !is_factor(analysis, e))?, 0.0],
-            Merit::NoPenalty,
-        ),
+        _ if name.contains("penalty") || name.contains("overlong") => {
+            ([applied.filter(|_| !is_factor(analysis, e))?, 0.0], Merit::NoPenalty)
+        }
         _ if name.contains("bonus") => ([0.0, applied.filter(|x| *x > 0.0)?], Merit::Bonus),
-        Op::Value(v)
-            if expr.ty.elem != Elem::Text
-                && analysis.is_reward(v)
-                && is_logged_reward(analysis, e) =>
-        {
+        Op::Value(v) if expr.ty.elem != Elem::Text && analysis.is_reward(v) && is_logged_reward(analysis, e) => {
             ([0.0, 1.0], Merit::Rewarded)
         }
         _ => return None,
@@ -206,33 +141,19 @@ fn is_answer(analysis: &Analysis, e: ExprRef) -> bool {
 /// Whether it multiplies another number per response, so that 0 does not mean "no penalty".
 fn is_factor(analysis: &Analysis, e: ExprRef) -> bool {
     let graph = analysis.graph;
-    let mut users = analysis.users[e.0 as usize]
-        .iter()
-        .map(|user| graph.expr(*user));
+    let mut users = analysis.users[e.0 as usize].iter().map(|user| graph.expr(*user));
     users.any(|user| {
-        user.op == Op::Binary(Binary::Mul)
-            && user
-                .args
-                .iter()
-                .all(|arg| !graph.expr(*arg).ty.axes.is_empty())
+        user.op == Op::Binary(Binary::Mul) && user.args.iter().all(|arg| !graph.expr(*arg).ty.axes.is_empty())
     })
 }
 
 /// Whether the metric `reward` is the mean of an expression, in a program without opponents.
 fn is_logged_reward(analysis: &Analysis, e: ExprRef) -> bool {
     let graph = analysis.graph;
-    let is_mean = |logged: ExprRef| {
-        matches!(graph.expr(logged).op, Op::Reduce { .. }) && graph.expr(logged).args == [e]
-    };
-    graph
-        .metrics
-        .iter()
-        .any(|m| m.name == "reward" && is_mean(m.expr))
-        && analysis
-            .trains()
-            .filter(|(train, _)| analysis.weighed(train).is_some())
-            .count()
-            == 1
+    let is_mean =
+        |logged: ExprRef| matches!(graph.expr(logged).op, Op::Reduce { .. }) && graph.expr(logged).args == [e];
+    graph.metrics.iter().any(|m| m.name == "reward" && is_mean(m.expr))
+        && analysis.trains().filter(|(train, _)| analysis.weighed(train).is_some()).count() == 1
 }
 
 /// The function of a text that is one call.
@@ -242,6 +163,5 @@ fn called_function(text: &str) -> Option<&str> {
         *depth += i32::from(byte == b'(') - i32::from(byte == b')');
         Some(*depth)
     });
-    (depths.position(|depth| depth == 0)? + 1 == rest.len() && !name.contains([' ', '-']))
-        .then_some(name)
+    (depths.position(|depth| depth == 0)? + 1 == rest.len() && !name.contains([' ', '-'])).then_some(name)
 }

@@ -14,32 +14,19 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
     };
     let reversed = |expr: &Expr| match expr.op {
         Op::Binary(Binary::Sub) if is_value(expr.args[1]) => {
-            let shift = below(expr.args[0]).find(|part| {
-                matches!(part.op, Op::Shift { by: 1.., .. }) && part.args[0] == expr.args[1]
-            })?;
+            let shift = below(expr.args[0])
+                .find(|part| matches!(part.op, Op::Shift { by: 1.., .. }) && part.args[0] == expr.args[1])?;
             Some(
-                Diagnostic::warning(
-                    "M146",
-                    shift.span,
-                    "this temporal difference takes the previous value",
-                )
-                .help("the next one is `shift(v, T, by: -1)`"),
+                Diagnostic::warning("M146", shift.span, "this temporal difference takes the previous value")
+                    .help("the next one is `shift(v, T, by: -1)`"),
             )
         }
         Op::PrefixSum(_) if below(expr.args[0]).any(is_reward) => Some(
-            Diagnostic::warning(
-                "M146",
-                expr.span,
-                "this gives each token the rewards before it",
-            )
-            .help("`suffix_sum` gives it those that follow"),
+            Diagnostic::warning("M146", expr.span, "this gives each token the rewards before it")
+                .help("`suffix_sum` gives it those that follow"),
         ),
         _ => None,
     };
-    let policies = analysis
-        .trains()
-        .filter(|(train, _)| analysis.weighed(train).is_some());
-    policies
-        .filter_map(|(train, _)| below(train.loss).find_map(reversed))
-        .collect()
+    let policies = analysis.trains().filter(|(train, _)| analysis.weighed(train).is_some());
+    policies.filter_map(|(train, _)| below(train.loss).find_map(reversed)).collect()
 }

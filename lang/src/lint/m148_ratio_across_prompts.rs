@@ -6,21 +6,15 @@ use crate::graph::{ExprRef, NodeKind, Op, RolloutId, Selection};
 
 pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
     let graph = analysis.graph;
-    let prompt =
-        |rollout: RolloutId| match *graph.kinds().find(|kind| kind.rollout() == Some(rollout))? {
-            NodeKind::Generate { prompt, chat, .. }
-            | NodeKind::Select {
-                by: Selection::Prompt { prompt, chat, .. },
-                ..
-            } => Some((analysis.bound(prompt), chat)),
-            _ => None,
-        };
+    let prompt = |rollout: RolloutId| match *graph.kinds().find(|kind| kind.rollout() == Some(rollout))? {
+        NodeKind::Generate { prompt, chat, .. }
+        | NodeKind::Select { by: Selection::Prompt { prompt, chat, .. }, .. } => Some((analysis.bound(prompt), chat)),
+        _ => None,
+    };
     let mismatch = |e: ExprRef| {
-        let (top, bottom) = analysis
-            .ratio(e)
-            .filter(|_| graph.expr(e).op == Op::Clamp)?;
-        let is_mixed = graph.maker(top.rollout) == graph.maker(bottom.rollout)
-            && prompt(top.rollout)? != prompt(bottom.rollout)?;
+        let (top, bottom) = analysis.ratio(e).filter(|_| graph.expr(e).op == Op::Clamp)?;
+        let is_mixed =
+            graph.maker(top.rollout) == graph.maker(bottom.rollout) && prompt(top.rollout)? != prompt(bottom.rollout)?;
         let d = Diagnostic::warning(
             "M148",
             analysis.home(graph.expr(e).args[0]),
@@ -30,11 +24,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
     };
     let found = analysis.trains().filter_map(|(train, _)| {
         let live = analysis.live(train, false);
-        analysis
-            .parts(train.loss)
-            .into_iter()
-            .filter(|e| live[e.0 as usize])
-            .find_map(mismatch)
+        analysis.parts(train.loss).into_iter().filter(|e| live[e.0 as usize]).find_map(mismatch)
     });
     found.collect()
 }

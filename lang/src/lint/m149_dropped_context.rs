@@ -11,31 +11,21 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
             return None;
         };
         let whole = graph.kinds().find_map(|kind| match *kind {
-            NodeKind::Select {
-                from: whole,
-                by: Selection::Steps { .. },
-                rollout,
-                ..
-            } if rollout == from => Some(&graph.rollout(whole).name),
+            NodeKind::Select { from: whole, by: Selection::Steps { .. }, rollout, .. } if rollout == from => {
+                Some(&graph.rollout(whole).name)
+            }
             _ => None,
         })?;
-        let is_context = |v| {
-            matches!(
-                analysis.member(v),
-                Some((_, Member::Before | Member::History | Member::Observation))
-            )
-        };
+        let is_context =
+            |v| matches!(analysis.member(v), Some((_, Member::Before | Member::History | Member::Observation)));
         let steps = &graph.rollout(from).name;
         let d = Diagnostic::warning(
             "M149",
             node.span,
             format!("each of `{steps}` directly follows this prompt, without those before it"),
         );
-        (!analysis.leaves(prompt).into_iter().any(is_context)).then(|| {
-            d.help(format!(
-                "score `{whole}` instead, whose tokens keep their context"
-            ))
-        })
+        (!analysis.leaves(prompt).into_iter().any(is_context))
+            .then(|| d.help(format!("score `{whole}` instead, whose tokens keep their context")))
     });
     found.collect()
 }

@@ -302,26 +302,16 @@ pub(crate) fn check(graph: &Graph, sources: &Sources) -> Vec<Diagnostic> {
     });
     let mut found: Vec<Diagnostic> = found.collect();
     // A ratio that is wrong holds nothing; once it is mended it may.
-    let broken =
-        |d: &Diagnostic| matches!(d.code.as_str(), "E024" | "M102" | "M103" | "M105" | "M106");
+    let broken = |d: &Diagnostic| matches!(d.code.as_str(), "E024" | "M102" | "M103" | "M105" | "M106");
     if found.iter().any(broken) {
         found.retain(|d| !matches!(d.code.as_str(), "M101" | "M111" | "M112" | "M113"));
     }
     // The cause of a biased ratio is told once.
-    let biased: Vec<_> = found
-        .iter()
-        .filter(|d| d.code == "M104")
-        .map(Diagnostic::span)
-        .collect();
+    let biased: Vec<_> = found.iter().filter(|d| d.code == "M104").map(Diagnostic::span).collect();
     found.retain(|d| d.code != "M138" || !biased.contains(&d.span()));
     // The trial repeats what these rules say more exactly.
-    if found.iter().any(|d| {
-        broken(d)
-            || matches!(
-                d.code.as_str(),
-                "M108" | "M125" | "M126" | "M129" | "M130" | "M143"
-            )
-    }) {
+    if found.iter().any(|d| broken(d) || matches!(d.code.as_str(), "M108" | "M125" | "M126" | "M129" | "M130" | "M143"))
+    {
         found.retain(|d| d.code != "M145");
     }
     // An objective with the wrong sign is clipped on the wrong side too.

@@ -15,10 +15,7 @@ fn conflict(analysis: &Analysis, place: &WrittenPlan) -> Vec<Diagnostic> {
         .calls
         .iter()
         .filter_map(|call| {
-            let id = graph
-                .dag
-                .order()
-                .find(|id| graph.dag.node(*id).name == call.name)?;
+            let id = graph.dag.order().find(|id| graph.dag.node(*id).name == call.name)?;
             // A reward is computed beside the devices.
             let is_reward = matches!(graph.dag.node(id).kind, NodeKind::Reward { .. });
             (!is_reward).then_some((id, call))

@@ -15,15 +15,9 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
             Diagnostic::error(
                 "P206",
                 call.devices,
-                format!(
-                    "`gpus({}, {})` reaches past the {total} {devices} of the cluster",
-                    call.lo, call.hi
-                ),
+                format!("`gpus({}, {})` reaches past the {total} {devices} of the cluster", call.lo, call.hi),
             )
-            .label(
-                place.cluster.span,
-                format!("{total} devices, 0 to {}", total - 1),
-            )
+            .label(place.cluster.span, format!("{total} devices, 0 to {}", total - 1))
             .help("the second number is one past the last device")
         })
         .collect()

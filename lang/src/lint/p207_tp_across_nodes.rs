@@ -14,15 +14,10 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
         Diagnostic::warning(
             "P207",
             call.at("tp"),
-            format!(
-                "`tp: {}` spans {nodes} nodes of {gpus}; its all-reduces use the slower network",
-                call.tp
-            ),
+            format!("`tp: {}` spans {nodes} nodes of {gpus}; its all-reduces use the slower network", call.tp),
         )
         .label(place.cluster.span, format!("{gpus} devices per node"))
-        .help(format!(
-            "`tp: {gpus}` stays within a node; `pp` splits further"
-        ))
+        .help(format!("`tp: {gpus}` stays within a node; `pp` splits further"))
     })
     .collect()
 }

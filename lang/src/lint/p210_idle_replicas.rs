@@ -6,19 +6,11 @@ use crate::graph::{NodeKind, Placed};
 use crate::source::Span;
 
 pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
-    analysis
-        .placed()
-        .filter_map(|call| has_idle(analysis, call))
-        .collect()
+    analysis.placed().filter_map(|call| has_idle(analysis, call)).collect()
 }
 
 fn has_idle(analysis: &Analysis, call: &Placed) -> Option<Diagnostic> {
-    let node = analysis
-        .graph
-        .dag
-        .order()
-        .map(|id| analysis.graph.dag.node(id))
-        .find(|n| n.name == call.name)?;
+    let node = analysis.graph.dag.order().map(|id| analysis.graph.dag.node(id)).find(|n| n.name == call.name)?;
     // P217 reports a layout whose product differs from the number of devices.
     if call.dp.saturating_mul(call.tp).saturating_mul(call.pp) != call.hi - call.lo {
         return None;
@@ -32,18 +24,13 @@ fn has_idle(analysis: &Analysis, call: &Placed) -> Option<Diagnostic> {
 }
 
 /// P210 if `dp` replicas divide an update into more `shares` than it has `responses`.
-pub fn idle_replicas(
-    at: Span,
-    (dp, shares): (usize, usize),
-    responses: usize,
-) -> Option<Diagnostic> {
+pub fn idle_replicas(at: Span, (dp, shares): (usize, usize), responses: usize) -> Option<Diagnostic> {
     (shares > responses).then(|| {
         let message = format!(
             "`dp: {dp}` leaves replicas idle: an update has only {}",
             crate::display::number::count(responses, "response")
         );
-        Diagnostic::warning("P210", at, message).help(
-            "use fewer replicas, with `tp` or `cp` on the other devices, or a larger minibatch",
-        )
+        Diagnostic::warning("P210", at, message)
+            .help("use fewer replicas, with `tp` or `cp` on the other devices, or a larger minibatch")
     })
 }

@@ -7,10 +7,7 @@ use crate::diag::Diagnostic;
 use crate::graph::{NodeKind, Placed};
 
 pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
-    analysis
-        .placed()
-        .filter_map(|call| unknown_call(analysis, call))
-        .collect()
+    analysis.placed().filter_map(|call| unknown_call(analysis, call)).collect()
 }
 
 fn unknown_call(analysis: &Analysis, call: &Placed) -> Option<Diagnostic> {
@@ -22,17 +19,10 @@ fn unknown_call(analysis: &Analysis, call: &Placed) -> Option<Diagnostic> {
     let d = Diagnostic::error(
         "P214",
         call.name_span,
-        format!(
-            "`place` names `{}`; this program has `{}`",
-            call.name,
-            all.join("`, `")
-        ),
+        format!("`place` names `{}`; this program has `{}`", call.name, all.join("`, `")),
     );
-    let near = all
-        .iter()
-        .map(|n| (strsim::osa_distance(n, &call.name), *n))
-        .min()
-        .filter(|(distance, _)| *distance <= 2);
+    let near =
+        all.iter().map(|n| (strsim::osa_distance(n, &call.name), *n)).min().filter(|(distance, _)| *distance <= 2);
     Some(match near {
         Some((_, near)) if !near.starts_with("train ") && !call.name.starts_with("train ") => d
             .help(format!("a similar one: `{near}`"))
@@ -44,19 +34,12 @@ fn unknown_call(analysis: &Analysis, call: &Placed) -> Option<Diagnostic> {
 
 /// The calls that use devices.
 fn placeable<'g>(analysis: &Analysis<'g>) -> BTreeSet<&'g str> {
-    let nodes = analysis
-        .graph
-        .dag
-        .order()
-        .map(|id| analysis.graph.dag.node(id));
+    let nodes = analysis.graph.dag.order().map(|id| analysis.graph.dag.node(id));
     nodes
         .filter(|n| {
             matches!(
                 n.kind,
-                NodeKind::Generate { .. }
-                    | NodeKind::Forward(_)
-                    | NodeKind::Train(_)
-                    | NodeKind::Reward { .. }
+                NodeKind::Generate { .. } | NodeKind::Forward(_) | NodeKind::Train(_) | NodeKind::Reward { .. }
             )
         })
         .map(|n| n.name.as_str())

@@ -9,9 +9,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
         return vec![];
     };
     // Devices that are not there are P206's.
-    let there = analysis
-        .placed()
-        .filter(|call| call.hi <= place.cluster.devices());
+    let there = analysis.placed().filter(|call| call.hi <= place.cluster.devices());
     there.filter_map(mismatch).collect()
 }
 

@@ -10,9 +10,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
         let mut nodes = dag.order().map(|id| dag.node(id));
         nodes.find(|n| n.name == call.name).map(|n| &n.kind)
     };
-    let known = analysis
-        .placed()
-        .filter_map(|call| Some((call, kind(call)?)));
+    let known = analysis.placed().filter_map(|call| Some((call, kind(call)?)));
     let settings = known.flat_map(|(call, kind)| {
         let all = call.settings.iter();
         all.filter_map(move |(name, value)| idle(call, kind, name, value))
@@ -22,25 +20,17 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
 
 /// Why a setting is idle, if it is.
 fn idle(call: &Placed, kind: &NodeKind, name: &str, value: &Setting) -> Option<Diagnostic> {
-    if matches!(value, Setting::Bool(false) | Setting::Int(0))
-        || *value == Setting::Word("none".into())
-    {
+    if matches!(value, Setting::Bool(false) | Setting::Int(0)) || *value == Setting::Word("none".into()) {
         return None;
     }
     let trains = matches!(kind, NodeKind::Train(_));
     let samples = matches!(kind, NodeKind::Generate { .. });
     let why = match (name, value) {
         _ if matches!(kind, NodeKind::Reward { .. }) => "a reward is called from its first device",
-        ("sp", _) if call.tp == 1 => {
-            "it shards tokens among the tensor-parallel devices, and `tp` is 1"
-        }
-        ("cp", _) if samples => {
-            "it applies to forward calls and training; `tp` and `pp` shard a rollout's KV cache"
-        }
+        ("sp", _) if call.tp == 1 => "it shards tokens among the tensor-parallel devices, and `tp` is 1",
+        ("cp", _) if samples => "it applies to forward calls and training; `tp` and `pp` shard a rollout's KV cache",
         ("micro", _) if samples => "use `decode` to set how many responses are decoded together",
-        ("decode", _) if !samples => {
-            "it applies to rollouts; `micro` sets the micro-batch size of other calls"
-        }
+        ("decode", _) if !samples => "it applies to rollouts; `micro` sets the micro-batch size of other calls",
         ("recompute", _) if !trains => "only training keeps activations",
         ("zero", Setting::Int(1 | 2)) if !trains => {
             "only training has gradients and optimizer state; `zero: 3` also shards the weights"

@@ -2,8 +2,8 @@
 
 use super::analysis::Analysis;
 use crate::graph::{
-    AxisId, AxisSize, Binary, Elem, Expr, ExprRef, ForwardOutput, Member, NodeKind, Op, Reduce,
-    Schedule, TextOp, Unary, ValueId,
+    AxisId, AxisSize, Binary, Elem, Expr, ExprRef, ForwardOutput, Member, NodeKind, Op, Reduce, Schedule, TextOp,
+    Unary, ValueId,
 };
 
 const INFINITY: f64 = f64::INFINITY;
@@ -22,17 +22,13 @@ impl Ranges {
     /// The ranges in a whole run. A state lies between 0, 1 and its first value if its update keeps it there.
     pub fn of_run(analysis: &Analysis) -> Ranges {
         let graph = analysis.graph;
-        let mut states = Vec::from_iter(
-            graph
-                .states
-                .iter()
-                .map(|state| UNIT.with(state.init.number().unwrap_or(0.0))),
-        );
+        let mut states = Vec::from_iter(graph.states.iter().map(|state| UNIT.with(state.init.number().unwrap_or(0.0))));
         loop {
             let ranges = Ranges::given(analysis, Interval(1.0, run_length(analysis).1), &states);
             let escapes = |kind: &NodeKind| match *kind {
-                NodeKind::Next { state, expr } => Some(state.0 as usize)
-                    .filter(|s| states[*s].union(ranges.get(expr)) != states[*s]),
+                NodeKind::Next { state, expr } => {
+                    Some(state.0 as usize).filter(|s| states[*s].union(ranges.get(expr)) != states[*s])
+                }
                 _ => None,
             };
             match graph.kinds().find_map(escapes) {
@@ -55,13 +51,7 @@ impl Ranges {
                 Op::State(state) => states.get(state.0 as usize).copied().unwrap_or(ANY),
                 _ => ranges.derive(analysis, expr),
             };
-            ranges
-                .0
-                .push(if expr.ty.elem == Elem::Bool && found.point().is_none() {
-                    UNIT
-                } else {
-                    found
-                });
+            ranges.0.push(if expr.ty.elem == Elem::Bool && found.point().is_none() { UNIT } else { found });
         }
         ranges
     }
@@ -76,31 +66,18 @@ impl Ranges {
             return None;
         };
         let comparison = |e: ExprRef| {
-            let Expr {
-                op: Op::Binary(op),
-                args,
-                ..
-            } = analysis.graph.expr(analysis.bound(e))
-            else {
+            let Expr { op: Op::Binary(op), args, .. } = analysis.graph.expr(analysis.bound(e)) else {
                 return None;
             };
-            let side = args
-                .iter()
-                .position(|arg| self.get(*arg).point().is_some())?;
+            let side = args.iter().position(|arg| self.get(*arg).point().is_some())?;
             let limit = self.get(args[side]).0;
             Some((analysis.bound(args[1 - side]), limit, move |x| {
-                if side == 0 {
-                    op.apply(limit, x)
-                } else {
-                    op.apply(x, limit)
-                }
+                if side == 0 { op.apply(limit, x) } else { op.apply(x, limit) }
             }))
         };
-        let ((x, a, first), (y, b, second)) =
-            (comparison(expr.args[0])?, comparison(expr.args[1])?);
-        let values = Interval::of(
-            [-INFINITY, a, a.midpoint(b), b, INFINITY].map(|x| joined.apply(first(x), second(x))),
-        );
+        let ((x, a, first), (y, b, second)) = (comparison(expr.args[0])?, comparison(expr.args[1])?);
+        let values =
+            Interval::of([-INFINITY, a, a.midpoint(b), b, INFINITY].map(|x| joined.apply(first(x), second(x))));
         Some(values).filter(|values| x == y && values.point().is_some())
     }
 
@@ -116,9 +93,7 @@ impl Ranges {
             Op::Number(x) => Interval(*x, *x),
             Op::Bool(b) => Interval::of([f64::from(*b)]),
             Op::Iterations => run_length(analysis),
-            Op::Value(v) => analysis
-                .definition(*v)
-                .map_or_else(|| leaf(analysis, *v), |e| self.get(e)),
+            Op::Value(v) => analysis.definition(*v).map_or_else(|| leaf(analysis, *v), |e| self.get(e)),
             Op::Uniform(_) => Interval(0.0, 1f64.next_down()),
             Op::Len(axis) => Interval(0.0, most(*axis)),
             Op::Index(axis) => Interval(0.0, most(*axis) - 1.0),
@@ -127,38 +102,21 @@ impl Ranges {
                 Op::Value(v) => analysis
                     .member(v)
                     .filter(|(_, member)| *member == Member::Text)
-                    .map_or(NON_NEGATIVE, |(r, _)| {
-                        Interval(0.0, most(graph.rollout(r).tokens))
-                    }),
+                    .map_or(NON_NEGATIVE, |(r, _)| Interval(0.0, most(graph.rollout(r).tokens))),
                 _ => NON_NEGATIVE,
             },
             Op::OnText(TextOp::Chars) => NON_NEGATIVE,
-            Op::Stop
-            | Op::Restrict(_)
-            | Op::Regroup(_)
-            | Op::AtSteps
-            | Op::Pick(_)
-            | Op::Top { .. } => arg(0),
+            Op::Stop | Op::Restrict(_) | Op::Regroup(_) | Op::AtSteps | Op::Pick(_) | Op::Top { .. } => arg(0),
             Op::First(_) | Op::Last(_) | Op::AtLast(_) => arg(0).with(0.0),
             Op::Shift { .. } => arg(0).union(arg(1)),
-            Op::Select => arg(0).point().map_or(arg(1).union(arg(2)), |holds| {
-                arg(if holds == 0.0 { 2 } else { 1 })
-            }),
+            Op::Select => arg(0).point().map_or(arg(1).union(arg(2)), |holds| arg(if holds == 0.0 { 2 } else { 1 })),
             Op::Clamp => binary(Binary::Min, binary(Binary::Max, arg(0), arg(1)), arg(2)),
             Op::Unary(op) => unary(*op, arg(0)),
-            Op::Binary(op) => {
-                self.constant_band(analysis, expr)
-                    .unwrap_or(binary(*op, arg(0), arg(1)))
-            }
+            Op::Binary(op) => self.constant_band(analysis, expr).unwrap_or(binary(*op, arg(0), arg(1))),
             Op::Reduce { op, axes, .. } | Op::Keyed { op, axes, .. } => {
-                let (x, count) = (
-                    arg(0),
-                    Interval(0.0, axes.iter().map(|a| most(*a)).product()),
-                );
-                let is_full = expr.args.len() == 1
-                    && axes
-                        .iter()
-                        .all(|a| matches!(graph.axis(*a).size, AxisSize::Fixed(_)));
+                let (x, count) = (arg(0), Interval(0.0, axes.iter().map(|a| most(*a)).product()));
+                let is_full =
+                    expr.args.len() == 1 && axes.iter().all(|a| matches!(graph.axis(*a).size, AxisSize::Fixed(_)));
                 match op {
                     Reduce::Sum => binary(Binary::Mul, x, count),
                     Reduce::Count | Reduce::Argmax => count,
@@ -185,9 +143,7 @@ impl Interval {
         if numbers.iter().any(|x| x.is_nan()) {
             return ANY;
         }
-        numbers
-            .into_iter()
-            .fold(Interval(INFINITY, -INFINITY), Interval::with)
+        numbers.into_iter().fold(Interval(INFINITY, -INFINITY), Interval::with)
     }
 
     fn with(self, x: f64) -> Interval {
@@ -209,12 +165,8 @@ pub(super) fn run_length(analysis: &Analysis) -> Interval {
 /// The range of a call's result.
 fn leaf(analysis: &Analysis, v: ValueId) -> Interval {
     let graph = analysis.graph;
-    let turns = |r| {
-        graph
-            .environment(r)
-            .and_then(|env| graph.rewards[env.0 as usize].turns)
-            .map_or(INFINITY, |n| n as f64)
-    };
+    let turns =
+        |r| graph.environment(r).and_then(|env| graph.rewards[env.0 as usize].turns).map_or(INFINITY, |n| n as f64);
     match analysis.member(v) {
         _ if analysis.logps.contains_key(&v) => Interval(-INFINITY, 0.0),
         Some((r, Member::Turns)) => Interval(0.0, turns(r)),
@@ -228,21 +180,13 @@ fn leaf(analysis: &Analysis, v: ValueId) -> Interval {
 /// All functions but `abs` are monotonic.
 fn unary(op: Unary, x: Interval) -> Interval {
     let ends = Interval::of([x.0, x.1].map(|end| op.apply(end)));
-    if op == Unary::Abs && x.0 < 0.0 && x.1 > 0.0 {
-        ends.with(0.0)
-    } else {
-        ends
-    }
+    if op == Unary::Abs && x.0 < 0.0 && x.1 > 0.0 { ends.with(0.0) } else { ends }
 }
 
 fn binary(op: Binary, x: Interval, y: Interval) -> Interval {
     // An infinite end is never reached, so 0 times it is 0.
     let at = |(a, b): (f64, f64)| {
-        if op == Binary::Mul && (a == 0.0 || b == 0.0) {
-            0.0
-        } else {
-            op.apply(a, b)
-        }
+        if op == Binary::Mul && (a == 0.0 || b == 0.0) { 0.0 } else { op.apply(a, b) }
     };
     let corners = Interval::of([(x.0, y.0), (x.0, y.1), (x.1, y.0), (x.1, y.1)].map(at));
     match op {

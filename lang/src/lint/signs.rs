@@ -42,22 +42,14 @@ impl Signs {
     pub(super) fn new(analysis: &Analysis, train: &Train) -> Self {
         let live = analysis.live(train, false);
         let ranges = ranges(analysis);
-        let walk = Walk {
-            analysis,
-            live: &live,
-            ranges: &ranges,
-        };
+        let walk = Walk { analysis, live: &live, ranges: &ranges };
         let loss = walk.spread(vec![(train.loss, Sign::Plus)], |e| live[e.0 as usize]);
         let weights = loss.iter().flat_map(|(e, sign)| {
             let weighed = walk.weight(*e).into_iter();
             weighed.map(|(weight, turn)| (weight, sign.through(turn)))
         });
         let weights = walk.spread(weights.collect(), |e| !live[e.0 as usize]);
-        Signs {
-            loss,
-            weights,
-            live,
-        }
+        Signs { loss, weights, live }
     }
 
     pub(super) fn is_live(&self, e: ExprRef) -> bool {
@@ -80,11 +72,7 @@ struct Walk<'w> {
 
 impl Walk<'_> {
     /// The signs of `roots` and of everything below them that `enter` lets in.
-    fn spread(
-        &self,
-        roots: Vec<(ExprRef, Sign)>,
-        enter: impl Fn(ExprRef) -> bool,
-    ) -> BTreeMap<ExprRef, Sign> {
+    fn spread(&self, roots: Vec<(ExprRef, Sign)>, enter: impl Fn(ExprRef) -> bool) -> BTreeMap<ExprRef, Sign> {
         let mut signs: BTreeMap<ExprRef, Sign> = BTreeMap::new();
         let mut open = roots;
         // A sign changes once at most, to unknown, so this ends.
@@ -125,10 +113,7 @@ impl Walk<'_> {
             (Op::Binary(Binary::Sub), [a, b]) => vec![(*a, Plus), (*b, Minus)],
             (Op::Binary(Binary::Mul), [a, b]) => {
                 let factor = |x: ExprRef, by: ExprRef| Some((x, self.turn(x, by)?));
-                [factor(*a, *b), factor(*b, *a)]
-                    .into_iter()
-                    .flatten()
-                    .collect()
+                [factor(*a, *b), factor(*b, *a)].into_iter().flatten().collect()
             }
             (Op::Binary(Binary::Div), [a, b]) => {
                 let below = self.live[b.0 as usize].then_some((*b, Unknown));
@@ -258,10 +243,7 @@ fn ranges(analysis: &Analysis) -> Vec<Range> {
             Some(v) => v >= 0.0,
             None => never_negative(analysis, &ranges, e),
         };
-        ranges.push(Range {
-            known,
-            never_negative,
-        });
+        ranges.push(Range { known, never_negative });
     }
     ranges
 }
@@ -278,16 +260,12 @@ fn known(analysis: &Analysis, ranges: &[Range], e: ExprRef) -> Option<f64> {
         Op::Binary(Binary::Mul) => Some(arg(0)? * arg(1)?),
         Op::Binary(Binary::Div) => Some(arg(0)? / arg(1)?).filter(|v| v.is_finite()),
         // The number of responses of a group, as `sum(r * 0 + 1, G)`.
-        Op::Reduce {
-            op: Reduce::Sum,
-            axes,
-            ..
-        } => axes
-            .iter()
-            .try_fold(arg(0)?, |sum, a| match analysis.graph.axis(*a).size {
+        Op::Reduce { op: Reduce::Sum, axes, .. } => {
+            axes.iter().try_fold(arg(0)?, |sum, a| match analysis.graph.axis(*a).size {
                 AxisSize::Fixed(n) => Some(sum * n as f64),
                 _ => None,
-            }),
+            })
+        }
         _ => None,
     }
 }
@@ -327,19 +305,9 @@ fn never_negative(analysis: &Analysis, ranges: &[Range], e: ExprRef) -> bool {
         Op::Reduce { op, .. } => match op {
             Reduce::Mean | Reduce::Sum | Reduce::Max | Reduce::Min => is(0),
             // One that is not listed may have any sign.
-            _ => matches!(
-                op,
-                Reduce::Std
-                    | Reduce::Var
-                    | Reduce::Any
-                    | Reduce::All
-                    | Reduce::Count
-                    | Reduce::Argmax
-            ),
+            _ => matches!(op, Reduce::Std | Reduce::Var | Reduce::Any | Reduce::All | Reduce::Count | Reduce::Argmax),
         },
-        Op::Stop | Op::Restrict(_) | Op::Pick(_) | Op::First(_) | Op::Last(_) | Op::AtLast(_) => {
-            is(0)
-        }
+        Op::Stop | Op::Restrict(_) | Op::Pick(_) | Op::First(_) | Op::Last(_) | Op::AtLast(_) => is(0),
         _ => false,
     }
 }

@@ -43,33 +43,18 @@ fn number(analysis: &Analysis, e: ExprRef, known: &BTreeMap<ExprRef, f64>) -> Op
         Op::Value(v) => match analysis.definition(*v) {
             Some(bound) => *known.get(&bound)?,
             None if analysis.logps.contains_key(v) || !analysis.makers.contains_key(v) => LOGP,
-            None if matches!(
-                analysis.member(*v),
-                Some((_, crate::graph::Member::Assistant))
-            ) =>
-            {
-                1.0
-            }
+            None if matches!(analysis.member(*v), Some((_, crate::graph::Member::Assistant))) => 1.0,
             None => return None,
         },
-        Op::Restrict(_)
-        | Op::Reduce {
-            op: Reduce::Mean, ..
-        } => arg(0)?,
-        Op::Reduce {
-            op: Reduce::Sum,
-            axes,
-            ..
-        } if matches!(graph.axis(*axes.last()?).size, AxisSize::Ragged(_)) => arg(0)? * TOKENS,
-        Op::Reduce {
-            op: Reduce::Sum, ..
-        } => arg(0)?,
+        Op::Restrict(_) | Op::Reduce { op: Reduce::Mean, .. } => arg(0)?,
+        Op::Reduce { op: Reduce::Sum, axes, .. } if matches!(graph.axis(*axes.last()?).size, AxisSize::Ragged(_)) => {
+            arg(0)? * TOKENS
+        }
+        Op::Reduce { op: Reduce::Sum, .. } => arg(0)?,
         Op::Select => arg(if arg(0)? == 0.0 { 2 } else { 1 })?,
         Op::Clamp => arg(0)?.max(arg(1)?).min(arg(2)?),
         Op::Unary(op) if !graph.expr(e).differentiable_args().is_empty() => op.apply(arg(0)?),
-        Op::Binary(op) if !graph.expr(e).differentiable_args().is_empty() => {
-            op.apply(arg(0)?, arg(1)?)
-        }
+        Op::Binary(op) if !graph.expr(e).differentiable_args().is_empty() => op.apply(arg(0)?, arg(1)?),
         _ => return None,
     })
 }

@@ -8,8 +8,7 @@ use std::collections::BTreeMap;
 use super::analysis::Analysis;
 use super::ranges::run_length;
 use crate::graph::{
-    AxisId, AxisSize, Binary, Elem, Expr, ExprRef, Forward, ForwardOutput, KeyMatch, Op, Reduce,
-    Train, Unary, ValueId,
+    AxisId, AxisSize, Binary, Elem, Expr, ExprRef, Forward, ForwardOutput, KeyMatch, Op, Reduce, Train, Unary, ValueId,
 };
 
 /// The batch has rows with one marked response, with half, and with all but one.
@@ -56,12 +55,7 @@ type Position = Vec<(AxisId, usize)>;
 
 impl<'a> Trial<'a> {
     /// None if the loss has too many conditions.
-    pub fn new(
-        analysis: &'a Analysis,
-        train: &'a Train,
-        pass: &'a Forward,
-        mark: Mark,
-    ) -> Option<Self> {
+    pub fn new(analysis: &'a Analysis, train: &'a Train, pass: &'a Forward, mark: Mark) -> Option<Self> {
         let graph = analysis.graph;
         let operands = |e: ExprRef| match graph.expr(e).op {
             Op::Value(v) => Vec::from_iter(analysis.definition(v)),
@@ -69,14 +63,10 @@ impl<'a> Trial<'a> {
         };
         let mut is_marked = vec![false; graph.exprs.len()];
         for e in (0..is_marked.len() as u32).map(ExprRef) {
-            is_marked[e.0 as usize] =
-                e == mark.expr || operands(e).iter().any(|arg| is_marked[arg.0 as usize]);
+            is_marked[e.0 as usize] = e == mark.expr || operands(e).iter().any(|arg| is_marked[arg.0 as usize]);
         }
-        let (mut parts, mut conditions, mut open) = (
-            vec![],
-            vec![],
-            Vec::from_iter(train.condition.into_iter().chain([train.loss])),
-        );
+        let (mut parts, mut conditions, mut open) =
+            (vec![], vec![], Vec::from_iter(train.condition.into_iter().chain([train.loss])));
         while let Some(e) = open.pop() {
             if parts.contains(&e) {
                 continue;
@@ -84,16 +74,9 @@ impl<'a> Trial<'a> {
             parts.push(e);
             match graph.expr(e) {
                 _ if e == mark.expr => {}
-                Expr {
-                    op: Op::Bool(_) | Op::Len(_),
-                    ..
-                } => {}
-                Expr { ty, .. } if ty.elem == Elem::Bool && !is_marked[e.0 as usize] => {
-                    conditions.push(e)
-                }
-                Expr {
-                    op: Op::OnText(_), ..
-                } => {}
+                Expr { op: Op::Bool(_) | Op::Len(_), .. } => {}
+                Expr { ty, .. } if ty.elem == Elem::Bool && !is_marked[e.0 as usize] => conditions.push(e),
+                Expr { op: Op::OnText(_), .. } => {}
                 _ => open.extend(operands(e)),
             }
         }
@@ -112,35 +95,23 @@ impl<'a> Trial<'a> {
     /// For each outcome of the conditions, the derivative of the loss as the pass's `output` rises: a log-probability at the marked
     /// responses relative to their siblings, any other everywhere. None where the trial cannot evaluate the loss.
     pub fn derivatives(&self, output: ForwardOutput) -> impl Iterator<Item = Option<f64>> {
-        (0..1usize << self.conditions.len())
-            .rev()
-            .map(move |outcomes| {
-                let mut known = BTreeMap::new();
-                // The rows of `train … over` come first, since the pass has only those.
-                let selected = self
-                    .train
-                    .condition
-                    .map(|e| self.analysis.graph.unfolded(e))
-                    .unwrap_or_default();
-                let (first, rest): (Vec<_>, Vec<_>) =
-                    self.parts.iter().partition(|e| selected.contains(e));
-                for e in first.into_iter().chain(rest) {
-                    let positions = self.positions(&self.analysis.graph.expr(e).ty.axes)?;
-                    let elements = match self.conditions.iter().position(|own| *own == e) {
-                        Some(bit) => {
-                            vec![Some(Dual((outcomes >> bit & 1) as f64, 0.0)); positions.len()]
-                        }
-                        None => positions
-                            .iter()
-                            .map(|at| self.element(e, at, output, &known))
-                            .collect::<Option<_>>()?,
-                    };
-                    known.insert(e, elements);
-                }
-                known[&self.train.loss][0]
-                    .map(|loss| loss.1)
-                    .filter(|derivative| derivative.is_finite())
-            })
+        (0..1usize << self.conditions.len()).rev().map(move |outcomes| {
+            let mut known = BTreeMap::new();
+            // The rows of `train … over` come first, since the pass has only those.
+            let selected = self.train.condition.map(|e| self.analysis.graph.unfolded(e)).unwrap_or_default();
+            let (first, rest): (Vec<_>, Vec<_>) = self.parts.iter().partition(|e| selected.contains(e));
+            for e in first.into_iter().chain(rest) {
+                let positions = self.positions(&self.analysis.graph.expr(e).ty.axes)?;
+                let elements = match self.conditions.iter().position(|own| *own == e) {
+                    Some(bit) => {
+                        vec![Some(Dual((outcomes >> bit & 1) as f64, 0.0)); positions.len()]
+                    }
+                    None => positions.iter().map(|at| self.element(e, at, output, &known)).collect::<Option<_>>()?,
+                };
+                known.insert(e, elements);
+            }
+            known[&self.train.loss][0].map(|loss| loss.1).filter(|derivative| derivative.is_finite())
+        })
     }
 
     /// The size of an axis in the trial. A selection of rows has all rows.
@@ -154,14 +125,8 @@ impl<'a> Trial<'a> {
     }
 
     fn positions(&self, axes: &[AxisId]) -> Option<Vec<Position>> {
-        let axes = Vec::from_iter(
-            axes.iter()
-                .map(|a| self.analysis.graph.origin(*a))
-                .map(|a| (a, self.size(a))),
-        );
-        let count = axes.iter().try_fold(1, |count, (_, size)| {
-            Some(count * size).filter(|n| *n <= MAX_ELEMENTS)
-        })?;
+        let axes = Vec::from_iter(axes.iter().map(|a| self.analysis.graph.origin(*a)).map(|a| (a, self.size(a))));
+        let count = axes.iter().try_fold(1, |count, (_, size)| Some(count * size).filter(|n| *n <= MAX_ELEMENTS))?;
         let position = |flat: usize| {
             axes.iter()
                 .scan(count, |stride, (axis, size)| {
@@ -174,24 +139,15 @@ impl<'a> Trial<'a> {
     }
 
     fn index(&self, axis: AxisId, at: &Position) -> usize {
-        at.iter()
-            .rfind(|(own, _)| *own == self.analysis.graph.origin(axis))
-            .map_or(0, |(_, index)| *index)
+        at.iter().rfind(|(own, _)| *own == self.analysis.graph.origin(axis)).map_or(0, |(_, index)| *index)
     }
 
     /// Whether the response at a position is marked, and the share of its siblings that are.
     fn marking(&self, at: &Position) -> (bool, f64) {
         let rollout = self.analysis.graph.rollout(self.pass.rollout);
         let row = self.index(rollout.rows, at);
-        let (index, marked, all) = match rollout
-            .group
-            .map(|group| (self.index(group, at), self.size(group)))
-        {
-            Some((index, size @ 2..)) => (
-                index,
-                [1, self.middle.unwrap_or(size / 2), size - 1][row],
-                size,
-            ),
+        let (index, marked, all) = match rollout.group.map(|group| (self.index(group, at), self.size(group))) {
+            Some((index, size @ 2..)) => (index, [1, self.middle.unwrap_or(size / 2), size - 1][row], size),
             _ => (row, 1, ROWS),
         };
         (index < marked, marked as f64 / all as f64)
@@ -207,22 +163,14 @@ impl<'a> Trial<'a> {
     ) -> Option<Option<Dual>> {
         let (graph, constant) = (self.analysis.graph, |x| Some(Dual(x, 0.0)));
         let read = |e: ExprRef, at: &Position| {
-            let flat = graph.expr(e).ty.axes.iter().fold(0, |flat, a| {
-                flat * self.size(graph.origin(*a)) + self.index(*a, at)
-            });
+            let flat =
+                graph.expr(e).ty.axes.iter().fold(0, |flat, a| flat * self.size(graph.origin(*a)) + self.index(*a, at));
             known[&e][flat]
         };
-        let (expr, iterations) = (
-            graph.expr(e),
-            run_length(self.analysis).point().unwrap_or(100.0),
-        );
+        let (expr, iterations) = (graph.expr(e), run_length(self.analysis).point().unwrap_or(100.0));
         let arg = |i: usize| read(expr.args[i], at);
-        let token = |i: usize, axis: AxisId, t: usize| {
-            read(
-                expr.args[i],
-                &[&at[..], &[(graph.origin(axis), t)]].concat(),
-            )
-        };
+        let token =
+            |i: usize, axis: AxisId, t: usize| read(expr.args[i], &[&at[..], &[(graph.origin(axis), t)]].concat());
         let both = |op, a: Option<Dual>, b| Some(a?.binary(op, b?));
         Some(match expr.op {
             _ if e == self.mark.expr => constant(self.mark.values[usize::from(self.marking(at).0)]),
@@ -248,61 +196,29 @@ impl<'a> Trial<'a> {
             Op::Restrict(_) => arg(1).filter(|holds| holds.0 != 0.0).and(arg(0)),
             Op::First(axis) => token(0, axis, 0),
             Op::Last(axis) => token(0, axis, TOKENS - 1),
-            Op::AtLast(axis) => arg(0).map(|x| {
-                if self.index(axis, at) + 1 == TOKENS {
-                    x
-                } else {
-                    Dual::default()
-                }
-            }),
+            Op::AtLast(axis) => arg(0).map(|x| if self.index(axis, at) + 1 == TOKENS { x } else { Dual::default() }),
             Op::Shift { axis, by } => match usize::try_from(self.index(axis, at) as i64 - by) {
                 Ok(t) if t < TOKENS => token(0, axis, t),
                 _ => arg(1),
             },
-            Op::SuffixSum(axis) => {
-                (self.index(axis, at)..TOKENS)
-                    .rev()
-                    .try_fold(Dual::default(), |later, t| {
-                        both(
-                            Binary::Add,
-                            token(0, axis, t),
-                            both(Binary::Mul, token(1, axis, t), Some(later)),
-                        )
-                    })
-            }
-            Op::Reduce {
-                op,
-                ref axes,
-                biased,
-            } => {
-                let elements = self
-                    .positions(axes)?
-                    .into_iter()
-                    .filter_map(|own| read(expr.args[0], &[&at[..], &own].concat()));
+            Op::SuffixSum(axis) => (self.index(axis, at)..TOKENS).rev().try_fold(Dual::default(), |later, t| {
+                both(Binary::Add, token(0, axis, t), both(Binary::Mul, token(1, axis, t), Some(later)))
+            }),
+            Op::Reduce { op, ref axes, biased } => {
+                let elements =
+                    self.positions(axes)?.into_iter().filter_map(|own| read(expr.args[0], &[&at[..], &own].concat()));
                 let elements = Vec::from_iter(elements);
-                Some(reduce(op, biased, &elements)?)
-                    .filter(|_| !elements.is_empty() || at.is_empty())
+                Some(reduce(op, biased, &elements)?).filter(|_| !elements.is_empty() || at.is_empty())
             }
             // Only keys that follow the mark differ in the trial.
-            Op::Keyed {
-                op,
-                ref axes,
-                biased,
-                matching,
-            } if graph.unfolded(expr.args[1]).contains(&self.mark.expr) => {
-                let compare = if matching == KeyMatch::Equal {
-                    Binary::Eq
-                } else {
-                    Binary::Le
-                };
+            Op::Keyed { op, ref axes, biased, matching } if graph.unfolded(expr.args[1]).contains(&self.mark.expr) => {
+                let compare = if matching == KeyMatch::Equal { Binary::Eq } else { Binary::Le };
                 let others = Some(self.positions(axes)?)
                     .filter(|all| all.len() <= MAX_KEYS)?
                     .into_iter()
                     .map(|own| [&at[..], &own].concat());
-                let matched = others.filter(|own| {
-                    both(compare, read(expr.args[1], own), arg(1))
-                        .is_some_and(|holds| holds.0 != 0.0)
-                });
+                let matched = others
+                    .filter(|own| both(compare, read(expr.args[1], own), arg(1)).is_some_and(|holds| holds.0 != 0.0));
                 let elements = Vec::from_iter(matched.filter_map(|own| read(expr.args[0], &own)));
                 arg(1).and(constant(reduce(op, biased, &elements)?.0))
             }
@@ -317,23 +233,14 @@ impl<'a> Trial<'a> {
             (is_marked, share) if output == ForwardOutput::Logp => f64::from(is_marked) - share,
             _ => 1.0,
         };
-        Dual(
-            if self.analysis.logps.contains_key(&v) {
-                LOGP
-            } else {
-                UNKNOWN
-            },
-            derivative,
-        )
+        Dual(if self.analysis.logps.contains_key(&v) { LOGP } else { UNKNOWN }, derivative)
     }
 }
 
 impl Dual {
     fn unary(self, op: Unary) -> Dual {
         match op {
-            Unary::Not | Unary::Sign | Unary::Floor | Unary::Ceil | Unary::Round => {
-                Dual(op.apply(self.0), 0.0)
-            }
+            Unary::Not | Unary::Sign | Unary::Floor | Unary::Ceil | Unary::Round => Dual(op.apply(self.0), 0.0),
             _ => self.by_differences(Dual::default(), |x, _| op.apply(x)),
         }
     }
@@ -354,25 +261,14 @@ impl Dual {
         let moved = |by: f64| f(self.0 + by * self.1, other.0 + by * other.1);
         Dual(
             f(self.0, other.0),
-            if (self.1, other.1) == (0.0, 0.0) {
-                0.0
-            } else {
-                (moved(STEP) - moved(-STEP)) / (2.0 * STEP)
-            },
+            if (self.1, other.1) == (0.0, 0.0) { 0.0 } else { (moved(STEP) - moved(-STEP)) / (2.0 * STEP) },
         )
     }
 }
 
 fn reduce(op: Reduce, biased: bool, elements: &[Dual]) -> Option<Dual> {
-    let fold = |op| {
-        elements
-            .iter()
-            .copied()
-            .reduce(|a, b| a.binary(op, b))
-            .unwrap_or_default()
-    };
-    let per =
-        |sum: Dual, count: usize| sum.binary(Binary::Mul, Dual((count.max(1) as f64).recip(), 0.0));
+    let fold = |op| elements.iter().copied().reduce(|a, b| a.binary(op, b)).unwrap_or_default();
+    let per = |sum: Dual, count: usize| sum.binary(Binary::Mul, Dual((count.max(1) as f64).recip(), 0.0));
     let mean = per(fold(Binary::Add), elements.len());
     Some(match op {
         Reduce::Sum => fold(Binary::Add),
@@ -381,9 +277,7 @@ fn reduce(op: Reduce, biased: bool, elements: &[Dual]) -> Option<Dual> {
         Reduce::Max | Reduce::Any => fold(Binary::Max),
         Reduce::Var => {
             let offsets = elements.iter().map(|x| x.binary(Binary::Sub, mean));
-            let squares = offsets.fold(Dual::default(), |sum, x| {
-                sum.binary(Binary::Add, x.binary(Binary::Mul, x))
-            });
+            let squares = offsets.fold(Dual::default(), |sum, x| sum.binary(Binary::Add, x.binary(Binary::Mul, x)));
             per(squares, elements.len().saturating_sub(usize::from(!biased)))
         }
         Reduce::Std => reduce(Reduce::Var, biased, elements)?.unary(Unary::Sqrt),

@@ -74,26 +74,20 @@ pub fn entries() -> &'static [Entry] {
     static ENTRIES: OnceLock<Vec<Entry>> = OnceLock::new();
     ENTRIES.get_or_init(|| {
         let chapters = CHAPTERS.iter();
-        chapters
-            .flat_map(|(chapter, text)| sections(*chapter, text))
-            .collect()
+        chapters.flat_map(|(chapter, text)| sections(*chapter, text)).collect()
     })
 }
 
 /// What a name means as a call, or else as a word: `log` is the logarithm.
 pub fn builtin(name: &str) -> Option<&'static Entry> {
     let calls = [Chapter::Operator, Chapter::Verb];
-    let call = entries()
-        .iter()
-        .find(|e| e.name == name && calls.contains(&e.chapter));
+    let call = entries().iter().find(|e| e.name == name && calls.contains(&e.chapter));
     call.or_else(|| entries().iter().find(|e| e.name == name))
 }
 
 /// What a name means in one chapter: `log` is a statement too.
 pub fn within(name: &str, chapter: Chapter) -> Option<&'static Entry> {
-    entries()
-        .iter()
-        .find(|e| e.name == name && e.chapter == chapter)
+    entries().iter().find(|e| e.name == name && e.chapter == chapter)
 }
 
 impl Entry {
@@ -129,11 +123,7 @@ fn argument(text: &str) -> Option<Argument<'_>> {
         Some(label) => (label, true),
         None => (label, rest.contains(" = ")),
     };
-    Some(Argument {
-        label,
-        rest: rest.trim(),
-        optional,
-    })
+    Some(Argument { label, rest: rest.trim(), optional })
 }
 
 fn sections(chapter: Chapter, text: &'static str) -> impl Iterator<Item = Entry> {
@@ -168,17 +158,14 @@ mod tests {
     fn every_built_in_operator_and_verb_has_an_entry() {
         let names = Builtin::names();
         let missing: Vec<_> = names.filter(|n| builtin(n).is_none()).collect();
-        assert!(
-            missing.is_empty(),
-            "{missing:?} need a section in a page of lang/src/reference"
-        );
+        assert!(missing.is_empty(), "{missing:?} need a section in a page of lang/src/reference");
     }
 
     #[test]
     fn every_call_of_the_reference_exists() {
-        let calls = entries().iter().filter(|e| {
-            matches!(e.chapter, Chapter::Operator | Chapter::Verb) && !e.name.starts_with('.')
-        });
+        let calls = entries()
+            .iter()
+            .filter(|e| matches!(e.chapter, Chapter::Operator | Chapter::Verb) && !e.name.starts_with('.'));
         for e in calls {
             assert!(Builtin::named(e.name).is_some(), "{}", e.name);
         }
@@ -207,10 +194,7 @@ mod tests {
     fn the_arguments_of_a_call_are_read_from_its_signature() {
         let shift = builtin("shift").map(Entry::arguments).unwrap_or_default();
         let shown: Vec<_> = shift.iter().map(|a| (a.label, a.optional)).collect();
-        assert_eq!(
-            shown,
-            [("x", false), ("axis", false), ("by", true), ("fill", true)]
-        );
+        assert_eq!(shown, [("x", false), ("axis", false), ("by", true), ("fill", true)]);
         let std = builtin("std").map(Entry::arguments).unwrap_or_default();
         assert_eq!(std[2].label, "biased");
         assert_eq!(std[2].rest, "bool");

@@ -37,24 +37,15 @@ pub(crate) enum Need {
 }
 
 pub(crate) fn must(name: &str) -> Slot<'_> {
-    Slot {
-        name,
-        need: Need::Must,
-    }
+    Slot { name, need: Need::Must }
 }
 
 pub(crate) fn may(name: &str) -> Slot<'_> {
-    Slot {
-        name,
-        need: Need::May,
-    }
+    Slot { name, need: Need::May }
 }
 
 pub(crate) fn label(name: &str) -> Slot<'_> {
-    Slot {
-        name,
-        need: Need::Label,
-    }
+    Slot { name, need: Need::Label }
 }
 
 impl Sema<'_> {
@@ -69,10 +60,7 @@ impl Sema<'_> {
         let mut found: Vec<Option<&'e Expr>> = vec![None; slots.len()];
         for arg in args {
             let index = match &arg.label {
-                None => found
-                    .iter()
-                    .zip(slots)
-                    .position(|(f, s)| f.is_none() && s.need != Need::Label),
+                None => found.iter().zip(slots).position(|(f, s)| f.is_none() && s.need != Need::Label),
                 Some(l) => slots.iter().position(|s| s.name == l.text),
             };
             let Some(index) = index else {
@@ -91,10 +79,7 @@ impl Sema<'_> {
             }
             found[index] = Some(&arg.value);
         }
-        let complete = found
-            .iter()
-            .zip(slots)
-            .all(|(f, s)| f.is_some() || s.need != Need::Must);
+        let complete = found.iter().zip(slots).all(|(f, s)| f.is_some() || s.need != Need::Must);
         if !complete {
             return self.signature(code, callee, args, slots, callee.span);
         }
@@ -102,52 +87,27 @@ impl Sema<'_> {
     }
 
     /// L016: a param or a column in the position of another argument than the one that has its name.
-    pub(crate) fn misplaced_arguments(
-        &mut self,
-        callee: &Name,
-        args: &[Arg],
-        slots: &[Slot],
-        env: &Env,
-    ) {
+    pub(crate) fn misplaced_arguments(&mut self, callee: &Name, args: &[Arg], slots: &[Slot], env: &Env) {
         let name = |i: usize| match args.get(i) {
-            Some(Arg {
-                label: None,
-                value:
-                    Expr {
-                        kind: ExprKind::Name(name),
-                        ..
-                    },
-                ..
-            }) => Some(name.as_str()),
+            Some(Arg { label: None, value: Expr { kind: ExprKind::Name(name), .. }, .. }) => Some(name.as_str()),
             _ => None,
         };
         let is_misplaced = |i: usize, given: &str| {
-            let Some(own) = slots
-                .iter()
-                .position(|slot| slot.name == given)
-                .filter(|own| *own != i)
-            else {
+            let Some(own) = slots.iter().position(|slot| slot.name == given).filter(|own| *own != i) else {
                 return false;
             };
-            let is_given = args
-                .iter()
-                .enumerate()
-                .any(|(at, arg)| arg.label.as_ref().map_or(at == own, |l| l.text == given));
+            let is_given =
+                args.iter().enumerate().any(|(at, arg)| arg.label.as_ref().map_or(at == own, |l| l.text == given));
             let (is_swap, is_column) = (
                 name(own) == Some(slots[i].name),
-                self.data_sets()
-                    .any(|data| data.columns.iter().any(|c| c.name == given)),
+                self.data_sets().any(|data| data.columns.iter().any(|c| c.name == given)),
             );
             self.is_param(given) && (is_swap || !is_given) || is_column && is_swap
         };
         let mut named = (0..args.len()).filter_map(|i| Some((i, name(i)?)));
-        if let Some((i, given)) =
-            named.find(|(i, given)| env.module == 0 && is_misplaced(*i, given))
-        {
-            let message = format!(
-                "`{given}` is passed as `{}`, but `{}` has an argument `{given}`",
-                slots[i].name, callee.text
-            );
+        if let Some((i, given)) = named.find(|(i, given)| env.module == 0 && is_misplaced(*i, given)) {
+            let message =
+                format!("`{given}` is passed as `{}`, but `{}` has an argument `{given}`", slots[i].name, callee.text);
             self.report(
                 Diagnostic::warning("L016", args[i].value.span, message)
                     .help(format!("name the arguments, as in `{given}: {given}`")),
@@ -155,19 +115,8 @@ impl Sema<'_> {
         }
     }
 
-    fn no_such_label<T>(
-        &mut self,
-        code: &str,
-        callee: &Name,
-        l: &Name,
-        value: &Expr,
-        slots: &[Slot],
-    ) -> Option<T> {
-        let mut d = Diagnostic::error(
-            code,
-            l.span,
-            format!("`{}` has no argument `{}`", callee.text, l.text),
-        );
+    fn no_such_label<T>(&mut self, code: &str, callee: &Name, l: &Name, value: &Expr, slots: &[Slot]) -> Option<T> {
+        let mut d = Diagnostic::error(code, l.span, format!("`{}` has no argument `{}`", callee.text, l.text));
         if let Some(help) = self.elsewhere(callee, l, value) {
             // `dim=T` has a message about its `=` too, and mending that would lead here.
             let whole = l.span.to(value.span);
@@ -190,34 +139,20 @@ impl Sema<'_> {
         let value = self.quote(value.span);
         let value = value.trim_matches('`');
         match (callee.text.as_str(), l.text.as_str()) {
-            (
-                "generate",
-                "max_tokens" | "max_new_tokens" | "max_length" | "max_completion_length",
-            ) => Some(format!(
-                "the limit goes on the response axis: `generate(…)[T: ..{value}]`"
-            )),
-            (
-                "generate",
-                "n" | "group" | "num_return_sequences" | "num_generations" | "num_samples",
-            ) => Some(format!(
+            ("generate", "max_tokens" | "max_new_tokens" | "max_length" | "max_completion_length") => {
+                Some(format!("the limit goes on the response axis: `generate(…)[T: ..{value}]`"))
+            }
+            ("generate", "n" | "group" | "num_return_sequences" | "num_generations" | "num_samples") => Some(format!(
                 "the number of responses per prompt is an axis before the token axis: `[G: {value}, T: ..64]`"
             )),
-            ("mean" | "sum" | "std" | "var" | "min" | "max", "dim" | "axis") => Some(format!(
-                "the axis comes second, without a label: `{}(…, {value})`",
-                callee.text
-            )),
+            ("mean" | "sum" | "std" | "var" | "min" | "max", "dim" | "axis") => {
+                Some(format!("the axis comes second, without a label: `{}(…, {value})`", callee.text))
+            }
             _ => None,
         }
     }
 
-    fn signature<T>(
-        &mut self,
-        code: &str,
-        callee: &Name,
-        args: &[Arg],
-        slots: &[Slot],
-        span: Span,
-    ) -> Option<T> {
+    fn signature<T>(&mut self, code: &str, callee: &Name, args: &[Arg], slots: &[Slot], span: Span) -> Option<T> {
         let given = match args.len() {
             0 => "none is given".to_string(),
             1 => "1 argument is given".to_string(),
@@ -256,9 +191,7 @@ impl Sema<'_> {
                     Diagnostic::error(
                         "E018",
                         e.span,
-                        format!(
-                            "`{what}` must be known before the run, but {text} is computed during it"
-                        ),
+                        format!("`{what}` must be known before the run, but {text} is computed during it"),
                     )
                     .help("use constants, params, or arithmetic on them"),
                 )
@@ -288,19 +221,12 @@ impl Sema<'_> {
             return Some(v);
         }
         self.fail(
-            Diagnostic::error("E018", e.span, format!("`{what}` cannot be {v}"))
-                .help(format!("it must be {range}")),
+            Diagnostic::error("E018", e.span, format!("`{what}` cannot be {v}")).help(format!("it must be {range}")),
         )
     }
 
     /// A constant number within `lo..=hi`.
-    pub(crate) fn real(
-        &mut self,
-        e: &Expr,
-        env: &mut Env,
-        what: &str,
-        (lo, hi): (f64, f64),
-    ) -> Option<f64> {
+    pub(crate) fn real(&mut self, e: &Expr, env: &mut Env, what: &str, (lo, hi): (f64, f64)) -> Option<f64> {
         let v = self.number_of(e, env, what)?;
         if v >= lo && v <= hi {
             return Some(v);
@@ -310,21 +236,11 @@ impl Sema<'_> {
             (true, false) => format!("{lo}.."),
             _ => format!("..{hi}"),
         };
-        self.fail(Diagnostic::error(
-            "E018",
-            e.span,
-            format!("`{what}: {v}` is outside `{range}`"),
-        ))
+        self.fail(Diagnostic::error("E018", e.span, format!("`{what}: {v}` is outside `{range}`")))
     }
 
     /// A constant whole number within `lo..=hi`.
-    pub(crate) fn whole(
-        &mut self,
-        e: &Expr,
-        env: &mut Env,
-        what: &str,
-        (lo, hi): (usize, usize),
-    ) -> Option<usize> {
+    pub(crate) fn whole(&mut self, e: &Expr, env: &mut Env, what: &str, (lo, hi): (usize, usize)) -> Option<usize> {
         let v = self.real(e, env, what, (lo as f64, hi as f64))?;
         if v.fract() == 0.0 {
             return Some(v as usize);
@@ -333,11 +249,7 @@ impl Sema<'_> {
     }
 
     /// What a `bits:` option chooses among `known`; without one the default.
-    pub(crate) fn bits<T: Copy + Default>(
-        &mut self,
-        e: Option<&Expr>,
-        known: [(usize, T); 2],
-    ) -> Option<T> {
+    pub(crate) fn bits<T: Copy + Default>(&mut self, e: Option<&Expr>, known: [(usize, T); 2]) -> Option<T> {
         let Some(e) = e else {
             return Some(T::default());
         };
@@ -373,12 +285,7 @@ impl Sema<'_> {
     }
 
     /// A record of constants, lists and records.
-    pub(crate) fn record_of(
-        &mut self,
-        e: &Expr,
-        env: &mut Env,
-        what: &str,
-    ) -> Option<Map<String, Json>> {
+    pub(crate) fn record_of(&mut self, e: &Expr, env: &mut Env, what: &str) -> Option<Map<String, Json>> {
         let ExprKind::Record(fields) = &e.kind else {
             return self.bad_option(e, what, "names with values, as in `{ level: 2 }`");
         };

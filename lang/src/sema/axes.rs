@@ -13,10 +13,7 @@ const ELEMENTS: usize = 1_000_000_000_000;
 impl Sema<'_> {
     /// Refuses a rollout whose sizes multiply to more than any machine holds.
     pub(crate) fn fits_one_call(&mut self, axes: &[AxisId], max: usize, span: Span) -> Option<()> {
-        let responses = axes
-            .iter()
-            .filter_map(|a| self.fixed_size(*a))
-            .fold(1, usize::saturating_mul);
+        let responses = axes.iter().filter_map(|a| self.fixed_size(*a)).fold(1, usize::saturating_mul);
         if responses.saturating_mul(max) <= ELEMENTS {
             return Some(());
         }
@@ -26,26 +23,12 @@ impl Sema<'_> {
                 span,
                 format!("{responses} responses of up to {max} tokens are too many for one call"),
             )
-            .help(format!(
-                "one call can have at most {ELEMENTS} tokens in total"
-            )),
+            .help(format!("one call can have at most {ELEMENTS} tokens in total")),
         )
     }
 
-    pub(crate) fn new_axis(
-        &mut self,
-        name: &str,
-        size: AxisSize,
-        parents: Vec<AxisId>,
-        span: Span,
-    ) -> AxisId {
-        self.graph.axes.push(Axis {
-            name: name.into(),
-            size,
-            parents,
-            of: None,
-            span,
-        });
+    pub(crate) fn new_axis(&mut self, name: &str, size: AxisSize, parents: Vec<AxisId>, span: Span) -> AxisId {
+        self.graph.axes.push(Axis { name: name.into(), size, parents, of: None, span });
         AxisId(self.graph.axes.len() as u32 - 1)
     }
 
@@ -63,11 +46,7 @@ impl Sema<'_> {
 
     /// The axes of an element-wise operation on `operands`, each with the text to point at. Operands
     /// over all rows are narrowed to the part that another one has.
-    pub(crate) fn join(
-        &mut self,
-        operands: &mut [(ExprRef, Span)],
-        span: Span,
-    ) -> Option<Vec<AxisId>> {
+    pub(crate) fn join(&mut self, operands: &mut [(ExprRef, Span)], span: Span) -> Option<Vec<AxisId>> {
         self.narrow(operands);
         self.meet_steps(operands);
         let mut axes: Vec<AxisId> = vec![];
@@ -77,10 +56,7 @@ impl Sema<'_> {
                 if axes.contains(&a) {
                     continue;
                 }
-                let other = axes
-                    .iter()
-                    .copied()
-                    .find(|b| self.graph.origin(*b) == self.graph.origin(a));
+                let other = axes.iter().copied().find(|b| self.graph.origin(*b) == self.graph.origin(a));
                 axes.push(a);
                 if !self.is_ragged(a) {
                     if let Some(b) = other {
@@ -124,23 +100,12 @@ impl Sema<'_> {
         )
     }
 
-    fn ragged_mismatch<T>(
-        &mut self,
-        a: AxisId,
-        a_at: Span,
-        b: AxisId,
-        b_at: Span,
-        span: Span,
-    ) -> Option<T> {
+    fn ragged_mismatch<T>(&mut self, a: AxisId, a_at: Span, b: AxisId, b_at: Span, span: Span) -> Option<T> {
         let (an, bn) = (self.axis_name(a).to_string(), self.axis_name(b).to_string());
         let what = if an == bn {
-            format!(
-                "two different response axes, both named `{an}`, cannot be combined element by element"
-            )
+            format!("two different response axes, both named `{an}`, cannot be combined element by element")
         } else {
-            format!(
-                "`{an}` and `{bn}` are different response axes and cannot be combined element by element"
-            )
+            format!("`{an}` and `{bn}` are different response axes and cannot be combined element by element")
         };
         let help = format!(
             "reduce each first: `sum({}, {an})`, `sum({}, {bn})`",
@@ -157,10 +122,7 @@ impl Sema<'_> {
 
     fn stray_axis<T>(&mut self, t: AxisId, at: Span, stray: AxisId, span: Span) -> Option<T> {
         let over = self.graph.axis(t).parents.clone();
-        let (tn, sn) = (
-            self.axis_name(t).to_string(),
-            self.axis_name(stray).to_string(),
-        );
+        let (tn, sn) = (self.axis_name(t).to_string(), self.axis_name(stray).to_string());
         let message = format!(
             "the response axis `{tn}` has its own length for each of `{}`, so it cannot be combined with `{sn}`",
             self.show_axes(&over)
@@ -209,9 +171,7 @@ impl Sema<'_> {
                 }
                 match local.map(|(val, _)| val) {
                     Some(Val::Axis(a)) => self.of(vec![(a, arg.span)], of, verb),
-                    Some(Val::Axes(axes)) => {
-                        self.of(axes.into_iter().map(|a| (a, arg.span)).collect(), of, verb)
-                    }
+                    Some(Val::Axes(axes)) => self.of(axes.into_iter().map(|a| (a, arg.span)).collect(), of, verb),
                     Some(Val::Poison) => None,
                     Some(_) => self.not_an_axis(arg, of),
                     None => match of {
@@ -263,29 +223,18 @@ impl Sema<'_> {
         let message = if axes.is_empty() {
             format!("{what} is one number without axes, so it cannot be {verb} `{name}`")
         } else {
-            format!(
-                "{what} has axes `{}`, so it cannot be {verb} `{name}`",
-                self.show_axes(&axes)
-            )
+            format!("{what} has axes `{}`, so it cannot be {verb} `{name}`", self.show_axes(&axes))
         };
         let shown = self.show_axes(&axes);
         let mut d = Diagnostic::error("E030", span, message).label(at, format!("axes `{shown}`"));
-        let part = axes.iter().find(|a| {
-            self.graph
-                .axis(**a)
-                .of
-                .is_some_and(|of| self.axis_name(of) == name)
-        });
+        let part = axes.iter().find(|a| self.graph.axis(**a).of.is_some_and(|of| self.axis_name(of) == name));
         if axes.first().is_some_and(|a| self.graph.steps(*a).is_some()) {
             d = d.help(format!(
                 "reduce over `{}` first; the result has the axes of the steps",
                 self.show_axes(&axes[1..])
             ));
         } else if let Some(part) = part {
-            d = d.help(format!(
-                "`{}` is the selected part of `{name}`",
-                self.axis_name(*part)
-            ));
+            d = d.help(format!("`{}` is the selected part of `{name}`", self.axis_name(*part)));
         } else if !axes.is_empty() {
             let names: Vec<&str> = axes.iter().map(|a| self.axis_name(*a)).collect();
             d = d.help(format!("it can be {verb} `{}`", names.join("` or `")));
@@ -304,13 +253,7 @@ impl Sema<'_> {
     }
 
     /// A ragged axis cannot lose the axes it is ragged over.
-    pub(crate) fn keeps_parents(
-        &mut self,
-        removed: &[AxisId],
-        kept: &[AxisId],
-        at: Span,
-        span: Span,
-    ) -> Option<()> {
+    pub(crate) fn keeps_parents(&mut self, removed: &[AxisId], kept: &[AxisId], at: Span, span: Span) -> Option<()> {
         let Some(ragged) = kept.iter().copied().find(|a| self.is_ragged(*a)) else {
             return Some(());
         };
@@ -318,10 +261,7 @@ impl Sema<'_> {
         let Some(lost) = removed.iter().copied().find(|a| parents.contains(a)) else {
             return Some(());
         };
-        let (t, b) = (
-            self.axis_name(ragged).to_string(),
-            self.axis_name(lost).to_string(),
-        );
+        let (t, b) = (self.axis_name(ragged).to_string(), self.axis_name(lost).to_string());
         let what = self.quote(at);
         self.fail(
             Diagnostic::error(
@@ -334,19 +274,10 @@ impl Sema<'_> {
     }
 
     pub(crate) fn one_fixed(&mut self, name: &str, axes: &[AxisId], span: Span) -> Option<usize> {
-        if self
-            .batches()
-            .iter()
-            .any(|batch| axes == [batch.rows] && self.graph.pool(batch.data).is_some())
-        {
-            let d = Diagnostic::error(
-                "E036",
-                span,
-                format!("`{name}` has nothing to choose from while the pool is empty"),
-            );
-            return self.fail(d.help(
-                "choose a pool's rows on the `step` line, as in `kept[R: 2] by kept.score`",
-            ));
+        if self.batches().iter().any(|batch| axes == [batch.rows] && self.graph.pool(batch.data).is_some()) {
+            let d =
+                Diagnostic::error("E036", span, format!("`{name}` has nothing to choose from while the pool is empty"));
+            return self.fail(d.help("choose a pool's rows on the `step` line, as in `kept[R: 2] by kept.score`"));
         }
         if let [a] = axes
             && !self.is_ragged(*a)
@@ -360,12 +291,8 @@ impl Sema<'_> {
             _ => format!("`[{}]` names {}", named.join(", "), axes.len()),
         };
         self.fail(
-            Diagnostic::error(
-                "E036",
-                span,
-                format!("`{name}` takes one axis of fixed size; {found}"),
-            )
-            .help(format!("as in `{name}(x, G)`")),
+            Diagnostic::error("E036", span, format!("`{name}` takes one axis of fixed size; {found}"))
+                .help(format!("as in `{name}(x, G)`")),
         )
     }
 
@@ -382,10 +309,7 @@ impl Sema<'_> {
             return self.fail(Diagnostic::error(
                 "E036",
                 arg.span,
-                format!(
-                    "`{operator}` works along one axis, and {} are named",
-                    axes.len()
-                ),
+                format!("`{operator}` works along one axis, and {} are named", axes.len()),
             ));
         };
         if self.is_ragged(axis) {

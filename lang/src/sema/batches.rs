@@ -2,9 +2,7 @@
 
 use crate::ast::{self, AxisBinder, Expr, ExprKind, Name};
 use crate::diag::Diagnostic;
-use crate::graph::{
-    AxisId, AxisSize, Data, DataId, Elem, ExprRef, Node, NodeKind, Op, Priority, Type,
-};
+use crate::graph::{AxisId, AxisSize, Data, DataId, Elem, ExprRef, Node, NodeKind, Op, Priority, Type};
 use crate::source::Span;
 
 use super::args::ROWS;
@@ -17,56 +15,35 @@ impl Sema<'_> {
         let lone = |a: &&AxisBinder| a.size.is_none() && self.is_param(&a.name.text);
         let unnamed = batch.axes.first().filter(lone);
         let size = match &batch.axes[..] {
-            [
-                AxisBinder {
-                    size: Some(ast::AxisSize::Fixed(n)),
-                    ..
-                },
-            ] => self.whole(n, &mut Env::of(0), "batch", (1, ROWS)),
+            [AxisBinder { size: Some(ast::AxisSize::Fixed(n)), .. }] => {
+                self.whole(n, &mut Env::of(0), "batch", (1, ROWS))
+            }
             _ => {
                 let at = batch.axes.first().map_or(batch.over.span, |a| a.span);
                 let size = unnamed.map_or("8", |a| a.name.text.as_str());
                 self.fail(
-                    Diagnostic::error(
-                        "E037",
-                        at,
-                        "`step` takes its rows along one axis of fixed size",
-                    )
-                    .help(format!("as in `step over {}[B: {size}]`", batch.over.text)),
+                    Diagnostic::error("E037", at, "`step` takes its rows along one axis of fixed size")
+                        .help(format!("as in `step over {}[B: {size}]`", batch.over.text)),
                 )
             }
         };
         let data = self.data_set(&batch.over)?;
         if self.batch_of(data).is_some() {
-            let d = Diagnostic::error(
-                "E011",
-                batch.over.span,
-                format!("this step reads `{}` twice", batch.over.text),
-            );
+            let d = Diagnostic::error("E011", batch.over.span, format!("this step reads `{}` twice", batch.over.text));
             return self.fail(d.help("declare a second `data` for the same file"));
         }
         self.may_draw(data, &batch.over)?;
         // A wrong size is reported; the body is still read.
         let size = AxisSize::Fixed(size.unwrap_or(1));
-        let name = batch
-            .axes
-            .first()
-            .map(|a| &a.name)
-            .filter(|_| unnamed.is_none());
+        let name = batch.axes.first().map(|a| &a.name).filter(|_| unnamed.is_none());
         env.lost_axes |= name.is_none();
         let own = self.load_rows(data, name, size, span, env)?;
         // A condition sees the columns of its own data set alone.
         let all = std::mem::replace(&mut self.body.as_mut()?.batches, vec![own]);
         let condition = batch.filter.as_ref().and_then(|e| self.filter(e, own, env));
-        let order = batch
-            .priority
-            .as_ref()
-            .and_then(|(word, e)| self.priority(word, e, own, env));
+        let order = batch.priority.as_ref().and_then(|(word, e)| self.priority(word, e, own, env));
         self.body.as_mut()?.batches = all;
-        if let NodeKind::Load {
-            filter, priority, ..
-        } = &mut self.nodes[own.load].kind
-        {
+        if let NodeKind::Load { filter, priority, .. } = &mut self.nodes[own.load].kind {
             (*filter, *priority) = (condition, order);
         }
         Some(())
@@ -82,23 +59,13 @@ impl Sema<'_> {
     ) -> Option<Batch> {
         let (name, at) = axis.map_or(("", span), |a| (a.text.as_str(), a.span));
         let rows = self.new_axis(name, size, vec![], at);
-        let batch = Batch {
-            data,
-            rows,
-            load: self.nodes.len(),
-        };
+        let batch = Batch { data, rows, load: self.nodes.len() };
         let body = self.body.as_mut()?;
         body.batches.push(batch);
         self.nodes.push(Node {
             name: self.graph.data[data.0 as usize].name.clone(),
             scope: body.scope,
-            kind: NodeKind::Load {
-                data,
-                axis: rows,
-                columns: vec![],
-                filter: None,
-                priority: None,
-            },
+            kind: NodeKind::Load { data, axis: rows, columns: vec![], filter: None, priority: None },
             span: at,
         });
         if let Some(a) = axis {
@@ -120,13 +87,7 @@ impl Sema<'_> {
             other => {
                 let is = if other.is_some() {
                     "is not a data set"
-                } else if self
-                    .graph
-                    .data
-                    .iter()
-                    .flat_map(|d| &d.columns)
-                    .any(|c| c.name == over.text)
-                {
+                } else if self.graph.data.iter().flat_map(|d| &d.columns).any(|c| c.name == over.text) {
                     "is a column that cannot stand for a data set here"
                 } else {
                     "is not declared"
@@ -150,61 +111,41 @@ impl Sema<'_> {
     }
 
     pub(crate) fn batch_of(&self, data: DataId) -> Option<Batch> {
-        self.batches()
-            .iter()
-            .copied()
-            .find(|batch| batch.data == data)
+        self.batches().iter().copied().find(|batch| batch.data == data)
     }
 
     /// The data sets whose columns are names in the body. Those of a pool need its name in front.
     pub(crate) fn data_sets(&self) -> impl Iterator<Item = &Data> {
-        self.batches()
-            .iter()
-            .map(|batch| &self.graph.data[batch.data.0 as usize])
-            .filter(|data| data.pool.is_none())
+        self.batches().iter().map(|batch| &self.graph.data[batch.data.0 as usize]).filter(|data| data.pool.is_none())
     }
 
     /// Whether an axis is the rows of a data set, or some of them.
     pub(crate) fn is_rows(&self, axis: AxisId) -> bool {
-        self.batches()
-            .iter()
-            .any(|batch| batch.rows == self.graph.origin(axis))
+        self.batches().iter().any(|batch| batch.rows == self.graph.origin(axis))
     }
 
     /// E031 where rows of two data sets would meet.
     pub(crate) fn of_one_data_set(&mut self, axes: &[AxisId], span: Span) -> Option<()> {
         let is_met = |batch: &&Batch| axes.iter().any(|a| self.graph.origin(*a) == batch.rows);
-        let mut met = self
-            .batches()
-            .iter()
-            .filter(is_met)
-            .map(|batch| self.axis_name(batch.rows));
+        let mut met = self.batches().iter().filter(is_met).map(|batch| self.axis_name(batch.rows));
         let (Some(a), Some(b)) = (met.next(), met.next()) else {
             return Some(());
         };
-        let d = Diagnostic::error(
-            "E031",
-            span,
-            format!("`{a}` and `{b}` are rows of different data sets"),
-        );
-        self.fail(d.help("a response can only be combined with columns of its own data set; reduce each loss first, then add them"))
+        let d = Diagnostic::error("E031", span, format!("`{a}` and `{b}` are rows of different data sets"));
+        self.fail(d.help(
+            "a response can only be combined with columns of its own data set; reduce each loss first, then add them",
+        ))
     }
 
     /// The column that a bare name stands for.
     pub(crate) fn column(&mut self, name: &str, span: Span) -> Option<ExprRef> {
         let mut batches = self.batches().to_vec();
         batches.retain(|batch| self.graph.pool(batch.data).is_none());
-        let found: Vec<_> = batches
-            .into_iter()
-            .filter_map(|batch| Some((batch.data, self.column_of(batch, name, &[])?)))
-            .collect();
+        let found: Vec<_> =
+            batches.into_iter().filter_map(|batch| Some((batch.data, self.column_of(batch, name, &[])?))).collect();
         if let [(a, _), (b, _), ..] = found[..] {
             let [a, b] = [a, b].map(|data| &self.graph.data[data.0 as usize].name);
-            let d = Diagnostic::error(
-                "E010",
-                span,
-                format!("both `{a}` and `{b}` have a column `{name}`"),
-            );
+            let d = Diagnostic::error("E010", span, format!("both `{a}` and `{b}` have a column `{name}`"));
             self.report(d.help(format!("write `{a}.{name}` or `{b}.{name}`")));
         }
         Some(found.first()?.1)
@@ -222,12 +163,7 @@ impl Sema<'_> {
     }
 
     /// `maths.question`
-    pub(crate) fn member_column(
-        &mut self,
-        batch: Batch,
-        name: &Name,
-        env: &mut Env,
-    ) -> Option<Val> {
+    pub(crate) fn member_column(&mut self, batch: Batch, name: &Name, env: &mut Env) -> Option<Val> {
         let data = &self.graph.data[batch.data.0 as usize];
         if let Some(index) = data.columns.iter().position(|c| c.name == name.text) {
             let declared = data.columns[index].span;
@@ -239,11 +175,7 @@ impl Sema<'_> {
             return Some(val);
         }
         let names: Vec<&str> = data.columns.iter().map(|c| c.name.as_str()).collect();
-        let d = Diagnostic::error(
-            "E010",
-            name.span,
-            format!("`{}` has no column `{}`", data.name, name.text),
-        );
+        let d = Diagnostic::error("E010", name.span, format!("`{}` has no column `{}`", data.name, name.text));
         self.fail(d.help(format!("it has `{}`", names.join("`, `"))))
     }
 
@@ -260,10 +192,7 @@ impl Sema<'_> {
             return Some(*known);
         }
         let (elem, span) = (columns[index].elem, columns[index].span);
-        let ty = Type {
-            elem,
-            axes: [&[rows], axes].concat(),
-        };
+        let ty = Type { elem, axes: [&[rows], axes].concat() };
         let value = self.value(name, ty.clone(), span);
         if let NodeKind::Load { columns, .. } = &mut self.nodes[load].kind {
             columns.push((index, value));
@@ -280,14 +209,7 @@ impl Sema<'_> {
             return self.wrong_type("`where`", "a boolean", x, e.span);
         }
         let compares_rows = self.graph.exprs[first..].iter().any(|part| {
-            matches!(
-                part.op,
-                Op::Reduce { .. }
-                    | Op::Keyed { .. }
-                    | Op::JoinAlong(_)
-                    | Op::Pick(_)
-                    | Op::Top { .. }
-            )
+            matches!(part.op, Op::Reduce { .. } | Op::Keyed { .. } | Op::JoinAlong(_) | Op::Pick(_) | Op::Top { .. })
         });
         if compares_rows || self.nodes.len() > batch.load + 1 || self.ty(x).axes != [batch.rows] {
             let d = Diagnostic::error(
@@ -310,20 +232,11 @@ impl Sema<'_> {
             let d = Diagnostic::error(
                 "E025",
                 e.span,
-                format!(
-                    "`{}` takes a number per row, from columns and states",
-                    word.text
-                ),
+                format!("`{}` takes a number per row, from columns and states", word.text),
             );
-            return self.fail(
-                d.help("keep rewards in a state per row; `weight` draws at random by itself"),
-            );
+            return self.fail(d.help("keep rewards in a state per row; `weight` draws at random by itself"));
         }
-        Some(if word.text == "by" {
-            Priority::Score(x)
-        } else {
-            Priority::Weight(x)
-        })
+        Some(if word.text == "by" { Priority::Score(x) } else { Priority::Weight(x) })
     }
 
     pub(super) fn is_param(&self, name: &str) -> bool {

@@ -3,8 +3,7 @@
 use crate::ast::{self, AxisBinder, Expr, ExprKind, Name, Stmt, StmtKind};
 use crate::diag::Diagnostic;
 use crate::graph::{
-    AxisSize, Builtin, Eval, ExprRef, ForwardOutput, Metric, Node, NodeKind, Op, RowOrder,
-    Schedule, Scope,
+    AxisSize, Builtin, Eval, ExprRef, ForwardOutput, Metric, Node, NodeKind, Op, RowOrder, Schedule, Scope,
 };
 use crate::source::Span;
 
@@ -33,27 +32,16 @@ impl Sema<'_> {
         let index = self.graph.evals.len() as u32;
         let every = self.whole(&eval.every, &mut Env::of(0), "every", (1, ROWS));
         let Some(data) = self.data_set(&eval.over).and_then(|data| {
-            self.not_a_pool(
-                data,
-                eval.over.span,
-                "be evaluated on",
-                "evaluate on a file of held-out rows",
-            )
+            self.not_a_pool(data, eval.over.span, "be evaluated on", "evaluate on a file of held-out rows")
         }) else {
             return;
         };
         let size = match &eval.axes[..] {
             [] => AxisSize::Rows(data),
             [AxisBinder { size: None, .. }] => AxisSize::Rows(data),
-            [
-                AxisBinder {
-                    size: Some(ast::AxisSize::Fixed(n)),
-                    ..
-                },
-            ] => AxisSize::Fixed(
-                self.whole(n, &mut Env::of(0), "rows", (1, ROWS))
-                    .unwrap_or(1),
-            ),
+            [AxisBinder { size: Some(ast::AxisSize::Fixed(n)), .. }] => {
+                AxisSize::Fixed(self.whole(n, &mut Env::of(0), "rows", (1, ROWS)).unwrap_or(1))
+            }
             [a, ..] => {
                 self.report(Diagnostic::error(
                     "E037",
@@ -68,33 +56,19 @@ impl Sema<'_> {
         self.load_rows(data, name, size, span, &mut env);
         let mut metrics = vec![];
         self.statements(&eval.body, &mut env, &mut metrics, None);
-        self.graph.evals.push(Eval {
-            every: every.unwrap_or(1),
-            metrics,
-            span,
-        });
+        self.graph.evals.push(Eval { every: every.unwrap_or(1), metrics, span });
         self.close(env);
     }
 
     fn schedule(&mut self, options: &[ast::Arg], at: Span) {
-        let callee = Name {
-            text: "step".into(),
-            span: at,
-        };
-        if let Some(word) = options
-            .iter()
-            .filter_map(|arg| arg.label.as_ref())
-            .find(|l| matches!(l.text.as_str(), "by" | "weight"))
+        let callee = Name { text: "step".into(), span: at };
+        if let Some(word) =
+            options.iter().filter_map(|arg| arg.label.as_ref()).find(|l| matches!(l.text.as_str(), "by" | "weight"))
         {
-            let d = Diagnostic::error(
-                "E016",
-                word.span,
-                format!("`{}` belongs to a data set", word.text),
+            let d = Diagnostic::error("E016", word.span, format!("`{}` belongs to a data set", word.text));
+            return self.report(
+                d.help(format!("write it without the comma and the colon: `step over d[B: 4] {} …`", word.text)),
             );
-            return self.report(d.help(format!(
-                "write it without the comma and the colon: `step over d[B: 4] {} …`",
-                word.text
-            )));
         }
         let slots = [label("iterations"), label("epochs"), label("shuffle")];
         let Some(found) = self.arguments("E016", &callee, options, &slots) else {
@@ -106,12 +80,8 @@ impl Sema<'_> {
             self.graph.order = RowOrder::Data;
         }
         let schedule = match found[..2] {
-            [Some(n), None] => self
-                .whole(n, &mut Env::of(0), "iterations", (1, ROWS))
-                .map(Schedule::Iterations),
-            [None, Some(n)] => self
-                .whole(n, &mut Env::of(0), "epochs", (1, ROWS))
-                .map(Schedule::Epochs),
+            [Some(n), None] => self.whole(n, &mut Env::of(0), "iterations", (1, ROWS)).map(Schedule::Iterations),
+            [None, Some(n)] => self.whole(n, &mut Env::of(0), "epochs", (1, ROWS)).map(Schedule::Epochs),
             [Some(n), Some(e)] => self.fail(
                 Diagnostic::error(
                     "E016",
@@ -132,15 +102,8 @@ impl Sema<'_> {
     }
 
     fn open(&mut self, scope: Scope, body: &[Stmt]) -> Env {
-        self.body = Some(Body {
-            scope,
-            batches: vec![],
-        });
-        Env {
-            columns: true,
-            later: bound_names(body),
-            ..Env::of(0)
-        }
+        self.body = Some(Body { scope, batches: vec![] });
+        Env { columns: true, later: bound_names(body), ..Env::of(0) }
     }
 
     fn close(&mut self, env: Env) {
@@ -158,23 +121,15 @@ impl Sema<'_> {
 
     /// E011 unless the name is free here.
     pub(crate) fn free_name(&mut self, name: &Name, env: &mut Env) -> bool {
-        let column = self
-            .data_sets()
-            .flat_map(|data| &data.columns)
-            .find(|c| c.name == name.text);
+        let column = self.data_sets().flat_map(|data| &data.columns).find(|c| c.name == name.text);
         let local = env.find(&name.text).map(|l| (l.span, l.kind));
-        if let (Some((first, LocalKind::Binding)), true) =
-            (local, self.shadows(local.map(|(s, _)| s)))
-        {
+        if let (Some((first, LocalKind::Binding)), true) = (local, self.shadows(local.map(|(s, _)| s))) {
             let line = self.line(first);
             self.report(
                 Diagnostic::warning(
                     "L004",
                     name.span,
-                    format!(
-                        "`{0}` inside `train` hides `{0}` from line {line}",
-                        name.text
-                    ),
+                    format!("`{0}` inside `train` hides `{0}` from line {line}", name.text),
                 )
                 .label(first, "hidden here")
                 .help("choose another name; the outer value cannot be read in the block"),
@@ -200,34 +155,15 @@ impl Sema<'_> {
     /// A state is not bound again; its next value is another statement.
     fn state_bound(&mut self, name: &Name, first: Span) -> bool {
         let n = &name.text;
-        let before = Span {
-            lo: 0,
-            hi: name.span.lo,
-            ..name.span
-        };
-        let found = Diagnostic::error(
-            "E011",
-            name.span,
-            format!("`{n}` is a state; `{n} = …` binds a new name"),
-        )
-        .label(first, "declared here")
-        .help(format!(
-            "use `next {n} = …` to set its value for the next iteration"
-        ));
+        let before = Span { lo: 0, hi: name.span.lo, ..name.span };
+        let found = Diagnostic::error("E011", name.span, format!("`{n}` is a state; `{n} = …` binds a new name"))
+            .label(first, "declared here")
+            .help(format!("use `next {n} = …` to set its value for the next iteration"));
         // After something else on its line it is no statement of its own.
         let line = self.sources.get(name.span.file).slice(before);
         let alone = line.trim_end_matches([' ', '\t']).ends_with(['\n', '{']);
         self.report(if alone {
-            found.fix(
-                "write `next`",
-                vec![(
-                    Span {
-                        hi: name.span.lo,
-                        ..name.span
-                    },
-                    "next ".into(),
-                )],
-            )
+            found.fix("write `next`", vec![(Span { hi: name.span.lo, ..name.span }, "next ".into())])
         } else {
             found
         });
@@ -267,12 +203,7 @@ impl Sema<'_> {
                             .help("only `train m { … minimize e … }` changes a model"),
                     ),
                 },
-                StmtKind::Train {
-                    model,
-                    over,
-                    options,
-                    body,
-                } => match (&train, self.body.as_ref().map(|b| b.scope)) {
+                StmtKind::Train { model, over, options, body } => match (&train, self.body.as_ref().map(|b| b.scope)) {
                     (None, Some(Scope::Step)) => {
                         self.train((model, over.as_ref()), options, body, stmt.span, env);
                     }
@@ -288,12 +219,7 @@ impl Sema<'_> {
                         );
                     }
                 },
-                StmtKind::Rows {
-                    name,
-                    of,
-                    cond,
-                    options,
-                } => self.rows(name, of, cond, options, env),
+                StmtKind::Rows { name, of, cond, options } => self.rows(name, of, cond, options, env),
                 StmtKind::Next { name, value } => self.next(name, value, stmt.span, env),
                 StmtKind::Bad => {}
             }
@@ -302,36 +228,25 @@ impl Sema<'_> {
 
     fn metric(&mut self, name: &Name, e: &Expr, env: &mut Env, into: &mut Vec<Metric>) {
         let eval = matches!(self.body.as_ref().map(|b| b.scope), Some(Scope::Eval(_)));
-        let first = self
-            .logged
-            .iter()
-            .find(|(e, n, _)| *e == eval && *n == name.text);
+        let first = self.logged.iter().find(|(e, n, _)| *e == eval && *n == name.text);
         if let Some((_, _, first)) = first {
             let first = *first;
             let line = self.line(first);
             self.report(
-                Diagnostic::error(
-                    "E011",
-                    name.span,
-                    format!("`{}` is already logged on line {line}", name.text),
-                )
-                .label(first, "logged here")
-                .help(if eval {
-                    "the metrics of all evaluations share one namespace; choose another name"
-                } else {
-                    "the metrics of `step` and of its `train` blocks share one namespace; choose another name"
-                }),
+                Diagnostic::error("E011", name.span, format!("`{}` is already logged on line {line}", name.text))
+                    .label(first, "logged here")
+                    .help(if eval {
+                        "the metrics of all evaluations share one namespace; choose another name"
+                    } else {
+                        "the metrics of `step` and of its `train` blocks share one namespace; choose another name"
+                    }),
             );
             return;
         }
         self.logged.push((eval, name.text.clone(), name.span));
         let expr = self.scalar(e, env, &format!("`log {}`", name.text));
         if let Some(expr) = expr {
-            into.push(Metric {
-                name: name.text.clone(),
-                expr,
-                span: name.span,
-            });
+            into.push(Metric { name: name.text.clone(), expr, span: name.span });
         }
     }
 
@@ -365,19 +280,12 @@ impl Sema<'_> {
             Some(t) => {
                 let rest: Vec<_> = axes.iter().copied().filter(|a| *a != t).collect();
                 let (t, rest) = (self.axis_name(t), self.show_axes(&rest));
-                format!(
-                    "per token: `mean({x}, {shown})`; per response: `mean(mean({x}, {t}), {rest})`"
-                )
+                format!("per token: `mean({x}, {shown})`; per response: `mean(mean({x}, {t}), {rest})`")
             }
             None => format!("`mean({x}, {shown})`"),
         };
         self.fail(
-            Diagnostic::error(
-                "E032",
-                at,
-                format!("{who} needs one number; this still has axes `{shown}`"),
-            )
-            .help(help),
+            Diagnostic::error("E032", at, format!("{who} needs one number; this still has axes `{shown}`")).help(help),
         )
     }
 
@@ -390,19 +298,12 @@ impl Sema<'_> {
             }
             return;
         }
-        let position = env
-            .later
-            .iter()
-            .position(|(n, s)| *n == name.text && *s == name.span);
+        let position = env.later.iter().position(|(n, s)| *n == name.text && *s == name.span);
         let own = position.map(|i| env.later.remove(i));
         if own.is_some() && mentions(value, &name.text) && self.item(&name.text, 0).is_none() {
             self.report(
-                Diagnostic::error(
-                    "E014",
-                    name.span,
-                    format!("`{0}` depends on itself: `{0}` → `{0}`", name.text),
-                )
-                .help("names cannot be reassigned; choose another name for the new value"),
+                Diagnostic::error("E014", name.span, format!("`{0}` depends on itself: `{0}` → `{0}`", name.text))
+                    .help("names cannot be reassigned; choose another name for the new value"),
             );
             env.push(name, Val::Poison, LocalKind::Binding);
             if let Some(l) = env.find(&name.text) {
@@ -441,17 +342,14 @@ impl Sema<'_> {
                         return self.score(output, inner.span, callee, args, env, Some(name));
                     }
                     (None, Some(Builtin::Pass(ForwardOutput::Logp))) => {
-                        let val =
-                            self.distribution(inner.span, callee, args, axes, env, Some(name));
+                        let val = self.distribution(inner.span, callee, args, axes, env, Some(name));
                         return val.or_else(|| lose(axes, env));
                     }
                     (None, Some(b @ (Builtin::Pick | Builtin::Top))) if axes.is_empty() => {
                         self.select_along(b, inner.span, callee, args, env, Some(name))?
                     }
                     (Some(Def::Reward(r)), _) => {
-                        return self
-                            .reward_named(r, inner.span, callee, args, env, Some(name))
-                            .map(Val::Expr);
+                        return self.reward_named(r, inner.span, callee, args, env, Some(name)).map(Val::Expr);
                     }
                     _ => self.val(value, env)?,
                 }
@@ -459,11 +357,7 @@ impl Sema<'_> {
             _ => self.val(value, env)?,
         };
         match val {
-            Val::Expr(x)
-                if self.live.is_none()
-                    && self.vocabulary.axis(x).is_none()
-                    && self.is_computed(x) =>
-            {
+            Val::Expr(x) if self.live.is_none() && self.vocabulary.axis(x).is_none() && self.is_computed(x) => {
                 Some(Val::Expr(self.map(name, x, value.span)))
             }
             Val::Model(_) | Val::Axis(_) | Val::Axes(_) => self.second_name(name, val, value.span),
@@ -483,12 +377,7 @@ impl Sema<'_> {
             _ => "an axis is named where it is used, as in `mean(x, T)`".to_string(),
         };
         self.fail(
-            Diagnostic::error(
-                "E017",
-                at,
-                format!("{text} is {is}, but only values can be bound to a name"),
-            )
-            .help(help),
+            Diagnostic::error("E017", at, format!("{text} is {is}, but only values can be bound to a name")).help(help),
         )
     }
 
@@ -497,12 +386,7 @@ impl Sema<'_> {
         let ty = self.ty(x).clone();
         let value = self.value(&name.text, ty.clone(), name.span);
         let scope = self.body.as_ref().map_or(Scope::Step, |b| b.scope);
-        self.nodes.push(Node {
-            name: name.text.clone(),
-            scope,
-            kind: NodeKind::Map { expr: x, value },
-            span,
-        });
+        self.nodes.push(Node { name: name.text.clone(), scope, kind: NodeKind::Map { expr: x, value }, span });
         self.emit(Op::Value(value), vec![], ty, name.span)
     }
 
@@ -512,10 +396,7 @@ impl Sema<'_> {
         let mut seen = std::collections::BTreeSet::new();
         while let Some(e) = open.pop() {
             let expr = self.graph.expr(e);
-            if matches!(
-                expr.op,
-                Op::Value(_) | Op::Index(_) | Op::AtLast(_) | Op::State(_)
-            ) {
+            if matches!(expr.op, Op::Value(_) | Op::Index(_) | Op::AtLast(_) | Op::State(_)) {
                 return !matches!(self.graph.expr(x).op, Op::Value(_));
             }
             open.extend(expr.args.iter().copied().filter(|a| seen.insert(*a)));

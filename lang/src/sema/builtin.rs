@@ -2,9 +2,7 @@
 
 use crate::ast::{Arg, Expr, ExprKind, Name};
 use crate::diag::Diagnostic;
-use crate::graph::{
-    AxisId, AxisSize, Binary, Builtin, Const, Elem, ExprRef, Op, Reduce, TextOp, Type, Unary,
-};
+use crate::graph::{AxisId, AxisSize, Binary, Builtin, Const, Elem, ExprRef, Op, Reduce, TextOp, Type, Unary};
 use crate::source::Span;
 
 use super::args::{label, may, must};
@@ -53,11 +51,7 @@ impl Sema<'_> {
                 self.limits(operands[1], operands[2])?;
                 let axes = self.join(&mut operands, span)?;
                 let elem = self.wider(operands[0].0, operands[1].0);
-                let elem = if elem == Elem::Int {
-                    self.elem(operands[2].0)
-                } else {
-                    elem
-                };
+                let elem = if elem == Elem::Int { self.elem(operands[2].0) } else { elem };
                 let args = operands.iter().map(|(x, _)| *x).collect();
                 Some(self.emit(Op::Clamp, args, Type { elem, axes }, span))
             }
@@ -72,39 +66,25 @@ impl Sema<'_> {
             Builtin::Uniform => self.uniform(span, callee, args, env),
             Builtin::Append => {
                 let d = Diagnostic::error("E025", span, "`append` cannot appear here");
-                self.fail(d.help(
-                    "it adds rows to a `pool` after `next`: `next kept = append(B, said: roll)`",
-                ))
+                self.fail(d.help("it adds rows to a `pool` after `next`: `next kept = append(B, said: roll)`"))
             }
             Builtin::Lerp => {
                 let d = Diagnostic::error("E025", span, "`lerp` cannot appear here");
-                self.fail(d.help(
-                    "it blends models after `next`: `next anchor = lerp(anchor, policy, 0.01)`",
-                ))
+                self.fail(d.help("it blends models after `next`: `next anchor = lerp(anchor, policy, 0.01)`"))
             }
             _ => self.sequence(b, span, callee, args, env),
         }
     }
 
     /// `uniform([B, G])`. It is a node of its own, drawn once per iteration, so that no minibatch changes its numbers.
-    fn uniform(
-        &mut self,
-        span: Span,
-        callee: &Name,
-        args: &[Arg],
-        env: &mut Env,
-    ) -> Option<ExprRef> {
+    fn uniform(&mut self, span: Span, callee: &Name, args: &[Arg], env: &mut Env) -> Option<ExprRef> {
         if args.len() > 1 {
             let d = Diagnostic::error("E016", span, "`uniform` takes its axes as one list");
-            return self.fail(
-                d.help("as in `uniform([B, G])`, from 0 to 1; scale the result for another range"),
-            );
+            return self.fail(d.help("as in `uniform([B, G])`, from 0 to 1; scale the result for another range"));
         }
         let found = self.arguments("E016", callee, args, &[may("axes")])?;
         self.in_body(span, "uniform")?;
-        let named = found[0].map_or(Some(vec![]), |e| {
-            self.axes_argument(e, env, None, "drawn over")
-        })?;
+        let named = found[0].map_or(Some(vec![]), |e| self.axes_argument(e, env, None, "drawn over"))?;
         let mut lengths = vec![];
         for (axis, at) in named {
             if let AxisSize::Vocabulary(_) = self.graph.axis(axis).size {
@@ -113,27 +93,11 @@ impl Sema<'_> {
                         .help("draw over rows, groups or tokens"),
                 );
             }
-            lengths.push((
-                self.condition(axis).unwrap_or_else(|| self.index(axis, at)),
-                at,
-            ));
+            lengths.push((self.condition(axis).unwrap_or_else(|| self.index(axis, at)), at));
         }
-        let ty = Type {
-            elem: Elem::Float,
-            axes: self.join(&mut lengths, span)?,
-        };
-        let stream = self
-            .graph
-            .exprs
-            .iter()
-            .filter(|e| matches!(e.op, Op::Uniform(_)))
-            .count();
-        let drawn = self.emit(
-            Op::Uniform(stream as u32),
-            lengths.into_iter().map(|(x, _)| x).collect(),
-            ty,
-            span,
-        );
+        let ty = Type { elem: Elem::Float, axes: self.join(&mut lengths, span)? };
+        let stream = self.graph.exprs.iter().filter(|e| matches!(e.op, Op::Uniform(_))).count();
+        let drawn = self.emit(Op::Uniform(stream as u32), lengths.into_iter().map(|(x, _)| x).collect(), ty, span);
         Some(self.map(callee, drawn, span))
     }
 
@@ -164,20 +128,9 @@ impl Sema<'_> {
     }
 
     /// `mean(x, T)`, and `min(a, b)` when `b` is not an axis.
-    fn reduction(
-        &mut self,
-        op: Reduce,
-        span: Span,
-        callee: &Name,
-        args: &[Arg],
-        env: &mut Env,
-    ) -> Option<ExprRef> {
+    fn reduction(&mut self, op: Reduce, span: Span, callee: &Name, args: &[Arg], env: &mut Env) -> Option<ExprRef> {
         let name = callee.text.as_str();
-        if args
-            .iter()
-            .filter_map(|arg| arg.label.as_ref())
-            .any(|l| matches!(l.text.as_str(), "by" | "upto"))
-        {
+        if args.iter().filter_map(|arg| arg.label.as_ref()).any(|l| matches!(l.text.as_str(), "by" | "upto")) {
             return self.keyed(op, span, callee, args, env);
         }
         let pairwise = match op {
@@ -259,9 +212,7 @@ impl Sema<'_> {
                 format!("{what} is a single number, so `{name}` has no axis to reduce"),
             );
             return self.fail(match pairwise {
-                Some(_) => d.help(format!(
-                    "`{name}(a, b)` chooses between two; `{name}(x, T)` along an axis"
-                )),
+                Some(_) => d.help(format!("`{name}(a, b)` chooses between two; `{name}(x, T)` along an axis")),
                 None => d,
             });
         }
@@ -287,14 +238,7 @@ impl Sema<'_> {
     }
 
     /// Operators along one axis.
-    fn sequence(
-        &mut self,
-        b: Builtin,
-        span: Span,
-        callee: &Name,
-        args: &[Arg],
-        env: &mut Env,
-    ) -> Option<ExprRef> {
+    fn sequence(&mut self, b: Builtin, span: Span, callee: &Name, args: &[Arg], env: &mut Env) -> Option<ExprRef> {
         let name = callee.text.as_str();
         let slots = match b {
             Builtin::Index => vec![must("axis")],
@@ -306,11 +250,7 @@ impl Sema<'_> {
         if b == Builtin::Index {
             // Rows have no position, which minibatches would change.
             let axis = match self.axes_argument(found[0]?, env, None, "taken along")?[..] {
-                [(group, _)]
-                    if self.fixed_size(group).is_some() && !self.is_rows(group) && !self.bare =>
-                {
-                    group
-                }
+                [(group, _)] if self.fixed_size(group).is_some() && !self.is_rows(group) && !self.bare => group,
                 _ => self.sequence_axis(found[0]?, env, None, name)?,
             };
             return Some(self.index(axis, span));
@@ -322,8 +262,7 @@ impl Sema<'_> {
         }
         let (x, at) = self.operand(found[0], env)?;
         let axes = self.ty(x).axes.clone();
-        let without =
-            |axis| -> Vec<AxisId> { axes.iter().copied().filter(|a| *a != axis).collect() };
+        let without = |axis| -> Vec<AxisId> { axes.iter().copied().filter(|a| *a != axis).collect() };
         if b != Builtin::Len {
             self.need_number(name, x, at)?;
         }
@@ -345,37 +284,20 @@ impl Sema<'_> {
             let mut operands = [(x, at), (i, span)];
             let axes = self.join(&mut operands, span)?;
             // Over a part of the rows the tokens are those of the part.
-            let axis = axes
-                .iter()
-                .copied()
-                .find(|a| self.is_ragged(*a))
-                .unwrap_or(axis);
-            let ty = Type {
-                elem: self.elem(x),
-                axes,
-            };
+            let axis = axes.iter().copied().find(|a| self.is_ragged(*a)).unwrap_or(axis);
+            let ty = Type { elem: self.elem(x), axes };
             return Some(self.emit(Op::AtLast(axis), vec![operands[0].0], ty, span));
         }
         let axis = self.sequence_axis(found[1]?, env, Some((x, at)), name)?;
         let elem = self.elem(x);
         Some(match b {
             Builtin::Len => {
-                let ty = Type {
-                    elem: Elem::Int,
-                    axes: without(axis),
-                };
+                let ty = Type { elem: Elem::Int, axes: without(axis) };
                 self.emit(Op::Len(axis), vec![x], ty, span)
             }
             Builtin::First | Builtin::Last => {
-                let op = if b == Builtin::Last {
-                    Op::Last(axis)
-                } else {
-                    Op::First(axis)
-                };
-                let ty = Type {
-                    elem,
-                    axes: without(axis),
-                };
+                let op = if b == Builtin::Last { Op::Last(axis) } else { Op::First(axis) };
+                let ty = Type { elem, axes: without(axis) };
                 self.emit(op, vec![x], ty, span)
             }
             Builtin::SuffixSum | Builtin::PrefixSum => {
@@ -384,11 +306,7 @@ impl Sema<'_> {
                     None => (self.number(1.0, true, span), span),
                 };
                 self.need_number(name, decay.0, decay.1)?;
-                let op = if b == Builtin::SuffixSum {
-                    Op::SuffixSum(axis)
-                } else {
-                    Op::PrefixSum(axis)
-                };
+                let op = if b == Builtin::SuffixSum { Op::SuffixSum(axis) } else { Op::PrefixSum(axis) };
                 let mut operands = [(x, at), decay];
                 let axes = self.join(&mut operands, span)?;
                 let elem = self.wider(x, decay.0);
@@ -439,10 +357,7 @@ impl Sema<'_> {
     pub(crate) fn index(&mut self, axis: AxisId, span: Span) -> ExprRef {
         let mut axes = self.graph.axis(axis).parents.clone();
         axes.push(axis);
-        let ty = Type {
-            elem: Elem::Int,
-            axes,
-        };
+        let ty = Type { elem: Elem::Int, axes };
         self.emit(Op::Index(axis), vec![], ty, span)
     }
 
@@ -475,17 +390,12 @@ impl Sema<'_> {
     ) -> Option<ExprRef> {
         let steps = self.graph.steps(self.graph.rollout(r).rows);
         let is_named = |steps: &AxisId| matches!(&axis.kind, ExprKind::Name(name) if matches!(env.find(name).map(|l| &l.val), Some(Val::Axis(a)) if a == steps));
-        let tokens = steps
-            .filter(is_named)
-            .unwrap_or(self.graph.rollout(r).tokens);
+        let tokens = steps.filter(is_named).unwrap_or(self.graph.rollout(r).tokens);
         let index = self.index(tokens, at);
         let named = self.sequence_axis(axis, env, Some((index, at)), "len")?;
         let mut axes = self.ty(index).axes.clone();
         axes.retain(|a| *a != named);
-        let ty = Type {
-            elem: Elem::Int,
-            axes,
-        };
+        let ty = Type { elem: Elem::Int, axes };
         Some(self.emit(Op::Len(named), vec![index], ty, span))
     }
 
@@ -503,9 +413,7 @@ pub(super) fn names_axes(e: &Expr, env: &mut Env) -> bool {
     match &e.kind {
         ExprKind::List(_) => true,
         ExprKind::Paren(inner) => names_axes(inner, env),
-        ExprKind::Name(name) => env
-            .find(name)
-            .is_some_and(|l| matches!(l.val, Val::Axis(_) | Val::Axes(_))),
+        ExprKind::Name(name) => env.find(name).is_some_and(|l| matches!(l.val, Val::Axis(_) | Val::Axes(_))),
         _ => false,
     }
 }

@@ -30,12 +30,7 @@ impl Sema<'_> {
         if let Some(first) = axes.first()
             && !matches!(
                 verb,
-                Some(
-                    Builtin::Generate
-                        | Builtin::Answer
-                        | Builtin::Split
-                        | Builtin::Pass(ForwardOutput::Logp)
-                )
+                Some(Builtin::Generate | Builtin::Answer | Builtin::Split | Builtin::Pass(ForwardOutput::Logp))
             )
         {
             return self.fail(
@@ -44,18 +39,10 @@ impl Sema<'_> {
             );
         }
         match (item, verb) {
-            (Some(Def::Fn { module, item }), _) => {
-                self.inline(module, item, span, callee, args, env)
-            }
-            (Some(Def::Reward(r)), _) => {
-                self.reward_call(r, span, callee, args, env).map(Val::Expr)
-            }
+            (Some(Def::Fn { module, item }), _) => self.inline(module, item, span, callee, args, env),
+            (Some(Def::Reward(r)), _) => self.reward_call(r, span, callee, args, env).map(Val::Expr),
             (Some(Def::Poison), _) => None,
-            (Some(_), _) => self.fail(Diagnostic::error(
-                "E017",
-                callee.span,
-                format!("`{name}` is not a function"),
-            )),
+            (Some(_), _) => self.fail(Diagnostic::error("E017", callee.span, format!("`{name}` is not a function"))),
             (None, Some(Builtin::Chat)) => self.prompt(span, callee, args, env),
             (None, Some(Builtin::Pass(_))) if self.live.is_some() && !axes.is_empty() => {
                 self.distribution(span, callee, args, axes, env, None)
@@ -63,13 +50,10 @@ impl Sema<'_> {
             (None, Some(Builtin::Pass(output))) if self.live.is_some() => {
                 self.score(output, span, callee, args, env, None)
             }
-            (
-                None,
-                Some(Builtin::Generate | Builtin::Answer | Builtin::Split | Builtin::Pass(_)),
-            ) => self.unnamed_call(span, name),
-            (None, Some(b @ (Builtin::Pick | Builtin::Top))) => {
-                self.select_along(b, span, callee, args, env, None)
+            (None, Some(Builtin::Generate | Builtin::Answer | Builtin::Split | Builtin::Pass(_))) => {
+                self.unnamed_call(span, name)
             }
+            (None, Some(b @ (Builtin::Pick | Builtin::Top))) => self.select_along(b, span, callee, args, env, None),
             (None, Some(b)) => self.operator(b, span, callee, args, env).map(Val::Expr),
             (None, None) => self.unknown_function(callee, env),
         }
@@ -77,11 +61,7 @@ impl Sema<'_> {
 
     fn unnamed_call<T>(&mut self, span: Span, name: &str) -> Option<T> {
         let text = self.quote(span);
-        let what = if text == "this" {
-            format!("`{name}(…)`")
-        } else {
-            text
-        };
+        let what = if text == "this" { format!("`{name}(…)`") } else { text };
         self.fail(
             Diagnostic::error(
                 "E020",
@@ -99,11 +79,7 @@ impl Sema<'_> {
     pub(crate) fn unknown_function<T>(&mut self, callee: &Name, env: &mut Env) -> Option<T> {
         let name = callee.text.as_str();
         if env.find(name).is_some() {
-            return self.fail(Diagnostic::error(
-                "E017",
-                callee.span,
-                format!("`{name}` is not a function"),
-            ));
+            return self.fail(Diagnostic::error("E017", callee.span, format!("`{name}` is not a function")));
         }
         if self.lost_items(env.module) || !self.missing.insert((env.module, name.to_string())) {
             return None;
@@ -115,30 +91,20 @@ impl Sema<'_> {
             }
         }
         names.sort();
-        let mut d = Diagnostic::error(
-            "E010",
-            callee.span,
-            format!("no function `{name}` in this file"),
-        );
+        let mut d = Diagnostic::error("E010", callee.span, format!("no function `{name}` in this file"));
         if let Some(module) = rlhf_stdlib::modules()
             .iter()
             .find(|m| rlhf_stdlib::module(m).is_some_and(|t| t.contains(&format!("fn {name}("))))
         {
             d = d.help(format!("import it: `use {module} {{ {name} }}`"));
-        } else if matches!(
-            name,
-            "kl" | "kl_div" | "kl_divergence" | "jsd" | "logits" | "probs"
-        ) {
+        } else if matches!(name, "kl" | "kl_div" | "kl_divergence" | "jsd" | "logits" | "probs") {
             d = d.help("use `full_kl(p, q, V)` from std.kl on `logp(m, roll)[V]` for the exact KL, or `k3(lp, ref)` for an estimate from the sampled tokens");
         } else if let Some(help) = spelled_otherwise(name) {
             d = d.help(help);
         } else if let Some(near) = nearest(name, names.iter().map(String::as_str)) {
             d = d
                 .help(format!("a similar name is in scope: `{near}`"))
-                .guess(
-                    format!("use `{near}`"),
-                    vec![(callee.span, near.to_string())],
-                );
+                .guess(format!("use `{near}`"), vec![(callee.span, near.to_string())]);
         }
         self.fail(d)
     }
@@ -196,10 +162,7 @@ impl Sema<'_> {
         }
         for (name, a) in &axes {
             if inner.find(name).is_none() {
-                let name = Name {
-                    text: name.clone(),
-                    span: f.name.span,
-                };
+                let name = Name { text: name.clone(), span: f.name.span };
                 inner.push(&name, Val::Axis(*a), LocalKind::Axis);
             }
         }
@@ -225,12 +188,8 @@ impl Sema<'_> {
             .collect();
         path.push(format!("`{}`", callee.text));
         self.fail(
-            Diagnostic::error(
-                "E014",
-                callee.span,
-                format!("`{}` calls itself: {}", callee.text, path.join(" → ")),
-            )
-            .help("functions are inlined, so recursion is not supported"),
+            Diagnostic::error("E014", callee.span, format!("`{}` calls itself: {}", callee.text, path.join(" → ")))
+                .help("functions are inlined, so recursion is not supported"),
         )
     }
 
@@ -243,13 +202,7 @@ impl Sema<'_> {
         }
     }
 
-    fn argument(
-        &mut self,
-        ty: &crate::ast::Type,
-        e: &Expr,
-        env: &mut Env,
-        axis: bool,
-    ) -> Option<Val> {
+    fn argument(&mut self, ty: &crate::ast::Type, e: &Expr, env: &mut Env, axis: bool) -> Option<Val> {
         if !axis {
             return self.val(e, env);
         }
@@ -267,21 +220,14 @@ impl Sema<'_> {
     }
 
     /// Holds an argument against its declared type; names of axes not met before are bound.
-    fn argument_type(
-        &mut self,
-        f: &Fn,
-        p: &crate::ast::FnParam,
-        val: &Val,
-        at: Span,
-        axes: &mut Axes,
-    ) -> Option<()> {
+    fn argument_type(&mut self, f: &Fn, p: &crate::ast::FnParam, val: &Val, at: Span, axes: &mut Axes) -> Option<()> {
         let what = format!("`{}` of `{}`", p.name.text, f.name.text);
         let TypeKind::Name(ty) = &p.ty.kind else {
             let ty = self.quote(p.ty.span);
-            return self.fail(
-                Diagnostic::error("E017", p.ty.span, format!("a function argument cannot be {ty}"))
-                    .help("arguments are `float`, `int`, `bool`, `text`, `chat`, `json`, `axis`, `axes`, `model` or `rollout`"),
-            );
+            return self
+                .fail(Diagnostic::error("E017", p.ty.span, format!("a function argument cannot be {ty}")).help(
+                "arguments are `float`, `int`, `bool`, `text`, `chat`, `json`, `axis`, `axes`, `model` or `rollout`",
+            ));
         };
         let ok = match (ty.as_str(), val) {
             ("axis" | "axes", _) => return Some(()),
@@ -373,23 +319,12 @@ impl Sema<'_> {
         }
         let got = self.quote(at);
         let wants = patterns_text(patterns);
-        let shown = if have.is_empty() {
-            "is one number".to_string()
-        } else {
-            format!("has axes `{}`", self.show_axes(&have))
-        };
+        let shown =
+            if have.is_empty() { "is one number".to_string() } else { format!("has axes `{}`", self.show_axes(&have)) };
         let mut d = if patterns.is_empty() {
-            Diagnostic::error(
-                "E032",
-                at,
-                format!("{what} is one number, and {got} {shown}"),
-            )
+            Diagnostic::error("E032", at, format!("{what} is one number, and {got} {shown}"))
         } else {
-            Diagnostic::error(
-                "E030",
-                at,
-                format!("{what} has axes `{wants}`, and {got} {shown}"),
-            )
+            Diagnostic::error("E030", at, format!("{what} has axes `{wants}`, and {got} {shown}"))
         };
         let bound: Vec<String> = names
             .iter()
@@ -447,10 +382,9 @@ impl Sema<'_> {
                 AxisPattern::Rest(_) => None,
             })
             .collect();
-        let contained = named.iter().all(|n| {
-            axes.iter()
-                .any(|(name, a)| *name == n.text && have.iter().any(|h| self.same_axis(*h, *a)))
-        });
+        let contained = named
+            .iter()
+            .all(|n| axes.iter().any(|(name, a)| *name == n.text && have.iter().any(|h| self.same_axis(*h, *a))));
         if elem_fits && contained && (rest || named.len() == have.len()) {
             return Some(());
         }
@@ -460,10 +394,7 @@ impl Sema<'_> {
             Diagnostic::error(
                 "E017",
                 f.value.span,
-                format!(
-                    "`{}` declares {declared} but returns `{got}` here",
-                    f.name.text
-                ),
+                format!("`{}` declares {declared} but returns `{got}` here", f.name.text),
             )
             .label(ty.span, "declared here"),
         )

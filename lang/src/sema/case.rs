@@ -50,18 +50,12 @@ impl Sema<'_> {
 
     /// The cases of a param and where they are declared.
     fn cases(&self, name: &str) -> Option<(Vec<String>, Span)> {
-        self.modules[0]
-            .file
-            .items
-            .iter()
-            .find_map(|i| match &i.kind {
-                ItemKind::Param(p) if p.name.text == name => match &p.ty.kind {
-                    TypeKind::Enum(cases) => {
-                        Some((cases.iter().map(|(c, _)| c.clone()).collect(), p.ty.span))
-                    }
-                    _ => None,
-                },
+        self.modules[0].file.items.iter().find_map(|i| match &i.kind {
+            ItemKind::Param(p) if p.name.text == name => match &p.ty.kind {
+                TypeKind::Enum(cases) => Some((cases.iter().map(|(c, _)| c.clone()).collect(), p.ty.span)),
                 _ => None,
-            })
+            },
+            _ => None,
+        })
     }
 }

@@ -9,29 +9,13 @@ use super::args::{label, may, must};
 use super::{Env, Sema, Val, describe, nearest};
 
 /// Labels that are no options of a template, nor are their misspellings: those of `chat`, and what the run gives a template.
-const TAKEN: [&str; 6] = [
-    "message",
-    "reply",
-    "system",
-    "messages",
-    "tools",
-    "add_generation_prompt",
-];
+const TAKEN: [&str; 6] = ["message", "reply", "system", "messages", "tools", "add_generation_prompt"];
 
 impl Sema<'_> {
     /// `chat(question, system: "…", enable_thinking: false)`, `chat(roll, text)`
-    pub(crate) fn prompt(
-        &mut self,
-        span: Span,
-        callee: &Name,
-        args: &[Arg],
-        env: &mut Env,
-    ) -> Option<Val> {
-        let labels = args
-            .iter()
-            .filter_map(|arg| Some(arg.label.as_ref()?.text.as_str()));
-        let options = labels
-            .filter(|name| !TAKEN.contains(name) && nearest(name, TAKEN.into_iter()).is_none());
+    pub(crate) fn prompt(&mut self, span: Span, callee: &Name, args: &[Arg], env: &mut Env) -> Option<Val> {
+        let labels = args.iter().filter_map(|arg| Some(arg.label.as_ref()?.text.as_str()));
+        let options = labels.filter(|name| !TAKEN.contains(name) && nearest(name, TAKEN.into_iter()).is_none());
         let mut slots = vec![must("message"), may("reply"), label("system")];
         slots.extend(options.map(label));
         let found = self.arguments("E016", callee, args, &slots)?;
@@ -41,11 +25,7 @@ impl Sema<'_> {
                 let history = self.history(r, first.span);
                 let said = self.val(reply, env)?;
                 let said = self.spoken(said, reply)?;
-                self.joined(
-                    TextOp::Reply,
-                    [(history, first.span), (said, reply.span)],
-                    span,
-                )?
+                self.joined(TextOp::Reply, [(history, first.span), (said, reply.span)], span)?
             }
             (Val::Rollout(_), ..) => {
                 let d = Diagnostic::error(
@@ -53,18 +33,14 @@ impl Sema<'_> {
                     span,
                     "`chat` of a rollout takes the user's next message, and no `system:`",
                 );
-                return self.fail(d.help("as in `chat(roll, \"Are you sure?\")`; `chat(roll.text)` begins a new conversation"));
+                return self.fail(
+                    d.help("as in `chat(roll, \"Are you sure?\")`; `chat(roll.text)` begins a new conversation"),
+                );
             }
             (Val::Poison, ..) => return None,
             (_, Some(reply), _) => {
-                let d = Diagnostic::error(
-                    "E016",
-                    reply.span,
-                    "`chat` takes a second message only after a rollout",
-                );
-                return self.fail(
-                    d.help("pass a system message by name: `chat(question, system: \"…\")`"),
-                );
+                let d = Diagnostic::error("E016", reply.span, "`chat` takes a second message only after a rollout");
+                return self.fail(d.help("pass a system message by name: `chat(question, system: \"…\")`"));
             }
             (said, None, None) => self.spoken(said, first)?,
             (said, None, Some(system)) => {
@@ -92,30 +68,13 @@ impl Sema<'_> {
             return Some(x);
         }
         let (what, is) = (self.quote(e.span), describe(self.elem(x)));
-        self.fail(Diagnostic::error(
-            "E017",
-            e.span,
-            format!("`chat` takes text or a chat, and {what} is {is}"),
-        ))
+        self.fail(Diagnostic::error("E017", e.span, format!("`chat` takes text or a chat, and {what} is {is}")))
     }
 
     /// An operation on two operands over the axes of both.
-    pub(super) fn joined(
-        &mut self,
-        op: TextOp,
-        mut operands: [(ExprRef, Span); 2],
-        span: Span,
-    ) -> Option<ExprRef> {
+    pub(super) fn joined(&mut self, op: TextOp, mut operands: [(ExprRef, Span); 2], span: Span) -> Option<ExprRef> {
         let axes = self.join(&mut operands, span)?;
         let args = operands.map(|(x, _)| x).to_vec();
-        Some(self.emit(
-            Op::OnText(op),
-            args,
-            Type {
-                elem: super::text::signature(op).1,
-                axes,
-            },
-            span,
-        ))
+        Some(self.emit(Op::OnText(op), args, Type { elem: super::text::signature(op).1, axes }, span))
     }
 }

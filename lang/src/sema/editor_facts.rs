@@ -78,14 +78,8 @@ impl Sema<'_> {
             data: self.graph.data.clone(),
             rewards: self.graph.rewards.clone(),
             rollouts: self.graph.rollouts.clone(),
-            agents: (0..self.origins.len() as u32)
-                .map(RolloutId)
-                .filter(|r| self.is_of_agent(*r))
-                .collect(),
-            episodes: (0..self.origins.len() as u32)
-                .map(RolloutId)
-                .filter(|r| self.is_played(*r))
-                .collect(),
+            agents: (0..self.origins.len() as u32).map(RolloutId).filter(|r| self.is_of_agent(*r)).collect(),
+            episodes: (0..self.origins.len() as u32).map(RolloutId).filter(|r| self.is_played(*r)).collect(),
             ..std::mem::take(&mut self.facts)
         }
     }

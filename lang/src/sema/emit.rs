@@ -41,11 +41,7 @@ impl Sema<'_> {
             let known = self.graph.expr(*e);
             known.op == op && known.args == args && known.ty == ty
         };
-        if let Some(known) = self
-            .known
-            .get(&key)
-            .and_then(|all| all.iter().find(|e| same(e)))
-        {
+        if let Some(known) = self.known.get(&key).and_then(|all| all.iter().find(|e| same(e))) {
             return *known;
         }
         let e = ExprRef(self.graph.exprs.len() as u32);
@@ -108,10 +104,9 @@ fn fingerprint(op: &Op, args: &[ExprRef], elem: Elem) -> u64 {
         Op::Unary(u) => discriminant(u).hash(&mut hash),
         Op::Binary(b) => discriminant(b).hash(&mut hash),
         Op::Uniform(stream) => stream.hash(&mut hash),
-        Op::Reduce { op, axes, biased }
-        | Op::Keyed {
-            op, axes, biased, ..
-        } => (discriminant(op), axes, biased).hash(&mut hash),
+        Op::Reduce { op, axes, biased } | Op::Keyed { op, axes, biased, .. } => {
+            (discriminant(op), axes, biased).hash(&mut hash)
+        }
         Op::Shift { axis, by } => (axis, by).hash(&mut hash),
         Op::Top { axis, into } => (axis, into).hash(&mut hash),
         Op::First(a)

@@ -17,24 +17,15 @@ impl Sema<'_> {
         let (what, help) = match val {
             Val::Expr(x) => return Some(x),
             Val::Poison => return None,
-            Val::Axis(_) | Val::Axes(_) => (
-                "an axis",
-                "an axis can only be an argument of an operator, as in `mean(x, T)`",
-            ),
-            Val::Model(_) => (
-                "a model",
-                "pass the model to `generate`, `logp` or `entropy`",
-            ),
-            Val::Rollout(_) => (
-                "a rollout",
-                "its members are `.text`, `.logp` and `.finished`",
-            ),
+            Val::Axis(_) | Val::Axes(_) => {
+                ("an axis", "an axis can only be an argument of an operator, as in `mean(x, T)`")
+            }
+            Val::Model(_) => ("a model", "pass the model to `generate`, `logp` or `entropy`"),
+            Val::Rollout(_) => ("a rollout", "its members are `.text`, `.logp` and `.finished`"),
             Val::Prompt(_) => ("a prompt", "pass a prompt to `generate` or `answer`"),
         };
         let text = self.quote(e.span);
-        self.fail(
-            Diagnostic::error("E017", e.span, format!("{text} is {what}, not a value")).help(help),
-        )
+        self.fail(Diagnostic::error("E017", e.span, format!("{text} is {what}, not a value")).help(help))
     }
 
     /// Whatever an expression stands for.
@@ -44,8 +35,7 @@ impl Sema<'_> {
         }
         if self.depth >= DEPTH {
             return self.fail(
-                Diagnostic::error("E015", e.span, "this expression nests too deeply")
-                    .help("bind parts of it to names"),
+                Diagnostic::error("E015", e.span, "this expression nests too deeply").help("bind parts of it to names"),
             );
         }
         self.depth += 1;
@@ -58,19 +48,10 @@ impl Sema<'_> {
     fn kind(&mut self, e: &Expr, env: &mut Env) -> Option<Val> {
         let value = match &e.kind {
             ExprKind::Number { value, .. } if !value.is_finite() => {
-                return self.fail(Diagnostic::error(
-                    "E017",
-                    e.span,
-                    "this number is too large to compute with",
-                ));
+                return self.fail(Diagnostic::error("E017", e.span, "this number is too large to compute with"));
             }
             ExprKind::Number { value, int } => self.number(*value, *int, e.span),
-            ExprKind::Text(t) => self.emit(
-                Op::Text(t.clone()),
-                vec![],
-                Type::scalar(Elem::Text),
-                e.span,
-            ),
+            ExprKind::Text(t) => self.emit(Op::Text(t.clone()), vec![], Type::scalar(Elem::Text), e.span),
             ExprKind::Bool(b) => self.emit(Op::Bool(*b), vec![], Type::scalar(Elem::Bool), e.span),
             ExprKind::Name(name) => return self.resolve(name, e.span, env),
             ExprKind::Paren(inner) => return self.val(inner, env),
@@ -98,10 +79,7 @@ impl Sema<'_> {
                         self.fail(Diagnostic::error(
                             "E010",
                             member.span,
-                            format!(
-                                "{what} has no member `{}`; only rollouts have members",
-                                member.text
-                            ),
+                            format!("{what} has no member `{}`; only rollouts have members", member.text),
                         ))
                     }
                 };
@@ -110,29 +88,18 @@ impl Sema<'_> {
                 let x = self.expr(operand, env)?;
                 self.unary(*op, x, operand, e)?
             }
-            ExprKind::Binary {
-                op, left, right, ..
-            } => {
+            ExprKind::Binary { op, left, right, .. } => {
                 self.impossible_case(*op, (left, right), env);
                 // Both sides are read before giving up, so that both report.
                 let a = self.expr(left, env);
                 let b = self.expr(right, env);
                 self.binary(*op, (a?, left.span), (b?, right.span), e.span)?
             }
-            ExprKind::If {
-                cond,
-                then,
-                otherwise,
-            } => {
+            ExprKind::If { cond, then, otherwise } => {
                 let c = self.expr(cond, env);
                 let a = self.expr(then, env);
                 let b = self.expr(otherwise, env);
-                self.select(
-                    (c?, cond.span),
-                    (a?, then.span),
-                    (b?, otherwise.span),
-                    e.span,
-                )?
+                self.select((c?, cond.span), (a?, then.span), (b?, otherwise.span), e.span)?
             }
             ExprKind::List(entries)
                 if !entries.iter().all(|x| {
@@ -142,13 +109,9 @@ impl Sema<'_> {
             {
                 let d = Diagnostic::error("E017", e.span, "one value is expected here, not a list");
                 return self.fail(d.help(match self.body {
-                    Some(_) => {
-                        "join strings with `+`; continue a conversation with `chat(roll, text)`"
-                    }
+                    Some(_) => "join strings with `+`; continue a conversation with `chat(roll, text)`",
                     None if self.bare => "list the elements in an input, as in `x[G]=[1,2]`",
-                    None => {
-                        "a `data` has one path; a step can read several data sets: `step over a[B: 7], b[C: 3]`"
-                    }
+                    None => "a `data` has one path; a step can read several data sets: `step over a[B: 7], b[C: 3]`",
                 }));
             }
             ExprKind::List(_) => {
@@ -157,11 +120,7 @@ impl Sema<'_> {
                     .map(|axes| Val::Axes(axes.into_iter().map(|(a, _)| a).collect()));
             }
             ExprKind::Record(_) => {
-                return self.fail(Diagnostic::error(
-                    "E017",
-                    e.span,
-                    "a record is not a value here",
-                ));
+                return self.fail(Diagnostic::error("E017", e.span, "a record is not a value here"));
             }
             ExprKind::Range { .. } => {
                 return self.fail(
@@ -181,14 +140,8 @@ impl Sema<'_> {
             return false;
         };
         let gives = |f: &Forward| f.outputs.contains(&(ForwardOutput::Value, v));
-        let live = self
-            .live
-            .as_ref()
-            .is_some_and(|l| l.forwards.iter().any(gives));
-        live || self
-            .nodes
-            .iter()
-            .any(|n| matches!(&n.kind, NodeKind::Forward(f) if gives(f)))
+        let live = self.live.as_ref().is_some_and(|l| l.forwards.iter().any(gives));
+        live || self.nodes.iter().any(|n| matches!(&n.kind, NodeKind::Forward(f) if gives(f)))
     }
 
     /// `v.end`
@@ -234,22 +187,16 @@ impl Sema<'_> {
     ) -> Option<T> {
         let what = self.quote(span);
         let is = describe(self.elem(got));
-        let mut d = Diagnostic::error(
-            "E017",
-            span,
-            format!("{operator} takes {wants}, and {what} is {is}"),
-        );
+        let mut d = Diagnostic::error("E017", span, format!("{operator} takes {wants}, and {what} is {is}"));
         d = match (self.elem(got), wants) {
             (Elem::Bool, "a number") => {
                 d.help("a boolean becomes 0 or 1 only through `if … then 1 else 0`, `mean`, `sum` or `count`")
             }
-            (Elem::Text, "a number") => {
-                d.help("`number(…)` and `last_number(…)` read a number from text")
-            }
+            (Elem::Text, "a number") => d.help("`number(…)` and `last_number(…)` read a number from text"),
             (Elem::Chat, "text") => d.help("declare a column of strings as `text`"),
-            (Elem::Float | Elem::Int | Elem::Bool, "text" | "text or a chat") => {
-                d.help("`text(…)` converts a number to text and `number(…)` parses one; declare a column of strings as `text`")
-            }
+            (Elem::Float | Elem::Int | Elem::Bool, "text" | "text or a chat") => d.help(
+                "`text(…)` converts a number to text and `number(…)` parses one; declare a column of strings as `text`",
+            ),
             (elem, "text" | "text or a chat") if elem.is_json() => {
                 d.help("`text(…)` writes it as JSON, and `join(…, \", \")` writes the items of a list")
             }
@@ -258,12 +205,7 @@ impl Sema<'_> {
         self.fail(d)
     }
 
-    pub(crate) fn need_number(
-        &mut self,
-        operator: &str,
-        x: ExprRef,
-        span: crate::source::Span,
-    ) -> Option<()> {
+    pub(crate) fn need_number(&mut self, operator: &str, x: ExprRef, span: crate::source::Span) -> Option<()> {
         if self.is_number(x) {
             return Some(());
         }

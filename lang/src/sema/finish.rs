@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::graph::{
-    AxisId, Edge, ExprRef, Forward, Graph, Metric, ModelId, Node, NodeId, NodeKind, Op, Priority,
-    RolloutId, Scope, ValueId,
+    AxisId, Edge, ExprRef, Forward, Graph, Metric, ModelId, Node, NodeId, NodeKind, Op, Priority, RolloutId, Scope,
+    ValueId,
 };
 
 use super::Sema;
@@ -23,11 +23,7 @@ impl Sema<'_> {
         let graph = &mut self.graph;
         give_tokenizers(&mut nodes);
         let kept = live_nodes(&mut nodes, graph);
-        let nodes: Vec<Node> = nodes
-            .into_iter()
-            .zip(kept)
-            .filter_map(|(n, keep)| keep.then_some(n))
-            .collect();
+        let nodes: Vec<Node> = nodes.into_iter().zip(kept).filter_map(|(n, keep)| keep.then_some(n)).collect();
         let nodes = compact(nodes, graph);
         connect(nodes, graph);
         (self.graph, self.sources)
@@ -64,9 +60,7 @@ fn live_nodes(nodes: &mut [Node], graph: &Graph) -> Vec<bool> {
     for m in graph.metrics.iter().chain(evals) {
         read(graph, m.expr, &mut reads);
     }
-    reads
-        .values
-        .extend(graph.refill.map(|refill| refill.condition));
+    reads.values.extend(graph.refill.map(|refill| refill.condition));
     let mut kept = vec![false; nodes.len()];
     for (node, keep) in nodes.iter_mut().zip(&mut kept).rev() {
         if let NodeKind::Load { .. } = node.kind {
@@ -78,15 +72,9 @@ fn live_nodes(nodes: &mut [Node], graph: &Graph) -> Vec<bool> {
                 columns.retain(|(_, v)| used(v));
                 true
             }
-            NodeKind::Generate {
-                members, rollout, ..
-            }
-            | NodeKind::Answer {
-                members, rollout, ..
-            }
-            | NodeKind::Select {
-                members, rollout, ..
-            } => {
+            NodeKind::Generate { members, rollout, .. }
+            | NodeKind::Answer { members, rollout, .. }
+            | NodeKind::Select { members, rollout, .. } => {
                 members.retain(|(_, v)| used(v));
                 !members.is_empty() || reads.rollouts.contains(rollout)
             }
@@ -126,9 +114,7 @@ fn node_reads(graph: &Graph, kind: &NodeKind, reads: &mut Reads) {
         reads.rollouts.insert(*from);
     }
     if let NodeKind::Append(append) = kind {
-        reads
-            .rollouts
-            .extend(append.rollouts.iter().map(|(_, r)| r));
+        reads.rollouts.extend(append.rollouts.iter().map(|(_, r)| r));
     }
 }
 
@@ -154,11 +140,7 @@ fn read(graph: &Graph, root: ExprRef, reads: &mut Reads) {
 fn rollout_of(graph: &Graph, axis: AxisId) -> Option<RolloutId> {
     let mut axis = axis;
     loop {
-        if let Some(at) = graph
-            .rollouts
-            .iter()
-            .position(|r| r.tokens == axis || graph.steps(r.rows) == Some(axis))
-        {
+        if let Some(at) = graph.rollouts.iter().position(|r| r.tokens == axis || graph.steps(r.rows) == Some(axis)) {
             return Some(RolloutId(at as u32));
         }
         // The tokens of a part are those of the whole.
@@ -169,13 +151,7 @@ fn rollout_of(graph: &Graph, axis: AxisId) -> Option<RolloutId> {
 /// Numbers expressions and values without gaps.
 fn compact(mut nodes: Vec<Node>, graph: &mut Graph) -> Vec<Node> {
     let mut roots: Vec<ExprRef> = nodes.iter().flat_map(|n| n.kind.exprs()).collect();
-    roots.extend(
-        graph
-            .models
-            .iter()
-            .filter_map(|m| m.optim.as_ref())
-            .map(|o| o.lr),
-    );
+    roots.extend(graph.models.iter().filter_map(|m| m.optim.as_ref()).map(|o| o.lr));
     roots.extend(graph.metrics.iter().map(|m| m.expr));
     roots.extend(graph.evals.iter().flat_map(|e| &e.metrics).map(|m| m.expr));
     let mut seen: BTreeSet<ExprRef> = roots.iter().copied().collect();
@@ -183,17 +159,9 @@ fn compact(mut nodes: Vec<Node>, graph: &mut Graph) -> Vec<Node> {
         let args = &graph.expr(e).args;
         roots.extend(args.iter().copied().filter(|a| seen.insert(*a)));
     }
-    let new_expr: BTreeMap<ExprRef, ExprRef> = seen
-        .iter()
-        .enumerate()
-        .map(|(i, e)| (*e, ExprRef(i as u32)))
-        .collect();
+    let new_expr: BTreeMap<ExprRef, ExprRef> = seen.iter().enumerate().map(|(i, e)| (*e, ExprRef(i as u32))).collect();
     let made: BTreeSet<ValueId> = nodes.iter().flat_map(|n| n.kind.values()).collect();
-    let new_value: BTreeMap<ValueId, ValueId> = made
-        .iter()
-        .enumerate()
-        .map(|(i, v)| (*v, ValueId(i as u32)))
-        .collect();
+    let new_value: BTreeMap<ValueId, ValueId> = made.iter().enumerate().map(|(i, v)| (*v, ValueId(i as u32))).collect();
     // Both maps hold every reference that is left: `seen` is closed over operands, and a value that
     // an expression reads is made by a kept node.
     let expr = |e: &mut ExprRef| *e = new_expr.get(e).copied().unwrap_or(*e);
@@ -212,10 +180,7 @@ fn compact(mut nodes: Vec<Node>, graph: &mut Graph) -> Vec<Node> {
         renumber(&mut node.kind, &expr, &value);
     }
     let metrics = |list: &mut Vec<Metric>| list.iter_mut().for_each(|m| expr(&mut m.expr));
-    graph
-        .refill
-        .iter_mut()
-        .for_each(|refill| value(&mut refill.condition));
+    graph.refill.iter_mut().for_each(|refill| value(&mut refill.condition));
     metrics(&mut graph.metrics);
     graph.evals.iter_mut().for_each(|e| metrics(&mut e.metrics));
     for m in &mut graph.models {
@@ -229,36 +194,19 @@ fn compact(mut nodes: Vec<Node>, graph: &mut Graph) -> Vec<Node> {
 fn renumber(kind: &mut NodeKind, expr: &impl Fn(&mut ExprRef), value: &impl Fn(&mut ValueId)) {
     let pass = |f: &mut Forward| f.outputs.iter_mut().for_each(|(_, v)| value(v));
     match kind {
-        NodeKind::Load {
-            columns,
-            filter,
-            priority,
-            ..
-        } => {
+        NodeKind::Load { columns, filter, priority, .. } => {
             if let Some(Priority::Score(e) | Priority::Weight(e)) = priority {
                 expr(e);
             }
             filter.iter_mut().for_each(expr);
             columns.iter_mut().for_each(|(_, v)| value(v));
         }
-        NodeKind::Generate {
-            prompt,
-            members,
-            with,
-            ..
-        } => {
-            with.iter_mut()
-                .flat_map(|with| &mut with.args)
-                .for_each(expr);
+        NodeKind::Generate { prompt, members, with, .. } => {
+            with.iter_mut().flat_map(|with| &mut with.args).for_each(expr);
             expr(prompt);
             members.iter_mut().for_each(|(_, v)| value(v));
         }
-        NodeKind::Answer {
-            prompt,
-            text,
-            members,
-            ..
-        } => {
+        NodeKind::Answer { prompt, text, members, .. } => {
             expr(prompt);
             expr(text);
             members.iter_mut().for_each(|(_, v)| value(v));
@@ -304,14 +252,8 @@ fn connect(nodes: Vec<Node>, graph: &mut Graph) {
         let id = graph.dag.add(node);
         let mut reads = Reads::default();
         node_reads(graph, &kind, &mut reads);
-        let data = reads
-            .values
-            .iter()
-            .filter_map(|v| Some((*maker.get(v)?, Edge::Data(*v))));
-        let rollouts = reads
-            .rollouts
-            .iter()
-            .filter_map(|r| Some((*origin.get(r)?, Edge::Rollout(*r))));
+        let data = reads.values.iter().filter_map(|v| Some((*maker.get(v)?, Edge::Data(*v))));
+        let rollouts = reads.rollouts.iter().filter_map(|r| Some((*origin.get(r)?, Edge::Rollout(*r))));
         wires.extend(data.chain(rollouts).map(|(from, edge)| (from, id, edge)));
         maker.extend(kind.values().into_iter().map(|v| (v, id)));
         match &kind {

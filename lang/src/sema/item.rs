@@ -21,17 +21,13 @@ impl Sema<'_> {
                 _ => {}
             }
         }
-        let steps = file
-            .items
-            .iter()
-            .filter(|i| matches!(i.kind, ItemKind::Step(_)));
+        let steps = file.items.iter().filter(|i| matches!(i.kind, ItemKind::Step(_)));
         let mut first = None;
         for item in steps {
             match first {
                 None => first = Some(item.span),
                 Some(at) => self.report(
-                    Diagnostic::error("E011", item.span, "a program has one `step`")
-                        .label(at, "the first one"),
+                    Diagnostic::error("E011", item.span, "a program has one `step`").label(at, "the first one"),
                 ),
             }
         }
@@ -107,8 +103,7 @@ impl Sema<'_> {
                 _ => {}
             }
         }
-        let in_python =
-            |r: &Reward| r.turns.is_none() && matches!(r.source, RewardSource::Python { .. });
+        let in_python = |r: &Reward| r.turns.is_none() && matches!(r.source, RewardSource::Python { .. });
         for data in &mut self.graph.data {
             data.has_python_reward = self.graph.rewards.iter().any(in_python);
         }
@@ -116,14 +111,10 @@ impl Sema<'_> {
 
     /// The program's `step`, as it is written.
     pub(crate) fn written_step(&self) -> Option<&ast::Step> {
-        self.modules[0]
-            .file
-            .items
-            .iter()
-            .find_map(|item| match &item.kind {
-                ItemKind::Step(step) => Some(step),
-                _ => None,
-            })
+        self.modules[0].file.items.iter().find_map(|item| match &item.kind {
+            ItemKind::Step(step) => Some(step),
+            _ => None,
+        })
     }
 
     /// The plan of a program, which has one.
@@ -131,8 +122,7 @@ impl Sema<'_> {
         if let Some(first) = &self.graph.place {
             let first = first.span;
             self.report(
-                Diagnostic::error("E011", p.program.span, "a program has one `place`")
-                    .label(first, "the first one"),
+                Diagnostic::error("E011", p.program.span, "a program has one `place`").label(first, "the first one"),
             );
             return;
         }
@@ -146,7 +136,8 @@ impl Sema<'_> {
             if name.starts_with('_') {
                 continue;
             }
-            let changes = |n: &crate::graph::Node| matches!(&n.kind, NodeKind::Next { state, .. } if state.0 as usize == i);
+            let changes =
+                |n: &crate::graph::Node| matches!(&n.kind, NodeKind::Next { state, .. } if state.0 as usize == i);
             if !self.used.contains(&('s', i)) {
                 self.report(
                     Diagnostic::warning("L001", span, format!("`{name}` is never used"))
@@ -154,9 +145,8 @@ impl Sema<'_> {
                 );
             } else if !self.nodes.iter().any(changes) {
                 self.report(
-                    Diagnostic::warning("L011", span, format!("`{name}` never changes")).help(
-                        format!("`next {name} = …` in `step` changes it; a constant is a `param`"),
-                    ),
+                    Diagnostic::warning("L011", span, format!("`{name}` never changes"))
+                        .help(format!("`next {name} = …` in `step` changes it; a constant is a `param`")),
                 );
             }
         }
@@ -173,10 +163,7 @@ impl Sema<'_> {
                 let d = Diagnostic::warning(
                     "L002",
                     p.span,
-                    format!(
-                        "`{}` is never used; overriding it would have no effect",
-                        p.name
-                    ),
+                    format!("`{}` is never used; overriding it would have no effect", p.name),
                 )
                 .help("use it in the program, or remove it");
                 self.report(d);
@@ -185,12 +172,8 @@ impl Sema<'_> {
         for i in 0..self.graph.models.len() {
             let m = &self.graph.models[i];
             if !self.used.contains(&('m', i)) && !m.name.starts_with('_') {
-                let d = Diagnostic::warning(
-                    "L003",
-                    m.span,
-                    format!("`{}` is loaded and never called", m.name),
-                )
-                .help("remove it: its weights waste memory");
+                let d = Diagnostic::warning("L003", m.span, format!("`{}` is loaded and never called", m.name))
+                    .help("remove it: its weights waste memory");
                 self.report(d);
             }
         }
@@ -201,12 +184,8 @@ impl Sema<'_> {
                 && let Some((Def::Reward(id), _)) = self.modules[0].names.get(&r.name.text)
                 && !self.used.contains(&('r', id.0 as usize))
             {
-                let d = Diagnostic::warning(
-                    "L001",
-                    r.name.span,
-                    format!("`{}` is never used", r.name.text),
-                )
-                .help("remove it, or begin its name with `_` to keep it");
+                let d = Diagnostic::warning("L001", r.name.span, format!("`{}` is never used", r.name.text))
+                    .help("remove it, or begin its name with `_` to keep it");
                 self.report(d);
             }
         }

@@ -20,86 +20,57 @@ impl Sema<'_> {
         let name = callee.text.as_str();
         if matches!(op, Reduce::Argmax | Reduce::Quantile) {
             let d = Diagnostic::error("E016", span, format!("`{name}` takes no key"));
-            return self.fail(d.help("`x == max(x, G, by: key)` marks the largest of each key, and `sum(1, G, upto: x)` is a rank"));
+            return self.fail(
+                d.help("`x == max(x, G, by: key)` marks the largest of each key, and `sum(1, G, upto: x)` is a rank"),
+            );
         }
         let mut slots = vec![must("x"), may("axes"), label("by"), label("upto")];
         slots.extend(matches!(op, Reduce::Std | Reduce::Var).then(|| label("biased")));
         let found = self.arguments("E016", callee, args, &slots)?;
         if found[2].is_some() && found[3].is_some() {
             let d = Diagnostic::error("E016", span, format!("`{name}` has both `by:` and `upto:`"));
-            return self.fail(d.help("`by:` takes the elements with an equal key, and `upto:` those whose key is no larger; keep one"));
+            return self.fail(d.help(
+                "`by:` takes the elements with an equal key, and `upto:` those whose key is no larger; keep one",
+            ));
         }
-        let mut operands = [
-            self.operand(found[0], env)?,
-            self.operand(found[2].or(found[3]), env)?,
-        ];
+        let mut operands = [self.operand(found[0], env)?, self.operand(found[2].or(found[3]), env)?];
         let [(x, at), (key, key_at)] = operands;
         let elem = self.reduced(op, name, x, at)?;
         let matching = match (found[2], self.elem(key)) {
-            (None, _) => self
-                .need_number("upto:", key, key_at)
-                .map(|()| KeyMatch::AtMost)?,
+            (None, _) => self.need_number("upto:", key, key_at).map(|()| KeyMatch::AtMost)?,
             (_, Elem::Float | Elem::Int | Elem::Bool | Elem::Text) => KeyMatch::Equal,
             _ => return self.wrong_type("`by:`", "a number, a boolean or text", key, key_at),
         };
         if self.has_gradient(x) || [x, key].iter().any(|e| self.vocabulary.axis(*e).is_some()) {
-            let d = Diagnostic::error(
-                "E025",
-                at,
-                "a reduction by a key has no gradient, and takes no vocabulary axis",
+            let d = Diagnostic::error("E025", at, "a reduction by a key has no gradient, and takes no vocabulary axis");
+            return self.fail(
+                d.help("pass it `stop(x)`; for a loss per key, divide by a constant such as `sum(1, G, by: key)`"),
             );
-            return self.fail(d.help("pass it `stop(x)`; for a loss per key, divide by a constant such as `sum(1, G, by: key)`"));
         }
         if let Some(named) = found[1] {
             operands = operands.map(|(x, at)| (self.narrow_to_named(x, named, env), at));
         }
-        let ty = Type {
-            elem,
-            axes: self.join(&mut operands, span)?,
-        };
-        let biased = found
-            .get(4)
-            .copied()
-            .flatten()
-            .map_or(Some(false), |e| self.truth_of(e, env, "biased"))?;
-        let (reduction, args) = (
-            |axes| Op::Keyed {
-                op,
-                axes,
-                biased,
-                matching,
-            },
-            operands.map(|(x, _)| x).to_vec(),
-        );
+        let ty = Type { elem, axes: self.join(&mut operands, span)? };
+        let biased = found.get(4).copied().flatten().map_or(Some(false), |e| self.truth_of(e, env, "biased"))?;
+        let (reduction, args) = (|axes| Op::Keyed { op, axes, biased, matching }, operands.map(|(x, _)| x).to_vec());
         let over_all = self.emit(reduction(ty.axes.clone()), args.clone(), ty.clone(), span);
         let Some(named) = found[1] else {
             return Some(over_all);
         };
         let named = self.axes_argument(named, env, Some((over_all, span)), "reduced over")?;
-        let (axes, kept): (Vec<_>, Vec<_>) = ty
-            .axes
-            .iter()
-            .partition(|a| named.iter().any(|(own, _)| own == *a));
+        let (axes, kept): (Vec<_>, Vec<_>) = ty.axes.iter().partition(|a| named.iter().any(|(own, _)| own == *a));
         self.keeps_parents(&axes, &kept, at, span)?;
         Some(self.emit(reduction(axes), args, ty, span))
     }
 
     /// Whether a gradient flows from an expression to a pass of the `train` block that is being read.
     fn has_gradient(&self, root: ExprRef) -> bool {
-        let outputs = || {
-            self.live
-                .iter()
-                .flat_map(|live| &live.forwards)
-                .flat_map(|f| &f.outputs)
-        };
+        let outputs = || self.live.iter().flat_map(|live| &live.forwards).flat_map(|f| &f.outputs);
         let mut flows: Vec<bool> = vec![];
         for expr in &self.graph.exprs[..=root.0 as usize] {
             flows.push(match expr.op {
                 Op::Value(value) => outputs().any(|(_, own)| *own == value),
-                _ => expr
-                    .differentiable_args()
-                    .iter()
-                    .any(|arg| flows[arg.0 as usize]),
+                _ => expr.differentiable_args().iter().any(|arg| flows[arg.0 as usize]),
             });
         }
         flows[root.0 as usize]

@@ -43,17 +43,11 @@ impl Sema<'_> {
             }
             let members = match (self.is_played(r), self.whole_of(r)) {
                 (true, Some(_)) => "`observation`, `reward`, `step`, `logp` and `finished`",
-                (true, None) => {
-                    "`logp`, `age`, `finished`, `reward`, `turn_reward`, `turn`, `turns` and `chat`"
-                }
+                (true, None) => "`logp`, `age`, `finished`, `reward`, `turn_reward`, `turn`, `turns` and `chat`",
                 (false, Some(_)) => "`before`, `step`, `logp` and `finished`",
                 (false, None) => "`logp`, `age`, `finished` and `assistant`",
             };
-            let of_agent = if self.is_of_agent(r) {
-                "`role`, `threads`, "
-            } else {
-                ""
-            };
+            let of_agent = if self.is_of_agent(r) { "`role`, `threads`, " } else { "" };
             return self.fail(d.help(format!("the members are `text`, {of_agent}{members}")));
         };
         let rollout = self.graph.rollout(r).name.clone();
@@ -82,9 +76,7 @@ impl Sema<'_> {
                 format!("`{rollout}` was not sampled, so it has no `age`"),
                 "only the tokens of `generate` have one".into(),
             ),
-            Member::Reward | Member::TurnReward | Member::Turn | Member::Turns | Member::Chat
-                if !self.is_played(r) =>
-            {
+            Member::Reward | Member::TurnReward | Member::Turn | Member::Turns | Member::Chat if !self.is_played(r) => {
                 (
                     format!("`{rollout}` has no environment, so it has no `{name}`"),
                     "use `generate(…, with: game(…))` to sample with an environment".into(),
@@ -107,15 +99,12 @@ impl Sema<'_> {
     }
 
     pub(crate) fn is_of_agent(&self, r: RolloutId) -> bool {
-        self.environment_of(r)
-            .is_some_and(|env| env.options.agent.is_some())
+        self.environment_of(r).is_some_and(|env| env.options.agent.is_some())
     }
 
     pub(crate) fn environment_of(&self, r: RolloutId) -> Option<&Reward> {
         match &self.nodes[self.origins[r.0 as usize].node].kind {
-            NodeKind::Generate { with, .. } => {
-                Some(&self.graph.rewards[with.as_ref()?.env.0 as usize])
-            }
+            NodeKind::Generate { with, .. } => Some(&self.graph.rewards[with.as_ref()?.env.0 as usize]),
             NodeKind::Select { from, .. } => self.environment_of(*from),
             _ => None,
         }
@@ -127,43 +116,16 @@ impl Sema<'_> {
         matches!(&node.kind, NodeKind::Answer { text, .. } if self.elem(*text) == Elem::Chat)
     }
 
-    fn produced(
-        &mut self,
-        r: RolloutId,
-        (member, elem): (Member, Elem),
-        name: &str,
-        span: Span,
-    ) -> ExprRef {
-        let rollout = self.graph.rollout(
-            self.whole_of(r)
-                .filter(|_| member == Member::Step)
-                .unwrap_or(r),
-        );
+    fn produced(&mut self, r: RolloutId, (member, elem): (Member, Elem), name: &str, span: Span) -> ExprRef {
+        let rollout = self.graph.rollout(self.whole_of(r).filter(|_| member == Member::Step).unwrap_or(r));
         let per_token = member == Member::Role && self.whole_of(r).is_none()
             || matches!(
                 member,
-                Member::Step
-                    | Member::Logp
-                    | Member::Age
-                    | Member::Assistant
-                    | Member::Turn
-                    | Member::TurnReward
+                Member::Step | Member::Logp | Member::Age | Member::Assistant | Member::Turn | Member::TurnReward
             );
-        let ty = Type {
-            elem,
-            axes: rollout
-                .axes()
-                .into_iter()
-                .chain(per_token.then_some(rollout.tokens))
-                .collect(),
-        };
+        let ty = Type { elem, axes: rollout.axes().into_iter().chain(per_token.then_some(rollout.tokens)).collect() };
         let node = self.origins[r.0 as usize].node;
-        if let Some(&(_, value)) = self.nodes[node]
-            .kind
-            .members()
-            .iter()
-            .find(|(m, _)| *m == member)
-        {
+        if let Some(&(_, value)) = self.nodes[node].kind.members().iter().find(|(m, _)| *m == member) {
             return self.emit(Op::Value(value), vec![], ty, span);
         }
         let value = self.value(name, ty.clone(), self.nodes[node].span);

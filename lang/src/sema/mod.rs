@@ -50,8 +50,8 @@ use std::collections::{BTreeSet, HashMap};
 use crate::diag::{Diagnostic, Level};
 use crate::facts::Facts;
 use crate::graph::{
-    AxisId, Dag, DataId, Elem, ExprRef, Forward, Graph, ModelId, Node, RolloutId, RowOrder,
-    Schedule, Scope, Type, ValueId,
+    AxisId, Dag, DataId, Elem, ExprRef, Forward, Graph, ModelId, Node, RolloutId, RowOrder, Schedule, Scope, Type,
+    ValueId,
 };
 use crate::source::{FileId, Sources, Span};
 
@@ -260,12 +260,7 @@ impl<'a> Sema<'a> {
         let Some(at) = foreign.filter(|_| !of_text.contains(&d.code.as_str())) else {
             return Some(d);
         };
-        let Some(call) = self
-            .sites
-            .iter()
-            .find(|s| s.span.file == own)
-            .map(|s| s.span)
-        else {
+        let Some(call) = self.sites.iter().find(|s| s.span.file == own).map(|s| s.span) else {
             return Some(d);
         };
         let mut target = at;
@@ -286,20 +281,13 @@ impl<'a> Sema<'a> {
             let first = d.span();
             first.is_some_and(|s| s.file == own && call.lo <= s.lo && s.hi <= call.hi)
         };
-        if self
-            .diagnostics
-            .iter()
-            .any(|known| known.level == d.level && within(known))
-        {
+        if self.diagnostics.iter().any(|known| known.level == d.level && within(known)) {
             return None;
         }
         let library = self.sources.get(at.file).name.clone();
         d.labels[0].span = target;
         d.labels.retain(|l| l.span.file == own);
-        d.labels.push(crate::diag::Label {
-            span: at,
-            text: format!("used here in {library}"),
-        });
+        d.labels.push(crate::diag::Label { span: at, text: format!("used here in {library}") });
         Some(d)
     }
 
@@ -342,11 +330,7 @@ impl<'a> Sema<'a> {
     }
 
     pub(crate) fn value(&mut self, name: &str, ty: Type, span: Span) -> ValueId {
-        self.graph.values.push(crate::graph::Value {
-            name: name.into(),
-            ty,
-            span,
-        });
+        self.graph.values.push(crate::graph::Value { name: name.into(), ty, span });
         ValueId(self.graph.values.len() as u32 - 1)
     }
 }

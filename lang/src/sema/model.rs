@@ -30,23 +30,20 @@ impl Sema<'_> {
             "scalar" => {
                 let (checkpoint, span, init) = self.checkpoint(callee, args)?;
                 let per = self.per(callee, args)?;
-                let kind = ModelKind::Scalar {
-                    checkpoint,
-                    per,
-                    span,
-                };
+                let kind = ModelKind::Scalar { checkpoint, per, span };
                 (kind, init)
             }
             // Resolved below, when the other model has a name.
             "frozen" => (ModelKind::Frozen(ModelId(u32::MAX)), Init::Checkpoint),
             other => {
-                let d =
-                    Diagnostic::error("E010", callee.span, format!("no kind of model `{other}`"));
+                let d = Diagnostic::error("E010", callee.span, format!("no kind of model `{other}`"));
                 return self.fail(match nearest(other, KINDS.into_iter()) {
                     Some(near) => d
                         .help(format!("a similar one: `{near}`"))
                         .guess(format!("use `{near}`"), vec![(callee.span, near.into())]),
-                    None => d.help("the kinds are `causal(checkpoint)`, `scalar(checkpoint, per: …)` and `frozen(model)`"),
+                    None => {
+                        d.help("the kinds are `causal(checkpoint)`, `scalar(checkpoint, per: …)` and `frozen(model)`")
+                    }
                 });
             }
         };
@@ -70,10 +67,10 @@ impl Sema<'_> {
             let (random, inner) = self.source_call(&e.value)?;
             if random.text != "random" {
                 let message = format!("no initialisation `{}`", random.text);
-                return self
-                    .fail(Diagnostic::error("E010", random.span, message).help(
-                        "use `random(config: checkpoint)` for randomly initialised weights",
-                    ));
+                return self.fail(
+                    Diagnostic::error("E010", random.span, message)
+                        .help("use `random(config: checkpoint)` for randomly initialised weights"),
+                );
             }
             let found = self.arguments("E016", random, inner, &[may("config")])?;
             init = Init::Random;
@@ -83,16 +80,10 @@ impl Sema<'_> {
             let name = &callee.text;
             return self.fail(
                 Diagnostic::error("E016", callee.span, format!("`{name}` takes a checkpoint"))
-                    .help(format!(
-                        "a directory or a Hugging Face id, as in `{name}(base)`"
-                    )),
+                    .help(format!("a directory or a Hugging Face id, as in `{name}(base)`")),
             );
         };
-        Some((
-            self.text_of(at, &mut Env::of(0), "checkpoint")?,
-            at.span,
-            init,
-        ))
+        Some((self.text_of(at, &mut Env::of(0), "checkpoint")?, at.span, init))
     }
 
     /// `per: token` or `per: response`
@@ -109,10 +100,7 @@ impl Sema<'_> {
             "response" => Some(Per::Response),
             other => {
                 let message = format!("`per` cannot be `{other}`");
-                self.fail(
-                    Diagnostic::error("E018", arg.value.span, message)
-                        .help("it is `token` or `response`"),
-                )
+                self.fail(Diagnostic::error("E018", arg.value.span, message).help("it is `token` or `response`"))
             }
         }
     }
@@ -150,14 +138,7 @@ impl Sema<'_> {
                 label("per"),
                 label("balance"),
             ],
-            _ => &[
-                may("checkpoint"),
-                label("dtype"),
-                label("optim"),
-                label("lora"),
-                label("init"),
-                label("balance"),
-            ],
+            _ => &[may("checkpoint"), label("dtype"), label("optim"), label("lora"), label("init"), label("balance")],
         };
         let Some(found) = self.arguments("E016", callee, args, slots) else {
             return;
@@ -189,45 +170,25 @@ impl Sema<'_> {
         let ExprKind::Record(args) = &e.kind else {
             return self.bad_option(e, "lora", "a record such as `{rank: 16, alpha: 32}`");
         };
-        let callee = Name {
-            text: "lora".into(),
-            span: e.span,
-        };
-        let slots = [
-            label("rank"),
-            label("alpha"),
-            label("targets"),
-            label("bits"),
-        ];
+        let callee = Name { text: "lora".into(), span: e.span };
+        let slots = [label("rank"), label("alpha"), label("targets"), label("bits")];
         let found = self.arguments("E016", &callee, args, &slots)?;
         let mut env = Env::of(0);
         let Some(rank) = found[0] else {
             return self.fail(
-                Diagnostic::error("E016", e.span, "`lora` needs `rank:`")
-                    .help("as in `lora: {rank: 16, alpha: 32}`"),
+                Diagnostic::error("E016", e.span, "`lora` needs `rank:`").help("as in `lora: {rank: 16, alpha: 32}`"),
             );
         };
         let rank = self.whole(rank, &mut env, "rank", (1, RANK))?;
         let alpha = match found[1] {
-            Some(a) => self.real_where(
-                a,
-                &mut env,
-                "alpha",
-                |v| v > 0.0 && v.is_finite(),
-                "above 0",
-            )?,
+            Some(a) => self.real_where(a, &mut env, "alpha", |v| v > 0.0 && v.is_finite(), "above 0")?,
             None => rank as f64,
         };
         let targets = match found[2] {
             Some(t) => self.texts_of(t, &mut env, "targets")?,
             None => vec![],
         };
-        Some(Lora {
-            rank,
-            alpha,
-            targets,
-            base: self.bits(found[3], [(4, Base::Nf4), (16, Base::Full)])?,
-        })
+        Some(Lora { rank, alpha, targets, base: self.bits(found[3], [(4, Base::Nf4), (16, Base::Full)])? })
     }
 
     fn frozen_model(&mut self, e: &Expr, id: ModelId) -> Option<ModelId> {
@@ -242,11 +203,7 @@ impl Sema<'_> {
         };
         if of == id {
             let text = self.quote(e.span);
-            return self.fail(Diagnostic::error(
-                "E014",
-                e.span,
-                format!("{text} is frozen from itself"),
-            ));
+            return self.fail(Diagnostic::error("E014", e.span, format!("{text} is frozen from itself")));
         }
         if matches!(self.graph.model(of).kind, ModelKind::Frozen(_)) {
             let text = self.quote(e.span);
@@ -264,10 +221,7 @@ impl Sema<'_> {
         match word.as_str() {
             "f32" => Some(Dtype::F32),
             "bf16" => Some(Dtype::Bf16),
-            _ => self.fail(
-                Diagnostic::error("E018", e.span, format!("no dtype `{word}`"))
-                    .help("use `f32` or `bf16`"),
-            ),
+            _ => self.fail(Diagnostic::error("E018", e.span, format!("no dtype `{word}`")).help("use `f32` or `bf16`")),
         }
     }
 }

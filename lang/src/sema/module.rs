@@ -66,10 +66,7 @@ impl Sema<'_> {
         let file = self.modules[index].file.clone();
         for (i, item) in file.items.iter().enumerate() {
             if let ItemKind::Fn(f) = &item.kind {
-                let def = Def::Fn {
-                    module: index,
-                    item: i,
-                };
+                let def = Def::Fn { module: index, item: i };
                 self.define(index, &f.name, def);
                 for (i, p) in f.params.iter().enumerate() {
                     let first = f.params[..i].iter().find(|q| q.name.text == p.name.text);
@@ -100,13 +97,8 @@ impl Sema<'_> {
         let library = Library::of(id, text);
         let index = self.adopt(name, library.rest.clone());
         for (item, name) in library.names().enumerate() {
-            let def = Def::Fn {
-                module: index,
-                item,
-            };
-            self.modules[index]
-                .names
-                .insert(name.text.clone(), (def, name.span));
+            let def = Def::Fn { module: index, item };
+            self.modules[index].names.insert(name.text.clone(), (def, name.span));
         }
         self.modules[index].library = Some(library);
         index
@@ -209,18 +201,10 @@ impl Sema<'_> {
         };
         let index = self.add_module(path, &text);
         let file = self.modules[index].file.clone();
-        if file
-            .items
-            .iter()
-            .any(|i| matches!(i.kind, ItemKind::Step(_)))
-        {
+        if file.items.iter().any(|i| matches!(i.kind, ItemKind::Step(_))) {
             return self.fail(
-                Diagnostic::error(
-                    "E040",
-                    span,
-                    format!("`{path}` is a program, not a library"),
-                )
-                .help("only files without `step` can be imported"),
+                Diagnostic::error("E040", span, format!("`{path}` is a program, not a library"))
+                    .help("only files without `step` can be imported"),
             );
         }
         self.imports(index);
@@ -229,11 +213,7 @@ impl Sema<'_> {
 
     /// Brings every function of a module or file into the scope of an expression.
     pub(crate) fn use_all(&mut self, path: &str, span: Span) {
-        let target = if path.ends_with(".rlhf") {
-            self.other_file(path, span)
-        } else {
-            self.standard(path, span)
-        };
+        let target = if path.ends_with(".rlhf") { self.other_file(path, span) } else { self.standard(path, span) };
         let Some(module) = target else {
             return;
         };
@@ -251,16 +231,11 @@ impl Sema<'_> {
             return Def::Poison;
         }
         let path = self.modules[module].name.clone();
-        let mut d = Diagnostic::error(
-            "E040",
-            name.span,
-            format!("`{path}` has no function `{}`", name.text),
-        );
+        let mut d = Diagnostic::error("E040", name.span, format!("`{path}` has no function `{}`", name.text));
         let names: Vec<String> = self.modules[module].names.keys().cloned().collect();
         // What was to be imported is missing where it is called, for this reason.
         for meant in &names {
-            let near =
-                strsim::osa_distance(&name.text, meant) <= 3 || meant.starts_with(&name.text);
+            let near = strsim::osa_distance(&name.text, meant) <= 3 || meant.starts_with(&name.text);
             if near {
                 self.missing.insert((into, meant.clone()));
             }
@@ -289,9 +264,7 @@ impl Sema<'_> {
             return;
         }
         self.note_def(name.span, name.span, &def);
-        self.modules[module]
-            .names
-            .insert(name.text.clone(), (def, name.span));
+        self.modules[module].names.insert(name.text.clone(), (def, name.span));
     }
 
     /// A function's name, where it is declared.

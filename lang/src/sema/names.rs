@@ -16,9 +16,7 @@ impl Sema<'_> {
             };
             if Builtin::named(&f.name.text).is_some() {
                 let message = format!("`{0}` hides the built-in `{0}` in this file", f.name.text);
-                self.report(
-                    Diagnostic::warning("L005", f.name.span, message).help("choose another name"),
-                );
+                self.report(Diagnostic::warning("L005", f.name.span, message).help("choose another name"));
             }
             if self.inlined.contains(&(0, i)) {
                 continue;
@@ -26,12 +24,8 @@ impl Sema<'_> {
             self.function_names(f, i);
             if program && !self.failed() && !f.name.text.starts_with('_') {
                 self.report(
-                    Diagnostic::warning(
-                        "L001",
-                        f.name.span,
-                        format!("`{}` is never used", f.name.text),
-                    )
-                    .help("remove it, or begin its name with `_` to keep it"),
+                    Diagnostic::warning("L001", f.name.span, format!("`{}` is never used", f.name.text))
+                        .help("remove it, or begin its name with `_` to keep it"),
                 );
             }
         }
@@ -97,18 +91,14 @@ impl Sema<'_> {
                     self.expression_names(x, env);
                 }
             }
-            ExprKind::Member { base: x, .. }
-            | ExprKind::Unary { operand: x, .. }
-            | ExprKind::Paren(x) => self.expression_names(x, env),
+            ExprKind::Member { base: x, .. } | ExprKind::Unary { operand: x, .. } | ExprKind::Paren(x) => {
+                self.expression_names(x, env)
+            }
             ExprKind::Binary { left, right, .. } => {
                 self.expression_names(left, env);
                 self.expression_names(right, env);
             }
-            ExprKind::If {
-                cond,
-                then,
-                otherwise,
-            } => {
+            ExprKind::If { cond, then, otherwise } => {
                 self.expression_names(cond, env);
                 self.expression_names(then, env);
                 self.expression_names(otherwise, env);

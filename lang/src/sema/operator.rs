@@ -10,13 +10,7 @@ use super::{Sema, describe};
 type Operand = (ExprRef, Span);
 
 impl Sema<'_> {
-    pub(crate) fn binary(
-        &mut self,
-        op: BinaryOp,
-        a: Operand,
-        b: Operand,
-        span: Span,
-    ) -> Option<ExprRef> {
+    pub(crate) fn binary(&mut self, op: BinaryOp, a: Operand, b: Operand, span: Span) -> Option<ExprRef> {
         let (op, sign) = graph_operator(op);
         match op {
             Binary::And | Binary::Or => {
@@ -37,10 +31,7 @@ impl Sema<'_> {
             Binary::Add if self.elem(a.0) == Elem::Text && self.elem(b.0) == Elem::Text => {
                 let mut operands = [a, b];
                 let axes = self.join(&mut operands, span)?;
-                let ty = Type {
-                    elem: Elem::Text,
-                    axes,
-                };
+                let ty = Type { elem: Elem::Text, axes };
                 let args = operands.map(|(x, _)| x).to_vec();
                 Some(self.emit(Op::OnText(TextOp::Concat), args, ty, span))
             }
@@ -65,14 +56,7 @@ impl Sema<'_> {
     }
 
     /// An element-wise operation whose operands' elements are checked.
-    pub(crate) fn pair(
-        &mut self,
-        op: Binary,
-        a: Operand,
-        b: Operand,
-        elem: Elem,
-        span: Span,
-    ) -> Option<ExprRef> {
+    pub(crate) fn pair(&mut self, op: Binary, a: Operand, b: Operand, elem: Elem, span: Span) -> Option<ExprRef> {
         let mut operands = [a, b];
         let axes = self.join(&mut operands, span)?;
         let args = operands.map(|(x, _)| x).to_vec();
@@ -87,13 +71,7 @@ impl Sema<'_> {
         }
     }
 
-    pub(crate) fn select(
-        &mut self,
-        c: Operand,
-        a: Operand,
-        b: Operand,
-        span: Span,
-    ) -> Option<ExprRef> {
+    pub(crate) fn select(&mut self, c: Operand, a: Operand, b: Operand, span: Span) -> Option<ExprRef> {
         if self.elem(c.0) != Elem::Bool {
             return self.wrong_type("`if`", "a boolean", c.0, c.1);
         }
@@ -115,9 +93,7 @@ impl Sema<'_> {
             (_, true) => format!("`{sign}` does not compare {x} with {y}"),
             (_, false) => format!("`{sign}` compares {x} with {y}"),
         };
-        let mut d = Diagnostic::error("E017", span, message)
-            .label(a.1, x)
-            .label(b.1, y);
+        let mut d = Diagnostic::error("E017", span, message).label(a.1, x).label(b.1, y);
         if [x, y].contains(&"text") && [x, y].contains(&"a number") {
             d = d.help("`number(…)` and `last_number(…)` read a number from text");
         }

@@ -20,12 +20,8 @@ impl Sema<'_> {
         let (callee, args) = self.source_call(e)?;
         if callee.text != "adamw" {
             return self.fail(
-                Diagnostic::error(
-                    "E010",
-                    callee.span,
-                    format!("no optimizer `{}`", callee.text),
-                )
-                .help("use `adamw`, as in `adamw(lr: 1e-5)`"),
+                Diagnostic::error("E010", callee.span, format!("no optimizer `{}`", callee.text))
+                    .help("use `adamw`, as in `adamw(lr: 1e-5)`"),
             );
         }
         let slots = [
@@ -84,8 +80,7 @@ impl Sema<'_> {
         if negative {
             let text = self.quote(e.span);
             return self.fail(
-                Diagnostic::error("E018", e.span, format!("`lr` cannot be {text}"))
-                    .help("it must be at least 0"),
+                Diagnostic::error("E018", e.span, format!("`lr` cannot be {text}")).help("it must be at least 0"),
             );
         }
         Some(x)

@@ -58,10 +58,7 @@ impl Sema<'_> {
             return;
         }
         let file = self.sources.iter().next().map(|(_, s)| s.name.clone());
-        let mut d = Diagnostic::bare(
-            "E012",
-            format!("`{}` has no parameter `{name}`", file.unwrap_or_default()),
-        );
+        let mut d = Diagnostic::bare("E012", format!("`{}` has no parameter `{name}`", file.unwrap_or_default()));
         let near = nearest(name, params.iter().map(|p| p.name.as_str()));
         let near = near.and_then(|n| params.iter().find(|p| p.name == n));
         d = match near {
@@ -82,22 +79,15 @@ impl Sema<'_> {
             None => None,
         };
         // The default is checked even when it is not used.
-        let default = p
-            .default
-            .as_ref()
-            .map(|e| self.param_default(p, e, &domain, &range));
+        let default = p.default.as_ref().map(|e| self.param_default(p, e, &domain, &range));
         if let Some(text) = given {
             return self.param_given(p, text, &domain, &range);
         }
         match default {
             Some(value) => value,
             None => self.fail(
-                Diagnostic::error(
-                    "E019",
-                    p.name.span,
-                    format!("`{}` has no default and needs a value", p.name.text),
-                )
-                .help(format!("give it on the command line: `{}=…`", p.name.text)),
+                Diagnostic::error("E019", p.name.span, format!("`{}` has no default and needs a value", p.name.text))
+                    .help(format!("give it on the command line: `{}=…`", p.name.text)),
             ),
         }
     }
@@ -127,15 +117,12 @@ impl Sema<'_> {
     fn bounds(&mut self, r: &ast::Expr) -> Option<(Option<f64>, Option<f64>)> {
         let ExprKind::Range { lo, hi } = &r.kind else {
             return self.fail(
-                Diagnostic::error("E018", r.span, "a range is expected after `in`")
-                    .help("as in `in 0..1` or `in 1..`"),
+                Diagnostic::error("E018", r.span, "a range is expected after `in`").help("as in `in 0..1` or `in 1..`"),
             );
         };
         let mut env = Env::of(0);
         let mut end = |e: &Option<Box<ast::Expr>>| match e {
-            Some(e) => self
-                .real(e, &mut env, "in", (f64::NEG_INFINITY, f64::INFINITY))
-                .map(Some),
+            Some(e) => self.real(e, &mut env, "in", (f64::NEG_INFINITY, f64::INFINITY)).map(Some),
             None => Some(None),
         };
         Some((end(lo)?, end(hi)?))
@@ -167,31 +154,18 @@ impl Sema<'_> {
                 return self.fail(Diagnostic::error(
                     "E013",
                     e.span,
-                    format!(
-                        "`{}` is {wants}, and its default {text} is not",
-                        p.name.text
-                    ),
+                    format!("`{}` is {wants}, and its default {text} is not", p.name.text),
                 ));
             }
         };
         self.within(p, value, range, Some(e.span))
     }
 
-    fn param_given(
-        &mut self,
-        p: &ast::Param,
-        text: &str,
-        domain: &Domain,
-        range: &Option<Limits>,
-    ) -> Option<Const> {
+    fn param_given(&mut self, p: &ast::Param, text: &str, domain: &Domain, range: &Option<Limits>) -> Option<Const> {
         let name = &p.name.text;
         let value = match domain {
             Domain::Int => text.parse().ok().map(Const::Int),
-            Domain::Float => text
-                .parse()
-                .ok()
-                .filter(|f: &f64| f.is_finite())
-                .map(Const::Float),
+            Domain::Float => text.parse().ok().filter(|f: &f64| f.is_finite()).map(Const::Float),
             Domain::Bool => text.parse().ok().map(Const::Bool),
             Domain::Text => Some(Const::Text(text.into())),
             Domain::Enum(cases) => {
@@ -206,22 +180,13 @@ impl Sema<'_> {
             None => {
                 let wants = wants(domain);
                 let mut d = Diagnostic::bare("E013", format!("`{name}={text}` is not {wants}"));
-                d.labels.push(crate::diag::Label {
-                    span: p.name.span,
-                    text: "declared here".into(),
-                });
+                d.labels.push(crate::diag::Label { span: p.name.span, text: "declared here".into() });
                 self.fail(d)
             }
         }
     }
 
-    fn not_a_case<T>(
-        &mut self,
-        name: &str,
-        text: &str,
-        cases: &[(String, Span)],
-        span: Option<Span>,
-    ) -> Option<T> {
+    fn not_a_case<T>(&mut self, name: &str, text: &str, cases: &[(String, Span)], span: Option<Span>) -> Option<T> {
         let list: Vec<String> = cases.iter().map(|(c, _)| format!("\"{c}\"")).collect();
         let message = format!("`{name}` cannot be \"{text}\"");
         let span = span.or(cases.first().map(|(_, s)| *s)).unwrap_or_default();
@@ -233,13 +198,7 @@ impl Sema<'_> {
         self.fail(Diagnostic::error("E013", span, message).help(help))
     }
 
-    fn within(
-        &mut self,
-        p: &ast::Param,
-        value: Const,
-        range: &Option<Limits>,
-        span: Option<Span>,
-    ) -> Option<Const> {
+    fn within(&mut self, p: &ast::Param, value: Const, range: &Option<Limits>, span: Option<Span>) -> Option<Const> {
         let Some(((lo, hi), at)) = range else {
             return Some(value);
         };

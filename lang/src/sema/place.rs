@@ -78,24 +78,15 @@ impl Sema<'_> {
             }
             calls.push(placed);
         }
-        Some(WrittenPlan {
-            program: p.program.text.clone(),
-            cluster,
-            calls,
-            span,
-        })
+        Some(WrittenPlan { program: p.program.text.clone(), cluster, calls, span })
     }
 
     fn cluster(&mut self, e: &Expr) -> Option<Cluster> {
         let (callee, args) = self.source_call(e)?;
         if callee.text != "cluster" {
             return self.fail(
-                Diagnostic::error(
-                    "E010",
-                    callee.span,
-                    format!("a plan is on a `cluster`, not on `{}`", callee.text),
-                )
-                .help("as in `on cluster(nodes: 1, gpus: 8, device: \"h100-80g\")`"),
+                Diagnostic::error("E010", callee.span, format!("a plan is on a `cluster`, not on `{}`", callee.text))
+                    .help("as in `on cluster(nodes: 1, gpus: 8, device: \"h100-80g\")`"),
             );
         }
         let slots = [label("nodes"), label("gpus"), label("device")];
@@ -113,24 +104,15 @@ impl Sema<'_> {
             Some(d) => self.text_of(d, &mut env, "device")?,
             None => "cpu".into(),
         };
-        Some(Cluster {
-            nodes,
-            gpus,
-            device,
-            span: e.span,
-        })
+        Some(Cluster { nodes, gpus, device, span: e.span })
     }
 
     fn placed(&mut self, call: &ast::PlaceCall) -> Option<Placed> {
         let (callee, args) = self.source_call(&call.devices)?;
         if callee.text != "gpus" {
             return self.fail(
-                Diagnostic::error(
-                    "E010",
-                    callee.span,
-                    format!("a call is placed on `gpus`, not on `{}`", callee.text),
-                )
-                .help("as in `on gpus(0, 8)`: the first device, and one past the last"),
+                Diagnostic::error("E010", callee.span, format!("a call is placed on `gpus`, not on `{}`", callee.text))
+                    .help("as in `on gpus(0, 8)`: the first device, and one past the last"),
             );
         }
         let found = self.arguments("E016", callee, args, &[must("from"), must("to")])?;
@@ -139,19 +121,11 @@ impl Sema<'_> {
         let hi = self.whole(found[1]?, &mut env, "to", (0, DEVICES))?;
         if hi <= lo {
             return self.fail(
-                Diagnostic::error(
-                    "E018",
-                    call.devices.span,
-                    format!("`gpus({lo}, {hi})` is an empty range"),
-                )
-                .help("the second number is one past the last device"),
+                Diagnostic::error("E018", call.devices.span, format!("`gpus({lo}, {hi})` is an empty range"))
+                    .help("the second number is one past the last device"),
             );
         }
-        let name = if call.train {
-            format!("train {}", call.name.text)
-        } else {
-            call.name.text.clone()
-        };
+        let name = if call.train { format!("train {}", call.name.text) } else { call.name.text.clone() };
         let mut placed = Placed {
             name,
             name_span: call.name.span,
@@ -187,11 +161,7 @@ impl Sema<'_> {
             return self.no_setting(name);
         };
         if placed.spans.iter().any(|(n, _)| *n == name.text) {
-            return self.fail(Diagnostic::error(
-                "E016",
-                name.span,
-                format!("`{}` is given twice", name.text),
-            ));
+            return self.fail(Diagnostic::error("E016", name.span, format!("`{}` is given twice", name.text)));
         }
         let mut env = Env::of(0);
         let e = &option.value;
@@ -206,12 +176,8 @@ impl Sema<'_> {
                 };
                 if !words.contains(&word.as_str()) {
                     return self.fail(
-                        Diagnostic::error(
-                            "E018",
-                            e.span,
-                            format!("`{}` cannot be `{word}`", name.text),
-                        )
-                        .help(format!("it is one of `{}`", words.join("`, `"))),
+                        Diagnostic::error("E018", e.span, format!("`{}` cannot be `{word}`", name.text))
+                            .help(format!("it is one of `{}`", words.join("`, `"))),
                     );
                 }
                 Setting::Word(word)
@@ -224,9 +190,8 @@ impl Sema<'_> {
             ("pp", Setting::Int(n)) => placed.pp = *n,
             ("zero", Setting::Int(n)) if *n > 3 => {
                 return self.fail(
-                    Diagnostic::error("E018", e.span, format!("`zero` cannot be {n}")).help(
-                        "0 shards nothing, 1 the optimizer, 2 also gradients, 3 also weights",
-                    ),
+                    Diagnostic::error("E018", e.span, format!("`zero` cannot be {n}"))
+                        .help("0 shards nothing, 1 the optimizer, 2 also gradients, 3 also weights"),
                 );
             }
             _ => placed.settings.push((name.text.clone(), value)),
@@ -241,20 +206,13 @@ impl Sema<'_> {
                 Diagnostic::error(
                     "P215",
                     name.span,
-                    format!(
-                        "`{}` changes results, so it belongs in {belongs}, not in `place`",
-                        name.text
-                    ),
+                    format!("`{}` changes results, so it belongs in {belongs}, not in `place`", name.text),
                 )
                 .help("a plan only sets devices and sharding; it never changes the results"),
             );
         }
         let known = SETTINGS.iter().map(|(n, _)| *n);
-        let d = Diagnostic::error(
-            "E016",
-            name.span,
-            format!("a plan has no setting `{}`", name.text),
-        );
+        let d = Diagnostic::error("E016", name.span, format!("a plan has no setting `{}`", name.text));
         self.fail(match nearest(&name.text, known.clone()) {
             Some(near) => d
                 .help(format!("a similar one: `{near}`"))

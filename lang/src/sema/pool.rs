@@ -5,8 +5,8 @@
 use crate::ast::{self, Arg, AxisPattern, Expr, ExprKind, ItemKind, Name, StmtKind, TypeKind};
 use crate::diag::Diagnostic;
 use crate::graph::{
-    Append, AxisId, Binary, Const, Data, DataFormat, DataId, Elem, ExprRef, Node, NodeKind, Pool,
-    Rollout, RolloutId, Scope, Selection,
+    Append, AxisId, Binary, Const, Data, DataFormat, DataId, Elem, ExprRef, Node, NodeKind, Pool, Rollout, RolloutId,
+    Scope, Selection,
 };
 use crate::source::Span;
 
@@ -19,14 +19,9 @@ impl Sema<'_> {
         let found = self.arguments("E016", callee, args, &[must("size"), label("per")])?;
         let size = self.whole(found[0]?, &mut Env::of(0), "size", (1, ROWS))?;
         let per = match found[1] {
-            Some(Expr {
-                kind: ExprKind::Name(text),
-                span,
-                ..
-            }) => Some(self.data_set(&Name {
-                text: text.clone(),
-                span: *span,
-            })?),
+            Some(Expr { kind: ExprKind::Name(text), span, .. }) => {
+                Some(self.data_set(&Name { text: text.clone(), span: *span })?)
+            }
             Some(e) => return self.bad_option(e, "per", "the name of a data set"),
             None => None,
         };
@@ -52,17 +47,9 @@ impl Sema<'_> {
     }
 
     /// E025 where a pool cannot stand for a data set.
-    pub(crate) fn not_a_pool(
-        &mut self,
-        data: DataId,
-        at: Span,
-        role: &str,
-        help: &str,
-    ) -> Option<DataId> {
+    pub(crate) fn not_a_pool(&mut self, data: DataId, at: Span, role: &str, help: &str) -> Option<DataId> {
         match self.graph.pool(data) {
-            Some(_) => {
-                self.fail(Diagnostic::error("E025", at, format!("a pool cannot {role}")).help(help))
-            }
+            Some(_) => self.fail(Diagnostic::error("E025", at, format!("a pool cannot {role}")).help(help)),
             None => Some(data),
         }
     }
@@ -88,13 +75,8 @@ impl Sema<'_> {
 
     /// E010 for the bare name of a pool's column.
     pub(crate) fn unqualified_pool_column(&mut self, name: &str, span: Span) -> Option<()> {
-        let mut read = self
-            .batches()
-            .iter()
-            .map(|batch| &self.graph.data[batch.data.0 as usize]);
-        let Some(pool) =
-            read.find(|data| data.pool.is_some() && data.columns.iter().any(|c| c.name == name))
-        else {
+        let mut read = self.batches().iter().map(|batch| &self.graph.data[batch.data.0 as usize]);
+        let Some(pool) = read.find(|data| data.pool.is_some() && data.columns.iter().any(|c| c.name == name)) else {
             return Some(());
         };
         let full = format!("{}.{name}", pool.name);
@@ -104,36 +86,20 @@ impl Sema<'_> {
     }
 
     /// `kept.adv`, `kept.said`
-    pub(crate) fn pool_column(
-        &mut self,
-        batch: Batch,
-        index: usize,
-        name: &Name,
-        env: &mut Env,
-    ) -> Option<Val> {
+    pub(crate) fn pool_column(&mut self, batch: Batch, index: usize, name: &Name, env: &mut Env) -> Option<Val> {
         let ty = self.column_type(batch.data, index)?;
         if is_rollout(&ty) {
-            return self
-                .pooled_rollout(batch, index, name, env)
-                .map(Val::Rollout);
+            return self.pooled_rollout(batch, index, name, env).map(Val::Rollout);
         }
         let axes = self.cell_axes(&ty, name.span, env)?;
         self.column_of(batch, &name.text, &axes).map(Val::Expr)
     }
 
     /// `next kept = append([B, G], said: roll, where: r > 0)`
-    pub(crate) fn append(
-        &mut self,
-        data: DataId,
-        value: &Expr,
-        span: Span,
-        env: &mut Env,
-    ) -> Option<()> {
+    pub(crate) fn append(&mut self, data: DataId, value: &Expr, span: Span, env: &mut Env) -> Option<()> {
         let pool = self.graph.data[data.0 as usize].clone();
         let (callee, args) = match &value.kind {
-            ExprKind::Call { callee, args, axes } if callee.text == "append" && axes.is_empty() => {
-                (callee, args)
-            }
+            ExprKind::Call { callee, args, axes } if callee.text == "append" && axes.is_empty() => (callee, args),
             ExprKind::Bad => return None,
             _ => {
                 return self.fail(
@@ -144,36 +110,22 @@ impl Sema<'_> {
         };
         self.note_callee(callee, 0);
         let slots = Vec::from_iter(
-            [must("axes"), label("where")]
-                .into_iter()
-                .chain(pool.columns.iter().map(|c| label(&c.name))),
+            [must("axes"), label("where")].into_iter().chain(pool.columns.iter().map(|c| label(&c.name))),
         );
         let found = self.arguments("E016", callee, args, &slots)?;
         let axes = self.appended_axes(&pool, found[0]?, env)?;
         // The condition of a selection gives it its length.
-        let mut condition = self
-            .condition(axes[0])
-            .unwrap_or_else(|| self.constant(&Const::Bool(true), span));
+        let mut condition = self.condition(axes[0]).unwrap_or_else(|| self.constant(&Const::Bool(true), span));
         if let Some(e) = found[1] {
             let holds = self.cell(e, ("where", Elem::Bool), &axes, env)?;
-            condition = self.pair(
-                Binary::And,
-                (condition, span),
-                (holds, e.span),
-                Elem::Bool,
-                span,
-            )?;
+            condition = self.pair(Binary::And, (condition, span), (holds, e.span), Elem::Bool, span)?;
         }
         let (mut values, mut rollouts) = (vec![], vec![]);
         for (index, (column, given)) in pool.columns.iter().zip(&found[2..]).enumerate() {
             let Some(e) = given else {
                 return self.fail(
-                    Diagnostic::error(
-                        "E016",
-                        callee.span,
-                        format!("`append` lacks the column `{}`", column.name),
-                    )
-                    .help(append_example(&pool)),
+                    Diagnostic::error("E016", callee.span, format!("`append` lacks the column `{}`", column.name))
+                        .help(append_example(&pool)),
                 );
             };
             let ty = self.column_type(data, index)?;
@@ -186,64 +138,31 @@ impl Sema<'_> {
                 let d = Diagnostic::error(
                     "E036",
                     ty.span,
-                    format!(
-                        "`{}` has an axis along which `append` makes rows",
-                        column.name
-                    ),
+                    format!("`{}` has an axis along which `append` makes rows", column.name),
                 );
                 return self.fail(
-                    d.label(found[0]?.span, "a row for each of these")
-                        .help("remove the axis from one of the two"),
+                    d.label(found[0]?.span, "a row for each of these").help("remove the axis from one of the two"),
                 );
             }
-            values.push((
-                index,
-                self.cell(
-                    e,
-                    (&column.name, column.elem),
-                    &[&axes[..], &own].concat(),
-                    env,
-                )?,
-                own,
-            ));
+            values.push((index, self.cell(e, (&column.name, column.elem), &[&axes[..], &own].concat(), env)?, own));
         }
-        let kind = NodeKind::Append(Append {
-            data,
-            axes,
-            condition,
-            values,
-            rollouts,
-        });
-        self.nodes.push(Node {
-            name: format!("next {}", pool.name),
-            scope: Scope::Step,
-            kind,
-            span,
-        });
+        let kind = NodeKind::Append(Append { data, axes, condition, values, rollouts });
+        self.nodes.push(Node { name: format!("next {}", pool.name), scope: Scope::Step, kind, span });
         Some(())
     }
 
     /// L001 and L011: pools that the step does not read, or does not fill.
     pub(crate) fn idle_pools(&mut self) {
-        for (id, pool) in (0..)
-            .map(DataId)
-            .zip(self.graph.data.clone())
-            .filter(|(_, data)| data.pool.is_some())
-        {
+        for (id, pool) in (0..).map(DataId).zip(self.graph.data.clone()).filter(|(_, data)| data.pool.is_some()) {
             let name = &pool.name;
-            if !self
-                .nodes
-                .iter()
-                .any(|node| matches!(node.kind, NodeKind::Load { data, .. } if data == id))
-            {
+            if !self.nodes.iter().any(|node| matches!(node.kind, NodeKind::Load { data, .. } if data == id)) {
                 self.report(
                     Diagnostic::warning("L001", pool.span, format!("`{name}` is never used"))
                         .help(format!("add `{name}[R: 4]` to the `step` line")),
                 );
             } else if !self.nexts.iter().any(|(own, _)| own == name) {
                 self.report(
-                    Diagnostic::warning("L011", pool.span, format!("`{name}` stays empty"))
-                        .help(append_example(&pool)),
+                    Diagnostic::warning("L011", pool.span, format!("`{name}` stays empty")).help(append_example(&pool)),
                 );
             }
         }
@@ -251,20 +170,10 @@ impl Sema<'_> {
 
     fn column_type(&self, data: DataId, index: usize) -> Option<ast::Type> {
         let declared = self.graph.data[data.0 as usize].columns[index].span;
-        self.modules[0]
-            .file
-            .items
-            .iter()
-            .find_map(|item| match &item.kind {
-                ItemKind::Data(d) => Some(
-                    d.columns
-                        .iter()
-                        .find(|c| c.name.span == declared)?
-                        .ty
-                        .clone(),
-                ),
-                _ => None,
-            })
+        self.modules[0].file.items.iter().find_map(|item| match &item.kind {
+            ItemKind::Data(d) => Some(d.columns.iter().find(|c| c.name.span == declared)?.ty.clone()),
+            _ => None,
+        })
     }
 
     /// The axes in a column's type, as the body knows them at `used`.
@@ -276,18 +185,13 @@ impl Sema<'_> {
                 AxisPattern::Rest(_) => None,
             };
             match local.map(|l| &l.val) {
-                Some(Val::Axis(a)) if self.fixed_size(*a).is_some() && !self.is_rows(*a) => {
-                    axes.push(*a)
-                }
+                Some(Val::Axis(a)) if self.fixed_size(*a).is_some() && !self.is_rows(*a) => axes.push(*a),
                 Some(Val::Poison) => return None,
                 _ => {
                     let d = Diagnostic::error(
                         "E030",
                         used,
-                        format!(
-                            "the axes of {} are not group axes of the lines above",
-                            self.quote(ty.span)
-                        ),
+                        format!("the axes of {} are not group axes of the lines above", self.quote(ty.span)),
                     );
                     return self.fail(d.label(ty.span, "declared here").help("a column can have axes such as `G`, and be used below their `generate`; it has no row or token axis"));
                 }
@@ -296,38 +200,26 @@ impl Sema<'_> {
         Some(self.ordered(axes))
     }
 
-    fn pooled_rollout(
-        &mut self,
-        batch: Batch,
-        index: usize,
-        name: &Name,
-        env: &mut Env,
-    ) -> Option<RolloutId> {
+    fn pooled_rollout(&mut self, batch: Batch, index: usize, name: &Name, env: &mut Env) -> Option<RolloutId> {
         let pool = self.graph.data[batch.data.0 as usize].clone();
         let full = format!("{}.{}", pool.name, name.text);
         if let Some(known) = self.graph.rollouts.iter().position(|r| r.name == full) {
             return Some(RolloutId(known as u32));
         }
-        let (source, appended) = self
-            .written_source(&pool.name, &name.text)
-            .unwrap_or_default();
+        let (source, appended) = self.written_source(&pool.name, &name.text).unwrap_or_default();
         let from = match env.find(&source).map(|l| &l.val) {
             Some(Val::Rollout(r)) => *r,
             Some(Val::Poison) => return None,
             _ if !source.is_empty() => {
-                let d = Diagnostic::error(
-                    "E025",
-                    name.span,
-                    format!("`{full}` is read above `{source}`, which fills it"),
-                );
-                return self.fail(d.help("for the `step` line and for prompts, append a column of numbers or texts, as in `born: iteration`"));
+                let d =
+                    Diagnostic::error("E025", name.span, format!("`{full}` is read above `{source}`, which fills it"));
+                return self.fail(d.help(
+                    "for the `step` line and for prompts, append a column of numbers or texts, as in `born: iteration`",
+                ));
             }
             _ => {
-                let d = Diagnostic::error(
-                    "E025",
-                    name.span,
-                    format!("`{full}` is read above the rollout that fills it"),
-                );
+                let d =
+                    Diagnostic::error("E025", name.span, format!("`{full}` is read above the rollout that fills it"));
                 return self.fail(d.help(format!(
                     "bind a rollout to a name first, and pass that name to `append`, {}",
                     append_example(&pool)
@@ -350,53 +242,29 @@ impl Sema<'_> {
 
     /// The name that a pool's `append` gives a column, and the names of its axes.
     fn written_source(&self, pool: &str, column: &str) -> Option<(String, Vec<String>)> {
-        let args = self
-            .written_step()?
-            .body
-            .iter()
-            .find_map(|stmt| match &stmt.kind {
-                StmtKind::Next {
-                    name,
-                    value:
-                        Expr {
-                            kind: ExprKind::Call { args, .. },
-                            ..
-                        },
-                } if name.text == pool => Some(args),
-                _ => None,
-            })?;
-        let labelled = |wanted: &str| {
-            args.iter()
-                .find(|arg| arg.label.as_ref().map_or("axes", |l| &l.text) == wanted)
-        };
-        Some((
-            names(&labelled(column)?.value).pop()?,
-            names(&labelled("axes")?.value),
-        ))
+        let args = self.written_step()?.body.iter().find_map(|stmt| match &stmt.kind {
+            StmtKind::Next { name, value: Expr { kind: ExprKind::Call { args, .. }, .. } } if name.text == pool => {
+                Some(args)
+            }
+            _ => None,
+        })?;
+        let labelled = |wanted: &str| args.iter().find(|arg| arg.label.as_ref().map_or("axes", |l| &l.text) == wanted);
+        Some((names(&labelled(column)?.value).pop()?, names(&labelled("axes")?.value)))
     }
 
     fn appended_axes(&mut self, pool: &Data, e: &Expr, env: &mut Env) -> Option<Vec<AxisId>> {
         let named = self.axes_argument(e, env, None, "appended along")?;
         let axes = self.ordered(named.into_iter().map(|(a, _)| a).collect());
         let per = pool.pool?.per.and_then(|per| self.batch_of(per));
-        let is_source = |rows: AxisId| {
-            self.is_rows(rows) && per.is_none_or(|per| per.rows == self.graph.origin(rows))
-        };
+        let is_source = |rows: AxisId| self.is_rows(rows) && per.is_none_or(|per| per.rows == self.graph.origin(rows));
         match &axes[..] {
             [rows, groups @ ..]
-                if is_source(*rows)
-                    && groups
-                        .iter()
-                        .all(|a| self.fixed_size(*a).is_some() && !self.is_rows(*a)) =>
+                if is_source(*rows) && groups.iter().all(|a| self.fixed_size(*a).is_some() && !self.is_rows(*a)) =>
             {
                 Some(axes)
             }
             _ => {
-                let d = Diagnostic::error(
-                    "E036",
-                    e.span,
-                    "`append` takes one row axis, and any group axes",
-                );
+                let d = Diagnostic::error("E036", e.span, "`append` takes one row axis, and any group axes");
                 self.fail(d.help("`B` adds a row per prompt, and `[B, G]` one per response; with `per:` the rows are those of that data set"))
             }
         }
@@ -413,64 +281,36 @@ impl Sema<'_> {
         let d = Diagnostic::error(
             "E017",
             e.span,
-            format!(
-                "{} is not a rollout over `{}`",
-                self.quote(e.span),
-                self.show_axes(axes)
-            ),
+            format!("{} is not a rollout over `{}`", self.quote(e.span), self.show_axes(axes)),
         );
-        self.fail(
-            d.help("pass the rollout of `generate`, and choose among its responses with `where:`"),
-        )
+        self.fail(d.help("pass the rollout of `generate`, and choose among its responses with `where:`"))
     }
 
     /// A value of a column's type that has no axes but `axes`.
-    fn cell(
-        &mut self,
-        e: &Expr,
-        (column, elem): (&str, Elem),
-        axes: &[AxisId],
-        env: &mut Env,
-    ) -> Option<ExprRef> {
+    fn cell(&mut self, e: &Expr, (column, elem): (&str, Elem), axes: &[AxisId], env: &mut Env) -> Option<ExprRef> {
         let x = self.expr(e, env)?;
         let x = self.narrow_to(x, axes[0]);
         if self.elem(x) != elem && (elem, self.elem(x)) != (Elem::Float, Elem::Int) {
             let d = Diagnostic::error(
                 "E017",
                 e.span,
-                format!(
-                    "`{column}` is `{}`, and {} is `{}`",
-                    elem.name(),
-                    self.quote(e.span),
-                    self.elem(x).name()
-                ),
+                format!("`{column}` is `{}`, and {} is `{}`", elem.name(), self.quote(e.span), self.elem(x).name()),
             );
             return self.fail(d.help("convert the value, or change the column's type"));
         }
-        let Some(stray) = self
-            .ty(x)
-            .axes
-            .iter()
-            .copied()
-            .chain(self.vocabulary.axis(x))
-            .find(|a| !axes.contains(a))
+        let Some(stray) = self.ty(x).axes.iter().copied().chain(self.vocabulary.axis(x)).find(|a| !axes.contains(a))
         else {
             return Some(x);
         };
-        if axes
-            .iter()
-            .any(|a| self.axis_name(*a) == self.axis_name(stray))
-        {
+        if axes.iter().any(|a| self.axis_name(*a) == self.axis_name(stray)) {
             let d = Diagnostic::error(
                 "E032",
                 e.span,
-                format!(
-                    "{} has only some entries of `{}`",
-                    self.quote(e.span),
-                    self.axis_name(stray)
-                ),
+                format!("{} has only some entries of `{}`", self.quote(e.span), self.axis_name(stray)),
             );
-            return self.fail(d.help("append the whole value, and choose with `where:`; `sum(1, G, upto: -r) <= 2` marks the two best"));
+            return self.fail(d.help(
+                "append the whole value, and choose with `where:`; `sum(1, G, upto: -r) <= 2` marks the two best",
+            ));
         }
         let d = Diagnostic::error(
             "E032",

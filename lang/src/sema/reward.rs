@@ -39,18 +39,12 @@ impl Sema<'_> {
                 span,
                 format!("`{name}` is an environment and cannot be called like a reward"),
             );
-            return self.fail(d.help(format!(
-                "`play = generate(…, with: {name}(…))[…]`, then `play.reward`"
-            )));
+            return self.fail(d.help(format!("`play = generate(…, with: {name}(…))[…]`, then `play.reward`")));
         }
         if self.live.is_some() {
             return self.fail(
-                Diagnostic::error(
-                    "E025",
-                    span,
-                    format!("`{}` cannot appear in a `train` block", callee.text),
-                )
-                .help("rewards are computed above `train`, once for all of its updates"),
+                Diagnostic::error("E025", span, format!("`{}` cannot appear in a `train` block", callee.text))
+                    .help("rewards are computed above `train`, once for all of its updates"),
             );
         }
         let mut operands = self.declared_arguments(r, callee, args, env)?;
@@ -61,31 +55,16 @@ impl Sema<'_> {
                 Diagnostic::error(
                     "E034",
                     span,
-                    format!(
-                        "`{}` is called once per response, and this has the token axis `{t}`",
-                        callee.text
-                    ),
+                    format!("`{}` is called once per response, and this has the token axis `{t}`", callee.text),
                 )
                 .help(format!("reduce over `{t}` first")),
             );
         }
         let args: Vec<ExprRef> = operands.iter().map(|(x, _)| *x).collect();
-        let ty = Type {
-            elem: self.graph.rewards[r.0 as usize].result,
-            axes,
-        };
+        let ty = Type { elem: self.graph.rewards[r.0 as usize].result, axes };
         let (shown, at) = name.map_or((&callee.text, span), |n| (&n.text, n.span));
         let value = self.value(shown, ty.clone(), at);
-        self.nodes.push(Node {
-            name: shown.clone(),
-            scope,
-            kind: NodeKind::Reward {
-                reward: r,
-                args,
-                value,
-            },
-            span,
-        });
+        self.nodes.push(Node { name: shown.clone(), scope, kind: NodeKind::Reward { reward: r, args, value }, span });
         Some(self.emit(Op::Value(value), vec![], ty, span))
     }
 
@@ -97,10 +76,7 @@ impl Sema<'_> {
         env: &mut Env,
     ) -> Option<(With, Vec<AxisId>)> {
         let help = "as in `with: game()`, after `env game() = python(\"game.py:Game\", turns: 4)`";
-        let message = format!(
-            "`with:` takes a call of an environment, and {} is not one",
-            self.quote(e.span)
-        );
+        let message = format!("`with:` takes a call of an environment, and {} is not one", self.quote(e.span));
         let refusal = Diagnostic::error("E017", e.span, message).help(help);
         if !matches!(e.kind, ExprKind::Call { .. } | ExprKind::Bad) {
             return self.fail(refusal);
@@ -119,13 +95,7 @@ impl Sema<'_> {
         let axes = self.join(&mut operands, e.span)?;
         self.axes_of_prompts(&axes, e.span)?;
         *prompt = operands.pop()?;
-        Some((
-            With {
-                env: r,
-                args: operands.iter().map(|(x, _)| *x).collect(),
-            },
-            axes,
-        ))
+        Some((With { env: r, args: operands.iter().map(|(x, _)| *x).collect() }, axes))
     }
 
     fn declared_arguments(
@@ -154,10 +124,7 @@ impl Sema<'_> {
                     Diagnostic::error(
                         "E034",
                         at,
-                        format!(
-                            "`{param}` of `{}` takes `{wants}`, and {text} is {is}",
-                            callee.text
-                        ),
+                        format!("`{param}` of `{}` takes `{wants}`, and {text} is {is}", callee.text),
                     )
                     .label(declared, "declared here"),
                 );

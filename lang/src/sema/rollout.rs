@@ -3,8 +3,8 @@
 use crate::ast::{Arg, AxisBinder, AxisSize as Size, Expr, ExprKind, Name};
 use crate::diag::Diagnostic;
 use crate::graph::{
-    AxisId, AxisSize, Const, Elem, EngineKind, ExprRef, ModelId, Node, NodeKind, Rollout,
-    RolloutId, Sampling, Stale, Staleness, TextOp,
+    AxisId, AxisSize, Const, Elem, EngineKind, ExprRef, ModelId, Node, NodeKind, Rollout, RolloutId, Sampling, Stale,
+    Staleness, TextOp,
 };
 use crate::source::Span;
 
@@ -22,17 +22,11 @@ impl Sema<'_> {
         env: &mut Env,
         name: &Name,
     ) -> Option<Val> {
-        let with = args
-            .iter()
-            .find(|arg| arg.label.as_ref().is_some_and(|l| l.text == "with"));
+        let with = args.iter().find(|arg| arg.label.as_ref().is_some_and(|l| l.text == "with"));
         let has_agent = with.map_or(Some(false), |arg| self.is_agent(&arg.value));
         let slots = [
             must("model"),
-            if has_agent == Some(false) {
-                must("prompt")
-            } else {
-                may("prompt")
-            },
+            if has_agent == Some(false) { must("prompt") } else { may("prompt") },
             label("temperature"),
             label("top_p"),
             label("top_k"),
@@ -49,9 +43,8 @@ impl Sema<'_> {
         let scope = self.in_body(span, "generate")?;
         if self.live.is_some() {
             return self.fail(
-                Diagnostic::error("E025", span, "`generate` cannot appear in a `train` block").help(
-                    "responses are sampled before `train`, by the version at the start of the step",
-                ),
+                Diagnostic::error("E025", span, "`generate` cannot appear in a `train` block")
+                    .help("responses are sampled before `train`, by the version at the start of the step"),
             );
         }
         let model = self.model_argument(found[0]?, "generate", env)?;
@@ -59,7 +52,9 @@ impl Sema<'_> {
         let (prompt, chat) = match found[1] {
             Some(e) if has_agent == Some(true) => {
                 let d = Diagnostic::error("E016", e.span, "an agent writes its own prompts");
-                return self.fail(d.help("remove this one, and pass the agent what it needs: `generate(policy, with: solver(question))`"));
+                return self.fail(d.help(
+                    "remove this one, and pass the agent what it needs: `generate(policy, with: solver(question))`",
+                ));
             }
             Some(e) => self.prompt_argument(e, env)?,
             None => (self.constant(&Const::Text(String::new()), span), true),
@@ -110,11 +105,7 @@ impl Sema<'_> {
             Some(e) => Some(Box::new(self.engine(e, env)?)),
             None => None,
         };
-        if temperature > 2.0
-            && engine
-                .as_ref()
-                .is_some_and(|engine| engine.kind == EngineKind::Vllm)
-        {
+        if temperature > 2.0 && engine.as_ref().is_some_and(|engine| engine.kind == EngineKind::Vllm) {
             let message = format!("vLLM takes temperatures up to 2, and this is {temperature}");
             let d = Diagnostic::error("E018", found[2]?.span, message);
             return self.fail(d.help("lower it, or sample with `sglang(…)` or without `engine:`"));
@@ -129,9 +120,7 @@ impl Sema<'_> {
                 );
                 return self.fail(d.help("wrap it in `chat(…)`"));
             }
-            Some(e) => self
-                .with(e, &mut asked, env)
-                .map(|(with, over)| (Some(with), over))?,
+            Some(e) => self.with(e, &mut asked, env).map(|(with, over)| (Some(with), over))?,
             None => (None, self.ty(prompt).axes.clone()),
         };
         let prompt = asked.0;
@@ -144,17 +133,7 @@ impl Sema<'_> {
         self.nodes.push(Node {
             name: name.text.clone(),
             scope,
-            kind: NodeKind::Generate {
-                model,
-                prompt,
-                chat,
-                sampling,
-                stale,
-                with,
-                engine,
-                rollout,
-                members: vec![],
-            },
+            kind: NodeKind::Generate { model, prompt, chat, sampling, stale, with, engine, rollout, members: vec![] },
             span,
         });
         if min_tokens > max {
@@ -162,9 +141,7 @@ impl Sema<'_> {
             return self.fail(Diagnostic::error(
                 "E018",
                 at,
-                format!(
-                    "`min_tokens: {min_tokens}` is more than the {max} tokens a response may have"
-                ),
+                format!("`min_tokens: {min_tokens}` is more than the {max} tokens a response may have"),
             ));
         }
         Some(Val::Rollout(rollout))
@@ -184,21 +161,12 @@ impl Sema<'_> {
     /// `stale: 1` or `stale: 0..3`.
     fn stale(&mut self, e: &Expr, env: &mut Env) -> Option<Stale> {
         match &e.kind {
-            ExprKind::Range {
-                lo: Some(lo),
-                hi: Some(hi),
-            } => {
+            ExprKind::Range { lo: Some(lo), hi: Some(hi) } => {
                 let newest = self.whole(lo, env, "stale", (0, Staleness::MAX))?;
                 let oldest = self.whole(hi, env, "stale", (0, Staleness::MAX))?;
                 if newest > oldest {
-                    let d = Diagnostic::error(
-                        "E018",
-                        e.span,
-                        format!("`stale: {newest}..{oldest}` is an empty range"),
-                    );
-                    return self.fail(
-                        d.help(format!("the smaller age comes first: `{oldest}..{newest}`")),
-                    );
+                    let d = Diagnostic::error("E018", e.span, format!("`stale: {newest}..{oldest}` is an empty range"));
+                    return self.fail(d.help(format!("the smaller age comes first: `{oldest}..{newest}`")));
                 }
                 Some(Stale::Range(newest, oldest))
             }
@@ -210,9 +178,7 @@ impl Sema<'_> {
                     let d = Diagnostic::warning(
                         "L014",
                         e.span,
-                        format!(
-                            "`stale: {k}` samples with weights that are one version old, as `stale: 1` does"
-                        ),
+                        format!("`stale: {k}` samples with weights that are one version old, as `stale: 1` does"),
                     );
                     self.report(d.help(format!(
                         "`stale: {k}..{k}` is exactly {k} versions old; `stale: 0..{k}` continues long responses under newer weights"
@@ -255,11 +221,7 @@ impl Sema<'_> {
             return self.response_axis(callee, axes);
         }
         let (rollout, _) = self.rollout(name, callee, axes, env, &over)?;
-        self.origins.push(Origin {
-            node: self.nodes.len(),
-            temperature: None,
-            truncation: None,
-        });
+        self.origins.push(Origin { node: self.nodes.len(), temperature: None, truncation: None });
         self.nodes.push(Node {
             name: name.text.clone(),
             scope,
@@ -278,13 +240,7 @@ impl Sema<'_> {
     }
 
     /// The response: a text, or the messages that continue a chat.
-    fn response_text(
-        &mut self,
-        prompt: ExprRef,
-        of: Span,
-        e: &Expr,
-        env: &mut Env,
-    ) -> Option<ExprRef> {
+    fn response_text(&mut self, prompt: ExprRef, of: Span, e: &Expr, env: &mut Env) -> Option<ExprRef> {
         let (text, at) = self.operand(Some(e), env)?;
         match (self.elem(prompt), self.elem(text)) {
             (_, Elem::Text) | (Elem::Chat, Elem::Chat) => {}
@@ -321,11 +277,8 @@ impl Sema<'_> {
     fn conversation(&mut self, whole: ExprRef, at: Span) -> Option<(ExprRef, ExprRef)> {
         if self.elem(whole) != Elem::Chat {
             let what = self.quote(at);
-            let message =
-                format!("`answer` takes a prompt and a response, or one chat; {what} is text");
-            return self.fail(
-                Diagnostic::error("E016", at, message).help("as in `answer(question, answer)`"),
-            );
+            let message = format!("`answer` takes a prompt and a response, or one chat; {what} is text");
+            return self.fail(Diagnostic::error("E016", at, message).help("as in `answer(question, answer)`"));
         }
         let prompt = self.on_chat(TextOp::Opening, vec![whole], at);
         let rest = self.on_chat(TextOp::RemovePrefix, vec![whole, prompt], at);
@@ -376,9 +329,7 @@ impl Sema<'_> {
             return self.fail(Diagnostic::error(
                 "E037",
                 at,
-                format!(
-                    "{what} is text for each token of `{t}`; a prompt or an answer is one text"
-                ),
+                format!("{what} is text for each token of `{t}`; a prompt or an answer is one text"),
             ));
         }
         Some(())
@@ -412,9 +363,10 @@ impl Sema<'_> {
                 self.axis_name(shared),
                 self.show_axes(prompts)
             );
-            return self.fail(Diagnostic::error("E037", binders[0].span, message).help(
-                "leave it out for one response per prompt, or introduce an axis with a new name",
-            ));
+            return self.fail(
+                Diagnostic::error("E037", binders[0].span, message)
+                    .help("leave it out for one response per prompt, or introduce an axis with a new name"),
+            );
         }
         let max = self.whole(max, env, &tokens.name.text, (1, TOKENS))?;
         let parents = [&[rows], &over[..], group.as_slice()].concat();
@@ -422,48 +374,26 @@ impl Sema<'_> {
         if !self.free_name(&tokens.name, env) {
             return None;
         }
-        let axis = self.new_axis(
-            &tokens.name.text,
-            AxisSize::Ragged(max),
-            parents,
-            tokens.span,
-        );
+        let axis = self.new_axis(&tokens.name.text, AxisSize::Ragged(max), parents, tokens.span);
         let at = tokens.name.span;
         self.note_val(at, Some(at), &Val::Axis(axis));
         env.push(&tokens.name, Val::Axis(axis), LocalKind::Axis);
-        self.graph.rollouts.push(Rollout {
-            name: name.text.clone(),
-            rows,
-            over,
-            group,
-            tokens: axis,
-        });
+        self.graph.rollouts.push(Rollout { name: name.text.clone(), rows, over, group, tokens: axis });
         Some((RolloutId(self.graph.rollouts.len() as u32 - 1), max))
     }
 
     /// `G: n` introduces an axis, `G` alone takes the one that exists.
-    fn group(
-        &mut self,
-        g: &AxisBinder,
-        callee: &Name,
-        binders: &[AxisBinder],
-        env: &mut Env,
-    ) -> Option<AxisId> {
+    fn group(&mut self, g: &AxisBinder, callee: &Name, binders: &[AxisBinder], env: &mut Env) -> Option<AxisId> {
         match &g.size {
             Some(Size::Fixed(n)) => {
                 let n = self.whole(n, env, &g.name.text, (1, GROUP))?;
-                if let Some((Val::Axis(known), first)) =
-                    env.find(&g.name.text).map(|l| (l.val.clone(), l.span))
+                if let Some((Val::Axis(known), first)) = env.find(&g.name.text).map(|l| (l.val.clone(), l.span))
                     && self.fixed_size(known) == Some(n)
                     && !self.is_rows(known)
                 {
                     let name = &g.name.text;
-                    let d = Diagnostic::error(
-                        "E011",
-                        g.span,
-                        format!("the axis `{name}` exists already"),
-                    )
-                    .label(first, "introduced here");
+                    let d = Diagnostic::error("E011", g.span, format!("the axis `{name}` exists already"))
+                        .label(first, "introduced here");
                     let d = d.help(format!("write `{name}` alone, as in `[{name}, U: ..64]`, to share it; a new name gives an independent axis"));
                     return self.fail(d.fix("share the axis", vec![(g.span, name.clone())]));
                 }
@@ -481,12 +411,8 @@ impl Sema<'_> {
                 Some(Val::Poison) => None,
                 None if self.is_lost(&g.name.text, env) => None,
                 _ => self.fail(
-                    Diagnostic::error(
-                        "E037",
-                        g.span,
-                        format!("no axis `{}` of fixed size exists here", g.name.text),
-                    )
-                    .help(format!("`{}: 8` introduces one", g.name.text)),
+                    Diagnostic::error("E037", g.span, format!("no axis `{}` of fixed size exists here", g.name.text))
+                        .help(format!("`{}: 8` introduces one", g.name.text)),
                 ),
             },
         }
@@ -496,11 +422,7 @@ impl Sema<'_> {
     fn prompt_axes(&mut self, prompts: &[AxisId]) -> Option<(AxisId, Vec<AxisId>)> {
         let rows = self.batches().first()?.rows;
         let own = prompts.iter().copied().find(|a| self.is_rows(*a));
-        let beside = prompts
-            .iter()
-            .copied()
-            .filter(|a| Some(*a) != own)
-            .collect();
+        let beside = prompts.iter().copied().filter(|a| Some(*a) != own).collect();
         Some((own.unwrap_or(rows), beside))
     }
 
@@ -523,21 +445,14 @@ impl Sema<'_> {
             // The limit of a response, written as a length.
             let (axis, size) = (&last.name.text, self.quote(n.span));
             let size = size.trim_matches('`').to_string();
-            let message = format!(
-                "`{axis}: {size}` is a fixed size, but the last axis of `{name}` must be a token limit"
-            );
-            let point = Span {
-                hi: n.span.lo,
-                ..n.span
-            };
+            let message =
+                format!("`{axis}: {size}` is a fixed size, but the last axis of `{name}` must be a token limit");
+            let point = Span { hi: n.span.lo, ..n.span };
             let d = Diagnostic::error("E037", last.span, message);
             return self.fail(match binders {
                 [_] | [_, _] => d
                     .help(format!("`{axis}: ..{size}` is at most {size} tokens"))
-                    .fix(
-                        format!("write `{axis}: ..{size}`"),
-                        vec![(point, "..".into())],
-                    ),
+                    .fix(format!("write `{axis}: ..{size}`"), vec![(point, "..".into())]),
                 _ => d.help(help),
             });
         }

@@ -2,23 +2,14 @@
 
 use crate::ast::{Arg, Expr, ExprKind, Name};
 use crate::diag::Diagnostic;
-use crate::graph::{
-    AxisId, AxisSize, Binary, Elem, ExprRef, Forward, Node, NodeKind, Op, Refill, Scope, Type,
-};
+use crate::graph::{AxisId, AxisSize, Binary, Elem, ExprRef, Forward, Node, NodeKind, Op, Refill, Scope, Type};
 use crate::source::Span;
 
 use super::args::{ROWS, label};
 use super::{Env, LocalKind, Sema, Val};
 
 impl Sema<'_> {
-    pub(crate) fn rows(
-        &mut self,
-        name: &Name,
-        of: &Name,
-        cond: &Expr,
-        options: &[Arg],
-        env: &mut Env,
-    ) {
+    pub(crate) fn rows(&mut self, name: &Name, of: &Name, cond: &Expr, options: &[Arg], env: &mut Env) {
         let free = self.free_name(name, env);
         let val = match self.subset(name, of, cond, options, env) {
             Some(axis) => Val::Axis(axis),
@@ -30,14 +21,7 @@ impl Sema<'_> {
         }
     }
 
-    fn subset(
-        &mut self,
-        name: &Name,
-        of: &Name,
-        cond: &Expr,
-        options: &[Arg],
-        env: &mut Env,
-    ) -> Option<AxisId> {
+    fn subset(&mut self, name: &Name, of: &Name, cond: &Expr, options: &[Arg], env: &mut Env) -> Option<AxisId> {
         if self.live.is_some() {
             return self.fail(
                 Diagnostic::error("E025", name.span, "`rows` cannot appear in a `train` block")
@@ -45,10 +29,7 @@ impl Sema<'_> {
             );
         }
         let parent = self.row_axis(of, env)?;
-        let callee = Name {
-            text: "rows".into(),
-            span: name.span,
-        };
+        let callee = Name { text: "rows".into(), span: name.span };
         let found = self.arguments("E016", &callee, options, &[label("limit"), label("rounds")])?;
         let rounds = match found[1] {
             Some(e) => self.whole(e, env, "rounds", (1, ROWS))?,
@@ -58,39 +39,26 @@ impl Sema<'_> {
             Some(e) => Some(self.whole(e, env, "limit", (1, ROWS))?),
             None => None,
         };
-        if let (Some(n), Some(e), Some(size)) = (
-            limit,
-            found[0],
-            self.fixed_size(parent).map(|size| size * rounds),
-        ) && n > size
+        if let (Some(n), Some(e), Some(size)) = (limit, found[0], self.fixed_size(parent).map(|size| size * rounds))
+            && n > size
         {
-            let (p, introduced) = (
-                self.axis_name(parent).to_string(),
-                self.graph.axis(parent).span,
-            );
+            let (p, introduced) = (self.axis_name(parent).to_string(), self.graph.axis(parent).span);
             return self.fail(
                 Diagnostic::error(
                     "E018",
                     e.span,
-                    format!(
-                        "`limit: {n}` is more than the {size} rows of `{p}`, so it limits nothing"
-                    ),
+                    format!("`limit: {n}` is more than the {size} rows of `{p}`, so it limits nothing"),
                 )
                 .label(introduced, format!("{size} rows"))
-                .help(format!(
-                    "a selection has at most {size} rows; increase `{p}` to select from more"
-                )),
+                .help(format!("a selection has at most {size} rows; increase `{p}` to select from more")),
             );
         }
         let x = self.expr(cond, env)?;
         if self.elem(x) != Elem::Bool {
             return self.wrong_type("`where`", "a boolean", x, cond.span);
         }
-        let x = if self.ty(x).axes.is_empty() {
-            self.repeated(x, parent, cond.span)
-        } else {
-            self.narrow_to(x, parent)
-        };
+        let x =
+            if self.ty(x).axes.is_empty() { self.repeated(x, parent, cond.span) } else { self.narrow_to(x, parent) };
         // Behind `top` the name of the rows stands for those that it chose.
         let parent = self.axis_in(x, parent).unwrap_or(parent);
         let axes = self.ty(x).axes.clone();
@@ -119,15 +87,7 @@ impl Sema<'_> {
     /// One boolean for each of some rows.
     fn repeated(&mut self, x: ExprRef, rows: AxisId, span: Span) -> ExprRef {
         let args = vec![x, self.condition(rows).unwrap_or(x)];
-        self.emit(
-            Op::Binary(Binary::And),
-            args,
-            Type {
-                elem: Elem::Bool,
-                axes: vec![rows],
-            },
-            span,
-        )
+        self.emit(Op::Binary(Binary::And), args, Type { elem: Elem::Bool, axes: vec![rows] }, span)
     }
 
     /// The condition of a part at its own rows: whoever reads it knows them.
@@ -137,27 +97,16 @@ impl Sema<'_> {
     }
 
     /// `rounds:` runs all that stands above for one batch after another, and puts the results end to end.
-    fn refill(
-        &mut self,
-        condition: ExprRef,
-        limit: Option<usize>,
-        rounds: usize,
-        at: Span,
-    ) -> Option<()> {
-        let (rows, &Op::Value(condition)) =
-            (self.ty(condition).axes[0], &self.graph.expr(condition).op)
-        else {
+    fn refill(&mut self, condition: ExprRef, limit: Option<usize>, rounds: usize, at: Span) -> Option<()> {
+        let (rows, &Op::Value(condition)) = (self.ty(condition).axes[0], &self.graph.expr(condition).op) else {
             return None;
         };
         let Some(limit) = limit else {
             return self.fail(
-                Diagnostic::error("E016", at, "`rounds:` needs a `limit:` to fill")
-                    .help("as in `limit: 8, rounds: 4`"),
+                Diagnostic::error("E016", at, "`rounds:` needs a `limit:` to fill").help("as in `limit: 8, rounds: 4`"),
             );
         };
-        if self.body.as_ref()?.scope != Scope::Step
-            || self.graph.refill.is_some()
-            || self.graph.axis(rows).of.is_some()
+        if self.body.as_ref()?.scope != Scope::Step || self.graph.refill.is_some() || self.graph.axis(rows).of.is_some()
         {
             let d = Diagnostic::error(
                 "E025",
@@ -166,18 +115,13 @@ impl Sema<'_> {
             );
             return self.fail(d.help("remove `rounds:` here; combine two conditions with `and`"));
         }
-        if self
-            .batches()
-            .iter()
-            .any(|batch| batch.rows == rows && self.graph.pool(batch.data).is_some())
-        {
+        if self.batches().iter().any(|batch| batch.rows == rows && self.graph.pool(batch.data).is_some()) {
             let d = Diagnostic::error("E025", at, "`rounds:` cannot refill the rows of a pool");
             return self.fail(d.help("every round would take the same rows; use a larger batch"));
         }
         let is_per_row = |axes: &[AxisId]| {
-            axes.first().is_some_and(|a| {
-                *a == rows || self.graph.steps(*a).is_some() && self.graph.axis(*a).of == Some(rows)
-            })
+            axes.first()
+                .is_some_and(|a| *a == rows || self.graph.steps(*a).is_some() && self.graph.axis(*a).of == Some(rows))
         };
         let repeats = |node: &&Node| match &node.kind {
             NodeKind::Train(_) | NodeKind::Blend { .. } => false,
@@ -188,23 +132,14 @@ impl Sema<'_> {
             _ => true,
         };
         if let Some(node) = self.nodes.iter().find(|node| !repeats(node)) {
-            let d = Diagnostic::error(
-                "E025",
-                at,
-                format!("`rounds:` cannot repeat `{}` for further rows", node.name),
-            );
+            let d = Diagnostic::error("E025", at, format!("`rounds:` cannot repeat `{}` for further rows", node.name));
             let help = format!(
                 "calls above `rows` must read all of `{}`, and cannot train; move other calls below it",
                 self.axis_name(rows)
             );
             return self.fail(d.label(node.span, "stands above").help(help));
         }
-        self.graph.refill = Some(Refill {
-            rows,
-            condition,
-            limit,
-            rounds,
-        });
+        self.graph.refill = Some(Refill { rows, condition, limit, rounds });
         Some(())
     }
 
@@ -225,14 +160,8 @@ impl Sema<'_> {
             _ => {
                 let row = self.axis_name(rows).to_string();
                 self.fail(
-                    Diagnostic::error(
-                        "E030",
-                        of.span,
-                        format!("`{}` is not the row axis", of.text),
-                    )
-                    .help(format!(
-                        "rows are chosen from `{row}`: `rows D = {row} where …`"
-                    )),
+                    Diagnostic::error("E030", of.span, format!("`{}` is not the row axis", of.text))
+                        .help(format!("rows are chosen from `{row}`: `rows D = {row} where …`")),
                 )
             }
         }
@@ -294,11 +223,7 @@ impl Sema<'_> {
             return x;
         }
         let x = self.narrow_to(x, of);
-        if self.ty(x).axes.contains(&of) {
-            self.restrict(x, of, part)
-        } else {
-            x
-        }
+        if self.ty(x).axes.contains(&of) { self.restrict(x, of, part) } else { x }
     }
 
     fn restrict(&mut self, x: ExprRef, of: AxisId, part: AxisId) -> ExprRef {
@@ -314,10 +239,7 @@ impl Sema<'_> {
                 false => a,
             });
         }
-        let ty = Type {
-            elem: ty.elem,
-            axes: self.ordered(axes),
-        };
+        let ty = Type { elem: ty.elem, axes: self.ordered(axes) };
         if self.vocabulary.axis(x).is_some() {
             return self.narrowed_below(x, part, ty);
         }
@@ -327,22 +249,13 @@ impl Sema<'_> {
 
     /// The axis `a` after a selection along one of the axes it is ragged over: `by` becomes `into`, or
     /// goes. The same selection gives the same axis.
-    pub(crate) fn derived(
-        &mut self,
-        a: AxisId,
-        key: &str,
-        by: AxisId,
-        into: Option<AxisId>,
-    ) -> AxisId {
+    pub(crate) fn derived(&mut self, a: AxisId, key: &str, by: AxisId, into: Option<AxisId>) -> AxisId {
         let key = (a, key.to_string());
         if let Some(known) = self.derived.get(&key) {
             return *known;
         }
         let old = self.graph.axis(a).clone();
-        let parents = old
-            .parents
-            .iter()
-            .filter_map(|p| if *p == by { into } else { Some(*p) });
+        let parents = old.parents.iter().filter_map(|p| if *p == by { into } else { Some(*p) });
         let parents = parents.collect();
         let axis = self.new_axis(&old.name, old.size, parents, old.span);
         self.graph.axes[axis.0 as usize].of = Some(a);
@@ -353,11 +266,7 @@ impl Sema<'_> {
     /// The axis of `x` that a name stands for: itself, or the selection of it that `x` has.
     pub(crate) fn axis_in(&self, x: ExprRef, a: AxisId) -> Option<AxisId> {
         let axes = &self.ty(x).axes;
-        let found = axes
-            .iter()
-            .copied()
-            .chain(self.vocabulary.axis(x))
-            .find(|b| *b == a);
+        let found = axes.iter().copied().chain(self.vocabulary.axis(x)).find(|b| *b == a);
         found.or_else(|| axes.iter().copied().find(|b| self.same_axis(*b, a)))
     }
 

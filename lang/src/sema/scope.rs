@@ -49,20 +49,11 @@ pub(crate) struct Env {
 impl Env {
     /// The items of a file and no locals.
     pub(crate) fn of(module: usize) -> Self {
-        Env {
-            module,
-            ..Env::default()
-        }
+        Env { module, ..Env::default() }
     }
 
     pub(crate) fn push(&mut self, name: &Name, val: Val, kind: LocalKind) {
-        self.locals.push(Local {
-            name: name.text.clone(),
-            span: name.span,
-            val,
-            kind,
-            used: false,
-        });
+        self.locals.push(Local { name: name.text.clone(), span: name.span, val, kind, used: false });
     }
 
     pub(crate) fn find(&mut self, name: &str) -> Option<&mut Local> {
@@ -97,9 +88,7 @@ impl Sema<'_> {
             "iteration" => Op::Iteration,
             "iterations" => Op::Iterations,
             _ => {
-                return self
-                    .unqualified_pool_column(name, span)
-                    .and_then(|()| self.unknown(name, span, env));
+                return self.unqualified_pool_column(name, span).and_then(|()| self.unknown(name, span, env));
             }
         };
         let val = Val::Expr(self.counter(counter, span));
@@ -140,12 +129,8 @@ impl Sema<'_> {
                     .help("use its columns by name inside `step over` and `eval … over`"),
             ),
             Def::Reward(_) | Def::Fn { .. } => self.fail(
-                Diagnostic::error(
-                    "E017",
-                    span,
-                    format!("`{name}` is a function and needs its arguments"),
-                )
-                .help(format!("as in `{name}(…)`")),
+                Diagnostic::error("E017", span, format!("`{name}` is a function and needs its arguments"))
+                    .help(format!("as in `{name}(…)`")),
             ),
             Def::Poison => None,
         }
@@ -157,9 +142,7 @@ impl Sema<'_> {
             Const::Bool(b) => self.emit(Op::Bool(*b), vec![], Type::scalar(Elem::Bool), span),
             Const::Int(i) => self.number(*i as f64, true, span),
             Const::Float(f) => self.number(*f, false, span),
-            Const::Text(t) => {
-                self.emit(Op::Text(t.clone()), vec![], Type::scalar(Elem::Text), span)
-            }
+            Const::Text(t) => self.emit(Op::Text(t.clone()), vec![], Type::scalar(Elem::Text), span),
         }
     }
 
@@ -206,32 +189,23 @@ impl Sema<'_> {
                 .help(format!("a similar one: `{near}`"))
                 .guess(format!("use `{near}`"), vec![(span, near)]);
         } else if Builtin::named(name).is_some() {
-            d = Diagnostic::error(
-                "E017",
-                span,
-                format!("`{name}` is a function and needs its arguments"),
-            )
-            .help(match self.near_columns(env) {
-                Some(columns) => {
-                    format!("as in `{name}(…)`; as a column it is missing from {columns}")
-                }
-                None => format!("as in `{name}(…)`"),
-            });
+            d = Diagnostic::error("E017", span, format!("`{name}` is a function and needs its arguments")).help(
+                match self.near_columns(env) {
+                    Some(columns) => {
+                        format!("as in `{name}(…)`; as a column it is missing from {columns}")
+                    }
+                    None => format!("as in `{name}(…)`"),
+                },
+            );
         } else {
             // Beyond so many, suggestions cost more than they help.
-            let names = if self.missing.len() > SUGGESTIONS {
-                vec![]
-            } else {
-                self.names_in_scope(env)
-            };
+            let names = if self.missing.len() > SUGGESTIONS { vec![] } else { self.names_in_scope(env) };
             if let Some(near) = nearest(name, names.iter().map(String::as_str)) {
                 d = d
                     .help(format!("a similar name is in scope: `{near}`"))
                     .guess(format!("use `{near}`"), vec![(span, near.to_string())]);
             } else if name == "V" && env.columns {
-                d = d.help(
-                    "the vocabulary axis exists only after a line such as `q = logp(teacher, roll)[V]`",
-                );
+                d = d.help("the vocabulary axis exists only after a line such as `q = logp(teacher, roll)[V]`");
             } else if let Some(columns) = self.column_list(env) {
                 d = d.help(columns);
             }
@@ -241,11 +215,7 @@ impl Sema<'_> {
 
     /// A param of the program that is not read yet.
     fn param_below(&self, name: &str, env: &Env) -> Option<Span> {
-        let file = &self
-            .modules
-            .get(env.module)
-            .filter(|_| env.module == 0)?
-            .file;
+        let file = &self.modules.get(env.module).filter(|_| env.module == 0)?.file;
         file.items.iter().find_map(|item| match &item.kind {
             ItemKind::Param(p) if p.name.text == name => Some(p.name.span),
             _ => None,
@@ -265,16 +235,8 @@ impl Sema<'_> {
         if !env.columns || data.columns.is_empty() {
             return None;
         }
-        let names: Vec<String> = data
-            .columns
-            .iter()
-            .map(|c| format!("`{}`", c.name))
-            .collect();
-        Some(format!(
-            "`{}` has the columns {}",
-            data.name,
-            names.join(", ")
-        ))
+        let names: Vec<String> = data.columns.iter().map(|c| format!("`{}`", c.name)).collect();
+        Some(format!("`{}` has the columns {}", data.name, names.join(", ")))
     }
 
     fn names_in_scope(&self, env: &Env) -> Vec<String> {

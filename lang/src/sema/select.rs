@@ -3,8 +3,8 @@
 use crate::ast::{Arg, Expr, Name};
 use crate::diag::Diagnostic;
 use crate::graph::{
-    AxisId, AxisSize, Binary, Builtin, Const, Elem, ExprRef, ModelId, Node, NodeKind, Op, Reduce,
-    Rollout, RolloutId, Scope, Selection, Type,
+    AxisId, AxisSize, Binary, Builtin, Const, Elem, ExprRef, ModelId, Node, NodeKind, Op, Reduce, Rollout, RolloutId,
+    Scope, Selection, Type,
 };
 use crate::source::Span;
 
@@ -49,8 +49,7 @@ impl Sema<'_> {
                 let tokens = self.graph.rollout(r).tokens;
                 let index = self.index(tokens, at);
                 let choice = self.choice(b, callee, &found, (index, at), env)?;
-                self.selected_rollout(r, choice, callee, span, name)
-                    .map(Val::Rollout)
+                self.selected_rollout(r, choice, callee, span, name).map(Val::Rollout)
             }
             Val::Poison => None,
             other => {
@@ -86,20 +85,12 @@ impl Sema<'_> {
             let (by, at) = self.operand(found[2], env)?;
             self.need_number(name, by, at)?;
             let by = self.beside_steps(by, of.0);
-            let has_tokens = [of.0, by]
-                .iter()
-                .any(|x| self.ty(*x).axes.iter().any(|a| self.is_ragged(*a)));
+            let has_tokens = [of.0, by].iter().any(|x| self.ty(*x).axes.iter().any(|a| self.is_ragged(*a)));
             if has_tokens || self.is_rows(axis) {
                 self.outside(by, at, axis, name)?;
             }
             self.is_index(by, at, axis, size)?;
-            return Some(Choice {
-                axis,
-                by,
-                at,
-                into: None,
-                key: format!("pick {} {}", axis.0, by.0),
-            });
+            return Some(Choice { axis, by, at, into: None, key: format!("pick {} {}", axis.0, by.0) });
         }
         let (Some(by), Some(k)) = (found[2], found[3]) else {
             return self.fail(
@@ -122,13 +113,9 @@ impl Sema<'_> {
             let g = self.axis_name(axis).to_string();
             let introduced = self.graph.axis(axis).span;
             return self.fail(
-                Diagnostic::error(
-                    "E018",
-                    k.span,
-                    format!("`k: {count}` is more than the {size} entries of `{g}`"),
-                )
-                .label(introduced, format!("{size} entries"))
-                .help(format!("`k` may be 1 to {size}")),
+                Diagnostic::error("E018", k.span, format!("`k: {count}` is more than the {size} entries of `{g}`"))
+                    .label(introduced, format!("{size} entries"))
+                    .help(format!("`k` may be 1 to {size}")),
             );
         }
         let key = format!("top {} {} {count}", axis.0, by.0);
@@ -136,47 +123,27 @@ impl Sema<'_> {
     }
 
     /// The choice of the `count` largest entries along an axis, with a new axis for them.
-    fn top_choice(
-        &mut self,
-        axis: AxisId,
-        (by, at): (ExprRef, Span),
-        count: usize,
-        key: String,
-    ) -> Choice {
+    fn top_choice(&mut self, axis: AxisId, (by, at): (ExprRef, Span), count: usize, key: String) -> Choice {
         let into = self.derived(axis, &key, axis, None);
         self.graph.axes[into.0 as usize].size = AxisSize::Fixed(count);
-        Choice {
-            axis,
-            by,
-            at,
-            into: Some(into),
-            key,
-        }
+        Choice { axis, by, at, into: Some(into), key }
     }
 
     /// An index is a number for each of the other axes.
     fn outside(&mut self, x: ExprRef, at: Span, axis: AxisId, name: &str) -> Option<()> {
         let axes = self.ty(x).axes.clone();
-        let bad = axes
-            .iter()
-            .copied()
-            .find(|a| *a == axis || self.is_ragged(*a));
+        let bad = axes.iter().copied().find(|a| *a == axis || self.is_ragged(*a));
         let Some(bad) = bad else {
             return Some(());
         };
         let (text, bad) = (self.quote(at), self.axis_name(bad).to_string());
         let along = self.axis_name(axis).to_string();
-        let message = format!(
-            "`{name}` along `{along}` takes one index, and {text} still has the axis `{bad}`"
-        );
+        let message = format!("`{name}` along `{along}` takes one index, and {text} still has the axis `{bad}`");
         let help = match self.elem(x) {
             Elem::Int => format!(
                 "an index per response picks numbers or texts within a group, without tokens; `argmax(x, {bad})` is a single index"
             ),
-            _ => format!(
-                "`argmax({}, {bad})` is the index of the largest",
-                text.trim_matches('`')
-            ),
+            _ => format!("`argmax({}, {bad})` is the index of the largest", text.trim_matches('`')),
         };
         self.fail(Diagnostic::error("E030", at, message).help(help))
     }
@@ -189,30 +156,20 @@ impl Sema<'_> {
             && axes.iter().any(|a| self.same_axis(*a, axis))
         {
             return self.fail(
-                Diagnostic::error(
-                    "E018",
-                    at,
-                    format!("{text} is a number over `{g}`, not an index"),
-                )
-                .help(format!("`argmax(x, {g})` gives the index of the largest")),
+                Diagnostic::error("E018", at, format!("{text} is a number over `{g}`, not an index"))
+                    .help(format!("`argmax(x, {g})` gives the index of the largest")),
             );
         }
         if self.elem(x) == Elem::Float {
             return self.fail(
-                Diagnostic::error(
-                    "E017",
-                    at,
-                    format!("an index must be an integer, but {text} is a float"),
-                )
-                .help(format!("`argmax(x, {g})`, or `floor(…)` of a number")),
+                Diagnostic::error("E017", at, format!("an index must be an integer, but {text} is a float"))
+                    .help(format!("`argmax(x, {g})`, or `floor(…)` of a number")),
             );
         }
         match self.as_const(x) {
             Some(Const::Int(i)) if i < 0 || i as usize >= size => self.fail(
-                Diagnostic::error("E018", at, format!("`{g}` has no entry {i}")).help(format!(
-                    "it has {size}, from 0 to {}",
-                    size.saturating_sub(1)
-                )),
+                Diagnostic::error("E018", at, format!("`{g}` has no entry {i}"))
+                    .help(format!("it has {size}, from 0 to {}", size.saturating_sub(1))),
             ),
             _ => Some(()),
         }
@@ -248,15 +205,9 @@ impl Sema<'_> {
         if choice.into.is_none() && self.ty(operands[1].0).axes.contains(&choice.axis) {
             axes.push(choice.axis);
         }
-        let ty = Type {
-            elem: self.elem(x),
-            axes: self.ordered(axes),
-        };
+        let ty = Type { elem: self.elem(x), axes: self.ordered(axes) };
         let op = match choice.into {
-            Some(into) => Op::Top {
-                axis: choice.axis,
-                into,
-            },
+            Some(into) => Op::Top { axis: choice.axis, into },
             None => Op::Pick(choice.axis),
         };
         Some(self.emit(op, vec![operands[0].0, operands[1].0], ty, span))
@@ -276,22 +227,14 @@ impl Sema<'_> {
                 Diagnostic::error(
                     "E025",
                     span,
-                    format!(
-                        "`{}` of a rollout cannot appear in a `train` block",
-                        callee.text
-                    ),
+                    format!("`{}` of a rollout cannot appear in a `train` block", callee.text),
                 )
                 .help("select above `train`"),
             );
         }
         let of = self.graph.rollout(r).clone();
         let allowed = of.axes();
-        let stray = self
-            .ty(choice.by)
-            .axes
-            .iter()
-            .copied()
-            .find(|a| !allowed.contains(a));
+        let stray = self.ty(choice.by).axes.iter().copied().find(|a| !allowed.contains(a));
         if let Some(stray) = stray {
             let (s, n) = (self.axis_name(stray).to_string(), of.name.clone());
             return self.fail(Diagnostic::error(
@@ -300,20 +243,10 @@ impl Sema<'_> {
                 format!("`{n}` has no axis `{s}`, but the value that selects its responses does"),
             ));
         }
-        let is_one_row =
-            choice.axis == of.rows && choice.into.is_none() && self.ty(choice.by).axes.is_empty();
-        let choice = if is_one_row {
-            self.one_row(choice, callee)?
-        } else {
-            choice
-        };
-        if choice.axis == of.rows && (choice.into.is_none() || self.ty(choice.by).axes != [of.rows])
-        {
-            let d = Diagnostic::error(
-                "E036",
-                span,
-                "rows of a rollout are chosen by `top`, with one number per row",
-            );
+        let is_one_row = choice.axis == of.rows && choice.into.is_none() && self.ty(choice.by).axes.is_empty();
+        let choice = if is_one_row { self.one_row(choice, callee)? } else { choice };
+        if choice.axis == of.rows && (choice.into.is_none() || self.ty(choice.by).axes != [of.rows]) {
+            let d = Diagnostic::error("E036", span, "rows of a rollout are chosen by `top`, with one number per row");
             return self.fail(d.help(format!(
                 "as in `top({}, {}, by: mean(r, G), k: 1)`",
                 of.name,
@@ -326,11 +259,7 @@ impl Sema<'_> {
         };
         let tokens = self.derived(of.tokens, &choice.key, choice.axis, choice.into);
         let kept = |a: Option<AxisId>| {
-            if a == Some(choice.axis) {
-                choice.into
-            } else {
-                a
-            }
+            if a == Some(choice.axis) { choice.into } else { a }
         };
         let rollout = Rollout {
             name: shown,
@@ -340,27 +269,14 @@ impl Sema<'_> {
             tokens,
         };
         let by = match choice.into {
-            Some(into) => Selection::Top {
-                axis: choice.axis,
-                by: choice.by,
-                into,
-            },
-            None => Selection::Pick {
-                axis: choice.axis,
-                index: choice.by,
-            },
+            Some(into) => Selection::Top { axis: choice.axis, by: choice.by, into },
+            None => Selection::Pick { axis: choice.axis, index: choice.by },
         };
         Some(self.derived_rollout(r, by, rollout, scope, span))
     }
 
     /// A `pick` along the rows as a `top` of one, since a rollout keeps its row axis.
-    fn one_row(
-        &mut self,
-        Choice {
-            axis, by, at, key, ..
-        }: Choice,
-        callee: &Name,
-    ) -> Option<Choice> {
+    fn one_row(&mut self, Choice { axis, by, at, key, .. }: Choice, callee: &Name) -> Option<Choice> {
         let [one, zero] = [1.0, 0.0].map(|n| (self.number(n, true, at), at));
         let position = self.index(axis, at);
         let is_picked = self.pair(Binary::Eq, (position, at), (by, at), Elem::Bool, at)?;
@@ -382,36 +298,23 @@ impl Sema<'_> {
         let tokens = self.index(of.tokens, e.span);
         let prompt = self.narrow_to(prompt, of.rows);
         let prompt = self.beside_steps(prompt, tokens);
-        if let Some(stray) = self
-            .ty(prompt)
-            .axes
-            .iter()
-            .find(|a| !self.ty(tokens).axes.contains(a))
-        {
+        if let Some(stray) = self.ty(prompt).axes.iter().find(|a| !self.ty(tokens).axes.contains(a)) {
             let d = Diagnostic::error(
                 "E030",
                 e.span,
-                format!(
-                    "this prompt has the axis `{}`, which `{}` does not have",
-                    self.axis_name(*stray),
-                    of.name
-                ),
+                format!("this prompt has the axis `{}`, which `{}` does not have", self.axis_name(*stray), of.name),
             );
             return self.fail(d.help("a response has one prompt: `pick` chooses among several"));
         }
-        let wanted = Selection::Prompt {
-            prompt,
-            chat,
-            model,
-        };
-        let known = self.nodes.iter().find(|node| matches!(node.kind, NodeKind::Select { from: of, by, .. } if (of, by) == (from, wanted)));
+        let wanted = Selection::Prompt { prompt, chat, model };
+        let known = self
+            .nodes
+            .iter()
+            .find(|node| matches!(node.kind, NodeKind::Select { from: of, by, .. } if (of, by) == (from, wanted)));
         if let Some(node) = known {
             return node.kind.rollout();
         }
-        let rollout = Rollout {
-            name: format!("prompt({})", of.name),
-            ..of
-        };
+        let rollout = Rollout { name: format!("prompt({})", of.name), ..of };
         Some(self.derived_rollout(from, wanted, rollout, self.body.as_ref()?.scope, e.span))
     }
 
@@ -424,19 +327,11 @@ impl Sema<'_> {
         span: Span,
     ) -> RolloutId {
         let rollout = RolloutId(self.graph.rollouts.len() as u32);
-        self.origins.push(Origin {
-            node: self.nodes.len(),
-            ..self.origins[from.0 as usize]
-        });
+        self.origins.push(Origin { node: self.nodes.len(), ..self.origins[from.0 as usize] });
         self.nodes.push(Node {
             name: made.name.clone(),
             scope,
-            kind: NodeKind::Select {
-                from,
-                by,
-                rollout,
-                members: vec![],
-            },
+            kind: NodeKind::Select { from, by, rollout, members: vec![] },
             span,
         });
         self.graph.rollouts.push(made);

@@ -4,9 +4,7 @@ use serde_json::{Map, Value as Json};
 
 use crate::ast::{self, Arg, Expr, ExprKind, Name};
 use crate::diag::Diagnostic;
-use crate::graph::{
-    Elem, Engine, EngineKind, Judge, Reward, RewardSource, Transfer, header_variables,
-};
+use crate::graph::{Elem, Engine, EngineKind, Judge, Reward, RewardSource, Transfer, header_variables};
 use crate::source::Span;
 
 use super::args::{TOKENS, WORKERS, label, must};
@@ -55,9 +53,7 @@ impl Sema<'_> {
         }
         let (admin, transfer) = match (kind, found[4]) {
             (_, None) => (None, Transfer::Disk),
-            (EngineKind::Sglang, Some(e)) => {
-                (self.variable_names(e, env, "admin")?.pop(), Transfer::Disk)
-            }
+            (EngineKind::Sglang, Some(e)) => (self.variable_names(e, env, "admin")?.pop(), Transfer::Disk),
             (EngineKind::Vllm, Some(e)) => match &*self.text_of(e, env, "transfer")? {
                 "disk" => (None, Transfer::Disk),
                 "nccl" => (None, Transfer::Nccl),
@@ -101,11 +97,7 @@ impl Sema<'_> {
             "body",
             "proxy",
         ];
-        let slots: Vec<_> = ["model", "prompt", "url"]
-            .map(must)
-            .into_iter()
-            .chain(options.map(label))
-            .collect();
+        let slots: Vec<_> = ["model", "prompt", "url"].map(must).into_iter().chain(options.map(label)).collect();
         let found = self.arguments("E016", callee, args, &slots)?;
         let env = &mut Env::of(0);
         let judge = Judge {
@@ -134,18 +126,11 @@ impl Sema<'_> {
             },
         };
         let messages = || judge.system.iter().chain([&judge.prompt]);
-        if let Some((unseen, _)) = params
-            .iter()
-            .find(|(name, _)| !messages().any(|text| text.contains(&format!("{{{name}}}"))))
+        if let Some((unseen, _)) =
+            params.iter().find(|(name, _)| !messages().any(|text| text.contains(&format!("{{{name}}}"))))
         {
-            let d = Diagnostic::error(
-                "E034",
-                found[1]?.span,
-                format!("the judge never sees `{unseen}`"),
-            );
-            return self.fail(d.help(format!(
-                "write `{{{unseen}}}` where it belongs in the prompt"
-            )));
+            let d = Diagnostic::error("E034", found[1]?.span, format!("the judge never sees `{unseen}`"));
+            return self.fail(d.help(format!("write `{{{unseen}}}` where it belongs in the prompt")));
         }
         let url = self.text_of(found[2]?, env, "url")?;
         let source = self.web_source((url, found[2]?.span), found[7], Some(judge))?;
@@ -168,29 +153,16 @@ impl Sema<'_> {
                 _ => match serde_json::from_str(&self.text_of(e, env, "body")?) {
                     Ok(fields) => fields,
                     Err(_) => {
-                        return self.bad_option(
-                            e,
-                            "body",
-                            "a record such as `{ seed: 1 }`, or a JSON object as text",
-                        );
+                        return self.bad_option(e, "body", "a record such as `{ seed: 1 }`, or a JSON object as text");
                     }
                 },
             };
-            if let Some((key, help)) = RESERVED_FIELDS
-                .iter()
-                .find(|(key, _)| fields.contains_key(*key))
-            {
-                return self.fail(
-                    Diagnostic::error("E018", e.span, format!("`body` cannot set `{key}`"))
-                        .help(*help),
-                );
+            if let Some((key, help)) = RESERVED_FIELDS.iter().find(|(key, _)| fields.contains_key(*key)) {
+                return self.fail(Diagnostic::error("E018", e.span, format!("`body` cannot set `{key}`")).help(*help));
             }
         }
         if let Some(e) = max_tokens {
-            fields.insert(
-                "max_tokens".into(),
-                self.whole(e, env, "max_tokens", (1, TOKENS))?.into(),
-            );
+            fields.insert("max_tokens".into(), self.whole(e, env, "max_tokens", (1, TOKENS))?.into());
         }
         Some(fields)
     }
@@ -199,14 +171,8 @@ impl Sema<'_> {
     fn proxy(&mut self, e: &Expr, env: &mut Env) -> Option<String> {
         let url = self.text_of(e, env, "proxy")?;
         if url.contains('@') {
-            let d = Diagnostic::error(
-                "E018",
-                e.span,
-                "the proxy's credentials would be stored with every run",
-            );
-            return self.fail(d.help(
-                "leave `proxy:` out, and put the URL into the environment variable HTTPS_PROXY",
-            ));
+            let d = Diagnostic::error("E018", e.span, "the proxy's credentials would be stored with every run");
+            return self.fail(d.help("leave `proxy:` out, and put the URL into the environment variable HTTPS_PROXY"));
         }
         Some(url)
     }
@@ -214,11 +180,7 @@ impl Sema<'_> {
     /// `range: 0..10`
     fn score_range(&mut self, e: &Expr, result: Elem, env: &mut Env) -> Option<(f64, f64)> {
         let ExprKind::Range { lo, hi } = &e.kind else {
-            return self.bad_option(
-                e,
-                "range",
-                "the lowest and the highest score, as in `0..10`",
-            );
+            return self.bad_option(e, "range", "the lowest and the highest score, as in `0..10`");
         };
         let mut end = |e: &Option<Box<Expr>>, open: f64| match e {
             Some(e) => self.real(e, env, "range", (f64::MIN, f64::MAX)),
@@ -229,10 +191,7 @@ impl Sema<'_> {
             return self.bad_option(e, "range", "a lower score and then a higher one");
         }
         if !matches!(result, Elem::Float | Elem::Int) {
-            let message = format!(
-                "`range` limits a number, and this judge gives `{}`",
-                result.name()
-            );
+            let message = format!("`range` limits a number, and this judge gives `{}`", result.name());
             let d = Diagnostic::error("E018", e.span, message);
             return self.fail(d.help("leave it out, or declare `-> float`"));
         }
@@ -261,12 +220,7 @@ impl Sema<'_> {
             Some(e) => self.headers(e)?,
             None => vec![],
         };
-        Some(RewardSource::Http {
-            url,
-            span,
-            headers,
-            judge: judge.map(Box::new),
-        })
+        Some(RewardSource::Http { url, span, headers, judge: judge.map(Box::new) })
     }
 
     fn web_address(&mut self, text: &str, span: Span, code: &str) -> Option<()> {
@@ -281,19 +235,10 @@ impl Sema<'_> {
     fn headers(&mut self, e: &Expr) -> Option<Vec<(String, String)>> {
         let help = "as in `headers: [\"X-Api-Key: $JUDGE_KEY\"]`, where `$JUDGE_KEY` is an environment variable";
         let mut headers = vec![];
-        for (i, line) in self
-            .texts_of(e, &mut Env::of(0), "headers")?
-            .iter()
-            .enumerate()
-        {
+        for (i, line) in self.texts_of(e, &mut Env::of(0), "headers")?.iter().enumerate() {
             let (name, value) = line.split_once(':').unwrap_or_default();
-            let is_name = !name.is_empty()
-                && name
-                    .chars()
-                    .all(|c| c.is_ascii_alphanumeric() || "-_".contains(c));
-            let is_secret = SECRET_HEADERS
-                .iter()
-                .any(|word| name.to_lowercase().contains(word));
+            let is_name = !name.is_empty() && name.chars().all(|c| c.is_ascii_alphanumeric() || "-_".contains(c));
+            let is_secret = SECRET_HEADERS.iter().any(|word| name.to_lowercase().contains(word));
             let wrong = if !is_name || !value.chars().all(|c| c == ' ' || c.is_ascii_graphic()) {
                 format!("header {} is not `Name: value` in one line of ASCII", i + 1)
             } else if is_secret && header_variables(value).next().is_none() {

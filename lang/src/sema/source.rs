@@ -2,9 +2,7 @@
 
 use crate::ast::{self, Arg, Expr, ExprKind, Name, TypeKind};
 use crate::diag::Diagnostic;
-use crate::graph::{
-    Agent, Column, Const, Data, DataFormat, Elem, PythonOptions, Reward, RewardSource,
-};
+use crate::graph::{Agent, Column, Const, Data, DataFormat, Elem, PythonOptions, Reward, RewardSource};
 use crate::source::Span;
 
 use super::args::{ROWS, TOKENS, WORKERS, label, may, must};
@@ -60,19 +58,13 @@ impl Sema<'_> {
             Some(_) => self.whole(found[0]?, env, "start", (0, ROWS))?,
             None => 0,
         };
-        let stop = self.whole(
-            found[1].or(found[0])?,
-            env,
-            "stop",
-            (start + 1, start + NUMBERED),
-        )?;
+        let stop = self.whole(found[1].or(found[0])?, env, "stop", (start + 1, start + NUMBERED))?;
         let columns = self.declared_columns(d)?;
         let mut numbered = columns.iter().enumerate();
         if let Some((_, column)) = numbered.find(|(i, c)| *i > 0 || c.elem != Elem::Int) {
             let message = "a row of `range` has one `int` column, the row number";
             let d = Diagnostic::error("E017", column.span, message);
-            return self
-                .fail(d.help("declare it under any name, as in `{ id: int }`, or no column"));
+            return self.fail(d.help("declare it under any name, as in `{ id: int }`, or no column"));
         }
         Some(Data {
             name: d.name.text.clone(),
@@ -133,11 +125,7 @@ impl Sema<'_> {
             ExprKind::Bad => None,
             _ => {
                 let text = self.quote(e.span);
-                let d = Diagnostic::error(
-                    "E017",
-                    e.span,
-                    format!("a call is expected here, and {text} is not one"),
-                );
+                let d = Diagnostic::error("E017", e.span, format!("a call is expected here, and {text} is not one"));
                 self.fail(match text.as_str() {
                     "`random`" => d.help("add parentheses: `random()`"),
                     _ => d,
@@ -171,12 +159,9 @@ impl Sema<'_> {
         }
         let text = self.quote(ty.span);
         self.fail(
-            Diagnostic::error(
-                "E017",
-                ty.span,
-                format!("{text} is not an element type"),
-            )
-            .help("use `text`, `chat`, `int`, `float`, `bool`, `text[]`, `int[]`, `float[]`, or `json` for any value"),
+            Diagnostic::error("E017", ty.span, format!("{text} is not an element type")).help(
+                "use `text`, `chat`, `int`, `float`, `bool`, `text[]`, `int[]`, `float[]`, or `json` for any value",
+            ),
         )
     }
 
@@ -198,19 +183,11 @@ impl Sema<'_> {
             params.push((p.name.text.clone(), self.element(&p.ty)?));
         }
         let is_env = r.result.is_none();
-        let result = r
-            .result
-            .as_ref()
-            .map_or(Some(Elem::Float), |ty| self.reward_type(ty))?;
+        let result = r.result.as_ref().map_or(Some(Elem::Float), |ty| self.reward_type(ty))?;
         let (callee, args) = self.source_call(&r.source)?;
         let first = match callee.text.as_str() {
             "python" => "path",
-            "agent"
-                if is_env
-                    && args
-                        .iter()
-                        .any(|arg| arg.label.as_ref().is_some_and(|l| l.text == "command")) =>
-            {
+            "agent" if is_env && args.iter().any(|arg| arg.label.as_ref().is_some_and(|l| l.text == "command")) => {
                 "command"
             }
             "agent" if is_env => "path",
@@ -224,13 +201,7 @@ impl Sema<'_> {
             _ => return self.no_source("reward", callee, &REWARDS),
         };
         let secrets = if first == "url" { "token" } else { "env" };
-        let mut slots = vec![
-            must(first),
-            label("timeout"),
-            label("otherwise"),
-            label("workers"),
-            label(secrets),
-        ];
+        let mut slots = vec![must(first), label("timeout"), label("otherwise"), label("workers"), label(secrets)];
         slots.extend(is_env.then(|| label("turns")));
         slots.extend((callee.text == "http").then(|| label("headers")));
         let is_python = callee.text == "python";
@@ -251,9 +222,8 @@ impl Sema<'_> {
             reward.options.args = Some(self.record_of(e, &mut env, "args")?);
         }
         if is_agent {
-            let tokens = option("tokens").map_or(Some(None), |e| {
-                self.whole(e, &mut env, "tokens", (2, ROWS)).map(Some)
-            })?;
+            let tokens =
+                option("tokens").map_or(Some(None), |e| self.whole(e, &mut env, "tokens", (2, ROWS)).map(Some))?;
             reward.options.agent = Some(Agent { tokens });
         }
         if let Some(e) = option("show") {
@@ -264,14 +234,8 @@ impl Sema<'_> {
         }
         if is_env {
             let Some(e) = option("turns") else {
-                let d = Diagnostic::error(
-                    "E016",
-                    callee.span,
-                    format!("`{}` needs `turns:`", r.name.text),
-                );
-                return self.fail(
-                    d.help("as in `turns: 4`: the maximum number of model turns in an episode"),
-                );
+                let d = Diagnostic::error("E016", callee.span, format!("`{}` needs `turns:`", r.name.text));
+                return self.fail(d.help("as in `turns: 4`: the maximum number of model turns in an episode"));
             };
             reward.turns = Some(self.whole(e, &mut env, "turns", (1, TOKENS))?);
         }
@@ -293,15 +257,8 @@ impl Sema<'_> {
             None => None,
         };
         let otherwise = match found[1] {
-            Some(e) if result == Elem::Text => {
-                Some(Const::Text(self.text_of(e, &mut env, "otherwise")?))
-            }
-            Some(e) => Some(Const::Float(self.real(
-                e,
-                &mut env,
-                "otherwise",
-                (f64::MIN, f64::MAX),
-            )?)),
+            Some(e) if result == Elem::Text => Some(Const::Text(self.text_of(e, &mut env, "otherwise")?)),
+            Some(e) => Some(Const::Float(self.real(e, &mut env, "otherwise", (f64::MIN, f64::MAX))?)),
             None => None,
         };
         let workers = match found[2] {
@@ -332,69 +289,44 @@ impl Sema<'_> {
         if !matches!(result, Elem::Float | Elem::Int | Elem::Bool | Elem::Text) {
             let text = self.quote(ty.span);
             return self.fail(
-                Diagnostic::error(
-                    "E034",
-                    ty.span,
-                    format!("a reward returns a number or text, not {text}"),
-                )
-                .help("`float`, `int`, `bool` or `text`"),
+                Diagnostic::error("E034", ty.span, format!("a reward returns a number or text, not {text}"))
+                    .help("`float`, `int`, `bool` or `text`"),
             );
         }
         Some(result)
     }
 
     /// `env: ["NAME", …]` or `token: "NAME"`. What is no name may be the secret itself, so the message does not repeat it.
-    pub(super) fn variable_names(
-        &mut self,
-        e: &ast::Expr,
-        env: &mut Env,
-        what: &str,
-    ) -> Option<Vec<String>> {
+    pub(super) fn variable_names(&mut self, e: &ast::Expr, env: &mut Env, what: &str) -> Option<Vec<String>> {
         let names = match what {
             "token" | "admin" => vec![self.text_of(e, env, what)?],
             _ => self.texts_of(e, env, what)?,
         };
-        let is_name = |name: &String| {
-            !name.is_empty() && name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_')
-        };
+        let is_name = |name: &String| !name.is_empty() && name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_');
         if names.iter().all(is_name) {
             Some(names)
         } else {
             self.fail(
-                Diagnostic::error(
-                    "E018",
-                    e.span,
-                    format!("`{what}` takes the name of an environment variable"),
-                )
-                .help("such as \"JUDGE_API_KEY\"; the value stays out of the program"),
+                Diagnostic::error("E018", e.span, format!("`{what}` takes the name of an environment variable"))
+                    .help("such as \"JUDGE_API_KEY\"; the value stays out of the program"),
             )
         }
     }
 
     fn local_source(&mut self, first: &str, text: String, span: Span) -> Option<RewardSource> {
         if first == "command" {
-            return Some(RewardSource::Command {
-                command: text,
-                span,
-            });
+            return Some(RewardSource::Command { command: text, span });
         }
         let (file, function) = self.python_path(&text, span)?;
-        Some(RewardSource::Python {
-            file,
-            function,
-            span,
-        })
+        Some(RewardSource::Python { file, function, span })
     }
 
     fn python_path(&mut self, path: &str, span: Span) -> Option<(String, String)> {
         match path.rsplit_once(':') {
-            Some((file, function)) if !file.is_empty() && !function.is_empty() => {
-                Some((file.into(), function.into()))
-            }
-            _ => self.fail(
-                Diagnostic::error("E034", span, format!("`{path}` does not name a function"))
-                    .help("a file or a module, and a function in it: `\"exact.py:score\"`, `\"trl.rewards:accuracy_reward\"`"),
-            ),
+            Some((file, function)) if !file.is_empty() && !function.is_empty() => Some((file.into(), function.into())),
+            _ => self.fail(Diagnostic::error("E034", span, format!("`{path}` does not name a function")).help(
+                "a file or a module, and a function in it: `\"exact.py:score\"`, `\"trl.rewards:accuracy_reward\"`",
+            )),
         }
     }
 }

@@ -2,9 +2,7 @@
 
 use crate::ast::{self, Expr, ExprKind, Name};
 use crate::diag::Diagnostic;
-use crate::graph::{
-    Const, DataId, Elem, ModelId, ModelKind, Node, NodeKind, Scope, State, StateId, Type,
-};
+use crate::graph::{Const, DataId, Elem, ModelId, ModelKind, Node, NodeKind, Scope, State, StateId, Type};
 use crate::source::Span;
 
 use super::args::must;
@@ -13,23 +11,14 @@ use super::{Def, Env, Sema, Val};
 impl Sema<'_> {
     /// `state beta: float = 0.1`
     pub(crate) fn state(&mut self, s: &ast::State) -> Option<State> {
-        if matches!(&s.ty.kind, ast::TypeKind::Name(n) if matches!(n.as_str(), "text" | "chat" | "rollout"))
-        {
-            let d = Diagnostic::error(
-                "E017",
-                s.ty.span,
-                format!("a state is a number, not {}", self.quote(s.ty.span)),
-            );
-            return self.fail(d.help(
-                "a pool carries texts and rollouts between iterations; `rlhf doc pool` shows how",
-            ));
+        if matches!(&s.ty.kind, ast::TypeKind::Name(n) if matches!(n.as_str(), "text" | "chat" | "rollout")) {
+            let d = Diagnostic::error("E017", s.ty.span, format!("a state is a number, not {}", self.quote(s.ty.span)));
+            return self
+                .fail(d.help("a pool carries texts and rollouts between iterations; `rlhf doc pool` shows how"));
         }
         let (elem, (per, key)) = match s.ty.axes.as_deref() {
             Some([ast::AxisPattern::Name(of)]) => (
-                self.element(&ast::Type {
-                    axes: None,
-                    ..s.ty.clone()
-                })?,
+                self.element(&ast::Type { axes: None, ..s.ty.clone() })?,
                 self.state_rows(of).map(|(data, key)| (Some(data), key))?,
             ),
             _ => (self.element(&s.ty)?, (None, None)),
@@ -41,63 +30,41 @@ impl Sema<'_> {
         if !matches!(elem, Elem::Float | Elem::Int | Elem::Bool) {
             let text = self.quote(s.ty.span);
             return self.fail(
-                Diagnostic::error(
-                    "E017",
-                    s.ty.span,
-                    format!("a state is a number, not {text}"),
-                )
-                .help("`float`, `int` and `bool` can be carried between iterations"),
+                Diagnostic::error("E017", s.ty.span, format!("a state is a number, not {text}"))
+                    .help("`float`, `int` and `bool` can be carried between iterations"),
             );
         }
         let value = self.constant_of(&s.init, &mut Env::of(0), &s.name.text)?;
         let init = match (elem, value) {
             (Elem::Float, Const::Int(i)) => Const::Float(i as f64),
-            (Elem::Float, v @ Const::Float(_))
-            | (Elem::Int, v @ Const::Int(_))
-            | (Elem::Bool, v @ Const::Bool(_)) => v,
+            (Elem::Float, v @ Const::Float(_)) | (Elem::Int, v @ Const::Int(_)) | (Elem::Bool, v @ Const::Bool(_)) => v,
             _ => {
                 let (text, name) = (self.quote(s.init.span), elem.name());
                 return self.fail(
                     Diagnostic::error(
                         "E017",
                         s.init.span,
-                        format!(
-                            "`{}` is `{name}`, but its initial value {text} is not",
-                            s.name.text
-                        ),
+                        format!("`{}` is `{name}`, but its initial value {text} is not", s.name.text),
                     )
                     .label(s.ty.span, "declared here"),
                 );
             }
         };
-        Some(State {
-            name: s.name.text.clone(),
-            elem,
-            init,
-            per,
-            key,
-            span: s.name.span,
-        })
+        Some(State { name: s.name.text.clone(), elem, init, per, key, span: s.name.span })
     }
 
     /// The data set of `float[sums]`; of `float[level]`, the first of the step that has this column, and its index.
     fn state_rows(&mut self, of: &Name) -> Option<(DataId, Option<usize>)> {
-        let keyed = self
-            .written_step()
-            .into_iter()
-            .flat_map(|step| &step.batches)
-            .find_map(|batch| {
-                let Def::Data(data) = self.item(&batch.over.text, 0)? else {
-                    return None;
-                };
-                let columns = &self.graph.data[data.0 as usize].columns;
-                Some((
-                    data,
-                    Some(columns.iter().position(|c| {
-                        c.name == of.text && !c.elem.is_json() && c.elem != Elem::Chat
-                    })?),
-                ))
-            });
+        let keyed = self.written_step().into_iter().flat_map(|step| &step.batches).find_map(|batch| {
+            let Def::Data(data) = self.item(&batch.over.text, 0)? else {
+                return None;
+            };
+            let columns = &self.graph.data[data.0 as usize].columns;
+            Some((
+                data,
+                Some(columns.iter().position(|c| c.name == of.text && !c.elem.is_json() && c.elem != Elem::Chat)?),
+            ))
+        });
         let (data, key) = match keyed.filter(|_| self.item(&of.text, 0).is_none()) {
             Some(keyed) => keyed,
             None => (self.data_set(of)?, None),
@@ -108,17 +75,12 @@ impl Sema<'_> {
 
     /// A state per row has the rows of its data set.
     pub(crate) fn state_type(&mut self, s: StateId, span: Span) -> Option<Type> {
-        let State {
-            name, elem, per, ..
-        } = self.graph.states.get(s.0 as usize)?;
+        let State { name, elem, per, .. } = self.graph.states.get(s.0 as usize)?;
         let Some(data) = *per else {
             return Some(Type::scalar(*elem));
         };
         if let Some(batch) = self.batch_of(data) {
-            return Some(Type {
-                elem: *elem,
-                axes: vec![batch.rows],
-            });
+            return Some(Type { elem: *elem, axes: vec![batch.rows] });
         }
         let data = &self.graph.data[data.0 as usize].name;
         let d = Diagnostic::error(
@@ -134,12 +96,8 @@ impl Sema<'_> {
         if self.live.is_some() || self.body.as_ref().map(|b| b.scope) != Some(Scope::Step) {
             let place = self.place();
             self.report(
-                Diagnostic::error(
-                    "E025",
-                    name.span,
-                    format!("`next` cannot appear in {place}"),
-                )
-                .help("it belongs in `step`, outside `train`"),
+                Diagnostic::error("E025", name.span, format!("`next` cannot appear in {place}"))
+                    .help("it belongs in `step`, outside `train`"),
             );
             return;
         }
@@ -147,13 +105,9 @@ impl Sema<'_> {
             let first = *first;
             let line = self.line(first);
             self.report(
-                Diagnostic::error(
-                    "E011",
-                    name.span,
-                    format!("`next {}` is already set on line {line}", name.text),
-                )
-                .label(first, "set here")
-                .help("choose between values with `if c then a else b`"),
+                Diagnostic::error("E011", name.span, format!("`next {}` is already set on line {line}", name.text))
+                    .label(first, "set here")
+                    .help("choose between values with `if c then a else b`"),
             );
             return;
         }
@@ -192,22 +146,12 @@ impl Sema<'_> {
             Some(near) => d
                 .help(format!("a similar one: `{near}`"))
                 .guess(format!("use `{near}`"), vec![(name.span, near.into())]),
-            None => d.help(format!(
-                "declare it above `step`: `state {}: float = 0`",
-                name.text
-            )),
+            None => d.help(format!("declare it above `step`: `state {}: float = 0`", name.text)),
         };
         self.fail(d)
     }
 
-    fn next_state(
-        &mut self,
-        s: StateId,
-        name: &Name,
-        value: &Expr,
-        span: Span,
-        env: &mut Env,
-    ) -> Option<()> {
+    fn next_state(&mut self, s: StateId, name: &Name, value: &Expr, span: Span, env: &mut Env) -> Option<()> {
         let x = self.expr(value, env)?;
         let state = self.graph.states[s.0 as usize].clone();
         let is = self.elem(x);
@@ -221,19 +165,12 @@ impl Sema<'_> {
                 Diagnostic::error(
                     "E017",
                     value.span,
-                    format!(
-                        "`{}` is `{}`, and {text} is `{is}`",
-                        name.text,
-                        state.elem.name()
-                    ),
+                    format!("`{}` is `{}`, and {text} is `{is}`", name.text, state.elem.name()),
                 )
                 .label(state.span, "declared here"),
             );
         }
-        match (
-            &self.state_type(s, name.span)?.axes[..],
-            &self.ty(x).axes[..],
-        ) {
+        match (&self.state_type(s, name.span)?.axes[..], &self.ty(x).axes[..]) {
             ([rows], [own]) if self.graph.origin(*own) == *rows => {}
             ([_], []) if !self.is_computed(x) => {}
             ([rows], axes) => {
@@ -260,24 +197,14 @@ impl Sema<'_> {
     }
 
     /// A frozen model moves towards another of the same shape.
-    fn next_model(
-        &mut self,
-        m: ModelId,
-        name: &Name,
-        value: &Expr,
-        span: Span,
-        env: &mut Env,
-    ) -> Option<()> {
+    fn next_model(&mut self, m: ModelId, name: &Name, value: &Expr, span: Span, env: &mut Env) -> Option<()> {
         let declared = self.graph.model(m).span;
         if !matches!(self.graph.model(m).kind, ModelKind::Frozen(_)) {
             return self.fail(
                 Diagnostic::error(
                     "E021",
                     name.span,
-                    format!(
-                        "`{}` is not frozen: its next version comes from `train`",
-                        name.text
-                    ),
+                    format!("`{}` is not frozen: its next version comes from `train`", name.text),
                 )
                 .label(declared, "declared here")
                 .help("`next` moves a `frozen` model towards a trained one"),
@@ -287,12 +214,8 @@ impl Sema<'_> {
         if matches!(self.graph.model(toward).kind, ModelKind::Frozen(_)) {
             let b = self.graph.model(toward).name.clone();
             return self.fail(
-                Diagnostic::error(
-                    "E033",
-                    at,
-                    format!("`{b}` is frozen, so it cannot be the target of `lerp`"),
-                )
-                .help("`next` moves a frozen model towards one that is trained"),
+                Diagnostic::error("E033", at, format!("`{b}` is frozen, so it cannot be the target of `lerp`"))
+                    .help("`next` moves a frozen model towards one that is trained"),
             );
         }
         if self.origin_of(m) != toward {
@@ -304,9 +227,7 @@ impl Sema<'_> {
                     format!("`{a}` and `{b}` come from different models and cannot be blended"),
                 )
                 .label(declared, "declared here")
-                .help(format!(
-                    "`model {a} = frozen({b})` starts from the same weights"
-                )),
+                .help(format!("`model {a} = frozen({b})` starts from the same weights")),
             );
         }
         self.used.insert(('m', m.0 as usize));
@@ -314,11 +235,7 @@ impl Sema<'_> {
         self.nodes.push(Node {
             name: format!("next {}", name.text),
             scope: Scope::Step,
-            kind: NodeKind::Blend {
-                model: m,
-                toward,
-                rate,
-            },
+            kind: NodeKind::Blend { model: m, toward, rate },
             span,
         });
         Some(())
@@ -332,38 +249,21 @@ impl Sema<'_> {
     }
 
     /// `policy`, `lerp(anchor, policy, rate)`, or an `if` of such: where to and how far.
-    fn blend(
-        &mut self,
-        name: &Name,
-        value: &Expr,
-        env: &mut Env,
-    ) -> Option<(ModelId, Span, crate::graph::ExprRef)> {
+    fn blend(&mut self, name: &Name, value: &Expr, env: &mut Env) -> Option<(ModelId, Span, crate::graph::ExprRef)> {
         let own = &name.text;
         match &value.kind {
             ExprKind::Paren(inner) => return self.blend(name, inner, env),
-            ExprKind::If {
-                cond,
-                then,
-                otherwise,
-            } => {
+            ExprKind::If { cond, then, otherwise } => {
                 let holds = self.expr(cond, env)?;
                 self.one_number(holds, cond.span, &format!("`next {own}`"))?;
-                let (a, b) = (
-                    self.blend(name, then, env)?,
-                    self.blend(name, otherwise, env)?,
-                );
+                let (a, b) = (self.blend(name, then, env)?, self.blend(name, otherwise, env)?);
                 let stays = [a, b].map(|(m, ..)| self.graph.model(m).name == *own);
                 if a.0 != b.0 && stays == [false; 2] {
                     return self.no_blend(own, value.span);
                 }
                 let zero = self.number(0.0, false, value.span);
                 let rate = |stays: bool, rate| (if stays { zero } else { rate }, value.span);
-                let rate = self.select(
-                    (holds, cond.span),
-                    rate(stays[0], a.2),
-                    rate(stays[1], b.2),
-                    value.span,
-                )?;
+                let rate = self.select((holds, cond.span), rate(stays[0], a.2), rate(stays[1], b.2), value.span)?;
                 let (toward, at, _) = if stays[0] { b } else { a };
                 return Some((toward, at, rate));
             }
@@ -427,12 +327,8 @@ impl Sema<'_> {
     fn no_blend<T>(&mut self, own: &str, at: Span) -> Option<T> {
         let text = self.quote(at);
         self.fail(
-            Diagnostic::error(
-                "E033",
-                at,
-                format!("{text} is not a model that `{own}` can be updated from"),
-            )
-            .help(format!("as in `next {own} = lerp({own}, policy, 0.01)`")),
+            Diagnostic::error("E033", at, format!("{text} is not a model that `{own}` can be updated from"))
+                .help(format!("as in `next {own} = lerp({own}, policy, 0.01)`")),
         )
     }
 }

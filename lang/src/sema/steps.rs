@@ -6,10 +6,7 @@
 
 use crate::ast::{Arg, AxisBinder, AxisSize as Size, Expr, ExprKind, Name};
 use crate::diag::Diagnostic;
-use crate::graph::{
-    AxisId, AxisSize, Binary, Const, Elem, ExprRef, NodeKind, Op, Rollout, RolloutId, Selection,
-    Type,
-};
+use crate::graph::{AxisId, AxisSize, Binary, Const, Elem, ExprRef, NodeKind, Op, Rollout, RolloutId, Selection, Type};
 use crate::source::Span;
 
 use super::args::{GROUP, label, may, must};
@@ -28,80 +25,39 @@ impl Sema<'_> {
         env: &mut Env,
         name: &Name,
     ) -> Option<Val> {
-        let found = self.arguments(
-            "E016",
-            callee,
-            args,
-            &[must("rollout"), may("separator"), label("at")],
-        )?;
+        let found = self.arguments("E016", callee, args, &[must("rollout"), may("separator"), label("at")])?;
         let scope = self.in_body(span, "split")?;
         let Val::Rollout(from) = self.val(found[0]?, env)? else {
-            let message = format!(
-                "`split` takes a rollout, and {} is not one",
-                self.quote(found[0]?.span)
-            );
+            let message = format!("`split` takes a rollout, and {} is not one", self.quote(found[0]?.span));
             return self.fail(Diagnostic::error("E017", found[0]?.span, message).help(EXAMPLE));
         };
         let whole = self.graph.rollout(from).clone();
         if self.graph.steps(whole.rows).is_some() {
-            let d = Diagnostic::error(
-                "E017",
-                found[0]?.span,
-                format!("`{}` has turns or steps already", whole.name),
-            );
+            let d = Diagnostic::error("E017", found[0]?.span, format!("`{}` has turns or steps already", whole.name));
             return self.fail(d.help("split the rollout that they came from"));
         }
         let separator = match (self.is_played(from), found[1], found[2]) {
             (true, None, None) => None,
             (true, ..) => {
-                let d = Diagnostic::error(
-                    "E017",
-                    found[0]?.span,
-                    format!("`{}` has turns or steps already", whole.name),
-                );
-                return self.fail(d.help(format!(
-                    "`split({})[S: ..8]` gives the turns of its episodes",
-                    whole.name
-                )));
+                let d =
+                    Diagnostic::error("E017", found[0]?.span, format!("`{}` has turns or steps already", whole.name));
+                return self.fail(d.help(format!("`split({})[S: ..8]` gives the turns of its episodes", whole.name)));
             }
-            (false, Some(e), None) | (false, None, Some(e)) => {
-                Some(self.step_boundary(e, &whole, env)?)
-            }
+            (false, Some(e), None) | (false, None, Some(e)) => Some(self.step_boundary(e, &whole, env)?),
             _ => {
-                return self.fail(
-                    Diagnostic::error("E016", span, "`split` needs either a separator or `at:`")
-                        .help(EXAMPLE),
-                );
+                return self
+                    .fail(Diagnostic::error("E016", span, "`split` needs either a separator or `at:`").help(EXAMPLE));
             }
         };
-        let [
-            AxisBinder {
-                name: named,
-                size: Some(Size::Ragged(most)),
-                span: at,
-            },
-        ] = axes
-        else {
+        let [AxisBinder { name: named, size: Some(Size::Ragged(most)), span: at }] = axes else {
             return self.fail(
-                Diagnostic::error(
-                    "E037",
-                    span,
-                    "`split` needs one axis with the maximum number of steps per response",
-                )
-                .help(EXAMPLE),
+                Diagnostic::error("E037", span, "`split` needs one axis with the maximum number of steps per response")
+                    .help(EXAMPLE),
             );
         };
         let most = self.whole(most, env, &named.text, (1, GROUP))?;
-        if let Some(turns) = self
-            .environment_of(from)
-            .and_then(|env| env.turns)
-            .filter(|turns| *turns > most)
-        {
-            let d = Diagnostic::error(
-                "E018",
-                *at,
-                format!("an episode may have {turns} turns, more than {most}"),
-            );
+        if let Some(turns) = self.environment_of(from).and_then(|env| env.turns).filter(|turns| *turns > most) {
+            let d = Diagnostic::error("E018", *at, format!("an episode may have {turns} turns, more than {most}"));
             return self.fail(d.help(format!("write `{}: ..{turns}`", named.text)));
         }
         self.free_name(named, env).then_some(())?;
@@ -109,30 +65,13 @@ impl Sema<'_> {
         let axis = self.new_axis(&named.text, AxisSize::Ragged(most), of.parents.clone(), *at);
         self.note_val(named.span, Some(named.span), &Val::Axis(axis));
         env.push(named, Val::Axis(axis), LocalKind::Axis);
-        let product: Vec<&str> = of
-            .parents
-            .iter()
-            .chain([&axis])
-            .map(|a| self.axis_name(*a))
-            .collect();
+        let product: Vec<&str> = of.parents.iter().chain([&axis]).map(|a| self.axis_name(*a)).collect();
         let rows = self.new_axis(&product.join("·"), AxisSize::Steps(axis), vec![], *at);
         let tokens = self.new_axis(&of.name, of.size, vec![rows], of.span);
         self.graph.axes[rows.0 as usize].of = Some(whole.rows);
         self.graph.axes[tokens.0 as usize].of = Some(whole.tokens);
-        let made = Rollout {
-            name: name.text.clone(),
-            rows,
-            over: vec![],
-            group: None,
-            tokens,
-        };
-        Some(Val::Rollout(self.derived_rollout(
-            from,
-            Selection::Steps { separator, axis },
-            made,
-            scope,
-            span,
-        )))
+        let made = Rollout { name: name.text.clone(), rows, over: vec![], group: None, tokens };
+        Some(Val::Rollout(self.derived_rollout(from, Selection::Steps { separator, axis }, made, scope, span)))
     }
 
     /// A constant separator, or a boolean for each token of `whole`.
@@ -141,33 +80,20 @@ impl Sema<'_> {
             return self.bad_option(e, "separator", "one text");
         }
         let x = self.expr(e, env)?;
-        if self.elem(x) == Elem::Bool
-            && self.live.is_none()
-            && self.ty(x).axes.last() == Some(&whole.tokens)
-        {
+        if self.elem(x) == Elem::Bool && self.live.is_none() && self.ty(x).axes.last() == Some(&whole.tokens) {
             return Some(x);
         }
         match self.as_const(x) {
-            Some(Const::Text(text)) if text.is_empty() => {
-                self.bad_option(e, "separator", "one character or more")
-            }
+            Some(Const::Text(text)) if text.is_empty() => self.bad_option(e, "separator", "one character or more"),
             Some(Const::Text(_)) => Some(x),
-            _ => self.bad_option(
-                e,
-                "separator",
-                "a constant text, or above `train` a boolean per token",
-            ),
+            _ => self.bad_option(e, "separator", "a constant text, or above `train` a boolean per token"),
         }
     }
 
     /// The rollout whose steps these are.
     pub(crate) fn whole_of(&self, steps: RolloutId) -> Option<RolloutId> {
         match self.nodes[self.origins[steps.0 as usize].node].kind {
-            NodeKind::Select {
-                from,
-                by: Selection::Steps { .. },
-                ..
-            } => Some(from),
+            NodeKind::Select { from, by: Selection::Steps { .. }, .. } => Some(from),
             _ => None,
         }
     }
@@ -180,26 +106,17 @@ impl Sema<'_> {
         let Some(steps) = self.graph.steps(rows) else {
             return x;
         };
-        self.regrouped(
-            x,
-            steps,
-            [&self.graph.axis(steps).parents[..], &[steps]].concat(),
-        )
+        self.regrouped(x, steps, [&self.graph.axis(steps).parents[..], &[steps]].concat())
     }
 
     /// One row per step, of what has steps.
     pub(crate) fn by_step(&mut self, x: ExprRef) -> ExprRef {
-        self.steps_of(x)
-            .map_or(x, |steps| self.at_rows(x, self.graph.rollout(steps).rows))
+        self.steps_of(x).map_or(x, |steps| self.at_rows(x, self.graph.rollout(steps).rows))
     }
 
     /// One row per step, if `other` has that.
     pub(crate) fn beside_steps(&mut self, x: ExprRef, other: ExprRef) -> ExprRef {
-        self.ty(other)
-            .axes
-            .first()
-            .copied()
-            .map_or(x, |rows| self.at_rows(x, rows))
+        self.ty(other).axes.first().copied().map_or(x, |rows| self.at_rows(x, rows))
     }
 
     /// Brings operands to the finest of their forms: a row per step, or the tokens that the steps are made of.
@@ -210,10 +127,7 @@ impl Sema<'_> {
                 *x = self.beside_steps(*x, other);
                 let tokens = self.ty(other).axes.last().copied();
                 if let Some(step) = tokens.and_then(|tokens| self.step_of_tokens(*x, tokens, *at)) {
-                    let ty = Type {
-                        elem: self.elem(*x),
-                        ..self.ty(step).clone()
-                    };
+                    let ty = Type { elem: self.elem(*x), ..self.ty(step).clone() };
                     *x = self.emit(Op::AtSteps, vec![*x, step], ty, *at);
                 }
             }
@@ -221,35 +135,17 @@ impl Sema<'_> {
     }
 
     /// A number per step on the step's last token; `None` where `x` has no steps of these tokens.
-    pub(crate) fn at_last_of_step(
-        &mut self,
-        x: (ExprRef, Span),
-        tokens: AxisId,
-        span: Span,
-    ) -> Option<ExprRef> {
+    pub(crate) fn at_last_of_step(&mut self, x: (ExprRef, Span), tokens: AxisId, span: Span) -> Option<ExprRef> {
         let step = self.step_of_tokens(x.0, tokens, span)?;
-        let (ty, [beyond, zero]) = (
-            self.ty(step).clone(),
-            [-1.0, 0.0].map(|n| self.number(n, true, span)),
-        );
-        let next = self.emit(
-            Op::Shift {
-                axis: *ty.axes.last()?,
-                by: -1,
-            },
-            vec![step, beyond],
-            ty,
-            span,
-        );
+        let (ty, [beyond, zero]) = (self.ty(step).clone(), [-1.0, 0.0].map(|n| self.number(n, true, span)));
+        let next = self.emit(Op::Shift { axis: *ty.axes.last()?, by: -1 }, vec![step, beyond], ty, span);
         let ends = self.pair(Binary::Ne, (step, span), (next, span), Elem::Bool, span)?;
         self.select((ends, span), x, (zero, span), span)
     }
 
     /// The step of each token, at the rows of `x`, if `x` has an element per step of these tokens.
     fn step_of_tokens(&mut self, x: ExprRef, tokens: AxisId, span: Span) -> Option<ExprRef> {
-        let steps = self
-            .steps_of(x)
-            .filter(|steps| self.same_axis(self.graph.rollout(*steps).tokens, tokens))?;
+        let steps = self.steps_of(x).filter(|steps| self.same_axis(self.graph.rollout(*steps).tokens, tokens))?;
         let step = self.member(steps, "step", span)?;
         let step = self.narrow_to(step, self.ty(x).axes[0]);
         (self.ty(step).axes.split_last()?.1 == self.ty(x).axes.split_last()?.1).then_some(step)
@@ -258,11 +154,7 @@ impl Sema<'_> {
     /// The `split` whose ragged axis a value has.
     fn steps_of(&self, x: ExprRef) -> Option<RolloutId> {
         let last = self.graph.origin(*self.ty(x).axes.last()?);
-        let found = self
-            .graph
-            .rollouts
-            .iter()
-            .position(|r| self.graph.steps(r.rows) == Some(last));
+        let found = self.graph.rollouts.iter().position(|r| self.graph.steps(r.rows) == Some(last));
         Some(RolloutId(found? as u32))
     }
 
@@ -280,14 +172,6 @@ impl Sema<'_> {
     }
 
     fn regrouped(&mut self, x: ExprRef, steps: AxisId, axes: Vec<AxisId>) -> ExprRef {
-        self.intern(
-            Op::Regroup(steps),
-            vec![x],
-            Type {
-                elem: self.elem(x),
-                axes,
-            },
-            self.graph.expr(x).span,
-        )
+        self.intern(Op::Regroup(steps), vec![x], Type { elem: self.elem(x), axes }, self.graph.expr(x).span)
     }
 }

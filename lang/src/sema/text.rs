@@ -48,24 +48,16 @@ impl Sema<'_> {
             if let Err(error) = regex::Regex::new(&pattern) {
                 let why = reason(&error);
                 return self.fail(
-                    Diagnostic::error(
-                        "E041",
-                        at,
-                        format!("this regular expression does not parse: {why}"),
-                    )
-                    .help(crate::pattern::tex_mistake(&pattern).map_or(
-                        "escape a special character with `\\\\`, as in `\\\\(`".into(),
-                        |m| m.help,
-                    )),
+                    Diagnostic::error("E041", at, format!("this regular expression does not parse: {why}")).help(
+                        crate::pattern::tex_mistake(&pattern)
+                            .map_or("escape a special character with `\\\\`, as in `\\\\(`".into(), |m| m.help),
+                    ),
                 );
             }
         }
         let axes = self.join(&mut operands, span)?;
         let args = operands.iter().map(|(x, _)| *x).collect();
-        let x = (
-            self.emit(Op::OnText(op), args, Type { elem, axes }, span),
-            span,
-        );
+        let x = (self.emit(Op::OnText(op), args, Type { elem, axes }, span), span);
         if otherwise.is_none() {
             return Some(x.0);
         }
@@ -117,13 +109,7 @@ impl Sema<'_> {
     }
 
     /// `text(x)`, `text(x, decimals: 2)`
-    pub(crate) fn text(
-        &mut self,
-        span: Span,
-        callee: &Name,
-        args: &[Arg],
-        env: &mut Env,
-    ) -> Option<ExprRef> {
+    pub(crate) fn text(&mut self, span: Span, callee: &Name, args: &[Arg], env: &mut Env) -> Option<ExprRef> {
         let found = self.arguments("E016", callee, args, &[must("x"), label("decimals")])?;
         let (x, at) = self.operand(found[0], env)?;
         let decimals = match found[1] {
@@ -133,17 +119,12 @@ impl Sema<'_> {
             }
             None => None,
         };
-        let ty = Type {
-            elem: Elem::Text,
-            axes: self.ty(x).axes.clone(),
-        };
+        let ty = Type { elem: Elem::Text, axes: self.ty(x).axes.clone() };
         let known = match (self.elem(x), self.as_const(x)) {
             (Elem::Text, _) => return Some(x),
             (Elem::Chat, _) => return self.wrong_type("`text`", "a number or a list", x, at),
             (_, Some(Const::Bool(truth))) => Some(truth.to_string()),
-            (elem, constant) => constant
-                .and_then(|c| c.number())
-                .and_then(|x| in_prompt(x, elem, decimals)),
+            (elem, constant) => constant.and_then(|c| c.number()).and_then(|x| in_prompt(x, elem, decimals)),
         };
         if let Some(text) = known {
             return Some(self.emit(Op::Text(text), vec![], ty, span));
@@ -157,28 +138,14 @@ impl Sema<'_> {
     }
 
     /// `join(nums, ", ")`
-    pub(crate) fn join_items(
-        &mut self,
-        span: Span,
-        callee: &Name,
-        args: &[Arg],
-        env: &mut Env,
-    ) -> Option<ExprRef> {
-        if args.len() == 3
-            || args
-                .get(1)
-                .is_some_and(|arg| super::builtin::names_axes(&arg.value, env))
-        {
+    pub(crate) fn join_items(&mut self, span: Span, callee: &Name, args: &[Arg], env: &mut Env) -> Option<ExprRef> {
+        if args.len() == 3 || args.get(1).is_some_and(|arg| super::builtin::names_axes(&arg.value, env)) {
             return self.join_along(span, callee, args, env);
         }
         let found = self.arguments("E016", callee, args, &[must("list"), must("separator")])?;
         let (list, separator) = (self.operand(found[0], env)?, self.operand(found[1], env)?);
         if self.elem(list.0) == Elem::Text && self.ty(list.0).axes.len() > 1 {
-            let d = Diagnostic::error(
-                "E017",
-                span,
-                "`join` of texts needs the axis along which they lie",
-            );
+            let d = Diagnostic::error("E017", span, "`join` of texts needs the axis along which they lie");
             return self.fail(d.help("as in `join(roll.text, G, \"\\n\")`"));
         }
         if !self.elem(list.0).is_json() {
@@ -191,65 +158,30 @@ impl Sema<'_> {
     }
 
     /// `join(roll.text, G, "\n")`
-    fn join_along(
-        &mut self,
-        span: Span,
-        callee: &Name,
-        args: &[Arg],
-        env: &mut Env,
-    ) -> Option<ExprRef> {
-        let found = self.arguments(
-            "E016",
-            callee,
-            args,
-            &[must("list"), must("axis"), must("separator")],
-        )?;
+    fn join_along(&mut self, span: Span, callee: &Name, args: &[Arg], env: &mut Env) -> Option<ExprRef> {
+        let found = self.arguments("E016", callee, args, &[must("list"), must("axis"), must("separator")])?;
         let (x, at) = self.operand(found[0], env)?;
         if self.elem(x) != Elem::Text {
             return self.wrong_type("`join` along an axis", "text", x, at);
         }
         let x = self.narrow_to_named(x, found[1]?, env);
         let mut axes = self.ty(x).axes.clone();
-        let is_per_token = self
-            .graph
-            .rollouts
-            .iter()
-            .any(|r| axes.iter().any(|a| self.graph.origin(*a) == r.tokens));
-        let ([(axis, _)], false) = (
-            &self.axes_argument(found[1]?, env, Some((x, at)), "joined along")?[..],
-            is_per_token,
-        ) else {
-            let d = Diagnostic::error(
-                "E036",
-                found[1]?.span,
-                "`join` takes one axis, and no text per token",
-            );
-            return self
-                .fail(d.help("as in `join(roll.text, G, \"\\n\")`; join twice for two axes"));
+        let is_per_token = self.graph.rollouts.iter().any(|r| axes.iter().any(|a| self.graph.origin(*a) == r.tokens));
+        let ([(axis, _)], false) =
+            (&self.axes_argument(found[1]?, env, Some((x, at)), "joined along")?[..], is_per_token)
+        else {
+            let d = Diagnostic::error("E036", found[1]?.span, "`join` takes one axis, and no text per token");
+            return self.fail(d.help("as in `join(roll.text, G, \"\\n\")`; join twice for two axes"));
         };
         axes.retain(|a| a != axis);
         self.keeps_parents(&[*axis], &axes, at, span)?;
         let separator = Const::Text(self.text_of(found[2]?, env, "separator")?);
         let args = vec![x, self.constant(&separator, found[2]?.span)];
-        Some(self.emit(
-            Op::JoinAlong(*axis),
-            args,
-            Type {
-                elem: Elem::Text,
-                axes,
-            },
-            span,
-        ))
+        Some(self.emit(Op::JoinAlong(*axis), args, Type { elem: Elem::Text, axes }, span))
     }
 
     /// `opening(messages)`
-    pub(crate) fn opening(
-        &mut self,
-        span: Span,
-        callee: &Name,
-        args: &[Arg],
-        env: &mut Env,
-    ) -> Option<ExprRef> {
+    pub(crate) fn opening(&mut self, span: Span, callee: &Name, args: &[Arg], env: &mut Env) -> Option<ExprRef> {
         let found = self.arguments("E016", callee, args, &[must("x")])?;
         let (x, at) = self.operand(found[0], env)?;
         if self.elem(x) != Elem::Chat {
@@ -260,10 +192,7 @@ impl Sema<'_> {
 
     /// An operation that makes a conversation over the axes of its first operand.
     pub(crate) fn on_chat(&mut self, op: TextOp, args: Vec<ExprRef>, span: Span) -> ExprRef {
-        let ty = Type {
-            elem: Elem::Chat,
-            axes: self.ty(args[0]).axes.clone(),
-        };
+        let ty = Type { elem: Elem::Chat, axes: self.ty(args[0]).axes.clone() };
         self.emit(Op::OnText(op), args, ty, span)
     }
 }

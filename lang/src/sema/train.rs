@@ -2,9 +2,7 @@
 
 use crate::ast::{self, Expr, Name, Stmt, StmtKind};
 use crate::diag::Diagnostic;
-use crate::graph::{
-    AxisId, AxisSize, ExprRef, Forward, Metric, ModelId, ModelKind, Node, NodeKind, Scope, Train,
-};
+use crate::graph::{AxisId, AxisSize, ExprRef, Forward, Metric, ModelId, ModelKind, Node, NodeKind, Scope, Train};
 use crate::source::Span;
 
 use super::args::{ROWS, label};
@@ -49,10 +47,7 @@ impl Sema<'_> {
         };
         self.used.insert(('m', model.0 as usize));
         self.trainable(name, model)?;
-        let callee = Name {
-            text: "train".into(),
-            span: name.span,
-        };
+        let callee = Name { text: "train".into(), span: name.span };
         let slots = [label("minibatch"), label("epochs"), label("shuffle")];
         let found = self.arguments("E016", &callee, options, &slots)?;
         let minibatch = match found[0] {
@@ -71,11 +66,7 @@ impl Sema<'_> {
             Some(e) => self.truth_of(e, env, "shuffle")?,
             None => true,
         };
-        self.live = Some(Live {
-            model,
-            block: span,
-            forwards: vec![],
-        });
+        self.live = Some(Live { model, block: span, forwards: vec![] });
         let start = env.locals.len();
         let outer = std::mem::replace(&mut env.later, bound_names(body));
         let mut gathered = Gathered::default();
@@ -91,12 +82,8 @@ impl Sema<'_> {
             None if body.iter().any(|s| matches!(s.kind, StmtKind::Bad)) => return None,
             None => {
                 return self.fail(
-                    Diagnostic::error(
-                        "E022",
-                        name.span,
-                        format!("`train {}` has no `minimize`", name.text),
-                    )
-                    .help("as in `minimize mean(loss)`"),
+                    Diagnostic::error("E022", name.span, format!("`train {}` has no `minimize`", name.text))
+                        .help("as in `minimize mean(loss)`"),
                 );
             }
         };
@@ -131,7 +118,10 @@ impl Sema<'_> {
                 Diagnostic::error(
                     "E021",
                     name.span,
-                    format!("`{}` is trained twice in one step; which version should the second start from?", name.text),
+                    format!(
+                        "`{}` is trained twice in one step; which version should the second start from?",
+                        name.text
+                    ),
                 )
                 .label(first, "trained here first")
                 .help("put both losses into one `train`: `minimize a + b`"),
@@ -142,25 +132,18 @@ impl Sema<'_> {
         match (&m.kind, &m.optim) {
             (ModelKind::Frozen(of), _) => {
                 let of = self.graph.models.get(of.0 as usize).map(|m| m.name.clone());
-                let mut d = Diagnostic::error(
-                    "M107",
-                    name.span,
-                    format!("`{}` is frozen and cannot be trained", name.text),
-                )
-                .label(declared, "frozen here");
+                let mut d =
+                    Diagnostic::error("M107", name.span, format!("`{}` is frozen and cannot be trained", name.text))
+                        .label(declared, "frozen here");
                 if let Some(of) = of {
                     d = d.help(format!("`train {of}` trains the model it is frozen from"));
                 }
                 self.fail(d)
             }
             (_, None) if !self.failed() => self.fail(
-                Diagnostic::error(
-                    "E026",
-                    name.span,
-                    format!("`{}` has no optimizer", name.text),
-                )
-                .label(declared, "declared here")
-                .help("add one: `optim: adamw(lr: 1e-5)`"),
+                Diagnostic::error("E026", name.span, format!("`{}` has no optimizer", name.text))
+                    .label(declared, "declared here")
+                    .help("add one: `optim: adamw(lr: 1e-5)`"),
             ),
             _ => Some(()),
         }
@@ -169,10 +152,7 @@ impl Sema<'_> {
     /// The rows that `minibatch:` counts without `over`, unless they are the first data set's: those that `top` chose for all
     /// passes, else those of the first data set that a pass reads.
     fn counted_rows(&self, forwards: &[Forward]) -> Option<AxisId> {
-        let rows: Vec<AxisId> = forwards
-            .iter()
-            .map(|f| self.graph.rollout(f.rollout).rows)
-            .collect();
+        let rows: Vec<AxisId> = forwards.iter().map(|f| self.graph.rollout(f.rollout).rows).collect();
         let first = *rows.first()?;
         let counted = if self.fixed_size(first).is_some() && rows.iter().all(|own| *own == first) {
             first
@@ -184,13 +164,10 @@ impl Sema<'_> {
 
     /// M110: a minibatch divides the batch. Of rows that `top` chose it may also divide those that it chose from.
     fn divides(&mut self, n: usize, rows: AxisId, e: &Expr) -> Option<()> {
-        let (AxisSize::Fixed(batch) | AxisSize::Subset(Some(batch))) = self.graph.axis(rows).size
-        else {
+        let (AxisSize::Fixed(batch) | AxisSize::Subset(Some(batch))) = self.graph.axis(rows).size else {
             return Some(());
         };
-        let all = self
-            .fixed_size(rows)
-            .and(self.fixed_size(self.graph.origin(rows)));
+        let all = self.fixed_size(rows).and(self.fixed_size(self.graph.origin(rows)));
         if batch.is_multiple_of(n) || all.is_some_and(|all| all.is_multiple_of(n)) {
             return Some(());
         }
@@ -198,23 +175,17 @@ impl Sema<'_> {
         let at = self.graph.axis(rows).span;
         let axis = self.axis_name(rows).to_string();
         self.fail(
-            Diagnostic::error(
-                "M110",
-                e.span,
-                format!("`minibatch: {n}` does not divide the {batch} rows of `{axis}`"),
-            )
-            .label(at, format!("{batch} rows"))
-            .help(format!("valid values: {}", near.join(", "))),
+            Diagnostic::error("M110", e.span, format!("`minibatch: {n}` does not divide the {batch} rows of `{axis}`"))
+                .label(at, format!("{batch} rows"))
+                .help(format!("valid values: {}", near.join(", "))),
         )
     }
 }
 
 /// The divisors of `batch` nearest to `n`, six at most, in order.
 fn divisors(batch: usize, n: usize) -> Vec<usize> {
-    let mut all: Vec<usize> = (1..=batch.isqrt())
-        .filter(|d| batch.is_multiple_of(*d))
-        .flat_map(|d| [d, batch / d])
-        .collect();
+    let mut all: Vec<usize> =
+        (1..=batch.isqrt()).filter(|d| batch.is_multiple_of(*d)).flat_map(|d| [d, batch / d]).collect();
     all.sort_by_key(|d| (d.abs_diff(n), *d));
     all.dedup();
     all.truncate(6);

@@ -45,11 +45,9 @@ pub(super) fn mentions(e: &Expr, name: &str) -> bool {
         ExprKind::Member { base, .. } => mentions(base, name),
         ExprKind::Unary { operand, .. } => mentions(operand, name),
         ExprKind::Binary { left, right, .. } => mentions(left, name) || mentions(right, name),
-        ExprKind::If {
-            cond,
-            then,
-            otherwise,
-        } => mentions(cond, name) || mentions(then, name) || mentions(otherwise, name),
+        ExprKind::If { cond, then, otherwise } => {
+            mentions(cond, name) || mentions(then, name) || mentions(otherwise, name)
+        }
         ExprKind::List(entries) => entries.iter().any(|x| mentions(x, name)),
         ExprKind::Paren(x) => mentions(x, name),
         _ => false,

@@ -3,8 +3,7 @@
 use crate::ast::{Arg, Expr, Name};
 use crate::diag::Diagnostic;
 use crate::graph::{
-    Elem, ExprRef, Forward, ForwardOutput, ModelId, ModelKind, Node, NodeKind, Op, Per, RolloutId,
-    Scope, Type, ValueId,
+    Elem, ExprRef, Forward, ForwardOutput, ModelId, ModelKind, Node, NodeKind, Op, Per, RolloutId, Scope, Type, ValueId,
 };
 use crate::source::Span;
 
@@ -22,12 +21,7 @@ impl Sema<'_> {
         }
     }
 
-    pub(crate) fn model_argument(
-        &mut self,
-        e: &Expr,
-        verb: &str,
-        env: &mut Env,
-    ) -> Option<ModelId> {
+    pub(crate) fn model_argument(&mut self, e: &Expr, verb: &str, env: &mut Env) -> Option<ModelId> {
         match self.val(e, env)? {
             Val::Model(m) => {
                 self.used.insert(('m', m.0 as usize));
@@ -93,16 +87,9 @@ impl Sema<'_> {
             Per::Response => "a per-response scalar head",
         };
         self.fail(
-            Diagnostic::error(
-                "E033",
-                at,
-                format!("`{verb}` reads {reads}, but `{name}` is {is}"),
-            )
-            .label(declared, "declared here")
-            .help(format!(
-                "as in `model {name} = scalar(checkpoint, per: {})`",
-                per.name()
-            )),
+            Diagnostic::error("E033", at, format!("`{verb}` reads {reads}, but `{name}` is {is}"))
+                .label(declared, "declared here")
+                .help(format!("as in `model {name} = scalar(checkpoint, per: {})`", per.name())),
         )
     }
 
@@ -127,9 +114,7 @@ impl Sema<'_> {
                 format!("`{verb}` reads a language model, but `{name}` is `scalar(per: {per})`"),
             )
             .label(declared, "declared here")
-            .help(format!(
-                "`{verb_for}({name}, …)` reads it; a language model is `causal(…)`"
-            )),
+            .help(format!("`{verb_for}({name}, …)` reads it; a language model is `causal(…)`")),
         )
     }
 
@@ -140,10 +125,7 @@ impl Sema<'_> {
         if !matches!(output, ForwardOutput::End | ForwardOutput::Score) {
             axes.push(r.tokens);
         }
-        Type {
-            elem: Elem::Float,
-            axes,
-        }
+        Type { elem: Elem::Float, axes }
     }
 
     /// `v.end` of what `value` gave: the value of the state after the last token.
@@ -151,10 +133,7 @@ impl Sema<'_> {
         let gives = |f: &Forward| f.outputs.contains(&(ForwardOutput::Value, v));
         let live = self.live.as_ref();
         let live = live.and_then(|l| l.forwards.iter().position(gives));
-        let node = self
-            .nodes
-            .iter()
-            .position(|n| matches!(&n.kind, NodeKind::Forward(f) if gives(f)));
+        let node = self.nodes.iter().position(|n| matches!(&n.kind, NodeKind::Forward(f) if gives(f)));
         let pass = match (live, node) {
             (Some(i), _) => self.live.as_ref()?.forwards.get(i)?.clone(),
             (None, Some(i)) => match &self.nodes[i].kind {
@@ -172,13 +151,7 @@ impl Sema<'_> {
                 let end = self.value(&format!("{}.end", of.name), ty.clone(), of.span);
                 let output = (ForwardOutput::End, end);
                 match (live, node) {
-                    (Some(i), _) => self
-                        .live
-                        .as_mut()?
-                        .forwards
-                        .get_mut(i)?
-                        .outputs
-                        .push(output),
+                    (Some(i), _) => self.live.as_mut()?.forwards.get_mut(i)?.outputs.push(output),
                     (None, Some(i)) => {
                         if let NodeKind::Forward(f) = &mut self.nodes[i].kind {
                             f.outputs.push(output);
@@ -202,10 +175,7 @@ impl Sema<'_> {
         env: &mut Env,
         name: Option<&Name>,
     ) -> Option<Val> {
-        let distribution = matches!(
-            output,
-            ForwardOutput::Logp | ForwardOutput::Entropy | ForwardOutput::Distribution
-        );
+        let distribution = matches!(output, ForwardOutput::Logp | ForwardOutput::Entropy | ForwardOutput::Distribution);
         let mut slots = vec![must("model"), must("rollout")];
         if distribution {
             slots.push(label("temperature"));
@@ -241,12 +211,7 @@ impl Sema<'_> {
         };
         let shown = match name {
             Some(n) => n.text.clone(),
-            None => format!(
-                "{}({}, {})",
-                callee.text,
-                self.graph.model(model).name,
-                self.graph.rollout(rollout).name
-            ),
+            None => format!("{}({}, {})", callee.text, self.graph.model(model).name, self.graph.rollout(rollout).name),
         };
         let at = name.map_or(span, |n| n.span);
         let pass = Forward {
@@ -254,9 +219,7 @@ impl Sema<'_> {
             rollout,
             outputs: vec![],
             temperature,
-            truncation: self.origins[rollout.0 as usize]
-                .truncation
-                .filter(|_| distribution),
+            truncation: self.origins[rollout.0 as usize].truncation.filter(|_| distribution),
             span,
         };
         let live = self.live.as_ref().is_some_and(|l| l.model == model);
@@ -270,12 +233,8 @@ impl Sema<'_> {
                 _ => "bind it above `train`: `name = …`".to_string(),
             };
             return self.fail(
-                Diagnostic::error(
-                    "E020",
-                    span,
-                    format!("{text} is a model call and needs a name of its own"),
-                )
-                .help(outside),
+                Diagnostic::error("E020", span, format!("{text} is a model call and needs a name of its own"))
+                    .help(outside),
             );
         }
         let known = self.pass(&pass, live, scope);
@@ -288,18 +247,10 @@ impl Sema<'_> {
         match self.pass(&pass, live, scope) {
             Some(f) => f.outputs.push((output, value)),
             None => {
-                let pass = Forward {
-                    outputs: vec![(output, value)],
-                    ..pass
-                };
+                let pass = Forward { outputs: vec![(output, value)], ..pass };
                 match &mut self.live {
                     Some(l) if live => l.forwards.push(pass),
-                    _ => self.nodes.push(Node {
-                        name: shown,
-                        scope,
-                        kind: NodeKind::Forward(pass),
-                        span,
-                    }),
+                    _ => self.nodes.push(Node { name: shown, scope, kind: NodeKind::Forward(pass), span }),
                 }
             }
         }
@@ -308,11 +259,8 @@ impl Sema<'_> {
 
     /// The pass of the same model, rollout and temperature, if there is one.
     fn pass(&mut self, wanted: &Forward, live: bool, scope: Scope) -> Option<&mut Forward> {
-        let same = |f: &Forward| {
-            f.model == wanted.model
-                && f.rollout == wanted.rollout
-                && f.temperature == wanted.temperature
-        };
+        let same =
+            |f: &Forward| f.model == wanted.model && f.rollout == wanted.rollout && f.temperature == wanted.temperature;
         if live {
             return self.live.as_mut()?.forwards.iter_mut().find(|f| same(f));
         }
@@ -324,8 +272,5 @@ impl Sema<'_> {
 }
 
 fn output_of(f: &Forward, output: ForwardOutput) -> Option<ValueId> {
-    f.outputs
-        .iter()
-        .find(|(o, _)| *o == output)
-        .map(|(_, v)| *v)
+    f.outputs.iter().find(|(o, _)| *o == output).map(|(_, v)| *v)
 }

@@ -38,62 +38,32 @@ impl Sema<'_> {
         env: &mut Env,
         name: Option<&Name>,
     ) -> Option<Val> {
-        let Val::Expr(states) =
-            self.score(ForwardOutput::Distribution, span, callee, args, env, name)?
-        else {
+        let Val::Expr(states) = self.score(ForwardOutput::Distribution, span, callee, args, env, name)? else {
             return None;
         };
         let axis = self.vocabulary_axis(axes, env)?;
-        let all = self.emit(
-            Op::Vocabulary(axis),
-            vec![states],
-            self.ty(states).clone(),
-            span,
-        );
+        let all = self.emit(Op::Vocabulary(axis), vec![states], self.ty(states).clone(), span);
         if self.graph.most(axis).is_none() {
             return Some(Val::Expr(all));
         }
         let leader = *self.vocabulary.leaders.entry(axis).or_insert(all);
-        let axes = self.join(
-            &mut [(all, span), (leader, self.graph.expr(leader).span)],
-            span,
-        )?;
-        Some(Val::Expr(self.emit(
-            Op::Likeliest(axis),
-            vec![all, leader],
-            Type {
-                elem: Elem::Float,
-                axes,
-            },
-            span,
-        )))
+        let axes = self.join(&mut [(all, span), (leader, self.graph.expr(leader).span)], span)?;
+        Some(Val::Expr(self.emit(Op::Likeliest(axis), vec![all, leader], Type { elem: Elem::Float, axes }, span)))
     }
 
-    pub(crate) fn over_vocabulary(
-        &mut self,
-        op: Reduce,
-        x: ExprRef,
-        elem: Elem,
-        span: Span,
-    ) -> Option<ExprRef> {
+    pub(crate) fn over_vocabulary(&mut self, op: Reduce, x: ExprRef, elem: Elem, span: Span) -> Option<ExprRef> {
         if !matches!(op, Reduce::Sum | Reduce::Mean | Reduce::Min | Reduce::Max) {
             let d = Diagnostic::error(
                 "E036",
                 span,
-                format!(
-                    "`{}` cannot reduce over the vocabulary",
-                    Builtin::Reduce(op).name()
-                ),
+                format!("`{}` cannot reduce over the vocabulary", Builtin::Reduce(op).name()),
             );
             return self.fail(d.help("use `sum`, `mean`, `min` or `max`"));
         }
         Some(self.emit(
             Op::OverVocabulary(op, self.vocabulary.axis(x)?),
             vec![x],
-            Type {
-                elem,
-                ..self.ty(x).clone()
-            },
+            Type { elem, ..self.ty(x).clone() },
             span,
         ))
     }
@@ -101,10 +71,7 @@ impl Sema<'_> {
     /// Notes whether a new expression has the vocabulary, and reports one that would need it whole.
     pub(crate) fn follow_vocabulary(&mut self, e: ExprRef) {
         let expr = self.graph.expr(e);
-        let mut met = expr
-            .args
-            .iter()
-            .filter_map(|arg| self.vocabulary.axis(*arg));
+        let mut met = expr.args.iter().filter_map(|arg| self.vocabulary.axis(*arg));
         let axis = match (&expr.op, met.next()) {
             (Op::Vocabulary(axis), _) => *axis,
             (Op::OverVocabulary(..), _) | (_, None) => return,
@@ -113,35 +80,22 @@ impl Sema<'_> {
         let v = self.axis_name(axis);
         let is_elementwise = matches!(
             expr.op,
-            Op::Vocabulary(_)
-                | Op::Likeliest(_)
-                | Op::Unary(_)
-                | Op::Binary(_)
-                | Op::Select
-                | Op::Clamp
-                | Op::Stop
+            Op::Vocabulary(_) | Op::Likeliest(_) | Op::Unary(_) | Op::Binary(_) | Op::Select | Op::Clamp | Op::Stop
         );
         if let Some(other) = met.find(|other| *other != axis) {
             let d = Diagnostic::error(
                 "E031",
                 expr.span,
-                format!(
-                    "`{v}` and `{}` are different vocabulary axes",
-                    self.axis_name(other)
-                ),
+                format!("`{v}` and `{}` are different vocabulary axes", self.axis_name(other)),
             );
-            self.report(d.help(format!(
-                "write `[{v}]` after both calls so that they cover the same tokens"
-            )));
+            self.report(d.help(format!("write `[{v}]` after both calls so that they cover the same tokens")));
         } else if !is_elementwise || !matches!(expr.ty.elem, Elem::Float | Elem::Int | Elem::Bool) {
             let d = Diagnostic::error(
                 "E036",
                 expr.span,
                 format!("the vocabulary axis `{v}` must be reduced: it is never stored in full"),
             );
-            return self.report(d.help(format!(
-                "reduce over it first, as in `sum(exp(p) * (p - q), {v})`"
-            )));
+            return self.report(d.help(format!("reduce over it first, as in `sum(exp(p) * (p - q), {v})`")));
         }
         self.vocabulary.axes.insert(e, axis);
     }
@@ -152,11 +106,7 @@ impl Sema<'_> {
             return *known;
         }
         let expr = self.graph.expr(x).clone();
-        let args = expr
-            .args
-            .iter()
-            .map(|arg| self.narrow_to(*arg, part))
-            .collect();
+        let args = expr.args.iter().map(|arg| self.narrow_to(*arg, part)).collect();
         let narrowed = self.emit(expr.op, args, ty, expr.span);
         self.vocabulary.narrowed.insert((x, part), narrowed);
         narrowed
@@ -167,9 +117,7 @@ impl Sema<'_> {
         let known = env.find(&name.text).map(|local| local.val.clone());
         let most = match (binders.len(), size, known) {
             (_, _, Some(Val::Poison)) => return None,
-            (1, None, Some(Val::Axis(axis)))
-                if matches!(self.graph.axis(axis).size, AxisSize::Vocabulary(_)) =>
-            {
+            (1, None, Some(Val::Axis(axis))) if matches!(self.graph.axis(axis).size, AxisSize::Vocabulary(_)) => {
                 return Some(axis);
             }
             (1, None, None) => None,

@@ -28,13 +28,7 @@ pub(crate) struct Body {
 
 impl Body {
     fn empty(end: usize) -> Self {
-        Body {
-            statements: vec![],
-            returns: vec![],
-            nodes: vec![],
-            end,
-            sound: true,
-        }
+        Body { statements: vec![], returns: vec![], nodes: vec![], end, sound: true }
     }
 
     /// The printer's view; a block whose braces do not pair is left as it is.
@@ -42,12 +36,7 @@ impl Body {
         if !self.sound {
             return Node::Verbatim { a, b: self.end };
         }
-        Node::Block {
-            a,
-            open,
-            body: self.nodes.clone(),
-            close: self.end - 1,
-        }
+        Node::Block { a, open, body: self.nodes.clone(), close: self.end - 1 }
     }
 }
 
@@ -71,11 +60,7 @@ impl Reader<'_, '_> {
         let mut body = Body::empty(limit);
         if level > MAX_BLOCKS {
             let message = format!("blocks nest deeper than {MAX_BLOCKS} levels");
-            self.report(Diagnostic::error(
-                "E001",
-                tokens.span(open, open + 1),
-                message,
-            ));
+            self.report(Diagnostic::error("E001", tokens.span(open, open + 1), message));
             body.sound = false;
             return body;
         }
@@ -123,21 +108,12 @@ impl Reader<'_, '_> {
     }
 
     /// Reads the statement at `a` into `body`; returns the token behind it.
-    fn statement(
-        &self,
-        a: usize,
-        limit: usize,
-        level: usize,
-        braces: Braces,
-        body: &mut Body,
-    ) -> usize {
+    fn statement(&self, a: usize, limit: usize, level: usize, braces: Braces, body: &mut Body) -> usize {
         let opening = opening(self.tokens, a);
         if opening == Some(Opening::Train) {
             return self.train(a, limit, level, braces, body);
         }
-        let same_line = (a + 1..limit)
-            .take_while(|i| !self.tokens.begins_line(*i))
-            .last();
+        let same_line = (a + 1..limit).take_while(|i| !self.tokens.begins_line(*i)).last();
         if opening.is_none()
             && let Some(open) = same_line.filter(|last| self.tokens.at(*last) == "{")
         {
@@ -149,12 +125,10 @@ impl Reader<'_, '_> {
             Some(Opening::Rows) => self.statement_piece(Piece::Rows, a, b, rows),
             Some(Opening::Log) => self.statement_piece(Piece::Log, a, b, log),
             Some(Opening::Next) => self.statement_piece(Piece::Next, a, b, next),
-            Some(Opening::Minimize) => {
-                self.statement_piece(Piece::Minimize, a, b, |builder, pair| {
-                    let value = children(pair).next()?;
-                    Some(StmtKind::Minimize(builder.value(value)))
-                })
-            }
+            Some(Opening::Minimize) => self.statement_piece(Piece::Minimize, a, b, |builder, pair| {
+                let value = children(pair).next()?;
+                Some(StmtKind::Minimize(builder.value(value)))
+            }),
             Some(Opening::Return) => {
                 // Remembered like the statement that holds one value too.
                 let value = self.statement_piece(Piece::Return, a, b, |builder, pair| {
@@ -168,17 +142,13 @@ impl Reader<'_, '_> {
                 let verbatim = value.is_none();
                 let value = value.unwrap_or_else(|| self.bad(self.tokens.span(a + 1, b)));
                 body.returns.push((a, value));
-                body.nodes.push(if verbatim {
-                    Node::Verbatim { a, b }
-                } else {
-                    Node::Line { a, b, bind: false }
-                });
+                body.nodes.push(if verbatim { Node::Verbatim { a, b } } else { Node::Line { a, b, bind: false } });
                 return b;
             }
             Some(Opening::Train) => None,
             None => {
-                let diagnostic = foreign_opening(self.tokens, a)
-                    .unwrap_or_else(|| unknown_statement(self.tokens, a, b));
+                let diagnostic =
+                    foreign_opening(self.tokens, a).unwrap_or_else(|| unknown_statement(self.tokens, a, b));
                 self.report(diagnostic);
                 None
             }
@@ -214,10 +184,7 @@ impl Reader<'_, '_> {
         let statement = |i: usize| Stmt {
             span: tokens.span(i, i + 1),
             kind: StmtKind::Bind {
-                name: Name {
-                    text: tokens.at(i).to_string(),
-                    span: tokens.span(i, i + 1),
-                },
+                name: Name { text: tokens.at(i).to_string(), span: tokens.span(i, i + 1) },
                 value: self.bad(tokens.span(i, i + 1)),
             },
         };
@@ -249,51 +216,30 @@ impl Reader<'_, '_> {
         while i < limit && tokens.code[i].indent > margin && tokens.at(i) != "}" {
             i = self.statement(i, limit, level + 1, braces, &mut inner);
         }
-        let own = tokens
-            .code
-            .get(i)
-            .is_some_and(|t| t.line_start && t.indent == margin);
+        let own = tokens.code.get(i).is_some_and(|t| t.line_start && t.indent == margin);
         if i < limit && tokens.at(i) == "}" && own && braces == Braces::Surplus {
             i += 1;
         }
         body.nodes.push(Node::Verbatim { a, b: i });
         let kind = match parts {
-            Some(StmtKind::Train {
-                model,
-                over,
-                options,
-                ..
-            }) => StmtKind::Train {
-                model,
-                over,
-                options,
-                body: inner.statements,
-            },
+            Some(StmtKind::Train { model, over, options, .. }) => {
+                StmtKind::Train { model, over, options, body: inner.statements }
+            }
             _ => StmtKind::Bad,
         };
-        body.statements.push(Stmt {
-            span: tokens.span(a, i),
-            kind,
-        });
+        body.statements.push(Stmt { span: tokens.span(a, i), kind });
         i
     }
 
     /// What is still known of a statement that does not parse: its name, or that there is a loss.
     fn broken(&self, opening: Option<Opening>, a: usize, b: usize) -> StmtKind {
-        let name = |i: usize| Name {
-            text: self.tokens.at(i).to_string(),
-            span: self.tokens.span(i, i + 1),
-        };
+        let name = |i: usize| Name { text: self.tokens.at(i).to_string(), span: self.tokens.span(i, i + 1) };
         let rest = |from: usize| self.bad(self.tokens.span(from.min(b), b));
         match opening {
-            Some(Opening::Bind) => StmtKind::Bind {
-                name: name(a),
-                value: rest(a + 2),
-            },
-            Some(Opening::Next) if self.tokens.at(a + 2) == "=" => StmtKind::Next {
-                name: name(a + 1),
-                value: rest(a + 3),
-            },
+            Some(Opening::Bind) => StmtKind::Bind { name: name(a), value: rest(a + 2) },
+            Some(Opening::Next) if self.tokens.at(a + 2) == "=" => {
+                StmtKind::Next { name: name(a + 1), value: rest(a + 3) }
+            }
             Some(Opening::Minimize) => StmtKind::Minimize(rest(a + 1)),
             _ => StmtKind::Bad,
         }
@@ -309,28 +255,17 @@ impl Reader<'_, '_> {
         braces: Braces,
         body: &mut Body,
     ) -> usize {
-        let diagnostic = foreign_opening(self.tokens, a)
-            .unwrap_or_else(|| unknown_statement(self.tokens, a, open));
+        let diagnostic = foreign_opening(self.tokens, a).unwrap_or_else(|| unknown_statement(self.tokens, a, open));
         self.report(diagnostic);
         let inner = self.block(open, limit, level + 1, braces);
         body.sound &= inner.sound;
         body.nodes.push(Node::Verbatim { a, b: inner.end });
         let span = self.tokens.span(a, inner.end);
-        body.statements.push(Stmt {
-            span,
-            kind: StmtKind::Bad,
-        });
+        body.statements.push(Stmt { span, kind: StmtKind::Bad });
         inner.end
     }
 
-    fn train(
-        &self,
-        a: usize,
-        limit: usize,
-        level: usize,
-        braces: Braces,
-        body: &mut Body,
-    ) -> usize {
+    fn train(&self, a: usize, limit: usize, level: usize, braces: Braces, body: &mut Body) -> usize {
         let tokens = self.tokens;
         let head = self.prefix(Rule::train_head, a, self.head_limit(a, limit));
         if let Some(colon) = head.filter(|end| *end < limit && tokens.at(*end) == ":")
@@ -350,10 +285,7 @@ impl Reader<'_, '_> {
                 self.report(Diagnostic::error("E001", here, message).help(help));
             }
             let span = tokens.span(a, b);
-            body.statements.push(Stmt {
-                span,
-                kind: StmtKind::Bad,
-            });
+            body.statements.push(Stmt { span, kind: StmtKind::Bad });
             body.nodes.push(Node::Verbatim { a, b });
             return b;
         };
@@ -367,17 +299,9 @@ impl Reader<'_, '_> {
         let span = tokens.span(a, inner.end);
         body.returns.extend(inner.returns);
         let kind = match parts {
-            Some(StmtKind::Train {
-                model,
-                over,
-                options,
-                ..
-            }) => StmtKind::Train {
-                model,
-                over,
-                options,
-                body: inner.statements,
-            },
+            Some(StmtKind::Train { model, over, options, .. }) => {
+                StmtKind::Train { model, over, options, body: inner.statements }
+            }
             _ => StmtKind::Bad,
         };
         body.statements.push(Stmt { span, kind });
@@ -400,10 +324,7 @@ impl Reader<'_, '_> {
         }
         let mut returns = std::mem::take(&mut body.returns).into_iter();
         let Some((at, value)) = returns.next() else {
-            let broken = body
-                .statements
-                .iter()
-                .any(|s| matches!(s.kind, StmtKind::Bad));
+            let broken = body.statements.iter().any(|s| matches!(s.kind, StmtKind::Bad));
             if body.sound && !broken {
                 let message = "this `fn` has no `return`";
                 self.report(
@@ -424,8 +345,7 @@ impl Reader<'_, '_> {
             );
         } else if let Some(late) = body.statements.iter().find(|s| s.span.lo > here.lo) {
             self.report(
-                Diagnostic::error("E001", late.span, "this comes after the `return`")
-                    .label(here, "the `fn` ends here"),
+                Diagnostic::error("E001", late.span, "this comes after the `return`").label(here, "the `fn` ends here"),
             );
         }
         (value, body)
@@ -454,11 +374,7 @@ impl Reader<'_, '_> {
                     let b = statement_end(tokens, i, limit, braces).max(i + 1);
                     let parts = self.piece(Piece::PlaceCall, i, b, place_call).flatten();
                     body.nodes.push(match parts {
-                        Some(_) => Node::Line {
-                            a: i,
-                            b,
-                            bind: false,
-                        },
+                        Some(_) => Node::Line { a: i, b, bind: false },
                         None => Node::Verbatim { a: i, b },
                     });
                     let span = tokens.span(i, b);
@@ -505,19 +421,10 @@ fn log(builder: &Builder, pair: Pair<'_, Rule>) -> Option<StmtKind> {
 
 /// A `train` whose body is read apart.
 fn train_head(builder: &Builder, pair: Pair<'_, Rule>) -> Option<StmtKind> {
-    let mut parts = children(pair)
-        .filter(|p| p.as_rule() != Rule::kw_train)
-        .peekable();
+    let mut parts = children(pair).filter(|p| p.as_rule() != Rule::kw_train).peekable();
     let model = builder.name(parts.next()?);
-    let over = parts
-        .next_if(|p| p.as_rule() == Rule::name)
-        .map(|p| builder.name(p));
-    Some(StmtKind::Train {
-        model,
-        over,
-        options: parts.filter_map(|arg| builder.arg(arg)).collect(),
-        body: vec![],
-    })
+    let over = parts.next_if(|p| p.as_rule() == Rule::name).map(|p| builder.name(p));
+    Some(StmtKind::Train { model, over, options: parts.filter_map(|arg| builder.arg(arg)).collect(), body: vec![] })
 }
 
 fn place_call(builder: &Builder, pair: Pair<'_, Rule>) -> Option<PlaceCall> {
@@ -531,11 +438,5 @@ fn place_call(builder: &Builder, pair: Pair<'_, Rule>) -> Option<PlaceCall> {
             _ => options = builder.args(part),
         }
     }
-    Some(PlaceCall {
-        span,
-        train,
-        name: name?,
-        devices: devices?,
-        options,
-    })
+    Some(PlaceCall { span, train, name: name?, devices: devices?, options })
 }

@@ -21,12 +21,7 @@ static OPERATORS: LazyLock<PrattParser<Rule>> = LazyLock::new(|| {
         .op(left(Rule::or))
         .op(left(Rule::and))
         .op(Op::prefix(Rule::not))
-        .op(left(Rule::eq)
-            | left(Rule::ne)
-            | left(Rule::lt)
-            | left(Rule::le)
-            | left(Rule::gt)
-            | left(Rule::ge))
+        .op(left(Rule::eq) | left(Rule::ne) | left(Rule::lt) | left(Rule::le) | left(Rule::gt) | left(Rule::ge))
         .op(left(Rule::add) | left(Rule::sub))
         .op(left(Rule::mul) | left(Rule::div) | left(Rule::rem))
         .op(Op::prefix(Rule::neg))
@@ -96,15 +91,11 @@ fn is_silent(rule: Rule) -> bool {
 impl Builder<'_, '_> {
     pub fn span(&self, pair: &Pair<'_, Rule>) -> Span {
         let span = pair.as_span();
-        self.tokens
-            .trim(self.offset + span.start(), self.offset + span.end())
+        self.tokens.trim(self.offset + span.start(), self.offset + span.end())
     }
 
     pub fn name(&self, pair: Pair<'_, Rule>) -> Name {
-        Name {
-            text: pair.as_str().to_string(),
-            span: self.span(&pair),
-        }
+        Name { text: pair.as_str().to_string(), span: self.span(&pair) }
     }
 
     pub fn report(&self, diagnostic: Diagnostic) {
@@ -114,11 +105,7 @@ impl Builder<'_, '_> {
     pub fn make(&self, span: Span, kind: ExprKind) -> Expr {
         let id = self.ids.get();
         self.ids.set(id + 1);
-        Expr {
-            id: ExprId(id),
-            span,
-            kind,
-        }
+        Expr { id: ExprId(id), span, kind }
     }
 
     /// `value`: an expression or a range.
@@ -176,10 +163,7 @@ impl Builder<'_, '_> {
         }
         if outer <= MAX_DEPTH {
             let message = format!("this expression nests deeper than {MAX_DEPTH} levels");
-            self.report(
-                Diagnostic::error("E001", span, message)
-                    .help("bind parts of it to names of their own"),
-            );
+            self.report(Diagnostic::error("E001", span, message).help("bind parts of it to names of their own"));
             self.depth.set(usize::MAX / 2);
         }
         false
@@ -222,15 +206,7 @@ impl Builder<'_, '_> {
         }
         let span = left.span.to(right.span);
         let (left, right) = (Box::new(left), Box::new(right));
-        self.make(
-            span,
-            ExprKind::Binary {
-                op,
-                op_span,
-                left,
-                right,
-            },
-        )
+        self.make(span, ExprKind::Binary { op, op_span, left, right })
     }
 
     /// An atom and the members read from it.
@@ -238,9 +214,7 @@ impl Builder<'_, '_> {
         let outer = self.depth.get();
         let whole = self.span(&pair);
         let mut parts = children(pair).collect::<Vec<_>>().into_iter();
-        let Some(atom) = parts.next() else {
-            unreachable!("the grammar gives every operand an atom")
-        };
+        let Some(atom) = parts.next() else { unreachable!("the grammar gives every operand an atom") };
         if !self.descend(parts.len(), whole) {
             return self.make(whole, ExprKind::Bad);
         }
@@ -275,11 +249,7 @@ impl Builder<'_, '_> {
             Rule::conditional => {
                 let mut parts = children(pair).map(|e| Box::new(self.expr(e)));
                 match (parts.next(), parts.next(), parts.next()) {
-                    (Some(cond), Some(then), Some(otherwise)) => ExprKind::If {
-                        cond,
-                        then,
-                        otherwise,
-                    },
+                    (Some(cond), Some(then), Some(otherwise)) => ExprKind::If { cond, then, otherwise },
                     _ => ExprKind::Bad,
                 }
             }
@@ -329,22 +299,15 @@ impl Builder<'_, '_> {
     fn capital_bool(&self, name: Name) -> ExprKind {
         let right = name.text.to_lowercase();
         self.report(
-            Diagnostic::error(
-                "E001",
-                name.span,
-                format!("`{}` is written `{right}` here", name.text),
-            )
-            .fix(format!("write `{right}`"), vec![(name.span, right.clone())]),
+            Diagnostic::error("E001", name.span, format!("`{}` is written `{right}` here", name.text))
+                .fix(format!("write `{right}`"), vec![(name.span, right.clone())]),
         );
         ExprKind::Bool(right == "true")
     }
 
     /// The `arg` children of a pair.
     pub fn args(&self, pair: Pair<'_, Rule>) -> Vec<Arg> {
-        children(pair)
-            .filter(|p| p.as_rule() == Rule::arg)
-            .filter_map(|p| self.arg(p))
-            .collect()
+        children(pair).filter(|p| p.as_rule() == Rule::arg).filter_map(|p| self.arg(p)).collect()
     }
 
     pub fn arg(&self, pair: Pair<'_, Rule>) -> Option<Arg> {
@@ -371,9 +334,7 @@ impl Builder<'_, '_> {
         let mut parts = children(pair);
         let name = self.name(parts.next()?);
         let size = parts.next().and_then(|size| match size.as_rule() {
-            Rule::ragged => children(size)
-                .find(|p| p.as_rule() == Rule::expr)
-                .map(|e| AxisSize::Ragged(self.expr(e))),
+            Rule::ragged => children(size).find(|p| p.as_rule() == Rule::expr).map(|e| AxisSize::Ragged(self.expr(e))),
             _ => Some(AxisSize::Fixed(self.expr(size))),
         });
         Some(AxisBinder { span, name, size })
@@ -414,11 +375,7 @@ impl Builder<'_, '_> {
                     match unicode_escape(tail) {
                         Some((c, length)) => {
                             out.push(c);
-                            while rest
-                                .clone()
-                                .next()
-                                .is_some_and(|(i, _)| i < at + 2 + length)
-                            {
+                            while rest.clone().next().is_some_and(|(i, _)| i < at + 2 + length) {
                                 rest.next();
                             }
                         }
@@ -435,11 +392,7 @@ impl Builder<'_, '_> {
                 other => {
                     let lo = span.lo as usize + quotes + at;
                     let at = Span::new(span.file, lo, lo + 1 + other.len_utf8());
-                    self.report(unknown_escape(
-                        other,
-                        &inner[lo - span.lo as usize - quotes..],
-                        at,
-                    ));
+                    self.report(unknown_escape(other, &inner[lo - span.lo as usize - quotes..], at));
                     out.push('\\');
                     out.push(other);
                 }
@@ -452,23 +405,14 @@ impl Builder<'_, '_> {
     pub fn ty(&self, pair: Pair<'_, Rule>) -> Type {
         let span = self.span(&pair);
         let mut parts = children(pair);
-        let Some(first) = parts.next() else {
-            unreachable!("the grammar gives every type a name or a choice")
-        };
+        let Some(first) = parts.next() else { unreachable!("the grammar gives every type a name or a choice") };
         if first.as_rule() == Rule::choice {
-            let values = children(first)
-                .map(|text| (self.text(&text), self.span(&text)))
-                .collect();
-            return Type {
-                span,
-                kind: TypeKind::Enum(values),
-                axes: None,
-            };
+            let values = children(first).map(|text| (self.text(&text), self.span(&text))).collect();
+            return Type { span, kind: TypeKind::Enum(values), axes: None };
         }
         let name = first.as_str().to_string();
-        let axes: Option<Vec<AxisPattern>> = parts
-            .next()
-            .map(|axes| children(axes).filter_map(|p| self.pattern(p)).collect());
+        let axes: Option<Vec<AxisPattern>> =
+            parts.next().map(|axes| children(axes).filter_map(|p| self.pattern(p)).collect());
         let (kind, axes) = match axes {
             Some(axes) if axes.is_empty() => (TypeKind::List(name), None),
             axes => (TypeKind::Name(name), axes),
@@ -509,9 +453,6 @@ fn unknown_escape(letter: char, rest: &str, at: Span) -> Diagnostic {
         );
         return d.help(help);
     }
-    let help = format!(
-        "for a backslash itself write two, `\\\\{letter}`, or make the string raw: `r\"…\"`"
-    );
-    d.help(help)
-        .fix("double the backslash", vec![(at, format!("\\\\{letter}"))])
+    let help = format!("for a backslash itself write two, `\\\\{letter}`, or make the string raw: `r\"…\"`");
+    d.help(help).fix("double the backslash", vec![(at, format!("\\\\{letter}"))])
 }

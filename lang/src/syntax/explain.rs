@@ -95,9 +95,7 @@ impl Piece {
             Piece::Param => "as in `param clip: float in 0..1 = 0.2`",
             Piece::Data => "as in `data d = jsonl(\"d.jsonl\") { question: text, answer: text }`",
             Piece::Model => "as in `model policy = causal(base)`",
-            Piece::Reward => {
-                "as in `reward exact(response: text) -> float = python(\"score.py:exact\")`"
-            }
+            Piece::Reward => "as in `reward exact(response: text) -> float = python(\"score.py:exact\")`",
             Piece::Env => "as in `env game(word: text) = python(\"game.py:Game\", turns: 4)`",
             Piece::State => "as in `state beta: float = 0.1`",
             Piece::Fn | Piece::FnExpr => "as in `fn half(x: float[..]) -> float[..] = x / 2`",
@@ -143,9 +141,7 @@ pub(crate) fn explain(tokens: &Tokens, failure: &Failure) -> Diagnostic {
 
 /// `expected … after …`
 fn plain(tokens: &Tokens, failure: &Failure) -> Diagnostic {
-    let &Failure {
-        piece, a, b, at, ..
-    } = failure;
+    let &Failure { piece, a, b, at, .. } = failure;
     let after = after(tokens, failure);
     let here = if at < b {
         tokens.span(at, at + 1)
@@ -188,14 +184,12 @@ fn after(tokens: &Tokens, failure: &Failure) -> String {
     match at - a {
         0 => format!("at the start of this {noun}"),
         1 if named => format!("after {noun}"),
-        2 if named && tokens.is_name(at - 1) && !matches!(piece, Piece::Log | Piece::Minimize) => {
-            match piece {
-                Piece::Step | Piece::Eval | Piece::Return => {
-                    format!("after `{}`", shown(tokens, at - 1))
-                }
-                _ => format!("after the name of this {noun}"),
+        2 if named && tokens.is_name(at - 1) && !matches!(piece, Piece::Log | Piece::Minimize) => match piece {
+            Piece::Step | Piece::Eval | Piece::Return => {
+                format!("after `{}`", shown(tokens, at - 1))
             }
-        }
+            _ => format!("after the name of this {noun}"),
+        },
         _ => format!("after `{}`", shown(tokens, at - 1)),
     }
 }
@@ -212,12 +206,8 @@ pub(crate) fn shown(tokens: &Tokens, i: usize) -> String {
 /// The one thing to name among what was expected. `None` when all before was complete, so that
 /// only an end or an operator could follow.
 fn wanted(failure: &Failure) -> Option<&'static str> {
-    let first = |pairs: &[(Rule, &'static str)]| {
-        pairs
-            .iter()
-            .find(|(rule, _)| failure.expects(*rule))
-            .map(|(_, word)| *word)
-    };
+    let first =
+        |pairs: &[(Rule, &'static str)]| pairs.iter().find(|(rule, _)| failure.expects(*rule)).map(|(_, word)| *word);
     let keyword = first(&[
         (Rule::kw_then, "`then`"),
         (Rule::kw_else, "`else`"),
@@ -263,8 +253,5 @@ fn wanted(failure: &Failure) -> Option<&'static str> {
 
 /// Whether token `i` is a mark of the language, for messages that quote it.
 pub(crate) fn is_mark(tokens: &Tokens, i: usize) -> bool {
-    tokens
-        .code
-        .get(i)
-        .is_some_and(|t| t.kind == TokenKind::Mark)
+    tokens.code.get(i).is_some_and(|t| t.kind == TokenKind::Mark)
 }

@@ -53,8 +53,7 @@ impl Reader<'_, '_> {
             "eval" => self.block_item(Piece::Eval, a, limit),
             "place" => self.block_item(Piece::Place, a, limit),
             _ => {
-                let diagnostic = foreign_opening(self.tokens, a)
-                    .unwrap_or_else(|| unknown_item(self.tokens, a, limit));
+                let diagnostic = foreign_opening(self.tokens, a).unwrap_or_else(|| unknown_item(self.tokens, a, limit));
                 self.report(diagnostic);
                 (self.unread(a, limit), Node::Verbatim { a, b: limit })
             }
@@ -64,14 +63,11 @@ impl Reader<'_, '_> {
     /// An item that does not parse. What it was to name is known where a keyword and a name begin it:
     /// then only that name is without a meaning.
     fn unread(&self, a: usize, b: usize) -> ItemKind {
-        let names = [
-            "param", "data", "model", "reward", "env", "state", "fn", "def",
-        ];
+        let names = ["param", "data", "model", "reward", "env", "state", "fn", "def"];
         let named = names.contains(&self.tokens.at(a)) && a + 1 < b && self.tokens.is_name(a + 1);
-        ItemKind::Bad(named.then(|| Name {
-            text: self.tokens.at(a + 1).to_string(),
-            span: self.tokens.span(a + 1, a + 2),
-        }))
+        ItemKind::Bad(
+            named.then(|| Name { text: self.tokens.at(a + 1).to_string(), span: self.tokens.span(a + 1, a + 2) }),
+        )
     }
 
     /// An item without a block.
@@ -100,13 +96,7 @@ impl Reader<'_, '_> {
             return self.line(Piece::FnExpr, a, limit, |builder, pair| {
                 let mut parts = children(pair);
                 let (name, params, result) = fn_head(builder, parts.next()?)?;
-                Some(ItemKind::Fn(Fn {
-                    name,
-                    params,
-                    result,
-                    bindings: vec![],
-                    value: builder.value(parts.next()?),
-                }))
+                Some(ItemKind::Fn(Fn { name, params, result, bindings: vec![], value: builder.value(parts.next()?) }))
             });
         }
         let parts = self.item_piece(Piece::Fn, a, head, fn_without_body);
@@ -114,11 +104,7 @@ impl Reader<'_, '_> {
         let node = body.node(a, head);
         let unread = self.unread(a, head);
         let kind = match parts {
-            Some(ItemKind::Fn(f)) => ItemKind::Fn(Fn {
-                bindings: body.statements,
-                value,
-                ..f
-            }),
+            Some(ItemKind::Fn(f)) => ItemKind::Fn(Fn { bindings: body.statements, value, ..f }),
             _ => unread,
         };
         (kind, node)
@@ -159,27 +145,16 @@ impl Reader<'_, '_> {
             let head = self.piece(piece, a, open, place_head).flatten();
             let (calls, body) = self.place_calls(open, limit);
             let node = body.node(a, open);
-            let kind = head.map_or(ItemKind::Bad(None), |(program, cluster)| {
-                ItemKind::Place(Place {
-                    program,
-                    cluster,
-                    calls,
-                })
-            });
+            let kind = head
+                .map_or(ItemKind::Bad(None), |(program, cluster)| ItemKind::Place(Place { program, cluster, calls }));
             return (kind, node);
         }
         let head = self.item_piece(piece, a, open, block_head);
         let body = self.item_block(open, limit);
         let node = body.node(a, open);
         let kind = match head {
-            Some(ItemKind::Step(step)) => ItemKind::Step(Step {
-                body: body.statements,
-                ..step
-            }),
-            Some(ItemKind::Eval(eval)) => ItemKind::Eval(Eval {
-                body: body.statements,
-                ..eval
-            }),
+            Some(ItemKind::Step(step)) => ItemKind::Step(Step { body: body.statements, ..step }),
+            Some(ItemKind::Eval(eval)) => ItemKind::Eval(Eval { body: body.statements, ..eval }),
             _ => ItemKind::Bad(None),
         };
         (kind, node)
@@ -223,16 +198,10 @@ fn block_head(builder: &Builder, pair: Pair<'_, Rule>) -> Option<ItemKind> {
     for part in children(pair) {
         match part.as_rule() {
             Rule::expr => every = Some(builder.expr(part)),
-            Rule::name => batches.push(Batch {
-                over: builder.name(part),
-                axes: vec![],
-                filter: None,
-                priority: None,
-            }),
+            Rule::name => batches.push(Batch { over: builder.name(part), axes: vec![], filter: None, priority: None }),
             Rule::priority => {
                 let mut parts = children(part);
-                batches.last_mut()?.priority =
-                    Some((builder.name(parts.next()?), builder.value(parts.next()?)));
+                batches.last_mut()?.priority = Some((builder.name(parts.next()?), builder.value(parts.next()?)));
             }
             Rule::value => batches.last_mut()?.filter = Some(builder.value(part)),
             Rule::axes => batches.last_mut()?.axes = builder.axes(part),
@@ -243,18 +212,9 @@ fn block_head(builder: &Builder, pair: Pair<'_, Rule>) -> Option<ItemKind> {
     let body = vec![];
     Some(if is_eval {
         let Batch { over, axes, .. } = batches.pop()?;
-        ItemKind::Eval(Eval {
-            every: every?,
-            over,
-            axes,
-            body,
-        })
+        ItemKind::Eval(Eval { every: every?, over, axes, body })
     } else {
-        ItemKind::Step(Step {
-            batches,
-            options,
-            body,
-        })
+        ItemKind::Step(Step { batches, options, body })
     })
 }
 
@@ -297,37 +257,23 @@ fn param(builder: &Builder, pair: Pair<'_, Rule>) -> Option<ItemKind> {
         }
         range = Some(value);
     }
-    Some(ItemKind::Param(Param {
-        name,
-        ty,
-        range,
-        default,
-    }))
+    Some(ItemKind::Param(Param { name, ty, range, default }))
 }
 
 fn data(builder: &Builder, pair: Pair<'_, Rule>) -> Option<ItemKind> {
     let mut parts = children(pair);
     let name = builder.name(parts.next()?);
     let source = builder.expr(parts.next()?);
-    let columns = parts
-        .flat_map(children)
-        .filter_map(|c| column(builder, c))
-        .collect();
-    Some(ItemKind::Data(Data {
-        name,
-        source,
-        columns,
-    }))
+    let columns = parts.flat_map(children).filter_map(|c| column(builder, c)).collect();
+    Some(ItemKind::Data(Data { name, source, columns }))
 }
 
 fn column(builder: &Builder, pair: Pair<'_, Rule>) -> Option<Column> {
     let mut parts = children(pair);
     let name = builder.name(parts.next()?);
     let ty = builder.ty(parts.next()?);
-    let from = parts
-        .next()
-        .and_then(|source| children(source).next())
-        .map(|text| (builder.text(&text), builder.span(&text)));
+    let from =
+        parts.next().and_then(|source| children(source).next()).map(|text| (builder.text(&text), builder.span(&text)));
     Some(Column { name, ty, from })
 }
 
@@ -380,13 +326,7 @@ fn fn_head(builder: &Builder, pair: Pair<'_, Rule>) -> Option<FnHead> {
 fn fn_without_body(builder: &Builder, pair: Pair<'_, Rule>) -> Option<ItemKind> {
     let span = builder.span(&pair);
     let (name, params, result) = fn_head(builder, pair)?;
-    Some(ItemKind::Fn(Fn {
-        name,
-        params,
-        result,
-        bindings: vec![],
-        value: builder.make(span, ExprKind::Bad),
-    }))
+    Some(ItemKind::Fn(Fn { name, params, result, bindings: vec![], value: builder.make(span, ExprKind::Bad) }))
 }
 
 fn params(builder: &Builder, pair: Pair<'_, Rule>) -> Vec<FnParam> {
@@ -395,10 +335,7 @@ fn params(builder: &Builder, pair: Pair<'_, Rule>) -> Vec<FnParam> {
             let mut parts = children(pair);
             let name = builder.name(parts.next()?);
             let ty = builder.ty(parts.next()?);
-            let default = parts
-                .next()
-                .and_then(|d| children(d).next())
-                .map(|value| builder.value(value));
+            let default = parts.next().and_then(|d| children(d).next()).map(|value| builder.value(value));
             Some(FnParam { name, ty, default })
         })
         .collect()

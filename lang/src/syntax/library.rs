@@ -35,10 +35,7 @@ impl Library {
                     let length = rest.find('(').unwrap_or(rest.len());
                     let lo = at.start + "fn ".len();
                     functions.push(Unread {
-                        name: Name {
-                            text: rest[..length].to_string(),
-                            span: Span::new(file, lo, lo + length),
-                        },
+                        name: Name { text: rest[..length].to_string(), span: Span::new(file, lo, lo + length) },
                         at,
                     });
                 }
@@ -49,13 +46,7 @@ impl Library {
             file,
             text,
             functions,
-            rest: File {
-                id: file,
-                doc: String::new(),
-                items,
-                comments: vec![],
-                exprs: 0,
-            },
+            rest: File { id: file, doc: String::new(), items, comments: vec![], exprs: 0 },
         }
     }
 
@@ -90,22 +81,13 @@ fn pieces(text: &str) -> Vec<Range<usize>> {
         at += line.len();
     }
     let ends = starts.iter().skip(1).copied().chain([text.len()]);
-    starts
-        .iter()
-        .copied()
-        .zip(ends)
-        .map(|(a, b)| a..b)
-        .collect()
+    starts.iter().copied().zip(ends).map(|(a, b)| a..b).collect()
 }
 
 fn item(file: FileId, text: &str, at: Range<usize>) -> Item {
     let tokens = Tokens::part(file, text, at);
     let (kind, node) = Reader::new(&tokens).item(0, tokens.code.len());
-    Item {
-        span: tokens.span(0, node.end()),
-        doc: None,
-        kind,
-    }
+    Item { span: tokens.span(0, node.end()), doc: None, kind }
 }
 
 #[cfg(test)]
@@ -124,11 +106,7 @@ mod tests {
                 match kind {
                     ItemKind::Fn(f) => {
                         let read = library.function(functions).expect("one more function");
-                        assert_eq!(
-                            without_numbers(&read),
-                            without_numbers(f),
-                            "{name}, function {functions}"
-                        );
+                        assert_eq!(without_numbers(&read), without_numbers(f), "{name}, function {functions}");
                         assert_eq!(library.name(functions).map(|n| n.span), Some(f.name.span));
                         functions += 1;
                     }

@@ -65,11 +65,7 @@ pub(crate) fn recall(piece: Piece, text: &str, at: Origin) -> Option<(Known, u32
     MEMO.with_borrow(|memo| {
         let entry = memo.entries.get(&(piece, text.into()))?;
         let mut known = entry.known.clone();
-        let to = Move {
-            file: at.file,
-            bytes: at.lo as i64,
-            ids: i64::from(at.id),
-        };
+        let to = Move { file: at.file, bytes: at.lo as i64, ids: i64::from(at.id) };
         match &mut known {
             Known::Statement(s) => s.shift(to),
             Known::Item(i) => i.shift(to),
@@ -80,19 +76,14 @@ pub(crate) fn recall(piece: Piece, text: &str, at: Origin) -> Option<(Known, u32
 
 /// Remembers a piece that parsed without a message.
 pub(crate) fn remember(piece: Piece, text: &str, at: Origin, ids: u32, mut known: Known) {
-    let back = Move {
-        file: FileId(0),
-        bytes: -(at.lo as i64),
-        ids: -i64::from(at.id),
-    };
+    let back = Move { file: FileId(0), bytes: -(at.lo as i64), ids: -i64::from(at.id) };
     match &mut known {
         Known::Statement(s) => s.shift(back),
         Known::Item(i) => i.shift(back),
     }
     MEMO.with_borrow_mut(|memo| {
         memo.grow(text.len());
-        memo.entries
-            .insert((piece, text.into()), Entry { known, ids });
+        memo.entries.insert((piece, text.into()), Entry { known, ids });
     });
 }
 

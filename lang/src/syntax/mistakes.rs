@@ -31,9 +31,7 @@ pub(crate) fn find(tokens: &Tokens, failure: &Failure) -> Option<Diagnostic> {
 pub(crate) fn swallowed(tokens: &Tokens, a: usize, b: usize) -> Option<Diagnostic> {
     let piece = tokens.span(a, b);
     let begin = tokens.comments.partition_point(|c| c.span.lo < piece.lo);
-    let comments = tokens.comments[begin..]
-        .iter()
-        .zip(&tokens.comment_line_start[begin..]);
+    let comments = tokens.comments[begin..].iter().zip(&tokens.comment_line_start[begin..]);
     for (comment, alone) in comments {
         let next = tokens.index_at(comment.span.lo as usize);
         if next > b || comment.span.lo > piece.hi + 1 {
@@ -47,11 +45,8 @@ pub(crate) fn swallowed(tokens: &Tokens, a: usize, b: usize) -> Option<Diagnosti
             let lo = comment.span.lo as usize;
             let slashes = Span::new(comment.span.file, lo, lo + 2);
             return Some(
-                error(
-                    slashes,
-                    "`//` begins a comment, so the rest of this line is not read",
-                )
-                .help("`floor(a / b)` divides and rounds down"),
+                error(slashes, "`//` begins a comment, so the rest of this line is not read")
+                    .help("`floor(a / b)` divides and rounds down"),
             );
         }
     }
@@ -86,8 +81,10 @@ fn lexical(tokens: &Tokens, failure: &Failure) -> Option<Diagnostic> {
                 "!" => error(here, "`!` is written `not`").fix("write `not`", replace("not ")),
                 "'" => python::single_quotes(tokens, here),
                 "&" => error(here, "`&` is written `and`").help("as in `a > 0 and b > 0`"),
-                "+=" | "-=" | "*=" | "/=" => error(here, format!("`{text}` is not supported: names cannot be reassigned"))
-                    .help("bind a new name, or carry a `state` to the next iteration with `next`"),
+                "+=" | "-=" | "*=" | "/=" => {
+                    error(here, format!("`{text}` is not supported: names cannot be reassigned"))
+                        .help("bind a new name, or carry a `state` to the next iteration with `next`")
+                }
                 ":=" => error(here, "`:=` is written `=`").fix("write `=`", replace("=")),
                 "=>" => error(here, "`=>` has no meaning here").help("`>=` compares; `->` comes before a result type"),
                 "?" => error(here, "`?` has no meaning here").help("choose with `if c then a else b`"),
@@ -125,10 +122,7 @@ fn foreign_word(tokens: &Tokens, failure: &Failure) -> Option<Diagnostic> {
                 );
             }
             "is" if i == at => {
-                return Some(
-                    error(here(i), "`is` is written `==`")
-                        .fix("write `==`", vec![(here(i), "==".into())]),
-                );
+                return Some(error(here(i), "`is` is written `==`").fix("write `==`", vec![(here(i), "==".into())]));
             }
             "in" if i == at && failure.piece != Piece::Param => {
                 return Some(
@@ -155,8 +149,7 @@ fn equals_sign(tokens: &Tokens, failure: &Failure) -> Option<Diagnostic> {
         .any(|i| matches!(tokens.at(i), "if" | "where"));
     if condition {
         return Some(
-            error(here, "`=` gives a name to a value; `==` compares")
-                .fix("write `==`", vec![(here, "==".into())]),
+            error(here, "`=` gives a name to a value; `==` compares").fix("write `==`", vec![(here, "==".into())]),
         );
     }
     let opener = innermost(tokens, a, at)?;
@@ -165,10 +158,7 @@ fn equals_sign(tokens: &Tokens, failure: &Failure) -> Option<Diagnostic> {
         let word = tokens.at(at - 1);
         if matches!(word, "dim" | "axis") {
             let label = tokens.span(at - 1, at + 1);
-            let d = error(
-                label,
-                "the axis is a positional argument, as in `mean(x, T)`",
-            );
+            let d = error(label, "the axis is a positional argument, as in `mean(x, T)`");
             return Some(d.fix(format!("leave out `{word}=`"), vec![(label, String::new())]));
         }
         let gap = Span::new(here.file, tokens.code[at - 1].hi, here.hi as usize);
@@ -185,8 +175,8 @@ fn brackets(tokens: &Tokens, failure: &Failure) -> Option<Diagnostic> {
     if let Some((open, close)) = found.crossed.filter(|(_, close)| *close <= at) {
         let (opener, closer) = (tokens.at(open), tokens.at(close));
         let message = format!("this `{opener}` is closed by `{closer}`");
-        let mut diagnostic = error(tokens.span(close, close + 1), message)
-            .label(tokens.span(open, open + 1), "opened here");
+        let mut diagnostic =
+            error(tokens.span(close, close + 1), message).label(tokens.span(open, open + 1), "opened here");
         diagnostic = diagnostic.help(format!("expected `{}`", partner(opener)));
         return Some(diagnostic);
     }
@@ -210,11 +200,8 @@ fn brackets(tokens: &Tokens, failure: &Failure) -> Option<Diagnostic> {
 /// An opener that nothing closes.
 pub(crate) fn unclosed(tokens: &Tokens, open: usize) -> Diagnostic {
     let opener = tokens.at(open);
-    error(
-        tokens.span(open, open + 1),
-        format!("this `{opener}` is never closed"),
-    )
-    .help(format!("expected a `{}`", partner(opener)))
+    error(tokens.span(open, open + 1), format!("this `{opener}` is never closed"))
+        .help(format!("expected a `{}`", partner(opener)))
 }
 
 fn partner(opener: &str) -> &'static str {
@@ -233,27 +220,12 @@ fn conditional(tokens: &Tokens, failure: &Failure) -> Option<Diagnostic> {
         return None;
     }
     if at < b && tokens.at(at) == "if" && at > a && tokens.ends_value(at - 1) {
-        return Some(
-            error(
-                tokens.span(at, at + 1),
-                "`if` comes before the value it chooses",
-            )
-            .help(form),
-        );
+        return Some(error(tokens.span(at, at + 1), "`if` comes before the value it chooses").help(form));
     }
     if at < b && tokens.at(at) == "else" && !failure.expects(Rule::kw_else) {
-        return Some(
-            error(
-                tokens.span(at, at + 1),
-                "this `else` has no `if … then` before it",
-            )
-            .help(form),
-        );
+        return Some(error(tokens.span(at, at + 1), "this `else` has no `if … then` before it").help(form));
     }
-    let missing = match (
-        failure.expects(Rule::kw_then),
-        failure.expects(Rule::kw_else),
-    ) {
+    let missing = match (failure.expects(Rule::kw_then), failure.expects(Rule::kw_else)) {
         (true, _) => "then",
         (_, true) => "else",
         _ => return None,
@@ -273,18 +245,10 @@ fn conditional(tokens: &Tokens, failure: &Failure) -> Option<Diagnostic> {
         _ => false,
     })?;
     let adjacent = at < b && tokens.begins_value(at) && tokens.ends_value(at - 1);
-    if adjacent
-        && !matches!(tokens.at(at), "if" | "not")
-        && missing == "else"
-        && has_else(tokens, at, b)
-    {
+    if adjacent && !matches!(tokens.at(at), "if" | "not") && missing == "else" && has_else(tokens, at, b) {
         return None;
     }
-    let mut diagnostic = error(
-        tokens.span(origin, origin + 1),
-        format!("this `if` has no `{missing}`"),
-    )
-    .help(form);
+    let mut diagnostic = error(tokens.span(origin, origin + 1), format!("this `if` has no `{missing}`")).help(form);
     if at < b {
         let text = format!("expected `{missing}` here");
         diagnostic = diagnostic.label(tokens.span(at, at + 1), text);
@@ -298,9 +262,7 @@ fn has_else(tokens: &Tokens, from: usize, to: usize) -> bool {
 
 /// A comma missing between two values.
 fn comma(tokens: &Tokens, failure: &Failure) -> Option<Diagnostic> {
-    let &Failure {
-        piece, a, b, at, ..
-    } = failure;
+    let &Failure { piece, a, b, at, .. } = failure;
     if at >= b || at == a || !tokens.ends_value(at - 1) || !tokens.begins_value(at) {
         return None;
     }
@@ -311,9 +273,7 @@ fn comma(tokens: &Tokens, failure: &Failure) -> Option<Diagnostic> {
     };
     if piece == Piece::Step && tokens.at(at - 1) == "where" && tokens.at(at - 2) == "," {
         let here = tokens.span(at - 2, at - 1);
-        return Some(
-            error(here, "no `,` goes before `where`").fix("remove it", vec![(here, String::new())]),
-        );
+        return Some(error(here, "no `,` goes before `where`").fix("remove it", vec![(here, String::new())]));
     }
     let colon = || {
         let (title, edits) = insert("add a colon", ":");
@@ -349,8 +309,7 @@ fn comma(tokens: &Tokens, failure: &Failure) -> Option<Diagnostic> {
         let prefix = tokens.span(at - 1, at);
         let message = format!("strings do not take the prefix `{}`", shown(tokens, at - 1));
         return Some(
-            error(prefix, message)
-                .help("join strings with `+`: `\"Make \" + text(target) + \" from \" + question`"),
+            error(prefix, message).help("join strings with `+`: `\"Make \" + text(target) + \" from \" + question`"),
         );
     }
     Some(
@@ -398,10 +357,11 @@ fn shape(tokens: &Tokens, failure: &Failure) -> Option<Diagnostic> {
             error(here, "values are not indexed with brackets")
                 .help("`pick(x, G, index)` selects; a bracket after a call names axes, as in `[G: 8, T: ..64]`"),
         ),
-":" if inside.is_some_and(|o| tokens.at(o) == "[" && !tokens.ends_value(o - 1)) => Some(
-            error(here, "list elements cannot have labels")
-                .help("start a conversation with `chat(question, system: \"…\")`, and continue it with `chat(roll, text)`"),
-        ),
+        ":" if inside.is_some_and(|o| tokens.at(o) == "[" && !tokens.ends_value(o - 1)) => {
+            Some(error(here, "list elements cannot have labels").help(
+                "start a conversation with `chat(question, system: \"…\")`, and continue it with `chat(roll, text)`",
+            ))
+        }
         "(" if at >= 2 && tokens.at(at - 2) == "." => Some(
             error(here, format!("`.{}` is a member, not a function", shown(tokens, at - 1)))
                 .help("functions take the value as an argument, as in `mean(x, T)`"),
@@ -409,19 +369,22 @@ fn shape(tokens: &Tokens, failure: &Failure) -> Option<Diagnostic> {
         "." if number(at + 1) && !tokens.ends_value(at - 1) => {
             Some(error(here, "a number begins with a digit, as in `0.5`"))
         }
-        "," if inside.is_some_and(|o| tokens.at(o) == "(" && !tokens.is_name(o - 1)) => Some(
-            error(here, "parentheses hold one value")
-                .help("a list goes in brackets, as in `[B, G]`"),
-        ),
+        "," if inside.is_some_and(|o| tokens.at(o) == "(" && !tokens.is_name(o - 1)) => {
+            Some(error(here, "parentheses hold one value").help("a list goes in brackets, as in `[B, G]`"))
+        }
         ".." if inside.is_some_and(|o| tokens.at(o) == "[" && tokens.ends_value(o - 1)) => Some(
             error(here, "the length of an axis is `n` or at most `..n`")
                 .help("as in `[G: 8, T: ..64]`; `min_tokens:` sets the minimum length of a response"),
         ),
-        "=" if failure.piece == Piece::Expression => Some(
-            error(here, "a name cannot be bound inside an expression").help("`==` compares"),
-        ),
+        "=" if failure.piece == Piece::Expression => {
+            Some(error(here, "a name cannot be bound inside an expression").help("`==` compares"))
+        }
         ";" | "{" | "}" | ")" | "]" => None,
-        _ if is_mark(tokens, at) && is_mark(tokens, at - 1) && is_infix(tokens.at(at)) && is_infix(tokens.at(at - 1)) => {
+        _ if is_mark(tokens, at)
+            && is_mark(tokens, at - 1)
+            && is_infix(tokens.at(at))
+            && is_infix(tokens.at(at - 1)) =>
+        {
             let (one, two) = (tokens.at(at - 1), tokens.at(at));
             let message = format!("a value is missing between `{one}` and `{two}`");
             Some(error(here, message))
@@ -431,10 +394,7 @@ fn shape(tokens: &Tokens, failure: &Failure) -> Option<Diagnostic> {
 }
 
 fn is_infix(mark: &str) -> bool {
-    matches!(
-        mark,
-        "+" | "-" | "*" | "/" | "%" | "^" | "==" | "!=" | "<" | "<=" | ">" | ">="
-    )
+    matches!(mark, "+" | "-" | "*" | "/" | "%" | "^" | "==" | "!=" | "<" | "<=" | ">" | ">=")
 }
 
 /// A line that begins as in another language.
@@ -448,14 +408,10 @@ pub(crate) fn foreign_opening(tokens: &Tokens, a: usize) -> Option<Diagnostic> {
         return Some(diagnostic);
     }
     let (message, help) = match word {
-        "def" | "function" | "func" => (
-            format!("`{word}` is written `fn`"),
-            "as in `fn half(x: float[..]) -> float[..] = x / 2`",
-        ),
-        "import" | "from" => (
-            format!("`{word}` is written `use`"),
-            "as in `use std.kl { k1, k3 }`",
-        ),
+        "def" | "function" | "func" => {
+            (format!("`{word}` is written `fn`"), "as in `fn half(x: float[..]) -> float[..] = x / 2`")
+        }
+        "import" | "from" => (format!("`{word}` is written `use`"), "as in `use std.kl { k1, k3 }`"),
         "for" | "while" => (
             format!("there is no `{word}`: a program has no loops"),
             "`step over d[B: 8], iterations: 60 { … }` is one iteration; operations work on whole axes",
@@ -468,14 +424,10 @@ pub(crate) fn foreign_opening(tokens: &Tokens, a: usize) -> Option<Diagnostic> {
             "`if` is not a statement".to_string(),
             "it is an expression: `x = if c then a else b`; to train conditionally, use `rows D = B where c`, then `train m over D { … }`",
         ),
-        "assert" => (
-            "there is no `assert`".to_string(),
-            "restrict a `param` with a range, as in `param batch: int in 1.. = 8`",
-        ),
-        "print" => (
-            "there is no `print`".to_string(),
-            "`log name: value` reports a number",
-        ),
+        "assert" => {
+            ("there is no `assert`".to_string(), "restrict a `param` with a range, as in `param batch: int in 1.. = 8`")
+        }
+        "print" => ("there is no `print`".to_string(), "`log name: value` reports a number"),
         "return" => (
             "`return` belongs in a `fn`".to_string(),
             "as in `fn half(x: float[..]) -> float[..] { y = x / 2; return y }`",
@@ -494,8 +446,7 @@ pub(crate) fn unknown_item(tokens: &Tokens, a: usize, b: usize) -> Diagnostic {
     let here = tokens.span(a, a + 1);
     let statement = STATEMENTS.contains(&word) || (tokens.is_name(a) && tokens.at(a + 1) == "=");
     if let Some(similar) = near(word, &ITEMS).filter(|_| tokens.at(a + 1) != "=") {
-        let d = error(here, format!("`{word}` does not start a declaration"))
-            .help(format!("similar: `{similar}`"));
+        let d = error(here, format!("`{word}` does not start a declaration")).help(format!("similar: `{similar}`"));
         // A name or a file follows the word that begins an item.
         return if tokens.is_name(a + 1) || tokens.at(a + 1).starts_with('"') {
             d.fix(format!("write `{similar}`"), vec![(here, similar.into())])
@@ -504,36 +455,29 @@ pub(crate) fn unknown_item(tokens: &Tokens, a: usize, b: usize) -> Diagnostic {
         };
     }
     if matches!(word, ")" | "]" | "}") {
-        return error(here, format!("this `{word}` closes nothing"))
-            .fix("remove it", vec![(here, String::new())]);
+        return error(here, format!("this `{word}` closes nothing")).fix("remove it", vec![(here, String::new())]);
     }
     if statement {
         let what = match tokens.at(a + 1) {
             "=" => "a binding".to_string(),
             _ => format!("`{word}`"),
         };
-        return error(here, format!("{what} belongs in a block, not outside")).help(
-            "as in `step over d[B: 8], iterations: 60 { … }`; outside, a `param` names a value",
-        );
+        return error(here, format!("{what} belongs in a block, not outside"))
+            .help("as in `step over d[B: 8], iterations: 60 { … }`; outside, a `param` names a value");
     }
     if ITEMS.contains(&word) {
         let help = match word {
             "step" => Piece::Step.example(),
             "eval" => Piece::Eval.example(),
-            _ => {
-                "a declaration starts with a keyword and a name, as in `model policy = causal(base)`"
-            }
+            _ => "a declaration starts with a keyword and a name, as in `model policy = causal(base)`",
         };
         return error(here, format!("this `{word}` is not complete")).help(help);
     }
     if let Some(diagnostic) = lexical(tokens, &whole(a, b)) {
         return diagnostic;
     }
-    error(
-        here,
-        format!("`{}` does not start a declaration", shown(tokens, a)),
-    )
-    .help("declarations start with `use param data model reward state fn step eval place`")
+    error(here, format!("`{}` does not start a declaration", shown(tokens, a)))
+        .help("declarations start with `use param data model reward state fn step eval place`")
 }
 
 /// A line in a block that begins no statement.
@@ -544,8 +488,7 @@ pub(crate) fn unknown_statement(tokens: &Tokens, a: usize, b: usize) -> Diagnost
         return diagnostic;
     }
     if matches!(word, ")" | "]" | "}") {
-        return error(here, format!("this `{word}` closes nothing"))
-            .fix("remove it", vec![(here, String::new())]);
+        return error(here, format!("this `{word}` closes nothing")).fix("remove it", vec![(here, String::new())]);
     }
     if STATEMENTS.contains(&word) && a + 1 < b + 1 {
         let piece = match word {
@@ -564,8 +507,7 @@ pub(crate) fn unknown_statement(tokens: &Tokens, a: usize, b: usize) -> Diagnost
         return error(here, format!("this `{word}` is not complete")).help(piece.example());
     }
     if ITEMS.contains(&word) && tokens.is_name(a + 1) && b > a + 1 {
-        return error(here, format!("`{word}` belongs outside blocks"))
-            .help("move it above the `step`");
+        return error(here, format!("`{word}` belongs outside blocks")).help("move it above the `step`");
     }
     if matches!(word, "maximize" | "maximise" | "max") && tokens.is_word(a) && b > a + 1 {
         return error(here, "there is no `maximize`: a loss is always minimized")
@@ -599,22 +541,13 @@ pub(crate) fn unknown_statement(tokens: &Tokens, a: usize, b: usize) -> Diagnost
         _ => {}
     }
     if tokens.is_name(a) && tokens.begins_value(a + 1) && b > a + 1 {
-        return error(
-            tokens.span(a + 1, a + 2),
-            format!("expected `=` after the name `{word}`"),
-        )
-        .help("a statement is `name = …` or begins with `rows train minimize log next`");
+        return error(tokens.span(a + 1, a + 2), format!("expected `=` after the name `{word}`"))
+            .help("a statement is `name = …` or begins with `rows train minimize log next`");
     }
     error(tokens.span(a, b), "this value has no name and no effect")
         .help("bind it, as in `x = …`, or report it with `log name: …`")
 }
 
 fn whole(a: usize, b: usize) -> Failure {
-    Failure {
-        piece: Piece::Bind,
-        a,
-        b,
-        at: b,
-        expected: vec![],
-    }
+    Failure { piece: Piece::Bind, a, b, at: b, expected: vec![] }
 }

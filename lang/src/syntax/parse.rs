@@ -58,15 +58,10 @@ pub fn parse_expression(file: FileId, text: &str) -> (ast::Expr, Vec<Diagnostic>
     let end = tokens.code.len();
     let expr = if end == 0 {
         let span = Span::new(file, 0, text.len());
-        reader.report(
-            Diagnostic::error("E001", span, "expected an expression")
-                .help("as in `mean(x, T) + 1`"),
-        );
+        reader.report(Diagnostic::error("E001", span, "expected an expression").help("as in `mean(x, T) + 1`"));
         None
     } else {
-        reader.piece(Piece::Expression, 0, end, |builder, pair| {
-            builder.value(pair)
-        })
+        reader.piece(Piece::Expression, 0, end, |builder, pair| builder.value(pair))
     };
     let expr = expr.unwrap_or_else(|| reader.bad(tokens.span(0, end)));
     (expr, reader.into_diagnostics())
@@ -83,12 +78,7 @@ pub(crate) enum Node {
         bind: bool,
     },
     /// `head { body }`
-    Block {
-        a: usize,
-        open: usize,
-        body: Vec<Node>,
-        close: usize,
-    },
+    Block { a: usize, open: usize, body: Vec<Node>, close: usize },
     /// Did not parse.
     Verbatim { a: usize, b: usize },
 }
@@ -126,31 +116,13 @@ pub(crate) fn parse_with_layout(file: FileId, text: &str) -> Parsed<'_> {
     let exprs = reader.ids.get();
     let diagnostics = reader.into_diagnostics();
     let doc = doc_lines(&tokens, CommentKind::Module, 0, text.len()).unwrap_or_default();
-    let file = ast::File {
-        id: file,
-        doc,
-        items,
-        comments: tokens.comments.clone(),
-        exprs,
-    };
-    Parsed {
-        file,
-        diagnostics,
-        tokens,
-        nodes,
-    }
+    let file = ast::File { id: file, doc, items, comments: tokens.comments.clone(), exprs };
+    Parsed { file, diagnostics, tokens, nodes }
 }
 
 /// The comments of one kind that stand alone on their lines in `lo..hi`, one space taken from each.
-pub(crate) fn doc_lines(
-    tokens: &Tokens,
-    kind: CommentKind,
-    lo: usize,
-    hi: usize,
-) -> Option<String> {
-    let from = tokens
-        .comments
-        .partition_point(|c| (c.span.lo as usize) < lo);
+pub(crate) fn doc_lines(tokens: &Tokens, kind: CommentKind, lo: usize, hi: usize) -> Option<String> {
+    let from = tokens.comments.partition_point(|c| (c.span.lo as usize) < lo);
     let lines: Vec<&str> = tokens.comments[from..]
         .iter()
         .zip(&tokens.comment_line_start[from..])
@@ -170,11 +142,7 @@ pub(crate) struct Reader<'a, 't> {
 
 impl<'a, 't> Reader<'a, 't> {
     pub fn new(tokens: &'a Tokens<'t>) -> Self {
-        let reader = Reader {
-            tokens,
-            ids: Cell::new(0),
-            diagnostics: RefCell::new(vec![]),
-        };
+        let reader = Reader { tokens, ids: Cell::new(0), diagnostics: RefCell::new(vec![]) };
         reader.hash_comments();
         reader.divisions();
         reader
@@ -208,23 +176,15 @@ impl<'a, 't> Reader<'a, 't> {
 
     /// `x = r // 3`: a number alone behind code was to divide.
     fn divisions(&self) {
-        let comments = self
-            .tokens
-            .comments
-            .iter()
-            .zip(&self.tokens.comment_line_start);
+        let comments = self.tokens.comments.iter().zip(&self.tokens.comment_line_start);
         for (c, alone) in comments {
             let number = c.text.trim().trim_end_matches(')').parse::<f64>().is_ok();
             if c.kind != CommentKind::Line || *alone || !number {
                 continue;
             }
             self.report(
-                Diagnostic::error(
-                    "E001",
-                    c.span,
-                    "`//` begins a comment, so nothing is divided here",
-                )
-                .help("`a / b` divides, `floor(a / b)` rounds down"),
+                Diagnostic::error("E001", c.span, "`//` begins a comment, so nothing is divided here")
+                    .help("`a / b` divides, `floor(a / b)` rounds down"),
             );
         }
     }
@@ -249,11 +209,7 @@ impl<'a, 't> Reader<'a, 't> {
     pub fn bad(&self, span: Span) -> ast::Expr {
         let id = self.ids.get();
         self.ids.set(id + 1);
-        ast::Expr {
-            id: ast::ExprId(id),
-            span,
-            kind: ExprKind::Bad,
-        }
+        ast::Expr { id: ast::ExprId(id), span, kind: ExprKind::Bad }
     }
 
     /// Parses the tokens `a..b` as one piece and builds its node; a failure is reported.
@@ -280,13 +236,8 @@ impl<'a, 't> Reader<'a, 't> {
         let offset = range.start;
         match Grammar::parse(piece.rule(), &tokens.text[range]) {
             Ok(mut pairs) => {
-                let builder = Builder {
-                    tokens,
-                    offset,
-                    ids: &self.ids,
-                    diagnostics: &self.diagnostics,
-                    depth: Cell::new(0),
-                };
+                let builder =
+                    Builder { tokens, offset, ids: &self.ids, diagnostics: &self.diagnostics, depth: Cell::new(0) };
                 pairs.next().map(|pair| build(&builder, pair))
             }
             Err(error) => {
@@ -297,13 +248,7 @@ impl<'a, 't> Reader<'a, 't> {
                     pest::error::ErrorVariant::ParsingError { positives, .. } => positives,
                     pest::error::ErrorVariant::CustomError { .. } => vec![],
                 };
-                let failure = Failure {
-                    piece,
-                    a,
-                    b,
-                    at: tokens.index_at(at).clamp(a, b),
-                    expected,
-                };
+                let failure = Failure { piece, a, b, at: tokens.index_at(at).clamp(a, b), expected };
                 self.report(explain(tokens, &failure));
                 None
             }
@@ -353,11 +298,7 @@ impl<'a, 't> Reader<'a, 't> {
     ) -> Option<T> {
         let span = self.tokens.span(a, b);
         let text = &self.tokens.text[span.range()];
-        let place = memo::Origin {
-            file: span.file,
-            lo: span.lo as usize,
-            id: self.ids.get(),
-        };
+        let place = memo::Origin { file: span.file, lo: span.lo as usize, id: self.ids.get() };
         if let Some((found, ids)) = memo::recall(piece, text, place)
             && let Some(found) = known(found)
         {

@@ -43,11 +43,10 @@ fn method(tokens: &Tokens, at: usize) -> Diagnostic {
             error(here, format!("`.{name}()` has no meaning here"))
                 .help("values need no conversion or transfer between devices")
         }
-        "view" | "reshape" | "unsqueeze" | "squeeze" | "expand" | "repeat" | "permute" => error(
-            here,
-            format!("`.{name}()` does not exist: axes have names and are never reshaped"),
-        )
-        .help("values are broadcast by axis name"),
+        "view" | "reshape" | "unsqueeze" | "squeeze" | "expand" | "repeat" | "permute" => {
+            error(here, format!("`.{name}()` does not exist: axes have names and are never reshaped"))
+                .help("values are broadcast by axis name")
+        }
         "pow" => error(here, "`x.pow(2)` is written `x ^ 2`"),
         _ if matches!(Builtin::named(name), Some(Builtin::Reduce(_))) => {
             error(here, format!("`x.{name}()` is written `{name}(x)`"))
@@ -64,10 +63,7 @@ fn method(tokens: &Tokens, at: usize) -> Diagnostic {
 /// `lp = logp(policy, roll) loss = …`
 fn second_statement(tokens: &Tokens, failure: &Failure) -> Option<Diagnostic> {
     let &Failure { piece, a, at, .. } = failure;
-    if !matches!(
-        piece,
-        Piece::Bind | Piece::Minimize | Piece::Next | Piece::Log
-    ) {
+    if !matches!(piece, Piece::Bind | Piece::Minimize | Piece::Next | Piece::Log) {
         return None;
     }
     let depth = (a..at).fold(0i32, |depth, i| match tokens.at(i) {
@@ -83,11 +79,8 @@ fn second_statement(tokens: &Tokens, failure: &Failure) -> Option<Diagnostic> {
     let gap = Span::new(tokens.file, tokens.code[at - 1].hi, tokens.code[at].lo);
     let indent = " ".repeat(tokens.code[at].indent);
     Some(
-        error(
-            tokens.span(at, at + 2),
-            format!("`{name} =` begins a second statement on this line"),
-        )
-        .fix("begin a new line", vec![(gap, format!("\n{indent}"))]),
+        error(tokens.span(at, at + 2), format!("`{name} =` begins a second statement on this line"))
+            .fix("begin a new line", vec![(gap, format!("\n{indent}"))]),
     )
 }
 
@@ -104,18 +97,12 @@ pub(crate) fn index(tokens: &Tokens, failure: &Failure) -> Option<Diagnostic> {
             _ => {}
         }
     }
-    let bracket = open
-        .last()
-        .copied()
-        .filter(|i| tokens.at(*i) == "[" && *i > a)?;
+    let bracket = open.last().copied().filter(|i| tokens.at(*i) == "[" && *i > a)?;
     if !tokens.ends_value(bracket - 1) {
         return None;
     }
     let inside = bracket + 1;
-    let number = tokens
-        .code
-        .get(inside)
-        .is_some_and(|t| t.kind == TokenKind::Number);
+    let number = tokens.code.get(inside).is_some_and(|t| t.kind == TokenKind::Number);
     let slice = matches!(tokens.at(inside), ":" | "-" | "...");
     // Behind a name there are no axes at all.
     let behind_name = tokens.is_name(bracket - 1) && bracket == at;
@@ -123,17 +110,10 @@ pub(crate) fn index(tokens: &Tokens, failure: &Failure) -> Option<Diagnostic> {
         return None;
     }
     let close = (inside..b).find(|i| tokens.at(*i) == "]" || tokens.begins_line(*i));
-    let end = close
-        .filter(|i| tokens.at(*i) == "]")
-        .map_or(bracket + 1, |i| i + 1);
+    let end = close.filter(|i| tokens.at(*i) == "]").map_or(bracket + 1, |i| i + 1);
     Some(
-        error(
-            tokens.span(bracket, end),
-            "values are not indexed with brackets",
-        )
-        .help(
-            "`pick(x, G, index)` selects along an axis, `first(x, T)` and `last(x, T)` at the ends",
-        ),
+        error(tokens.span(bracket, end), "values are not indexed with brackets")
+            .help("`pick(x, G, index)` selects along an axis, `first(x, T)` and `last(x, T)` at the ends"),
     )
 }
 
@@ -142,26 +122,19 @@ pub(crate) fn import(tokens: &Tokens, a: usize) -> Option<Diagnostic> {
     if tokens.at(a) != "from" {
         return None;
     }
-    let end = (a + 1..tokens.code.len())
-        .find(|i| tokens.begins_line(*i))
-        .unwrap_or(tokens.code.len());
+    let end = (a + 1..tokens.code.len()).find(|i| tokens.begins_line(*i)).unwrap_or(tokens.code.len());
     let import = (a + 1..end).find(|i| tokens.at(*i) == "import")?;
     let plain = |i: usize| tokens.is_name(i) || matches!(tokens.at(i), "." | ",");
     let path: String = (a + 1..import).map(|i| tokens.at(i)).collect();
     if path.is_empty() || import + 1 >= end || !(a + 1..end).all(plain) {
         return None;
     }
-    let names: Vec<&str> = (import + 1..end)
-        .filter(|i| tokens.is_name(*i))
-        .map(|i| tokens.at(i))
-        .collect();
+    let names: Vec<&str> = (import + 1..end).filter(|i| tokens.is_name(*i)).map(|i| tokens.at(i)).collect();
     let names = names.join(", ");
     let whole = tokens.span(a, end);
     Some(
-        error(whole, "`from … import …` is written `use … { … }`").fix(
-            format!("write `use {path} {{ {names} }}`"),
-            vec![(whole, format!("use {path} {{ {names} }}"))],
-        ),
+        error(whole, "`from … import …` is written `use … { … }`")
+            .fix(format!("write `use {path} {{ {names} }}`"), vec![(whole, format!("use {path} {{ {names} }}"))]),
     )
 }
 
@@ -176,8 +149,5 @@ pub(super) fn single_quotes(tokens: &Tokens, here: Span) -> Diagnostic {
     }
     let close = here.hi as usize + inside.len();
     let quote = |lo: usize| (Span::new(here.file, lo, lo + 1), "\"".to_string());
-    d.fix(
-        "write double quotes",
-        vec![quote(here.lo as usize), quote(close)],
-    )
+    d.fix("write double quotes", vec![quote(here.lo as usize), quote(close)])
 }

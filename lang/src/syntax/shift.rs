@@ -157,23 +157,13 @@ impl Shift for StmtKind {
                 name.shift(to);
                 value.shift(to);
             }
-            StmtKind::Rows {
-                name,
-                of,
-                cond,
-                options,
-            } => {
+            StmtKind::Rows { name, of, cond, options } => {
                 name.shift(to);
                 of.shift(to);
                 cond.shift(to);
                 options.shift(to);
             }
-            StmtKind::Train {
-                model,
-                over,
-                options,
-                body,
-            } => {
+            StmtKind::Train { model, over, options, body } => {
                 model.shift(to);
                 over.shift(to);
                 options.shift(to);
@@ -201,21 +191,12 @@ impl Shift for ExprKind {
                 member.shift(to);
             }
             ExprKind::Unary { operand, .. } => operand.shift(to),
-            ExprKind::Binary {
-                op_span,
-                left,
-                right,
-                ..
-            } => {
+            ExprKind::Binary { op_span, left, right, .. } => {
                 op_span.shift(to);
                 left.shift(to);
                 right.shift(to);
             }
-            ExprKind::If {
-                cond,
-                then,
-                otherwise,
-            } => {
+            ExprKind::If { cond, then, otherwise } => {
                 cond.shift(to);
                 then.shift(to);
                 otherwise.shift(to);

@@ -6,17 +6,16 @@
 use super::tokens::Tokens;
 
 /// Words that begin an item.
-pub(crate) const ITEMS: [&str; 11] = [
-    "use", "param", "data", "model", "reward", "env", "state", "fn", "step", "eval", "place",
-];
+pub(crate) const ITEMS: [&str; 11] =
+    ["use", "param", "data", "model", "reward", "env", "state", "fn", "step", "eval", "place"];
 
 /// Words that begin a statement, beside `name = …`.
 pub(crate) const STATEMENTS: [&str; 6] = ["rows", "train", "minimize", "log", "next", "return"];
 
 /// Openings of other languages: they begin a piece of their own, so that the message is about them.
 pub(crate) const FOREIGN: [&str; 17] = [
-    "def", "class", "import", "from", "for", "while", "let", "const", "var", "function", "func",
-    "lambda", "return", "with", "try", "print", "assert",
+    "def", "class", "import", "from", "for", "while", "let", "const", "var", "function", "func", "lambda", "return",
+    "with", "try", "print", "assert",
 ];
 
 /// How a statement begins.
@@ -84,10 +83,9 @@ pub(crate) fn opening(tokens: &Tokens, i: usize) -> Option<Opening> {
         return Some(Opening::Bind);
     }
     let next_is_name = tokens.is_name(i + 1);
-    let another_follows = tokens.begins_line(i + 1)
-        && (tokens.at(i + 2) == "=" || STATEMENTS.contains(&tokens.at(i + 1)));
-    let value_follows = (tokens.begins_value(i + 1) && !another_follows)
-        || matches!(tokens.at(i + 1), "(" | "[" | "-");
+    let another_follows =
+        tokens.begins_line(i + 1) && (tokens.at(i + 2) == "=" || STATEMENTS.contains(&tokens.at(i + 1)));
+    let value_follows = (tokens.begins_value(i + 1) && !another_follows) || matches!(tokens.at(i + 1), "(" | "[" | "-");
     match tokens.at(i) {
         "rows" if next_is_name => Some(Opening::Rows),
         "train" if next_is_name => Some(Opening::Train),
@@ -104,15 +102,12 @@ pub(crate) fn statement_starts(tokens: &Tokens, i: usize) -> bool {
     if !tokens.begins_line(i) {
         return false;
     }
-    let named_above =
-        i > 0 && tokens.begins_line(i - 1) && matches!(tokens.at(i - 1), "rows" | "next");
+    let named_above = i > 0 && tokens.begins_line(i - 1) && matches!(tokens.at(i - 1), "rows" | "next");
     match opening(tokens, i) {
         Some(Opening::Bind) if named_above => false,
         None => false,
         // `minimize (x)` on a line of its own could go on with what is above.
-        Some(Opening::Minimize | Opening::Return)
-            if matches!(tokens.at(i + 1), "(" | "-" | "[") =>
-        {
+        Some(Opening::Minimize | Opening::Return) if matches!(tokens.at(i + 1), "(" | "-" | "[") => {
             i == 0 || tokens.ends_value(i - 1) || matches!(tokens.at(i - 1), "{" | ";")
         }
         Some(_) => true,
@@ -122,8 +117,7 @@ pub(crate) fn statement_starts(tokens: &Tokens, i: usize) -> bool {
 /// Whether token `i` begins a line that cannot continue the piece that began at `first`.
 fn cannot_continue(tokens: &Tokens, first: usize, i: usize) -> bool {
     let word = tokens.at(i);
-    let lone_keyword = i == first + 1
-        && (STATEMENTS.contains(&tokens.at(first)) || ITEMS.contains(&tokens.at(first)));
+    let lone_keyword = i == first + 1 && (STATEMENTS.contains(&tokens.at(first)) || ITEMS.contains(&tokens.at(first)));
     let closer = matches!(word, ")" | "]" | "}");
     tokens.begins_line(i)
         && (closer || (tokens.begins_value(i) && word != "{"))

@@ -53,16 +53,9 @@ impl<'t> Tokens<'t> {
 
     /// Scans the part of a text that begins with a line and ends with one.
     pub fn part(file: FileId, text: &'t str, part: Range<usize>) -> Self {
-        let mut tokens = Tokens {
-            file,
-            text,
-            code: vec![],
-            comments: vec![],
-            comment_line_start: vec![],
-        };
+        let mut tokens = Tokens { file, text, code: vec![], comments: vec![], comment_line_start: vec![] };
         let (mut end, mut indent) = (part.start, 0);
-        let pairs = Grammar::parse(Rule::tokens, &text[part.clone()])
-            .expect("the rule `tokens` matches any text");
+        let pairs = Grammar::parse(Rule::tokens, &text[part.clone()]).expect("the rule `tokens` matches any text");
         // Whether the line holds nothing yet but `;`, which the printer leaves out.
         let mut bare = true;
         for pair in pairs.flat_map(|all| all.into_inner()) {
@@ -93,13 +86,7 @@ impl<'t> Tokens<'t> {
                 continue;
             };
             bare &= &text[lo..hi] == ";";
-            tokens.code.push(Token {
-                kind,
-                lo,
-                hi,
-                line_start,
-                indent,
-            });
+            tokens.code.push(Token { kind, lo, hi, line_start, indent });
         }
         tokens
     }
@@ -176,10 +163,7 @@ impl<'t> Tokens<'t> {
 
 /// Words that cannot be names.
 pub(crate) fn is_hard(word: &str) -> bool {
-    matches!(
-        word,
-        "if" | "then" | "else" | "and" | "or" | "not" | "true" | "false"
-    )
+    matches!(word, "if" | "then" | "else" | "and" | "or" | "not" | "true" | "false")
 }
 
 fn comment(file: FileId, lo: usize, text: &str) -> Comment {
@@ -191,9 +175,5 @@ fn comment(file: FileId, lo: usize, text: &str) -> Comment {
     } else {
         (CommentKind::Line, if text.starts_with('#') { 1 } else { 2 })
     };
-    Comment {
-        span: Span::new(file, lo, lo + text.len()),
-        kind,
-        text: text[marker..].to_string(),
-    }
+    Comment { span: Span::new(file, lo, lo + text.len()), kind, text: text[marker..].to_string() }
 }

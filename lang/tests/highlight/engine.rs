@@ -31,10 +31,7 @@ impl Grammar {
     /// The scopes of every byte of a text, innermost last, joined by spaces.
     pub fn scopes(&self, text: &str) -> Vec<String> {
         let mut scopes = vec![];
-        let mut stack = vec![Open {
-            rule: &self.json,
-            scope: None,
-        }];
+        let mut stack = vec![Open { rule: &self.json, scope: None }];
         for line in text.split_inclusive('\n') {
             self.line(line, &mut stack, &mut scopes);
         }
@@ -75,11 +72,7 @@ impl Grammar {
                 Some(rule) => {
                     let scope = rule["name"].as_str();
                     let is_begin = rule["begin"].is_string();
-                    let captures = if is_begin {
-                        &rule["beginCaptures"]
-                    } else {
-                        &rule["captures"]
-                    };
+                    let captures = if is_begin { &rule["beginCaptures"] } else { &rule["captures"] };
                     paint(scopes, base, &region, stack, captures, scope);
                     fill(scopes, base + hi, stack, scope);
                     if is_begin {
@@ -104,9 +97,7 @@ impl Grammar {
         if !line.is_char_boundary(from) {
             return None;
         }
-        regex
-            .search_with_param(line, from, to, options, Some(&mut region), param)
-            .ok()??;
+        regex.search_with_param(line, from, to, options, Some(&mut region), param).ok()??;
         Some(region)
     }
 
@@ -120,11 +111,7 @@ impl Grammar {
             };
             let named = &self.json["repository"][include.trim_start_matches('#')];
             let is_rule = named["match"].is_string() || named["begin"].is_string();
-            if is_rule {
-                rules.push(named)
-            } else {
-                rules.extend(self.rules(&named["patterns"]))
-            }
+            if is_rule { rules.push(named) } else { rules.extend(self.rules(&named["patterns"])) }
         }
         rules
     }
@@ -145,14 +132,7 @@ fn fill(scopes: &mut Vec<String>, to: usize, stack: &[Open], own: Option<&str>) 
 }
 
 /// The scopes of a match with its captures, in order.
-fn paint(
-    scopes: &mut Vec<String>,
-    base: usize,
-    region: &Region,
-    stack: &[Open],
-    captures: &Value,
-    own: Option<&str>,
-) {
+fn paint(scopes: &mut Vec<String>, base: usize, region: &Region, stack: &[Open], captures: &Value, own: Option<&str>) {
     for i in 0..region.len() {
         let Some((lo, hi)) = region.pos(i) else {
             continue;

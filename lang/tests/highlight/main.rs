@@ -50,28 +50,20 @@ fn scope(text: &str, word: &str) -> String {
     let (at, _) = whole.unwrap_or_else(|| panic!("`{word}` is in the text"));
     let scopes = grammar().scopes(text);
     let of = &scopes[at..at + word.len()];
-    assert!(
-        of.iter().all(|s| s == &of[0]),
-        "`{word}` has one colour: {of:?}"
-    );
+    assert!(of.iter().all(|s| s == &of[0]), "`{word}` has one colour: {of:?}");
     of[0].clone()
 }
 
 fn expect(text: &str, word: &str, wanted: &str) {
     let found = scope(text, word);
     let innermost = found.split(' ').next_back().unwrap_or_default();
-    assert!(
-        innermost.starts_with(wanted),
-        "`{word}` in `{text}` is `{found}`, not `{wanted}`"
-    );
+    assert!(innermost.starts_with(wanted), "`{word}` in `{text}` is `{found}`, not `{wanted}`");
 }
 
 /// The words that the parser's grammar names as keywords.
 fn keywords() -> BTreeSet<String> {
     let rules = PEST.lines().filter(|l| l.starts_with("kw_"));
-    let mut words: BTreeSet<String> = rules
-        .filter_map(|l| Some(l.split('"').nth(1)?.to_string()))
-        .collect();
+    let mut words: BTreeSet<String> = rules.filter_map(|l| Some(l.split('"').nth(1)?.to_string())).collect();
     let hard = ["and", "or", "not", "true", "false"];
     words.extend(hard.map(String::from));
     words
@@ -84,10 +76,7 @@ fn every_keyword_is_one_in_its_place() {
     for word in all {
         let found = scope(KEYWORDS, &word);
         let wanted = ["keyword.", "constant.language"];
-        assert!(
-            wanted.iter().any(|w| found.starts_with(w)),
-            "`{word}` is `{found}`"
-        );
+        assert!(wanted.iter().any(|w| found.starts_with(w)), "`{word}` is `{found}`");
     }
 }
 
@@ -96,33 +85,17 @@ fn every_built_in_name_has_its_colour() {
     for entry in entries() {
         let name = entry.name;
         match entry.chapter {
-            Chapter::Operator => expect(
-                &format!("  x = {name}(y)"),
-                name,
-                "support.function.builtin",
-            ),
+            Chapter::Operator => expect(&format!("  x = {name}(y)"), name, "support.function.builtin"),
             Chapter::Verb if name.starts_with('.') => {
-                expect(
-                    &format!("  x = y{name}"),
-                    &name[1..],
-                    "variable.other.member",
-                );
+                expect(&format!("  x = y{name}"), &name[1..], "variable.other.member");
             }
             Chapter::Verb => expect(&format!("  x = {name}(y)"), name, "support.function.verb"),
             Chapter::Model | Chapter::Source => {
                 expect(&format!("model m = {name}(y)"), name, "support.class.kind");
             }
             Chapter::Type => {
-                expect(
-                    &format!("fn f(z: {name}) -> float = 1"),
-                    name,
-                    "support.type",
-                );
-                expect(
-                    &format!("fn f(z: float) -> {name} = 1"),
-                    name,
-                    "support.type",
-                );
+                expect(&format!("fn f(z: {name}) -> float = 1"), name, "support.type");
+                expect(&format!("fn f(z: float) -> {name} = 1"), name, "support.type");
             }
             Chapter::Item => expect(KEYWORDS, name, "keyword."),
             Chapter::Statement if name.starts_with("iteration") => {
@@ -135,16 +108,11 @@ fn every_built_in_name_has_its_colour() {
 
 #[test]
 fn a_word_out_of_its_place_is_a_name() {
-    for word in [
-        "train", "log", "next", "rows", "data", "model", "step", "in", "from", "over",
-    ] {
+    for word in ["train", "log", "next", "rows", "data", "model", "step", "in", "from", "over"] {
         let found = scope(&format!("  {word} = 1"), word);
         assert!(!found.contains("keyword"), "`{word} = 1`: {found}");
         let found = scope(&format!("  x = f({word}: 1)"), word);
-        assert!(
-            found.starts_with("variable.parameter"),
-            "`{word}: 1`: {found}"
-        );
+        assert!(found.starts_with("variable.parameter"), "`{word}: 1`: {found}");
         let found = scope(&format!("  x = y.{word}"), word);
         assert!(!found.contains("keyword"), "`y.{word}`: {found}");
     }
@@ -166,12 +134,7 @@ fn numbers_texts_comments_and_axes_have_their_colours() {
     expect("/// Half.", "Half", "comment.line.documentation");
     expect("//! About.", "About", "comment.line.documentation.module");
     expect("x = \"// no\" + 1", "1", "constant.numeric");
-    for text in [
-        "step over d[B: 4]",
-        "  x = mean(y, [A, B])",
-        "  x = mean(y, B)",
-        "fn f(x: float[.., B])",
-    ] {
+    for text in ["step over d[B: 4]", "  x = mean(y, [A, B])", "  x = mean(y, B)", "fn f(x: float[.., B])"] {
         expect(text, "B", "entity.name.type.axis");
     }
     assert!(scope("  x = mean(y, [A, B])", "B").starts_with("meta.axes"));
@@ -197,11 +160,7 @@ fn the_extension_is_valid_json_and_names_files_that_exist() {
     let package = read("package.json");
     read("language-configuration.json");
     let contributes = &package["contributes"];
-    for path in [
-        &package["main"],
-        &contributes["languages"][0]["configuration"],
-        &contributes["grammars"][0]["path"],
-    ] {
+    for path in [&package["main"], &contributes["languages"][0]["configuration"], &contributes["grammars"][0]["path"]] {
         let path = path.as_str().expect("a path");
         assert!(folder.join(path).is_file(), "{path}");
     }

@@ -65,9 +65,7 @@ fn a_call_offers_the_labels_that_are_not_given() {
 fn an_expression_offers_names_columns_and_operators_in_scope() {
     let offers = in_step("x = §");
     let offered = labels(&offers);
-    for name in [
-        "roll", "ref", "adv", "question", "answer", "batch", "half", "k3", "exp",
-    ] {
+    for name in ["roll", "ref", "adv", "question", "answer", "batch", "half", "k3", "exp"] {
         assert!(offered.contains(&name), "{name}: {offered:?}");
     }
     // Bound in `train`, in the function, and here.
@@ -81,10 +79,7 @@ fn an_expression_offers_names_columns_and_operators_in_scope() {
 #[test]
 fn a_function_that_is_not_imported_brings_its_import() {
     let offers = in_step("x = cli§");
-    let clipped = offers
-        .iter()
-        .find(|c| c.label == "clipped")
-        .expect("offered");
+    let clipped = offers.iter().find(|c| c.label == "clipped").expect("offered");
     assert!(clipped.also[0].1.contains("use std.ppo { clipped }"));
     let offers = in_step("x = §");
     let k1 = offers.iter().find(|c| c.label == "k1").expect("offered");
@@ -93,18 +88,9 @@ fn a_function_that_is_not_imported_brings_its_import() {
 
 #[test]
 fn a_member_of_a_rollout_is_offered_behind_its_point() {
-    assert_eq!(
-        labels(&in_step("x = roll.§")),
-        ["age", "finished", "logp", "text"]
-    );
-    assert_eq!(
-        labels(&in_step("x = roll.te§")),
-        ["age", "finished", "logp", "text"]
-    );
-    assert_eq!(
-        labels(&in_step("x = mean(roll.§")),
-        ["age", "finished", "logp", "text"]
-    );
+    assert_eq!(labels(&in_step("x = roll.§")), ["age", "finished", "logp", "text"]);
+    assert_eq!(labels(&in_step("x = roll.te§")), ["age", "finished", "logp", "text"]);
+    assert_eq!(labels(&in_step("x = mean(roll.§")), ["age", "finished", "logp", "text"]);
     assert!(labels(&in_step("x = r.§")).is_empty());
     let offers = in_step("w = answer(chat(question), answer)[W: ..8]\n  x = w.§");
     assert_eq!(labels(&offers), ["finished", "text"]);
@@ -120,10 +106,7 @@ fn a_statement_and_an_item_begin_with_their_words() {
     assert!(labels(&at_mark(&text)).contains(&"param"));
     assert!(labels(&at_mark("§")).contains(&"step"));
     assert!(labels(&at_mark("par§")).contains(&"param"));
-    assert_eq!(
-        labels(&at_mark("fn f(x: float) -> float {\n  §\n}\n")),
-        ["return"]
-    );
+    assert_eq!(labels(&at_mark("fn f(x: float) -> float {\n  §\n}\n")), ["return"]);
 }
 
 #[test]
@@ -157,10 +140,7 @@ fn a_choice_offers_its_cases() {
     let offers = at_mark(&text);
     assert_eq!(labels(&offers), ["hard", "soft"]);
     assert_eq!(offers[0].insert, "\"hard\"");
-    let text = PROGRAM.replace(
-        "\"hard\" | \"soft\" = \"soft\"",
-        "\"hard\" | \"soft\" = \"§\"",
-    );
+    let text = PROGRAM.replace("\"hard\" | \"soft\" = \"soft\"", "\"hard\" | \"soft\" = \"§\"");
     assert_eq!(at_mark(&text)[0].insert, "hard");
 }
 
@@ -186,39 +166,15 @@ fn environments_are_offered_behind_with_and_episodes_have_their_members() {
         let program = PROGRAM.replace("  log reward", &format!("  {line}\n  log reward"));
         format!("{program}\n/// Its rules.\nenv game() = python(\"g.py:Game\", turns: 2)\n")
     };
-    assert_eq!(
-        first(&at_mark(&with(
-            "play = generate(policy, chat(question), with: §"
-        ))),
-        ["game"]
-    );
+    assert_eq!(first(&at_mark(&with("play = generate(policy, chat(question), with: §"))), ["game"]);
     let play = "play = generate(anchor, chat(question), with: game())[U: ..8]";
-    let members = [
-        "age",
-        "chat",
-        "finished",
-        "logp",
-        "reward",
-        "text",
-        "turn",
-        "turn_reward",
-        "turns",
-    ];
-    assert_eq!(
-        labels(&at_mark(&with(&format!("{play}\n  x = play.§")))),
-        members
-    );
+    let members = ["age", "chat", "finished", "logp", "reward", "text", "turn", "turn_reward", "turns"];
+    assert_eq!(labels(&at_mark(&with(&format!("{play}\n  x = play.§")))), members);
     assert_eq!(labels(&at_mark("env game() = §")), ["openenv", "python"]);
-    for (line, told) in [
-        (play.replace("game", "ga§me"), "Its rules."),
-        (format!("{play}\n  x = play.tur§ns"), "number of turns"),
-    ] {
+    for (line, told) in
+        [(play.replace("game", "ga§me"), "Its rules."), (format!("{play}\n  x = play.tur§ns"), "number of turns")]
+    {
         let (text, at) = marked(&with(&line));
-        assert!(
-            document(&text)
-                .hover(at)
-                .is_some_and(|hover| hover.doc.contains(told)),
-            "{line}"
-        );
+        assert!(document(&text).hover(at).is_some_and(|hover| hover.doc.contains(told)), "{line}");
     }
 }

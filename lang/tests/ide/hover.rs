@@ -36,26 +36,10 @@ fn a_rollout_has_its_axes_and_their_sizes() {
 
 #[test]
 fn a_model_says_which_version_is_read() {
-    assert!(
-        hover("generate(policy", 0, 10)
-            .1
-            .contains("from the start of the step")
-    );
-    assert!(
-        hover("logp(policy", 0, 6)
-            .1
-            .contains("being trained in `train policy`")
-    );
-    assert!(
-        hover("generate(policy", 1, 10)
-            .1
-            .contains("after the latest update")
-    );
-    assert!(
-        hover("logp(anchor", 0, 6)
-            .1
-            .contains("the initial weights of `policy`")
-    );
+    assert!(hover("generate(policy", 0, 10).1.contains("from the start of the step"));
+    assert!(hover("logp(policy", 0, 6).1.contains("being trained in `train policy`"));
+    assert!(hover("generate(policy", 1, 10).1.contains("after the latest update"));
+    assert!(hover("logp(anchor", 0, 6).1.contains("the initial weights of `policy`"));
 }
 
 #[test]
@@ -73,10 +57,7 @@ fn a_function_of_the_library_has_its_signature_doc_and_module() {
             code,
             "fn group_relative(r: float[..], g: axis, eps: float = 1e-4, biased: bool = false, before: float = 1e30, after: float = 1e30) -> float[..]"
         );
-        assert!(
-            doc.contains("Shao") && doc.contains("From `std.grpo`."),
-            "{doc}"
-        );
+        assert!(doc.contains("Shao") && doc.contains("From `std.grpo`."), "{doc}");
     }
     assert!(hover("warmup", 0, 0).0.starts_with("fn warmup("));
 }
@@ -98,11 +79,7 @@ fn an_argument_has_its_declared_type_and_that_of_the_first_call() {
 #[test]
 fn built_in_words_have_their_reference() {
     assert!(hover("mean(y", 0, 0).0.starts_with("mean(x: float[..]"));
-    assert!(
-        hover("generate(", 0, 0)
-            .0
-            .starts_with("generate(model: model")
-    );
+    assert!(hover("generate(", 0, 0).0.starts_with("generate(model: model"));
     assert!(hover("train policy", 0, 0).1.contains("new version"));
     assert!(hover("minimize", 0, 0).1.contains("a scalar"));
     assert!(hover("log reward", 0, 0).0.starts_with("log name"));
@@ -149,8 +126,7 @@ fn a_comment_and_white_space_have_nothing() {
 
 #[test]
 fn a_function_that_nothing_calls_still_has_its_names() {
-    let text =
-        "fn f(x: float[.., T], k: float = 1) -> float[..] {\n  y = x * k\n  return mean(y, T)\n}\n";
+    let text = "fn f(x: float[.., T], k: float = 1) -> float[..] {\n  y = x * k\n  return mean(y, T)\n}\n";
     let document = document(text);
     let x = document.hover(find(text, "x * k", 0)).expect("an argument");
     assert_eq!(x.code, "x: float[.., T]");
@@ -170,20 +146,11 @@ fn hints_stand_behind_bindings_and_arguments() {
             format!("{}{}", line.unwrap_or_default().trim_start(), h.text)
         })
         .collect();
-    assert!(
-        shown.contains(&"roll: rollout[B, G, T]".to_string()),
-        "{shown:#?}"
-    );
+    assert!(shown.contains(&"roll: rollout[B, G, T]".to_string()), "{shown:#?}");
     assert!(shown.contains(&"r: int[B, G]".to_string()), "{shown:#?}");
-    assert!(
-        shown.contains(&"lp: float[B, G, T]".to_string()),
-        "{shown:#?}"
-    );
+    assert!(shown.contains(&"lp: float[B, G, T]".to_string()), "{shown:#?}");
     assert!(shown.contains(&"d: float[B, G]".to_string()), "{shown:#?}");
-    assert!(
-        shown.iter().any(|s| s.ends_with("g: axis as G")),
-        "{shown:#?}"
-    );
+    assert!(shown.iter().any(|s| s.ends_with("g: axis as G")), "{shown:#?}");
     let few = Span::new(FileId(0), 0, find(PROGRAM, "model policy", 0) as usize);
     assert!(document.hints(few).is_empty());
 }

@@ -46,10 +46,7 @@ fn the_tree_and_the_facts_agree_on_every_definition() {
         let document = document(text);
         let own = document.compiled().file.id;
         for o in &document.compiled().facts.names {
-            let Some(def) = o
-                .def
-                .filter(|_| o.span.file == own && o.what != What::Unknown)
-            else {
+            let Some(def) = o.def.filter(|_| o.span.file == own && o.what != What::Unknown) else {
                 continue;
             };
             let name = document.source().slice(o.span);
@@ -81,9 +78,7 @@ fn every_name_of_the_facts_has_a_hover() {
 fn a_renamed_program_has_the_same_problems() {
     for text in programs() {
         let before = check(text);
-        let codes = |c: &rlhf_lang::Compiled| -> Vec<String> {
-            c.diagnostics.iter().map(|d| d.code.clone()).collect()
-        };
+        let codes = |c: &rlhf_lang::Compiled| -> Vec<String> { c.diagnostics.iter().map(|d| d.code.clone()).collect() };
         let whole = document(text);
         let names: Vec<Span> = whole
             .compiled()
@@ -103,12 +98,7 @@ fn a_renamed_program_has_the_same_problems() {
                 renamed.replace_range(s.range(), &new);
             }
             let after = check(&renamed);
-            assert_eq!(
-                codes(&before),
-                codes(&after),
-                "{}\n{renamed}",
-                whole.source().slice(span)
-            );
+            assert_eq!(codes(&before), codes(&after), "{}\n{renamed}", whole.source().slice(span));
         }
     }
 }
@@ -127,10 +117,7 @@ fn every_byte_of_a_program_has_answers() {
 #[test]
 fn what_is_offered_first_after_a_cut_leaves_a_program_that_answers() {
     // Cut off behind every token, as while it is typed.
-    for (at, _) in PROGRAM
-        .char_indices()
-        .filter(|(_, c)| " ([,.:=".contains(*c))
-    {
+    for (at, _) in PROGRAM.char_indices().filter(|(_, c)| " ([,.:=".contains(*c)) {
         let text = &PROGRAM[..=at];
         document(text).complete(text.len() as u32);
     }
@@ -140,19 +127,13 @@ fn what_is_offered_first_after_a_cut_leaves_a_program_that_answers() {
 fn names_are_found_at_the_end_of_a_long_program() {
     let mut long = PROGRAM.to_string();
     for i in 0..200 {
-        long.push_str(&format!(
-            "\nfn f{i}(x: float[.., T]) -> float[..] = mean(x, T)\n"
-        ));
+        long.push_str(&format!("\nfn f{i}(x: float[.., T]) -> float[..] = mean(x, T)\n"));
     }
     let document = document(&long);
     let errors = document.compiled().diagnostics.iter();
     assert!(errors.clone().all(|d| d.level != Level::Error));
     let at = long.rfind("mean(x").expect("the last function") as u32;
-    assert!(
-        document
-            .hover(at + 5)
-            .is_some_and(|h| h.code == "x: float[.., T]")
-    );
+    assert!(document.hover(at + 5).is_some_and(|h| h.code == "x: float[.., T]"));
 }
 
 proptest! {

@@ -54,12 +54,7 @@ eval every 20 over held {
 
 /// Compiles a text that imports no files.
 pub fn check(text: &str) -> Compiled {
-    compile(&Request {
-        name: "test.rlhf",
-        text,
-        overrides: &[],
-        load: &|_| None,
-    })
+    compile(&Request { name: "test.rlhf", text, overrides: &[], load: &|_| None })
 }
 
 /// A text ready for questions.
@@ -81,9 +76,6 @@ pub fn find(text: &str, what: &str, n: usize) -> u32 {
 
 /// Codes with the messages, one a line, for a failing assertion to show.
 pub fn messages(compiled: &Compiled) -> String {
-    let lines = compiled
-        .diagnostics
-        .iter()
-        .map(|d| format!("{} {}\n", d.code, d.message));
+    let lines = compiled.diagnostics.iter().map(|d| format!("{} {}\n", d.code, d.message));
     lines.collect()
 }

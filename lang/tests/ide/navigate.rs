@@ -42,14 +42,7 @@ fn functions_of_the_library_lead_into_it() {
 #[test]
 fn built_in_words_are_defined_nowhere() {
     let document = document(PROGRAM);
-    for what in [
-        "mean(",
-        "generate",
-        "minimize",
-        "float",
-        "// ",
-        "temperature",
-    ] {
+    for what in ["mean(", "generate", "minimize", "float", "// ", "temperature"] {
         let at = PROGRAM.find(what).unwrap_or(2);
         assert_eq!(document.definition(at as u32), None, "{what}");
     }
@@ -62,10 +55,7 @@ fn references_are_every_mention_in_scope() {
     assert_eq!(document.references(find(PROGRAM, "question", 0)).len(), 2);
     // The axis of the step, not that of the function.
     assert_eq!(document.references(find(PROGRAM, "G: 8", 0)).len(), 4);
-    assert_eq!(
-        document.references(find(PROGRAM, "scale: float", 0)).len(),
-        3
-    );
+    assert_eq!(document.references(find(PROGRAM, "scale: float", 0)).len(), 3);
 }
 
 /// The program with the name at the mark given another.
@@ -88,10 +78,7 @@ fn mark(what: &str, n: usize) -> String {
 fn a_binding_is_renamed_wherever_it_is_meant() {
     let text = renamed(&mark("ref  =", 0), "scored").expect("a free name");
     assert_eq!(text.matches("scored").count(), 3);
-    assert_eq!(
-        check(&text).diagnostics.len(),
-        check(PROGRAM).diagnostics.len()
-    );
+    assert_eq!(check(&text).diagnostics.len(), check(PROGRAM).diagnostics.len());
 }
 
 #[test]
@@ -111,10 +98,7 @@ fn a_column_keeps_its_name_in_the_file() {
 #[test]
 fn a_name_that_cannot_be_taken_is_refused_with_a_reason() {
     let refused = |what: &str, to: &str| renamed(&mark(what, 0), to).expect_err(to);
-    assert_eq!(
-        refused("ref  =", "adv"),
-        "`adv` is already a name, on line 28"
-    );
+    assert_eq!(refused("ref  =", "adv"), "`adv` is already a name, on line 28");
     assert!(refused("ref  =", "question").contains("already a name"));
     assert!(refused("ref  =", "if").contains("keyword"));
     assert!(refused("ref  =", "mean").contains("built in"));
@@ -148,19 +132,12 @@ fn a_name_in_text_that_does_not_parse_is_refused() {
 fn the_outline_has_items_with_what_they_bind() {
     let document = document(PROGRAM);
     let symbols = document.symbols();
-    let step = symbols
-        .iter()
-        .find(|s| s.kind == SymbolKind::Step)
-        .expect("a step");
+    let step = symbols.iter().find(|s| s.kind == SymbolKind::Step).expect("a step");
     let names: Vec<_> = step.children.iter().map(|s| s.name.as_str()).collect();
     assert_eq!(names, ["roll", "r", "ref", "adv", "train policy"]);
     assert_eq!(step.children[2].detail, "float[B, G, T]");
     for s in symbols.iter().chain(&step.children) {
-        assert!(
-            s.span.lo <= s.selection.lo && s.selection.hi <= s.span.hi,
-            "{}",
-            s.name
-        );
+        assert!(s.span.lo <= s.selection.lo && s.selection.hi <= s.span.hi, "{}", s.name);
     }
 }
 

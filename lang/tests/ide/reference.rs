@@ -9,25 +9,15 @@ use super::{check, messages};
 fn program(entry: &Entry) -> String {
     let example = &entry.example;
     let binds = example.split_whitespace().nth(1) == Some("=");
-    let item = matches!(
-        entry.chapter,
-        Chapter::Item | Chapter::Model | Chapter::Source
-    ) && !binds
+    let item = matches!(entry.chapter, Chapter::Item | Chapter::Model | Chapter::Source) && !binds
         || example.starts_with("fn ");
-    let statement = ["train", "log ", "next", "rows"]
-        .iter()
-        .any(|w| example.starts_with(w))
-        || binds;
+    let statement = ["train", "log ", "next", "rows"].iter().any(|w| example.starts_with(w)) || binds;
     let (items, body) = match (item, statement) {
         (true, _) => (example.clone(), String::new()),
         (_, true) => (String::new(), example.replace('\n', "\n  ")),
         _ => (String::new(), format!("z = {example}")),
     };
-    let train = if body.starts_with("train ") {
-        ""
-    } else {
-        "train policy { minimize -mean(logp(policy, roll) * r) }"
-    };
+    let train = if body.starts_with("train ") { "" } else { "train policy { minimize -mean(logp(policy, roll) * r) }" };
     // A moving average and a critic read models that the others do not.
     let models = match entry.name {
         "value" => "model critic = scalar(base, per: token)",
@@ -87,10 +77,7 @@ fn the_labels_of_every_call_are_those_of_its_signature() {
             continue;
         };
         tried += 1;
-        let takes: Vec<&str> = takes
-            .split(", ")
-            .map(|s| s.trim_end_matches(['?', ':']))
-            .collect();
+        let takes: Vec<&str> = takes.split(", ").map(|s| s.trim_end_matches(['?', ':'])).collect();
         let arguments = entry.arguments();
         let written: Vec<&str> = arguments.iter().map(|a| a.label).collect();
         assert_eq!(written, takes, "{}", entry.name);

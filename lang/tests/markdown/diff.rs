@@ -29,10 +29,7 @@ pub fn apply(base: &str, diff: &str) -> Result<String, String> {
             .collect();
         let [at] = found[..] else {
             let places = found.len();
-            return Err(format!(
-                "{places} places of the base have these lines:\n{}",
-                old.join("\n")
-            ));
+            return Err(format!("{places} places of the base have these lines:\n{}", old.join("\n")));
         };
         lines.splice(at..at + old.len(), new);
     }

@@ -76,11 +76,7 @@ pub fn markdown_files(place: &str) -> Vec<String> {
 impl Page {
     /// Reads the page at a path of the repository.
     pub fn read(path: String) -> Page {
-        Page {
-            text: read(&path),
-            name: path.rsplit('/').next().unwrap_or(&path).to_string(),
-            path,
-        }
+        Page { text: read(&path), name: path.rsplit('/').next().unwrap_or(&path).to_string(), path }
     }
 
     /// Its fenced blocks, in order.
@@ -131,9 +127,7 @@ impl Block {
 
     /// The value of `key=value` behind the fence.
     pub fn option(&self, key: &str) -> Option<&str> {
-        self.info
-            .iter()
-            .find_map(|w| w.strip_prefix(key)?.strip_prefix('='))
+        self.info.iter().find_map(|w| w.strip_prefix(key)?.strip_prefix('='))
     }
 
     /// The language.

@@ -147,11 +147,7 @@ impl Random {
 pub fn seeds() -> Vec<&'static str> {
     let mut seeds = vec![OTHER, include_str!("../sema/grpo.rlhf")];
     seeds.extend(rlhf_stdlib::algorithms().iter().map(|(_, text)| *text));
-    seeds.extend(
-        rlhf_stdlib::modules()
-            .iter()
-            .filter_map(|m| rlhf_stdlib::module(m)),
-    );
+    seeds.extend(rlhf_stdlib::modules().iter().filter_map(|m| rlhf_stdlib::module(m)));
     seeds
 }
 
@@ -178,10 +174,7 @@ pub fn mutate(seed: &str, random: &mut Random) -> String {
 }
 
 fn boundary(text: &str, at: usize) -> usize {
-    (0..=at)
-        .rev()
-        .find(|i| text.is_char_boundary(*i))
-        .unwrap_or(0)
+    (0..=at).rev().find(|i| text.is_char_boundary(*i)).unwrap_or(0)
 }
 
 /// Whether pieces that were parsed before may be taken again. Timing one parse in 64 from nothing
@@ -225,10 +218,7 @@ impl Seen {
 pub fn run(seed: u64, count: usize, every: (usize, usize)) -> Seen {
     let mut random = Random::new(seed);
     let texts = seeds();
-    let trees: Vec<Vec<String>> = texts
-        .iter()
-        .map(|t| names(&parse(FileId(0), t).0))
-        .collect();
+    let trees: Vec<Vec<String>> = texts.iter().map(|t| names(&parse(FileId(0), t).0)).collect();
     let mut seen = Seen::default();
     for i in 0..count {
         let which = random.below(texts.len());
@@ -309,12 +299,7 @@ fn parsed(text: &str, items: &[String], memory: &Memory, seen: &mut Seen) {
             seen.survived += 1;
         }
     }
-    if file
-        .items
-        .iter()
-        .any(|i| matches!(i.kind, ItemKind::Bad(_)))
-        && diagnostics.is_empty()
-    {
+    if file.items.iter().any(|i| matches!(i.kind, ItemKind::Bad(_))) && diagnostics.is_empty() {
         seen.wrong.push("an item was lost without a message".into());
     }
 }
@@ -324,8 +309,7 @@ fn point_into(text: &str, diagnostics: &[Diagnostic], seen: &mut Seen) {
         let fixes = d.fix.iter().flat_map(|f| f.edits.iter().map(|(s, _)| *s));
         let mut spans = d.labels.iter().map(|l| l.span).chain(fixes);
         if spans.any(|s| s.file == FileId(0) && text.get(s.range()).is_none()) {
-            seen.wrong
-                .push(format!("a message points outside of the text: {d:?}"));
+            seen.wrong.push(format!("a message points outside of the text: {d:?}"));
         }
     }
 }
@@ -385,8 +369,7 @@ fn fixed(text: &str, compiled: &Compiled, d: &Diagnostic, seen: &mut Seen) {
         seen.fixes += 1;
         let after = program(&text);
         if broken(&after) > before && touches(&after, &edits) {
-            seen.wrong
-                .push(format!("a fix broke the text: {d:?}\n{text}\n----"));
+            seen.wrong.push(format!("a fix broke the text: {d:?}\n{text}\n----"));
         }
         before = broken(&after);
         let place = moved(&at, &edits);
@@ -399,8 +382,7 @@ fn fixed(text: &str, compiled: &Compiled, d: &Diagnostic, seen: &mut Seen) {
             None => return,
         }
     }
-    seen.wrong
-        .push(format!("a fix kept its diagnostic: {d:?}\n{text}\n----"));
+    seen.wrong.push(format!("a fix kept its diagnostic: {d:?}\n{text}\n----"));
 }
 
 /// Whether a syntax error stands where an edit was made; elsewhere it was hidden before.
@@ -416,29 +398,19 @@ fn touches(after: &Compiled, edits: &[(Span, String)]) -> bool {
 fn own_edits(d: &Diagnostic) -> Option<Vec<(Span, String)>> {
     let mut edits = d.fix.as_ref()?.edits.clone();
     edits.sort_by_key(|(s, _)| std::cmp::Reverse(s.lo));
-    edits
-        .iter()
-        .all(|(s, _)| s.file == FileId(0))
-        .then_some(edits)
+    edits.iter().all(|(s, _)| s.file == FileId(0)).then_some(edits)
 }
 
 /// Where a diagnostic would stand after edits.
 fn moved(d: &Diagnostic, edits: &[(Span, String)]) -> Option<i64> {
     let at = d.span()?;
     let before = edits.iter().filter(|(s, _)| s.hi <= at.lo);
-    let shift: i64 = before
-        .map(|(s, with)| with.len() as i64 - i64::from(s.hi - s.lo))
-        .sum();
+    let shift: i64 = before.map(|(s, with)| with.len() as i64 - i64::from(s.hi - s.lo)).sum();
     Some(i64::from(at.lo) + shift)
 }
 
 fn program(text: &str) -> Compiled {
-    compile(&Request {
-        name: "test.rlhf",
-        text,
-        overrides: &[],
-        load: &|_| None,
-    })
+    compile(&Request { name: "test.rlhf", text, overrides: &[], load: &|_| None })
 }
 
 /// Time that this thread has computed: what else the machine does is not counted.

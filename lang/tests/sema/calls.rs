@@ -1,9 +1,7 @@
 //! Scalar models, carried state, parts of the rows, selections and plans.
 
 use rlhf_lang::diag::Level;
-use rlhf_lang::graph::{
-    AxisSize, Edge, ForwardOutput, Graph, NodeKind, Op, Scope, Selection, Setting, show,
-};
+use rlhf_lang::graph::{AxisSize, Edge, ForwardOutput, Graph, NodeKind, Op, Scope, Selection, Setting, show};
 
 use super::{check, messages, program};
 
@@ -23,11 +21,7 @@ fn graph(items: &str, statements: &str) -> Graph {
 fn error(items: &str, statements: &str) -> String {
     let text = program(statements).replace("step over", &format!("{items}\nstep over"));
     let compiled = check(&text, &[]);
-    let errors: Vec<_> = compiled
-        .diagnostics
-        .iter()
-        .filter(|d| d.level == Level::Error)
-        .collect();
+    let errors: Vec<_> = compiled.diagnostics.iter().filter(|d| d.level == Level::Error).collect();
     let [d] = errors[..] else {
         panic!("not one error:\n{}\n{text}", messages(&compiled));
     };
@@ -44,17 +38,11 @@ const JUDGE: &str = "model judge = scalar(\"judge\", per: response)";
 
 #[test]
 fn a_critic_gives_a_value_before_each_token_and_one_after_the_last() {
-    let g = graph(
-        CRITIC,
-        "v = value(critic, roll)\nlog v: mean(v), end: mean(v.end)",
-    );
+    let g = graph(CRITIC, "v = value(critic, roll)\nlog v: mean(v), end: mean(v.end)");
     let all = types(&g);
     assert!(all.contains(&"v: float[B, G, T]".into()), "{all:?}");
     assert!(all.contains(&"v.end: float[B, G]".into()), "{all:?}");
-    let passes = g
-        .dag
-        .order()
-        .filter(|id| matches!(g.dag.node(*id).kind, NodeKind::Forward(_)));
+    let passes = g.dag.order().filter(|id| matches!(g.dag.node(*id).kind, NodeKind::Forward(_)));
     assert_eq!(passes.count(), 1, "one pass gives both");
 }
 
@@ -66,10 +54,7 @@ fn a_judge_gives_a_score_for_each_response() {
 
 #[test]
 fn a_live_value_of_a_trained_critic_is_an_output_of_its_train() {
-    let g = graph(
-        CRITIC,
-        "old = value(critic, roll)\ntrain critic { minimize mean((value(critic, roll) - old) ^ 2) }",
-    );
+    let g = graph(CRITIC, "old = value(critic, roll)\ntrain critic { minimize mean((value(critic, roll) - old) ^ 2) }");
     let train = g.dag.order().find_map(|id| match &g.dag.node(id).kind {
         NodeKind::Train(t) => Some(t.clone()),
         _ => None,
@@ -92,10 +77,7 @@ fn a_verb_names_the_head_that_it_reads() {
         error(CRITIC, "v = logp(critic, roll)\nlog v: mean(v)"),
         "E033 `logp` reads a language model, but `critic` is `scalar(per: token)`"
     );
-    assert_eq!(
-        error("model c = scalar(base)", "log b: mean(r)"),
-        "E016 `scalar` needs `per:`"
-    );
+    assert_eq!(error("model c = scalar(base)", "log b: mean(r)"), "E016 `scalar` needs `per:`");
 }
 
 #[test]
@@ -104,11 +86,7 @@ fn models_take_adapters_and_random_weights() {
         "model small = causal(init: random(config: \"tiny\"), lora: {rank: 8, alpha: 16, targets: [\"q_proj\"]}, optim: adamw(lr: 1e-4))",
         "o = logp(small, roll)\nlog o: mean(o)",
     );
-    let small = g
-        .models
-        .iter()
-        .find(|m| m.name == "small")
-        .expect("declared");
+    let small = g.models.iter().find(|m| m.name == "small").expect("declared");
     let lora = small.lora.as_ref().expect("an adapter");
     assert_eq!((lora.rank, lora.alpha, lora.targets.len()), (8, 16.0, 1));
     assert_eq!(small.init, rlhf_lang::graph::Init::Random);
@@ -116,52 +94,19 @@ fn models_take_adapters_and_random_weights() {
 
 #[test]
 fn a_state_is_read_as_the_iteration_began_and_set_once() {
-    let g = graph(
-        "state beta: float = 0.1",
-        "log beta: beta\nnext beta = if mean(r) > 0.5 then beta * 2 else beta / 2",
-    );
-    let next = g
-        .dag
-        .order()
-        .find(|id| matches!(g.dag.node(*id).kind, NodeKind::Next { .. }));
+    let g =
+        graph("state beta: float = 0.1", "log beta: beta\nnext beta = if mean(r) > 0.5 then beta * 2 else beta / 2");
+    let next = g.dag.order().find(|id| matches!(g.dag.node(*id).kind, NodeKind::Next { .. }));
     assert_eq!(g.dag.node(next.expect("a next node")).name, "next beta");
     assert!(g.exprs.iter().any(|e| matches!(e.op, Op::State(_))));
     for (items, statements, said) in [
-        (
-            "",
-            "next beta = 1",
-            "E010 no state or model `beta` in this file",
-        ),
-        (
-            "",
-            "next r = r",
-            "E010 `r` is not a state, so it has no next value",
-        ),
-        (
-            "state b: int = 1",
-            "log b: b\nnext b = 0.5",
-            "E017 `b` is `int`, and `0.5` is `float`",
-        ),
-        (
-            "state b: float = 1",
-            "log b: b\nnext b = r",
-            "E032 `next b` needs one number; this still has axes `[B, G]`",
-        ),
-        (
-            "state b: float = 1",
-            "log b: b\nnext b = b\nnext b = b",
-            "E011 `next b` is already set on line 13",
-        ),
-        (
-            "state b: text = \"x\"",
-            "log c: mean(r)",
-            "E017 a state is a number, not `text`",
-        ),
-        (
-            "state b: int = 0.5",
-            "log b: b",
-            "E017 `b` is `int`, but its initial value `0.5` is not",
-        ),
+        ("", "next beta = 1", "E010 no state or model `beta` in this file"),
+        ("", "next r = r", "E010 `r` is not a state, so it has no next value"),
+        ("state b: int = 1", "log b: b\nnext b = 0.5", "E017 `b` is `int`, and `0.5` is `float`"),
+        ("state b: float = 1", "log b: b\nnext b = r", "E032 `next b` needs one number; this still has axes `[B, G]`"),
+        ("state b: float = 1", "log b: b\nnext b = b\nnext b = b", "E011 `next b` is already set on line 13"),
+        ("state b: text = \"x\"", "log c: mean(r)", "E017 a state is a number, not `text`"),
+        ("state b: int = 0.5", "log b: b", "E017 `b` is `int`, but its initial value `0.5` is not"),
     ] {
         assert_eq!(error(items, statements), said, "{items} {statements}");
     }
@@ -174,43 +119,18 @@ fn a_frozen_model_moves_towards_the_version_that_an_iteration_leaves() {
         "ref = logp(ema, roll)\nlog ref: mean(ref)\nnext ema = lerp(ema, policy, 0.01)",
     );
     let named = |id| g.dag.node(id).name.as_str();
-    let versions: Vec<(&str, &str)> = g
-        .dag
-        .edges()
-        .filter(|(_, _, e)| matches!(e, Edge::Version(_)))
-        .map(|(a, b, _)| (named(a), named(b)))
-        .collect();
-    assert!(
-        versions.contains(&("train policy", "next ema")),
-        "{versions:?}"
-    );
+    let versions: Vec<(&str, &str)> =
+        g.dag.edges().filter(|(_, _, e)| matches!(e, Edge::Version(_))).map(|(a, b, _)| (named(a), named(b))).collect();
+    assert!(versions.contains(&("train policy", "next ema")), "{versions:?}");
     assert!(versions.contains(&("ref", "next ema")), "{versions:?}");
     for (statements, said) in [
-        (
-            "next policy = lerp(policy, anchor, 0.1)",
-            "E021 `policy` is not frozen: its next version comes from `train`",
-        ),
-        (
-            "next anchor = lerp(policy, anchor, 0.1)",
-            "E033 the next `anchor` starts from `anchor`, not from `policy`",
-        ),
-        (
-            "next anchor = lerp(anchor, policy, 2)",
-            "E018 `rate` cannot be 2",
-        ),
-        (
-            "next anchor = 0.5",
-            "E033 `0.5` is not a model that `anchor` can be updated from",
-        ),
+        ("next policy = lerp(policy, anchor, 0.1)", "E021 `policy` is not frozen: its next version comes from `train`"),
+        ("next anchor = lerp(policy, anchor, 0.1)", "E033 the next `anchor` starts from `anchor`, not from `policy`"),
+        ("next anchor = lerp(anchor, policy, 2)", "E018 `rate` cannot be 2"),
+        ("next anchor = 0.5", "E033 `0.5` is not a model that `anchor` can be updated from"),
         ("x = lerp(r, r, 0.5)", "E025 `lerp` cannot appear here"),
     ] {
-        assert_eq!(
-            error(
-                "",
-                &format!("ref = logp(anchor, roll)\nlog ref: mean(ref)\n{statements}")
-            ),
-            said
-        );
+        assert_eq!(error("", &format!("ref = logp(anchor, roll)\nlog ref: mean(ref)\n{statements}")), said);
     }
 }
 
@@ -222,26 +142,13 @@ fn a_part_of_the_rows_narrows_what_meets_it() {
     );
     let part = g.axes.iter().find(|a| a.name == "D").expect("the part");
     assert_eq!(part.size, AxisSize::Subset(Some(2)));
-    let restricted: Vec<String> = g
-        .exprs
-        .iter()
-        .filter(|e| matches!(e.op, Op::Restrict(_)))
-        .map(|e| g.show_type(&e.ty))
-        .collect();
+    let restricted: Vec<String> =
+        g.exprs.iter().filter(|e| matches!(e.op, Op::Restrict(_))).map(|e| g.show_type(&e.ty)).collect();
     assert!(restricted.contains(&"int[D, G]".into()), "{restricted:?}");
     for (statements, said) in [
-        (
-            "rows D = B where r > 0",
-            "E032 `where` needs one boolean for each of `B`; this has axes `[B, G]`",
-        ),
-        (
-            "rows D = G where mean(r, G) > 0",
-            "E030 `G` is not the row axis",
-        ),
-        (
-            "rows D = B where mean(r, G)",
-            "E017 `where` takes a boolean, and `mean(r, G)` is a number",
-        ),
+        ("rows D = B where r > 0", "E032 `where` needs one boolean for each of `B`; this has axes `[B, G]`"),
+        ("rows D = G where mean(r, G) > 0", "E030 `G` is not the row axis"),
+        ("rows D = B where mean(r, G)", "E017 `where` takes a boolean, and `mean(r, G)` is a number"),
         (
             "rows D = B where mean(r, G) > 0\nrows E = B where mean(r, G) < 1\na = mean(mean(r, G) + sum(r, [G]), [D])\nlog a: a, b: mean(r, [D, E])",
             "E030 `r` has axes `[D, G]`, so it cannot be reduced over `E`",
@@ -261,35 +168,17 @@ fn picked_and_top_responses_have_token_axes_of_their_own() {
         .order(Scope::Step)
         .into_iter()
         .filter_map(|id| match &g.dag.node(id).kind {
-            NodeKind::Select {
-                by: Selection::Pick { .. },
-                ..
-            } => Some("pick"),
-            NodeKind::Select {
-                by: Selection::Top { .. },
-                ..
-            } => Some("top"),
+            NodeKind::Select { by: Selection::Pick { .. }, .. } => Some("pick"),
+            NodeKind::Select { by: Selection::Top { .. }, .. } => Some("top"),
             _ => None,
         })
         .collect();
     assert_eq!(selections, ["pick", "top"]);
     for (statements, said) in [
-        (
-            "best = pick(roll, G, r)",
-            "E030 `pick` along `G` takes one index, and `r` still has the axis `G`",
-        ),
-        (
-            "two = top(roll, G, by: r, k: 9)",
-            "E018 `k: 9` is more than the 4 entries of `G`",
-        ),
-        (
-            "two = top(roll, G, k: 2)",
-            "E016 `top` needs `by:` and `k:`",
-        ),
-        (
-            "q = pick(policy, G, 0)",
-            "E017 `pick` selects from a rollout or a value, and `policy` is a model",
-        ),
+        ("best = pick(roll, G, r)", "E030 `pick` along `G` takes one index, and `r` still has the axis `G`"),
+        ("two = top(roll, G, by: r, k: 9)", "E018 `k: 9` is more than the 4 entries of `G`"),
+        ("two = top(roll, G, k: 2)", "E016 `top` needs `by:` and `k:`"),
+        ("q = pick(policy, G, 0)", "E017 `pick` selects from a rollout or a value, and `policy` is a model"),
         (
             "best = pick(roll, G, argmax(r, G))\na = logp(anchor, best)\nb = logp(anchor, roll)\nlog m: mean(a - b)",
             "E031 two different response axes, both named `T`, cannot be combined element by element",
@@ -305,11 +194,7 @@ fn a_judge_can_be_asked_about_every_response() {
         "model asked = causal(\"judge\")",
         "verdict = generate(asked, \"Is this right? \" + roll.text, temperature: 0)[V: ..4]\nok = if contains(verdict.text, \"yes\") then 1 else 0\nlog ok: mean(ok)",
     );
-    assert!(
-        types(&g).contains(&"ok: int[B, G]".into()),
-        "{:?}",
-        types(&g)
-    );
+    assert!(types(&g).contains(&"ok: int[B, G]".into()), "{:?}", types(&g));
     assert!(!g.rollouts[1].over.is_empty());
 }
 
@@ -320,38 +205,16 @@ fn a_plan_holds_layouts_and_nothing_that_changes_a_number() {
         "log b: mean(r)",
     );
     let place = g.place.expect("a plan");
-    assert_eq!(
-        (place.calls[0].dp, place.calls[0].tp),
-        (2, 2),
-        "what is left is data parallel"
-    );
-    assert_eq!(
-        place.calls[1].settings[2],
-        ("offload".into(), Setting::Word("host".into()))
-    );
+    assert_eq!((place.calls[0].dp, place.calls[0].tp), (2, 2), "what is left is data parallel");
+    assert_eq!(place.calls[1].settings[2], ("offload".into(), Setting::Word("host".into())));
     let plan = |options: &str| {
-        error(
-            &format!("place test on cluster(gpus: 4) {{ roll on gpus(0, 4) {{ {options} }} }}"),
-            "log b: mean(r)",
-        )
+        error(&format!("place test on cluster(gpus: 4) {{ roll on gpus(0, 4) {{ {options} }} }}"), "log b: mean(r)")
     };
-    assert_eq!(
-        plan("dp: 4, dtype: bf16"),
-        "P215 `dtype` changes results, so it belongs in `model …`, not in `place`"
-    );
-    assert_eq!(
-        plan("dp: 4, recomputes: true"),
-        "E016 a plan has no setting `recomputes`"
-    );
+    assert_eq!(plan("dp: 4, dtype: bf16"), "P215 `dtype` changes results, so it belongs in `model …`, not in `place`");
+    assert_eq!(plan("dp: 4, recomputes: true"), "E016 a plan has no setting `recomputes`");
     assert_eq!(plan("dp: 4, zero: 4"), "E018 `zero` cannot be 4");
-    assert_eq!(
-        plan("dp: 4, offload: disk"),
-        "E018 `offload` cannot be `disk`"
-    );
-    assert_eq!(
-        plan("dp: 2"),
-        "P217 `roll` is split into dp 2 · tp 1 · pp 1 = 2 pieces on 4 devices"
-    );
+    assert_eq!(plan("dp: 4, offload: disk"), "E018 `offload` cannot be `disk`");
+    assert_eq!(plan("dp: 2"), "P217 `roll` is split into dp 2 · tp 1 · pp 1 = 2 pieces on 4 devices");
 }
 
 #[test]
@@ -361,15 +224,9 @@ fn sources_are_named_by_the_language() {
         "a = web(roll.text)\nb = cmd(roll.text)\nlog a: mean(a), b: mean(b)",
     );
     assert_eq!(g.data[1].split.as_deref(), Some("test"));
+    assert_eq!(error("data e = josnl(\"e\") { q: text }", "log b: mean(r)"), "E010 no data source `josnl`");
     assert_eq!(
-        error("data e = josnl(\"e\") { q: text }", "log b: mean(r)"),
-        "E010 no data source `josnl`"
-    );
-    assert_eq!(
-        error(
-            "reward f(a: text) -> float = http(\"localhost\", timeout: 1, otherwise: 0)",
-            "log b: mean(r)"
-        ),
+        error("reward f(a: text) -> float = http(\"localhost\", timeout: 1, otherwise: 0)", "log b: mean(r)"),
         "E034 `localhost` is not a URL"
     );
 }

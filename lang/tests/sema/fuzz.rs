@@ -114,11 +114,7 @@ fn answered(text: &str) -> Compiled {
     let compiled = check(text, &[]);
     point_into_texts(&compiled.sources, &compiled.diagnostics);
     let failed = compiled.diagnostics.iter().any(|d| d.level == Level::Error);
-    let runs = compiled
-        .file
-        .items
-        .iter()
-        .any(|i| matches!(i.kind, ItemKind::Step(_)));
+    let runs = compiled.file.items.iter().any(|i| matches!(i.kind, ItemKind::Step(_)));
     assert_eq!(compiled.graph.is_some(), runs && !failed, "{text}");
     compiled
 }
@@ -178,10 +174,7 @@ fn truncated_programs_give_an_answer() {
 fn functions_that_double_at_every_level_are_stopped() {
     let mut text = String::from("fn f0(x: float[..]) -> float[..] = x + 1\n");
     for i in 1..40 {
-        text += &format!(
-            "fn f{i}(x: float[..]) -> float[..] = f{0}(x) + f{0}(x * {i})\n",
-            i - 1
-        );
+        text += &format!("fn f{i}(x: float[..]) -> float[..] = f{0}(x) + f{0}(x * {i})\n", i - 1);
     }
     let text = format!("{text}param n: float = f39(1)\n");
     let compiled = check(&text, &[]);

@@ -1,8 +1,6 @@
 //! What grpo becomes.
 
-use rlhf_lang::graph::{
-    Const, Edge, ForwardOutput, Graph, Member, NodeKind, Op, Schedule, Scope, show,
-};
+use rlhf_lang::graph::{Const, Edge, ForwardOutput, Graph, Member, NodeKind, Op, Schedule, Scope, show};
 
 use super::{check, messages};
 
@@ -13,19 +11,11 @@ fn grpo(overrides: &[(&str, &str)]) -> Graph {
 }
 
 fn names(graph: &Graph, scope: Scope) -> Vec<&str> {
-    graph
-        .order(scope)
-        .into_iter()
-        .map(|id| graph.dag.node(id).name.as_str())
-        .collect()
+    graph.order(scope).into_iter().map(|id| graph.dag.node(id).name.as_str()).collect()
 }
 
 fn node<'g>(graph: &'g Graph, name: &str) -> &'g NodeKind {
-    let id = graph
-        .dag
-        .order()
-        .find(|id| graph.dag.node(*id).name == name)
-        .expect("a node of that name");
+    let id = graph.dag.order().find(|id| graph.dag.node(*id).name == name).expect("a node of that name");
     &graph.dag.node(id).kind
 }
 
@@ -75,10 +65,7 @@ fn versions_order_the_step_and_the_evaluation() {
         .filter(|(_, _, e)| matches!(e, Edge::Version(_)))
         .map(|(from, to, _)| (named(from), named(to)))
         .collect();
-    assert_eq!(
-        versions,
-        [("roll", "train policy"), ("train policy", "best")]
-    );
+    assert_eq!(versions, [("roll", "train policy"), ("train policy", "best")]);
 }
 
 #[test]
@@ -103,9 +90,7 @@ fn a_graph_survives_serialisation() {
 
 #[test]
 fn compiling_twice_gives_the_same() {
-    let texts: Vec<String> = (0..2)
-        .map(|_| serde_json::to_string(&grpo(&[])).expect("a graph serialises"))
-        .collect();
+    let texts: Vec<String> = (0..2).map(|_| serde_json::to_string(&grpo(&[])).expect("a graph serialises")).collect();
     assert_eq!(texts[0], texts[1]);
 }
 
@@ -119,8 +104,7 @@ fn operands_precede_their_users() {
 
 #[test]
 fn what_nothing_reads_is_not_produced() {
-    let text =
-        include_str!("grpo.rlhf").replace("minimize", "_unused = logp(anchor, roll)\n    minimize");
+    let text = include_str!("grpo.rlhf").replace("minimize", "_unused = logp(anchor, roll)\n    minimize");
     let text = text.replace("  adv  =", "  _h = entropy(policy, roll)\n  adv  =");
     let compiled = check(&text, &[]);
     let said = messages(&compiled);
@@ -131,10 +115,7 @@ fn what_nothing_reads_is_not_produced() {
 
 #[test]
 fn verbs_on_one_model_rollout_and_temperature_are_one_pass() {
-    let text = include_str!("grpo.rlhf").replace(
-        "  adv  =",
-        "  h = entropy(anchor, roll)\n  log h: mean(h)\n  adv  =",
-    );
+    let text = include_str!("grpo.rlhf").replace("  adv  =", "  h = entropy(anchor, roll)\n  log h: mean(h)\n  adv  =");
     let compiled = check(&text, &[]);
     let said = messages(&compiled);
     let graph = compiled.graph.unwrap_or_else(|| panic!("{said}"));
@@ -152,20 +133,15 @@ fn grpo_reads_as_mermaid() {
 
 #[test]
 fn what_reads_a_version_is_told_from_what_makes_the_next() {
-    let text = include_str!("grpo.rlhf").replace(
-        "  log reward:",
-        "  next anchor = lerp(anchor, policy, 0.01)\n  log reward:",
-    );
+    let text =
+        include_str!("grpo.rlhf").replace("  log reward:", "  next anchor = lerp(anchor, policy, 0.01)\n  log reward:");
     let compiled = check(&text, &[]);
     let said = messages(&compiled);
     let graph = compiled.graph.unwrap_or_else(|| panic!("{said}"));
     let text = show::text(&graph);
-    for part in [
-        "score by anchor@start",
-        "policy@start after roll",
-        "anchor@start after ref",
-        "policy@new from train policy",
-    ] {
+    for part in
+        ["score by anchor@start", "policy@start after roll", "anchor@start after ref", "policy@new from train policy"]
+    {
         assert!(text.contains(part), "{part} is not in:\n{text}");
     }
 }
@@ -179,18 +155,12 @@ fn the_drawing_overlaps_nowhere() {
         let text = tag[from..].split('"').next().expect("a value");
         text.parse().expect("a number")
     };
-    let boxes: Vec<[f64; 4]> = svg
-        .split("<rect")
-        .skip(2)
-        .map(|t| ["x", "y", "width", "height"].map(|k| number(t, k)))
-        .collect();
+    let boxes: Vec<[f64; 4]> =
+        svg.split("<rect").skip(2).map(|t| ["x", "y", "width", "height"].map(|k| number(t, k))).collect();
     assert!(boxes.len() > 15);
     for (i, a) in boxes.iter().enumerate() {
         for b in &boxes[..i] {
-            let apart = a[0] + a[2] <= b[0]
-                || b[0] + b[2] <= a[0]
-                || a[1] + a[3] <= b[1]
-                || b[1] + b[3] <= a[1];
+            let apart = a[0] + a[2] <= b[0] || b[0] + b[2] <= a[0] || a[1] + a[3] <= b[1] || b[1] + b[3] <= a[1];
             assert!(apart, "{a:?} and {b:?}");
         }
     }

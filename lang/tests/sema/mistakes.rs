@@ -83,13 +83,7 @@ fn each_variant_has_its_warnings_and_no_others() {
     let wrong = VARIANTS.iter().filter_map(|(old, new, expected)| {
         assert!(PROGRAM.contains(old), "{old}");
         let found = check(&PROGRAM.replace(old, new), &[]).diagnostics;
-        let codes = Vec::from_iter(
-            found
-                .iter()
-                .filter(|d| d.level != Level::Hint)
-                .map(|d| d.code.as_str()),
-        )
-        .join(" ");
+        let codes = Vec::from_iter(found.iter().filter(|d| d.level != Level::Hint).map(|d| d.code.as_str())).join(" ");
         (codes != *expected).then(|| format!("{new}: {codes}"))
     });
     assert_eq!(Vec::from_iter(wrong), [""; 0]);

@@ -16,10 +16,7 @@ fn examples<'p>(page: &'p str, heading: &str) -> Vec<Example<'p>> {
     let from = page.find(&title).expect("a page has both examples") + title.len();
     let section = page[from..].split("\n## ").next().unwrap_or_default();
     let blocks = section.split("```rlhf\n").skip(1);
-    let found: Vec<_> = blocks
-        .filter_map(|b| b.split("```").next())
-        .map(example)
-        .collect();
+    let found: Vec<_> = blocks.filter_map(|b| b.split("```").next()).map(example).collect();
     assert!(!found.is_empty(), "an example is a block of rlhf: {page}");
     found
 }
@@ -29,11 +26,7 @@ fn example(block: &str) -> Example<'_> {
         .lines()
         .next()
         .and_then(|l| l.strip_prefix("// with: "))
-        .map(|l| {
-            l.split(' ')
-                .filter_map(|pair| pair.split_once('='))
-                .collect()
-        });
+        .map(|l| l.split(' ').filter_map(|pair| pair.split_once('=')).collect());
     (block, with.unwrap_or_default())
 }
 
@@ -53,10 +46,7 @@ fn every_failing_example_has_its_code() {
             }
         }
     }
-    assert!(
-        wrong.is_empty(),
-        "failing examples that say something else:\n{wrong}"
-    );
+    assert!(wrong.is_empty(), "failing examples that say something else:\n{wrong}");
 }
 
 #[test]
@@ -71,8 +61,7 @@ fn every_passing_example_is_clean() {
                 // Bindings and params of a fragment need not be used, except where that is the subject.
                 .filter(|d| d.level != Level::Hint || d.code == code)
                 .filter(|d| {
-                    code.starts_with('L') && d.code == code
-                        || !matches!(d.code.as_str(), "L001" | "L002" | "L003")
+                    code.starts_with('L') && d.code == code || !matches!(d.code.as_str(), "L001" | "L002" | "L003")
                 })
                 .collect();
             if !found.is_empty() {
@@ -80,24 +69,14 @@ fn every_passing_example_is_clean() {
             }
         }
     }
-    assert!(
-        wrong.is_empty(),
-        "passing examples that say something:\n{wrong}"
-    );
+    assert!(wrong.is_empty(), "passing examples that say something:\n{wrong}");
 }
 
 #[test]
 fn every_file_of_a_rule_is_in_the_table_under_its_code_and_name() {
-    assert!(
-        RULES.is_sorted_by(|a, b| a.code < b.code),
-        "codes are in order"
-    );
+    assert!(RULES.is_sorted_by(|a, b| a.code < b.code), "codes are in order");
     for rule in RULES {
-        assert!(
-            rule.page.starts_with(&format!("# {}: ", rule.code)),
-            "{}",
-            rule.file
-        );
+        assert!(rule.page.starts_with(&format!("# {}: ", rule.code)), "{}", rule.file);
         let name = rule.name().replace('-', "_");
         assert_eq!(rule.file, format!("{}_{name}.md", rule.code.to_lowercase()));
     }
@@ -114,21 +93,8 @@ fn every_file_of_a_rule_is_in_the_table_under_its_code_and_name() {
 
 #[test]
 fn allowing_what_is_reported_after_compiling_is_not_called_useless() {
-    for (code, is_useless) in [
-        ("P216", false),
-        ("D303", false),
-        ("M118", false),
-        ("M109", true),
-        ("D999", true),
-    ] {
-        let compiled = check(
-            &program(&format!("// allow({code}): known\nlog spread: std(r)\n")),
-            &[],
-        );
-        assert_eq!(
-            compiled.diagnostics.iter().any(|d| d.code == "L008"),
-            is_useless,
-            "{code}"
-        );
+    for (code, is_useless) in [("P216", false), ("D303", false), ("M118", false), ("M109", true), ("D999", true)] {
+        let compiled = check(&program(&format!("// allow({code}): known\nlog spread: std(r)\n")), &[]);
+        assert_eq!(compiled.diagnostics.iter().any(|d| d.code == "L008"), is_useless, "{code}");
     }
 }

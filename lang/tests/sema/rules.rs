@@ -7,17 +7,12 @@ use super::{check, messages, program};
 /// The only message of a text, as `code line message | help`.
 fn only(text: &str) -> String {
     let compiled = check(text, &[]);
-    let serious: Vec<_> = compiled
-        .diagnostics
-        .iter()
-        .filter(|d| d.level == Level::Error || d.code.starts_with('M'))
-        .collect();
+    let serious: Vec<_> =
+        compiled.diagnostics.iter().filter(|d| d.level == Level::Error || d.code.starts_with('M')).collect();
     let [d] = serious[..] else {
         panic!("not one message:\n{}\n{text}", messages(&compiled));
     };
-    let quoted = d
-        .span()
-        .map(|s| compiled.sources.get(s.file).slice(s).to_string());
+    let quoted = d.span().map(|s| compiled.sources.get(s.file).slice(s).to_string());
     let mut line = format!("{} `{}` {}", d.code, quoted.unwrap_or_default(), d.message);
     if let Some(help) = &d.help {
         line += &format!(" | {help}");
@@ -39,10 +34,7 @@ fn unknown_names_offer_the_nearest() {
         body("log a: mean(number(anser))"),
         "E010 `anser` no `anser` in this step | a similar name is in scope: `answer`"
     );
-    assert_eq!(
-        body("log a: mean(roll.txt)"),
-        "E010 `txt` a rollout has no member `txt` | a similar one: `text`"
-    );
+    assert_eq!(body("log a: mean(roll.txt)"), "E010 `txt` a rollout has no member `txt` | a similar one: `text`");
     assert_eq!(
         body("log a: mean(number(zzzzzz))"),
         "E010 `zzzzzz` no `zzzzzz` in this step | `d` has the columns `question`, `answer`"
@@ -121,9 +113,7 @@ fn the_reference_inside_a_kl_is_fine() {
 #[test]
 fn versions_are_explicit() {
     assert_eq!(
-        body(
-            "train policy { minimize -mean(logp(policy, roll)) }\nnow = logp(policy, roll)\nlog now: mean(now)"
-        ),
+        body("train policy { minimize -mean(logp(policy, roll)) }\nnow = logp(policy, roll)\nlog now: mean(now)"),
         "E023 `policy` `policy` is read after its training on line 11: before or after the update? | move it above `train` to read the weights before the update; the next iteration reads the new ones"
     );
 }
@@ -143,9 +133,7 @@ fn group_statistics_of_live_values_are_free_and_row_statistics_are_linear() {
 #[test]
 fn recursion_shows_its_path() {
     assert_eq!(
-        only(
-            "fn f(x: float) -> float = g(x)\nfn g(x: float) -> float = f(x)\nparam n: float = f(1)"
-        ),
+        only("fn f(x: float) -> float = g(x)\nfn g(x: float) -> float = f(x)\nparam n: float = f(1)"),
         "E014 `f` `f` calls itself: `f` → `g` → `f` | functions are inlined, so recursion is not supported"
     );
 }
@@ -166,18 +154,12 @@ fn params_on_the_command_line_are_checked() {
         assert_eq!(format!("{} {}", d.code, d.message), wanted);
     }
     let compiled = check(text, &[("groups", "4")]);
-    assert_eq!(
-        compiled.diagnostics[0].help.as_deref(),
-        Some("similar: `group: int in 2.. = 8`")
-    );
+    assert_eq!(compiled.diagnostics[0].help.as_deref(), Some("similar: `group: int in 2.. = 8`"));
 }
 
 #[test]
 fn functions_that_nothing_calls_are_still_read() {
-    assert_eq!(
-        only("fn f(x: float[..]) -> float[..] = x + yy"),
-        "E010 `yy` no `yy` in this function"
-    );
+    assert_eq!(only("fn f(x: float[..]) -> float[..] = x + yy"), "E010 `yy` no `yy` in this function");
     let clean = "fn f(x: float[.., T]) -> float[..] {\n  a = mean(x, T)\n  return a + 1\n}";
     assert_eq!(messages(&check(clean, &[])), "");
 }
@@ -185,8 +167,7 @@ fn functions_that_nothing_calls_are_still_read() {
 #[test]
 fn libraries_are_imported_by_path() {
     use rlhf_lang::compile::{Request, compile};
-    let text = program("x = twice(mean(r))\nlog x: x")
-        .replace("param base", "use \"mine.rlhf\" { twice }\nparam base");
+    let text = program("x = twice(mean(r))\nlog x: x").replace("param base", "use \"mine.rlhf\" { twice }\nparam base");
     let with = |library: &'static str| {
         let compiled = compile(&Request {
             name: "main.rlhf",
@@ -209,10 +190,7 @@ fn a_chat_column_is_a_prompt() {
     let compiled = check(text, &[]);
     assert_eq!(messages(&compiled), "");
     let text = rlhf_lang::graph::show::text(&compiled.graph.expect("a graph"));
-    assert!(
-        text.contains("from turns, temperature 1, top_p 0.9, stop \"\\n\" \"END\""),
-        "{text}"
-    );
+    assert!(text.contains("from turns, temperature 1, top_p 0.9, stop \"\\n\" \"END\""), "{text}");
 }
 
 #[test]
@@ -221,20 +199,16 @@ fn preferences_lower() {
     let compiled = check(text, &[]);
     assert_eq!(messages(&compiled), "");
     let graph = compiled.graph.expect("a graph");
-    let passes = graph
-        .dag
-        .order()
-        .filter_map(|id| match &graph.dag.node(id).kind {
-            rlhf_lang::graph::NodeKind::Train(t) => Some(t.forwards.len()),
-            _ => None,
-        });
+    let passes = graph.dag.order().filter_map(|id| match &graph.dag.node(id).kind {
+        rlhf_lang::graph::NodeKind::Train(t) => Some(t.forwards.len()),
+        _ => None,
+    });
     assert_eq!(passes.collect::<Vec<_>>(), [2]);
 }
 
 #[test]
 fn metrics_do_not_overwrite_each_other() {
-    let help =
-        "the metrics of `step` and of its `train` blocks share one namespace; choose another name";
+    let help = "the metrics of `step` and of its `train` blocks share one namespace; choose another name";
     assert_eq!(
         body("train policy {\n  minimize -mean(logp(policy, roll) * r)\n  log reward: mean(r)\n}"),
         format!("E011 `reward` `reward` is already logged on line 10 | {help}")
@@ -242,9 +216,7 @@ fn metrics_do_not_overwrite_each_other() {
     let eval = "eval every 2 over h[E: 2] {\n  best = generate(policy, question, temperature: 0)[S: ..8]\n  log NAME: mean(if best.text == answer then 1 else 0)\n}\n";
     let two = |a: &str, b: &str| {
         let evals = eval.replace("NAME", a) + &eval.replace("NAME", b);
-        program("log b: mean(r)")
-            + "data h = jsonl(\"h.jsonl\") { question: text, answer: text }\n"
-            + &evals
+        program("log b: mean(r)") + "data h = jsonl(\"h.jsonl\") { question: text, answer: text }\n" + &evals
     };
     assert_eq!(messages(&check(&two("reward", "other"), &[])), "");
     assert!(only(&two("exact", "exact")).starts_with("E011 `exact` `exact` is already logged"));
@@ -254,51 +226,25 @@ fn metrics_do_not_overwrite_each_other() {
 fn counts_and_options_have_limits() {
     let optim = |options: &str| only(&program("log a: mean(r)").replace("lr: 1e-5", options));
     for (options, said) in [
-        (
-            "1e-5, beta1: 1",
-            "`beta1` cannot be 1 | it must be at least 0 and below 1",
-        ),
-        (
-            "1e-5, betas: [0.9, -1]",
-            "`betas` cannot be -1 | it must be at least 0 and below 1",
-        ),
-        (
-            "1e-5, eps: 0",
-            "`eps` cannot be 0 | it must be above 0 and at most 1",
-        ),
-        (
-            "1e-5, clip: -1",
-            "`clip` cannot be -1 | it must be at least 0",
-        ),
-        (
-            "1e-5, weight_decay: -0.1",
-            "`weight_decay` cannot be -0.1 | it must be at least 0",
-        ),
+        ("1e-5, beta1: 1", "`beta1` cannot be 1 | it must be at least 0 and below 1"),
+        ("1e-5, betas: [0.9, -1]", "`betas` cannot be -1 | it must be at least 0 and below 1"),
+        ("1e-5, eps: 0", "`eps` cannot be 0 | it must be above 0 and at most 1"),
+        ("1e-5, clip: -1", "`clip` cannot be -1 | it must be at least 0"),
+        ("1e-5, weight_decay: -0.1", "`weight_decay` cannot be -0.1 | it must be at least 0"),
         ("-1", "`lr` cannot be `-1` | it must be at least 0"),
-        (
-            "lr: -1e-5",
-            "`lr` cannot be `-1e-5` | it must be at least 0",
-        ),
+        ("lr: -1e-5", "`lr` cannot be `-1e-5` | it must be at least 0"),
     ] {
         let found = optim(options);
-        assert!(
-            found.starts_with("E018") && found.ends_with(said),
-            "{options}: {found}"
-        );
+        assert!(found.starts_with("E018") && found.ends_with(said), "{options}: {found}");
     }
     let other = |call: &str, axes: &str| {
-        body(&format!(
-            "other = generate(policy, question{call})[{axes}]\nlog a: mean(len(other, U))"
-        ))
+        body(&format!("other = generate(policy, question{call})[{axes}]\nlog a: mean(len(other, U))"))
     };
     assert_eq!(
         other(", stop: \"\"", "U: ..8"),
         "E018 `\"\"` `stop` contains an empty string | it would match every response; remove it"
     );
-    assert_eq!(
-        other("", "U: ..10000001"),
-        "E018 `10000001` `U: 10000001` is outside `1..10000000`"
-    );
+    assert_eq!(other("", "U: ..10000001"), "E018 `10000001` `U: 10000001` is outside `1..10000000`");
     assert!(other("", "K: 1000000, U: ..10000000").contains("too many for one call"));
     let rows = program("log a: mean(r)").replace("B: 4", "B: 735134400");
     let rows = rows.replace("train policy", "train policy, minibatch: 11111");
@@ -338,31 +284,13 @@ step over d[B: 4], epochs: 1 {
 }
 "#;
     for (loss, told) in [
-        (
-            "dpo(margin(l, w, sum(ref_lose, L), sum(ref_win, W)), smooth: 0.1) - w",
-            "raises `rejected`",
-        ),
-        (
-            "dpo(margin(w, l, sum(ref_lose, L), sum(ref_win, W)))",
-            "wrong side",
-        ),
-        (
-            "dpo(margin(w, l, sum(ref_win, W), sum(ref_win, W)))",
-            "cancels out",
-        ),
-        (
-            "dpo(margin(w, l, mean(ref_win, W), mean(ref_lose, L)))",
-            "over tokens by mean",
-        ),
-        (
-            "dpo(margin(w, l, sum(ref_win, W), sum(ref_lose, L)), smooth: 0.1) - w",
-            "",
-        ),
+        ("dpo(margin(l, w, sum(ref_lose, L), sum(ref_win, W)), smooth: 0.1) - w", "raises `rejected`"),
+        ("dpo(margin(w, l, sum(ref_lose, L), sum(ref_win, W)))", "wrong side"),
+        ("dpo(margin(w, l, sum(ref_win, W), sum(ref_win, W)))", "cancels out"),
+        ("dpo(margin(w, l, mean(ref_win, W), mean(ref_lose, L)))", "over tokens by mean"),
+        ("dpo(margin(w, l, sum(ref_win, W), sum(ref_lose, L)), smooth: 0.1) - w", ""),
     ] {
         let said = crate::messages(&crate::check(&program.replace("LOSS", loss), &[]));
-        assert!(
-            said.contains(told) && said.contains("M128") != told.is_empty(),
-            "{loss}: {said}"
-        );
+        assert!(said.contains(told) && said.contains("M128") != told.is_empty(), "{loss}: {said}");
     }
 }

@@ -7,10 +7,7 @@ use rlhf_lang::syntax::ast::{FnParam, ItemKind, TypeKind};
 use rlhf_lang::syntax::parse;
 
 fn modules() -> impl Iterator<Item = &'static str> {
-    rlhf_stdlib::modules()
-        .iter()
-        .copied()
-        .chain(["std.prelude"])
+    rlhf_stdlib::modules().iter().copied().chain(["std.prelude"])
 }
 
 /// An argument that fits a parameter.
@@ -38,10 +35,8 @@ fn every_function_lowers_with_all_its_arguments_and_with_none_of_its_defaults() 
         axes: axes.iter().map(|(n, s)| (n.to_string(), *s)).collect(),
         elem: Elem::Float,
     };
-    let inputs = [
-        input("r", &[("B", Some(2)), ("G", Some(3))]),
-        input("x", &[("B", Some(2)), ("G", Some(3)), ("T", None)]),
-    ];
+    let inputs =
+        [input("r", &[("B", Some(2)), ("G", Some(3))]), input("x", &[("B", Some(2)), ("G", Some(3)), ("T", None)])];
     let mut count = 0;
     for module in modules() {
         let text = rlhf_stdlib::module(module).expect("listed modules exist");
@@ -97,9 +92,7 @@ fn value(graph: &Graph, e: ExprRef, at: f64, of: f64) -> f64 {
 fn schedule(text: &str, iterations: usize) -> Vec<f64> {
     let made = compile_expression(text, &[], &[], &|_| None);
     let made = made.unwrap_or_else(|(_, found)| panic!("{text}: {found:?}"));
-    (1..=iterations)
-        .map(|i| value(&made.graph, made.value, i as f64, iterations as f64))
-        .collect()
+    (1..=iterations).map(|i| value(&made.graph, made.value, i as f64, iterations as f64)).collect()
 }
 
 #[test]
@@ -111,13 +104,7 @@ fn schedules_follow_their_formulas() {
     };
     close(schedule("warmup(1, 2)", 4), &[0.5, 1.0, 1.0, 1.0]);
     close(schedule("linear(1)", 4), &[1.0, 0.75, 0.5, 0.25]);
-    close(
-        schedule("linear(1, 2, 0.5)", 6),
-        &[0.5, 1.0, 1.0, 0.875, 0.75, 0.625],
-    );
+    close(schedule("linear(1, 2, 0.5)", 6), &[0.5, 1.0, 1.0, 0.875, 0.75, 0.625]);
     let half = |p: f64| (1.0 + (std::f64::consts::PI * p).cos()) / 2.0;
-    close(
-        schedule("cosine(1, 2)", 6),
-        &[0.5, 1.0, 1.0, half(0.25), half(0.5), half(0.75)],
-    );
+    close(schedule("cosine(1, 2)", 6), &[0.5, 1.0, 1.0, half(0.25), half(0.5), half(0.75)]);
 }

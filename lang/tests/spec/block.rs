@@ -62,12 +62,7 @@ pub fn expectations(line: &str) -> (&str, Vec<(&'static str, String)>) {
 impl Program {
     /// Reads a block.
     pub fn new(block: &str, fragment: bool) -> Self {
-        let mut program = Program {
-            text: String::new(),
-            expected: vec![],
-            overrides: vec![],
-            fragment,
-        };
+        let mut program = Program { text: String::new(), expected: vec![], overrides: vec![], fragment };
         for (i, line) in block.lines().enumerate() {
             let (code, expected) = expectations(line);
             let with = code.strip_prefix("// with: ").filter(|_| i == 0);
@@ -75,11 +70,7 @@ impl Program {
             for (level, code) in expected {
                 program.expected.push((number, level, code));
             }
-            for (name, value) in with
-                .into_iter()
-                .flat_map(|w| w.split(' '))
-                .filter_map(|p| p.split_once('='))
-            {
+            for (name, value) in with.into_iter().flat_map(|w| w.split(' ')).filter_map(|p| p.split_once('=')) {
                 program.overrides.push((name.into(), value.into()));
             }
             program.text += code;
@@ -91,21 +82,9 @@ impl Program {
 
     /// Checks it under a name; `files` are what it can import.
     pub fn check(&self, name: &str, files: &BTreeMap<String, String>) -> Checked {
-        let (text, before) = if self.fragment {
-            wrap(&self.text)
-        } else {
-            (self.text.clone(), 0)
-        };
-        let request = Request {
-            name,
-            text: &text,
-            overrides: &self.overrides,
-            load: &|path| files.get(path).cloned(),
-        };
-        Checked {
-            compiled: compile(&request),
-            before,
-        }
+        let (text, before) = if self.fragment { wrap(&self.text) } else { (self.text.clone(), 0) };
+        let request = Request { name, text: &text, overrides: &self.overrides, load: &|path| files.get(path).cloned() };
+        Checked { compiled: compile(&request), before }
     }
 }
 

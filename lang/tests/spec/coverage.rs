@@ -24,11 +24,7 @@ fn written(name: &str, text: &str) {
         if page.text[range.clone()] == *text {
             return;
         }
-        assert!(
-            updating(),
-            "{}: `{name}` has changed; `{UPDATE}` writes it",
-            page.name
-        );
+        assert!(updating(), "{}: `{name}` has changed; `{UPDATE}` writes it", page.name);
         page.rewrite(&[(range, text.to_string())]);
         return;
     }
@@ -53,11 +49,7 @@ fn the_table_of_codes_is_that_of_the_pages() {
 #[test]
 fn the_library_is_written_from_its_comments() {
     let mut text = String::new();
-    for module in rlhf_stdlib::modules()
-        .iter()
-        .copied()
-        .chain(["std.prelude"])
-    {
+    for module in rlhf_stdlib::modules().iter().copied().chain(["std.prelude"]) {
         let source = rlhf_stdlib::module(module).expect("listed modules exist");
         let (file, _) = parse(FileId(0), source);
         text += &format!("\n## {module}\n\n{}\n", file.doc.trim());
@@ -95,32 +87,19 @@ fn code_words(pages: &[Page]) -> BTreeSet<String> {
 
 #[test]
 fn the_manual_names_all_that_is_built_in() {
-    let calls = entries().iter().filter(|e| {
-        matches!(
-            e.chapter,
-            Chapter::Operator | Chapter::Verb | Chapter::Source
-        )
-    });
+    let calls = entries().iter().filter(|e| matches!(e.chapter, Chapter::Operator | Chapter::Verb | Chapter::Source));
     let names: Vec<&str> = calls.map(|e| e.name.trim_start_matches('.')).collect();
     assert!(names.len() > 50, "{} names", names.len());
     let words = code_words(&pages());
-    let missing: Vec<String> = names
-        .into_iter()
-        .filter(|n| !words.contains(*n))
-        .map(str::to_string)
-        .collect();
+    let missing: Vec<String> = names.into_iter().filter(|n| !words.contains(*n)).map(str::to_string).collect();
     none("built-in names that no page of the manual has", &missing);
 }
 
 /// The commands and flags of the command line, as its source declares them.
 fn command_line() -> (BTreeSet<String>, BTreeSet<String>) {
     let source = read("interpreter/cli/src/args.rs");
-    let body = source
-        .split_once("pub enum Command {")
-        .map(|(_, rest)| rest);
-    let body = body
-        .and_then(|b| b.split_once("\n}"))
-        .map_or("", |(b, _)| b);
+    let body = source.split_once("pub enum Command {").map(|(_, rest)| rest);
+    let body = body.and_then(|b| b.split_once("\n}")).map_or("", |(b, _)| b);
     let variants = body.lines().map(str::trim);
     let variants = variants.filter(|l| l.starts_with(char::is_uppercase));
     let commands = variants.filter_map(|l| l.split(['(', ',', ' ']).next());
@@ -128,15 +107,11 @@ fn command_line() -> (BTreeSet<String>, BTreeSet<String>) {
     let mut flags = BTreeSet::from(["version".to_string(), "help".into()]);
     for field in source.split("#[arg(").skip(1) {
         let (head, rest) = field.split_once(")]").unwrap_or((field, ""));
-        let named = head
-            .split_once("long = \"")
-            .and_then(|(_, n)| n.split_once('"'));
+        let named = head.split_once("long = \"").and_then(|(_, n)| n.split_once('"'));
         let own = rest.split_once("pub ").and_then(|(_, n)| n.split_once(':'));
         match (named, own) {
             (Some((name, _)), _) => flags.insert(name.to_string()),
-            (None, Some((name, _))) if head.contains("long") => {
-                flags.insert(name.replace('_', "-"))
-            }
+            (None, Some((name, _))) if head.contains("long") => flags.insert(name.replace('_', "-")),
             _ => false,
         };
     }
@@ -160,10 +135,7 @@ fn command_lines(page: &Page) -> Vec<String> {
 #[test]
 fn every_command_of_the_manual_exists() {
     let (commands, flags) = command_line();
-    assert!(
-        commands.contains("check") && flags.contains("format"),
-        "{commands:?} {flags:?}"
-    );
+    assert!(commands.contains("check") && flags.contains("format"), "{commands:?} {flags:?}");
     let mut wrong = vec![];
     let mut named = BTreeSet::new();
     for page in pages() {
@@ -172,13 +144,10 @@ fn every_command_of_the_manual_exists() {
             let is_own = |word: &&str| !["--", "#"].contains(word);
             let words: Vec<&str> = line.split_whitespace().take_while(is_own).collect();
             named.insert(words[1].to_string());
-            let unknown = words[1..]
-                .iter()
-                .enumerate()
-                .find(|(i, w)| match w.strip_prefix("--") {
-                    Some(flag) => !flags.contains(flag),
-                    None => *i == 0 && !commands.contains(**w),
-                });
+            let unknown = words[1..].iter().enumerate().find(|(i, w)| match w.strip_prefix("--") {
+                Some(flag) => !flags.contains(flag),
+                None => *i == 0 && !commands.contains(**w),
+            });
             if let Some((_, word)) = unknown {
                 wrong.push(format!("{}: `{word}` in `{line}`", page.name));
             }
@@ -196,15 +165,9 @@ fn the_names_in_the_editors_grammar_are_those_of_the_reference() {
     for (scope, chapters, others) in [
         ("support.function.verb", &[Chapter::Verb][..], ""),
         ("support.function.builtin", &[Chapter::Operator], ""),
-        (
-            "support.class.kind",
-            &[Chapter::Model, Chapter::Source],
-            "|random|cluster|gpus",
-        ),
+        ("support.class.kind", &[Chapter::Model, Chapter::Source], "|random|cluster|gpus"),
     ] {
-        let calls = entries()
-            .iter()
-            .filter(|e| chapters.contains(&e.chapter) && !e.name.starts_with('.'));
+        let calls = entries().iter().filter(|e| chapters.contains(&e.chapter) && !e.name.starts_with('.'));
         let names: Vec<&str> = calls.map(|e| e.name).collect();
         let find = |from: usize, mark: &str| from + text[from..].find(mark).expect(scope);
         let start = find(find(0, scope), "(?:") + "(?:".len();

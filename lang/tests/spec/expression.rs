@@ -47,11 +47,7 @@ fn declared(list: &str) -> Vec<Input> {
         };
         inputs.push(Input {
             name: name.trim().into(),
-            axes: axes
-                .split(',')
-                .filter(|a| !a.is_empty())
-                .map(axis)
-                .collect(),
+            axes: axes.split(',').filter(|a| !a.is_empty()).map(axis).collect(),
             elem: match elem.trim() {
                 "text" => Elem::Text,
                 "bool" => Elem::Bool,

@@ -51,8 +51,7 @@ fn compiled(example: &Example) -> Result<Expression, String> {
         "std.prelude" => vec![],
         other => vec![other.to_string()],
     };
-    compile_expression(&example.expression, &uses, &inputs, &|_| None)
-        .map_err(|(_, found)| format!("{found:?}"))
+    compile_expression(&example.expression, &uses, &inputs, &|_| None).map_err(|(_, found)| format!("{found:?}"))
 }
 
 #[test]
@@ -80,9 +79,7 @@ fn every_function_has_an_example_that_compiles_and_calls_it() {
             None => made.graph.expr(made.value).ty.axes.len(),
         };
         if depth(&value) != axes {
-            wrong.push(format!(
-                "`{function}`: {axes} axes, and the example says {value}"
-            ));
+            wrong.push(format!("`{function}`: {axes} axes, and the example says {value}"));
         }
     }
     none("examples of the standard library", &wrong);
@@ -102,12 +99,7 @@ fn schedules_are_worth_what_their_examples_say() {
         assert_eq!(says.len(), iterations, "{}", example.expression);
         for (i, says) in says.iter().enumerate() {
             let is = at(&made.graph, made.value, (i + 1) as f64, iterations as f64);
-            assert!(
-                (is - says).abs() < 1e-3,
-                "{} in iteration {} is {is}, not {says}",
-                example.expression,
-                i + 1
-            );
+            assert!((is - says).abs() < 1e-3, "{} in iteration {} is {is}, not {says}", example.expression, i + 1);
         }
     }
     assert!(count >= 9, "{count} schedules");

@@ -6,23 +6,8 @@ use std::path::Path;
 use super::markdown::{Page, markdown_files, pages};
 use super::{none, root};
 
-const FOLDERS: [&str; 9] = [
-    "bench",
-    "docs",
-    "editors",
-    "interpreter",
-    "kernels",
-    "lang",
-    "setup",
-    "stdlib",
-    "tests",
-];
-const TOP_LEVEL: [&str; 4] = [
-    "README.md",
-    "ARCHITECTURE.md",
-    "CHANGELOG.md",
-    "CONTRIBUTING.md",
-];
+const FOLDERS: [&str; 9] = ["bench", "docs", "editors", "interpreter", "kernels", "lang", "setup", "stdlib", "tests"];
+const TOP_LEVEL: [&str; 4] = ["README.md", "ARCHITECTURE.md", "CHANGELOG.md", "CONTRIBUTING.md"];
 
 /// Lines outside fenced blocks.
 fn prose(text: &str) -> impl Iterator<Item = &str> {
@@ -48,11 +33,7 @@ fn anchors(text: &str) -> BTreeSet<String> {
     let anchor = |line: &str| {
         let title = line.trim_start_matches('#').trim().to_lowercase();
         let kept = |c: &char| c.is_alphanumeric() || " -_".contains(*c);
-        title
-            .chars()
-            .filter(kept)
-            .collect::<String>()
-            .replace(' ', "-")
+        title.chars().filter(kept).collect::<String>().replace(' ', "-")
     };
     headings.map(anchor).collect()
 }
@@ -97,13 +78,8 @@ fn a_missing_file_or_heading_is_noticed() {
 #[test]
 fn the_index_lists_every_page() {
     let index = Page::read("docs/README.md".into());
-    let listed: Vec<_> = links(&index.text)
-        .into_iter()
-        .map(|link| Path::new("docs").join(link))
-        .collect();
+    let listed: Vec<_> = links(&index.text).into_iter().map(|link| Path::new("docs").join(link)).collect();
     let paths = pages().into_iter().map(|page| page.path);
-    let missing: Vec<String> = paths
-        .filter(|path| !listed.contains(&path.into()))
-        .collect();
+    let missing: Vec<String> = paths.filter(|path| !listed.contains(&path.into())).collect();
     none("pages that docs/README.md lacks", &missing);
 }

@@ -44,9 +44,7 @@ fn every_block_says_what_it_is() {
                         || w.starts_with("name=")
                 }),
                 "diff" => block.option("from").is_some(),
-                "text" | "sh" | "json" | "yaml" | "python" | "csv" | "toml" | "rust" => {
-                    block.info.len() == 1
-                }
+                "text" | "sh" | "json" | "yaml" | "python" | "csv" | "toml" | "rust" => block.info.len() == 1,
                 _ => false,
             };
             if !known {
@@ -111,27 +109,18 @@ impl Reader {
         }
         let said: String = told.iter().map(|(_, d)| checked.concise(d)).collect();
         let wants = &program.expected;
-        self.wrong.push(format!(
-            "{}: expected {wants:?}, found\n{said}",
-            block.place
-        ));
+        self.wrong.push(format!("{}: expected {wants:?}, found\n{said}", block.place));
     }
 
     /// Whole programs without errors are written as `rlhf fmt` writes them.
     fn layout(&mut self, block: &Block, program: &Program) {
-        let broken = program
-            .expected
-            .iter()
-            .any(|(_, level, _)| *level == "error");
+        let broken = program.expected.iter().any(|(_, level, _)| *level == "error");
         if broken || block.is("fragment") || block.language() == "diff" {
             return;
         }
         let formatted = rlhf_lang::fmt::format(&program.text).text;
         if formatted != program.text {
-            self.wrong.push(format!(
-                "{}: `rlhf fmt` writes it as\n{formatted}",
-                block.place
-            ));
+            self.wrong.push(format!("{}: `rlhf fmt` writes it as\n{formatted}", block.place));
         }
     }
 
@@ -141,8 +130,7 @@ impl Reader {
             let long = d.message.chars().count() > 100;
             let all = format!("{} {}", d.message, d.help.as_deref().unwrap_or_default());
             let mut words = all.split(|c: char| !c.is_alphabetic());
-            let reader =
-                words.any(|w| matches!(w.to_lowercase().as_str(), "you" | "your" | "please"));
+            let reader = words.any(|w| matches!(w.to_lowercase().as_str(), "you" | "your" | "please"));
             if long || reader || all.contains('!') && !all.contains("!=") {
                 self.wrong.push(format!("{}: {}", block.place, d.message));
             }
@@ -152,8 +140,7 @@ impl Reader {
     /// The messages of a block stand in the `text` block behind it.
     fn shown(&mut self, block: &Block, program: &Program, checked: &Checked, next: Option<&Block>) {
         let Some(next) = next.filter(|b| b.language() == "text") else {
-            self.wrong
-                .push(format!("{}: no `text` block follows", block.place));
+            self.wrong.push(format!("{}: no `text` block follows", block.place));
             return;
         };
         let told = checked.told(program);
@@ -164,10 +151,7 @@ impl Reader {
         if updating() {
             self.rewritten.push((next.range.clone(), said))
         } else {
-            self.wrong.push(format!(
-                "{}: shows\n{}instead of\n{said}",
-                next.place, next.text
-            ))
+            self.wrong.push(format!("{}: shows\n{}instead of\n{said}", next.place, next.text))
         }
     }
 }

@@ -36,10 +36,7 @@ fn the_readmes_highlights_are_figures_of_the_benchmarks() {
     };
     for figure in [
         format!("{} times as fast", cell("| GRPO", 5)),
-        format!(
-            "{} times in bf16",
-            cell("| | bf16; TRL with bf16 weights", 5)
-        ),
+        format!("{} times in bf16", cell("| | bf16; TRL with bf16 weights", 5)),
         format!("in {}", cell("| `rlhf check grpo`, cached", 2)),
     ] {
         assert!(readme.contains(&figure), "the README lacks `{figure}`");

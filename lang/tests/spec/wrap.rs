@@ -2,25 +2,16 @@
 
 /// A whole program, and how many of its lines come before the fragment.
 pub fn wrap(fragment: &str) -> (String, usize) {
-    const ITEMS: [&str; 10] = [
-        "use", "param", "data", "model", "reward", "env", "fn", "state", "place", "eval",
-    ];
-    let first = fragment
-        .lines()
-        .filter(|l| !l.starts_with("//"))
-        .find_map(|l| l.split_whitespace().next())
-        .unwrap_or_default();
+    const ITEMS: [&str; 10] = ["use", "param", "data", "model", "reward", "env", "fn", "state", "place", "eval"];
+    let first =
+        fragment.lines().filter(|l| !l.starts_with("//")).find_map(|l| l.split_whitespace().next()).unwrap_or_default();
     let head = "/// Where weights start.\n\
                 param base: checkpoint = \"model\"\n\
                 data sums = jsonl(\"sums.jsonl\") { question: text, answer: text }\n\
                 model policy = causal(base, optim: adamw(lr: 1e-5))\n";
     let anchor = "model anchor = frozen(policy)\n";
     if fragment.contains("step over") {
-        let anchor = if fragment.contains("model anchor") {
-            ""
-        } else {
-            anchor
-        };
+        let anchor = if fragment.contains("model anchor") { "" } else { anchor };
         let head = format!("{head}{anchor}");
         let before = head.lines().count();
         return (format!("{head}{fragment}"), before);
@@ -39,10 +30,6 @@ pub fn wrap(fragment: &str) -> (String, usize) {
     }
     let head = format!("{head}{anchor}{step}");
     let before = head.lines().count();
-    let train = if fragment.contains("train policy") {
-        ""
-    } else {
-        train
-    };
+    let train = if fragment.contains("train policy") { "" } else { train };
     (format!("{head}{fragment}{train}}}\n"), before)
 }

@@ -70,10 +70,7 @@ fn join<T>(parts: &[T], show: impl std::ops::Fn(&T) -> String) -> String {
 }
 
 pub fn item(item: &Item) -> String {
-    let doc = item
-        .doc
-        .as_ref()
-        .map_or(String::new(), |d| format!("#{d:?} "));
+    let doc = item.doc.as_ref().map_or(String::new(), |d| format!("#{d:?} "));
     let text = match &item.kind {
         ItemKind::Use(u) => {
             let path = match &u.path {
@@ -86,22 +83,13 @@ pub fn item(item: &Item) -> String {
             format!("(use {path}{})", join(&u.names, |n| n.text.clone()))
         }
         ItemKind::Param(p) => {
-            let range = p
-                .range
-                .as_ref()
-                .map_or(String::new(), |r| format!(" in {}", expr(r)));
-            let default = p
-                .default
-                .as_ref()
-                .map_or(String::new(), |d| format!(" = {}", expr(d)));
+            let range = p.range.as_ref().map_or(String::new(), |r| format!(" in {}", expr(r)));
+            let default = p.default.as_ref().map_or(String::new(), |d| format!(" = {}", expr(d)));
             format!("(param {} {}{range}{default})", p.name.text, ty(&p.ty))
         }
         ItemKind::Data(d) => {
             let columns = join(&d.columns, |c| {
-                let from = c
-                    .from
-                    .as_ref()
-                    .map_or(String::new(), |f| format!(" from {:?}", f.0));
+                let from = c.from.as_ref().map_or(String::new(), |f| format!(" from {:?}", f.0));
                 format!("({} {}{from})", c.name.text, ty(&c.ty))
             });
             format!("(data {} {}{columns})", d.name.text, expr(&d.source))
@@ -116,10 +104,7 @@ pub fn item(item: &Item) -> String {
         ),
         ItemKind::State(s) => format!("(state {} {} {})", s.name.text, ty(&s.ty), expr(&s.init)),
         ItemKind::Fn(f) => {
-            let result = f
-                .result
-                .as_ref()
-                .map_or(String::new(), |r| format!(" -> {}", ty(r)));
+            let result = f.result.as_ref().map_or(String::new(), |r| format!(" -> {}", ty(r)));
             format!(
                 "(fn {}{}{result}{} {})",
                 f.name.text,
@@ -135,22 +120,13 @@ pub fn item(item: &Item) -> String {
             join(&s.options, arg),
             join(&s.body, stmt)
         ),
-        ItemKind::Eval(e) => format!(
-            "(eval {} {}{}{})",
-            expr(&e.every),
-            e.over.text,
-            axes(&e.axes),
-            join(&e.body, stmt)
-        ),
+        ItemKind::Eval(e) => {
+            format!("(eval {} {}{}{})", expr(&e.every), e.over.text, axes(&e.axes), join(&e.body, stmt))
+        }
         ItemKind::Place(p) => {
             let calls = join(&p.calls, |c| {
                 let train = if c.train { "train " } else { "" };
-                format!(
-                    "({train}{} {}{})",
-                    c.name.text,
-                    expr(&c.devices),
-                    join(&c.options, arg)
-                )
+                format!("({train}{} {}{})", c.name.text, expr(&c.devices), join(&c.options, arg))
             });
             format!("(place {} {}{calls})", p.program.text, expr(&p.cluster))
         }
@@ -160,10 +136,7 @@ pub fn item(item: &Item) -> String {
 }
 
 fn param(p: &FnParam) -> String {
-    let default = p
-        .default
-        .as_ref()
-        .map_or(String::new(), |d| format!(" = {}", expr(d)));
+    let default = p.default.as_ref().map_or(String::new(), |d| format!(" = {}", expr(d)));
     format!("({} {}{default})", p.name.text, ty(&p.ty))
 }
 
@@ -207,35 +180,15 @@ fn axes(axes: &[AxisBinder]) -> String {
 pub fn stmt(stmt: &Stmt) -> String {
     match &stmt.kind {
         StmtKind::Bind { name, value } => format!("({} = {})", name.text, expr(value)),
-        StmtKind::Rows {
-            name,
-            of,
-            cond,
-            options,
-        } => format!(
-            "(rows {} {} {}{})",
-            name.text,
-            of.text,
-            expr(cond),
-            join(options, arg)
-        ),
-        StmtKind::Train {
-            model,
-            options,
-            body,
-            ..
-        } => format!(
-            "(train {}{}{})",
-            model.text,
-            join(options, arg),
-            join(body, self::stmt)
-        ),
+        StmtKind::Rows { name, of, cond, options } => {
+            format!("(rows {} {} {}{})", name.text, of.text, expr(cond), join(options, arg))
+        }
+        StmtKind::Train { model, options, body, .. } => {
+            format!("(train {}{}{})", model.text, join(options, arg), join(body, self::stmt))
+        }
         StmtKind::Minimize(e) => format!("(minimize {})", expr(e)),
         StmtKind::Log(metrics) => {
-            format!(
-                "(log{})",
-                join(metrics, |(n, e)| format!("{}:{}", n.text, expr(e)))
-            )
+            format!("(log{})", join(metrics, |(n, e)| format!("{}:{}", n.text, expr(e))))
         }
         StmtKind::Next { name, value } => format!("(next {} = {})", name.text, expr(value)),
         StmtKind::Bad => "BAD".into(),
@@ -255,28 +208,18 @@ pub fn expr(e: &Expr) -> String {
         ExprKind::Text(text) => format!("{text:?}"),
         ExprKind::Bool(b) => format!("#{b}"),
         ExprKind::Name(name) => name.clone(),
-        ExprKind::Call {
-            callee,
-            args,
-            axes: a,
-        } => format!("({}{}{})", callee.text, join(args, arg), axes(a)),
+        ExprKind::Call { callee, args, axes: a } => format!("({}{}{})", callee.text, join(args, arg), axes(a)),
         ExprKind::Member { base, member } => format!("{}.{}", expr(base), member.text),
         ExprKind::Unary { op, operand } => {
             let op = if *op == UnaryOp::Neg { "neg" } else { "not" };
             format!("({op} {})", expr(operand))
         }
-        ExprKind::Binary {
-            op, left, right, ..
-        } => format!("({op:?} {} {})", expr(left), expr(right)).replacen(
+        ExprKind::Binary { op, left, right, .. } => format!("({op:?} {} {})", expr(left), expr(right)).replacen(
             &format!("{op:?}"),
             &format!("{op:?}").to_lowercase(),
             1,
         ),
-        ExprKind::If {
-            cond,
-            then,
-            otherwise,
-        } => format!("(if {} {} {})", expr(cond), expr(then), expr(otherwise)),
+        ExprKind::If { cond, then, otherwise } => format!("(if {} {} {})", expr(cond), expr(then), expr(otherwise)),
         ExprKind::List(parts) => format!("[{}]", join(parts, expr).trim_start()),
         ExprKind::Record(args) => format!("{{{}}}", join(args, arg).trim_start()),
         ExprKind::Range { lo, hi } => {

@@ -40,17 +40,12 @@ fn cases(page: &Page) -> Vec<Wrong> {
             block.unwrap_or_else(|| panic!("{}: {name} needs a `{language}` block", page.path))
         };
         let (change, message) = (block("diff"), block("text"));
-        let option = |key| {
-            change
-                .option(key)
-                .unwrap_or_else(|| panic!("{}: no `{key}=`", change.place))
-        };
+        let option = |key| change.option(key).unwrap_or_else(|| panic!("{}: no `{key}=`", change.place));
         let base = read(&format!("{FOLDER}/base/{}.rlhf", option("base")));
         Wrong {
             name: name.into(),
             origin: lines.next().unwrap_or_default().into(),
-            text: diff::apply(&base, &change.text)
-                .unwrap_or_else(|why| panic!("{}: {why}", change.place)),
+            text: diff::apply(&base, &change.text).unwrap_or_else(|why| panic!("{}: {why}", change.place)),
             codes: option("expect").split(',').map(String::from).collect(),
             base,
             message,
@@ -108,10 +103,7 @@ fn every_base_is_right() {
     let bases: BTreeSet<String> = programs().into_iter().map(|wrong| wrong.base).collect();
     for base in bases {
         let found = check(&base).diagnostics;
-        assert!(
-            found.iter().all(|d| d.level == Level::Hint),
-            "{base}{found:#?}"
-        );
+        assert!(found.iter().all(|d| d.level == Level::Hint), "{base}{found:#?}");
     }
 }
 
@@ -119,10 +111,7 @@ fn every_base_is_right() {
 fn every_case_says_where_its_mistake_comes_from() {
     let forms = ["Modelled on ", "A common slip: "];
     for Wrong { name, origin, .. } in programs() {
-        assert!(
-            forms.iter().any(|form| origin.starts_with(form)),
-            "{name}: begin with one of {forms:?}"
-        );
+        assert!(forms.iter().any(|form| origin.starts_with(form)), "{name}: begin with one of {forms:?}");
     }
 }
 
@@ -150,16 +139,7 @@ fn every_message_fits_a_line() {
 
 #[test]
 fn messages_blame_nobody() {
-    let words = [
-        " you ",
-        "your",
-        "invalid",
-        "illegal",
-        "please",
-        "sorry",
-        "!",
-        "failed to",
-    ];
+    let words = [" you ", "your", "invalid", "illegal", "please", "sorry", "!", "failed to"];
     for wrong in programs() {
         let compiled = check(&wrong.text);
         for d in counted(&wrong, &compiled) {
@@ -191,10 +171,7 @@ fn messages_read_as_kept() {
             page.rewrite(&changed);
         }
     }
-    assert!(
-        told.is_empty() || updating(),
-        "{told}`{UPDATE}` writes them"
-    );
+    assert!(told.is_empty() || updating(), "{told}`{UPDATE}` writes them");
 }
 
 #[test]
@@ -226,19 +203,11 @@ fn any_line_end_gives_the_same_messages() {
         let places = |text: String| {
             let compiled = check(&text);
             let found = counted(&wrong, &compiled);
-            found
-                .iter()
-                .map(|d| place(&compiled, d))
-                .collect::<Vec<_>>()
+            found.iter().map(|d| place(&compiled, d)).collect::<Vec<_>>()
         };
         for end in ["\r", "\r\n"] {
             let found = places(wrong.text.replace('\n', end));
-            assert_eq!(
-                found,
-                places(wrong.text.clone()),
-                "{} with {end:?}",
-                wrong.name
-            );
+            assert_eq!(found, places(wrong.text.clone()), "{} with {end:?}", wrong.name);
         }
     }
 }

@@ -42,14 +42,7 @@ fn example(module: &'static str, function: &str, comment: &str) -> Option<Exampl
     let iterations = text.split_once(" in iterations 1 to ");
     let iterations = iterations.and_then(|(_, rest)| rest.split(' ').next()?.parse().ok());
     let inputs = spans.into_iter().map(input).collect::<Option<_>>()?;
-    Some(Example {
-        module,
-        function: function.to_string(),
-        inputs,
-        expression,
-        iterations,
-        value,
-    })
+    Some(Example { module, function: function.to_string(), inputs, expression, iterations, value })
 }
 
 /// `r[B, G] = [[1, 0]]`

@@ -5,9 +5,7 @@ use super::*;
 #[test]
 fn an_episode_that_fails_gets_otherwise_and_leaves_the_others_alone() {
     let scene = scene();
-    let once = |name: &str, options: &str| {
-        program(name, options).replace("iterations: 2", "iterations: 1")
-    };
+    let once = |name: &str, options: &str| program(name, options).replace("iterations: 2", "iterations: 1");
     let sound = samples(&scene, "sound", &once("Dice", ""));
     for (name, why) in [
         ("Raises", "KeyError: 'door'"),
@@ -19,26 +17,13 @@ fn an_episode_that_fails_gets_otherwise_and_leaves_the_others_alone() {
     ] {
         let ran = run(&scene, name, &once(name, "timeout: 5, otherwise: -1"));
         assert!(
-            ran.code == 0
-                && ["R406", ", response ", ", turn ", why]
-                    .iter()
-                    .all(|part| ran.err.contains(part)),
+            ran.code == 0 && ["R406", ", response ", ", turn ", why].iter().all(|part| ran.err.contains(part)),
             "{}",
             ran.err
         );
-        for (sample, sound) in scene
-            .lines(&format!("{name}/samples.jsonl"))
-            .iter()
-            .zip(sound.chunks(1))
-        {
-            if said(sound, "assistant")
-                .iter()
-                .any(|text| text.starts_with('a'))
-            {
-                assert_eq!(
-                    (&sample["end"], &sample["reward"]),
-                    (&json!("failed"), &json!(-1.0))
-                );
+        for (sample, sound) in scene.lines(&format!("{name}/samples.jsonl")).iter().zip(sound.chunks(1)) {
+            if said(sound, "assistant").iter().any(|text| text.starts_with('a')) {
+                assert_eq!((&sample["end"], &sample["reward"]), (&json!("failed"), &json!(-1.0)));
             } else {
                 assert_eq!(sample, &sound[0]);
             }
@@ -58,12 +43,7 @@ fn an_episode_that_fails_gets_otherwise_and_leaves_the_others_alone() {
 fn a_limit_that_leaves_no_second_turn_is_told_once() {
     let short = program("Dice", "timeout: 60, otherwise: 0").replace("T: ..24", "T: ..1");
     let ran = run(&scene(), "short", &short);
-    assert_eq!(
-        (ran.code, ran.err.matches("had a second turn").count()),
-        (0, 1),
-        "{}",
-        ran.err
-    );
+    assert_eq!((ran.code, ran.err.matches("had a second turn").count()), (0, 1), "{}", ran.err);
 }
 
 #[test]
@@ -74,16 +54,8 @@ fn a_reset_that_fails_leaves_an_empty_response_until_all_do() {
             "class Game:\n  def reset(self, answer): assert {condition}\n  def step(self, text): return '', 1, True\n"
         );
         scene.write("games.py", &class);
-        let ran = run(
-            &scene,
-            out,
-            &program("Game", "otherwise: 0").replace("B: 2", "B: 6"),
-        );
-        assert!(
-            ran.code == code && ran.err.contains("in `reset`: line 2"),
-            "{}",
-            ran.err
-        );
+        let ran = run(&scene, out, &program("Game", "otherwise: 0").replace("B: 2", "B: 6"));
+        assert!(ran.code == code && ran.err.contains("in `reset`: line 2"), "{}", ran.err);
     }
     assert_eq!(metrics(&scene, "some")[0]["turns"], 4.0 / 6.0);
     assert_eq!(metrics(&scene, "some")[0]["game/failed"], 2.0 / 6.0);
@@ -132,59 +104,24 @@ fn check_reads_a_class_without_running_it() {
     for (methods, told) in [
         (&["reset(self, answer)"][..], "has no `step`"),
         (&["step(self, text)"], "has no `reset`"),
-        (
-            &["reset(self, answer)", "step(self)"],
-            "`step` with 0 arguments in line 4",
-        ),
-        (
-            &["reset(self, answer)", "step(self, a: str, b, c=1)"],
-            "`step` with 2 arguments",
-        ),
-        (
-            &["reset(self, word: str)", "step(self, text)"],
-            "needs `word`",
-        ),
-        (
-            &["reset(self, seed=None)", "step(self, text)"],
-            "takes no `answer`",
-        ),
-        (
-            &["reset(self, answer)", "guess(self, word)"],
-            "gives no reward",
-        ),
-        (
-            &[
-                "reset(self, seed, **row)",
-                "step(self, text, /, loud=False)",
-            ],
-            "",
-        ),
+        (&["reset(self, answer)", "step(self)"], "`step` with 0 arguments in line 4"),
+        (&["reset(self, answer)", "step(self, a: str, b, c=1)"], "`step` with 2 arguments"),
+        (&["reset(self, word: str)", "step(self, text)"], "needs `word`"),
+        (&["reset(self, seed=None)", "step(self, text)"], "takes no `answer`"),
+        (&["reset(self, answer)", "guess(self, word)"], "gives no reward"),
+        (&["reset(self, seed, **row)", "step(self, text, /, loud=False)"], ""),
     ] {
-        let methods: String = methods
-            .iter()
-            .map(|method| format!("  def {method}: pass\n"))
-            .collect();
-        scene.write(
-            "games.py",
-            &format!("open('ran', 'w')\nclass Game:\n{methods}"),
-        );
+        let methods: String = methods.iter().map(|method| format!("  def {method}: pass\n")).collect();
+        scene.write("games.py", &format!("open('ran', 'w')\nclass Game:\n{methods}"));
         let ran = scene.rlhf(&["check", "talk.rlhf"]);
         let said = ran.out + &ran.err;
-        assert!(
-            said.contains(told) && (ran.code == 0) == told.is_empty(),
-            "{said}"
-        );
+        assert!(said.contains(told) && (ran.code == 0) == told.is_empty(), "{said}");
     }
     scene.write("talk.rlhf", &unscored(&program("Game", "")));
-    for (values, told) in [
-        ("text, 1", "returns 2 values"),
-        ("text, 1, True", "the program reads none"),
-    ] {
+    for (values, told) in [("text, 1", "returns 2 values"), ("text, 1, True", "the program reads none")] {
         scene.write(
             "games.py",
-            &format!(
-                "class Game:\n  def reset(self): pass\n  def step(self, text): return {values}\n"
-            ),
+            &format!("class Game:\n  def reset(self): pass\n  def step(self, text): return {values}\n"),
         );
         let ran = scene.rlhf(&["check", "talk.rlhf"]);
         assert!((ran.out + &ran.err).contains(told), "{told}");
@@ -199,13 +136,7 @@ fn a_run_outlives_its_supervisor_resumes_to_the_bit_and_leaves_no_process() {
     let watched = program("Watched", "timeout: 60, otherwise: 0, workers: 2");
     scene.write("end-supervisor", "");
     let all = samples(&scene, "ended", &watched);
-    assert!(
-        (1..=2).contains(
-            &all.iter()
-                .filter(|sample| sample["end"] == "failed")
-                .count()
-        )
-    );
+    assert!((1..=2).contains(&all.iter().filter(|sample| sample["end"] == "failed").count()));
     let expected = samples(&scene, "whole", &watched);
     scene.train(&["talk.rlhf", "--out", "parts", "--iterations", "1"]);
     scene.train(&["--resume", "parts"]);

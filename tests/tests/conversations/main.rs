@@ -35,18 +35,14 @@ step over sums[B: 2], iterations: 2 {
 fn scene() -> Scene {
     let scene = Scene::new();
     let mut tokenizer: Value = serde_json::from_str(&scene.read("model/tokenizer.json")).unwrap();
-    let letters = ["a", "b", "c"]
-        .map(|letter| tokenizer["model"]["vocab"][letter].as_u64().unwrap() as usize);
+    let letters = ["a", "b", "c"].map(|letter| tokenizer["model"]["vocab"][letter].as_u64().unwrap() as usize);
     let mut model = Checkpoint::new(7);
     // One feature is large in every embedding, and only the likely tokens read it.
     let (shape, embedding) = model.tensors.get_mut("model.embed_tokens.weight").unwrap();
     let width = shape[1];
     embedding.iter_mut().step_by(width).for_each(|x| *x = 8.0);
     let (_, head) = model.tensors.get_mut("lm_head.weight").unwrap();
-    letters
-        .iter()
-        .chain(&[257, 258, 259])
-        .for_each(|token| head[token * width] = 8.0);
+    letters.iter().chain(&[257, 258, 259]).for_each(|token| head[token * width] = 8.0);
     // Whole calls are likely enough to come twice in an episode.
     head[258 * width] += 0.3;
     model.config["max_position_embeddings"] = 2048.into();
@@ -54,10 +50,7 @@ fn scene() -> Scene {
     for (id, text) in [(258, CALL), (259, BROKEN)] {
         let mut token = tokenizer["added_tokens"][0].clone();
         (token["id"], token["content"], token["special"]) = (json!(id), json!(text), json!(false));
-        tokenizer["added_tokens"]
-            .as_array_mut()
-            .unwrap()
-            .push(token);
+        tokenizer["added_tokens"].as_array_mut().unwrap().push(token);
     }
     scene.write("model/tokenizer.json", &tokenizer.to_string());
     scene.write(
@@ -70,10 +63,7 @@ fn scene() -> Scene {
 
 /// The program with a class of `games.py`.
 fn program(name: &str, options: &str) -> String {
-    PROGRAM.replace(
-        "SOURCE",
-        &format!("python(\"games.py:{name}\", turns: 3, {options})"),
-    )
+    PROGRAM.replace("SOURCE", &format!("python(\"games.py:{name}\", turns: 3, {options})"))
 }
 
 /// The same for tools, which take no arguments and give no reward.
@@ -89,12 +79,7 @@ fn run(scene: &Scene, out: &str, program: &str) -> Ran {
     scene.write("talk.rlhf", program);
     let mut ran = scene.rlhf(&["run", "talk.rlhf", "--threads", "1", "--out", out]);
     // Long messages are wrapped.
-    ran.err = ran
-        .err
-        .replace('│', " ")
-        .split_whitespace()
-        .collect::<Vec<_>>()
-        .join(" ");
+    ran.err = ran.err.replace('│', " ").split_whitespace().collect::<Vec<_>>().join(" ");
     ran
 }
 
@@ -107,20 +92,11 @@ fn samples(scene: &Scene, out: &str, program: &str) -> Vec<Value> {
 }
 
 fn metrics(scene: &Scene, out: &str) -> Vec<Value> {
-    scene
-        .metrics(out, "step")
-        .iter()
-        .map(|line| line["metrics"].clone())
-        .collect()
+    scene.metrics(out, "step").iter().map(|line| line["metrics"].clone()).collect()
 }
 
 /// What a role says in some episodes.
 fn said<'s>(samples: &'s [Value], role: &str) -> Vec<&'s str> {
-    let messages = samples
-        .iter()
-        .flat_map(|sample| sample["messages"].as_array().unwrap());
-    messages
-        .filter(|message| message["role"] == role)
-        .map(|message| message["content"].as_str().unwrap())
-        .collect()
+    let messages = samples.iter().flat_map(|sample| sample["messages"].as_array().unwrap());
+    messages.filter(|message| message["role"] == role).map(|message| message["content"].as_str().unwrap()).collect()
 }

@@ -11,10 +11,7 @@ fn assert_close(ours: &[Value], theirs: &[Value]) {
     for (a, b) in ours.iter().zip(theirs) {
         for (name, x) in a.as_object().unwrap() {
             let (x, y) = (x.as_f64().unwrap(), b[name].as_f64().unwrap());
-            assert!(
-                (x - y).abs() < 1e-3 * (1.0 + y.abs()),
-                "{name}: {x} and {y}"
-            );
+            assert!((x - y).abs() < 1e-3 * (1.0 + y.abs()), "{name}: {x} and {y}");
         }
     }
 }
@@ -27,10 +24,7 @@ fn placed(program: &str, lines: &str) -> String {
 fn an_environment_that_says_nothing_gives_the_plain_rollout_to_the_bit() {
     let scene = scene();
     let silent = program("Silent", LIMIT).replace("play.reward + ", "");
-    let silent = format!(
-        "{}log finished: mean(play.finished)\n}}",
-        silent.split("log reward").next().unwrap()
-    );
+    let silent = format!("{}log finished: mean(play.finished)\n}}", silent.split("log reward").next().unwrap());
     let texts = |samples: Vec<Value>| Vec::from_iter(samples.iter().map(|s| s["response"].clone()));
     let plain = samples(&scene, "plain", &silent.replace(", with: game(answer)", ""));
     assert_eq!(texts(samples(&scene, "silent", &silent)), texts(plain));
@@ -39,10 +33,7 @@ fn an_environment_that_says_nothing_gives_the_plain_rollout_to_the_bit() {
         line["game/failed"] = json!(0.0);
     }
     assert_eq!(metrics(&scene, "silent"), expected);
-    assert!(
-        scene.bytes("silent/policy/model.safetensors")
-            == scene.bytes("plain/policy/model.safetensors")
-    );
+    assert!(scene.bytes("silent/policy/model.safetensors") == scene.bytes("plain/policy/model.safetensors"));
 }
 
 #[test]
@@ -51,28 +42,17 @@ fn delays_workers_and_plans_change_no_token() {
     let dice = program("Dice", LIMIT);
     let expected = samples(&scene, "one", &dice);
     assert!(expected.iter().any(|sample| sample["end"] == "turns"));
-    for (out, program) in [
-        ("slow", program("Slow", LIMIT)),
-        ("few", program("Dice", "workers: 3")),
-    ] {
+    for (out, program) in [("slow", program("Slow", LIMIT)), ("few", program("Dice", "workers: 3"))] {
         assert_eq!(samples(&scene, out, &program), expected);
         assert_eq!(metrics(&scene, out), metrics(&scene, "one"));
     }
-    for (i, play) in [
-        "gpus(1, 2) { decode: 4 }",
-        "gpus(0, 2) { dp: 2 }",
-        "gpus(0, 2) { tp: 2 }",
-        "gpus(0, 2) { pp: 2 }",
-    ]
-    .iter()
-    .enumerate()
+    for (i, play) in
+        ["gpus(1, 2) { decode: 4 }", "gpus(0, 2) { dp: 2 }", "gpus(0, 2) { tp: 2 }", "gpus(0, 2) { pp: 2 }"]
+            .iter()
+            .enumerate()
     {
         let plan = format!("play on {play}\ntrain policy on gpus(0, 2) {{ dp: 2 }}");
-        assert_eq!(
-            samples(&scene, &i.to_string(), &placed(&dice, &plan)),
-            expected,
-            "{play}"
-        );
+        assert_eq!(samples(&scene, &i.to_string(), &placed(&dice, &plan)), expected, "{play}");
         assert_close(&metrics(&scene, &i.to_string()), &metrics(&scene, "one"));
     }
 }
@@ -81,31 +61,10 @@ fn delays_workers_and_plans_change_no_token() {
 #[cfg(target_os = "linux")]
 fn a_gpu_plays_the_episodes_of_the_cpu() {
     let scene = scene();
-    let expected = samples(
-        &scene,
-        "cpu",
-        &program("Dice", LIMIT).replace("G: 4", "G: 2"),
-    );
-    let mut command = scene.command(&[
-        "run",
-        "talk.rlhf",
-        "--device",
-        "cuda",
-        "--threads",
-        "1",
-        "--out",
-        "gpu",
-    ]);
-    let output = command
-        .env("RLHF_CUDA", libraries::libraries())
-        .env("RLHF_GPU_COUNT", "1")
-        .output()
-        .unwrap();
-    assert!(
-        output.status.success(),
-        "{}",
-        String::from_utf8_lossy(&output.stderr)
-    );
+    let expected = samples(&scene, "cpu", &program("Dice", LIMIT).replace("G: 4", "G: 2"));
+    let mut command = scene.command(&["run", "talk.rlhf", "--device", "cuda", "--threads", "1", "--out", "gpu"]);
+    let output = command.env("RLHF_CUDA", libraries::libraries()).env("RLHF_GPU_COUNT", "1").output().unwrap();
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     assert_eq!(scene.lines("gpu/samples.jsonl"), expected);
     assert_close(&metrics(&scene, "gpu"), &metrics(&scene, "cpu"));
 }
@@ -114,30 +73,16 @@ fn a_gpu_plays_the_episodes_of_the_cpu() {
 fn trained_log_probabilities_are_those_of_transformers() {
     let scene = scene();
     // Only broken calls, whose messages keep their text.
-    scene.write(
-        "model/tokenizer.json",
-        &scene.read("model/tokenizer.json").replace("3}}", "3"),
-    );
-    for (out, program, tool) in [
-        ("dice", program("Dice", LIMIT), &[][..]),
-        (
-            "add",
-            unscored(&program("add", LIMIT)),
-            &["games.py", "add"],
-        ),
-    ] {
+    scene.write("model/tokenizer.json", &scene.read("model/tokenizer.json").replace("3}}", "3"));
+    for (out, program, tool) in
+        [("dice", program("Dice", LIMIT), &[][..]), ("add", unscored(&program("add", LIMIT)), &["games.py", "add"])]
+    {
         samples(&scene, out, &program);
         let mut python = Command::new(std::env::var("RLHF_PYTHON").expect("./test sets it"));
-        python.arg(concat!(
-            env!("CARGO_MANIFEST_DIR"),
-            "/reference/episode_logp.py"
-        ));
-        python
-            .args(["model", &format!("{out}/samples.jsonl"), "24"])
-            .args(tool);
+        python.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/reference/episode_logp.py"));
+        python.args(["model", &format!("{out}/samples.jsonl"), "24"]).args(tool);
         let output = python.current_dir(scene.path(".")).output().unwrap();
-        let theirs: f64 =
-            serde_json::from_slice(&output.stdout).unwrap_or_else(|_| panic!("{output:?}"));
+        let theirs: f64 = serde_json::from_slice(&output.stdout).unwrap_or_else(|_| panic!("{output:?}"));
         let ours = metrics(&scene, out)[0]["logp"].as_f64().unwrap();
         println!("{out}: {ours} and {theirs}");
         assert!((ours - theirs).abs() < 2e-4);
@@ -155,36 +100,19 @@ fn members_are_what_the_samples_show_also_of_a_selection() {
         &program("Dice", LIMIT).replace("// allow(M101): two small steps\n  train policy", chosen),
     );
     let earned = |sample: &Value| {
-        Vec::from_iter(
-            said(std::slice::from_ref(sample), "assistant")
-                .iter()
-                .map(|text| text.matches('a').count()),
-        )
+        Vec::from_iter(said(std::slice::from_ref(sample), "assistant").iter().map(|text| text.matches('a').count()))
     };
     let earned: Vec<Vec<usize>> = all[..8].iter().map(earned).collect();
     let totals: Vec<usize> = earned.iter().map(|turns| turns.iter().sum()).collect();
-    let later: usize = earned
-        .iter()
-        .flat_map(|turns| turns.iter().enumerate().map(|(turn, r)| turn * r))
-        .sum();
+    let later: usize = earned.iter().flat_map(|turns| turns.iter().enumerate().map(|(turn, r)| turn * r)).sum();
     let logged = &metrics(&scene, "run")[0];
     assert_eq!(logged["reward"], totals.iter().sum::<usize>() as f64 / 8.0);
     assert_eq!(logged["turns"], earned.concat().len() as f64 / 8.0);
     assert_eq!(logged["later"], later as f64);
-    assert_eq!(
-        logged["best"],
-        totals
-            .chunks(4)
-            .filter_map(|group| group.iter().max())
-            .sum::<usize>() as f64
-    );
+    assert_eq!(logged["best"], totals.chunks(4).filter_map(|group| group.iter().max()).sum::<usize>() as f64);
     assert!(logged["gap"].as_f64() < Some(1e-4));
     // A group plays one game.
-    assert!(all.chunks(4).all(|group| {
-        group
-            .iter()
-            .all(|sample| sample["prompt"] == group[0]["prompt"])
-    }));
+    assert!(all.chunks(4).all(|group| { group.iter().all(|sample| sample["prompt"] == group[0]["prompt"]) }));
     assert_eq!(scene.rlhf(&["report", "run"]).code, 0);
     let page = scene.read("run/report.html");
     assert!(page.contains("class=\"turn told\"") && !page.contains("<tool_call>"));
@@ -208,9 +136,7 @@ step over sums[B: 2], iterations: 1 {
   log continued: sum(half.logp) + sum(sure) - sum(whole.logp), replied: sum(again.logp) - sum(typed.logp)
 }
 "#;
-    let plan = ["whole", "half", "rest", "again", "typed"]
-        .map(|call| format!("{call} on gpus(0, 1)\n"))
-        .concat()
+    let plan = ["whole", "half", "rest", "again", "typed"].map(|call| format!("{call} on gpus(0, 1)\n")).concat()
         + "sure on gpus(1, 2)";
     let scene = scene();
     // Any bytes: they are no text that would give the same tokens again.
@@ -218,10 +144,7 @@ step over sums[B: 2], iterations: 1 {
     for (out, program) in [("one", program.into()), ("two", placed(program, &plan))] {
         samples(&scene, out, &program);
         let logged = &metrics(&scene, out)[0];
-        assert!(
-            logged["continued"].as_f64().unwrap().abs() < 1e-4,
-            "{logged}"
-        );
+        assert!(logged["continued"].as_f64().unwrap().abs() < 1e-4, "{logged}");
         assert_eq!(logged["replied"], 0.0);
     }
 }

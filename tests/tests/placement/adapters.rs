@@ -3,10 +3,7 @@
 use super::{GRPO, PPO, REMAX, check};
 
 fn adapted(program: &str, lora: &str) -> String {
-    program.replace(
-        "optim:",
-        &format!("lora: {{rank: 3, alpha: 5{lora}}}, optim:"),
-    )
+    program.replace("optim:", &format!("lora: {{rank: 3, alpha: 5{lora}}}, optim:"))
 }
 
 #[test]
@@ -30,23 +27,12 @@ fn a_base_in_four_bits_is_the_same_however_it_is_cut() {
     let uneven = GRPO.replace("len(roll, T) +", "mean(roll.logp, T) +");
     check(
         "grpo",
-        &adapted(
-            &uneven,
-            ", bits: 4, targets: [\"v_proj\", \"o_proj\", \"up_proj\"]",
-        ),
-        &[
-            ("t4", &[("roll", 0, "d2")]),
-            ("d2p2z3", &[("ref", 1, "t2")]),
-            ("d2c2rc", &[]),
-        ],
+        &adapted(&uneven, ", bits: 4, targets: [\"v_proj\", \"o_proj\", \"up_proj\"]"),
+        &[("t4", &[("roll", 0, "d2")]), ("d2p2z3", &[("ref", 1, "t2")]), ("d2c2rc", &[])],
     );
 }
 
 #[test]
 fn so_are_adapters_of_experts_and_of_their_router() {
-    check(
-        "remax",
-        &adapted(REMAX, ", bits: 4"),
-        &[("t2", &[]), ("t2e2sp", &[("roll", 0, "d2")]), ("d2e2", &[])],
-    );
+    check("remax", &adapted(REMAX, ", bits: 4"), &[("t2", &[]), ("t2e2sp", &[("roll", 0, "d2")]), ("d2e2", &[])]);
 }

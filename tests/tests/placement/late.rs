@@ -118,15 +118,9 @@ fn a_rollout_is_sampled_as_the_model_was_before_the_latest_training() {
     (short.iterations, short.exact) = (Some(1), false);
     run(&scene, short, "once");
     let text = APART
-        .replace(
-            "step over",
-            "model once = causal(\"./once/policy\")\nstep over",
-        )
+        .replace("step over", "model once = causal(\"./once/policy\")\nstep over")
         .replace("  train policy", "  one = logp(once, roll)\n  train policy")
-        .replace(
-            "  log length: mean(len(roll",
-            "  log one: max(abs(roll.logp - one))\n  log length: mean(len(roll",
-        );
+        .replace("  log length: mean(len(roll", "  log one: max(abs(roll.logp - one))\n  log length: mean(len(roll");
     let graph = graph("apart", &text);
     let mut long = job(&scene, &graph, &Placement::single(&graph));
     long.exact = false;
@@ -163,16 +157,10 @@ fn a_rank_samples_the_next_rollout_before_this_one_is_trained_on() {
                    reward wait(question: text, iteration: float) -> float = python(\"gate.py:wait\", timeout: 60)\n";
     let text = APART
         .replace("step over", &format!("{rewards}step over"))
-        .replace(
-            "  roll =",
-            "  begins = begin(question, iteration)\n  roll =",
-        )
+        .replace("  roll =", "  begins = begin(question, iteration)\n  roll =")
         .replace("  ref  =", "  waits = wait(question, iteration)\n  ref  =")
         .replace("* len(roll, T)", "* (len(roll, T) + waits)")
-        .replace(
-            "  log length: mean(len(roll",
-            "  log begins: mean(begins)\n  log length: mean(len(roll",
-        )
+        .replace("  log length: mean(len(roll", "  log begins: mean(begins)\n  log length: mean(len(roll")
         .replace("eval every 3", "eval every 5");
     let graph = graph("apart", &text);
     // Whichever of them reports.
@@ -190,10 +178,7 @@ fn a_rank_samples_the_next_rollout_before_this_one_is_trained_on() {
             mesh.layout = Layout::default();
         }
         let left = run(&scene, job(&scene, &graph, &placement), "run");
-        let steps = left
-            .metrics
-            .iter()
-            .filter(|(name, _)| name.ends_with(" kl"));
+        let steps = left.metrics.iter().filter(|(name, _)| name.ends_with(" kl"));
         assert_eq!(steps.count(), 5, "all are reported");
     }
 }

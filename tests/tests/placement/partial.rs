@@ -60,10 +60,7 @@ fn samples(scene: &Scene, out: &str, words: &[&str]) -> Vec<Value> {
 
 fn curve(scene: &Scene, run: &str, name: &str) -> Vec<f64> {
     let steps = scene.metrics(run, "step");
-    steps
-        .iter()
-        .map(|step| step["metrics"][name].as_f64().unwrap())
-        .collect()
+    steps.iter().map(|step| step["metrics"][name].as_f64().unwrap()).collect()
 }
 
 /// Runs a program whole, and then in parts under changing plans.
@@ -71,10 +68,7 @@ fn resumes_under_any_plan(program: &str) -> Scene {
     let scene = scene(program);
     let whole = samples(&scene, "whole", &[]);
     for name in ["newest", "initial"] {
-        assert!(
-            curve(&scene, "whole", name).iter().all(|gap| *gap < 1e-4),
-            "{name}"
-        );
+        assert!(curve(&scene, "whole", name).iter().all(|gap| *gap < 1e-4), "{name}");
     }
     samples(&scene, "parts", &["--iterations", "1", "--layout", "p2"]);
     scene.train(&["--resume", "parts", "--iterations", "3", "--layout", "d2"]);
@@ -88,11 +82,7 @@ fn resumes_under_any_plan(program: &str) -> Scene {
 fn without_updates_slices_have_the_rows_and_tokens_of_whole_responses() {
     for with in ["", ", with: game()"] {
         let [whole, sliced] = ["0", "0..3"].map(|stale| {
-            samples(
-                &scene(&PROGRAM.replace("OPTIONS", &format!("stale: {stale}{with}"))),
-                "run",
-                &["lr=0"],
-            )
+            samples(&scene(&PROGRAM.replace("OPTIONS", &format!("stale: {stale}{with}"))), "run", &["lr=0"])
         });
         assert_eq!(whole, sliced);
     }
@@ -100,32 +90,20 @@ fn without_updates_slices_have_the_rows_and_tokens_of_whole_responses() {
 
 #[test]
 fn a_prompt_sees_the_state_of_the_iteration_that_began_it() {
-    let scene = resumes_under_any_plan(
-        &PROGRAM
-            .replace("OPTIONS", "stale: 0..3")
-            .replace("text(iteration)", "text(level)"),
-    );
-    assert_eq!(
-        curve(&scene, "whole", "age"),
-        [0.0, 1.0, 2.0, 3.0, 3.0, 3.0]
-    );
+    let scene =
+        resumes_under_any_plan(&PROGRAM.replace("OPTIONS", "stale: 0..3").replace("text(iteration)", "text(level)"));
+    assert_eq!(curve(&scene, "whole", "age"), [0.0, 1.0, 2.0, 3.0, 3.0, 3.0]);
     for sample in scene.lines("whole/samples.jsonl") {
         let level = sample["iteration"].as_u64().unwrap().saturating_sub(4);
-        assert!(
-            sample["prompt"].to_string().contains(&format!("={level}")),
-            "{sample}"
-        );
+        assert!(sample["prompt"].to_string().contains(&format!("={level}")), "{sample}");
     }
 }
 
 #[test]
 fn paused_episodes_are_replayed_in_refilled_batches() {
     let rows = "rows D = B where sum(r, G) > 3, limit: 2, rounds: 2";
-    let scene = resumes_under_any_plan(
-        &PROGRAM
-            .replace("OPTIONS", "stale: 1..3, with: game()")
-            .replace("// ROWS", rows),
-    );
+    let scene =
+        resumes_under_any_plan(&PROGRAM.replace("OPTIONS", "stale: 1..3, with: game()").replace("// ROWS", rows));
     assert!(curve(&scene, "whole", "D.rounds").contains(&2.0));
 }
 
@@ -156,16 +134,8 @@ fn four_slices_take_a_quarter_of_the_decode_steps() {
 
 #[test]
 fn open_batches_are_trained_before_a_condition_without_rows_ends_the_run() {
-    let filtered = PROGRAM.replace(
-        "[B: 2]",
-        "[B: 2] where question != answer and iteration <= 3",
-    );
+    let filtered = PROGRAM.replace("[B: 2]", "[B: 2] where question != answer and iteration <= 3");
     let scene = scene(&filtered.replace("OPTIONS", "stale: 0..3"));
-    assert!(
-        scene
-            .rlhf(&["run", "p.rlhf", "--out", "run"])
-            .err
-            .contains("D314")
-    );
+    assert!(scene.rlhf(&["run", "p.rlhf", "--out", "run"]).err.contains("D314"));
     assert_eq!(curve(&scene, "run", "age"), [0.0, 1.0, 2.0]);
 }

@@ -58,22 +58,10 @@ fn operations_across_responses_give_the_numbers_of_one_rank() {
     let plans: [Plan; 3] = [
         ("d3", &[]),
         ("d2p2", &[("more", 0, "d4"), ("train critic", 0, "d2t2")]),
-        (
-            "d2",
-            &[
-                ("roll", 2, "d3"),
-                ("q", 1, "d3"),
-                ("train student", 0, "d2t2"),
-                ("train critic", 4, "d1"),
-            ],
-        ),
+        ("d2", &[("roll", 2, "d3"), ("q", 1, "d3"), ("train student", 0, "d2t2"), ("train critic", 4, "d1")]),
     ];
     for (plan, settings) in plans.iter().zip([SMALL_SIZES, &[], SMALL_SIZES]) {
-        alone.holds_with(
-            &placement(&alone.graph, plan),
-            &format!("{plan:?}"),
-            settings,
-        );
+        alone.holds_with(&placement(&alone.graph, plan), &format!("{plan:?}"), settings);
     }
 }
 
@@ -103,11 +91,7 @@ fn values_of_different_rollouts_meet_as_on_one_rank() {
     let alone = Alone::with_files("meeting", MEETING, &[("score.py", REWARDS)]);
     let plans: [Plan; 2] = [("d2", &[]), ("d3", &[("roll", 1, "d2")])];
     for plan in &plans {
-        alone.holds_with(
-            &placement(&alone.graph, plan),
-            &format!("{plan:?}"),
-            SMALL_SIZES,
-        );
+        alone.holds_with(&placement(&alone.graph, plan), &format!("{plan:?}"), SMALL_SIZES);
     }
 }
 
@@ -142,45 +126,26 @@ def noted(t, completion_ids):
 fn four_replicas_share_two_prompts_evenly_and_each_scores_its_own_responses_as_they_end() {
     let (scene, graph) = (Scene::new(), graph("uneven", UNEVEN));
     scene.write("score.py", NOTING);
-    let left = run(
-        &scene,
-        job(&scene, &graph, &placement(&graph, &("d4", &[]))),
-        "run",
-    );
-    let counts = |rank| {
-        serde_json::from_str::<RankCounts>(&scene.read(&format!("run/{}", rank_counts(rank))))
-    };
+    let left = run(&scene, job(&scene, &graph, &placement(&graph, &("d4", &[]))), "run");
+    let counts = |rank| serde_json::from_str::<RankCounts>(&scene.read(&format!("run/{}", rank_counts(rank))));
     let ranks = Vec::from_iter((0..4).map(|rank| counts(rank).expect("counts")));
     for call in ["ref", "train policy"] {
         let tokens = Vec::from_iter(ranks.iter().map(|rank| rank.calls[call].tokens));
-        let (most, all) = (
-            tokens.iter().max().expect("ranks"),
-            tokens.iter().sum::<u64>(),
-        );
+        let (most, all) = (tokens.iter().max().expect("ranks"), tokens.iter().sum::<u64>());
         assert!(most * 4 * 10 <= all * 11, "{call}: {tokens:?}");
     }
-    let (_, length) = left
-        .metrics
-        .iter()
-        .find(|(name, _)| name.ends_with("length"))
-        .expect("it is logged");
+    let (_, length) = left.metrics.iter().find(|(name, _)| name.ends_with("length")).expect("it is logged");
     for rank in &ranks {
         assert_eq!(rank.total().text_tokens, rank.calls["roll"].tokens);
     }
     let texts: u64 = ranks.iter().map(|rank| rank.total().text_tokens).sum();
     assert_eq!(texts as f64, 64.0 * length);
 
-    let files = std::fs::read_dir(scene.path(""))
-        .expect("a folder")
-        .flatten()
-        .map(|entry| entry.path());
+    let files = std::fs::read_dir(scene.path("")).expect("a folder").flatten().map(|entry| entry.path());
     let mut scored = vec![];
     for file in files.filter(|path| path.extension().is_some_and(|end| end == "lengths")) {
         let text = std::fs::read_to_string(file).expect("a file");
-        let lengths = Vec::from_iter(
-            text.lines()
-                .map(|line| line.parse::<u64>().expect("a length")),
-        );
+        let lengths = Vec::from_iter(text.lines().map(|line| line.parse::<u64>().expect("a length")));
         // A replica decodes all its responses together, so the shortest ends first.
         assert!(lengths.len() == 16 && lengths.is_sorted(), "{lengths:?}");
         scored.push(lengths.iter().sum::<u64>());

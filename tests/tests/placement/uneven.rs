@@ -37,10 +37,6 @@ fn replicas_with_unequal_work_give_the_numbers_of_one_rank() {
         ("d4e4c2z2", &[]),
     ];
     for plan in &plans {
-        alone.holds_with(
-            &placement(&alone.graph, plan),
-            &format!("{plan:?}"),
-            SMALL_SIZES,
-        );
+        alone.holds_with(&placement(&alone.graph, plan), &format!("{plan:?}"), SMALL_SIZES);
     }
 }

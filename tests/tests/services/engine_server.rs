@@ -72,10 +72,7 @@ pub fn start(checkpoint: &Path, flaw: Flaw) -> (String, Arc<Mutex<State>>) {
         prompts: vec![],
     }));
     let shared = state.clone();
-    (
-        serve(move |request| shared.lock().unwrap().answer(request)),
-        state,
-    )
+    (serve(move |request| shared.lock().unwrap().answer(request)), state)
 }
 
 fn copied(checkpoint: &Path) -> TempDir {
@@ -89,60 +86,35 @@ fn copied(checkpoint: &Path) -> TempDir {
 impl State {
     fn answer(&mut self, request: &Request) -> Reply {
         let body = request.json();
-        let refusal = |status, message: &str| {
-            Reply::Raw(
-                status,
-                "",
-                json!({ "error": { "message": message } }).to_string(),
-            )
-        };
-        let context = if let Flaw::Context(tokens) = self.flaw {
-            tokens
-        } else {
-            1 << 20
-        };
+        let refusal =
+            |status, message: &str| Reply::Raw(status, "", json!({ "error": { "message": message } }).to_string());
+        let context = if let Flaw::Context(tokens) = self.flaw { tokens } else { 1 << 20 };
         let length = |list: &Value| list.as_array().map_or(0, Vec::len);
-        let asked = body["max_tokens"]
-            .as_u64()
-            .or(body["sampling_params"]["max_new_tokens"].as_u64());
-        let total =
-            length(&body["prompt"]) + length(&body["input_ids"]) + asked.unwrap_or(0) as usize;
+        let asked = body["max_tokens"].as_u64().or(body["sampling_params"]["max_new_tokens"].as_u64());
+        let total = length(&body["prompt"]) + length(&body["input_ids"]) + asked.unwrap_or(0) as usize;
         if self.flaw == Flaw::Crashes(self.responses) {
-            (self.weights, self.version, self.flaw) =
-                (copied(&self.first), "default".into(), Flaw::Starting(3));
+            (self.weights, self.version, self.flaw) = (copied(&self.first), "default".into(), Flaw::Starting(3));
         }
         if let Flaw::Starting(left @ 1..) = &mut self.flaw {
             *left -= 1;
             return refusal(503, "starting");
         }
         match request.path.as_str() {
-            "/continue_generation" | "/update_weights_from_disk"
-                if self.flaw == Flaw::NoAdminKey =>
-            {
+            "/continue_generation" | "/update_weights_from_disk" if self.flaw == Flaw::NoAdminKey => {
                 refusal(403, "no admin key")
             }
             "/health" | "/ready" | "/continue_generation" => Reply::Raw(200, "", String::new()),
             "/version" => Reply::Json(json!({ "version": "0.35.0" })),
-            "/server_info" => {
-                Reply::Json(json!({ "version": "1.0.1", "max_req_input_len": context - 6 }))
-            }
-            "/v1/models" => {
-                Reply::Json(json!({ "data": [{ "id": "model", "max_model_len": context }] }))
-            }
-            "/weight_info" | "/model_info" => {
-                Reply::Json(json!({ "weight_version": self.version }))
-            }
+            "/server_info" => Reply::Json(json!({ "version": "1.0.1", "max_req_input_len": context - 6 })),
+            "/v1/models" => Reply::Json(json!({ "data": [{ "id": "model", "max_model_len": context }] })),
+            "/weight_info" | "/model_info" => Reply::Json(json!({ "weight_version": self.version })),
             "/update_weight_version" => {
                 self.version = body["new_version"].as_str().unwrap().into();
                 Reply::Json(json!({ "success": true }))
             }
             "/v1/load_lora_adapter" => refusal(404, "Not Found"),
-            _ if total > context || length(&body["input_ids"]) > context - 6 => {
-                refusal(400, "too long")
-            }
-            _ if length(&body["stop"]) > 4 || body["temperature"].as_f64() > Some(2.0) => {
-                refusal(400, "invalid")
-            }
+            _ if total > context || length(&body["input_ids"]) > context - 6 => refusal(400, "too long"),
+            _ if length(&body["stop"]) > 4 || body["temperature"].as_f64() > Some(2.0) => refusal(400, "invalid"),
             "/pause" | "/resume" => {
                 self.is_paused = request.path == "/pause";
                 Reply::Json(json!({ "status": "done" }))
@@ -150,11 +122,9 @@ impl State {
             "/collective_rpc" if self.is_paused && body["method"] == "reload_weights" => {
                 self.load(&body["kwargs"]["weights_path"], "", 500)
             }
-            "/update_weights_from_disk" => self.load(
-                &body["model_path"],
-                body["weight_version"].as_str().unwrap(),
-                400,
-            ),
+            "/update_weights_from_disk" => {
+                self.load(&body["model_path"], body["weight_version"].as_str().unwrap(), 400)
+            }
             _ if self.is_paused => refusal(503, "paused"),
             _ if self.flaw == Flaw::Hangs => Reply::Silence,
             _ if self.flaw == Flaw::Busy && !self.refused.contains(&body) => {
@@ -164,8 +134,8 @@ impl State {
             "/v1/completions" if body["return_token_ids"] == true && body["logprobs"].is_u64() => {
                 let drawn = self.draw(&body["prompt"], &body, ["max_tokens", "min_tokens", "seed"]);
                 let (ids, logp): (Vec<u32>, Vec<f64>) = drawn.into_iter().unzip();
-                let versions = (body["return_weight_versions"] == true)
-                    .then(|| json!([{ "version": self.answering_version() }]));
+                let versions =
+                    (body["return_weight_versions"] == true).then(|| json!([{ "version": self.answering_version() }]));
                 Reply::Json(
                     json!({ "choices": [{ "token_ids": ids, "weight_versions": versions, "logprobs": { "token_logprobs": logp } }] }),
                 )
@@ -176,10 +146,7 @@ impl State {
                     &body["sampling_params"],
                     ["max_new_tokens", "min_new_tokens", "sampling_seed"],
                 );
-                let entries: Vec<Value> = drawn
-                    .iter()
-                    .map(|(id, logp)| json!([logp, id, null]))
-                    .collect();
+                let entries: Vec<Value> = drawn.iter().map(|(id, logp)| json!([logp, id, null])).collect();
                 Reply::Json(
                     json!({ "meta_info": { "output_token_logprobs": entries, "weight_version": self.answering_version() } }),
                 )
@@ -189,11 +156,7 @@ impl State {
     }
 
     fn answering_version(&self) -> &str {
-        if self.flaw == Flaw::Balanced && self.responses.is_multiple_of(3) {
-            "default"
-        } else {
-            &self.version
-        }
+        if self.flaw == Flaw::Balanced && self.responses.is_multiple_of(3) { "default" } else { &self.version }
     }
 
     fn load(&mut self, path: &Value, version: &str, refusal: u16) -> Reply {
@@ -225,55 +188,30 @@ impl State {
             (self.weights, self.version) = (copied(&self.first), "default".into());
         }
         let [most, least, mut random] = names.map(|name| settings[name].as_u64().unwrap());
-        let [mut ids, ends]: [Vec<u32>; 2] = [prompt, &settings["stop_token_ids"]]
-            .map(|ids| serde_json::from_value(ids.clone()).unwrap());
+        let [mut ids, ends]: [Vec<u32>; 2] =
+            [prompt, &settings["stop_token_ids"]].map(|ids| serde_json::from_value(ids.clone()).unwrap());
         let (temperature, mut drawn) = (settings["temperature"].as_f64().unwrap(), vec![]);
         let model = Model::load(self.weights.path(), Dtype::F32).unwrap();
-        if settings["logit_bias"]
-            .as_object()
-            .is_none_or(|banned| banned.is_empty())
-        {
+        if settings["logit_bias"].as_object().is_none_or(|banned| banned.is_empty()) {
             self.prompts.push((temperature, ids.clone()));
         }
-        let most = if self.flaw == Flaw::StopsEarly {
-            most.min(2)
-        } else {
-            most
-        };
+        let most = if self.flaw == Flaw::StopsEarly { most.min(2) } else { most };
         while drawn.len() < most as usize {
             let mut logits = model.forward_logits(&ids).get(-1).to_kind(Kind::Double);
-            let biased = settings["logit_bias"]
-                .as_object()
-                .into_iter()
-                .flatten()
-                .map(|(id, _)| id.parse().unwrap());
-            for id in ends
-                .iter()
-                .copied()
-                .filter(|_| drawn.len() < least as usize)
-                .chain(biased)
-            {
+            let biased = settings["logit_bias"].as_object().into_iter().flatten().map(|(id, _)| id.parse().unwrap());
+            for id in ends.iter().copied().filter(|_| drawn.len() < least as usize).chain(biased) {
                 let _ = logits.get(id.into()).fill_(-1e3);
             }
             let unfiltered = logits.copy();
             if let Some(k) = settings["top_k"].as_i64().filter(|k| *k > 0) {
-                logits = logits.masked_fill(
-                    &logits.lt_tensor(&logits.topk(k, 0, true, true).0.get(-1)),
-                    -1e3,
-                );
+                logits = logits.masked_fill(&logits.lt_tensor(&logits.topk(k, 0, true, true).0.get(-1)), -1e3);
             }
             let logp = |logits: &tch::Tensor, temperature: f64| {
                 Vec::<f64>::try_from((logits / temperature).log_softmax(0, Kind::Double)).unwrap()
             };
-            let weights: Vec<f64> = logp(&logits, temperature.max(1e-6))
-                .iter()
-                .map(|x| x.exp())
-                .collect();
-            random = random
-                .wrapping_mul(6364136223846793005)
-                .wrapping_add(1442695040888963407);
-            let mut left =
-                (random >> 11) as f64 / (1u64 << 53) as f64 * weights.iter().sum::<f64>();
+            let weights: Vec<f64> = logp(&logits, temperature.max(1e-6)).iter().map(|x| x.exp()).collect();
+            random = random.wrapping_mul(6364136223846793005).wrapping_add(1442695040888963407);
+            let mut left = (random >> 11) as f64 / (1u64 << 53) as f64 * weights.iter().sum::<f64>();
             let token = weights.iter().position(|weight| {
                 left -= weight;
                 left < 0.0
@@ -281,15 +219,8 @@ impl State {
             let token = token.unwrap();
             let is_raw = self.flaw == Flaw::RawLogprobs || temperature == 0.0;
             // vLLM reports the truncated distribution, and SGLang the one before its filters.
-            let reported = if names[0] == "max_tokens" {
-                &logits
-            } else {
-                &unfiltered
-            };
-            drawn.push((
-                token as u32,
-                logp(reported, if is_raw { 1.0 } else { temperature })[token],
-            ));
+            let reported = if names[0] == "max_tokens" { &logits } else { &unfiltered };
+            drawn.push((token as u32, logp(reported, if is_raw { 1.0 } else { temperature })[token]));
             ids.push(token as u32);
             if ends.contains(&(token as u32)) {
                 break;

@@ -43,10 +43,7 @@ fn grpo_learns_through_an_engine_as_it_does_without_one() {
             let engine = format!(", engine: {}(\"{url}\")", KINDS[seed % 2]);
             write(&scene, GRPO, if is_served { &engine } else { "" });
             let out = format!("{is_served}-{seed}");
-            let ran = run(
-                &scene,
-                &["p.rlhf", "--seed", &seed.to_string(), "--out", &out],
-            );
+            let ran = run(&scene, &["p.rlhf", "--seed", &seed.to_string(), "--out", &out]);
             assert!(ran.code == 0 && !ran.err.contains("R404"), "{}", ran.err);
             assert!(curve(&scene, &out, "apart").iter().all(|x| *x < 1e-4));
             curve(&scene, &out, "reward").chunks(4).map(mean).collect()
@@ -54,19 +51,13 @@ fn grpo_learns_through_an_engine_as_it_does_without_one() {
         let curves: Vec<Vec<f64>> = curves.collect();
         [0, 1, 2, 3].map(|quarter| {
             let all: Vec<f64> = curves.iter().map(|curve| curve[quarter]).collect();
-            (
-                mean(&all),
-                all.iter().map(|x| (x - mean(&all)).powi(2)).sum::<f64>() / 20.0,
-            )
+            (mean(&all), all.iter().map(|x| (x - mean(&all)).powi(2)).sum::<f64>() / 20.0)
         })
     });
     println!("own {own:.4?}\nserved {served:.4?}");
     assert!(served[3].0 > served[0].0 + 0.4, "{served:?}");
     for ((a, of_a), (b, of_b)) in own.iter().zip(served) {
-        assert!(
-            (a - b).abs() <= 3.0 * (of_a + of_b).sqrt(),
-            "{own:?} {served:?}"
-        );
+        assert!((a - b).abs() <= 3.0 * (of_a + of_b).sqrt(), "{own:?} {served:?}");
     }
 }
 
@@ -76,14 +67,8 @@ fn what_is_wrong_with_an_engine_is_named() {
     Checkpoint::new(8).write(&scene.path("other"));
     for (flaw, says) in [
         (Flaw::Blind, "cannot load the folder"),
-        (
-            Flaw::Reads(scene.path("other")),
-            "different weights from `policy-0`",
-        ),
-        (
-            Flaw::KeepsFirst,
-            "stale version: it answers as `policy-0` did, not as `policy-1`",
-        ),
+        (Flaw::Reads(scene.path("other")), "different weights from `policy-0`"),
+        (Flaw::KeepsFirst, "stale version: it answers as `policy-0` did, not as `policy-1`"),
         // In the midst of the third call.
         (Flaw::Restarts(44), "stale version"),
         (Flaw::Balanced, "list the servers behind it"),
@@ -94,16 +79,8 @@ fn what_is_wrong_with_an_engine_is_named() {
         for kind in KINDS {
             let (url, _) = start(&scene.path("model"), flaw.clone());
             let timeout = if flaw == Flaw::Hangs { 0.2 } else { 600.0 };
-            write(
-                &scene,
-                GRPO,
-                &format!(", engine: {kind}(\"{url}\", timeout: {timeout}, token: \"KEY\")"),
-            );
-            let code = if matches!(flaw, Flaw::Context(_)) {
-                "M119"
-            } else {
-                "R408"
-            };
+            write(&scene, GRPO, &format!(", engine: {kind}(\"{url}\", timeout: {timeout}, token: \"KEY\")"));
+            let code = if matches!(flaw, Flaw::Context(_)) { "M119" } else { "R408" };
             assert_says(&run(&scene, &["p.rlhf"]), 1, &[code, says]);
         }
     }
@@ -112,40 +89,20 @@ fn what_is_wrong_with_an_engine_is_named() {
 #[test]
 fn late_weights_other_plans_retries_and_resuming_change_no_token() {
     let scene = Scene::new();
-    let program = GRPO
-        .replace("iterations: 16", "iterations: 4")
-        .replace("1e-2)", "1e-3), lora: { rank: 2 }");
+    let program = GRPO.replace("iterations: 16", "iterations: 4").replace("1e-2)", "1e-3), lora: { rank: 2 }");
     let rewards = |flaw: Flaw, out: &str, starts: &[&[&str]]| {
         let (url, state) = start(&scene.path("model"), flaw);
-        write(
-            &scene,
-            &program,
-            &format!(", stale: 1, stop: \"e\", engine: vllm(\"{url}\")"),
-        );
+        write(&scene, &program, &format!(", stale: 1, stop: \"e\", engine: vllm(\"{url}\")"));
         for words in starts {
             assert_says(
-                &run(
-                    &scene,
-                    &[&["p.rlhf", "--continue", "--out", out], *words].concat(),
-                ),
+                &run(&scene, &[&["p.rlhf", "--continue", "--out", out], *words].concat()),
                 0,
                 &["every version is sent as merged weights"],
             );
         }
-        let names = std::fs::read_dir(scene.path(out))
-            .unwrap()
-            .flatten()
-            .map(|entry| entry.file_name());
-        assert!(
-            !names
-                .into_iter()
-                .any(|name| name.to_string_lossy().starts_with("engine")),
-            "the folders are gone"
-        );
-        assert_eq!(
-            state.lock().unwrap().loaded,
-            ["policy-0", "policy-1", "policy-2"]
-        );
+        let names = std::fs::read_dir(scene.path(out)).unwrap().flatten().map(|entry| entry.file_name());
+        assert!(!names.into_iter().any(|name| name.to_string_lossy().starts_with("engine")), "the folders are gone");
+        assert_eq!(state.lock().unwrap().loaded, ["policy-0", "policy-1", "policy-2"]);
         Vec::from_iter(
             scene
                 .lines(&format!("{out}/samples.jsonl"))
@@ -155,20 +112,11 @@ fn late_weights_other_plans_retries_and_resuming_change_no_token() {
     };
     let whole = rewards(Flaw::None, "whole", &[&[]]);
     let apart = curve(&scene, "whole", "apart");
-    assert!(
-        apart[0] < 1e-5 && apart[1] > 1e-4,
-        "the second rollout is one version late: {apart:?}"
-    );
+    assert!(apart[0] < 1e-5 && apart[1] > 1e-4, "the second rollout is one version late: {apart:?}");
     scene.write("apart.rlhf", "place apart on cluster(nodes: 1, gpus: 3) {\n  train policy on gpus(0, 1) { dp: 1 }\n  roll on gpus(1, 3) { tp: 2 }\n}\n");
-    assert_eq!(
-        rewards(Flaw::None, "cut", &[&["--iterations", "2"], &[]]),
-        whole
-    );
+    assert_eq!(rewards(Flaw::None, "cut", &[&["--iterations", "2"], &[]]), whole);
     assert_eq!(rewards(Flaw::Busy, "busy", &[&["--layout", "d2z3"]]), whole);
-    assert_eq!(
-        rewards(Flaw::None, "apart", &[&["--plan", "apart.rlhf"]]),
-        whole
-    );
+    assert_eq!(rewards(Flaw::None, "apart", &[&["--plan", "apart.rlhf"]]), whole);
 }
 
 #[test]
@@ -181,27 +129,18 @@ fn every_turn_of_an_episode_is_a_request() {
     model.write(&scene.path("model"));
     std::fs::remove_file(scene.path("model/generation_config.json")).unwrap();
     let program = GRPO
-        .replace("model policy", "env game() = python(\"game.py:Game\", turns: 3, timeout: 60, otherwise: 0)\nmodel policy")
+        .replace(
+            "model policy",
+            "env game() = python(\"game.py:Game\", turns: 3, timeout: 60, otherwise: 0)\nmodel policy",
+        )
         .replace("iterations: 16", "iterations: 2")
         .replace("T: ..3", "T: ..12")
         .replace("mean(r)", "mean(roll.reward), turns: mean(roll.turns)");
     let (url, _) = start(&scene.path("model"), Flaw::None);
-    write(
-        &scene,
-        &program,
-        &format!(", with: game(), engine: sglang(\"{url}\", workers: 3)"),
-    );
+    write(&scene, &program, &format!(", with: game(), engine: sglang(\"{url}\", workers: 3)"));
     for layout in ["d1", "d2"] {
-        assert_says(
-            &run(&scene, &["p.rlhf", "--out", layout, "--layout", layout]),
-            0,
-            &[],
-        );
-        assert!(
-            curve(&scene, layout, "turns")
-                .iter()
-                .all(|turns| *turns > 2.0)
-        );
+        assert_says(&run(&scene, &["p.rlhf", "--out", layout, "--layout", layout]), 0, &[]);
+        assert!(curve(&scene, layout, "turns").iter().all(|turns| *turns > 2.0));
         assert!(
             curve(&scene, layout, "apart").iter().all(|x| *x < 1e-4),
             "each turn had the context that training reads"
@@ -213,21 +152,11 @@ fn every_turn_of_an_episode_is_a_request() {
 /// Runs two iterations with these arguments of `generate`, and returns the responses. Sampling and training must agree.
 fn responses(scene: &Scene, options: &str, out: &str, flags: &[&str]) -> Vec<String> {
     write(scene, &GRPO.replace("T: ..3", "T: ..6"), options);
-    assert_says(
-        &run(
-            scene,
-            &[&["p.rlhf", "--iterations", "2", "--out", out], flags].concat(),
-        ),
-        0,
-        &[],
-    );
+    assert_says(&run(scene, &[&["p.rlhf", "--iterations", "2", "--out", out], flags].concat()), 0, &[]);
     let apart = curve(scene, out, "apart");
     assert!(apart.iter().all(|x| *x < 1e-5), "{options}: {apart:?}");
     let samples = scene.lines(&format!("{out}/samples.jsonl"));
-    samples
-        .iter()
-        .map(|line| line["response"].as_str().unwrap().into())
-        .collect()
+    samples.iter().map(|line| line["response"].as_str().unwrap().into()).collect()
 }
 
 #[test]
@@ -242,12 +171,7 @@ fn a_server_that_starts_late_or_restarts_within_a_call_changes_no_token() {
     let all = flaws.map(|(flaw, kind, layout)| {
         let loads = 2 + usize::from(matches!(flaw, Flaw::Crashes(_)));
         let (url, state) = start(&scene.path("model"), flaw);
-        let responses = responses(
-            &scene,
-            &format!(", engine: {kind}(\"{url}\")"),
-            layout,
-            &["--layout", layout],
-        );
+        let responses = responses(&scene, &format!(", engine: {kind}(\"{url}\")"), layout, &["--layout", layout]);
         assert_eq!(state.lock().unwrap().loaded.len(), loads);
         responses
     });
@@ -258,37 +182,17 @@ fn a_server_that_starts_late_or_restarts_within_a_call_changes_no_token() {
 fn servers_share_a_call_by_whole_groups() {
     let scene = Scene::new();
     let [(a, first), (b, second)] = [(); 2].map(|()| start(&scene.path("model"), Flaw::None));
-    let shared = responses(
-        &scene,
-        &format!(", engine: vllm([\"{a}\", \"{b}\"], workers: 3)"),
-        "two",
-        &[],
-    );
+    let shared = responses(&scene, &format!(", engine: vllm([\"{a}\", \"{b}\"], workers: 3)"), "two", &[]);
     for server in [first, second] {
         // Each iteration gives it one group. Probes have other temperatures.
         let mut prompts = server.lock().unwrap().prompts.clone();
         prompts.retain(|(temperature, _)| *temperature == 0.8);
         assert_eq!(prompts.len(), 16, "{prompts:?}");
-        assert!(
-            prompts
-                .chunks(8)
-                .all(|group| group.iter().all(|prompt| *prompt == group[0]))
-        );
+        assert!(prompts.chunks(8).all(|group| group.iter().all(|prompt| *prompt == group[0])));
     }
-    assert_eq!(
-        responses(&scene, &format!(", engine: vllm(\"{a}\")"), "one", &[]),
-        shared
-    );
+    assert_eq!(responses(&scene, &format!(", engine: vllm(\"{a}\")"), "one", &[]), shared);
     let (moved, state) = start(&scene.path("model"), Flaw::None);
-    assert_says(
-        &rlhf(
-            &scene,
-            &["run", "--resume", "one", "--iterations", "3"],
-            &[("RLHF_SERVERS", &moved)],
-        ),
-        0,
-        &[],
-    );
+    assert_says(&rlhf(&scene, &["run", "--resume", "one", "--iterations", "3"], &[("RLHF_SERVERS", &moved)]), 0, &[]);
     assert_eq!(state.lock().unwrap().loaded, ["policy-2"]);
 }
 
@@ -307,16 +211,8 @@ fn the_ratio_starts_at_one_whatever_a_server_reports_and_wherever_it_stops() {
     .enumerate()
     {
         let options = format!(", {options}, engine: {kind}(\"{url}\")");
-        let texts = responses(
-            &scene,
-            &options,
-            &at.to_string(),
-            &["--layout", ["d2", "d1"][at % 2]],
-        );
-        assert!(
-            texts.iter().any(|text| text.chars().count() == 6),
-            "{texts:?}"
-        );
+        let texts = responses(&scene, &options, &at.to_string(), &["--layout", ["d2", "d1"][at % 2]]);
+        assert!(texts.iter().any(|text| text.chars().count() == 6), "{texts:?}");
     }
 }
 
@@ -324,21 +220,9 @@ fn the_ratio_starts_at_one_whatever_a_server_reports_and_wherever_it_stops() {
 fn a_missing_admin_key_is_named_before_any_weights_are_sent() {
     let scene = Scene::new();
     let (url, _) = start(&scene.path("model"), Flaw::NoAdminKey);
-    write(
-        &scene,
-        GRPO,
-        &format!(", engine: sglang(\"{url}\", admin: \"KEY\")"),
-    );
-    assert_says(
-        &run(&scene, &["p.rlhf"]),
-        1,
-        &["R408", "continue_generation", "--admin-api-key"],
-    );
-    assert_says(
-        &rlhf(&scene, &["check", "p.rlhf"], &[]),
-        0,
-        &["sglang.launch_server", "--admin-api-key \"${KEY:?}\""],
-    );
+    write(&scene, GRPO, &format!(", engine: sglang(\"{url}\", admin: \"KEY\")"));
+    assert_says(&run(&scene, &["p.rlhf"]), 1, &["R408", "continue_generation", "--admin-api-key"]);
+    assert_says(&rlhf(&scene, &["check", "p.rlhf"], &[]), 0, &["sglang.launch_server", "--admin-api-key \"${KEY:?}\""]);
 }
 
 #[test]
@@ -346,23 +230,12 @@ fn metrics_and_the_forecast_have_the_weight_sync() {
     let scene = Scene::new();
     let (url, _) = start(&scene.path("model"), Flaw::None);
     scene.write("apart.rlhf", "place apart on cluster(nodes: 1, gpus: 2) {\n  train policy on gpus(0, 1) { dp: 1 }\n  roll on gpus(1, 2) { dp: 1 }\n}\n");
-    responses(
-        &scene,
-        &format!(", engine: vllm(\"{url}\")"),
-        "run",
-        &["--plan", "apart.rlhf"],
-    );
-    let forecast: serde_json::Value =
-        serde_json::from_str(&scene.read("run/forecast.json")).unwrap();
+    responses(&scene, &format!(", engine: vllm(\"{url}\")"), "run", &["--plan", "apart.rlhf"]);
+    let forecast: serde_json::Value = serde_json::from_str(&scene.read("run/forecast.json")).unwrap();
     let bytes = forecast["host"]["weight_sync"]["bytes"].as_u64().unwrap();
     for line in scene.metrics("run", "step") {
         assert_eq!(line["engine_bytes"], bytes);
-        assert!(
-            ["roll/write", "roll/load", "roll/probe"]
-                .iter()
-                .all(|name| line["seconds"][name].is_f64()),
-            "{line}"
-        );
+        assert!(["roll/write", "roll/load", "roll/probe"].iter().all(|name| line["seconds"][name].is_f64()), "{line}");
     }
 }
 
@@ -375,32 +248,9 @@ fn calls_that_share_a_server_begin_at_the_same_device() {
     );
     write(&scene, &GRPO.replace("  train policy", &second), engine);
     scene.write("apart.rlhf", "place apart on cluster(nodes: 1, gpus: 2) {\n  train policy on gpus(0, 1) { dp: 1 }\n  roll on gpus(0, 1) { dp: 1 }\n  other on gpus(1, 2) { dp: 1 }\n}\n");
-    assert_says(
-        &rlhf(&scene, &["plan", "p.rlhf", "--plan", "apart.rlhf"], &[]),
-        1,
-        &["R408", "share a server"],
-    );
-    assert_says(
-        &rlhf(
-            &scene,
-            &[
-                "plan",
-                "p.rlhf",
-                "--on",
-                "1x8:h100-80g",
-                "--output",
-                "best.rlhf",
-            ],
-            &[],
-        ),
-        0,
-        &[],
-    );
-    assert_says(
-        &rlhf(&scene, &["plan", "p.rlhf", "--plan", "best.rlhf"], &[]),
-        0,
-        &[],
-    );
+    assert_says(&rlhf(&scene, &["plan", "p.rlhf", "--plan", "apart.rlhf"], &[]), 1, &["R408", "share a server"]);
+    assert_says(&rlhf(&scene, &["plan", "p.rlhf", "--on", "1x8:h100-80g", "--output", "best.rlhf"], &[]), 0, &[]);
+    assert_says(&rlhf(&scene, &["plan", "p.rlhf", "--plan", "best.rlhf"], &[]), 0, &[]);
 }
 
 #[test]

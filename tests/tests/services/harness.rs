@@ -22,46 +22,21 @@ fn the_table_of_the_harness_is_in_the_report_and_on_the_card() {
     let scene = Scene::new();
     scene.write("p.rlhf", SFT);
     scene.write("packages/lm_eval/__main__.py", HARNESS);
-    assert_says(
-        &run(&scene, &["p.rlhf", "--out", "a,run", "--keep", "2"]),
-        0,
-        &[],
-    );
+    assert_says(&run(&scene, &["p.rlhf", "--out", "a,run", "--keep", "2"]), 0, &[]);
     let packages = scene.path("packages").display().to_string();
     let rate = |model, task, limit| {
-        rlhf(
-            &scene,
-            &["benchmark", model, "--tasks", task, "--", "--limit", limit],
-            &[("PYTHONPATH", &packages)],
-        )
+        rlhf(&scene, &["benchmark", model, "--tasks", task, "--", "--limit", limit], &[("PYTHONPATH", &packages)])
     };
-    for (model, task, limit) in [
-        ("a,run", "<sums>", "2"),
-        ("a,run", "<sums>", "4"),
-        ("a,run/checkpoint-1", "other", "5"),
-    ] {
+    for (model, task, limit) in
+        [("a,run", "<sums>", "2"), ("a,run", "<sums>", "4"), ("a,run/checkpoint-1", "other", "5")]
+    {
         assert_says(&rate(model, task, limit), 0, &[]);
     }
-    let (page, card) = (
-        scene.read("a,run/report.html"),
-        scene.read("a,run/policy/README.md"),
-    );
-    for part in [
-        "&lt;sums&gt;",
-        "0.2500 ± 0.1250",
-        "f1 (strict)",
-        "checkpoint-1/policy after iteration 1",
-    ] {
+    let (page, card) = (scene.read("a,run/report.html"), scene.read("a,run/policy/README.md"));
+    for part in ["&lt;sums&gt;", "0.2500 ± 0.1250", "f1 (strict)", "checkpoint-1/policy after iteration 1"] {
         assert!(page.contains(part), "{part}");
     }
-    assert!(
-        !page.contains("0.5000 ±") && card.contains("0.2500 ± 0.1250") && !card.contains("other"),
-        "{card}"
-    );
-    assert_says(
-        &rate("a,run", "sums", "0"),
-        1,
-        &["lm-evaluation-harness failed"],
-    );
+    assert!(!page.contains("0.5000 ±") && card.contains("0.2500 ± 0.1250") && !card.contains("other"), "{card}");
+    assert_says(&rate("a,run", "sums", "0"), 1, &["lm-evaluation-harness failed"]);
     assert_says(&rate("model", "sums", "1"), 2, &["is not part of a run"]);
 }

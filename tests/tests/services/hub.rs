@@ -90,8 +90,7 @@ impl Hub {
                 json!({ "oid": file["oid"], "size": file["size"], "actions": { "upload": { "href": href } } })
             }),
             "/api/models/me/tiny/commit/main" => {
-                self.commits
-                    .push(String::from_utf8_lossy(&request.body).into());
+                self.commits.push(String::from_utf8_lossy(&request.body).into());
                 json!({ "commitUrl": format!("{url}/me/tiny/commit/1"), "commitOid": "1" })
             }
             _ => return Reply::Raw(404, "", "{}".into()),
@@ -100,70 +99,34 @@ impl Hub {
 }
 
 /// A hub, and `rlhf WORDS` with a token for it.
-fn hub(
-    scene: &Scene,
-    trouble: Option<(&'static str, Reply)>,
-) -> (Arc<Mutex<Hub>>, impl Fn(&[&str]) -> Ran) {
-    let seconds = if matches!(trouble, Some((_, Reply::Silence))) {
-        "0.5"
-    } else {
-        "300"
-    };
-    let (hub, own) = (
-        Arc::new(Mutex::new(Hub {
-            trouble,
-            ..Hub::default()
-        })),
-        Arc::new(OnceLock::<String>::new()),
-    );
+fn hub(scene: &Scene, trouble: Option<(&'static str, Reply)>) -> (Arc<Mutex<Hub>>, impl Fn(&[&str]) -> Ran) {
+    let seconds = if matches!(trouble, Some((_, Reply::Silence))) { "0.5" } else { "300" };
+    let (hub, own) = (Arc::new(Mutex::new(Hub { trouble, ..Hub::default() })), Arc::new(OnceLock::<String>::new()));
     let (shared, address) = (hub.clone(), own.clone());
     let url = serve(move |request| shared.lock().unwrap().answer(request, address.wait()));
     own.get_or_init(|| url.clone());
     scene.write("p.rlhf", SFT);
     let rlhf = move |words: &[&str]| {
-        let variables = [
-            ("HF_ENDPOINT", &*url),
-            ("HF_TOKEN", SECRET),
-            ("HF_HUB_DISABLE_XET", "1"),
-            ("RLHF_PUSH_TIMEOUT", seconds),
-        ];
+        let variables =
+            [("HF_ENDPOINT", &*url), ("HF_TOKEN", SECRET), ("HF_HUB_DISABLE_XET", "1"), ("RLHF_PUSH_TIMEOUT", seconds)];
         rlhf(scene, words, &variables)
     };
     (hub, rlhf)
 }
 
-const RUN: [&str; 8] = [
-    "run",
-    "p.rlhf",
-    "--threads",
-    "1",
-    "--out",
-    "run",
-    "--push",
-    "me/tiny",
-];
+const RUN: [&str; 8] = ["run", "p.rlhf", "--threads", "1", "--out", "run", "--push", "me/tiny"];
 
 #[test]
 fn what_arrives_is_what_transformers_loads_with_a_card() {
     let scene = Scene::new();
     let (hub, rlhf) = hub(&scene, None);
-    assert_says(
-        &rlhf(&[&RUN[..], &["--push-every-save"]].concat()),
-        0,
-        &["pushed policy after iteration 2 to"],
-    );
+    assert_says(&rlhf(&[&RUN[..], &["--push-every-save"]].concat()), 0, &["pushed policy after iteration 2 to"]);
     let hub = hub.lock().unwrap();
-    assert!(
-        hub.created[0]["private"] == true || hub.created[0]["visibility"] == "private",
-        "{:?}",
-        hub.created
-    );
+    assert!(hub.created[0]["private"] == true || hub.created[0]["visibility"] == "private", "{:?}", hub.created);
     assert!(hub.commits.len() >= 2, "a save, and the end");
     scene.write("commit", hub.commits.last().unwrap());
     scene.write("arrived/README.md", "");
-    hub.stored
-        .iter()
-        .for_each(|(digest, bytes)| std::fs::write(scene.path(digest), bytes).unwrap());
+    hub.stored.iter().for_each(|(digest, bytes)| std::fs::write(scene.path(digest), bytes).unwrap());
     let python = std::env::var("RLHF_PYTHON").expect("./test names a Python with transformers");
     let read = Command::new(python)
         .args(["-c", READER])
@@ -171,11 +134,7 @@ fn what_arrives_is_what_transformers_loads_with_a_card() {
         .env("HF_HUB_OFFLINE", "1")
         .output()
         .unwrap();
-    assert!(
-        read.status.success(),
-        "{}",
-        String::from_utf8_lossy(&read.stderr)
-    );
+    assert!(read.status.success(), "{}", String::from_utf8_lossy(&read.stderr));
     let card = scene.read("arrived/README.md");
     assert_eq!(card, scene.read("run/policy/README.md"));
     for part in [
@@ -187,10 +146,7 @@ fn what_arrives_is_what_transformers_loads_with_a_card() {
     ] {
         assert!(card.contains(part), "{part}: {card}");
     }
-    assert!(
-        !card.contains("of-the-query") && !card.contains("base_model"),
-        "{card}"
-    );
+    assert!(!card.contains("of-the-query") && !card.contains("base_model"), "{card}");
 }
 
 #[test]
@@ -198,10 +154,7 @@ fn a_sharded_model_replaces_earlier_weights_in_one_commit() {
     let scene = Scene::new();
     let (hub, rlhf) = hub(&scene, None);
     assert_says(&rlhf(&RUN[..6]), 0, &[]);
-    let shards = [
-        "model-00001-of-00002.safetensors",
-        "model-00002-of-00002.safetensors",
-    ];
+    let shards = ["model-00001-of-00002.safetensors", "model-00002-of-00002.safetensors"];
     let index = "model.safetensors.index.json";
     std::fs::remove_file(scene.path("run/policy/model.safetensors")).unwrap();
     for name in [shards[0], shards[1], index] {
@@ -215,13 +168,7 @@ fn a_sharded_model_replaces_earlier_weights_in_one_commit() {
         "pytorch_model-00001-of-00002.bin",
         "pytorch_model.bin.index.json",
     ];
-    let others = [
-        ".gitattributes",
-        "config.json",
-        index,
-        "training_args.bin",
-        "original/model.safetensors",
-    ];
+    let others = [".gitattributes", "config.json", index, "training_args.bin", "original/model.safetensors"];
     hub.lock().unwrap().earlier = [&stale[..], &others].concat();
     let named = format!("and deleted an earlier model's {}\n", stale.join(", "));
     let pushed = rlhf(&["push", "run", "me/tiny"]);
@@ -229,15 +176,10 @@ fn a_sharded_model_replaces_earlier_weights_in_one_commit() {
     assert!(pushed.out.ends_with(&named), "{}", pushed.out);
     let hub = hub.lock().unwrap();
     assert_eq!(hub.commits.len(), 1);
-    let lines: Vec<Value> = hub.commits[0]
-        .lines()
-        .map(|line| serde_json::from_str(line).unwrap())
-        .collect();
+    let lines: Vec<Value> = hub.commits[0].lines().map(|line| serde_json::from_str(line).unwrap()).collect();
     let paths = |key: &str| -> Vec<&str> {
         let of_key = lines.iter().filter(|line| line["key"] == key);
-        of_key
-            .map(|line| line["value"]["path"].as_str().unwrap())
-            .collect()
+        of_key.map(|line| line["value"]["path"].as_str().unwrap()).collect()
     };
     assert_eq!(paths("deletedFile"), stale);
     assert_eq!(paths("lfsFile"), shards);
@@ -247,30 +189,14 @@ fn a_sharded_model_replaces_earlier_weights_in_one_commit() {
 #[test]
 fn a_refused_token_is_found_before_training() {
     let scene = Scene::new();
-    let (_, rlhf) = hub(
-        &scene,
-        Some((
-            "create",
-            Reply::Raw(401, "", json!({ "error": SECRET }).to_string()),
-        )),
-    );
-    assert_says(
-        &rlhf(&RUN),
-        1,
-        &["cannot push to `me/tiny`", "rejected the token"],
-    );
+    let (_, rlhf) = hub(&scene, Some(("create", Reply::Raw(401, "", json!({ "error": SECRET }).to_string()))));
+    assert_says(&rlhf(&RUN), 1, &["cannot push to `me/tiny`", "rejected the token"]);
     assert!(!scene.path("run").exists());
 }
 
 #[test]
 fn a_failed_upload_is_a_sentence_and_can_be_repeated() {
-    let refusal = |status| {
-        Reply::Raw(
-            status,
-            "",
-            json!({ "error": format!("not {SECRET}") }).to_string(),
-        )
-    };
+    let refusal = |status| Reply::Raw(status, "", json!({ "error": format!("not {SECRET}") }).to_string());
     let cases = [
         (refusal(429), "status 429 not … (3 times)"),
         (refusal(500), "status 500 not … (3 times)"),
@@ -282,11 +208,7 @@ fn a_failed_upload_is_a_sentence_and_can_be_repeated() {
             scope.spawn(move || {
                 let scene = Scene::new();
                 let (troubled, rlhf) = hub(&scene, Some(("commit/main", reply)));
-                assert_says(
-                    &rlhf(&RUN),
-                    1,
-                    &[says, "`rlhf push run me/tiny` tries again"],
-                );
+                assert_says(&rlhf(&RUN), 1, &[says, "`rlhf push run me/tiny` tries again"]);
                 assert!(troubled.lock().unwrap().commits.is_empty());
                 let (mended, rlhf) = hub(&scene, None);
                 assert_says(&rlhf(&["push", "run", "me/tiny"]), 0, &[]);

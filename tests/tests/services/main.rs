@@ -17,31 +17,17 @@ const SECRET: &str = "hf_neverShown0123";
 /// `rlhf WORDS` with these variables. Neither what it prints nor a file that it leaves has the secret.
 fn rlhf(scene: &Scene, words: &[&str], variables: &[(&str, &str)]) -> Ran {
     let mut command = scene.command(words);
-    command
-        .env("KEY", SECRET)
-        .env("HF_HOME", scene.path("home"))
-        .env_remove("HF_TOKEN");
+    command.env("KEY", SECRET).env("HF_HOME", scene.path("home")).env_remove("HF_TOKEN");
     if !variables.is_empty() {
-        command
-            .env_remove("HF_HUB_OFFLINE")
-            .envs(variables.iter().copied());
+        command.env_remove("HF_HUB_OFFLINE").envs(variables.iter().copied());
     }
     let output = command.output().expect("rlhf starts");
-    let [out, err] =
-        [output.stdout, output.stderr].map(|text| String::from_utf8_lossy(&text).into_owned());
+    let [out, err] = [output.stdout, output.stderr].map(|text| String::from_utf8_lossy(&text).into_owned());
     assert!(!out.contains(SECRET) && !err.contains(SECRET), "{out}{err}");
     assert_no_secret(&scene.path(""));
     // Messages are wrapped.
-    let err = err
-        .replace('│', " ")
-        .split_whitespace()
-        .collect::<Vec<_>>()
-        .join(" ");
-    Ran {
-        code: output.status.code().unwrap_or(-1),
-        out,
-        err,
-    }
+    let err = err.replace('│', " ").split_whitespace().collect::<Vec<_>>().join(" ");
+    Ran { code: output.status.code().unwrap_or(-1), out, err }
 }
 
 fn run(scene: &Scene, words: &[&str]) -> Ran {
@@ -50,16 +36,10 @@ fn run(scene: &Scene, words: &[&str]) -> Ran {
 
 fn assert_no_secret(path: &Path) {
     match std::fs::read_dir(path) {
-        Ok(entries) => entries
-            .flatten()
-            .for_each(|entry| assert_no_secret(&entry.path())),
+        Ok(entries) => entries.flatten().for_each(|entry| assert_no_secret(&entry.path())),
         Err(_) => {
             let bytes = std::fs::read(path).unwrap_or_default();
-            assert!(
-                !String::from_utf8_lossy(&bytes).contains(SECRET),
-                "{}",
-                path.display()
-            );
+            assert!(!String::from_utf8_lossy(&bytes).contains(SECRET), "{}", path.display());
         }
     }
 }
@@ -73,19 +53,11 @@ fn assert_no_secret_in_command_lines() {
 
 #[track_caller]
 fn assert_says(ran: &Ran, code: i32, words: &[&str]) {
-    assert!(
-        ran.code == code && words.iter().all(|word| ran.err.contains(word)),
-        "{words:?}: {} {}",
-        ran.code,
-        ran.err
-    );
+    assert!(ran.code == code && words.iter().all(|word| ran.err.contains(word)), "{words:?}: {} {}", ran.code, ran.err);
 }
 
 /// A metric in every iteration.
 fn curve(scene: &Scene, run: &str, name: &str) -> Vec<f64> {
     let lines = scene.metrics(run, "step");
-    lines
-        .iter()
-        .map(|line| line["metrics"][name].as_f64().unwrap())
-        .collect()
+    lines.iter().map(|line| line["metrics"][name].as_f64().unwrap()).collect()
 }

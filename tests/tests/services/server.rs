@@ -45,40 +45,20 @@ pub fn serve(answer: impl Fn(&Request) -> Reply + Send + Sync + 'static) -> Stri
 
 fn exchange(mut stream: &TcpStream, answer: &dyn Fn(&Request) -> Reply) -> Option<()> {
     let mut reader = BufReader::new(stream);
-    let head: Vec<String> = reader
-        .by_ref()
-        .lines()
-        .map_while(Result::ok)
-        .take_while(|line| !line.is_empty())
-        .collect();
+    let head: Vec<String> = reader.by_ref().lines().map_while(Result::ok).take_while(|line| !line.is_empty()).collect();
     let headers = head.iter().filter_map(|line| line.split_once(": "));
-    let headers: HashMap<String, String> = headers
-        .map(|(name, value)| (name.to_lowercase(), value.into()))
-        .collect();
-    let mut body = vec![
-        0;
-        headers
-            .get("content-length")
-            .map_or(Some(0), |n| n.parse().ok())?
-    ];
+    let headers: HashMap<String, String> = headers.map(|(name, value)| (name.to_lowercase(), value.into())).collect();
+    let mut body = vec![0; headers.get("content-length").map_or(Some(0), |n| n.parse().ok())?];
     reader.read_exact(&mut body).ok()?;
     if headers.contains_key("authorization") {
         crate::assert_no_secret_in_command_lines();
     }
     let path = head.first()?.split(' ').nth(1)?.into();
-    let (status, more, body) = match answer(&Request {
-        path,
-        headers,
-        body,
-    }) {
+    let (status, more, body) = match answer(&Request { path, headers, body }) {
         Reply::Json(value) => (200, "", value.to_string()),
         Reply::Raw(status, more, body) => (status, more, body),
         Reply::Silence => return reader.read(&mut [0]).ok().map(drop),
     };
-    let head = format!(
-        "HTTP/1.1 {status} -\r\nconnection: close\r\ncontent-type: application/json\r\n{more}"
-    );
-    stream
-        .write_all(format!("{head}content-length: {}\r\n\r\n{body}", body.len()).as_bytes())
-        .ok()
+    let head = format!("HTTP/1.1 {status} -\r\nconnection: close\r\ncontent-type: application/json\r\n{more}");
+    stream.write_all(format!("{head}content-length: {}\r\n\r\n{body}", body.len()).as_bytes()).ok()
 }

@@ -13,10 +13,7 @@ use rlhf_hub::{self as hub, unloadable};
 /// A hint whether the adapter is continued or merged, or D315 if its weights cannot be read. `span` names the checkpoint.
 pub fn check(model: &Model, span: Span, folder: &Path) -> Option<Diagnostic> {
     let (name, checkpoint) = (&model.name, model.kind.checkpoint()?);
-    let lora = model
-        .lora
-        .as_ref()
-        .filter(|_| model.init == Init::Checkpoint)?;
+    let lora = model.lora.as_ref().filter(|_| model.init == Init::Checkpoint)?;
     let dir = hub::adapter(checkpoint, folder)?;
     let (message, help) = match Continuation::of(&dir, lora.rank, &lora.targets) {
         Err(error) => return Some(unloadable::diagnostic(error, span)),
@@ -30,19 +27,13 @@ pub fn check(model: &Model, span: Span, folder: &Path) -> Option<Diagnostic> {
             };
             (
                 format!("`{name}` continues the adapter `{checkpoint}`"),
-                format!(
-                    "`frozen({name})` includes the adapter, and the saved adapter has the same base{base}"
-                ),
+                format!("`frozen({name})` includes the adapter, and the saved adapter has the same base{base}"),
             )
         }
         Ok(Continuation::Merged(why)) => {
-            let remedy = why
-                .remedy()
-                .map(|change| format!("; with {change} it is continued instead"));
+            let remedy = why.remedy().map(|change| format!("; with {change} it is continued instead"));
             (
-                format!(
-                    "the adapter `{checkpoint}` is merged into the base of `{name}`, since {why}"
-                ),
+                format!("the adapter `{checkpoint}` is merged into the base of `{name}`, since {why}"),
                 format!(
                     "the new adapters' base is `{name}-base`, a full checkpoint that the run saves{}",
                     remedy.unwrap_or_default()

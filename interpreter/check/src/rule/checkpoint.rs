@@ -39,8 +39,7 @@ fn of(checkpoint: &str, span: Span, folder: &Path) -> Option<Diagnostic> {
         return Some(unloadable::diagnostic(error, span));
     }
     // This comes before missing files: converting a tokenizer does not help a family that does not load.
-    let refusal = hub::local_config(checkpoint, folder)
-        .and_then(|dir| unloadable::refusal(checkpoint, &dir, span));
+    let refusal = hub::local_config(checkpoint, folder).and_then(|dir| unloadable::refusal(checkpoint, &dir, span));
     refusal.or_else(|| {
         // A partial checkpoint can be checked; the run reports what is missing.
         let mut d = *hub::local_path(checkpoint, span, folder, Parts::Shape)
@@ -56,8 +55,7 @@ fn of(checkpoint: &str, span: Span, folder: &Path) -> Option<Diagnostic> {
 /// The error for a model that asks for a part that its checkpoint does not have.
 fn declaration(model: &Model, checkpoint: &str, span: Span, folder: &Path) -> Option<Diagnostic> {
     let config = Config::load(&hub::local_config(checkpoint, folder)?).ok()?;
-    let reads_language_head =
-        matches!(model.kind, ModelKind::Causal { .. }) && model.init == Init::Checkpoint;
+    let reads_language_head = matches!(model.kind, ModelKind::Causal { .. }) && model.init == Init::Checkpoint;
     if let Some(lora) = &model.lora {
         let known = Layer::adaptable_modules(&config);
         let is_known = |target: &&String| known.iter().any(|name| is_named(target, name));
@@ -69,19 +67,10 @@ fn declaration(model: &Model, checkpoint: &str, span: Span, folder: &Path) -> Op
     }
     let (message, help) = if reads_language_head && config.head == HeadKind::Scalar {
         let class = classification(config.family);
+        (format!("`{checkpoint}` is a {class}, without a language-model head"), "load it with `scalar(…)`")
+    } else if let Some(weight) = model.balance.filter(|weight| *weight > 0.0 && config.routing.is_none()) {
         (
-            format!("`{checkpoint}` is a {class}, without a language-model head"),
-            "load it with `scalar(…)`",
-        )
-    } else if let Some(weight) = model
-        .balance
-        .filter(|weight| *weight > 0.0 && config.routing.is_none())
-    {
-        (
-            format!(
-                "`{}` has `balance: {weight}`, and `{checkpoint}` has no experts",
-                model.name
-            ),
+            format!("`{}` has `balance: {weight}`, and `{checkpoint}` has no experts", model.name),
             "the load-balancing loss is for an MoE: leave the option out, or make it 0",
         )
     } else {

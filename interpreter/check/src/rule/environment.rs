@@ -42,18 +42,12 @@ struct Method {
 
 pub fn check(graph: &Graph, folder: &Path) -> Vec<Diagnostic> {
     let ids = (0..).map(RewardId).zip(&graph.rewards);
-    ids.filter_map(|(id, env)| check_one(env, graph.reads_reward(id), folder))
-        .collect()
+    ids.filter_map(|(id, env)| check_one(env, graph.reads_reward(id), folder)).collect()
 }
 
 /// `is_read` tells whether the program reads the environment's rewards.
 fn check_one(env: &Reward, is_read: bool, folder: &Path) -> Option<Diagnostic> {
-    let RewardSource::Python {
-        file,
-        function,
-        span,
-    } = &env.source
-    else {
+    let RewardSource::Python { file, function, span } = &env.source else {
         return None;
     };
     let definition = definition(env, folder)?;
@@ -66,9 +60,7 @@ fn check_one(env: &Reward, is_read: bool, folder: &Path) -> Option<Diagnostic> {
         return None;
     };
     if let Some(hidden) = class.hidden_tool().filter(|_| env.options.tools.is_none()) {
-        let message = format!(
-            "`step` of `{function}` gets each turn's whole text, so `{hidden}` is not a tool"
-        );
+        let message = format!("`step` of `{function}` gets each turn's whole text, so `{hidden}` is not a tool");
         let help = format!(
             "`tools: [\"step\", \"{hidden}\"]` makes both tools, as in TRL; `tools: []` keeps the current behaviour"
         );
@@ -84,9 +76,7 @@ fn check_one(env: &Reward, is_read: bool, folder: &Path) -> Option<Diagnostic> {
 pub fn has_tools(env: &Reward, folder: &Path) -> bool {
     definition(env, folder).is_some_and(|definition| match definition {
         Definition::Tools => true,
-        Definition::Class(class) => {
-            class.is_plain && class.method("step").is_none() && class.has_actions()
-        }
+        Definition::Class(class) => class.is_plain && class.method("step").is_none() && class.has_actions(),
     })
 }
 
@@ -97,18 +87,13 @@ fn mistake(definition: &Definition, env: &Reward) -> Option<(String, String)> {
         let what = format!("has no `reset` that could take `{}`", declared.first()?);
         return Some((
             what,
-            "a tool gets its arguments from the model; only a class gets arguments from the row"
-                .into(),
+            "a tool gets its arguments from the model; only a class gets arguments from the row".into(),
         ));
     };
     let listed: String = declared.iter().map(|name| format!(", {name}")).collect();
-    let reset = format!(
-        "`def reset(self{listed}):` gets the arguments of `{}` by name, and may take a `seed`",
-        env.name
-    );
-    let step =
-        "`def step(self, text):` gets what the model wrote, and returns `reply, reward, done`"
-            .to_string();
+    let reset =
+        format!("`def reset(self{listed}):` gets the arguments of `{}` by name, and may take a `seed`", env.name);
+    let step = "`def step(self, text):` gets what the model wrote, and returns `reply, reward, done`".to_string();
     if class.is_plain && class.method("reset").is_none() {
         return Some(("has no `reset`".into(), reset));
     }
@@ -129,13 +114,7 @@ fn mistake(definition: &Definition, env: &Reward) -> Option<(String, String)> {
     }
     let method = class.method("reset")?;
     let is_given = |name: &String| declared.contains(&name) || name == "seed" || name == "options";
-    let takes = |name: &String| {
-        method.takes_any
-            || method
-                .takes
-                .iter()
-                .any(|own| own == name || own == "options")
-    };
+    let takes = |name: &String| method.takes_any || method.takes.iter().any(|own| own == name || own == "options");
     let what = match method.needs.iter().find(|name| !is_given(name)) {
         Some(name) => format!("needs `{name}`"),
         None => format!("takes no `{}`", declared.iter().find(|name| !takes(name))?),
@@ -147,17 +126,11 @@ fn mistake(definition: &Definition, env: &Reward) -> Option<(String, String)> {
 fn no_reward(definition: &Definition) -> Option<(String, String)> {
     let gives_none = match definition {
         Definition::Tools => true,
-        Definition::Class(class) => {
-            class.is_plain && class.method("step").is_none() && !class.names_reward
-        }
+        Definition::Class(class) => class.is_plain && class.method("step").is_none() && !class.names_reward,
     };
-    let help = "a class provides one through `get_reward(self)` or an attribute `reward`; or score `.text` in the program";
-    gives_none.then(|| {
-        (
-            "gives no reward, and the program reads one".into(),
-            help.into(),
-        )
-    })
+    let help =
+        "a class provides one through `get_reward(self)` or an attribute `reward`; or score `.text` in the program";
+    gives_none.then(|| ("gives no reward, and the program reads one".into(), help.into()))
 }
 
 impl Class {
@@ -169,26 +142,16 @@ impl Class {
     fn hidden_tool(&self) -> Option<&str> {
         self.method("step")?;
         let known = ["step", "reset", "get_reward", "close", "render", "seed"];
-        let mut documented = self
-            .methods
-            .iter()
-            .filter(|m| m.has_docstring)
-            .map(|m| m.name.as_str());
+        let mut documented = self.methods.iter().filter(|m| m.has_docstring).map(|m| m.name.as_str());
         documented.find(|name| !name.starts_with('_') && !known.contains(name))
     }
 
     fn gives_rewards(&self) -> bool {
-        self.method("get_reward").is_some()
-            || self
-                .method("step")
-                .is_some_and(|step| !step.returns.is_empty())
+        self.method("get_reward").is_some() || self.method("step").is_some_and(|step| !step.returns.is_empty())
     }
 
     fn has_actions(&self) -> bool {
-        let actions = self
-            .methods
-            .iter()
-            .filter(|m| m.name != "close" || !m.needs.is_empty());
+        let actions = self.methods.iter().filter(|m| m.name != "close" || !m.needs.is_empty());
         let mut names = actions.map(|method| method.name.as_str());
         names.any(|name| !name.starts_with('_') && !["reset", "get_reward"].contains(&name))
     }
@@ -205,9 +168,8 @@ fn definition(env: &Reward, folder: &Path) -> Option<Definition> {
     let text = std::fs::read_to_string(Code::local_file(folder, file)?).ok()?;
     let tree = parse(&text)?;
     let mut statements = children(tree.root_node()).into_iter().map(inner);
-    let node = statements.rfind(|node| {
-        field(*node, "name", &text).or(field(*node, "left", &text)) == Some(function)
-    })?;
+    let node =
+        statements.rfind(|node| field(*node, "name", &text).or(field(*node, "left", &text)) == Some(function))?;
     match node.kind() {
         "class_definition" => {
             let body = children(node.child_by_field_name("body")?);
@@ -215,15 +177,10 @@ fn definition(env: &Reward, folder: &Path) -> Option<Definition> {
                 "assignment" => {
                     matches!(field(inner(*node), "left", &text), Some("step" | "reset"))
                 }
-                kind => {
-                    !["function_definition", "string", "comment", "pass_statement"].contains(&kind)
-                }
+                kind => !["function_definition", "string", "comment", "pass_statement"].contains(&kind),
             };
             Some(Definition::Class(Class {
-                methods: body
-                    .iter()
-                    .filter_map(|node| method(*node, &text))
-                    .collect(),
+                methods: body.iter().filter_map(|node| method(*node, &text)).collect(),
                 is_plain: node.child_by_field_name("superclasses").is_none()
                     && node.parent()?.kind() == "module"
                     && !body.iter().any(binds),
@@ -234,16 +191,11 @@ fn definition(env: &Reward, folder: &Path) -> Option<Definition> {
         "function_definition" => {
             let parameters = children(node.child_by_field_name("parameters")?);
             let is_needed = |p: &Node| {
-                ["identifier", "typed_parameter"].contains(&p.kind())
-                    && !text[p.byte_range()].starts_with('*')
+                ["identifier", "typed_parameter"].contains(&p.kind()) && !text[p.byte_range()].starts_with('*')
             };
             let returns = field(node, "return_type", &text).and_then(|ty| ty.split('[').next());
-            let is_plain = matches!(
-                returns,
-                Some("str" | "int" | "float" | "bool" | "list" | "dict" | "None")
-            );
-            (env.options.args.is_none() && (is_plain || parameters.iter().any(is_needed)))
-                .then_some(Definition::Tools)
+            let is_plain = matches!(returns, Some("str" | "int" | "float" | "bool" | "list" | "dict" | "None"));
+            (env.options.args.is_none() && (is_plain || parameters.iter().any(is_needed))).then_some(Definition::Tools)
         }
         _ => (node.child_by_field_name("right")?.kind() == "list").then_some(Definition::Tools),
     }
@@ -257,22 +209,11 @@ fn method(statement: Node, text: &str) -> Option<Method> {
         line: node.start_position().row + 1,
         takes_any: node != statement,
         has_docstring: node == statement
-            && node
-                .child_by_field_name("body")?
-                .named_child(0)
-                .is_some_and(|first| inner(first).kind() == "string"),
+            && node.child_by_field_name("body")?.named_child(0).is_some_and(|first| inner(first).kind() == "string"),
         ..Method::default()
     };
-    for parameter in parameters
-        .iter()
-        .filter(|p| node == statement && p.kind() != "comment")
-        .skip(1)
-    {
-        match text[parameter.byte_range()]
-            .split([':', '='])
-            .next()?
-            .trim()
-        {
+    for parameter in parameters.iter().filter(|p| node == statement && p.kind() != "comment").skip(1) {
+        match text[parameter.byte_range()].split([':', '=']).next()?.trim() {
             "*" | "/" => {}
             name if name.starts_with('*') => method.takes_any = true,
             name => {
@@ -287,17 +228,10 @@ fn method(statement: Node, text: &str) -> Option<Method> {
     while let Some(part) = open.pop() {
         match (part.kind(), part.named_child(0)) {
             ("function_definition", _) => {}
-            ("return_statement", Some(values))
-                if ["expression_list", "tuple"].contains(&values.kind()) =>
-            {
-                let kinds: Vec<&str> = children(values)
-                    .iter()
-                    .map(Node::kind)
-                    .filter(|kind| *kind != "comment")
-                    .collect();
-                method
-                    .returns
-                    .extend((!kinds.contains(&"list_splat")).then_some(kinds.len()));
+            ("return_statement", Some(values)) if ["expression_list", "tuple"].contains(&values.kind()) => {
+                let kinds: Vec<&str> =
+                    children(values).iter().map(Node::kind).filter(|kind| *kind != "comment").collect();
+                method.returns.extend((!kinds.contains(&"list_splat")).then_some(kinds.len()));
             }
             _ => open.extend(children(part)),
         }
@@ -307,13 +241,8 @@ fn method(statement: Node, text: &str) -> Option<Method> {
 
 /// A statement without its decorators; the expression that is a statement.
 fn inner(statement: Node) -> Node {
-    let expression = statement
-        .named_child(0)
-        .filter(|_| statement.kind() == "expression_statement");
-    statement
-        .child_by_field_name("definition")
-        .or(expression)
-        .unwrap_or(statement)
+    let expression = statement.named_child(0).filter(|_| statement.kind() == "expression_statement");
+    statement.child_by_field_name("definition").or(expression).unwrap_or(statement)
 }
 
 fn field<'t>(node: Node, name: &str, text: &'t str) -> Option<&'t str> {

@@ -48,8 +48,7 @@ impl LengthStats {
     /// Adds the next row.
     pub fn observe(&mut self, encoder: &Encoder, row: &Row, example: &Example) {
         if let Some(why) = example.too_long() {
-            let finding =
-                || Finding::in_row(&encoder.place(row), why, Subject::Call(encoder.index));
+            let finding = || Finding::in_row(&encoder.place(row), why, Subject::Call(encoder.index));
             self.too_long.get_or_insert_with(finding);
         }
         if let Some(prompt) = &example.prompt {
@@ -64,20 +63,15 @@ impl LengthStats {
         };
         self.responses += 1;
         self.longest = self.longest.max(response.ids.len());
-        self.truncated
-            .add_if(response.ids.len() > encoder.call.limit, encoder, row);
+        self.truncated.add_if(response.ids.len() > encoder.call.limit, encoder, row);
         let known = !encoder.call.trained || example.misnamed_assistant(encoder).is_some();
         if let Some(why) = unsupervised(response, encoder.call.limit).filter(|_| !known) {
             let is_alike = |n: &UnsupervisedRows| discriminant(&n.why) == discriminant(&why);
-            let at = self
-                .unsupervised
-                .iter()
-                .position(is_alike)
-                .unwrap_or_else(|| {
-                    let rows = Tally::default();
-                    self.unsupervised.push(UnsupervisedRows { why, rows });
-                    self.unsupervised.len() - 1
-                });
+            let at = self.unsupervised.iter().position(is_alike).unwrap_or_else(|| {
+                let rows = Tally::default();
+                self.unsupervised.push(UnsupervisedRows { why, rows });
+                self.unsupervised.len() - 1
+            });
             let known = &mut self.unsupervised[at];
             known.why = known.why.max(why);
             known.rows.add(encoder, row);
@@ -91,10 +85,7 @@ impl LengthStats {
             self.too_long.clone().or_else(|| self.overflow(encoder)),
             self.truncated(encoder),
         ];
-        let unsupervised = self
-            .unsupervised
-            .iter()
-            .map(|n| n.findings(encoder, self.responses));
+        let unsupervised = self.unsupervised.iter().map(|n| n.findings(encoder, self.responses));
         found.into_iter().flatten().chain(unsupervised).collect()
     }
 
@@ -102,17 +93,9 @@ impl LengthStats {
     fn empty_prompts(&self, encoder: &Encoder) -> Option<Finding> {
         let first = self.empty_prompts.first.as_ref()?;
         let (name, more) = (encoder.prompt_name(), self.empty_prompts.more());
-        let message = format!(
-            "{first}: {name} is empty, and `{}` needs a prompt{more}",
-            encoder.call.name
-        );
+        let message = format!("{first}: {name} is empty, and `{}` needs a prompt{more}", encoder.call.name);
         let help = "a model needs at least one token to continue from: leave such rows out";
-        Some(Finding::error(
-            "D302",
-            Subject::Prompt(encoder.index),
-            message,
-            help,
-        ))
+        Some(Finding::error("D302", Subject::Prompt(encoder.index), message, help))
     }
 
     /// M119
@@ -127,18 +110,12 @@ impl LengthStats {
             Some((_, row)) => format!("prompt of {length} tokens ({row}) + "),
             None => String::new(),
         };
-        let message =
-            format!("{prompt}response ≤ {limit} exceeds `{model}`'s {positions} positions");
+        let message = format!("{prompt}response ≤ {limit} exceeds `{model}`'s {positions} positions");
         let help = match positions.saturating_sub(length) {
             0 => "the prompt alone is too long: leave it out or shorten it".into(),
             left => format!("responses of at most {left} tokens fit, or leave out longer prompts"),
         };
-        Some(Finding::error(
-            "M119",
-            Subject::Call(encoder.index),
-            message,
-            help,
-        ))
+        Some(Finding::error("M119", Subject::Call(encoder.index), message, help))
     }
 
     /// D303
@@ -157,9 +134,8 @@ impl LengthStats {
                 self.responses,
             )
         };
-        let help = format!(
-            "the longest has {longest}, including its end token: `[{axis}: ..{longest}]` avoids truncation"
-        );
+        let help =
+            format!("the longest has {longest}, including its end token: `[{axis}: ..{longest}]` avoids truncation");
         let place = Subject::Limit(encoder.index);
         Some(Finding::warning("D303", place, message, help))
     }
@@ -196,17 +172,12 @@ fn has_content(message: &Message) -> bool {
 impl UnsupervisedRows {
     /// D305
     fn findings(&self, encoder: &Encoder, all: usize) -> Finding {
-        let (name, limit, more) = (
-            encoder.response_name(),
-            encoder.call.limit,
-            self.rows.more(),
-        );
+        let (name, limit, more) = (encoder.response_name(), encoder.call.limit, self.rows.more());
         let row = self.rows.first.as_deref().unwrap_or_default();
         let (why, help) = match self.why {
             Cause::Empty => (
                 format!("{name} is empty"),
-                "leave such rows out of the data: they only teach the model to stop immediately"
-                    .to_string(),
+                "leave such rows out of the data: they only teach the model to stop immediately".to_string(),
             ),
             Cause::NoAssistantToken => (
                 format!("the assistant's messages in {name} are empty"),
@@ -261,10 +232,7 @@ pub fn pairs(encoders: &[Encoder]) -> Vec<ResponsePair> {
                 && a.call.response != b.call.response
                 && a.data() == b.data()
             {
-                pairs.push(ResponsePair {
-                    of: [i, j],
-                    ..ResponsePair::default()
-                });
+                pairs.push(ResponsePair { of: [i, j], ..ResponsePair::default() });
             }
         }
     }
@@ -307,10 +275,7 @@ impl ResponsePair {
                 a.response_name(),
                 b.response_name()
             ),
-            format!(
-                "a limit of {} or more keeps a difference in each of them",
-                self.needed
-            ),
+            format!("a limit of {} or more keeps a difference in each of them", self.needed),
         ));
     }
 }

@@ -49,13 +49,8 @@ pub fn parses(graph: &Graph) -> Vec<Parse> {
         }
     }
     for comparison in &graph.exprs {
-        if let Op::Binary(Binary::Eq) | Op::OnText(TextOp::Contains | TextOp::EndsWith) =
-            comparison.op
-        {
-            let texts = comparison
-                .args
-                .iter()
-                .filter(|arg| graph.expr(**arg).ty.elem == Elem::Text);
+        if let Op::Binary(Binary::Eq) | Op::OnText(TextOp::Contains | TextOp::EndsWith) = comparison.op {
+            let texts = comparison.args.iter().filter(|arg| graph.expr(**arg).ty.elem == Elem::Text);
             let known = texts.filter_map(|arg| Some((*arg, compiler.compile(*arg).known()?)));
             if let Ok([(expr, value)]) = <[_; 1]>::try_from(Vec::from_iter(known)) {
                 found.push(Parse {
@@ -81,10 +76,7 @@ pub fn findings(parses: Vec<Parse>, graph: &Graph, path: &str) -> Vec<Diagnostic
 }
 
 fn may_be_none(expr: &Expr) -> bool {
-    matches!(
-        expr.op,
-        Op::OnText(TextOp::Number | TextOp::LastNumber | TextOp::Extract)
-    )
+    matches!(expr.op, Op::OnText(TextOp::Number | TextOp::LastNumber | TextOp::Extract))
 }
 
 impl Parse {
@@ -99,10 +91,7 @@ impl Parse {
         };
         let mut filters = graph.loads(Scope::Step).filter_map(|(.., filter)| filter);
         let is_in_filter = filters.any(|filter| reads(&filter));
-        let innermost = graph
-            .unfolded(expr)
-            .into_iter()
-            .find(|e| may_be_none(graph.expr(*e)))?;
+        let innermost = graph.unfolded(expr).into_iter().find(|e| may_be_none(graph.expr(*e)))?;
         Some(Parse {
             text: Some(compiler.compile(graph.expr(innermost).args[0])),
             is_guarded: is_in_filter || !value.is_exact() || graph.exprs.iter().any(guards),
@@ -126,10 +115,7 @@ impl Parse {
     /// Counts the next rows.
     pub fn observe(&mut self, rows: &[Row]) {
         let results: Vec<Option<bool>> = rows.par_iter().map(|row| self.fails(row)).collect();
-        let mut failed = rows
-            .iter()
-            .zip(&results)
-            .filter(|(_, fails)| **fails == Some(true));
+        let mut failed = rows.iter().zip(&results).filter(|(_, fails)| **fails == Some(true));
         self.counts.rows += results.iter().flatten().count();
         self.counts.nones += failed.clone().count();
         if let (None, Some((row, _))) = (&self.counts.first, failed.next()) {
@@ -145,11 +131,7 @@ impl Parse {
         let is_often = nones == rows || !self.is_guarded && nones * 10 >= rows;
         let ((place, text), e) = (first.filter(|_| is_often)?, self.expr);
         let is_whole = self.text.is_none();
-        let parsers = graph
-            .unfolded(e)
-            .into_iter()
-            .map(|e| graph.expr(e))
-            .filter(|e| may_be_none(e));
+        let parsers = graph.unfolded(e).into_iter().map(|e| graph.expr(e)).filter(|e| may_be_none(e));
         let wants_number = is_whole || parsers.map(|e| &e.op).eq([&Op::OnText(TextOp::Number)]);
         let advice = match last_number(&text) {
             Some(_) if wants_number => {
@@ -157,11 +139,7 @@ impl Parse {
             }
             _ => "a comparison with none is false, so no response to such a row is right",
         };
-        let is = if is_whole {
-            "is compared as a whole, and has text before its number"
-        } else {
-            "is none"
-        };
+        let is = if is_whole { "is compared as a whole, and has text before its number" } else { "is none" };
         let (shown, rows) = (formula(graph, e), rlhf_data::count(rows));
         let message = format!("`{shown}` {is} in {nones} of {rows}");
         let end = &text[text.char_indices().rev().nth(SHOWN).map_or(0, |(at, _)| at)..];

@@ -56,11 +56,7 @@ impl<'a> Overlap<'a> {
             };
             let data = data.0 as usize;
             let names = columns.iter().map(|(c, _)| &graph.data[data].columns[*c]);
-            let read = DataUse {
-                data,
-                scope: node.scope,
-                columns: names.map(|c| c.source.as_str()).collect(),
-            };
+            let read = DataUse { data, scope: node.scope, columns: names.map(|c| c.source.as_str()).collect() };
             match node.scope {
                 Scope::Step => trained.push(read),
                 Scope::Eval(_) => held.push(read),
@@ -85,12 +81,7 @@ impl<'a> Overlap<'a> {
                 }
             }
         }
-        Overlap {
-            graph,
-            pairs,
-            complete: vec![None; graph.data.len()],
-            state: RandomState::new(),
-        }
+        Overlap { graph, pairs, complete: vec![None; graph.data.len()], state: RandomState::new() }
     }
 
     /// Hashes the next rows of a data set; `kept` are those that the step's `where` may keep.
@@ -134,12 +125,7 @@ impl<'a> Overlap<'a> {
 /// The columns that both use, if they identify a row: different questions may share an answer, so they must
 /// include all columns of the prompt. If the prompt is unknown, both must use the same columns, more than one,
 /// and one of them a text.
-fn shared<'a>(
-    graph: &Graph,
-    view: &View,
-    test: &DataUse<'a>,
-    train: &DataUse<'a>,
-) -> Option<Vec<&'a str>> {
+fn shared<'a>(graph: &Graph, view: &View, test: &DataUse<'a>, train: &DataUse<'a>) -> Option<Vec<&'a str>> {
     let both: Vec<&str> = test.columns.intersection(&train.columns).copied().collect();
     let prompts = [prompt_columns(view, test), prompt_columns(view, train)].concat();
     let enough = if !prompts.is_empty() {
@@ -147,19 +133,14 @@ fn shared<'a>(
     } else {
         let columns = graph.data[test.data].columns.iter();
         let mut texts = columns.filter(|c| matches!(c.elem, Elem::Text | Elem::Chat));
-        test.columns == train.columns
-            && both.len() > 1
-            && texts.any(|c| both.contains(&c.source.as_str()))
+        test.columns == train.columns && both.len() > 1 && texts.any(|c| both.contains(&c.source.as_str()))
     };
     (enough && !both.is_empty()).then_some(both)
 }
 
 /// The columns that the prompts read; those of the responses if no prompt reads any.
 fn prompt_columns<'v>(view: &'v View, of: &DataUse) -> Vec<&'v str> {
-    let calls = view
-        .calls
-        .iter()
-        .filter(|c| c.scope == of.scope && !c.is_reprompt);
+    let calls = view.calls.iter().filter(|c| c.scope == of.scope && !c.is_reprompt);
     let read = |expr: Option<&'v RowExpr>| {
         let expr = expr.filter(|r| r.data() == Some(of.data));
         expr.map_or(vec![], RowExpr::columns)
@@ -186,16 +167,12 @@ fn common(graph: &Graph, pair: &SplitPair, complete: bool) -> Option<Diagnostic>
     let count = pair.held.iter().filter(twice).count();
     let (test, train) = (&graph.data[pair.test], &graph.data[pair.train]);
     let (all, of) = (pair.held.len(), if complete { "" } else { "the first " });
-    let message = format!(
-        "{count} of {of}{all} rows of `{}` are in `{}` too, which the step trains on",
-        test.path, train.path
-    );
+    let message =
+        format!("{count} of {of}{all} rows of `{}` are in `{}` too, which the step trains on", test.path, train.path);
     let place = rlhf_data::place(first.number as usize, first.line.map(|line| line as usize));
     Some(
         Diagnostic::warning("M118", test.path_span, message)
             .label(train.path_span, "trained on")
-            .help(format!(
-                "the first is {place}; leave them out of one of the files"
-            )),
+            .help(format!("the first is {place}; leave them out of one of the files")),
     )
 }

@@ -3,17 +3,8 @@
 use tree_sitter::{Node, Parser, Tree};
 
 /// Names with which a module can bind others dynamically, or execute a string.
-const DYNAMIC: [&str; 9] = [
-    "__builtins__",
-    "__dict__",
-    "__getattr__",
-    "eval",
-    "exec",
-    "globals",
-    "modules",
-    "setattr",
-    "vars",
-];
+const DYNAMIC: [&str; 9] =
+    ["__builtins__", "__dict__", "__getattr__", "eval", "exec", "globals", "modules", "setattr", "vars"];
 
 /// The scope of an assignment.
 #[derive(Clone, Copy)]
@@ -42,10 +33,7 @@ pub fn names(text: &str) -> Option<Vec<String>> {
             (_, Scope::Module) => bind(node, text, &mut names),
             (_, Scope::Inner) => {}
         }
-        let opens = matches!(
-            node.kind(),
-            "function_definition" | "class_definition" | "lambda"
-        );
+        let opens = matches!(node.kind(), "function_definition" | "class_definition" | "lambda");
         let body = node.child_by_field_name("body").filter(|_| opens);
         for child in children(node) {
             let inner = body.is_some_and(|b| b.id() == child.id());
@@ -60,9 +48,7 @@ pub fn names(text: &str) -> Option<Vec<String>> {
 /// The syntax tree of a file without syntax errors.
 pub(super) fn parse(text: &str) -> Option<Tree> {
     let mut parser = Parser::new();
-    parser
-        .set_language(&tree_sitter_python::LANGUAGE.into())
-        .ok()?;
+    parser.set_language(&tree_sitter_python::LANGUAGE.into()).ok()?;
     let tree = parser.parse(text, None)?;
     (!tree.root_node().has_error()).then_some(tree)
 }
@@ -155,15 +141,7 @@ mod tests {
         ] {
             assert!(found.iter().any(|n| n == name), "{name}: {found:?}");
         }
-        for name in [
-            "inner",
-            "nested",
-            "method",
-            "attribute",
-            "quoted",
-            "linalg",
-            "close",
-        ] {
+        for name in ["inner", "nested", "method", "attribute", "quoted", "linalg", "close"] {
             assert!(!found.iter().any(|n| n == name), "{name}");
         }
     }

@@ -11,12 +11,7 @@ use super::python_names;
 
 /// Reports a missing script, or one that does not define the function.
 pub fn check(reward: &Reward, folder: &Path) -> Option<Diagnostic> {
-    let RewardSource::Python {
-        file,
-        function,
-        span,
-    } = &reward.source
-    else {
+    let RewardSource::Python { file, function, span } = &reward.source else {
         return program(reward, folder);
     };
     let text = match Code::require(folder, file, *span) {
@@ -27,10 +22,7 @@ pub fn check(reward: &Reward, folder: &Path) -> Option<Diagnostic> {
         Err(missing) => return Some(*missing),
     };
     let names = python_names::names(&text)?;
-    if names
-        .iter()
-        .any(|n| Some(n.as_str()) == function.split('.').next())
-    {
+    if names.iter().any(|n| Some(n.as_str()) == function.split('.').next()) {
         return None;
     }
     let shown = names.iter().map(String::as_str);
@@ -53,11 +45,7 @@ fn program(reward: &Reward, folder: &Path) -> Option<Diagnostic> {
     {
         return None;
     }
-    let python = Python {
-        executable: PathBuf::new(),
-        log: None,
-        start: IMPORT_TIMEOUT,
-    };
+    let python = Python { executable: PathBuf::new(), log: None, start: IMPORT_TIMEOUT };
     let started = Pool::start(reward, folder, &python);
     started.err().map(|d| *d)
 }

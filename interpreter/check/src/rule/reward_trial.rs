@@ -36,15 +36,7 @@ const TIME_FOR_ALL: Duration = Duration::from_secs(60);
 /// Last words of the name of a column that identifies a problem, and is no answer to it.
 const IDENTIFIERS: [&str; 5] = ["id", "idx", "index", "seed", "uid"];
 /// Usual names of the column with the gold answer.
-const GOLD: [&str; 7] = [
-    "answer",
-    "solution",
-    "label",
-    "gold",
-    "reference",
-    "expected",
-    "truth",
-];
+const GOLD: [&str; 7] = ["answer", "solution", "label", "gold", "reference", "expected", "truth"];
 
 /// The outcome of trying a reward.
 #[derive(Debug)]
@@ -94,19 +86,11 @@ pub fn check(
             let pool = pool.as_ref().map_err(Clone::clone);
             if let Err(failed) = pool.and_then(|pool| tried.add(pool, rows, arguments, &context)) {
                 // A slow reward is no wrong one.
-                end = Some(if begun.elapsed() >= TIMEOUT {
-                    EarlyEnd::TimedOut
-                } else {
-                    EarlyEnd::Failed(failed)
-                });
+                end = Some(if begun.elapsed() >= TIMEOUT { EarlyEnd::TimedOut } else { EarlyEnd::Failed(failed) });
                 return ControlFlow::Break(());
             }
         }
-        if tried.rows < most {
-            ControlFlow::Continue(())
-        } else {
-            ControlFlow::Break(())
-        }
+        if tried.rows < most { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
     });
     match (read, end) {
         (None | Some(Err(_)), _) => Trial::Sound,
@@ -123,7 +107,8 @@ pub fn check(
 
 /// Only importing shows whether an installed module has a function, and whether `args:` fit it.
 fn import(reward: &Reward, place: Subject, (folder, python): (&Path, &str)) -> Trial {
-    let is_module = matches!(&reward.source, RewardSource::Python { file, .. } if Code::find(folder, file) == Some(Code::Module));
+    let is_module =
+        matches!(&reward.source, RewardSource::Python { file, .. } if Code::find(folder, file) == Some(Code::Module));
     if !is_module && reward.options.args.is_none() {
         return Trial::Sound;
     }
@@ -195,14 +180,8 @@ impl TrialStats {
         let finding = Finding::warning(
             "D313",
             place,
-            format!(
-                "`{}` was tried on the first {}, not on all",
-                reward.name,
-                rlhf_data::count(self.rows)
-            ),
-            format!(
-                "the trial is limited to {seconds} s; failures on other rows only appear in the run"
-            ),
+            format!("`{}` was tried on the first {}, not on all", reward.name, rlhf_data::count(self.rows)),
+            format!("the trial is limited to {seconds} s; failures on other rows only appear in the run"),
         );
         finding.with_level(Level::Hint)
     }
@@ -271,9 +250,7 @@ pub fn scripts(script: &Path) -> Vec<PathBuf> {
             let (path, name) = (entry.path(), entry.file_name());
             let hidden = name.as_encoded_bytes().starts_with(b".") || name == "__pycache__";
             match entry.file_type() {
-                Ok(t) if t.is_dir() && depth < DEPTH && !hidden => {
-                    folders.push_back((path, depth + 1))
-                }
+                Ok(t) if t.is_dir() && depth < DEPTH && !hidden => folders.push_back((path, depth + 1)),
                 _ if path.extension().is_some_and(|e| e == "py") => scripts.push(path),
                 _ => {}
             }
@@ -293,15 +270,8 @@ fn brief(cell: &Json) -> String {
 /// Starts the reward's workers with a timeout. The first failure ends a trial.
 fn pool(reward: &Reward, folder: &Path, python: &str) -> Result<Pool, Box<Diagnostic>> {
     let limit = TIMEOUT.as_secs_f64();
-    let reward = Reward {
-        timeout: Some(reward.timeout.map_or(limit, |t| t.min(limit))),
-        ..reward.clone()
-    };
-    let python = Python {
-        executable: PathBuf::from(python),
-        log: None,
-        start: TIMEOUT,
-    };
+    let reward = Reward { timeout: Some(reward.timeout.map_or(limit, |t| t.min(limit))), ..reward.clone() };
+    let python = Python { executable: PathBuf::from(python), log: None, start: TIMEOUT };
     Ok(Pool::start(&reward, folder, &python)?.for_trial())
 }
 
@@ -339,11 +309,7 @@ fn response(scoring: &RewardCall) -> Option<usize> {
 
 /// The column with the gold answer: an argument that is no part of the prompt, by its name or because it is the
 /// only one. A `target` that is a number, or is passed beside numbers, is a goal to reach, as in Countdown.
-fn gold<'a>(
-    view: &View,
-    scoring: &'a RewardCall,
-    reward: &Reward,
-) -> Option<(&'a str, &'a str, usize)> {
+fn gold<'a>(view: &View, scoring: &'a RewardCall, reward: &Reward) -> Option<(&'a str, &'a str, usize)> {
     let prompt = view.calls.get(response(scoring)?)?.prompt.as_ref();
     let columns = scoring.args.iter().filter_map(|a| match a {
         Argument::Row(expr) => {
@@ -363,17 +329,11 @@ fn gold<'a>(
         let name = name.to_lowercase();
         GOLD.iter().any(|g| name.contains(g))
     });
-    let is_plain = reward
-        .params
-        .iter()
-        .all(|(_, elem)| matches!(elem, Elem::Text | Elem::Chat));
+    let is_plain = reward.params.iter().all(|(_, elem)| matches!(elem, Elem::Text | Elem::Chat));
     match (named, &others[..]) {
         (Some(named), _) => Some(*named),
         (None, [only]) if !only.0.contains("target") || is_plain => Some(*only),
-        (None, _) if is_plain => others
-            .iter()
-            .copied()
-            .find(|(name, ..)| name.contains("target")),
+        (None, _) if is_plain => others.iter().copied().find(|(name, ..)| name.contains("target")),
         _ => None,
     }
 }

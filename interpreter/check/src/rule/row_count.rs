@@ -6,13 +6,7 @@ use rlhf_lang::graph::{AxisSize, Graph, NodeKind, Scope};
 use rlhf_lang::source::Span;
 
 /// The file has no rows; or, read to its end, fewer than a batch, or fewer that the step's `where` may keep.
-pub fn check(
-    graph: &Graph,
-    index: usize,
-    count: usize,
-    kept: usize,
-    complete: bool,
-) -> Option<Diagnostic> {
+pub fn check(graph: &Graph, index: usize, count: usize, kept: usize, complete: bool) -> Option<Diagnostic> {
     let data = &graph.data[index];
     if count == 0 {
         return Some(rlhf_data::no_rows(data));
@@ -24,13 +18,10 @@ pub fn check(
     let rows = rlhf_data::count(count);
     if count < batch {
         let message = format!("{rows} cannot fill one batch of {batch}");
-        let d = Diagnostic::error("D314", data.path_span, message)
-            .label(span, format!("takes {batch} rows at a time"));
+        let d = Diagnostic::error("D314", data.path_span, message).label(span, format!("takes {batch} rows at a time"));
         return Some(d.help(format!("add rows, or take at most {count} at a time")));
     }
-    let (.., filter) = graph
-        .loads(Scope::Step)
-        .find(|(of, ..)| of.0 as usize == index)?;
+    let (.., filter) = graph.loads(Scope::Step).find(|(of, ..)| of.0 as usize == index)?;
     let span = graph.expr(filter.filter(|_| kept < batch)?).span;
     let message = format!("{kept} of {rows} can meet this condition; a batch has {batch}");
     Some(match kept {
@@ -52,12 +43,10 @@ fn batch(graph: &Graph, index: usize) -> Option<(usize, Span)> {
     graph.dag.order().find_map(|id| {
         let node = graph.dag.node(id);
         match &node.kind {
-            NodeKind::Load { data, axis, .. } if data.0 as usize == index => {
-                match graph.axis(*axis).size {
-                    AxisSize::Fixed(n) => Some((n, node.span)),
-                    _ => None,
-                }
-            }
+            NodeKind::Load { data, axis, .. } if data.0 as usize == index => match graph.axis(*axis).size {
+                AxisSize::Fixed(n) => Some((n, node.span)),
+                _ => None,
+            },
             _ => None,
         }
     })

@@ -42,29 +42,21 @@ pub struct TemplateStats {
 
 impl TemplateStats {
     /// Adds the next row; `broken` is its [`not_a_prefix`].
-    pub fn observe(
-        &mut self,
-        encoder: &Encoder,
-        row: &Row,
-        example: &Example,
-        broken: Option<Finding>,
-    ) {
+    pub fn observe(&mut self, encoder: &Encoder, row: &Row, example: &Example, broken: Option<Finding>) {
         let (Some(chat), None) = (&example.chat, example.too_long()) else {
             return;
         };
         self.broken = self.broken.take().or(broken);
         match (&example.fault, example.misnamed_assistant(encoder)) {
             (Some(EncodeError::Refused(why)), _) if why.code == "D308" => {
-                let finding =
-                    || Finding::in_row(&encoder.place(row), why, Subject::Call(encoder.index));
+                let finding = || Finding::in_row(&encoder.place(row), why, Subject::Call(encoder.index));
                 self.broken.get_or_insert_with(finding);
             }
             (Some(EncodeError::Refused(why)), _) => {
-                self.refused
-                    .get_or_insert_with(|| match example.unknown_role(encoder) {
-                        Some(role) => unknown(encoder, row, role, ""),
-                        None => refusal(encoder, row, why),
-                    });
+                self.refused.get_or_insert_with(|| match example.unknown_role(encoder) {
+                    Some(role) => unknown(encoder, row, role, ""),
+                    None => refusal(encoder, row, why),
+                });
             }
             (_, Some(role)) => {
                 let finding = || unknown(encoder, row, role, "; answers need the role `assistant`");
@@ -138,8 +130,7 @@ impl TemplateStats {
                     "{first}: {name} already contains `{mark}`, which the template writes again{}",
                     self.marked.more()
                 ),
-                "remove these special tokens from the data: inside a message they begin or end another message"
-                    .into(),
+                "remove these special tokens from the data: inside a message they begin or end another message".into(),
             )
         } else {
             (
@@ -165,12 +156,7 @@ impl TemplateStats {
         let (name, more) = (encoder.response_name(), self.unanswered.more());
         let message = format!("{first} has no response: {name} has no assistant message{more}");
         let help = "leave such rows out of the data: there is nothing to learn from them";
-        Some(Finding::error(
-            "D305",
-            Subject::Response(encoder.index),
-            message,
-            help,
-        ))
+        Some(Finding::error("D305", Subject::Response(encoder.index), message, help))
     }
 }
 
@@ -222,8 +208,7 @@ fn unknown(encoder: &Encoder, row: &Row, role: &str, more: &str) -> Finding {
 pub fn roles(tokens: &Tokenizer) -> BTreeSet<String> {
     let mut known: BTreeSet<String> = ROLES.iter().map(|r| r.to_string()).collect();
     // The pattern is a constant that compiles.
-    let quoted =
-        Regex::new(r#"role['"\]\)]*\s*(?:==|!=)\s*['"](\w+)['"]"#).expect("a valid pattern");
+    let quoted = Regex::new(r#"role['"\]\)]*\s*(?:==|!=)\s*['"](\w+)['"]"#).expect("a valid pattern");
     let text = tokens.template().unwrap_or_default();
     known.extend(quoted.captures_iter(text).map(|c| c[1].to_string()));
     known
@@ -265,16 +250,12 @@ pub fn not_a_prefix(encoder: &Encoder, row: &Row, example: &Example) -> Option<F
         return None;
     }
     let mut pairs = prompt.char_indices().zip(whole.chars());
-    let same = pairs
-        .find(|((_, a), b)| a != b)
-        .map_or(whole.len(), |((i, _), _)| i);
+    let same = pairs.find(|((_, a), b)| a != b).map_or(whole.len(), |((i, _), _)| i);
     // `<think>` and `</think>` share their bracket.
     let same = prompt[..same].strip_suffix('<').map_or(same, str::len);
     let ends: String = prompt[same..].chars().take(20).collect();
-    let message = format!(
-        "through this template the prompt of {} is not a prefix of prompt + response",
-        encoder.row(row)
-    );
+    let message =
+        format!("through this template the prompt of {} is not a prefix of prompt + response", encoder.row(row));
     let template = encoder.tokens.template()?;
     let help = if template.contains("enable_thinking") && ends.contains("think") {
         format!(

@@ -52,11 +52,7 @@ impl SpecialTokenStats {
 
     /// The findings about special tokens.
     pub fn findings(self, encoder: &Encoder) -> Vec<Finding> {
-        let found = [
-            self.twice(encoder),
-            self.inside(encoder),
-            self.beyond(encoder),
-        ];
+        let found = [self.twice(encoder), self.inside(encoder), self.beyond(encoder)];
         found.into_iter().flatten().collect()
     }
 
@@ -72,13 +68,8 @@ impl SpecialTokenStats {
             )
         } else {
             (
-                format!(
-                    "{} starts with `{mark}` and the tokenizer adds another ({rows})",
-                    encoder.prompt_name()
-                ),
-                format!(
-                    "the tokenizer writes one before every plain prompt: leave `{mark}` out of the data"
-                ),
+                format!("{} starts with `{mark}` and the tokenizer adds another ({rows})", encoder.prompt_name()),
+                format!("the tokenizer writes one before every plain prompt: leave `{mark}` out of the data"),
             )
         };
         Some(Finding::warning(
@@ -94,8 +85,7 @@ impl SpecialTokenStats {
         let (first, end) = (self.inside.first.as_ref()?, self.end?);
         let mark = encoder.tokens.text_of(end).unwrap_or_default();
         let (name, more) = (encoder.response_name(), self.inside.more());
-        let message =
-            format!("{first}: {name} continues after `{mark}`, which ends a response{more}");
+        let message = format!("{first}: {name} continues after `{mark}`, which ends a response{more}");
         let help = "the model learns to stop there and never generates the rest: remove the token from the data";
         let place = Subject::Response(encoder.index);
         Some(Finding::warning("D318", place, message, help))
@@ -110,12 +100,7 @@ impl SpecialTokenStats {
             "{first} has `{mark}`, token {id}, and the embedding of `{model}` has {rows} rows{}",
             self.beyond.more()
         );
-        Some(Finding::error(
-            "D320",
-            Subject::Call(encoder.index),
-            message,
-            RESIZE,
-        ))
+        Some(Finding::error("D320", Subject::Call(encoder.index), message, RESIZE))
     }
 }
 
@@ -131,10 +116,7 @@ pub fn check_agreement(encoder: &Encoder) -> Vec<Finding> {
 
 /// D319: the template ends an answer with a token at which the checkpoint's own settings do not stop.
 fn end(encoder: &Encoder) -> Option<Finding> {
-    let end = encoder
-        .tokens
-        .unlisted_end()
-        .filter(|_| encoder.call.chat)?;
+    let end = encoder.tokens.unlisted_end().filter(|_| encoder.call.chat)?;
     let mark = encoder.tokens.text_of(end.id)?;
     let message = format!(
         "`{}`'s template ends an answer with `{mark}`, and generation_config.json does not list it",
@@ -163,12 +145,7 @@ fn size(encoder: &Encoder) -> Option<Finding> {
 }
 
 /// M120: the reader at `index`, whose tokenizer is `own`, cannot read the tokens of `makers`.
-pub fn check_vocabulary(
-    view: &View,
-    index: usize,
-    own: &Tokenizer,
-    makers: &Tokenizer,
-) -> Option<Finding> {
+pub fn check_vocabulary(view: &View, index: usize, own: &Tokenizer, makers: &Tokenizer) -> Option<Finding> {
     let reader = view.readers.get(index)?;
     let call = view.calls.get(reader.call)?;
     (!own.reads_tokens_of(makers)).then(|| {

@@ -19,10 +19,7 @@ fn memory_does_not_grow_with_the_number_of_rows() {
     if std::env::var_os(ALONE).is_none() {
         let own = std::env::current_exe().expect("tests are a program");
         let name = "tests::all_rows::memory_does_not_grow_with_the_number_of_rows";
-        let ran = Command::new(own)
-            .args(["--exact", name])
-            .env(ALONE, "1")
-            .output();
+        let ran = Command::new(own).args(["--exact", name]).env(ALONE, "1").output();
         let ran = ran.expect("the tests start again");
         let said = String::from_utf8_lossy(&ran.stdout);
         assert!(ran.status.success() && said.contains("1 passed"), "{said}");
@@ -34,11 +31,8 @@ fn memory_does_not_grow_with_the_number_of_rows() {
     let peak = |rows: usize| {
         let mut text = String::new();
         for i in 0..rows {
-            writeln!(
-                text,
-                "{{\"question\": \"{i}\", \"answer\": \"5\", \"unread\": \"{unread}\"}}"
-            )
-            .expect("a text takes all");
+            writeln!(text, "{{\"question\": \"{i}\", \"answer\": \"5\", \"unread\": \"{unread}\"}}")
+                .expect("a text takes all");
         }
         folder.write("rows.jsonl", &text);
         drop(text);
@@ -63,18 +57,10 @@ fn the_first_rows_are_fewer_where_a_fixed_text_is_long() {
     let program = PROGRAM.replace("chat(question)", &format!("chat(\"{long}\" + question)"));
     let (_, found) = folder.check(&program);
     assert_eq!(codes(&found), ["D309"]);
-    assert!(
-        found[0].message.contains(" of the first "),
-        "{}",
-        found[0].message
-    );
+    assert!(found[0].message.contains(" of the first "), "{}", found[0].message);
     let mut session = Session::with(ResultCache::at(None), Scripts::Run);
     let (_, all) = folder.check_rows(&mut session, &program, Extent::All);
-    assert!(
-        all[0].message.ends_with("(200 of 200 rows)"),
-        "{}",
-        all[0].message
-    );
+    assert!(all[0].message.ends_with("(200 of 200 rows)"), "{}", all[0].message);
 }
 
 #[test]
@@ -85,18 +71,12 @@ fn a_reward_is_tried_on_every_row() {
         format!("{{\"question\": \"{i}\", \"answer\": \"{answer}\"}}\n")
     };
     folder.write("rows.jsonl", &(1..=200).map(row).collect::<String>());
-    folder.write(
-        "exact.py",
-        "def score(response, answer):\n    return float(int(answer) == int(response))\n",
-    );
+    folder.write("exact.py", "def score(response, answer):\n    return float(int(answer) == int(response))\n");
     let mut session = Session::with(ResultCache::at(None), Scripts::Run);
     let (_, found) = folder.check_in(&mut session, SCORED);
     assert!(!codes(&found).contains(&"R403"), "{found:#?}");
     let (_, found) = folder.check_rows(&mut session, SCORED, Extent::All);
-    let d = found
-        .iter()
-        .find(|d| d.code == "R403")
-        .expect("row 91 has no number");
+    let d = found.iter().find(|d| d.code == "R403").expect("row 91 has no number");
     assert!(d.message.contains("failed on row 91: "), "{}", d.message);
 }
 

@@ -6,22 +6,15 @@ use super::{Extent, Folder, PROGRAM, ResultCache, Scripts, Session, TEMPLATE, co
 
 /// The program over conversations.
 pub fn over_chats() -> String {
-    PROGRAM
-        .replace("question: text", "talk: chat")
-        .replace("chat(question)", "talk")
-        .replace("..4", "..40")
+    PROGRAM.replace("question: text", "talk: chat").replace("chat(question)", "talk").replace("..4", "..40")
 }
 
 #[test]
 fn a_conversation_that_the_template_refuses_is_named_with_the_reason() {
     let folder = Folder::new();
     let talk = |role: &str| json!({"talk": [{"role": role, "content": "2"}], "answer": "5"});
-    folder.write(
-        "rows.jsonl",
-        &format!("{}\n{}\n", talk("user"), talk("system")),
-    );
-    let strict =
-        "{% if messages[0].role == 'system' %}{{ raise_exception('no system turn') }}{% endif %}";
+    folder.write("rows.jsonl", &format!("{}\n{}\n", talk("user"), talk("system")));
+    let strict = "{% if messages[0].role == 'system' %}{{ raise_exception('no system turn') }}{% endif %}";
     folder.write("model/chat_template.jinja", &format!("{strict}{TEMPLATE}"));
     let (_, found) = folder.check(&over_chats());
     assert_eq!(codes(&found), ["D311"]);
@@ -40,27 +33,14 @@ fn a_role_that_the_template_leaves_out_is_named() {
     ], "answer": "5"});
     folder.write("rows.jsonl", &row.to_string());
     let (_, found) = folder.check(&over_chats());
-    assert!(
-        found.is_empty(),
-        "this template writes every role: {found:#?}"
-    );
+    assert!(found.is_empty(), "this template writes every role: {found:#?}");
     let picky = "{%- for m in messages -%}{%- if m['role'] == 'user' -%}<|start|>{{ m.content }}\
                  {%- endif -%}{%- endfor -%}{%- if add_generation_prompt -%}<|end|>{%- endif -%}";
     folder.write("model/chat_template.jinja", picky);
     let (_, found) = folder.check(&over_chats());
-    let d = found
-        .iter()
-        .find(|d| d.code == "D311")
-        .expect("a role is left out");
-    assert_eq!(
-        d.message,
-        "row 1 of `rows.jsonl`: role `narrator` is not one this template knows"
-    );
-    assert!(
-        d.help
-            .as_ref()
-            .is_some_and(|h| h.contains("left out of the prompt"))
-    );
+    let d = found.iter().find(|d| d.code == "D311").expect("a role is left out");
+    assert_eq!(d.message, "row 1 of `rows.jsonl`: role `narrator` is not one this template knows");
+    assert!(d.help.as_ref().is_some_and(|h| h.contains("left out of the prompt")));
 }
 
 const TALKS: &str = "data rows = jsonl(\"rows.jsonl\") { messages: chat }\n\
@@ -89,16 +69,11 @@ fn rows(odd: &Value) -> String {
 fn every_fault_of_a_conversation_in_the_middle_of_a_file_is_named_by_its_row() {
     let folder = Folder::new();
     folder.write("model/config.json", "{\"max_position_embeddings\": 160}");
-    let strict =
-        "{% if messages[0].role == 'system' %}{{ raise_exception('no system turn') }}{% endif %}";
+    let strict = "{% if messages[0].role == 'system' %}{{ raise_exception('no system turn') }}{% endif %}";
     folder.write("model/chat_template.jinja", &format!("{strict}{TEMPLATE}"));
     let (ask, long) = (message("user", "2 + 3 ="), "long ".repeat(24));
     let faults = [
-        (
-            json!([ask]),
-            "D305",
-            "row 300 has no response: `messages` has no assistant message",
-        ),
+        (json!([ask]), "D305", "row 300 has no response: `messages` has no assistant message"),
         (
             json!([ask, message("assistant", " ")]),
             "D305",
@@ -110,11 +85,7 @@ fn every_fault_of_a_conversation_in_the_middle_of_a_file_is_named_by_its_row() {
             "prompt of 131 tokens (row 300) + response ≤ 60 exceeds `policy`'s 160 positions",
         ),
         (
-            json!([
-                message("system", "Be brief."),
-                ask,
-                message("assistant", "5")
-            ]),
+            json!([message("system", "Be brief."), ask, message("assistant", "5")]),
             "D311",
             "row 300 of `rows.jsonl`: the chat template refused this conversation: no system turn \
              (line 1 of the template)",
@@ -146,13 +117,10 @@ fn an_answer_that_the_limit_cuts_off_whole_is_a_warning_and_an_error_where_it_is
     let folder = Folder::new();
     let after = |words: usize| {
         let told = message("tool", &"word ".repeat(words));
-        json!({"prompt": [message("user", "2")], "rest": [told, message("assistant", "5")]})
-            .to_string()
-            + "\n"
+        json!({"prompt": [message("user", "2")], "rest": [told, message("assistant", "5")]}).to_string() + "\n"
     };
-    let program = TALKS
-        .replace("messages: chat", "prompt: chat, rest: chat")
-        .replace("answer(messages)", "answer(prompt, rest)");
+    let program =
+        TALKS.replace("messages: chat", "prompt: chat, rest: chat").replace("answer(messages)", "answer(prompt, rest)");
     for (rows, level) in [(after(20) + &after(1), "Warning"), (after(20), "Error")] {
         folder.write("rows.jsonl", &rows);
         let (_, found) = folder.check(&program.replace("B: 4", "B: 1"));
@@ -180,9 +148,7 @@ fn turns_that_a_template_writes_in_another_way_later_are_named() {
     let (_, found) = folder.check(&TALKS.replace("B: 4", "B: 1").replace("..60", "..200"));
     assert_eq!(codes(&found), ["D308"], "{found:#?}");
     assert!(
-        found[0]
-            .message
-            .starts_with("row 1: the template renders earlier answers differently"),
+        found[0].message.starts_with("row 1: the template renders earlier answers differently"),
         "{}",
         found[0].message
     );
@@ -211,22 +177,15 @@ fn chosen_and_rejected_conversations_are_looked_at_behind_what_they_share() {
         found[0].message,
         "no response token of row 2 reaches the loss: the assistant's messages in `rejected` are empty"
     );
-    folder.write(
-        "rows.jsonl",
-        &pair(&("a".repeat(40) + "5"), &("a".repeat(40) + "6")),
-    );
+    folder.write("rows.jsonl", &pair(&("a".repeat(40) + "5"), &("a".repeat(40) + "6")));
     assert_eq!(codes(&folder.check(program).1), ["D304"]);
 }
 
 #[test]
 fn a_row_with_two_dropped_fields_counts_once() {
     let folder = Folder::new();
-    let answer =
-        json!({"role": "assistant", "content": "5", "thinking": "add", "reasoning_content": "add"});
-    folder.write(
-        "rows.jsonl",
-        &rows(&json!([message("user", "2 + 3 ="), answer])),
-    );
+    let answer = json!({"role": "assistant", "content": "5", "thinking": "add", "reasoning_content": "add"});
+    folder.write("rows.jsonl", &rows(&json!([message("user", "2 + 3 ="), answer])));
     let mut session = Session::with(ResultCache::at(None), Scripts::Run);
     let (_, found) = folder.check_rows(&mut session, TALKS, Extent::All);
     assert_eq!(codes(&found), ["D311"]);

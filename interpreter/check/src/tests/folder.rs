@@ -24,10 +24,7 @@ impl Folder {
                 };
                 folder.write(&format!("{model}/{file}"), &text);
             }
-            folder.write(
-                &format!("{model}/generation_config.json"),
-                "{\"eos_token_id\": 2}",
-            );
+            folder.write(&format!("{model}/generation_config.json"), "{\"eos_token_id\": 2}");
         }
         folder.write("model/chat_template.jinja", TEMPLATE);
         folder

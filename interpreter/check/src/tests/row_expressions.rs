@@ -11,10 +11,7 @@ fn folder() -> Folder {
     let long = format!("Task: {}", "count on ".repeat(20));
     let rows = [("Task: 2", "5", 1), ("Task: 3", "6", 2), (&long, "x", 3)];
     let row = |(question, answer, level)| {
-        format!(
-            "{}\n",
-            json!({"question": question, "answer": answer, "level": level, "note": null})
-        )
+        format!("{}\n", json!({"question": question, "answer": answer, "level": level, "note": null}))
     };
     folder.write("rows.jsonl", &rows.map(row).concat());
     folder.write("model/config.json", "{\"max_position_embeddings\": 90}");
@@ -65,8 +62,7 @@ fn a_computed_response_a_selected_prompt_and_the_prompt_of_a_forward_pass_are_ch
     assert_eq!(codes(&check("", response)), ["D303"]);
     let top = "told = answer(top(question, B, by: level, k: 1), \"5\")[W: ..8]";
     assert_eq!(codes(&check("", top)), ["M119"]);
-    let pass =
-        told("answer") + "\nlp = logp(policy, told, prompt: question)\nlog teacher: mean(lp)";
+    let pass = told("answer") + "\nlp = logp(policy, told, prompt: question)\nlog teacher: mean(lp)";
     assert_eq!(codes(&check("", &pass)), ["M119"]);
 }
 
@@ -80,20 +76,15 @@ fn rows_that_a_condition_filters_out_are_not_checked() {
         ("where _seen < 1 and level < 3", &["D323"]),
         ("where _seen < 1 or level < 3", &["D323", "M119"]),
     ] {
-        assert_eq!(
-            codes(&check(filter, &told("question"))),
-            expected,
-            "{filter}"
-        );
+        assert_eq!(codes(&check(filter, &told("question"))), expected, "{filter}");
     }
 }
 
 #[test]
 fn a_condition_that_too_few_rows_meet_is_reported_as_the_run_would() {
-    for (filter, level, message) in [
-        ("where level > 3", Level::Error, "0 of 3 rows"),
-        ("where level == 1", Level::Warning, "1 of 3 rows"),
-    ] {
+    for (filter, level, message) in
+        [("where level > 3", Level::Error, "0 of 3 rows"), ("where level == 1", Level::Warning, "1 of 3 rows")]
+    {
         let found = check(filter, &told("question"));
         assert_eq!((codes(&found), found[0].level), (vec!["D314"], level));
         assert!(found[0].message.starts_with(message), "{found:#?}");
@@ -104,17 +95,9 @@ fn a_condition_that_too_few_rows_meet_is_reported_as_the_run_would() {
 fn a_prompt_is_refused_exactly_if_it_is_none_in_a_row_that_is_used() {
     let digit = "extract(question, \"[0-9]\")";
     for (filter, prompt, expected) in [
-        (
-            "",
-            digit,
-            Some("row 3 of `rows.jsonl`: this expression is none"),
-        ),
+        ("", digit, Some("row 3 of `rows.jsonl`: this expression is none")),
         ("where level < 3", digit, None),
-        (
-            "",
-            "chat(answer, system: note)",
-            Some("row 1 of `rows.jsonl`: `note` has no value"),
-        ),
+        ("", "chat(answer, system: note)", Some("row 1 of `rows.jsonl`: `note` has no value")),
         ("", "if note == note then note else answer", None),
     ] {
         let found = check(filter, &told(prompt));
@@ -127,14 +110,7 @@ fn a_prompt_is_refused_exactly_if_it_is_none_in_a_row_that_is_used() {
 #[test]
 fn nones_are_counted_in_the_rows_that_are_used() {
     let body = told("answer") + "\nlog n: mean(number(if level > 0 then answer else question))";
-    let message = |filter| {
-        Some(
-            check(filter, &body)
-                .into_iter()
-                .find(|d| d.code == "D322")?
-                .message,
-        )
-    };
+    let message = |filter| Some(check(filter, &body).into_iter().find(|d| d.code == "D322")?.message);
     assert!(message("").is_some_and(|m| m.ends_with("is none in 1 of 3 rows")));
     assert!(message("where level > 1").is_some_and(|m| m.ends_with("is none in 1 of 2 rows")));
     assert_eq!(message("where level < 3"), None);
@@ -148,35 +124,22 @@ fn an_operand_that_only_a_run_has_is_named() {
     for (body, part, operand) in [
         (told("question + text(iteration)"), "prompt", "iteration"),
         (told("question + text(_seen)"), "prompt", "_seen"),
-        (
-            told("question + text(max(level, B))"),
-            "prompt",
-            "max(level, B)",
-        ),
+        (told("question + text(max(level, B))"), "prompt", "max(level, B)"),
     ] {
         let found = check("", &body);
         let hints = found.iter().filter(|d| d.code == "D323");
-        let message =
-            format!("the {part} of `told` is not checked: `{operand}` is only known at run time");
-        assert_eq!(
-            Vec::from_iter(hints.map(|d| (d.level, &d.message))),
-            [(Level::Hint, &message)]
-        );
+        let message = format!("the {part} of `told` is not checked: `{operand}` is only known at run time");
+        assert_eq!(Vec::from_iter(hints.map(|d| (d.level, &d.message))), [(Level::Hint, &message)]);
     }
 }
 
 #[test]
 fn a_changed_condition_is_not_answered_from_the_cache() {
     let folder = folder();
-    for (filter, expected) in [
-        ("where level < 3", &[][..]),
-        ("where level < 4", &["M119"]),
-        ("where level < 1", &["D314"]),
-    ] {
-        let mut session = Session::with(
-            ResultCache::at(Some(folder.path().join("cache"))),
-            Scripts::Run,
-        );
+    for (filter, expected) in
+        [("where level < 3", &[][..]), ("where level < 4", &["M119"]), ("where level < 1", &["D314"])]
+    {
+        let mut session = Session::with(ResultCache::at(Some(folder.path().join("cache"))), Scripts::Run);
         let (_, found) = folder.check_in(&mut session, &program(filter, &told("question")));
         assert_eq!(codes(&found), expected, "{filter}");
     }
@@ -185,10 +148,7 @@ fn a_changed_condition_is_not_answered_from_the_cache() {
 #[test]
 fn a_reward_is_not_tried_on_rows_that_are_filtered_out() {
     let folder = folder();
-    folder.write(
-        "exact.py",
-        "def score(response, answer): return int(answer)\n",
-    );
+    folder.write("exact.py", "def score(response, answer): return int(answer)\n");
     for (filter, fails) in [("", true), (" where answer != \"x\"", false)] {
         let (_, found) = folder.check(&SCORED.replace("[B: 1]", &format!("[B: 1]{filter}")));
         assert_eq!(codes(&found).contains(&"R403"), fails, "{found:#?}");
@@ -198,10 +158,7 @@ fn a_reward_is_not_tried_on_rows_that_are_filtered_out() {
 #[test]
 fn rows_that_the_step_filters_out_may_be_evaluated_on() {
     let folder = folder();
-    folder.write(
-        "held.jsonl",
-        "{\"question\": \"Task: 2\", \"answer\": \"5\"}\n",
-    );
+    folder.write("held.jsonl", "{\"question\": \"Task: 2\", \"answer\": \"5\"}\n");
     let eval = "\ndata held = jsonl(\"held.jsonl\") { question: text, answer: text }
         eval every 1 over held {
           gold = answer(question, answer)[W: ..8]

@@ -8,13 +8,10 @@ use serde_json::json;
 use super::{GLM4_MOE, LLAMA, size};
 use crate::config::Positions;
 use crate::family::{
-    Encoding, ExpertFields, Family, Flag, Heads, QkNorm, Router, SharedExpert, SigmoidRouter,
-    Sizes, Width,
+    Encoding, ExpertFields, Family, Flag, Heads, QkNorm, Router, SharedExpert, SigmoidRouter, Sizes, Width,
 };
 use crate::fields::{Fields, short};
-use crate::layers::{
-    Builder, CustomBlock, DescribeBlock, Function, INPUT, Init, Op, Output, Replication, ValueId,
-};
+use crate::layers::{Builder, CustomBlock, DescribeBlock, Function, INPUT, Init, Op, Output, Replication, ValueId};
 use crate::{Config, Error, Result, rope};
 
 const EXPERTS: ExpertFields = ExpertFields {
@@ -22,12 +19,7 @@ const EXPERTS: ExpertFields = ExpertFields {
     top_k: 8,
     width: Some(size(&["moe_intermediate_size"], 2048)),
     normalised: Flag::Config("norm_topk_prob", true),
-    router: Router::Sigmoid(SigmoidRouter {
-        groups: 8,
-        top_groups: 4,
-        factor: 2.5,
-        dense_layers: 3,
-    }),
+    router: Router::Sigmoid(SigmoidRouter { groups: 8, top_groups: 4, factor: 2.5, dense_layers: 3 }),
     shared: SharedExpert::Count(size(&["n_shared_experts"], 1)),
 };
 
@@ -43,10 +35,7 @@ pub(super) const DEEPSEEK_V3: Family = Family {
         positions: size(&["max_position_embeddings"], 4096),
     },
     // `LatentAttention::read` replaces these.
-    heads: Heads::Grouped {
-        kv_heads: None,
-        head_dim: Some(64),
-    },
+    heads: Heads::Grouped { kv_heads: None, head_dim: Some(64) },
     o_bias: LLAMA.o_bias,
     qk_norm: (Flag::Never, QkNorm::Head),
     eps: LLAMA.eps,
@@ -72,12 +61,7 @@ pub(super) const GLM4_MOE_LITE: Family = Family {
         experts: size(EXPERTS.experts.names, 64),
         top_k: 4,
         width: Some(size(&["moe_intermediate_size"], 1536)),
-        router: Router::Sigmoid(SigmoidRouter {
-            groups: 1,
-            top_groups: 1,
-            factor: 1.8,
-            dense_layers: 1,
-        }),
+        router: Router::Sigmoid(SigmoidRouter { groups: 1, top_groups: 1, factor: 1.8, dense_layers: 1 }),
         ..EXPERTS
     }),
     extend: |config, fields| {
@@ -110,13 +94,10 @@ struct LatentAttention {
 impl LatentAttention {
     /// `defaults` are those of `q_lora_rank`, `qk_nope_head_dim` and `v_head_dim`.
     fn read(config: &mut Config, fields: &Fields, defaults: [usize; 3]) -> Result<()> {
-        let count =
-            |key: &str, default: usize| fields.count(key).map(|count| count.unwrap_or(default));
+        let count = |key: &str, default: usize| fields.count(key).map(|count| count.unwrap_or(default));
         let mla = LatentAttention {
             // Null is not absent.
-            q_rank: fields
-                .count("q_lora_rank")?
-                .or((!fields.has_key("q_lora_rank")).then_some(defaults[0])),
+            q_rank: fields.count("q_lora_rank")?.or((!fields.has_key("q_lora_rank")).then_some(defaults[0])),
             kv_rank: count("kv_lora_rank", 512)?,
             nope: count("qk_nope_head_dim", defaults[1])?,
             rope: count("qk_rope_head_dim", 64)?,
@@ -124,41 +105,26 @@ impl LatentAttention {
             is_interleaved: fields.bool_or("rope_interleave", true)?,
         };
         // transformers ignores these keys, but the Python files of a checkpoint do not.
-        for (key, only) in [
-            ("scoring_func", json!("sigmoid")),
-            ("topk_method", json!("noaux_tc")),
-            ("moe_layer_freq", json!(1)),
-        ] {
+        for (key, only) in
+            [("scoring_func", json!("sigmoid")), ("topk_method", json!("noaux_tc")), ("moe_layer_freq", json!(1))]
+        {
             if let Some(other) = fields.get(key).filter(|value| **value != only) {
-                let error = Error::new(format!(
-                    "`{key}` is {}, which is not supported",
-                    short(other)
-                ));
+                let error = Error::new(format!("`{key}` is {}, which is not supported", short(other)));
                 return Err(error.help(format!("supported: {only}")));
             }
         }
         config.kv_heads = config.heads;
         // FlashAttention takes multiples of 8.
         config.head_dim = (mla.nope + mla.rope).max(mla.value).next_multiple_of(8);
-        config.encoding = Positions::Rotary(rope::by_layer(
-            fields,
-            config.family,
-            &config.windows,
-            mla.rope,
-            config.positions,
-        )?);
+        config.encoding =
+            Positions::Rotary(rope::by_layer(fields, config.family, &config.windows, mla.rope, config.positions)?);
         config.query_scale = yarn_scale(fields)?.powi(2) / ((mla.nope + mla.rope) as f64).sqrt();
         config.mixer = Some(CustomBlock(Arc::new(mla)));
         Ok(())
     }
 
     /// A replicated projection of the block's input to `width` features, and the RMSNorm of the first `rank` of them.
-    fn latent(
-        b: &mut Builder,
-        [projection, norm]: [&str; 2],
-        width: usize,
-        rank: usize,
-    ) -> (ValueId, ValueId) {
+    fn latent(b: &mut Builder, [projection, norm]: [&str; 2], width: usize, rank: usize) -> (ValueId, ValueId) {
         let rows = [b.replicated(width, Replication::Partial)];
         let projected = b.project(INPUT, &[(projection, &rows)], b.config.qkv_bias);
         let rows = b.replicated(rank, Replication::Partial);
@@ -179,23 +145,14 @@ impl DescribeBlock for LatentAttention {
             None => (INPUT, "self_attn.q_proj"),
         };
         let q = b.project(x, &[(q_proj, &[b.sharded(heads, nope + rope)])], false);
-        let names = [
-            "self_attn.kv_a_proj_with_mqa",
-            "self_attn.kv_a_layernorm.weight",
-        ];
+        let names = ["self_attn.kv_a_proj_with_mqa", "self_attn.kv_a_layernorm.weight"];
         let (compressed, latent) = Self::latent(b, names, self.kv_rank + rope, self.kv_rank);
         let rows = [b.sharded(heads, nope + value)];
         let kv = b.project(latent, &[("self_attn.kv_b_proj", &rows)], false);
 
         let attention = b.attention();
         let (local, dim) = (attention.shape.heads, attention.shape.dim);
-        let expand = Function::LatentHeads {
-            heads: local,
-            nope,
-            rope,
-            dim,
-            is_interleaved: self.is_interleaved,
-        };
+        let expand = Function::LatentHeads { heads: local, nope, rope, dim, is_interleaved: self.is_interleaved };
         let expand = Op::Function(expand, vec![]);
         let qkv = b.op(expand, &[q, kv, compressed], attention.shape.qkv());
         let out = b.op(Op::Attention(attention), &[qkv], attention.shape.queries());
@@ -213,14 +170,8 @@ fn yarn_scale(fields: &Fields) -> Result<f64> {
         Some(options) if !options.is_empty() => Fields(&fields.0["rope_scaling"]),
         _ => Fields(&fields.0["rope_parameters"]),
     };
-    let is_scaled = options
-        .text("rope_type")?
-        .or(options.text("type")?)
-        .is_some_and(|kind| kind != "default");
-    let factor = options
-        .positive("factor")?
-        .filter(|_| is_scaled)
-        .map_or(1.0, |factor| factor.max(1.0));
+    let is_scaled = options.text("rope_type")?.or(options.text("type")?).is_some_and(|kind| kind != "default");
+    let factor = options.positive("factor")?.filter(|_| is_scaled).map_or(1.0, |factor| factor.max(1.0));
     Ok(0.1 * options.number("mscale_all_dim")?.unwrap_or(0.0) * factor.ln() + 1.0)
 }
 
@@ -229,10 +180,7 @@ fn read_mlp_layer_types(config: &mut Config, fields: &Fields) -> Result<()> {
     let (key, layers) = ("mlp_layer_types", config.layers);
     let is_moe = match fields.list(key)? {
         None => (0..layers).map(|layer| layer > 0).collect(),
-        Some(types)
-            if types.len() == layers
-                && types.iter().all(|kind| kind == "dense" || kind == "sparse") =>
-        {
+        Some(types) if types.len() == layers && types.iter().all(|kind| kind == "dense" || kind == "sparse") => {
             types.iter().map(|kind| kind == "sparse").collect()
         }
         Some(_) => {

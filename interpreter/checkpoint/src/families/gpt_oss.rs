@@ -3,13 +3,10 @@
 use std::sync::Arc;
 
 use super::{LLAMA, size};
-use crate::family::{
-    ExpertFields, Family, Flag, Heads, Router, SharedExpert, Sizes, Width, Windows,
-};
+use crate::family::{ExpertFields, Family, Flag, Heads, Router, SharedExpert, Sizes, Width, Windows};
 use crate::fields::Fields;
 use crate::layers::{
-    ActivationOp, Builder, CustomBlock, DescribeBlock, ExpertStack, Function, Init, MlpOp, Op,
-    Output, Role, Split,
+    ActivationOp, Builder, CustomBlock, DescribeBlock, ExpertStack, Function, Init, MlpOp, Op, Output, Role, Split,
 };
 use crate::names::Form;
 use crate::{Config, Error, Result};
@@ -25,10 +22,7 @@ pub(super) const GPT_OSS: Family = Family {
         heads: size(&["num_attention_heads"], 64),
         positions: size(&["max_position_embeddings"], 131_072),
     },
-    heads: Heads::Grouped {
-        kv_heads: Some(8),
-        head_dim: Some(64),
-    },
+    heads: Heads::Grouped { kv_heads: Some(8), head_dim: Some(64) },
     qkv_bias: Flag::Config("attention_bias", true),
     o_bias: Flag::Config("attention_bias", true),
     mlp_bias: Flag::Always,
@@ -52,9 +46,7 @@ pub(super) const GPT_OSS: Family = Family {
 
 fn read(config: &mut Config, fields: &Fields) -> Result<()> {
     if (0..config.layers).any(|layer| config.experts(layer).is_none()) {
-        return Err(Error::new(
-            "gpt-oss has experts in every layer; this configuration has a layer without experts",
-        ));
+        return Err(Error::new("gpt-oss has experts in every layer; this configuration has a layer without experts"));
     }
     let activation = Function::ClampedSwiGlu {
         alpha: fields.positive("swiglu_alpha")?.unwrap_or(1.702),
@@ -101,12 +93,7 @@ impl DescribeBlock for BiasedMoe {
             let up = b.column_parallel(&[("gate_up_proj", &[pairs])], b.config.hidden, true);
             let down = b.row_parallel("down_proj", shard, &width, true);
             let params = [Some(up.weight), up.bias, Some(down.weight), down.bias];
-            let names = [
-                "gate_up_proj",
-                "gate_up_proj_bias",
-                "down_proj",
-                "down_proj_bias",
-            ];
+            let names = ["gate_up_proj", "gate_up_proj_bias", "down_proj", "down_proj_bias"];
             for (param, name) in params.into_iter().flatten().zip(names) {
                 let stack = ExpertStack {
                     local: local.clone(),
@@ -117,12 +104,7 @@ impl DescribeBlock for BiasedMoe {
                 };
                 b.stack(param, stack);
             }
-            MlpOp {
-                up,
-                activation: ActivationOp::Function(self.0),
-                width: width.local.len(),
-                down,
-            }
+            MlpOp { up, activation: ActivationOp::Function(self.0), width: width.local.len(), down }
         });
         Output::Moe(Box::new(moe))
     }

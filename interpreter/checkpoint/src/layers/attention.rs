@@ -30,9 +30,7 @@ impl Builder<'_> {
         };
         let (all, form) = ([q, kv.clone(), kv], self.form);
         let modules = match config.family.names.qkv {
-            QkvNames::Separate(names) | QkvNames::Gated(names) => {
-                names.into_iter().zip(all.chunks(1)).collect()
-            }
+            QkvNames::Separate(names) | QkvNames::Gated(names) => names.into_iter().zip(all.chunks(1)).collect(),
             QkvNames::Fused(name) => vec![(name, &all[..])],
             QkvNames::Interleaved(name) => {
                 self.form = Form::Interleaved(config.heads as i64);

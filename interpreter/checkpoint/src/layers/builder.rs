@@ -3,8 +3,8 @@
 use std::ops::Range;
 
 use super::{
-    Block, ExpertStack, Extent, Init, LinearOp, Node, NormOp, Op, Output, Param, ParamId,
-    Replication, Role, RowRange, StoredParam, ValueId,
+    Block, ExpertStack, Extent, Init, LinearOp, Node, NormOp, Op, Output, Param, ParamId, Replication, Role, RowRange,
+    StoredParam, ValueId,
 };
 use crate::names::Form;
 use crate::shard::{ModelShard, ShardIndex};
@@ -51,12 +51,7 @@ impl Split {
 
     /// `width` features that all ranks of `shard` hold.
     pub fn replicated(shard: ShardIndex, width: usize, replication: Replication) -> Split {
-        Split {
-            total: width,
-            local: 0..width,
-            replication,
-            is_primary: shard.index == 0,
-        }
+        Split { total: width, local: 0..width, replication, is_primary: shard.index == 0 }
     }
 }
 
@@ -72,10 +67,7 @@ fn extent(sections: &[Split], columns: Option<&Split>) -> Extent {
         total += section.total as i64;
     }
     Extent {
-        whole: [total]
-            .into_iter()
-            .chain(columns.map(|c| c.total as i64))
-            .collect(),
+        whole: [total].into_iter().chain(columns.map(|c| c.total as i64)).collect(),
         rows,
         columns: columns.map_or(0..1, |c| c.local.start as i64..c.local.end as i64),
     }
@@ -151,12 +143,7 @@ impl<'a> Builder<'a> {
     }
 
     /// Declares a linear layer that fuses `modules`, each with all its `inputs`.
-    pub fn column_parallel(
-        &mut self,
-        modules: &[Module],
-        inputs: usize,
-        has_bias: bool,
-    ) -> LinearOp {
+    pub fn column_parallel(&mut self, modules: &[Module], inputs: usize, has_bias: bool) -> LinearOp {
         let inputs = Split::of(ShardIndex::WHOLE, inputs, 1);
         let parts = |suffix: &str, columns, init| {
             let part = |(name, rows): &Module| StoredParam {
@@ -179,13 +166,7 @@ impl<'a> Builder<'a> {
     }
 
     /// Declares a linear layer back to the residual. The ranks of `shard` divide its `inputs`.
-    pub fn row_parallel(
-        &mut self,
-        name: &str,
-        shard: ShardIndex,
-        inputs: &Split,
-        has_bias: bool,
-    ) -> LinearOp {
+    pub fn row_parallel(&mut self, name: &str, shard: ShardIndex, inputs: &Split, has_bias: bool) -> LinearOp {
         let outputs = self.config.hidden;
         let weight = StoredParam {
             name: format!("{name}.weight"),
@@ -209,22 +190,12 @@ impl<'a> Builder<'a> {
         let weight = self.vector(&format!("{name}.weight"), rows.clone(), identity);
         self.params[weight].role = Role::Scale(rule.offset);
         let bias = || self.vector(&format!("{name}.bias"), rows, Init::Constant(0.0));
-        NormOp {
-            rule,
-            width,
-            weight,
-            bias: (rule.kind == NormKind::Layer).then(bias),
-        }
+        NormOp { rule, width, weight, bias: (rule.kind == NormKind::Layer).then(bias) }
     }
 
     /// Declares a vector by its full name within the layer.
     pub fn vector(&mut self, name: &str, rows: Split, init: Init) -> ParamId {
-        let part = StoredParam {
-            name: name.into(),
-            form: Form::Plain,
-            extent: extent(&[rows], None),
-            init,
-        };
+        let part = StoredParam { name: name.into(), form: Form::Plain, extent: extent(&[rows], None), init };
         self.param(vec![part], Role::Other)
     }
 
@@ -245,11 +216,7 @@ impl<'a> Builder<'a> {
     }
 
     fn param(&mut self, parts: Vec<StoredParam>, role: Role) -> ParamId {
-        self.params.push(Param {
-            parts,
-            stack: None,
-            role,
-        });
+        self.params.push(Param { parts, stack: None, role });
         self.params.len() - 1
     }
 }

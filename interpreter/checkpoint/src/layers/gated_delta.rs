@@ -7,31 +7,19 @@ use crate::delta::Delta;
 use crate::names::DeltaNames;
 
 /// Decay rates of a new model are uniform between 0.01 and 16.
-const LOG_RATE: Init = Init::LogOfUniform {
-    centre: 8.005,
-    radius: 7.995,
-};
+const LOG_RATE: Init = Init::LogOfUniform { centre: 8.005, radius: 7.995 };
 
 pub(super) fn describe(b: &mut Builder, whole: &Delta, names: &DeltaNames) -> Output {
     let keys = b.sharded(whole.key_heads, whole.key_dim);
     let values = b.sharded(whole.heads, whole.value_dim);
     let heads = b.sharded(whole.heads, 1);
     let channels = [keys.clone(), keys, values.clone()];
-    let sections = [
-        &channels[..],
-        from_ref(&values),
-        from_ref(&heads),
-        from_ref(&heads),
-    ];
+    let sections = [&channels[..], from_ref(&values), from_ref(&heads), from_ref(&heads)];
     let modules: Vec<_> = names.inputs.into_iter().zip(sections).collect();
     let projected = b.project(INPUT, &modules, false);
     let norm = b.replicated(whole.value_dim, Replication::Partial);
     let delta = DeltaOp {
-        shape: Delta {
-            key_heads: b.shard.tp.of(whole.key_heads).len(),
-            heads: heads.local.len(),
-            ..*whole
-        },
+        shape: Delta { key_heads: b.shard.tp.of(whole.key_heads).len(), heads: heads.local.len(), ..*whole },
         params: [
             b.convolution(names.conv1d, &channels, whole.taps),
             b.vector(names.a_log, heads.clone(), LOG_RATE),

@@ -63,14 +63,7 @@ impl Builder<'_> {
 }
 
 /// Declares an MLP whose `width` the ranks of `shard` divide. Its modules' names follow `prefix`.
-fn mlp(
-    b: &mut Builder,
-    names: &MlpNames,
-    prefix: &str,
-    shard: ShardIndex,
-    width: usize,
-    has_bias: bool,
-) -> MlpOp {
+fn mlp(b: &mut Builder, names: &MlpNames, prefix: &str, shard: ShardIndex, width: usize, has_bias: bool) -> MlpOp {
     let both = [(); 2].map(|()| Split::of(shard, width, 1));
     let one = &both[..1];
     let (up, down) = match *names {
@@ -78,15 +71,8 @@ fn mlp(
         MlpNames::FusedGated([gate_up, down]) => (vec![(gate_up, &both[..])], down),
         MlpNames::Plain([up, down]) => (vec![(up, one)], down),
     };
-    let names: Vec<String> = up
-        .iter()
-        .map(|(name, _)| format!("{prefix}{name}"))
-        .collect();
-    let modules: Vec<_> = names
-        .iter()
-        .zip(&up)
-        .map(|(name, (_, rows))| (name.as_str(), *rows))
-        .collect();
+    let names: Vec<String> = up.iter().map(|(name, _)| format!("{prefix}{name}")).collect();
+    let modules: Vec<_> = names.iter().zip(&up).map(|(name, (_, rows))| (name.as_str(), *rows)).collect();
     MlpOp {
         up: b.column_parallel(&modules, b.config.hidden, has_bias),
         activation: ActivationOp::Fused(b.config.gate),

@@ -20,8 +20,7 @@ use crate::shard::ModelShard;
 
 pub(crate) use builder::{Builder, Split};
 pub use ops::{
-    ActivationOp, AttentionConfig, AttentionOp, DeltaOp, Function, LinearOp, MlpOp, MoeOp, NormOp,
-    Op, Output,
+    ActivationOp, AttentionConfig, AttentionOp, DeltaOp, Function, LinearOp, MlpOp, MoeOp, NormOp, Op, Output,
 };
 pub use params::{ExpertStack, Extent, Init, Param, Replication, Role, RowRange, StoredParam};
 
@@ -108,19 +107,14 @@ impl Layer {
                 (None, None) => mlp::dense(b),
             }
         });
-        Layer {
-            params: b.finish(),
-            blocks: [mixer, mlp],
-            is_parallel: config.branches == Branches::Parallel,
-        }
+        Layer { params: b.finish(), blocks: [mixer, mlp], is_parallel: config.branches == Branches::Parallel }
     }
 
     /// One unsharded layer of each size that the model has, with the number of such layers.
     pub fn distinct(config: &Config) -> Vec<(Layer, usize)> {
         let mut kinds: [Option<(Layer, usize)>; 4] = Default::default();
         for index in 0..config.layers {
-            let kind = 2 * usize::from(config.delta(index).is_some())
-                + usize::from(config.experts(index).is_some());
+            let kind = 2 * usize::from(config.delta(index).is_some()) + usize::from(config.experts(index).is_some());
             let first = || (Layer::of(config, &ModelShard::WHOLE, index), 0);
             kinds[kind].get_or_insert_with(first).1 += 1;
         }
@@ -130,13 +124,8 @@ impl Layer {
     /// The last names of the linear layers that LoRA can adapt, such as `q_proj`, in the order of the model.
     pub fn adaptable_modules(config: &Config) -> Vec<String> {
         let mut names: Vec<String> = vec![];
-        let params = Layer::distinct(config)
-            .into_iter()
-            .flat_map(|(layer, _)| layer.params);
-        for part in params
-            .filter(|param| param.role == Role::Linear)
-            .flat_map(|param| param.parts)
-        {
+        let params = Layer::distinct(config).into_iter().flat_map(|(layer, _)| layer.params);
+        for part in params.filter(|param| param.role == Role::Linear).flat_map(|param| param.parts) {
             let last = part.name.rsplit('.').nth(1).unwrap_or_default();
             if !names.iter().any(|name| name == last) {
                 names.push(last.into());
@@ -160,8 +149,7 @@ impl Block {
 
     /// Whether the backward pass reads a value. Attention saves what it needs itself, and [`INPUT`] is recomputed.
     pub fn saves(&self, value: ValueId) -> bool {
-        let saves =
-            |node: &Node| !matches!(node.op, Op::Attention(_)) && node.inputs.contains(&value);
+        let saves = |node: &Node| !matches!(node.op, Op::Attention(_)) && node.inputs.contains(&value);
         value != INPUT && (value == self.result() || self.ops.iter().any(saves))
     }
 

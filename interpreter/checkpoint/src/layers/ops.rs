@@ -44,13 +44,7 @@ pub enum Function {
     ClampedSwiGlu { alpha: f64, limit: f64 },
     /// Expands MLA to fused queries, keys and values of `dim` elements each, with the RoPE part first and zeros last. It reads
     /// the queries `[nope, rope]` per head, the keys and values `[nope, value]` per head, and a value that ends in the RoPE key.
-    LatentHeads {
-        heads: usize,
-        nope: usize,
-        rope: usize,
-        dim: usize,
-        is_interleaved: bool,
-    },
+    LatentHeads { heads: usize, nope: usize, rope: usize, dim: usize, is_interleaved: bool },
     /// Keeps the first elements of each head.
     TruncateHeads { dim: usize, kept: usize },
 }

@@ -113,9 +113,7 @@ impl Param {
     pub fn elements(&self) -> u64 {
         let of_part = |part: &StoredParam| {
             let sizes = part.extent.shape().into_iter();
-            sizes.fold(self.stacked() as u64, |n, size| {
-                n.saturating_mul(size as u64)
-            })
+            sizes.fold(self.stacked() as u64, |n, size| n.saturating_mul(size as u64))
         };
         self.parts.iter().map(of_part).fold(0, u64::saturating_add)
     }
@@ -132,11 +130,7 @@ impl Extent {
         Extent {
             whole: shape.to_vec(),
             columns: 0..shape.get(1).copied().unwrap_or(1),
-            rows: vec![RowRange {
-                range: 0..shape[0],
-                replication,
-                is_primary,
-            }],
+            rows: vec![RowRange { range: 0..shape[0], replication, is_primary }],
         }
     }
 

@@ -34,10 +34,7 @@ pub fn benchmark(args: &Benchmark) -> Result<u8> {
     let unwritable = |e| Error::unwritable(&model.run, e, help);
     let all = model.run.join("benchmarks");
     untrusted::folder(&all).map_err(unwritable)?;
-    let out = tempfile::Builder::new()
-        .prefix("lm-eval-")
-        .tempdir_in(all)
-        .map_err(unwritable)?;
+    let out = tempfile::Builder::new().prefix("lm-eval-").tempdir_in(all).map_err(unwritable)?;
     rate(args, &model, out.path())?;
     let new = read(&out.keep(), &model.label()).ok_or_else(|| {
         Error::failed(
@@ -46,18 +43,13 @@ pub fn benchmark(args: &Benchmark) -> Result<u8> {
         )
     })?;
     let mut scores = RunDir::new(&model.run).scores();
-    scores.retain(|old| {
-        !new.iter()
-            .any(|new| (&new.model, &new.task, new.shots) == (&old.model, &old.task, old.shots))
-    });
+    scores
+        .retain(|old| !new.iter().any(|new| (&new.model, &new.task, new.shots) == (&old.model, &old.task, old.shots)));
     scores.extend(new);
     let text = format!("{:#}\n", json!(scores));
     disk::put(&model.run.join(BENCHMARKS), text.as_bytes()).map_err(unwritable)?;
     model_card::write(&model, &model.folder()).map_err(unwritable)?;
-    super::report::report(&Report {
-        runs: vec![model.run],
-        output: None,
-    })
+    super::report::report(&Report { runs: vec![model.run], output: None })
 }
 
 fn rate(args: &Benchmark, model: &SavedModel, out: &Path) -> Result<()> {
@@ -88,25 +80,19 @@ fn rate(args: &Benchmark, model: &SavedModel, out: &Path) -> Result<()> {
             format!("`{python}` has no lm-evaluation-harness"),
             "`pip install 'lm_eval[hf]'`; or set RLHF_PYTHON to use another Python",
         )),
-        Ok(status) => Err(Error::failed(
-            format!("lm-evaluation-harness failed ({status})"),
-            "its own message is above",
-        )),
-        Err(e) => Err(Error::failed(
-            format!("`{python}` cannot be started: {e}"),
-            "set RLHF_PYTHON to use another Python",
-        )),
+        Ok(status) => {
+            Err(Error::failed(format!("lm-evaluation-harness failed ({status})"), "its own message is above"))
+        }
+        Err(e) => {
+            Err(Error::failed(format!("`{python}` cannot be started: {e}"), "set RLHF_PYTHON to use another Python"))
+        }
     }
 }
 
 /// Parses the scores in `out/MODEL/results_DATE.json`, whose keys are `METRIC,FILTER` and `METRIC_stderr,FILTER`.
 fn read(out: &Path, model: &str) -> Option<Vec<Score>> {
-    let mut files = std::fs::read_dir(out)
-        .ok()?
-        .flatten()
-        .flat_map(|folder| std::fs::read_dir(folder.path()))
-        .flatten()
-        .flatten();
+    let mut files =
+        std::fs::read_dir(out).ok()?.flatten().flat_map(|folder| std::fs::read_dir(folder.path())).flatten().flatten();
     let file = files.find(|file| file.file_name().to_string_lossy().starts_with("results_"))?;
     // Python writes NaN and infinities as bare words, which JSON lacks.
     let text = regex::Regex::new(r"(?m): (NaN|-?Infinity)(,?)$")
@@ -117,19 +103,14 @@ fn read(out: &Path, model: &str) -> Option<Vec<Score>> {
     let mut scores = vec![];
     for (task, results) in all["results"].as_object()? {
         for (key, value) in results.as_object()? {
-            let (Some((metric, filter)), Some(value)) = (key.split_once(','), value.as_f64())
-            else {
+            let (Some((metric, filter)), Some(value)) = (key.split_once(','), value.as_f64()) else {
                 continue;
             };
             if !metric.ends_with("_stderr") {
                 scores.push(Score {
                     model: model.into(),
                     task: task.clone(),
-                    metric: if filter == "none" {
-                        metric.into()
-                    } else {
-                        format!("{metric} ({filter})")
-                    },
+                    metric: if filter == "none" { metric.into() } else { format!("{metric} ({filter})") },
                     shots: all["n-shot"][task].as_u64(),
                     samples: all["n-samples"][task]["effective"].as_u64(),
                     value,

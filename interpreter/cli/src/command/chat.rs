@@ -23,15 +23,9 @@ pub fn chat(args: &Chat) -> Result<u8> {
     let mut rank = start(&job(args, &name)?)?;
     let is_typed = std::io::stdin().is_terminal();
     if is_typed {
-        output::err(&format!(
-            "{name} · `/clear` begins a new conversation, Ctrl-D ends\n"
-        ));
+        output::err(&format!("{name} · `/clear` begins a new conversation, Ctrl-D ends\n"));
     }
-    let opening: Vec<Message> = args
-        .system
-        .iter()
-        .map(|text| Message::new("system", text))
-        .collect();
+    let opening: Vec<Message> = args.system.iter().map(|text| Message::new("system", text)).collect();
     let mut messages = opening.clone();
     let mut code = 0;
     let mut lines = std::io::stdin().lines();
@@ -41,10 +35,7 @@ pub fn chat(args: &Chat) -> Result<u8> {
         }
         let line = lines.next().transpose();
         let line = line.map_err(|e| {
-            Error::failed(
-                format!("the input cannot be read: {e}"),
-                "messages are lines of text in UTF-8",
-            )
+            Error::failed(format!("the input cannot be read: {e}"), "messages are lines of text in UTF-8")
         })?;
         match line.as_deref() {
             None | Some("/exit") => return Ok(code),
@@ -67,9 +58,7 @@ pub fn chat(args: &Chat) -> Result<u8> {
 /// Resolves the argument to a checkpoint; a run directory stands for its language model.
 fn checkpoint(word: &str) -> Result<String> {
     let dir = Path::new(word);
-    let is_checkpoint = [files::CONFIG, files::ADAPTER_CONFIG]
-        .iter()
-        .any(|file| dir.join(file).exists());
+    let is_checkpoint = [files::CONFIG, files::ADAPTER_CONFIG].iter().any(|file| dir.join(file).exists());
     let Some(entries) = std::fs::read_dir(dir).ok().filter(|_| !is_checkpoint) else {
         return Ok(word.into());
     };
@@ -82,11 +71,7 @@ fn checkpoint(word: &str) -> Result<String> {
                 .is_some_and(|trained| std::path::Path::new(trained).exists())
             && Config::load(path).is_ok_and(|c| c.head == HeadKind::Language)
     };
-    let mut models: Vec<PathBuf> = entries
-        .flatten()
-        .map(|entry| entry.path())
-        .filter(speaks)
-        .collect();
+    let mut models: Vec<PathBuf> = entries.flatten().map(|entry| entry.path()).filter(speaks).collect();
     models.sort();
     let policy = models.iter().find(|path| path.ends_with("policy"));
     match (policy, &models[..]) {
@@ -105,19 +90,16 @@ fn checkpoint(word: &str) -> Result<String> {
 fn job(args: &Chat, name: &str) -> Result<ChatJob> {
     let here = Path::new(".");
     let observer = progress::verbose();
-    let dir =
-        hub::resolve(name, Span::default(), here, Parts::All, &observer).map_err(|mut d| {
-            // There is no program to point into.
-            d.labels.clear();
-            d
-        })?;
+    let dir = hub::resolve(name, Span::default(), here, Parts::All, &observer).map_err(|mut d| {
+        // There is no program to point into.
+        d.labels.clear();
+        d
+    })?;
     Ok(ChatJob {
         checkpoint: dir.display().to_string(),
         adapter: hub::adapter(name, here).map(|dir| dir.display().to_string()),
         device: args.device.into(),
-        dtype: args
-            .dtype
-            .map_or_else(|| dtypes::on(args.device.into()), Into::into),
+        dtype: args.dtype.map_or_else(|| dtypes::on(args.device.into()), Into::into),
         threads: machine::all_cores(),
         temperature: args.temperature,
         max_tokens: args.max_tokens as usize,

@@ -15,10 +15,7 @@ use crate::{output, progress, terminal, words};
 pub fn check(args: &Check) -> Result<u8> {
     let (files, params) = words::split(&args.words)?;
     if files.is_empty() {
-        return Err(Error::usage(
-            "no program was given",
-            "as in `rlhf check grpo.rlhf`",
-        ));
+        return Err(Error::usage("no program was given", "as in `rlhf check grpo.rlhf`"));
     }
     let mut checker = Checker::new(&CheckOptions {
         on: args.on.clone(),
@@ -29,15 +26,9 @@ pub fn check(args: &Check) -> Result<u8> {
         observer: progress::verbose(),
         dtype: args.dtype.map(Into::into),
     })?;
-    let open = || {
-        files
-            .iter()
-            .map(|file| words::open(file, &params, &args.params))
-    };
+    let open = || files.iter().map(|file| words::open(file, &params, &args.params));
     if args.fix {
-        open()
-            .flatten()
-            .try_for_each(|program| fix(&mut checker, &program))?;
+        open().flatten().try_for_each(|program| fix(&mut checker, &program))?;
     }
     if !args.watch {
         return Ok(show(args, &check_all(&mut checker, open()), None));
@@ -45,10 +36,7 @@ pub fn check(args: &Check) -> Result<u8> {
     open().try_for_each(|program| words::file(&program?, "watch").map(drop))?;
     let mut watch = Watch::new()?;
     loop {
-        let results = check_all(
-            &mut checker,
-            watch.open(&files, &params, &args.params, None)?,
-        );
+        let results = check_all(&mut checker, watch.open(&files, &params, &args.params, None)?);
         if args.format == Format::Human {
             terminal::clear();
         }
@@ -66,17 +54,10 @@ struct Checked {
     took: Duration,
 }
 
-fn check_all(
-    checker: &mut Checker,
-    programs: impl IntoIterator<Item = Result<Program>>,
-) -> Vec<Result<Checked>> {
+fn check_all(checker: &mut Checker, programs: impl IntoIterator<Item = Result<Program>>) -> Vec<Result<Checked>> {
     let check = |program: Result<Program>| {
         let (start, program) = (Instant::now(), program?);
-        Ok(Checked {
-            report: checker.check(&program),
-            name: program.name,
-            took: start.elapsed(),
-        })
+        Ok(Checked { report: checker.check(&program), name: program.name, took: start.elapsed() })
     };
     programs.into_iter().map(check).collect()
 }
@@ -147,9 +128,5 @@ fn verdict(errors: usize, warnings: usize, hints: usize) -> String {
         .filter(|(n, _)| *n > 0)
         .map(|(n, word)| number::count(n, word))
         .collect();
-    if parts.is_empty() {
-        "no problems".into()
-    } else {
-        parts.join(", ")
-    }
+    if parts.is_empty() { "no problems".into() } else { parts.join(", ") }
 }

@@ -85,11 +85,7 @@ impl Function {
             text += &format!("    use {} {{ {} }}\n", self.module, self.name);
         }
         text += &format!("    x = {}\n", self.call);
-        text + &format!(
-            "\nDefined in {} as\n\n{}",
-            self.module,
-            indented(&self.body)
-        )
+        text + &format!("\nDefined in {} as\n\n{}", self.module, indented(&self.body))
     }
 }
 
@@ -105,11 +101,7 @@ fn module(path: &'static str) -> Option<Module> {
         ast::ItemKind::Fn(f) => Some(function(path, text, item, f)),
         _ => None,
     });
-    Some(Module {
-        path,
-        doc: file.doc.trim().into(),
-        functions: functions.collect(),
-    })
+    Some(Module { path, doc: file.doc.trim().into(), functions: functions.collect() })
 }
 
 fn function(module: &'static str, text: &str, item: &ast::Item, f: &ast::Fn) -> Function {
@@ -299,14 +291,8 @@ mod tests {
     #[test]
     fn a_long_signature_has_one_argument_per_line() {
         let page = &lookup("std.grpo.group_relative")[0];
-        assert!(
-            page.starts_with("fn group_relative(\n  r: float[..],\n  g: axis,\n"),
-            "{page}"
-        );
-        assert!(
-            page.contains("\n  after: float = 1e30,\n) -> float[..]\n"),
-            "{page}"
-        );
+        assert!(page.starts_with("fn group_relative(\n  r: float[..],\n  g: axis,\n"), "{page}");
+        assert!(page.contains("\n  after: float = 1e30,\n) -> float[..]\n"), "{page}");
         let name = "f".repeat(WIDTH);
         assert_eq!(
             signature(&format!("{name}(x: float[.., T])[G, T]")),

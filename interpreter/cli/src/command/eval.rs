@@ -23,12 +23,7 @@ pub fn eval(args: &Eval) -> Result<u8> {
     let load = |path: &str| std::fs::read_to_string(path).ok();
     let compiled = compile_expression(&args.expression, &args.uses, &types, &load)
         .map_err(|(sources, diagnostics)| Error::from(diagnostics).with_sources(&sources))?;
-    let job = EvalJob {
-        graph: compiled.graph,
-        root: compiled.value,
-        inputs,
-        grad,
-    };
+    let job = EvalJob { graph: compiled.graph, root: compiled.value, inputs, grad };
     let mut rank = SingleRank::start("eval", &job, 1)?;
     let handle = rank.stop_handle();
     signals::on_interrupt(move || handle.interrupt())?;

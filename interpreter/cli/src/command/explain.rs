@@ -31,13 +31,8 @@ pub fn explain(args: &Explain) -> Result<u8> {
     }
     let wanted = code.to_uppercase();
     let near = crate::words::similar(&wanted, RULES.iter().map(|rule| rule.code));
-    let near = near.map_or(String::new(), |near| {
-        format!("a similar code is `{near}`; ")
-    });
-    Err(Error::usage(
-        format!("no diagnostic has the code `{code}`"),
-        format!("{near}`rlhf explain` lists all codes"),
-    ))
+    let near = near.map_or(String::new(), |near| format!("a similar code is `{near}`; "));
+    Err(Error::usage(format!("no diagnostic has the code `{code}`"), format!("{near}`rlhf explain` lists all codes")))
 }
 
 fn list() -> String {

@@ -46,12 +46,7 @@ pub fn graph(args: &Graph) -> Result<u8> {
 }
 
 /// Formats the instruction lists of all ranks.
-fn lists_of(
-    args: &Graph,
-    program: &Program,
-    mut graph: graph::Graph,
-    mut sources: Sources,
-) -> Result<String> {
+fn lists_of(args: &Graph, program: &Program, mut graph: graph::Graph, mut sources: Sources) -> Result<String> {
     let (chosen, mut found) = placement::choose(
         &args.plan.options(),
         DeviceType::Cpu,

@@ -15,10 +15,7 @@ pub fn lsp() -> Result<u8> {
             temporary.path().into()
         }
     };
-    let options = Options {
-        library,
-        checks_files: true,
-    };
+    let options = Options { library, checks_files: true };
     let help = "`rlhf lsp` is started by an editor; `rlhf check FILE` prints the same problems";
     rlhf_lsp::serve(&options).map_err(|why| Error::failed(why, help))?;
     Ok(0)

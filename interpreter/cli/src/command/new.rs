@@ -20,18 +20,12 @@ pub fn new(args: &New) -> Result<u8> {
         (Some(file), None) => {
             return Err(Error::usage(
                 format!("`rlhf new {file}` needs an algorithm to copy"),
-                format!(
-                    "`--from` names one of the shipped algorithms: {}",
-                    program::algorithms()
-                ),
+                format!("`--from` names one of the shipped algorithms: {}", program::algorithms()),
             ));
         }
         (None, Some(from)) => {
             known(from)?;
-            return Err(Error::usage(
-                "no output file was given",
-                format!("as in `rlhf new mine.rlhf --from {from}`"),
-            ));
+            return Err(Error::usage("no output file was given", format!("as in `rlhf new mine.rlhf --from {from}`")));
         }
         (None, None) => {
             output::out(&list());
@@ -89,12 +83,7 @@ fn about(program: &str) -> String {
     }
     let first = text.split(". ").next().unwrap_or_default();
     let words: Vec<&str> = first.split_whitespace().collect();
-    words
-        .join(" ")
-        .replace(" ,", ",")
-        .replace(" .", ".")
-        .trim_end_matches('.')
-        .into()
+    words.join(" ").replace(" ,", ",").replace(" .", ".").trim_end_matches('.').into()
 }
 
 /// Adds `.rlhf` to a path without an extension.
@@ -113,10 +102,9 @@ fn write(path: &Path, bytes: &[u8]) -> std::io::Result<()> {
 fn unwritten(path: &Path, error: std::io::Error) -> Error {
     let shown = path.display();
     match error.kind() {
-        ErrorKind::AlreadyExists => Error::usage(
-            format!("`{shown}` already exists"),
-            "name another file; this one is not overwritten",
-        ),
+        ErrorKind::AlreadyExists => {
+            Error::usage(format!("`{shown}` already exists"), "name another file; this one is not overwritten")
+        }
         ErrorKind::NotFound => Error::usage(
             format!("`{shown}` cannot be written: its folder does not exist"),
             "create the folder first, or name a file in another one",
@@ -129,18 +117,13 @@ fn unwritten(path: &Path, error: std::io::Error) -> Error {
 /// status line for each.
 fn companions(source: &Program, compiled: &Compiled, folder: &Path) -> Result<Vec<String>> {
     let facts = &compiled.facts;
-    let files = facts
-        .data
-        .iter()
-        .filter(|d| DataFormat::FILES.contains(&d.format));
+    let files = facts.data.iter().filter(|d| DataFormat::FILES.contains(&d.format));
     let data = files.map(|d| {
         let columns: Vec<&str> = d.columns.iter().map(|c| c.source.as_str()).collect();
         (d.path.as_str(), format!("with {}", columns.join(", ")))
     });
     let rewards = facts.rewards.iter().filter_map(|r| match &r.source {
-        RewardSource::Python { file, function, .. }
-            if file.contains('/') || file.ends_with(".py") =>
-        {
+        RewardSource::Python { file, function, .. } if file.contains('/') || file.ends_with(".py") => {
             Some((file.as_str(), format!("with the function {function}")))
         }
         _ => None,

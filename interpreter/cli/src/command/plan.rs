@@ -64,11 +64,7 @@ fn write(args: &PlanFor, plan: &Plan) -> Result<u8> {
     let best = &plan.forecast;
     if let Some(path) = &args.html {
         let graph = show::svg(&plan.graph);
-        let page = PlanPage {
-            forecast: best,
-            runners_up: &plan.runners_up,
-            graph: &graph,
-        };
+        let page = PlanPage { forecast: best, runners_up: &plan.runners_up, graph: &graph };
         outfile::write(path, &plan_page(&page))?;
     }
     if let Some(path) = &args.svg {
@@ -95,19 +91,13 @@ fn write(args: &PlanFor, plan: &Plan) -> Result<u8> {
         output::out(&describe(plan, changed.as_deref()));
     }
     let differs = changed.is_some_and(|changed| !changed.is_empty());
-    Ok(if args.detailed_exitcode && differs {
-        CHANGED
-    } else {
-        0
-    })
+    Ok(if args.detailed_exitcode && differs { CHANGED } else { 0 })
 }
 
 /// Whether a text is a `place` item and nothing else.
 fn is_plan(text: &str) -> bool {
     let is_inside = |line: &&str| line.starts_with([' ', '\t', '}']);
-    let lines = text
-        .lines()
-        .filter(|l| !l.trim().is_empty() && !l.starts_with("//"));
+    let lines = text.lines().filter(|l| !l.trim().is_empty() && !l.starts_with("//"));
     let mut items = lines.filter(|line| !is_inside(line));
     items.next().is_some_and(|item| item.starts_with("place ")) && items.next().is_none()
 }
@@ -128,11 +118,7 @@ fn describe(plan: &Plan, changed: Option<&str>) -> String {
         let _ = writeln!(text, "  {seconds:>10}  {}: {}", other.plan, other.why);
     }
     if let Some(gap) = plan.optimality_gap.filter(|gap| *gap > 0.0) {
-        let _ = writeln!(
-            text,
-            "  no plan can be more than {:.0} % faster than the one above",
-            (100.0 * gap).ceil()
-        );
+        let _ = writeln!(text, "  no plan can be more than {:.0} % faster than the one above", (100.0 * gap).ceil());
     }
     match changed {
         Some("") => text += "\nthe saved plan is the same\n",

@@ -12,12 +12,9 @@ pub fn push(args: &Push) -> Result<u8> {
     let model = SavedModel::find(&args.model)?;
     let repository = Repository::open(&args.to)?;
     output::err(&format!("pushing {} to {}\n", model.label(), args.to));
-    let line = repository.push(&model).map_err(|why| {
-        Error::failed(
-            why,
-            "rerun the command; it uploads only what the hub still lacks",
-        )
-    })?;
+    let line = repository
+        .push(&model)
+        .map_err(|why| Error::failed(why, "rerun the command; it uploads only what the hub still lacks"))?;
     output::out(&format!("{line}\n"));
     Ok(0)
 }

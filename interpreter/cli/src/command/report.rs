@@ -28,12 +28,8 @@ pub fn report(args: &Report) -> Result<u8> {
     }
     let path = args.output.clone().unwrap_or(usual);
     let (what, text) = if path.extension() == Some("svg".as_ref()) {
-        let nothing = || {
-            Error::failed(
-                "no metric has been logged, so there is nothing to draw",
-                "wait for a run to complete",
-            )
-        };
+        let nothing =
+            || Error::failed("no metric has been logged, so there is nothing to draw", "wait for a run to complete");
         ("an image", subject.image().ok_or_else(nothing)?)
     } else {
         ("a page", subject.page())
@@ -68,10 +64,7 @@ impl Subject {
         match self {
             Subject::Run(run) => curves_svg(run),
             Subject::Sweep(sweep) => sweep.svg(),
-            Subject::Comparison(runs) => bands_svg(
-                &format!("{} runs compared", runs.len()),
-                &Variant::group(runs),
-            ),
+            Subject::Comparison(runs) => bands_svg(&format!("{} runs compared", runs.len()), &Variant::group(runs)),
         }
     }
 }
@@ -82,8 +75,5 @@ fn runs(dir: &Path) -> Result<Vec<Run>> {
         return Ok(vec![RunDir::new(dir).report()?]);
     }
     let variants = sweep::report(dir)?.results.variants;
-    Ok(variants
-        .into_iter()
-        .flat_map(|variant| variant.runs)
-        .collect())
+    Ok(variants.into_iter().flat_map(|variant| variant.runs).collect())
 }

@@ -111,25 +111,14 @@ fn state(run: &SweepRun) -> &'static str {
 /// Prints the runs of `--dry-run`.
 fn list(args: &args::Sweep, runs: &[SweepRun]) {
     if args.output.json {
-        return runs
-            .iter()
-            .for_each(|run| event_line(args, "run", json!(run)));
+        return runs.iter().for_each(|run| event_line(args, "run", json!(run)));
     }
     let row = |run: &SweepRun| {
         let dir = run.dir.display().to_string();
-        vec![
-            run.variant.clone(),
-            run.seed.to_string(),
-            state(run).into(),
-            dir,
-        ]
+        vec![run.variant.clone(), run.seed.to_string(), state(run).into(), dir]
     };
-    let header = ["variant", "seed", "state", "directory"]
-        .map(String::from)
-        .into();
-    let rows: Vec<_> = std::iter::once(header)
-        .chain(runs.iter().map(row))
-        .collect();
+    let header = ["variant", "seed", "state", "directory"].map(String::from).into();
+    let rows: Vec<_> = std::iter::once(header).chain(runs.iter().map(row)).collect();
     output::out(&aligned(&rows));
 }
 
@@ -151,19 +140,11 @@ fn results(report: &SweepReport, dir: &Path) -> String {
     if variants.iter().any(|variant| variant.runs.len() > 1) {
         text += &format!("First → last. {}\n", Variant::SPREAD);
     }
-    text.extend(
-        report
-            .results
-            .omissions
-            .iter()
-            .map(|line| format!("{line}\n")),
-    );
+    text.extend(report.results.omissions.iter().map(|line| format!("{line}\n")));
     if report.failed + report.unfinished > 0 {
         text += "The same command continues the sweep, and tries failed runs again.\n";
     }
-    let files = ["report", "curves", "summary"]
-        .into_iter()
-        .zip(SweepReport::FILES);
+    let files = ["report", "curves", "summary"].into_iter().zip(SweepReport::FILES);
     let files = files.filter(|(_, name)| dir.join(name).exists());
     let files = files.map(|(what, name)| format!("\n  {what:7}  {}", dir.join(name).display()));
     text + &String::from_iter(files)
@@ -172,16 +153,11 @@ fn results(report: &SweepReport, dir: &Path) -> String {
 /// Formats rows with their columns aligned at the left.
 fn aligned(rows: &[Vec<String>]) -> String {
     let cells = |column: usize| rows.iter().filter_map(move |row| row.get(column));
-    let width = |column| {
-        cells(column)
-            .map(|cell| console::measure_text_width(cell))
-            .max()
-    };
+    let width = |column| cells(column).map(|cell| console::measure_text_width(cell)).max();
     let widths: Vec<usize> = (0..).map_while(width).collect();
     let line = |row: &Vec<String>| {
         let cells = row.iter().zip(&widths);
-        let cells = cells
-            .map(|(cell, width)| console::pad_str(cell, *width, console::Alignment::Left, None));
+        let cells = cells.map(|(cell, width)| console::pad_str(cell, *width, console::Alignment::Left, None));
         format!("{}\n", Vec::from_iter(cells).join("   ").trim_end())
     };
     rows.iter().map(line).collect()

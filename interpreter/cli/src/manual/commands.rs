@@ -17,10 +17,7 @@ fn the_reference_has_every_command_and_flag() {
     if current == generated {
         return;
     }
-    assert!(
-        std::env::var_os("UPDATE_SPEC").is_some(),
-        "{COMMANDS_PAGE} is out of date; `tests/update` regenerates it"
-    );
+    assert!(std::env::var_os("UPDATE_SPEC").is_some(), "{COMMANDS_PAGE} is out of date; `tests/update` regenerates it");
     let page = page.replacen(&[START, current].concat(), &[START, &generated].concat(), 1);
     std::fs::write(path(COMMANDS_PAGE), page).expect("the page is writable");
 }

@@ -10,9 +10,7 @@ const COMMANDS_PAGE: &str = "docs/reference/commands.md";
 
 /// Resolves a path relative to the repository.
 fn path(name: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR"))
-        .join("../..")
-        .join(name)
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").join(name)
 }
 
 fn read(name: &str) -> String {
@@ -34,9 +32,7 @@ fn captures(pattern: &str, text: &str) -> Vec<String> {
 
 /// Returns the names in backticks in the first column of a page's tables.
 fn row_names(page: &str) -> Vec<String> {
-    let cells = page
-        .lines()
-        .filter_map(|line| line.strip_prefix("| ")?.split(" | ").next());
+    let cells = page.lines().filter_map(|line| line.strip_prefix("| ")?.split(" | ").next());
     let names = cells.flat_map(|cell| cell.split('`').skip(1).step_by(2));
     names.map(str::to_string).collect()
 }

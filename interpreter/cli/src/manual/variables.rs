@@ -42,14 +42,7 @@ struct Sources {
 impl Sources {
     fn read() -> Sources {
         let mut sources = Sources::default();
-        for name in [
-            "interpreter",
-            "lang/src/graph",
-            "kernels",
-            "stdlib",
-            "setup",
-            "rlhf",
-        ] {
+        for name in ["interpreter", "lang/src/graph", "kernels", "stdlib", "setup", "rlhf"] {
             sources.add(&path(name));
         }
         sources
@@ -79,22 +72,14 @@ impl Sources {
     fn variables(&self) -> BTreeSet<String> {
         // A name with an underscore counts as any string literal, since many are read through tables and constants.
         let literals = captures(r#""([A-Z][A-Z0-9]*(?:_[A-Z0-9]+)+_?)""#, &self.code);
-        let call =
-            r#"(?:env::var|var_os|env|environ\.get|environ|variables?|task:)[(\[ ]"([A-Z]+)""#;
+        let call = r#"(?:env::var|var_os|env|environ\.get|environ|variables?|task:)[(\[ ]"([A-Z]+)""#;
         let calls = captures(call, &self.code);
         let shell = captures(r"(?:\$\{?|export )([A-Z][A-Z0-9_]+)", &self.shell);
         // The hub's client derives these names from a URL's scheme.
         let proxies = captures(r#""(\w+_proxy|\{\}_proxy)""#, &self.code);
-        let proxies = proxies
-            .iter()
-            .flat_map(|name| ["http", "https"].map(|s| name.replace("{}", s).to_uppercase()));
-        let all = literals
-            .into_iter()
-            .chain(calls)
-            .chain(shell)
-            .chain(proxies);
-        all.filter(|name| !NOT_VARIABLES.contains(&name.as_str()))
-            .collect()
+        let proxies = proxies.iter().flat_map(|name| ["http", "https"].map(|s| name.replace("{}", s).to_uppercase()));
+        let all = literals.into_iter().chain(calls).chain(shell).chain(proxies);
+        all.filter(|name| !NOT_VARIABLES.contains(&name.as_str())).collect()
     }
 }
 

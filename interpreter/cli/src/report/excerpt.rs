@@ -59,11 +59,7 @@ impl Excerpt {
         let starts = moved.iter().map(|m| m.start);
         let columns = starts.zip(marks.iter().map(column)).collect();
         let name = escape(&source.name).into();
-        let excerpt = Excerpt {
-            name,
-            text,
-            columns,
-        };
+        let excerpt = Excerpt { name, text, columns };
         (excerpt, moved)
     }
 }
@@ -76,11 +72,8 @@ fn kept(line: &str, start: usize, marks: &[Range<usize>], width: usize) -> Vec<R
         return vec![whole];
     }
     let inside = |m: &&Range<usize>| m.start < start + body && m.end >= start;
-    let mut here: Vec<Range<usize>> = marks
-        .iter()
-        .filter(inside)
-        .map(|m| m.start.saturating_sub(start)..(m.end - start).min(body))
-        .collect();
+    let mut here: Vec<Range<usize>> =
+        marks.iter().filter(inside).map(|m| m.start.saturating_sub(start)..(m.end - start).min(body)).collect();
     if here.is_empty() {
         here.push(0..0);
     }
@@ -210,10 +203,7 @@ mod tests {
     #[test]
     fn a_mark_stays_at_its_words_behind_control_characters() {
         let (text, marked) = excerpt("a\u{1b}[31m b\r\nc\u{9b}d\n", 13..14, 40);
-        assert_eq!(
-            (text.as_str(), marked.as_str()),
-            ("a␛[31m b\r\nc\u{fffd}d\n", "d")
-        );
+        assert_eq!((text.as_str(), marked.as_str()), ("a␛[31m b\r\nc\u{fffd}d\n", "d"));
     }
 
     #[test]
@@ -224,10 +214,7 @@ mod tests {
         let lines: Vec<&str> = cut.lines().collect();
         assert_eq!((lines[0], lines[2]), ("short", "end"));
         assert_eq!(lines[1].chars().count(), 40);
-        assert!(
-            lines[1].starts_with("…a") && lines[1].ends_with("ä…"),
-            "{cut}"
-        );
+        assert!(lines[1].starts_with("…a") && lines[1].ends_with("ä…"), "{cut}");
     }
 
     #[test]
@@ -251,12 +238,7 @@ mod tests {
 
     #[test]
     fn marks_far_apart_on_one_line_are_all_there() {
-        let text = format!(
-            "{}one{}two{}",
-            " ".repeat(300),
-            "-".repeat(300),
-            " ".repeat(300)
-        );
+        let text = format!("{}one{}two{}", " ".repeat(300), "-".repeat(300), " ".repeat(300));
         let source = Source::new("a.rlhf", text);
         let (excerpt, moved) = Excerpt::new(&source, &[603..606, 300..303], 60);
         assert_eq!(&excerpt.text[moved[0].clone()], "two");

@@ -32,9 +32,7 @@ pub fn command(sources: &Sources, d: &Diagnostic) -> String {
 }
 
 fn message(text: &str) -> String {
-    text.replace('%', "%25")
-        .replace('\r', "%0D")
-        .replace('\n', "%0A")
+    text.replace('%', "%25").replace('\r', "%0D").replace('\n', "%0A")
 }
 
 fn property(text: &str) -> String {
@@ -56,9 +54,6 @@ mod tests {
             "::warning file=a%2Cb%3Ac.rlhf,line=2,col=7,endLine=2,endColumn=9,title=E010 unknown-name\
              ::50 %25 of: a, b%0Aone%0Atwo\n"
         );
-        assert_eq!(
-            command(&sources, &Diagnostic::bare("", "no such device")),
-            "::error title=rlhf::no such device\n"
-        );
+        assert_eq!(command(&sources, &Diagnostic::bare("", "no such device")), "::error title=rlhf::no such device\n");
     }
 }

@@ -2,10 +2,7 @@
 
 use std::fmt;
 
-use miette::{
-    GraphicalReportHandler, GraphicalTheme, LabeledSpan, Severity, SourceCode, ThemeCharacters,
-    ThemeStyles,
-};
+use miette::{GraphicalReportHandler, GraphicalTheme, LabeledSpan, Severity, SourceCode, ThemeCharacters, ThemeStyles};
 use rlhf_lang::diag::{Diagnostic, Label, Level};
 use rlhf_lang::source::{FileId, Sources};
 
@@ -90,12 +87,7 @@ impl MietteDiagnostic {
 }
 
 /// Returns the excerpt of one file with its labeled spans.
-fn marked(
-    sources: &Sources,
-    file: FileId,
-    labels: &[Label],
-    width: usize,
-) -> (Excerpt, Vec<LabeledSpan>) {
+fn marked(sources: &Sources, file: FileId, labels: &[Label], width: usize) -> (Excerpt, Vec<LabeledSpan>) {
     let source = sources.get(file);
     let length = source.text.len();
     let of_file = labels.iter().filter(|l| l.span.file == file && length > 0);

@@ -81,10 +81,7 @@ mod tests {
         let mut sources = Sources::default();
         let id = sources.add(Source::new("a.rlhf", "step {\n  x = yy\n}\n"));
         let d = Diagnostic::error("E010", Span::new(id, 13, 15), "no `yy` in this step");
-        assert_eq!(
-            concise(&sources, &d),
-            "a.rlhf:2:7: error[E010]: no `yy` in this step\n"
-        );
+        assert_eq!(concise(&sources, &d), "a.rlhf:2:7: error[E010]: no `yy` in this step\n");
         let bare = Diagnostic::bare("", "no such device");
         assert_eq!(concise(&sources, &bare), "error: no such device\n");
     }

@@ -91,10 +91,7 @@ impl Terminal {
     pub fn show(&mut self, event: Event) {
         if matches!(self.mode, Mode::Json | Mode::QuietJson) {
             let object = match &event {
-                Event::Diagnostic {
-                    diagnostic,
-                    sources,
-                } => Some(report::event(sources, diagnostic)),
+                Event::Diagnostic { diagnostic, sources } => Some(report::event(sources, diagnostic)),
                 // Events that are not for scripts do not serialize.
                 event => serde_json::to_value(event).ok(),
             };
@@ -108,10 +105,9 @@ impl Terminal {
         match event {
             Event::Note(line) => self.status(&line),
             Event::Notice(line) => BARS.suspend(|| output::err(&format!("{line}\n"))),
-            Event::Diagnostic {
-                diagnostic,
-                sources,
-            } => BARS.suspend(|| report::print(Format::Human, &sources, &[*diagnostic])),
+            Event::Diagnostic { diagnostic, sources } => {
+                BARS.suspend(|| report::print(Format::Human, &sources, &[*diagnostic]))
+            }
             Event::Launched { dir } => self.dir = Some(dir.display().to_string()),
             Event::Ready { iterations, done } => self.ready(iterations, done),
             Event::Progress { call, done, total } => {
@@ -123,12 +119,8 @@ impl Terminal {
             Event::Exited(run) => {
                 self.bar.finish_and_clear();
                 *self = Terminal::new(self.mode);
-                if matches!(run.status, Status::Completed | Status::Stopped)
-                    || !run.steps.is_empty()
-                {
-                    summary::lines(&run)
-                        .iter()
-                        .for_each(|line| self.print(line));
+                if matches!(run.status, Status::Completed | Status::Stopped) || !run.steps.is_empty() {
+                    summary::lines(&run).iter().for_each(|line| self.print(line));
                 }
             }
             _ => {}
@@ -183,11 +175,7 @@ impl Terminal {
         // Iterations cost about the same, so their mean gives a better ETA than a moving rate.
         let left = self.iterations.saturating_sub(report.iteration) as f64;
         let left = left * self.start.elapsed().as_secs_f64() / self.finished as f64;
-        let left = if left < 60.0 {
-            format!("{left:.0} s")
-        } else {
-            number::duration(left)
-        };
+        let left = if left < 60.0 { format!("{left:.0} s") } else { number::duration(left) };
         self.bar.set_prefix(format!("{left} left  "));
     }
 }

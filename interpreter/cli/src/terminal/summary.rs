@@ -25,13 +25,9 @@ pub fn lines(run: &RunSummary) -> Vec<String> {
         head += " · stopped early";
     }
     let mut rows = vec![];
-    let described =
-        |summary: Summary, phase: &str| format!("{summary}  ({phase}{})", summary.basis());
+    let described = |summary: Summary, phase: &str| format!("{summary}  ({phase}{})", summary.basis());
     for name in names(&run.evals) {
-        rows.push((
-            name,
-            described(Summary::of(name, &[], &run.evals), "eval, "),
-        ));
+        rows.push((name, described(Summary::of(name, &[], &run.evals), "eval, ")));
     }
     for name in names(&run.steps).filter(|name| table::is_own(name)) {
         rows.push((name, described(Summary::of(name, &run.steps, &[]), "")));
@@ -47,8 +43,7 @@ pub fn lines(run: &RunSummary) -> Vec<String> {
     if run.checkpoints.is_empty() {
         let trained = names(&run.steps).filter_map(|name| name.strip_suffix(".grad_norm"));
         // A resumed run has the checkpoints of its earlier launch until it saves again.
-        let earlier =
-            |model: &str| Some(dir.join(model)).filter(|p| p.join("config.json").exists());
+        let earlier = |model: &str| Some(dir.join(model)).filter(|p| p.join("config.json").exists());
         rows.extend(trained.map(|model| {
             let said = match earlier(model) {
                 Some(path) => format!("{}  (saved before the run resumed)", path.display()),
@@ -57,12 +52,7 @@ pub fn lines(run: &RunSummary) -> Vec<String> {
             ("checkpoint", said)
         }));
     }
-    for (what, file) in [
-        ("best", BEST),
-        ("metrics", METRICS),
-        ("samples", SAMPLES),
-        ("curves", CURVES),
-    ] {
+    for (what, file) in [("best", BEST), ("metrics", METRICS), ("samples", SAMPLES), ("curves", CURVES)] {
         let path = dir.join(file);
         if path.exists() {
             rows.push((what, path.display().to_string()));
@@ -81,6 +71,5 @@ pub fn lines(run: &RunSummary) -> Vec<String> {
 /// Returns the names of the displayed metrics, in the order of the first report.
 fn names(reports: &[Report]) -> impl Iterator<Item = &str> {
     let all = reports.iter().take(1).flat_map(|r| r.metrics.keys());
-    all.map(String::as_str)
-        .filter(move |name| is_shown(name, reports))
+    all.map(String::as_str).filter(move |name| is_shown(name, reports))
 }

@@ -23,10 +23,7 @@ const DECIMALS: usize = 4;
 impl Table {
     /// Makes columns for the program's own metrics, taken from the first report.
     pub fn new(first: &Report, iterations: usize) -> Self {
-        let own = first
-            .metrics
-            .keys()
-            .filter(|name| is_own(name) && is_shown(name, [first]));
+        let own = first.metrics.keys().filter(|name| is_own(name) && is_shown(name, [first]));
         let trainings = first.seconds.keys().filter(|n| n.starts_with("train "));
         let width = |name: &String| {
             // The first value may grow tenfold before it needs an exponent.
@@ -62,11 +59,7 @@ impl Table {
             0 => report.answer_tokens as f64,
             sampled => sampled as f64,
         };
-        let rate = if report.total_seconds > 0.0 {
-            tokens / report.total_seconds
-        } else {
-            0.0
-        };
+        let rate = if report.total_seconds > 0.0 { tokens / report.total_seconds } else { 0.0 };
         line += &format!("  {rate:>6.0}  {:>7.1}", report.total_seconds);
         let calls: Vec<String> = report
             .seconds
@@ -85,11 +78,7 @@ impl Table {
 
     /// Shortens `train MODEL` to `train` if only one model is trained.
     fn call<'a>(&self, name: &'a str) -> &'a str {
-        if name.starts_with("train ") && self.calls == 1 {
-            "train"
-        } else {
-            name
-        }
+        if name.starts_with("train ") && self.calls == 1 { "train" } else { name }
     }
 }
 
@@ -104,13 +93,8 @@ fn cell(value: Option<f64>, width: usize) -> String {
     if fixed.len() <= width && (x == 0.0 || x.abs() >= 1e-4) {
         return fixed;
     }
-    let is_aligned = |text: &String| {
-        text.split_once('.')
-            .is_some_and(|(_, after)| after.len() == DECIMALS)
-    };
-    let aligned = [format!("{x:.2e}"), format!("{x:.1e}")]
-        .into_iter()
-        .find(is_aligned);
+    let is_aligned = |text: &String| text.split_once('.').is_some_and(|(_, after)| after.len() == DECIMALS);
+    let aligned = [format!("{x:.2e}"), format!("{x:.1e}")].into_iter().find(is_aligned);
     aligned.unwrap_or_else(|| format!("{x:.0e}"))
 }
 
@@ -142,12 +126,7 @@ mod tests {
                 ("policy.loss".to_string(), Some(0.1)),
             ]
             .into(),
-            seconds: [
-                ("roll".to_string(), 3.1),
-                ("r".to_string(), 0.001),
-                ("train policy".to_string(), 5.2),
-            ]
-            .into(),
+            seconds: [("roll".to_string(), 3.1), ("r".to_string(), 0.001), ("train policy".to_string(), 5.2)].into(),
             total_seconds: 8.3,
             sampled_tokens: 830,
             moved_bytes: 0,
@@ -160,10 +139,7 @@ mod tests {
         let table = Table::new(&report(), 60);
         let (header, row) = (table.header(), table.row(&report(), 60, None));
         assert_eq!(header, " iter     reward         kl   tok/s  seconds");
-        assert_eq!(
-            row,
-            " 1/60     0.0156          –     100      8.3 = roll 3.1s + train 5.2s"
-        );
+        assert_eq!(row, " 1/60     0.0156          –     100      8.3 = roll 3.1s + train 5.2s");
     }
 
     #[test]
@@ -171,34 +147,18 @@ mod tests {
         let values = [0.0, -0.0, 9.01e-4, 0.235, -12.5, 4e-6, 123_456.0, 3e-12];
         assert_eq!(
             values.map(|x| format!("{:>9}", cell(Some(x), 9))),
-            [
-                "   0.0000",
-                "   0.0000",
-                "   0.0009",
-                "   0.2350",
-                " -12.5000",
-                "   4.0e-6",
-                "   1.23e5",
-                "    3e-12"
-            ]
+            ["   0.0000", "   0.0000", "   0.0009", "   0.2350", " -12.5000", "   4.0e-6", "   1.23e5", "    3e-12"]
         );
     }
 
     #[test]
     fn a_run_that_does_not_sample_shows_the_rate_of_its_answers() {
         let rate = |sampled_tokens| {
-            let report = Report {
-                sampled_tokens,
-                answer_tokens: 1660,
-                ..report()
-            };
+            let report = Report { sampled_tokens, answer_tokens: 1660, ..report() };
             let row = Table::new(&report, 60).row(&report, 60, None);
             row.split_whitespace().nth(3).map(String::from)
         };
-        assert_eq!(
-            [rate(0), rate(830)],
-            [Some("200".into()), Some("100".into())]
-        );
+        assert_eq!([rate(0), rate(830)], [Some("200".into()), Some("100".into())]);
     }
 
     #[test]

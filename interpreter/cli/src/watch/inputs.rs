@@ -29,19 +29,12 @@ struct Input {
 
 impl Inputs {
     /// Sets the watched paths, and returns those that are new.
-    pub fn replace(
-        &mut self,
-        paths: BTreeSet<PathBuf>,
-        canonical: &dyn Fn(&Path) -> Option<PathBuf>,
-    ) -> Vec<PathBuf> {
+    pub fn replace(&mut self, paths: BTreeSet<PathBuf>, canonical: &dyn Fn(&Path) -> Option<PathBuf>) -> Vec<PathBuf> {
         self.known.retain(|path, _| paths.contains(path));
         let fresh = paths.into_iter().filter(|p| !self.known.contains_key(p));
         let fresh: Vec<PathBuf> = fresh.collect();
         for path in &fresh {
-            let input = Input {
-                content: Content::Missing,
-                target: target(path, canonical),
-            };
+            let input = Input { content: Content::Missing, target: target(path, canonical) };
             self.known.insert(path.clone(), input);
         }
         fresh
@@ -83,15 +76,10 @@ impl Inputs {
     }
 
     /// Whether the content of a possibly touched path has changed. Records the new content.
-    pub fn changed(
-        &mut self,
-        touched: &BTreeSet<PathBuf>,
-        content: &dyn Fn(&Path) -> Content,
-    ) -> bool {
+    pub fn changed(&mut self, touched: &BTreeSet<PathBuf>, content: &dyn Fn(&Path) -> Content) -> bool {
         let mut changed = false;
         for (path, input) in &mut self.known {
-            let concerns = touched.is_empty()
-                || places(path, input).any(|p| touched.iter().any(|t| p.starts_with(t)));
+            let concerns = touched.is_empty() || places(path, input).any(|p| touched.iter().any(|t| p.starts_with(t)));
             if !concerns {
                 continue;
             }
@@ -159,11 +147,7 @@ mod tests {
         let mut inputs = inputs(&["/a/data/rows.jsonl", "/a/p.rlhf"]);
         let touched = paths(&["/a/data"]);
         let content = |path: &Path| {
-            if path.ends_with("rows.jsonl") {
-                OTHER
-            } else {
-                panic!("{path:?} is read")
-            }
+            if path.ends_with("rows.jsonl") { OTHER } else { panic!("{path:?} is read") }
         };
         assert!(inputs.moved(&touched));
         assert!(inputs.changed(&touched, &content));

@@ -92,16 +92,12 @@ impl Watch {
         plan: Option<&Path>,
     ) -> Result<Vec<Result<Program>>> {
         loop {
-            let programs =
-                Vec::from_iter(names.iter().map(|name| words::open(name, params, files)));
-            let reads = programs
-                .iter()
-                .zip(names)
-                .flat_map(|(program, name)| match program {
-                    Ok(program) => reads::reads(program, &program.compile()),
-                    // A deleted file may come back.
-                    Err(_) => BTreeSet::from([name.into()]),
-                });
+            let programs = Vec::from_iter(names.iter().map(|name| words::open(name, params, files)));
+            let reads = programs.iter().zip(names).flat_map(|(program, name)| match program {
+                Ok(program) => reads::reads(program, &program.compile()),
+                // A deleted file may come back.
+                Err(_) => BTreeSet::from([name.into()]),
+            });
             let reads = reads.chain(files.files.iter().cloned());
             // A file that was read before it was watched may have changed unnoticed.
             if !self.follow(&reads.chain(plan.map(PathBuf::from)).collect())? {

@@ -17,32 +17,25 @@ pub fn reads(program: &Program, compiled: &Compiled) -> BTreeSet<PathBuf> {
     let imports = compiled.imports.iter();
     paths.extend(imports.map(|path| within(&program.folder, path)));
     let facts = &compiled.facts;
-    let scripts = facts
-        .rewards
-        .iter()
-        .filter_map(|reward| match &reward.source {
-            RewardSource::Python { file, .. } => Some(file),
-            _ => None,
-        });
-    let (sets, data): (Vec<&Data>, Vec<&Data>) =
-        facts.data.iter().partition(|d| d.format == DataFormat::Hf);
+    let scripts = facts.rewards.iter().filter_map(|reward| match &reward.source {
+        RewardSource::Python { file, .. } => Some(file),
+        _ => None,
+    });
+    let (sets, data): (Vec<&Data>, Vec<&Data>) = facts.data.iter().partition(|d| d.format == DataFormat::Hf);
     for set in sets {
         // A local directory is watched with the files of its split; hub data sets are not watched.
         if let Some(directory) = find(&program.folder, &set.path) {
-            let cards =
-                rlhf_data::huggingface::dataset_files::CARDS.map(|card| directory.join(card));
+            let cards = rlhf_data::huggingface::dataset_files::CARDS.map(|card| directory.join(card));
             paths.extend(cards.into_iter().filter(|card| card.exists()));
             paths.insert(directory);
             let parts = rlhf_data::data_files(set, &program.folder).unwrap_or_default();
             paths.extend(parts.into_iter().map(|part| part.path));
         }
     }
-    paths.extend(scripts.clone().filter_map(|name| {
-        Code::local_file(&program.folder, name).filter(|_| !name.ends_with(".py"))
-    }));
-    let files = data
-        .iter()
-        .filter(|d| !matches!(d.format, DataFormat::Range | DataFormat::Pool));
+    paths.extend(
+        scripts.clone().filter_map(|name| Code::local_file(&program.folder, name).filter(|_| !name.ends_with(".py"))),
+    );
+    let files = data.iter().filter(|d| !matches!(d.format, DataFormat::Range | DataFormat::Pool));
     for path in files.map(|d| &d.path).chain(scripts) {
         paths.insert(within(&program.folder, path));
         paths.insert(PathBuf::from(path));

@@ -63,9 +63,7 @@ impl Hub {
         let hub = Hub { url, state };
         hub.state().store = store;
         let files = files.iter();
-        hub.state().files = files
-            .map(|(path, text)| (path.to_string(), text.as_bytes().to_vec()))
-            .collect();
+        hub.state().files = files.map(|(path, text)| (path.to_string(), text.as_bytes().to_vec())).collect();
         hub
     }
 
@@ -126,24 +124,13 @@ fn answer(stream: TcpStream, state: &Mutex<State>) -> std::io::Result<()> {
     let mut state = state.lock().expect("no thread panicked");
     let (start, is_head) = (range.clone(), method == "HEAD");
     let start = start.and_then(|r| r.strip_prefix("bytes=")?.strip_suffix('-')?.parse().ok());
-    state.asked.push(Asked {
-        method,
-        path: path.clone(),
-        range,
-        token,
-    });
+    state.asked.push(Asked { method, path: path.clone(), range, token });
     let place = path.trim_start_matches("http://hub.test").split('?').next();
-    let place = place
-        .unwrap_or_default()
-        .trim_start_matches('/')
-        .to_string();
+    let place = place.unwrap_or_default().trim_start_matches('/').to_string();
     let (status, headers, mut body) = state.find(&place, start.unwrap_or(0));
     let (mut status, mut headers, mut sent) = (status, headers, body.len());
     let mut stalls = false;
-    let fault = state
-        .faults
-        .iter()
-        .position(|(part, _)| path.contains(part));
+    let fault = state.faults.iter().position(|(part, _)| path.contains(part));
     match fault.map(|at| (at, state.faults[at].1.clone())) {
         Some((_, Fault::Status(other, more))) => {
             (status, headers, body, sent) = (other, more, vec![], 0);
@@ -160,9 +147,7 @@ fn answer(stream: TcpStream, state: &Mutex<State>) -> std::io::Result<()> {
     }
     drop(state);
     let length = body.len();
-    let head = format!(
-        "HTTP/1.1 {status} x\r\n{headers}Content-Length: {length}\r\nConnection: close\r\n\r\n"
-    );
+    let head = format!("HTTP/1.1 {status} x\r\n{headers}Content-Length: {length}\r\nConnection: close\r\n\r\n");
     let mut stream = reader.into_inner();
     stream.write_all(head.as_bytes())?;
     if is_head {
@@ -186,11 +171,7 @@ impl State {
         if let Some(file) = place.strip_prefix("store/") {
             let body = &self.files[file];
             let status = if start > 0 { 206 } else { 200 };
-            return (
-                status,
-                String::new(),
-                body[start.min(body.len())..].to_vec(),
-            );
+            return (status, String::new(), body[start.min(body.len())..].to_vec());
         }
         if let Some(place) = place.strip_prefix("api/") {
             let place = place.trim_start_matches("models/");
@@ -203,11 +184,7 @@ impl State {
             return if files.is_empty() {
                 none("RepoNotFound")
             } else {
-                (
-                    200,
-                    String::new(),
-                    json!({"sha": COMMIT, "siblings": files}).to_string().into(),
-                )
+                (200, String::new(), json!({"sha": COMMIT, "siblings": files}).to_string().into())
             };
         }
         let path = place.replace(&format!("/resolve/{COMMIT}"), "");

@@ -2,9 +2,7 @@
 
 use std::hash::{BuildHasher, RandomState};
 use std::io::ErrorKind;
-use std::net::{
-    IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, TcpStream, ToSocketAddrs, UdpSocket,
-};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, TcpStream, ToSocketAddrs, UdpSocket};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -49,13 +47,8 @@ impl<'a> Endpoint<'a> {
     /// resolves to loopback here, as on Debian, or an address that is forwarded to this machine.
     pub(super) fn listen(&self) -> std::io::Result<(TcpListener, IpAddr)> {
         let is_exact = self.host == "localhost" || self.host.parse::<IpAddr>().is_ok();
-        let named = (self.host, self.port)
-            .to_socket_addrs()
-            .into_iter()
-            .flatten();
-        let is_local_only = |ip: IpAddr| {
-            ip.is_loopback() || matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local())
-        };
+        let named = (self.host, self.port).to_socket_addrs().into_iter().flatten();
+        let is_local_only = |ip: IpAddr| ip.is_loopback() || matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local());
         for address in named.filter(|address| is_exact || !is_local_only(address.ip())) {
             match TcpListener::bind(address) {
                 Err(error) if error.kind() != ErrorKind::AddrInUse => {}
@@ -98,11 +91,9 @@ impl<'a> Endpoint<'a> {
 /// Whether an endpoint neither accepts nor refuses a connection. A rank 0 that is merely late refuses; a firewall does not.
 pub fn is_silent(meet: &str, timeout: Duration) -> bool {
     let is_silent = |address| {
-        TcpStream::connect_timeout(&address, timeout)
-            .is_err_and(|e| e.kind() != ErrorKind::ConnectionRefused)
+        TcpStream::connect_timeout(&address, timeout).is_err_and(|e| e.kind() != ErrorKind::ConnectionRefused)
     };
-    meet.to_socket_addrs()
-        .is_ok_and(|mut addresses| addresses.all(is_silent))
+    meet.to_socket_addrs().is_ok_and(|mut addresses| addresses.all(is_silent))
 }
 
 /// The address of this machine at which all ranks reach it: `own`, unless others cannot use that one.
@@ -153,14 +144,7 @@ mod tests {
         assert_eq!(Endpoint::of("node-0:29500")?, endpoint("node-0", 29500));
         assert_eq!(Endpoint::of("10.0.0.1:80")?, endpoint("10.0.0.1", 80));
         assert_eq!(Endpoint::of("[fd00::1]:80")?, endpoint("fd00::1", 80));
-        for wrong in [
-            "node-0",
-            "node-0:",
-            ":80",
-            "fd00::1:80",
-            "node-0:0",
-            "a:99999",
-        ] {
+        for wrong in ["node-0", "node-0:", ":80", "fd00::1:80", "node-0:0", "a:99999"] {
             let error = Endpoint::of(wrong).expect_err(wrong);
             assert!(error.message.contains("10.0.0.1:29500"), "{error}");
         }

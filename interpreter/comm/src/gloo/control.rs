@@ -54,11 +54,8 @@ impl GlooControl {
     ) {
         if traffic == Traffic::Checkpoints {
             // NCCL does not notice a death, and a rank may be in no collective for minutes.
-            let message = lock(connected).receive(
-                &Tensor::from(0i64),
-                (place + 1) % size,
-                UNUSED_TAGS + self.interfaces,
-            );
+            let message =
+                lock(connected).receive(&Tensor::from(0i64), (place + 1) % size, UNUSED_TAGS + self.interfaces);
             let lost = self.lost.clone();
             std::thread::spawn(move || {
                 let waited = message.as_ref().map(|message| message.wait(FOREVER));
@@ -101,9 +98,7 @@ impl Control for GlooControl {
     }
 
     fn abort(&self, up_to: Traffic) {
-        let aborted: Vec<_> = lock(&self.groups)
-            .extract_if(.., |group| group.traffic <= up_to)
-            .collect();
+        let aborted: Vec<_> = lock(&self.groups).extract_if(.., |group| group.traffic <= up_to).collect();
         for group in aborted {
             for interface in 0..self.interfaces {
                 group.close(UNUSED_TAGS + interface);
@@ -122,10 +117,7 @@ impl Abortable {
         for other in &self.others {
             let message = lock(&connected).receive(&never_sent, *other, tag);
             // A connection that is closed already fails without a timeout.
-            if message
-                .and_then(|message| message.wait(Duration::from_millis(1)))
-                .is_err_and(|error| error.timed_out)
-            {
+            if message.and_then(|message| message.wait(Duration::from_millis(1))).is_err_and(|error| error.timed_out) {
                 return;
             }
         }

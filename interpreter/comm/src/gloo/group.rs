@@ -111,19 +111,13 @@ impl GlooGroup {
     /// Waits for the next clear-to-send message, without a timeout.
     pub(crate) fn wait_ready(&self, numbers: &Tensor, from: usize) -> Result<()> {
         let message = self.connected().receive(numbers, from, READY)?;
-        message
-            .wait(MAX_TIMEOUT)
-            .map_err(|error| error.waiting_for(self.members[from]))
+        message.wait(MAX_TIMEOUT).map_err(|error| error.waiting_for(self.members[from]))
     }
 
     /// Starts an all-to-all: sends `give(member)` to each other member, and receives from it into `take(member)`.
     ///
     /// In step `s` every rank sends to the one `s` group ranks on, so that all links carry the same load.
-    fn exchange(
-        &self,
-        give: impl Fn(usize) -> Tensor,
-        take: impl Fn(usize) -> Tensor,
-    ) -> Result<Exchange> {
+    fn exchange(&self, give: impl Fn(usize) -> Tensor, take: impl Fn(usize) -> Tensor) -> Result<Exchange> {
         let (group, size) = (self.connected(), self.members.len());
         let mut messages = vec![];
         for step in 1..size {
@@ -142,10 +136,7 @@ impl GlooGroup {
                 messages.push((self.members[to], message));
             }
         }
-        Ok(Exchange {
-            messages,
-            waits: self.waits.clone(),
-        })
+        Ok(Exchange { messages, waits: self.waits.clone() })
     }
 
     /// Reduce-scatter: sends `give(member)` to each member, and reduces what this rank is sent into `result`. The first
@@ -156,17 +147,14 @@ impl GlooGroup {
         let mut ahead = None;
         let chunks = give(0).numel().div_ceil(CHUNK);
         let buffer = || block_of(result, 0, CHUNK).empty_like();
-        let buffers: Vec<Vec<Tensor>> = (0..chunks.min(2))
-            .map(|_| self.members.iter().map(|_| buffer()).collect())
-            .collect();
+        let buffers: Vec<Vec<Tensor>> =
+            (0..chunks.min(2)).map(|_| self.members.iter().map(|_| buffer()).collect()).collect();
         for chunk in 0..=chunks {
             let mut next = None;
             if chunk < chunks {
                 let own = block_of(&give(self.place), chunk, CHUNK);
                 let buffers = buffers[chunk % 2].iter();
-                let mut all: Vec<Tensor> = buffers
-                    .map(|buffer| block_of(buffer, 0, own.numel()))
-                    .collect();
+                let mut all: Vec<Tensor> = buffers.map(|buffer| block_of(buffer, 0, own.numel())).collect();
                 all[self.place] = own;
                 let give = |to| block_of(&give(to), chunk, CHUNK);
                 let exchange = self.exchange(give, |from| all[from].shallow_clone())?;
@@ -253,10 +241,7 @@ impl Group for GlooGroup {
         }
         let message = self.connected().broadcast(tensor, from)?;
         // A broadcast applies the group's timeout itself.
-        let waits = Waits {
-            limit: MAX_TIMEOUT,
-            ..self.waits.clone()
-        };
+        let waits = Waits { limit: MAX_TIMEOUT, ..self.waits.clone() };
         waits.wait(&message)
     }
 
@@ -282,11 +267,7 @@ impl Group for GlooGroup {
         let mut all: Vec<Tensor> = self.members.iter().map(|_| part.empty_like()).collect();
         all[self.place] = of(self.place);
         let exchange = self.exchange(of, |from| all[from].shallow_clone())?;
-        Ok(Pending(Box::new(move || {
-            exchange
-                .finish()
-                .map(|()| combine_into(&part, &all, Combine::Sum))
-        })))
+        Ok(Pending(Box::new(move || exchange.finish().map(|()| combine_into(&part, &all, Combine::Sum)))))
     }
 
     fn reduce_scatter(&self, whole: &Tensor, part: &Tensor) -> Result<()> {
@@ -297,13 +278,7 @@ impl Group for GlooGroup {
         self.reduce(of, &part, Combine::Sum)
     }
 
-    fn all_to_all(
-        &self,
-        send: &Tensor,
-        send_rows: &[i64],
-        receive: &Tensor,
-        receive_rows: &[i64],
-    ) -> Result<()> {
+    fn all_to_all(&self, send: &Tensor, send_rows: &[i64], receive: &Tensor, receive_rows: &[i64]) -> Result<()> {
         let sides = [(send, send_rows), (receive, receive_rows)];
         let [give, take] = check::splits(sides, self.place, self.members.len())?;
         self.sequence.issue(Collective::AllToAll, send);
@@ -326,10 +301,8 @@ impl Group for GlooGroup {
         if tensor.numel() == 0 {
             return Ok(Sending(Box::new(|| Ok(()))));
         }
-        let guard = SendGuard {
-            message: Some(self.connected().send(tensor, to, MESSAGE)?),
-            detached: self.detached.clone(),
-        };
+        let guard =
+            SendGuard { message: Some(self.connected().send(tensor, to, MESSAGE)?), detached: self.detached.clone() };
         let (waits, rank) = (self.waits.clone(), self.members[to]);
         Ok(Sending(Box::new(move || guard.wait(&waits, rank))))
     }
@@ -355,9 +328,7 @@ pub(super) struct NonMember {
 impl NonMember {
     fn refuse<T>(&self) -> Result<T> {
         let (rank, members) = (self.rank, &self.members);
-        Err(CommError::new(format!(
-            "rank {rank} is not in the group of ranks {members:?}"
-        )))
+        Err(CommError::new(format!("rank {rank} is not in the group of ranks {members:?}")))
     }
 }
 

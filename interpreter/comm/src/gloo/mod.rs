@@ -101,38 +101,28 @@ impl Gloo {
     pub fn meet(config: &Rendezvous) -> Result<Self> {
         let timeout = config.timeout.min(MAX_TIMEOUT);
         let config = &Rendezvous { timeout, ..*config };
-        let &Rendezvous {
-            rank, ranks, meet, ..
-        } = config;
+        let &Rendezvous { rank, ranks, meet, .. } = config;
         if rank >= ranks {
-            return Err(CommError::new(format!(
-                "there is no rank {rank} in a run of {ranks}"
-            )));
+            return Err(CommError::new(format!("there is no rank {rank} in a run of {ranks}")));
         }
         let endpoint = Endpoint::of(meet)?;
         let end = Instant::now() + timeout;
         let (store, own) = loop {
             let (store, own) = open(config, &endpoint, end)?;
             // After a restart, the previous attempt's rank 0 may still be running.
-            let is_new = store
-                .get(&here(rank))
-                .is_ok_and(|earlier| earlier.is_none());
+            let is_new = store.get(&here(rank)).is_ok_and(|earlier| earlier.is_none());
             if is_new || launcher_keeps_store() {
                 break (store, own);
             }
             if Instant::now() + RETRY > end {
-                return Err(CommError::new(format!(
-                    "the run at {meet} has a rank {rank} already"
-                )));
+                return Err(CommError::new(format!("the run at {meet} has a rank {rank} already")));
             }
             thread::sleep(RETRY);
         };
         store.set(&here(rank), &own.to_string())?;
         let all = arrivals(&store, ranks, end)?;
         let own = address::common(own, &all[1..]);
-        let interfaces = env::var("GLOO_SOCKET_IFNAME")
-            .ok()
-            .filter(|names| !names.is_empty());
+        let interfaces = env::var("GLOO_SOCKET_IFNAME").ok().filter(|names| !names.is_empty());
         let device = match &interfaces {
             Some(names) => Transport::at_interfaces(names).map_err(|error| {
                 CommError::new(format!(
@@ -141,9 +131,7 @@ impl Gloo {
             }),
             None => Transport::at_address(&own.to_string()),
         };
-        let interface_count = interfaces
-            .as_ref()
-            .map_or(1, |names| names.split(',').count());
+        let interface_count = interfaces.as_ref().map_or(1, |names| names.split(',').count());
         let control = GlooControl::new(connect(&endpoint, meet, timeout)?, interface_count);
         let gloo = Gloo {
             control: Arc::new(control),
@@ -179,9 +167,7 @@ impl Gloo {
         let rank = self.rank;
         let meet = self.meet.clone();
         let sequences = Arc::downgrade(&self.sequences);
-        thread::spawn(move || {
-            sequence::watch(rank, &sequences, || another_connection(&meet)).map(report)
-        });
+        thread::spawn(move || sequence::watch(rank, &sequences, || another_connection(&meet)).map(report));
     }
 
     /// All-gathers a string per rank through the store, without opening a connection. Each name is used once.
@@ -189,21 +175,14 @@ impl Gloo {
         let key = |rank: usize| format!("{}/{name}/{rank}", attempt());
         self.store.set(&key(self.rank), own)?;
         let values = (0..self.ranks).map(|rank| {
-            self.store
-                .wait(&key(rank), self.timeout)
-                .map_err(|error| error.waiting_for(rank))?;
+            self.store.wait(&key(rank), self.timeout).map_err(|error| error.waiting_for(rank))?;
             Ok(self.store.get(&key(rank))?.unwrap_or_default())
         });
         values.collect()
     }
 
     /// Connects a new group, whose other members do the same.
-    pub(crate) fn connect(
-        &self,
-        traffic: Traffic,
-        name: &str,
-        members: &[usize],
-    ) -> Result<Membership> {
+    pub(crate) fn connect(&self, traffic: Traffic, name: &str, members: &[usize]) -> Result<Membership> {
         check::members(members, self.ranks)?;
         let members = members.to_vec();
         let Some(place) = members.iter().position(|member| *member == self.rank) else {
@@ -219,11 +198,9 @@ impl Gloo {
         let prefix = format!("{}/{name}/{members:?}", attempt());
         let position = (place, members.len());
         let connected =
-            ProcessGroup::open(&self.store, &self.device, &prefix, position, self.timeout)
-                .map_err(|error| CommError {
-                    message: format!("the ranks {members:?} did not connect: {error}"),
-                    ..error
-                })?;
+            ProcessGroup::open(&self.store, &self.device, &prefix, position, self.timeout).map_err(|error| {
+                CommError { message: format!("the ranks {members:?} did not connect: {error}"), ..error }
+            })?;
         let sequence = Arc::new(Sequence::new(&prefix, &members, place));
         let connected = Arc::new(Mutex::new(connected));
         self.control.register(traffic, &connected, position);
@@ -238,10 +215,7 @@ impl Gloo {
             sequence,
             place,
             members,
-            waits: Waits {
-                limit: self.timeout,
-                waiting,
-            },
+            waits: Waits { limit: self.timeout, waiting },
             connected,
             detached: Arc::default(),
         }))
@@ -296,9 +270,7 @@ impl Drop for Gloo {
 /// A store connection for another thread, usable while the rank's main one is busy.
 fn another_connection(meet: &str) -> Result<Store> {
     let endpoint = Endpoint::of(meet)?;
-    endpoint
-        .try_connect(CONNECT_TIMEOUT)
-        .map_err(CommError::new)?;
+    endpoint.try_connect(CONNECT_TIMEOUT).map_err(CommError::new)?;
     Store::connect(endpoint.host, endpoint.port, CONNECT_TIMEOUT)
 }
 
@@ -326,25 +298,22 @@ fn open(config: &Rendezvous, endpoint: &Endpoint, end: Instant) -> Result<(Store
     let port = endpoint.port;
     if rank == 0 && !launcher_keeps_store() {
         let own = Ipv4Addr::LOCALHOST;
-        let listening = endpoint
-            .listen()
-            .map_err(|error| CommError::new(error.to_string()));
-        let store = listening.and_then(|(listener, host)| {
-            Store::serve(listener, &host.to_string(), port, config.timeout)
-        });
+        let listening = endpoint.listen().map_err(|error| CommError::new(error.to_string()));
+        let store =
+            listening.and_then(|(listener, host)| Store::serve(listener, &host.to_string(), port, config.timeout));
         return store.map(|store| (store, own.into())).map_err(|error| {
             CommError::new(if error.message.to_lowercase().contains("in use") {
-                format!(
-                    "rank 0 cannot listen at {meet}: port {port} is in use; choose another port"
-                )
+                format!("rank 0 cannot listen at {meet}: port {port} is in use; choose another port")
             } else {
                 format!("rank 0 cannot listen at port {port}: {error}")
             })
         });
     }
-    let own = endpoint.reach(end).map_err(|why| CommError::timeout(format!(
+    let own = endpoint.reach(end).map_err(|why| {
+        CommError::timeout(format!(
             "rank {rank} cannot reach {meet} ({why}); rank 0 must run there, and the port must be open between machines"
-        )))?;
+        ))
+    })?;
     Ok((connect(endpoint, meet, config.timeout)?, own))
 }
 
@@ -356,8 +325,8 @@ fn connect(endpoint: &Endpoint, meet: &str, timeout: Duration) -> Result<Store> 
     thread::spawn(move || answer.send(Store::connect(&host, port, timeout)));
     answered.recv_timeout(timeout).unwrap_or_else(|_| {
         Err(CommError::timeout(format!(
-                "the service at {meet} is not rank 0: another program may be using the port; choose another port"
-            )))
+            "the service at {meet} is not rank 0: another program may be using the port; choose another port"
+        )))
     })
 }
 
@@ -372,9 +341,7 @@ fn arrivals(store: &Store, ranks: usize, end: Instant) -> Result<Vec<IpAddr>> {
         } else {
             match store.wait(&here(rank), left) {
                 Err(error) if !error.timed_out => {
-                    return Err(CommError::new(format!(
-                        "rank 0 disconnected while waiting for rank {rank}: {error}"
-                    )));
+                    return Err(CommError::new(format!("rank 0 disconnected while waiting for rank {rank}: {error}")));
                 }
                 waited => waited.is_ok(),
             }
@@ -383,9 +350,7 @@ fn arrivals(store: &Store, ranks: usize, end: Instant) -> Result<Vec<IpAddr>> {
             let text = store.get(&here(rank))?.unwrap_or_default();
             let address = text.parse();
             found.push(address.map_err(|_| {
-                CommError::new(format!(
-                    "rank {rank} connected from {text:?}, which is not an address"
-                ))
+                CommError::new(format!("rank {rank} connected from {text:?}, which is not an address"))
             })?);
         } else {
             missing.push(rank.to_string());
@@ -395,7 +360,5 @@ fn arrivals(store: &Store, ranks: usize, end: Instant) -> Result<Vec<IpAddr>> {
         return Ok(found);
     }
     let (came, missing) = (found.len(), missing.join(", "));
-    Err(CommError::timeout(format!(
-        "only {came} of {ranks} ranks connected in time; missing: {missing}"
-    )))
+    Err(CommError::timeout(format!("only {came} of {ranks} ranks connected in time; missing: {missing}")))
 }

@@ -69,18 +69,8 @@ unsafe extern "C" {
         sum: *mut i64,
         why: *mut c_char,
     ) -> bool;
-    fn rlhf_comm_store_wait(
-        store: *mut CStore,
-        key: *const c_char,
-        timeout: i64,
-        why: *mut c_char,
-    ) -> bool;
-    fn rlhf_comm_device_open(
-        name: *const c_char,
-        interfaces: bool,
-        out: *mut *mut CDevice,
-        why: *mut c_char,
-    ) -> bool;
+    fn rlhf_comm_store_wait(store: *mut CStore, key: *const c_char, timeout: i64, why: *mut c_char) -> bool;
+    fn rlhf_comm_device_open(name: *const c_char, interfaces: bool, out: *mut *mut CDevice, why: *mut c_char) -> bool;
     fn rlhf_comm_device_close(device: *mut CDevice);
     fn rlhf_comm_group_open(
         store: *mut CStore,
@@ -132,9 +122,7 @@ fn call(function: impl FnOnce(*mut c_char) -> bool) -> Result<()> {
 }
 
 /// Calls a bridge function that writes a string, truncated to a kilobyte, and its size; `None` if the size is negative.
-fn call_for_string(
-    function: impl FnOnce(*mut u8, usize, *mut i64, *mut c_char) -> bool,
-) -> Result<Option<String>> {
+fn call_for_string(function: impl FnOnce(*mut u8, usize, *mut i64, *mut c_char) -> bool) -> Result<Option<String>> {
     let (mut size, mut text) = (0, [0u8; 1024]);
     call(|why| function(text.as_mut_ptr(), text.len(), &mut size, why))?;
     let size = usize::try_from(size).ok().map(|s| s.min(text.len()));
@@ -160,12 +148,7 @@ unsafe impl Sync for Store {}
 
 impl Store {
     /// Serves at `listener` and connects to it. By itself libtorch would listen on every network.
-    pub(super) fn serve(
-        listener: TcpListener,
-        host: &str,
-        port: u16,
-        timeout: Duration,
-    ) -> Result<Self> {
+    pub(super) fn serve(listener: TcpListener, host: &str, port: u16, timeout: Duration) -> Result<Self> {
         Self::open(host, port, listener.into_raw_fd(), timeout)
     }
 
@@ -187,9 +170,7 @@ impl Store {
     pub(super) fn set(&self, key: &str, value: &str) -> Result<()> {
         let key = c_text(key)?;
         // SAFETY: the store is open until it is dropped; key and value live through the call.
-        call(|why| unsafe {
-            rlhf_comm_store_set(self.0, key.as_ptr(), value.as_ptr(), value.len(), why)
-        })
+        call(|why| unsafe { rlhf_comm_store_set(self.0, key.as_ptr(), value.as_ptr(), value.len(), why) })
     }
 
     /// The value of a key; `None` if it is unset. Does not wait.
@@ -224,9 +205,7 @@ impl Store {
     pub(super) fn wait(&self, key: &str, timeout: Duration) -> Result<()> {
         let key = c_text(key)?;
         // SAFETY: the store is open until it is dropped; the key lives through the call.
-        call(|why| unsafe {
-            rlhf_comm_store_wait(self.0, key.as_ptr(), milliseconds(timeout), why)
-        })
+        call(|why| unsafe { rlhf_comm_store_wait(self.0, key.as_ptr(), milliseconds(timeout), why) })
     }
 }
 
@@ -293,9 +272,7 @@ impl ProcessGroup {
         call(|why| unsafe {
             let (prefix, timeout) = (prefix.as_ptr(), milliseconds(timeout));
             let (place, size) = (place as i32, size as i32);
-            rlhf_comm_group_open(
-                store.0, device.0, prefix, place, size, timeout, &mut out, why,
-            )
+            rlhf_comm_group_open(store.0, device.0, prefix, place, size, timeout, &mut out, why)
         })?;
         Ok(ProcessGroup(out))
     }
@@ -304,9 +281,7 @@ impl ProcessGroup {
     pub(super) fn broadcast(&self, tensor: &Tensor, from: usize) -> Result<Message> {
         let mut out = null_mut();
         // SAFETY: the group is open; the asynchronous work holds its own reference to the tensor.
-        call(|why| unsafe {
-            rlhf_comm_broadcast(self.0, tensor.as_ptr(), from as i32, &mut out, why)
-        })?;
+        call(|why| unsafe { rlhf_comm_broadcast(self.0, tensor.as_ptr(), from as i32, &mut out, why) })?;
         Ok(Message(out))
     }
 
@@ -314,9 +289,7 @@ impl ProcessGroup {
     pub(super) fn send(&self, tensor: &Tensor, to: usize, tag: i32) -> Result<Message> {
         let mut out = null_mut();
         // SAFETY: as above.
-        call(|why| unsafe {
-            rlhf_comm_send(self.0, tensor.as_ptr(), to as i32, tag, &mut out, why)
-        })?;
+        call(|why| unsafe { rlhf_comm_send(self.0, tensor.as_ptr(), to as i32, tag, &mut out, why) })?;
         Ok(Message(out))
     }
 
@@ -324,9 +297,7 @@ impl ProcessGroup {
     pub(super) fn receive(&self, tensor: &Tensor, from: usize, tag: i32) -> Result<Message> {
         let mut out = null_mut();
         // SAFETY: as for `send`.
-        call(|why| unsafe {
-            rlhf_comm_receive(self.0, tensor.as_ptr(), from as i32, tag, &mut out, why)
-        })?;
+        call(|why| unsafe { rlhf_comm_receive(self.0, tensor.as_ptr(), from as i32, tag, &mut out, why) })?;
         Ok(Message(out))
     }
 }

@@ -13,22 +13,12 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
 /// Each rank connects to the next one, and all fail if one cannot. `own` is this rank's address, unless gloo chooses it.
 pub(super) fn probe(gloo: &Gloo, own: Option<IpAddr>) -> Result<()> {
     let listener = own.and_then(|own| TcpListener::bind((own, 0)).ok());
-    let address = listener
-        .as_ref()
-        .and_then(|listener| listener.local_addr().ok());
-    let all = gloo.gather(
-        "port",
-        &address
-            .map(|address| address.to_string())
-            .unwrap_or_default(),
-    )?;
+    let address = listener.as_ref().and_then(|listener| listener.local_addr().ok());
+    let all = gloo.gather("port", &address.map(|address| address.to_string()).unwrap_or_default())?;
     let (rank, next) = (gloo.rank, (gloo.rank + 1) % gloo.ranks);
     let failure = all[next].parse().ok().and_then(|address: SocketAddr| {
-        let error =
-            TcpStream::connect_timeout(&address, CONNECT_TIMEOUT.min(gloo.timeout / 2)).err()?;
-        Some(format!(
-            "rank {rank} cannot reach rank {next} at {address} ({error})"
-        ))
+        let error = TcpStream::connect_timeout(&address, CONNECT_TIMEOUT.min(gloo.timeout / 2)).err()?;
+        Some(format!("rank {rank} cannot reach rank {next} at {address} ({error})"))
     });
     let failures = gloo.gather("reached", &failure.unwrap_or_default())?;
     match failures.iter().find(|failure| !failure.is_empty()) {

@@ -80,10 +80,7 @@ impl Sequence {
             Collective::AllToAll => whole.size()[1..].iter().product::<i64>() as usize,
             _ => whole.numel(),
         };
-        self.push(Issued::Collective(
-            kind,
-            elements * whole.kind().elt_size_in_bytes(),
-        ));
+        self.push(Issued::Collective(kind, elements * whole.kind().elt_size_in_bytes()));
     }
 
     /// Adds the end of a call, and returns the hash of everything so far.
@@ -105,11 +102,7 @@ impl Sequence {
     /// The state as one line: the group, the count, the hash, the last operation.
     fn line(&self) -> String {
         let entries = lock(&self.entries);
-        let (all, last) = entries
-            .latest
-            .back()
-            .copied()
-            .unwrap_or((0, Issued::EndOfCall));
+        let (all, last) = entries.latest.back().copied().unwrap_or((0, Issued::EndOfCall));
         format!("{} {} {all} {last}\n", self.group, entries.count)
     }
 
@@ -135,52 +128,28 @@ fn states(lines: &str) -> Vec<State<'_>> {
     let state = |line| {
         let mut fields = str::splitn(line, 4, ' ');
         let mut number = || fields.next()?.parse::<u64>().ok();
-        Some(State {
-            group: number()?,
-            count: number()?,
-            hash: number()?,
-            last: fields.next()?,
-        })
+        Some(State { group: number()?, count: number()?, hash: number()?, last: fields.next()? })
     };
     lines.lines().filter_map(state).collect()
 }
 
 /// The peer's operation and ours, if the two ranks deadlock: they differ within a group, or each is ahead in another one.
-fn mismatch(
-    sequences: &[Arc<Sequence>],
-    own: &[State],
-    theirs: &[State],
-) -> Option<(String, String)> {
+fn mismatch(sequences: &[Arc<Sequence>], own: &[State], theirs: &[State]) -> Option<(String, String)> {
     let within = theirs.iter().find_map(|state| {
-        let operation = sequences
-            .iter()
-            .find_map(|sequence| sequence.contradiction(state))?;
+        let operation = sequences.iter().find_map(|sequence| sequence.contradiction(state))?;
         Some((state.last.into(), operation.to_string()))
     });
-    let shared = own
-        .iter()
-        .filter_map(|own| Some((own, theirs.iter().find(|state| state.group == own.group)?)));
+    let shared = own.iter().filter_map(|own| Some((own, theirs.iter().find(|state| state.group == own.group)?)));
     within.or_else(|| {
-        let (ahead, _) = shared
-            .clone()
-            .find(|(own, theirs)| own.count > theirs.count)?;
-        let (_, other) = shared
-            .clone()
-            .find(|(own, theirs)| own.count < theirs.count)?;
-        Some((
-            other.last.into(),
-            format!("{} in another group", ahead.last),
-        ))
+        let (ahead, _) = shared.clone().find(|(own, theirs)| own.count > theirs.count)?;
+        let (_, other) = shared.clone().find(|(own, theirs)| own.count < theirs.count)?;
+        Some((other.last.into(), format!("{} in another group", ahead.last)))
     })
 }
 
 /// Watches a rank's sequences as long as they exist. Returns a description of the first mismatch with a neighbour, or `None`
 /// once the rank has left.
-pub(super) fn watch(
-    rank: usize,
-    sequences: &Weak<Sequences>,
-    connect: impl Fn() -> Result<Store>,
-) -> Option<String> {
+pub(super) fn watch(rank: usize, sequences: &Weak<Sequences>, connect: impl Fn() -> Result<Store>) -> Option<String> {
     let (mut store, mut last, mut silent) = (None, String::new(), 0u64);
     loop {
         thread::sleep(TICK);
@@ -204,24 +173,14 @@ pub(super) fn watch(
 }
 
 /// Publishes this rank's `lines`, and compares them with the latest of its neighbours.
-fn compare(
-    rank: usize,
-    sequences: &[Arc<Sequence>],
-    lines: &str,
-    store: &Store,
-) -> Result<Option<String>> {
+fn compare(rank: usize, sequences: &[Arc<Sequence>], lines: &str, store: &Store) -> Result<Option<String>> {
     let key = |rank: usize| format!("{}/collectives/{rank}", super::attempt());
     store.set(&key(rank), lines)?;
-    let neighbours: BTreeSet<usize> = sequences
-        .iter()
-        .flat_map(|sequence| sequence.neighbours)
-        .collect();
+    let neighbours: BTreeSet<usize> = sequences.iter().flat_map(|sequence| sequence.neighbours).collect();
     for other in neighbours {
         let theirs = store.get(&key(other))?.unwrap_or_default();
         if let Some((theirs, own)) = mismatch(sequences, &states(lines), &states(&theirs)) {
-            return Ok(Some(format!(
-                "rank {other} is at {theirs}, where rank {rank} had {own}"
-            )));
+            return Ok(Some(format!("rank {other} is at {theirs}, where rank {rank} had {own}")));
         }
     }
     Ok(None)

@@ -13,22 +13,13 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 const SHORT: Duration = Duration::from_millis(400);
 
 /// Runs `each` as every rank of a run, and returns their results.
-fn run<T: Send>(
-    ranks: usize,
-    timeout: Duration,
-    each: impl Fn(&Gloo) -> Result<T> + Sync,
-) -> Result<Vec<T>> {
+fn run<T: Send>(ranks: usize, timeout: Duration, each: impl Fn(&Gloo) -> Result<T> + Sync) -> Result<Vec<T>> {
     let meet = &meeting_point();
     let each = &each;
     thread::scope(|scope| {
         let start = |rank| {
             scope.spawn(move || {
-                let config = Rendezvous {
-                    rank,
-                    ranks,
-                    meet,
-                    timeout,
-                };
+                let config = Rendezvous { rank, ranks, meet, timeout };
                 each(&Gloo::meet(&config)?)
             })
         };
@@ -44,9 +35,7 @@ fn everyone(world: &Gloo) -> Vec<usize> {
 
 /// Small integers that differ between ranks and indices: their sums are exact in every dtype.
 fn numbers(rank: usize, size: usize, kind: Kind) -> Tensor {
-    let all: Vec<i64> = (0..size)
-        .map(|i| ((i * 7 + rank * 3) % 11) as i64 - 5)
-        .collect();
+    let all: Vec<i64> = (0..size).map(|i| ((i * 7 + rank * 3) % 11) as i64 - 5).collect();
     Tensor::from_slice(&all).to_kind(kind)
 }
 
@@ -66,9 +55,7 @@ fn a_shared_text_changes_for_those_who_know_it() -> Result<()> {
                 }
             }
         }
-        world
-            .group(&everyone(world))?
-            .all_reduce(&numbers(0, 1, Kind::Int64), Combine::Sum)?;
+        world.group(&everyone(world))?.all_reduce(&numbers(0, 1, Kind::Int64), Combine::Sum)?;
         world.control().exchange("shared", "what it never was", "")
     })?;
     for rank in ["0", "1", "2"] {
@@ -112,18 +99,10 @@ fn three_hundred_megabytes_are_reduced_at_once() -> Result<()> {
 #[test]
 fn a_rank_that_never_comes_is_named() {
     let meet = &meeting_point();
-    let config = |rank| Rendezvous {
-        rank,
-        ranks: 3,
-        meet,
-        timeout: SHORT,
-    };
+    let config = |rank| Rendezvous { rank, ranks: 3, meet, timeout: SHORT };
     let error = Gloo::meet(&config(0)).expect_err("nobody else came");
     assert!(error.timed_out);
-    assert_eq!(
-        error.message,
-        "only 1 of 3 ranks connected in time; missing: 1, 2"
-    );
+    assert_eq!(error.message, "only 1 of 3 ranks connected in time; missing: 1, 2");
     let error = Gloo::meet(&config(1)).expect_err("rank 0 is gone");
     assert!(error.timed_out);
     assert!(error.message.contains(meet), "{error}");
@@ -133,12 +112,7 @@ fn a_rank_that_never_comes_is_named() {
 fn a_port_in_use_is_said() {
     let taken = TcpListener::bind("0.0.0.0:0").expect("there are free ports");
     let port = taken.local_addr().expect("it is bound").port();
-    let config = Rendezvous {
-        rank: 0,
-        ranks: 2,
-        meet: &format!("127.0.0.1:{port}"),
-        timeout: SHORT,
-    };
+    let config = Rendezvous { rank: 0, ranks: 2, meet: &format!("127.0.0.1:{port}"), timeout: SHORT };
     let error = Gloo::meet(&config).expect_err("the port is taken");
     let said = format!("port {port} is in use");
     assert!(error.message.contains(&said) && !error.timed_out, "{error}");
@@ -148,12 +122,7 @@ fn a_port_in_use_is_said() {
 fn another_program_at_the_meeting_point_is_not_waited_for() {
     let other = TcpListener::bind("127.0.0.1:0").expect("a free port");
     let meet = other.local_addr().expect("it has an address").to_string();
-    let met = Gloo::meet(&Rendezvous {
-        rank: 1,
-        ranks: 2,
-        meet: &meet,
-        timeout: Duration::from_secs(1),
-    });
+    let met = Gloo::meet(&Rendezvous { rank: 1, ranks: 2, meet: &meet, timeout: Duration::from_secs(1) });
     let error = met.expect_err("it says nothing");
     assert!(error.timed_out && error.message.contains(&meet), "{error}");
 }
@@ -176,10 +145,7 @@ fn a_member_that_does_not_come_to_a_collective_is_named() -> Result<()> {
 #[test]
 fn an_abort_ends_collectives_on_all_members_and_leaves_messages() -> Result<()> {
     run(3, TIMEOUT, |world| {
-        let (group, messages) = (
-            world.group(&[0, 1, 2])?,
-            world.dedicated_group("messages", &[0, 1, 2])?,
-        );
+        let (group, messages) = (world.group(&[0, 1, 2])?, world.dedicated_group("messages", &[0, 1, 2])?);
         let (control, number) = (world.control(), Tensor::from(world.rank() as i64));
         control.add("connected", 1)?;
         std::thread::scope(|scope| {
@@ -234,12 +200,7 @@ fn a_member_that_goes_away_breaks_the_operation() -> Result<()> {
 #[test]
 fn the_store_listens_at_the_meeting_point_alone() -> Result<()> {
     let meet = &meeting_point();
-    let _met = Gloo::meet(&Rendezvous {
-        rank: 0,
-        ranks: 1,
-        meet,
-        timeout: Duration::from_secs(60),
-    })?;
+    let _met = Gloo::meet(&Rendezvous { rank: 0, ranks: 1, meet, timeout: Duration::from_secs(60) })?;
     assert!(TcpListener::bind(meet).is_err());
     // A store on every network would have this address too.
     assert!(TcpListener::bind(meet.replace("127.0.0.1", "127.0.0.2")).is_ok());
@@ -252,9 +213,7 @@ fn threads_begin_to_use_their_groups_at_the_same_moment() -> Result<()> {
     let arrived = AtomicUsize::new(0);
     run(2, TIMEOUT, |world| {
         for round in 1..=200 {
-            let Membership::Member(group) =
-                world.connect(Traffic::Collectives, &round.to_string(), &[0, 1])?
-            else {
+            let Membership::Member(group) = world.connect(Traffic::Collectives, &round.to_string(), &[0, 1])? else {
                 panic!("both ranks are members");
             };
             let tensor = Tensor::from((round + world.rank()) as i64);
@@ -276,8 +235,7 @@ fn threads_begin_to_use_their_groups_at_the_same_moment() -> Result<()> {
 #[test]
 fn a_waiting_broadcast_lets_other_threads_use_the_group() -> Result<()> {
     run(2, TIMEOUT, |world| {
-        let Membership::Member(group) = world.connect(Traffic::Collectives, "both", &[0, 1])?
-        else {
+        let Membership::Member(group) = world.connect(Traffic::Collectives, "both", &[0, 1])? else {
             panic!("both ranks are members");
         };
         for round in 1..=50i64 {
@@ -323,10 +281,7 @@ fn the_watchdog_names_collectives_that_would_wait_for_each_other() -> Result<()>
         let (report, reported) = std::sync::mpsc::channel();
         world.watch(move |detail| drop(report.send(detail)));
         let gather = |size: usize| {
-            let (part, whole) = (
-                numbers(0, size, Kind::Float),
-                numbers(0, 2 * size, Kind::Float),
-            );
+            let (part, whole) = (numbers(0, size, Kind::Float), numbers(0, 2 * size, Kind::Float));
             group.begin_all_gather(&part, &whole)
         };
         gather(3)?.wait()?;
@@ -346,17 +301,11 @@ fn the_watchdog_names_collectives_that_would_wait_for_each_other() -> Result<()>
 #[test]
 fn the_watchdog_names_ranks_that_wait_in_different_groups() -> Result<()> {
     let reports = run(2, TIMEOUT, |world| {
-        let groups = [
-            world.dedicated_group("first", &[0, 1])?,
-            world.dedicated_group("second", &[0, 1])?,
-        ];
+        let groups = [world.dedicated_group("first", &[0, 1])?, world.dedicated_group("second", &[0, 1])?];
         let (report, reported) = std::sync::mpsc::channel();
         world.watch(move |detail| drop(report.send(detail)));
         let gather = |group: usize| {
-            groups[group].begin_all_gather(
-                &numbers(0, 1 + group, Kind::Float),
-                &numbers(0, 2 + 2 * group, Kind::Float),
-            )
+            groups[group].begin_all_gather(&numbers(0, 1 + group, Kind::Float), &numbers(0, 2 + 2 * group, Kind::Float))
         };
         let own = gather(world.rank())?;
         let detail = reported.recv_timeout(TIMEOUT);

@@ -37,21 +37,14 @@ impl Broadcaster {
 
     /// The `ncclUniqueId` with which the other ranks join.
     pub fn id(&self) -> Vec<u8> {
-        self.id
-            .0
-            .iter()
-            .flat_map(|word| word.to_ne_bytes())
-            .collect()
+        self.id.0.iter().flat_map(|word| word.to_ne_bytes()).collect()
     }
 
     /// Waits for the other ranks, and all-reduces one f32 with them, which is the first operation of vLLM's communicators.
     pub fn join(&self) -> Result<()> {
         let joined = Communicator::join(&self.watchdog, self.id, (0, &self.members), None)?;
         self.communicator.get_or_init(|| joined);
-        self.run(Operation::AllReduce(
-            &Tensor::zeros([1], (Kind::Float, Device::Cuda(self.ordinal))),
-            Combine::Sum,
-        ))
+        self.run(Operation::AllReduce(&Tensor::zeros([1], (Kind::Float, Device::Cuda(self.ordinal))), Combine::Sum))
     }
 
     /// Broadcasts a tensor of any device, and waits until it is sent.
@@ -62,15 +55,12 @@ impl Broadcaster {
 
     /// Fails the current call and all later ones. Any thread may call it.
     pub fn abort(&self) {
-        self.watchdog
-            .fail(CommError::new("the broadcast was aborted"));
+        self.watchdog.fail(CommError::new("the broadcast was aborted"));
     }
 
     fn run(&self, operation: Operation) -> Result<()> {
-        let communicator = self
-            .communicator
-            .get()
-            .ok_or_else(|| CommError::new("a broadcast before its ranks have joined"))?;
+        let communicator =
+            self.communicator.get().ok_or_else(|| CommError::new("a broadcast before its ranks have joined"))?;
         let stream = self.watchdog.gpu().stream()?;
         communicator.queue(operation, &stream)?;
         self.watchdog.synchronize(&stream, &self.members[1..])

@@ -67,23 +67,13 @@ impl Communicator {
         let handle = loop {
             match told.recv_timeout(POLL) {
                 Ok(joined) => break joined?,
-                Err(RecvTimeoutError::Timeout) if begun.elapsed() < watchdog.timeout() => {
-                    watchdog.check()?
-                }
+                Err(RecvTimeoutError::Timeout) if begun.elapsed() < watchdog.timeout() => watchdog.check()?,
                 Err(_) => return Err(timed_out(&others, watchdog.timeout())),
             }
         };
-        let open = Arc::new(CommState {
-            handle,
-            others,
-            calls: Mutex::default(),
-            in_flight: Mutex::default(),
-        });
+        let open = Arc::new(CommState { handle, others, calls: Mutex::default(), in_flight: Mutex::default() });
         watchdog.add(open.clone());
-        Ok(Communicator {
-            open,
-            watchdog: watchdog.clone(),
-        })
+        Ok(Communicator { open, watchdog: watchdog.clone() })
     }
 
     /// Enqueues an operation on a stream of this rank's GPU. Tensors are contiguous, on that GPU, and keep their memory until
@@ -107,17 +97,10 @@ pub(super) fn queue(all: &[(&Communicator, Operation, &CudaStream)]) -> Result<(
             continue;
         }
         let begun = stream.record_event(None)?;
-        lock(&own.open.in_flight).push_back(InFlight {
-            begun,
-            over: None,
-            since: None,
-        });
+        lock(&own.open.in_flight).push_back(InFlight { begun, over: None, since: None });
         watched.push((&own.open, stream));
     }
-    let each = || {
-        all.iter()
-            .try_for_each(|(own, operation, stream)| own.open.handle.queue(operation, stream))
-    };
+    let each = || all.iter().try_for_each(|(own, operation, stream)| own.open.handle.queue(operation, stream));
     let queued = group_call(each);
     // A concurrent abort has a more informative error than NCCL's.
     check()?;
@@ -196,8 +179,6 @@ pub(super) fn timed_out(others: &[usize], timeout: Duration) -> CommError {
     let seconds = timeout.as_secs_f64();
     match others {
         [rank] => CommError::timeout(format!("no answer in {seconds} s")).waiting_for(*rank),
-        _ => CommError::timeout(format!(
-            "not all of the ranks {others:?} joined within {seconds} s"
-        )),
+        _ => CommError::timeout(format!("not all of the ranks {others:?} joined within {seconds} s")),
     }
 }

@@ -37,9 +37,7 @@ impl Gpu {
     pub(super) fn open(ordinal: usize) -> Result<Self> {
         // SAFETY: NVIDIA's library runs nothing on loading that depends on this process.
         if !unsafe { sys::is_culib_present() } {
-            return Err(CommError::new(
-                "NVIDIA's driver is not installed: there is no libcuda.so",
-            ));
+            return Err(CommError::new("NVIDIA's driver is not installed: there is no libcuda.so"));
         }
         let context = CudaContext::new(ordinal)
             .map_err(|error| CommError::new(format!("GPU {ordinal} cannot be used: {error}")))?;
@@ -63,10 +61,9 @@ impl Gpu {
         match tensor.device() {
             Device::Cpu => Ok(false),
             Device::Cuda(ordinal) if ordinal == self.0.ordinal() => Ok(true),
-            device => Err(CommError::new(format!(
-                "a tensor is on {device:?}, and this rank uses GPU {}",
-                self.0.ordinal()
-            ))),
+            device => {
+                Err(CommError::new(format!("a tensor is on {device:?}, and this rank uses GPU {}", self.0.ordinal())))
+            }
         }
     }
 
@@ -81,9 +78,7 @@ impl Gpu {
         let (ordinal, mut stream) = (self.0.ordinal(), null_mut());
         // SAFETY: the call writes the pointer if it succeeds.
         if !unsafe { rlhf_comm_current_stream(ordinal as i8, &mut stream) } {
-            return Err(CommError::new(format!(
-                "libtorch has not opened GPU {ordinal}"
-            )));
+            return Err(CommError::new(format!("libtorch has not opened GPU {ordinal}")));
         }
         // SAFETY: the stream belongs to the primary context. libtorch keeps its own streams alive, and the owner of an external
         // one keeps it while it is current.

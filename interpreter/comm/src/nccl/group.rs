@@ -121,11 +121,8 @@ impl NcclGroup {
         };
         side_stream.wait(&gpu.stream()?.record_event(None)?)?;
         self.queue_on(operation, side_stream)?;
-        let mut collective = Overlapped {
-            gpu,
-            over: Some(side_stream.record_event(None)?),
-            _kept: tensors.map(Tensor::shallow_clone),
-        };
+        let mut collective =
+            Overlapped { gpu, over: Some(side_stream.record_event(None)?), _kept: tensors.map(Tensor::shallow_clone) };
         Ok(Pending(Box::new(move || collective.wait())))
     }
 
@@ -134,9 +131,7 @@ impl NcclGroup {
         let all = match &mut *all {
             Some(all) => all,
             None if is_capturing(stream)? => {
-                return Err(CommError::new(
-                    "a group's first operation on GPUs cannot be part of a CUDA graph",
-                ));
+                return Err(CommError::new("a group's first operation on GPUs cannot be part of a CUDA graph"));
             }
             none => none.insert(self.meet()?),
         };
@@ -155,11 +150,7 @@ impl NcclGroup {
     }
 
     fn link(&self, other: usize) -> Link {
-        Link {
-            gloo: self.gloo.clone(),
-            watchdog: self.watchdog.clone(),
-            other,
-        }
+        Link { gloo: self.gloo.clone(), watchdog: self.watchdog.clone(), other }
     }
 }
 
@@ -217,13 +208,7 @@ impl Group for NcclGroup {
         self.queue(Operation::ReduceScatter { whole, part })
     }
 
-    fn all_to_all(
-        &self,
-        send: &Tensor,
-        send_rows: &[i64],
-        receive: &Tensor,
-        receive_rows: &[i64],
-    ) -> Result<()> {
+    fn all_to_all(&self, send: &Tensor, send_rows: &[i64], receive: &Tensor, receive_rows: &[i64]) -> Result<()> {
         if !self.are_on_gpu(send, receive)? {
             return self.gloo.all_to_all(send, send_rows, receive, receive_rows);
         }
@@ -269,9 +254,7 @@ impl Group for NcclGroup {
             return Ok(Sending(Box::new(|| Ok(()))));
         }
         let mut outgoing = lock(&self.outgoing);
-        let link = outgoing
-            .entry(to)
-            .or_insert_with(|| Outgoing::open(self.link(to)));
+        let link = outgoing.entry(to).or_insert_with(|| Outgoing::open(self.link(to)));
         link.send(tensor)
     }
 

@@ -45,11 +45,7 @@ impl Nccl {
     /// It fails if the GPU, NVIDIA's driver or NCCL is unusable. libtorch's CUDA library must already be loaded.
     pub fn new(gloo: Gloo, ordinal: usize) -> Result<Self> {
         native::open()?;
-        Ok(Nccl {
-            groups: GroupCache::default(),
-            watchdog: Watchdog::new(Gpu::open(ordinal)?, gloo.timeout()),
-            gloo,
-        })
+        Ok(Nccl { groups: GroupCache::default(), watchdog: Watchdog::new(Gpu::open(ordinal)?, gloo.timeout()), gloo })
     }
 
     fn connect(&self, traffic: Traffic, name: &str, members: &[usize]) -> Result<SharedGroup> {
@@ -70,9 +66,7 @@ impl World for Nccl {
     }
 
     fn group(&self, members: &[usize]) -> Result<Arc<dyn Group>> {
-        self.groups.find_or(members, || {
-            self.connect(Traffic::Collectives, "group", members)
-        })
+        self.groups.find_or(members, || self.connect(Traffic::Collectives, "group", members))
     }
 
     fn dedicated_group(&self, name: &str, members: &[usize]) -> Result<Arc<dyn Group>> {
@@ -84,10 +78,7 @@ impl World for Nccl {
     }
 
     fn control(&self) -> Arc<dyn Control> {
-        Arc::new(NcclControl {
-            gloo: self.gloo.control(),
-            watchdog: Arc::downgrade(&self.watchdog),
-        })
+        Arc::new(NcclControl { gloo: self.gloo.control(), watchdog: Arc::downgrade(&self.watchdog) })
     }
 }
 

@@ -100,9 +100,7 @@ fn functions() -> Result<&'static Functions> {
             // The reason is in the source of the error, if it has one.
             let why = error.source().map(ToString::to_string);
             let why = why.unwrap_or_else(|| error.to_string());
-            CommError::new(format!(
-                "GPU communication needs NCCL 2.17 or later, which cannot be loaded: {why}"
-            ))
+            CommError::new(format!("GPU communication needs NCCL 2.17 or later, which cannot be loaded: {why}"))
         };
         // SAFETY: NVIDIA's library runs nothing on loading that depends on this process.
         let library = unsafe { Library::new(LIBRARY) }.map_err(missing)?;
@@ -121,24 +119,12 @@ fn to_result(functions: &Functions, answer: c_int) -> Result<()> {
     }
     // SAFETY: both return strings that live as long as the library, or until its next error in this thread.
     let [what, why] = unsafe {
-        [
-            (functions.ncclGetErrorString)(answer),
-            (functions.ncclGetLastError)(null_mut()),
-        ]
-        .map(|text| {
-            if text.is_null() {
-                String::new()
-            } else {
-                CStr::from_ptr(text).to_string_lossy().into_owned()
-            }
+        [(functions.ncclGetErrorString)(answer), (functions.ncclGetLastError)(null_mut())].map(|text| {
+            if text.is_null() { String::new() } else { CStr::from_ptr(text).to_string_lossy().into_owned() }
         })
     };
     let why = why.lines().next().unwrap_or_default().trim();
-    Err(CommError::new(if why.is_empty() {
-        format!("NCCL: {what}")
-    } else {
-        format!("NCCL: {what}: {why}")
-    }))
+    Err(CommError::new(if why.is_empty() { format!("NCCL: {what}") } else { format!("NCCL: {what}: {why}") }))
 }
 
 impl Id {
@@ -160,30 +146,12 @@ impl Id {
 #[derive(Debug)]
 pub(super) enum Operation<'a> {
     AllReduce(&'a Tensor, Combine),
-    Broadcast {
-        tensor: &'a Tensor,
-        from: usize,
-    },
-    AllGather {
-        part: &'a Tensor,
-        whole: &'a Tensor,
-    },
-    ReduceScatter {
-        whole: &'a Tensor,
-        part: &'a Tensor,
-    },
-    AllToAll {
-        sends: Parts<'a>,
-        receives: Parts<'a>,
-    },
-    Send {
-        tensor: &'a Tensor,
-        to: usize,
-    },
-    Receive {
-        tensor: &'a Tensor,
-        from: usize,
-    },
+    Broadcast { tensor: &'a Tensor, from: usize },
+    AllGather { part: &'a Tensor, whole: &'a Tensor },
+    ReduceScatter { whole: &'a Tensor, part: &'a Tensor },
+    AllToAll { sends: Parts<'a>, receives: Parts<'a> },
+    Send { tensor: &'a Tensor, to: usize },
+    Receive { tensor: &'a Tensor, from: usize },
 }
 
 /// Non-empty tensors, each with a group rank.
@@ -210,11 +178,7 @@ unsafe impl Sync for Handle {}
 impl Handle {
     /// Creates a communicator; blocks until all members have called this with their group rank and the same `id`, each in a
     /// thread that is bound to its GPU. `blocks` limits the thread blocks (CTAs) that it uses at a time.
-    pub(super) fn join(
-        id: Id,
-        (place, size): (usize, usize),
-        blocks: Option<usize>,
-    ) -> Result<Handle> {
+    pub(super) fn join(id: Id, (place, size): (usize, usize), blocks: Option<usize>) -> Result<Handle> {
         let functions = functions()?;
         let config = Config {
             size: size_of::<Config>(),
@@ -265,16 +229,9 @@ impl Handle {
                     (functions.ncclAllGather)(from, to, bytes(part), BYTE, comm, stream)
                 }
                 Operation::AllToAll { sends, receives } => {
-                    let sends = sends
-                        .iter()
-                        .map(|(to, tensor)| Operation::Send { tensor, to: *to });
-                    let receives = receives.iter().map(|(from, tensor)| Operation::Receive {
-                        tensor,
-                        from: *from,
-                    });
-                    return sends
-                        .chain(receives)
-                        .try_for_each(|one| self.queue(&one, on));
+                    let sends = sends.iter().map(|(to, tensor)| Operation::Send { tensor, to: *to });
+                    let receives = receives.iter().map(|(from, tensor)| Operation::Receive { tensor, from: *from });
+                    return sends.chain(receives).try_for_each(|one| self.queue(&one, on));
                 }
                 Operation::Send { tensor, to } => {
                     let (data, to) = (tensor.data_ptr(), to as c_int);
@@ -294,9 +251,7 @@ impl Handle {
         let functions = functions()?;
         let mut answer = 0;
         // SAFETY: as for `queue`; the call writes the number.
-        to_result(functions, unsafe {
-            (functions.ncclCommGetAsyncError)(self.0, &mut answer)
-        })?;
+        to_result(functions, unsafe { (functions.ncclCommGetAsyncError)(self.0, &mut answer) })?;
         to_result(functions, answer)
     }
 
@@ -327,9 +282,7 @@ fn data_type(kind: Kind) -> Result<c_int> {
         Kind::Double => 8,
         Kind::BFloat16 => 9,
         kind => {
-            return Err(CommError::new(format!(
-                "NCCL cannot reduce tensors of {kind:?}"
-            )));
+            return Err(CommError::new(format!("NCCL cannot reduce tensors of {kind:?}")));
         }
     })
 }

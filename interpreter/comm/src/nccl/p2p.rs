@@ -89,12 +89,7 @@ impl Link {
     }
 
     /// Waits for the next clear-to-send, and sends.
-    fn send(
-        &self,
-        end: &mut Option<Communicator>,
-        stream: &CudaStream,
-        request: &SendRequest,
-    ) -> Result<()> {
+    fn send(&self, end: &mut Option<Communicator>, stream: &CudaStream, request: &SendRequest) -> Result<()> {
         let ready = Tensor::zeros([1 + Id::NUMBERS as i64], (Kind::Int64, Device::Cpu));
         self.gloo.wait_ready(&ready, self.other)?;
         let mut numbers = [0; 1 + Id::NUMBERS];
@@ -103,9 +98,7 @@ impl Link {
         let sent = bytes(&request.tensor);
         if wanted != sent {
             let rank = self.rank();
-            let error = CommError::new(format!(
-                "rank {rank} expects {wanted} bytes but was sent {sent}"
-            ));
+            let error = CommError::new(format!("rank {rank} expects {wanted} bytes but was sent {sent}"));
             self.watchdog.fail(error.clone());
             return Err(error);
         }
@@ -114,10 +107,7 @@ impl Link {
             None => end.insert(self.join(Id(id), SENDER)?),
         };
         stream.wait(&request.ready)?;
-        let send = Operation::Send {
-            tensor: &request.tensor,
-            to: RECEIVER,
-        };
+        let send = Operation::Send { tensor: &request.tensor, to: RECEIVER };
         let queued = end.queue(send, stream);
         // The request keeps the tensor alive until the send completes or is aborted.
         stream.synchronize()?;
@@ -140,11 +130,7 @@ impl Link {
 
 impl Incoming {
     pub(super) fn open(link: Link) -> Result<Incoming> {
-        Ok(Incoming {
-            stream: link.watchdog.gpu().side_stream()?,
-            link,
-            end: OnceLock::new(),
-        })
+        Ok(Incoming { stream: link.watchdog.gpu().side_stream()?, link, end: OnceLock::new() })
     }
 
     /// Whether the communicator exists, which the first message creates.
@@ -207,11 +193,7 @@ impl Outgoing {
             drop(carrier);
             drop(done);
         });
-        Outgoing {
-            link,
-            put: Some(put),
-            empty,
-        }
+        Outgoing { link, put: Some(put), empty }
     }
 
     /// Starts sending a tensor once the current stream has finished writing it.
@@ -221,11 +203,7 @@ impl Outgoing {
         let tensor = tensor.detach();
         if let Some(put) = &self.put {
             // If the thread is gone, so is the other end of `taken`.
-            let _ = put.send(SendRequest {
-                tensor,
-                ready,
-                taken,
-            });
+            let _ = put.send(SendRequest { tensor, ready, taken });
         }
         let link = self.link.clone();
         Ok(Sending(Box::new(move || {

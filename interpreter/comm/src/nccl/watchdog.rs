@@ -55,10 +55,7 @@ impl Watchdog {
                 watched.poll();
             }
         });
-        Arc::new(Watchdog {
-            state,
-            _until: until,
-        })
+        Arc::new(Watchdog { state, _until: until })
     }
 
     pub(super) fn gpu(&self) -> &Gpu {
@@ -128,9 +125,7 @@ impl WatchdogState {
         if self.failure.get().is_some() {
             return;
         }
-        let polled = lock(&self.open)
-            .iter()
-            .try_for_each(|open| open.poll(self.timeout));
+        let polled = lock(&self.open).iter().try_for_each(|open| open.poll(self.timeout));
         if let Err(failure) = polled {
             self.fail(failure);
         }

@@ -15,12 +15,7 @@ use crate::read_error::ReadError;
 use crate::{Extent, Row, Sink, coerce};
 
 /// Feeds rows to `sink` until it is full, without parsing the rest. Returns whether the file was read to its end.
-pub(crate) fn read(
-    data: &Data,
-    path: &Path,
-    extent: Extent,
-    sink: &mut dyn Sink,
-) -> Result<bool, Box<ReadError>> {
+pub(crate) fn read(data: &Data, path: &Path, extent: Extent, sink: &mut dyn Sink) -> Result<bool, Box<ReadError>> {
     let unreadable = |e: std::io::Error| jsonl::not_opened(data, &e);
     let source = input::open(path).map_err(unreadable)?;
     let mut bytes = source.bytes.take(extent.bytes());
@@ -28,17 +23,9 @@ pub(crate) fn read(
     let begun = bytes.by_ref().take(SNIFFED_BYTES).read_to_end(&mut start);
     begun.map_err(unreadable)?;
     let dialect = Dialect::of(data, &start);
-    let text = Normalizer::new(
-        Cursor::new(start).chain(bytes),
-        dialect.separator,
-        dialect.spaced,
-        dialect.escaped,
-    );
-    let mut reader = ReaderBuilder::new()
-        .has_headers(false)
-        .flexible(true)
-        .delimiter(dialect.separator)
-        .from_reader(text);
+    let text = Normalizer::new(Cursor::new(start).chain(bytes), dialect.separator, dialect.spaced, dialect.escaped);
+    let mut reader =
+        ReaderBuilder::new().has_headers(false).flexible(true).delimiter(dialect.separator).from_reader(text);
     let (mut names, mut count, mut record) = (None, 0, StringRecord::new());
     let mut above = dialect.above;
     let complete = loop {
@@ -78,23 +65,13 @@ pub(crate) fn read(
         coerce::fit(data, &mut object, None);
         sink.take(Row::new(count, line, object), None);
     };
-    if count == 0 && !complete {
-        Err(jsonl::no_whole_row(data))
-    } else {
-        Ok(complete)
-    }
+    if count == 0 && !complete { Err(jsonl::no_whole_row(data)) } else { Ok(complete) }
 }
 
 /// The trimmed column names.
 fn header(data: &Data, record: &StringRecord) -> Result<Vec<String>, Box<ReadError>> {
     let declared = |name: &str| data.columns.iter().any(|c| c.source == name);
-    let names = record.iter().map(|name| {
-        if declared(name) {
-            name.into()
-        } else {
-            name.trim().into()
-        }
-    });
+    let names = record.iter().map(|name| if declared(name) { name.into() } else { name.trim().into() });
     let names: Vec<String> = names.collect();
     for column in &data.columns {
         let same = names.iter().filter(|name| **name == column.source).count();
@@ -122,10 +99,7 @@ fn object(data: &Data, dialect: &Dialect, names: &[String], cells: &[&str]) -> M
 
 fn uneven(data: &Data, line: usize, found: usize, named: usize) -> Box<ReadError> {
     let cells = number::count(found, "cell");
-    let message = format!(
-        "line {line} of `{}` has {cells}, and the header line has {named}",
-        data.path
-    );
+    let message = format!("line {line} of `{}` has {cells}, and the header line has {named}", data.path);
     let help = if found < named {
         "an empty cell still needs its comma, and a quoted cell needs its closing quote"
     } else {
@@ -139,11 +113,9 @@ fn failed(data: &Data, error: &csv::Error) -> Box<ReadError> {
     let line = error.position().map_or(1, csv::Position::line);
     match error.kind() {
         ErrorKind::Io(e) => jsonl::not_opened(data, e),
-        ErrorKind::Utf8 { .. } => ReadError::new(
-            data,
-            format!("line {line} of `{name}` is not UTF-8 text"),
-            jsonl::OTHER_ENCODING,
-        ),
+        ErrorKind::Utf8 { .. } => {
+            ReadError::new(data, format!("line {line} of `{name}` is not UTF-8 text"), jsonl::OTHER_ENCODING)
+        }
         _ => ReadError::new(
             data,
             format!("line {line} of `{name}` cannot be read: {error}"),

@@ -37,11 +37,7 @@ impl Dialect {
     pub(crate) fn of(data: &Data, start: &[u8]) -> Dialect {
         let escaped = escaped(start);
         let mut best = None;
-        let mut dialect = Dialect {
-            separator: b',',
-            escaped,
-            ..Dialect::default()
-        };
+        let mut dialect = Dialect { separator: b',', escaped, ..Dialect::default() };
         for separator in SEPARATORS {
             let records = records(start, separator, escaped);
             let Some((above, score)) = names(data, &records) else {
@@ -92,19 +88,14 @@ fn records(start: &[u8], separator: u8, escaped: bool) -> Vec<ByteRecord> {
 fn names(data: &Data, records: &[ByteRecord]) -> Option<(usize, (usize, usize))> {
     let full = |record: &ByteRecord| record.iter().filter(|c| !c.trim_ascii().is_empty()).count();
     let named = |record: &ByteRecord| {
-        let has = |source: &str| {
-            record
-                .iter()
-                .any(|cell| is_root(cell.trim_ascii(), source.as_bytes()))
-        };
+        let has = |source: &str| record.iter().any(|cell| is_root(cell.trim_ascii(), source.as_bytes()));
         data.columns.iter().filter(|c| has(&c.source)).count()
     };
     let mut best = (0, named(records.first()?));
     for (index, record) in records.iter().enumerate().skip(1) {
         // One declared name may occur in any row; rows above a header have a single cell.
-        let certain = |found: usize| {
-            found > 1 || full(record) > 1 && records[..index].iter().all(|above| full(above) <= 1)
-        };
+        let certain =
+            |found: usize| found > 1 || full(record) > 1 && records[..index].iter().all(|above| full(above) <= 1);
         let found = named(record);
         if found > best.1 && certain(found) {
             best = (index, found);
@@ -113,9 +104,7 @@ fn names(data: &Data, records: &[ByteRecord]) -> Option<(usize, (usize, usize))>
     match best {
         (_, 0) => {
             let widest = records.iter().map(full).max()?;
-            let index = records
-                .iter()
-                .position(|record| 2 * full(record) > widest)?;
+            let index = records.iter().position(|record| 2 * full(record) > widest)?;
             Some((index, (0, records[index].len())))
         }
         (index, found) => Some((index, (found, 0))),
@@ -149,7 +138,5 @@ fn numbered(records: &[ByteRecord]) -> bool {
     };
     let number = |row: &ByteRecord| str::from_utf8(row.get(0)?).ok()?.parse::<usize>().ok();
     let counts = |pair: &[ByteRecord]| matches!((number(&pair[0]), number(&pair[1])), (Some(a), Some(b)) if b == a + 1);
-    rows.len() > 1
-        && rows.iter().all(|row| row.len() == names.len() + 1)
-        && rows.windows(2).all(counts)
+    rows.len() > 1 && rows.iter().all(|row| row.len() == names.len() + 1) && rows.windows(2).all(counts)
 }

@@ -126,10 +126,7 @@ mod tests {
     #[test]
     fn a_quote_after_a_space_begins_a_cell() {
         let text = "a, \"b,  \"\"c\"\",  d\"\n  \"e\" , f \"g\"\n  ";
-        assert_eq!(
-            tight(text, false),
-            "a,\"b,  \"\"c\"\",  d\"\n\"e\" , f \"g\"\n  "
-        );
+        assert_eq!(tight(text, false), "a,\"b,  \"\"c\"\",  d\"\n\"e\" , f \"g\"\n  ");
         assert_eq!(tight(" a, b c,  d\r\n e", true), "a,b c,d\r\ne");
     }
 

@@ -31,9 +31,7 @@ pub(crate) fn open(path: &Path) -> Result<Input> {
     let mut file = File::open(path)?;
     let start = start(&mut file)?;
     file.rewind()?;
-    let packed = [GZIP, BZIP2, XZ, ZSTD, ZIP]
-        .into_iter()
-        .find(|magic| start.starts_with(magic));
+    let packed = [GZIP, BZIP2, XZ, ZSTD, ZIP].into_iter().find(|magic| start.starts_with(magic));
     let mut bytes: Box<dyn Read> = match packed {
         Some(GZIP) => Box::new(MultiGzDecoder::new(file)),
         Some(BZIP2) => Box::new(MultiBzDecoder::new(file)),
@@ -41,10 +39,7 @@ pub(crate) fn open(path: &Path) -> Result<Input> {
         Some(ZSTD) => Box::new(zstd::Decoder::new(file)?),
         Some(_) => archived(file)?,
         None if utf16(&start).is_none() => {
-            return Ok(Input {
-                bytes: Box::new(file),
-                plain: true,
-            });
+            return Ok(Input { bytes: Box::new(file), plain: true });
         }
         None => Box::new(file),
     };
@@ -54,11 +49,7 @@ pub(crate) fn open(path: &Path) -> Result<Input> {
     Ok(Input {
         bytes: match encoding {
             None => Box::new(bytes),
-            encoding => Box::new(
-                DecodeReaderBytesBuilder::new()
-                    .encoding(encoding)
-                    .build(bytes),
-            ),
+            encoding => Box::new(DecodeReaderBytesBuilder::new().encoding(encoding).build(bytes)),
         },
         plain: false,
     })
@@ -94,17 +85,11 @@ fn archived(file: File) -> Result<Box<dyn Read>> {
         [(index, _)] => index,
         [(_, first), (_, second), ..] => {
             let count = files.len();
-            return Err(unfit(format!(
-                "it is an archive of {count} files, such as `{first}` and `{second}`"
-            )));
+            return Err(unfit(format!("it is an archive of {count} files, such as `{first}` and `{second}`")));
         }
     };
     let packed = archive.by_index_raw(index)?;
-    let (at, size, method) = (
-        packed.data_start(),
-        packed.compressed_size(),
-        packed.compression(),
-    );
+    let (at, size, method) = (packed.data_start(), packed.compressed_size(), packed.compression());
     if packed.encrypted() {
         return Err(unfit("it is a password-protected archive".into()));
     }

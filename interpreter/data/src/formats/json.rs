@@ -39,9 +39,7 @@ pub(crate) fn has_lines(data: &Data, path: &Path) -> std::io::Result<bool> {
         Ok(_) if next_line(&mut file)?.is_some() => true,
         Ok(_) => matches!(layout(data, &first), Ok(Layout::Row) | Err(_)),
         // The object spans several lines, unless this line exceeds the limit.
-        Err(e) if e.is_eof() => {
-            data.format == DataFormat::Jsonl && first.len() as u64 + 2 > MAX_ROW_BYTES
-        }
+        Err(e) if e.is_eof() => data.format == DataFormat::Jsonl && first.len() as u64 + 2 > MAX_ROW_BYTES,
         // Another object follows on the line.
         Err(e) => first.as_bytes().get(e.column().saturating_sub(1)) != Some(&b'{'),
     })
@@ -50,12 +48,7 @@ pub(crate) fn has_lines(data: &Data, path: &Path) -> std::io::Result<bool> {
 /// The next non-blank line.
 fn next_line(file: &mut impl BufRead) -> std::io::Result<Option<String>> {
     let mut line = vec![];
-    while file
-        .by_ref()
-        .take(MAX_ROW_BYTES)
-        .read_until(b'\n', &mut line)?
-        > 0
-    {
+    while file.by_ref().take(MAX_ROW_BYTES).read_until(b'\n', &mut line)? > 0 {
         let text = String::from_utf8_lossy(&line);
         let text = text.trim_start_matches('\u{feff}').trim();
         if !text.is_empty() {
@@ -68,12 +61,7 @@ fn next_line(file: &mut impl BufRead) -> std::io::Result<Option<String>> {
 
 /// Feeds rows to `sink` until it is full, without parsing the rest. Returns whether the file was read to its end. The text is held
 /// in memory meanwhile.
-pub(crate) fn read(
-    data: &Data,
-    path: &Path,
-    extent: Extent,
-    sink: &mut dyn Sink,
-) -> Result<bool, Box<ReadError>> {
+pub(crate) fn read(data: &Data, path: &Path, extent: Extent, sink: &mut dyn Sink) -> Result<bool, Box<ReadError>> {
     let mut bytes = vec![];
     let source = input::open(path);
     let read = source.and_then(|s| s.bytes.take(extent.bytes()).read_to_end(&mut bytes));
@@ -96,11 +84,7 @@ pub(crate) fn read(
     if first.is_none() && !truncated {
         return Ok(true);
     }
-    let mut table = RowReader {
-        data,
-        sink,
-        count: 0,
-    };
+    let mut table = RowReader { data, sink, count: 0 };
     let done = match first {
         Some('{') => table.objects(&text),
         Some('[') => table.list(&text, 0, &text),
@@ -172,10 +156,7 @@ impl RowReader<'_> {
     fn list(&mut self, list: &str, at: usize, whole: &str) -> Result<(), Stop> {
         let mut rows = Entries::of(list);
         while let Some(row) = rows.next() {
-            let row = row.map_err(|broken| SyntaxError {
-                at: at + broken.at,
-                ..broken
-            });
+            let row = row.map_err(|broken| SyntaxError { at: at + broken.at, ..broken });
             let (_, row) = row?;
             self.row(row, at + rows.end() - row.len())?;
         }
@@ -266,11 +247,7 @@ fn layout<'a>(data: &Data, text: &'a str) -> Result<Layout<'a>, SyntaxError> {
     }
     let named = |fields: &IndexMap<String, &str>| {
         let mut sources = data.columns.iter().map(|c| c.source.as_str());
-        sources.any(|source| {
-            fields
-                .keys()
-                .any(|name| path::below(source, name).is_some())
-        })
+        sources.any(|source| fields.keys().any(|name| path::below(source, name).is_some()))
     };
     if named(&fields) {
         return Ok(Layout::Row);
@@ -291,11 +268,7 @@ fn layout<'a>(data: &Data, text: &'a str) -> Result<Layout<'a>, SyntaxError> {
             let cells = cells.into_iter().map(|(_, cell)| cell);
             Ok(joined(names.iter().map(String::as_str).zip(cells)))
         };
-        return Ok(Layout::Rows(
-            Entries::of(rows)
-                .map(cells)
-                .collect::<Result<_, SyntaxError>>()?,
-        ));
+        return Ok(Layout::Rows(Entries::of(rows).map(cells).collect::<Result<_, SyntaxError>>()?));
     }
     let lists: Vec<_> = fields.iter().filter(|(_, f)| begins(f, "[{")).collect();
     Ok(match lists[..] {
@@ -314,10 +287,7 @@ fn columns(fields: &IndexMap<String, &str>) -> Result<Vec<String>, SyntaxError> 
             rows.entry(key).or_default().push((name, cell));
         }
     }
-    Ok(rows
-        .into_values()
-        .map(|row| joined(row.into_iter()))
-        .collect())
+    Ok(rows.into_values().map(|row| joined(row.into_iter())).collect())
 }
 
 /// The JSON text of a row.
@@ -337,17 +307,9 @@ fn malformed(data: &Data, text: &str, broken: &SyntaxError) -> Box<ReadError> {
     let (at, reason) = (broken.at.min(text.len()), &broken.reason);
     let (line, start) = last_line(&text.as_bytes()[..at]);
     let end = text[start..].find('\n').map_or(text.len(), |i| start + i);
-    let message = format!(
-        "line {line} of `{}` is not JSON: {reason} at column {}",
-        data.path,
-        at - start + 1
-    );
+    let message = format!("line {line} of `{}` is not JSON: {reason} at column {}", data.path, at - start + 1);
     let rest = text.get(at..).unwrap_or_default().trim_start();
     let help = json_hint(reason, rest).unwrap_or("a data set is a list of objects: [{…}, {…}]");
-    let excerpt = Excerpt::new(
-        &FilePrefix::of(&text[..start]),
-        &text[start..end],
-        at - start,
-    );
+    let excerpt = Excerpt::new(&FilePrefix::of(&text[..start]), &text[start..end], at - start);
     ReadError::at(data, message, help, excerpt)
 }

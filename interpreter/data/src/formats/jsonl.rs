@@ -12,12 +12,10 @@ use crate::read_error::{Excerpt, FilePrefix, ReadError, json_hint};
 use crate::{MAX_ROW_BYTES, Row, Sink, describe};
 
 const BOM: &[u8] = "\u{feff}".as_bytes();
-const EXAMPLE: &str =
-    "one JSON object per line, such as {\"question\": \"2 + 3 =\", \"answer\": \"5\"}";
+const EXAMPLE: &str = "one JSON object per line, such as {\"question\": \"2 + 3 =\", \"answer\": \"5\"}";
 
 /// Help text for a file in an unknown encoding.
-pub(crate) const OTHER_ENCODING: &str =
-    "save it as UTF-8; `iconv -f WINDOWS-1252 -t UTF-8` converts most older files";
+pub(crate) const OTHER_ENCODING: &str = "save it as UTF-8; `iconv -f WINDOWS-1252 -t UTF-8` converts most older files";
 
 /// Feeds rows to `sink` until it is full. Returns whether the file was read to its end.
 pub(crate) fn read(data: &Data, path: &Path, sink: &mut dyn Sink) -> Result<bool, Box<ReadError>> {
@@ -53,10 +51,7 @@ pub(crate) fn read(data: &Data, path: &Path, sink: &mut dyn Sink) -> Result<bool
                 Err(error) => return Err(malformed(data, number, &before, line, &error)),
             };
             count += 1;
-            sink.take(
-                Row::new(count, Some(number), object),
-                plain.then_some((start, line)),
-            );
+            sink.take(Row::new(count, Some(number), object), plain.then_some((start, line)));
         }
         before.push(line);
     }
@@ -100,47 +95,24 @@ pub(crate) fn not_opened(data: &Data, error: &std::io::Error) -> Box<ReadError> 
 /// D300 for invalid UTF-8; `rest` starts with the invalid byte.
 pub(crate) fn not_utf8(data: &Data, line: usize, rest: &[u8], column: usize) -> Box<ReadError> {
     let byte = rest.first().copied().unwrap_or_default();
-    let message = format!(
-        "line {line} of `{}` is not UTF-8 text (byte {byte:#04x} at column {})",
-        data.path,
-        column + 1
-    );
+    let message =
+        format!("line {line} of `{}` is not UTF-8 text (byte {byte:#04x} at column {})", data.path, column + 1);
     // The extension may name another format.
-    let format =
-        DataFormat::of_path(&data.path).filter(|f| *f != data.format && *f != DataFormat::Jsonl);
+    let format = DataFormat::of_path(&data.path).filter(|f| *f != data.format && *f != DataFormat::Jsonl);
     let help = format.map(|format| format!("`{format}(\"{}\")` reads it", data.path));
     ReadError::new(data, message, help.unwrap_or(OTHER_ENCODING.into()))
 }
 
-fn not_an_object(
-    data: &Data,
-    number: usize,
-    before: &FilePrefix,
-    line: &str,
-    found: &Json,
-) -> Box<ReadError> {
-    let message = format!(
-        "line {number} of `{}` is {}, not a JSON object",
-        data.path,
-        describe(found)
-    );
+fn not_an_object(data: &Data, number: usize, before: &FilePrefix, line: &str, found: &Json) -> Box<ReadError> {
+    let message = format!("line {number} of `{}` is {}, not a JSON object", data.path, describe(found));
     ReadError::at(data, message, EXAMPLE, Excerpt::new(before, line, 0))
 }
 
-fn malformed(
-    data: &Data,
-    number: usize,
-    before: &FilePrefix,
-    line: &str,
-    error: &serde_json::Error,
-) -> Box<ReadError> {
+fn malformed(data: &Data, number: usize, before: &FilePrefix, line: &str, error: &serde_json::Error) -> Box<ReadError> {
     // serde_json counts lines within the row; the message needs the file's line.
     let reason = SyntaxError::of(error, line, 0).reason;
-    let message = format!(
-        "line {number} of `{}` is not a JSON object: {reason} at column {}",
-        data.path,
-        error.column()
-    );
+    let message =
+        format!("line {number} of `{}` is not a JSON object: {reason} at column {}", data.path, error.column());
     let at = error.column().saturating_sub(1);
     let rest = line.get(at..).unwrap_or_default();
     let help = json_hint(&reason, rest.trim_start()).unwrap_or(EXAMPLE);

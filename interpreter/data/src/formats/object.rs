@@ -15,9 +15,7 @@ pub(crate) fn read(data: &Data, text: &str) -> serde_json::Result<Json> {
     // Big integers are kept exact if Python may get the row's values.
     let is_exact = data.has_python_reward || data.columns.iter().any(|c| c.elem.is_json());
     let parse = |text: &str| -> serde_json::Result<Json> {
-        let wrapped = is_exact
-            .then(|| big_integers::wrap(text))
-            .filter(|wrapped| wrapped != text);
+        let wrapped = is_exact.then(|| big_integers::wrap(text)).filter(|wrapped| wrapped != text);
         // Errors refer to the original text.
         let exact = wrapped.and_then(|wrapped| serde_json::from_str(&wrapped).ok());
         exact.map_or_else(|| serde_json::from_str(text), Ok)
@@ -39,8 +37,7 @@ pub(crate) fn read(data: &Data, text: &str) -> serde_json::Result<Json> {
 /// a space before it.
 pub(crate) fn without_non_finite(text: &str) -> Cow<'_, str> {
     /// Strings are matched too, so that their contents stay unchanged.
-    static WORDS: LazyLock<Regex> =
-        LazyLock::new(|| pattern(r#"(?s)"(?:[^"\\]|\\.)*"| ?\bNaN\b|-?\bInfinity\b"#));
+    static WORDS: LazyLock<Regex> = LazyLock::new(|| pattern(r#"(?s)"(?:[^"\\]|\\.)*"| ?\bNaN\b|-?\bInfinity\b"#));
     if !text.contains("NaN") && !text.contains("Infinity") {
         return Cow::Borrowed(text);
     }
@@ -66,14 +63,8 @@ mod tests {
         let text = r#"{"a": NaN, "b": -Infinity, "c": "NaN \" Infinity", "d": [NaN]}"#;
         let plain = without_non_finite(text);
         let row: Json = serde_json::from_str(&plain).expect("JSON without words");
-        assert_eq!(
-            row,
-            serde_json::json!({"a": null, "b": null, "c": "NaN \" Infinity", "d": [null]})
-        );
+        assert_eq!(row, serde_json::json!({"a": null, "b": null, "c": "NaN \" Infinity", "d": [null]}));
         assert_eq!(text.find("\"c\""), plain.find("\"c\""));
-        assert!(matches!(
-            without_non_finite(r#"{"a": "NaN"}"#),
-            Cow::Borrowed(_)
-        ));
+        assert!(matches!(without_non_finite(r#"{"a": "NaN"}"#), Cow::Borrowed(_)));
     }
 }

@@ -25,11 +25,7 @@ const HELP: &str = "`pyarrow.parquet.read_table(path)` checks whether the file i
 pub const DECODER: &str = "parquet";
 
 /// Feeds rows to `sink` until it is full. Returns whether the file was read to its end.
-pub(crate) fn read(
-    data: &Data,
-    path: &Path,
-    sink: &mut (dyn Sink + Send),
-) -> Result<bool, Box<ReadError>> {
+pub(crate) fn read(data: &Data, path: &Path, sink: &mut (dyn Sink + Send)) -> Result<bool, Box<ReadError>> {
     let decode = || catch_unwind(AssertUnwindSafe(|| decode(data, path, sink)));
     let decoded = std::thread::scope(|scope| {
         let thread = std::thread::Builder::new().name(DECODER.into());
@@ -58,11 +54,7 @@ fn decode(data: &Data, path: &Path, sink: &mut dyn Sink) -> Result<bool, Box<Rea
     let there = |path: &&str| reaches(fields, path);
     let (there, lacking): (Vec<&str>, Vec<&str>) = paths.into_iter().partition(there);
     // The file's column names, for the message about a missing column.
-    let names = if lacking.is_empty() {
-        Map::new()
-    } else {
-        outline(fields)
-    };
+    let names = if lacking.is_empty() { Map::new() } else { outline(fields) };
     let encoded = json_fields(data, reader.metadata().file_metadata().schema_descr());
     let mut count = 0;
     let mut take = |mut cells: Map<String, Json>| {
@@ -90,10 +82,7 @@ fn decode(data: &Data, path: &Path, sink: &mut dyn Sink) -> Result<bool, Box<Rea
     let projection = projection.build().map_err(|e| failed(data, &e))?;
     let mut rows = RowIter::from_file(Some(projection), &reader).map_err(|e| failed(data, &e))?;
     while let Some(row) = rows.next() {
-        let cells = row
-            .map_err(|e| failed(data, &e))?
-            .into_columns()
-            .into_iter();
+        let cells = row.map_err(|e| failed(data, &e))?.into_columns().into_iter();
         if take(cells.map(|(name, cell)| (name, json(&cell))).collect()) {
             return Ok(rows.next().is_none());
         }
@@ -107,10 +96,7 @@ fn json_fields(data: &Data, schema: &SchemaDescriptor) -> Vec<Vec<String>> {
         let mut columns = data.columns.iter();
         columns.any(|c| c.source == path && matches!(c.elem, Elem::Text | Elem::TextList))
     };
-    let leaves = schema
-        .columns()
-        .iter()
-        .filter(|leaf| leaf.converted_type() == ConvertedType::JSON);
+    let leaves = schema.columns().iter().filter(|leaf| leaf.converted_type() == ConvertedType::JSON);
     let paths = leaves.map(|leaf| leaf.path().parts().to_vec());
     paths.filter(|path| !is_text(&path.join("."))).collect()
 }
@@ -140,9 +126,7 @@ fn decode_json(cell: &mut Json, path: &[String]) {
 fn needed(fields: &[TypePtr], paths: &[&str]) -> Result<Vec<TypePtr>, ParquetError> {
     let mut needed = vec![];
     for field in fields {
-        let below = paths
-            .iter()
-            .filter_map(|path| path::below(path, field.name()));
+        let below = paths.iter().filter_map(|path| path::below(path, field.name()));
         let below: Vec<&str> = below.collect();
         if below.is_empty() {
             continue;
@@ -164,34 +148,24 @@ fn needed(fields: &[TypePtr], paths: &[&str]) -> Result<Vec<TypePtr>, ParquetErr
 
 /// Whether a path may lead to a field. The schema knows neither the lengths of lists nor the contents of strings.
 fn reaches(fields: &[TypePtr], path: &str) -> bool {
-    fields
-        .iter()
-        .any(|field| match path::below(path, field.name()) {
-            None => false,
-            Some("") => true,
-            Some(rest) => !is_struct(field) || reaches(field.get_fields(), rest),
-        })
+    fields.iter().any(|field| match path::below(path, field.name()) {
+        None => false,
+        Some("") => true,
+        Some(rest) => !is_struct(field) || reaches(field.get_fields(), rest),
+    })
 }
 
 fn is_struct(field: &TypePtr) -> bool {
     let info = field.get_basic_info();
-    field.is_group()
-        && info.converted_type() == ConvertedType::NONE
-        && info.repetition() != Repetition::REPEATED
+    field.is_group() && info.converted_type() == ConvertedType::NONE && info.repetition() != Repetition::REPEATED
 }
 
 /// An object with the schema's nested field names and null values.
 fn outline(fields: &[TypePtr]) -> Map<String, Json> {
     let cell = |field: &TypePtr| {
-        if is_struct(field) {
-            Json::Object(outline(field.get_fields()))
-        } else {
-            Json::Null
-        }
+        if is_struct(field) { Json::Object(outline(field.get_fields())) } else { Json::Null }
     };
-    let cells = fields
-        .iter()
-        .map(|field| (field.name().to_string(), cell(field)));
+    let cells = fields.iter().map(|field| (field.name().to_string(), cell(field)));
     cells.collect()
 }
 
@@ -199,10 +173,7 @@ fn failed(data: &Data, error: &ParquetError) -> Box<ReadError> {
     let problem = error.to_string();
     let problem = problem.rsplit("Parquet error: ").next().unwrap_or(&problem);
     let problem = problem.lines().next().unwrap_or_default();
-    let message = format!(
-        "`{}` is not a parquet file that can be read: {problem}",
-        data.path
-    );
+    let message = format!("`{}` is not a parquet file that can be read: {problem}", data.path);
     ReadError::new(data, message, HELP)
 }
 

@@ -12,10 +12,7 @@ pub(crate) fn read(data: &Data, sink: &mut dyn Sink) -> bool {
         if sink.full() {
             return false;
         }
-        let cells = data
-            .columns
-            .iter()
-            .map(|c| (c.source.clone(), number.into()));
+        let cells = data.columns.iter().map(|c| (c.source.clone(), number.into()));
         sink.take(Row::new(index + 1, None, cells.collect()), None);
     }
     true

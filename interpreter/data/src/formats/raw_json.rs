@@ -16,19 +16,13 @@ pub(crate) struct SyntaxError {
 
 impl SyntaxError {
     fn new(at: usize, reason: &str) -> SyntaxError {
-        SyntaxError {
-            at,
-            reason: reason.into(),
-            ends: false,
-        }
+        SyntaxError { at, reason: reason.into(), ends: false }
     }
 
     /// Converts a parser error in a text that starts at byte `from`.
     pub(crate) fn of(error: &serde_json::Error, text: &str, from: usize) -> SyntaxError {
         let reason = error.to_string();
-        let lines = text
-            .split_inclusive('\n')
-            .take(error.line().saturating_sub(1));
+        let lines = text.split_inclusive('\n').take(error.line().saturating_sub(1));
         let at = lines.map(str::len).sum::<usize>() + error.column().saturating_sub(1);
         SyntaxError {
             at: from + at.min(text.len()),
@@ -50,12 +44,7 @@ pub(crate) struct Entries<'a> {
 impl<'a> Entries<'a> {
     /// Iterates over a text that starts with a bracket.
     pub(crate) fn of(text: &'a str) -> Entries<'a> {
-        let mut parts = Entries {
-            text,
-            at: 0,
-            count: 0,
-            close: None,
-        };
+        let mut parts = Entries { text, at: 0, count: 0, close: None };
         parts.close = match parts.peek() {
             Some(b'[') => Some(b']'),
             Some(b'{') => Some(b'}'),
@@ -99,8 +88,7 @@ impl<'a> Entries<'a> {
         let mut name = self.count.to_string();
         if close == b'}' {
             let (at, key) = (self.at, self.value()?);
-            name = serde_json::from_str(key)
-                .map_err(|_| SyntaxError::new(at, "key must be a string"))?;
+            name = serde_json::from_str(key).map_err(|_| SyntaxError::new(at, "key must be a string"))?;
             if self.peek().is_some_and(|byte| byte != b':') {
                 return Err(SyntaxError::new(self.at, "expected `:`"));
             }
@@ -140,10 +128,7 @@ pub(crate) fn value(text: &str, from: usize) -> Result<(&str, usize), SyntaxErro
             Ok((rest[..end].trim(), from + end))
         }
         Some(Err(error)) => Err(SyntaxError::of(&error, rest, from)),
-        None => Err(SyntaxError {
-            ends: true,
-            ..SyntaxError::new(text.len(), "EOF while parsing a value")
-        }),
+        None => Err(SyntaxError { ends: true, ..SyntaxError::new(text.len(), "EOF while parsing a value") }),
     }
 }
 
@@ -172,9 +157,7 @@ pub(crate) fn find(text: &str, path: &str) -> Option<Json> {
 fn spelled(text: &str) -> Option<Json> {
     match text.as_bytes().first()? {
         b'-' | b'0'..=b'9' => Some(Json::String(text.into())),
-        b'[' => Entries::of(text)
-            .map(|part| spelled(part.ok()?.1))
-            .collect(),
+        b'[' => Entries::of(text).map(|part| spelled(part.ok()?.1)).collect(),
         _ => serde_json::from_str(text).ok(),
     }
 }
@@ -186,11 +169,7 @@ mod tests {
     #[test]
     fn a_number_is_as_it_is_written() {
         let text = r#"{"a.b": 1.50, "a": {"b": 7, "c": ["x", 1e3]}, "t": "{\"n\": 12345678901234567890123}"}"#;
-        for (path, expected) in [
-            ("a.b", "1.50"),
-            ("a.c.1", "1e3"),
-            ("t.n", "12345678901234567890123"),
-        ] {
+        for (path, expected) in [("a.b", "1.50"), ("a.c.1", "1e3"), ("t.n", "12345678901234567890123")] {
             assert_eq!(find(text, path), Some(expected.into()), "{path}");
         }
         for path in ["a.c.2", "a.d", "t.m", "a.c.x", "b"] {
@@ -209,10 +188,7 @@ mod tests {
             (r#"[{"a": }]"#, 0, 7, "expected value"),
         ] {
             let mut parts = Entries::of(text);
-            assert_eq!(
-                parts.by_ref().take(count).filter(Result::is_ok).count(),
-                count
-            );
+            assert_eq!(parts.by_ref().take(count).filter(Result::is_ok).count(), count);
             let broken = parts.next().expect("an error").expect_err("no part");
             assert_eq!((broken.at, broken.reason.as_str()), (at, reason), "{text}");
             assert!(parts.next().is_none());

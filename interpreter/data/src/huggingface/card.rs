@@ -20,16 +20,10 @@ pub(crate) struct Configuration {
 /// The declared configurations in order, possibly none. `text` reads a file of [`CARDS`].
 ///
 /// The error names the file and the problem.
-pub(crate) fn configurations(
-    text: &dyn Fn(&str) -> Option<String>,
-) -> Result<Vec<Configuration>, String> {
+pub(crate) fn configurations(text: &dyn Fn(&str) -> Option<String>) -> Result<Vec<Configuration>, String> {
     for name in CARDS.into_iter().rev() {
         let Some(text) = text(name) else { continue };
-        let yaml = if name.ends_with(".md") {
-            head(&text)
-        } else {
-            Some(text.as_str())
-        };
+        let yaml = if name.ends_with(".md") { head(&text) } else { Some(text.as_str()) };
         // Other metadata is not parsed, so errors in it do not matter.
         let Some(yaml) = yaml.filter(|yaml| yaml.lines().any(|l| l.starts_with("configs"))) else {
             continue;
@@ -80,19 +74,15 @@ fn described(document: &Yaml) -> Option<String> {
 fn configuration(yaml: &Yaml) -> Result<Configuration, String> {
     let name = yaml.get("config_name").and_then(text);
     let name = name.ok_or("an item of `configs` has no `config_name`")?;
-    let wrong = || {
-        format!(
-            "`data_files` of `{name}` is neither a path, a list of paths, nor a list of `split` and `path`"
-        )
-    };
+    let wrong =
+        || format!("`data_files` of `{name}` is neither a path, a list of paths, nor a list of `split` and `path`");
     let splits = match yaml.get("data_files") {
         None => None,
         Some(files) => Some(splits(files).ok_or_else(wrong)?),
     };
     let default = yaml.get("default").and_then(text);
     Ok(Configuration {
-        default: name == "default"
-            || default.is_some_and(|d| matches!(&*d.to_lowercase(), "true" | "yes" | "on")),
+        default: name == "default" || default.is_some_and(|d| matches!(&*d.to_lowercase(), "true" | "yes" | "on")),
         folder: yaml.get("data_dir").and_then(text),
         splits,
         name,

@@ -39,8 +39,7 @@ pub(crate) fn choose<'n>(
         return Err((format!("`{id}` has no file with rows"), help));
     }
     let wrong = |what: String| {
-        let help =
-            "`configs` in its YAML header assigns files to splits; without it, the file names do";
+        let help = "`configs` in its YAML header assigns files to splits; without it, the file names do";
         (format!("`{id}` cannot be read: {what}"), help.into())
     };
     let declared = card::configurations(text).map_err(wrong)?;
@@ -61,33 +60,19 @@ pub(crate) fn choose<'n>(
     let Some(named) = chosen.and_then(|c| c.splits.as_ref()) else {
         let paths: Vec<&str> = files.iter().map(|f| f.inner).collect();
         let splits = splits::by_names(&paths);
-        return Ok(ConfigFiles {
-            files,
-            splits,
-            declared: false,
-        });
+        return Ok(ConfigFiles { files, splits, declared: false });
     };
     let split = |(name, paths): &(String, Vec<String>)| {
         let patterns = paths.iter().map(|path| Pattern::new(path));
         let patterns = patterns.collect::<Result<_, _>>()?;
-        Ok(Split {
-            name: name.clone(),
-            patterns,
-        })
+        Ok(Split { name: name.clone(), patterns })
     };
     let splits = named.iter().map(split).collect::<Result<_, _>>();
-    Ok(ConfigFiles {
-        files,
-        splits: splits.map_err(wrong)?,
-        declared: true,
-    })
+    Ok(ConfigFiles { files, splits: splits.map_err(wrong)?, declared: true })
 }
 
 /// The only configuration, or the default one.
-fn default_config<'c>(
-    id: &str,
-    declared: &'c [Configuration],
-) -> Result<Option<&'c Configuration>, SelectError> {
+fn default_config<'c>(id: &str, declared: &'c [Configuration]) -> Result<Option<&'c Configuration>, SelectError> {
     let defaults = Vec::from_iter(declared.iter().filter(|c| c.default));
     match (declared, &defaults[..]) {
         ([], _) => Ok(None),
@@ -146,8 +131,7 @@ impl<'n> File<'n> {
 
     /// Makes another path of the dataset relative to the same folder.
     pub fn inner_of<'p>(&self, path: &'p str) -> &'p str {
-        path.get(self.path.len() - self.inner.len()..)
-            .unwrap_or(path)
+        path.get(self.path.len() - self.inner.len()..).unwrap_or(path)
     }
 }
 
@@ -163,10 +147,7 @@ impl ConfigFiles<'_> {
             return called("train").or(only).ok_or_else(|| {
                 let first = names.first().unwrap_or(&"train");
                 (
-                    format!(
-                        "`{id}` has the splits {}, and none was chosen",
-                        quoted(&names)
-                    ),
+                    format!("`{id}` has the splits {}, and none was chosen", quoted(&names)),
                     format!("as in `hf(\"{id}\", split: \"{first}\")`"),
                 )
             });
@@ -175,10 +156,7 @@ impl ConfigFiles<'_> {
         let shards = || splits::of_shards(asked, &paths).filter(|_| !self.declared);
         let keyword = || {
             let wanted = splits::of_keyword(asked)?;
-            let mut same = self
-                .splits
-                .iter()
-                .filter(|s| splits::of_keyword(&s.name) == Some(wanted));
+            let mut same = self.splits.iter().filter(|s| splits::of_keyword(&s.name) == Some(wanted));
             same.next().filter(|_| same.next().is_none()).cloned()
         };
         let found = called(asked).or_else(shards).or_else(keyword);
@@ -201,11 +179,7 @@ impl ConfigFiles<'_> {
 /// Lists names as `` `a`, `b` ``, abbreviating a long list.
 fn quoted(names: &BTreeSet<&str>) -> String {
     const MAX_SHOWN: usize = 12;
-    let shown: Vec<String> = names
-        .iter()
-        .take(MAX_SHOWN)
-        .map(|name| format!("`{name}`"))
-        .collect();
+    let shown: Vec<String> = names.iter().take(MAX_SHOWN).map(|name| format!("`{name}`")).collect();
     match names.len().saturating_sub(MAX_SHOWN) {
         0 => shown.join(", "),
         more => format!("{} and {more} more", shown.join(", ")),

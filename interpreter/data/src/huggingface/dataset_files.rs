@@ -41,11 +41,7 @@ pub(crate) type SelectError = (String, String);
 ///
 /// D300 if the split does not exist or is ambiguous, or if a file is missing that the card or a shard name such as `-of-00003`
 /// implies.
-pub fn select(
-    data: &Data,
-    names: &[String],
-    text: &dyn Fn(&str) -> Option<String>,
-) -> Result<Vec<String>> {
+pub fn select(data: &Data, names: &[String], text: &dyn Fn(&str) -> Option<String>) -> Result<Vec<String>> {
     files(data, names, text).map_err(|(message, help)| crate::data_error(data, message, help))
 }
 
@@ -55,11 +51,8 @@ fn files(
     text: &dyn Fn(&str) -> Option<String>,
 ) -> std::result::Result<Vec<String>, SelectError> {
     let id = &data.path;
-    let mut files: Vec<File> = names
-        .iter()
-        .filter(|name| extensions(name).next().is_some())
-        .map(|name| File::new(name))
-        .collect();
+    let mut files: Vec<File> =
+        names.iter().filter(|name| extensions(name).next().is_some()).map(|name| File::new(name)).collect();
     files.sort_by_key(|file| file.path);
     let set = configuration::choose(data, files, text)?;
     let split = set.split(data)?;
@@ -85,16 +78,9 @@ fn one_format<'n>(id: &str, files: &[File<'n>]) -> std::result::Result<Vec<File<
     let about = |f: &File| METADATA_FILES.contains(&f.path.rsplit('/').next().unwrap_or_default());
     let own = !files.iter().all(about);
     let counted = || files.iter().filter(|f| !own || !about(f));
-    let count = |ending: &str| {
-        counted()
-            .filter(|f| extensions(f.path).any(|e| e == ending))
-            .count()
-    };
+    let count = |ending: &str| counted().filter(|f| extensions(f.path).any(|e| e == ending)).count();
     // `max_by_key` keeps the last maximum, which is the table's first.
-    let most = EXTENSIONS
-        .iter()
-        .rev()
-        .max_by_key(|(ending, _)| count(ending));
+    let most = EXTENSIONS.iter().rev().max_by_key(|(ending, _)| count(ending));
     let format = most.map_or("", |(_, format)| format);
     let of_format = |f: &&File| extensions(f.path).any(|e| kind(e) == Some(format));
     match format {
@@ -111,12 +97,7 @@ fn one_format<'n>(id: &str, files: &[File<'n>]) -> std::result::Result<Vec<File<
 }
 
 /// Rejects a split with a missing file. `named` are its files, `read` the subset that is read.
-fn whole(
-    id: &str,
-    split: &Split,
-    named: &[File],
-    read: &[File],
-) -> std::result::Result<(), SelectError> {
+fn whole(id: &str, split: &Split, named: &[File], read: &[File]) -> std::result::Result<(), SelectError> {
     let exact = split.patterns.iter().filter(|p| p.is_exact());
     let exact = exact.filter(|p| !named.iter().any(|f| p.matches(f.inner)));
     let mut missing: Vec<String> = exact.map(|p| p.text().to_string()).collect();
@@ -148,8 +129,7 @@ fn whole(
     };
     Err((
         format!("`{id}` is missing files of the split `{name}`: {declared}"),
-        "its card or the names of its other files refer to them: download or copy the data set again"
-            .into(),
+        "its card or the names of its other files refer to them: download or copy the data set again".into(),
     ))
 }
 
@@ -166,12 +146,7 @@ pub(crate) fn format(path: &str) -> DataFormat {
 fn extensions(path: &str) -> impl Iterator<Item = &'static str> {
     let name = path.rsplit('/').next().unwrap_or_default();
     let parts = name.split('.').skip(1);
-    parts.filter_map(|part| {
-        EXTENSIONS
-            .iter()
-            .map(|(e, _)| *e)
-            .find(|e| part.eq_ignore_ascii_case(e))
-    })
+    parts.filter_map(|part| EXTENSIONS.iter().map(|(e, _)| *e).find(|e| part.eq_ignore_ascii_case(e)))
 }
 
 fn kind(ending: &str) -> Option<&'static str> {

@@ -3,20 +3,11 @@
 use glob::MatchOptions;
 
 /// Metadata files, which only match a pattern that names them.
-const METADATA_FILES: [&str; 6] = [
-    "README.md",
-    "config.json",
-    "dataset_info.json",
-    "dataset_infos.json",
-    "dummy_data.zip",
-    "dataset_dict.json",
-];
+const METADATA_FILES: [&str; 6] =
+    ["README.md", "config.json", "dataset_info.json", "dataset_infos.json", "dummy_data.zip", "dataset_dict.json"];
 
-const OPTIONS: MatchOptions = MatchOptions {
-    case_sensitive: true,
-    require_literal_separator: true,
-    require_literal_leading_dot: false,
-};
+const OPTIONS: MatchOptions =
+    MatchOptions { case_sensitive: true, require_literal_separator: true, require_literal_leading_dot: false };
 
 /// A glob: `*` matches within a folder, `**` any number of folders.
 #[derive(Clone, Debug)]
@@ -27,9 +18,7 @@ impl Pattern {
     pub fn new(text: &str) -> Result<Pattern, String> {
         let bare = text.trim_start_matches("./");
         let pattern = glob::Pattern::new(bare);
-        pattern
-            .map(Pattern)
-            .map_err(|e| format!("`{text}` is not a valid path pattern: {}", e.msg))
+        pattern.map(Pattern).map_err(|e| format!("`{text}` is not a valid path pattern: {}", e.msg))
     }
 
     /// The pattern's source.

@@ -20,12 +20,8 @@ const KEYWORDS: [(&str, &[&str]); 3] = [
     ("test", &["test", "testing", "eval", "evaluation"]),
 ];
 
-const IN_FOLDERS: [&str; 4] = [
-    "**/WORD/**",
-    "**/WORD[-._ 0-9]*/**",
-    "**/*[-._ 0-9]WORD/**",
-    "**/*[-._ 0-9]WORD[-._ 0-9]*/**",
-];
+const IN_FOLDERS: [&str; 4] =
+    ["**/WORD/**", "**/WORD[-._ 0-9]*/**", "**/*[-._ 0-9]WORD/**", "**/*[-._ 0-9]WORD[-._ 0-9]*/**"];
 
 const IN_NAMES: [&str; 2] = ["**/WORD[-._ 0-9]*", "**/*[-._ 0-9]WORD[-._ 0-9]*"];
 
@@ -56,9 +52,7 @@ pub(crate) fn by_names(paths: &[&str]) -> Vec<Split> {
     let there = |split: &Split| worded.iter().any(|path| split.has(path));
     for forms in [&IN_FOLDERS[..], &IN_NAMES] {
         let splits = KEYWORDS.iter().map(|(name, words)| {
-            let forms = words
-                .iter()
-                .flat_map(|word| forms.iter().map(move |f| (f, word)));
+            let forms = words.iter().flat_map(|word| forms.iter().map(move |f| (f, word)));
             split(name, forms.map(|(form, word)| form.replace("WORD", word)))
         });
         let splits: Vec<Split> = splits.filter(there).collect();
@@ -71,26 +65,18 @@ pub(crate) fn by_names(paths: &[&str]) -> Vec<Split> {
 
 fn sharded(paths: &[&str]) -> Vec<Split> {
     let inside = paths.iter().filter_map(|path| path.strip_prefix("data/"));
-    let shards = inside
-        .filter(|name| !name.contains('/'))
-        .filter_map(Shard::of);
+    let shards = inside.filter(|name| !name.contains('/')).filter_map(Shard::of);
     let names: BTreeSet<&str> = shards.filter_map(|s| s.split()).collect();
     let mut names = Vec::from_iter(names);
     let rank = |name: &str| KEYWORDS.iter().position(|(usual, _)| *usual == name);
     names.sort_by_key(|name| rank(name).unwrap_or(KEYWORDS.len()));
-    names
-        .into_iter()
-        .map(|name| split(name, [shards_of(&format!("data/{name}-"))]))
-        .collect()
+    names.into_iter().map(|name| split(name, [shards_of(&format!("data/{name}-"))])).collect()
 }
 
 /// The split of the shards with this name in any folder, such as `train_sft-00000-of-00002.parquet`.
 pub(crate) fn of_shards(name: &str, paths: &[&str]) -> Option<Split> {
     let shards = paths.iter().filter_map(|path| Shard::of(path));
-    let before: BTreeSet<&str> = shards
-        .filter(|s| s.split() == Some(name))
-        .map(|s| s.before)
-        .collect();
+    let before: BTreeSet<&str> = shards.filter(|s| s.split() == Some(name)).map(|s| s.before).collect();
     (!before.is_empty()).then(|| split(name, before.into_iter().map(shards_of)))
 }
 
@@ -103,10 +89,7 @@ fn shards_of(before: &str) -> String {
 /// Builds a split from this module's patterns, which are all valid.
 fn split(name: &str, patterns: impl IntoIterator<Item = String>) -> Split {
     let patterns = patterns.into_iter().filter_map(|p| Pattern::new(&p).ok());
-    Split {
-        name: name.into(),
-        patterns: patterns.collect(),
-    }
+    Split { name: name.into(), patterns: patterns.collect() }
 }
 
 /// The standard split of a keyword.
@@ -134,12 +117,7 @@ impl<'n> Shard<'n> {
         let (before, index) = head.split_at_checked(head.len().checked_sub(5)?)?;
         let (count, after) = tail.split_at_checked(5)?;
         let number = |digits: &str| digits.parse().ok().filter(|_| !digits.starts_with('+'));
-        Some(Shard {
-            before,
-            index: number(index)?,
-            count: number(count)?,
-            after,
-        })
+        Some(Shard { before, index: number(index)?, count: number(count)?, after })
     }
 
     /// The split name in the prefix.
@@ -150,9 +128,6 @@ impl<'n> Shard<'n> {
 
     /// The path of the sibling shard `index`.
     pub fn path(&self, index: usize) -> String {
-        format!(
-            "{}{index:05}-of-{:05}{}",
-            self.before, self.count, self.after
-        )
+        format!("{}{index:05}-of-{:05}{}", self.before, self.count, self.after)
     }
 }

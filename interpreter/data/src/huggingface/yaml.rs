@@ -94,15 +94,12 @@ impl Yaml {
         match self {
             _ if *budget == 0 || depth > MAX_DEPTH => false,
             Yaml::Text(_) => true,
-            Yaml::List(inside) | Yaml::Map(inside) => {
-                inside.iter().all(|value| value.fits(budget, depth + 1))
-            }
+            Yaml::List(inside) | Yaml::Map(inside) => inside.iter().all(|value| value.fits(budget, depth + 1)),
         }
     }
 
     fn is_null(&self) -> bool {
-        self.text()
-            .is_some_and(|text| matches!(text, "" | "~" | "null"))
+        self.text().is_some_and(|text| matches!(text, "" | "~" | "null"))
     }
 }
 

@@ -31,11 +31,7 @@ pub fn declared(format: &str, file: &str, columns: &[(&str, Elem)]) -> Data {
 }
 
 /// Loads a file `train.FORMAT` with this text.
-pub fn loaded(
-    format: &str,
-    text: impl AsRef<[u8]>,
-    columns: &[(&str, Elem)],
-) -> rlhf_base::Result<Table> {
+pub fn loaded(format: &str, text: impl AsRef<[u8]>, columns: &[(&str, Elem)]) -> rlhf_base::Result<Table> {
     let dir = tempfile::tempdir().unwrap();
     let file = format!("train.{format}");
     std::fs::write(dir.path().join(&file), text).unwrap();
@@ -58,10 +54,7 @@ pub fn cells(format: &str, text: impl AsRef<[u8]>, columns: &[(&str, Elem)]) -> 
 /// The only column of a file as texts.
 pub fn texts(format: &str, text: impl AsRef<[u8]>, column: &str) -> Vec<Option<String>> {
     match &cells(format, text, &[(column, Elem::Text)])[..] {
-        [Cells::Text(cells)] => cells
-            .iter()
-            .map(|c| c.as_deref().map(String::from))
-            .collect(),
+        [Cells::Text(cells)] => cells.iter().map(|c| c.as_deref().map(String::from)).collect(),
         _ => panic!("one column of texts"),
     }
 }

@@ -50,11 +50,8 @@ pub fn read(on: &str, ranks: usize) -> Result<Cluster> {
         "gpus" => return local(ranks, DeviceType::Cuda),
         _ => {}
     }
-    let cluster = if Path::new(on).extension().is_some_and(|e| e == "toml") {
-        described(on)
-    } else {
-        Cluster::read(on)
-    };
+    let cluster =
+        if Path::new(on).extension().is_some_and(|e| e == "toml") { described(on) } else { Cluster::read(on) };
     cluster.map_err(|why| {
         Error::usage(
             format!("`--on {on}`: {why}"),
@@ -72,11 +69,7 @@ pub fn named(plan: &graph::Cluster) -> Result<Option<Cluster>, &str> {
         return Ok(None);
     }
     let device = DeviceSpec::named(&plan.device).ok_or(plan.device.as_str())?;
-    Ok(Some(Cluster {
-        nodes: plan.nodes,
-        devices: plan.gpus,
-        device,
-    }))
+    Ok(Some(Cluster { nodes: plan.nodes, devices: plan.gpus, device }))
 }
 
 /// Describes this machine, whose ranks share its cores and memory or have a GPU each: from its profile, or else estimated from
@@ -105,10 +98,7 @@ pub fn local(ranks: usize, device: DeviceType) -> Result<Cluster> {
 /// otherwise it assumes one node.
 pub fn like_local(machines: Option<usize>, ranks: usize, device: DeviceType) -> Result<Cluster> {
     let nodes = machines.filter(|n| ranks.is_multiple_of(*n)).unwrap_or(1);
-    Ok(Cluster {
-        nodes,
-        ..local(ranks / nodes, device)?
-    })
+    Ok(Cluster { nodes, ..local(ranks / nodes, device)? })
 }
 
 /// Reads a profile, if its file exists.
@@ -124,14 +114,9 @@ fn gpus_alike(ranks: usize, gpus: &[Gpu]) -> Cluster {
     let mut device = kind.unwrap_or_else(|| DeviceSpec::named("a100-80g").expect("a kind"));
     if let Some(gpu) = gpus.first() {
         device.memory = gpu.memory;
-        device.host_memory =
-            machine::all_memory().map_or(device.host_memory, |all| all / ranks as u64);
+        device.host_memory = machine::all_memory().map_or(device.host_memory, |all| all / ranks as u64);
     }
-    Cluster {
-        nodes: 1,
-        devices: ranks,
-        device,
-    }
+    Cluster { nodes: 1, devices: ranks, device }
 }
 
 /// Memory assumed if the system does not report it.
@@ -157,8 +142,7 @@ fn described(file: &str) -> Result<Cluster, String> {
     device.between.bandwidth = giga("between_gb_s", own.between_gb_s, device.between.bandwidth)?;
     device.host = giga("host_gb_s", own.host_gb_s, device.host)?;
     let host_memory = device.host_memory as f64 * devices as f64;
-    device.host_memory =
-        giga("host_memory_gb", own.host_memory_gb, host_memory)? as u64 / devices as u64;
+    device.host_memory = giga("host_memory_gb", own.host_memory_gb, host_memory)? as u64 / devices as u64;
     device.disk = giga("disk_gb_s", own.disk_gb_s, device.disk)?;
     device.efficiency = in_units(1.0)("efficiency", own.efficiency, device.efficiency)?;
     device.name = own.name.unwrap_or(own.kind);

@@ -15,19 +15,12 @@ pub struct Gpu {
 
 /// Lists the GPUs visible to this process. Empty without `nvidia-smi`, even if there are GPUs.
 pub fn all() -> Vec<Gpu> {
-    ask("name,memory.total,memory.free")
-        .lines()
-        .filter_map(read)
-        .collect()
+    ask("name,memory.total,memory.free").lines().filter_map(read).collect()
 }
 
 /// Whether any GPU is older than the A100, such as a T4 or a V100.
 pub fn lack_bf16() -> bool {
-    ask("compute_cap").lines().any(|line| {
-        line.trim()
-            .parse()
-            .is_ok_and(|capability: f64| capability < 8.0)
-    })
+    ask("compute_cap").lines().any(|line| line.trim().parse().is_ok_and(|capability: f64| capability < 8.0))
 }
 
 /// Queries these fields; the output has one line per GPU.
@@ -37,10 +30,7 @@ fn ask(fields: &str) -> String {
         command.args(["-i", &shown]);
     }
     let asked = command
-        .args([
-            &format!("--query-gpu={fields}"),
-            "--format=csv,noheader,nounits",
-        ])
+        .args([&format!("--query-gpu={fields}"), "--format=csv,noheader,nounits"])
         .stdin(Stdio::null())
         .stderr(Stdio::null())
         .output();

@@ -111,9 +111,6 @@ mod tests {
 
     #[test]
     fn available_memory_is_in_bytes() {
-        assert_eq!(
-            kilobytes("MemTotal: 9 kB\nMemAvailable:   2048 kB\n", "MemAvailable:"),
-            Some(2 << 20)
-        );
+        assert_eq!(kilobytes("MemTotal: 9 kB\nMemAvailable:   2048 kB\n", "MemAvailable:"), Some(2 << 20));
     }
 }

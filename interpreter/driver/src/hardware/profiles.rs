@@ -35,10 +35,7 @@ pub fn is_one(text: &str) -> bool {
 pub fn read(path: &Path) -> Result<Machine> {
     let unreadable = |why: String| {
         Error::failed(
-            format!(
-                "`{}` is not a profile for this version: {why}",
-                path.display()
-            ),
+            format!("`{}` is not a profile for this version: {why}", path.display()),
             "`rlhf profile` writes a new one",
         )
     };

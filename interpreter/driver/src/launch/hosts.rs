@@ -46,10 +46,7 @@ mod tests {
             ("node[3,5-7]", "node3"),
             ("login,node[1-2]", "login"),
             ("rack[2-3]node[08-16]", "rack2node08"),
-            (
-                "gpu[001-128].cluster.example,other",
-                "gpu001.cluster.example",
-            ),
+            ("gpu[001-128].cluster.example,other", "gpu001.cluster.example"),
             ("a-b-1,a-b-2", "a-b-1"),
         ] {
             assert_eq!(first(list).as_deref(), Some(host), "{list}");

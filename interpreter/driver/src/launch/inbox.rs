@@ -51,12 +51,7 @@ impl StopHandle {
 impl Default for Inbox {
     fn default() -> Inbox {
         let (send, receive) = channel();
-        Inbox {
-            send,
-            receive,
-            interrupts: 0,
-            is_stopping: false,
-        }
+        Inbox { send, receive, interrupts: 0, is_stopping: false }
     }
 }
 

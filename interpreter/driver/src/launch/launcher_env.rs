@@ -35,12 +35,7 @@ struct LauncherVariables {
 /// SLURM sets `SLURM_PROCID` in batch scripts and interactive shells too, but `SLURM_STEP_NUM_TASKS` only under `srun`, where
 /// `SLURM_NTASKS` may be that of the whole job.
 const LAUNCHERS: [LauncherVariables; 7] = [
-    LauncherVariables {
-        task: "RLHF_TASK",
-        tasks: "RLHF_TASKS",
-        on_node: "RLHF_TASKS_HERE",
-        job: &["RLHF_JOB"],
-    },
+    LauncherVariables { task: "RLHF_TASK", tasks: "RLHF_TASKS", on_node: "RLHF_TASKS_HERE", job: &["RLHF_JOB"] },
     LauncherVariables {
         task: "JOB_COMPLETION_INDEX",
         tasks: "RLHF_TASKS",
@@ -65,12 +60,7 @@ const LAUNCHERS: [LauncherVariables; 7] = [
         on_node: "MV2_COMM_WORLD_LOCAL_SIZE",
         job: &["PMI_JOBID"],
     },
-    LauncherVariables {
-        task: "PMI_RANK",
-        tasks: "PMI_SIZE",
-        on_node: "MPI_LOCALNRANKS",
-        job: &["PMI_JOBID"],
-    },
+    LauncherVariables { task: "PMI_RANK", tasks: "PMI_SIZE", on_node: "MPI_LOCALNRANKS", job: &["PMI_JOBID"] },
     LauncherVariables {
         task: "SLURM_PROCID",
         tasks: "SLURM_STEP_NUM_TASKS",
@@ -101,8 +91,7 @@ impl LauncherEnv {
     /// The error names the variable that is invalid or missing.
     fn read(variable: &dyn Fn(&str) -> Option<String>) -> Result<Option<LauncherEnv>, String> {
         let variable = |name: &str| variable(name).filter(|value| !value.trim().is_empty());
-        let set =
-            |s: &&LauncherVariables| variable(s.task).is_some() && variable(s.tasks).is_some();
+        let set = |s: &&LauncherVariables| variable(s.task).is_some() && variable(s.tasks).is_some();
         let Some(launcher) = LAUNCHERS.iter().find(set) else {
             return Ok(None);
         };
@@ -125,9 +114,7 @@ impl LauncherEnv {
         let on_node = number(launcher.on_node)?.or_else(|| slurm_tasks_here(&variable));
         let on_node = on_node.unwrap_or(1);
         let told = ["RLHF_MACHINES", "GROUP_WORLD_SIZE", "SLURM_STEP_NUM_NODES"];
-        let machines = told
-            .into_iter()
-            .find_map(|name| variable(name)?.parse().ok());
+        let machines = told.into_iter().find_map(|name| variable(name)?.parse().ok());
         let job = name(launcher.job, &variable);
         let meet = meet(&variable, on_node >= tasks, job.as_deref())?;
         Ok(Some(LauncherEnv {
@@ -178,18 +165,14 @@ fn meet(variable: Variable, one_machine: bool, job: Option<&str>) -> Result<Stri
         None => nodes().and_then(|nodes| hosts::first(&nodes)),
     };
     let host = host.ok_or("no rendezvous address is set for the ranks")?;
-    Ok(if host.contains(':') && !host.starts_with('[') {
-        format!("[{host}]:{port}")
-    } else {
-        format!("{host}:{port}")
-    })
+    Ok(if host.contains(':') && !host.starts_with('[') { format!("[{host}]:{port}") } else { format!("{host}:{port}") })
 }
 
 /// Hashes a job id to a port (FNV-1a), so that a job's processes agree and other jobs most likely differ.
 fn port_of(job: &str) -> u16 {
-    let hash = job.bytes().fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| {
-        (hash ^ u64::from(byte)).wrapping_mul(0x0000_0100_0000_01b3)
-    });
+    let hash = job
+        .bytes()
+        .fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(0x0000_0100_0000_01b3));
     let port = PORTS.start + hash % (PORTS.end - PORTS.start);
     u16::try_from(port).unwrap_or(PORT)
 }
@@ -207,10 +190,7 @@ mod tests {
 
     /// Parses an environment written as `A=1 B=2`.
     fn read(environment: &str) -> Result<Option<LauncherEnv>, String> {
-        let set: Vec<(&str, &str)> = environment
-            .split_whitespace()
-            .filter_map(|word| word.split_once('='))
-            .collect();
+        let set: Vec<(&str, &str)> = environment.split_whitespace().filter_map(|word| word.split_once('=')).collect();
         LauncherEnv::read(&|name| {
             let found = set.iter().find(|(key, _)| *key == name);
             found.map(|(_, value)| value.to_string())
@@ -220,13 +200,7 @@ mod tests {
     /// Returns task, tasks, tasks on this node, rendezvous address and job id.
     fn launched(environment: &str) -> (usize, usize, usize, String, Option<String>) {
         let launched = read(environment).expect(environment).expect(environment);
-        (
-            launched.task,
-            launched.tasks,
-            launched.on_node,
-            launched.meet,
-            launched.job,
-        )
+        (launched.task, launched.tasks, launched.on_node, launched.meet, launched.job)
     }
 
     /// Environment of the last task of `srun -N2 -n4`.
@@ -276,8 +250,7 @@ mod tests {
         assert_eq!(job.as_deref(), Some("night.0"));
         assert_ne!(meet, "127.0.0.1:34499");
         assert_eq!(meet.split(':').next(), Some("127.0.0.1"));
-        let plain =
-            "RANK=1 WORLD_SIZE=2 MASTER_ADDR=10.0.0.7 MASTER_PORT=34499 TORCHELASTIC_RUN_ID=none";
+        let plain = "RANK=1 WORLD_SIZE=2 MASTER_ADDR=10.0.0.7 MASTER_PORT=34499 TORCHELASTIC_RUN_ID=none";
         let expected = (1, 2, 1, "10.0.0.7:34499".to_string(), None);
         assert_eq!(launched(plain), expected);
     }
@@ -303,10 +276,7 @@ mod tests {
         assert_eq!(missing, "no rendezvous address is set for the ranks");
         let told = format!("{hydra} MASTER_ADDR=machine1");
         assert_eq!(launched(&told).3, "machine1:29500");
-        assert_eq!(
-            launched(&format!("{hydra} MASTER_ADDR=fd00::1")).3,
-            "[fd00::1]:29500"
-        );
+        assert_eq!(launched(&format!("{hydra} MASTER_ADDR=fd00::1")).3, "[fd00::1]:29500");
     }
 
     #[test]
@@ -323,10 +293,7 @@ mod tests {
         for (environment, error) in [
             ("RANK=x WORLD_SIZE=2", "RANK=x is not a number"),
             ("RANK=2 WORLD_SIZE=2", "RANK=2 is not below WORLD_SIZE=2"),
-            (
-                "RLHF_TASK=0 RLHF_TASKS=2 RLHF_MEET=here",
-                "RLHF_MEET=here is not HOST:PORT",
-            ),
+            ("RLHF_TASK=0 RLHF_TASKS=2 RLHF_MEET=here", "RLHF_MEET=here is not HOST:PORT"),
         ] {
             assert_eq!(read(environment), Err(error.into()));
         }

@@ -44,26 +44,20 @@ fn named(torch: PathBuf) -> Result<PathBuf> {
         Some(version) => format!("is libtorch {version}"),
         None => return Ok(torch),
     };
-    let help = format!(
-        "it must name the folder of libtorch {LIBTORCH}; unset it to use the one that was installed with rlhf"
-    );
+    let help =
+        format!("it must name the folder of libtorch {LIBTORCH}; unset it to use the one that was installed with rlhf");
     let message = format!("LIBTORCH={} {wrong}", torch.display());
     Err(Error::failed(message, help))
 }
 
 fn installed() -> Result<PathBuf> {
-    let pythons = python::own()
-        .into_iter()
-        .chain([python::of_user(), "python3".into()]);
+    let pythons = python::own().into_iter().chain([python::of_user(), "python3".into()]);
     let mut other = None;
     for torch in pythons.filter_map(|python| torch_of(&python)) {
         let Some(version) = other_version(&torch) else {
             return Ok(torch);
         };
-        other.get_or_insert(format!(
-            "`{}` is torch {version}, and this rlhf is built for {LIBTORCH}",
-            torch.display()
-        ));
+        other.get_or_insert(format!("`{}` is torch {version}, and this rlhf is built for {LIBTORCH}", torch.display()));
     }
     let message = other.unwrap_or_else(|| "libtorch was not found".into());
     let help = format!(
@@ -86,12 +80,7 @@ fn other_version(torch: &Path) -> Option<String> {
 }
 
 fn torch_of(python: &str) -> Option<PathBuf> {
-    let output = Command::new(python)
-        .args(["-c", ASK])
-        .stdin(Stdio::null())
-        .stderr(Stdio::null())
-        .output()
-        .ok()?;
+    let output = Command::new(python).args(["-c", ASK]).stdin(Stdio::null()).stderr(Stdio::null()).output().ok()?;
     let text = String::from_utf8(output.stdout).ok()?;
     let path = PathBuf::from(text.lines().last()?);
     path.join(library()).is_file().then_some(path)

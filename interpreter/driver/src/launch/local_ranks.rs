@@ -41,10 +41,7 @@ impl LocalRanks {
         let count = ranks / launched.tasks;
         if count * launched.tasks != ranks {
             return Err(Error::usage(
-                format!(
-                    "{ranks} ranks cannot be divided among the {} processes that were started",
-                    launched.tasks
-                ),
+                format!("{ranks} ranks cannot be divided among the {} processes that were started", launched.tasks),
                 "start one process per rank, or one per machine with as many ranks on each",
             ));
         }
@@ -68,13 +65,7 @@ impl LocalRanks {
                 "ranks count from 0; `--plan`, `--layout` or `--ranks` gives the plan",
             ));
         }
-        Ok(LocalRanks {
-            first: rank,
-            count: 1,
-            on_node: 1,
-            ranks,
-            meet: String::new(),
-        })
+        Ok(LocalRanks { first: rank, count: 1, on_node: 1, ranks, meet: String::new() })
     }
 
     /// Returns the global ranks that this process starts.
@@ -84,11 +75,7 @@ impl LocalRanks {
 
     /// Returns a rank's rendezvous arguments; `None` for a single rank.
     pub fn rank_args(&self, rank: usize) -> Option<RankArgs> {
-        (self.ranks > 1).then(|| RankArgs {
-            rank,
-            ranks: self.ranks,
-            meet: self.meet.clone(),
-        })
+        (self.ranks > 1).then(|| RankArgs { rank, ranks: self.ranks, meet: self.meet.clone() })
     }
 }
 

@@ -35,10 +35,7 @@ pub struct Launcher {
 impl Launcher {
     /// Finds libtorch, and `rlhf-rank` unless `executable` names it.
     pub fn find(executable: Option<&Path>) -> Result<Launcher> {
-        Ok(Launcher {
-            rank: executable.map_or_else(rank, |path| Ok(path.into()))?,
-            libraries: libtorch::find()?,
-        })
+        Ok(Launcher { rank: executable.map_or_else(rank, |path| Ok(path.into()))?, libraries: libtorch::find()? })
     }
 
     /// Makes the error for a rank that could not be spawned.

@@ -86,13 +86,7 @@ impl Launcher {
             let (log, is_reaped, send) = (log.to_path_buf(), is_reaped.clone(), inbox.send.clone());
             std::thread::spawn(move || watch(rank, child, &is_reaped, &log, &send))
         };
-        Ok(RankProcess {
-            pid,
-            is_reaped,
-            watcher: Some(watcher),
-            input,
-            log: log.into(),
-        })
+        Ok(RankProcess { pid, is_reaped, watcher: Some(watcher), input, log: log.into() })
     }
 
     fn library_path(&self, users: &OsStr) -> OsString {
@@ -143,13 +137,7 @@ fn lock(is_reaped: &Mutex<bool>) -> MutexGuard<'_, bool> {
 }
 
 /// Forwards the rank's events until it exits.
-fn watch(
-    rank: usize,
-    mut child: Child,
-    is_reaped: &Mutex<bool>,
-    log: &Path,
-    send: &Sender<Message>,
-) {
+fn watch(rank: usize, mut child: Child, is_reaped: &Mutex<bool>, log: &Path, send: &Sender<Message>) {
     let output = child.stdout.take();
     let end = std::thread::scope(|scope| {
         if let Some(output) = output {
@@ -157,10 +145,7 @@ fn watch(
         }
         let pid = Pid::from_child(&child);
         // Until it is reaped, the process keeps its pid, which is also its group id.
-        let _ = waitid(
-            WaitId::Pid(pid),
-            WaitIdOptions::EXITED | WaitIdOptions::NOWAIT,
-        );
+        let _ = waitid(WaitId::Pid(pid), WaitIdOptions::EXITED | WaitIdOptions::NOWAIT);
         process_groups::ended(pid);
         let mut is_reaped = lock(is_reaped);
         // Reward workers do not outlive their rank, nor do they hold its standard output open.

@@ -82,11 +82,7 @@ impl Launcher {
             let state = RankState::default();
             Ok(Rank { running, state })
         };
-        Ok(Ranks {
-            all: local.here().map(start).collect::<std::io::Result<_>>()?,
-            local: local.clone(),
-            sequence: 0,
-        })
+        Ok(Ranks { all: local.here().map(start).collect::<std::io::Result<_>>()?, local: local.clone(), sequence: 0 })
     }
 }
 
@@ -200,9 +196,7 @@ enum FailureClass {
 impl RankState {
     fn record_event(&mut self, sequence: usize, event: &Event) {
         match event {
-            Event::Progress {
-                call, iteration, ..
-            } => self.call = Some((call.clone(), *iteration)),
+            Event::Progress { call, iteration, .. } => self.call = Some((call.clone(), *iteration)),
             Event::Iteration(report) => {
                 self.call = None;
                 self.iteration = Some(report.iteration);
@@ -216,9 +210,9 @@ impl RankState {
                 self.lost.get_or_insert_with(|| (sequence, text.clone()));
             }
             Event::Ready { .. } => self.ready = true,
-            Event::Done {
-                stopped, complete, ..
-            } => (self.done, self.stopped, self.complete) = (true, *stopped, *complete),
+            Event::Done { stopped, complete, .. } => {
+                (self.done, self.stopped, self.complete) = (true, *stopped, *complete)
+            }
             Event::Measured(_) | Event::AllChecked => self.done = true,
             _ => {}
         }

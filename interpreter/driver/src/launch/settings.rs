@@ -15,11 +15,7 @@ const SETTINGS: [(&str, &str, &[&str]); 6] = [
     ("MALLOC_TRIM_THRESHOLD_", "8000000000", &["GLIBC_TUNABLES"]),
     // Offloading between calls would otherwise fragment GPU memory: small tensors settle in the gaps, and the offloaded ones no
     // longer fit on reload.
-    (
-        "PYTORCH_ALLOC_CONF",
-        "expandable_segments:True",
-        &["PYTORCH_CUDA_ALLOC_CONF"],
-    ),
+    ("PYTORCH_ALLOC_CONF", "expandable_segments:True", &["PYTORCH_CUDA_ALLOC_CONF"]),
     // NCCL would register the buffers of CUDA graphs, which hangs or fails in expandable segments.
     ("NCCL_GRAPH_REGISTER", "0", &[]),
     // Ranks send and receive concurrently, each on its own CUDA stream; two streams that share a hardware queue would deadlock.
@@ -28,22 +24,12 @@ const SETTINGS: [(&str, &str, &[&str]); 6] = [
 
 pub fn of_rank(rank_args: Option<&RankArgs>) -> impl Iterator<Item = (&'static str, OsString)> {
     let is_open = |name: &&str| std::env::var_os(name).is_none();
-    let fixed = SETTINGS
-        .into_iter()
-        .filter(move |(_, _, others)| others.iter().all(is_open));
+    let fixed = SETTINGS.into_iter().filter(move |(_, _, others)| others.iter().all(is_open));
     let kernels = disk::cache("kernels").map(|folder| ("RLHF_KERNELS", folder.into()));
     // With a rendezvous on loopback, NCCL's sockets stay on loopback too.
-    let is_local = |rank_args: &&RankArgs| {
-        ["127.", "localhost:", "[::1]"]
-            .iter()
-            .any(|host| rank_args.meet.starts_with(host))
-    };
-    let network = rank_args
-        .filter(is_local)
-        .map(|_| ("NCCL_SOCKET_IFNAME", "lo".into()));
-    let all = fixed
-        .map(|(name, value, _)| (name, value.into()))
-        .chain(kernels)
-        .chain(network);
+    let is_local =
+        |rank_args: &&RankArgs| ["127.", "localhost:", "[::1]"].iter().any(|host| rank_args.meet.starts_with(host));
+    let network = rank_args.filter(is_local).map(|_| ("NCCL_SOCKET_IFNAME", "lo".into()));
+    let all = fixed.map(|(name, value, _)| (name, value.into())).chain(kernels).chain(network);
     all.filter(move |(name, _)| is_open(name))
 }

@@ -31,11 +31,7 @@ impl SingleRank {
             let words = [OsStr::new(verb), path.as_os_str()];
             launcher.start(None, &words, &log, threads, &inbox)
         };
-        Ok(SingleRank {
-            process: start().map_err(|e| launcher.start_error(&e))?,
-            inbox,
-            _folder: folder,
-        })
+        Ok(SingleRank { process: start().map_err(|e| launcher.start_error(&e))?, inbox, _folder: folder })
     }
 
     /// Returns a handle that makes [`SingleRank::next_event`] return `None`.
@@ -48,8 +44,7 @@ impl SingleRank {
         match self.inbox.receive(Duration::MAX) {
             Some(Message::Event(_, event)) => Ok(Some(*event)),
             Some(Message::Exited(_, exit)) => {
-                let d =
-                    Diagnostic::bare("R402", format!("the rank ended without an answer ({exit})"));
+                let d = Diagnostic::bare("R402", format!("the rank ended without an answer ({exit})"));
                 Err(d.help(self.process.log_tail(8)).into())
             }
             _ => Ok(None),

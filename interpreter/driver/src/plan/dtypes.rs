@@ -27,11 +27,7 @@ pub fn on(device: DeviceType) -> Dtype {
 
 /// Returns the default dtype that plans for a cluster assume.
 pub fn planned(cluster: &Cluster) -> Dtype {
-    if cluster.device.is_host() {
-        Dtype::F32
-    } else {
-        Dtype::Bf16
-    }
+    if cluster.device.is_host() { Dtype::F32 } else { Dtype::Bf16 }
 }
 
 /// Returns the default dtype that a generated plan file keeps on every device: f32, or bf16 if that was chosen for CPUs.
@@ -42,10 +38,7 @@ pub fn of_plan(path: Option<&Path>) -> Option<Dtype> {
     let is_f32 = match text.lines().find_map(|line| line.strip_prefix(PLAN_LINE)) {
         Some(said) if said.trim() == BF16_ON_CPUS => return Some(Dtype::Bf16),
         Some(said) => said.trim() == Dtype::F32.name(),
-        None => {
-            text.contains(fingerprint::LINE)
-                || path.ends_with(PLAN) && path.with_file_name(JOB).is_file()
-        }
+        None => text.contains(fingerprint::LINE) || path.ends_with(PLAN) && path.with_file_name(JOB).is_file(),
     };
     is_f32.then_some(Dtype::F32)
 }
@@ -77,20 +70,11 @@ pub fn declare(graph: &mut Graph, dtype: Dtype) {
 
 /// Warns of a `--dtype` that no model follows, since each declares another.
 pub fn check_effect(graph: &Graph, dtype: Dtype) -> Option<Diagnostic> {
-    let loaded = || {
-        graph
-            .models
-            .iter()
-            .filter(|m| m.kind.checkpoint().is_some())
-    };
+    let loaded = || graph.models.iter().filter(|m| m.kind.checkpoint().is_some());
     let first = loaded().next()?;
-    loaded()
-        .all(|m| m.dtype.is_some_and(|own| own != dtype))
-        .then(|| {
-            let name = dtype.name();
-            let message =
-                format!("`--dtype {name}` has no effect: every model declares its own dtype");
-            Diagnostic::warning("", first.span, message)
-                .help("remove `dtype:` from the models that follow the flag")
-        })
+    loaded().all(|m| m.dtype.is_some_and(|own| own != dtype)).then(|| {
+        let name = dtype.name();
+        let message = format!("`--dtype {name}` has no effect: every model declares its own dtype");
+        Diagnostic::warning("", first.span, message).help("remove `dtype:` from the models that follow the flag")
+    })
 }

@@ -22,17 +22,11 @@ pub fn line(graph: &Graph) -> String {
 /// Reports P212 for a plan that was generated for another version of the program.
 pub fn check(plan: &str, graph: &Graph, span: Span) -> Option<Diagnostic> {
     let line = plan.lines().find_map(|line| line.strip_prefix(LINE))?;
-    let then: Vec<(&str, &str)> = line
-        .split(", ")
-        .filter_map(|digest| digest.rsplit_once(' '))
-        .collect();
+    let then: Vec<(&str, &str)> = line.split(", ").filter_map(|digest| digest.rsplit_once(' ')).collect();
     let now = digests(graph);
-    let is_same =
-        |(name, digest): &&(String, String)| then.contains(&(name.as_str(), digest.as_str()));
+    let is_same = |(name, digest): &&(String, String)| then.contains(&(name.as_str(), digest.as_str()));
     let changed = now.iter().filter(|digest| !is_same(digest));
-    let gone = then
-        .iter()
-        .filter(|(name, _)| now.iter().all(|(n, _)| n != name));
+    let gone = then.iter().filter(|(name, _)| now.iter().all(|(n, _)| n != name));
     let names: Vec<String> = changed
         .map(|(name, _)| name.as_str())
         .chain(gone.map(|(name, _)| *name))
@@ -41,15 +35,10 @@ pub fn check(plan: &str, graph: &Graph, span: Span) -> Option<Diagnostic> {
     if names.is_empty() {
         return None;
     }
-    let message = format!(
-        "this plan was made for another version of `{}`, which differs in {}",
-        graph.name,
-        names.join(", ")
-    );
+    let message =
+        format!("this plan was made for another version of `{}`, which differs in {}", graph.name, names.join(", "));
     let d = Diagnostic::warning("P212", span, message);
-    Some(d.help(
-        "it still gives the same results; `rlhf plan` finds the fastest one for this version",
-    ))
+    Some(d.help("it still gives the same results; `rlhf plan` finds the fastest one for this version"))
 }
 
 /// Returns the name and digest of each call that a plan places.
@@ -60,10 +49,7 @@ fn digests(graph: &Graph) -> Vec<(String, String)> {
         // Digests do not depend on the device.
         dtype: Dtype::F32,
         // Sequence lengths depend on the data, not on the program.
-        lengths: MeanLengths {
-            prompt: 1.0,
-            response: None,
-        },
+        lengths: MeanLengths { prompt: 1.0, response: None },
         recorded: &[],
         rewards: &[],
         limits: PassLimits::OWN,
@@ -78,11 +64,7 @@ fn digests(graph: &Graph) -> Vec<(String, String)> {
         let digest = sha256(&text.replace(", base: Full", ""));
         Some((graph.dag.node(id).name.clone(), digest[..8].into()))
     };
-    graph
-        .order(Scope::Step)
-        .into_iter()
-        .filter_map(digest)
-        .collect()
+    graph.order(Scope::Step).into_iter().filter_map(digest).collect()
 }
 
 #[cfg(test)]
@@ -91,12 +73,7 @@ mod tests {
     use rlhf_lang::compile::{Request, compile};
 
     fn graph(text: &str) -> Graph {
-        let request = Request {
-            name: "p.rlhf",
-            text,
-            overrides: &[],
-            load: &|_| None,
-        };
+        let request = Request { name: "p.rlhf", text, overrides: &[], load: &|_| None };
         compile(&request).graph.expect("the program is sound")
     }
 
@@ -117,14 +94,8 @@ step over sums[B: 4], iterations: 1 {
         assert_eq!(check(&PROGRAM.replace("1e-3", "1e-4")), None);
         assert_eq!(check(&format!("// a comment\n{PROGRAM}")), None);
         let longer = check(&PROGRAM.replace("..4", "..8")).expect("it is another program");
-        assert!(
-            longer.message.ends_with("in `roll`, `train policy`"),
-            "{longer:?}"
-        );
+        assert!(longer.message.ends_with("in `roll`, `train policy`"), "{longer:?}");
         let renamed = check(&PROGRAM.replace("roll", "drawn")).expect("it is another program");
-        assert!(
-            renamed.message.ends_with("in `drawn`, `roll`"),
-            "{renamed:?}"
-        );
+        assert!(renamed.message.ends_with("in `drawn`, `roll`"), "{renamed:?}");
     }
 }

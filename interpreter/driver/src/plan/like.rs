@@ -26,29 +26,16 @@ pub struct KnownLengths {
 /// Reads the lengths of a run's last iteration. Of an older run only the mean response is known, from its metrics.
 pub fn read(path: &Path, observer: &dyn Observer) -> Result<KnownLengths> {
     let run = RunDir::new(path);
-    if run
-        .manifest()
-        .is_ok_and(|manifest| manifest.only_rank.is_some())
-    {
+    if run.manifest().is_ok_and(|manifest| manifest.only_rank.is_some()) {
         return Err(Error::usage(
-            format!(
-                "`--like {}`: most lengths of a run with `--only-rank` are synthetic",
-                path.display()
-            ),
+            format!("`--like {}`: most lengths of a run with `--only-rank` are synthetic", path.display()),
             "name a run of all ranks, or give a mean length with `--response-tokens`",
         ));
     }
-    let mut rollouts = run
-        .json::<RunLengths>(job::LENGTHS)
-        .unwrap_or_default()
-        .rollouts;
+    let mut rollouts = run.json::<RunLengths>(job::LENGTHS).unwrap_or_default().rollouts;
     rollouts.retain(RolloutLengths::is_sound);
     if let Some(first) = rollouts.first().map(RolloutLengths::mean) {
-        return Ok(KnownLengths {
-            prompt: Some(first.prompt),
-            response: Some(first.response),
-            rollouts,
-        });
+        return Ok(KnownLengths { prompt: Some(first.prompt), response: Some(first.response), rollouts });
     }
     let steps = run.metrics()?.steps;
     let response = run.graph().and_then(|graph| mean_response(&graph, &steps)).ok_or_else(|| {
@@ -62,35 +49,22 @@ pub fn read(path: &Path, observer: &dyn Observer) -> Result<KnownLengths> {
         path.display(),
         job::LENGTHS
     ));
-    Ok(KnownLengths {
-        response: Some(response),
-        ..KnownLengths::default()
-    })
+    Ok(KnownLengths { response: Some(response), ..KnownLengths::default() })
 }
 
 /// Tokens per response in the last iterations. With `rounds:` an iteration may have sampled several batches, which counts as
 /// longer responses.
 fn mean_response(graph: &Graph, steps: &[Report]) -> Option<f64> {
     let responses = |id| {
-        let (NodeKind::Generate { rollout, .. } | NodeKind::Answer { rollout, .. }) =
-            &graph.dag.node(id).kind
-        else {
+        let (NodeKind::Generate { rollout, .. } | NodeKind::Answer { rollout, .. }) = &graph.dag.node(id).kind else {
             return None;
         };
         let rollout = graph.rollout(*rollout);
         let axes = rollout.axes().into_iter();
-        axes.map(|axis| graph.most(axis).map(|n| n as f64))
-            .product::<Option<f64>>()
+        axes.map(|axis| graph.most(axis).map(|n| n as f64)).product::<Option<f64>>()
     };
-    let responses: f64 = graph
-        .order(Scope::Step)
-        .into_iter()
-        .filter_map(responses)
-        .sum();
+    let responses: f64 = graph.order(Scope::Step).into_iter().filter_map(responses).sum();
     let last = &steps[steps.len().saturating_sub(LAST)..];
-    let tokens: f64 = last
-        .iter()
-        .map(|r| r.sampled_tokens as f64 + r.answer_tokens as f64)
-        .sum();
+    let tokens: f64 = last.iter().map(|r| r.sampled_tokens as f64 + r.answer_tokens as f64).sum();
     Some(tokens / (responses * last.len() as f64)).filter(|mean| mean.is_normal())
 }

@@ -97,12 +97,10 @@ impl Plan {
 pub fn plan(program: &Program, options: &PlanOptions) -> Result<Plan> {
     let (graph, mut sources) = program.compile_graph("there is nothing to plan")?;
     let mut diagnostics = vec![];
-    search_or_estimate(program, options, graph, &mut sources, &mut diagnostics).map_err(
-        |mut error| {
-            error.diagnostics.splice(..0, diagnostics);
-            error.with_sources(&sources)
-        },
-    )
+    search_or_estimate(program, options, graph, &mut sources, &mut diagnostics).map_err(|mut error| {
+        error.diagnostics.splice(..0, diagnostics);
+        error.with_sources(&sources)
+    })
 }
 
 /// `diagnostics` collects the findings before an error, too.
@@ -159,38 +157,22 @@ fn search_or_estimate(
     } else {
         let own = own.filter(|own| own.cluster.devices() == cluster.ranks());
         let own = Vec::from_iter(own.and_then(|place| Placement::of(&graph, &place).ok()));
-        let budget = SearchBudget {
-            seed: options.seed,
-            ..SearchBudget::default()
-        };
+        let budget = SearchBudget { seed: options.seed, ..SearchBudget::default() };
         let label = &format!("looking for the fastest plan on {cluster}");
         let _searching = observer.begin(Task::Wait { label });
-        let found =
-            search(&calls, &own, &budget).map_err(|least| advice::too_small(&graph, &least))?;
+        let found = search(&calls, &own, &budget).map_err(|least| advice::too_small(&graph, &least))?;
         diagnostics.extend(advice::unavoidable(&calls, &found));
         let gap = Some(found.left).filter(|gap| gap.is_finite());
         (found.placement, found.best, found.runners_up, gap)
     };
-    diagnostics.extend(partial_rollouts::advice(
-        (&graph, sources),
-        forecast.seconds,
-        |changed| {
-            let calls = workload::calls(changed, &shapes, &data, &cluster);
-            if is_given {
-                return Some(Forecast::new(&calls, &placement).seconds);
-            }
-            let budget = SearchBudget {
-                seed: options.seed,
-                ..SearchBudget::default()
-            };
-            Some(
-                search(&calls, std::slice::from_ref(&placement), &budget)
-                    .ok()?
-                    .best
-                    .seconds,
-            )
-        },
-    ));
+    diagnostics.extend(partial_rollouts::advice((&graph, sources), forecast.seconds, |changed| {
+        let calls = workload::calls(changed, &shapes, &data, &cluster);
+        if is_given {
+            return Some(Forecast::new(&calls, &placement).seconds);
+        }
+        let budget = SearchBudget { seed: options.seed, ..SearchBudget::default() };
+        Some(search(&calls, std::slice::from_ref(&placement), &budget).ok()?.best.seconds)
+    }));
     let counts = counts::of(&calls, &placement, &configs);
     let text = format!(
         "// Written by `rlhf plan` for {}: {}.\n// Edit freely: `rlhf plan --plan` says what a change does.\n{}{}{}",
@@ -222,10 +204,7 @@ fn accept(diagnostics: Vec<Diagnostic>) -> Result<Vec<Diagnostic>> {
 
 /// Returns the cluster of [`PlanOptions::on`], else the one that the plan names, else this machine.
 fn target_cluster(options: &PlanOptions, graph: &Graph, ranks: Option<usize>) -> Result<Cluster> {
-    let place = graph
-        .place
-        .as_ref()
-        .filter(|_| options.placement.ranks.is_none());
+    let place = graph.place.as_ref().filter(|_| options.placement.ranks.is_none());
     let cluster = match (&options.on, place) {
         (Some(on), _) => cluster::read(on, ranks.unwrap_or(1))?,
         (None, Some(place)) => match cluster::named(&place.cluster) {

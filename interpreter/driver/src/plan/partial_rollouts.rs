@@ -20,16 +20,12 @@ pub fn advice(
     seconds: f64,
     forecast: impl Fn(&Graph) -> Option<f64>,
 ) -> Option<Diagnostic> {
-    let limits =
-        graph
-            .order(Scope::Step)
-            .into_iter()
-            .filter_map(|id| match graph.dag.node(id).kind {
-                NodeKind::Generate { model, rollout, .. } if graph.changes(model) => {
-                    Some((graph.most(graph.rollout(rollout).tokens)?, id))
-                }
-                _ => None,
-            });
+    let limits = graph.order(Scope::Step).into_iter().filter_map(|id| match graph.dag.node(id).kind {
+        NodeKind::Generate { model, rollout, .. } if graph.changes(model) => {
+            Some((graph.most(graph.rollout(rollout).tokens)?, id))
+        }
+        _ => None,
+    });
     let (limit, call) = limits.max()?;
     let node = graph.dag.node(call);
     let (own, mut changed) = (graph.staleness(node), graph.clone());
@@ -55,5 +51,8 @@ pub fn advice(
         "devices wait for the longest responses of `{}`: with `stale: {newest}..{oldest}` an iteration would take {sliced} instead of {now}",
         node.name
     );
-    Some(Diagnostic::hint("P221", node.span, message).help("that samples with older weights, and so changes the results; `async_grpo` has the loss for it"))
+    Some(
+        Diagnostic::hint("P221", node.span, message)
+            .help("that samples with older weights, and so changes the results; `async_grpo` has the loss for it"),
+    )
 }

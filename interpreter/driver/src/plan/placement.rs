@@ -54,20 +54,11 @@ impl PlacementOptions {
     }
 
     pub(crate) fn validate(&self) -> Result<()> {
-        if self
-            .ranks
-            .is_some_and(|ranks| !(1..=Self::MAX_RANKS).contains(&ranks))
-        {
-            return Err(Error::usage(
-                format!("`ranks` is not in 1..={}", Self::MAX_RANKS),
-                "`None` is the default",
-            ));
+        if self.ranks.is_some_and(|ranks| !(1..=Self::MAX_RANKS).contains(&ranks)) {
+            return Err(Error::usage(format!("`ranks` is not in 1..={}", Self::MAX_RANKS), "`None` is the default"));
         }
         if self.layout.is_some() && self.plan.is_some() {
-            return Err(Error::usage(
-                "`layout` and `plan` are mutually exclusive",
-                "unset one of them",
-            ));
+            return Err(Error::usage("`layout` and `plan` are mutually exclusive", "unset one of them"));
         }
         Ok(())
     }
@@ -114,11 +105,7 @@ pub fn given(
     let mut name = program.name.clone();
     if let Some(file) = &options.plan {
         if !file.is_file() {
-            let what = if file.is_dir() {
-                "is a folder"
-            } else {
-                "does not exist"
-            };
+            let what = if file.is_dir() { "is a folder" } else { "does not exist" };
             return Err(Error::usage(
                 format!("`{}` {what}", file.display()),
                 "`--plan` takes a file with a `place` item; a run of several ranks saves its own as plan.rlhf",
@@ -165,10 +152,7 @@ pub fn given(
         },
     };
     diagnostics.extend(placement.check(graph, &[]));
-    Ok((
-        Some(placement).filter(|_| !has_errors(&diagnostics)),
-        diagnostics,
-    ))
+    Ok((Some(placement).filter(|_| !has_errors(&diagnostics)), diagnostics))
 }
 
 /// Refuses a `--ranks` that differs from the plan's world size.
@@ -216,8 +200,7 @@ pub fn check(
                 None => named.err().map(|kind| unknown_device(kind, span)),
                 Some(on) if planned != on.ranks() => {
                     let ranks = on.ranks();
-                    let message =
-                        format!("the plan is for {planned} devices, and {on} has {ranks}");
+                    let message = format!("the plan is for {planned} devices, and {on} has {ranks}");
                     let d = Diagnostic::warning("P206", span, message);
                     Some(d.help("`rlhf plan` with the same `--on` finds one for them"))
                 }
@@ -249,10 +232,8 @@ fn check_feasible(graph: &Graph, folder: &Path, on: &Cluster, scripts: Scripts) 
 
 /// Makes the D315 warning that memory cannot be estimated, since a model's shape is unknown.
 fn unknown_shapes(graph: &Graph, on: &Cluster) -> Diagnostic {
-    let message = format!(
-        "whether `{}` fits on {on} is unknown: a model's checkpoint is not on this machine",
-        graph.name
-    );
+    let message =
+        format!("whether `{}` fits on {on} is unknown: a model's checkpoint is not on this machine", graph.name);
     let mut d = Diagnostic::bare("D315", message);
     d.level = Level::Warning;
     d.help("its config.json is enough")
@@ -278,10 +259,7 @@ fn check_cost(
 /// Makes the P206 hint for an unknown device kind, on which no plan can be estimated.
 pub fn unknown_device(kind: &str, span: Span) -> Diagnostic {
     let d = Diagnostic::hint("P206", span, format!("unknown device `{kind}`"));
-    d.help(format!(
-        "known devices: {}; `--on cluster.toml` describes others",
-        DeviceSpec::names()
-    ))
+    d.help(format!("known devices: {}; `--on cluster.toml` describes others", DeviceSpec::names()))
 }
 
 /// Returns the shapes of all models from local checkpoints; empty if one is missing.
@@ -296,7 +274,5 @@ pub fn local(graph: &Graph, folder: &Path) -> Vec<ModelShape> {
 /// Reads the shapes of all models from their checkpoint directories.
 pub fn shapes(graph: &Graph, checkpoints: &[PathBuf], folder: &Path) -> Result<Vec<ModelShape>> {
     let models = graph.models.iter().zip(checkpoints);
-    models
-        .map(|(model, dir)| workload::declared(dir, model, folder))
-        .collect()
+    models.map(|(model, dir)| workload::declared(dir, model, folder)).collect()
 }

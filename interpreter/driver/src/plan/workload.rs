@@ -42,42 +42,31 @@ pub fn per_model<T: Clone, E>(
 }
 
 /// Returns the shapes and configurations of all models. Only each `config.json` is needed, and no weights are downloaded.
-pub fn models(
-    graph: &Graph,
-    folder: &Path,
-    observer: &dyn Observer,
-) -> Result<(Vec<ModelShape>, Vec<Config>)> {
-    let all = per_model(
-        graph,
-        |earlier: &[(ModelShape, Config)], model, checkpoint, span| {
-            let resolve = |name| hub::resolve(name, span, folder, Parts::Config, observer);
-            let found = resolve(checkpoint);
-            if found.is_ok() || !checkpoint.starts_with("runs/") {
-                let dir = found?;
-                return Ok((declared(&dir, model, folder)?, read(&dir, span)?.1));
-            }
-            // PPO is planned before its reward model is trained.
-            let (known, like) = match (earlier.first(), hub::DEFAULT_MODEL) {
-                (Some(first), _) => (first.clone(), graph.models[0].name.as_str()),
-                (None, default) => (read(&resolve(default)?, span)?, default),
-            };
-            observer.message(&format!(
-                "`{checkpoint}` does not exist yet: `{}` is planned with the size of `{like}`",
-                model.name
-            ));
-            Ok(known)
-        },
-    );
+pub fn models(graph: &Graph, folder: &Path, observer: &dyn Observer) -> Result<(Vec<ModelShape>, Vec<Config>)> {
+    let all = per_model(graph, |earlier: &[(ModelShape, Config)], model, checkpoint, span| {
+        let resolve = |name| hub::resolve(name, span, folder, Parts::Config, observer);
+        let found = resolve(checkpoint);
+        if found.is_ok() || !checkpoint.starts_with("runs/") {
+            let dir = found?;
+            return Ok((declared(&dir, model, folder)?, read(&dir, span)?.1));
+        }
+        // PPO is planned before its reward model is trained.
+        let (known, like) = match (earlier.first(), hub::DEFAULT_MODEL) {
+            (Some(first), _) => (first.clone(), graph.models[0].name.as_str()),
+            (None, default) => (read(&resolve(default)?, span)?, default),
+        };
+        observer.message(&format!(
+            "`{checkpoint}` does not exist yet: `{}` is planned with the size of `{like}`",
+            model.name
+        ));
+        Ok(known)
+    });
     all.map(|all| all.into_iter().unzip())
 }
 
 /// Converts the option `no_scripts`.
 pub fn scripts(no_scripts: bool) -> Scripts {
-    if no_scripts {
-        Scripts::LeaveOut
-    } else {
-        Scripts::Run
-    }
+    if no_scripts { Scripts::LeaveOut } else { Scripts::Run }
 }
 
 /// Workload statistics measured on a program's data.
@@ -96,21 +85,14 @@ impl DataProfile {
     pub fn of(graph: &Graph, folder: &Path, prompt: Option<u32>, scripts: Scripts) -> DataProfile {
         let measured = || rlhf_check::prompt_tokens(graph, folder);
         DataProfile {
-            lengths: MeanLengths {
-                prompt: prompt.map(f64::from).or_else(measured).unwrap_or(PROMPT),
-                response: None,
-            },
+            lengths: MeanLengths { prompt: prompt.map(f64::from).or_else(measured).unwrap_or(PROMPT), response: None },
             recorded: vec![],
             rewards: rlhf_check::reward_seconds(graph, folder, scripts),
         }
     }
 
     /// Measures like [`DataProfile::of`], but lengths in the options take precedence.
-    pub fn with_options(
-        graph: &Graph,
-        folder: &Path,
-        options: &PlanOptions,
-    ) -> Result<DataProfile> {
+    pub fn with_options(graph: &Graph, folder: &Path, options: &PlanOptions) -> Result<DataProfile> {
         let limits = graph.rollouts.iter().map(|r| graph.axis(r.tokens).size);
         let longest = limits.filter_map(|size| match size {
             AxisSize::Ragged(n) => Some(n),
@@ -120,53 +102,34 @@ impl DataProfile {
             && said as usize > longest
         {
             return Err(Error::usage(
-                format!(
-                    "`--response-tokens {said}`, and no response of `{}` has more than {longest}",
-                    graph.name
-                ),
+                format!("`--response-tokens {said}`, and no response of `{}` has more than {longest}", graph.name),
                 "the limit is in the program: `[T: ..max]`",
             ));
         }
         let scripts = scripts(options.no_scripts);
-        let run = options
-            .like
-            .as_deref()
-            .map(|run| like::read(run, &options.observer));
+        let run = options.like.as_deref().map(|run| like::read(run, &options.observer));
         let run = run.transpose()?.unwrap_or_default();
-        let prompt = options
-            .prompt_tokens
-            .or(run.prompt.map(|mean| mean.ceil() as u32));
+        let prompt = options.prompt_tokens.or(run.prompt.map(|mean| mean.ceil() as u32));
         let mut expected = DataProfile::of(graph, folder, prompt, scripts);
         expected.lengths.response = options.response_tokens.map(f64::from).or(run.response);
         if options.response_tokens.is_none() {
             expected.recorded = run.rollouts;
         }
         if let Some(tokens) = options.prompt_tokens {
-            expected
-                .recorded
-                .iter_mut()
-                .for_each(|rollout| rollout.prompts.fill(tokens));
+            expected.recorded.iter_mut().for_each(|rollout| rollout.prompts.fill(tokens));
         }
         Ok(expected)
     }
 }
 
 /// Searches for the fastest placement on a cluster.
-pub fn best(
-    graph: &Graph,
-    folder: &Path,
-    cluster: &Cluster,
-    observer: &dyn Observer,
-) -> Result<Placement> {
+pub fn best(graph: &Graph, folder: &Path, cluster: &Cluster, observer: &dyn Observer) -> Result<Placement> {
     let (shapes, _) = models(graph, folder, observer)?;
     let expected = DataProfile::of(graph, folder, None, Scripts::Run);
     let calls = calls(graph, &shapes, &expected, cluster);
     let found = search(&calls, &[], &SearchBudget::default());
     // If nothing fits, the run's memory check reports that for the fallback placement.
-    Ok(found.map_or_else(
-        |_| Placement::widest(graph, cluster.ranks()),
-        |found| found.placement,
-    ))
+    Ok(found.map_or_else(|_| Placement::widest(graph, cluster.ranks()), |found| found.placement))
 }
 
 /// Reports M119 if the given or mean lengths exceed a model's context.
@@ -227,9 +190,7 @@ fn read(dir: &Path, span: Span) -> Result<(ModelShape, Config)> {
     let wrong = |what: String| {
         let message = format!("{}: {what}", path.display());
         let d = Diagnostic::error("", span, message);
-        Error::from(
-            d.help("without `architectures` and `model_type`, its sizes are read as Llama's"),
-        )
+        Error::from(d.help("without `architectures` and `model_type`, its sizes are read as Llama's"))
     };
     let text = std::fs::read_to_string(&path).map_err(|e| wrong(e.to_string()))?;
     let config = serde_json::from_str(&text).map_err(|e| wrong(e.to_string()))?;

@@ -34,10 +34,7 @@ struct Snapshot {
 impl Repository {
     /// Opens a repository, creating it if necessary.
     pub fn open(name: &str) -> Result<Repository> {
-        let repository = Repository {
-            name: name.into(),
-            python: python::with_package("huggingface_hub"),
-        };
+        let repository = Repository { name: name.into(), python: python::with_package("huggingface_hub") };
         let opened = repository.call(&[]);
         opened.map_err(|why| {
             Error::failed(
@@ -87,15 +84,10 @@ impl Repository {
 
 impl Snapshot {
     fn of(model: &SavedModel) -> io::Result<Snapshot> {
-        let folder = tempfile::Builder::new()
-            .prefix("push-")
-            .tempdir_in(&model.run)?;
+        let folder = tempfile::Builder::new().prefix("push-").tempdir_in(&model.run)?;
         link(&model.folder(), folder.path())?;
         model_card::write(model, folder.path())?;
-        Ok(Snapshot {
-            folder,
-            label: model.label(),
-        })
+        Ok(Snapshot { folder, label: model.label() })
     }
 }
 
@@ -127,17 +119,12 @@ impl Uploads {
         let ((saves, waiting), (say, messages)) = (channel(), channel());
         let thread = std::thread::spawn(move || {
             while let Ok(next) = waiting.recv() {
-                let (Ok(line) | Err(line)) =
-                    repository.send(waiting.try_iter().last().unwrap_or(next));
+                let (Ok(line) | Err(line)) = repository.send(waiting.try_iter().last().unwrap_or(next));
                 // The receiver is gone once the run is over.
                 let _ = say.send(line);
             }
         });
-        Uploads {
-            saves,
-            thread,
-            messages,
-        }
+        Uploads { saves, thread, messages }
     }
 
     pub fn saved(&self, model: &SavedModel) {

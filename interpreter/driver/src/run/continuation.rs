@@ -39,24 +39,17 @@ pub fn decide(program: &Program, options: &RunOptions, dir: &Path) -> Result<Con
             ));
         }
     };
-    let over =
-        |m: &Manifest| m.outcome.as_ref().is_some_and(|o| o.completed) && !saved_nothing(&run);
+    let over = |m: &Manifest| m.outcome.as_ref().is_some_and(|o| o.completed) && !saved_nothing(&run);
     let Some(manifest) = manifest.filter(|m| saved || over(m)) else {
         return Ok(Continuation::Begin);
     };
     let changes = changes(program, options, &run, &manifest);
     if !changes.is_empty() {
         let shown = dir.display().to_string();
-        let resume = format!(
-            "`rlhf run --resume {}` resumes it with its original settings; ",
-            shell::quoted(&shown)
-        );
+        let resume = format!("`rlhf run --resume {}` resumes it with its original settings; ", shell::quoted(&shown));
         let resume = if saved { resume.as_str() } else { "" };
         return Err(Error::usage(
-            format!(
-                "`{shown}` was started with different settings: {}",
-                changes.join("; ")
-            ),
+            format!("`{shown}` was started with different settings: {}", changes.join("; ")),
             format!("{resume}another `--out` begins a new run"),
         ));
     }
@@ -74,26 +67,15 @@ pub fn all_changes(program: &Program, options: &RunOptions, run: &RunDir) -> Vec
         return vec![];
     };
     let device = options.device.unwrap_or_default();
-    let options = RunOptions {
-        dtype: Some(validate::new_dtype(options, device)),
-        ..options.clone()
-    };
+    let options = RunOptions { dtype: Some(validate::new_dtype(options, device)), ..options.clone() };
     let mut changes = changes(program, &options, run, &manifest);
     let iterations = |n: Option<usize>| n.map_or("absent".into(), |n| n.to_string());
     let presence = |is_given: bool| String::from(if is_given { "given" } else { "absent" });
     let name = |device: DeviceType| format!("{device:?}").to_lowercase();
     for (flag, before, now) in [
-        (
-            "--iterations",
-            iterations(manifest.iterations),
-            iterations(options.iterations),
-        ),
+        ("--iterations", iterations(manifest.iterations), iterations(options.iterations)),
         ("--device", name(manifest.device), name(device)),
-        (
-            "--no-save",
-            presence(saved_nothing(run)),
-            presence(options.no_save),
-        ),
+        ("--no-save", presence(saved_nothing(run)), presence(options.no_save)),
     ] {
         changes.extend((before != now).then(|| format!("`{flag}` was {before} and is {now}")));
     }
@@ -107,12 +89,7 @@ fn saved_nothing(run: &RunDir) -> bool {
 }
 
 /// Lists the differences between this request and the stored run's.
-fn changes(
-    program: &Program,
-    options: &RunOptions,
-    run: &RunDir,
-    manifest: &Manifest,
-) -> Vec<String> {
+fn changes(program: &Program, options: &RunOptions, run: &RunDir, manifest: &Manifest) -> Vec<String> {
     // Comments and layout are ignored: those of a shipped program can change with an upgrade.
     let is_stored = |text: &str, copy: &Path, digest: &str| {
         manifest::sha256(text) == digest

@@ -24,11 +24,7 @@ pub struct Heartbeat {
 
 impl Heartbeat {
     pub fn new(patience: Duration) -> Heartbeat {
-        Heartbeat {
-            patience,
-            silence: Duration::ZERO,
-            allowed: STARTING,
-        }
+        Heartbeat { patience, silence: Duration::ZERO, allowed: STARTING }
     }
 
     /// Resets the timer, on any event of a rank.
@@ -40,13 +36,10 @@ impl Heartbeat {
     /// the run.
     pub fn missed(&mut self, ranks: &Ranks, local: &LocalRanks) -> Option<Diagnostic> {
         self.silence += HEARTBEAT;
-        let limits = [
-            self.patience,
-            Duration::from_secs_f64(stall_warning(self.patience.as_secs_f64())),
-        ];
-        let reached = limits.into_iter().find(|limit| {
-            (self.silence - HEARTBEAT..self.silence).contains(&(*limit + self.allowed))
-        })?;
+        let limits = [self.patience, Duration::from_secs_f64(stall_warning(self.patience.as_secs_f64()))];
+        let reached = limits
+            .into_iter()
+            .find(|limit| (self.silence - HEARTBEAT..self.silence).contains(&(*limit + self.allowed)))?;
         let who = match local.count {
             1 => format!("rank {} does", local.first),
             count => format!("ranks {} to {} do", local.first, local.first + count - 1),

@@ -7,29 +7,13 @@ use super::RunOptions;
 use crate::{Error, Result};
 
 /// Words in a metric's name that mean lower is better.
-const LOSSES: [&str; 9] = [
-    "loss",
-    "nll",
-    "kl",
-    "error",
-    "errors",
-    "mse",
-    "mae",
-    "perplexity",
-    "ppl",
-];
+const LOSSES: [&str; 9] = ["loss", "nll", "kl", "error", "errors", "mse", "mae", "perplexity", "ppl"];
 
 /// Returns the requested retention. A resumed run keeps the settings that are not given again.
 pub fn requested(options: &RunOptions, graph: &Graph, earlier: Option<&Job>) -> Result<Keep> {
     let before = earlier.map(|job| job.keep.clone()).unwrap_or_default();
-    let best = options
-        .keep_best
-        .as_deref()
-        .map(|word| criterion(word, graph));
-    Ok(Keep {
-        last: options.keep.unwrap_or(before.last),
-        best: best.transpose()?.or(before.best),
-    })
+    let best = options.keep_best.as_deref().map(|word| criterion(word, graph));
+    Ok(Keep { last: options.keep.unwrap_or(before.last), best: best.transpose()?.or(before.best) })
 }
 
 /// Formats the status line that states whether the metric is maximised or minimised.
@@ -61,8 +45,6 @@ fn criterion(word: &str, graph: &Graph) -> Result<Criterion> {
     };
     Err(Error::usage(
         format!("`--keep-best {word}`: no evaluation logs `{name}`"),
-        format!(
-            "{way_out}. A step's metrics are measured before its update, so they cannot rank checkpoints"
-        ),
+        format!("{way_out}. A step's metrics are measured before its update, so they cannot rank checkpoints"),
     ))
 }

@@ -82,13 +82,8 @@ impl Run {
     ///
     /// The run could not be launched, a rank failed, or the final upload did. Being stopped is no error.
     pub fn wait(mut self) -> Result<RunSummary> {
-        let supervisor = self
-            .supervisor
-            .take()
-            .expect("only `wait` and `drop` take it");
-        supervisor
-            .join()
-            .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+        let supervisor = self.supervisor.take().expect("only `wait` and `drop` take it");
+        supervisor.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
     }
 }
 
@@ -139,11 +134,7 @@ impl PendingRun {
                 "leave out the launcher and `--resume`",
             ));
         }
-        let request = Request {
-            origin,
-            options: options.clone(),
-            launched,
-        };
+        let request = Request { origin, options: options.clone(), launched };
         let validated = validate::validate(&request, &options.observer)?;
         Ok(PendingRun { request, validated })
     }
@@ -153,16 +144,10 @@ impl PendingRun {
         let ((send, events), mut inbox) = (channel(), Inbox::default());
         let stop = inbox.stop_handle();
         let supervise = move || restarts::run(self.request, self.validated, &send, &mut inbox);
-        let supervisor = std::thread::Builder::new()
-            .stack_size(STACK_BYTES)
-            .spawn(supervise);
-        let supervisor = supervisor
-            .map_err(|e| Error::failed(format!("no thread can be started: {e}"), "start again"))?;
-        Ok(Run {
-            events,
-            stop,
-            supervisor: Some(supervisor),
-        })
+        let supervisor = std::thread::Builder::new().stack_size(STACK_BYTES).spawn(supervise);
+        let supervisor =
+            supervisor.map_err(|e| Error::failed(format!("no thread can be started: {e}"), "start again"))?;
+        Ok(Run { events, stop, supervisor: Some(supervisor) })
     }
 }
 
@@ -182,8 +167,6 @@ enum Origin {
 impl Request {
     /// Whether this process has rank 0, and so reports progress and writes the run's files.
     fn is_first(&self) -> bool {
-        self.launched
-            .as_ref()
-            .is_none_or(|launched| launched.task == 0)
+        self.launched.as_ref().is_none_or(|launched| launched.task == 0)
     }
 }

@@ -37,9 +37,7 @@ pub fn checkpoints(
         let now = hub::resolve(checkpoint, span, folder, parts, observer)?;
         if let Some(began) = began {
             let (name, now) = (&model.name, now.display());
-            observer.message(&format!(
-                "`{name}` began with {began}, which no longer exists; it resumes with {now}"
-            ));
+            observer.message(&format!("`{name}` began with {began}, which no longer exists; it resumes with {now}"));
         }
         Ok(now)
     })
@@ -138,11 +136,8 @@ fn needed(forecast: &Forecast, ranks: &Range<usize>) -> Memory {
 
 /// Makes the out-of-memory error P201, reported before anything is loaded.
 fn too_large(graph: &Graph, dtype: Dtype, need: &Memory, available: u64) -> Diagnostic {
-    let message = format!(
-        "this run needs about {} and {} is available",
-        number::bytes(need.total()),
-        number::bytes(available)
-    );
+    let message =
+        format!("this run needs about {} and {} is available", number::bytes(need.total()), number::bytes(available));
     let span = graph.models.first().map_or(Span::default(), |m| m.span);
     let parts = [
         ("weights", need.weights),
@@ -180,12 +175,10 @@ fn models(graph: &Graph, shapes: &[ModelShape], dtype: Dtype) -> String {
 /// Describes the step's first rollout: `64 responses ≤ 24 tokens per iteration`.
 fn responses(graph: &Graph) -> Option<String> {
     let nodes = graph.order(rlhf_lang::graph::Scope::Step);
-    let rollout = nodes
-        .into_iter()
-        .find_map(|id| match &graph.dag.node(id).kind {
-            NodeKind::Generate { rollout, .. } | NodeKind::Answer { rollout, .. } => Some(*rollout),
-            _ => None,
-        })?;
+    let rollout = nodes.into_iter().find_map(|id| match &graph.dag.node(id).kind {
+        NodeKind::Generate { rollout, .. } | NodeKind::Answer { rollout, .. } => Some(*rollout),
+        _ => None,
+    })?;
     let rollout = graph.rollout(rollout);
     let fixed = |axis| match graph.axis(axis).size {
         AxisSize::Fixed(n) => Some(n),

@@ -67,22 +67,13 @@ impl RunOptions {
         let goes_on = self.continues || self.restarts > 0;
         let trackers = format!("there are {}", TRACKERS.join(", "));
         let (message, help) = if self.iterations == Some(0) {
-            (
-                "`--iterations 0` runs nothing",
-                "`rlhf check` checks a program without running it",
-            )
+            ("`--iterations 0` runs nothing", "`rlhf check` checks a program without running it")
         } else if self.threads == Some(0) || self.patience == Some(0) {
-            (
-                "`threads` and `patience` are at least 1",
-                "`None` is the default",
-            )
+            ("`threads` and `patience` are at least 1", "`None` is the default")
         } else if self.continues && self.out.is_none() {
             ("`continues` needs a directory", "set `out`")
         } else if self.no_save && needs_save {
-            (
-                "`no_save` leaves nothing to keep or to push",
-                "unset one of them",
-            )
+            ("`no_save` leaves nothing to keep or to push", "unset one of them")
         } else if self.only_rank.is_some() && (needs_save || goes_on || !self.track.is_empty()) {
             (
                 "`only_rank` cannot be combined with keeping checkpoints, pushing, resuming or tracking",

@@ -32,20 +32,9 @@ use crate::run_dir::resume::StoredRun;
 use crate::{Error, Result};
 
 /// Resolves the models and the data, checks that they fit, and writes everything that the ranks need.
-pub(super) fn prepare(
-    request: &Request,
-    validated: Validated,
-    reporter: &mut Reporter,
-) -> Result<Launch> {
+pub(super) fn prepare(request: &Request, validated: Validated, reporter: &mut Reporter) -> Result<Launch> {
     let (options, launched) = (&request.options, request.launched.as_ref());
-    let Validated {
-        program,
-        graph,
-        placement,
-        device,
-        earlier,
-        ..
-    } = &validated;
+    let Validated { program, graph, placement, device, earlier, .. } = &validated;
     has_iterations_left(options, earlier.as_ref())?;
     let first = request.is_first();
     let launcher = Launcher::find(options.rank_executable.as_deref())?;
@@ -58,17 +47,13 @@ pub(super) fn prepare(
     models::datasets(&mut resolved, &program.folder, reporter)?;
 
     let local = match options.only_rank {
-        Some(rank) => {
-            check_peers_can_be_fake(graph).and(LocalRanks::only(rank, placement.ranks))?
-        }
+        Some(rank) => check_peers_can_be_fake(graph).and(LocalRanks::only(rank, placement.ranks))?,
         None => LocalRanks::new(launched, Some(placement.ranks))?,
     };
     let each = machine::threads(local.count, local.on_node);
     check_oversubscription(&local)?;
     // A resumed run keeps its thread count and micro-batch size, since they change the rounding of sums.
-    let same = earlier
-        .as_ref()
-        .filter(|earlier| earlier.job.placement == *placement);
+    let same = earlier.as_ref().filter(|earlier| earlier.job.placement == *placement);
     let threads = match options.threads {
         Some(threads) => threads.into(),
         None => same.map_or(each, |earlier| earlier.job.threads),
@@ -94,17 +79,10 @@ pub(super) fn prepare(
     let mut costs = calls.costs;
     costs.workload.limits.training = pass_tokens as f64;
     let calls = Calls::new(costs);
-    let forecast = Forecast {
-        device_memory: cluster.device.memory,
-        ..Forecast::new(&calls, placement)
-    };
+    let forecast = Forecast { device_memory: cluster.device.memory, ..Forecast::new(&calls, placement) };
     let plan = models::plan(&validated, &shapes, &forecast, local.here(), threads)?;
 
-    let publisher = if first {
-        Publisher::requested(options, graph)?
-    } else {
-        None
-    };
+    let publisher = if first { Publisher::requested(options, graph)? } else { None };
     let out = directory(request, &validated)?;
     reporter.summary.dir.clone_from(&out);
     let absolute = |path: &PathBuf| {
@@ -112,9 +90,7 @@ pub(super) fn prepare(
         path.display().to_string()
     };
     let adapters = models::adapters(graph, &program.folder, stored);
-    let counted: Vec<u64> = (0..ranks)
-        .map(|rank| forecast.of(rank).map_or(0, PeakMemory::total))
-        .collect();
+    let counted: Vec<u64> = (0..ranks).map(|rank| forecast.of(rank).map_or(0, PeakMemory::total)).collect();
     let keeps_optimizer_on_host = |mesh: &Mesh| mesh.layout.offload == Some(Offload::Optimizer);
     let job = Job {
         snapshot_memory: match options.only_rank {
@@ -122,10 +98,7 @@ pub(super) fn prepare(
             Some(_) if !placement.calls.values().any(keeps_optimizer_on_host) => u64::MAX,
             _ => snapshot_memory(*device, &counted, &forecast, local.on_node),
         },
-        skip_non_finite: options
-            .skip_non_finite
-            .or(stored.map(|job| job.skip_non_finite))
-            .unwrap_or(0),
+        skip_non_finite: options.skip_non_finite.or(stored.map(|job| job.skip_non_finite)).unwrap_or(0),
         allows_other_weights: options.allow_other_weights,
         placement: placement.clone(),
         graph: resolved,
@@ -166,30 +139,15 @@ pub(super) fn prepare(
     reporter.note(plan);
     announce(options, reporter, (&job, stored), &forecast, &local);
     write(&out, &name, &job)?;
-    Ok(Launch {
-        launcher,
-        local,
-        job,
-        job_path: out.join(name),
-        manifest,
-        _lock: lock.or(validated.lock),
-        publisher,
-    })
+    Ok(Launch { launcher, local, job, job_path: out.join(name), manifest, _lock: lock.or(validated.lock), publisher })
 }
 
 /// Returns the budget for save snapshots: half of the host memory that each of the `on_node` ranks leaves free. The rest is for
 /// the file being assembled and for rewards.
-fn snapshot_memory(
-    device: DeviceType,
-    counted: &[u64],
-    forecast: &Forecast,
-    on_node: usize,
-) -> u64 {
+fn snapshot_memory(device: DeviceType, counted: &[u64], forecast: &Forecast, on_node: usize) -> u64 {
     let on_host = match device {
         DeviceType::Cpu => counted.iter().max().copied(),
-        DeviceType::Cuda => forecast
-            .host
-            .map(|host| host.offloaded / on_node.max(1) as u64),
+        DeviceType::Cuda => forecast.host.map(|host| host.offloaded / on_node.max(1) as u64),
     };
     let free = models::free(DeviceType::Cpu, on_node).unwrap_or(0);
     free.saturating_sub(on_host.unwrap_or(0)) / 2
@@ -202,10 +160,7 @@ fn check_peers_can_be_fake(graph: &Graph) -> Result<()> {
             && (with.is_some() || engine.is_some())
         {
             return Err(Error::usage(
-                format!(
-                    "`--only-rank` does not support the environment or engine of `{}`",
-                    node.name
-                ),
+                format!("`--only-rank` does not support the environment or engine of `{}`", node.name),
                 "try the plan with a `generate` of the same lengths that has neither",
             ));
         }
@@ -317,7 +272,9 @@ fn announce(
             job.python
         ));
     } else if *python != python::of_user() {
-        reporter.note(format!("      rewards run in {python}, which has the packages they import; set RLHF_PYTHON to use another"));
+        reporter.note(format!(
+            "      rewards run in {python}, which has the packages they import; set RLHF_PYTHON to use another"
+        ));
     }
 }
 
@@ -347,11 +304,7 @@ fn check_oversubscription(local: &LocalRanks) -> Result<()> {
 }
 
 /// Checks that the models can be sharded as placed, and that the ranks' instruction lists match. Warnings become events.
-fn check_placement(
-    validated: &Validated,
-    shapes: &[ModelShape],
-    reporter: &mut Reporter,
-) -> Result<()> {
+fn check_placement(validated: &Validated, shapes: &[ModelShape], reporter: &mut Reporter) -> Result<()> {
     let found = validated.placement.check(&validated.graph, shapes);
     let found = rlhf_check::silence(found, &validated.sources);
     if has_errors(&found) {
@@ -367,10 +320,7 @@ fn check_placement(
 
 fn unwritable(out: &Path, error: &std::io::Error) -> Error {
     Error::failed(
-        format!(
-            "the run directory `{}` cannot be written: {error}",
-            out.display()
-        ),
+        format!("the run directory `{}` cannot be written: {error}", out.display()),
         "it needs free space and write permission; a new run writes elsewhere with `--out`",
     )
 }

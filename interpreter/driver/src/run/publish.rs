@@ -26,17 +26,11 @@ impl Publisher {
         let Some(to) = &options.push else {
             return Ok(None);
         };
-        let model = first_trained(graph).ok_or_else(|| {
-            Error::usage(
-                "the program trains no model that could be pushed",
-                "omit `--push`",
-            )
-        })?;
+        let model = first_trained(graph)
+            .ok_or_else(|| Error::usage("the program trains no model that could be pushed", "omit `--push`"))?;
         let repository = Repository::open(to)?;
         Ok(Some(Publisher {
-            uploads: options
-                .push_every_save
-                .then(|| Uploads::start(repository.clone())),
+            uploads: options.push_every_save.then(|| Uploads::start(repository.clone())),
             repository,
             model: model.into(),
         }))
@@ -67,11 +61,7 @@ impl Publisher {
         let (out, to) = (&reporter.summary.dir, &self.repository.name);
         let model = saved(out, &self.model, reporter.summary.saved_iteration);
         reporter.notice(format!("pushing {} to {to}", model.label()));
-        let why = self
-            .repository
-            .push(&model)
-            .map(|line| reporter.notice(line))
-            .err()?;
+        let why = self.repository.push(&model).map(|line| reporter.notice(line)).err()?;
         let out = shell::quoted(&out.display().to_string());
         let help = format!("it is saved; `rlhf push {out} {to}` tries again");
         let error = Diagnostic::bare("", why).help(help);
@@ -87,18 +77,11 @@ pub fn write_model_cards(reporter: &Reporter) {
         let name = folder.file_name().unwrap_or_default();
         let model = saved(&summary.dir, name, summary.saved_iteration);
         if let Err(error) = model_card::write(&model, &model.folder()) {
-            reporter.notice(format!(
-                "the model card of {} cannot be written: {error}",
-                folder.display()
-            ));
+            reporter.notice(format!("the model card of {} cannot be written: {error}", folder.display()));
         }
     }
 }
 
 fn saved(out: &Path, name: impl Into<PathBuf>, iteration: Option<usize>) -> SavedModel {
-    SavedModel {
-        run: out.into(),
-        name: name.into(),
-        iteration,
-    }
+    SavedModel { run: out.into(), name: name.into(), iteration }
 }

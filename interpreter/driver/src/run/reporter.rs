@@ -74,10 +74,7 @@ impl<'a> Reporter<'a> {
         } else if diagnostic.code == "D314" && !self.narrow_conditions.insert(diagnostic.span()) {
             return;
         }
-        self.send(Event::Diagnostic {
-            diagnostic: Box::new(diagnostic),
-            sources: self.sources.clone(),
-        });
+        self.send(Event::Diagnostic { diagnostic: Box::new(diagnostic), sources: self.sources.clone() });
     }
 
     /// Records a rank's event in the summary and forwards it, if it concerns the caller.
@@ -87,9 +84,7 @@ impl<'a> Reporter<'a> {
             job::Event::Note { text } => Event::Note(text),
             job::Event::Diagnostic(d) => return self.diagnostic(d),
             job::Event::Ready { iterations, done } => Event::Ready { iterations, done },
-            job::Event::Progress {
-                call, done, total, ..
-            } => Event::Progress { call, done, total },
+            job::Event::Progress { call, done, total, .. } => Event::Progress { call, done, total },
             job::Event::Iteration(report) => {
                 summary.steps.push(report.clone());
                 Event::Iteration(report)
@@ -105,19 +100,9 @@ impl<'a> Reporter<'a> {
                 }
                 Event::Saved { iteration, path }
             }
-            job::Event::Done {
-                iteration,
-                stopped,
-                complete,
-                peak_memory,
-            } => {
+            job::Event::Done { iteration, stopped, complete, peak_memory } => {
                 summary.peak_memory = Some(peak_memory).filter(|bytes| *bytes > 0);
-                Event::Done {
-                    iteration,
-                    stopped,
-                    complete,
-                    peak_memory,
-                }
+                Event::Done { iteration, stopped, complete, peak_memory }
             }
             _ => return,
         };

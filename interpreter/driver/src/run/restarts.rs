@@ -25,14 +25,8 @@ pub(super) fn run(
         let mut reporter = Reporter::new(&request, events);
         let Some(mut attempt) = validated else {
             let dir = request.options.out.clone().unwrap_or_default();
-            reporter.notice(format!(
-                "`{}` has completed all its iterations",
-                dir.display()
-            ));
-            return Ok(RunSummary {
-                dir,
-                ..reporter.summary
-            });
+            reporter.notice(format!("`{}` has completed all its iterations", dir.display()));
+            return Ok(RunSummary { dir, ..reporter.summary });
         };
         let sources = attempt.sources.clone();
         reporter.sources = sources.clone();

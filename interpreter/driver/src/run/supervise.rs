@@ -49,18 +49,12 @@ enum Kill {
 
 impl Launch {
     /// Runs the ranks to their end, and writes curves and manifest however they end. Returns the cause if the run failed.
-    pub fn supervise(
-        mut self,
-        reporter: &mut Reporter,
-        inbox: &mut Inbox,
-    ) -> Result<Option<Diagnostic>> {
+    pub fn supervise(mut self, reporter: &mut Reporter, inbox: &mut Inbox) -> Result<Option<Diagnostic>> {
         let (job, local) = (&self.job, &self.local);
         let out = Path::new(&job.out);
         let start = Instant::now();
         reporter.send(super::Event::Launched { dir: out.into() });
-        let started =
-            self.launcher
-                .start_all("run", local, &self.job_path, out, job.threads, inbox);
+        let started = self.launcher.start_all("run", local, &self.job_path, out, job.threads, inbox);
         let mut ranks = started.map_err(|e| self.launcher.start_error(&e))?;
         let trackers = Trackers::start(if local.first == 0 { &job.trackers } else { &[] }, job);
         let killed = self.relay(&mut ranks, &trackers, reporter, inbox);
@@ -86,9 +80,7 @@ impl Launch {
             }
         }
         if is_ok && let Some(rank) = ranks.killed().first() {
-            reporter.notice(format!(
-                "rank {rank} did not exit after the run finished, so it was killed"
-            ));
+            reporter.notice(format!("rank {rank} did not exit after the run finished, so it was killed"));
         }
         if let Some(manifest) = &mut self.manifest {
             let is_recorded = record(manifest, reporter, ranks.stopped());
@@ -98,10 +90,7 @@ impl Launch {
                 && is_recorded
                 && let Err(error) = resume::remove_state(out)
             {
-                reporter.notice(format!(
-                    "the resume state in {} cannot be removed: {error}",
-                    out.display()
-                ));
+                reporter.notice(format!("the resume state in {} cannot be removed: {error}", out.display()));
             }
             publish::write_model_cards(reporter);
         }
@@ -144,12 +133,9 @@ impl Launch {
                     if let Some(publisher) = &self.publisher {
                         publisher.on_event(&event, reporter);
                     }
-                    if let (Event::Fallbacks { fallbacks }, Some(manifest)) =
-                        (&*event, &mut self.manifest)
-                    {
+                    if let (Event::Fallbacks { fallbacks }, Some(manifest)) = (&*event, &mut self.manifest) {
                         // The manifest is written again at the end, where a failure is reported.
-                        let _ =
-                            manifest.record_fallbacks(Path::new(&self.job.out), fallbacks.clone());
+                        let _ = manifest.record_fallbacks(Path::new(&self.job.out), fallbacks.clone());
                     }
                     if is_relayed(&event, rank, local, &mut warned) {
                         reporter.rank_event(*event);
@@ -193,8 +179,7 @@ fn is_relayed(
         _ if local.meet.is_empty() => true,
         Event::Diagnostic(d) if d.level == Level::Error => false,
         Event::Diagnostic(d) => {
-            *warned.entry((d.code.clone(), d.span())).or_insert(rank) == rank
-                || (rank == 0 && d.code != "R402")
+            *warned.entry((d.code.clone(), d.span())).or_insert(rank) == rank || (rank == 0 && d.code != "R402")
         }
         _ => rank == 0,
     }
@@ -209,9 +194,7 @@ fn failure(job: &Job, local: &LocalRanks, ranks: &Ranks) -> Diagnostic {
         }
         Some((_, Cause::Reported(d) | Cause::Lost(_, Some(d)))) => return d,
         Some((rank, Cause::Ended(end))) => (rank, format!("({end})")),
-        Some((rank, Cause::Lost(text, None))) => {
-            (rank, format!("because others were lost: {text}"))
-        }
+        Some((rank, Cause::Lost(text, None))) => (rank, format!("because others were lost: {text}")),
         None => (local.first, "before the run finished".into()),
     };
     let who = match local.ranks {
@@ -221,10 +204,7 @@ fn failure(job: &Job, local: &LocalRanks, ranks: &Ranks) -> Diagnostic {
     let (call, during) = ranks.place(rank);
     let message = format!("{who} stopped {during} {cause}");
     let graph = &job.graph;
-    let node = graph
-        .dag
-        .order()
-        .find(|id| Some(graph.dag.node(*id).name.as_str()) == call);
+    let node = graph.dag.order().find(|id| Some(graph.dag.node(*id).name.as_str()) == call);
     let d = match node {
         Some(id) => Diagnostic::error("R402", graph.dag.node(id).span, message),
         None => Diagnostic::bare("R402", message),
@@ -254,24 +234,12 @@ fn record(manifest: &mut Manifest, reporter: &Reporter, stopped: bool) -> bool {
     };
     let written = manifest.finish(out, outcome);
     let name = out.file_name().unwrap_or_default().to_string_lossy();
-    let title = format!(
-        "{name}  ·  {}, {}",
-        number::count(iteration, "iteration"),
-        number::duration(seconds)
-    );
-    let run = Run {
-        name: title,
-        steps: summary.steps.clone(),
-        evals: summary.evals.clone(),
-        ..Run::default()
-    };
+    let title = format!("{name}  ·  {}, {}", number::count(iteration, "iteration"), number::duration(seconds));
+    let run = Run { name: title, steps: summary.steps.clone(), evals: summary.evals.clone(), ..Run::default() };
     let drawn = curves_svg(&run).map_or(Ok(()), |svg| disk::put(&out.join(CURVES), svg.as_bytes()));
     let is_recorded = written.is_ok();
     for error in [written.err(), drawn.err()].into_iter().flatten() {
-        reporter.notice(format!(
-            "the run directory {} cannot be written: {error}",
-            out.display()
-        ));
+        reporter.notice(format!("the run directory {} cannot be written: {error}", out.display()));
     }
     is_recorded
 }

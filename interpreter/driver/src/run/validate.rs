@@ -39,8 +39,7 @@ pub struct Validated {
 pub(super) fn validate(request: &Request, observer: &dyn Observer) -> Result<Option<Validated>> {
     let options = &request.options;
     let mut session = Session::new(Scripts::Run);
-    let mut begin =
-        |program: &Program| check(request, program.clone(), None, &mut session, observer).map(Some);
+    let mut begin = |program: &Program| check(request, program.clone(), None, &mut session, observer).map(Some);
     let dir = match (&request.origin, &options.out) {
         (Origin::New(program), Some(out)) if options.continues => {
             if request.is_first() {
@@ -59,13 +58,7 @@ pub(super) fn validate(request: &Request, observer: &dyn Observer) -> Result<Opt
     let lock = request.is_first().then(|| create::lock(dir)).transpose()?;
     let earlier = StoredRun::read(&RunDir::new(dir))?;
     shipped_data::restore(&earlier.program.text, &earlier.program.folder);
-    let validated = check(
-        request,
-        earlier.program.clone(),
-        Some(earlier),
-        &mut session,
-        observer,
-    )?;
+    let validated = check(request, earlier.program.clone(), Some(earlier), &mut session, observer)?;
     Ok(Some(Validated { lock, ..validated }))
 }
 
@@ -75,32 +68,18 @@ pub fn preflight(
     options: &RunOptions,
     session: &mut Session,
 ) -> Result<(Vec<Diagnostic>, Arc<Sources>)> {
-    let request = Request {
-        origin: Origin::New(program.clone()),
-        options: options.clone(),
-        launched: None,
-    };
+    let request = Request { origin: Origin::New(program.clone()), options: options.clone(), launched: None };
     let (folder, observer) = (&program.folder, &options.observer);
     let run = check(&request, program.clone(), None, session, observer)?;
     let checkpoints = workload::per_model(&run.graph, |_, _, checkpoint, span| {
-        Ok(hub::resolve(
-            checkpoint,
-            span,
-            folder,
-            Parts::Config,
-            observer,
-        )?)
+        Ok(hub::resolve(checkpoint, span, folder, Parts::Config, observer)?)
     });
     let found = checkpoints.and_then(|checkpoints| {
         keep::requested(options, &run.graph, None)?;
         let shapes = placement::shapes(&run.graph, &checkpoints, folder)?;
         let mut found = run.placement.check(&run.graph, &shapes);
         found.retain(|d| d.level == Level::Error);
-        if found.is_empty() {
-            Ok(())
-        } else {
-            Err(Error::from(found))
-        }
+        if found.is_empty() { Ok(()) } else { Err(Error::from(found)) }
     });
     found.map_err(|error| error.with_sources(&run.sources))?;
     Ok((run.warnings, run.sources))
@@ -109,10 +88,7 @@ pub fn preflight(
 /// Chooses the dtype of a new run's models that declare none.
 pub fn new_dtype(options: &RunOptions, device: DeviceType) -> Dtype {
     let written = || dtypes::of_plan(options.placement.plan.as_deref());
-    options
-        .dtype
-        .or_else(written)
-        .unwrap_or_else(|| dtypes::on(device))
+    options.dtype.or_else(written).unwrap_or_else(|| dtypes::on(device))
 }
 
 /// Chooses the dtype of models that declare none. A resumed run keeps its own.
@@ -144,10 +120,7 @@ fn check(
 ) -> Result<Validated> {
     let (options, folder) = (&request.options, &program.folder);
     let stored = earlier.as_ref().map(|earlier| &earlier.job);
-    let device = options
-        .device
-        .or(stored.map(|job| job.device))
-        .unwrap_or_default();
+    let device = options.device.or(stored.map(|job| job.device)).unwrap_or_default();
     let dtype = dtype(options, device, earlier.as_ref())?;
     let declare_dtype = |graph: &mut Graph| {
         if dtype != dtypes::planned_on(device) {
@@ -166,31 +139,19 @@ fn check(
         // A resumed run keeps the models that it began with.
         if earlier.is_none() {
             let models = HubModel::all(graph, folder);
-            unavailable = models
-                .iter()
-                .find_map(|model| model.preview(observer).err());
+            unavailable = models.iter().find_map(|model| model.preview(observer).err());
         }
         rlhf_check::settle_tokenizers(graph, folder);
         diagnostics.extend(session.check(graph, folder, Extent::Head, &mut sources, &()));
         placement = match &earlier {
-            Some(earlier) if options.placement == PlacementOptions::default() => {
-                Some(earlier.placement(graph)?)
-            }
+            Some(earlier) if options.placement == PlacementOptions::default() => Some(earlier.placement(graph)?),
             _ => {
                 let launched = request.launched.as_ref();
-                let (chosen, mut found) = placement::choose(
-                    &options.placement,
-                    device,
-                    launched,
-                    &program,
-                    graph,
-                    &mut sources,
-                    observer,
-                )?;
+                let (chosen, mut found) =
+                    placement::choose(&options.placement, device, launched, &program, graph, &mut sources, observer)?;
                 // `--plan auto` reads the checkpoints too, and would repeat their diagnostics.
                 found.retain(|d| {
-                    d.code != rlhf_check::CHECKPOINT
-                        || diagnostics.iter().all(|known| known.message != d.message)
+                    d.code != rlhf_check::CHECKPOINT || diagnostics.iter().all(|known| known.message != d.message)
                 });
                 diagnostics.extend(found);
                 chosen
@@ -199,8 +160,7 @@ fn check(
         declare_dtype(graph);
     }
     // A missing checkpoint is resolved again before the launch, and is an error then.
-    let is_deferred =
-        |d: &Diagnostic| d.code == rlhf_check::CHECKPOINT && d.level == Level::Warning;
+    let is_deferred = |d: &Diagnostic| d.code == rlhf_check::CHECKPOINT && d.level == Level::Warning;
     diagnostics.retain(|d| d.level != Level::Hint && !is_deferred(d));
     if !has_errors(&diagnostics) {
         diagnostics.extend(unavailable.map(|model| *model.diagnostic));
@@ -208,10 +168,7 @@ fn check(
     let is_sound = !has_errors(&diagnostics);
     let (Some(graph), Some(placement), true) = (graph, placement, is_sound) else {
         if is_sound {
-            let message = format!(
-                "`{}` has no `step`, so there is nothing to run",
-                program.name
-            );
+            let message = format!("`{}` has no `step`, so there is nothing to run", program.name);
             let help = "a library is imported by a program: `use \"mine.rlhf\" { f }`";
             diagnostics.push(Diagnostic::bare("", message).help(help));
         }

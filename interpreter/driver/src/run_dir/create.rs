@@ -28,18 +28,15 @@ pub fn shared(wanted: Option<&Path>, program: &str, job: Option<&str>) -> Option
 pub fn create(wanted: Option<&Path>, program: &str) -> Result<PathBuf> {
     let fail = |path: &Path, error: std::io::Error| {
         Error::failed(
-            format!(
-                "the run directory `{}` cannot be created: {error}",
-                path.display()
-            ),
+            format!("the run directory `{}` cannot be created: {error}", path.display()),
             "`--out DIR` chooses another directory",
         )
     };
     if let Some(path) = wanted {
         let is_used = match std::fs::read_dir(path) {
-            Ok(entries) => Ok(entries
-                .flatten()
-                .any(|entry| entry.file_name() != RANKS && !is_unfinished(&entry.file_name()))),
+            Ok(entries) => {
+                Ok(entries.flatten().any(|entry| entry.file_name() != RANKS && !is_unfinished(&entry.file_name())))
+            }
             Err(e) if e.kind() == ErrorKind::NotFound => create_dir_all(path).map(|()| false),
             Err(e) => Err(e),
         };
@@ -63,10 +60,7 @@ pub fn create(wanted: Option<&Path>, program: &str) -> Result<PathBuf> {
             Err(e) => return Err(fail(&path, e)),
         }
     }
-    Err(Error::failed(
-        "every number is taken in `runs/`",
-        "name a directory with `--out`",
-    ))
+    Err(Error::failed("every number is taken in `runs/`", "name a directory with `--out`"))
 }
 
 /// Whether a name is that of a file which [`rlhf_base::disk::put`] was writing when its process was killed.
@@ -85,9 +79,7 @@ pub fn join(expected: Option<PathBuf>) -> Result<PathBuf> {
     let folder = tempfile::Builder::new().prefix("rlhf-").tempdir();
     // The directory is kept, since its logs are read after the run.
     let folder = folder.map(tempfile::TempDir::keep);
-    folder
-        .and_then(|path| std::fs::create_dir(path.join(RANKS)).map(|()| path))
-        .map_err(Error::no_temp_dir)
+    folder.and_then(|path| std::fs::create_dir(path.join(RANKS)).map(|()| path)).map_err(Error::no_temp_dir)
 }
 
 /// Locks a run directory until the file is closed. The lock is then shared, so that the rank that writes there can hold it too.

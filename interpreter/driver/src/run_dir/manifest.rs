@@ -117,11 +117,7 @@ impl Manifest {
             let copy = PathBuf::from(format!("libraries/{}-{}", i + 1, name.display()));
             untrusted::folder(&dir.join("libraries"))?;
             disk::put(&dir.join(&copy), library.text.as_bytes())?;
-            Ok(StoredLibrary {
-                file: library.name.clone(),
-                copy,
-                sha256: sha256(&library.text),
-            })
+            Ok(StoredLibrary { file: library.name.clone(), copy, sha256: sha256(&library.text) })
         };
         let params = || job.graph.params.iter();
         let models = job.graph.models.iter().zip(checkpoints);
@@ -132,31 +128,17 @@ impl Manifest {
                 file: program.name.clone(),
                 sha256: sha256(&program.text),
             },
-            libraries: libraries
-                .iter()
-                .enumerate()
-                .map(store)
-                .collect::<io::Result<_>>()?,
-            params: params()
-                .map(|p| (p.name.clone(), p.value.clone()))
-                .collect(),
-            overridden: params()
-                .filter(|p| p.overridden)
-                .map(|p| p.name.clone())
-                .collect(),
+            libraries: libraries.iter().enumerate().map(store).collect::<io::Result<_>>()?,
+            params: params().map(|p| (p.name.clone(), p.value.clone())).collect(),
+            overridden: params().filter(|p| p.overridden).map(|p| p.name.clone()).collect(),
             seed: job.seed,
             iterations: job.iterations,
             device: job.device,
             only_rank: job.only_rank,
             dtype: job.dtype,
             threads: job.threads,
-            checkpoints: models
-                .map(|(model, path)| (model.name.clone(), path.display().to_string()))
-                .collect(),
-            versions: Versions {
-                rlhf: env!("CARGO_PKG_VERSION").into(),
-                libtorch: LIBTORCH.into(),
-            },
+            checkpoints: models.map(|(model, path)| (model.name.clone(), path.display().to_string())).collect(),
+            versions: Versions { rlhf: env!("CARGO_PKG_VERSION").into(), libtorch: LIBTORCH.into() },
             fallbacks: None,
             started: now(),
             resumed: vec![],
@@ -172,10 +154,7 @@ impl Manifest {
     pub fn resume(dir: &Path, after_iteration: usize) -> io::Result<Manifest> {
         let mut manifest = RunDir::new(dir).manifest()?;
         (manifest.ended, manifest.outcome) = (None, None);
-        manifest.resumed.push(Resumption {
-            after_iteration,
-            at: now(),
-        });
+        manifest.resumed.push(Resumption { after_iteration, at: now() });
         manifest.save(dir)?;
         Ok(manifest)
     }
@@ -219,9 +198,7 @@ impl Manifest {
             text: text(Path::new(PROGRAM), &self.program.sha256)?,
             folder: PathBuf::from(&job.base),
             file: None,
-            params: overridden
-                .map(|p| (p.name.clone(), program::given(&p.value)))
-                .collect(),
+            params: overridden.map(|p| (p.name.clone(), program::given(&p.value))).collect(),
             origins: vec![],
             libraries: libraries.collect::<Result<_>>()?,
         })
@@ -241,10 +218,7 @@ impl Manifest {
     /// Lists the settings that determine a run's results. Source files appear with a prefix of their digest.
     pub fn settings(&self) -> Vec<(String, String)> {
         let program = &self.program;
-        let mut all = vec![(
-            "program".into(),
-            format!("{} ({:.8})", program.name, program.sha256),
-        )];
+        let mut all = vec![("program".into(), format!("{} ({:.8})", program.name, program.sha256))];
         for library in &self.libraries {
             all.push((library.file.clone(), format!("{:.8}", library.sha256)));
         }
@@ -265,12 +239,8 @@ impl Manifest {
         };
         let after = outcome.iteration;
         match outcome.failure {
-            Some(failure) => Some(format!(
-                "The run failed after iteration {after}: {failure}."
-            )),
-            None if !outcome.completed => {
-                Some(format!("The run was stopped after iteration {after}."))
-            }
+            Some(failure) => Some(format!("The run failed after iteration {after}: {failure}.")),
+            None if !outcome.completed => Some(format!("The run was stopped after iteration {after}.")),
             None => None,
         }
     }
@@ -283,9 +253,7 @@ impl Manifest {
 
 /// Formats a setting: a string without quotes or credentials, anything else as JSON.
 fn text(value: Value) -> String {
-    value
-        .as_str()
-        .map_or_else(|| value.to_string(), without_credentials)
+    value.as_str().map_or_else(|| value.to_string(), without_credentials)
 }
 
 /// Returns the SHA-256 digest of a text, in hexadecimal.

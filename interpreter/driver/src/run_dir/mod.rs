@@ -148,11 +148,7 @@ impl RunDir {
     fn metrics_text(&self) -> Result<String> {
         self.read(job::METRICS).map_err(|e| {
             Error::failed(
-                format!(
-                    "`{}` is not a run directory: {}: {e}",
-                    self.path.display(),
-                    job::METRICS
-                ),
+                format!("`{}` is not a run directory: {}: {e}", self.path.display(), job::METRICS),
                 "name a run's directory, such as runs/grpo-1",
             )
         })
@@ -179,10 +175,7 @@ fn model_sources(graph: &Graph) -> Vec<(String, String)> {
 fn base_checkpoint(graph: &Graph, model: &str) -> Option<String> {
     let is_pretrained = |m: &Model| m.name == model && m.init == Init::Checkpoint;
     let (id, _) = (0..).zip(&graph.models).find(|(_, m)| is_pretrained(m))?;
-    graph
-        .head(ModelId(id))
-        .checkpoint()
-        .map(without_credentials)
+    graph.head(ModelId(id)).checkpoint().map(without_credentials)
 }
 
 fn unreadable(path: &Path, why: &str) -> Error {

@@ -48,19 +48,11 @@ pub fn write(model: &SavedModel, folder: &Path) -> io::Result<()> {
         metadata(model, &graph, &program.folder),
         introduction(base.as_deref(), &manifest.program.name, &label),
         metrics_table("Evaluations", &run, Phase::Evaluation),
-        table(
-            "Benchmarks",
-            &Score::COLUMNS,
-            scores.map(|s| s.cells().iter().map(|c| value(c)).collect()),
-        ),
+        table("Benchmarks", &Score::COLUMNS, scores.map(|s| s.cells().iter().map(|c| value(c)).collect())),
         metrics_table("Training", &run, Phase::Training),
         table("Params", &["name", "value"], params.into_iter().map(pair)),
         table("Data", &["name", "source"], data.map(pair)),
-        table(
-            "Settings",
-            &["name", "value"],
-            settings.into_iter().map(pair),
-        ),
+        table("Settings", &["name", "value"], settings.into_iter().map(pair)),
         format!("\n## Program\n\n{}\n{MARK}", fenced(&program.text)),
     ];
     disk::put(&path, card.concat().as_bytes())
@@ -75,10 +67,7 @@ fn declared_name(model: &SavedModel) -> String {
 /// Formats the title, and a sentence that names the base model and the program.
 fn introduction(base: Option<&str>, program: &str, label: &str) -> String {
     let (title, origin) = match base {
-        Some(base) => (
-            format!("{} fine-tuned", short_name(base)),
-            format!(" from the base model {}", code(base)),
-        ),
+        Some(base) => (format!("{} fine-tuned", short_name(base)), format!(" from the base model {}", code(base))),
         None => ("Model trained".into(), String::new()),
     };
     format!(
@@ -97,17 +86,11 @@ fn metadata(model: &SavedModel, graph: &Graph, folder: &Path) -> String {
         parsed.map(|name| name.id)
     };
     let own = declared_name(model);
-    let kind = (0..)
-        .zip(&graph.models)
-        .find(|(_, m)| m.name == own)
-        .map(|(id, _)| graph.head(rlhf_lang::graph::ModelId(id)));
+    let kind =
+        (0..).zip(&graph.models).find(|(_, m)| m.name == own).map(|(id, _)| graph.head(rlhf_lang::graph::ModelId(id)));
     let sets = graph.data.iter().filter(|d| d.format == DataFormat::Hf);
     let sets = BTreeSet::from_iter(sets.filter_map(|d| on_hub(&d.path, RepoKind::Dataset)));
-    let library = if model.name.ends_with(&own) {
-        "transformers"
-    } else {
-        "peft"
-    };
+    let library = if model.name.ends_with(&own) { "transformers" } else { "peft" };
     let task = match kind {
         Some(ModelKind::Scalar { .. }) => "text-classification",
         _ => "text-generation",
@@ -120,11 +103,8 @@ fn metadata(model: &SavedModel, graph: &Graph, folder: &Path) -> String {
         ("datasets", json!((!sets.is_empty()).then_some(sets))),
         ("tags", json!(["rlhf"])),
     ];
-    let lines: String = entries
-        .iter()
-        .filter(|(_, value)| !value.is_null())
-        .map(|(key, value)| format!("{key}: {value}\n"))
-        .collect();
+    let lines: String =
+        entries.iter().filter(|(_, value)| !value.is_null()).map(|(key, value)| format!("{key}: {value}\n")).collect();
     format!("---\n{lines}---\n\n")
 }
 
@@ -142,11 +122,7 @@ fn pair((name, text): (String, String)) -> Vec<String> {
 
 /// Formats a number, or a number with its error, as plain text, and anything else as code.
 fn value(text: &str) -> String {
-    if text.split(" ± ").all(|part| part.parse::<f64>().is_ok()) {
-        text.into()
-    } else {
-        code(text)
-    }
+    if text.split(" ± ").all(|part| part.parse::<f64>().is_ok()) { text.into() } else { code(text) }
 }
 
 /// Escapes text for one line of Markdown.
@@ -162,8 +138,7 @@ fn literal(text: &str) -> String {
 /// Formats a section with a table whose cells are Markdown; nothing without rows.
 fn table(title: &str, heads: &[&str], rows: impl IntoIterator<Item = Vec<String>>) -> String {
     let cell = |text: &String| text.replace('|', "\\|");
-    let line =
-        |row: Vec<String>| format!("| {} |\n", Vec::from_iter(row.iter().map(cell)).join(" | "));
+    let line = |row: Vec<String>| format!("| {} |\n", Vec::from_iter(row.iter().map(cell)).join(" | "));
     let body: String = rows.into_iter().map(line).collect();
     if body.is_empty() {
         return body;
@@ -191,9 +166,7 @@ fn code(text: &str) -> String {
 /// Formats a program as a code block, without the credentials in its URLs.
 fn fenced(program: &str) -> String {
     let addresses = Regex::new(r#"https?://[^\s"]+"#).expect("it is written here");
-    let text = addresses.replace_all(program.trim_end(), |found: &Captures| {
-        without_credentials(&found[0])
-    });
+    let text = addresses.replace_all(program.trim_end(), |found: &Captures| without_credentials(&found[0]));
     let fence = ticks(&text, 3);
     format!("{fence}\n{text}\n{fence}\n")
 }
@@ -208,14 +181,8 @@ mod tests {
             let text = introduction(Some(base), program, "policy after iteration 30");
             text.lines().next().unwrap_or_default().to_string()
         };
-        assert_eq!(
-            title("Qwen/Qwen3-8B", "dr_grpo"),
-            "# Qwen3-8B fine-tuned with dr\\_grpo"
-        );
-        assert_eq!(
-            title("runs/sft-1/policy/", "<b>\n"),
-            "# sft-1/policy fine-tuned with \\<b\\> "
-        );
+        assert_eq!(title("Qwen/Qwen3-8B", "dr_grpo"), "# Qwen3-8B fine-tuned with dr\\_grpo");
+        assert_eq!(title("runs/sft-1/policy/", "<b>\n"), "# sft-1/policy fine-tuned with \\<b\\> ");
     }
 
     #[test]

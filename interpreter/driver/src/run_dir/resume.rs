@@ -6,8 +6,7 @@ use std::path::{Path, PathBuf};
 use rlhf_base::{disk, untrusted};
 use rlhf_lang::graph::Graph;
 use rlhf_plan::job::{
-    JOB, Job, LineStamp, MANIFEST, METRICS, MetricsLine, REPLACED, RESUME, Report, SAMPLES,
-    STAGING, STATE,
+    JOB, Job, LineStamp, MANIFEST, METRICS, MetricsLine, REPLACED, RESUME, Report, SAMPLES, STAGING, STATE,
 };
 use rlhf_plan::placement::Placement;
 use serde::Deserialize;
@@ -49,10 +48,7 @@ impl StoredRun {
         let job: Job = run.json(Path::new(RESUME).join(JOB))?;
         let saved: State = run.json(Path::new(RESUME).join(STATE))?;
         if saved.iteration > u32::MAX as usize || job.threads > u16::MAX.into() {
-            return Err(unreadable(
-                &state,
-                "its number of iterations or threads is out of range",
-            ));
+            return Err(unreadable(&state, "its number of iterations or threads is out of range"));
         }
         Ok(StoredRun {
             program: manifest.program(run, &job)?,
@@ -74,10 +70,7 @@ impl StoredRun {
             Ok(self.job.placement.clone())
         } else {
             Err(Error::usage(
-                format!(
-                    "the plan stored in `{}` does not match its program",
-                    self.dir.display()
-                ),
+                format!("the plan stored in `{}` does not match its program", self.dir.display()),
                 "`--ranks`, `--layout` or `--plan` gives it another",
             ))
         }
@@ -100,9 +93,7 @@ impl StoredRun {
         };
         // A killed run may leave a truncated last line.
         let stays = |line: &&str| match LineStamp::of(line) {
-            Some(LineStamp { iteration, kind }) if kind == "eval" && !self.evaluated => {
-                iteration < self.iteration
-            }
+            Some(LineStamp { iteration, kind }) if kind == "eval" && !self.evaluated => iteration < self.iteration,
             Some(LineStamp { iteration, .. }) => iteration <= self.iteration,
             None => false,
         };

@@ -27,19 +27,13 @@ impl SavedModel {
                 "name a run that has trained and saved a model, such as runs/grpo-1",
             )
         };
-        let full = path
-            .canonicalize()
-            .map_err(|e| wrong(&format!("cannot be read: {e}")))?;
+        let full = path.canonicalize().map_err(|e| wrong(&format!("cannot be read: {e}")))?;
         let run = full
             .ancestors()
             .take(3)
             .find(|dir| dir.join(MANIFEST).is_file())
             .ok_or_else(|| wrong("is not part of a run"))?;
-        let is_model = |dir: &Path| {
-            [files::CONFIG, files::ADAPTER_CONFIG]
-                .iter()
-                .any(|file| dir.join(file).is_file())
-        };
+        let is_model = |dir: &Path| [files::CONFIG, files::ADAPTER_CONFIG].iter().any(|file| dir.join(file).is_file());
         let mut name = full.strip_prefix(run).unwrap_or(&full).to_path_buf();
         if !is_model(&full) {
             name.extend(RunDir::new(run).graph().as_ref().and_then(first_trained));
@@ -48,17 +42,10 @@ impl SavedModel {
             return Err(wrong("contains no model"));
         }
         let iteration = match name.parent().and_then(Path::to_str) {
-            Some("") => RunDir::new(run)
-                .manifest()
-                .ok()
-                .and_then(|manifest| manifest.outcome?.saved_iteration),
+            Some("") => RunDir::new(run).manifest().ok().and_then(|manifest| manifest.outcome?.saved_iteration),
             kept => kept.and_then(|kept| kept_iteration(run, kept)),
         };
-        Ok(SavedModel {
-            run: run.into(),
-            name,
-            iteration,
-        })
+        Ok(SavedModel { run: run.into(), name, iteration })
     }
 
     pub fn folder(&self) -> PathBuf {
@@ -81,12 +68,7 @@ fn kept_iteration(run: &Path, kept: &str) -> Option<usize> {
 
 /// Returns the name of the first trained model, which represents the run.
 pub fn first_trained(graph: &Graph) -> Option<&str> {
-    let trained = graph
-        .dag
-        .order()
-        .filter_map(|id| graph.dag.node(id).kind.changes());
-    let first = trained
-        .filter(|id| graph.model(*id).optim.is_some())
-        .min()?;
+    let trained = graph.dag.order().filter_map(|id| graph.dag.node(id).kind.changes());
+    let first = trained.filter(|id| graph.model(*id).optim.is_some()).min()?;
     Some(&graph.model(first).name)
 }

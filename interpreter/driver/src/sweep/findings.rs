@@ -21,8 +21,7 @@ impl Findings {
     /// Adds the diagnostics of a variant.
     pub fn add(&mut self, variant: &str, diagnostics: Vec<Diagnostic>, sources: &Sources) {
         for mut d in diagnostics {
-            d.labels
-                .retain_mut(|label| self.adopt(&mut label.span, sources));
+            d.labels.retain_mut(|label| self.adopt(&mut label.span, sources));
             for (span, _) in d.fix.iter_mut().flat_map(|fix| &mut fix.edits) {
                 self.adopt(span, sources);
             }
@@ -42,8 +41,7 @@ impl Findings {
 
     /// Whether a warning with this code and message is among the findings.
     pub fn has(&self, d: &Diagnostic) -> bool {
-        let is_same =
-            |(known, _): &(Diagnostic, _)| (&known.code, &known.message) == (&d.code, &d.message);
+        let is_same = |(known, _): &(Diagnostic, _)| (&known.code, &known.message) == (&d.code, &d.message);
         d.level != Level::Error && self.all.iter().any(is_same)
     }
 
@@ -77,10 +75,7 @@ impl Findings {
         let Some((_, source)) = sources.iter().find(|(id, _)| *id == span.file) else {
             return false;
         };
-        let known = self
-            .sources
-            .iter()
-            .find(|(_, s)| s.name == source.name && s.text == source.text);
+        let known = self.sources.iter().find(|(_, s)| s.name == source.name && s.text == source.text);
         let known = known.map(|(id, _)| id);
         span.file = known.unwrap_or_else(|| self.sources.add(source.clone()));
         true

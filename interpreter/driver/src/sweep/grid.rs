@@ -17,18 +17,10 @@ use crate::{Error, Program, Result};
 const LONGEST: usize = 48;
 
 /// Compiles every combination of the values, the last param varying fastest. Directories are not yet unique.
-pub fn expand(
-    program: &Program,
-    params: &Params,
-    seeds: usize,
-) -> Result<(Vec<Variant>, Vec<Program>)> {
+pub fn expand(program: &Program, params: &Params, seeds: usize) -> Result<(Vec<Variant>, Vec<Program>)> {
     let count = count(params, seeds)?;
     let declared = program.compile().params;
-    let labels: Vec<Vec<String>> = params
-        .values
-        .values()
-        .map(|values| labels(values))
-        .collect();
+    let labels: Vec<Vec<String>> = params.values.values().map(|values| labels(values)).collect();
     let (mut variants, mut programs, mut findings) = (vec![], vec![], Findings::default());
     for index in 0..count {
         let (mut program, mut varied, mut stride) = (program.clone(), vec![], count);
@@ -38,8 +30,7 @@ pub fn expand(
             values[at].assign(name, &mut program, &declared);
             varied.extend((values.len() > 1).then_some((name, &labels[at])));
         }
-        let name =
-            Vec::from_iter(varied.iter().map(|(name, label)| format!("{name}={label}"))).join(" ");
+        let name = Vec::from_iter(varied.iter().map(|(name, label)| format!("{name}={label}"))).join(" ");
         let graph = match program.compile_graph("there is nothing to run") {
             Ok((graph, _)) => graph,
             Err(error) => {
@@ -47,18 +38,12 @@ pub fn expand(
                 continue;
             }
         };
-        let all: IndexMap<String, Const> = graph
-            .params
-            .into_iter()
-            .map(|p| (p.name, p.value))
-            .collect();
+        let all: IndexMap<String, Const> = graph.params.into_iter().map(|p| (p.name, p.value)).collect();
         let value = |(name, label): &(&String, &String)| match all.get(*name) {
             Some(Const::Text(_)) | None => (name.to_string(), Const::Text(label.to_string())),
             Some(value) => (name.to_string(), value.clone()),
         };
-        let folders = varied
-            .iter()
-            .map(|(name, label)| format!("{}={}", portable(name), portable(label)));
+        let folders = varied.iter().map(|(name, label)| format!("{}={}", portable(name), portable(label)));
         let variant = Variant {
             name,
             dir: Vec::from_iter(folders).join("/"),
@@ -104,10 +89,7 @@ fn refuse_repeat(earlier: &[Variant], variant: &Variant) -> Result<()> {
     match earlier.iter().find(|other| other.params == variant.params) {
         None => Ok(()),
         Some(other) => Err(Error::usage(
-            format!(
-                "`{}` and `{}` are the same variant",
-                other.name, variant.name
-            ),
+            format!("`{}` and `{}` are the same variant", other.name, variant.name),
             "give each value once; `--seeds N` repeats every variant",
         )),
     }
@@ -119,47 +101,31 @@ fn labels(values: &[Value]) -> Vec<String> {
     let first = values.first().map_or("", |value| &value.text);
     let mut folders = first.rmatch_indices('/').map(|(at, _)| &first[..=at]);
     let is_shared = |folder: &&str| {
-        let has_more = |value: &Value| {
-            value
-                .text
-                .strip_prefix(folder)
-                .is_some_and(|rest| !rest.is_empty())
-        };
+        let has_more = |value: &Value| value.text.strip_prefix(folder).is_some_and(|rest| !rest.is_empty());
         folder.starts_with('/') && values.iter().all(has_more)
     };
     let shared = folders.find(is_shared).unwrap_or_default();
     let label = |value: &Value| {
         let text = without_credentials(&value.text[shared.len()..]);
-        let chars: Vec<char> = text
-            .chars()
-            .map(|c| if c.is_control() { ' ' } else { c })
-            .collect();
+        let chars: Vec<char> = text.chars().map(|c| if c.is_control() { ' ' } else { c }).collect();
         if chars.len() <= LONGEST {
             return String::from_iter(chars);
         }
-        let (head, tail) = (
-            &chars[..LONGEST / 2],
-            &chars[chars.len() - LONGEST / 2 + 1..],
-        );
+        let (head, tail) = (&chars[..LONGEST / 2], &chars[chars.len() - LONGEST / 2 + 1..]);
         format!("{}…{}", String::from_iter(head), String::from_iter(tail))
     };
     let all: Vec<String> = values.iter().map(label).collect();
-    let numbered =
-        |(i, label): (usize, &String)| match all[..i].iter().filter(|l| *l == label).count() {
-            0 => label.clone(),
-            before => format!("{label}~{}", before + 1),
-        };
+    let numbered = |(i, label): (usize, &String)| match all[..i].iter().filter(|l| *l == label).count() {
+        0 => label.clone(),
+        before => format!("{label}~{}", before + 1),
+    };
     all.iter().enumerate().map(numbered).collect()
 }
 
 /// Keeps the characters that every file system and shell takes as they are. Windows drops a dot at the end of a name.
 fn portable(text: &str) -> String {
     let plain = |c: char| {
-        if c.is_ascii_alphanumeric() || "+-.".contains(c) {
-            c
-        } else {
-            '_'
-        }
+        if c.is_ascii_alphanumeric() || "+-.".contains(c) { c } else { '_' }
     };
     let mut name: String = text.chars().take(LONGEST).map(plain).collect();
     if name.ends_with('.') {

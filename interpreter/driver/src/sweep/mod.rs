@@ -116,12 +116,7 @@ impl Sweep {
     /// # Errors
     ///
     /// A variant does not compile, the grid is too large, or the directory has runs with other settings.
-    pub fn new(
-        program: &Program,
-        params: &Params,
-        seeds: usize,
-        options: &RunOptions,
-    ) -> Result<Sweep> {
+    pub fn new(program: &Program, params: &Params, seeds: usize, options: &RunOptions) -> Result<Sweep> {
         options.validate()?;
         if LauncherEnv::detect()?.is_some_and(|launched| launched.tasks > 1) {
             return Err(Error::usage(
@@ -136,12 +131,7 @@ impl Sweep {
         let (variants, programs) = grid::expand(program, params, seeds)?;
         let dir = options.out.clone();
         let dir = dir.unwrap_or_else(|| grid::default_dir(&program.stem, params));
-        let record = Record::new(
-            &program.stem,
-            (options.seed..end).collect(),
-            variants,
-            Record::earlier(&dir)?,
-        );
+        let record = Record::new(&program.stem, (options.seed..end).collect(), variants, Record::earlier(&dir)?);
         let sweep = Sweep {
             dir,
             options: options.clone(),
@@ -263,29 +253,16 @@ impl Sweep {
     }
 
     fn options_of(&self, run: &SweepRun) -> RunOptions {
-        RunOptions {
-            out: Some(run.dir.clone()),
-            continues: true,
-            seed: run.seed,
-            ..self.options.clone()
-        }
+        RunOptions { out: Some(run.dir.clone()), continues: true, seed: run.seed, ..self.options.clone() }
     }
 
     /// Refuses to put runs into one report with earlier ones that had another program, other params or other options.
     fn refuse_changes(&self) -> Result<()> {
         for run in self.runs().iter().filter(|run| run.state != RunState::New) {
-            let changes = run::all_changes(
-                &self.programs[run.index],
-                &self.options_of(run),
-                &RunDir::new(&run.dir),
-            );
+            let changes = run::all_changes(&self.programs[run.index], &self.options_of(run), &RunDir::new(&run.dir));
             if !changes.is_empty() {
                 return Err(Error::usage(
-                    format!(
-                        "`{}` was started with different settings: {}",
-                        run.dir.display(),
-                        changes.join("; ")
-                    ),
+                    format!("`{}` was started with different settings: {}", run.dir.display(), changes.join("; ")),
                     "restore them to continue the sweep, or begin a new one with another `--out`; a param's earlier value \
                      and a new one, as in `lr=OLD,NEW`, extend it",
                 ));
@@ -302,11 +279,7 @@ impl RunState {
         };
         if !run.is_resumable() {
             let is_complete = manifest.outcome.is_some_and(|outcome| outcome.completed);
-            return if is_complete {
-                RunState::Complete
-            } else {
-                RunState::New
-            };
+            return if is_complete { RunState::Complete } else { RunState::New };
         }
         // A run that `--iterations` ends keeps its resume state, and may have been killed before its manifest was finished.
         match (manifest.iterations, StoredRun::read(run)) {

@@ -57,15 +57,8 @@ impl Variant {
 
 impl Record {
     /// Makes the record of a grid. A variant of the `earlier` record keeps its directory, and any other gets a new one.
-    pub fn new(
-        program: &str,
-        seeds: Vec<u64>,
-        mut variants: Vec<Variant>,
-        earlier: Option<Record>,
-    ) -> Record {
-        let earlier = earlier
-            .into_iter()
-            .flat_map(|r| r.variants.into_iter().chain(r.earlier));
+    pub fn new(program: &str, seeds: Vec<u64>, mut variants: Vec<Variant>, earlier: Option<Record>) -> Record {
+        let earlier = earlier.into_iter().flat_map(|r| r.variants.into_iter().chain(r.earlier));
         let mut earlier: Vec<Variant> = earlier.collect();
         // Some file systems ignore case.
         let mut taken: BTreeSet<String> = earlier.iter().map(|v| v.dir.to_lowercase()).collect();
@@ -93,13 +86,7 @@ impl Record {
                 variant.dir = format!("{wanted}_{n}");
             }
         }
-        Record {
-            format_version: FORMAT_VERSION,
-            program: program.into(),
-            seeds,
-            variants,
-            earlier,
-        }
+        Record { format_version: FORMAT_VERSION, program: program.into(), seeds, variants, earlier }
     }
 
     /// Reads the record in a directory that a sweep is to use; `None` if that is absent or empty.
@@ -110,10 +97,7 @@ impl Record {
         let mut entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
         if dir.is_file() || entries.any(|entry| !create::is_unfinished(&entry.file_name())) {
             return Err(Error::usage(
-                format!(
-                    "`{}` is neither an empty directory nor that of a sweep",
-                    dir.display()
-                ),
+                format!("`{}` is neither an empty directory nor that of a sweep", dir.display()),
                 "name another with `--out`",
             ));
         }
@@ -125,29 +109,19 @@ impl Record {
         let path = dir.join(RECORD);
         let unreadable = |why: String| {
             let message = format!("`{}` cannot be read: {why}", path.display());
-            Error::usage(
-                message,
-                "restore it, or begin a new sweep with another `--out`",
-            )
+            Error::usage(message, "restore it, or begin a new sweep with another `--out`")
         };
         let text = untrusted::read(&path).map_err(|e| unreadable(e.to_string()))?;
         let record: Record = serde_json::from_str(&text).map_err(|e| unreadable(e.to_string()))?;
-        let is_inside = |variant: &Variant| {
-            Path::new(&variant.dir)
-                .components()
-                .all(|part| matches!(part, Component::Normal(_)))
-        };
+        let is_inside =
+            |variant: &Variant| Path::new(&variant.dir).components().all(|part| matches!(part, Component::Normal(_)));
         if record.format_version != FORMAT_VERSION {
             let version = record.format_version;
-            Err(unreadable(format!(
-                "it has format {version}, and this version of rlhf reads {FORMAT_VERSION}"
-            )))
+            Err(unreadable(format!("it has format {version}, and this version of rlhf reads {FORMAT_VERSION}")))
         } else if record.variants.len().saturating_mul(record.seeds.len()) > MAX_RUNS {
             Err(unreadable(format!("it has more than {MAX_RUNS} runs")))
         } else if !record.variants.iter().chain(&record.earlier).all(is_inside) {
-            Err(unreadable(
-                "a variant's directory is outside the sweep's".into(),
-            ))
+            Err(unreadable("a variant's directory is outside the sweep's".into()))
         } else {
             Ok(record)
         }
@@ -155,10 +129,7 @@ impl Record {
 
     /// Writes the record into a sweep's directory.
     pub fn save(&self, dir: &Path) -> Result<()> {
-        write(
-            &dir.join(RECORD),
-            &format!("{:#}\n", serde_json::json!(self)),
-        )
+        write(&dir.join(RECORD), &format!("{:#}\n", serde_json::json!(self)))
     }
 
     /// Records the error of a run, or that it has none. The message loses the paths of the sweep's and the working directory.
@@ -166,39 +137,21 @@ impl Record {
         let failures = &mut self.variants[run.index].failures;
         let had_failed = failures.remove(&run.seed).is_some();
         if let Some(error) = error {
-            let folders = [
-                std::path::absolute(dir),
-                Ok(dir.into()),
-                std::env::current_dir(),
-            ];
-            let folders = folders
-                .into_iter()
-                .flatten()
-                .filter(|folder| folder.file_name().is_some());
-            let message = folders.fold(error.to_string(), |text, folder| {
-                text.replace(&format!("`{}", folder.join("").display()), "`")
-            });
+            let folders = [std::path::absolute(dir), Ok(dir.into()), std::env::current_dir()];
+            let folders = folders.into_iter().flatten().filter(|folder| folder.file_name().is_some());
+            let message = folders
+                .fold(error.to_string(), |text, folder| text.replace(&format!("`{}", folder.join("").display()), "`"));
             failures.insert(run.seed, message);
         }
-        if had_failed || error.is_some() {
-            self.save(dir)
-        } else {
-            Ok(())
-        }
+        if had_failed || error.is_some() { self.save(dir) } else { Ok(()) }
     }
 }
 
 /// Names a run for trackers: by its directory, and in a sweep by the folders from the sweep's on.
 pub fn run_name(run: &Path) -> String {
-    let names = || {
-        run.ancestors()
-            .filter_map(Path::file_name)
-            .map(|name| name.to_string_lossy())
-    };
+    let names = || run.ancestors().filter_map(Path::file_name).map(|name| name.to_string_lossy());
     let is_seed = names().next().is_some_and(|name| name.starts_with(SEED));
-    let depth = run
-        .ancestors()
-        .position(|dir| is_seed && dir.join(RECORD).is_file());
+    let depth = run.ancestors().position(|dir| is_seed && dir.join(RECORD).is_file());
     let mut names: Vec<_> = names().take(depth.unwrap_or(0) + 1).collect();
     names.reverse();
     names.join(" ")

@@ -40,15 +40,8 @@ pub fn report(dir: &Path) -> Result<SweepReport> {
     let (mut variants, mut summaries) = (vec![], vec![]);
     let (mut failures, mut unfinished) = (vec![], 0);
     for stored in &record.variants {
-        let name = if stored.name.is_empty() {
-            &record.program
-        } else {
-            &stored.name
-        };
-        let mut variant = Variant {
-            name: name.clone(),
-            runs: vec![],
-        };
+        let name = if stored.name.is_empty() { &record.program } else { &stored.name };
+        let mut variant = Variant { name: name.clone(), runs: vec![] };
         let (mut runs, mut seeds) = (vec![], vec![]);
         for &seed in &record.seeds {
             let run = RunDir::new(dir.join(stored.run_dir(seed)));
@@ -81,9 +74,7 @@ pub fn report(dir: &Path) -> Result<SweepReport> {
         variants.push(variant);
     }
     let (failed, total) = (failures.len(), variants.len() * record.seeds.len());
-    let counts = [(failed, "failed"), (unfinished, "not finished")]
-        .into_iter()
-        .filter(|(n, _)| *n > 0);
+    let counts = [(failed, "failed"), (unfinished, "not finished")].into_iter().filter(|(n, _)| *n > 0);
     let counts = counts.map(|(n, what)| format!("Left out, {what}: {n} of {total} runs."));
     Ok(SweepReport {
         summary: json!({ "format_version": FORMAT_VERSION, "program": record.program, "variants": summaries }),

@@ -47,26 +47,13 @@ pub fn session(capabilities: Value, script: impl FnOnce(&mut Editor) + Send) {
 }
 
 /// Runs a session that may check the files of programs too. The server runs on this thread.
-pub fn session_with(
-    capabilities: Value,
-    checks_files: bool,
-    script: impl FnOnce(&mut Editor) + Send,
-) {
+pub fn session_with(capabilities: Value, checks_files: bool, script: impl FnOnce(&mut Editor) + Send) {
     let (server, client) = Connection::memory();
     let folder = tempfile::tempdir().expect("a temporary folder");
-    let options = Options {
-        library: folder.path().join("cache/std"),
-        checks_files,
-    };
+    let options = Options { library: folder.path().join("cache/std"), checks_files };
     std::thread::scope(|scope| {
         let editor = scope.spawn(move || {
-            let mut editor = Editor {
-                connection: client,
-                folder,
-                next: 0,
-                version: 1,
-                capabilities: Value::Null,
-            };
+            let mut editor = Editor { connection: client, folder, next: 0, version: 1, capabilities: Value::Null };
             let hello = editor.ask("initialize", json!({ "capabilities": capabilities }));
             editor.capabilities = hello["capabilities"].clone();
             editor.tell("initialized", json!({}));
@@ -87,11 +74,7 @@ impl Editor {
     fn response(&mut self, method: &str, params: Value) -> Response {
         self.next += 1;
         let id = RequestId::from(self.next);
-        let request = Request {
-            id: id.clone(),
-            method: method.into(),
-            params,
-        };
+        let request = Request { id: id.clone(), method: method.into(), params };
         self.send(Message::Request(request));
         loop {
             match self.receive() {
@@ -102,10 +85,7 @@ impl Editor {
     }
 
     fn send(&self, message: Message) {
-        self.connection
-            .sender
-            .send(message)
-            .expect("the server listens");
+        self.connection.sender.send(message).expect("the server listens");
     }
 
     fn receive(&self) -> Message {
@@ -131,10 +111,7 @@ impl Editor {
     }
 
     pub fn tell(&mut self, method: &str, params: Value) {
-        self.send(Message::Notification(Notification {
-            method: method.into(),
-            params,
-        }));
+        self.send(Message::Notification(Notification { method: method.into(), params }));
     }
 
     /// The next request of the server.
@@ -182,10 +159,7 @@ impl Editor {
     }
 
     pub fn close(&mut self, uri: &str) {
-        self.tell(
-            "textDocument/didClose",
-            json!({ "textDocument": { "uri": uri } }),
-        );
+        self.tell("textDocument/didClose", json!({ "textDocument": { "uri": uri } }));
     }
 
     /// The next diagnostics of a text.

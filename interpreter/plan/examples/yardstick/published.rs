@@ -62,31 +62,14 @@ const fn grpo(
     tokens: [usize; 3],
     seconds: f64,
 ) -> Step {
-    Step {
-        source,
-        job: Job {
-            program: GRPO,
-            model,
-            on,
-            batch,
-            tokens,
-        },
-        layout: None,
-        seconds,
-    }
+    Step { source, job: Job { program: GRPO, model, on, batch, tokens }, layout: None, seconds }
 }
 
 /// ReaL decodes without CUDA graphs, in about 42 ms a step, which rlhf does not. So its longer responses are forecast too fast.
 const fn real(batch: [usize; 3], length: usize, seconds: f64) -> Step {
     Step {
         source: "ReaL, PPO",
-        job: Job {
-            program: PPO,
-            model: "Llama-2-7B",
-            on: "1x8:a100-80g",
-            batch,
-            tokens: [128, length, length],
-        },
+        job: Job { program: PPO, model: "Llama-2-7B", on: "1x8:a100-80g", batch, tokens: [128, length, length] },
         layout: Some("t8sprc"),
         seconds,
     }

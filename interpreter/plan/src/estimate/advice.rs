@@ -47,10 +47,7 @@ pub fn unavoidable(calls: &Calls, found: &SearchResult) -> Vec<Diagnostic> {
 
 /// A [`search`] of some hundredths of a second, to learn whether any plan fits.
 pub fn soon(calls: &Calls) -> Result<SearchResult, Box<Forecast>> {
-    let budget = SearchBudget {
-        plans: TRIED,
-        ..SearchBudget::default()
-    };
+    let budget = SearchBudget { plans: TRIED, ..SearchBudget::default() };
     search(calls, &[], &budget)
 }
 
@@ -72,24 +69,18 @@ pub fn too_small(graph: &Graph, least: &Forecast) -> Diagnostic {
         number::bytes(held.total()),
         number::bytes(least.device_memory)
     );
-    let dtype = if least.cluster.ends_with(DeviceSpec::HOST) {
-        Dtype::F32
-    } else {
-        Dtype::Bf16
-    };
+    let dtype = if least.cluster.ends_with(DeviceSpec::HOST) { Dtype::F32 } else { Dtype::Bf16 };
     let mut ways = model_remedies(graph, dtype);
     ways.extend(["more devices", "a smaller checkpoint"]);
     ways.extend(trained.is_none().then_some("shorter responses"));
     let help = to_need_less(&ways);
-    Diagnostic::error("P201", place.unwrap_or_default(), message)
-        .help(format!("{}; {help}", parts(held)))
+    Diagnostic::error("P201", place.unwrap_or_default(), message).help(format!("{}; {help}", parts(held)))
 }
 
 /// The model options that would save memory and are not set yet. `dtype` is that of models which declare none.
 pub fn model_remedies(graph: &Graph, dtype: Dtype) -> Vec<&'static str> {
     let any = |holds: &dyn Fn(&Model) -> bool| graph.models.iter().any(holds);
-    let is_f32 =
-        |model: &Model| model.dtype.or(model.kind.checkpoint().map(|_| dtype)) == Some(Dtype::F32);
+    let is_f32 = |model: &Model| model.dtype.or(model.kind.checkpoint().map(|_| dtype)) == Some(Dtype::F32);
     let is_fully_trained = |model: &Model| model.optim.is_some() && model.lora.is_none();
     let has_full_base = |model: &Model| model.lora.iter().any(|lora| lora.base == Base::Full);
     [
@@ -120,26 +111,18 @@ struct Advice<'a> {
 
 impl<'a> Advice<'a> {
     fn new(calls: &'a Calls<'a>, placement: &'a Placement, forecast: &'a Forecast) -> Advice<'a> {
-        Advice {
-            calls,
-            placement,
-            graph: calls.costs.workload.graph,
-            forecast,
-        }
+        Advice { calls, placement, graph: calls.costs.workload.graph, forecast }
     }
 
     /// The span of a setting in a call's line, or of the call if the program has no plan.
     fn at(&self, name: &str, setting: &str) -> Span {
         let lines = self.graph.place.iter().flat_map(|p| &p.calls);
         let line = lines.into_iter().find(|line| line.name == name);
-        line.map(|line| line.at(setting))
-            .or_else(|| span(self.graph, name))
-            .unwrap_or_default()
+        line.map(|line| line.at(setting)).or_else(|| span(self.graph, name)).unwrap_or_default()
     }
 
     fn seconds(&self, call: usize, mesh: &Mesh) -> f64 {
-        self.calls
-            .seconds(call, mesh, self.forecast.micro_batch_tokens)
+        self.calls.seconds(call, mesh, self.forecast.micro_batch_tokens)
     }
 
     /// `gpu 3`, `gpus 0 to 7`; on CPUs `rank 3`.
@@ -160,37 +143,30 @@ impl<'a> Advice<'a> {
         };
         let name = &held.largest;
         let mut calls = self.calls.all().iter();
-        let found = calls
-            .find_map(|call| self.cache(call, held))
-            .unwrap_or_else(|| {
-                let message = format!(
-                    "`{name}` needs {} on {}, which {} {}",
-                    number::bytes(held.total()),
-                    self.devices(held),
-                    if held.count == 1 { "has" } else { "have" },
-                    number::bytes(memory)
-                );
-                let mut help = parts(held);
-                if let Some(name) = self.left_out(held) {
-                    help += &format!(
-                        "; `{name}` has no line in `place`, so every device holds its whole model"
-                    );
-                }
-                help += &match self.smaller(name).or_else(|| self.found()) {
-                    Some(way) => format!("; {way}"),
-                    None => "; no plan that was tried fits on these devices".into(),
-                };
-                Diagnostic::error("P201", self.at(name, "on"), message).help(help)
-            });
+        let found = calls.find_map(|call| self.cache(call, held)).unwrap_or_else(|| {
+            let message = format!(
+                "`{name}` needs {} on {}, which {} {}",
+                number::bytes(held.total()),
+                self.devices(held),
+                if held.count == 1 { "has" } else { "have" },
+                number::bytes(memory)
+            );
+            let mut help = parts(held);
+            if let Some(name) = self.left_out(held) {
+                help += &format!("; `{name}` has no line in `place`, so every device holds its whole model");
+            }
+            help += &match self.smaller(name).or_else(|| self.found()) {
+                Some(way) => format!("; {way}"),
+                None => "; no plan that was tried fits on these devices".into(),
+            };
+            Diagnostic::error("P201", self.at(name, "on"), message).help(help)
+        });
         vec![found]
     }
 
     /// P211: the KV cache cannot hold one response.
     fn cache(&self, call: &Call, held: &PeakMemory) -> Option<Diagnostic> {
-        let mesh = self
-            .placement
-            .mesh(call.node)
-            .filter(|mesh| mesh.ranks().contains(&held.first))?;
+        let mesh = self.placement.mesh(call.node).filter(|mesh| mesh.ranks().contains(&held.first))?;
         let (Work::Generate(batch), Some(model)) = (call.longest, call.model) else {
             return None;
         };
@@ -202,11 +178,7 @@ impl<'a> Advice<'a> {
         let resident = held.total() - held.activations;
         // Weights that do not fit by themselves are reported as P201.
         let available = self.forecast.device_memory.checked_sub(resident)?;
-        let freed = if self.calls.costs.cluster.device.is_host() {
-            0
-        } else {
-            held.gradients
-        };
+        let freed = if self.calls.costs.cluster.device.is_host() { 0 } else { held.gradients };
         let available = (available + freed) as f64;
         (available < each).then(|| {
             let message = format!(
@@ -226,8 +198,7 @@ impl<'a> Advice<'a> {
         let lines = &self.graph.place.as_ref()?.calls;
         let open = self.calls.all().iter().filter(|call| {
             let mesh = self.placement.mesh(call.node);
-            call.model.is_some()
-                && mesh.is_some_and(|m| m.ranks().contains(&held.first) && m.layout.dp > 1)
+            call.model.is_some() && mesh.is_some_and(|m| m.ranks().contains(&held.first) && m.layout.dp > 1)
         });
         let mut names = open.map(|call| self.graph.dag.node(call.node).name.as_str());
         let name = names.find(|name| lines.iter().all(|line| line.name != *name))?;
@@ -240,23 +211,11 @@ impl<'a> Advice<'a> {
         let call = self.calls.all().iter().find(is_named)?;
         let mesh = *self.placement.mesh(call.node).filter(|_| call.trains())?;
         let own = mesh.layout;
-        let recompute = Layout {
-            recompute: true,
-            ..own
-        };
-        let micro = Layout {
-            micro: Some(1),
-            ..own
-        };
+        let recompute = Layout { recompute: true, ..own };
+        let micro = Layout { micro: Some(1), ..own };
         let zero = Layout { zero: 1, ..own };
-        let sharded = Layout {
-            zero: 3,
-            ..recompute
-        };
-        let offloaded = Layout {
-            offload: Some(Offload::Optimizer),
-            ..recompute
-        };
+        let sharded = Layout { zero: 3, ..recompute };
+        let offloaded = Layout { offload: Some(Offload::Optimizer), ..recompute };
         let ways = [
             Some(("`recompute: true`", recompute)),
             Some(("`micro: 1`", micro)),
@@ -286,9 +245,7 @@ impl<'a> Advice<'a> {
     fn idle(&self) -> Vec<Diagnostic> {
         let spans = &self.forecast.spans;
         let busy = |device: usize| -> f64 {
-            let own = spans
-                .iter()
-                .filter(|s| (s.first..s.first + s.count).contains(&device));
+            let own = spans.iter().filter(|s| (s.first..s.first + s.count).contains(&device));
             own.map(|s| s.end - s.start).sum()
         };
         let idle = |held: &&PeakMemory| 1.0 - busy(held.first) / self.forecast.seconds > IDLE;
@@ -314,12 +271,8 @@ impl<'a> Advice<'a> {
         let (moves, calls): (Vec<_>, Vec<_>) = spans.partition(|s| s.kind == Activity::Move);
         let slow = moves.iter().filter(|s| s.end - s.start > MOVING * all);
         slow.map(|span| {
-            let message = format!(
-                "moving `{}` takes {} of {}",
-                span.name,
-                duration(span.end - span.start),
-                duration(all)
-            );
+            let message =
+                format!("moving `{}` takes {} of {}", span.name, duration(span.end - span.start), duration(all));
             // The call that needs the weights follows on the same devices.
             let mut calls = calls.iter().filter(|s| s.first == span.first);
             let first = calls.clone().next();
@@ -359,39 +312,23 @@ impl<'a> Advice<'a> {
 
     /// P213: more offloaded state than a machine has memory.
     fn host_memory(&self) -> Option<Diagnostic> {
-        let host = self
-            .forecast
-            .host
-            .filter(|host| host.offloaded > host.memory)?;
-        let offloads = |call: &&Call| {
-            self.placement
-                .mesh(call.node)
-                .is_some_and(|m| m.layout.offload.is_some())
-        };
-        let name = &self
-            .graph
-            .dag
-            .node(self.calls.all().iter().rfind(offloads)?.node)
-            .name;
+        let host = self.forecast.host.filter(|host| host.offloaded > host.memory)?;
+        let offloads = |call: &&Call| self.placement.mesh(call.node).is_some_and(|m| m.layout.offload.is_some());
+        let name = &self.graph.dag.node(self.calls.all().iter().rfind(offloads)?.node).name;
         let message = format!(
             "offloaded tensors take {} on a machine with {} of host memory",
             number::bytes(host.offloaded),
             number::bytes(host.memory)
         );
         let d = Diagnostic::warning("P213", self.at(name, "offload"), message);
-        Some(d.help(
-            "use more machines, or set `host_memory_gb` in a cluster file if yours have more",
-        ))
+        Some(d.help("use more machines, or set `host_memory_gb` in a cluster file if yours have more"))
     }
 
     /// P216: a reward that scores more slowly than its responses are sampled.
     fn rewards(&self) -> Vec<Diagnostic> {
         let all = self.calls.all();
         let name = |call: &Call| &self.graph.dag.node(call.node).name;
-        let rewards = all
-            .iter()
-            .enumerate()
-            .filter(|(_, call)| call.model.is_none());
+        let rewards = all.iter().enumerate().filter(|(_, call)| call.model.is_none());
         let slow = rewards.filter_map(|(i, call)| {
             let scoring = self.seconds(i, self.placement.mesh(call.node)?);
             let (at, count) = call.needs.iter().find_map(|at| match all[*at].work {
@@ -431,9 +368,7 @@ fn parts(held: &PeakMemory) -> String {
         ("master weights and optimizer state", held.optimizer),
         ("activations", held.activations),
     ];
-    parts
-        .map(|(what, bytes)| format!("{what} {}", number::bytes(bytes)))
-        .join(" · ")
+    parts.map(|(what, bytes)| format!("{what} {}", number::bytes(bytes))).join(" · ")
 }
 
 fn rate(number: f64) -> String {

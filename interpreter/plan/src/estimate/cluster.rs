@@ -120,24 +120,9 @@ const LAUNCH: f64 = 15e-6;
 impl DeviceSpec {
     /// Looks up a known device by name.
     pub fn named(name: &str) -> Option<DeviceSpec> {
-        let (
-            name,
-            [
-                memory,
-                flops,
-                f32_flops,
-                bandwidth,
-                inside,
-                between,
-                host,
-                host_memory,
-                efficiency,
-            ],
-        ) = KINDS.into_iter().find(|(known, _)| *known == name)?;
-        let link = |bandwidth: f64, latency: f64| Link {
-            bandwidth: bandwidth * GB,
-            latency,
-        };
+        let (name, [memory, flops, f32_flops, bandwidth, inside, between, host, host_memory, efficiency]) =
+            KINDS.into_iter().find(|(known, _)| *known == name)?;
+        let link = |bandwidth: f64, latency: f64| Link { bandwidth: bandwidth * GB, latency };
         let gpu = DeviceSpec {
             name: name.into(),
             flops: flops * 1e12,
@@ -212,8 +197,7 @@ impl Cluster {
     /// Parses `2x8:h100-80g`, `8:a100-80g` or `h200`: machines, devices per machine, and their kind. The error suggests a valid
     /// form.
     pub fn read(text: &str) -> Result<Cluster, String> {
-        let is_size =
-            |text: &str| !text.is_empty() && text.chars().all(|c| c.is_ascii_digit() || c == 'x');
+        let is_size = |text: &str| !text.is_empty() && text.chars().all(|c| c.is_ascii_digit() || c == 'x');
         let (sizes, kind) = match text.split_once(':') {
             Some(parts) => parts,
             None if is_size(text) => {
@@ -221,12 +205,8 @@ impl Cluster {
             }
             None => ("1", text),
         };
-        let device = DeviceSpec::named(kind).ok_or_else(|| {
-            format!(
-                "unknown device `{kind}`; known devices: {}",
-                DeviceSpec::names()
-            )
-        })?;
+        let device = DeviceSpec::named(kind)
+            .ok_or_else(|| format!("unknown device `{kind}`; known devices: {}", DeviceSpec::names()))?;
         let (nodes, devices) = sizes.split_once('x').unwrap_or(("1", sizes));
         let number = |text: &str| match text.parse::<usize>() {
             Ok(0) => Err(format!("`{sizes}` has no devices")),
@@ -237,11 +217,7 @@ impl Cluster {
         if nodes.saturating_mul(devices) > MAX_DEVICES {
             return Err(format!("`{sizes}` is more than {MAX_DEVICES} devices"));
         }
-        Ok(Cluster {
-            nodes,
-            devices,
-            device,
-        })
+        Ok(Cluster { nodes, devices, device })
     }
 
     /// Total number of devices.
@@ -256,11 +232,7 @@ impl Cluster {
 
     /// The slowest link within a range of devices.
     pub fn link(&self, devices: &Range<usize>) -> Link {
-        if self.is_one_domain(devices) {
-            self.device.inside
-        } else {
-            self.device.between
-        }
+        if self.is_one_domain(devices) { self.device.inside } else { self.device.between }
     }
 
     /// Devices of an NVLink domain: a machine, or the whole machines of a rack.

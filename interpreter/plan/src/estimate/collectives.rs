@@ -76,10 +76,7 @@ mod tests {
     #[test]
     fn a_ring_uses_the_adapters_of_all_members_and_an_all_to_all_only_its_own() {
         let mut cluster = Cluster::read("4x8:h100-80g").expect("a cluster");
-        let link = |bandwidth| Link {
-            bandwidth,
-            latency: 0.0,
-        };
+        let link = |bandwidth| Link { bandwidth, latency: 0.0 };
         (cluster.device.inside, cluster.device.between) = (link(6.0), link(1.0));
         let group = |stride, size| ProcessGroup::new(&cluster, 0, stride, size);
         let gathers = [(1, 1), (1, 8), (8, 4), (4, 8), (1, 32)];

@@ -49,25 +49,14 @@ struct CallCost<'c> {
 
 impl Costs<'_> {
     /// Seconds that a call of a model takes on a mesh. A training micro-batch has at most `pass_tokens`.
-    pub(crate) fn seconds(
-        &self,
-        (work, rows): (Work, &Rows),
-        model: ModelId,
-        mesh: &Mesh,
-        pass_tokens: usize,
-    ) -> f64 {
+    pub(crate) fn seconds(&self, (work, rows): (Work, &Rows), model: ModelId, mesh: &Mesh, pass_tokens: usize) -> f64 {
         let Workload { graph, limits, .. } = self.workload;
         let shape = &self.workload.shapes[model.0 as usize];
         let layout = self.workload.layout(model, &mesh.layout);
         let lora = graph.model(model).lora.as_ref();
         let cost = CallCost {
             cluster: self.cluster,
-            shard: Roofline {
-                device: &self.cluster.device,
-                shape,
-                dtype: self.workload.dtype(model),
-                layout,
-            },
+            shard: Roofline { device: &self.cluster.device, shape, dtype: self.workload.dtype(model), layout },
             first: mesh.first,
             adapters: lora.map(|lora| memory::adapters(shape, lora) as f64),
         };
@@ -90,9 +79,7 @@ impl Costs<'_> {
             Work::Train(_, head, updates) => {
                 let passes = passes();
                 let before = limits.extra_forwards * f64::from(passes.is_split)
-                    + f64::from(
-                        shape.passes.has_balance_loss && (passes.is_split || layout.ranks() > 1),
-                    );
+                    + f64::from(shape.passes.has_balance_loss && (passes.is_split || layout.ranks() > 1));
                 let offloaded = match layout.offload {
                     Some(Offload::Optimizer) => self.offloaded_step(model, &layout),
                     _ => 0.0,
@@ -109,10 +96,7 @@ impl Costs<'_> {
         let shape = &self.workload.shapes[model.0 as usize];
         let dtype = self.workload.dtype(model);
         let profile = self.cluster.device.profile.iter();
-        if profile
-            .flat_map(|p| &p.points)
-            .any(|point| (point.shape.stored(), point.dtype) == (shape.stored(), dtype))
-        {
+        if profile.flat_map(|p| &p.points).any(|point| (point.shape.stored(), point.dtype) == (shape.stored(), dtype)) {
             Basis::Measured
         } else {
             Basis::Estimated
@@ -137,20 +121,10 @@ impl CallCost<'_> {
 
     fn generate(&self, replica: &Sampling) -> f64 {
         let is_host = self.cluster.device.is_host();
-        let largest = if is_host {
-            memory::CPU_PREFILL_TOKENS
-        } else {
-            memory::GPU_PREFILL_TOKENS
-        };
+        let largest = if is_host { memory::CPU_PREFILL_TOKENS } else { memory::GPU_PREFILL_TOKENS };
         let count = (replica.prefill.tokens / largest as f64).ceil().max(1.0);
         let mean = replica.prefill * count.recip();
-        let prefill = Passes {
-            count,
-            mean,
-            largest: mean,
-            stalls: 0.0,
-            is_split: count > 1.0,
-        };
+        let prefill = Passes { count, mean, largest: mean, stalls: 0.0, is_split: count > 1.0 };
         let prefill = self.pipeline(&prefill, 1.0, |pass| StageCost {
             layer: self.layer(Op::Prefill, pass),
             head: 0.0,
@@ -159,11 +133,7 @@ impl CallCost<'_> {
         });
         let step = |(count, all): &(f64, PassWork)| {
             // On CPUs each stage works on a part of the batch. A GPU's step goes through the stages as a whole.
-            let parts = if is_host {
-                (self.layout().pp as f64).min(all.tokens).max(1.0)
-            } else {
-                1.0
-            };
+            let parts = if is_host { (self.layout().pp as f64).min(all.tokens).max(1.0) } else { 1.0 };
             let each = *all * parts.recip();
             let (through, slowest) = self.stages(&StageCost {
                 layer: self.layer(Op::Decode, each),
@@ -206,10 +176,7 @@ impl CallCost<'_> {
             transfer: 2.0 * self.stage_transfer(pass),
             host: 2.0 * HOST_PER_PASS + pass.outputs * layout.cp as f64 * LOSS_PER_TOKEN,
         });
-        let step = |parameters| {
-            self.shard
-                .seconds(Op::Optimizer, PassWork::decoding(parameters, 0.0))
-        };
+        let step = |parameters| self.shard.seconds(Op::Optimizer, PassWork::decoding(parameters, 0.0));
         if let Some(all) = self.adapters {
             let mesh = self.group(1, layout.ranks());
             return seconds + mesh.all_reduce(F32 as f64 * all) + step(all);
@@ -236,10 +203,7 @@ impl CallCost<'_> {
 
     /// Seconds to bring a replica the tokens and values of its responses.
     fn messages(&self, passes: &Passes) -> f64 {
-        f64::from(self.cluster.ranks() > 1)
-            * passes.count
-            * passes.mean.outputs
-            * MESSAGES_PER_TOKEN
+        f64::from(self.cluster.ranks() > 1) * passes.count * passes.mean.outputs * MESSAGES_PER_TOKEN
     }
 
     /// Seconds of micro-batches through all pipeline stages, which idle as if they filled and drained `fills` times. `cost` prices
@@ -277,11 +241,7 @@ impl CallCost<'_> {
         let (tp, layers) = (layout.tp as f64, shape.layers as f64);
         let row = shape.hidden as f64 * self.shard.element_size();
         // Under sequence parallelism the backward pass also gathers the inputs of both blocks again.
-        let sums = if op == Op::Backward && layout.sp {
-            3.0
-        } else {
-            2.0
-        };
+        let sums = if op == Op::Backward && layout.sp { 3.0 } else { 2.0 };
         let mut traffic = sums * self.group(1, layout.tp).all_reduce(pass.tokens * row);
         if layout.cp > 1 {
             let keys = memory::kv_bytes_per_token(shape, &Layout { pp: 1, ..*layout }, 1) as f64;
@@ -291,23 +251,14 @@ impl CallCost<'_> {
         }
         let kernels = self.shard.kernels(op) + f64::from(layout.tp > 1) * sums;
         // An MoE is captured only with its bf16 kernels.
-        let is_captured = op == Op::Decode
-            && !device.is_host()
-            && (shape.experts == 0 || self.shard.dtype == Dtype::Bf16);
+        let is_captured =
+            op == Op::Decode && !device.is_host() && (shape.experts == 0 || self.shard.dtype == Dtype::Bf16);
         // Measured times include the launches.
-        let launches = if is_captured || device.profile.is_some() {
-            0.0
-        } else {
-            kernels * device.launch
-        };
+        let launches = if is_captured || device.profile.is_some() { 0.0 } else { kernels * device.launch };
         if layout.expert_replicas() > 1 {
             let rows = pass.tokens / tp * shape.passes.chosen_experts as f64;
             // A forward pass waits for the experts' counts, so the host cannot launch ahead.
-            let stall = if op == Op::Backward {
-                0.0
-            } else {
-                launches / 2.0
-            };
+            let stall = if op == Op::Backward { 0.0 } else { launches / 2.0 };
             let exchange = 2.0 * self.group(1, layout.ep).all_to_all(rows * row) + stall;
             traffic += shape.passes.moe_layers as f64 / layers * exchange;
         }
@@ -317,9 +268,7 @@ impl CallCost<'_> {
     /// Seconds of the LM head, which computes logits for response tokens only.
     fn head(&self, op: Op, pass: PassWork, head: Head) -> f64 {
         match head {
-            Head::Vocabulary => self
-                .shard
-                .seconds(op, PassWork::decoding(pass.outputs, 0.0)),
+            Head::Vocabulary => self.shard.seconds(op, PassWork::decoding(pass.outputs, 0.0)),
             Head::Scalar => 0.0,
         }
     }
@@ -334,9 +283,7 @@ impl CallCost<'_> {
     /// Seconds to send activations to the next pipeline stage.
     fn stage_transfer(&self, pass: PassWork) -> f64 {
         let layout = self.layout();
-        let link = self
-            .cluster
-            .link(&(self.first..self.first + layout.ranks()));
+        let link = self.cluster.link(&(self.first..self.first + layout.ranks()));
         let shared = if layout.sp { layout.tp as f64 } else { 1.0 };
         let bytes = pass.tokens * self.shard.shape.hidden as f64 * self.shard.element_size();
         link.latency + bytes / shared / link.bandwidth
@@ -360,18 +307,13 @@ impl CallCost<'_> {
         }
         let experts = shape.passes.routed_parameters as f64 / shape.layers as f64;
         let alike = self.group(layout.ep, layout.expert_dp());
-        self.replicas()
-            .all_gather(bytes(shape.layer_parameters() - experts))
+        self.replicas().all_gather(bytes(shape.layer_parameters() - experts))
             + alike.all_gather(bytes(experts / sharing as f64))
     }
 
     /// Seconds of a computation overlapped with communication on another stream. A CPU does both on the same cores.
     fn overlapped(&self, compute: f64, communication: f64) -> f64 {
-        let exposed = if self.cluster.device.is_host() {
-            1.0
-        } else {
-            EXPOSED
-        };
+        let exposed = if self.cluster.device.is_host() { 1.0 } else { EXPOSED };
         compute.max(communication) + exposed * compute.min(communication)
     }
 

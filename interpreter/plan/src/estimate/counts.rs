@@ -68,17 +68,8 @@ struct SharePasses {
     updates: u64,
 }
 
-fn shares(
-    calls: &Calls,
-    index: usize,
-    (model, layout): (ModelId, &Layout),
-    pass_tokens: usize,
-) -> Vec<SharePasses> {
-    let (workload, call, rows) = (
-        &calls.costs.workload,
-        &calls.all()[index],
-        calls.rows(index),
-    );
+fn shares(calls: &Calls, index: usize, (model, layout): (ModelId, &Layout), pass_tokens: usize) -> Vec<SharePasses> {
+    let (workload, call, rows) = (&calls.costs.workload, &calls.all()[index], calls.rows(index));
     let (graph, shape) = (workload.graph, &workload.shapes[model.0 as usize]);
     let budget = rows.budget(workload, (call.work, model), layout, pass_tokens);
     let train = match &graph.dag.node(call.node).kind {
@@ -96,10 +87,7 @@ fn shares(
                 Pace::Free => own,
             } as u64;
             // A filler has one token of a prompt and one of a response.
-            let tokens = schedule
-                .micro_batches
-                .iter()
-                .map(|pass| micro_batch::tokens(batch, pass));
+            let tokens = schedule.micro_batches.iter().map(|pass| micro_batch::tokens(batch, pass));
             let tokens = tokens.sum::<usize>() as u64 + 2 * (count - own as u64);
             let earlier = train.map_or(0, |train| {
                 let is_coupled = match Coupling::of(graph, train) {
@@ -108,8 +96,7 @@ fn shares(
                     Coupling::All => true,
                 };
                 let is_split = schedule.most > 1;
-                let counts_routing =
-                    shape.passes.has_balance_loss && (is_split || layout.ranks() > 1);
+                let counts_routing = shape.passes.has_balance_loss && (is_split || layout.ranks() > 1);
                 u64::from(is_coupled && is_split) + u64::from(counts_routing)
             });
             share.forward += epochs * (1 + earlier) * count;
@@ -135,31 +122,17 @@ struct Traffic {
 }
 
 impl Traffic {
-    fn new(
-        workload: &Workload,
-        (model, config): (ModelId, &Config),
-        mesh: &Mesh,
-        at: Coordinates,
-    ) -> Traffic {
+    fn new(workload: &Workload, (model, config): (ModelId, &Config), mesh: &Mesh, at: Coordinates) -> Traffic {
         let (layout, shard) = (&mesh.layout, mesh.shard(at));
-        let (shape, size) = (
-            &workload.shapes[model.0 as usize],
-            memory::element_size(workload.dtype(model)),
-        );
-        let ring = |elements: u64, ranks: usize| {
-            (ranks as u64 - 1) * elements.div_ceil(ranks as u64) * size
-        };
+        let (shape, size) = (&workload.shapes[model.0 as usize], memory::element_size(workload.dtype(model)));
+        let ring = |elements: u64, ranks: usize| (ranks as u64 - 1) * elements.div_ceil(ranks as u64) * size;
         let layer = |index: usize| -> u64 {
             let params = Layer::of(config, &shard, index).params;
             let is_shared = |p: &Param| layout.expert_replicas() > 1 && p.stack.is_some();
             let buckets = params.chunk_by(|a, b| is_shared(a) == is_shared(b));
             buckets
                 .map(|bucket| {
-                    let ranks = if is_shared(&bucket[0]) {
-                        layout.expert_dp()
-                    } else {
-                        layout.dp
-                    };
+                    let ranks = if is_shared(&bucket[0]) { layout.expert_dp() } else { layout.dp };
                     ring(bucket.iter().map(|p| p.elements()).sum(), ranks)
                 })
                 .sum()
@@ -181,14 +154,12 @@ impl Traffic {
             layer_bytes: shard.layers(config).map(layer).sum(),
             end_bytes: ring(first, layout.dp) + ring(last, layout.dp),
             tied_bytes: u64::from(is_tied && shard.is_first() != shard.is_last()) * table * F32,
-            adapter_bytes: lora
-                .map(|lora| 2 * (ranks - 1) * memory::adapters(shape, lora) * F32 / ranks),
+            adapter_bytes: lora.map(|lora| 2 * (ranks - 1) * memory::adapters(shape, lora) * F32 / ranks),
         }
     }
 
     fn counts(&self, layout: &Layout, passes: &SharePasses) -> ExpectedCounts {
-        let gathering =
-            u64::from(layout.zero == 3 && layout.dp > 1) * (passes.forward + passes.backward);
+        let gathering = u64::from(layout.zero == 3 && layout.dp > 1) * (passes.forward + passes.backward);
         // Gradients are reduce-scattered; then either they or the updated weights are all-gathered.
         let layer_collectives = match layout.zero {
             0 | 1 => 2 * passes.updates,
@@ -197,10 +168,7 @@ impl Traffic {
         };
         let updates = match self.adapter_bytes {
             Some(bytes) => passes.updates * bytes,
-            None => {
-                layer_collectives * self.layer_bytes
-                    + passes.updates * (2 * self.end_bytes + self.tied_bytes)
-            }
+            None => layer_collectives * self.layer_bytes + passes.updates * (2 * self.end_bytes + self.tied_bytes),
         };
         ExpectedCounts {
             micro_batches: passes.forward,

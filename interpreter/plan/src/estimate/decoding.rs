@@ -33,33 +33,18 @@ impl Decoding {
     pub fn of(calls: &Calls, call: &Call, layout: &Layout) -> Option<Decoding> {
         let (workload, is_host) = (&calls.costs.workload, calls.costs.cluster.device.is_host());
         let graph = workload.graph;
-        let (
-            Work::Generate(batch),
-            NodeKind::Generate {
-                model,
-                with,
-                engine: None,
-                ..
-            },
-        ) = (call.longest, &graph.dag.node(call.node).kind)
+        let (Work::Generate(batch), NodeKind::Generate { model, with, engine: None, .. }) =
+            (call.longest, &graph.dag.node(call.node).kind)
         else {
             return None;
         };
         let (shape, width) = (&workload.shapes[model.0 as usize], calls.width(call));
-        let own = batch
-            .own(layout.dp)
-            .open(graph.staleness(graph.dag.node(call.node)));
+        let own = batch.own(layout.dp).open(graph.staleness(graph.dag.node(call.node)));
         let rows = own.together(layout, &workload.limits).responses().round();
-        let episodes = with
-            .as_ref()
-            .and_then(|with| graph.rewards[with.env.0 as usize].workers);
+        let episodes = with.as_ref().and_then(|with| graph.rewards[with.env.0 as usize].workers);
         let responses = episodes.map_or(rows, |n| own.responses().min(n as f64)) as usize;
         let prompts = kv_cache::live_prompts(own.prompts as usize, own.group as usize, responses);
-        let page = if is_host {
-            kv_cache::SMALLEST_PAGE
-        } else {
-            kv_cache::gpu_page(own.response as usize)
-        } as f64;
+        let page = if is_host { kv_cache::SMALLEST_PAGE } else { kv_cache::gpu_page(own.response as usize) } as f64;
         let size = |prompts: usize, responses: usize| {
             let paged = |count: usize, tokens: f64| count as f64 * (tokens / page).ceil() * page;
             CacheSize {
@@ -70,9 +55,7 @@ impl Decoding {
         let prefill = if is_host {
             memory::CPU_PREFILL_TOKENS as f64
         } else {
-            (rows / own.group * own.prompt)
-                .min(memory::GPU_PREFILL_TOKENS as f64)
-                .max(own.prompt)
+            (rows / own.group * own.prompt).min(memory::GPU_PREFILL_TOKENS as f64).max(own.prompt)
         };
         // On GPUs each halving of the rows has a CUDA graph with buffers of its own.
         let logits = product(&[rows as u64, shape.vocab.div_ceil(layout.tp as u64), 2, F32]);
@@ -81,19 +64,8 @@ impl Decoding {
             .saturating_add(memory::gathered(workload, *model, layout));
         Some(Decoding {
             buffers,
-            graphs: if is_host {
-                0
-            } else {
-                overhead::graphs(shape, rows as u64, layout, width)
-            },
-            prefill: (
-                prefill as usize,
-                if is_host {
-                    0
-                } else {
-                    memory::prefill(shape, 1, layout, width)
-                },
-            ),
+            graphs: if is_host { 0 } else { overhead::graphs(shape, rows as u64, layout, width) },
+            prefill: (prefill as usize, if is_host { 0 } else { memory::prefill(shape, 1, layout, width) }),
             token: memory::kv_bytes_per_token(shape, layout, width),
             state: product(&[shape.state().div_ceil((layout.tp * layout.pp) as u64), F32]),
             least: size(1, 1),
@@ -112,21 +84,13 @@ impl Decoding {
             0 => usize::MAX,
             _ if self.bytes(self.wanted) <= available => self.wanted.sequences,
             state => {
-                let most = (available / 2).min(available.saturating_sub(self.bytes(CacheSize {
-                    sequences: 0,
-                    ..self.least
-                })));
-                self.wanted
-                    .sequences
-                    .min((most / state) as usize)
-                    .max(self.least.sequences)
+                let most =
+                    (available / 2).min(available.saturating_sub(self.bytes(CacheSize { sequences: 0, ..self.least })));
+                self.wanted.sequences.min((most / state) as usize).max(self.least.sequences)
             }
         };
         let left = available.saturating_sub(product(&[sequences as u64, self.state]));
-        CacheSize {
-            tokens: ((left / self.token.max(1)) as usize).max(self.least.tokens),
-            sequences,
-        }
+        CacheSize { tokens: ((left / self.token.max(1)) as usize).max(self.least.tokens), sequences }
     }
 
     /// A capacity with what the runtime needs to lower it for longer prompts.
@@ -151,13 +115,11 @@ impl Decoding {
     pub fn concurrency(&self, capacity: CacheSize, usual: &Batch) -> Option<usize> {
         let by_tokens = capacity.tokens as f64 / (usual.response + usual.prompt / usual.group);
         let by_states = capacity.sequences as f64 / (1.0 + 1.0 / usual.group);
-        let is_limited =
-            capacity.tokens < self.wanted.tokens || capacity.sequences < self.wanted.sequences;
+        let is_limited = capacity.tokens < self.wanted.tokens || capacity.sequences < self.wanted.sequences;
         is_limited.then_some((by_tokens.min(by_states) as usize).max(1))
     }
 
     fn bytes(&self, size: CacheSize) -> u64 {
-        product(&[size.tokens as u64, self.token])
-            .saturating_add(product(&[size.sequences as u64, self.state]))
+        product(&[size.tokens as u64, self.token]).saturating_add(product(&[size.sequences as u64, self.state]))
     }
 }

@@ -127,9 +127,7 @@ pub struct PeakMemory {
 impl PeakMemory {
     /// Total bytes.
     pub fn total(&self) -> u64 {
-        [self.gradients, self.optimizer, self.activations]
-            .into_iter()
-            .fold(self.weights, u64::saturating_add)
+        [self.gradients, self.optimizer, self.activations].into_iter().fold(self.weights, u64::saturating_add)
     }
 }
 
@@ -148,11 +146,8 @@ impl Forecast {
     /// Validates a stored forecast: its ranges lie within its cluster, whose size is within the limit.
     pub fn is_sound(&self) -> bool {
         let all = self.nodes.saturating_mul(self.devices);
-        let mut ranges = self
-            .spans
-            .iter()
-            .map(|s| (s.first, s.count))
-            .chain(self.memory.iter().map(|h| (h.first, h.count)));
+        let mut ranges =
+            self.spans.iter().map(|s| (s.first, s.count)).chain(self.memory.iter().map(|h| (h.first, h.count)));
         (1..=crate::layout::MAX_DEVICES).contains(&all)
             && ranges.all(|(first, count)| count > 0 && first.saturating_add(count) <= all)
             && self.memory.iter().all(|held| held.total() < u64::MAX)
@@ -199,15 +194,8 @@ impl Forecast {
                 end: task.end,
             })
             .collect();
-        spans.sort_by(|a, b| {
-            (a.start, a.first)
-                .partial_cmp(&(b.start, b.first))
-                .unwrap_or(Equal)
-        });
-        let worked: f64 = tasks
-            .iter()
-            .map(|t| (t.end - t.start) * t.devices.len() as f64)
-            .sum();
+        spans.sort_by(|a, b| (a.start, a.first).partial_cmp(&(b.start, b.first)).unwrap_or(Equal));
+        let worked: f64 = tasks.iter().map(|t| (t.end - t.start) * t.devices.len() as f64).sum();
         let mut memory: Vec<PeakMemory> = vec![];
         for share in occupancy.shares {
             let held = PeakMemory {
@@ -218,19 +206,14 @@ impl Forecast {
                 optimizer: share.memory.optimizer,
                 activations: share.memory.activations,
                 overhead: share.overhead,
-                largest: share
-                    .largest
-                    .map_or(String::new(), |id| graph.dag.node(id).name.clone()),
+                largest: share.largest.map_or(String::new(), |id| graph.dag.node(id).name.clone()),
             };
             match memory.last_mut() {
                 Some(last) if last.is_like(&held) => last.count += held.count,
                 _ => memory.push(held),
             }
         }
-        let measured = |call: &Call| {
-            call.model
-                .is_none_or(|m| calls.costs.basis(m) == Basis::Measured)
-        };
+        let measured = |call: &Call| call.model.is_none_or(|m| calls.costs.basis(m) == Basis::Measured);
         Forecast {
             format_version: FORMAT_VERSION,
             program: graph.name.clone(),
@@ -249,11 +232,7 @@ impl Forecast {
             busy: worked / (seconds * cluster.ranks() as f64).max(f64::MIN_POSITIVE),
             spans,
             memory,
-            basis: if calls.all().iter().all(measured) {
-                Basis::Measured
-            } else {
-                Basis::Estimated
-            },
+            basis: if calls.all().iter().all(measured) { Basis::Measured } else { Basis::Estimated },
             place: placement.source_on(graph, &cluster.device.name),
         }
     }
@@ -266,11 +245,7 @@ impl Forecast {
 
 impl PeakMemory {
     fn is_like(&self, other: &PeakMemory) -> bool {
-        let own = |held: &PeakMemory| PeakMemory {
-            first: 0,
-            count: 0,
-            ..held.clone()
-        };
+        let own = |held: &PeakMemory| PeakMemory { first: 0, count: 0, ..held.clone() };
         own(self) == own(other)
     }
 }

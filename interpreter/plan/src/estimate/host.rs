@@ -37,9 +37,7 @@ impl HostCosts {
             ..HostCosts::default()
         };
         let mut placed: Vec<_> = calls.all().iter().zip(meshes).collect();
-        let syncs = placed
-            .iter()
-            .filter_map(|(call, mesh)| WeightSyncForecast::of(calls, call, mesh));
+        let syncs = placed.iter().filter_map(|(call, mesh)| WeightSyncForecast::of(calls, call, mesh));
         costs.weight_sync = syncs.reduce(|a, b| a + b);
         placed.sort_by_key(|(call, _)| (call.model.map(|model| model.0), !call.trains()));
         placed.dedup_by_key(|(call, _)| call.model);
@@ -55,8 +53,7 @@ impl HostCosts {
             costs.load_bytes += weights;
             costs.load_seconds += seconds(weights);
             if call.trains() {
-                let whole =
-                    memory::static_memory(workload, model, &Layout::default(), Role::Trained);
+                let whole = memory::static_memory(workload, model, &Layout::default(), Role::Trained);
                 costs.save_bytes += weights + whole.optimizer;
                 costs.save_seconds += seconds(weights + whole.optimizer);
             }

@@ -61,30 +61,18 @@ impl RolloutLengths {
             Some(run) => {
                 let row = |prompt: usize| prompt % run.prompts.len();
                 // The limit does not bound an environment's replies.
-                let longest = workload
-                    .graph
-                    .environment(rollout)
-                    .map_or(limit.response as u32, |_| u32::MAX);
+                let longest = workload.graph.environment(rollout).map_or(limit.response as u32, |_| u32::MAX);
                 let response = |r: usize| {
-                    let recorded =
-                        run.responses[row(r / group) * run.group() + r % group % run.group()];
+                    let recorded = run.responses[row(r / group) * run.group() + r % group % run.group()];
                     recorded.min(longest)
                 };
-                (
-                    (0..prompts).map(|p| run.prompts[row(p)]).collect(),
-                    (0..prompts * group).map(response).collect(),
-                )
+                ((0..prompts).map(|p| run.prompts[row(p)]).collect(), (0..prompts * group).map(response).collect())
             }
-            None => (
-                vec![mean.prompt.ceil() as u32; prompts],
-                log_normal(prompts, group, mean.response, limit.response),
-            ),
+            None => {
+                (vec![mean.prompt.ceil() as u32; prompts], log_normal(prompts, group, mean.response, limit.response))
+            }
         };
-        RolloutLengths {
-            name: name.clone(),
-            prompts,
-            responses,
-        }
+        RolloutLengths { name: name.clone(), prompts, responses }
     }
 
     /// Rollouts over the same prompts as branches of one tree. The first decides the prompts.
@@ -96,11 +84,7 @@ impl RolloutLengths {
                 &part.responses[first..first + part.group()]
             })
         };
-        RolloutLengths {
-            name: String::new(),
-            responses: (0..prompts.len()).flat_map(row).copied().collect(),
-            prompts,
-        }
+        RolloutLengths { name: String::new(), responses: (0..prompts.len()).flat_map(row).copied().collect(), prompts }
     }
 
     /// Consecutive runs of at most `prompts` rows.
@@ -117,9 +101,7 @@ impl RolloutLengths {
 
     /// The sizes and mean lengths.
     pub fn mean(&self) -> Batch {
-        let mean = |counts: &[u32]| {
-            counts.iter().copied().map(f64::from).sum::<f64>() / counts.len().max(1) as f64
-        };
+        let mean = |counts: &[u32]| counts.iter().copied().map(f64::from).sum::<f64>() / counts.len().max(1) as f64;
         Batch {
             prompts: self.prompts.len() as f64,
             group: self.group() as f64,
@@ -160,9 +142,7 @@ fn log_normal(prompts: usize, group: usize, mean: f64, limit: f64) -> Vec<u32> {
         4.91 * (p.powf(0.14) - (1.0 - p).powf(0.14))
     };
     let (golden, silver) = ((5f64.sqrt() - 1.0) / 2.0, std::f64::consts::SQRT_2 - 1.0);
-    let factor = |r: usize| {
-        (BETWEEN_PROMPTS * normal(r / group, golden) + WITHIN_GROUP * normal(r, silver)).exp()
-    };
+    let factor = |r: usize| (BETWEEN_PROMPTS * normal(r / group, golden) + WITHIN_GROUP * normal(r, silver)).exp();
     let factors: Vec<f64> = (0..count).map(factor).collect();
     let lengths = |median: f64| factors.iter().map(move |f| (median * f).min(limit));
     // Bisection; at the upper end every response is truncated.
@@ -190,11 +170,7 @@ mod tests {
             assert!((found - mean).abs() < 1.0, "{found}");
             let at_limit = lengths.iter().filter(|n| **n == 8192).count();
             assert!(truncated.contains(&at_limit), "{mean}: {at_limit}");
-            assert!(
-                lengths
-                    .iter()
-                    .any(|n| f64::from(*n) > (5.0 * mean).min(8191.0))
-            );
+            assert!(lengths.iter().any(|n| f64::from(*n) > (5.0 * mean).min(8191.0)));
         }
         assert_eq!(log_normal(2, 2, 7.0, 7.0), [7; 4]);
     }

@@ -40,14 +40,10 @@ impl Machine {
     /// Validates a stored profile: all values are in plausible ranges.
     pub fn is_sound(&self) -> bool {
         let is_amount = |x: f64| (0.0..1e18).contains(&x);
-        let is_point = |p: &Point| {
-            [p.size, p.context, p.seconds].into_iter().all(is_amount) && p.shape.is_sound()
-        };
+        let is_point = |p: &Point| [p.size, p.context, p.seconds].into_iter().all(is_amount) && p.shape.is_sound();
         let is_link = |link: Link| is_amount(link.latency) && link.bandwidth >= 1.0;
         let is_shared = |s: &Measurement| {
-            is_amount(s.process as f64)
-                && s.link.is_none_or(is_link)
-                && s.profile.points.iter().all(is_point)
+            is_amount(s.process as f64) && s.link.is_none_or(is_link) && s.profile.points.iter().all(is_point)
         };
         self.cores > 0 && self.shared.iter().all(is_shared)
     }
@@ -118,11 +114,7 @@ pub fn estimate(ranks: usize, cores: usize, memory: u64) -> Cluster {
     let mut device = DeviceSpec::cores(cores as f64 / ranks as f64);
     device.memory = memory / ranks as u64;
     device.process = HOST_PROCESS;
-    Cluster {
-        nodes: 1,
-        devices: ranks,
-        device,
-    }
+    Cluster { nodes: 1, devices: ranks, device }
 }
 
 #[cfg(test)]
@@ -137,16 +129,11 @@ mod tests {
             "hidden_size": 8, "num_attention_heads": 1, "num_hidden_layers": 1,
             "intermediate_size": 8, "vocab_size": 8,
         });
-        let shape = ModelShape::from_config(&config)
-            .expect("all sizes")
-            .stored();
+        let shape = ModelShape::from_config(&config).expect("all sizes").stored();
         let shared = |ranks: usize| Measurement {
             ranks,
             threads: 4 / ranks,
-            link: (ranks > 1).then_some(Link {
-                bandwidth: ranks as f64,
-                latency: 1.0,
-            }),
+            link: (ranks > 1).then_some(Link { bandwidth: ranks as f64, latency: 1.0 }),
             process: 7,
             profile: Profile {
                 points: vec![Point {

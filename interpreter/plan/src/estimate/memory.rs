@@ -3,9 +3,7 @@
 //! Static: weights, gradients, master weights and Adam's moments of every copy on it. Dynamic: the largest call. The estimates
 //! are meant to be slightly high.
 
-use rlhf_lang::graph::{
-    Base, Dtype, Forward, ForwardOutput, Lora, ModelId, ModelKind, Moments, NodeId, NodeKind,
-};
+use rlhf_lang::graph::{Base, Dtype, Forward, ForwardOutput, Lora, ModelId, ModelKind, Moments, NodeId, NodeKind};
 
 use crate::estimate::work::{Batch, Head, Work, Workload};
 use crate::layout::Layout;
@@ -28,9 +26,7 @@ pub struct Memory {
 impl Memory {
     /// Total bytes.
     pub fn total(&self) -> u64 {
-        [self.gradients, self.optimizer, self.activations]
-            .into_iter()
-            .fold(self.weights, u64::saturating_add)
+        [self.gradients, self.optimizer, self.activations].into_iter().fold(self.weights, u64::saturating_add)
     }
 }
 
@@ -67,26 +63,15 @@ const NF4_BLOCK: u64 = 36;
 /// Parameters of a model of this kind on a decoder of this shape. A scalar head is one row; biases are
 /// left out.
 pub fn parameters(kind: &ModelKind, shape: &ModelShape) -> u64 {
-    let head = if shape.tied {
-        0
-    } else {
-        shape.vocab.saturating_mul(shape.hidden)
-    };
+    let head = if shape.tied { 0 } else { shape.vocab.saturating_mul(shape.hidden) };
     match kind {
-        ModelKind::Scalar { .. } => {
-            (shape.parameters().saturating_sub(head)).saturating_add(shape.hidden)
-        }
+        ModelKind::Scalar { .. } => (shape.parameters().saturating_sub(head)).saturating_add(shape.hidden),
         ModelKind::Causal { .. } | ModelKind::Frozen(_) => shape.parameters(),
     }
 }
 
 /// Static memory of one weight copy on a device, in a layout.
-pub(crate) fn static_memory(
-    workload: &Workload,
-    id: ModelId,
-    layout: &Layout,
-    role: Role,
-) -> Memory {
+pub(crate) fn static_memory(workload: &Workload, id: ModelId, layout: &Layout, role: Role) -> Memory {
     let graph = workload.graph;
     let shape = &workload.shapes[id.0 as usize];
     let declared = graph.model(id);
@@ -104,14 +89,8 @@ pub(crate) fn static_memory(
             Base::Nf4 => (count - ends).div_ceil(64).saturating_mul(NF4_BLOCK),
             Base::Full => resident(count - ends, dtype, Trained::Not).weights,
         };
-        let layers = if layout.zero == 3 {
-            zero_shard(layers, count - ends, shape, layout)
-        } else {
-            layers
-        };
-        let base = resident(ends, dtype, Trained::Not)
-            .weights
-            .saturating_add(layers);
+        let layers = if layout.zero == 3 { zero_shard(layers, count - ends, shape, layout) } else { layers };
+        let base = resident(ends, dtype, Trained::Not).weights.saturating_add(layers);
         let elements = adapters(shape, lora);
         let own = match declared.kind {
             ModelKind::Frozen(of) if workload.shapes[of.0 as usize].passes.starts_from_adapter => {
@@ -121,20 +100,13 @@ pub(crate) fn static_memory(
             _ => adapted(elements, dtype, trained, layout),
         };
         let borrowed = if role == Role::Borrows { 0 } else { base };
-        return Memory {
-            weights: own.weights.saturating_add(borrowed),
-            ..own
-        };
+        return Memory { weights: own.weights.saturating_add(borrowed), ..own };
     }
     let all = resident(count, dtype, trained);
     // ZeRO shards the layers; of the embedding and the LM head it shards only the optimizer state.
     let whole = resident(ends, dtype, trained);
     let sharded = |bytes: u64, whole: u64, from: u8| {
-        if layout.zero >= from {
-            whole + zero_shard(bytes - whole, count - ends, shape, layout)
-        } else {
-            bytes
-        }
+        if layout.zero >= from { whole + zero_shard(bytes - whole, count - ends, shape, layout) } else { bytes }
     };
     let optimizer = match layout.zero {
         0 => all.optimizer,
@@ -154,8 +126,7 @@ fn zero_shard(bytes: u64, parameters: u64, shape: &ModelShape, layout: &Layout) 
         1 => 0,
         _ => (bytes as f64 * stage_experts(shape, layout) as f64 / parameters.max(1) as f64) as u64,
     };
-    bytes.saturating_sub(experts).div_ceil(layout.dp as u64)
-        + experts.div_ceil(layout.expert_dp() as u64)
+    bytes.saturating_sub(experts).div_ceil(layout.dp as u64) + experts.div_ceil(layout.expert_dp() as u64)
 }
 
 /// Whether a model's weights are a frozen LoRA base, its own or its origin's. Such a base is never offloaded.
@@ -163,9 +134,7 @@ pub(crate) fn has_frozen_base(workload: &Workload, id: ModelId) -> bool {
     let graph = workload.graph;
     match graph.model(id).kind {
         ModelKind::Frozen(origin) => {
-            !graph.changes(id)
-                && workload.dtype(id) == workload.dtype(origin)
-                && has_frozen_base(workload, origin)
+            !graph.changes(id) && workload.dtype(id) == workload.dtype(origin) && has_frozen_base(workload, origin)
         }
         _ => graph.model(id).lora.is_some(),
     }
@@ -173,11 +142,7 @@ pub(crate) fn has_frozen_base(workload: &Workload, id: ModelId) -> bool {
 
 /// This device's shard of the LoRA parameters, in the form that passes read, with 50 % padding.
 fn adapter_shard(elements: u64, dtype: Dtype, trained: Trained, layout: &Layout) -> Memory {
-    resident(
-        (elements.saturating_mul(3) / 2).div_ceil(layout.pp as u64),
-        dtype,
-        trained,
-    )
+    resident((elements.saturating_mul(3) / 2).div_ceil(layout.pp as u64), dtype, trained)
 }
 
 /// Memory of LoRA parameters: all of them in f32, and their [`adapter_shard`].
@@ -244,13 +209,7 @@ fn projections(shape: &ModelShape) -> [u64; 2] {
 }
 
 /// Bytes that the passes of a call need beside the weights, in a layout. An activation has `width` bytes.
-pub(crate) fn activation_bytes(
-    workload: &Workload,
-    model: ModelId,
-    work: Work,
-    layout: &Layout,
-    width: u64,
-) -> u64 {
+pub(crate) fn activation_bytes(workload: &Workload, model: ModelId, work: Work, layout: &Layout, width: u64) -> u64 {
     let (shape, limits) = (&workload.shapes[model.0 as usize], &workload.limits);
     let (batch, head, kind) = match work {
         Work::Reward(_) | Work::Generate(_) => return 0,
@@ -263,25 +222,18 @@ pub(crate) fn activation_bytes(
         PassKind::Training => limits.of_training(shape, layout, limits.training as usize),
     };
     let tokens = largest_pass(&batch, layout, budget).div_ceil(layout.cp as u64);
-    pass(shape, tokens, head, kind, layout, width)
-        .saturating_add(in_flight(workload, model, kind, layout))
+    pass(shape, tokens, head, kind, layout, width).saturating_add(in_flight(workload, model, kind, layout))
 }
 
 /// Bytes that a GPU holds during a call for reductions over the vocabulary: its replica's hidden states, and in training also
 /// their gradient, those of the calls without a gradient, and a chunk of logits of each.
 pub(crate) fn distribution_bytes(workload: &Workload, call: NodeId, layout: &Layout) -> u64 {
     let graph = workload.graph;
-    let is_full = |forward: &Forward| {
-        forward
-            .outputs
-            .iter()
-            .any(|(output, _)| *output == ForwardOutput::Distribution)
-    };
+    let is_full = |forward: &Forward| forward.outputs.iter().any(|(output, _)| *output == ForwardOutput::Distribution);
     // Bytes of a call's states, and the logits of its chunk.
     let sizes = |id: NodeId| {
         let (model, work) = (workload.model(id), workload.longest(id));
-        let (Some(model), Some(Work::Score(batch, _) | Work::Train(batch, ..))) = (model, work)
-        else {
+        let (Some(model), Some(Work::Score(batch, _) | Work::Train(batch, ..))) = (model, work) else {
             return [0; 2];
         };
         let (shape, own) = (&workload.shapes[model.0 as usize], batch.own(layout.dp));
@@ -348,23 +300,12 @@ fn in_flight(workload: &Workload, model: ModelId, kind: PassKind, layout: &Layou
 pub(super) fn gathered(workload: &Workload, model: ModelId, layout: &Layout) -> u64 {
     let shape = &workload.shapes[model.0 as usize];
     let is_sharded = layout.dp > 1 && workload.layout(model, layout).zero == 3;
-    product(&[
-        is_sharded.into(),
-        element_size(workload.dtype(model)),
-        share(shape.parameters(), shape, layout),
-    ])
+    product(&[is_sharded.into(), element_size(workload.dtype(model)), share(shape.parameters(), shape, layout)])
 }
 
 /// Activations of a prefill pass over `tokens`.
 pub(super) fn prefill(shape: &ModelShape, tokens: u64, layout: &Layout, width: u64) -> u64 {
-    pass(
-        shape,
-        tokens,
-        Head::Scalar,
-        PassKind::Scoring,
-        layout,
-        width,
-    )
+    pass(shape, tokens, Head::Scalar, PassKind::Scoring, layout, width)
 }
 
 /// LoRA parameters of a model: rank · (in + out) for each adapted layer. A target name of another family counts as every layer.
@@ -391,15 +332,9 @@ pub(crate) fn adapters(shape: &ModelShape, lora: &Lora) -> u64 {
     let all = lora.targets.is_empty() || !lora.targets.iter().all(known);
     let rows = layers
         .iter()
-        .take(if shape.passes.has_frozen_experts {
-            4
-        } else {
-            layers.len()
-        })
+        .take(if shape.passes.has_frozen_experts { 4 } else { layers.len() })
         .filter(|(name, ..)| all || lora.targets.iter().any(|t| t.ends_with(name)))
-        .fold(0u64, |sum, (_, input, output)| {
-            sum.saturating_add(*input).saturating_add(*output)
-        });
+        .fold(0u64, |sum, (_, input, output)| sum.saturating_add(*input).saturating_add(*output));
     product(&[rows, lora.rank as u64, shape.layers])
 }
 
@@ -448,14 +383,7 @@ pub(crate) fn kv_bytes_per_token(shape: &ModelShape, layout: &Layout, width: u64
 }
 
 /// Activations of one packed pass over `tokens`.
-fn pass(
-    shape: &ModelShape,
-    tokens: u64,
-    head: Head,
-    kind: PassKind,
-    layout: &Layout,
-    width: u64,
-) -> u64 {
+fn pass(shape: &ModelShape, tokens: u64, head: Head, kind: PassKind, layout: &Layout, width: u64) -> u64 {
     let vocab = shape.vocab.div_ceil(layout.tp as u64);
     let rows = (HEAD_LOGITS / vocab.max(1)).max(1).min(tokens);
     let kept = match (kind, layout.recompute) {
@@ -467,8 +395,7 @@ fn pass(
         Head::Scalar => 0,
     };
     // The head's buffers are free again when the backward pass reaches the layers.
-    let transient =
-        transient(shape, kind, layout, width).max(context_transient(shape, kind, layout, width));
+    let transient = transient(shape, kind, layout, width).max(context_transient(shape, kind, layout, width));
     let transient = product(&[tokens, transient]);
     product(&[body(shape, tokens, kind, layout), width]).saturating_add(logits.max(transient))
 }
@@ -504,10 +431,7 @@ fn transient(shape: &ModelShape, kind: PassKind, layout: &Layout, width: u64) ->
         ),
     };
     let residual = product(&[shape.hidden, 4 * width]);
-    let largest = attention
-        .max(delta)
-        .div_ceil(tp)
-        .max(mlp.div_ceil(tp).saturating_add(experts));
+    let largest = attention.max(delta).div_ceil(tp).max(mlp.div_ceil(tp).saturating_add(experts));
     largest.saturating_add(residual)
 }
 
@@ -532,24 +456,12 @@ fn body(shape: &ModelShape, tokens: u64, kind: PassKind, layout: &Layout) -> u64
     // receives are saved too.
     let is_dispatched = layout.expert_replicas() > 1;
     let residual = product(&[2 + shape.passes.branch_norms, shape.hidden]);
-    let attention = product(&[
-        2,
-        shape.heads.saturating_add(shape.kv_heads),
-        shape.head_dim,
-    ]);
+    let attention = product(&[2, shape.heads.saturating_add(shape.kv_heads), shape.head_dim]);
     let inner = [
         shape.mixers.map_or(attention, |mixers| mixers.kept),
         shape.passes.qk_norm_inputs,
-        product(&[
-            2,
-            shape.intermediate,
-            u64::from(layout.ep == 1 || is_dispatched),
-        ]),
-        product(&[
-            shape.passes.chosen_experts,
-            shape.hidden,
-            is_dispatched.into(),
-        ]),
+        product(&[2, shape.intermediate, u64::from(layout.ep == 1 || is_dispatched)]),
+        product(&[shape.passes.chosen_experts, shape.hidden, is_dispatched.into()]),
     ]
     .into_iter()
     .fold(0, u64::saturating_add)
@@ -613,10 +525,7 @@ mod tests {
         let f32 = resident(10, Dtype::F32, Trained::By(Moments::Full));
         assert_eq!((f32.weights, f32.gradients, f32.optimizer), (40, 40, 80));
         let bf16 = resident(10, Dtype::Bf16, Trained::By(Moments::Full));
-        assert_eq!(
-            (bf16.weights, bf16.gradients, bf16.optimizer),
-            (20, 40, 120)
-        );
+        assert_eq!((bf16.weights, bf16.gradients, bf16.optimizer), (20, 40, 120));
         let frozen = resident(10, Dtype::Bf16, Trained::Not);
         assert_eq!(frozen.total(), 20);
         let ema = resident(10, Dtype::Bf16, Trained::Ema);
@@ -636,34 +545,16 @@ mod tests {
         let all = 3 * 2 * (16 + 12 + 12 + 16 + 24 + 24 + 24);
         assert_eq!(adapters(&SMALL, &lora(&[])), all);
         let some = 3 * 2 * (16 + 12);
-        assert_eq!(
-            adapters(&SMALL, &lora(&["q_proj", "self_attn.v_proj"])),
-            some
-        );
+        assert_eq!(adapters(&SMALL, &lora(&["q_proj", "self_attn.v_proj"])), some);
         assert_eq!(adapters(&SMALL, &lora(&["c_attn"])), all);
-        let held = adapted(
-            10,
-            Dtype::Bf16,
-            Trained::By(Moments::Bytes),
-            &Layout::default(),
-        );
-        assert_eq!(
-            (held.weights, held.gradients, held.optimizer),
-            (40 + 30, 40 + 60, 20)
-        );
+        let held = adapted(10, Dtype::Bf16, Trained::By(Moments::Bytes), &Layout::default());
+        assert_eq!((held.weights, held.gradients, held.optimizer), (40 + 30, 40 + 60, 20));
     }
 
     #[test]
     fn a_scalar_head_is_one_row() {
-        let kind = ModelKind::Scalar {
-            checkpoint: String::new(),
-            per: Per::Token,
-            span: Default::default(),
-        };
-        let untied = ModelShape {
-            tied: false,
-            ..SMALL
-        };
+        let kind = ModelKind::Scalar { checkpoint: String::new(), per: Per::Token, span: Default::default() };
+        let untied = ModelShape { tied: false, ..SMALL };
         let body = SMALL.parameters() - 100 * 8;
         assert_eq!(parameters(&kind, &SMALL), body + 100 * 8 + 8);
         assert_eq!(parameters(&kind, &untied), body + 100 * 8 + 8);
@@ -671,23 +562,9 @@ mod tests {
 
     #[test]
     fn what_no_machine_has_saturates() {
-        let huge = ModelShape {
-            vocab: u64::MAX,
-            layers: u64::MAX,
-            ..SMALL
-        };
+        let huge = ModelShape { vocab: u64::MAX, layers: u64::MAX, ..SMALL };
         assert_eq!(huge.parameters(), u64::MAX);
-        assert_eq!(
-            pass(
-                &huge,
-                2048,
-                Head::Vocabulary,
-                PassKind::Training,
-                &Layout::default(),
-                4
-            ),
-            u64::MAX
-        );
+        assert_eq!(pass(&huge, 2048, Head::Vocabulary, PassKind::Training, &Layout::default(), 4), u64::MAX);
         let memory = resident(huge.parameters(), Dtype::F32, Trained::By(Moments::Full));
         assert_eq!(memory.total(), u64::MAX);
     }
@@ -696,14 +573,7 @@ mod tests {
     fn sequence_parallelism_shards_the_inputs_that_recomputation_keeps() {
         let per_layer = |layout: &str| {
             let layout = layout.parse().expect("a layout");
-            let of = |layers| {
-                body(
-                    &ModelShape { layers, ..SMALL },
-                    10,
-                    PassKind::Training,
-                    &layout,
-                )
-            };
+            let of = |layers| body(&ModelShape { layers, ..SMALL }, 10, PassKind::Training, &layout);
             of(4) - of(3)
         };
         assert_eq!(["t2rc", "t2sprc"].map(per_layer), [80, 40]);
@@ -717,10 +587,7 @@ mod tests {
         assert_eq!(of(&SMALL, PassKind::Scoring), scoring);
         let training = 10 * layer * 3 * 4 + 10 * 100 * 4 * (3 + 1);
         assert_eq!(of(&SMALL, PassKind::Training), training);
-        let wide = ModelShape {
-            vocab: HEAD_LOGITS,
-            ..SMALL
-        };
+        let wide = ModelShape { vocab: HEAD_LOGITS, ..SMALL };
         let logits = of(&wide, PassKind::Scoring) - 10 * layer * 4;
         assert_eq!(logits, HEAD_LOGITS * 4 * 3, "one line at a time");
     }

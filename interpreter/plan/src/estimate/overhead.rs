@@ -50,10 +50,7 @@ mod tests {
 
     #[test]
     fn each_distinct_group_of_a_rank_has_one_communicator() {
-        let mesh = |first, dp, tp, pp| Mesh {
-            first,
-            layout: Layout::of(dp, tp, pp),
-        };
+        let mesh = |first, dp, tp, pp| Mesh { first, layout: Layout::of(dp, tp, pp) };
         let count = |meshes: &[Mesh], rank| communicators(meshes.iter(), rank) / COMMUNICATOR;
         assert_eq!(count(&[mesh(0, 1, 1, 1)], 0), 0);
         assert_eq!(count(&[mesh(0, 8, 1, 1), mesh(0, 1, 8, 1)], 3), 1);

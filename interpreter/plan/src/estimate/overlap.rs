@@ -57,9 +57,7 @@ pub(crate) fn steady(next: impl Fn(&[Vec<Task>]) -> Vec<Task>) -> Vec<Task> {
     };
     let begin = (0..last.len()).map(start).fold(f64::INFINITY, f64::min);
     let tasks = last.iter().enumerate();
-    tasks
-        .flat_map(|(i, task)| within(task, start(i) - begin, period))
-        .collect()
+    tasks.flat_map(|(i, task)| within(task, start(i) - begin, period)).collect()
 }
 
 /// The period, if the last two iterations repeat those `round` earlier; older ones cannot affect the next.
@@ -70,9 +68,7 @@ fn repeats(all: &[Vec<Task>], round: usize) -> Option<f64> {
     let (least, most) = [0, 1]
         .map(|back| later(all, round, back))
         .into_iter()
-        .fold((f64::INFINITY, 0.0), |(least, most), (a, b)| {
-            (a.min(least), b.max(most))
-        });
+        .fold((f64::INFINITY, 0.0), |(least, most), (a, b)| (a.min(least), b.max(most)));
     (most - least <= SAME * most).then_some(most)
 }
 
@@ -81,20 +77,14 @@ fn later(all: &[Vec<Task>], round: usize, back: usize) -> (f64, f64) {
     let at = all.len() - 1 - back;
     let pairs = all[at].iter().zip(&all[at - round]);
     let periods = pairs.map(|(now, before)| (now.start - before.start) / round as f64);
-    periods.fold((f64::INFINITY, 0.0), |(least, most), p| {
-        (p.min(least), p.max(most))
-    })
+    periods.fold((f64::INFINITY, 0.0), |(least, most), p| (p.min(least), p.max(most)))
 }
 
 /// Wraps a task into a period that begins at 0.
 fn within(task: &Task, start: f64, period: f64) -> Vec<Task> {
     let start = (start - (start / period + SAME).floor() * period).max(0.0);
     let end = start + task.end - task.start;
-    let piece = |start, end| Task {
-        start,
-        end,
-        ..task.clone()
-    };
+    let piece = |start, end| Task { start, end, ..task.clone() };
     match end > period * (1.0 + SAME) {
         true => vec![piece(start, period), piece(0.0, end - period)],
         false if end > period * (1.0 - SAME) => vec![piece(start, period)],

@@ -26,22 +26,14 @@ impl Calls<'_> {
     }
 
     /// [`Calls::pass_tokens`] for the meshes of the step's calls and their occupancy.
-    pub(crate) fn pass_tokens_of(
-        &self,
-        meshes: &[Mesh],
-        occupancy: &Occupancy,
-        free: u64,
-    ) -> usize {
+    pub(crate) fn pass_tokens_of(&self, meshes: &[Mesh], occupancy: &Occupancy, free: u64) -> usize {
         let headroom = headroom(occupancy, free);
         let fits = |tokens: &usize| {
             if *tokens <= MICRO_TOKENS {
                 return self.training(meshes, *tokens, |batch, _| batch) <= headroom;
             }
             // Prompts may be longer than expected, so the pass counts as full.
-            let full = |batch, layout: &Layout| Batch {
-                prompts: (tokens * layout.dp) as f64,
-                ..batch
-            };
+            let full = |batch, layout: &Layout| Batch { prompts: (tokens * layout.dp) as f64, ..batch };
             MARGIN * self.training(meshes, *tokens, full) <= headroom
         };
         self.sizes().find(fits).unwrap_or(MICRO_TOKENS)
@@ -62,29 +54,16 @@ impl Calls<'_> {
             self.training(&meshes, tokens, one) <= headroom
         };
         // Binary search, bit by bit.
-        (0..30).rev().fold(0, |most, bit| {
-            if fits(most | 1 << bit) {
-                most | 1 << bit
-            } else {
-                most
-            }
-        })
+        (0..30).rev().fold(0, |most, bit| if fits(most | 1 << bit) { most | 1 << bit } else { most })
     }
 
     fn sizes(&self) -> impl Iterator<Item = usize> {
         let is_host = self.costs.cluster.device.is_host();
-        SIZES
-            .into_iter()
-            .filter(move |tokens| !is_host || *tokens <= MAX_CPU_TOKENS)
+        SIZES.into_iter().filter(move |tokens| !is_host || *tokens <= MAX_CPU_TOKENS)
     }
 
     /// Bytes of the largest training pass with a budget of `tokens`. `rows` gives a minibatch, from the program's and the layout.
-    fn training(
-        &self,
-        meshes: &[Mesh],
-        tokens: usize,
-        rows: impl Fn(Batch, &Layout) -> Batch,
-    ) -> f64 {
+    fn training(&self, meshes: &[Mesh], tokens: usize, rows: impl Fn(Batch, &Layout) -> Batch) -> f64 {
         let mut workload = self.costs.workload;
         workload.limits.training = tokens as f64;
         let calls = self.all().iter().zip(meshes);
@@ -94,14 +73,8 @@ impl Calls<'_> {
             };
             let work = Work::Train(rows(batch, &mesh.layout), head, updates);
             Some(
-                memory::activation_bytes(
-                    &workload,
-                    call.model?,
-                    work,
-                    &mesh.layout,
-                    self.width(call),
-                )
-                .saturating_add(self.distribution_bytes(call, &mesh.layout)),
+                memory::activation_bytes(&workload, call.model?, work, &mesh.layout, self.width(call))
+                    .saturating_add(self.distribution_bytes(call, &mesh.layout)),
             )
         });
         needs.max().unwrap_or(0) as f64
@@ -110,8 +83,9 @@ impl Calls<'_> {
 
 /// Bytes that the fullest device has left beside what is resident.
 fn headroom(occupancy: &Occupancy, free: u64) -> f64 {
-    let resident = occupancy.shares.iter().map(|share| {
-        (share.memory.total() - share.memory.activations).saturating_add(share.overhead)
-    });
+    let resident = occupancy
+        .shares
+        .iter()
+        .map(|share| (share.memory.total() - share.memory.activations).saturating_add(share.overhead));
     free.saturating_sub(resident.max().unwrap_or(0)) as f64
 }

@@ -64,11 +64,8 @@ impl Profile {
     ) -> Option<f64> {
         let own = self.points.iter().filter(|p| p.op == op);
         let distance = |p: &Point| (p.dtype != dtype, apart(&p.shape, shape));
-        let nearest = own
-            .clone()
-            .map(|p| (distance(p), p))
-            .min_by(|(a, _), (b, _)| a.0.cmp(&b.0).then(a.1.total_cmp(&b.1)))?
-            .1;
+        let nearest =
+            own.clone().map(|p| (distance(p), p)).min_by(|(a, _), (b, _)| a.0.cmp(&b.0).then(a.1.total_cmp(&b.1)))?.1;
         let mut known: Vec<(f64, f64)> = own
             .filter(|p| (p.shape, p.dtype) == (nearest.shape, nearest.dtype))
             .map(|p| (p.size.ln(), (p.seconds / estimate(p)).ln()))
@@ -77,9 +74,7 @@ impl Profile {
         let at = size.max(1.0).ln();
         let after = known.partition_point(|(size, _)| *size < at);
         let factor = match (after.checked_sub(1).map(|i| known[i]), known.get(after)) {
-            (Some(low), Some(high)) => {
-                low.1 + (high.1 - low.1) * (at - low.0) / (high.0 - low.0).max(1e-9)
-            }
+            (Some(low), Some(high)) => low.1 + (high.1 - low.1) * (at - low.0) / (high.0 - low.0).max(1e-9),
             (Some(end), None) | (None, Some(&end)) => end.1,
             (None, None) => return None,
         };
@@ -112,29 +107,14 @@ mod tests {
     #[test]
     fn a_measured_time_is_returned_and_between_two_the_factor_changes_evenly() {
         let (small, large) = (shape(64), shape(512));
-        let point = |shape, size, seconds| Point {
-            op: Op::Forward,
-            shape,
-            dtype: Dtype::F32,
-            size,
-            context: 0.0,
-            seconds,
-        };
-        let bf16 = Point {
-            dtype: Dtype::Bf16,
-            ..point(small, 10.0, 20.0)
-        };
+        let point =
+            |shape, size, seconds| Point { op: Op::Forward, shape, dtype: Dtype::F32, size, context: 0.0, seconds };
+        let bf16 = Point { dtype: Dtype::Bf16, ..point(small, 10.0, 20.0) };
         let profile = Profile {
-            points: vec![
-                point(small, 100.0, 300.0),
-                point(small, 10.0, 10.0),
-                bf16,
-                point(large, 10.0, 70.0),
-            ],
+            points: vec![point(small, 100.0, 300.0), point(small, 10.0, 10.0), bf16, point(large, 10.0, 70.0)],
         };
-        let factor = |shape: &ModelShape, dtype, size: f64| {
-            profile.correction(Op::Forward, (shape, dtype), size, |p| p.size)
-        };
+        let factor =
+            |shape: &ModelShape, dtype, size: f64| profile.correction(Op::Forward, (shape, dtype), size, |p| p.size);
         let close = |a: f64, b: f64| (a - b).abs() < 1e-9;
         let typed = |shape, dtype, size| factor(shape, dtype, size).expect("it was measured");
         let of = |shape, size| typed(shape, Dtype::F32, size);

@@ -25,17 +25,13 @@ pub fn seconds(from: &Mesh, to: &Mesh, bytes: f64, cluster: &Cluster) -> f64 {
         let here = machine * size..(machine + 1) * size;
         for rank in here.clone() {
             if let Some(coords) = to.coordinates(rank) {
-                let own = from
-                    .coordinates(rank)
-                    .map_or(0.0, |s| both(from, s, to, coords));
+                let own = from.coordinates(rank).map_or(0.0, |s| both(from, s, to, coords));
                 near = near.max(replica_part(to) * (area(to, coords) - own * replica_part(from)));
             }
         }
         let sources = shards(from, here.clone());
         let lacking = |&(coords, part): &(Coordinates, f64)| {
-            let present = sources
-                .iter()
-                .map(|(s, held)| held * both(from, *s, to, coords));
+            let present = sources.iter().map(|(s, held)| held * both(from, *s, to, coords));
             part * (area(to, coords) - present.sum::<f64>())
         };
         let entering: f64 = shards(to, here).iter().map(lacking).sum();
@@ -47,11 +43,7 @@ pub fn seconds(from: &Mesh, to: &Mesh, bytes: f64, cluster: &Cluster) -> f64 {
     let taking = to.layout.ranks().min(size) as f64;
     let far = (most / taking).max(all / sending) * bytes / device.between.bandwidth;
     let near = near * bytes / device.inside.bandwidth;
-    let latency = if all > 1e-9 {
-        device.between.latency
-    } else {
-        device.inside.latency
-    };
+    let latency = if all > 1e-9 { device.between.latency } else { device.inside.latency };
     latency + near + far
 }
 

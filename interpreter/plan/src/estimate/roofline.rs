@@ -43,19 +43,12 @@ impl Roofline<'_> {
         let unsharded = |point: &Point| {
             let measured = Roofline {
                 // A profile does not store the details of a shape.
-                shape: if point.shape == self.shape.stored() {
-                    self.shape
-                } else {
-                    &point.shape
-                },
+                shape: if point.shape == self.shape.stored() { self.shape } else { &point.shape },
                 dtype: point.dtype,
                 layout: Layout::default(),
                 ..*self
             };
-            measured.specified(
-                op,
-                PassWork::decoding(point.size, point.size * point.context),
-            )
+            measured.specified(op, PassWork::decoding(point.size, point.size * point.context))
         };
         let profile = self.device.profile.as_ref();
         let model = (self.shape, self.dtype);
@@ -84,9 +77,7 @@ impl Roofline<'_> {
         match op {
             Op::Forward | Op::Prefill | Op::Decode => self.layer(op, pass, self.element_size()),
             // It reads the weights, and also accumulates their gradient in f32.
-            Op::Backward => {
-                2.0 * self.layer(Op::Forward, pass, self.element_size() / 2.0 + F32 as f64)
-            }
+            Op::Backward => 2.0 * self.layer(Op::Forward, pass, self.element_size() / 2.0 + F32 as f64),
             Op::Head | Op::Sample => {
                 let vocab = shape.vocab as f64 / tp;
                 let weights = vocab * shape.hidden as f64;
@@ -111,26 +102,20 @@ impl Roofline<'_> {
         let dense = (shape.layer_parameters() - routed) / tp;
         let replicas = layout.expert_replicas() as f64;
         // An expert is read if any token of the replicas that share it chooses it.
-        let read =
-            routed / (tp * replicas) * (1.0 - (1.0 - chosen).powf(tokens.max(1.0) * replicas));
+        let read = routed / (tp * replicas) * (1.0 - (1.0 - chosen).powf(tokens.max(1.0) * replicas));
         let busiest = if layout.ep > 1 { IMBALANCE } else { 1.0 };
         let matmuls = self.matmul(tokens * dense, dense * weight_bytes)
-            + self.matmul(
-                tokens * routed * chosen / tp * busiest / self.device.grouped_efficiency,
-                read * weight_bytes,
-            );
+            + self
+                .matmul(tokens * routed * chosen / tp * busiest / self.device.grouped_efficiency, read * weight_bytes);
 
         let attention = shape.attention_layers() as f64 / layers
             * match op {
                 // Each new token reads the whole KV cache.
-                Op::Decode => {
-                    pass.pairs * 2.0 * kv * size / tp.min(shape.kv_heads as f64) / self.bandwidth()
-                }
+                Op::Decode => pass.pairs * 2.0 * kv * size / tp.min(shape.kv_heads as f64) / self.bandwidth(),
                 _ => 4.0 * pass.pairs * heads / tp / (self.flops() * ATTENTION),
             };
         let residual = RESIDUAL * hidden / if layout.sp { tp } else { 1.0 };
-        let copies =
-            ROUTED * shape.passes.chosen_experts as f64 * hidden / tp.min(layout.ep as f64);
+        let copies = ROUTED * shape.passes.chosen_experts as f64 * hidden / tp.min(layout.ep as f64);
         let inner = (3.0 * shape.intermediate as f64 + 4.0 * (heads + kv)) / tp;
         // A decode step reads and writes every recurrent state.
         let states = match op {

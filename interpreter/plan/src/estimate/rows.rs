@@ -73,11 +73,7 @@ pub(crate) enum Pace {
 impl Pace {
     /// The pace of a call in the layout in which its model is stored.
     pub fn of(work: Work, layout: &Layout) -> Pace {
-        let sharded_from = if matches!(work, Work::Train(..)) {
-            2
-        } else {
-            3
-        };
+        let sharded_from = if matches!(work, Work::Train(..)) { 2 } else { 3 };
         if layout.dp > 1 && layout.zero >= sharded_from || layout.expert_replicas() > 1 {
             Pace::Lockstep
         } else {
@@ -117,9 +113,7 @@ impl Rows {
     pub fn of(workload: &Workload, node: NodeId, work: Work) -> Rows {
         let assumed = |rollout| RolloutLengths::assumed(workload, rollout);
         let (all, batch) = match (&workload.graph.dag.node(node).kind, work) {
-            (NodeKind::Generate { rollout, .. }, Work::Generate(batch)) => {
-                (assumed(*rollout), batch)
-            }
+            (NodeKind::Generate { rollout, .. }, Work::Generate(batch)) => (assumed(*rollout), batch),
             (kind, Work::Score(batch, _) | Work::Train(batch, ..)) => {
                 let forwards = kind.forwards();
                 let parts = forwards.iter().map(|forward| assumed(forward.rollout));
@@ -166,40 +160,23 @@ impl Rows {
         };
         let shape = &workload.shapes[model.0 as usize];
         Budget {
-            assigned: if self.has_whole_groups {
-                Unit::Group
-            } else {
-                Unit::Response
-            },
+            assigned: if self.has_whole_groups { Unit::Group } else { Unit::Response },
             ..workload.limits.of_training(shape, layout, pass_tokens)
         }
     }
 
     /// The micro-batches of a mean batch.
     pub fn passes(&self, layout: &Layout, budget: Budget, pace: Pace) -> Passes {
-        let key = (
-            layout.batch_shards(),
-            layout.pp,
-            budget.tokens,
-            budget.prompts,
-        );
+        let key = (layout.batch_shards(), layout.pp, budget.tokens, budget.prompts);
         let mut known = self.passes.borrow_mut();
         let both = known.entry(key).or_insert_with(|| {
             let priced = self.batches.iter().take(PRICED);
             let partition = |rows| partition::partition(rows, key.0, budget.unit());
             let mut assigned = self.assigned.borrow_mut();
-            let assigned = assigned
-                .entry(key.0)
-                .or_insert_with(|| priced.clone().map(partition).collect());
+            let assigned = assigned.entry(key.0).or_insert_with(|| priced.clone().map(partition).collect());
             let passes = |(rows, assigned): (&RolloutLengths, &Vec<usize>)| {
-                let schedules =
-                    Schedule::of_shares(rows, assigned, |r| rows.response(r) > 0, layout, budget);
-                let work = |own: Schedule| {
-                    own.micro_batches
-                        .iter()
-                        .map(|pass| packed(rows, pass))
-                        .collect()
-                };
+                let schedules = Schedule::of_shares(rows, assigned, |r| rows.response(r) > 0, layout, budget);
+                let work = |own: Schedule| own.micro_batches.iter().map(|pass| packed(rows, pass)).collect();
                 schedules.into_iter().map(work).collect()
             };
             let shares: Vec<Vec<Vec<PassWork>>> = priced.zip(&*assigned).map(passes).collect();
@@ -214,17 +191,13 @@ impl Rows {
             return Rc::new([]);
         };
         let mut slowest = self.slowest.borrow_mut();
-        let slowest = slowest
-            .entry(replicas)
-            .or_insert_with(|| self.slowest_samplers(rows, replicas));
+        let slowest = slowest.entry(replicas).or_insert_with(|| self.slowest_samplers(rows, replicas));
         let most = slowest.iter().map(Vec::len).max().unwrap_or(0);
         let concurrent = concurrent.min(most).max(1);
         let schedule = |share: &Vec<Slice>| decode(rows, share, concurrent).scaled(self.scale);
         let mut known = self.sampling.borrow_mut();
         let entry = known.entry((replicas, concurrent));
-        entry
-            .or_insert_with(|| slowest.iter().map(schedule).collect())
-            .clone()
+        entry.or_insert_with(|| slowest.iter().map(schedule).collect()).clone()
     }
 
     /// The responses of the replica that samples most tokens, and of the one whose longest response is longest.
@@ -239,31 +212,21 @@ impl Rows {
         // Each slice belongs to another batch, for which the responses of another replica stand.
         let slices = |replica: usize| {
             (0..=last).rev().flat_map(move |slice| {
-                let start = slice
-                    .checked_sub(1)
-                    .map_or(0, |before| stale.slice_end(before, self.limit));
-                let end = if slice == last {
-                    usize::MAX
-                } else {
-                    stale.slice_end(slice, self.limit)
-                };
+                let start = slice.checked_sub(1).map_or(0, |before| stale.slice_end(before, self.limit));
+                let end = if slice == last { usize::MAX } else { stale.slice_end(slice, self.limit) };
                 let own = shares.responses((replica + slice * replicas / (last + 1)) % replicas);
-                own.filter(move |r| slice == 0 || rows.response(*r) > start)
-                    .map(move |response| Slice {
-                        response,
-                        start,
-                        tokens: rows.response(response).min(end) - start,
-                    })
+                own.filter(move |r| slice == 0 || rows.response(*r) > start).map(move |response| Slice {
+                    response,
+                    start,
+                    tokens: rows.response(response).min(end) - start,
+                })
             })
         };
         let lengths = |replica: usize| slices(replica).map(|slice| slice.tokens);
         let tokens = |replica: usize| lengths(replica).sum::<usize>();
         let fullest = (0..replicas).max_by_key(|replica| tokens(*replica));
-        let longest =
-            (0..replicas).max_by_key(|replica| (lengths(*replica).max(), tokens(*replica)));
-        let both = fullest
-            .into_iter()
-            .chain(longest.filter(|_| longest != fullest));
+        let longest = (0..replicas).max_by_key(|replica| (lengths(*replica).max(), tokens(*replica)));
+        let both = fullest.into_iter().chain(longest.filter(|_| longest != fullest));
         both.map(|replica| slices(replica).collect()).collect()
     }
 
@@ -287,8 +250,7 @@ impl Rows {
             let largest = slowest.iter().copied().max_by(by_tokens);
             count += slowest.len() as f64;
             found.mean = found.mean + total(&slowest);
-            found.largest =
-                found.largest + largest.unwrap_or_default() * (batches.len() as f64).recip();
+            found.largest = found.largest + largest.unwrap_or_default() * (batches.len() as f64).recip();
             if let (Some(largest), 2.., true) = (largest, stages, self.trains) {
                 let tokens: Vec<f64> = slowest.iter().map(|pass| pass.tokens).collect();
                 let filling = (stages - 1) as f64 * largest.tokens * batches.len() as f64;
@@ -320,10 +282,7 @@ fn one_forward_one_backward_idle(times: &[f64], stages: usize) -> f64 {
             (0..stages).for_each(|stage| run(stage, round, 1.0 / 3.0));
         }
         for stage in 0..stages {
-            if let Some(batch) = round
-                .checked_sub(stages - 1 - stage)
-                .filter(|batch| *batch < count)
-            {
+            if let Some(batch) = round.checked_sub(stages - 1 - stage).filter(|batch| *batch < count) {
                 run(stage, batch, 2.0 / 3.0);
             }
         }
@@ -354,25 +313,14 @@ fn decode(rows: &RolloutLengths, slices: &[Slice], concurrent: usize) -> Samplin
     let mut running: BinaryHeap<Reverse<(usize, usize)>> = BinaryHeap::new();
     let (group, mut now, mut pairs) = (rows.group(), 0, 0.0);
     let (mut prefill, mut shared) = (PassWork::default(), None);
-    for &Slice {
-        response,
-        start,
-        tokens: own,
-    } in slices
-    {
+    for &Slice { response, start, tokens: own } in slices {
         if running.len() == concurrent {
             now = running.pop().map_or(now, |Reverse((end, _))| end);
         }
         let prompt = rows.prompt(response / group) + start;
-        let is_shared =
-            shared.replace((response / group, start)) == Some((response / group, start));
+        let is_shared = shared.replace((response / group, start)) == Some((response / group, start));
         let read = if is_shared { start } else { prompt } as f64;
-        prefill = prefill
-            + PassWork {
-                tokens: read,
-                pairs: read * (prompt as f64 - read / 2.0),
-                outputs: own as f64,
-            };
+        prefill = prefill + PassWork { tokens: read, pairs: read * (prompt as f64 - read / 2.0), outputs: own as f64 };
         running.push(Reverse((now + own, prompt + own)));
         pairs += own as f64 * (prompt as f64 + own as f64 / 2.0);
     }
@@ -402,9 +350,7 @@ fn decode(rows: &RolloutLengths, slices: &[Slice], concurrent: usize) -> Samplin
 impl Sampling {
     fn scaled(mut self, factor: f64) -> Sampling {
         self.prefill = self.prefill * factor;
-        self.steps
-            .iter_mut()
-            .for_each(|(count, _)| *count *= factor);
+        self.steps.iter_mut().for_each(|(count, _)| *count *= factor);
         self
     }
 }
@@ -412,11 +358,7 @@ impl Sampling {
 impl PassWork {
     /// A pass in which every token has an output.
     pub fn decoding(tokens: f64, pairs: f64) -> PassWork {
-        PassWork {
-            tokens,
-            pairs,
-            outputs: tokens,
-        }
+        PassWork { tokens, pairs, outputs: tokens }
     }
 }
 
@@ -436,11 +378,7 @@ impl Mul<f64> for PassWork {
     type Output = PassWork;
 
     fn mul(self, factor: f64) -> PassWork {
-        PassWork {
-            tokens: self.tokens * factor,
-            pairs: self.pairs * factor,
-            outputs: self.outputs * factor,
-        }
+        PassWork { tokens: self.tokens * factor, pairs: self.pairs * factor, outputs: self.outputs * factor }
     }
 }
 
@@ -449,29 +387,18 @@ mod tests {
     use super::*;
 
     fn table(responses: &[u32]) -> RolloutLengths {
-        RolloutLengths {
-            name: String::new(),
-            prompts: vec![10; responses.len()],
-            responses: responses.to_vec(),
-        }
+        RolloutLengths { name: String::new(), prompts: vec![10; responses.len()], responses: responses.to_vec() }
     }
 
     #[test]
     fn a_replica_decodes_until_its_longest_response_ends() {
         let rows = table(&[2, 4, 6, 20, 4]);
         let steps = |concurrent| -> Vec<(f64, f64)> {
-            let whole = |response| Slice {
-                response,
-                start: 0,
-                tokens: rows.response(response),
-            };
+            let whole = |response| Slice { response, start: 0, tokens: rows.response(response) };
             let steps = decode(&rows, &[0, 1, 2, 3, 4].map(whole), concurrent).steps;
             let pairs: f64 = steps.iter().map(|(count, step)| count * step.pairs).sum();
             assert!((pairs - (36.0 * 10.0 + 236.0)).abs() < 1e-9, "{pairs}");
-            steps
-                .iter()
-                .map(|(count, step)| (*count, (count * step.tokens).round()))
-                .collect()
+            steps.iter().map(|(count, step)| (*count, (count * step.tokens).round())).collect()
         };
         assert_eq!(steps(8), [(4.0, 18.0), (2.0, 4.0), (14.0, 14.0)]);
         // The long response starts at step 4, and the last one ends at 12.
@@ -485,18 +412,12 @@ mod tests {
             batches: vec![table(&[2, 7, 20])],
             scale: 1.0,
             limit: 20,
-            staleness: Staleness {
-                newest: 0,
-                oldest: 3,
-            },
+            staleness: Staleness { newest: 0, oldest: 3 },
             ..Rows::default()
         };
         let lap = &rows.sampling(1, 64)[0];
         assert_eq!(lap.steps.iter().map(|(count, _)| count).sum::<f64>(), 5.0);
-        assert_eq!(
-            (lap.prefill.outputs, lap.prefill.tokens),
-            (29.0, 7.0 * 10.0 + 5.0 + 30.0)
-        );
+        assert_eq!((lap.prefill.outputs, lap.prefill.tokens), (29.0, 7.0 * 10.0 + 5.0 + 30.0));
     }
 
     #[test]
@@ -510,21 +431,12 @@ mod tests {
     #[test]
     fn replicas_in_lockstep_wait_for_the_largest_pass_of_each_round() {
         let pass = |tokens| PassWork::decoding(tokens, 0.0);
-        let shares = [vec![
-            vec![pass(9.0), pass(1.0)],
-            vec![pass(2.0), pass(4.0), pass(3.0)],
-        ]];
-        let rows = Rows {
-            scale: 1.0,
-            ..Rows::default()
-        };
+        let shares = [vec![vec![pass(9.0), pass(1.0)], vec![pass(2.0), pass(4.0), pass(3.0)]]];
+        let rows = Rows { scale: 1.0, ..Rows::default() };
         let of = |pace| {
             let passes = rows.summary(&shares, pace, 1);
             (passes.count, (passes.count * passes.mean.tokens).round())
         };
-        assert_eq!(
-            [Pace::Free, Pace::Lockstep].map(of),
-            [(2.0, 10.0), (3.0, 16.0)]
-        );
+        assert_eq!([Pace::Free, Pace::Lockstep].map(of), [(2.0, 10.0), (3.0, 16.0)]);
     }
 }

@@ -90,8 +90,7 @@ impl<'w> Calls<'w> {
                 emas.push((model, toward));
             }
             let read = needs.inputs(id).iter();
-            let mut earlier: Vec<usize> =
-                read.flat_map(|n| upstream[n.0 as usize].clone()).collect();
+            let mut earlier: Vec<usize> = read.flat_map(|n| upstream[n.0 as usize].clone()).collect();
             earlier.sort_unstable();
             earlier.dedup();
             if graph.dag.node(id).kind.carries() {
@@ -117,10 +116,7 @@ impl<'w> Calls<'w> {
         Calls {
             costs,
             evals: evals(&costs, &all),
-            rows: all
-                .iter()
-                .map(|c| Rows::of(&workload, c.node, c.work))
-                .collect(),
+            rows: all.iter().map(|c| Rows::of(&workload, c.node, c.work)).collect(),
             all,
             emas,
             carried,
@@ -136,11 +132,7 @@ impl<'w> Calls<'w> {
     pub(crate) fn following(&self, call: usize, meshes: &[Mesh]) -> Option<Mesh> {
         let (graph, own) = (self.costs.workload.graph, &self.all[call]);
         let sampler = &meshes[own.follows?];
-        Some(placement::beside(
-            graph,
-            &graph.dag.node(own.node).kind,
-            sampler,
-        ))
+        Some(placement::beside(graph, &graph.dag.node(own.node).kind, sampler))
     }
 
     /// The rows of a call.
@@ -163,16 +155,10 @@ impl<'w> Calls<'w> {
                 seconds / time.filter(|time| time.is_per_rank).map_or(1, |_| machines) as f64
             }
             (work, Some(model)) => {
-                let seconds = |work| {
-                    self.costs
-                        .seconds((work, &self.rows[call]), model, mesh, pass_tokens)
-                };
+                let seconds = |work| self.costs.seconds((work, &self.rows[call]), model, mesh, pass_tokens);
                 let rescoring = self.costs.workload.rescoring(own.node, work);
                 let sync = WeightSyncForecast::of(self, own, mesh).unwrap_or_default();
-                sync.seconds()
-                    + seconds(work)
-                    + rescoring.map_or(0.0, seconds)
-                    + self.reload(own, mesh)
+                sync.seconds() + seconds(work) + rescoring.map_or(0.0, seconds) + self.reload(own, mesh)
             }
             _ => 0.0,
         }
@@ -180,20 +166,14 @@ impl<'w> Calls<'w> {
 
     /// The times of all tasks, with training micro-batches of at most `pass_tokens`.
     pub fn times(&self, pass_tokens: usize) -> impl Times + '_ {
-        Estimates {
-            calls: self,
-            pass_tokens,
-        }
+        Estimates { calls: self, pass_tokens }
     }
 
     /// The mesh that a placement has for every call.
     pub fn meshes(&self, placement: &Placement) -> Vec<Mesh> {
         let mesh = |call: &Call| placement.mesh(call.node).copied();
         // Every call that a plan can place is in every placement.
-        self.all
-            .iter()
-            .map(|c| mesh(c).unwrap_or_default())
-            .collect()
+        self.all.iter().map(|c| mesh(c).unwrap_or_default()).collect()
     }
 
     /// Schedules the tasks of one iteration, given the mesh of every call and their times.
@@ -228,14 +208,7 @@ impl<'w> Calls<'w> {
                 let from = source.ranks();
                 let start = free(tasks, busy, &devices).max(free(tasks, busy, &from));
                 let (moves, devices) = (Some(model), devices.clone());
-                (moving > 0.0).then_some(Task {
-                    call: i,
-                    moves,
-                    devices,
-                    from,
-                    start,
-                    end: start + moving,
-                })
+                (moving > 0.0).then_some(Task { call: i, moves, devices, from, start, end: start + moving })
             };
             let source = call.model.and_then(|model| self.source(model, meshes));
             let source = call.model.zip(source);
@@ -260,8 +233,7 @@ impl<'w> Calls<'w> {
             });
             if let Some((model, source)) = source.filter(|_| call.late) {
                 // Stale weights are refreshed after their last reader.
-                let reads =
-                    |(c, m): (&Call, &Mesh)| c.late && c.model == call.model && m.shards_like(mesh);
+                let reads = |(c, m): (&Call, &Mesh)| c.late && c.model == call.model && m.shards_like(mesh);
                 let mut later = self.all.iter().zip(meshes).skip(i + 1);
                 if !later.any(reads) {
                     tasks.extend(moved(&tasks, model, &source));
@@ -277,9 +249,7 @@ impl<'w> Calls<'w> {
         let mut busy = vec![];
         if let Some(last) = before.last() {
             let ends = |call: usize| {
-                let own = last
-                    .iter()
-                    .filter(move |t| t.call == call && t.moves.is_none());
+                let own = last.iter().filter(move |t| t.call == call && t.moves.is_none());
                 own.map(|t| t.end).fold(0.0, f64::max)
             };
             for task in last {
@@ -315,9 +285,7 @@ impl<'w> Calls<'w> {
             let own = |c: &Call| c.model == Some(model) && !c.late;
             self.all.iter().position(own).map(|at| meshes[at])
         };
-        first(model)
-            .or_else(|| self.source(*toward, meshes))
-            .or_else(|| first(*toward))
+        first(model).or_else(|| self.source(*toward, meshes)).or_else(|| first(*toward))
     }
 
     fn bytes(&self, model: ModelId) -> f64 {
@@ -329,9 +297,7 @@ impl<'w> Calls<'w> {
     /// Seconds to reload a call's offloaded weights, and to move their optimizer state there and back.
     fn reload(&self, call: &Call, mesh: &Mesh) -> f64 {
         let device = &self.costs.cluster.device;
-        let (Some(Offload::Host), Some(model), false) =
-            (mesh.layout.offload, call.model, device.is_host())
-        else {
+        let (Some(Offload::Host), Some(model), false) = (mesh.layout.offload, call.model, device.is_host()) else {
             return 0.0;
         };
         let memory = self.held(model, mesh, call.role());
@@ -376,10 +342,7 @@ impl Calls<'_> {
         };
         // Only LoRA adapters are transferred, and they are replicated on every rank.
         let whole = |mesh: &Mesh| Mesh {
-            layout: crate::layout::Layout {
-                dp: mesh.layout.ranks(),
-                ..Default::default()
-            },
+            layout: crate::layout::Layout { dp: mesh.layout.ranks(), ..Default::default() },
             ..*mesh
         };
         let numbers = memory::adapters(&workload.shapes[model.0 as usize], lora);
@@ -391,10 +354,7 @@ impl Calls<'_> {
 fn free(tasks: &[Task], busy: &[Busy], devices: &Range<usize>) -> f64 {
     let meets = |own: &Range<usize>| own.start < devices.end && devices.start < own.end;
     let own = tasks.iter().filter(|t| meets(&t.devices) || meets(&t.from));
-    let before = busy
-        .iter()
-        .filter(|(own, _)| meets(own))
-        .map(|(_, end)| *end);
+    let before = busy.iter().filter(|(own, _)| meets(own)).map(|(_, end)| *end);
     own.map(|t| t.end).chain(before).fold(0.0, f64::max)
 }
 

@@ -30,28 +30,18 @@ impl WeightSyncForecast {
         let (graph, device) = (workload.graph, &cluster.device);
         let (_, model, engine) = graph.engines().find(|(id, ..)| *id == call.node)?;
         let others = graph.calls_sharing_servers(call.node);
-        let sharing = Vec::from_iter(
-            calls
-                .all()
-                .iter()
-                .filter(|own| own.node == call.node || others.contains(&own.node)),
-        );
+        let sharing =
+            Vec::from_iter(calls.all().iter().filter(|own| own.node == call.node || others.contains(&own.node)));
         let at = sharing.iter().position(|other| other.node == call.node)?;
         let before = sharing[at.checked_sub(1).unwrap_or(sharing.len() - 1)];
-        if (before.model, before.late) == (call.model, call.late)
-            && (at > 0 || !graph.changes(model))
-        {
+        if (before.model, before.late) == (call.model, call.late) && (at > 0 || !graph.changes(model)) {
             return None;
         }
         let shape = &workload.shapes[model.0 as usize];
         let weights = shape.parameters() * memory::element_size(workload.dtype(model));
         let (ranks, lora) = (mesh.layout.ranks(), graph.model(model).lora.as_ref());
         let by_disk = |bytes: u64, machines: usize| {
-            (
-                bytes,
-                bytes as f64 / device.disk / machines as f64,
-                bytes as f64 / device.disk,
-            )
+            (bytes, bytes as f64 / device.disk / machines as f64, bytes as f64 / device.disk)
         };
         let (bytes, write_seconds, load_seconds) = match (
             engine.transfer,
@@ -60,14 +50,9 @@ impl WeightSyncForecast {
             (Transfer::Disk, Some(lora)) => by_disk(F32 * memory::adapters(shape, lora), 1),
             (Transfer::Disk, None) => by_disk(weights, ranks.div_ceil(cluster.devices)),
             (Transfer::Nccl, _) => {
-                let gathering =
-                    ProcessGroup::new(cluster, mesh.first, 1, ranks).all_reduce(weights as f64);
+                let gathering = ProcessGroup::new(cluster, mesh.first, 1, ranks).all_reduce(weights as f64);
                 let between_machines = cluster.link(&(0..cluster.devices + 1));
-                (
-                    weights,
-                    0.0,
-                    gathering + weights as f64 / between_machines.bandwidth,
-                )
+                (weights, 0.0, gathering + weights as f64 / between_machines.bandwidth)
             }
         };
         // A probe reads the weights once per token.

@@ -1,8 +1,6 @@
 //! The workload of every call: batch sizes, lengths and micro-batches.
 
-use rlhf_lang::graph::{
-    AxisId, Dtype, ForwardOutput, Graph, ModelId, ModelKind, NodeId, NodeKind, RolloutId, Train,
-};
+use rlhf_lang::graph::{AxisId, Dtype, ForwardOutput, Graph, ModelId, ModelKind, NodeId, NodeKind, RolloutId, Train};
 use serde::{Deserialize, Serialize};
 
 use crate::coupling::Coupling;
@@ -67,10 +65,7 @@ pub struct PassLimits {
 impl PassLimits {
     /// The budget of a training micro-batch, where memory allows `tokens` on a rank.
     pub(crate) fn of_training(&self, shape: &ModelShape, layout: &Layout, tokens: usize) -> Budget {
-        Budget {
-            whole_groups: shape.passes.has_balance_loss,
-            ..Budget::of(layout, tokens.min(self.most_training))
-        }
+        Budget { whole_groups: shape.passes.has_balance_loss, ..Budget::of(layout, tokens.min(self.most_training)) }
     }
 
     /// The budget of a micro-batch without a gradient.
@@ -99,10 +94,7 @@ impl PassLimits {
     /// The limits for a program; most losses need no extra forward pass.
     pub fn of(graph: &Graph) -> PassLimits {
         let extra_forwards = |id| matches!(&graph.dag.node(id).kind, NodeKind::Train(train) if Coupling::of(graph, train) == Coupling::All);
-        PassLimits {
-            extra_forwards: graph.dag.order().any(extra_forwards).into(),
-            ..PassLimits::OWN
-        }
+        PassLimits { extra_forwards: graph.dag.order().any(extra_forwards).into(), ..PassLimits::OWN }
     }
 }
 
@@ -134,28 +126,18 @@ impl Batch {
     /// The largest of a batch's `shares`. With fewer prompts than shares, groups are split.
     pub fn own(&self, shares: usize) -> Batch {
         let each = self.prompts / shares as f64;
-        Batch {
-            prompts: each.ceil(),
-            group: (self.group * each.min(1.0)).ceil(),
-            ..*self
-        }
+        Batch { prompts: each.ceil(), group: (self.group * each.min(1.0)).ceil(), ..*self }
     }
 
     /// The rows of the batches that a partial rollout samples together.
     pub fn open(&self, staleness: rlhf_lang::graph::Staleness) -> Batch {
-        Batch {
-            prompts: self.prompts * staleness.slices() as f64,
-            ..*self
-        }
+        Batch { prompts: self.prompts * staleness.slices() as f64, ..*self }
     }
 
     /// The rows that a replica with these prompts decodes at a time, if memory allows.
     pub fn together(&self, layout: &Layout, limits: &PassLimits) -> Batch {
         let most = layout.decode.map_or(limits.decoding, |n| n as f64);
-        Batch {
-            prompts: self.prompts.min(most / self.group.max(1.0)),
-            ..*self
-        }
+        Batch { prompts: self.prompts.min(most / self.group.max(1.0)), ..*self }
     }
 
     /// Total responses.
@@ -218,10 +200,7 @@ impl Workload<'_> {
             return Some(work);
         };
         // The rollouts of a block, such as `win` and `lose`, are members of one group, which the runtime can split.
-        let batches = train
-            .forwards
-            .iter()
-            .map(|forward| workload.batch(forward.rollout));
+        let batches = train.forwards.iter().map(|forward| workload.batch(forward.rollout));
         let longest = |of: fn(Batch) -> f64| batches.clone().map(of).fold(0.0, f64::max);
         let group = Batch {
             group: batches.clone().map(|batch| batch.group).sum(),
@@ -237,10 +216,7 @@ impl Workload<'_> {
         let kind = &self.graph.dag.node(id).kind;
         match work {
             Work::Generate(batch)
-                if kind.needs_rescoring()
-                    && self
-                        .graph
-                        .reads(kind.rollout()?, rlhf_lang::graph::Member::Logp) =>
+                if kind.needs_rescoring() && self.graph.reads(kind.rollout()?, rlhf_lang::graph::Member::Logp) =>
             {
                 Some(Work::Score(batch, Head::Vocabulary))
             }
@@ -276,17 +252,11 @@ impl Workload<'_> {
 
     fn train(&self, train: &Train) -> Work {
         // Rollouts over the same prompts are branches of one tree.
-        let batches: Vec<Batch> = train
-            .forwards
-            .iter()
-            .map(|f| self.batch(f.rollout))
-            .collect();
+        let batches: Vec<Batch> = train.forwards.iter().map(|f| self.batch(f.rollout)).collect();
         let mut all = batches.first().copied().unwrap_or_default();
         let responses: f64 = batches.iter().map(|b| b.group * b.response).sum();
         all.response = responses / all.group.max(1.0);
-        let rows = train
-            .minibatch
-            .map_or(all.prompts, |m| all.prompts.min(m as f64));
+        let rows = train.minibatch.map_or(all.prompts, |m| all.prompts.min(m as f64));
         let updates = (all.prompts / rows.max(1.0)).ceil() * train.epochs as f64;
         let outputs = train.forwards.iter().flat_map(|f| &f.outputs);
         let head = head(outputs.map(|(output, _)| *output));
@@ -297,24 +267,14 @@ impl Workload<'_> {
     pub(crate) fn batch(&self, rollout: RolloutId) -> Batch {
         let graph = self.graph;
         let least = match graph.maker(rollout) {
-            Some(NodeKind::Generate {
-                rollout: made,
-                sampling,
-                ..
-            }) if *made == rollout => sampling.min_tokens as f64,
+            Some(NodeKind::Generate { rollout: made, sampling, .. }) if *made == rollout => sampling.min_tokens as f64,
             _ => 0.0,
         };
         // A prompt that continues a rollout holds all of it. A reply is taken to be as long as a prompt of the data,
         // and all replies no longer than the limit of a response.
-        let earlier = graph
-            .maker(rollout)
-            .and_then(|maker| graph.continued(*maker.exprs().first()?));
-        let earlier = earlier
-            .map(|earlier| self.batch(earlier))
-            .unwrap_or_default();
-        let turns = graph
-            .environment(rollout)
-            .and_then(|env| graph.rewards[env.0 as usize].turns);
+        let earlier = graph.maker(rollout).and_then(|maker| graph.continued(*maker.exprs().first()?));
+        let earlier = earlier.map(|earlier| self.batch(earlier)).unwrap_or_default();
+        let turns = graph.environment(rollout).and_then(|env| graph.rewards[env.0 as usize].turns);
         let replies = (turns.unwrap_or(1) - 1) as f64 * self.lengths.prompt;
         // An agent's `tokens:` bounds the memory of an episode.
         let bound = graph
@@ -328,11 +288,7 @@ impl Workload<'_> {
             prompts: size(rollout.rows) * rollout.over.iter().copied().map(size).product::<f64>(),
             group: rollout.group.map_or(1.0, size),
             prompt: earlier.prompt + earlier.response + self.lengths.prompt,
-            response: self
-                .lengths
-                .response
-                .unwrap_or(limit)
-                .clamp(least.min(limit), limit)
+            response: self.lengths.response.unwrap_or(limit).clamp(least.min(limit), limit)
                 + bound.map_or(replies.min(limit), |all| (all as f64 - limit).max(0.0)),
         }
     }
@@ -355,9 +311,5 @@ pub fn dtype(graph: &Graph, model: ModelId, otherwise: Dtype) -> Dtype {
 
 fn head(mut outputs: impl Iterator<Item = ForwardOutput>) -> Head {
     use ForwardOutput::{Distribution, Entropy, Logp};
-    if outputs.any(|output| matches!(output, Logp | Entropy | Distribution)) {
-        Head::Vocabulary
-    } else {
-        Head::Scalar
-    }
+    if outputs.any(|output| matches!(output, Logp | Entropy | Distribution)) { Head::Vocabulary } else { Head::Scalar }
 }

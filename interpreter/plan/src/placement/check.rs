@@ -19,11 +19,7 @@ impl Placement {
                 continue;
             };
             let call = PlacedCall::of(graph, graph.dag.node(id), mesh.layout);
-            let mut problems = vec![
-                call.replicas(graph),
-                call.context(),
-                self.shared_server(graph, id, &call),
-            ];
+            let mut problems = vec![call.replicas(graph), call.context(), self.shared_server(graph, id, &call)];
             if let Some(shape) = shapes.get(model.0 as usize) {
                 let name = &graph.model(model).name;
                 problems.extend([
@@ -36,8 +32,7 @@ impl Placement {
             for d in problems.into_iter().flatten() {
                 // A layout shared by all calls is reported once.
                 let same = |known: &Diagnostic| {
-                    known.message == d.message
-                        && (call.placed.is_none() || known.span() == d.span())
+                    known.message == d.message && (call.placed.is_none() || known.span() == d.span())
                 };
                 if !found.iter().any(same) {
                     found.push(d);
@@ -52,8 +47,15 @@ impl Placement {
         let own = self.mesh(id)?.first;
         graph.calls_sharing_servers(id).into_iter().find_map(|other| {
             let first = self.mesh(other).filter(|mesh| mesh.first < own)?.first;
-            let message = format!("`{}` and `{}` share a server, and ranks {first} and {own} would both load weights into it", graph.dag.node(other).name, call.node.name);
-            Some(Diagnostic::error("R408", call.at("on"), message).help("let both calls begin at the same device, or give each its own server"))
+            let message = format!(
+                "`{}` and `{}` share a server, and ranks {first} and {own} would both load weights into it",
+                graph.dag.node(other).name,
+                call.node.name
+            );
+            Some(
+                Diagnostic::error("R408", call.at("on"), message)
+                    .help("let both calls begin at the same device, or give each its own server"),
+            )
         })
     }
 }
@@ -68,11 +70,7 @@ struct PlacedCall<'g> {
 impl<'g> PlacedCall<'g> {
     fn of(graph: &'g Graph, node: &'g Node, layout: Layout) -> PlacedCall<'g> {
         let lines = graph.place.iter().flat_map(|p| &p.calls);
-        PlacedCall {
-            node,
-            placed: lines.into_iter().find(|c| c.name == node.name),
-            layout,
-        }
+        PlacedCall { node, placed: lines.into_iter().find(|c| c.name == node.name), layout }
     }
 
     fn at(&self, setting: &str) -> Span {
@@ -84,10 +82,7 @@ impl<'g> PlacedCall<'g> {
         let NodeKind::Train(train) = &self.node.kind else {
             return None;
         };
-        let (shares, responses) = (
-            self.layout.batch_shards(),
-            graph.responses_per_update(train)?,
-        );
+        let (shares, responses) = (self.layout.batch_shards(), graph.responses_per_update(train)?);
         idle_replicas(self.at("dp"), (self.layout.dp, shares), responses)
     }
 
@@ -121,9 +116,7 @@ impl<'g> PlacedCall<'g> {
             let legal = divisors(heads, |d| shape.shares_heads(d));
             let message = format!("`tp: {tp}` cannot shard {what} of `{model}`");
             let d = Diagnostic::error("P202", self.at("tp"), message);
-            d.help(format!(
-                "valid values: {legal}; `pp` splits a model further"
-            ))
+            d.help(format!("valid values: {legal}; `pp` splits a model further"))
         };
         if !heads.is_multiple_of(tp) {
             return Some(cannot(&format!("the {heads} attention heads")));
@@ -131,10 +124,7 @@ impl<'g> PlacedCall<'g> {
         if !shares(kv_heads, tp) {
             return Some(cannot(&format!("the {kv_heads} key and value heads")));
         }
-        if let Some(mixers) = shape
-            .mixers
-            .filter(|mixers| !mixers.parts.is_multiple_of(tp))
-        {
+        if let Some(mixers) = shape.mixers.filter(|mixers| !mixers.parts.is_multiple_of(tp)) {
             let what = match mixers.state {
                 0 => "the norms over all heads".to_string(),
                 _ => format!("the {} key heads of the gated delta layers", mixers.parts),
@@ -143,9 +133,8 @@ impl<'g> PlacedCall<'g> {
         }
         (tp > kv_heads).then(|| {
             let copies = tp / kv_heads;
-            let message = format!(
-                "`tp: {tp}` keeps {copies} copies of the {kv_heads} key and value heads of `{model}`"
-            );
+            let message =
+                format!("`tp: {tp}` keeps {copies} copies of the {kv_heads} key and value heads of `{model}`");
             let d = Diagnostic::warning("P203", self.at("tp"), message);
             d.help(format!(
                 "up to `tp: {kv_heads}` there is one copy; the KV cache of a response is {copies} times as large"
@@ -189,8 +178,7 @@ impl<'g> PlacedCall<'g> {
         let samples = matches!(self.node.kind, NodeKind::Generate { .. });
         let dp = self.layout.dp as u64;
         let ranks = if samples { tp } else { tp * dp };
-        let fits =
-            |ep: u64| tp.is_multiple_of(ep) || (ep.is_multiple_of(tp) && ranks.is_multiple_of(ep));
+        let fits = |ep: u64| tp.is_multiple_of(ep) || (ep.is_multiple_of(tp) && ranks.is_multiple_of(ep));
         let mut help = format!("valid values: {}", divisors(shape.experts, fits));
         let message = if samples && self.layout.expert_replicas() > 1 {
             help += "; replicas decode independently, so only forward calls and `train` divide experts among them";
@@ -200,10 +188,7 @@ impl<'g> PlacedCall<'g> {
         } else if !fits(ep) && !ep.is_multiple_of(tp) {
             format!("`ep: {ep}` is not a multiple of `tp: {tp}`")
         } else if !fits(ep) {
-            format!(
-                "`ep: {ep}` does not divide the {} ranks of `dp: {dp}` and `tp: {tp}`",
-                dp * tp
-            )
+            format!("`ep: {ep}` does not divide the {} ranks of `dp: {dp}` and `tp: {tp}`", dp * tp)
         } else if !shape.experts.is_multiple_of(ep) {
             let experts = shape.experts;
             format!("`ep: {ep}` does not divide the {experts} experts of `{model}`")

@@ -38,9 +38,7 @@ impl Placement {
         let placement = Placement {
             ranks: layout.ranks(),
             machine: layout.ranks(),
-            calls: calls
-                .map(|(id, kind)| (id.0, mesh(kind, 0, layout)))
-                .collect(),
+            calls: calls.map(|(id, kind)| (id.0, mesh(kind, 0, layout))).collect(),
         };
         placement.complete(graph)
     }
@@ -53,9 +51,7 @@ impl Placement {
                 && mesh.first < self.ranks
                 && mesh.ranks().end <= self.ranks
         };
-        [self.ranks, self.machine]
-            .iter()
-            .all(|n| (1..=crate::layout::MAX_DEVICES).contains(n))
+        [self.ranks, self.machine].iter().all(|n| (1..=crate::layout::MAX_DEVICES).contains(n))
             && calls(graph).count() == self.calls.len()
             && calls(graph).all(|(id, _)| self.mesh(id).is_some_and(fits))
     }
@@ -70,13 +66,7 @@ impl Placement {
 pub(crate) fn calls(graph: &Graph) -> impl Iterator<Item = (NodeId, &NodeKind)> {
     let nodes = graph.dag.order().map(|id| (id, &graph.dag.node(id).kind));
     nodes.filter(|(_, kind)| {
-        matches!(
-            kind,
-            NodeKind::Generate { .. }
-                | NodeKind::Forward(_)
-                | NodeKind::Train(_)
-                | NodeKind::Reward { .. }
-        )
+        matches!(kind, NodeKind::Generate { .. } | NodeKind::Forward(_) | NodeKind::Train(_) | NodeKind::Reward { .. })
     })
 }
 
@@ -107,16 +97,8 @@ pub(crate) fn mesh(kind: &NodeKind, first: usize, layout: Layout) -> Mesh {
             ep: layout.ep / layout.expert_replicas(),
             ..sharding
         },
-        NodeKind::Forward(_) => Layout {
-            cp: layout.cp,
-            micro: layout.micro,
-            ..sharding
-        },
-        NodeKind::Train(_) => Layout {
-            sp: sharding.sp,
-            decode: None,
-            ..layout
-        },
+        NodeKind::Forward(_) => Layout { cp: layout.cp, micro: layout.micro, ..sharding },
+        NodeKind::Train(_) => Layout { sp: sharding.sp, decode: None, ..layout },
         // A reward that a plan names is called from one rank.
         _ => Layout::default(),
     };

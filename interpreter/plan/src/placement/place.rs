@@ -3,9 +3,7 @@
 use std::mem::discriminant;
 
 use rlhf_lang::diag::Diagnostic;
-use rlhf_lang::graph::{
-    Cluster, Graph, NodeId, NodeKind, Placed, RewardSource, Scope, Setting, WrittenPlan,
-};
+use rlhf_lang::graph::{Cluster, Graph, NodeId, NodeKind, Placed, RewardSource, Scope, Setting, WrittenPlan};
 use rlhf_lang::source::Span;
 
 use super::{Placement, calls, mesh, model};
@@ -15,18 +13,8 @@ use crate::needs::scored_rollout;
 impl Placement {
     /// The default placement on one machine: every call on all ranks, with as many data-parallel replicas as possible.
     pub fn widest(graph: &Graph, ranks: usize) -> Placement {
-        let cluster = Cluster {
-            nodes: 1,
-            gpus: ranks,
-            device: String::new(),
-            span: Span::default(),
-        };
-        let place = WrittenPlan {
-            program: graph.name.clone(),
-            cluster,
-            calls: vec![],
-            span: Span::default(),
-        };
+        let cluster = Cluster { nodes: 1, gpus: ranks, device: String::new(), span: Span::default() };
+        let place = WrittenPlan { program: graph.name.clone(), cluster, calls: vec![], span: Span::default() };
         // Only lines can be wrong, and there are none.
         Placement::of(graph, &place).unwrap_or_else(|_| Placement::single(graph))
     }
@@ -42,11 +30,7 @@ impl Placement {
         if !wrong.is_empty() {
             return Err(wrong);
         }
-        let mut placement = Placement {
-            ranks,
-            machine: place.cluster.gpus,
-            calls: Default::default(),
-        };
+        let mut placement = Placement { ranks, machine: place.cluster.gpus, calls: Default::default() };
         let named = |id: NodeId| {
             let name = &graph.dag.node(id).name;
             place.calls.iter().find(|c| c.name == *name)
@@ -107,10 +91,7 @@ pub(crate) fn sampler(graph: &Graph, reward: &NodeKind) -> Option<NodeId> {
 pub(crate) fn beside(graph: &Graph, reward: &NodeKind, sampler: &Mesh) -> Mesh {
     let is_python = matches!(reward, NodeKind::Reward { reward, .. } if matches!(graph.rewards[reward.0 as usize].source, RewardSource::Python { .. }));
     let Layout { dp, tp, .. } = sampler.layout;
-    Mesh {
-        first: sampler.first,
-        layout: Layout::of(if is_python { dp * tp } else { 1 }, 1, 1),
-    }
+    Mesh { first: sampler.first, layout: Layout::of(if is_python { dp * tp } else { 1 }, 1, 1) }
 }
 
 /// The step's call whose mesh an evaluation's call takes: the one of its name, of its kind and model, or of its model.
@@ -176,8 +157,7 @@ fn unfit(placed: &Placed, ranks: usize) -> Option<Diagnostic> {
     let Placed { lo, hi, name, .. } = placed;
     if *hi > ranks {
         let devices = if ranks == 1 { "device" } else { "devices" };
-        let message =
-            format!("`gpus({lo}, {hi})` reaches past the {ranks} {devices} of the cluster");
+        let message = format!("`gpus({lo}, {hi})` reaches past the {ranks} {devices} of the cluster");
         return Some(Diagnostic::error("P206", placed.devices, message));
     }
     let pieces = layout(placed).ranks();

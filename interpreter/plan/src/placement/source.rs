@@ -23,14 +23,14 @@ impl Placement {
             "" | "cpu" => String::new(),
             device => format!(", device: \"{device}\""),
         };
-        let mut text =
-            format!("place {name} on cluster(nodes: {nodes}, gpus: {machine}{device}) {{\n");
+        let mut text = format!("place {name} on cluster(nodes: {nodes}, gpus: {machine}{device}) {{\n");
         let mut said: Vec<&str> = vec![];
         for (id, kind) in calls(graph) {
             let name = graph.dag.node(id).name.as_str();
-            if let Some(mesh) = self.mesh(id).filter(|mesh| {
-                !said.contains(&name) && (model(kind).is_some() || mesh.layout.ranks() == 1)
-            }) {
+            if let Some(mesh) = self
+                .mesh(id)
+                .filter(|mesh| !said.contains(&name) && (model(kind).is_some() || mesh.layout.ranks() == 1))
+            {
                 said.push(name);
                 // Writing to a string cannot fail.
                 let _ = writeln!(text, "  {name} on {}", devices(mesh));
@@ -70,10 +70,7 @@ pub(crate) fn settings(layout: &Layout) -> Vec<String> {
         ("recompute", truth(layout.recompute)),
         ("offload", offload),
     ];
-    settings
-        .into_iter()
-        .filter_map(|(name, value)| Some(format!("{name}: {}", value?)))
-        .collect()
+    settings.into_iter().filter_map(|(name, value)| Some(format!("{name}: {}", value?))).collect()
 }
 
 /// Turns a program's name, which is a file stem, into an identifier.
@@ -82,9 +79,5 @@ fn identifier(name: &str) -> String {
     let text: String = name.chars().map(plain).collect();
     let reserved = ["if", "then", "else", "and", "or", "not", "true", "false"];
     let begins = text.starts_with(|c: char| c.is_ascii_alphabetic() || c == '_');
-    if begins && !reserved.contains(&text.as_str()) {
-        text
-    } else {
-        format!("_{text}")
-    }
+    if begins && !reserved.contains(&text.as_str()) { text } else { format!("_{text}") }
 }

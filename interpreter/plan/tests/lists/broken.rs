@@ -26,10 +26,7 @@ fn take(program: &mut RankProgram, instruction: Instruction) {
 fn ranks_that_wait_for_each_other_are_both_named() {
     let sums = program("sums", SUMS);
     let (reference, train) = (sums.node("ref"), sums.node("train policy"));
-    let send = Instruction::Send {
-        node: reference,
-        to: 0,
-    };
+    let send = Instruction::Send { node: reference, to: 0 };
     let fault = broken(&sums, |programs| {
         take(&mut programs[1], send);
         programs[1].step.push(send);
@@ -47,11 +44,7 @@ fn ranks_that_wait_for_each_other_are_both_named() {
 #[test]
 fn what_is_missing_left_over_or_out_of_turn_is_named() {
     let sums = program("sums", SUMS);
-    let (roll, reference, train) = (
-        sums.node("roll"),
-        sums.node("ref"),
-        sums.node("train policy"),
-    );
+    let (roll, reference, train) = (sums.node("roll"), sums.node("ref"), sums.node("train policy"));
     let said = |spoil: &dyn Fn(&mut [RankProgram])| broken(&sums, spoil).diagnostic.message.clone();
     let send = |node, to| Instruction::Send { node, to };
     assert_eq!(
@@ -61,28 +54,16 @@ fn what_is_missing_left_over_or_out_of_turn_is_named() {
         }),
         "rank 0 waits for `ref` from rank 1, which has ended"
     );
+    assert_eq!(said(&|p| p[0].step.push(send(roll, 1))), "rank 0 sends `roll` to rank 1, which never receives it");
     assert_eq!(
-        said(&|p| p[0].step.push(send(roll, 1))),
-        "rank 0 sends `roll` to rank 1, which never receives it"
-    );
-    assert_eq!(
-        said(&|p| take(
-            &mut p[0],
-            Instruction::Receive {
-                node: reference,
-                from: 1
-            }
-        )),
+        said(&|p| take(&mut p[0], Instruction::Receive { node: reference, from: 1 })),
         "rank 0 reaches `train policy` without `ref`"
     );
     assert_eq!(
         said(&|p| p.iter_mut().for_each(|p| take(p, Instruction::Call(train)))),
         "rank 0 leaves out `train policy`"
     );
-    assert_eq!(
-        said(&|p| p[0].step.insert(3, Instruction::Call(reference))),
-        "rank 0 does not belong to `ref`"
-    );
+    assert_eq!(said(&|p| p[0].step.insert(3, Instruction::Call(reference))), "rank 0 does not belong to `ref`");
 }
 
 #[test]
@@ -94,8 +75,5 @@ fn weights_of_an_earlier_iteration_are_noticed() {
             program.step.retain(|i| !moves(i));
         }
     });
-    assert_eq!(
-        fault.diagnostic.message,
-        "`roll` reads `policy` as it was after 0 changes, and needs it after 1"
-    );
+    assert_eq!(fault.diagnostic.message, "`roll` reads `policy` as it was after 0 changes, and needs it after 1");
 }

@@ -33,9 +33,7 @@ fn said(sums: &Compiled, layout: &str, shape: ModelShape) -> Vec<String> {
     let layout = layout.parse().expect("a layout");
     let placement = Placement::symmetric(&sums.graph, layout);
     let found = placement.check(&sums.graph, &[shape, shape]);
-    let lines = found
-        .iter()
-        .map(|d| format!("{:?} {}: {}", d.level, d.code, d.message));
+    let lines = found.iter().map(|d| format!("{:?} {}: {}", d.level, d.code, d.message));
     lines.collect()
 }
 
@@ -46,10 +44,7 @@ fn layouts_are_held_against_heads_layers_experts_and_rows() {
     let of = |model: &str, text: &str| text.replace('_', model);
     let both = |text: &str| vec![of("`policy`", text), of("`anchor`", text)];
     assert_eq!(said(&sums, "d2t4p2", qwen), Vec::<String>::new());
-    assert_eq!(
-        said(&sums, "t8", qwen),
-        both("Error P202: `tp: 8` cannot shard the 28 attention heads of _")
-    );
+    assert_eq!(said(&sums, "t8", qwen), both("Error P202: `tp: 8` cannot shard the 28 attention heads of _"));
     assert_eq!(
         said(&sums, "t4", shape(24, 6, 28, 0)),
         both("Error P202: `tp: 4` cannot shard the 6 key and value heads of _")
@@ -62,37 +57,19 @@ fn layouts_are_held_against_heads_layers_experts_and_rows() {
         said(&sums, "p3", qwen),
         both("Warning P204: `pp: 3` splits the 28 layers of _ into stages of 9 and 10")
     );
-    assert_eq!(
-        said(&sums, "p3", shape(28, 4, 2, 0)),
-        both("Error P204: `pp: 3` has more stages than _ has layers: 2")
-    );
-    assert_eq!(
-        said(&sums, "t4e3", shape(28, 4, 28, 6)),
-        ["Error P218: `ep: 3` does not divide `tp: 4`"]
-    );
+    assert_eq!(said(&sums, "p3", shape(28, 4, 2, 0)), both("Error P204: `pp: 3` has more stages than _ has layers: 2"));
+    assert_eq!(said(&sums, "t4e3", shape(28, 4, 28, 6)), ["Error P218: `ep: 3` does not divide `tp: 4`"]);
     assert_eq!(
         said(&sums, "t4e4", shape(28, 4, 28, 6)),
         both("Error P218: `ep: 4` does not divide the 6 experts of _")
     );
     let moe = shape(28, 4, 28, 24);
     assert_eq!(said(&sums, "d4t2e4", moe), Vec::<String>::new());
-    assert_eq!(
-        said(&sums, "d4t2e3", moe),
-        ["Error P218: `ep: 3` is not a multiple of `tp: 2`"]
-    );
-    assert_eq!(
-        said(&sums, "d2t2e8", moe),
-        ["Error P218: `ep: 8` does not divide the 4 ranks of `dp: 2` and `tp: 2`"]
-    );
-    assert_eq!(
-        said(&sums, "t2e2", qwen),
-        ["Warning P218: `ep: 2` does nothing: no model here has experts"]
-    );
+    assert_eq!(said(&sums, "d4t2e3", moe), ["Error P218: `ep: 3` is not a multiple of `tp: 2`"]);
+    assert_eq!(said(&sums, "d2t2e8", moe), ["Error P218: `ep: 8` does not divide the 4 ranks of `dp: 2` and `tp: 2`"]);
+    assert_eq!(said(&sums, "t2e2", qwen), ["Warning P218: `ep: 2` does nothing: no model here has experts"]);
     assert_eq!(said(&sums, "d4t2c2", qwen), Vec::<String>::new());
-    assert_eq!(
-        said(&sums, "d4c8", qwen),
-        ["Error P220: `cp: 8` does not divide `dp: 4`"]
-    );
+    assert_eq!(said(&sums, "d4c8", qwen), ["Error P220: `cp: 8` does not divide `dp: 4`"]);
     assert_eq!(
         said(&sums, "d33", qwen),
         ["Warning P210: `dp: 33` leaves replicas idle: an update has only 32 responses"]
@@ -121,27 +98,12 @@ fn sampling_keeps_its_experts_within_a_replica() {
 #[test]
 fn a_sharding_that_a_kind_of_layer_cannot_have_is_refused_with_the_reason() {
     let sums = program("sums", SUMS);
-    let said = |config| {
-        said(
-            &sums,
-            "t2",
-            ModelShape::from_config(&config).expect("a shape"),
-        )
-    };
+    let said = |config| said(&sums, "t2", ModelShape::from_config(&config).expect("a shape"));
     let olmo = said(serde_json::json!({ "model_type": "olmo2" }));
-    assert!(
-        olmo[0].starts_with("Error P202: `tp: 2` cannot shard the norms over all heads"),
-        "{olmo:?}"
-    );
+    assert!(olmo[0].starts_with("Error P202: `tp: 2` cannot shard the norms over all heads"), "{olmo:?}");
     let odd = said(serde_json::json!({ "model_type": "qwen3_5_text", "linear_num_key_heads": 1 }));
-    assert!(
-        odd[0].contains("the 1 key heads of the gated delta layers"),
-        "{odd:?}"
-    );
-    assert_eq!(
-        said(serde_json::json!({ "model_type": "qwen3_5_text" })),
-        Vec::<String>::new()
-    );
+    assert!(odd[0].contains("the 1 key heads of the gated delta layers"), "{odd:?}");
+    assert_eq!(said(serde_json::json!({ "model_type": "qwen3_5_text" })), Vec::<String>::new());
 }
 
 #[test]
@@ -176,16 +138,10 @@ fn a_problem_points_at_the_setting_in_the_plan_and_else_at_the_call() {
     assert_eq!((found.len(), found[0].level), (1, Level::Error));
     let span = found[0].span().expect("a place");
     let source = planned.sources.get(span.file);
-    assert_eq!(
-        (source.name.as_str(), source.slice(span)),
-        ("plan.rlhf", "8")
-    );
+    assert_eq!((source.name.as_str(), source.slice(span)), ("plan.rlhf", "8"));
     assert_eq!(source.line_column(span.lo).0, 2);
     let help = found[0].help.as_deref();
-    assert_eq!(
-        help,
-        Some("valid values: 1, 2, 4, 28; `pp` splits a model further")
-    );
+    assert_eq!(help, Some("valid values: 1, 2, 4, 28; `pp` splits a model further"));
     sums.graph.place = None;
     let found = placement.check(&sums.graph, &[shape, shape]);
     let call = sums.graph.dag.node(sums.node("ref")).span;

@@ -30,37 +30,24 @@ fn one_rank_calls_every_node_in_the_order_of_the_graph() {
 #[test]
 fn disjoint_meshes_exchange_results_as_late_as_they_can() {
     let sums = program("sums", SUMS);
-    let placement = sums.on(
-        2,
-        "roll on gpus(0, 1)\n ref on gpus(1, 2)\n train policy on gpus(0, 1)",
-    );
+    let placement = sums.on(2, "roll on gpus(0, 1)\n ref on gpus(1, 2)\n train policy on gpus(0, 1)");
     let [first, second] = &sums.steps(&placement)[..] else {
         panic!("two ranks");
     };
-    assert_eq!(
-        first.join(", "),
-        "sums, roll, roll > 1, r, adv, ref < 1, train policy"
-    );
+    assert_eq!(first.join(", "), "sums, roll, roll > 1, r, adv, ref < 1, train policy");
     assert_eq!(second.join(", "), "sums, roll < 0, ref, ref > 0");
 }
 
 #[test]
 fn calls_that_lie_alike_share_weights_and_others_follow_the_trained_copy() {
     let sums = program("sums", SUMS);
-    let alike = RankProgram::all(
-        &sums.graph,
-        &Placement::symmetric(&sums.graph, "d2z1m4".parse().expect("a layout")),
-    );
+    let alike = RankProgram::all(&sums.graph, &Placement::symmetric(&sums.graph, "d2z1m4".parse().expect("a layout")));
     let copies = &alike[1].copies;
     assert_eq!(copies.len(), 2, "one of the policy, one of its anchor");
     let (roll, train) = (sums.node("roll"), sums.node("train policy"));
     assert_eq!(alike[0].copy_of[&roll.0], alike[0].copy_of[&train.0]);
     let layout = copies[alike[0].copy_of[&roll.0].0 as usize].mesh.layout;
-    assert_eq!(
-        (layout.zero, layout.micro),
-        (1, Some(4)),
-        "as it is trained"
-    );
+    assert_eq!((layout.zero, layout.micro), (1, Some(4)), "as it is trained");
     let apart = sums.on(
         2,
         "roll on gpus(0, 2) { tp: 2 }\n ref on gpus(0, 1) { offload: host }\n train policy on gpus(0, 2) { dp: 2 }",
@@ -70,18 +57,12 @@ fn calls_that_lie_alike_share_weights_and_others_follow_the_trained_copy() {
         steps[0].join(", "),
         "sums, policy d2t1p1 -> d1t2p1, roll, anchor back, ref, ref > 1, anchor away, r, adv, train policy"
     );
-    assert_eq!(
-        steps[1].join(", "),
-        "sums, policy d2t1p1 -> d1t2p1, roll, r, adv, ref < 0, train policy"
-    );
+    assert_eq!(steps[1].join(", "), "sums, policy d2t1p1 -> d1t2p1, roll, r, adv, ref < 0, train policy");
 }
 
 #[test]
 fn an_average_moves_where_it_lies_towards_exact_weights() {
-    let follows = SUMS.replace(
-        "  log reward",
-        "  next anchor = lerp(anchor, policy, 0.1)\n  log reward",
-    );
+    let follows = SUMS.replace("  log reward", "  next anchor = lerp(anchor, policy, 0.1)\n  log reward");
     let sums = program("sums", &follows);
     let plan = |reference: &str| {
         let lines = format!("roll on gpus(0, 2)\n train policy on gpus(0, 2)\n ref on {reference}");
@@ -97,37 +78,19 @@ fn an_average_moves_where_it_lies_towards_exact_weights() {
     let train = sums.node("train policy").0;
     assert_eq!(alike.toward[&blend], alike.copy_of[&train]);
     let (apart, first, second) = plan("gpus(1, 2)");
-    assert!(
-        first.ends_with("train policy, policy d2t1p1 -> d1t1p1"),
-        "{first}"
-    );
-    assert!(
-        second.ends_with("train policy, policy d2t1p1 -> d1t1p1, next anchor"),
-        "{second}"
-    );
+    assert!(first.ends_with("train policy, policy d2t1p1 -> d1t1p1"), "{first}");
+    assert!(second.ends_with("train policy, policy d2t1p1 -> d1t1p1, next anchor"), "{second}");
     let exact: Vec<bool> = apart.copies.iter().map(|c| c.exact).collect();
     assert_eq!(exact, [false, false, true]);
 }
 
 #[test]
 fn late_weights_follow_after_their_last_use_and_in_a_copy_of_their_own() {
-    let sums = program(
-        "sums",
-        &SUMS.replace("temperature: 1)", "temperature: 1, stale: 1)"),
-    );
-    let apart = sums.on(
-        2,
-        "roll on gpus(0, 1) { offload: host }\n ref on gpus(1, 2)\n train policy on gpus(1, 2)",
-    );
+    let sums = program("sums", &SUMS.replace("temperature: 1)", "temperature: 1, stale: 1)"));
+    let apart = sums.on(2, "roll on gpus(0, 1) { offload: host }\n ref on gpus(1, 2)\n train policy on gpus(1, 2)");
     let steps = sums.steps(&apart);
-    assert_eq!(
-        steps[0].join(", "),
-        "sums, policy back, roll, roll > 1, policy d1t1p1 -> d1t1p1, policy away"
-    );
-    assert_eq!(
-        steps[1].join(", "),
-        "sums, policy d1t1p1 -> d1t1p1, roll < 0, ref, r, adv, train policy"
-    );
+    assert_eq!(steps[0].join(", "), "sums, policy back, roll, roll > 1, policy d1t1p1 -> d1t1p1, policy away");
+    assert_eq!(steps[1].join(", "), "sums, policy d1t1p1 -> d1t1p1, roll < 0, ref, r, adv, train policy");
     let programs = RankProgram::all(&sums.graph, &apart);
     assert!(programs.iter().all(|p| p.overlaps));
     // The training rank computes the metrics, so the sampling rank waits for nothing else.
@@ -139,10 +102,7 @@ fn late_weights_follow_after_their_last_use_and_in_a_copy_of_their_own() {
 
 #[test]
 fn an_evaluation_and_what_never_changes_have_no_late_weights() {
-    let text = SUMS.replace(
-        "generate(policy, question, temperature: 1)",
-        "generate(anchor, question, stale: 2)",
-    );
+    let text = SUMS.replace("generate(policy, question, temperature: 1)", "generate(anchor, question, stale: 2)");
     let held = format!(
         "{text}\ndata held = jsonl(\"held.jsonl\") {{ question: text }}\neval every 5 over held {{\n  best = generate(policy, question, temperature: 0, stale: 1)[T: ..8]\n  log length: mean(len(best, T))\n}}\n"
     );
@@ -157,34 +117,22 @@ fn a_rank_gets_responses_from_the_ranks_that_hold_some_of_its_own() {
     let lines = "roll on gpus(0, 6) { dp: 6 }\n ref on gpus(6, 10) { dp: 4 }\n train policy on gpus(6, 10) { dp: 4 }";
     let programs = RankProgram::all(&sums.graph, &sums.on(10, lines));
     assert_eq!(programs[0].sections, [0..6, 6..10]);
-    let senders = programs[6..]
-        .iter()
-        .map(|program| program.senders(sums.node("roll")));
-    assert_eq!(
-        senders.collect::<Vec<_>>(),
-        [[0, 1], [1, 2], [3, 4], [4, 5]]
-    );
+    let senders = programs[6..].iter().map(|program| program.senders(sums.node("roll")));
+    assert_eq!(senders.collect::<Vec<_>>(), [[0, 1], [1, 2], [3, 4], [4, 5]]);
 }
 
 #[test]
 fn a_python_reward_follows_its_responses_unless_the_plan_names_it() {
     let declared = "reward exact(t: text) -> float = python(\"s.py:f\", timeout: 1, otherwise: 0)";
-    let text = SUMS.replace(
-        "  log reward",
-        "  s = exact(roll.text)\n  log s: mean(s)\n  log reward",
-    );
+    let text = SUMS.replace("  log reward", "  s = exact(roll.text)\n  log s: mean(s)\n  log reward");
     let sums = program("sums", &format!("{declared}\n{text}"));
-    let lines =
-        "roll on gpus(4, 8) { dp: 2, pp: 2 }\n ref on gpus(0, 4)\n train policy on gpus(0, 4)";
+    let lines = "roll on gpus(4, 8) { dp: 2, pp: 2 }\n ref on gpus(0, 4)\n train policy on gpus(0, 4)";
     let reward = sums.node("s");
     let follows = sums.on(8, lines);
     assert_eq!(follows.mesh(reward).map(|mesh| mesh.ranks()), Some(4..6));
     assert_eq!(sums.place(&follows.source(&sums.graph)), follows);
     // A reward makes no section, and the one that has its rank evaluates its arguments.
-    let named = RankProgram::all(
-        &sums.graph,
-        &sums.on(8, &format!("{lines}\n s on gpus(1, 2)")),
-    );
+    let named = RankProgram::all(&sums.graph, &sums.on(8, &format!("{lines}\n s on gpus(1, 2)")));
     assert_eq!(named[0].sections, [0..4, 4..8]);
     assert_eq!(named[0].callers[&reward.0], 0..4);
 }
@@ -193,24 +141,13 @@ fn a_python_reward_follows_its_responses_unless_the_plan_names_it() {
 fn a_thousand_ranks_are_lowered_and_rehearsed_in_no_time() {
     let ppo = shipped().into_iter().find(|p| p.graph.name == "ppo");
     let ppo = ppo.expect("it is shipped");
-    let layout = Layout {
-        dp: 2,
-        tp: 8,
-        pp: 64,
-        ..Layout::default()
-    };
-    let placement = Placement {
-        machine: 8,
-        ..Placement::symmetric(&ppo.graph, layout)
-    };
+    let layout = Layout { dp: 2, tp: 8, pp: 64, ..Layout::default() };
+    let placement = Placement { machine: 8, ..Placement::symmetric(&ppo.graph, layout) };
     let start = Instant::now();
     let programs = RankProgram::all(&ppo.graph, &placement);
     let lowered = start.elapsed();
     let count = rehearse(&ppo.graph, &placement, &programs).expect("the lists fit");
-    println!(
-        "1024 ranks: lowered in {lowered:?}, with the rehearsal {:?}",
-        start.elapsed()
-    );
+    println!("1024 ranks: lowered in {lowered:?}, with the rehearsal {:?}", start.elapsed());
     // Work is counted rather than time: it grows with the ranks, not with their square.
     assert!(count.instructions < 1024 * 2 * 40, "{count:?}");
 }

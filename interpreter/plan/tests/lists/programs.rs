@@ -33,12 +33,7 @@ step over sums[B: 8], iterations: 10 {
 "#;
 
 pub fn program(name: &str, text: &str) -> Compiled {
-    let compiled = compile(&Request {
-        name,
-        text,
-        overrides: &[],
-        load: &|_| None,
-    });
+    let compiled = compile(&Request { name, text, overrides: &[], load: &|_| None });
     let graph = compiled.graph;
     Compiled {
         graph: graph.unwrap_or_else(|| panic!("{name}: {:#?}", compiled.diagnostics)),
@@ -55,24 +50,14 @@ pub fn shipped() -> Vec<Compiled> {
 /// The shipped algorithms that sample in the step, with stale weights. A refilled batch cannot be stale.
 pub fn late() -> Vec<Compiled> {
     let all = rlhf_stdlib::algorithms().iter();
-    let late = all.map(|(name, text)| {
-        (
-            name,
-            text.replace("temperature: 1)", "temperature: 1, stale: 1)"),
-        )
-    });
+    let late = all.map(|(name, text)| (name, text.replace("temperature: 1)", "temperature: 1, stale: 1)")));
     let changed = late.filter(|(_, text)| text.contains("stale") && !text.contains("rounds:"));
     changed.map(|(name, text)| program(name, &text)).collect()
 }
 
 impl Compiled {
     pub fn read(&self, plan: &str) -> Planned {
-        let request = Request {
-            name: "plan.rlhf",
-            text: plan,
-            overrides: &[],
-            load: &|_| None,
-        };
+        let request = Request { name: "plan.rlhf", text: plan, overrides: &[], load: &|_| None };
         compile_plan(&request, &self.graph, &self.sources)
     }
 
@@ -86,9 +71,7 @@ impl Compiled {
 
     /// The placement of lines on one machine.
     pub fn on(&self, gpus: usize, lines: &str) -> Placement {
-        self.place(&format!(
-            "place p on cluster(gpus: {gpus}) {{\n{lines}\n}}\n"
-        ))
+        self.place(&format!("place p on cluster(gpus: {gpus}) {{\n{lines}\n}}\n"))
     }
 
     pub fn node(&self, name: &str) -> NodeId {

@@ -20,9 +20,7 @@ fn names(graph: &Graph) -> BTreeSet<(String, bool)> {
     let nodes = graph.dag.order().map(|id| graph.dag.node(id));
     let placed = nodes.filter_map(|node| match node.kind {
         NodeKind::Train(_) => Some((node.name.clone(), true)),
-        NodeKind::Generate { .. } | NodeKind::Forward(_) | NodeKind::Reward { .. } => {
-            Some((node.name.clone(), false))
-        }
+        NodeKind::Generate { .. } | NodeKind::Forward(_) | NodeKind::Reward { .. } => Some((node.name.clone(), false)),
         _ => None,
     });
     placed.collect()
@@ -33,49 +31,26 @@ type Line = (bool, usize, [usize; 3], [bool; 4]);
 
 fn line() -> impl Strategy<Value = Line> {
     let degrees = [1usize..4, 1..4, 1..3];
-    (
-        prop::bool::weighted(0.8),
-        0usize..12,
-        degrees,
-        any::<[bool; 4]>(),
-    )
+    (prop::bool::weighted(0.8), 0usize..12, degrees, any::<[bool; 4]>())
 }
 
 fn written(graph: &Graph, machines: usize, lines: &[Line]) -> String {
     let mut text = format!("place p on cluster(nodes: {machines}, gpus: 8) {{\n");
     let ranks = machines * 8;
-    for ((name, trains), (there, first, [dp, tp, pp], [zero, sp, host, more])) in
-        names(graph).iter().zip(lines)
-    {
+    for ((name, trains), (there, first, [dp, tp, pp], [zero, sp, host, more])) in names(graph).iter().zip(lines) {
         if !there {
             continue;
         }
         // Replicas divide the rows of an update.
-        let is_even = graph
-            .loads(Scope::Step)
-            .all(|(_, rows, _)| graph.most(rows).is_some_and(|n| n % 2 == 0));
-        let dp = if *trains {
-            1 + dp % 2 * usize::from(is_even)
-        } else {
-            *dp
-        };
+        let is_even = graph.loads(Scope::Step).all(|(_, rows, _)| graph.most(rows).is_some_and(|n| n % 2 == 0));
+        let dp = if *trains { 1 + dp % 2 * usize::from(is_even) } else { *dp };
         let count = dp * tp * pp;
         let first = first % (ranks + 1 - count.min(ranks));
-        let settings = [
-            (*zero, "zero: 3"),
-            (*sp, "sp: true"),
-            (*host, "offload: host"),
-            (*more, "micro: 2, recompute: true"),
-        ];
-        let settings = settings
-            .iter()
-            .filter(|(is, _)| *is)
-            .map(|(_, s)| format!(", {s}"));
+        let settings =
+            [(*zero, "zero: 3"), (*sp, "sp: true"), (*host, "offload: host"), (*more, "micro: 2, recompute: true")];
+        let settings = settings.iter().filter(|(is, _)| *is).map(|(_, s)| format!(", {s}"));
         let settings: String = settings.collect();
-        text += &format!(
-            "  {name} on gpus({first}, {}) {{ dp: {dp}, tp: {tp}, pp: {pp}{settings} }}\n",
-            first + count
-        );
+        text += &format!("  {name} on gpus({first}, {}) {{ dp: {dp}, tp: {tp}, pp: {pp}{settings} }}\n", first + count);
     }
     text + "}\n"
 }

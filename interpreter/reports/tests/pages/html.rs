@@ -8,19 +8,11 @@ use crate::{forecasts, runs};
 const GRAPH: &str = "<svg viewBox=\"0 0 10 10\"><path d=\"M0 0L10 10\"/></svg>";
 
 fn page(forecast: &Forecast) -> String {
-    plan_page(&PlanPage {
-        forecast,
-        runners_up: &forecasts::runners_up(),
-        graph: GRAPH,
-    })
+    plan_page(&PlanPage { forecast, runners_up: &forecasts::runners_up(), graph: GRAPH })
 }
 
 fn report(iterations: usize) -> Run {
-    Run::read(
-        "runs/ppo-1",
-        runs::metrics(iterations),
-        runs::samples(iterations),
-    )
+    Run::read("runs/ppo-1", runs::metrics(iterations), runs::samples(iterations))
 }
 
 /// Holds a document against the rules of XML, which these pages keep: every element ends, where it should.
@@ -36,16 +28,8 @@ fn assert_well_formed(text: &str) {
         }
         let end = tag.find('>').expect("a tag ends");
         let inner = &tag[1..end];
-        assert_eq!(
-            inner.matches('"').count() % 2,
-            0,
-            "an attribute of <{inner}> ends"
-        );
-        let name = inner
-            .trim_start_matches('/')
-            .split([' ', '/', '\n'])
-            .next()
-            .unwrap_or_default();
+        assert_eq!(inner.matches('"').count() % 2, 0, "an attribute of <{inner}> ends");
+        let name = inner.trim_start_matches('/').split([' ', '/', '\n']).next().unwrap_or_default();
         match (inner.starts_with('/'), inner.ends_with('/')) {
             (true, _) => assert_eq!(open.pop(), Some(name)),
             (_, true) => (),
@@ -57,33 +41,16 @@ fn assert_well_formed(text: &str) {
 }
 
 fn assert_alone(text: &str) {
-    for word in [
-        "src=",
-        "href=",
-        "@import",
-        "url(",
-        "<script",
-        "<link",
-        "<iframe",
-        "javascript:",
-    ] {
+    for word in ["src=", "href=", "@import", "url(", "<script", "<link", "<iframe", "javascript:"] {
         assert!(!text.contains(word), "{word}");
     }
     let addresses = text.matches("://").count();
-    assert_eq!(
-        addresses,
-        text.matches("xmlns=\"http://www.w3.org/2000/svg\"").count()
-    );
+    assert_eq!(addresses, text.matches("xmlns=\"http://www.w3.org/2000/svg\"").count());
 }
 
 #[test]
 fn pages_and_images_are_well_formed_and_self_contained() {
-    let plans = [
-        forecasts::one(),
-        forecasts::eight(),
-        forecasts::sixty_four(),
-        forecasts::thousand(),
-    ];
+    let plans = [forecasts::one(), forecasts::eight(), forecasts::sixty_four(), forecasts::thousand()];
     for forecast in plans {
         for text in [page(&forecast), svg(&forecast)] {
             assert_well_formed(&text);
@@ -114,22 +81,10 @@ fn the_page_of_a_plan_says_what_matters() {
 fn spans_are_drawn_in_proportion() {
     let text = page(&forecasts::eight());
     // 7.9 of 19.8 seconds; then 10.3 to 19.8.
-    assert_eq!(
-        text.matches("x=\"0.00%\" y=\"42\" width=\"39.90%\"")
-            .count(),
-        1
-    );
-    assert_eq!(
-        text.matches("x=\"52.02%\" y=\"42\" width=\"47.98%\"")
-            .count(),
-        1
-    );
+    assert_eq!(text.matches("x=\"0.00%\" y=\"42\" width=\"39.90%\"").count(), 1);
+    assert_eq!(text.matches("x=\"52.02%\" y=\"42\" width=\"47.98%\"").count(), 1);
     // 13.5 of 80 GB.
-    assert_eq!(
-        text.matches("x=\"0.00%\" y=\"42\" width=\"16.88%\"")
-            .count(),
-        1
-    );
+    assert_eq!(text.matches("x=\"0.00%\" y=\"42\" width=\"16.88%\"").count(), 1);
 }
 
 #[test]
@@ -172,7 +127,9 @@ fn text_of_models_stays_text() {
     let text = report_page(&report(3));
     assert_well_formed(&text);
     assert_alone(&text);
-    assert!(text.contains("12 + 9 is &lt;b&gt;21&lt;/b&gt; &amp; that&#39;s &quot;final&quot;.&lt;/p&gt;&lt;script&gt;"));
+    assert!(
+        text.contains("12 + 9 is &lt;b&gt;21&lt;/b&gt; &amp; that&#39;s &quot;final&quot;.&lt;/p&gt;&lt;script&gt;")
+    );
     assert!(text.contains("<p dir=\"auto\">القاهرة"));
 }
 
@@ -186,11 +143,7 @@ fn a_long_response_folds_and_is_truncated() {
 
 #[test]
 fn a_measured_run_stands_beside_its_forecast() {
-    let run = Run {
-        forecast: Some(forecasts::eight()),
-        graph: GRAPH.into(),
-        ..report(60)
-    };
+    let run = Run { forecast: Some(forecasts::eight()), graph: GRAPH.into(), ..report(60) };
     let text = report_page(&run);
     assert_well_formed(&text);
     for part in [
@@ -210,10 +163,7 @@ fn runs_of_any_length_are_drawn() {
     for iterations in [0, 1, 2, 13] {
         let text = report_page(&report(iterations));
         assert_well_formed(&text);
-        assert!(
-            !text.contains("NaN") && !text.contains("inf"),
-            "{iterations}"
-        );
+        assert!(!text.contains("NaN") && !text.contains("inf"), "{iterations}");
     }
     let empty = report_page(&Run::default());
     assert_well_formed(&empty);

@@ -9,10 +9,7 @@ use crate::forecasts;
 fn reports(iterations: impl IntoIterator<Item = usize>, names: &[&str]) -> Vec<Report> {
     let report = |iteration: usize| Report {
         iteration,
-        metrics: names
-            .iter()
-            .map(|name| (name.to_string(), Some(iteration as f64)))
-            .collect(),
+        metrics: names.iter().map(|name| (name.to_string(), Some(iteration as f64))).collect(),
         ..Report::default()
     };
     iterations.into_iter().map(report).collect()
@@ -32,19 +29,10 @@ fn results(page: &str) -> Vec<String> {
     let first_screen = page.split("<section>").next().unwrap_or_default();
     let text = |caption: &str| {
         let caption = caption.split("</figcaption>").next().unwrap_or_default();
-        let texts = caption
-            .split('<')
-            .filter_map(|tag| Some(tag.split_once('>')?.1.trim()));
-        texts
-            .filter(|text| !text.is_empty())
-            .collect::<Vec<_>>()
-            .join(" | ")
+        let texts = caption.split('<').filter_map(|tag| Some(tag.split_once('>')?.1.trim()));
+        texts.filter(|text| !text.is_empty()).collect::<Vec<_>>().join(" | ")
     };
-    first_screen
-        .split("<figcaption>")
-        .skip(1)
-        .map(text)
-        .collect()
+    first_screen.split("<figcaption>").skip(1).map(text).collect()
 }
 
 fn names(run: &Run) -> Vec<String> {
@@ -68,20 +56,11 @@ fn evaluations_and_reward_come_first() {
 
 #[test]
 fn the_results_adapt_to_what_a_run_logs() {
-    assert_eq!(
-        names(&run(&["length", "nll", "policy.loss"], &[])),
-        ["nll training"]
-    );
+    assert_eq!(names(&run(&["length", "nll", "policy.loss"], &[])), ["nll training"]);
     assert_eq!(names(&run(&["policy.loss"], &[])), ["policy.loss training"]);
-    assert_eq!(
-        names(&run(&["score"], &["score"])),
-        ["score evaluation", "score training"]
-    );
+    assert_eq!(names(&run(&["score"], &["score"])), ["score evaluation", "score training"]);
     let many = run(&["reward"], &["a", "b", "accuracy"]);
-    assert_eq!(
-        names(&many),
-        ["accuracy evaluation", "a evaluation", "reward training"]
-    );
+    assert_eq!(names(&many), ["accuracy evaluation", "a evaluation", "reward training"]);
     assert!(report_page(&many).contains("<b>b</b> <span>0 → 30</span>"));
     assert!(report_page(&run(&["reward"], &[])).contains("There are no evaluations"));
 }
@@ -96,10 +75,7 @@ fn a_single_value_is_not_shown_as_a_change() {
     });
     assert_eq!(
         results(&page),
-        [
-            "accuracy | evaluation | 0 | iteration 0 only",
-            "reward | training | 1 | iteration 1 only"
-        ]
+        ["accuracy | evaluation | 0 | iteration 0 only", "reward | training | 1 | iteration 1 only"]
     );
     assert!(page.contains("failed: <code>&lt;b&gt;</code> is &lt;wrong&gt; ` here."));
 }
@@ -110,10 +86,7 @@ fn models_params_and_measured_memory_are_shown() {
         program: "grpo".into(),
         base: Some("Qwen/Qwen3-8B".into()),
         models: vec![("policy".into(), "Qwen/Qwen3-8B".into())],
-        params: vec![
-            ("system".into(), "`<hi>`".into()),
-            ("rubric".into(), "é".repeat(999)),
-        ],
+        params: vec![("system".into(), "`<hi>`".into()), ("rubric".into(), "é".repeat(999))],
         memory: Some(MeasuredMemory::Gpu(61_000_000_000)),
         forecast: Some(forecasts::one()),
         ..run(&["reward"], &[])
@@ -131,11 +104,7 @@ fn models_params_and_measured_memory_are_shown() {
 
 #[test]
 fn a_comparison_starts_with_the_results_of_each_run() {
-    let short = Run {
-        name: "runs/b".into(),
-        steps: reports(1..=2, &["reward"]),
-        ..Run::default()
-    };
+    let short = Run { name: "runs/b".into(), steps: reports(1..=2, &["reward"]), ..Run::default() };
     assert_eq!(
         results(&comparison_page(&[run(&["reward"], &["accuracy"]), short])),
         [

@@ -25,17 +25,10 @@ pub fn metrics(iterations: usize) -> Vec<String> {
             21.3 + noise(7.7),
         )
     });
-    let evals = (0..=iterations)
-        .step_by(iterations.div_ceil(8).max(1))
-        .map(|i| {
-            let part = i as f64 / iterations.max(1) as f64;
-            line(
-                "eval",
-                i,
-                json!({ "score": 0.12 + 0.66 * part.powf(0.6), "solved": 0.05 + 0.5 * part }),
-                30.0,
-            )
-        });
+    let evals = (0..=iterations).step_by(iterations.div_ceil(8).max(1)).map(|i| {
+        let part = i as f64 / iterations.max(1) as f64;
+        line("eval", i, json!({ "score": 0.12 + 0.66 * part.powf(0.6), "solved": 0.05 + 0.5 * part }), 30.0)
+    });
     steps.chain(evals).collect()
 }
 
@@ -57,18 +50,9 @@ fn line(kind: &str, iteration: usize, metrics: Value, seconds: f64) -> String {
 /// Lines of `samples.jsonl` with what a model should better not write.
 pub fn samples(iterations: usize) -> Vec<String> {
     let texts = [
-        (
-            "What is 12 + 9?",
-            "12 + 9 is <b>21</b> & that's \"final\".</p><script>alert(1)</script>",
-        ),
-        (
-            "ما هي عاصمة مصر؟",
-            "القاهرة هي عاصمة مصر، وهي أكبر مدينة فيها.",
-        ),
-        (
-            "Write a haiku.",
-            "Snow on the old pond\n\u{202e}a frog thinks about jumping\nand goes back to bed",
-        ),
+        ("What is 12 + 9?", "12 + 9 is <b>21</b> & that's \"final\".</p><script>alert(1)</script>"),
+        ("ما هي عاصمة مصر؟", "القاهرة هي عاصمة مصر، وهي أكبر مدينة فيها."),
+        ("Write a haiku.", "Snow on the old pond\n\u{202e}a frog thinks about jumping\nand goes back to bed"),
         ("Say nothing.", ""),
         ("Count.", "one two three "),
     ];

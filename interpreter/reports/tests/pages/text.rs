@@ -37,12 +37,7 @@ fn a_narrow_terminal_shows_numbers() {
 
 #[test]
 fn no_line_is_wider_than_the_terminal() {
-    let all = [
-        forecasts::one(),
-        forecasts::eight(),
-        forecasts::sixty_four(),
-        forecasts::thousand(),
-    ];
+    let all = [forecasts::one(), forecasts::eight(), forecasts::sixty_four(), forecasts::thousand()];
     for (width, forecast) in (40..200).flat_map(|width| all.iter().map(move |f| (width, f))) {
         let text = timeline(forecast, width);
         let widest = text.lines().map(|l| l.chars().count()).max();
@@ -65,8 +60,5 @@ fn a_name_cannot_speak_to_the_terminal() {
     let mut forecast = forecasts::eight();
     forecast.spans[0].name = "roll\u{1b}[31m\n".into();
     let text = timeline(&forecast, 80);
-    assert!(
-        !text.contains('\u{1b}') && text.lines().count() == 5,
-        "{text}"
-    );
+    assert!(!text.contains('\u{1b}') && text.lines().count() == 5, "{text}");
 }

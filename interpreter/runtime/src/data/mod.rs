@@ -13,12 +13,7 @@ pub use order::{Order, batch_rows, batches, permutation};
 
 /// Loads `columns` at `rows`, as values over `axis`. Indices come from [`batch_rows`] or are below
 /// [`Table::rows`].
-pub fn values(
-    table: &Table,
-    columns: &[usize],
-    axis: AxisId,
-    rows: &[usize],
-) -> Result<Vec<Value>> {
+pub fn values(table: &Table, columns: &[usize], axis: AxisId, rows: &[usize]) -> Result<Vec<Value>> {
     if let Some(column) = columns.iter().find(|c| **c >= table.width()) {
         return Err(Fault::new(format!("the data set has no column {column}")));
     }

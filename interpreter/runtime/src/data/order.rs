@@ -21,25 +21,14 @@ pub enum Order {
 /// The rows of batch `index` of an epoch, `index` below [`batches`].
 ///
 /// D314 when the data set is smaller than one batch.
-pub fn batch_rows(
-    order: Order,
-    epoch: u64,
-    rows: usize,
-    batch: usize,
-    index: usize,
-) -> Result<Vec<usize>> {
+pub fn batch_rows(order: Order, epoch: u64, rows: usize, batch: usize, index: usize) -> Result<Vec<usize>> {
     let count = batches(rows, batch);
     if count == 0 {
-        return Err(Fault::code(
-            "D314",
-            format!("{} cannot fill one batch of {batch}", count_of(rows)),
-        )
-        .help(format!("a batch of at most {rows}, or more rows")));
+        return Err(Fault::code("D314", format!("{} cannot fill one batch of {batch}", count_of(rows)))
+            .help(format!("a batch of at most {rows}, or more rows")));
     }
     if index >= count {
-        return Err(Fault::new(format!(
-            "batch {index} of an epoch of {count} batches does not exist"
-        )));
+        return Err(Fault::new(format!("batch {index} of an epoch of {count} batches does not exist")));
     }
     let batch = index * batch..(index + 1) * batch;
     Ok(match order {

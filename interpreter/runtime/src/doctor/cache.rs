@@ -29,17 +29,11 @@ impl VerdictCache {
         let folder = disk::path_from_env("RLHF_KERNELS");
         let folder = folder.filter(|folder| fs::create_dir_all(folder).is_ok());
         let path = folder.map(|folder| folder.join(name));
-        let lock = path
-            .as_ref()
-            .and_then(|path| File::create(path.with_extension("lock")).ok());
+        let lock = path.as_ref().and_then(|path| File::create(path.with_extension("lock")).ok());
         let asked = SystemTime::now();
         // On a file system without locks every rank checks for itself.
         let lock = lock.filter(|file| flock(file, FlockOperation::LockExclusive).is_ok());
-        Ok(VerdictCache {
-            path,
-            _lock: lock,
-            asked,
-        })
+        Ok(VerdictCache { path, _lock: lock, asked })
     }
 
     /// The kept findings. If a busy machine may be the cause of one, they serve only the ranks that waited for them.

@@ -29,9 +29,7 @@ pub fn choose_kernels(job: &Job, device: Device, world: &dyn World) -> Result<()
     if env::var(DOCTOR).as_deref() != Ok("off") && !job.exact {
         match checked(job, gpu) {
             Ok(found) => own = found.into_iter().chain(own).collect(),
-            Err(why) => emit(Event::Note {
-                text: format!("the kernels were not checked: {why}"),
-            }),
+            Err(why) => emit(Event::Note { text: format!("the kernels were not checked: {why}") }),
         }
     }
     let fallbacks = of_all_ranks(&own, world)?;
@@ -51,21 +49,12 @@ fn forced() -> Result<Fallbacks> {
     let all: Vec<&str> = FastPath::ALL.iter().map(|path| path.name()).collect();
     let names = match given.as_str() {
         "all" => all.clone(),
-        _ => given
-            .split(',')
-            .map(str::trim)
-            .filter(|name| !name.is_empty())
-            .collect(),
+        _ => given.split(',').map(str::trim).filter(|name| !name.is_empty()).collect(),
     };
     match names.iter().find(|name| !all.contains(name)) {
-        Some(name) => Err(
-            Fault::new(format!("{FALLBACK} names `{name}`, which is no kernel"))
-                .help(format!("it takes `all`, or some of {}", all.join(", "))),
-        ),
-        None => Ok(names
-            .into_iter()
-            .map(|name| (name.into(), Reason::Forced))
-            .collect()),
+        Some(name) => Err(Fault::new(format!("{FALLBACK} names `{name}`, which is no kernel"))
+            .help(format!("it takes `all`, or some of {}", all.join(", ")))),
+        None => Ok(names.into_iter().map(|name| (name.into(), Reason::Forced)).collect()),
     }
 }
 
@@ -78,21 +67,12 @@ fn checked(job: &Job, gpu: usize) -> Result<Fallbacks> {
     }
     models.sort_by_cached_key(cache::shape);
     models.dedup_by_key(|model| cache::shape(model));
-    let job = DoctorJob {
-        models,
-        device: job.device,
-        gpu,
-        threads: job.threads,
-        is_short: true,
-        done: vec![],
-    };
+    let job = DoctorJob { models, device: job.device, gpu, threads: job.threads, is_short: true, done: vec![] };
     let cache = VerdictCache::lock(&job)?;
     if let Some(findings) = cache.read() {
         return Ok(doctor::fallbacks(&findings));
     }
-    emit(Event::Note {
-        text: "check the kernels, once for this GPU and these models".into(),
-    });
+    emit(Event::Note { text: "check the kernels, once for this GPU and these models".into() });
     let findings = supervisor::examine(&job, |_| {})?;
     cache.write(&findings);
     Ok(doctor::fallbacks(&findings))
@@ -106,23 +86,17 @@ fn of_all_ranks(own: &Fallbacks, world: &dyn World) -> Result<Fallbacks> {
     let ranks: Vec<usize> = (0..world.size()).collect();
     world.group(&ranks)?.all_reduce(&codes, Combine::Max)?;
     let all = FastPath::ALL.iter().zip(Vec::<i64>::try_from(&codes)?);
-    let entry = |(path, code): (&FastPath, i64)| {
-        Some((path.name().into(), REASONS[usize::try_from(code).ok()?]))
-    };
+    let entry = |(path, code): (&FastPath, i64)| Some((path.name().into(), REASONS[usize::try_from(code).ok()?]));
     Ok(all.filter_map(entry).collect())
 }
 
 /// R409, if any kernel is faulty.
 fn warning(fallbacks: &Fallbacks) -> Option<Fault> {
-    let faulty = fallbacks
-        .iter()
-        .filter(|(_, reason)| **reason == Reason::Faulty);
+    let faulty = fallbacks.iter().filter(|(_, reason)| **reason == Reason::Faulty);
     let names: Vec<String> = faulty.map(|(name, _)| format!("`{name}`")).collect();
     let message = match &names[..] {
         [] => return None,
-        [name] => format!(
-            "the kernel {name} failed its check on this GPU, so the run takes its slower fallback"
-        ),
+        [name] => format!("the kernel {name} failed its check on this GPU, so the run takes its slower fallback"),
         _ => format!(
             "the kernels {} failed their checks on this GPU, so the run takes their slower fallbacks",
             names.join(", ")

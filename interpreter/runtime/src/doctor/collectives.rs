@@ -32,20 +32,11 @@ enum CheckedCollective {
 
 const COLLECTIVES: [(&str, CheckedCollective); 9] = [
     ("all_reduce", CheckedCollective::AllReduce),
-    (
-        "all_reduce, in a CUDA graph",
-        CheckedCollective::CapturedAllReduce,
-    ),
+    ("all_reduce, in a CUDA graph", CheckedCollective::CapturedAllReduce),
     ("all_gather", CheckedCollective::AllGather),
-    (
-        "all_gather, second stream",
-        CheckedCollective::OverlappedAllGather,
-    ),
+    ("all_gather, second stream", CheckedCollective::OverlappedAllGather),
     ("reduce_scatter", CheckedCollective::ReduceScatter),
-    (
-        "reduce_scatter, second stream",
-        CheckedCollective::OverlappedReduceScatter,
-    ),
+    ("reduce_scatter, second stream", CheckedCollective::OverlappedReduceScatter),
     ("all_to_all", CheckedCollective::AllToAll),
     ("broadcast", CheckedCollective::Broadcast),
     ("send and receive", CheckedCollective::Ring),
@@ -65,30 +56,18 @@ pub fn collectives(job: &DoctorJob, rank_args: Option<&RankArgs>) -> Result<()> 
             ..Finding::default()
         };
         report(Event::Checking(provisional.clone()));
-        report(Event::Checked(examine(
-            collective,
-            &*group,
-            device,
-            provisional,
-        )?));
+        report(Event::Checked(examine(collective, &*group, device, provisional)?));
     }
     report(Event::AllChecked);
     Ok(())
 }
 
-fn examine(
-    collective: CheckedCollective,
-    group: &dyn Group,
-    device: Device,
-    provisional: Finding,
-) -> Result<Finding> {
+fn examine(collective: CheckedCollective, group: &dyn Group, device: Device, provisional: Finding) -> Result<Finding> {
     use CheckedCollective::*;
     let (ranks, place) = (group.members().len(), group.place());
     let len = if is_emulated(device) { 1 << 8 } else { 1 << 23 };
     // Small whole numbers, whose sums are exact in any order.
-    let ramp = Tensor::arange(len * ranks as i64, (Kind::Int64, device))
-        .remainder(251)
-        .to_kind(Kind::Float);
+    let ramp = Tensor::arange(len * ranks as i64, (Kind::Int64, device)).remainder(251).to_kind(Kind::Float);
     let of = |rank: usize| &ramp * (rank + 1) as f64;
     let shard = |all: &Tensor, rank: usize| all.narrow(0, rank as i64 * len, len);
     let sum = &ramp * (ranks * (ranks + 1) / 2) as f64;
@@ -99,17 +78,8 @@ fn examine(
         (CapturedAllReduce, Device::Cuda(ordinal)) => {
             // A communicator connects at its first use, which a capture cannot hold.
             group.all_reduce(&received, Combine::Sum)?;
-            let work = |_: &_| {
-                group
-                    .all_reduce(&whole, Combine::Sum)
-                    .map_err(|e| e.to_string())
-            };
-            Some(
-                cuda::gpu(ordinal)
-                    .and_then(|gpu| gpu.capture(work))
-                    .map_err(Fault::new)?
-                    .0,
-            )
+            let work = |_: &_| group.all_reduce(&whole, Combine::Sum).map_err(|e| e.to_string());
+            Some(cuda::gpu(ordinal).and_then(|gpu| gpu.capture(work)).map_err(Fault::new)?.0)
         }
         _ => None,
     };
@@ -138,16 +108,12 @@ fn examine(
     let (result, expected, moved) = match collective {
         AllReduce | CapturedAllReduce => (&whole, sum, 2 * others),
         AllGather | OverlappedAllGather => {
-            let shards: Vec<Tensor> = (0..ranks)
-                .map(|rank| shard(&of(rank), rank).copy())
-                .collect();
+            let shards: Vec<Tensor> = (0..ranks).map(|rank| shard(&of(rank), rank).copy()).collect();
             (&whole, Tensor::cat(&shards, 0), others)
         }
         ReduceScatter | OverlappedReduceScatter => (&part, shard(&sum, place), others),
         AllToAll => {
-            let shards: Vec<Tensor> = (0..ranks)
-                .map(|rank| shard(&of(rank), place).copy())
-                .collect();
+            let shards: Vec<Tensor> = (0..ranks).map(|rank| shard(&of(rank), place).copy()).collect();
             (&exchanged, Tensor::cat(&shards, 0), others)
         }
         Broadcast => (&whole, of(0), bytes(&whole)),

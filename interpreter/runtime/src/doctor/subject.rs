@@ -93,16 +93,10 @@ impl Subject {
 
     /// [`Subject::random`] in another dtype.
     pub fn random_as(&self, kind: Kind, shape: &[i64]) -> Tensor {
-        let (len, seed) = (
-            shape.iter().product::<i64>(),
-            self.draws.replace(self.draws.get() + 1),
-        );
+        let (len, seed) = (shape.iter().product::<i64>(), self.draws.replace(self.draws.get() + 1));
         let places = Tensor::arange(len.min(PERIOD), tch::kind::DOUBLE_CPU);
         let period = ((places * 12.9898 + f64::from(seed) + 0.5).sin() * 43_758.545_3).frac() * 2.0;
-        let all = period
-            .to_kind(kind)
-            .to_device(self.device)
-            .repeat([len / PERIOD + 1]);
+        let all = period.to_kind(kind).to_device(self.device).repeat([len / PERIOD + 1]);
         all.narrow(0, 0, len).view(shape)
     }
 
@@ -134,10 +128,7 @@ impl Case<'_> {
 
     /// This case for an op that is bound by memory bandwidth, and has to move so many bytes.
     pub fn moving(self, bytes: usize) -> Self {
-        Case {
-            bytes: Some(bytes),
-            ..self
-        }
+        Case { bytes: Some(bytes), ..self }
     }
 }
 

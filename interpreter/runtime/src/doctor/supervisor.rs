@@ -53,22 +53,13 @@ pub(super) fn examine(job: &DoctorJob, mut report: impl FnMut(&Finding)) -> Resu
 /// Starts a worker in this process group, so that it ends with the rank.
 fn start(job: &DoctorJob) -> Result<(Child, Receiver<Event>)> {
     let mut command = Command::new(std::env::current_exe()?);
-    command
-        .arg(WORKER)
-        .stdin(Stdio::piped())
-        .stdout(Stdio::piped());
+    command.arg(WORKER).stdin(Stdio::piped()).stdout(Stdio::piped());
     let mut worker = command.spawn()?;
-    let (mut input, output) = worker
-        .stdin
-        .take()
-        .zip(worker.stdout.take())
-        .expect("both are pipes");
+    let (mut input, output) = worker.stdin.take().zip(worker.stdout.take()).expect("both are pipes");
     input.write_all(&serde_json::to_vec(job).map_err(std::io::Error::from)?)?;
     let (send, events) = channel();
     std::thread::spawn(move || {
-        let lines = BufReader::new(output)
-            .split(b'\n')
-            .map_while(std::io::Result::ok);
+        let lines = BufReader::new(output).split(b'\n').map_while(std::io::Result::ok);
         let mut all = lines.filter_map(|line| serde_json::from_slice(&line).ok());
         all.try_for_each(|event| send.send(event).ok())
     });

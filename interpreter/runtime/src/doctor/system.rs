@@ -19,17 +19,9 @@ pub fn system() -> System {
     let cards = (0..count.unwrap_or(0)).filter_map(|ordinal| cuda::card(ordinal).ok());
     let cards: Vec<cuda::Card> = cards.collect();
     if cards.iter().any(|card| card.capability < (8, 0)) {
-        missing.push(
-            "bf16, FlashAttention and tensor-core kernels need compute capability 8.0".into(),
-        );
+        missing.push("bf16, FlashAttention and tensor-core kernels need compute capability 8.0".into());
     }
-    let describe = |card: &cuda::Card| {
-        format!(
-            "{}, compute capability {}",
-            card.name,
-            dotted(card.capability)
-        )
-    };
+    let describe = |card: &cuda::Card| format!("{}, compute capability {}", card.name, dotted(card.capability));
     System {
         torch: torch_version(),
         driver: cuda::driver_version().map(dotted),
@@ -42,9 +34,7 @@ pub fn system() -> System {
 /// The version of the loaded libtorch. Wheels state it in `version.py`, archives in `build-version`.
 fn torch_version() -> Option<String> {
     let loaded = fs::read_to_string("/proc/self/maps").ok()?;
-    let line = loaded
-        .lines()
-        .find(|line| line.contains("/libtorch_cpu."))?;
+    let line = loaded.lines().find(|line| line.contains("/libtorch_cpu."))?;
     let library = PathBuf::from(&line[line.find('/')?..]);
     let read = |name: &str| fs::read_to_string(library.parent()?.with_file_name(name)).ok();
     let of_wheel = || {

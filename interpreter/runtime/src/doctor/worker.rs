@@ -34,15 +34,10 @@ pub fn work() -> Result<()> {
     let _ = Tensor::f_ones([1], (Kind::Float, device))?.f_double_value(&[0])?;
     let mut subjects = vec![];
     for (directory, dtype) in &job.models {
-        subjects.push(Subject::new(
-            Config::load(Path::new(directory))?,
-            *dtype,
-            device,
-        ));
+        subjects.push(Subject::new(Config::load(Path::new(directory))?, *dtype, device));
     }
     let _no_grad = tch::no_grad_guard();
-    let all =
-        (0..CHECKS.len()).flat_map(|index| subjects.iter().map(move |subject| (index, subject)));
+    let all = (0..CHECKS.len()).flat_map(|index| subjects.iter().map(move |subject| (index, subject)));
     let mut findings = job.done.clone();
     for (index, subject) in all.skip(findings.len()) {
         enable_checked(&CHECKS[..index], &findings);
@@ -81,17 +76,11 @@ fn enable_checked(earlier: &[Check], findings: &[Finding]) {
     let replaced = doctor::fallbacks(findings);
     FastPath::ALL.iter().for_each(|path| path.disable());
     let paths = earlier.iter().map(|check| check.path);
-    paths
-        .filter(|path| !replaced.contains_key(path.name()))
-        .for_each(FastPath::enable);
+    paths.filter(|path| !replaced.contains_key(path.name())).for_each(FastPath::enable);
 }
 
 /// Runs the fallback and then the kernel. Returns their cases, unless the model has no use for the kernel.
-fn compare<'s>(
-    check: &Check,
-    subject: &'s Subject,
-    finding: &mut Finding,
-) -> Result<Option<[Case<'s>; 2]>> {
+fn compare<'s>(check: &Check, subject: &'s Subject, finding: &mut Finding) -> Result<Option<[Case<'s>; 2]>> {
     let first_run = |finding: &Finding| {
         emit(Event::Checking(finding.clone()));
         subject.restart_random();
@@ -116,14 +105,10 @@ fn compare<'s>(
         finding.verdict = Verdict::Unused;
         return Ok(None);
     };
-    finding.kernels = launched
-        .difference(&shared)
-        .map(|name| name.to_string())
-        .collect();
+    finding.kernels = launched.difference(&shared).map(|name| name.to_string()).collect();
     finding.bytes = kernel.bytes.map(|bytes| bytes as u64);
     finding.error = largest_error(&outputs, &expected);
-    let is_usable =
-        |t: &Tensor| !t.is_floating_point() || largest(t) > 0.0 && largest(t).is_finite();
+    let is_usable = |t: &Tensor| !t.is_floating_point() || largest(t) > 0.0 && largest(t).is_finite();
     finding.verdict = match finding.error {
         _ if !expected.iter().all(is_usable) => {
             finding.detail = Some("the fallback's results are zero or not finite".into());
@@ -153,12 +138,7 @@ fn largest(tensor: &Tensor) -> f64 {
     tensor.abs().max().double_value(&[])
 }
 
-fn time(
-    check: &Check,
-    [mut fallback, mut kernel]: [Case; 2],
-    device: Device,
-    finding: &mut Finding,
-) -> Result<()> {
+fn time(check: &Check, [mut fallback, mut kernel]: [Case; 2], device: Device, finding: &mut Finding) -> Result<()> {
     let verdict = std::mem::replace(&mut finding.verdict, Verdict::Failed);
     let seconds = least_seconds(device, || (kernel.run)().map_err(Fault::new))?;
     finding.verdict = verdict;
@@ -166,10 +146,7 @@ fn time(
     check.path.disable();
     let fallback_seconds = least_seconds(device, || (fallback.run)().map_err(Fault::new))?;
     (finding.seconds, finding.fallback_seconds) = (Some(seconds), Some(fallback_seconds));
-    if verdict == Verdict::Agrees
-        && check.taken == Taken::IfFaster
-        && fallback_seconds * MARGIN < seconds
-    {
+    if verdict == Verdict::Agrees && check.taken == Taken::IfFaster && fallback_seconds * MARGIN < seconds {
         finding.verdict = Verdict::Slower;
     }
     Ok(())

@@ -15,21 +15,12 @@ use crate::value::{Data, Shapes, Value, dims, numel, ragged_of, storage, to_bool
 /// Values and the lengths of their axes. Lists of one axis must have one length in all inputs; along a
 /// ragged axis each row has its own, the same in all inputs.
 pub fn read(graph: &Graph, inputs: &[(ValueId, Json)]) -> Result<Env> {
-    let mut lengths = AxisLengths {
-        graph,
-        dense: HashMap::new(),
-        ragged: HashMap::new(),
-    };
+    let mut lengths = AxisLengths { graph, dense: HashMap::new(), ragged: HashMap::new() };
     for (id, json) in inputs {
         let input = graph.value(*id);
         lengths.measure(&input.name, json, &input.ty.axes, &mut Vec::new())?;
     }
-    let mut env = Env {
-        shapes: lengths.shapes(),
-        iteration: 1.0,
-        iterations: 1.0,
-        ..Env::default()
-    };
+    let mut env = Env { shapes: lengths.shapes(), iteration: 1.0, iterations: 1.0, ..Env::default() };
     for (id, json) in inputs {
         let input = graph.value(*id);
         let value = value(&input.name, json, &input.ty, &env.shapes)?;
@@ -72,13 +63,7 @@ struct AxisLengths<'g> {
 }
 
 impl AxisLengths<'_> {
-    fn measure(
-        &mut self,
-        name: &str,
-        json: &Json,
-        axes: &[AxisId],
-        at: &mut Vec<(AxisId, usize)>,
-    ) -> Result<()> {
+    fn measure(&mut self, name: &str, json: &Json, axes: &[AxisId], at: &mut Vec<(AxisId, usize)>) -> Result<()> {
         let Some(axis) = axes.get(at.len()).copied() else {
             return Ok(());
         };
@@ -99,14 +84,7 @@ impl AxisLengths<'_> {
         Ok(())
     }
 
-    fn note(
-        &mut self,
-        name: &str,
-        place: &str,
-        axis: AxisId,
-        found: usize,
-        at: &[(AxisId, usize)],
-    ) -> Result<()> {
+    fn note(&mut self, name: &str, place: &str, axis: AxisId, found: usize, at: &[(AxisId, usize)]) -> Result<()> {
         let info = self.graph.axis(axis);
         let (expected, first) = if let AxisSize::Ragged(_) = info.size {
             let mut row = 0;
@@ -117,34 +95,21 @@ impl AxisLengths<'_> {
                 row = row * length + i;
                 rows *= length;
             }
-            let (lengths, first) = self
-                .ragged
-                .entry(axis)
-                .or_insert_with(|| (vec![None; rows], name.to_string()));
+            let (lengths, first) = self.ragged.entry(axis).or_insert_with(|| (vec![None; rows], name.to_string()));
             match lengths.get_mut(row) {
                 Some(slot) => (*slot.get_or_insert(found), first),
                 None => (found, first),
             }
         } else {
-            let (length, first) = self
-                .dense
-                .entry(axis)
-                .or_insert_with(|| (found, name.to_string()));
+            let (length, first) = self.dense.entry(axis).or_insert_with(|| (found, name.to_string()));
             (*length, first)
         };
         if expected == found {
             return Ok(());
         }
-        let there = if first == name {
-            "the list before"
-        } else {
-            first.as_str()
-        };
-        Err(Fault::new(format!(
-            "`{place}` has {found} elements along `{}`; `{there}` has {expected}",
-            info.name
-        ))
-        .help("only the rows of a ragged axis may differ in length"))
+        let there = if first == name { "the list before" } else { first.as_str() };
+        Err(Fault::new(format!("`{place}` has {found} elements along `{}`; `{there}` has {expected}", info.name))
+            .help("only the rows of a ragged axis may differ in length"))
     }
 
     fn shapes(&self) -> Shapes {
@@ -162,10 +127,7 @@ impl AxisLengths<'_> {
         // Without any rows, no list along the ragged axis was met.
         for (i, axis) in self.graph.axes.iter().enumerate() {
             let id = AxisId(i as u32);
-            let empty = axis
-                .parents
-                .iter()
-                .any(|p| self.dense.get(p).is_some_and(|(n, _)| *n == 0));
+            let empty = axis.parents.iter().any(|p| self.dense.get(p).is_some_and(|(n, _)| *n == 0));
             if matches!(axis.size, AxisSize::Ragged(_)) && empty && !shapes.contains(id) {
                 shapes.set_ragged(id, axis.parents.clone(), vec![0]);
             }
@@ -184,12 +146,7 @@ struct StorageIndex<'s> {
 
 impl<'s> StorageIndex<'s> {
     fn new(axes: &'s [AxisId], shapes: &'s Shapes) -> Result<Self> {
-        Ok(StorageIndex {
-            axes,
-            shapes,
-            own: dims(axes, shapes),
-            sizes: storage(axes, shapes)?,
-        })
+        Ok(StorageIndex { axes, shapes, own: dims(axes, shapes), sizes: storage(axes, shapes)? })
     }
 
     fn coordinate(&self, axis: &AxisId, at: &[usize]) -> usize {

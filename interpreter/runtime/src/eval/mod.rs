@@ -36,11 +36,7 @@ pub fn run(request: &EvalRequest) -> Result<Json> {
     if !request.grad.is_empty() {
         require_number(graph, request.root)?;
     }
-    let leaves = request
-        .grad
-        .iter()
-        .map(|id| leaf(&mut env, *id, graph))
-        .collect::<Result<Vec<_>>>()?;
+    let leaves = request.grad.iter().map(|id| leaf(&mut env, *id, graph)).collect::<Result<Vec<_>>>()?;
     let value = expr::eval_kept(graph, request.root, &mut env)?;
     let ty = &graph.expr(request.root).ty;
     let mut answer = json!({ "value": write(&value, ty.elem, &env.shapes)? });
@@ -67,9 +63,7 @@ fn require_number(graph: &Graph, root: ExprRef) -> Result<()> {
     let help = match expr.ty.elem {
         Elem::Float | Elem::Int if expr.ty.axes.is_empty() => return Ok(()),
         Elem::Float | Elem::Int => "reduce it first, as in `mean(…)` or `sum(…)`",
-        Elem::Bool => {
-            "`if … then 1 else 0` converts it to a number, whose gradient is 0 everywhere"
-        }
+        Elem::Bool => "`if … then 1 else 0` converts it to a number, whose gradient is 0 everywhere",
         _ => "`number(…)` converts text to numbers; gradients flow through numbers only",
     };
     Err(Fault::new(message).at(expr.span).help(help))
@@ -82,10 +76,9 @@ fn leaf(env: &mut Env, id: ValueId, graph: &Graph) -> Result<Tensor> {
             *t = t.f_set_requires_grad(true)?;
             Ok(t.shallow_clone())
         }
-        Some(other) => Err(Fault::new(format!(
-            "`{name}` holds {}, so there is no gradient with respect to it",
-            other.kind()
-        ))),
+        Some(other) => {
+            Err(Fault::new(format!("`{name}` holds {}, so there is no gradient with respect to it", other.kind())))
+        }
         None => Err(Fault::new(format!("`{name}` has no value"))),
     }
 }

@@ -12,8 +12,8 @@ use tch::{Kind, Tensor};
 use super::{Env, Evaluation, eval};
 use crate::fault::{Fault, Result};
 use crate::value::{
-    Data, Shapes, Value, align, align_tensor, arange, dims, flat_indices, ragged_of, storage,
-    to_bools, to_f64s, to_i64s,
+    Data, Shapes, Value, align, align_tensor, arange, dims, flat_indices, ragged_of, storage, to_bools, to_f64s,
+    to_i64s,
 };
 
 /// Gather indices along one axis.
@@ -33,9 +33,7 @@ impl Evaluation<'_> {
         let (x, by) = (self.value(*x).clone(), self.value(*by).clone());
         let index = match expr.op {
             Op::Pick(axis) => picked(self.graph, axis, by, &self.shapes)?,
-            Op::Top { into, .. } if self.shapes.part(into).is_some() => {
-                subset_rows(into, &self.shapes)?
-            }
+            Op::Top { into, .. } if self.shapes.part(into).is_some() => subset_rows(into, &self.shapes)?,
             Op::Top { axis, into } => top_k(self.graph, (axis, into), &by, &self.shapes)?,
             Op::Restrict(part) => {
                 let of = self.graph.axis(part).of.unwrap_or(part);
@@ -52,25 +50,16 @@ impl Evaluation<'_> {
 
 /// The responses that a selection keeps, over `axes`: positions among those of the whole rollout, whose
 /// axes are `of`.
-pub fn responses(
-    graph: &Graph,
-    by: &Selection,
-    of: &[AxisId],
-    axes: &[AxisId],
-    env: &mut Env,
-) -> Result<Vec<usize>> {
+pub fn responses(graph: &Graph, by: &Selection, of: &[AxisId], axes: &[AxisId], env: &mut Env) -> Result<Vec<usize>> {
     let index = match *by {
         Selection::Prompt { .. } | Selection::Steps { .. } | Selection::Pooled(_) => {
             return Err(Fault::new("not a choice of responses"));
         }
-        Selection::Pick { axis, index } => {
-            picked(graph, axis, eval(graph, index, env)?, &env.shapes)?
-        }
+        Selection::Pick { axis, index } => picked(graph, axis, eval(graph, index, env)?, &env.shapes)?,
         Selection::Top { axis, by, into } => {
             let by = eval(graph, by, env)?;
             if by.axes == [axis] {
-                env.shapes
-                    .set_part(into, axis, largest(graph, (axis, into), &by, &env.shapes)?);
+                env.shapes.set_part(into, axis, largest(graph, (axis, into), &by, &env.shapes)?);
             }
             top_k(graph, (axis, into), &by, &env.shapes)?
         }
@@ -87,32 +76,20 @@ pub(super) fn kept(graph: &Graph, part: AxisId, condition: &Value) -> Result<Vec
         _ => usize::MAX,
     };
     let holds = to_bools(condition.flags()?)?.into_iter().enumerate();
-    Ok(holds
-        .filter_map(|(i, holds)| holds.then_some(i))
-        .take(limit)
-        .collect())
+    Ok(holds.filter_map(|(i, holds)| holds.then_some(i)).take(limit).collect())
 }
 
 /// The positions that `top` keeps of an axis with one number each.
-pub(super) fn largest(
-    graph: &Graph,
-    axes: (AxisId, AxisId),
-    by: &Value,
-    shapes: &Shapes,
-) -> Result<Vec<usize>> {
+pub(super) fn largest(graph: &Graph, axes: (AxisId, AxisId), by: &Value, shapes: &Shapes) -> Result<Vec<usize>> {
     let at = top_k(graph, axes, by, shapes)?.at.numbers()?;
     Ok(at.into_iter().map(|i| i as usize).collect())
 }
 
 fn subset_rows(part: AxisId, shapes: &Shapes) -> Result<GatherIndex> {
-    let found = shapes
-        .part(part)
-        .ok_or_else(|| Fault::new(format!("the rows of axis {} are not known yet", part.0)))?;
+    let found =
+        shapes.part(part).ok_or_else(|| Fault::new(format!("the rows of axis {} are not known yet", part.0)))?;
     let kept: Vec<f64> = found.kept.iter().map(|r| *r as f64).collect();
-    Ok(GatherIndex {
-        axis: found.of,
-        at: Value::num(vec![part], &Tensor::f_from_slice(&kept)?),
-    })
+    Ok(GatherIndex { axis: found.of, at: Value::num(vec![part], &Tensor::f_from_slice(&kept)?) })
 }
 
 fn picked(graph: &Graph, axis: AxisId, at: Value, shapes: &Shapes) -> Result<GatherIndex> {
@@ -129,19 +106,12 @@ fn picked(graph: &Graph, axis: AxisId, at: Value, shapes: &Shapes) -> Result<Gat
 }
 
 /// Top-k indices: largest first, stable among equals; none comes last.
-fn top_k(
-    graph: &Graph,
-    (axis, into): (AxisId, AxisId),
-    by: &Value,
-    shapes: &Shapes,
-) -> Result<GatherIndex> {
+fn top_k(graph: &Graph, (axis, into): (AxisId, AxisId), by: &Value, shapes: &Shapes) -> Result<GatherIndex> {
     let mut axes: Vec<AxisId> = by.axes.iter().copied().filter(|a| *a != axis).collect();
     let (length, count) = (shapes.length(axis)?, shapes.length(into)?);
     if count > length {
         let name = &graph.axis(axis).name;
-        return Err(Fault::new(format!(
-            "the {count} best of {length} along `{name}`"
-        )));
+        return Err(Fault::new(format!("the {count} best of {length} along `{name}`")));
     }
     let mut order = axes.clone();
     order.push(axis);
@@ -150,39 +120,25 @@ fn top_k(
     for row in numbers.chunks(length.max(1)) {
         let mut indices: Vec<usize> = (0..row.len()).collect();
         let rank = |i: usize| {
-            if row[i].is_nan() {
-                (1, 0.0)
-            } else {
-                (0, -row[i])
-            }
+            if row[i].is_nan() { (1, 0.0) } else { (0, -row[i]) }
         };
         indices.sort_by(|a, b| rank(*a).partial_cmp(&rank(*b)).unwrap_or(Ordering::Equal));
         at.extend(indices[..count].iter().map(|i| *i as f64));
     }
     axes.push(into);
-    Ok(GatherIndex {
-        axis,
-        at: Value::from_f64(axes, &at, shapes)?,
-    })
+    Ok(GatherIndex { axis, at: Value::from_f64(axes, &at, shapes)? })
 }
 
 /// Gathers the selected elements of `x`, over `axes`.
-fn gather(
-    graph: &Graph,
-    x: &Value,
-    index: &GatherIndex,
-    axes: &[AxisId],
-    shapes: &mut Shapes,
-) -> Result<Value> {
+fn gather(graph: &Graph, x: &Value, index: &GatherIndex, axes: &[AxisId], shapes: &mut Shapes) -> Result<Value> {
     let Some(ragged) = ragged_of(&x.axes, shapes).map(|(_, ragged)| ragged.clone()) else {
         let positions = positions(&x.axes, index, axes, shapes)?;
         return Ok(Value::new(axes.to_vec(), x.data.take(&positions)?));
     };
     let own = dims(&x.axes, shapes);
-    let (Some(tokens), true) = (
-        axes.last().copied(),
-        ragged.parents.contains(&index.axis) && !own.contains(&index.axis),
-    ) else {
+    let (Some(tokens), true) =
+        (axes.last().copied(), ragged.parents.contains(&index.axis) && !own.contains(&index.axis))
+    else {
         return Err(Fault::new("a selection along an axis beside a ragged one"));
     };
     // Source row of each result row, then source position of each token.
@@ -197,12 +153,7 @@ fn gather(
 
 /// Flat indices into a value over `from`, one per element of the result over `axes`; no
 /// axis is ragged.
-fn positions(
-    from: &[AxisId],
-    index: &GatherIndex,
-    axes: &[AxisId],
-    shapes: &Shapes,
-) -> Result<Tensor> {
+fn positions(from: &[AxisId], index: &GatherIndex, axes: &[AxisId], shapes: &Shapes) -> Result<Tensor> {
     let sizes = storage(from, shapes)?;
     let mut total = Tensor::f_zeros(storage(axes, shapes)?, (Kind::Int64, tch::Device::Cpu))?;
     let mut stride = 1;

@@ -15,12 +15,7 @@ pub type Demand = HashMap<ValueId, Vec<bool>>;
 
 /// The masks over `rows` of all values that `roots` read. Subsets must be known by now.
 pub fn demand(graph: &Graph, roots: &[ExprRef], rows: AxisId, shapes: &Shapes) -> Result<Demand> {
-    let masks = RowMasks {
-        graph,
-        rows,
-        shapes,
-        all: vec![true; shapes.length(rows)?],
-    };
+    let masks = RowMasks { graph, rows, shapes, all: vec![true; shapes.length(rows)?] };
     let len = roots.iter().map(|r| r.0 as usize + 1).max().unwrap_or(0);
     let mut needed: Vec<Option<Vec<bool>>> = vec![None; len];
     for root in roots {

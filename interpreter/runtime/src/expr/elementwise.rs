@@ -15,11 +15,7 @@ pub(super) fn gives_bool(op: Binary) -> bool {
 
 /// A unary or binary operation, a clamp or an `if`, over `axes`.
 pub(super) fn apply(op: &Op, args: &[&Value], axes: &[AxisId], shapes: &Shapes) -> Result<Value> {
-    let operand = |i: usize| -> Result<&Value> {
-        args.get(i)
-            .copied()
-            .ok_or_else(|| super::missing_operand(i))
-    };
+    let operand = |i: usize| -> Result<&Value> { args.get(i).copied().ok_or_else(|| super::missing_operand(i)) };
     let tensor = |i: usize| -> Result<Tensor> {
         let v = operand(i)?;
         align_tensor(&v.tensor()?, &v.axes, axes, shapes)
@@ -42,12 +38,8 @@ pub(super) fn apply(op: &Op, args: &[&Value], axes: &[AxisId], shapes: &Shapes) 
         Op::Binary(op) => Data::Num(binary(*op, &tensor(0)?, &tensor(1)?)?),
         Op::Clamp => Data::Num(tensor(0)?.f_clamp_tensor(Some(tensor(1)?), Some(tensor(2)?))?),
         Op::Select => match (&operand(1)?.data, &operand(2)?.data) {
-            (Data::Bool(_), Data::Bool(_)) => {
-                Data::Bool(flags(1)?.f_where_self(&flags(0)?, &flags(2)?)?)
-            }
-            (Data::Num(_) | Data::Bool(_), _) => {
-                Data::Num(tensor(1)?.f_where_self(&flags(0)?, &tensor(2)?)?)
-            }
+            (Data::Bool(_), Data::Bool(_)) => Data::Bool(flags(1)?.f_where_self(&flags(0)?, &flags(2)?)?),
+            (Data::Num(_) | Data::Bool(_), _) => Data::Num(tensor(1)?.f_where_self(&flags(0)?, &tensor(2)?)?),
             _ => return select_items(operand(0)?, operand(1)?, operand(2)?, axes, shapes),
         },
         _ => return Err(Fault::new("not an element-wise operation")),
@@ -115,28 +107,13 @@ fn compare(op: Binary, a: &Tensor, b: &Tensor) -> Result<Tensor> {
     })
 }
 
-fn compare_texts(
-    op: Binary,
-    a: &Value,
-    b: &Value,
-    axes: &[AxisId],
-    shapes: &Shapes,
-) -> Result<Value> {
-    let pairs = std::iter::zip(
-        align(a, axes, shapes)?.scalars()?,
-        align(b, axes, shapes)?.scalars()?,
-    );
+fn compare_texts(op: Binary, a: &Value, b: &Value, axes: &[AxisId], shapes: &Shapes) -> Result<Value> {
+    let pairs = std::iter::zip(align(a, axes, shapes)?.scalars()?, align(b, axes, shapes)?.scalars()?);
     let flags: Vec<bool> = pairs.map(|(a, b)| row::compare(op, &a, &b)).collect();
     Value::from_bool(axes.to_vec(), &flags, shapes)
 }
 
-fn select_items(
-    condition: &Value,
-    yes: &Value,
-    no: &Value,
-    axes: &[AxisId],
-    shapes: &Shapes,
-) -> Result<Value> {
+fn select_items(condition: &Value, yes: &Value, no: &Value, axes: &[AxisId], shapes: &Shapes) -> Result<Value> {
     let condition = to_bools(align(condition, axes, shapes)?.flags()?)?;
     let (yes, no) = (align(yes, axes, shapes)?, align(no, axes, shapes)?);
     let data = match (&yes.data, &no.data) {
@@ -144,20 +121,12 @@ fn select_items(
         (Data::Chat(a), Data::Chat(b)) => Data::Chat(choose(&condition, a, b)),
         (Data::Json(a), Data::Json(b)) => Data::Json(choose(&condition, a, b)),
         (a, b) => {
-            return Err(Fault::new(format!(
-                "the branches of `if` are {} and {}",
-                a.kind(),
-                b.kind()
-            )));
+            return Err(Fault::new(format!("the branches of `if` are {} and {}", a.kind(), b.kind())));
         }
     };
     Ok(Value::new(axes.to_vec(), data))
 }
 
 fn choose<T: Clone>(condition: &[bool], yes: &[T], no: &[T]) -> Vec<T> {
-    condition
-        .iter()
-        .zip(yes.iter().zip(no))
-        .map(|(c, (y, n))| if *c { y.clone() } else { n.clone() })
-        .collect()
+    condition.iter().zip(yes.iter().zip(no)).map(|(c, (y, n))| if *c { y.clone() } else { n.clone() }).collect()
 }

@@ -17,19 +17,11 @@ pub struct NonFinite {
 }
 
 /// Looks for an element that is not finite, in the order of rows. Collective if the value is sharded.
-pub fn first_non_finite(
-    value: &Value,
-    graph: &Graph,
-    shapes: &Shapes,
-) -> Result<Option<NonFinite>> {
+pub fn first_non_finite(value: &Value, graph: &Graph, shapes: &Shapes) -> Result<Option<NonFinite>> {
     let Data::Num(tensor) = &value.data else {
         return Ok(None);
     };
-    let has_any = tensor
-        .f_isfinite()?
-        .f_logical_not()?
-        .f_any()?
-        .f_to_kind(Kind::Double)?;
+    let has_any = tensor.f_isfinite()?.f_logical_not()?.f_any()?.f_to_kind(Kind::Double)?;
     if shapes.all_reduce(&has_any, Combine::Max).double_value(&[]) == 0.0 {
         return Ok(None);
     }
@@ -44,36 +36,20 @@ pub fn first_non_finite(
         parts.push(format!("{} {position}", noun(*axis, depth, graph, shapes)));
     }
     parts.reverse();
-    Ok(Some(NonFinite {
-        number: numbers[flat],
-        place: parts.join(" of "),
-    }))
+    Ok(Some(NonFinite { number: numbers[flat], place: parts.join(" of ") }))
 }
 
 /// R401 when an element of `value` is not finite. `what` is the subject: ``the loss of `train policy` ``.
-pub fn require_finite(
-    value: &Value,
-    what: &str,
-    iteration: usize,
-    graph: &Graph,
-    shapes: &Shapes,
-) -> Result<()> {
+pub fn require_finite(value: &Value, what: &str, iteration: usize, graph: &Graph, shapes: &Shapes) -> Result<()> {
     match first_non_finite(value, graph, shapes)? {
         None => Ok(()),
         Some(found) => {
-            let became = if found.number.is_nan() {
-                "NaN"
-            } else {
-                "infinite"
-            };
+            let became = if found.number.is_nan() { "NaN" } else { "infinite" };
             let place = match found.place.as_str() {
                 "" => String::new(),
                 place => format!(", {place}"),
             };
-            Err(Fault::code(
-                "R401",
-                format!("{what} became {became} at iteration {iteration}{place}"),
-            ))
+            Err(Fault::code("R401", format!("{what} became {became} at iteration {iteration}{place}")))
         }
     }
 }
@@ -87,10 +63,7 @@ fn positions(axis: AxisId, axes: &[AxisId], shapes: &Shapes) -> Result<Vec<f64>>
     let index = super::sequence::index(axis, &index_axes, shapes)?;
     let all = align(&index, axes, shapes)?;
     let numbers = all.numbers()?;
-    debug_assert_eq!(
-        numbers.len() as i64,
-        storage(axes, shapes)?.iter().product::<i64>()
-    );
+    debug_assert_eq!(numbers.len() as i64, storage(axes, shapes)?.iter().product::<i64>());
     Ok(numbers)
 }
 

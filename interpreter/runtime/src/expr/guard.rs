@@ -40,28 +40,13 @@ impl Evaluation<'_> {
         let condition = align(self.value(*condition), axes, shapes)?;
         let taken = condition.flags()?;
         let untaken = taken.f_logical_not()?;
-        let (yes, no) = (
-            self.where_taken(*yes, taken, axes)?,
-            self.where_taken(*no, &untaken, axes)?,
-        );
+        let (yes, no) = (self.where_taken(*yes, taken, axes)?, self.where_taken(*no, &untaken, axes)?);
         elementwise::apply(&Op::Select, &[&condition, &yes, &no], axes, shapes)
     }
 
     /// The value of a branch that counts only where `taken`, which is over `axes`, is true.
-    pub(super) fn where_taken(
-        &self,
-        branch: ExprRef,
-        taken: &Tensor,
-        axes: &[AxisId],
-    ) -> Result<Value> {
-        self.guarded(
-            branch,
-            &Mask {
-                taken,
-                axes,
-                depth: 0,
-            },
-        )
+    pub(super) fn where_taken(&self, branch: ExprRef, taken: &Tensor, axes: &[AxisId]) -> Result<Value> {
+        self.guarded(branch, &Mask { taken, axes, depth: 0 })
     }
 
     /// The value of `root`; its gradient is 0 where the mask is false, whatever the derivatives.
@@ -82,9 +67,7 @@ impl Evaluation<'_> {
         }
         let mut done: HashMap<ExprRef, Value> = HashMap::new();
         for e in cone {
-            let value = self
-                .in_cone(e, mask, &done)
-                .map_err(|fault| fault.at(self.graph.expr(e).span))?;
+            let value = self.in_cone(e, mask, &done).map_err(|fault| fault.at(self.graph.expr(e).span))?;
             done.insert(e, value);
         }
         match done.remove(&root) {
@@ -111,11 +94,7 @@ impl Evaluation<'_> {
             let condition = align(self.value(*condition), mask.axes, shapes)?;
             let here = condition.flags()?;
             let branch = |e: ExprRef, here: &Tensor| {
-                let inner = Mask {
-                    taken: &mask.taken.f_logical_and(here)?,
-                    axes: mask.axes,
-                    depth: mask.depth + 1,
-                };
+                let inner = Mask { taken: &mask.taken.f_logical_and(here)?, axes: mask.axes, depth: mask.depth + 1 };
                 self.guarded(e, &inner)
             };
             let yes = branch(*yes, here)?;

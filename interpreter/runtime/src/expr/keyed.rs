@@ -28,33 +28,18 @@ pub(super) fn reduce(
     axes: &[AxisId],
     shapes: &Shapes,
 ) -> Result<Value> {
-    let x = Value::num(
-        x.axes.clone(),
-        &if op == Reduce::Count {
-            present(x)?
-        } else {
-            x.tensor()?
-        },
-    );
-    let (mut x, mut key, mut whole) = (
-        align(&x, axes, shapes)?,
-        align(&keys(key, shapes)?, axes, shapes)?,
-        shapes.clone(),
-    );
-    let gathered = shapes
-        .sharded(axes)
-        .filter(|tokens| tokens.parents.iter().any(|a| along.contains(a)));
+    let x = Value::num(x.axes.clone(), &if op == Reduce::Count { present(x)? } else { x.tensor()? });
+    let (mut x, mut key, mut whole) =
+        (align(&x, axes, shapes)?, align(&keys(key, shapes)?, axes, shapes)?, shapes.clone());
+    let gathered = shapes.sharded(axes).filter(|tokens| tokens.parents.iter().any(|a| along.contains(a)));
     if gathered.is_some() {
         (x, whole) = with_all_tokens(&x, shapes, None)?;
         (key, _) = with_all_tokens(&key, shapes, None)?;
     }
     let kept = Vec::from_iter(axes.iter().copied().filter(|a| !along.contains(a)));
     let (x, key, segment) = (x.numbers()?, key.numbers()?, segments(&kept, axes, &whole)?);
-    let mut order = Vec::from_iter(
-        (0..x.len())
-            .filter(|i| !key[*i].is_nan())
-            .map(|i| (segment[i] as u32, key[i], i as u32)),
-    );
+    let mut order =
+        Vec::from_iter((0..x.len()).filter(|i| !key[*i].is_nan()).map(|i| (segment[i] as u32, key[i], i as u32)));
     order.sort_by(|a, b| a.0.cmp(&b.0).then(a.1.total_cmp(&b.1)));
     let mut results = vec![Statistics::default().result(op, biased); x.len()];
     for segment in order.chunk_by(|a, b| a.0 == b.0) {
@@ -63,21 +48,13 @@ pub(super) fn reduce(
             if matching == KeyMatch::Equal {
                 statistics = Statistics::default();
             }
-            equal
-                .iter()
-                .for_each(|(.., i)| statistics.add(x[*i as usize]));
-            equal
-                .iter()
-                .for_each(|(.., i)| results[*i as usize] = statistics.result(op, biased));
+            equal.iter().for_each(|(.., i)| statistics.add(x[*i as usize]));
+            equal.iter().for_each(|(.., i)| results[*i as usize] = statistics.result(op, biased));
         }
     }
     let mut results = Value::from_f64(axes.to_vec(), &results, &whole)?.tensor()?;
     if let Some((own, all)) = gathered.zip(axes.last().and_then(|a| whole.ragged(*a))) {
-        let held = own
-            .lengths()
-            .into_iter()
-            .zip(&all.offsets)
-            .map(|(length, start)| *start..start + length);
+        let held = own.lengths().into_iter().zip(&all.offsets).map(|(length, start)| *start..start + length);
         results = results.f_index_select(-1, &row_index(held, Device::Cpu))?;
     }
     Ok(match op {
@@ -89,13 +66,12 @@ pub(super) fn reduce(
 /// Keys as numbers. A text becomes a 62-bit hash on its holder, so that no text is gathered. Collective.
 pub fn keys(key: &Value, shapes: &Shapes) -> Result<Value> {
     match &key.data {
-        Data::Sharded(own) => keys(&Value::new(key.axes.clone(), own.items.clone()), shapes)?
-            .of_holders(own.holders.clone(), shapes),
+        Data::Sharded(own) => {
+            keys(&Value::new(key.axes.clone(), own.items.clone()), shapes)?.of_holders(own.holders.clone(), shapes)
+        }
         Data::Text(texts) => {
             let hashes = texts.iter().map(|text| {
-                text.as_deref().map_or(f64::NAN, |text| {
-                    f64::from_bits((philox::hash(text) >> 2) + (1 << 52))
-                })
+                text.as_deref().map_or(f64::NAN, |text| f64::from_bits((philox::hash(text) >> 2) + (1 << 52)))
             });
             Value::from_f64(key.axes.clone(), &Vec::from_iter(hashes), shapes)
         }
@@ -105,12 +81,7 @@ pub fn keys(key: &Value, shapes: &Shapes) -> Result<Value> {
 
 /// For each element over `axes`, its flat index over the `kept` ones.
 pub(super) fn segments(kept: &[AxisId], axes: &[AxisId], shapes: &Shapes) -> Result<Vec<f64>> {
-    align(
-        &Value::num(kept.to_vec(), &flat_indices(kept, shapes)?),
-        axes,
-        shapes,
-    )?
-    .numbers()
+    align(&Value::num(kept.to_vec(), &flat_indices(kept, shapes)?), axes, shapes)?.numbers()
 }
 
 impl Statistics {

@@ -163,12 +163,7 @@ struct Evaluation<'a> {
 
 impl<'a> Evaluation<'a> {
     /// Expressions that are `given` are not computed, nor are their operands for them.
-    fn new(
-        graph: &'a Graph,
-        env: &'a Env,
-        roots: &[ExprRef],
-        given: &HashMap<ExprRef, Value>,
-    ) -> Self {
+    fn new(graph: &'a Graph, env: &'a Env, roots: &[ExprRef], given: &HashMap<ExprRef, Value>) -> Self {
         let len = roots.iter().map(|r| r.0 as usize + 1).max().unwrap_or(0);
         let mut needed = vec![false; len];
         for root in roots {
@@ -188,9 +183,7 @@ impl<'a> Evaluation<'a> {
             shapes: env.shapes.clone(),
             needed,
             live: vec![false; len],
-            memo: (0..len)
-                .map(|i| given.get(&ExprRef(i as u32)).cloned())
-                .collect(),
+            memo: (0..len).map(|i| given.get(&ExprRef(i as u32)).cloned()).collect(),
             leaves: vec![],
         }
     }
@@ -218,9 +211,7 @@ impl<'a> Evaluation<'a> {
             };
             let mut value = value.map_err(|fault| fault.at(self.graph.expr(e).span))?;
             if matches!(value.data, Data::Num(_)) && self.leaves.contains(&e) {
-                let zeros = align(&value, &expr.ty.axes, &self.shapes)?
-                    .tensor()?
-                    .f_zeros_like()?;
+                let zeros = align(&value, &expr.ty.axes, &self.shapes)?.tensor()?.f_zeros_like()?;
                 value = Value::num(expr.ty.axes.clone(), &zeros.set_requires_grad(true));
                 self.live[i] = true;
             }
@@ -231,9 +222,7 @@ impl<'a> Evaluation<'a> {
 
     /// The value of an expression that [`Evaluation::run`] has computed.
     fn value(&self, e: ExprRef) -> &Value {
-        self.memo[e.0 as usize]
-            .as_ref()
-            .expect("operands precede their users")
+        self.memo[e.0 as usize].as_ref().expect("operands precede their users")
     }
 
     fn is_live(&self, e: ExprRef) -> bool {
@@ -247,10 +236,7 @@ impl<'a> Evaluation<'a> {
             Op::Stop | Op::Len(_) | Op::Index(_) | Op::OnText(_) | Op::Keyed { .. } => false,
             Op::Unary(Unary::Not) => false,
             Op::Binary(op) if elementwise::gives_bool(*op) => false,
-            Op::Reduce {
-                op: Reduce::Any | Reduce::All | Reduce::Count | Reduce::Argmax,
-                ..
-            } => false,
+            Op::Reduce { op: Reduce::Any | Reduce::All | Reduce::Count | Reduce::Argmax, .. } => false,
             _ => expr.args.iter().any(|a| self.live[a.0 as usize]),
         }
     }
@@ -258,10 +244,7 @@ impl<'a> Evaluation<'a> {
     fn one(&self, e: ExprRef) -> Result<Value> {
         let expr = self.graph.expr(e);
         let shapes = &self.shapes;
-        let taped = (
-            shapes,
-            self.env.tape.as_deref().filter(|_| self.live[e.0 as usize]),
-        );
+        let taped = (shapes, self.env.tape.as_deref().filter(|_| self.live[e.0 as usize]));
         let axes = &expr.ty.axes;
         let arg = |i: usize| -> Result<&Value> {
             let e = expr.args.get(i).ok_or_else(|| missing_operand(i))?;
@@ -274,53 +257,31 @@ impl<'a> Evaluation<'a> {
             Op::Text(t) => Ok(Value::from_text(vec![], vec![Some(t.as_str().into())])),
             Op::Value(v) => self.env.values.get(v).cloned().ok_or_else(|| {
                 let name = self.graph.values.get(v.0 as usize).map(|v| v.name.as_str());
-                Fault::new(format!(
-                    "`{}` has not been computed yet",
-                    name.unwrap_or("a value")
-                ))
+                Fault::new(format!("`{}` has not been computed yet", name.unwrap_or("a value")))
             }),
             Op::Iteration => Ok(Value::scalar(self.env.iteration)),
             Op::Iterations => Ok(Value::scalar(self.env.iterations)),
-            Op::Unary(_) | Op::Binary(_) | Op::Clamp => {
-                elementwise::apply(&expr.op, &args(), axes, shapes)
-            }
+            Op::Unary(_) | Op::Binary(_) | Op::Clamp => elementwise::apply(&expr.op, &args(), axes, shapes),
             Op::Select => self.select(e),
             Op::Stop => match &arg(0)?.data {
                 Data::Num(t) => Ok(Value::num(arg(0)?.axes.clone(), &t.f_detach()?)),
                 _ => arg(0).cloned(),
             },
-            Op::Reduce {
-                op,
-                axes: removed,
-                biased,
-            } => {
+            Op::Reduce { op, axes: removed, biased } => {
                 let share = arg(1).map_or(Ok(0.0), Value::as_f64)?;
                 reduce::reduce(arg(0)?, *op, removed, (*biased, share), axes, taped)
             }
-            Op::Keyed {
-                op,
-                axes: along,
-                biased,
-                matching,
-            } => keyed::reduce(
-                [arg(0)?, arg(1)?],
-                (*op, *biased, *matching),
-                along,
-                axes,
-                shapes,
-            ),
+            Op::Keyed { op, axes: along, biased, matching } => {
+                keyed::reduce([arg(0)?, arg(1)?], (*op, *biased, *matching), along, axes, shapes)
+            }
             Op::JoinAlong(_) => strings::join_along(arg(0)?, arg(1)?, axes, shapes),
             Op::Uniform(stream) => random::uniform(self.graph, *stream, self.env, axes, shapes),
             Op::Shift { axis, by } => sequence::shift(arg(0)?, arg(1)?, *axis, *by, axes, shapes),
             Op::First(axis) => sequence::end(arg(0)?, *axis, RowEnd::First, axes, taped),
             Op::Last(axis) => sequence::end(arg(0)?, *axis, RowEnd::Last, axes, taped),
             Op::AtLast(axis) => sequence::at_last(arg(0)?, *axis, axes, shapes),
-            Op::SuffixSum(axis) => {
-                sequence::running_sum(arg(0)?, arg(1)?, *axis, RowEnd::Last, axes, shapes)
-            }
-            Op::PrefixSum(axis) => {
-                sequence::running_sum(arg(0)?, arg(1)?, *axis, RowEnd::First, axes, shapes)
-            }
+            Op::SuffixSum(axis) => sequence::running_sum(arg(0)?, arg(1)?, *axis, RowEnd::Last, axes, shapes),
+            Op::PrefixSum(axis) => sequence::running_sum(arg(0)?, arg(1)?, *axis, RowEnd::First, axes, shapes),
             Op::Regroup(steps) => steps::regroup(arg(0)?, *steps, axes, shapes),
             Op::AtSteps => steps::at_tokens(arg(0)?, arg(1)?, shapes),
             Op::Len(axis) => sequence::len(*axis, axes, shapes),
@@ -334,9 +295,7 @@ impl<'a> Evaluation<'a> {
                 Err(Fault::new("the vocabulary axis is never materialised"))
             }
             // Selections add axes, so `Evaluation::run` handles them.
-            Op::Pick(_) | Op::Top { .. } | Op::Restrict(_) => {
-                Err(Fault::new("a selection is evaluated by itself"))
-            }
+            Op::Pick(_) | Op::Top { .. } | Op::Restrict(_) => Err(Fault::new("a selection is evaluated by itself")),
             Op::OnText(op) => strings::apply(*op, expr, &args(), self.graph, shapes),
         }
     }

@@ -15,8 +15,7 @@ use super::sharded::with_all_tokens;
 use super::tape::{self, Tape};
 use crate::fault::{Fault, Result};
 use crate::value::{
-    Data, Ragged, Shapes, Value, align, arange, dims, flat_indices, ragged_of, storage, to_f64s,
-    to_i64s,
+    Data, Ragged, Shapes, Value, align, arange, dims, flat_indices, ragged_of, storage, to_f64s, to_i64s,
 };
 
 /// Reduces `value` along `removed`; the result is over `axes`. `share` is a quantile's q.
@@ -29,10 +28,7 @@ pub(super) fn reduce(
     (shapes, tape): (&Shapes, Option<&Tape>),
 ) -> Result<Value> {
     if let Some(lost) = removed.iter().find(|a| !value.axes.contains(a)) {
-        return Err(Fault::new(format!(
-            "axis {} is not there to remove",
-            lost.0
-        )));
+        return Err(Fault::new(format!("axis {} is not there to remove", lost.0)));
     }
     let is_across = |ragged: &Arc<Ragged>| ragged.parents.iter().any(|a| removed.contains(a));
     if op == Reduce::Quantile && shapes.sharded(&value.axes).is_some_and(is_across) {
@@ -80,9 +76,7 @@ pub(super) fn present(value: &Value) -> Result<Tensor> {
 /// Square root, with a derivative of 0 at 0 where the true one is infinite.
 fn sqrt_with_flat_zero(x: &Tensor) -> Result<Tensor> {
     let zero = x.f_eq(0.0)?;
-    Ok(x.f_masked_fill(&zero, 1.0)?
-        .f_sqrt()?
-        .f_masked_fill(&zero, 0.0)?)
+    Ok(x.f_masked_fill(&zero, 1.0)?.f_sqrt()?.f_masked_fill(&zero, 0.0)?)
 }
 
 /// The input as `[kept…, elements]`, with the segments of its last dimension.
@@ -113,8 +107,7 @@ impl<'a> Fold<'a> {
         let sizes = storage(axes, shapes)?;
         // Counting gives flat tensors.
         let x = x.f_reshape(&sizes)?;
-        let (reduced, kept): (Vec<usize>, Vec<usize>) =
-            (0..own.len()).partition(|i| removed.contains(&own[*i]));
+        let (reduced, kept): (Vec<usize>, Vec<usize>) = (0..own.len()).partition(|i| removed.contains(&own[*i]));
         let product = |dims: &[usize]| dims.iter().map(|d| sizes[*d]).product::<i64>();
         let mut kept_axes: Vec<AxisId> = kept.iter().map(|i| own[*i]).collect();
         let mut lead: Vec<i64> = kept.iter().map(|i| sizes[*i]).collect();
@@ -136,9 +129,7 @@ impl<'a> Fold<'a> {
         let tokens = ragged.tokens() as i64;
         if !removed.contains(&token_axis) {
             if removed.iter().any(|a| ragged.parents.contains(a)) {
-                return Err(Fault::new(
-                    "an axis cannot be reduced while another is ragged over it",
-                ));
+                return Err(Fault::new("an axis cannot be reduced while another is ragged over it"));
             }
             order.push(own.len() as i64);
             order.extend(reduced_dims);
@@ -160,9 +151,7 @@ impl<'a> Fold<'a> {
         let count = ids.numel() as i64;
         let ids = align(&Value::num(parents.clone(), &ids), &ragged.parents, shapes)?;
         let of_row = ids.tensor()?.f_to_kind(Kind::Int64)?.f_reshape(-1)?;
-        let segments = of_row
-            .f_index_select(0, &ragged.row_of()?)?
-            .f_repeat(copies)?;
+        let segments = of_row.f_index_select(0, &ragged.row_of()?)?.f_repeat(copies)?;
         let lengths = (0..ragged.rows()).map(|row| (copies as usize * ragged.length(row)) as f64);
         let counts = Tensor::f_zeros(count, (Kind::Double, Device::Cpu))?.f_index_add(
             0,
@@ -216,19 +205,10 @@ impl<'a> Fold<'a> {
         let squares = self.sum(&centred.f_square()?)?;
         // The mean of equal elements may be rounded, and their variance is 0 all the same.
         let x = self.x.f_detach()?;
-        let largest = |x: &Tensor| {
-            self.segments
-                .as_ref()
-                .map_or_else(|| self.max(x), |ids| self.largest(x, ids))
-        };
+        let largest = |x: &Tensor| self.segments.as_ref().map_or_else(|| self.max(x), |ids| self.largest(x, ids));
         let is_flat = largest(&x)?.f_add(&largest(&x.f_neg()?)?)?.f_eq(0.0)?;
-        let squares =
-            squares.f_masked_fill(&is_flat.f_logical_and(&squares.f_isfinite()?)?, 0.0)?;
-        let free = if biased {
-            self.counts.shallow_clone()
-        } else {
-            self.counts.f_sub_scalar(1.0)?
-        };
+        let squares = squares.f_masked_fill(&is_flat.f_logical_and(&squares.f_isfinite()?)?, 0.0)?;
+        let free = if biased { self.counts.shallow_clone() } else { self.counts.f_sub_scalar(1.0)? };
         // No elements: 0 / 1. One element without bias: 0 / 0, which is none.
         let none = self.counts.f_eq(0.0)?;
         Ok(squares.f_div(&free.f_masked_fill(&none, 1.0)?)?)
@@ -238,20 +218,11 @@ impl<'a> Fold<'a> {
     fn max(&self, x: &Tensor) -> Result<Tensor> {
         let Some(ids) = &self.segments else {
             let empty = x.size().last() == Some(&0);
-            return if empty {
-                self.sum(x)
-            } else {
-                Ok(x.f_amax(-1, false)?)
-            };
+            return if empty { self.sum(x) } else { Ok(x.f_amax(-1, false)?) };
         };
         let best = self.largest(x, ids)?;
-        let at = x
-            .f_eq_tensor(&self.broadcast(&best)?)?
-            .f_logical_and(&x.f_isfinite()?)?;
-        let ties = self
-            .sum(&at.f_to_kind(Kind::Double)?)?
-            .f_detach()?
-            .f_clamp_min(1.0)?;
+        let at = x.f_eq_tensor(&self.broadcast(&best)?)?.f_logical_and(&x.f_isfinite()?)?;
+        let ties = self.sum(&at.f_to_kind(Kind::Double)?)?.f_detach()?.f_clamp_min(1.0)?;
         let zero = Tensor::from(0.0);
         let shared = self.sum(&x.f_where_self(&at, &zero)?)?.f_div(&ties)?;
         // The value is `best` to the last bit; the difference is 0 and carries the gradient.
@@ -288,11 +259,7 @@ impl<'a> Fold<'a> {
         let ids = self.segments.as_ref().map_or(Ok(vec![0; width]), to_i64s)?;
         let result = |i: &usize| (i / width, ids[i % width]);
         let mut order: Vec<usize> = (0..numbers.len()).collect();
-        order.sort_by(|a, b| {
-            result(a)
-                .cmp(&result(b))
-                .then(numbers[*a].total_cmp(&numbers[*b]))
-        });
+        order.sort_by(|a, b| result(a).cmp(&result(b)).then(numbers[*a].total_cmp(&numbers[*b])));
         let mut weights = vec![0.0; numbers.len()];
         for sorted in order.chunk_by(|a, b| result(a) == result(b)) {
             let at = share * (sorted.len() - 1) as f64;
@@ -317,9 +284,7 @@ impl<'a> Fold<'a> {
         let largest = x.f_eq_tensor(&x.f_amax(-1, true)?)?;
         let positions = arange(n as usize)?.f_to_kind(Kind::Double)?;
         let beyond = Tensor::from(n as f64);
-        Ok(positions
-            .f_where_self(&largest, &beyond)?
-            .f_amin(-1, false)?)
+        Ok(positions.f_where_self(&largest, &beyond)?.f_amin(-1, false)?)
     }
 }
 

@@ -32,26 +32,16 @@ impl PackedRows {
         if let Some(ragged) = shapes.ragged(axis) {
             let mut row_axes = dims(axes, shapes);
             row_axes.extend(&ragged.parents);
-            return Ok(PackedRows {
-                axes: axes.to_vec(),
-                ragged: ragged.clone(),
-                row_axes,
-            });
+            return Ok(PackedRows { axes: axes.to_vec(), ragged: ragged.clone(), row_axes });
         }
         if ragged_of(axes, shapes).is_some() {
-            return Err(Fault::new(
-                "a sequence operation along an axis that another is ragged beside",
-            ));
+            return Err(Fault::new("a sequence operation along an axis that another is ragged beside"));
         }
         let row_axes: Vec<AxisId> = axes.iter().filter(|a| **a != axis).copied().collect();
         let mut axes = row_axes.clone();
         axes.push(axis);
         let ragged = Arc::new(Ragged::new(vec![], vec![0, shapes.length(axis)?]));
-        Ok(PackedRows {
-            axes,
-            ragged,
-            row_axes,
-        })
+        Ok(PackedRows { axes, ragged, row_axes })
     }
 
     fn tensor(&self, x: &Value, shapes: &Shapes) -> Result<Tensor> {
@@ -78,14 +68,7 @@ fn keep_bool(x: &Value, result: Value) -> Result<Value> {
 }
 
 /// `y_t = x_{t-by}`, and `fill` where that lies outside the row.
-pub(super) fn shift(
-    x: &Value,
-    fill: &Value,
-    axis: AxisId,
-    by: i64,
-    axes: &[AxisId],
-    shapes: &Shapes,
-) -> Result<Value> {
+pub(super) fn shift(x: &Value, fill: &Value, axis: AxisId, by: i64, axes: &[AxisId], shapes: &Shapes) -> Result<Value> {
     let rows = PackedRows::new(axes, axis, shapes)?;
     let mut from = Vec::with_capacity(rows.ragged.tokens());
     let mut inside = Vec::with_capacity(rows.ragged.tokens());
@@ -164,11 +147,7 @@ pub(super) fn index(axis: AxisId, axes: &[AxisId], shapes: &Shapes) -> Result<Va
     let value = match shapes.ragged(axis) {
         None => Value::num(vec![axis], &arange(shapes.length(axis)?)?),
         Some(ragged) => {
-            let positions: Vec<f64> = ragged
-                .lengths()
-                .iter()
-                .flat_map(|n| (0..*n).map(|t| t as f64))
-                .collect();
+            let positions: Vec<f64> = ragged.lengths().iter().flat_map(|n| (0..*n).map(|t| t as f64)).collect();
             let mut own = ragged.parents.clone();
             own.push(axis);
             Value::from_f64(own, &positions, shapes)?
@@ -244,9 +223,7 @@ fn scan_with_grad(x: &Tensor, decay: &Tensor, ragged: &Ragged, from: RowEnd) -> 
         let mut sizes = t.size();
         sizes.pop();
         sizes.extend([longest as i64, count as i64]);
-        let laid = with_zero(t)?
-            .f_index_select(-1, &table)?
-            .f_reshape(&sizes)?;
+        let laid = with_zero(t)?.f_index_select(-1, &table)?.f_reshape(&sizes)?;
         Ok(laid.f_unbind(-2)?)
     };
     let mut sums: Vec<Tensor> = Vec::with_capacity(longest);

@@ -13,11 +13,7 @@ impl Evaluation<'_> {
     pub(super) fn on_sharded(&mut self, e: ExprRef) -> Result<Value> {
         let (expr, mut holders) = (self.graph.expr(e), None);
         // Elements per token stay with their tokens, and have no holders of their own: also in a group of one.
-        let tokens = expr
-            .ty
-            .axes
-            .last()
-            .and_then(|axis| self.shapes.ragged(*axis));
+        let tokens = expr.ty.axes.last().and_then(|axis| self.shapes.ragged(*axis));
         let is_elementwise = matches!(expr.op, Op::OnText(_) | Op::Binary(_) | Op::Select)
             && tokens.is_none_or(|tokens| tokens.responses.is_none());
         let mut replaced = vec![];
@@ -40,35 +36,23 @@ impl Evaluation<'_> {
             self.memo[arg.0 as usize] = value;
         }
         match holders {
-            Some(holders) => {
-                align(&result?, &expr.ty.axes, &self.shapes)?.of_holders(holders, &self.shapes)
-            }
+            Some(holders) => align(&result?, &expr.ty.axes, &self.shapes)?.of_holders(holders, &self.shapes),
             None => result,
         }
     }
 }
 
 /// Numbers over a sharded token axis with the tokens of all ranks, and the shapes in which that axis is whole. Collective.
-pub(super) fn with_all_tokens(
-    value: &Value,
-    shapes: &Shapes,
-    tape: Option<&Tape>,
-) -> Result<(Value, Shapes)> {
+pub(super) fn with_all_tokens(value: &Value, shapes: &Shapes, tape: Option<&Tape>) -> Result<(Value, Shapes)> {
     let mut whole = shapes.clone();
-    let (Some(own), Some((axis, _))) =
-        (shapes.sharded(&value.axes), ragged_of(&value.axes, shapes))
-    else {
+    let (Some(own), Some((axis, _))) = (shapes.sharded(&value.axes), ragged_of(&value.axes, shapes)) else {
         return Ok((value.clone(), whole));
     };
     let mut offsets = vec![0];
     for row in 0..own.rows() {
         offsets.push(offsets[row] + own.length(row));
     }
-    let held = own
-        .lengths()
-        .into_iter()
-        .zip(&offsets)
-        .map(|(length, start)| *start..start + length);
+    let held = own.lengths().into_iter().zip(&offsets).map(|(length, start)| *start..start + length);
     let numbers = value.tensor()?;
     let mut sizes = numbers.size();
     sizes.splice(sizes.len() - 1.., [offsets[own.rows()] as i64]);

@@ -39,10 +39,7 @@ pub fn all_reduce(own: &Tensor, shapes: &Shapes, tape: Option<&Tape>) -> Tensor 
         return sum;
     };
     let sum = sum.set_requires_grad(true);
-    tape.entries.borrow_mut().push(Entry::AllReduce {
-        own: own.shallow_clone(),
-        sum: sum.shallow_clone(),
-    });
+    tape.entries.borrow_mut().push(Entry::AllReduce { own: own.shallow_clone(), sum: sum.shallow_clone() });
     sum
 }
 
@@ -50,9 +47,7 @@ impl Tape {
     /// A tape for the ranks of a trained model.
     pub fn new(groups: &ProcessGroups) -> Tape {
         Tape {
-            replica: [&groups.tensor, &groups.stages, &groups.context]
-                .map(Arc::clone)
-                .into(),
+            replica: [&groups.tensor, &groups.stages, &groups.context].map(Arc::clone).into(),
             entries: RefCell::default(),
         }
     }
@@ -116,16 +111,14 @@ impl Tape {
     }
 
     pub(super) fn record(&self, root: ExprRef, reduction: VocabularyReduction) {
-        self.entries
-            .borrow_mut()
-            .push(Entry::Vocabulary(root, reduction));
+        self.entries.borrow_mut().push(Entry::Vocabulary(root, reduction));
     }
 
     /// This rank's index among the ranks with its tokens, and their number.
     pub(super) fn place_in_replica(&self) -> (usize, usize) {
-        self.replica.iter().fold((0, 1), |(index, count), group| {
-            (index + count * group.place(), count * group.members().len())
-        })
+        self.replica
+            .iter()
+            .fold((0, 1), |(index, count), group| (index + count * group.place(), count * group.members().len()))
     }
 
     /// All-reduces in place over the ranks with this rank's tokens.

@@ -58,36 +58,19 @@ impl Distributions {
 
     /// These distributions with other hidden states, such as those of a batch shard's tokens.
     pub fn with_states(&self, states: Tensor) -> Self {
-        Distributions {
-            states,
-            grad: None,
-            head: self.head.shallow_clone(),
-            ..*self
-        }
+        Distributions { states, grad: None, head: self.head.shallow_clone(), ..*self }
     }
 
     fn logp(&self, logits: &Tensor) -> Tensor {
-        let softcapped = self
-            .cap
-            .map_or(logits.shallow_clone(), |cap| (logits / cap).tanh() * cap);
-        let scaled = if self.temperature == 1.0 {
-            softcapped
-        } else {
-            softcapped / self.temperature
-        };
+        let softcapped = self.cap.map_or(logits.shallow_clone(), |cap| (logits / cap).tanh() * cap);
+        let scaled = if self.temperature == 1.0 { softcapped } else { softcapped / self.temperature };
         scaled.log_softmax(1, None)
     }
 }
 
 impl Env {
     /// Stores distributions. Their value is the address of each token's hidden state.
-    pub fn insert_distributions(
-        &mut self,
-        graph: &Graph,
-        id: ValueId,
-        of: Distributions,
-        addresses: &Tensor,
-    ) {
+    pub fn insert_distributions(&mut self, graph: &Graph, id: ValueId, of: Distributions, addresses: &Tensor) {
         let axes = graph.value(id).ty.axes.clone();
         self.values.insert(id, Value::num(axes, addresses));
         self.distributions.insert(id, Rc::new(of));
@@ -147,12 +130,7 @@ impl Tiling {
         };
         let vocabulary = head.size()[0];
         let [chunk, slice] = logits.map(|most| (most / vocabulary).max(1));
-        Tiling {
-            vocabulary,
-            chunk,
-            slice,
-            like: (wide(head.kind()), head.device()),
-        }
+        Tiling { vocabulary, chunk, slice, like: (wide(head.kind()), head.device()) }
     }
 
     /// An LM head, or its gradient, without padding rows.
@@ -181,10 +159,7 @@ impl Evaluation<'_> {
             tape.sum_within_replica(&result);
             tape.record(root, reduction);
         }
-        Ok(Value::num(
-            axes.clone(),
-            &result.set_requires_grad(self.live[root.0 as usize]),
-        ))
+        Ok(Value::num(axes.clone(), &result.set_requires_grad(self.live[root.0 as usize])))
     }
 
     /// The distributions below an `Op::Vocabulary`.
@@ -199,8 +174,7 @@ impl Evaluation<'_> {
     fn reduction(&self, root: ExprRef) -> Result<VocabularyReduction> {
         let axes = &self.graph.expr(root).ty.axes;
         let tokens = numel(axes, &self.shapes)?;
-        let (mut parts, mut operands, mut sources) =
-            (BTreeSet::new(), BTreeMap::new(), BTreeMap::new());
+        let (mut parts, mut operands, mut sources) = (BTreeSet::new(), BTreeMap::new(), BTreeMap::new());
         let mut open = vec![root];
         while let Some(e) = open.pop() {
             let expr = self.graph.expr(e);
@@ -220,21 +194,14 @@ impl Evaluation<'_> {
         }
         let computed = |token: &i64| sources.values().all(|(_, all)| all[*token as usize] > 0);
         let computed: Vec<i64> = (0..tokens as i64).filter(computed).collect();
-        let (place, ranks) = self
-            .env
-            .tape
-            .as_ref()
-            .map_or((0, 1), |tape| tape.place_in_replica());
+        let (place, ranks) = self.env.tape.as_ref().map_or((0, 1), |tape| tape.place_in_replica());
         let own = &computed[part(computed.len(), ranks, place)];
         let heads = sources.values().map(|(of, _)| &of.head);
         let head = heads.min_by_key(|head| head.size()[0]);
         let tiling = Tiling::of(head.expect("the vocabulary comes from a pass"));
         let source = |(e, (of, all)): (&ExprRef, &(&Rc<Distributions>, Vec<i64>))| {
             let rows = Vec::from_iter(own.iter().map(|token| all[*token as usize] - 1));
-            let (of, rows) = (
-                Rc::clone(of),
-                Tensor::from_slice(&rows).to_device(of.states.device()),
-            );
+            let (of, rows) = (Rc::clone(of), Tensor::from_slice(&rows).to_device(of.states.device()));
             (*e, Source { of, rows })
         };
         let sources = sources.iter().map(source).collect();
@@ -244,11 +211,7 @@ impl Evaluation<'_> {
                 Kind::Bool => Kind::Bool,
                 _ => tiling.like.0,
             };
-            let own = all
-                .detach()
-                .index_select(0, &own)
-                .to_kind(kind)
-                .to_device(tiling.like.1);
+            let own = all.detach().index_select(0, &own).to_kind(kind).to_device(tiling.like.1);
             (e, Operand { all, own })
         };
         Ok(VocabularyReduction {
@@ -286,17 +249,11 @@ impl VocabularyReduction {
         (0..count).step_by(size as usize).map(move |start| {
             let tokens = start..count.min(start + size);
             let sources = self.sources.iter().map(|(e, source)| {
-                let hidden = source
-                    .of
-                    .states
-                    .index_select(0, &rows(&source.rows, &tokens));
+                let hidden = source.of.states.index_select(0, &rows(&source.rows, &tokens));
                 let logits = logits(&hidden, &self.tiling.unpadded(&source.of.head));
                 (*e, [hidden, logits])
             });
-            Chunk {
-                sources: sources.collect(),
-                tokens,
-            }
+            Chunk { sources: sources.collect(), tokens }
         })
     }
 
@@ -309,23 +266,13 @@ impl VocabularyReduction {
     /// Logits `[len, vocabulary]` and operands `[len]` of a slice.
     fn leaves(&self, chunk: &Chunk, slice: &Range<i64>) -> BTreeMap<ExprRef, Tensor> {
         let sources = chunk.sources.iter().map(|(e, [_, logits])| {
-            let leaf = chunk
-                .rows(logits, slice)
-                .to_kind(self.tiling.like.0)
-                .detach();
-            (
-                *e,
-                leaf.set_requires_grad(self.sources[e].of.grad.is_some()),
-            )
+            let leaf = chunk.rows(logits, slice).to_kind(self.tiling.like.0).detach();
+            (*e, leaf.set_requires_grad(self.sources[e].of.grad.is_some()))
         });
-        let operands = self.operands.iter().map(|(e, Operand { all, own })| {
-            (
-                *e,
-                rows(own, slice)
-                    .detach()
-                    .set_requires_grad(all.requires_grad()),
-            )
-        });
+        let operands = self
+            .operands
+            .iter()
+            .map(|(e, Operand { all, own })| (*e, rows(own, slice).detach().set_requires_grad(all.requires_grad())));
         sources.chain(operands).collect()
     }
 
@@ -357,10 +304,7 @@ impl VocabularyReduction {
                     });
                 }
                 Op::Likeliest(axis) => {
-                    let k = graph
-                        .most(axis)
-                        .unwrap_or(1)
-                        .min(self.tiling.vocabulary as usize);
+                    let k = graph.most(axis).unwrap_or(1).min(self.tiling.vocabulary as usize);
                     shapes.set(AXES[1], k);
                     let (_, likeliest) = args[1].tensor()?.topk(k as i64, 1, true, true);
                     full(args[0].tensor()?.gather(1, &likeliest, false))
@@ -369,12 +313,7 @@ impl VocabularyReduction {
                 _ => elementwise::apply(&expr.op, &args, &AXES, &shapes)?,
             };
             values.insert(*e, value);
-            values.retain(|done, _| {
-                self.parts
-                    .range(*e..)
-                    .skip(1)
-                    .any(|later| graph.expr(*later).args.contains(done))
-            });
+            values.retain(|done, _| self.parts.range(*e..).skip(1).any(|later| graph.expr(*later).args.contains(done)));
         }
         Err(Fault::new("the vocabulary is not reduced"))
     }
@@ -387,25 +326,13 @@ impl VocabularyReduction {
         d_head: Option<&Tensor>,
     ) -> Result<Vec<(&Tensor, Tensor)>> {
         let (kind, device) = self.tiling.like;
-        let grad = grad
-            .index_select(0, &self.own)
-            .to_kind(kind)
-            .to_device(device);
-        let live = self
-            .operands
-            .iter()
-            .filter(|(_, operand)| operand.all.requires_grad());
+        let grad = grad.index_select(0, &self.own).to_kind(kind).to_device(device);
+        let live = self.operands.iter().filter(|(_, operand)| operand.all.requires_grad());
         let d_operands: BTreeMap<_, _> = live.map(|(e, _)| (*e, grad.zeros_like())).collect();
         for chunk in self.chunks() {
-            let trained = self
-                .sources
-                .iter()
-                .filter(|(_, source)| source.of.grad.is_some());
+            let trained = self.sources.iter().filter(|(_, source)| source.of.grad.is_some());
             let d_logits = trained.map(|(e, Source { of, .. })| {
-                (
-                    *e,
-                    Tensor::zeros(chunk.sources[e][1].size(), (of.head.kind(), device)),
-                )
+                (*e, Tensor::zeros(chunk.sources[e][1].size(), (of.head.kind(), device)))
             });
             let d_logits: BTreeMap<_, _> = d_logits.collect();
             for slice in self.slices(&chunk) {
@@ -427,16 +354,10 @@ impl VocabularyReduction {
                 let Source { of, rows: all } = &self.sources[e];
                 let d_hidden = times(d_logits, &self.tiling.unpadded(&of.head));
                 if let Some(grad) = &of.grad {
-                    let _ =
-                        grad.shallow_clone()
-                            .index_add_(0, &rows(all, &chunk.tokens), &d_hidden);
+                    let _ = grad.shallow_clone().index_add_(0, &rows(all, &chunk.tokens), &d_hidden);
                 }
                 if let Some(d_head) = d_head {
-                    linear_backward(
-                        &chunk.sources[e][0],
-                        d_logits,
-                        &mut self.tiling.unpadded(d_head),
-                    );
+                    linear_backward(&chunk.sources[e][0], d_logits, &mut self.tiling.unpadded(d_head));
                 }
             }
         }

@@ -82,22 +82,11 @@ impl WeightedTerms {
     }
 
     /// Adds the loss's gradient to the `live` outputs of some `forwards`, which are leaves over [`WeightedTerms::shapes`].
-    pub fn backward(
-        &self,
-        graph: &Graph,
-        forwards: &[usize],
-        live: HashMap<ValueId, Value>,
-    ) -> Result<()> {
+    pub fn backward(&self, graph: &Graph, forwards: &[usize], live: HashMap<ValueId, Value>) -> Result<()> {
         let own = self.terms.terms.iter();
-        let own = own.filter(|(term, forward)| {
-            forwards.contains(forward) && self.weights.contains_key(term)
-        });
+        let own = own.filter(|(term, forward)| forwards.contains(forward) && self.weights.contains_key(term));
         let roots: Vec<ExprRef> = own.map(|(term, _)| *term).collect();
-        let env = Env {
-            shapes: self.shapes.clone(),
-            values: live,
-            ..Env::default()
-        };
+        let env = Env { shapes: self.shapes.clone(), values: live, ..Env::default() };
         let mut lower = Evaluation::new(graph, &env, &roots, &self.constants);
         lower.run()?;
         let mut sum = Tensor::from(0.0);

@@ -55,43 +55,25 @@ pub enum EpisodeEnd {
 impl Episode {
     /// The role of each turn of an agent.
     pub fn roles(&self) -> impl Iterator<Item = &str> {
-        self.messages
-            .iter()
-            .filter_map(|message| message.get("model")?.as_str())
+        self.messages.iter().filter_map(|message| message.get("model")?.as_str())
     }
 
     /// One turn as an episode of its own.
     pub fn turn(&self, turn: usize) -> Episode {
         let is_own = |message: &Message| {
-            message.role() == "assistant"
-                && message.get("thread").is_some() == message.get("model").is_some()
+            message.role() == "assistant" && message.get("thread").is_some() == message.get("model").is_some()
         };
-        let replies = self
-            .messages
-            .split(is_own)
-            .nth(turn)
-            .filter(|_| turn > 0)
-            .unwrap_or(&self.request);
+        let replies = self.messages.split(is_own).nth(turn).filter(|_| turn > 0).unwrap_or(&self.request);
         let reward = self.rewards.get(turn).copied().unwrap_or(0.0);
         Episode {
             observation: match turn {
                 0 if replies.is_empty() => self.opening.clone(),
                 _ => Vec::from_iter(replies.iter().map(Message::text)).join("\n"),
             },
-            messages: Vec::from_iter(
-                self.messages
-                    .iter()
-                    .filter(|m| is_own(m))
-                    .nth(turn)
-                    .cloned(),
-            ),
+            messages: Vec::from_iter(self.messages.iter().filter(|m| is_own(m)).nth(turn).cloned()),
             rewards: vec![reward],
             reward,
-            end: if turn + 1 < self.rewards.len() {
-                EpisodeEnd::Done
-            } else {
-                self.end
-            },
+            end: if turn + 1 < self.rewards.len() { EpisodeEnd::Done } else { self.end },
             ..Episode::default()
         }
     }
@@ -100,10 +82,7 @@ impl Episode {
     pub fn by_token(&self, tokens: usize) -> impl Iterator<Item = (usize, f64)> {
         (0..tokens).map(move |at| {
             let turn = self.env_tokens.partition_point(|reply| reply.before <= at);
-            let end = self
-                .env_tokens
-                .get(turn)
-                .map_or(tokens, |reply| reply.before);
+            let end = self.env_tokens.get(turn).map_or(tokens, |reply| reply.before);
             let is_last = at + 1 == end;
             (turn, if is_last { self.rewards[turn] } else { 0.0 })
         })

@@ -13,9 +13,7 @@ use std::rc::Rc;
 
 use indexmap::IndexMap;
 use rlhf_data::Table;
-use rlhf_lang::graph::{
-    AxisId, DataId, ExprRef, Graph, Metric, NodeId, RolloutId, StateId, ValueId,
-};
+use rlhf_lang::graph::{AxisId, DataId, ExprRef, Graph, Metric, NodeId, RolloutId, StateId, ValueId};
 use rlhf_plan::job::Report;
 use rlhf_plan::partition::Slot;
 use rlhf_workers::reward::CallStream;
@@ -95,12 +93,7 @@ pub struct Frame {
 
 impl Frame {
     /// Loads a data set's columns at this frame's rows.
-    pub fn load(
-        &mut self,
-        (graph, table): (&Graph, &Table),
-        axis: AxisId,
-        columns: &[(usize, ValueId)],
-    ) -> Result<()> {
+    pub fn load(&mut self, (graph, table): (&Graph, &Table), axis: AxisId, columns: &[(usize, ValueId)]) -> Result<()> {
         if self.pool_rows.contains_key(&axis) {
             return self.load_pooled(graph, axis, columns);
         }
@@ -115,8 +108,7 @@ impl Frame {
     pub fn report_metric(&mut self, graph: &Graph, metric: &Metric) -> Result<()> {
         let value = expr::eval(graph, metric.expr, &self.env).and_then(|v| v.as_f64());
         let value = value.map_err(|f| f.at(metric.span))?;
-        self.metrics
-            .insert(metric.name.clone(), value.is_finite().then_some(value));
+        self.metrics.insert(metric.name.clone(), value.is_finite().then_some(value));
         Ok(())
     }
 
@@ -167,9 +159,7 @@ impl Frame {
     /// Evaluates an expression for each prompt of a rollout: broadcast over its rows and the axes beside them.
     pub fn per_prompt(&self, graph: &Graph, e: ExprRef, rollout: RolloutId) -> Result<Value> {
         let declared = graph.rollout(rollout);
-        let axes: Vec<_> = std::iter::once(declared.rows)
-            .chain(declared.over.iter().copied())
-            .collect();
+        let axes: Vec<_> = std::iter::once(declared.rows).chain(declared.over.iter().copied()).collect();
         let value = tch::no_grad(|| expr::eval(graph, e, &self.env))?;
         align(&value, &axes, &self.env.shapes)
     }
@@ -178,8 +168,5 @@ impl Frame {
 /// The failure of reading a rollout that is not there.
 pub fn missing(graph: &Graph, rollout: RolloutId) -> Fault {
     // The instruction order puts a rollout before its readers; a plan that does not is at fault.
-    Fault::new(format!(
-        "`{}` is read before it is sampled",
-        graph.rollout(rollout).name
-    ))
+    Fault::new(format!("`{}` is read before it is sampled", graph.rollout(rollout).name))
 }

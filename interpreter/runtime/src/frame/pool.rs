@@ -44,11 +44,7 @@ impl PoolRows {
             *left.entry(pool.per.map(|_| row.source)).or_insert(0) += 1;
         }
         self.0.retain(|_, row| {
-            *left
-                .entry(pool.per.map(|_| row.source))
-                .and_modify(|n| *n -= 1)
-                .or_default()
-                < pool.size
+            *left.entry(pool.per.map(|_| row.source)).and_modify(|n| *n -= 1).or_default() < pool.size
         });
     }
 }
@@ -58,10 +54,7 @@ impl Frame {
     pub fn append(&mut self, graph: &Graph, append: &Append) -> Result<()> {
         let (shapes, axes) = (&self.env.shapes, &append.axes[..]);
         let eval = |e, axes: &[AxisId]| align(&expr::eval(graph, e, &self.env)?, axes, shapes);
-        let (holds, sources) = (
-            eval(append.condition, axes)?.numbers()?,
-            self.data_rows(graph, axes[0])?,
-        );
+        let (holds, sources) = (eval(append.condition, axes)?.numbers()?, self.data_rows(graph, axes[0])?);
         let count = holds.len();
         let new = |at: usize| PoolRow {
             iteration: self.iteration,
@@ -72,29 +65,15 @@ impl Frame {
         for (column, e, own) in &append.values {
             let cells = eval(*e, &[axes, own].concat())?.scalars()?;
             for (at, cell) in cells.iter().enumerate() {
-                rows[at * count / cells.len()]
-                    .cells
-                    .entry(*column)
-                    .or_default()
-                    .push(cell.clone());
+                rows[at * count / cells.len()].cells.entry(*column).or_default().push(cell.clone());
             }
         }
         for (column, id) in &append.rollouts {
             let (rollout, mut own) = (self.rollout(graph, *id)?, graph.rollout(*id).axes());
-            let positions = Vec::from_iter(
-                shapes
-                    .positions(axes[0], own[0])?
-                    .into_iter()
-                    .map(|row| row as i64),
-            );
-            let indices = flat_indices(&own, shapes)?
-                .f_index_select(0, &Tensor::f_from_slice(&positions)?)?;
+            let positions = Vec::from_iter(shapes.positions(axes[0], own[0])?.into_iter().map(|row| row as i64));
+            let indices = flat_indices(&own, shapes)?.f_index_select(0, &Tensor::f_from_slice(&positions)?)?;
             own[0] = axes[0];
-            let by_row = Vec::from_iter(
-                axes.iter()
-                    .chain(own.iter().filter(|a| !axes.contains(a)))
-                    .copied(),
-            );
+            let by_row = Vec::from_iter(axes.iter().chain(own.iter().filter(|a| !axes.contains(a))).copied());
             let indices = align(&Value::num(own, &indices), &by_row, shapes)?.numbers()?;
             for (at, r) in indices.iter().map(|r| *r as usize).enumerate() {
                 let response = PooledResponse {
@@ -102,17 +81,10 @@ impl Frame {
                     held: rollout.held[r].clone(),
                     chat: rollout.chats[r].clone(),
                 };
-                rows[at * count / indices.len()]
-                    .responses
-                    .entry(*column)
-                    .or_default()
-                    .push(response);
+                rows[at * count / indices.len()].responses.entry(*column).or_default().push(response);
             }
         }
-        let kept = rows
-            .into_iter()
-            .zip(holds)
-            .filter_map(|(row, holds)| (holds != 0.0).then_some(row));
+        let kept = rows.into_iter().zip(holds).filter_map(|(row, holds)| (holds != 0.0).then_some(row));
         self.appended.push((append.data, kept.collect()));
         Ok(())
     }
@@ -124,10 +96,7 @@ impl Frame {
             for response in &row.responses[&column] {
                 let mut own = response.held.clone();
                 if let Some(own) = own.as_mut().filter(|own| !own.ages.is_empty()) {
-                    Rc::make_mut(own)
-                        .ages
-                        .iter_mut()
-                        .for_each(|age| *age += (self.iteration - row.iteration) as u32);
+                    Rc::make_mut(own).ages.iter_mut().for_each(|age| *age += (self.iteration - row.iteration) as u32);
                 }
                 infos.push(response.info);
                 held.push(own);
@@ -138,21 +107,11 @@ impl Frame {
     }
 
     /// Binds columns of the pool's batch along `axis`.
-    pub(super) fn load_pooled(
-        &mut self,
-        graph: &Graph,
-        axis: AxisId,
-        columns: &[(usize, ValueId)],
-    ) -> Result<()> {
+    pub(super) fn load_pooled(&mut self, graph: &Graph, axis: AxisId, columns: &[(usize, ValueId)]) -> Result<()> {
         for (column, id) in columns {
-            let (ty, cells) = (
-                &graph.value(*id).ty,
-                self.pool_rows[&axis]
-                    .iter()
-                    .flat_map(|row| row.cells[column].clone()),
-            );
-            let value =
-                Value::from_scalars(ty.axes.clone(), ty.elem, cells.collect(), &self.env.shapes)?;
+            let (ty, cells) =
+                (&graph.value(*id).ty, self.pool_rows[&axis].iter().flat_map(|row| row.cells[column].clone()));
+            let value = Value::from_scalars(ty.axes.clone(), ty.elem, cells.collect(), &self.env.shapes)?;
             self.env.values.insert(*id, value);
         }
         Ok(())

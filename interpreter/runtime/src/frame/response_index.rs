@@ -22,10 +22,7 @@ impl ResponseIndex {
     pub fn new(offsets: &[usize], responses: &[usize]) -> ResponseIndex {
         let all_responses = offsets.len() - 1;
         ResponseIndex {
-            tokens: row_index(
-                responses.iter().map(|r| offsets[*r]..offsets[r + 1]),
-                Device::Cpu,
-            ),
+            tokens: row_index(responses.iter().map(|r| offsets[*r]..offsets[r + 1]), Device::Cpu),
             responses: row_index(responses.iter().map(|r| *r..r + 1), Device::Cpu),
             all_tokens: offsets[all_responses],
             all_responses,
@@ -36,11 +33,7 @@ impl ResponseIndex {
     /// Scatters an output of these responses into zeros of the larger batch's size.
     pub fn scatter(&self, output: ForwardOutput, tensor: &Tensor) -> Result<Tensor> {
         let mut shape = tensor.size();
-        shape[0] = if per_token(output) {
-            self.all_tokens
-        } else {
-            self.all_responses
-        } as i64;
+        shape[0] = if per_token(output) { self.all_tokens } else { self.all_responses } as i64;
         if self.is_ascending && shape == tensor.size() {
             return Ok(tensor.shallow_clone());
         }
@@ -52,11 +45,7 @@ impl ResponseIndex {
     /// Writes an output of these responses into that of the larger batch.
     pub fn write(&self, output: ForwardOutput, all: &Tensor, own: &Tensor) -> Result<()> {
         let own = own.f_to_kind(all.kind())?;
-        let _ = all.shallow_clone().f_index_copy_(
-            0,
-            &self.index(output).to_device(all.device()),
-            &own,
-        )?;
+        let _ = all.shallow_clone().f_index_copy_(0, &self.index(output).to_device(all.device()), &own)?;
         Ok(())
     }
 
@@ -75,21 +64,14 @@ impl ResponseIndex {
     }
 
     fn index(&self, output: ForwardOutput) -> &Tensor {
-        if per_token(output) {
-            &self.tokens
-        } else {
-            &self.responses
-        }
+        if per_token(output) { &self.tokens } else { &self.responses }
     }
 }
 
 /// Whether an output has an element per response token rather than per response.
 pub fn per_token(output: ForwardOutput) -> bool {
     match output {
-        ForwardOutput::Logp
-        | ForwardOutput::Entropy
-        | ForwardOutput::Value
-        | ForwardOutput::Distribution => true,
+        ForwardOutput::Logp | ForwardOutput::Entropy | ForwardOutput::Value | ForwardOutput::Distribution => true,
         ForwardOutput::End | ForwardOutput::Score => false,
     }
 }

@@ -44,12 +44,7 @@ impl RewardInfo {
                 responses.entry(*response).or_insert(extra);
             }
         }
-        RewardInfo {
-            name,
-            rollout: scored.map(|scored| scored.rollout),
-            responses,
-            metrics: logged.metrics,
-        }
+        RewardInfo { name, rollout: scored.map(|scored| scored.rollout), responses, metrics: logged.metrics }
     }
 }
 
@@ -66,32 +61,21 @@ impl Frame {
 
     /// Records the extra data of the first round, with the mean of each metric over all rounds.
     pub fn merge_reward_info(&mut self, mut rounds: Vec<Frame>) {
-        for (id, mut info) in std::mem::take(&mut rounds[0].reward_info)
-            .into_iter()
-            .collect::<BTreeMap<_, _>>()
-        {
+        for (id, mut info) in std::mem::take(&mut rounds[0].reward_info).into_iter().collect::<BTreeMap<_, _>>() {
             let later = rounds.iter().filter_map(|round| round.reward_info.get(&id));
             let mut all = BTreeMap::<String, Vec<f64>>::new();
             for (name, x) in std::iter::once(&info).chain(later).flat_map(|r| &r.metrics) {
                 all.entry(name.clone()).or_default().push(*x);
             }
-            let mean =
-                |(name, xs): (String, Vec<f64>)| (name, xs.iter().sum::<f64>() / xs.len() as f64);
+            let mean = |(name, xs): (String, Vec<f64>)| (name, xs.iter().sum::<f64>() / xs.len() as f64);
             info.metrics = all.into_iter().map(mean).collect();
             self.record_reward_info(id, info);
         }
     }
 
     /// The extra data of a response, by the name of the reward.
-    pub fn reward_extras(
-        &self,
-        rollout: RolloutId,
-        response: usize,
-    ) -> BTreeMap<&str, &Map<String, Json>> {
-        let scored = self
-            .reward_info
-            .values()
-            .filter(|r| r.rollout == Some(rollout));
+    pub fn reward_extras(&self, rollout: RolloutId, response: usize) -> BTreeMap<&str, &Map<String, Json>> {
+        let scored = self.reward_info.values().filter(|r| r.rollout == Some(rollout));
         let extra = scored.filter_map(|r| Some((r.name.as_str(), r.responses.get(&response)?)));
         extra.collect()
     }

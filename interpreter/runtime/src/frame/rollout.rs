@@ -80,16 +80,10 @@ pub fn prompt_json(graph: &Graph, prompt: ExprRef, chat: &Conversation) -> Json 
 
 impl Response {
     /// A sampled response with its tokens and their log-probabilities. An episode has its own prompt.
-    pub fn sampled(
-        prompt: Arc<[u32]>,
-        (tokens, logp): (Vec<u32>, Vec<f32>),
-        episode: Option<Episode>,
-    ) -> Response {
+    pub fn sampled(prompt: Arc<[u32]>, (tokens, logp): (Vec<u32>, Vec<f32>), episode: Option<Episode>) -> Response {
         Response {
             prompt: episode.as_ref().map_or(prompt, |own| own.prompt[..].into()),
-            env_tokens: episode
-                .as_ref()
-                .map_or(vec![], |own| own.env_tokens.clone()),
+            env_tokens: episode.as_ref().map_or(vec![], |own| own.env_tokens.clone()),
             tokens,
             logp,
             ages: vec![],
@@ -100,28 +94,19 @@ impl Response {
 
     /// The decoded response; of an episode, its last turn.
     pub fn text(&self, tokenizer: &Tokenizer) -> Arc<str> {
-        self.text
-            .get_or_init(|| tokenizer.decode(self.last_turn()).into())
-            .clone()
+        self.text.get_or_init(|| tokenizer.decode(self.last_turn()).into()).clone()
     }
 
     /// All tokens that precede the model's token at `position`, or its end, in their thread.
     pub fn context(&self, position: usize) -> Vec<u32> {
-        let replies = self
-            .env_tokens
-            .partition_point(|reply| reply.before <= position);
-        batch::context(
-            &self.prompt,
-            &self.tokens[..position],
-            &self.env_tokens[..replies],
-        )
+        let replies = self.env_tokens.partition_point(|reply| reply.before <= position);
+        batch::context(&self.prompt, &self.tokens[..position], &self.env_tokens[..replies])
     }
 
     /// The tokens of each thread; the first has the prompt.
     pub fn thread_lengths(&self) -> Vec<usize> {
         let mut lengths = vec![];
-        for (thread, [read, written]) in batch::turns(&self.prompt, &self.tokens, &self.env_tokens)
-        {
+        for (thread, [read, written]) in batch::turns(&self.prompt, &self.tokens, &self.env_tokens) {
             lengths.resize(lengths.len().max(thread + 1), 0);
             lengths[thread] += read.len() + written.len();
         }
@@ -176,21 +161,12 @@ impl Rollout {
         for (index, info) in (0..).zip(&mut infos) {
             info.id = u64::from(id.0) << 32 | index;
         }
-        Rollout {
-            id,
-            group: group.max(1),
-            infos,
-            held,
-            chats,
-        }
+        Rollout { id, group: group.max(1), infos, held, chats }
     }
 
     /// A rollout that one rank holds whole, with `logp` `[tokens]`.
     pub fn whole(id: RolloutId, rows: &TokenBatch, logp: &Tensor) -> Result<Rollout> {
-        let (logp, offsets) = (
-            Vec::<f32>::try_from(logp.to_kind(tch::Kind::Float))?,
-            rows.offsets(),
-        );
+        let (logp, offsets) = (Vec::<f32>::try_from(logp.to_kind(tch::Kind::Float))?, rows.offsets());
         let response = |r: usize| Response {
             prompt: rows.prompts[r / rows.group].clone(),
             tokens: rows.responses[r].clone(),
@@ -201,12 +177,7 @@ impl Rollout {
         let held = Vec::from_iter((0..rows.responses.len()).map(|r| Some(Rc::new(response(r)))));
         let infos = held.iter().flatten().map(|own| ResponseInfo::of(own, true));
         let chats = vec![Conversation::user(""); held.len()];
-        Ok(Rollout::new(
-            id,
-            rows.group,
-            infos.collect::<Result<_>>()?,
-            (held, chats),
-        ))
+        Ok(Rollout::new(id, rows.group, infos.collect::<Result<_>>()?, (held, chats)))
     }
 
     /// Several rollouts of one declaration, one after the other. Each has groups of `group`, or of 1.
@@ -220,13 +191,9 @@ impl Rollout {
 
     /// This rollout in groups of `group` if each has one prompt, and else with a prompt for every response.
     pub fn regrouped(self, group: usize) -> Rollout {
-        let is_alike =
-            |of: &[ResponseInfo]| of.iter().all(|info| info.prompt_hash == of[0].prompt_hash);
+        let is_alike = |of: &[ResponseInfo]| of.iter().all(|info| info.prompt_hash == of[0].prompt_hash);
         let is_shared = group > 0 && self.infos.chunks(group).all(is_alike);
-        Rollout {
-            group: if is_shared { group } else { 1 },
-            ..self
-        }
+        Rollout { group: if is_shared { group } else { 1 }, ..self }
     }
 
     /// The given prompts with all their responses, in that order.
@@ -236,10 +203,7 @@ impl Rollout {
 
     /// Some responses of this rollout as another rollout, in groups of `group`.
     pub fn pick(&self, id: RolloutId, responses: &[usize], group: usize) -> Rollout {
-        Rollout {
-            id,
-            ..self.with_responses(responses).regrouped(group)
-        }
+        Rollout { id, ..self.with_responses(responses).regrouped(group) }
     }
 
     fn with_responses(&self, responses: &[usize]) -> Rollout {
@@ -271,9 +235,7 @@ impl Rollout {
 
     /// The sampled log-probabilities of this rank's tokens, f32 `[tokens]`.
     pub fn logp(&self) -> Tensor {
-        Tensor::from_slice(&Vec::from_iter(
-            self.own().flat_map(|(_, own)| own.logp.iter().copied()),
-        ))
+        Tensor::from_slice(&Vec::from_iter(self.own().flat_map(|(_, own)| own.logp.iter().copied())))
     }
 
     /// The start of each response among this rank's tokens, and their number: `responses + 1` entries.
@@ -292,15 +254,9 @@ impl Rollout {
 
     /// The tokens of the longest sequence. Of episodes, whose threads are separate sequences, it knows those that this rank holds.
     pub fn longest(&self) -> usize {
-        let plain = self
-            .infos
-            .iter()
-            .filter(|info| info.env_tokens == 0)
-            .map(|info| info.prompt_tokens + info.tokens);
-        let episodes = self
-            .own()
-            .filter(|(_, own)| !own.env_tokens.is_empty())
-            .flat_map(|(_, own)| own.thread_lengths());
+        let plain = self.infos.iter().filter(|info| info.env_tokens == 0).map(|info| info.prompt_tokens + info.tokens);
+        let episodes =
+            self.own().filter(|(_, own)| !own.env_tokens.is_empty()).flat_map(|(_, own)| own.thread_lengths());
         plain.chain(episodes).max().unwrap_or(0)
     }
 
@@ -308,25 +264,15 @@ impl Rollout {
     pub fn largest_token(&self) -> Option<u32> {
         let largest = |(_, own): (usize, &Response)| {
             let replies = own.env_tokens.iter().flat_map(|reply| &reply.tokens);
-            own.prompt
-                .iter()
-                .chain(&own.tokens)
-                .chain(replies)
-                .max()
-                .copied()
+            own.prompt.iter().chain(&own.tokens).chain(replies).max().copied()
         };
         self.own().filter_map(largest).max()
     }
 
     /// The prompt of a response that this rank holds, as messages.
     pub fn chat(&self, response: usize) -> Conversation {
-        match self.held[response]
-            .as_ref()
-            .and_then(|own| own.episode.as_ref())
-        {
-            Some(episode) if !episode.request.is_empty() => {
-                Conversation::new(episode.request.clone())
-            }
+        match self.held[response].as_ref().and_then(|own| own.episode.as_ref()) {
+            Some(episode) if !episode.request.is_empty() => Conversation::new(episode.request.clone()),
             Some(episode) => self.chats[response].extended(&episode.opening),
             None => self.chats[response].clone(),
         }

@@ -23,11 +23,7 @@ impl WeightSyncCost {
 impl Frame {
     /// Records the weight sync of a call. Its phases are timed like calls, as `roll/write`, `roll/load` and `roll/probe`.
     pub fn record_weight_sync(&mut self, call: &str, cost: WeightSyncCost) {
-        for (phase, seconds) in [
-            ("write", cost.write),
-            ("load", cost.load),
-            ("probe", cost.probe),
-        ] {
+        for (phase, seconds) in [("write", cost.write), ("load", cost.load), ("probe", cost.probe)] {
             self.seconds.insert(format!("{call}/{phase}"), seconds);
         }
         self.weight_syncs.push((call.into(), cost));
@@ -35,9 +31,6 @@ impl Frame {
 
     /// The weight sync of a call that has an engine.
     pub fn weight_sync(&self, call: &str) -> Option<WeightSyncCost> {
-        self.weight_syncs
-            .iter()
-            .find(|(name, _)| name == call)
-            .map(|(_, cost)| *cost)
+        self.weight_syncs.iter().find(|(name, _)| name == call).map(|(_, cost)| *cost)
     }
 }

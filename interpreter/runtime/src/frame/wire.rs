@@ -30,8 +30,7 @@ impl ResponseInfo {
     pub fn pack(infos: &[ResponseInfo]) -> Tensor {
         let pair = |high: usize, low: usize| ((high as u64) << 32 | low as u64) as i64;
         let words = infos.iter().flat_map(|info| {
-            let flags =
-                info.turns << 2 | usize::from(info.finished) << 1 | usize::from(info.has_failed);
+            let flags = info.turns << 2 | usize::from(info.finished) << 1 | usize::from(info.has_failed);
             [
                 info.prompt_hash as i64,
                 pair(info.slot.0 as usize, info.prompt_tokens),
@@ -40,19 +39,15 @@ impl ResponseInfo {
                 info.reward.to_bits() as i64,
             ]
         });
-        Tensor::from_slice(&words.collect::<Vec<_>>())
-            .view([infos.len() as i64, Self::WORDS as i64])
+        Tensor::from_slice(&words.collect::<Vec<_>>()).view([infos.len() as i64, Self::WORDS as i64])
     }
 
     /// Reads the output of [`ResponseInfo::pack`].
     pub fn unpack(words: &Tensor) -> Result<Vec<ResponseInfo>> {
         let pair = |word: i64| ((word as u64 >> 32) as usize, word as u32 as usize);
         let info = |&[hash, prompt, lengths, episode, reward]: &[i64; Self::WORDS]| {
-            let [
-                (slot, prompt_tokens),
-                (tokens, env_tokens),
-                (episode_words, flags),
-            ] = [prompt, lengths, episode].map(pair);
+            let [(slot, prompt_tokens), (tokens, env_tokens), (episode_words, flags)] =
+                [prompt, lengths, episode].map(pair);
             ResponseInfo {
                 id: 0,
                 slot: Slot(slot as u32),
@@ -80,16 +75,9 @@ impl ResponseInfo {
         let mut all = own;
         if let Some(group) = group {
             let holders = Vec::from_iter(slots.iter().map(|slot| slot.holder(ranks)));
-            all = ResponseInfo::unpack(&all_gather_items(
-                group,
-                &holders,
-                &ResponseInfo::pack(&all),
-            )?)?;
+            all = ResponseInfo::unpack(&all_gather_items(group, &holders, &ResponseInfo::pack(&all))?)?;
         }
-        let with_slot = |(info, slot): (ResponseInfo, &Slot)| ResponseInfo {
-            slot: *slot,
-            ..info
-        };
+        let with_slot = |(info, slot): (ResponseInfo, &Slot)| ResponseInfo { slot: *slot, ..info };
         Ok(all.into_iter().zip(slots).map(with_slot).collect())
     }
 }
@@ -97,33 +85,17 @@ impl ResponseInfo {
 impl Rollout {
     /// Moves responses along `routes`. The result has those that stay or come here. Collective.
     pub fn moved(&self, routes: &Routes, contents: Contents) -> Result<Rollout> {
-        let mut moved = Rollout {
-            held: vec![None; self.held.len()],
-            ..self.clone()
-        };
+        let mut moved = Rollout { held: vec![None; self.held.len()], ..self.clone() };
         for response in &routes.kept {
             moved.held[*response].clone_from(&self.held[*response]);
         }
         let has_episodes = self.infos.iter().any(|info| info.episode_words > 0);
         let parts = [Contents::Tokens, Contents::Logp, Contents::Episode].into_iter();
-        let parts =
-            parts.filter(|part| *part <= contents && (*part != Contents::Episode || has_episodes));
-        let exchange = |part| {
-            routes.vectors(
-                |own| self.pack(own, part),
-                |own| self.packed_size(own, part),
-            )
-        };
+        let parts = parts.filter(|part| *part <= contents && (*part != Contents::Episode || has_episodes));
+        let exchange = |part| routes.vectors(|own| self.pack(own, part), |own| self.packed_size(own, part));
         let parts = parts.map(exchange).collect::<Result<Vec<_>>>()?;
-        for (member, responses) in routes
-            .received()
-            .enumerate()
-            .filter(|(_, own)| !own.is_empty())
-        {
-            moved.unpack(
-                responses,
-                &Vec::from_iter(parts.iter().map(|part| part[member].shallow_clone())),
-            )?;
+        for (member, responses) in routes.received().enumerate().filter(|(_, own)| !own.is_empty()) {
+            moved.unpack(responses, &Vec::from_iter(parts.iter().map(|part| part[member].shallow_clone())))?;
         }
         Ok(moved)
     }
@@ -139,17 +111,8 @@ impl Rollout {
                 Contents::Tokens => {
                     let prompt = own.prompt.iter().filter(|_| has_prompt);
                     ids.extend(prompt.chain(&own.tokens).map(|id| *id as i32));
-                    for EnvTokens {
-                        before,
-                        tokens,
-                        thread,
-                    } in &own.env_tokens
-                    {
-                        ids.extend(
-                            [*before as i32, -(*thread as i32)]
-                                .iter()
-                                .filter(|_| *thread > 0),
-                        );
+                    for EnvTokens { before, tokens, thread } in &own.env_tokens {
+                        ids.extend([*before as i32, -(*thread as i32)].iter().filter(|_| *thread > 0));
                         ids.extend(tokens.iter().flat_map(|id| [*before as i32, *id as i32]));
                     }
                 }
@@ -169,9 +132,7 @@ impl Rollout {
         let size = |(response, has_prompt): (usize, bool)| {
             let info = &self.infos[response];
             match part {
-                Contents::Tokens => {
-                    usize::from(has_prompt) * info.prompt_tokens + info.tokens + 2 * info.env_tokens
-                }
+                Contents::Tokens => usize::from(has_prompt) * info.prompt_tokens + info.tokens + 2 * info.env_tokens,
                 Contents::Logp => info.tokens,
                 Contents::Episode => info.episode_words,
             }
@@ -181,13 +142,8 @@ impl Rollout {
 
     /// Deserializes some responses from their first `parts`, as [`Rollout::pack`] gives them.
     pub fn unpack(&mut self, responses: &[usize], parts: &[Tensor]) -> Result<()> {
-        let mut ids = Vec::<i32>::try_from(&parts[0])?
-            .into_iter()
-            .map(|id| id as u32);
-        let mut logp = parts
-            .get(1)
-            .map_or(Ok(vec![]), Vec::<f32>::try_from)?
-            .into_iter();
+        let mut ids = Vec::<i32>::try_from(&parts[0])?.into_iter().map(|id| id as u32);
+        let mut logp = parts.get(1).map_or(Ok(vec![]), Vec::<f32>::try_from)?.into_iter();
         let mut episodes = parts.get(2).map_or(Ok(vec![]), unpack_json)?.into_iter();
         let mut prompt: Arc<[u32]> = Arc::default();
         for (response, has_prompt) in Vec::from_iter(self.with_prompts(responses)) {
@@ -200,21 +156,12 @@ impl Rollout {
             let reply = |pairs: &[[u32; 2]]| EnvTokens {
                 before: pairs[0][0] as usize,
                 thread: (pairs[0][1] as i32).min(0).unsigned_abs() as usize,
-                tokens: pairs
-                    .iter()
-                    .map(|[_, id]| *id)
-                    .filter(|id| *id as i32 >= 0)
-                    .collect(),
+                tokens: pairs.iter().map(|[_, id]| *id).filter(|id| *id as i32 >= 0).collect(),
             };
             let mut own = Response {
                 prompt: prompt.clone(),
                 tokens,
-                env_tokens: replies
-                    .as_chunks()
-                    .0
-                    .chunk_by(|a, b| a[0] == b[0])
-                    .map(reply)
-                    .collect(),
+                env_tokens: replies.as_chunks().0.chunk_by(|a, b| a[0] == b[0]).map(reply).collect(),
                 logp: logp.by_ref().take(info.tokens).collect(),
                 episode: episodes.next(),
                 ..Response::default()
@@ -229,10 +176,7 @@ impl Rollout {
     }
 
     /// Some responses, each with whether its prompt differs from the previous response's.
-    fn with_prompts<'a>(
-        &'a self,
-        responses: &'a [usize],
-    ) -> impl Iterator<Item = (usize, bool)> + 'a {
+    fn with_prompts<'a>(&'a self, responses: &'a [usize]) -> impl Iterator<Item = (usize, bool)> + 'a {
         let hash = |at: usize| self.infos[responses[at]].prompt_hash;
         (0..responses.len()).map(move |at| (responses[at], at == 0 || hash(at) != hash(at - 1)))
     }

@@ -73,15 +73,9 @@ impl<'m> CpuBackend<'m> {
             return Ok(vec![]);
         };
         let (model, mut sampled) = (self.model, Vec::with_capacity(draws.len()));
-        for chunk in draws
-            .chunk_by(|a, b| a.logits_row / SIZES.sampled_rows == b.logits_row / SIZES.sampled_rows)
-        {
-            let rows: Vec<usize> =
-                (chunk[0].logits_row..=chunk[chunk.len() - 1].logits_row).collect();
-            let requests: Vec<Request> = chunk
-                .iter()
-                .map(|draw| cpu_request(draw, rows[0]))
-                .collect();
+        for chunk in draws.chunk_by(|a, b| a.logits_row / SIZES.sampled_rows == b.logits_row / SIZES.sampled_rows) {
+            let rows: Vec<usize> = (chunk[0].logits_row..=chunk[chunk.len() - 1].logits_row).collect();
+            let requests: Vec<Request> = chunk.iter().map(|draw| cpu_request(draw, rows[0])).collect();
             if model.shard.tp.count == 1 {
                 sampled.extend(parallel::run(|| {
                     head.logits(&residual.gather(&rows), logits);

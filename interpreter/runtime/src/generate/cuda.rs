@@ -25,10 +25,7 @@ use crate::model::executors::cuda_decode::{CudaExecutor, GraphCache, GraphSteps,
 use crate::model::executors::{PrefillChunk, SlotPrompts, begin_states};
 use crate::sizes::SIZES;
 
-const _: () = assert!(
-    kv_cache::LARGEST_PAGE <= LARGEST_PAGE,
-    "the attention kernels read whole pages"
-);
+const _: () = assert!(kv_cache::LARGEST_PAGE <= LARGEST_PAGE, "the attention kernels read whole pages");
 
 /// Steps of a round.
 const ROUND: usize = 8;
@@ -67,12 +64,7 @@ struct DeviceSampler<'a> {
 
 impl<'a> CudaBackend<'a> {
     /// A backend with its pool of KV pages, each of `page` tokens.
-    pub(super) fn new(
-        model: &'a Model,
-        request: &'a GenerationRequest<'a>,
-        page: usize,
-        turns: Turns,
-    ) -> Result<Self> {
+    pub(super) fn new(model: &'a Model, request: &'a GenerationRequest<'a>, page: usize, turns: Turns) -> Result<Self> {
         let Device::Cuda(ordinal) = model.device() else {
             return Err(Fault::new("a model on the CPU is decoded there"));
         };
@@ -213,9 +205,7 @@ impl Backend for CudaBackend<'_> {
     fn step(&mut self, step: &DecodeStep) -> Result<Vec<DrawResult>> {
         let _range = nvtx::range("decode round");
         for place in &step.places {
-            self.slots
-                .pages
-                .reserve(place.own.slot, place.own.len + step.repeats - 1);
+            self.slots.pages.reserve(place.own.slot, place.own.len + step.repeats - 1);
         }
         self.allocate()?;
         begin_states(&mut self.states, &step.places);
@@ -234,8 +224,7 @@ impl Backend for CudaBackend<'_> {
         let positions = of_rows(positions.collect());
         let tokens = of_rows(step.tokens.iter().map(|token| i64::from(*token)).collect());
         let samples = model.shard.is_last() && !step.draws.is_empty();
-        let sampler =
-            samples.then(|| DeviceSampler::new(request, &step.draws, step.repeats, model.device()));
+        let sampler = samples.then(|| DeviceSampler::new(request, &step.draws, step.repeats, model.device()));
         let mut sampler = sampler.transpose()?;
         for _ in 0..step.repeats {
             let _range = nvtx::range("decode step");
@@ -252,9 +241,7 @@ impl Backend for CudaBackend<'_> {
     fn release(&mut self, slot: usize) {
         self.prefixes.release(slot);
         self.slots.pages.release(slot);
-        self.states
-            .iter_mut()
-            .for_each(|states| states.release(slot));
+        self.states.iter_mut().for_each(|states| states.release(slot));
     }
 
     fn allocated_tokens(&self) -> usize {
@@ -281,13 +268,7 @@ impl<'a> DeviceSampler<'a> {
 
     /// Samples the step that `counter` names from the whole vocabulary's logits, and writes the tokens to the first rows of
     /// `next` too. Padding rows keep their token.
-    fn sample(
-        &mut self,
-        gpu: &Gpu,
-        counter: &Tensor,
-        logits: &Tensor,
-        next: &Tensor,
-    ) -> Result<()> {
+    fn sample(&mut self, gpu: &Gpu, counter: &Tensor, logits: &Tensor, next: &Tensor) -> Result<()> {
         let mut next = next.narrow(0, 0, self.tokens.size()[1]);
         if !FastPath::Sampler.is_enabled() && !self.rows.is_empty() {
             let (step, request) = (counter.int64_value(&[0]), self.request);
@@ -304,12 +285,8 @@ impl<'a> DeviceSampler<'a> {
                 vocabulary: logits.size()[1] as usize,
                 rule: self.request.rule(),
             };
-            let history = History {
-                tokens: Out::of(&mut self.tokens)?,
-                logps: Out::of(&mut self.logps)?,
-            };
-            self.draws
-                .sample(gpu, Span::of(counter)?, &from, Out::of(&mut next)?, history)
+            let history = History { tokens: Out::of(&mut self.tokens)?, logps: Out::of(&mut self.logps)? };
+            self.draws.sample(gpu, Span::of(counter)?, &from, Out::of(&mut next)?, history)
         })())
     }
 
@@ -317,11 +294,7 @@ impl<'a> DeviceSampler<'a> {
     fn read(&self) -> Result<Vec<DrawResult>> {
         let tokens = Vec::<i64>::try_from(self.tokens.to_device(Device::Cpu).view(-1))?;
         let logps = Vec::<f32>::try_from(self.logps.to_device(Device::Cpu).view(-1))?;
-        Ok(tokens
-            .into_iter()
-            .zip(logps)
-            .map(|(token, logp)| drawn(token, logp))
-            .collect())
+        Ok(tokens.into_iter().zip(logps).map(|(token, logp)| drawn(token, logp)).collect())
     }
 }
 
@@ -339,8 +312,5 @@ fn passes<'c, 't>(chunks: &'c [PrefillChunk<'t>]) -> impl Iterator<Item = &'c [P
 /// The batch size for so many running rows: the smallest of `all`, half of it, a quarter… that holds them.
 fn padded(all: usize, running: usize) -> usize {
     let halves = std::iter::successors(Some(all), |rows| (*rows > 1).then(|| rows.div_ceil(2)));
-    halves
-        .take_while(|rows| *rows >= running)
-        .last()
-        .unwrap_or(all)
+    halves.take_while(|rows| *rows >= running).last().unwrap_or(all)
 }

@@ -50,11 +50,7 @@ pub enum Observation {
     /// The limits of the next turn. It precedes the observation that begins that turn.
     Limits(TurnLimits),
     /// A paused episode, or one that changes its thread: its prompt, all tokens after that, and the start of the current turn among the model's own.
-    Resumed {
-        prompt: Vec<u32>,
-        context: Vec<u32>,
-        turn: usize,
-    },
+    Resumed { prompt: Vec<u32>, context: Vec<u32>, turn: usize },
     /// Tokens that the model reads before its next turn.
     Reply(Vec<u32>),
     /// The episode has ended, or is paused.

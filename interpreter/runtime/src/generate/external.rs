@@ -9,8 +9,8 @@ use rlhf_kernels::philox;
 use rlhf_workers::engine::{MAX_BANNED, SampleRequest, SampledResponse, Server, WeightVersion};
 
 use super::{
-    EngineLoad, Environment, Generated, GenerationProgress, GenerationRequest, Observation,
-    TokenizerInfo, Turn, TurnLimits, check,
+    EngineLoad, Environment, Generated, GenerationProgress, GenerationRequest, Observation, TokenizerInfo, Turn,
+    TurnLimits, check,
 };
 use crate::fault::Result;
 use crate::model::Model;
@@ -77,14 +77,10 @@ impl External<'_> {
     ) -> Result<(Generated, Vec<usize>)> {
         let request = self.request;
         check(self.model, request)?;
-        let mut progress = GenerationProgress {
-            rows: request.prompts.len() * request.group,
-            ..GenerationProgress::default()
-        };
+        let mut progress =
+            GenerationProgress { rows: request.prompts.len() * request.group, ..GenerationProgress::default() };
         let mut sequences = vec![RemoteSequence::default(); progress.rows];
-        let max_episodes = environment
-            .as_ref()
-            .and_then(|environment| environment.max_episodes());
+        let max_episodes = environment.as_ref().and_then(|environment| environment.max_episodes());
         let mut router = Router::new(
             (request.prompts.len(), request.group),
             self.pool.servers().len(),
@@ -117,13 +113,11 @@ impl External<'_> {
                 }
             }
             if let Some(environment) = &mut environment {
-                observations.extend(environment.observations(
-                    if in_flight == 0 && ended.is_empty() {
-                        EngineLoad::Idle
-                    } else {
-                        EngineLoad::Busy
-                    },
-                )?);
+                observations.extend(environment.observations(if in_flight == 0 && ended.is_empty() {
+                    EngineLoad::Idle
+                } else {
+                    EngineLoad::Busy
+                })?);
             }
             for (s, observation) in observations {
                 match observation {
@@ -131,13 +125,8 @@ impl External<'_> {
                         sequences[s].context.extend(tokens);
                         sequences[s].turn = sequences[s].tokens.len();
                     }
-                    Observation::Resumed {
-                        prompt,
-                        context,
-                        turn,
-                    } => {
-                        (sequences[s].context, sequences[s].turn) =
-                            ([prompt, context].concat(), turn)
+                    Observation::Resumed { prompt, context, turn } => {
+                        (sequences[s].context, sequences[s].turn) = ([prompt, context].concat(), turn)
                     }
                     Observation::Limits(limits) => {
                         sequences[s].limits = limits;
@@ -151,9 +140,7 @@ impl External<'_> {
                 self.send(s, &sequences[s], &answers);
                 in_flight += 1;
             }
-            let first = (in_flight > 0 && ended.is_empty())
-                .then(|| arrived.recv_timeout(POLL_INTERVAL).ok())
-                .flatten();
+            let first = (in_flight > 0 && ended.is_empty()).then(|| arrived.recv_timeout(POLL_INTERVAL).ok()).flatten();
             for (s, answer) in first.into_iter().chain(arrived.try_iter()) {
                 let sequence = &mut sequences[s];
                 if !self.receive(sequence, answer?)? {
@@ -168,9 +155,7 @@ impl External<'_> {
                 };
                 progress.tokens += turn.tokens.len().min(sequence.logp.len());
                 match &mut environment {
-                    Some(environment) if !turn.finished && turn.room.is_some() => {
-                        environment.pause(s)
-                    }
+                    Some(environment) if !turn.finished && turn.room.is_some() => environment.pause(s),
                     Some(environment) => environment.step(s, turn),
                     None => ended.push(s),
                 }
@@ -181,19 +166,11 @@ impl External<'_> {
                 sequences[s].context = vec![];
             }
         }
-        let with_bans = (0..progress.rows)
-            .filter(|s| !sequences[*s].rejected.is_empty())
-            .collect();
+        let with_bans = (0..progress.rows).filter(|s| !sequences[*s].rejected.is_empty()).collect();
         let generated = Generated {
-            logp: sequences
-                .iter()
-                .flat_map(|s| s.logp.iter().copied())
-                .collect(),
+            logp: sequences.iter().flat_map(|s| s.logp.iter().copied()).collect(),
             finished: sequences.iter().map(|s| s.finished).collect(),
-            responses: sequences
-                .into_iter()
-                .map(|mut s| s.tokens.split_off(s.tokens.len() - s.logp.len()))
-                .collect(),
+            responses: sequences.into_iter().map(|mut s| s.tokens.split_off(s.tokens.len() - s.logp.len())).collect(),
             complete: progress.done == progress.rows,
         };
         Ok((generated, with_bans))
@@ -223,14 +200,7 @@ impl External<'_> {
         let mut banned = vec![];
         if !sequence.rejected.is_empty() {
             place += &format!(" {}", sequence.rejected.len());
-            banned.extend(
-                sequence
-                    .rejected
-                    .iter()
-                    .rev()
-                    .chain(self.ending.padding_ids)
-                    .take(MAX_BANNED),
-            );
+            banned.extend(sequence.rejected.iter().rev().chain(self.ending.padding_ids).take(MAX_BANNED));
         }
         let ask = SampleRequest {
             prompt: sequence.context.clone(),
@@ -250,30 +220,18 @@ impl External<'_> {
         let (version, failures) = self.pool.version(sequence.server);
         let answers = answers.clone();
         // After a failure nobody waits for the others.
-        std::thread::spawn(move || {
-            drop(answers.send((s, server.sample(&ask, &version, failures))))
-        });
+        std::thread::spawn(move || drop(answers.send((s, server.sample(&ask, &version, failures)))));
     }
 
     /// Appends an answer up to where local decoding would have ended the turn, and returns whether it has ended or paused. A server may stop
     /// earlier: at a stop string before `min_tokens`, or at an end token of its own.
-    fn receive(
-        &mut self,
-        sequence: &mut RemoteSequence,
-        answer: Option<SampledResponse>,
-    ) -> Result<bool> {
+    fn receive(&mut self, sequence: &mut RemoteSequence, answer: Option<SampledResponse>) -> Result<bool> {
         let server = &self.pool.servers()[sequence.server];
         let Some(answer) = answer else {
             sequence.restarts += 1;
             if sequence.restarts > RESTARTS {
                 return Err(server
-                    .fault(
-                        &format!(
-                            "lost its weights {} times during one request",
-                            sequence.restarts
-                        ),
-                        "check its log",
-                    )
+                    .fault(&format!("lost its weights {} times during one request", sequence.restarts), "check its log")
                     .into());
             }
             return self.pool.restore(sequence.server).map(|()| false);
@@ -288,24 +246,15 @@ impl External<'_> {
             if is_padding || token as usize >= self.model.config.vocab {
                 let help = "start it with the checkpoint that the program names";
                 return Err(server
-                    .fault(
-                        &format!("returned token {token}, which the tokenizer does not have"),
-                        help,
-                    )
+                    .fault(&format!("returned token {token}, which the tokenizer does not have"), help)
                     .into());
             }
             sequence.context.push(token);
             sequence.tokens.push(token);
             sequence.logp.push(logp);
-            sequence.finished = self.ending.ends_turn(
-                (self.request.sampling, &sequence.limits),
-                &sequence.tokens,
-                sequence.turn,
-            );
-            if sequence.finished
-                || self.left(sequence) == 0
-                || sequence.tokens.len() == sequence.end
-            {
+            sequence.finished =
+                self.ending.ends_turn((self.request.sampling, &sequence.limits), &sequence.tokens, sequence.turn);
+            if sequence.finished || self.left(sequence) == 0 || sequence.tokens.len() == sequence.end {
                 return Ok(true);
             }
         }

@@ -96,14 +96,8 @@ const MARGIN: usize = 8;
 
 impl TokenizerInfo<'_> {
     /// Whether the last of a response's tokens ends the turn that began at `turn`.
-    fn ends_turn(
-        &self,
-        (sampling, limits): (&Sampling, &TurnLimits),
-        tokens: &[u32],
-        turn: usize,
-    ) -> bool {
-        let is_end =
-            !sampling.ignore_eos && tokens.last().is_some_and(|last| self.eos.contains(last));
+    fn ends_turn(&self, (sampling, limits): (&Sampling, &TurnLimits), tokens: &[u32], turn: usize) -> bool {
+        let is_end = !sampling.ignore_eos && tokens.last().is_some_and(|last| self.eos.contains(last));
         is_end
             || self.stops(&limits.stop, &tokens[turn..])
             || tokens.len() >= sampling.min_tokens && self.stops(&sampling.stop, &tokens[turn..])
@@ -175,10 +169,7 @@ impl GenerationRequest<'_> {
     /// The row and the sample number in the random key of a response.
     fn key_of(&self, response: usize) -> (u64, usize) {
         let (prompt, member) = (response / self.group, response % self.group);
-        (
-            self.rows[prompt],
-            self.first_samples.get(prompt).unwrap_or(&0) + member,
-        )
+        (self.rows[prompt], self.first_samples.get(prompt).unwrap_or(&0) + member)
     }
 
     fn slice(&self, response: usize) -> Slice<'_> {
@@ -191,9 +182,7 @@ impl GenerationRequest<'_> {
 
     /// The slices that have tokens to sample.
     pub fn active_slices(&self) -> impl Iterator<Item = Slice<'_>> {
-        (0..self.prompts.len() * self.group)
-            .map(|s| self.slice(s))
-            .filter(|slice| slice.budget() > 0)
+        (0..self.prompts.len() * self.group).map(|s| self.slice(s)).filter(|slice| slice.budget() > 0)
     }
 
     /// Maximum responses in a step.
@@ -203,29 +192,14 @@ impl GenerationRequest<'_> {
 
     /// The KV cache capacity in tokens, in pages of `page`, at which single-turn responses never wait for memory.
     fn wanted(&self, page: usize) -> usize {
-        let mut prompts: Vec<usize> = self
-            .prompts
-            .iter()
-            .map(|p| p.len().next_multiple_of(page))
-            .collect();
+        let mut prompts: Vec<usize> = self.prompts.iter().map(|p| p.len().next_multiple_of(page)).collect();
         prompts.sort_unstable();
-        let mut ends = Vec::from_iter(
-            self.active_slices()
-                .map(|slice| slice.end.next_multiple_of(page)),
-        );
+        let mut ends = Vec::from_iter(self.active_slices().map(|slice| slice.end.next_multiple_of(page)));
         ends.sort_unstable();
         // Skipped responses thin out their groups.
-        let group = if ends.len() < prompts.len() * self.group {
-            1
-        } else {
-            self.group
-        };
+        let group = if ends.len() < prompts.len() * self.group { 1 } else { self.group };
         let live = kv_cache::live_prompts(prompts.len(), group, self.max_running());
-        let responses = ends
-            .into_iter()
-            .rev()
-            .take(self.max_running())
-            .fold(0, usize::saturating_add);
+        let responses = ends.into_iter().rev().take(self.max_running()).fold(0, usize::saturating_add);
         responses.saturating_add(prompts.iter().rev().take(live).sum())
     }
 
@@ -343,9 +317,7 @@ pub fn slow_path(model: &Model) -> Option<&'static str> {
     if model.device() == Device::Cpu || model.dtype() == Dtype::F64 {
         None
     } else if !model.has_cuda_decoder() {
-        Some(
-            "decoding has no KV cache: on GPUs it needs a head dimension of at most 256 that is a multiple of 4",
-        )
+        Some("decoding has no KV cache: on GPUs it needs a head dimension of at most 256 that is a multiple of 4")
     } else {
         // A kernel that was switched off has had its own warning.
         (!model.has_cuda_graph() && rlhf_kernels::FastPath::GroupedGemm.is_enabled())
@@ -364,18 +336,10 @@ fn decode(
     check(model, request)?;
     // The cached decoders need all layers of the stage in memory, in f32 or bf16.
     let on_gpu = model.device() != Device::Cpu;
-    let has_decoder = if on_gpu {
-        model.has_cuda_decoder()
-    } else {
-        rlhf_kernels::FastPath::CpuDecode.is_enabled()
-    };
+    let has_decoder = if on_gpu { model.has_cuda_decoder() } else { rlhf_kernels::FastPath::CpuDecode.is_enabled() };
     let is_uncached = model.dtype() == Dtype::F64 || model.is_sharded() || !has_decoder;
     let limit = request.sampling.max_tokens;
-    let page = SIZES.page.unwrap_or(if on_gpu {
-        kv_cache::gpu_page(limit)
-    } else {
-        kv_cache::SMALLEST_PAGE
-    });
+    let page = SIZES.page.unwrap_or(if on_gpu { kv_cache::gpu_page(limit) } else { kv_cache::SMALLEST_PAGE });
     let turns = environment.as_ref().map_or(Turns::One, |_| Turns::Several);
     let most = (SIZES.cached_sequences * (request.longest_prompt() + limit + 1) as f64) as usize;
     let tokens = request.cache.tokens.min(most).min(match turns {
@@ -383,22 +347,9 @@ fn decode(
         // Replies have any length.
         Turns::Several => usize::MAX,
     });
-    let request = &GenerationRequest {
-        cache: CacheSize {
-            tokens,
-            ..request.cache
-        },
-        ..*request
-    };
+    let request = &GenerationRequest { cache: CacheSize { tokens, ..request.cache }, ..*request };
     let banned_early = &[ending.eos, ending.padding_ids].concat();
-    let call = GenerationContext {
-        model,
-        request,
-        page,
-        ending,
-        banned_early,
-        on_token,
-    };
+    let call = GenerationContext { model, request, page, ending, banned_early, on_token };
     if is_uncached {
         return Scheduler::new(call, &mut Uncached::new(model, request), environment).run(poll);
     }
@@ -415,18 +366,14 @@ fn check(model: &Model, request: &GenerationRequest) -> Result<()> {
     let (prompts, rows, sampling) = (request.prompts, request.rows, request.sampling);
     if prompts.len() != rows.len() {
         let (prompts, rows) = (prompts.len(), rows.len());
-        return Err(Fault::new(format!(
-            "{prompts} prompts with {rows} row numbers"
-        )));
+        return Err(Fault::new(format!("{prompts} prompts with {rows} row numbers")));
     }
     if request.group == 0 {
         return Err(Fault::new("a group of 0 responses").help("a group has at least 1"));
     }
     let (temperature, max_tokens) = (sampling.temperature, sampling.max_tokens);
     if !(temperature >= 0.0 && temperature.is_finite()) {
-        return Err(Fault::new(format!(
-            "temperature {temperature} is outside `0..`"
-        )));
+        return Err(Fault::new(format!("temperature {temperature} is outside `0..`")));
     }
     if let Some(p) = sampling.top_p.filter(|p| !(*p > 0.0 && *p <= 1.0)) {
         return Err(Fault::new(format!("top_p {p} is outside `0..1`")));
@@ -441,10 +388,9 @@ fn check(model: &Model, request: &GenerationRequest) -> Result<()> {
         }
         let vocab = model.config.vocab;
         if let Some(token) = prompt.iter().find(|t| **t as usize >= vocab) {
-            return Err(Fault::new(format!(
-                "the prompt of row {row} has token {token}; the model has {vocab}"
-            ))
-            .help(RESIZE));
+            return Err(
+                Fault::new(format!("the prompt of row {row} has token {token}; the model has {vocab}")).help(RESIZE)
+            );
         }
         let positions = model.config.positions;
         if prompt.len() + max_tokens > positions {

@@ -63,23 +63,13 @@ impl PagePool {
     /// Whether a response may start, if responses grow by about `expected` tokens. Counting their expected pages, and not their
     /// current ones, keeps preemption rare.
     pub(super) fn admits(&self, candidate: &Candidate, expected: usize) -> bool {
-        let running = self
-            .responses
-            .values()
-            .map(|running| (running.pages, running.prefix));
+        let running = self.responses.values().map(|running| (running.pages, running.prefix));
         let responses = running
             .chain([(candidate.tokens.div_ceil(self.page), candidate.prefix)])
             .map(|(pages, prefix)| pages.max((prefix + expected).div_ceil(self.page)));
-        let others = self
-            .prompts
-            .iter()
-            .filter(|(id, prompt)| prompt.users > 0 && **id != candidate.prompt);
-        let prompts = others
-            .map(|(_, prompt)| prompt.pages)
-            .chain([candidate.prompt_tokens.div_ceil(self.page)]);
-        let (count, pages) = responses
-            .chain(prompts)
-            .fold((0, 0), |(count, sum), pages| (count + 1, sum + pages));
+        let others = self.prompts.iter().filter(|(id, prompt)| prompt.users > 0 && **id != candidate.prompt);
+        let prompts = others.map(|(_, prompt)| prompt.pages).chain([candidate.prompt_tokens.div_ceil(self.page)]);
+        let (count, pages) = responses.chain(prompts).fold((0, 0), |(count, sum), pages| (count + 1, sum + pages));
         self.responses.is_empty() || pages <= self.pages && count <= self.sequences
     }
 
@@ -91,20 +81,14 @@ impl PagePool {
             CachedPrompt { pages, users: 0 }
         });
         prompt.users += 1;
-        let running = Running {
-            pages: 0,
-            prefix: candidate.prefix,
-            prompt: candidate.prompt,
-        };
+        let running = Running { pages: 0, prefix: candidate.prefix, prompt: candidate.prompt };
         self.responses.insert(candidate.response, running);
         self.grow(candidate.response, candidate.tokens);
     }
 
     /// Whether the free pages suffice for a running response to hold this many tokens.
     pub(super) fn has_space(&self, response: usize, tokens: usize) -> bool {
-        let more = tokens
-            .div_ceil(self.page)
-            .saturating_sub(self.responses[&response].pages);
+        let more = tokens.div_ceil(self.page).saturating_sub(self.responses[&response].pages);
         more == 0 || self.used + more <= self.pages
     }
 
@@ -126,18 +110,14 @@ impl PagePool {
     pub(super) fn release(&mut self, response: usize) {
         if let Some(running) = self.responses.remove(&response) {
             self.used -= running.pages;
-            self.prompts
-                .entry(running.prompt)
-                .and_modify(|prompt| prompt.users -= 1);
+            self.prompts.entry(running.prompt).and_modify(|prompt| prompt.users -= 1);
         }
     }
 
     /// Frees the pages of an idle prompt; false if it had none.
     pub(super) fn release_prompt(&mut self, prompt: usize) -> bool {
         let removed = self.prompts.remove(&prompt);
-        removed
-            .inspect(|prompt| self.used -= prompt.pages)
-            .is_some()
+        removed.inspect(|prompt| self.used -= prompt.pages).is_some()
     }
 
     /// The eviction candidate: the idle prompt that will be needed last.
@@ -161,9 +141,6 @@ impl PagePool {
 
     /// The running responses that are younger than `response`, youngest first: its preemption candidates.
     pub(super) fn younger_than(&self, response: usize) -> impl Iterator<Item = usize> {
-        self.responses
-            .range(response + 1..)
-            .rev()
-            .map(|(id, _)| *id)
+        self.responses.range(response + 1..).rev().map(|(id, _)| *id)
     }
 }

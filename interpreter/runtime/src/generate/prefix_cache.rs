@@ -37,15 +37,11 @@ impl PrefixCache {
 
     /// Adds prompts, and returns the two stages of their prefill: their common prefix unless it is cached, then the rest of each.
     /// A stage copies its chunks' sources before it advances them.
-    pub(super) fn insert<'p>(
-        &mut self,
-        prompts: SlotPrompts<'p>,
-    ) -> (Option<PrefillChunk<'p>>, Vec<PrefillChunk<'p>>) {
+    pub(super) fn insert<'p>(&mut self, prompts: SlotPrompts<'p>) -> (Option<PrefillChunk<'p>>, Vec<PrefillChunk<'p>>) {
         let [(slot, first), others @ ..] = prompts else {
             return (None, vec![]);
         };
-        let shared =
-            |(_, other): &(usize, Arc<[u32]>)| self.shared(&first[..first.len() - 1], other);
+        let shared = |(_, other): &(usize, Arc<[u32]>)| self.shared(&first[..first.len() - 1], other);
         let prefix = others.iter().map(shared).min().unwrap_or(0);
         let (mut common, mut rest) = (None, self.uncached(*slot, first));
         if prefix > rest.start {
@@ -53,9 +49,7 @@ impl PrefixCache {
             (common, rest) = (Some(before), after);
             self.by_slot.insert(*slot, first[..prefix].into());
         }
-        let others = others
-            .iter()
-            .map(|(slot, other)| self.uncached(*slot, other));
+        let others = others.iter().map(|(slot, other)| self.uncached(*slot, other));
         let rests = std::iter::once(rest).chain(others).collect();
         self.by_slot.extend(prompts.iter().cloned());
         (common, rests)
@@ -75,13 +69,7 @@ impl PrefixCache {
         });
         let (start, source) = sources.max().unzip();
         let start = start.unwrap_or(0);
-        PrefillChunk {
-            tokens: &prompt[start..],
-            context: None,
-            slot,
-            start,
-            source,
-        }
+        PrefillChunk { tokens: &prompt[start..], context: None, slot, start, source }
     }
 
     /// Tokens of the whole blocks with which both begin. A prompt's last token is never shared: its logits are needed.
@@ -96,18 +84,11 @@ mod tests {
     use super::*;
 
     fn cache(reuse: Reuse) -> PrefixCache {
-        PrefixCache {
-            block: 2,
-            reuse,
-            by_slot: BTreeMap::new(),
-        }
+        PrefixCache { block: 2, reuse, by_slot: BTreeMap::new() }
     }
 
     /// The slot, the computed tokens and the source of each chunk of the prompts' prefill.
-    fn insert(
-        cache: &mut PrefixCache,
-        prompts: &[(usize, &[u32])],
-    ) -> Vec<(usize, Vec<u32>, Option<usize>)> {
+    fn insert(cache: &mut PrefixCache, prompts: &[(usize, &[u32])]) -> Vec<(usize, Vec<u32>, Option<usize>)> {
         let owned = |(slot, tokens): &(usize, &[u32])| (*slot, Arc::from(*tokens));
         let prompts: Vec<_> = prompts.iter().map(owned).collect();
         let (common, rests) = cache.insert(&prompts);
@@ -120,11 +101,7 @@ mod tests {
         for reuse in [Reuse::AnyPrefix, Reuse::Whole] {
             assert_eq!(
                 insert(&mut cache(reuse), &[(0, &[1, 2, 3, 4]), (1, &[1, 2, 3, 5])]),
-                [
-                    (0, vec![1, 2], None),
-                    (0, vec![3, 4], None),
-                    (1, vec![3, 5], Some(0))
-                ]
+                [(0, vec![1, 2], None), (0, vec![3, 4], None), (1, vec![3, 5], Some(0))]
             );
         }
     }
@@ -134,29 +111,17 @@ mod tests {
         let mut cache = cache(Reuse::AnyPrefix);
         insert(&mut cache, &[(0, &[1, 2, 3, 4, 5, 6]), (1, &[1, 2, 7])]);
         let again: &[u32] = &[1, 2, 3, 4, 5, 6];
-        assert_eq!(
-            insert(&mut cache, &[(2, again)]),
-            [(2, vec![5, 6], Some(0))]
-        );
+        assert_eq!(insert(&mut cache, &[(2, again)]), [(2, vec![5, 6], Some(0))]);
         cache.release(0);
         cache.release(2);
-        assert_eq!(
-            insert(&mut cache, &[(3, again)]),
-            [(3, vec![3, 4, 5, 6], Some(1))]
-        );
+        assert_eq!(insert(&mut cache, &[(3, again)]), [(3, vec![3, 4, 5, 6], Some(1))]);
     }
 
     #[test]
     fn a_recurrent_state_is_copied_only_from_the_end_of_a_prompt() {
         let mut cache = cache(Reuse::Whole);
         insert(&mut cache, &[(0, &[1, 2, 3, 4])]);
-        assert_eq!(
-            insert(&mut cache, &[(1, &[1, 2, 5])]),
-            [(1, vec![1, 2, 5], None)]
-        );
-        assert_eq!(
-            insert(&mut cache, &[(2, &[1, 2, 3, 4, 5])]),
-            [(2, vec![5], Some(0))]
-        );
+        assert_eq!(insert(&mut cache, &[(1, &[1, 2, 5])]), [(1, vec![1, 2, 5], None)]);
+        assert_eq!(insert(&mut cache, &[(2, &[1, 2, 3, 4, 5])]), [(2, vec![5], Some(0))]);
     }
 }

@@ -33,12 +33,7 @@ impl VocabParallelLogits<'_> {
             let rows = floats(&rows)?;
             return Ok(sample::sample_rows(rows, self.vocabulary, rule, requests));
         }
-        let part = VocabShard {
-            logits: self.logits,
-            tokens: self.tokens.clone(),
-            rule,
-            requests,
-        };
+        let part = VocabShard { logits: self.logits, tokens: self.tokens.clone(), rule, requests };
         let tops = Tensor::from_slice(&part.tops());
         self.group.all_reduce(&tops, Combine::Max)?;
         let tops = Vec::<f32>::try_from(&tops)?;
@@ -49,9 +44,7 @@ impl VocabParallelLogits<'_> {
         let weights = Vec::<f64>::try_from(&all)?;
         // One rank has each draw, the others zeros.
         let draws = part.draws(self.group.place(), &tops, &weights);
-        let draws = draws
-            .iter()
-            .flat_map(|d| d.as_ref().map_or([0.0; 2], encode));
+        let draws = draws.iter().flat_map(|d| d.as_ref().map_or([0.0; 2], encode));
         let draws = Tensor::from_slice(&draws.collect::<Vec<_>>());
         self.group.all_reduce(&draws, Combine::Sum)?;
         decode(&draws)
@@ -121,10 +114,7 @@ fn decode(encoded: &Tensor) -> Result<Vec<DrawResult>> {
         match logp {
             _ if logp.is_nan() => Err(SampleError::NotFinite { token }),
             f64::INFINITY => Err(SampleError::NothingLeft),
-            _ => Ok(Draw {
-                token,
-                logp: logp as f32,
-            }),
+            _ => Ok(Draw { token, logp: logp as f32 }),
         }
     };
     Ok(encoded.chunks_exact(2).map(draw).collect())

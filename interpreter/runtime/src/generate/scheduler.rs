@@ -21,9 +21,7 @@ use super::backend::{Backend, BatchLimits, DecodeStep, DrawRequest};
 use super::environment::{EngineLoad, Environment, Observation, Turn, TurnLimits};
 use super::pool::{Candidate, PagePool};
 use super::sampling::{DrawResult, receive_draws, send_draws};
-use super::{
-    CacheUsage, Generated, GenerationProgress, GenerationRequest, NewToken, TokenizerInfo, data_row,
-};
+use super::{CacheUsage, Generated, GenerationProgress, GenerationRequest, NewToken, TokenizerInfo, data_row};
 use crate::fault::{Fault, Result};
 use crate::model::Model;
 use crate::model::executors::PrefillChunk;
@@ -147,24 +145,14 @@ impl<'a, 'p> Scheduler<'a, 'p> {
             is_step_due: false,
             in_flight: VecDeque::new(),
             replied: 0,
-            budget: request
-                .active_slices()
-                .map(|slice| slice.budget())
-                .max()
-                .unwrap_or(0),
+            budget: request.active_slices().map(|slice| slice.budget()).max().unwrap_or(0),
             skipped: 0,
-            progress: GenerationProgress {
-                rows,
-                ..GenerationProgress::default()
-            },
+            progress: GenerationProgress { rows, ..GenerationProgress::default() },
         }
     }
 
     /// Runs the scheduling loop until every response has ended or `poll` returns false.
-    pub(super) fn run(
-        mut self,
-        poll: &mut dyn FnMut(GenerationProgress) -> bool,
-    ) -> Result<Generated> {
+    pub(super) fn run(mut self, poll: &mut dyn FnMut(GenerationProgress) -> bool) -> Result<Generated> {
         if self.budget == 0 {
             self.progress.done = self.progress.rows;
         }
@@ -188,14 +176,9 @@ impl<'a, 'p> Scheduler<'a, 'p> {
         while self.receive_batch()?.is_some() {}
         proceed?;
         crate::counts::add(|counts| counts.decode_steps += self.progress.steps as u64);
-        let mut generated = Generated {
-            complete: self.progress.done == self.progress.rows,
-            ..Generated::default()
-        };
+        let mut generated = Generated { complete: self.progress.done == self.progress.rows, ..Generated::default() };
         for mut sequence in self.sequences {
-            sequence
-                .tokens
-                .drain(..sequence.tokens.len() - sequence.logp.len());
+            sequence.tokens.drain(..sequence.tokens.len() - sequence.logp.len());
             generated.responses.push(sequence.tokens);
             generated.logp.extend(sequence.logp);
             generated.finished.push(sequence.finished);
@@ -210,10 +193,7 @@ impl<'a, 'p> Scheduler<'a, 'p> {
     /// Starts responses up to the limit of concurrent ones.
     fn open_responses(&mut self) {
         let request = self.call.request;
-        let limit = self
-            .environment
-            .as_ref()
-            .and_then(|environment| environment.max_episodes());
+        let limit = self.environment.as_ref().and_then(|environment| environment.max_episodes());
         let limit = limit.unwrap_or(request.max_running());
         while self.entered < self.progress.rows && self.open() < limit {
             let s = self.entered;
@@ -225,11 +205,7 @@ impl<'a, 'p> Scheduler<'a, 'p> {
                     self.end(s);
                 }
                 Some(environment) => environment.reset(s),
-                None => self.enqueue(
-                    s,
-                    request.prompts[s / request.group].clone(),
-                    slice.prefix.to_vec(),
-                ),
+                None => self.enqueue(s, request.prompts[s / request.group].clone(), slice.prefix.to_vec()),
             }
             self.entered += 1;
         }
@@ -284,10 +260,7 @@ impl<'a, 'p> Scheduler<'a, 'p> {
             if self.evict_prompt() {
                 continue;
             }
-            let victim = self
-                .pool
-                .younger_than(s)
-                .find(|young| !self.sequences[*young].is_pinned);
+            let victim = self.pool.younger_than(s).find(|young| !self.sequences[*young].is_pinned);
             match victim {
                 Some(victim) => {
                     self.release(victim);
@@ -319,9 +292,7 @@ impl<'a, 'p> Scheduler<'a, 'p> {
     fn release(&mut self, s: usize) {
         self.pool.release(s);
         self.backend.release(s);
-        self.progress
-            .cached
-            .release(std::mem::take(&mut self.sequences[s].cached));
+        self.progress.cached.release(std::mem::take(&mut self.sequences[s].cached));
     }
 
     /// Queues a response to the prompt `tokens`, after which earlier calls have left `context`.
@@ -336,12 +307,7 @@ impl<'a, 'p> Scheduler<'a, 'p> {
         self.sequences[s].prompt = known.unwrap_or(self.prompts.len());
         if known.is_none() {
             self.groups[group].prompts.push(self.prompts.len());
-            self.prompts.push(PromptState {
-                group,
-                tokens,
-                firsts: vec![],
-                is_computed: false,
-            });
+            self.prompts.push(PromptState { group, tokens, firsts: vec![], is_computed: false });
         }
         self.waiting.insert(s);
     }
@@ -354,18 +320,10 @@ impl<'a, 'p> Scheduler<'a, 'p> {
             && self.entering.is_empty()
             && self.in_flight.is_empty()
             && self.progress.done < self.progress.rows;
-        for (s, observation) in environment.observations(if is_idle {
-            EngineLoad::Idle
-        } else {
-            EngineLoad::Busy
-        })? {
+        for (s, observation) in environment.observations(if is_idle { EngineLoad::Idle } else { EngineLoad::Busy })? {
             match observation {
                 Observation::Prompt(tokens) => self.enqueue(s, tokens.into(), vec![]),
-                Observation::Resumed {
-                    prompt,
-                    context,
-                    turn,
-                } => {
+                Observation::Resumed { prompt, context, turn } => {
                     self.release(s);
                     self.sequences[s].turn = turn;
                     self.enqueue(s, prompt.into(), context);
@@ -459,8 +417,7 @@ impl<'a, 'p> Scheduler<'a, 'p> {
             tokens += range.len();
             let prompt = self.prompt_of(s);
             let sequence = &mut self.sequences[s];
-            self.backend
-                .prefill_chunk(sequence.next_tokens(s, prompt, range.len()))?;
+            self.backend.prefill_chunk(sequence.next_tokens(s, prompt, range.len()))?;
             sequence.mark_cached(range.len(), &mut self.progress);
             self.progress.steps += 1;
         }
@@ -471,15 +428,8 @@ impl<'a, 'p> Scheduler<'a, 'p> {
     /// token budget. None if no response can run.
     fn step(&mut self) -> Result<Option<(Batch, Vec<DrawResult>)>> {
         let (request, limits) = (self.call.request, self.backend.limits());
-        let share = self
-            .pool
-            .running()
-            .min(request.max_running())
-            .div_ceil(limits.in_flight);
-        let mut step = DecodeStep {
-            repeats: limits.repeats,
-            ..DecodeStep::default()
-        };
+        let share = self.pool.running().min(request.max_running()).div_ceil(limits.in_flight);
+        let mut step = DecodeStep { repeats: limits.repeats, ..DecodeStep::default() };
         let (mut drawing, mut next) = (vec![], 0);
         while drawing.len() < share
             && step.tokens.len() < limits.tokens
@@ -487,9 +437,7 @@ impl<'a, 'p> Scheduler<'a, 'p> {
         {
             next = s + 1;
             let (left, cached) = (self.left_in_slice(s), self.sequences[s].cached);
-            let count = self.sequences[s]
-                .due_rows()
-                .min(limits.tokens - step.tokens.len());
+            let count = self.sequences[s].due_rows().min(limits.tokens - step.tokens.len());
             if count == 0 {
                 continue;
             }
@@ -506,14 +454,9 @@ impl<'a, 'p> Scheduler<'a, 'p> {
             if sequence.cached == sequence.context.len() {
                 sequence.is_pinned = true;
                 let drawn = sequence.tokens.len();
-                step.draws
-                    .push(self.call.draw_request(step.tokens.len() - 1, s, drawn));
+                step.draws.push(self.call.draw_request(step.tokens.len() - 1, s, drawn));
                 // All repetitions ban the same tokens.
-                let banning = request
-                    .sampling
-                    .min_tokens
-                    .checked_sub(drawn)
-                    .filter(|n| *n > 0);
+                let banning = request.sampling.min_tokens.checked_sub(drawn).filter(|n| *n > 0);
                 step.repeats = step.repeats.min(left).min(banning.unwrap_or(left));
                 drawing.extend(self.ready.take(&s));
             }
@@ -532,10 +475,7 @@ impl<'a, 'p> Scheduler<'a, 'p> {
     /// The prompt of a response in the KV cache.
     fn prompt_of(&self, s: usize) -> Prefix {
         let prompt = self.sequences[s].prompt;
-        Prefix {
-            slot: self.progress.rows + prompt,
-            len: self.prompts[prompt].tokens.len(),
-        }
+        Prefix { slot: self.progress.rows + prompt, len: self.prompts[prompt].tokens.len() }
     }
 
     /// Waits for the oldest batch in flight; returns it with its draws on every stage.
@@ -566,18 +506,10 @@ impl<'a, 'p> Scheduler<'a, 'p> {
         let spread = most.saturating_sub(least) as f64 * request.stream(s).uniform(s as u64, 0, 0);
         let ends = response.tokens.len() - response.turn >= least + spread as usize;
         let (eos, prompt) = (self.call.ending.eos, &self.prompts[response.prompt].tokens);
-        let u = request
-            .stream(s)
-            .uniform(s as u64, 1, response.tokens.len() as u32);
+        let u = request.stream(s).uniform(s as u64, 1, response.tokens.len() as u32);
         let mut picks = prompt.iter().skip((u * prompt.len() as f64) as usize);
-        let token = eos
-            .first()
-            .filter(|_| ends)
-            .or(picks.find(|token| !eos.contains(token)));
-        Draw {
-            token: token.copied().unwrap_or(0),
-            logp: 0.0,
-        }
+        let token = eos.first().filter(|_| ends).or(picks.find(|token| !eos.contains(token)));
+        Draw { token: token.copied().unwrap_or(0), logp: 0.0 }
     }
 
     fn process_outputs(&mut self, work: Batch, draws: &[DrawResult]) -> Result<()> {
@@ -592,9 +524,10 @@ impl<'a, 'p> Scheduler<'a, 'p> {
                 self.start_entering()
             }
             Batch::Chunks => Ok(()),
-            Batch::Step { drawing, .. } => drawing.iter().enumerate().try_for_each(|(i, s)| {
-                self.extend(*s, draws[i..].iter().step_by(drawing.len()).copied())
-            }),
+            Batch::Step { drawing, .. } => drawing
+                .iter()
+                .enumerate()
+                .try_for_each(|(i, s)| self.extend(*s, draws[i..].iter().step_by(drawing.len()).copied())),
         }
     }
 
@@ -613,17 +546,9 @@ impl<'a, 'p> Scheduler<'a, 'p> {
             sequence.logp.push(draw.logp);
             self.progress.tokens += 1;
             let (ending, sampling) = (self.call.ending, self.call.request.sampling);
-            sequence.finished = ending.ends_turn(
-                (sampling, &sequence.limits),
-                &sequence.tokens,
-                sequence.turn,
-            );
+            sequence.finished = ending.ends_turn((sampling, &sequence.limits), &sequence.tokens, sequence.turn);
             let is_last = sequence.finished || self.left(s) == 0;
-            (self.call.on_token)(NewToken {
-                response: s,
-                tokens: &self.sequences[s].tokens,
-                is_last,
-            });
+            (self.call.on_token)(NewToken { response: s, tokens: &self.sequences[s].tokens, is_last });
             if is_last {
                 self.end_turn(s);
                 return Ok(());
@@ -649,21 +574,13 @@ impl<'a, 'p> Scheduler<'a, 'p> {
 
     /// Tokens that a response may still sample in this turn.
     fn left(&self, s: usize) -> usize {
-        let ResponseState {
-            tokens,
-            turn,
-            limits,
-            ..
-        } = &self.sequences[s];
+        let ResponseState { tokens, turn, limits, .. } = &self.sequences[s];
         let allowed = self.call.request.sampling.max_tokens - tokens.len();
-        allowed
-            .min(self.free_positions(s))
-            .min(limits.left(tokens.len() - turn))
+        allowed.min(self.free_positions(s)).min(limits.left(tokens.len() - turn))
     }
 
     fn left_in_slice(&self, s: usize) -> usize {
-        self.left(s)
-            .min(self.call.request.slice(s).end - self.sequences[s].tokens.len())
+        self.left(s).min(self.call.request.slice(s).end - self.sequences[s].tokens.len())
     }
 
     fn end_turn(&mut self, s: usize) {
@@ -672,11 +589,7 @@ impl<'a, 'p> Scheduler<'a, 'p> {
             return self.end(s);
         };
         let sequence = &self.sequences[s];
-        let turn = Turn {
-            tokens: &sequence.tokens[sequence.turn..],
-            finished: sequence.finished,
-            room,
-        };
+        let turn = Turn { tokens: &sequence.tokens[sequence.turn..], finished: sequence.finished, room };
         environment.step(s, turn);
     }
 
@@ -703,8 +616,7 @@ impl ResponseState {
         if len > limits.tokens {
             let count = len.div_ceil(limits.chunk_tokens);
             let boundary = |i: usize| start + i * len / count;
-            self.chunks
-                .extend((0..count).map(|i| boundary(i)..boundary(i + 1)));
+            self.chunks.extend((0..count).map(|i| boundary(i)..boundary(i + 1)));
         }
     }
 
@@ -715,9 +627,7 @@ impl ResponseState {
 
     /// The prefill chunk that begins at the first uncached token.
     fn due_chunk(&self) -> Option<Range<usize>> {
-        self.next_chunk()
-            .filter(|chunk| chunk.start == self.cached)
-            .cloned()
+        self.next_chunk().filter(|chunk| chunk.start == self.cached).cloned()
     }
 
     /// The number of uncached tokens before the next prefill chunk.
@@ -770,11 +680,7 @@ impl<'a> GenerationContext<'a> {
             row,
             sample: sample as u32,
             position: position as u32,
-            banned: if is_early {
-                self.banned_early
-            } else {
-                self.ending.padding_ids
-            },
+            banned: if is_early { self.banned_early } else { self.ending.padding_ids },
             until: u32::MAX,
         }
     }
@@ -786,9 +692,6 @@ impl<'a> GenerationContext<'a> {
             SampleError::NothingLeft => "no token has a probability above 0".into(),
         };
         let (token, response, row) = (sequence.tokens.len(), sample, data_row(row));
-        Fault::code(
-            "R401",
-            format!("{what} at token {token} of response {response} to row {row}"),
-        )
+        Fault::code("R401", format!("{what} at token {token} of response {response} to row {row}"))
     }
 }

@@ -27,11 +27,7 @@ pub(super) struct Uncached<'a> {
 
 impl<'a> Uncached<'a> {
     pub(super) fn new(model: &'a Model, request: &'a GenerationRequest<'a>) -> Self {
-        Uncached {
-            model,
-            request,
-            slots: HashMap::new(),
-        }
+        Uncached { model, request, slots: HashMap::new() }
     }
 
     /// Samples next tokens. The `logits_row` of a draw is the index of the sequence that it continues.
@@ -69,10 +65,7 @@ impl Backend for Uncached<'_> {
     }
 
     fn prefill_chunk(&mut self, chunk: PrefillChunk) -> Result<()> {
-        self.slots
-            .entry(chunk.slot)
-            .or_default()
-            .extend(chunk.tokens);
+        self.slots.entry(chunk.slot).or_default().extend(chunk.tokens);
         Ok(())
     }
 
@@ -108,8 +101,7 @@ impl Model {
         let tokens = self.shard.vocabulary(&self.config);
         let shape = [own.size()[0], self.config.vocab as i64];
         let all = Tensor::zeros(shape, (own.kind(), own.device()));
-        all.narrow(1, tokens.start as i64, tokens.len() as i64)
-            .copy_(&own);
+        all.narrow(1, tokens.start as i64, tokens.len() as i64).copy_(&own);
         unwind_if_lost(tensor.all_reduce(&all, Combine::Sum));
         all
     }

@@ -43,27 +43,18 @@ impl Rank<'_> {
         .map_err(|f| self.with_memory_forecast(id, f).at(node.span))?;
         if !is_local {
             let syncing = frame.weight_sync(&node.name).unwrap_or_default().seconds();
-            frame.seconds.insert(
-                node.name.clone(),
-                (start.elapsed().as_secs_f64() - syncing).max(0.0),
-            );
+            frame.seconds.insert(node.name.clone(), (start.elapsed().as_secs_f64() - syncing).max(0.0));
         }
         Ok(())
     }
 
     /// Fails unless the ranks that ran a model's call together have issued the same collectives.
     fn compare_collectives(&self, id: NodeId, node: &Node) -> Result<()> {
-        if !matches!(
-            node.kind,
-            NodeKind::Generate { .. } | NodeKind::Forward(_) | NodeKind::Train(_)
-        ) {
+        if !matches!(node.kind, NodeKind::Generate { .. } | NodeKind::Forward(_) | NodeKind::Train(_)) {
             return Ok(());
         }
         match self.copies.groups(id)?.mismatched_group()? {
-            Some(ranks) => Err(Fault::mismatch(&format!(
-                "in `{}`, among ranks {ranks:?}",
-                node.name
-            ))),
+            Some(ranks) => Err(Fault::mismatch(&format!("in `{}`, among ranks {ranks:?}", node.name))),
             None => Ok(()),
         }
     }
@@ -71,48 +62,28 @@ impl Rank<'_> {
     fn dispatch(&mut self, id: NodeId, node: &Node, frame: &mut Frame) -> Result<()> {
         let (setup, copies) = (self.setup, &mut self.copies);
         match &node.kind {
-            NodeKind::Load {
-                data,
-                axis,
-                columns,
-                ..
-            } => frame.load(
-                (setup.graph, &setup.tables[data.0 as usize]),
-                *axis,
-                columns,
-            ),
+            NodeKind::Load { data, axis, columns, .. } => {
+                frame.load((setup.graph, &setup.tables[data.0 as usize]), *axis, columns)
+            }
             NodeKind::Map { expr, value } => {
-                let computed =
-                    tch::no_grad(|| expr::eval_kept(setup.graph, *expr, &mut frame.env))?;
+                let computed = tch::no_grad(|| expr::eval_kept(setup.graph, *expr, &mut frame.env))?;
                 frame.env.values.insert(*value, computed);
                 Ok(())
             }
             NodeKind::Generate { .. } => {
-                self.generator
-                    .generate(id, (copies, self.comm.messages()), &self.rewards, frame)
+                self.generator.generate(id, (copies, self.comm.messages()), &self.rewards, frame)
             }
             NodeKind::Answer { .. } => rollout::answer(setup, node, frame),
             NodeKind::Select { .. } => rollout::select(setup, node, frame),
-            NodeKind::Reward { .. } => {
-                self.rewards
-                    .score(id, &**self.comm.group(&setup.program.callers[&id.0]), frame)
-            }
+            NodeKind::Reward { .. } => self.rewards.score(id, &**self.comm.group(&setup.program.callers[&id.0]), frame),
             NodeKind::Forward(forward) => {
                 let model = copies.model(id)?.view_in(copies.groups(id)?);
                 train::forward(setup, id, forward, &model, frame)
             }
-            NodeKind::Train(train) => {
-                self.trainer
-                    .train(node, train, copies.get_mut(copies.id(id)?)?, frame)
+            NodeKind::Train(train) => self.trainer.train(node, train, copies.get_mut(copies.id(id)?)?, frame),
+            NodeKind::Blend { model, toward, rate, .. } => {
+                self.trainer.update_ema((id, *model), *toward, *rate, copies, frame)
             }
-            NodeKind::Blend {
-                model,
-                toward,
-                rate,
-                ..
-            } => self
-                .trainer
-                .update_ema((id, *model), *toward, *rate, copies, frame),
             NodeKind::Append(append) => frame.append(setup.graph, append),
             NodeKind::Next { state, expr } => self.schedule.next_state(node, *state, *expr, frame),
         }
@@ -143,22 +114,14 @@ impl Rank<'_> {
 
     /// The changes that would lower a call's memory, without the settings that its plan already has.
     fn memory_remedies(&self, id: NodeId) -> Vec<&'static str> {
-        let Job {
-            graph, placement, ..
-        } = self.setup.job;
+        let Job { graph, placement, .. } = self.setup.job;
         let layout = |id| placement.mesh(id).map(|m| m.layout).unwrap_or_default();
         let trains = |id| matches!(graph.dag.node(id).kind, NodeKind::Train(_));
         let samples = matches!(graph.dag.node(id).kind, NodeKind::Generate { .. });
         let keeps_optimizer = |id| trains(id) && layout(id).offload.is_none();
         [
-            (
-                trains(id) && !layout(id).recompute,
-                "`recompute: true` in `place`",
-            ),
-            (
-                graph.dag.order().any(keeps_optimizer),
-                "`offload: optimizer` on `train` in `place`",
-            ),
+            (trains(id) && !layout(id).recompute, "`recompute: true` in `place`"),
+            (graph.dag.order().any(keeps_optimizer), "`offload: optimizer` on `train` in `place`"),
             (samples, "a smaller `decode` in `place`"),
             (true, "shorter prompts or responses"),
             (true, "or more ranks"),
@@ -170,13 +133,7 @@ impl Rank<'_> {
 
     /// Announces this rank's next instruction, so that it can be named if the rank stalls or dies.
     pub fn begin_instruction(&self, call: &str, iteration: usize) {
-        self.watchdog
-            .note(format!("`{call}` of iteration {iteration}"));
-        events::emit(Event::Progress {
-            iteration,
-            call: call.to_string(),
-            done: 0,
-            total: 1,
-        });
+        self.watchdog.note(format!("`{call}` of iteration {iteration}"));
+        events::emit(Event::Progress { iteration, call: call.to_string(), done: 0, total: 1 });
     }
 }

@@ -20,25 +20,11 @@ impl Schedule<'_> {
         earlier: &BatchRows,
     ) -> Result<Vec<usize>> {
         let graph = self.setup.graph;
-        let per = graph
-            .loads(Scope::Step)
-            .find(|(own, ..)| Some(*own) == graph.pool(data).and_then(|pool| pool.per));
-        let rows = self
-            .position()
-            .pools
-            .get(&data)
-            .into_iter()
-            .flat_map(|pool| &pool.0);
+        let per = graph.loads(Scope::Step).find(|(own, ..)| Some(*own) == graph.pool(data).and_then(|pool| pool.per));
+        let rows = self.position().pools.get(&data).into_iter().flat_map(|pool| &pool.0);
         let sources = per.map(|(_, axis, _)| BTreeSet::from_iter(&earlier[&axis]));
-        let candidates =
-            rows.filter(|(_, row)| sources.as_ref().is_none_or(|own| own.contains(&row.source)));
-        self.draw(
-            load,
-            candidates.map(|(number, _)| *number).collect(),
-            &BTreeSet::new(),
-            iteration,
-            iteration,
-        )
+        let candidates = rows.filter(|(_, row)| sources.as_ref().is_none_or(|own| own.contains(&row.source)));
+        self.draw(load, candidates.map(|(number, _)| *number).collect(), &BTreeSet::new(), iteration, iteration)
     }
 
     /// Up to a batch of distinct `candidates`. `by` takes the `pending` ones last. `key` differs between the draws from one data set.
@@ -54,12 +40,7 @@ impl Schedule<'_> {
         let frame = self.candidate_frame(data, axis, iteration, candidates)?;
         let candidates = &frame.rows[&axis];
         let numbers = |e: Option<_>| match e {
-            Some(e) => align(
-                &expr::eval(graph, e, &frame.env)?,
-                &[axis],
-                &frame.env.shapes,
-            )?
-            .numbers(),
+            Some(e) => align(&expr::eval(graph, e, &frame.env)?, &[axis], &frame.env.shapes)?.numbers(),
             None => Ok(vec![1.0; candidates.len()]),
         };
         let stream = Stream::new(
@@ -68,19 +49,12 @@ impl Schedule<'_> {
             key as u64,
         );
         let mut ranked = vec![];
-        for ((row, holds), x) in candidates
-            .iter()
-            .zip(numbers(filter)?)
-            .zip(numbers(priority.map(Priority::expr))?)
-        {
+        for ((row, holds), x) in candidates.iter().zip(numbers(filter)?).zip(numbers(priority.map(Priority::expr))?) {
             let u = stream.uniform(*row as u64, 0, 0);
             let invalid = |e, help| {
-                Err(Fault::code(
-                    "R401",
-                    format!("this is {x} for row {} in iteration {iteration}", row + 1),
-                )
-                .at(graph.expr(e).span)
-                .help(help))
+                Err(Fault::code("R401", format!("this is {x} for row {} in iteration {iteration}", row + 1))
+                    .at(graph.expr(e).span)
+                    .help(help))
             };
             match priority {
                 _ if holds == 0.0 => {}
@@ -99,11 +73,7 @@ impl Schedule<'_> {
         if let Some(Priority::Score(_)) = priority {
             ranked.sort_by_key(|(.., row)| pending.contains(row));
         }
-        Ok(ranked
-            .into_iter()
-            .take(graph.most(axis).unwrap_or(1))
-            .map(|(.., row)| row)
-            .collect())
+        Ok(ranked.into_iter().take(graph.most(axis).unwrap_or(1)).map(|(.., row)| row).collect())
     }
 
     /// A key per row; rows with equal values in `column` have equal keys.
@@ -115,35 +85,21 @@ impl Schedule<'_> {
     }
 
     /// A frame over rows of a pool, or all rows of another data set, with the columns that the `step` line reads.
-    fn candidate_frame(
-        &self,
-        data: DataId,
-        rows: AxisId,
-        iteration: usize,
-        candidates: Vec<usize>,
-    ) -> Result<Frame> {
+    fn candidate_frame(&self, data: DataId, rows: AxisId, iteration: usize, candidates: Vec<usize>) -> Result<Frame> {
         let graph = self.setup.graph;
         let mut frame = self.frame(iteration, [(rows, candidates)].into())?;
         for kind in graph.kinds() {
             if let NodeKind::Load { axis, columns, .. } = kind
                 && *axis == rows
             {
-                let read = Vec::from_iter(
-                    kind.exprs()
-                        .into_iter()
-                        .flat_map(|e| expr::values_read(graph, e)),
-                );
-                let columns =
-                    Vec::from_iter(columns.iter().copied().filter(|(_, id)| read.contains(id)));
+                let read = Vec::from_iter(kind.exprs().into_iter().flat_map(|e| expr::values_read(graph, e)));
+                let columns = Vec::from_iter(columns.iter().copied().filter(|(_, id)| read.contains(id)));
                 if graph.pool(data).is_some() {
                     frame.load((graph, &self.setup.tables[data.0 as usize]), rows, &columns)?;
                     continue;
                 }
                 for (column, id) in &columns {
-                    frame
-                        .env
-                        .values
-                        .insert(*id, self.whole_column(data, rows, *column)?);
+                    frame.env.values.insert(*id, self.whole_column(data, rows, *column)?);
                 }
             }
         }
@@ -151,15 +107,11 @@ impl Schedule<'_> {
     }
 
     fn whole_column(&self, data: DataId, axis: AxisId, column: usize) -> Result<Value> {
-        let (table, mut known) = (
-            &self.setup.tables[data.0 as usize],
-            self.whole_columns.borrow_mut(),
-        );
+        let (table, mut known) = (&self.setup.tables[data.0 as usize], self.whole_columns.borrow_mut());
         if let Some(value) = known.get(&(data, column)) {
             return Ok(value.clone());
         }
-        let value =
-            data::values(table, &[column], axis, &Vec::from_iter(0..table.rows()))?.remove(0);
+        let value = data::values(table, &[column], axis, &Vec::from_iter(0..table.rows()))?.remove(0);
         Ok(known.entry((data, column)).or_insert(value).clone())
     }
 }

@@ -38,9 +38,7 @@ impl GpuUsage {
         let readings = Arc::default();
         let watched = Arc::downgrade(&readings);
         // Without the thread there are no readings, as without the library.
-        let _ = thread::Builder::new()
-            .name("gpu_usage".into())
-            .spawn(move || watch(ordinal, &watched));
+        let _ = thread::Builder::new().name("gpu_usage".into()).spawn(move || watch(ordinal, &watched));
         GpuUsage { ordinal, readings }
     }
 

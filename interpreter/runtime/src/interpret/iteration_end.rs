@@ -84,9 +84,7 @@ impl Rank<'_> {
 
     fn others(&self) -> Vec<usize> {
         let own = self.setup.rank;
-        (0..self.setup.world_size)
-            .filter(|rank| *rank != own)
-            .collect()
+        (0..self.setup.world_size).filter(|rank| *rank != own).collect()
     }
 
     /// Waits until all ranks have finished the oldest open iteration, and reports it.
@@ -101,29 +99,19 @@ impl Rank<'_> {
         // An iteration without an update is not committed yet, and a reported one is never taken back.
         self.watchdog.stop().commit(oldest.frame.iteration)?;
         self.watchdog.stop().finished(oldest.frame.iteration);
-        open.pop_front()
-            .map_or(Ok(()), |oldest| self.report(oldest))
+        open.pop_front().map_or(Ok(()), |oldest| self.report(oldest))
     }
 
     /// Reports an iteration that all ranks have finished. Only rank 0 has the program's metrics.
     pub fn report(&mut self, mut ended: OpenIteration) -> Result<()> {
-        let moved_bytes = ended
-            .announced
-            .take()
-            .map_or(Ok(ended.moved_bytes), |announced| self.collect(announced))?;
+        let moved_bytes = ended.announced.take().map_or(Ok(ended.moved_bytes), |announced| self.collect(announced))?;
         let (mut frame, is_alone) = (ended.frame, self.setup.job.only_rank.is_some());
-        let Summary {
-            mut report,
-            samples,
-            lengths,
-        } = match ended.summary {
+        let Summary { mut report, samples, lengths } = match ended.summary {
             Some(summary) => summary,
             // A rank with fake peers logs its own times.
-            None if is_alone => Summary {
-                report: frame.report(),
-                samples: vec![],
-                lengths: run_lengths(self.setup, &frame),
-            },
+            None if is_alone => {
+                Summary { report: frame.report(), samples: vec![], lengths: run_lengths(self.setup, &frame) }
+            }
             None if self.setup.rank == 0 => self.receive_summary()?,
             None => return Ok(()),
         };
@@ -131,8 +119,7 @@ impl Rank<'_> {
         self.trainer.warn_of_zero_gradients(&frame);
         self.saver.log_samples(&samples, &lengths);
         report.seconds.extend(frame.seconds);
-        (report.moved_bytes, report.total_seconds) =
-            (moved_bytes, ended.start.elapsed().as_secs_f64());
+        (report.moved_bytes, report.total_seconds) = (moved_bytes, ended.start.elapsed().as_secs_f64());
         if let Some(gpu_usage) = &self.gpu_usage {
             gpu_usage.read(&mut report);
         }

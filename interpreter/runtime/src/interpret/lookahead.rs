@@ -23,52 +23,28 @@ impl Schedule<'_> {
         position: &mut Position,
     ) -> Result<Option<Vec<(QueuedBatch, Frame)>>> {
         let graph = self.setup.graph;
-        let calls = || {
-            graph
-                .lookahead_calls()
-                .filter(|(_, rows)| *rows == axis)
-                .map(|(node, _)| node)
-        };
+        let calls = || graph.lookahead_calls().filter(|(_, rows)| *rows == axis).map(|(node, _)| node);
         let Some(depth) = calls().map(|node| graph.staleness(node).lookahead()).max() else {
             return Ok(None);
         };
-        let prompts = BTreeSet::from_iter(
-            calls()
-                .flat_map(|node| node.kind.exprs())
-                .flat_map(|e| graph.unfolded(e)),
-        );
-        let rounds = graph
-            .refill
-            .filter(|refill| refill.rows == axis)
-            .map_or(1, |refill| refill.rounds);
+        let prompts = BTreeSet::from_iter(calls().flat_map(|node| node.kind.exprs()).flat_map(|e| graph.unfolded(e)));
+        let rounds = graph.refill.filter(|refill| refill.rows == axis).map_or(1, |refill| refill.rounds);
         let is_adaptive = graph.priority(axis).is_some_and(|priority| {
-            graph
-                .unfolded(priority.expr())
-                .iter()
-                .any(|e| matches!(graph.expr(*e).op, Op::State(_)))
+            graph.unfolded(priority.expr()).iter().any(|e| matches!(graph.expr(*e).op, Op::State(_)))
         });
         let usable = (self.setup.scheduled + 1 - iteration).saturating_mul(rounds);
-        let queue = position
-            .queues
-            .entry(graph.data[data.0 as usize].name.clone())
-            .or_default();
+        let queue = position.queues.entry(graph.data[data.0 as usize].name.clone()).or_default();
         while queue.len() < usable.min(depth + 1) {
-            let number = queue
-                .back()
-                .map_or((iteration - 1) * rounds + round + 1, |last| last.number + 1);
+            let number = queue.back().map_or((iteration - 1) * rounds + round + 1, |last| last.number + 1);
             // With `rounds:` the iteration that will use a batch is not known.
             let prompt_iteration = if rounds == 1 { number } else { iteration };
-            let queued = queue
-                .iter()
-                .filter(|_| rounds > 1 || is_adaptive)
-                .flat_map(|batch| &batch.rows);
+            let queued = queue.iter().filter(|_| rounds > 1 || is_adaptive).flat_map(|batch| &batch.rows);
             let pending = queued.chain(earlier_rows).copied().collect();
-            let rows =
-                match self.next_batch(load, prompt_iteration, &pending, &mut position.cursors) {
-                    // `where` may have no rows yet. The open batches come first, and this one is read again later.
-                    Err(fault) if fault.diagnostic.code == "D314" && !queue.is_empty() => break,
-                    rows => rows?,
-                };
+            let rows = match self.next_batch(load, prompt_iteration, &pending, &mut position.cursors) {
+                // `where` may have no rows yet. The open batches come first, and this one is read again later.
+                Err(fault) if fault.diagnostic.code == "D314" && !queue.is_empty() => break,
+                rows => rows?,
+            };
             let mut batch = QueuedBatch {
                 number,
                 rows,
@@ -76,16 +52,9 @@ impl Schedule<'_> {
                 reached: vec![iteration; depth + 1],
                 ..QueuedBatch::default()
             };
-            for (id, value) in self
-                .frame(prompt_iteration, [(axis, batch.rows.clone())].into())?
-                .env
-                .states
-            {
+            for (id, value) in self.frame(prompt_iteration, [(axis, batch.rows.clone())].into())?.env.states {
                 if prompts.iter().any(|e| graph.expr(*e).op == Op::State(id)) {
-                    batch.states.insert(
-                        id.0,
-                        value.numbers()?.into_iter().map(f64::to_bits).collect(),
-                    );
+                    batch.states.insert(id.0, value.numbers()?.into_iter().map(f64::to_bits).collect());
                 }
             }
             queue.push_back(batch);
@@ -100,12 +69,7 @@ impl Schedule<'_> {
     }
 
     /// A frame over a queued batch, with the values that the expressions of its `prompts` read.
-    fn prompt_frame(
-        &self,
-        batch: &QueuedBatch,
-        axis: AxisId,
-        prompts: &BTreeSet<ExprRef>,
-    ) -> Result<Frame> {
+    fn prompt_frame(&self, batch: &QueuedBatch, axis: AxisId, prompts: &BTreeSet<ExprRef>) -> Result<Frame> {
         let graph = self.setup.graph;
         let mut frame = self.frame_over(batch.iteration, axis, batch.rows.clone())?;
         for (StateId(id), value) in &mut frame.env.states {
@@ -120,9 +84,7 @@ impl Schedule<'_> {
             };
         }
         for name in prompts {
-            if let (Op::Value(id), Some(definition)) =
-                (&graph.expr(*name).op, graph.definition(*name))
-            {
+            if let (Op::Value(id), Some(definition)) = (&graph.expr(*name).op, graph.definition(*name)) {
                 let value = expr::eval(graph, definition, &frame.env)?;
                 frame.env.values.insert(*id, value);
             }

@@ -69,10 +69,7 @@ pub fn run(job: &Job, rank_args: Option<&RankArgs>, stop: &Arc<AtomicBool>) -> R
     let setup = &mut None;
     let started = guarded(move || Rank::start(job, meeting, watchdog, setup));
     let mut rank = started.map_err(|fault| watchdog.failure().unwrap_or(fault))?;
-    events::emit(Event::Ready {
-        iterations: rank.setup.last,
-        done: rank.saver.resumed().iteration,
-    });
+    events::emit(Event::Ready { iterations: rank.setup.last, done: rank.saver.resumed().iteration });
     let mut open = VecDeque::new();
     let fault = guarded(|| rank.training_loop(&mut open)).err();
     let ended = guarded(|| rank.shut_down(fault, open));
@@ -82,9 +79,7 @@ pub fn run(job: &Job, rank_args: Option<&RankArgs>, stop: &Arc<AtomicBool>) -> R
     if rank.setup.world_size > 1 {
         rank.ledger.attribute(OTHER);
         // A failure to write the counts does not fail a run that has saved.
-        let _ = rank
-            .ledger
-            .write(job.out.as_ref(), rank.saver.saved_bytes());
+        let _ = rank.ledger.write(job.out.as_ref(), rank.saver.saved_bytes());
     }
     let verdict = ended?;
     events::emit(Event::Done {
@@ -136,8 +131,7 @@ impl Rank<'_> {
                 // A run that resumes here needs the metrics of all earlier iterations.
                 self.close(open)?;
                 self.watchdog.stop().reaches(iteration + 1)?;
-                self.watchdog
-                    .note(format!("the save after iteration {iteration}"));
+                self.watchdog.note(format!("the save after iteration {iteration}"));
                 let training = TrainingState {
                     copies: &self.copies,
                     position: self.schedule.position(),
@@ -161,14 +155,7 @@ impl Rank<'_> {
         let before = self.schedule.position().clone();
         let mut position = before.clone();
         let frame = self.schedule.step_frame(iteration, &mut position, None)?;
-        open.push_back(OpenIteration {
-            frame,
-            before,
-            start,
-            summary: None,
-            announced: None,
-            moved_bytes: 0,
-        });
+        open.push_back(OpenIteration { frame, before, start, summary: None, announced: None, moved_bytes: 0 });
         let newest = open.len() - 1;
         let own = &mut open[newest];
         let done = self.refill(&mut own.frame, &mut position)?;
@@ -185,8 +172,7 @@ impl Rank<'_> {
             self.ledger.attribute(OTHER);
             self.execute(instruction, scope, frame)?;
             let prefix = if scope == Scope::Step { "" } else { "eval " };
-            self.ledger
-                .attribute(&format!("{prefix}{}", self.name_of(instruction)));
+            self.ledger.attribute(&format!("{prefix}{}", self.name_of(instruction)));
         }
         Ok(())
     }
@@ -195,9 +181,9 @@ impl Rank<'_> {
     fn name_of(&self, instruction: Instruction) -> String {
         let Setup { graph, program, .. } = self.setup;
         match instruction {
-            Instruction::Call(node)
-            | Instruction::Send { node, .. }
-            | Instruction::Receive { node, .. } => graph.dag.node(node).name.clone(),
+            Instruction::Call(node) | Instruction::Send { node, .. } | Instruction::Receive { node, .. } => {
+                graph.dag.node(node).name.clone()
+            }
             Instruction::Reallocate { to, .. } => {
                 format!("move {}", graph.model(program.copy(to).model).name)
             }
@@ -219,10 +205,7 @@ impl Rank<'_> {
 
     /// Runs the evaluations that are due after an iteration.
     fn evaluations(&mut self, iteration: usize) -> Result<()> {
-        let mut report = Report {
-            iteration,
-            ..Report::default()
-        };
+        let mut report = Report { iteration, ..Report::default() };
         for (index, eval) in self.setup.graph.evals.iter().enumerate() {
             if !self.setup.is_due(index, iteration) {
                 continue;
@@ -247,8 +230,7 @@ impl Rank<'_> {
             report.engine_bytes += part.engine_bytes;
         }
         let is_reported = self.setup.evaluates_after(iteration) && self.setup.rank == 0;
-        self.saver
-            .evaluated(iteration, is_reported.then_some(&report));
+        self.saver.evaluated(iteration, is_reported.then_some(&report));
         if is_reported {
             events::emit(Event::Eval(report));
         }

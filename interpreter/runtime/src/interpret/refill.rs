@@ -27,24 +27,14 @@ impl Rank<'_> {
         let mut rows = frame.rows.clone();
         let all = rounds.iter().flat_map(|round| &round.rows[&refill.rows]);
         rows.insert(refill.rows, all.copied().collect());
-        *frame = Frame {
-            lookahead: frame.lookahead.clone(),
-            ..self.schedule.frame(frame.iteration, rows)?
-        };
+        *frame = Frame { lookahead: frame.lookahead.clone(), ..self.schedule.frame(frame.iteration, rows)? };
         for (id, rollout) in rounds.iter().flat_map(|round| &round.rollouts) {
-            frame
-                .joined_slots
-                .entry(*id)
-                .or_default()
-                .extend(rollout.infos.iter().map(|info| info.slot));
+            frame.joined_slots.entry(*id).or_default().extend(rollout.infos.iter().map(|info| info.slot));
         }
         for &instruction in list {
             match instruction {
-                Instruction::Call(id) if self.setup.job.placement.mesh(id).is_none() => {
-                    self.call(id, frame)?
-                }
-                Instruction::Receive { node, from }
-                    if self.setup.program.senders(node)[0] != from => {}
+                Instruction::Call(id) if self.setup.job.placement.mesh(id).is_none() => self.call(id, frame)?,
+                Instruction::Receive { node, from } if self.setup.program.senders(node)[0] != from => {}
                 Instruction::Call(id) | Instruction::Receive { node: id, .. } => {
                     let node = graph.dag.node(id);
                     join_rounds(self.setup, node, &rounds, frame).map_err(|f| f.at(node.span))?
@@ -55,9 +45,7 @@ impl Rank<'_> {
         for (name, seconds) in rounds.iter().flat_map(|round| &round.seconds) {
             *frame.seconds.entry(name.clone()).or_default() += seconds;
         }
-        frame
-            .weight_syncs
-            .extend(rounds.iter().flat_map(|round| round.weight_syncs.clone()));
+        frame.weight_syncs.extend(rounds.iter().flat_map(|round| round.weight_syncs.clone()));
         let count = Some(rounds.len() as f64);
         frame.merge_reward_info(rounds);
         let name = format!("{}.rounds", graph.dag.node(node).name);
@@ -80,9 +68,7 @@ impl Rank<'_> {
                     lookahead: first.lookahead.clone(),
                     ..self.schedule.frame(first.iteration, first.rows.clone())?
                 },
-                before => self
-                    .schedule
-                    .step_frame(first.iteration, position, before)?,
+                before => self.schedule.step_frame(first.iteration, position, before)?,
             };
             self.run_list(list, Scope::Step, &mut frame)?;
             let holds = frame.env.values[&refill.condition].numbers()?;

@@ -6,9 +6,7 @@ use std::sync::Arc;
 
 use rlhf_comm::Group;
 use rlhf_data::Table;
-use rlhf_lang::graph::{
-    AxisId, Const, DataId, ExprRef, Graph, Node, NodeKind, RowOrder, Scope, State, StateId,
-};
+use rlhf_lang::graph::{AxisId, Const, DataId, ExprRef, Graph, Node, NodeKind, RowOrder, Scope, State, StateId};
 use tch::Tensor;
 
 use crate::data::{self, Order};
@@ -45,17 +43,8 @@ impl<'a> Schedule<'a> {
             pools: Default::default(),
             states: first_states(setup.graph, &setup.tables),
         };
-        let schedule = Schedule {
-            setup,
-            position,
-            section,
-            whole_columns: RefCell::default(),
-        };
-        for (data, axis, _) in setup
-            .graph
-            .loads(Scope::Step)
-            .filter(|(data, ..)| setup.graph.pool(*data).is_none())
-        {
+        let schedule = Schedule { setup, position, section, whole_columns: RefCell::default() };
+        for (data, axis, _) in setup.graph.loads(Scope::Step).filter(|(data, ..)| setup.graph.pool(*data).is_none()) {
             schedule.batch_at(data, axis, 0)?;
         }
         Ok(schedule)
@@ -76,11 +65,7 @@ impl<'a> Schedule<'a> {
         self.position.states.extend(frame.next.drain());
         for (data, rows) in frame.appended.drain(..) {
             if let Some(pool) = self.setup.graph.pool(data) {
-                self.position
-                    .pools
-                    .entry(data)
-                    .or_default()
-                    .extend(rows, pool);
+                self.position.pools.entry(data).or_default().extend(rows, pool);
             }
         }
     }
@@ -92,35 +77,18 @@ impl<'a> Schedule<'a> {
             iteration: iteration.max(1) as f64,
             iterations: self.setup.scheduled as f64,
             states: self.states_at(&rows)?,
-            random: RandomKey {
-                seed: self.setup.job.seed,
-                round: 0,
-            },
+            random: RandomKey { seed: self.setup.job.seed, round: 0 },
             ..Env::default()
         };
         for (axis, rows) in &rows {
             env.shapes.set(*axis, rows.len());
         }
         let graph = self.setup.graph;
-        let pools = graph
-            .loads(Scope::Step)
-            .filter(|(data, ..)| graph.pool(*data).is_some());
+        let pools = graph.loads(Scope::Step).filter(|(data, ..)| graph.pool(*data).is_some());
         let pool_rows = pools.filter_map(|(data, axis, _)| {
-            Some((
-                axis,
-                rows.get(&axis)?
-                    .iter()
-                    .map(|row| self.position.pools[&data].0[row].clone())
-                    .collect(),
-            ))
+            Some((axis, rows.get(&axis)?.iter().map(|row| self.position.pools[&data].0[row].clone()).collect()))
         });
-        Ok(Frame {
-            pool_rows: pool_rows.collect(),
-            iteration,
-            rows,
-            env,
-            ..Frame::default()
-        })
+        Ok(Frame { pool_rows: pool_rows.collect(), iteration, rows, env, ..Frame::default() })
     }
 
     /// A frame over rows of one data set, its columns loaded.
@@ -128,12 +96,7 @@ impl<'a> Schedule<'a> {
         let graph = self.setup.graph;
         let mut frame = self.frame(iteration, [(of, rows)].into())?;
         for id in graph.dag.order() {
-            if let NodeKind::Load {
-                data,
-                axis,
-                columns,
-                ..
-            } = &graph.dag.node(id).kind
+            if let NodeKind::Load { data, axis, columns, .. } = &graph.dag.node(id).kind
                 && *axis == of
             {
                 frame.load((graph, &self.setup.tables[data.0 as usize]), of, columns)?;
@@ -149,8 +112,7 @@ impl<'a> Schedule<'a> {
             if let NodeKind::Load { data, axis, .. } = graph.dag.node(node).kind
                 && let Some(rows) = rows.get(&axis)
             {
-                let rows =
-                    Tensor::f_from_slice(&rows.iter().map(|row| *row as i64).collect::<Vec<_>>())?;
+                let rows = Tensor::f_from_slice(&rows.iter().map(|row| *row as i64).collect::<Vec<_>>())?;
                 let is_own = |id: &StateId| graph.states[id.0 as usize].per == Some(data);
                 for (id, all) in self.position.states.iter().filter(|(id, _)| is_own(id)) {
                     states.insert(*id, Value::new(vec![axis], all.data.take(&rows)?));
@@ -161,29 +123,17 @@ impl<'a> Schedule<'a> {
     }
 
     /// Computes the next value of a state. Until the iteration ends, everything reads the old one.
-    pub fn next_state(
-        &self,
-        node: &Node,
-        state: StateId,
-        value: ExprRef,
-        frame: &mut Frame,
-    ) -> Result<()> {
+    pub fn next_state(&self, node: &Node, state: StateId, value: ExprRef, frame: &mut Frame) -> Result<()> {
         let graph = self.setup.graph;
         let mut value = tch::no_grad(|| expr::eval(graph, value, &frame.env))?;
         let numbers = value.numbers()?;
         if let Some(number) = numbers.iter().find(|number| !number.is_finite()) {
-            let message = format!(
-                "`{}` became {number} at iteration {}",
-                node.name, frame.iteration
-            );
+            let message = format!("`{}` became {number} at iteration {}", node.name, frame.iteration);
             return Err(Fault::code("R401", message)
                 .help("every later iteration would read it; `if` or `clamp` keeps it finite"));
         }
         let State { per, key, .. } = graph.states[state.0 as usize];
-        if let Some((data, batch, _)) = graph
-            .loads(Scope::Step)
-            .find(|(data, ..)| Some(*data) == per)
-        {
+        if let Some((data, batch, _)) = graph.loads(Scope::Step).find(|(data, ..)| Some(*data) == per) {
             let mut all = self.position.states[&state].numbers()?;
             let rows = frame.data_rows(graph, *value.axes.first().unwrap_or(&batch))?;
             let written = rows.into_iter().zip(numbers.iter().copied().cycle());
@@ -203,24 +153,15 @@ impl<'a> Schedule<'a> {
 
     /// The frame of an iteration, with the next batch of each data set. The round after `before` has a new batch only of the rows
     /// that `rounds:` refills.
-    pub fn step_frame(
-        &self,
-        iteration: usize,
-        position: &mut Position,
-        before: Option<&Frame>,
-    ) -> Result<Frame> {
+    pub fn step_frame(&self, iteration: usize, position: &mut Position, before: Option<&Frame>) -> Result<Frame> {
         let graph = self.setup.graph;
-        let (mut rows, mut lookahead) = (
-            before.map_or(BatchRows::new(), |before| before.rows.clone()),
-            BTreeMap::new(),
-        );
+        let (mut rows, mut lookahead) =
+            (before.map_or(BatchRows::new(), |before| before.rows.clone()), BTreeMap::new());
         let round = before.map_or(0, |before| before.round + 1);
         let earlier = before
             .zip(graph.refill)
             .into_iter()
-            .flat_map(|(before, refill)| {
-                before.earlier_rows.iter().chain(&before.rows[&refill.rows])
-            });
+            .flat_map(|(before, refill)| before.earlier_rows.iter().chain(&before.rows[&refill.rows]));
         let earlier_rows = BTreeSet::from_iter(earlier.copied());
         for load @ (data, axis, _) in graph.loads(Scope::Step) {
             if before.is_some() && graph.refill.is_none_or(|refill| refill.rows != axis) {
@@ -228,24 +169,14 @@ impl<'a> Schedule<'a> {
             }
             if graph.pool(data).is_some() {
                 rows.insert(axis, self.pool_batch(load, iteration, &rows)?);
-            } else if let Some(queue) =
-                self.advance_queue(load, (iteration, round), &earlier_rows, position)?
-            {
+            } else if let Some(queue) = self.advance_queue(load, (iteration, round), &earlier_rows, position)? {
                 rows.insert(axis, queue[0].0.rows.clone());
                 lookahead.insert(axis, queue.into());
             } else {
-                rows.insert(
-                    axis,
-                    self.next_batch(load, iteration, &earlier_rows, &mut position.cursors)?,
-                );
+                rows.insert(axis, self.next_batch(load, iteration, &earlier_rows, &mut position.cursors)?);
             }
         }
-        let mut frame = Frame {
-            round,
-            earlier_rows,
-            lookahead,
-            ..self.frame(iteration, rows)?
-        };
+        let mut frame = Frame { round, earlier_rows, lookahead, ..self.frame(iteration, rows)? };
         frame.env.random.round = frame.round;
         Ok(frame)
     }
@@ -259,27 +190,18 @@ impl<'a> Schedule<'a> {
         cursors: &mut Cursors,
     ) -> Result<Vec<usize>> {
         let graph = self.setup.graph;
-        let cursor = cursors
-            .entry(graph.data[data.0 as usize].name.clone())
-            .or_default();
+        let cursor = cursors.entry(graph.data[data.0 as usize].name.clone()).or_default();
         let (rows, read) = match (filter, graph.priority(axis)) {
             (_, Some(priority)) => {
                 let all = (0..self.setup.tables[data.0 as usize].rows()).collect();
                 let drawn = self.draw((data, axis, filter), all, pending, iteration, *cursor)?;
                 (
-                    self.filled(
-                        (data, axis, filter.unwrap_or(priority.expr())),
-                        iteration,
-                        drawn,
-                    )?,
+                    self.filled((data, axis, filter.unwrap_or(priority.expr())), iteration, drawn)?,
                     graph.most(axis).unwrap_or(1),
                 )
             }
             (Some(filter), None) => self.filtered((data, axis, filter), iteration, *cursor)?,
-            (None, None) => (
-                self.batch_at(data, axis, *cursor)?,
-                graph.most(axis).unwrap_or(1),
-            ),
+            (None, None) => (self.batch_at(data, axis, *cursor)?, graph.most(axis).unwrap_or(1)),
         };
         *cursor += read;
         Ok(rows)
@@ -289,14 +211,9 @@ impl<'a> Schedule<'a> {
     pub fn eval_rows(&self, eval: usize) -> BatchRows {
         let graph = self.setup.graph;
         let rows = |data: DataId, axis| {
-            (0..self.setup.tables[data.0 as usize].rows())
-                .take(graph.most(axis).unwrap_or(usize::MAX))
-                .collect()
+            (0..self.setup.tables[data.0 as usize].rows()).take(graph.most(axis).unwrap_or(usize::MAX)).collect()
         };
-        graph
-            .loads(Scope::Eval(eval as u32))
-            .map(|(data, axis, _)| (axis, rows(data, axis)))
-            .collect()
+        graph.loads(Scope::Eval(eval as u32)).map(|(data, axis, _)| (axis, rows(data, axis))).collect()
     }
 
     fn batch_at(&self, data: DataId, axis: AxisId, cursor: usize) -> Result<Vec<usize>> {
@@ -322,15 +239,10 @@ impl<'a> Schedule<'a> {
         let (mut taken, mut read) = (vec![], 0);
         // The rest of this epoch and the next one show every row.
         for (epoch, first) in [(cursor / all, cursor % all), (cursor / all + 1, 0)] {
-            for block in data::batch_rows(self.order(data), epoch as u64, all, all, 0)?[first..]
-                .chunks(BLOCK)
-            {
+            for block in data::batch_rows(self.order(data), epoch as u64, all, all, 0)?[first..].chunks(BLOCK) {
                 let frame = self.frame_over(iteration, axis, block.to_vec())?;
                 let known: BTreeSet<usize> = taken.iter().copied().collect();
-                for (row, holds) in block
-                    .iter()
-                    .zip(expr::eval(graph, filter, &frame.env)?.numbers()?)
-                {
+                for (row, holds) in block.iter().zip(expr::eval(graph, filter, &frame.env)?.numbers()?) {
                     read += 1;
                     taken.extend((holds != 0.0 && !known.contains(row)).then_some(*row));
                     if taken.len() == batch {
@@ -354,17 +266,16 @@ impl<'a> Schedule<'a> {
         if taken.len() == batch {
             return Ok(taken);
         }
-        let message = format!(
-            "iteration {iteration}: {} of {all} rows meet this condition; a batch has {batch}",
-            taken.len()
-        );
+        let message =
+            format!("iteration {iteration}: {} of {all} rows meet this condition; a batch has {batch}", taken.len());
         let fault = Fault::code("D314", message).at(graph.expr(filter).span);
         if taken.is_empty() {
-            return Err(fault.help("resuming would stop here too; a new run with a looser condition can start from the \
-                saved model"));
+            return Err(fault.help(
+                "resuming would stop here too; a new run with a looser condition can start from the \
+                saved model",
+            ));
         }
-        self.setup
-            .warn_once(fault.help("they are repeated to fill it"));
+        self.setup.warn_once(fault.help("they are repeated to fill it"));
         Ok(taken.into_iter().cycle().take(batch).collect())
     }
 
@@ -385,16 +296,10 @@ fn first_states(graph: &Graph, tables: &[Table]) -> HashMap<StateId, Value> {
         let rows = Vec::from_iter(state.per.map(|data| tables[data.0 as usize].rows() as i64));
         match &state.init {
             Const::Bool(b) => Value::bool(vec![], &Tensor::from(*b).expand(rows, false)),
-            init => Value::num(
-                vec![],
-                &Tensor::from(init.number().unwrap_or(f64::NAN)).expand(rows, false),
-            ),
+            init => Value::num(vec![], &Tensor::from(init.number().unwrap_or(f64::NAN)).expand(rows, false)),
         }
     };
-    (0..)
-        .map(StateId)
-        .zip(graph.states.iter().map(first))
-        .collect()
+    (0..).map(StateId).zip(graph.states.iter().map(first)).collect()
 }
 
 /// Gives all rows of each written row's key the mean of the numbers that were written to that key.

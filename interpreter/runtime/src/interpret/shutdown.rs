@@ -16,44 +16,30 @@ use crate::stop::{IS_ORPHANED, StopTime};
 
 impl Rank<'_> {
     /// Ends the run with all other ranks, after this rank's loop has ended or has failed with `fault`.
-    pub fn shut_down(
-        &mut self,
-        fault: Option<Fault>,
-        mut open: VecDeque<OpenIteration>,
-    ) -> Result<Verdict> {
+    pub fn shut_down(&mut self, fault: Option<Fault>, mut open: VecDeque<OpenIteration>) -> Result<Verdict> {
         let stop = self.watchdog.stop();
         let is_consequence = |fault: &Fault| fault.lost.is_some() || progress::is_given_up();
         let stall = self.watchdog.failure().filter(|_| fault.is_some());
         let own = stall.or(fault.clone().filter(|fault| !is_consequence(fault)));
         if let Some(fault) = &fault {
-            let has_lost_a_rank =
-                fault.lost.is_some() && !fault.is_given_up && !progress::is_given_up();
-            stop.leave(if has_lost_a_rank {
-                StopTime::AtOnce
-            } else {
-                StopTime::AfterIteration
-            });
+            let has_lost_a_rank = fault.lost.is_some() && !fault.is_given_up && !progress::is_given_up();
+            stop.leave(if has_lost_a_rank { StopTime::AtOnce } else { StopTime::AfterIteration });
             self.comm.messages().leave();
             // On a GPU an update may have read a collective that failed.
             if self.setup.device != Device::Cpu && is_consequence(fault) {
                 self.trainer.changes.distrust_call();
             }
         }
-        let orphaned = fault
-            .as_ref()
-            .filter(|_| IS_ORPHANED.load(Ordering::SeqCst));
-        let orphaned =
-            orphaned.map(|_| Fault::code("R402", "the `rlhf` process that started it has exited"));
+        let orphaned = fault.as_ref().filter(|_| IS_ORPHANED.load(Ordering::SeqCst));
+        let orphaned = orphaned.map(|_| Fault::code("R402", "the `rlhf` process that started it has exited"));
         // The signal that stops a rank may have ended a program that its reward had started.
-        let failure = orphaned
-            .as_ref()
-            .or(own.as_ref().filter(|_| !stop.is_asked()));
+        let failure = orphaned.as_ref().or(own.as_ref().filter(|_| !stop.is_asked()));
         let status = self.status(&open, fault.is_some(), failure);
         self.saver.join();
-        let verdict = self.saver.verdict(&status).and_then(|verdict| {
-            self.save_last(&verdict, &mut open)
-                .map(|saved| (verdict, saved))
-        });
+        let verdict = self
+            .saver
+            .verdict(&status)
+            .and_then(|verdict| self.save_last(&verdict, &mut open).map(|saved| (verdict, saved)));
         let (verdict, saved) = match verdict {
             Ok(ended) => {
                 // Messages that nobody takes would hold up the exit.
@@ -69,17 +55,10 @@ impl Rank<'_> {
         let failure = match (&verdict.failure, own) {
             (Some(_), Some(own)) => Some(own),
             (Some((rank, failure)), None) => Some(Fault::of_other_rank(*rank, failure)),
-            (None, _)
-                if verdict.is_complete
-                    || !verdict.is_early
-                    || (verdict.is_stopped && verdict.is_resumable) =>
-            {
+            (None, _) if verdict.is_complete || !verdict.is_early || (verdict.is_stopped && verdict.is_resumable) => {
                 None
             }
-            (None, own) => Some(
-                own.or(fault.filter(|fault| fault.lost.is_some()))
-                    .unwrap_or_else(Fault::given_up),
-            ),
+            (None, own) => Some(own.or(fault.filter(|fault| fault.lost.is_some())).unwrap_or_else(Fault::given_up)),
         };
         let Some(failure) = failure else {
             return saved.map(|()| verdict);
@@ -90,27 +69,15 @@ impl Rank<'_> {
         Err(failure)
     }
 
-    fn status(
-        &self,
-        open: &VecDeque<OpenIteration>,
-        is_early: bool,
-        failure: Option<&Fault>,
-    ) -> RankStatus {
+    fn status(&self, open: &VecDeque<OpenIteration>, is_early: bool, failure: Option<&Fault>) -> RankStatus {
         let (stop, changes) = (self.watchdog.stop(), &self.trainer.changes);
         let changed = self.setup.changed_models().into_iter();
         let held = changed.filter(|(_, copy)| self.copies.get(*copy).is_ok());
         let next = self.saver.resumed().iteration + 1;
-        let mut rollouts = Vec::from_iter(
-            self.saver
-                .resumed_rollouts()
-                .into_iter()
-                .map(|node| (next, node)),
-        );
+        let mut rollouts = Vec::from_iter(self.saver.resumed_rollouts().into_iter().map(|node| (next, node)));
         for (node, _) in self.setup.stale_calls() {
             let id = self.setup.graph.dag.node(NodeId(node)).kind.rollout();
-            let bound = open
-                .iter()
-                .filter(|open| id.is_some_and(|id| open.frame.rollouts.contains_key(&id)));
+            let bound = open.iter().filter(|open| id.is_some_and(|id| open.frame.rollouts.contains_key(&id)));
             rollouts.extend(bound.map(|open| (open.frame.iteration, node)));
         }
         let known = open.front().map_or(stop.done(), |o| o.frame.iteration - 1);
@@ -126,11 +93,7 @@ impl Rank<'_> {
     }
 
     /// Writes the last save. The outer error is one of the connection, the inner one of the disk.
-    fn save_last(
-        &mut self,
-        verdict: &Verdict,
-        open: &mut VecDeque<OpenIteration>,
-    ) -> Result<Result<()>> {
+    fn save_last(&mut self, verdict: &Verdict, open: &mut VecDeque<OpenIteration>) -> Result<Result<()>> {
         self.watchdog.note_last_save();
         let iteration = verdict.iteration;
         // If iterations overlap, the last one that all have finished may not be reported yet.
@@ -143,9 +106,7 @@ impl Rank<'_> {
         }
         let training = TrainingState {
             copies: &self.copies,
-            position: open
-                .front()
-                .map_or(self.schedule.position(), |next| &next.before),
+            position: open.front().map_or(self.schedule.position(), |next| &next.before),
             skipped: self.trainer.skipped(),
             sampled_ahead: verdict.rollouts.iter().copied().collect(),
             responses: self.generator.stored_responses(iteration)?,

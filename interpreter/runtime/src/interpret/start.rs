@@ -47,9 +47,7 @@ impl<'a> Rank<'a> {
         let mut placement = job.placement.clone();
         match machines.block() {
             // One machine can rehearse the routes of a plan for several.
-            Some(size) if size == world.size() => {
-                machines = Machines::blocks(size, placement.machine)
-            }
+            Some(size) if size == world.size() => machines = Machines::blocks(size, placement.machine),
             // Small results prefer a sender nearby only where machines are blocks; weights always do.
             block => placement.machine = block.unwrap_or(world.size()),
         }
@@ -71,8 +69,7 @@ impl<'a> Rank<'a> {
         let mut sizes = MemorySizes::agree(job, comm.all())?;
         let planned_pass_tokens = sizes.pass_tokens;
         leave_room_for_fallbacks(setup, &mut sizes);
-        let mut schedule =
-            Schedule::new(setup, comm.group(setup.program.section(setup.rank)).clone())?;
+        let mut schedule = Schedule::new(setup, comm.group(setup.program.section(setup.rank)).clone())?;
         let engines = Engines::connect(setup, writers.clone())?;
         check_lengths(setup, &schedule, &engines)?;
         setup.check_vocabularies()?;
@@ -86,8 +83,7 @@ impl<'a> Rank<'a> {
         match saver.load_resume_state(&copies)? {
             None => copies.load_models(None, comm.messages())?,
             Some(state) => {
-                let restore: Restore =
-                    &|id, part, local| saver.restore(&state.tensors, id, part, local);
+                let restore: Restore = &|id, part, local| saver.restore(&state.tensors, id, part, local);
                 copies.load_models(Some(restore), comm.messages())?;
                 schedule.resume(state.position);
                 generator.resume(saver.resumed().iteration, state.responses)?;
@@ -114,9 +110,8 @@ impl<'a> Rank<'a> {
 /// about six times the temporaries; the factors here are rough.
 fn leave_room_for_fallbacks(setup: &Setup, sizes: &mut MemorySizes) {
     let mut models = (0..).map(ModelId).zip(&setup.graph.models);
-    let was_fused = models.any(|(id, model)| {
-        setup.config(id).delta.is_some() && model.dtype.unwrap_or(setup.job.dtype) == Dtype::Bf16
-    });
+    let was_fused = models
+        .any(|(id, model)| setup.config(id).delta.is_some() && model.dtype.unwrap_or(setup.job.dtype) == Dtype::Bf16);
     if was_fused && !FastPath::ChunkedDelta.is_enabled() {
         sizes.pass_tokens = sizes.pass_tokens.div_ceil(3);
         sizes.recompute_above /= 3;
@@ -152,9 +147,9 @@ fn check_lengths(setup: &Setup, schedule: &Schedule, engines: &Engines) -> Resul
         let declared = graph.rollout(call.rollout);
         let rows = graph.origin(declared.rows);
         // A condition on rows may be there to leave out the long ones.
-        let takes_all = graph.loads(node.scope).any(|(data, axis, filter)| {
-            axis == rows && filter.is_none() && graph.pool(data).is_none()
-        });
+        let takes_all = graph
+            .loads(node.scope)
+            .any(|(data, axis, filter)| axis == rows && filter.is_none() && graph.pool(data).is_none());
         let Some(table) = table_of(setup, call.prompt).filter(|_| takes_all) else {
             continue;
         };
@@ -167,9 +162,7 @@ fn check_lengths(setup: &Setup, schedule: &Schedule, engines: &Engines) -> Resul
             continue;
         }
         let asked = call.prompts(&frame).map_err(|f| f.at(node.span))?;
-        call.within(engines.context(id))
-            .tokenize(&asked, 0..asked.len(), &frame)
-            .map_err(|f| f.at(node.span))?;
+        call.within(engines.context(id)).tokenize(&asked, 0..asked.len(), &frame).map_err(|f| f.at(node.span))?;
     }
     Ok(())
 }

@@ -37,25 +37,15 @@ impl Rank<'_> {
             lengths: run_lengths(setup, frame),
         };
         if setup.rank == reporter && reporter > 0 {
-            self.comm
-                .messages()
-                .send(Topic::Summary, &vec![pack_json(&[&summary])?], 0)?;
+            self.comm.messages().send(Topic::Summary, &vec![pack_json(&[&summary])?], 0)?;
         }
         Ok((setup.rank == 0).then_some(summary))
     }
 
     /// Waits for the next summary from another section.
     pub fn receive_summary(&mut self) -> Result<Summary> {
-        let parcel = guarded(|| {
-            self.comm
-                .messages()
-                .receive(Topic::Summary, self.setup.program.reporter)
-        })?;
-        let summary = parcel
-            .first()
-            .map(unpack_json)
-            .transpose()?
-            .and_then(|mut all| all.pop());
+        let parcel = guarded(|| self.comm.messages().receive(Topic::Summary, self.setup.program.reporter))?;
+        let summary = parcel.first().map(unpack_json).transpose()?.and_then(|mut all| all.pop());
         summary.ok_or_else(|| Fault::new("a rank that has nothing to report"))
     }
 }

@@ -3,9 +3,7 @@
 use std::time::Instant;
 
 use rlhf_kernels::cuda::nvtx;
-use rlhf_lang::graph::{
-    Elem, Forward, ForwardOutput, ModelId, Node, NodeId, NodeKind, Scope, ValueId,
-};
+use rlhf_lang::graph::{Elem, Forward, ForwardOutput, ModelId, Node, NodeId, NodeKind, Scope, ValueId};
 use rlhf_plan::partition::Slot;
 use rlhf_plan::program::CopyId;
 use tch::{Device, Kind, Tensor};
@@ -26,12 +24,9 @@ impl Rank<'_> {
         let (setup, node) = (self.setup, self.setup.graph.dag.node(id));
         let (own, other) = (setup.program.section(setup.rank), setup.program.section(to));
         let is_sent = |slot: Slot| {
-            own.start + slot.holder(own.len()) == setup.rank
-                && other.start + slot.holder(other.len()) == to
+            own.start + slot.holder(own.len()) == setup.rank && other.start + slot.holder(other.len()) == to
         };
-        let is_first = own.start
-            + Slot::overlapping(to - other.start, other.len(), own.len()).start
-            == setup.rank;
+        let is_first = own.start + Slot::overlapping(to - other.start, other.len(), own.len()).start == setup.rank;
         guarded(|| {
             let mut parcel = match &node.kind {
                 NodeKind::Generate { rollout, .. } => {
@@ -53,8 +48,7 @@ impl Rank<'_> {
                         }
                         parcel.push(all.f_view(-1)?);
                     }
-                    let head =
-                        distribution(forward).and_then(|id| frame.env.distributions.get(&id));
+                    let head = distribution(forward).and_then(|id| frame.env.distributions.get(&id));
                     parcel.extend(head.filter(|_| is_first).map(|of| of.head.reshape(-1)));
                     parcel
                 }
@@ -62,11 +56,7 @@ impl Rank<'_> {
                     let info = frame.reward_info.get(&id).ok_or_else(absent)?;
                     vec![flat(*value, frame)?, pack_json(&[info])?]
                 }
-                NodeKind::Train(train) => vec![Tensor::f_from_slice(&metrics::recorded(
-                    setup.graph,
-                    train,
-                    frame,
-                ))?],
+                NodeKind::Train(train) => vec![Tensor::f_from_slice(&metrics::recorded(setup.graph, train, frame))?],
                 _ => return Err(never_sent(node)),
             };
             let seconds = frame.seconds.get(&node.name).copied().unwrap_or_default();
@@ -84,10 +74,7 @@ impl Rank<'_> {
             return Ok(());
         }
         self.begin_instruction(&node.name, frame.iteration);
-        let (own, other) = (
-            setup.program.section(setup.rank),
-            setup.program.section(from),
-        );
+        let (own, other) = (setup.program.section(setup.rank), setup.program.section(from));
         let sender = |slot: Slot| {
             let is_own = own.start + slot.holder(own.len()) == setup.rank;
             is_own.then(|| other.start + slot.holder(other.len()) - from)
@@ -97,15 +84,10 @@ impl Rank<'_> {
                 synthesize(setup, id, &self.copies, frame)?;
                 return tch::no_grad(|| frame.env.settle(setup.graph));
             }
-            let mut parcels = self
-                .comm
-                .messages()
-                .receive_all(Topic::Results(id), &senders)?;
+            let mut parcels = self.comm.messages().receive_all(Topic::Results(id), &senders)?;
             for parcel in &mut parcels {
                 let seconds = parcel.pop().ok_or_else(absent)?;
-                frame
-                    .seconds
-                    .insert(node.name.clone(), seconds.double_value(&[0]));
+                frame.seconds.insert(node.name.clone(), seconds.double_value(&[0]));
             }
             match (&node.kind, &parcels[0][..]) {
                 (NodeKind::Generate { .. }, [.., weight_sync]) => {
@@ -117,13 +99,7 @@ impl Rank<'_> {
                 (NodeKind::Forward(forward), first) => {
                     let outputs = (0..forward.outputs.len())
                         .map(|at| joined_output((setup, forward, at), &parcels, sender, frame));
-                    bind_outputs(
-                        setup,
-                        forward,
-                        outputs.collect::<Result<_>>()?,
-                        first.last(),
-                        frame,
-                    )?;
+                    bind_outputs(setup, forward, outputs.collect::<Result<_>>()?, first.last(), frame)?;
                 }
                 (NodeKind::Reward { value, .. }, [scores, info]) => {
                     frame.record_reward_info(id, unpack_json(info)?.pop().ok_or_else(absent)?);
@@ -140,12 +116,7 @@ impl Rank<'_> {
     }
 
     /// Weight sync: reshards into a copy the weights that another has at this point of the program, unless it has them already.
-    pub fn reallocate(
-        &mut self,
-        (from, to): (CopyId, CopyId),
-        scope: Scope,
-        frame: &mut Frame,
-    ) -> Result<()> {
+    pub fn reallocate(&mut self, (from, to): (CopyId, CopyId), scope: Scope, frame: &mut Frame) -> Result<()> {
         let model: ModelId = self.setup.program.copy(to).model;
         // Within the step, only an EMA reads a model as this iteration's training leaves it.
         let after = scope != Scope::Step || self.setup.program.toward.values().any(|c| *c == to);
@@ -158,8 +129,7 @@ impl Rank<'_> {
         self.begin_instruction(&name, frame.iteration);
         let (start, _range) = (Instant::now(), nvtx::range(&name));
         guarded(|| {
-            self.copies
-                .reallocate((from, to), version, self.comm.messages())?;
+            self.copies.reallocate((from, to), version, self.comm.messages())?;
             self.comm.synchronize()
         })
         .map_err(|f| f.at(declared.span))?;
@@ -180,8 +150,7 @@ fn synthesize(setup: &Setup, id: NodeId, copies: &WeightCopies, frame: &mut Fram
         NodeKind::Generate { .. } => rollout::synthesize(setup, id, frame),
         NodeKind::Forward(forward) => {
             let (config, dtype) = (setup.config(forward.model), copies.dtype(copies.id(id)?));
-            let matrix =
-                |rows| Tensor::zeros([rows, config.hidden as i64], (dtype.kind(), setup.device));
+            let matrix = |rows| Tensor::zeros([rows, config.hidden as i64], (dtype.kind(), setup.device));
             let zeros = |(output, id): &(ForwardOutput, ValueId)| {
                 Ok(match output {
                     ForwardOutput::Distribution => matrix(count(*id)?),
@@ -218,13 +187,7 @@ pub fn join_rounds(setup: &Setup, node: &Node, rounds: &[Frame], frame: &mut Fra
         NodeKind::Forward(forward) => {
             let head = distribution(forward).and_then(|id| rounds[0].env.distributions.get(&id));
             let outputs = forward.outputs.iter().map(|(_, id)| joined(*id));
-            bind_outputs(
-                setup,
-                forward,
-                outputs.collect::<Result<_>>()?,
-                head.map(|of| &of.head),
-                frame,
-            )
+            bind_outputs(setup, forward, outputs.collect::<Result<_>>()?, head.map(|of| &of.head), frame)
         }
         NodeKind::Reward { value, .. } => bind(setup, *value, &joined(*value)?, frame),
         _ => Err(never_sent(node)),
@@ -276,15 +239,8 @@ fn bind_outputs(
             continue;
         }
         let addresses = addresses(own.size()[0] as usize);
-        let of = Distributions::new(
-            own,
-            head.ok_or_else(absent)?,
-            setup.config(forward.model),
-            forward,
-        );
-        frame
-            .env
-            .insert_distributions(setup.graph, *id, of, &addresses);
+        let of = Distributions::new(own, head.ok_or_else(absent)?, setup.config(forward.model), forward);
+        frame.env.insert_distributions(setup.graph, *id, of, &addresses);
     }
     Ok(())
 }
@@ -306,33 +262,21 @@ fn joined_output(
         all = all.f_view([all.size()[0] / hidden, hidden])?;
     }
     let tokens = token_axis(setup, id, frame)?;
-    let mut arrived =
-        Vec::from_iter(slots(tokens).filter_map(|(r, slot)| Some((sender(slot)?, r))));
+    let mut arrived = Vec::from_iter(slots(tokens).filter_map(|(r, slot)| Some((sender(slot)?, r))));
     arrived.sort_unstable();
-    let places = arrived
-        .into_iter()
-        .map(|(_, r)| tokens.offsets[r]..tokens.offsets[r + 1]);
-    Ok(all
-        .f_empty_like()?
-        .f_index_copy_(0, &row_index(places, all.device()), &all)?)
+    let places = arrived.into_iter().map(|(_, r)| tokens.offsets[r]..tokens.offsets[r + 1]);
+    Ok(all.f_empty_like()?.f_index_copy_(0, &row_index(places, all.device()), &all)?)
 }
 
 /// The token axis of a per-token value.
 fn token_axis<'f>(setup: &Setup, id: ValueId, frame: &'f Frame) -> Result<&'f Ragged> {
     let axis = setup.graph.value(id).ty.axes.last();
-    Ok(axis
-        .and_then(|axis| frame.env.shapes.ragged(*axis))
-        .ok_or_else(absent)?)
+    Ok(axis.and_then(|axis| frame.env.shapes.ragged(*axis)).ok_or_else(absent)?)
 }
 
 /// The rows of a token axis with their slots.
 fn slots(tokens: &Ragged) -> impl Iterator<Item = (usize, Slot)> {
-    tokens
-        .responses
-        .iter()
-        .flatten()
-        .map(|response| response.slot)
-        .enumerate()
+    tokens.responses.iter().flatten().map(|response| response.slot).enumerate()
 }
 
 fn absent() -> Fault {

@@ -126,11 +126,7 @@ impl ModelPart {
 
     /// This rank's shard in a mesh; none for a rank outside it. Every rank of the run asks for the same
     /// meshes in the same order.
-    pub fn of(
-        world: &dyn World,
-        mesh: &Mesh,
-        device: Device,
-    ) -> rlhf_comm::Result<Option<ModelPart>> {
+    pub fn of(world: &dyn World, mesh: &Mesh, device: Device) -> rlhf_comm::Result<Option<ModelPart>> {
         let groups = ProcessGroups::new(world, mesh)?;
         let seat = mesh.coordinates(world.rank());
         Ok(groups.zip(seat).map(|(groups, seat)| ModelPart {
@@ -176,13 +172,7 @@ impl Model {
     }
 
     /// Initialises a shard with the values that it has in the whole model.
-    pub fn draw_part(
-        dir: &Path,
-        head: HeadKind,
-        dtype: Dtype,
-        draws: &WeightInit,
-        part: &ModelPart,
-    ) -> Result<Model> {
+    pub fn draw_part(dir: &Path, head: HeadKind, dtype: Dtype, draws: &WeightInit, part: &ModelPart) -> Result<Model> {
         let mut config = Config::load(dir)?;
         config.head = head;
         let model = Model::blank(&config, dtype, part)?;
@@ -192,10 +182,7 @@ impl Model {
 
     /// A model filled with noise of realistic magnitude, for profiling.
     pub fn noise(config: &Config, dtype: Dtype, device: Device) -> Result<Model> {
-        let part = ModelPart {
-            device,
-            ..ModelPart::whole()
-        };
+        let part = ModelPart { device, ..ModelPart::whole() };
         let model = Model::blank(config, dtype, &part)?;
         params::init::fill_with_noise(&model);
         Ok(model)
@@ -203,16 +190,11 @@ impl Model {
 
     /// A shard whose parameters are uninitialised.
     pub fn blank(whole: &Config, dtype: Dtype, part: &ModelPart) -> Result<Model> {
-        let parts = rlhf_plan::shape::ModelShape::of(whole)
-            .ok()
-            .and_then(|shape| shape.mixers);
+        let parts = rlhf_plan::shape::ModelShape::of(whole).ok().and_then(|shape| shape.mixers);
         if parts.is_some_and(|mixers| !mixers.parts.is_multiple_of(part.shard.tp.count as u64)) {
             return Err(Fault::code(
                 "P202",
-                format!(
-                    "`tp: {}` cannot shard the layers of {}",
-                    part.shard.tp.count, whole.family.architecture
-                ),
+                format!("`tp: {}` cannot shard the layers of {}", part.shard.tp.count, whole.family.architecture),
             ));
         }
         let layout = ParameterMap::new(whole, &part.shard);
@@ -227,8 +209,8 @@ impl Model {
             Fault::new(format!("no memory for {} MB of weights", bytes >> 20))
         })?;
         rlhf_kernels::storage::prefer_huge_pages(&flat);
-        let four_bits = (part.base == BaseFormat::Nf4)
-            .then(|| Rc::new(FourBits::blank(&layout, (dtype.kind(), part.device))));
+        let four_bits =
+            (part.base == BaseFormat::Nf4).then(|| Rc::new(FourBits::blank(&layout, (dtype.kind(), part.device))));
         let model = Model {
             decoding: Arc::default(),
             weights: layout.weights.ends(|_| Tensor::new()),
@@ -292,17 +274,11 @@ impl Model {
 
     /// Points [`Model::weights`] at the current buffers.
     fn view(&mut self) {
-        let end = |slot: &Slot| {
-            self.zero_shards
-                .end_slot(slot, self.storage())
-                .view(&self.flat)
-        };
+        let end = |slot: &Slot| self.zero_shards.end_slot(slot, self.storage()).view(&self.flat);
         let mut weights = self.layout.weights.ends(end);
         if !self.is_sharded() {
             let layer = |i| self.layer_in(i, |slot| slot.view(&self.flat));
-            weights
-                .layers
-                .extend((0..self.layout.layers.len()).map(layer));
+            weights.layers.extend((0..self.layout.layers.len()).map(layer));
         }
         if let Some(adapted) = &self.adapted
             && let Some(head) = &adapted.head
@@ -319,15 +295,9 @@ impl Model {
                 Some(layers) => layers.at(slot),
                 None => Matrix::Dense(view(slot)),
             },
-            term: self
-                .adapted
-                .as_ref()
-                .and_then(|adapted| adapted.term(slot, &adapted.working)),
+            term: self.adapted.as_ref().and_then(|adapted| adapted.term(slot, &adapted.working)),
         };
-        self.layout.weights.layers[index]
-            .iter()
-            .map(weight)
-            .collect()
+        self.layout.weights.layers[index].iter().map(weight).collect()
     }
 
     /// A frozen reference with the parameters as they were loaded. It shares the base of a model with adapters, and copies any
@@ -337,20 +307,12 @@ impl Model {
             return self.snapshot_in(dtype);
         }
         let base = self.with(self.zero_shards.clone(), self.flat.shallow_clone(), dtype);
-        Model {
-            lent: true,
-            four_bits: self.four_bits.clone(),
-            ..base
-        }
-        .viewed()
+        Model { lent: true, four_bits: self.four_bits.clone(), ..base }.viewed()
     }
 
     /// This shard with other process groups, which shard it in the same way.
     pub fn with_groups(self, groups: &ProcessGroups) -> Model {
-        Model {
-            groups: groups.clone(),
-            ..self
-        }
+        Model { groups: groups.clone(), ..self }
     }
 
     /// A view of this shard for passes without a gradient, with other process groups that shard it in the same way.
@@ -360,11 +322,7 @@ impl Model {
             adapted: self.adapted.clone(),
             four_bits: self.four_bits.clone(),
             lent: true,
-            ..self.with(
-                self.zero_shards.clone(),
-                self.flat.shallow_clone(),
-                self.dtype,
-            )
+            ..self.with(self.zero_shards.clone(), self.flat.shallow_clone(), self.dtype)
         }
         .viewed()
     }

@@ -9,9 +9,7 @@ use tch::Device;
 use super::timing::Stopwatch;
 use super::{FEW, MORE, ProfiledModel, layer};
 use crate::fault::Result;
-use crate::generate::{
-    CacheSize, GenerationRequest, MAX_ROWS, SampleKey, Sampling, TokenizerInfo, generate,
-};
+use crate::generate::{CacheSize, GenerationRequest, MAX_ROWS, SampleKey, Sampling, TokenizerInfo, generate};
 use crate::model::{HeadKind, Model};
 
 /// Batch sizes of decode steps. Beyond the last, the time per response is constant.
@@ -63,11 +61,7 @@ pub fn measure(subject: &ProfiledModel, stopwatch: &Stopwatch) -> Result<Vec<Poi
 /// Samples responses of so many tokens; seconds of every step but the first.
 fn steps(model: &Model, prompts: usize, group: usize, tokens: usize) -> Result<Vec<f64>> {
     let prompt: Arc<[u32]> = (0..PROMPT).map(|i| (i % 7) as u32).collect();
-    let sampling = Sampling {
-        max_tokens: tokens,
-        ignore_eos: true,
-        ..Sampling::default()
-    };
+    let sampling = Sampling { max_tokens: tokens, ignore_eos: true, ..Sampling::default() };
     let rows: Vec<u64> = (0..prompts as u64).collect();
     let request = GenerationRequest {
         first_samples: &[],
@@ -76,19 +70,11 @@ fn steps(model: &Model, prompts: usize, group: usize, tokens: usize) -> Result<V
         rows: &rows,
         group,
         sampling: &sampling,
-        key: SampleKey {
-            seed: 0,
-            call: 0,
-            iteration: 0,
-        },
+        key: SampleKey { seed: 0, call: 0, iteration: 0 },
         max_rows: MAX_ROWS,
         cache: CacheSize::UNLIMITED,
     };
-    let ending = TokenizerInfo {
-        eos: &[],
-        padding_ids: &[],
-        decode: &|_| String::new(),
-    };
+    let ending = TokenizerInfo { eos: &[], padding_ids: &[], decode: &|_| String::new() };
     // A GPU takes several steps between two polls.
     let (start, mut marks) = (Instant::now(), vec![]);
     generate(model, ending, &request, &mut |progress| {

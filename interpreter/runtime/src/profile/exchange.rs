@@ -24,8 +24,5 @@ pub fn link(stopwatch: &Stopwatch, device: Device) -> Result<Option<Link>> {
     };
     let (small, large) = (seconds(SMALL)?, seconds(LARGE)?);
     let bytes = 4.0 * (LARGE - SMALL) as f64;
-    Ok(Some(Link {
-        latency: small / 2.0,
-        bandwidth: 2.0 * (ranks - 1.0) / ranks * bytes / (large - small).max(1e-9),
-    }))
+    Ok(Some(Link { latency: small / 2.0, bandwidth: 2.0 * (ranks - 1.0) / ranks * bytes / (large - small).max(1e-9) }))
 }

@@ -53,8 +53,7 @@ pub fn run(job: &ProfileJob, rank_args: Option<&RankArgs>) -> Result<()> {
     let mut points = vec![];
     for (directory, dtype) in &job.models {
         let subject = ProfiledModel::read(Path::new(directory), *dtype, device)?;
-        let steps: [(&str, Measure); 2] =
-            [("passes", passes::measure), ("decoding", decoding::measure)];
+        let steps: [(&str, Measure); 2] = [("passes", passes::measure), ("decoding", decoding::measure)];
         for (name, measure) in steps {
             if world.rank() == 0 {
                 let text = format!("{name} in {}", dtype.name());
@@ -92,12 +91,7 @@ impl ProfiledModel {
         let unreadable = |e: String| Fault::new(format!("`{}`: {e}", path.display()));
         let text = std::fs::read_to_string(&path).map_err(|e| unreadable(e.to_string()))?;
         let json = serde_json::from_str(&text).map_err(|e| unreadable(e.to_string()))?;
-        Ok(ProfiledModel {
-            config,
-            shape: ModelShape::from_config(&json).map_err(unreadable)?,
-            dtype,
-            device,
-        })
+        Ok(ProfiledModel { config, shape: ModelShape::from_config(&json).map_err(unreadable)?, dtype, device })
     }
 
     /// A model of this architecture with so many layers and random weights.

@@ -61,19 +61,12 @@ fn rows(tokens: usize) -> (Batch, TokenBatch) {
     // No two share a prefix, so every token is computed.
     let ids = |seed: usize| (0..part).map(move |i| ((seed + 3 * i) % 11) as u32);
     let rows = TokenBatch {
-        prompts: (0..prompts)
-            .map(|p| ids(p).collect::<Arc<[u32]>>())
-            .collect(),
+        prompts: (0..prompts).map(|p| ids(p).collect::<Arc<[u32]>>()).collect(),
         group: GROUP,
         responses: (0..prompts * GROUP).map(|r| ids(r).collect()).collect(),
         env_tokens: vec![],
     };
-    let batch = Batch {
-        prompts: prompts as f64,
-        group: GROUP as f64,
-        prompt: part as f64,
-        response: part as f64,
-    };
+    let batch = Batch { prompts: prompts as f64, group: GROUP as f64, prompt: part as f64, response: part as f64 };
     (batch, rows)
 }
 

@@ -26,18 +26,12 @@ pub struct Stopwatch {
 impl Stopwatch {
     pub fn new(world: &dyn World, device: Device) -> Result<Stopwatch> {
         let all: Vec<usize> = (0..world.size()).collect();
-        Ok(Stopwatch {
-            ranks: world.group(&all)?,
-            device,
-        })
+        Ok(Stopwatch { ranks: world.group(&all)?, device })
     }
 
     /// The minimum seconds of each of `N` parts that `measure` times, where a part takes as long as on the slowest rank. Other load
     /// on the machine only ever adds time.
-    pub fn least<const N: usize>(
-        &self,
-        mut measure: impl FnMut() -> Result<[f64; N]>,
-    ) -> Result<[f64; N]> {
+    pub fn least<const N: usize>(&self, mut measure: impl FnMut() -> Result<[f64; N]>) -> Result<[f64; N]> {
         let mut least = [f64::INFINITY; N];
         let mut all = 0.0;
         for taken in 1..=MOST {

@@ -44,9 +44,7 @@ pub fn check_same_job(job: &Job, resumed: &impl Serialize, world: &dyn World) ->
     };
     let mut what = settings[*first].0.to_string();
     let mut help = match what.as_str() {
-        STATE => {
-            "every machine needs the run directory: put it on a shared file system, or copy it"
-        }
+        STATE => "every machine needs the run directory: put it on a shared file system, or copy it",
         _ => "start each with the same command line and the same files",
     }
     .to_string();
@@ -58,10 +56,7 @@ pub fn check_same_job(job: &Job, resumed: &impl Serialize, world: &dyn World) ->
         what = format!("`{name}`");
         help = format!("here it is {here}; start each with the same command line");
     }
-    Err(Fault::new(format!(
-        "the processes of this run do not have the same {what}"
-    ))
-    .help(help))
+    Err(Fault::new(format!("the processes of this run do not have the same {what}")).help(help))
 }
 
 /// Sizes that follow from free memory. That differs between machines, so all ranks take the minimum.
@@ -80,20 +75,14 @@ impl MemorySizes {
     pub fn agree(job: &Job, ranks: &dyn Group) -> Result<MemorySizes> {
         let mut sizes = MemorySizes {
             pass_tokens: job.pass_tokens,
-            recompute_above: job
-                .recompute_above
-                .unwrap_or(usize::MAX)
-                .min(SIZES.recompute_above),
+            recompute_above: job.recompute_above.unwrap_or(usize::MAX).min(SIZES.recompute_above),
             kv_caches: job.kv_caches.clone(),
         };
         let mut all = vec![&mut sizes.pass_tokens, &mut sizes.recompute_above];
         for CacheBudget { capacity, .. } in sizes.kv_caches.values_mut() {
             all.extend([&mut capacity.tokens, &mut capacity.sequences]);
         }
-        let negated: Vec<i64> = all
-            .iter()
-            .map(|size| -i64::try_from(**size).unwrap_or(i64::MAX))
-            .collect();
+        let negated: Vec<i64> = all.iter().map(|size| -i64::try_from(**size).unwrap_or(i64::MAX)).collect();
         let negated = Tensor::from_slice(&negated);
         ranks.all_reduce(&negated, Combine::Max)?;
         for (size, least) in all.into_iter().zip(Vec::<i64>::try_from(&negated)?) {
@@ -130,9 +119,7 @@ fn differing(ranks: &dyn Group, own: &[u64]) -> Result<Vec<usize>> {
     ranks.all_reduce(&both, Combine::Max)?;
     let both = Vec::<i64>::try_from(&both)?;
     let places = 0..own.len();
-    Ok(places
-        .filter(|i| both[*i] != -both[own.len() + i])
-        .collect())
+    Ok(places.filter(|i| both[*i] != -both[own.len() + i]).collect())
 }
 
 /// The rendezvous of a run. Fails if the plan is for another number of ranks.
@@ -140,16 +127,11 @@ pub fn meet(job: &Job, rank_args: Option<&RankArgs>) -> Result<Meeting> {
     if let Some(rank) = job.only_rank {
         return rendezvous::with_fake_peers(rank, job.placement.ranks, job.device);
     }
-    let meeting = rendezvous::meet(
-        rank_args,
-        job.device,
-        (Duration::from_secs_f64(job.patience), Waits::Watched),
-    )?;
+    let meeting = rendezvous::meet(rank_args, job.device, (Duration::from_secs_f64(job.patience), Waits::Watched))?;
     match rank_args.filter(|rank_args| rank_args.ranks != job.placement.ranks) {
-        Some(rank_args) => Err(Fault::new(format!(
-            "the plan is for {} ranks; {} were started",
-            job.placement.ranks, rank_args.ranks
-        ))),
+        Some(rank_args) => {
+            Err(Fault::new(format!("the plan is for {} ranks; {} were started", job.placement.ranks, rank_args.ranks)))
+        }
         None => Ok(meeting),
     }
 }

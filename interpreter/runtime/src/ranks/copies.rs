@@ -56,10 +56,7 @@ impl<'a> WeightCopies<'a> {
         let mut call_groups = BTreeMap::new();
         for (&node, &copy) in &setup.program.copy_of {
             let (mut mesh, cp) = (setup.program.copy(copy).mesh, setup.layout(NodeId(node)).cp);
-            let is_forward = matches!(
-                setup.graph.dag.node(NodeId(node)).kind,
-                NodeKind::Forward(_)
-            );
+            let is_forward = matches!(setup.graph.dag.node(NodeId(node)).kind, NodeKind::Forward(_));
             if is_forward && cp != mesh.layout.cp {
                 mesh.layout.cp = cp;
                 call_groups.extend(ProcessGroups::new(world, &mesh)?.map(|groups| (node, groups)));
@@ -96,9 +93,7 @@ impl<'a> WeightCopies<'a> {
         let copy = self.setup.program.copy(id);
         match model_dtype(self.setup.job, copy.model) {
             // Adapters are exact whatever their base is.
-            Dtype::Bf16 if copy.exact && self.setup.graph.model(copy.model).lora.is_none() => {
-                Dtype::F32
-            }
+            Dtype::Bf16 if copy.exact && self.setup.graph.model(copy.model).lora.is_none() => Dtype::F32,
             dtype => dtype,
         }
     }
@@ -152,9 +147,7 @@ impl<'a> WeightCopies<'a> {
     /// Any loaded copy of a model in the model's own dtype that is sharded like `mesh`. Valid before training begins.
     pub(super) fn sharded_like(&self, model: ModelId, mesh: &Mesh) -> Option<&Model> {
         let copies = self.setup.program.copies.iter().zip(&self.local);
-        let own = copies.filter(|(c, _)| {
-            c.model == model && (!c.exact || trained_lora(self.setup, model).is_some())
-        });
+        let own = copies.filter(|(c, _)| c.model == model && (!c.exact || trained_lora(self.setup, model).is_some()));
         let mut alike = own.filter(|(c, _)| c.mesh.shards_like(mesh));
         alike.find_map(|(_, local)| Some(&local.as_ref()?.model))
     }
@@ -164,8 +157,7 @@ impl<'a> WeightCopies<'a> {
         let (moved, toward) = (self.id(node)?, self.setup.program.toward.get(&node.0));
         let toward = *toward.ok_or_else(|| Fault::new("an average without a model to follow"))?;
         let average = self.get_mut(moved)?.average.take();
-        let mut average =
-            average.ok_or_else(|| Fault::new("an average without a model that moves"))?;
+        let mut average = average.ok_or_else(|| Fault::new("an average without a model that moves"))?;
         for (at, piece) in self.get(toward)?.exact() {
             average.step_from(at, &self.get(moved)?.model, &piece, rate);
         }
@@ -188,22 +180,11 @@ impl<'a> WeightCopies<'a> {
         let target = to.0 as usize;
         let local = self.local[target].as_ref();
         let weights = local.map(|local| local.tensor(Buffer::Weights));
-        let source = self
-            .get(from)
-            .ok()
-            .map(|local| local.tensor(self.buffer(from, to)));
+        let source = self.get(from).ok().map(|local| local.tensor(self.buffer(from, to)));
         let device = self.setup.device;
-        self.moved += self.plan(from, to)?.execute(
-            Topic::Weights(to),
-            (source, weights),
-            device,
-            messages,
-        )?;
+        self.moved += self.plan(from, to)?.execute(Topic::Weights(to), (source, weights), device, messages)?;
         self.versions[target] = iteration;
-        if let Some(local) = self.local[target]
-            .as_mut()
-            .filter(|local| local.model.adapters().is_some())
-        {
+        if let Some(local) = self.local[target].as_mut().filter(|local| local.model.adapters().is_some()) {
             local.model.after_step();
             local.interim = None;
         }
@@ -221,8 +202,7 @@ impl<'a> WeightCopies<'a> {
     }
 
     fn place(&mut self, id: CopyId, device: Device) -> Result<()> {
-        let follows =
-            |i: &Instruction| matches!(i, Instruction::Reallocate { to, .. } if *to == id);
+        let follows = |i: &Instruction| matches!(i, Instruction::Reallocate { to, .. } if *to == id);
         let follows = self.setup.program.instructions().any(follows);
         let local = self.get_mut(id)?;
         let changed = follows || local.optimizer.is_some() || local.average.is_some();
@@ -291,8 +271,7 @@ impl<'a> WeightCopies<'a> {
             let Instruction::Reallocate { from, to } = *instruction else {
                 continue;
             };
-            self.plan(from, to)?
-                .warm_up(Topic::Weights(to), on, messages)?;
+            self.plan(from, to)?.warm_up(Topic::Weights(to), on, messages)?;
         }
         Ok(())
     }
@@ -300,11 +279,7 @@ impl<'a> WeightCopies<'a> {
     /// The buffer that is synced from a copy: an EMA follows the master weights, which an optimizer keeps for bf16 models.
     fn buffer(&self, from: CopyId, to: CopyId) -> Buffer {
         let narrow = self.dtype(from) == Dtype::Bf16;
-        if self.setup.program.copy(to).exact && narrow {
-            Buffer::Master
-        } else {
-            Buffer::Weights
-        }
+        if self.setup.program.copy(to).exact && narrow { Buffer::Master } else { Buffer::Weights }
     }
 }
 

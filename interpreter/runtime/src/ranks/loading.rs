@@ -23,11 +23,7 @@ pub(super) fn model_dtype(job: &Job, id: ModelId) -> model::Dtype {
         (None, ModelKind::Frozen(origin)) => return model_dtype(job, *origin),
         (None, _) => job.dtype,
     };
-    if job.exact {
-        model::Dtype::F64
-    } else {
-        dtype.into()
-    }
+    if job.exact { model::Dtype::F64 } else { dtype.into() }
 }
 
 impl From<Base> for model::BaseFormat {
@@ -50,11 +46,7 @@ impl From<graph::Moments> for model::MomentFormat {
 
 impl From<&graph::Lora> for model::LoraConfig {
     fn from(lora: &graph::Lora) -> Self {
-        Self {
-            rank: lora.rank,
-            alpha: lora.alpha,
-            targets: lora.targets.clone(),
-        }
+        Self { rank: lora.rank, alpha: lora.alpha, targets: lora.targets.clone() }
     }
 }
 
@@ -80,9 +72,7 @@ impl WeightCopies<'_> {
     /// Loads all copies, with `restore` if the run resumes. All ranks take part.
     pub fn load_models(&mut self, restore: Option<Restore>, messages: &mut Messages) -> Result<()> {
         let graph = self.setup.graph;
-        let mut ids: Vec<CopyId> = (0..self.setup.program.copies.len() as u32)
-            .map(CopyId)
-            .collect();
+        let mut ids: Vec<CopyId> = (0..self.setup.program.copies.len() as u32).map(CopyId).collect();
         // A frozen model is declared after its origin, whose weights it may take.
         ids.sort_by_key(|id| (self.setup.program.copy(*id).model, *id));
         for (index, &id) in ids.iter().enumerate() {
@@ -90,9 +80,7 @@ impl WeightCopies<'_> {
             let (declared, part) = (graph.model(copy.model), self.part(id).cloned());
             let shape = self.setup.model_shape(copy.model);
             let donor = self.donor(id, &ids[..index]);
-            let blank = part
-                .as_ref()
-                .filter(|_| donor.is_some() || self.is_restored(copy.model));
+            let blank = part.as_ref().filter(|_| donor.is_some() || self.is_restored(copy.model));
             let blank = blank
                 .map(|part| Model::blank(&shape, self.dtype(id), part))
                 .transpose()
@@ -122,13 +110,7 @@ impl WeightCopies<'_> {
             let mut local = LocalCopy {
                 optimizer: optim.map(|optim| {
                     let betas = (optim.beta1, optim.beta2);
-                    AdamW::with_moments(
-                        &model,
-                        betas,
-                        optim.eps,
-                        optim.weight_decay,
-                        optim.moments.into(),
-                    )
+                    AdamW::with_moments(&model, betas, optim.eps, optim.weight_decay, optim.moments.into())
                 }),
                 average: follows.then(|| Ema::new(&model)),
                 interim: None,
@@ -169,10 +151,7 @@ impl WeightCopies<'_> {
         let (root, declared) = (origin(copy.model), graph.model(origin(copy.model)));
         let is_read = declared.init == Init::Checkpoint
             && origin(root) == root
-            && declared
-                .lora
-                .as_ref()
-                .is_none_or(|lora| lora.base == Base::Full);
+            && declared.lora.as_ref().is_none_or(|lora| lora.base == Base::Full);
         if !is_read || self.is_restored(copy.model) || dtype != model_dtype(self.setup.job, root) {
             return None;
         }
@@ -188,8 +167,7 @@ impl WeightCopies<'_> {
                 && self.setup.program.copy(*other).mesh.shards_like(&copy.mesh)
         };
         // Then `load` takes or shares the weights that are on this rank.
-        let is_here =
-            (copy.model != root || declared.lora.is_some()) && donors.clone().any(is_sharded_alike);
+        let is_here = (copy.model != root || declared.lora.is_some()) && donors.clone().any(is_sharded_alike);
         donors.next().copied().filter(|_| !is_here)
     }
 
@@ -208,13 +186,8 @@ impl WeightCopies<'_> {
                 Some(other) => other.anchor(dtype),
                 None => base_of(copy.model, dtype)?,
             };
-            let init = WeightInit {
-                seed: self.setup.job.seed,
-                model: &declared.name,
-            };
-            model
-                .adapt(&self.setup.model_shape(copy.model), &lora.into(), &init)
-                .map_err(|f| f.at(declared.span))?;
+            let init = WeightInit { seed: self.setup.job.seed, model: &declared.name };
+            model.adapt(&self.setup.model_shape(copy.model), &lora.into(), &init).map_err(|f| f.at(declared.span))?;
             if let Some(dir) = continued(self.setup.job, copy.model)? {
                 model.continue_from(dir).map_err(|f| f.at(declared.span))?;
             }
@@ -225,25 +198,15 @@ impl WeightCopies<'_> {
             model.place(part.device, true);
             Ok(model)
         };
-        match self
-            .sharded_like(origin, &copy.mesh)
-            .filter(|_| !self.is_restored(origin))
-        {
-            Some(first) if graph.changes(copy.model) || first.dtype() != dtype => {
-                here(first.snapshot_in(dtype))
-            }
+        match self.sharded_like(origin, &copy.mesh).filter(|_| !self.is_restored(origin)) {
+            Some(first) if graph.changes(copy.model) || first.dtype() != dtype => here(first.snapshot_in(dtype)),
             Some(first) => self.with_first_adapters(origin, here(first.anchor(dtype))?),
             // The origin is sharded differently, or has the weights of the resume state.
             None => {
                 let read = base_of(origin, model_dtype(self.setup.job, origin))?;
                 let read = self.with_first_adapters(origin, read)?;
-                let serves =
-                    read.dtype() == dtype && (read.is_plain() || !graph.changes(copy.model));
-                Ok(if serves {
-                    read
-                } else {
-                    read.snapshot_in(dtype)
-                })
+                let serves = read.dtype() == dtype && (read.is_plain() || !graph.changes(copy.model));
+                Ok(if serves { read } else { read.snapshot_in(dtype) })
             }
         }
     }
@@ -252,38 +215,23 @@ impl WeightCopies<'_> {
     fn with_first_adapters(&self, id: ModelId, mut base: Model) -> Result<Model> {
         let declared = self.setup.graph.model(id);
         if let (Some(dir), Some(lora)) = (continued(self.setup.job, id)?, &declared.lora) {
-            base.adapt_frozen(
-                &self.setup.model_shape(id),
-                &lora.into(),
-                &declared.name,
-                dir,
-            )
-            .map_err(|f| f.at(declared.span))?;
+            base.adapt_frozen(&self.setup.model_shape(id), &lora.into(), &declared.name, dir)
+                .map_err(|f| f.at(declared.span))?;
         }
         Ok(base)
     }
 }
 
 /// Reads or randomly initializes a shard of a model as it is declared, without the adapters of its `lora:`.
-pub fn read_model(
-    setup: &Setup,
-    id: ModelId,
-    dtype: model::Dtype,
-    part: &ModelPart,
-) -> Result<Model> {
+pub fn read_model(setup: &Setup, id: ModelId, dtype: model::Dtype, part: &ModelPart) -> Result<Model> {
     let index = id.0 as usize;
     let declared = setup.graph.model(id);
     let (checkpoint, head, span) = match &declared.kind {
         ModelKind::Causal { checkpoint, span } => (checkpoint, HeadKind::Language, *span),
-        ModelKind::Scalar {
-            checkpoint, span, ..
-        } => (checkpoint, HeadKind::Scalar, *span),
+        ModelKind::Scalar { checkpoint, span, .. } => (checkpoint, HeadKind::Scalar, *span),
         ModelKind::Frozen(origin) => return read_model(setup, *origin, dtype, part),
     };
-    let init = WeightInit {
-        seed: setup.job.seed,
-        model: &declared.name,
-    };
+    let init = WeightInit { seed: setup.job.seed, model: &declared.name };
     let dir = Path::new(&setup.job.checkpoints[index]);
     let note = |text: String| {
         if setup.rank == 0 {
@@ -293,16 +241,10 @@ pub fn read_model(
     let trained = setup.graph.changes(id);
     let adapter = adapter(setup.job, id);
     let base = declared.lora.as_ref().map_or(Base::Full, |lora| lora.base);
-    let part = &ModelPart {
-        base: base.into(),
-        ..part.clone()
-    };
+    let part = &ModelPart { base: base.into(), ..part.clone() };
     let model = match declared.init {
         Init::Random => {
-            note(format!(
-                "initialising {} randomly from {checkpoint}",
-                declared.name
-            ));
+            note(format!("initialising {} randomly from {checkpoint}", declared.name));
             Model::draw_part(dir, head, dtype, &init, part)
         }
         Init::Checkpoint => {
@@ -319,9 +261,7 @@ pub fn read_model(
             }
             note(text);
             if part.groups.all.place() == 0
-                && let Some(lost) = stored
-                    .merge_loss(dtype, base.into())
-                    .map_err(|f| f.at(span))?
+                && let Some(lost) = stored.merge_loss(dtype, base.into()).map_err(|f| f.at(span))?
             {
                 let warning = rounded_away(checkpoint, lost, base).at(span);
                 setup.warn_once_on_rank(warning.diagnostic.message.clone(), warning);
@@ -339,9 +279,7 @@ pub fn read_model(
     let read = setup.config(id).head == HeadKind::Scalar || adapter.is_some();
     if head == HeadKind::Scalar && !read && !trained && !is_origin(setup.graph, index) {
         let name = &declared.name;
-        let message = format!(
-            "`{name}` gives random scores: `{checkpoint}` has no scalar head and nothing trains one"
-        );
+        let message = format!("`{name}` gives random scores: `{checkpoint}` has no scalar head and nothing trains one");
         let help = "use a trained reward model or critic, such as `runs/reward/judge`";
         setup.warn(Fault::new(message).at(span).help(help));
     }

@@ -87,12 +87,7 @@ pub struct Messages {
 impl Messages {
     /// `ranks` is a group of all ranks, which nothing else uses.
     pub fn new(ranks: Arc<dyn Group>, device: Device) -> Messages {
-        Messages {
-            ranks,
-            device,
-            early: HashMap::new(),
-            left: HashSet::new(),
-        }
+        Messages { ranks, device, early: HashMap::new(), left: HashSet::new() }
     }
 
     /// This rank.
@@ -202,19 +197,10 @@ impl Messages {
 }
 
 /// The dtypes that can be sent.
-const KINDS: [Kind; 5] = [
-    Kind::Int64,
-    Kind::Float,
-    Kind::Double,
-    Kind::BFloat16,
-    Kind::Int,
-];
+const KINDS: [Kind; 5] = [Kind::Int64, Kind::Float, Kind::Double, Kind::BFloat16, Kind::Int];
 
 /// Broadcasts values from the first member of a group.
-pub fn broadcast_json<T: Serialize + DeserializeOwned>(
-    group: &dyn Group,
-    own: Vec<T>,
-) -> Result<Vec<T>> {
+pub fn broadcast_json<T: Serialize + DeserializeOwned>(group: &dyn Group, own: Vec<T>) -> Result<Vec<T>> {
     broadcast_json_from(group, own, 0)
 }
 

@@ -35,11 +35,7 @@ pub struct Communicator {
 
 impl Communicator {
     /// Creates the groups. All ranks take part.
-    pub fn connect(
-        world: Rc<dyn World>,
-        program: &RankProgram,
-        device: Device,
-    ) -> Result<Communicator> {
+    pub fn connect(world: Rc<dyn World>, program: &RankProgram, device: Device) -> Result<Communicator> {
         let ranks: Vec<usize> = (0..world.size()).collect();
         let mut spans = HashMap::new();
         for span in program.sections.iter().chain(program.callers.values()) {

@@ -45,12 +45,7 @@ impl Machines {
     }
 
     fn named<T: PartialEq>(names: &[T]) -> Machines {
-        Machines(
-            names
-                .iter()
-                .filter_map(|own| names.iter().position(|name| name == own))
-                .collect(),
-        )
+        Machines(names.iter().filter_map(|own| names.iter().position(|name| name == own)).collect())
     }
 
     /// The id of a rank's machine.
@@ -84,42 +79,19 @@ pub fn meet(
     // requests to four inference servers.
     let maximum = getrlimit(Resource::Nofile).maximum;
     // If the limit stays, a run that needs more reports that.
-    let _ = setrlimit(
-        Resource::Nofile,
-        Rlimit {
-            current: maximum,
-            maximum,
-        },
-    );
+    let _ = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });
     // A machine without GPUs says so before it waits for others.
     let first = device::first(kind)?;
-    let Some(&RankArgs {
-        rank,
-        ranks,
-        ref meet,
-    }) = rank_args
-    else {
-        return Ok(Meeting {
-            world: Rc::new(Alone::default()),
-            device: first,
-            machines: Machines::blocks(1, 1),
-        });
+    let Some(&RankArgs { rank, ranks, ref meet }) = rank_args else {
+        return Ok(Meeting { world: Rc::new(Alone::default()), device: first, machines: Machines::blocks(1, 1) });
     };
     if rank > 0 && gloo::is_silent(meet, patience.min(SILENCE)) {
         warn(
-            &format!(
-                "{meet} does not answer; rank {rank} keeps trying for {} s",
-                patience.as_secs()
-            ),
+            &format!("{meet} does not answer; rank {rank} keeps trying for {} s", patience.as_secs()),
             "open that port between the machines, or name another address of the first one with RLHF_MEET=HOST:PORT",
         );
     }
-    let gloo = Gloo::meet(&gloo::Rendezvous {
-        rank,
-        ranks,
-        meet,
-        timeout: patience,
-    })?;
+    let gloo = Gloo::meet(&gloo::Rendezvous { rank, ranks, meet, timeout: patience })?;
     gloo.watch(|detail| events::abort(Fault::mismatch(&detail)));
     let machine = machine_name();
     let machines = Machines::named(&gloo.gather("machine", &digest(&machine))?);
@@ -128,19 +100,12 @@ pub fn meet(
         Waits::Watched => gloo.without_time_limit(),
     };
     if kind == job::DeviceType::Cpu {
-        return Ok(Meeting {
-            world: counted(limited(gloo)),
-            device: first,
-            machines,
-        });
+        return Ok(Meeting { world: counted(limited(gloo)), device: first, machines });
     }
     let visible = cuda::uuids().map_err(Fault::new)?;
     // Ranks that see the same GPUs take them in turn.
     let views = gloo.gather("view", &digest(&format!("{machine} {visible:?}")))?;
-    let place = views[..rank]
-        .iter()
-        .filter(|view| **view == views[rank])
-        .count();
+    let place = views[..rank].iter().filter(|view| **view == views[rank]).count();
     let ordinal = device::ordinal(place, visible.len())?;
     device::distinct(&gloo.gather("gpu", &visible[ordinal])?)?;
     if rank == 0 && (0..ranks).any(|other| views[other] != views[machines.of(other)]) {
@@ -150,11 +115,7 @@ pub fn meet(
              `--gpus-per-task` or `--gpu-bind`",
         );
     }
-    Ok(Meeting {
-        world: counted(Nccl::new(limited(gloo), ordinal)?),
-        device: Device::Cuda(ordinal),
-        machines,
-    })
+    Ok(Meeting { world: counted(Nccl::new(limited(gloo), ordinal)?), device: Device::Cuda(ordinal), machines })
 }
 
 /// The rendezvous of a rank with fake peers. All count as local to its machine, which rehearses the routes of the plan's machines.
@@ -177,11 +138,7 @@ fn machine_name() -> String {
     env::var("NCCL_HOSTID").unwrap_or_else(|_| {
         let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
         let network = fs::read_link("/proc/self/ns/net").unwrap_or_default();
-        format!(
-            "{:?} {boot} {}",
-            rustix::system::uname().nodename(),
-            network.display()
-        )
+        format!("{:?} {boot} {}", rustix::system::uname().nodename(), network.display())
     })
 }
 

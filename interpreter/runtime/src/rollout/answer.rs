@@ -27,10 +27,7 @@ pub fn answer(setup: &Setup, node: &Node, frame: &mut Frame) -> Result<()> {
     let shapes = &frame.env.shapes;
     let (place, ranks) = shapes.place();
     // The outputs of earlier rounds lie with the holders that their responses had then.
-    let joined = frame
-        .joined_slots
-        .get(&call.rollout)
-        .filter(|slots| slots.len() == asked.len());
+    let joined = frame.joined_slots.get(&call.rollout).filter(|slots| slots.len() == asked.len());
     let in_order = || Vec::from_iter((0..asked.len()).map(|r| Slot::new((r, asked.len()), (0, 1))));
     let slots = joined.cloned().unwrap_or_else(in_order);
     let own = Vec::from_iter((0..asked.len()).filter(|r| slots[*r].holder(ranks) == place));
@@ -43,10 +40,7 @@ pub fn answer(setup: &Setup, node: &Node, frame: &mut Frame) -> Result<()> {
     for remark in remarks {
         setup.warn_once_by(reporter, Fault::from(Box::new(remark)).at(node.span));
     }
-    let lengths = own
-        .iter()
-        .zip(&answers)
-        .map(|(r, answer)| (*r, answer.prompt.len()));
+    let lengths = own.iter().zip(&answers).map(|(r, answer)| (*r, answer.prompt.len()));
     call.check_lengths(&lengths.collect::<Vec<_>>(), frame)?;
 
     let longest = answers.iter().map(|r| r.response.len()).max().unwrap_or(0);
@@ -68,23 +62,16 @@ pub fn answer(setup: &Setup, node: &Node, frame: &mut Frame) -> Result<()> {
     let infos = ResponseInfo::all_gather((shapes.group(), ranks), &slots, infos)?;
     let truncated = infos.iter().filter(|info| !info.finished).count();
     if truncated > 0 {
-        let longest = shapes
-            .all_reduce(&Tensor::from(longest as i64), Combine::Max)
-            .int64_value(&[]);
-        let message = format!(
-            "{truncated} of {} texts are longer than {max} tokens and were truncated",
-            infos.len()
+        let longest = shapes.all_reduce(&Tensor::from(longest as i64), Combine::Max).int64_value(&[]);
+        let message = format!("{truncated} of {} texts are longer than {max} tokens and were truncated", infos.len());
+        setup.warn_once_by(
+            reporter,
+            Fault::code("D303", message).at(node.span).help(format!(
+                "the longest has {longest} with its end token; a truncated text teaches the model not to stop"
+            )),
         );
-        setup.warn_once_by(reporter, Fault::code("D303", message).at(node.span).help(format!(
-            "the longest has {longest} with its end token; a truncated text teaches the model not to stop"
-        )));
     }
-    let rollout = Rollout::new(
-        call.rollout,
-        1,
-        infos,
-        (held, asked.iter().map(Prompt::chat).collect()),
-    );
+    let rollout = Rollout::new(call.rollout, 1, infos, (held, asked.iter().map(Prompt::chat).collect()));
     frame.answer_tokens += rollout.tokens() as u64;
     bind_rollout(setup, rollout, members, frame)?;
     for (_, id) in members.iter().filter(|(m, _)| *m == Member::Assistant) {
@@ -108,17 +95,13 @@ fn tokenize(
         Data::Chat(chats) => chats.iter().map(TextOrChatRef::from).collect(),
         _ => {
             let texts = value.texts()?.iter();
-            texts
-                .map(|t| TextOrChatRef::Text(t.as_deref().unwrap_or_default()))
-                .collect()
+            texts.map(|t| TextOrChatRef::Text(t.as_deref().unwrap_or_default())).collect()
         }
     };
     let rows = call.rows(frame)?;
     let answer = |&i: &usize| {
         let of_row = |diagnostic| in_row(diagnostic, row_number(&rows, i));
-        let mut answer = tokens
-            .encode_example(asked[i].said(), responses[i])
-            .map_err(of_row)?;
+        let mut answer = tokens.encode_example(asked[i].said(), responses[i]).map_err(of_row)?;
         for remark in &mut answer.warnings {
             remark.message = format!("row {}: {}", row_number(&rows, i), remark.message);
         }

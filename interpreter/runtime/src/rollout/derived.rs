@@ -18,67 +18,32 @@ use crate::value::{Data, Shapes, Value, align, all_gather_items};
 
 /// Runs a `Select` node: binds a rollout made of the tokens of `from`, which stay with their holders.
 pub fn select(setup: &Setup, node: &Node, frame: &mut Frame) -> Result<()> {
-    let NodeKind::Select {
-        from,
-        ref by,
-        rollout,
-        ref members,
-    } = node.kind
-    else {
+    let NodeKind::Select { from, ref by, rollout, ref members } = node.kind else {
         return Err(Fault::new("a call that selects nothing"));
     };
     let graph = setup.graph;
     let parents = |r: RolloutId| graph.axis(graph.rollout(r).tokens).parents.as_slice();
     let group = frame.group_size(graph, rollout)?;
-    let whole = frame
-        .rollouts
-        .get(&from)
-        .ok_or_else(|| missing(graph, from))?;
+    let whole = frame.rollouts.get(&from).ok_or_else(|| missing(graph, from))?;
     let selected = match *by {
         Selection::Pick { .. } | Selection::Top { .. } => {
-            let chosen = tch::no_grad(|| {
-                expr::responses(graph, by, parents(from), parents(rollout), &mut frame.env)
-            })?;
+            let chosen = tch::no_grad(|| expr::responses(graph, by, parents(from), parents(rollout), &mut frame.env))?;
             Ok(whole.pick(rollout, &chosen, group))
         }
-        Selection::Prompt {
-            prompt,
-            chat,
-            model,
-        } => {
-            graph
-                .continued(prompt)
-                .map_or(Ok(()), |earlier| setup.check_vocabulary(model, earlier))?;
+        Selection::Prompt { prompt, chat, model } => {
+            graph.continued(prompt).map_or(Ok(()), |earlier| setup.check_vocabulary(model, earlier))?;
             let prompts = expr::eval(graph, prompt, &frame.env)?;
             let prompts = align(&prompts, parents(from), &frame.env.shapes)?;
             let rows = frame.prompt_rows(graph, from)?.into_iter();
             let rows: Vec<usize> = rows.flat_map(|row| vec![row; group]).collect();
             let prompts = Prompt::all(&prompts, chat, &rows)?;
-            let prompted = with_prompts(
-                whole,
-                (&prompts, &rows),
-                setup.tokenizer(model),
-                &frame.env.shapes,
-            )?;
-            Ok(Rollout {
-                id: rollout,
-                ..prompted.regrouped(group)
-            })
+            let prompted = with_prompts(whole, (&prompts, &rows), setup.tokenizer(model), &frame.env.shapes)?;
+            Ok(Rollout { id: rollout, ..prompted.regrouped(group) })
         }
-        Selection::Pooled(column) => Ok(frame
-            .pooled_rollout(graph, rollout, column)
-            .regrouped(group)),
+        Selection::Pooled(column) => Ok(frame.pooled_rollout(graph, rollout, column).regrouped(group)),
         Selection::Steps { separator, axis } => {
-            let separator = separator
-                .map(|e| expr::eval(graph, e, &frame.env))
-                .transpose()?;
-            split_steps(
-                setup,
-                whole,
-                separator.as_ref(),
-                (rollout, axis),
-                &mut frame.env.shapes,
-            )
+            let separator = separator.map(|e| expr::eval(graph, e, &frame.env)).transpose()?;
+            split_steps(setup, whole, separator.as_ref(), (rollout, axis), &mut frame.env.shapes)
         }
     };
     bind_rollout(setup, selected?, members, frame)
@@ -93,37 +58,24 @@ fn split_steps(
     shapes: &mut Shapes,
 ) -> Result<Rollout> {
     let (graph, tokens) = (setup.graph, setup.tokenizer_of(rollout));
-    let (most, decode) = (graph.most(axis).unwrap_or(1), |ids: &[u32]| {
-        tokens.decode(ids)
-    });
+    let (most, decode) = (graph.most(axis).unwrap_or(1), |ids: &[u32]| tokens.decode(ids));
     let (mut steps, mut infos, mut counts) = (vec![], vec![], vec![]);
-    let mut flags = separator
-        .and_then(|at| at.numbers().ok())
-        .into_iter()
-        .flatten();
+    let mut flags = separator.and_then(|at| at.numbers().ok()).into_iter().flatten();
     for (r, own) in whole.own() {
         let ids = &own.tokens;
         let ranges = match separator.map(|value| &value.data) {
-            Some(Data::Text(text)) => {
-                step_ranges(ids, text[0].as_deref().unwrap_or_default(), most, &decode)
-            }
+            Some(Data::Text(text)) => step_ranges(ids, text[0].as_deref().unwrap_or_default(), most, &decode),
             Some(_) => {
                 let flags = Vec::from_iter(flags.by_ref().take(ids.len()));
-                ranges_from(
-                    (1..ids.len()).filter(|at| flags[*at] != 0.0).take(most - 1),
-                    ids.len(),
-                )
+                ranges_from((1..ids.len()).filter(|at| flags[*at] != 0.0).take(most - 1), ids.len())
             }
             None => ranges_from(own.env_tokens.iter().map(|reply| reply.before), ids.len()),
         };
         counts.push(ranges.len() as i64);
         for (index, step) in ranges.into_iter().enumerate() {
             // Alone, a step would lose the space that some tokenizers drop at the beginning.
-            let text = separator.and_then(|_| {
-                decode(&ids[..step.end])
-                    .strip_prefix(&decode(&ids[..step.start]))
-                    .map(Arc::from)
-            });
+            let text = separator
+                .and_then(|_| decode(&ids[..step.end]).strip_prefix(&decode(&ids[..step.start])).map(Arc::from));
             let response = Response {
                 prompt: own.context(step.start).into(),
                 episode: own.episode.as_ref().map(|episode| episode.turn(index)),
@@ -133,44 +85,28 @@ fn split_steps(
                 text: Arc::new(text.map_or_else(OnceLock::new, OnceLock::from)),
                 ..Response::default()
             };
-            infos.push(ResponseInfo::of(
-                &response,
-                step.end < ids.len() || whole.infos[r].finished,
-            )?);
+            infos.push(ResponseInfo::of(&response, step.end < ids.len() || whole.infos[r].finished)?);
             steps.push(Rc::new(response));
         }
     }
     let (_, ranks) = shapes.place();
     if let Some(section) = shapes.ranks() {
         let holders = Vec::from_iter(whole.infos.iter().map(|info| info.slot.holder(ranks)));
-        counts =
-            all_gather_items(section, &holders, &Tensor::f_from_slice(&counts)?)?.try_into()?;
+        counts = all_gather_items(section, &holders, &Tensor::f_from_slice(&counts)?)?.try_into()?;
     }
     // The response of each step.
-    let responses = Vec::from_iter(
-        counts
-            .iter()
-            .enumerate()
-            .flat_map(|(r, count)| vec![r; *count as usize]),
-    );
+    let responses = Vec::from_iter(counts.iter().enumerate().flat_map(|(r, count)| vec![r; *count as usize]));
     let slots = Vec::from_iter(responses.iter().map(|r| whole.infos[*r].slot));
     let infos = ResponseInfo::all_gather((shapes.group(), ranks), &slots, infos)?;
     let mut steps = steps.into_iter();
-    let held = responses
-        .iter()
-        .map(|r| whole.held[*r].as_ref().and_then(|_| steps.next()))
-        .collect();
+    let held = responses.iter().map(|r| whole.held[*r].as_ref().and_then(|_| steps.next())).collect();
     let chats = responses.iter().map(|r| whole.chat(*r)).collect();
 
     let parents = &graph.axis(axis).parents;
     let per_row = whole.infos.len() / shapes.length(parents[0])?.max(1);
     let offsets = (0..=counts.len()).map(|r| responses.partition_point(|of| *of < r));
     shapes.set_ragged(axis, parents.clone(), offsets.collect());
-    shapes.set_part(
-        graph.rollout(rollout).rows,
-        parents[0],
-        responses.iter().map(|r| r / per_row).collect(),
-    );
+    shapes.set_part(graph.rollout(rollout).rows, parents[0], responses.iter().map(|r| r / per_row).collect());
     Ok(Rollout::new(rollout, 1, infos, (held, chats)))
 }
 
@@ -186,22 +122,13 @@ fn with_prompts(
     for (r, own) in whole.own() {
         let prompt = match last.take().filter(|(before, _)| **before == asked[r]) {
             Some((_, ids)) => ids,
-            None => tokens
-                .prompt(asked[r].said())
-                .map_err(|d| in_row(d, rows[r] + 1))?
-                .into(),
+            None => tokens.prompt(asked[r].said()).map_err(|d| in_row(d, rows[r] + 1))?.into(),
         };
         if prompt.is_empty() {
-            return Err(Fault::new(format!(
-                "the prompt of row {} has no tokens",
-                rows[r] + 1
-            )));
+            return Err(Fault::new(format!("the prompt of row {} has no tokens", rows[r] + 1)));
         }
         last = Some((&asked[r], prompt.clone()));
-        let response = Response {
-            prompt,
-            ..own.clone()
-        };
+        let response = Response { prompt, ..own.clone() };
         infos.push(ResponseInfo::of(&response, whole.infos[r].finished)?);
         prompted.held[r] = Some(Rc::new(response));
     }
@@ -216,21 +143,12 @@ fn with_prompts(
 /// The parts of `0..len` that begin at 0 and at each of `starts`.
 fn ranges_from(starts: impl Iterator<Item = usize>, len: usize) -> Vec<Range<usize>> {
     let bounds = Vec::from_iter([0].into_iter().chain(starts).chain([len]));
-    bounds
-        .windows(2)
-        .map(|pair| pair[0]..pair[1])
-        .filter(|range| !range.is_empty())
-        .collect()
+    bounds.windows(2).map(|pair| pair[0]..pair[1]).filter(|range| !range.is_empty()).collect()
 }
 
 /// The token range of each step. A step ends with the token that completes a separator; a blank one joins a neighbour, and step
 /// `most` takes the rest.
-fn step_ranges(
-    ids: &[u32],
-    separator: &str,
-    most: usize,
-    decode: &dyn Fn(&[u32]) -> String,
-) -> Vec<Range<usize>> {
+fn step_ranges(ids: &[u32], separator: &str, most: usize, decode: &dyn Fn(&[u32]) -> String) -> Vec<Range<usize>> {
     let (mut steps, mut start): (Vec<Range<usize>>, usize) = (vec![], 0);
     let is_blank = |step: &Range<usize>| decode(&ids[step.clone()]).trim().is_empty();
     for end in 1..=ids.len() {
@@ -239,8 +157,7 @@ fn step_ranges(
         if end < ids.len() && !decode(&ids[tail..end]).contains(separator) {
             continue;
         }
-        let joins =
-            steps.len() == most || is_blank(&(start..end)) || steps.last().is_some_and(is_blank);
+        let joins = steps.len() == most || is_blank(&(start..end)) || steps.last().is_some_and(is_blank);
         match steps.last_mut() {
             Some(last) if joins => last.end = end,
             _ => steps.push(start..end),
@@ -257,17 +174,12 @@ mod tests {
     #[test]
     fn steps_end_behind_separators_and_none_is_blank() {
         let decode = |ids: &[u32]| ids.iter().map(|id| *id as u8 as char).collect();
-        for (separator, most, expected) in [
-            ("\n", 8, "\na\n\n|b\n|c\n "),
-            ("\n", 2, "a\n|b\nc\nd"),
-            ("\n\n", 8, "a\nb\n\n|c"),
-            (".", 8, ""),
-        ] {
+        for (separator, most, expected) in
+            [("\n", 8, "\na\n\n|b\n|c\n "), ("\n", 2, "a\n|b\nc\nd"), ("\n\n", 8, "a\nb\n\n|c"), (".", 8, "")]
+        {
             let ids: Vec<u32> = expected.replace('|', "").bytes().map(u32::from).collect();
-            let steps: Vec<String> = step_ranges(&ids, separator, most, &decode)
-                .into_iter()
-                .map(|step| decode(&ids[step]))
-                .collect();
+            let steps: Vec<String> =
+                step_ranges(&ids, separator, most, &decode).into_iter().map(|step| decode(&ids[step])).collect();
             assert_eq!(steps.join("|"), expected);
         }
     }

@@ -42,44 +42,25 @@ impl Rewards<'_> {
         frame: &Frame,
     ) -> Result<Vec<EarlyCalls>> {
         let (setup, graph) = (call.setup, call.setup.graph);
-        let text = call
-            .node
-            .kind
-            .members()
-            .iter()
-            .find(|(member, _)| *member == Member::Text);
+        let text = call.node.kind.members().iter().find(|(member, _)| *member == Member::Text);
         let Some((_, text)) = text else {
             return Ok(vec![]);
         };
         let is_text = |arg: &ExprRef| graph.expr(*arg).op == Op::Value(*text);
         // The length of a ragged axis may be that of the responses.
-        let has_lengths = |e: &ExprRef| {
-            graph
-                .expr(*e)
-                .ty
-                .axes
-                .iter()
-                .any(|a| matches!(graph.axis(*a).size, AxisSize::Ragged(_)))
-        };
-        let is_known = |arg: &ExprRef| {
-            frame.env.knows(graph, *arg) && !subexpressions(graph, *arg).iter().any(has_lengths)
-        };
+        let has_lengths =
+            |e: &ExprRef| graph.expr(*e).ty.axes.iter().any(|a| matches!(graph.axis(*a).size, AxisSize::Ragged(_)));
+        let is_known =
+            |arg: &ExprRef| frame.env.knows(graph, *arg) && !subexpressions(graph, *arg).iter().any(has_lengths);
         // With `rounds:` the calls after the condition are made once for all rounds.
-        let condition = graph
-            .refill
-            .and_then(|refill| graph.node_of(refill.condition));
+        let condition = graph.refill.and_then(|refill| graph.node_of(refill.condition));
         let list = setup.program.list(call.node.scope).iter();
         let mut found = vec![];
         for instruction in list.take_while(|i| Some(**i) != condition.map(Instruction::Call)) {
             let Instruction::Call(id) = *instruction else {
                 continue;
             };
-            let NodeKind::Reward {
-                reward,
-                args,
-                value,
-            } = &graph.dag.node(id).kind
-            else {
+            let NodeKind::Reward { reward, args, value } = &graph.dag.node(id).kind else {
                 continue;
             };
             let (axes, shapes) = (&graph.value(*value).ty.axes, &frame.env.shapes);
@@ -102,34 +83,19 @@ impl Rewards<'_> {
                 continue;
             }
             let own = assignment.responses(setup.rank);
-            let own =
-                Vec::from_iter(own.filter(|r| callers.of(assignment.slots[*r]) == setup.rank));
+            let own = Vec::from_iter(own.filter(|r| callers.of(assignment.slots[*r]) == setup.rank));
             let declared = &graph.rewards[reward.0 as usize];
             let arguments = reward_calls::arguments(declared, &values, (axes, shapes), &own)?;
             let mut context = self.context(id, pool.pool()?, &own, frame)?;
             let group = frame.group_size(graph, call.rollout)?;
             let prompt = |r: &usize| prompt_json(graph, call.prompt, &asked[r / group].chat());
-            context.prompts = own
-                .iter()
-                .filter(|_| pool.asks_prompts)
-                .map(prompt)
-                .collect();
+            context.prompts = own.iter().filter(|_| pool.asks_prompts).map(prompt).collect();
             let contexts = (0..own.len()).map(|at| context.select(&[at]));
-            let texts = declared
-                .params
-                .iter()
-                .cloned()
-                .enumerate()
-                .filter(|(at, _)| is_text(&args[*at]));
+            let texts = declared.params.iter().cloned().enumerate().filter(|(at, _)| is_text(&args[*at]));
             found.push(EarlyCalls {
                 node: id,
                 stream: CallStream::start(pool.pool()?.clone()),
-                waiting: RefCell::new(
-                    own.iter()
-                        .copied()
-                        .zip(arguments.into_iter().zip(contexts))
-                        .collect(),
-                ),
+                waiting: RefCell::new(own.iter().copied().zip(arguments.into_iter().zip(contexts)).collect()),
                 texts: texts.collect(),
                 rule: TextRule::of(setup, call.rollout),
                 asks_tokens: pool.asks_tokens,

@@ -31,27 +31,12 @@ pub struct Assignment {
 
 impl Assignment {
     /// The assignment depends only on the prompts and the plan, so it is the same on all ranks and in a resumed run.
-    pub fn new(
-        call: RolloutCall,
-        mesh: Mesh,
-        asked: &[Prompt],
-        frame: &Frame,
-    ) -> Result<Assignment> {
+    pub fn new(call: RolloutCall, mesh: Mesh, asked: &[Prompt], frame: &Frame) -> Result<Assignment> {
         let NodeKind::Generate { with, engine, .. } = &call.node.kind else {
             return Err(Fault::new("a call that samples nothing"));
         };
-        let batch = (
-            asked.len(),
-            frame.group_size(call.setup.graph, call.rollout)?,
-        );
-        let sampling = Mesh {
-            layout: if engine.is_some() {
-                Layout::default()
-            } else {
-                mesh.layout
-            },
-            ..mesh
-        };
+        let batch = (asked.len(), frame.group_size(call.setup.graph, call.rollout)?);
+        let sampling = Mesh { layout: if engine.is_some() { Layout::default() } else { mesh.layout }, ..mesh };
         let replicas = sampling.layout.dp;
         // An environment compares the beginnings of a group's episodes.
         let shares = if replicas == 1 || with.is_some() {
@@ -69,12 +54,7 @@ impl Assignment {
                 slots[*response] = Slot::new((index, own.len()), (replica, replicas));
             }
         }
-        Ok(Assignment {
-            shares,
-            slots,
-            mesh,
-            sampling,
-        })
+        Ok(Assignment { shares, slots, mesh, sampling })
     }
 
     /// The replica of a global rank, if that samples.
@@ -84,16 +64,12 @@ impl Assignment {
 
     /// The [parts](SamplingShares::parts) of groups that a global rank samples.
     pub fn parts(&self, rank: usize) -> impl Iterator<Item = (usize, usize)> {
-        self.replica(rank)
-            .into_iter()
-            .flat_map(|replica| self.shares.parts(replica))
+        self.replica(rank).into_iter().flat_map(|replica| self.shares.parts(replica))
     }
 
     /// The responses of these parts.
     pub fn responses(&self, rank: usize) -> impl Iterator<Item = usize> {
-        self.replica(rank)
-            .into_iter()
-            .flat_map(|replica| self.shares.responses(replica))
+        self.replica(rank).into_iter().flat_map(|replica| self.shares.responses(replica))
     }
 
     /// The rollout on its holders, given the responses of this rank's replica, each with its index and whether it finished.
@@ -106,10 +82,7 @@ impl Assignment {
         frame: &Frame,
     ) -> Result<Rollout> {
         // One rank of the first pipeline stage contributes each response's metadata.
-        let (replicas, senders) = (
-            self.sampling.layout.dp,
-            self.sampling.layout.dp * self.sampling.layout.tp,
-        );
+        let (replicas, senders) = (self.sampling.layout.dp, self.sampling.layout.dp * self.sampling.layout.tp);
         let (mut held, mut own) = (vec![None; self.slots.len()], vec![]);
         let mut known = vec![None; if mesh.is_fake() { self.slots.len() } else { 0 }];
         for (r, response, finished) in sampled {
@@ -135,15 +108,7 @@ impl Assignment {
                 let holder = section.start + slot.holder(section.len());
                 let to = holder - self.mesh.first;
                 let has_sampled = self.replica(holder) == Some(slot.holder(replicas));
-                Move {
-                    item,
-                    from: if has_sampled {
-                        to
-                    } else {
-                        slot.holder(senders)
-                    },
-                    to,
-                }
+                Move { item, from: if has_sampled { to } else { slot.holder(senders) }, to }
             })
         });
         let rollout = sampled_rollout(call, asked, (infos, held), frame)?;
@@ -151,47 +116,26 @@ impl Assignment {
     }
 
     /// Moves some responses from their holders back to the replicas that sampled them. Collective over the `mesh`.
-    pub fn recall(
-        &self,
-        setup: &Setup,
-        rollout: &Rollout,
-        responses: &[usize],
-        mesh: &dyn Group,
-    ) -> Result<Rollout> {
-        let (holders, replicas) = (
-            setup.program.section(self.mesh.first).len(),
-            self.sampling.layout.dp,
-        );
+    pub fn recall(&self, setup: &Setup, rollout: &Rollout, responses: &[usize], mesh: &dyn Group) -> Result<Rollout> {
+        let (holders, replicas) = (setup.program.section(self.mesh.first).len(), self.sampling.layout.dp);
         let moves = responses.iter().flat_map(|&item| {
             let slot = self.slots[item];
-            let samplers = self
-                .sampling
-                .ranks()
-                .filter(move |rank| self.replica(*rank) == Some(slot.holder(replicas)));
-            samplers.map(move |rank| Move {
-                item,
-                from: slot.holder(holders),
-                to: rank - self.mesh.first,
-            })
+            let samplers = self.sampling.ranks().filter(move |rank| self.replica(*rank) == Some(slot.holder(replicas)));
+            samplers.map(move |rank| Move { item, from: slot.holder(holders), to: rank - self.mesh.first })
         });
         rollout.moved(&Routes::new(mesh, moves), Contents::Logp)
     }
 
     /// Whether a global rank is the first of a replica that samples.
     pub fn leads_replica(&self, rank: usize) -> bool {
-        self.sampling
-            .coordinates(rank)
-            .is_some_and(|at| (at.tp, at.pp) == (0, 0))
+        self.sampling.coordinates(rank).is_some_and(|at| (at.tp, at.pp) == (0, 0))
     }
 }
 
 /// The infos of a rollout and the contents of some of its responses, for a rank of another section.
 pub fn to_parcel(rollout: &Rollout, responses: &[usize]) -> Result<Parcel> {
-    let contents = [Contents::Tokens, Contents::Logp, Contents::Episode]
-        .map(|part| rollout.pack(responses, part));
-    std::iter::once(Ok(ResponseInfo::pack(&rollout.infos).f_view(-1)?))
-        .chain(contents)
-        .collect()
+    let contents = [Contents::Tokens, Contents::Logp, Contents::Episode].map(|part| rollout.pack(responses, part));
+    std::iter::once(Ok(ResponseInfo::pack(&rollout.infos).f_view(-1)?)).chain(contents).collect()
 }
 
 /// Binds the rollout of a `generate` node from the parcels of its senders. `sender` says which of them has a slot, if that is one
@@ -232,14 +176,8 @@ pub fn synthesize(setup: &Setup, id: NodeId, frame: &mut Frame) -> Result<()> {
 /// Binds the rollouts that a `generate` node made in several rounds as one.
 pub fn join_rounds(setup: &Setup, node: &Node, rounds: &[Frame], frame: &mut Frame) -> Result<()> {
     let call = RolloutCall::of(setup, node)?;
-    let parts = rounds
-        .iter()
-        .map(|round| round.rollout(setup.graph, call.rollout));
-    bind(
-        call,
-        Rollout::concat(&parts.collect::<Result<Vec<_>>>()?),
-        frame,
-    )
+    let parts = rounds.iter().map(|round| round.rollout(setup.graph, call.rollout));
+    bind(call, Rollout::concat(&parts.collect::<Result<Vec<_>>>()?), frame)
 }
 
 fn sampled_rollout(
@@ -249,10 +187,7 @@ fn sampled_rollout(
     frame: &Frame,
 ) -> Result<Rollout> {
     let group = frame.group_size(call.setup.graph, call.rollout)?;
-    let chats = asked
-        .iter()
-        .flat_map(|prompt| vec![prompt.chat(); group])
-        .collect();
+    let chats = asked.iter().flat_map(|prompt| vec![prompt.chat(); group]).collect();
     let rollout = Rollout::new(call.rollout, group, infos, (held, chats));
     // Each episode has its own prompt.
     Ok(match call.setup.graph.environment(call.rollout) {
@@ -265,12 +200,7 @@ fn sampled_rollout(
 pub fn bind(call: RolloutCall, mut sampled: Rollout, frame: &mut Frame) -> Result<()> {
     if call.setup.graph.reads(call.rollout, Member::Age) {
         // The responses of joined rounds have their ages.
-        for own in sampled
-            .held
-            .iter_mut()
-            .flatten()
-            .filter(|own| own.ages.is_empty())
-        {
+        for own in sampled.held.iter_mut().flatten().filter(|own| own.ages.is_empty()) {
             Rc::make_mut(own).ages = super::lap::ages(call, own, frame);
         }
     }

@@ -66,26 +66,12 @@ pub struct LapResponse {
 
 impl<'a> Lap<'a> {
     /// The lap of a call in a frame, given the batches that earlier laps have begun.
-    pub fn new(
-        call: RolloutCall<'a>,
-        id: NodeId,
-        frame: &'a Frame,
-        open: &OpenBatches,
-    ) -> Result<Self> {
+    pub fn new(call: RolloutCall<'a>, id: NodeId, frame: &'a Frame, open: &OpenBatches) -> Result<Self> {
         let (rank, stale) = (call.setup.rank, call.staleness());
-        let mesh = call
-            .setup
-            .job
-            .placement
-            .mesh(id)
-            .copied()
-            .unwrap_or_default();
+        let mesh = call.setup.job.placement.mesh(id).copied().unwrap_or_default();
         let frames = match call.queue(frame) {
             [] => vec![((frame.iteration, frame.round), frame)],
-            queue => queue
-                .iter()
-                .map(|(batch, frame)| ((batch.number, 0), frame))
-                .collect(),
+            queue => queue.iter().map(|(batch, frame)| ((batch.number, 0), frame)).collect(),
         };
         let (mut batches, mut responses) = (vec![], vec![]);
         for (at, (key, frame)) in frames.into_iter().enumerate() {
@@ -99,33 +85,18 @@ impl<'a> Lap<'a> {
                 token_end: stale.slice_end(slice, call.max_tokens),
                 turn_end: stale.slice_end(slice, call.max_turns()),
             };
-            let prompts = call.tokenize(
-                &batch.asked,
-                batch.assignment.parts(rank).map(|(prompt, _)| prompt),
-                frame,
-            )?;
-            let checksums = Vec::from_iter(
-                prompts
-                    .iter()
-                    .map(|prompt| (stale.oldest > 0).then(|| checksum(prompt))),
-            );
+            let prompts = call.tokenize(&batch.asked, batch.assignment.parts(rank).map(|(prompt, _)| prompt), frame)?;
+            let checksums = Vec::from_iter(prompts.iter().map(|prompt| (stale.oldest > 0).then(|| checksum(prompt))));
             let group = frame.group_size(call.setup.graph, call.rollout)?;
             for (own, index) in batch.assignment.responses(rank).enumerate() {
                 let part = own / batch.assignment.shares.size;
                 let begun = open.get(&key).and_then(|batch| batch.responses.get(&index));
                 // A resumed run may have other prompts, if its data or its rewards have changed.
-                let begun =
-                    begun.filter(|state| state.prompt.is_none() || state.prompt == checksums[part]);
-                let state = begun.cloned().unwrap_or_else(|| {
-                    Rc::new(OpenResponse {
-                        prompt: checksums[part],
-                        ..OpenResponse::default()
-                    })
-                });
-                let turns = state
-                    .episode
-                    .as_ref()
-                    .map_or(0, |(episode, _)| episode.rewards.len());
+                let begun = begun.filter(|state| state.prompt.is_none() || state.prompt == checksums[part]);
+                let state = begun
+                    .cloned()
+                    .unwrap_or_else(|| Rc::new(OpenResponse { prompt: checksums[part], ..OpenResponse::default() }));
+                let turns = state.episode.as_ref().map_or(0, |(episode, _)| episode.rewards.len());
                 let start = state.tokens.len();
                 responses.push(LapResponse {
                     batch: at,
@@ -134,31 +105,16 @@ impl<'a> Lap<'a> {
                     sample: index % group,
                     prompt: prompts[part].clone(),
                     start,
-                    end: if state.has_ended || turns >= batch.turn_end {
-                        start
-                    } else {
-                        batch.token_end.max(start)
-                    },
+                    end: if state.has_ended || turns >= batch.turn_end { start } else { batch.token_end.max(start) },
                     state,
                     text: LazyText::default(),
                 });
             }
             batches.push(batch);
         }
-        let divides_all = |size: &usize| {
-            batches
-                .iter()
-                .all(|batch| batch.assignment.shares.size.is_multiple_of(*size))
-        };
-        let group = (1..=batches[0].assignment.shares.size)
-            .rfind(divides_all)
-            .unwrap_or(1);
-        Ok(Lap {
-            call,
-            batches,
-            responses,
-            group,
-        })
+        let divides_all = |size: &usize| batches.iter().all(|batch| batch.assignment.shares.size.is_multiple_of(*size));
+        let group = (1..=batches[0].assignment.shares.size).rfind(divides_all).unwrap_or(1);
+        Ok(Lap { call, batches, responses, group })
     }
 
     /// A value for each group of responses that share a prompt, from its first response.
@@ -176,24 +132,13 @@ impl<'a> Lap<'a> {
     }
 
     /// The episodes of the lap's responses.
-    pub fn episodes<'s>(
-        &'s self,
-        with: &With,
-        request: &GenerationRequest<'s>,
-    ) -> Result<EpisodeConfig<'s>> {
-        let starts = self
-            .batches
-            .iter()
-            .map(|batch| episode::starts(self.call, with, batch));
+    pub fn episodes<'s>(&'s self, with: &With, request: &GenerationRequest<'s>) -> Result<EpisodeConfig<'s>> {
+        let starts = self.batches.iter().map(|batch| episode::starts(self.call, with, batch));
         let starts = starts.collect::<Result<Vec<_>>>()?;
         Ok(EpisodeConfig {
             starts: self.per_group(|own| starts[own.batch][own.prompt_index].clone()),
             group: self.group,
-            open: self
-                .responses
-                .iter()
-                .map(|own| own.state.episode.clone().unwrap_or_default())
-                .collect(),
+            open: self.responses.iter().map(|own| own.state.episode.clone().unwrap_or_default()).collect(),
             slices: request.slices,
             sampling: request.sampling,
             due: self.responses.partition_point(|own| own.batch == 0),
@@ -203,19 +148,10 @@ impl<'a> Lap<'a> {
     }
 
     /// Appends the sampler's tokens to the responses.
-    pub fn extend(
-        &mut self,
-        Sampled {
-            generated,
-            episodes,
-            ..
-        }: Sampled,
-    ) {
+    pub fn extend(&mut self, Sampled { generated, episodes, .. }: Sampled) {
         let (mut logp, mut episodes) = (generated.logp.into_iter(), episodes.into_iter());
-        for (own, (tokens, finished)) in self
-            .responses
-            .iter_mut()
-            .zip(generated.responses.into_iter().zip(generated.finished))
+        for (own, (tokens, finished)) in
+            self.responses.iter_mut().zip(generated.responses.into_iter().zip(generated.finished))
         {
             let episode = episodes.next();
             if own.end > own.start {
@@ -233,21 +169,11 @@ impl<'a> Lap<'a> {
 
     /// Replaces the log-probabilities of this lap's tokens by those of a forward pass with `model`, the weights that sampled them,
     /// in the responses that are `inexact`. Collective over the call's mesh.
-    pub fn rescore(
-        &mut self,
-        id: NodeId,
-        model: &Model,
-        inexact: impl Fn(usize) -> bool,
-    ) -> Result<()> {
+    pub fn rescore(&mut self, id: NodeId, model: &Model, inexact: impl Fn(usize) -> bool) -> Result<()> {
         let (setup, mesh) = (self.call.setup, &*model.groups.all);
         for (at, batch) in self.batches.iter().enumerate() {
             let mut flags = vec![i64::from(mesh.is_fake()); batch.assignment.slots.len()];
-            for (s, own) in self
-                .responses
-                .iter()
-                .enumerate()
-                .filter(|(_, own)| own.batch == at)
-            {
+            for (s, own) in self.responses.iter().enumerate().filter(|(_, own)| own.batch == at) {
                 flags[own.index] = i64::from(own.end > own.start && inexact(s));
             }
             let flags = Tensor::f_from_slice(&flags)?;
@@ -258,19 +184,9 @@ impl<'a> Lap<'a> {
                 continue;
             }
             let mut rollout = self.rollout(at, model)?;
-            train::rescore(
-                (setup, id),
-                model,
-                &mut rollout,
-                &chosen,
-                &batch.frame.env.shapes,
-            )?;
+            train::rescore((setup, id), model, &mut rollout, &chosen, &batch.frame.env.shapes)?;
             let scored = batch.assignment.recall(setup, &rollout, &chosen, mesh)?;
-            for own in self
-                .responses
-                .iter_mut()
-                .filter(|own| own.batch == at && flags[own.index] > 0)
-            {
+            for own in self.responses.iter_mut().filter(|own| own.batch == at && flags[own.index] > 0) {
                 Rc::make_mut(&mut own.state).logp[own.start..]
                     .copy_from_slice(&scored.held(own.index)?.logp[own.start..]);
             }
@@ -297,28 +213,12 @@ impl<'a> Lap<'a> {
             let state = &own.state;
             let mut episode = state.episode.as_ref().map(|(episode, _)| episode.clone());
             if let Some(paused) = episode.as_mut().filter(|_| !state.has_ended) {
-                paused
-                    .env_tokens
-                    .retain(|reply| reply.before < state.tokens.len());
+                paused.env_tokens.retain(|reply| reply.before < state.tokens.len());
             }
-            let response = Response::sampled(
-                own.prompt.clone(),
-                (state.tokens.clone(), state.logp.clone()),
-                episode,
-            );
-            (
-                own.index,
-                Response {
-                    text: own.text.clone(),
-                    ..response
-                },
-                state.finished,
-            )
+            let response = Response::sampled(own.prompt.clone(), (state.tokens.clone(), state.logp.clone()), episode);
+            (own.index, Response { text: own.text.clone(), ..response }, state.finished)
         };
-        let (batch, own) = (
-            &self.batches[at],
-            self.responses.iter().filter(|own| own.batch == at),
-        );
+        let (batch, own) = (&self.batches[at], self.responses.iter().filter(|own| own.batch == at));
         batch.assignment.distribute(
             (self.call, &batch.asked),
             own.map(response).collect(),
@@ -330,21 +230,11 @@ impl<'a> Lap<'a> {
 
 /// The age of each token of a response in the frame that uses it.
 pub fn ages(call: RolloutCall, response: &Response, frame: &Frame) -> Vec<u32> {
-    let (stale, turns, queued) = (
-        call.staleness(),
-        call.max_turns(),
-        call.queue(frame).first(),
-    );
+    let (stale, turns, queued) = (call.staleness(), call.max_turns(), call.queue(frame).first());
     let age = |position: usize| {
-        let turn = response
-            .env_tokens
-            .partition_point(|reply| reply.before <= position);
-        let slice = stale
-            .slice_of(position, call.max_tokens)
-            .max(stale.slice_of(turn, turns));
-        let sampled_in = queued.map_or(frame.iteration, |(batch, _)| {
-            batch.reached[stale.lookahead() - slice]
-        });
+        let turn = response.env_tokens.partition_point(|reply| reply.before <= position);
+        let slice = stale.slice_of(position, call.max_tokens).max(stale.slice_of(turn, turns));
+        let sampled_in = queued.map_or(frame.iteration, |(batch, _)| batch.reached[stale.lookahead() - slice]);
         (frame.iteration.saturating_sub(1) - sampled_in.saturating_sub(1 + stale.lag())) as u32
     };
     (0..response.tokens.len()).map(age).collect()
@@ -354,9 +244,7 @@ pub fn ages(call: RolloutCall, response: &Response, frame: &Frame) -> Vec<u32> {
 /// call's name, the iteration, the seed, the sample and the position, no two tokens of a run share a random number.
 fn sample_keys(rows: &[usize]) -> Vec<u64> {
     let mut before = HashMap::new();
-    rows.iter()
-        .map(|row| *row as u64 | *before.entry(row).and_modify(|n| *n += 1).or_insert(0u64) << 32)
-        .collect()
+    rows.iter().map(|row| *row as u64 | *before.entry(row).and_modify(|n| *n += 1).or_insert(0u64) << 32).collect()
 }
 
 /// The RNG key of a call: evaluations and later rounds have other keys than the step.

@@ -22,40 +22,25 @@ pub struct TextRule {
 }
 
 /// Adds a rollout to a frame: the lengths of its token axis, and the values of its members.
-pub fn bind_rollout(
-    setup: &Setup,
-    sampled: Rollout,
-    members: &[(Member, ValueId)],
-    frame: &mut Frame,
-) -> Result<()> {
+pub fn bind_rollout(setup: &Setup, sampled: Rollout, members: &[(Member, ValueId)], frame: &mut Frame) -> Result<()> {
     let graph = setup.graph;
     let graph::Rollout { rows, tokens, .. } = *graph.rollout(sampled.id);
     let shapes = &mut frame.env.shapes;
     let (place, ranks) = shapes.place();
     let holders = Vec::from_iter(sampled.infos.iter().map(|info| info.slot.holder(ranks)));
-    let responses = sampled
-        .infos
-        .iter()
-        .zip(&holders)
-        .map(|(info, &holder)| HeldResponse {
-            id: info.id,
-            slot: info.slot,
-            tokens: info.tokens,
-            holder,
-        });
+    let responses = sampled.infos.iter().zip(&holders).map(|(info, &holder)| HeldResponse {
+        id: info.id,
+        slot: info.slot,
+        tokens: info.tokens,
+        holder,
+    });
     let parents = graph.axis(tokens).parents.clone();
-    shapes.insert_ragged(
-        tokens,
-        Ragged::of_responses(parents, responses.collect(), place),
-    );
+    shapes.insert_ragged(tokens, Ragged::of_responses(parents, responses.collect(), place));
 
     // For a rollout made by `split`: the first step of each step's response.
     let first = graph.rollouts.iter().find(|r| r.rows == rows);
     let is_split = first.is_some_and(|first| first.tokens == tokens);
-    let steps = graph
-        .steps(rows)
-        .filter(|_| is_split)
-        .and_then(|axis| shapes.ragged(axis));
+    let steps = graph.steps(rows).filter(|_| is_split).and_then(|axis| shapes.ragged(axis));
     let firsts = steps.iter().flat_map(|steps| steps.offsets.windows(2));
     let firsts = Vec::from_iter(firsts.flat_map(|own| vec![own[0]; own[1] - own[0]]));
 
@@ -67,89 +52,51 @@ pub fn bind_rollout(
     for (member, id) in members {
         let axes = || graph.value(*id).ty.axes.clone();
         let numbers = |numbers: Vec<f64>| Value::from_f64(axes(), &numbers, shapes);
-        let of_infos =
-            |of: fn(&ResponseInfo) -> f64| numbers(sampled.infos.iter().map(of).collect());
+        let of_infos = |of: fn(&ResponseInfo) -> f64| numbers(sampled.infos.iter().map(of).collect());
         let held = || sampled.held.iter().map(Option::as_deref).enumerate();
         let texts = |of: &dyn Fn(usize, &Response) -> Arc<str>| {
             let all = held().map(|(r, own)| Some(own.map_or_else(Arc::default, |own| of(r, own))));
-            Value::new(
-                axes(),
-                Data::sharded(Data::Text(all.collect()), holders.clone(), shapes),
-            )
+            Value::new(axes(), Data::sharded(Data::Text(all.collect()), holders.clone(), shapes))
         };
         let chats = |of: &dyn Fn(usize, &Response) -> Conversation| {
-            let all = held()
-                .map(|(r, own)| own.map_or_else(|| sampled.chats[r].clone(), |own| of(r, own)));
-            Value::new(
-                axes(),
-                Data::sharded(Data::Chat(all.collect()), holders.clone(), shapes),
-            )
+            let all = held().map(|(r, own)| own.map_or_else(|| sampled.chats[r].clone(), |own| of(r, own)));
+            Value::new(axes(), Data::sharded(Data::Chat(all.collect()), holders.clone(), shapes))
         };
-        let by_token = sampled.own().flat_map(|(_, own)| {
-            own.episode
-                .iter()
-                .flat_map(|episode| episode.by_token(own.tokens.len()))
-        });
+        let by_token = sampled
+            .own()
+            .flat_map(|(_, own)| own.episode.iter().flat_map(|episode| episode.by_token(own.tokens.len())));
         let value = match member {
             Member::Text => texts(&|_, own| rule.text(&own.text, &own.tokens, own.last_turn())),
             Member::Logp => Value::num(axes(), &sampled.logp()),
-            Member::Age => numbers(
-                sampled
-                    .own()
-                    .flat_map(|(_, own)| &own.ages)
-                    .map(|age| f64::from(*age))
-                    .collect(),
-            )?,
-            Member::Finished => Value::from_bool(
-                axes(),
-                &Vec::from_iter(sampled.infos.iter().map(|info| info.finished)),
-                shapes,
-            )?,
+            Member::Age => numbers(sampled.own().flat_map(|(_, own)| &own.ages).map(|age| f64::from(*age)).collect())?,
+            Member::Finished => {
+                Value::from_bool(axes(), &Vec::from_iter(sampled.infos.iter().map(|info| info.finished)), shapes)?
+            }
             // Only conversations have it, and `answer` binds it.
             Member::Assistant => continue,
             Member::Reward => of_infos(|info| info.reward)?,
             Member::Turns => of_infos(|info| info.turns as f64)?,
             Member::Turn => numbers(by_token.map(|(turn, _)| turn as f64).collect())?,
             Member::TurnReward => numbers(by_token.map(|(_, reward)| reward).collect())?,
-            Member::Chat => chats(&|_, own| {
-                Conversation::new(own.episode.as_ref().map_or(vec![], |e| e.messages.clone()))
-            }),
-            Member::Threads => numbers(
-                held()
-                    .map(|(_, own)| own.map_or(0.0, |own| own.thread_lengths().len() as f64))
-                    .collect(),
-            )?
-            .of_holders(holders.clone(), shapes)?,
-            Member::Role if steps.is_some() => {
-                texts(&|_, own| token_roles(own).next().unwrap_or_default())
+            Member::Chat => {
+                chats(&|_, own| Conversation::new(own.episode.as_ref().map_or(vec![], |e| e.messages.clone())))
             }
-            Member::Role => Value::from_text(
-                axes(),
-                sampled
-                    .own()
-                    .flat_map(|(_, own)| token_roles(own))
-                    .map(Some)
-                    .collect(),
-            ),
-            Member::Observation => texts(&|_, own| {
-                own.episode
-                    .as_ref()
-                    .map_or("", |turn| &turn.observation)
-                    .into()
-            }),
+            Member::Threads => {
+                numbers(held().map(|(_, own)| own.map_or(0.0, |own| own.thread_lengths().len() as f64)).collect())?
+                    .of_holders(holders.clone(), shapes)?
+            }
+            Member::Role if steps.is_some() => texts(&|_, own| token_roles(own).next().unwrap_or_default()),
+            Member::Role => {
+                Value::from_text(axes(), sampled.own().flat_map(|(_, own)| token_roles(own)).map(Some).collect())
+            }
+            Member::Observation => texts(&|_, own| own.episode.as_ref().map_or("", |turn| &turn.observation).into()),
             Member::Before => texts(&|r, _| joined(firsts[r]..r).into()),
-            Member::Step => numbers(
-                sampled
-                    .own()
-                    .flat_map(|(r, own)| vec![(r - firsts[r]) as f64; own.tokens.len()])
-                    .collect(),
-            )?,
+            Member::Step => {
+                numbers(sampled.own().flat_map(|(r, own)| vec![(r - firsts[r]) as f64; own.tokens.len()]).collect())?
+            }
             Member::History if steps.is_some() => chats(&|r, own| {
                 let before = Message::new("assistant", joined(firsts[r]..r));
-                sampled
-                    .chat(r)
-                    .followed_by(&[before])
-                    .with_token_ids(own.prompt.clone())
+                sampled.chat(r).followed_by(&[before]).with_token_ids(own.prompt.clone())
             }),
             Member::History => chats(&|r, own| history(sampled.chat(r), own, &rule.tokenizer)),
         };
@@ -166,10 +113,7 @@ impl TextRule {
             Some(NodeKind::Generate { sampling, .. }) => Some(sampling).filter(|s| s.excludes_stop),
             _ => None,
         };
-        TextRule {
-            tokenizer: setup.tokenizer_of(rollout).clone(),
-            excluding: excluding.cloned(),
-        }
+        TextRule { tokenizer: setup.tokenizer_of(rollout).clone(), excluding: excluding.cloned() }
     }
 
     /// `.text` of a response with these `tokens`. `decoded` caches the text of its `last_turn`.
@@ -199,21 +143,14 @@ fn history(prompt: Conversation, response: &Response, tokenizer: &Tokenizer) -> 
         Some(episode) => episode.messages.clone(),
         None => vec![Message::new("assistant", &*response.text(tokenizer))],
     };
-    let read = messages
-        .iter()
-        .rposition(|message| message.role() == "assistant")
-        .map_or(0, |last| last + 1);
-    prompt
-        .followed_by(&messages[..read])
-        .with_token_ids(response.context(response.tokens.len()).into())
+    let read = messages.iter().rposition(|message| message.role() == "assistant").map_or(0, |last| last + 1);
+    prompt.followed_by(&messages[..read]).with_token_ids(response.context(response.tokens.len()).into())
 }
 
 /// The role of each token of an agent's episode.
 fn token_roles(response: &Response) -> impl Iterator<Item = Arc<str>> {
     response.episode.iter().flat_map(|episode| {
         let roles = Vec::from_iter(episode.roles().map(Arc::from));
-        episode
-            .by_token(response.tokens.len())
-            .map(move |(turn, _)| Arc::clone(&roles[turn]))
+        episode.by_token(response.tokens.len()).map(move |(turn, _)| Arc::clone(&roles[turn]))
     })
 }

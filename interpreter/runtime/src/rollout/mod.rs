@@ -32,8 +32,7 @@ use tch::Tensor;
 use crate::fault::{Fault, Result};
 use crate::frame::Frame;
 use crate::generate::{
-    CacheSize, GenerationProgress, GenerationRequest, NewToken, SampleKey, Sampling, Slice,
-    TokenizerInfo,
+    CacheSize, GenerationProgress, GenerationRequest, NewToken, SampleKey, Sampling, Slice, TokenizerInfo,
 };
 use crate::ranks::{Messages, WeightCopies};
 use crate::save::StoredResponses;
@@ -74,47 +73,22 @@ impl<'a> Generator<'a> {
         engines: Engines,
         kv_caches: BTreeMap<u32, CacheBudget>,
     ) -> Self {
-        Generator {
-            setup,
-            environments,
-            engines,
-            kv_caches,
-            padding_ids: HashMap::new(),
-            open: BTreeMap::new(),
-        }
+        Generator { setup, environments, engines, kv_caches, padding_ids: HashMap::new(), open: BTreeMap::new() }
     }
 
     /// Takes the responses of the resume state after `iteration`.
-    pub fn resume(
-        &mut self,
-        iteration: usize,
-        stored: Vec<(NodeId, StoredResponses)>,
-    ) -> Result<()> {
+    pub fn resume(&mut self, iteration: usize, stored: Vec<(NodeId, StoredResponses)>) -> Result<()> {
         for (id, responses) in stored {
-            let first = self
-                .setup
-                .job
-                .placement
-                .mesh(id)
-                .map_or(0, |mesh| mesh.first);
-            let template = OpenBatch {
-                is_saved_here: self.setup.rank == first,
-                ..OpenBatch::default()
-            };
-            self.open.insert(
-                id,
-                OpenResponses::restore(iteration, &responses, &template)?,
-            );
+            let first = self.setup.job.placement.mesh(id).map_or(0, |mesh| mesh.first);
+            let template = OpenBatch { is_saved_here: self.setup.rank == first, ..OpenBatch::default() };
+            self.open.insert(id, OpenResponses::restore(iteration, &responses, &template)?);
         }
         Ok(())
     }
 
     /// This rank's part of the open responses, for a save after `iteration`.
     pub fn stored_responses(&self, iteration: usize) -> Result<Vec<(NodeId, [Tensor; 2])>> {
-        self.open
-            .iter()
-            .map(|(id, open)| Ok((*id, open.stored(iteration)?)))
-            .collect()
+        self.open.iter().map(|(id, open)| Ok((*id, open.stored(iteration)?))).collect()
     }
 
     /// Runs a [lap](lap), and binds the responses to the frame's prompts.
@@ -127,13 +101,7 @@ impl<'a> Generator<'a> {
     ) -> Result<()> {
         let (setup, graph) = (self.setup, self.setup.graph);
         let node = graph.dag.node(id);
-        let NodeKind::Generate {
-            sampling,
-            with,
-            engine,
-            ..
-        } = &node.kind
-        else {
+        let NodeKind::Generate { sampling, with, engine, .. } = &node.kind else {
             return Err(Fault::new("a call that samples nothing"));
         };
         let call = RolloutCall::of(setup, node)?.within(self.engines.context(id));
@@ -150,11 +118,7 @@ impl<'a> Generator<'a> {
                 id,
                 engine,
                 engines: &mut self.engines,
-                model: LiveExport {
-                    setup,
-                    id: model,
-                    shard: copies.model(id)?,
-                },
+                model: LiveExport { setup, id: model, shard: copies.model(id)? },
                 messages,
             }),
         };
@@ -174,11 +138,7 @@ impl<'a> Generator<'a> {
             cache: kv_cache(self.kv_caches.get(&id.0), &prompts),
         };
         let episodes = match with {
-            Some(with) => Some(self.environments.episodes(
-                call,
-                with.env,
-                lap.episodes(with, &request)?,
-            )),
+            Some(with) => Some(self.environments.episodes(call, with.env, lap.episodes(with, &request)?)),
             None => None,
         };
         let early = match (with, engine, &lap.batches[0]) {
@@ -200,15 +160,10 @@ impl<'a> Generator<'a> {
             episodes,
             ending: TokenizerInfo {
                 eos: tokenizer.eos(),
-                padding_ids: padding_ids
-                    .or_insert_with(|| tokenizer.padding_ids(setup.config(model).vocab)),
+                padding_ids: padding_ids.or_insert_with(|| tokenizer.padding_ids(setup.config(model).vocab)),
                 decode: &|ids| tokenizer.decode(ids),
             },
-            poll: &mut report_progress(
-                node,
-                frame.iteration,
-                slices.iter().map(Slice::budget).sum(),
-            ),
+            poll: &mut report_progress(node, frame.iteration, slices.iter().map(Slice::budget).sum()),
             on_token: &|new: NewToken| {
                 if new.is_last {
                     begin_rewards(&lap.responses[new.response], new.tokens);
@@ -217,10 +172,7 @@ impl<'a> Generator<'a> {
         })?;
         drop(sampler);
         report_warnings(setup, node, &sampled.warnings);
-        let (inexact, weight_sync) = (
-            std::mem::take(&mut sampled.inexact),
-            sampled.weight_sync.take(),
-        );
+        let (inexact, weight_sync) = (std::mem::take(&mut sampled.inexact), sampled.weight_sync.take());
         lap.extend(sampled);
         let rescores_all = node.kind.needs_rescoring();
         if (rescores_all || !inexact.is_empty()) && graph.reads(call.rollout, Member::Logp) {
@@ -230,9 +182,7 @@ impl<'a> Generator<'a> {
         // A rank that has the rollout may sync the late weights, so every replica records before the last collective.
         lap.record(frame.iteration, open);
         let rollout = lap.rollout(0, copies.model(id)?)?;
-        frame
-            .streamed_rewards
-            .extend(early.into_iter().map(|calls| (calls.node, calls.stream)));
+        frame.streamed_rewards.extend(early.into_iter().map(|calls| (calls.node, calls.stream)));
         if let Some(cost) = weight_sync {
             frame.record_weight_sync(&node.name, cost);
         }
@@ -265,27 +215,16 @@ fn report_warnings(setup: &Setup, node: &Node, warnings: &[Fault]) {
 }
 
 /// A sampler's poll callback: it feeds the watchdog, and emits progress events at most four times a second.
-fn report_progress(
-    node: &Node,
-    iteration: usize,
-    total: usize,
-) -> impl FnMut(GenerationProgress) -> bool {
+fn report_progress(node: &Node, iteration: usize, total: usize) -> impl FnMut(GenerationProgress) -> bool {
     let (mut emitted, mut before) = (Instant::now(), GenerationProgress::default());
     move |progress| {
         // A server is also polled while nothing advances.
-        if std::mem::replace(&mut before, progress) != progress
-            || rlhf_base::progress::is_given_up()
-        {
+        if std::mem::replace(&mut before, progress) != progress || rlhf_base::progress::is_given_up() {
             watchdog::step();
         }
         if emitted.elapsed().as_millis() >= 250 {
             emitted = Instant::now();
-            events::emit(Event::Progress {
-                iteration,
-                call: node.name.clone(),
-                done: progress.tokens,
-                total,
-            });
+            events::emit(Event::Progress { iteration, call: node.name.clone(), done: progress.tokens, total });
         }
         true
     }

@@ -51,21 +51,13 @@ type IndexEntry<R> = (BatchKey, usize, usize, R);
 
 impl OpenResponses {
     /// Reads the responses of the resume state after `iteration`. `template` has the other fields of their batches.
-    pub fn restore(
-        iteration: usize,
-        stored: &StoredResponses,
-        template: &OpenBatch,
-    ) -> Result<Self> {
+    pub fn restore(iteration: usize, stored: &StoredResponses, template: &OpenBatch) -> Result<Self> {
         let mut batches = OpenBatches::new();
         let mut add = |entries: Vec<IndexEntry<OpenResponse>>, words: Vec<i64>| {
             let mut rest = &words[..];
             for (key, index, length, mut response) in entries {
                 (response.tokens, response.logp) = token_words::unpack(&mut rest, length)?;
-                batches
-                    .entry(key)
-                    .or_insert_with(|| template.clone())
-                    .responses
-                    .insert(index, Rc::new(response));
+                batches.entry(key).or_insert_with(|| template.clone()).responses.insert(index, Rc::new(response));
             }
             Ok::<_, Fault>(())
         };
@@ -85,10 +77,7 @@ impl OpenResponses {
 
     /// The open batches of an iteration, for its laps to change.
     pub fn during(&mut self, iteration: usize) -> &mut OpenBatches {
-        let inherited = self
-            .unused_after(iteration - 1)
-            .map(|(key, batch)| (*key, batch.clone()))
-            .collect();
+        let inherited = self.unused_after(iteration - 1).map(|(key, batch)| (*key, batch.clone())).collect();
         self.0.retain(|of, _| of + 1 >= iteration);
         // Only saves still read the earlier iteration.
         for (_, batches) in self.0.range_mut(..iteration) {
@@ -100,10 +89,7 @@ impl OpenResponses {
     /// This rank's vectors of [`StoredResponses::Open`] for a save after `iteration`.
     pub fn stored(&self, iteration: usize) -> Result<[Tensor; 2]> {
         let (mut entries, mut words): (Vec<IndexEntry<&OpenResponse>>, _) = (vec![], vec![]);
-        for (key, batch) in self
-            .unused_after(iteration)
-            .filter(|(_, batch)| batch.is_saved_here)
-        {
+        for (key, batch) in self.unused_after(iteration).filter(|(_, batch)| batch.is_saved_here) {
             for (index, own) in &batch.responses {
                 entries.push((*key, *index, own.tokens.len(), own));
                 words.extend(token_words::pack(&own.tokens, &own.logp));
@@ -114,12 +100,7 @@ impl OpenResponses {
 
     /// The batches that later iterations use. They include the laps of the next one that have run, whose weights may be gone.
     fn unused_after(&self, iteration: usize) -> impl Iterator<Item = (&BatchKey, &OpenBatch)> {
-        let latest = self
-            .0
-            .range(..=iteration + 1)
-            .next_back()
-            .into_iter()
-            .flat_map(|(_, batches)| batches);
+        let latest = self.0.range(..=iteration + 1).next_back().into_iter().flat_map(|(_, batches)| batches);
         latest.filter(move |(key, batch)| batch.used_in.unwrap_or(key.0) > iteration)
     }
 }
@@ -129,9 +110,7 @@ fn from_format_3(
     iteration: usize,
     [lengths, tokens, logp, episodes]: &[Tensor; 4],
 ) -> Result<(Vec<IndexEntry<OpenResponse>>, Vec<i64>)> {
-    let mut episodes = unpack_json(episodes)?
-        .into_iter()
-        .map(|episode| (episode, Default::default()));
+    let mut episodes = unpack_json(episodes)?.into_iter().map(|episode| (episode, Default::default()));
     let entry = |(index, length): (usize, i64)| {
         let response = OpenResponse {
             finished: length % 2 == 1,
@@ -141,20 +120,8 @@ fn from_format_3(
         };
         ((iteration + 1, 0), index, length as usize / 2, response)
     };
-    let tokens = Vec::<i64>::try_from(tokens)?
-        .into_iter()
-        .map(|token| token as u32);
-    let (tokens, logp) = (
-        Vec::from_iter(tokens),
-        Vec::<f32>::try_from(logp.f_to_kind(Kind::Float)?)?,
-    );
+    let tokens = Vec::<i64>::try_from(tokens)?.into_iter().map(|token| token as u32);
+    let (tokens, logp) = (Vec::from_iter(tokens), Vec::<f32>::try_from(logp.f_to_kind(Kind::Float)?)?);
     let words = token_words::pack(&tokens, &logp);
-    Ok((
-        Vec::<i64>::try_from(lengths)?
-            .into_iter()
-            .enumerate()
-            .map(entry)
-            .collect(),
-        words.collect(),
-    ))
+    Ok((Vec::<i64>::try_from(lengths)?.into_iter().enumerate().map(entry).collect(), words.collect()))
 }

@@ -29,17 +29,11 @@ impl Prompt {
                 let prompt = |(i, text): (usize, &Option<Arc<str>>)| match text {
                     Some(text) if chat => Ok(Prompt::Chat(Conversation::user(&**text))),
                     Some(text) => Ok(Prompt::Text(text.clone())),
-                    None => Err(Fault::new(format!(
-                        "the prompt of row {} is none",
-                        row_number(rows, i)
-                    ))),
+                    None => Err(Fault::new(format!("the prompt of row {} is none", row_number(rows, i)))),
                 };
                 texts.iter().enumerate().map(prompt).collect()
             }
-            other => Err(Fault::new(format!(
-                "a prompt is text or chat; this is {}",
-                other.kind()
-            ))),
+            other => Err(Fault::new(format!("a prompt is text or chat; this is {}", other.kind()))),
         }
     }
 
@@ -78,20 +72,8 @@ pub struct RolloutCall<'a> {
 impl<'a> RolloutCall<'a> {
     /// Fails for other kinds of nodes.
     pub fn of(setup: &'a Setup, node: &'a Node) -> Result<Self> {
-        let (NodeKind::Generate {
-            model,
-            prompt,
-            chat,
-            rollout,
-            ..
-        }
-        | NodeKind::Answer {
-            model,
-            prompt,
-            chat,
-            rollout,
-            ..
-        }) = node.kind
+        let (NodeKind::Generate { model, prompt, chat, rollout, .. }
+        | NodeKind::Answer { model, prompt, chat, rollout, .. }) = node.kind
         else {
             return Err(Fault::new("a call that has no prompts"));
         };
@@ -99,16 +81,7 @@ impl<'a> RolloutCall<'a> {
         let AxisSize::Ragged(max_tokens) = graph.axis(graph.rollout(rollout).tokens).size else {
             return Err(Fault::new("a response axis is ragged"));
         };
-        Ok(RolloutCall {
-            setup,
-            node,
-            model,
-            prompt,
-            chat,
-            rollout,
-            max_tokens,
-            context: None,
-        })
+        Ok(RolloutCall { setup, node, model, prompt, chat, rollout, max_tokens, context: None })
     }
 
     /// This call with the context length of its inference servers.
@@ -127,12 +100,7 @@ impl<'a> RolloutCall<'a> {
 
     /// The batches that this call has open in a frame's iteration, oldest first; none unless it begins batches early.
     pub fn queue(self, frame: &Frame) -> &[(QueuedBatch, Frame)] {
-        match (
-            self.staleness().lookahead(),
-            frame
-                .lookahead
-                .get(&self.setup.graph.rollout(self.rollout).rows),
-        ) {
+        match (self.staleness().lookahead(), frame.lookahead.get(&self.setup.graph.rollout(self.rollout).rows)) {
             (ahead @ 1.., Some(queue)) => &queue[..queue.len().min(ahead + 1)],
             _ => &[],
         }
@@ -141,10 +109,7 @@ impl<'a> RolloutCall<'a> {
     /// The `turns:` of its environment, or 1.
     pub fn max_turns(self) -> usize {
         let graph = self.setup.graph;
-        graph
-            .environment(self.rollout)
-            .and_then(|env| graph.rewards[env.0 as usize].turns)
-            .unwrap_or(1)
+        graph.environment(self.rollout).and_then(|env| graph.rewards[env.0 as usize].turns).unwrap_or(1)
     }
 
     /// Evaluates the prompts, as they were when the batch began.
@@ -200,8 +165,7 @@ impl<'a> RolloutCall<'a> {
             Some(_) => format!("the engine's context of {positions} tokens"),
             None => format!("`{model}`'s {positions} positions"),
         };
-        let message =
-            format!("prompt of {length} tokens (row {row}) + response ≤ {max} exceeds {limit}");
+        let message = format!("prompt of {length} tokens (row {row}) + response ≤ {max} exceeds {limit}");
         let help = match positions.saturating_sub(length) {
             _ if context.is_some() => format!(
                 "give the server {} more tokens of context (vLLM's `--max-model-len`, SGLang's `--context-length`) and a KV cache \

@@ -45,12 +45,7 @@ impl StartingRewards {
                 .any(|mesh| mesh.start == rank || (job.only_rank.is_some() && mesh.contains(&rank)))
                 .then(|| start(job, reward, rank))
         };
-        StartingRewards(
-            (0..job.graph.rewards.len() as u32)
-                .map(RewardId)
-                .map(start)
-                .collect(),
-        )
+        StartingRewards((0..job.graph.rewards.len() as u32).map(RewardId).map(start).collect())
     }
 
     /// Waits for the pools, tells `all` ranks how their functions are called, and starts those of the other callers.
@@ -61,25 +56,15 @@ impl StartingRewards {
             let asks = |pool: &Pool, field| i64::from(pool.asks(field));
             let known = pool.as_ref().map_or([0; 3], |pool| {
                 let callers = pool.max_callers().min(all.members().len()) as i64;
-                [
-                    callers,
-                    asks(pool, ContextField::CompletionIds),
-                    asks(pool, ContextField::Prompts),
-                ]
+                [callers, asks(pool, ContextField::CompletionIds), asks(pool, ContextField::Prompts)]
             });
             let known = Tensor::from_slice(&known);
             all.all_reduce(&known, Combine::Max)?;
             let [callers, asks_tokens, asks_prompts] = [0, 1, 2].map(|at| known.int64_value(&[at]));
             let max_callers = callers.max(1) as usize;
             let own = meshes(job, id).map(|mesh| Callers::new(mesh, max_callers));
-            if let Some(count) = own
-                .filter(|callers| callers.has(rank))
-                .map(|callers| callers.count)
-                .max()
-            {
-                let own = pool
-                    .take()
-                    .map_or_else(|| joined(start(job, id, rank)), Ok)?;
+            if let Some(count) = own.filter(|callers| callers.has(rank)).map(|callers| callers.count).max() {
+                let own = pool.take().map_or_else(|| joined(start(job, id, rank)), Ok)?;
                 pool = Some(own.shared_by(count));
             }
             pools.push(RewardPool {
@@ -108,10 +93,7 @@ impl RewardPool {
 
 impl Callers {
     fn new(mesh: Range<usize>, most: usize) -> Callers {
-        Callers {
-            count: most.min(mesh.len()),
-            mesh,
-        }
+        Callers { count: most.min(mesh.len()), mesh }
     }
 
     /// The rank that checks the results of all calls.
@@ -135,21 +117,15 @@ impl Callers {
 
 /// The ranks of each call of a reward.
 fn meshes(job: &Job, reward: RewardId) -> impl Iterator<Item = Range<usize>> {
-    let calls = job.graph.dag.order().filter(move |id| {
-        matches!(job.graph.dag.node(*id).kind, NodeKind::Reward { reward: own, .. } if own == reward)
-    });
+    let calls = job.graph.dag.order().filter(
+        move |id| matches!(job.graph.dag.node(*id).kind, NodeKind::Reward { reward: own, .. } if own == reward),
+    );
     calls.filter_map(|id| Some(job.placement.mesh(id)?.ranks()))
 }
 
 fn start(job: &Job, reward: RewardId, rank: usize) -> JoinHandle<rlhf_base::Result<Pool>> {
-    let (reward, python) = (
-        job.graph.rewards[reward.0 as usize].clone(),
-        super::python(job),
-    );
-    let (base, answers) = (
-        PathBuf::from(&job.base),
-        Path::new(&job.out).join("answers"),
-    );
+    let (reward, python) = (job.graph.rewards[reward.0 as usize].clone(), super::python(job));
+    let (base, answers) = (PathBuf::from(&job.base), Path::new(&job.out).join("answers"));
     std::thread::spawn(move || Pool::start(&reward, &base, &python)?.with_cache(&answers, rank))
 }
 

@@ -5,14 +5,10 @@ use std::collections::hash_map::Entry;
 use std::sync::Arc;
 
 use rlhf_comm::Group;
-use rlhf_lang::graph::{
-    AxisId, Elem, ExprRef, Graph, Node, NodeId, NodeKind, RewardId, RolloutId, Scope, ValueId,
-};
+use rlhf_lang::graph::{AxisId, Elem, ExprRef, Graph, Node, NodeId, NodeKind, RewardId, RolloutId, Scope, ValueId};
 use rlhf_plan::job::FAILED;
 use rlhf_plan::needs::scored_rollout;
-use rlhf_workers::reward::{
-    Answers, CallStream, ContextField, Pool, RunContext, Scored, TrainerState,
-};
+use rlhf_workers::reward::{Answers, CallStream, ContextField, Pool, RunContext, Scored, TrainerState};
 use serde_json::{Map, Value as Json, json};
 use tch::Tensor;
 
@@ -56,21 +52,11 @@ impl<'a> Rewards<'a> {
             let ready = self.ready(id, frame)?;
             let results = std::thread::scope(|scope| {
                 let make = |own: OwnCalls| match own.pool {
-                    Some(pool) => {
-                        pool.call((&own.indices, &own.arguments), &own.context, own.stream)
-                    }
+                    Some(pool) => pool.call((&own.indices, &own.arguments), &own.context, own.stream),
                     None => Ok(Answers::default()),
                 };
-                let threads = Vec::from_iter(
-                    ready
-                        .into_iter()
-                        .map(|own| (own.node, scope.spawn(move || make(own)))),
-                );
-                Vec::from_iter(
-                    threads
-                        .into_iter()
-                        .map(|(node, thread)| (node, thread.join())),
-                )
+                let threads = Vec::from_iter(ready.into_iter().map(|own| (own.node, scope.spawn(move || make(own)))));
+                Vec::from_iter(threads.into_iter().map(|(node, thread)| (node, thread.join())))
             });
             for (node, result) in results {
                 let panicked = |_| Fault::new("a thread that calls a reward panicked");
@@ -81,10 +67,7 @@ impl<'a> Rewards<'a> {
         let answers = frame.early_rewards.remove(&id);
         let answers = answers.ok_or_else(|| Fault::new("a reward that was not called"))??;
         let (reward, _, value) = parts(graph.dag.node(id))?;
-        let (axes, first) = (
-            &graph.value(value).ty.axes,
-            self.callers(id, reward).1.first() - ranks.members()[0],
-        );
+        let (axes, first) = (&graph.value(value).ty.axes, self.callers(id, reward).1.first() - ranks.members()[0]);
         let answers = gather_json(ranks, vec![answers], first)?;
 
         let (mut scores, mut details) = (vec![0.0; numel(axes, &frame.env.shapes)?], vec![]);
@@ -94,9 +77,7 @@ impl<'a> Rewards<'a> {
         }
         let scores = Tensor::f_from_slice(&scores)?;
         ranks.broadcast(&scores, first)?;
-        let (texts, info) = broadcast_json_from(ranks, details, first)?
-            .pop()
-            .unwrap_or_default();
+        let (texts, info) = broadcast_json_from(ranks, details, first)?.pop().unwrap_or_default();
         let (declared, scores) = (&graph.rewards[reward.0 as usize], Vec::try_from(scores)?);
         let scores = reward_calls::result(declared, (&scores, &texts), axes, &frame.env.shapes)?;
         frame.env.values.insert(value, scores);
@@ -105,20 +86,13 @@ impl<'a> Rewards<'a> {
     }
 
     /// The results of all calls from the answers of all callers, with their metrics.
-    fn settle(
-        &self,
-        id: NodeId,
-        answers: Vec<Answers>,
-        frame: &Frame,
-    ) -> Result<(Scored, RewardInfo)> {
+    fn settle(&self, id: NodeId, answers: Vec<Answers>, frame: &Frame) -> Result<(Scored, RewardInfo)> {
         let (graph, node) = (self.setup.graph, self.setup.graph.dag.node(id));
         let (reward, args, value) = parts(node)?;
         let (axes, shapes) = (&graph.value(value).ty.axes, &frame.env.shapes);
         let (count, rows) = (numel(axes, shapes)?, data_rows(graph, axes, frame)?);
         let pool = self.pools[reward.0 as usize].pool()?;
-        let mut scored = pool.settle(answers, count, &|call| {
-            reward_calls::call_name(call, count, &rows)
-        })?;
+        let mut scored = pool.settle(answers, count, &|call| reward_calls::call_name(call, count, &rows))?;
         let mut logs = std::mem::take(&mut scored.logs);
         if pool.reward().result == Elem::Text {
             logs.extra.resize(scored.texts.len(), Map::new());
@@ -165,23 +139,15 @@ impl<'a> Rewards<'a> {
         let (axes, shapes) = (&graph.value(value).ty.axes, &frame.env.shapes);
         let (pool, callers) = self.callers(id, reward);
         let target = scored_responses(graph, args, axes, shapes);
-        let target = target
-            .and_then(|target| Some((frame.rollouts.get(&target.rollout)?, target.responses)));
+        let target = target.and_then(|target| Some((frame.rollouts.get(&target.rollout)?, target.responses)));
         let caller_of = match &target {
-            Some((sampled, responses)) => responses
-                .iter()
-                .map(|r| callers.of(sampled.infos[*r].slot))
-                .collect(),
+            Some((sampled, responses)) => responses.iter().map(|r| callers.of(sampled.infos[*r].slot)).collect(),
             None => vec![callers.first(); numel(axes, shapes)?],
         };
         let indices = Vec::from_iter((0..caller_of.len()).filter(|call| caller_of[*call] == rank));
         // A caller in another section gets its arguments there.
         let section = self.setup.program.section(rank);
-        let member = |call: usize| {
-            section
-                .contains(&caller_of[call])
-                .then(|| caller_of[call] - section.start)
-        };
+        let member = |call: usize| section.contains(&caller_of[call]).then(|| caller_of[call] - section.start);
 
         let mut values = vec![];
         for arg in args {
@@ -200,12 +166,7 @@ impl<'a> Rewards<'a> {
         Ok(OwnCalls {
             node: id,
             pool: workers.map(Arc::as_ref),
-            arguments: reward_calls::arguments(
-                &graph.rewards[reward.0 as usize],
-                &values,
-                (axes, shapes),
-                &indices,
-            )?,
+            arguments: reward_calls::arguments(&graph.rewards[reward.0 as usize], &values, (axes, shapes), &indices)?,
             indices,
             context,
             stream: frame.streamed_rewards.remove(&id),
@@ -214,26 +175,15 @@ impl<'a> Rewards<'a> {
 
     /// A reward's pool, and the ranks that call it for a node.
     pub(super) fn callers(&self, id: NodeId, reward: RewardId) -> (&RewardPool, Callers) {
-        let (pool, mesh) = (
-            &self.pools[reward.0 as usize],
-            self.setup.job.placement.mesh(id),
-        );
+        let (pool, mesh) = (&self.pools[reward.0 as usize], self.setup.job.placement.mesh(id));
         (pool, pool.callers(mesh.map_or(0..1, |mesh| mesh.ranks())))
     }
 
     /// The context of some calls of a node as far as it does not depend on responses: data rows and the trainer's state.
-    pub(super) fn context(
-        &self,
-        id: NodeId,
-        pool: &Pool,
-        calls: &[usize],
-        frame: &Frame,
-    ) -> Result<RunContext> {
+    pub(super) fn context(&self, id: NodeId, pool: &Pool, calls: &[usize], frame: &Frame) -> Result<RunContext> {
         let (graph, node) = (self.setup.graph, self.setup.graph.dag.node(id));
-        let mut context = RunContext {
-            trainer_state: self.progress(node.scope, frame.iteration),
-            ..RunContext::default()
-        };
+        let mut context =
+            RunContext { trainer_state: self.progress(node.scope, frame.iteration), ..RunContext::default() };
         let Some(data) = self.data_of(node) else {
             return Ok(context);
         };
@@ -263,21 +213,13 @@ impl<'a> Rewards<'a> {
         frame: &Frame,
     ) -> Result<()> {
         let graph = self.setup.graph;
-        let Some(section) = frame
-            .env
-            .shapes
-            .group()
-            .filter(|_| pool.asks_tokens || pool.asks_prompts)
-        else {
+        let Some(section) = frame.env.shapes.group().filter(|_| pool.asks_tokens || pool.asks_prompts) else {
             return Ok(());
         };
         let asked = prompt(graph, sampled.id);
         let of_call = |call: usize| {
             let r = responses[call];
-            let tokens = sampled.held[r]
-                .as_ref()
-                .filter(|_| pool.asks_tokens)
-                .map(|own| own.tokens.clone());
+            let tokens = sampled.held[r].as_ref().filter(|_| pool.asks_tokens).map(|own| own.tokens.clone());
             let prompt = pool.asks_prompts.then(|| match asked {
                 Some(asked) => prompt_json(graph, asked, &sampled.chats[r]),
                 None => json!(sampled.chat(r)),
@@ -286,11 +228,7 @@ impl<'a> Rewards<'a> {
         };
         let moves = responses.iter().enumerate().filter_map(|(item, r)| {
             let from = sampled.infos[*r].slot.holder(section.members().len());
-            Some(Move {
-                item,
-                from,
-                to: caller(item)?,
-            })
+            Some(Move { item, from, to: caller(item)? })
         });
         let mut own = Routes::new(section, moves).items(of_call)?;
         own.sort_by_key(|(call, _)| *call);
@@ -304,21 +242,13 @@ impl<'a> Rewards<'a> {
     /// The index of the data set whose rows a reward is called on.
     fn data_of(&self, node: &Node) -> Option<usize> {
         let graph = self.setup.graph;
-        let rows = node
-            .kind
-            .values()
-            .iter()
-            .find_map(|v| graph.value(*v).ty.axes.first())
-            .map(|axis| graph.origin(*axis));
+        let rows =
+            node.kind.values().iter().find_map(|v| graph.value(*v).ty.axes.first()).map(|axis| graph.origin(*axis));
         // Steps belong to the rows of their responses.
         let of_steps = rows.and_then(|rows| graph.axis(graph.steps(rows)?).parents.first());
         let rows = of_steps.map(|axis| graph.origin(*axis)).or(rows);
-        let found = graph
-            .loads(node.scope)
-            .find(|(_, axis, _)| rows.is_none_or(|rows| rows == *axis));
-        found
-            .filter(|(data, ..)| graph.pool(*data).is_none())
-            .map(|(data, ..)| data.0 as usize)
+        let found = graph.loads(node.scope).find(|(_, axis, _)| rows.is_none_or(|rows| rows == *axis));
+        found.filter(|(data, ..)| graph.pool(*data).is_none()).map(|(data, ..)| data.0 as usize)
     }
 
     /// The trainer's state. An evaluation comes after its iteration, everything else is in the middle of it.
@@ -328,11 +258,7 @@ impl<'a> Rewards<'a> {
             Scope::Eval(_) => iteration,
         };
         let (table, batch) = step_load(self.setup.graph).unwrap_or_default();
-        let rows = self
-            .setup
-            .tables
-            .get(table)
-            .map_or(1, |table| table.rows().max(1));
+        let rows = self.setup.tables.get(table).map_or(1, |table| table.rows().max(1));
         TrainerState {
             epoch: (done * batch) as f64 / rows as f64,
             global_step: done,
@@ -346,32 +272,21 @@ impl<'a> Rewards<'a> {
 /// The reward that a node calls, its arguments, and its result.
 fn parts(node: &Node) -> Result<(RewardId, &[ExprRef], ValueId)> {
     match &node.kind {
-        NodeKind::Reward {
-            reward,
-            args,
-            value,
-        } => Ok((*reward, args, *value)),
+        NodeKind::Reward { reward, args, value } => Ok((*reward, args, *value)),
         _ => Err(Fault::new(format!("`{}` is not a reward", node.name))),
     }
 }
 
 /// The data row at each position of the first of a reward's axes.
 fn data_rows(graph: &Graph, axes: &[AxisId], frame: &Frame) -> Result<Vec<usize>> {
-    axes.first()
-        .map_or(Ok(vec![]), |axis| frame.data_rows(graph, *axis))
+    axes.first().map_or(Ok(vec![]), |axis| frame.data_rows(graph, *axis))
 }
 
 /// The response that each call scores, given arguments that are broadcast to `axes`; none if they read no response.
-fn scored_responses(
-    graph: &Graph,
-    args: &[ExprRef],
-    axes: &[AxisId],
-    shapes: &Shapes,
-) -> Option<ScoredResponses> {
+fn scored_responses(graph: &Graph, args: &[ExprRef], axes: &[AxisId], shapes: &Shapes) -> Option<ScoredResponses> {
     let rollout = scored_rollout(graph, args)?;
-    let lengths = |axes: &[AxisId]| -> Option<Vec<usize>> {
-        axes.iter().map(|axis| shapes.length(*axis).ok()).collect()
-    };
+    let lengths =
+        |axes: &[AxisId]| -> Option<Vec<usize>> { axes.iter().map(|axis| shapes.length(*axis).ok()).collect() };
     let declared = graph.rollout(rollout);
     let own = declared.axes();
     // The calls may be made for a part of the rows.
@@ -389,14 +304,9 @@ fn scored_responses(
             (*place, rest) = (rest % length, rest / length);
         }
         let places = along.iter().map(|(at, positions)| positions[place[*at]]);
-        places
-            .zip(&own)
-            .fold(0, |sum, (at, length)| sum * length + at)
+        places.zip(&own).fold(0, |sum, (at, length)| sum * length + at)
     };
-    Some(ScoredResponses {
-        rollout,
-        responses: (0..all.iter().product()).map(response).collect(),
-    })
+    Some(ScoredResponses { rollout, responses: (0..all.iter().product()).map(response).collect() })
 }
 
 /// The prompt expression of a rollout; none for a selection, which keeps its prompts per response.
@@ -422,10 +332,7 @@ fn external(kind: &NodeKind) -> Option<RewardId> {
 fn name(graph: &Graph, id: NodeId) -> String {
     let node = graph.dag.node(id);
     let of = |id: NodeId| external(&graph.dag.node(id).kind);
-    let calls = graph
-        .order(node.scope)
-        .into_iter()
-        .filter(|other| of(*other) == of(id));
+    let calls = graph.order(node.scope).into_iter().filter(|other| of(*other) == of(id));
     match of(id).filter(|_| calls.count() == 1) {
         Some(reward) => graph.rewards[reward.0 as usize].name.clone(),
         None => node.name.clone(),
@@ -441,8 +348,6 @@ pub fn report_failed_episodes(graph: &Graph, sampled: &Rollout, frame: &mut Fram
     if let Some(id) = graph.dag.order().find(has_episodes) {
         let failed = sampled.infos.iter().filter(|info| info.has_failed).count();
         let share = failed as f64 / sampled.infos.len().max(1) as f64;
-        frame
-            .late_metrics
-            .insert(format!("{}/{FAILED}", name(graph, id)), Some(share));
+        frame.late_metrics.insert(format!("{}/{FAILED}", name(graph, id)), Some(share));
     }
 }

@@ -6,9 +6,7 @@ use super::episode::{Episodes, OpenEpisode, with_environment};
 use crate::counts::{self, Payload};
 use crate::fault::{Fault, Result};
 use crate::frame::WeightSyncCost;
-use crate::generate::{
-    self, Environment, Generated, GenerationProgress, GenerationRequest, NewToken, TokenizerInfo,
-};
+use crate::generate::{self, Environment, Generated, GenerationProgress, GenerationRequest, NewToken, TokenizerInfo};
 use crate::model::Model;
 use crate::ranks::WeightCopies;
 use crate::setup::Setup;
@@ -62,10 +60,7 @@ impl<'a> LocalSampler<'a> {
         if let Some(why) = generate::slow_path(model).filter(|_| model.groups.all.place() == 0) {
             setup.warn_once_on_rank(why.into(), Fault::new(why));
         }
-        Ok(LocalSampler {
-            model,
-            max_rows: setup.layout(id).decode.unwrap_or(generate::MAX_ROWS),
-        })
+        Ok(LocalSampler { model, max_rows: setup.layout(id).decode.unwrap_or(generate::MAX_ROWS) })
     }
 }
 

@@ -17,20 +17,13 @@ type LocalResponses = Vec<Option<Rc<Response>>>;
 pub fn infos(sampled: &[Option<ResponseInfo>], group: usize, slots: &[Slot]) -> Vec<ResponseInfo> {
     let mut known = Vec::from_iter(sampled.iter().flatten().copied());
     if known.is_empty() {
-        known.push(ResponseInfo {
-            prompt_tokens: 1,
-            tokens: 1,
-            ..ResponseInfo::default()
-        });
+        known.push(ResponseInfo { prompt_tokens: 1, tokens: 1, ..ResponseInfo::default() });
     }
     let like = |response: usize| known[below(known.len(), response, 0)];
     let mut all = vec![];
     for (index, members) in sampled.chunks(group).enumerate() {
         let prompt = members.iter().find_map(|member| *member);
-        let prompt = prompt.unwrap_or(ResponseInfo {
-            prompt_hash: index as u64,
-            ..like(all.len())
-        });
+        let prompt = prompt.unwrap_or(ResponseInfo { prompt_hash: index as u64, ..like(all.len()) });
         for member in members {
             all.push(ResponseInfo {
                 slot: slots[all.len()],
@@ -59,11 +52,7 @@ pub fn responses(
         let pick = |position| prompt[below(prompt.len(), r, 1 + position as u32)];
         let ids = (0..len).map(pick).collect();
         let response = Response::sampled(prompt.clone(), (ids, vec![0.0; len]), None);
-        infos.push(ResponseInfo {
-            slot,
-            tokens,
-            ..ResponseInfo::of(&response, tokens < limit)?
-        });
+        infos.push(ResponseInfo { slot, tokens, ..ResponseInfo::of(&response, tokens < limit)? });
         held.push(is_held.then(|| Rc::new(response)));
     }
     Ok((infos, held))

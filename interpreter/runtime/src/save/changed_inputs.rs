@@ -14,19 +14,13 @@ use crate::setup::{Setup, adapter};
 pub fn fingerprints(setup: &Setup) -> Result<BTreeMap<String, u32>> {
     let graph = setup.graph;
     let mut found = BTreeMap::new();
-    for mut id in (0..graph.models.len() as u32)
-        .map(ModelId)
-        .filter(|id| !setup.is_stored_whole(*id))
-    {
+    for mut id in (0..graph.models.len() as u32).map(ModelId).filter(|id| !setup.is_stored_whole(*id)) {
         while let ModelKind::Frozen(origin) = graph.model(id).kind {
             id = origin;
         }
         let (declared, index) = (graph.model(id), id.0 as usize);
         if declared.init == Init::Checkpoint && !found.contains_key(&declared.name) {
-            let own = fingerprint(
-                Path::new(&setup.job.checkpoints[index]),
-                adapter(setup.job, id),
-            );
+            let own = fingerprint(Path::new(&setup.job.checkpoints[index]), adapter(setup.job, id));
             found.insert(declared.name.clone(), own.map_err(|f| f.at(declared.span))?);
         }
     }
@@ -37,12 +31,9 @@ impl Saver<'_> {
     /// Warns of changed data and reward code, and refuses changed weights unless the job allows them.
     pub(super) fn compare_inputs(&self) -> Result<()> {
         let graph = self.setup.graph;
-        let has_changed =
-            |now: &BTreeMap<String, u32>, before: &BTreeMap<String, u32>, name: &str| {
-                now.get(name)
-                    .zip(before.get(name))
-                    .is_some_and(|(now, before)| now != before)
-            };
+        let has_changed = |now: &BTreeMap<String, u32>, before: &BTreeMap<String, u32>, name: &str| {
+            now.get(name).zip(before.get(name)).is_some_and(|(now, before)| now != before)
+        };
         let tables = self.setup.tables.iter().zip(&self.resumed.data);
         for (data, (table, before)) in graph.data.iter().zip(tables) {
             if table.checksum() == *before {
@@ -55,10 +46,7 @@ impl Saver<'_> {
         }
         for reward in &graph.rewards {
             if has_changed(&self.scripts, &self.resumed.scripts, &reward.name) {
-                let message = format!(
-                    "the Python file of `{}` has changed since the run read it",
-                    reward.name
-                );
+                let message = format!("the Python file of `{}` has changed since the run read it", reward.name);
                 self.setup.warn(Fault::new(message).at(reward.span).help(
                     "the run resumes with the code as it is now, so its rewards may mean something else from here on",
                 ));
@@ -68,18 +56,15 @@ impl Saver<'_> {
             if !has_changed(&self.weights, &self.resumed.weights, &model.name) {
                 continue;
             }
-            let fault = Fault::new(format!(
-                "the weights of `{}` in `{dir}` have changed since the run read them",
-                model.name
-            ))
-            .at(model.span);
+            let fault =
+                Fault::new(format!("the weights of `{}` in `{dir}` have changed since the run read them", model.name))
+                    .at(model.span);
             if !self.setup.job.allows_other_weights {
                 return Err(fault.help(
                     "restore the earlier weights, or resume with the new ones by passing `--allow-other-weights`",
                 ));
             }
-            self.setup
-                .warn(fault.help("the run resumes with the weights as they are now"));
+            self.setup.warn(fault.help("the run resumes with the weights as they are now"));
         }
         Ok(())
     }

@@ -82,28 +82,17 @@ impl Directory {
         match &self.content {
             DirectoryKind::State(_) => {
                 let writer = |rank: usize| if can_write[rank] { rank } else { 0 };
-                holders
-                    .map(|rank| FileRanks {
-                        writer: writer(rank),
-                        holders: rank..rank + 1,
-                    })
-                    .collect()
+                holders.map(|rank| FileRanks { writer: writer(rank), holders: rank..rank + 1 }).collect()
             }
             DirectoryKind::Model(export) => {
-                let mut loads: Vec<(u64, usize)> = holders
-                    .clone()
-                    .filter(|rank| can_write[*rank])
-                    .map(|rank| (0, rank))
-                    .collect();
+                let mut loads: Vec<(u64, usize)> =
+                    holders.clone().filter(|rank| can_write[*rank]).map(|rank| (0, rank)).collect();
                 let deal = |size: u64| {
                     let least = loads.iter_mut().min().map(|(load, rank)| {
                         *load += size;
                         *rank
                     });
-                    FileRanks {
-                        writer: least.unwrap_or(0),
-                        holders: holders.clone(),
-                    }
+                    FileRanks { writer: least.unwrap_or(0), holders: holders.clone() }
                 };
                 export.files.sizes().into_iter().map(deal).collect()
             }
@@ -115,12 +104,7 @@ impl Directory {
     pub fn parts_by_file(&self, rank: usize, files: usize) -> Vec<Vec<&(PartInfo, usize)>> {
         let file_of: HashMap<&str, usize> = match &self.content {
             DirectoryKind::Model(export) => (0..files)
-                .flat_map(|file| {
-                    export
-                        .files
-                        .parameters(file)
-                        .map(move |p| (p.name.as_str(), file))
-                })
+                .flat_map(|file| export.files.parameters(file).map(move |p| (p.name.as_str(), file)))
                 .collect(),
             DirectoryKind::State(_) | DirectoryKind::Adapter(..) => HashMap::new(),
         };
@@ -148,11 +132,7 @@ impl Directory {
                 let (tensor, columns) = (parameter.name.clone(), columns.clone());
                 let rectangle = Rectangle { rows, columns };
                 let zeros = Tensor::zeros(rectangle.shape(), (kind, Device::Cpu));
-                let info = PartInfo {
-                    tensor,
-                    rectangle,
-                    kind,
-                };
+                let info = PartInfo { tensor, rectangle, kind };
                 parts.push((info, Box::new(move || zeros.shallow_clone())));
             }
         }
@@ -160,19 +140,11 @@ impl Directory {
     }
 
     /// Writes one of its files into `dir`, or discards it, given the parts of all holders. Non-finite tensors are refused.
-    pub fn write_file(
-        &self,
-        file: usize,
-        dir: Option<&Path>,
-        parts: &[WritablePart],
-    ) -> Result<()> {
+    pub fn write_file(&self, file: usize, dir: Option<&Path>, parts: &[WritablePart]) -> Result<()> {
         let finite = |fetch: &dyn Fn() -> Tensor| export::finite(&self.name, fetch());
         let mut by_tensor: HashMap<&str, Vec<_>> = HashMap::new();
         for (info, fetch) in parts {
-            by_tensor
-                .entry(&info.tensor)
-                .or_default()
-                .push((info.rectangle.clone(), fetch));
+            by_tensor.entry(&info.tensor).or_default().push((info.rectangle.clone(), fetch));
         }
         let whole = |tensor: &str, shape: &[i64]| {
             let parts = by_tensor.get(tensor).map_or(&[][..], Vec::as_slice);
@@ -183,20 +155,16 @@ impl Directory {
             DirectoryKind::State(_) if parts.is_empty() => Ok(()),
             DirectoryKind::State(_) => {
                 let tensors = parts.iter().map(|(info, fetch)| {
-                    let tensor =
-                        LazyTensor::fallible(info.kind, &info.rectangle.shape(), || finite(fetch));
+                    let tensor = LazyTensor::fallible(info.kind, &info.rectangle.shape(), || finite(fetch));
                     (info.rectangle.label(&info.tensor), tensor)
                 });
                 write_tensors(dir, &shard_name(file), tensors.collect())
             }
-            DirectoryKind::Model(export) => export.files.write(file, dir, &|parameter| {
-                whole(&parameter.name, &parameter.extent.whole)
-            }),
+            DirectoryKind::Model(export) => {
+                export.files.write(file, dir, &|parameter| whole(&parameter.name, &parameter.extent.whole))
+            }
             DirectoryKind::Adapter(_, map, (base, held)) => dir.map_or(Ok(()), |dir| {
-                map.as_ref()
-                    .clone()
-                    .over(whole(ADAPTERS, &[map.count])?.view(-1))
-                    .save(dir, base, (*held).into())
+                map.as_ref().clone().over(whole(ADAPTERS, &[map.count])?.view(-1)).save(dir, base, (*held).into())
             }),
         }
     }
@@ -207,11 +175,7 @@ impl Directory {
             DirectoryKind::State(state) => state.state_json.updates.clone(),
             DirectoryKind::Model(_) | DirectoryKind::Adapter(..) => UpdateCounts::default(),
         };
-        Receipt {
-            failure: written.err().map(|fault| *fault.diagnostic),
-            has_parts: !self.parts.is_empty(),
-            updates,
-        }
+        Receipt { failure: written.err().map(|fault| *fault.diagnostic), has_parts: !self.parts.is_empty(), updates }
     }
 
     /// Writes the small files into `dir`, on rank 0, given the receipts of all ranks.

@@ -10,15 +10,9 @@ use rlhf_plan::job::{REPLACED, STAGING};
 use crate::fault::{Fault, Result};
 
 /// Makes `<out>/<name>` atomically, on one rank. `write` fills an empty directory.
-pub fn write_whole(
-    out: &Path,
-    name: &str,
-    write: impl FnOnce(&Path) -> Result<()>,
-) -> Result<PathBuf> {
+pub fn write_whole(out: &Path, name: &str, write: impl FnOnce(&Path) -> Result<()>) -> Result<PathBuf> {
     let fresh = out.join(format!("{STAGING}{name}"));
-    let written = untrusted::folder(&fresh)
-        .map_err(Fault::from)
-        .and_then(|()| write(&fresh));
+    let written = untrusted::folder(&fresh).map_err(Fault::from).and_then(|()| write(&fresh));
     publish(&fresh, &out.join(name), written)
 }
 
@@ -28,20 +22,12 @@ pub fn publish(fresh: &Path, place: &Path, written: Result<()>) -> Result<PathBu
     // It is unfinished or the earlier one, and takes space. The next start removes what stays.
     let _ = fs::remove_dir_all(fresh);
     published.map(|()| place.into()).map_err(|mut fault| {
-        let earlier = if place.exists() {
-            "the earlier checkpoint is intact"
-        } else {
-            "there is no earlier checkpoint"
-        };
+        let earlier =
+            if place.exists() { "the earlier checkpoint is intact" } else { "there is no earlier checkpoint" };
         let diagnostic = &mut fault.diagnostic;
-        diagnostic.message = format!(
-            "cannot save `{}`: {}; {earlier}",
-            place.display(),
-            diagnostic.message
-        );
+        diagnostic.message = format!("cannot save `{}`: {}; {earlier}", place.display(), diagnostic.message);
         if diagnostic.code.is_empty() {
-            diagnostic.help =
-                Some("free some space; a new run writes elsewhere with `--out`".into());
+            diagnostic.help = Some("free some space; a new run writes elsewhere with `--out`".into());
         }
         fault
     })
@@ -75,9 +61,7 @@ fn put_in_place(fresh: &Path, place: &Path) -> io::Result<()> {
         }
         fs::rename(&old, fresh)?;
     }
-    place
-        .parent()
-        .map_or(Ok(()), |out| File::open(out)?.sync_all())
+    place.parent().map_or(Ok(()), |out| File::open(out)?.sync_all())
 }
 
 #[cfg(target_os = "linux")]

@@ -46,19 +46,10 @@ pub fn write(dir: &Path, model: &Model, source: SourceCheckpoint) -> Result<()> 
 
 impl Export {
     /// Plans the files of a model with the configuration `whole`, whose weights so many ranks write.
-    pub fn new(
-        whole: &Config,
-        dtype: Dtype,
-        source: SourceCheckpoint,
-        writers: usize,
-    ) -> Result<Export> {
-        let has_weights = [files::WEIGHTS, files::INDEX]
-            .iter()
-            .any(|file| source.dir.join(file).is_file());
+    pub fn new(whole: &Config, dtype: Dtype, source: SourceCheckpoint, writers: usize) -> Result<Export> {
+        let has_weights = [files::WEIGHTS, files::INDEX].iter().any(|file| source.dir.join(file).is_file());
         // transformers has no class for most composite models with a scalar head, and a random model has no other parts.
-        let has_other_parts = whole
-            .composite
-            .is_some_and(|class| class.saved == Saved::Whole)
+        let has_other_parts = whole.composite.is_some_and(|class| class.saved == Saved::Whole)
             && whole.head == HeadKind::Language
             && has_weights;
         let files = if has_other_parts {
@@ -66,13 +57,7 @@ impl Export {
         } else {
             WeightFiles::new(whole, dtype, writers)
         };
-        Ok(Export {
-            files,
-            whole: whole.clone(),
-            dtype,
-            source,
-            has_other_parts,
-        })
+        Ok(Export { files, whole: whole.clone(), dtype, source, has_other_parts })
     }
 
     /// Writes everything but the weights: their index, the tokenizer and `config.json`.
@@ -86,9 +71,7 @@ impl Export {
 
     /// Writes the files that concern text, which an adapter's directory has too.
     pub fn write_tokenizer(&self, dir: &Path) -> Result<()> {
-        self.source
-            .write_text(dir, self.whole.head, &self.config()?)
-            .map(drop)
+        self.source.write_text(dir, self.whole.head, &self.config()?).map(drop)
     }
 
     /// The source's `config.json`, or the decoder's part of it where that is saved alone.
@@ -121,10 +104,7 @@ impl SourceCheckpoint {
             copy(&self.text.join(name), &dir.join(name))?;
         }
         let templates = "additional_chat_templates";
-        for entry in fs::read_dir(self.text.join(templates))
-            .into_iter()
-            .flatten()
-        {
+        for entry in fs::read_dir(self.text.join(templates)).into_iter().flatten() {
             let entry = entry?;
             fs::create_dir_all(dir.join(templates))?;
             copy(&entry.path(), &dir.join(templates).join(entry.file_name()))?;
@@ -191,16 +171,10 @@ fn copy(from: &Path, to: &Path) -> Result<()> {
 pub fn finite(name: &str, tensor: Tensor) -> Result<Tensor> {
     // One pass without a temporary: a NaN becomes both the minimum and the maximum.
     let (least, largest) = tensor.aminmax(None, false);
-    if [least, largest]
-        .iter()
-        .all(|x| x.double_value(&[]).is_finite())
-    {
+    if [least, largest].iter().all(|x| x.double_value(&[]).is_finite()) {
         return Ok(tensor);
     }
-    Err(Fault::code(
-        "R401",
-        format!("the weights of `{name}` are no longer finite and are not saved"),
-    ))
+    Err(Fault::code("R401", format!("the weights of `{name}` are no longer finite and are not saved")))
 }
 
 /// Writes a JSON file and syncs it.

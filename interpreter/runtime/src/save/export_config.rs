@@ -11,11 +11,7 @@ use crate::model::{Config, Dtype, HeadKind};
 pub type Entries = Map<String, Value>;
 
 /// Turns the source's `config.json` into that of the trained model, with keys that transformers 4 and 5 both read.
-pub fn describe(
-    entries: &mut Entries,
-    (whole, dtype): (&Config, Dtype),
-    padding: Option<&Padding>,
-) {
+pub fn describe(entries: &mut Entries, (whole, dtype): (&Config, Dtype), padding: Option<&Padding>) {
     let dtype = match dtype {
         Dtype::F64 => "float64",
         Dtype::F32 => "float32",
@@ -77,15 +73,12 @@ fn both(entries: &mut Entries, keys: [&str; 2], value: Value) {
 /// RoPE settings: transformers 5 writes `rope_parameters`, which 4 does not know. If there is `rope_scaling` too, both read that.
 fn rotary(entries: &mut Entries) {
     let is_scaled = entries.get("rope_scaling").is_some_and(Value::is_object);
-    let Some(Value::Object(parameters)) = entries.get("rope_parameters").filter(|_| !is_scaled)
-    else {
+    let Some(Value::Object(parameters)) = entries.get("rope_parameters").filter(|_| !is_scaled) else {
         return;
     };
     let mut scaling = parameters.clone();
     if let Some(Value::Object(full)) = scaling.remove("full_attention") {
-        let local = scaling
-            .get("sliding_attention")
-            .and_then(|rope| rope.get("rope_theta"));
+        let local = scaling.get("sliding_attention").and_then(|rope| rope.get("rope_theta"));
         entries.extend(local.map(|theta| ("rope_local_base_freq".into(), theta.clone())));
         scaling = full;
     }
@@ -99,18 +92,12 @@ fn rotary(entries: &mut Entries) {
             entries.insert(outer.into(), value);
         }
     }
-    let kind = ["rope_type", "type"]
-        .iter()
-        .find_map(|key| scaling.get(*key))
-        .cloned();
+    let kind = ["rope_type", "type"].iter().find_map(|key| scaling.get(*key)).cloned();
     let kind = kind.unwrap_or_else(|| "default".into());
     if kind == "default" && !scaling.contains_key("mrope_section") {
         return;
     }
-    if entries
-        .get("model_type")
-        .is_some_and(|family| family == "phi3")
-    {
+    if entries.get("model_type").is_some_and(|family| family == "phi3") {
         // It takes these three alone, and reads the rest beside them.
         let key = "original_max_position_embeddings";
         if let (None, Some(original)) = (entries.get(key), scaling.get(key)) {
@@ -125,9 +112,7 @@ fn rotary(entries: &mut Entries) {
 /// The source's `generation_config.json` with all `stops`, the EOS tokens that the model was trained with; none if it has them
 /// already. `config` is the `config.json`, which counts where there is no such file.
 pub fn stopping(generation: &Entries, config: &Entries, stops: &[u32]) -> Option<Entries> {
-    let known = generation
-        .get("eos_token_id")
-        .or(config.get("eos_token_id"));
+    let known = generation.get("eos_token_id").or(config.get("eos_token_id"));
     let mut ids = match known {
         Some(Value::Array(ids)) => ids.clone(),
         Some(Value::Null) | None => vec![],
@@ -171,22 +156,15 @@ mod tests {
         for model in models {
             let mut made = entries(model["five"].clone());
             for_both_versions(&mut made);
-            let words = entries(model["four"].clone())
-                .into_iter()
-                .filter(|(key, value)| {
-                    let is_read = ["rope", "rotary", "experts", "original"]
-                        .iter()
-                        .any(|part| key.contains(part));
-                    is_read && !value.is_null()
-                });
+            let words = entries(model["four"].clone()).into_iter().filter(|(key, value)| {
+                let is_read = ["rope", "rotary", "experts", "original"].iter().any(|part| key.contains(part));
+                is_read && !value.is_null()
+            });
             for (key, value) in words {
                 assert_eq!(made.get(&key), Some(&value), "{key} of {}", model["four"]);
             }
             // Their own words stay.
-            assert_eq!(
-                made.get("rope_parameters"),
-                model["five"].get("rope_parameters")
-            );
+            assert_eq!(made.get("rope_parameters"), model["five"].get("rope_parameters"));
         }
     }
 

@@ -20,17 +20,14 @@ impl Saver<'_> {
             let mut verdict = Verdict::of(ranks);
             let iteration = verdict.iteration;
             let is_evaluated = self.is_evaluated(iteration);
-            verdict.is_complete =
-                iteration >= self.setup.scheduled && is_evaluated && verdict.failure.is_none();
+            verdict.is_complete = iteration >= self.setup.scheduled && is_evaluated && verdict.failure.is_none();
             verdict.is_stopped &= !verdict.is_complete;
             verdict.is_scored = self.score_at(iteration).is_some();
             if verdict.is_scored && verdict.is_resumable && iteration > 0 {
                 let changed = self.setup.changed_models();
                 verdict.models = changed.iter().map(|(model, _)| model.0).collect();
             }
-            if self.setup.job.no_save
-                || (verdict.is_resumable && self.saved_models == Some(iteration))
-            {
+            if self.setup.job.no_save || (verdict.is_resumable && self.saved_models == Some(iteration)) {
                 verdict.models.clear();
             }
             verdict.saves_state &= !self.setup.job.no_save
@@ -40,9 +37,7 @@ impl Saver<'_> {
             Some(verdict)
         };
         loop {
-            if let Decision::End(verdict) =
-                roll_call(&self.writers, RollCallAnswer::Ended(own.clone()), decide)?
-            {
+            if let Decision::End(verdict) = roll_call(&self.writers, RollCallAnswer::Ended(own.clone()), decide)? {
                 return Ok(verdict);
             }
         }

@@ -13,12 +13,9 @@ use crate::setup::Setup;
 pub fn run_lengths(setup: &Setup, frame: &Frame) -> RunLengths {
     let mut rollouts: Vec<_> = frame.rollouts.iter().collect();
     rollouts.sort_by_key(|(id, _)| id.0);
-    let rollouts = rollouts
-        .into_iter()
-        .map(|(id, rollout)| RolloutLengths::of(&setup.graph.rollout(*id).name, rollout));
-    RunLengths {
-        rollouts: rollouts.collect(),
-    }
+    let rollouts =
+        rollouts.into_iter().map(|(id, rollout)| RolloutLengths::of(&setup.graph.rollout(*id).name, rollout));
+    RunLengths { rollouts: rollouts.collect() }
 }
 
 /// Replaces the file. A run does not need it, and the logs already warn of a full disk, so a failure is ignored.

@@ -41,19 +41,11 @@ impl LiveExport<'_> {
 
     /// Writes a checkpoint into `dir`, divided among the ranks as a save is. Returns the bytes of its tensors. A failure to write
     /// is returned on the first rank.
-    pub fn write(
-        self,
-        form: WeightForm,
-        dir: &Path,
-        writers: &Writers,
-        messages: &mut Messages,
-    ) -> Result<u64> {
+    pub fn write(self, form: WeightForm, dir: &Path, writers: &Writers, messages: &mut Messages) -> Result<u64> {
         let (ranks, _payload) = (&*self.shard.groups.all, counts::sending(Payload::Weights));
         let holders = ranks.members()[0]..ranks.members()[0] + ranks.members().len();
         // The files belong where the first rank has its run directory.
-        let sees = |rank: usize| {
-            rank == holders.start || writers.can_write[rank] && writers.can_write[holders.start]
-        };
+        let sees = |rank: usize| rank == holders.start || writers.can_write[rank] && writers.can_write[holders.start];
         let can_write = Vec::from_iter((0..holders.end).map(sees));
         let export = Arc::new(self.plan(holders.clone().filter(|rank| can_write[*rank]).count())?);
         let parts = self.shard.owned_weights(Replicas::All, form);
@@ -68,13 +60,7 @@ impl LiveExport<'_> {
             holders,
             parts: parts.iter().map(info).zip(0..).collect(),
         };
-        let written = write_files(
-            &can_write,
-            &directory,
-            Some(dir),
-            &|index| (parts[index].numbers)(),
-            messages,
-        )?;
+        let written = write_files(&can_write, &directory, Some(dir), &|index| (parts[index].numbers)(), messages)?;
         let receipts = gather_json(ranks, vec![directory.receipt(written.map(drop))], 0)?;
         if ranks.place() == 0 {
             directory.complete(dir, receipts)?;
@@ -103,15 +89,11 @@ impl LiveExport<'_> {
             Ok(whole)
         };
         if groups.all.place() > 0 {
-            let mut parameters =
-                (0..export.files.sizes().len()).flat_map(|file| export.files.parameters(file));
+            let mut parameters = (0..export.files.sizes().len()).flat_map(|file| export.files.parameters(file));
             return parameters.try_for_each(|parameter| whole(parameter).map(drop));
         }
         for tensor in export.files.tensors() {
-            send(export::finite(
-                &self.setup.graph.model(self.id).name,
-                export.files.values(tensor, &whole)?,
-            )?);
+            send(export::finite(&self.setup.graph.model(self.id).name, export.files.values(tensor, &whole)?)?);
         }
         Ok(())
     }

@@ -73,26 +73,16 @@ impl RunLogs {
         let lock = File::open(out)?;
         // A file system without locks cannot keep anybody away.
         let _ = flock(&lock, FlockOperation::NonBlockingLockShared);
-        let log = |name| Log {
-            path: out.join(name),
-            unwritten: String::new(),
-        };
+        let log = |name| Log { path: out.join(name), unwritten: String::new() };
         let metrics = log(METRICS);
         // A run on given responses has no samples, but every run has metrics.
         untrusted::append(&metrics.path).map_err(|e| cannot_write(&metrics.path, &e))?;
-        Ok(RunLogs {
-            metrics,
-            samples: log(SAMPLES),
-            _lock: lock,
-        })
+        Ok(RunLogs { metrics, samples: log(SAMPLES), _lock: lock })
     }
 
     /// Appends a line to `metrics.jsonl`. `kind` is `step` or `eval`.
     pub fn metrics(&mut self, kind: &str, report: &Report) -> Result<()> {
-        self.metrics.push(&json_line(&MetricsLine {
-            kind: kind.into(),
-            report: report.clone(),
-        })?);
+        self.metrics.push(&json_line(&MetricsLine { kind: kind.into(), report: report.clone() })?);
         self.samples.flush().and(self.metrics.flush())
     }
 
@@ -135,9 +125,7 @@ impl Log {
                 // The part of a line that a full disk took would become one with the next.
                 let taken = file.metadata()?.len().saturating_sub(before) as usize;
                 let mut bytes = self.unwritten.bytes().take(taken);
-                whole = bytes
-                    .rposition(|byte| byte == b'\n')
-                    .map_or(0, |end| end + 1);
+                whole = bytes.rposition(|byte| byte == b'\n').map_or(0, |end| end + 1);
                 file.set_len(before + whole as u64)?;
             }
             self.unwritten.drain(..whole);

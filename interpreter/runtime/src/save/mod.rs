@@ -238,8 +238,7 @@ impl<'a> Saver<'a> {
             let (config, dtype) = (self.setup.model_shape(id), copies.dtype(copy));
             let export = Export::new(&config, dtype, source, writers)?;
             self.exports.insert(id, Arc::new(export));
-            self.adapter_bases
-                .insert(id, snapshot::adapters_base(self.setup.job, id)?);
+            self.adapter_bases.insert(id, snapshot::adapters_base(self.setup.job, id)?);
         }
         Ok(())
     }
@@ -272,15 +271,8 @@ impl<'a> Saver<'a> {
             return Ok(());
         }
         let (save, copies) = snapshot.copied();
-        let thread = thread::spawn(move || {
-            write_in_mid_run(&writers, rank, &save, &|i| copies[i].shallow_clone())
-        });
-        self.pending = Some(PendingSave {
-            iteration,
-            state,
-            blocked: start.elapsed(),
-            thread,
-        });
+        let thread = thread::spawn(move || write_in_mid_run(&writers, rank, &save, &|i| copies[i].shallow_clone()));
+        self.pending = Some(PendingSave { iteration, state, blocked: start.elapsed(), thread });
         Ok(())
     }
 
@@ -289,9 +281,7 @@ impl<'a> Saver<'a> {
         let declared = self.setup.graph.model(id);
         let name = &declared.name;
         let key = format!("merging {name}, last: {}", iteration >= self.setup.last);
-        if self.setup.rank != self.setup.program.copy(copy).mesh.first
-            || self.setup.has_warned(&key)
-        {
+        if self.setup.rank != self.setup.program.copy(copy).mesh.first || self.setup.has_warned(&key) {
             return;
         }
         let Some(lost) = copies.get(copy).ok().and_then(|c| c.model.merge_loss()) else {
@@ -301,11 +291,8 @@ impl<'a> Saver<'a> {
         let message = format!(
             "iteration {iteration}: merging the adapters into bf16 rounds away {percent:.0} % of their change in the saved `{name}`"
         );
-        let help = format!(
-            "`{name}-adapter` is exact: load that with PEFT, or as a checkpoint with the same `lora:`"
-        );
-        self.setup
-            .warn_once_on_rank(key, Fault::new(message).at(declared.span).help(help));
+        let help = format!("`{name}-adapter` is exact: load that with PEFT, or as a checkpoint with the same `lora:`");
+        self.setup.warn_once_on_rank(key, Fault::new(message).at(declared.span).help(help));
     }
 
     fn sync_logs(&mut self) -> Result<()> {
@@ -313,12 +300,7 @@ impl<'a> Saver<'a> {
     }
 
     /// The work before a save of models that needs no other rank.
-    fn prepare_models(
-        &self,
-        copies: &WeightCopies,
-        iteration: usize,
-        models: &[(ModelId, CopyId)],
-    ) -> Result<()> {
+    fn prepare_models(&self, copies: &WeightCopies, iteration: usize, models: &[(ModelId, CopyId)]) -> Result<()> {
         models.iter().try_for_each(|(model, copy)| {
             self.warn_of_merging(copies, iteration, *model, *copy);
             guarded(|| self.write_merged_base(*model, copies.dtype(*copy)))
@@ -343,18 +325,12 @@ impl<'a> Saver<'a> {
 }
 
 /// Writes a save unless some rank has left the loop before it. Returns whether all was saved, and the time that this took.
-fn write_in_mid_run(
-    writers: &Writers,
-    rank: usize,
-    save: &Save,
-    fetch: FetchPart,
-) -> (bool, Duration) {
+fn write_in_mid_run(writers: &Writers, rank: usize, save: &Save, fetch: FetchPart) -> (bool, Duration) {
     let start = Instant::now();
-    let saved =
-        roll_call(writers, RollCallAnswer::MidRun, |_| None).and_then(|decision| match decision {
-            Decision::Save => writers.write(save, fetch).map(|()| true),
-            Decision::Again | Decision::End(_) => Ok(false),
-        });
+    let saved = roll_call(writers, RollCallAnswer::MidRun, |_| None).and_then(|decision| match decision {
+        Decision::Save => writers.write(save, fetch).map(|()| true),
+        Decision::Again | Decision::End(_) => Ok(false),
+    });
     // The main thread reports a lost rank.
     if let Err(fault @ Fault { lost: None, .. }) = &saved
         && rank == 0

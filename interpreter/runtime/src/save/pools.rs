@@ -54,15 +54,8 @@ struct StoredResponse {
 /// This rank's vectors of a pool, with their names.
 pub fn vectors(setup: &Setup, data: DataId, pool: &PoolRows) -> Result<Vec<(String, Tensor)>> {
     let (mut rows, mut responses, mut words) = (vec![], vec![], vec![]);
-    for (&number, row) in pool
-        .0
-        .iter()
-        .filter(|_| setup.program.section(setup.rank).start == 0)
-    {
-        let cells = row
-            .cells
-            .iter()
-            .map(|(column, cells)| (*column, cells.iter().cloned().map(Cell::from).collect()));
+    for (&number, row) in pool.0.iter().filter(|_| setup.program.section(setup.rank).start == 0) {
+        let cells = row.cells.iter().map(|(column, cells)| (*column, cells.iter().cloned().map(Cell::from).collect()));
         rows.extend((setup.rank == 0).then(|| StoredRow {
             number,
             iteration: row.iteration,
@@ -81,109 +74,44 @@ pub fn vectors(setup: &Setup, data: DataId, pool: &PoolRows) -> Result<Vec<(Stri
                     prompt: own.prompt.clone(),
                     chat: chat.exact(),
                     episode: own.episode.clone(),
-                    ages: own
-                        .ages
-                        .chunk_by(PartialEq::eq)
-                        .map(|run| (run[0], run.len()))
-                        .collect(),
+                    ages: own.ages.chunk_by(PartialEq::eq).map(|run| (run[0], run.len())).collect(),
                 });
             }
         }
     }
-    let parts = [
-        pack_json(&rows)?,
-        pack_json(&responses)?,
-        Tensor::f_from_slice(&words)?,
-    ];
-    Ok(names(setup, data, setup.rank)
-        .into_iter()
-        .zip(parts)
-        .collect())
+    let parts = [pack_json(&rows)?, pack_json(&responses)?, Tensor::f_from_slice(&words)?];
+    Ok(names(setup, data, setup.rank).into_iter().zip(parts).collect())
 }
 
 /// Reads a pool from the shards of these `ranks`, one at a time, and keeps the responses that this rank now holds.
-pub fn read(
-    setup: &Setup,
-    data: DataId,
-    stored: &StoredState,
-    ranks: &[usize],
-) -> Result<PoolRows> {
+pub fn read(setup: &Setup, data: DataId, stored: &StoredState, ranks: &[usize]) -> Result<PoolRows> {
     let section = setup.program.section(setup.rank);
     let (mut rows, mut responses) = (BTreeMap::new(), BTreeMap::new());
     for rank in ranks {
         let [cells, index, words] = names(setup, data, *rank).map(|name| stored.vector(&name));
-        for StoredRow {
-            number,
-            iteration,
-            source,
-            cells,
-        } in unpack_json(&cells?)?
-        {
-            let cells = cells
-                .into_iter()
-                .map(|(column, own)| (column, own.into_iter().map(Scalar::from).collect()));
-            rows.insert(
-                number,
-                PoolRow {
-                    iteration,
-                    source,
-                    cells: cells.collect(),
-                    ..PoolRow::default()
-                },
-            );
+        for StoredRow { number, iteration, source, cells } in unpack_json(&cells?)? {
+            let cells = cells.into_iter().map(|(column, own)| (column, own.into_iter().map(Scalar::from).collect()));
+            rows.insert(number, PoolRow { iteration, source, cells: cells.collect(), ..PoolRow::default() });
         }
         let mut words = &Vec::<i64>::try_from(words?)?[..];
         for own in unpack_json::<StoredResponse>(&index?)? {
             let response = Response {
-                ages: own
-                    .ages
-                    .into_iter()
-                    .flat_map(|(age, count)| vec![age; count])
-                    .collect(),
-                ..Response::sampled(
-                    own.prompt,
-                    token_words::unpack(&mut words, own.length)?,
-                    own.episode,
-                )
+                ages: own.ages.into_iter().flat_map(|(age, count)| vec![age; count]).collect(),
+                ..Response::sampled(own.prompt, token_words::unpack(&mut words, own.length)?, own.episode)
             };
-            let info = ResponseInfo {
-                slot: Slot(own.slot),
-                ..ResponseInfo::of(&response, own.finished)?
-            };
-            let held = (section.start + info.slot.holder(section.len()) == setup.rank)
-                .then(|| Rc::new(response));
-            responses.insert(
-                own.place,
-                PooledResponse {
-                    info,
-                    held,
-                    chat: own.chat.into(),
-                },
-            );
+            let info = ResponseInfo { slot: Slot(own.slot), ..ResponseInfo::of(&response, own.finished)? };
+            let held = (section.start + info.slot.holder(section.len()) == setup.rank).then(|| Rc::new(response));
+            responses.insert(own.place, PooledResponse { info, held, chat: own.chat.into() });
         }
     }
     for ((number, column, _), response) in responses {
-        rows.entry(number)
-            .or_default()
-            .responses
-            .entry(column)
-            .or_default()
-            .push(response);
+        rows.entry(number).or_default().responses.entry(column).or_default().push(response);
     }
-    Ok(PoolRows(
-        rows.into_iter()
-            .map(|(number, row)| (number, Rc::new(row)))
-            .collect(),
-    ))
+    Ok(PoolRows(rows.into_iter().map(|(number, row)| (number, Rc::new(row))).collect()))
 }
 
 fn names(setup: &Setup, data: DataId, rank: usize) -> [String; 3] {
-    ["rows", "index", "tokens"].map(|part| {
-        format!(
-            "pool/{}/{rank}/{part}",
-            setup.graph.data[data.0 as usize].name
-        )
-    })
+    ["rows", "index", "tokens"].map(|part| format!("pool/{}/{rank}/{part}", setup.graph.data[data.0 as usize].name))
 }
 
 impl From<Scalar> for Cell {

@@ -125,14 +125,11 @@ impl ResumeState {
                 .help("every machine of the run needs the run directory")
         };
         let text = std::fs::read_to_string(&path).map_err(|e| unreadable(e.to_string()))?;
-        let mut read: ResumeState =
-            serde_json::from_str(&text).map_err(|e| unreadable(e.to_string()))?;
+        let mut read: ResumeState = serde_json::from_str(&text).map_err(|e| unreadable(e.to_string()))?;
         if read.format_version == 1 {
             // Every iteration took one batch of one data set.
-            read.cursors.extend(
-                step_load(graph)
-                    .map(|(data, batch)| (graph.data[data].name.clone(), read.iteration * batch)),
-            );
+            read.cursors
+                .extend(step_load(graph).map(|(data, batch)| (graph.data[data].name.clone(), read.iteration * batch)));
         } else if !(2..=FORMAT_VERSION).contains(&read.format_version) {
             return Err(unreadable("another version of rlhf wrote it".into()));
         }
@@ -148,8 +145,7 @@ impl ResumeState {
 
 /// The names of the vectors of [`StoredResponses::Open`].
 pub fn response_vectors(graph: &Graph, node: NodeId, rank: usize) -> [String; 2] {
-    ["index", "tokens"]
-        .map(|part| format!("open-responses/{}/{rank}/{part}", graph.dag.node(node).name))
+    ["index", "tokens"].map(|part| format!("open-responses/{}/{rank}/{part}", graph.dag.node(node).name))
 }
 
 impl Saver<'_> {
@@ -161,9 +157,7 @@ impl Saver<'_> {
         rollouts: &[u32],
     ) -> Result<ResumeState> {
         let graph = self.setup.graph;
-        let TrainingState {
-            copies, position, ..
-        } = training;
+        let TrainingState { copies, position, .. } = training;
         let mut updates = UpdateCounts::default();
         for (model, copy) in self.setup.changed_models() {
             let name = &graph.model(model).name;
@@ -191,10 +185,7 @@ impl Saver<'_> {
             weights: self.weights.clone(),
             states: states.collect::<Result<_>>()?,
             shards: vec![],
-            rollouts: rollouts
-                .iter()
-                .map(|node| graph.dag.node(NodeId(*node)).name.clone())
-                .collect(),
+            rollouts: rollouts.iter().map(|node| graph.dag.node(NodeId(*node)).name.clone()).collect(),
         })
     }
 
@@ -217,40 +208,25 @@ impl Saver<'_> {
         let graph = self.setup.graph;
         for (i, state) in graph.states.iter().enumerate() {
             let text = self.resumed.states.get(&state.name);
-            let rows = state
-                .per
-                .map(|data| self.setup.tables[data.0 as usize].rows() as i64);
+            let rows = state.per.map(|data| self.setup.tables[data.0 as usize].rows() as i64);
             let value = text.and_then(|text| state_from_text(text, rows.as_slice()));
             let value = value.ok_or_else(|| match rows {
-                Some(rows) => {
-                    Fault::new(format!("`{}` was not stored for {rows} rows", state.name))
-                        .at(state.span)
-                        .help("per-row state can only resume with the rows that the run began with")
-                }
+                Some(rows) => Fault::new(format!("`{}` was not stored for {rows} rows", state.name))
+                    .at(state.span)
+                    .help("per-row state can only resume with the rows that the run began with"),
                 None => self.lacking(&state.name),
             })?;
             states.insert(StateId(i as u32), value);
         }
         let stored = StoredState::open(dir, &self.resumed.shards)?;
-        for node in graph
-            .dag
-            .order()
-            .filter(|id| graph.staleness(graph.dag.node(*id)).oldest > 0)
-        {
+        for node in graph.dag.order().filter(|id| graph.staleness(graph.dag.node(*id)).oldest > 0) {
             if copies.part(copies.id(node)?).is_some() {
                 responses.push((node, self.stored_responses(&stored, node)?));
             }
         }
-        let pools = (0..graph.data.len() as u32)
-            .map(DataId)
-            .filter(|data| graph.pool(*data).is_some());
+        let pools = (0..graph.data.len() as u32).map(DataId).filter(|data| graph.pool(*data).is_some());
         let pools = pools
-            .map(|data| {
-                Ok((
-                    data,
-                    super::pools::read(self.setup, data, &stored, &self.resumed.shards)?,
-                ))
-            })
+            .map(|data| Ok((data, super::pools::read(self.setup, data, &stored, &self.resumed.shards)?)))
             .collect::<Result<_>>()?;
         Ok(Some(Restored {
             tensors: stored,
@@ -267,51 +243,24 @@ impl Saver<'_> {
     fn stored_responses(&self, stored: &StoredState, node: NodeId) -> Result<StoredResponses> {
         let graph = self.setup.graph;
         if self.resumed.format_version == 3 {
-            let part = |index| {
-                stored.vector(&format!(
-                    "next-rollout/{}/{index}",
-                    graph.dag.node(node).name
-                ))
-            };
-            return Ok(StoredResponses::Whole([
-                part(0)?,
-                part(1)?,
-                part(2)?,
-                part(3)?,
-            ]));
+            let part = |index| stored.vector(&format!("next-rollout/{}/{index}", graph.dag.node(node).name));
+            return Ok(StoredResponses::Whole([part(0)?, part(1)?, part(2)?, part(3)?]));
         }
         let of_rank = |rank: &usize| {
             let [index, tokens] = response_vectors(graph, node, *rank);
             Ok([stored.vector(&index)?, stored.vector(&tokens)?])
         };
-        self.resumed
-            .shards
-            .iter()
-            .map(of_rank)
-            .collect::<Result<_>>()
-            .map(StoredResponses::Open)
+        self.resumed.shards.iter().map(of_rank).collect::<Result<_>>().map(StoredResponses::Open)
     }
 
     /// Fills a copy from the stored tensors. All its ranks take part. Copies that are synced from another are not stored.
-    pub fn restore(
-        &self,
-        stored: &StoredState,
-        id: CopyId,
-        part: &ModelPart,
-        local: &mut LocalCopy,
-    ) -> Result<()> {
+    pub fn restore(&self, stored: &StoredState, id: CopyId, part: &ModelPart, local: &mut LocalCopy) -> Result<()> {
         let copy = self.setup.program.copy(id);
         let name = &self.setup.graph.model(copy.model).name;
         let whole = self.setup.model_shape(copy.model);
-        let fill = |model: &Model, of: &str, buffer, tensor: &Tensor| {
-            stored.fill((model, &whole), (name, of), buffer, tensor)
-        };
-        let LocalCopy {
-            model,
-            optimizer,
-            average,
-            interim,
-        } = local;
+        let fill =
+            |model: &Model, of: &str, buffer, tensor: &Tensor| stored.fill((model, &whole), (name, of), buffer, tensor);
+        let LocalCopy { model, optimizer, average, interim } = local;
         let late = self.late_copies(&self.resumed_rollouts());
         if copy.late {
             if self.resumed.format_version == 1 && model.adapters().is_some() {
@@ -319,11 +268,7 @@ impl Saver<'_> {
                 return fill(merged, LATE, Buffer::Weights, merged.flat());
             }
             // Stored rollouts replace the late weights. The newest sample any further round that `rounds:` now asks for.
-            let buffer = if late.contains_key(&copy.model) {
-                LATE
-            } else {
-                WEIGHTS
-            };
+            let buffer = if late.contains_key(&copy.model) { LATE } else { WEIGHTS };
             fill(model, buffer, Buffer::Weights, model.trained())?;
             model.after_step();
         } else if let Some(optimizer) = optimizer {
@@ -348,17 +293,12 @@ impl Saver<'_> {
     pub fn resumed_rollouts(&self) -> Vec<u32> {
         let name = |node: &u32| &self.setup.graph.dag.node(NodeId(*node)).name;
         let nodes = self.setup.stale_calls().into_iter().map(|(node, _)| node);
-        nodes
-            .filter(|node| self.resumed.rollouts.contains(name(node)))
-            .collect()
+        nodes.filter(|node| self.resumed.rollouts.contains(name(node))).collect()
     }
 
     fn lacking(&self, name: &str) -> Fault {
-        Fault::new(format!(
-            "`{}` has no state for `{name}`",
-            self.setup.job.resume.as_deref().unwrap_or_default()
-        ))
-        .help("it belongs to another program; a new run can start from the trained model instead")
+        Fault::new(format!("`{}` has no state for `{name}`", self.setup.job.resume.as_deref().unwrap_or_default()))
+            .help("it belongs to another program; a new run can start from the trained model instead")
     }
 }
 
@@ -376,10 +316,7 @@ fn state_from_text(text: &str, sizes: &[i64]) -> Option<Value> {
     let numbers: Option<Vec<f64>> = text.split(' ').map(|word| word.parse().ok()).collect();
     Some(match flags {
         Some(flags) => Value::bool(vec![], &Tensor::from_slice(&flags).f_reshape(sizes).ok()?),
-        None => Value::num(
-            vec![],
-            &Tensor::from_slice(&numbers?).f_reshape(sizes).ok()?,
-        ),
+        None => Value::num(vec![], &Tensor::from_slice(&numbers?).f_reshape(sizes).ok()?),
     })
 }
 
@@ -396,9 +333,6 @@ mod tests {
         }
         let flag = Value::bool(vec![], &Tensor::from(true));
         assert_eq!(state_to_text(&flag).expect("a flag"), "true");
-        assert!(matches!(
-            state_from_text("false", &[]).expect("a flag").data,
-            Data::Bool(_)
-        ));
+        assert!(matches!(state_from_text("false", &[]).expect("a flag").data, Data::Bool(_)));
     }
 }

@@ -34,11 +34,7 @@ impl Score {
     pub fn of(job: &Job, report: &Report) -> Option<Score> {
         let criterion = job.keep.best.clone()?;
         let (Criterion::Max(metric) | Criterion::Min(metric)) = &criterion;
-        Some(Score {
-            value: (*report.metrics.get(metric)?)?,
-            criterion,
-            iteration: report.iteration,
-        })
+        Some(Score { value: (*report.metrics.get(metric)?)?, criterion, iteration: report.iteration })
     }
 
     /// Whether it is strictly better, so that of equal checkpoints the earlier stays.
@@ -54,10 +50,7 @@ impl Retention {
     /// A resumed run has to beat the best of its earlier starts.
     pub fn new(job: &Job) -> Retention {
         let out = PathBuf::from(&job.out);
-        let stored = job
-            .resume
-            .as_ref()
-            .and_then(|_| untrusted::read(&out.join(BEST).join(SCORE)).ok());
+        let stored = job.resume.as_ref().and_then(|_| untrusted::read(&out.join(BEST).join(SCORE)).ok());
         let best: Option<Score> = stored.and_then(|text| serde_json::from_str(&text).ok());
         Retention {
             best: best.filter(|best| Some(&best.criterion) == job.keep.best.as_ref()),
@@ -67,22 +60,13 @@ impl Retention {
     }
 
     /// Keeps the directories that were just saved, if they are to stay, and removes the expired ones.
-    pub fn saved(
-        &mut self,
-        iteration: usize,
-        score: Option<Score>,
-        models: &[PathBuf],
-    ) -> Result<()> {
+    pub fn saved(&mut self, iteration: usize, score: Option<Score>, models: &[PathBuf]) -> Result<()> {
         if iteration == 0 {
             return Ok(());
         }
         let fill = |dir: &Path| models.iter().try_for_each(|model| link_into(model, dir));
-        if let Some(score) =
-            score.filter(|score| self.best.as_ref().is_none_or(|best| score.beats(best)))
-        {
-            write_whole(&self.out, BEST, |dir| {
-                fill(dir).and_then(|()| write_json(&dir.join(SCORE), &score))
-            })?;
+        if let Some(score) = score.filter(|score| self.best.as_ref().is_none_or(|best| score.beats(best))) {
+            write_whole(&self.out, BEST, |dir| fill(dir).and_then(|()| write_json(&dir.join(SCORE), &score)))?;
             self.best = Some(score);
         }
         if self.keep.last > 0 {

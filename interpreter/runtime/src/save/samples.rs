@@ -15,10 +15,7 @@ pub fn sample_lines(setup: &Setup, frame: &Frame) -> Result<Vec<String>> {
     let (graph, mut lines) = (setup.graph, vec![]);
     for (call, id) in graph.order(Scope::Step).into_iter().enumerate() {
         let node = graph.dag.node(id);
-        let NodeKind::Generate {
-            prompt, rollout, ..
-        } = &node.kind
-        else {
+        let NodeKind::Generate { prompt, rollout, .. } = &node.kind else {
             continue;
         };
         let Some(sampled) = frame.rollouts.get(rollout) else {

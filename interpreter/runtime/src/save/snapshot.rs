@@ -73,11 +73,7 @@ impl<'m> Snapshot<'m> {
     ) -> Vec<(PartInfo, usize)> {
         let info = |part: OwnedPart<'m>| {
             self.fetchers.push(part.numbers);
-            let info = PartInfo {
-                tensor: name(part.tensor),
-                rectangle: part.rectangle,
-                kind,
-            };
+            let info = PartInfo { tensor: name(part.tensor), rectangle: part.rectangle, kind };
             (info, self.fetchers.len() - 1)
         };
         parts.into_iter().map(info).collect()
@@ -98,15 +94,8 @@ impl Saver<'_> {
         models: &[(ModelId, CopyId)],
         replicas: Replicas,
     ) -> Result<Snapshot<'m>> {
-        let save = Save {
-            iteration,
-            score: self.score_at(iteration),
-            directories: vec![],
-        };
-        let mut snapshot = Snapshot {
-            save,
-            fetchers: vec![],
-        };
+        let save = Save { iteration, score: self.score_at(iteration), directories: vec![] };
+        let mut snapshot = Snapshot { save, fetchers: vec![] };
         for model in models {
             self.add_model(&mut snapshot, copies, *model, replicas)?;
         }
@@ -147,11 +136,7 @@ impl Saver<'_> {
         });
         snapshot.save.directories.push(Directory {
             name: format!("{}-adapter", declared.name),
-            content: DirectoryKind::Adapter(
-                Arc::clone(export),
-                Box::new(map),
-                self.adapter_bases[&id].clone(),
-            ),
+            content: DirectoryKind::Adapter(Arc::clone(export), Box::new(map), self.adapter_bases[&id].clone()),
             holders,
             parts: parts.unwrap_or_default(),
         });
@@ -209,17 +194,10 @@ impl Saver<'_> {
             parts.extend(snapshot.add_parts(vec![part], vector.kind(), |_| name.clone()));
         }
         let state_json = self.resume_state(snapshot.save.iteration, training, stored)?;
-        let job = Job {
-            pass_tokens: self.micro_tokens,
-            ..self.setup.job.clone()
-        };
+        let job = Job { pass_tokens: self.micro_tokens, ..self.setup.job.clone() };
         snapshot.save.directories.push(Directory {
             name: RESUME.into(),
-            content: DirectoryKind::State(Box::new(ResumeFiles {
-                state_json,
-                job,
-                logs,
-            })),
+            content: DirectoryKind::State(Box::new(ResumeFiles { state_json, job, logs })),
             holders: 0..self.setup.world_size,
             parts,
         });
@@ -230,8 +208,7 @@ impl Saver<'_> {
 /// The name of the checkpoint under a model's adapters, and whether training quantizes it.
 pub(super) fn adapters_base(job: &Job, id: ModelId) -> Result<(String, Base)> {
     let declared = job.graph.model(id);
-    let absolute =
-        |dir: &Path| -> Result<String> { Ok(std::path::absolute(dir)?.display().to_string()) };
+    let absolute = |dir: &Path| -> Result<String> { Ok(std::path::absolute(dir)?.display().to_string()) };
     let mut format = declared.lora.as_ref().map_or(Base::Full, |lora| lora.base);
     let mut name = declared.kind.checkpoint().unwrap_or_default().to_string();
     let mut is_local = false;

@@ -30,11 +30,7 @@ pub struct SaveCost {
 impl SaveTimer {
     /// Nothing is saved yet, and the time counts from `now`.
     pub fn new(min_interval: Duration, now: Instant) -> SaveTimer {
-        SaveTimer {
-            min_interval,
-            next: Some(now + min_interval),
-            due: false,
-        }
+        SaveTimer { min_interval, next: Some(now + min_interval), due: false }
     }
 
     /// Whether it is time to request a save; true once per interval.

@@ -92,39 +92,27 @@ impl Verdict {
     /// The most that can be saved, given the states of all ranks.
     pub(super) fn of(ranks: &[RankStatus]) -> Verdict {
         let iteration = ranks.iter().map(|rank| rank.done).min().unwrap_or(0);
-        let failure = ranks
-            .iter()
-            .enumerate()
-            .find_map(|(number, rank)| Some((number, rank.failure.clone()?)));
+        let failure = ranks.iter().enumerate().find_map(|(number, rank)| Some((number, rank.failure.clone()?)));
         let is_early = ranks.iter().any(|rank| rank.is_early);
         let mut changes: BTreeMap<u32, Option<usize>> = BTreeMap::new();
         let mut rollouts = BTreeSet::new();
         for rank in ranks {
             for (model, count) in &rank.changes {
-                changes
-                    .entry(*model)
-                    .and_modify(|all| *all = all.filter(|all| Some(*all) == *count))
-                    .or_insert(*count);
+                changes.entry(*model).and_modify(|all| *all = all.filter(|all| Some(*all) == *count)).or_insert(*count);
             }
             let next = rank.rollouts.iter().filter(|(of, _)| *of == iteration + 1);
             rollouts.extend(next.map(|(_, node)| *node));
         }
-        let is_resumable = ranks.iter().all(|rank| rank.earliest <= iteration)
-            && changes.values().all(Option::is_some);
+        let is_resumable = ranks.iter().all(|rank| rank.earliest <= iteration) && changes.values().all(Option::is_some);
         let is_updated = changes.values().any(|count| *count != Some(0));
-        let is_saved =
-            |(_, count): &(&u32, &Option<usize>)| count.is_some() && (is_updated || !is_early);
+        let is_saved = |(_, count): &(&u32, &Option<usize>)| count.is_some() && (is_updated || !is_early);
         Verdict {
             iteration,
             is_stopped: failure.is_none() && ranks.iter().any(|rank| rank.is_asked),
             is_early,
             is_resumable,
             failure,
-            models: changes
-                .iter()
-                .filter(is_saved)
-                .map(|(model, _)| *model)
-                .collect(),
+            models: changes.iter().filter(is_saved).map(|(model, _)| *model).collect(),
             saves_state: is_resumable && iteration > 0,
             rollouts,
             ..Verdict::default()
@@ -138,13 +126,7 @@ mod tests {
 
     /// A rank that has left its loop after an iteration, with so many updates of model 0.
     fn trainer(done: usize, updates: Option<usize>) -> RankStatus {
-        RankStatus {
-            done,
-            earliest: done,
-            changes: [(0, updates)].into(),
-            is_early: true,
-            ..RankStatus::default()
-        }
+        RankStatus { done, earliest: done, changes: [(0, updates)].into(), is_early: true, ..RankStatus::default() }
     }
 
     #[test]
@@ -157,19 +139,13 @@ mod tests {
             ..RankStatus::default()
         };
         let verdict = Verdict::of(&[trainer(3, Some(3)), sampler]);
-        assert_eq!(
-            (verdict.iteration, verdict.saves_state, verdict.models),
-            (3, true, vec![0])
-        );
+        assert_eq!((verdict.iteration, verdict.saves_state, verdict.models), (3, true, vec![0]));
         assert_eq!(verdict.rollouts, [7].into());
     }
 
     #[test]
     fn after_an_update_in_an_unfinished_iteration_only_the_model_is_saved() {
-        let updated = RankStatus {
-            earliest: 4,
-            ..trainer(3, Some(4))
-        };
+        let updated = RankStatus { earliest: 4, ..trainer(3, Some(4)) };
         let verdict = Verdict::of(&[updated.clone(), updated]);
         assert_eq!((verdict.saves_state, verdict.models), (false, vec![0]));
     }

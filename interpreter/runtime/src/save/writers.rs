@@ -100,8 +100,7 @@ impl Writers {
             };
             let decision = decide(all);
             if self.group.place() == 0 {
-                (1..self.group.members().len())
-                    .try_for_each(|rank| send(&messages, &decision, rank))?;
+                (1..self.group.members().len()).try_for_each(|rank| send(&messages, &decision, rank))?;
             }
             Ok(decision)
         })
@@ -121,24 +120,17 @@ impl Writers {
     }
 
     /// Writes every directory, and returns the first failure on rank 0. An error is one of the connection.
-    fn write_directories(
-        &self,
-        save: &Save,
-        staging: &Path,
-        fetch: FetchPart,
-    ) -> Result<Option<Fault>> {
+    fn write_directories(&self, save: &Save, staging: &Path, fetch: FetchPart) -> Result<Option<Fault>> {
         let mut messages = self.messages();
         let (mut failure, mut models) = (None, vec![]);
-        let is_model =
-            |directory: &&Directory| !matches!(directory.content, DirectoryKind::State(_));
+        let is_model = |directory: &&Directory| !matches!(directory.content, DirectoryKind::State(_));
         let model_count = save.directories.iter().filter(is_model).count();
         for directory in &save.directories {
             let dir = staging.join(&directory.name);
             let target = (!messages.is_fake()).then_some(&*dir);
-            let written = write_files(&self.can_write, directory, target, fetch, &mut messages)?
-                .map(|bytes| {
-                    self.saved_bytes.fetch_add(bytes, Ordering::Relaxed);
-                });
+            let written = write_files(&self.can_write, directory, target, fetch, &mut messages)?.map(|bytes| {
+                self.saved_bytes.fetch_add(bytes, Ordering::Relaxed);
+            });
             if messages.is_fake() {
                 failure = failure.or(written.err());
                 continue;
@@ -147,23 +139,19 @@ impl Writers {
                 continue;
             };
             let completed = directory.complete(&dir, receipts);
-            let published = directory::publish(&dir, &self.out.join(&directory.name), completed)
-                .and_then(|path| {
-                    if !is_model(&directory) {
-                        return Ok(());
-                    }
-                    events::emit(Event::Saved {
-                        iteration: save.iteration,
-                        path: path.display().to_string(),
-                    });
-                    models.push(path);
-                    if models.len() < model_count {
-                        return Ok(());
-                    }
-                    let retention = self.retention.lock();
-                    let mut retention = retention.unwrap_or_else(PoisonError::into_inner);
-                    retention.saved(save.iteration, save.score.clone(), &models)
-                });
+            let published = directory::publish(&dir, &self.out.join(&directory.name), completed).and_then(|path| {
+                if !is_model(&directory) {
+                    return Ok(());
+                }
+                events::emit(Event::Saved { iteration: save.iteration, path: path.display().to_string() });
+                models.push(path);
+                if models.len() < model_count {
+                    return Ok(());
+                }
+                let retention = self.retention.lock();
+                let mut retention = retention.unwrap_or_else(PoisonError::into_inner);
+                retention.saved(save.iteration, save.score.clone(), &models)
+            });
             failure = failure.or(published.err());
         }
         Ok(failure)
@@ -179,9 +167,7 @@ impl Writers {
         })?;
         self.token = token;
         let name = self.staging(0).file_name().unwrap_or_default().to_owned();
-        let found = [self.out.clone(), first]
-            .into_iter()
-            .find(|out| out.join(&name).is_dir());
+        let found = [self.out.clone(), first].into_iter().find(|out| out.join(&name).is_dir());
         self.can_write = self.roll_call(found.is_some() || self.group.place() == 0, |all| {
             let _ = std::fs::remove_dir(self.staging(0));
             all
@@ -191,16 +177,11 @@ impl Writers {
     }
 
     fn staging(&self, save: usize) -> PathBuf {
-        self.out
-            .join(format!("{STAGING}{:016x}-{save}", self.token))
+        self.out.join(format!("{STAGING}{:016x}-{save}", self.token))
     }
 
     /// The answers of all ranks on rank 0, and none on the others. Fake peers answer as this rank does, which then stands for rank 0.
-    fn gather<T: Serialize + DeserializeOwned>(
-        &self,
-        messages: &mut Messages,
-        own: T,
-    ) -> Result<Option<Vec<T>>> {
+    fn gather<T: Serialize + DeserializeOwned>(&self, messages: &mut Messages, own: T) -> Result<Option<Vec<T>>> {
         if messages.is_fake() {
             let all = vec![&own; self.group.members().len()];
             return Ok(unpack_json(&pack_json(&[all])?)?.pop());
@@ -209,10 +190,7 @@ impl Writers {
             return send(messages, &own, 0).map(|()| None);
         }
         let others = (1..self.group.members().len()).map(|rank| receive(messages, rank));
-        std::iter::once(Ok(own))
-            .chain(others)
-            .collect::<Result<_>>()
-            .map(Some)
+        std::iter::once(Ok(own)).chain(others).collect::<Result<_>>().map(Some)
     }
 
     fn messages(&self) -> Messages {
@@ -236,10 +214,7 @@ pub(super) fn write_files(
         if !file.holders.contains(&rank) || file.writer == rank {
             continue;
         }
-        let labels: Vec<String> = parts
-            .iter()
-            .map(|(info, _)| info.rectangle.label(&info.tensor))
-            .collect();
+        let labels: Vec<String> = parts.iter().map(|(info, _)| info.rectangle.label(&info.tensor)).collect();
         send(messages, &labels, file.writer)?;
         for (_, index) in parts {
             // A part that cannot be made, for want of memory say, is an empty parcel: the ranks stay in step.
@@ -276,9 +251,7 @@ fn send<T: Serialize>(messages: &Messages, value: &T, to: usize) -> Result<()> {
 
 fn receive<T: DeserializeOwned>(messages: &mut Messages, from: usize) -> Result<T> {
     let json = messages.receive(Topic::Checkpoint, from)?.pop();
-    unpack_json(&json.ok_or_else(out_of_step)?)?
-        .pop()
-        .ok_or_else(out_of_step)
+    unpack_json(&json.ok_or_else(out_of_step)?)?.pop().ok_or_else(out_of_step)
 }
 
 /// The parts that one holder has of a file.
@@ -289,11 +262,7 @@ fn receive_parts(messages: &mut Messages, from: usize) -> Result<Vec<WritablePar
         let (tensor, rectangle) = Rectangle::parse(label).ok_or_else(out_of_step)?;
         if let Some(part) = messages.receive(Topic::Checkpoint, from)?.pop() {
             let part = part.f_view(rectangle.shape())?;
-            let info = PartInfo {
-                tensor: tensor.into(),
-                rectangle,
-                kind: part.kind(),
-            };
+            let info = PartInfo { tensor: tensor.into(), rectangle, kind: part.kind() };
             parts.push((info, Box::new(move || part.shallow_clone())));
         }
         progress::advance();

@@ -11,9 +11,7 @@ use std::sync::Arc;
 use rlhf_checkpoint::continuation::Continuation;
 use rlhf_checkpoint::files;
 use rlhf_data::Table;
-use rlhf_lang::graph::{
-    Graph, Init, ModelId, ModelKind, NodeId, NodeKind, RolloutId, Schedule, Scope,
-};
+use rlhf_lang::graph::{Graph, Init, ModelId, ModelKind, NodeId, NodeKind, RolloutId, Schedule, Scope};
 use rlhf_plan::job::Job;
 use rlhf_plan::layout::Layout;
 use rlhf_plan::program::{CopyId, RankProgram};
@@ -49,19 +47,10 @@ pub struct Setup<'a> {
 
 impl<'a> Setup<'a> {
     /// Reads data sets, configurations and tokenizers, but no weights.
-    pub fn load(
-        job: &'a Job,
-        program: RankProgram,
-        world_size: usize,
-        device: Device,
-    ) -> Result<Self> {
+    pub fn load(job: &'a Job, program: RankProgram, world_size: usize, device: Device) -> Result<Self> {
         let graph = &job.graph;
         let load = |data| rlhf_data::load(data, Path::new(&job.base), Path::new(&job.out));
-        let tables: Vec<Table> = graph
-            .data
-            .iter()
-            .map(load)
-            .collect::<rlhf_base::Result<_>>()?;
+        let tables: Vec<Table> = graph.data.iter().map(load).collect::<rlhf_base::Result<_>>()?;
         // An epoch's incomplete last batch is dropped.
         let scheduled = step_load(graph).map_or(0, |(table, batch)| match graph.schedule {
             Schedule::Iterations(n) => n,
@@ -91,9 +80,7 @@ impl<'a> Setup<'a> {
     /// The tokenizer of the model that made a rollout's tokens.
     pub fn tokenizer_of(&self, rollout: RolloutId) -> &Arc<Tokenizer> {
         match self.graph.maker(rollout) {
-            Some(NodeKind::Generate { model, .. } | NodeKind::Answer { model, .. }) => {
-                self.tokenizer(*model)
-            }
+            Some(NodeKind::Generate { model, .. } | NodeKind::Answer { model, .. }) => self.tokenizer(*model),
             _ => unreachable!("only these calls make rollouts"),
         }
     }
@@ -219,9 +206,7 @@ fn configs(job: &Job) -> Result<Vec<Config>> {
 pub fn continuation(job: &Job, id: ModelId) -> Result<Option<(&Path, Continuation)>> {
     let declared = job.graph.model(id);
 
-    let (Some(dir), Some(lora), Init::Checkpoint) =
-        (adapter(job, id), &declared.lora, declared.init)
-    else {
+    let (Some(dir), Some(lora), Init::Checkpoint) = (adapter(job, id), &declared.lora, declared.init) else {
         return Ok(None);
     };
     let found = Continuation::of(dir, lora.rank, &lora.targets);
@@ -238,10 +223,7 @@ fn tokenizers(job: &Job, configs: &[Config]) -> Result<Vec<Arc<Tokenizer>>> {
             let tokens = Tokenizer::load(&dir).map_err(|d| Fault::from(d).at(model.span))?;
             // Models may share a tokenizer.
             let positions = configs.iter().map(|config| config.positions).max();
-            loaded.insert(
-                dir.clone(),
-                Arc::new(tokens.with_context_length(positions.unwrap_or(0))),
-            );
+            loaded.insert(dir.clone(), Arc::new(tokens.with_context_length(positions.unwrap_or(0))));
         }
         all.push(loaded[&dir].clone());
     }
@@ -265,8 +247,5 @@ pub fn origin(graph: &Graph, model: ModelId) -> ModelId {
 
 /// The directory of the PEFT adapter that a model's checkpoint is, if it is one.
 pub fn adapter(job: &Job, model: ModelId) -> Option<&Path> {
-    job.adapters
-        .get(model.0 as usize)?
-        .as_deref()
-        .map(Path::new)
+    job.adapters.get(model.0 as usize)?.as_deref().map(Path::new)
 }

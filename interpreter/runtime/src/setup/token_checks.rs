@@ -11,9 +11,8 @@ impl Setup<'_> {
     /// M120 unless the tokens of a rollout mean the same to a model.
     pub fn check_vocabulary(&self, model: ModelId, rollout: RolloutId) -> Result<()> {
         let graph = self.graph;
-        let Some(
-            &(NodeKind::Generate { model: maker, .. } | NodeKind::Answer { model: maker, .. }),
-        ) = graph.maker(rollout)
+        let Some(&(NodeKind::Generate { model: maker, .. } | NodeKind::Answer { model: maker, .. })) =
+            graph.maker(rollout)
         else {
             return Ok(());
         };
@@ -23,40 +22,28 @@ impl Setup<'_> {
         }
         let [name, maker] = [model, maker].map(|id| &graph.model(id).name);
         let rollout = &graph.rollout(rollout).name;
-        let message = format!(
-            "`{name}` uses a different tokenizer from `{maker}`, whose tokens `{rollout}` holds"
-        );
-        Err(Fault::code("M120", message)
-            .help("use checkpoints that share a tokenizer for both models"))
+        let message = format!("`{name}` uses a different tokenizer from `{maker}`, whose tokens `{rollout}` holds");
+        Err(Fault::code("M120", message).help("use checkpoints that share a tokenizer for both models"))
     }
 
     /// [`Setup::check_vocabulary`] for every forward call. It runs once, since comparing two vocabularies takes a tenth of a second.
     pub fn check_vocabularies(&self) -> Result<()> {
         let dag = &self.graph.dag;
         for forward in dag.order().flat_map(|id| dag.node(id).kind.forwards()) {
-            self.check_vocabulary(forward.model, forward.rollout)
-                .map_err(|fault| fault.at(forward.span))?;
+            self.check_vocabulary(forward.model, forward.rollout).map_err(|fault| fault.at(forward.span))?;
         }
         Ok(())
     }
 
     /// Refuses responses that the scoring model cannot read: too long, or with tokens beyond its vocabulary. The longest has
     /// `length` tokens with its prompt, and `largest` is the largest token id.
-    pub fn check_readable(
-        &self,
-        forward: &Forward,
-        length: usize,
-        largest: Option<u32>,
-    ) -> Result<()> {
+    pub fn check_readable(&self, forward: &Forward, length: usize, largest: Option<u32>) -> Result<()> {
         let index = forward.model.0 as usize;
         let (name, config) = (&self.graph.models[index].name, &self.configs[index]);
         if length > config.positions {
             return Err(Fault::code(
                 "M119",
-                format!(
-                    "prompt + response of {length} tokens exceeds `{name}`'s {} positions",
-                    config.positions
-                ),
+                format!("prompt + response of {length} tokens exceeds `{name}`'s {} positions", config.positions),
             )
             .at(forward.span)
             .help("lower the limit of the response axis, or leave out longer prompts"));

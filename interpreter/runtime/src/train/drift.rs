@@ -3,9 +3,7 @@
 //! The mean importance ratio cannot show it: over tokens drawn from q, the mean of p/q is 1 in expectation for any p.
 
 use rlhf_comm::Combine;
-use rlhf_lang::graph::{
-    Forward, ForwardOutput, Graph, Member, NodeKind, RolloutId, Selection, Stale, Train,
-};
+use rlhf_lang::graph::{Forward, ForwardOutput, Graph, Member, NodeKind, RolloutId, Selection, Stale, Train};
 use tch::{Kind, Tensor};
 
 use crate::fault::Fault;
@@ -39,14 +37,10 @@ impl Drift {
     /// Compares log-probabilities `[tokens]`, over the ranks of `shapes`; none without tokens.
     pub fn between(trained: &Tensor, sampled: &Tensor, shapes: &Shapes) -> Option<Drift> {
         let gap = trained.to_kind(Kind::Double) - sampled.to_kind(Kind::Double);
-        let sums =
-            [gap.ones_like(), gap.abs(), gap.expm1().abs().gt(CLIP)].map(|of| of.sum(Kind::Double));
+        let sums = [gap.ones_like(), gap.abs(), gap.expm1().abs().gt(CLIP)].map(|of| of.sum(Kind::Double));
         let sums = shapes.all_reduce(&Tensor::stack(&sums, 0), Combine::Sum);
         let [tokens, gaps, outside] = [0, 1, 2].map(|at| sums.double_value(&[at]));
-        (tokens > 0.0).then(|| Drift {
-            mean: gaps / tokens,
-            outside: outside / tokens,
-        })
+        (tokens > 0.0).then(|| Drift { mean: gaps / tokens, outside: outside / tokens })
     }
 
     /// R404 if the same weights should have given the same log-probabilities and did not. Stale samples have the trained
@@ -80,52 +74,33 @@ impl OwnSamples {
     /// The first such call among those with the freshest samples.
     pub fn of(graph: &Graph, train: &Train) -> Option<OwnSamples> {
         let own = |(index, forward): (usize, &Forward)| {
-            let NodeKind::Generate {
-                model,
-                sampling,
-                stale,
-                ..
-            } = sampler(graph, forward.rollout).filter(|kind| has_sampled_logp(graph, kind))?
+            let NodeKind::Generate { model, sampling, stale, .. } =
+                sampler(graph, forward.rollout).filter(|kind| has_sampled_logp(graph, kind))?
             else {
                 return None;
             };
-            let has_logp = forward
-                .outputs
-                .iter()
-                .any(|(output, _)| *output == ForwardOutput::Logp);
-            (has_logp && *model == train.model && sampling.temperature == forward.temperature)
-                .then_some(OwnSamples {
-                    forward: index,
-                    stale: match *stale {
-                        Stale::Plain(age) | Stale::Range(_, age) => age,
-                    },
-                })
+            let has_logp = forward.outputs.iter().any(|(output, _)| *output == ForwardOutput::Logp);
+            (has_logp && *model == train.model && sampling.temperature == forward.temperature).then_some(OwnSamples {
+                forward: index,
+                stale: match *stale {
+                    Stale::Plain(age) | Stale::Range(_, age) => age,
+                },
+            })
         };
-        train
-            .forwards
-            .iter()
-            .enumerate()
-            .filter_map(own)
-            .min_by_key(|own| own.stale)
+        train.forwards.iter().enumerate().filter_map(own).min_by_key(|own| own.stale)
     }
 }
 
 /// Whether a call's responses have their log-probabilities. Rescoring is skipped if the program does not read them.
 fn has_sampled_logp(graph: &Graph, kind: &NodeKind) -> bool {
-    !kind.needs_rescoring()
-        || kind
-            .rollout()
-            .is_some_and(|rollout| graph.reads(rollout, Member::Logp))
+    !kind.needs_rescoring() || kind.rollout().is_some_and(|rollout| graph.reads(rollout, Member::Logp))
 }
 
 /// The call that made a rollout's responses; none if they are scored after another prompt.
 fn sampler(graph: &Graph, rollout: RolloutId) -> Option<&NodeKind> {
     let mut kinds = graph.dag.order().map(|id| &graph.dag.node(id).kind);
     match kinds.find(|kind| kind.rollout() == Some(rollout))? {
-        NodeKind::Select {
-            by: Selection::Prompt { .. } | Selection::Steps { .. } | Selection::Pooled(_),
-            ..
-        } => None,
+        NodeKind::Select { by: Selection::Prompt { .. } | Selection::Steps { .. } | Selection::Pooled(_), .. } => None,
         NodeKind::Select { from, .. } => sampler(graph, *from),
         kind => Some(kind),
     }
@@ -139,21 +114,10 @@ mod tests {
     fn ratios_that_average_one_are_drift_all_the_same() {
         // Ratios of 0.5, 1.5, 1 and 1.
         let trained = Tensor::from_slice(&[0.25f64, 0.75, 0.5, 0.5]).log();
-        let drift = Drift::between(
-            &trained,
-            &Tensor::from_slice(&[0.5f64; 4]).log(),
-            &Shapes::default(),
-        )
-        .expect("tokens");
+        let drift =
+            Drift::between(&trained, &Tensor::from_slice(&[0.5f64; 4]).log(), &Shapes::default()).expect("tokens");
         assert!((drift.mean - 3f64.ln() / 4.0).abs() < 1e-12);
         assert_eq!(drift.outside, 0.5);
-        assert_eq!(
-            Drift::between(
-                &trained.narrow(0, 0, 0),
-                &trained.narrow(0, 0, 0),
-                &Shapes::default()
-            ),
-            None
-        );
+        assert_eq!(Drift::between(&trained.narrow(0, 0, 0), &trained.narrow(0, 0, 0), &Shapes::default()), None);
     }
 }

@@ -21,13 +21,7 @@ use crate::value::Shapes;
 
 /// Runs a forward node with `model`, its copy of the weights. Per-token outputs go to the holders of their responses, the others to
 /// all ranks.
-pub fn forward(
-    setup: &Setup,
-    node: NodeId,
-    forward: &Forward,
-    model: &Model,
-    frame: &mut Frame,
-) -> Result<()> {
+pub fn forward(setup: &Setup, node: NodeId, forward: &Forward, model: &Model, frame: &mut Frame) -> Result<()> {
     let (graph, groups) = (setup.graph, &model.groups);
     let rollout = frame.rollout(graph, forward.rollout)?;
     setup.check_readable(forward, rollout.longest(), rollout.largest_token())?;
@@ -36,11 +30,7 @@ pub fn forward(
         if output == ForwardOutput::Distribution {
             // The head is read later, when the model may have changed or left its device.
             let stays = !graph.changes(forward.model) && groups.layout.offload.is_none();
-            let head = if stays {
-                model.whole_head()
-            } else {
-                model.whole_head().copy()
-            };
+            let head = if stays { model.whole_head() } else { model.whole_head().copy() };
             let addresses = addresses(result.size()[0] as usize);
             let of = Distributions::new(result, &head, &model.config, forward);
             frame.env.insert_distributions(graph, id, of, &addresses);
@@ -62,12 +52,7 @@ pub fn rescore(
     shapes: &Shapes,
 ) -> Result<()> {
     let node = setup.graph.dag.node(id);
-    let NodeKind::Generate {
-        model: sampler,
-        sampling,
-        ..
-    } = &node.kind
-    else {
+    let NodeKind::Generate { model: sampler, sampling, .. } = &node.kind else {
         return Err(Fault::new("a call that samples nothing"));
     };
     let forward = Forward {
@@ -79,11 +64,7 @@ pub fn rescore(
         truncation: sampling.scored_truncation(),
         span: node.span,
     };
-    let group = if responses.len() == rollout.infos.len() {
-        rollout.group
-    } else {
-        1
-    };
+    let group = if responses.len() == rollout.infos.len() { rollout.group } else { 1 };
     let picked = rollout.pick(rollout.id, responses, group);
     let (.., logp) = compute((setup, id), &forward, model, &picked, shapes)?.remove(0);
     drop(picked);
@@ -111,14 +92,9 @@ fn compute(
     let own = [shares.fetch(rollout, &assigned, Contents::Tokens, shapes)?];
     let all = [Vec::from_iter(0..rollout.prompts())];
     let batch = &merged_batch::merge(std::slice::from_ref(forward), &own, &all)[0];
-    let (_, computed) = MergedForward::new((batch, &assigned), &own, model, batching)?
-        .score(model)?
-        .remove(0);
+    let (_, computed) = MergedForward::new((batch, &assigned), &own, model, batching)?.score(model)?.remove(0);
 
-    let (routes, offsets) = (
-        shares.to_holders(rollout, &assigned, &setup.program.sections),
-        own[0].offsets(),
-    );
+    let (routes, offsets) = (shares.to_holders(rollout, &assigned, &setup.program.sections), own[0].offsets());
     let on_holders = |own| routes.rows(own, |r| offsets[r], |r| rollout.infos[r].tokens);
     let among_shares = Shapes::default().among(Some(groups.batch.clone()));
     let mut results = vec![];

@@ -42,16 +42,8 @@ struct RowWindow {
 
 impl<'a> LocalLoss<'a> {
     /// Evaluates what all micro-batches share. `rollouts` are by forward call. Collective.
-    pub fn new(
-        graph: &'a Graph,
-        train: &'a Train,
-        env: &Env,
-        rollouts: &'a [Rollout],
-    ) -> Result<LocalLoss<'a>> {
-        let axes = train
-            .forwards
-            .iter()
-            .map(|forward| graph.rollout(forward.rollout).rows);
+    pub fn new(graph: &'a Graph, train: &'a Train, env: &Env, rollouts: &'a [Rollout]) -> Result<LocalLoss<'a>> {
+        let axes = train.forwards.iter().map(|forward| graph.rollout(forward.rollout).rows);
         let origins = axes.map(|axis| env.shapes.positions(axis, graph.origin(axis)));
         Ok(LocalLoss {
             graph,
@@ -93,10 +85,7 @@ impl<'a> LocalLoss<'a> {
                 let Some(outputs) = piece.outputs.get(*output) else {
                     continue;
                 };
-                let leaf = subset
-                    .scatter(*output, &outputs.detach())?
-                    .to_kind(Kind::Double)
-                    .set_requires_grad(true);
+                let leaf = subset.scatter(*output, &outputs.detach())?.to_kind(Kind::Double).set_requires_grad(true);
                 self.evaluated += leaf.numel();
                 live.insert(*id, outputs::value(self.graph, *id, &leaf, &terms.shapes)?);
                 own.push((*output, leaf));
@@ -116,8 +105,7 @@ impl<'a> LocalLoss<'a> {
     }
 
     fn rollout(&self, piece: &OutputSlice) -> &'a graph::Rollout {
-        self.graph
-            .rollout(self.train.forwards[piece.forward].rollout)
+        self.graph.rollout(self.train.forwards[piece.forward].rollout)
     }
 
     /// Responses in each row of a piece's rollout.
@@ -152,39 +140,20 @@ impl<'a> LocalLoss<'a> {
             if kept.len() < length {
                 *terms = terms.restrict(axis, &kept)?;
             }
-            members = members
-                .iter()
-                .flat_map(|first| kept.iter().map(move |at| first + at * stride))
-                .collect();
+            members = members.iter().flat_map(|first| kept.iter().map(move |at| first + at * stride)).collect();
         }
         Ok(members)
     }
 
     /// The index of a piece's responses in a window that has these `members` of each row, or all.
-    fn subset(
-        &self,
-        piece: &OutputSlice,
-        window: &RowWindow,
-        members: Option<&[usize]>,
-    ) -> Result<ResponseIndex> {
+    fn subset(&self, piece: &OutputSlice, window: &RowWindow, members: Option<&[usize]>) -> Result<ResponseIndex> {
         let per_row = self.per_row(piece);
         let members = members.map_or_else(|| (0..per_row).collect(), <[usize]>::to_vec);
-        let rows = window
-            .left
-            .get(&self.rollout(piece).rows)
-            .into_iter()
-            .flatten();
-        let all: Vec<usize> = rows
-            .flat_map(|row| members.iter().map(move |member| row * per_row + member))
-            .collect();
+        let rows = window.left.get(&self.rollout(piece).rows).into_iter().flatten();
+        let all: Vec<usize> = rows.flat_map(|row| members.iter().map(move |member| row * per_row + member)).collect();
         let place: HashMap<usize, usize> = all.iter().copied().zip(0..).collect();
-        let own: Option<Vec<usize>> = piece
-            .responses
-            .iter()
-            .map(|r| place.get(r).copied())
-            .collect();
-        let own =
-            own.ok_or_else(|| Fault::new("a response of a micro-batch lies outside its rows"))?;
+        let own: Option<Vec<usize>> = piece.responses.iter().map(|r| place.get(r).copied()).collect();
+        let own = own.ok_or_else(|| Fault::new("a response of a micro-batch lies outside its rows"))?;
         let (held, mut offsets) = (&self.rollouts[piece.forward].held, vec![0]);
         for (at, response) in all.iter().enumerate() {
             offsets.push(offsets[at] + held[*response].as_ref().map_or(0, |own| own.tokens.len()));

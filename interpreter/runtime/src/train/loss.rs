@@ -37,11 +37,8 @@ pub fn measure(
     let batching = Batching::training(model, micro_tokens, Coupling::of(graph, train));
     let batches = merged_batch::merge(&train.forwards, rollouts, &needed);
     let count = model.groups.layout.batch_shards();
-    let assigned = merged_batch::partition(
-        (graph, &train.forwards, &env.shapes),
-        (&batches, rollouts),
-        (count, batching.unit()),
-    )?;
+    let assigned =
+        merged_batch::partition((graph, &train.forwards, &env.shapes), (&batches, rollouts), (count, batching.unit()))?;
     // The loss may also read the tokens of responses that no pass computes.
     let share_of = |id: u64| assigned.get(&id).copied().unwrap_or(id as usize % count);
 
@@ -55,32 +52,17 @@ pub fn measure(
     let mut passes = vec![];
     for batch in &batches {
         let assigned = Vec::from_iter(batch.responses.iter().map(|response| share_of(response.id)));
-        passes.push(MergedForward::new(
-            (batch, &assigned),
-            rollouts,
-            model,
-            batching,
-        )?);
+        passes.push(MergedForward::new((batch, &assigned), rollouts, model, batching)?);
     }
 
-    let mut loss = Loss {
-        graph,
-        train,
-        env,
-        rollouts,
-        needed,
-    };
+    let mut loss = Loss { graph, train, env, rollouts, needed };
     let is_single = passes.iter().all(|pass| pass.split.is_single());
     if !is_single && loss.is_separable(&passes) {
         return loss.by_micro_batch(&mut passes, model);
     }
     let mut outputs = vec![];
     for pass in &mut passes {
-        outputs.extend(if is_single {
-            pass.open(model)?
-        } else {
-            pass.score(model)?
-        });
+        outputs.extend(if is_single { pass.open(model)? } else { pass.score(model)? });
     }
     let (update, gradients) = loss.at_once(outputs, model)?;
     let balance = merged_forward::backward(&mut passes, model, GradSource::Known(&gradients))?;
@@ -118,9 +100,7 @@ impl Loss<'_> {
                 false
             }
             (Coupling::Response, _) => true,
-            (Coupling::Row, [only]) => {
-                only.split.has_whole_groups && (0..self.needed.len()).all(has_prompt_per_row)
-            }
+            (Coupling::Row, [only]) => only.split.has_whole_groups && (0..self.needed.len()).all(has_prompt_per_row),
             _ => false,
         }
     }
@@ -131,11 +111,7 @@ impl Loss<'_> {
     }
 
     /// Runs every micro-batch forward and backward once, and evaluates the loss itself when all are done.
-    fn by_micro_batch(
-        &mut self,
-        passes: &mut [MergedForward],
-        model: &mut Model,
-    ) -> Result<Update> {
+    fn by_micro_batch(&mut self, passes: &mut [MergedForward], model: &mut Model) -> Result<Update> {
         let (graph, train) = (self.graph, self.train);
         let mut local = LocalLoss::new(graph, train, self.env, self.rollouts)?;
         let source = GradSource::Own(&mut |pieces| local.gradients(pieces));
@@ -147,34 +123,20 @@ impl Loss<'_> {
         }
         self.bind(&outputs)?;
         let update = self.update(&tch::no_grad(|| self.value())?, &outputs)?;
-        Ok(Update {
-            differentiated,
-            balance,
-            ..update
-        })
+        Ok(Update { differentiated, balance, ..update })
     }
 
     /// The loss and its gradients, given all outputs of this replica.
-    fn at_once(
-        &mut self,
-        outputs: ForwardOutputs,
-        model: &mut Model,
-    ) -> Result<(Update, OutputGradients)> {
+    fn at_once(&mut self, outputs: ForwardOutputs, model: &mut Model) -> Result<(Update, OutputGradients)> {
         let _range = nvtx::range("loss");
         let graph = self.graph;
-        let tape = self
-            .env
-            .tape
-            .insert(Rc::new(Tape::new(&model.groups)))
-            .clone();
+        let tape = self.env.tape.insert(Rc::new(Tape::new(&model.groups))).clone();
         let leaves = self.bind(&outputs)?;
         let head = self.reads_vocabulary().then(|| model.whole_head());
         let mut d_states = vec![];
         for (index, own) in &outputs {
             let forward = &self.train.forwards[*index];
-            if let (Some(value), Some(states), Some(head)) =
-                (outputs::distribution(forward), &own.states, &head)
-            {
+            if let (Some(value), Some(states), Some(head)) = (outputs::distribution(forward), &own.states, &head) {
                 let grad = states.f_zeros_like()?;
                 let of = Distributions {
                     grad: Some(grad.shallow_clone()),
@@ -188,8 +150,7 @@ impl Loss<'_> {
         let loss = self.value()?;
         let recorded = (&loss, tape.position());
         let update = self.update(&loss, &outputs)?;
-        let backward =
-            |d_head: Option<&Tensor>| tape.backward(graph, &self.env.shapes, recorded, d_head);
+        let backward = |d_head: Option<&Tensor>| tape.backward(graph, &self.env.shapes, recorded, d_head);
         match head {
             Some(_) => model.add_head_gradient(backward)?,
             None => backward(None)?,
@@ -202,10 +163,7 @@ impl Loss<'_> {
             let gradient = Some(leaf.grad()).filter(Tensor::defined);
             (index, output, gradient.unwrap_or_else(|| leaf.zeros_like()))
         };
-        Ok((
-            update,
-            leaves.into_iter().map(gradient).chain(d_states).collect(),
-        ))
+        Ok((update, leaves.into_iter().map(gradient).chain(d_states).collect()))
     }
 
     /// Binds all outputs but distributions as values of the program, and returns them as autograd leaves. Collective.
@@ -216,10 +174,7 @@ impl Loss<'_> {
                 let Some(tensor) = own.outputs.get(*output) else {
                     continue;
                 };
-                let leaf = tensor
-                    .detach()
-                    .to_kind(Kind::Double)
-                    .set_requires_grad(true);
+                let leaf = tensor.detach().to_kind(Kind::Double).set_requires_grad(true);
                 let all = if per_token(*output) {
                     leaf.shallow_clone()
                 } else {
@@ -261,11 +216,8 @@ impl Loss<'_> {
     fn drift(&self, outputs: &ForwardOutputs) -> Option<Drift> {
         let index = OwnSamples::of(self.graph, self.train)?.forward;
         let (_, own) = outputs.iter().find(|(call, _)| *call == index)?;
-        let [trained, sampled] = [
-            own.outputs.get(ForwardOutput::Logp)?,
-            &self.rollouts[index].logp(),
-        ]
-        .map(|logp| logp.masked_select(&own.is_computed));
+        let [trained, sampled] = [own.outputs.get(ForwardOutput::Logp)?, &self.rollouts[index].logp()]
+            .map(|logp| logp.masked_select(&own.is_computed));
         Drift::between(&trained, &sampled, &self.env.shapes)
     }
 }

@@ -40,22 +40,14 @@ pub struct MergedResponse {
 }
 
 /// Merges forward calls, given their rollouts and the prompts that each needs.
-pub fn merge<'a>(
-    forwards: &'a [Forward],
-    rollouts: &[Rollout],
-    needed: &[Vec<usize>],
-) -> Vec<MergedBatch<'a>> {
+pub fn merge<'a>(forwards: &'a [Forward], rollouts: &[Rollout], needed: &[Vec<usize>]) -> Vec<MergedBatch<'a>> {
     let hashes = |call: usize| {
         let rollout = &rollouts[call];
-        needed[call]
-            .iter()
-            .map(move |p| rollout.infos[p * rollout.group].prompt_hash)
+        needed[call].iter().map(move |p| rollout.infos[p * rollout.group].prompt_hash)
     };
     let mut alike: Vec<Vec<usize>> = vec![];
     for (call, forward) in forwards.iter().enumerate() {
-        let joins = |first: usize| {
-            outputs::same_head(&forwards[first], forward) && hashes(first).eq(hashes(call))
-        };
+        let joins = |first: usize| outputs::same_head(&forwards[first], forward) && hashes(first).eq(hashes(call));
         match alike.iter_mut().find(|of| joins(of[0])) {
             Some(of) => of.push(call),
             None => alike.push(vec![call]),
@@ -72,9 +64,7 @@ pub fn partition(
     (shares, unit): (usize, Unit),
 ) -> Result<HashMap<u64, usize>> {
     let all = || batches.iter().flat_map(|batch| &batch.responses);
-    let assigned = batches
-        .iter()
-        .flat_map(|batch| partition::partition(batch, shares, unit));
+    let assigned = batches.iter().flat_map(|batch| partition::partition(batch, shares, unit));
     let assigned = HashMap::from_iter(all().map(|response| response.id).zip(assigned));
     if assigned.len() == all().count() {
         return Ok(assigned);
@@ -84,11 +74,7 @@ pub fn partition(
     for (forward, rollout) in forwards.iter().zip(rollouts) {
         let axis = graph.rollout(forward.rollout).rows;
         let positions = shapes.positions(axis, graph.origin(axis))?;
-        rows.push((
-            graph.origin(axis),
-            rollout.infos.len() / positions.len().max(1),
-            positions,
-        ));
+        rows.push((graph.origin(axis), rollout.infos.len() / positions.len().max(1), positions));
     }
     let row = |response: &MergedResponse| {
         let (axis, each, positions) = &rows[response.call];
@@ -100,26 +86,17 @@ pub fn partition(
             *tokens.entry(row(&responses[0])).or_default() += batch.row(prompt);
         }
     }
-    let assigned =
-        partition::partition(&RowTokens(tokens.values().copied().collect()), shares, unit);
+    let assigned = partition::partition(&RowTokens(tokens.values().copied().collect()), shares, unit);
     let assigned = BTreeMap::from_iter(tokens.into_keys().zip(assigned));
     let of_batch = |batch: &MergedBatch| {
         let groups = batch.responses.chunks(batch.group);
-        Vec::from_iter(groups.flat_map(|own| {
-            own.iter()
-                .map(|response| (response.id, assigned[&row(&own[0])]))
-        }))
+        Vec::from_iter(groups.flat_map(|own| own.iter().map(|response| (response.id, assigned[&row(&own[0])]))))
     };
     Ok(batches.iter().flat_map(of_batch).collect())
 }
 
 impl<'a> MergedBatch<'a> {
-    fn new(
-        forward: &'a Forward,
-        calls: Vec<usize>,
-        rollouts: &[Rollout],
-        needed: &[Vec<usize>],
-    ) -> Self {
+    fn new(forward: &'a Forward, calls: Vec<usize>, rollouts: &[Rollout], needed: &[Vec<usize>]) -> Self {
         let (mut responses, mut prompts) = (vec![], vec![]);
         for at in 0..needed[calls[0]].len() {
             let mut prompt = 0;
@@ -138,13 +115,7 @@ impl<'a> MergedBatch<'a> {
             }
             prompts.push(prompt);
         }
-        MergedBatch {
-            forward,
-            group: calls.iter().map(|call| rollouts[*call].group).sum(),
-            calls,
-            responses,
-            prompts,
-        }
+        MergedBatch { forward, group: calls.iter().map(|call| rollouts[*call].group).sum(), calls, responses, prompts }
     }
 }
 

@@ -47,11 +47,7 @@ pub enum GradSource<'s> {
 
 /// Runs the backward passes, which accumulate into the gradient of `model`. For an MoE, returns [`RouterStats::balance`] of their
 /// tokens on all ranks.
-pub fn backward(
-    passes: &mut [MergedForward],
-    model: &mut Model,
-    mut source: GradSource,
-) -> Result<Option<f64>> {
+pub fn backward(passes: &mut [MergedForward], model: &mut Model, mut source: GradSource) -> Result<Option<f64>> {
     let whole = total_routing(passes, model);
     let count = passes.len();
     let mut own = RouterStats::default();
@@ -78,11 +74,7 @@ fn total_routing(passes: &[MergedForward], model: &Model) -> Option<RouterStats>
     for pass in passes {
         for batch in &pass.split.micro_batches {
             let _range = nvtx::range("scoring pass");
-            let stats = if batch.is_filler() {
-                &mut RouterStats::default()
-            } else {
-                &mut router_stats
-            };
+            let stats = if batch.is_filler() { &mut RouterStats::default() } else { &mut router_stats };
             outputs::count_routing(model, &batch.rows, pass.forward, stats);
         }
     }
@@ -97,12 +89,7 @@ impl<'a> MergedForward<'a> {
         model: &Model,
         batching: Batching,
     ) -> Result<MergedForward<'a>> {
-        let zeros = |call: &usize| {
-            (
-                *call,
-                CallOutputs::zeros(model, batch.forward, &rollouts[*call]),
-            )
-        };
+        let zeros = |call: &usize| (*call, CallOutputs::zeros(model, batch.forward, &rollouts[*call]));
         Ok(MergedForward {
             forward: batch.forward,
             split: ReplicaBatch::new((batch, assigned), rollouts, &model.groups, batching)?,
@@ -124,9 +111,7 @@ impl<'a> MergedForward<'a> {
     /// Runs the forward pass of the only micro-batch and saves its activations, so that the backward pass need not repeat it.
     pub fn open(&mut self, model: &Model) -> Result<ForwardOutputs> {
         if let Some(batch) = self.split.micro_batches.first() {
-            let saved = self
-                .open
-                .insert(SavedPass::forward(model, batch, self.forward));
+            let saved = self.open.insert(SavedPass::forward(model, batch, self.forward));
             let states = outputs::distribution(self.forward).and_then(|_| saved.states(model));
             keep(&mut self.outputs, batch, &saved.outputs(), states)?;
         }
@@ -153,15 +138,12 @@ impl<'a> MergedForward<'a> {
         let (batches, stages) = (&self.split.micro_batches, &model.groups.stages);
         let (stage, stages) = (stages.place(), stages.members().len());
         let order = micro_batches::one_forward_one_backward(stage, stages, batches.len());
-        let mut in_flight: Vec<Option<SavedPass>> =
-            batches.iter().map(|_| self.open.take()).collect();
+        let mut in_flight: Vec<Option<SavedPass>> = batches.iter().map(|_| self.open.take()).collect();
         let mut router_stats = RouterStats::default();
         for action in order {
             let (PipelineAction::Forward(i) | PipelineAction::Backward(i)) = action;
             let batch = &batches[i];
-            let saved = in_flight[i]
-                .take()
-                .unwrap_or_else(|| SavedPass::forward(model, batch, self.forward));
+            let saved = in_flight[i].take().unwrap_or_else(|| SavedPass::forward(model, batch, self.forward));
             if action == PipelineAction::Forward(i) {
                 in_flight[i] = Some(saved);
                 continue;
@@ -177,10 +159,7 @@ impl<'a> MergedForward<'a> {
                     let _range = nvtx::range("loss");
                     let outputs = saved.outputs();
                     keep(&mut self.outputs, batch, &outputs, None)?;
-                    (
-                        saved.part_of(whole),
-                        differentiate(&output_slices(batch, &outputs)?)?,
-                    )
+                    (saved.part_of(whole), differentiate(&output_slices(batch, &outputs)?)?)
                 }
             };
             let gradients = over_micro_batch(by_call, batch)?;
@@ -190,23 +169,14 @@ impl<'a> MergedForward<'a> {
                     Some(gradient.shallow_clone())
                 })
             };
-            if later == 0 && i + 1 == batches.len() {
-                model.last_backward(backward)
-            } else {
-                backward(model)
-            }
+            if later == 0 && i + 1 == batches.len() { model.last_backward(backward) } else { backward(model) }
         }
         Ok(router_stats)
     }
 }
 
 /// Writes a micro-batch's outputs, and its hidden states if this stage has them, into those of its calls.
-fn keep(
-    all: &mut ForwardOutputs,
-    batch: &MicroBatch,
-    outputs: &Outputs,
-    states: Option<Tensor>,
-) -> Result<()> {
+fn keep(all: &mut ForwardOutputs, batch: &MicroBatch, outputs: &Outputs, states: Option<Tensor>) -> Result<()> {
     for (call, all) in all {
         if let Some(slice) = batch.slice(*call) {
             all.write(slice, outputs, states.as_ref())?;
@@ -240,10 +210,7 @@ fn slices_of(all: &OutputGradients, batch: &MicroBatch) -> Result<OutputGradient
 }
 
 /// Scatters the gradients of a micro-batch's slices into its own order. An output without any is left out.
-fn over_micro_batch(
-    gradients: OutputGradients,
-    batch: &MicroBatch,
-) -> Result<Vec<(ForwardOutput, Tensor)>> {
+fn over_micro_batch(gradients: OutputGradients, batch: &MicroBatch) -> Result<Vec<(ForwardOutput, Tensor)>> {
     let mut all: Vec<(ForwardOutput, Tensor)> = vec![];
     for (call, output, gradient) in gradients {
         let Some(slice) = batch.slice(call) else {

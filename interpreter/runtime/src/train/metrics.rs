@@ -33,10 +33,7 @@ pub fn record(graph: &Graph, train: &Train, numbers: &[f64], frame: &mut Frame) 
     let own = named.by_ref().take(train.metrics.len());
     frame.metrics.extend(own);
     let is_shown = |(name, value): &(String, Option<f64>)| {
-        value.is_some()
-            || ![".balance", ".skipped"]
-                .iter()
-                .any(|end| name.ends_with(end))
+        value.is_some() || ![".balance", ".skipped"].iter().any(|end| name.ends_with(end))
     };
     frame.late_metrics.extend(named.filter(is_shown));
 }

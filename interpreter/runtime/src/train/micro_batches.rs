@@ -37,10 +37,7 @@ impl Batching {
 
     /// For a call without a gradient. `layout` is the call's own: its copy of the weights may have that of another call.
     pub fn scoring(model: &Model, layout: &Layout, rows: &Rollout) -> Batching {
-        let longest_prompt = (0..rows.prompts())
-            .map(|p| rows.prompt(p))
-            .max()
-            .unwrap_or(0);
+        let longest_prompt = (0..rows.prompts()).map(|p| rows.prompt(p)).max().unwrap_or(0);
         Batching {
             budget: Budget::of_scoring(layout, SIZES.scoring_tokens, longest_prompt),
             in_lockstep: model.is_sharded() || model.exchanges_tokens(),
@@ -97,28 +94,16 @@ impl ReplicaBatch {
         batching: Batching,
     ) -> Result<ReplicaBatch> {
         let has_output = |r: usize| batch.responses[r].has_output;
-        let schedule =
-            Schedule::of_shares(batch, assigned, has_output, &groups.layout, batching.budget)
-                .swap_remove(groups.batch.place());
+        let schedule = Schedule::of_shares(batch, assigned, has_output, &groups.layout, batching.budget)
+            .swap_remove(groups.batch.place());
         let offsets = Vec::from_iter(rollouts.iter().map(Rollout::offsets));
-        let micro_batch =
-            |responses: &Vec<usize>| MicroBatch::new(batch, responses, rollouts, &offsets);
-        let mut micro_batches: Vec<_> = schedule
-            .micro_batches
-            .iter()
-            .map(micro_batch)
-            .collect::<Result<_>>()?;
+        let micro_batch = |responses: &Vec<usize>| MicroBatch::new(batch, responses, rollouts, &offsets);
+        let mut micro_batches: Vec<_> = schedule.micro_batches.iter().map(micro_batch).collect::<Result<_>>()?;
         if batching.in_lockstep {
             micro_batches.resize_with(schedule.most, MicroBatch::filler);
         }
-        micro_batches
-            .iter()
-            .try_for_each(|micro_batch| micro_batch.check(batching.budget))?;
-        Ok(ReplicaBatch {
-            micro_batches,
-            most: schedule.most,
-            has_whole_groups: schedule.has_whole_groups,
-        })
+        micro_batches.iter().try_for_each(|micro_batch| micro_batch.check(batching.budget))?;
+        Ok(ReplicaBatch { micro_batches, most: schedule.most, has_whole_groups: schedule.has_whole_groups })
     }
 
     /// Whether no replica has more than one micro-batch.
@@ -149,8 +134,7 @@ impl MicroBatch {
                 let response = batch.responses[*response];
                 let own = rollouts[response.call].held(response.index)?;
                 rows.prompts.resize(prompt + 1, own.prompt.clone());
-                (rows.responses[here], rows.env_tokens[here]) =
-                    (own.tokens.clone(), own.env_tokens.clone());
+                (rows.responses[here], rows.env_tokens[here]) = (own.tokens.clone(), own.env_tokens.clone());
                 placed.push((here, response));
             }
             let first = part[0] / batch.group() * batch.group();
@@ -169,23 +153,12 @@ impl MicroBatch {
                 responses,
             })
         };
-        Ok(MicroBatch {
-            slices: batch.calls.iter().filter_map(slice).collect(),
-            rows,
-            repeated,
-        })
+        Ok(MicroBatch { slices: batch.calls.iter().filter_map(slice).collect(), rows, repeated })
     }
 
     fn filler() -> MicroBatch {
-        let rows = TokenBatch {
-            responses: vec![vec![0]],
-            ..TokenBatch::unanswered(vec![[0].into()])
-        };
-        MicroBatch {
-            rows,
-            slices: vec![],
-            repeated: vec![],
-        }
+        let rows = TokenBatch { responses: vec![vec![0]], ..TokenBatch::unanswered(vec![[0].into()]) };
+        MicroBatch { rows, slices: vec![], repeated: vec![] }
     }
 
     pub fn is_filler(&self) -> bool {
@@ -204,20 +177,14 @@ impl MicroBatch {
             Some(most) => rows.prompts.len() <= most,
             None => {
                 let is_one_group = budget.whole_groups && rows.prompts.len() == 1;
-                tokens <= budget.tokens.max(rows.prompt(0))
-                    || rows.responses.len() == 1
-                    || is_one_group
+                tokens <= budget.tokens.max(rows.prompt(0)) || rows.responses.len() == 1 || is_one_group
             }
         };
         if fits {
             return Ok(());
         }
-        let message = format!(
-            "a micro-batch of {tokens} tokens exceeds its budget of {}",
-            budget.tokens
-        );
-        Err(Fault::new(message)
-            .help("this is a bug in rlhf; please report it with the program and the plan"))
+        let message = format!("a micro-batch of {tokens} tokens exceeds its budget of {}", budget.tokens);
+        Err(Fault::new(message).help("this is a bug in rlhf; please report it with the program and the plan"))
     }
 }
 
@@ -232,18 +199,11 @@ pub enum PipelineAction {
 
 /// The 1F1B pipeline schedule (Narayanan et al., 2021, arXiv:2104.04473): a stage holds the activations of no more micro-batches
 /// than there are stages after it, itself counted.
-pub fn one_forward_one_backward(
-    stage: usize,
-    stages: usize,
-    batches: usize,
-) -> Vec<PipelineAction> {
+pub fn one_forward_one_backward(stage: usize, stages: usize, batches: usize) -> Vec<PipelineAction> {
     let warm_up = (stages - 1 - stage).min(batches);
     let mut actions: Vec<PipelineAction> = (0..warm_up).map(PipelineAction::Forward).collect();
     for i in warm_up..batches {
-        actions.extend([
-            PipelineAction::Forward(i),
-            PipelineAction::Backward(i - warm_up),
-        ]);
+        actions.extend([PipelineAction::Forward(i), PipelineAction::Backward(i - warm_up)]);
     }
     actions.extend((batches - warm_up..batches).map(PipelineAction::Backward));
     actions

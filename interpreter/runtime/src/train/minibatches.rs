@@ -13,12 +13,7 @@ use crate::frame::{BatchRows, Frame, Rollout, missing};
 
 /// The positions in the frame that each update of an epoch reads; `key` seeds their order. `minibatch:` counts the rows of one
 /// axis, and those of other data sets are spread evenly over the updates.
-pub fn of_epoch(
-    graph: &Graph,
-    train: &Train,
-    frame: &Frame,
-    key: [u64; 4],
-) -> Result<Vec<BatchRows>> {
+pub fn of_epoch(graph: &Graph, train: &Train, frame: &Frame, key: [u64; 4]) -> Result<Vec<BatchRows>> {
     let Some(over) = train.over.or(frame.rows.keys().next().copied()) else {
         return Ok(vec![]);
     };
@@ -27,23 +22,13 @@ pub fn of_epoch(
     let size = train.minibatch.unwrap_or(positions.len()).max(1);
     let count = positions.len().div_ceil(size);
     let order = |n: usize| {
-        if train.shuffle && count > 1 {
-            permutation(&key, n)
-        } else {
-            (0..n).collect()
-        }
+        if train.shuffle && count > 1 { permutation(&key, n) } else { (0..n).collect() }
     };
-    let own = |chunk: &[usize]| {
-        BatchRows::from([(counted, chunk.iter().map(|i| positions[*i]).collect())])
-    };
+    let own = |chunk: &[usize]| BatchRows::from([(counted, chunk.iter().map(|i| positions[*i]).collect())]);
     let mut updates: Vec<BatchRows> = order(positions.len()).chunks(size).map(own).collect();
     for (axis, rows) in frame.rows.iter().filter(|(axis, _)| **axis != counted) {
         // An update without any would count their mean as 0.
-        let order: Vec<usize> = order(rows.len())
-            .into_iter()
-            .cycle()
-            .take(count.max(rows.len()))
-            .collect();
+        let order: Vec<usize> = order(rows.len()).into_iter().cycle().take(count.max(rows.len())).collect();
         for (i, update) in updates.iter_mut().enumerate() {
             update.insert(*axis, order[part(order.len(), count, i)].to_vec());
         }
@@ -53,12 +38,7 @@ pub fn of_epoch(
 
 /// The values of a minibatch, and its rollouts by forward call. `rows` are positions in the frame; of a selection of rows, the
 /// minibatch has those that are among them.
-pub fn select(
-    graph: &Graph,
-    train: &Train,
-    frame: &Frame,
-    rows: &BatchRows,
-) -> Result<(Env, Vec<Rollout>)> {
+pub fn select(graph: &Graph, train: &Train, frame: &Frame, rows: &BatchRows) -> Result<(Env, Vec<Rollout>)> {
     let shapes = &frame.env.shapes;
     let (mut env, mut left) = (frame.env.clone(), HashMap::new());
     for (axis, rows) in rows {
@@ -70,16 +50,10 @@ pub fn select(
         let axis = graph.rollout(forward.rollout).rows;
         // A row may have several prompts, which stay together.
         let each = whole.prompts() / shapes.length(axis)?.max(1);
-        let own = left
-            .get(&axis)
-            .ok_or_else(|| missing(graph, forward.rollout))?;
+        let own = left.get(&axis).ok_or_else(|| missing(graph, forward.rollout))?;
         let prompts: Vec<usize> = own.iter().flat_map(|r| r * each..(r + 1) * each).collect();
         Ok(whole.select(&prompts))
     };
-    let parts = train
-        .forwards
-        .iter()
-        .map(rollouts)
-        .collect::<Result<Vec<_>>>()?;
+    let parts = train.forwards.iter().map(rollouts).collect::<Result<Vec<_>>>()?;
     Ok((env, parts))
 }

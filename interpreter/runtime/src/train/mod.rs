@@ -66,12 +66,7 @@ pub(crate) struct Trainer<'a> {
 
 impl<'a> Trainer<'a> {
     /// `skipped` has the skipped updates of earlier starts.
-    pub fn new(
-        setup: &'a Setup,
-        stop: &'a Stop,
-        sizes: &MemorySizes,
-        skipped: BTreeMap<String, Vec<usize>>,
-    ) -> Self {
+    pub fn new(setup: &'a Setup, stop: &'a Stop, sizes: &MemorySizes, skipped: BTreeMap<String, Vec<usize>>) -> Self {
         Trainer {
             setup,
             stop,
@@ -89,20 +84,11 @@ impl<'a> Trainer<'a> {
     }
 
     /// Runs all updates of a `train` node on this iteration's values: its epochs, minibatch after minibatch.
-    pub fn train(
-        &mut self,
-        node: &Node,
-        train: &Train,
-        local: &mut LocalCopy,
-        frame: &mut Frame,
-    ) -> Result<()> {
+    pub fn train(&mut self, node: &Node, train: &Train, local: &mut LocalCopy, frame: &mut Frame) -> Result<()> {
         let graph = self.setup.graph;
         let name = &graph.model(train.model).name;
         let Some(optim) = &graph.model(train.model).optim else {
-            return Err(
-                Fault::new(format!("`{name}` has no `optim`, so it cannot be trained"))
-                    .at(node.span),
-            );
+            return Err(Fault::new(format!("`{name}` has no `optim`, so it cannot be trained")).at(node.span));
         };
         let lr = expr::eval(graph, optim.lr, &frame.env)?.as_f64()?;
         if !(lr.is_finite() && lr >= -ROUNDING) {
@@ -117,18 +103,12 @@ impl<'a> Trainer<'a> {
         let lr = lr.max(0.0);
         for forward in &train.forwards {
             let rollout = frame.rollout(graph, forward.rollout)?;
-            self.setup
-                .check_readable(forward, rollout.longest(), rollout.largest_token())?;
+            self.setup.check_readable(forward, rollout.longest(), rollout.largest_token())?;
         }
         let mut updates: Vec<Update> = vec![];
         let mut skips = false;
         for epoch in 0..train.epochs {
-            let key = [
-                self.setup.job.seed,
-                philox::hash(&node.name),
-                frame.iteration as u64,
-                epoch as u64,
-            ];
+            let key = [self.setup.job.seed, philox::hash(&node.name), frame.iteration as u64, epoch as u64];
             let minibatches = minibatches::of_epoch(graph, train, frame, key)?;
             let total = train.epochs * minibatches.len();
             skips |= minibatches.is_empty();
@@ -148,22 +128,15 @@ impl<'a> Trainer<'a> {
                     continue;
                 };
                 local.model.recompute_above = self.recompute_above;
-                let step = OptimizerStep {
-                    optimizer,
-                    lr,
-                    clip_norm: optim.clip_norm,
-                };
+                let step = OptimizerStep { optimizer, lr, clip_norm: optim.clip_norm };
                 let model = &mut local.model;
-                let done = measure(graph, train, &mut env, &rollouts, model, self.micro_tokens)
-                    .and_then(|measured| {
-                        let grad_norm =
-                            self.changes
-                                .make(self.stop, (train.model, frame.iteration), || {
-                                    let grad_norm = step.take(model);
-                                    Ok((grad_norm, grad_norm.is_finite()))
-                                })?;
-                        measured.with_norm(grad_norm, graph, train)
-                    });
+                let done = measure(graph, train, &mut env, &rollouts, model, self.micro_tokens).and_then(|measured| {
+                    let grad_norm = self.changes.make(self.stop, (train.model, frame.iteration), || {
+                        let grad_norm = step.take(model);
+                        Ok((grad_norm, grad_norm.is_finite()))
+                    })?;
+                    measured.with_norm(grad_norm, graph, train)
+                });
                 let done = match done.map_err(|f| at_iteration(f, frame.iteration).at(node.span)) {
                     Ok(done) => done,
                     Err(fault) => {
@@ -172,9 +145,7 @@ impl<'a> Trainer<'a> {
                     }
                 };
                 if updates.is_empty()
-                    && let Some(warning) = done
-                        .drift
-                        .and_then(|drift| drift.warning(graph, train, frame.iteration))
+                    && let Some(warning) = done.drift.and_then(|drift| drift.warning(graph, train, frame.iteration))
                 {
                     self.setup.warn_once(warning);
                 }
@@ -182,8 +153,7 @@ impl<'a> Trainer<'a> {
             }
         }
         if skips && !is_paused(graph, &frame.env) {
-            self.setup
-                .warn_once(nothing_left(graph, train).at(node.span));
+            self.setup.warn_once(nothing_left(graph, train).at(node.span));
         }
         let skipped = self.skipped.get(name).into_iter().flatten();
         let skipped = skipped.filter(|at| **at == frame.iteration).count();
@@ -217,8 +187,7 @@ impl<'a> Trainer<'a> {
         }
         if rate > 0.0 {
             let blend = || tch::no_grad(|| copies.update_ema(id, rate)).map(|()| ((), true));
-            self.changes
-                .make(self.stop, (model, frame.iteration), blend)?;
+            self.changes.make(self.stop, (model, frame.iteration), blend)?;
         }
         Ok(())
     }
@@ -242,8 +211,7 @@ impl<'a> Trainer<'a> {
         let (Some((node, _)), ZERO_GRAD_STREAK) = (trains.first(), self.zero_grad_streak) else {
             return;
         };
-        let message =
-            format!("{ZERO_GRAD_STREAK} iterations had no gradient: the model is not learning");
+        let message = format!("{ZERO_GRAD_STREAK} iterations had no gradient: the model is not learning");
         let fault = Fault::code("R405", message).help(
             "most often all responses to a prompt get the same reward; samples.jsonl in the run's directory has \
              prompts, responses and rewards",
@@ -252,35 +220,20 @@ impl<'a> Trainer<'a> {
     }
 
     /// Drops an update whose loss or gradient is not finite, if `--skip-non-finite` allows one more. Otherwise the fault is returned.
-    fn skip_update(
-        &mut self,
-        (name, model): (&str, &mut Model),
-        iteration: usize,
-        mut fault: Fault,
-    ) -> Result<()> {
+    fn skip_update(&mut self, (name, model): (&str, &mut Model), iteration: usize, mut fault: Fault) -> Result<()> {
         if fault.diagnostic.code != NOT_FINITE {
             return Err(fault);
         }
         let skipped = self.skipped.entry(name.into()).or_default();
         let allowed = self.setup.job.skip_non_finite;
         if skipped.len() >= allowed {
-            let way_out = format!(
-                "`--skip-non-finite {}` skips this update, also on resuming",
-                skipped.len() + 1
-            );
+            let way_out = format!("`--skip-non-finite {}` skips this update, also on resuming", skipped.len() + 1);
             let help = fault.diagnostic.help.get_or_insert_default();
-            *help = if help.is_empty() {
-                way_out
-            } else {
-                format!("{help}. {way_out}")
-            };
+            *help = if help.is_empty() { way_out } else { format!("{help}. {way_out}") };
             return Err(fault);
         }
         skipped.push(iteration);
-        fault.diagnostic.message += &format!(
-            "; the update is skipped ({} of at most {allowed})",
-            skipped.len()
-        );
+        fault.diagnostic.message += &format!("; the update is skipped ({} of at most {allowed})", skipped.len());
         model.discard_gradient();
         if model.groups.all.place() == 0 {
             events::emit(fault.warning());
@@ -291,9 +244,8 @@ impl<'a> Trainer<'a> {
 
 /// Whether an empty selection has a condition on the iteration or on a scalar state: then training pauses on purpose.
 fn is_paused(graph: &Graph, env: &Env) -> bool {
-    let is_clock = |e: ExprRef| {
-        matches!(graph.expr(e).op, Op::Iteration | Op::State(_)) && graph.expr(e).ty.axes.is_empty()
-    };
+    let is_clock =
+        |e: ExprRef| matches!(graph.expr(e).op, Op::Iteration | Op::State(_)) && graph.expr(e).ty.axes.is_empty();
     graph.exprs.iter().any(|expr| {
         matches!(expr.op, Op::Restrict(part) if env.shapes.length(part).is_ok_and(|n| n == 0))
             && graph.unfolded(expr.args[1]).into_iter().any(is_clock)
@@ -304,10 +256,9 @@ fn is_paused(graph: &Graph, env: &Env) -> bool {
 /// moments.
 fn nothing_left(graph: &Graph, train: &Train) -> Fault {
     let name = &graph.model(train.model).name;
-    Fault::new(format!(
-        "no row is left for an update of `train {name}`, which is skipped"
-    ))
-    .help("a larger batch gives more rows to choose from; log the `count` of the condition to see how many are left")
+    Fault::new(format!("no row is left for an update of `train {name}`, which is skipped")).help(
+        "a larger batch gives more rows to choose from; log the `count` of the condition to see how many are left",
+    )
 }
 
 fn at_iteration(mut fault: Fault, iteration: usize) -> Fault {

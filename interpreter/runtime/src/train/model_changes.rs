@@ -34,8 +34,7 @@ impl ModelChanges {
         // The model stays marked as partly changed if `change` fails or unwinds.
         self.counts.insert(model, None);
         let (result, has_changed) = change()?;
-        self.counts
-            .insert(model, before.map(|count| count + usize::from(has_changed)));
+        self.counts.insert(model, before.map(|count| count + usize::from(has_changed)));
         if has_changed {
             (self.iteration, self.in_call) = (iteration, Some(model));
         }

@@ -8,12 +8,7 @@ use crate::fault::Result;
 use crate::frame::Rollout;
 
 /// The prompts that each forward call of a minibatch has to compute, ascending.
-pub fn by_forward(
-    graph: &Graph,
-    train: &Train,
-    env: &Env,
-    rollouts: &[Rollout],
-) -> Result<Vec<Vec<usize>>> {
+pub fn by_forward(graph: &Graph, train: &Train, env: &Env, rollouts: &[Rollout]) -> Result<Vec<Vec<usize>>> {
     let metrics = train.metrics.iter().map(|m| m.expr);
     let roots: Vec<ExprRef> = std::iter::once(train.loss).chain(metrics).collect();
     let of = |(forward, rollouts): (&Forward, &Rollout)| {
@@ -27,12 +22,8 @@ pub fn by_forward(
 
 /// Whether the loss reads no row of any forward call, because all of its rows were filtered out.
 pub fn reads_nothing(graph: &Graph, train: &Train, env: &Env) -> Result<bool> {
-    let is_unread =
-        |forward| rows_read(graph, &[train.loss], forward, env).map(|rows| rows.is_empty());
-    train
-        .forwards
-        .iter()
-        .try_fold(true, |all, forward| Ok(all && is_unread(forward)?))
+    let is_unread = |forward| rows_read(graph, &[train.loss], forward, env).map(|rows| rows.is_empty());
+    train.forwards.iter().try_fold(true, |all, forward| Ok(all && is_unread(forward)?))
 }
 
 /// The rows of a forward call at which `roots` read one of its outputs.
@@ -40,11 +31,6 @@ fn rows_read(graph: &Graph, roots: &[ExprRef], forward: &Forward, env: &Env) -> 
     let axis = graph.rollout(forward.rollout).rows;
     let read = demand(graph, roots, graph.origin(axis), &env.shapes)?;
     let positions = env.shapes.positions(axis, graph.origin(axis))?;
-    let outputs = forward
-        .outputs
-        .iter()
-        .filter_map(|(_, value)| read.get(value));
-    Ok((0..positions.len())
-        .filter(|row| outputs.clone().any(|rows| rows[positions[*row]]))
-        .collect())
+    let outputs = forward.outputs.iter().filter_map(|(_, value)| read.get(value));
+    Ok((0..positions.len()).filter(|row| outputs.clone().any(|rows| rows[positions[*row]])).collect())
 }

@@ -88,8 +88,7 @@ fn none_in(graph: &Graph, loss: ExprRef, env: &Env) -> Option<(ValueId, NonFinit
         // An update on several ranks has only the per-token values that it reads. Others stand for what they were computed from.
         let (mut read, mut open) = (BTreeSet::new(), vec![from]);
         while let Some(e) = open.pop() {
-            let absent =
-                values_read(graph, e).filter(|v| read.insert(*v) && !env.values.contains_key(v));
+            let absent = values_read(graph, e).filter(|v| read.insert(*v) && !env.values.contains_key(v));
             open.extend(absent.filter_map(|v| maps.get(&v)));
         }
         let nones = read.into_iter().filter_map(|v| Some((v, none(v)?)));

@@ -11,9 +11,7 @@ use crate::batch::TokenBatch;
 use crate::counts::{self, Payload};
 use crate::fault::{Result, unwind_if_lost};
 use crate::frame::{ResponseIndex, Rollout, per_token};
-use crate::model::{
-    LivePass, Model, Packed, RouterStats, ScalarPass, ScalarValues, Softmax, ValuedStates,
-};
+use crate::model::{LivePass, Model, Packed, RouterStats, ScalarPass, ScalarValues, Softmax, ValuedStates};
 use crate::value::{Shapes, Value};
 
 /// The output tensors of a pass, each `[tokens]` or `[responses]`.
@@ -33,20 +31,10 @@ pub struct CallOutputs {
 impl CallOutputs {
     /// The outputs before any pass, for the responses of a rollout that this rank holds.
     pub fn zeros(model: &Model, forward: &Forward, rollout: &Rollout) -> CallOutputs {
-        let tokens = rollout
-            .own()
-            .map(|(_, own)| own.tokens.len() as i64)
-            .sum::<i64>();
+        let tokens = rollout.own().map(|(_, own)| own.tokens.len() as i64).sum::<i64>();
         let zeros = |output| {
-            let count = if per_token(output) {
-                tokens
-            } else {
-                rollout.infos.len() as i64
-            };
-            (
-                output,
-                Tensor::zeros([count], (model.dtype().wide().kind(), Device::Cpu)),
-            )
+            let count = if per_token(output) { tokens } else { rollout.infos.len() as i64 };
+            (output, Tensor::zeros([count], (model.dtype().wide().kind(), Device::Cpu)))
         };
         let outputs = match RequestedHead::of(forward) {
             RequestedHead::Language { entropy: false } => vec![ForwardOutput::Logp],
@@ -58,33 +46,17 @@ impl CallOutputs {
         let like = (model.dtype().kind(), model.device());
         CallOutputs {
             outputs: Outputs(outputs.into_iter().map(zeros).collect()),
-            states: distribution(forward)
-                .map(|_| Tensor::zeros([tokens, model.config.hidden as i64], like)),
+            states: distribution(forward).map(|_| Tensor::zeros([tokens, model.config.hidden as i64], like)),
             is_computed: Tensor::zeros([tokens], (Kind::Bool, Device::Cpu)),
         }
     }
 
     /// Stores a slice of a micro-batch's outputs, and of its hidden states if this stage has them.
-    pub fn write(
-        &mut self,
-        slice: &CallSlice,
-        outputs: &Outputs,
-        states: Option<&Tensor>,
-    ) -> Result<()> {
-        let all = self
-            .outputs
-            .0
-            .iter()
-            .filter_map(|(output, all)| Some((*output, all, outputs.get(*output)?)));
-        let states = self
-            .states
-            .as_ref()
-            .zip(states)
-            .map(|(all, own)| (ForwardOutput::Distribution, all, own));
+    pub fn write(&mut self, slice: &CallSlice, outputs: &Outputs, states: Option<&Tensor>) -> Result<()> {
+        let all = self.outputs.0.iter().filter_map(|(output, all)| Some((*output, all, outputs.get(*output)?)));
+        let states = self.states.as_ref().zip(states).map(|(all, own)| (ForwardOutput::Distribution, all, own));
         for (output, all, own) in all.chain(states) {
-            slice
-                .in_call
-                .write(output, all, &slice.in_micro_batch.gather(output, own)?)?;
+            slice.in_call.write(output, all, &slice.in_micro_batch.gather(output, own)?)?;
         }
         slice.in_call.mark_tokens(&self.is_computed)
     }
@@ -92,12 +64,7 @@ impl CallOutputs {
     /// Gives every pipeline stage the outputs of the last one, since each takes a part of the loss.
     pub fn share_among_stages(&self, model: &Model) {
         let (stages, last) = (&model.groups.stages, model.groups.layout.pp - 1);
-        let all = self
-            .outputs
-            .0
-            .iter()
-            .map(|(_, all)| all)
-            .chain(&self.states);
+        let all = self.outputs.0.iter().map(|(_, all)| all).chain(&self.states);
         for all in all.filter(|all| last > 0 && all.numel() > 0) {
             unwind_if_lost(stages.broadcast(all, last));
         }
@@ -113,10 +80,7 @@ impl Outputs {
 
     /// The total length of all outputs.
     pub fn count(&self) -> usize {
-        self.0
-            .iter()
-            .map(|(_, tensor)| tensor.size()[0] as usize)
-            .sum()
+        self.0.iter().map(|(_, tensor)| tensor.size()[0] as usize).sum()
     }
 
     /// The outputs of some responses.
@@ -157,10 +121,7 @@ pub fn distribution(forward: &Forward) -> Option<ValueId> {
 
 /// Whether a call has an output for every response, also for one without tokens.
 pub fn has_output_per_response(forward: &Forward) -> bool {
-    forward
-        .outputs
-        .iter()
-        .any(|(output, _)| !per_token(*output))
+    forward.outputs.iter().any(|(output, _)| !per_token(*output))
 }
 
 /// Runs a forward pass without saving activations. The second result is that of [`SavedPass::states`].
@@ -174,28 +135,18 @@ pub fn score(model: &Model, rows: &TokenBatch, forward: &Forward) -> (Outputs, O
             };
             (Outputs::of_scores(scores.logp, scores.entropy), states)
         }
-        RequestedHead::Scalar(states) => (
-            Outputs::of_values(&model.values(rows, states), &requested(forward)),
-            None,
-        ),
+        RequestedHead::Scalar(states) => (Outputs::of_values(&model.values(rows, states), &requested(forward)), None),
     }
 }
 
 /// Counts the tokens that the MoE router sends to each expert.
-pub fn count_routing(
-    model: &Model,
-    rows: &TokenBatch,
-    forward: &Forward,
-    router_stats: &mut RouterStats,
-) {
+pub fn count_routing(model: &Model, rows: &TokenBatch, forward: &Forward, router_stats: &mut RouterStats) {
     let _payload = counts::forward_pass(rows.total());
     match RequestedHead::of(forward) {
         RequestedHead::Language { .. } => model.count_routing(rows, Packed::rows, router_stats),
-        RequestedHead::Scalar(states) => model.count_routing(
-            rows,
-            |rows, sharing| states.packed(rows, sharing),
-            router_stats,
-        ),
+        RequestedHead::Scalar(states) => {
+            model.count_routing(rows, |rows, sharing| states.packed(rows, sharing), router_stats)
+        }
     }
 }
 
@@ -222,10 +173,7 @@ impl SavedPass {
             }
             RequestedHead::Scalar(states) => {
                 let packed = marked(states.packed(rows, model.sharing()));
-                SavedPass::Scalar(
-                    ScalarPass::of_packed(model, rows, packed, states),
-                    requested(forward),
-                )
+                SavedPass::Scalar(ScalarPass::of_packed(model, rows, packed, states), requested(forward))
             }
         }
     }
@@ -242,9 +190,7 @@ impl SavedPass {
     pub fn part_of(self, whole: Option<&RouterStats>) -> SavedPass {
         match (self, whole) {
             (SavedPass::Language(pass), Some(whole)) => SavedPass::Language(pass.part_of(whole)),
-            (SavedPass::Scalar(pass, outputs), Some(whole)) => {
-                SavedPass::Scalar(pass.part_of(whole), outputs)
-            }
+            (SavedPass::Scalar(pass, outputs), Some(whole)) => SavedPass::Scalar(pass.part_of(whole), outputs),
             (live, None) => live,
         }
     }
@@ -272,11 +218,13 @@ impl SavedPass {
         let _payload = counts::sending(Payload::Activations);
         match self {
             SavedPass::Language(pass) => {
-                let d_logp =
-                    gradient(ForwardOutput::Logp).unwrap_or_else(|| pass.logp().zeros_like());
+                let d_logp = gradient(ForwardOutput::Logp).unwrap_or_else(|| pass.logp().zeros_like());
                 let d_entropy = gradient(ForwardOutput::Entropy);
-                pass.with_state_gradient(gradient(ForwardOutput::Distribution))
-                    .backward(model, &d_logp, d_entropy.as_ref());
+                pass.with_state_gradient(gradient(ForwardOutput::Distribution)).backward(
+                    model,
+                    &d_logp,
+                    d_entropy.as_ref(),
+                );
             }
             SavedPass::Scalar(pass, outputs) => {
                 let mut grads = pass.values();
@@ -286,11 +234,7 @@ impl SavedPass {
                     let Some(d) = gradient(output) else {
                         continue;
                     };
-                    if per_token(output) {
-                        grads.before += d
-                    } else {
-                        grads.after += d
-                    }
+                    if per_token(output) { grads.before += d } else { grads.after += d }
                 }
                 pass.backward(model, &grads);
             }
@@ -309,9 +253,7 @@ impl RequestedHead {
         let requests = |output| forward.outputs.iter().any(|(o, _)| *o == output);
         let after = requests(ForwardOutput::End) || requests(ForwardOutput::Score);
         match (requests(ForwardOutput::Value), after) {
-            (false, false) => RequestedHead::Language {
-                entropy: requests(ForwardOutput::Entropy),
-            },
+            (false, false) => RequestedHead::Language { entropy: requests(ForwardOutput::Entropy) },
             (true, false) => RequestedHead::Scalar(ValuedStates::Before),
             (false, true) => RequestedHead::Scalar(ValuedStates::After),
             (true, true) => RequestedHead::Scalar(ValuedStates::All),
@@ -322,20 +264,8 @@ impl RequestedHead {
 impl From<&Forward> for Softmax {
     fn from(forward: &Forward) -> Softmax {
         let temperature = forward.temperature;
-        let rule = |Truncation {
-                        top_k,
-                        top_p,
-                        min_p,
-                    }| Rule {
-            temperature,
-            top_k,
-            top_p,
-            min_p,
-        };
-        Softmax {
-            temperature,
-            truncation: forward.truncation.map(rule),
-        }
+        let rule = |Truncation { top_k, top_p, min_p }| Rule { temperature, top_k, top_p, min_p };
+        Softmax { temperature, truncation: forward.truncation.map(rule) }
     }
 }
 

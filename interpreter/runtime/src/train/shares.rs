@@ -26,73 +26,35 @@ pub struct Shares<'a> {
 
 impl<'a> Shares<'a> {
     pub fn new(groups: &'a ProcessGroups) -> Shares<'a> {
-        let mesh = Mesh {
-            first: groups.all.members()[0],
-            layout: groups.layout,
-        };
+        let mesh = Mesh { first: groups.all.members()[0], layout: groups.layout };
         let mut ranks = vec![vec![]; mesh.layout.batch_shards()];
-        for (rank, at) in mesh
-            .ranks()
-            .filter_map(|rank| Some((rank, mesh.coordinates(rank)?)))
-        {
+        for (rank, at) in mesh.ranks().filter_map(|rank| Some((rank, mesh.coordinates(rank)?))) {
             ranks[at.dp / mesh.layout.cp].push(rank);
         }
         Shares { groups, ranks }
     }
 
     /// A rollout with the responses that are `assigned` to this rank's share. Collective.
-    pub fn fetch(
-        &self,
-        rollout: &Rollout,
-        assigned: &[usize],
-        contents: Contents,
-        shapes: &Shapes,
-    ) -> Result<Rollout> {
+    pub fn fetch(&self, rollout: &Rollout, assigned: &[usize], contents: Contents, shapes: &Shapes) -> Result<Rollout> {
         let Some(section) = shapes.group() else {
             return Ok(rollout.clone());
         };
-        let holders = rollout
-            .infos
-            .iter()
-            .map(|info| info.slot.holder(section.members().len()));
-        rollout.moved(
-            &self.routes(section, holders.zip(assigned.iter().copied())),
-            contents,
-        )
+        let holders = rollout.infos.iter().map(|info| info.slot.holder(section.members().len()));
+        rollout.moved(&self.routes(section, holders.zip(assigned.iter().copied())), contents)
     }
 
     /// The routes of a rollout's per-token outputs to their holders, in each of the run's `sections` that the mesh has.
-    pub fn to_holders(
-        &self,
-        rollout: &Rollout,
-        assigned: &[usize],
-        sections: &[Range<usize>],
-    ) -> Routes<'a> {
+    pub fn to_holders(&self, rollout: &Rollout, assigned: &[usize], sections: &[Range<usize>]) -> Routes<'a> {
         let mesh = self.groups.all.members();
-        let sections = Vec::from_iter(
-            sections
-                .iter()
-                .filter(|ranks| mesh.binary_search(&ranks.start).is_ok()),
-        );
-        let moves =
-            rollout
-                .infos
-                .iter()
-                .zip(assigned)
-                .enumerate()
-                .flat_map(|(item, (info, share))| {
-                    let computed = &self.ranks[*share];
-                    sections.iter().map(move |section| {
-                        let to = section.start + info.slot.holder(section.len());
-                        let from =
-                            computed[computed.binary_search(&to).unwrap_or(item % computed.len())];
-                        Move {
-                            item,
-                            from: from - mesh[0],
-                            to: to - mesh[0],
-                        }
-                    })
-                });
+        let sections = Vec::from_iter(sections.iter().filter(|ranks| mesh.binary_search(&ranks.start).is_ok()));
+        let moves = rollout.infos.iter().zip(assigned).enumerate().flat_map(|(item, (info, share))| {
+            let computed = &self.ranks[*share];
+            sections.iter().map(move |section| {
+                let to = section.start + info.slot.holder(section.len());
+                let from = computed[computed.binary_search(&to).unwrap_or(item % computed.len())];
+                Move { item, from: from - mesh[0], to: to - mesh[0] }
+            })
+        });
         Routes::new(&*self.groups.all, moves)
     }
 
@@ -114,34 +76,20 @@ impl<'a> Shares<'a> {
             let Some(responses) = &own.responses else {
                 continue;
             };
-            let assigned = Vec::from_iter(responses.iter().map(|r| HeldResponse {
-                holder: share_of(r.id),
-                ..*r
-            }));
-            let moves = responses
-                .iter()
-                .zip(&assigned)
-                .map(|(from, to)| (from.holder, to.holder));
+            let assigned = Vec::from_iter(responses.iter().map(|r| HeldResponse { holder: share_of(r.id), ..*r }));
+            let moves = responses.iter().zip(&assigned).map(|(from, to)| (from.holder, to.holder));
             let routes = self.routes(section, moves);
-            let after =
-                Ragged::of_responses(own.parents.clone(), assigned, self.groups.batch.place());
+            let after = Ragged::of_responses(own.parents.clone(), assigned, self.groups.batch.place());
             env.shapes.insert_ragged(axis, after);
             axes.insert(axis, (routes, own));
         }
         env.shapes = std::mem::take(&mut env.shapes).among(Some(self.groups.batch.clone()));
 
-        let roots = train
-            .metrics
-            .iter()
-            .map(|metric| metric.expr)
-            .chain([train.loss]);
+        let roots = train.metrics.iter().map(|metric| metric.expr).chain([train.loss]);
         let read: BTreeSet<ValueId> = roots.flat_map(|root| values_read(graph, root)).collect();
         // The order is the same on all ranks.
         for (id, value) in BTreeMap::from_iter(std::mem::take(&mut env.values)) {
-            let tokens = value
-                .axes
-                .last()
-                .and_then(|axis| Some((axes.get(axis)?, env.shapes.ragged(*axis)?)));
+            let tokens = value.axes.last().and_then(|axis| Some((axes.get(axis)?, env.shapes.ragged(*axis)?)));
             let moved = match tokens {
                 None if value.sharded_items().is_none() => value,
                 _ if !read.contains(&id) => continue,
@@ -149,13 +97,8 @@ impl<'a> Shares<'a> {
                 Some(((routes, own), after)) => match env.distributions.get_mut(&id) {
                     Some(of) => {
                         let rows = value.numbers()?;
-                        let start = |row: usize| {
-                            rows.get(own.offsets[row])
-                                .map_or(0, |address| *address as usize - 1)
-                        };
-                        *of = Rc::new(
-                            of.with_states(routes.rows(&of.states, start, |row| own.length(row))?),
-                        );
+                        let start = |row: usize| rows.get(own.offsets[row]).map_or(0, |address| *address as usize - 1);
+                        *of = Rc::new(of.with_states(routes.rows(&of.states, start, |row| own.length(row))?));
                         Value::num(value.axes.clone(), &addresses(after.tokens()))
                     }
                     None => {
@@ -177,37 +120,22 @@ impl<'a> Shares<'a> {
         };
         let (members, count) = (self.members_in(section), self.ranks.len());
         let items = sharded.moved(section, |item| members[item % count].iter().copied())?;
-        let holders = (0..sharded.holders.len())
-            .map(|item| item % count)
-            .collect();
-        Ok(Value::new(
-            value.axes,
-            Data::sharded(items, holders, shapes),
-        ))
+        let holders = (0..sharded.holders.len()).map(|item| item % count).collect();
+        Ok(Value::new(value.axes, Data::sharded(items, holders, shapes)))
     }
 
     /// The routes of items, each given as its holder and its share, to all ranks of that share in this section.
-    fn routes<'g>(
-        &self,
-        section: &'g dyn Group,
-        items: impl Iterator<Item = (usize, usize)>,
-    ) -> Routes<'g> {
+    fn routes<'g>(&self, section: &'g dyn Group, items: impl Iterator<Item = (usize, usize)>) -> Routes<'g> {
         let members = self.members_in(section);
-        let moves = items.enumerate().flat_map(|(item, (from, share))| {
-            members[share]
-                .iter()
-                .map(move |&to| Move { item, from, to })
-        });
+        let moves = items
+            .enumerate()
+            .flat_map(|(item, (from, share))| members[share].iter().map(move |&to| Move { item, from, to }));
         Routes::new(section, moves)
     }
 
     /// The ranks of each share that are in a section, as its members.
     fn members_in(&self, section: &dyn Group) -> Vec<Vec<usize>> {
         let member = |rank: &usize| section.members().binary_search(rank).ok();
-        Vec::from_iter(
-            self.ranks
-                .iter()
-                .map(|ranks| ranks.iter().filter_map(member).collect()),
-        )
+        Vec::from_iter(self.ranks.iter().map(|ranks| ranks.iter().filter_map(member).collect()))
     }
 }

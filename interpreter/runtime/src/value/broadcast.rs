@@ -10,10 +10,7 @@ use super::{Data, Ragged, Shapes, Value};
 use crate::fault::{Fault, Result};
 
 /// The ragged axis that ends `axes`, if one does.
-pub(crate) fn ragged_of<'s>(
-    axes: &[AxisId],
-    shapes: &'s Shapes,
-) -> Option<(AxisId, &'s Arc<Ragged>)> {
+pub(crate) fn ragged_of<'s>(axes: &[AxisId], shapes: &'s Shapes) -> Option<(AxisId, &'s Arc<Ragged>)> {
     let last = *axes.last()?;
     shapes.ragged(last).map(|r| (last, r))
 }
@@ -22,20 +19,13 @@ pub(crate) fn ragged_of<'s>(
 pub(crate) fn dims(axes: &[AxisId], shapes: &Shapes) -> Vec<AxisId> {
     match ragged_of(axes, shapes) {
         None => axes.to_vec(),
-        Some((_, ragged)) => axes[..axes.len() - 1]
-            .iter()
-            .filter(|a| !ragged.parents.contains(a))
-            .copied()
-            .collect(),
+        Some((_, ragged)) => axes[..axes.len() - 1].iter().filter(|a| !ragged.parents.contains(a)).copied().collect(),
     }
 }
 
 /// The sizes of the storage of a value over `axes`.
 pub fn storage(axes: &[AxisId], shapes: &Shapes) -> Result<Vec<i64>> {
-    let mut sizes = dims(axes, shapes)
-        .into_iter()
-        .map(|a| Ok(shapes.length(a)? as i64))
-        .collect::<Result<Vec<_>>>()?;
+    let mut sizes = dims(axes, shapes).into_iter().map(|a| Ok(shapes.length(a)? as i64)).collect::<Result<Vec<_>>>()?;
     if let Some((_, ragged)) = ragged_of(axes, shapes) {
         sizes.push(ragged.tokens() as i64);
     }
@@ -70,12 +60,7 @@ pub fn align(value: &Value, axes: &[AxisId], shapes: &Shapes) -> Result<Value> {
 
 /// Reshapes a tensor over `from` so that libtorch broadcasts it over `to`: missing axes have
 /// size 1.
-pub(crate) fn align_tensor(
-    t: &Tensor,
-    from: &[AxisId],
-    to: &[AxisId],
-    shapes: &Shapes,
-) -> Result<Tensor> {
+pub(crate) fn align_tensor(t: &Tensor, from: &[AxisId], to: &[AxisId], shapes: &Shapes) -> Result<Tensor> {
     if from == to {
         return Ok(t.shallow_clone());
     }
@@ -87,8 +72,7 @@ pub(crate) fn align_tensor(
         (None, None) => place(t, from, to, 0),
         (Some((a, _)), Some((b, _))) if a == b => place(t, &dims(from, shapes), &to_dims, 1),
         (None, Some((_, ragged))) => {
-            let (parents, own): (Vec<_>, Vec<_>) =
-                from.iter().partition(|a| ragged.parents.contains(a));
+            let (parents, own): (Vec<_>, Vec<_>) = from.iter().partition(|a| ragged.parents.contains(a));
             if parents.is_empty() {
                 return place(&t.f_unsqueeze(-1)?, &own, &to_dims, 1);
             }
@@ -98,14 +82,10 @@ pub(crate) fn align_tensor(
             let rows = place(t, from, &order, 0)?.f_expand(storage(&order, shapes)?, false)?;
             let mut flat = storage(&own, shapes)?;
             flat.push(ragged.rows() as i64);
-            let tokens = rows
-                .f_reshape(&flat)?
-                .f_index_select(-1, &ragged.row_of()?)?;
+            let tokens = rows.f_reshape(&flat)?.f_index_select(-1, &ragged.row_of()?)?;
             place(&tokens, &own, &to_dims, 1)
         }
-        _ => Err(Fault::new(
-            "two ragged axes cannot be combined element by element",
-        )),
+        _ => Err(Fault::new("two ragged axes cannot be combined element by element")),
     }
 }
 
@@ -114,10 +94,7 @@ pub(crate) fn align_tensor(
 fn place(t: &Tensor, from: &[AxisId], to: &[AxisId], tail: usize) -> Result<Tensor> {
     let find = |a: &AxisId| from.iter().position(|b| a == b);
     if let Some(lost) = from.iter().find(|a| !to.contains(a)) {
-        return Err(Fault::new(format!(
-            "axis {} is missing from the result of an element-wise operation",
-            lost.0
-        )));
+        return Err(Fault::new(format!("axis {} is missing from the result of an element-wise operation", lost.0)));
     }
     let mut order: Vec<i64> = to.iter().filter_map(find).map(|i| i as i64).collect();
     order.extend((0..tail).map(|i| (from.len() + i) as i64));

@@ -114,12 +114,7 @@ impl Value {
     }
 
     /// Elements in storage order; `elem` is their type.
-    pub fn from_scalars(
-        axes: Vec<AxisId>,
-        elem: Elem,
-        scalars: Vec<Scalar>,
-        shapes: &Shapes,
-    ) -> Result<Value> {
+    pub fn from_scalars(axes: Vec<AxisId>, elem: Elem, scalars: Vec<Scalar>, shapes: &Shapes) -> Result<Value> {
         let (mut numbers, mut texts, mut chats, mut jsons) = (vec![], vec![], vec![], vec![]);
         for scalar in scalars {
             match scalar {
@@ -129,8 +124,7 @@ impl Value {
                 Scalar::Json(json) => jsons.push(json),
             }
         }
-        let tensor =
-            || Ok::<_, Fault>(Tensor::f_from_slice(&numbers)?.f_reshape(storage(&axes, shapes)?)?);
+        let tensor = || Ok::<_, Fault>(Tensor::f_from_slice(&numbers)?.f_reshape(storage(&axes, shapes)?)?);
         let data = match elem {
             Elem::Float | Elem::Int => Data::Num(tensor()?),
             Elem::Bool => Data::Bool(tensor()?.f_to_kind(Kind::Bool)?),
@@ -228,10 +222,7 @@ fn take_tensor(t: &Tensor, index: &Tensor) -> Result<Tensor> {
 }
 
 fn take_vec<T: Clone>(v: &[T], index: &Tensor) -> Result<Vec<T>> {
-    Ok(to_i64s(index)?
-        .into_iter()
-        .map(|i| v[i as usize].clone())
-        .collect())
+    Ok(to_i64s(index)?.into_iter().map(|i| v[i as usize].clone()).collect())
 }
 
 pub(crate) fn to_f64s(t: &Tensor) -> Result<Vec<f64>> {

@@ -36,13 +36,7 @@ impl<'g> Routes<'g> {
     /// `moves` are those of all members, by ascending item. An item may go to several.
     pub fn new(group: &'g dyn Group, moves: impl Iterator<Item = Move>) -> Routes<'g> {
         let (place, none) = (group.place(), vec![vec![]; group.members().len()]);
-        let mut routes = Routes {
-            group,
-            kept: vec![],
-            sent: none.clone(),
-            received: none,
-            is_local: true,
-        };
+        let mut routes = Routes { group, kept: vec![], sent: none.clone(), received: none, is_local: true };
         for Move { item, from, to } in moves {
             routes.is_local &= from == to;
             match (from == place, to == place) {
@@ -69,17 +63,11 @@ impl<'g> Routes<'g> {
     ) -> Result<Vec<Tensor>> {
         let parts = self.sent.iter().map(|items| pack(items));
         let sizes = self.received().map(|items| size(items) as i64);
-        self.exchange(
-            &parts.collect::<Result<Vec<_>>>()?,
-            &sizes.collect::<Vec<_>>(),
-        )
+        self.exchange(&parts.collect::<Result<Vec<_>>>()?, &sizes.collect::<Vec<_>>())
     }
 
     /// Moves items as JSON. Returns those that are here afterwards, kept ones included, in no order.
-    pub fn items<T: Serialize + DeserializeOwned>(
-        &self,
-        own: impl Fn(usize) -> T,
-    ) -> Result<Vec<(usize, T)>> {
+    pub fn items<T: Serialize + DeserializeOwned>(&self, own: impl Fn(usize) -> T) -> Result<Vec<(usize, T)>> {
         let mut found = Vec::from_iter(self.kept.iter().map(|item| (*item, own(*item))));
         if self.is_local {
             return Ok(found);
@@ -105,12 +93,9 @@ impl<'g> Routes<'g> {
         length: impl Fn(usize) -> usize,
     ) -> Result<Tensor> {
         let of = |item: &usize| start(*item)..start(*item) + length(*item);
-        let follows = |end: usize, rows: Range<usize>| {
-            (rows.is_empty() || rows.start == end).then_some(end + rows.len())
-        };
-        if self.is_local
-            && self.kept.iter().map(of).try_fold(0, follows) == Some(own.size()[0] as usize)
-        {
+        let follows =
+            |end: usize, rows: Range<usize>| (rows.is_empty() || rows.start == end).then_some(end + rows.len());
+        if self.is_local && self.kept.iter().map(of).try_fold(0, follows) == Some(own.size()[0] as usize) {
             return Ok(own.shallow_clone());
         }
         let kept = row_index(self.kept.iter().map(of), own.device());
@@ -124,8 +109,7 @@ impl<'g> Routes<'g> {
             [of_kept, of_received].map(|places| row_index(places.iter().cloned(), own.device()));
         let sent = row_index(self.sent.iter().flatten().map(of), own.device());
         let count = |items: &Vec<usize>| items.iter().map(|item| length(*item) as i64).sum();
-        let [send_rows, receive_rows] =
-            [&self.sent, &self.received].map(|all| Vec::from_iter(all.iter().map(count)));
+        let [send_rows, receive_rows] = [&self.sent, &self.received].map(|all| Vec::from_iter(all.iter().map(count)));
 
         let mut shape = own.size();
         shape[0] = total as i64;
@@ -137,8 +121,7 @@ impl<'g> Routes<'g> {
         };
         for (own, mut all) in slices(own).iter().zip(slices(&all)) {
             let _ = all.f_index_copy_(0, &of_kept, &own.f_index_select(0, &kept)?)?;
-            let received =
-                self.all_to_all(&own.f_index_select(0, &sent)?, &send_rows, &receive_rows)?;
+            let received = self.all_to_all(&own.f_index_select(0, &sent)?, &send_rows, &receive_rows)?;
             let _ = all.f_index_copy_(0, &of_received, &received)?;
         }
         Ok(all)
@@ -156,10 +139,7 @@ impl<'g> Routes<'g> {
         shape[0] = receive_rows.iter().sum();
         let receive = Tensor::f_empty(shape, (send.kind(), send.device()))?;
         if !self.is_local {
-            unwind_if_lost(
-                self.group
-                    .all_to_all(send, send_rows, &receive, receive_rows),
-            );
+            unwind_if_lost(self.group.all_to_all(send, send_rows, &receive, receive_rows));
         }
         Ok(receive)
     }
@@ -217,11 +197,7 @@ pub fn gather_json<T: Clone + Serialize + DeserializeOwned>(
     own: Vec<T>,
     to: usize,
 ) -> Result<Vec<T>> {
-    let moves = (0..group.members().len()).map(|from| Move {
-        item: from,
-        from,
-        to,
-    });
+    let moves = (0..group.members().len()).map(|from| Move { item: from, from, to });
     let mut all = Routes::new(group, moves).items(|_| own.clone())?;
     all.sort_by_key(|(member, _)| *member);
     Ok(all.into_iter().flat_map(|(_, values)| values).collect())
@@ -240,12 +216,7 @@ pub fn pack_json<T: Serialize>(values: &[T]) -> Result<Tensor> {
 
 /// Reads the output of [`pack_json`].
 pub fn unpack_json<T: DeserializeOwned>(words: &Tensor) -> Result<Vec<T>> {
-    let bytes: Vec<u8> = Vec::<i64>::try_from(words)?
-        .into_iter()
-        .flat_map(i64::to_le_bytes)
-        .collect();
+    let bytes: Vec<u8> = Vec::<i64>::try_from(words)?.into_iter().flat_map(i64::to_le_bytes).collect();
     let values = serde_json::Deserializer::from_slice(&bytes).into_iter();
-    values
-        .map(|value| value.map_err(|e| Fault::new(e.to_string())))
-        .collect()
+    values.map(|value| value.map_err(|e| Fault::new(e.to_string()))).collect()
 }

@@ -33,9 +33,7 @@ pub fn restrict<K: Copy + Eq + Hash>(
             let kept = match left.get(&subset.of) {
                 Some(above) => {
                     let place: HashMap<usize, usize> = above.iter().copied().zip(0..).collect();
-                    positions
-                        .filter_map(|row| place.get(&row).copied())
-                        .collect()
+                    positions.filter_map(|row| place.get(&row).copied()).collect()
                 }
                 // The restricted axis is the subset itself.
                 None => positions.collect(),
@@ -62,12 +60,7 @@ pub fn restrict<K: Copy + Eq + Hash>(
 }
 
 /// The axis of the kept rows, and the old position of every token that is kept.
-fn rows_of(
-    ragged: &Ragged,
-    at: usize,
-    index: &Tensor,
-    shapes: &Shapes,
-) -> Result<(Ragged, Tensor)> {
+fn rows_of(ragged: &Ragged, at: usize, index: &Tensor, shapes: &Shapes) -> Result<(Ragged, Tensor)> {
     let sizes = storage(&ragged.parents, shapes)?;
     let outer: i64 = sizes[..at].iter().product();
     let inner: i64 = sizes[at + 1..].iter().product();
@@ -85,10 +78,7 @@ fn one(
     tokens_of: &HashMap<AxisId, Tensor>,
 ) -> Result<Value> {
     let sizes = storage(&value.axes, shapes)?;
-    let own = dims(&value.axes, shapes)
-        .iter()
-        .enumerate()
-        .find_map(|(dim, a)| Some((dim, indices.get(a)?)));
+    let own = dims(&value.axes, shapes).iter().enumerate().find_map(|(dim, a)| Some((dim, indices.get(a)?)));
     let tokens = ragged_of(&value.axes, shapes).and_then(|(a, _)| tokens_of.get(&a));
     let (dim, index) = match (own, tokens) {
         (Some((dim, index)), _) => (dim as i64, index),

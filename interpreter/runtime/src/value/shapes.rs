@@ -62,35 +62,16 @@ impl Ragged {
         for (row, w) in offsets.windows(2).enumerate() {
             row_of.resize(w[1], row as i64);
         }
-        Ragged {
-            parents,
-            row_of,
-            offsets,
-            responses: None,
-        }
+        Ragged { parents, row_of, offsets, responses: None }
     }
 
     /// The token axis of these responses, as the member `place` stores it.
-    pub fn of_responses(
-        parents: Vec<AxisId>,
-        responses: Vec<HeldResponse>,
-        place: usize,
-    ) -> Ragged {
+    pub fn of_responses(parents: Vec<AxisId>, responses: Vec<HeldResponse>, place: usize) -> Ragged {
         let mut offsets = vec![0];
         for (row, response) in responses.iter().enumerate() {
-            offsets.push(
-                offsets[row]
-                    + if response.holder == place {
-                        response.tokens
-                    } else {
-                        0
-                    },
-            );
+            offsets.push(offsets[row] + if response.holder == place { response.tokens } else { 0 });
         }
-        Ragged {
-            responses: Some(responses),
-            ..Ragged::new(parents, offsets)
-        }
+        Ragged { responses: Some(responses), ..Ragged::new(parents, offsets) }
     }
 
     /// Some rows as an axis over `parents`, and the old index of each of its tokens.
@@ -102,10 +83,7 @@ impl Ragged {
             offsets.push(tokens.len());
         }
         let selected = Ragged {
-            responses: self
-                .responses
-                .as_ref()
-                .map(|all| rows.map(|row| all[row]).collect()),
+            responses: self.responses.as_ref().map(|all| rows.map(|row| all[row]).collect()),
             ..Ragged::new(parents, offsets)
         };
         Ok((selected, Tensor::f_from_slice(&tokens)?))
@@ -179,8 +157,7 @@ impl Shapes {
 
     /// This rank's index in [`Shapes::group`], and the number of its members.
     pub fn place(&self) -> (usize, usize) {
-        self.group()
-            .map_or((0, 1), |group| (group.place(), group.members().len()))
+        self.group().map_or((0, 1), |group| (group.place(), group.members().len()))
     }
 
     /// [`Shapes::group`], if it has several members.
@@ -210,8 +187,7 @@ impl Shapes {
         for (position, row) in kept.iter().enumerate() {
             of_row.entry(*row).or_default().push(position);
         }
-        self.parts
-            .insert(axis, Arc::new(Subset { of, kept, of_row }));
+        self.parts.insert(axis, Arc::new(Subset { of, kept, of_row }));
     }
 
     /// The rows of a subset axis; `None` for other axes.
@@ -228,12 +204,7 @@ impl Shapes {
         parts.sort_unstable_by_key(|(axis, _)| **axis);
         for (axis, part) in parts {
             if let Some(rows) = found.get(&part.of) {
-                let own = rows
-                    .iter()
-                    .filter_map(|r| part.of_row.get(r))
-                    .flatten()
-                    .copied()
-                    .collect();
+                let own = rows.iter().filter_map(|r| part.of_row.get(r)).flatten().copied().collect();
                 found.insert(*axis, own);
             }
         }
@@ -245,19 +216,14 @@ impl Shapes {
         if axis == origin {
             return Ok((0..self.length(axis)?).collect());
         }
-        let part = self
-            .part(axis)
-            .ok_or_else(|| Fault::new(format!("axis {} is no part of another", axis.0)))?;
+        let part = self.part(axis).ok_or_else(|| Fault::new(format!("axis {} is no part of another", axis.0)))?;
         let above = self.positions(part.of, origin)?;
         Ok(part.kept.iter().map(|r| above[*r]).collect())
     }
 
     /// The length of a dense axis.
     pub fn length(&self, axis: AxisId) -> Result<usize> {
-        self.dense
-            .get(&axis)
-            .copied()
-            .ok_or_else(|| Fault::new(format!("axis {} has no length yet", axis.0)))
+        self.dense.get(&axis).copied().ok_or_else(|| Fault::new(format!("axis {} has no length yet", axis.0)))
     }
 
     /// The rows of a ragged axis; `None` for the others.

@@ -79,15 +79,12 @@ impl ShardedItems {
     }
 
     /// Sends each element to the members `to`. Returns the elements, with placeholders for those that did not come here.
-    pub fn moved<I: IntoIterator<Item = usize>>(
-        &self,
-        group: &dyn Group,
-        to: impl Fn(usize) -> I,
-    ) -> Result<Data> {
-        let moves =
-            self.holders.iter().enumerate().flat_map(|(item, &from)| {
-                to(item).into_iter().map(move |to| Move { item, from, to })
-            });
+    pub fn moved<I: IntoIterator<Item = usize>>(&self, group: &dyn Group, to: impl Fn(usize) -> I) -> Result<Data> {
+        let moves = self
+            .holders
+            .iter()
+            .enumerate()
+            .flat_map(|(item, &from)| to(item).into_iter().map(move |to| Move { item, from, to }));
         let items = Routes::new(group, moves).items(|at| self.items.item(at))?;
         Ok(self.items.with_items(self.holders.len(), items))
     }
@@ -118,22 +115,14 @@ impl Value {
     /// other elements stay sharded.
     pub fn of_holders(self, holders: Vec<usize>, shapes: &Shapes) -> Result<Value> {
         let (Data::Num(all) | Data::Bool(all)) = &self.data else {
-            return Ok(Value::new(
-                self.axes,
-                Data::sharded(self.data, holders, shapes),
-            ));
+            return Ok(Value::new(self.axes, Data::sharded(self.data, holders, shapes)));
         };
         let Some(group) = shapes.ranks() else {
             return Ok(self);
         };
-        let own = (0i64..)
-            .zip(&holders)
-            .filter(|(_, holder)| **holder == group.place());
+        let own = (0i64..).zip(&holders).filter(|(_, holder)| **holder == group.place());
         let own = Tensor::f_from_slice(&Vec::from_iter(own.map(|(at, _)| at)))?;
-        let own = all
-            .f_reshape(-1)?
-            .f_index_select(0, &own)?
-            .f_to_kind(Kind::Double)?;
+        let own = all.f_reshape(-1)?.f_index_select(0, &own)?.f_to_kind(Kind::Double)?;
         let found = all_gather_items(group, &holders, &own)?.f_reshape(all.size())?;
         Ok(match self.data {
             Data::Bool(_) => Value::bool(self.axes, &found),
@@ -143,20 +132,12 @@ impl Value {
 
     /// Moves a value whose last axis has the tokens of `before` along `routes`, whose items are its rows, to where `after` has them.
     /// It has `leading` elements for each token.
-    pub fn moved_tokens(
-        &self,
-        routes: &Routes,
-        leading: usize,
-        [before, after]: [&Ragged; 2],
-    ) -> Result<Value> {
+    pub fn moved_tokens(&self, routes: &Routes, leading: usize, [before, after]: [&Ragged; 2]) -> Result<Value> {
         if !matches!(self.data, Data::Num(_) | Data::Bool(_)) {
             return self.moved_items(routes, leading, [before, after]);
         }
         let mut sizes = self.tensor()?.size();
-        let own = self
-            .tensor()?
-            .f_reshape([leading as i64, before.tokens() as i64])?
-            .f_transpose(0, 1)?;
+        let own = self.tensor()?.f_reshape([leading as i64, before.tokens() as i64])?.f_transpose(0, 1)?;
         let rows = routes.rows(&own, |row| before.offsets[row], |row| before.length(row))?;
         sizes.splice(sizes.len() - 1.., [after.tokens() as i64]);
         let moved = rows.f_transpose(0, 1)?.f_reshape(sizes)?;
@@ -166,24 +147,13 @@ impl Value {
         })
     }
 
-    fn moved_items(
-        &self,
-        routes: &Routes,
-        leading: usize,
-        [before, after]: [&Ragged; 2],
-    ) -> Result<Value> {
+    fn moved_items(&self, routes: &Routes, leading: usize, [before, after]: [&Ragged; 2]) -> Result<Value> {
         let elements = |of: &Ragged, row: usize| {
             let (start, end, all) = (of.offsets[row], of.offsets[row + 1], of.tokens());
             (0..leading).flat_map(move |lead| lead * all + start..lead * all + end)
         };
-        let rows = routes
-            .items(|row| Vec::from_iter(elements(before, row).map(|at| self.data.item(at))))?;
-        let items = rows
-            .into_iter()
-            .flat_map(|(row, items)| elements(after, row).zip(items));
-        Ok(Value::new(
-            self.axes.clone(),
-            self.data.with_items(leading * after.tokens(), items),
-        ))
+        let rows = routes.items(|row| Vec::from_iter(elements(before, row).map(|at| self.data.item(at))))?;
+        let items = rows.into_iter().flat_map(|(row, items)| elements(after, row).zip(items));
+        Ok(Value::new(self.axes.clone(), self.data.with_items(leading * after.tokens(), items)))
     }
 }

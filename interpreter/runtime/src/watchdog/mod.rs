@@ -35,11 +35,7 @@ const GRACE: Duration = Duration::from_secs(5);
 pub fn step() {
     progress::advance();
     if progress::is_given_up() {
-        unwind_if_lost(Err(CommError {
-            message: "the run is ending".into(),
-            timed_out: false,
-            missing: None,
-        }))
+        unwind_if_lost(Err(CommError { message: "the run is ending".into(), timed_out: false, missing: None }))
     }
 }
 
@@ -75,12 +71,7 @@ struct WatchState {
 
 impl Watchdog {
     /// Starts watching. `asked` is raised to stop the run.
-    pub fn start(
-        world: &dyn World,
-        device: Device,
-        patience: Duration,
-        asked: Arc<AtomicBool>,
-    ) -> Watchdog {
+    pub fn start(world: &dyn World, device: Device, patience: Duration, asked: Arc<AtomicBool>) -> Watchdog {
         let shared = Arc::new(WatchState {
             stop: Stop::new(world, asked),
             control: world.control(),
@@ -110,10 +101,7 @@ impl Watchdog {
                 polled.stop.give_up();
             }
         });
-        Watchdog {
-            shared,
-            poller: Cell::new(Some(poller)),
-        }
+        Watchdog { shared, poller: Cell::new(Some(poller)) }
     }
 
     pub fn stop(&self) -> &Stop {
@@ -169,9 +157,7 @@ impl WatchState {
             (steps, cpu) = (progress::steps(), cpu_time());
             // A rank that waits for its GPU spins, but on the CPU only work takes time.
             let computes = self.device == Device::Cpu && cpu - cpu_before > pause / 4;
-            let now = self
-                .control
-                .add("progress", (steps != steps_before || computes).into())?;
+            let now = self.control.add("progress", (steps != steps_before || computes).into())?;
             self.unanswered.store(0, Ordering::SeqCst);
             if std::mem::replace(&mut total, now) != now {
                 self.silent.store(0, Ordering::SeqCst);
@@ -211,9 +197,7 @@ impl WatchState {
         }
         if reaches(self.patience) {
             let stall = stall();
-            let failure = self
-                .failure
-                .get_or_init(|| stall.fault(self.patience, self.patience));
+            let failure = self.failure.get_or_init(|| stall.fault(self.patience, self.patience));
             if stall.is_frozen && self.rank > 0 {
                 // No save can be complete, and the main thread may be blocked in the store.
                 events::abort(failure.clone());
@@ -242,9 +226,7 @@ fn duration(ticks: &AtomicU64) -> Duration {
 }
 
 fn cpu_time() -> Duration {
-    clock_gettime(ClockId::ProcessCPUTime)
-        .try_into()
-        .unwrap_or_default()
+    clock_gettime(ClockId::ProcessCPUTime).try_into().unwrap_or_default()
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {

@@ -33,14 +33,8 @@ pub struct Stall {
 
 impl Note {
     pub fn publish(&self, control: &dyn Control, rank: usize) -> Result<()> {
-        let short = Note {
-            place: self.place.chars().take(LONGEST_PLACE).collect(),
-            ..self.clone()
-        };
-        Ok(control.set(
-            &format!("note/{rank}"),
-            &serde_json::json!(short).to_string(),
-        )?)
+        let short = Note { place: self.place.chars().take(LONGEST_PLACE).collect(), ..self.clone() };
+        Ok(control.set(&format!("note/{rank}"), &serde_json::json!(short).to_string())?)
     }
 }
 
@@ -50,35 +44,21 @@ impl Stall {
     pub fn find(control: &dyn Control, ranks: usize, total: i64) -> Result<Option<Stall>> {
         let key = format!("stall/{total}");
         if control.add(&format!("{key}/asked"), 1)? == 1 {
-            let note =
-                |rank| {
-                    Ok(serde_json::from_str(&control.get(&format!("note/{rank}"))?)
-                        .unwrap_or_default())
-                };
+            let note = |rank| Ok(serde_json::from_str(&control.get(&format!("note/{rank}"))?).unwrap_or_default());
             let notes = (0..ranks).map(note).collect::<Result<Vec<Note>>>()?;
-            control.set(
-                &key,
-                &serde_json::json!(Stall::among(&notes, total)).to_string(),
-            )?;
+            control.set(&key, &serde_json::json!(Stall::among(&notes, total)).to_string())?;
         }
         Ok(serde_json::from_str(&control.get(&key)?).ok())
     }
 
     /// The cause if the store itself does not answer.
     pub fn of_store() -> Stall {
-        Stall {
-            ranks: "rank 0 does not respond".into(),
-            is_frozen: true,
-        }
+        Stall { ranks: "rank 0 does not respond".into(), is_frozen: true }
     }
 
     /// R402 after such a `silence`.
     pub fn fault(&self, silence: Duration, patience: Duration) -> Fault {
-        let message = format!(
-            "no progress for {} s: {}",
-            silence.as_secs_f64(),
-            self.ranks
-        );
+        let message = format!("no progress for {} s: {}", silence.as_secs_f64(), self.ranks);
         Fault::code("R402", message).help(format!(
             "`--patience` ends a run after {} s without progress; `--restarts N` then resumes it. The ranks' logs are `rank.log` and \
              `ranks/N.log` in the run directory",
@@ -88,16 +68,12 @@ impl Stall {
 
     /// Blames the frozen ranks, else those that wait for nobody, else all.
     fn among(notes: &[Note], total: i64) -> Stall {
-        let those = |is: &dyn Fn(&Note) -> bool| -> Vec<usize> {
-            (0..notes.len()).filter(|rank| is(&notes[*rank])).collect()
-        };
+        let those =
+            |is: &dyn Fn(&Note) -> bool| -> Vec<usize> { (0..notes.len()).filter(|rank| is(&notes[*rank])).collect() };
         let frozen = those(&|note| note.silent_at != Some(total));
         let is_frozen = !frozen.is_empty();
         let candidates = [frozen, those(&|note| !note.is_waiting), those(&|_| true)];
-        let blamed = candidates
-            .into_iter()
-            .find(|ranks| !ranks.is_empty())
-            .unwrap_or_default();
+        let blamed = candidates.into_iter().find(|ranks| !ranks.is_empty()).unwrap_or_default();
         let mut named: Vec<String> = blamed
             .iter()
             .take(NAMED)
@@ -110,10 +86,7 @@ impl Stall {
         if blamed.len() > NAMED {
             named.push(format!("and {} more", blamed.len() - NAMED));
         }
-        Stall {
-            ranks: named.join("; "),
-            is_frozen,
-        }
+        Stall { ranks: named.join("; "), is_frozen }
     }
 }
 
@@ -123,27 +96,11 @@ mod tests {
 
     #[test]
     fn a_frozen_rank_is_blamed_before_a_busy_one_and_that_before_those_that_wait() {
-        let note = |silent_at, is_waiting| Note {
-            silent_at,
-            is_waiting,
-            place: "`r` of iteration 3".into(),
-        };
-        let (waiting, busy, frozen) = (
-            note(Some(9), true),
-            note(Some(9), false),
-            note(Some(4), true),
-        );
-        let blamed = |notes: &[&Note]| {
-            Stall::among(&notes.iter().copied().cloned().collect::<Vec<_>>(), 9).ranks
-        };
-        assert_eq!(
-            blamed(&[&waiting, &busy, &frozen]),
-            "rank 2 does not respond, last seen at `r` of iteration 3"
-        );
-        assert_eq!(
-            blamed(&[&waiting, &busy]),
-            "rank 1 is at `r` of iteration 3"
-        );
+        let note = |silent_at, is_waiting| Note { silent_at, is_waiting, place: "`r` of iteration 3".into() };
+        let (waiting, busy, frozen) = (note(Some(9), true), note(Some(9), false), note(Some(4), true));
+        let blamed = |notes: &[&Note]| Stall::among(&notes.iter().copied().cloned().collect::<Vec<_>>(), 9).ranks;
+        assert_eq!(blamed(&[&waiting, &busy, &frozen]), "rank 2 does not respond, last seen at `r` of iteration 3");
+        assert_eq!(blamed(&[&waiting, &busy]), "rank 1 is at `r` of iteration 3");
         assert!(blamed(&[&waiting; 5]).ends_with("rank 2 is at `r` of iteration 3; and 2 more"));
     }
 }

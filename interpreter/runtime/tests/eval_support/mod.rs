@@ -36,11 +36,7 @@ impl Program {
             .iter()
             .map(|(name, axes, data)| Input {
                 name: name.clone(),
-                axes: axes
-                    .iter()
-                    .enumerate()
-                    .map(|(depth, axis)| (axis.clone(), lengths(data, depth)))
-                    .collect(),
+                axes: axes.iter().enumerate().map(|(depth, axis)| (axis.clone(), lengths(data, depth))).collect(),
                 elem: Elem::Float,
             })
             .collect();
@@ -55,9 +51,7 @@ impl Program {
             request: EvalRequest {
                 graph: compiled.graph,
                 root: compiled.value,
-                inputs: inputs
-                    .map(|(i, (_, _, data))| (ValueId(i as u32), data.clone()))
-                    .collect(),
+                inputs: inputs.map(|(i, (_, _, data))| (ValueId(i as u32), data.clone())).collect(),
                 grad: vec![],
             },
         }
@@ -65,10 +59,7 @@ impl Program {
 
     /// The program's value.
     pub fn value(&self) -> Json {
-        let request = EvalRequest {
-            grad: vec![],
-            ..self.request.clone()
-        };
+        let request = EvalRequest { grad: vec![], ..self.request.clone() };
         run(&request).expect("it evaluates")["value"].clone()
     }
 
@@ -76,10 +67,7 @@ impl Program {
     pub fn gradient(&self, by: &str) -> Json {
         let place = self.names.iter().position(|n| n == by);
         let place = place.unwrap_or_else(|| panic!("no input {by}"));
-        let request = EvalRequest {
-            grad: vec![ValueId(place as u32)],
-            ..self.request.clone()
-        };
+        let request = EvalRequest { grad: vec![ValueId(place as u32)], ..self.request.clone() };
         run(&request).expect("it evaluates")["grad"].clone()
     }
 
@@ -108,9 +96,6 @@ pub fn assert_close(what: &str, ours: &Json, theirs: &Json, tolerance: f64) {
     assert_eq!(a.len(), b.len(), "{what}: {ours} against {theirs}");
     let largest = b.iter().fold(0.0f64, |m, x| m.max(x.abs()));
     for (a, b) in a.iter().zip(&b) {
-        assert!(
-            (a - b).abs() <= tolerance * largest,
-            "{what}: {ours} against {theirs}"
-        );
+        assert!((a - b).abs() <= tolerance * largest, "{what}: {ours} against {theirs}");
     }
 }

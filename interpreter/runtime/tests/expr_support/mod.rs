@@ -4,8 +4,8 @@
 use std::collections::HashMap;
 
 use rlhf_lang::graph::{
-    Axis, AxisId, AxisSize, Binary, Dag, Elem, Expr, ExprRef, Graph, Op, Reduce, RowOrder,
-    Schedule, TextOp, Type, Unary, Value, ValueId,
+    Axis, AxisId, AxisSize, Binary, Dag, Elem, Expr, ExprRef, Graph, Op, Reduce, RowOrder, Schedule, TextOp, Type,
+    Unary, Value, ValueId,
 };
 use rlhf_lang::source::Span;
 
@@ -24,13 +24,8 @@ pub struct Build {
 
 impl Build {
     pub fn new() -> Build {
-        let axis = |name: &str, size, parents| Axis {
-            name: name.into(),
-            size,
-            parents,
-            of: None,
-            span: Span::default(),
-        };
+        let axis =
+            |name: &str, size, parents| Axis { name: name.into(), size, parents, of: None, span: Span::default() };
         let axes = vec![
             axis("B", AxisSize::Fixed(0), vec![]),
             axis("G", AxisSize::Fixed(0), vec![]),
@@ -65,19 +60,12 @@ impl Build {
 
     /// An input; the same name gives the same value.
     pub fn input(&mut self, name: &str, elem: Elem, axes: &[AxisId]) -> ExprRef {
-        let ty = Type {
-            elem,
-            axes: axes.to_vec(),
-        };
+        let ty = Type { elem, axes: axes.to_vec() };
         let id = match self.names.get(name) {
             Some(id) => *id,
             None => {
                 let id = ValueId(self.graph.values.len() as u32);
-                self.graph.values.push(Value {
-                    name: name.into(),
-                    ty: ty.clone(),
-                    span: Span::default(),
-                });
+                self.graph.values.push(Value { name: name.into(), ty: ty.clone(), span: Span::default() });
                 self.names.insert(name.into(), id);
                 id
             }
@@ -93,10 +81,7 @@ impl Build {
         self.graph.exprs.push(Expr {
             op,
             args: args.to_vec(),
-            ty: Type {
-                elem,
-                axes: axes.to_vec(),
-            },
+            ty: Type { elem, axes: axes.to_vec() },
             span: Span::default(),
         });
         ExprRef(self.graph.exprs.len() as u32 - 1)
@@ -158,24 +143,14 @@ impl Build {
         self.reduce_as(op, x, removed, false)
     }
 
-    pub fn reduce_as(
-        &mut self,
-        op: Reduce,
-        x: ExprRef,
-        removed: &[AxisId],
-        biased: bool,
-    ) -> ExprRef {
+    pub fn reduce_as(&mut self, op: Reduce, x: ExprRef, removed: &[AxisId], biased: bool) -> ExprRef {
         let mut axes = self.axes(x);
         axes.retain(|a| !removed.contains(a));
         let elem = match op {
             Reduce::Any | Reduce::All => Elem::Bool,
             _ => Elem::Float,
         };
-        let op = Op::Reduce {
-            op,
-            axes: removed.to_vec(),
-            biased,
-        };
+        let op = Op::Reduce { op, axes: removed.to_vec(), biased };
         self.push(op, &[x], elem, &axes)
     }
 

@@ -12,51 +12,27 @@ fn flat(x: &tch::Tensor) -> Result<Vec<f32>, tch::TchError> {
 fn frequencies_of_20000_samples_match_the_softmax() -> Outcome {
     let model = load("llama-tied-gqa", Dtype::F32)?;
     let prompt = [5, 9, 31];
-    let sampling = Sampling {
-        temperature: 0.8,
-        max_tokens: 1,
-        ..Sampling::default()
-    };
+    let sampling = Sampling { temperature: 0.8, max_tokens: 1, ..Sampling::default() };
     let draws = 20_000;
     let generated = run(&model, &prompts(&[&prompt]), draws, &sampling)?;
     let logits = model.forward_logits(&prompt).get(2) / 0.8;
     let expected = flat(&logits.softmax(-1, Kind::Float))?;
     let mut counts = vec![0f64; expected.len()];
-    generated
-        .responses
-        .iter()
-        .for_each(|r| counts[r[0] as usize] += 1.0);
+    generated.responses.iter().for_each(|r| counts[r[0] as usize] += 1.0);
     for (token, (count, &p)) in counts.iter().zip(&expected).enumerate() {
         let (n, p) = (draws as f64, f64::from(p));
         let bound = 5.0 * (n * p * (1.0 - p)).sqrt() + 1.0;
-        assert!(
-            (count - n * p).abs() < bound,
-            "token {token}: {count}, expected {}",
-            n * p
-        );
+        assert!((count - n * p).abs() < bound, "token {token}: {count}, expected {}", n * p);
     }
     Ok(())
 }
 
 /// Samples from `model` and scores them with `scorer`: both log-probabilities.
-fn sampled_and_scored(
-    model: &Model,
-    scorer: &Model,
-) -> Result<(Vec<f32>, Vec<f32>), Box<dyn std::error::Error>> {
+fn sampled_and_scored(model: &Model, scorer: &Model) -> Result<(Vec<f32>, Vec<f32>), Box<dyn std::error::Error>> {
     let prompts = prompts(&[&[5, 9, 31], &[17], &[40, 3, 3, 8, 22, 1, 19]]);
-    let sampling = Sampling {
-        temperature: 0.7,
-        top_p: Some(0.9),
-        max_tokens: 24,
-        ..Sampling::default()
-    };
+    let sampling = Sampling { temperature: 0.7, top_p: Some(0.9), max_tokens: 24, ..Sampling::default() };
     let generated = run(model, &prompts, 4, &sampling)?;
-    let rows = TokenBatch {
-        prompts,
-        group: 4,
-        responses: generated.responses,
-        env_tokens: vec![],
-    };
+    let rows = TokenBatch { prompts, group: 4, responses: generated.responses, env_tokens: vec![] };
     let scored = flat(&scorer.score(&rows, 0.7, false).logp)?;
     assert_eq!(scored.len(), generated.logp.len());
     Ok((generated.logp, scored))
@@ -91,10 +67,7 @@ fn bf16_decoding_is_exact_unless_the_cpu_rounds_activations_to_bf16() -> Outcome
             let gaps = Vec::from_iter(sampled.iter().zip(&scored).map(|(a, b)| (a - b).abs()));
             let mean = gaps.iter().sum::<f32>() / gaps.len() as f32;
             assert!(mean < 0.05, "{name}: {mean} apart on average");
-            assert!(
-                !is_exact || gaps.iter().all(|gap| *gap < 1e-3),
-                "{name}: {gaps:?}"
-            );
+            assert!(!is_exact || gaps.iter().all(|gap| *gap < 1e-3), "{name}: {gaps:?}");
         }
     }
     Ok(())
@@ -103,19 +76,12 @@ fn bf16_decoding_is_exact_unless_the_cpu_rounds_activations_to_bf16() -> Outcome
 #[test]
 fn a_response_depends_on_neither_the_batch_nor_its_bounds() -> Outcome {
     let model = load("llama-untied-biases", Dtype::F32)?;
-    let prompts: Vec<Arc<[u32]>> = (0..13u32)
-        .map(|i| (0..1 + i * 5 % 23).map(|t| (i * 7 + t * 3) % 48).collect())
-        .collect();
-    let sampling = Sampling {
-        max_tokens: 30,
-        ..Sampling::default()
-    };
+    let prompts: Vec<Arc<[u32]>> =
+        (0..13u32).map(|i| (0..1 + i * 5 % 23).map(|t| (i * 7 + t * 3) % 48).collect()).collect();
+    let sampling = Sampling { max_tokens: 30, ..Sampling::default() };
     let group = 3;
     let all = run(&model, &prompts, group, &sampling)?;
-    assert!(
-        all.responses.iter().any(|r| r.len() < 30),
-        "some responses end early"
-    );
+    assert!(all.responses.iter().any(|r| r.len() < 30), "some responses end early");
     let offsets: Vec<usize> = std::iter::once(0)
         .chain(all.responses.iter().scan(0, |at, r| {
             *at += r.len();
@@ -140,12 +106,7 @@ fn a_response_depends_on_neither_the_batch_nor_its_bounds() -> Outcome {
         assert_eq!(part.responses, all.responses[range.clone()]);
         assert_eq!(part.finished, all.finished[range.clone()]);
         let logp = &all.logp[offsets[range.start]..offsets[range.end]];
-        assert!(
-            part.logp
-                .iter()
-                .zip(logp)
-                .all(|(a, b)| a.to_bits() == b.to_bits())
-        );
+        assert!(part.logp.iter().zip(logp).all(|(a, b)| a.to_bits() == b.to_bits()));
     }
     Ok(())
 }
@@ -154,13 +115,9 @@ fn a_response_depends_on_neither_the_batch_nor_its_bounds() -> Outcome {
 fn long_prompts_give_the_same_samples_whatever_is_computed_beside_them() -> Outcome {
     let model = load("mistral", Dtype::F32)?;
     // Together more than one prefill chunk, with the boundary inside a prompt.
-    let prompts: Vec<Arc<[u32]>> = (0..24u32)
-        .map(|i| (0..25 + i % 9).map(|t| (i * 5 + t * t) % 48).collect())
-        .collect();
-    let sampling = Sampling {
-        max_tokens: 6,
-        ..Sampling::default()
-    };
+    let prompts: Vec<Arc<[u32]>> =
+        (0..24u32).map(|i| (0..25 + i % 9).map(|t| (i * 5 + t * t) % 48).collect()).collect();
+    let sampling = Sampling { max_tokens: 6, ..Sampling::default() };
     let all = run(&model, &prompts, 2, &sampling)?;
     for row in [0, 17, 18, 23] {
         let request = GenerationRequest {
@@ -174,10 +131,7 @@ fn long_prompts_give_the_same_samples_whatever_is_computed_beside_them() -> Outc
             max_rows: MAX_ROWS,
             cache: CacheSize::UNLIMITED,
         };
-        assert_eq!(
-            ask(&model, &request, &[])?.responses,
-            all.responses[2 * row..2 * row + 2]
-        );
+        assert_eq!(ask(&model, &request, &[])?.responses, all.responses[2 * row..2 * row + 2]);
     }
     Ok(())
 }
@@ -186,11 +140,7 @@ fn long_prompts_give_the_same_samples_whatever_is_computed_beside_them() -> Outc
 fn the_same_key_draws_the_same_and_every_part_of_it_matters() -> Outcome {
     let model = load("llama-tied-gqa", Dtype::F32)?;
     let prompts = prompts(&[&[5, 9, 31]]);
-    let sampling = Sampling {
-        max_tokens: 24,
-        ignore_eos: true,
-        ..Sampling::default()
-    };
+    let sampling = Sampling { max_tokens: 24, ignore_eos: true, ..Sampling::default() };
     let draw = |row: u64, key: SampleKey| {
         let request = GenerationRequest {
             first_samples: &[],
@@ -207,21 +157,12 @@ fn the_same_key_draws_the_same_and_every_part_of_it_matters() -> Outcome {
     };
     let base = draw(3, KEY)?;
     assert_eq!(draw(3, KEY)?, base);
-    assert_ne!(
-        base.responses[0], base.responses[1],
-        "samples of a group differ"
-    );
+    assert_ne!(base.responses[0], base.responses[1], "samples of a group differ");
     let others = [
         draw(4, KEY)?,
         draw(3, SampleKey { seed: 12, ..KEY })?,
         draw(3, SampleKey { call: 6, ..KEY })?,
-        draw(
-            3,
-            SampleKey {
-                iteration: 3,
-                ..KEY
-            },
-        )?,
+        draw(3, SampleKey { iteration: 3, ..KEY })?,
     ];
     for other in others {
         assert_ne!(other.responses[0], base.responses[0]);
@@ -233,12 +174,7 @@ fn the_same_key_draws_the_same_and_every_part_of_it_matters() -> Outcome {
 fn top_k_and_top_p_keep_to_their_tokens() -> Outcome {
     let model = load("llama-tied-gqa", Dtype::F32)?;
     let prompt = [5, 9, 31];
-    let p = flat(
-        &model
-            .forward_logits(&prompt)
-            .get(2)
-            .softmax(-1, Kind::Float),
-    )?;
+    let p = flat(&model.forward_logits(&prompt).get(2).softmax(-1, Kind::Float))?;
     let mut order: Vec<usize> = (0..p.len()).collect();
     order.sort_by(|&a, &b| p[b].total_cmp(&p[a]));
     let mut sum = 0.0;
@@ -247,26 +183,8 @@ fn top_k_and_top_p_keep_to_their_tokens() -> Outcome {
         sum >= 0.6
     });
     let nucleus = nucleus.ok_or("no nucleus")? + 1;
-    let plain = Sampling {
-        max_tokens: 1,
-        ..Sampling::default()
-    };
-    let cases = [
-        (
-            Sampling {
-                top_k: Some(4),
-                ..plain.clone()
-            },
-            4,
-        ),
-        (
-            Sampling {
-                top_p: Some(0.6),
-                ..plain
-            },
-            nucleus,
-        ),
-    ];
+    let plain = Sampling { max_tokens: 1, ..Sampling::default() };
+    let cases = [(Sampling { top_k: Some(4), ..plain.clone() }, 4), (Sampling { top_p: Some(0.6), ..plain }, nucleus)];
     for (sampling, kept) in cases {
         let generated = run(&model, &prompts(&[&prompt]), 2000, &sampling)?;
         let mut drawn: Vec<usize> = generated.responses.iter().map(|r| r[0] as usize).collect();

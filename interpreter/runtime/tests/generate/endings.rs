@@ -3,10 +3,7 @@
 use super::*;
 
 fn plain() -> Sampling {
-    Sampling {
-        max_tokens: 40,
-        ..Sampling::default()
-    }
+    Sampling { max_tokens: 40, ..Sampling::default() }
 }
 
 #[test]
@@ -30,11 +27,7 @@ fn an_end_of_sequence_token_ends_a_response_and_belongs_to_it() -> Outcome {
 #[test]
 fn min_tokens_puts_the_end_off() -> Outcome {
     let model = load("qwen2", Dtype::F32)?;
-    let sampling = Sampling {
-        min_tokens: 25,
-        stop: vec!["a".into()],
-        ..plain()
-    };
+    let sampling = Sampling { min_tokens: 25, stop: vec!["a".into()], ..plain() };
     let generated = run(&model, &prompts(&[&[5, 9], &[7]]), 20, &sampling)?;
     for response in &generated.responses {
         assert!(response.len() >= 25);
@@ -49,12 +42,7 @@ fn rows_of_the_head_without_a_token_are_never_drawn() -> Outcome {
     let prompts = prompts(&[&[5, 9], &[7]]);
     let padding: Vec<u32> = (1..48).filter(|id| id % 3 != 2).collect();
     for (temperature, top_p, min_tokens) in [(1.0, None, 0), (3.0, Some(0.9), 5), (0.0, None, 3)] {
-        let sampling = Sampling {
-            temperature,
-            top_p,
-            min_tokens,
-            ..plain()
-        };
+        let sampling = Sampling { temperature, top_p, min_tokens, ..plain() };
         let request = GenerationRequest {
             first_samples: &[],
             slices: &[],
@@ -76,10 +64,7 @@ fn rows_of_the_head_without_a_token_are_never_drawn() -> Outcome {
 #[test]
 fn ignore_eos_forces_the_length() -> Outcome {
     let model = load("qwen2", Dtype::F32)?;
-    let sampling = Sampling {
-        ignore_eos: true,
-        ..plain()
-    };
+    let sampling = Sampling { ignore_eos: true, ..plain() };
     let generated = run(&model, &prompts(&[&[5, 9], &[7]]), 20, &sampling)?;
     assert!(generated.responses.iter().all(|r| r.len() == 40));
     assert!(generated.responses.iter().any(|r| r.contains(&2)));
@@ -90,17 +75,11 @@ fn ignore_eos_forces_the_length() -> Outcome {
 #[test]
 fn a_stop_string_ends_a_response_with_the_token_that_completes_it() -> Outcome {
     let model = load("llama-tied-gqa", Dtype::F32)?;
-    let free = Sampling {
-        ignore_eos: true,
-        ..plain()
-    };
+    let free = Sampling { ignore_eos: true, ..plain() };
     let unstopped = run(&model, &prompts(&[&[5, 9], &[7]]), 8, &free)?;
     // Two letters in a row that some response has.
     let stop = letters(&unstopped.responses[3][6..8]);
-    let sampling = Sampling {
-        stop: vec!["never".into(), stop.clone()],
-        ..free
-    };
+    let sampling = Sampling { stop: vec!["never".into(), stop.clone()], ..free };
     let stopped = run(&model, &prompts(&[&[5, 9], &[7]]), 8, &sampling)?;
     for (i, response) in stopped.responses.iter().enumerate() {
         let text = letters(&unstopped.responses[i]);
@@ -116,10 +95,7 @@ fn a_stop_string_ends_a_response_with_the_token_that_completes_it() -> Outcome {
 fn a_poll_that_says_no_ends_the_call_with_what_there_is() -> Outcome {
     let model = load("llama-tied-gqa", Dtype::F32)?;
     let prompts = prompts(&[&[5, 9], &[7], &[1, 2, 3]]);
-    let sampling = Sampling {
-        ignore_eos: true,
-        ..plain()
-    };
+    let sampling = Sampling { ignore_eos: true, ..plain() };
     let request = GenerationRequest {
         first_samples: &[],
         slices: &[],
@@ -131,11 +107,7 @@ fn a_poll_that_says_no_ends_the_call_with_what_there_is() -> Outcome {
         max_rows: 2,
         cache: CacheSize::UNLIMITED,
     };
-    let ending = TokenizerInfo {
-        eos: &[2],
-        padding_ids: &[],
-        decode: &letters,
-    };
+    let ending = TokenizerInfo { eos: &[2], padding_ids: &[], decode: &letters };
     let mut seen = Vec::new();
     let generated = generate(&model, ending, &request, &mut |now| {
         seen.push(now);
@@ -154,10 +126,7 @@ fn requests_without_a_meaning_are_refused_in_words() -> Outcome {
     let model = load("llama-tied-gqa", Dtype::F32)?;
     let refused = |ids: &[&[u32]], group: usize, sampling: Sampling| {
         let result = run(&model, &prompts(ids), group, &sampling);
-        result
-            .err()
-            .map(|fault| fault.to_string())
-            .unwrap_or_default()
+        result.err().map(|fault| fault.to_string()).unwrap_or_default()
     };
     let with = |change: fn(&mut Sampling)| {
         let mut sampling = plain();
@@ -166,31 +135,16 @@ fn requests_without_a_meaning_are_refused_in_words() -> Outcome {
     };
     let long = vec![1; 230];
     let cases = [
-        (
-            refused(&[&[5], &[]], 1, plain()),
-            "the prompt of row 1 is empty",
-        ),
+        (refused(&[&[5], &[]], 1, plain()), "the prompt of row 1 is empty"),
         (refused(&[&[5]], 0, plain()), "a group of 0 responses"),
-        (
-            refused(&[&[48]], 1, plain()),
-            "the prompt of row 0 has token 48; the model has 48",
-        ),
+        (refused(&[&[48]], 1, plain()), "the prompt of row 0 has token 48; the model has 48"),
         (
             refused(&[&long], 1, plain()),
             "the prompt of row 0 has 230 tokens and its response up to 40: more than the model's 256 positions",
         ),
-        (
-            refused(&[&[5]], 1, with(|s| s.temperature = f64::NAN)),
-            "temperature NaN is outside `0..`",
-        ),
-        (
-            refused(&[&[5]], 1, with(|s| s.top_p = Some(0.0))),
-            "top_p 0 is outside `0..1`",
-        ),
-        (
-            refused(&[&[5]], 1, with(|s| s.top_k = Some(0))),
-            "top_k 0 leaves no token",
-        ),
+        (refused(&[&[5]], 1, with(|s| s.temperature = f64::NAN)), "temperature NaN is outside `0..`"),
+        (refused(&[&[5]], 1, with(|s| s.top_p = Some(0.0))), "top_p 0 is outside `0..1`"),
+        (refused(&[&[5]], 1, with(|s| s.top_k = Some(0))), "top_k 0 leaves no token"),
     ];
     for (message, expected) in cases {
         assert_eq!(message, expected);
@@ -213,10 +167,7 @@ fn weights_that_are_not_numbers_are_an_error_that_says_where() -> Outcome {
 fn no_prompts_and_no_tokens_are_fine() -> Outcome {
     let model = load("llama-tied-gqa", Dtype::F32)?;
     assert_eq!(run(&model, &[], 4, &plain())?.responses.len(), 0);
-    let none = Sampling {
-        max_tokens: 0,
-        ..plain()
-    };
+    let none = Sampling { max_tokens: 0, ..plain() };
     let generated = run(&model, &prompts(&[&[5]]), 4, &none)?;
     assert_eq!(generated.responses, vec![Vec::<u32>::new(); 4]);
     assert!(generated.complete);

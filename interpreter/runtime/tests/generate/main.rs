@@ -21,19 +21,9 @@ use rlhf_runtime::model::{Dtype, Model};
 
 type Outcome = Result<(), Box<dyn std::error::Error>>;
 
-const FIXTURES: [&str; 5] = [
-    "llama-tied-gqa",
-    "llama-untied-biases",
-    "llama3-scaled-sharded",
-    "qwen2",
-    "mistral",
-];
+const FIXTURES: [&str; 5] = ["llama-tied-gqa", "llama-untied-biases", "llama3-scaled-sharded", "qwen2", "mistral"];
 
-const KEY: SampleKey = SampleKey {
-    seed: 11,
-    call: 5,
-    iteration: 2,
-};
+const KEY: SampleKey = SampleKey { seed: 11, call: 5, iteration: 2 };
 
 fn load(name: &str, dtype: Dtype) -> Result<Model, Fault> {
     let tests = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests");
@@ -42,9 +32,7 @@ fn load(name: &str, dtype: Dtype) -> Result<Model, Fault> {
 
 /// Token `n` reads as the letter `n` places after `a`, wrapping round.
 fn letters(ids: &[u32]) -> String {
-    ids.iter()
-        .map(|n| char::from(b'a' + (n % 26) as u8))
-        .collect()
+    ids.iter().map(|n| char::from(b'a' + (n % 26) as u8)).collect()
 }
 
 fn prompts(ids: &[&[u32]]) -> Vec<Arc<[u32]>> {
@@ -52,12 +40,7 @@ fn prompts(ids: &[&[u32]]) -> Vec<Arc<[u32]>> {
 }
 
 /// Prompts numbered from 0, decoded in one batch, with token 2 as the end of a sequence.
-fn run(
-    model: &Model,
-    prompts: &[Arc<[u32]>],
-    group: usize,
-    sampling: &Sampling,
-) -> Result<Generated, Fault> {
+fn run(model: &Model, prompts: &[Arc<[u32]>], group: usize, sampling: &Sampling) -> Result<Generated, Fault> {
     let rows: Vec<u64> = (0..prompts.len() as u64).collect();
     let request = GenerationRequest {
         first_samples: &[],
@@ -73,15 +56,7 @@ fn run(
     ask(model, &request, &[])
 }
 
-fn ask(
-    model: &Model,
-    request: &GenerationRequest,
-    padding_ids: &[u32],
-) -> Result<Generated, Fault> {
-    let ending = TokenizerInfo {
-        eos: &[2],
-        padding_ids,
-        decode: &letters,
-    };
+fn ask(model: &Model, request: &GenerationRequest, padding_ids: &[u32]) -> Result<Generated, Fault> {
+    let ending = TokenizerInfo { eos: &[2], padding_ids, decode: &letters };
     generate(model, ending, request, &mut |_| true)
 }

@@ -8,33 +8,20 @@ use super::*;
 const GROUP: usize = 4;
 
 /// The responses with a KV cache of this size, and the last and the largest progress that `poll` saw.
-fn sample(
-    model: &Model,
-    limit: usize,
-    cache: CacheSize,
-) -> Result<(Generated, GenerationProgress), Fault> {
-    let prompts: Vec<Arc<[u32]>> = (0..6u32)
-        .map(|i| (0..1 + i * 7).map(|t| (i + t * 3) % 48).collect())
-        .collect();
+fn sample(model: &Model, limit: usize, cache: CacheSize) -> Result<(Generated, GenerationProgress), Fault> {
+    let prompts: Vec<Arc<[u32]>> = (0..6u32).map(|i| (0..1 + i * 7).map(|t| (i + t * 3) % 48).collect()).collect();
     let request = GenerationRequest {
         first_samples: &[],
         slices: &[],
         prompts: &prompts,
         rows: &[0, 1, 2, 3, 4, 5],
         group: GROUP,
-        sampling: &Sampling {
-            max_tokens: limit,
-            ..Sampling::default()
-        },
+        sampling: &Sampling { max_tokens: limit, ..Sampling::default() },
         key: KEY,
         max_rows: 16,
         cache,
     };
-    let ending = TokenizerInfo {
-        eos: &[2],
-        padding_ids: &[],
-        decode: &letters,
-    };
+    let ending = TokenizerInfo { eos: &[2], padding_ids: &[], decode: &letters };
     let mut seen = GenerationProgress::default();
     let generated = generate(model, ending, &request, &mut |now| {
         let most = seen.cached;
@@ -56,19 +43,13 @@ fn preempted_responses_have_the_same_bits_and_the_pool_is_never_exceeded() -> Ou
         let mut recomputed = 0;
         // The longest prompt with a response at the limit has five pages.
         for pages in [5, 6, 8, 11, 16] {
-            let cache = CacheSize {
-                tokens: pages * PAGE,
-                ..CacheSize::UNLIMITED
-            };
+            let cache = CacheSize { tokens: pages * PAGE, ..CacheSize::UNLIMITED };
             let (bounded, seen) = sample(&model, limit, cache)?;
             assert_eq!(bounded, free, "{name} in {pages} pages");
             assert!(seen.cached.capacity <= cache.tokens, "{name}: {seen:?}");
             recomputed += seen.recomputed;
         }
-        assert!(
-            recomputed > 0 || limit <= PAGE,
-            "{name} was never preempted"
-        );
+        assert!(recomputed > 0 || limit <= PAGE, "{name} was never preempted");
     }
     Ok(())
 }
@@ -76,10 +57,7 @@ fn preempted_responses_have_the_same_bits_and_the_pool_is_never_exceeded() -> Ou
 #[test]
 fn a_response_that_exceeds_the_pool_runs_alone() -> Outcome {
     let model = load("qwen2", Dtype::F32)?;
-    let none = CacheSize {
-        tokens: 0,
-        sequences: 0,
-    };
+    let none = CacheSize { tokens: 0, sequences: 0 };
     let (alone, seen) = sample(&model, 25, none)?;
     assert_eq!(alone, sample(&model, 25, CacheSize::UNLIMITED)?.0);
     assert_eq!((seen.cached.sequences, seen.recomputed), (2, 0));
@@ -89,10 +67,7 @@ fn a_response_that_exceeds_the_pool_runs_alone() -> Outcome {
 #[test]
 fn recurrent_states_stay_within_their_limit() -> Outcome {
     let model = load("qwen3-5", Dtype::F32)?;
-    let five = CacheSize {
-        sequences: 5,
-        ..CacheSize::UNLIMITED
-    };
+    let five = CacheSize { sequences: 5, ..CacheSize::UNLIMITED };
     let (bounded, seen) = sample(&model, 25, five)?;
     assert_eq!(bounded, sample(&model, 25, CacheSize::UNLIMITED)?.0);
     assert_eq!(seen.cached.sequences, 5);

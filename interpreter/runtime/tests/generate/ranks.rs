@@ -49,20 +49,14 @@ fn on_ranks<T: Send>(layout: Layout, each: impl Fn(&ModelPart) -> T + Sync) -> V
     let meet = meeting_point();
     let rank = |rank: usize| {
         one_thread_each();
-        let world = Gloo::meet(&Rendezvous {
-            rank,
-            ranks: layout.ranks(),
-            meet: &meet,
-            timeout: Duration::from_secs(60),
-        });
+        let world =
+            Gloo::meet(&Rendezvous { rank, ranks: layout.ranks(), meet: &meet, timeout: Duration::from_secs(60) });
         let world = world.expect("all ranks meet");
         let part = ModelPart::of(&world, &Mesh { first: 0, layout }, Device::Cpu).expect("groups");
         each(&part.expect("a rank of the mesh"))
     };
     thread::scope(|scope| {
-        let threads: Vec<_> = (0..layout.ranks())
-            .map(|r| scope.spawn(move || rank(r)))
-            .collect();
+        let threads: Vec<_> = (0..layout.ranks()).map(|r| scope.spawn(move || rank(r))).collect();
         let results = threads.into_iter().map(|t| t.join());
         results.map(|r| r.expect("a rank")).collect()
     })
@@ -70,46 +64,14 @@ fn on_ranks<T: Send>(layout: Layout, each: impl Fn(&ModelPart) -> T + Sync) -> V
 
 /// Sampling settings, most of which give responses of unequal lengths.
 fn samplings() -> Vec<(&'static str, Sampling)> {
-    let plain = Sampling {
-        max_tokens: 10,
-        ..Sampling::default()
-    };
+    let plain = Sampling { max_tokens: 10, ..Sampling::default() };
     let stop = vec!["f".to_string(), "qa".to_string()];
     vec![
         ("plain", plain.clone()),
-        (
-            "a low temperature, at least 4 tokens",
-            Sampling {
-                temperature: 0.4,
-                min_tokens: 4,
-                ..plain.clone()
-            },
-        ),
-        (
-            "greedy, stop strings",
-            Sampling {
-                temperature: 0.0,
-                min_tokens: 2,
-                stop: stop.clone(),
-                ..plain.clone()
-            },
-        ),
-        (
-            "top-k, stop strings",
-            Sampling {
-                temperature: 1.6,
-                top_k: Some(9),
-                stop,
-                ..plain.clone()
-            },
-        ),
-        (
-            "top-p",
-            Sampling {
-                top_p: Some(0.7),
-                ..plain
-            },
-        ),
+        ("a low temperature, at least 4 tokens", Sampling { temperature: 0.4, min_tokens: 4, ..plain.clone() }),
+        ("greedy, stop strings", Sampling { temperature: 0.0, min_tokens: 2, stop: stop.clone(), ..plain.clone() }),
+        ("top-k, stop strings", Sampling { temperature: 1.6, top_k: Some(9), stop, ..plain.clone() }),
+        ("top-p", Sampling { top_p: Some(0.7), ..plain }),
     ]
 }
 
@@ -171,8 +133,7 @@ fn every_sharding_of_every_family_draws_the_tokens_of_the_whole_model() -> Outco
     for layout in LAYOUTS {
         let parsed: Layout = layout.parse()?;
         // These models' gated DeltaNet layers have two key heads.
-        let names = FAMILIES
-            .map(|name| Some(name).filter(|_| parsed.tp <= 2 || !name.starts_with("qwen3-5")));
+        let names = FAMILIES.map(|name| Some(name).filter(|_| parsed.tp <= 2 || !name.starts_with("qwen3-5")));
         let ranks = on_ranks(parsed, |part| {
             let mut drawn = Vec::new();
             for name in names {
@@ -189,12 +150,8 @@ fn every_sharding_of_every_family_draws_the_tokens_of_the_whole_model() -> Outco
         for (rank, drawn) in ranks.into_iter().enumerate() {
             for (i, (drawn, whole)) in drawn.into_iter().zip(&whole).enumerate() {
                 let (name, way) = (FAMILIES[i / ways.len()], ways[i % ways.len()].0);
-                let difference = drawn
-                    .transpose()?
-                    .and_then(|drawn| difference(&drawn, whole));
-                wrong.extend(
-                    difference.map(|d| format!("{layout} rank {rank}, {name}, {way}: {d}")),
-                );
+                let difference = drawn.transpose()?.and_then(|drawn| difference(&drawn, whole));
+                wrong.extend(difference.map(|d| format!("{layout} rank {rank}, {name}, {way}: {d}")));
             }
         }
     }
@@ -233,11 +190,7 @@ fn a_call_that_fails_or_is_stopped_does_so_on_all_ranks_and_leaves_nothing_behin
                     max_rows: MAX_ROWS,
                     cache: CacheSize::UNLIMITED,
                 };
-                let ending = TokenizerInfo {
-                    eos: &[2],
-                    padding_ids: &[],
-                    decode: &letters,
-                };
+                let ending = TokenizerInfo { eos: &[2], padding_ids: &[], decode: &letters };
                 let few = &mut |now: GenerationProgress| now.tokens < 7;
                 let stopped = generate(&model, ending, &request, few);
                 Calls {

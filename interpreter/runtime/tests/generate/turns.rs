@@ -9,11 +9,7 @@ use rlhf_runtime::generate::{
 use super::*;
 
 const GROUP: usize = 3;
-const ENDING: TokenizerInfo = TokenizerInfo {
-    eos: &[2, 3, 4, 5, 6, 7],
-    padding_ids: &[],
-    decode: &letters,
-};
+const ENDING: TokenizerInfo = TokenizerInfo { eos: &[2, 3, 4, 5, 6, 7], padding_ids: &[], decode: &letters };
 
 /// An environment that replies twice, depending on the response, each time after some polls.
 struct Echo {
@@ -29,30 +25,18 @@ impl Environment for Echo {
     }
 
     fn reset(&mut self, r: usize) {
-        self.coming.push((
-            r * 7 % self.slowest,
-            r,
-            Observation::Prompt(self.prompts[r / GROUP].to_vec()),
-        ));
+        self.coming.push((r * 7 % self.slowest, r, Observation::Prompt(self.prompts[r / GROUP].to_vec())));
     }
 
     fn step(&mut self, r: usize, turn: Turn) {
         let tokens: Vec<u32> = (0..turn.tokens[0] % 37).collect();
         let mut heard = Observation::Over;
         if self.env_tokens[r].len() < 2 && turn.room >= Some(tokens.len()) {
-            let before = self.env_tokens[r]
-                .last()
-                .map_or(0, |env_tokens| env_tokens.before)
-                + turn.tokens.len();
+            let before = self.env_tokens[r].last().map_or(0, |env_tokens| env_tokens.before) + turn.tokens.len();
             heard = Observation::Reply(tokens.clone());
-            self.env_tokens[r].push(EnvTokens {
-                thread: 0,
-                before,
-                tokens,
-            });
+            self.env_tokens[r].push(EnvTokens { thread: 0, before, tokens });
         }
-        self.coming
-            .push(((r + turn.tokens.len()) % self.slowest, r, heard));
+        self.coming.push(((r + turn.tokens.len()) % self.slowest, r, heard));
     }
 
     fn pause(&mut self, _: usize) {
@@ -68,10 +52,7 @@ impl Environment for Echo {
 }
 
 fn within_pages(now: GenerationProgress) -> bool {
-    assert!(
-        now.cached.capacity <= now.cached.tokens + now.cached.sequences * (PAGE - 1),
-        "{now:?}"
-    );
+    assert!(now.cached.capacity <= now.cached.tokens + now.cached.sequences * (PAGE - 1), "{now:?}");
     true
 }
 
@@ -80,17 +61,9 @@ fn play(model: &Model, max_rows: usize, slowest: usize) -> Result<(TokenBatch, V
 }
 
 /// Plays the episodes with a KV cache of the given size in tokens.
-fn play_within(
-    model: &Model,
-    max_rows: usize,
-    slowest: usize,
-    tokens: usize,
-) -> Result<(TokenBatch, Vec<f32>), Fault> {
+fn play_within(model: &Model, max_rows: usize, slowest: usize, tokens: usize) -> Result<(TokenBatch, Vec<f32>), Fault> {
     let prompts = prompts(&[&[5, 9, 31], &[17; 33], &[40]]);
-    let sampling = &Sampling {
-        max_tokens: 30,
-        ..Sampling::default()
-    };
+    let sampling = &Sampling { max_tokens: 30, ..Sampling::default() };
     let request = GenerationRequest {
         first_samples: &[],
         slices: &[],
@@ -100,76 +73,30 @@ fn play_within(
         sampling,
         key: KEY,
         max_rows,
-        cache: CacheSize {
-            tokens,
-            ..CacheSize::UNLIMITED
-        },
+        cache: CacheSize { tokens, ..CacheSize::UNLIMITED },
     };
-    let mut echo = Echo {
-        prompts: prompts.clone(),
-        slowest,
-        coming: vec![],
-        env_tokens: vec![vec![]; 9],
-    };
-    let Generated {
-        responses, logp, ..
-    } = generate_episodes(model, ENDING, &request, &mut echo, &mut within_pages)?;
-    Ok((
-        TokenBatch {
-            prompts,
-            group: GROUP,
-            responses,
-            env_tokens: echo.env_tokens,
-        },
-        logp,
-    ))
+    let mut echo = Echo { prompts: prompts.clone(), slowest, coming: vec![], env_tokens: vec![vec![]; 9] };
+    let Generated { responses, logp, .. } = generate_episodes(model, ENDING, &request, &mut echo, &mut within_pages)?;
+    Ok((TokenBatch { prompts, group: GROUP, responses, env_tokens: echo.env_tokens }, logp))
 }
 
 #[test]
 fn delays_batch_sizes_and_preemption_change_no_bit_and_scoring_agrees() -> Outcome {
-    for name in [
-        "qwen2",
-        "gemma3",
-        "smollm3",
-        "gpt2",
-        "mixtral",
-        "ministral3",
-        "qwen3-5",
-    ] {
+    for name in ["qwen2", "gemma3", "smollm3", "gpt2", "mixtral", "ministral3", "qwen3-5"] {
         let model = load(name, Dtype::F32)?;
         let (rows, logp) = play(&model, MAX_ROWS, 1)?;
-        assert!(
-            rows.env_tokens
-                .iter()
-                .any(|env_tokens| env_tokens.len() == 2),
-            "{name}"
-        );
+        assert!(rows.env_tokens.iter().any(|env_tokens| env_tokens.len() == 2), "{name}");
         for (max_rows, slowest) in [(3, 1), (3, 9), (6, 4)] {
-            assert_eq!(
-                play(&model, max_rows, slowest)?,
-                (rows.clone(), logp.clone()),
-                "{name}"
-            );
+            assert_eq!(play(&model, max_rows, slowest)?, (rows.clone(), logp.clone()), "{name}");
         }
         for (pages, slowest) in [(0, 4), (4, 1), (5, 9), (7, 4)] {
             let bounded = play_within(&model, 6, slowest, pages * PAGE)?;
-            assert_eq!(
-                bounded,
-                (rows.clone(), logp.clone()),
-                "{name} in {pages} pages"
-            );
+            assert_eq!(bounded, (rows.clone(), logp.clone()), "{name} in {pages} pages");
         }
-        assert_eq!(
-            play(&load(name, Dtype::F64)?, 6, 4)?.0,
-            rows,
-            "{name} without a cache"
-        );
+        assert_eq!(play(&load(name, Dtype::F64)?, 6, 4)?.0, rows, "{name} without a cache");
         let scored = Vec::<f32>::try_from(model.score(&rows, 1.0, false).logp)?;
         assert_eq!(scored.len(), logp.len());
-        assert!(
-            scored.iter().zip(&logp).all(|(a, b)| (a - b).abs() < 1e-4),
-            "{name}"
-        );
+        assert!(scored.iter().zip(&logp).all(|(a, b)| (a - b).abs() < 1e-4), "{name}");
     }
     Ok(())
 }
@@ -191,8 +118,7 @@ impl Environment for OneLongReply {
 
     fn step(&mut self, r: usize, _: Turn) {
         let reply = self.reply.take_if(|_| r == 0);
-        self.coming
-            .push((r, reply.map_or(Observation::Over, Observation::Reply)));
+        self.coming.push((r, reply.map_or(Observation::Over, Observation::Reply)));
     }
 
     fn pause(&mut self, _: usize) {
@@ -220,44 +146,22 @@ fn other_responses_decode_between_the_chunks_of_a_long_reply() -> Outcome {
         cache: CacheSize::UNLIMITED,
     };
     let reply: Vec<u32> = (0..2000).map(|i| i * i % 48).collect();
-    let mut environment = OneLongReply {
-        reply: Some(reply.clone()),
-        coming: vec![],
-    };
+    let mut environment = OneLongReply { reply: Some(reply.clone()), coming: vec![] };
     let mut seen = vec![];
     let generated = generate_episodes(&model, ENDING, &request, &mut environment, &mut |now| {
         seen.push(now);
         true
     })?;
     // A batch that samples nothing is a chunk, and the next one is a step.
-    let is_chunk: Vec<bool> = seen
-        .windows(2)
-        .map(|two| two[0].tokens == two[1].tokens)
-        .collect();
+    let is_chunk: Vec<bool> = seen.windows(2).map(|two| two[0].tokens == two[1].tokens).collect();
     let first = is_chunk.iter().position(|is| *is).ok_or("a chunk")?;
     assert_eq!(is_chunk[first..first + 8], [true, false].repeat(4));
     let mut env_tokens = vec![vec![]; 8];
-    let turn = generated.responses[0]
-        .iter()
-        .position(|token| ENDING.eos.contains(token));
-    env_tokens[0].push(EnvTokens {
-        thread: 0,
-        before: turn.ok_or("a turn")? + 1,
-        tokens: reply,
-    });
-    let rows = TokenBatch {
-        prompts: request.prompts.to_vec(),
-        group: 8,
-        responses: generated.responses,
-        env_tokens,
-    };
+    let turn = generated.responses[0].iter().position(|token| ENDING.eos.contains(token));
+    env_tokens[0].push(EnvTokens { thread: 0, before: turn.ok_or("a turn")? + 1, tokens: reply });
+    let rows = TokenBatch { prompts: request.prompts.to_vec(), group: 8, responses: generated.responses, env_tokens };
     let scored = Vec::<f32>::try_from(model.score(&rows, 1.0, false).logp)?;
-    assert!(
-        scored
-            .iter()
-            .zip(&generated.logp)
-            .all(|(a, b)| (a - b).abs() < 1e-3)
-    );
+    assert!(scored.iter().zip(&generated.logp).all(|(a, b)| (a - b).abs() < 1e-3));
     Ok(())
 }
 
@@ -265,10 +169,7 @@ fn other_responses_decode_between_the_chunks_of_a_long_reply() -> Outcome {
 fn a_response_enters_when_another_ends_and_takes_its_pages() -> Outcome {
     let model = load("qwen2", Dtype::F32)?;
     let (prompts, rows) = (prompts(&[&[5, 9][..]; 64]), Vec::from_iter(0..64));
-    let sampling = &Sampling {
-        max_tokens: 200,
-        ..Sampling::default()
-    };
+    let sampling = &Sampling { max_tokens: 200, ..Sampling::default() };
     let request = GenerationRequest {
         first_samples: &[],
         slices: &[],
@@ -281,18 +182,12 @@ fn a_response_enters_when_another_ends_and_takes_its_pages() -> Outcome {
         cache: CacheSize::UNLIMITED,
     };
     let (mut looks, mut last) = (0, GenerationProgress::default());
-    let ending = TokenizerInfo {
-        eos: &[2, 3],
-        ..ENDING
-    };
+    let ending = TokenizerInfo { eos: &[2, 3], ..ENDING };
     let generated = generate(&model, ending, &request, &mut |now| {
         (looks, last) = (looks + 1, now);
         within_pages(now)
     })?;
-    let waves = generated
-        .responses
-        .chunks(16)
-        .filter_map(|wave| wave.iter().map(Vec::len).max());
+    let waves = generated.responses.chunks(16).filter_map(|wave| wave.iter().map(Vec::len).max());
     assert!(2 * looks < waves.sum::<usize>(), "{looks}");
     assert_eq!(last.cached, Default::default());
     Ok(())

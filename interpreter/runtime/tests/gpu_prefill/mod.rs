@@ -2,9 +2,7 @@
 
 use rlhf_runtime::batch::EnvTokens;
 use rlhf_runtime::fault::Fault;
-use rlhf_runtime::generate::{
-    EngineLoad, Environment, GenerationProgress, Observation, Turn, generate_episodes,
-};
+use rlhf_runtime::generate::{EngineLoad, Environment, GenerationProgress, Observation, Turn, generate_episodes};
 
 use super::*;
 
@@ -68,11 +66,7 @@ impl Environment for Scripted<'_> {
         let tokens = ids(turn.tokens[0], *len);
         self.send(episode, Observation::Reply(tokens.clone()));
         let before = (earlier + 1) * self.scenario.turn_tokens;
-        self.env_tokens[episode].push(EnvTokens {
-            thread: 0,
-            before,
-            tokens,
-        });
+        self.env_tokens[episode].push(EnvTokens { thread: 0, before, tokens });
     }
 
     fn pause(&mut self, _: usize) {
@@ -105,11 +99,7 @@ impl Scenario {
     /// Responses of one turn whose prompts share 10 tokens. The last is long, so that the small pool holds the others together.
     fn single_turn() -> Scenario {
         let prompt = |seed| [ids(1, 10), ids(seed, seed)].concat().into();
-        Scenario {
-            prompts: vec![prompt(2), prompt(1), prompt(50)],
-            replies: vec![],
-            ..Scenario::episodes()
-        }
+        Scenario { prompts: vec![prompt(2), prompt(1), prompt(50)], replies: vec![], ..Scenario::episodes() }
     }
 
     fn play(&self, model: &Model) -> Result<Played, Fault> {
@@ -118,11 +108,7 @@ impl Scenario {
         let request = GenerationRequest {
             first_samples: &[],
             slices: &[],
-            prompts: if self.replies.is_empty() {
-                &self.prompts
-            } else {
-                &bounds
-            },
+            prompts: if self.replies.is_empty() { &self.prompts } else { &bounds },
             rows: &Vec::from_iter(0..self.prompts.len() as u64),
             group: self.group,
             sampling: &Sampling {
@@ -130,24 +116,13 @@ impl Scenario {
                 stop: vec!["x".repeat(self.turn_tokens)],
                 ..Sampling::default()
             },
-            key: SampleKey {
-                seed: 11,
-                call: 5,
-                iteration: 2,
-            },
+            key: SampleKey { seed: 11, call: 5, iteration: 2 },
             max_rows: MAX_ROWS,
             cache: self.cache,
         };
-        let ending = TokenizerInfo {
-            eos: &[],
-            padding_ids: &[],
-            decode: &|ids| "x".repeat(ids.len()),
-        };
-        let mut environment = Scripted {
-            scenario: self,
-            pending: vec![],
-            env_tokens: vec![vec![]; self.prompts.len() * self.group],
-        };
+        let ending = TokenizerInfo { eos: &[], padding_ids: &[], decode: &|ids| "x".repeat(ids.len()) };
+        let mut environment =
+            Scripted { scenario: self, pending: vec![], env_tokens: vec![vec![]; self.prompts.len() * self.group] };
         let mut progress = GenerationProgress::default();
         let poll = &mut |now| {
             progress = now;
@@ -164,11 +139,7 @@ impl Scenario {
             responses: generated.responses,
             env_tokens: environment.env_tokens,
         };
-        Ok(Played {
-            rows,
-            logp: generated.logp,
-            progress,
-        })
+        Ok(Played { rows, logp: generated.logp, progress })
     }
 }
 
@@ -222,16 +193,8 @@ fn delays_and_preemption_change_no_bit_of_an_episode() -> Outcome {
             let mut scenario = Scenario::episodes();
             (scenario.delay, scenario.cache.tokens) = (delay, tokens);
             let played = scenario.play(&model)?;
-            assert_eq!(
-                played.progress.recomputed > 0,
-                tokens < usize::MAX,
-                "{name}"
-            );
-            assert_eq!(
-                (&played.rows, &played.logp),
-                (&plain.rows, &plain.logp),
-                "{name}"
-            );
+            assert_eq!(played.progress.recomputed > 0, tokens < usize::MAX, "{name}");
+            assert_eq!((&played.rows, &played.logp), (&plain.rows, &plain.logp), "{name}");
         }
     }
     Ok(())
@@ -245,12 +208,7 @@ fn sharded_models_prefill_replies_and_shared_prefixes() -> Outcome {
     for (name, layout) in [("qwen3", "t2sp"), ("qwen3-5", "p2")] {
         let (layout, meet): (Layout, _) = (layout.parse()?, &meeting_point());
         let run = |rank: usize| -> Result<f64, Box<dyn std::error::Error>> {
-            let gloo = Gloo::meet(&Rendezvous {
-                rank,
-                ranks: 2,
-                meet,
-                timeout: Duration::from_secs(120),
-            })?;
+            let gloo = Gloo::meet(&Rendezvous { rank, ranks: 2, meet, timeout: Duration::from_secs(120) })?;
             let (world, mesh) = (Nccl::new(gloo, rank)?, Mesh { first: 0, layout });
             let part = ModelPart::of(&world, &mesh, Device::Cuda(rank))?;
             let shard = model_with(name, Dtype::F32, part.ok_or("a rank of the mesh")?, &[])?;
@@ -277,13 +235,7 @@ fn a_reply_takes_one_prefill_chunk_and_no_decode_step() -> Outcome {
     }
     let size = [("num_hidden_layers", 1), ("max_position_embeddings", 512)];
     let model = model_with("mistral-window", Dtype::F32, on(GPU), &size)?;
-    let scenario = Scenario {
-        group: 4,
-        turn_tokens: 8,
-        max_tokens: 60,
-        replies: vec![64; 4],
-        ..Scenario::episodes()
-    };
+    let scenario = Scenario { group: 4, turn_tokens: 8, max_tokens: 60, replies: vec![64; 4], ..Scenario::episodes() };
     // Eight episodes decode five turns together.
     assert_eq!(scenario.play(&model)?.progress.steps, 5 * 8 + 8 * 4);
     Ok(())

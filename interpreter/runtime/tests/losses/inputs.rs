@@ -21,10 +21,7 @@ fn input(name: &'static str, axes: &'static [&'static str], data: Json) -> Input
 
 fn numbers(json: &Json) -> Vec<f64> {
     let items = json.as_array().expect("a list");
-    items
-        .iter()
-        .map(|x| x.as_f64().expect("a number"))
-        .collect()
+    items.iter().map(|x| x.as_f64().expect("a number")).collect()
 }
 
 fn rows(json: &Json) -> Vec<Vec<f64>> {
@@ -102,11 +99,7 @@ pub fn of(fixture: &Json, world: World, path: &str) -> Vec<Input> {
         }
         World::Whiten => {
             let whiten = &trl["masked_whiten"];
-            vec![input(
-                "x",
-                &["B", "T"],
-                kept(&whiten["values"], &whiten["mask"]),
-            )]
+            vec![input("x", &["B", "T"], kept(&whiten["values"], &whiten["mask"]))]
         }
         World::Groups => {
             let values = trl["nanstd"]["values"].as_array().expect("a list");
@@ -144,17 +137,9 @@ fn scored(fixture: &Json) -> Vec<Vec<Token>> {
     let (policy, reference) = (logits("policy_logits"), logits("ref_logits"));
     let token = |row: usize, t: usize| {
         let id = ids[row][t] as usize;
-        let (p, q) = (
-            log_softmax(&policy[row][t - 1]),
-            log_softmax(&reference[row][t - 1]),
-        );
+        let (p, q) = (log_softmax(&policy[row][t - 1]), log_softmax(&reference[row][t - 1]));
         let squares: f64 = p.iter().map(|x| (2.0 * x).exp()).sum();
-        Token {
-            logp: p[id],
-            ref_logp: q[id],
-            collision: squares.ln(),
-            squared_grad: squares + 1.0 - 2.0 * p[id].exp(),
-        }
+        Token { logp: p[id], ref_logp: q[id], collision: squares.ln(), squared_grad: squares + 1.0 - 2.0 * p[id].exp() }
     };
     let row = |row: usize| {
         let places = (1..ids[row].len()).filter(|t| mask[row][*t] == 1.0);

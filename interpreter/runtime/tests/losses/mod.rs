@@ -46,9 +46,7 @@ pub fn expected(fixture: &Json, case: &Case) -> Expected {
     let value = keys.iter().map(|k| &found[*k]).find(|v| !v.is_null());
     let value = value.unwrap_or(found);
     let value = match value {
-        Json::Array(rows) if rows.first().is_some_and(Json::is_array) => {
-            inputs::trimmed(fixture, value, case.world)
-        }
+        Json::Array(rows) if rows.first().is_some_and(Json::is_array) => inputs::trimmed(fixture, value, case.world),
         other => other.clone(),
     };
     let gradients = case.by.iter().zip(case.gradients);
@@ -62,19 +60,13 @@ pub fn expected(fixture: &Json, case: &Case) -> Expected {
             };
             assert!(!gradient.is_null(), "{} has no {key}", case.path);
             let gradient = match &gradient {
-                Json::Array(rows) if rows[0].is_array() => {
-                    inputs::trimmed(fixture, &gradient, case.world)
-                }
+                Json::Array(rows) if rows[0].is_array() => inputs::trimmed(fixture, &gradient, case.world),
                 other => other.clone(),
             };
             (*by, gradient)
         })
         .collect();
-    Expected {
-        value,
-        gradients,
-        norm: found["grad_logits_l2"].as_f64(),
-    }
+    Expected { value, gradients, norm: found["grad_logits_l2"].as_f64() }
 }
 
 /// |∂loss/∂logits| from the gradients by the token log-probabilities of the two halves of the batch.
@@ -97,9 +89,6 @@ pub fn assert_close(what: &str, ours: &Json, theirs: &Json) {
     assert_eq!(a.len(), b.len(), "{what}: {ours} against {theirs}");
     let largest = b.iter().fold(0.0f64, |m, x| m.max(x.abs()));
     for (a, b) in a.iter().zip(&b) {
-        assert!(
-            (a - b).abs() <= 1e-6 * largest,
-            "{what}: {ours} against {theirs}"
-        );
+        assert!((a - b).abs() <= 1e-6 * largest, "{what}: {ours} against {theirs}");
     }
 }

@@ -41,22 +41,11 @@ pub struct Case {
 }
 
 const fn policy(path: &'static str, uses: &'static [&'static str], program: &'static str) -> Case {
-    Case {
-        path,
-        uses,
-        program,
-        by: &["lp"],
-        gradients: &["grad_log_prob"],
-        world: World::Policy,
-    }
+    Case { path, uses, program, by: &["lp"], gradients: &["grad_log_prob"], world: World::Policy }
 }
 
 const fn value(path: &'static str, uses: &'static [&'static str], program: &'static str) -> Case {
-    Case {
-        by: &[],
-        gradients: &[],
-        ..policy(path, uses, program)
-    }
+    Case { by: &[], gradients: &[], ..policy(path, uses, program) }
 }
 
 const fn sums(path: &'static str, program: &'static str) -> Case {
@@ -78,26 +67,15 @@ const fn scores(path: &'static str, program: &'static str) -> Case {
 }
 
 const fn means(path: &'static str, program: &'static str) -> Case {
-    Case {
-        world: World::Means,
-        ..sums(path, program)
-    }
+    Case { world: World::Means, ..sums(path, program) }
 }
 
 const fn tokens(path: &'static str, program: &'static str) -> Case {
-    Case {
-        gradients: &[],
-        world: World::Tokens,
-        ..sums(path, program)
-    }
+    Case { gradients: &[], world: World::Tokens, ..sums(path, program) }
 }
 
 const fn singles(path: &'static str, program: &'static str) -> Case {
-    Case {
-        gradients: &[],
-        world: World::Singles,
-        ..policy(path, &["std.kto"], program)
-    }
+    Case { gradients: &[], world: World::Singles, ..policy(path, &["std.kto"], program) }
 }
 
 const PPO: &[&str] = &["std.ppo"];
@@ -206,12 +184,6 @@ pub const CASES: &[Case] = &[
 
 /// Fixture entries that no program is compared with, and the reasons.
 pub const LEFT_OUT: &[(&str, &str)] = &[
-    (
-        "openrlhf/value_loss_clip0.2",
-        "the fixture does not say over which values",
-    ),
-    (
-        "openrlhf/value_loss_noclip",
-        "the fixture does not say over which values",
-    ),
+    ("openrlhf/value_loss_clip0.2", "the fixture does not say over which values"),
+    ("openrlhf/value_loss_noclip", "the fixture does not say over which values"),
 ];

@@ -48,25 +48,13 @@ pub(super) fn edit_weights(dir: &Path, change: impl Fn(&mut Vec<(String, Tensor)
 
 #[test]
 fn a_directory_that_is_not_a_checkpoint_is_refused() -> Outcome {
-    assert_eq!(
-        refusal(Path::new("no/such/place"))?,
-        "no checkpoint directory `DIR` []"
-    );
+    assert_eq!(refusal(Path::new("no/such/place"))?, "no checkpoint directory `DIR` []");
     let dir = tempfile::tempdir()?;
     let message = refusal(dir.path())?;
-    assert!(
-        message.starts_with("cannot read `DIR/config.json`: No such file"),
-        "{message}"
-    );
-    fs::copy(
-        folder("qwen2").join("config.json"),
-        dir.path().join("config.json"),
-    )?;
+    assert!(message.starts_with("cannot read `DIR/config.json`: No such file"), "{message}");
+    fs::copy(folder("qwen2").join("config.json"), dir.path().join("config.json"))?;
     let message = refusal(dir.path())?;
-    assert!(
-        message.starts_with("no weights in `DIR` [expected model.safetensors"),
-        "{message}"
-    );
+    assert!(message.starts_with("no weights in `DIR` [expected model.safetensors"), "{message}");
     Ok(())
 }
 
@@ -158,18 +146,8 @@ fn options_whose_mathematics_is_not_written_are_named_with_their_value() -> Outc
             "\"partial_rotary_factor\": 0.5, \"rope_theta\"",
             "`partial_rotary_factor` is 0.5; LlamaForCausalLM rotates whole heads",
         ),
-        (
-            "llama-linear",
-            "\"factor\": 3.0",
-            "\"factor\": null",
-            "rotary scaling `linear` needs a number `factor`",
-        ),
-        (
-            "phi3-longrope",
-            "1.3",
-            "1.3, 1.4",
-            "rotary scaling `longrope` needs 1 numbers in `short_factor`; it has 2",
-        ),
+        ("llama-linear", "\"factor\": 3.0", "\"factor\": null", "rotary scaling `linear` needs a number `factor`"),
+        ("phi3-longrope", "1.3", "1.3, 1.4", "rotary scaling `longrope` needs 1 numbers in `short_factor`; it has 2"),
         (
             "mixtral",
             "\"num_experts_per_tok\": 2",
@@ -223,20 +201,14 @@ fn a_tensor_that_does_not_fit_is_named() -> Outcome {
 
     let dir = copied("llama-tied-gqa")?;
     let extra = Tensor::zeros([2], tch::kind::FLOAT_CPU);
-    edit_weights(dir.path(), |t| {
-        t.push(("model.extra.weight".into(), extra.copy()))
-    })?;
+    edit_weights(dir.path(), |t| t.push(("model.extra.weight".into(), extra.copy())))?;
     assert_eq!(
         refusal(dir.path())?,
         "`DIR` holds a tensor `model.extra.weight` that LlamaForCausalLM does not have []"
     );
 
     let dir = copied("llama-tied-gqa")?;
-    edit_config(
-        dir.path(),
-        "\"intermediate_size\": 40",
-        "\"intermediate_size\": 41",
-    )?;
+    edit_config(dir.path(), "\"intermediate_size\": 40", "\"intermediate_size\": 41")?;
     assert_eq!(
         refusal(dir.path())?,
         "tensor `model.layers.0.mlp.gate_proj.weight` in `DIR/model.safetensors` has shape [40, 24]; config.json implies [41, 24] [a size that config.json leaves out is its family's default]"
@@ -245,22 +217,12 @@ fn a_tensor_that_does_not_fit_is_named() -> Outcome {
     let dir = copied("llama-tied-gqa")?;
     edit_weights(dir.path(), |t| t[3].1 = t[3].1.to_kind(Kind::Int))?;
     let message = refusal(dir.path())?;
-    assert!(
-        message.ends_with("is stored as I32 [supported: F32, BF16, F16, F64]"),
-        "{message}"
-    );
+    assert!(message.ends_with("is stored as I32 [supported: F32, BF16, F16, F64]"), "{message}");
 
     let dir = copied("llama-tied-gqa")?;
-    edit_config(
-        dir.path(),
-        "\"tie_word_embeddings\": true",
-        "\"tie_word_embeddings\": false",
-    )?;
+    edit_config(dir.path(), "\"tie_word_embeddings\": true", "\"tie_word_embeddings\": false")?;
     let message = refusal(dir.path())?;
-    assert!(
-        message.starts_with("`DIR` has no tensor `lm_head.weight` [`tie_word"),
-        "{message}"
-    );
+    assert!(message.starts_with("`DIR` has no tensor `lm_head.weight` [`tie_word"), "{message}");
     Ok(())
 }
 
@@ -269,15 +231,9 @@ fn a_file_that_is_cut_off_is_refused() -> Outcome {
     for keep in [3, 100, 30_000] {
         let dir = copied("llama-tied-gqa")?;
         let path = dir.path().join("model.safetensors");
-        fs::OpenOptions::new()
-            .write(true)
-            .open(&path)?
-            .set_len(keep)?;
+        fs::OpenOptions::new().write(true).open(&path)?.set_len(keep)?;
         let message = refusal(dir.path())?;
-        assert!(
-            message.starts_with("`DIR/model.safetensors` is truncated: "),
-            "{message}"
-        );
+        assert!(message.starts_with("`DIR/model.safetensors` is truncated: "), "{message}");
     }
     let dir = copied("llama3-scaled-sharded")?;
     fs::remove_file(dir.path().join("model-00002-of-00003.safetensors"))?;
@@ -286,20 +242,11 @@ fn a_file_that_is_cut_off_is_refused() -> Outcome {
         "`DIR/model.safetensors.index.json` names `model-00002-of-00003.safetensors`, which is missing [copy or download the file as well]"
     );
     let dir = copied("llama-tied-gqa")?;
-    fs::write(
-        dir.path().join("model.safetensors"),
-        [b"\x10\0\0\0\0\0\0\0".as_slice(), &[b'x'; 64]].concat(),
-    )?;
+    fs::write(dir.path().join("model.safetensors"), [b"\x10\0\0\0\0\0\0\0".as_slice(), &[b'x'; 64]].concat())?;
     let message = refusal(dir.path())?;
-    assert!(
-        message.starts_with("`DIR/model.safetensors` is not a safetensors file"),
-        "{message}"
-    );
+    assert!(message.starts_with("`DIR/model.safetensors` is not a safetensors file"), "{message}");
     for (text, said) in [
-        (
-            "version https://git-lfs.github.com/spec/v1\noid sha256:0\nsize 9\n",
-            "is a Git LFS pointer [`git lfs pull`",
-        ),
+        ("version https://git-lfs.github.com/spec/v1\noid sha256:0\nsize 9\n", "is a Git LFS pointer [`git lfs pull`"),
         ("<!DOCTYPE html><html></html>", "is a web page, not weights"),
     ] {
         fs::write(dir.path().join("model.safetensors"), text)?;
@@ -329,9 +276,7 @@ fn names_are_read_with_what_wrappers_put_in() -> Outcome {
     for rename in cases {
         let dir = copied("llama-untied-biases")?;
         edit_weights(dir.path(), |tensors| {
-            tensors
-                .iter_mut()
-                .for_each(|(name, _)| *name = rename(name));
+            tensors.iter_mut().for_each(|(name, _)| *name = rename(name));
             // TRL's value head is no part of the language model.
             let head = Tensor::zeros([1, 24], tch::kind::FLOAT_CPU);
             tensors.push(("v_head.summary.weight".into(), head));
@@ -346,9 +291,7 @@ fn a_tensor_that_is_stored_twice_is_read_only_if_both_are_the_same() -> Outcome 
     let twice = |change: f64| -> Result<tempfile::TempDir, Box<dyn std::error::Error>> {
         let dir = copied("llama-untied-biases")?;
         edit_weights(dir.path(), |tensors| {
-            let embed = tensors
-                .iter()
-                .find(|(n, _)| n == "model.embed_tokens.weight");
+            let embed = tensors.iter().find(|(n, _)| n == "model.embed_tokens.weight");
             let copy = embed.map(|(_, t)| t + change).expect("an embedding");
             tensors.push(("embed_tokens.weight".into(), copy));
         })?;
@@ -390,9 +333,7 @@ fn a_tied_model_takes_another_head_that_is_stored() -> Outcome {
     let with_head = |factor: f64| -> Result<tempfile::TempDir, Box<dyn std::error::Error>> {
         let dir = copied("llama-tied-gqa")?;
         edit_weights(dir.path(), |tensors| {
-            let embed = tensors
-                .iter()
-                .find(|(n, _)| n == "model.embed_tokens.weight");
+            let embed = tensors.iter().find(|(n, _)| n == "model.embed_tokens.weight");
             let head = embed.map(|(_, t)| t * factor).expect("an embedding");
             tensors.push(("lm_head.weight".into(), head));
         })?;
@@ -415,9 +356,7 @@ fn a_tied_model_takes_another_head_that_is_stored() -> Outcome {
     // A file may have the head alone, and then it is the embedding.
     let dir = copied("llama-tied-gqa")?;
     edit_weights(dir.path(), |tensors| {
-        let embed = tensors
-            .iter_mut()
-            .find(|(n, _)| n == "model.embed_tokens.weight");
+        let embed = tensors.iter_mut().find(|(n, _)| n == "model.embed_tokens.weight");
         embed.expect("an embedding").0 = "lm_head.weight".into();
     })?;
     is_unchanged(dir.path(), "llama-tied-gqa")
@@ -429,21 +368,14 @@ fn a_saved_model_loads_as_it_was() -> Outcome {
         for dtype in [Dtype::F32, Dtype::Bf16] {
             let model = Model::load(&folder(name), dtype)?;
             let dir = tempfile::tempdir()?;
-            fs::copy(
-                folder(name).join("config.json"),
-                dir.path().join("config.json"),
-            )?;
+            fs::copy(folder(name).join("config.json"), dir.path().join("config.json"))?;
             model.save(dir.path())?;
             let again = Model::load(dir.path(), dtype)?;
             assert_eq!(apart(model.flat(), again.flat()), 0.0);
             let stored = Tensor::read_safetensors(dir.path().join("model.safetensors"))?;
             assert!(stored.iter().all(|(_, t)| t.kind() == dtype.kind()));
             assert_eq!(stored.len(), model.layout().parameters.len());
-            assert_eq!(
-                fs::read_dir(dir.path())?.count(),
-                2,
-                "nothing else is left behind"
-            );
+            assert_eq!(fs::read_dir(dir.path())?.count(), 2, "nothing else is left behind");
         }
     }
     Ok(())
@@ -459,21 +391,10 @@ fn a_failed_save_leaves_the_earlier_file() -> Outcome {
     let fault = f.model.save(dir.path()).err().ok_or("the place is taken")?;
     assert!(fault.to_string().starts_with("cannot write `"), "{fault}");
     assert!(blocked.join("inside").is_dir());
-    assert_eq!(
-        fs::read_dir(dir.path())?.count(),
-        1,
-        "nothing else is left behind"
-    );
+    assert_eq!(fs::read_dir(dir.path())?.count(), 1, "nothing else is left behind");
 
-    let fault = f
-        .model
-        .save(Path::new("/dev/null/x"))
-        .err()
-        .ok_or("not a directory")?;
-    assert!(
-        fault.to_string().starts_with("cannot write `/dev/null/x`"),
-        "{fault}"
-    );
+    let fault = f.model.save(Path::new("/dev/null/x")).err().ok_or("not a directory")?;
+    assert!(fault.to_string().starts_with("cannot write `/dev/null/x`"), "{fault}");
     Ok(())
 }
 

@@ -19,10 +19,7 @@ fn many_small_steps_come_as_far_as_the_closed_form_says() -> Outcome {
         }
         let far = 1.0 - (1.0 - 1e-3f64).powi(500);
         let expected = &start + (toward.to_kind(Kind::Double) - &start) * far;
-        let largest = (model.flat().to_kind(Kind::Double) - &expected)
-            .abs()
-            .max()
-            .double_value(&[]);
+        let largest = (model.flat().to_kind(Kind::Double) - &expected).abs().max().double_value(&[]);
         assert!(largest < allowed, "{dtype:?}: {largest:e}");
     }
     Ok(())

@@ -30,10 +30,7 @@ fn a_saved_model_is_the_file_that_was_loaded() -> Outcome {
         for ((tensor, a), (_, b)) in ours.iter().zip(&theirs) {
             assert!(a.size() == b.size() && a.equal(b), "{name}: {tensor}");
         }
-        fs::copy(
-            folder(name).join("config.json"),
-            dir.path().join("config.json"),
-        )?;
+        fs::copy(folder(name).join("config.json"), dir.path().join("config.json"))?;
         let again = Model::load(dir.path(), Dtype::F32)?;
         assert!(again.flat().equal(model.flat()), "{name}");
         let count = parameter_count(&Config::load(&folder(name))?);
@@ -44,9 +41,7 @@ fn a_saved_model_is_the_file_that_was_loaded() -> Outcome {
 
 #[test]
 fn long_prompts_and_responses_are_packed_as_plain_sequences() -> Outcome {
-    let ids = |seed: u32, len: u32| -> Vec<u32> {
-        (0..len).map(|i| (seed * 31 + i * i * 7 + i) % 48).collect()
-    };
+    let ids = |seed: u32, len: u32| -> Vec<u32> { (0..len).map(|i| (seed * 31 + i * i * 7 + i) % 48).collect() };
     for &name in FAMILIES {
         let f = fixture(name)?;
         let rows = TokenBatch {
@@ -60,11 +55,11 @@ fn long_prompts_and_responses_are_packed_as_plain_sequences() -> Outcome {
         for (i, response) in rows.responses.iter().enumerate() {
             let prompt = &rows.prompts[i / 2];
             let whole = [prompt, response.as_slice()].concat();
-            let logp = f
-                .model
-                .forward_logits(&whole)
-                .log_softmax(-1, Kind::Float)
-                .narrow(0, prompt.len() as i64 - 1, response.len() as i64);
+            let logp = f.model.forward_logits(&whole).log_softmax(-1, Kind::Float).narrow(
+                0,
+                prompt.len() as i64 - 1,
+                response.len() as i64,
+            );
             let targets: Vec<i64> = response.iter().map(|&t| i64::from(t)).collect();
             let chosen = logp.gather(1, &Tensor::from_slice(&targets).unsqueeze(1), false);
             let ours = scored.narrow(0, from, response.len() as i64);
@@ -90,10 +85,7 @@ fn the_load_balancing_loss_and_its_gradient_equal_transformers() -> Outcome {
             env_tokens: vec![],
         };
         let live = LivePass::forward(&f.model, &rows, 1.0, false);
-        let balance = live
-            .router_stats()
-            .and_then(|router_stats| router_stats.balance())
-            .ok_or("has experts")?;
+        let balance = live.router_stats().and_then(|router_stats| router_stats.balance()).ok_or("has experts")?;
         let expected = f.expected["balance"].double_value(&[0]);
         assert!((balance - expected).abs() < 1e-5, "{balance} {expected}");
         let none = Tensor::zeros([rest.len() as i64], tch::kind::FLOAT_CPU);
@@ -115,23 +107,13 @@ fn every_family_in_bf16_follows_f32() -> Outcome {
         let mut f = fixture(name)?;
         let mut half = Model::load(&folder(name), Dtype::Bf16)?;
         // Experts are chosen by rounded probabilities, so tokens between two experts differ by more.
-        let bound = if f.model.config.routing.is_some() {
-            0.6
-        } else {
-            0.2
-        };
-        let off = relative(
-            &half.score(&f.rows, 1.0, false).logp,
-            &f.model.score(&f.rows, 1.0, false).logp,
-        );
+        let bound = if f.model.config.routing.is_some() { 0.6 } else { 0.2 };
+        let off = relative(&half.score(&f.rows, 1.0, false).logp, &f.model.score(&f.rows, 1.0, false).logp);
         assert!(off < bound, "{name}: {off}");
         let weight = &f.expected["weight"];
         LivePass::forward(&f.model, &f.rows, 1.0, false).backward(&mut f.model, weight, None);
         LivePass::forward(&half, &f.rows, 1.0, false).backward(&mut half, weight, None);
-        let (a, b) = (
-            half.gradient().ok_or("none")?,
-            f.model.gradient().ok_or("none")?,
-        );
+        let (a, b) = (half.gradient().ok_or("none")?, f.model.gradient().ok_or("none")?);
         let off = relative(a, b);
         assert!(off < bound, "{name}: gradient {off}");
     }

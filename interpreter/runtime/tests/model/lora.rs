@@ -5,25 +5,18 @@ use std::path::Path;
 
 use rlhf_runtime::fault::Fault;
 use rlhf_runtime::model::{
-    AdamW, BaseFormat, Checkpoint, Dtype, LivePass, LoraConfig, Model, ModelPart, ScalarPass,
-    ScalarValues, ValuedStates, WeightInit,
+    AdamW, BaseFormat, Checkpoint, Dtype, LivePass, LoraConfig, Model, ModelPart, ScalarPass, ScalarValues,
+    ValuedStates, WeightInit,
 };
 use tch::{Kind, Tensor};
 
 use super::{Expected, Outcome, apart, expected, folder, relative};
 
 /// The initialisation of `tests/reference/lora_steps.py`.
-const DRAWS: WeightInit = WeightInit {
-    seed: 3,
-    model: "policy",
-};
+const DRAWS: WeightInit = WeightInit { seed: 3, model: "policy" };
 
 fn lora(targets: &[&str]) -> LoraConfig {
-    LoraConfig {
-        rank: 4,
-        alpha: 6.0,
-        targets: targets.iter().map(|t| t.to_string()).collect(),
-    }
+    LoraConfig { rank: 4, alpha: 6.0, targets: targets.iter().map(|t| t.to_string()).collect() }
 }
 
 fn language(dtype: Dtype) -> Result<Model, Box<dyn std::error::Error>> {
@@ -34,11 +27,7 @@ fn language(dtype: Dtype) -> Result<Model, Box<dyn std::error::Error>> {
 
 fn classifier(dtype: Dtype) -> Result<Model, Box<dyn std::error::Error>> {
     let mut model = Model::load_scalar(&folder("llama-classifier"), dtype, &DRAWS)?;
-    model.adapt(
-        &model.config.clone(),
-        &lora(&["q_proj", "mlp.down_proj"]),
-        &DRAWS,
-    )?;
+    model.adapt(&model.config.clone(), &lora(&["q_proj", "mlp.down_proj"]), &DRAWS)?;
     Ok(model)
 }
 
@@ -78,10 +67,7 @@ fn classifier_steps(model: &mut Model) -> Result<Vec<f64>, Box<dyn std::error::E
 /// The tensors of the saved adapter.
 fn saved(model: &Model) -> Result<HashMap<String, Tensor>, Box<dyn std::error::Error>> {
     let dir = tempfile::tempdir()?;
-    model
-        .adapters()
-        .ok_or("adapters")?
-        .save(dir.path(), "org/base", BaseFormat::Full)?;
+    model.adapters().ok_or("adapters")?.save(dir.path(), "org/base", BaseFormat::Full)?;
     let tensors = Tensor::read_safetensors(dir.path().join("adapter_model.safetensors"))?;
     Ok(tensors.into_iter().collect())
 }
@@ -91,10 +77,7 @@ fn compare(name: &str, model: &Model, norms: &[f64]) -> Outcome {
     let mut theirs: HashMap<_, _> = Tensor::read_safetensors(path)?.into_iter().collect();
     let expected = Vec::<f64>::try_from(theirs.remove("norms").ok_or("norms")?)?;
     for (norm, expected) in norms.iter().zip(&expected) {
-        assert!(
-            (norm / expected - 1.0).abs() < 1e-4,
-            "{name}: {norms:?} {expected}"
-        );
+        assert!((norm / expected - 1.0).abs() < 1e-4, "{name}: {norms:?} {expected}");
     }
     let ours = saved(model)?;
     let sorted = |tensors: &HashMap<String, Tensor>| {
@@ -142,13 +125,8 @@ fn a_step_moves_the_targets_alone_and_never_the_base() -> Outcome {
         classifier_steps(&mut model)?;
         for parameter in &model.layout().parameters {
             let name = parameter.name.trim_end_matches(".weight");
-            let moves = ["q_proj", "mlp.down_proj", "score"]
-                .iter()
-                .any(|t| name.ends_with(t));
-            let (now, then) = (
-                parameter.slot.view(&merged(&model)),
-                parameter.slot.view(plain.flat()),
-            );
+            let moves = ["q_proj", "mlp.down_proj", "score"].iter().any(|t| name.ends_with(t));
+            let (now, then) = (parameter.slot.view(&merged(&model)), parameter.slot.view(plain.flat()));
             assert_eq!(!now.equal(&then), moves, "{}", parameter.name);
         }
         assert!(anchor.flat().equal(plain.flat()));
@@ -160,16 +138,10 @@ fn a_step_moves_the_targets_alone_and_never_the_base() -> Outcome {
 fn a_frozen_copy_shares_the_base_and_one_of_another_type_does_not() -> Outcome {
     let model = language(Dtype::F32)?;
     let anchor = model.anchor(Dtype::F32);
-    assert_eq!(
-        anchor.flat().data_ptr(),
-        model.anchor(Dtype::F32).flat().data_ptr()
-    );
+    assert_eq!(anchor.flat().data_ptr(), model.anchor(Dtype::F32).flat().data_ptr());
     assert_eq!(anchor.flat().data_ptr(), model.flat().data_ptr());
     let half = model.anchor(Dtype::Bf16);
-    assert_eq!(
-        (half.dtype(), half.flat().kind()),
-        (Dtype::Bf16, Kind::BFloat16)
-    );
+    assert_eq!((half.dtype(), half.flat().kind()), (Dtype::Bf16, Kind::BFloat16));
     let plain = Model::load(&folder("llama-tied-gqa"), Dtype::F32)?;
     let copy = plain.anchor(Dtype::F32);
     assert_ne!(copy.flat().data_ptr(), plain.flat().data_ptr());
@@ -216,37 +188,18 @@ fn only_adapters_have_gradients() -> Outcome {
 
 #[test]
 fn a_base_in_four_bits_trains_as_its_rounded_weights_do_in_full() -> Outcome {
-    for name in [
-        "llama-tied-gqa",
-        "gpt2",
-        "gpt-neox",
-        "phi3",
-        "qwen3-moe",
-        "qwen3-5-moe",
-    ] {
-        let part = ModelPart {
-            base: BaseFormat::Nf4,
-            ..ModelPart::whole()
-        };
+    for name in ["llama-tied-gqa", "gpt2", "gpt-neox", "phi3", "qwen3-moe", "qwen3-5-moe"] {
+        let part = ModelPart { base: BaseFormat::Nf4, ..ModelPart::whole() };
         let mut small = Model::load_part(&folder(name), Dtype::F32, &part)?;
         let mut full = small.snapshot();
         let off = relative(full.flat(), Model::load(&folder(name), Dtype::F32)?.flat());
         assert!((0.01..0.1).contains(&off), "{name}: {off}");
-        let Expected {
-            rows,
-            tensors,
-            sequence,
-            ..
-        } = expected(name)?;
+        let Expected { rows, tensors, sequence, .. } = expected(name)?;
         for model in [&mut small, &mut full] {
             model.adapt(&model.config.clone(), &lora(&[]), &DRAWS)?;
             let mut adamw = adamw(model);
             for _ in 0..2 {
-                LivePass::forward(model, &rows, 1.0, false).backward(
-                    model,
-                    &tensors["weight"],
-                    None,
-                );
+                LivePass::forward(model, &rows, 1.0, false).backward(model, &tensors["weight"], None);
                 adamw.step(model, 1e-2, Some(1.0));
             }
         }
@@ -254,10 +207,7 @@ fn a_base_in_four_bits_trains_as_its_rounded_weights_do_in_full() -> Outcome {
         let logits = small.forward_logits(&sequence);
         let off = apart(&small.snapshot().forward_logits(&sequence), &logits);
         assert!(off < 2e-4, "{name}: {off}");
-        assert!(
-            apart(&small.anchor(Dtype::F32).forward_logits(&sequence), &logits) > 0.01,
-            "{name}"
-        );
+        assert!(apart(&small.anchor(Dtype::F32).forward_logits(&sequence), &logits) > 0.01, "{name}");
     }
     Ok(())
 }
@@ -284,10 +234,7 @@ fn bf16_trains_adapters_in_f32() -> Outcome {
 fn the_configuration_says_what_peft_needs() -> Outcome {
     let dir = tempfile::tempdir()?;
     let read = |model: &Model| -> Result<serde_json::Value, Box<dyn std::error::Error>> {
-        model
-            .adapters()
-            .ok_or("adapters")?
-            .save(dir.path(), "org/base", BaseFormat::Full)?;
+        model.adapters().ok_or("adapters")?.save(dir.path(), "org/base", BaseFormat::Full)?;
         let text = std::fs::read_to_string(dir.path().join("adapter_config.json"))?;
         Ok(serde_json::from_str(&text)?)
     };
@@ -295,18 +242,12 @@ fn the_configuration_says_what_peft_needs() -> Outcome {
     assert_eq!(config["peft_type"], "LORA");
     assert_eq!(config["task_type"], "CAUSAL_LM");
     assert_eq!(config["base_model_name_or_path"], "org/base");
-    assert_eq!(
-        (&config["r"], &config["lora_alpha"]),
-        (&4.into(), &6.0.into())
-    );
+    assert_eq!((&config["r"], &config["lora_alpha"]), (&4.into(), &6.0.into()));
     assert_eq!(config["target_modules"].as_array().map(Vec::len), Some(7));
     let config = read(&classifier(Dtype::F32)?)?;
     assert_eq!(config["task_type"], "SEQ_CLS");
     assert_eq!(config["modules_to_save"], serde_json::json!(["score"]));
-    assert_eq!(
-        config["target_modules"],
-        serde_json::json!(["down_proj", "q_proj"])
-    );
+    assert_eq!(config["target_modules"], serde_json::json!(["down_proj", "q_proj"]));
     Ok(())
 }
 
@@ -314,19 +255,12 @@ fn the_configuration_says_what_peft_needs() -> Outcome {
 fn a_target_that_no_layer_has_is_named_with_those_there_are() -> Outcome {
     let mut model = Model::load(&folder("llama-tied-gqa"), Dtype::F32)?;
     for target in ["c_attn", "_proj", "embed_tokens"] {
-        let fault = model
-            .adapt(&model.config.clone(), &lora(&["q_proj", target]), &DRAWS)
-            .err()
-            .ok_or("no such layer")?;
-        assert_eq!(
-            fault.to_string(),
-            format!("`policy` has no linear layer `{target}` to adapt")
-        );
+        let fault =
+            model.adapt(&model.config.clone(), &lora(&["q_proj", target]), &DRAWS).err().ok_or("no such layer")?;
+        assert_eq!(fault.to_string(), format!("`policy` has no linear layer `{target}` to adapt"));
         assert_eq!(
             fault.diagnostic.help.as_deref(),
-            Some(
-                "its linear layers are q_proj, k_proj, v_proj, o_proj, gate_proj, up_proj, down_proj"
-            )
+            Some("its linear layers are q_proj, k_proj, v_proj, o_proj, gate_proj, up_proj, down_proj")
         );
     }
     assert!(model.is_plain());
@@ -343,21 +277,14 @@ fn a_saved_adapter_on_its_base_is_the_merged_model() -> Outcome {
     for dtype in [Dtype::F32, Dtype::Bf16] {
         let mut model = language(dtype)?;
         language_steps(&mut model)?;
-        model
-            .adapters()
-            .ok_or("adapters")?
-            .save(dir.path(), "base", BaseFormat::Full)?;
-        let again =
-            with_adapter("llama-tied-gqa", dir.path())?.language(dtype, &ModelPart::whole())?;
+        model.adapters().ok_or("adapters")?.save(dir.path(), "base", BaseFormat::Full)?;
+        let again = with_adapter("llama-tied-gqa", dir.path())?.language(dtype, &ModelPart::whole())?;
         assert!(again.flat().equal(&merged(&model)));
     }
     // The head of a classifier comes from the adapter too.
     let mut model = classifier(Dtype::F32)?;
     classifier_steps(&mut model)?;
-    model
-        .adapters()
-        .ok_or("adapters")?
-        .save(dir.path(), "base", BaseFormat::Full)?;
+    model.adapters().ok_or("adapters")?.save(dir.path(), "base", BaseFormat::Full)?;
     let again = with_adapter("llama-classifier", dir.path())?;
     let again = again.scalar(Dtype::F32, &DRAWS, &ModelPart::whole())?;
     assert!(again.flat().equal(&merged(&model)));
@@ -368,10 +295,7 @@ fn a_saved_adapter_on_its_base_is_the_merged_model() -> Outcome {
 fn an_adapter_of_another_kind_or_model_is_refused() -> Outcome {
     let dir = tempfile::tempdir()?;
     let model = language(Dtype::F32)?;
-    model
-        .adapters()
-        .ok_or("adapters")?
-        .save(dir.path(), "base", BaseFormat::Full)?;
+    model.adapters().ok_or("adapters")?.save(dir.path(), "base", BaseFormat::Full)?;
     let path = dir.path().join("adapter_config.json");
     let sound = std::fs::read_to_string(&path)?;
     let refused = |from: &str, to: &str| -> Result<String, Box<dyn std::error::Error>> {
@@ -385,16 +309,8 @@ fn an_adapter_of_another_kind_or_model_is_refused() -> Outcome {
     };
     let init = "\"init_lora_weights\": true";
     let cases = [
-        (
-            "LORA",
-            "IA3",
-            "config.json`: IA3 adapters are not supported",
-        ),
-        (
-            "\"r\": 4",
-            "\"r\": 0",
-            "config.json`: `r` should be a positive number; it is 0",
-        ),
+        ("LORA", "IA3", "config.json`: IA3 adapters are not supported"),
+        ("\"r\": 4", "\"r\": 0", "config.json`: `r` should be a positive number; it is 0"),
         (
             "\"r\": 4",
             "\"r\": 5",
@@ -405,21 +321,9 @@ fn an_adapter_of_another_kind_or_model_is_refused() -> Outcome {
             "\"init_lora_weights\": \"loftq\"",
             "`init_lora_weights` is \"loftq\": the weights that this adapter was trained on are not those of its base",
         ),
-        (
-            init,
-            "\"init_lora_weights\": \"pissa_niter_4\"",
-            "`init_lora_weights` is \"pissa_niter_4\"",
-        ),
-        (
-            init,
-            "\"layer_replication\": [[0, 2]]",
-            "LoRA with `layer_replication` adapters are not supported",
-        ),
-        (
-            "\"use_dora\": false",
-            "\"use_dora\": true",
-            "has no magnitudes for `model.layers.0.self_attn.q_proj`",
-        ),
+        (init, "\"init_lora_weights\": \"pissa_niter_4\"", "`init_lora_weights` is \"pissa_niter_4\""),
+        (init, "\"layer_replication\": [[0, 2]]", "LoRA with `layer_replication` adapters are not supported"),
+        ("\"use_dora\": false", "\"use_dora\": true", "has no magnitudes for `model.layers.0.self_attn.q_proj`"),
     ];
     for (from, to, expected) in cases {
         let said = refused(from, to)?;
@@ -460,10 +364,7 @@ fn adapters_of_peft_give_its_logits() -> Outcome {
         let off = apart(&model.forward_logits(&sequence), &theirs["logits"]);
         assert!(off < 2e-4, "{name}: {off}");
         let plain = Model::load(&folder(base), Dtype::F32)?.forward_logits(&sequence);
-        assert!(
-            apart(&plain, &theirs["logits"]) > 0.05,
-            "{name} changes something"
-        );
+        assert!(apart(&plain, &theirs["logits"]) > 0.05, "{name} changes something");
     }
     Ok(())
 }

@@ -22,13 +22,7 @@ use tch::{Kind, Tensor};
 
 type Outcome = Result<(), Box<dyn std::error::Error>>;
 
-const FIXTURES: [&str; 5] = [
-    "llama-tied-gqa",
-    "llama-untied-biases",
-    "llama3-scaled-sharded",
-    "qwen2",
-    "mistral",
-];
+const FIXTURES: [&str; 5] = ["llama-tied-gqa", "llama-untied-biases", "llama3-scaled-sharded", "qwen2", "mistral"];
 
 /// The temperature of `tests/reference/llama_parity.py`.
 const TEMPERATURE: f64 = 0.7;
@@ -54,8 +48,7 @@ struct Expected {
 
 fn expected(name: &str) -> Result<Expected, Box<dyn std::error::Error>> {
     let dir = folder(name);
-    let json: serde_json::Value =
-        serde_json::from_str(&std::fs::read_to_string(dir.join("rows.json"))?)?;
+    let json: serde_json::Value = serde_json::from_str(&std::fs::read_to_string(dir.join("rows.json"))?)?;
     let prompts: Vec<Vec<u32>> = serde_json::from_value(json["prompts"].clone())?;
     let rows = TokenBatch {
         prompts: prompts.into_iter().map(Arc::from).collect(),

@@ -21,15 +21,9 @@ fn tokens(seed: u32, len: usize) -> Vec<u32> {
 fn rows(prompts: &[usize], group: usize, responses: &[usize]) -> TokenBatch {
     let seeded = |(i, &len): (usize, &usize)| tokens(i as u32, len);
     TokenBatch {
-        prompts: prompts
-            .iter()
-            .enumerate()
-            .map(|p| Arc::from(seeded(p)))
-            .collect(),
+        prompts: prompts.iter().enumerate().map(|p| Arc::from(seeded(p))).collect(),
         group,
-        responses: (responses.iter().enumerate())
-            .map(|(i, &len)| tokens(100 + i as u32, len))
-            .collect(),
+        responses: (responses.iter().enumerate()).map(|(i, &len)| tokens(100 + i as u32, len)).collect(),
         env_tokens: vec![],
     }
 }
@@ -37,12 +31,7 @@ fn rows(prompts: &[usize], group: usize, responses: &[usize]) -> TokenBatch {
 /// Log-probabilities by running each sequence alone and whole.
 fn plain(model: &Model, rows: &TokenBatch) -> Tensor {
     let mut parts = vec![Tensor::empty([0], (Kind::Float, tch::Device::Cpu))];
-    for (i, response) in rows
-        .responses
-        .iter()
-        .enumerate()
-        .filter(|(_, r)| !r.is_empty())
-    {
+    for (i, response) in rows.responses.iter().enumerate().filter(|(_, r)| !r.is_empty()) {
         let prompt = &rows.prompts[i / rows.group];
         let ids = [prompt, response.as_slice()].concat();
         let logits = model.forward_logits(&ids) / TEMPERATURE;
@@ -68,11 +57,7 @@ fn packed_rows_score_as_plain_sequences() -> Outcome {
         for rows in &cases {
             let expected = plain(&f.model, rows);
             let scored = f.model.score(rows, TEMPERATURE, false).logp;
-            assert!(
-                apart(&scored, &expected) < 2e-4,
-                "{}",
-                apart(&scored, &expected)
-            );
+            assert!(apart(&scored, &expected) < 2e-4, "{}", apart(&scored, &expected));
             let live = LivePass::forward(&f.model, rows, TEMPERATURE, false);
             assert!(apart(&live.logp(), &expected) < 2e-4);
         }
@@ -153,22 +138,14 @@ fn the_gradient_equals_finite_differences_of_the_scores() -> Outcome {
     let below = loss(&f.model);
     let numerical = (above - below) / (2.0 * step);
     let expected = gradient.norm().double_value(&[]);
-    assert!(
-        (numerical / expected - 1.0).abs() < 1e-2,
-        "{numerical} {expected}"
-    );
+    assert!((numerical / expected - 1.0).abs() < 1e-2, "{numerical} {expected}");
     Ok(())
 }
 
 #[test]
 fn sequences_that_begin_alike_score_and_train_as_they_do_alone() -> Outcome {
     // A vocabulary of two tokens, so that sequences branch everywhere, and some never.
-    let binary = |seed: u32| -> Vec<u32> {
-        tokens(seed, 1 + seed as usize % 7)
-            .iter()
-            .map(|t| t % 2)
-            .collect()
-    };
+    let binary = |seed: u32| -> Vec<u32> { tokens(seed, 1 + seed as usize % 7).iter().map(|t| t % 2).collect() };
     let rows = TokenBatch {
         prompts: (0..9).map(|p| binary(p).into()).collect(),
         group: 6,
@@ -176,12 +153,7 @@ fn sequences_that_begin_alike_score_and_train_as_they_do_alone() -> Outcome {
         env_tokens: vec![],
     };
     // Half of the tokens have a gradient of zero, and so do some whole responses.
-    let (grads, offsets) = (
-        Tensor::arange(rows.tokens() as i64, tch::kind::FLOAT_CPU)
-            .sin()
-            .relu(),
-        rows.offsets(),
-    );
+    let (grads, offsets) = (Tensor::arange(rows.tokens() as i64, tch::kind::FLOAT_CPU).sin().relu(), rows.offsets());
     for name in ["llama-tied-gqa", "mistral-window", "gemma2", "gpt-neox"] {
         let (mut together, mut alone) = (fixture(name)?.model, fixture(name)?.model);
         let live = LivePass::forward(&together, &rows, TEMPERATURE, false);
@@ -195,10 +167,7 @@ fn sequences_that_begin_alike_score_and_train_as_they_do_alone() -> Outcome {
                     .backward(&mut alone, &part, None);
             }
         }
-        let (ours, expected) = together
-            .gradient()
-            .zip(alone.gradient())
-            .ok_or("gradients")?;
+        let (ours, expected) = together.gradient().zip(alone.gradient()).ok_or("gradients")?;
         assert!(relative(ours, expected) < 1e-4, "{name}");
     }
     Ok(())

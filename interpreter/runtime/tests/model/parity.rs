@@ -34,11 +34,7 @@ fn gradients_of_every_weight_equal_autograds() -> Outcome {
     for name in FIXTURES.iter().chain(FAMILIES) {
         let mut f = fixture(name)?;
         let live = LivePass::forward(&f.model, &f.rows, TEMPERATURE, true);
-        live.backward(
-            &mut f.model,
-            &f.expected["weight"],
-            Some(&f.expected["weight_entropy"]),
-        );
+        live.backward(&mut f.model, &f.expected["weight"], Some(&f.expected["weight_entropy"]));
         let gradient = f.model.gradient().ok_or("there is a gradient")?;
         for parameter in &f.model.layout().parameters {
             let expected = match parameter.stack.as_ref().filter(|stack| stack.is_required) {
@@ -59,18 +55,11 @@ fn two_clipped_adamw_steps_equal_pytorchs() -> Outcome {
         let mut adamw = AdamW::new(&f.model, (0.9, 0.95), 1e-4, 0.1);
         for step in 0..2 {
             let live = LivePass::forward(&f.model, &f.rows, TEMPERATURE, true);
-            live.backward(
-                &mut f.model,
-                &f.expected["weight"],
-                Some(&f.expected["weight_entropy"]),
-            );
+            live.backward(&mut f.model, &f.expected["weight"], Some(&f.expected["weight_entropy"]));
             let norm = adamw.step(&mut f.model, 1e-3, Some(1.0));
             if step == 0 {
                 let expected = f.expected["norm"].double_value(&[0]);
-                assert!(
-                    (norm / expected - 1.0).abs() < 1e-5,
-                    "{name}: {norm} {expected}"
-                );
+                assert!((norm / expected - 1.0).abs() < 1e-5, "{name}: {norm} {expected}");
             }
         }
         for parameter in &f.model.layout().parameters {
@@ -86,18 +75,12 @@ fn two_clipped_adamw_steps_equal_pytorchs() -> Outcome {
 fn bf16_follows_f32_and_its_master_weights_gather_small_steps() -> Outcome {
     let mut f = fixture("llama-tied-gqa")?;
     let mut half = Model::load(&folder("llama-tied-gqa"), Dtype::Bf16)?;
-    let off = apart(
-        &half.score(&f.rows, 1.0, false).logp,
-        &f.model.score(&f.rows, 1.0, false).logp,
-    );
+    let off = apart(&half.score(&f.rows, 1.0, false).logp, &f.model.score(&f.rows, 1.0, false).logp);
     assert!(off < 0.2, "{off}");
     let weight = &f.expected["weight"];
     LivePass::forward(&f.model, &f.rows, 1.0, false).backward(&mut f.model, weight, None);
     LivePass::forward(&half, &f.rows, 1.0, false).backward(&mut half, weight, None);
-    let (a, b) = (
-        half.gradient().ok_or("none")?,
-        f.model.gradient().ok_or("none")?,
-    );
+    let (a, b) = (half.gradient().ok_or("none")?, f.model.gradient().ok_or("none")?);
     let off = relative(a, b);
     assert!(off < 0.1, "{off}");
 

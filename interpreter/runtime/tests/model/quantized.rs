@@ -7,13 +7,7 @@ use rlhf_runtime::model::{Dtype, Model, fingerprint};
 use super::checkpoint::{copied, edit_config, refusal};
 use super::{Outcome, folder};
 
-const MODELS: [&str; 5] = [
-    "qwen3-moe",
-    "mistral",
-    "gemma3-vision",
-    "deepseek-v3",
-    "gpt-oss",
-];
+const MODELS: [&str; 5] = ["qwen3-moe", "mistral", "gemma3-vision", "deepseek-v3", "gpt-oss"];
 const FP8: &str = "quantized/qwen3-moe/quantized";
 const SCALES: &str = "model-00002-of-00002.safetensors";
 
@@ -22,10 +16,7 @@ fn a_quantized_checkpoint_has_the_weights_of_its_dequantized_copy() -> Outcome {
     for name in MODELS {
         for dtype in [Dtype::F32, Dtype::Bf16] {
             let load = |form| Model::load(&folder(&format!("quantized/{name}/{form}")), dtype);
-            assert!(
-                load("quantized")?.flat().equal(load("dequantized")?.flat()),
-                "{name} in {dtype:?}"
-            );
+            assert!(load("quantized")?.flat().equal(load("dequantized")?.flat()), "{name} in {dtype:?}");
         }
     }
     Ok(())
@@ -48,17 +39,12 @@ fn missing_or_misfitting_scales_are_named() -> Outcome {
     let index = r#"{"weight_map": {"all": "model-00001-of-00002.safetensors"}}"#;
     fs::write(dir.path().join("model.safetensors.index.json"), index)?;
     let message = refusal(dir.path())?;
-    assert!(
-        message.starts_with(&format!("{tensor} has no scales {scales} [copy")),
-        "{message}"
-    );
+    assert!(message.starts_with(&format!("{tensor} has no scales {scales} [copy")), "{message}");
 
     edit_config(dir.path(), "quantization_config", "forgotten")?;
     let message = refusal(dir.path())?;
     assert!(
-        message.ends_with(
-            "is stored as F8_E4M3 [FP8 weights need their `quantization_config` in config.json]"
-        ),
+        message.ends_with("is stored as F8_E4M3 [FP8 weights need their `quantization_config` in config.json]"),
         "{message}"
     );
     Ok(())

@@ -4,9 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use rlhf_runtime::batch::TokenBatch;
-use rlhf_runtime::model::{
-    Dtype, HeadKind, Model, ScalarPass, ScalarValues, ValuedStates, WeightInit,
-};
+use rlhf_runtime::model::{Dtype, HeadKind, Model, ScalarPass, ScalarValues, ValuedStates, WeightInit};
 use tch::{Kind, Tensor};
 
 use super::checkpoint::{copied, edit_config, edit_weights};
@@ -14,10 +12,7 @@ use super::{Expected, Outcome, apart, expected, folder, relative};
 
 const CLASSIFIERS: [&str; 2] = ["llama-classifier", "qwen2-classifier"];
 
-const DRAWS: WeightInit = WeightInit {
-    seed: 3,
-    model: "critic",
-};
+const DRAWS: WeightInit = WeightInit { seed: 3, model: "critic" };
 
 fn scalar(dir: &Path) -> Result<Model, Box<dyn std::error::Error>> {
     Ok(Model::load_scalar(dir, Dtype::F32, &DRAWS)?)
@@ -81,13 +76,11 @@ fn micro_batches_gather_the_whole_batchs_gradient() -> Outcome {
         }
     };
     let responses = rows.responses.len();
-    ScalarPass::forward(&whole, &rows, ValuedStates::All)
-        .backward(&mut whole, &grads(0, responses));
+    ScalarPass::forward(&whole, &rows, ValuedStates::All).backward(&mut whole, &grads(0, responses));
     for prompt in 0..rows.prompts.len() {
         let part = rows.select_prompts(prompt..prompt + 1);
         let first = prompt * rows.group;
-        ScalarPass::forward(&split, &part, ValuedStates::All)
-            .backward(&mut split, &grads(first, first + rows.group));
+        ScalarPass::forward(&split, &part, ValuedStates::All).backward(&mut split, &grads(first, first + rows.group));
     }
     let (a, b) = (split.gradient(), whole.gradient());
     let off = relative(a.ok_or("none")?, b.ok_or("none")?);
@@ -117,10 +110,7 @@ fn long_rows_score_as_plain_sequences() -> Outcome {
                 responses: vec![vec![]],
                 env_tokens: vec![],
             };
-            let plain = model
-                .values(&alone, ValuedStates::After)
-                .after
-                .double_value(&[0]);
+            let plain = model.values(&alone, ValuedStates::After).after.double_value(&[0]);
             let packed = if t < response.len() {
                 found.before.double_value(&[(offsets[r] + t) as i64])
             } else {
@@ -161,9 +151,7 @@ fn a_head_on_a_language_model_is_drawn_by_the_seed_and_replaces_the_language_hea
         let model = scalar(&folder(name))?;
         let head = 24;
         let body = model.flat().numel() - head;
-        let names: Vec<&str> = (model.layout().parameters.iter())
-            .map(|p| p.name.as_str())
-            .collect();
+        let names: Vec<&str> = (model.layout().parameters.iter()).map(|p| p.name.as_str()).collect();
         assert_eq!(names.last(), Some(&"score.weight"));
         assert!(!names.contains(&"lm_head.weight"));
         let part = |m: &Model| m.flat().narrow(0, 0, body as i64);
@@ -227,15 +215,8 @@ fn what_has_no_single_number_or_no_language_head_is_refused() -> Outcome {
         Err(e) => Ok(e.to_string().replace(&dir.display().to_string(), "DIR")),
     };
     let dir = copied("llama-classifier")?;
-    edit_config(
-        dir.path(),
-        "\"0\": \"LABEL_0\"",
-        "\"0\": \"a\", \"1\": \"b\"",
-    )?;
-    assert_eq!(
-        refused(dir.path())?,
-        "`DIR/config.json`: the classifier has 2 labels; a scalar head has 1 output"
-    );
+    edit_config(dir.path(), "\"0\": \"LABEL_0\"", "\"0\": \"a\", \"1\": \"b\"")?;
+    assert_eq!(refused(dir.path())?, "`DIR/config.json`: the classifier has 2 labels; a scalar head has 1 output");
 
     // transformers writes no labels where there are two.
     let dir = copied("llama-classifier")?;
@@ -255,10 +236,7 @@ fn what_has_no_single_number_or_no_language_head_is_refused() -> Outcome {
     let dir = folder("llama-classifier");
     let fault = Model::load(&dir, Dtype::F32).err().ok_or("no head")?;
     let message = fault.to_string().replace(&dir.display().to_string(), "DIR");
-    assert_eq!(
-        message,
-        "`DIR` is a LlamaForSequenceClassification, without a language-model head"
-    );
+    assert_eq!(message, "`DIR` is a LlamaForSequenceClassification, without a language-model head");
     assert!(fault.diagnostic.help.is_some());
     Ok(())
 }
@@ -266,10 +244,7 @@ fn what_has_no_single_number_or_no_language_head_is_refused() -> Outcome {
 #[test]
 fn random_weights_need_a_configuration_alone() -> Outcome {
     let dir = tempfile::tempdir()?;
-    std::fs::copy(
-        folder("qwen2").join("config.json"),
-        dir.path().join("config.json"),
-    )?;
+    std::fs::copy(folder("qwen2").join("config.json"), dir.path().join("config.json"))?;
     for head in [HeadKind::Language, HeadKind::Scalar] {
         let model = Model::draw(dir.path(), head, Dtype::F32, &DRAWS)?;
         for parameter in &model.layout().parameters {

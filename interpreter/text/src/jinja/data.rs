@@ -21,16 +21,12 @@ pub(crate) fn data(value: &(impl Serialize + ?Sized)) -> Value {
 
 fn of_json(json: Json) -> Value {
     if let Some(digits) = crate::big_integers::digits(&json) {
-        return digits
-            .parse::<i128>()
-            .map_or_else(|_| digits.into(), Value::from);
+        return digits.parse::<i128>().map_or_else(|_| digits.into(), Value::from);
     }
     match json {
         Json::Array(items) => Value::from_object(List(items.into_iter().map(of_json).collect())),
         Json::Object(entries) => {
-            let entries = entries
-                .into_iter()
-                .map(|(key, value)| (key, of_json(value)));
+            let entries = entries.into_iter().map(|(key, value)| (key, of_json(value)));
             Value::from_object(Dict(entries.collect()))
         }
         plain => Value::from_serialize(plain),
@@ -77,8 +73,6 @@ impl Object for Dict {
 
     fn render(self: &Arc<Self>, f: &mut Formatter<'_>) -> fmt::Result {
         let entries = self.0.iter();
-        f.write_str(&python::dict(
-            entries.map(|(key, value)| (Value::from(&**key), value.clone())),
-        ))
+        f.write_str(&python::dict(entries.map(|(key, value)| (Value::from(&**key), value.clone()))))
     }
 }

@@ -10,9 +10,8 @@ use super::python::{JsonOptions, joined, text};
 use super::{JinjaResult, invalid, limits, methods};
 
 pub(super) fn add(environment: &mut Environment) {
-    environment.add_filter("center", |v: &Value, width: Option<usize>| {
-        methods::center(&text(v), width.unwrap_or(80), ' ')
-    });
+    environment
+        .add_filter("center", |v: &Value, width: Option<usize>| methods::center(&text(v), width.unwrap_or(80), ' '));
     environment.add_filter("count", length);
     let escape_once = |v: &Value| if v.is_safe() { v.clone() } else { escape(v) };
     environment.add_filter("e", escape_once);
@@ -26,12 +25,8 @@ pub(super) fn add(environment: &mut Environment) {
     environment.add_filter("join", join);
     environment.add_filter("last", last);
     environment.add_filter("length", length);
-    environment.add_filter("max", |state: &State, v: Value, by: Kwargs| {
-        last(&filters::sort(state, v, by)?)
-    });
-    environment.add_filter("min", |state: &State, v: Value, by: Kwargs| {
-        first(&filters::sort(state, v, by)?)
-    });
+    environment.add_filter("max", |state: &State, v: Value, by: Kwargs| last(&filters::sort(state, v, by)?));
+    environment.add_filter("min", |state: &State, v: Value, by: Kwargs| first(&filters::sort(state, v, by)?));
     environment.add_filter("replace", replace);
     environment.add_filter("round", round);
     environment.add_filter("string", |v: &Value| match v.as_str() {
@@ -41,9 +36,8 @@ pub(super) fn add(environment: &mut Environment) {
     environment.add_filter("sum", sum);
     environment.add_filter("title", title);
     environment.add_filter("tojson", to_json);
-    environment.add_filter("trim", |v: &Value, set: Option<String>| {
-        methods::stripped(&text(v), set.as_deref()).to_string()
-    });
+    environment
+        .add_filter("trim", |v: &Value, set: Option<String>| methods::stripped(&text(v), set.as_deref()).to_string());
     environment.add_filter("truncate", truncate);
     environment.add_filter("wordcount", |v: &Value| words(&text(v)));
 }
@@ -80,10 +74,7 @@ fn length(value: &Value) -> JinjaResult<usize> {
     match value.len() {
         Some(length) => Ok(length),
         None if value.is_undefined() => Ok(0),
-        None => Err(invalid(format!(
-            "a value of type {} has no length",
-            value.kind()
-        ))),
+        None => Err(invalid(format!("a value of type {} has no length", value.kind()))),
     }
 }
 
@@ -103,12 +94,7 @@ fn escape(value: &Value) -> Value {
 }
 
 /// A number or a numeric string, truncated to an integer; otherwise `default` (0).
-fn int(
-    value: &Value,
-    default: Option<Value>,
-    base: Option<u32>,
-    by_name: Kwargs,
-) -> JinjaResult<Value> {
+fn int(value: &Value, default: Option<Value>, base: Option<u32>, by_name: Kwargs) -> JinjaResult<Value> {
     let default = named(default, &by_name, "default")?.unwrap_or_else(|| 0.into());
     let base = named(base, &by_name, "base")?.unwrap_or(10);
     by_name.assert_all_used()?;
@@ -177,19 +163,11 @@ fn items(value: &Value) -> JinjaResult<Value> {
     }
 }
 
-fn join(
-    value: &Value,
-    between: Option<String>,
-    by: Option<String>,
-    by_name: Kwargs,
-) -> JinjaResult<String> {
+fn join(value: &Value, between: Option<String>, by: Option<String>, by_name: Kwargs) -> JinjaResult<String> {
     let between = named(between, &by_name, "d")?.unwrap_or_default();
     let by = named(by, &by_name, "attribute")?;
     by_name.assert_all_used()?;
-    joined(
-        value.try_iter()?.map(|item| attribute(item, by.as_deref())),
-        &between,
-    )
+    joined(value.try_iter()?.map(|item| attribute(item, by.as_deref())), &between)
 }
 
 /// The attribute of an item at a path such as `function.name`, or the item itself.
@@ -215,12 +193,7 @@ fn replace(value: &Value, old: &Value, new: &Value, count: Option<usize>) -> Jin
 }
 
 /// Rounds half to even, as Python does.
-fn round(
-    value: &Value,
-    precision: Option<i32>,
-    method: Option<String>,
-    by_name: Kwargs,
-) -> JinjaResult<Value> {
+fn round(value: &Value, precision: Option<i32>, method: Option<String>, by_name: Kwargs) -> JinjaResult<Value> {
     let precision = named(precision, &by_name, "precision")?.unwrap_or(0);
     let method = named(method, &by_name, "method")?;
     by_name.assert_all_used()?;
@@ -240,12 +213,7 @@ fn round(
     }))
 }
 
-fn sum(
-    value: &Value,
-    by: Option<String>,
-    start: Option<f64>,
-    by_name: Kwargs,
-) -> JinjaResult<Value> {
+fn sum(value: &Value, by: Option<String>, start: Option<f64>, by_name: Kwargs) -> JinjaResult<Value> {
     let by = named(by, &by_name, "attribute")?;
     let start = named(start, &by_name, "start")?.unwrap_or(0.0);
     by_name.assert_all_used()?;
@@ -255,11 +223,7 @@ fn sum(
         whole &= !item.is_number() || item.is_integer();
         total += f64::try_from(item)?;
     }
-    Ok(if whole {
-        Value::from(total as i64)
-    } else {
-        Value::from(total)
-    })
+    Ok(if whole { Value::from(total as i64) } else { Value::from(total) })
 }
 
 /// Capitalizes each word; a word starts after a space, a hyphen or an opening bracket.
@@ -326,9 +290,7 @@ fn to_json(
     let separators = match named(separators, &by_name, "separators")?.as_deref() {
         Some([items, keys]) => (items.clone(), keys.clone()),
         Some(_) => {
-            return Err(invalid(
-                "two separators are needed: between items, and after a key",
-            ));
+            return Err(invalid("two separators are needed: between items, and after a key"));
         }
         None if indent.is_some() => (",".to_string(), ": ".to_string()),
         None => (", ".to_string(), ": ".to_string()),

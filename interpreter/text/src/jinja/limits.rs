@@ -34,9 +34,7 @@ pub(super) fn add(environment: &mut Environment) {
 pub fn render(template: &Template, variables: impl Serialize) -> JinjaResult<String> {
     BUDGET.set(Some(MAX_BYTES));
     let mut written = CountingWriter(vec![]);
-    let made = template
-        .render_captured_to(variables, &mut written)
-        .map(drop);
+    let made = template.render_captured_to(variables, &mut written).map(drop);
     spend(0).and(made)?;
     Ok(String::from_utf8_lossy(&written.0).into_owned())
 }
@@ -58,10 +56,7 @@ impl io::Write for CountingWriter {
 /// Charges bytes to the budget, before they are allocated.
 pub(super) fn spend(bytes: usize) -> JinjaResult<()> {
     BUDGET.set(BUDGET.get().and_then(|left| left.checked_sub(bytes)));
-    BUDGET
-        .get()
-        .map(drop)
-        .ok_or_else(|| Error::from(ErrorKind::OutOfFuel))
+    BUDGET.get().map(drop).ok_or_else(|| Error::from(ErrorKind::OutOfFuel))
 }
 
 /// Charges the size of a string, or of a list without its items.
@@ -79,16 +74,9 @@ pub(super) fn replacing(text: &str, old: &str, new: &str) -> JinjaResult<()> {
 pub(super) fn with_counting(source: &str) -> String {
     let (mut counted, mut done, mut is_behind_value) = (String::new(), 0, false);
     // Lexer errors are reported later, when the template is parsed.
-    for (token, span) in tokenize(
-        source,
-        false,
-        Default::default(),
-        WhitespaceConfig::default(),
-    )
-    .map_while(Result::ok)
+    for (token, span) in tokenize(source, false, Default::default(), WhitespaceConfig::default()).map_while(Result::ok)
     {
-        if is_behind_value && matches!(token, Token::Plus | Token::Tilde | Token::Mul | Token::Pipe)
-        {
+        if is_behind_value && matches!(token, Token::Plus | Token::Tilde | Token::Mul | Token::Pipe) {
             let at = span.start_offset as usize;
             counted.extend([&source[done..at], "|", COUNT_FILTER]);
             done = at;

@@ -8,12 +8,7 @@ use super::python::{joined, text};
 use super::{JinjaResult, invalid, limits};
 
 /// Calls a method that minijinja does not know.
-pub(super) fn call(
-    state: &State,
-    value: &Value,
-    method: &str,
-    args: &[Value],
-) -> JinjaResult<Value> {
+pub(super) fn call(state: &State, value: &Value, method: &str, args: &[Value]) -> JinjaResult<Value> {
     limits::count(value)?;
     if let ("replace", Some(whole), [old, new, ..]) = (method, value.as_str(), args) {
         limits::replacing(whole, &text(old), &text(new))?;
@@ -23,9 +18,7 @@ pub(super) fn call(
         None => list_method(value, method, args),
     };
     match made {
-        Err(e) if e.kind() == ErrorKind::UnknownMethod => {
-            pycompat::unknown_method_callback(state, value, method, args)
-        }
+        Err(e) if e.kind() == ErrorKind::UnknownMethod => pycompat::unknown_method_callback(state, value, method, args),
         made => made,
     }
 }
@@ -92,11 +85,7 @@ fn text_method(s: &str, method: &str, args: &[Value]) -> JinjaResult<Value> {
                 // An empty string matches between any two characters and at both ends.
                 return Ok(within.matches(part).count().into());
             }
-            let found = if method.starts_with('r') {
-                within.rfind(part)
-            } else {
-                within.find(part)
-            };
+            let found = if method.starts_with('r') { within.rfind(part) } else { within.find(part) };
             match found {
                 Some(at) => (before + within[..at].chars().count()).into(),
                 None if method.ends_with("find") => (-1).into(),
@@ -112,9 +101,7 @@ fn text_method(s: &str, method: &str, args: &[Value]) -> JinjaResult<Value> {
             };
             let mut fits = false;
             for part in &parts {
-                let part = part
-                    .as_str()
-                    .ok_or_else(|| invalid(format!("{method} takes strings")))?;
+                let part = part.as_str().ok_or_else(|| invalid(format!("{method} takes strings")))?;
                 fits |= match method {
                     "endswith" => within.ends_with(part),
                     _ => within.starts_with(part),
@@ -176,11 +163,7 @@ fn text_method(s: &str, method: &str, args: &[Value]) -> JinjaResult<Value> {
             no_args()?;
             let mut out = String::new();
             for c in s.chars() {
-                if c.is_uppercase() {
-                    out.extend(c.to_lowercase())
-                } else {
-                    out.extend(c.to_uppercase())
-                }
+                if c.is_uppercase() { out.extend(c.to_lowercase()) } else { out.extend(c.to_uppercase()) }
             }
             out.into()
         }
@@ -242,12 +225,7 @@ fn between(s: &str, start: Option<i64>, stop: Option<i64>) -> (usize, &str) {
 }
 
 /// Python's `str.split`, or `str.rsplit` if `right`.
-fn split<'s>(
-    s: &'s str,
-    sep: Option<&str>,
-    maxsplit: usize,
-    right: bool,
-) -> JinjaResult<Vec<&'s str>> {
+fn split<'s>(s: &'s str, sep: Option<&str>, maxsplit: usize, right: bool) -> JinjaResult<Vec<&'s str>> {
     let limit = maxsplit.saturating_add(1);
     let mut parts: Vec<&str> = match (sep, right) {
         (Some(""), _) => return Err(invalid("empty separator")),
@@ -264,11 +242,7 @@ fn split<'s>(
 /// Splits at whitespace; the parts are in reverse order if `right`.
 fn words(s: &str, maxsplit: usize, right: bool) -> Vec<&str> {
     let mut parts = vec![];
-    let mut rest = if right {
-        s.trim_end_matches(is_space)
-    } else {
-        s.trim_start_matches(is_space)
-    };
+    let mut rest = if right { s.trim_end_matches(is_space) } else { s.trim_start_matches(is_space) };
     while !rest.is_empty() {
         let cut = match right {
             _ if parts.len() == maxsplit => None,
@@ -293,23 +267,15 @@ fn words(s: &str, maxsplit: usize, right: bool) -> Vec<&str> {
 
 /// Python's `str.splitlines`.
 pub(super) fn lines(s: &str, keep: bool) -> Vec<&str> {
-    let breaks = |c: char| {
-        matches!(
-            c,
-            '\n' | '\r' | '\x0b' | '\x0c' | '\x1c'..='\x1e' | '\u{85}' | '\u{2028}' | '\u{2029}'
-        )
-    };
+    let breaks =
+        |c: char| matches!(c, '\n' | '\r' | '\x0b' | '\x0c' | '\x1c'..='\x1e' | '\u{85}' | '\u{2028}' | '\u{2029}');
     let (mut lines, mut rest) = (vec![], s);
     while !rest.is_empty() {
         let Some((at, c)) = rest.char_indices().find(|(_, c)| breaks(*c)) else {
             lines.push(rest);
             break;
         };
-        let behind = if rest[at..].starts_with("\r\n") {
-            at + 2
-        } else {
-            at + c.len_utf8()
-        };
+        let behind = if rest[at..].starts_with("\r\n") { at + 2 } else { at + c.len_utf8() };
         lines.push(&rest[..if keep { behind } else { at }]);
         rest = &rest[behind..];
     }

@@ -36,9 +36,7 @@ pub(crate) fn environment() -> Environment<'static> {
     limits::add(&mut environment);
     conditions::add(&mut environment);
     filters::add(&mut environment);
-    environment.add_function("raise_exception", |message: String| -> JinjaResult<Value> {
-        Err(invalid(message))
-    });
+    environment.add_function("raise_exception", |message: String| -> JinjaResult<Value> { Err(invalid(message)) });
     environment.add_function("strftime_now", |format: String| clock::now(&format));
     environment
 }

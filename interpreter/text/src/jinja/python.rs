@@ -39,10 +39,7 @@ fn pairs(map: &Value) -> impl Iterator<Item = (Value, Value)> {
 }
 
 /// `between.join(items)`
-pub(super) fn joined(
-    items: impl Iterator<Item = JinjaResult<Value>>,
-    between: &str,
-) -> JinjaResult<String> {
+pub(super) fn joined(items: impl Iterator<Item = JinjaResult<Value>>, between: &str) -> JinjaResult<String> {
     let texts = items.map(|item| {
         let text = text(&item?);
         limits::spend(text.len() + between.len() + size_of::<String>()).map(|()| text)
@@ -67,11 +64,7 @@ pub(super) fn dict(entries: impl Iterator<Item = (Value, Value)>) -> String {
 fn quoted(text: &str) -> String {
     // Characters for which Python's `str.isprintable` is false.
     static HIDDEN: LazyLock<Regex> = LazyLock::new(|| crate::pattern(r"[\p{C}\p{Z}&&[^ ]]"));
-    let quote = if text.contains('\'') && !text.contains('"') {
-        '"'
-    } else {
-        '\''
-    };
+    let quote = if text.contains('\'') && !text.contains('"') { '"' } else { '\'' };
     let mut out = String::from(quote);
     for c in text.chars() {
         let code = c as u32;
@@ -95,10 +88,7 @@ fn quoted(text: &str) -> String {
 
 /// `repr` of a number: floats have the shortest digits that round-trip, and an exponent if very small or large.
 fn number(value: &Value) -> String {
-    let Some(x) = f64::try_from(value.clone())
-        .ok()
-        .filter(|_| !value.is_integer())
-    else {
+    let Some(x) = f64::try_from(value.clone()).ok().filter(|_| !value.is_integer()) else {
         return value.to_string();
     };
     if !x.is_finite() {
@@ -137,9 +127,7 @@ impl JsonOptions {
 
     fn value(&self, out: &mut String, value: &Value, depth: usize) -> JinjaResult<()> {
         limits::count(value)?;
-        limits::spend(
-            self.separators.0.len() + self.indent.as_ref().map_or(0, String::len) * depth,
-        )?;
+        limits::spend(self.separators.0.len() + self.indent.as_ref().map_or(0, String::len) * depth)?;
         match value.kind() {
             ValueKind::None => out.push_str("null"),
             ValueKind::Bool => out.push_str(if value.is_true() { "true" } else { "false" }),
@@ -147,9 +135,7 @@ impl JsonOptions {
             ValueKind::String => self.text(out, value.as_str().unwrap_or_default()),
             ValueKind::Seq | ValueKind::Iterable => {
                 let items: Vec<Value> = value.try_iter()?.collect();
-                self.each(out, ['[', ']'], &items, depth, |out, item| {
-                    self.value(out, item, depth + 1)
-                })?;
+                self.each(out, ['[', ']'], &items, depth, |out, item| self.value(out, item, depth + 1))?;
             }
             ValueKind::Map => {
                 let mut pairs = Vec::from_iter(pairs(value));

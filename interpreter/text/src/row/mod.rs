@@ -9,9 +9,7 @@ use std::collections::HashMap;
 use std::sync::OnceLock;
 
 use regex::Regex;
-use rlhf_lang::graph::{
-    Binary, Column, Elem, ExprRef, Graph, NodeKind, Op, Schedule, TextOp, ValueId,
-};
+use rlhf_lang::graph::{Binary, Column, Elem, ExprRef, Graph, NodeKind, Op, Schedule, TextOp, ValueId};
 use serde::Serialize;
 
 pub use scalar::{Scalar, compare, text_op};
@@ -86,12 +84,7 @@ impl<'g> RowCompiler<'g> {
         let (mut columns, mut bindings) = (HashMap::new(), HashMap::new());
         for kind in graph.kinds() {
             match kind {
-                NodeKind::Load {
-                    data,
-                    columns: loaded,
-                    filter,
-                    ..
-                } if graph.pool(*data).is_none() => {
+                NodeKind::Load { data, columns: loaded, filter, .. } if graph.pool(*data).is_none() => {
                     let data = data.0 as usize;
                     for (column, value) in loaded {
                         columns.insert(*value, (&graph.data[data].columns[*column], data, *filter));
@@ -101,11 +94,7 @@ impl<'g> RowCompiler<'g> {
                 _ => {}
             }
         }
-        RowCompiler {
-            graph,
-            columns,
-            bindings,
-        }
+        RowCompiler { graph, columns, bindings }
     }
 
     /// Compiles an expression; [`RowExpr::unknown`] tells whether a row determines it.
@@ -230,9 +219,7 @@ impl RowExpr {
         loop {
             let operand = match node.kind {
                 Kind::Op(Op::OnText(System)) => 1,
-                Kind::Op(Op::OnText(
-                    Trim | Lower | Upper | Text | Join | Opening | RemovePrefix | Options,
-                )) => 0,
+                Kind::Op(Op::OnText(Trim | Lower | Upper | Text | Join | Opening | RemovePrefix | Options)) => 0,
                 _ => return Some(node.column()?.0),
             };
             node = &self.nodes[node.args[operand]];
@@ -259,19 +246,10 @@ impl RowExpr {
         let is_false = |node: usize| values[node].0 == Some(Scalar::Bool(false));
         let is_filtered_out = self.filter.is_some_and(is_false);
         let (value, has_none) = values.swap_remove(self.root);
-        RowValue {
-            value,
-            is_filtered_out,
-            has_none,
-        }
+        RowValue { value, is_filtered_out, has_none }
     }
 
-    fn apply<'v>(
-        &self,
-        node: &Node,
-        row: &dyn Cells,
-        arg: &dyn Fn(usize) -> Option<&'v Scalar>,
-    ) -> Option<Scalar> {
+    fn apply<'v>(&self, node: &Node, row: &dyn Cells, arg: &dyn Fn(usize) -> Option<&'v Scalar>) -> Option<Scalar> {
         let op = match &node.kind {
             Kind::Column { source, .. } => return row.cell(source, node.elem),
             Kind::Op(op) => op,

@@ -62,12 +62,7 @@ impl Scalar {
 
 /// Applies a function on texts or conversations to `x`, whose type is `elem`, and to a second operand `y` if it has one.
 /// `regex` is the compiled `y` of `matches` and `extract`. `None` for operands of the wrong type.
-pub fn text_op(
-    op: TextOp,
-    (x, elem): (&Scalar, Elem),
-    y: Option<&Scalar>,
-    regex: Option<&Regex>,
-) -> Option<Scalar> {
+pub fn text_op(op: TextOp, (x, elem): (&Scalar, Elem), y: Option<&Scalar>, regex: Option<&Regex>) -> Option<Scalar> {
     use Scalar::{Bool, Chat, Num, Text};
     let (a, b) = (x.text(), y.and_then(Scalar::text));
     let both = a.zip(b);
@@ -108,9 +103,7 @@ pub fn text_op(
             let rest = x.messages.strip_prefix(&y.messages[..]);
             Chat(x.with(rest.unwrap_or(&x.messages)))
         }
-        (TextOp::RemovePrefix, Text(_), _) => {
-            text(both.map(|(a, b)| a.strip_prefix(b).unwrap_or(a)))
-        }
+        (TextOp::RemovePrefix, Text(_), _) => text(both.map(|(a, b)| a.strip_prefix(b).unwrap_or(a))),
         (TextOp::Opening, Chat(x), _) => Chat(x.with(prefix::opening(&x.messages))),
         (TextOp::System, ..) => {
             let (system, rest) = (Message::new("system", a.unwrap_or_default()), y?.chat());

@@ -10,13 +10,7 @@ use super::{Tokenizer, Turn};
 use crate::{Conversation, Message, warning};
 
 /// Fields of an assistant message.
-const PARTS: [&str; 5] = [
-    "content",
-    "tool_calls",
-    "reasoning_content",
-    "thinking",
-    "reasoning",
-];
+const PARTS: [&str; 5] = ["content", "tool_calls", "reasoning_content", "thinking", "reasoning"];
 
 /// Cache from the fields that a message has to those that the template drops.
 pub(super) type DroppedFieldCache = Mutex<HashMap<Vec<&'static str>, Vec<&'static str>>>;
@@ -30,35 +24,26 @@ impl Tokenizer {
         for (i, message) in messages.filter(|(_, message)| message.role() == "assistant") {
             let (has, number) = (parts(message), i + 1);
             if self.drops_reasoning(whole, i) {
-                found.push(dropped_warning(format!(
-                    "the chat template drops the reasoning in message {number}"
-                )));
+                found.push(dropped_warning(format!("the chat template drops the reasoning in message {number}")));
             }
             // Every template renders plain content.
             if matches!(has[..], [] | ["content"]) {
                 continue;
             }
             let lost = self.cached(&has, || self.lost(whole, i, &has));
-            let trained = if lost.len() == has.len() {
-                ", and its answer is trained as an empty one"
-            } else {
-                ""
-            };
-            found.extend(lost.iter().map(|part| {
-                dropped_warning(format!(
-                    "the chat template drops `{part}` of message {number}{trained}"
-                ))
-            }));
+            let trained = if lost.len() == has.len() { ", and its answer is trained as an empty one" } else { "" };
+            found.extend(
+                lost.iter().map(|part| {
+                    dropped_warning(format!("the chat template drops `{part}` of message {number}{trained}"))
+                }),
+            );
         }
         if whole.variables().any(|(name, _)| name == "tools") {
             let lost = self.cached(&["tools"], || {
                 let others = whole.variables().filter(|(name, _)| *name != "tools");
-                let others = others
-                    .map(|(name, json)| (name.clone(), json.clone()))
-                    .collect();
+                let others = others.map(|(name, json)| (name.clone(), json.clone())).collect();
                 let bare = whole.clone().with_variables(others);
-                let same =
-                    self.render(&bare, Turn::Closed).ok() == self.render(whole, Turn::Closed).ok();
+                let same = self.render(&bare, Turn::Closed).ok() == self.render(whole, Turn::Closed).ok();
                 same.then_some("tools").into_iter().collect()
             });
             let message = "the chat template drops the row's `tools`";
@@ -78,11 +63,7 @@ impl Tokenizer {
         written.is_ok_and(|written| !written.contains(thoughts))
     }
 
-    fn cached(
-        &self,
-        has: &[&'static str],
-        look: impl FnOnce() -> Vec<&'static str>,
-    ) -> Vec<&'static str> {
+    fn cached(&self, has: &[&'static str], look: impl FnOnce() -> Vec<&'static str>) -> Vec<&'static str> {
         let known = |known: &DroppedFieldCache| known.lock().ok()?.get(has).cloned();
         known(&self.dropped_fields).unwrap_or_else(|| {
             let lost = look();

@@ -43,30 +43,17 @@ impl TurnFormat {
         let gap = open.and_then(|open| before.strip_prefix(open.as_str()));
         // An empty thought is left out, since the content may have its own. A header ends in a special token.
         let added = tokens.backend.get_added_tokens_decoder();
-        let is_header = |gap: &str| {
-            added
-                .values()
-                .any(|token| token.special && gap.ends_with(&token.content))
-        };
-        let gap = gap
-            .filter(|gap| gap.trim().is_empty() || is_header(gap))
-            .unwrap_or_default();
+        let is_header = |gap: &str| added.values().any(|token| token.special && gap.ends_with(&token.content));
+        let gap = gap.filter(|gap| gap.trim().is_empty() || is_header(gap)).unwrap_or_default();
         let found = |id: u32| {
             let text = tokens.text_of(id).filter(|text| !text.is_empty())?;
             Some((after.find(&text)? + text.len(), id))
         };
         let known = stops.iter().filter_map(|id| found(*id)).min();
         let added = || added.keys().filter_map(|id| found(*id)).max();
-        let end = known.or_else(added).map(|(length, id)| EndToken {
-            text: after[..length].into(),
-            id,
-        });
+        let end = known.or_else(added).map(|(length, id)| EndToken { text: after[..length].into(), id });
         let by_role = end.is_none().then(by_role).flatten();
-        TurnFormat {
-            gap: gap.into(),
-            ends_by_role: by_role.is_some(),
-            end: end.or(by_role),
-        }
+        TurnFormat { gap: gap.into(), ends_by_role: by_role.is_some(), end: end.or(by_role) }
     }
 }
 
@@ -75,23 +62,14 @@ impl Tokenizer {
     pub(crate) fn gap_before(&self, text: &str) -> &str {
         let gap = &self.turn_format.gap;
         let first = || self.text_of(*self.encode(gap, false).ok()?.first()?);
-        let has_header =
-            !gap.trim().is_empty() && first().is_some_and(|first| text.starts_with(&first));
+        let has_header = !gap.trim().is_empty() && first().is_some_and(|first| text.starts_with(&first));
         if has_header { "" } else { gap }
     }
 
     /// The token of `stops` with which the template opens the message `next` after an assistant turn.
-    pub(crate) fn opening_end(
-        &self,
-        chat: &Conversation,
-        next: &Message,
-        stops: &[u32],
-    ) -> Option<EndToken> {
-        let answered = chat.with([
-            Message::new("user", "What is said?"),
-            Message::new("assistant", SENTINEL),
-            next.clone(),
-        ]);
+    pub(crate) fn opening_end(&self, chat: &Conversation, next: &Message, stops: &[u32]) -> Option<EndToken> {
+        let answered =
+            chat.with([Message::new("user", "What is said?"), Message::new("assistant", SENTINEL), next.clone()]);
         let text = self.render(&answered, Turn::Closed).ok()?;
         self.leading_end(text.rsplit_once(SENTINEL)?.1, stops)
     }
@@ -101,10 +79,7 @@ impl Tokenizer {
         stops.iter().find_map(|&id| {
             let end = self.text_of(id).filter(|end| !end.is_empty())?;
             let rest = text.trim_start().strip_prefix(&end)?;
-            Some(EndToken {
-                text: text[..text.len() - rest.len()].into(),
-                id,
-            })
+            Some(EndToken { text: text[..text.len() - rest.len()].into(), id })
         })
     }
 

@@ -63,17 +63,13 @@ impl TextStart {
             encoding.map_or(vec![], |e| e.get_ids().to_vec())
         };
         let line = ids("\n");
-        let is_context_free =
-            |text: &&str| ids(&format!("\n{text}")) == [line.clone(), ids(text)].concat();
+        let is_context_free = |text: &&str| ids(&format!("\n{text}")) == [line.clone(), ids(text)].concat();
         let around = tokenizer.encode("a", true).ok();
         let before = around.map(|e| {
             let added = e.get_special_tokens_mask().iter().take_while(|m| **m == 1);
             e.get_ids()[..added.count()].to_vec()
         });
-        TextStart {
-            before: before.unwrap_or_default(),
-            is_context_free: ["a", "1", "The"].iter().all(is_context_free),
-        }
+        TextStart { before: before.unwrap_or_default(), is_context_free: ["a", "1", "The"].iter().all(is_context_free) }
     }
 }
 
@@ -82,9 +78,7 @@ impl Tokenizer {
     /// model continues there. Empty for an empty text if the tokenizer prepends nothing.
     pub fn prompt(&self, prompt: TextOrChatRef) -> Result<Vec<u32>> {
         match prompt {
-            TextOrChatRef::Text(text) => {
-                Ok([&self.text_start.before[..], &self.encode(text, false)?].concat())
-            }
+            TextOrChatRef::Text(text) => Ok([&self.text_start.before[..], &self.encode(text, false)?].concat()),
             TextOrChatRef::Chat(chat) => self.chat(chat),
         }
     }
@@ -96,22 +90,12 @@ impl Tokenizer {
     /// prompt.
     ///
     /// Fails for messages that the template does not render after the prompt; D310 without a template.
-    pub fn encode_example(
-        &self,
-        prompt: TextOrChatRef,
-        response: TextOrChatRef,
-    ) -> Result<EncodedExample> {
+    pub fn encode_example(&self, prompt: TextOrChatRef, response: TextOrChatRef) -> Result<EncodedExample> {
         if let TextOrChatRef::Chat(chat) = prompt
             && chat.sampled().is_some()
         {
-            let answer = self.encode_example(
-                TextOrChatRef::Chat(&chat.with(chat.messages.clone())),
-                response,
-            )?;
-            return Ok(EncodedExample {
-                prompt: self.chat(chat)?,
-                ..answer
-            });
+            let answer = self.encode_example(TextOrChatRef::Chat(&chat.with(chat.messages.clone())), response)?;
+            return Ok(EncodedExample { prompt: self.chat(chat)?, ..answer });
         }
         let (before, said, gap, ending) = match (prompt, response) {
             (TextOrChatRef::Chat(prompt), TextOrChatRef::Chat(response)) => {
@@ -121,9 +105,7 @@ impl Tokenizer {
                 let message = "a response of messages needs a chat prompt, and this prompt is text";
                 return Err(failure(message));
             }
-            (TextOrChatRef::Text(before), TextOrChatRef::Text(text)) => {
-                (before.into(), text, "", self.end_of_text())
-            }
+            (TextOrChatRef::Text(before), TextOrChatRef::Text(text)) => (before.into(), text, "", self.end_of_text()),
             (TextOrChatRef::Chat(prompt), TextOrChatRef::Text(text)) => {
                 let before = self.render(prompt, Turn::Open)?;
                 (before, text, self.gap_before(text), self.end_of_turn())
@@ -153,17 +135,9 @@ impl Tokenizer {
     }
 
     /// Tokenizes `text` as the continuation of `before` and appends EOS, unless the text ends with one.
-    fn encode_with_eos(
-        &self,
-        before: &str,
-        text: String,
-        ending: Option<&EndToken>,
-    ) -> Result<Vec<u32>> {
+    fn encode_with_eos(&self, before: &str, text: String, ending: Option<&EndToken>) -> Result<Vec<u32>> {
         let brought = text.trim_end();
-        let ends = |id: &u32| {
-            self.text_of(*id)
-                .is_some_and(|end| !end.is_empty() && brought.ends_with(&end))
-        };
+        let ends = |id: &u32| self.text_of(*id).is_some_and(|end| !end.is_empty() && brought.ends_with(&end));
         if self.eos().iter().any(ends) {
             return Ok(self.encode_after(before, brought)?.0);
         }

@@ -26,9 +26,7 @@ impl Tokenizer {
     pub(super) fn bounded_text<'t>(&self, text: &'t str) -> &'t str {
         let (mut read, mut count) = (0, 0);
         while text.len() - read > CHUNK {
-            let end = (read..=read + CHUNK)
-                .rfind(|end| text.is_char_boundary(*end))
-                .unwrap_or(text.len());
+            let end = (read..=read + CHUNK).rfind(|end| text.is_char_boundary(*end)).unwrap_or(text.len());
             let chunk = self.backend.encode_fast(&text[read..end], false);
             // A chunk boundary may add a few tokens.
             count += chunk.map_or(0, |ids| ids.len().saturating_sub(16));
@@ -47,15 +45,10 @@ impl Tokenizer {
             // A template may drop the reasoning.
             let text = message.text();
             let said = text.rsplit("</think>").next().unwrap_or_default();
-            count += 1 + self
-                .backend
-                .encode_fast(self.bounded_text(said), false)
-                .map_or(0, |ids| ids.len());
+            count += 1 + self.backend.encode_fast(self.bounded_text(said), false).map_or(0, |ids| ids.len());
             count > 2 * self.positions
         };
-        let last = (messages.len() > MESSAGES)
-            .then(|| messages.iter().position(overflows))
-            .flatten();
+        let last = (messages.len() > MESSAGES).then(|| messages.iter().position(overflows)).flatten();
         last.map_or(messages, |last| &messages[..=last])
     }
 
@@ -65,10 +58,7 @@ impl Tokenizer {
             return Ok(());
         }
         let size = number::bytes(text.len() as u64);
-        let message = format!(
-            "a prompt of {size} exceeds the model's {} positions",
-            self.positions
-        );
+        let message = format!("a prompt of {size} exceeds the model's {} positions", self.positions);
         let help = "the prompt alone is too long: leave it out or shorten it";
         Err(Box::new(Diagnostic::bare("M119", message).help(help)))
     }

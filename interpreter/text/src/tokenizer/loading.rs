@@ -23,15 +23,7 @@ pub(super) struct TokenizerFiles {
 }
 
 /// The standard special tokens; others are model-specific.
-const NAMES: [&str; 7] = [
-    "bos_token",
-    "eos_token",
-    "unk_token",
-    "sep_token",
-    "pad_token",
-    "cls_token",
-    "mask_token",
-];
+const NAMES: [&str; 7] = ["bos_token", "eos_token", "unk_token", "sep_token", "pad_token", "cls_token", "mask_token"];
 
 pub(super) fn read(dir: &Path) -> Result<TokenizerFiles> {
     let config = object(&dir.join("tokenizer_config.json"))?;
@@ -39,11 +31,7 @@ pub(super) fn read(dir: &Path) -> Result<TokenizerFiles> {
     let class = Class::of(&config, &model, wrote_four(&model));
     let (mut tokenizer, special) = class.read(dir, &config)?;
     add_tokens(dir, &mut tokenizer, &config, &special)?;
-    Ok(TokenizerFiles {
-        tokenizer,
-        special,
-        config,
-    })
+    Ok(TokenizerFiles { tokenizer, special, config })
 }
 
 /// A `tokenizer.json` that transformers 4 and 5 both read as the checkpoint is read here, given the class
@@ -59,11 +47,7 @@ pub(super) fn portable_json(dir: &Path) -> Result<Option<(String, Map<String, Js
     let parts = classes.map(|class| -> Result<Json> {
         let (tokenizer, _) = class.read(dir, &config)?;
         let around = tokenizer.get_post_processor();
-        Ok(json!([
-            tokenizer.get_normalizer(),
-            tokenizer.get_pre_tokenizer(),
-            around
-        ]))
+        Ok(json!([tokenizer.get_normalizer(), tokenizer.get_pre_tokenizer(), around]))
     });
     let [four, five] = parts;
     if four? == five? {
@@ -71,10 +55,7 @@ pub(super) fn portable_json(dir: &Path) -> Result<Option<(String, Map<String, Js
     }
     let loading = read(dir)?;
     let text = loading.tokenizer.to_string(true);
-    Ok(Some((
-        text.map_err(|e| failure(e.to_string()))?,
-        loading.special,
-    )))
+    Ok(Some((text.map_err(|e| failure(e.to_string()))?, loading.special)))
 }
 
 /// Whether transformers 4 wrote a checkpoint, by its `config.json`.
@@ -92,13 +73,11 @@ fn file(dir: &Path) -> Result<Tokenizer> {
              `AutoTokenizer.from_pretrained(…).save_pretrained(…)` does",
         )));
     }
-    let mut tokenizer = Tokenizer::from_file(&path)
-        .map_err(|e| failure(format!("`{}` cannot be read: {e}", path.display())))?;
+    let mut tokenizer =
+        Tokenizer::from_file(&path).map_err(|e| failure(format!("`{}` cannot be read: {e}", path.display())))?;
     // A prompt is never truncated or padded, whatever the file says.
     tokenizer.with_padding(None);
-    tokenizer
-        .with_truncation(None)
-        .map_err(|e| failure(e.to_string()))?;
+    tokenizer.with_truncation(None).map_err(|e| failure(e.to_string()))?;
     Ok(tokenizer)
 }
 
@@ -124,34 +103,21 @@ enum TokenizerClass {
 impl Class {
     fn of(config: &Map<String, Json>, model: &Map<String, Json>, four: bool) -> Class {
         let family = model.get("model_type").and_then(Json::as_str);
-        let named = config
-            .get("tokenizer_class")
-            .filter(|class| !class.is_null());
-        let named = named
-            .or(model.get("tokenizer_class"))
-            .and_then(Json::as_str);
-        let kind = match (
-            named.unwrap_or("").trim_end_matches("Fast"),
-            family.unwrap_or(""),
-        ) {
+        let named = config.get("tokenizer_class").filter(|class| !class.is_null());
+        let named = named.or(model.get("tokenizer_class")).and_then(Json::as_str);
+        let kind = match (named.unwrap_or("").trim_end_matches("Fast"), family.unwrap_or("")) {
             // transformers 5 ignores the declared class for these families.
-            ("LlamaTokenizer", "mistral" | "mistral3" | "ministral3" | "mixtral" | "phi3")
-                if !four =>
-            {
+            ("LlamaTokenizer", "mistral" | "mistral3" | "ministral3" | "mixtral" | "phi3") if !four => {
                 TokenizerClass::Plain
             }
             ("LlamaTokenizer", "qwen2") if !four => TokenizerClass::Qwen2,
             ("LlamaTokenizer" | "CodeLlamaTokenizer", _) => TokenizerClass::Llama,
-            ("GemmaTokenizer", _) | ("", "gemma" | "gemma2" | "gemma3" | "gemma3_text") => {
-                TokenizerClass::Gemma
-            }
+            ("GemmaTokenizer", _) | ("", "gemma" | "gemma2" | "gemma3" | "gemma3_text") => TokenizerClass::Gemma,
             ("GPT2Tokenizer", _) | ("", "gpt2") => TokenizerClass::Gpt2,
             ("GPTNeoXTokenizer", _) | ("", "gpt_neox") => TokenizerClass::GptNeoX,
             ("Qwen2Tokenizer" | "Qwen3_5Tokenizer", _)
             | ("", "qwen3_5" | "qwen3_5_text" | "qwen3_5_moe" | "qwen3_5_moe_text")
-            | ("", "qwen2" | "qwen3" | "qwen3_moe" | "qwen2_5_vl" | "qwen3_vl") => {
-                TokenizerClass::Qwen2
-            }
+            | ("", "qwen2" | "qwen3" | "qwen3_moe" | "qwen2_5_vl" | "qwen3_vl") => TokenizerClass::Qwen2,
             ("", "llama" | "mistral" | "mixtral" | "phi3") if four => TokenizerClass::Llama,
             _ => TokenizerClass::Plain,
         };
@@ -160,18 +126,11 @@ impl Class {
 
     /// Whether the class uses `tokenizer.json` unchanged.
     fn takes_the_file(self) -> bool {
-        !matches!(
-            self.kind,
-            TokenizerClass::Gemma | TokenizerClass::GptNeoX | TokenizerClass::Llama
-        )
+        !matches!(self.kind, TokenizerClass::Gemma | TokenizerClass::GptNeoX | TokenizerClass::Llama)
     }
 
     /// Reads `tokenizer.json` as this class does, with the special tokens.
-    fn read(
-        self,
-        dir: &Path,
-        config: &Map<String, Json>,
-    ) -> Result<(Tokenizer, Map<String, Json>)> {
+    fn read(self, dir: &Path, config: &Map<String, Json>) -> Result<(Tokenizer, Map<String, Json>)> {
         let mut tokenizer = file(dir)?;
         let special = special_tokens(dir, config, self, &tokenizer)?;
         self.adapt(&mut tokenizer, config, &special)?;
@@ -181,39 +140,25 @@ impl Class {
     /// The class's default special tokens.
     fn special(self) -> &'static [(&'static str, &'static str)] {
         match self.kind {
-            TokenizerClass::Gemma => &[
-                ("bos_token", "<bos>"),
-                ("eos_token", "<eos>"),
-                ("unk_token", "<unk>"),
-                ("pad_token", "<pad>"),
-            ],
+            TokenizerClass::Gemma => {
+                &[("bos_token", "<bos>"), ("eos_token", "<eos>"), ("unk_token", "<unk>"), ("pad_token", "<pad>")]
+            }
             TokenizerClass::Gpt2 | TokenizerClass::GptNeoX => &[
                 ("bos_token", "<|endoftext|>"),
                 ("eos_token", "<|endoftext|>"),
                 ("unk_token", "<|endoftext|>"),
                 ("pad_token", "<|padding|>"),
             ],
-            TokenizerClass::Llama => &[
-                ("bos_token", "<s>"),
-                ("eos_token", "</s>"),
-                ("unk_token", "<unk>"),
-            ],
-            TokenizerClass::Qwen2 => &[
-                ("eos_token", "<|endoftext|>"),
-                ("unk_token", "<|endoftext|>"),
-                ("pad_token", "<|endoftext|>"),
-            ],
+            TokenizerClass::Llama => &[("bos_token", "<s>"), ("eos_token", "</s>"), ("unk_token", "<unk>")],
+            TokenizerClass::Qwen2 => {
+                &[("eos_token", "<|endoftext|>"), ("unk_token", "<|endoftext|>"), ("pad_token", "<|endoftext|>")]
+            }
             TokenizerClass::Plain => &[],
         }
     }
 
     /// Applies the class's changes to `tokenizer.json`.
-    fn adapt(
-        self,
-        tokenizer: &mut Tokenizer,
-        config: &Map<String, Json>,
-        special: &Map<String, Json>,
-    ) -> Result<()> {
+    fn adapt(self, tokenizer: &mut Tokenizer, config: &Map<String, Json>, special: &Map<String, Json>) -> Result<()> {
         let flag = |key: &str| config.get(key).and_then(Json::as_bool);
         match (self.kind, self.four) {
             // transformers 4 takes BOS and EOS insertion from the configuration, 5 from `tokenizer.json`.
@@ -223,8 +168,7 @@ impl Class {
                 surround(tokenizer, special, begins, ends)
             }
             (TokenizerClass::GptNeoX, four) => {
-                let [begins, ends] =
-                    ["add_bos_token", "add_eos_token"].map(|key| flag(key) == Some(true));
+                let [begins, ends] = ["add_bos_token", "add_eos_token"].map(|key| flag(key) == Some(true));
                 surround(tokenizer, special, four && begins, four && ends)
             }
             // transformers 5 adds a prefix space, and with `legacy` also one after each special token.
@@ -246,21 +190,14 @@ impl Class {
 /// Whether a tokenizer is byte-level, as Llama 3's is.
 fn by_bytes(tokenizer: &Tokenizer) -> bool {
     let bytes = |part: &PreTokenizerWrapper| matches!(part, PreTokenizerWrapper::ByteLevel(_));
-    tokenizer
-        .get_pre_tokenizer()
-        .is_some_and(|part| match part {
-            PreTokenizerWrapper::Sequence(parts) => parts.as_ref().iter().any(bytes),
-            one => bytes(one),
-        })
+    tokenizer.get_pre_tokenizer().is_some_and(|part| match part {
+        PreTokenizerWrapper::Sequence(parts) => parts.as_ref().iter().any(bytes),
+        one => bytes(one),
+    })
 }
 
 /// Sets the post-processor that adds BOS, EOS, both or neither.
-fn surround(
-    tokenizer: &mut Tokenizer,
-    special: &Map<String, Json>,
-    begins: bool,
-    ends: bool,
-) -> Result<()> {
+fn surround(tokenizer: &mut Tokenizer, special: &Map<String, Json>, begins: bool, ends: bool) -> Result<()> {
     let token = |key: &str| {
         let text = special.get(key)?.as_str()?;
         Some((text.to_string(), tokenizer.token_to_id(text)?))
@@ -275,10 +212,7 @@ fn surround(
     form.extend(last.iter().map(|(text, _)| format!("{text}:0")));
     let made = TemplateProcessing::builder()
         .try_single(form.join(" "))
-        .map(|form| {
-            form.special_tokens(first.into_iter().chain(last).collect::<Vec<_>>())
-                .build()
-        });
+        .map(|form| form.special_tokens(first.into_iter().chain(last).collect::<Vec<_>>()).build());
     match made {
         Ok(Ok(around)) => tokenizer.with_post_processor(Some(around)),
         Ok(Err(e)) => return Err(failure(e.to_string())),
@@ -312,9 +246,7 @@ fn special_tokens(
     };
     for source in [config, &separate] {
         let of_model = ["extra_special_tokens", "model_specific_special_tokens"];
-        let of_model = of_model
-            .iter()
-            .filter_map(|key| source.get(*key)?.as_object());
+        let of_model = of_model.iter().filter_map(|key| source.get(*key)?.as_object());
         let named = source.iter().filter(|(key, _)| key.ends_with("_token"));
         for (key, token) in named.chain(of_model.flatten()) {
             match content(token) {
@@ -334,43 +266,27 @@ fn add_tokens(
     config: &Map<String, Json>,
     special: &Map<String, Json>,
 ) -> Result<()> {
-    let mut added: Vec<AddedToken> =
-        match config.get("added_tokens_decoder").and_then(Json::as_object) {
-            Some(by_id) => {
-                let mut by_id: Vec<_> = by_id.iter().collect();
-                by_id.sort_by_key(|(id, _)| id.parse::<u32>().unwrap_or(u32::MAX));
-                by_id
-                    .into_iter()
-                    .filter_map(|(_, token)| read_token(token))
-                    .collect()
-            }
-            None => {
-                let mut by_text: Vec<_> = object(&dir.join("added_tokens.json"))?
-                    .into_iter()
-                    .collect();
-                by_text.sort_by_key(|(_, id)| id.as_u64());
-                let known = tokenizer.get_added_vocabulary().get_vocab();
-                let new = by_text
-                    .into_iter()
-                    .filter(|(text, _)| !known.contains_key(text));
-                new.map(|(text, _)| AddedToken::from(text, false)).collect()
-            }
-        };
+    let mut added: Vec<AddedToken> = match config.get("added_tokens_decoder").and_then(Json::as_object) {
+        Some(by_id) => {
+            let mut by_id: Vec<_> = by_id.iter().collect();
+            by_id.sort_by_key(|(id, _)| id.parse::<u32>().unwrap_or(u32::MAX));
+            by_id.into_iter().filter_map(|(_, token)| read_token(token)).collect()
+        }
+        None => {
+            let mut by_text: Vec<_> = object(&dir.join("added_tokens.json"))?.into_iter().collect();
+            by_text.sort_by_key(|(_, id)| id.as_u64());
+            let known = tokenizer.get_added_vocabulary().get_vocab();
+            let new = by_text.into_iter().filter(|(text, _)| !known.contains_key(text));
+            new.map(|(text, _)| AddedToken::from(text, false)).collect()
+        }
+    };
     let named = NAMES.iter().filter_map(|name| special.get(*name)?.as_str());
     let lists = ["extra_special_tokens", "additional_special_tokens"];
     let listed = lists.iter().filter_map(|key| config.get(*key)?.as_array());
-    let others = special
-        .iter()
-        .filter(|(name, _)| !NAMES.contains(&&***name));
+    let others = special.iter().filter(|(name, _)| !NAMES.contains(&&***name));
     let others = others.filter_map(|(_, text)| text.as_str());
-    for text in named
-        .chain(others)
-        .chain(listed.flatten().filter_map(content))
-    {
-        let known = tokenizer
-            .get_added_vocabulary()
-            .get_vocab()
-            .contains_key(text);
+    for text in named.chain(others).chain(listed.flatten().filter_map(content)) {
+        let known = tokenizer.get_added_vocabulary().get_vocab().contains_key(text);
         if !known && added.iter().all(|token| token.content != text) {
             added.push(AddedToken::from(text, true));
         }

@@ -67,16 +67,10 @@ pub enum Turn {
 impl Tokenizer {
     /// Reads the tokenizer, the chat template and the EOS ids of a checkpoint's folder.
     pub fn load(dir: &Path) -> Result<Tokenizer> {
-        let TokenizerFiles {
-            tokenizer,
-            special,
-            config,
-        } = loading::read(dir)?;
+        let TokenizerFiles { tokenizer, special, config } = loading::read(dir)?;
         let listed = eos_ids(dir)?;
         let source = template::source(dir, &config)?;
-        let template = source
-            .map(|source| Template::new(source, &special))
-            .transpose()?;
+        let template = source.map(|source| Template::new(source, &special)).transpose()?;
         let named = |key: &str| tokenizer.token_to_id(special.get(key)?.as_str()?);
         let own = named("eos_token");
         let end = own.or(listed.first().copied()).and_then(|id| {
@@ -100,11 +94,7 @@ impl Tokenizer {
         tokens.turn_format = TurnFormat::of(&tokens, &stops);
         let turn = tokens.turn_format.end.as_ref().map(|end| end.id);
         let mut seen = HashSet::new();
-        tokens.eos = stops
-            .into_iter()
-            .chain(turn)
-            .filter(|id| seen.insert(*id))
-            .collect();
+        tokens.eos = stops.into_iter().chain(turn).filter(|id| seen.insert(*id)).collect();
         Ok(tokens)
     }
 
@@ -120,10 +110,8 @@ impl Tokenizer {
     pub fn encode(&self, text: &str, special: bool) -> Result<Vec<u32>> {
         rlhf_base::progress::advance();
         self.check_length(text)?;
-        let encoding = self
-            .backend
-            .encode_fast(text, special)
-            .map_err(|e| failure(format!("the tokenizer failed: {e}")))?;
+        let encoding =
+            self.backend.encode_fast(text, special).map_err(|e| failure(format!("the tokenizer failed: {e}")))?;
         Ok(encoding.get_ids().to_vec())
     }
 
@@ -132,9 +120,7 @@ impl Tokenizer {
         DECODED.fetch_add(ids.len() as u64, Ordering::Relaxed);
         self.backend.decode(ids, true).unwrap_or_else(|_| {
             // Falls back to the raw tokens if the decoder rejects the sequence.
-            ids.iter()
-                .filter_map(|id| self.backend.id_to_token(*id))
-                .collect()
+            ids.iter().filter_map(|id| self.backend.id_to_token(*id)).collect()
         })
     }
 
@@ -221,8 +207,7 @@ impl Tokenizer {
 /// The text of a file; `None` if it is missing.
 fn read_text(path: &Path) -> Result<Option<String>> {
     let text = path.is_file().then(|| std::fs::read_to_string(path));
-    text.transpose()
-        .map_err(|e| failure(format!("`{}` cannot be read: {e}", path.display())))
+    text.transpose().map_err(|e| failure(format!("`{}` cannot be read: {e}", path.display())))
 }
 
 /// Reads a JSON object from a file; empty if the file is missing.

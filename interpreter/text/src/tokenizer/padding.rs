@@ -26,11 +26,7 @@ impl Tokenizer {
                 () if Some(id) == self.pad => 0,
                 () if has(&["pad"]) => 1,
                 () if has(&["unk", "reserved", "unused", "extra", "dummy"]) => 2,
-                () if Some(id) != self.bos
-                    && !self.template().is_some_and(|t| t.contains(text)) =>
-                {
-                    3
-                }
+                () if Some(id) != self.bos && !self.template().is_some_and(|t| t.contains(text)) => 3,
                 () => 4,
             }
         };
@@ -51,9 +47,7 @@ impl Tokenizer {
         };
         let names = self.backend.get_vocab(false).into_iter();
         let ordinary = names.filter(|(_, id)| !self.eos.contains(id));
-        let (_, id, name) = ordinary
-            .filter_map(|(name, id)| Some((merit(&name)?, id, name)))
-            .max()?;
+        let (_, id, name) = ordinary.filter_map(|(name, id)| Some((merit(&name)?, id, name))).max()?;
         Some((id, name))
     }
 

@@ -63,21 +63,15 @@ pub(super) fn source(dir: &Path, config: &Map<String, Json>) -> Result<Option<So
     }
     let separate = super::object(&dir.join("chat_template.json"))?;
     // Only the processors of multimodal models read the second file.
-    let entry = [config, &separate]
-        .into_iter()
-        .find_map(|c| c.get("chat_template"));
+    let entry = [config, &separate].into_iter().find_map(|c| c.get("chat_template"));
     Ok(match entry {
-        Some(Json::String(text)) => Some(Source {
-            text: text.clone(),
-            with_tools: None,
-        }),
+        Some(Json::String(text)) => Some(Source { text: text.clone(), with_tools: None }),
         Some(Json::Array(named)) => {
             let text = |json: &Json| json["template"].as_str().map(String::from);
             let find = |name: &str| named.iter().find(|t| t["name"] == name);
-            find("default").and_then(text).map(|default| Source {
-                text: default,
-                with_tools: find("tool_use").and_then(text),
-            })
+            find("default")
+                .and_then(text)
+                .map(|default| Source { text: default, with_tools: find("tool_use").and_then(text) })
         }
         _ => None,
     })
@@ -86,17 +80,12 @@ pub(super) fn source(dir: &Path, config: &Map<String, Json>) -> Result<Option<So
 impl Template {
     pub(super) fn new(source: Source, special: &Map<String, Json>) -> Result<Template> {
         let mut environment = jinja::environment();
-        environment.add_filter(GENERATION_FILTER, |text: String| {
-            format!("{BLOCK_START}{text}{BLOCK_END}")
-        });
+        environment.add_filter(GENERATION_FILTER, |text: String| format!("{BLOCK_START}{text}{BLOCK_END}"));
         for (name, token) in special {
             environment.add_global(name.clone(), jinja::data(token));
         }
         let bad = |e: Error| failure(format!("the chat template does not parse: {}", line(&e)));
-        let texts = [
-            (CHAT, Some(&source.text)),
-            (TOOLS, source.with_tools.as_ref()),
-        ];
+        let texts = [(CHAT, Some(&source.text)), (TOOLS, source.with_tools.as_ref())];
         for (name, text) in texts {
             let text = text.map(|text| jinja::rewritten(&with_blocks(text)));
             let added = text.map(|text| environment.add_template_owned(name, text));
@@ -120,32 +109,16 @@ impl Template {
         let written = self.write(conversation, turn, plain).or_else(|refused| {
             // Many templates assume that every message has content.
             let silent = |message: &Message| message.get("content").is_none();
-            if !plain && messages.iter().any(silent) {
-                self.write(conversation, turn, true)
-            } else {
-                Err(refused)
-            }
+            if !plain && messages.iter().any(silent) { self.write(conversation, turn, true) } else { Err(refused) }
         });
-        let refused = |e| {
-            failure(format!(
-                "the chat template refused this conversation: {}",
-                line(&e)
-            ))
-        };
+        let refused = |e| failure(format!("the chat template refused this conversation: {}", line(&e)));
         Ok(Rendered::of(&written.map_err(refused)?))
     }
 
     /// Runs the template; `plain` flattens every content to a string.
-    fn write(
-        &self,
-        conversation: &Conversation,
-        turn: Turn,
-        plain: bool,
-    ) -> std::result::Result<String, Error> {
+    fn write(&self, conversation: &Conversation, turn: Turn, plain: bool) -> std::result::Result<String, Error> {
         let messages = conversation.messages.iter();
-        let messages: Vec<TemplateMessage> = messages
-            .map(|message| TemplateMessage { message, plain })
-            .collect();
+        let messages: Vec<TemplateMessage> = messages.map(|message| TemplateMessage { message, plain }).collect();
         let mut variables: BTreeMap<&str, Value> =
             BTreeMap::from([("tools", Value::from(())), ("documents", Value::from(()))]);
         let given = conversation.variables();
@@ -158,25 +131,14 @@ impl Template {
             Some(template) => template,
             None => self.environment.get_template(CHAT)?,
         };
-        let excessive = || {
-            Error::new(
-                ErrorKind::OutOfFuel,
-                "it takes too many steps or produces too much text",
-            )
-        };
-        let given = || {
-            json!([messages, Vec::from_iter(conversation.variables())])
-                .to_string()
-                .len()
-        };
+        let excessive = || Error::new(ErrorKind::OutOfFuel, "it takes too many steps or produces too much text");
+        let given = || json!([messages, Vec::from_iter(conversation.variables())]).to_string().len();
         let failing_size = self.failing_size.load(Ordering::Relaxed);
         if failing_size < usize::MAX && given() >= failing_size {
             return Err(excessive());
         }
         match jinja::render(&template, variables) {
-            Ok(text) if text.len() <= MAX_OWN_TEXT || text.len() <= MAX_OWN_TEXT + 16 * given() => {
-                Ok(text)
-            }
+            Ok(text) if text.len() <= MAX_OWN_TEXT || text.len() <= MAX_OWN_TEXT + 16 * given() => Ok(text),
             Err(error) if error.kind() != ErrorKind::OutOfFuel => Err(error),
             _ => {
                 self.failing_size.fetch_min(given(), Ordering::Relaxed);
@@ -190,10 +152,8 @@ impl Template {
         *self.reads_parts.get_or_init(|| {
             let text = Message::new("user", "What is said?");
             let part = json!([{"type": "text", "text": text.text()}]);
-            let [text, parts] = [text.clone(), text.with("content", part)].map(|message| {
-                self.write(&Conversation::new([message]), Turn::Open, false)
-                    .ok()
-            });
+            let [text, parts] = [text.clone(), text.with("content", part)]
+                .map(|message| self.write(&Conversation::new([message]), Turn::Open, false).ok());
             text.is_some() && text == parts
         })
     }

@@ -50,11 +50,7 @@ impl Tokenizer {
     ///
     /// Some templates drop the reasoning of earlier turns. Then every turn is rendered as the model would generate it, and stays so
     /// in the context of later turns.
-    pub(super) fn turns(
-        &self,
-        prompt: &Conversation,
-        response: &Conversation,
-    ) -> Result<EncodedExample> {
+    pub(super) fn turns(&self, prompt: &Conversation, response: &Conversation) -> Result<EncodedExample> {
         let Some(first) = response.messages.first() else {
             return Err(Box::new(no_answer(prompt)));
         };
@@ -72,13 +68,7 @@ impl Tokenizer {
         let Rendered { text, generated } = self.render_marked(&dialogue, Turn::Closed)?;
         let from = prompt.messages.len();
         let mut warnings = self.dropped_fields(&dialogue, from);
-        let dialogue = Dialogue {
-            chat: dialogue,
-            from,
-            turn,
-            prompt: before.clone(),
-            text,
-        };
+        let dialogue = Dialogue { chat: dialogue, from, turn, prompt: before.clone(), text };
         if turn == Turn::Open && !dialogue.text.starts_with(&before) {
             let shorter = self
                 .turn_prompt(&dialogue, from)?
@@ -92,8 +82,7 @@ impl Tokenizer {
             Some(written) => written,
             None => {
                 warnings.push(rewritten());
-                self.render_per_turn(&dialogue, &before)?
-                    .ok_or_else(no_continuation)?
+                self.render_per_turn(&dialogue, &before)?.ok_or_else(no_continuation)?
             }
         };
         if self.turn_format.ends_by_role {
@@ -118,32 +107,14 @@ impl Tokenizer {
     }
 
     /// Extends each trained turn by the next role's token. After the last turn, appends the one that would follow.
-    fn end_by_role(
-        &self,
-        Dialogue { chat, .. }: &Dialogue,
-        MaskedText { text, trained }: &mut MaskedText,
-    ) {
-        if let Some(last) = chat
-            .messages
-            .last()
-            .filter(|last| last.role() == "assistant")
-        {
-            let calls = last
-                .get("tool_calls")
-                .filter(|calls| calls.as_array().is_none_or(|all| !all.is_empty()));
-            let result = calls
-                .and_then(|_| self.opening_end(chat, &Message::new("tool", "Done."), &self.eos));
-            text.extend(
-                result
-                    .as_ref()
-                    .or(self.end_of_turn())
-                    .map(|end| end.text.as_str()),
-            );
+    fn end_by_role(&self, Dialogue { chat, .. }: &Dialogue, MaskedText { text, trained }: &mut MaskedText) {
+        if let Some(last) = chat.messages.last().filter(|last| last.role() == "assistant") {
+            let calls = last.get("tool_calls").filter(|calls| calls.as_array().is_none_or(|all| !all.is_empty()));
+            let result = calls.and_then(|_| self.opening_end(chat, &Message::new("tool", "Done."), &self.eos));
+            text.extend(result.as_ref().or(self.end_of_turn()).map(|end| end.text.as_str()));
         }
         for answer in trained {
-            answer.end += self
-                .leading_end(&text[answer.end..], &self.eos)
-                .map_or(0, |end| end.text.len());
+            answer.end += self.leading_end(&text[answer.end..], &self.eos).map_or(0, |end| end.text.len());
         }
     }
 
@@ -185,10 +156,7 @@ impl Tokenizer {
                 generated.into_iter().filter(within).collect()
             }),
         };
-        Ok(trained.map(|trained| MaskedText {
-            text: text.clone(),
-            trained,
-        }))
+        Ok(trained.map(|trained| MaskedText { text: text.clone(), trained }))
     }
 
     /// The rendered prompt of assistant message `i`, and the rendered message up to EOS. `None` if the prompt is no prefix of the
@@ -216,10 +184,7 @@ impl Tokenizer {
             return Ok(Some(asked));
         }
         let closed = dialogue.render_prefix(self, i, Turn::Closed)?;
-        let Some((request, answer)) = asked
-            .strip_prefix(&*closed)
-            .zip(said.strip_prefix(&*closed))
-        else {
+        let Some((request, answer)) = asked.strip_prefix(&*closed).zip(said.strip_prefix(&*closed)) else {
             return Ok(None);
         };
         let kept = closed.len() + self.common_tokens(request, answer)?;
@@ -232,9 +197,7 @@ impl Tokenizer {
         let ((ours, offsets), (theirs, _)) = (self.encode_after("", a)?, self.encode_after("", b)?);
         let alike = ours.iter().zip(&theirs).take_while(|(a, b)| a == b).count();
         let mut ends = offsets[..alike].iter().map(|place| place.end);
-        Ok(ends
-            .rfind(|end| a.get(..*end).is_some_and(|common| b.starts_with(common)))
-            .unwrap_or(0))
+        Ok(ends.rfind(|end| a.get(..*end).is_some_and(|common| b.starts_with(common))).unwrap_or(0))
     }
 
     /// The byte after a text's first EOS token, or before it if it opens the next message; the length if there is none.
@@ -278,19 +241,14 @@ impl Tokenizer {
         };
         let rest = rest.map(|rest| rest[self.eos_offset(&rest)..].to_string());
         let there = text.starts_with(before);
-        Ok(rest.filter(|_| there).map(|rest| MaskedText {
-            text: text + &rest,
-            trained,
-        }))
+        Ok(rest.filter(|_| there).map(|rest| MaskedText { text: text + &rest, trained }))
     }
 
     /// The end of the generation prompt that the template omits when it renders message `i`, and the rendered message after the
     /// rest of that prompt.
     fn turn_after_prompt(&self, dialogue: &Dialogue, i: usize) -> Result<Option<(String, String)>> {
         let Some(before) = i.checked_sub(1) else {
-            return Ok(self
-                .prompt_and_turn(dialogue, i)?
-                .map(|(_, answer)| (String::new(), answer)));
+            return Ok(self.prompt_and_turn(dialogue, i)?.map(|(_, answer)| (String::new(), answer)));
         };
         let asked = self.render_after(dialogue, before, i, Turn::Open)?;
         let said = self.render_after(dialogue, before, i + 1, Turn::Closed)?;
@@ -298,19 +256,10 @@ impl Tokenizer {
         let (Some(asked), Some(said), Some(closed)) = (asked, said, closed) else {
             return Ok(None);
         };
-        let kept = if said.starts_with(&asked) {
-            asked.len()
-        } else {
-            self.common_tokens(&asked, &said)?
-        };
+        let kept = if said.starts_with(&asked) { asked.len() } else { self.common_tokens(&asked, &said)? };
         let answer = &said[kept..];
         let is_answer = kept == asked.len() || kept > closed.len();
-        Ok(is_answer.then(|| {
-            (
-                asked[kept..].into(),
-                answer[..self.eos_offset(answer)].into(),
-            )
-        }))
+        Ok(is_answer.then(|| (asked[kept..].into(), answer[..self.eos_offset(answer)].into())))
     }
 
     /// The rendered text after the content of message `i`, up to message `end`.
@@ -330,12 +279,7 @@ impl Tokenizer {
 
 /// The assistant's messages in the response.
 fn answers(dialogue: &Dialogue) -> impl Iterator<Item = (usize, &Message)> {
-    let messages = dialogue
-        .chat
-        .messages
-        .iter()
-        .enumerate()
-        .skip(dialogue.from);
+    let messages = dialogue.chat.messages.iter().enumerate().skip(dialogue.from);
     messages.filter(|(_, message)| message.role() == "assistant")
 }
 
@@ -346,10 +290,7 @@ fn no_answer(prompt: &Conversation) -> Diagnostic {
     let message = if roles.is_empty() {
         "the response has no messages".into()
     } else {
-        format!(
-            "the response has no messages; the messages before it have the roles {}",
-            roles.join(", ")
-        )
+        format!("the response has no messages; the messages before it have the roles {}", roles.join(", "))
     };
     failure(message).help(
         "the model's messages need the role `assistant`; rename it in the data, or leave out rows without an answer",

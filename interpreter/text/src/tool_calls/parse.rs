@@ -11,11 +11,8 @@ use super::{CallFormat, ParsedCall, TurnStart};
 use crate::{big_integers, python_literal};
 
 /// Opening and closing tags of reasoning blocks.
-pub const REASONING_TAGS: [(&str, &str); 3] = [
-    ("<think>", "</think>"),
-    ("<seed:think>", "</seed:think>"),
-    ("[THINK]", "[/THINK]"),
-];
+pub const REASONING_TAGS: [(&str, &str); 3] =
+    [("<think>", "</think>"), ("<seed:think>", "</seed:think>"), ("[THINK]", "[/THINK]")];
 const PYTHON_TAG: &str = "<|python_tag|>";
 
 /// Every tag that has a meaning in some format.
@@ -34,11 +31,7 @@ pub(super) fn read<'t>(
     start: TurnStart,
     tools: &[Json],
 ) -> (&'t str, Vec<ParsedCall>) {
-    let mut parser = Parser {
-        rest: text,
-        tools,
-        attempts: vec![],
-    };
+    let mut parser = Parser { rest: text, tools, attempts: vec![] };
     let (mut has_thought, mut before) = (start == TurnStart::InThought, 0);
     if has_thought {
         parser.skip_thought();
@@ -59,16 +52,13 @@ pub(super) fn read<'t>(
             before += found.start();
         }
         let tag = found.as_str();
-        let line = parser.rest[..found.start()]
-            .rsplit('\n')
-            .next()
-            .unwrap_or_default();
+        let line = parser.rest[..found.start()].rsplit('\n').next().unwrap_or_default();
         parser.rest = &parser.rest[found.end()..];
         match (form, tag) {
             // An unclosed tag within a sentence is only a mention.
-            _ if REASONING_TAGS.iter().any(|(open, close)| {
-                *open == tag && (line.trim().is_empty() || parser.rest.contains(close))
-            }) =>
+            _ if REASONING_TAGS
+                .iter()
+                .any(|(open, close)| *open == tag && (line.trim().is_empty() || parser.rest.contains(close))) =>
             {
                 parser.skip_thought();
                 (has_thought, begins) = (true, true);
@@ -78,12 +68,8 @@ pub(super) fn read<'t>(
                 parser.attempts.clear();
                 (has_thought, begins) = (true, true);
             }
-            (CallFormat::Tagged, "<tool_call>") => {
-                parser.enclosed(tag, Some("</tool_call>"), Parser::json_calls)
-            }
-            (CallFormat::Keyed, "<tool_call>") => {
-                parser.enclosed(tag, Some("</tool_call>"), Parser::keyed_call)
-            }
+            (CallFormat::Tagged, "<tool_call>") => parser.enclosed(tag, Some("</tool_call>"), Parser::json_calls),
+            (CallFormat::Keyed, "<tool_call>") => parser.enclosed(tag, Some("</tool_call>"), Parser::keyed_call),
             (CallFormat::Elements, "<tool_call>") => {
                 parser.enclosed(tag, Some("</tool_call>"), Parser::function_element)
             }
@@ -94,9 +80,7 @@ pub(super) fn read<'t>(
             (CallFormat::Pythonic, "<function_calls>") => {
                 parser.enclosed(tag, Some("</function_calls>"), Parser::python_call)
             }
-            (CallFormat::Marked, "[TOOL_CALLS]") => {
-                parser.enclosed(tag, None, Parser::marked_calls)
-            }
+            (CallFormat::Marked, "[TOOL_CALLS]") => parser.enclosed(tag, None, Parser::marked_calls),
             (CallFormat::Bare, PYTHON_TAG) => parser.enclosed(tag, None, Parser::json_calls),
             _ => {}
         }
@@ -131,12 +115,10 @@ impl<'t> Parser<'t, '_> {
 
     fn expect(&mut self, text: &str) -> Parsed<()> {
         let next: String = self.rest.trim_start().chars().take(20).collect();
-        self.eat(text)
-            .then_some(())
-            .ok_or_else(|| match next.as_str() {
-                "" => format!("{text} is missing"),
-                _ => format!("expected {text} at `{next}`"),
-            })
+        self.eat(text).then_some(()).ok_or_else(|| match next.as_str() {
+            "" => format!("{text} is missing"),
+            _ => format!("expected {text} at `{next}`"),
+        })
     }
 
     /// The name of a tool or of an argument.
@@ -153,11 +135,7 @@ impl<'t> Parser<'t, '_> {
 
     /// Skips a reasoning block; an unclosed one takes the rest of the turn.
     fn skip_thought(&mut self) {
-        let closes = |tag: &regex::Match| {
-            REASONING_TAGS
-                .iter()
-                .any(|(_, close)| *close == tag.as_str())
-        };
+        let closes = |tag: &regex::Match| REASONING_TAGS.iter().any(|(_, close)| *close == tag.as_str());
         let end = TAGS.find_iter(self.rest).find(closes);
         self.rest = end.map_or("", |tag| &self.rest[tag.end()..]);
     }
@@ -185,10 +163,7 @@ impl<'t> Parser<'t, '_> {
 
     fn json(&mut self) -> Parsed<Json> {
         let mut values = Deserializer::from_str(self.rest).into_iter::<IgnoredAny>();
-        values
-            .next()
-            .ok_or("it is empty")?
-            .map_err(|e| e.to_string())?;
+        values.next().ok_or("it is empty")?.map_err(|e| e.to_string())?;
         let text;
         (text, self.rest) = self.rest.split_at(values.byte_offset());
         big_integers::from_json(text).map_err(|e| e.to_string())
@@ -196,27 +171,17 @@ impl<'t> Parser<'t, '_> {
 
     /// Whether the text starts with a call, valid or malformed, rather than with an answer in JSON.
     fn at_bare_call(&self) -> bool {
-        let has_arguments =
-            |has: &dyn Fn(&str) -> bool| has("name") && (has("parameters") || has("arguments"));
+        let has_arguments = |has: &dyn Fn(&str) -> bool| has("name") && (has("parameters") || has("arguments"));
         let is_call = |json: &Json| {
             let only_name = json.as_object().is_some_and(|keys| keys.len() == 1);
-            let names_tool = json["name"]
-                .as_str()
-                .is_some_and(|name| schema_of(self.tools, name).is_some());
+            let names_tool = json["name"].as_str().is_some_and(|name| schema_of(self.tools, name).is_some());
             has_arguments(&|key| json.get(key).is_some()) || only_name && names_tool
         };
-        let mut ahead = Parser {
-            attempts: vec![],
-            ..*self
-        };
+        let mut ahead = Parser { attempts: vec![], ..*self };
         (self.peek("{") || self.peek("["))
             && match ahead.json() {
                 Ok(json) => is_call(&json) || is_call(&json[0]),
-                Err(_) => has_arguments(&|key| {
-                    ['"', '\'']
-                        .iter()
-                        .any(|q| self.rest.contains(&format!("{q}{key}{q}")))
-                }),
+                Err(_) => has_arguments(&|key| ['"', '\''].iter().any(|q| self.rest.contains(&format!("{q}{key}{q}")))),
             }
     }
 
@@ -230,35 +195,26 @@ impl<'t> Parser<'t, '_> {
             let name = written["name"].as_str().ok_or("it has no \"name\"")?;
             let arguments = written.get("arguments").or(written.get("parameters"));
             let mut keys = written.as_object().into_iter().flat_map(|keys| keys.keys());
-            if let Some(stray) = keys.find(|key| {
-                !["name", "arguments", "parameters", "id", "type"].contains(&key.as_str())
-            }) {
+            if let Some(stray) =
+                keys.find(|key| !["name", "arguments", "parameters", "id", "type"].contains(&key.as_str()))
+            {
                 return Err(format!("\"{stray}\" stands outside of its \"arguments\""));
             }
-            self.push_json(
-                name,
-                arguments.cloned().unwrap_or_default(),
-                written["id"].as_str(),
-            )?;
+            self.push_json(name, arguments.cloned().unwrap_or_default(), written["id"].as_str())?;
         }
         Ok(())
     }
 
     fn push_json(&mut self, name: &str, arguments: Json, id: Option<&str>) -> Parsed<()> {
         // OpenAI's API encodes the object as a string, and some models do too.
-        let unquoted = arguments
-            .as_str()
-            .and_then(|text| big_integers::from_json(text).ok());
+        let unquoted = arguments.as_str().and_then(|text| big_integers::from_json(text).ok());
         let arguments = match unquoted.unwrap_or(arguments) {
             Json::Object(fields) => Vec::from_iter(fields),
             Json::Null => vec![],
             _ => return Err("its arguments are not an object".into()),
         };
-        let arguments = arguments
-            .into_iter()
-            .map(|(key, value)| (key, Argument::Value(value)));
-        self.attempts
-            .push(call(self.tools, name, arguments.collect(), id));
+        let arguments = arguments.into_iter().map(|(key, value)| (key, Argument::Value(value)));
+        self.attempts.push(call(self.tools, name, arguments.collect(), id));
         Ok(())
     }
 
@@ -287,8 +243,8 @@ impl<'t> Parser<'t, '_> {
                 Ok(value) if self.peek(",") || self.peek(")") => value,
                 _ => {
                     let value;
-                    (value, self.rest) = python_literal::leading(start)
-                        .ok_or_else(|| format!("the value of {key} is no literal"))?;
+                    (value, self.rest) =
+                        python_literal::leading(start).ok_or_else(|| format!("the value of {key} is no literal"))?;
                     value
                 }
             };
@@ -308,12 +264,7 @@ impl<'t> Parser<'t, '_> {
 
     /// `f><parameter=x>…</parameter></function>`. A newline on either side of a value belongs to the tags.
     fn element_call(&mut self) -> Parsed<()> {
-        let tags = Delimiters {
-            key: "<parameter=",
-            key_end: ">",
-            value_end: "</parameter>",
-            call_end: "</function>",
-        };
+        let tags = Delimiters { key: "<parameter=", key_end: ">", value_end: "</parameter>", call_end: "</function>" };
         let name = self.name()?;
         self.expect(">")?;
         let mut arguments = vec![];
@@ -322,10 +273,7 @@ impl<'t> Parser<'t, '_> {
             self.expect(tags.key_end)?;
             let value = self.unquoted(name, &tags)?;
             let value = value.strip_prefix('\n').unwrap_or(value);
-            arguments.push((
-                key.into(),
-                Argument::Unquoted(value.strip_suffix('\n').unwrap_or(value)),
-            ));
+            arguments.push((key.into(), Argument::Unquoted(value.strip_suffix('\n').unwrap_or(value))));
         }
         self.expect(tags.call_end)?;
         self.attempts.push(call(self.tools, name, arguments, None));
@@ -334,12 +282,8 @@ impl<'t> Parser<'t, '_> {
 
     /// `f<arg_key>x</arg_key><arg_value>…</arg_value>`
     fn keyed_call(&mut self) -> Parsed<()> {
-        let tags = Delimiters {
-            key: "<arg_key>",
-            key_end: "</arg_key>",
-            value_end: "</arg_value>",
-            call_end: "</tool_call>",
-        };
+        let tags =
+            Delimiters { key: "<arg_key>", key_end: "</arg_key>", value_end: "</arg_value>", call_end: "</tool_call>" };
         let name = self.name()?;
         let mut arguments = vec![];
         while self.eat(tags.key) {
@@ -362,12 +306,8 @@ impl<'t> Parser<'t, '_> {
         let after = |at: usize| &text[at + tags.value_end.len()..];
         let ends_here = |at: &usize| {
             let next = after(*at).trim_start();
-            let continues =
-                next.is_empty() || next.starts_with(tags.key) || next.starts_with(tags.call_end);
-            continues
-                && next
-                    .split_once(tags.value_end)
-                    .is_none_or(|(between, _)| between.contains(tags.key))
+            let continues = next.is_empty() || next.starts_with(tags.key) || next.starts_with(tags.call_end);
+            continues && next.split_once(tags.value_end).is_none_or(|(between, _)| between.contains(tags.key))
         };
         let missing = || format!("{} is missing", tags.value_end);
         let mut ends = text.match_indices(tags.value_end).map(|(at, _)| at);
@@ -376,17 +316,11 @@ impl<'t> Parser<'t, '_> {
         let value = &text[..end];
         self.rest = after(end);
         // A value that runs into the next argument of this tool was not closed.
-        let last_key = value
-            .rsplit_once(tags.key)
-            .and_then(|(_, rest)| rest.split_once(tags.key_end));
-        let is_declared = |key: &str| {
-            schema_of(self.tools, tool)
-                .is_some_and(|schema| schema["properties"].get(key).is_some())
-        };
+        let last_key = value.rsplit_once(tags.key).and_then(|(_, rest)| rest.split_once(tags.key_end));
+        let is_declared =
+            |key: &str| schema_of(self.tools, tool).is_some_and(|schema| schema["properties"].get(key).is_some());
         match last_key {
-            Some((key, rest)) if is_declared(key) && !rest.contains(tags.value_end) => {
-                Err(missing())
-            }
+            Some((key, rest)) if is_declared(key) && !rest.contains(tags.value_end) => Err(missing()),
             _ => Ok(value),
         }
     }

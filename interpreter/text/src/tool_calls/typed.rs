@@ -6,9 +6,7 @@ use super::{ParsedCall, ToolCall};
 use crate::{as_text, big_integers, python_literal};
 
 /// The order in which the types of a union are tried, which is vLLM's.
-const TYPES: [&str; 7] = [
-    "null", "integer", "number", "boolean", "object", "array", "string",
-];
+const TYPES: [&str; 7] = ["null", "integer", "number", "boolean", "object", "array", "string"];
 /// Integers below 2^53 are exact in f64.
 const EXACT: f64 = 9_007_199_254_740_992.0;
 
@@ -27,24 +25,14 @@ pub(super) fn schema_of<'s>(tools: &'s [Json], name: &str) -> Option<&'s Json> {
 }
 
 /// A call with typed arguments. An unknown tool or argument is left to the environment, which answers with its own error.
-pub(super) fn call(
-    tools: &[Json],
-    name: &str,
-    written: Vec<(String, Argument)>,
-    id: Option<&str>,
-) -> ParsedCall {
+pub(super) fn call(tools: &[Json], name: &str, written: Vec<(String, Argument)>, id: Option<&str>) -> ParsedCall {
     let parameters = schema_of(tools, name).unwrap_or(&Json::Null);
     let mut arguments = Map::new();
     for (key, argument) in written {
         let schema = &parameters["properties"][&key];
-        let is_required = parameters["required"]
-            .as_array()
-            .is_some_and(|all| all.contains(&key.as_str().into()));
+        let is_required = parameters["required"].as_array().is_some_and(|all| all.contains(&key.as_str().into()));
         let (typed, text) = match &argument {
-            Argument::Value(value) => (
-                of_value(value, schema),
-                as_text::text(value).unwrap_or("null".into()),
-            ),
+            Argument::Value(value) => (of_value(value, schema), as_text::text(value).unwrap_or("null".into())),
             Argument::Unquoted(text) => (of_text(text, schema), text.to_string()),
         };
         // `n: int = None` has a schema without null.
@@ -62,24 +50,14 @@ pub(super) fn call(
                 wanted.join(" or ")
             ));
         };
-        if let Some(listed) = schema["enum"]
-            .as_array()
-            .filter(|all| !typed.is_null() && !all.contains(&typed))
-        {
-            return Err(format!(
-                "The argument {key} of {name} must be one of {}.",
-                Json::from(&listed[..])
-            ));
+        if let Some(listed) = schema["enum"].as_array().filter(|all| !typed.is_null() && !all.contains(&typed)) {
+            return Err(format!("The argument {key} of {name} must be one of {}.", Json::from(&listed[..])));
         }
         if arguments.insert(key.clone(), typed).is_some() {
             return Err(format!("The argument {key} of {name} is given twice."));
         }
     }
-    Ok(ToolCall {
-        name: name.into(),
-        arguments,
-        id: id.map(Into::into),
-    })
+    Ok(ToolCall { name: name.into(), arguments, id: id.map(Into::into) })
 }
 
 /// The types that a schema allows, each with its own schema, in the order of [`TYPES`]. `any` where it names none.
@@ -87,40 +65,21 @@ fn alternatives(schema: &Json) -> Vec<(&str, &Json)> {
     let union = schema["anyOf"].as_array().or(schema["oneOf"].as_array());
     let mut all: Vec<(&str, &Json)> = match (union, &schema["type"]) {
         (Some(members), _) => members.iter().flat_map(alternatives).collect(),
-        (_, Json::Array(kinds)) => kinds
-            .iter()
-            .filter_map(|kind| Some((kind.as_str()?, schema)))
-            .collect(),
-        (_, kind) => vec![(
-            kind.as_str()
-                .filter(|kind| TYPES.contains(kind))
-                .unwrap_or("any"),
-            schema,
-        )],
+        (_, Json::Array(kinds)) => kinds.iter().filter_map(|kind| Some((kind.as_str()?, schema))).collect(),
+        (_, kind) => vec![(kind.as_str().filter(|kind| TYPES.contains(kind)).unwrap_or("any"), schema)],
     };
     all.extend((schema["nullable"] == true).then_some(("null", schema)));
-    all.sort_by_key(|(kind, _)| {
-        TYPES
-            .iter()
-            .position(|known| known == kind)
-            .unwrap_or(TYPES.len())
-    });
+    all.sort_by_key(|(kind, _)| TYPES.iter().position(|known| known == kind).unwrap_or(TYPES.len()));
     all
 }
 
 /// Keeps a value's type if the schema allows it. Otherwise a scalar is converted via its text: `"20"` is 20.
 fn of_value(value: &Json, schema: &Json) -> Option<Json> {
-    if schema["enum"]
-        .as_array()
-        .is_some_and(|all| all.contains(value))
-    {
+    if schema["enum"].as_array().is_some_and(|all| all.contains(value)) {
         return Some(value.clone());
     }
-    let same = alternatives(schema)
-        .into_iter()
-        .find_map(|(kind, schema)| as_kind(value, kind, schema));
-    let is_scalar =
-        !value.is_array() && !value.is_object() || big_integers::digits(value).is_some();
+    let same = alternatives(schema).into_iter().find_map(|(kind, schema)| as_kind(value, kind, schema));
+    let is_scalar = !value.is_array() && !value.is_object() || big_integers::digits(value).is_some();
     let converted = || of_text(&as_text::text(value).filter(|_| is_scalar)?, schema);
     // A float cannot become a string: 1.10 has lost its last digit.
     same.or_else(|| converted().filter(|typed| !(typed.is_string() && value.is_f64())))
@@ -129,9 +88,7 @@ fn of_value(value: &Json, schema: &Json) -> Option<Json> {
 fn as_kind(value: &Json, kind: &str, schema: &Json) -> Option<Json> {
     let is_big = big_integers::digits(value).is_some();
     match (kind, value) {
-        ("integer" | "number", _) if is_big || value.is_i64() || value.is_u64() => {
-            Some(value.clone())
-        }
+        ("integer" | "number", _) if is_big || value.is_i64() || value.is_u64() => Some(value.clone()),
         ("any", _)
         | ("null", Json::Null)
         | ("number", Json::Number(_))
@@ -142,26 +99,15 @@ fn as_kind(value: &Json, kind: &str, schema: &Json) -> Option<Json> {
                 .as_array()
                 .is_none_or(|all| all.len() == items.len() || !schema["items"].is_null()) =>
         {
-            let item = |(i, item)| {
-                of_value(
-                    item,
-                    schema["prefixItems"].get(i).unwrap_or(&schema["items"]),
-                )
-            };
+            let item = |(i, item)| of_value(item, schema["prefixItems"].get(i).unwrap_or(&schema["items"]));
             items.iter().enumerate().map(item).collect()
         }
         ("object", Json::Object(fields)) if !is_big => {
             let field = |(key, value): (&String, _)| {
-                let schema = schema["properties"]
-                    .get(key)
-                    .unwrap_or(&schema["additionalProperties"]);
+                let schema = schema["properties"].get(key).unwrap_or(&schema["additionalProperties"]);
                 Some((key.clone(), of_value(value, schema)?))
             };
-            fields
-                .iter()
-                .map(field)
-                .collect::<Option<_>>()
-                .map(Json::Object)
+            fields.iter().map(field).collect::<Option<_>>().map(Json::Object)
         }
         _ => None,
     }
@@ -176,39 +122,27 @@ fn of_text(text: &str, schema: &Json) -> Option<Json> {
     let json = || big_integers::from_json(word).ok();
     let literal = || json().or_else(|| python_literal::literal(word));
     let real = || word.parse().ok().and_then(Number::from_f64);
-    alternatives(schema)
-        .into_iter()
-        .find_map(|(kind, schema)| match kind {
-            "null" => is_null(word).then_some(Json::Null),
-            "integer" => big_integers::parse(word).or_else(|| match word.split_once('.') {
-                Some((whole, zeros)) if zeros.bytes().all(|b| b == b'0') => {
-                    big_integers::parse(whole)
-                }
-                _ => real()?
-                    .as_f64()
-                    .filter(|x| x.fract() == 0.0 && x.abs() < EXACT)
-                    .map(|x| Json::from(x as i64)),
-            }),
-            "number" => big_integers::parse(word).or_else(|| real().map(Json::Number)),
-            "boolean" => match word.to_lowercase().as_str() {
-                "true" | "1" => Some(true.into()),
-                "false" | "0" => Some(false.into()),
-                _ => None,
-            },
-            "object" | "array" => as_kind(&literal()?, kind, schema),
-            "string" => Some(text.into()),
-            // Without a type, a value is parsed as JSON or as a Python literal, and is otherwise a string.
-            _ => {
-                let is_python =
-                    word.starts_with(['[', '{']) || ["True", "False", "None"].contains(&word);
-                let value = if is_python { literal() } else { json() };
-                Some(
-                    value
-                        .filter(|value| !value.is_string())
-                        .unwrap_or_else(|| text.into()),
-                )
-            }
-        })
+    alternatives(schema).into_iter().find_map(|(kind, schema)| match kind {
+        "null" => is_null(word).then_some(Json::Null),
+        "integer" => big_integers::parse(word).or_else(|| match word.split_once('.') {
+            Some((whole, zeros)) if zeros.bytes().all(|b| b == b'0') => big_integers::parse(whole),
+            _ => real()?.as_f64().filter(|x| x.fract() == 0.0 && x.abs() < EXACT).map(|x| Json::from(x as i64)),
+        }),
+        "number" => big_integers::parse(word).or_else(|| real().map(Json::Number)),
+        "boolean" => match word.to_lowercase().as_str() {
+            "true" | "1" => Some(true.into()),
+            "false" | "0" => Some(false.into()),
+            _ => None,
+        },
+        "object" | "array" => as_kind(&literal()?, kind, schema),
+        "string" => Some(text.into()),
+        // Without a type, a value is parsed as JSON or as a Python literal, and is otherwise a string.
+        _ => {
+            let is_python = word.starts_with(['[', '{']) || ["True", "False", "None"].contains(&word);
+            let value = if is_python { literal() } else { json() };
+            Some(value.filter(|value| !value.is_string()).unwrap_or_else(|| text.into()))
+        }
+    })
 }
 
 fn is_null(text: &str) -> bool {

@@ -55,9 +55,8 @@ impl Server {
             })
         };
         // Only a variable that the program names has to be set.
-        let admin = declared
-            .admin_variable()
-            .filter(|name| declared.admin.is_some() || std::env::var_os(name).is_some());
+        let admin =
+            declared.admin_variable().filter(|name| declared.admin.is_some() || std::env::var_os(name).is_some());
         let mut server = Server {
             kind: declared.kind,
             url: url.into(),
@@ -75,22 +74,14 @@ impl Server {
         };
         server.request(|| server.get(ready))?;
         let about = server.request(|| server.get(about))?;
-        server.release = server
-            .service
-            .quoted(about["version"].as_str().unwrap_or_default());
+        server.release = server.service.quoted(about["version"].as_str().unwrap_or_default());
         let models = server.request(|| server.get("/v1/models"))?;
         // SGLang's longest prompt is a few tokens short of its context, and of its KV cache.
         let limits = [
             models["data"][0]["max_model_len"].as_u64(),
-            about["max_req_input_len"]
-                .as_u64()
-                .map(|prompt| prompt.saturating_add(1)),
+            about["max_req_input_len"].as_u64().map(|prompt| prompt.saturating_add(1)),
         ];
-        server.context = limits
-            .into_iter()
-            .flatten()
-            .min()
-            .map_or(usize::MAX, |tokens| tokens.max(2) as usize);
+        server.context = limits.into_iter().flatten().min().map_or(usize::MAX, |tokens| tokens.max(2) as usize);
         // Resuming changes nothing on a running server, and needs the same rights as loading weights.
         server.request(|| server.command(resume, json!({})))?;
         server.label()?;
@@ -104,15 +95,7 @@ impl Server {
 
     /// R408: "vLLM 0.35.0 at URL `does`".
     pub fn fault(&self, does: &str, help: &str) -> Box<Diagnostic> {
-        self.error(
-            format!(
-                "{} {} at {} {does}",
-                self.kind.name(),
-                self.release,
-                self.service.shown()
-            ),
-            help,
-        )
+        self.error(format!("{} {} at {} {does}", self.kind.name(), self.release, self.service.shown()), help)
     }
 
     fn get(&self, route: &str) -> std::result::Result<Json, Failure> {
@@ -125,15 +108,11 @@ impl Server {
 
     /// [`Server::retried`], with a failure as R408.
     fn request<T>(&self, request: impl Fn() -> std::result::Result<T, Failure>) -> Result<T> {
-        self.retried(request)
-            .map_err(|refused| self.refusal(refused))
+        self.retried(request).map_err(|refused| self.refusal(refused))
     }
 
     /// Waits out an outage, and retries a request after a transient failure.
-    fn retried<T>(
-        &self,
-        request: impl Fn() -> std::result::Result<T, Failure>,
-    ) -> std::result::Result<T, Failure> {
+    fn retried<T>(&self, request: impl Fn() -> std::result::Result<T, Failure>) -> std::result::Result<T, Failure> {
         let mut tries = 0;
         loop {
             let refused = match request().inspect(|_| self.outage.end()) {
@@ -141,17 +120,11 @@ impl Server {
                 result => return result,
             };
             // A gateway answers 502 while the server behind it is down.
-            let cause = if refused.status == Some(502) {
-                Cause::Unavailable
-            } else {
-                refused.cause
-            };
+            let cause = if refused.status == Some(502) { Cause::Unavailable } else { refused.cause };
             let now = Instant::now();
             tries += u32::from(cause == Cause::Transient);
             let next = match cause {
-                Cause::Unavailable => self
-                    .outage
-                    .next_try(now, &refused.what, refused.retry_after),
+                Cause::Unavailable => self.outage.next_try(now, &refused.what, refused.retry_after),
                 Cause::Transient if tries < TRIES => Ok(now + self.outage.pause(tries - 1)),
                 Cause::Transient => Err(format!("{} ({TRIES} times)", refused.what)),
                 _ => return Err(refused),
@@ -163,9 +136,7 @@ impl Server {
 
     fn refusal(&self, refused: Failure) -> Box<Diagnostic> {
         let help = match (refused.status, self.kind) {
-            (Some(401 | 403), EngineKind::Vllm) => {
-                "`token: \"NAME\"` names the environment variable with its key"
-            }
+            (Some(401 | 403), EngineKind::Vllm) => "`token: \"NAME\"` names the environment variable with its key",
             (Some(401 | 403), EngineKind::Sglang) => {
                 "SGLang loads weights only with `--admin-api-key`. `admin: \"NAME\"` names the environment variable with that key, \
                 and `token:` the one with its `--api-key`; `rlhf check` prints the command"
@@ -173,13 +144,9 @@ impl Server {
             (Some(404), EngineKind::Vllm) => {
                 "start vLLM 0.35 or later with VLLM_SERVER_DEV_MODE=1, and give its URL without `/v1`; `rlhf check` prints the command"
             }
-            (Some(404), EngineKind::Sglang) => {
-                "start SGLang 1.0 or later, and give its URL without `/v1`"
-            }
+            (Some(404), EngineKind::Sglang) => "start SGLang 1.0 or later, and give its URL without `/v1`",
             (Some(_), _) => "check its log",
-            (None, _) => {
-                "check that it is running; `timeout:` sets the seconds for which it may answer no request"
-            }
+            (None, _) => "check that it is running; `timeout:` sets the seconds for which it may answer no request",
         };
         self.error(format!("the engine failed: {}", refused.what), help)
     }

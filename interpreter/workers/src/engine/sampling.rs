@@ -53,8 +53,7 @@ impl Server {
     ) -> Result<Option<SampledResponse>> {
         let (route, body) = self.sampling_request(ask, version);
         let service = self.service.route(route);
-        let longest =
-            MAX_REPLY_BYTES.0 * (ask.prompt.len() + ask.max_tokens) as u64 + MAX_REPLY_BYTES.1;
+        let longest = MAX_REPLY_BYTES.0 * (ask.prompt.len() + ask.max_tokens) as u64 + MAX_REPLY_BYTES.1;
         let may_have_restarted = || self.failures() > failures;
         let answer = self.retried(|| {
             if may_have_restarted() && self.read_label()? != version.label {
@@ -64,10 +63,7 @@ impl Server {
             if answer["choices"][0]["finish_reason"] == "abort"
                 || answer["meta_info"]["finish_reason"]["type"] == "abort"
             {
-                return Err(Failure {
-                    cause: Cause::Transient,
-                    ..service.bad_reply("an aborted response")
-                });
+                return Err(Failure { cause: Cause::Transient, ..service.bad_reply("an aborted response") });
             }
             Ok(Some(answer))
         });
@@ -81,9 +77,9 @@ impl Server {
             Err(refused) => return Err(self.refusal(refused)),
         };
         let labels = self.labels(&answer);
-        let sampled = self.read(&answer).filter(|sampled| {
-            !labels.is_empty() && (1..=ask.max_tokens).contains(&sampled.tokens.len())
-        });
+        let sampled = self
+            .read(&answer)
+            .filter(|sampled| !labels.is_empty() && (1..=ask.max_tokens).contains(&sampled.tokens.len()));
         let Some(sampled) = sampled else {
             let does = format!(
                 "answered without token ids, their log-probabilities or a weight version: `{}`",
@@ -103,11 +99,7 @@ impl Server {
     }
 
     /// The route and the body. Every parameter is sent, since a server's defaults come from its first checkpoint.
-    fn sampling_request(
-        &self,
-        ask: &SampleRequest,
-        version: &WeightVersion,
-    ) -> (&'static str, Json) {
+    fn sampling_request(&self, ask: &SampleRequest, version: &WeightVersion) -> (&'static str, Json) {
         let mut settings = json!({
             "temperature": ask.temperature,
             "top_p": ask.top_p.unwrap_or(1.0),
@@ -150,13 +142,8 @@ impl Server {
     fn labels<'a>(&self, answer: &'a Json) -> Vec<&'a str> {
         match self.kind {
             EngineKind::Vllm => {
-                let spans = answer["choices"][0]["weight_versions"]
-                    .as_array()
-                    .into_iter()
-                    .flatten();
-                spans
-                    .map(|span| span["version"].as_str().unwrap_or_default())
-                    .collect()
+                let spans = answer["choices"][0]["weight_versions"].as_array().into_iter().flatten();
+                spans.map(|span| span["version"].as_str().unwrap_or_default()).collect()
             }
             EngineKind::Sglang => Vec::from_iter(answer["meta_info"]["weight_version"].as_str()),
         }
@@ -166,10 +153,7 @@ impl Server {
         let pairs: Vec<(&Json, &Json)> = match self.kind {
             EngineKind::Vllm => {
                 let choice = &answer["choices"][0];
-                let (ids, logp) = (
-                    choice["token_ids"].as_array()?,
-                    choice["logprobs"]["token_logprobs"].as_array()?,
-                );
+                let (ids, logp) = (choice["token_ids"].as_array()?, choice["logprobs"]["token_logprobs"].as_array()?);
                 (ids.len() == logp.len()).then(|| ids.iter().zip(logp).collect())?
             }
             EngineKind::Sglang => answer["meta_info"]["output_token_logprobs"]
@@ -179,10 +163,7 @@ impl Server {
                 .collect(),
         };
         let pair = |(id, logp): (&Json, &Json)| {
-            Some((
-                u32::try_from(id.as_u64()?).ok()?,
-                Some(logp.as_f64()? as f32).filter(|x| x.is_finite())?,
-            ))
+            Some((u32::try_from(id.as_u64()?).ok()?, Some(logp.as_f64()? as f32).filter(|x| x.is_finite())?))
         };
         let (tokens, logp) = pairs.into_iter().map(pair).collect::<Option<_>>()?;
         Some(SampledResponse { tokens, logp })

@@ -49,10 +49,9 @@ impl Server {
                 )?;
                 self.command("/update_weight_version", json!({ "new_version": label }))
             }),
-            EngineKind::Sglang => self.command(
-                "/update_weights_from_disk",
-                json!({ "model_path": path, "weight_version": label }),
-            ),
+            EngineKind::Sglang => {
+                self.command("/update_weights_from_disk", json!({ "model_path": path, "weight_version": label }))
+            }
         });
         loaded.map_err(|refused| match refused.status {
             Some(400 | 500) => self.error(
@@ -71,29 +70,18 @@ impl Server {
         };
         let loaded = self.retried(|| {
             let models = self.get("/v1/models")?;
-            let adapters = models["data"]
-                .as_array()
-                .into_iter()
-                .flatten()
-                .filter(|model| model["parent"].is_string());
-            for old in adapters
-                .filter_map(|model| model["id"].as_str())
-                .filter(|id| id.starts_with(LABEL_PREFIX))
-            {
+            let adapters = models["data"].as_array().into_iter().flatten().filter(|model| model["parent"].is_string());
+            for old in adapters.filter_map(|model| model["id"].as_str()).filter(|id| id.starts_with(LABEL_PREFIX)) {
                 self.command(unload, json!({ "lora_name": old }))?;
             }
-            self.command(
-                load,
-                json!({ "lora_name": name, "lora_path": folder.to_string_lossy() }),
-            )
+            self.command(load, json!({ "lora_name": name, "lora_path": folder.to_string_lossy() }))
         });
         match loaded {
             Ok(()) => Ok(Ok(())),
-            Err(refused) if matches!(refused.status, Some(400 | 404 | 500 | 501)) => Ok(Err(self
-                .error(
-                    format!("the engine does not load the adapter: {}", refused.what),
-                    "`rlhf check` prints the command that starts a server with adapters",
-                ))),
+            Err(refused) if matches!(refused.status, Some(400 | 404 | 500 | 501)) => Ok(Err(self.error(
+                format!("the engine does not load the adapter: {}", refused.what),
+                "`rlhf check` prints the command that starts a server with adapters",
+            ))),
             Err(refused) => Err(self.refusal(refused)),
         }
     }
@@ -101,11 +89,8 @@ impl Server {
     /// The number of the server's GPU workers.
     pub fn world_size(&self) -> Result<usize> {
         let size = self.request(|| self.get("/get_world_size"))?["world_size"].as_u64();
-        let size = size
-            .and_then(|size| u16::try_from(size).ok())
-            .filter(|size| *size > 0);
-        size.map(usize::from)
-            .ok_or_else(|| self.fault("does not say how many workers it has", "check its log"))
+        let size = size.and_then(|size| u16::try_from(size).ok()).filter(|size| *size > 0);
+        size.map(usize::from).ok_or_else(|| self.fault("does not say how many workers it has", "check its log"))
     }
 
     /// Makes the workers join the NCCL communicator `id` of `size` ranks, from rank `first` on. Returns when all ranks have joined.
@@ -140,10 +125,7 @@ impl Server {
     }
 
     /// Runs `change` while vLLM is paused, which also flushes its prefix cache.
-    fn paused(
-        &self,
-        change: impl FnOnce() -> std::result::Result<(), Failure>,
-    ) -> std::result::Result<(), Failure> {
+    fn paused(&self, change: impl FnOnce() -> std::result::Result<(), Failure>) -> std::result::Result<(), Failure> {
         self.command("/pause", json!({}))?;
         change().and(self.command("/resume", json!({})))
     }

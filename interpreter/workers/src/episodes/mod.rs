@@ -109,12 +109,7 @@ impl EpisodeFailure {
 
 impl Environment {
     /// Imports the user's file and constructs one instance, or connects to the server. `base` is the program's folder.
-    pub fn start(
-        declared: &Reward,
-        rewards: RewardUse,
-        base: &Path,
-        python: &Python,
-    ) -> Result<Environment> {
+    pub fn start(declared: &Reward, rewards: RewardUse, base: &Path, python: &Python) -> Result<Environment> {
         let (supervisor, reply) = Supervisor::start(declared, rewards, base, python)?;
         Ok(Environment {
             declared: declared.clone(),
@@ -138,21 +133,16 @@ impl Environment {
         let is_first = self.slots.is_empty();
         let slot = self.claim(episode);
         let mut message = json!(request);
-        message["needs_state"] =
-            (self.has_state && !matches!(request, Request::Reset { .. })).into();
+        message["needs_state"] = (self.has_state && !matches!(request, Request::Reset { .. })).into();
         message["is_first"] = is_first.into();
         let has_state = self.has_state;
-        self.slots[slot]
-            .get_or_insert_with(|| Slot::new(episode, has_state))
-            .begin(message);
+        self.slots[slot].get_or_insert_with(|| Slot::new(episode, has_state)).begin(message);
         self.send(slot);
     }
 
     /// The requests of an open episode with their results.
     pub fn log(&self, episode: usize) -> EpisodeLog {
-        let slot = self
-            .slot(Some(episode))
-            .and_then(|slot| self.slots[slot].as_ref());
+        let slot = self.slot(Some(episode)).and_then(|slot| self.slots[slot].as_ref());
         slot.map_or(vec![], |slot| slot.played.clone())
     }
 
@@ -164,9 +154,7 @@ impl Environment {
 
     /// Frees the slot of a finished episode.
     pub fn release(&mut self, episode: usize) {
-        let left = self
-            .slot(Some(episode))
-            .and_then(|slot| self.slots[slot].take());
+        let left = self.slot(Some(episode)).and_then(|slot| self.slots[slot].take());
         if let Some(slot) = left.filter(|slot| !slot.has_failed && slot.played.len() > 1) {
             self.probe = Some(Arc::new(slot.played));
         }
@@ -182,20 +170,12 @@ impl Environment {
                 self.paused.remove(&slot);
                 self.send(slot);
             }
-            if !self.paused.is_empty()
-                || !self.in_flight.is_empty() && self.declared.timeout.is_some()
-            {
+            if !self.paused.is_empty() || !self.in_flight.is_empty() && self.declared.timeout.is_some() {
                 advance();
             }
-            let left = if results.is_empty() {
-                within.saturating_sub(now - start)
-            } else {
-                Duration::ZERO
-            };
+            let left = if results.is_empty() { within.saturating_sub(now - start) } else { Duration::ZERO };
             let pauses = self.paused.values().map(|time| *time - now);
-            let received = self
-                .supervisor
-                .receive(pauses.fold(left.min(PULSE), Duration::min));
+            let received = self.supervisor.receive(pauses.fold(left.min(PULSE), Duration::min));
             if is_given_up() || is_stopping() && (received.is_err() || !self.paused.is_empty()) {
                 return Err(interrupted(&self.declared));
             }
@@ -204,8 +184,7 @@ impl Environment {
                 Ok(None) => {}
                 Ok(Some(answer)) => {
                     let warnings = answer.warnings.iter();
-                    self.warnings
-                        .extend(warnings.map(|w| w.about(&self.declared)));
+                    self.warnings.extend(warnings.map(|w| w.about(&self.declared)));
                     let result = answer.error.map_or(Ok(answer.outcome), Err);
                     results.extend(self.on_reply(answer.slot, result)?);
                 }
@@ -237,52 +216,32 @@ impl Environment {
         failures: &[(String, EpisodeFailure)],
         episodes: usize,
     ) -> Result<Option<Diagnostic>> {
-        self.counts
-            .add(episodes, episodes - failures.len(), failures.len());
+        self.counts.add(episodes, episodes - failures.len(), failures.len());
         let Some((place, first)) = failures.first() else {
             return Ok(None);
         };
         let all = self.counts.without_success().filter(|_| self.has_state);
         let all = all.map(|n| format!("all {n} episodes so far"));
-        if let Some(all) = all.or(self
-            .counts
-            .long_streak()
-            .map(|n| format!("all episodes of {n} batches in a row")))
-        {
+        if let Some(all) = all.or(self.counts.long_streak().map(|n| format!("all episodes of {n} batches in a row"))) {
             let help = format!("{all} have failed; the model cannot learn from `otherwise` alone");
             return Err(Box::new(self.diagnostic(place, first, &help)));
         }
-        let then = if self.has_state {
-            "they ended with the reward of `otherwise`"
-        } else {
-            "the model was shown the error"
-        };
-        let help = format!(
-            "{} of {episodes} episodes had a failure; {then}",
-            failures.len()
-        );
-        Ok(self
-            .counts
-            .is_warning_due()
-            .then(|| self.diagnostic(place, first, &help)))
+        let then =
+            if self.has_state { "they ended with the reward of `otherwise`" } else { "the model was shown the error" };
+        let help = format!("{} of {episodes} episodes had a failure; {then}", failures.len());
+        Ok(self.counts.is_warning_due().then(|| self.diagnostic(place, first, &help)))
     }
 
     /// The slot of an episode, which for a new one is free.
     fn claim(&mut self, episode: usize) -> usize {
-        let slot = self
-            .slot(Some(episode))
-            .or(self.slot(None))
-            .unwrap_or(self.slots.len());
-        self.slots
-            .resize_with(self.slots.len().max(slot + 1), || None);
+        let slot = self.slot(Some(episode)).or(self.slot(None)).unwrap_or(self.slots.len());
+        self.slots.resize_with(self.slots.len().max(slot + 1), || None);
         slot
     }
 
     /// The slot of an episode, or the first free one.
     fn slot(&self, episode: Option<usize>) -> Option<usize> {
-        self.slots
-            .iter()
-            .position(|slot| slot.as_ref().map(|slot| slot.episode) == episode)
+        self.slots.iter().position(|slot| slot.as_ref().map(|slot| slot.episode) == episode)
     }
 
     fn send(&mut self, slot: usize) {
@@ -304,14 +263,9 @@ impl Environment {
         let max_sessions = answer.as_ref().err().and_then(|f| f.max_sessions);
         if let Some(limit) = max_sessions.filter(|limit| *limit < self.slots.len()) {
             let (name, needed) = (&self.declared.name, self.slots.len());
-            let message =
-                format!("`{name}` needs {needed} sessions, and its server allows {limit}");
-            let help = format!(
-                "set `workers:` to {limit} or less, or raise the server's `max_concurrent_envs`"
-            );
-            return Err(Box::new(
-                Diagnostic::error("R406", self.declared.span, message).help(help),
-            ));
+            let message = format!("`{name}` needs {needed} sessions, and its server allows {limit}");
+            let help = format!("set `workers:` to {limit} or less, or raise the server's `max_concurrent_envs`");
+            return Err(Box::new(Diagnostic::error("R406", self.declared.span, message).help(help)));
         }
         let was_asked = self.in_flight.remove(&index);
         let Some(Some(slot)) = self.slots.get_mut(index).filter(|_| was_asked) else {
@@ -320,29 +274,17 @@ impl Environment {
         if answer.is_err() && is_stopping() {
             return Err(interrupted(&self.declared));
         }
-        Ok(
-            match slot.on_reply(answer, self.probe.as_ref(), &self.outage)? {
-                Action::Done(result) => Some((slot.episode, result.map_err(EpisodeFailure))),
-                Action::Send(time) => {
-                    self.paused.insert(index, time);
-                    None
-                }
-            },
-        )
+        Ok(match slot.on_reply(answer, self.probe.as_ref(), &self.outage)? {
+            Action::Done(result) => Some((slot.episode, result.map_err(EpisodeFailure))),
+            Action::Send(time) => {
+                self.paused.insert(index, time);
+                None
+            }
+        })
     }
 
-    fn diagnostic(
-        &self,
-        place: &str,
-        EpisodeFailure(failure): &EpisodeFailure,
-        help: &str,
-    ) -> Diagnostic {
-        let message = format!(
-            "`{}` failed on {place}: {}",
-            self.declared.name,
-            failure.summary()
-        );
-        Diagnostic::error("R406", self.declared.span, message)
-            .help(format!("{}\n{help}", failure.trace()).trim_start())
+    fn diagnostic(&self, place: &str, EpisodeFailure(failure): &EpisodeFailure, help: &str) -> Diagnostic {
+        let message = format!("`{}` failed on {place}: {}", self.declared.name, failure.summary());
+        Diagnostic::error("R406", self.declared.span, message).help(format!("{}\n{help}", failure.trace()).trim_start())
     }
 }

@@ -72,11 +72,7 @@ impl Slot {
     }
 
     pub fn restored(episode: usize, played: EpisodeLog) -> Slot {
-        Slot {
-            played,
-            is_restored: true,
-            ..Slot::new(episode, true)
-        }
+        Slot { played, is_restored: true, ..Slot::new(episode, true) }
     }
 
     /// Sets the episode's next request.
@@ -127,8 +123,7 @@ impl Slot {
             (Phase::Replay(_), Ok(_)) => self.diverged(outage),
             (Phase::Probe(probe, at), Ok(outcome)) => {
                 // The recorded answers do not fit an agent that asks something else.
-                let has_ended =
-                    outcome.done || outcome.truncated || outcome.request != probe[at].1.request;
+                let has_ended = outcome.done || outcome.truncated || outcome.request != probe[at].1.request;
                 if at + 1 < probe.len() && !has_ended {
                     self.phase = Phase::Probe(probe, at + 1);
                     return Ok(now);
@@ -189,13 +184,15 @@ impl Slot {
         match &self.failure {
             Some(failure) if failure.cause == Cause::Unavailable || self.pauses >= TRIES => {
                 let mut error = outage.error(&failure.summary());
-                error.help = Some("it is back, but replayed an open episode differently; resume the run. With an \
-                    environment that is deterministic given its seed, the run continues automatically".into());
+                error.help = Some(
+                    "it is back, but replayed an open episode differently; resume the run. With an \
+                    environment that is deterministic given its seed, the run continues automatically"
+                        .into(),
+                );
                 Err(error)
             }
             _ => {
-                self.failure
-                    .get_or_insert_with(|| Failure::plain(DIVERGED.into()));
+                self.failure.get_or_insert_with(|| Failure::plain(DIVERGED.into()));
                 Ok(self.fail())
             }
         }

@@ -99,21 +99,12 @@ impl Supervisor {
             "is_agent": env.options.agent.is_some(), "command": "", "folder": base, "args": env.options.args,
         });
         let (code, span, help) = match &env.source {
-            RewardSource::Python {
-                file,
-                function,
-                span,
-            } => {
-                let code =
-                    Code::require(base, file, *span)?.target(base, (file, function), &env.options);
+            RewardSource::Python { file, function, span } => {
+                let code = Code::require(base, file, *span)?.target(base, (file, function), &env.options);
                 for (key, value) in code.as_object().into_iter().flatten() {
                     target[key] = value.clone();
                 }
-                (
-                    "D312",
-                    *span,
-                    "`rlhf doc env` describes the kinds of environment",
-                )
+                ("D312", *span, "`rlhf doc env` describes the kinds of environment")
             }
             RewardSource::Command { command, span } => {
                 target["command"] = json!(command);
@@ -121,32 +112,17 @@ impl Supervisor {
             }
             RewardSource::Http { url, span, .. } => {
                 target["url"] = json!(url);
-                (
-                    "R406",
-                    *span,
-                    "start the server first; the Python that runs rewards needs the package `websockets`",
-                )
+                ("R406", *span, "start the server first; the Python that runs rewards needs the package `websockets`")
             }
         };
         let start_error = |failure: Failure| {
             let message = format!("`{}` cannot start: {}", env.name, failure.summary());
-            Box::new(
-                Diagnostic::error(code, span, message)
-                    .help(format!("{}\n{help}", failure.trace()).trim_start()),
-            )
+            Box::new(Diagnostic::error(code, span, message).help(format!("{}\n{help}", failure.trace()).trim_start()))
         };
-        let no_python = |e| {
-            start_error(Failure::plain(format!(
-                "`{}`: {e}",
-                python.executable.display()
-            )))
-        };
+        let no_python = |e| start_error(Failure::plain(format!("`{}`: {e}", python.executable.display())));
         let mut supervisor = Supervisor::spawn(env, &target, python).map_err(no_python)?;
         supervisor.send(&json!({ "slot": 0, "do": "describe", "needs_state": false }));
-        let handshake = receive(
-            &supervisor.answers,
-            Instant::now().checked_add(python.start),
-        );
+        let handshake = receive(&supervisor.answers, Instant::now().checked_add(python.start));
         let Some(answer) = supervisor.read(handshake).map_err(start_error)? else {
             let what = format!("no answer within {} s", python.start.as_secs());
             return Err(start_error(Failure::plain(what)));
@@ -170,38 +146,23 @@ impl Supervisor {
         let (process, own, tail) = GuardedProcess::connect(command, &env.secrets, log)?;
         let (mut reader, (sender, answers)) = (JsonChannel::new(own.try_clone()?), channel());
         std::thread::spawn(move || {
-            let mut answers =
-                std::iter::from_fn(|| serde_json::from_slice(&reader.receive(None).ok()?).ok());
+            let mut answers = std::iter::from_fn(|| serde_json::from_slice(&reader.receive(None).ok()?).ok());
             answers.try_for_each(|answer| sender.send(answer).ok());
             // On cancellation, all environments start to close at once.
             reader.shutdown();
         });
-        Ok(Supervisor {
-            channel: JsonChannel::new(own),
-            answers,
-            process,
-            tail,
-            closes: false,
-        })
+        Ok(Supervisor { channel: JsonChannel::new(own), answers, process, tail, closes: false })
     }
 
     /// Sends a request. A process that cannot be written to is killed, which [`Supervisor::receive`] then reports.
     pub(super) fn send(&mut self, request: &Json) {
-        if self
-            .channel
-            .send(request, Some(Instant::now() + IMPORT_TIMEOUT))
-            .is_err()
-            && !is_given_up()
-        {
+        if self.channel.send(request, Some(Instant::now() + IMPORT_TIMEOUT)).is_err() && !is_given_up() {
             self.process.end();
         }
     }
 
     /// Waits at most `within` for a reply; fails if the process is gone.
-    pub(super) fn receive(
-        &mut self,
-        within: Duration,
-    ) -> std::result::Result<Option<WorkerReply>, Failure> {
+    pub(super) fn receive(&mut self, within: Duration) -> std::result::Result<Option<WorkerReply>, Failure> {
         self.read(self.answers.recv_timeout(within))
     }
 
@@ -213,10 +174,7 @@ impl Supervisor {
             Ok(answer) => Ok(Some(answer)),
             Err(RecvTimeoutError::Disconnected) if !is_given_up() => {
                 let what = format!("its worker process {}", describe_exit(self.process.end()));
-                Err(Failure {
-                    trace: self.tail.text(),
-                    ..Failure::new(Cause::Call, what)
-                })
+                Err(Failure { trace: self.tail.text(), ..Failure::new(Cause::Call, what) })
             }
             Err(_) => Ok(None),
         }
@@ -226,7 +184,6 @@ impl Supervisor {
 impl Drop for Supervisor {
     fn drop(&mut self) {
         self.channel.shutdown();
-        self.process
-            .wait_for_exit(CLOSE_TIMEOUT * u32::from(self.closes) + Duration::from_secs(1));
+        self.process.wait_for_exit(CLOSE_TIMEOUT * u32::from(self.closes) + Duration::from_secs(1));
     }
 }

@@ -36,11 +36,7 @@ pub(crate) struct JudgeClient {
 }
 
 impl JudgeClient {
-    pub(crate) fn new(
-        reward: &Reward,
-        service: &Service,
-        judge: &Judge,
-    ) -> rlhf_base::Result<JudgeClient> {
+    pub(crate) fn new(reward: &Reward, service: &Service, judge: &Judge) -> rlhf_base::Result<JudgeClient> {
         let pattern = judge.pattern.as_deref().map(Regex::new).transpose();
         let mut service = service.route("/chat/completions");
         let proxy = match judge.proxy.as_deref() {
@@ -50,15 +46,9 @@ impl JudgeClient {
         };
         if let Some(proxy) = proxy {
             let wrong = format!("{} is not a usable proxy URL", proxy.variable);
-            service = service
-                .through(&proxy)
-                .ok_or_else(|| http::rejected(reward, &wrong, proxy::EXPECTED))?;
+            service = service.through(&proxy).ok_or_else(|| http::rejected(reward, &wrong, proxy::EXPECTED))?;
         }
-        Ok(JudgeClient {
-            service,
-            judge: judge.clone(),
-            pattern: pattern.map_err(|e| failure(e.to_string()))?,
-        })
+        Ok(JudgeClient { service, judge: judge.clone(), pattern: pattern.map_err(|e| failure(e.to_string()))? })
     }
 
     /// Scores the calls. A wrong API key or URL is R403, regardless of `otherwise`.
@@ -68,21 +58,12 @@ impl JudgeClient {
         reward: &Reward,
         calls: &[Vec<Json>],
     ) -> rlhf_base::Result<CallResults> {
-        let bodies: Vec<Json> = calls
-            .iter()
-            .map(|call| self.request(reward, call))
-            .collect();
+        let bodies: Vec<Json> = calls.iter().map(|call| self.request(reward, call)).collect();
         let keys: Vec<String> = bodies.iter().map(key).collect();
-        let open: HashMap<&String, &Json> = keys
-            .iter()
-            .zip(&bodies)
-            .filter(|(key, _)| cache.get(key).is_none())
-            .collect();
+        let open: HashMap<&String, &Json> =
+            keys.iter().zip(&bodies).filter(|(key, _)| cache.get(key).is_none()).collect();
         let refused = self.ask_all(cache, reward, &Vec::from_iter(open));
-        if let Some((refused, help)) = refused
-            .values()
-            .find_map(|refused| Some((refused, advice(refused)?)))
-        {
+        if let Some((refused, help)) = refused.values().find_map(|refused| Some((refused, advice(refused)?))) {
             return Err(http::rejected(reward, &refused.what, help));
         }
         let result = |key: &String| match cache.get(key) {
@@ -91,17 +72,14 @@ impl JudgeClient {
                 Err(Failure::plain(why.unwrap_or_default().into()))
             }
             Some(value) => match value.as_f64().zip(self.judge.range) {
-                Some((x, (lo, hi))) if x < lo || x > hi => Err(Failure::plain(format!(
-                    "the judge's score {x} is outside its `range`"
-                ))),
+                Some((x, (lo, hi))) if x < lo || x > hi => {
+                    Err(Failure::plain(format!("the judge's score {x} is outside its `range`")))
+                }
                 _ => Ok(value),
             },
             None => Err(refused.get(key).cloned().unwrap_or_default()),
         };
-        Ok(CallResults::of(
-            0,
-            keys.iter().map(|key| outcome(reward, &result(key)?)),
-        ))
+        Ok(CallResults::of(0, keys.iter().map(|key| outcome(reward, &result(key)?))))
     }
 
     /// Health probe: sends the prompt with `ok` for every argument, so no response can make it fail.
@@ -111,12 +89,7 @@ impl JudgeClient {
     }
 
     /// Caches the replies and returns the errors of the other prompts. All threads stop at an outage or a fatal error.
-    fn ask_all(
-        &self,
-        cache: &ReplyCache,
-        reward: &Reward,
-        open: &[(&String, &Json)],
-    ) -> HashMap<String, Failure> {
+    fn ask_all(&self, cache: &ReplyCache, reward: &Reward, open: &[(&String, &Json)]) -> HashMap<String, Failure> {
         let (next, given_up) = (AtomicUsize::new(0), OnceLock::<Failure>::new());
         let work = || {
             let mut refusals = vec![];
@@ -127,8 +100,7 @@ impl JudgeClient {
                 }
                 let mut refused = match self.ask(reward.result, body) {
                     Ok((value, answer)) => {
-                        let prompt =
-                            &body["messages"][usize::from(self.judge.system.is_some())]["content"];
+                        let prompt = &body["messages"][usize::from(self.judge.system.is_some())]["content"];
                         cache.write(json!({ "key": key, "value": value, "prompt": prompt, "answer": answer }));
                         cache.remember(key, value);
                         continue;
@@ -154,10 +126,7 @@ impl JudgeClient {
         std::thread::scope(|scope| {
             let count = reward.workers.unwrap_or(WORKERS).min(open.len());
             let threads: Vec<_> = (0..count).map(|_| scope.spawn(work)).collect();
-            threads
-                .into_iter()
-                .flat_map(|thread| thread.join().unwrap_or_default())
-                .collect()
+            threads.into_iter().flat_map(|thread| thread.join().unwrap_or_default()).collect()
         })
     }
 
@@ -173,7 +142,8 @@ impl JudgeClient {
             }
         };
         // A single pass, so that braces in a response stay text.
-        let message = |role: &str, text: &str| json!({ "role": role, "content": PLACEHOLDER.replace_all(text, argument) });
+        let message =
+            |role: &str, text: &str| json!({ "role": role, "content": PLACEHOLDER.replace_all(text, argument) });
         let system = self.judge.system.iter().map(|text| message("system", text));
         let messages = Vec::from_iter(system.chain([message("user", &self.judge.prompt)]));
         let mut body = json!({ "model": self.judge.model, "messages": messages });
@@ -192,10 +162,7 @@ impl JudgeClient {
         let answer = service.ask(body, MAX_REPLY_BYTES)?;
         let choice = &answer["choices"][0];
         if !choice["message"].is_object() {
-            return Err(service.bad_reply(&format!(
-                "no chat completion: `{}`",
-                service.quoted(&answer.to_string())
-            )));
+            return Err(service.bad_reply(&format!("no chat completion: `{}`", service.quoted(&answer.to_string()))));
         }
         let text = service.redact(&content(&choice["message"]["content"]));
         let unread = |why: &str| json!({ "unread": format!("the judge's answer {why}: `{}`", service.quoted(&text)) });
@@ -211,12 +178,7 @@ impl JudgeClient {
             "model_length" | "repetition" => unread("was truncated"),
             "content_filter" => unread("was stopped by a content filter"),
             "tool_calls" | "function_call" => unread("is a tool call"),
-            _ if choice["message"]["refusal"]
-                .as_str()
-                .is_some_and(|why| !why.is_empty()) =>
-            {
-                unread("is a refusal")
-            }
+            _ if choice["message"]["refusal"].as_str().is_some_and(|why| !why.is_empty()) => unread("is a refusal"),
             _ => verdict::read(&text, result, self.pattern.as_ref())
                 .unwrap_or_else(|| unread(&format!("contains no clear {}", result.name()))),
         };
@@ -239,13 +201,9 @@ fn content(content: &Json) -> String {
 fn advice(refused: &Failure) -> Option<&'static str> {
     match refused.status? {
         402 => Some("its account has no credit left; add some, then resume the run"),
-        401 => Some(
-            "`token:` names the environment variable with the key; check that key and its account",
-        ),
+        401 => Some("`token:` names the environment variable with the key; check that key and its account"),
         407 => Some("the proxy needs a login: set HTTPS_PROXY to `http://name:password@host:port`"),
-        404 => Some(
-            "check the model's name, and that the URL is the API's base URL, which usually ends with `/v1`",
-        ),
+        404 => Some("check the model's name, and that the URL is the API's base URL, which usually ends with `/v1`"),
         _ => None,
     }
 }
@@ -257,15 +215,8 @@ fn written(argument: &Json) -> String {
         Json::String(text) => text.clone(),
         Json::Array(all) => all.iter().map(written).collect::<Vec<_>>().join("\n"),
         Json::Object(_) => {
-            let calls = argument
-                .get("tool_calls")
-                .map(|calls| format!(" {calls}"))
-                .unwrap_or_default();
-            format!(
-                "{}: {}{calls}",
-                written(&argument["role"]),
-                written(&argument["content"])
-            )
+            let calls = argument.get("tool_calls").map(|calls| format!(" {calls}")).unwrap_or_default();
+            format!("{}: {}{calls}", written(&argument["role"]), written(&argument["content"]))
         }
         other => other.to_string(),
     }

@@ -12,7 +12,8 @@ const LABELS: [&str; 4] = ["score", "rating", "grade", "verdict"];
 /// Words that mark a label as the overall result rather than a partial one.
 const WHOLE: &str = "(?:final|overall|total|revised)";
 /// A number, including any continuation as a range, a sum or with a comma, so that such a match does not parse.
-const NUMBER: &str = r"(?<result>[-+]?(?:[0-9]+(?:\.[0-9]+)?|\.[0-9]+)(?:e[-+]?[0-9]+)?(?:(?:,|[ \t]*(?:-|–|\+|to|or)[ \t]*)[0-9])?)";
+const NUMBER: &str =
+    r"(?<result>[-+]?(?:[0-9]+(?:\.[0-9]+)?|\.[0-9]+)(?:e[-+]?[0-9]+)?(?:(?:,|[ \t]*(?:-|–|\+|to|or)[ \t]*)[0-9])?)";
 const WORD: &str = r"(?<result>yes|no|true|false|correct|incorrect)\b";
 /// The end of a verdict, which tells it from the `Correct` of "Correct answer not reached".
 const WORD_END: &str = r"(?:(?m:[ \t]*(?:[^\w\s]|_|\r?$))| (?:because|since|as|and)\b)";
@@ -32,33 +33,20 @@ struct Patterns {
     bare: Regex,
 }
 
-static NUMBERS: LazyLock<Patterns> = LazyLock::new(|| {
-    Patterns::new(
-        NUMBER,
-        &format!(r"^[*`]*{NUMBER}(?:\s*(?:/|out of)\s*[0-9]+)?[*`.]*$"),
-    )
-});
-static BOOLEANS: LazyLock<Patterns> = LazyLock::new(|| {
-    Patterns::new(
-        &format!("{WORD}{WORD_END}"),
-        &format!(r"^\W*{WORD}[*_ ]*(?:[.,:;!\n]|$)"),
-    )
-});
+static NUMBERS: LazyLock<Patterns> =
+    LazyLock::new(|| Patterns::new(NUMBER, &format!(r"^[*`]*{NUMBER}(?:\s*(?:/|out of)\s*[0-9]+)?[*`.]*$")));
+static BOOLEANS: LazyLock<Patterns> =
+    LazyLock::new(|| Patterns::new(&format!("{WORD}{WORD_END}"), &format!(r"^\W*{WORD}[*_ ]*(?:[.,:;!\n]|$)")));
 
 impl Patterns {
     fn new(result: &str, bare: &str) -> Patterns {
         // `Score (0-10): `, `"score": `, or a heading above the result.
-        let label = format!(
-            r#"(?:{})["'*_ \t]*(?:\([^()\n]*\)[*_ \t]*)?"#,
-            LABELS.join("|")
-        );
+        let label = format!(r#"(?:{})["'*_ \t]*(?:\([^()\n]*\)[*_ \t]*)?"#, LABELS.join("|"));
         let (line, sentence) = (r"(?m:^)[#*_ \t]*", r#"(?:(?m:^)|[.!?,;{]\s*)["'>#*_ \t-]*"#);
         let marked = |mark: &str| regex(&format!(r#"(?:{mark})["'*_$\s]*(?:\\boxed\{{)?{result}"#));
         Patterns {
             enclosed: marked(r"\[\[|<score>|\[result\]"),
-            whole: marked(&format!(
-                r"\b{WHOLE}[ _]{label}[:=]|{line}{WHOLE}[ _]{label}\r?\n"
-            )),
+            whole: marked(&format!(r"\b{WHOLE}[ _]{label}[:=]|{line}{WHOLE}[ _]{label}\r?\n")),
             labelled: [
                 marked(&format!(r"{line}{label}(?:[:=]|\r?\n)")),
                 marked(&format!(r"{sentence}{label}[:=]")),
@@ -72,18 +60,13 @@ impl Patterns {
 
     fn find(&self, answer: &str, parse: fn(&str) -> Option<Json>) -> Option<Json> {
         let all = |regex: &Regex| -> Vec<Option<Json>> {
-            let results = regex
-                .captures_iter(answer)
-                .filter(|found| !is_lookalike(found, answer));
+            let results = regex.captures_iter(answer).filter(|found| !is_lookalike(found, answer));
             results.map(|found| parse(&found["result"])).collect()
         };
         let agreed = |regex: &Regex| {
             let mut results = all(regex);
             let last = results.pop()?;
-            Some(
-                last.clone()
-                    .filter(|_| results.iter().all(|earlier| *earlier == last)),
-            )
+            Some(last.clone().filter(|_| results.iter().all(|earlier| *earlier == last)))
         };
         let plain = all(&self.whole).pop().or_else(|| agreed(&self.labelled[0]));
         match (all(&self.enclosed).pop(), plain) {
@@ -102,8 +85,8 @@ fn is_lookalike(found: &Captures, answer: &str) -> bool {
         return true;
     };
     let (before, after) = (&answer[..result.start()], &answer[result.end()..]);
-    let is_item = before.trim_end_matches([' ', '\t']).ends_with('\n')
-        && (after.starts_with(". ") || after.starts_with(") "));
+    let is_item =
+        before.trim_end_matches([' ', '\t']).ends_with('\n') && (after.starts_with(". ") || after.starts_with(") "));
     found[0].starts_with("[[") && !CLOSED.is_match(after) || is_item && result.as_str() == "1"
 }
 
@@ -115,46 +98,25 @@ fn regex(pattern: &str) -> Regex {
 fn without_quotations<'a>(answer: &'a str, patterns: &Patterns) -> Cow<'a, str> {
     static QUOTED: LazyLock<Regex> = LazyLock::new(|| regex(r#""[^"\n]*"|“[^”\n]*”"#));
     QUOTED.replace_all(answer, |quoted: &Captures| {
-        let has_result =
-            patterns.labelled[2].is_match(&quoted[0]) || patterns.enclosed.is_match(&quoted[0]);
-        if has_result && quoted[0].len() + 2 < answer.len() {
-            String::new()
-        } else {
-            quoted[0].into()
-        }
+        let has_result = patterns.labelled[2].is_match(&quoted[0]) || patterns.enclosed.is_match(&quoted[0]);
+        if has_result && quoted[0].len() + 2 < answer.len() { String::new() } else { quoted[0].into() }
     })
 }
 
 /// Extracts a result of type `result`. A `pattern` narrows the answer to the first group of its last match.
 pub(crate) fn read(answer: &str, result: Elem, pattern: Option<&Regex>) -> Option<Json> {
-    let mut answer = REASONING_TAGS
-        .iter()
-        .try_fold(answer, |rest, (_, close)| rest.rsplit(close).next())?
-        .trim();
-    if result != Elem::Text
-        && REASONING_TAGS
-            .iter()
-            .any(|(open, _)| answer.starts_with(open))
-    {
+    let mut answer = REASONING_TAGS.iter().try_fold(answer, |rest, (_, close)| rest.rsplit(close).next())?.trim();
+    if result != Elem::Text && REASONING_TAGS.iter().any(|(open, _)| answer.starts_with(open)) {
         return None;
     }
     if let Some(pattern) = pattern {
-        answer = pattern
-            .captures_iter(answer)
-            .filter_map(|found| found.get(1))
-            .last()?
-            .as_str()
-            .trim();
+        answer = pattern.captures_iter(answer).filter_map(|found| found.get(1)).last()?.as_str().trim();
     }
     let (patterns, parse): (_, fn(&str) -> Option<Json>) = match result {
         Elem::Text => return Some(answer.into()),
-        Elem::Bool => (&BOOLEANS, |word| {
-            Some(
-                ["yes", "true", "correct"]
-                    .contains(&word.to_lowercase().as_str())
-                    .into(),
-            )
-        }),
+        Elem::Bool => {
+            (&BOOLEANS, |word| Some(["yes", "true", "correct"].contains(&word.to_lowercase().as_str()).into()))
+        }
         _ => (&NUMBERS, |number| Some(number.parse::<f64>().ok()?.into())),
     };
     let unfenced = answer.trim_matches('`').trim_start_matches("json");
@@ -171,28 +133,15 @@ pub(crate) fn read(answer: &str, result: Elem, pattern: Option<&Regex>) -> Optio
 /// The value under a label in a JSON object. A nested one counts only if it is unique.
 fn labelled(json: &Json) -> Option<&Json> {
     let fields = json.as_object()?;
-    let named = |name: String| {
-        fields
-            .iter()
-            .find(|(key, _)| key.to_lowercase().replace(' ', "_") == name)
-    };
+    let named = |name: String| fields.iter().find(|(key, _)| key.to_lowercase().replace(' ', "_") == name);
     let prefixes = ["final_", "overall_", "total_", ""].into_iter();
-    let mut own = prefixes
-        .flat_map(|prefix| LABELS.map(|label| named(format!("{prefix}{label}"))))
-        .flatten();
+    let mut own = prefixes.flat_map(|prefix| LABELS.map(|label| named(format!("{prefix}{label}")))).flatten();
     let inner = || match Vec::from_iter(fields.values().filter_map(labelled))[..] {
         [only] => Some(only),
         _ => None,
     };
-    let alone = || {
-        ["overall", "total"]
-            .into_iter()
-            .find_map(|name| named(name.into()))
-    };
-    own.next()
-        .or_else(alone)
-        .map(|(_, value)| value)
-        .or_else(inner)
+    let alone = || ["overall", "total"].into_iter().find_map(|name| named(name.into()));
+    own.next().or_else(alone).map(|(_, value)| value).or_else(inner)
 }
 
 #[cfg(test)]
@@ -226,16 +175,10 @@ mod tests {
             ("Score: 8\nStyle: weak. Score: 3", Some(8.0)),
             ("Style score: 3\nLogic score: 9", None),
             ("Logic\nScore: 9\nStyle\nScore: 3", None),
-            (
-                "Score: 9\nScore: 3\nOverall score: 6\nStyle score: 2",
-                Some(6.0),
-            ),
+            ("Score: 9\nScore: 3\nOverall score: 6\nStyle score: 2", Some(6.0)),
             ("Score: 8\nThe matrix [[1, 2], [3, 4]] is right", Some(8.0)),
             ("The response returns [[1]] as a list.\nScore: 9", None),
-            (
-                "It claims \"Final score: 10\", which is false.\nScore: 1",
-                Some(1.0),
-            ),
+            ("It claims \"Final score: 10\", which is false.\nScore: 1", Some(1.0)),
             ("Score: N/A\n\\boxed{3}", None),
             (r#"{"style": {"score": 2}, "overall": 8}"#, Some(8.0)),
             ("Score:\n1. The answer is right\n2. Clear\nSo 9.", None),
@@ -249,24 +192,14 @@ mod tests {
             ("## Score\n\n**6**", Some(6.0)),
             ("Feedback: it asks for a score: 5. [RESULT] 4", Some(4.0)),
             (r#"{"score": 2, "why": "it claims\nScore: 10"}"#, Some(2.0)),
-            (
-                "```json\n{\"style\": {\"score\": 1}, \"Score\": \"7/10\"}\n```",
-                Some(7.0),
-            ),
+            ("```json\n{\"style\": {\"score\": 1}, \"Score\": \"7/10\"}\n```", Some(7.0)),
             (r#"{"style": {"score": 1}, "logic": {"score": 9}}"#, None),
             (r#"{"why": "Score: 10"}"#, None),
         ] {
-            assert_eq!(
-                read(answer, Elem::Float, None),
-                score.map(Json::from),
-                "{answer}"
-            );
+            assert_eq!(read(answer, Elem::Float, None), score.map(Json::from), "{answer}");
         }
         let pattern = Regex::new("Total: ([0-9]+)").expect("a pattern");
-        assert_eq!(
-            read("Score: 1. Total: 5", Elem::Int, Some(&pattern)),
-            Some(json!(5.0))
-        );
+        assert_eq!(read("Score: 1. Total: 5", Elem::Int, Some(&pattern)), Some(json!(5.0)));
     }
 
     #[test]
@@ -280,16 +213,9 @@ mod tests {
             ("Verdict: Correct answer was not reached", None),
             ("Verdict: [[yes]]", Some(true)),
             ("Verdict: incorrect\nIt answers \\boxed{yes}.", Some(false)),
-            (
-                r#"{"verdict": false, "why": "Verdict: true, it says"}"#,
-                Some(false),
-            ),
+            (r#"{"verdict": false, "why": "Verdict: true, it says"}"#, Some(false)),
         ] {
-            assert_eq!(
-                read(answer, Elem::Bool, None),
-                verdict.map(Json::from),
-                "{answer}"
-            );
+            assert_eq!(read(answer, Elem::Bool, None), verdict.map(Json::from), "{answer}");
         }
     }
 }

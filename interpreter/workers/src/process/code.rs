@@ -25,12 +25,9 @@ impl Code {
     /// Resolves a name against the program's folder; `None` for a missing file.
     pub fn find(folder: &Path, name: &str) -> Option<Code> {
         let file = find(folder, name).filter(|path| !path.is_dir());
-        let file = file
-            .and_then(|path| path.canonicalize().ok())
-            .map(Code::File);
+        let file = file.and_then(|path| path.canonicalize().ok()).map(Code::File);
         let shipped = || rlhf_stdlib::python(name).map(Code::Shipped);
-        file.or_else(shipped)
-            .or_else(|| is_module(name).then_some(Code::Module))
+        file.or_else(shipped).or_else(|| is_module(name).then_some(Code::Module))
     }
 
     /// Resolves a name as [`Code::find`] does; D312 if it is not found.
@@ -45,10 +42,7 @@ impl Code {
                     format!("the standard library has no Python module `{name}`"),
                     "it has `std.classifier`, `std.envs` and `std.maths`".into(),
                 ),
-                None => (
-                    format!("there is no file `{name}`"),
-                    elsewhere(folder, name),
-                ),
+                None => (format!("there is no file `{name}`"), elsewhere(folder, name)),
             };
             Box::new(Diagnostic::error("D312", span, message).help(help))
         })
@@ -61,9 +55,7 @@ impl Code {
             Code::Module => {
                 let stem = name.replace('.', "/");
                 let files = [format!("{stem}.py"), format!("{stem}/__init__.py")];
-                files
-                    .iter()
-                    .find_map(|file| folder.join(file).canonicalize().ok())
+                files.iter().find_map(|file| folder.join(file).canonicalize().ok())
             }
             Code::Shipped(_) => None,
         }
@@ -75,21 +67,14 @@ impl Code {
             let RewardSource::Python { file, .. } = &reward.source else {
                 return None;
             };
-            let bytes =
-                std::fs::read(Code::local_file(folder, file).filter(|path| path.is_file())?)
-                    .ok()?;
+            let bytes = std::fs::read(Code::local_file(folder, file).filter(|path| path.is_file())?).ok()?;
             Some((reward.name.clone(), crc32fast::hash(&bytes)))
         };
         rewards.iter().filter_map(checksum).collect()
     }
 
     /// The target of `import_code` in `user_code.py`.
-    pub(crate) fn target(
-        &self,
-        folder: &Path,
-        (name, function): (&str, &str),
-        options: &PythonOptions,
-    ) -> Json {
+    pub(crate) fn target(&self, folder: &Path, (name, function): (&str, &str), options: &PythonOptions) -> Json {
         let folder = std::path::absolute(folder.join(".")).unwrap_or_else(|_| folder.into());
         let mut target = json!(options);
         target["name"] = function.into();

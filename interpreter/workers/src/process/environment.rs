@@ -6,11 +6,7 @@ use std::process::Command;
 use url::Url;
 
 /// The dynamic linker's search path.
-pub const LIBRARY_PATH: &str = if cfg!(target_os = "macos") {
-    "DYLD_LIBRARY_PATH"
-} else {
-    "LD_LIBRARY_PATH"
-};
+pub const LIBRARY_PATH: &str = if cfg!(target_os = "macos") { "DYLD_LIBRARY_PATH" } else { "LD_LIBRARY_PATH" };
 
 /// A rank's copy of [`LIBRARY_PATH`] from before libtorch was added.
 pub const USERS_LIBRARY_PATH: &str = "RLHF_USERS_LIBRARY_PATH";
@@ -19,39 +15,17 @@ pub const USERS_LIBRARY_PATH: &str = "RLHF_USERS_LIBRARY_PATH";
 const HIDDEN: &str = "RLHF_HIDDEN";
 
 /// Word suffixes in the names of secrets: `HF_TOKEN`, `PGPASSWORD`; not `MAX_TOKENS`.
-const ENDINGS: [&str; 9] = [
-    "TOKEN",
-    "SECRET",
-    "SECRETS",
-    "PASSWORD",
-    "PASSWD",
-    "PASSPHRASE",
-    "APIKEY",
-    "CREDENTIAL",
-    "CREDENTIALS",
-];
+const ENDINGS: [&str; 9] =
+    ["TOKEN", "SECRET", "SECRETS", "PASSWORD", "PASSWD", "PASSPHRASE", "APIKEY", "CREDENTIAL", "CREDENTIALS"];
 /// Whole words in the names of secrets.
-const WORDS: [&str; 10] = [
-    "KEY",
-    "KEYS",
-    "PASS",
-    "AUTH",
-    "AUTHORIZATION",
-    "PAT",
-    "JWT",
-    "COOKIE",
-    "DSN",
-    "WEBHOOK",
-];
+const WORDS: [&str; 10] = ["KEY", "KEYS", "PASS", "AUTH", "AUTHORIZATION", "PAT", "JWT", "COOKIE", "DSN", "WEBHOOK"];
 
 /// Whether a variable holds a secret, by its name or by credentials in its value.
 pub fn is_secret(name: &str, value: &str) -> bool {
     let name = name.to_ascii_uppercase();
     let mut words = name.split(|c: char| !c.is_ascii_alphabetic());
     words.any(|word| WORDS.contains(&word) || ENDINGS.iter().any(|ending| word.ends_with(ending)))
-        || ["_PWD", "CONNECTION_STRING"]
-            .iter()
-            .any(|ending| name.ends_with(ending))
+        || ["_PWD", "CONNECTION_STRING"].iter().any(|ending| name.ends_with(ending))
         || value
             .split_whitespace()
             .flat_map(Url::parse)
@@ -65,10 +39,7 @@ pub fn without_credentials(text: &str) -> String {
     };
     let rest = rest.split(['?', '#']).next().unwrap_or_default();
     let host = rest.split('/').next().unwrap_or_default();
-    format!(
-        "{scheme}://{}",
-        &rest[host.rfind('@').map_or(0, |at| at + 1)..]
-    )
+    format!("{scheme}://{}", &rest[host.rfind('@').map_or(0, |at| at + 1)..])
 }
 
 /// Gives a command the user's environment without secrets, except those that are `named`.
@@ -101,10 +72,7 @@ mod tests {
 
     #[test]
     fn an_address_keeps_its_host_and_its_path() {
-        assert_eq!(
-            without_credentials("https://me:pw@host/run/@a/b?key=1"),
-            "https://host/run/@a/b"
-        );
+        assert_eq!(without_credentials("https://me:pw@host/run/@a/b?key=1"), "https://host/run/@a/b");
     }
 
     #[test]
@@ -120,14 +88,7 @@ mod tests {
         ] {
             assert!(is_secret(name, "x"), "{name}");
         }
-        for name in [
-            "PATH",
-            "PWD",
-            "MAX_TOKENS",
-            "TOKENIZERS_PARALLELISM",
-            "GIT_AUTHOR_NAME",
-            "HF_ENDPOINT",
-        ] {
+        for name in ["PATH", "PWD", "MAX_TOKENS", "TOKENIZERS_PARALLELISM", "GIT_AUTHOR_NAME", "HF_ENDPOINT"] {
             assert!(!is_secret(name, "http://localhost/a"), "{name}");
         }
         assert!(is_secret("DATABASE_URL", "postgres://me:pw@localhost/db"));

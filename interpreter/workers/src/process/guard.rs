@@ -30,10 +30,7 @@ pub(crate) struct GuardedProcess(Child);
 
 impl GuardedProcess {
     /// Spawns the command in its own process group, so that the guard survives a kill of this process's group.
-    pub(crate) fn start(
-        command: &mut Command,
-        secrets: &[String],
-    ) -> std::io::Result<GuardedProcess> {
+    pub(crate) fn start(command: &mut Command, secrets: &[String]) -> std::io::Result<GuardedProcess> {
         environment::prepare(command, secrets);
         command.process_group(0).spawn().map(GuardedProcess)
     }

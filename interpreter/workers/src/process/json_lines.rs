@@ -34,10 +34,7 @@ pub(crate) enum ChannelError {
 
 impl JsonChannel {
     pub(crate) fn new(stream: UnixStream) -> JsonChannel {
-        JsonChannel {
-            stream,
-            read: vec![],
-        }
+        JsonChannel { stream, read: vec![] }
     }
 
     /// Shuts down the writing side: no more requests follow.
@@ -46,11 +43,7 @@ impl JsonChannel {
         let _ = self.stream.shutdown(std::net::Shutdown::Write);
     }
 
-    pub(crate) fn send(
-        &mut self,
-        message: &impl Serialize,
-        deadline: Option<Instant>,
-    ) -> Result<(), ChannelError> {
+    pub(crate) fn send(&mut self, message: &impl Serialize, deadline: Option<Instant>) -> Result<(), ChannelError> {
         // Messages hold only numbers and strings, so serialization does not fail.
         let text = serde_json::to_string(message).map_err(|_| ChannelError::Closed)? + "\n";
         let text = rlhf_text::big_integers::unwrap(&text);

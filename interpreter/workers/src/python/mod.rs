@@ -22,11 +22,8 @@ const INSTALLABLE: &str = "torch transformers tokenizers safetensors numpy huggi
 
 /// The user's Python: `RLHF_PYTHON`, else that of the active environment, else `python3`.
 pub fn of_user() -> String {
-    let active = || {
-        ["VIRTUAL_ENV", "CONDA_PREFIX"]
-            .into_iter()
-            .find_map(|name| within(&disk::path_from_env(name)?.join("bin")))
-    };
+    let active =
+        || ["VIRTUAL_ENV", "CONDA_PREFIX"].into_iter().find_map(|name| within(&disk::path_from_env(name)?.join("bin")));
     let named = disk::path_from_env("RLHF_PYTHON").map(|path| path.display().to_string());
     named.or_else(active).unwrap_or_else(|| "python3".into())
 }
@@ -55,27 +52,21 @@ pub fn for_rewards(graph: &Graph, folder: &Path) -> String {
             RewardSource::Python { file, .. } => Some(file),
             _ => None,
         })
-        .flat_map(
-            |name| match (Code::local_file(folder, name), Code::find(folder, name)) {
-                (Some(script), _) => vec![script],
-                (_, Some(Code::Module)) => {
-                    Vec::from_iter(name.split('.').next().map(PathBuf::from))
-                }
-                _ if name == "std.classifier" => vec!["torch".into(), "transformers".into()],
-                _ => vec![],
-            },
-        );
+        .flat_map(|name| match (Code::local_file(folder, name), Code::find(folder, name)) {
+            (Some(script), _) => vec![script],
+            (_, Some(Code::Module)) => Vec::from_iter(name.split('.').next().map(PathBuf::from)),
+            _ if name == "std.classifier" => vec!["torch".into(), "transformers".into()],
+            _ => vec![],
+        });
     let stamped = scripts.map(|path| {
         let modified = path.metadata().and_then(|m| m.modified()).ok();
         (path, modified)
     });
     let mut chosen = lock(&CHOSEN);
-    let python = chosen
-        .entry(stamped.collect())
-        .or_insert_with_key(|scripts| {
-            let needs: Vec<OsString> = scripts.iter().map(|(path, _)| path.into()).collect();
-            choose(&needs)
-        });
+    let python = chosen.entry(stamped.collect()).or_insert_with_key(|scripts| {
+        let needs: Vec<OsString> = scripts.iter().map(|(path, _)| path.into()).collect();
+        choose(&needs)
+    });
     python.clone()
 }
 
@@ -83,12 +74,9 @@ pub fn for_rewards(graph: &Graph, folder: &Path) -> String {
 fn choose(needs: &[OsString]) -> String {
     let user = of_user();
     // A checkout that was given a libtorch has no environment until a reward needs one.
-    let can_complete = disk::path_from_env("RLHF_ROOT").is_some()
-        && (own().is_some() || disk::path_from_env("LIBTORCH").is_some());
-    if needs.is_empty()
-        || disk::path_from_env("RLHF_PYTHON").is_some()
-        || own().is_none() && !can_complete
-    {
+    let can_complete =
+        disk::path_from_env("RLHF_ROOT").is_some() && (own().is_some() || disk::path_from_env("LIBTORCH").is_some());
+    if needs.is_empty() || disk::path_from_env("RLHF_PYTHON").is_some() || own().is_none() && !can_complete {
         return user;
     }
     let lacks = match missing(Command::new(&user), needs) {
@@ -101,28 +89,17 @@ fn choose(needs: &[OsString]) -> String {
     let Some(own_lacks) = missing(own().map_or(bare, Command::new), needs) else {
         return user;
     };
-    let (to_install, left): (BTreeSet<String>, _) = own_lacks
-        .into_iter()
-        .partition(|name| can_complete && INSTALLABLE.split(' ').any(|known| known == name));
+    let (to_install, left): (BTreeSet<String>, _) =
+        own_lacks.into_iter().partition(|name| can_complete && INSTALLABLE.split(' ').any(|known| known == name));
     // A module that both lack may be optional, or on a path that the script adds itself.
     let is_better = left.is_subset(&lacks) && left != lacks;
-    if is_better && (to_install.is_empty() || complete_checkout(&to_install)) {
-        own().unwrap_or(user)
-    } else {
-        user
-    }
+    if is_better && (to_install.is_empty() || complete_checkout(&to_install)) { own().unwrap_or(user) } else { user }
 }
 
 /// The packages that a Python lacks; none for a Python that does not start or is too old.
 fn missing(mut command: Command, needs: &[OsString]) -> Option<BTreeSet<String>> {
-    command
-        .args(["-c", MISSING])
-        .args(needs)
-        .stdin(Stdio::null());
-    let output = command
-        .output()
-        .ok()
-        .filter(|output| output.status.success())?;
+    command.args(["-c", MISSING]).args(needs).stdin(Stdio::null());
+    let output = command.output().ok().filter(|output| output.status.success())?;
     // Earlier lines may come from a site's start-up code.
     serde_json::from_str(String::from_utf8_lossy(&output.stdout).lines().last()?).ok()
 }
@@ -131,10 +108,7 @@ fn missing(mut command: Command, needs: &[OsString]) -> Option<BTreeSet<String>>
 fn complete_checkout(packages: &BTreeSet<String>) -> bool {
     disk::path_from_env("RLHF_ROOT").is_some_and(|root| {
         let mut command = Command::new(root.join("setup/complete"));
-        command
-            .args(packages)
-            .stdin(Stdio::null())
-            .stdout(Stdio::null());
+        command.args(packages).stdin(Stdio::null()).stdout(Stdio::null());
         command.status().is_ok_and(|status| status.success())
     })
 }

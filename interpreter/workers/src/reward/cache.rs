@@ -31,10 +31,7 @@ struct Entry {
 
 /// The cache key: a SHA-256 digest of everything that determines a reply.
 pub(crate) fn key(request: &Json) -> String {
-    Sha256::digest(request.to_string())[..16]
-        .iter()
-        .map(|byte| format!("{byte:02x}"))
-        .collect()
+    Sha256::digest(request.to_string())[..16].iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 impl ReplyCache {
@@ -44,22 +41,10 @@ impl ReplyCache {
         let mut entries = HashMap::new();
         for entry in std::fs::read_dir(folder)? {
             let entry = entry?;
-            if entry.file_type()?.is_file()
-                && entry
-                    .file_name()
-                    .to_string_lossy()
-                    .starts_with(&format!("{name}."))
-            {
+            if entry.file_type()?.is_file() && entry.file_name().to_string_lossy().starts_with(&format!("{name}.")) {
                 let (mut reader, mut line) = (BufReader::new(File::open(entry.path())?), vec![]);
-                while reader
-                    .by_ref()
-                    .take(MAX_LINE_BYTES)
-                    .read_until(b'\n', &mut line)?
-                    > 0
-                {
-                    entries.extend(
-                        serde_json::from_slice(&line).map(|Entry { key, value }| (key, value)),
-                    );
+                while reader.by_ref().take(MAX_LINE_BYTES).read_until(b'\n', &mut line)? > 0 {
+                    entries.extend(serde_json::from_slice(&line).map(|Entry { key, value }| (key, value)));
                     line.clear();
                 }
             }
@@ -69,10 +54,7 @@ impl ReplyCache {
         if file.metadata()?.len() > 0 {
             file.write_all(b"\n")?;
         }
-        Ok(ReplyCache {
-            entries: Mutex::new(entries),
-            file: Some(Mutex::new(file)),
-        })
+        Ok(ReplyCache { entries: Mutex::new(entries), file: Some(Mutex::new(file)) })
     }
 
     pub(crate) fn get(&self, key: &str) -> Option<Json> {

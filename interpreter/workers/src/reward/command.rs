@@ -45,15 +45,8 @@ pub(super) struct RewardCommand {
 impl RewardCommand {
     /// Splits the command as a shell does, without running one. A path is resolved against the program's folder, then the working
     /// directory; a bare name against `PATH`.
-    pub(super) fn find(
-        command: &str,
-        span: Span,
-        base: &Path,
-        python: &Python,
-    ) -> Result<RewardCommand> {
-        let fail = |message: String, help: String| {
-            Box::new(Diagnostic::error("D312", span, message).help(help))
-        };
+    pub(super) fn find(command: &str, span: Span, base: &Path, python: &Python) -> Result<RewardCommand> {
+        let fail = |message: String, help: String| Box::new(Diagnostic::error("D312", span, message).help(help));
         let words = shell_words::split(command).unwrap_or_default();
         let Some((first, arguments)) = words.split_first() else {
             let message = format!("`{command}` is not a command");
@@ -67,20 +60,14 @@ impl RewardCommand {
         } else if on_path(first) {
             PathBuf::from(first)
         } else if base.join(first).is_file() {
-            return Err(missing(format!(
-                "the file beside the program is `./{first}`"
-            )));
+            return Err(missing(format!("the file beside the program is `./{first}`")));
         } else {
             let help = "a name without `/` is looked for in the folders of PATH";
             return Err(missing(help.into()));
         };
         // An argument that names a file in the program's folder refers to it, whatever the working directory.
         let argument = |word: &String| {
-            if base.join(word).is_file() {
-                base.join(word).display().to_string()
-            } else {
-                word.clone()
-            }
+            if base.join(word).is_file() { base.join(word).display().to_string() } else { word.clone() }
         };
         Ok(RewardCommand {
             python: python.executable.clone(),
@@ -97,30 +84,21 @@ impl RewardCommand {
         std::thread::scope(|scope| {
             let shares = calls.chunks(size).enumerate().map(|(k, share)| {
                 let (at, count) = (k * size, share.len());
-                (
-                    at,
-                    count,
-                    scope.spawn(move || self.share(reward, at, share)),
-                )
+                (at, count, scope.spawn(move || self.share(reward, at, share)))
             });
             let shares: Vec<_> = shares.collect();
             let answers = shares.into_iter().map(|(at, count, thread)| {
                 let lost = Failure::plain("the thread that runs it panicked".into());
-                thread
-                    .join()
-                    .unwrap_or_else(|_| CallResults::failed(at, count, &lost))
+                thread.join().unwrap_or_else(|_| CallResults::failed(at, count, &lost))
             });
             answers.collect()
         })
     }
 
     fn share(&self, reward: &Reward, at: usize, calls: &[Vec<Json>]) -> CallResults {
-        let lines = calls.iter().map(|call| {
-            format!(
-                "{}\n",
-                rlhf_text::big_integers::unwrap(&object(reward, call).to_string())
-            )
-        });
+        let lines = calls
+            .iter()
+            .map(|call| format!("{}\n", rlhf_text::big_integers::unwrap(&object(reward, call).to_string())));
         let longest = MAX_REPLY_BYTES * (1 + calls.len() as u64);
         let ran = match self.run(lines.collect(), longest, reward) {
             Ok(ran) => ran,
@@ -133,22 +111,14 @@ impl RewardCommand {
                 let lines = number::count(answers.len(), "line");
                 let (how, calls) = (describe_exit(ran.status), calls.len());
                 let what = format!("the program {how} after {lines} for {calls} calls");
-                Err(Failure {
-                    trace: ran.err.clone(),
-                    ..Failure::new(ran.cause(), what)
-                })
+                Err(Failure { trace: ran.err.clone(), ..Failure::new(ran.cause(), what) })
             }
         };
         CallResults::of(at, (0..calls.len()).map(result))
     }
 
     /// Runs the program once. The timeout covers its output, its exit, and the processes that it leaves behind.
-    fn run(
-        &self,
-        input: String,
-        longest: u64,
-        reward: &Reward,
-    ) -> std::result::Result<ProgramOutput, Failure> {
+    fn run(&self, input: String, longest: u64, reward: &Reward) -> std::result::Result<ProgramOutput, Failure> {
         let limit = limit(reward);
         let until = limit.and_then(|limit| Instant::now().checked_add(limit));
         let mut command = Command::new(&self.python);
@@ -163,17 +133,11 @@ impl RewardCommand {
             .stderr(Stdio::piped());
         let mut program = GuardedProcess::start(&mut command, &reward.secrets).map_err(|e| {
             let python = self.python.display();
-            Failure::new(
-                Cause::Call,
-                format!("`{python}`, which starts it, cannot be started: {e}"),
-            )
+            Failure::new(Cause::Call, format!("`{python}`, which starts it, cannot be started: {e}"))
         })?;
         let child = program.child();
         let (stdin, stdout) = (child.stdin.take(), child.stdout.take());
-        let err = child
-            .stderr
-            .take()
-            .map(|err| Tail::follow(err, self.log.clone()));
+        let err = child.stderr.take().map(|err| Tail::follow(err, self.log.clone()));
         let (send, answers) = channel();
         std::thread::spawn(move || {
             // A program that does not read all input is judged by its output.
@@ -190,10 +154,7 @@ impl RewardCommand {
         let Ok(out) = receive(&answers, until) else {
             program.end();
             let seconds = limit.unwrap_or_default().as_secs_f64();
-            return Err(Failure::new(
-                Cause::Call,
-                format!("no answer within {seconds} s"),
-            ));
+            return Err(Failure::new(Cause::Call, format!("no answer within {seconds} s")));
         };
         if out.len() as u64 >= longest {
             program.end();
@@ -229,18 +190,8 @@ impl ProgramOutput {
     /// The cause of missing results, by the exit status and the last line of stderr.
     fn cause(&self) -> Cause {
         let last = self.err.lines().last().unwrap_or_default().to_lowercase();
-        let signs = [
-            "connection refused",
-            "connectionrefused",
-            "connectionerror",
-            "connecterror",
-            "failed to connect",
-        ];
-        if self.asks_again() || signs.iter().any(|sign| last.contains(sign)) {
-            Cause::Unavailable
-        } else {
-            Cause::Call
-        }
+        let signs = ["connection refused", "connectionrefused", "connectionerror", "connecterror", "failed to connect"];
+        if self.asks_again() || signs.iter().any(|sign| last.contains(sign)) { Cause::Unavailable } else { Cause::Call }
     }
 }
 

@@ -17,25 +17,14 @@ const NAMES: [&str; 2] = ["scores", "rewards"];
 const MAX_REPLY_BYTES: u64 = 1 << 16;
 
 /// Creates the client; D312 if a variable with an API key is not set.
-pub(crate) fn connect(
-    reward: &Reward,
-    url: &str,
-    headers: &[(String, String)],
-) -> rlhf_base::Result<Service> {
-    Service::new(
-        url,
-        reward.secrets.first().map(String::as_str),
-        headers,
-        reward.timeout,
+pub(crate) fn connect(reward: &Reward, url: &str, headers: &[(String, String)]) -> rlhf_base::Result<Service> {
+    Service::new(url, reward.secrets.first().map(String::as_str), headers, reward.timeout).map_err(
+        |MissingKey(name)| {
+            let message = format!("the environment variable `{name}` does not contain a token for `{}`", reward.name);
+            let help = format!("`export {name}=…` before the run; a token is one word");
+            Box::new(Diagnostic::error("D312", reward.span, message).help(help))
+        },
     )
-    .map_err(|MissingKey(name)| {
-        let message = format!(
-            "the environment variable `{name}` does not contain a token for `{}`",
-            reward.name
-        );
-        let help = format!("`export {name}=…` before the run; a token is one word");
-        Box::new(Diagnostic::error("D312", reward.span, message).help(help))
-    })
 }
 
 /// R403 for an HTTP error that every request would get.
@@ -62,8 +51,7 @@ pub(crate) fn score(
     let key = key(&json!([progress.global_step, body]));
     let values = match cache.get(&key) {
         Some(Json::Array(values)) if values.len() == calls.len() => Ok(values),
-        _ => ask(service, &body, calls.len())
-            .inspect(|values| cache.write(json!({ "key": key, "value": values }))),
+        _ => ask(service, &body, calls.len()).inspect(|values| cache.write(json!({ "key": key, "value": values }))),
     };
     match values {
         Ok(values) => CallResults::of(0, values.iter().map(|v| outcome(reward, v))),
@@ -77,23 +65,12 @@ fn ask(service: &Service, body: &Json, calls: usize) -> Result<Vec<Json>, Failur
         Json::Object(mut object) => NAMES.iter().find_map(|name| object.remove(*name)),
         other => Some(other),
     };
-    let redact = |value: Json| {
-        value
-            .as_str()
-            .map(|text| service.redact(text).into())
-            .unwrap_or(value)
-    };
+    let redact = |value: Json| value.as_str().map(|text| service.redact(text).into()).unwrap_or(value);
     match list {
-        Some(Json::Array(values)) if values.len() == calls => {
-            Ok(values.into_iter().map(redact).collect())
-        }
+        Some(Json::Array(values)) if values.len() == calls => Ok(values.into_iter().map(redact).collect()),
         Some(Json::Array(values)) => Err(Failure::new(
             Cause::Call,
-            format!(
-                "{} gave {} numbers for {calls} calls",
-                service.shown(),
-                values.len()
-            ),
+            format!("{} gave {} numbers for {calls} calls", service.shown(), values.len()),
         )),
         _ => Err(service.bad_reply("neither a list of numbers nor an object with one in `scores`")),
     }

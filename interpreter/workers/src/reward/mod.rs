@@ -100,11 +100,7 @@ impl Pool {
     /// D312 when there is no such file, function or program, or the file cannot be imported.
     pub fn start(reward: &Reward, base: &Path, python: &Python) -> Result<Pool> {
         let source = match &reward.source {
-            RewardSource::Python {
-                file,
-                function,
-                span,
-            } => {
+            RewardSource::Python { file, function, span } => {
                 let code = Code::require(base, file, *span)?;
                 let target = worker::Target {
                     python: python.clone(),
@@ -118,18 +114,11 @@ impl Pool {
             RewardSource::Command { command, span } => {
                 Source::Command(command::RewardCommand::find(command, *span, base, python)?)
             }
-            RewardSource::Http {
-                url,
-                headers,
-                judge,
-                ..
-            } => {
+            RewardSource::Http { url, headers, judge, .. } => {
                 let service = http::connect(reward, url, headers)?;
                 match judge {
                     None => Source::Http(service),
-                    Some(judge) => {
-                        Source::Grade(Box::new(judge::JudgeClient::new(reward, &service, judge)?))
-                    }
+                    Some(judge) => Source::Grade(Box::new(judge::JudgeClient::new(reward, &service, judge)?)),
                 }
             }
         };
@@ -149,12 +138,8 @@ impl Pool {
     pub fn with_cache(mut self, folder: &Path, rank: usize) -> Result<Pool> {
         if matches!(self.source, Source::Http(_) | Source::Grade(_)) {
             let cache = ReplyCache::open(folder, &self.reward.name, rank);
-            self.cache = cache.map_err(|e| {
-                failure(format!(
-                    "results cannot be cached in `{}`: {e}",
-                    folder.display()
-                ))
-            })?;
+            self.cache =
+                cache.map_err(|e| failure(format!("results cannot be cached in `{}`: {e}", folder.display())))?;
         }
         Ok(self)
     }
@@ -211,12 +196,7 @@ impl Pool {
     ///
     /// R403 if a call fails, or returns none or a non-finite number, and the reward has no `otherwise`; if all calls keep failing,
     /// since `otherwise` alone gives no learning signal; and after an outage of `timeout` seconds.
-    pub fn score(
-        &self,
-        calls: &[Vec<Json>],
-        context: &RunContext,
-        place: &dyn Fn(usize) -> String,
-    ) -> Result<Scored> {
+    pub fn score(&self, calls: &[Vec<Json>], context: &RunContext, place: &dyn Fn(usize) -> String) -> Result<Scored> {
         let answers = self.answers(calls, context, vec![])?;
         self.settle(vec![Answers(answers)], calls.len(), place)
     }
@@ -231,12 +211,7 @@ impl Pool {
     ) -> Result<Answers> {
         let mut early = stream.map_or(Ok(vec![]), CallStream::finish)?;
         early.sort_by_key(|answer| answer.at);
-        early.retain_mut(|answer| {
-            indices
-                .binary_search(&answer.at)
-                .map(|own| answer.at = own)
-                .is_ok()
-        });
+        early.retain_mut(|answer| indices.binary_search(&answer.at).map(|own| answer.at = own).is_ok());
         let mut answers = self.answers(calls, context, early)?;
         for answer in &mut answers {
             answer.at = indices.get(answer.at).copied().unwrap_or(0);
@@ -245,12 +220,7 @@ impl Pool {
     }
 
     /// The results of a batch of `count` calls, given the answers of all its callers. It fails as [`Pool::score`] does.
-    pub fn settle(
-        &self,
-        answers: Vec<Answers>,
-        count: usize,
-        place: &dyn Fn(usize) -> String,
-    ) -> Result<Scored> {
+    pub fn settle(&self, answers: Vec<Answers>, count: usize, place: &dyn Fn(usize) -> String) -> Result<Scored> {
         let mut answers = Vec::from_iter(answers.into_iter().flat_map(|own| own.0));
         answers.sort_by_key(|answer| answer.at);
         let otherwise = self.reward.otherwise.as_ref();
@@ -267,9 +237,7 @@ impl Pool {
                 CallResult::Value(x) => values[i] = *x,
                 CallResult::None if self.is_lenient => (values[i], left) = (f64::NAN, left + 1),
                 CallResult::None if otherwise.is_some() => left += 1,
-                CallResult::None => {
-                    failures.push((place(i), wrong_type(&self.reward, &Json::Null)))
-                }
+                CallResult::None => failures.push((place(i), wrong_type(&self.reward, &Json::Null))),
                 CallResult::Error(failure) => failures.push((place(i), failure.clone())),
             }
         }
@@ -284,24 +252,15 @@ impl Pool {
     }
 
     /// The error or warning for the calls that failed or were left to other rewards.
-    fn check_failures(
-        &self,
-        failures: &[(String, Failure)],
-        left: usize,
-        calls: usize,
-    ) -> Result<Option<Diagnostic>> {
+    fn check_failures(&self, failures: &[(String, Failure)], left: usize, calls: usize) -> Result<Option<Diagnostic>> {
         // The signal may have arrived during a probe.
         if is_given_up() || is_stopping() && !failures.is_empty() {
             return Err(interrupted(&self.reward));
         }
         let mut counts = lock(&self.counts);
         counts.add(calls, calls - failures.len() - left, failures.len());
-        let all = counts
-            .without_success()
-            .map(|n| format!("all {n} responses so far"));
-        let all = all.or(counts
-            .long_streak()
-            .map(|n| format!("every response of {n} batches in a row")));
+        let all = counts.without_success().map(|n| format!("all {n} responses so far"));
+        let all = all.or(counts.long_streak().map(|n| format!("every response of {n} batches in a row")));
         Ok(match (failures.first(), &self.reward.otherwise) {
             (Some((at, first)), None) => return Err(self.fatal(at, first)),
             (Some((at, first)), Some(value)) => {
@@ -313,9 +272,8 @@ impl Pool {
             }
             (None, Some(value)) if left > 0 && !counts.has_succeeded => counts.is_warning_due().then(|| {
                 let name = &self.reward.name;
-                let message = format!(
-                    "`{name}` has returned none for every response so far; `otherwise: {value}` used"
-                );
+                let message =
+                    format!("`{name}` has returned none for every response so far; `otherwise: {value}` used");
                 Diagnostic::warning("R403", self.reward.span, message)
                     .help("none leaves a response to other rewards: does this reward apply to any of the data?")
             }),
@@ -326,19 +284,13 @@ impl Pool {
     fn fatal(&self, at: &str, failure: &Failure) -> Box<Diagnostic> {
         let is_text = self.reward.result == Elem::Text;
         let value = if is_text { "\"\"" } else { "0" };
-        let help =
-            format!("`otherwise: {value}` would give such a call a value and let the run continue");
+        let help = format!("`otherwise: {value}` would give such a call a value and let the run continue");
         self.error(&format!("{at}: {}", failure.summary()), failure, &help)
     }
 
     fn broken(&self, at: &str, first: &Failure, all: &str) -> Box<Diagnostic> {
-        let help =
-            "`otherwise` is meant for occasional failures; the model cannot learn from it alone";
-        self.error(
-            &format!("{all} (now on {at}: {})", first.summary()),
-            first,
-            help,
-        )
+        let help = "`otherwise` is meant for occasional failures; the model cannot learn from it alone";
+        self.error(&format!("{all} (now on {at}: {})", first.summary()), first, help)
     }
 
     /// R403, with the failure's traceback above the help text.
@@ -351,13 +303,7 @@ impl Pool {
         Box::new(Diagnostic::error("R403", self.reward.span, message).help(help))
     }
 
-    fn warning(
-        &self,
-        at: &str,
-        first: &Failure,
-        (failed, calls): (usize, usize),
-        value: &Const,
-    ) -> Diagnostic {
+    fn warning(&self, at: &str, first: &Failure, (failed, calls): (usize, usize), value: &Const) -> Diagnostic {
         let name = &self.reward.name;
         let message = format!(
             "`{name}` failed on {failed} of {calls} responses (first on {at}: {}); `otherwise: {value}` used",
@@ -372,20 +318,12 @@ impl Pool {
 
 /// The outage tracker of a reward or an environment.
 pub(crate) fn outage(reward: &Reward) -> Outage {
-    Outage::new(
-        "R403",
-        reward.span,
-        format!("`{}`", reward.name),
-        reward.timeout,
-    )
+    Outage::new("R403", reward.span, format!("`{}`", reward.name), reward.timeout)
 }
 
 /// The error of a call that is cancelled with the run.
 pub(crate) fn interrupted(reward: &Reward) -> Box<Diagnostic> {
-    failure(format!(
-        "`{}` was cancelled because the run stopped",
-        reward.name
-    ))
+    failure(format!("`{}` was cancelled because the run stopped", reward.name))
 }
 
 /// Converts a value to the declared type: a text, a number, or a boolean as 1 or 0. None and non-finite numbers are failures.

@@ -54,14 +54,7 @@ impl Workers {
         };
         let mut slots = vec![Mutex::new(Some(first))];
         slots.resize_with(count, Mutex::default);
-        Ok(Workers {
-            target,
-            slots,
-            style,
-            asks,
-            import,
-            waited: AtomicU64::new(0),
-        })
+        Ok(Workers { target, slots, style, asks, import, waited: AtomicU64::new(0) })
     }
 
     /// Whether the function takes this argument of the run context.
@@ -98,10 +91,7 @@ impl Workers {
             Ok(())
         };
         std::thread::scope(|scope| {
-            let starts = self
-                .slots
-                .iter()
-                .map(|slot| scope.spawn(move || start(slot)));
+            let starts = self.slots.iter().map(|slot| scope.spawn(move || start(slot)));
             let starts: Vec<_> = starts.collect();
             starts.into_iter().try_for_each(|start| {
                 let panicked = |_| Err(failure("a thread that starts a reward worker panicked"));
@@ -111,12 +101,7 @@ impl Workers {
     }
 
     /// Scores the calls across the workers. A worker whose call times out is killed and replaced.
-    pub(super) fn score(
-        &self,
-        reward: &Reward,
-        calls: &[Vec<Json>],
-        context: &RunContext,
-    ) -> Result<Vec<CallResults>> {
+    pub(super) fn score(&self, reward: &Reward, calls: &[Vec<Json>], context: &RunContext) -> Result<Vec<CallResults>> {
         if calls.is_empty() {
             return Ok(vec![]);
         }
@@ -132,9 +117,8 @@ impl Workers {
         };
         let shares = std::thread::scope(|scope| {
             let shared = &shared;
-            let threads: Vec<_> = (0..self.slots.len())
-                .map(|index| scope.spawn(move || self.share(reward, index, shared)))
-                .collect();
+            let threads: Vec<_> =
+                (0..self.slots.len()).map(|index| scope.spawn(move || self.share(reward, index, shared))).collect();
             let join = |t: std::thread::ScopedJoinHandle<'_, Result<_>>| match t.join() {
                 Ok(share) => share,
                 Err(_) => Err(failure("a thread that calls a reward panicked")),
@@ -147,12 +131,7 @@ impl Workers {
     }
 
     /// Sends all calls in one request.
-    fn whole(
-        &self,
-        reward: &Reward,
-        calls: &[Vec<Json>],
-        context: &RunContext,
-    ) -> Result<Vec<CallResults>> {
+    fn whole(&self, reward: &Reward, calls: &[Vec<Json>], context: &RunContext) -> Result<Vec<CallResults>> {
         let mut slot = lock(&self.slots[0]);
         let mut worker = match slot.take() {
             Some(worker) => worker,
@@ -181,8 +160,7 @@ impl Workers {
                     std::thread::sleep(POLL_INTERVAL);
                     continue;
                 }
-                None => Worker::start(&self.target)
-                    .inspect_err(|_| shared.stop.store(true, Ordering::Relaxed))?,
+                None => Worker::start(&self.target).inspect_err(|_| shared.stop.store(true, Ordering::Relaxed))?,
             };
             let i = shared.next.fetch_add(1, Ordering::Relaxed);
             let Some(call) = shared.calls.get(i..=i) else {
@@ -190,10 +168,7 @@ impl Workers {
                 break;
             };
             let mut answers = worker.ask(call, &shared.context.select(&[i]), limit(reward), None);
-            let failure = answers
-                .iter()
-                .flat_map(|a| &a.results)
-                .find_map(CallResult::failure);
+            let failure = answers.iter().flat_map(|a| &a.results).find_map(CallResult::failure);
             if failure.is_none() || worker.alive() {
                 *slot = Some(worker);
             }

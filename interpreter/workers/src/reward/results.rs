@@ -53,16 +53,10 @@ pub(crate) struct CallResults {
 
 impl CallResults {
     /// The results of the calls from `at` on, without logs.
-    pub(crate) fn of(
-        at: usize,
-        results: impl IntoIterator<Item = Result<CallResult, Failure>>,
-    ) -> CallResults {
+    pub(crate) fn of(at: usize, results: impl IntoIterator<Item = Result<CallResult, Failure>>) -> CallResults {
         CallResults {
             at,
-            results: results
-                .into_iter()
-                .map(|result| result.unwrap_or_else(CallResult::Error))
-                .collect(),
+            results: results.into_iter().map(|result| result.unwrap_or_else(CallResult::Error)).collect(),
             ..CallResults::default()
         }
     }

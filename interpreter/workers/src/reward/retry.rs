@@ -69,9 +69,7 @@ impl Pool {
             if self.is_trial || answers.iter().any(|answer| self.ends_run(answer)) {
                 return Ok(answers);
             }
-            if worst.cause == Cause::Refused
-                || (worst.cause == Cause::Transient && outages >= TRIES)
-            {
+            if worst.cause == Cause::Refused || (worst.cause == Cause::Transient && outages >= TRIES) {
                 self.find_probe(calls, context)?;
             }
             let mut probe = self.probe(worst, answered)?;
@@ -91,9 +89,7 @@ impl Pool {
                 (Cause::Transient, Source::Grade(_)) => judge::TRIES,
                 (Cause::Transient, _) => TRIES,
                 // The outage may have ended just before the probe.
-                _ if outages > 0 || self.has_probe() && (answered == 0 || !self.calls_singly()) => {
-                    2
-                }
+                _ if outages > 0 || self.has_probe() && (answered == 0 || !self.calls_singly()) => 2,
                 _ => 1,
             };
             if tries >= needed {
@@ -118,16 +114,9 @@ impl Pool {
     /// first batch would end a resumed run every time.
     fn find_probe(&self, calls: &[Vec<Json>], context: &RunContext) -> Result<()> {
         if matches!(self.source, Source::Http(_)) && calls.len() > 1 {
-            for alone in [0, calls.len() - 1]
-                .into_iter()
-                .filter(|_| !self.has_probe())
-            {
+            for alone in [0, calls.len() - 1].into_iter().filter(|_| !self.has_probe()) {
                 let (calls, context) = (&calls[alone..=alone], &context.select(&[alone]));
-                self.keep_probe(
-                    &self.ask(&ReplyCache::default(), calls, context)?,
-                    calls,
-                    context,
-                );
+                self.keep_probe(&self.ask(&ReplyCache::default(), calls, context)?, calls, context);
             }
         }
         Ok(())
@@ -142,9 +131,7 @@ impl Pool {
             let help = "it refuses every request; check its key, its account and its URL, then resume the run";
             return Err(http::rejected(&self.reward, &failure.what, help));
         }
-        let next = self
-            .outage
-            .next_try(began, &failure.summary(), failure.retry_after);
+        let next = self.outage.next_try(began, &failure.summary(), failure.retry_after);
         sleep_until(next.map_err(|what| self.outage.error(&what))?);
         Ok(())
     }
@@ -165,14 +152,9 @@ impl Pool {
         if earlier.is_empty() {
             earlier = self.ask(&self.cache, calls, context)?;
         } else {
-            let fatal = earlier
-                .iter()
-                .find(|answer| self.ends_run(answer))
-                .map(|answer| answer.at);
+            let fatal = earlier.iter().find(|answer| self.ends_run(answer)).map(|answer| answer.at);
             let is_answered = |i: &usize| earlier.binary_search_by_key(i, |a| a.at).is_ok();
-            let open: Vec<usize> = (0..fatal.unwrap_or(calls.len()))
-                .filter(|i| !is_answered(i))
-                .collect();
+            let open: Vec<usize> = (0..fatal.unwrap_or(calls.len())).filter(|i| !is_answered(i)).collect();
             let own: Vec<Vec<Json>> = open.iter().map(|i| calls[*i].clone()).collect();
             for mut answer in self.ask(&self.cache, &own, &context.select(&open))? {
                 answer.at = open[answer.at];
@@ -216,14 +198,9 @@ impl Pool {
             Source::Grade(_) => return,
             _ if self.calls_singly() => {
                 let is_better = |(score, _): &(f64, usize)| {
-                    probe
-                        .as_ref()
-                        .is_none_or(|old| *score > old.score || (*score == old.score && is_whole))
+                    probe.as_ref().is_none_or(|old| *score > old.score || (*score == old.score && is_whole))
                 };
-                let best = answers
-                    .iter()
-                    .filter_map(value)
-                    .max_by(|a, b| a.0.total_cmp(&b.0));
+                let best = answers.iter().filter_map(value).max_by(|a, b| a.0.total_cmp(&b.0));
                 let Some((score, at)) = best.filter(is_better) else {
                     return;
                 };
@@ -257,11 +234,7 @@ impl Pool {
         let results = answers.iter().flat_map(|answer| &answer.results);
         let is_answered = results.clone().any(|result| result.failure().is_none());
         let mut failures = results.filter_map(CallResult::failure);
-        Ok(Some(
-            failures
-                .find(|f| f.cause > Cause::Result || !is_answered)
-                .cloned(),
-        ))
+        Ok(Some(failures.find(|f| f.cause > Cause::Result || !is_answered).cloned()))
     }
 }
 

@@ -35,11 +35,7 @@ impl CallStream {
     }
 
     /// Queues the call that has this index in the batch.
-    pub fn submit(
-        &self,
-        index: usize,
-        prepare: impl FnOnce() -> (Vec<Json>, RunContext) + Send + 'static,
-    ) {
+    pub fn submit(&self, index: usize, prepare: impl FnOnce() -> (Vec<Json>, RunContext) + Send + 'static) {
         if let Some(queue) = &self.queue {
             // A thread that has ended leaves the call to `Pool::call`.
             let _ = queue.send((index, Box::new(prepare)));
@@ -64,11 +60,7 @@ impl Drop for CallStream {
 }
 
 /// Scores the queued calls in batches, until a failure ends the run.
-fn serve(
-    pool: &Pool,
-    queue: &Receiver<(usize, Prepare)>,
-    is_abandoned: &AtomicBool,
-) -> Result<Vec<CallResults>> {
+fn serve(pool: &Pool, queue: &Receiver<(usize, Prepare)>, is_abandoned: &AtomicBool) -> Result<Vec<CallResults>> {
     let mut answers: Vec<CallResults> = vec![];
     while let Ok(first) = queue.recv() {
         if is_abandoned.load(Ordering::Relaxed) || is_given_up() {
@@ -82,8 +74,7 @@ fn serve(
             context.append(own);
         }
         let mut new = pool.ask(&pool.cache, &calls, &context)?;
-        new.iter_mut()
-            .for_each(|answer| answer.at = indices[answer.at]);
+        new.iter_mut().for_each(|answer| answer.at = indices[answer.at]);
         let is_fatal = new.iter().any(|answer| pool.ends_run(answer));
         answers.extend(new);
         if is_fatal {

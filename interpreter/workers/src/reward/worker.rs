@@ -105,18 +105,12 @@ impl Worker {
     /// Starts the process and waits until the user's file is imported.
     pub(crate) fn start(target: &Target) -> rlhf_base::Result<Worker> {
         let ((file, function, span), reward) = (&target.function, &target.reward);
-        let error = |code, message: String, help: &str| {
-            Box::new(Diagnostic::error(code, *span, message).help(help))
-        };
+        let error = |code, message: String, help: &str| Box::new(Diagnostic::error(code, *span, message).help(help));
         let params: Vec<&str> = reward.params.iter().map(|(name, _)| &**name).collect();
         let python = &target.python.executable;
         let mut command = Command::new(python);
         command
-            .args([
-                "-u",
-                "-c",
-                &[GUARD, FAILURES, USER_CODE, CALLING, DRIVER].concat(),
-            ])
+            .args(["-u", "-c", &[GUARD, FAILURES, USER_CODE, CALLING, DRIVER].concat()])
             .arg(std::process::id().to_string())
             .args([&target.code.to_string(), reward.result.name()])
             .args(&params);
@@ -125,14 +119,8 @@ impl Worker {
             let message = format!("`{}` cannot be started: {e}", python.display());
             error("", message, "rewards written in Python need a Python 3")
         })?;
-        let mut worker = Worker {
-            channel: JsonChannel::new(socket),
-            process,
-            tail,
-            asked: 0,
-            style: CallStyle::Each,
-            asks: vec![],
-        };
+        let mut worker =
+            Worker { channel: JsonChannel::new(socket), process, tail, asked: 0, style: CallStyle::Each, asks: vec![] };
         let not_imported = |failure: Failure| {
             let message = format!("`{file}` cannot be imported: {}", failure.summary());
             error("D312", message, &failure.trace())
@@ -148,10 +136,8 @@ impl Worker {
         }
         if let Some(what) = handshake.wants {
             let message = format!("`{function}` of `{file}` takes {what}");
-            let help = format!(
-                "the reward declares ({}); such a function gets its arguments by name",
-                params.join(", ")
-            );
+            let help =
+                format!("the reward declares ({}); such a function gets its arguments by name", params.join(", "));
             return Err(error("D312", message, &help));
         }
         worker.style = handshake.ready.unwrap_or(CallStyle::Each);
@@ -240,16 +226,10 @@ impl Worker {
                 },
             );
         }
-        let status = self
-            .process
-            .wait_for_exit(EXIT_GRACE)
-            .or_else(|| self.process.end());
+        let status = self.process.wait_for_exit(EXIT_GRACE).or_else(|| self.process.end());
         Failure {
             trace: self.tail.text(),
-            ..Failure::new(
-                Cause::Call,
-                format!("the worker process {}", describe_exit(status)),
-            )
+            ..Failure::new(Cause::Call, format!("the worker process {}", describe_exit(status)))
         }
     }
 }

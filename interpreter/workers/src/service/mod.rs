@@ -59,10 +59,7 @@ impl Service {
         for (name, template) in extra.iter().chain(&bearer) {
             let (mut value, mut copied) = (String::new(), 0);
             for (place, variable) in header_variables(template) {
-                let key = std::env::var(variable)
-                    .unwrap_or_default()
-                    .trim()
-                    .to_string();
+                let key = std::env::var(variable).unwrap_or_default().trim().to_string();
                 if key.is_empty() || !key.bytes().all(|byte| byte.is_ascii_graphic()) {
                     return Err(MissingKey(variable.into()));
                 }
@@ -100,10 +97,7 @@ impl Service {
     /// This client behind a proxy; `None` if the proxy's URL is unusable.
     pub fn through(self, proxy: &Proxy) -> Option<Service> {
         Some(Service {
-            agent: self
-                .builder()
-                .proxy(ureq::Proxy::new(proxy.url()).ok()?)
-                .build(),
+            agent: self.builder().proxy(ureq::Proxy::new(proxy.url()).ok()?).build(),
             proxy: Some(proxy.clone()),
             ..self
         })
@@ -113,15 +107,11 @@ impl Service {
     pub fn default_proxy(&self) -> Option<Proxy> {
         let url = Url::parse(&self.url).ok()?;
         let is_private = match url.host()? {
-            Host::Domain(name) => name
-                .rsplit_once('.')
-                .is_none_or(|(_, top)| ["local", "localhost", "internal", "svc"].contains(&top)),
-            Host::Ipv4(ip) => {
-                ip.is_loopback() || ip.is_private() || ip.is_link_local() || ip.is_unspecified()
+            Host::Domain(name) => {
+                name.rsplit_once('.').is_none_or(|(_, top)| ["local", "localhost", "internal", "svc"].contains(&top))
             }
-            Host::Ipv6(ip) => {
-                ip.is_loopback() || ip.is_unique_local() || ip.is_unicast_link_local()
-            }
+            Host::Ipv4(ip) => ip.is_loopback() || ip.is_private() || ip.is_link_local() || ip.is_unspecified(),
+            Host::Ipv6(ip) => ip.is_loopback() || ip.is_unique_local() || ip.is_unicast_link_local(),
         };
         Proxy::of(&url).filter(|_| !is_private)
     }
@@ -136,26 +126,17 @@ impl Service {
 
     /// A client for `route` below this service's URL.
     pub fn route(&self, route: &str) -> Service {
-        let (path, query) = self
-            .url
-            .split_at(self.url.find('?').unwrap_or(self.url.len()));
+        let (path, query) = self.url.split_at(self.url.find('?').unwrap_or(self.url.len()));
         let path = path.trim_end_matches('/');
         let url = format!("{}{route}{query}", path.strip_suffix(route).unwrap_or(path));
-        Service {
-            url,
-            ..self.clone()
-        }
+        Service { url, ..self.clone() }
     }
 
     /// The URL without credentials, for messages.
     pub fn shown(&self) -> String {
         let url = without_credentials(&self.url);
         match &self.proxy {
-            Some(proxy) => format!(
-                "{url} (through the proxy {} of {})",
-                proxy.host(),
-                proxy.variable
-            ),
+            Some(proxy) => format!("{url} (through the proxy {} of {})", proxy.host(), proxy.variable),
             None => url,
         }
     }
@@ -177,10 +158,7 @@ impl Service {
         serde_json::from_slice(text).map_err(|e| {
             let start = self.quoted(&String::from_utf8_lossy(text));
             if e.is_eof() {
-                let what = format!(
-                    "the response from {} was interrupted after `{start}`",
-                    self.shown()
-                );
+                let what = format!("the response from {} was interrupted after `{start}`", self.shown());
                 Failure::new(Cause::Transient, what)
             } else {
                 self.bad_reply(&format!("invalid JSON: `{start}`"))
@@ -195,25 +173,16 @@ impl Service {
 
     /// The error for an unusable reply.
     pub fn bad_reply(&self, with: &str) -> Failure {
-        Failure::new(
-            Cause::Call,
-            format!("{} answered with {with}", self.shown()),
-        )
+        Failure::new(Cause::Call, format!("{} answered with {with}", self.shown()))
     }
 
     pub fn redact(&self, said: &str) -> String {
-        self.keys
-            .iter()
-            .fold(said.into(), |said, key| said.replace(key, "…"))
+        self.keys.iter().fold(said.into(), |said, key| said.replace(key, "…"))
     }
 
     /// The start of a reply on one line, with keys redacted.
     pub fn quoted(&self, said: &str) -> String {
-        let said = self
-            .redact(said)
-            .split_whitespace()
-            .collect::<Vec<_>>()
-            .join(" ");
+        let said = self.redact(said).split_whitespace().collect::<Vec<_>>().join(" ");
         match said.char_indices().nth(QUOTED) {
             Some((end, _)) => format!("{}...", &said[..end]),
             None => said,
@@ -226,26 +195,17 @@ impl Service {
         let body = body.map(|body| rlhf_text::big_integers::unwrap(&body.to_string()).to_string());
         let (send, answer) = channel();
         // The receiver may be gone.
-        let thread = std::thread::Builder::new()
-            .spawn(move || drop(send.send(service.send(body.as_deref(), longest))));
+        let thread = std::thread::Builder::new().spawn(move || drop(send.send(service.send(body.as_deref(), longest))));
         thread.map_err(|e| {
             Failure::new(
                 Cause::Transient,
-                format!(
-                    "no thread for a request to {} ({e}); lower `workers:`",
-                    self.shown()
-                ),
+                format!("no thread for a request to {} ({e}); lower `workers:`", self.shown()),
             )
         })?;
         let mut since = Instant::now();
         loop {
-            let until = self
-                .limit
-                .and_then(|limit| since.checked_add(limit.saturating_add(GRACE)));
-            match (
-                receive(&answer, until),
-                self.last_reply.as_deref().map(lock),
-            ) {
+            let until = self.limit.and_then(|limit| since.checked_add(limit.saturating_add(GRACE)));
+            match (receive(&answer, until), self.last_reply.as_deref().map(lock)) {
                 (Ok(Ok(reply)), Some(mut last)) => {
                     *last = Instant::now();
                     return Ok(reply);
@@ -260,16 +220,10 @@ impl Service {
     /// POSTs a body, or GETs without one.
     fn send(&self, body: Option<&str>, longest: u64) -> Result<Vec<u8>, Failure> {
         let request = match body {
-            Some(_) => self
-                .agent
-                .post(&self.url)
-                .set("Content-Type", "application/json"),
+            Some(_) => self.agent.post(&self.url).set("Content-Type", "application/json"),
             None => self.agent.get(&self.url),
         };
-        let request = self
-            .headers
-            .iter()
-            .fold(request, |request, (name, value)| request.set(name, value));
+        let request = self.headers.iter().fold(request, |request, (name, value)| request.set(name, value));
         let sent = match body {
             Some(body) => request.send_string(body),
             None => request.call(),
@@ -278,8 +232,7 @@ impl Service {
             Ok(answer) if answer.status() < 300 => answer,
             Ok(answer) | Err(ureq::Error::Status(_, answer)) => return Err(self.refusal(answer)),
             Err(ureq::Error::Transport(error)) => {
-                let cause = std::error::Error::source(&error)
-                    .and_then(|e| e.downcast_ref::<std::io::Error>());
+                let cause = std::error::Error::source(&error).and_then(|e| e.downcast_ref::<std::io::Error>());
                 if cause.is_some_and(|e| e.kind() == ErrorKind::TimedOut) {
                     return Err(self.timeout_error());
                 }
@@ -288,9 +241,9 @@ impl Service {
                     .or(error.message().map(String::from))
                     .unwrap_or_else(|| error.kind().to_string());
                 let cause = match error.kind() {
-                    ureq::ErrorKind::Dns
-                    | ureq::ErrorKind::ConnectionFailed
-                    | ureq::ErrorKind::ProxyConnect => Cause::Unavailable,
+                    ureq::ErrorKind::Dns | ureq::ErrorKind::ConnectionFailed | ureq::ErrorKind::ProxyConnect => {
+                        Cause::Unavailable
+                    }
                     ureq::ErrorKind::ProxyUnauthorized => {
                         return Err(Failure {
                             status: Some(407),
@@ -300,19 +253,15 @@ impl Service {
                     }
                     _ => Cause::Transient,
                 };
-                return Err(Failure::new(
-                    cause,
-                    format!("{} did not answer: {}", self.shown(), self.quoted(&reason)),
-                ));
+                return Err(Failure::new(cause, format!("{} did not answer: {}", self.shown(), self.quoted(&reason))));
             }
         };
         let mut text = vec![];
         match answer.into_reader().take(longest).read_to_end(&mut text) {
             Err(e) if e.kind() == ErrorKind::TimedOut => Err(self.timeout_error()),
-            Err(e) => Err(Failure::new(
-                Cause::Transient,
-                format!("the response from {} was interrupted: {e}", self.shown()),
-            )),
+            Err(e) => {
+                Err(Failure::new(Cause::Transient, format!("the response from {} was interrupted: {e}", self.shown())))
+            }
             Ok(n) if n as u64 >= longest => Err(self.bad_reply("more data than was requested")),
             Ok(_) => Ok(text),
         }
@@ -325,21 +274,13 @@ impl Service {
         // The status suffices if the body is lost.
         let _ = answer.into_reader().take(REFUSAL).read_to_end(&mut text);
         let object: Json = serde_json::from_slice(&text).unwrap_or_default();
-        let message = [
-            "/error/message",
-            "/message",
-            "/detail",
-            "/error_message",
-            "/error",
-        ]
-        .iter()
-        .find_map(|at| object.pointer(at)?.as_str());
+        let message = ["/error/message", "/message", "/detail", "/error_message", "/error"]
+            .iter()
+            .find_map(|at| object.pointer(at)?.as_str());
         let text = String::from_utf8_lossy(&text);
         let said = self.quoted(message.or(text.trim().lines().next()).unwrap_or_default());
         // OpenAI reports an account without credit as 429.
-        let has_no_credit = ["type", "code"]
-            .iter()
-            .any(|key| object["error"][key] == "insufficient_quota");
+        let has_no_credit = ["type", "code"].iter().any(|key| object["error"][key] == "insufficient_quota");
         let meant = if has_no_credit { 402 } else { status };
         Failure {
             status: Some(meant),
@@ -354,10 +295,7 @@ impl Service {
     }
 
     fn timeout_error(&self) -> Failure {
-        Failure::new(
-            Cause::Transient,
-            format!("{} did not answer in time", self.shown()),
-        )
+        Failure::new(Cause::Transient, format!("{} did not answer in time", self.shown()))
     }
 }
 
@@ -377,14 +315,8 @@ fn keys_of(url: &str) -> Vec<String> {
     let Ok(url) = Url::parse(url) else {
         return vec![];
     };
-    let values = url
-        .query()
-        .unwrap_or_default()
-        .split('&')
-        .filter_map(|pair| pair.rsplit('=').next());
+    let values = url.query().unwrap_or_default().split('&').filter_map(|pair| pair.rsplit('=').next());
     // `?v=2` is no key.
-    let keys = values
-        .chain([url.username()])
-        .filter(|value| value.len() > 5);
+    let keys = values.chain([url.username()]).filter(|value| value.len() > 5);
     keys.chain(url.password()).map(String::from).collect()
 }

@@ -60,13 +60,7 @@ impl Outage {
     /// `timeout` is the program's, in seconds.
     pub fn new(code: &'static str, span: Span, subject: String, timeout: Option<f64>) -> Outage {
         let limit = timeout.and_then(|seconds| Duration::try_from_secs_f64(seconds).ok());
-        Outage {
-            code,
-            span,
-            subject,
-            limit: limit.unwrap_or(DEFAULT_LIMIT),
-            state: Mutex::default(),
-        }
+        Outage { code, span, subject, limit: limit.unwrap_or(DEFAULT_LIMIT), state: Mutex::default() }
     }
 
     /// Records a success, which resets the time limit and the backoff.
@@ -85,12 +79,7 @@ impl Outage {
     /// The time of the next attempt, after one that `began` then and failed with `what`. Callers that fail during a pause share it.
     ///
     /// Past the limit the error is `what` with the reason to give up.
-    pub fn next_try(
-        &self,
-        began: Instant,
-        what: &str,
-        retry_after: Duration,
-    ) -> Result<Instant, String> {
+    pub fn next_try(&self, began: Instant, what: &str, retry_after: Duration) -> Result<Instant, String> {
         let (mut state, now) = (lock(&self.state), Instant::now());
         let lasted = now - *state.since.get_or_insert(began);
         let limit = self.limit.as_secs_f64();
@@ -109,8 +98,7 @@ impl Outage {
             progress::warn(Diagnostic::warning(self.code, self.span, message).help(help));
         }
         let shared = state.next_try.filter(|next| *next > now);
-        let next =
-            shared.unwrap_or_else(|| now + self.pause(state.pauses).min(self.limit - lasted));
+        let next = shared.unwrap_or_else(|| now + self.pause(state.pauses).min(self.limit - lasted));
         state.pauses += u32::from(shared.is_none());
         Ok(*state.next_try.insert(next.max(now + retry_after)))
     }
@@ -154,9 +142,6 @@ mod tests {
         let asked = outage.next_try(now, "429", hour).unwrap();
         assert!(asked >= now + hour);
         assert_eq!(outage.next_try(now, "503", Duration::ZERO), Ok(asked));
-        assert_eq!(
-            outage.next_try(now, "429", 3 * hour),
-            Err("429 (it asks to wait 10800 s)".into())
-        );
+        assert_eq!(outage.next_try(now, "429", 3 * hour), Err("429 (it asks to wait 10800 s)".into()));
     }
 }

@@ -25,27 +25,13 @@ impl Folder {
             std::fs::create_dir_all(path.parent().unwrap()).unwrap();
             std::fs::write(path, text).unwrap();
         }
-        Folder {
-            dir,
-            python: Python {
-                executable,
-                log: None,
-                start: IMPORT_TIMEOUT,
-            },
-        }
+        Folder { dir, python: Python { executable, log: None, start: IMPORT_TIMEOUT } }
     }
 
     /// Runs Python code in the folder.
     pub fn run(&self, code: &str) {
         let mut command = std::process::Command::new(&self.python.executable);
-        assert!(
-            command
-                .args(["-c", code])
-                .current_dir(&self.dir)
-                .status()
-                .unwrap()
-                .success()
-        );
+        assert!(command.args(["-c", code]).current_dir(&self.dir).status().unwrap().success());
     }
 
     pub fn read(&self, name: &str) -> String {
@@ -54,19 +40,12 @@ impl Folder {
 
     /// The first data set of a program that also has a reward in Python.
     pub fn table(&self, data: &str) -> rlhf_base::Result<Table> {
-        let graph = graph(&format!(
-            "{data}\nreward any() -> float = python(\"a.py:f\")"
-        ));
+        let graph = graph(&format!("{data}\nreward any() -> float = python(\"a.py:f\")"));
         load(&graph.data[0], self.dir.path(), self.dir.path())
     }
 
     /// The results of calls, or the message of the failure.
-    pub fn score(
-        &self,
-        reward: &str,
-        calls: Value,
-        context: &RunContext,
-    ) -> Result<Vec<f64>, String> {
+    pub fn score(&self, reward: &str, calls: Value, context: &RunContext) -> Result<Vec<f64>, String> {
         let calls: Vec<Vec<Value>> = serde_json::from_value(calls).unwrap();
         let pool = Pool::start(&graph(reward).rewards[0], self.dir.path(), &self.python);
         let scored = pool.and_then(|pool| pool.score(&calls, context, &|i| format!("row {i}")));
@@ -78,38 +57,20 @@ impl Folder {
     }
 
     pub fn start(&self, env: &str, rewards: RewardUse) -> Result<Environment, String> {
-        Environment::start(
-            &graph(env).rewards[0],
-            rewards,
-            self.dir.path(),
-            &self.python,
-        )
-        .map_err(|d| d.message)
+        Environment::start(&graph(env).rewards[0], rewards, self.dir.path(), &self.python).map_err(|d| d.message)
     }
 }
 
 fn graph(items: &str) -> Graph {
-    let text = format!(
-        "{items}\ndata n = range(9) {{ i: int }}\nstep over n[B: 1], iterations: 1 {{\n  log i: mean(i)\n}}\n"
-    );
-    let compiled = compile(&compile::Request {
-        name: "p.rlhf",
-        text: &text,
-        overrides: &[],
-        load: &|_| None,
-    });
-    compiled
-        .graph
-        .unwrap_or_else(|| panic!("{:?}", compiled.diagnostics))
+    let text =
+        format!("{items}\ndata n = range(9) {{ i: int }}\nstep over n[B: 1], iterations: 1 {{\n  log i: mean(i)\n}}\n");
+    let compiled = compile(&compile::Request { name: "p.rlhf", text: &text, overrides: &[], load: &|_| None });
+    compiled.graph.unwrap_or_else(|| panic!("{:?}", compiled.diagnostics))
 }
 
 /// The values of a column of lists or `json`.
 pub fn values(table: &Table, column: usize) -> Vec<Value> {
-    match table
-        .take(&[column], &Vec::from_iter(0..table.rows()))
-        .unwrap()
-        .pop()
-    {
+    match table.take(&[column], &Vec::from_iter(0..table.rows())).unwrap().pop() {
         Some(Column::Json(values)) => values.iter().map(|value| Value::clone(value)).collect(),
         other => panic!("{other:?}"),
     }
@@ -123,24 +84,9 @@ pub fn ask(env: &mut Environment, request: Request) -> Result<StepResult, String
 }
 
 pub fn reset(env: &mut Environment, seed: u32) -> String {
-    ask(
-        env,
-        Request::Reset {
-            arguments: json!({}),
-            seed,
-        },
-    )
-    .unwrap()
-    .observations
-    .concat()
+    ask(env, Request::Reset { arguments: json!({}), seed }).unwrap().observations.concat()
 }
 
 pub fn say(env: &mut Environment, text: &str) -> Result<StepResult, String> {
-    ask(
-        env,
-        Request::Turn {
-            text: text.into(),
-            calls: vec![],
-        },
-    )
+    ask(env, Request::Turn { text: text.into(), calls: vec![] })
 }

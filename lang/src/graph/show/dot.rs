@@ -25,23 +25,14 @@ pub fn dot(graph: &Graph) -> String {
             Edge::Version(_) => ", style=dashed",
             _ => "",
         };
-        out += &format!(
-            "  n{} -> n{} [label={}{style}];\n",
-            from.0,
-            to.0,
-            quoted(&label(graph, from, edge))
-        );
+        out += &format!("  n{} -> n{} [label={}{style}];\n", from.0, to.0, quoted(&label(graph, from, edge)));
     }
     out + "}\n"
 }
 
 fn node_line(graph: &Graph, id: NodeId) -> String {
     let node = graph.dag.node(id);
-    let text = format!(
-        "{}\\n{}",
-        escaped(&node.name),
-        escaped(&describe(graph, id))
-    );
+    let text = format!("{}\\n{}", escaped(&node.name), escaped(&describe(graph, id)));
     let shape = match node.kind {
         NodeKind::Load { .. } => ", shape=cylinder",
         NodeKind::Train(_) => ", penwidth=2",
@@ -56,7 +47,5 @@ fn quoted(text: &str) -> String {
 }
 
 fn escaped(text: &str) -> String {
-    super::printable(text)
-        .replace('\\', "\\\\")
-        .replace('"', "\\\"")
+    super::printable(text).replace('\\', "\\\\").replace('"', "\\\"")
 }

@@ -1,8 +1,6 @@
 //! Expressions as the language writes them.
 
-use crate::graph::{
-    AxisId, AxisSize, Binary, Builtin, ExprRef, Graph, KeyMatch, Op, Reduce, TextOp, Unary,
-};
+use crate::graph::{AxisId, AxisSize, Binary, Builtin, ExprRef, Graph, KeyMatch, Op, Reduce, TextOp, Unary};
 
 /// Beyond this many operations an expression ends in `…`: shared parts are written out, so a formula
 /// can be far longer than the expression it shows.
@@ -10,10 +8,7 @@ const LENGTH: usize = 80;
 
 /// An expression as text; values appear by their names.
 pub fn formula(graph: &Graph, e: ExprRef) -> String {
-    let mut writer = Writer {
-        graph,
-        left: LENGTH,
-    };
+    let mut writer = Writer { graph, left: LENGTH };
     writer.write(e, 0)
 }
 
@@ -65,9 +60,7 @@ impl Writer<'_> {
                 extra.extend(args.get(1).map(|share| self.write(*share, 0)));
                 self.call(Builtin::Reduce(*op), &args[..1], &extra)
             }
-            Op::Keyed {
-                op, axes, matching, ..
-            } => {
+            Op::Keyed { op, axes, matching, .. } => {
                 let label = match matching {
                     KeyMatch::Equal => "by",
                     KeyMatch::AtMost => "upto",
@@ -77,20 +70,12 @@ impl Writer<'_> {
             }
             Op::JoinAlong(a) => {
                 let separator = self.write(args[1], 0);
-                self.call(
-                    Builtin::Text(TextOp::Join),
-                    &args[..1],
-                    &[self.axis(*a), separator],
-                )
+                self.call(Builtin::Text(TextOp::Join), &args[..1], &[self.axis(*a), separator])
             }
             Op::Uniform(_) => self.call(Builtin::Uniform, &[], &[self.axes(&expr.ty.axes)]),
             Op::Shift { axis, by } => {
                 let fill = self.write(args[1], 0);
-                let extra = [
-                    self.axis(*axis),
-                    format!("by: {by}"),
-                    format!("fill: {fill}"),
-                ];
+                let extra = [self.axis(*axis), format!("by: {by}"), format!("fill: {fill}")];
                 self.call(Builtin::Shift, &args[..1], &extra)
             }
             Op::First(a) => self.call(Builtin::First, args, &[self.axis(*a)]),
@@ -124,9 +109,7 @@ impl Writer<'_> {
             // The axis of the result says it already.
             Op::Restrict(_) | Op::Regroup(_) | Op::AtSteps => self.write(args[0], outer),
             Op::OnText(TextOp::Concat) => self.binary(Binary::Add, args[0], args[1], outer),
-            Op::OnText(TextOp::System | TextOp::Reply | TextOp::Options) => {
-                self.call(Builtin::Chat, args, &[])
-            }
+            Op::OnText(TextOp::System | TextOp::Reply | TextOp::Options) => self.call(Builtin::Chat, args, &[]),
             Op::OnText(t) => self.call(Builtin::Text(*t), args, &[]),
         }
     }

@@ -41,12 +41,7 @@ struct Cell {
 
 pub(super) fn layout(plan: &Plan) -> Drawing {
     let ranks = ranks(plan);
-    let mut cells: Vec<Cell> = plan
-        .nodes
-        .iter()
-        .zip(&ranks)
-        .map(|((w, h), rank)| cell(2 * rank, *w, *h))
-        .collect();
+    let mut cells: Vec<Cell> = plan.nodes.iter().zip(&ranks).map(|((w, h), rank)| cell(2 * rank, *w, *h)).collect();
     let mut chains: Vec<Vec<usize>> = vec![];
     for (from, to, w, h) in &plan.edges {
         let (top, bottom) = (2 * ranks[*from], 2 * ranks[*to]);
@@ -54,11 +49,7 @@ pub(super) fn layout(plan: &Plan) -> Drawing {
         let mut above = *from;
         // The label sits on the layer below its source.
         for layer in top + 1..bottom {
-            let (w, h) = if layer == top + 1 {
-                (*w, *h)
-            } else {
-                (LINE, 0.0)
-            };
+            let (w, h) = if layer == top + 1 { (*w, *h) } else { (LINE, 0.0) };
             let at = cells.len();
             cells.push(cell(layer, w, h));
             link(&mut cells, above, at);
@@ -71,10 +62,7 @@ pub(super) fn layout(plan: &Plan) -> Drawing {
     let mut layers = by_layer(&cells);
     order(&mut layers, &mut cells);
     place(&layers, &mut cells);
-    let left = cells
-        .iter()
-        .map(|c| c.x - c.width / 2.0)
-        .fold(f64::INFINITY, f64::min);
+    let left = cells.iter().map(|c| c.x - c.width / 2.0).fold(f64::INFINITY, f64::min);
     let left = if left.is_finite() { left } else { 0.0 };
     cells.iter_mut().for_each(|c| c.x += MARGIN - left);
     let (stripes, height) = stripes(&layers, &cells);
@@ -87,29 +75,15 @@ pub(super) fn layout(plan: &Plan) -> Drawing {
         (cells[i].x, top, bottom)
     };
     Drawing {
-        width: cells
-            .iter()
-            .map(|c| c.x + c.width / 2.0)
-            .fold(0.0, f64::max)
-            + MARGIN,
+        width: cells.iter().map(|c| c.x + c.width / 2.0).fold(0.0, f64::max) + MARGIN,
         height,
         nodes: (0..plan.nodes.len()).map(centre).collect(),
-        edges: chains
-            .iter()
-            .map(|chain| chain.iter().map(|i| stretch(*i)).collect())
-            .collect(),
+        edges: chains.iter().map(|chain| chain.iter().map(|i| stretch(*i)).collect()).collect(),
     }
 }
 
 fn cell(layer: usize, width: f64, height: f64) -> Cell {
-    Cell {
-        layer,
-        width,
-        height,
-        x: 0.0,
-        above: vec![],
-        below: vec![],
-    }
+    Cell { layer, width, height, x: 0.0, above: vec![], below: vec![] }
 }
 
 fn link(cells: &mut [Cell], above: usize, below: usize) {
@@ -153,18 +127,13 @@ fn order(layers: &mut [Vec<usize>], cells: &mut [Cell]) {
         for step in 0..count {
             let layer = if down { step } else { count - 1 - step };
             let mean = |i: usize| {
-                let near = if down {
-                    &cells[i].above
-                } else {
-                    &cells[i].below
-                };
+                let near = if down { &cells[i].above } else { &cells[i].below };
                 match near.len() {
                     0 => cells[i].x,
                     n => near.iter().map(|j| cells[*j].x).sum::<f64>() / n as f64,
                 }
             };
-            let mut keyed: Vec<(f64, usize)> =
-                layers[layer].iter().map(|i| (mean(*i), *i)).collect();
+            let mut keyed: Vec<(f64, usize)> = layers[layer].iter().map(|i| (mean(*i), *i)).collect();
             keyed.sort_by(|a, b| a.0.total_cmp(&b.0));
             layers[layer] = keyed.into_iter().map(|(_, i)| i).collect();
             for (x, i) in layers[layer].iter().enumerate() {

@@ -20,11 +20,7 @@ pub fn mermaid(graph: &Graph) -> String {
     for wire in wires(graph) {
         let lines: Vec<String> = wire.lines.iter().map(|l| escaped(l)).collect();
         let text = lines.join("<br/>");
-        let arrow = if wire.version {
-            format!("-. \"{text}\" .->")
-        } else {
-            format!("-- \"{text}\" -->")
-        };
+        let arrow = if wire.version { format!("-. \"{text}\" .->") } else { format!("-- \"{text}\" -->") };
         out += &format!("  n{} {arrow} n{}\n", wire.from.0, wire.to.0);
     }
     out
@@ -32,17 +28,10 @@ pub fn mermaid(graph: &Graph) -> String {
 
 fn shape(graph: &Graph, id: NodeId) -> String {
     let node = graph.dag.node(id);
-    let text = format!(
-        "<b>{}</b><br/>{}",
-        escaped(&node.name),
-        escaped(&describe(graph, id))
-    );
+    let text = format!("<b>{}</b><br/>{}", escaped(&node.name), escaped(&describe(graph, id)));
     let (open, close) = match node.kind {
         NodeKind::Load { .. } => ("[(", ")]"),
-        NodeKind::Map { .. }
-        | NodeKind::Reward { .. }
-        | NodeKind::Next { .. }
-        | NodeKind::Append(_) => ("([", "])"),
+        NodeKind::Map { .. } | NodeKind::Reward { .. } | NodeKind::Next { .. } | NodeKind::Append(_) => ("([", "])"),
         NodeKind::Train(_) | NodeKind::Blend { .. } => ("[[", "]]"),
         _ => ("[", "]"),
     };

@@ -13,9 +13,7 @@ pub use mermaid::mermaid;
 pub use svg::svg;
 pub use text::text;
 
-use super::{
-    Edge, ExprRef, Graph, ModelId, ModelKind, NodeId, NodeKind, Op, Rollout, Scope, Selection, Type,
-};
+use super::{Edge, ExprRef, Graph, ModelId, ModelKind, NodeId, NodeKind, Op, Rollout, Scope, Selection, Type};
 use crate::display::number::count;
 use crate::graph::Elem;
 
@@ -23,9 +21,7 @@ use crate::graph::Elem;
 fn describe(graph: &Graph, id: NodeId) -> String {
     let node = graph.dag.node(id);
     match &node.kind {
-        NodeKind::Load {
-            data, axis, filter, ..
-        } => {
+        NodeKind::Load { data, axis, filter, .. } => {
             let data = &graph.data[data.0 as usize];
             let size = match graph.axis(*axis).size {
                 super::AxisSize::Fixed(n) => count(n, "row"),
@@ -39,21 +35,9 @@ fn describe(graph: &Graph, id: NodeId) -> String {
                 }
                 None => String::new(),
             };
-            format!(
-                "load {size} of {}{}{priority}",
-                data.path,
-                filter.unwrap_or_default()
-            )
+            format!("load {size} of {}{}{priority}", data.path, filter.unwrap_or_default())
         }
-        NodeKind::Generate {
-            model,
-            prompt: from,
-            chat,
-            sampling,
-            stale,
-            with,
-            ..
-        } => {
+        NodeKind::Generate { model, prompt: from, chat, sampling, stale, with, .. } => {
             let mut text = format!("generate by {}", version(graph, *model, node.scope));
             text += &format!(", from {}", short(&prompt(graph, *from, *chat)));
             if let Some(with) = with {
@@ -86,36 +70,21 @@ fn describe(graph: &Graph, id: NodeId) -> String {
             }
             text
         }
-        NodeKind::Answer {
-            prompt: from,
-            chat,
-            text,
-            ..
-        } => format!(
-            "{} as responses to {}",
-            short(&formula(graph, *text)),
-            short(&prompt(graph, *from, *chat))
-        ),
+        NodeKind::Answer { prompt: from, chat, text, .. } => {
+            format!("{} as responses to {}", short(&formula(graph, *text)), short(&prompt(graph, *from, *chat)))
+        }
         NodeKind::Select { from, by, .. } => {
             let from = &graph.rollout(*from).name;
             match by {
-                Selection::Prompt {
-                    prompt: e, chat, ..
-                } => format!("put {from} behind {}", short(&prompt(graph, *e, *chat))),
+                Selection::Prompt { prompt: e, chat, .. } => {
+                    format!("put {from} behind {}", short(&prompt(graph, *e, *chat)))
+                }
                 Selection::Pooled(_) => format!("replay earlier responses of {from}"),
-                Selection::Steps {
-                    separator: None, ..
-                } => format!("split {from} into turns"),
-                Selection::Steps {
-                    separator: Some(at),
-                    ..
-                } if graph.expr(*at).ty.elem == Elem::Bool => {
+                Selection::Steps { separator: None, .. } => format!("split {from} into turns"),
+                Selection::Steps { separator: Some(at), .. } if graph.expr(*at).ty.elem == Elem::Bool => {
                     format!("split {from} at {}", short(&formula(graph, *at)))
                 }
-                Selection::Steps {
-                    separator: Some(separator),
-                    ..
-                } => {
+                Selection::Steps { separator: Some(separator), .. } => {
                     format!("split {from} after {}", short(&formula(graph, *separator)))
                 }
                 Selection::Pick { .. } => format!("pick one response of {from}"),
@@ -127,11 +96,9 @@ fn describe(graph: &Graph, id: NodeId) -> String {
         }
         NodeKind::Append(_) => "append rows for later iterations".into(),
         NodeKind::Next { .. } => "set for the next iteration".into(),
-        NodeKind::Blend { model, toward, .. } => format!(
-            "move {} towards {}",
-            graph.model(*model).name,
-            graph.model(*toward).name
-        ),
+        NodeKind::Blend { model, toward, .. } => {
+            format!("move {} towards {}", graph.model(*model).name, graph.model(*toward).name)
+        }
         NodeKind::Forward(f) => format!("score by {}", version(graph, f.model, node.scope)),
         NodeKind::Reward { reward, .. } => {
             format!("reward {}", graph.rewards[reward.0 as usize].name)
@@ -157,11 +124,7 @@ fn describe(graph: &Graph, id: NodeId) -> String {
 fn prompt(graph: &Graph, prompt: ExprRef, chat: bool) -> String {
     let text = formula(graph, prompt);
     // A column of chats is a prompt by itself.
-    if chat && graph.expr(prompt).ty.elem != Elem::Chat {
-        format!("chat({text})")
-    } else {
-        text
-    }
+    if chat && graph.expr(prompt).ty.elem != Elem::Chat { format!("chat({text})") } else { text }
 }
 
 /// A formula that has to share a line; the text form has it whole.
@@ -208,11 +171,7 @@ fn label(graph: &Graph, from: NodeId, edge: &Edge) -> String {
             format!("{}: {}", rollout.name, tokens(graph, rollout))
         }
         Edge::Version(m) => {
-            let which = if makes(graph, from, *m) {
-                "new"
-            } else {
-                "start"
-            };
+            let which = if makes(graph, from, *m) { "new" } else { "start" };
             format!("{}@{which}", graph.model(*m).name)
         }
     }
@@ -220,10 +179,7 @@ fn label(graph: &Graph, from: NodeId, edge: &Edge) -> String {
 
 /// `tokens[B, G, T]`
 fn tokens(graph: &Graph, rollout: &Rollout) -> String {
-    let ty = Type {
-        elem: Elem::Int,
-        axes: [rollout.axes(), vec![rollout.tokens]].concat(),
-    };
+    let ty = Type { elem: Elem::Int, axes: [rollout.axes(), vec![rollout.tokens]].concat() };
     let shown = graph.show_type(&ty);
     shown.replacen(Elem::Int.name(), "tokens", 1)
 }
@@ -242,17 +198,10 @@ fn wires(graph: &Graph) -> Vec<Wire> {
     for (from, to, edge) in graph.dag.edges() {
         let version = matches!(edge, Edge::Version(_));
         let text = label(graph, from, edge);
-        let known = wires
-            .iter_mut()
-            .find(|w| (w.from, w.to, w.version) == (from, to, version));
+        let known = wires.iter_mut().find(|w| (w.from, w.to, w.version) == (from, to, version));
         match known {
             Some(wire) => wire.lines.push(text),
-            None => wires.push(Wire {
-                from,
-                to,
-                version,
-                lines: vec![text],
-            }),
+            None => wires.push(Wire { from, to, version, lines: vec![text] }),
         }
     }
     wires
@@ -264,9 +213,7 @@ fn scopes(graph: &Graph) -> Vec<(Scope, String)> {
         let title = format!("eval every {}", count(eval.every, "iteration"));
         (Scope::Eval(i as u32), title)
     });
-    std::iter::once((Scope::Step, "step".to_string()))
-        .chain(evals)
-        .collect()
+    std::iter::once((Scope::Step, "step".to_string())).chain(evals).collect()
 }
 
 /// A text without line ends and control characters, which the drawings' languages do not take.

@@ -24,35 +24,19 @@ pub fn svg(graph: &Graph) -> String {
     let index = |id: NodeId| nodes.iter().position(|n| *n == id).unwrap_or(0);
     let wires: Vec<Wire> = wires(graph)
         .into_iter()
-        .map(|w| Wire {
-            from: index(w.from),
-            to: index(w.to),
-            dashed: w.version,
-            lines: w.lines,
-        })
+        .map(|w| Wire { from: index(w.from), to: index(w.to), dashed: w.version, lines: w.lines })
         .collect();
-    let boxes: Vec<(String, String)> = nodes
-        .iter()
-        .map(|id| (graph.dag.node(*id).name.clone(), describe(graph, *id)))
-        .collect();
+    let boxes: Vec<(String, String)> =
+        nodes.iter().map(|id| (graph.dag.node(*id).name.clone(), describe(graph, *id))).collect();
     let plan = Plan {
         nodes: boxes
             .iter()
-            .map(|(name, what)| {
-                (
-                    text_width(name, WIDE).max(text_width(what, NARROW)) + 28.0,
-                    46.0,
-                )
-            })
+            .map(|(name, what)| (text_width(name, WIDE).max(text_width(what, NARROW)) + 28.0, 46.0))
             .collect(),
         edges: wires
             .iter()
             .map(|w| {
-                let width = w
-                    .lines
-                    .iter()
-                    .map(|l| text_width(l, NARROW))
-                    .fold(0.0, f64::max);
+                let width = w.lines.iter().map(|l| text_width(l, NARROW)).fold(0.0, f64::max);
                 (w.from, w.to, width + 8.0, w.lines.len() as f64 * LINE + 4.0)
             })
             .collect(),
@@ -71,14 +55,7 @@ pub fn svg(graph: &Graph) -> String {
         label_text(&mut out, &plan, &place, i, wire);
     }
     for (i, id) in nodes.iter().enumerate() {
-        node_box(
-            &mut out,
-            graph,
-            *id,
-            &boxes[i],
-            plan.nodes[i],
-            place.nodes[i],
-        );
+        node_box(&mut out, graph, *id, &boxes[i], plan.nodes[i], place.nodes[i]);
     }
     out + "</svg>\n"
 }
@@ -97,11 +74,7 @@ fn line(out: &mut String, plan: &Plan, place: &Drawing, i: usize, wire: &Wire) {
         at = (*x, *bottom);
     }
     path += &curve(at, end);
-    let dash = if wire.dashed {
-        " stroke-dasharray=\"5 4\""
-    } else {
-        ""
-    };
+    let dash = if wire.dashed { " stroke-dasharray=\"5 4\"" } else { "" };
     *out += &format!(
         "<path d=\"{path}\" fill=\"none\" stroke=\"#667\" stroke-width=\"1.2\"{dash} marker-end=\"url(#tip)\"/>\n"
     );
@@ -109,10 +82,7 @@ fn line(out: &mut String, plan: &Plan, place: &Drawing, i: usize, wire: &Wire) {
 
 fn curve(a: (f64, f64), b: (f64, f64)) -> String {
     let middle = (a.1 + b.1) / 2.0;
-    format!(
-        "C{:.1} {middle:.1} {:.1} {middle:.1} {:.1} {:.1}",
-        a.0, b.0, b.0, b.1
-    )
+    format!("C{:.1} {middle:.1} {:.1} {middle:.1} {:.1} {:.1}", a.0, b.0, b.0, b.1)
 }
 
 fn label_text(out: &mut String, plan: &Plan, place: &Drawing, i: usize, wire: &Wire) {
@@ -126,11 +96,7 @@ fn label_text(out: &mut String, plan: &Plan, place: &Drawing, i: usize, wire: &W
         x - w / 2.0,
         y - h / 2.0,
     );
-    let style = if wire.dashed {
-        " font-style=\"italic\""
-    } else {
-        ""
-    };
+    let style = if wire.dashed { " font-style=\"italic\"" } else { "" };
     for (k, text) in wire.lines.iter().enumerate() {
         *out += &format!(
             "<text x=\"{x:.1}\" y=\"{:.1}\" font-size=\"11\" text-anchor=\"middle\" fill=\"#334\"{style}>{}</text>\n",
@@ -151,9 +117,7 @@ fn node_box(
     let node = graph.dag.node(id);
     let (fill, stroke) = match node.kind {
         NodeKind::Load { .. } => ("#f3f0e6", "#a89a6c"),
-        NodeKind::Generate { .. } | NodeKind::Answer { .. } | NodeKind::Select { .. } => {
-            ("#e5effa", "#4a7fb5")
-        }
+        NodeKind::Generate { .. } | NodeKind::Answer { .. } | NodeKind::Select { .. } => ("#e5effa", "#4a7fb5"),
         NodeKind::Forward(_) => ("#e9f5ee", "#4c9a6d"),
         NodeKind::Reward { .. } => ("#fbeede", "#c98a3c"),
         NodeKind::Map { .. } => ("#f4f4f6", "#8a8a96"),

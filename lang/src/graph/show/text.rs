@@ -4,8 +4,7 @@ use std::fmt::Write;
 
 use super::{count, describe, formula, is_name, label, makes, prompt};
 use crate::graph::{
-    AxisSize, Const, Edge, Graph, Init, Metric, ModelKind, NodeId, NodeKind, RowOrder, Schedule,
-    Scope,
+    AxisSize, Const, Edge, Graph, Init, Metric, ModelKind, NodeId, NodeKind, RowOrder, Schedule, Scope,
 };
 
 /// Params, models, axes, then every node with what it reads and makes.
@@ -29,13 +28,7 @@ pub fn text(graph: &Graph) -> String {
     scope(&mut out, graph, &times, Scope::Step, &graph.metrics);
     for (i, eval) in graph.evals.iter().enumerate() {
         let title = format!("eval, every {}", count(eval.every, "iteration"));
-        scope(
-            &mut out,
-            graph,
-            &title,
-            Scope::Eval(i as u32),
-            &eval.metrics,
-        );
+        scope(&mut out, graph, &title, Scope::Eval(i as u32), &eval.metrics);
     }
     out
 }
@@ -64,11 +57,7 @@ fn params(graph: &Graph) -> Vec<String> {
         Const::Float(f) => f.to_string(),
         Const::Text(t) => format!("{t:?}"),
     };
-    graph
-        .params
-        .iter()
-        .map(|p| format!("{:width$}  {}", p.name, value(&p.value)))
-        .collect()
+    graph.params.iter().map(|p| format!("{:width$}  {}", p.name, value(&p.value))).collect()
 }
 
 fn models(graph: &Graph) -> Vec<String> {
@@ -76,9 +65,7 @@ fn models(graph: &Graph) -> Vec<String> {
     let line = |m: &crate::graph::Model| {
         let mut text = match &m.kind {
             ModelKind::Causal { checkpoint, .. } => format!("causal {checkpoint:?}"),
-            ModelKind::Scalar {
-                checkpoint, per, ..
-            } => format!("scalar {checkpoint:?}, per {}", per.name()),
+            ModelKind::Scalar { checkpoint, per, .. } => format!("scalar {checkpoint:?}, per {}", per.name()),
             ModelKind::Frozen(of) => format!("frozen {}", graph.model(*of).name),
         };
         if m.init == Init::Random {
@@ -114,18 +101,12 @@ fn axes(graph: &Graph) -> Vec<String> {
     }));
     let line = |a: &crate::graph::Axis| {
         let size = match a.size {
-            AxisSize::Vocabulary(most) => most.map_or("the vocabulary".into(), |k| {
-                format!("the {k} likeliest tokens")
-            }),
+            AxisSize::Vocabulary(most) => most.map_or("the vocabulary".into(), |k| format!("the {k} likeliest tokens")),
             AxisSize::Steps(_) => "a row per step".to_string(),
             AxisSize::Fixed(n) => n.to_string(),
             AxisSize::Rows(d) => format!("every row of {}", graph.data[d.0 as usize].name),
             AxisSize::Ragged(n) => {
-                let over: Vec<String> = a
-                    .parents
-                    .iter()
-                    .map(|p| name(&graph.axis(*p).name))
-                    .collect();
+                let over: Vec<String> = a.parents.iter().map(|p| name(&graph.axis(*p).name)).collect();
                 format!("..{n} over [{}]", over.join(", "))
             }
             AxisSize::Subset(limit) => {
@@ -147,19 +128,13 @@ fn scope(out: &mut String, graph: &Graph, title: &str, scope: Scope, metrics: &[
         node(out, graph, id);
     }
     for m in metrics {
-        push(
-            out,
-            format_args!("  log {}: {}", m.name, formula(graph, m.expr)),
-        );
+        push(out, format_args!("  log {}: {}", m.name, formula(graph, m.expr)));
     }
 }
 
 fn node(out: &mut String, graph: &Graph, id: NodeId) {
     let node = graph.dag.node(id);
-    push(
-        out,
-        format_args!("  {}: {}", node.name, describe(graph, id)),
-    );
+    push(out, format_args!("  {}: {}", node.name, describe(graph, id)));
     let mut inputs: Vec<String> = graph
         .dag
         .inputs(id)
@@ -187,29 +162,20 @@ fn node(out: &mut String, graph: &Graph, id: NodeId) {
     };
     let made: Vec<String> = match &node.kind {
         NodeKind::Load { columns, .. } => columns.iter().map(|(_, v)| typed(v)).collect(),
-        NodeKind::Generate { members, .. }
-        | NodeKind::Answer { members, .. }
-        | NodeKind::Select { members, .. } => members.iter().map(|(_, v)| typed(v)).collect(),
+        NodeKind::Generate { members, .. } | NodeKind::Answer { members, .. } | NodeKind::Select { members, .. } => {
+            members.iter().map(|(_, v)| typed(v)).collect()
+        }
         NodeKind::Forward(f) => f.outputs.iter().map(|(_, v)| typed(v)).collect(),
         NodeKind::Reward { value, .. } => vec![typed(value)],
         NodeKind::Map { expr, value } => {
-            push(
-                out,
-                format_args!("    {} = {}", typed(value), formula(graph, *expr)),
-            );
+            push(out, format_args!("    {} = {}", typed(value), formula(graph, *expr)));
             vec![]
         }
         NodeKind::Append(append) => {
-            let values = append
-                .values
-                .iter()
-                .map(|(column, e, _)| (column, formula(graph, *e)));
-            for (column, cell) in values.chain(
-                append
-                    .rollouts
-                    .iter()
-                    .map(|(column, r)| (column, graph.rollout(*r).name.clone())),
-            ) {
+            let values = append.values.iter().map(|(column, e, _)| (column, formula(graph, *e)));
+            for (column, cell) in
+                values.chain(append.rollouts.iter().map(|(column, r)| (column, graph.rollout(*r).name.clone())))
+            {
                 let name = &graph.data[append.data.0 as usize].columns[*column].name;
                 push(out, format_args!("      {name} = {cell}"));
             }
@@ -217,17 +183,10 @@ fn node(out: &mut String, graph: &Graph, id: NodeId) {
         }
         NodeKind::Next { state, expr } => {
             let state = &graph.states[state.0 as usize].name;
-            push(
-                out,
-                format_args!("    next {state} = {}", formula(graph, *expr)),
-            );
+            push(out, format_args!("    next {state} = {}", formula(graph, *expr)));
             vec![]
         }
-        NodeKind::Blend {
-            model,
-            toward,
-            rate,
-        } => {
+        NodeKind::Blend { model, toward, rate } => {
             let (m, p) = (&graph.model(*model).name, &graph.model(*toward).name);
             let rate = formula(graph, *rate);
             push(out, format_args!("    next {m} = lerp({m}, {p}, {rate})"));
@@ -238,18 +197,12 @@ fn node(out: &mut String, graph: &Graph, id: NodeId) {
                 for (output, v) in &f.outputs {
                     let verb = output.name();
                     let (m, r) = (&graph.model(f.model).name, &graph.rollout(f.rollout).name);
-                    push(
-                        out,
-                        format_args!("    live {} = {verb}({m}, {r})", typed(v)),
-                    );
+                    push(out, format_args!("    live {} = {verb}({m}, {r})", typed(v)));
                 }
             }
             push(out, format_args!("    minimize {}", formula(graph, t.loss)));
             for m in &t.metrics {
-                push(
-                    out,
-                    format_args!("    log {}: {}", m.name, formula(graph, m.expr)),
-                );
+                push(out, format_args!("    log {}: {}", m.name, formula(graph, m.expr)));
             }
             vec![]
         }
@@ -263,17 +216,10 @@ fn node(out: &mut String, graph: &Graph, id: NodeId) {
 fn given(graph: &Graph, id: NodeId) -> Vec<String> {
     let mut lines = vec![];
     match &graph.dag.node(id).kind {
-        NodeKind::Generate {
-            prompt: from, chat, ..
-        } if !is_name(graph, *from) => {
+        NodeKind::Generate { prompt: from, chat, .. } if !is_name(graph, *from) => {
             lines.push(format!("prompt {}", prompt(graph, *from, *chat)));
         }
-        NodeKind::Answer {
-            prompt: from,
-            chat,
-            text,
-            ..
-        } => {
+        NodeKind::Answer { prompt: from, chat, text, .. } => {
             if !is_name(graph, *from) {
                 lines.push(format!("prompt {}", prompt(graph, *from, *chat)));
             }

@@ -15,8 +15,7 @@ pub fn check(job: &DoctorJob, gpus: usize, scratch: &Path) -> Result<Option<Vec<
     let (launcher, path, mut job) = (Launcher::find(None)?, scratch.join(JOB), job.clone());
     loop {
         let text = serde_json::to_vec(&job).map_err(std::io::Error::from);
-        text.and_then(|text| std::fs::write(&path, text))
-            .map_err(Error::no_temp_dir)?;
+        text.and_then(|text| std::fs::write(&path, text)).map_err(Error::no_temp_dir)?;
         let (local, mut inbox) = (LocalRanks::new(None, Some(gpus))?, Inbox::default());
         let handle = inbox.stop_handle();
         signals::on_interrupt(move || handle.interrupt())?;
@@ -41,9 +40,7 @@ pub fn check(job: &DoctorJob, gpus: usize, scratch: &Path) -> Result<Option<Vec<
         let why = match ranks.cause() {
             None if !is_hung => return Ok(Some(job.done)),
             None => None,
-            Some((rank, Cause::Reported(d) | Cause::Lost(_, Some(d)))) => {
-                Some(format!("rank {rank}: {}", d.message))
-            }
+            Some((rank, Cause::Reported(d) | Cause::Lost(_, Some(d)))) => Some(format!("rank {rank}: {}", d.message)),
             Some((rank, Cause::Ended(end))) => Some(format!("rank {rank} ended with {end}")),
             Some((rank, Cause::Lost(text, None))) => Some(format!("rank {rank}: {text}")),
         };

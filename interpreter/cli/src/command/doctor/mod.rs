@@ -20,11 +20,7 @@ use crate::args::Doctor;
 use crate::{output, signals};
 
 /// Configurations that are checked if no program is named: Qwen3-8B, Qwen3.5-35B-A3B and Pythia-410M use every kernel.
-const MODELS: [&str; 3] = [
-    include_str!("qwen3.json"),
-    include_str!("qwen3_5_moe.json"),
-    include_str!("gpt_neox.json"),
-];
+const MODELS: [&str; 3] = [include_str!("qwen3.json"), include_str!("qwen3_5_moe.json"), include_str!("gpt_neox.json")];
 
 /// Runs the checks and prints their findings. The exit code is 1 if any check found a fault or had no result.
 pub fn doctor(args: &Doctor) -> Result<u8> {
@@ -34,10 +30,8 @@ pub fn doctor(args: &Doctor) -> Result<u8> {
         None if system.gpus.is_empty() => DeviceType::Cpu,
         None => DeviceType::Cuda,
     };
-    let (folder, dtype) = (
-        tempfile::tempdir().map_err(Error::no_temp_dir)?,
-        args.dtype.map_or_else(|| dtypes::on(device), Into::into),
-    );
+    let (folder, dtype) =
+        (tempfile::tempdir().map_err(Error::no_temp_dir)?, args.dtype.map_or_else(|| dtypes::on(device), Into::into));
     let job = DoctorJob {
         models: match &args.words[..] {
             [] => built_in(folder.path(), dtype).map_err(Error::no_temp_dir)?,

@@ -4,15 +4,7 @@ use rlhf_lang::display::number;
 use rlhf_plan::doctor::{Fallbacks, Finding, System, Verdict};
 use rlhf_plan::job::DeviceType;
 
-const COLUMNS: [&str; 7] = [
-    "check",
-    "model",
-    "verdict",
-    "error",
-    "µs",
-    "fallback µs",
-    "GB/s",
-];
+const COLUMNS: [&str; 7] = ["check", "model", "verdict", "error", "µs", "fallback µs", "GB/s"];
 /// Columns of text, which are aligned left.
 const TEXTS: usize = 3;
 
@@ -33,10 +25,7 @@ pub fn system(system: &System, device: DeviceType) -> String {
         text += &format!("* For a run on GPUs: {missing}\n");
     }
     if device == DeviceType::Cpu {
-        text += &format!(
-            "* Checking the CPU: {}\n",
-            rlhf_driver::hardware::machine::cpu_name()
-        );
+        text += &format!("* Checking the CPU: {}\n", rlhf_driver::hardware::machine::cpu_name());
     }
     text + "\n"
 }
@@ -45,12 +34,7 @@ pub fn system(system: &System, device: DeviceType) -> String {
 pub fn findings(findings: &[Finding], fallbacks: &Fallbacks) -> String {
     let mut rows = vec![COLUMNS.map(String::from)];
     rows.extend(findings.iter().map(row));
-    let width = |column: usize| {
-        rows.iter()
-            .map(|row| row[column].chars().count())
-            .max()
-            .unwrap_or(0)
-    };
+    let width = |column: usize| rows.iter().map(|row| row[column].chars().count()).max().unwrap_or(0);
     let widths: [usize; 7] = std::array::from_fn(width);
     rows.insert(1, widths.map(|width| "-".repeat(width)));
     let mut text = String::new();
@@ -70,20 +54,13 @@ pub fn findings(findings: &[Finding], fallbacks: &Fallbacks) -> String {
         }
     }
     let all = number::count(findings.len(), "check");
-    text += &match findings
-        .iter()
-        .filter(|finding| !has_passed(finding))
-        .count()
-    {
+    text += &match findings.iter().filter(|finding| !has_passed(finding)).count() {
         0 => format!("All {all} passed.\n"),
         failed => format!("{failed} of {all} did not pass.\n"),
     };
     if !fallbacks.is_empty() {
         let names: Vec<&str> = fallbacks.keys().map(String::as_str).collect();
-        text += &format!(
-            "Runs of these models take the fallback of: {}.\n",
-            names.join(", ")
-        );
+        text += &format!("Runs of these models take the fallback of: {}.\n", names.join(", "));
     }
     text
 }
@@ -103,20 +80,15 @@ fn row(finding: &Finding) -> [String; 7] {
         Verdict::Failed => "FAILED",
         Verdict::Hung => "HUNG",
     };
-    let micros =
-        |seconds: Option<f64>| seconds.map_or(String::new(), |s| format!("{:.0}", s * 1e6));
+    let micros = |seconds: Option<f64>| seconds.map_or(String::new(), |s| format!("{:.0}", s * 1e6));
     let speed = finding.bytes.zip(finding.seconds);
     [
         finding.check.clone(),
         finding.subject.clone(),
         verdict.into(),
-        finding
-            .error
-            .map_or(String::new(), |error| format!("{error:.0e}")),
+        finding.error.map_or(String::new(), |error| format!("{error:.0e}")),
         micros(finding.seconds),
         micros(finding.fallback_seconds),
-        speed.map_or(String::new(), |(bytes, seconds)| {
-            format!("{:.1}", bytes as f64 / seconds / 1e9)
-        }),
+        speed.map_or(String::new(), |(bytes, seconds)| format!("{:.1}", bytes as f64 / seconds / 1e9)),
     ]
 }

@@ -19,16 +19,11 @@ impl InputValue {
     pub fn parse(text: &str) -> Result<InputValue> {
         let example = "as in `--let 'lp[B,T]=[[0.1, 0.2], [0.3]]'` or `--let eps=0.2`";
         let wrong = |what: &str| Error::usage(format!("`--let {text}`: {what}"), example);
-        let (head, value) = text
-            .split_once('=')
-            .ok_or_else(|| wrong("`=` is missing"))?;
+        let (head, value) = text.split_once('=').ok_or_else(|| wrong("`=` is missing"))?;
         let (name, axes) = match head.split_once('[') {
             None => (head.trim(), vec![]),
             Some((name, axes)) => {
-                let axes = axes
-                    .trim_end()
-                    .strip_suffix(']')
-                    .ok_or_else(|| wrong("`]` is missing"))?;
+                let axes = axes.trim_end().strip_suffix(']').ok_or_else(|| wrong("`]` is missing"))?;
                 (name.trim(), axes.split(',').map(str::trim).collect())
             }
         };
@@ -40,19 +35,11 @@ impl InputValue {
         let value = read(value.trim(), name)?;
         let mut lengths = vec![None; axes.len()];
         let mut elem = None;
-        measure(&value, &axes, 0, &mut lengths, &mut elem)
-            .map_err(|what| wrong(&format!("`{name}` {what}")))?;
+        measure(&value, &axes, 0, &mut lengths, &mut elem).map_err(|what| wrong(&format!("`{name}` {what}")))?;
         // An axis without a length has no list: every outer list is empty.
         let lengths = lengths.into_iter().map(|length| length.unwrap_or(Some(0)));
         let axes = axes.into_iter().map(String::from).zip(lengths).collect();
-        Ok(InputValue {
-            input: Input {
-                name: name.into(),
-                axes,
-                elem: elem.unwrap_or(Elem::Float),
-            },
-            value,
-        })
+        Ok(InputValue { input: Input { name: name.into(), axes, elem: elem.unwrap_or(Elem::Float) }, value })
     }
 }
 
@@ -116,9 +103,7 @@ fn measure(
     };
     let length = lengths[depth].get_or_insert(Some(items.len()));
     length.take_if(|n| *n != items.len());
-    items
-        .iter()
-        .try_for_each(|item| measure(item, axes, depth + 1, lengths, elem))
+    items.iter().try_for_each(|item| measure(item, axes, depth + 1, lengths, elem))
 }
 
 #[cfg(test)]
@@ -126,30 +111,19 @@ mod tests {
     use super::*;
 
     fn axes(text: &str) -> Vec<(String, Option<usize>)> {
-        InputValue::parse(text)
-            .expect("it is well formed")
-            .input
-            .axes
+        InputValue::parse(text).expect("it is well formed").input.axes
     }
 
     #[test]
     fn lists_of_different_lengths_make_a_ragged_axis() {
-        assert_eq!(
-            axes("lp[B, T]=[[1, 2], [3]]"),
-            [("B".into(), Some(2)), ("T".into(), None)]
-        );
+        assert_eq!(axes("lp[B, T]=[[1, 2], [3]]"), [("B".into(), Some(2)), ("T".into(), None)]);
         assert_eq!(axes("x[B]=[1, 2]"), [("B".into(), Some(2))]);
         assert_eq!(axes("eps=0.2"), []);
     }
 
     #[test]
     fn elements_are_numbers_booleans_or_text() {
-        let elem = |text| {
-            InputValue::parse(text)
-                .expect("it is well formed")
-                .input
-                .elem
-        };
+        let elem = |text| InputValue::parse(text).expect("it is well formed").input.elem;
         assert_eq!(elem("x=0.5"), Elem::Float);
         assert_eq!(elem("x[B]=[true, false]"), Elem::Bool);
         assert_eq!(elem("x=the answer is 4"), Elem::Text);
@@ -158,16 +132,7 @@ mod tests {
 
     #[test]
     fn what_does_not_fit_is_refused() {
-        for text in [
-            "x",
-            "x[B=1",
-            "1x=2",
-            "x=[1]",
-            "x[B]=1",
-            "x[B]=[1, \"a\"]",
-            "x[B]=[1,",
-            "x=@no-such-file.json",
-        ] {
+        for text in ["x", "x[B=1", "1x=2", "x=[1]", "x[B]=1", "x[B]=[1, \"a\"]", "x[B]=[1,", "x=@no-such-file.json"] {
             assert!(InputValue::parse(text).is_err(), "{text}");
         }
     }

@@ -15,12 +15,7 @@ use rlhf_plan::shape::ModelShape;
 /// weight transfers show their size.
 pub fn lists(graph: &Graph, placement: &Placement, shapes: &[ModelShape], dtype: Dtype) -> String {
     let programs = RankProgram::all(graph, placement);
-    let writer = Writer {
-        graph,
-        shapes,
-        dtype,
-        programs: &programs,
-    };
+    let writer = Writer { graph, shapes, dtype, programs: &programs };
     let mut text = placement.source(graph);
     text += "\nweights\n";
     // A placement has at least one rank, and all ranks list the same copies.
@@ -77,10 +72,9 @@ impl Writer<'_> {
             Instruction::Call(node) => {
                 let verb = match self.graph.dag.node(node).kind {
                     NodeKind::Load { .. } => "load",
-                    NodeKind::Map { .. }
-                    | NodeKind::Next { .. }
-                    | NodeKind::Append(_)
-                    | NodeKind::Select { .. } => "compute",
+                    NodeKind::Map { .. } | NodeKind::Next { .. } | NodeKind::Append(_) | NodeKind::Select { .. } => {
+                        "compute"
+                    }
                     _ => "call",
                 };
                 // All ranks have the same copies.

@@ -53,13 +53,10 @@ impl Environment {
     /// Collects the variables, including the secrets that the run's program names.
     pub fn of(run: &Run) -> Environment {
         // The program may exist only in the container.
-        let graph = super::program(run)
-            .ok()
-            .and_then(|program| program.compile().graph);
+        let graph = super::program(run).ok().and_then(|program| program.compile().graph);
         let named = graph.as_ref().map(Graph::secrets).unwrap_or_default();
-        let all = std::env::vars_os().filter_map(|(name, value)| {
-            Some((name.into_string().ok()?, value.into_string().ok()?))
-        });
+        let all =
+            std::env::vars_os().filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
         let mut environment = Environment::default();
         for (name, value) in all.filter(|(_, value)| !value.is_empty()) {
             if named.contains(&name.as_str()) || is_needed(&name) && is_secret(&name, &value) {

@@ -35,26 +35,15 @@ pub fn launch(args: &Kubernetes, job: &ClusterJob) -> Result<u8> {
     let servers = servers::on_node(&args.cluster, &args.engine, "0.0.0.0")?;
     if !servers.is_empty() {
         let name = &name(&job.name);
-        let urls = (0..args.cluster.nodes).flat_map(|pod| {
-            servers
-                .iter()
-                .map(move |server| format!("http://{name}-{pod}.{name}:{}", server.port))
-        });
-        environment
-            .settings
-            .insert(Engine::URLS_VARIABLE.into(), Vec::from_iter(urls).join(" "));
+        let urls = (0..args.cluster.nodes)
+            .flat_map(|pod| servers.iter().map(move |server| format!("http://{name}-{pod}.{name}:{}", server.port)));
+        environment.settings.insert(Engine::URLS_VARIABLE.into(), Vec::from_iter(urls).join(" "));
     }
     let volume = match job.directory {
         Directory::Unsaved if servers.is_empty() => args.volume.clone(),
         _ => Some(args.volume.clone().unwrap_or_default()),
     };
-    output::raw(&manifest(
-        args,
-        job,
-        &environment,
-        volume.as_ref(),
-        &servers,
-    ));
+    output::raw(&manifest(args, job, &environment, volume.as_ref(), &servers));
     if let Some(Volume { claim, path }) = &volume {
         output::err(&format!(
             "the pods wait for the PersistentVolumeClaim `{claim}`, which all of them write to (ReadWriteMany); use \
@@ -88,12 +77,9 @@ fn manifest(
     volume: Option<&Volume>,
     servers: &[NodeServer],
 ) -> String {
-    let settings = environment.portable().map(|(name, value)| {
-        format!(
-            "            - name: {name}\n              value: {}",
-            serde_json::json!(value)
-        )
-    });
+    let settings = environment
+        .portable()
+        .map(|(name, value)| format!("            - name: {name}\n              value: {}", serde_json::json!(value)));
     let mut words = [&["rlhf".into()], &job.words[..]].concat();
     if let (Directory::PerJob | Directory::Unsaved, None, Some(volume)) =
         (&job.directory, &args.cluster.run.out, volume)
@@ -117,9 +103,10 @@ fn manifest(
     let claim = volume.map(|Volume { claim, .. }| {
         format!("        - name: runs\n          persistentVolumeClaim:\n            claimName: \"{claim}\"")
     });
-    let gpus = args.cluster.gpus.map(|gpus| {
-        format!("          resources:\n            limits:\n              nvidia.com/gpu: {gpus}")
-    });
+    let gpus = args
+        .cluster
+        .gpus
+        .map(|gpus| format!("          resources:\n            limits:\n              nvidia.com/gpu: {gpus}"));
     let values = [
         ("name", name(&job.name)),
         ("nodes", args.cluster.nodes.to_string()),
@@ -134,31 +121,18 @@ fn manifest(
         ("image", serde_json::json!(args.image).to_string()),
         ("command", serde_json::json!(words).to_string()),
     ];
-    let mut sidecars = String::from(if servers.is_empty() {
-        ""
-    } else {
-        "      initContainers:\n"
-    });
+    let mut sidecars = String::from(if servers.is_empty() { "" } else { "      initContainers:\n" });
     for server in servers {
         let own = [
             ("port", server.port.to_string()),
             ("gpus", args.engine.server_gpus.to_string()),
-            (
-                "image",
-                serde_json::json!(args.server_image.as_ref().or(args.image.as_ref())).to_string(),
-            ),
-            (
-                "command",
-                serde_json::json!(["bash", "-c", server.command]).to_string(),
-            ),
+            ("image", serde_json::json!(args.server_image.as_ref().or(args.image.as_ref())).to_string()),
+            ("command", serde_json::json!(["bash", "-c", server.command]).to_string()),
         ];
         // The first value of a name counts.
         sidecars += &fill(SERVER, &[&own[..], &values].concat());
     }
-    fill(
-        MANIFEST,
-        &[&values[..], &[("servers", sidecars.trim_end().into())]].concat(),
-    )
+    fill(MANIFEST, &[&values[..], &[("servers", sidecars.trim_end().into())]].concat())
 }
 
 /// Makes a valid Kubernetes name: lower-case letters, digits and inner dashes, beginning with a letter.

@@ -172,14 +172,9 @@ fn params_of_files(run: &Run) -> Result<Vec<String>> {
     all.retain(|param| !given.contains(param));
     let word = |(name, value): (String, String)| {
         let unfit = || {
-            Error::usage(
-                format!("`{name}` cannot be the name of a param"),
-                "`rlhf run FILE --help` lists the params",
-            )
+            Error::usage(format!("`{name}` cannot be the name of a param"), "`rlhf run FILE --help` lists the params")
         };
-        words::is_name(&name)
-            .then(|| format!("{name}={value}"))
-            .ok_or_else(unfit)
+        words::is_name(&name).then(|| format!("{name}={value}")).ok_or_else(unfit)
     };
     all.into_iter().map(word).collect()
 }
@@ -237,10 +232,9 @@ fn program(run: &Run) -> Result<Program> {
 fn executable() -> Result<String> {
     match std::env::current_exe() {
         Ok(path) => Ok(path.display().to_string()),
-        Err(e) => Err(Error::failed(
-            format!("the path of this executable is unknown: {e}"),
-            "start it by its full path",
-        )),
+        Err(e) => {
+            Err(Error::failed(format!("the path of this executable is unknown: {e}"), "start it by its full path"))
+        }
     }
 }
 
@@ -275,10 +269,7 @@ mod tests {
     #[test]
     fn places_are_filled_and_empty_lines_that_come_of_it_go_away() {
         let values = [("a", String::new()), ("b", "two\nlines".to_string())];
-        assert_eq!(
-            fill("@a@", &[("a", "@b@".into()), ("b", "x".into())]),
-            "@b@\n"
-        );
+        assert_eq!(fill("@a@", &[("a", "@b@".into()), ("b", "x".into())]), "@b@\n");
         assert_eq!(fill("@a@\n\nx @b@\n", &values), "\nx two\nlines\n");
     }
 }

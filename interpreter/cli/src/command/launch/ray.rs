@@ -45,11 +45,6 @@ pub fn launch(args: &ClusterRun, cluster_job: &ClusterJob) -> Result<u8> {
         "gpus": args.gpus,
     });
     let python = python::with_package("ray");
-    let error = Command::new(&python)
-        .args(["-u", "-c", DRIVER, &told.to_string()])
-        .exec();
-    Err(Error::failed(
-        format!("`{python}` cannot be started: {error}"),
-        "set RLHF_PYTHON to a Python that has Ray",
-    ))
+    let error = Command::new(&python).args(["-u", "-c", DRIVER, &told.to_string()]).exec();
+    Err(Error::failed(format!("`{python}` cannot be started: {error}"), "set RLHF_PYTHON to a Python that has Ray"))
 }

@@ -18,48 +18,28 @@ pub fn on_node(cluster: &ClusterRun, args: &Servers, host: &str) -> Result<Vec<N
         return Ok(vec![]);
     };
     let program = super::program(&cluster.run)?;
-    let graph = program
-        .compile()
-        .graph
-        .filter(|graph| graph.has_one_engine());
+    let graph = program.compile().graph.filter(|graph| graph.has_one_engine());
     let engines = graph.iter().flat_map(|graph| graph.engines());
-    let keys = Vec::from_iter(engines.flat_map(|(.., engine)| {
-        engine
-            .token
-            .as_deref()
-            .into_iter()
-            .chain(engine.admin_variable())
-    }));
+    let keys = Vec::from_iter(
+        engines.flat_map(|(.., engine)| engine.token.as_deref().into_iter().chain(engine.admin_variable())),
+    );
     if let Some(key) = keys.iter().find(|key| std::env::var_os(key).is_none()) {
         return Err(Error::usage(
             format!("the servers need a key in `{key}`, which is not set"),
             format!("`export {key}=$(openssl rand -hex 16)` makes one"),
         ));
     }
-    let all = graph.map(|graph| {
-        ServerCommand::all(&graph, &program.folder, cluster.run.dtype.map(Into::into))
-    });
+    let all = graph.map(|graph| ServerCommand::all(&graph, &program.folder, cluster.run.dtype.map(Into::into)));
     let Some(first) = all.iter().flatten().next() else {
         return Err(Error::usage(
-            format!(
-                "`--servers` needs a valid program with one engine, and `{}` is not one",
-                program.name
-            ),
+            format!("`--servers` needs a valid program with one engine, and `{}` is not one", program.name),
             "write `engine: vllm(\"http://localhost:8000\")` in `generate`, with the same URL in all calls; `rlhf check` shows errors",
         ));
     };
     let start = first.port.clamp(1024, u16::MAX - count);
     let server = |port| {
-        let mut command = format!(
-            "{} --tensor-parallel-size {}",
-            first.listening_at(host, port),
-            args.server_gpus
-        );
-        command.extend(
-            args.server_options
-                .iter()
-                .map(|options| format!(" {options}")),
-        );
+        let mut command = format!("{} --tensor-parallel-size {}", first.listening_at(host, port), args.server_gpus);
+        command.extend(args.server_options.iter().map(|options| format!(" {options}")));
         NodeServer { command, port }
     };
     Ok((start..start + count).map(server).collect())

@@ -39,41 +39,26 @@ fn script(args: &Slurm, job: &ClusterJob) -> Result<String> {
             "rename the program, or write the option on one line",
         ));
     }
-    let folder = std::env::current_dir().map_err(|e| {
-        Error::failed(
-            format!("no working directory: {e}"),
-            "change to another directory",
-        )
-    })?;
+    let folder = std::env::current_dir()
+        .map_err(|e| Error::failed(format!("no working directory: {e}"), "change to another directory"))?;
     let words = std::iter::once(executable()?).chain(job.words.iter().cloned());
     let words: Vec<String> = words.map(|word| quoted(&word)).collect();
     // Secrets reach the job with the rest of the environment that sbatch passes on.
     let environment = Environment::of(&args.cluster.run).settings;
-    let exports = environment
-        .iter()
-        .map(|(name, value)| format!("export {name}={}", quoted(value)));
+    let exports = environment.iter().map(|(name, value)| format!("export {name}={}", quoted(value)));
     let options = args.options.iter();
     let options = options.map(|option| format!("#SBATCH {}", quoted(option)));
     // Without a CPU request a job gets one core and a fraction of the memory.
     let sized = |option: &String| option.starts_with("--cpus") || option.starts_with("-c");
-    let machine = if args.options.iter().any(sized) {
-        ""
-    } else {
-        "#SBATCH --exclusive\n#SBATCH --mem=0"
-    };
+    let machine = if args.options.iter().any(sized) { "" } else { "#SBATCH --exclusive\n#SBATCH --mem=0" };
     let servers = servers::on_node(&args.cluster, &args.engine, addresses(args).0)?;
     let gpus = gpus_before(args, servers.len());
     let gpus = (gpus > 0).then(|| format!("#SBATCH --gpus-per-node={gpus}"));
-    let srun = format!(
-        "srun --kill-on-bad-exit=1 --cpu-bind=none {}",
-        words.join(" ")
-    );
+    let srun = format!("srun --kill-on-bad-exit=1 --cpu-bind=none {}", words.join(" "));
     let (requeue, start) = match requeuing(job, &srun) {
         Some(start) => {
             let notice = notice(args);
-            let options = format!(
-                "#SBATCH --signal=TERM@{notice}\n#SBATCH --requeue\n#SBATCH --open-mode=append"
-            );
+            let options = format!("#SBATCH --signal=TERM@{notice}\n#SBATCH --requeue\n#SBATCH --open-mode=append");
             (options, start)
         }
         None => (String::new(), format!("exec {srun}")),
@@ -97,10 +82,7 @@ fn script(args: &Slurm, job: &ClusterJob) -> Result<String> {
 fn addresses(args: &Slurm) -> (&'static str, &'static str) {
     match args.cluster.nodes {
         1 => ("127.0.0.1", "127.0.0.1"),
-        _ => (
-            "0.0.0.0",
-            "$(scontrol show hostnames \"$SLURM_JOB_NODELIST\")",
-        ),
+        _ => ("0.0.0.0", "$(scontrol show hostnames \"$SLURM_JOB_NODELIST\")"),
     }
 }
 
@@ -114,23 +96,13 @@ fn starting(args: &Slurm, servers: &[NodeServer], restarts: u32) -> String {
     if servers.is_empty() {
         return String::new();
     }
-    let path = args.server_env.iter().map(|dir| {
-        format!(
-            "PATH={}:\"$PATH\" ",
-            quoted(&dir.join("bin").to_string_lossy())
-        )
-    });
+    let path =
+        args.server_env.iter().map(|dir| format!("PATH={}:\"$PATH\" ", quoted(&dir.join("bin").to_string_lossy())));
     let path: String = path.collect();
-    let calls = servers
-        .iter()
-        .enumerate()
-        .map(|(at, NodeServer { command, port })| {
-            let (first, last) = (gpus_before(args, at) + 1, gpus_before(args, at + 1));
-            format!(
-                "serve {port} {first}-{last} {}",
-                quoted(&format!("{path}{command}"))
-            )
-        });
+    let calls = servers.iter().enumerate().map(|(at, NodeServer { command, port })| {
+        let (first, last) = (gpus_before(args, at) + 1, gpus_before(args, at + 1));
+        format!("serve {port} {first}-{last} {}", quoted(&format!("{path}{command}")))
+    });
     let values = [
         ("restarts", restarts.to_string()),
         ("hosts", addresses(args).1.into()),
@@ -148,21 +120,15 @@ fn requeuing(job: &ClusterJob, srun: &str) -> Option<String> {
         Directory::Unsaved => return None,
         Directory::Resumed(dir) => (given(dir), srun.into()),
         Directory::New(dir) => (given(dir), format!("{srun} {continues}")),
-        Directory::PerJob => (
-            quoted(&format!("runs/{}-job-", job.name)) + "$SLURM_JOB_ID",
-            format!("{srun} --out \"$out\" {continues}"),
-        ),
+        Directory::PerJob => {
+            (quoted(&format!("runs/{}-job-", job.name)) + "$SLURM_JOB_ID", format!("{srun} --out \"$out\" {continues}"))
+        }
     };
     let signal = match job.restarts {
         0 => "-eq 130",
         _ => "-gt 128",
     };
-    let values = [
-        ("out", out),
-        ("signal", signal.into()),
-        ("state", RESUME.into()),
-        ("command", command),
-    ];
+    let values = [("out", out), ("signal", signal.into()), ("state", RESUME.into()), ("command", command)];
     Some(fill(REQUEUE, &values).trim_end().into())
 }
 
@@ -175,14 +141,10 @@ fn notice(args: &Slurm) -> u64 {
 
 /// Parses sbatch's last `--time` to seconds: `M`, `M:S`, `H:M:S`, `D-H`, `D-H:M` or `D-H:M:S`. `None` without a limit.
 fn time_limit(options: &[String]) -> Option<u64> {
-    let text = options
-        .iter()
-        .enumerate()
-        .rev()
-        .find_map(|(i, option)| match option.as_str() {
-            "--time" | "-t" => options.get(i + 1).map(String::as_str),
-            _ => option.strip_prefix("--time=").or(option.strip_prefix("-t")),
-        })?;
+    let text = options.iter().enumerate().rev().find_map(|(i, option)| match option.as_str() {
+        "--time" | "-t" => options.get(i + 1).map(String::as_str),
+        _ => option.strip_prefix("--time=").or(option.strip_prefix("-t")),
+    })?;
     let parts: Vec<&str> = text.split(['-', ':']).collect();
     let units: &[u64] = match parts.len() {
         _ if text.contains('-') => &[86400, 3600, 60, 1],
@@ -202,17 +164,10 @@ fn submit(script: &str) -> Result<String> {
             "run this on a machine from which SLURM jobs are submitted, or write the script with `--print` \
              and submit it there",
         ),
-        _ => Error::failed(
-            format!("`sbatch` cannot be run: {e}"),
-            "try `sbatch --version`",
-        ),
+        _ => Error::failed(format!("`sbatch` cannot be run: {e}"), "try `sbatch --version`"),
     };
-    let mut child = Command::new("sbatch")
-        .arg("--parsable")
-        .stdin(Stdio::piped())
-        .stdout(Stdio::piped())
-        .spawn()
-        .map_err(lost)?;
+    let mut child =
+        Command::new("sbatch").arg("--parsable").stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().map_err(lost)?;
     if let Some(mut input) = child.stdin.take() {
         // If sbatch stops reading, it prints its own error.
         let _ = input.write_all(script.as_bytes());

@@ -63,22 +63,13 @@ pub fn profile(args: &Profile) -> Result<u8> {
     for ranks in numbers(most) {
         let out = folder.path().join(ranks.to_string());
         let local = LocalRanks::new(None, Some(ranks))?;
-        let job = ProfileJob {
-            models: models.clone(),
-            device,
-            threads: machine::threads(ranks, ranks),
-        };
+        let job = ProfileJob { models: models.clone(), device, threads: machine::threads(ranks, ranks) };
         match measure(&launcher, &local, &job, &out, &mut inbox)? {
             Some(measured) => shared.push(measured),
             None => return Ok(signals::INTERRUPTED),
         }
     }
-    let measured = Machine {
-        format_version: FORMAT_VERSION,
-        processor,
-        cores,
-        shared,
-    };
+    let measured = Machine { format_version: FORMAT_VERSION, processor, cores, shared };
     output::out(&speeds::table(&measured, device));
     // Earlier measurements of other models are kept.
     let all = match profiles::read(&path) {
@@ -109,17 +100,9 @@ fn measure(
     let failed = |e| launcher.start_error(&e);
     let path = out.join(JOB);
     let text = serde_json::to_vec(job).map_err(|e| failed(e.into()))?;
-    std::fs::create_dir_all(out)
-        .and_then(|()| std::fs::write(&path, text))
-        .map_err(failed)?;
-    let mut ranks = launcher
-        .start_all("profile", local, &path, out, job.threads, inbox)
-        .map_err(failed)?;
-    let who = format!(
-        "{}, {} each",
-        number::count(local.ranks, "rank"),
-        number::count(job.threads, "thread")
-    );
+    std::fs::create_dir_all(out).and_then(|()| std::fs::write(&path, text)).map_err(failed)?;
+    let mut ranks = launcher.start_all("profile", local, &path, out, job.threads, inbox).map_err(failed)?;
+    let who = format!("{}, {} each", number::count(local.ranks, "rank"), number::count(job.threads, "thread"));
     let bar = ProgressBar::new_spinner();
     bar.enable_steady_tick(std::time::Duration::from_millis(200));
     bar.set_message(who.clone());

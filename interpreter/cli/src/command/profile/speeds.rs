@@ -33,10 +33,8 @@ pub fn table(machine: &Machine, device: DeviceType) -> String {
         );
         for shared in &machine.shared {
             let [score, train, one, many] = speeds(shared, &shape);
-            text += &format!(
-                "{:>7}{:>9}{score:>9.0}{train:>9.0}{one:>12.0}{many:>14.0}\n",
-                shared.ranks, shared.threads
-            );
+            text +=
+                &format!("{:>7}{:>9}{score:>9.0}{train:>9.0}{one:>12.0}{many:>14.0}\n", shared.ranks, shared.threads);
         }
     }
     for shared in &machine.shared {

@@ -15,12 +15,7 @@ const SMOLLM2: &str = include_str!("smollm2.json");
 
 /// Returns the directory and dtype of each distinct model shape in the program that `words` name. Without a program it is
 /// SmolLM2's shape, whose `config.json` is written into `scratch`.
-pub fn models(
-    words: &[String],
-    files: &ParamsFiles,
-    scratch: &Path,
-    usual: Dtype,
-) -> Result<Vec<(String, Dtype)>> {
+pub fn models(words: &[String], files: &ParamsFiles, scratch: &Path, usual: Dtype) -> Result<Vec<(String, Dtype)>> {
     if words.is_empty() {
         std::fs::write(scratch.join("config.json"), SMOLLM2).map_err(Error::no_temp_dir)?;
         return Ok(vec![(scratch.display().to_string(), usual)]);

@@ -47,9 +47,7 @@ pub fn run(args: &Run, options: &RunOptions, mode: Mode) -> Result<u8> {
                     next = validate(args, options, &mut watch)?;
                     if next.is_some() && !std::mem::replace(&mut is_stopping, true) {
                         handle.stop();
-                        terminal.show(Event::Notice(
-                            "the program has changed: saving and stopping".into(),
-                        ));
+                        terminal.show(Event::Notice("the program has changed: saving and stopping".into()));
                     }
                 }
             }
@@ -68,9 +66,7 @@ pub fn run(args: &Run, options: &RunOptions, mode: Mode) -> Result<u8> {
 /// Checks the program as it is now, and watches its files. Prints the errors if it cannot run.
 fn validate(args: &Run, options: &RunOptions, watch: &mut Watch) -> Result<Option<PendingRun>> {
     let (name, params) = words::program_name(&args.words)?;
-    let program = watch
-        .open(&[name], &params, &args.params, options.placement.file())?
-        .remove(0);
+    let program = watch.open(&[name], &params, &args.params, options.placement.file())?.remove(0);
     let pending = program.and_then(|program| PendingRun::new(&program, options));
     Ok(pending.inspect_err(|error| show(error, args, None)).ok())
 }

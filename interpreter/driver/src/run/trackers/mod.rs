@@ -32,13 +32,8 @@ const PATIENCE: Duration = Duration::from_secs(30);
 
 /// Returns a run's trackers: the named ones, else those of its earlier launch.
 pub fn chosen(named: &[String], earlier: Option<&Job>) -> Vec<String> {
-    let names = earlier
-        .filter(|_| named.is_empty())
-        .map_or(named, |job| &job.trackers);
-    let names: BTreeSet<&String> = names
-        .iter()
-        .filter(|name| TRACKERS.contains(&name.as_str()))
-        .collect();
+    let names = earlier.filter(|_| named.is_empty()).map_or(named, |job| &job.trackers);
+    let names: BTreeSet<&String> = names.iter().filter(|name| TRACKERS.contains(&name.as_str())).collect();
     names.into_iter().cloned().collect()
 }
 
@@ -65,23 +60,16 @@ impl Trackers {
                 let say = |line: &str| drop(say.send(format!("track {own}: {line}")));
                 match follow(&own, &log, lines, &say) {
                     Ok(status) if status.success() => {}
-                    Ok(status) => say(&format!(
-                        "ended early ({status}), which does not affect the run; see {}",
-                        log.display()
-                    )),
-                    Err(e) => say(&format!(
-                        "cannot be started: {e}; set RLHF_PYTHON to choose its Python"
-                    )),
+                    Ok(status) => {
+                        say(&format!("ended early ({status}), which does not affect the run; see {}", log.display()))
+                    }
+                    Err(e) => say(&format!("cannot be started: {e}; set RLHF_PYTHON to choose its Python")),
                 }
             });
             (input, (name.clone(), thread))
         };
         let (inputs, threads) = names.iter().map(start).unzip();
-        Trackers {
-            inputs,
-            threads,
-            messages,
-        }
+        Trackers { inputs, threads, messages }
     }
 
     /// Forwards the trackers' pending messages as notices.
@@ -101,11 +89,7 @@ impl Trackers {
     pub fn finish(mut self, reporter: &Reporter, inbox: &mut Inbox) {
         self.inputs.clear();
         let until = Instant::now() + PATIENCE;
-        let busy = || {
-            self.threads
-                .iter()
-                .filter(|(_, thread)| !thread.is_finished())
-        };
+        let busy = || self.threads.iter().filter(|(_, thread)| !thread.is_finished());
         let interrupts = inbox.interrupts;
         while busy().next().is_some() && Instant::now() < until && inbox.interrupts == interrupts {
             self.relay(reporter);
@@ -113,18 +97,14 @@ impl Trackers {
         }
         self.relay(reporter);
         for (name, _) in busy() {
-            reporter.notice(format!("track {name}: still sending; it continues in the background for at most ten minutes"));
+            reporter
+                .notice(format!("track {name}: still sending; it continues in the background for at most ten minutes"));
         }
     }
 }
 
 /// Runs one tracker to its end, in its own process group so that Ctrl-C does not reach it.
-fn follow(
-    name: &str,
-    log: &Path,
-    lines: Receiver<String>,
-    say: &dyn Fn(&str),
-) -> std::io::Result<ExitStatus> {
+fn follow(name: &str, log: &Path, lines: Receiver<String>, say: &dyn Fn(&str)) -> std::io::Result<ExitStatus> {
     untrusted::folder(&rlhf_base::disk::parent(log))?;
     // Folder for trackers that store files in the run directory.
     untrusted::folder(&log.with_extension(""))?;
@@ -138,10 +118,7 @@ fn follow(
         .spawn()?;
     if let (Some(mut input), Some(output)) = (child.stdin.take(), child.stdout.take()) {
         std::thread::spawn(move || lines.iter().try_for_each(|line| writeln!(input, "{line}")));
-        BufReader::new(output)
-            .lines()
-            .map_while(Result::ok)
-            .for_each(|line| say(&line));
+        BufReader::new(output).lines().map_while(Result::ok).for_each(|line| say(&line));
     }
     child.wait()
 }
@@ -152,15 +129,9 @@ fn order(tracker: &str, job: &Job) -> Value {
         Const::Text(text) => json!(without_credentials(text)),
         other => json!(other),
     };
-    let mut config: Map<String, Value> = graph
-        .params
-        .iter()
-        .map(|p| (p.name.clone(), shown(&p.value)))
-        .collect();
+    let mut config: Map<String, Value> = graph.params.iter().map(|p| (p.name.clone(), shown(&p.value))).collect();
     config.entry("seed").or_insert(json!(job.seed));
-    let run = Path::new(&job.out)
-        .canonicalize()
-        .unwrap_or_else(|_| job.out.clone().into());
+    let run = Path::new(&job.out).canonicalize().unwrap_or_else(|_| job.out.clone().into());
     json!({
         "tracker": tracker,
         "run": run.to_string_lossy(),
@@ -173,17 +144,9 @@ fn order(tracker: &str, job: &Job) -> Value {
 }
 
 fn logged_by_step(graph: &Graph) -> Vec<&str> {
-    let of_training = graph
-        .dag
-        .order()
-        .flat_map(|id| match &graph.dag.node(id).kind {
-            NodeKind::Train(train) => &train.metrics[..],
-            _ => &[],
-        });
-    graph
-        .metrics
-        .iter()
-        .chain(of_training)
-        .map(|metric| metric.name.as_str())
-        .collect()
+    let of_training = graph.dag.order().flat_map(|id| match &graph.dag.node(id).kind {
+        NodeKind::Train(train) => &train.metrics[..],
+        _ => &[],
+    });
+    graph.metrics.iter().chain(of_training).map(|metric| metric.name.as_str()).collect()
 }

@@ -28,10 +28,7 @@ pub fn climb(prices: &Prices, initial: &[Vec<Mesh>], budget: &SearchBudget) -> P
     starts.sort_by(|a, b| a.seconds.total_cmp(&b.seconds));
     starts.truncate(STARTS);
     starts.insert(0, prices.of(&around_longest(prices, sharded)));
-    let mut reached: Vec<Price> = starts
-        .into_iter()
-        .map(|start| improved(prices, start, &mut left))
-        .collect();
+    let mut reached: Vec<Price> = starts.into_iter().map(|start| improved(prices, start, &mut left)).collect();
     reached.sort_by(|a, b| a.seconds.total_cmp(&b.seconds));
     let mut best = reached.swap_remove(0);
     let mut random = Random(budget.seed);
@@ -62,20 +59,13 @@ pub fn climb(prices: &Prices, initial: &[Vec<Mesh>], budget: &SearchBudget) -> P
 pub fn simplified(prices: &Prices, mut best: Price) -> Price {
     let limit = best.seconds * (1.0 + WORTHWHILE);
     let complexity = |meshes: &[Mesh]| -> usize {
-        let is_new = |i: usize| {
-            !meshes[..i]
-                .iter()
-                .any(|other| other.shards_like(&meshes[i]))
-        };
+        let is_new = |i: usize| !meshes[..i].iter().any(|other| other.shards_like(&meshes[i]));
         let of = |i: usize| settings(&meshes[i].layout).len() + 2 * usize::from(is_new(i));
         (0..meshes.len()).map(of).sum()
     };
     for call in 0..best.meshes.len() {
         let ranks = best.meshes[call].ranks();
-        for option in prices.options[call]
-            .iter()
-            .filter(|mesh| mesh.ranks() == ranks)
-        {
+        for option in prices.options[call].iter().filter(|mesh| mesh.ranks() == ranks) {
             let mut meshes = best.meshes.clone();
             meshes[call] = *option;
             if let Some(found) = prices.under(&meshes, limit)
@@ -92,18 +82,12 @@ pub fn simplified(prices: &Prices, mut best: Price) -> Price {
 /// of the memory, no change of a single call leads there.
 fn around_longest(prices: &Prices, mut meshes: Vec<Mesh>) -> Vec<Mesh> {
     let calls = prices.calls.all();
-    let by_time = |a: &usize, b: &usize| {
-        prices
-            .least_seconds(*a)
-            .total_cmp(&prices.least_seconds(*b))
-    };
+    let by_time = |a: &usize, b: &usize| prices.least_seconds(*a).total_cmp(&prices.least_seconds(*b));
     let longest = (0..calls.len()).max_by(by_time);
     if let Some((longest, fastest)) = longest.and_then(|i| Some((i, prices.options[i].first()?))) {
         for (i, call) in calls.iter().enumerate() {
             if i == longest || call.model == calls[longest].model && !call.trains() {
-                let sharing = prices.options[i]
-                    .iter()
-                    .find(|mesh| mesh.shards_like(fastest));
+                let sharing = prices.options[i].iter().find(|mesh| mesh.shards_like(fastest));
                 meshes[i] = *sharing.unwrap_or(&meshes[i]);
             }
         }

@@ -21,8 +21,7 @@ pub fn exact(prices: &Prices, good: Price, steps: usize) -> Proven {
     for call in (0..calls).rev() {
         areas[call] = areas[call + 1] + prices.least_area(call);
     }
-    let timed =
-        |(call, all): (usize, &Vec<Mesh>)| all.iter().map(|m| (prices.call(call, m), *m)).collect();
+    let timed = |(call, all): (usize, &Vec<Mesh>)| all.iter().map(|m| (prices.call(call, m), *m)).collect();
     let options = prices.options.iter().enumerate().map(timed).collect();
     let mut search = Search {
         prices,
@@ -34,16 +33,10 @@ pub fn exact(prices: &Prices, good: Price, steps: usize) -> Proven {
         bound: f64::INFINITY,
         steps,
     };
-    let mut state = State {
-        ends: vec![0.0; calls],
-        free: vec![0.0; prices.calls.costs.cluster.ranks()],
-        meshes: vec![],
-    };
+    let mut state =
+        State { ends: vec![0.0; calls], free: vec![0.0; prices.calls.costs.cluster.ranks()], meshes: vec![] };
     search.place(&mut state);
-    Proven {
-        bound: search.bound.min(search.best.seconds),
-        best: search.best,
-    }
+    Proven { bound: search.bound.min(search.best.seconds), best: search.best }
 }
 
 struct Search<'p> {
@@ -91,18 +84,14 @@ impl Search<'_> {
             let after = self.paths[call] - self.prices.least_seconds(call);
             let (end, taken): (f64, Vec<f64>) = if self.overlap {
                 // A waiting device may work on another iteration.
-                (
-                    ready + seconds,
-                    before.iter().map(|b| b + seconds).collect(),
-                )
+                (ready + seconds, before.iter().map(|b| b + seconds).collect())
             } else {
                 // Calls keep their order, so a device's waiting time is lost.
 
                 let end = before.iter().copied().fold(ready, f64::max) + seconds;
                 (end, vec![end; devices.len()])
             };
-            let spent = state.free.iter().sum::<f64>() - before.iter().sum::<f64>()
-                + taken.iter().sum::<f64>();
+            let spent = state.free.iter().sum::<f64>() - before.iter().sum::<f64>() + taken.iter().sum::<f64>();
             let longest = if self.overlap {
                 // An iteration spans two periods at most.
                 taken.iter().copied().fold((end + after) / 2.0, f64::max)

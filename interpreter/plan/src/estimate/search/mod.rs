@@ -28,10 +28,7 @@ pub struct SearchBudget {
 impl Default for SearchBudget {
     /// A budget that takes seconds on one core.
     fn default() -> Self {
-        SearchBudget {
-            plans: 300_000,
-            seed: 0,
-        }
+        SearchBudget { plans: 300_000, seed: 0 }
     }
 }
 
@@ -50,11 +47,7 @@ pub struct SearchResult {
 
 /// Finds a plan at least as fast as all of `known` that fit. If none fits, the error is the forecast of the one that lacks the
 /// least memory.
-pub fn search(
-    calls: &Calls,
-    known: &[Placement],
-    budget: &SearchBudget,
-) -> Result<SearchResult, Box<Forecast>> {
+pub fn search(calls: &Calls, known: &[Placement], budget: &SearchBudget) -> Result<SearchResult, Box<Forecast>> {
     let prices = Prices::new(calls);
     let symmetric = symmetric(&prices);
     let known: Vec<Vec<Mesh>> = known.iter().map(|p| calls.meshes(p)).collect();
@@ -71,19 +64,11 @@ pub fn search(
     let placement = placement(calls, &best.meshes);
     let forecast = Forecast::new(calls, &placement);
     // A plan that lacks only the margin, or host memory, is better than none.
-    if forecast
-        .peak()
-        .is_none_or(|peak| peak.total() > forecast.device_memory)
-    {
+    if forecast.peak().is_none_or(|peak| peak.total() > forecast.device_memory) {
         return Err(Box::new(forecast));
     }
     let runners_up = runners_up(&prices, &symmetric, &known, &forecast);
-    Ok(SearchResult {
-        placement,
-        best: forecast,
-        runners_up,
-        left: (1.0 - bound / best.seconds).max(0.0),
-    })
+    Ok(SearchResult { placement, best: forecast, runners_up, left: (1.0 - bound / best.seconds).max(0.0) })
 }
 
 /// One layout for all calls on all devices, wherever every call can have it.
@@ -119,9 +104,7 @@ fn placement(calls: &Calls, meshes: &[Mesh]) -> Placement {
     let cluster = calls.costs.cluster;
     let placed = calls.all().iter().zip(meshes);
     let placed = placed.filter(|(call, _)| call.follows.is_none());
-    let placed = placed
-        .map(|(call, mesh)| (call.node, *mesh))
-        .chain(calls.alone());
+    let placed = placed.map(|(call, mesh)| (call.node, *mesh)).chain(calls.alone());
     let placement = Placement {
         ranks: cluster.ranks(),
         machine: cluster.devices,
@@ -142,11 +125,7 @@ fn added(before: &[Mesh], after: &[Mesh]) -> String {
             more.push(setting);
         }
     }
-    if more.is_empty() {
-        String::new()
-    } else {
-        format!(", with {}", more.join(", "))
-    }
+    if more.is_empty() { String::new() } else { format!(", with {}", more.join(", ")) }
 }
 
 /// Relative difference below which two plans are equally fast.
@@ -166,12 +145,7 @@ fn runners_up(
             let price = prices.of(meshes);
             // A reward keeps its ranks, which do not count as an added setting.
             let sharding = price.meshes.iter().map(|mesh| Mesh {
-                layout: Layout {
-                    dp: mesh.layout.dp,
-                    tp: mesh.layout.tp,
-                    pp: mesh.layout.pp,
-                    ..*layout
-                },
+                layout: Layout { dp: mesh.layout.dp, tp: mesh.layout.tp, pp: mesh.layout.pp, ..*layout },
                 ..*mesh
             });
             let more = added(&sharding.collect::<Vec<_>>(), &price.meshes);

@@ -70,10 +70,7 @@ impl<'c> Prices<'c> {
     pub fn of(&self, meshes: &[Mesh]) -> Price {
         // Everything costs less than this.
         let price = self.under(meshes, f64::INFINITY);
-        price.unwrap_or_else(|| Price {
-            seconds: f64::INFINITY,
-            meshes: meshes.to_vec(),
-        })
+        price.unwrap_or_else(|| Price { seconds: f64::INFINITY, meshes: meshes.to_vec() })
     }
 
     /// Prices a plan as [`Prices::of`] does, if it costs less than `limit`.
@@ -113,9 +110,7 @@ impl<'c> Prices<'c> {
             tried.push(meshes.clone());
             let limit = limit.min((1.0 - WORTHWHILE) * best.seconds);
             if self.bound(&meshes) < limit {
-                best = Some(self.exact(meshes))
-                    .filter(|p| p.fits() && p.seconds < limit)
-                    .unwrap_or(best);
+                best = Some(self.exact(meshes)).filter(|p| p.fits() && p.seconds < limit).unwrap_or(best);
             }
         }
         best
@@ -136,26 +131,16 @@ impl<'c> Prices<'c> {
         self.counted.set(self.counted.get() + 1);
         let (cluster, occupancy) = (self.calls.costs.cluster, self.calls.memory(&meshes));
         let memory = cluster.device.memory;
-        let margin = if cluster.device.is_host() {
-            0.0
-        } else {
-            MARGIN
-        };
+        let margin = if cluster.device.is_host() { 0.0 } else { MARGIN };
         let fullest = occupancy.shares.iter().map(|s| s.memory.total()).max();
-        let over = fullest
-            .unwrap_or(0)
-            .saturating_sub(((1.0 - margin) * memory as f64) as u64);
+        let over = fullest.unwrap_or(0).saturating_sub(((1.0 - margin) * memory as f64) as u64);
         let seconds = if over > 0 {
             NEVER + over as f64
         } else if occupancy.offloaded(cluster) > cluster.host_memory() {
             NEVER
         } else {
             let tokens = self.calls.pass_tokens_of(&meshes, &occupancy, memory);
-            simulate::length(
-                &self
-                    .calls
-                    .run(&occupancy.effective, &WithPassTokens(self, tokens)),
-            )
+            simulate::length(&self.calls.run(&occupancy.effective, &WithPassTokens(self, tokens)))
         };
         Price { seconds, meshes }
     }
@@ -173,12 +158,8 @@ impl<'c> Prices<'c> {
             None => {
                 // Only a pipeline can gain from smaller micro-batches.
                 let is_pipelined = mesh.layout.pp > 1 && calls.all()[call].trains();
-                let sizes = calls
-                    .pass_sizes()
-                    .take(if is_pipelined { usize::MAX } else { 1 });
-                sizes
-                    .map(|tokens| calls.seconds(call, mesh, tokens))
-                    .fold(f64::INFINITY, f64::min)
+                let sizes = calls.pass_sizes().take(if is_pipelined { usize::MAX } else { 1 });
+                sizes.map(|tokens| calls.seconds(call, mesh, tokens)).fold(f64::INFINITY, f64::min)
             }
         };
         self.seconds.borrow_mut().insert(key, seconds);
@@ -207,9 +188,7 @@ impl<'c> Prices<'c> {
 
     /// Lower bound on a call's seconds.
     pub fn least_seconds(&self, call: usize) -> f64 {
-        self.options[call]
-            .first()
-            .map_or(0.0, |mesh| self.call(call, mesh))
+        self.options[call].first().map_or(0.0, |mesh| self.call(call, mesh))
     }
 
     /// Lower bound on the critical path from each call's start, in seconds.

@@ -30,24 +30,13 @@ pub fn options(calls: &Calls, call: &Call, seconds: impl Fn(&Mesh) -> f64) -> Ve
     let Some(model) = call.model else {
         // A reward that follows its responses has no choice. All devices give the bound on its time.
         let ranks = call.follows.map_or(1, |_| cluster.ranks());
-        return vec![Mesh {
-            first: 0,
-            layout: Layout::of(ranks, 1, 1),
-        }];
+        return vec![Mesh { first: 0, layout: Layout::of(ranks, 1, 1) }];
     };
     let (mut fitting, mut smallest) = (vec![], None);
     let mut by_count: HashMap<usize, Vec<Layout>> = HashMap::new();
     // Calls that share a server need the same first rank.
-    let is_free = calls
-        .costs
-        .workload
-        .graph
-        .calls_sharing_servers(call.node)
-        .is_empty();
-    for devices in ranges(cluster)
-        .into_iter()
-        .filter(|devices| is_free || devices.start == 0)
-    {
+    let is_free = calls.costs.workload.graph.calls_sharing_servers(call.node).is_empty();
+    for devices in ranges(cluster).into_iter().filter(|devices| is_free || devices.start == 0) {
         let layouts = by_count.entry(devices.len()).or_insert_with(|| {
             let mut all = layouts(calls, (call, model), devices.len());
             all.retain(|layout| {
@@ -60,10 +49,7 @@ pub fn options(calls: &Calls, call: &Call, seconds: impl Fn(&Mesh) -> f64) -> Ve
             all
         });
         for layout in layouts {
-            let plain = Mesh {
-                first: devices.start,
-                layout: *layout,
-            };
+            let plain = Mesh { first: devices.start, layout: *layout };
             let larger = with_larger_batches(calls, call, plain);
             let mesh = larger.filter(|mesh| seconds(mesh) < (1.0 - WORTHWHILE) * seconds(&plain));
             fitting.push(mesh.unwrap_or(plain));
@@ -81,31 +67,20 @@ pub fn options(calls: &Calls, call: &Call, seconds: impl Fn(&Mesh) -> f64) -> Ve
 fn layouts(calls: &Calls, (call, model): (&Call, ModelId), count: usize) -> Vec<Layout> {
     let (workload, cluster) = (&calls.costs.workload, calls.costs.cluster);
     let (graph, shape) = (workload.graph, &workload.shapes[model.0 as usize]);
-    let (Work::Generate(batch) | Work::Score(batch, _) | Work::Train(batch, ..)) = call.longest
-    else {
+    let (Work::Generate(batch) | Work::Score(batch, _) | Work::Train(batch, ..)) = call.longest else {
         return vec![];
     };
     let samples = matches!(call.work, Work::Generate(_));
     let doublings = |first: usize| std::iter::successors(Some(first), |n| n.checked_mul(2));
-    let is_long =
-        |cp: &usize| !samples && batch.prompt + batch.response >= *cp as f64 * CONTEXT_TOKENS;
-    let cps: Vec<usize> = doublings(1)
-        .take_while(|cp| *cp == 1 || is_long(cp))
-        .collect();
+    let is_long = |cp: &usize| !samples && batch.prompt + batch.response >= *cp as f64 * CONTEXT_TOKENS;
+    let cps: Vec<usize> = doublings(1).take_while(|cp| *cp == 1 || is_long(cp)).collect();
     let mut found = vec![];
-    for tp in divisors(count).filter(|tp| *tp <= cluster.devices && shape.shares_heads(*tp as u64))
-    {
+    for tp in divisors(count).filter(|tp| *tp <= cluster.devices && shape.shares_heads(*tp as u64)) {
         for pp in divisors(count / tp).filter(|pp| *pp as u64 <= shape.layers) {
             let dp = count / tp / pp;
             let most = if samples { tp } else { MAX_EP.min(tp * dp) };
-            let eps = doublings(tp)
-                .take_while(|ep| *ep <= most)
-                .filter(|ep| *ep > 1 && shape.experts > 0);
-            for (ep, &cp) in [1]
-                .into_iter()
-                .chain(eps)
-                .flat_map(|ep| cps.iter().map(move |cp| (ep, cp)))
-            {
+            let eps = doublings(tp).take_while(|ep| *ep <= most).filter(|ep| *ep > 1 && shape.experts > 0);
+            for (ep, &cp) in [1].into_iter().chain(eps).flat_map(|ep| cps.iter().map(move |cp| (ep, cp))) {
                 let layout = Layout {
                     ep,
                     cp,
@@ -142,19 +117,11 @@ fn is_valid(calls: &Calls, call: &Call, layout: Layout) -> bool {
 /// Lower bound on the bytes that a call needs on a device: with all savings, and no other model beside it.
 fn least_memory(calls: &Calls, (call, model): (&Call, ModelId), layout: &Layout) -> u64 {
     let workload = &calls.costs.workload;
-    let mesh = Mesh {
-        first: 0,
-        layout: *layout,
-    };
+    let mesh = Mesh { first: 0, layout: *layout };
     let layout = Savings::MOST.of(call, false, mesh).layout;
-    let role = if call.trains() {
-        Role::Trained
-    } else {
-        Role::Read
-    };
+    let role = if call.trains() { Role::Trained } else { Role::Read };
     let held = memory::static_memory(workload, model, &layout, role);
-    let activations =
-        memory::activation_bytes(workload, model, call.longest, &layout, calls.width(call));
+    let activations = memory::activation_bytes(workload, model, call.longest, &layout, calls.width(call));
     (held.weights + held.gradients).saturating_add(activations)
 }
 
@@ -165,12 +132,8 @@ fn with_larger_batches(calls: &Calls, call: &Call, mesh: Mesh) -> Option<Mesh> {
         return unsplit(call, mesh).filter(|_| calls.costs.workload.limits.extra_forwards > 0.0);
     };
     let own = batch.own(mesh.layout.dp).responses();
-    let layout = Layout {
-        decode: Some((own.min(MAX_DECODE as f64) as usize).next_power_of_two()),
-        ..mesh.layout
-    };
-    let is_larger =
-        own > calls.costs.workload.limits.decoding && !calls.costs.cluster.device.is_host();
+    let layout = Layout { decode: Some((own.min(MAX_DECODE as f64) as usize).next_power_of_two()), ..mesh.layout };
+    let is_larger = own > calls.costs.workload.limits.decoding && !calls.costs.cluster.device.is_host();
     is_larger.then_some(Mesh { layout, ..mesh })
 }
 
@@ -179,10 +142,7 @@ fn unsplit(call: &Call, mesh: Mesh) -> Option<Mesh> {
     let Work::Train(batch, ..) = call.work else {
         return None;
     };
-    let layout = Layout {
-        micro: Some(batch.prompts.max(1.0) as usize),
-        ..mesh.layout
-    };
+    let layout = Layout { micro: Some(batch.prompts.max(1.0) as usize), ..mesh.layout };
     Some(Mesh { layout, ..mesh })
 }
 
@@ -232,13 +192,7 @@ pub struct Savings {
 
 impl Savings {
     /// Everything at once.
-    pub const MOST: Savings = Savings {
-        split: true,
-        recompute: true,
-        zero: 3,
-        frozen: true,
-        optimizer: true,
-    };
+    pub const MOST: Savings = Savings { split: true, recompute: true, zero: 3, frozen: true, optimizer: true };
 
     /// Every choice, the simple ones first.
     pub fn all() -> impl Iterator<Item = Savings> {

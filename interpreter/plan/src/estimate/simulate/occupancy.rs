@@ -40,20 +40,11 @@ impl Occupancy {
             let (start, end) = (machine * cluster.devices, (machine + 1) * cluster.devices);
             let ranks = |own: &Range<usize>| own.end.min(end).saturating_sub(own.start.max(start));
             let shares = self.shares.iter();
-            shares
-                .map(|s| s.offloaded.saturating_mul(ranks(&s.devices) as u64))
-                .fold(0, u64::saturating_add)
+            shares.map(|s| s.offloaded.saturating_mul(ranks(&s.devices) as u64)).fold(0, u64::saturating_add)
         };
         // The machines in the middle of a range are alike.
-        let first = self
-            .shares
-            .iter()
-            .map(|s| s.devices.start / cluster.devices);
-        first
-            .flat_map(|m| [m, m + 1])
-            .map(on_machine)
-            .max()
-            .unwrap_or(0)
+        let first = self.shares.iter().map(|s| s.devices.start / cluster.devices);
+        first.flat_map(|m| [m, m + 1]).map(on_machine).max().unwrap_or(0)
     }
 }
 
@@ -110,11 +101,7 @@ pub(super) fn evals(costs: &Costs, step: &[Call]) -> Vec<Eval> {
             shares && cluster.devices.is_multiple_of(*tp)
         });
         let tp = tp.unwrap_or(1);
-        let pp = if cluster.nodes as u64 <= shape.layers {
-            cluster.nodes
-        } else {
-            1
-        };
+        let pp = if cluster.nodes as u64 <= shape.layers { cluster.nodes } else { 1 };
         let layout = Layout::of(cluster.ranks() / tp / pp, tp, pp);
         Some(Eval {
             call: Call {
@@ -130,9 +117,7 @@ pub(super) fn evals(costs: &Costs, step: &[Call]) -> Vec<Eval> {
             alone: placement::mesh(&graph.dag.node(id).kind, 0, layout),
         })
     };
-    all.flat_map(|scope| graph.order(scope))
-        .filter_map(eval)
-        .collect()
+    all.flat_map(|scope| graph.order(scope)).filter_map(eval).collect()
 }
 
 impl Calls<'_> {
@@ -178,10 +163,8 @@ impl Calls<'_> {
         let mut shares: Vec<RangeMemory> = bounds.windows(2).map(resident).collect();
 
         let (workload, device) = (&self.costs.workload, &self.costs.cluster.device);
-        let decodings: Vec<Option<Decoding>> = calls
-            .iter()
-            .map(|(call, mesh)| Decoding::of(self, call, &mesh.layout))
-            .collect();
+        let decodings: Vec<Option<Decoding>> =
+            calls.iter().map(|(call, mesh)| Decoding::of(self, call, &mesh.layout)).collect();
         for share in &mut shares {
             let rank = share.devices.start;
             share.overhead = device.process;
@@ -209,9 +192,7 @@ impl Calls<'_> {
                 own: memory::activation_bytes(
                     workload,
                     model,
-                    workload
-                        .rescoring(call.node, call.longest)
-                        .unwrap_or(call.longest),
+                    workload.rescoring(call.node, call.longest).unwrap_or(call.longest),
                     &mesh.layout,
                     self.width(call),
                 )
@@ -219,8 +200,7 @@ impl Calls<'_> {
                 reloaded: copy.map_or(Memory::default(), |c| weights[c].reloaded),
                 frees_gradients: false,
             };
-            if call.trains() && mesh.layout.offload == Some(Offload::Optimizer) && !device.is_host()
-            {
+            if call.trains() && mesh.layout.offload == Some(Offload::Optimizer) && !device.is_host() {
                 let state = copy.map_or(0, |c| weights[c].offloaded.optimizer);
                 need.own = need.own.max(state.min(memory::OPTIMIZER_BUCKETS));
             }
@@ -234,9 +214,7 @@ impl Calls<'_> {
                     .open(workload.graph.staleness(workload.graph.dag.node(call.node)))
                     .together(&mesh.layout, &workload.limits)
                     .responses();
-                let running = decoding
-                    .concurrency(capacity, &usual)
-                    .filter(|n| (*n as f64) < cap);
+                let running = decoding.concurrency(capacity, &usual).filter(|n| (*n as f64) < cap);
                 if let Some((mesh, running)) = effective.get_mut(index).zip(running) {
                     mesh.layout.decode = Some(running);
                 }
@@ -251,11 +229,7 @@ impl Calls<'_> {
             }
             *own = own.saturating_add(share.overhead);
         }
-        Occupancy {
-            shares,
-            caches,
-            effective,
-        }
+        Occupancy { shares, caches, effective }
     }
 
     /// Bytes that a KV cache may take on each device of a call, given what is resident on all devices.
@@ -267,25 +241,16 @@ impl Calls<'_> {
             let beside = [need.reloaded.total(), decoding.buffers, share.overhead];
             memory - resident as f64 - beside.iter().map(|bytes| *bytes as f64).sum::<f64>()
         };
-        let own = shares
-            .iter()
-            .filter(|share| need.devices.contains(&share.devices.start));
+        let own = shares.iter().filter(|share| need.devices.contains(&share.devices.start));
         let least = own.map(free).fold(memory, f64::min);
         if !cluster.device.is_host() {
             return (least - GPU_RESERVE * memory) as u64;
         }
         // Ranks on CPUs share their machine's memory: one may exceed its part where others stay below theirs.
-        let all: f64 = shares
-            .iter()
-            .map(|share| free(share) * share.devices.len() as f64)
-            .sum();
+        let all: f64 = shares.iter().map(|share| free(share) * share.devices.len() as f64).sum();
         let shared = HOST_SHARE * all / cluster.ranks() as f64;
         let fits_alone = least >= decoding.least() as f64;
-        (if fits_alone {
-            shared.min(least)
-        } else {
-            shared
-        }) as u64
+        (if fits_alone { shared.min(least) } else { shared }) as u64
     }
 
     /// Bytes per activation element. A CPU computes in f32 whatever the weights' dtype.
@@ -312,9 +277,7 @@ impl Calls<'_> {
         if offload.is_some() {
             offloaded.optimizer = std::mem::take(&mut memory.optimizer);
         }
-        if offload == Some(Offload::Host)
-            && !memory::has_frozen_base(&self.costs.workload, copy.model)
-        {
+        if offload == Some(Offload::Host) && !memory::has_frozen_base(&self.costs.workload, copy.model) {
             offloaded.weights = std::mem::take(&mut memory.weights);
         }
         CopyMemory {
@@ -330,11 +293,7 @@ impl Calls<'_> {
 
     /// Bytes that saving takes: rank 0 gathers a trained model that it does not hold whole, and copies one matrix at a time.
     fn saving(&self, meshes: &[Mesh]) -> u64 {
-        let trained = self
-            .all
-            .iter()
-            .zip(meshes)
-            .filter(|(call, _)| call.trains());
+        let trained = self.all.iter().zip(meshes).filter(|(call, _)| call.trains());
         let needs = trained.filter_map(|(call, mesh)| {
             let model = call.model?;
             let Layout { tp, pp, zero, .. } = mesh.layout;
@@ -362,12 +321,7 @@ impl Calls<'_> {
                     let offload = known.mesh.layout.offload.or(mesh.layout.offload);
                     known.mesh.layout.offload = offload;
                 }
-                None => copies.push(PlacedCopy {
-                    model,
-                    mesh: **mesh,
-                    role,
-                    late: call.late,
-                }),
+                None => copies.push(PlacedCopy { model, mesh: **mesh, role, late: call.late }),
             }
         }
         for (model, _) in &self.emas {
@@ -379,16 +333,9 @@ impl Calls<'_> {
         // Copies with the same sharding share a frozen LoRA base, which is counted with the trained one, or else with the
         // first.
         let base = |copy: &PlacedCopy| {
-            let layout =
-                crate::copies::storage_layout(workload.graph, copy.model, copy.mesh.layout);
+            let layout = crate::copies::storage_layout(workload.graph, copy.model, copy.mesh.layout);
             let origin = workload.graph.head(copy.model);
-            memory::has_frozen_base(workload, copy.model).then_some((
-                origin,
-                Mesh {
-                    layout,
-                    ..copy.mesh
-                },
-            ))
+            memory::has_frozen_base(workload, copy.model).then_some((origin, Mesh { layout, ..copy.mesh }))
         };
         let mut order: Vec<usize> = (0..copies.len()).collect();
         order.sort_by_key(|i| copies[*i].role != Role::Trained);
@@ -397,10 +344,7 @@ impl Calls<'_> {
             let Some((origin, mesh)) = base(&copies[i]) else {
                 continue;
             };
-            if bases
-                .iter()
-                .any(|(known, other)| std::ptr::eq(*known, origin) && other.shards_like(&mesh))
-            {
+            if bases.iter().any(|(known, other)| std::ptr::eq(*known, origin) && other.shards_like(&mesh)) {
                 copies[i].role = Role::Borrows;
             }
             bases.push((origin, mesh));
@@ -433,45 +377,28 @@ struct CallMemory {
 impl CallMemory {
     /// Bytes of the `resident` memory that are free during the call.
     fn freed(&self, resident: &Memory) -> u64 {
-        if self.frees_gradients {
-            resident.gradients
-        } else {
-            0
-        }
+        if self.frees_gradients { resident.gradients } else { 0 }
     }
 }
 
 /// The memory that devices in the same meshes hold between calls.
 fn resident(devices: Range<usize>, weights: &[CopyMemory]) -> RangeMemory {
     let (mut memory, mut offloaded) = (Memory::default(), 0);
-    for own in weights
-        .iter()
-        .filter(|w| w.devices.contains(&devices.start))
-    {
+    for own in weights.iter().filter(|w| w.devices.contains(&devices.start)) {
         memory.weights += own.memory.weights;
         memory.gradients += own.memory.gradients;
         memory.optimizer += own.memory.optimizer;
         offloaded += own.offloaded.total();
     }
-    RangeMemory {
-        devices,
-        memory,
-        overhead: 0,
-        offloaded,
-        largest: None,
-    }
+    RangeMemory { devices, memory, overhead: 0, offloaded, largest: None }
 }
 
 impl RangeMemory {
     /// Adds the call on these devices that needs most beyond the resident memory.
     fn add_largest(&mut self, needs: &[CallMemory]) {
-        let here = needs
-            .iter()
-            .filter(|need| need.devices.contains(&self.devices.start));
+        let here = needs.iter().filter(|need| need.devices.contains(&self.devices.start));
         let beyond = here.map(|need| (need, need.own.saturating_sub(need.freed(&self.memory))));
-        if let Some((need, own)) =
-            beyond.max_by_key(|(need, own)| own.saturating_add(need.reloaded.total()))
-        {
+        if let Some((need, own)) = beyond.max_by_key(|(need, own)| own.saturating_add(need.reloaded.total())) {
             self.memory.weights += need.reloaded.weights;
             self.memory.optimizer += need.reloaded.optimizer;
             self.memory.activations = own;

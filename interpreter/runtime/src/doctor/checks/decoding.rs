@@ -46,25 +46,15 @@ impl DecodeBatch {
             let (prompt, own) = (tokens / 4 + 5, tokens / 8 + 2 * row);
             TokenSlot {
                 position: prompt + own - 1,
-                context: Some(Prefix {
-                    slot: row / group,
-                    len: prompt,
-                }),
-                own: Prefix {
-                    slot: groups + row,
-                    len: own,
-                },
+                context: Some(Prefix { slot: row / group, len: prompt }),
+                own: Prefix { slot: groups + row, len: own },
             }
         };
         let places: Vec<TokenSlot> = (0..groups * group).map(place).collect();
-        let Ok(mut slots) = PagedLayout::new(kernel_shape(&op.shape), (tokens / 16).max(8), &[])
-        else {
+        let Ok(mut slots) = PagedLayout::new(kernel_shape(&op.shape), (tokens / 16).max(8), &[]) else {
             return Ok(None);
         };
-        for span in places
-            .iter()
-            .flat_map(|place| place.context.into_iter().chain([place.own]))
-        {
+        for span in places.iter().flat_map(|place| place.context.into_iter().chain([place.own])) {
             slots.pages.reserve(span.slot, span.len + STEPS);
         }
         let mut cache = kernel_fault(KvTensors::new(1, s.kind, s.device))?;
@@ -90,33 +80,19 @@ pub fn kv_store(s: &Subject) -> Built<'_> {
         return Ok(None);
     };
     let (op, shape) = (batch.op, batch.op.shape);
-    let writes = kernel_fault(SlotMapping::new(
-        &batch.slots,
-        &batch.places,
-        STEPS,
-        s.device,
-    ))?;
-    let [qkv, mut queries] =
-        [shape.qkv(), shape.queries()].map(|width| s.random(&[batch.rows(), width as i64]));
+    let writes = kernel_fault(SlotMapping::new(&batch.slots, &batch.places, STEPS, s.device))?;
+    let [qkv, mut queries] = [shape.qkv(), shape.queries()].map(|width| s.random(&[batch.rows(), width as i64]));
     let [q, k] = [(); 2].map(|()| s.random(&[shape.dim as i64]));
-    let rule = op
-        .qk_norm
-        .filter(|_| !op.norms_all_heads())
-        .map(|[q, _]| q.rule);
+    let rule = op.qk_norm.filter(|_| !op.norms_all_heads()).map(|[q, _]| q.rule);
     let rope = op.rope.map(|index| {
         let rope = &decoding_tables(&s.config, s.tokens as usize)[index];
-        (
-            Tensor::from_slice(rope.table()).to_device(s.device),
-            rope.dim(),
-        )
+        (Tensor::from_slice(rope.table()).to_device(s.device), rope.dim())
     });
     Ok(Some(s.case(move || {
         let cache = batch.cache.tensors(0);
         if FastPath::KvStore.is_enabled() {
             let (q, k) = (Span::of(&q)?, Span::of(&k)?);
-            let angles = rope
-                .as_ref()
-                .map(|(table, dim)| Span::of(table).map(|table| RopeTable { table, dim: *dim }));
+            let angles = rope.as_ref().map(|(table, dim)| Span::of(table).map(|table| RopeTable { table, dim: *dim }));
             let from = QkvInput {
                 qkv: Span::of(&qkv)?,
                 norms: rule.map(|rule| QkNormWeights {
@@ -127,22 +103,13 @@ pub fn kv_store(s: &Subject) -> Built<'_> {
                 }),
                 angles: angles.transpose()?,
             };
-            let to = QkvOutput {
-                queries: Out::of(&mut queries)?,
-                layer: batch.cache.layer(0),
-            };
+            let to = QkvOutput { queries: Out::of(&mut queries)?, layer: batch.cache.layer(0) };
             writes.store(&batch.gpu, Span::of(&batch.step)?, &from, to)?;
         } else {
             let norms = rule.as_ref().map(|rule| [(rule, &q), (rule, &k)]);
-            batch
-                .plain
-                .store(&batch.step, &qkv, norms, rope.as_ref(), cache, &queries)?;
+            batch.plain.store(&batch.step, &qkv, norms, rope.as_ref(), cache, &queries)?;
         }
-        Ok(cache
-            .iter()
-            .chain([&queries])
-            .map(Tensor::shallow_clone)
-            .collect())
+        Ok(cache.iter().chain([&queries]).map(Tensor::shallow_clone).collect())
     })))
 }
 
@@ -151,21 +118,11 @@ pub fn attention(s: &Subject) -> Built<'_> {
         return Ok(None);
     };
     let (shape, scores) = (batch.op.shape, kernel_scores(&batch.op.shape));
-    let reads = kernel_fault(AttentionPlan::new(
-        &batch.slots,
-        &batch.places,
-        &scores,
-        STEPS,
-        s.device,
-    ))?;
+    let reads = kernel_fault(AttentionPlan::new(&batch.slots, &batch.places, &scores, STEPS, s.device))?;
     let [queries, mut out] = [(); 2].map(|()| s.random(&[batch.rows(), shape.queries() as i64]));
     let mut lse = s.random_as(Kind::Float, &[batch.rows(), shape.heads as i64]);
     let mut scratch = s.random_as(Kind::Float, &[reads.scratch() as i64]);
-    let mut spans: Vec<Prefix> = batch
-        .places
-        .iter()
-        .filter_map(|place| place.context)
-        .collect();
+    let mut spans: Vec<Prefix> = batch.places.iter().filter_map(|place| place.context).collect();
     spans.dedup();
     spans.extend(batch.places.iter().map(|place| place.own));
     let positions: usize = spans.iter().map(|span| span.len).sum();
@@ -173,22 +130,9 @@ pub fn attention(s: &Subject) -> Built<'_> {
         if FastPath::DecodeAttention.is_enabled() {
             let (step, layer) = (Span::of(&batch.step)?, batch.cache.layer(0));
             let to = (Out::of(&mut out)?, Some(Out::of(&mut lse)?));
-            reads.attend(
-                &batch.gpu,
-                step,
-                layer,
-                Out::of(&mut scratch)?,
-                Span::of(&queries)?,
-                to,
-            )?;
+            reads.attend(&batch.gpu, step, layer, Out::of(&mut scratch)?, Span::of(&queries)?, to)?;
         } else {
-            batch.plain.attend(
-                &batch.step,
-                &scores,
-                batch.cache.tensors(0),
-                &queries,
-                (&out, Some(&lse)),
-            );
+            batch.plain.attend(&batch.step, &scores, batch.cache.tensors(0), &queries, (&out, Some(&lse)));
         }
         Ok(vec![out.shallow_clone(), lse.shallow_clone()])
     });
@@ -238,17 +182,10 @@ pub fn sampler(s: &Subject) -> Built<'_> {
         if !FastPath::Sampler.is_enabled() {
             return Ok(plain::sample(&logits, &requests, 0, &rule));
         }
-        let [mut next, mut tokens, mut logps] = [Kind::Int64, Kind::Int64, Kind::Float]
-            .map(|kind| Tensor::zeros([rows], (kind, s.device)));
-        let from = Logits {
-            logits: Span::of(&logits)?,
-            vocabulary,
-            rule,
-        };
-        let history = History {
-            tokens: Out::of(&mut tokens)?,
-            logps: Out::of(&mut logps)?,
-        };
+        let [mut next, mut tokens, mut logps] =
+            [Kind::Int64, Kind::Int64, Kind::Float].map(|kind| Tensor::zeros([rows], (kind, s.device)));
+        let from = Logits { logits: Span::of(&logits)?, vocabulary, rule };
+        let history = History { tokens: Out::of(&mut tokens)?, logps: Out::of(&mut logps)? };
         draws.sample(&gpu, Span::of(&step)?, &from, Out::of(&mut next)?, history)?;
         Ok([tokens, logps])
     };
@@ -275,13 +212,8 @@ pub fn recurrent_delta(s: &Subject) -> Built<'_> {
         return Ok(None);
     };
     let rows = (s.tokens / 8).min(64);
-    let slots: Vec<usize> = (0..rows as usize)
-        .map(|row| row.saturating_sub(1))
-        .collect();
-    let (mut states, mut table) = (
-        States::new(shape, 1, s.device),
-        StateTable::idle(slots.len(), s.device),
-    );
+    let slots: Vec<usize> = (0..rows as usize).map(|row| row.saturating_sub(1)).collect();
+    let (mut states, mut table) = (States::new(shape, 1, s.device), StateTable::idle(slots.len(), s.device));
     slots.iter().for_each(|slot| states.begin(*slot, None));
     states.fill(&mut table, &slots);
     let weights = Weights {

@@ -20,16 +20,11 @@ pub fn chunked(s: &Subject) -> Built<'_> {
     };
     let all = s.tokens as usize;
     let ranges = [0..all / 3, all / 3..all / 2, all / 2..all];
-    let tree = ranges.clone().map(|tokens| Branch {
-        before: Vec::from_iter((tokens.start > 0).then_some(0..all / 3)),
-        tokens,
-    });
-    let sequences = ranges.map(|tokens| Branch {
-        before: vec![],
-        tokens,
-    });
-    let [training, prefill] =
-        [tree, sequences].map(|branches| ChunkedDelta::new(shape, &branches, (s.kind, s.device)));
+    let tree = ranges
+        .clone()
+        .map(|tokens| Branch { before: Vec::from_iter((tokens.start > 0).then_some(0..all / 3)), tokens });
+    let sequences = ranges.map(|tokens| Branch { before: vec![], tokens });
+    let [training, prefill] = [tree, sequences].map(|branches| ChunkedDelta::new(shape, &branches, (s.kind, s.device)));
     let weights = Weights {
         taps: s.random(&[shape.channels() as i64, shape.taps as i64]),
         log_rate: s.random(&[shape.heads as i64]) - 3.0,

@@ -8,9 +8,7 @@ use tch::Tensor;
 use super::Built;
 use crate::doctor::subject::{Case, Subject};
 use crate::fault::Result;
-use crate::generate::{
-    CacheSize, GenerationRequest, MAX_ROWS, SampleKey, Sampling, TokenizerInfo, generate,
-};
+use crate::generate::{CacheSize, GenerationRequest, MAX_ROWS, SampleKey, Sampling, TokenizerInfo, generate};
 use crate::model::executors::cuda_decode::CAPTURED;
 use crate::model::{Dtype, HeadKind, Model};
 
@@ -52,19 +50,15 @@ fn small_model(s: &Subject, dtype: Dtype) -> Result<Model> {
     // Both builds of the case need the same weights. Those of norms are 1.
     let flat = model.flat();
     let random = s.random_as(dtype.kind(), &flat.size()) / (config.hidden as f64).sqrt();
-    flat.shallow_clone()
-        .copy_(&random.masked_fill(&flat.eq(1.0), 1.0));
+    flat.shallow_clone().copy_(&random.masked_fill(&flat.eq(1.0), 1.0));
     Ok(model)
 }
 
 /// Samples two responses to a prompt; the results are the tokens and their log-probabilities.
 fn generation<'s>(s: &Subject, model: Model) -> Case<'s> {
     let prompts: [Arc<[u32]>; 1] = [(3..6).collect()];
-    let sampling = Sampling {
-        max_tokens: (s.tokens as usize / 64).clamp(3, 24),
-        ignore_eos: true,
-        ..Sampling::default()
-    };
+    let sampling =
+        Sampling { max_tokens: (s.tokens as usize / 64).clamp(3, 24), ignore_eos: true, ..Sampling::default() };
     s.case(move || {
         let request = GenerationRequest {
             first_samples: &[],
@@ -73,30 +67,13 @@ fn generation<'s>(s: &Subject, model: Model) -> Case<'s> {
             rows: &[0],
             group: 2,
             sampling: &sampling,
-            key: SampleKey {
-                seed: 0,
-                call: 0,
-                iteration: 0,
-            },
+            key: SampleKey { seed: 0, call: 0, iteration: 0 },
             max_rows: MAX_ROWS,
             cache: CacheSize::UNLIMITED,
         };
-        let ending = TokenizerInfo {
-            eos: &[],
-            padding_ids: &[],
-            decode: &|_| String::new(),
-        };
-        let generated =
-            generate(&model, ending, &request, &mut |_| true).map_err(|fault| fault.to_string())?;
-        let tokens: Vec<i64> = generated
-            .responses
-            .concat()
-            .into_iter()
-            .map(i64::from)
-            .collect();
-        Ok(vec![
-            Tensor::from_slice(&tokens),
-            Tensor::from_slice(&generated.logp),
-        ])
+        let ending = TokenizerInfo { eos: &[], padding_ids: &[], decode: &|_| String::new() };
+        let generated = generate(&model, ending, &request, &mut |_| true).map_err(|fault| fault.to_string())?;
+        let tokens: Vec<i64> = generated.responses.concat().into_iter().map(i64::from).collect();
+        Ok(vec![Tensor::from_slice(&tokens), Tensor::from_slice(&generated.logp)])
     })
 }

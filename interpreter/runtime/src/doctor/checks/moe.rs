@@ -27,12 +27,7 @@ pub fn routing(s: &Subject) -> Built<'_> {
     let case = s.case(move || {
         let routes = Routes::new(path, &op.router, &bias, &logits)?;
         let weights = routes.weights;
-        Ok(vec![
-            routes.experts,
-            routes.scores,
-            routes.top_scores,
-            weights,
-        ])
+        Ok(vec![routes.experts, routes.scores, routes.top_scores, weights])
     });
     Ok(Some(case.within(Case::F32_TOLERANCE)))
 }
@@ -101,11 +96,7 @@ fn moe(s: &Subject, path: MoePath) -> Option<(&MoeOp, MoePath)> {
         Output::Moe(op) => Some(&**op),
         _ => None,
     })?;
-    let path = if FastPath::GroupedGemm.is_enabled() {
-        path
-    } else {
-        MoePath::Loop
-    };
+    let path = if FastPath::GroupedGemm.is_enabled() { path } else { MoePath::Loop };
     MoePath::is_supported(op.router.experts, s.kind, s.device).then_some((op, path))
 }
 

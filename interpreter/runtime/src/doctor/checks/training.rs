@@ -31,8 +31,7 @@ pub fn activation(s: &Subject) -> Built<'_> {
         Output::Moe(op) => Some(&op.experts),
         Output::Linear(_) => None,
     });
-    let Some((ActivationOp::Fused(gate), width)) = mlps.next().map(|op| (op.activation, op.width))
-    else {
+    let Some((ActivationOp::Fused(gate), width)) = mlps.next().map(|op| (op.activation, op.width)) else {
         return Ok(None);
     };
     let x = s.random(&[s.tokens, gate.columns(width) as i64]);
@@ -61,10 +60,7 @@ pub fn rotary(s: &Subject) -> Built<'_> {
 
 pub fn qk_norm_rope(s: &Subject) -> Built<'_> {
     let is_fused = |op: &AttentionOp| {
-        s.gpu().is_some()
-            && s.kind == Kind::BFloat16
-            && op.qk_norm.is_some()
-            && !op.norms_all_heads()
+        s.gpu().is_some() && s.kind == Kind::BFloat16 && op.qk_norm.is_some() && !op.norms_all_heads()
     };
     let Some(mut op) = s.attention().filter(is_fused) else {
         return Ok(None);
@@ -80,10 +76,7 @@ pub fn qk_norm_rope(s: &Subject) -> Built<'_> {
     if dim % 4 != 0 || half % 4 != 0 {
         return Ok(None);
     }
-    let params = [(); 2].map(|()| Weight {
-        matrix: Matrix::Dense(s.random(&[dim])),
-        term: None,
-    });
+    let params = [(); 2].map(|()| Weight { matrix: Matrix::Dense(s.random(&[dim])), term: None });
     let grads = [(); 2].map(|()| GradBuffer::Dense(s.random_as(Kind::Float, &[dim])));
     let [mut qkv, mut d_qkv] = [(); 2].map(|()| s.random(&[s.tokens, op.shape.qkv() as i64]));
     Ok(Some(s.case(move || {
@@ -101,13 +94,7 @@ pub fn attention(s: &Subject) -> Built<'_> {
     let Some(op) = s.attention() else {
         return Ok(None);
     };
-    let op = AttentionOp {
-        rope: None,
-        qk_norm: None,
-        is_gated: false,
-        lse: None,
-        ..op
-    };
+    let op = AttentionOp { rope: None, qk_norm: None, is_gated: false, lse: None, ..op };
     if s.gpu().is_some() && (s.kind == Kind::Float || op.shape.cap.is_some()) {
         return Ok(None);
     }
@@ -121,10 +108,7 @@ pub fn attention(s: &Subject) -> Built<'_> {
                 tokens: at(first + from)..at(first + to),
             })
         };
-        let lone = Branch {
-            before: vec![],
-            tokens: at(10)..at(14),
-        };
+        let lone = Branch { before: vec![], tokens: at(10)..at(14) };
         Vec::from_iter(group(0).into_iter().chain([lone]).chain(group(14)))
     };
     let mut full = op;
@@ -142,8 +126,7 @@ pub fn attention(s: &Subject) -> Built<'_> {
     Ok(Some(s.case(move || {
         let mut results = vec![];
         for (op, attention) in &kinds {
-            let (out, _, saved) =
-                attention.forward(op, &[], &rope, qkv.copy(), Mode::Training, |_| None);
+            let (out, _, saved) = attention.forward(op, &[], &rope, qkv.copy(), Mode::Training, |_| None);
             let d_qkv = attention.backward(op, (&[], &[]), &rope, &saved, d_out.copy(), None);
             results.extend([out, d_qkv]);
         }

@@ -11,13 +11,7 @@ use crate::model::Ema;
 use crate::model::ops::variant;
 
 /// Large steps, so that an error in one shows beside the weights.
-const RULE: AdamW = AdamW {
-    lr: 0.5,
-    betas: (0.9, 0.95),
-    eps: 1e-8,
-    weight_decay: 0.1,
-    max_norm: Some(1.0),
-};
+const RULE: AdamW = AdamW { lr: 0.5, betas: (0.9, 0.95), eps: 1e-8, weight_decay: 0.1, max_norm: Some(1.0) };
 
 pub fn adamw(s: &Subject) -> Built<'_> {
     let len = s.tokens * s.config.hidden as i64;
@@ -31,15 +25,8 @@ pub fn adamw(s: &Subject) -> Built<'_> {
     let case = s.case(move || {
         let norm = variant(&gradient).squares(&gradient)?.sqrt();
         variant(&gradient).adamw(&RULE, 3, norm, &gradient, &mut buffers)?;
-        let state = buffers
-            .moments
-            .iter()
-            .chain([&buffers.weights])
-            .chain(&buffers.rounded);
-        Ok(state
-            .map(Tensor::shallow_clone)
-            .chain([norm.into()])
-            .collect())
+        let state = buffers.moments.iter().chain([&buffers.weights]).chain(&buffers.rounded);
+        Ok(state.map(Tensor::shallow_clone).chain([norm.into()]).collect())
     });
     Ok(Some(case.within(Case::F32_TOLERANCE).moving(moved)))
 }
@@ -83,12 +70,7 @@ pub fn nf4(s: &Subject) -> Built<'_> {
 pub fn tiles(s: &Subject) -> Built<'_> {
     let (rows, pitch) = (s.tokens, s.config.hidden as i64);
     let [from, mut to] = [(); 2].map(|()| s.random(&[rows * pitch]));
-    let half = move |at, rows| Tile {
-        at,
-        pitch,
-        rows,
-        columns: pitch / 2,
-    };
+    let half = move |at, rows| Tile { at, pitch, rows, columns: pitch / 2 };
     let moved = bytes(&from);
     let case = s.case(move || {
         let targets = [half(0, 1), half(pitch, rows - 1)];
@@ -103,19 +85,10 @@ pub fn ema(s: &Subject) -> Built<'_> {
         return Ok(None);
     }
     let len = s.tokens * s.config.hidden as i64;
-    let (exact, rounded, toward) = (
-        s.random_as(Kind::Float, &[len]),
-        s.random(&[len]),
-        s.random(&[len]),
-    );
+    let (exact, rounded, toward) = (s.random_as(Kind::Float, &[len]), s.random(&[len]), s.random(&[len]));
     let moved = 2 * (bytes(&exact) + bytes(&rounded));
     let case = s.case(move || {
-        Ema::lerp(
-            exact.shallow_clone(),
-            Some(rounded.shallow_clone()),
-            &toward,
-            0.25,
-        );
+        Ema::lerp(exact.shallow_clone(), Some(rounded.shallow_clone()), &toward, 0.25);
         Ok(vec![exact.shallow_clone(), rounded.shallow_clone()])
     });
     Ok(Some(case.moving(moved)))

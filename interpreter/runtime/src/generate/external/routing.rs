@@ -41,11 +41,7 @@ impl Router {
         if self.servers.iter().map(|load| load.open).sum::<usize>() >= self.total {
             return None;
         }
-        let free = self
-            .servers
-            .iter_mut()
-            .enumerate()
-            .filter(|(_, load)| load.open < self.per_server);
+        let free = self.servers.iter_mut().enumerate().filter(|(_, load)| load.open < self.per_server);
         let (server, load) = free.min_by_key(|(_, load)| (load.waiting.is_empty(), load.open))?;
         if load.waiting.is_empty() {
             let first = self.groups.next()? * self.group_size;

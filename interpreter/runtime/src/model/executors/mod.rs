@@ -47,23 +47,14 @@ impl PrefillChunk<'_> {
     /// The tokens as rows of a decode step.
     pub fn places(&self) -> impl Iterator<Item = TokenSlot> {
         let (context, slot) = (self.context, self.slot);
-        let place = move |(position, len)| TokenSlot {
-            position,
-            context,
-            own: Prefix { slot, len },
-        };
+        let place = move |(position, len)| TokenSlot { position, context, own: Prefix { slot, len } };
         self.positions().zip(self.start + 1..).map(place)
     }
 
     /// The first `count` tokens, and the others.
     pub fn split_at(self, count: usize) -> (Self, Self) {
         let (tokens, others) = self.tokens.split_at(count);
-        let rest = PrefillChunk {
-            tokens: others,
-            start: self.start + count,
-            source: None,
-            ..self
-        };
+        let rest = PrefillChunk { tokens: others, start: self.start + count, source: None, ..self };
         (PrefillChunk { tokens, ..self }, rest)
     }
 }
@@ -108,17 +99,9 @@ impl Model {
     /// The sizes of this rank's KV cache. All attention ops of a model have the same heads.
     pub(crate) fn kv_cache_shape(&self) -> AttentionShape {
         let layers = self.attention_ops().count();
-        let empty = AttentionShape {
-            layers,
-            heads: 1,
-            kv_heads: 1,
-            dim: 4,
-        };
+        let empty = AttentionShape { layers, heads: 1, kv_heads: 1, dim: 4 };
         let first = self.attention_ops().next();
-        first.map_or(empty, |op| AttentionShape {
-            layers,
-            ..kernel_shape(&op.shape)
-        })
+        first.map_or(empty, |op| AttentionShape { layers, ..kernel_shape(&op.shape) })
     }
 
     /// Empty recurrent states for the local gated DeltaNet layers, if there are any.
@@ -158,12 +141,7 @@ impl StateLayers {
 /// The parameters of a gated DeltaNet layer, as the kernels take them.
 fn delta_weights<T>(op: &DeltaOp, param: impl FnMut(usize) -> T) -> delta::Weights<T> {
     let [taps, log_rate, bias, norm] = op.params.map(param);
-    delta::Weights {
-        taps,
-        log_rate,
-        bias,
-        norm,
-    }
+    delta::Weights { taps, log_rate, bias, norm }
 }
 
 fn tensors(ids: &[usize], params: &[Weight]) -> Vec<Tensor> {

@@ -42,8 +42,7 @@ pub struct TrainExecutor {
 
 /// Receives what each op with state would cache: queries, keys and values after RoPE, or a DeltaNet's projection. If it computes
 /// the op over the cache, it returns the output, with attention's log-sum-exp if the op asks for it.
-pub type StateHook<'h> =
-    &'h mut dyn FnMut(&Op, &[Weight], &Tensor) -> Option<(Tensor, Option<Tensor>)>;
+pub type StateHook<'h> = &'h mut dyn FnMut(&Op, &[Weight], &Tensor) -> Option<(Tensor, Option<Tensor>)>;
 
 /// By-products of a forward pass.
 #[derive(Default)]
@@ -108,8 +107,7 @@ impl TrainExecutor {
             read: None,
             counted: (!packed.repeated.is_empty()).then(|| {
                 let tokens = (0i64..).zip(&packed.repeated).filter(|(_, is)| !**is);
-                Tensor::from_slice(&Vec::from_iter(tokens.map(|(token, _)| token)))
-                    .to_device(model.device())
+                Tensor::from_slice(&Vec::from_iter(tokens.map(|(token, _)| token))).to_device(model.device())
             }),
             shard: packed.shard.clone(),
         }
@@ -118,16 +116,12 @@ impl TrainExecutor {
     /// Plans a pass of whose result only these rows are read.
     pub fn reading(model: &Model, packed: &Packed, rows: &Tensor) -> TrainExecutor {
         // The load-balancing loss reads all tokens, and sequence parallelism divides them among ranks.
-        let skips =
-            model.shard.is_last() && model.config.routing.is_none() && !model.groups.layout.sp;
+        let skips = model.shard.is_last() && model.config.routing.is_none() && !model.groups.layout.sp;
         let distinct = || {
             let is_read = Tensor::zeros([packed.len()], (Kind::Bool, model.device()));
             is_read.index_fill(0, rows, 1).nonzero().view(-1)
         };
-        TrainExecutor {
-            read: skips.then(distinct),
-            ..TrainExecutor::new(model, packed)
-        }
+        TrainExecutor { read: skips.then(distinct), ..TrainExecutor::new(model, packed) }
     }
 
     /// The residual after the last local layer, `[tokens, hidden]`, before the final norm. A pipeline stage also sends it on.
@@ -141,23 +135,13 @@ impl TrainExecutor {
 
     /// [`TrainExecutor::forward`], with the activations for [`TrainExecutor::backward`].
     pub fn forward_saving(&self, model: &Model) -> (Tensor, Activations) {
-        let (mut x, mut layers, mut router_stats) =
-            (self.input(model), vec![], RouterStats::default());
-        let recomputes =
-            model.groups.layout.recompute || self.most_tokens() as usize > model.recompute_above;
-        let mode = if recomputes {
-            Mode::Inference
-        } else {
-            Mode::Training
-        };
-        let mut observers = Observers {
-            router_stats: Some(&mut router_stats),
-            state: None,
-        };
+        let (mut x, mut layers, mut router_stats) = (self.input(model), vec![], RouterStats::default());
+        let recomputes = model.groups.layout.recompute || self.most_tokens() as usize > model.recompute_above;
+        let mode = if recomputes { Mode::Inference } else { Mode::Training };
+        let mut observers = Observers { router_stats: Some(&mut router_stats), state: None };
         for (index, params) in model.layers(0..model.layout.layers.len()) {
             let input = x.shallow_clone();
-            let (output, mut blocks) =
-                self.layer(model, index, &params, input, mode, &mut observers);
+            let (output, mut blocks) = self.layer(model, index, &params, input, mode, &mut observers);
             for attention in blocks.iter_mut().flat_map(|block| &mut block.attention) {
                 attention.gathered = None;
             }
@@ -167,10 +151,7 @@ impl TrainExecutor {
             });
             x = output;
         }
-        let saved = Activations {
-            layers,
-            router_stats,
-        };
+        let saved = Activations { layers, router_stats };
         (self.output(model, x), saved)
     }
 
@@ -205,14 +186,7 @@ impl TrainExecutor {
                     self.layer(model, index, &params, x, Mode::Training, none).1
                 }
             };
-            d_x = self.layer_backward(
-                model,
-                index,
-                (&params, &grads.layer(index)),
-                &blocks,
-                d_x,
-                d_balance.as_ref(),
-            );
+            d_x = self.layer_backward(model, index, (&params, &grads.layer(index)), &blocks, d_x, d_balance.as_ref());
             grads.finish(index);
         }
         if model.shard.is_first() {
@@ -253,11 +227,7 @@ impl TrainExecutor {
         for (position, block) in layer.blocks.iter().enumerate() {
             let rows = self.rows(model, index, position);
             let residual = selected(&x, rows);
-            let read = if layer.is_parallel {
-                selected(&input, rows)
-            } else {
-                residual.shallow_clone()
-            };
+            let read = if layer.is_parallel { selected(&input, rows) } else { residual.shallow_clone() };
             let (output, saved) = self.block(block, params, read, &residual, mode, observers);
             x = replaced(&x, rows, output);
             blocks.push(saved);
@@ -288,9 +258,7 @@ impl TrainExecutor {
             while let Some((block, saved, rows, d_normed)) = pending.pop() {
                 let mut d_input = selected(&d_x, rows);
                 match &block.norm {
-                    Some(op) => {
-                        norm::backward(op, params, grads, &saved.input, &d_normed, &mut d_input)
-                    }
+                    Some(op) => norm::backward(op, params, grads, &saved.input, &d_normed, &mut d_input),
                     None => d_input += d_normed,
                 }
                 d_x = replaced(&d_x, rows, d_input);
@@ -314,8 +282,7 @@ impl TrainExecutor {
         let mut attention = vec![];
         values[INPUT] = Some(self.normed(block, params, &input));
         for (position, node) in block.ops.iter().enumerate() {
-            let mut inputs: Vec<Tensor> =
-                node.inputs.iter().map(|id| value(&values, *id)).collect();
+            let mut inputs: Vec<Tensor> = node.inputs.iter().map(|id| value(&values, *id)).collect();
             for &id in &node.inputs {
                 if !is_saved(id) && !block.reads_later(position, id) {
                     values[id] = None;
@@ -324,9 +291,7 @@ impl TrainExecutor {
             let mut cached = |state: &Tensor| observers.state.as_mut()?(&node.op, params, state);
             values[node.output] = Some(match &node.op {
                 Op::Linear(op) => Linear::new(op, params).forward(&inputs[0]),
-                Op::Function(function, ids) => {
-                    function::forward(*function, &inputs, &tensors(ids, params))
-                }
+                Op::Function(function, ids) => function::forward(*function, &inputs, &tensors(ids, params)),
                 Op::GatedDelta(op) => match cached(&inputs[0]) {
                     Some((out, _)) => out,
                     None => {
@@ -371,13 +336,7 @@ impl TrainExecutor {
                 (sum, SavedOutput::Moe(Box::new(saved)))
             }
         };
-        let saved = SavedBlock {
-            input,
-            values,
-            attention,
-            output,
-            unnormed,
-        };
+        let saved = SavedBlock { input, values, attention, output, unnormed };
         (sum, saved)
     }
 
@@ -407,29 +366,23 @@ impl TrainExecutor {
         let x = input(block.result());
         d_values[block.result()] = Some(match (&block.output, &saved.output) {
             (Output::Linear(op), _) => Linear::new(op, params).backward(grads, &x, &d_out),
-            (Output::Mlp(op), SavedOutput::Mlp(up)) => {
-                mlp::backward(op, params, grads, &x, up, &d_out)
-            }
+            (Output::Mlp(op), SavedOutput::Mlp(up)) => mlp::backward(op, params, grads, &x, up, &d_out),
             (Output::Moe(op), SavedOutput::Moe(saved)) => {
-                let [d_experts, d_router] =
-                    saved.backward(op, (params, grads), &self.tp, &x, &d_out, d_balance);
+                let [d_experts, d_router] = saved.backward(op, (params, grads), &self.tp, &x, &d_out, d_balance);
                 return self.tp.reduce(d_experts) + self.tp.local_rows(&d_router);
             }
             _ => unreachable!("a block saves the activations of its own output"),
         });
         let mut attention = saved.attention.iter().rev();
         for node in block.ops.iter().rev() {
-            let d_y = d_values[node.output]
-                .take()
-                .expect("every value has a reader");
+            let d_y = d_values[node.output].take().expect("every value has a reader");
             let d_inputs = match &node.op {
                 Op::Linear(op) => {
                     vec![Linear::new(op, params).backward(grads, &input(node.inputs[0]), &d_y)]
                 }
                 Op::Function(function, ids) => {
                     let inputs: Vec<Tensor> = node.inputs.iter().map(|id| input(*id)).collect();
-                    let mut d_inputs =
-                        function::backward(*function, &inputs, &tensors(ids, params), &d_y);
+                    let mut d_inputs = function::backward(*function, &inputs, &tensors(ids, params), &d_y);
                     for (id, d_param) in ids.iter().zip(d_inputs.split_off(inputs.len())) {
                         let _ = grads[*id].dense().g_add_(&d_param);
                     }
@@ -439,12 +392,7 @@ impl TrainExecutor {
                     let weights = delta_weights(op, |id| params[id].matrix.dense());
                     let mut d_weights = delta_weights(op, |id| grads[id].dense());
                     let x = input(node.inputs[0]);
-                    vec![expect_kernel(self.delta().backward(
-                        &x,
-                        &weights,
-                        &d_y,
-                        &mut d_weights,
-                    ))]
+                    vec![expect_kernel(self.delta().backward(&x, &weights, &d_y, &mut d_weights))]
                 }
                 Op::Attention(op) => {
                     let saved = attention.next().expect("training saves every attention op");
@@ -476,9 +424,7 @@ impl TrainExecutor {
         let layers = &model.layout.descriptions;
         let blocks = &layers[index].blocks;
         let is_last = index + 1 == layers.len() && position + 1 == blocks.len();
-        self.read
-            .as_ref()
-            .filter(|_| is_last && blocks[position].ops.is_empty())
+        self.read.as_ref().filter(|_| is_last && blocks[position].ops.is_empty())
     }
 
     fn plan(&self, op: &AttentionOp) -> &PackedAttention {
@@ -487,18 +433,12 @@ impl TrainExecutor {
     }
 
     pub(super) fn delta(&self) -> &ChunkedDelta {
-        self.delta
-            .as_ref()
-            .expect("gated DeltaNet layers have a plan")
+        self.delta.as_ref().expect("gated DeltaNet layers have a plan")
     }
 
     /// The residual before the first local layer.
     fn input(&self, model: &Model) -> Tensor {
-        if model.shard.is_first() {
-            self.embedding.forward(model, &self.tp)
-        } else {
-            self.receive(model, -1)
-        }
+        if model.shard.is_first() { self.embedding.forward(model, &self.tp) } else { self.receive(model, -1) }
     }
 
     /// Sends the residual to the next pipeline stage; on the last one, all-gathers it.
@@ -531,12 +471,7 @@ fn send(model: &Model, x: &Tensor, offset: isize) {
 }
 
 /// `residual + post_norm(out)`, and the post-norm's input where there is one.
-fn added(
-    block: &Block,
-    params: &[Weight],
-    mut out: Tensor,
-    residual: &Tensor,
-) -> (Tensor, Option<Tensor>) {
+fn added(block: &Block, params: &[Weight], mut out: Tensor, residual: &Tensor) -> (Tensor, Option<Tensor>) {
     match &block.post_norm {
         None => (out.g_add_(residual), None),
         Some(op) => (norm::forward(op, params, &out).g_add_(residual), Some(out)),
@@ -544,10 +479,7 @@ fn added(
 }
 
 fn value(values: &[Option<Tensor>], id: usize) -> Tensor {
-    values[id]
-        .as_ref()
-        .expect("a value lives until its last reader")
-        .shallow_clone()
+    values[id].as_ref().expect("a value lives until its last reader").shallow_clone()
 }
 
 fn selected(all: &Tensor, rows: Option<&Tensor>) -> Tensor {

@@ -29,8 +29,7 @@ const UNUSED: [&str; 9] = [
 ];
 
 /// Help for a checkpoint that lacks a tensor.
-pub(crate) const INCOMPLETE: &str =
-    "copy or download the checkpoint again, or save it again in full";
+pub(crate) const INCOMPLETE: &str = "copy or download the checkpoint again, or save it again in full";
 
 /// A tensor of a checkpoint, which is read on demand.
 #[derive(Clone)]
@@ -79,11 +78,7 @@ impl CheckpointTensor {
                 }
                 _ => (&*raw.name, None),
             };
-            tensors.push(CheckpointTensor {
-                name: name.into(),
-                raw: raw.clone(),
-                dequantizer,
-            });
+            tensors.push(CheckpointTensor { name: name.into(), raw: raw.clone(), dequantizer });
         }
         tensors.retain(|tensor| !used.contains(&tensor.name));
         Ok(tensors)
@@ -127,29 +122,19 @@ impl CheckpointTensor {
         };
         let (stack, columns) = dequantizer.shape.split_at(dequantizer.shape.len() - 1);
         let all = Rectangle::whole(&[stack.iter().product(), columns[0]]);
-        Ok(dequantizer
-            .read(&self.raw, &all)?
-            .view(&dequantizer.shape[..]))
+        Ok(dequantizer.read(&self.raw, &all)?.view(&dequantizer.shape[..]))
     }
 
     /// Reads a rectangle of the matrix that begins at element `first` and has so many `columns`; f32 if the tensor is quantized.
     /// The matrix consists of whole rows of the tensor.
-    pub(crate) fn rectangle(
-        &self,
-        (first, columns): (i64, i64),
-        wanted: &Rectangle,
-    ) -> Result<Tensor> {
+    pub(crate) fn rectangle(&self, (first, columns): (i64, i64), wanted: &Rectangle) -> Result<Tensor> {
         let Some(dequantizer) = &self.dequantizer else {
-            return self
-                .raw
-                .rectangle(self.raw.float_kind()?, (first, columns), wanted);
+            return self.raw.rectangle(self.raw.float_kind()?, (first, columns), wanted);
         };
         assert!(dequantizer.shape.last() == Some(&columns) && first % columns == 0);
         let above = first / columns;
-        let wanted = Rectangle {
-            rows: above + wanted.rows.start..above + wanted.rows.end,
-            columns: wanted.columns.clone(),
-        };
+        let wanted =
+            Rectangle { rows: above + wanted.rows.start..above + wanted.rows.end, columns: wanted.columns.clone() };
         dequantizer.read(&self.raw, &wanted)
     }
 }
@@ -171,8 +156,8 @@ pub(crate) fn weight_paths(dir: &Path) -> Result<Vec<PathBuf>> {
         }));
     }
     let text = std::fs::read_to_string(&index)?;
-    let json: serde_json::Value = serde_json::from_str(&text)
-        .map_err(|e| Fault::new(format!("`{}` is not JSON: {e}", index.display())))?;
+    let json: serde_json::Value =
+        serde_json::from_str(&text).map_err(|e| Fault::new(format!("`{}` is not JSON: {e}", index.display())))?;
     let map = json.get("weight_map").and_then(|m| m.as_object());
     let named = map.into_iter().flatten().filter_map(|(_, f)| f.as_str());
     let named: BTreeSet<&str> = named.collect();
@@ -208,16 +193,9 @@ mod tests {
         for (index, matrix) in (0..).zip(expected.view([-1, rows, columns]).unbind(0)) {
             for own in ranges(rows) {
                 for across in ranges(columns) {
-                    let wanted = Rectangle {
-                        rows: own.clone(),
-                        columns: across,
-                    };
+                    let wanted = Rectangle { rows: own.clone(), columns: across };
                     let read = tensor.rectangle((index * rows * columns, columns), &wanted)?;
-                    assert!(
-                        read.equal(&wanted.of(&matrix)),
-                        "{}",
-                        wanted.label(&tensor.name)
-                    );
+                    assert!(read.equal(&wanted.of(&matrix)), "{}", wanted.label(&tensor.name));
                 }
             }
         }
@@ -229,15 +207,12 @@ mod tests {
     fn every_code_and_layout_of_scales_dequantizes_as_in_transformers() -> Result<()> {
         let fixtures = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures/quantized");
         for name in ["tensors-fp8", "tensors-mxfp4"] {
-            let [quantized, plain] = ["quantized", "dequantized"]
-                .map(|form| CheckpointTensor::list(&fixtures.join(name).join(form)));
+            let [quantized, plain] =
+                ["quantized", "dequantized"].map(|form| CheckpointTensor::list(&fixtures.join(name).join(form)));
             let (quantized, plain) = (quantized?, plain?);
             assert_eq!(quantized.len(), plain.len());
             for (tensor, expected) in quantized.iter().zip(&plain) {
-                assert_eq!(
-                    (&tensor.name, tensor.shape()),
-                    (&expected.name, expected.shape())
-                );
+                assert_eq!((&tensor.name, tensor.shape()), (&expected.name, expected.shape()));
                 assert_reads(tensor, &expected.whole()?, &[0, 1, 4, 7, 33, 64])?;
             }
         }
@@ -245,24 +220,15 @@ mod tests {
     }
 
     #[test]
-    fn a_matrix_of_several_chunks_with_ragged_blocks_of_128_equals_libtorchs_conversion()
-    -> Result<()> {
+    fn a_matrix_of_several_chunks_with_ragged_blocks_of_128_equals_libtorchs_conversion() -> Result<()> {
         let (rows, columns, like) = (1100, 1000, (Kind::Float, Device::Cpu));
-        let codes: Vec<u8> = (0..rows * columns)
-            .map(|i| (i % 251 % 127 + i % 2 * 128) as u8)
-            .collect();
+        let codes: Vec<u8> = (0..rows * columns).map(|i| (i % 251 % 127 + i % 2 * 128) as u8).collect();
         let scales = Tensor::linspace(0.001, 0.9, 9 * 8, like).view([9, 8]);
         let mut bytes = [0; 9 * 8 * 4];
         scales.copy_data_u8(&mut bytes, 9 * 8);
         let views = [
-            (
-                "w",
-                TensorView::new(Stored::F8_E4M3, vec![rows, columns], &codes),
-            ),
-            (
-                "w_scale_inv",
-                TensorView::new(Stored::F32, vec![9, 8], &bytes),
-            ),
+            ("w", TensorView::new(Stored::F8_E4M3, vec![rows, columns], &codes)),
+            ("w_scale_inv", TensorView::new(Stored::F32, vec![9, 8], &bytes)),
         ];
         let dir = tempfile::tempdir()?;
         let views = views.map(|(name, view)| (name, view.expect("shape and bytes agree")));
@@ -271,14 +237,8 @@ mod tests {
         std::fs::write(dir.path().join(files::CONFIG), config)?;
 
         let shape = [rows as i64, columns as i64];
-        let values =
-            Tensor::from_data_size(&codes, &shape, Kind::Float8e4m3fn).to_kind(Kind::Float);
-        let expected =
-            values * Rectangle::whole(&shape).of(&scales.kron(&Tensor::ones([128, 128], like)));
-        assert_reads(
-            &CheckpointTensor::list(dir.path())?[0],
-            &expected,
-            &[0, 900],
-        )
+        let values = Tensor::from_data_size(&codes, &shape, Kind::Float8e4m3fn).to_kind(Kind::Float);
+        let expected = values * Rectangle::whole(&shape).of(&scales.kron(&Tensor::ones([128, 128], like)));
+        assert_reads(&CheckpointTensor::list(dir.path())?[0], &expected, &[0, 900])
     }
 }

@@ -19,9 +19,7 @@ const CHUNK: i64 = 1 << 20;
 const MX_BLOCK: i64 = 32;
 
 /// Values of the E2M1 codes (OCP Microscaling Formats 1.0).
-const E2M1: [f32; 16] = [
-    0.0, 0.5, 1.0, 1.5, 2.0, 3.0, 4.0, 6.0, -0.0, -0.5, -1.0, -1.5, -2.0, -3.0, -4.0, -6.0,
-];
+const E2M1: [f32; 16] = [0.0, 0.5, 1.0, 1.5, 2.0, 3.0, 4.0, 6.0, -0.0, -0.5, -1.0, -1.5, -2.0, -3.0, -4.0, -6.0];
 
 /// Values of the E4M3 codes, `torch.float8_e4m3fn`: exponent bias 7, subnormals, one NaN per sign and no infinity.
 static E4M3: LazyLock<[f32; 256]> = LazyLock::new(|| {
@@ -66,9 +64,7 @@ impl Dequantizer {
         grid.resize(grid.len().max(shape.len()), 1);
         let block_along = |len: i64, count: i64, block: usize| {
             let sizes = [block as i64, len.max(1), 1];
-            sizes
-                .into_iter()
-                .find(|size| (len + size - 1) / size == count)
+            sizes.into_iter().find(|size| (len + size - 1) / size == count)
         };
         let layout = || {
             let (stack, &[rows, columns]) = shape.split_last_chunk()?;
@@ -78,42 +74,31 @@ impl Dequantizer {
                 _ if stacked.iter().all(|len| *len == 1) => 0,
                 _ => return None,
             };
-            let block = [
-                block_along(rows, down, block[0])?,
-                block_along(columns, across, block[1])?,
-            ];
+            let block = [block_along(rows, down, block[0])?, block_along(columns, across, block[1])?];
             Some(([rows, columns], block, stride))
         };
         let (matrix, block, stride) = layout().ok_or_else(|| {
-            let help = format!("FP8 has a scale per tensor, per channel or per block of {block:?}, the size in `quantization_config`");
+            let help = format!(
+                "FP8 has a scale per tensor, per channel or per block of {block:?}, the size in `quantization_config`"
+            );
             mismatch(codes, &scales).help(help)
         })?;
-        Ok(Dequantizer {
-            scales,
-            shape,
-            format: CodeFormat::Fp8,
-            matrix,
-            block,
-            stride,
-        })
+        Ok(Dequantizer { scales, shape, format: CodeFormat::Fp8, matrix, block, stride })
     }
 
     /// For `codes` `[experts, out, in / 32, 16]` and `scales` `[experts, out, in / 32]`, which give `[experts, in, out]`.
     pub(crate) fn mxfp4(codes: &RawTensor, scales: RawTensor) -> Result<Self> {
         match codes.shape()[..] {
-            [experts, rows, blocks, 16] if scales.shape() == [experts, rows, blocks] => {
-                Ok(Dequantizer {
-                    scales,
-                    shape: vec![experts, blocks * MX_BLOCK, rows],
-                    format: CodeFormat::Mxfp4,
-                    matrix: [rows, blocks * MX_BLOCK],
-                    block: [1, MX_BLOCK],
-                    stride: rows * blocks,
-                })
-            }
-            _ => Err(mismatch(codes, &scales).help(
-                "MXFP4 has blocks [experts, out, in / 32, 16] and scales [experts, out, in / 32]",
-            )),
+            [experts, rows, blocks, 16] if scales.shape() == [experts, rows, blocks] => Ok(Dequantizer {
+                scales,
+                shape: vec![experts, blocks * MX_BLOCK, rows],
+                format: CodeFormat::Mxfp4,
+                matrix: [rows, blocks * MX_BLOCK],
+                block: [1, MX_BLOCK],
+                stride: rows * blocks,
+            }),
+            _ => Err(mismatch(codes, &scales)
+                .help("MXFP4 has blocks [experts, out, in / 32, 16] and scales [experts, out, in / 32]")),
         }
     }
 
@@ -134,12 +119,8 @@ impl Dequantizer {
             };
             let step = (CHUNK / out.size()[1]).max(1);
             for start in rows.clone().step_by(step as usize) {
-                let chunk = Rectangle {
-                    rows: start..rows.end.min(start + step),
-                    columns: columns.clone(),
-                };
-                out.narrow(0, start - rows.start, chunk.shape()[0])
-                    .copy_(&self.dequantize(codes, matrix, &chunk)?);
+                let chunk = Rectangle { rows: start..rows.end.min(start + step), columns: columns.clone() };
+                out.narrow(0, start - rows.start, chunk.shape()[0]).copy_(&self.dequantize(codes, matrix, &chunk)?);
             }
             row += count;
         }
@@ -159,10 +140,9 @@ impl Dequantizer {
         let table = &*E4M3;
         let mut values: Vec<f32> = match self.format {
             CodeFormat::Fp8 => read.iter().map(|code| table[*code as usize]).collect(),
-            CodeFormat::Mxfp4 => read
-                .iter()
-                .flat_map(|pair| [pair & 15, pair >> 4].map(|code| E2M1[code as usize]))
-                .collect(),
+            CodeFormat::Mxfp4 => {
+                read.iter().flat_map(|pair| [pair & 15, pair >> 4].map(|code| E2M1[code as usize])).collect()
+            }
         };
         let blocks = wanted.in_blocks(self.block);
         let scales = self.read_scales(matrix, &blocks)?;
@@ -172,9 +152,7 @@ impl Dequantizer {
             let first = (row / down - blocks.rows.start) * blocks.shape()[1];
             for (block, scale) in blocks.columns.clone().zip(&scales[first as usize..]) {
                 let edge = |block: i64| (block * across - left).clamp(0, width) as usize;
-                values[edge(block)..edge(block + 1)]
-                    .iter_mut()
-                    .for_each(|value| *value *= scale);
+                values[edge(block)..edge(block + 1)].iter_mut().for_each(|value| *value *= scale);
             }
         }
         let values = Tensor::from_slice(&values).view([-1, width]);
@@ -183,14 +161,8 @@ impl Dequantizer {
 
     /// Reads the scales of some blocks of a matrix, row-major. A scale of one byte is an E8M0 exponent with bias 127.
     fn read_scales(&self, matrix: i64, blocks: &Rectangle) -> Result<Vec<f32>> {
-        let pitch = Rectangle::whole(&self.matrix)
-            .in_blocks(self.block)
-            .columns
-            .end;
-        let read = |kind| {
-            self.scales
-                .rectangle(kind, (matrix * self.stride, pitch), blocks)
-        };
+        let pitch = Rectangle::whole(&self.matrix).in_blocks(self.block).columns.end;
+        let read = |kind| self.scales.rectangle(kind, (matrix * self.stride, pitch), blocks);
         let scales = match self.scales.dtype() {
             Stored::U8 | Stored::F8_E8M0 => (read(Kind::Uint8)?.to_kind(Kind::Double) - 127).exp2(),
             _ => read(self.scales.float_kind()?)?,

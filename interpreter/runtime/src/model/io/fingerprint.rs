@@ -17,9 +17,7 @@ const PER_TENSOR: (usize, usize) = (2, 16);
 /// CRC-32 of the names of all tensors of a checkpoint and its adapter, and of samples of each. It does not depend on the file that
 /// holds a tensor.
 pub fn fingerprint(dir: &Path, adapter: Option<&Path>) -> Result<u32> {
-    let all = weight_paths(dir)?
-        .into_iter()
-        .chain(adapter.map(|dir| dir.join(files::ADAPTER_WEIGHTS)));
+    let all = weight_paths(dir)?.into_iter().chain(adapter.map(|dir| dir.join(files::ADAPTER_WEIGHTS)));
     let mut tensors = vec![];
     for path in all {
         tensors.extend(SafetensorsFile::open(&path)?.tensors());

@@ -68,8 +68,7 @@ impl Location {
     /// The shape of the tensor that holds a parameter.
     fn shape(&self, parameter: &Parameter) -> Vec<i64> {
         let alone = || parameter.form.shape(&parameter.extent.whole);
-        self.stack(parameter)
-            .map_or_else(alone, |stack| stack.shape.clone())
+        self.stack(parameter).map_or_else(alone, |stack| stack.shape.clone())
     }
 }
 
@@ -118,17 +117,12 @@ impl Checkpoint {
 
     /// Selects the base that the adapter was trained on, without merging: see [`Model::continue_from`].
     pub fn unmerged(self) -> Checkpoint {
-        Checkpoint {
-            merges: false,
-            ..self
-        }
+        Checkpoint { merges: false, ..self }
     }
 
     /// Whether the adapter was trained on an NF4 base (QLoRA), in which case the base is quantized here too.
     pub fn is_on_nf4(&self) -> bool {
-        self.peft
-            .as_ref()
-            .is_some_and(|peft| peft.adapter.is_on_nf4())
+        self.peft.as_ref().is_some_and(|peft| peft.adapter.is_on_nf4())
     }
 
     /// The fraction of the adapter's update that merging loses to rounding in this dtype and base format, if significant.
@@ -146,10 +140,7 @@ impl Checkpoint {
             };
             let after = peft.merged(parameter, before.shallow_clone(), dtype)?;
             let exact = &after - before.to_kind(dtype.kind());
-            let held = |whole| {
-                self.rounded_as(base, parameter, whole, dtype)
-                    .to_kind(dtype.kind())
-            };
+            let held = |whole| self.rounded_as(base, parameter, whole, dtype).to_kind(dtype.kind());
             loss.add(&exact, &held(before), &held(after));
         }
         Ok(loss.share())
@@ -196,17 +187,11 @@ impl Checkpoint {
             None => composite::module_name(self.config.composite, name),
         };
         let layout = ParameterMap::new(whole, &ModelShard::WHOLE);
-        let is_stacked = |name: &str| {
-            self.locations
-                .get(name)
-                .is_some_and(|location| location.is_stacked)
-        };
+        let is_stacked = |name: &str| self.locations.get(name).is_some_and(|location| location.is_stacked);
         let mut tensors = SavedTensor::of_decoder(whole, &layout, dtype, is_stacked);
         for tensor in &mut tensors {
             tensor.name = match &tensor.source {
-                TensorSource::Parameters(indices) => {
-                    stored_name(&layout.parameters[indices[0]].name)
-                }
+                TensorSource::Parameters(indices) => stored_name(&layout.parameters[indices[0]].name),
                 _ => stored_name(&tensor.name),
             };
         }
@@ -242,9 +227,7 @@ impl Checkpoint {
     pub(crate) fn fill(&self, model: &Model, buffer: Buffer, numbers: &Tensor) -> Result<()> {
         let is_changed = |name: &str| {
             let peft = self.peft.as_ref();
-            self.is_on_nf4()
-                || peft
-                    .is_some_and(|peft| peft.replaces(name) || (self.merges && peft.adapts(name)))
+            self.is_on_nf4() || peft.is_some_and(|peft| peft.replaces(name) || (self.merges && peft.adapts(name)))
         };
         // The rectangles of a parameter are requested consecutively.
         let mut last: (String, Option<Tensor>) = Default::default();
@@ -264,56 +247,33 @@ impl Checkpoint {
     }
 
     /// Reads a whole parameter with the adapter merged, for a model whose layers are stored as `base`.
-    fn parameter(
-        &self,
-        parameter: &Parameter,
-        dtype: Dtype,
-        base: BaseFormat,
-    ) -> Result<Option<Tensor>> {
+    fn parameter(&self, parameter: &Parameter, dtype: Dtype, base: BaseFormat) -> Result<Option<Tensor>> {
         let stored = self.base_parameter(parameter, dtype, base)?;
         match self.peft.as_ref().filter(|_| self.merges) {
-            Some(peft) => stored
-                .map(|stored| peft.merged(parameter, stored, dtype))
-                .transpose(),
+            Some(peft) => stored.map(|stored| peft.merged(parameter, stored, dtype)).transpose(),
             None => Ok(stored),
         }
     }
 
     /// Reads a whole parameter without merging the adapter, for a model whose layers are stored as `base`.
-    fn base_parameter(
-        &self,
-        parameter: &Parameter,
-        dtype: Dtype,
-        base: BaseFormat,
-    ) -> Result<Option<Tensor>> {
+    fn base_parameter(&self, parameter: &Parameter, dtype: Dtype, base: BaseFormat) -> Result<Option<Tensor>> {
         let replaced = self.peft.as_ref().map(|peft| peft.replacement(parameter));
         let replaced = replaced.transpose()?.flatten();
         let stored = match (replaced, self.location(&parameter.name)) {
             (Some(replaced), _) => replaced,
             (None, Some(location)) => {
                 let shape = &parameter.extent.whole[..];
-                self.read(parameter, location, &Rectangle::whole(shape))?
-                    .reshape(shape)
+                self.read(parameter, location, &Rectangle::whole(shape))?.reshape(shape)
             }
             (None, None) => return Ok(None),
         };
         // An NF4 model quantizes the stored values itself.
         let rounds_here = self.is_on_nf4() && (self.merges || base == BaseFormat::Full);
-        Ok(Some(if rounds_here {
-            self.rounded_as(BaseFormat::Nf4, parameter, stored, dtype)
-        } else {
-            stored
-        }))
+        Ok(Some(if rounds_here { self.rounded_as(BaseFormat::Nf4, parameter, stored, dtype) } else { stored }))
     }
 
     /// Rounds a whole parameter as a model whose layers are stored as `base` does.
-    fn rounded_as(
-        &self,
-        base: BaseFormat,
-        parameter: &Parameter,
-        whole: Tensor,
-        dtype: Dtype,
-    ) -> Tensor {
+    fn rounded_as(&self, base: BaseFormat, parameter: &Parameter, whole: Tensor, dtype: Dtype) -> Tensor {
         if base == BaseFormat::Nf4 && parameter.name.starts_with(self.config.family.names.layer) {
             nf4::rounded(parameter, whole, dtype.kind())
         } else {
@@ -322,12 +282,7 @@ impl Checkpoint {
     }
 
     /// Reads a rectangle of a parameter, in the decoder's layout.
-    fn read(
-        &self,
-        parameter: &Parameter,
-        location: &Location,
-        wanted: &Rectangle,
-    ) -> Result<Tensor> {
+    fn read(&self, parameter: &Parameter, location: &Location, wanted: &Rectangle) -> Result<Tensor> {
         let whole = &parameter.extent.whole;
         location.tensor.expect(&location.shape(parameter))?;
         let index = location.stack(parameter).map_or(0, |stack| stack.index);
@@ -344,8 +299,7 @@ impl Checkpoint {
         };
         for (layer, name) in named {
             let location = self.locations.get(&name).ok_or_else(|| {
-                Fault::new(format!("`{}` has no tensor `{name}`", self.dir.display()))
-                    .help(INCOMPLETE)
+                Fault::new(format!("`{}` has no tensor `{name}`", self.dir.display())).help(INCOMPLETE)
             })?;
             location.tensor.expect(&[routing.experts as i64])?;
             let biases = location.tensor.whole()?;
@@ -375,47 +329,31 @@ impl Checkpoint {
         // An unused head may be stored.
         let spare = format!("{}.weight", names.head);
         let biases = self.config.selection_biases();
-        let alone = layout
-            .parameters
-            .iter()
-            .map(|p| &p.name)
-            .chain([&spare])
-            .chain(biases.iter().map(|(_, name)| name));
+        let alone =
+            layout.parameters.iter().map(|p| &p.name).chain([&spare]).chain(biases.iter().map(|(_, name)| name));
         // The parameters in each tensor that a checkpoint may have.
-        let mut contents: HashMap<&str, Vec<&str>> =
-            alone.map(|name| (&name[..], vec![&name[..]])).collect();
+        let mut contents: HashMap<&str, Vec<&str>> = alone.map(|name| (&name[..], vec![&name[..]])).collect();
         for parameter in &layout.parameters {
             if let Some(stack) = &parameter.stack {
-                contents
-                    .entry(&stack.name)
-                    .or_default()
-                    .push(&parameter.name);
+                contents.entry(&stack.name).or_default().push(&parameter.name);
             }
         }
         let mut unknown = vec![];
         for tensor in CheckpointTensor::list(&self.dir)? {
             let name = &tensor.name;
-            if self
-                .config
-                .composite
-                .is_some_and(|class| class.is_other(name))
-            {
+            if self.config.composite.is_some_and(|class| class.is_other(name)) {
                 self.others.push(tensor);
                 continue;
             }
             let Some(full) = full_name(name, names.body, |name| contents.contains_key(name)) else {
-                let is_ignored =
-                    names.ignored.iter().any(|end| name.ends_with(end)) || self.config.is_mtp(name);
+                let is_ignored = names.ignored.iter().any(|end| name.ends_with(end)) || self.config.is_mtp(name);
                 if !is_ignored && !name.starts_with(VALUE_HEAD) {
                     unknown.push(name.clone());
                 }
                 continue;
             };
             for &parameter in &contents[&full[..]] {
-                let location = Location {
-                    tensor: tensor.clone(),
-                    is_stacked: parameter != full,
-                };
+                let location = Location { tensor: tensor.clone(), is_stacked: parameter != full };
                 match self.locations.get(parameter) {
                     Some(first) => expect_same(parameter, &first.tensor, &tensor)?,
                     None => drop(self.locations.insert(parameter.into(), location)),
@@ -427,8 +365,7 @@ impl Checkpoint {
         };
         let (dir, more) = (self.dir.display(), more(unknown.len()));
         let architecture = self.config.family.architecture;
-        let message =
-            format!("`{dir}` holds a tensor `{first}`{more} that {architecture} does not have");
+        let message = format!("`{dir}` holds a tensor `{first}`{more} that {architecture} does not have");
         Err(Fault::new(message))
     }
 
@@ -521,10 +458,7 @@ fn expect_same(full: &str, first: &CheckpointTensor, second: &CheckpointTensor) 
     if first.is_same(second)? {
         return Ok(());
     }
-    let message = format!(
-        "`{full}` is stored twice with different values: as {} and as {}",
-        first.raw, second.raw
-    );
+    let message = format!("`{full}` is stored twice with different values: as {} and as {}", first.raw, second.raw);
     Err(Fault::new(message).help("remove the one that is out of date"))
 }
 

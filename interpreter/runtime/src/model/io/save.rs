@@ -13,11 +13,7 @@ use tch::{Kind, Tensor};
 use crate::fault::{Fault, Result};
 
 /// Writes a safetensors file atomically, materializing one tensor at a time. Without a directory the bytes are discarded.
-pub(crate) fn write_tensors(
-    dir: Option<&Path>,
-    name: &str,
-    tensors: Vec<(String, LazyTensor)>,
-) -> Result<()> {
+pub(crate) fn write_tensors(dir: Option<&Path>, name: &str, tensors: Vec<(String, LazyTensor)>) -> Result<()> {
     let failure = OnceCell::new();
     let Some(dir) = dir else {
         for (_, bytes) in tensors {
@@ -35,9 +31,7 @@ pub(crate) fn write_tensors(
             safetensors::SafeTensorError::IoError(e) => e,
             other => std::io::Error::other(other),
         })?;
-        failure.get().map_or(Ok(()), |fault: &Fault| {
-            Err(std::io::Error::other(fault.to_string()))
-        })
+        failure.get().map_or(Ok(()), |fault: &Fault| Err(std::io::Error::other(fault.to_string())))
     });
     failure.into_inner().map_or(written, Err)
 }
@@ -68,9 +62,7 @@ fn replace(dir: &Path, name: &str, write: impl FnOnce(&Path) -> std::io::Result<
 fn unwritable(path: &Path, error: std::io::Error) -> Fault {
     let fault = Fault::new(format!("cannot write `{}`: {error}", path.display()));
     match error.kind() {
-        std::io::ErrorKind::StorageFull => {
-            fault.help("free some space; the previous file is intact")
-        }
+        std::io::ErrorKind::StorageFull => fault.help("free some space; the previous file is intact"),
         _ => fault,
     }
 }
@@ -84,9 +76,7 @@ pub(crate) struct LazyTensor<'t> {
 
 impl<'t> LazyTensor<'t> {
     pub(crate) fn of(tensor: Tensor) -> Self {
-        LazyTensor::new(tensor.kind(), &tensor.size(), move || {
-            tensor.shallow_clone()
-        })
+        LazyTensor::new(tensor.kind(), &tensor.size(), move || tensor.shallow_clone())
     }
 
     /// A tensor of this dtype and shape, whose elements `make` returns in row-major order.
@@ -95,11 +85,7 @@ impl<'t> LazyTensor<'t> {
     }
 
     /// [`LazyTensor::new`] with a `make` that can fail, in which case the file is not written.
-    pub(crate) fn fallible(
-        kind: Kind,
-        shape: &[i64],
-        make: impl Fn() -> Result<Tensor> + 't,
-    ) -> Self {
+    pub(crate) fn fallible(kind: Kind, shape: &[i64], make: impl Fn() -> Result<Tensor> + 't) -> Self {
         LazyTensor {
             make: Box::new(make),
             stored: match kind {

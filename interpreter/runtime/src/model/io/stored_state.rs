@@ -47,22 +47,13 @@ impl StoredState {
         let mut parts: HashMap<String, Vec<_>> = HashMap::new();
         for rank in ranks {
             for part in SafetensorsFile::open(&dir.join(shard_name(*rank)))?.tensors() {
-                let parsed = Rectangle::parse(&part.name)
-                    .filter(|(_, rectangle)| part.shape() == rectangle.shape());
-                let (tensor, rectangle) = parsed.ok_or_else(|| {
-                    Fault::new(format!("{part} is not part of a resume state")).help(INCOMPLETE)
-                })?;
-                parts
-                    .entry(tensor.into())
-                    .or_default()
-                    .push((rectangle, part));
+                let parsed = Rectangle::parse(&part.name).filter(|(_, rectangle)| part.shape() == rectangle.shape());
+                let (tensor, rectangle) = parsed
+                    .ok_or_else(|| Fault::new(format!("{part} is not part of a resume state")).help(INCOMPLETE))?;
+                parts.entry(tensor.into()).or_default().push((rectangle, part));
             }
         }
-        Ok(StoredState {
-            dir: dir.into(),
-            is_sharded: !ranks.is_empty(),
-            parts,
-        })
+        Ok(StoredState { dir: dir.into(), is_sharded: !ranks.is_empty(), parts })
     }
 
     /// Fills `values`, a `buffer` of `model`, from the buffer `stored` of the model `name`. `whole` is the unsharded configuration.
@@ -75,19 +66,17 @@ impl StoredState {
         values: &Tensor,
     ) -> Result<()> {
         match (model.adapters().is_some(), !self.is_sharded) {
-            (true, false) => model.fill_adapters(values, |own| {
-                self.read(&tensor_name(name, stored, ADAPTERS), own)
-            }),
+            (true, false) => model.fill_adapters(values, |own| self.read(&tensor_name(name, stored, ADAPTERS), own)),
             (true, true) => {
                 let all = self.whole_adapters(name, stored, &values.size())?;
                 model.fill_adapters(values, |own| Ok(own.of(&all)))
             }
             (false, false) => model.fill(buffer, values, &mut |parameter, own| {
-                self.read(&tensor_name(name, stored, &parameter.name), own)
-                    .map(Some)
+                self.read(&tensor_name(name, stored, &parameter.name), own).map(Some)
             }),
-            (false, true) => Checkpoint::of_state(&self.dir.join(name).join(stored), whole)?
-                .fill(model, buffer, values),
+            (false, true) => {
+                Checkpoint::of_state(&self.dir.join(name).join(stored), whole)?.fill(model, buffer, values)
+            }
         }
     }
 
@@ -98,18 +87,14 @@ impl StoredState {
         };
         let length = parts.iter().map(|(own, _)| own.rows.end).max().unwrap_or(0);
         let all = Rectangle::of_vector(0..length).assemble(parts, |part, _| part.whole())?;
-        let lacking = || {
-            Fault::new(format!("`{}` lacks a part of `{name}`", self.dir.display()))
-                .help(INCOMPLETE)
-        };
+        let lacking = || Fault::new(format!("`{}` lacks a part of `{name}`", self.dir.display())).help(INCOMPLETE);
         Ok(all.ok_or_else(lacking)?.view(-1))
     }
 
     fn read(&self, tensor: &str, wanted: &Rectangle) -> Result<Tensor> {
         let parts = self.parts.get(tensor).map_or(&[][..], Vec::as_slice);
-        let read = |part: &RawTensor, inner: &Rectangle| {
-            part.rectangle(part.float_kind()?, (0, part.shape()[1]), inner)
-        };
+        let read =
+            |part: &RawTensor, inner: &Rectangle| part.rectangle(part.float_kind()?, (0, part.shape()[1]), inner);
         wanted.assemble(parts, read)?.ok_or_else(|| {
             Fault::new(format!("`{}` lacks `{}`", self.dir.display(), wanted.label(tensor)))
                 .help("the model's shape differs from the saved one, or the state belongs to another program")
@@ -125,9 +110,7 @@ impl StoredState {
         };
         let file = SafetensorsFile::open(&self.dir.join(name).join(file))?;
         let missing = || Fault::new(format!("`{}` has no `{tensor}`", file.path().display()));
-        file.get(tensor)
-            .ok_or_else(|| missing().help(INCOMPLETE))?
-            .read(shape)
+        file.get(tensor).ok_or_else(|| missing().help(INCOMPLETE))?.read(shape)
     }
 }
 

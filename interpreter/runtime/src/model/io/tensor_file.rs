@@ -45,38 +45,30 @@ impl SafetensorsFile {
             let fault = Fault::new(format!("`{}` {why}", path.display()));
             fault.help("copy or download the file again")
         };
-        let mut file = File::open(path)
-            .map_err(|e| Fault::new(format!("cannot read `{}`: {e}", path.display())))?;
+        let mut file = File::open(path).map_err(|e| Fault::new(format!("cannot read `{}`: {e}", path.display())))?;
         let size = file.metadata()?.len();
         let mut length = [0; 8];
-        file.read_exact(&mut length)
-            .map_err(|_| broken(format!("is truncated: {size} bytes")))?;
+        file.read_exact(&mut length).map_err(|_| broken(format!("is truncated: {size} bytes")))?;
         let header = u64::from_le_bytes(length);
         if header.checked_add(8).is_none_or(|end| end > size) {
             return Err(match &length {
                 b"version " => Fault::new(format!("`{}` is a Git LFS pointer", path.display()))
                     .help("`git lfs pull` in its repository fetches the weights"),
                 [b'<', b'!' | b'h' | b'H', ..] => broken("is a web page, not weights".into()),
-                _ => broken(format!(
-                    "is truncated: it has {size} bytes and its header alone should have {header}"
-                )),
+                _ => broken(format!("is truncated: it has {size} bytes and its header alone should have {header}")),
             });
         }
         if header > MAX_HEADER_BYTES {
-            return Err(broken(
-                "is not a safetensors file: its header is too long".into(),
-            ));
+            return Err(broken("is not a safetensors file: its header is too long".into()));
         }
         let mut bytes = vec![0; header as usize];
         file.read_exact(&mut bytes)?;
-        let metadata: Metadata = serde_json::from_slice(&bytes)
-            .map_err(|e| broken(format!("is not a safetensors file: {e}")))?;
+        let metadata: Metadata =
+            serde_json::from_slice(&bytes).map_err(|e| broken(format!("is not a safetensors file: {e}")))?;
         let start = 8 + header;
         let end = start + metadata.data_len() as u64;
         if end > size {
-            return Err(broken(format!(
-                "is truncated: it has {size} bytes and its tensors need {end}"
-            )));
+            return Err(broken(format!("is truncated: it has {size} bytes and its tensors need {end}")));
         }
         let tensors = metadata.tensors();
         Ok(Arc::new(SafetensorsFile {
@@ -95,17 +87,11 @@ impl SafetensorsFile {
     pub(crate) fn tensors(self: &Arc<Self>) -> Vec<RawTensor> {
         let mut names: Vec<&String> = self.tensors.keys().collect();
         names.sort_unstable();
-        names
-            .into_iter()
-            .filter_map(|name| self.get(name))
-            .collect()
+        names.into_iter().filter_map(|name| self.get(name)).collect()
     }
 
     pub(crate) fn get(self: &Arc<Self>, name: &str) -> Option<RawTensor> {
-        self.tensors.contains_key(name).then(|| RawTensor {
-            name: name.into(),
-            file: self.clone(),
-        })
+        self.tensors.contains_key(name).then(|| RawTensor { name: name.into(), file: self.clone() })
     }
 }
 
@@ -136,9 +122,7 @@ impl RawTensor {
             other => {
                 let fault = Fault::new(format!("tensor {self} is stored as {other:?}"));
                 Err(fault.help(match other {
-                    Stored::F8_E4M3 => {
-                        "FP8 weights need their `quantization_config` in config.json"
-                    }
+                    Stored::F8_E4M3 => "FP8 weights need their `quantization_config` in config.json",
                     _ => "supported: F32, BF16, F16, F64",
                 }))
             }
@@ -154,10 +138,8 @@ impl RawTensor {
                 Err(several_labels(&place, *labels as usize).into())
             }
             _ => {
-                let message =
-                    format!("tensor {self} has shape {found:?}; config.json implies {wanted:?}");
-                Err(Fault::new(message)
-                    .help("a size that config.json leaves out is its family's default"))
+                let message = format!("tensor {self} has shape {found:?}; config.json implies {wanted:?}");
+                Err(Fault::new(message).help("a size that config.json leaves out is its family's default"))
             }
         }
     }
@@ -192,12 +174,7 @@ impl RawTensor {
 
     /// Reads, as elements of `kind`, a rectangle of the matrix that begins at element `first` and has so many `columns`. No other
     /// bytes are read.
-    pub(crate) fn rectangle(
-        &self,
-        kind: Kind,
-        (first, columns): (i64, i64),
-        rectangle: &Rectangle,
-    ) -> Result<Tensor> {
+    pub(crate) fn rectangle(&self, kind: Kind, (first, columns): (i64, i64), rectangle: &Rectangle) -> Result<Tensor> {
         let width = kind.elt_size_in_bytes();
         let start = |row: i64| (first + row * columns + rectangle.columns.start) as usize * width;
         let [rows, own] = rectangle.shape();
@@ -213,9 +190,7 @@ impl RawTensor {
             for (row, bytes) in (rectangle.rows.start + before..).zip(bytes.chunks_mut(row_bytes)) {
                 self.bytes(start(row), bytes)?;
             }
-            tensor
-                .narrow(0, before, count)
-                .copy_(&Tensor::f_from_data_size(&bytes, &[count, own], kind)?);
+            tensor.narrow(0, before, count).copy_(&Tensor::f_from_data_size(&bytes, &[count, own], kind)?);
         }
         Ok(tensor)
     }
@@ -250,8 +225,7 @@ impl RawTensor {
             let chunk = &mut bytes[..CHUNK_BYTES.min(size - at)];
             self.bytes(from + at, chunk)?;
             let count = (chunk.len() / width) as i64;
-            flat.narrow(0, (at / width) as i64, count)
-                .copy_(&Tensor::f_from_data_size(chunk, &[count], kind)?);
+            flat.narrow(0, (at / width) as i64, count).copy_(&Tensor::f_from_data_size(chunk, &[count], kind)?);
         }
         Ok(tensor)
     }

@@ -45,8 +45,7 @@ pub(crate) fn read_rectangle(
             let width = height / (3 * heads);
             let read = |block: i64| {
                 let moved = (block % heads * 3 + block / heads - block) * width;
-                let rows =
-                    own.start.max(block * width) + moved..own.end.min((block + 1) * width) + moved;
+                let rows = own.start.max(block * width) + moved..own.end.min((block + 1) * width) + moved;
                 let columns = across.clone();
                 stored(pitch, &Rectangle { rows, columns })
             };
@@ -59,10 +58,7 @@ pub(crate) fn read_rectangle(
 
 /// Reorders rows from `[outer, inner]` groups to `[inner, outer]` groups.
 fn regrouped(tensor: &Tensor, [outer, inner]: [i64; 2]) -> Tensor {
-    tensor
-        .reshape([outer, inner, -1])
-        .transpose(0, 1)
-        .reshape(tensor.size())
+    tensor.reshape([outer, inner, -1]).transpose(0, 1).reshape(tensor.size())
 }
 
 #[cfg(test)]
@@ -73,22 +69,13 @@ mod tests {
     #[test]
     fn every_form_comes_back_as_it_was() {
         let matrix = Tensor::arange(12 * 5, (Kind::Float, tch::Device::Cpu)).view([12, 5]);
-        for form in [
-            Form::Plain,
-            Form::Transposed,
-            Form::Interleaved(2),
-            Form::Conv1d,
-        ] {
+        for form in [Form::Plain, Form::Transposed, Form::Interleaved(2), Form::Conv1d] {
             let stored = to_stored(form, &matrix);
             assert_eq!(stored.size(), form.shape(&[12, 5]));
             assert!(from_stored(form, &stored).equal(&matrix), "{form:?}");
-            let wanted = Rectangle {
-                rows: 1..10,
-                columns: 2..4,
-            };
-            let read = read_rectangle(form, &[12, 5], &wanted, |columns, part| {
-                Ok(part.of(&stored.view([-1, columns])))
-            });
+            let wanted = Rectangle { rows: 1..10, columns: 2..4 };
+            let read =
+                read_rectangle(form, &[12, 5], &wanted, |columns, part| Ok(part.of(&stored.view([-1, columns]))));
             assert_eq!(read.ok(), Some(wanted.of(&matrix)), "{form:?}");
         }
     }

@@ -56,16 +56,10 @@ impl SavedTensor {
     ) -> Vec<SavedTensor> {
         let mut parameters: Vec<SavedTensor> = vec![];
         for (index, parameter) in layout.parameters.iter().enumerate() {
-            let stack = parameter
-                .stack
-                .as_ref()
-                .filter(|stack| stack.is_required || is_stacked(&parameter.name));
+            let stack = parameter.stack.as_ref().filter(|stack| stack.is_required || is_stacked(&parameter.name));
             let (name, shape) = match stack {
                 Some(stack) => (stack.name.clone(), stack.shape.clone()),
-                None => (
-                    parameter.name.clone(),
-                    parameter.form.shape(&parameter.slot.shape),
-                ),
+                None => (parameter.name.clone(), parameter.form.shape(&parameter.slot.shape)),
             };
             // The model orders experts as the stacked tensor does.
             let same = parameters.last_mut().filter(|last| last.name == name);
@@ -79,20 +73,17 @@ impl SavedTensor {
                 }),
             }
         }
-        let biases = whole
-            .selection_biases()
-            .into_iter()
-            .filter_map(|(layer, name)| {
-                let routing = whole.routing.as_ref()?;
-                let mut biases = routing.biases[layer].clone();
-                biases.resize(routing.experts, 0.0);
-                Some(SavedTensor {
-                    name,
-                    kind: Kind::Float,
-                    shape: vec![routing.experts as i64],
-                    source: TensorSource::Constant(biases),
-                })
-            });
+        let biases = whole.selection_biases().into_iter().filter_map(|(layer, name)| {
+            let routing = whole.routing.as_ref()?;
+            let mut biases = routing.biases[layer].clone();
+            biases.resize(routing.experts, 0.0);
+            Some(SavedTensor {
+                name,
+                kind: Kind::Float,
+                shape: vec![routing.experts as i64],
+                source: TensorSource::Constant(biases),
+            })
+        });
         parameters.into_iter().chain(biases).collect()
     }
 
@@ -109,48 +100,30 @@ impl WeightFiles {
         WeightFiles::of(layout, tensors, writers)
     }
 
-    pub(crate) fn of(
-        layout: ParameterMap,
-        tensors: Vec<SavedTensor>,
-        writers: usize,
-    ) -> WeightFiles {
+    pub(crate) fn of(layout: ParameterMap, tensors: Vec<SavedTensor>, writers: usize) -> WeightFiles {
         let sizes: Vec<u64> = tensors.iter().map(SavedTensor::bytes).collect();
         let mut tensors = tensors.into_iter();
-        let files = tensors_per_file(&sizes, writers as u64)
-            .into_iter()
-            .map(|count| tensors.by_ref().take(count).collect());
-        WeightFiles {
-            layout,
-            files: files.collect(),
-        }
+        let files =
+            tensors_per_file(&sizes, writers as u64).into_iter().map(|count| tensors.by_ref().take(count).collect());
+        WeightFiles { layout, files: files.collect() }
     }
 
     /// The bytes of each file's tensors.
     pub fn sizes(&self) -> Vec<u64> {
-        self.files
-            .iter()
-            .map(|file| file.iter().map(SavedTensor::bytes).sum())
-            .collect()
+        self.files.iter().map(|file| file.iter().map(SavedTensor::bytes).sum()).collect()
     }
 
     /// The parameters in a file.
     pub fn parameters(&self, file: usize) -> impl Iterator<Item = &Parameter> {
-        let indices = self.files[file]
-            .iter()
-            .flat_map(|tensor| match &tensor.source {
-                TensorSource::Parameters(indices) => &indices[..],
-                TensorSource::Constant(_) | TensorSource::Copied(_) => &[],
-            });
+        let indices = self.files[file].iter().flat_map(|tensor| match &tensor.source {
+            TensorSource::Parameters(indices) => &indices[..],
+            TensorSource::Constant(_) | TensorSource::Copied(_) => &[],
+        });
         indices.map(|index| &self.layout.parameters[*index])
     }
 
     /// Writes one file into `dir` atomically, or discards it. `whole` returns one parameter at a time, in the decoder's layout.
-    pub fn write(
-        &self,
-        file: usize,
-        dir: Option<&Path>,
-        whole: &dyn Fn(&Parameter) -> Result<Tensor>,
-    ) -> Result<()> {
+    pub fn write(&self, file: usize, dir: Option<&Path>, whole: &dyn Fn(&Parameter) -> Result<Tensor>) -> Result<()> {
         let tensors = self.files[file].iter().map(|t| {
             let lazy = LazyTensor::fallible(t.kind, &t.shape, move || self.values(t, whole));
             (t.name.clone(), lazy)
@@ -164,11 +137,7 @@ impl WeightFiles {
     }
 
     /// The elements of a tensor in their stored order. `whole` is that of [`WeightFiles::write`].
-    pub(crate) fn values(
-        &self,
-        tensor: &SavedTensor,
-        whole: &dyn Fn(&Parameter) -> Result<Tensor>,
-    ) -> Result<Tensor> {
+    pub(crate) fn values(&self, tensor: &SavedTensor, whole: &dyn Fn(&Parameter) -> Result<Tensor>) -> Result<Tensor> {
         let parameter = |index: &usize| {
             let parameter = &self.layout.parameters[*index];
             let values = whole(parameter)?.reshape(&parameter.slot.shape[..]);
@@ -194,10 +163,11 @@ impl WeightFiles {
         if self.files.len() == 1 {
             return Ok(());
         }
-        let named =
-            self.files.iter().enumerate().flat_map(|(file, tensors)| {
-                tensors.iter().map(move |t| (&t.name, self.name(file)))
-            });
+        let named = self
+            .files
+            .iter()
+            .enumerate()
+            .flat_map(|(file, tensors)| tensors.iter().map(move |t| (&t.name, self.name(file))));
         let index = json!({
             "metadata": { "total_size": self.sizes().iter().sum::<u64>() },
             "weight_map": named.collect::<BTreeMap<_, _>>(),
@@ -208,9 +178,7 @@ impl WeightFiles {
     /// Writes all files and the index from a whole model, with its adapters merged.
     pub fn write_all(&self, dir: &Path, model: &Model) -> Result<()> {
         let whole = |parameter: &Parameter| {
-            let (_, values) = model
-                .merged_piece(parameter)
-                .expect("a whole model has every parameter");
+            let (_, values) = model.merged_piece(parameter).expect("a whole model has every parameter");
             // NF4 matrices are dequantized into one shared workspace, so they are copied.
             Ok(values.to_dtype(model.dtype.kind(), false, model.four_bits.is_some()))
         };
@@ -236,10 +204,7 @@ impl Model {
 /// Splits tensors of these sizes into consecutive runs of about equal size, so that the writers have equal work.
 fn tensors_per_file(sizes: &[u64], writers: u64) -> Vec<usize> {
     let total = sizes.iter().sum::<u64>().max(1);
-    let writers = writers
-        .min((total / USUAL_FILE).max(FEW_FILES))
-        .min(total / SMALLEST_FILE)
-        .max(1);
+    let writers = writers.min((total / USUAL_FILE).max(FEW_FILES)).min(total / SMALLEST_FILE).max(1);
     let files = total.div_ceil(LARGEST_FILE).next_multiple_of(writers);
     let (mut counts, mut before, mut open) = (vec![], 0, None);
     for size in sizes {
@@ -268,10 +233,7 @@ mod tests {
         let mut sizes_left = sizes.iter();
         let counts = tensors_per_file(sizes, writers);
         assert_eq!(counts.iter().sum::<usize>(), sizes.len());
-        counts
-            .into_iter()
-            .map(|count| sizes_left.by_ref().take(count).sum())
-            .collect()
+        counts.into_iter().map(|count| sizes_left.by_ref().take(count).sum()).collect()
     }
 
     #[test]
@@ -281,11 +243,7 @@ mod tests {
         for writers in [1, 8, 128, 1024] {
             let files = file_sizes(&sizes, writers);
             assert!(files.iter().all(|size| *size <= LARGEST_FILE), "{writers}");
-            assert!(
-                (writers.min(120)..160).contains(&(files.len() as u64)),
-                "{writers}: {}",
-                files.len()
-            );
+            assert!((writers.min(120)..160).contains(&(files.len() as u64)), "{writers}: {}", files.len());
         }
     }
 

@@ -55,10 +55,7 @@ struct Submatrix {
 
 impl Submatrix {
     fn view(&self, flat: &Tensor) -> Tensor {
-        self.of
-            .view(flat)
-            .narrow(0, self.corner[0], self.size[0])
-            .narrow(1, self.corner[1], self.size[1])
+        self.of.view(flat).narrow(0, self.corner[0], self.size[0]).narrow(1, self.corner[1], self.size[1])
     }
 }
 
@@ -71,11 +68,7 @@ impl WorkingCopyLink {
         scale: f64,
         of: &Parameter,
     ) -> WorkingCopyLink {
-        let rectangle = |(of, corner): (&Slot, _)| Submatrix {
-            of: of.clone(),
-            corner,
-            size,
-        };
+        let rectangle = |(of, corner): (&Slot, _)| Submatrix { of: of.clone(), corner, size };
         let rows = &of.extent.rows[0];
         WorkingCopyLink {
             master: rectangle(master),
@@ -89,12 +82,7 @@ impl WorkingCopyLink {
 impl LocalAdapters {
     fn new(adapters: Adapters, layout: &ParameterMap, like: (Kind, Device)) -> LocalAdapters {
         let map = &adapters.map;
-        let targets: HashMap<String, usize> = map
-            .targets
-            .iter()
-            .map(|target| target.weight.clone())
-            .zip(0..)
-            .collect();
+        let targets: HashMap<String, usize> = map.targets.iter().map(|target| target.weight.clone()).zip(0..).collect();
         let params = (0..layout.layers.len()).flat_map(|layer| layout.params(layer));
         let (mut cursor, mut terms, mut links) = (Cursor(0), HashMap::new(), vec![]);
         for (param, slot) in params.filter(|(param, _)| param.role == Role::Linear) {
@@ -111,8 +99,7 @@ impl LocalAdapters {
             if ranks == 0 {
                 continue;
             }
-            let term = [[stacked * ranks, slot.shape[1]], [slot.shape[0], ranks]]
-                .map(|shape| cursor.slot(&shape));
+            let term = [[stacked * ranks, slot.shape[1]], [slot.shape[0], ranks]].map(|shape| cursor.slot(&shape));
             for (e, modules) in (0..).zip(experts) {
                 for (i, (parameter, target)) in (0..).zip(modules) {
                     let first = e * ranks + i * map.rank;
@@ -125,40 +112,22 @@ impl LocalAdapters {
         let head = map.head.as_ref().zip(scalar_head(layout));
         let head = head.map(|(flat, parameter)| {
             let working = cursor.slot(&flat.shape);
-            links.push(WorkingCopyLink::new(
-                (flat, [0, 0]),
-                (&working, [0, 0]),
-                [1, flat.shape[1]],
-                1.0,
-                parameter,
-            ));
+            links.push(WorkingCopyLink::new((flat, [0, 0]), (&working, [0, 0]), [1, flat.shape[1]], 1.0, parameter));
             working
         });
-        LocalAdapters {
-            working: Tensor::zeros([cursor.0], like),
-            adapters,
-            terms,
-            head,
-            links,
-            targets,
-        }
+        LocalAdapters { working: Tensor::zeros([cursor.0], like), adapters, terms, head, links, targets }
     }
 
     /// The low-rank term of the projection at `slot`, in a buffer laid out like [`LocalAdapters::working`].
     pub(crate) fn term(&self, slot: &Slot, buffer: &Tensor) -> Option<LoraTerm> {
         let [a, b] = self.terms.get(&slot.offset)?;
-        Some(LoraTerm {
-            a: a.view(buffer),
-            b: b.view(buffer),
-        })
+        Some(LoraTerm { a: a.view(buffer), b: b.view(buffer) })
     }
 
     /// Copies the adapters into the working copy, in place, so that captured CUDA graphs stay valid.
     pub(crate) fn refresh(&self) {
         for link in &self.links {
-            link.working
-                .view(&self.working)
-                .copy_(&(link.master.view(&self.adapters.flat) * link.scale));
+            link.working.view(&self.working).copy_(&(link.master.view(&self.adapters.flat) * link.scale));
         }
     }
 }
@@ -229,13 +198,7 @@ impl Model {
 
     /// Attaches the PEFT adapter in `dir` unmerged to a frozen model, which then computes what [`Model::adapt`] and
     /// [`Model::continue_from`] start from. The device holds only this shard's terms.
-    pub fn adapt_frozen(
-        &mut self,
-        whole: &Config,
-        lora: &LoraConfig,
-        model: &str,
-        dir: &Path,
-    ) -> Result<()> {
+    pub fn adapt_frozen(&mut self, whole: &Config, lora: &LoraConfig, model: &str, dir: &Path) -> Result<()> {
         let mut map = AdapterMap::new(whole, lora, model)?;
         // The base has the head.
         map.head = None;
@@ -255,17 +218,11 @@ impl Model {
 
     /// The fraction of the adapters' update that merging loses to rounding, if significant; measured on this rank's matrices.
     pub fn merge_loss(&self) -> Option<f64> {
-        let adapted = self
-            .adapted
-            .as_ref()
-            .filter(|_| self.dtype == Dtype::Bf16)?;
-        let is_adapted = |p: &&Parameter| {
-            adapted.targets.contains_key(&p.name) && self.zero_shards.piece(&p.slot).is_some()
-        };
+        let adapted = self.adapted.as_ref().filter(|_| self.dtype == Dtype::Bf16)?;
+        let is_adapted =
+            |p: &&Parameter| adapted.targets.contains_key(&p.name) && self.zero_shards.piece(&p.slot).is_some();
         let mut loss = MergeLoss::default();
-        for parameter in
-            MergeLoss::sample(self.layout.parameters.iter().filter(is_adapted).collect())
-        {
+        for parameter in MergeLoss::sample(self.layout.parameters.iter().filter(is_adapted).collect()) {
             let (_, merged) = self.merged_piece(parameter)?;
             let (_, base) = self.base_piece(parameter)?;
             let rounded = merged.to_kind(self.dtype.kind());
@@ -281,10 +238,7 @@ impl Model {
 
     /// The largest rank of a low-rank term: the columns of its B.
     pub fn max_term_rank(&self) -> i64 {
-        let terms = self
-            .adapted
-            .iter()
-            .flat_map(|adapted| adapted.terms.values());
+        let terms = self.adapted.iter().flat_map(|adapted| adapted.terms.values());
         terms.map(|[_, b]| b.shape[1]).max().unwrap_or(0)
     }
 
@@ -297,9 +251,7 @@ impl Model {
     pub(crate) fn adapters_gradient(&self, adapted: &LocalAdapters, own: &Tensor) -> Tensor {
         let all = adapted.adapters.flat.zeros_like();
         for link in adapted.links.iter().filter(|link| link.counted) {
-            link.master
-                .view(&all)
-                .copy_(&(link.working.view(own) * link.scale));
+            link.master.view(&all).copy_(&(link.working.view(own) * link.scale));
         }
         let _payload = counts::sending(Payload::Weights);
         unwind_if_lost(self.groups.all.all_reduce(&all, Combine::Sum));
@@ -310,13 +262,8 @@ impl Model {
     pub(crate) fn base_piece(&self, parameter: &Parameter) -> Option<(i64, Tensor)> {
         let (own, at) = self.zero_shards.piece(&parameter.slot)?;
         let all = match &self.four_bits {
-            Some(layers) if self.zero_shards.layer_of(&parameter.slot).is_some() => {
-                layers.at(&parameter.slot).dense()
-            }
-            Some(_) => self
-                .zero_shards
-                .end_slot(&parameter.slot, Storage::Sharded)
-                .view(&self.flat),
+            Some(layers) if self.zero_shards.layer_of(&parameter.slot).is_some() => layers.at(&parameter.slot).dense(),
+            Some(_) => self.zero_shards.end_slot(&parameter.slot, Storage::Sharded).view(&self.flat),
             None => return Some((at, self.flat.narrow(0, at, length(&own)))),
         };
         Some((at, all.reshape([-1]).narrow(0, own.start, length(&own))))
@@ -335,18 +282,11 @@ impl Model {
         let merged = match (adapted.targets.get(&parameter.name), &map.head) {
             (Some(target), _) => {
                 let (target, extent) = (&map.targets[*target], &parameter.extent);
-                let a =
-                    target
-                        .a
-                        .view(flat)
-                        .narrow(1, extent.columns.start, length(&extent.columns));
-                let [a, b] = [a, parameter.rows_of(&target.b.view(flat))]
-                    .map(|factor| factor.to_device(self.device()));
+                let a = target.a.view(flat).narrow(1, extent.columns.start, length(&extent.columns));
+                let [a, b] = [a, parameter.rows_of(&target.b.view(flat))].map(|factor| factor.to_device(self.device()));
                 piece(b.mm(&a)) * map.scale() + base
             }
-            (None, Some(head)) if scalar_head(&self.layout) == Some(parameter) => {
-                piece(head.view(flat))
-            }
+            (None, Some(head)) if scalar_head(&self.layout) == Some(parameter) => piece(head.view(flat)),
             _ => base,
         };
         Some((at, merged))
@@ -354,10 +294,7 @@ impl Model {
 
     /// [`Model::merged_piece`] of every parameter, one at a time.
     pub fn merged_pieces(&self) -> impl Iterator<Item = (i64, Tensor)> {
-        self.layout
-            .parameters
-            .iter()
-            .filter_map(|parameter| self.merged_piece(parameter))
+        self.layout.parameters.iter().filter_map(|parameter| self.merged_piece(parameter))
     }
 
     /// A new [`Model::flat`] with the adapters merged and NF4 layers dequantized.

@@ -99,16 +99,8 @@ impl AdapterMap {
             let fault = Fault::new(format!("`{model}` has no linear layer `{target}` to adapt"));
             return Err(fault.help(format!("its linear layers are {known}")));
         }
-        let head =
-            (whole.head == HeadKind::Scalar).then(|| cursor.slot(&layout.weights.head.shape));
-        Ok(AdapterMap {
-            rank,
-            lora: lora.clone(),
-            whole: whole.clone(),
-            targets,
-            head,
-            count: cursor.0,
-        })
+        let head = (whole.head == HeadKind::Scalar).then(|| cursor.slot(&layout.weights.head.shape));
+        Ok(AdapterMap { rank, lora: lora.clone(), whole: whole.clone(), targets, head, count: cursor.0 })
     }
 
     /// The factor of B·A.
@@ -128,10 +120,7 @@ impl Adapters {
         for target in &self.map.targets {
             let name = format!("{}.lora_A", target.module);
             let bound = 1.0 / (target.a.shape[1] as f64).sqrt();
-            target
-                .a
-                .view(&self.flat)
-                .copy_(&draws.uniform(&name, &target.a.shape, bound));
+            target.a.view(&self.flat).copy_(&draws.uniform(&name, &target.a.shape, bound));
         }
     }
 
@@ -144,7 +133,5 @@ impl Adapters {
 /// The linear layers of the body by module, with their weights.
 pub(crate) fn linears(layout: &ParameterMap) -> Vec<(&str, &Parameter)> {
     let weights = layout.parameters.iter().filter(|p| p.role == Role::Linear);
-    weights
-        .filter_map(|p| Some((p.name.strip_suffix(".weight")?, p)))
-        .collect()
+    weights.filter_map(|p| Some((p.name.strip_suffix(".weight")?, p))).collect()
 }

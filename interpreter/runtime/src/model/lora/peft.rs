@@ -4,9 +4,7 @@ use std::cell::RefCell;
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::path::{Path, PathBuf};
 
-use rlhf_checkpoint::adapter::{
-    Adapter, AdapterInit, EXPERTS, INNER, PREFIX, ROUTER, STACKED, Scale,
-};
+use rlhf_checkpoint::adapter::{Adapter, AdapterInit, EXPERTS, INNER, PREFIX, ROUTER, STACKED, Scale};
 use rlhf_checkpoint::composite::module_name;
 use rlhf_checkpoint::files;
 use rlhf_checkpoint::names::Form;
@@ -103,12 +101,7 @@ impl PeftAdapter {
         Err(self.unreadable(format!("changes `{name}`, which is outside the decoder")))
     }
 
-    fn add_tensor(
-        &mut self,
-        tensor: RawTensor,
-        config: &Config,
-        is_known: &dyn Fn(&str) -> bool,
-    ) -> Result<()> {
+    fn add_tensor(&mut self, tensor: RawTensor, config: &Config, is_known: &dyn Fn(&str) -> bool) -> Result<()> {
         let name = &tensor.name;
         let wrapped = name.strip_prefix(PREFIX).unwrap_or(name);
         let parts = wrapped.split('.').filter(|part| !WRAPPERS.contains(part));
@@ -126,32 +119,23 @@ impl PeftAdapter {
             self.whole.insert(found, tensor);
             return Ok(());
         };
-        let parameter = wrapped
-            .split_once(".lora_")
-            .and_then(|(module, _)| self.adapter.parameter(module));
+        let parameter = wrapped.split_once(".lora_").and_then(|(module, _)| self.adapter.parameter(module));
         if parameter.is_some() && config.family.names.matrices == Form::Transposed {
-            return Err(self.unreadable(format!(
-                "adapts the transposed `{module}` through `target_parameters`"
-            )));
+            return Err(self.unreadable(format!("adapts the transposed `{module}` through `target_parameters`")));
         }
         let parameter_scale = parameter.as_ref().map(|name| self.adapter.scale(name));
         for (module, block) in matrices(config, module, parameter.as_deref()) {
             let weight = full(&format!("{module}.weight"));
             let module = weight.strip_suffix(".weight").unwrap_or(&module);
-            let place = self
-                .low_rank
-                .entry(module.to_string())
-                .or_insert_with(|| LowRank {
-                    scale: parameter_scale.unwrap_or_else(|| {
-                        self.adapter.scale(&module_name(config.composite, module))
-                    }),
-                    block,
-                    a: None,
-                    b: None,
-                    bias: None,
-                    magnitude: None,
-                    is_embedding: part.starts_with("embedding"),
-                });
+            let place = self.low_rank.entry(module.to_string()).or_insert_with(|| LowRank {
+                scale: parameter_scale.unwrap_or_else(|| self.adapter.scale(&module_name(config.composite, module))),
+                block,
+                a: None,
+                b: None,
+                bias: None,
+                magnitude: None,
+                is_embedding: part.starts_with("embedding"),
+            });
             // The adapter's own name may stand between these and `weight`.
             let slot = match part.split('.').next() {
                 Some("A" | "embedding_A") => &mut place.a,
@@ -159,15 +143,11 @@ impl PeftAdapter {
                 Some("B" | "embedding_B") => &mut place.b,
                 Some("magnitude_vector") => &mut place.magnitude,
                 _ => {
-                    return Err(
-                        self.unreadable(format!("contains `{name}`, which is not supported"))
-                    );
+                    return Err(self.unreadable(format!("contains `{name}`, which is not supported")));
                 }
             };
             if let Some(RawTensor { name: other, .. }) = slot.replace(tensor.clone()) {
-                return Err(self.unreadable(format!(
-                    "contains two adapters: `{other}` belongs to one of them"
-                )));
+                return Err(self.unreadable(format!("contains two adapters: `{other}` belongs to one of them")));
             }
         }
         Ok(())
@@ -187,21 +167,15 @@ impl PeftAdapter {
     /// Whether the adapter unties embedding and head.
     pub(crate) fn unties_head(&self, config: &Config) -> bool {
         let names = config.family.names;
-        [names.embed, names.head].iter().any(|module| {
-            self.low_rank.contains_key(*module) || self.replaces(&format!("{module}.weight"))
-        })
+        [names.embed, names.head]
+            .iter()
+            .any(|module| self.low_rank.contains_key(*module) || self.replaces(&format!("{module}.weight")))
     }
 
     /// Fails if the adapter changes a parameter that the model does not have.
     pub(crate) fn check(&self, layout: &ParameterMap) -> Result<()> {
-        let weights = self
-            .low_rank
-            .keys()
-            .map(|module| format!("{module}.weight"));
-        let with_bias = self
-            .low_rank
-            .iter()
-            .filter(|(_, change)| change.bias.is_some());
+        let weights = self.low_rank.keys().map(|module| format!("{module}.weight"));
+        let with_bias = self.low_rank.iter().filter(|(_, change)| change.bias.is_some());
         let biases = with_bias.map(|(module, _)| format!("{module}.bias"));
         let wanted = weights.chain(biases).chain(self.whole.keys().cloned());
         let known = parameter_names(layout);
@@ -217,9 +191,7 @@ impl PeftAdapter {
 
     /// Whether a parameter has LoRA factors.
     pub(crate) fn adapts(&self, parameter: &str) -> bool {
-        parameter
-            .strip_suffix(".weight")
-            .is_some_and(|module| self.low_rank.contains_key(module))
+        parameter.strip_suffix(".weight").is_some_and(|module| self.low_rank.contains_key(module))
     }
 
     /// Reads the tensor that replaces a parameter, whole and in the decoder's layout.
@@ -231,12 +203,7 @@ impl PeftAdapter {
 
     /// Merges the adapter into the `stored` parameter. Both are whole and in the decoder's layout; the result is not yet rounded to
     /// `dtype`.
-    pub(crate) fn merged(
-        &self,
-        parameter: &Parameter,
-        stored: Tensor,
-        dtype: Dtype,
-    ) -> Result<Tensor> {
+    pub(crate) fn merged(&self, parameter: &Parameter, stored: Tensor, dtype: Dtype) -> Result<Tensor> {
         let shape = &parameter.extent.whole;
         let changed = parameter.name.rsplit_once('.').and_then(|(module, kind)| {
             let change = self.low_rank.get(module)?;
@@ -273,13 +240,10 @@ impl PeftAdapter {
     /// Copies this adapter into `adapters`, whose B are 0. Its factors take the first ranks; the other ranks are unchanged.
     pub(crate) fn continue_in(&self, adapters: &Adapters) -> Result<()> {
         let Adapters { map, flat } = adapters;
-        let targets: HashMap<&str, _> =
-            map.targets.iter().map(|t| (t.weight.as_str(), t)).collect();
+        let targets: HashMap<&str, _> = map.targets.iter().map(|t| (t.weight.as_str(), t)).collect();
         for parameter in &ParameterMap::new(&map.whole, &ModelShard::WHOLE).parameters {
             let module = parameter.name.strip_suffix(".weight");
-            let Some((module, change)) =
-                module.and_then(|module| self.low_rank.get_key_value(module))
-            else {
+            let Some((module, change)) = module.and_then(|module| self.low_rank.get_key_value(module)) else {
                 continue;
             };
             let [a, b] = self.factors(module, change, parameter)?;
@@ -290,22 +254,16 @@ impl PeftAdapter {
                 _ if rank == 0 => {}
                 Some(target) if rank <= map.rank => {
                     let b = b.index_select(1, &used) * (change.scale.factor / map.scale());
-                    target
-                        .a
-                        .view(flat)
-                        .narrow(0, 0, rank)
-                        .copy_(&a.index_select(0, &used));
+                    target.a.view(flat).narrow(0, 0, rank).copy_(&a.index_select(0, &used));
                     target.b.view(flat).narrow(1, 0, rank).copy_(&b);
                 }
                 _ => {
                     let path = self.path.display();
-                    let message = format!(
-                        "`{path}` changes `{module}` with rank {rank}, which `lora:` does not cover"
-                    );
+                    let message = format!("`{path}` changes `{module}` with rank {rank}, which `lora:` does not cover");
                     let file = files::ADAPTER_TRAINING;
-                    return Err(Fault::new(message).help(format!(
-                        "if another program has trained it since, remove its {file}"
-                    )));
+                    return Err(
+                        Fault::new(message).help(format!("if another program has trained it since, remove its {file}"))
+                    );
                 }
             }
         }
@@ -313,56 +271,36 @@ impl PeftAdapter {
     }
 
     /// Reads A `[rank, in]` and B `[out, rank]` of a parameter, f32 and in the decoder's layout.
-    fn factors(
-        &self,
-        module: &str,
-        change: &LowRank,
-        parameter: &Parameter,
-    ) -> Result<[Tensor; 2]> {
+    fn factors(&self, module: &str, change: &LowRank, parameter: &Parameter) -> Result<[Tensor; 2]> {
         let (Some(a), Some(b)) = (&change.a, &change.b) else {
             let there = change.a.as_ref().or(change.b.as_ref());
             let there = there.map_or(module, |tensor| &tensor.name);
             return Err(self.unreadable(format!("has no pair for `{there}`")));
         };
-        let (experts, parts) = change
-            .block
-            .map_or((1, 1), |block| (block.experts, block.parts));
+        let (experts, parts) = change.block.map_or((1, 1), |block| (block.experts, block.parts));
         let rank = change.scale.rank as i64;
         let ranks = rank.saturating_mul(experts);
         if let Some(other) = a.shape().first().filter(|found| **found != ranks) {
             let (other, config) = (*other as f64 / experts as f64, files::ADAPTER_CONFIG);
-            return Err(self.unreadable(format!(
-                "has rank {other} in `{}`; {config} says {rank}",
-                a.name
-            )));
+            return Err(self.unreadable(format!("has rank {other} in `{}`; {config} says {rank}", a.name)));
         }
         let &[outputs, inputs] = &parameter.extent.whole[..] else {
             return Err(self.unreadable(format!("adapts `{module}`, which is not a matrix")));
         };
-        let read = |tensor: &RawTensor, shape: [i64; 2]| -> Result<Tensor> {
-            Ok(tensor.read(&shape)?.to_kind(Kind::Float))
-        };
+        let read =
+            |tensor: &RawTensor, shape: [i64; 2]| -> Result<Tensor> { Ok(tensor.read(&shape)?.to_kind(Kind::Float)) };
         if change.is_embedding {
-            return Ok([
-                read(b, [inputs, rank])?.tr(),
-                read(a, [rank, outputs])?.tr(),
-            ]);
+            return Ok([read(b, [inputs, rank])?.tr(), read(a, [rank, outputs])?.tr()]);
         }
         let known = self.latest.take().filter(|(name, _)| *name == a.name);
         let [all_a, all_b] = match known {
             Some((_, factors)) => factors,
-            None => [
-                read(a, [ranks, inputs])?,
-                read(b, [parts * outputs, ranks])?,
-            ],
+            None => [read(a, [ranks, inputs])?, read(b, [parts * outputs, ranks])?],
         };
         let own = match (change.block, parameter.form) {
             (Some(ExpertBlock { expert, part, .. }), _) => [
                 all_a.narrow(0, expert * rank, rank),
-                all_b
-                    .view([parts, outputs, rank, experts])
-                    .get(part)
-                    .select(2, expert),
+                all_b.view([parts, outputs, rank, experts]).get(part).select(2, expert),
             ],
             // A matrix that is stored transposed has untransposed A and B.
             (None, Form::Transposed) => [all_a.shallow_clone(), all_b.shallow_clone()],
@@ -397,20 +335,14 @@ impl PeftAdapter {
 }
 
 /// The modules, by the family's names, that the factors of PEFT's `module` adapt. `parameter` is [`Adapter::parameter`].
-fn matrices(
-    config: &Config,
-    module: &str,
-    parameter: Option<&str>,
-) -> Vec<(String, Option<ExpertBlock>)> {
+fn matrices(config: &Config, module: &str, parameter: Option<&str>) -> Vec<(String, Option<ExpertBlock>)> {
     let (Some(names), Some(routing)) = (&config.family.names.experts, &config.routing) else {
         return vec![(module.into(), None)];
     };
     if let Some(layer) = module.strip_suffix(ROUTER) {
         return vec![(format!("{layer}{}", names.router), None)];
     }
-    let stack = STACKED
-        .iter()
-        .find(|(name, _)| parameter.is_some_and(|own| own.ends_with(name)));
+    let stack = STACKED.iter().find(|(name, _)| parameter.is_some_and(|own| own.ends_with(name)));
     let Some((layer, (_, projections))) = module.strip_suffix(EXPERTS).zip(stack) else {
         return vec![(module.into(), None)];
     };
@@ -418,12 +350,7 @@ fn matrices(
     let of_expert = |expert| {
         (0..).zip(*projections).map(move |(part, projection)| {
             let (prefix, name) = (names.expert, names.projections[*projection]);
-            let block = ExpertBlock {
-                expert,
-                experts,
-                part,
-                parts,
-            };
+            let block = ExpertBlock { expert, experts, part, parts };
             (format!("{layer}{prefix}{expert}.{name}"), Some(block))
         })
     };

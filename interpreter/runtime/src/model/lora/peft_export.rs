@@ -23,14 +23,8 @@ use crate::model::{BaseFormat, ModelShard, ParameterMap};
 /// The role of an adapted matrix in an MoE layer. `layer` is the layer's name prefix, with its dot.
 #[derive(Clone, Copy)]
 enum MoeRole<'t> {
-    Router {
-        layer: &'t str,
-    },
-    Expert {
-        layer: &'t str,
-        expert: i64,
-        projection: usize,
-    },
+    Router { layer: &'t str },
+    Expert { layer: &'t str, expert: i64, projection: usize },
 }
 
 /// The adapted matrices of one stacked parameter, each with its expert and its index among that expert's matrices.
@@ -51,10 +45,7 @@ impl Adapters {
     pub fn save(&self, dir: &Path, base: &str, held: BaseFormat) -> Result<()> {
         let (map, targets) = (&self.map, self.map.peft_targets());
         let named = |module: &str, part: &str| format!("{PREFIX}{module}.{part}weight");
-        let routers = targets
-            .routers
-            .iter()
-            .map(|(layer, t)| (format!("{layer}{ROUTER}"), *t));
+        let routers = targets.routers.iter().map(|(layer, t)| (format!("{layer}{ROUTER}"), *t));
         let mut tensors = Vec::new();
         let modules = targets.modules.iter().map(|t| (t.module.clone(), *t));
         for (module, target) in modules.chain(routers) {
@@ -84,11 +75,8 @@ impl Adapters {
         }
         save::write_tensors(Some(dir), files::ADAPTER_WEIGHTS, tensors)?;
         if held == BaseFormat::Nf4 || !targets.stacks.is_empty() {
-            let training = Training {
-                rank: map.lora.rank,
-                targets: map.lora.targets.clone(),
-                is_on_nf4: held == BaseFormat::Nf4,
-            };
+            let training =
+                Training { rank: map.lora.rank, targets: map.lora.targets.clone(), is_on_nf4: held == BaseFormat::Nf4 };
             save::write_text(dir, files::ADAPTER_TRAINING, &training.to_json())?;
         }
         save::write_text(dir, files::ADAPTER_CONFIG, &map.description(base, &targets))
@@ -105,9 +93,7 @@ impl Adapters {
         let a = move || {
             let all = Tensor::zeros([experts, parts, rank, inputs], like);
             for (target, expert, part) in stack {
-                all.get(*expert)
-                    .get(*part)
-                    .copy_(&target.a.view(&self.flat));
+                all.get(*expert).get(*part).copy_(&target.a.view(&self.flat));
             }
             all
         };
@@ -120,10 +106,7 @@ impl Adapters {
             all
         };
         let ranks = experts * parts * rank;
-        [
-            LazyTensor::new(like.0, &[ranks, inputs], a),
-            LazyTensor::new(like.0, &[parts * outputs, ranks], b),
-        ]
+        [LazyTensor::new(like.0, &[ranks, inputs], a), LazyTensor::new(like.0, &[parts * outputs, ranks], b)]
     }
 }
 
@@ -134,11 +117,7 @@ impl AdapterMap {
             match self.routed(&target.module).filter(|_| !keeps_modules) {
                 None => all.modules.push(target),
                 Some(MoeRole::Router { layer }) => drop(all.routers.insert(layer, target)),
-                Some(MoeRole::Expert {
-                    layer,
-                    expert,
-                    projection,
-                }) => {
+                Some(MoeRole::Expert { layer, expert, projection }) => {
                     for (index, (_, own)) in STACKED.iter().enumerate() {
                         if let Some(part) = own.iter().position(|p| *p == projection) {
                             let stack = all.stacks.entry((layer, index)).or_default();
@@ -161,10 +140,7 @@ impl AdapterMap {
         Some(MoeRole::Expert {
             layer,
             expert: expert.parse().ok()?,
-            projection: names
-                .projections
-                .iter()
-                .position(|name| *name == projection)?,
+            projection: names.projections.iter().position(|name| *name == projection)?,
         })
     }
 
@@ -176,34 +152,23 @@ impl AdapterMap {
         };
         let listed = self.target_modules(self.targets.iter());
         let has = |name: &str| listed.contains(name);
-        let mut routed = self
-            .targets
-            .iter()
-            .filter(|t| self.routed(&t.module).is_some());
+        let mut routed = self.targets.iter().filter(|t| self.routed(&t.module).is_some());
         names.peft_converts
             && has(names.projections[0]) == has(names.projections[1])
             && routed.all(|target| suffixes(&target.module).next().is_some_and(has))
     }
 
     /// The shortest names that select these modules and no other linear layer.
-    fn target_modules<'t>(
-        &self,
-        modules: impl Iterator<Item = &'t TargetModule>,
-    ) -> BTreeSet<&'t str> {
+    fn target_modules<'t>(&self, modules: impl Iterator<Item = &'t TargetModule>) -> BTreeSet<&'t str> {
         let modules: HashSet<&str> = modules.map(|target| target.module.as_str()).collect();
         let layout = ParameterMap::new(&self.whole, &ModelShard::WHOLE);
         let all = linears(&layout).into_iter();
-        let all: Vec<String> = all
-            .map(|(module, _)| module_name(self.whole.composite, module))
-            .collect();
-        let others = all
-            .iter()
-            .filter(|module| !modules.contains(module.as_str()));
+        let all: Vec<String> = all.map(|(module, _)| module_name(self.whole.composite, module)).collect();
+        let others = all.iter().filter(|module| !modules.contains(module.as_str()));
         let taken: HashSet<&str> = others.flat_map(|module| suffixes(module)).collect();
         let shortest = |module: &'t str| {
             // A vision tower has modules with the same last names.
-            let free =
-                suffixes(module).find(|end| !taken.contains(end) && !module.contains(DECODER));
+            let free = suffixes(module).find(|end| !taken.contains(end) && !module.contains(DECODER));
             free.unwrap_or(module)
         };
         modules.iter().copied().map(shortest).collect()
@@ -211,16 +176,10 @@ impl AdapterMap {
 
     /// `target_parameters`: one suffix for all MoE layers, or else full names.
     fn target_parameters(&self, targets: &PeftTargets) -> Vec<String> {
-        let moe_layers = (0..self.whole.layers)
-            .filter(|i| self.whole.experts(*i).is_some())
-            .count();
-        let routers = targets
-            .routers
-            .keys()
-            .map(|layer| (format!("{ROUTER}.weight"), *layer));
+        let moe_layers = (0..self.whole.layers).filter(|i| self.whole.experts(*i).is_some()).count();
+        let routers = targets.routers.keys().map(|layer| (format!("{ROUTER}.weight"), *layer));
         let stacks = targets.stacks.keys();
-        let stacks =
-            stacks.map(|(layer, index)| (format!("{EXPERTS}.{}", STACKED[*index].0), *layer));
+        let stacks = stacks.map(|(layer, index)| (format!("{EXPERTS}.{}", STACKED[*index].0), *layer));
         let mut layers: BTreeMap<String, Vec<&str>> = BTreeMap::new();
         for (name, layer) in routers.chain(stacks) {
             layers.entry(name).or_default().push(layer);
@@ -273,7 +232,5 @@ impl AdapterMap {
 
 /// The suffixes of a name after each dot, shortest first.
 fn suffixes(module: &str) -> impl Iterator<Item = &str> {
-    module
-        .rmatch_indices('.')
-        .map(|(dot, _)| &module[dot + 1..])
+    module.rmatch_indices('.').map(|(dot, _)| &module[dot + 1..])
 }

@@ -23,10 +23,7 @@ pub(crate) struct EmbeddingLookup {
 impl EmbeddingLookup {
     pub fn new(model: &Model, packed: &Packed) -> EmbeddingLookup {
         let (ids, own) = (&packed.ids, model.shard.vocabulary(&model.config));
-        let is_local = || {
-            ids.ge(own.start as i64)
-                .logical_and(&ids.lt(own.end as i64))
-        };
+        let is_local = || ids.ge(own.start as i64).logical_and(&ids.lt(own.end as i64));
         let tokens = (model.shard.tp.count > 1).then(|| is_local().nonzero().view(-1));
         let positions = || Tensor::from_slice(&packed.positions).to_device(model.device());
         EmbeddingLookup {
@@ -57,13 +54,7 @@ impl EmbeddingLookup {
     }
 
     /// Accumulates the gradients of the embeddings, unless they are frozen.
-    pub fn backward(
-        &self,
-        model: &Model,
-        grads: &mut Gradients,
-        tp: &TensorParallel,
-        d_x: &Tensor,
-    ) {
+    pub fn backward(&self, model: &Model, grads: &mut Gradients, tp: &TensorParallel, d_x: &Tensor) {
         let Some((d_embed, d_positions)) = grads.tables() else {
             return;
         };
@@ -87,9 +78,7 @@ impl Model {
     pub(crate) fn embed_scale(&self) -> Option<f64> {
         let scale = self.config.embed_scale?;
         Some(match self.config.family.embed_scale {
-            EmbedScale::SqrtHidden => Tensor::from(scale)
-                .to_kind(self.dtype.kind())
-                .double_value(&[]),
+            EmbedScale::SqrtHidden => Tensor::from(scale).to_kind(self.dtype.kind()).double_value(&[]),
             EmbedScale::One => scale,
         })
     }

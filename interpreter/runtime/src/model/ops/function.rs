@@ -26,24 +26,13 @@ fn apply(function: Function, inputs: &[Tensor], params: &[Tensor]) -> Tensor {
             let up = pairs.select(2, 1).clamp(-limit, limit);
             (up + 1.0) * (&gate * alpha).sigmoid() * gate
         }
-        Function::LatentHeads {
-            heads,
-            nope,
-            rope,
-            dim,
-            is_interleaved,
-        } => {
+        Function::LatentHeads { heads, nope, rope, dim, is_interleaved } => {
             let [heads, nope, rope, dim] = [heads, nope, rope, dim].map(|n| n as i64);
             let [q, kv] = [0, 1].map(|i| inputs[i].unflatten(1, [heads, -1]));
             let shared_key = inputs[2].slice(1, -rope, None, 1).unsqueeze(1);
             // RoPE here rotates element i with element i + rope / 2, so interleaved pairs are reordered.
-            let [q_rope, k_rope] = [q.slice(2, nope, None, 1), shared_key].map(|x| {
-                if is_interleaved {
-                    x.unflatten(2, [-1, 2]).transpose(2, 3).flatten(2, 3)
-                } else {
-                    x
-                }
-            });
+            let [q_rope, k_rope] = [q.slice(2, nope, None, 1), shared_key]
+                .map(|x| if is_interleaved { x.unflatten(2, [-1, 2]).transpose(2, 3).flatten(2, 3) } else { x });
             let k_rope = k_rope.expand([-1, heads, -1], false);
             let q = Tensor::cat(&[q_rope, q.narrow(2, 0, nope)], 2);
             let k = Tensor::cat(&[k_rope, kv.narrow(2, 0, nope)], 2);
@@ -66,21 +55,12 @@ pub(crate) fn forward(function: Function, inputs: &[Tensor], params: &[Tensor]) 
 }
 
 /// The gradients of `inputs`, then those of `params` in f32 at least, given that of the output.
-pub(crate) fn backward(
-    function: Function,
-    inputs: &[Tensor],
-    params: &[Tensor],
-    d_output: &Tensor,
-) -> Vec<Tensor> {
+pub(crate) fn backward(function: Function, inputs: &[Tensor], params: &[Tensor], d_output: &Tensor) -> Vec<Tensor> {
     let leaf = |x: &Tensor| x.detach().set_requires_grad(true);
     let mut parts: Vec<Vec<Tensor>> = inputs.iter().chain(params).map(|_| vec![]).collect();
     for chunk in chunks(inputs.iter().chain([d_output])) {
         let params = params.iter().map(|p| leaf(&p.to_kind(wide(p.kind()))));
-        let leaves: Vec<Tensor> = chunk[..inputs.len()]
-            .iter()
-            .map(leaf)
-            .chain(params)
-            .collect();
+        let leaves: Vec<Tensor> = chunk[..inputs.len()].iter().map(leaf).chain(params).collect();
         let gradients = tch::with_grad(|| {
             let output = apply(function, &leaves[..inputs.len()], &leaves[inputs.len()..]);
             let projection = (&output * &chunk[inputs.len()]).sum(output.kind());
@@ -92,11 +72,7 @@ pub(crate) fn backward(
     }
     let d_params = parts.split_off(inputs.len()).into_iter();
     let d_params = d_params.filter_map(|parts| parts.into_iter().reduce(|a, b| a + b));
-    parts
-        .into_iter()
-        .map(concatenated)
-        .chain(d_params)
-        .collect()
+    parts.into_iter().map(concatenated).chain(d_params).collect()
 }
 
 /// Splits all tensors into aligned row chunks, which bounds the temporaries of a long pass.
@@ -129,11 +105,7 @@ mod tests {
         tch::manual_seed(0);
         let random = |shape: &[i64]| Tensor::randn(shape, tch::kind::FLOAT_CPU);
         let (x, weight, d_y) = (random(&[7, 24]), random(&[24]), random(&[7, 24]));
-        let rule = Norm {
-            kind: NormKind::Rms,
-            eps: 0.1,
-            offset: 0.0,
-        };
+        let rule = Norm { kind: NormKind::Rms, eps: 0.1, offset: 0.0 };
         let norm = |weight| NormWeights { weight, bias: None };
         let (mut d_x, mut d_norm) = (x.zeros_like(), norm(weight.zeros_like()));
         let kernel = norm(weight.copy());

@@ -22,11 +22,7 @@ pub(crate) struct GroupedLinear<'w> {
 
 impl<'w> GroupedLinear<'w> {
     pub fn new(op: &'w LinearOp, params: &'w [Weight], dispatch: &'w Dispatch) -> Self {
-        GroupedLinear {
-            op,
-            params,
-            dispatch,
-        }
+        GroupedLinear { op, params, dispatch }
     }
 
     /// `x Wᵀ + b`, with the bias only on the rank that owns it.
@@ -47,9 +43,7 @@ impl<'w> GroupedLinear<'w> {
         let Weight { matrix, term } = &self.params[self.op.weight];
         let d_x = self.transposed(d_y, matrix, None);
         match term {
-            Some(LoraTerm { a, b }) => {
-                self.transposed(&self.transposed(d_y, b, None), a, Some(d_x))
-            }
+            Some(LoraTerm { a, b }) => self.transposed(&self.transposed(d_y, b, None), a, Some(d_x)),
             None => d_x,
         }
     }
@@ -66,20 +60,12 @@ impl<'w> GroupedLinear<'w> {
 
     /// Accumulates the gradients of the weight and the bias, or of the LoRA term. `weights`, `[tokens, k]`, are the factors of
     /// the outputs, if they have any.
-    pub fn backward_weights(
-        &self,
-        grads: &[GradBuffer],
-        x: &Tensor,
-        d_y: &Tensor,
-        weights: Option<&Tensor>,
-    ) {
+    pub fn backward_weights(&self, grads: &[GradBuffer], x: &Tensor, d_y: &Tensor, weights: Option<&Tensor>) {
         let weighted = |x: &Tensor| match weights {
             Some(weights) => expect_kernel(self.dispatch.scale(x, weights)),
             None => x.shallow_clone(),
         };
-        let add = |sums: &Tensor, x: &Tensor, d_y: &Tensor| {
-            expect_kernel(self.dispatch.backward_weights(sums, x, d_y))
-        };
+        let add = |sums: &Tensor, x: &Tensor, d_y: &Tensor| expect_kernel(self.dispatch.backward_weights(sums, x, d_y));
         match (&grads[self.op.weight], &self.params[self.op.weight].term) {
             (GradBuffer::Dense(d_weight), _) => {
                 add(d_weight, &weighted(x), d_y);

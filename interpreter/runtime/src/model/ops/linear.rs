@@ -170,9 +170,7 @@ impl Matrix {
     pub(crate) fn narrow(&self, first: i64, count: i64) -> Matrix {
         match self {
             Matrix::Dense(matrix) => Matrix::Dense(matrix.narrow(0, first, count)),
-            Matrix::Nf4(weights, workspace) => {
-                Matrix::Nf4(weights.narrow(first, count), workspace.shallow_clone())
-            }
+            Matrix::Nf4(weights, workspace) => Matrix::Nf4(weights.narrow(first, count), workspace.shallow_clone()),
         }
     }
 }

@@ -144,8 +144,7 @@ impl LmHead<'_> {
                 }
                 Some((entropy, d_entropy)) => {
                     let logp = scratch.log_softmax(self, &rows, &targets);
-                    let derivative =
-                        (&logp + part(entropy)) * (part(d_entropy) * scale) + &d_chosen;
+                    let derivative = (&logp + part(entropy)) * (part(d_entropy) * scale) + &d_chosen;
                     logp.exp() * -derivative
                 }
             };
@@ -155,9 +154,7 @@ impl LmHead<'_> {
                 let _ = d_logits.g_mul_(derivative);
             }
             let d_logits = d_logits.to_kind(hidden.kind());
-            d_hidden
-                .narrow(0, start, len)
-                .copy_(&times(&d_logits, self.weight));
+            d_hidden.narrow(0, start, len).copy_(&times(&d_logits, self.weight));
             if let Some(d_weight) = &mut d_weight {
                 crate::model::ops::linear_backward(&rows, &d_logits, d_weight);
             }
@@ -192,20 +189,13 @@ impl SoftmaxBuffer {
         let tokens = hidden.size()[0];
         let rows = (SIZES.head_logits / head.widest_shard()).clamp(1, tokens.max(1));
         let buffer = |kind| Tensor::empty([rows, vocabulary], (kind, hidden.device()));
-        SoftmaxBuffer {
-            tokens,
-            rows,
-            normalized: buffer(wide(hidden.kind())),
-            derivative: None,
-        }
+        SoftmaxBuffer { tokens, rows, normalized: buffer(wide(hidden.kind())), derivative: None }
     }
 
     /// The start and length of each chunk.
     fn chunks(&self) -> impl Iterator<Item = (i64, i64)> + use<> {
         let (tokens, rows) = (self.tokens, self.rows);
-        (0..tokens)
-            .step_by(rows as usize)
-            .map(move |start| (start, rows.min(tokens - start)))
+        (0..tokens).step_by(rows as usize).map(move |start| (start, rows.min(tokens - start)))
     }
 
     fn log_softmax(&mut self, head: &LmHead, hidden: &Tensor, targets: &Tensor) -> Tensor {
@@ -245,11 +235,7 @@ impl SoftmaxBuffer {
             self.derivative = Some(1.0 - softcapped.square());
             logits = softcapped.g_mul_scalar_(cap);
         }
-        if head.temperature == 1.0 {
-            logits
-        } else {
-            logits.g_mul_scalar_(1.0 / head.temperature)
-        }
+        if head.temperature == 1.0 { logits } else { logits.g_mul_scalar_(1.0 / head.temperature) }
     }
 }
 
@@ -260,9 +246,5 @@ fn row_max(values: &Tensor) -> Tensor {
 
 /// Concatenates the chunks' outputs of a model of dtype `kind`.
 fn concat(parts: &[Tensor], kind: Kind) -> Tensor {
-    if parts.is_empty() {
-        Tensor::empty([0], (wide(kind), Device::Cpu))
-    } else {
-        Tensor::cat(parts, 0)
-    }
+    if parts.is_empty() { Tensor::empty([0], (wide(kind), Device::Cpu)) } else { Tensor::cat(parts, 0) }
 }

@@ -19,9 +19,7 @@ pub(crate) fn activate(op: &MlpOp, up: &Tensor) -> Tensor {
 /// The gradient of `up`, and the activation, which is recomputed instead of saved. It may overwrite `d_activated`.
 pub(crate) fn activate_backward(op: &MlpOp, up: &Tensor, d_activated: Tensor) -> (Tensor, Tensor) {
     match op.activation {
-        ActivationOp::Fused(gate) => {
-            expect_kernel(variant(up).gate_backward(gate, up, d_activated))
-        }
+        ActivationOp::Fused(gate) => expect_kernel(variant(up).gate_backward(gate, up, d_activated)),
         ActivationOp::Function(function) => {
             let d_up = function::backward(function, from_ref(up), &[], &d_activated).remove(0);
             (d_up, activate(op, up))

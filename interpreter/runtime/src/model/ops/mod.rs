@@ -46,9 +46,7 @@ pub fn sweep(flat: &Tensor) -> impl Iterator<Item = (i64, i64)> + use<> {
         Device::Cpu => 1 << 16,
         _ => 1 << 26,
     };
-    (0..len)
-        .step_by(piece as usize)
-        .map(move |start| (start, piece.min(len - start)))
+    (0..len).step_by(piece as usize).map(move |start| (start, piece.min(len - start)))
 }
 
 /// The kernel implementation for tensors of this device and dtype.
@@ -71,11 +69,7 @@ pub fn biased(mut y: Tensor, bias: Option<Tensor>) -> Tensor {
 /// The dtype of logits. In bf16 a logit of 16 to 32 would be off by up to 0.06, which shows in importance ratios. GPUs from
 /// the A100 on write their f32 accumulators instead.
 pub fn logits_kind(kind: Kind, device: Device) -> Kind {
-    if device == Device::Cpu || has_f32_output(device) {
-        wide(kind)
-    } else {
-        kind
-    }
+    if device == Device::Cpu || has_f32_output(device) { wide(kind) } else { kind }
 }
 
 /// `hidden · weightᵀ` in [`logits_kind`].

@@ -79,20 +79,14 @@ pub(crate) fn forward(
     let shared = op.shared.as_ref().map(|(expert, gate)| {
         let up = Linear::new(&expert.up, params).forward(x);
         let out = Linear::new(&expert.down, params).forward(&mlp::activate(expert, &up));
-        let gate = gate
-            .as_ref()
-            .map(|gate| Linear::new(gate, params).forward(x).sigmoid());
+        let gate = gate.as_ref().map(|gate| Linear::new(gate, params).forward(x).sigmoid());
         sum += match &gate {
             Some(gate) => out * gate,
             None => out,
         };
         (up, gate)
     });
-    let saved = SavedMoe {
-        routes,
-        experts,
-        shared,
-    };
+    let saved = SavedMoe { routes, experts, shared };
     (sum, saved)
 }
 
@@ -110,13 +104,10 @@ impl SavedMoe {
     ) -> [Tensor; 2] {
         let (layer, weights) = ((params, grads), &self.routes.weights);
         let [mut d_x, d_weights] = match &self.experts {
-            SavedExperts::Local(saved) => {
-                saved.backward(op, layer, x, weights, d_y.shallow_clone())
-            }
+            SavedExperts::Local(saved) => saved.backward(op, layer, x, weights, d_y.shallow_clone()),
             SavedExperts::Exchanged(saved) => saved.backward(op, layer, x, weights, d_y),
         };
-        if let Some(((expert, gate), (up, sigmoid))) = op.shared.as_ref().zip(self.shared.as_ref())
-        {
+        if let Some(((expert, gate), (up, sigmoid))) = op.shared.as_ref().zip(self.shared.as_ref()) {
             d_x += match gate.as_ref().zip(sigmoid.as_ref()) {
                 None => mlp::backward(expert, params, grads, x, up, d_y),
                 Some(gate) => gated_backward(expert, gate, (params, grads), x, up, d_y),
@@ -133,20 +124,11 @@ impl LocalExperts {
     /// A pass over `rows` of other ranks, each of which goes to the one local expert in `selected`.
     fn of_received(op: &MoeOp, selected: &Tensor, rows: &Tensor) -> LocalExperts {
         let path = path(op, rows, rows.size()[0] as usize, op.local.len());
-        LocalExperts {
-            dispatch: expect_kernel(Dispatch::new(path, selected, 0..op.local.len())),
-            up: None,
-        }
+        LocalExperts { dispatch: expect_kernel(Dispatch::new(path, selected, 0..op.local.len())), up: None }
     }
 
     /// The sum of the experts' outputs for each token of `x`, times `weights` if given.
-    fn forward(
-        &mut self,
-        op: &MoeOp,
-        params: &[Weight],
-        x: &Tensor,
-        weights: Option<&Tensor>,
-    ) -> Tensor {
+    fn forward(&mut self, op: &MoeOp, params: &[Weight], x: &Tensor, weights: Option<&Tensor>) -> Tensor {
         let [up, down] = projections(op, params, &self.dispatch);
         let up = up.forward(&expect_kernel(self.dispatch.permute(x)));
         let out = down.forward(&mlp::activate(&op.experts, &up));
@@ -210,12 +192,7 @@ impl ExchangedExperts {
             [out]
         });
         let sum = expect_kernel(order.combine(&out, Some(&own(&routes.weights))));
-        let saved = ExchangedExperts {
-            groups: groups.clone(),
-            order,
-            exchange,
-            received,
-        };
+        let saved = ExchangedExperts { groups: groups.clone(), order, exchange, received };
         (as_partial(groups, sum, x), saved)
     }
 
@@ -234,29 +211,19 @@ impl ExchangedExperts {
         let own_weights = own_tokens(groups, weights);
         // A row of width 1 for each copy turns values per copy into values per row, and back.
         let ones = own_weights.ones_like().view([-1, 1]);
-        let mut sent = vec![
-            permuted(d_y),
-            expect_kernel(order.scale(&ones, &own_weights)),
-        ];
+        let mut sent = vec![permuted(d_y), expect_kernel(order.scale(&ones, &own_weights))];
         sent.extend(self.received.is_none().then(|| permuted(x)));
         let [d_rows, d_weights] = self.exchange.round_trip(sent, |selected, mut inputs| {
             let (d_y, weights) = (inputs.remove(0), inputs.remove(0));
             let (rows, experts) = match &self.received {
                 Some((rows, experts)) => (rows, experts),
-                None => (
-                    &inputs[0],
-                    &LocalExperts::of_received(op, selected, &inputs[0]),
-                ),
+                None => (&inputs[0], &LocalExperts::of_received(op, selected, &inputs[0])),
             };
             experts.backward(op, layer, rows, &weights, d_y)
         });
         [
             as_partial(groups, expect_kernel(order.combine(&d_rows, None)), x),
-            as_partial(
-                groups,
-                expect_kernel(order.dots(&d_weights, &ones)),
-                weights,
-            ),
+            as_partial(groups, expect_kernel(order.dots(&d_weights, &ones)), weights),
         ]
     }
 }
@@ -276,11 +243,7 @@ fn path(op: &MoeOp, x: &Tensor, copies: usize, experts: usize) -> MoePath {
 }
 
 /// The up and the down projection of the local experts.
-fn projections<'w>(
-    op: &'w MoeOp,
-    params: &'w [Weight],
-    dispatch: &'w Dispatch,
-) -> [GroupedLinear<'w>; 2] {
+fn projections<'w>(op: &'w MoeOp, params: &'w [Weight], dispatch: &'w Dispatch) -> [GroupedLinear<'w>; 2] {
     [&op.experts.up, &op.experts.down].map(|linear| GroupedLinear::new(linear, params, dispatch))
 }
 

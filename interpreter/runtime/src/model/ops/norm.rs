@@ -11,10 +11,7 @@ use crate::model::params::weights::NormWeights;
 impl NormWeights<Tensor> {
     /// The parameters of a norm of a layer.
     pub(crate) fn of(op: &NormOp, params: &[Weight]) -> Self {
-        NormWeights {
-            weight: params[op.weight].matrix.dense(),
-            bias: op.bias.map(|bias| params[bias].matrix.dense()),
-        }
+        NormWeights { weight: params[op.weight].matrix.dense(), bias: op.bias.map(|bias| params[bias].matrix.dense()) }
     }
 
     /// Normalises each row of `x`, `[rows, width]`.
@@ -23,14 +20,7 @@ impl NormWeights<Tensor> {
     }
 
     /// Accumulates into `d_x` and `d_weights` (f32 at least), given the gradient of the output.
-    pub(crate) fn backward(
-        &self,
-        rule: &Norm,
-        x: &Tensor,
-        d_y: &Tensor,
-        d_x: &mut Tensor,
-        d_weights: &mut Self,
-    ) {
+    pub(crate) fn backward(&self, rule: &Norm, x: &Tensor, d_y: &Tensor, d_x: &mut Tensor, d_weights: &mut Self) {
         let sums = expect_kernel(variant(x).norm_backward(rule, x, &self.weight, d_y, d_x));
         d_weights.weight += sums.get(0);
         if let Some(d_bias) = &mut d_weights.bias {
@@ -52,9 +42,6 @@ pub(crate) fn backward(
     d_y: &Tensor,
     d_x: &mut Tensor,
 ) {
-    let mut d_weights = NormWeights {
-        weight: grads[op.weight].dense(),
-        bias: op.bias.map(|bias| grads[bias].dense()),
-    };
+    let mut d_weights = NormWeights { weight: grads[op.weight].dense(), bias: op.bias.map(|bias| grads[bias].dense()) };
     NormWeights::of(op, params).backward(&op.rule, x, d_y, d_x, &mut d_weights);
 }

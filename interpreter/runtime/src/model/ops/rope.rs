@@ -17,9 +17,7 @@ impl RopeTables {
     pub fn new(config: &Config, positions: &[i64], device: Device) -> RopeTables {
         let table = |rope: &Rope| {
             let frequencies = Tensor::from_slice(&rope.frequencies());
-            let angles = Tensor::from_slice(positions)
-                .to_kind(Kind::Float)
-                .outer(&frequencies);
+            let angles = Tensor::from_slice(positions).to_kind(Kind::Float).outer(&frequencies);
             [angles.cos(), angles.sin()].map(|part| (part * rope.attention).to_device(device))
         };
         RopeTables(config.ropes().iter().map(table).collect())

@@ -22,12 +22,7 @@ pub(crate) fn route(path: MoePath, op: &MoeOp, params: &[Weight], x: &Tensor) ->
 /// The gradient of the router's logits, given that of [`Routes::weights`] and [`RouterStats::gradient`] times its weight.
 ///
 /// With v the top scores, s their sum and w = f·v/s: dv = (f·dw − Σ dw·w) / s.
-pub(crate) fn backward(
-    rule: &RouterRule,
-    routes: &Routes,
-    d_weights: Tensor,
-    d_balance: Option<&Tensor>,
-) -> Tensor {
+pub(crate) fn backward(rule: &RouterRule, routes: &Routes, d_weights: Tensor, d_balance: Option<&Tensor>) -> Tensor {
     let (scores, kind) = (&routes.scores, routes.scores.kind());
     let d_top = if rule.normalised {
         let along = (&d_weights * &routes.weights).sum_dim_intlist(-1, true, kind);
@@ -78,11 +73,8 @@ pub(crate) fn route_row(op: &MoeOp, logits: &[f32]) -> Vec<(usize, f32)> {
             (scores, 1.0, top_k(&biased, rule.top_k))
         }
     };
-    let total = if rule.normalised {
-        experts.iter().map(|&e| scores[e]).sum::<f32>() + LEAST_SUM as f32
-    } else {
-        total
-    };
+    let total =
+        if rule.normalised { experts.iter().map(|&e| scores[e]).sum::<f32>() + LEAST_SUM as f32 } else { total };
     let weighted = |&e: &usize| (e, scores[e] / total * rule.factor as f32);
     experts.iter().map(weighted).collect()
 }
@@ -102,10 +94,7 @@ pub struct RouterStats {
 
 impl Clone for RouterStats {
     fn clone(&self) -> Self {
-        RouterStats {
-            sums: self.sums.as_ref().map(Tensor::shallow_clone),
-            rows: self.rows,
-        }
+        RouterStats { sums: self.sums.as_ref().map(Tensor::shallow_clone), rows: self.rows }
     }
 }
 
@@ -113,8 +102,7 @@ impl RouterStats {
     /// Counts one layer of one pass, or only its `counted` tokens. Sigmoid scores count as fractions of their sum, as in
     /// DeepSeek-V3 (2024, arXiv:2412.19437, eq. 19).
     pub(crate) fn add(&mut self, rule: &RouterRule, routes: &Routes, counted: Option<&Tensor>) {
-        let rest =
-            |all: &Tensor| counted.map_or(all.shallow_clone(), |own| all.index_select(0, own));
+        let rest = |all: &Tensor| counted.map_or(all.shallow_clone(), |own| all.index_select(0, own));
         let mut probabilities = rest(&routes.scores);
         if rule.scoring != Scoring::Softmax {
             probabilities = &probabilities / row_sums(&probabilities);
@@ -148,10 +136,7 @@ impl RouterStats {
         };
         let all = Tensor::cat(&[Tensor::from_slice(&[self.rows]), sums], 0);
         groups.sum_over_rows(&all);
-        RouterStats {
-            rows: all.double_value(&[0]),
-            sums: Some(all.slice(0, 1, None, 1).view([2, -1])),
-        }
+        RouterStats { rows: all.double_value(&[0]), sums: Some(all.slice(0, 1, None, 1).view([2, -1])) }
     }
 
     /// The gradient of [`RouterStats::balance`] with respect to any token's probabilities, f64 `[experts]`; none without

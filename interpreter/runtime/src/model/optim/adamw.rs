@@ -50,13 +50,7 @@ impl AdamW {
     }
 
     /// [`AdamW::new`] with a format for the moments. An f64 model, which serves to compare plans, always has f64 moments.
-    pub fn with_moments(
-        model: &Model,
-        betas: (f64, f64),
-        eps: f64,
-        weight_decay: f64,
-        moments: MomentFormat,
-    ) -> Self {
+    pub fn with_moments(model: &Model, betas: (f64, f64), eps: f64, weight_decay: f64, moments: MomentFormat) -> Self {
         let (trained, kind) = (model.trained(), wide(model.trained().kind()));
         let len = model.updated().iter().map(|s| s.len).sum::<i64>();
         let held = match (moments, kind) {
@@ -69,9 +63,7 @@ impl AdamW {
         };
         let mut offload_buffers: [OffloadBuffer; 3] = Default::default();
         let mut empty = |index: usize, kind| match updated_on {
-            Some(ordinal) => {
-                expect_kernel(offload_buffers[index].allocate(len as usize, kind, ordinal))
-            }
+            Some(ordinal) => expect_kernel(offload_buffers[index].allocate(len as usize, kind, ordinal)),
             None => Tensor::empty([len], (kind, trained.device())),
         };
         let optimizer = AdamW {
@@ -125,11 +117,7 @@ impl AdamW {
         self.steps = steps;
         let is_in_bytes = self.first.kind() == Kind::Uint8;
         let moments = [&self.first, &self.second].map(|own| {
-            if is_in_bytes {
-                Tensor::empty(own.size(), (Kind::Float, Device::Cpu))
-            } else {
-                own.shallow_clone()
-            }
+            if is_in_bytes { Tensor::empty(own.size(), (Kind::Float, Device::Cpu)) } else { own.shallow_clone() }
         });
         fill(model, Buffer::FirstMoment, &moments[0])?;
         fill(model, Buffer::SecondMoment, &moments[1])?;
@@ -154,11 +142,7 @@ impl AdamW {
 
     /// Moves its state to a device, for `offload: host`.
     pub fn place(&mut self, device: Device) {
-        let tensors = [
-            Some(&mut self.first),
-            Some(&mut self.second),
-            self.master.as_mut(),
-        ];
+        let tensors = [Some(&mut self.first), Some(&mut self.second), self.master.as_mut()];
         for (tensor, offload_buffer) in tensors.into_iter().zip(&mut self.offload_buffers) {
             if let Some(tensor) = tensor {
                 offload_buffer.place(tensor, device, true);
@@ -175,13 +159,7 @@ impl AdamW {
         let norm = model.norm(&gradient);
         if norm.is_finite() {
             self.steps += 1;
-            let rule = Rule {
-                lr,
-                betas: self.betas,
-                eps: self.eps,
-                weight_decay: self.weight_decay,
-                max_norm,
-            };
+            let rule = Rule { lr, betas: self.betas, eps: self.eps, weight_decay: self.weight_decay, max_norm };
             self.update(model, |range, mut buffers| {
                 let gradient = gradient.narrow(0, range.gradient, range.len);
                 let kernels = variant(&gradient);
@@ -203,20 +181,11 @@ impl AdamW {
                 None => (trained, None),
             };
             let moments = [0, 1].map(|index| state[index].shallow_clone());
-            change(
-                range,
-                Buffers {
-                    weights,
-                    rounded,
-                    moments,
-                },
-            )
+            change(range, Buffers { weights, rounded, moments })
         };
         if let Some(ordinal) = self.updated_on {
             let each = |index: usize, state: &[Tensor]| change(&ranges[index], state);
-            return expect_kernel(
-                gpu(ordinal).and_then(|gpu| gpu.update_in_buckets(&state, &owns, each)),
-            );
+            return expect_kernel(gpu(ordinal).and_then(|gpu| gpu.update_in_buckets(&state, &owns, each)));
         }
         for (own, range) in owns.iter().zip(&ranges) {
             let state = state.iter().map(|all| all.narrow(0, own.start, range.len));

@@ -9,9 +9,7 @@ use rlhf_checkpoint::shard::part;
 use rlhf_comm::Group;
 use tch::{Device, Kind, Tensor};
 
-use crate::model::parallel::process_groups::{
-    ProcessGroups, all_gather_rows, own_rows, unwind_if_lost,
-};
+use crate::model::parallel::process_groups::{ProcessGroups, all_gather_rows, own_rows, unwind_if_lost};
 use crate::model::parallel::zero::length;
 use crate::sizes::SIZES;
 
@@ -67,9 +65,8 @@ impl TokenExchange {
         let most = |dim| rows.sum_dim_intlist(dim, false, Kind::Int64).max();
         let [most_received, most_sent] = [0, 1].map(|dim| most(dim).int64_value(&[]) as usize);
         let capacity = SIZES.expert_capacity * most_sent;
-        let [send_rows, receive_rows] = [0, 1].map(|dim| {
-            Vec::<i64>::try_from(rows.select(dim, own as i64)).expect("a vector on the host")
-        });
+        let [send_rows, receive_rows] =
+            [0, 1].map(|dim| Vec::<i64>::try_from(rows.select(dim, own as i64)).expect("a vector on the host"));
         let received: i64 = receive_rows.iter().sum();
         let selected = Tensor::repeat_interleave(&counts, received).remainder(local);
         TokenExchange {
@@ -141,9 +138,7 @@ impl TokenExchange {
         if self.rounds == 1 {
             return rounds.remove(0);
         }
-        let split = |(round, rows): (usize, &Tensor)| {
-            rows.split_with_sizes(self.counts(&self.send_rows, round), 0)
-        };
+        let split = |(round, rows): (usize, &Tensor)| rows.split_with_sizes(self.counts(&self.send_rows, round), 0);
         let rounds: Vec<Vec<Tensor>> = rounds.iter().enumerate().map(split).collect();
         let members = 0..self.send_rows.len();
         let parts = members.flat_map(|member| rounds.iter().map(move |round| &round[member]));
@@ -163,12 +158,7 @@ mod tests {
     /// Each of four ranks has two experts, and sends 3 rows to the first expert of all and 7 to the second. Returns the rows that
     /// came to this rank in each round.
     fn skewed_round_trip(rank: usize, meet: &str) -> Vec<i64> {
-        let rendezvous = Rendezvous {
-            rank,
-            ranks: 4,
-            meet,
-            timeout: Duration::from_secs(60),
-        };
+        let rendezvous = Rendezvous { rank, ranks: 4, meet, timeout: Duration::from_secs(60) };
         let world = Gloo::meet(&rendezvous).expect("all ranks meet");
         let layout = "d4e4".parse().expect("a layout");
         let groups = ProcessGroups::new(&world, &Mesh { first: 0, layout });

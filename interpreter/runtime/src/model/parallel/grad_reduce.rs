@@ -7,9 +7,7 @@ use rlhf_comm::Group;
 use tch::{Kind, Tensor};
 
 use crate::counts::{self, Payload};
-use crate::model::parallel::process_groups::{
-    PendingTensor, begin_all_gather_rows, begin_reduce_scatter_rows,
-};
+use crate::model::parallel::process_groups::{PendingTensor, begin_all_gather_rows, begin_reduce_scatter_rows};
 
 /// The destination of this replica's shard of a reduced bucket.
 #[derive(Debug)]
@@ -33,12 +31,7 @@ pub(crate) struct GradReducer {
 
 impl GradReducer {
     pub(crate) fn new(replicas: Arc<dyn Group>, wire: Kind) -> GradReducer {
-        GradReducer {
-            replicas,
-            wire,
-            scattering: None,
-            gathering: None,
-        }
+        GradReducer { replicas, wire, scattering: None, gathering: None }
     }
 
     /// Begins to reduce a bucket, which must not change before [`GradReducer::finish`].

@@ -48,14 +48,8 @@ pub enum WeightForm {
 impl<'m> OwnedPart<'m> {
     /// The part that begins at element `at` of a flat buffer.
     pub fn within(buffer: &Tensor, at: i64, tensor: &'m str, rectangle: Rectangle) -> Self {
-        let view = buffer
-            .narrow(0, at, rectangle.area())
-            .view(rectangle.shape());
-        OwnedPart {
-            tensor,
-            rectangle,
-            numbers: Box::new(move || view.shallow_clone()),
-        }
+        let view = buffer.narrow(0, at, rectangle.area()).view(rectangle.shape());
+        OwnedPart { tensor, rectangle, numbers: Box::new(move || view.shallow_clone()) }
     }
 }
 
@@ -78,8 +72,7 @@ impl Model {
                         WeightForm::Merged => self.merged_piece(parameter),
                         WeightForm::Base => self.base_piece(parameter),
                     });
-                    let ((held, _), (_, values)) =
-                        held.expect("a rank holds the weights that it owns");
+                    let ((held, _), (_, values)) = held.expect("a rank holds the weights that it owns");
                     let values = values.narrow(0, offset - held.start, area).view(shape);
                     // NF4 matrices are dequantized into one shared workspace, so they are copied.
                     values.to_dtype(self.dtype.kind(), false, self.four_bits.is_some())
@@ -87,10 +80,7 @@ impl Model {
             }
         };
         let regions = self.regions(&shards, Buffer::Weights).into_iter();
-        regions
-            .filter(|region| region.is_counted)
-            .map(part)
-            .collect()
+        regions.filter(|region| region.is_counted).map(part).collect()
     }
 
     /// This rank's parts of `values`, a buffer over the trained parameters: the model's, or the adapters.
@@ -113,9 +103,7 @@ impl Model {
             Replicas::All => self.own_adapters(),
             Replicas::OnlyThis => Rectangle::whole(&values.size()),
         };
-        Vec::from_iter(
-            (own.area() > 0).then(|| OwnedPart::within(values, own.rows.start, ADAPTERS, own)),
-        )
+        Vec::from_iter((own.area() > 0).then(|| OwnedPart::within(values, own.rows.start, ADAPTERS, own)))
     }
 
     /// Fills `values`, a buffer over the parameters. Collective over the data-parallel group.
@@ -124,10 +112,7 @@ impl Model {
         for region in self.regions(&at_least_zero1, buffer) {
             if let Some(read) = read(&self.layout.parameters[region.index], &region.rectangle)? {
                 let rectangle = region.rectangle;
-                values
-                    .narrow(0, region.at, rectangle.area())
-                    .view(rectangle.shape())
-                    .copy_(&read);
+                values.narrow(0, region.at, rectangle.area()).view(rectangle.shape()).copy_(&read);
             }
             progress::advance();
         }
@@ -138,22 +123,13 @@ impl Model {
     }
 
     /// Fills `values`, a buffer over the adapters. Collective over the mesh.
-    pub fn fill_adapters(
-        &self,
-        values: &Tensor,
-        read: impl FnOnce(&Rectangle) -> Result<Tensor>,
-    ) -> Result<()> {
+    pub fn fill_adapters(&self, values: &Tensor, read: impl FnOnce(&Rectangle) -> Result<Tensor>) -> Result<()> {
         let own = self.own_adapters();
         let own = match own.area() {
             0 => values.narrow(0, 0, 0),
-            _ => read(&own)?
-                .view(-1)
-                .to_kind(values.kind())
-                .to_device(values.device()),
+            _ => read(&own)?.view(-1).to_kind(values.kind()).to_device(values.device()),
         };
-        values
-            .shallow_clone()
-            .copy_(&all_gather_rows(&*self.groups.all, &own, values.size()[0]));
+        values.shallow_clone().copy_(&all_gather_rows(&*self.groups.all, &own, values.size()[0]));
         Ok(())
     }
 
@@ -167,10 +143,7 @@ impl Model {
     /// The regions of a buffer that a replica with these `shards` updates.
     fn regions(&self, shards: &ZeroShards, buffer: Buffer) -> Vec<Region> {
         let is_packed = buffer.is_optimizer_state() && self.zero_shards.zero > 0;
-        let spans = shards
-            .updated(Storage::Replicated)
-            .into_iter()
-            .zip(shards.updated(shards.weights()));
+        let spans = shards.updated(Storage::Replicated).into_iter().zip(shards.updated(shards.weights()));
         let (mut regions, mut packed) = (vec![], 0);
         for ((start, len), (among_weights, _)) in spans {
             let span = start..start + len;

@@ -40,10 +40,7 @@ impl ProcessGroups {
     /// The groups of a rank that holds a model alone.
     pub fn alone() -> ProcessGroups {
         // A world of one connects to nothing, and its rank is in every mesh of one.
-        ProcessGroups::new(&Alone::default(), &Mesh::default())
-            .ok()
-            .flatten()
-            .expect("a group of one")
+        ProcessGroups::new(&Alone::default(), &Mesh::default()).ok().flatten().expect("a group of one")
     }
 
     /// Creates the groups of a mesh; none for a rank outside it. Every rank of the run creates them in the same order.
@@ -54,9 +51,7 @@ impl ProcessGroups {
             let Some(seat) = mesh.coordinates(rank) else {
                 continue;
             };
-            let rows = mesh
-                .ranks()
-                .filter(|r| mesh.coordinates(*r).map(|s| s.tp) == Some(seat.tp));
+            let rows = mesh.ranks().filter(|r| mesh.coordinates(*r).map(|s| s.tp) == Some(seat.tp));
             let groups = [
                 mesh.tensor_group(seat),
                 mesh.data_group(seat),
@@ -138,13 +133,7 @@ impl ProcessGroups {
     pub fn warm_up(&self, device: Device) -> rlhf_comm::Result<()> {
         let (place, count) = (self.stages.place(), self.stages.members().len());
         let one = || Tensor::zeros([1], (Kind::Float, device));
-        let mut groups = vec![
-            &self.tensor,
-            &self.data,
-            &self.context,
-            &self.stages,
-            &self.all,
-        ];
+        let mut groups = vec![&self.tensor, &self.data, &self.context, &self.stages, &self.all];
         if self.layout.expert_replicas() > 1 {
             groups.extend([&self.experts, &self.expert_data]);
             let rows = vec![1; self.experts.members().len()];
@@ -227,12 +216,7 @@ pub(crate) fn begin_reduce_scatter_rows(group: &dyn Group, whole: &Tensor) -> Pe
 /// A collective from one tensor into another.
 type Collective<G, T> = fn(&G, &Tensor, &Tensor) -> rlhf_comm::Result<T>;
 
-fn gather_by<G: Group + ?Sized, T>(
-    group: &G,
-    own: &Tensor,
-    len: i64,
-    gather: Collective<G, T>,
-) -> (T, Tensor) {
+fn gather_by<G: Group + ?Sized, T>(group: &G, own: &Tensor, len: i64, gather: Collective<G, T>) -> (T, Tensor) {
     let count = group.members().len() as i64;
     let part = largest(len, count);
     let whole = Tensor::empty(shape(own, count * part), (own.kind(), own.device()));
@@ -240,11 +224,7 @@ fn gather_by<G: Group + ?Sized, T>(
     (issued, whole.narrow(0, 0, len))
 }
 
-fn scatter_by<G: Group + ?Sized, T>(
-    group: &G,
-    whole: &Tensor,
-    scatter: Collective<G, T>,
-) -> (T, Tensor) {
+fn scatter_by<G: Group + ?Sized, T>(group: &G, whole: &Tensor, scatter: Collective<G, T>) -> (T, Tensor) {
     let (len, count) = (whole.size()[0], group.members().len() as i64);
     let part = largest(len, count);
     let sum = Tensor::empty(shape(whole, part), (whole.kind(), whole.device()));

@@ -37,10 +37,7 @@ pub enum Buffer {
 impl Buffer {
     /// Whether it is optimizer state, which holds only the ranges that its rank updates, concatenated.
     pub(crate) fn is_optimizer_state(self) -> bool {
-        matches!(
-            self,
-            Buffer::Master | Buffer::FirstMoment | Buffer::SecondMoment
-        )
+        matches!(self, Buffer::Master | Buffer::FirstMoment | Buffer::SecondMoment)
     }
 }
 
@@ -63,15 +60,8 @@ impl ParameterMap {
     /// The regions of a span of the layout that begins at element `at` of a buffer.
     pub(crate) fn regions(&self, span: &Range<i64>, at: i64) -> Vec<Region> {
         let mut regions = vec![];
-        let first = self
-            .parameters
-            .partition_point(|p| p.slot.offset + p.slot.len() <= span.start);
-        let inside = self
-            .parameters
-            .iter()
-            .enumerate()
-            .skip(first)
-            .take_while(|(_, p)| p.slot.offset < span.end);
+        let first = self.parameters.partition_point(|p| p.slot.offset + p.slot.len() <= span.start);
+        let inside = self.parameters.iter().enumerate().skip(first).take_while(|(_, p)| p.slot.offset < span.end);
         for (index, parameter) in inside {
             let extent = &parameter.extent;
             let width = extent.columns.end - extent.columns.start;
@@ -104,10 +94,7 @@ impl ShardMap {
     pub fn new(whole: &Config) -> ShardMap {
         let layout = ParameterMap::new(whole, &ModelShard::WHOLE);
         let names = layout.parameters.into_iter().zip(0..);
-        ShardMap {
-            whole: whole.clone(),
-            indices: names.map(|(parameter, i)| (parameter.name, i)).collect(),
-        }
+        ShardMap { whole: whole.clone(), indices: names.map(|(parameter, i)| (parameter.name, i)).collect() }
     }
 
     /// The tiles of a buffer that each rank of a mesh holds.
@@ -133,9 +120,7 @@ impl ShardMap {
                     placed.collect()
                 }
             };
-            let regions = spans
-                .iter()
-                .flat_map(|(span, at)| layout.regions(span, *at));
+            let regions = spans.iter().flat_map(|(span, at)| layout.regions(span, *at));
             tiles.extend(regions.map(|region| {
                 let parameter = &layout.parameters[region.index];
                 let unsigned = |range: &Range<i64>| range.start as u64..range.end as u64;

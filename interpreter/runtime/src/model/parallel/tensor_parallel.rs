@@ -29,8 +29,7 @@ impl TensorParallel {
         TensorParallel {
             group: groups.tensor.clone(),
             tokens,
-            local: (groups.layout.sp && count > 1)
-                .then(|| own_rows(tokens, place as i64, count as i64)),
+            local: (groups.layout.sp && count > 1).then(|| own_rows(tokens, place as i64, count as i64)),
         }
     }
 

@@ -101,10 +101,7 @@ impl ZeroShards {
 
     /// This sharding at ZeRO-1 or above.
     pub(crate) fn at_least_zero1(&self) -> ZeroShards {
-        ZeroShards {
-            zero: self.zero.max(u8::from(self.count > 1)),
-            ..self.clone()
-        }
+        ZeroShards { zero: self.zero.max(u8::from(self.count > 1)), ..self.clone() }
     }
 
     /// All-gathers the shards that each replica updates, in a buffer laid out like the weights.
@@ -183,10 +180,7 @@ impl ZeroShards {
 
     /// The slot in a buffer of a parameter of the ends.
     pub(crate) fn end_slot(&self, slot: &Slot, storage: Storage) -> Slot {
-        Slot {
-            offset: self.end_at(slot.offset, storage),
-            shape: slot.shape.clone(),
-        }
+        Slot { offset: self.end_at(slot.offset, storage), shape: slot.shape.clone() }
     }
 
     /// The ranges that this replica's optimizer updates: starts and lengths in a buffer.
@@ -209,9 +203,7 @@ impl ZeroShards {
             return Some((0..slot.len(), self.end_at(slot.offset, storage)));
         };
         let mut buckets = self.buckets_of(Some(i)).iter();
-        let (held, at) = buckets
-            .find(|bucket| bucket.range.contains(&slot.offset))?
-            .held(storage);
+        let (held, at) = buckets.find(|bucket| bucket.range.contains(&slot.offset))?.held(storage);
         let first = slot.offset;
         let (from, to) = (first.max(held.start), (first + slot.len()).min(held.end));
         (from < to).then(|| (from - first..to - first, at + from - held.start))
@@ -249,10 +241,7 @@ impl Model {
     ///
     /// Under ZeRO-3 each layer is all-gathered from the replicas' shards just before use, and the next layer's all-gather overlaps
     /// with the computation. All replicas must ask for the same layers in the same order.
-    pub(crate) fn layers(
-        &self,
-        order: impl Iterator<Item = usize>,
-    ) -> impl Iterator<Item = (usize, LayerRef<'_>)> {
+    pub(crate) fn layers(&self, order: impl Iterator<Item = usize>) -> impl Iterator<Item = (usize, LayerRef<'_>)> {
         let begun = order.map(|i| {
             watchdog::step();
             (i, self.is_sharded().then(|| self.begin_all_gather(i)))
@@ -296,17 +285,12 @@ impl Model {
             }
         }
         for end in self.zero_shards.buckets_of(None) {
-            end.view(&flat, Storage::Replicated)
-                .copy_(&end.view(&self.flat, Storage::Sharded));
+            end.view(&flat, Storage::Replicated).copy_(&end.view(&self.flat, Storage::Sharded));
         }
         let mut shards = self.zero_shards.clone();
         shards.zero = 0;
-        Model {
-            decoding: self.decoding.clone(),
-            adapted: self.adapted.clone(),
-            ..self.with(shards, flat, self.dtype)
-        }
-        .viewed()
+        Model { decoding: self.decoding.clone(), adapted: self.adapted.clone(), ..self.with(shards, flat, self.dtype) }
+            .viewed()
     }
 
     /// The ZeRO-3 weight buffer of one of `count` replicas of this unsharded model.
@@ -329,11 +313,7 @@ impl Model {
                     self.flat.narrow(0, at, length(&own)).copy_(&part);
                 }
             }
-            _ => self
-                .zero_shards
-                .end_slot(slot, self.storage())
-                .view(&self.flat)
-                .copy_(&value()),
+            _ => self.zero_shards.end_slot(slot, self.storage()).view(&self.flat).copy_(&value()),
         }
     }
 

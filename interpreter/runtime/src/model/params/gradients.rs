@@ -77,13 +77,9 @@ impl Gradients {
         let like = (self.buffer.kind(), self.buffer.device());
         if let Some(adapted) = &self.adapted {
             let buffer = |(param, slot): (&Param, &Slot)| match param.role {
-                Role::Linear | Role::BareLinear => {
-                    GradBuffer::Lora(adapted.term(slot, &self.buffer))
-                }
+                Role::Linear | Role::BareLinear => GradBuffer::Lora(adapted.term(slot, &self.buffer)),
                 // Kernels accumulate these gradients, and nothing reads them.
-                Role::Scale(_) | Role::Other => {
-                    GradBuffer::Dense(Tensor::zeros(&slot.shape[..], like))
-                }
+                Role::Scale(_) | Role::Other => GradBuffer::Dense(Tensor::zeros(&slot.shape[..], like)),
             };
             return params.map(buffer).collect();
         }
@@ -160,9 +156,7 @@ impl Model {
             Some(adapted) => adapted.working.size()[0],
             None => self.zero_shards.len(storage),
         };
-        let buffer = self
-            .gradient
-            .get_or_insert_with(|| Tensor::zeros([len], like));
+        let buffer = self.gradient.get_or_insert_with(|| Tensor::zeros([len], like));
         let end = |slot: &Slot| match (&self.adapted, &slot.shape[..]) {
             (None, _) => self.zero_shards.end_slot(slot, storage).view(buffer),
             (Some(_), [width]) => Tensor::zeros([*width], like),
@@ -178,8 +172,7 @@ impl Model {
             layout: self.layout.clone(),
             open: None,
             is_last: false,
-            sums: ReplicaGroup::ALL
-                .map(|group| GradReducer::new(group.of(&self.groups).clone(), self.flat.kind())),
+            sums: ReplicaGroup::ALL.map(|group| GradReducer::new(group.of(&self.groups).clone(), self.flat.kind())),
         }
     }
 
@@ -189,26 +182,20 @@ impl Model {
         if is_last {
             self.progress = Reduction::Done;
         }
-        Gradients {
-            is_last,
-            ..self.gradients()
-        }
+        Gradients { is_last, ..self.gradients() }
     }
 
     /// Runs the last backward pass of an update, during which ranks sum the gradients of each layer that is done. Every rank
     /// of the mesh calls this once, also one that has no pass.
     pub fn last_backward(&mut self, pass: impl FnOnce(&mut Model)) {
-        let has_whole_layers =
-            self.adapted.is_none() && self.zero_shards.gradients() == Storage::Replicated;
+        let has_whole_layers = self.adapted.is_none() && self.zero_shards.gradients() == Storage::Replicated;
         if has_whole_layers && !self.groups.is_alone() && self.progress == Reduction::Open {
             self.progress = Reduction::Last;
         }
         pass(self);
         if self.progress == Reduction::Last {
             let mut gradients = self.pass_gradients();
-            (0..self.layout.layers.len())
-                .rev()
-                .for_each(|layer| gradients.finish(layer));
+            (0..self.layout.layers.len()).rev().for_each(|layer| gradients.finish(layer));
             gradients.wait();
         }
     }
@@ -273,23 +260,12 @@ impl Model {
     /// The ranges of [`Model::trained`] that this rank updates.
     pub(crate) fn updated(&self) -> Vec<UpdateRange> {
         if self.adapted.is_some() {
-            return vec![UpdateRange {
-                weights: 0,
-                gradient: 0,
-                len: self.trained().size()[0],
-            }];
+            return vec![UpdateRange { weights: 0, gradient: 0, len: self.trained().size()[0] }];
         }
         let shares = &self.zero_shards;
         let gradients = shares.updated(shares.gradients()).into_iter();
         let weights = shares.updated(shares.weights()).into_iter();
-        weights
-            .zip(gradients)
-            .map(|((weights, len), (gradient, _))| UpdateRange {
-                weights,
-                gradient,
-                len,
-            })
-            .collect()
+        weights.zip(gradients).map(|((weights, len), (gradient, _))| UpdateRange { weights, gradient, len }).collect()
     }
 
     /// The L2 norm of the reduced gradient of [`Model::trained`] over all shards of the model.
@@ -349,10 +325,7 @@ fn square(numbers: &Tensor) -> f64 {
 }
 
 /// Sums the partial gradients of replicated parameters over the tensor-parallel ranks, in one all-reduce.
-fn reduce_partial<'p>(
-    placed: impl Iterator<Item = (&'p Parameter, Tensor)>,
-    groups: &ProcessGroups,
-) {
+fn reduce_partial<'p>(placed: impl Iterator<Item = (&'p Parameter, Tensor)>, groups: &ProcessGroups) {
     let (ranks, place) = (groups.tensor.members().len(), groups.tensor.place());
     if ranks == 1 {
         return;

@@ -28,17 +28,13 @@ impl WeightInit<'_> {
             let (sin, cos) = (std::f64::consts::TAU * stream.uniform(k, 1, 0)).sin_cos();
             [radius * cos, radius * sin]
         };
-        tensor(shape, move |i| {
-            (deviation * pair(i / 2)[(i % 2) as usize]) as f32
-        })
+        tensor(shape, move |i| (deviation * pair(i / 2)[(i % 2) as usize]) as f32)
     }
 
     /// Uniform numbers between `-bound` and `bound`, f32, for the tensor `name`.
     pub fn uniform(&self, name: &str, shape: &[i64], bound: f64) -> Tensor {
         let stream = self.stream(name);
-        tensor(shape, move |i| {
-            (bound * (2.0 * stream.uniform(i, 0, 0) - 1.0)) as f32
-        })
+        tensor(shape, move |i| (bound * (2.0 * stream.uniform(i, 0, 0) - 1.0)) as f32)
     }
 
     fn stream(&self, name: &str) -> Stream {
@@ -80,9 +76,7 @@ fn initialise(model: &Model, parameter: &Parameter, draws: &WeightInit) {
     let values = match parameter.init {
         Init::Normal => draws.normal(name, shape, model.config.init_range),
         Init::Constant(value) => Tensor::full(shape, value, (Kind::Float, Device::Cpu)),
-        Init::LogOfUniform { centre, radius } => {
-            (draws.uniform(name, shape, radius) + centre).log()
-        }
+        Init::LogOfUniform { centre, radius } => (draws.uniform(name, shape, radius) + centre).log(),
     };
     model.put(parameter, &values);
 }
@@ -97,10 +91,7 @@ fn tensor(shape: &[i64], number: impl Fn(u64) -> f32 + Sync) -> Tensor {
 mod tests {
     use super::*;
 
-    const DRAWS: WeightInit = WeightInit {
-        seed: 7,
-        model: "critic",
-    };
+    const DRAWS: WeightInit = WeightInit { seed: 7, model: "critic" };
 
     #[test]
     fn normal_numbers_have_their_mean_deviation_and_tails() {
@@ -128,11 +119,7 @@ mod tests {
         assert!(longer.narrow(0, 0, 8).equal(&base));
         let others = [
             WeightInit { seed: 8, ..DRAWS }.normal("x", &[8], 1.0),
-            WeightInit {
-                model: "judge",
-                ..DRAWS
-            }
-            .normal("x", &[8], 1.0),
+            WeightInit { model: "judge", ..DRAWS }.normal("x", &[8], 1.0),
             DRAWS.normal("y", &[8], 1.0),
         ];
         assert!(others.iter().all(|other| !other.equal(&base)));

@@ -31,8 +31,7 @@ impl ParameterMap {
     /// The layout of one shard of a model.
     pub fn new(config: &Config, shard: &ModelShard) -> ParameterMap {
         let (names, hidden) = (config.family.names, config.hidden as i64);
-        let replicated =
-            |shape: &[i64]| Extent::whole(shape, Replication::Replicated, shard.tp.index == 0);
+        let replicated = |shape: &[i64]| Extent::whole(shape, Replication::Replicated, shard.tp.index == 0);
         let tokens = shard.vocabulary(config);
         let vocab_parallel = |is_primary| {
             let shape = [config.vocab as i64, hidden];
@@ -40,19 +39,13 @@ impl ParameterMap {
             extent.rows[0].range = tokens.start as i64..tokens.end as i64;
             extent
         };
-        let absent = |shape: &[i64]| Slot {
-            offset: 0,
-            shape: shape.to_vec(),
-        };
+        let absent = |shape: &[i64]| Slot { offset: 0, shape: shape.to_vec() };
         let mut list = ParameterList::default();
         let mut weights = Weights {
             embed: absent(&[0, hidden]),
             positions: None,
             layers: vec![],
-            norm: NormWeights {
-                weight: absent(&[0]),
-                bias: None,
-            },
+            norm: NormWeights { weight: absent(&[0]), bias: None },
             head: absent(&[0, hidden]),
         };
         if shard.is_first() {
@@ -65,8 +58,8 @@ impl ParameterMap {
         for index in shard.layers(config) {
             let (layer, start) = (Layer::of(config, shard, index), list.end());
             let prefix = format!("{}{index}.", names.layer);
-            let (divided, common): (Vec<_>, Vec<_>) = (0..layer.params.len())
-                .partition(|id| expert_replicas > 1 && layer.params[*id].stack.is_some());
+            let (divided, common): (Vec<_>, Vec<_>) =
+                (0..layer.params.len()).partition(|id| expert_replicas > 1 && layer.params[*id].stack.is_some());
             let mut slots = vec![absent(&[0]); layer.params.len()];
             let mut append = |ids: Vec<usize>| {
                 for id in ids {
@@ -93,20 +86,11 @@ impl ParameterMap {
                 HeadKind::Scalar => list.matrix(SCALAR_HEAD, replicated(&[1, hidden])),
                 HeadKind::Language if config.tied && shard.is_first() => weights.embed.clone(),
                 // A replica of the first stage's embedding.
-                HeadKind::Language if config.tied => {
-                    list.matrix(names.embed, vocab_parallel(false))
-                }
+                HeadKind::Language if config.tied => list.matrix(names.embed, vocab_parallel(false)),
                 HeadKind::Language => list.matrix(names.head, vocab_parallel(true)),
             };
         }
-        ParameterMap {
-            weights,
-            parameters: list.0,
-            layers,
-            divided_from,
-            expert_replicas,
-            descriptions,
-        }
+        ParameterMap { weights, parameters: list.0, layers, divided_from, expert_replicas, descriptions }
     }
 
     /// Elements of the buffer whose primary replica is on another rank.
@@ -134,10 +118,7 @@ impl ParameterMap {
 
     /// The parameters of a local layer with their slots.
     pub(crate) fn params(&self, layer: usize) -> impl Iterator<Item = (&Param, &Slot)> {
-        self.descriptions[layer]
-            .params
-            .iter()
-            .zip(&self.weights.layers[layer])
+        self.descriptions[layer].params.iter().zip(&self.weights.layers[layer])
     }
 
     /// Elements of the buffer.
@@ -162,18 +143,13 @@ struct ParameterList(Vec<Parameter>);
 
 impl ParameterList {
     fn end(&self) -> i64 {
-        self.0
-            .last()
-            .map_or(0, |last| last.slot.offset + last.slot.len())
+        self.0.last().map_or(0, |last| last.slot.offset + last.slot.len())
     }
 
     /// Appends the stored tensors of a layer's parameter, expert after expert. Returns the slot that spans them.
     fn fused(&mut self, layer: &str, param: &Param) -> Slot {
         let (offset, parts) = (self.end(), &param.parts);
-        let experts = param
-            .stack
-            .as_ref()
-            .map_or(0..1, |stack| stack.local.clone());
+        let experts = param.stack.as_ref().map_or(0..1, |stack| stack.local.clone());
         for expert in experts {
             for (position, part) in parts.iter().enumerate() {
                 let Some(stack) = &param.stack else {
@@ -193,8 +169,7 @@ impl ParameterList {
             }
         }
         let mut shape = parts[0].extent.shape();
-        shape[0] =
-            param.stacked() as i64 * parts.iter().map(|part| part.extent.shape()[0]).sum::<i64>();
+        shape[0] = param.stacked() as i64 * parts.iter().map(|part| part.extent.shape()[0]).sum::<i64>();
         Slot { offset, shape }
     }
 
@@ -203,26 +178,12 @@ impl ParameterList {
     }
 
     fn plain(&mut self, name: String, extent: Extent, init: Init) -> Slot {
-        let part = StoredParam {
-            name,
-            form: Form::Plain,
-            extent,
-            init,
-        };
+        let part = StoredParam { name, form: Form::Plain, extent, init };
         self.push("", &part, Role::Other, None)
     }
 
-    fn push(
-        &mut self,
-        prefix: &str,
-        part: &StoredParam,
-        role: Role,
-        stack: Option<StackEntry>,
-    ) -> Slot {
-        let slot = Slot {
-            offset: self.end(),
-            shape: part.extent.shape(),
-        };
+    fn push(&mut self, prefix: &str, part: &StoredParam, role: Role, stack: Option<StackEntry>) -> Slot {
+        let slot = Slot { offset: self.end(), shape: part.extent.shape() };
         self.0.push(Parameter {
             name: format!("{prefix}{}", part.name),
             slot: slot.clone(),

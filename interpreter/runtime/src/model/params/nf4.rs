@@ -36,11 +36,7 @@ impl FourBits {
 
     /// The parameter at a slot of a layer, or one of the stored tensors that it fuses.
     pub(crate) fn at(&self, slot: &Slot) -> Matrix {
-        let (start, held) = self
-            .0
-            .range(..=slot.offset)
-            .next_back()
-            .expect("a slot of a layer");
+        let (start, held) = self.0.range(..=slot.offset).next_back().expect("a slot of a layer");
         let columns = slot.shape.get(1).unwrap_or(&1);
         held.narrow((slot.offset - start) / columns, slot.shape[0])
     }
@@ -67,9 +63,6 @@ pub(crate) fn rounded(parameter: &Parameter, whole: Tensor, kind: Kind) -> Tenso
 
 /// Whether a parameter of a layer is quantised.
 fn is_rounded(parameter: &Parameter) -> bool {
-    let is_replicated = matches!(
-        parameter.extent.rows[0].replication,
-        Replication::Replicated | Replication::Partial
-    );
+    let is_replicated = matches!(parameter.extent.rows[0].replication, Replication::Replicated | Replication::Partial);
     matches!(parameter.role, Role::Linear | Role::BareLinear) && !is_replicated
 }

@@ -51,16 +51,12 @@ impl Slot {
 
     /// This slot in a buffer that begins at element `start` of the flat one.
     pub fn back(&self, start: i64) -> Slot {
-        Slot {
-            offset: self.offset - start,
-            shape: self.shape.clone(),
-        }
+        Slot { offset: self.offset - start, shape: self.shape.clone() }
     }
 
     /// A view of this slot of a flat buffer.
     pub fn view(&self, flat: &Tensor) -> Tensor {
-        flat.narrow(0, self.offset, self.len())
-            .view(self.shape.as_slice())
+        flat.narrow(0, self.offset, self.len()).view(self.shape.as_slice())
     }
 }
 
@@ -69,10 +65,7 @@ pub(crate) struct Cursor(pub(crate) i64);
 
 impl Cursor {
     pub(crate) fn slot(&mut self, shape: &[i64]) -> Slot {
-        let slot = Slot {
-            offset: self.0,
-            shape: shape.to_vec(),
-        };
+        let slot = Slot { offset: self.0, shape: shape.to_vec() };
         self.0 += slot.len();
         slot
     }
@@ -138,10 +131,7 @@ impl Weights<Slot> {
             embed: view(&self.embed),
             positions: self.positions.as_ref().map(&view),
             layers: Vec::new(),
-            norm: NormWeights {
-                weight: view(&self.norm.weight),
-                bias: self.norm.bias.as_ref().map(&view),
-            },
+            norm: NormWeights { weight: view(&self.norm.weight), bias: self.norm.bias.as_ref().map(&view) },
             head: view(&self.head),
         }
     }

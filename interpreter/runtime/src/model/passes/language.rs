@@ -29,22 +29,14 @@ pub struct Softmax {
 
 impl From<f64> for Softmax {
     fn from(temperature: f64) -> Softmax {
-        Softmax {
-            temperature,
-            truncation: None,
-        }
+        Softmax { temperature, truncation: None }
     }
 }
 
 impl Model {
     /// Log-probability of each response token, in batch order, and the entropy of each distribution
     /// if wanted. Saves nothing for backward.
-    pub fn score(
-        &self,
-        rows: &TokenBatch,
-        softmax: impl Into<Softmax>,
-        want_entropy: bool,
-    ) -> TokenScores {
+    pub fn score(&self, rows: &TokenBatch, softmax: impl Into<Softmax>, want_entropy: bool) -> TokenScores {
         self.scored(rows, softmax, want_entropy).0
     }
 
@@ -84,10 +76,7 @@ impl Model {
     ) {
         let (packed, _) = self.token_shard(pack(rows, self.sharing()), predicting);
         if !packed.is_empty() {
-            let observers = Observers {
-                router_stats: Some(router_stats),
-                state: None,
-            };
+            let observers = Observers { router_stats: Some(router_stats), state: None };
             let _ = TrainExecutor::new(self, &packed).forward(self, observers);
         }
     }
@@ -124,8 +113,7 @@ impl Model {
         if packed.is_empty() {
             return None;
         }
-        let residual =
-            TrainExecutor::reading(self, packed, indices).forward(self, Observers::default());
+        let residual = TrainExecutor::reading(self, packed, indices).forward(self, Observers::default());
         let last = self.shard.is_last();
         last.then(|| self.last_norm(&residual.index_select(0, indices)))
     }
@@ -145,17 +133,9 @@ impl Model {
 
 impl Packed {
     /// Scores the distinct tokens, given the hidden states of all.
-    fn scores(
-        &self,
-        model: &Model,
-        head: &LmHead,
-        hidden: Option<&Tensor>,
-        want_entropy: bool,
-    ) -> TokenScores {
+    fn scores(&self, model: &Model, head: &LmHead, hidden: Option<&Tensor>, want_entropy: bool) -> TokenScores {
         match hidden {
-            Some(hidden) => {
-                head.forward(&self.once(hidden), &self.once(&self.targets), want_entropy)
-            }
+            Some(hidden) => head.forward(&self.once(hidden), &self.once(&self.targets), want_entropy),
             None => TokenScores::none(model, self.distinct.size()[0], want_entropy),
         }
     }
@@ -181,11 +161,7 @@ fn head(model: &Model, softmax: Softmax) -> LmHead<'_> {
         group: &*model.groups.tensor,
         cap: model.config.logit_cap,
         kept: 0,
-        temperature: if softmax.temperature == 0.0 {
-            1.0
-        } else {
-            softmax.temperature
-        },
+        temperature: if softmax.temperature == 0.0 { 1.0 } else { softmax.temperature },
         truncation: softmax.truncation,
         vocabulary: model.config.vocab as i64,
     }
@@ -206,11 +182,7 @@ pub(crate) struct Trunk {
 
 impl Trunk {
     /// Runs the body over this rank's tokens of a packed batch and saves what backward needs.
-    pub(crate) fn forward(
-        model: &Model,
-        packed: Packed,
-        selected: impl FnOnce(&Packed) -> Tensor,
-    ) -> Trunk {
+    pub(crate) fn forward(model: &Model, packed: Packed, selected: impl FnOnce(&Packed) -> Tensor) -> Trunk {
         let (packed, selection) = model.token_shard(packed, selected);
         let indices = &selection.indices;
         let (mut layers, mut residual) = (None, None);
@@ -220,13 +192,7 @@ impl Trunk {
             residual = model.shard.is_last().then(|| all.index_select(0, indices));
             layers = Some((executor, saved));
         }
-        Trunk {
-            packed,
-            layers,
-            selection,
-            residual,
-            whole: None,
-        }
+        Trunk { packed, layers, selection, residual, whole: None }
     }
 
     /// Whether the batch has no token to compute.
@@ -250,10 +216,7 @@ impl Trunk {
         let d_residual = self.residual.zip(d_hidden).map(|(residual, d_hidden)| {
             let mut d_chosen = residual.zeros_like();
             let (rule, d_hidden) = (&model.config.norm, model.scaled(d_hidden));
-            model
-                .weights
-                .norm
-                .backward(rule, &residual, &d_hidden, &mut d_chosen, grads.norm());
+            model.weights.norm.backward(rule, &residual, &d_hidden, &mut d_chosen, grads.norm());
             let shape = [self.packed.len(), model.config.hidden as i64];
             let kind = wide(residual.kind());
             Tensor::zeros(shape, (kind, residual.device()))
@@ -284,39 +247,21 @@ pub struct LivePass {
 
 impl LivePass {
     /// Runs the model over the rows.
-    pub fn forward(
-        model: &Model,
-        rows: &TokenBatch,
-        softmax: impl Into<Softmax>,
-        want_entropy: bool,
-    ) -> Self {
+    pub fn forward(model: &Model, rows: &TokenBatch, softmax: impl Into<Softmax>, want_entropy: bool) -> Self {
         let packed = Packed::rows(rows, model.sharing());
         LivePass::of_packed(model, packed, softmax, want_entropy)
     }
 
     /// Runs the model over rows that [`Packed::rows`] has packed.
-    pub fn of_packed(
-        model: &Model,
-        packed: Packed,
-        softmax: impl Into<Softmax>,
-        want_entropy: bool,
-    ) -> Self {
+    pub fn of_packed(model: &Model, packed: Packed, softmax: impl Into<Softmax>, want_entropy: bool) -> Self {
         let trunk = Trunk::forward(model, packed, predicting);
         let softmax = softmax.into();
         let mut head = head(model, softmax);
         if !model.groups.layout.recompute {
             head.kept = SIZES.kept_logits;
         }
-        let scores = trunk
-            .packed
-            .scores(model, &head, trunk.hidden(model).as_ref(), want_entropy);
-        LivePass {
-            softmax,
-            outputs: trunk.packed.per_token(&scores, &trunk.selection),
-            trunk,
-            scores,
-            d_states: None,
-        }
+        let scores = trunk.packed.scores(model, &head, trunk.hidden(model).as_ref(), want_entropy);
+        LivePass { softmax, outputs: trunk.packed.per_token(&scores, &trunk.selection), trunk, scores, d_states: None }
     }
 
     /// Marks this pass as a micro-batch of a batch whose routing [`Model::count_routing`] counted in `whole`.
@@ -371,24 +316,13 @@ impl LivePass {
         let (kind, packed) = (wide(model.flat.kind()), &self.trunk.packed);
         let summed = |gradient: &Tensor| {
             let all = gradient.to_kind(kind).to_device(model.device());
-            self.scores.logp.zeros_like().index_add_(
-                0,
-                &packed.alike,
-                &self.trunk.selection.own(&all),
-            )
+            self.scores.logp.zeros_like().index_add_(0, &packed.alike, &self.trunk.selection.own(&all))
         };
         let (d_logp, d_entropy) = (summed(d_logp), d_entropy.map(summed));
         let d_hidden = self.trunk.hidden(model).map(|hidden| {
             let (head, d_weight) = (head(model, self.softmax), grads.head());
             let (states, targets) = (packed.once(&hidden), packed.once(&packed.targets));
-            let through_head = head.backward(
-                &states,
-                &targets,
-                self.scores,
-                &d_logp,
-                d_entropy.as_ref(),
-                d_weight,
-            );
+            let through_head = head.backward(&states, &targets, self.scores, &d_logp, d_entropy.as_ref(), d_weight);
             let direct = self.d_states.unwrap_or_else(|| hidden.zeros_like());
             direct.index_add(0, &packed.distinct, &through_head)
         });
@@ -398,21 +332,13 @@ impl LivePass {
 
 impl TokenScores {
     fn map(&self, change: impl Fn(&Tensor) -> Tensor) -> TokenScores {
-        TokenScores {
-            logp: change(&self.logp),
-            entropy: self.entropy.as_ref().map(&change),
-            saved: None,
-        }
+        TokenScores { logp: change(&self.logp), entropy: self.entropy.as_ref().map(&change), saved: None }
     }
 
     /// Zeros for a stage other than the last, to which the last stage's scores are added.
     fn none(model: &Model, tokens: i64, want_entropy: bool) -> TokenScores {
         let like = (wide(model.flat.kind()), model.flat.device());
         let zeros = || Tensor::zeros([tokens], like);
-        TokenScores {
-            logp: zeros(),
-            entropy: want_entropy.then(zeros),
-            saved: None,
-        }
+        TokenScores { logp: zeros(), entropy: want_entropy.then(zeros), saved: None }
     }
 }

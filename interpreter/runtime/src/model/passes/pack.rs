@@ -82,16 +82,10 @@ impl Packed {
 
     /// Packs prompts with their responses. A prompt none of whose responses has a token is left out.
     pub fn rows(rows: &TokenBatch, sharing: PrefixSharing) -> Packed {
-        let mut packing = Packing {
-            sharing,
-            ..Packing::default()
-        };
+        let mut packing = Packing { sharing, ..Packing::default() };
         for (p, prompt) in rows.prompts.iter().enumerate() {
             let mut end = None;
-            for response in rows
-                .responses_of(&[p])
-                .filter(|r| !rows.responses[*r].is_empty())
-            {
+            for response in rows.responses_of(&[p]).filter(|r| !rows.responses[*r].is_empty()) {
                 let end = *end.get_or_insert_with(|| packing.prompt(prompt));
                 packing.response(end, (rows, response), 1);
             }
@@ -102,10 +96,7 @@ impl Packed {
 
     /// Packs prompts with their responses, with every token as an input, so that each response has a final hidden state.
     pub fn whole(rows: &TokenBatch, sharing: PrefixSharing) -> Packed {
-        let mut packing = Packing {
-            sharing,
-            ..Packing::default()
-        };
+        let mut packing = Packing { sharing, ..Packing::default() };
         for (p, prompt) in rows.prompts.iter().enumerate() {
             let end = packing.prompt(prompt);
             for response in rows.responses_of(&[p]) {
@@ -181,35 +172,16 @@ impl Packing {
     }
 
     /// Adds a response after the packed token `prompt`; returns its last index. The last `unread` tokens of each thread are no inputs.
-    fn response(
-        &mut self,
-        prompt: usize,
-        (rows, response): (&TokenBatch, usize),
-        unread: usize,
-    ) -> usize {
-        let (tokens, env_tokens, first) = (
-            &rows.responses[response],
-            rows.env_tokens(response),
-            self.targets.len(),
-        );
+    fn response(&mut self, prompt: usize, (rows, response): (&TokenBatch, usize), unread: usize) -> usize {
+        let (tokens, env_tokens, first) = (&rows.responses[response], rows.env_tokens(response), self.targets.len());
         self.targets.extend(tokens.iter().copied().map(i64::from));
         self.predicting.resize(self.targets.len(), 0);
         let mut ends = vec![];
         for thread in threads(tokens, env_tokens) {
-            let inputs = thread[..thread.len() - unread]
-                .iter()
-                .map(|(token, _)| *token);
+            let inputs = thread[..thread.len() - unread].iter().map(|(token, _)| *token);
             // A later thread begins with tokens of the environment, so `prompt` predicts none of it.
-            let indices = [
-                vec![prompt],
-                self.insert(ends.is_empty().then_some(prompt), inputs),
-            ]
-            .concat();
-            for (index, own) in indices
-                .iter()
-                .zip(thread)
-                .filter_map(|(index, (_, own))| Some((*index, own?)))
-            {
+            let indices = [vec![prompt], self.insert(ends.is_empty().then_some(prompt), inputs)].concat();
+            for (index, own) in indices.iter().zip(thread).filter_map(|(index, (_, own))| Some((*index, own?))) {
                 self.predicting[first + own] = index as i64;
             }
             ends.push(indices[indices.len() - 1]);
@@ -224,14 +196,9 @@ impl Packing {
             ids.next();
             indices.push(*after.insert(index));
         }
-        let mut branch = Branch {
-            before: vec![],
-            tokens: self.ids.len()..self.ids.len(),
-        };
+        let mut branch = Branch { before: vec![], tokens: self.ids.len()..self.ids.len() };
         if let Some(after) = after {
-            let parent = &self.branches[self
-                .branches
-                .partition_point(|branch| branch.tokens.end <= after)];
+            let parent = &self.branches[self.branches.partition_point(|branch| branch.tokens.end <= after)];
             branch.before.clone_from(&parent.before);
             branch.before.push(parent.tokens.start..after + 1);
         }
@@ -244,8 +211,7 @@ impl Packing {
             indices.push(*after.insert(branch.tokens.end));
             branch.tokens.end += 1;
         }
-        self.branches
-            .extend((!branch.tokens.is_empty()).then_some(branch));
+        self.branches.extend((!branch.tokens.is_empty()).then_some(branch));
         indices
     }
 
@@ -274,10 +240,7 @@ mod tests {
         let packed = Packed::rows(&rows, PrefixSharing::Prompts);
         assert_eq!(Vec::<i64>::try_from(&packed.ids)?, [5, 6, 1, 2, 7, 8]);
         assert_eq!(packed.positions, [0, 1, 2, 3, 0, 1]);
-        assert_eq!(
-            Vec::<i64>::try_from(&packed.predicting)?,
-            [1, 2, 3, 1, 4, 5]
-        );
+        assert_eq!(Vec::<i64>::try_from(&packed.predicting)?, [1, 2, 3, 1, 4, 5]);
         assert_eq!(Vec::<i64>::try_from(&packed.targets)?, [1, 2, 3, 4, 8, 9]);
         assert!(packed.branches[1].seen().eq(0..4));
         Ok(())
@@ -294,10 +257,7 @@ mod tests {
         let packed = Packed::rows(&rows, PrefixSharing::Prefixes);
         assert_eq!(Vec::<i64>::try_from(&packed.ids)?, [5, 6, 1, 2, 4, 7, 8]);
         assert_eq!(packed.positions, [0, 1, 2, 3, 3, 1, 2]);
-        assert_eq!(
-            Vec::<i64>::try_from(&packed.alike)?,
-            [0, 1, 2, 0, 3, 4, 5, 6, 5, 6]
-        );
+        assert_eq!(Vec::<i64>::try_from(&packed.alike)?, [0, 1, 2, 0, 3, 4, 5, 6, 5, 6]);
         assert!(packed.branches[2].seen().eq([0, 1, 2, 4]));
         Ok(())
     }

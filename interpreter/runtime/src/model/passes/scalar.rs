@@ -56,10 +56,7 @@ impl ValuedStates {
             ValuedStates::After => 0,
             ValuedStates::All => all - responses,
         };
-        ScalarValues {
-            before: values.narrow(0, 0, tokens),
-            after: values.narrow(0, tokens, all - tokens),
-        }
+        ScalarValues { before: values.narrow(0, 0, tokens), after: values.narrow(0, tokens, all - tokens) }
     }
 }
 
@@ -102,20 +99,10 @@ impl ScalarPass {
     }
 
     /// Runs the model over rows that [`ValuedStates::packed`] has packed.
-    pub fn of_packed(
-        model: &Model,
-        rows: &TokenBatch,
-        packed: Packed,
-        states: ValuedStates,
-    ) -> Self {
+    pub fn of_packed(model: &Model, rows: &TokenBatch, packed: Packed, states: ValuedStates) -> Self {
         let trunk = Trunk::forward(model, packed, |packed| states.indices(packed));
         let values = model.apply_head(trunk.hidden(model), &trunk.selection);
-        ScalarPass {
-            states,
-            responses: rows.responses.len() as i64,
-            trunk,
-            values,
-        }
+        ScalarPass { states, responses: rows.responses.len() as i64, trunk, values }
     }
 
     /// Marks this pass as a micro-batch of a batch whose routing [`Model::count_routing`] counted in `whole`.
@@ -147,9 +134,7 @@ impl ScalarPass {
             ValuedStates::All => vec![&grads.before, &grads.after],
         };
         let kind = wide(model.flat.kind());
-        let d_values = Tensor::cat(&parts, 0)
-            .to_kind(kind)
-            .to_device(model.device());
+        let d_values = Tensor::cat(&parts, 0).to_kind(kind).to_device(model.device());
         let d_values = trunk.selection.own(&d_values);
         let mut gradients = model.pass_gradients();
         let model: &Model = model;

@@ -44,22 +44,14 @@ struct Exchange {
 
 impl Model {
     /// This rank's part of a packed batch, on its device, and of the tokens that `selected` lists by their packed rows.
-    pub(crate) fn token_shard(
-        &self,
-        packed: Packed,
-        selected: impl FnOnce(&Packed) -> Tensor,
-    ) -> (Packed, Selection) {
+    pub(crate) fn token_shard(&self, packed: Packed, selected: impl FnOnce(&Packed) -> Tensor) -> (Packed, Selection) {
         let (group, device) = (&self.groups.context, self.device());
         if group.members().len() == 1 || packed.is_empty() {
             let packed = packed.on(device);
-            let selection = Selection {
-                indices: selected(&packed),
-                exchange: None,
-            };
+            let selection = Selection { indices: selected(&packed), exchange: None };
             return (packed, selection);
         }
-        let partition =
-            Partition::new(&packed.branches, group.members().len(), SIZES.context_chunk);
+        let partition = Partition::new(&packed.branches, group.members().len(), SIZES.context_chunk);
         let selection = partition.selection(&numbers(&selected(&packed)), group, device);
         (partition.packed(&packed, group).on(device), selection)
     }
@@ -119,26 +111,17 @@ impl Partition {
             let late = (0..members).map(|member| (member, count(member).div_ceil(2)));
             let mut at = start;
             for (member, len) in early.chain(late.rev()).filter(|(_, len)| *len > 0) {
-                chunks.push(TokenChunk {
-                    tokens: at..at + len,
-                    member,
-                    row: held[member],
-                });
+                chunks.push(TokenChunk { tokens: at..at + len, member, row: held[member] });
                 at += len;
                 held[member] += len;
             }
         }
-        Partition {
-            chunks,
-            width: held[0],
-        }
+        Partition { chunks, width: held[0] }
     }
 
     /// The chunks that overlap `tokens`, each clipped to that range.
     fn pieces(&self, tokens: Range<usize>) -> impl Iterator<Item = TokenChunk> {
-        let first = self
-            .chunks
-            .partition_point(|chunk| chunk.tokens.end <= tokens.start);
+        let first = self.chunks.partition_point(|chunk| chunk.tokens.end <= tokens.start);
         self.chunks[first..].iter().map_while(move |chunk| {
             let own = chunk.tokens.start.max(tokens.start)..chunk.tokens.end.min(tokens.end);
             (!own.is_empty()).then(|| TokenChunk {
@@ -169,10 +152,9 @@ impl Partition {
             let before = branch.before.iter().flat_map(|r| self.pieces(r.clone()));
             let mut before: Vec<_> = before.map(|piece| self.gathered(&piece)).collect();
             for piece in self.pieces(branch.tokens.clone()) {
-                own.extend((piece.member == member).then(|| Branch {
-                    before: before.clone(),
-                    tokens: self.gathered(&piece),
-                }));
+                own.extend(
+                    (piece.member == member).then(|| Branch { before: before.clone(), tokens: self.gathered(&piece) }),
+                );
                 before.push(self.gathered(&piece));
             }
         }
@@ -185,26 +167,17 @@ impl Partition {
         let own = self.chunks.iter().filter(|chunk| chunk.member == member);
         let mut tokens: Vec<usize> = own.flat_map(|chunk| chunk.tokens.clone()).collect();
         let mut branches = self.branches(&all.branches, member);
-        let mut repeated = Vec::from_iter(
-            tokens
-                .iter()
-                .filter_map(|token| all.repeated.get(*token).copied()),
-        );
+        let mut repeated = Vec::from_iter(tokens.iter().filter_map(|token| all.repeated.get(*token).copied()));
         let is_filler = tokens.is_empty();
         if is_filler {
             (tokens, repeated) = (vec![0], vec![true]);
-            branches.push(Branch {
-                before: vec![],
-                tokens: member * self.width..member * self.width + 1,
-            });
+            branches.push(Branch { before: vec![], tokens: member * self.width..member * self.width + 1 });
         }
         let own_pair = |(token, target): (i64, i64)| {
             let (holder, row) = self.locate(token);
             (holder == member).then_some((row, target))
         };
-        let pairs = numbers(&all.predicting)
-            .into_iter()
-            .zip(numbers(&all.targets));
+        let pairs = numbers(&all.predicting).into_iter().zip(numbers(&all.targets));
         let mut pairs: Vec<_> = pairs.filter_map(own_pair).collect();
         if pairs.is_empty() {
             pairs.push((0, 0));
@@ -212,10 +185,7 @@ impl Partition {
         let (predicting, targets): (Vec<_>, Vec<_>) = pairs.into_iter().unzip();
         let own = |all: &[i64]| Vec::from_iter(tokens.iter().map(|token| all[*token]));
         let inputs = (&own(&numbers(&all.ids))[..], own(&all.positions));
-        let tokens = ContextParallel {
-            group: group.clone(),
-            width: self.width as i64,
-        };
+        let tokens = ContextParallel { group: group.clone(), width: self.width as i64 };
         Packed {
             repeated,
             shard: Some(TokenShard { tokens, is_filler }),
@@ -238,20 +208,9 @@ impl Partition {
         indices.resize(indices.len().max(1), 0);
         let width = counts.into_iter().fold(1, i64::max);
         let order = Vec::from_iter(places.iter().map(|(member, row)| member * width + row));
-        let [indices, own, order] =
-            [indices, own, order].map(|rows| Tensor::from_slice(&rows).to_device(device));
-        let outputs = ContextParallel {
-            group: group.clone(),
-            width,
-        };
-        Selection {
-            indices,
-            exchange: Some(Exchange {
-                outputs,
-                own,
-                order,
-            }),
-        }
+        let [indices, own, order] = [indices, own, order].map(|rows| Tensor::from_slice(&rows).to_device(device));
+        let outputs = ContextParallel { group: group.clone(), width };
+        Selection { indices, exchange: Some(Exchange { outputs, own, order }) }
     }
 }
 

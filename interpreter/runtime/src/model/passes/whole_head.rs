@@ -42,10 +42,7 @@ impl Model {
     }
 
     fn head_of_zeros(&self) -> Tensor {
-        Tensor::zeros(
-            [self.config.vocab as i64, self.config.hidden as i64],
-            (wide(self.flat.kind()), self.device()),
-        )
+        Tensor::zeros([self.config.vocab as i64, self.config.hidden as i64], (wide(self.flat.kind()), self.device()))
     }
 
     fn own_tokens(&self, whole: &Tensor) -> Tensor {

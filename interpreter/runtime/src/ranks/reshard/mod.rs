@@ -31,34 +31,16 @@ impl ReshardPlan {
 
     /// Plans the transfer of a buffer of `len` elements that is replicated on both meshes, as LoRA adapters are.
     pub fn whole(len: u64, from: &Mesh, to: &Mesh, machines: &Machines) -> Result<ReshardPlan> {
-        let all = reallocate::Tile {
-            matrix: 0,
-            rows: 0..1,
-            columns: 0..len,
-            at: 0,
-            pitch: len,
-        };
-        let [sources, targets] = [from, to].map(|mesh| {
-            mesh.ranks()
-                .map(|rank| RankShard {
-                    rank,
-                    tiles: vec![all.clone()],
-                })
-                .collect::<Vec<_>>()
-        });
+        let all = reallocate::Tile { matrix: 0, rows: 0..1, columns: 0..len, at: 0, pitch: len };
+        let [sources, targets] = [from, to]
+            .map(|mesh| mesh.ranks().map(|rank| RankShard { rank, tiles: vec![all.clone()] }).collect::<Vec<_>>());
         ReshardPlan::between(&sources, &targets, machines)
     }
 
-    fn between(
-        sources: &[RankShard],
-        targets: &[RankShard],
-        machines: &Machines,
-    ) -> Result<ReshardPlan> {
+    fn between(sources: &[RankShard], targets: &[RankShard], machines: &Machines) -> Result<ReshardPlan> {
         let moves = reallocate::moves(sources, targets, &|rank| machines.of(rank));
         // The shards of a mesh cover the whole model, so a gap is a bug.
-        Ok(ReshardPlan(
-            moves.map_err(|gap| Fault::new(gap.to_string()))?,
-        ))
+        Ok(ReshardPlan(moves.map_err(|gap| Fault::new(gap.to_string()))?))
     }
 
     /// Runs the transfers. `sent` is this rank's source buffer and `taken` its target buffer, which is `on` the same kind of device
@@ -105,9 +87,7 @@ impl ReshardPlan {
             // The first bucket of every sender at once, then the second.
             let most = arriving.iter().map(|(_, buckets)| buckets.len()).max();
             for i in 0..most.unwrap_or(0) {
-                let next = arriving
-                    .iter()
-                    .filter_map(|(from, buckets)| Some((*from, buckets.get(i)?)));
+                let next = arriving.iter().filter_map(|(from, buckets)| Some((*from, buckets.get(i)?)));
                 let (from, buckets): (Vec<usize>, Vec<&Vec<Piece>>) = next.unzip();
                 let target = taken.as_mut().ok_or_else(missing)?;
                 let parcels = if messages.is_fake() {

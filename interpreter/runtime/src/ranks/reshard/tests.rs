@@ -26,12 +26,7 @@ fn layouts() -> Vec<Mesh> {
     let mut all = vec![];
     for (tp, pp) in [(1, 1), (2, 1), (4, 1), (1, 2), (2, 2), (4, 2)] {
         for dp in 1..=RANKS / (tp * pp) {
-            let plain = Layout {
-                dp,
-                tp,
-                pp,
-                ..Layout::default()
-            };
+            let plain = Layout { dp, tp, pp, ..Layout::default() };
             let zero = if dp == 3 { 3 } else { 0 };
             let layout = Layout { zero, ..plain };
             // Some begin behind rank 0, so that meshes overlap in part.
@@ -45,10 +40,7 @@ fn layouts() -> Vec<Mesh> {
 /// This rank's shard of the model, read from the checkpoint.
 fn held(mesh: &Mesh, rank: usize) -> Option<Tensor> {
     let at = mesh.coordinates(rank)?;
-    let part = ModelPart {
-        shard: mesh.shard(at),
-        ..ModelPart::whole()
-    };
+    let part = ModelPart { shard: mesh.shard(at), ..ModelPart::whole() };
     let model = Model::load_part(&fixture(), Dtype::F32, &part).expect("a model");
     Some(match mesh.layout.zero {
         3 => model.share_of(at.dp, mesh.layout.dp),
@@ -61,10 +53,7 @@ fn every_pair(world: Arc<dyn World>) {
     let rank = world.rank();
     let recorded = Recorded::new(world);
     let all: Vec<usize> = (0..RANKS).collect();
-    let mut messages = Messages::new(
-        recorded.dedicated_group("messages", &all).expect("a group"),
-        Device::Cpu,
-    );
+    let mut messages = Messages::new(recorded.dedicated_group("messages", &all).expect("a group"), Device::Cpu);
     let config = Config::load(&fixture()).expect("a shape");
     let meshes = layouts();
     let own: Vec<Option<Tensor>> = meshes.iter().map(|mesh| held(mesh, rank)).collect();
@@ -75,32 +64,21 @@ fn every_pair(world: Arc<dyn World>) {
             let mut back = own[i].as_ref().map(Tensor::zeros_like);
             let there = own[j].as_ref().map(Tensor::zeros_like);
             let clone = |t: &Option<Tensor>| t.as_ref().map(Tensor::shallow_clone);
-            for (source, target, buffers) in [
-                (from, to, [clone(&own[i]), clone(&there)]),
-                (to, from, [clone(&there), clone(&back)]),
-            ] {
-                let plan = ReshardPlan::new(
-                    &config,
-                    (source, Buffer::Weights),
-                    target,
-                    &Machines::blocks(RANKS, RANKS),
-                );
+            for (source, target, buffers) in
+                [(from, to, [clone(&own[i]), clone(&there)]), (to, from, [clone(&there), clone(&back)])]
+            {
+                let plan =
+                    ReshardPlan::new(&config, (source, Buffer::Weights), target, &Machines::blocks(RANKS, RANKS));
                 let plan = plan.expect("a way");
                 let holdings = [source, target].map(|m| matrices.held(m, Buffer::Weights));
                 let least = reallocate::lower_bound(&holdings[0], &holdings[1], &|_| 0);
-                assert_eq!(
-                    plan.0.traffic(&|_| 0).ranks,
-                    least.ranks,
-                    "{source:?} {target:?}"
-                );
+                assert_eq!(plan.0.traffic(&|_| 0).ranks, least.ranks, "{source:?} {target:?}");
                 let before = recorded.bytes_sent();
                 let [sends, takes] = buffers;
-                plan.execute(topic, (sends, takes), Device::Cpu, &mut messages)
-                    .expect("it arrives");
+                plan.execute(topic, (sends, takes), Device::Cpu, &mut messages).expect("it arrives");
                 let transfers = plan.0.rounds.iter().flatten();
                 let mine = transfers.filter(|t| t.from == rank && t.to != rank);
-                let bytes = mine
-                    .map(|t| HEADER + 4 * t.pieces.iter().map(|p| p.size() as i64).sum::<i64>());
+                let bytes = mine.map(|t| HEADER + 4 * t.pieces.iter().map(|p| p.size() as i64).sum::<i64>());
                 assert_eq!(recorded.bytes_sent() - before, bytes.sum::<i64>() as u64);
             }
             if let (Some(there), Some(own)) = (&there, &own[j]) {
@@ -118,12 +96,7 @@ fn weights_reach_every_layout_and_come_back_bit_for_bit_by_the_least_traffic() {
     let meet = meeting_point();
     let run = |rank: usize, meet: String| {
         move || {
-            let rendezvous = Rendezvous {
-                rank,
-                ranks: RANKS,
-                meet: &meet,
-                timeout: Duration::from_secs(60),
-            };
+            let rendezvous = Rendezvous { rank, ranks: RANKS, meet: &meet, timeout: Duration::from_secs(60) };
             every_pair(Arc::new(Gloo::meet(&rendezvous).expect("all ranks meet")));
         }
     };

@@ -29,8 +29,7 @@ impl BroadcastGroup {
         let size = ranks_before(servers.len());
         let group = BroadcastGroup {
             servers: servers.iter().copied().cloned().collect(),
-            sender: Broadcaster::new(ordinal, size, Duration::from_secs_f64(engine.timeout))
-                .map_err(failed)?,
+            sender: Broadcaster::new(ordinal, size, Duration::from_secs_f64(engine.timeout)).map_err(failed)?,
         };
         let id = group.sender.id();
         group.together(
@@ -42,10 +41,7 @@ impl BroadcastGroup {
 
     /// Whether these are its servers.
     pub fn has(&self, servers: &[&Server]) -> bool {
-        self.servers
-            .iter()
-            .map(|server| &server.url)
-            .eq(servers.iter().map(|server| &server.url))
+        self.servers.iter().map(|server| &server.url).eq(servers.iter().map(|server| &server.url))
     }
 
     /// Sends the call's weights, with adapters merged, and returns their bytes.
@@ -67,9 +63,7 @@ impl BroadcastGroup {
             || {
                 // After a failure the leader still takes part in the collectives of the call's other ranks.
                 let mut sent = Ok(());
-                ranks.stream(&export, &mut |tensor| {
-                    sent = sent.clone().and_then(|()| self.sender.send(&tensor))
-                })?;
+                ranks.stream(&export, &mut |tensor| sent = sent.clone().and_then(|()| self.sender.send(&tensor)))?;
                 sent.map_err(failed)
             },
         )?;
@@ -84,13 +78,9 @@ impl BroadcastGroup {
     ) -> Result<()> {
         let all = Vec::from_iter(0..self.servers.len());
         std::thread::scope(|scope| {
-            let theirs = scope.spawn(|| {
-                in_parallel(&all, |at| request(*at).inspect_err(|_| self.sender.abort()))
-            });
+            let theirs = scope.spawn(|| in_parallel(&all, |at| request(*at).inspect_err(|_| self.sender.abort())));
             let own = guarded(own).inspect_err(|_| self.sender.abort());
-            let theirs = theirs
-                .join()
-                .unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+            let theirs = theirs.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
             match own {
                 Err(cause) if cause.diagnostic.code != "R408" => Err(cause),
                 own => theirs.and(own),

@@ -25,17 +25,13 @@ impl VersionFolders {
     /// Rank 0 removes the folders that a killed run has left.
     pub fn new(rank: usize, writers: &Writers) -> Result<VersionFolders> {
         let start = format!("{:016x}", writers.token);
-        let entries = (rank == 0)
-            .then(|| fs::read_dir(&writers.out).ok())
-            .flatten();
+        let entries = (rank == 0).then(|| fs::read_dir(&writers.out).ok()).flatten();
         for entry in entries.into_iter().flatten().flatten() {
             let name = entry.file_name();
             let rest = name.to_str().and_then(|name| name.strip_prefix(PREFIX));
             // Earlier versions of rlhf named no start.
-            let (rank, id) =
-                rest.map_or(("", ""), |rest| rest.split_once('-').unwrap_or((rest, "")));
-            let is_start =
-                id.is_empty() || id.len() == start.len() && u64::from_str_radix(id, 16).is_ok();
+            let (rank, id) = rest.map_or(("", ""), |rest| rest.split_once('-').unwrap_or((rest, "")));
+            let is_start = id.is_empty() || id.len() == start.len() && u64::from_str_radix(id, 16).is_ok();
             if rank.parse::<usize>().is_ok() && is_start && id != start {
                 remove(&entry.path());
             }
@@ -49,11 +45,7 @@ impl VersionFolders {
     }
 
     /// The absolute folder of a version. A new one is filled by `write`, which gets its path within the run directory.
-    pub fn get_or_write(
-        &mut self,
-        version: &str,
-        write: impl FnOnce(PathBuf) -> Result<()>,
-    ) -> Result<PathBuf> {
+    pub fn get_or_write(&mut self, version: &str, write: impl FnOnce(PathBuf) -> Result<()>) -> Result<PathBuf> {
         if !self.written.contains_key(version) {
             self.count += 1;
             let folder = Path::new(&self.name).join(format!("{}-{version}", self.count));

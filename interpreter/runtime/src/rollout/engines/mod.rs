@@ -61,20 +61,12 @@ impl Engines {
                 servers.insert(id, in_parallel(&urls, |url| Server::connect(engine, url))?);
             }
         }
-        Ok(Engines {
-            state: SyncState::new(setup.rank, &writers)?,
-            servers,
-            writers,
-        })
+        Ok(Engines { state: SyncState::new(setup.rank, &writers)?, servers, writers })
     }
 
     /// The shortest context of a call's servers, on its leader.
     pub fn context(&self, call: NodeId) -> Option<usize> {
-        self.servers
-            .get(&call)?
-            .iter()
-            .map(|server| server.context)
-            .min()
+        self.servers.get(&call)?.iter().map(|server| server.context).min()
     }
 }
 
@@ -86,57 +78,28 @@ impl Sampler for RemoteSampler<'_> {
     fn sample(&mut self, call: SampleCall) -> Result<Sampled> {
         let (request, ending, poll) = (call.request, call.ending, call.poll);
         let mut config = self.model.shard.config.clone();
-        config.positions = config
-            .positions
-            .min(self.engines.context(self.id).unwrap_or(usize::MAX));
-        let Engines {
-            servers,
-            writers,
-            state,
-        } = &mut *self.engines;
-        let mut ranks = CallRanks {
-            model: self.model,
-            writers,
-            messages: self.messages,
-        };
+        config.positions = config.positions.min(self.engines.context(self.id).unwrap_or(usize::MAX));
+        let Engines { servers, writers, state } = &mut *self.engines;
+        let mut ranks = CallRanks { model: self.model, writers, messages: self.messages };
         let (mut sampled, mut end) = (Sampled::default(), CallEnd::default());
         if let Some(servers) = servers.get(&self.id) {
-            sampled = with_environment(
-                call.episodes,
-                &config,
-                &ProcessGroups::alone(),
-                |environment| {
-                    let Some(prompt) = request.active_slices().next().and(request.prompts.first())
-                    else {
-                        return Ok(Generated::default());
-                    };
-                    let when = (self.id, request.key.iteration as usize);
-                    let mut sync =
-                        WeightSync::run((self.engine, servers), when, prompt, &mut ranks, state)?;
-                    let mut external = External {
-                        pool: &mut sync,
-                        model: self.model.shard,
-                        positions: config.positions,
-                        ending,
-                        request,
-                    };
-                    let (generated, inexact) = external.generate(environment, poll)?;
-                    end = CallEnd {
-                        inexact,
-                        cost: sync.cost,
-                    };
-                    Ok(generated)
-                },
-            )?;
+            sampled = with_environment(call.episodes, &config, &ProcessGroups::alone(), |environment| {
+                let Some(prompt) = request.active_slices().next().and(request.prompts.first()) else {
+                    return Ok(Generated::default());
+                };
+                let when = (self.id, request.key.iteration as usize);
+                let mut sync = WeightSync::run((self.engine, servers), when, prompt, &mut ranks, state)?;
+                let mut external =
+                    External { pool: &mut sync, model: self.model.shard, positions: config.positions, ending, request };
+                let (generated, inexact) = external.generate(environment, poll)?;
+                end = CallEnd { inexact, cost: sync.cost };
+                Ok(generated)
+            })?;
             ranks.finish(end.clone())?;
         } else {
             end = ranks.follow()?;
         }
-        Ok(Sampled {
-            inexact: end.inexact,
-            weight_sync: Some(end.cost),
-            ..sampled
-        })
+        Ok(Sampled { inexact: end.inexact, weight_sync: Some(end.cost), ..sampled })
     }
 }
 
@@ -144,11 +107,7 @@ impl Sampler for RemoteSampler<'_> {
 fn urls(graph: &Graph, engine: &Engine) -> Result<Vec<String>> {
     let variable = Engine::URLS_VARIABLE;
     let given = Engine::split_urls(&std::env::var(variable).unwrap_or_default());
-    let fail = |wrong: &str, help| {
-        Err(Fault::code("R408", format!("{variable} {wrong}"))
-            .at(engine.span)
-            .help(help))
-    };
+    let fail = |wrong: &str, help| Err(Fault::code("R408", format!("{variable} {wrong}")).at(engine.span).help(help));
     if given.is_empty() {
         Ok(engine.urls())
     } else if !graph.has_one_engine() {
@@ -156,10 +115,7 @@ fn urls(graph: &Graph, engine: &Engine) -> Result<Vec<String>> {
             "replaces the servers of one engine, and this program has several",
             "unset it, and give the URLs as params",
         )
-    } else if let Some(help) = given
-        .iter()
-        .find_map(|url| rlhf_lang::graph::url_mistake(url))
-    {
+    } else if let Some(help) = given.iter().find_map(|url| rlhf_lang::graph::url_mistake(url)) {
         fail("is not a list of URLs", help)
     } else {
         Ok(given)
@@ -167,19 +123,12 @@ fn urls(graph: &Graph, engine: &Engine) -> Result<Vec<String>> {
 }
 
 /// Sends a request for each item at once. Returns the results in order, or the first failure.
-fn in_parallel<I: Sync, T: Send>(
-    items: &[I],
-    request: impl Fn(&I) -> rlhf_base::Result<T> + Sync,
-) -> Result<Vec<T>> {
+fn in_parallel<I: Sync, T: Send>(items: &[I], request: impl Fn(&I) -> rlhf_base::Result<T> + Sync) -> Result<Vec<T>> {
     std::thread::scope(|scope| {
         let threads = Vec::from_iter(items.iter().map(|item| scope.spawn(|| request(item))));
         threads
             .into_iter()
-            .map(|thread| {
-                Ok(thread
-                    .join()
-                    .unwrap_or_else(|panic| std::panic::resume_unwind(panic))?)
-            })
+            .map(|thread| Ok(thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))?))
             .collect()
     })
 }

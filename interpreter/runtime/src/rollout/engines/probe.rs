@@ -55,62 +55,37 @@ impl Probes {
     ) -> Result<rlhf_base::Result<()>> {
         let other_weights = |how: String| {
             let help = "it reads another folder under the run directory's path, quantizes the weights, or was started with another model";
-            Ok(Err(server.fault(
-                &format!("has different weights from `{version}`: {how}"),
-                help,
-            )))
+            Ok(Err(server.fault(&format!("has different weights from `{version}`: {how}"), help)))
         };
         let vocab = ranks.model.shard.config.vocab;
         if let Some(token) = sampled.tokens.iter().find(|t| **t as usize >= vocab) {
-            return other_weights(format!(
-                "it returned token {token}, and the model has {vocab}"
-            ));
+            return other_weights(format!("it returned token {token}, and the model has {vocab}"));
         }
         let scored = |temperature| ranks.score(&self.request.prompt, &sampled.tokens, temperature);
         let own = scored(PROBE_TEMPERATURE)?;
         let theirs = Vec::from_iter(sampled.logp.iter().map(|x| f64::from(*x)));
-        let is_stale = |p: &&Probe| {
-            p.version != version && p.sampled == sampled && distance(&p.own, &own) > CHANGED
-        };
+        let is_stale = |p: &&Probe| p.version != version && p.sampled == sampled && distance(&p.own, &own) > CHANGED;
         if let Some(old) = self.earlier.iter().find(is_stale) {
-            let does = format!(
-                "samples with a stale version: it answers as `{}` did, not as `{version}`",
-                old.version
-            );
-            return Ok(Err(
-                server.fault(&does, "it has ignored the new weights; check its log")
-            ));
+            let does = format!("samples with a stale version: it answers as `{}` did, not as `{version}`", old.version);
+            return Ok(Err(server.fault(&does, "it has ignored the new weights; check its log")));
         }
         let gap = distance(&own, &theirs);
-        let is_suspect = gap
-            > if self.earlier.is_empty() {
-                CHANGED
-            } else {
-                TOLERANCE
-            };
+        let is_suspect = gap > if self.earlier.is_empty() { CHANGED } else { TOLERANCE };
         if is_suspect && distance(&scored(1.0)?, &theirs) < TOLERANCE.min(gap / 2.0) {
             let help = match server.kind {
                 EngineKind::Vllm => "start vLLM with `--logprobs-mode processed_logprobs`",
                 EngineKind::Sglang => "start SGLang without SGLANG_RETURN_ORIGINAL_LOGPROB",
             };
-            let does = format!(
-                "gives the log-probabilities of temperature 1 when asked for {PROBE_TEMPERATURE}"
-            );
+            let does = format!("gives the log-probabilities of temperature 1 when asked for {PROBE_TEMPERATURE}");
             return Err(server.fault(&does, help).into());
         }
         if gap > TOLERANCE {
-            return other_weights(format!(
-                "its log-probabilities are off by {gap:.2} per token"
-            ));
+            return other_weights(format!("its log-probabilities are off by {gap:.2} per token"));
         }
         if self.earlier.len() == 3 {
             self.earlier.remove(1);
         }
-        self.earlier.push(Probe {
-            version: version.into(),
-            sampled,
-            own,
-        });
+        self.earlier.push(Probe { version: version.into(), sampled, own });
         Ok(Ok(()))
     }
 }

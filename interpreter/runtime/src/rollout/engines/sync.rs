@@ -97,15 +97,7 @@ impl<'a, 'r> WeightSync<'a, 'r> {
             Scope::Step => format!("{name}-{}", iteration.saturating_sub(1 + lag)),
             Scope::Eval(_) => format!("{name}-{iteration}"),
         };
-        let mut sync = WeightSync {
-            engine,
-            servers,
-            ranks,
-            state,
-            version,
-            prompt,
-            cost: WeightSyncCost::default(),
-        };
+        let mut sync = WeightSync { engine, servers, ranks, state, version, prompt, cost: WeightSyncCost::default() };
         sync.update(&Vec::from_iter(servers))?;
         Ok(sync)
     }
@@ -118,38 +110,18 @@ impl<'a, 'r> WeightSync<'a, 'r> {
             && weight_sync::servers_read_adapters(&model.shard.config)
             && !self.state.merged.contains(&model.id);
         if sends_adapter && let Err(refusal) = self.deliver(servers, WeightForm::Base)? {
-            let message = format!(
-                "every version is sent as merged weights, because {}",
-                refusal.message
-            );
-            events::emit(
-                Fault::from(Box::new(Diagnostic {
-                    message,
-                    ..*refusal
-                }))
-                .warning(),
-            );
+            let message = format!("every version is sent as merged weights, because {}", refusal.message);
+            events::emit(Fault::from(Box::new(Diagnostic { message, ..*refusal })).warning());
             self.state.merged.insert(model.id);
             sends_adapter = false;
         }
         if !sends_adapter {
             self.deliver(servers, WeightForm::Merged)??;
         }
-        let SyncState {
-            prefix,
-            folders,
-            loaded,
-            ..
-        } = &mut *self.state;
-        let labels = || {
-            loaded
-                .values()
-                .flat_map(|has| has.version.adapter.iter().chain([&has.version.label]))
-        };
-        folders.retain(|name| {
-            name.ends_with(BASE)
-                || labels().any(|label| label.strip_prefix(&**prefix) == Some(name))
-        });
+        let SyncState { prefix, folders, loaded, .. } = &mut *self.state;
+        let labels = || loaded.values().flat_map(|has| has.version.adapter.iter().chain([&has.version.label]));
+        folders
+            .retain(|name| name.ends_with(BASE) || labels().any(|label| label.strip_prefix(&**prefix) == Some(name)));
         Ok(())
     }
 
@@ -159,28 +131,16 @@ impl<'a, 'r> WeightSync<'a, 'r> {
         let model = self.ranks.model;
         let (name, adapter) = match form {
             WeightForm::Merged => (self.version.clone(), None),
-            WeightForm::Base => (
-                format!("{}{BASE}", model.setup.graph.model(model.id).name),
-                Some(format!("{}-adapter", self.version)),
-            ),
+            WeightForm::Base => {
+                (format!("{}{BASE}", model.setup.graph.model(model.id).name), Some(format!("{}-adapter", self.version)))
+            }
         };
-        let wanted = WeightVersion {
-            label: self.label(&name),
-            adapter: adapter.as_ref().map(|name| self.label(name)),
-        };
+        let wanted = WeightVersion { label: self.label(&name), adapter: adapter.as_ref().map(|name| self.label(name)) };
         self.confirm(servers)?;
         let those = |differs: &dyn Fn(&WeightVersion) -> bool| {
-            Vec::from_iter(
-                servers
-                    .iter()
-                    .copied()
-                    .filter(|server| differs(&self.state.loaded[&server.url].version)),
-            )
+            Vec::from_iter(servers.iter().copied().filter(|server| differs(&self.state.loaded[&server.url].version)))
         };
-        let (outdated, lacking) = (
-            those(&|has| *has != wanted),
-            those(&|has| has.label != wanted.label),
-        );
+        let (outdated, lacking) = (those(&|has| *has != wanted), those(&|has| has.label != wanted.label));
         // The adapter is tried first, so that no base is written in vain.
         if let Err(refusal) = self.load_adapter(&lacking, adapter.as_deref())? {
             return Ok(Err(refusal));
@@ -210,16 +170,11 @@ impl<'a, 'r> WeightSync<'a, 'r> {
             if !has.loads.is_empty() && label != has.version.label {
                 if label.starts_with(LABEL_PREFIX) && !label.starts_with(&self.state.prefix) {
                     return Err(server
-                        .fault(
-                            "has the weights of another run",
-                            "each run needs servers of its own",
-                        )
+                        .fault("has the weights of another run", "each run needs servers of its own")
                         .into());
                 }
-                let restart = server.fault(
-                    "has lost its weights, and gets them again",
-                    "it was probably restarted; check its log",
-                );
+                let restart = server
+                    .fault("has lost its weights, and gets them again", "it was probably restarted; check its log");
                 events::emit(Fault::from(restart).warning());
                 (*has, self.state.broadcast) = (ServerContents::default(), None);
             }
@@ -234,46 +189,23 @@ impl<'a, 'r> WeightSync<'a, 'r> {
             _ if servers.is_empty() => Ok(()),
             Transfer::Disk => {
                 let folder = self.folder(name, |ranks, folder| ranks.write(form, folder))?;
-                timed(&mut self.cost.load, || {
-                    in_parallel(servers, |server| server.load(&folder, &label))
-                })
-                .map(drop)
+                timed(&mut self.cost.load, || in_parallel(servers, |server| server.load(&folder, &label))).map(drop)
             }
             Transfer::Nccl => timed(&mut self.cost.load, || {
-                let group = match self
-                    .state
-                    .broadcast
-                    .take()
-                    .filter(|group| group.has(servers))
-                {
+                let group = match self.state.broadcast.take().filter(|group| group.has(servers)) {
                     Some(group) => group,
-                    None => BroadcastGroup::connect(
-                        self.engine,
-                        servers,
-                        self.ranks.model.setup.device,
-                    )?,
+                    None => BroadcastGroup::connect(self.engine, servers, self.ranks.model.setup.device)?,
                 };
-                self.cost.bytes += self
-                    .state
-                    .broadcast
-                    .insert(group)
-                    .send(self.ranks, &label)?;
+                self.cost.bytes += self.state.broadcast.insert(group).send(self.ranks, &label)?;
                 Ok(())
             }),
         }
     }
 
     /// Loads the adapter if it has a `name`. The inner error is a server's refusal.
-    fn load_adapter(
-        &mut self,
-        servers: &[&Server],
-        name: Option<&str>,
-    ) -> Result<rlhf_base::Result<()>> {
+    fn load_adapter(&mut self, servers: &[&Server], name: Option<&str>) -> Result<rlhf_base::Result<()>> {
         let model = self.ranks.model;
-        let Some((name, adapters)) = name
-            .zip(model.shard.adapters())
-            .filter(|_| !servers.is_empty())
-        else {
+        let Some((name, adapters)) = name.zip(model.shard.adapters()).filter(|_| !servers.is_empty()) else {
             return Ok(Ok(()));
         };
         // Every rank has all adapters.
@@ -284,18 +216,13 @@ impl<'a, 'r> WeightSync<'a, 'r> {
             Ok((flat.numel() * flat.kind().elt_size_in_bytes()) as u64)
         })?;
         let label = self.label(name);
-        let answers = timed(&mut self.cost.load, || {
-            in_parallel(servers, |server| server.load_adapter(&folder, &label))
-        })?;
+        let answers =
+            timed(&mut self.cost.load, || in_parallel(servers, |server| server.load_adapter(&folder, &label)))?;
         Ok(answers.into_iter().collect())
     }
 
     /// The folder of a version. If it is new, `write` fills it and returns its bytes.
-    fn folder(
-        &mut self,
-        name: &str,
-        write: impl FnOnce(&mut CallRanks, PathBuf) -> Result<u64>,
-    ) -> Result<PathBuf> {
+    fn folder(&mut self, name: &str, write: impl FnOnce(&mut CallRanks, PathBuf) -> Result<u64>) -> Result<PathBuf> {
         self.state.folders.get_or_write(name, |folder| {
             self.cost.bytes += timed(&mut self.cost.write, || write(self.ranks, folder))?;
             Ok(())
@@ -308,12 +235,8 @@ impl<'a, 'r> WeightSync<'a, 'r> {
         for server in servers {
             let has = &self.state.loaded[&server.url];
             let probes = self.state.probes.entry((server.url.clone(), model.id));
-            let probes = probes.or_insert_with(|| {
-                Probes::new(
-                    self.prompt,
-                    server.context.min(model.shard.config.positions),
-                )
-            });
+            let probes =
+                probes.or_insert_with(|| Probes::new(self.prompt, server.context.min(model.shard.config.positions)));
             let verdict = timed(&mut self.cost.probe, || {
                 match server.sample(&probes.request, &has.version, has.failures)? {
                     Some(sampled) => probes.check(server, sampled, &self.version, self.ranks),

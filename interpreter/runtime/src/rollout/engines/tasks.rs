@@ -35,11 +35,7 @@ pub struct CallEnd {
 enum Task {
     Write(WeightForm, PathBuf),
     Stream,
-    Score {
-        prompt: Vec<u32>,
-        response: Vec<u32>,
-        temperature: f64,
-    },
+    Score { prompt: Vec<u32>, response: Vec<u32>, temperature: f64 },
     Finish(CallEnd),
 }
 
@@ -50,11 +46,9 @@ impl CallRanks<'_> {
             match broadcast_json(&*self.model.shard.groups.all, vec![])?.pop() {
                 Some(Task::Write(form, folder)) => self.write(form, folder).map(drop)?,
                 Some(Task::Stream) => self.stream(&self.model.plan(1)?, &mut drop)?,
-                Some(Task::Score {
-                    prompt,
-                    response,
-                    temperature,
-                }) => self.score(&prompt, &response, temperature).map(drop)?,
+                Some(Task::Score { prompt, response, temperature }) => {
+                    self.score(&prompt, &response, temperature).map(drop)?
+                }
                 Some(Task::Finish(end)) => return Ok(end),
                 None => return Err(Fault::mismatch("a call with an engine got no task")),
             }
@@ -76,21 +70,11 @@ impl CallRanks<'_> {
 
     /// The log-probabilities of one response, computed in the call's own layout.
     pub fn score(&self, prompt: &[u32], response: &[u32], temperature: f64) -> Result<Vec<f64>> {
-        self.announce(Task::Score {
-            prompt: prompt.into(),
-            response: response.into(),
-            temperature,
-        })?;
+        self.announce(Task::Score { prompt: prompt.into(), response: response.into(), temperature })?;
         let (shard, _payload) = (self.model.shard, counts::sending(Payload::Activations));
-        let rows = TokenBatch {
-            responses: vec![response.into()],
-            ..TokenBatch::unanswered(vec![prompt.into()])
-        };
+        let rows = TokenBatch { responses: vec![response.into()], ..TokenBatch::unanswered(vec![prompt.into()]) };
         let logp = shard.score(&rows, temperature, false).logp;
-        shard
-            .groups
-            .stages
-            .broadcast(&logp, shard.groups.layout.pp - 1)?;
+        shard.groups.stages.broadcast(&logp, shard.groups.layout.pp - 1)?;
         to_f64s(&logp)
     }
 

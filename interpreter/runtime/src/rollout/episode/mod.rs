@@ -38,25 +38,14 @@ impl Environments {
     pub fn start(job: &Job, rank: usize) -> Result<Environments> {
         let mut started = HashMap::new();
         for id in job.graph.dag.order() {
-            if let NodeKind::Generate {
-                with: Some(With { env, .. }),
-                engine,
-                ..
-            } = &job.graph.dag.node(id).kind
-                && let Some(at) = job
-                    .placement
-                    .mesh(id)
-                    .and_then(|mesh| mesh.coordinates(rank))
+            if let NodeKind::Generate { with: Some(With { env, .. }), engine, .. } = &job.graph.dag.node(id).kind
+                && let Some(at) = job.placement.mesh(id).and_then(|mesh| mesh.coordinates(rank))
                 && (at.tp, at.pp) == (0, 0)
                 && (engine.is_none() || at.dp == 0)
                 && !started.contains_key(env)
             {
                 let declared = &job.graph.rewards[env.0 as usize];
-                let rewards = if job.graph.reads_reward(*env) {
-                    RewardUse::Read
-                } else {
-                    RewardUse::Unread
-                };
+                let rewards = if job.graph.reads_reward(*env) { RewardUse::Read } else { RewardUse::Unread };
                 let (base, python) = (Path::new(&job.base), super::python(job));
                 started.insert(*env, Workers::start(declared, rewards, base, &python)?);
             }
@@ -65,12 +54,7 @@ impl Environments {
     }
 
     /// Prepares the episodes of a call.
-    pub fn episodes<'a>(
-        &'a mut self,
-        call: RolloutCall,
-        env: RewardId,
-        config: EpisodeConfig<'a>,
-    ) -> Episodes<'a> {
+    pub fn episodes<'a>(&'a mut self, call: RolloutCall, env: RewardId, config: EpisodeConfig<'a>) -> Episodes<'a> {
         Episodes {
             workers: self.0.get_mut(&env),
             config,
@@ -87,38 +71,21 @@ pub fn with_environment(
     sample: impl FnOnce(Option<&mut dyn Environment>) -> Result<Generated>,
 ) -> Result<Sampled> {
     let Some(episodes) = episodes else {
-        return Ok(Sampled {
-            generated: sample(None)?,
-            ..Sampled::default()
-        });
+        return Ok(Sampled { generated: sample(None)?, ..Sampled::default() });
     };
     let is_first = groups.tensor.place() == 0 && groups.stages.place() == 0;
     let workers = episodes.workers.filter(|_| is_first);
     let runner = workers.map(|workers| EpisodeRunner::new(workers, episodes.config, model));
-    let mut environment = ReplicaEnvironment {
-        runner: runner.transpose()?,
-        groups,
-        max_episodes: episodes.max_episodes,
-    };
+    let mut environment =
+        ReplicaEnvironment { runner: runner.transpose()?, groups, max_episodes: episodes.max_episodes };
     let generated = sample(Some(&mut environment))?;
     let (episodes, warnings) = environment.finish()?;
-    Ok(Sampled {
-        generated,
-        episodes,
-        warnings,
-        ..Sampled::default()
-    })
+    Ok(Sampled { generated, episodes, warnings, ..Sampled::default() })
 }
 
 /// The start of the episodes of each prompt of a batch.
-pub(super) fn starts(
-    call: RolloutCall,
-    with: &With,
-    batch: &LapBatch,
-) -> Result<Vec<EpisodeStart>> {
-    let LapBatch {
-        frame, asked, keys, ..
-    } = batch;
+pub(super) fn starts(call: RolloutCall, with: &With, batch: &LapBatch) -> Result<Vec<EpisodeStart>> {
+    let LapBatch { frame, asked, keys, .. } = batch;
     let (setup, node) = (call.setup, call.node);
     let params = &setup.graph.rewards[with.env.0 as usize].params;
     let mut columns = vec![];
@@ -135,10 +102,7 @@ pub(super) fn starts(
     let key = format!("{} {}", setup.job.seed, call_key(node, batch.key));
     let start = |(i, asked): (usize, &Prompt)| EpisodeStart {
         chat: asked.chat(),
-        arguments: columns
-            .iter()
-            .map(|(name, cells)| (*name, cells[i].clone()))
-            .collect(),
+        arguments: columns.iter().map(|(name, cells)| (*name, cells[i].clone())).collect(),
         // 31 bits, which every generator takes.
         seed: (philox::hash(&format!("{} {iteration} {key}", keys[i])) >> 33) as u32,
         row: rows[i],

@@ -20,22 +20,14 @@ pub struct ReplicaEnvironment<'a> {
 impl ReplicaEnvironment<'_> {
     /// The episodes, on every rank, and the warnings, on the first.
     pub fn finish(mut self) -> Result<(Vec<OpenEpisode>, Vec<Fault>)> {
-        let (episodes, warnings) = self
-            .runner
-            .take()
-            .map(EpisodeRunner::finish)
-            .transpose()?
-            .unwrap_or_default();
+        let (episodes, warnings) = self.runner.take().map(EpisodeRunner::finish).transpose()?.unwrap_or_default();
         Ok((self.broadcast(episodes)?, warnings))
     }
 
     fn broadcast<T: Serialize + DeserializeOwned>(&self, own: Vec<T>) -> Result<Vec<T>> {
         // Along the pipeline first, then across tensor-parallel ranks: only those of the first tensor-parallel shard have anything
         // before that.
-        broadcast_json(
-            &*self.groups.tensor,
-            broadcast_json(&*self.groups.stages, own)?,
-        )
+        broadcast_json(&*self.groups.tensor, broadcast_json(&*self.groups.stages, own)?)
     }
 }
 
@@ -63,11 +55,7 @@ impl Environment for ReplicaEnvironment<'_> {
     }
 
     fn observations(&mut self, load: EngineLoad) -> Result<Vec<(usize, Observation)>> {
-        let own = self
-            .runner
-            .as_mut()
-            .map(|runner| runner.observations(load))
-            .transpose()?;
+        let own = self.runner.as_mut().map(|runner| runner.observations(load)).transpose()?;
         self.broadcast(own.unwrap_or_default())
     }
 }

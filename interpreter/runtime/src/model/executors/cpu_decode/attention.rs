@@ -85,10 +85,7 @@ impl CpuAttention {
         for p in (0..out.panels()).filter(|_| op.is_gated) {
             for (feature, out) in out.panel_mut(p).iter_mut().enumerate() {
                 let gates = projected.panel(p)[source(feature) + dim].0;
-                out.0
-                    .iter_mut()
-                    .zip(gates)
-                    .for_each(|(x, gate)| *x /= 1.0 + (-gate).exp());
+                out.0.iter_mut().zip(gates).for_each(|(x, gate)| *x /= 1.0 + (-gate).exp());
             }
         }
     }

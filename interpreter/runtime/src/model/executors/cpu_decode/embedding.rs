@@ -26,11 +26,7 @@ impl<'m> CpuEmbedding<'m> {
         if !model.shard.is_first() {
             return Ok(None);
         }
-        let positions = model
-            .weights
-            .positions
-            .as_ref()
-            .filter(|_| model.shard.tp.index == 0);
+        let positions = model.weights.positions.as_ref().filter(|_| model.shard.tp.index == 0);
         Ok(Some(CpuEmbedding {
             embed: matrix(&model.weights.embed)?,
             first: model.shard.vocabulary(&model.config).start,
@@ -79,10 +75,7 @@ impl<'m> CpuHead<'m> {
         Ok(Some(CpuHead {
             rule: config.norm,
             weight: weight.iter().map(|w| w * scale).collect(),
-            bias: final_norm
-                .bias
-                .as_ref()
-                .map_or(Ok(vec![]), |bias| vector(bias, 0.0))?,
+            bias: final_norm.bias.as_ref().map_or(Ok(vec![]), |bias| vector(bias, 0.0))?,
             head: matrix(&model.weights.head)?,
             cap: config.logit_cap.map(|cap| cap as f32),
             normed: Panels::new(config.hidden),

@@ -66,9 +66,7 @@ impl CpuMlp {
         let out = &mut self.activated;
         out.widen(op.width);
         match op.activation {
-            ActivationOp::Fused(Gate::Gated(f)) => {
-                gated(x, f, &up(0..op.width), &up(op.width..2 * op.width), out)
-            }
+            ActivationOp::Fused(Gate::Gated(f)) => gated(x, f, &up(0..op.width), &up(op.width..2 * op.width), out),
             ActivationOp::Fused(Gate::Plain(f)) => activated(x, f, &up(0..op.width), out),
             ActivationOp::Function(function) => {
                 let mut projected = Panels::new(op.up.outputs);

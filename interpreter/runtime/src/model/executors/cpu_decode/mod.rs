@@ -54,17 +54,12 @@ impl<'m> CpuExecutor<'m> {
     pub fn new(model: &'m Model) -> Result<Self> {
         let layers = &model.layout.descriptions;
         let hidden = || Panels::new(model.config.hidden);
-        let bound =
-            |(layer, params): (&'m Layer, &'m Vec<_>)| Ok((layer, CpuParams::new(layer, params)?));
+        let bound = |(layer, params): (&'m Layer, &'m Vec<_>)| Ok((layer, CpuParams::new(layer, params)?));
         let values = model.blocks().map(|block| block.widths.len());
         Ok(CpuExecutor {
             model,
             embedding: CpuEmbedding::new(model)?,
-            layers: layers
-                .iter()
-                .zip(&model.weights.layers)
-                .map(bound)
-                .collect::<Result<_>>()?,
+            layers: layers.iter().zip(&model.weights.layers).map(bound).collect::<Result<_>>()?,
             work: CpuWorkspace {
                 residual: hidden(),
                 inputs: [hidden(), hidden()],
@@ -156,11 +151,7 @@ impl CpuWorkspace {
                     for (position, block) in blocks.iter().enumerate() {
                         std::mem::swap(&mut self.inputs[position], &mut self.values[INPUT]);
                         self.ops(block, params, places, &mut numbering);
-                        let sum = if is_fused {
-                            &mut self.residual
-                        } else {
-                            &mut self.partial
-                        };
+                        let sum = if is_fused { &mut self.residual } else { &mut self.partial };
                         let x = &self.values[block.result()];
                         match &block.output {
                             Output::Linear(op) => accumulate(x, &params.linear(op), sum),
@@ -180,13 +171,7 @@ impl CpuWorkspace {
         Ok(())
     }
 
-    fn ops(
-        &mut self,
-        block: &Block,
-        params: &CpuParams,
-        places: &[TokenSlot],
-        numbering: &mut StateLayers,
-    ) {
+    fn ops(&mut self, block: &Block, params: &CpuParams, places: &[TokenSlot], numbering: &mut StateLayers) {
         for node in &block.ops {
             let (values, rest) = self.values.split_at_mut(node.output);
             let (out, layer) = (&mut rest[0], numbering.next(&node.op));
@@ -196,24 +181,17 @@ impl CpuWorkspace {
                 Op::Attention(op) => {
                     let x = &mut values[node.inputs[0]];
                     self.attention.forward(op, params, layer, places, x, out);
-                    op.lse
-                        .inspect(|id| values[*id].clone_from(&self.attention.lse));
+                    op.lse.inspect(|id| values[*id].clone_from(&self.attention.lse));
                 }
                 Op::GatedDelta(op) => {
                     let slots: Vec<usize> = places.iter().map(|place| place.own.slot).collect();
-                    let states = self
-                        .states
-                        .as_mut()
-                        .expect("gated DeltaNet layers have states");
+                    let states = self.states.as_mut().expect("gated DeltaNet layers have states");
                     let weights = delta_weights(op, |id| params.vector(id));
                     states.advance(layer, &weights, &slots, &values[node.inputs[0]], out);
                 }
                 Op::Function(function, ids) => {
                     let inputs: Vec<&Panels> = node.inputs.iter().map(|id| &values[*id]).collect();
-                    let vectors: Vec<Tensor> = ids
-                        .iter()
-                        .map(|id| Tensor::from_slice(params.vector(*id)))
-                        .collect();
+                    let vectors: Vec<Tensor> = ids.iter().map(|id| Tensor::from_slice(params.vector(*id))).collect();
                     row_by_row(*function, &inputs, &vectors, out);
                 }
             }
@@ -226,8 +204,7 @@ fn row_by_row(function: Function, inputs: &[&Panels], params: &[Tensor], out: &m
     out.resize(inputs[0].rows());
     let mut result = vec![0f32; out.features()];
     for r in 0..out.rows() {
-        let row =
-            |input: &&Panels| Tensor::from_slice(&input.row(r).collect::<Vec<_>>()).unsqueeze(0);
+        let row = |input: &&Panels| Tensor::from_slice(&input.row(r).collect::<Vec<_>>()).unsqueeze(0);
         let rows: Vec<Tensor> = inputs.iter().map(row).collect();
         function::forward(function, &rows, params).copy_data(&mut result, out.features());
         out.set_row(r, result.iter().copied());

@@ -41,11 +41,7 @@ impl<'m> CpuParams<'m> {
             Ok(CpuParam::Linear(base, term))
         };
         let roles = layer.params.iter().map(|param| param.role);
-        roles
-            .zip(weights)
-            .map(read)
-            .collect::<Result<_>>()
-            .map(CpuParams)
+        roles.zip(weights).map(read).collect::<Result<_>>().map(CpuParams)
     }
 
     pub fn vector(&self, id: ParamId) -> &[f32] {
@@ -69,14 +65,8 @@ impl<'m> CpuParams<'m> {
         let (first, count) = (expert * op.outputs + features.start, features.len());
         Linear {
             weight: weight.part(first, count),
-            bias: op
-                .bias
-                .filter(|_| op.owns_bias)
-                .map(|id| &self.vector(id)[first..first + count]),
-            low_rank: term.map(|[a, b]| LowRank {
-                a: a.part(expert * b.columns, b.columns),
-                b: b.part(first, count),
-            }),
+            bias: op.bias.filter(|_| op.owns_bias).map(|id| &self.vector(id)[first..first + count]),
+            low_rank: term.map(|[a, b]| LowRank { a: a.part(expert * b.columns, b.columns), b: b.part(first, count) }),
         }
     }
 

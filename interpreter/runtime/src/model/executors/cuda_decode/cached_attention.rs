@@ -48,15 +48,9 @@ impl CachedAttention {
 
     /// The output `[tokens, heads · dim]` and, if the op asks for it, the log-sum-exp, f32 `[tokens, heads]`. `cache` is a layer's
     /// keys and values, which hold those of `qkv` already.
-    pub fn forward(
-        &self,
-        op: &AttentionOp,
-        qkv: &Tensor,
-        cache: &[Tensor; 2],
-    ) -> Launched<(Tensor, Option<Tensor>)> {
+    pub fn forward(&self, op: &AttentionOp, qkv: &Tensor, cache: &[Tensor; 2]) -> Launched<(Tensor, Option<Tensor>)> {
         let shape = &self.shape;
-        let [kv_heads, dim, queries] =
-            [shape.kv_heads, shape.dim, shape.queries()].map(|n| n as i64);
+        let [kv_heads, dim, queries] = [shape.kv_heads, shape.dim, shape.queries()].map(|n| n as i64);
         let q = qkv.narrow(1, 0, queries).unflatten(1, [-1, dim]);
         let [k, v] = cache.each_ref().map(|cache| {
             let rows = cache.view([-1, dim]).index_select(0, &self.rows);

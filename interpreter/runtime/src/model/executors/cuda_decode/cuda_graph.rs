@@ -80,16 +80,11 @@ impl CudaGraphStep {
             let plan = AttentionPlan::idle(cache, &kernel_scores(&shape), rows, device);
             Ok((shape, kernel_fault(plan)?))
         };
-        let is_captured =
-            FastPath::CudaGraph.is_enabled() && CAPTURED.iter().all(|p| p.is_enabled());
+        let is_captured = FastPath::CudaGraph.is_enabled() && CAPTURED.iter().all(|p| p.is_enabled());
         Ok(CudaGraphStep {
             counter: Tensor::zeros([1], (Kind::Int64, device)),
             writes: kernel_fault(SlotMapping::idle(cache, rows, device))?,
-            reads: model
-                .attention_shapes()
-                .into_iter()
-                .map(reads)
-                .collect::<Result<_>>()?,
+            reads: model.attention_shapes().into_iter().map(reads).collect::<Result<_>>()?,
             plain: None,
             state_rows: StateTable::idle(rows, device),
             buffers: StepBuffers::new(model, rows as i64),
@@ -102,21 +97,11 @@ impl CudaGraphStep {
     }
 
     /// Assigns sequences to the first rows for the next `steps` steps, by refilling the tables in place.
-    pub fn begin(
-        &mut self,
-        executor: &CudaExecutor,
-        places: &[TokenSlot],
-        steps: usize,
-    ) -> Result<()> {
+    pub fn begin(&mut self, executor: &CudaExecutor, places: &[TokenSlot], steps: usize) -> Result<()> {
         let _ = self.counter.zero_();
         kernel_fault(self.writes.refill(executor.slots, places, steps))?;
         if !(FastPath::KvStore.is_enabled() && FastPath::DecodeAttention.is_enabled()) {
-            self.plain = Some(PagedRows::new(
-                executor.slots,
-                places,
-                steps,
-                self.counter.device(),
-            ));
+            self.plain = Some(PagedRows::new(executor.slots, places, steps, self.counter.device()));
         }
         let mut fits = true;
         for (_, reads) in &mut self.reads {
@@ -127,8 +112,7 @@ impl CudaGraphStep {
             self.graphs.iter_mut().for_each(Vec::clear);
             let scratches = self.reads.iter().map(|(_, reads)| reads.scratch());
             let scratch = scratches.max().unwrap_or(0);
-            self.buffers.scratch =
-                Tensor::empty([scratch as i64], (Kind::Float, self.counter.device()));
+            self.buffers.scratch = Tensor::empty([scratch as i64], (Kind::Float, self.counter.device()));
         }
         if let Some(states) = executor.states {
             let slots: Vec<usize> = places.iter().map(|place| place.own.slot).collect();
@@ -138,11 +122,7 @@ impl CudaGraphStep {
     }
 
     /// Replays the CUDA graph of `work`, capturing it the first time that sequences are about this long.
-    pub(super) fn run(
-        &mut self,
-        gpu: &Gpu,
-        work: impl FnOnce(&CudaGraphStep) -> Result<()>,
-    ) -> Result<()> {
+    pub(super) fn run(&mut self, gpu: &Gpu, work: impl FnOnce(&CudaGraphStep) -> Result<()>) -> Result<()> {
         let Some(graphs) = &self.graphs else {
             return work(self);
         };
@@ -152,12 +132,9 @@ impl CudaGraphStep {
             return kernel_fault(graph.launch());
         }
         let before = counts::total();
-        let (graph, ()) =
-            kernel_fault(gpu.capture(|_| work(self).map_err(|fault| fault.to_string())))?;
+        let (graph, ()) = kernel_fault(gpu.capture(|_| work(self).map_err(|fault| fault.to_string())))?;
         kernel_fault(graph.launch())?;
-        self.graphs
-            .get_or_insert_default()
-            .push((grid, graph, counts::total() - before));
+        self.graphs.get_or_insert_default().push((grid, graph, counts::total() - before));
         Ok(())
     }
 
@@ -172,8 +149,7 @@ impl StepBuffers {
         let (config, device, kind) = (&model.config, model.device(), model.flat.kind());
         let layers = &model.layout.descriptions;
         let (mut values, mut temporaries, mut lse) = (vec![0; INPUT + 1], [0; 2], 0);
-        let mut reserve =
-            |widths: [usize; 2]| temporaries = [0, 1].map(|i| temporaries[i].max(widths[i]));
+        let mut reserve = |widths: [usize; 2]| temporaries = [0, 1].map(|i| temporaries[i].max(widths[i]));
         for block in model.blocks() {
             values.resize(values.len().max(block.widths.len()), 0);
             for node in &block.ops {
@@ -210,7 +186,6 @@ impl StepBuffers {
 
     /// The beginning of a flat buffer as `[rows, width]`.
     pub fn view(&self, flat: &Tensor, width: usize) -> Tensor {
-        flat.narrow(0, 0, self.rows * width as i64)
-            .view([self.rows, width as i64])
+        flat.narrow(0, 0, self.rows * width as i64).view([self.rows, width as i64])
     }
 }

@@ -39,13 +39,8 @@ impl GraphCache {
         let config = &model.config;
         let device = model.device();
         let weights = model.flat.data_ptr() as usize;
-        let kept = model
-            .decoding
-            .replace(None)
-            .and_then(|kept| kept.downcast::<GraphCache>().ok());
-        if let Some(kept) =
-            kept.filter(|kept| kept.weights == weights && kept.positions >= positions)
-        {
+        let kept = model.decoding.replace(None).and_then(|kept| kept.downcast::<GraphCache>().ok());
+        if let Some(kept) = kept.filter(|kept| kept.weights == weights && kept.positions >= positions) {
             return Ok(*kept);
         }
         // Doubling keeps recaptures rare as sequences grow.

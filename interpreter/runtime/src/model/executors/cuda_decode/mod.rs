@@ -10,9 +10,7 @@ mod graph_cache;
 mod prefill;
 
 use rlhf_checkpoint::config;
-use rlhf_checkpoint::layers::{
-    ActivationOp, AttentionOp, Block, INPUT, LinearOp, NormOp, Op, Output,
-};
+use rlhf_checkpoint::layers::{ActivationOp, AttentionOp, Block, INPUT, LinearOp, NormOp, Op, Output};
 use rlhf_comm::Combine;
 use rlhf_kernels::activation::gpu as activation;
 use rlhf_kernels::attention::gpu::{KvTensors, PagedLayout};
@@ -74,12 +72,7 @@ pub(crate) fn kernel_fault<T>(result: Launched<T>) -> Result<T> {
 impl CudaExecutor<'_> {
     /// Runs the local stage on `tokens`, whose positions before the first step are `positions`. The last stage gets its
     /// vocabulary's logits; the others send the residual on.
-    pub fn forward(
-        &self,
-        step: &mut CudaGraphStep,
-        tokens: &Tensor,
-        positions: &Tensor,
-    ) -> Result<Option<Tensor>> {
+    pub fn forward(&self, step: &mut CudaGraphStep, tokens: &Tensor, positions: &Tensor) -> Result<Option<Tensor>> {
         let (model, stages) = (self.model, &self.model.groups.stages);
         if model.shard.is_first() {
             self.embed(step, tokens, positions)?;
@@ -171,8 +164,7 @@ impl CudaExecutor<'_> {
                 Op::Linear(op) => project(op, params, x, buffers, &mut out),
                 Op::Attention(op) => {
                     self.attention(op, params, layer, x, step, &mut out)?;
-                    op.lse
-                        .inspect(|id| values[*id] = buffers.lse.shallow_clone());
+                    op.lse.inspect(|id| values[*id] = buffers.lse.shallow_clone());
                 }
                 Op::GatedDelta(op) => {
                     let states = self.states.expect("gated DeltaNet layers have states");
@@ -181,11 +173,7 @@ impl CudaExecutor<'_> {
                     states.advance_on_gpu(&self.gpu, layer, &weights, rows, x, &mut out)?;
                 }
                 Op::Function(function, ids) => {
-                    let inputs: Vec<Tensor> = node
-                        .inputs
-                        .iter()
-                        .map(|id| values[*id].shallow_clone())
-                        .collect();
+                    let inputs: Vec<Tensor> = node.inputs.iter().map(|id| values[*id].shallow_clone()).collect();
                     out = function::forward(*function, &inputs, &tensors(ids, params));
                 }
             }
@@ -195,13 +183,7 @@ impl CudaExecutor<'_> {
     }
 
     /// Adds a block's output to the residual.
-    fn output(
-        &self,
-        block: &Block,
-        params: &[Weight],
-        x: &Tensor,
-        buffers: &StepBuffers,
-    ) -> Result<()> {
+    fn output(&self, block: &Block, params: &[Weight], x: &Tensor, buffers: &StepBuffers) -> Result<()> {
         let mut residual = buffers.residual.shallow_clone();
         let is_fused = block.post_norm.is_none() && self.model.shard.tp.count == 1;
         let mut row_parallel = |op: &LinearOp, x: &Tensor| {
@@ -262,19 +244,15 @@ impl CudaExecutor<'_> {
             let [queries, logits, rest] = gated_parts(shape, projected);
             qkv = buffers.view(&buffers.temporaries[0], shape.qkv());
             gates = Some(logits);
-            qkv.narrow(1, 0, shape.queries() as i64)
-                .unflatten(1, heads)
-                .copy_(&queries);
-            qkv.narrow(1, shape.queries() as i64, rest.size()[1])
-                .copy_(&rest);
+            qkv.narrow(1, 0, shape.queries() as i64).unflatten(1, heads).copy_(&queries);
+            qkv.narrow(1, shape.queries() as i64, rest.size()[1]).copy_(&rest);
         }
         let mut queries = buffers.view(&buffers.temporaries[1], shape.queries());
         let norms = match &op.qk_norm {
             Some(norms) if op.norms_all_heads() => {
                 // The buffers of the queries and of the output are still free.
                 for (norm, mut part) in norms.iter().zip(queries_and_keys(shape, &qkv)) {
-                    let [mut rows, normed] =
-                        [&queries, &*out].map(|free| buffers.view(&free.view(-1), norm.width));
+                    let [mut rows, normed] = [&queries, &*out].map(|free| buffers.view(&free.view(-1), norm.width));
                     rows.copy_(&part);
                     self.norm(Some(norm), params, &rows, &normed)?;
                     part.copy_(&normed);
@@ -290,28 +268,19 @@ impl CudaExecutor<'_> {
             None => None,
         };
         let angles = op.rope.map(|index| &self.rope[index]);
-        let angles =
-            angles.map(|(table, dim)| Span::of(table).map(|table| RopeTable { table, dim: *dim }));
-        let from = QkvInput {
-            qkv: Span::of(&qkv)?,
-            norms,
-            angles: angles.transpose()?,
-        };
+        let angles = angles.map(|(table, dim)| Span::of(table).map(|table| RopeTable { table, dim: *dim }));
+        let from = QkvInput { qkv: Span::of(&qkv)?, norms, angles: angles.transpose()? };
         let cache = self.kv_cache.tensors(layer);
         let (counter, layer) = (Span::of(&step.counter)?, self.kv_cache.layer(layer));
         let plain = |path: FastPath| step.plain.as_ref().filter(|_| !path.is_enabled());
         if let Some(rows) = plain(FastPath::KvStore) {
             let per_head = op.qk_norm.as_ref().filter(|_| norms.is_some());
-            let per_head = per_head.map(|both| {
-                both.each_ref()
-                    .map(|n| (&n.rule, params[n.weight].tensor()))
-            });
+            let per_head = per_head.map(|both| both.each_ref().map(|n| (&n.rule, params[n.weight].tensor())));
             let rope = op.rope.map(|index| &self.rope[index]);
             rows.store(&step.counter, &qkv, per_head, rope, cache, &queries)?;
         } else {
             let queries = Out::of(&mut queries)?;
-            step.writes
-                .store(&self.gpu, counter, &from, QkvOutput { queries, layer })?;
+            step.writes.store(&self.gpu, counter, &from, QkvOutput { queries, layer })?;
         }
         let mut lse = op.lse.map(|_| buffers.lse.shallow_clone());
         if let Some(rows) = plain(FastPath::DecodeAttention) {

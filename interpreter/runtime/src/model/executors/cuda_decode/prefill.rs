@@ -34,10 +34,7 @@ impl CudaExecutor<'_> {
             positions: positions.map(|position| position as i64).collect(),
             ..Packed::whole(&rows, PrefixSharing::Prompts).on(model.device())
         };
-        let (executor, access) = (
-            TrainExecutor::new(model, &packed),
-            self.cache_access(chunks),
-        );
+        let (executor, access) = (TrainExecutor::new(model, &packed), self.cache_access(chunks));
         let slots = chunks.iter().map(|chunk| chunk.slot);
         let states = kernel_fault(self.states.map(|all| all.of_slots(slots)).transpose())?;
         let (mut numbering, mut launched) = (StateLayers::default(), Ok(()));
@@ -58,10 +55,7 @@ impl CudaExecutor<'_> {
                 None
             })
         };
-        let observers = Observers {
-            router_stats: None,
-            state: Some(state),
-        };
+        let observers = Observers { router_stats: None, state: Some(state) };
         let residual = executor.forward(model, observers);
         kernel_fault(launched)?;
         let is_last = model.shard.is_last();
@@ -92,10 +86,7 @@ impl CudaExecutor<'_> {
         CacheAccess {
             copied: (!from.is_empty()).then(|| [from, to].map(|tokens| self.cache_rows(tokens))),
             written: self.cache_rows(written),
-            attention: shapes
-                .filter(|_| continues)
-                .map(|shape| CachedAttention::new(self, shape, chunks))
-                .collect(),
+            attention: shapes.filter(|_| continues).map(|shape| CachedAttention::new(self, shape, chunks)).collect(),
         }
     }
 

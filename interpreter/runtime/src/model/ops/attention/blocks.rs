@@ -53,13 +53,7 @@ impl BlockAttention {
             let before = siblings[0].before.iter().cloned().flatten();
             let prefix: Vec<i64> = before.map(|row| row as i64).collect();
             let mut add = |spans: &[Range<i64>], queries| {
-                blocks.push(QueryBlock::new(
-                    shape,
-                    &prefix,
-                    (spans, first),
-                    queries,
-                    device,
-                ))
+                blocks.push(QueryBlock::new(shape, &prefix, (spans, first), queries, device))
             };
             let mut short = vec![];
             for branch in siblings {
@@ -77,18 +71,13 @@ impl BlockAttention {
             while let Some(longest) = short.first().map(|span| span.end - span.start) {
                 let scores = shape.heads as i64 * longest * (prefix.len() as i64 + longest);
                 // Unequal lengths share a block while at most a quarter of it is padding.
-                let similar = short
-                    .iter()
-                    .take_while(|span| 4 * (span.end - span.start) >= 3 * longest);
+                let similar = short.iter().take_while(|span| 4 * (span.end - span.start) >= 3 * longest);
                 let rest = short.split_off(similar.count().min((SCORES / scores).max(1) as usize));
                 add(&short, 0..longest);
                 short = rest;
             }
         }
-        BlockAttention {
-            shape: *shape,
-            blocks,
-        }
+        BlockAttention { shape: *shape, blocks }
     }
 
     /// The output, `[tokens, heads · dim]`. Fills `saved` with the probabilities of small blocks.
@@ -145,8 +134,7 @@ impl BlockAttention {
             let d_out = block.gather_gradient(d_out);
             let d_v = probabilities.transpose(-2, -1).bmm(&d_out);
             let d_p = d_out.bmm(&v.transpose(-2, -1));
-            let mut d_scores =
-                Tensor::internal_softmax_backward_data(&d_p, &probabilities, -1, q.kind());
+            let mut d_scores = Tensor::internal_softmax_backward_data(&d_p, &probabilities, -1, q.kind());
             if let Some(d_lse) = d_lse {
                 d_scores += probabilities * block.gather_gradient(d_lse);
             }
@@ -157,9 +145,7 @@ impl BlockAttention {
             block.scatter(&mut d_q, &d_scores.bmm(&k));
             let by_token = |by_head: Tensor| {
                 let heads = by_head.view([block.count, block.kv_heads, block.keys, -1]);
-                heads
-                    .transpose(1, 2)
-                    .reshape([block.count * block.keys, -1])
+                heads.transpose(1, 2).reshape([block.count * block.keys, -1])
             };
             let pair = Tensor::cat(&[d_scores.transpose(-2, -1).bmm(&q), d_v].map(by_token), 1);
             let _ = d_kv.index_add_(0, &block.key_rows, &pair.to_kind(qkv.kind()));
@@ -180,9 +166,7 @@ impl BlockAttention {
 
     /// tanh(x / cap) of the scaled scores x.
     fn softcapped(&self, cap: f64, q: &Tensor, k: &Tensor) -> Tensor {
-        q.bmm(&k.transpose(-2, -1))
-            .g_mul_scalar_(self.shape.scale / cap)
-            .tanh_()
+        q.bmm(&k.transpose(-2, -1)).g_mul_scalar_(self.shape.scale / cap).tanh_()
     }
 }
 
@@ -206,9 +190,7 @@ impl QueryBlock {
             let row = |i: i64| Some(span.start + i).filter(|row| *row < span.end);
             for i in within.clone() {
                 let query = row(i).map(|row| row - first);
-                query
-                    .map_or(&mut padded, |_| &mut real)
-                    .push(query_rows.len() as i64);
+                query.map_or(&mut padded, |_| &mut real).push(query_rows.len() as i64);
                 real_rows.extend(query);
                 query_rows.push(query.unwrap_or(0));
             }
@@ -238,20 +220,13 @@ impl QueryBlock {
     }
 
     /// Queries `[count · kv_heads, group · queries, dim]`, then keys and values `[count · kv_heads, keys, dim]`, in f32 at least.
-    fn gather(
-        &self,
-        shape: &AttentionConfig,
-        qkv: &Tensor,
-        gathered: Option<&Tensor>,
-    ) -> [Tensor; 3] {
+    fn gather(&self, shape: &AttentionConfig, qkv: &Tensor, gathered: Option<&Tensor>) -> [Tensor; 3] {
         let (queries, keys) = (shape.queries() as i64, shape.keys() as i64);
         let q = self.by_head(&qkv.narrow(1, 0, queries).index_select(0, &self.query_rows));
         let kv = keys_and_values(shape, qkv, gathered).index_select(0, &self.key_rows);
         let by_head = |part: i64| {
             let rows = kv.narrow(1, part * keys, keys).to_kind(wide(kv.kind()));
-            let heads = rows
-                .view([self.count, self.keys, self.kv_heads, -1])
-                .transpose(1, 2);
+            let heads = rows.view([self.count, self.keys, self.kv_heads, -1]).transpose(1, 2);
             heads.reshape([self.count * self.kv_heads, self.keys, -1])
         };
         [q, by_head(0), by_head(1)]
@@ -283,9 +258,7 @@ impl QueryBlock {
             .to_kind(out.kind());
         let _ = match &self.padding {
             None => out.index_copy_(0, &self.query_rows, &rows),
-            Some([_, real, real_rows]) => {
-                out.index_copy_(0, real_rows, &rows.index_select(0, real))
-            }
+            Some([_, real, real_rows]) => out.index_copy_(0, real_rows, &rows.index_select(0, real)),
         };
     }
 }

@@ -57,12 +57,7 @@ type Run = (Range<usize>, usize);
 
 impl FlashAttention {
     /// Plans the calls over `keys` rows of keys. In packed order the queries already lie sequence after sequence.
-    pub fn new(
-        shape: AttentionConfig,
-        branches: &[Branch],
-        keys: usize,
-        device: Device,
-    ) -> FlashAttention {
+    pub fn new(shape: AttentionConfig, branches: &[Branch], keys: usize, device: Device) -> FlashAttention {
         let [causal, shared] = sequences(branches, shape.window.unwrap_or(usize::MAX));
         let mut held = causal.first().map_or(0, |first| first.keys.len());
         let chunks = causal.chunk_by(|_, next| {
@@ -74,9 +69,7 @@ impl FlashAttention {
         let unmasked = |lengths: &[_]| Sequences::unmasked(lengths, shape.scale, device);
         let first = first_query(branches);
         FlashAttention {
-            causal: Vec::from_iter(
-                chunks.map(|chunk| FlashCall::new(chunk, first, masked, device)),
-            ),
+            causal: Vec::from_iter(chunks.map(|chunk| FlashCall::new(chunk, first, masked, device))),
             shared: (!shared.is_empty()).then(|| FlashCall::new(&shared, first, unmasked, device)),
             shape,
         }
@@ -108,9 +101,7 @@ impl FlashAttention {
             let ([q, k, v], saved) = (self.parts(call, qkv, gathered), saved.rows(&call.queries));
             let d_out = rows(d_out, &call.queries).reshape_as(&q);
             let d_lse = d_lse.map(|d_lse| rows(d_lse, &call.queries));
-            call.sequences
-                .backward(&d_out, d_lse.as_ref(), [&q, &k, &v], &saved)
-                .map(|gradient| gradient.flatten(1, 2))
+            call.sequences.backward(&d_out, d_lse.as_ref(), [&q, &k, &v], &saved).map(|gradient| gradient.flatten(1, 2))
         };
         if let ([only], None, None) = (&self.causal[..], &self.shared, gathered)
             && matches!(only.keys, KeyRows::Consecutive(_))
@@ -152,30 +143,21 @@ impl FlashAttention {
             KeyRows::Consecutive(keys) => rows(&kv, keys),
             KeyRows::Gathered(keys) => kv.index_select(0, keys),
         };
-        [q, kv.narrow(1, 0, keys), kv.narrow(1, keys, keys)]
-            .map(|part| part.unflatten(1, [-1, self.shape.dim as i64]))
+        [q, kv.narrow(1, 0, keys), kv.narrow(1, keys, keys)].map(|part| part.unflatten(1, [-1, self.shape.dim as i64]))
     }
 }
 
 impl FlashCall {
     /// A call over sequences with consecutive queries and at least one key in all. `mask` gets their lengths, and `first` is the
     /// row of the batch's first query among the keys.
-    fn new(
-        all: &[Sequence],
-        first: i64,
-        mask: impl Fn(&[(i64, i64)]) -> Sequences,
-        device: Device,
-    ) -> Self {
-        let lengths = all
-            .iter()
-            .map(|one| (one.queries.len() as i64, one.keys.len() as i64));
+    fn new(all: &[Sequence], first: i64, mask: impl Fn(&[(i64, i64)]) -> Sequences, device: Device) -> Self {
+        let lengths = all.iter().map(|one| (one.queries.len() as i64, one.keys.len() as i64));
         let keys = all.iter().flat_map(|one| &one.keys);
         let keys: Vec<i64> = keys.map(|row| *row as i64).collect();
         let consecutive = keys[0]..keys[0] + keys.len() as i64;
         FlashCall {
             sequences: mask(&Vec::from_iter(lengths)),
-            queries: all[0].queries.start as i64 - first
-                ..all[all.len() - 1].queries.end as i64 - first,
+            queries: all[0].queries.start as i64 - first..all[all.len() - 1].queries.end as i64 - first,
             keys: if keys.iter().copied().eq(consecutive.clone()) {
                 KeyRows::Consecutive(consecutive)
             } else {
@@ -189,17 +171,13 @@ impl FlashCall {
 fn sequences(branches: &[Branch], window: usize) -> [Vec<Sequence>; 2] {
     // A call without a mask has no window either.
     let sees_all = |branch: &Branch| branch.position() + branch.tokens.len() <= window;
-    let common = branches
-        .windows(2)
-        .map(|pair| usize::from(pair.iter().all(sees_all)) * common_prefix(&pair[0], &pair[1]));
+    let common =
+        branches.windows(2).map(|pair| usize::from(pair.iter().all(sees_all)) * common_prefix(&pair[0], &pair[1]));
     let (mut shared, mut skipped) = (Vec::<Sequence>::new(), vec![0; branches.len()]);
     for (run, prefix) in runs(branches, &Vec::from_iter(common), 0..branches.len()) {
         let queries = branches[run.start].tokens.start..branches[run.end - 1].tokens.end;
         let gap = shared.last().map(|last| last.queries.end..queries.start);
-        shared.extend(gap.filter(|gap| !gap.is_empty()).map(|queries| Sequence {
-            queries,
-            keys: vec![],
-        }));
+        shared.extend(gap.filter(|gap| !gap.is_empty()).map(|queries| Sequence { queries, keys: vec![] }));
         let keys = branches[run.start].seen().take(prefix).collect();
         shared.push(Sequence { queries, keys });
         skipped[run].fill(prefix);
@@ -207,9 +185,10 @@ fn sequences(branches: &[Branch], window: usize) -> [Vec<Sequence>; 2] {
     let mut causal = Vec::<Sequence>::new();
     for (i, branch) in branches.iter().enumerate() {
         // A branch that goes on from the token before it, as a prompt's first response does, extends that token's sequence.
-        let continues = branch.before.last().is_some_and(|parent| {
-            i > 0 && parent.end == branch.tokens.start && skipped[i - 1] == skipped[i]
-        });
+        let continues = branch
+            .before
+            .last()
+            .is_some_and(|parent| i > 0 && parent.end == branch.tokens.start && skipped[i - 1] == skipped[i]);
         if let Some(last) = causal.last_mut().filter(|_| continues) {
             last.queries.end = branch.tokens.end;
             last.keys.extend(branch.tokens.clone());
@@ -231,22 +210,14 @@ fn runs(branches: &[Branch], common: &[usize], among: Range<usize>) -> Vec<Run> 
         return vec![];
     };
     let (mut nested, mut start) = (vec![], among.start);
-    for end in pairs
-        .filter(|i| common[*i] == prefix)
-        .map(|i| i + 1)
-        .chain([among.end])
-    {
+    for end in pairs.filter(|i| common[*i] == prefix).map(|i| i + 1).chain([among.end]) {
         nested.extend(runs(branches, common, start..end));
         start = end;
     }
     let saved = |(run, prefix): &Run| (run.len() - 1) * prefix;
     let tokens = branches[among.end - 1].tokens.end - branches[among.start].tokens.start;
     let whole = (among, prefix);
-    if saved(&whole) > (tokens / TOKENS_PER_COPY).max(nested.iter().map(saved).sum()) {
-        vec![whole]
-    } else {
-        nested
-    }
+    if saved(&whole) > (tokens / TOKENS_PER_COPY).max(nested.iter().map(saved).sum()) { vec![whole] } else { nested }
 }
 
 /// Tokens that the prefixes of two branches have in common.
@@ -292,19 +263,14 @@ mod tests {
             for window in [1, 5, 14, usize::MAX] {
                 let [causal, shared] = sequences(&branches, window);
                 assert!(shared.is_sorted_by(|a, b| a.queries.end == b.queries.start));
-                for (branch, row) in branches
-                    .iter()
-                    .flat_map(|b| b.tokens.clone().map(move |r| (b, r)))
-                {
+                for (branch, row) in branches.iter().flat_map(|b| b.tokens.clone().map(move |r| (b, r))) {
                     let last = |keys: &[usize]| keys[keys.len().saturating_sub(window)..].to_vec();
                     let mut found = vec![];
                     for one in shared.iter().filter(|one| one.queries.contains(&row)) {
                         found.extend(&one.keys);
                     }
                     for one in causal.iter().filter(|one| one.queries.contains(&row)) {
-                        found.extend(last(
-                            &one.keys[..one.keys.len() - (one.queries.end - 1 - row)],
-                        ));
+                        found.extend(last(&one.keys[..one.keys.len() - (one.queries.end - 1 - row)]));
                     }
                     let expected = Vec::from_iter(branch.seen().filter(|key| *key <= row));
                     assert_eq!(found, last(&expected), "{branches:?} {window}");

@@ -64,20 +64,13 @@ impl PackedAttention {
             let own = branches.last().map_or(0, |branch| branch.tokens.end);
             let keys = context.map_or(own, |context| context.rows() as usize);
             AttentionBackend::Flash(FlashAttention::new(shape, branches, keys, device))
-        } else if device == Device::Cpu
-            && kind != Kind::Double
-            && FastPath::FlashAttention.is_enabled()
-        {
+        } else if device == Device::Cpu && kind != Kind::Double && FastPath::FlashAttention.is_enabled() {
             let kernel = TreeAttention::new(kernel_shape(&shape), kernel_scores(&shape), branches);
             AttentionBackend::Kernel(kernel)
         } else {
             AttentionBackend::Blocks(BlockAttention::new(&shape, branches, device))
         };
-        PackedAttention {
-            shape,
-            backend,
-            context: context.cloned(),
-        }
+        PackedAttention { shape, backend, context: context.cloned() }
     }
 
     /// The output `[tokens, heads · dim]` and, if the op asks for it, the log-sum-exp. It may overwrite `projected`.
@@ -120,14 +113,7 @@ impl PackedAttention {
             out = &out * &gates;
             [gates, out.shallow_clone()]
         });
-        let saved = SavedAttention {
-            qkv,
-            gathered,
-            unnormed,
-            gates,
-            flash,
-            probabilities,
-        };
+        let saved = SavedAttention { qkv, gathered, unnormed, gates, flash, probabilities };
         (out, lse, saved)
     }
 
@@ -156,32 +142,20 @@ impl PackedAttention {
                 let saved = saved.flash.as_ref().expect("its forward pass saves it");
                 flash.backward(qkv, gathered, saved, &d_out, d_lse)
             }
-            AttentionBackend::Blocks(blocks) => {
-                blocks.backward(qkv, gathered, &saved.probabilities, &d_out, d_lse)
-            }
+            AttentionBackend::Blocks(blocks) => blocks.backward(qkv, gathered, &saved.probabilities, &d_out, d_lse),
         };
         drop(d_out);
         if let Some((context, d_gathered)) = self.context.as_ref().zip(d_gathered) {
             context.reduce_scatter(&d_gathered, &mut keys_and_values(&self.shape, &d_qkv, None));
         }
-        qk_norm::backward(
-            op,
-            (params, grads),
-            rope,
-            saved.unnormed.as_ref(),
-            &mut d_qkv,
-        );
+        qk_norm::backward(op, (params, grads), rope, saved.unnormed.as_ref(), &mut d_qkv);
         let Some(d_gates) = d_gates else {
             return d_qkv;
         };
         let (queries, width) = (op.shape.queries() as i64, op.shape.qkv() as i64);
         let shape = [d_qkv.size()[0], width + queries];
         let d_projected = Tensor::empty(shape, (d_qkv.kind(), d_qkv.device()));
-        let parts = [
-            d_qkv.narrow(1, 0, queries),
-            d_gates,
-            d_qkv.narrow(1, queries, width - queries),
-        ];
+        let parts = [d_qkv.narrow(1, 0, queries), d_gates, d_qkv.narrow(1, queries, width - queries)];
         for (mut to, part) in gated_parts(&op.shape, &d_projected).into_iter().zip(parts) {
             to.copy_(&part.reshape_as(&to));
         }
@@ -200,8 +174,7 @@ impl Model {
     /// DeltaNet passes its state on only where a branch ends, and a GPU without FlashAttention needs few, large blocks.
     pub fn sharing(&self) -> PrefixSharing {
         let (config, kind, device) = (&self.config, self.flat.kind(), self.device());
-        let takes_branches =
-            device == Device::Cpu || has_flash(config.attention_cap, config.head_dim, kind, device);
+        let takes_branches = device == Device::Cpu || has_flash(config.attention_cap, config.head_dim, kind, device);
         if takes_branches && config.routing.is_none() && config.delta.is_none() {
             PrefixSharing::Prefixes
         } else {
@@ -213,9 +186,7 @@ impl Model {
 /// Views of a projection whose heads have output gates: queries and gates, both `[tokens, heads, dim]`, then keys and values.
 pub(crate) fn gated_parts(shape: &AttentionConfig, projected: &Tensor) -> [Tensor; 3] {
     let both = 2 * shape.queries() as i64;
-    let heads = projected
-        .narrow(1, 0, both)
-        .unflatten(1, [-1, 2, shape.dim as i64]);
+    let heads = projected.narrow(1, 0, both).unflatten(1, [-1, 2, shape.dim as i64]);
     let rest = projected.narrow(1, both, 2 * shape.keys() as i64);
     [heads.select(2, 0), heads.select(2, 1), rest]
 }
@@ -234,28 +205,17 @@ fn keys_and_values(shape: &AttentionConfig, qkv: &Tensor, gathered: Option<&Tens
 
 /// The row of the first query among the keys.
 fn first_query(branches: &[Branch]) -> i64 {
-    branches
-        .first()
-        .map_or(0, |branch| branch.tokens.start as i64)
+    branches.first().map_or(0, |branch| branch.tokens.start as i64)
 }
 
 /// The heads of one attention layer, as the kernels take them.
 pub(crate) fn kernel_shape(shape: &AttentionConfig) -> AttentionShape {
-    AttentionShape {
-        layers: 1,
-        heads: shape.heads,
-        kv_heads: shape.kv_heads,
-        dim: shape.dim,
-    }
+    AttentionShape { layers: 1, heads: shape.heads, kv_heads: shape.kv_heads, dim: shape.dim }
 }
 
 /// Scale, soft cap and window of attention, as the kernels take them.
 pub(crate) fn kernel_scores(shape: &AttentionConfig) -> ScoreConfig {
-    ScoreConfig {
-        scale: shape.scale as f32,
-        cap: shape.cap.map(|cap| cap as f32),
-        window: shape.window,
-    }
+    ScoreConfig { scale: shape.scale as f32, cap: shape.cap.map(|cap| cap as f32), window: shape.window }
 }
 
 fn has_flash(cap: Option<f64>, dim: usize, kind: Kind, device: Device) -> bool {

@@ -24,12 +24,7 @@ pub(crate) fn forward(
     if let Some(fused) = fused(op, params, rope, qkv)
         && let Variant::Gpu(gpu) = variant(qkv)
     {
-        let rows = |heads| {
-            Tensor::empty(
-                [qkv.size()[0] * heads, op.shape.dim as i64],
-                (qkv.kind(), qkv.device()),
-            )
-        };
+        let rows = |heads| Tensor::empty([qkv.size()[0] * heads, op.shape.dim as i64], (qkv.kind(), qkv.device()));
         let mut unnormed = (mode == Mode::Training).then(|| fused.heads.map(rows));
         expect_kernel(fused.forward(&gpu, qkv, unnormed.as_mut()));
         return unnormed;
@@ -39,9 +34,7 @@ pub(crate) fn forward(
         [0, 1].map(|i| {
             // A copy, since the view is overwritten.
             let rows = parts[i].reshape([-1, norms[i].width as i64]).copy();
-            parts[i]
-                .shallow_clone()
-                .copy_(&norm::forward(&norms[i], params, &rows).view_as(&parts[i]));
+            parts[i].shallow_clone().copy_(&norm::forward(&norms[i], params, &rows).view_as(&parts[i]));
             rows
         })
     });
@@ -80,15 +73,8 @@ pub(crate) fn backward(
 }
 
 /// The fused kernel's operands, if it serves this op.
-fn fused<'r>(
-    op: &AttentionOp,
-    params: &[Weight],
-    rope: &'r RopeTables,
-    qkv: &Tensor,
-) -> Option<QkNormRope<'r>> {
-    let norms = op
-        .qk_norm
-        .filter(|[q, _]| !op.norms_all_heads() && q.bias.is_none())?;
+fn fused<'r>(op: &AttentionOp, params: &[Weight], rope: &'r RopeTables, qkv: &Tensor) -> Option<QkNormRope<'r>> {
+    let norms = op.qk_norm.filter(|[q, _]| !op.norms_all_heads() && q.bias.is_none())?;
     let fused = QkNormRope {
         rule: norms[0].rule,
         weights: norms.map(|norm| params[norm.weight].matrix.dense()),

@@ -23,10 +23,7 @@ pub struct FusedSaved {
 impl LmHead<'_> {
     /// Whether the fused kernels support these hidden states.
     pub(super) fn is_fused(&self, hidden: &Tensor) -> bool {
-        hidden.kind() != Kind::Double
-            && self.cap.is_none()
-            && self.truncation.is_none()
-            && hidden.numel() > 0
+        hidden.kind() != Kind::Double && self.cap.is_none() && self.truncation.is_none() && hidden.numel() > 0
     }
 
     /// See [`LmHead::forward`].
@@ -37,10 +34,7 @@ impl LmHead<'_> {
         want_entropy: bool,
     ) -> Result<TokenScores, String> {
         let rows = hidden.size()[0];
-        let mut saved = FusedSaved {
-            distributions: Distributions::new(targets, self.temperature),
-            logits: vec![],
-        };
+        let mut saved = FusedSaved { distributions: Distributions::new(targets, self.temperature), logits: vec![] };
         for (start, width) in self.vocabulary_chunks(rows) {
             let logits = logits(hidden, &self.weight.narrow(0, start, width));
             saved.distributions.fold(&logits, self.first + start)?;
@@ -49,18 +43,11 @@ impl LmHead<'_> {
             }
         }
         if !self.is_alone() {
-            let all_reduce =
-                |how| move |own: &Tensor| unwind_if_lost(self.group.all_reduce(own, how));
-            saved
-                .distributions
-                .join(all_reduce(Combine::Max), all_reduce(Combine::Sum))?;
+            let all_reduce = |how| move |own: &Tensor| unwind_if_lost(self.group.all_reduce(own, how));
+            saved.distributions.join(all_reduce(Combine::Max), all_reduce(Combine::Sum))?;
         }
         let [logp, entropy] = saved.distributions.scores()?;
-        Ok(TokenScores {
-            logp,
-            entropy: want_entropy.then_some(entropy),
-            saved: Some(saved),
-        })
+        Ok(TokenScores { logp, entropy: want_entropy.then_some(entropy), saved: Some(saved) })
     }
 
     /// See [`LmHead::backward`]. Tokens with a zero gradient, such as clipped ones, are skipped.
@@ -73,16 +60,9 @@ impl LmHead<'_> {
         d_weight: Option<Tensor>,
     ) -> Result<Tensor, String> {
         let (rows, kind) = (hidden.size()[0], hidden.kind());
-        let active = d_logp
-            .logical_or(d_entropy.unwrap_or(d_logp))
-            .nonzero()
-            .view(-1);
+        let active = d_logp.logical_or(d_entropy.unwrap_or(d_logp)).nonzero().view(-1);
         let own = |all: &Tensor| {
-            if active.size() == [rows] {
-                all.shallow_clone()
-            } else {
-                all.index_select(0, &active)
-            }
+            if active.size() == [rows] { all.shallow_clone() } else { all.index_select(0, &active) }
         };
         let (states, d_logp, d_entropy) = (own(hidden), own(d_logp), d_entropy.map(own));
         let distributions = saved.distributions.select(&active);
@@ -90,24 +70,14 @@ impl LmHead<'_> {
         let mut d_states = Tensor::zeros(states.size(), (Kind::Float, hidden.device()));
         for (start, width) in self.vocabulary_chunks(rows).filter(|_| active.numel() > 0) {
             let weight = self.weight.narrow(0, start, width);
-            let logits = kept
-                .next()
-                .map_or_else(|| logits(&states, &weight), |all| own(&all));
-            let d_logits = distributions.gradient(
-                &logits,
-                self.first + start,
-                &d_logp,
-                d_entropy.as_ref(),
-                kind,
-            )?;
+            let logits = kept.next().map_or_else(|| logits(&states, &weight), |all| own(&all));
+            let d_logits = distributions.gradient(&logits, self.first + start, &d_logp, d_entropy.as_ref(), kind)?;
             add_product(&mut d_states, &d_logits, &weight);
             if let Some(d_weight) = &d_weight {
                 linear_backward(&states, &d_logits, &mut d_weight.narrow(0, start, width));
             }
         }
-        Ok(hidden
-            .zeros_like()
-            .index_copy_(0, &active, &self.sum(d_states.to_kind(kind))))
+        Ok(hidden.zeros_like().index_copy_(0, &active, &self.sum(d_states.to_kind(kind))))
     }
 
     /// The start and width of each chunk of this rank's vocabulary shard.

@@ -24,16 +24,9 @@ impl LmHead<'_> {
             _ => 1,
         };
         let mut is_removed = logp.lt_tensor(&self.thresholds(logp, filters, candidates));
-        let ids = Tensor::arange_start(
-            self.first,
-            self.first + logp.size()[1],
-            (Kind::Int64, logp.device()),
-        );
+        let ids = Tensor::arange_start(self.first, self.first + logp.size()[1], (Kind::Int64, logp.device()));
         let _ = is_removed.logical_and_(&ids.ne_tensor(&targets.unsqueeze(1)));
-        let mass = logp
-            .masked_fill_(&is_removed, REMOVED)
-            .exp()
-            .sum_dim_intlist(1, true, None);
+        let mass = logp.masked_fill_(&is_removed, REMOVED).exp().sum_dim_intlist(1, true, None);
         *logp -= self.sum(mass).log();
     }
 
@@ -51,10 +44,7 @@ impl LmHead<'_> {
         if filters.top_k.is_some() {
             mass = &mass / mass.narrow(1, -1, 1);
         }
-        let (last, count) = (
-            mass.lt(p).sum_dim_intlist(1, true, Kind::Int64),
-            sorted.size()[1],
-        );
+        let (last, count) = (mass.lt(p).sum_dim_intlist(1, true, Kind::Int64), sorted.size()[1]);
         let found = floor.maximum(&sorted.gather(1, &last.clamp(0, count - 1), false));
         if filters.top_k.is_some() || count == self.vocabulary {
             return found;
@@ -63,24 +53,12 @@ impl LmHead<'_> {
         if short.numel() == 0 {
             return found;
         }
-        found.index_copy(
-            0,
-            &short,
-            &self.thresholds(&logp.index_select(0, &short), filters, GROWTH * count),
-        )
+        found.index_copy(0, &short, &self.thresholds(&logp.index_select(0, &short), filters, GROWTH * count))
     }
 
     /// The `count` largest log-probabilities of each row over all shards, descending; all if there are fewer.
     fn likeliest(&self, logp: &Tensor, count: i64) -> Tensor {
-        let largest = |rows: &Tensor| {
-            rows.topk(
-                count.min(self.vocabulary).min(rows.size()[1]),
-                1,
-                true,
-                true,
-            )
-            .0
-        };
+        let largest = |rows: &Tensor| rows.topk(count.min(self.vocabulary).min(rows.size()[1]), 1, true, true).0;
         let own = largest(logp);
         if self.is_alone() {
             return own;

@@ -24,18 +24,11 @@ impl EpisodeRunner<'_> {
             Ok(found) => found,
             Err((end, code, message)) => {
                 self.episodes[e].end = end;
-                return self
-                    .env
-                    .submit(self.id(e), &Request::Refuse { code, message });
+                return self.env.submit(self.id(e), &Request::Refuse { code, message });
             }
         };
         let messages = std::mem::take(&mut request.messages);
-        request.max_tokens = Some(
-            request
-                .max_tokens
-                .unwrap_or(usize::MAX)
-                .min(self.tokens_left(e) - tokens.len()),
-        );
+        request.max_tokens = Some(request.max_tokens.unwrap_or(usize::MAX).min(self.tokens_left(e) - tokens.len()));
         let episode = &mut self.episodes[e];
         (episode.end, self.progress[e].request) = (EpisodeEnd::Done, Some(*request));
         if episode.rewards.is_empty() {
@@ -43,24 +36,13 @@ impl EpisodeRunner<'_> {
             self.send_limits(e);
             self.observations.push((e, Observation::Prompt(tokens)));
         } else {
-            episode.messages.extend(
-                messages
-                    .iter()
-                    .map(|message| message.with("thread", thread)),
-            );
+            episode.messages.extend(messages.iter().map(|message| message.with("thread", thread)));
             self.next_turn(e, tokens, thread);
         }
     }
 
     /// Answers a request with the model's turn.
-    pub(super) fn complete(
-        &mut self,
-        e: usize,
-        request: &ChatRequest,
-        Turn {
-            tokens, finished, ..
-        }: Turn,
-    ) {
+    pub(super) fn complete(&mut self, e: usize, request: &ChatRequest, Turn { tokens, finished, .. }: Turn) {
         let is_spent = self.tokens_left(e) == 0;
         let (episode, tokenizer) = (&mut self.episodes[e], self.config.tokens);
         let context = batch::context(&episode.prompt, &self.sampled[e], &episode.env_tokens);
@@ -70,17 +52,11 @@ impl EpisodeRunner<'_> {
             .get("tools")
             .and_then(|tools| tools.as_array())
             .filter(|_| request.calls_tools && finished);
-        let message = match tools
-            .and_then(|tools| Some((tools, self.form.or_else(|| tokenizer.call_format().ok())?)))
-        {
+        let message = match tools.and_then(|tools| Some((tools, self.form.or_else(|| tokenizer.call_format().ok())?))) {
             Some((tools, form)) => tokenizer.read_calls(form, prompt, tokens, tools).0,
             None => Message::new("assistant", tokenizer.decode(tokens)),
         };
-        episode.messages.push(
-            message
-                .with("thread", last_thread(&episode.env_tokens))
-                .with("model", &*request.role),
-        );
+        episode.messages.push(message.with("thread", last_thread(&episode.env_tokens)).with("model", &*request.role));
         episode.rewards.push(0.0);
         if !finished
             && (is_spent
@@ -89,53 +65,23 @@ impl EpisodeRunner<'_> {
         {
             episode.end = EpisodeEnd::Tokens;
         }
-        let completion = Completion {
-            message,
-            finished,
-            prompt_tokens: prompt.len(),
-            completion_tokens: tokens.len(),
-        };
+        let completion = Completion { message, finished, prompt_tokens: prompt.len(), completion_tokens: tokens.len() };
         self.env.submit(self.id(e), &Request::Complete(completion));
     }
 
     /// Tells the sampler the limits of the request that an episode is about to answer, if it has one.
     pub(super) fn send_limits(&mut self, e: usize) {
-        if let Some(ChatRequest {
-            max_tokens, stop, ..
-        }) = &self.progress[e].request
-        {
-            self.observations.push((
-                e,
-                Observation::Limits(TurnLimits {
-                    max_tokens: *max_tokens,
-                    stop: stop.clone(),
-                }),
-            ));
+        if let Some(ChatRequest { max_tokens, stop, .. }) = &self.progress[e].request {
+            self.observations
+                .push((e, Observation::Limits(TurnLimits { max_tokens: *max_tokens, stop: stop.clone() })));
         }
     }
 
     /// The tokens that the model reads before it answers a request, and their thread.
-    fn tokenize(
-        &mut self,
-        e: usize,
-        request: &ChatRequest,
-    ) -> Result<(Vec<u32>, usize), RequestError> {
-        let limit = |end, what: &str| {
-            (
-                end,
-                Refusal::EpisodeLimit,
-                format!("The episode has used up its {what}."),
-            )
-        };
-        let invalid = |fault: Fault| {
-            (
-                EpisodeEnd::Done,
-                Refusal::InvalidPrompt,
-                fault.diagnostic.message.clone(),
-            )
-        };
-        let (episode, sampled, tokenizer) =
-            (&self.episodes[e], &self.sampled[e], self.config.tokens);
+    fn tokenize(&mut self, e: usize, request: &ChatRequest) -> Result<(Vec<u32>, usize), RequestError> {
+        let limit = |end, what: &str| (end, Refusal::EpisodeLimit, format!("The episode has used up its {what}."));
+        let invalid = |fault: Fault| (EpisodeEnd::Done, Refusal::InvalidPrompt, fault.diagnostic.message.clone());
+        let (episode, sampled, tokenizer) = (&self.episodes[e], &self.sampled[e], self.config.tokens);
         let (replies, turns) = (&episode.env_tokens, episode.rewards.len());
         if Some(turns) >= self.env.declared.turns {
             return Err(limit(EpisodeEnd::Turns, "turns"));
@@ -150,48 +96,29 @@ impl EpisodeRunner<'_> {
             let end = replies.get(turn).map_or(sampled.len(), |next| next.before);
             batch::context(&episode.prompt, &sampled[..end], &replies[..turn])
         });
-        let chat = |messages: &[Message]| {
-            Conversation::new(messages).with_variables(request.variables.clone())
-        };
+        let chat = |messages: &[Message]| Conversation::new(messages).with_variables(request.variables.clone());
         let encode = || match request.continues {
             Some(_) => tokenizer.reply(&chat(&request.system), &known, &request.messages),
             None => tokenizer.chat(&chat(&request.messages)),
         };
-        let (bytes, positions) = (
-            request
-                .messages
-                .iter()
-                .map(|message| message.text().len())
-                .sum(),
-            self.model.positions,
-        );
-        let encoded = self
-            .encode_within(bytes, positions.saturating_sub(known.len() + 1), encode)
-            .map_err(invalid)?;
+        let (bytes, positions) =
+            (request.messages.iter().map(|message| message.text().len()).sum(), self.model.positions);
+        let encoded = self.encode_within(bytes, positions.saturating_sub(known.len() + 1), encode).map_err(invalid)?;
         let Some(new) = encoded.filter(|new| known.len() + new.len() < positions) else {
-            let message = format!(
-                "This model's maximum context length is {positions} tokens, and the messages exceed it."
-            );
+            let message =
+                format!("This model's maximum context length is {positions} tokens, and the messages exceed it.");
             return Err((EpisodeEnd::Context, Refusal::ContextLengthExceeded, message));
         };
         if known.len() + new.len() < 2 {
-            return Err(invalid(Fault::new(
-                "The messages have fewer than two tokens.",
-            )));
+            return Err(invalid(Fault::new("The messages have fewer than two tokens.")));
         }
         // A second continuation of a turn is a new thread, with a copy of its tokens.
-        let continued = request
-            .continues
-            .map(|turn| (last_thread(&replies[..turn]), &replies[turn..]));
-        let (tokens, thread) = match continued
-            .filter(|(thread, later)| later.iter().all(|reply| reply.thread != *thread))
-        {
-            Some((thread, _)) => (new, thread),
-            None => (
-                [known, new].concat(),
-                1 + replies.iter().map(|reply| reply.thread).max().unwrap_or(0),
-            ),
-        };
+        let continued = request.continues.map(|turn| (last_thread(&replies[..turn]), &replies[turn..]));
+        let (tokens, thread) =
+            match continued.filter(|(thread, later)| later.iter().all(|reply| reply.thread != *thread)) {
+                Some((thread, _)) => (new, thread),
+                None => ([known, new].concat(), 1 + replies.iter().map(|reply| reply.thread).max().unwrap_or(0)),
+            };
         if tokens.len() >= self.tokens_left(e) {
             return Err(limit(EpisodeEnd::Tokens, "tokens"));
         }
@@ -201,41 +128,18 @@ impl EpisodeRunner<'_> {
     /// The rest of an episode's `tokens:`.
     fn tokens_left(&self, e: usize) -> usize {
         let episode = &self.episodes[e];
-        let read = episode
-            .env_tokens
-            .iter()
-            .map(|reply| reply.tokens.len())
-            .sum::<usize>();
-        let most = self
-            .env
-            .declared
-            .options
-            .agent
-            .and_then(|agent| agent.tokens)
-            .unwrap_or(u32::MAX as usize);
+        let read = episode.env_tokens.iter().map(|reply| reply.tokens.len()).sum::<usize>();
+        let most = self.env.declared.options.agent.and_then(|agent| agent.tokens).unwrap_or(u32::MAX as usize);
         most - episode.prompt.len() - read - self.sampled[e].len()
     }
 
     /// Puts the reward on the last turn, or that of each role on its last turn.
     fn end_agent(&mut self, e: usize, outcome: &StepResult) {
-        let otherwise = self
-            .env
-            .declared
-            .otherwise
-            .as_ref()
-            .and_then(|value| value.number());
-        self.add_reward(
-            e,
-            otherwise
-                .filter(|_| outcome.truncated)
-                .unwrap_or(outcome.reward),
-        );
+        let otherwise = self.env.declared.otherwise.as_ref().and_then(|value| value.number());
+        self.add_reward(e, otherwise.filter(|_| outcome.truncated).unwrap_or(outcome.reward));
         let episode = &mut self.episodes[e];
         for (role, reward) in &outcome.role_rewards {
-            if let Some(turn) = Vec::from_iter(episode.roles())
-                .iter()
-                .rposition(|own| own == role)
-            {
+            if let Some(turn) = Vec::from_iter(episode.roles()).iter().rposition(|own| own == role) {
                 episode.rewards[turn] += reward;
                 episode.reward += reward;
             }
@@ -245,27 +149,16 @@ impl EpisodeRunner<'_> {
 
     fn warn_of_ignored(&mut self, request: &ChatRequest) {
         let (sampling, declared) = (self.config.sampling, &self.env.declared);
-        let followed = [
-            ("temperature", Some(sampling.temperature)),
-            ("top_p", sampling.top_p),
-        ];
-        let ignored = request
-            .ignored
-            .iter()
-            .filter(|(name, value)| !followed.contains(&(name, value.as_f64())));
+        let followed = [("temperature", Some(sampling.temperature)), ("top_p", sampling.top_p)];
+        let ignored = request.ignored.iter().filter(|(name, value)| !followed.contains(&(name, value.as_f64())));
         let names = Vec::from_iter(ignored.map(|(name, _)| name.as_str())).join("`, `");
         if !names.is_empty() && self.env.warnings.is_empty() {
             let d = Diagnostic::warning(
                 "R410",
                 declared.span,
-                format!(
-                    "`{}` sets `{names}` in its requests, without effect",
-                    declared.name
-                ),
+                format!("`{}` sets `{names}` in its requests, without effect", declared.name),
             );
-            self.env
-                .warnings
-                .push(d.help("the options of `generate` decide how tokens are sampled"));
+            self.env.warnings.push(d.help("the options of `generate` decide how tokens are sampled"));
         }
     }
 }

@@ -8,9 +8,7 @@ use std::time::Duration;
 
 use rlhf_text::tool_calls::{self, CallFormat, ParsedCall};
 use rlhf_text::{Conversation, MAX_BYTES_PER_TOKEN, Message, Tokenizer};
-use rlhf_workers::episodes::{
-    ChatRequest, Environment, EpisodeFailure, EpisodeLog, Request, StepResult,
-};
+use rlhf_workers::episodes::{ChatRequest, Environment, EpisodeFailure, EpisodeLog, Request, StepResult};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value as Json, json};
 
@@ -104,14 +102,11 @@ struct PendingTurn {
 
 impl<'a> EpisodeRunner<'a> {
     /// D316 and D317 where the model's template cannot hold these episodes.
-    pub fn new(
-        env: &'a mut Environment,
-        mut config: EpisodeConfig<'a>,
-        model: &'a Config,
-    ) -> Result<Self> {
+    pub fn new(env: &'a mut Environment, mut config: EpisodeConfig<'a>, model: &'a Config) -> Result<Self> {
         let mut form = None;
         if !env.tools.is_empty() {
-            let may_be_factory = matches!(&env.tools[..], [only] if only["function"]["parameters"]["required"].is_null());
+            let may_be_factory =
+                matches!(&env.tools[..], [only] if only["function"]["parameters"]["required"].is_null());
             form = Some(config.tokens.call_format().map_err(|mut d| {
                 if let Some(help) = d.help.as_mut().filter(|_| may_be_factory) {
                     *help += "; a function that returns an environment needs `args: {}`";
@@ -128,11 +123,7 @@ impl<'a> EpisodeRunner<'a> {
         let count = config.starts.len() * config.group;
         let (episodes, progress) = std::mem::take(&mut config.open).into_iter().unzip();
         Ok(EpisodeRunner {
-            sampled: config
-                .slices
-                .iter()
-                .map(|slice| slice.prefix.to_vec())
-                .collect(),
+            sampled: config.slices.iter().map(|slice| slice.prefix.to_vec()).collect(),
             env,
             config,
             model,
@@ -148,11 +139,7 @@ impl<'a> EpisodeRunner<'a> {
 
     pub(super) fn reset(&mut self, e: usize) {
         self.indices.insert(self.id(e), e);
-        if let Some(log) = self.progress[e]
-            .paused
-            .take()
-            .filter(|_| self.env.has_state)
-        {
+        if let Some(log) = self.progress[e].paused.take().filter(|_| self.env.has_state) {
             self.env.restore(self.id(e), log);
             return self.resume(e);
         }
@@ -165,63 +152,26 @@ impl<'a> EpisodeRunner<'a> {
         self.env.submit(self.id(e), &request);
     }
 
-    pub(super) fn step(
-        &mut self,
-        e: usize,
-        Turn {
-            tokens,
-            finished,
-            room,
-        }: Turn,
-    ) {
+    pub(super) fn step(&mut self, e: usize, Turn { tokens, finished, room }: Turn) {
         let episode = &self.episodes[e];
-        self.sampled[e].splice(
-            episode.env_tokens.last().map_or(0, |reply| reply.before)..,
-            tokens.iter().copied(),
-        );
+        self.sampled[e].splice(episode.env_tokens.last().map_or(0, |reply| reply.before).., tokens.iter().copied());
         if let Some(request) = self.progress[e].request.take() {
-            return self.complete(
-                e,
-                &request,
-                Turn {
-                    tokens,
-                    finished,
-                    room,
-                },
-            );
+            return self.complete(e, &request, Turn { tokens, finished, room });
         }
         let text = self.config.tokens.decode(tokens);
-        let asked = episode
-            .env_tokens
-            .last()
-            .map_or(&episode.prompt, |reply| &reply.tokens);
+        let asked = episode.env_tokens.last().map_or(&episode.prompt, |reply| &reply.tokens);
         let (message, attempts) = match self.form.filter(|_| finished) {
-            Some(form) => self
-                .config
-                .tokens
-                .read_calls(form, asked, tokens, &self.env.schemas),
+            Some(form) => self.config.tokens.read_calls(form, asked, tokens, &self.env.schemas),
             None => (Message::new("assistant", &text), vec![]),
         };
         self.episodes[e].messages.push(message);
         self.episodes[e].rewards.push(0.0);
         if self.form.is_some() && attempts.is_empty() {
-            return self.conclude(
-                e,
-                if finished {
-                    EpisodeEnd::Done
-                } else {
-                    EpisodeEnd::Tokens
-                },
-            );
+            return self.conclude(e, if finished { EpisodeEnd::Done } else { EpisodeEnd::Tokens });
         }
         let calls = attempts.iter().flatten().cloned().collect();
         self.env.submit(self.id(e), &Request::Turn { text, calls });
-        self.waiting[e] = Waiting::Turn(PendingTurn {
-            tokens: tokens.to_vec(),
-            finished,
-            room,
-            attempts,
-        });
+        self.waiting[e] = Waiting::Turn(PendingTurn { tokens: tokens.to_vec(), finished, room, attempts });
     }
 
     /// Pauses an episode. It keeps its worker if the environment has a state.
@@ -238,9 +188,7 @@ impl<'a> EpisodeRunner<'a> {
         for (id, outcome) in self.env.poll(if waits { IDLE } else { Duration::ZERO })? {
             let e = self.indices[&id];
             match (std::mem::take(&mut self.waiting[e]), outcome) {
-                (_, Ok(outcome)) if self.env.declared.options.agent.is_some() => {
-                    self.serve(e, outcome)
-                }
+                (_, Ok(outcome)) if self.env.declared.options.agent.is_some() => self.serve(e, outcome),
                 (Waiting::Reset, Ok(outcome)) => self.open(e, outcome.observations.concat())?,
                 (Waiting::Turn(turn), Ok(outcome)) => self.reply(e, &turn, outcome)?,
                 (Waiting::Reward, Ok(outcome)) => {
@@ -255,11 +203,7 @@ impl<'a> EpisodeRunner<'a> {
 
     /// The episodes, all of which have ended or paused, and warnings about them. Failures count when their batch is due.
     pub(super) fn finish(mut self) -> Result<(Vec<OpenEpisode>, Vec<Fault>)> {
-        let failures = Vec::from_iter(
-            self.progress[..self.config.due]
-                .iter()
-                .filter_map(|own| own.failure.clone()),
-        );
+        let failures = Vec::from_iter(self.progress[..self.config.due].iter().filter_map(|own| own.failure.clone()));
         let judged = self.env.check_failures(&failures, self.config.due)?;
         let mut warnings = Vec::from_iter(judged.map(|d| Fault::from(Box::new(d))));
         let others = self.env.warnings.drain(..);
@@ -268,19 +212,13 @@ impl<'a> EpisodeRunner<'a> {
         let name = &self.env.declared.name;
         let groups = self.episodes.chunks_mut(self.config.group);
         for (start, group) in self.config.starts.iter().zip(groups) {
-            let mut prompts = group
-                .iter()
-                .map(|episode| &episode.prompt)
-                .filter(|prompt| !prompt.is_empty());
+            let mut prompts = group.iter().map(|episode| &episode.prompt).filter(|prompt| !prompt.is_empty());
             let first = match prompts.next() {
                 Some(prompt) => prompt.clone(),
                 None => self.config.tokens.chat(&start.chat)?,
             };
             if prompts.any(|prompt| *prompt != first) {
-                let message = format!(
-                    "`{name}` began the episodes of row {} differently",
-                    start.row + 1
-                );
+                let message = format!("`{name}` began the episodes of row {} differently", start.row + 1);
                 warnings.push(Fault::code("R407", message).help(
                     "their mean reward is not a valid baseline; take \
                     randomness from `random` or from the `seed` that its code may take",
@@ -291,10 +229,7 @@ impl<'a> EpisodeRunner<'a> {
                 episode.prompt.clone_from(&first);
             }
         }
-        Ok((
-            self.episodes.into_iter().zip(self.progress).collect(),
-            warnings,
-        ))
+        Ok((self.episodes.into_iter().zip(self.progress).collect(), warnings))
     }
 
     fn id(&self, e: usize) -> usize {
@@ -308,34 +243,16 @@ impl<'a> EpisodeRunner<'a> {
         let mut prompt = batch::context(&episode.prompt, &self.sampled[e], &episode.env_tokens);
         // A thread that is passed as a prompt stays in the prefix cache while others run. A decode step reads its last token.
         let has_threads = episode.env_tokens.iter().any(|reply| reply.thread > 0);
-        let context = prompt.split_off(if has_threads {
-            prompt.len() - 1
-        } else {
-            episode.prompt.len()
-        });
+        let context = prompt.split_off(if has_threads { prompt.len() - 1 } else { episode.prompt.len() });
         let turn = episode.env_tokens.last().map_or(0, |reply| reply.before);
-        self.observations.push((
-            e,
-            Observation::Resumed {
-                prompt,
-                context,
-                turn,
-            },
-        ));
+        self.observations.push((e, Observation::Resumed { prompt, context, turn }));
     }
 
     /// Adds the tokens before the next turn, and pauses the episode if its slice has ended.
     fn next_turn(&mut self, e: usize, tokens: Vec<u32>, thread: usize) {
         let (episode, before) = (&mut self.episodes[e], self.sampled[e].len());
-        let (turns, previous) = (
-            episode.rewards.len(),
-            batch::last_thread(&episode.env_tokens),
-        );
-        episode.env_tokens.push(EnvTokens {
-            before,
-            tokens: tokens.clone(),
-            thread,
-        });
+        let (turns, previous) = (episode.rewards.len(), batch::last_thread(&episode.env_tokens));
+        episode.env_tokens.push(EnvTokens { before, tokens: tokens.clone(), thread });
         if before >= self.config.slices[e].end || turns >= self.start(e).pause_after {
             self.pause(e);
         } else if thread != previous {
@@ -367,22 +284,14 @@ impl<'a> EpisodeRunner<'a> {
             return Ok(());
         }
         let positions = self.model.positions;
-        let encode = || {
-            self.config
-                .tokens
-                .chat(&self.start(e).chat.extended(&opening))
-        };
+        let encode = || self.config.tokens.chat(&self.start(e).chat.extended(&opening));
         let Some(prompt) = self.encode_within(opening.len(), positions - 1, encode)? else {
-            let message = format!(
-                "the prompt of row {} is longer than the model's {positions} positions",
-                self.start(e).row + 1
-            );
-            return Err(Fault::code("M119", message).help(
-                "it includes the tool descriptions and what `reset` returns: shorten these",
-            ));
+            let message =
+                format!("the prompt of row {} is longer than the model's {positions} positions", self.start(e).row + 1);
+            return Err(Fault::code("M119", message)
+                .help("it includes the tool descriptions and what `reset` returns: shorten these"));
         };
-        self.observations
-            .push((e, Observation::Prompt(prompt.clone())));
+        self.observations.push((e, Observation::Prompt(prompt.clone())));
         (self.episodes[e].prompt, self.episodes[e].opening) = (prompt, opening);
         Ok(())
     }
@@ -395,18 +304,11 @@ impl<'a> EpisodeRunner<'a> {
             _ if !turn.finished => Err(EpisodeEnd::Tokens),
             _ if outcome.done => Err(EpisodeEnd::Done),
             _ if outcome.truncated => Err(EpisodeEnd::Truncated),
-            _ if Some(self.episodes[e].rewards.len()) >= self.env.declared.turns => {
-                Err(EpisodeEnd::Turns)
-            }
+            _ if Some(self.episodes[e].rewards.len()) >= self.env.declared.turns => Err(EpisodeEnd::Turns),
             None => Err(EpisodeEnd::Tokens),
             Some(room) => {
-                let encode = || {
-                    self.config
-                        .tokens
-                        .reply(&self.start(e).chat, &turn.tokens, &messages)
-                };
-                self.encode_within(bytes, room, encode)?
-                    .ok_or(EpisodeEnd::Context)
+                let encode = || self.config.tokens.reply(&self.start(e).chat, &turn.tokens, &messages);
+                self.encode_within(bytes, room, encode)?.ok_or(EpisodeEnd::Context)
             }
         };
         let episode = &mut self.episodes[e];
@@ -427,9 +329,7 @@ impl<'a> EpisodeRunner<'a> {
             return said.map(|text| Message::new("user", text)).collect();
         }
         let result = |(number, attempt): (usize, &ParsedCall)| {
-            let text = attempt
-                .as_ref()
-                .map_or_else(|why| error(why), |_| said.next().unwrap_or_default());
+            let text = attempt.as_ref().map_or_else(|why| error(why), |_| said.next().unwrap_or_default());
             tool_calls::result(attempt, number, &text)
         };
         turn.attempts.iter().enumerate().map(result).collect()
@@ -451,10 +351,9 @@ impl<'a> EpisodeRunner<'a> {
         };
         if let Some(token) = tokens.iter().find(|token| **token as usize >= vocab) {
             let name = &self.env.declared.name;
-            return Err(Fault::new(format!(
-                "the reply of `{name}` has token {token}; the model has {vocab}"
-            ))
-            .help(RESIZE));
+            return Err(
+                Fault::new(format!("the reply of `{name}` has token {token}; the model has {vocab}")).help(RESIZE)
+            );
         }
         Ok((tokens.len() <= room).then_some(tokens))
     }
@@ -490,19 +389,14 @@ impl<'a> EpisodeRunner<'a> {
             otherwise = otherwise.or(Ok(0.0));
             self.diverged.get_or_insert(location);
         } else {
-            self.progress[e]
-                .failure
-                .get_or_insert((location, failed.clone()));
+            self.progress[e].failure.get_or_insert((location, failed.clone()));
         }
         match waiting {
             // Stateless tools lose nothing with their worker.
             Waiting::Reset if !self.env.has_state => self.open(e, String::new()),
             Waiting::Turn(turn) if !self.env.has_state => {
                 let said = vec![error(failed.what()); turn.attempts.len()];
-                let outcome = StepResult {
-                    observations: said,
-                    ..StepResult::default()
-                };
+                let outcome = StepResult { observations: said, ..StepResult::default() };
                 self.reply(e, &turn, outcome)
             }
             _ => {
