@@ -6,22 +6,19 @@
 extern crate alloc;
 
 pub mod compile;
-pub mod diag;
-pub mod display;
 mod edit;
 pub mod facts;
 pub mod fix;
 pub mod fmt;
-pub mod graph;
 pub mod ide;
 pub mod lint;
 mod pattern;
 pub mod plan;
 pub mod reference;
 mod sema;
-pub mod source;
 pub mod syntax;
 
 pub use compile::{Compiled, Expression, Input, Request, compile, compile_expression};
+pub use rlhf_graph::{self as graph, diag, display, source};
 
 use syntax::ast;

@@ -9,20 +9,21 @@ use serde_json::Value;
 /// Direct dependencies of a room that are allowed, among the workspace's crates.
 const IMPORTS: &[(&str, &[&str])] = &[
     ("rlhf-stdlib", &[]),
-    ("rlhf-lang", &["rlhf-stdlib"]),
+    ("rlhf-graph", &[]),
+    ("rlhf-lang", &["rlhf-graph", "rlhf-stdlib"]),
     ("rlhf-checkpoint", &[]),
     ("rlhf-kernels", &["rlhf-checkpoint"]),
     ("rlhf-comm", &[]),
-    ("rlhf-base", &["rlhf-lang"]),
-    ("rlhf-text", &["rlhf-lang", "rlhf-base"]),
-    ("rlhf-data", &["rlhf-lang", "rlhf-base", "rlhf-text"]),
-    ("rlhf-workers", &["rlhf-lang", "rlhf-stdlib", "rlhf-base", "rlhf-text"]),
-    ("rlhf-plan", &["rlhf-lang", "rlhf-checkpoint"]),
-    ("rlhf-reports", &["rlhf-lang", "rlhf-plan"]),
+    ("rlhf-base", &["rlhf-graph"]),
+    ("rlhf-text", &["rlhf-graph", "rlhf-base"]),
+    ("rlhf-data", &["rlhf-graph", "rlhf-base", "rlhf-text"]),
+    ("rlhf-workers", &["rlhf-graph", "rlhf-stdlib", "rlhf-base", "rlhf-text"]),
+    ("rlhf-plan", &["rlhf-graph", "rlhf-checkpoint"]),
+    ("rlhf-reports", &["rlhf-graph", "rlhf-plan"]),
     (
         "rlhf-runtime",
         &[
-            "rlhf-lang",
+            "rlhf-graph",
             "rlhf-checkpoint",
             "rlhf-plan",
             "rlhf-kernels",
@@ -33,7 +34,7 @@ const IMPORTS: &[(&str, &[&str])] = &[
             "rlhf-workers",
         ],
     ),
-    ("rlhf-hub", &["rlhf-lang", "rlhf-checkpoint", "rlhf-base", "rlhf-data"]),
+    ("rlhf-hub", &["rlhf-graph", "rlhf-checkpoint", "rlhf-base", "rlhf-data"]),
     (
         "rlhf-check",
         &[
@@ -254,12 +255,10 @@ fn every_module_says_what_it_is() {
 fn the_language_knows_no_files_clock_environment_or_terminal() {
     let words =
         ["std::fs", "std::env", "std::net", "std::time", "std::thread", "std::process", "println!", "eprintln!"];
-    let found = breaking("lang/src", &words);
-    assert!(found.is_empty(), "{found:#?}");
-    let found = breaking("interpreter/plan/src", &words);
-    assert!(found.is_empty(), "{found:#?}");
-    let found = breaking("interpreter/reports/src", &words);
-    assert!(found.is_empty(), "{found:#?}");
+    for folder in ["lang/src", "lang/graph/src", "interpreter/plan/src", "interpreter/reports/src"] {
+        let found = breaking(folder, &words);
+        assert!(found.is_empty(), "{found:#?}");
+    }
 }
 
 #[test]

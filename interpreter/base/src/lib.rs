@@ -6,7 +6,7 @@ pub mod progress;
 pub mod proxy;
 pub mod untrusted;
 
-use rlhf_lang::diag::Diagnostic;
+use rlhf_graph::diag::Diagnostic;
 
 /// A result whose error is a diagnostic. One without labels has no place in the program yet.
 pub type Result<T> = std::result::Result<T, Box<Diagnostic>>;

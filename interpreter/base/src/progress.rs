@@ -5,7 +5,7 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::sync::{Arc, LazyLock, OnceLock};
 use std::time::{Duration, Instant};
 
-use rlhf_lang::diag::Diagnostic;
+use rlhf_graph::diag::Diagnostic;
 
 /// Interval at which a wait sends a heartbeat and checks for cancellation.
 pub const PULSE: Duration = Duration::from_millis(100);

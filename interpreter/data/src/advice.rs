@@ -3,7 +3,7 @@
 use std::sync::LazyLock;
 
 use regex::Regex;
-use rlhf_lang::graph::{Column, Elem};
+use rlhf_graph::{Column, Elem};
 use rlhf_text::pattern;
 use serde_json::Value as Json;
 

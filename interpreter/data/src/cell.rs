@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use rlhf_base::Result;
 use rlhf_base::files::alike;
-use rlhf_lang::diag::Diagnostic;
-use rlhf_lang::graph::{Column, Data, Elem};
+use rlhf_graph::diag::Diagnostic;
+use rlhf_graph::{Column, Data, Elem};
 use rlhf_text::row::{Cells, Scalar};
 use serde_json::{Map, Value as Json};
 

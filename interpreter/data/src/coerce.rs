@@ -1,6 +1,6 @@
 //! Coerces cells to their declared types wherever the conversion is unambiguous.
 
-use rlhf_lang::graph::{Column, Data, DataFormat, Elem};
+use rlhf_graph::{Column, Data, DataFormat, Elem};
 use rlhf_text::{big_integers, python_literal};
 use serde_json::{Map, Number, Value as Json};
 

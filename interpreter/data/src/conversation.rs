@@ -5,7 +5,7 @@
 
 use std::borrow::Cow;
 
-use rlhf_lang::graph::{Data, Elem};
+use rlhf_graph::{Data, Elem};
 use rlhf_text::{Conversation, Message, big_integers, python_literal};
 use serde_json::{Map, Value as Json, json};
 

@@ -4,7 +4,7 @@ use std::io::Read;
 use std::path::{Path, PathBuf};
 
 use rlhf_base::{Result, files};
-use rlhf_lang::graph::{Data, DataFormat};
+use rlhf_graph::{Data, DataFormat};
 
 use crate::data_error;
 use crate::huggingface::dataset_files;

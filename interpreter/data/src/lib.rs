@@ -30,9 +30,9 @@ use std::path::Path;
 use std::sync::Arc;
 
 use rlhf_base::Result;
-use rlhf_lang::diag::Diagnostic;
-use rlhf_lang::display::number;
-use rlhf_lang::graph::{Data, DataFormat};
+use rlhf_graph::diag::Diagnostic;
+use rlhf_graph::display::number;
+use rlhf_graph::{Data, DataFormat};
 use rlhf_text::big_integers;
 use serde_json::{Map, Value as Json};
 

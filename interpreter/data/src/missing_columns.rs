@@ -1,7 +1,7 @@
 //! Tracks the columns that no row has (D301). A column that only some rows lack is none in these.
 
-use rlhf_lang::diag::Diagnostic;
-use rlhf_lang::graph::Data;
+use rlhf_graph::Data;
+use rlhf_graph::diag::Diagnostic;
 use serde_json::Value as Json;
 
 use crate::{Row, cell};

@@ -3,7 +3,7 @@
 
 use std::borrow::Cow;
 
-use rlhf_lang::graph::Elem;
+use rlhf_graph::Elem;
 use serde_json::{Map, Value as Json};
 
 use crate::conversation;

@@ -1,8 +1,8 @@
 //! D300: read errors, with their position in the data file.
 
-use rlhf_lang::diag::Diagnostic;
-use rlhf_lang::graph::Data;
-use rlhf_lang::source::{Source, Sources, Span};
+use rlhf_graph::Data;
+use rlhf_graph::diag::Diagnostic;
+use rlhf_graph::source::{Source, Sources, Span};
 
 /// Longest line that is shown, in bytes; the message has its number anyway.
 const MAX_SHOWN: usize = 300;

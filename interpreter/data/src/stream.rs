@@ -4,7 +4,7 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::sync::mpsc::{SyncSender, sync_channel};
 
-use rlhf_lang::graph::Data;
+use rlhf_graph::Data;
 use serde_json::Value as Json;
 
 use crate::missing_columns::SeenColumns;

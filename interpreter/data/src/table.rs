@@ -7,8 +7,8 @@ use std::path::Path;
 use std::sync::Arc;
 
 use rlhf_base::Result;
-use rlhf_lang::diag::Diagnostic;
-use rlhf_lang::graph::{Data, Elem};
+use rlhf_graph::diag::Diagnostic;
+use rlhf_graph::{Data, Elem};
 use rlhf_text::Conversation;
 use rlhf_text::row::Scalar;
 use serde_json::{Map, Value as Json};

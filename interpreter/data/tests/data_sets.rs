@@ -4,9 +4,9 @@ use std::path::{Path, PathBuf};
 
 use proptest::prelude::*;
 use rlhf_data::{Column as Cells, Extent, load};
-use rlhf_lang::diag::Diagnostic;
-use rlhf_lang::graph::{Column, Data, DataFormat, Elem};
-use rlhf_lang::source::Span;
+use rlhf_graph::diag::Diagnostic;
+use rlhf_graph::source::Span;
+use rlhf_graph::{Column, Data, DataFormat, Elem};
 
 const ALL: [(&str, Elem); 6] = [
     ("t", Elem::Text),

@@ -5,7 +5,7 @@ mod common;
 
 use common::{all, declared};
 use rlhf_data::{Column as Cells, load};
-use rlhf_lang::graph::{Data, Elem};
+use rlhf_graph::{Data, Elem};
 use serde_json::Value as Json;
 
 fn folder() -> std::path::PathBuf {

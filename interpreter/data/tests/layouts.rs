@@ -3,9 +3,9 @@
 use std::path::{Path, PathBuf};
 
 use rlhf_data::{Column as Cells, load};
-use rlhf_lang::diag::Diagnostic;
-use rlhf_lang::graph::{Column, Data, DataFormat, Elem};
-use rlhf_lang::source::Span;
+use rlhf_graph::diag::Diagnostic;
+use rlhf_graph::source::Span;
+use rlhf_graph::{Column, Data, DataFormat, Elem};
 use serde_json::{Value, json};
 
 fn set(split: Option<&str>, config: Option<&str>) -> Data {

@@ -4,8 +4,8 @@ use std::fmt::Write;
 
 use peak_alloc::PeakAlloc;
 use rlhf_data::{Column as Cells, load};
-use rlhf_lang::graph::{Column, Data, DataFormat, Elem};
-use rlhf_lang::source::Span;
+use rlhf_graph::source::Span;
+use rlhf_graph::{Column, Data, DataFormat, Elem};
 
 #[global_allocator]
 static MEMORY: PeakAlloc = PeakAlloc;

@@ -7,8 +7,8 @@ use std::path::Path;
 use common::{all, declared, loaded, said};
 use proptest::prelude::*;
 use rlhf_data::{Column as Cells, Extent, load};
-use rlhf_lang::graph::{DataFormat, Elem};
-use rlhf_lang::source::Sources;
+use rlhf_graph::source::Sources;
+use rlhf_graph::{DataFormat, Elem};
 use serde_json::{Value as Json, json};
 
 const QA: [(&str, Elem); 2] = [("question", Elem::Text), ("answer", Elem::Text)];

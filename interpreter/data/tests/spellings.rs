@@ -5,7 +5,7 @@ mod common;
 
 use common::{cells, loaded, said, texts};
 use rlhf_data::Column as Cells;
-use rlhf_lang::graph::Elem;
+use rlhf_graph::Elem;
 
 const QA: [(&str, Elem); 2] = [("question", Elem::Text), ("answer", Elem::Text)];
 

@@ -4,8 +4,8 @@ use std::ops::ControlFlow;
 use std::path::Path;
 
 use rlhf_data::{DataFile, Extent, Row, data_files, read_files, stream};
-use rlhf_lang::graph::{Column, Data, DataFormat, Elem};
-use rlhf_lang::source::Span;
+use rlhf_graph::source::Span;
+use rlhf_graph::{Column, Data, DataFormat, Elem};
 
 fn set(format: &str, path: &str) -> Data {
     Data {

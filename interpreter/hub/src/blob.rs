@@ -5,7 +5,7 @@ use std::io::{BufReader, ErrorKind, Read, Seek, Write};
 use std::path::Path;
 use std::time::Duration;
 
-use rlhf_lang::display::number;
+use rlhf_graph::display::number;
 use rustix::fs::statvfs;
 use sha2::{Digest, Sha256};
 use ureq::Response;

@@ -4,8 +4,8 @@ use std::path::{Path, PathBuf};
 
 use rlhf_base::files;
 use rlhf_data::huggingface::dataset_files;
-use rlhf_lang::diag::Diagnostic;
-use rlhf_lang::graph::Data;
+use rlhf_graph::Data;
+use rlhf_graph::diag::Diagnostic;
 
 use super::cache::Snapshot;
 use super::error::HubError;

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use rlhf_checkpoint::files;
-use rlhf_lang::graph::{Init, Model};
+use rlhf_graph::{Init, Model};
 
 /// Description of the weight files that a rank reads.
 const WEIGHTS: &str = "weights (model.safetensors, or model.safetensors.index.json with its shards)";

@@ -20,8 +20,8 @@ pub mod unloadable;
 use std::path::{Path, PathBuf};
 
 use rlhf_checkpoint::Error;
-use rlhf_lang::diag::Diagnostic;
-use rlhf_lang::source::Span;
+use rlhf_graph::diag::Diagnostic;
+use rlhf_graph::source::Span;
 
 use cache::{CachedRepo, Snapshot};
 use fetch::Weights;

@@ -3,9 +3,9 @@
 
 use std::path::Path;
 
-use rlhf_lang::diag::Diagnostic;
-use rlhf_lang::graph::Graph;
-use rlhf_lang::source::Span;
+use rlhf_graph::Graph;
+use rlhf_graph::diag::Diagnostic;
+use rlhf_graph::source::Span;
 
 use super::fetch::Weights;
 use super::progress::Observer;

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::io::{BufReader, Read};
 use std::path::PathBuf;
 
-use rlhf_lang::display::number;
+use rlhf_graph::display::number;
 use serde::Deserialize;
 
 use super::blob::{self, FileMetadata};

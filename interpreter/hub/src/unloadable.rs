@@ -4,8 +4,8 @@ use std::path::Path;
 
 use rlhf_checkpoint::architecture::is_named;
 use rlhf_checkpoint::{Config, Error, files};
-use rlhf_lang::diag::Diagnostic;
-use rlhf_lang::source::Span;
+use rlhf_graph::diag::Diagnostic;
+use rlhf_graph::source::Span;
 use serde_json::Value;
 
 /// Diagnostic code of all checkpoint problems.

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use rlhf_lang::graph::{Base, Graph, ModelId, Node, NodeId, NodeKind};
+use rlhf_graph::{Base, Graph, ModelId, Node, NodeId, NodeKind};
 use serde::{Deserialize, Serialize};
 
 use crate::layout::{Layout, Mesh, Offload};

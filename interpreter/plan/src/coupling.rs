@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeSet, HashMap};
 
-use rlhf_lang::graph::{AxisId, AxisSize, Binary, Expr, ExprRef, Forward, Graph, Op, Reduce, RolloutId, Train, Unary};
+use rlhf_graph::{AxisId, AxisSize, Binary, Expr, ExprRef, Forward, Graph, Op, Reduce, RolloutId, Train, Unary};
 
 /// The extent of a coupling, narrowest first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use rlhf_lang::graph::Dtype;
+use rlhf_graph::Dtype;
 use serde::{Deserialize, Serialize};
 
 use crate::job::DeviceType;

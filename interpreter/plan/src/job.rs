@@ -12,8 +12,8 @@
 use std::collections::BTreeMap;
 
 use indexmap::IndexMap;
-use rlhf_lang::diag::Diagnostic;
-use rlhf_lang::graph::{Dtype, Graph};
+use rlhf_graph::diag::Diagnostic;
+use rlhf_graph::{Dtype, Graph};
 use serde::{Deserialize, Serialize};
 
 use crate::doctor::{Fallbacks, Finding, System};
@@ -259,11 +259,11 @@ pub struct EvalJob {
     /// Holds the expression and its inputs, which are the values of the first ids.
     pub graph: Graph,
     /// The expression.
-    pub root: rlhf_lang::graph::ExprRef,
+    pub root: rlhf_graph::ExprRef,
     /// Nested lists, one per input.
     pub inputs: Vec<serde_json::Value>,
     /// The inputs with respect to which gradients are wanted.
-    pub grad: Vec<rlhf_lang::graph::ValueId>,
+    pub grad: Vec<rlhf_graph::ValueId>,
 }
 
 /// A request to talk to a model. Each line of the rank's input is a conversation, a JSON list of messages; it answers with

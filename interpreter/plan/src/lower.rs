@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
-use rlhf_lang::graph::{Graph, NodeId, NodeKind, Scope};
+use rlhf_graph::{Graph, NodeId, NodeKind, Scope};
 
 use crate::copies::{Copies, CopyId};
 use crate::layout::Mesh;

@@ -5,9 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use rlhf_lang::graph::{
-    AxisId, Edge, Elem, ExprRef, Graph, Member, Metric, NodeId, NodeKind, Op, RolloutId, Scope, ValueId,
-};
+use rlhf_graph::{AxisId, Edge, Elem, ExprRef, Graph, Member, Metric, NodeId, NodeKind, Op, RolloutId, Scope, ValueId};
 
 /// The dependencies of a graph's nodes, by node.
 #[derive(Debug)]

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use rlhf_lang::graph::{Graph, NodeId, Scope};
+use rlhf_graph::{Graph, NodeId, Scope};
 use serde::{Deserialize, Serialize};
 
 pub use crate::copies::{CopyId, WeightCopy};

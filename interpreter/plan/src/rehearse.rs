@@ -6,9 +6,9 @@
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::ops::Range;
 
-use rlhf_lang::diag::Diagnostic;
-use rlhf_lang::graph::{Graph, ModelId, NodeId, Scope};
-use rlhf_lang::source::Span;
+use rlhf_graph::diag::Diagnostic;
+use rlhf_graph::source::Span;
+use rlhf_graph::{Graph, ModelId, NodeId, Scope};
 
 use crate::copies::CopyId;
 use crate::layout::{Mesh, Offload};

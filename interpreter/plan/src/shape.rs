@@ -4,7 +4,7 @@ use rlhf_checkpoint::architecture::is_named;
 use rlhf_checkpoint::config::Positions;
 use rlhf_checkpoint::layers::{Layer, NormOp, Op, Output, Role};
 use rlhf_checkpoint::{Config, NormKind};
-use rlhf_lang::graph::Model;
+use rlhf_graph::Model;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 

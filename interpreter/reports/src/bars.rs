@@ -4,7 +4,7 @@
 //! shows its name if it fits, else a shorter one, else nothing; the CSS classes `from1`, `from2`, `to1` and `to2` choose by
 //! width.
 
-use rlhf_lang::display::markup::escaped;
+use rlhf_graph::display::markup::escaped;
 
 /// A chart of rows over one axis.
 pub struct Bars {

@@ -1,7 +1,7 @@
 //! The table of calls.
 
-use rlhf_lang::display::markup::escaped;
-use rlhf_lang::display::number::{duration, percent, range};
+use rlhf_graph::display::markup::escaped;
+use rlhf_graph::display::number::{duration, percent, range};
 use rlhf_plan::estimate::forecast::Activity;
 
 use crate::document;

@@ -1,7 +1,7 @@
 //! The page that compares runs, and the sections that a sweep's page shares with it.
 
-use rlhf_lang::display::markup::escaped;
-use rlhf_lang::display::number::duration;
+use rlhf_graph::display::markup::escaped;
+use rlhf_graph::display::number::duration;
 
 use crate::curve::{self, Seeds};
 use crate::document::{self, section};

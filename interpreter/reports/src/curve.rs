@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use rlhf_lang::display::markup::escaped;
+use rlhf_graph::display::markup::escaped;
 
 use crate::metrics::Series;
 use crate::scale;

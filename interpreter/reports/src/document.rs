@@ -1,7 +1,7 @@
 //! The HTML frame and styles of all pages, and the sections that plans and runs share.
 
-use rlhf_lang::display::markup::escaped;
-use rlhf_lang::display::number;
+use rlhf_graph::display::markup::escaped;
+use rlhf_graph::display::number;
 use rlhf_plan::estimate::forecast::Forecast;
 
 use crate::bars::Bars;

@@ -1,6 +1,6 @@
 //! A plan in one sentence, and the notes that qualify it.
 
-use rlhf_lang::display::number::{bytes, bytes_of, duration, percent};
+use rlhf_graph::display::number::{bytes, bytes_of, duration, percent};
 use rlhf_plan::estimate::forecast::{Basis, Forecast};
 
 /// `19.8 s per iteration, 83 % busy, peak 71 of 80 GB (estimated)`; on GPUs the time is a range.

@@ -1,6 +1,6 @@
 //! The chart of peak memory against device capacity.
 
-use rlhf_lang::display::number::{bytes, bytes_of, devices, number};
+use rlhf_graph::display::number::{bytes, bytes_of, devices, number};
 use rlhf_plan::estimate::forecast::{Forecast, PeakMemory};
 
 use crate::bars::{Bars, Piece, Row};

@@ -1,7 +1,7 @@
 //! `curves.svg`: the curves of a run's page, or the bands of a sweep's, as one image.
 
-use rlhf_lang::display::markup::escaped;
-use rlhf_lang::display::number::count;
+use rlhf_graph::display::markup::escaped;
+use rlhf_graph::display::number::count;
 
 use crate::metrics::{self, Phase, Series};
 use crate::run::{Run, iterations};

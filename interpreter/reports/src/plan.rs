@@ -1,7 +1,7 @@
 //! The page of a plan.
 
-use rlhf_lang::display::markup::escaped;
-use rlhf_lang::display::number::{bytes_of, duration, percent};
+use rlhf_graph::display::markup::escaped;
+use rlhf_graph::display::number::{bytes_of, duration, percent};
 use rlhf_plan::estimate::forecast::{Basis, Forecast, RunnerUp};
 
 use crate::document::{self, section};

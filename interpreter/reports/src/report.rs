@@ -1,6 +1,6 @@
 //! The page of a finished run.
 
-use rlhf_lang::display::number::{bytes, count, duration, percent};
+use rlhf_graph::display::number::{bytes, count, duration, percent};
 use rlhf_plan::estimate::forecast::Basis;
 
 use crate::document::{self, section};

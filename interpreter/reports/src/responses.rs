@@ -1,7 +1,7 @@
 //! The section with sampled prompts, responses and rewards.
 
-use rlhf_lang::display::markup::escaped;
-use rlhf_lang::display::number::metric;
+use rlhf_graph::display::markup::escaped;
+use rlhf_graph::display::number::metric;
 use serde_json::Value;
 
 use crate::document::section;

@@ -2,7 +2,7 @@
 //!
 //! A metric's name does not say whether higher is better, so a change is shown without a colour or a verdict.
 
-use rlhf_lang::display::markup::escaped;
+use rlhf_graph::display::markup::escaped;
 
 use crate::metrics::{Phase, Series};
 use crate::run::Run;

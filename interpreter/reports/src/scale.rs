@@ -1,6 +1,6 @@
 //! Ranges and ticks of an axis.
 
-use rlhf_lang::display::number::number;
+use rlhf_graph::display::number::number;
 
 /// The range of values, widened where it would be empty.
 pub fn extent(values: impl Iterator<Item = f64>) -> (f64, f64) {

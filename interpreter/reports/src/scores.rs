@@ -1,6 +1,6 @@
 //! Benchmark scores of a run's models, from lm-evaluation-harness.
 
-use rlhf_lang::display::markup::escaped;
+use rlhf_graph::display::markup::escaped;
 use serde::{Deserialize, Serialize};
 
 use crate::document::{section, table};

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use rlhf_lang::display::number::metric;
+use rlhf_graph::display::number::metric;
 use rlhf_plan::job::Report;
 
 use crate::metrics::Series;

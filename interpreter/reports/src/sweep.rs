@@ -1,6 +1,6 @@
 //! The page and the image of a sweep. Neither shows a time, so the same runs always give the same bytes.
 
-use rlhf_lang::display::number::count;
+use rlhf_graph::display::number::count;
 
 use crate::comparison::{self, Metrics};
 use crate::variant::{Variant, all_runs};

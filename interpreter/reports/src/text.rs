@@ -1,6 +1,6 @@
 //! The timeline of a plan for a terminal.
 
-use rlhf_lang::display::number::{duration, number, range};
+use rlhf_graph::display::number::{duration, number, range};
 use rlhf_plan::estimate::forecast::Forecast;
 
 use crate::iteration::{Block, Iteration};

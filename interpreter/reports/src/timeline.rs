@@ -1,7 +1,7 @@
 //! The timeline as an SVG image.
 
-use rlhf_lang::display::markup::escaped;
-use rlhf_lang::display::number::{devices, duration, number, percent};
+use rlhf_graph::display::markup::escaped;
+use rlhf_graph::display::number::{devices, duration, number, percent};
 use rlhf_plan::estimate::forecast::{Activity, Forecast};
 
 use crate::bars::{Bars, Piece, Row};

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use rlhf_lang::display::number::{metric, number};
+use rlhf_graph::display::number::{metric, number};
 use serde::Serialize;
 
 use crate::iteration::distinct;

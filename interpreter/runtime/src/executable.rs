@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use rlhf_base::progress;
-use rlhf_lang::graph::ValueId;
+use rlhf_graph::ValueId;
 use rlhf_plan::job::{EvalJob, Event, HEARTBEAT_MILLIS, Job, ProfileJob, RankArgs};
 use rustix::process::{Signal, getpgrp, getpid, kill_current_process_group, kill_process};
 use signal_hook::consts::{SIGINT, SIGTERM, SIGXFSZ};

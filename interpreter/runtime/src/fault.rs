@@ -1,8 +1,8 @@
 //! Failures of a rank, as diagnostics that the command line renders over the program's text.
 
 use rlhf_comm::CommError;
-use rlhf_lang::diag::{Diagnostic, Label, Level};
-use rlhf_lang::source::Span;
+use rlhf_graph::diag::{Diagnostic, Label, Level};
+use rlhf_graph::source::Span;
 use rlhf_plan::job::Event;
 
 /// A failure with a code, a message, a span in the program and a help text.

@@ -1,7 +1,7 @@
 //! Lists and `json` values as text for a prompt: `text(x)` and `join(list, separator)`.
 
-use rlhf_lang::display::number::in_prompt;
-use rlhf_lang::graph::Elem;
+use rlhf_graph::Elem;
+use rlhf_graph::display::number::in_prompt;
 use serde_json::Value as Json;
 
 use crate::big_integers;

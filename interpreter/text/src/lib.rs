@@ -13,7 +13,7 @@ mod tokenizer;
 pub mod tool_calls;
 
 use regex::Regex;
-use rlhf_lang::diag::{Diagnostic, Level};
+use rlhf_graph::diag::{Diagnostic, Level};
 
 pub use conversation::{Conversation, ExactConversation, Message};
 pub use tokenizer::{

@@ -72,7 +72,6 @@ mod trial;
 pub(crate) use allow::allow;
 pub use allow::allowed;
 pub(crate) use l010_bare_constant::check as bare_constants;
-pub use p210_idle_replicas::idle_replicas;
 
 use crate::diag::Diagnostic;
 use crate::graph::Graph;

@@ -2,8 +2,7 @@
 
 use super::analysis::Analysis;
 use crate::diag::Diagnostic;
-use crate::graph::{NodeKind, Placed};
-use crate::source::Span;
+use crate::graph::{NodeKind, Placed, idle_replicas};
 
 pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
     analysis.placed().filter_map(|call| has_idle(analysis, call)).collect()
@@ -20,17 +19,5 @@ fn has_idle(analysis: &Analysis, call: &Placed) -> Option<Diagnostic> {
     };
     let responses = analysis.graph.responses_per_update(train)?;
     let shares = call.dp / call.int("cp").unwrap_or(1).max(1);
-    idle_replicas(call.at("dp"), (call.dp, shares), responses)
-}
-
-/// P210 if `dp` replicas divide an update into more `shares` than it has `responses`.
-pub fn idle_replicas(at: Span, (dp, shares): (usize, usize), responses: usize) -> Option<Diagnostic> {
-    (shares > responses).then(|| {
-        let message = format!(
-            "`dp: {dp}` leaves replicas idle: an update has only {}",
-            crate::display::number::count(responses, "response")
-        );
-        Diagnostic::warning("P210", at, message)
-            .help("use fewer replicas, with `tp` or `cp` on the other devices, or a larger minibatch")
-    })
+    idle_replicas(call.at("dp"), call.dp, shares, responses)
 }

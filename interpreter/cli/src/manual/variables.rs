@@ -42,7 +42,7 @@ struct Sources {
 impl Sources {
     fn read() -> Sources {
         let mut sources = Sources::default();
-        for name in ["interpreter", "lang/src/graph", "kernels", "stdlib", "setup", "rlhf"] {
+        for name in ["interpreter", "lang/graph", "kernels", "stdlib", "setup", "rlhf"] {
             sources.add(&path(name));
         }
         sources

@@ -4,8 +4,8 @@ use std::io::{Cursor, Read};
 use std::path::Path;
 
 use csv::{ErrorKind, ReaderBuilder, StringRecord};
-use rlhf_lang::display::number;
-use rlhf_lang::graph::{Data, Elem};
+use rlhf_graph::display::number;
+use rlhf_graph::{Data, Elem};
 use serde_json::{Map, Value as Json};
 
 use super::csv_dialect::{Dialect, SNIFFED_BYTES};

@@ -4,7 +4,7 @@ use std::sync::LazyLock;
 
 use csv::{ByteRecord, ReaderBuilder};
 use regex::bytes::Regex;
-use rlhf_lang::graph::Data;
+use rlhf_graph::Data;
 
 use super::csv_normalizer::Normalizer;
 

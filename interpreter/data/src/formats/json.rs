@@ -14,7 +14,7 @@ use std::io::{BufRead, BufReader, Read};
 use std::path::Path;
 
 use indexmap::IndexMap;
-use rlhf_lang::graph::{Data, DataFormat, Elem};
+use rlhf_graph::{Data, DataFormat, Elem};
 use serde::de::IgnoredAny;
 use serde_json::Value as Json;
 

@@ -3,7 +3,7 @@
 use std::io::{BufRead, BufReader, Read};
 use std::path::Path;
 
-use rlhf_lang::graph::{Data, DataFormat};
+use rlhf_graph::{Data, DataFormat};
 use serde_json::Value as Json;
 
 use super::raw_json::SyntaxError;

@@ -4,7 +4,7 @@ use std::borrow::Cow;
 use std::sync::LazyLock;
 
 use regex::Regex;
-use rlhf_lang::graph::Data;
+use rlhf_graph::Data;
 use rlhf_text::{big_integers, pattern};
 use serde_json::Value as Json;
 

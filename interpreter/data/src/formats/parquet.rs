@@ -10,7 +10,7 @@ use parquet::file::reader::{FileReader, SerializedFileReader};
 use parquet::record::Field;
 use parquet::record::reader::RowIter;
 use parquet::schema::types::{SchemaDescriptor, Type, TypePtr};
-use rlhf_lang::graph::{Data, Elem};
+use rlhf_graph::{Data, Elem};
 use rlhf_text::big_integers;
 use serde_json::{Map, Value as Json};
 

@@ -1,6 +1,6 @@
 //! Numbered rows without a file.
 
-use rlhf_lang::graph::Data;
+use rlhf_graph::Data;
 
 use crate::{Row, Sink};
 

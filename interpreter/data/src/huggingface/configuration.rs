@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use rlhf_lang::graph::{Data, DataFormat};
+use rlhf_graph::{Data, DataFormat};
 
 use super::card::{self, Configuration};
 use super::dataset_files::SelectError;

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use rlhf_base::Result;
-use rlhf_lang::graph::{Data, DataFormat};
+use rlhf_graph::{Data, DataFormat};
 
 use super::configuration::{self, File};
 use super::splits::{Shard, Split};

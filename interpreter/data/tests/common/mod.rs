@@ -2,9 +2,9 @@
 #![allow(dead_code)] // not every test reads all of it
 
 use rlhf_data::{Column as Cells, Table, load};
-use rlhf_lang::diag::Diagnostic;
-use rlhf_lang::graph::{Column, Data, DataFormat, Elem};
-use rlhf_lang::source::Span;
+use rlhf_graph::diag::Diagnostic;
+use rlhf_graph::source::Span;
+use rlhf_graph::{Column, Data, DataFormat, Elem};
 
 /// A data set with columns whose names in the program are those of the file.
 pub fn declared(format: &str, file: &str, columns: &[(&str, Elem)]) -> Data {

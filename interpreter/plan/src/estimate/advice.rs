@@ -1,9 +1,9 @@
 //! Diagnostics of a plan on its cluster: out of memory, idle devices, slow resharding, offloading and rewards.
 
-use rlhf_lang::diag::Diagnostic;
-use rlhf_lang::display::number::{self, duration};
-use rlhf_lang::graph::{Base, Dtype, Graph, Model, Node, NodeKind};
-use rlhf_lang::source::Span;
+use rlhf_graph::diag::Diagnostic;
+use rlhf_graph::display::number::{self, duration};
+use rlhf_graph::source::Span;
+use rlhf_graph::{Base, Dtype, Graph, Model, Node, NodeKind};
 
 use crate::estimate::cluster::DeviceSpec;
 use crate::estimate::forecast::{Activity, Forecast, PeakMemory};

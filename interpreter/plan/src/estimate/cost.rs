@@ -1,6 +1,6 @@
 //! The time of a call in a layout: the passes of its slowest replica, with their communication and the host's work between them.
 
-use rlhf_lang::graph::{Dtype, ModelId};
+use rlhf_graph::{Dtype, ModelId};
 
 use crate::estimate::cluster::{Basis, Cluster};
 use crate::estimate::collectives::ProcessGroup;

@@ -5,7 +5,7 @@
 
 use rlhf_checkpoint::Config;
 use rlhf_checkpoint::layers::{Layer, Param};
-use rlhf_lang::graph::{ModelId, ModelKind, NodeKind};
+use rlhf_graph::{ModelId, ModelKind, NodeKind};
 use serde::Serialize;
 
 use crate::coupling::Coupling;

@@ -1,6 +1,6 @@
 //! Memory of a `generate` call: a KV cache that takes what is free, and the buffers beside it.
 
-use rlhf_lang::graph::NodeKind;
+use rlhf_graph::NodeKind;
 
 use super::memory::{self, F32, product};
 use super::overhead;

@@ -1,6 +1,6 @@
 //! The token counts that a forecast assumes: those that a run recorded, or a representative sample around a mean.
 
-use rlhf_lang::graph::RolloutId;
+use rlhf_graph::RolloutId;
 use serde::{Deserialize, Serialize};
 
 use crate::estimate::work::{Batch, Workload};

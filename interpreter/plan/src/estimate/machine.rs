@@ -122,7 +122,7 @@ mod tests {
     use super::*;
     use crate::estimate::profile::Op;
     use crate::shape::ModelShape;
-    use rlhf_lang::graph::Dtype;
+    use rlhf_graph::Dtype;
 
     fn machine() -> Machine {
         let config = serde_json::json!({

@@ -3,7 +3,7 @@
 //! Static: weights, gradients, master weights and Adam's moments of every copy on it. Dynamic: the largest call. The estimates
 //! are meant to be slightly high.
 
-use rlhf_lang::graph::{Base, Dtype, Forward, ForwardOutput, Lora, ModelId, ModelKind, Moments, NodeId, NodeKind};
+use rlhf_graph::{Base, Dtype, Forward, ForwardOutput, Lora, ModelId, ModelKind, Moments, NodeId, NodeKind};
 
 use crate::estimate::work::{Batch, Head, Work, Workload};
 use crate::layout::Layout;
@@ -487,7 +487,7 @@ pub(super) fn product(factors: &[u64]) -> u64 {
 mod tests {
     use super::*;
     use crate::shape::PassShape;
-    use rlhf_lang::graph::Per;
+    use rlhf_graph::Per;
 
     const SMALL: ModelShape = ModelShape {
         layers: 3,

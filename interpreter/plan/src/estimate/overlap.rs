@@ -6,7 +6,7 @@
 
 use std::ops::Range;
 
-use rlhf_lang::graph::ModelId;
+use rlhf_graph::ModelId;
 
 /// A call or a weight transfer on its devices.
 #[derive(Clone, Debug, PartialEq)]

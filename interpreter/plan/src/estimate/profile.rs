@@ -1,6 +1,6 @@
 //! Times measured on a device, which correct the roofline estimates.
 
-use rlhf_lang::graph::Dtype;
+use rlhf_graph::Dtype;
 use serde::{Deserialize, Serialize};
 
 use crate::shape::ModelShape;

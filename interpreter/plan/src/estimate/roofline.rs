@@ -3,7 +3,7 @@
 //! A matmul takes its FLOPs at the achieved fraction of the peak, or the time to read its weights if that is longer; everything
 //! else is memory-bound, and every kernel has a fixed cost. A device's profile corrects the result.
 
-use rlhf_lang::graph::Dtype;
+use rlhf_graph::Dtype;
 
 use crate::estimate::cluster::DeviceSpec;
 use crate::estimate::memory::{self, F32};

@@ -7,7 +7,7 @@ use std::ops::{Add, Mul};
 use std::rc::Rc;
 
 use foldhash::fast::FixedState;
-use rlhf_lang::graph::{ModelId, NodeId, NodeKind, Staleness};
+use rlhf_graph::{ModelId, NodeId, NodeKind, Staleness};
 
 use crate::coupling::Coupling;
 use crate::estimate::lengths::RolloutLengths;

@@ -7,7 +7,7 @@ mod occupancy;
 
 use std::ops::Range;
 
-use rlhf_lang::graph::{ModelId, NodeId, NodeKind, Scope};
+use rlhf_graph::{ModelId, NodeId, NodeKind, Scope};
 
 use crate::copies::samples_late;
 use crate::estimate::cost::Costs;

@@ -1,6 +1,6 @@
 //! The time that a call with an engine spends on bringing its servers up to date.
 
-use rlhf_lang::graph::Transfer;
+use rlhf_graph::Transfer;
 use serde::{Deserialize, Serialize};
 
 use super::collectives::ProcessGroup;

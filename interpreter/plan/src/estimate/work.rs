@@ -1,6 +1,6 @@
 //! The workload of every call: batch sizes, lengths and micro-batches.
 
-use rlhf_lang::graph::{AxisId, Dtype, ForwardOutput, Graph, ModelId, ModelKind, NodeId, NodeKind, RolloutId, Train};
+use rlhf_graph::{AxisId, Dtype, ForwardOutput, Graph, ModelId, ModelKind, NodeId, NodeKind, RolloutId, Train};
 use serde::{Deserialize, Serialize};
 
 use crate::coupling::Coupling;
@@ -130,7 +130,7 @@ impl Batch {
     }
 
     /// The rows of the batches that a partial rollout samples together.
-    pub fn open(&self, staleness: rlhf_lang::graph::Staleness) -> Batch {
+    pub fn open(&self, staleness: rlhf_graph::Staleness) -> Batch {
         Batch { prompts: self.prompts * staleness.slices() as f64, ..*self }
     }
 
@@ -216,7 +216,7 @@ impl Workload<'_> {
         let kind = &self.graph.dag.node(id).kind;
         match work {
             Work::Generate(batch)
-                if kind.needs_rescoring() && self.graph.reads(kind.rollout()?, rlhf_lang::graph::Member::Logp) =>
+                if kind.needs_rescoring() && self.graph.reads(kind.rollout()?, rlhf_graph::Member::Logp) =>
             {
                 Some(Work::Score(batch, Head::Vocabulary))
             }

@@ -1,9 +1,9 @@
 //! Checks of layouts against model shapes, before anything is loaded.
 
-use rlhf_lang::diag::{Diagnostic, Level};
-use rlhf_lang::graph::{Graph, Node, NodeId, NodeKind, Placed};
-use rlhf_lang::lint::idle_replicas;
-use rlhf_lang::source::Span;
+use rlhf_graph::diag::{Diagnostic, Level};
+use rlhf_graph::idle_replicas;
+use rlhf_graph::source::Span;
+use rlhf_graph::{Graph, Node, NodeId, NodeKind, Placed};
 
 use super::{Placement, calls, model};
 use crate::layout::Layout;
@@ -83,7 +83,7 @@ impl<'g> PlacedCall<'g> {
             return None;
         };
         let (shares, responses) = (self.layout.batch_shards(), graph.responses_per_update(train)?);
-        idle_replicas(self.at("dp"), (self.layout.dp, shares), responses)
+        idle_replicas(self.at("dp"), self.layout.dp, shares, responses)
     }
 
     /// P220: replicas that `cp` cannot divide into groups.

@@ -8,7 +8,7 @@ pub(crate) use place::{beside, like, sampler};
 
 use std::collections::BTreeMap;
 
-use rlhf_lang::graph::{Graph, ModelId, NodeId, NodeKind};
+use rlhf_graph::{Graph, ModelId, NodeId, NodeKind};
 use serde::{Deserialize, Serialize};
 
 use crate::layout::{Layout, Mesh, Offload};

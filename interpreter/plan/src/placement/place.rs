@@ -2,9 +2,9 @@
 
 use std::mem::discriminant;
 
-use rlhf_lang::diag::Diagnostic;
-use rlhf_lang::graph::{Cluster, Graph, NodeId, NodeKind, Placed, RewardSource, Scope, Setting, WrittenPlan};
-use rlhf_lang::source::Span;
+use rlhf_graph::diag::Diagnostic;
+use rlhf_graph::source::Span;
+use rlhf_graph::{Cluster, Graph, NodeId, NodeKind, Placed, RewardSource, Scope, Setting, WrittenPlan};
 
 use super::{Placement, calls, mesh, model};
 use crate::layout::{Layout, Mesh, Offload};

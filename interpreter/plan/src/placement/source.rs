@@ -2,7 +2,7 @@
 
 use std::fmt::Write;
 
-use rlhf_lang::graph::Graph;
+use rlhf_graph::Graph;
 
 use super::{Placement, calls, model};
 use crate::layout::{Layout, Mesh, Offload};

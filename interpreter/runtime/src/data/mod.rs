@@ -3,7 +3,7 @@
 mod order;
 
 use rlhf_data::{Column, Table};
-use rlhf_lang::graph::AxisId;
+use rlhf_graph::AxisId;
 use tch::{Kind, Tensor};
 
 use crate::fault::{Fault, Result};

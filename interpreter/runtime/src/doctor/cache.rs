@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use rlhf_base::disk;
+use rlhf_graph::Dtype;
 use rlhf_kernels::{cuda, philox};
-use rlhf_lang::graph::Dtype;
 use rlhf_plan::doctor::{DoctorJob, Finding, Verdict};
 use rustix::fs::{FlockOperation, flock};
 

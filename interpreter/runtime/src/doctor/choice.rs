@@ -3,8 +3,8 @@
 use std::env;
 
 use rlhf_comm::{Combine, World};
+use rlhf_graph::ModelId;
 use rlhf_kernels::FastPath;
-use rlhf_lang::graph::ModelId;
 use rlhf_plan::doctor::{self, DoctorJob, Fallbacks, Reason};
 use rlhf_plan::estimate::work;
 use rlhf_plan::job::{Event, Job};

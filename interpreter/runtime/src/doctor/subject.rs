@@ -3,8 +3,8 @@
 use std::cell::Cell;
 
 use rlhf_checkpoint::layers::{AttentionOp, Block, Layer, Op};
+use rlhf_graph;
 use rlhf_kernels::cuda::{self, Gpu};
-use rlhf_lang::graph;
 use tch::{Device, Kind, Tensor};
 
 use crate::model::{Config, Dtype};

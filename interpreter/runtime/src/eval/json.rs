@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use rlhf_data::conversation;
-use rlhf_lang::graph::{AxisId, AxisSize, Elem, Graph, Type, ValueId};
+use rlhf_graph::{AxisId, AxisSize, Elem, Graph, Type, ValueId};
 use rlhf_text::row::Scalar;
 use serde_json::{Map, Number, Value as Json};
 

@@ -2,7 +2,7 @@
 
 mod json;
 
-use rlhf_lang::graph::{Elem, ExprRef, Graph, ValueId};
+use rlhf_graph::{Elem, ExprRef, Graph, ValueId};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value as Json, json};
 use tch::Tensor;

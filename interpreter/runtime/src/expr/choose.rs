@@ -6,7 +6,7 @@
 
 use std::cmp::Ordering;
 
-use rlhf_lang::graph::{AxisId, AxisSize, ExprRef, Graph, Op, Selection};
+use rlhf_graph::{AxisId, AxisSize, ExprRef, Graph, Op, Selection};
 use tch::{Kind, Tensor};
 
 use super::{Env, Evaluation, eval};

@@ -5,7 +5,7 @@
 
 use std::collections::HashMap;
 
-use rlhf_lang::graph::{AxisId, ExprRef, Graph, Op, Type, ValueId};
+use rlhf_graph::{AxisId, ExprRef, Graph, Op, Type, ValueId};
 
 use crate::fault::Result;
 use crate::value::Shapes;

@@ -1,6 +1,6 @@
 //! Element-wise operations, broadcast over the union of the operands' axes.
 
-use rlhf_lang::graph::{AxisId, Binary, Op, Unary};
+use rlhf_graph::{AxisId, Binary, Op, Unary};
 use rlhf_text::row;
 use tch::Tensor;
 

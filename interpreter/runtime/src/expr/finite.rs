@@ -1,7 +1,7 @@
 //! Locates the first NaN or infinity of a value, for R401.
 
 use rlhf_comm::Combine;
-use rlhf_lang::graph::{AxisId, Graph};
+use rlhf_graph::{AxisId, Graph};
 use tch::Kind;
 
 use crate::fault::{Fault, Result};
@@ -68,7 +68,7 @@ fn positions(axis: AxisId, axes: &[AxisId], shapes: &Shapes) -> Result<Vec<f64>>
 }
 
 fn noun(axis: AxisId, depth: usize, graph: &Graph, shapes: &Shapes) -> String {
-    let group = |r: &rlhf_lang::graph::Rollout| r.group == Some(axis);
+    let group = |r: &rlhf_graph::Rollout| r.group == Some(axis);
     if shapes.ragged(axis).is_some() {
         "token".to_string()
     } else if graph.rollouts.iter().any(group) {

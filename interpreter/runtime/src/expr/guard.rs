@@ -7,7 +7,7 @@
 
 use std::collections::{BTreeSet, HashMap};
 
-use rlhf_lang::graph::{AxisId, ExprRef, Op};
+use rlhf_graph::{AxisId, ExprRef, Op};
 use tch::Tensor;
 
 use super::{Evaluation, elementwise};

@@ -1,7 +1,7 @@
 //! Reductions by a key, computed by sorting. Every rank adds in the same order, so no plan changes their bits.
 
+use rlhf_graph::{AxisId, KeyMatch, Reduce};
 use rlhf_kernels::philox;
-use rlhf_lang::graph::{AxisId, KeyMatch, Reduce};
 use tch::Device;
 
 use super::reduce::present;
@@ -20,7 +20,7 @@ struct Statistics {
     max: f64,
 }
 
-/// Evaluates [`rlhf_lang::graph::Op::Keyed`] over `axes`. Collective; tokens are all-gathered if it compares several responses.
+/// Evaluates [`rlhf_graph::Op::Keyed`] over `axes`. Collective; tokens are all-gathered if it compares several responses.
 pub(super) fn reduce(
     [x, key]: [&Value; 2],
     (op, biased, matching): (Reduce, bool, KeyMatch),

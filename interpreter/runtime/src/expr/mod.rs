@@ -22,7 +22,7 @@ mod weighted_terms;
 use std::collections::{BTreeSet, HashMap};
 use std::rc::Rc;
 
-use rlhf_lang::graph::{AxisId, ExprRef, Graph, Op, Reduce, StateId, Unary, ValueId};
+use rlhf_graph::{AxisId, ExprRef, Graph, Op, Reduce, StateId, Unary, ValueId};
 use tch::Tensor;
 
 use crate::fault::{Fault, Result};

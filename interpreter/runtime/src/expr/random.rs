@@ -1,7 +1,7 @@
 //! `uniform`: Philox numbers, keyed by the seed, the call, the iteration and the element's position.
 
+use rlhf_graph::{AxisId, Graph};
 use rlhf_kernels::philox::{self, Stream};
-use rlhf_lang::graph::{AxisId, Graph};
 
 use super::Env;
 use crate::fault::Result;

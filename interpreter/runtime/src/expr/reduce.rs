@@ -8,7 +8,7 @@
 use std::sync::Arc;
 
 use rlhf_comm::Combine;
-use rlhf_lang::graph::{AxisId, Reduce};
+use rlhf_graph::{AxisId, Reduce};
 use tch::{Device, Kind, Tensor};
 
 use super::sharded::with_all_tokens;

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use rlhf_lang::graph::AxisId;
+use rlhf_graph::AxisId;
 use tch::{Device, Kind, Tensor};
 
 use super::tape::{self, Tape};

@@ -1,6 +1,6 @@
 //! Expressions over sharded values: operations on texts run on the holders, and what needs all tokens at once gathers them.
 
-use rlhf_lang::graph::{ExprRef, Op};
+use rlhf_graph::{ExprRef, Op};
 use tch::{Device, Kind, Tensor};
 
 use super::Evaluation;

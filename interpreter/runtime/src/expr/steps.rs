@@ -1,6 +1,6 @@
 //! Values per reasoning step: ragged or one row per step, and broadcast to the steps' tokens.
 
-use rlhf_lang::graph::AxisId;
+use rlhf_graph::AxisId;
 use tch::{Kind, Tensor};
 
 use crate::fault::{Fault, Result};

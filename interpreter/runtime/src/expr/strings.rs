@@ -1,7 +1,7 @@
 //! Operations on texts and conversations: the row evaluator's [`text_op`], mapped over elements.
 
 use regex::Regex;
-use rlhf_lang::graph::{AxisId, Expr, Graph, Op, TextOp};
+use rlhf_graph::{AxisId, Expr, Graph, Op, TextOp};
 use rlhf_text::row::text_op;
 
 use crate::fault::{Fault, Result};

@@ -7,7 +7,7 @@ use std::cell::RefCell;
 use std::sync::Arc;
 
 use rlhf_comm::{Combine, Group};
-use rlhf_lang::graph::{ExprRef, Graph};
+use rlhf_graph::{ExprRef, Graph};
 use tch::Tensor;
 
 use super::vocabulary::VocabularyReduction;

@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::rc::Rc;
 
-use rlhf_lang::graph::{AxisId, ExprRef, Forward, Graph, Op, Reduce, ValueId};
+use rlhf_graph::{AxisId, ExprRef, Forward, Graph, Op, Reduce, ValueId};
 use rlhf_plan::layout::part;
 use tch::{Device, Kind, Tensor};
 

@@ -7,7 +7,7 @@ use std::collections::HashMap;
 use std::rc::Rc;
 
 use rlhf_comm::Combine;
-use rlhf_lang::graph::{AxisId, ExprRef, Graph, Train, ValueId};
+use rlhf_graph::{AxisId, ExprRef, Graph, Train, ValueId};
 use rlhf_plan::coupling::Terms;
 use tch::{Device, Kind, Tensor};
 

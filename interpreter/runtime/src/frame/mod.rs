@@ -13,7 +13,7 @@ use std::rc::Rc;
 
 use indexmap::IndexMap;
 use rlhf_data::Table;
-use rlhf_lang::graph::{AxisId, DataId, ExprRef, Graph, Metric, NodeId, RolloutId, StateId, ValueId};
+use rlhf_graph::{AxisId, DataId, ExprRef, Graph, Metric, NodeId, RolloutId, StateId, ValueId};
 use rlhf_plan::job::Report;
 use rlhf_plan::partition::Slot;
 use rlhf_workers::reward::CallStream;

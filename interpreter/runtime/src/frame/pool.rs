@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, HashMap};
 use std::rc::Rc;
 
-use rlhf_lang::graph::{Append, AxisId, Graph, Pool, RolloutId, ValueId};
+use rlhf_graph::{Append, AxisId, Graph, Pool, RolloutId, ValueId};
 use rlhf_text::Conversation;
 use rlhf_text::row::Scalar;
 use tch::Tensor;

@@ -1,6 +1,6 @@
 //! Gather and scatter of per-token and per-response tensors, for a subset of a batch's responses.
 
-use rlhf_lang::graph::ForwardOutput;
+use rlhf_graph::ForwardOutput;
 use tch::{Device, Tensor};
 
 use crate::fault::Result;

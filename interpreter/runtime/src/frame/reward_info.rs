@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use rlhf_lang::graph::{NodeId, RolloutId};
+use rlhf_graph::{NodeId, RolloutId};
 use rlhf_workers::reward::{Answers, RewardLogs};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value as Json};

@@ -4,7 +4,7 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::rc::Rc;
 use std::sync::{Arc, OnceLock};
 
-use rlhf_lang::graph::{Elem, ExprRef, Graph, RolloutId};
+use rlhf_graph::{Elem, ExprRef, Graph, RolloutId};
 use rlhf_plan::micro_batch::Lengths;
 use rlhf_plan::partition::Slot;
 use rlhf_text::{Conversation, Tokenizer};

@@ -3,9 +3,9 @@
 use std::time::Instant;
 
 use rlhf_base::progress;
+use rlhf_graph::display::number;
+use rlhf_graph::{Node, NodeId, NodeKind};
 use rlhf_kernels::cuda::nvtx;
-use rlhf_lang::display::number;
-use rlhf_lang::graph::{Node, NodeId, NodeKind};
 use rlhf_plan::job::{Event, Job};
 use tch::Device;
 

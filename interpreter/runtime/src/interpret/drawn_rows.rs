@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
+use rlhf_graph::{AxisId, DataId, NodeKind, Priority, Scope};
 use rlhf_kernels::philox::{self, Stream};
-use rlhf_lang::graph::{AxisId, DataId, NodeKind, Priority, Scope};
 
 use super::schedule::{Load, Schedule};
 use crate::fault::{Fault, Result};

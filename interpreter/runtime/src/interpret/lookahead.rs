@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use rlhf_lang::graph::{AxisId, ExprRef, Op, StateId};
+use rlhf_graph::{AxisId, ExprRef, Op, StateId};
 use tch::Tensor;
 
 use super::schedule::{Load, Schedule};

@@ -21,8 +21,8 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
 
+use rlhf_graph::Scope;
 use rlhf_kernels::cuda::nvtx;
-use rlhf_lang::graph::Scope;
 use rlhf_plan::counts::OTHER;
 use rlhf_plan::job::{Event, Job, RankArgs, Report};
 use rlhf_plan::program::Instruction;

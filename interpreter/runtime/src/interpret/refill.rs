@@ -3,7 +3,7 @@
 //! Then it runs once more for all these rows together. The results of models and rewards are concatenated on the ranks that
 //! hold them; all else is computed anew. The rest of the step sees one large batch.
 
-use rlhf_lang::graph::{Refill, Scope};
+use rlhf_graph::{Refill, Scope};
 use rlhf_plan::program::Instruction;
 
 use super::Rank;

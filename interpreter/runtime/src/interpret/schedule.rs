@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use rlhf_comm::Group;
 use rlhf_data::Table;
-use rlhf_lang::graph::{AxisId, Const, DataId, ExprRef, Graph, Node, NodeKind, RowOrder, Scope, State, StateId};
+use rlhf_graph::{AxisId, Const, DataId, ExprRef, Graph, Node, NodeKind, RowOrder, Scope, State, StateId};
 use tch::Tensor;
 
 use crate::data::{self, Order};

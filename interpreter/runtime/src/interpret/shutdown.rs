@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 
 use rlhf_base::progress;
 use rlhf_comm::Traffic;
-use rlhf_lang::graph::NodeId;
+use rlhf_graph::NodeId;
 use tch::Device;
 
 use super::Rank;

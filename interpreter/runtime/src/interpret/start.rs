@@ -4,8 +4,8 @@ use std::collections::HashMap;
 use std::path::Path;
 use std::sync::Arc;
 
+use rlhf_graph::{Dtype, ExprRef, ModelId, NodeKind};
 use rlhf_kernels::FastPath;
-use rlhf_lang::graph::{Dtype, ExprRef, ModelId, NodeKind};
 use rlhf_plan::job::Job;
 use rlhf_plan::program::RankProgram;
 use tch::Device;

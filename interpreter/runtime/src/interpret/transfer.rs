@@ -2,8 +2,8 @@
 
 use std::time::Instant;
 
+use rlhf_graph::{Elem, Forward, ForwardOutput, ModelId, Node, NodeId, NodeKind, Scope, ValueId};
 use rlhf_kernels::cuda::nvtx;
-use rlhf_lang::graph::{Elem, Forward, ForwardOutput, ModelId, Node, NodeId, NodeKind, Scope, ValueId};
 use rlhf_plan::partition::Slot;
 use rlhf_plan::program::CopyId;
 use tch::{Device, Kind, Tensor};

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use rlhf_comm::{Combine, Group, World};
+use rlhf_graph::Graph;
 use rlhf_kernels::philox;
-use rlhf_lang::graph::Graph;
 use rlhf_plan::job::{Job, RankArgs};
 use rlhf_plan::kv_cache::CacheBudget;
 use serde::Serialize;

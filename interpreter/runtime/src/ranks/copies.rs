@@ -4,7 +4,7 @@ use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, HashMap};
 
 use rlhf_comm::World;
-use rlhf_lang::graph::{Lora, ModelId, NodeId, NodeKind};
+use rlhf_graph::{Lora, ModelId, NodeId, NodeKind};
 use rlhf_plan::layout::Mesh;
 use rlhf_plan::program::{CopyId, Instruction};
 use tch::{Device, Tensor};

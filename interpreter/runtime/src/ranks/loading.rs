@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use rlhf_checkpoint::continuation::Continuation;
-use rlhf_lang::graph::{self, Base, Dtype, Graph, Init, ModelId, ModelKind, NodeKind};
+use rlhf_graph::{self, Base, Dtype, Graph, Init, ModelId, ModelKind, NodeKind};
 use rlhf_plan::job::{Event, Job};
 use rlhf_plan::layout::Offload;
 use rlhf_plan::program::CopyId;

@@ -7,7 +7,7 @@ use std::collections::{HashMap, HashSet, VecDeque};
 use std::sync::Arc;
 
 use rlhf_comm::Group;
-use rlhf_lang::graph::NodeId;
+use rlhf_graph::NodeId;
 use rlhf_plan::program::CopyId;
 use serde::Serialize;
 use serde::de::DeserializeOwned;

@@ -4,7 +4,7 @@ use std::rc::Rc;
 use std::sync::{Arc, OnceLock};
 
 use rlhf_comm::Combine;
-use rlhf_lang::graph::{ExprRef, Member, Node, NodeKind};
+use rlhf_graph::{ExprRef, Member, Node, NodeKind};
 use rlhf_plan::partition::Slot;
 use rlhf_text::{EncodedExample, TextOrChatRef};
 use tch::Tensor;

@@ -4,7 +4,7 @@ use std::ops::Range;
 use std::rc::Rc;
 use std::sync::{Arc, OnceLock};
 
-use rlhf_lang::graph::{AxisId, Node, NodeKind, RolloutId, Selection};
+use rlhf_graph::{AxisId, Node, NodeKind, RolloutId, Selection};
 use rlhf_text::Tokenizer;
 use tch::Tensor;
 

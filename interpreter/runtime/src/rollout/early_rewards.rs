@@ -3,7 +3,7 @@
 use std::cell::RefCell;
 use std::collections::HashMap;
 
-use rlhf_lang::graph::{AxisSize, ExprRef, Member, NodeId, NodeKind, Op};
+use rlhf_graph::{AxisSize, ExprRef, Member, NodeId, NodeKind, Op};
 use rlhf_plan::needs::scored_rollout;
 use rlhf_plan::program::Instruction;
 use rlhf_text::row::Scalar;
@@ -27,7 +27,7 @@ pub struct EarlyCalls {
     /// The arguments and the context of each call that has not begun, by response. They lack its text and its tokens.
     waiting: RefCell<HashMap<usize, (Vec<Json>, RunContext)>>,
     /// The parameters that take the text, each with its position.
-    texts: Vec<(usize, (String, rlhf_lang::graph::Elem))>,
+    texts: Vec<(usize, (String, rlhf_graph::Elem))>,
     rule: TextRule,
     asks_tokens: bool,
 }

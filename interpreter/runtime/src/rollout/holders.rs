@@ -3,7 +3,7 @@
 use std::rc::Rc;
 
 use rlhf_comm::Group;
-use rlhf_lang::graph::{Member, Node, NodeId, NodeKind};
+use rlhf_graph::{Member, Node, NodeId, NodeKind};
 use rlhf_plan::layout::{Layout, Mesh};
 use rlhf_plan::partition::{SamplingShares, Slot};
 

@@ -8,8 +8,8 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use rlhf_comm::Combine;
+use rlhf_graph::{Node, NodeId, Scope, With};
 use rlhf_kernels::philox;
-use rlhf_lang::graph::{Node, NodeId, Scope, With};
 use tch::Tensor;
 
 use super::episode::{self, EpisodeConfig};

@@ -23,7 +23,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Instant;
 
-use rlhf_lang::graph::{Member, ModelId, Node, NodeId, NodeKind};
+use rlhf_graph::{Member, ModelId, Node, NodeId, NodeKind};
 use rlhf_plan::job::{Event, Job};
 use rlhf_plan::kv_cache::CacheBudget;
 use rlhf_workers::reward::{self, Python};
@@ -190,7 +190,7 @@ impl<'a> Generator<'a> {
     }
 }
 
-fn sampler_options(sampling: &rlhf_lang::graph::Sampling, max_tokens: usize) -> Sampling {
+fn sampler_options(sampling: &rlhf_graph::Sampling, max_tokens: usize) -> Sampling {
     Sampling {
         temperature: sampling.temperature,
         top_p: sampling.top_p,

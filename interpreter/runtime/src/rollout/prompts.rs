@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use rlhf_lang::diag::Diagnostic;
-use rlhf_lang::graph::{AxisSize, ExprRef, ModelId, Node, NodeKind, RolloutId, Staleness};
+use rlhf_graph::diag::Diagnostic;
+use rlhf_graph::{AxisSize, ExprRef, ModelId, Node, NodeKind, RolloutId, Staleness};
 use rlhf_text::{Conversation, TextOrChatRef};
 
 use crate::fault::{Fault, Result};

@@ -1,6 +1,6 @@
 //! External rewards over values: one call for each element of the arguments.
 
-use rlhf_lang::graph::{AxisId, Elem, Reward};
+use rlhf_graph::{AxisId, Elem, Reward};
 use rlhf_workers::reward::argument;
 use serde_json::Value as Json;
 

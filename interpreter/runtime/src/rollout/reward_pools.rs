@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 
 use rlhf_comm::{Combine, Group};
-use rlhf_lang::graph::{NodeKind, RewardId};
+use rlhf_graph::{NodeKind, RewardId};
 use rlhf_plan::job::Job;
 use rlhf_plan::partition::Slot;
 use rlhf_workers::reward::{ContextField, Pool};

@@ -5,7 +5,7 @@ use std::collections::hash_map::Entry;
 use std::sync::Arc;
 
 use rlhf_comm::Group;
-use rlhf_lang::graph::{AxisId, Elem, ExprRef, Graph, Node, NodeId, NodeKind, RewardId, RolloutId, Scope, ValueId};
+use rlhf_graph::{AxisId, Elem, ExprRef, Graph, Node, NodeId, NodeKind, RewardId, RolloutId, Scope, ValueId};
 use rlhf_plan::job::FAILED;
 use rlhf_plan::needs::scored_rollout;
 use rlhf_workers::reward::{Answers, CallStream, ContextField, Pool, RunContext, Scored, TrainerState};

@@ -1,6 +1,6 @@
 //! The interface of samplers, and the sampler that decodes on the ranks of a call. `engines` has the other.
 
-use rlhf_lang::graph::NodeId;
+use rlhf_graph::NodeId;
 
 use super::episode::{Episodes, OpenEpisode, with_environment};
 use crate::counts::{self, Payload};
@@ -40,7 +40,7 @@ pub struct Sampled {
     pub episodes: Vec<OpenEpisode>,
     /// Warnings about the episodes, on the rank that ran the environment.
     pub warnings: Vec<Fault>,
-    /// Responses of the call whose log-probabilities need rescoring, beyond [`rlhf_lang::graph::NodeKind::needs_rescoring`].
+    /// Responses of the call whose log-probabilities need rescoring, beyond [`rlhf_graph::NodeKind::needs_rescoring`].
     pub inexact: Vec<usize>,
     /// Present if an engine sampled.
     pub weight_sync: Option<WeightSyncCost>,

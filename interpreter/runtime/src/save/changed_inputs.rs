@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use rlhf_lang::graph::{Init, ModelId, ModelKind};
+use rlhf_graph::{Init, ModelId, ModelKind};
 
 use super::Saver;
 use crate::fault::{Fault, Result};

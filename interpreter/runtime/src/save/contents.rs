@@ -5,7 +5,7 @@ use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
 
-use rlhf_lang::graph::Base;
+use rlhf_graph::Base;
 use rlhf_plan::job::{JOB, Job, STATE};
 use serde::{Deserialize, Serialize};
 use tch::{Device, Kind, Tensor};
@@ -70,7 +70,7 @@ pub struct FileRanks {
 /// A rank's report to rank 0 when it has written its part of a directory.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Receipt {
-    pub failure: Option<rlhf_lang::diag::Diagnostic>,
+    pub failure: Option<rlhf_graph::diag::Diagnostic>,
     has_parts: bool,
     updates: UpdateCounts,
 }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use rlhf_checkpoint::composite::Saved;
 use rlhf_checkpoint::files;
-use rlhf_lang::graph::ModelId;
+use rlhf_graph::ModelId;
 use rlhf_text::{Padding, Tokenizer};
 use serde::Serialize;
 use tch::Tensor;

@@ -2,7 +2,7 @@
 //!
 //! A rank may have left its loop within a call, with its collectives aborted. Nothing here needs one.
 
-use rlhf_lang::graph::ModelId;
+use rlhf_graph::ModelId;
 use rlhf_plan::program::CopyId;
 
 use super::Saver;

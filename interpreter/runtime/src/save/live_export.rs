@@ -6,7 +6,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use rlhf_comm::Combine;
-use rlhf_lang::graph::ModelId;
+use rlhf_graph::ModelId;
 use tch::Tensor;
 
 use super::contents::{Directory, DirectoryKind, PartInfo};

@@ -31,8 +31,8 @@ use std::time::{Duration, Instant};
 
 use rlhf_checkpoint::continuation::Continuation;
 use rlhf_checkpoint::files::BASE_SUFFIX;
+use rlhf_graph::{Base, ModelId};
 use rlhf_kernels::cuda::nvtx;
-use rlhf_lang::graph::{Base, ModelId};
 use rlhf_plan::estimate::lengths::RunLengths;
 use rlhf_plan::job::Report;
 use rlhf_plan::program::CopyId;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use rlhf_lang::graph::DataId;
+use rlhf_graph::DataId;
 use rlhf_plan::partition::Slot;
 use rlhf_text::ExactConversation;
 use rlhf_text::row::Scalar;

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::path::Path;
 
 use rlhf_data::Table;
-use rlhf_lang::graph::{DataId, Graph, ModelId, NodeId, StateId};
+use rlhf_graph::{DataId, Graph, ModelId, NodeId, StateId};
 use rlhf_plan::job::STATE;
 use rlhf_plan::program::CopyId;
 use serde::{Deserialize, Serialize};

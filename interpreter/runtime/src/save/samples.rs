@@ -1,6 +1,6 @@
 //! The responses of an iteration that `samples.jsonl` keeps.
 
-use rlhf_lang::graph::{NodeKind, Scope};
+use rlhf_graph::{NodeKind, Scope};
 use rlhf_plan::needs;
 
 use super::logs::{EpisodeRecord, Sample, json_line};

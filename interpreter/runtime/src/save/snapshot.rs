@@ -7,7 +7,7 @@ use std::sync::Arc;
 use rlhf_base::files;
 use rlhf_checkpoint::adapter::Adapter;
 use rlhf_checkpoint::continuation::Continuation;
-use rlhf_lang::graph::{Base, ModelId, NodeId};
+use rlhf_graph::{Base, ModelId, NodeId};
 use rlhf_plan::job::{Job, RESUME};
 use rlhf_plan::program::CopyId;
 use tch::{Device, Kind, Tensor};

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use rlhf_checkpoint::continuation::Continuation;
 use rlhf_checkpoint::files;
 use rlhf_data::Table;
-use rlhf_lang::graph::{Graph, Init, ModelId, ModelKind, NodeId, NodeKind, RolloutId, Schedule, Scope};
+use rlhf_graph::{Graph, Init, ModelId, ModelKind, NodeId, NodeKind, RolloutId, Schedule, Scope};
 use rlhf_plan::job::Job;
 use rlhf_plan::layout::Layout;
 use rlhf_plan::program::{CopyId, RankProgram};

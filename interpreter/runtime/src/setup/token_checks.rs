@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use rlhf_lang::graph::{Forward, ModelId, NodeKind, RolloutId};
+use rlhf_graph::{Forward, ModelId, NodeKind, RolloutId};
 
 use super::Setup;
 use crate::fault::{Fault, Result};

@@ -3,7 +3,7 @@
 //! The mean importance ratio cannot show it: over tokens drawn from q, the mean of p/q is 1 in expectation for any p.
 
 use rlhf_comm::Combine;
-use rlhf_lang::graph::{Forward, ForwardOutput, Graph, Member, NodeKind, RolloutId, Selection, Stale, Train};
+use rlhf_graph::{Forward, ForwardOutput, Graph, Member, NodeKind, RolloutId, Selection, Stale, Train};
 use tch::{Kind, Tensor};
 
 use crate::fault::Fault;

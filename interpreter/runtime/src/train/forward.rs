@@ -3,7 +3,7 @@
 use std::rc::Rc;
 
 use rlhf_comm::Combine;
-use rlhf_lang::graph::{Forward, ForwardOutput, NodeId, NodeKind, ValueId};
+use rlhf_graph::{Forward, ForwardOutput, NodeId, NodeKind, ValueId};
 use rlhf_plan::micro_batch::Lengths;
 use rlhf_plan::partition;
 use tch::{Kind, Tensor};

@@ -6,8 +6,8 @@
 
 use std::rc::Rc;
 
+use rlhf_graph::{ForwardOutput, Graph, Train};
 use rlhf_kernels::cuda::nvtx;
-use rlhf_lang::graph::{ForwardOutput, Graph, Train};
 use rlhf_plan::coupling::{Coupling, Terms};
 use rlhf_plan::micro_batch::Lengths;
 use tch::{Kind, Tensor};

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use rlhf_lang::graph::{Forward, Graph};
+use rlhf_graph::{Forward, Graph};
 use rlhf_plan::micro_batch::Lengths;
 use rlhf_plan::partition::{self, Unit};
 

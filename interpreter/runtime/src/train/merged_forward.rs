@@ -1,7 +1,7 @@
 //! The forward and backward passes over a [`MergedBatch`], by micro-batch and pipeline stage.
 
+use rlhf_graph::{Forward, ForwardOutput};
 use rlhf_kernels::cuda::nvtx;
-use rlhf_lang::graph::{Forward, ForwardOutput};
 use tch::Tensor;
 
 use super::merged_batch::MergedBatch;

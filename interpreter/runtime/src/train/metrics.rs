@@ -1,7 +1,7 @@
 //! The metrics of a `train` node, as a list in a fixed order so that ranks can send it: the block's own metrics, then loss,
 //! gradient norm, learning rate, MoE balance, skipped updates and drift. NaN stands for no value.
 
-use rlhf_lang::graph::{Graph, Train};
+use rlhf_graph::{Graph, Train};
 
 use super::drift::OwnSamples;
 use super::step::Update;

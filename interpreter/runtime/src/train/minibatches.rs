@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 
-use rlhf_lang::graph::{Forward, Graph, Train};
+use rlhf_graph::{Forward, Graph, Train};
 use rlhf_plan::layout::part;
 use rlhf_plan::micro_batch::Lengths;
 

@@ -18,8 +18,8 @@ mod step;
 
 use std::collections::BTreeMap;
 
+use rlhf_graph::{ExprRef, Graph, ModelId, Node, NodeId, NodeKind, Op, Train};
 use rlhf_kernels::philox;
-use rlhf_lang::graph::{ExprRef, Graph, ModelId, Node, NodeId, NodeKind, Op, Train};
 use rlhf_plan::job::Event;
 
 use crate::expr::Env;

@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 
-use rlhf_lang::graph::ModelId;
+use rlhf_graph::ModelId;
 
 use crate::fault::Result;
 use crate::stop::Stop;

@@ -1,6 +1,6 @@
 //! The rows that a training pass has to compute: those that the loss or a metric reads.
 
-use rlhf_lang::graph::{ExprRef, Forward, Graph, Train};
+use rlhf_graph::{ExprRef, Forward, Graph, Train};
 use rlhf_plan::micro_batch::Lengths;
 
 use crate::expr::{Env, demand};

@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeSet, HashMap};
 
-use rlhf_lang::graph::show::formula;
-use rlhf_lang::graph::{Binary, ExprRef, Graph, NodeKind, Op, Reduce, Scope, Train, ValueId};
+use rlhf_graph::show::formula;
+use rlhf_graph::{Binary, ExprRef, Graph, NodeKind, Op, Reduce, Scope, Train, ValueId};
 
 use crate::expr::{self, Env, NonFinite, subexpressions, values_read};
 use crate::fault::Fault;

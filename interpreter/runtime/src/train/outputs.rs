@@ -1,8 +1,8 @@
 //! Forward and backward passes in the program's terms (`logp`, `entropy`, `value`…), whatever head the model has.
 
+use rlhf_graph::{Forward, ForwardOutput, Graph, Truncation, ValueId};
 use rlhf_kernels::cuda::nvtx;
 use rlhf_kernels::sample::Rule;
-use rlhf_lang::graph::{Forward, ForwardOutput, Graph, Truncation, ValueId};
 use rlhf_plan::micro_batch::Lengths;
 use tch::{Device, Kind, Tensor};
 

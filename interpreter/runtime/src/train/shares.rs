@@ -8,7 +8,7 @@ use std::ops::Range;
 use std::rc::Rc;
 
 use rlhf_comm::Group;
-use rlhf_lang::graph::{Graph, Train, ValueId};
+use rlhf_graph::{Graph, Train, ValueId};
 use rlhf_plan::layout::Mesh;
 
 use crate::expr::{Env, addresses, values_read};

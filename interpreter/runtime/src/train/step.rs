@@ -1,7 +1,7 @@
 //! One update of a model: the loss of a minibatch, its gradient and the optimizer step.
 
+use rlhf_graph::{Graph, Train};
 use rlhf_kernels::cuda::nvtx;
-use rlhf_lang::graph::{Graph, Train};
 
 use super::NOT_FINITE;
 use super::drift::Drift;

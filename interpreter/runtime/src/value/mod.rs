@@ -11,7 +11,7 @@ mod sharded;
 
 use std::sync::Arc;
 
-use rlhf_lang::graph::{AxisId, Elem};
+use rlhf_graph::{AxisId, Elem};
 use rlhf_text::Conversation;
 use rlhf_text::row::Scalar;
 use tch::{Kind, Tensor};

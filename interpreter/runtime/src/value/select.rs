@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::hash::Hash;
 
-use rlhf_lang::graph::AxisId;
+use rlhf_graph::AxisId;
 use tch::Tensor;
 
 use super::broadcast::{dims, flat_indices, ragged_of};

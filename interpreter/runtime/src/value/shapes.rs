@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use rlhf_comm::{Combine, Group};
-use rlhf_lang::graph::{AxisId, AxisSize, Graph};
+use rlhf_graph::{AxisId, AxisSize, Graph};
 use rlhf_plan::partition::Slot;
 use tch::{Device, Kind, Tensor};
 

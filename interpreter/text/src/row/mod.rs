@@ -9,7 +9,7 @@ use std::collections::HashMap;
 use std::sync::OnceLock;
 
 use regex::Regex;
-use rlhf_lang::graph::{Binary, Column, Elem, ExprRef, Graph, NodeKind, Op, Schedule, TextOp, ValueId};
+use rlhf_graph::{Binary, Column, Elem, ExprRef, Graph, NodeKind, Op, Schedule, TextOp, ValueId};
 use serde::Serialize;
 
 pub use scalar::{Scalar, compare, text_op};

@@ -6,8 +6,8 @@
 use std::sync::Arc;
 
 use regex::Regex;
-use rlhf_lang::display::number::in_prompt;
-use rlhf_lang::graph::{Binary, Elem, TextOp, Unary};
+use rlhf_graph::display::number::in_prompt;
+use rlhf_graph::{Binary, Elem, TextOp, Unary};
 use serde_json::Value as Json;
 
 use crate::numbers::{last_number, parse_number};

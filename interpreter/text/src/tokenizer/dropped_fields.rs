@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::sync::Mutex;
 
-use rlhf_lang::diag::Diagnostic;
+use rlhf_graph::diag::Diagnostic;
 use serde_json::Value as Json;
 
 use super::{Tokenizer, Turn};

@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 use rlhf_base::{Result, failure};
-use rlhf_lang::diag::Diagnostic;
+use rlhf_graph::diag::Diagnostic;
 
 use super::{EndToken, Tokenizer, Turn};
 use crate::Conversation;

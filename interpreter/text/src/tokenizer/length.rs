@@ -1,8 +1,8 @@
 //! Guards against huge texts. Tokenizing takes 150 bytes of memory per byte, so their tokens are first counted in chunks.
 
 use rlhf_base::Result;
-use rlhf_lang::diag::Diagnostic;
-use rlhf_lang::display::number;
+use rlhf_graph::diag::Diagnostic;
+use rlhf_graph::display::number;
 
 use super::Tokenizer;
 use crate::Message;

@@ -16,7 +16,7 @@ use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use rlhf_base::{Result, failure};
-use rlhf_lang::diag::Diagnostic;
+use rlhf_graph::diag::Diagnostic;
 use serde_json::{Map, Value as Json};
 
 use crate::Conversation;

@@ -2,7 +2,7 @@
 //! rewrite earlier turns, and re-tokenizing a text does not always give the sampled ids.
 
 use rlhf_base::Result;
-use rlhf_lang::diag::Diagnostic;
+use rlhf_graph::diag::Diagnostic;
 
 use super::eos::SENTINEL;
 use super::{Tokenizer, Turn};

@@ -5,7 +5,7 @@ use std::ops::Range;
 
 use indexmap::IndexSet;
 use rlhf_base::{Result, failure};
-use rlhf_lang::diag::Diagnostic;
+use rlhf_graph::diag::Diagnostic;
 
 use super::eos::SENTINEL;
 use super::template::Rendered;

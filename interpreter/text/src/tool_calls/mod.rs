@@ -4,7 +4,7 @@ mod parse;
 mod typed;
 
 use rlhf_base::Result;
-use rlhf_lang::diag::Diagnostic;
+use rlhf_graph::diag::Diagnostic;
 use serde::Serialize;
 use serde_json::{Map, Value as Json, json};
 

@@ -9,9 +9,9 @@ use std::time::Instant;
 
 use rlhf_base::Result;
 use rlhf_base::progress::{is_given_up, is_stopping};
-use rlhf_lang::diag::Diagnostic;
-use rlhf_lang::graph::{Engine, EngineKind};
-use rlhf_lang::source::Span;
+use rlhf_graph::diag::Diagnostic;
+use rlhf_graph::source::Span;
+use rlhf_graph::{Engine, EngineKind};
 use serde_json::{Value as Json, json};
 
 use crate::failure::Failure;

@@ -1,7 +1,7 @@
 //! Sampling requests, in token ids, and the check of each response's weight version.
 
 use rlhf_base::Result;
-use rlhf_lang::graph::EngineKind;
+use rlhf_graph::EngineKind;
 use serde_json::{Value as Json, json};
 
 use super::{Server, WeightVersion};

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use rlhf_base::Result;
-use rlhf_lang::graph::EngineKind;
+use rlhf_graph::EngineKind;
 use serde_json::{Value as Json, json};
 
 use super::Server;

@@ -11,8 +11,8 @@ use std::time::{Duration, Instant};
 
 use rlhf_base::Result;
 use rlhf_base::progress::{PULSE, advance, is_given_up, is_stopping};
-use rlhf_lang::diag::Diagnostic;
-use rlhf_lang::graph::Reward;
+use rlhf_graph::Reward;
+use rlhf_graph::diag::Diagnostic;
 use rlhf_text::tool_calls::ToolCall;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value as Json, json};

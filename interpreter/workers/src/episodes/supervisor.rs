@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 
 use rlhf_base::Result;
 use rlhf_base::progress::{is_given_up, receive};
-use rlhf_lang::diag::Diagnostic;
-use rlhf_lang::graph::{Reward, RewardSource};
+use rlhf_graph::diag::Diagnostic;
+use rlhf_graph::{Reward, RewardSource};
 use serde::Deserialize;
 use serde_json::{Value as Json, json};
 

@@ -8,7 +8,7 @@ use regex::{Captures, Regex};
 use rlhf_base::failure;
 use rlhf_base::progress::is_given_up;
 use rlhf_base::proxy::{self, Proxy};
-use rlhf_lang::graph::{Elem, Judge, Reward};
+use rlhf_graph::{Elem, Judge, Reward};
 use rlhf_text::as_text;
 use serde_json::{Value as Json, json};
 

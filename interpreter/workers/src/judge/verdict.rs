@@ -4,7 +4,7 @@ use std::borrow::Cow;
 use std::sync::LazyLock;
 
 use regex::{Captures, Regex};
-use rlhf_lang::graph::Elem;
+use rlhf_graph::Elem;
 use rlhf_text::tool_calls::REASONING_TAGS;
 use serde_json::Value as Json;
 

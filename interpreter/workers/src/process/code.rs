@@ -5,9 +5,9 @@ use std::path::{Path, PathBuf};
 
 use rlhf_base::Result;
 use rlhf_base::files::{elsewhere, find};
-use rlhf_lang::diag::Diagnostic;
-use rlhf_lang::graph::{PythonOptions, Reward, RewardSource};
-use rlhf_lang::source::Span;
+use rlhf_graph::diag::Diagnostic;
+use rlhf_graph::source::Span;
+use rlhf_graph::{PythonOptions, Reward, RewardSource};
 use serde_json::{Value as Json, json};
 
 /// The location of Python code.

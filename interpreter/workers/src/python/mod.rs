@@ -9,7 +9,7 @@ use std::sync::Mutex;
 use std::time::SystemTime;
 
 use rlhf_base::disk;
-use rlhf_lang::graph::{Graph, RewardSource};
+use rlhf_graph::{Graph, RewardSource};
 
 use crate::lock;
 use crate::process::Code;

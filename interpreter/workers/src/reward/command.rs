@@ -9,10 +9,10 @@ use std::time::{Duration, Instant};
 use rlhf_base::Result;
 use rlhf_base::files::{elsewhere, find};
 use rlhf_base::progress::receive;
-use rlhf_lang::diag::Diagnostic;
-use rlhf_lang::display::number;
-use rlhf_lang::graph::{Elem, Reward};
-use rlhf_lang::source::Span;
+use rlhf_graph::diag::Diagnostic;
+use rlhf_graph::display::number;
+use rlhf_graph::source::Span;
+use rlhf_graph::{Elem, Reward};
 use serde_json::Value as Json;
 
 use super::results::{CallResult, CallResults};

@@ -1,7 +1,7 @@
 //! Rewards from an HTTP service: one request per batch.
 
-use rlhf_lang::diag::Diagnostic;
-use rlhf_lang::graph::Reward;
+use rlhf_graph::Reward;
+use rlhf_graph::diag::Diagnostic;
 use serde_json::{Value as Json, json};
 
 use super::cache::{ReplyCache, key};

@@ -18,9 +18,9 @@ use std::time::Duration;
 use rlhf_base::files::alike;
 use rlhf_base::progress::{is_given_up, is_stopping};
 use rlhf_base::{Result, failure};
-use rlhf_lang::diag::Diagnostic;
-use rlhf_lang::graph::{Const, Elem, Reward, RewardSource};
-use rlhf_lang::source::Span;
+use rlhf_graph::diag::Diagnostic;
+use rlhf_graph::source::Span;
+use rlhf_graph::{Const, Elem, Reward, RewardSource};
 use rlhf_text::row::Scalar;
 use serde_json::{Map, Value as Json, json};
 

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use rlhf_base::progress::is_given_up;
 use rlhf_base::{Result, failure};
-use rlhf_lang::graph::Reward;
+use rlhf_graph::Reward;
 use serde_json::Value as Json;
 
 use super::limit;

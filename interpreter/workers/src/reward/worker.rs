@@ -3,9 +3,9 @@
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use rlhf_lang::diag::Diagnostic;
-use rlhf_lang::graph::Reward;
-use rlhf_lang::source::Span;
+use rlhf_graph::Reward;
+use rlhf_graph::diag::Diagnostic;
+use rlhf_graph::source::Span;
 use serde::{Deserialize, Serialize};
 use serde_json::Value as Json;
 

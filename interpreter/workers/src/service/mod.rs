@@ -9,7 +9,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use rlhf_base::progress::receive;
 use rlhf_base::proxy::Proxy;
-use rlhf_lang::graph::header_variables;
+use rlhf_graph::header_variables;
 use serde_json::Value as Json;
 use url::{Host, Url};
 

@@ -5,8 +5,8 @@ use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use rlhf_base::progress::{self, PULSE};
-use rlhf_lang::diag::Diagnostic;
-use rlhf_lang::source::Span;
+use rlhf_graph::diag::Diagnostic;
+use rlhf_graph::source::Span;
 use serde::{Deserialize, Serialize};
 
 use crate::lock;

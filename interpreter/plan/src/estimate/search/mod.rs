@@ -14,7 +14,7 @@ use crate::layout::{Layout, Mesh};
 use crate::placement::{Placement, settings};
 use indexmap::IndexMap;
 use price::{Price, Prices};
-use rlhf_lang::display::number::duration;
+use rlhf_graph::display::number::duration;
 
 /// The effort of a search.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

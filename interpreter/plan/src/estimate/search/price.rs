@@ -4,7 +4,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
 
 use foldhash::fast::FixedState;
-use rlhf_lang::graph::ModelId;
+use rlhf_graph::ModelId;
 
 use super::space::{self, Savings, WORTHWHILE};
 use crate::estimate::simulate::{self, Call, Calls, Times};

@@ -3,8 +3,8 @@
 use std::collections::HashMap;
 use std::ops::Range;
 
-use rlhf_lang::diag::Level;
-use rlhf_lang::graph::ModelId;
+use rlhf_graph::ModelId;
+use rlhf_graph::diag::Level;
 
 use crate::estimate::cluster::Cluster;
 use crate::estimate::memory::{self, Role};

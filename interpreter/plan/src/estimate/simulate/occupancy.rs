@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use rlhf_lang::graph::{Dtype, ModelId, NodeId, Scope};
+use rlhf_graph::{Dtype, ModelId, NodeId, Scope};
 
 use super::{Call, Calls};
 use crate::estimate::cluster::Cluster;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use rlhf_comm::CommError;
 use rlhf_comm::nccl::Broadcaster;
-use rlhf_lang::graph::Engine;
+use rlhf_graph::Engine;
 use rlhf_workers::engine::{Server, TensorInfo};
 use tch::{Device, Kind};
 

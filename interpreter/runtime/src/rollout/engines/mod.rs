@@ -12,7 +12,7 @@ mod tasks;
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use rlhf_lang::graph::{Engine, Graph, NodeId, Transfer};
+use rlhf_graph::{Engine, Graph, NodeId, Transfer};
 use rlhf_workers::engine::Server;
 
 use super::episode::with_environment;
@@ -115,7 +115,7 @@ fn urls(graph: &Graph, engine: &Engine) -> Result<Vec<String>> {
             "replaces the servers of one engine, and this program has several",
             "unset it, and give the URLs as params",
         )
-    } else if let Some(help) = given.iter().find_map(|url| rlhf_lang::graph::url_mistake(url)) {
+    } else if let Some(help) = given.iter().find_map(|url| rlhf_graph::url_mistake(url)) {
         fail("is not a list of URLs", help)
     } else {
         Ok(given)

@@ -1,7 +1,7 @@
 //! Probes: a server samples one response, and the ranks score it. A label says which weights a server was told to load; a probe shows
 //! that it computes with them.
 
-use rlhf_lang::graph::EngineKind;
+use rlhf_graph::EngineKind;
 use rlhf_plan::weight_sync::PROBE_TOKENS;
 use rlhf_workers::engine::{SampleRequest, SampledResponse, Server};
 

@@ -7,8 +7,8 @@ use std::collections::{HashMap, HashSet};
 use std::path::PathBuf;
 use std::time::Instant;
 
-use rlhf_lang::diag::Diagnostic;
-use rlhf_lang::graph::{Base, Engine, ModelId, NodeId, Scope, Transfer};
+use rlhf_graph::diag::Diagnostic;
+use rlhf_graph::{Base, Engine, ModelId, NodeId, Scope, Transfer};
 use rlhf_plan::weight_sync::{self, PROBE_EVERY};
 use rlhf_workers::engine::{LABEL_PREFIX, Server, WeightVersion};
 

@@ -6,8 +6,8 @@ mod runner;
 use std::collections::HashMap;
 use std::path::Path;
 
+use rlhf_graph::{NodeKind, RewardId, Scope, With};
 use rlhf_kernels::philox;
-use rlhf_lang::graph::{NodeKind, RewardId, Scope, With};
 use rlhf_plan::job::Job;
 use rlhf_workers::episodes::{Environment as Workers, RewardUse};
 

@@ -1,6 +1,6 @@
 //! The episodes of an agent: each request is a turn, which continues a thread or begins one.
 
-use rlhf_lang::diag::Diagnostic;
+use rlhf_graph::diag::Diagnostic;
 use rlhf_text::{Conversation, Message};
 use rlhf_workers::episodes::{ChatRequest, Completion, Refusal, Request, StepResult};
 

@@ -106,7 +106,7 @@ impl EngineKind {
 
     /// The filter that the server combines with `top_p` in another way than scoring does: SGLang takes top-p of the mass before
     /// top-k, and vLLM of the mass after min-p.
-    pub(crate) fn reordered_filter(self, sampling: &Sampling) -> Option<&'static str> {
+    pub fn reordered_filter(self, sampling: &Sampling) -> Option<&'static str> {
         let filters = sampling.truncation().filter(|filters| filters.top_p.is_some())?;
         match self {
             EngineKind::Vllm => filters.min_p.and(Some("min_p")),

@@ -90,7 +90,7 @@ pub struct Expr {
 
 impl Expr {
     /// The operands that an operation has a derivative with respect to.
-    pub(crate) fn differentiable_args(&self) -> &[ExprRef] {
+    pub fn differentiable_args(&self) -> &[ExprRef] {
         use {Binary as B, Unary as U};
         match &self.op {
             Op::Stop | Op::Keyed { .. } | Op::Len(_) | Op::Index(_) | Op::OnText(_) => &[],

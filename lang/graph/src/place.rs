@@ -2,6 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::diag::Diagnostic;
+use crate::display::number::count;
 use crate::source::Span;
 
 /// `place grpo on cluster(…) { … }`
@@ -91,4 +93,13 @@ impl Placed {
             _ => None,
         }
     }
+}
+
+/// P210 if `dp` replicas divide an update into more `shares` than it has `responses`.
+pub fn idle_replicas(at: Span, dp: usize, shares: usize, responses: usize) -> Option<Diagnostic> {
+    (shares > responses).then(|| {
+        let message = format!("`dp: {dp}` leaves replicas idle: an update has only {}", count(responses, "response"));
+        Diagnostic::warning("P210", at, message)
+            .help("use fewer replicas, with `tp` or `cp` on the other devices, or a larger minibatch")
+    })
 }

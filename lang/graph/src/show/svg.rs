@@ -3,7 +3,7 @@
 use super::layout::{Drawing, Plan, layout};
 use super::{describe, wires};
 use crate::display::markup;
-use crate::graph::{Graph, NodeId, NodeKind, Scope};
+use crate::{Graph, NodeId, NodeKind, Scope};
 
 /// Width of a character of the 13 px and 11 px texts, generously.
 const WIDE: f64 = 7.6;

@@ -27,7 +27,7 @@ macro_rules! formats {
             pub const FILES: &[DataFormat] = &[$(DataFormat::$variant),*];
 
             /// Their sections of the reference.
-            pub(crate) const REFERENCE: &str = concat!($(
+            pub const REFERENCE: &str = concat!($(
                 "\n## ", $name, "\n\n    ", $name, "(path: path)\n\n", $doc,
                 "\n\n    data m = ", $name, "(\"more.", $name, "\") { question: text }\n",
             )*);

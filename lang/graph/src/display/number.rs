@@ -1,6 +1,6 @@
 //! Numbers as people read them.
 
-use crate::graph::Elem;
+use crate::Elem;
 
 /// Shown where there is no number.
 const NONE: &str = "–";

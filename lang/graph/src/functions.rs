@@ -142,7 +142,7 @@ const OTHERS: &[(&str, Builtin)] = &[
 
 /// What a built-in name does.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(crate) enum Builtin {
+pub enum Builtin {
     Unary(Unary),
     Reduce(Reduce),
     Text(TextOp),

@@ -3,9 +3,13 @@
 //! Nodes are model function calls, rewards, maps and training; edges carry data or a model version.
 //! The graph holds no syntax: params are folded to their values, functions are inlined, axes are
 //! numbered. It serialises, so one compilation can be handed to every rank.
+//!
+//! Spans, diagnostics and the display of numbers are here too, so that the runtime needs nothing of `rlhf-lang`.
 
 mod arithmetic;
 mod dag;
+pub mod diag;
+pub mod display;
 mod engine;
 mod expr;
 mod format;
@@ -16,6 +20,7 @@ mod place;
 mod pool;
 mod rollout;
 pub mod show;
+pub mod source;
 mod staleness;
 
 use std::collections::BTreeSet;
@@ -26,19 +31,18 @@ pub use dag::{Dag, NodeId};
 pub use engine::{Engine, EngineKind, Transfer, url_mistake};
 pub use expr::{Binary, Elem, Expr, ExprRef, KeyMatch, Op, Type};
 pub use format::DataFormat;
-pub(crate) use functions::Builtin;
-pub use functions::{Reduce, TextOp, Unary};
+pub use functions::{Builtin, Reduce, TextOp, Unary};
 pub use model::{
     Agent, Base, Dtype, Init, Judge, Lora, Model, ModelKind, Moments, Optim, Per, PythonOptions, Reward, RewardSource,
     header_variables,
 };
 pub use node::{Forward, ForwardOutput, Member, Node, NodeKind, Sampling, Scope, Selection, Train, Truncation, With};
-pub use place::{Cluster, Placed, Setting, WrittenPlan};
+pub use place::{Cluster, Placed, Setting, WrittenPlan, idle_replicas};
 pub use pool::{Append, Pool, Priority};
 pub use rollout::Rollout;
 pub use staleness::{Stale, Staleness};
 
-use crate::source::Span;
+use source::Span;
 
 /// Index into [`Graph::axes`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
@@ -537,7 +541,7 @@ impl Graph {
 }
 
 /// A type with the names of its axes.
-pub(crate) fn show_type(axes: &[Axis], ty: &Type) -> String {
+pub fn show_type(axes: &[Axis], ty: &Type) -> String {
     let elem = ty.elem.name();
     if ty.axes.is_empty() {
         return elem.to_string();

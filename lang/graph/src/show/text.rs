@@ -3,9 +3,7 @@
 use std::fmt::Write;
 
 use super::{count, describe, formula, is_name, label, makes, prompt};
-use crate::graph::{
-    AxisSize, Const, Edge, Graph, Init, Metric, ModelKind, NodeId, NodeKind, RowOrder, Schedule, Scope,
-};
+use crate::{AxisSize, Const, Edge, Graph, Init, Metric, ModelKind, NodeId, NodeKind, RowOrder, Schedule, Scope};
 
 /// Params, models, axes, then every node with what it reads and makes.
 pub fn text(graph: &Graph) -> String {
@@ -62,7 +60,7 @@ fn params(graph: &Graph) -> Vec<String> {
 
 fn models(graph: &Graph) -> Vec<String> {
     let width = width(graph.models.iter().map(|m| m.name.as_str()));
-    let line = |m: &crate::graph::Model| {
+    let line = |m: &crate::Model| {
         let mut text = match &m.kind {
             ModelKind::Causal { checkpoint, .. } => format!("causal {checkpoint:?}"),
             ModelKind::Scalar { checkpoint, per, .. } => format!("scalar {checkpoint:?}, per {}", per.name()),
@@ -73,7 +71,7 @@ fn models(graph: &Graph) -> Vec<String> {
         }
         if let Some(l) = &m.lora {
             text += &format!(", lora rank {} alpha {}", l.rank, l.alpha);
-            if l.base == crate::graph::Base::Nf4 {
+            if l.base == crate::Base::Nf4 {
                 text += " on 4 bits";
             }
         }
@@ -89,7 +87,7 @@ fn models(graph: &Graph) -> Vec<String> {
 }
 
 fn states(graph: &Graph) -> Vec<String> {
-    let line = |s: &crate::graph::State| format!("{}: {}", s.name, s.elem.name());
+    let line = |s: &crate::State| format!("{}: {}", s.name, s.elem.name());
     graph.states.iter().map(line).collect()
 }
 
@@ -99,7 +97,7 @@ fn axes(graph: &Graph) -> Vec<String> {
         "" => "rows",
         name => name,
     }));
-    let line = |a: &crate::graph::Axis| {
+    let line = |a: &crate::Axis| {
         let size = match a.size {
             AxisSize::Vocabulary(most) => most.map_or("the vocabulary".into(), |k| format!("the {k} likeliest tokens")),
             AxisSize::Steps(_) => "a row per step".to_string(),
@@ -156,7 +154,7 @@ fn node(out: &mut String, graph: &Graph, id: NodeId) {
     for line in given(graph, id) {
         push(out, format_args!("    {line}"));
     }
-    let typed = |v: &crate::graph::ValueId| {
+    let typed = |v: &crate::ValueId| {
         let v = graph.value(*v);
         format!("{}: {}", v.name, graph.show_type(&v.ty))
     };

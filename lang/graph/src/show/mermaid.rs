@@ -1,7 +1,7 @@
 //! The graph in Mermaid's language, which code hosts draw in Markdown.
 
 use super::{describe, scopes, wires};
-use crate::graph::{Graph, NodeId, NodeKind, Scope};
+use crate::{Graph, NodeId, NodeKind, Scope};
 
 /// A flowchart with one box around the step and one around each evaluation; versions are dotted.
 pub fn mermaid(graph: &Graph) -> String {

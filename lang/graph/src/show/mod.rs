@@ -14,8 +14,8 @@ pub use svg::svg;
 pub use text::text;
 
 use super::{Edge, ExprRef, Graph, ModelId, ModelKind, NodeId, NodeKind, Op, Rollout, Scope, Selection, Type};
+use crate::Elem;
 use crate::display::number::count;
-use crate::graph::Elem;
 
 /// What a node does, in a few words: `generate by policy, temperature 1`.
 fn describe(graph: &Graph, id: NodeId) -> String {

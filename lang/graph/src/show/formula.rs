@@ -1,6 +1,6 @@
 //! Expressions as the language writes them.
 
-use crate::graph::{AxisId, AxisSize, Binary, Builtin, ExprRef, Graph, KeyMatch, Op, Reduce, TextOp, Unary};
+use crate::{AxisId, AxisSize, Binary, Builtin, ExprRef, Graph, KeyMatch, Op, Reduce, TextOp, Unary};
 
 /// Beyond this many operations an expression ends in `…`: shared parts are written out, so a formula
 /// can be far longer than the expression it shows.

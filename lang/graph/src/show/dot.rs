@@ -1,7 +1,7 @@
 //! The graph in Graphviz's language.
 
 use super::{describe, label, scopes};
-use crate::graph::{Edge, Graph, NodeId, NodeKind, Scope};
+use crate::{Edge, Graph, NodeId, NodeKind, Scope};
 
 /// A digraph with one cluster for the step and one for each evaluation.
 pub fn dot(graph: &Graph) -> String {

@@ -282,7 +282,7 @@ pub enum Selection {
 
 impl Selection {
     /// The expression that it reads.
-    pub(crate) fn operand(&mut self) -> Option<&mut ExprRef> {
+    pub fn operand(&mut self) -> Option<&mut ExprRef> {
         match self {
             Selection::Pick { index: e, .. } | Selection::Top { by: e, .. } | Selection::Prompt { prompt: e, .. } => {
                 Some(e)
