@@ -2,9 +2,7 @@
 //!
 //! The modules import each other in one order, which `tests/tests/tidy.rs` lists. `interpret` has the training loop.
 
-pub mod batch;
 pub mod chat;
-mod counts;
 pub mod data;
 pub mod device;
 mod doctor;
@@ -12,18 +10,17 @@ pub mod eval;
 mod events;
 pub mod executable;
 pub mod expr;
-pub mod fault;
 pub mod frame;
-pub mod generate;
 mod interpret;
-pub mod model;
 pub mod profile;
 mod ranks;
 pub mod rollout;
 mod save;
 mod setup;
-mod sizes;
 mod stop;
 pub mod train;
 pub mod value;
 mod watchdog;
+
+pub use rlhf_model::{self as model, batch, fault, generate};
+use rlhf_model::{counts, sizes};

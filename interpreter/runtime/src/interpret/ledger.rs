@@ -33,7 +33,7 @@ impl Ledger {
 
     /// Attributes to `name` all counts that are not yet attributed.
     pub fn attribute(&mut self, name: &str) {
-        let total = counts::total();
+        let total = Counts { text_tokens: rlhf_text::decoded_tokens(), ..counts::total() };
         let new = total - std::mem::replace(&mut self.attributed, total);
         if new != Counts::default() {
             *self.rank.calls.entry(name.into()).or_default() += new;

@@ -29,7 +29,8 @@ use rlhf_plan::kv_cache::CacheBudget;
 use rlhf_workers::reward::{self, Python};
 use tch::Tensor;
 
-use crate::fault::{Fault, Result};
+use crate::events;
+use crate::fault::{Fault, Result, heartbeat};
 use crate::frame::Frame;
 use crate::generate::{
     CacheSize, GenerationProgress, GenerationRequest, NewToken, SampleKey, Sampling, Slice, TokenizerInfo,
@@ -39,7 +40,7 @@ use crate::save::StoredResponses;
 use crate::save::live_export::LiveExport;
 use crate::setup::Setup;
 use crate::sizes::SIZES;
-use crate::{events, watchdog};
+
 pub(crate) use answer::answer;
 pub(crate) use derived::select;
 pub(crate) use engines::Engines;
@@ -220,7 +221,7 @@ fn report_progress(node: &Node, iteration: usize, total: usize) -> impl FnMut(Ge
     move |progress| {
         // A server is also polled while nothing advances.
         if std::mem::replace(&mut before, progress) != progress || rlhf_base::progress::is_given_up() {
-            watchdog::step();
+            heartbeat();
         }
         if emitted.elapsed().as_millis() >= 250 {
             emitted = Instant::now();

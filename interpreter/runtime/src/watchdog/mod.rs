@@ -19,7 +19,7 @@ use rustix::time::{ClockId, clock_gettime};
 use tch::Device;
 
 use crate::events;
-use crate::fault::{Fault, Result, unwind_if_lost};
+use crate::fault::{Fault, Result};
 
 use crate::stop::{Stop, StopTime};
 use stall::{Note, Stall};
@@ -30,14 +30,6 @@ const TICK: Duration = Duration::from_millis(100);
 const POLLS_PER_TICK: usize = 128;
 /// The time that the ranks of a stalled run get to meet for a save, and then to leave that meeting.
 const GRACE: Duration = Duration::from_secs(5);
-
-/// Counts a step of a model's call as progress, and unwinds out of that call once it is cancelled.
-pub fn step() {
-    progress::advance();
-    if progress::is_given_up() {
-        unwind_if_lost(Err(CommError { message: "the run is ending".into(), timed_out: false, missing: None }))
-    }
-}
 
 /// The watchdog of a rank.
 pub struct Watchdog {

@@ -4,6 +4,7 @@
 //! loaded at any moment, also into a server that restarts in the middle of the call.
 
 mod broadcast;
+mod external;
 mod folders;
 mod probe;
 mod sync;
@@ -18,12 +19,13 @@ use rlhf_workers::engine::Server;
 use super::episode::with_environment;
 use super::sampler::{SampleCall, Sampled, Sampler};
 use crate::fault::{Fault, Result};
-use crate::generate::{External, Generated};
+use crate::generate::Generated;
 use crate::model::ProcessGroups;
 use crate::ranks::Messages;
 use crate::save::Writers;
 use crate::save::live_export::LiveExport;
 use crate::setup::Setup;
+use external::External;
 use sync::{SyncState, WeightSync};
 use tasks::{CallEnd, CallRanks};
 

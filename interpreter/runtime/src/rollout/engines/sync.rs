@@ -13,6 +13,7 @@ use rlhf_plan::weight_sync::{self, PROBE_EVERY};
 use rlhf_workers::engine::{LABEL_PREFIX, Server, WeightVersion};
 
 use super::broadcast::BroadcastGroup;
+use super::external::ServerPool;
 use super::folders::VersionFolders;
 use super::in_parallel;
 use super::probe::Probes;
@@ -20,7 +21,6 @@ use super::tasks::CallRanks;
 use crate::events;
 use crate::fault::{Fault, Result};
 use crate::frame::WeightSyncCost;
-use crate::generate::ServerPool;
 use crate::model::WeightForm;
 use crate::save::{Writers, export};
 

@@ -1,0 +1,92 @@
+//! Paged attention over the KV cache on a CPU: output gate, QK norm, RoPE, cache write, softmax.
+
+use rlhf_checkpoint::Config;
+use rlhf_checkpoint::layers::AttentionOp;
+use rlhf_kernels::attention::{AttentionShape, KvCache, TokenSlot, attend, store};
+use rlhf_kernels::norm::rms_norm_heads;
+use rlhf_kernels::panel::Panels;
+use rlhf_kernels::rotary::Rotary;
+
+use super::params::CpuParams;
+use crate::ops::attention::kernel_scores;
+use crate::ops::rope::decoding_tables;
+
+/// The KV cache, the RoPE tables and the temporaries of attention.
+pub(super) struct CpuAttention {
+    pub cache: KvCache,
+    /// The log-sum-exp of the last op, if it asked for it.
+    pub lse: Panels,
+    rope: Vec<Rotary>,
+    /// Positions that the RoPE tables cover.
+    positions: usize,
+    /// Queries, keys and values without the output gates.
+    ungated: Panels,
+    queries: Vec<f32>,
+}
+
+impl CpuAttention {
+    pub fn new(shape: AttentionShape) -> CpuAttention {
+        CpuAttention {
+            cache: KvCache::new(shape, []),
+            lse: Panels::new(shape.heads),
+            rope: vec![],
+            positions: 0,
+            ungated: Panels::new(0),
+            queries: vec![],
+        }
+    }
+
+    /// Allocates KV pages and extends the RoPE tables for these tokens.
+    pub fn reserve(&mut self, config: &Config, places: &[TokenSlot]) {
+        for place in places {
+            self.cache.reserve(place.own.slot, place.own.len);
+            if place.position >= self.positions {
+                self.positions = (place.position + 1).next_power_of_two();
+                self.rope = decoding_tables(config, self.positions);
+            }
+        }
+    }
+
+    /// Attends in layer `layer` of the cache. It may overwrite `projected`.
+    pub fn forward(
+        &mut self,
+        op: &AttentionOp,
+        params: &CpuParams,
+        layer: usize,
+        places: &[TokenSlot],
+        projected: &mut Panels,
+        out: &mut Panels,
+    ) {
+        let (dim, queries) = (op.shape.dim, op.shape.queries());
+        // Each head's query is followed by its gate.
+        let source = |feature: usize| feature + (feature / dim * dim).min(queries);
+        let qkv = if op.is_gated {
+            self.ungated.widen(op.shape.qkv());
+            self.ungated.resize(projected.rows());
+            for p in 0..projected.panels() {
+                for (feature, to) in self.ungated.panel_mut(p).iter_mut().enumerate() {
+                    *to = projected.panel(p)[source(feature)];
+                }
+            }
+            &mut self.ungated
+        } else {
+            &mut *projected
+        };
+        let columns = [(0, queries), (queries, op.shape.keys())];
+        for (norm, (first, width)) in op.qk_norm.iter().flatten().zip(columns) {
+            let (weight, eps) = (params.vector(norm.weight), norm.rule.eps as f32);
+            rms_norm_heads(qkv, first, width / norm.width, weight, eps);
+        }
+        let rope = op.rope.map(|index| &self.rope[index]);
+        store(&mut self.cache, layer, qkv, places, rope, &mut self.queries);
+        let lse = op.lse.map(|_| &mut self.lse);
+        let scores = kernel_scores(&op.shape);
+        attend(&self.cache, layer, &self.queries, places, &scores, out, lse);
+        for p in (0..out.panels()).filter(|_| op.is_gated) {
+            for (feature, out) in out.panel_mut(p).iter_mut().enumerate() {
+                let gates = projected.panel(p)[source(feature) + dim].0;
+                out.0.iter_mut().zip(gates).for_each(|(x, gate)| *x /= 1.0 + (-gate).exp());
+            }
+        }
+    }
+}

@@ -1,0 +1,221 @@
+//! Executes layers for decoding on a CPU, on panels of rows: prefill and every decode step.
+//!
+//! The kernels compute each row alone, so a row's result does not depend on the batch. Collectives run between the jobs of the
+//! thread pool, never inside one, where a waiting thread would hold up the others.
+
+mod attention;
+mod embedding;
+mod mlp;
+mod params;
+
+use rlhf_checkpoint::layers::{Block, Function, INPUT, Layer, Op, Output};
+use rlhf_comm::{Combine, Group};
+use rlhf_kernels::attention::{KvCache, TokenSlot};
+use rlhf_kernels::delta::States;
+use rlhf_kernels::linear::{accumulate, project};
+use rlhf_kernels::panel::Panels;
+use rlhf_kernels::parallel;
+use tch::Tensor;
+
+use super::{StateLayers, begin_states, delta_weights};
+use crate::Model;
+use crate::fault::Result;
+use crate::ops::function;
+use attention::CpuAttention;
+use embedding::CpuEmbedding;
+pub(crate) use embedding::CpuHead;
+use mlp::CpuMlp;
+use params::CpuParams;
+
+/// A model's local layers with the state of all sequences.
+pub(crate) struct CpuExecutor<'m> {
+    model: &'m Model,
+    /// None on later pipeline stages.
+    embedding: Option<CpuEmbedding<'m>>,
+    layers: Vec<(&'m Layer, CpuParams<'m>)>,
+    work: CpuWorkspace,
+}
+
+/// The residual, the sequences' state, and the activations that all layers reuse.
+struct CpuWorkspace {
+    residual: Panels,
+    /// The normed input of each block.
+    inputs: [Panels; 2],
+    /// The other values of a block.
+    values: Vec<Panels>,
+    /// A block's output before its all-reduce or its post-norm.
+    partial: Panels,
+    attention: CpuAttention,
+    states: Option<States>,
+    mlp: CpuMlp,
+}
+
+impl<'m> CpuExecutor<'m> {
+    pub fn new(model: &'m Model) -> Result<Self> {
+        let layers = &model.layout.descriptions;
+        let hidden = || Panels::new(model.config.hidden);
+        let bound = |(layer, params): (&'m Layer, &'m Vec<_>)| Ok((layer, CpuParams::new(layer, params)?));
+        let values = model.blocks().map(|block| block.widths.len());
+        Ok(CpuExecutor {
+            model,
+            embedding: CpuEmbedding::new(model)?,
+            layers: layers.iter().zip(&model.weights.layers).map(bound).collect::<Result<_>>()?,
+            work: CpuWorkspace {
+                residual: hidden(),
+                inputs: [hidden(), hidden()],
+                values: vec![Panels::new(0); values.max().unwrap_or(0)],
+                partial: hidden(),
+                attention: CpuAttention::new(model.kv_cache_shape()),
+                states: model.recurrent_states(),
+                mlp: CpuMlp::default(),
+            },
+        })
+    }
+
+    /// The residual after the last [`CpuExecutor::forward`].
+    pub fn residual(&self) -> &Panels {
+        &self.work.residual
+    }
+
+    pub fn kv_cache(&self) -> &KvCache {
+        &self.work.attention.cache
+    }
+
+    /// Gives the empty slot `to` the first `tokens` tokens of `from`; with recurrent states, `from` holds no more.
+    pub fn fork(&mut self, from: usize, to: usize, tokens: usize) {
+        self.work.attention.cache.copy(from, to, tokens);
+        if let Some(states) = &mut self.work.states {
+            states.begin(to, Some(from));
+        }
+    }
+
+    /// Frees the state of a slot.
+    pub fn release(&mut self, slot: usize) {
+        self.work.attention.cache.release(slot);
+        if let Some(states) = &mut self.work.states {
+            states.release(slot);
+        }
+    }
+
+    /// Runs the local layers on one token per place, and sends the residual on to the next pipeline stage.
+    pub fn forward(&mut self, tokens: &[u32], places: &[TokenSlot]) -> Result<()> {
+        let (stages, tensor) = (&*self.model.groups.stages, &*self.model.groups.tensor);
+        let tensor = Some(tensor).filter(|group| group.members().len() > 1);
+        let (work, layers) = (&mut self.work, &self.layers);
+        begin_states(&mut work.states, places);
+        work.attention.reserve(&self.model.config, places);
+        work.residual.resize(places.len());
+        match &self.embedding {
+            Some(embedding) => {
+                embedding.forward(tokens, places, &mut work.residual);
+                all_reduce(tensor, &mut work.residual)?;
+            }
+            None => {
+                let received = Panels::empty_tensor(places.len(), work.residual.features());
+                stages.receive(&received, stages.place() - 1)?;
+                work.residual.copy_tensor(&received);
+            }
+        }
+        match tensor {
+            None => parallel::run(|| work.layers(layers, places, None))?,
+            Some(_) => work.layers(layers, places, tensor)?,
+        }
+        if !self.model.shard.is_last() {
+            // The send completes in the background, while this stage works on other rows.
+            stages.send(&work.residual.to_tensor(), stages.place() + 1)?;
+        }
+        Ok(())
+    }
+}
+
+impl CpuWorkspace {
+    fn layers(
+        &mut self,
+        layers: &[(&Layer, CpuParams)],
+        places: &[TokenSlot],
+        tensor: Option<&dyn Group>,
+    ) -> rlhf_comm::Result<()> {
+        let mut numbering = StateLayers::default();
+        for (layer, params) in layers {
+            // Parallel blocks share one all-reduce.
+            for blocks in layer.blocks.chunks(1 + usize::from(layer.is_parallel)) {
+                let post_norm = blocks[0].post_norm.as_ref();
+                let is_fused = tensor.is_none() && post_norm.is_none();
+                parallel::run(|| {
+                    for (block, input) in blocks.iter().zip(&mut self.inputs) {
+                        params.norm(block.norm.as_ref(), &self.residual, input);
+                    }
+                    if !is_fused {
+                        self.partial.clear(places.len());
+                    }
+                    for (position, block) in blocks.iter().enumerate() {
+                        std::mem::swap(&mut self.inputs[position], &mut self.values[INPUT]);
+                        self.ops(block, params, places, &mut numbering);
+                        let sum = if is_fused { &mut self.residual } else { &mut self.partial };
+                        let x = &self.values[block.result()];
+                        match &block.output {
+                            Output::Linear(op) => accumulate(x, &params.linear(op), sum),
+                            Output::Mlp(op) => self.mlp.add(op, params, x, sum),
+                            Output::Moe(op) => self.mlp.add_moe(op, params, x, sum),
+                        }
+                        std::mem::swap(&mut self.inputs[position], &mut self.values[INPUT]);
+                    }
+                });
+                if !is_fused {
+                    all_reduce(tensor, &mut self.partial)?;
+                    params.norm(post_norm, &self.partial, &mut self.inputs[0]);
+                    self.residual.add(&self.inputs[0]);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn ops(&mut self, block: &Block, params: &CpuParams, places: &[TokenSlot], numbering: &mut StateLayers) {
+        for node in &block.ops {
+            let (values, rest) = self.values.split_at_mut(node.output);
+            let (out, layer) = (&mut rest[0], numbering.next(&node.op));
+            out.widen(block.widths[node.output]);
+            match &node.op {
+                Op::Linear(op) => project(&values[node.inputs[0]], &params.linear(op), out),
+                Op::Attention(op) => {
+                    let x = &mut values[node.inputs[0]];
+                    self.attention.forward(op, params, layer, places, x, out);
+                    op.lse.inspect(|id| values[*id].clone_from(&self.attention.lse));
+                }
+                Op::GatedDelta(op) => {
+                    let slots: Vec<usize> = places.iter().map(|place| place.own.slot).collect();
+                    let states = self.states.as_mut().expect("gated DeltaNet layers have states");
+                    let weights = delta_weights(op, |id| params.vector(id));
+                    states.advance(layer, &weights, &slots, &values[node.inputs[0]], out);
+                }
+                Op::Function(function, ids) => {
+                    let inputs: Vec<&Panels> = node.inputs.iter().map(|id| &values[*id]).collect();
+                    let vectors: Vec<Tensor> = ids.iter().map(|id| Tensor::from_slice(params.vector(*id))).collect();
+                    row_by_row(*function, &inputs, &vectors, out);
+                }
+            }
+        }
+    }
+}
+
+/// Applies a function to each row alone, since libtorch may round an element differently at another place in a batch.
+fn row_by_row(function: Function, inputs: &[&Panels], params: &[Tensor], out: &mut Panels) {
+    out.resize(inputs[0].rows());
+    let mut result = vec![0f32; out.features()];
+    for r in 0..out.rows() {
+        let row = |input: &&Panels| Tensor::from_slice(&input.row(r).collect::<Vec<_>>()).unsqueeze(0);
+        let rows: Vec<Tensor> = inputs.iter().map(row).collect();
+        function::forward(function, &rows, params).copy_data(&mut result, out.features());
+        out.set_row(r, result.iter().copied());
+    }
+}
+
+fn all_reduce(group: Option<&dyn Group>, x: &mut Panels) -> rlhf_comm::Result<()> {
+    if let Some(group) = group {
+        let sum = x.to_tensor();
+        group.all_reduce(&sum, Combine::Sum)?;
+        x.copy_tensor(&sum);
+    }
+    Ok(())
+}

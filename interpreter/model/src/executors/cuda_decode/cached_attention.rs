@@ -1,0 +1,102 @@
+//! Attention of prefill chunks that continue cached sequences.
+//!
+//! The keys and values of each sequence, its chunk's included, are gathered from the KV cache. They outnumber the queries, so the
+//! causal mask is aligned to the bottom right.
+
+use rlhf_checkpoint::layers::{AttentionConfig, AttentionOp};
+use rlhf_kernels::flash::{self, Sequences};
+use tch::{Kind, Tensor};
+
+use super::{CudaExecutor, Launched};
+use crate::executors::PrefillChunk;
+use crate::sizes::SIZES;
+
+/// The attention of one prefill pass, for all layers of one shape.
+pub(super) struct CachedAttention {
+    pub shape: AttentionConfig,
+    /// The number of queries and of keys of each sequence.
+    lengths: Vec<(i64, i64)>,
+    /// The keys of all sequences: see [`CudaExecutor::cache_rows`].
+    rows: Tensor,
+    /// None where FlashAttention does not apply.
+    flash: Option<Sequences>,
+}
+
+impl CachedAttention {
+    pub fn new(executor: &CudaExecutor, shape: AttentionConfig, chunks: &[PrefillChunk]) -> Self {
+        let (mut lengths, mut keys) = (vec![], vec![]);
+        for chunk in chunks {
+            let context = chunk.context.iter().map(|prompt| (prompt.slot, prompt.len));
+            let spans = context.chain([(chunk.slot, chunk.end())]);
+            let all = spans.flat_map(|(slot, len)| (0..len).map(move |index| (slot, index)));
+            // The window hides these keys even from the first query.
+            let position = chunk.positions().start;
+            let hidden = shape.window.map_or(0, |w| (position + 1).saturating_sub(w));
+            keys.extend(all.skip(hidden));
+            let seen = chunk.positions().end - hidden;
+            lengths.push((chunk.tokens.len() as i64, seen as i64));
+        }
+        let (kind, device) = (executor.model.flat.kind(), executor.model.device());
+        let has_flash = shape.cap.is_none() && flash::serves(device, kind, shape.dim);
+        CachedAttention {
+            shape,
+            rows: executor.cache_rows(keys),
+            flash: has_flash.then(|| Sequences::new(&lengths, shape.scale, shape.window, device)),
+            lengths,
+        }
+    }
+
+    /// The output `[tokens, heads · dim]` and, if the op asks for it, the log-sum-exp, f32 `[tokens, heads]`. `cache` is a layer's
+    /// keys and values, which hold those of `qkv` already.
+    pub fn forward(&self, op: &AttentionOp, qkv: &Tensor, cache: &[Tensor; 2]) -> Launched<(Tensor, Option<Tensor>)> {
+        let shape = &self.shape;
+        let [kv_heads, dim, queries] = [shape.kv_heads, shape.dim, shape.queries()].map(|n| n as i64);
+        let q = qkv.narrow(1, 0, queries).unflatten(1, [-1, dim]);
+        let [k, v] = cache.each_ref().map(|cache| {
+            let rows = cache.view([-1, dim]).index_select(0, &self.rows);
+            rows.view([-1, kv_heads, dim])
+        });
+        if let Some(sequences) = &self.flash {
+            let saved = sequences.forward(&q.contiguous(), &k, &v)?;
+            return Ok((saved.out.flatten(1, 2), op.lse.map(|_| saved.lse())));
+        }
+        let (of_queries, of_keys): (Vec<i64>, Vec<i64>) = self.lengths.iter().copied().unzip();
+        let [k, v] = [k, v].map(|all| all.split_with_sizes(&of_keys, 0));
+        let (mut out, mut lse) = (vec![], vec![]);
+        for (i, q) in q.split_with_sizes(&of_queries, 0).iter().enumerate() {
+            let [k, v] = [&k[i], &v[i]].map(|rows| rows.to_kind(Kind::Float).transpose(0, 1));
+            let block = (SIZES.function_elements / (shape.heads as i64 * of_keys[i])).max(1);
+            let mut end = of_keys[i] - of_queries[i];
+            for q in q.split(block, 0) {
+                let count = q.size()[0];
+                end += count;
+                let scores = self.scores(&q, &k.narrow(1, 0, end));
+                let weights = scores.softmax(-1, Kind::Float).view([kv_heads, -1, end]);
+                let by_head = weights.bmm(&v.narrow(1, 0, end)).view([-1, count, dim]);
+                out.push(by_head.transpose(0, 1).to_kind(qkv.kind()).flatten(1, 2));
+                lse.extend(op.lse.map(|_| scores.logsumexp(-1, false).tr()));
+            }
+        }
+        Ok((Tensor::cat(&out, 0), op.lse.map(|_| Tensor::cat(&lse, 0))))
+    }
+
+    /// Scaled, soft-capped and masked scores, f32 `[heads, queries, keys]`, of the queries `[queries, heads, dim]` that belong
+    /// to the last of the keys `[kv_heads, keys, dim]`.
+    fn scores(&self, q: &Tensor, k: &Tensor) -> Tensor {
+        let (shape, queries, keys) = (&self.shape, q.size()[0], k.size()[1]);
+        // Query heads that share a KV head become further queries of it.
+        let grouped = [shape.kv_heads as i64, -1, shape.dim as i64];
+        let q = q.to_kind(Kind::Float).transpose(0, 1).reshape(grouped);
+        let mut scores = q.bmm(&k.transpose(1, 2)).view([-1, queries, keys]);
+        scores *= shape.scale;
+        if let Some(cap) = shape.cap {
+            let _ = scores.g_div_scalar_(cap).tanh_().g_mul_scalar_(cap);
+        }
+        let all = Tensor::ones([queries, keys], (Kind::Bool, q.device()));
+        let mut hidden = all.triu(keys - queries + 1);
+        if let Some(window) = shape.window {
+            hidden = hidden.logical_or(&all.tril(keys - queries - window as i64));
+        }
+        scores.masked_fill_(&hidden, f64::NEG_INFINITY)
+    }
+}

@@ -1,0 +1,191 @@
+//! CUDA graph capture and replay of a decode step with a fixed batch size, and the static buffers that the graphs use.
+
+use rlhf_checkpoint::layers::{AttentionConfig, INPUT, Op, Output};
+use rlhf_kernels::FastPath;
+use rlhf_kernels::attention::TokenSlot;
+use rlhf_kernels::attention::gpu::AttentionPlan;
+use rlhf_kernels::attention::plain::PagedRows;
+use rlhf_kernels::cuda::{CudaGraph, Gpu};
+use rlhf_kernels::delta::StateTable;
+use rlhf_kernels::rotary::gpu::SlotMapping;
+use rlhf_plan::counts::Counts;
+use tch::{Kind, Tensor};
+
+use super::{CudaExecutor, kernel_fault};
+use crate::Model;
+use crate::counts;
+use crate::fault::Result;
+use crate::ops::attention::kernel_scores;
+use crate::ops::logits_kind;
+
+/// The fast paths without which a step runs eagerly: their fallbacks copy from the host, or take much memory.
+pub(crate) const CAPTURED: [FastPath; 6] = [
+    FastPath::Nf4,
+    FastPath::Norm,
+    FastPath::Activation,
+    FastPath::KvStore,
+    FastPath::DecodeAttention,
+    FastPath::RecurrentDelta,
+];
+
+/// A decode step of a fixed number of rows. Rows without a sequence are padding.
+#[derive(Debug)]
+pub(crate) struct CudaGraphStep {
+    /// Steps taken since [`CudaGraphStep::begin`], i64 `[1]`. The kernels add it to the rows' positions.
+    pub counter: Tensor,
+    /// Slot mapping: where each row writes its key and value.
+    pub(super) writes: SlotMapping,
+    /// Block tables: the KV pages that each row reads, for each shape of attention.
+    reads: Vec<(AttentionConfig, AttentionPlan)>,
+    /// Both tables for libtorch's operators, where those replace a kernel.
+    pub(super) plain: Option<PagedRows>,
+    /// Address of each row's recurrent state.
+    pub(super) state_rows: StateTable,
+    pub(super) buffers: StepBuffers,
+    /// A graph for each grid size of the attention kernels, which grows with the sequences, and the traffic of one replay.
+    /// None if the model runs eagerly.
+    graphs: Option<Vec<(Vec<usize>, CudaGraph, Counts)>>,
+}
+
+/// The activations of a step, which all layers reuse. Flat buffers serve several widths: see [`StepBuffers::view`].
+#[derive(Debug)]
+pub(super) struct StepBuffers {
+    rows: i64,
+    pub residual: Tensor,
+    /// The normed input of each block that runs in parallel.
+    pub inputs: Vec<Tensor>,
+    /// The other values of a block, flat.
+    pub values: Vec<Tensor>,
+    /// Temporaries of attention and of the MLP, flat.
+    pub temporaries: [Tensor; 2],
+    /// A block's output before its all-reduce or its post-norm.
+    pub partial: Tensor,
+    /// `x Aᵀ` of LoRA, flat.
+    pub low_rank: Tensor,
+    /// Attention's log-sum-exp, f32, where an op asks for it.
+    pub lse: Tensor,
+    /// Logits of the local vocabulary.
+    pub logits: Tensor,
+    /// Logits after soft-capping, f32.
+    pub softcapped: Option<Tensor>,
+    /// Partial results of split-KV attention.
+    pub scratch: Tensor,
+}
+
+impl CudaGraphStep {
+    /// A step that has no graph yet.
+    pub(super) fn new(model: &Model, rows: usize) -> Result<CudaGraphStep> {
+        let (cache, device) = (model.kv_cache_shape(), model.device());
+        let reads = |shape| {
+            let plan = AttentionPlan::idle(cache, &kernel_scores(&shape), rows, device);
+            Ok((shape, kernel_fault(plan)?))
+        };
+        let is_captured = FastPath::CudaGraph.is_enabled() && CAPTURED.iter().all(|p| p.is_enabled());
+        Ok(CudaGraphStep {
+            counter: Tensor::zeros([1], (Kind::Int64, device)),
+            writes: kernel_fault(SlotMapping::idle(cache, rows, device))?,
+            reads: model.attention_shapes().into_iter().map(reads).collect::<Result<_>>()?,
+            plain: None,
+            state_rows: StateTable::idle(rows, device),
+            buffers: StepBuffers::new(model, rows as i64),
+            graphs: (is_captured && model.has_cuda_graph()).then(Vec::new),
+        })
+    }
+
+    pub fn rows(&self) -> usize {
+        self.buffers.rows as usize
+    }
+
+    /// Assigns sequences to the first rows for the next `steps` steps, by refilling the tables in place.
+    pub fn begin(&mut self, executor: &CudaExecutor, places: &[TokenSlot], steps: usize) -> Result<()> {
+        let _ = self.counter.zero_();
+        kernel_fault(self.writes.refill(executor.slots, places, steps))?;
+        if !(FastPath::KvStore.is_enabled() && FastPath::DecodeAttention.is_enabled()) {
+            self.plain = Some(PagedRows::new(executor.slots, places, steps, self.counter.device()));
+        }
+        let mut fits = true;
+        for (_, reads) in &mut self.reads {
+            fits &= kernel_fault(reads.refill(executor.slots, places, steps))?;
+        }
+        if !fits {
+            // The tables have moved, so the graphs hold stale addresses.
+            self.graphs.iter_mut().for_each(Vec::clear);
+            let scratches = self.reads.iter().map(|(_, reads)| reads.scratch());
+            let scratch = scratches.max().unwrap_or(0);
+            self.buffers.scratch = Tensor::empty([scratch as i64], (Kind::Float, self.counter.device()));
+        }
+        if let Some(states) = executor.states {
+            let slots: Vec<usize> = places.iter().map(|place| place.own.slot).collect();
+            states.fill(&mut self.state_rows, &slots);
+        }
+        Ok(())
+    }
+
+    /// Replays the CUDA graph of `work`, capturing it the first time that sequences are about this long.
+    pub(super) fn run(&mut self, gpu: &Gpu, work: impl FnOnce(&CudaGraphStep) -> Result<()>) -> Result<()> {
+        let Some(graphs) = &self.graphs else {
+            return work(self);
+        };
+        let grid: Vec<usize> = self.reads.iter().map(|(_, reads)| reads.blocks()).collect();
+        if let Some((_, graph, traffic)) = graphs.iter().find(|(captured, ..)| *captured == grid) {
+            counts::add(|counts| *counts += *traffic);
+            return kernel_fault(graph.launch());
+        }
+        let before = counts::total();
+        let (graph, ()) = kernel_fault(gpu.capture(|_| work(self).map_err(|fault| fault.to_string())))?;
+        kernel_fault(graph.launch())?;
+        self.graphs.get_or_insert_default().push((grid, graph, counts::total() - before));
+        Ok(())
+    }
+
+    pub(super) fn reads(&self, shape: &AttentionConfig) -> &AttentionPlan {
+        let found = self.reads.iter().find(|(own, _)| own == shape);
+        &found.expect("every shape of attention has a block table").1
+    }
+}
+
+impl StepBuffers {
+    fn new(model: &Model, rows: i64) -> StepBuffers {
+        let (config, device, kind) = (&model.config, model.device(), model.flat.kind());
+        let layers = &model.layout.descriptions;
+        let (mut values, mut temporaries, mut lse) = (vec![0; INPUT + 1], [0; 2], 0);
+        let mut reserve = |widths: [usize; 2]| temporaries = [0, 1].map(|i| temporaries[i].max(widths[i]));
+        for block in model.blocks() {
+            values.resize(values.len().max(block.widths.len()), 0);
+            for node in &block.ops {
+                values[node.output] = values[node.output].max(block.widths[node.output]);
+                if let Op::Attention(op) = &node.op {
+                    let ungated = usize::from(op.is_gated) * op.shape.qkv();
+                    reserve([ungated, op.shape.queries()]);
+                    lse = op.lse.map_or(lse, |_| op.shape.heads);
+                }
+            }
+            if let Output::Mlp(op) = &block.output {
+                reserve([op.up.outputs, op.width]);
+            }
+        }
+        let matrix = |width: usize, kind| Tensor::empty([rows, width as i64], (kind, device));
+        let flat = |width| matrix(width, kind).flatten(0, 1);
+        let hidden = || matrix(config.hidden, kind);
+        let vocabulary = model.shard.vocabulary(config).len();
+        let is_parallel = layers.iter().any(|layer| layer.is_parallel);
+        StepBuffers {
+            rows,
+            residual: hidden(),
+            inputs: (0..=usize::from(is_parallel)).map(|_| hidden()).collect(),
+            values: values.into_iter().map(flat).collect(),
+            temporaries: temporaries.map(flat),
+            partial: hidden(),
+            low_rank: flat(model.max_term_rank() as usize),
+            lse: matrix(lse, Kind::Float),
+            logits: matrix(vocabulary, logits_kind(kind, device)),
+            softcapped: config.logit_cap.map(|_| matrix(vocabulary, Kind::Float)),
+            scratch: matrix(0, Kind::Float).flatten(0, 1),
+        }
+    }
+
+    /// The beginning of a flat buffer as `[rows, width]`.
+    pub fn view(&self, flat: &Tensor, width: usize) -> Tensor {
+        flat.narrow(0, 0, self.rows * width as i64).view([self.rows, width as i64])
+    }
+}

@@ -1,0 +1,85 @@
+//! Keeps a model's CUDA graphs between generation calls, so that a step is captured once per run.
+//!
+//! A graph holds addresses. Its tables and buffers keep theirs, and training and resharding update the weights in place. If
+//! the weights have moved anyway, as after offloading, the graphs are captured anew. The KV cache is too large to keep while the
+//! model trains, so the kernels look its address up in a table.
+
+use rlhf_kernels::attention::gpu::KvTensors;
+use rlhf_kernels::rotary::Rotary;
+use tch::Tensor;
+
+use super::{CudaGraphStep, kernel_fault};
+use crate::Model;
+use crate::fault::Result;
+use crate::ops::rope::decoding_tables;
+
+/// Batch sizes that are kept at most. A call uses its full batch, half of it, and so on.
+const MOST: usize = 16;
+
+/// The captured steps of a model, and the tensors that all of them read.
+#[derive(Debug)]
+pub(crate) struct GraphCache {
+    /// Address of the flat parameter buffer.
+    weights: usize,
+    /// Positions that the RoPE tables cover.
+    positions: usize,
+    /// RoPE tables, each with the number of elements of a head that it rotates.
+    pub rope: Vec<(Tensor, usize)>,
+    pub kv_cache: KvTensors,
+    pub steps: GraphSteps,
+}
+
+/// Steps by batch size, the most recently used last.
+#[derive(Debug, Default)]
+pub(crate) struct GraphSteps(Vec<CudaGraphStep>);
+
+impl GraphCache {
+    /// The cache of the model's last call if it is still valid, for sequences of at most `positions` tokens.
+    pub fn take(model: &Model, positions: usize) -> Result<GraphCache> {
+        let config = &model.config;
+        let device = model.device();
+        let weights = model.flat.data_ptr() as usize;
+        let kept = model.decoding.replace(None).and_then(|kept| kept.downcast::<GraphCache>().ok());
+        if let Some(kept) = kept.filter(|kept| kept.weights == weights && kept.positions >= positions) {
+            return Ok(*kept);
+        }
+        // Doubling keeps recaptures rare as sequences grow.
+        let positions = positions.next_power_of_two().min(config.positions);
+        let on_device = |rope: &Rotary| {
+            let table = Tensor::from_slice(rope.table()).to_device(device);
+            (table, rope.dim())
+        };
+        let rope = decoding_tables(config, positions);
+        let layers = model.kv_cache_shape().layers;
+        Ok(GraphCache {
+            weights,
+            positions,
+            rope: rope.iter().map(on_device).collect(),
+            kv_cache: kernel_fault(KvTensors::new(layers, model.flat.kind(), device))?,
+            steps: GraphSteps::default(),
+        })
+    }
+
+    /// Frees the KV cache and leaves the rest to the model's next call.
+    pub fn keep(mut self, model: &Model) -> Result<()> {
+        kernel_fault(self.kv_cache.hold(vec![]))?;
+        model.decoding.replace(Some(Box::new(self)));
+        Ok(())
+    }
+}
+
+impl GraphSteps {
+    /// The step of this batch size.
+    pub fn of(&mut self, rows: usize, model: &Model) -> Result<&mut CudaGraphStep> {
+        let step = match self.0.iter().position(|step| step.rows() == rows) {
+            Some(known) => self.0.remove(known),
+            None => CudaGraphStep::new(model, rows)?,
+        };
+        if self.0.len() == MOST {
+            self.0.remove(0);
+        }
+        self.0.push(step);
+        let last = self.0.len() - 1;
+        Ok(&mut self.0[last])
+    }
+}

@@ -1,0 +1,355 @@
+//! Executes one decode step on a GPU: from the last tokens to logits, in static buffers.
+//!
+//! Every buffer has its address before the first step, and the step counter is on the GPU. So the layers and the LM head are
+//! captured once as a CUDA graph and replayed. The embedding, sampling and pipeline messages stay outside the graph. MoE layers
+//! and ops without a kernel allocate their temporaries from the graphs' memory pool.
+
+mod cached_attention;
+mod cuda_graph;
+mod graph_cache;
+mod prefill;
+
+use rlhf_checkpoint::config;
+use rlhf_checkpoint::layers::{ActivationOp, AttentionOp, Block, INPUT, LinearOp, NormOp, Op, Output};
+use rlhf_comm::Combine;
+use rlhf_kernels::activation::gpu as activation;
+use rlhf_kernels::attention::gpu::{KvTensors, PagedLayout};
+use rlhf_kernels::cuda::{Gpu, Out, Span};
+use rlhf_kernels::delta::States;
+use rlhf_kernels::moe::MoePath;
+use rlhf_kernels::norm::gpu::Norm;
+use rlhf_kernels::rotary::gpu::{QkNormWeights, QkvInput, QkvOutput, RopeTable};
+use rlhf_kernels::{FastPath, Variant};
+use tch::Tensor;
+
+use super::{StateLayers, delta_weights, tensors};
+use crate::Model;
+use crate::fault::{Fault, Result};
+use crate::ops::attention::{gated_parts, kernel_scores, queries_and_keys};
+use crate::ops::linear::{Linear, LoraTerm, Weight};
+use crate::ops::{function, logits_into, mlp, moe};
+use crate::params::weights::NormWeights;
+use cuda_graph::StepBuffers;
+pub(crate) use cuda_graph::{CAPTURED, CudaGraphStep};
+pub(crate) use graph_cache::{GraphCache, GraphSteps};
+
+/// The result of launching a kernel.
+type Launched<T = ()> = std::result::Result<T, String>;
+
+/// A model's local layers with the state of all sequences.
+pub(crate) struct CudaExecutor<'m> {
+    pub model: &'m Model,
+    pub gpu: Gpu,
+    /// RoPE tables, each with the number of elements of a head that it rotates.
+    pub rope: &'m [(Tensor, usize)],
+    pub kv_cache: &'m KvTensors,
+    pub slots: &'m PagedLayout,
+    pub states: Option<&'m States>,
+}
+
+impl Model {
+    /// Whether the decoding kernels support the widths of its heads.
+    pub(crate) fn has_cuda_decoder(&self) -> bool {
+        // All pipeline stages must agree, so the whole model decides.
+        let (dim, delta) = (self.config.head_dim, self.config.delta.as_ref());
+        let widest = delta.map(|delta| delta.shape.key_dim.max(delta.shape.value_dim));
+        dim <= 256 && dim.is_multiple_of(4) && widest <= Some(States::WIDEST)
+    }
+
+    /// Whether a decode step can be captured. Without its kernels, an MoE synchronises with the host.
+    pub(crate) fn has_cuda_graph(&self) -> bool {
+        let has_kernels = |experts| MoePath::has_kernels(experts, self.flat.kind(), self.device());
+        let routing = self.config.routing.as_ref();
+        routing.is_none_or(|routing| has_kernels(routing.experts))
+    }
+}
+
+/// A refusal by a kernel's launcher: out of memory, or else a bug.
+pub(crate) fn kernel_fault<T>(result: Launched<T>) -> Result<T> {
+    result.map_err(|why| Fault::full(&why).unwrap_or_else(|| Fault::new(why)))
+}
+
+impl CudaExecutor<'_> {
+    /// Runs the local stage on `tokens`, whose positions before the first step are `positions`. The last stage gets its
+    /// vocabulary's logits; the others send the residual on.
+    pub fn forward(&self, step: &mut CudaGraphStep, tokens: &Tensor, positions: &Tensor) -> Result<Option<Tensor>> {
+        let (model, stages) = (self.model, &self.model.groups.stages);
+        if model.shard.is_first() {
+            self.embed(step, tokens, positions)?;
+        } else {
+            stages.receive(&step.buffers.residual, stages.place() - 1)?;
+        }
+        step.run(&self.gpu, |step| self.layers(step))?;
+        let buffers = &step.buffers;
+        if model.shard.is_last() {
+            let logits = buffers.softcapped.as_ref().unwrap_or(&buffers.logits);
+            return Ok(Some(logits.shallow_clone()));
+        }
+        // A copy, since the next step overwrites the residual before this one has arrived.
+        stages.send(&buffers.residual.copy(), stages.place() + 1)?;
+        Ok(None)
+    }
+
+    fn embed(&self, step: &mut CudaGraphStep, tokens: &Tensor, positions: &Tensor) -> Result<()> {
+        let (model, x) = (self.model, &mut step.buffers.residual);
+        let embed = &model.weights.embed;
+        if model.shard.tp.count == 1 {
+            let _ = embed.index_select_out(x, 0, tokens);
+        } else {
+            let own = model.shard.vocabulary(&model.config);
+            let ids = tokens - own.start as i64;
+            let is_local = ids.ge(0).logical_and(&ids.lt(own.len() as i64));
+            let rows = embed.index_select(0, &ids.clamp(0, own.len() as i64 - 1));
+            x.copy_(&(rows * is_local.unsqueeze(1)));
+            model.groups.tensor.all_reduce(x, Combine::Sum)?;
+        }
+        if let Some(scale) = model.embed_scale() {
+            let _ = x.g_mul_scalar_(scale);
+        }
+        if let Some(table) = &model.weights.positions {
+            let _ = x.g_add_(&table.index_select(0, &(positions + &step.counter)));
+        }
+        Ok(())
+    }
+
+    /// The work that a CUDA graph captures: the local layers, and on the last stage the final norm and the LM head.
+    fn layers(&self, step: &CudaGraphStep) -> Result<()> {
+        let (model, buffers, mut numbering) = (self.model, &step.buffers, StateLayers::default());
+        for (layer, params) in model.layout.descriptions.iter().zip(&model.weights.layers) {
+            for blocks in layer.blocks.chunks(1 + usize::from(layer.is_parallel)) {
+                for (block, input) in blocks.iter().zip(&buffers.inputs) {
+                    kernel_fault(self.norm(block.norm.as_ref(), params, &buffers.residual, input))?;
+                }
+                for (block, input) in blocks.iter().zip(&buffers.inputs) {
+                    let x = kernel_fault(self.ops(block, params, input, step, &mut numbering))?;
+                    self.output(block, params, &x, buffers)?;
+                }
+            }
+        }
+        if !model.shard.is_last() {
+            return Ok(());
+        }
+        let (config, mut normed) = (&model.config, buffers.inputs[0].shallow_clone());
+        let NormWeights { weight, bias } = &model.weights.norm;
+        let weights = (&config.norm, weight, bias.as_ref());
+        kernel_fault(self.write_norm(weights, &buffers.residual, &mut normed))?;
+        if let Some(scale) = config.state_scale() {
+            let _ = normed.g_mul_scalar_(scale);
+        }
+        let logits = logits_into(&buffers.logits, &normed, &model.weights.head);
+        if let Some((cap, softcapped)) = config.logit_cap.zip(buffers.softcapped.as_ref()) {
+            let mut softcapped = softcapped.shallow_clone();
+            softcapped.copy_(&logits);
+            let _ = softcapped.g_div_scalar_(cap).tanh_().g_mul_scalar_(cap);
+        }
+        Ok(())
+    }
+
+    /// Runs a block's ops and returns the value that its output reads.
+    fn ops(
+        &self,
+        block: &Block,
+        params: &[Weight],
+        input: &Tensor,
+        step: &CudaGraphStep,
+        numbering: &mut StateLayers,
+    ) -> Launched<Tensor> {
+        let buffers = &step.buffers;
+        let mut values: Vec<Tensor> = block.widths.iter().map(|_| Tensor::new()).collect();
+        values[INPUT] = input.shallow_clone();
+        for node in &block.ops {
+            let (x, layer) = (&values[node.inputs[0]], numbering.next(&node.op));
+            let mut out = buffers.view(&buffers.values[node.output], block.widths[node.output]);
+            match &node.op {
+                Op::Linear(op) => project(op, params, x, buffers, &mut out),
+                Op::Attention(op) => {
+                    self.attention(op, params, layer, x, step, &mut out)?;
+                    op.lse.inspect(|id| values[*id] = buffers.lse.shallow_clone());
+                }
+                Op::GatedDelta(op) => {
+                    let states = self.states.expect("gated DeltaNet layers have states");
+                    let weights = delta_weights(op, |id| params[id].matrix.dense());
+                    let rows = &step.state_rows;
+                    states.advance_on_gpu(&self.gpu, layer, &weights, rows, x, &mut out)?;
+                }
+                Op::Function(function, ids) => {
+                    let inputs: Vec<Tensor> = node.inputs.iter().map(|id| values[*id].shallow_clone()).collect();
+                    out = function::forward(*function, &inputs, &tensors(ids, params));
+                }
+            }
+            values[node.output] = out;
+        }
+        Ok(values.swap_remove(block.result()))
+    }
+
+    /// Adds a block's output to the residual.
+    fn output(&self, block: &Block, params: &[Weight], x: &Tensor, buffers: &StepBuffers) -> Result<()> {
+        let mut residual = buffers.residual.shallow_clone();
+        let is_fused = block.post_norm.is_none() && self.model.shard.tp.count == 1;
+        let mut row_parallel = |op: &LinearOp, x: &Tensor| {
+            let linear = Linear::new(op, params);
+            let mut sum = if is_fused {
+                residual.addmm_(x, &linear.matrix().tr())
+            } else {
+                x.mm_out(&buffers.partial, &linear.matrix().tr())
+            };
+            add_lora(linear.term(), x, buffers, &mut sum);
+            (sum, linear.bias())
+        };
+        let (mut sum, bias) = match &block.output {
+            Output::Linear(op) => row_parallel(op, x),
+            Output::Mlp(op) => {
+                let mut up = buffers.view(&buffers.temporaries[0], op.up.outputs);
+                let mut activated = buffers.view(&buffers.temporaries[1], op.width);
+                project(&op.up, params, x, buffers, &mut up);
+                match op.activation {
+                    ActivationOp::Fused(gate) => {
+                        kernel_fault(activation::forward(&self.gpu, gate, &up, &mut activated))?
+                    }
+                    ActivationOp::Function(_) => activated = mlp::activate(op, &up),
+                }
+                row_parallel(&op.down, &activated)
+            }
+            Output::Moe(op) => (moe::forward(op, params, x, None).0, None),
+        };
+        let is_added = sum.data_ptr() == residual.data_ptr();
+        if !is_added {
+            self.model.groups.tensor.all_reduce(&sum, Combine::Sum)?;
+        }
+        if let Some(bias) = bias {
+            sum += bias;
+        }
+        match &block.post_norm {
+            None if is_added => {}
+            None => residual += sum,
+            Some(op) => kernel_fault(self.add_norm(norm_params(op, params), &sum, &mut residual))?,
+        }
+        Ok(())
+    }
+
+    /// Paged attention in layer `layer` of the KV cache. One kernel applies per-head QK norm and RoPE and writes the cache.
+    fn attention(
+        &self,
+        op: &AttentionOp,
+        params: &[Weight],
+        layer: usize,
+        projected: &Tensor,
+        step: &CudaGraphStep,
+        out: &mut Tensor,
+    ) -> Launched {
+        let (shape, buffers) = (&op.shape, &step.buffers);
+        let heads = [-1, shape.dim as i64];
+        let (mut qkv, mut gates) = (projected.shallow_clone(), None);
+        if op.is_gated {
+            let [queries, logits, rest] = gated_parts(shape, projected);
+            qkv = buffers.view(&buffers.temporaries[0], shape.qkv());
+            gates = Some(logits);
+            qkv.narrow(1, 0, shape.queries() as i64).unflatten(1, heads).copy_(&queries);
+            qkv.narrow(1, shape.queries() as i64, rest.size()[1]).copy_(&rest);
+        }
+        let mut queries = buffers.view(&buffers.temporaries[1], shape.queries());
+        let norms = match &op.qk_norm {
+            Some(norms) if op.norms_all_heads() => {
+                // The buffers of the queries and of the output are still free.
+                for (norm, mut part) in norms.iter().zip(queries_and_keys(shape, &qkv)) {
+                    let [mut rows, normed] = [&queries, &*out].map(|free| buffers.view(&free.view(-1), norm.width));
+                    rows.copy_(&part);
+                    self.norm(Some(norm), params, &rows, &normed)?;
+                    part.copy_(&normed);
+                }
+                None
+            }
+            Some([q, k]) => Some(QkNormWeights {
+                queries: Span::of(params[q.weight].tensor())?,
+                keys: Span::of(params[k.weight].tensor())?,
+                offset: q.rule.offset as f32,
+                eps: q.rule.eps as f32,
+            }),
+            None => None,
+        };
+        let angles = op.rope.map(|index| &self.rope[index]);
+        let angles = angles.map(|(table, dim)| Span::of(table).map(|table| RopeTable { table, dim: *dim }));
+        let from = QkvInput { qkv: Span::of(&qkv)?, norms, angles: angles.transpose()? };
+        let cache = self.kv_cache.tensors(layer);
+        let (counter, layer) = (Span::of(&step.counter)?, self.kv_cache.layer(layer));
+        let plain = |path: FastPath| step.plain.as_ref().filter(|_| !path.is_enabled());
+        if let Some(rows) = plain(FastPath::KvStore) {
+            let per_head = op.qk_norm.as_ref().filter(|_| norms.is_some());
+            let per_head = per_head.map(|both| both.each_ref().map(|n| (&n.rule, params[n.weight].tensor())));
+            let rope = op.rope.map(|index| &self.rope[index]);
+            rows.store(&step.counter, &qkv, per_head, rope, cache, &queries)?;
+        } else {
+            let queries = Out::of(&mut queries)?;
+            step.writes.store(&self.gpu, counter, &from, QkvOutput { queries, layer })?;
+        }
+        let mut lse = op.lse.map(|_| buffers.lse.shallow_clone());
+        if let Some(rows) = plain(FastPath::DecodeAttention) {
+            let scores = kernel_scores(shape);
+            rows.attend(&step.counter, &scores, cache, &queries, (out, lse.as_ref()));
+        } else {
+            let reads = step.reads(shape);
+            let mut scratch = buffers.scratch.narrow(0, 0, reads.scratch() as i64);
+            let to = (Out::of(out)?, lse.as_mut().map(Out::of).transpose()?);
+            let (scratch, queries) = (Out::of(&mut scratch)?, Span::of(&queries)?);
+            reads.attend(&self.gpu, counter, layer, scratch, queries, to)?;
+        }
+        if let Some(mut gates) = gates {
+            let _ = out.unflatten(1, heads).g_mul_(&gates.sigmoid_());
+        }
+        Ok(())
+    }
+
+    /// `y = norm(x)`; without a norm, a copy.
+    fn norm(&self, op: Option<&NormOp>, params: &[Weight], x: &Tensor, y: &Tensor) -> Launched {
+        let mut y = y.shallow_clone();
+        let Some(op) = op else {
+            y.copy_(x);
+            return Ok(());
+        };
+        self.write_norm(norm_params(op, params), x, &mut y)
+    }
+
+    /// `y = norm(x)`.
+    fn write_norm(&self, (rule, weight, bias): NormParams, x: &Tensor, y: &mut Tensor) -> Launched {
+        if FastPath::Norm.is_enabled() {
+            return Norm::of(rule, weight, bias)?.write(&self.gpu, Span::of(x)?, Out::of(y)?);
+        }
+        y.copy_(&Variant::Reference.norm(rule, x, weight, bias)?);
+        Ok(())
+    }
+
+    /// `y += norm(x)`.
+    fn add_norm(&self, (rule, weight, bias): NormParams, x: &Tensor, y: &mut Tensor) -> Launched {
+        if FastPath::Norm.is_enabled() {
+            return Norm::of(rule, weight, bias)?.add(&self.gpu, Span::of(x)?, Out::of(y)?);
+        }
+        *y += Variant::Reference.norm(rule, x, weight, bias)?;
+        Ok(())
+    }
+}
+
+/// A norm's options, weight and bias.
+type NormParams<'w> = (&'w config::Norm, &'w Tensor, Option<&'w Tensor>);
+
+fn norm_params<'w>(op: &'w NormOp, params: &'w [Weight]) -> NormParams<'w> {
+    let bias = op.bias.map(|id| params[id].tensor());
+    (&op.rule, params[op.weight].tensor(), bias)
+}
+
+/// `out = x Wᵀ + b`.
+fn project(op: &LinearOp, params: &[Weight], x: &Tensor, buffers: &StepBuffers, out: &mut Tensor) {
+    let linear = Linear::new(op, params);
+    let _ = x.mm_out(out, &linear.matrix().tr());
+    add_lora(linear.term(), x, buffers, out);
+    if let Some(bias) = linear.bias() {
+        *out += bias;
+    }
+}
+
+/// Adds a LoRA term, with `x Aᵀ` in a static buffer.
+fn add_lora(term: Option<&LoraTerm>, x: &Tensor, buffers: &StepBuffers, out: &mut Tensor) {
+    if let Some(LoraTerm { a, b }) = term {
+        let low_rank = buffers.view(&buffers.low_rank, a.size()[0] as usize);
+        let _ = out.addmm_(&x.mm_out(&low_rank, &a.tr()), &b.tr());
+    }
+}

@@ -1,0 +1,115 @@
+//! Prefill on a GPU: the training executor computes chunks of sequences, and a hook joins them to the KV cache and the recurrent
+//! states.
+
+use rlhf_checkpoint::layers::{AttentionOp, Op};
+use tch::{Kind, Tensor};
+
+use super::cached_attention::CachedAttention;
+use super::{CudaExecutor, Launched, kernel_fault};
+use crate::batch::TokenBatch;
+use crate::executors::train::{Observers, TrainExecutor};
+use crate::executors::{PrefillChunk, StateLayers, delta_weights};
+use crate::fault::Result;
+use crate::ops::linear::Weight;
+use crate::{Packed, PrefixSharing};
+
+/// The rows of the KV cache that a pass reads and writes: see [`CudaExecutor::cache_rows`].
+struct CacheAccess {
+    /// The rows that the chunks copy from their sources, and those that they copy them to.
+    copied: Option<[Tensor; 2]>,
+    /// The rows of the chunks' tokens.
+    written: Tensor,
+    /// One plan for each shape of attention; none if all chunks begin their sequences, which then attend as in training.
+    attention: Vec<CachedAttention>,
+}
+
+impl CudaExecutor<'_> {
+    /// Prefills chunks of distinct slots in one pass. The slots have their pages and their recurrent states. The last stage gets
+    /// the residual at each chunk's last token, `[chunks, hidden]`.
+    pub fn prefill(&self, chunks: &[PrefillChunk]) -> Result<Option<Tensor>> {
+        let model = self.model;
+        let rows = TokenBatch::unanswered(chunks.iter().map(|chunk| chunk.tokens.into()).collect());
+        let positions = chunks.iter().flat_map(PrefillChunk::positions);
+        let packed = Packed {
+            positions: positions.map(|position| position as i64).collect(),
+            ..Packed::whole(&rows, PrefixSharing::Prompts).on(model.device())
+        };
+        let (executor, access) = (TrainExecutor::new(model, &packed), self.cache_access(chunks));
+        let slots = chunks.iter().map(|chunk| chunk.slot);
+        let states = kernel_fault(self.states.map(|all| all.of_slots(slots)).transpose())?;
+        let (mut numbering, mut launched) = (StateLayers::default(), Ok(()));
+        let state = &mut |op: &Op, params: &[Weight], x: &Tensor| {
+            let layer = numbering.next(op);
+            let output = match op {
+                Op::Attention(op) => self.attend(op, layer, x, &access),
+                Op::GatedDelta(op) => {
+                    let states = states.as_ref().expect("gated DeltaNet layers have states");
+                    let weights = delta_weights(op, |id| params[id].matrix.dense());
+                    let out = executor.delta().advance(x, &weights, states, layer);
+                    out.map(|out| Some((out, None)))
+                }
+                Op::Linear(_) | Op::Function(..) => Ok(None),
+            };
+            output.unwrap_or_else(|why| {
+                launched = Err(why);
+                None
+            })
+        };
+        let observers = Observers { router_stats: None, state: Some(state) };
+        let residual = executor.forward(model, observers);
+        kernel_fault(launched)?;
+        let is_last = model.shard.is_last();
+        Ok(is_last.then(|| residual.index_select(0, &packed.last)))
+    }
+
+    /// For each KV head of these tokens, given as a slot and an index in it, its row in a layer's cache viewed as `[…, dim]`.
+    pub(super) fn cache_rows(&self, tokens: impl IntoIterator<Item = (usize, usize)>) -> Tensor {
+        let (shape, device) = (self.model.kv_cache_shape(), self.model.device());
+        let row = |(slot, index)| (self.slots.element(slot, 0, index) / shape.dim) as i64;
+        let first: Vec<i64> = tokens.into_iter().map(row).collect();
+        let heads = Tensor::arange(shape.kv_heads as i64, (Kind::Int64, device));
+        let first = Tensor::from_slice(&first).to_device(device).unsqueeze(1);
+        (first + heads * self.slots.pages.size() as i64).view(-1)
+    }
+
+    fn cache_access(&self, chunks: &[PrefillChunk]) -> CacheAccess {
+        let (mut from, mut to, mut written) = (vec![], vec![], vec![]);
+        for chunk in chunks {
+            if let Some(source) = chunk.source {
+                from.extend((0..chunk.start).map(|index| (source, index)));
+                to.extend((0..chunk.start).map(|index| (chunk.slot, index)));
+            }
+            written.extend((chunk.start..chunk.end()).map(|index| (chunk.slot, index)));
+        }
+        let continues = chunks.iter().any(|chunk| chunk.positions().start > 0);
+        let shapes = self.model.attention_shapes().into_iter();
+        CacheAccess {
+            copied: (!from.is_empty()).then(|| [from, to].map(|tokens| self.cache_rows(tokens))),
+            written: self.cache_rows(written),
+            attention: shapes.filter(|_| continues).map(|shape| CachedAttention::new(self, shape, chunks)).collect(),
+        }
+    }
+
+    /// Writes the keys and values of `qkv` into a layer of the KV cache, and attends over the cache if the pass has a plan for it.
+    fn attend(
+        &self,
+        op: &AttentionOp,
+        layer: usize,
+        qkv: &Tensor,
+        access: &CacheAccess,
+    ) -> Launched<Option<(Tensor, Option<Tensor>)>> {
+        let (shape, caches) = (&op.shape, self.kv_cache.tensors(layer));
+        let [dim, queries, keys] = [shape.dim, shape.queries(), shape.keys()].map(|n| n as i64);
+        for (cache, first) in caches.iter().zip([queries, queries + keys]) {
+            let mut cache = cache.view([-1, dim]);
+            if let Some([from, to]) = &access.copied {
+                let prefixes = cache.index_select(0, from);
+                let _ = cache.index_copy_(0, to, &prefixes);
+            }
+            let rows = qkv.narrow(1, first, keys).reshape([-1, dim]);
+            let _ = cache.index_copy_(0, &access.written, &rows);
+        }
+        let plan = access.attention.iter().find(|plan| plan.shape == *shape);
+        plan.map(|plan| plan.forward(op, qkv, caches)).transpose()
+    }
+}

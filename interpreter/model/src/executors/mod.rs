@@ -1,0 +1,149 @@
+//! The three executors of a model's description (`rlhf_checkpoint::layers`). None of them knows a model family.
+
+pub(crate) mod cpu_decode;
+pub(crate) mod cuda_decode;
+pub(crate) mod train;
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use rlhf_checkpoint::layers::{AttentionConfig, AttentionOp, Block, DeltaOp, Layer, Op};
+use rlhf_kernels::attention::{AttentionShape, Prefix, TokenSlot};
+use rlhf_kernels::delta::{self, States};
+use tch::Tensor;
+
+use crate::Model;
+use crate::ops::attention::kernel_shape;
+use crate::ops::linear::Weight;
+
+/// Prompts, each with its slot of the cache.
+pub(crate) type SlotPrompts<'p> = &'p [(usize, Arc<[u32]>)];
+
+/// Consecutive tokens of a sequence, which follow those in its slot of the cache.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct PrefillChunk<'t> {
+    pub tokens: &'t [u32],
+    /// The prompt, if the slot holds a response.
+    pub context: Option<Prefix>,
+    pub slot: usize,
+    /// Tokens of the slot before the chunk.
+    pub start: usize,
+    /// Another slot from which those tokens are copied first.
+    pub source: Option<usize>,
+}
+
+impl PrefillChunk<'_> {
+    /// Tokens of the slot after the chunk.
+    pub fn end(&self) -> usize {
+        self.start + self.tokens.len()
+    }
+
+    /// The tokens' positions in the whole sequence.
+    pub fn positions(&self) -> Range<usize> {
+        let before = self.context.map_or(0, |prompt| prompt.len);
+        before + self.start..before + self.end()
+    }
+
+    /// The tokens as rows of a decode step.
+    pub fn places(&self) -> impl Iterator<Item = TokenSlot> {
+        let (context, slot) = (self.context, self.slot);
+        let place = move |(position, len)| TokenSlot { position, context, own: Prefix { slot, len } };
+        self.positions().zip(self.start + 1..).map(place)
+    }
+
+    /// The first `count` tokens, and the others.
+    pub fn split_at(self, count: usize) -> (Self, Self) {
+        let (tokens, others) = self.tokens.split_at(count);
+        let rest = PrefillChunk { tokens: others, start: self.start + count, source: None, ..self };
+        (PrefillChunk { tokens, ..self }, rest)
+    }
+}
+
+impl Model {
+    /// The residual blocks of the local layers.
+    fn blocks(&self) -> impl Iterator<Item = &Block> {
+        let layers = self.layout.descriptions.iter();
+        layers.flat_map(|layer| &layer.blocks)
+    }
+
+    /// The ops of the local layers, without the blocks' outputs.
+    pub(crate) fn ops(&self) -> impl Iterator<Item = &Op> {
+        self.layout.descriptions.iter().flat_map(Layer::ops)
+    }
+
+    pub(crate) fn attention_ops(&self) -> impl Iterator<Item = &AttentionOp> {
+        self.ops().filter_map(|op| match op {
+            Op::Attention(op) => Some(op),
+            _ => None,
+        })
+    }
+
+    pub(crate) fn delta_ops(&self) -> impl Iterator<Item = &DeltaOp> {
+        self.ops().filter_map(|op| match op {
+            Op::GatedDelta(op) => Some(op),
+            _ => None,
+        })
+    }
+
+    /// The distinct shapes of the local attention ops.
+    fn attention_shapes(&self) -> Vec<AttentionConfig> {
+        let mut shapes = vec![];
+        for op in self.attention_ops() {
+            if !shapes.contains(&op.shape) {
+                shapes.push(op.shape);
+            }
+        }
+        shapes
+    }
+
+    /// The sizes of this rank's KV cache. All attention ops of a model have the same heads.
+    pub(crate) fn kv_cache_shape(&self) -> AttentionShape {
+        let layers = self.attention_ops().count();
+        let empty = AttentionShape { layers, heads: 1, kv_heads: 1, dim: 4 };
+        let first = self.attention_ops().next();
+        first.map_or(empty, |op| AttentionShape { layers, ..kernel_shape(&op.shape) })
+    }
+
+    /// Empty recurrent states for the local gated DeltaNet layers, if there are any.
+    pub(crate) fn recurrent_states(&self) -> Option<States> {
+        let shape = self.delta_ops().next()?.shape;
+        Some(States::new(shape, self.delta_ops().count(), self.device()))
+    }
+}
+
+/// Starts the recurrent state of each sequence whose first token is among `places`, as a copy of its prompt's.
+pub(crate) fn begin_states(states: &mut Option<States>, places: &[TokenSlot]) {
+    for place in places.iter().filter(|place| place.own.len == 1) {
+        if let Some(states) = states {
+            states.begin(place.own.slot, place.context.map(|prompt| prompt.slot));
+        }
+    }
+}
+
+/// Numbers the ops that keep state, in the order of execution: their layers in the KV cache and in the recurrent states.
+#[derive(Default)]
+struct StateLayers {
+    attention: usize,
+    delta: usize,
+}
+
+impl StateLayers {
+    fn next(&mut self, op: &Op) -> usize {
+        let count = match op {
+            Op::Attention(_) => &mut self.attention,
+            Op::GatedDelta(_) => &mut self.delta,
+            Op::Linear(_) | Op::Function(..) => return 0,
+        };
+        std::mem::replace(count, *count + 1)
+    }
+}
+
+/// The parameters of a gated DeltaNet layer, as the kernels take them.
+fn delta_weights<T>(op: &DeltaOp, param: impl FnMut(usize) -> T) -> delta::Weights<T> {
+    let [taps, log_rate, bias, norm] = op.params.map(param);
+    delta::Weights { taps, log_rate, bias, norm }
+}
+
+fn tensors(ids: &[usize], params: &[Weight]) -> Vec<Tensor> {
+    ids.iter().map(|id| params[*id].matrix.dense()).collect()
+}

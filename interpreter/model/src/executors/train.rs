@@ -1,0 +1,495 @@
+//! Executes layers on packed tokens as libtorch tensors: scoring, training and prefill on a GPU.
+//!
+//! The backward pass walks the same ops in reverse. Weight gradients accumulate straight into the flat gradient buffer, and
+//! the outputs of norms and activations are recomputed instead of saved.
+
+use std::cell::LazyCell;
+
+use rlhf_checkpoint::layers::{AttentionOp, Block, INPUT, LinearOp, Op, Output};
+use rlhf_comm::Combine;
+use rlhf_kernels::delta::ChunkedDelta;
+use tch::{Kind, Tensor};
+
+use super::{delta_weights, tensors};
+use crate::ops::attention::{PackedAttention, SavedAttention};
+use crate::ops::embedding::EmbeddingLookup;
+use crate::ops::linear::{GradBuffer, Linear, Weight};
+use crate::ops::moe::{self, SavedMoe};
+use crate::ops::rope::RopeTables;
+use crate::ops::{Mode, biased, expect_kernel, function, mlp, norm};
+use crate::parallel::tensor_parallel::TensorParallel;
+use crate::params::gradients::Gradients;
+use crate::passes::token_shard::TokenShard;
+use crate::{Model, Packed, ProcessGroups, RouterStats, unwind_if_lost};
+
+/// Everything about one packed batch that its layers share.
+#[derive(Debug)]
+pub struct TrainExecutor {
+    tp: TensorParallel,
+    /// The model's groups, if replicas divide its experts.
+    expert_replicas: Option<ProcessGroups>,
+    embedding: EmbeddingLookup,
+    rope: RopeTables,
+    /// One plan for each distinct shape of attention.
+    attention: Vec<PackedAttention>,
+    delta: Option<ChunkedDelta>,
+    /// The tokens whose outputs are read. The last block computes no others.
+    read: Option<Tensor>,
+    /// The tokens that are not [`Packed::repeated`], unless that is all of them.
+    counted: Option<Tensor>,
+    shard: Option<TokenShard>,
+}
+
+/// Receives what each op with state would cache: queries, keys and values after RoPE, or a DeltaNet's projection. If it computes
+/// the op over the cache, it returns the output, with attention's log-sum-exp if the op asks for it.
+pub type StateHook<'h> = &'h mut dyn FnMut(&Op, &[Weight], &Tensor) -> Option<(Tensor, Option<Tensor>)>;
+
+/// By-products of a forward pass.
+#[derive(Default)]
+pub struct Observers<'o> {
+    pub router_stats: Option<&'o mut RouterStats>,
+    pub state: Option<StateHook<'o>>,
+}
+
+/// The activations that a backward pass needs.
+#[derive(Debug)]
+pub struct Activations {
+    layers: Vec<SavedLayer>,
+    pub(crate) router_stats: RouterStats,
+}
+
+#[derive(Debug)]
+enum SavedLayer {
+    Blocks(Vec<SavedBlock>),
+    /// The layer's input, under activation recomputation.
+    Input(Tensor),
+}
+
+#[derive(Debug)]
+struct SavedBlock {
+    /// The residual that the block read.
+    input: Tensor,
+    values: Vec<Option<Tensor>>,
+    /// Of each attention op, in their order.
+    attention: Vec<SavedAttention>,
+    output: SavedOutput,
+    /// Input of the post-norm.
+    unnormed: Option<Tensor>,
+}
+
+#[derive(Debug)]
+enum SavedOutput {
+    Linear,
+    /// Output of the up projection.
+    Mlp(Tensor),
+    Moe(Box<SavedMoe>),
+}
+
+impl TrainExecutor {
+    /// Plans a pass over these packed tokens.
+    pub fn new(model: &Model, packed: &Packed) -> TrainExecutor {
+        let tp = TensorParallel::new(&model.groups, packed.len());
+        let device = model.device();
+        let context = packed.shard.as_ref().map(|shard| &shard.tokens);
+        let like = (model.flat.kind(), device);
+        let plan = |shape| PackedAttention::new(shape, &packed.branches, context, like);
+        TrainExecutor {
+            tp,
+            expert_replicas: model.exchanges_tokens().then(|| model.groups.clone()),
+            embedding: EmbeddingLookup::new(model, packed),
+            rope: RopeTables::new(&model.config, &packed.positions, device),
+            attention: model.attention_shapes().into_iter().map(plan).collect(),
+            delta: model
+                .delta_ops()
+                .next()
+                .map(|op| ChunkedDelta::new(op.shape, &packed.branches, like))
+                .map(expect_kernel),
+            read: None,
+            counted: (!packed.repeated.is_empty()).then(|| {
+                let tokens = (0i64..).zip(&packed.repeated).filter(|(_, is)| !**is);
+                Tensor::from_slice(&Vec::from_iter(tokens.map(|(token, _)| token))).to_device(model.device())
+            }),
+            shard: packed.shard.clone(),
+        }
+    }
+
+    /// Plans a pass of whose result only these rows are read.
+    pub fn reading(model: &Model, packed: &Packed, rows: &Tensor) -> TrainExecutor {
+        // The load-balancing loss reads all tokens, and sequence parallelism divides them among ranks.
+        let skips = model.shard.is_last() && model.config.routing.is_none() && !model.groups.layout.sp;
+        let distinct = || {
+            let is_read = Tensor::zeros([packed.len()], (Kind::Bool, model.device()));
+            is_read.index_fill(0, rows, 1).nonzero().view(-1)
+        };
+        TrainExecutor { read: skips.then(distinct), ..TrainExecutor::new(model, packed) }
+    }
+
+    /// The residual after the last local layer, `[tokens, hidden]`, before the final norm. A pipeline stage also sends it on.
+    pub fn forward(&self, model: &Model, mut observers: Observers) -> Tensor {
+        let mut x = self.input(model);
+        for (index, params) in model.layers(0..model.layout.layers.len()) {
+            (x, _) = self.layer(model, index, &params, x, Mode::Inference, &mut observers);
+        }
+        self.output(model, x)
+    }
+
+    /// [`TrainExecutor::forward`], with the activations for [`TrainExecutor::backward`].
+    pub fn forward_saving(&self, model: &Model) -> (Tensor, Activations) {
+        let (mut x, mut layers, mut router_stats) = (self.input(model), vec![], RouterStats::default());
+        let recomputes = model.groups.layout.recompute || self.most_tokens() as usize > model.recompute_above;
+        let mode = if recomputes { Mode::Inference } else { Mode::Training };
+        let mut observers = Observers { router_stats: Some(&mut router_stats), state: None };
+        for (index, params) in model.layers(0..model.layout.layers.len()) {
+            let input = x.shallow_clone();
+            let (output, mut blocks) = self.layer(model, index, &params, input, mode, &mut observers);
+            for attention in blocks.iter_mut().flat_map(|block| &mut block.attention) {
+                attention.gathered = None;
+            }
+            layers.push(match mode {
+                Mode::Inference => SavedLayer::Input(x),
+                Mode::Training => SavedLayer::Blocks(blocks),
+            });
+            x = output;
+        }
+        let saved = Activations { layers, router_stats };
+        (self.output(model, x), saved)
+    }
+
+    /// Accumulates the gradients of all parameters below the final norm, and frees activations layer by layer.
+    ///
+    /// `d_output` is the gradient of the residual after the last layer; earlier pipeline stages receive theirs. `all_routes`
+    /// covers all micro-batches of the update, where there are several.
+    pub fn backward(
+        &self,
+        model: &Model,
+        grads: &mut Gradients,
+        saved: Activations,
+        d_output: Option<Tensor>,
+        all_routes: Option<RouterStats>,
+    ) {
+        let mut d_x = match d_output {
+            Some(d_output) => self.tp.local_rows(&d_output).contiguous(),
+            None => self.receive(model, 1),
+        };
+        let is_filler = self.shard.as_ref().is_some_and(|shard| shard.is_filler);
+        let balance = model.config.balance().filter(|_| !is_filler);
+        let d_balance = balance.and_then(|weight| {
+            let d_balance = all_routes.unwrap_or(saved.router_stats).gradient()?;
+            Some((d_balance * weight).to_device(model.device()))
+        });
+        let layers = model.layers((0..saved.layers.len()).rev());
+        for ((index, params), saved) in layers.zip(saved.layers.into_iter().rev()) {
+            let blocks = match saved {
+                SavedLayer::Blocks(blocks) => blocks,
+                SavedLayer::Input(x) => {
+                    let none = &mut Observers::default();
+                    self.layer(model, index, &params, x, Mode::Training, none).1
+                }
+            };
+            d_x = self.layer_backward(model, index, (&params, &grads.layer(index)), &blocks, d_x, d_balance.as_ref());
+            grads.finish(index);
+        }
+        if model.shard.is_first() {
+            self.embedding.backward(model, grads, &self.tp, &d_x);
+        } else {
+            send(model, &d_x, -1);
+        }
+        grads.wait();
+    }
+
+    /// Tokens of this pass; of the largest among replicas that exchange tokens or keys, since these must recompute together.
+    fn most_tokens(&self) -> i64 {
+        let Some(groups) = &self.expert_replicas else {
+            let shard = self.shard.as_ref();
+            return shard.map_or(self.tp.tokens(), |shard| shard.tokens.width);
+        };
+        // Context parallelism ties further replicas to these.
+        let group = match groups.layout.cp {
+            1 => &groups.experts,
+            _ => &groups.data,
+        };
+        let most = Tensor::from_slice(&[self.tp.tokens()]);
+        unwind_if_lost(group.all_reduce(&most, Combine::Max));
+        most.int64_value(&[0])
+    }
+
+    fn layer(
+        &self,
+        model: &Model,
+        index: usize,
+        params: &[Weight],
+        input: Tensor,
+        mode: Mode,
+        observers: &mut Observers,
+    ) -> (Tensor, Vec<SavedBlock>) {
+        let layer = &model.layout.descriptions[index];
+        let (mut x, mut blocks) = (input.shallow_clone(), vec![]);
+        for (position, block) in layer.blocks.iter().enumerate() {
+            let rows = self.rows(model, index, position);
+            let residual = selected(&x, rows);
+            let read = if layer.is_parallel { selected(&input, rows) } else { residual.shallow_clone() };
+            let (output, saved) = self.block(block, params, read, &residual, mode, observers);
+            x = replaced(&x, rows, output);
+            blocks.push(saved);
+        }
+        (x, blocks)
+    }
+
+    /// The gradient of a layer's input, given that of its output, which it may overwrite.
+    fn layer_backward(
+        &self,
+        model: &Model,
+        index: usize,
+        (params, grads): (&[Weight], &[GradBuffer]),
+        saved: &[SavedBlock],
+        mut d_x: Tensor,
+        d_balance: Option<&Tensor>,
+    ) -> Tensor {
+        let (layer, mut pending) = (&model.layout.descriptions[index], vec![]);
+        for (position, block) in layer.blocks.iter().enumerate().rev() {
+            let (rows, saved) = (self.rows(model, index, position), &saved[position]);
+            let d_out = selected(&d_x, rows);
+            let d_normed = self.block_backward(block, (params, grads), saved, &d_out, d_balance);
+            pending.push((block, saved, rows, d_normed));
+            // Parallel blocks all start from the gradient of the layer's output.
+            if layer.is_parallel && position > 0 {
+                continue;
+            }
+            while let Some((block, saved, rows, d_normed)) = pending.pop() {
+                let mut d_input = selected(&d_x, rows);
+                match &block.norm {
+                    Some(op) => norm::backward(op, params, grads, &saved.input, &d_normed, &mut d_input),
+                    None => d_input += d_normed,
+                }
+                d_x = replaced(&d_x, rows, d_input);
+            }
+        }
+        d_x
+    }
+
+    /// `residual` plus a block's output for `input`.
+    fn block(
+        &self,
+        block: &Block,
+        params: &[Weight],
+        input: Tensor,
+        residual: &Tensor,
+        mode: Mode,
+        observers: &mut Observers,
+    ) -> (Tensor, SavedBlock) {
+        let mut values: Vec<Option<Tensor>> = block.widths.iter().map(|_| None).collect();
+        let is_saved = |value| mode == Mode::Training && block.saves(value);
+        let mut attention = vec![];
+        values[INPUT] = Some(self.normed(block, params, &input));
+        for (position, node) in block.ops.iter().enumerate() {
+            let mut inputs: Vec<Tensor> = node.inputs.iter().map(|id| value(&values, *id)).collect();
+            for &id in &node.inputs {
+                if !is_saved(id) && !block.reads_later(position, id) {
+                    values[id] = None;
+                }
+            }
+            let mut cached = |state: &Tensor| observers.state.as_mut()?(&node.op, params, state);
+            values[node.output] = Some(match &node.op {
+                Op::Linear(op) => Linear::new(op, params).forward(&inputs[0]),
+                Op::Function(function, ids) => function::forward(*function, &inputs, &tensors(ids, params)),
+                Op::GatedDelta(op) => match cached(&inputs[0]) {
+                    Some((out, _)) => out,
+                    None => {
+                        let weights = delta_weights(op, |id| params[id].matrix.dense());
+                        expect_kernel(self.delta().forward(&inputs[0], &weights))
+                    }
+                },
+                Op::Attention(op) => {
+                    let (plan, x) = (self.plan(op), inputs.remove(0));
+                    let (out, lse, saved) = plan.forward(op, params, &self.rope, x, mode, cached);
+                    op.lse.inspect(|id| values[*id] = lse);
+                    attention.extend((mode == Mode::Training).then_some(saved));
+                    out
+                }
+            });
+        }
+        let x = value(&values, block.result());
+        for id in (0..values.len()).filter(|id| !is_saved(*id)) {
+            values[id] = None;
+        }
+        let row_parallel = |op: &LinearOp, x: &Tensor| {
+            let linear = Linear::new(op, params);
+            if self.tp.is_alone() && block.post_norm.is_none() {
+                return (linear.forward_onto(residual, x), None);
+            }
+            let out = biased(self.tp.reduce(linear.product(x)), linear.bias());
+            added(block, params, out, residual)
+        };
+        let ((sum, unnormed), output) = match &block.output {
+            Output::Linear(op) => (row_parallel(op, &x), SavedOutput::Linear),
+            Output::Mlp(op) => {
+                let up = Linear::new(&op.up, params).forward(&x);
+                let sum = row_parallel(&op.down, &mlp::activate(op, &up));
+                (sum, SavedOutput::Mlp(up))
+            }
+            Output::Moe(op) => {
+                let (partial, saved) = moe::forward(op, params, &x, self.expert_replicas.as_ref());
+                if let Some(stats) = &mut observers.router_stats {
+                    stats.add(&op.router, &saved.routes, self.counted.as_ref());
+                }
+                let sum = added(block, params, self.tp.reduce(partial), residual);
+                (sum, SavedOutput::Moe(Box::new(saved)))
+            }
+        };
+        let saved = SavedBlock { input, values, attention, output, unnormed };
+        (sum, saved)
+    }
+
+    /// The gradient of the pre-norm's output in this rank's rows, given that of the residual after the block.
+    fn block_backward(
+        &self,
+        block: &Block,
+        (params, grads): (&[Weight], &[GradBuffer]),
+        saved: &SavedBlock,
+        d_residual: &Tensor,
+        d_balance: Option<&Tensor>,
+    ) -> Tensor {
+        let d_out = match block.post_norm.as_ref().zip(saved.unnormed.as_ref()) {
+            None => self.tp.gather(d_residual),
+            Some((op, unnormed)) => {
+                let mut d_unnormed = d_residual.zeros_like();
+                norm::backward(op, params, grads, unnormed, d_residual, &mut d_unnormed);
+                self.tp.gather(&d_unnormed)
+            }
+        };
+        let normed = LazyCell::new(|| self.normed(block, params, &saved.input));
+        let input = |id| match id {
+            INPUT => normed.shallow_clone(),
+            _ => value(&saved.values, id),
+        };
+        let mut d_values: Vec<Option<Tensor>> = block.widths.iter().map(|_| None).collect();
+        let x = input(block.result());
+        d_values[block.result()] = Some(match (&block.output, &saved.output) {
+            (Output::Linear(op), _) => Linear::new(op, params).backward(grads, &x, &d_out),
+            (Output::Mlp(op), SavedOutput::Mlp(up)) => mlp::backward(op, params, grads, &x, up, &d_out),
+            (Output::Moe(op), SavedOutput::Moe(saved)) => {
+                let [d_experts, d_router] = saved.backward(op, (params, grads), &self.tp, &x, &d_out, d_balance);
+                return self.tp.reduce(d_experts) + self.tp.local_rows(&d_router);
+            }
+            _ => unreachable!("a block saves the activations of its own output"),
+        });
+        let mut attention = saved.attention.iter().rev();
+        for node in block.ops.iter().rev() {
+            let d_y = d_values[node.output].take().expect("every value has a reader");
+            let d_inputs = match &node.op {
+                Op::Linear(op) => {
+                    vec![Linear::new(op, params).backward(grads, &input(node.inputs[0]), &d_y)]
+                }
+                Op::Function(function, ids) => {
+                    let inputs: Vec<Tensor> = node.inputs.iter().map(|id| input(*id)).collect();
+                    let mut d_inputs = function::backward(*function, &inputs, &tensors(ids, params), &d_y);
+                    for (id, d_param) in ids.iter().zip(d_inputs.split_off(inputs.len())) {
+                        let _ = grads[*id].dense().g_add_(&d_param);
+                    }
+                    d_inputs
+                }
+                Op::GatedDelta(op) => {
+                    let weights = delta_weights(op, |id| params[id].matrix.dense());
+                    let mut d_weights = delta_weights(op, |id| grads[id].dense());
+                    let x = input(node.inputs[0]);
+                    vec![expect_kernel(self.delta().backward(&x, &weights, &d_y, &mut d_weights))]
+                }
+                Op::Attention(op) => {
+                    let saved = attention.next().expect("training saves every attention op");
+                    let d_lse = op.lse.and_then(|id| d_values[id].take());
+                    let plan = self.plan(op);
+                    vec![plan.backward(op, (params, grads), &self.rope, saved, d_y, d_lse)]
+                }
+            };
+            for (id, d_input) in node.inputs.iter().zip(d_inputs) {
+                d_values[*id] = Some(match d_values[*id].take() {
+                    Some(sum) => sum + d_input,
+                    None => d_input,
+                });
+            }
+        }
+        self.tp.reduce(value(&d_values, INPUT))
+    }
+
+    /// A block's [`INPUT`] for all tokens.
+    fn normed(&self, block: &Block, params: &[Weight], x: &Tensor) -> Tensor {
+        match &block.norm {
+            Some(op) => self.tp.gather(&norm::forward(op, params, x)),
+            None => self.tp.gather(x),
+        }
+    }
+
+    /// The rows that a block computes, if not all: only the model's last block can skip some, and only if it is token-wise.
+    fn rows(&self, model: &Model, index: usize, position: usize) -> Option<&Tensor> {
+        let layers = &model.layout.descriptions;
+        let blocks = &layers[index].blocks;
+        let is_last = index + 1 == layers.len() && position + 1 == blocks.len();
+        self.read.as_ref().filter(|_| is_last && blocks[position].ops.is_empty())
+    }
+
+    fn plan(&self, op: &AttentionOp) -> &PackedAttention {
+        let found = self.attention.iter().find(|plan| plan.shape == op.shape);
+        found.expect("every shape of attention has a plan")
+    }
+
+    pub(super) fn delta(&self) -> &ChunkedDelta {
+        self.delta.as_ref().expect("gated DeltaNet layers have a plan")
+    }
+
+    /// The residual before the first local layer.
+    fn input(&self, model: &Model) -> Tensor {
+        if model.shard.is_first() { self.embedding.forward(model, &self.tp) } else { self.receive(model, -1) }
+    }
+
+    /// Sends the residual to the next pipeline stage; on the last one, all-gathers it.
+    fn output(&self, model: &Model, x: Tensor) -> Tensor {
+        if model.shard.is_last() {
+            return self.tp.gather(&x);
+        }
+        send(model, &x, 1);
+        x
+    }
+
+    /// Receives the residual, or its gradient, from the pipeline stage at this offset.
+    fn receive(&self, model: &Model, offset: isize) -> Tensor {
+        let stages = &model.groups.stages;
+        let shape = [self.tp.local_tokens(), model.config.hidden as i64];
+        let x = Tensor::empty(shape, (model.flat.kind(), model.device()));
+        if x.numel() > 0 {
+            unwind_if_lost(stages.receive(&x, stages.place().wrapping_add_signed(offset)));
+        }
+        x
+    }
+}
+
+/// Sends the residual, or its gradient, to the pipeline stage at this offset.
+fn send(model: &Model, x: &Tensor, offset: isize) {
+    let stages = &model.groups.stages;
+    if x.numel() > 0 {
+        unwind_if_lost(stages.send(&x.contiguous(), stages.place().wrapping_add_signed(offset)));
+    }
+}
+
+/// `residual + post_norm(out)`, and the post-norm's input where there is one.
+fn added(block: &Block, params: &[Weight], mut out: Tensor, residual: &Tensor) -> (Tensor, Option<Tensor>) {
+    match &block.post_norm {
+        None => (out.g_add_(residual), None),
+        Some(op) => (norm::forward(op, params, &out).g_add_(residual), Some(out)),
+    }
+}
+
+fn value(values: &[Option<Tensor>], id: usize) -> Tensor {
+    values[id].as_ref().expect("a value lives until its last reader").shallow_clone()
+}
+
+fn selected(all: &Tensor, rows: Option<&Tensor>) -> Tensor {
+    rows.map_or_else(|| all.shallow_clone(), |rows| all.index_select(0, rows))
+}
+
+/// `all` with `new` in the place of `rows`.
+fn replaced(all: &Tensor, rows: Option<&Tensor>, new: Tensor) -> Tensor {
+    match rows {
+        Some(rows) => all.index_copy(0, rows, &new),
+        None => new,
+    }
+}

@@ -1,0 +1,75 @@
+//! The scheduler's interface to a device, like vLLM's model runner: prefills and decoding steps, each followed by sampling.
+
+use rlhf_kernels::attention::TokenSlot;
+use rlhf_kernels::sample;
+pub(super) use rlhf_kernels::sample::gpu::StepRequest as DrawRequest;
+
+use super::sampling::DrawResult;
+use crate::executors::{PrefillChunk, SlotPrompts};
+use crate::fault::Result;
+
+/// A model shard with its KV cache. Only the last pipeline stage returns sampled tokens.
+pub(super) trait Backend {
+    fn limits(&self) -> BatchLimits;
+
+    /// Prefills each prompt into its cache slot. The `logits_row` of a draw is the index of the prompt that it continues.
+    fn prefill(&mut self, prompts: SlotPrompts, draws: &[DrawRequest]) -> Result<Vec<DrawResult>>;
+
+    /// Prefills further tokens of a response, and samples nothing.
+    fn prefill_chunk(&mut self, chunk: PrefillChunk) -> Result<()>;
+
+    /// Runs a decoding step; returns the draws of each repetition in turn.
+    fn step(&mut self, step: &DecodeStep) -> Result<Vec<DrawResult>>;
+
+    /// Frees the pages of a cache slot.
+    fn release(&mut self, slot: usize);
+
+    /// Token capacity of all allocated pages.
+    fn allocated_tokens(&self) -> usize;
+}
+
+/// The limits of a backend's batches.
+#[derive(Clone, Copy)]
+pub(super) struct BatchLimits {
+    /// Tokens per step.
+    pub tokens: usize,
+    /// Repetitions per step (multi-step decoding).
+    pub repeats: usize,
+    /// Steps in flight: one per stage keeps a pipeline busy.
+    pub in_flight: usize,
+    /// Tokens per prefill chunk of a response.
+    pub chunk_tokens: usize,
+    /// Tokens of all prefill chunks between two steps; at least those of one.
+    pub prefill_tokens: usize,
+    /// Whether a token's keys and values have the same bits in any step or chunk.
+    pub is_batch_invariant: bool,
+}
+
+/// One batch of new tokens of running sequences.
+#[derive(Default)]
+pub(super) struct DecodeStep<'a> {
+    pub tokens: Vec<u32>,
+    pub places: Vec<TokenSlot>,
+    /// The tokens to sample. The `logits_row` of each is the index of the token that it follows, ascending.
+    pub draws: Vec<DrawRequest<'a>>,
+    /// Repetitions, each fed with the tokens just sampled. More than 1 only if a draw follows every token.
+    pub repeats: usize,
+}
+
+impl<'a> DecodeStep<'a> {
+    /// The draws, for logits that have only their rows.
+    pub fn compact_draws(&self) -> Vec<DrawRequest<'a>> {
+        let renumbered = |(logits_row, draw)| DrawRequest { logits_row, ..draw };
+        let draws = self.draws.iter().copied();
+        draws.enumerate().map(renumbered).collect()
+    }
+}
+
+/// Converts a draw for the CPU sampler, whose logits begin at row `first`.
+pub(super) fn cpu_request<'a>(next: &DrawRequest<'a>, first: usize) -> sample::Request<'a> {
+    sample::Request {
+        row: next.logits_row - first,
+        banned: next.banned,
+        u: next.stream.uniform(next.row, next.sample, next.position),
+    }
+}

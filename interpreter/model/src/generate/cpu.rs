@@ -1,0 +1,139 @@
+//! The generation backend on a CPU: prefill with a shared prefix, decode steps, and sampling.
+
+use rlhf_kernels::attention::TokenSlot;
+use rlhf_kernels::panel::{LANES, Panels};
+use rlhf_kernels::parallel;
+use rlhf_kernels::sample::{self, Request, Rule};
+
+use super::GenerationRequest;
+use super::backend::{Backend, BatchLimits, DecodeStep, DrawRequest, cpu_request};
+use super::prefix_cache::PrefixCache;
+use super::sampling::{DrawResult, VocabParallelLogits};
+use crate::Model;
+use crate::executors::cpu_decode::{CpuExecutor, CpuHead};
+use crate::executors::{PrefillChunk, SlotPrompts};
+use crate::fault::Result;
+use crate::sizes::SIZES;
+
+/// This rank's shard of a model, with its KV cache.
+pub(super) struct CpuBackend<'m> {
+    model: &'m Model,
+    executor: CpuExecutor<'m>,
+    prefixes: PrefixCache,
+    /// None on earlier pipeline stages, which sample nothing.
+    head: Option<CpuHead<'m>>,
+    rule: Rule,
+    logits: Vec<f32>,
+}
+
+impl<'m> CpuBackend<'m> {
+    pub(super) fn new(model: &'m Model, request: &GenerationRequest) -> Result<Self> {
+        Ok(CpuBackend {
+            model,
+            executor: CpuExecutor::new(model)?,
+            prefixes: PrefixCache::new(model, 1),
+            head: CpuHead::new(model)?,
+            rule: request.rule(),
+            logits: Vec::new(),
+        })
+    }
+
+    fn forward(&mut self, tokens: &[u32], places: &[TokenSlot]) -> Result<()> {
+        crate::fault::heartbeat();
+        self.executor.forward(tokens, places)
+    }
+
+    /// Prefills chunks of distinct slots, and returns the residual at the last token of each, `[chunks, hidden]`.
+    fn prefill_together(&mut self, chunks: &[PrefillChunk]) -> Result<Vec<f32>> {
+        let (mut tokens, mut places, mut ends) = (vec![], vec![], vec![]);
+        for chunk in chunks {
+            if let Some(source) = chunk.source {
+                self.executor.fork(source, chunk.slot, chunk.start);
+            }
+            tokens.extend_from_slice(chunk.tokens);
+            places.extend(chunk.places());
+            ends.push(tokens.len() - 1);
+        }
+        // At least a pass per pipeline stage.
+        let each = tokens.len().div_ceil(self.model.shard.pp.count);
+        let each = each.next_multiple_of(LANES).min(SIZES.cpu_prefill_tokens);
+        let mut last = vec![];
+        for (i, (tokens, places)) in tokens.chunks(each).zip(places.chunks(each)).enumerate() {
+            self.forward(tokens, places)?;
+            let here = ends.iter().filter(|end| *end / each == i);
+            let here: Vec<usize> = here.map(|end| end % each).collect();
+            last.extend(self.executor.residual().gather(&here).to_rows());
+        }
+        Ok(last)
+    }
+
+    /// Samples from rows of the residual, a few rows' logits at a time.
+    fn sample(&mut self, residual: &Panels, draws: &[DrawRequest]) -> Result<Vec<DrawResult>> {
+        let (Some(head), logits, rule) = (&mut self.head, &mut self.logits, &self.rule) else {
+            return Ok(vec![]);
+        };
+        let (model, mut sampled) = (self.model, Vec::with_capacity(draws.len()));
+        for chunk in draws.chunk_by(|a, b| a.logits_row / SIZES.sampled_rows == b.logits_row / SIZES.sampled_rows) {
+            let rows: Vec<usize> = (chunk[0].logits_row..=chunk[chunk.len() - 1].logits_row).collect();
+            let requests: Vec<Request> = chunk.iter().map(|draw| cpu_request(draw, rows[0])).collect();
+            if model.shard.tp.count == 1 {
+                sampled.extend(parallel::run(|| {
+                    head.logits(&residual.gather(&rows), logits);
+                    sample::sample_rows(logits, head.tokens(), rule, &requests)
+                }));
+                continue;
+            }
+            parallel::run(|| head.logits(&residual.gather(&rows), logits));
+            let sharded = VocabParallelLogits {
+                logits,
+                tokens: model.shard.vocabulary(&model.config),
+                vocabulary: model.config.vocab,
+                group: &*model.groups.tensor,
+            };
+            sampled.extend(sharded.draw(rule, &requests)?);
+        }
+        Ok(sampled)
+    }
+}
+
+impl Backend for CpuBackend<'_> {
+    fn limits(&self) -> BatchLimits {
+        BatchLimits {
+            tokens: SIZES.cpu_prefill_tokens,
+            repeats: 1,
+            in_flight: self.model.shard.pp.count,
+            chunk_tokens: SIZES.cpu_prefill_tokens,
+            prefill_tokens: SIZES.cpu_prefill_tokens,
+            is_batch_invariant: true,
+        }
+    }
+
+    fn prefill(&mut self, prompts: SlotPrompts, draws: &[DrawRequest]) -> Result<Vec<DrawResult>> {
+        let (common, rests) = self.prefixes.insert(prompts);
+        if let Some(common) = common {
+            self.prefill_chunk(common)?;
+        }
+        let last = self.prefill_together(&rests)?;
+        self.sample(&Panels::from_rows(&last, self.model.config.hidden), draws)
+    }
+
+    fn prefill_chunk(&mut self, chunk: PrefillChunk) -> Result<()> {
+        self.prefill_together(&[chunk]).map(drop)
+    }
+
+    fn step(&mut self, step: &DecodeStep) -> Result<Vec<DrawResult>> {
+        self.forward(&step.tokens, &step.places)?;
+        let rows: Vec<usize> = step.draws.iter().map(|draw| draw.logits_row).collect();
+        let residual = self.executor.residual().gather(&rows);
+        self.sample(&residual, &step.compact_draws())
+    }
+
+    fn release(&mut self, slot: usize) {
+        self.prefixes.release(slot);
+        self.executor.release(slot);
+    }
+
+    fn allocated_tokens(&self) -> usize {
+        self.executor.kv_cache().table().held()
+    }
+}

@@ -1,0 +1,402 @@
+//! Generation: samples responses to prompts with a paged KV cache and continuous batching (see `scheduler`).
+//!
+//! A prompt is prefilled once for its group, whose samples share its keys and values. Every decoding step is one packed batch of
+//! the running responses. A sampled token depends only on its sequence and its random key: on CPUs, generation is batch-invariant
+//! bit for bit.
+
+mod backend;
+mod cpu;
+mod cuda;
+mod environment;
+mod pool;
+mod prefix_cache;
+mod sampling;
+mod scheduler;
+mod uncached;
+
+use std::sync::Arc;
+
+use rlhf_kernels::philox::Stream;
+use rlhf_kernels::sample::Rule;
+use rlhf_plan::kv_cache;
+pub use rlhf_plan::kv_cache::CacheSize;
+use tch::Device;
+
+use crate::fault::{Fault, Result};
+use crate::sizes::SIZES;
+use crate::{Dtype, Model};
+use cpu::CpuBackend;
+use cuda::{CudaBackend, Turns};
+pub use environment::{EngineLoad, Environment, Observation, Turn, TurnLimits};
+use scheduler::{GenerationContext, Scheduler};
+use uncached::Uncached;
+
+/// Sampling parameters and stopping criteria.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Sampling {
+    /// Divides the logits; 0 takes the likeliest token, the first of equal ones.
+    pub temperature: f64,
+    /// Nucleus sampling: keeps the fewest likeliest tokens whose probability reaches this.
+    pub top_p: Option<f64>,
+    /// Keeps the tokens whose probability is at least this fraction of the largest.
+    pub min_p: Option<f64>,
+    /// Keeps this many likeliest tokens.
+    pub top_k: Option<usize>,
+    /// No response ends before it has this many tokens.
+    pub min_tokens: usize,
+    /// Maximum tokens of a response.
+    pub max_tokens: usize,
+    /// A response ends when its text contains one of these; the tokens that completed it stay.
+    pub stop: Vec<String>,
+    /// Whether EOS tokens are sampled like any other and end nothing, so that every response has its full length; for timing.
+    pub ignore_eos: bool,
+}
+
+impl Default for Sampling {
+    fn default() -> Self {
+        Sampling {
+            temperature: 1.0,
+            top_p: None,
+            min_p: None,
+            top_k: None,
+            min_tokens: 0,
+            max_tokens: 64,
+            stop: Vec::new(),
+            ignore_eos: false,
+        }
+    }
+}
+
+/// The random key of a call; row, sample and position complete it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct SampleKey {
+    /// Seed of the run.
+    pub seed: u64,
+    /// [`rlhf_kernels::philox::hash`] of the call's name.
+    pub call: u64,
+    /// Iteration of the run.
+    pub iteration: u64,
+}
+
+/// The tokenizer's properties that generation needs.
+#[derive(Clone, Copy)]
+pub struct TokenizerInfo<'a> {
+    /// EOS tokens; the sampled one is part of the response.
+    pub eos: &'a [u32],
+    /// Ids of the LM head that the tokenizer does not have, as in a padded vocabulary, ascending; they are never sampled.
+    pub padding_ids: &'a [u32],
+    /// Detokenizes, for stop strings.
+    pub decode: &'a (dyn Fn(&[u32]) -> String + Sync),
+}
+
+/// Tokens decoded beyond a stop string's bytes when looking for it: a token's text can depend on its neighbours.
+const MARGIN: usize = 8;
+
+impl TokenizerInfo<'_> {
+    /// Whether the last of a response's tokens ends the turn that began at `turn`.
+    fn ends_turn(&self, (sampling, limits): (&Sampling, &TurnLimits), tokens: &[u32], turn: usize) -> bool {
+        let is_end = !sampling.ignore_eos && tokens.last().is_some_and(|last| self.eos.contains(last));
+        is_end
+            || self.stops(&limits.stop, &tokens[turn..])
+            || tokens.len() >= sampling.min_tokens && self.stops(&sampling.stop, &tokens[turn..])
+    }
+
+    /// Whether a stop string occurs in the text of the last tokens, of which at least one per byte of the string is decoded.
+    fn stops(&self, stops: &[String], tokens: &[u32]) -> bool {
+        let Some(longest) = stops.iter().map(String::len).max() else {
+            return false;
+        };
+        let text = (self.decode)(&tokens[tokens.len().saturating_sub(longest + MARGIN)..]);
+        stops.iter().any(|stop| text.contains(stop.as_str()))
+    }
+}
+
+/// The prompts and settings of one generation call.
+#[derive(Clone, Copy, Debug)]
+pub struct GenerationRequest<'a> {
+    /// Prompt tokens, none empty.
+    pub prompts: &'a [Arc<[u32]>],
+    /// Each prompt's part of the random key: its row number in the run's data in the low 32 bits, and its index among that row's
+    /// prompts above them.
+    pub rows: &'a [u64],
+    /// Responses per prompt.
+    pub group: usize,
+    /// For each prompt, the sample number of its first response here, if other replicas sample some of its group. Empty means 0.
+    pub first_samples: &'a [usize],
+    /// The part of each response that this call samples. Empty means all of each.
+    pub slices: &'a [Slice<'a>],
+    /// The sampling parameters.
+    pub sampling: &'a Sampling,
+    /// The call's part of the random key.
+    pub key: SampleKey,
+    /// Maximum running responses, as vLLM's `max_num_seqs`. No response depends on it.
+    pub max_rows: usize,
+    /// Capacity of the KV cache. No response depends on it; one that exceeds it alone gets what it needs.
+    pub cache: CacheSize,
+}
+
+/// The part of a response that one call of a partial rollout samples.
+#[derive(Clone, Copy, Debug)]
+pub struct Slice<'a> {
+    /// The tokens that earlier calls have sampled.
+    pub prefix: &'a [u32],
+    /// The length at which the response pauses. It is skipped if the prefix is that long.
+    pub end: usize,
+    /// Replaces [`SampleKey::iteration`], since one call continues batches of several iterations.
+    pub iteration: u64,
+}
+
+impl Slice<'_> {
+    /// Tokens that it samples at most.
+    pub fn budget(&self) -> usize {
+        self.end.saturating_sub(self.prefix.len())
+    }
+}
+
+/// A response after its latest token.
+#[derive(Clone, Copy, Debug)]
+pub struct NewToken<'a> {
+    /// The index of the response in the request.
+    pub response: usize,
+    pub tokens: &'a [u32],
+    /// Whether that token ends the turn.
+    pub is_last: bool,
+}
+
+impl GenerationRequest<'_> {
+    /// The row and the sample number in the random key of a response.
+    fn key_of(&self, response: usize) -> (u64, usize) {
+        let (prompt, member) = (response / self.group, response % self.group);
+        (self.rows[prompt], self.first_samples.get(prompt).unwrap_or(&0) + member)
+    }
+
+    fn slice(&self, response: usize) -> Slice<'_> {
+        self.slices.get(response).copied().unwrap_or(Slice {
+            prefix: &[],
+            end: self.sampling.max_tokens,
+            iteration: self.key.iteration,
+        })
+    }
+
+    /// The slices that have tokens to sample.
+    pub fn active_slices(&self) -> impl Iterator<Item = Slice<'_>> {
+        (0..self.prompts.len() * self.group).map(|s| self.slice(s)).filter(|slice| slice.budget() > 0)
+    }
+
+    /// Maximum responses in a step.
+    fn max_running(&self) -> usize {
+        self.max_rows.min(self.prompts.len() * self.group).max(1)
+    }
+
+    /// The KV cache capacity in tokens, in pages of `page`, at which single-turn responses never wait for memory.
+    fn wanted(&self, page: usize) -> usize {
+        let mut prompts: Vec<usize> = self.prompts.iter().map(|p| p.len().next_multiple_of(page)).collect();
+        prompts.sort_unstable();
+        let mut ends = Vec::from_iter(self.active_slices().map(|slice| slice.end.next_multiple_of(page)));
+        ends.sort_unstable();
+        // Skipped responses thin out their groups.
+        let group = if ends.len() < prompts.len() * self.group { 1 } else { self.group };
+        let live = kv_cache::live_prompts(prompts.len(), group, self.max_running());
+        let responses = ends.into_iter().rev().take(self.max_running()).fold(0, usize::saturating_add);
+        responses.saturating_add(prompts.iter().rev().take(live).sum())
+    }
+
+    fn longest_prompt(&self) -> usize {
+        self.prompts.iter().map(|p| p.len()).max().unwrap_or(0)
+    }
+
+    fn rule(&self) -> Rule {
+        Rule {
+            temperature: self.sampling.temperature,
+            top_k: self.sampling.top_k,
+            top_p: self.sampling.top_p,
+            min_p: self.sampling.min_p,
+        }
+    }
+
+    fn stream(&self, response: usize) -> Stream {
+        Stream::new(self.key.seed, self.key.call, self.slice(response).iteration)
+    }
+}
+
+/// The data row in a prompt's part of the random key: see [`GenerationRequest::rows`].
+fn data_row(key: u64) -> u64 {
+    key & u64::from(u32::MAX)
+}
+
+/// Help for a tokenizer with more tokens than the embedding has rows.
+pub const RESIZE: &str = "the tokenizer has more tokens than the embedding has rows: where tokens were added, \
+    `model.resize_token_embeddings(len(tokenizer))` in transformers adds rows for them";
+
+/// The default of [`GenerationRequest::max_rows`].
+pub const MAX_ROWS: usize = rlhf_plan::estimate::memory::DECODING_ROWS as usize;
+
+/// Responses and their log-probabilities.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Generated {
+    /// The new tokens of `prompts · group` responses; the samples of a prompt are adjacent.
+    pub responses: Vec<Vec<u32>>,
+    /// Log-probability of every response token under the full softmax at the sampling temperature (1 for greedy), concatenated over
+    /// responses.
+    pub logp: Vec<f32>,
+    /// Whether a response ended at an EOS token or a stop string, and not at the length limit.
+    pub finished: Vec<bool>,
+    /// Whether the call ran to its end; otherwise it was stopped, and responses are truncated or empty.
+    pub complete: bool,
+}
+
+/// The progress of a generation call.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct GenerationProgress {
+    /// Responses of the call.
+    pub rows: usize,
+    /// Responses that ended.
+    pub done: usize,
+    /// Tokens sampled.
+    pub tokens: usize,
+    /// Decode steps and prefill chunks of responses.
+    pub steps: usize,
+    /// Prompt and response tokens that were recomputed after preemption or eviction.
+    pub recomputed: usize,
+    /// The current use of the KV cache.
+    pub cached: CacheUsage,
+}
+
+/// The use of a KV cache.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct CacheUsage {
+    /// Cached prompts and responses.
+    pub sequences: usize,
+    /// Cached tokens.
+    pub tokens: usize,
+    /// Token capacity of the allocated pages.
+    pub capacity: usize,
+}
+
+/// Samples `group` responses to every prompt.
+///
+/// `poll` is called after every step and returns whether to continue. The ranks of a model replica call it alike, must get the same
+/// answers, and return the same responses. Errors: an empty prompt, a token outside the vocabulary, prompt and response beyond the
+/// model's positions, a sampling parameter out of range, non-finite logits.
+pub fn generate(
+    model: &Model,
+    ending: TokenizerInfo,
+    request: &GenerationRequest,
+    poll: &mut dyn FnMut(GenerationProgress) -> bool,
+) -> Result<Generated> {
+    stream(model, ending, request, poll, &|_| {})
+}
+
+/// [`generate`] with streaming: calls `on_token` after each new token.
+pub fn stream(
+    model: &Model,
+    ending: TokenizerInfo,
+    request: &GenerationRequest,
+    poll: &mut dyn FnMut(GenerationProgress) -> bool,
+    on_token: &dyn Fn(NewToken),
+) -> Result<Generated> {
+    decode(model, ending, request, None, poll, on_token)
+}
+
+/// Multi-turn [`generate`]: the environment gives each episode its prompt and replies to its turns. A response is the model's
+/// tokens of all turns, and is finished if its last turn is.
+pub fn generate_episodes(
+    model: &Model,
+    ending: TokenizerInfo,
+    request: &GenerationRequest,
+    environment: &mut dyn Environment,
+    poll: &mut dyn FnMut(GenerationProgress) -> bool,
+) -> Result<Generated> {
+    decode(model, ending, request, Some(environment), poll, &|_| {})
+}
+
+/// The reason why a model on a GPU decodes on a slow path, if it does.
+pub fn slow_path(model: &Model) -> Option<&'static str> {
+    if model.device() == Device::Cpu || model.dtype() == Dtype::F64 {
+        None
+    } else if !model.has_cuda_decoder() {
+        Some("decoding has no KV cache: on GPUs it needs a head dimension of at most 256 that is a multiple of 4")
+    } else {
+        // A kernel that was switched off has had its own warning.
+        (!model.has_cuda_graph() && rlhf_kernels::FastPath::GroupedGemm.is_enabled())
+            .then_some("decoding has no CUDA graph: for an MoE it needs the grouped GEMM kernels, which take bf16, at most 512 experts and compute capability 8.0 or later")
+    }
+}
+
+fn decode(
+    model: &Model,
+    ending: TokenizerInfo,
+    request: &GenerationRequest,
+    environment: Option<&mut dyn Environment>,
+    poll: &mut dyn FnMut(GenerationProgress) -> bool,
+    on_token: &dyn Fn(NewToken),
+) -> Result<Generated> {
+    check(model, request)?;
+    // The cached decoders need all layers of the stage in memory, in f32 or bf16.
+    let on_gpu = model.device() != Device::Cpu;
+    let has_decoder = if on_gpu { model.has_cuda_decoder() } else { rlhf_kernels::FastPath::CpuDecode.is_enabled() };
+    let is_uncached = model.dtype() == Dtype::F64 || model.is_sharded() || !has_decoder;
+    let limit = request.sampling.max_tokens;
+    let page = SIZES.page.unwrap_or(if on_gpu { kv_cache::gpu_page(limit) } else { kv_cache::SMALLEST_PAGE });
+    let turns = environment.as_ref().map_or(Turns::One, |_| Turns::Several);
+    let most = (SIZES.cached_sequences * (request.longest_prompt() + limit + 1) as f64) as usize;
+    let tokens = request.cache.tokens.min(most).min(match turns {
+        Turns::One => request.wanted(page),
+        // Replies have any length.
+        Turns::Several => usize::MAX,
+    });
+    let request = &GenerationRequest { cache: CacheSize { tokens, ..request.cache }, ..*request };
+    let banned_early = &[ending.eos, ending.padding_ids].concat();
+    let call = GenerationContext { model, request, page, ending, banned_early, on_token };
+    if is_uncached {
+        return Scheduler::new(call, &mut Uncached::new(model, request), environment).run(poll);
+    }
+    if !on_gpu {
+        return Scheduler::new(call, &mut CpuBackend::new(model, request)?, environment).run(poll);
+    }
+    let mut decoder = CudaBackend::new(model, request, page, turns)?;
+    let generated = Scheduler::new(call, &mut decoder, environment).run(poll)?;
+    decoder.keep_graphs()?;
+    Ok(generated)
+}
+
+fn check(model: &Model, request: &GenerationRequest) -> Result<()> {
+    let (prompts, rows, sampling) = (request.prompts, request.rows, request.sampling);
+    if prompts.len() != rows.len() {
+        let (prompts, rows) = (prompts.len(), rows.len());
+        return Err(Fault::new(format!("{prompts} prompts with {rows} row numbers")));
+    }
+    if request.group == 0 {
+        return Err(Fault::new("a group of 0 responses").help("a group has at least 1"));
+    }
+    let (temperature, max_tokens) = (sampling.temperature, sampling.max_tokens);
+    if !(temperature >= 0.0 && temperature.is_finite()) {
+        return Err(Fault::new(format!("temperature {temperature} is outside `0..`")));
+    }
+    if let Some(p) = sampling.top_p.filter(|p| !(*p > 0.0 && *p <= 1.0)) {
+        return Err(Fault::new(format!("top_p {p} is outside `0..1`")));
+    }
+    if sampling.top_k == Some(0) {
+        return Err(Fault::new("top_k 0 leaves no token").help("top_k is at least 1"));
+    }
+    for (prompt, row) in prompts.iter().zip(rows.iter().map(|r| data_row(*r))) {
+        if prompt.is_empty() {
+            return Err(Fault::new(format!("the prompt of row {row} is empty"))
+                .help("a prompt has at least one token; a template or a beginning-of-sequence token gives one"));
+        }
+        let vocab = model.config.vocab;
+        if let Some(token) = prompt.iter().find(|t| **t as usize >= vocab) {
+            return Err(
+                Fault::new(format!("the prompt of row {row} has token {token}; the model has {vocab}")).help(RESIZE)
+            );
+        }
+        let positions = model.config.positions;
+        if prompt.len() + max_tokens > positions {
+            return Err(Fault::new(format!(
+                "the prompt of row {row} has {} tokens and its response up to {max_tokens}: more than the model's {positions} positions",
+                prompt.len()
+            )));
+        }
+    }
+    Ok(())
+}

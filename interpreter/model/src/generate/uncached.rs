@@ -1,0 +1,108 @@
+//! Decoding without a KV cache: every step recomputes all sequences from their first token.
+//!
+//! It is slow, but runs the scoring pass and so supports every dtype and parallel layout. It is the reference for the cached
+//! decoders.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use rlhf_comm::Combine;
+use rlhf_kernels::sample;
+use tch::{Kind, Tensor};
+
+use super::GenerationRequest;
+use super::backend::{Backend, BatchLimits, DecodeStep, DrawRequest, cpu_request};
+use super::sampling::DrawResult;
+use crate::batch::TokenBatch;
+use crate::executors::{PrefillChunk, SlotPrompts};
+use crate::fault::Result;
+use crate::{Model, unwind_if_lost};
+
+/// A model with the tokens of each slot.
+pub(super) struct Uncached<'a> {
+    model: &'a Model,
+    request: &'a GenerationRequest<'a>,
+    slots: HashMap<usize, Vec<u32>>,
+}
+
+impl<'a> Uncached<'a> {
+    pub(super) fn new(model: &'a Model, request: &'a GenerationRequest<'a>) -> Self {
+        Uncached { model, request, slots: HashMap::new() }
+    }
+
+    /// Samples next tokens. The `logits_row` of a draw is the index of the sequence that it continues.
+    fn draw(&self, sequences: Vec<Arc<[u32]>>, draws: &[DrawRequest]) -> Result<Vec<DrawResult>> {
+        let Some(own) = self.model.last_logits(&TokenBatch::unanswered(sequences)) else {
+            return Ok(vec![]);
+        };
+        let logits = self.model.whole_logits(own);
+        let vocabulary = logits.size()[1] as usize;
+        let logits = Vec::<f32>::try_from(logits.to_kind(Kind::Float).contiguous().view(-1))?;
+        let requests: Vec<_> = draws.iter().map(|next| cpu_request(next, 0)).collect();
+        let rule = self.request.rule();
+        Ok(sample::sample_rows(&logits, vocabulary, &rule, &requests))
+    }
+}
+
+impl Backend for Uncached<'_> {
+    fn limits(&self) -> BatchLimits {
+        BatchLimits {
+            tokens: usize::MAX,
+            repeats: 1,
+            in_flight: 1,
+            chunk_tokens: usize::MAX,
+            prefill_tokens: usize::MAX,
+            is_batch_invariant: false,
+        }
+    }
+
+    fn prefill(&mut self, prompts: SlotPrompts, draws: &[DrawRequest]) -> Result<Vec<DrawResult>> {
+        for (slot, tokens) in prompts {
+            self.slots.insert(*slot, tokens.to_vec());
+        }
+        let sequences = prompts.iter().map(|(_, tokens)| tokens.clone());
+        self.draw(sequences.collect(), draws)
+    }
+
+    fn prefill_chunk(&mut self, chunk: PrefillChunk) -> Result<()> {
+        self.slots.entry(chunk.slot).or_default().extend(chunk.tokens);
+        Ok(())
+    }
+
+    fn step(&mut self, step: &DecodeStep) -> Result<Vec<DrawResult>> {
+        for (token, place) in step.tokens.iter().zip(&step.places) {
+            self.slots.entry(place.own.slot).or_default().push(*token);
+        }
+        let sequences = step.draws.iter().map(|draw| {
+            let place = step.places[draw.logits_row];
+            let spans = place.context.into_iter().chain([place.own]);
+            let tokens = spans.flat_map(|span| &self.slots[&span.slot]);
+            tokens.copied().collect()
+        });
+        self.draw(sequences.collect(), &step.compact_draws())
+    }
+
+    fn release(&mut self, slot: usize) {
+        self.slots.remove(&slot);
+    }
+
+    fn allocated_tokens(&self) -> usize {
+        0
+    }
+}
+
+impl Model {
+    /// Gathers vocabulary-parallel logits into `[rows, vocabulary]`.
+    pub(super) fn whole_logits(&self, own: Tensor) -> Tensor {
+        let tensor = &self.groups.tensor;
+        if tensor.members().len() == 1 {
+            return own;
+        }
+        let tokens = self.shard.vocabulary(&self.config);
+        let shape = [own.size()[0], self.config.vocab as i64];
+        let all = Tensor::zeros(shape, (own.kind(), own.device()));
+        all.narrow(1, tokens.start as i64, tokens.len() as i64).copy_(&own);
+        unwind_if_lost(tensor.all_reduce(&all, Combine::Sum));
+        all
+    }
+}

@@ -1,0 +1,244 @@
+//! The tensors in the weight files of a checkpoint. A quantized tensor appears as in the unquantized checkpoint: under its plain
+//! name, in its dequantized shape, and without its scales.
+
+use std::collections::{BTreeSet, HashMap, HashSet};
+use std::path::{Path, PathBuf};
+
+use rlhf_checkpoint::files;
+use rlhf_checkpoint::quantization::Quantization;
+use safetensors::tensor::Dtype as Stored;
+use tch::{Kind, Tensor};
+
+use crate::fault::{Fault, Result};
+use crate::io::dequantize::Dequantizer;
+use crate::io::rectangle::Rectangle;
+use crate::io::tensor_file::{RawTensor, SafetensorsFile};
+
+/// Name suffixes of an FP8 checkpoint's tensors that dequantization does not need: the scales of activations and of the KV cache,
+/// and zero points, which are 0.
+const UNUSED: [&str; 9] = [
+    "activation_scale",
+    ".input_scale",
+    ".output_scale",
+    ".q_scale",
+    ".k_scale",
+    ".v_scale",
+    ".kv_scale",
+    ".prob_scale",
+    "_zero_point",
+];
+
+/// Help for a checkpoint that lacks a tensor.
+pub(crate) const INCOMPLETE: &str = "copy or download the checkpoint again, or save it again in full";
+
+/// A tensor of a checkpoint, which is read on demand.
+#[derive(Clone)]
+pub(crate) struct CheckpointTensor {
+    pub name: String,
+    /// The elements, or the codes of a quantized tensor.
+    pub raw: RawTensor,
+    dequantizer: Option<Dequantizer>,
+}
+
+impl CheckpointTensor {
+    /// Lists the tensors of the checkpoint in `dir`, by file and then by name. Reads only headers.
+    pub(crate) fn list(dir: &Path) -> Result<Vec<CheckpointTensor>> {
+        let mut all = vec![];
+        for path in weight_paths(dir)? {
+            all.extend(SafetensorsFile::open(&path)?.tensors());
+        }
+        let quantization = Quantization::load(dir)?;
+        if let Some(Quantization::Fp8 { .. }) = quantization {
+            all.retain(|raw| !UNUSED.iter().any(|end| raw.name.ends_with(end)));
+        }
+        // Scales may be in another file than their codes.
+        let by_name: HashMap<&str, _> = all.iter().map(|raw| (&*raw.name, raw)).collect();
+        let mut used = HashSet::new();
+        let mut scales = |raw: &RawTensor, name: &str, suffixes: &[&str]| {
+            let mut names = suffixes.iter().map(|suffix| format!("{name}{suffix}"));
+            let found = names.find_map(|name| by_name.get(&*name)).ok_or_else(|| {
+                let message = format!("tensor {raw} has no scales `{name}{}`", suffixes[0]);
+                Fault::new(message).help(INCOMPLETE)
+            })?;
+            used.insert(found.name.clone());
+            Result::Ok(RawTensor::clone(found))
+        };
+        let mut tensors = vec![];
+        for raw in &all {
+            let packed = raw.name.strip_suffix("_blocks");
+            let (name, dequantizer) = match (quantization, raw.dtype(), packed) {
+                (Some(Quantization::Fp8 { block }), Stored::F8_E4M3, _) => {
+                    // Both are factors, in spite of the first one's name.
+                    let scales = scales(raw, &raw.name, &["_scale_inv", "_scale"])?;
+                    (&*raw.name, Some(Dequantizer::fp8(raw, scales, block)?))
+                }
+                (Some(Quantization::Mxfp4), Stored::U8, Some(name)) => {
+                    let scales = scales(raw, name, &["_scales"])?;
+                    (name, Some(Dequantizer::mxfp4(raw, scales)?))
+                }
+                _ => (&*raw.name, None),
+            };
+            tensors.push(CheckpointTensor { name: name.into(), raw: raw.clone(), dequantizer });
+        }
+        tensors.retain(|tensor| !used.contains(&tensor.name));
+        Ok(tensors)
+    }
+
+    pub(crate) fn shape(&self) -> Vec<i64> {
+        let dequantized = self.dequantizer.as_ref().map(|d| d.shape.clone());
+        dequantized.unwrap_or_else(|| self.raw.shape())
+    }
+
+    /// The dtype in which it is copied into a saved model of `dtype`: its own, unless it is quantized.
+    pub(crate) fn saved_kind(&self, dtype: Kind) -> Result<Kind> {
+        match self.dequantizer {
+            Some(_) => Ok(dtype),
+            None => self.raw.kind(),
+        }
+    }
+
+    /// Fails unless it has this shape and a floating-point or quantized dtype.
+    pub(crate) fn expect(&self, shape: &[i64]) -> Result<()> {
+        self.raw.expect_shape(&self.shape(), shape)?;
+        match self.dequantizer {
+            Some(_) => Ok(()),
+            None => self.raw.float_kind().map(drop),
+        }
+    }
+
+    /// Whether both are stored identically, bit for bit.
+    pub(crate) fn is_same(&self, other: &CheckpointTensor) -> Result<bool> {
+        let same_scales = match (&self.dequantizer, &other.dequantizer) {
+            (Some(a), Some(b)) => a.scales.is_same(&b.scales)?,
+            _ => true,
+        };
+        Ok(same_scales && self.raw.is_same(&other.raw)?)
+    }
+
+    /// Reads all of it: in f32 if it is quantized, else in its own dtype.
+    pub(crate) fn whole(&self) -> Result<Tensor> {
+        let Some(dequantizer) = &self.dequantizer else {
+            return self.raw.whole();
+        };
+        let (stack, columns) = dequantizer.shape.split_at(dequantizer.shape.len() - 1);
+        let all = Rectangle::whole(&[stack.iter().product(), columns[0]]);
+        Ok(dequantizer.read(&self.raw, &all)?.view(&dequantizer.shape[..]))
+    }
+
+    /// Reads a rectangle of the matrix that begins at element `first` and has so many `columns`; f32 if the tensor is quantized.
+    /// The matrix consists of whole rows of the tensor.
+    pub(crate) fn rectangle(&self, (first, columns): (i64, i64), wanted: &Rectangle) -> Result<Tensor> {
+        let Some(dequantizer) = &self.dequantizer else {
+            return self.raw.rectangle(self.raw.float_kind()?, (first, columns), wanted);
+        };
+        assert!(dequantizer.shape.last() == Some(&columns) && first % columns == 0);
+        let above = first / columns;
+        let wanted =
+            Rectangle { rows: above + wanted.rows.start..above + wanted.rows.end, columns: wanted.columns.clone() };
+        dequantizer.read(&self.raw, &wanted)
+    }
+}
+
+/// The weight files of a checkpoint: `model.safetensors`, or the shards that its index names.
+pub(crate) fn weight_paths(dir: &Path) -> Result<Vec<PathBuf>> {
+    let single = dir.join(files::WEIGHTS);
+    let index = dir.join(files::INDEX);
+    if single.is_file() {
+        return Ok(vec![single]);
+    }
+    if !index.is_file() {
+        let other = dir.join("pytorch_model.bin").is_file();
+        let fault = Fault::new(format!("no weights in `{}`", dir.display()));
+        return Err(fault.help(if other {
+            "pytorch_model.bin is not supported: save the model again as safetensors"
+        } else {
+            "expected model.safetensors, or model.safetensors.index.json with its shards"
+        }));
+    }
+    let text = std::fs::read_to_string(&index)?;
+    let json: serde_json::Value =
+        serde_json::from_str(&text).map_err(|e| Fault::new(format!("`{}` is not JSON: {e}", index.display())))?;
+    let map = json.get("weight_map").and_then(|m| m.as_object());
+    let named = map.into_iter().flatten().filter_map(|(_, f)| f.as_str());
+    let named: BTreeSet<&str> = named.collect();
+    if named.is_empty() {
+        return Err(Fault::new(format!("`{}` names no files", index.display())));
+    }
+    if let Some(file) = named.iter().find(|file| !dir.join(file).is_file()) {
+        let index = index.display();
+        let fault = Fault::new(format!("`{index}` names `{file}`, which is missing"));
+        return Err(fault.help("copy or download the file as well"));
+    }
+    Ok(named.into_iter().map(|file| dir.join(file)).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use safetensors::tensor::{TensorView, serialize_to_file};
+    use tch::Device;
+
+    use super::*;
+
+    /// Compares every rectangle between the given edges, in each matrix of the tensor.
+    fn assert_reads(tensor: &CheckpointTensor, expected: &Tensor, edges: &[i64]) -> Result<()> {
+        assert!(tensor.whole()?.equal(expected), "{}", tensor.name);
+        let &[rows, columns] = expected.size().last_chunk().expect("matrices");
+        let ranges = |len: i64| {
+            let edges = edges.iter().copied().filter(move |edge| *edge < len);
+            let edges = edges.chain([len]);
+            let from = |start| edges.clone().map(move |end| start..end);
+            let all = edges.clone().flat_map(from);
+            all.filter(|range| !range.is_empty()).collect::<Vec<_>>()
+        };
+        for (index, matrix) in (0..).zip(expected.view([-1, rows, columns]).unbind(0)) {
+            for own in ranges(rows) {
+                for across in ranges(columns) {
+                    let wanted = Rectangle { rows: own.clone(), columns: across };
+                    let read = tensor.rectangle((index * rows * columns, columns), &wanted)?;
+                    assert!(read.equal(&wanted.of(&matrix)), "{}", wanted.label(&tensor.name));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// `tests/reference/quantized.py` wrote the fixtures.
+    #[test]
+    fn every_code_and_layout_of_scales_dequantizes_as_in_transformers() -> Result<()> {
+        let fixtures = Path::new(env!("CARGO_MANIFEST_DIR")).join("../runtime/tests/fixtures/quantized");
+        for name in ["tensors-fp8", "tensors-mxfp4"] {
+            let [quantized, plain] =
+                ["quantized", "dequantized"].map(|form| CheckpointTensor::list(&fixtures.join(name).join(form)));
+            let (quantized, plain) = (quantized?, plain?);
+            assert_eq!(quantized.len(), plain.len());
+            for (tensor, expected) in quantized.iter().zip(&plain) {
+                assert_eq!((&tensor.name, tensor.shape()), (&expected.name, expected.shape()));
+                assert_reads(tensor, &expected.whole()?, &[0, 1, 4, 7, 33, 64])?;
+            }
+        }
+        Ok(())
+    }
+
+    #[test]
+    fn a_matrix_of_several_chunks_with_ragged_blocks_of_128_equals_libtorchs_conversion() -> Result<()> {
+        let (rows, columns, like) = (1100, 1000, (Kind::Float, Device::Cpu));
+        let codes: Vec<u8> = (0..rows * columns).map(|i| (i % 251 % 127 + i % 2 * 128) as u8).collect();
+        let scales = Tensor::linspace(0.001, 0.9, 9 * 8, like).view([9, 8]);
+        let mut bytes = [0; 9 * 8 * 4];
+        scales.copy_data_u8(&mut bytes, 9 * 8);
+        let views = [
+            ("w", TensorView::new(Stored::F8_E4M3, vec![rows, columns], &codes)),
+            ("w_scale_inv", TensorView::new(Stored::F32, vec![9, 8], &bytes)),
+        ];
+        let dir = tempfile::tempdir()?;
+        let views = views.map(|(name, view)| (name, view.expect("shape and bytes agree")));
+        serialize_to_file(views, None, &dir.path().join(files::WEIGHTS)).expect("a small file");
+        let config = r#"{"quantization_config": {"quant_method": "fp8"}}"#;
+        std::fs::write(dir.path().join(files::CONFIG), config)?;
+
+        let shape = [rows as i64, columns as i64];
+        let values = Tensor::from_data_size(&codes, &shape, Kind::Float8e4m3fn).to_kind(Kind::Float);
+        let expected = values * Rectangle::whole(&shape).of(&scales.kron(&Tensor::ones([128, 128], like)));
+        assert_reads(&CheckpointTensor::list(dir.path())?[0], &expected, &[0, 900])
+    }
+}

@@ -1,0 +1,470 @@
+//! Loading a checkpoint: maps its tensors to parameters and reads a rank's shard of each.
+
+use std::collections::{BTreeMap, HashMap};
+use std::path::{Path, PathBuf};
+
+use rlhf_base::progress;
+use rlhf_checkpoint::composite;
+use tch::Tensor;
+
+use crate::ModelShard;
+use crate::architecture::{SCALAR_HEAD, classification};
+use crate::config::Config;
+use crate::fault::{Fault, Result};
+use crate::io::checkpoint_tensor::{CheckpointTensor, INCOMPLETE};
+use crate::io::rectangle::Rectangle;
+use crate::io::tensor_order::read_rectangle;
+use crate::io::weight_files::{SavedTensor, TensorSource, WeightFiles};
+use crate::lora::merge_loss::MergeLoss;
+use crate::lora::peft::PeftAdapter;
+use crate::params::map::ParameterMap;
+use crate::params::weights::{Parameter, StackEntry};
+use crate::params::{init, nf4};
+use crate::{BaseFormat, Buffer, Dtype, HeadKind, Model, ModelPart, WeightInit};
+
+/// Name segments that wrappers insert: `torch.compile`, DDP, FSDP, activation checkpointing, TRL's value-head models, and composite
+/// models with a vision tower.
+const WRAPPERS: [&str; 6] = [
+    composite::DECODER,
+    "_orig_mod",
+    "module",
+    "_fsdp_wrapped_module",
+    "_checkpoint_wrapped_module",
+    "pretrained_model",
+];
+
+/// Name prefix of the value head that TRL saves with a language model.
+const VALUE_HEAD: &str = "v_head.";
+
+/// An open checkpoint, with the PEFT adapter on top of it if there is one.
+pub struct Checkpoint {
+    /// The model's configuration. The head is tied if only one matrix is stored, whatever config.json says.
+    pub config: Config,
+    dir: PathBuf,
+    /// The location of each parameter, by name.
+    locations: BTreeMap<String, Location>,
+    /// Tensors outside the decoder, such as a vision tower's.
+    others: Vec<CheckpointTensor>,
+    /// Whether a missing embedding is read from the head's tensor, and the reverse.
+    shares_embedding: bool,
+    peft: Option<PeftAdapter>,
+    /// Whether the adapter is merged into the weights.
+    merges: bool,
+    remark: Option<Fault>,
+}
+
+/// The tensor that holds a parameter.
+struct Location {
+    tensor: CheckpointTensor,
+    /// Whether the tensor stacks all experts of a layer.
+    is_stacked: bool,
+}
+
+impl Location {
+    fn stack<'p>(&self, parameter: &'p Parameter) -> Option<&'p StackEntry> {
+        parameter.stack.as_ref().filter(|_| self.is_stacked)
+    }
+
+    /// The shape of the tensor that holds a parameter.
+    fn shape(&self, parameter: &Parameter) -> Vec<i64> {
+        let alone = || parameter.form.shape(&parameter.extent.whole);
+        self.stack(parameter).map_or_else(alone, |stack| stack.shape.clone())
+    }
+}
+
+impl Checkpoint {
+    /// Reads the headers of the checkpoint in `dir` and of its adapter.
+    ///
+    /// Errors name the file and the tensor: no config or weights, an unsupported architecture, a truncated file, a tensor that is
+    /// unknown, or stored twice with different values.
+    pub fn open(dir: &Path, adapter: Option<&Path>) -> Result<Checkpoint> {
+        let config = Config::load(dir)?;
+        let shares_embedding = config.tied;
+        let mut checkpoint = Checkpoint::of(dir, config, shares_embedding)?;
+        checkpoint.untie_differing_head()?;
+        checkpoint.read_choice_biases()?;
+        if let Some(adapter) = adapter {
+            let peft = PeftAdapter::open(adapter, &checkpoint.config)?;
+            // An adapter on one of two tied matrices unties them.
+            checkpoint.config.tied &= !peft.unties_head(&checkpoint.config);
+            checkpoint.peft = Some(peft);
+        }
+        Ok(checkpoint)
+    }
+
+    /// Opens one buffer of a resume state of format 1 or 2, which holds a model of exactly this shape.
+    pub(crate) fn of_state(dir: &Path, whole: &Config) -> Result<Checkpoint> {
+        // Older runs tied a head that is untied now.
+        let checkpoint = Checkpoint::of(dir, whole.clone(), true)?;
+        checkpoint.check(None)?;
+        Ok(checkpoint)
+    }
+
+    fn of(dir: &Path, config: Config, shares_embedding: bool) -> Result<Checkpoint> {
+        let mut checkpoint = Checkpoint {
+            config,
+            dir: dir.to_path_buf(),
+            locations: BTreeMap::new(),
+            others: vec![],
+            shares_embedding,
+            peft: None,
+            merges: true,
+            remark: None,
+        };
+        checkpoint.locate_parameters()?;
+        Ok(checkpoint)
+    }
+
+    /// Selects the base that the adapter was trained on, without merging: see [`Model::continue_from`].
+    pub fn unmerged(self) -> Checkpoint {
+        Checkpoint { merges: false, ..self }
+    }
+
+    /// Whether the adapter was trained on an NF4 base (QLoRA), in which case the base is quantized here too.
+    pub fn is_on_nf4(&self) -> bool {
+        self.peft.as_ref().is_some_and(|peft| peft.adapter.is_on_nf4())
+    }
+
+    /// The fraction of the adapter's update that merging loses to rounding in this dtype and base format, if significant.
+    pub fn merge_loss(&self, dtype: Dtype, base: BaseFormat) -> Result<Option<f64>> {
+        let rounds = dtype == Dtype::Bf16 || base == BaseFormat::Nf4;
+        let Some(peft) = self.peft.as_ref().filter(|_| self.merges && rounds) else {
+            return Ok(None);
+        };
+        let layout = ParameterMap::new(&self.config, &ModelShard::WHOLE);
+        let mut loss = MergeLoss::default();
+        let adapted = layout.parameters.iter().filter(|p| peft.adapts(&p.name));
+        for parameter in MergeLoss::sample(adapted.collect()) {
+            let Some(before) = self.base_parameter(parameter, dtype, base)? else {
+                continue;
+            };
+            let after = peft.merged(parameter, before.shallow_clone(), dtype)?;
+            let exact = &after - before.to_kind(dtype.kind());
+            let held = |whole| self.rounded_as(base, parameter, whole, dtype).to_kind(dtype.kind());
+            loss.add(&exact, &held(before), &held(after));
+        }
+        Ok(loss.share())
+    }
+
+    /// A warning about a checkpoint that loads nevertheless.
+    pub fn remark(&self) -> Option<Fault> {
+        self.remark.clone()
+    }
+
+    /// Loads a shard of the language model.
+    pub fn language(self, dtype: Dtype, part: &ModelPart) -> Result<Model> {
+        if self.config.head == HeadKind::Scalar {
+            let class = classification(self.config.family);
+            let dir = self.dir.display();
+            let message = format!("`{dir}` is a {class}, without a language-model head");
+            return Err(Fault::new(message).help("load it with `scalar(…)`"));
+        }
+        self.load(dtype, part, None)
+    }
+
+    /// Loads a shard of the scalar model, without the LM head. A sequence classifier's head is read; on a language model a new one
+    /// is initialized, unless the adapter has one.
+    pub fn scalar(mut self, dtype: Dtype, draws: &WeightInit, part: &ModelPart) -> Result<Model> {
+        let stored = std::mem::replace(&mut self.config.head, HeadKind::Scalar);
+        let head = format!("{SCALAR_HEAD}.weight");
+        let is_changed = self.peft.as_ref().is_some_and(|c| c.replaces(&head));
+        if stored == HeadKind::Scalar || is_changed {
+            return self.load(dtype, part, None);
+        }
+        let model = self.load(dtype, part, Some(&head))?;
+        init::fill_head(&model, draws);
+        Ok(model)
+    }
+
+    /// The files for saving this checkpoint with a trained decoder of shape `whole`, under the tensor names that it has here.
+    pub fn weight_files(self, whole: &Config, dtype: Dtype, writers: usize) -> Result<WeightFiles> {
+        let stored_name = |name: &str| match self.locations.get(name) {
+            Some(location) => {
+                let parts = location.tensor.name.split('.');
+                let kept = |part: &&str| *part == composite::DECODER || !WRAPPERS.contains(part);
+                parts.filter(kept).collect::<Vec<_>>().join(".")
+            }
+            None => composite::module_name(self.config.composite, name),
+        };
+        let layout = ParameterMap::new(whole, &ModelShard::WHOLE);
+        let is_stacked = |name: &str| self.locations.get(name).is_some_and(|location| location.is_stacked);
+        let mut tensors = SavedTensor::of_decoder(whole, &layout, dtype, is_stacked);
+        for tensor in &mut tensors {
+            tensor.name = match &tensor.source {
+                TensorSource::Parameters(indices) => stored_name(&layout.parameters[indices[0]].name),
+                _ => stored_name(&tensor.name),
+            };
+        }
+        for tensor in self.others {
+            tensors.push(SavedTensor {
+                name: tensor.name.clone(),
+                kind: tensor.saved_kind(dtype.kind())?,
+                shape: tensor.shape(),
+                source: TensorSource::Copied(tensor),
+            });
+        }
+        Ok(WeightFiles::of(layout, tensors, writers))
+    }
+
+    /// Loads all stored parameters. Only the one named `drawn` may be missing: the caller initializes it.
+    fn load(&self, dtype: Dtype, part: &ModelPart, drawn: Option<&str>) -> Result<Model> {
+        self.check(drawn)?;
+        let model = Model::blank(&self.config, dtype, part)?;
+        if part.base == BaseFormat::Full {
+            self.fill(&model, Buffer::Weights, &model.flat)?;
+            return Ok(model);
+        }
+        for parameter in &model.layout.parameters {
+            if let Some(whole) = self.parameter(parameter, dtype, part.base)? {
+                model.put(parameter, &whole);
+            }
+            progress::advance();
+        }
+        Ok(model)
+    }
+
+    /// Fills a buffer of a model that is not in NF4: see [`Model::fill`]. A parameter that the adapter changes is read whole.
+    pub(crate) fn fill(&self, model: &Model, buffer: Buffer, numbers: &Tensor) -> Result<()> {
+        let is_changed = |name: &str| {
+            let peft = self.peft.as_ref();
+            self.is_on_nf4() || peft.is_some_and(|peft| peft.replaces(name) || (self.merges && peft.adapts(name)))
+        };
+        // The rectangles of a parameter are requested consecutively.
+        let mut last: (String, Option<Tensor>) = Default::default();
+        model.fill(buffer, numbers, &mut |parameter, wanted| {
+            if !is_changed(&parameter.name) {
+                return self
+                    .location(&parameter.name)
+                    .map(|location| self.read(parameter, location, wanted))
+                    .transpose();
+            }
+            if last.0 != parameter.name {
+                let whole = self.parameter(parameter, model.dtype, BaseFormat::Full)?;
+                last = (parameter.name.clone(), whole);
+            }
+            Ok(last.1.as_ref().map(|whole| wanted.of(whole)))
+        })
+    }
+
+    /// Reads a whole parameter with the adapter merged, for a model whose layers are stored as `base`.
+    fn parameter(&self, parameter: &Parameter, dtype: Dtype, base: BaseFormat) -> Result<Option<Tensor>> {
+        let stored = self.base_parameter(parameter, dtype, base)?;
+        match self.peft.as_ref().filter(|_| self.merges) {
+            Some(peft) => stored.map(|stored| peft.merged(parameter, stored, dtype)).transpose(),
+            None => Ok(stored),
+        }
+    }
+
+    /// Reads a whole parameter without merging the adapter, for a model whose layers are stored as `base`.
+    fn base_parameter(&self, parameter: &Parameter, dtype: Dtype, base: BaseFormat) -> Result<Option<Tensor>> {
+        let replaced = self.peft.as_ref().map(|peft| peft.replacement(parameter));
+        let replaced = replaced.transpose()?.flatten();
+        let stored = match (replaced, self.location(&parameter.name)) {
+            (Some(replaced), _) => replaced,
+            (None, Some(location)) => {
+                let shape = &parameter.extent.whole[..];
+                self.read(parameter, location, &Rectangle::whole(shape))?.reshape(shape)
+            }
+            (None, None) => return Ok(None),
+        };
+        // An NF4 model quantizes the stored values itself.
+        let rounds_here = self.is_on_nf4() && (self.merges || base == BaseFormat::Full);
+        Ok(Some(if rounds_here { self.rounded_as(BaseFormat::Nf4, parameter, stored, dtype) } else { stored }))
+    }
+
+    /// Rounds a whole parameter as a model whose layers are stored as `base` does.
+    fn rounded_as(&self, base: BaseFormat, parameter: &Parameter, whole: Tensor, dtype: Dtype) -> Tensor {
+        if base == BaseFormat::Nf4 && parameter.name.starts_with(self.config.family.names.layer) {
+            nf4::rounded(parameter, whole, dtype.kind())
+        } else {
+            whole
+        }
+    }
+
+    /// Reads a rectangle of a parameter, in the decoder's layout.
+    fn read(&self, parameter: &Parameter, location: &Location, wanted: &Rectangle) -> Result<Tensor> {
+        let whole = &parameter.extent.whole;
+        location.tensor.expect(&location.shape(parameter))?;
+        let index = location.stack(parameter).map_or(0, |stack| stack.index);
+        let first = index as i64 * whole.iter().product::<i64>();
+        read_rectangle(parameter.form, whole, wanted, |columns, stored| {
+            location.tensor.rectangle((first, columns), stored)
+        })
+    }
+
+    fn read_choice_biases(&mut self) -> Result<()> {
+        let named = self.config.selection_biases();
+        let Some(routing) = &mut self.config.routing else {
+            return Ok(());
+        };
+        for (layer, name) in named {
+            let location = self.locations.get(&name).ok_or_else(|| {
+                Fault::new(format!("`{}` has no tensor `{name}`", self.dir.display())).help(INCOMPLETE)
+            })?;
+            location.tensor.expect(&[routing.experts as i64])?;
+            let biases = location.tensor.whole()?;
+            routing.biases[layer] = biases.to_kind(tch::Kind::Float).try_into()?;
+        }
+        Ok(())
+    }
+
+    /// The location of a parameter; for a tied embedding or head, of the other one if only that is stored.
+    fn location(&self, name: &str) -> Option<&Location> {
+        let names = self.config.family.names;
+        let other = match name.strip_suffix(".weight") {
+            Some(module) if module == names.embed => Some(names.head),
+            Some(module) if module == names.head => Some(names.embed),
+            _ => None,
+        };
+        let own = self.locations.get(name);
+        own.or_else(|| {
+            let other = other.filter(|_| self.shares_embedding)?;
+            self.locations.get(&format!("{other}.weight"))
+        })
+    }
+
+    fn locate_parameters(&mut self) -> Result<()> {
+        let names = self.config.family.names;
+        let layout = ParameterMap::new(&self.config, &ModelShard::WHOLE);
+        // An unused head may be stored.
+        let spare = format!("{}.weight", names.head);
+        let biases = self.config.selection_biases();
+        let alone =
+            layout.parameters.iter().map(|p| &p.name).chain([&spare]).chain(biases.iter().map(|(_, name)| name));
+        // The parameters in each tensor that a checkpoint may have.
+        let mut contents: HashMap<&str, Vec<&str>> = alone.map(|name| (&name[..], vec![&name[..]])).collect();
+        for parameter in &layout.parameters {
+            if let Some(stack) = &parameter.stack {
+                contents.entry(&stack.name).or_default().push(&parameter.name);
+            }
+        }
+        let mut unknown = vec![];
+        for tensor in CheckpointTensor::list(&self.dir)? {
+            let name = &tensor.name;
+            if self.config.composite.is_some_and(|class| class.is_other(name)) {
+                self.others.push(tensor);
+                continue;
+            }
+            let Some(full) = full_name(name, names.body, |name| contents.contains_key(name)) else {
+                let is_ignored = names.ignored.iter().any(|end| name.ends_with(end)) || self.config.is_mtp(name);
+                if !is_ignored && !name.starts_with(VALUE_HEAD) {
+                    unknown.push(name.clone());
+                }
+                continue;
+            };
+            for &parameter in &contents[&full[..]] {
+                let location = Location { tensor: tensor.clone(), is_stacked: parameter != full };
+                match self.locations.get(parameter) {
+                    Some(first) => expect_same(parameter, &first.tensor, &tensor)?,
+                    None => drop(self.locations.insert(parameter.into(), location)),
+                }
+            }
+        }
+        let Some(first) = unknown.first() else {
+            return Ok(());
+        };
+        let (dir, more) = (self.dir.display(), more(unknown.len()));
+        let architecture = self.config.family.architecture;
+        let message = format!("`{dir}` holds a tensor `{first}`{more} that {architecture} does not have");
+        Err(Fault::new(message))
+    }
+
+    /// Unties head and embedding if both are stored and differ, as transformers 5 does.
+    fn untie_differing_head(&mut self) -> Result<()> {
+        let names = self.config.family.names;
+        let location = |name: &str| self.locations.get(&format!("{name}.weight"));
+        let (Some(embed), Some(head)) = (location(names.embed), location(names.head)) else {
+            return Ok(());
+        };
+        let is_tied = self.config.tied && self.config.head == HeadKind::Language;
+        if !is_tied || embed.tensor.is_same(&head.tensor)? {
+            return Ok(());
+        }
+        self.config.tied = false;
+        let message = format!(
+            "`{}` declares tied embeddings, but has its own `{}.weight`, which is used",
+            self.dir.display(),
+            names.head
+        );
+        let help = "`tie_word_embeddings: false` in config.json makes all tools use it; transformers 4 otherwise ignores \
+            that head";
+        self.remark = Some(Fault::new(message).help(help));
+        Ok(())
+    }
+
+    /// Fails unless every parameter but `drawn` is stored in its expected shape.
+    fn check(&self, drawn: Option<&str>) -> Result<()> {
+        let layout = ParameterMap::new(&self.config, &ModelShard::WHOLE);
+        if let Some(peft) = &self.peft {
+            peft.check(&layout)?;
+        }
+        let mut missing = vec![];
+        for parameter in &layout.parameters {
+            let name = parameter.name.as_str();
+            let is_replaced = self.peft.as_ref().is_some_and(|c| c.replaces(name));
+            match self.location(name) {
+                Some(location) => location.tensor.expect(&location.shape(parameter))?,
+                None if is_replaced || drawn == Some(name) => {}
+                None => missing.push(match &parameter.stack {
+                    Some(stack) if stack.is_required => &stack.name,
+                    _ => name,
+                }),
+            }
+        }
+        missing.dedup();
+        let Some(first) = missing.first() else {
+            return Ok(());
+        };
+        let (dir, more) = (self.dir.display(), more(missing.len()));
+        let fault = Fault::new(format!("`{dir}` has no tensor `{first}`{more}"));
+        Err(if first.starts_with(self.config.family.names.head) {
+            fault.help("`tie_word_embeddings: true` in config.json ties the head to the embedding")
+        } else {
+            fault.help(INCOMPLETE)
+        })
+    }
+}
+
+impl Model {
+    /// Loads a language model from a Hugging Face directory: `config.json` and one or more safetensors files.
+    pub fn load(dir: &Path, dtype: Dtype) -> Result<Model> {
+        Model::load_part(dir, dtype, &ModelPart::whole())
+    }
+
+    /// Loads a shard of a language model.
+    pub fn load_part(dir: &Path, dtype: Dtype, part: &ModelPart) -> Result<Model> {
+        Checkpoint::open(dir, None)?.language(dtype, part)
+    }
+
+    /// Loads a scalar model.
+    pub fn load_scalar(dir: &Path, dtype: Dtype, draws: &WeightInit) -> Result<Model> {
+        Checkpoint::open(dir, None)?.scalar(dtype, draws, &ModelPart::whole())
+    }
+}
+
+/// A tensor's name in the family's class: without wrapper segments, and with the `body` prefix, which checkpoints of the bare body
+/// omit and some others repeat.
+pub(crate) fn full_name(name: &str, body: &str, is_known: impl Fn(&str) -> bool) -> Option<String> {
+    let parts = name.split('.').filter(|part| !WRAPPERS.contains(part));
+    let plain = parts.collect::<Vec<_>>().join(".");
+    let longer = format!("{body}{plain}");
+    let shorter = plain.strip_prefix(body).unwrap_or(&plain).to_string();
+    let mut names = [plain, longer, shorter].into_iter();
+    names.find(|name| is_known(name))
+}
+
+/// Fails for a parameter that is stored twice, unless both tensors are identical.
+fn expect_same(full: &str, first: &CheckpointTensor, second: &CheckpointTensor) -> Result<()> {
+    if first.is_same(second)? {
+        return Ok(());
+    }
+    let message = format!("`{full}` is stored twice with different values: as {} and as {}", first.raw, second.raw);
+    Err(Fault::new(message).help("remove the one that is out of date"))
+}
+
+fn more(count: usize) -> String {
+    match count {
+        0 | 1 => String::new(),
+        n => format!(" (and {} more)", n - 1),
+    }
+}

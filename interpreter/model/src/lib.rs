@@ -1,0 +1,413 @@
+//! A rank's shard of a decoder: its flat parameter buffer, and everything that computes with it or stores it.
+//!
+//! `rlhf_checkpoint::layers` describes the layers, [`executors`] run that description, and [`ops`] are their operators.
+//! [`generate`] samples from a model. The crate knows nothing of programs.
+
+pub mod batch;
+pub mod counts;
+pub(crate) mod executors;
+pub mod fault;
+pub mod generate;
+pub(crate) mod io;
+mod lora;
+pub(crate) mod ops;
+mod optim;
+mod parallel;
+pub(crate) mod params;
+mod passes;
+pub mod sizes;
+
+use std::any::Any;
+use std::path::Path;
+use std::rc::Rc;
+use std::sync::{Arc, Mutex, PoisonError};
+
+use rlhf_comm::World;
+use rlhf_plan::layout::Mesh;
+use tch::{Device, Kind, Tensor};
+
+use fault::{Fault, Result};
+use lora::adapted::LocalAdapters;
+use ops::linear::{Matrix, Weight};
+use parallel::zero::{Storage, ZeroShards};
+use params::nf4::FourBits;
+use params::offload::OffloadBuffer;
+use params::weights::Slot;
+
+pub(crate) use ops::{linear_backward, logits, times, wide};
+pub use rlhf_checkpoint::{Config, HeadKind, architecture, config, names};
+
+pub use io::fingerprint::fingerprint;
+pub use io::load::Checkpoint;
+pub use io::rectangle::Rectangle;
+pub(crate) use io::save::{LazyTensor, write_tensors};
+pub use io::weight_files::WeightFiles;
+pub use lora::adapters::{AdapterMap, Adapters, BaseFormat, LoraConfig};
+pub use ops::lm_head::TokenScores;
+pub use ops::router::RouterStats;
+pub use optim::adamw::{AdamW, MomentFormat};
+pub use optim::ema::Ema;
+pub use parallel::ownership::{ADAPTERS, OwnedPart, Replicas, WeightForm};
+pub use parallel::process_groups::{ProcessGroups, unwind_if_lost};
+pub use parallel::shard_map::{Buffer, ShardMap};
+pub use params::init::WeightInit;
+pub use params::map::{ParameterMap, parameter_count};
+pub use params::weights::Weights;
+pub use passes::language::{LivePass, Softmax};
+pub use passes::pack::{Packed, PrefixSharing};
+pub use passes::scalar::{ScalarPass, ScalarValues, ValuedStates};
+pub use rlhf_checkpoint::shard::ModelShard;
+
+/// The dtype of parameters and GEMMs. Norms, softmax and losses are in f32 at least.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Dtype {
+    /// 64-bit floating point, in which plans can be compared: nothing but the order of sums differs.
+    F64,
+    /// 32-bit floating point.
+    F32,
+    /// bfloat16.
+    Bf16,
+}
+
+impl Dtype {
+    /// The dtype in libtorch.
+    pub fn kind(self) -> Kind {
+        match self {
+            Dtype::F64 => Kind::Double,
+            Dtype::F32 => Kind::Float,
+            Dtype::Bf16 => Kind::BFloat16,
+        }
+    }
+
+    /// The dtype of optimizer moments and master weights: f32 at least.
+    pub fn wide(self) -> Dtype {
+        match self {
+            Dtype::F64 => Dtype::F64,
+            _ => Dtype::F32,
+        }
+    }
+
+    /// Bytes of one element.
+    pub fn bytes(self) -> usize {
+        match self {
+            Dtype::F64 => 8,
+            Dtype::F32 => 4,
+            Dtype::Bf16 => 2,
+        }
+    }
+}
+
+/// CUDA graphs, which hold the weights' addresses. The model only drops them when the weights move, so it need not know
+/// their type.
+#[derive(Debug, Default)]
+pub struct DecodingCache(Mutex<Option<Box<dyn Any + Send>>>);
+
+impl DecodingCache {
+    pub fn replace(&self, new: Option<Box<dyn Any + Send>>) -> Option<Box<dyn Any + Send>> {
+        let mut kept = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        std::mem::replace(&mut kept, new)
+    }
+}
+
+/// A rank's shard of a model, with its process groups and its device.
+#[derive(Clone, Debug)]
+pub struct ModelPart {
+    pub shard: ModelShard,
+    pub groups: ProcessGroups,
+    pub device: Device,
+    /// Storage of the layers' matrices.
+    pub base: BaseFormat,
+}
+
+impl ModelPart {
+    /// The whole model on one rank, on the CPU.
+    pub fn whole() -> ModelPart {
+        ModelPart {
+            shard: ModelShard::WHOLE,
+            groups: ProcessGroups::alone(),
+            device: Device::Cpu,
+            base: BaseFormat::Full,
+        }
+    }
+
+    /// This rank's shard in a mesh; none for a rank outside it. Every rank of the run asks for the same
+    /// meshes in the same order.
+    pub fn of(world: &dyn World, mesh: &Mesh, device: Device) -> rlhf_comm::Result<Option<ModelPart>> {
+        let groups = ProcessGroups::new(world, mesh)?;
+        let seat = mesh.coordinates(world.rank());
+        Ok(groups.zip(seat).map(|(groups, seat)| ModelPart {
+            shard: mesh.shard(seat),
+            groups,
+            device,
+            base: BaseFormat::Full,
+        }))
+    }
+}
+
+/// A decoder with an LM head or a scalar head, or a shard of it.
+#[derive(Debug)]
+pub struct Model {
+    /// CUDA graphs that decoding keeps between calls.
+    pub decoding: Arc<DecodingCache>,
+    /// The configuration of the whole model.
+    pub config: Config,
+    /// Views of the parameters; without the layers under ZeRO-3.
+    pub weights: Weights<Tensor, Weight>,
+    pub shard: ModelShard,
+    pub groups: ProcessGroups,
+    /// Tokens above which a training pass recomputes its activations, also where its layout keeps them.
+    pub recompute_above: usize,
+    layout: Arc<ParameterMap>,
+    zero_shards: ZeroShards,
+    flat: Tensor,
+    gradient: Option<Tensor>,
+    progress: params::gradients::Reduction,
+    adapted: Option<Rc<LocalAdapters>>,
+    /// The layers in NF4, which are then not in `flat`.
+    four_bits: Option<Rc<FourBits>>,
+    /// Whether `flat` is shared with another model.
+    lent: bool,
+    offload_buffer: OffloadBuffer,
+    dtype: Dtype,
+}
+
+impl Model {
+    /// A model of the shape that `dir/config.json` describes, with randomly initialised weights.
+    pub fn draw(dir: &Path, head: HeadKind, dtype: Dtype, draws: &WeightInit) -> Result<Model> {
+        Model::draw_part(dir, head, dtype, draws, &ModelPart::whole())
+    }
+
+    /// Initialises a shard with the values that it has in the whole model.
+    pub fn draw_part(dir: &Path, head: HeadKind, dtype: Dtype, draws: &WeightInit, part: &ModelPart) -> Result<Model> {
+        let mut config = Config::load(dir)?;
+        config.head = head;
+        let model = Model::blank(&config, dtype, part)?;
+        params::init::fill(&model, draws);
+        Ok(model)
+    }
+
+    /// A model filled with noise of realistic magnitude, for profiling.
+    pub fn noise(config: &Config, dtype: Dtype, device: Device) -> Result<Model> {
+        let part = ModelPart { device, ..ModelPart::whole() };
+        let model = Model::blank(config, dtype, &part)?;
+        params::init::fill_with_noise(&model);
+        Ok(model)
+    }
+
+    /// A shard whose parameters are uninitialised.
+    pub fn blank(whole: &Config, dtype: Dtype, part: &ModelPart) -> Result<Model> {
+        let parts = rlhf_plan::shape::ModelShape::of(whole).ok().and_then(|shape| shape.mixers);
+        if parts.is_some_and(|mixers| !mixers.parts.is_multiple_of(part.shard.tp.count as u64)) {
+            return Err(Fault::code(
+                "P202",
+                format!("`tp: {}` cannot shard the layers of {}", part.shard.tp.count, whole.family.architecture),
+            ));
+        }
+        let layout = ParameterMap::new(whole, &part.shard);
+        let (data, zero) = (&part.groups.data, part.groups.layout.zero);
+        let shares = ZeroShards::new(&layout, data.place(), data.members().len(), zero);
+        let len = match part.base {
+            BaseFormat::Full => shares.len(shares.weights()),
+            BaseFormat::Nf4 => shares.ends().iter().map(parallel::zero::length).sum(),
+        };
+        let flat = Tensor::f_empty([len], (dtype.kind(), part.device)).map_err(|_| {
+            let bytes = len as u64 * dtype.bytes() as u64;
+            Fault::new(format!("no memory for {} MB of weights", bytes >> 20))
+        })?;
+        rlhf_kernels::storage::prefer_huge_pages(&flat);
+        let four_bits =
+            (part.base == BaseFormat::Nf4).then(|| Rc::new(FourBits::blank(&layout, (dtype.kind(), part.device))));
+        let model = Model {
+            decoding: Arc::default(),
+            weights: layout.weights.ends(|_| Tensor::new()),
+            config: whole.clone(),
+            shard: part.shard,
+            groups: part.groups.clone(),
+            layout: Arc::new(layout),
+            zero_shards: shares,
+            flat,
+            recompute_above: usize::MAX,
+            gradient: None,
+            progress: Default::default(),
+            adapted: None,
+            four_bits,
+            lent: false,
+            offload_buffer: OffloadBuffer::default(),
+            dtype,
+        };
+        Ok(model.viewed())
+    }
+
+    /// This shard, without adapters or NF4, over another flat buffer.
+    pub fn over(&self, flat: Tensor, dtype: Dtype) -> Model {
+        self.with(self.zero_shards.clone(), flat, dtype).viewed()
+    }
+
+    /// This shard with other ZeRO shards and another buffer, and without views yet.
+    fn with(&self, shares: ZeroShards, flat: Tensor, dtype: Dtype) -> Model {
+        Model {
+            decoding: Arc::default(),
+            weights: self.layout.weights.ends(|_| Tensor::new()),
+            config: self.config.clone(),
+            shard: self.shard,
+            groups: self.groups.clone(),
+            layout: self.layout.clone(),
+            zero_shards: shares,
+            flat,
+            recompute_above: usize::MAX,
+            gradient: None,
+            progress: Default::default(),
+            adapted: None,
+            four_bits: None,
+            lent: false,
+            offload_buffer: OffloadBuffer::default(),
+            dtype,
+        }
+    }
+
+    fn viewed(mut self) -> Model {
+        self.view();
+        self
+    }
+
+    /// The layout of [`Model::flat`].
+    fn storage(&self) -> Storage {
+        match self.four_bits {
+            Some(_) => Storage::Sharded,
+            None => self.zero_shards.weights(),
+        }
+    }
+
+    /// Points [`Model::weights`] at the current buffers.
+    fn view(&mut self) {
+        let end = |slot: &Slot| self.zero_shards.end_slot(slot, self.storage()).view(&self.flat);
+        let mut weights = self.layout.weights.ends(end);
+        if !self.is_sharded() {
+            let layer = |i| self.layer_in(i, |slot| slot.view(&self.flat));
+            weights.layers.extend((0..self.layout.layers.len()).map(layer));
+        }
+        if let Some(adapted) = &self.adapted
+            && let Some(head) = &adapted.head
+        {
+            weights.head = head.view(&adapted.working);
+        }
+        self.weights = weights;
+    }
+
+    /// A layer's parameters as `view` gives them, unless they are in NF4.
+    fn layer_in(&self, index: usize, view: impl Fn(&Slot) -> Tensor) -> Vec<Weight> {
+        let weight = |slot: &Slot| Weight {
+            matrix: match &self.four_bits {
+                Some(layers) => layers.at(slot),
+                None => Matrix::Dense(view(slot)),
+            },
+            term: self.adapted.as_ref().and_then(|adapted| adapted.term(slot, &adapted.working)),
+        };
+        self.layout.weights.layers[index].iter().map(weight).collect()
+    }
+
+    /// A frozen reference with the parameters as they were loaded. It shares the base of a model with adapters, and copies any
+    /// other.
+    pub fn anchor(&self, dtype: Dtype) -> Model {
+        if self.is_plain() || dtype != self.dtype {
+            return self.snapshot_in(dtype);
+        }
+        let base = self.with(self.zero_shards.clone(), self.flat.shallow_clone(), dtype);
+        Model { lent: true, four_bits: self.four_bits.clone(), ..base }.viewed()
+    }
+
+    /// This shard with other process groups, which shard it in the same way.
+    pub fn with_groups(self, groups: &ProcessGroups) -> Model {
+        Model { groups: groups.clone(), ..self }
+    }
+
+    /// A view of this shard for passes without a gradient, with other process groups that shard it in the same way.
+    pub fn view_in(&self, groups: &ProcessGroups) -> Model {
+        Model {
+            groups: groups.clone(),
+            adapted: self.adapted.clone(),
+            four_bits: self.four_bits.clone(),
+            lent: true,
+            ..self.with(self.zero_shards.clone(), self.flat.shallow_clone(), self.dtype)
+        }
+        .viewed()
+    }
+
+    /// A plain copy of the parameters as they are now, in another dtype.
+    pub fn snapshot_in(&self, dtype: Dtype) -> Model {
+        self.over(self.merged(dtype, self.device()), dtype)
+    }
+
+    /// A deep copy of the parameters as they are now.
+    pub fn snapshot(&self) -> Model {
+        self.snapshot_in(self.dtype)
+    }
+
+    /// The flat buffer of parameters, in the order of [`Model::layout`]. Under ZeRO-3 it holds those outside the layers, then
+    /// the local shard of each layer. Adapters and NF4 layers are not in it.
+    pub fn flat(&self) -> &Tensor {
+        &self.flat
+    }
+
+    /// The gradient accumulated since the last optimizer step, f32 at least, in the order of [`Model::flat`] unless it has
+    /// adapters; none before the first backward pass.
+    pub fn gradient(&self) -> Option<&Tensor> {
+        self.gradient.as_ref()
+    }
+
+    /// The trainable parameters: the flat buffer, or the adapters.
+    pub fn trained(&self) -> &Tensor {
+        self.adapters().map_or(&self.flat, Adapters::flat)
+    }
+
+    /// Propagates an update of [`Model::trained`] to the working copies and the replicas, and zeroes the gradient.
+    pub fn after_step(&mut self) {
+        match &self.adapted {
+            Some(adapted) => adapted.refresh(),
+            None => self.all_gather_weights(),
+        }
+        if let Some(gradient) = &mut self.gradient {
+            let _ = gradient.zero_();
+        }
+    }
+
+    /// Drops the gradient that passes have accumulated, without an update. All ranks of the mesh take part.
+    pub fn discard_gradient(&mut self) {
+        drop(self.settled_gradient());
+        self.after_step();
+    }
+
+    /// Moves the weights to a device. `changed` says whether they may differ from their last offloaded copy.
+    ///
+    /// The gradient is freed, as it is zero between calls. A model with adapters and the frozen one that shares its base stay
+    /// where they are: moved, each would have a base of its own.
+    pub fn place(&mut self, device: Device, changed: bool) {
+        if self.device() == device || self.lent || !self.is_plain() {
+            return;
+        }
+        self.gradient = None;
+        self.decoding.replace(None);
+        self.offload_buffer.place(&mut self.flat, device, changed);
+        self.view();
+    }
+
+    /// Whether replicas divide its experts, so that their passes exchange tokens.
+    pub fn exchanges_tokens(&self) -> bool {
+        self.shard.expert_replica.count > 1 && self.config.routing.is_some()
+    }
+
+    /// The slots of the parameters.
+    pub fn layout(&self) -> &ParameterMap {
+        &self.layout
+    }
+
+    /// The parameters' device. A pass takes its tokens from the host and returns its results there.
+    pub fn device(&self) -> Device {
+        self.flat.device()
+    }
+
+    /// The dtype of the parameters.
+    pub fn dtype(&self) -> Dtype {
+        self.dtype
+    }
+}

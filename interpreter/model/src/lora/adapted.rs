@@ -1,0 +1,309 @@
+//! LoRA on a model shard: the low-rank terms that passes add to the frozen base, the reduction of their gradients to the adapters,
+//! and merging.
+
+use std::collections::HashMap;
+use std::path::Path;
+use std::rc::Rc;
+
+use rlhf_checkpoint::layers::{Replication, Role};
+use rlhf_comm::Combine;
+use tch::{Device, Kind, Tensor};
+
+use crate::counts::{self, Payload};
+use crate::fault::Result;
+use crate::lora::adapters::{AdapterMap, Adapters, TargetModule};
+use crate::lora::merge_loss::MergeLoss;
+use crate::lora::peft::PeftAdapter;
+use crate::ops::linear::LoraTerm;
+use crate::ops::wide;
+use crate::parallel::zero::{Storage, length};
+use crate::params::map::ParameterMap;
+use crate::params::weights::{Cursor, Parameter, Slot};
+use crate::{Config, Dtype, LoraConfig, Model, WeightInit, unwind_if_lost};
+
+/// The adapters of the whole model, and the working copy of them that this shard computes with.
+#[derive(Debug)]
+pub(crate) struct LocalAdapters {
+    pub(crate) adapters: Adapters,
+    /// This shard's low-rank terms, then the head of a scalar model, in the model's dtype. The gradient has the same layout.
+    pub(crate) working: Tensor,
+    /// Slots of A and B in `working`, by the offset of their projection.
+    terms: HashMap<i64, [Slot; 2]>,
+    pub(crate) head: Option<Slot>,
+    links: Vec<WorkingCopyLink>,
+    /// The target index of each adapted parameter, by name.
+    targets: HashMap<String, usize>,
+}
+
+/// A submatrix of the adapters and its counterpart in the working copy.
+#[derive(Debug)]
+struct WorkingCopyLink {
+    master: Submatrix,
+    working: Submatrix,
+    scale: f64,
+    /// Whether this rank contributes the gradient: of ranks with identical gradients, only one does.
+    counted: bool,
+}
+
+#[derive(Debug)]
+struct Submatrix {
+    of: Slot,
+    /// The first row and column.
+    corner: [i64; 2],
+    size: [i64; 2],
+}
+
+impl Submatrix {
+    fn view(&self, flat: &Tensor) -> Tensor {
+        self.of.view(flat).narrow(0, self.corner[0], self.size[0]).narrow(1, self.corner[1], self.size[1])
+    }
+}
+
+impl WorkingCopyLink {
+    /// Links `size` rows and columns of two matrices, each from its own corner.
+    fn new(
+        master: (&Slot, [i64; 2]),
+        working: (&Slot, [i64; 2]),
+        size: [i64; 2],
+        scale: f64,
+        of: &Parameter,
+    ) -> WorkingCopyLink {
+        let rectangle = |(of, corner): (&Slot, _)| Submatrix { of: of.clone(), corner, size };
+        let rows = &of.extent.rows[0];
+        WorkingCopyLink {
+            master: rectangle(master),
+            working: rectangle(working),
+            scale,
+            counted: rows.replication != Replication::Replicated || rows.is_primary,
+        }
+    }
+}
+
+impl LocalAdapters {
+    fn new(adapters: Adapters, layout: &ParameterMap, like: (Kind, Device)) -> LocalAdapters {
+        let map = &adapters.map;
+        let targets: HashMap<String, usize> = map.targets.iter().map(|target| target.weight.clone()).zip(0..).collect();
+        let params = (0..layout.layers.len()).flat_map(|layer| layout.params(layer));
+        let (mut cursor, mut terms, mut links) = (Cursor(0), HashMap::new(), vec![]);
+        for (param, slot) in params.filter(|(param, _)| param.role == Role::Linear) {
+            let stacked = param.stacked() as i64;
+            let row = |p: &Parameter| (p.slot.offset - slot.offset) / slot.shape[1];
+            let mut experts = vec![vec![]; stacked as usize];
+            for parameter in layout.within(slot) {
+                if let Some(target) = targets.get(&parameter.name) {
+                    experts[(row(parameter) * stacked / slot.shape[0]) as usize]
+                        .push((parameter, &map.targets[*target]));
+                }
+            }
+            let ranks = map.rank * experts.iter().map(Vec::len).max().unwrap_or(0) as i64;
+            if ranks == 0 {
+                continue;
+            }
+            let term = [[stacked * ranks, slot.shape[1]], [slot.shape[0], ranks]].map(|shape| cursor.slot(&shape));
+            for (e, modules) in (0..).zip(experts) {
+                for (i, (parameter, target)) in (0..).zip(modules) {
+                    let first = e * ranks + i * map.rank;
+                    let corner = [row(parameter), i * map.rank];
+                    links.extend(module_links(map, (parameter, target), &term, first, corner));
+                }
+            }
+            terms.insert(slot.offset, term);
+        }
+        let head = map.head.as_ref().zip(scalar_head(layout));
+        let head = head.map(|(flat, parameter)| {
+            let working = cursor.slot(&flat.shape);
+            links.push(WorkingCopyLink::new((flat, [0, 0]), (&working, [0, 0]), [1, flat.shape[1]], 1.0, parameter));
+            working
+        });
+        LocalAdapters { working: Tensor::zeros([cursor.0], like), adapters, terms, head, links, targets }
+    }
+
+    /// The low-rank term of the projection at `slot`, in a buffer laid out like [`LocalAdapters::working`].
+    pub(crate) fn term(&self, slot: &Slot, buffer: &Tensor) -> Option<LoraTerm> {
+        let [a, b] = self.terms.get(&slot.offset)?;
+        Some(LoraTerm { a: a.view(buffer), b: b.view(buffer) })
+    }
+
+    /// Copies the adapters into the working copy, in place, so that captured CUDA graphs stay valid.
+    pub(crate) fn refresh(&self) {
+        for link in &self.links {
+            link.working.view(&self.working).copy_(&(link.master.view(&self.adapters.flat) * link.scale));
+        }
+    }
+}
+
+/// The links of one module, whose A begins at row `first` of the term's A, and whose B at `corner` of the term's B.
+fn module_links(
+    map: &AdapterMap,
+    (parameter, target): (&Parameter, &TargetModule),
+    [a, b]: &[Slot; 2],
+    first: i64,
+    mut corner: [i64; 2],
+) -> Vec<WorkingCopyLink> {
+    let columns = &parameter.extent.columns;
+    let mut links = vec![WorkingCopyLink::new(
+        (&target.a, [0, columns.start]),
+        (a, [first, 0]),
+        [map.rank, length(columns)],
+        1.0,
+        parameter,
+    )];
+    for rows in &parameter.extent.rows {
+        let count = length(&rows.range);
+        links.push(WorkingCopyLink::new(
+            (&target.b, [rows.range.start, 0]),
+            (b, corner),
+            [count, map.rank],
+            map.scale(),
+            parameter,
+        ));
+        corner[0] += count;
+    }
+    links
+}
+
+/// The head of a scalar model, if this shard has it.
+fn scalar_head(layout: &ParameterMap) -> Option<&Parameter> {
+    layout.within(&layout.weights.head).first()
+}
+
+impl Model {
+    /// Attaches new adapters to this shard of a model of shape `whole`, and freezes the base; see [`AdapterMap::new`]. Collective
+    /// over the mesh.
+    pub fn adapt(&mut self, whole: &Config, lora: &LoraConfig, draws: &WeightInit) -> Result<()> {
+        let map = AdapterMap::new(whole, lora, draws.model)?;
+        let flat = Tensor::zeros([map.count], (wide(self.flat.kind()), self.device()));
+        if let Some(head) = &map.head {
+            let mut head = head.view(&flat);
+            if self.shard.is_last() {
+                head.copy_(&self.weights.head);
+            }
+            unwind_if_lost(self.groups.stages.all_reduce(&head, Combine::Sum));
+        }
+        let adapters = map.over(flat);
+        adapters.draw(draws);
+        self.attach(adapters);
+        Ok(())
+    }
+
+    /// Initializes new adapters from the PEFT adapter in `dir`, which must fit: see [`rlhf_checkpoint::continuation`]. The model is
+    /// that adapter's [unmerged](crate::Checkpoint::unmerged) base.
+    pub fn continue_from(&mut self, dir: &Path) -> Result<()> {
+        if let Some(adapted) = &self.adapted {
+            PeftAdapter::open(dir, &adapted.adapters.map.whole)?.continue_in(&adapted.adapters)?;
+            adapted.refresh();
+        }
+        Ok(())
+    }
+
+    /// Attaches the PEFT adapter in `dir` unmerged to a frozen model, which then computes what [`Model::adapt`] and
+    /// [`Model::continue_from`] start from. The device holds only this shard's terms.
+    pub fn adapt_frozen(&mut self, whole: &Config, lora: &LoraConfig, model: &str, dir: &Path) -> Result<()> {
+        let mut map = AdapterMap::new(whole, lora, model)?;
+        // The base has the head.
+        map.head = None;
+        let flat = Tensor::zeros([map.count], (wide(self.flat.kind()), Device::Cpu));
+        let adapters = map.over(flat);
+        PeftAdapter::open(dir, whole)?.continue_in(&adapters)?;
+        self.attach(adapters);
+        Ok(())
+    }
+
+    fn attach(&mut self, adapters: Adapters) {
+        let adapted = LocalAdapters::new(adapters, &self.layout, (self.flat.kind(), self.device()));
+        adapted.refresh();
+        self.adapted = Some(Rc::new(adapted));
+        self.view();
+    }
+
+    /// The fraction of the adapters' update that merging loses to rounding, if significant; measured on this rank's matrices.
+    pub fn merge_loss(&self) -> Option<f64> {
+        let adapted = self.adapted.as_ref().filter(|_| self.dtype == Dtype::Bf16)?;
+        let is_adapted =
+            |p: &&Parameter| adapted.targets.contains_key(&p.name) && self.zero_shards.piece(&p.slot).is_some();
+        let mut loss = MergeLoss::default();
+        for parameter in MergeLoss::sample(self.layout.parameters.iter().filter(is_adapted).collect()) {
+            let (_, merged) = self.merged_piece(parameter)?;
+            let (_, base) = self.base_piece(parameter)?;
+            let rounded = merged.to_kind(self.dtype.kind());
+            loss.add(&(&merged - &base), &base, &rounded);
+        }
+        loss.share()
+    }
+
+    /// The adapters of the whole model, if it has any.
+    pub fn adapters(&self) -> Option<&Adapters> {
+        Some(&self.adapted.as_ref()?.adapters)
+    }
+
+    /// The largest rank of a low-rank term: the columns of its B.
+    pub fn max_term_rank(&self) -> i64 {
+        let terms = self.adapted.iter().flat_map(|adapted| adapted.terms.values());
+        terms.map(|[_, b]| b.shape[1]).max().unwrap_or(0)
+    }
+
+    /// Whether [`Model::flat`] holds the effective weights: there are no adapters and no NF4 layers.
+    pub fn is_plain(&self) -> bool {
+        self.adapted.is_none() && self.four_bits.is_none()
+    }
+
+    /// All-reduces the gradient of this rank's terms into the gradient of the adapters. Collective over the mesh.
+    pub(crate) fn adapters_gradient(&self, adapted: &LocalAdapters, own: &Tensor) -> Tensor {
+        let all = adapted.adapters.flat.zeros_like();
+        for link in adapted.links.iter().filter(|link| link.counted) {
+            link.master.view(&all).copy_(&(link.working.view(own) * link.scale));
+        }
+        let _payload = counts::sending(Payload::Weights);
+        unwind_if_lost(self.groups.all.all_reduce(&all, Combine::Sum));
+        all
+    }
+
+    /// This rank's shard of a parameter without its adapter, in the form of [`Model::merged_piece`].
+    pub(crate) fn base_piece(&self, parameter: &Parameter) -> Option<(i64, Tensor)> {
+        let (own, at) = self.zero_shards.piece(&parameter.slot)?;
+        let all = match &self.four_bits {
+            Some(layers) if self.zero_shards.layer_of(&parameter.slot).is_some() => layers.at(&parameter.slot).dense(),
+            Some(_) => self.zero_shards.end_slot(&parameter.slot, Storage::Sharded).view(&self.flat),
+            None => return Some((at, self.flat.narrow(0, at, length(&own)))),
+        };
+        Some((at, all.reshape([-1]).narrow(0, own.start, length(&own))))
+    }
+
+    /// This rank's shard of a parameter, with its adapter merged and not yet rounded: its offset in a plain [`Model::flat`], and
+    /// its values. With an NF4 base they are valid until the next call.
+    pub(crate) fn merged_piece(&self, parameter: &Parameter) -> Option<(i64, Tensor)> {
+        let (own, _) = self.zero_shards.piece(&parameter.slot)?;
+        let (at, base) = self.base_piece(parameter)?;
+        let piece = |all: Tensor| all.reshape([-1]).narrow(0, own.start, length(&own));
+        let Some(adapted) = &self.adapted else {
+            return Some((at, base));
+        };
+        let Adapters { map, flat } = &adapted.adapters;
+        let merged = match (adapted.targets.get(&parameter.name), &map.head) {
+            (Some(target), _) => {
+                let (target, extent) = (&map.targets[*target], &parameter.extent);
+                let a = target.a.view(flat).narrow(1, extent.columns.start, length(&extent.columns));
+                let [a, b] = [a, parameter.rows_of(&target.b.view(flat))].map(|factor| factor.to_device(self.device()));
+                piece(b.mm(&a)) * map.scale() + base
+            }
+            (None, Some(head)) if scalar_head(&self.layout) == Some(parameter) => piece(head.view(flat)),
+            _ => base,
+        };
+        Some((at, merged))
+    }
+
+    /// [`Model::merged_piece`] of every parameter, one at a time.
+    pub fn merged_pieces(&self) -> impl Iterator<Item = (i64, Tensor)> {
+        self.layout.parameters.iter().filter_map(|parameter| self.merged_piece(parameter))
+    }
+
+    /// A new [`Model::flat`] with the adapters merged and NF4 layers dequantized.
+    pub fn merged(&self, dtype: Dtype, device: Device) -> Tensor {
+        let len = self.zero_shards.len(self.zero_shards.weights());
+        let flat = Tensor::empty([len], (dtype.kind(), device));
+        for (at, piece) in self.merged_pieces() {
+            flat.narrow(0, at, piece.size()[0]).copy_(&piece);
+        }
+        flat
+    }
+}

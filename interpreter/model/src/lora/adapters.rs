@@ -1,0 +1,137 @@
+//! LoRA (Hu et al., 2022, arXiv:2106.09685): W + alpha/rank · B·A with only A and B trained.
+//!
+//! All else is frozen, except the head of a scalar model. Adapters are small, so every rank has all of them, in an order that does
+//! not depend on the parallel layout; [`crate::lora::adapted`] derives a shard's working copy from them.
+
+use rlhf_checkpoint::adapter::is_named;
+use rlhf_checkpoint::composite::module_name;
+use rlhf_checkpoint::layers::{Layer, Role};
+use tch::Tensor;
+
+use crate::fault::{Fault, Result};
+use crate::names::Form;
+use crate::params::map::ParameterMap;
+use crate::params::weights::{Cursor, Parameter, Slot};
+use crate::{Config, HeadKind, ModelShard, WeightInit};
+
+/// LoRA hyperparameters.
+#[derive(Clone, Debug)]
+pub struct LoraConfig {
+    /// Rows of A.
+    pub rank: usize,
+    /// Numerator of the scale `alpha / rank`.
+    pub alpha: f64,
+    /// Names of the target modules; empty for every linear layer of the body.
+    pub targets: Vec<String>,
+}
+
+/// Storage format of the matrices of a model's layers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum BaseFormat {
+    /// The model's dtype.
+    Full,
+    /// 4-bit NormalFloat, frozen: QLoRA.
+    Nf4,
+}
+
+/// The adapters of a whole model.
+#[derive(Debug)]
+pub struct Adapters {
+    pub(crate) map: AdapterMap,
+    /// The flat buffer of trained parameters, f32 at least.
+    pub(crate) flat: Tensor,
+}
+
+/// The layout of the adapters' flat buffer: A and B of each target, then the head.
+#[derive(Clone, Debug)]
+pub struct AdapterMap {
+    pub(crate) rank: i64,
+    pub(crate) lora: LoraConfig,
+    /// The unsharded configuration.
+    pub(crate) whole: Config,
+    pub(crate) targets: Vec<TargetModule>,
+    /// The head of a scalar model.
+    pub(crate) head: Option<Slot>,
+    /// Elements of the buffer.
+    pub count: i64,
+}
+
+/// A target module: a linear layer with its adapter.
+#[derive(Clone, Debug)]
+pub(crate) struct TargetModule {
+    /// `model.layers.0.self_attn.q_proj`
+    pub(crate) module: String,
+    /// The name of W among the model's parameters.
+    pub(crate) weight: String,
+    /// The layout of W in the checkpoint.
+    pub(crate) form: Form,
+    /// `[rank, in]`.
+    pub(crate) a: Slot,
+    /// `[out, rank]`.
+    pub(crate) b: Slot,
+}
+
+impl AdapterMap {
+    /// Lays out adapters for the target modules of `lora`, or for all linear layers of the body if it names none. Fails for a
+    /// target that matches no linear layer of `model`.
+    pub fn new(whole: &Config, lora: &LoraConfig, model: &str) -> Result<AdapterMap> {
+        let layout = ParameterMap::new(whole, &ModelShard::WHOLE);
+        let linears = linears(&layout);
+        let mut cursor = Cursor(0);
+        let rank = lora.rank as i64;
+        let targets: Vec<TargetModule> = linears
+            .iter()
+            .filter(|(module, _)| {
+                let module = &module_name(whole.composite, module);
+                lora.targets.is_empty() || lora.targets.iter().any(|t| is_named(module, t))
+            })
+            .map(|(module, parameter)| TargetModule {
+                module: module_name(whole.composite, module),
+                a: cursor.slot(&[rank, parameter.slot.shape[1]]),
+                b: cursor.slot(&[parameter.slot.shape[0], rank]),
+                weight: parameter.name.clone(),
+                form: parameter.form,
+            })
+            .collect();
+        let absent = |t: &&String| !targets.iter().any(|found| is_named(&found.module, t));
+        if let Some(target) = lora.targets.iter().find(absent) {
+            let known = Layer::adaptable_modules(whole).join(", ");
+            let fault = Fault::new(format!("`{model}` has no linear layer `{target}` to adapt"));
+            return Err(fault.help(format!("its linear layers are {known}")));
+        }
+        let head = (whole.head == HeadKind::Scalar).then(|| cursor.slot(&layout.weights.head.shape));
+        Ok(AdapterMap { rank, lora: lora.clone(), whole: whole.clone(), targets, head, count: cursor.0 })
+    }
+
+    /// The factor of B·A.
+    pub(crate) fn scale(&self) -> f64 {
+        self.lora.alpha / self.rank as f64
+    }
+
+    /// The adapters in this flat buffer.
+    pub fn over(self, flat: Tensor) -> Adapters {
+        Adapters { map: self, flat }
+    }
+}
+
+impl Adapters {
+    /// Initializes A as PEFT does: uniform within ±1/√in.
+    pub(crate) fn draw(&self, draws: &WeightInit) {
+        for target in &self.map.targets {
+            let name = format!("{}.lora_A", target.module);
+            let bound = 1.0 / (target.a.shape[1] as f64).sqrt();
+            target.a.view(&self.flat).copy_(&draws.uniform(&name, &target.a.shape, bound));
+        }
+    }
+
+    /// The flat buffer of trained parameters, f32 at least.
+    pub fn flat(&self) -> &Tensor {
+        &self.flat
+    }
+}
+
+/// The linear layers of the body by module, with their weights.
+pub(crate) fn linears(layout: &ParameterMap) -> Vec<(&str, &Parameter)> {
+    let weights = layout.parameters.iter().filter(|p| p.role == Role::Linear);
+    weights.filter_map(|p| Some((p.name.strip_suffix(".weight")?, p))).collect()
+}

@@ -1,0 +1,362 @@
+//! Reading a PEFT adapter (LoRA, DoRA, PiSSA, OLoRA), to merge it into its base or to continue training it.
+
+use std::cell::RefCell;
+use std::collections::{BTreeMap, HashMap, HashSet};
+use std::path::{Path, PathBuf};
+
+use rlhf_checkpoint::adapter::{Adapter, AdapterInit, EXPERTS, INNER, PREFIX, ROUTER, STACKED, Scale};
+use rlhf_checkpoint::composite::module_name;
+use rlhf_checkpoint::files;
+use rlhf_checkpoint::names::Form;
+use tch::{Kind, Tensor};
+
+use crate::ModelShard;
+use crate::config::Config;
+use crate::fault::{Fault, Result};
+use crate::io::load::full_name;
+use crate::io::tensor_file::{RawTensor, SafetensorsFile};
+use crate::io::tensor_order::from_stored;
+use crate::params::map::ParameterMap;
+use crate::params::weights::Parameter;
+use crate::{Adapters, Dtype};
+
+/// Name segments of PEFT's wrappers around fully trained and around adapted modules.
+const WRAPPERS: [&str; 2] = ["modules_to_save", INNER];
+
+/// An open PEFT adapter.
+pub(crate) struct PeftAdapter {
+    pub(crate) adapter: Adapter,
+    /// The weight file.
+    path: PathBuf,
+    /// The adapted modules, by their names in the model.
+    low_rank: BTreeMap<String, LowRank>,
+    /// Tensors that replace a parameter (`modules_to_save`), by the parameter's name.
+    whole: BTreeMap<String, RawTensor>,
+    /// Cache of the last A and B read, in f32, with A's name. The experts of a stack share them and are read consecutively.
+    latest: RefCell<Option<(String, [Tensor; 2])>>,
+}
+
+/// The tensors of an adapted module.
+struct LowRank {
+    scale: Scale,
+    /// The module's block of A and B, if those adapt the stacked experts of a layer.
+    block: Option<ExpertBlock>,
+    /// `[rank, in]`; of an embedding `[rank, vocabulary]`.
+    a: Option<RawTensor>,
+    /// `[out, rank]`.
+    b: Option<RawTensor>,
+    /// `[out]`, added to the bias.
+    bias: Option<RawTensor>,
+    /// `[out]`: DoRA's norm of each row of the adapted weight.
+    magnitude: Option<RawTensor>,
+    is_embedding: bool,
+}
+
+/// One matrix of a stack, whose A is `[experts · rank, in]` and whose B is `[parts · out, rank · experts]`.
+#[derive(Clone, Copy)]
+struct ExpertBlock {
+    expert: i64,
+    experts: i64,
+    part: i64,
+    parts: i64,
+}
+
+impl PeftAdapter {
+    /// Reads the header of the adapter in `dir` and assigns its tensors to the modules of a model of this shape.
+    pub(crate) fn open(dir: &Path, config: &Config) -> Result<PeftAdapter> {
+        let adapter = Adapter::load(dir)?;
+        let path = dir.join(files::ADAPTER_WEIGHTS);
+        if !path.is_file() {
+            let message = format!("no adapter weights `{}`", path.display());
+            return Err(Fault::new(message).help("save the adapter again as safetensors"));
+        }
+        let tensors = SafetensorsFile::open(&path)?.tensors();
+        let mut peft = PeftAdapter {
+            adapter,
+            latest: RefCell::default(),
+            low_rank: BTreeMap::new(),
+            whole: BTreeMap::new(),
+            path,
+        };
+        let layout = ParameterMap::new(config, &ModelShard::WHOLE);
+        let known = parameter_names(&layout);
+        let is_known = |name: &str| known.contains(name);
+        for tensor in tensors {
+            let name = &tensor.name;
+            if config.composite.is_some_and(|class| class.is_other(name)) {
+                peft.expect_zero(&tensor)?;
+            } else {
+                peft.add_tensor(tensor, config, &is_known)?;
+            }
+        }
+        Ok(peft)
+    }
+
+    /// Fails for a non-zero adapter outside the decoder, which the saved model would lack. Training on text leaves it at zero.
+    fn expect_zero(&self, tensor: &RawTensor) -> Result<()> {
+        let name = &tensor.name;
+        if name.contains(".lora_A.") || tensor.whole()?.count_nonzero(None).int64_value(&[]) == 0 {
+            return Ok(());
+        }
+        Err(self.unreadable(format!("changes `{name}`, which is outside the decoder")))
+    }
+
+    fn add_tensor(&mut self, tensor: RawTensor, config: &Config, is_known: &dyn Fn(&str) -> bool) -> Result<()> {
+        let name = &tensor.name;
+        let wrapped = name.strip_prefix(PREFIX).unwrap_or(name);
+        let parts = wrapped.split('.').filter(|part| !WRAPPERS.contains(part));
+        let plain = parts.collect::<Vec<_>>().join(".");
+        if plain.contains(".original_module.") {
+            // PEFT's frozen copy of a fully trained module.
+            return Ok(());
+        }
+        let full = |parameter: &str| {
+            let full = full_name(parameter, config.family.names.body, is_known);
+            full.unwrap_or_else(|| parameter.to_string())
+        };
+        let Some((module, part)) = plain.split_once(".lora_") else {
+            let found = full(&plain);
+            self.whole.insert(found, tensor);
+            return Ok(());
+        };
+        let parameter = wrapped.split_once(".lora_").and_then(|(module, _)| self.adapter.parameter(module));
+        if parameter.is_some() && config.family.names.matrices == Form::Transposed {
+            return Err(self.unreadable(format!("adapts the transposed `{module}` through `target_parameters`")));
+        }
+        let parameter_scale = parameter.as_ref().map(|name| self.adapter.scale(name));
+        for (module, block) in matrices(config, module, parameter.as_deref()) {
+            let weight = full(&format!("{module}.weight"));
+            let module = weight.strip_suffix(".weight").unwrap_or(&module);
+            let place = self.low_rank.entry(module.to_string()).or_insert_with(|| LowRank {
+                scale: parameter_scale.unwrap_or_else(|| self.adapter.scale(&module_name(config.composite, module))),
+                block,
+                a: None,
+                b: None,
+                bias: None,
+                magnitude: None,
+                is_embedding: part.starts_with("embedding"),
+            });
+            // The adapter's own name may stand between these and `weight`.
+            let slot = match part.split('.').next() {
+                Some("A" | "embedding_A") => &mut place.a,
+                Some("B") if part.ends_with(".bias") => &mut place.bias,
+                Some("B" | "embedding_B") => &mut place.b,
+                Some("magnitude_vector") => &mut place.magnitude,
+                _ => {
+                    return Err(self.unreadable(format!("contains `{name}`, which is not supported")));
+                }
+            };
+            if let Some(RawTensor { name: other, .. }) = slot.replace(tensor.clone()) {
+                return Err(self.unreadable(format!("contains two adapters: `{other}` belongs to one of them")));
+            }
+        }
+        Ok(())
+    }
+
+    fn unreadable(&self, why: String) -> Fault {
+        let path = self.path.display();
+        let fault = Fault::new(format!("`{path}` {why}"));
+        fault.help("merge it with PEFT's `merge_and_unload()` and name the merged checkpoint")
+    }
+
+    /// Whether the adapter replaces a parameter.
+    pub(crate) fn replaces(&self, parameter: &str) -> bool {
+        self.whole.contains_key(parameter)
+    }
+
+    /// Whether the adapter unties embedding and head.
+    pub(crate) fn unties_head(&self, config: &Config) -> bool {
+        let names = config.family.names;
+        [names.embed, names.head]
+            .iter()
+            .any(|module| self.low_rank.contains_key(*module) || self.replaces(&format!("{module}.weight")))
+    }
+
+    /// Fails if the adapter changes a parameter that the model does not have.
+    pub(crate) fn check(&self, layout: &ParameterMap) -> Result<()> {
+        let weights = self.low_rank.keys().map(|module| format!("{module}.weight"));
+        let with_bias = self.low_rank.iter().filter(|(_, change)| change.bias.is_some());
+        let biases = with_bias.map(|(module, _)| format!("{module}.bias"));
+        let wanted = weights.chain(biases).chain(self.whole.keys().cloned());
+        let known = parameter_names(layout);
+        for wanted in wanted {
+            if !known.contains(wanted.as_str()) {
+                let path = self.path.display();
+                let message = format!("`{path}` adapts `{wanted}`, which this model does not have");
+                return Err(Fault::new(message));
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether a parameter has LoRA factors.
+    pub(crate) fn adapts(&self, parameter: &str) -> bool {
+        parameter.strip_suffix(".weight").is_some_and(|module| self.low_rank.contains_key(module))
+    }
+
+    /// Reads the tensor that replaces a parameter, whole and in the decoder's layout.
+    pub(crate) fn replacement(&self, parameter: &Parameter) -> Result<Option<Tensor>> {
+        let read = |tensor: &RawTensor| tensor.read(&parameter.form.shape(&parameter.extent.whole));
+        let stored = self.whole.get(&parameter.name).map(read).transpose()?;
+        Ok(stored.map(|stored| from_stored(parameter.form, &stored)))
+    }
+
+    /// Merges the adapter into the `stored` parameter. Both are whole and in the decoder's layout; the result is not yet rounded to
+    /// `dtype`.
+    pub(crate) fn merged(&self, parameter: &Parameter, stored: Tensor, dtype: Dtype) -> Result<Tensor> {
+        let shape = &parameter.extent.whole;
+        let changed = parameter.name.rsplit_once('.').and_then(|(module, kind)| {
+            let change = self.low_rank.get(module)?;
+            Some((module, kind, change))
+        });
+        let changed = changed.filter(|(_, kind, change)| *kind != "bias" || change.bias.is_some());
+        let Some((module, _, change)) = changed else {
+            return Ok(stored);
+        };
+        // The base is in the model's dtype, whatever the file's is.
+        let stored = stored.to_kind(dtype.kind()).to_kind(Kind::Float);
+        let factor = change.scale.factor;
+        if let (1, Some(bias)) = (shape.len(), &change.bias) {
+            let bias = from_stored(parameter.form, &bias.read(shape)?);
+            return Ok(stored + bias.to_kind(Kind::Float) * factor);
+        }
+        let [a, b] = self.factors(module, change, parameter)?;
+        let product = b.mm(&a) * factor;
+        let base = self.base(change.scale, stored, dtype);
+        let Some(magnitude) = &change.magnitude else {
+            return if self.adapter.is_dora {
+                Err(self.unreadable(format!("has no magnitudes for `{module}`")))
+            } else {
+                Ok(base + product)
+            };
+        };
+        let sum = base + product;
+        let lengths = sum.linalg_norm(2.0, [1i64].as_slice(), true, Kind::Float);
+        let wanted = magnitude.read(&shape[..1])?;
+        let wanted = from_stored(parameter.form, &wanted.to_kind(Kind::Float));
+        Ok(sum * (wanted.unsqueeze(1) / lengths))
+    }
+
+    /// Copies this adapter into `adapters`, whose B are 0. Its factors take the first ranks; the other ranks are unchanged.
+    pub(crate) fn continue_in(&self, adapters: &Adapters) -> Result<()> {
+        let Adapters { map, flat } = adapters;
+        let targets: HashMap<&str, _> = map.targets.iter().map(|t| (t.weight.as_str(), t)).collect();
+        for parameter in &ParameterMap::new(&map.whole, &ModelShard::WHOLE).parameters {
+            let module = parameter.name.strip_suffix(".weight");
+            let Some((module, change)) = module.and_then(|module| self.low_rank.get_key_value(module)) else {
+                continue;
+            };
+            let [a, b] = self.factors(module, change, parameter)?;
+            // The B of a stacked matrix has zero columns for its neighbour's ranks.
+            let used = b.ne(0.0).any_dim(0, false).nonzero().view(-1);
+            let rank = used.size()[0];
+            match targets.get(parameter.name.as_str()) {
+                _ if rank == 0 => {}
+                Some(target) if rank <= map.rank => {
+                    let b = b.index_select(1, &used) * (change.scale.factor / map.scale());
+                    target.a.view(flat).narrow(0, 0, rank).copy_(&a.index_select(0, &used));
+                    target.b.view(flat).narrow(1, 0, rank).copy_(&b);
+                }
+                _ => {
+                    let path = self.path.display();
+                    let message = format!("`{path}` changes `{module}` with rank {rank}, which `lora:` does not cover");
+                    let file = files::ADAPTER_TRAINING;
+                    return Err(
+                        Fault::new(message).help(format!("if another program has trained it since, remove its {file}"))
+                    );
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Reads A `[rank, in]` and B `[out, rank]` of a parameter, f32 and in the decoder's layout.
+    fn factors(&self, module: &str, change: &LowRank, parameter: &Parameter) -> Result<[Tensor; 2]> {
+        let (Some(a), Some(b)) = (&change.a, &change.b) else {
+            let there = change.a.as_ref().or(change.b.as_ref());
+            let there = there.map_or(module, |tensor| &tensor.name);
+            return Err(self.unreadable(format!("has no pair for `{there}`")));
+        };
+        let (experts, parts) = change.block.map_or((1, 1), |block| (block.experts, block.parts));
+        let rank = change.scale.rank as i64;
+        let ranks = rank.saturating_mul(experts);
+        if let Some(other) = a.shape().first().filter(|found| **found != ranks) {
+            let (other, config) = (*other as f64 / experts as f64, files::ADAPTER_CONFIG);
+            return Err(self.unreadable(format!("has rank {other} in `{}`; {config} says {rank}", a.name)));
+        }
+        let &[outputs, inputs] = &parameter.extent.whole[..] else {
+            return Err(self.unreadable(format!("adapts `{module}`, which is not a matrix")));
+        };
+        let read =
+            |tensor: &RawTensor, shape: [i64; 2]| -> Result<Tensor> { Ok(tensor.read(&shape)?.to_kind(Kind::Float)) };
+        if change.is_embedding {
+            return Ok([read(b, [inputs, rank])?.tr(), read(a, [rank, outputs])?.tr()]);
+        }
+        let known = self.latest.take().filter(|(name, _)| *name == a.name);
+        let [all_a, all_b] = match known {
+            Some((_, factors)) => factors,
+            None => [read(a, [ranks, inputs])?, read(b, [parts * outputs, ranks])?],
+        };
+        let own = match (change.block, parameter.form) {
+            (Some(ExpertBlock { expert, part, .. }), _) => [
+                all_a.narrow(0, expert * rank, rank),
+                all_b.view([parts, outputs, rank, experts]).get(part).select(2, expert),
+            ],
+            // A matrix that is stored transposed has untransposed A and B.
+            (None, Form::Transposed) => [all_a.shallow_clone(), all_b.shallow_clone()],
+            (None, form) => [all_a.shallow_clone(), from_stored(form, &all_b)],
+        };
+        self.latest.replace(Some((a.name.clone(), [all_a, all_b])));
+        Ok(own)
+    }
+
+    /// The residual base that the adapter was trained on, f32 `[out, in]`: for PiSSA and OLoRA, PEFT subtracts the initial adapter
+    /// from the weights and rounds them to their dtype.
+    fn base(&self, scale: Scale, stored: Tensor, dtype: Dtype) -> Tensor {
+        let rank = scale.rank as i64;
+        let first = match self.adapter.init {
+            AdapterInit::Zero => return stored,
+            AdapterInit::Pissa => {
+                let (u, s, v) = stored.svd(true, true);
+                let rank = rank.min(s.size()[0]);
+                let root = (s.narrow(0, 0, rank) / scale.factor).sqrt();
+                let (b, a) = (u.narrow(1, 0, rank) * &root, v.narrow(1, 0, rank) * &root);
+                b.mm(&a.tr())
+            }
+            AdapterInit::Olora => {
+                let (q, r) = Tensor::linalg_qr(&stored, "reduced");
+                let rank = rank.min(r.size()[0]);
+                q.narrow(1, 0, rank).mm(&r.narrow(0, 0, rank))
+            }
+        };
+        let rest = stored - first * scale.factor;
+        rest.to_kind(dtype.kind()).to_kind(Kind::Float)
+    }
+}
+
+/// The modules, by the family's names, that the factors of PEFT's `module` adapt. `parameter` is [`Adapter::parameter`].
+fn matrices(config: &Config, module: &str, parameter: Option<&str>) -> Vec<(String, Option<ExpertBlock>)> {
+    let (Some(names), Some(routing)) = (&config.family.names.experts, &config.routing) else {
+        return vec![(module.into(), None)];
+    };
+    if let Some(layer) = module.strip_suffix(ROUTER) {
+        return vec![(format!("{layer}{}", names.router), None)];
+    }
+    let stack = STACKED.iter().find(|(name, _)| parameter.is_some_and(|own| own.ends_with(name)));
+    let Some((layer, (_, projections))) = module.strip_suffix(EXPERTS).zip(stack) else {
+        return vec![(module.into(), None)];
+    };
+    let (experts, parts) = (routing.experts as i64, projections.len() as i64);
+    let of_expert = |expert| {
+        (0..).zip(*projections).map(move |(part, projection)| {
+            let (prefix, name) = (names.expert, names.projections[*projection]);
+            let block = ExpertBlock { expert, experts, part, parts };
+            (format!("{layer}{prefix}{expert}.{name}"), Some(block))
+        })
+    };
+    (0..experts).flat_map(of_expert).collect()
+}
+
+fn parameter_names(layout: &ParameterMap) -> HashSet<&str> {
+    layout.parameters.iter().map(|p| p.name.as_str()).collect()
+}

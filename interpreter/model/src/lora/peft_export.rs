@@ -1,0 +1,236 @@
+//! Trained adapters as the files that PEFT loads.
+//!
+//! transformers 5 holds the experts of a layer in two stacked parameters and its router in a third, which PEFT adapts through
+//! `target_parameters`. Where PEFT can convert them, experts are written as modules instead, which older tools read too.
+
+use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::path::Path;
+
+use rlhf_checkpoint::adapter::{EXPERTS, INNER, PREFIX, ROUTER, STACKED, Training};
+use rlhf_checkpoint::composite::{DECODER, module_name};
+use rlhf_checkpoint::files;
+use serde_json::{Value, json};
+use tch::Tensor;
+
+use crate::architecture::SCALAR_HEAD;
+use crate::fault::Result;
+use crate::io::save::{self, LazyTensor};
+use crate::io::tensor_order::to_stored;
+use crate::lora::adapters::{AdapterMap, Adapters, TargetModule, linears};
+use crate::names::Form;
+use crate::{BaseFormat, ModelShard, ParameterMap};
+
+/// The role of an adapted matrix in an MoE layer. `layer` is the layer's name prefix, with its dot.
+#[derive(Clone, Copy)]
+enum MoeRole<'t> {
+    Router { layer: &'t str },
+    Expert { layer: &'t str, expert: i64, projection: usize },
+}
+
+/// The adapted matrices of one stacked parameter, each with its expert and its index among that expert's matrices.
+type StackedTargets<'t> = Vec<(&'t TargetModule, i64, i64)>;
+
+/// The targets as PEFT will see them.
+#[derive(Default)]
+struct PeftTargets<'t> {
+    modules: Vec<&'t TargetModule>,
+    /// Routers that are parameters, by layer.
+    routers: BTreeMap<&'t str, &'t TargetModule>,
+    /// Stacked experts by layer and index into [`STACKED`].
+    stacks: BTreeMap<(&'t str, usize), StackedTargets<'t>>,
+}
+
+impl Adapters {
+    /// Writes the adapters into `dir`. `base` names their base checkpoint, and `held` is its format during training.
+    pub fn save(&self, dir: &Path, base: &str, held: BaseFormat) -> Result<()> {
+        let (map, targets) = (&self.map, self.map.peft_targets());
+        let named = |module: &str, part: &str| format!("{PREFIX}{module}.{part}weight");
+        let routers = targets.routers.iter().map(|(layer, t)| (format!("{layer}{ROUTER}"), *t));
+        let mut tensors = Vec::new();
+        let modules = targets.modules.iter().map(|t| (t.module.clone(), *t));
+        for (module, target) in modules.chain(routers) {
+            let b = target.b.view(&self.flat);
+            // B's rows are W's; a W that is stored transposed has the same A and B.
+            let b = match target.form {
+                Form::Transposed => b,
+                form => to_stored(form, &b),
+            };
+            let a = target.a.view(&self.flat);
+            tensors.push((named(&module, "lora_A."), LazyTensor::of(a)));
+            tensors.push((named(&module, "lora_B."), LazyTensor::of(b)));
+        }
+        for (&(layer, index), stack) in &targets.stacks {
+            let module = if targets.stacks.contains_key(&(layer, index + 1)) {
+                format!("{layer}{EXPERTS}.{INNER}")
+            } else {
+                format!("{layer}{EXPERTS}")
+            };
+            let [a, b] = self.stacked(stack, STACKED[index].1.len() as i64);
+            tensors.push((named(&module, "lora_A."), a));
+            tensors.push((named(&module, "lora_B."), b));
+        }
+        if let Some(place) = &map.head {
+            let head = LazyTensor::of(place.view(&self.flat));
+            tensors.push((named(SCALAR_HEAD, ""), head));
+        }
+        save::write_tensors(Some(dir), files::ADAPTER_WEIGHTS, tensors)?;
+        if held == BaseFormat::Nf4 || !targets.stacks.is_empty() {
+            let training =
+                Training { rank: map.lora.rank, targets: map.lora.targets.clone(), is_on_nf4: held == BaseFormat::Nf4 };
+            save::write_text(dir, files::ADAPTER_TRAINING, &training.to_json())?;
+        }
+        save::write_text(dir, files::ADAPTER_CONFIG, &map.description(base, &targets))
+    }
+
+    /// A `[experts · r, in]` and B `[parts · out, r · experts]` of a stack with `parts` matrices per expert, where r is `parts`
+    /// times the rank. An expert's B is block-diagonal; matrices that are not targets get zeros.
+    fn stacked<'s>(&'s self, stack: &'s StackedTargets, parts: i64) -> [LazyTensor<'s>; 2] {
+        let routing = self.map.whole.routing.as_ref();
+        let experts = routing.map_or(0, |routing| routing.experts as i64);
+        let (rank, first) = (self.map.rank, stack[0].0);
+        let (inputs, outputs) = (first.a.shape[1], first.b.shape[0]);
+        let like = (self.flat.kind(), tch::Device::Cpu);
+        let a = move || {
+            let all = Tensor::zeros([experts, parts, rank, inputs], like);
+            for (target, expert, part) in stack {
+                all.get(*expert).get(*part).copy_(&target.a.view(&self.flat));
+            }
+            all
+        };
+        let b = move || {
+            let all = Tensor::zeros([parts, outputs, parts, rank, experts], like);
+            for (target, expert, part) in stack {
+                let mut block = all.select(4, *expert).select(2, *part).get(*part);
+                block.copy_(&target.b.view(&self.flat));
+            }
+            all
+        };
+        let ranks = experts * parts * rank;
+        [LazyTensor::new(like.0, &[ranks, inputs], a), LazyTensor::new(like.0, &[parts * outputs, ranks], b)]
+    }
+}
+
+impl AdapterMap {
+    fn peft_targets(&self) -> PeftTargets<'_> {
+        let (mut all, keeps_modules) = (PeftTargets::default(), self.peft_converts());
+        for target in &self.targets {
+            match self.routed(&target.module).filter(|_| !keeps_modules) {
+                None => all.modules.push(target),
+                Some(MoeRole::Router { layer }) => drop(all.routers.insert(layer, target)),
+                Some(MoeRole::Expert { layer, expert, projection }) => {
+                    for (index, (_, own)) in STACKED.iter().enumerate() {
+                        if let Some(part) = own.iter().position(|p| *p == projection) {
+                            let stack = all.stacks.entry((layer, index)).or_default();
+                            stack.push((target, expert, part as i64));
+                        }
+                    }
+                }
+            }
+        }
+        all
+    }
+
+    fn routed<'t>(&self, module: &'t str) -> Option<MoeRole<'t>> {
+        let names = self.whole.family.names.experts.as_ref()?;
+        if let Some(layer) = module.strip_suffix(names.router) {
+            return Some(MoeRole::Router { layer });
+        }
+        let (layer, rest) = module.split_once(names.expert)?;
+        let (expert, projection) = rest.split_once('.')?;
+        Some(MoeRole::Expert {
+            layer,
+            expert: expert.parse().ok()?,
+            projection: names.projections.iter().position(|name| *name == projection)?,
+        })
+    }
+
+    /// Whether PEFT converts these experts and routers from modules. It needs their last names as targets, and gate and up
+    /// projections together.
+    fn peft_converts(&self) -> bool {
+        let Some(names) = &self.whole.family.names.experts else {
+            return true;
+        };
+        let listed = self.target_modules(self.targets.iter());
+        let has = |name: &str| listed.contains(name);
+        let mut routed = self.targets.iter().filter(|t| self.routed(&t.module).is_some());
+        names.peft_converts
+            && has(names.projections[0]) == has(names.projections[1])
+            && routed.all(|target| suffixes(&target.module).next().is_some_and(has))
+    }
+
+    /// The shortest names that select these modules and no other linear layer.
+    fn target_modules<'t>(&self, modules: impl Iterator<Item = &'t TargetModule>) -> BTreeSet<&'t str> {
+        let modules: HashSet<&str> = modules.map(|target| target.module.as_str()).collect();
+        let layout = ParameterMap::new(&self.whole, &ModelShard::WHOLE);
+        let all = linears(&layout).into_iter();
+        let all: Vec<String> = all.map(|(module, _)| module_name(self.whole.composite, module)).collect();
+        let others = all.iter().filter(|module| !modules.contains(module.as_str()));
+        let taken: HashSet<&str> = others.flat_map(|module| suffixes(module)).collect();
+        let shortest = |module: &'t str| {
+            // A vision tower has modules with the same last names.
+            let free = suffixes(module).find(|end| !taken.contains(end) && !module.contains(DECODER));
+            free.unwrap_or(module)
+        };
+        modules.iter().copied().map(shortest).collect()
+    }
+
+    /// `target_parameters`: one suffix for all MoE layers, or else full names.
+    fn target_parameters(&self, targets: &PeftTargets) -> Vec<String> {
+        let moe_layers = (0..self.whole.layers).filter(|i| self.whole.experts(*i).is_some()).count();
+        let routers = targets.routers.keys().map(|layer| (format!("{ROUTER}.weight"), *layer));
+        let stacks = targets.stacks.keys();
+        let stacks = stacks.map(|(layer, index)| (format!("{EXPERTS}.{}", STACKED[*index].0), *layer));
+        let mut layers: BTreeMap<String, Vec<&str>> = BTreeMap::new();
+        for (name, layer) in routers.chain(stacks) {
+            layers.entry(name).or_default().push(layer);
+        }
+        let mut names = vec![];
+        for (name, layers) in layers {
+            if layers.len() == moe_layers {
+                names.push(name);
+            } else {
+                names.extend(layers.iter().map(|layer| format!("{layer}{name}")));
+            }
+        }
+        names
+    }
+
+    /// `adapter_config.json`.
+    fn description(&self, base: &str, targets: &PeftTargets) -> Value {
+        let (task, whole) = match self.head {
+            Some(_) => ("SEQ_CLS", json!([SCALAR_HEAD])),
+            None => ("CAUSAL_LM", Value::Null),
+        };
+        let mut config = json!({
+            "peft_type": "LORA",
+            "task_type": task,
+            "base_model_name_or_path": base,
+            "r": self.rank,
+            "lora_alpha": self.lora.alpha,
+            "lora_dropout": 0.0,
+            "target_modules": self.target_modules(targets.modules.iter().copied()),
+            "modules_to_save": whole,
+            "bias": "none",
+            "fan_in_fan_out": self.targets.iter().any(|t| t.form == Form::Transposed),
+            "init_lora_weights": true,
+            "use_rslora": false,
+            "use_dora": false,
+            "inference_mode": true,
+        });
+        let parameters = self.target_parameters(targets);
+        if !parameters.is_empty() {
+            config["target_parameters"] = parameters.into();
+        }
+        if targets.stacks.keys().any(|(_, index)| *index == 0) {
+            let gate_up = format!("experts.{}", STACKED[0].0);
+            config["rank_pattern"] = json!({ &gate_up: 2 * self.rank });
+            config["alpha_pattern"] = json!({ &gate_up: 2.0 * self.lora.alpha });
+        }
+        config
+    }
+}
+
+/// The suffixes of a name after each dot, shortest first.
+fn suffixes(module: &str) -> impl Iterator<Item = &str> {
+    module.rmatch_indices('.').map(|(dot, _)| &module[dot + 1..])
+}

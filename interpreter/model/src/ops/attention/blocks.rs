@@ -1,0 +1,264 @@
+//! Attention in plain libtorch ops, for f64 and for GPUs without FlashAttention.
+//!
+//! Queries are gathered into blocks of equal length, each with the keys that it may see. Query heads that share a KV head
+//! become further queries of it, so keys are never repeated. Responses of unequal length in one block are padded.
+
+use std::ops::Range;
+
+use rlhf_checkpoint::layers::AttentionConfig;
+use rlhf_kernels::tree_attention::Branch;
+use tch::kind::FLOAT_CPU;
+use tch::{Device, Tensor};
+
+use super::{first_query, keys_and_values};
+use crate::ops::wide;
+
+/// Most queries of a block along the sequence, which bounds the scores of a long response.
+const QUERIES: i64 = 256;
+/// Most scores of a block over all heads.
+const SCORES: i64 = 1 << 23;
+/// Most keys of a block that saves its probabilities. Beyond that they would outgrow the other activations, and are recomputed.
+const SAVED_KEYS: i64 = 512;
+
+/// The blocks of one packed batch.
+#[derive(Debug)]
+pub(super) struct BlockAttention {
+    shape: AttentionConfig,
+    blocks: Vec<QueryBlock>,
+}
+
+/// `count` ranges of `queries` tokens, each of which sees `keys` tokens.
+#[derive(Debug)]
+struct QueryBlock {
+    count: i64,
+    queries: i64,
+    keys: i64,
+    kv_heads: i64,
+    /// Query heads per KV head.
+    group: i64,
+    /// Rows of the queries in `qkv`, `[count · queries]`; padding reads row 0.
+    query_rows: Tensor,
+    /// Packed rows of the keys, `[count · keys]`.
+    key_rows: Tensor,
+    /// Indices into `query_rows` of the padding and of the real queries, and the packed rows of the latter.
+    padding: Option<[Tensor; 3]>,
+    /// Additive causal mask, `[group · queries, keys]`.
+    mask: Tensor,
+}
+
+impl BlockAttention {
+    pub fn new(shape: &AttentionConfig, branches: &[Branch], device: Device) -> BlockAttention {
+        let (mut blocks, first) = (vec![], first_query(branches));
+        for siblings in branches.chunk_by(|a, b| a.before == b.before) {
+            let before = siblings[0].before.iter().cloned().flatten();
+            let prefix: Vec<i64> = before.map(|row| row as i64).collect();
+            let mut add = |spans: &[Range<i64>], queries| {
+                blocks.push(QueryBlock::new(shape, &prefix, (spans, first), queries, device))
+            };
+            let mut short = vec![];
+            for branch in siblings {
+                let span = branch.tokens.start as i64..branch.tokens.end as i64;
+                let len = branch.tokens.len() as i64;
+                if len <= QUERIES {
+                    short.push(span);
+                    continue;
+                }
+                for start in (0..len).step_by(QUERIES as usize) {
+                    add(std::slice::from_ref(&span), start..len.min(start + QUERIES));
+                }
+            }
+            short.sort_by_key(|span| span.start - span.end);
+            while let Some(longest) = short.first().map(|span| span.end - span.start) {
+                let scores = shape.heads as i64 * longest * (prefix.len() as i64 + longest);
+                // Unequal lengths share a block while at most a quarter of it is padding.
+                let similar = short.iter().take_while(|span| 4 * (span.end - span.start) >= 3 * longest);
+                let rest = short.split_off(similar.count().min((SCORES / scores).max(1) as usize));
+                add(&short, 0..longest);
+                short = rest;
+            }
+        }
+        BlockAttention { shape: *shape, blocks }
+    }
+
+    /// The output, `[tokens, heads · dim]`. Fills `saved` with the probabilities of small blocks.
+    pub fn forward(
+        &self,
+        qkv: &Tensor,
+        gathered: Option<&Tensor>,
+        mut saved: Option<&mut Vec<Option<Tensor>>>,
+    ) -> Tensor {
+        let shape = [qkv.size()[0], self.shape.queries() as i64];
+        let mut out = Tensor::empty(shape, (qkv.kind(), qkv.device()));
+        for block in &self.blocks {
+            let [q, k, v] = block.gather(&self.shape, qkv, gathered);
+            let probabilities = self.scores(block, &q, &k).softmax(-1, q.kind());
+            block.scatter(&mut out, &probabilities.bmm(&v));
+            if let Some(saved) = &mut saved {
+                saved.push((block.keys <= SAVED_KEYS).then_some(probabilities));
+            }
+        }
+        out
+    }
+
+    /// The log-sum-exp of the scores, `[tokens, heads]`.
+    pub fn lse(&self, qkv: &Tensor, gathered: Option<&Tensor>) -> Tensor {
+        let shape = [qkv.size()[0], self.shape.heads as i64];
+        let mut lse = Tensor::empty(shape, (wide(qkv.kind()), qkv.device()));
+        for block in &self.blocks {
+            let [q, k, _] = block.gather(&self.shape, qkv, gathered);
+            block.scatter(&mut lse, &self.scores(block, &q, &k).logsumexp(-1, true));
+        }
+        lse
+    }
+
+    /// The gradients of `qkv` and of the gathered keys and values, given those of the output and of the log-sum-exp.
+    pub fn backward(
+        &self,
+        qkv: &Tensor,
+        gathered: Option<&Tensor>,
+        saved: &[Option<Tensor>],
+        d_out: &Tensor,
+        d_lse: Option<&Tensor>,
+    ) -> (Tensor, Option<Tensor>) {
+        let (shape, queries) = (&self.shape, self.shape.queries() as i64);
+        let d_qkv = Tensor::zeros(qkv.size(), (qkv.kind(), qkv.device()));
+        let mut d_q = d_qkv.narrow(1, 0, queries);
+        let d_gathered = gathered.map(Tensor::zeros_like);
+        let mut d_kv = keys_and_values(shape, &d_qkv, d_gathered.as_ref());
+        for (block, saved) in self.blocks.iter().zip(saved) {
+            let [q, k, v] = block.gather(shape, qkv, gathered);
+            let probabilities = match saved {
+                Some(saved) => saved.shallow_clone(),
+                None => self.scores(block, &q, &k).softmax(-1, q.kind()),
+            };
+            let d_out = block.gather_gradient(d_out);
+            let d_v = probabilities.transpose(-2, -1).bmm(&d_out);
+            let d_p = d_out.bmm(&v.transpose(-2, -1));
+            let mut d_scores = Tensor::internal_softmax_backward_data(&d_p, &probabilities, -1, q.kind());
+            if let Some(d_lse) = d_lse {
+                d_scores += probabilities * block.gather_gradient(d_lse);
+            }
+            if let Some(cap) = shape.cap {
+                d_scores *= 1.0 - self.softcapped(cap, &q, &k).square();
+            }
+            let d_scores = d_scores * shape.scale;
+            block.scatter(&mut d_q, &d_scores.bmm(&k));
+            let by_token = |by_head: Tensor| {
+                let heads = by_head.view([block.count, block.kv_heads, block.keys, -1]);
+                heads.transpose(1, 2).reshape([block.count * block.keys, -1])
+            };
+            let pair = Tensor::cat(&[d_scores.transpose(-2, -1).bmm(&q), d_v].map(by_token), 1);
+            let _ = d_kv.index_add_(0, &block.key_rows, &pair.to_kind(qkv.kind()));
+        }
+        (d_qkv, d_gathered)
+    }
+
+    /// Scaled, soft-capped and masked scores.
+    fn scores(&self, block: &QueryBlock, q: &Tensor, k: &Tensor) -> Tensor {
+        match self.shape.cap {
+            None => {
+                let mask = block.mask.to_kind(q.kind());
+                mask.baddbmm(q, &k.transpose(-2, -1), 1.0, self.shape.scale)
+            }
+            Some(cap) => self.softcapped(cap, q, k) * cap + &block.mask,
+        }
+    }
+
+    /// tanh(x / cap) of the scaled scores x.
+    fn softcapped(&self, cap: f64, q: &Tensor, k: &Tensor) -> Tensor {
+        q.bmm(&k.transpose(-2, -1)).g_mul_scalar_(self.shape.scale / cap).tanh_()
+    }
+}
+
+impl QueryBlock {
+    /// The tokens `within` each span as queries, which see `prefix` and their span up to themselves. `first` is the row of the
+    /// batch's first query among the keys.
+    fn new(
+        shape: &AttentionConfig,
+        prefix: &[i64],
+        (spans, first): (&[Range<i64>], i64),
+        within: Range<i64>,
+        device: Device,
+    ) -> QueryBlock {
+        let queries = within.end - within.start;
+        let window = shape.window.map_or(i64::MAX, |w| w as i64);
+        // Keys that the window hides even from the first query.
+        let unseen = (prefix.len() as i64 + within.start + 1 - window).max(0);
+        let (mut query_rows, mut key_rows) = (vec![], vec![]);
+        let (mut padded, mut real, mut real_rows) = (vec![], vec![], vec![]);
+        for span in spans {
+            let row = |i: i64| Some(span.start + i).filter(|row| *row < span.end);
+            for i in within.clone() {
+                let query = row(i).map(|row| row - first);
+                query.map_or(&mut padded, |_| &mut real).push(query_rows.len() as i64);
+                real_rows.extend(query);
+                query_rows.push(query.unwrap_or(0));
+            }
+            // Padding among the keys comes after every real query, where the mask hides it.
+            let own = (0..within.end).map(|i| row(i).unwrap_or(0));
+            key_rows.extend(prefix.iter().copied().chain(own).skip(unseen as usize));
+        }
+        let keys = prefix.len() as i64 + within.end - unseen;
+        let hidden = Tensor::full([queries, keys], f64::NEG_INFINITY, FLOAT_CPU);
+        let mut mask = hidden.triu(keys - queries + 1);
+        if window < keys {
+            mask += hidden.tril(keys - queries - window);
+        }
+        let indices = |rows: Vec<i64>| Tensor::from_slice(&rows).to_device(device);
+        let group = (shape.heads / shape.kv_heads) as i64;
+        QueryBlock {
+            count: spans.len() as i64,
+            queries,
+            keys,
+            kv_heads: shape.kv_heads as i64,
+            group,
+            query_rows: indices(query_rows),
+            key_rows: indices(key_rows),
+            padding: (!padded.is_empty()).then(|| [padded, real, real_rows].map(indices)),
+            mask: mask.repeat([group, 1]).to_device(device),
+        }
+    }
+
+    /// Queries `[count · kv_heads, group · queries, dim]`, then keys and values `[count · kv_heads, keys, dim]`, in f32 at least.
+    fn gather(&self, shape: &AttentionConfig, qkv: &Tensor, gathered: Option<&Tensor>) -> [Tensor; 3] {
+        let (queries, keys) = (shape.queries() as i64, shape.keys() as i64);
+        let q = self.by_head(&qkv.narrow(1, 0, queries).index_select(0, &self.query_rows));
+        let kv = keys_and_values(shape, qkv, gathered).index_select(0, &self.key_rows);
+        let by_head = |part: i64| {
+            let rows = kv.narrow(1, part * keys, keys).to_kind(wide(kv.kind()));
+            let heads = rows.view([self.count, self.keys, self.kv_heads, -1]).transpose(1, 2);
+            heads.reshape([self.count * self.kv_heads, self.keys, -1])
+        };
+        [q, by_head(0), by_head(1)]
+    }
+
+    /// The rows of a gradient in the layout of the queries, 0 at padding.
+    fn gather_gradient(&self, gradient: &Tensor) -> Tensor {
+        let mut rows = gradient.index_select(0, &self.query_rows);
+        if let Some([padded, ..]) = &self.padding {
+            let _ = rows.index_fill_(0, padded, 0.0);
+        }
+        self.by_head(&rows)
+    }
+
+    /// `[count · queries, heads · width]` to `[count · kv_heads, group · queries, width]`, in f32 at least.
+    fn by_head(&self, rows: &Tensor) -> Tensor {
+        rows.to_kind(wide(rows.kind()))
+            .view([self.count, self.queries, self.kv_heads, self.group, -1])
+            .permute([0, 2, 3, 1, 4])
+            .reshape([self.count * self.kv_heads, self.group * self.queries, -1])
+    }
+
+    /// Writes the real queries of a tensor in the layout of [`QueryBlock::by_head`] to their packed rows.
+    fn scatter(&self, out: &mut Tensor, by_head: &Tensor) {
+        let rows = by_head
+            .view([self.count, self.kv_heads, self.group, self.queries, -1])
+            .permute([0, 3, 1, 2, 4])
+            .reshape([self.count * self.queries, -1])
+            .to_kind(out.kind());
+        let _ = match &self.padding {
+            None => out.index_copy_(0, &self.query_rows, &rows),
+            Some([_, real, real_rows]) => out.index_copy_(0, real_rows, &rows.index_select(0, real)),
+        };
+    }
+}

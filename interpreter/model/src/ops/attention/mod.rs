@@ -1,0 +1,223 @@
+//! Causal attention over packed tokens that share prefixes, with its gradient: output gate, QK norm, RoPE, softmax.
+//!
+//! The softmax runs in a kernel on CPUs, in FlashAttention on GPUs, and in plain libtorch ops where neither applies. Under
+//! context parallelism it reads the keys and values of all ranks, which are all-gathered.
+
+mod blocks;
+mod flash;
+pub(crate) mod qk_norm;
+
+use rlhf_checkpoint::layers::{AttentionConfig, AttentionOp};
+use rlhf_kernels::FastPath;
+use rlhf_kernels::attention::{AttentionShape, ScoreConfig};
+use rlhf_kernels::tree_attention::{Branch, TreeAttention};
+use tch::{Device, Kind, Tensor};
+
+use crate::ops::Mode;
+use crate::ops::linear::{GradBuffer, Weight};
+use crate::ops::rope::RopeTables;
+use crate::parallel::context_parallel::ContextParallel;
+use crate::{Model, PrefixSharing};
+use blocks::BlockAttention;
+use flash::FlashAttention;
+
+/// The attention of one packed batch, for all layers of one shape.
+#[derive(Debug)]
+pub(crate) struct PackedAttention {
+    pub shape: AttentionConfig,
+    backend: AttentionBackend,
+    context: Option<ContextParallel>,
+}
+
+#[derive(Debug)]
+enum AttentionBackend {
+    Kernel(TreeAttention),
+    Flash(FlashAttention),
+    Blocks(BlockAttention),
+}
+
+/// Activations of an attention op that its backward pass needs.
+#[derive(Debug)]
+pub(crate) struct SavedAttention {
+    /// Queries, keys and values after QK norm and RoPE.
+    pub qkv: Tensor,
+    /// The keys and values of all context-parallel ranks. The backward pass gathers them again if they were freed.
+    pub gathered: Option<Tensor>,
+    unnormed: Option<qk_norm::Unnormed>,
+    /// The sigmoids of the output gates, and the gated output.
+    gates: Option<[Tensor; 2]>,
+    /// FlashAttention's output and log-sum-exp.
+    flash: Option<rlhf_kernels::flash::Saved>,
+    /// Attention probabilities of the blocks that keep them.
+    probabilities: Vec<Option<Tensor>>,
+}
+
+impl PackedAttention {
+    /// With a `context`, the rows of `branches` are gathered rows, and their tokens are this rank's.
+    pub fn new(
+        shape: AttentionConfig,
+        branches: &[Branch],
+        context: Option<&ContextParallel>,
+        (kind, device): (Kind, Device),
+    ) -> PackedAttention {
+        let backend = if has_flash(shape.cap, shape.dim, kind, device) {
+            let own = branches.last().map_or(0, |branch| branch.tokens.end);
+            let keys = context.map_or(own, |context| context.rows() as usize);
+            AttentionBackend::Flash(FlashAttention::new(shape, branches, keys, device))
+        } else if device == Device::Cpu && kind != Kind::Double && FastPath::FlashAttention.is_enabled() {
+            let kernel = TreeAttention::new(kernel_shape(&shape), kernel_scores(&shape), branches);
+            AttentionBackend::Kernel(kernel)
+        } else {
+            AttentionBackend::Blocks(BlockAttention::new(&shape, branches, device))
+        };
+        PackedAttention { shape, backend, context: context.cloned() }
+    }
+
+    /// The output `[tokens, heads · dim]` and, if the op asks for it, the log-sum-exp. It may overwrite `projected`.
+    ///
+    /// `cached` gets the queries, keys and values after RoPE, and may compute the softmax over a KV cache instead.
+    pub fn forward(
+        &self,
+        op: &AttentionOp,
+        params: &[Weight],
+        rope: &RopeTables,
+        projected: Tensor,
+        mode: Mode,
+        cached: impl FnOnce(&Tensor) -> Option<(Tensor, Option<Tensor>)>,
+    ) -> (Tensor, Option<Tensor>, SavedAttention) {
+        let (mut qkv, mut gates) = (projected, None);
+        if op.is_gated {
+            let [queries, logits, rest] = gated_parts(&op.shape, &qkv);
+            gates = Some(logits.sigmoid().flatten(1, 2));
+            qkv = Tensor::cat(&[queries.flatten(1, 2), rest], 1);
+        }
+        let unnormed = qk_norm::forward(op, params, rope, &mut qkv, mode);
+        let gathered = self.all_gather(&qkv);
+        let (mut flash, mut probabilities) = (None, vec![]);
+        let (mut out, lse) = cached(&qkv).unwrap_or_else(|| match &self.backend {
+            AttentionBackend::Kernel(kernel) => {
+                let (out, lse) = kernel.forward(&qkv, gathered.as_ref());
+                (out, op.lse.and(Some(lse)))
+            }
+            AttentionBackend::Flash(plan) => {
+                let saved = flash.insert(plan.forward(&qkv, gathered.as_ref()));
+                (saved.out.flatten(1, 2), op.lse.map(|_| saved.lse()))
+            }
+            AttentionBackend::Blocks(blocks) => {
+                let saved = (mode == Mode::Training).then_some(&mut probabilities);
+                let out = blocks.forward(&qkv, gathered.as_ref(), saved);
+                (out, op.lse.map(|_| blocks.lse(&qkv, gathered.as_ref())))
+            }
+        });
+        let gates = gates.map(|gates| {
+            out = &out * &gates;
+            [gates, out.shallow_clone()]
+        });
+        let saved = SavedAttention { qkv, gathered, unnormed, gates, flash, probabilities };
+        (out, lse, saved)
+    }
+
+    /// Accumulates the gradients of the QK norms and returns that of the op's input.
+    pub fn backward(
+        &self,
+        op: &AttentionOp,
+        (params, grads): (&[Weight], &[GradBuffer]),
+        rope: &RopeTables,
+        saved: &SavedAttention,
+        mut d_out: Tensor,
+        d_lse: Option<Tensor>,
+    ) -> Tensor {
+        let d_gates = saved.gates.as_ref().map(|[gates, out]| {
+            let d_gates = &d_out * out * (1.0 - gates);
+            d_out = &d_out * gates;
+            d_gates
+        });
+        let (qkv, d_lse) = (&saved.qkv, d_lse.as_ref());
+        let kept = saved.gathered.as_ref().map(Tensor::shallow_clone);
+        let gathered = kept.or_else(|| self.all_gather(qkv));
+        let gathered = gathered.as_ref();
+        let (mut d_qkv, d_gathered) = match &self.backend {
+            AttentionBackend::Kernel(kernel) => kernel.backward(qkv, gathered, &d_out, d_lse),
+            AttentionBackend::Flash(flash) => {
+                let saved = saved.flash.as_ref().expect("its forward pass saves it");
+                flash.backward(qkv, gathered, saved, &d_out, d_lse)
+            }
+            AttentionBackend::Blocks(blocks) => blocks.backward(qkv, gathered, &saved.probabilities, &d_out, d_lse),
+        };
+        drop(d_out);
+        if let Some((context, d_gathered)) = self.context.as_ref().zip(d_gathered) {
+            context.reduce_scatter(&d_gathered, &mut keys_and_values(&self.shape, &d_qkv, None));
+        }
+        qk_norm::backward(op, (params, grads), rope, saved.unnormed.as_ref(), &mut d_qkv);
+        let Some(d_gates) = d_gates else {
+            return d_qkv;
+        };
+        let (queries, width) = (op.shape.queries() as i64, op.shape.qkv() as i64);
+        let shape = [d_qkv.size()[0], width + queries];
+        let d_projected = Tensor::empty(shape, (d_qkv.kind(), d_qkv.device()));
+        let parts = [d_qkv.narrow(1, 0, queries), d_gates, d_qkv.narrow(1, queries, width - queries)];
+        for (mut to, part) in gated_parts(&op.shape, &d_projected).into_iter().zip(parts) {
+            to.copy_(&part.reshape_as(&to));
+        }
+        d_projected
+    }
+
+    /// The keys and values of all ranks under context parallelism, `[gathered rows, 2 · kv_heads · dim]`.
+    fn all_gather(&self, qkv: &Tensor) -> Option<Tensor> {
+        let context = self.context.as_ref()?;
+        Some(context.all_gather(&keys_and_values(&self.shape, qkv, None)))
+    }
+}
+
+impl Model {
+    /// The prefixes that the sequences of a pass share. An MoE's balance loss counts the tokens of every response, a gated
+    /// DeltaNet passes its state on only where a branch ends, and a GPU without FlashAttention needs few, large blocks.
+    pub fn sharing(&self) -> PrefixSharing {
+        let (config, kind, device) = (&self.config, self.flat.kind(), self.device());
+        let takes_branches = device == Device::Cpu || has_flash(config.attention_cap, config.head_dim, kind, device);
+        if takes_branches && config.routing.is_none() && config.delta.is_none() {
+            PrefixSharing::Prefixes
+        } else {
+            PrefixSharing::Prompts
+        }
+    }
+}
+
+/// Views of a projection whose heads have output gates: queries and gates, both `[tokens, heads, dim]`, then keys and values.
+pub(crate) fn gated_parts(shape: &AttentionConfig, projected: &Tensor) -> [Tensor; 3] {
+    let both = 2 * shape.queries() as i64;
+    let heads = projected.narrow(1, 0, both).unflatten(1, [-1, 2, shape.dim as i64]);
+    let rest = projected.narrow(1, both, 2 * shape.keys() as i64);
+    [heads.select(2, 0), heads.select(2, 1), rest]
+}
+
+/// Views of the queries and of the keys.
+pub(crate) fn queries_and_keys(shape: &AttentionConfig, qkv: &Tensor) -> [Tensor; 2] {
+    let (queries, keys) = (shape.queries() as i64, shape.keys() as i64);
+    [qkv.narrow(1, 0, queries), qkv.narrow(1, queries, keys)]
+}
+
+/// The keys and values that the queries of `qkv` attend to: those that were gathered, or else a view of its own.
+fn keys_and_values(shape: &AttentionConfig, qkv: &Tensor, gathered: Option<&Tensor>) -> Tensor {
+    let own = || qkv.narrow(1, shape.queries() as i64, 2 * shape.keys() as i64);
+    gathered.map_or_else(own, Tensor::shallow_clone)
+}
+
+/// The row of the first query among the keys.
+fn first_query(branches: &[Branch]) -> i64 {
+    branches.first().map_or(0, |branch| branch.tokens.start as i64)
+}
+
+/// The heads of one attention layer, as the kernels take them.
+pub(crate) fn kernel_shape(shape: &AttentionConfig) -> AttentionShape {
+    AttentionShape { layers: 1, heads: shape.heads, kv_heads: shape.kv_heads, dim: shape.dim }
+}
+
+/// Scale, soft cap and window of attention, as the kernels take them.
+pub(crate) fn kernel_scores(shape: &AttentionConfig) -> ScoreConfig {
+    ScoreConfig { scale: shape.scale as f32, cap: shape.cap.map(|cap| cap as f32), window: shape.window }
+}
+
+fn has_flash(cap: Option<f64>, dim: usize, kind: Kind, device: Device) -> bool {
+    cap.is_none() && rlhf_kernels::flash::serves(device, kind, dim)
+}

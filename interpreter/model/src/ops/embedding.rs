@@ -1,0 +1,85 @@
+//! The vocab-parallel token embedding and learned position embeddings of a packed pass, with their gradients.
+
+use rlhf_checkpoint::config::Positions;
+use rlhf_checkpoint::family::EmbedScale;
+use tch::Tensor;
+
+use crate::ops::wide;
+use crate::parallel::tensor_parallel::TensorParallel;
+use crate::params::gradients::Gradients;
+use crate::{Model, Packed};
+
+/// The embedding rows of packed tokens.
+#[derive(Debug)]
+pub(crate) struct EmbeddingLookup {
+    /// Rows of the local embedding.
+    ids: Tensor,
+    /// The packed tokens that those belong to, where the vocabulary is sharded.
+    tokens: Option<Tensor>,
+    /// Rows of the learned position embedding.
+    positions: Option<Tensor>,
+}
+
+impl EmbeddingLookup {
+    pub fn new(model: &Model, packed: &Packed) -> EmbeddingLookup {
+        let (ids, own) = (&packed.ids, model.shard.vocabulary(&model.config));
+        let is_local = || ids.ge(own.start as i64).logical_and(&ids.lt(own.end as i64));
+        let tokens = (model.shard.tp.count > 1).then(|| is_local().nonzero().view(-1));
+        let positions = || Tensor::from_slice(&packed.positions).to_device(model.device());
+        EmbeddingLookup {
+            ids: match &tokens {
+                Some(tokens) => ids.index_select(0, tokens) - own.start as i64,
+                None => ids.shallow_clone(),
+            },
+            tokens,
+            positions: (model.config.encoding == Positions::Learned).then(positions),
+        }
+    }
+
+    /// This rank's rows of the residual before the first layer.
+    pub fn forward(&self, model: &Model, tp: &TensorParallel) -> Tensor {
+        let mut x = model.weights.embed.index_select(0, &self.ids);
+        if let Some(tokens) = &self.tokens {
+            let shape = [tp.tokens(), model.config.hidden as i64];
+            let mut partial = Tensor::zeros(shape, (x.kind(), x.device()));
+            x = tp.reduce(partial.index_copy_(0, tokens, &x));
+        }
+        if let Some(scale) = model.embed_scale() {
+            let _ = x.g_mul_scalar_(scale);
+        }
+        if let (Some(table), Some(positions)) = (&model.weights.positions, &self.positions) {
+            x += tp.local_rows(&table.index_select(0, positions));
+        }
+        x
+    }
+
+    /// Accumulates the gradients of the embeddings, unless they are frozen.
+    pub fn backward(&self, model: &Model, grads: &mut Gradients, tp: &TensorParallel, d_x: &Tensor) {
+        let Some((d_embed, d_positions)) = grads.tables() else {
+            return;
+        };
+        let mut d_x = tp.gather(d_x);
+        if let Some(scale) = model.embed_scale() {
+            let _ = d_x.g_mul_scalar_(scale);
+        }
+        let d_x = d_x.to_kind(wide(d_x.kind()));
+        let _ = match &self.tokens {
+            Some(tokens) => d_embed.index_add_(0, &self.ids, &d_x.index_select(0, tokens)),
+            None => d_embed.index_add_(0, &self.ids, &d_x),
+        };
+        if let (Some(table), Some(positions)) = (d_positions, &self.positions) {
+            let _ = table.index_add_(0, positions, &d_x);
+        }
+    }
+}
+
+impl Model {
+    /// Factor of the embeddings. transformers rounds Gemma's to the model's dtype.
+    pub(crate) fn embed_scale(&self) -> Option<f64> {
+        let scale = self.config.embed_scale?;
+        Some(match self.config.family.embed_scale {
+            EmbedScale::SqrtHidden => Tensor::from(scale).to_kind(self.dtype.kind()).double_value(&[]),
+            EmbedScale::One => scale,
+        })
+    }
+}

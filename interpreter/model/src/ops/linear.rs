@@ -1,0 +1,176 @@
+//! Linear layers on tensors, dense or NF4, with LoRA terms and their gradients.
+
+use rlhf_checkpoint::layers::LinearOp;
+use rlhf_kernels::nf4::Nf4;
+use rlhf_kernels::product::{add_product, product_onto};
+use tch::Tensor;
+
+use crate::ops::{biased, expect_kernel, times, variant, wide};
+
+/// A parameter of a layer as ops compute with it: `W`, or `W + B A` with LoRA.
+#[derive(Debug)]
+pub struct Weight {
+    pub matrix: Matrix,
+    pub term: Option<LoraTerm>,
+}
+
+/// The storage of a parameter.
+#[derive(Debug)]
+pub enum Matrix {
+    /// In the model's dtype.
+    Dense(Tensor),
+    /// In NF4, with the workspace into which a model's matrices are dequantised one at a time.
+    Nf4(Nf4, Tensor),
+}
+
+/// The LoRA adapters of all modules that a [`Weight`] fuses. Those of stacked experts are stacked too.
+#[derive(Debug)]
+pub struct LoraTerm {
+    /// The modules' A, concatenated, `[ranks, in]`.
+    pub a: Tensor,
+    /// Their B times alpha / rank, block-diagonal, `[out, ranks]`.
+    pub b: Tensor,
+}
+
+/// The buffer in which backward passes accumulate a [`Weight`]'s gradient, f32 at least.
+#[derive(Debug)]
+pub(crate) enum GradBuffer {
+    /// Gradient of the parameter itself.
+    Dense(Tensor),
+    /// Gradient of the LoRA term of a frozen matrix, if it has one.
+    Lora(Option<LoraTerm>),
+}
+
+/// A linear layer bound to its layer's parameters.
+#[derive(Clone, Copy)]
+pub(crate) struct Linear<'w> {
+    op: &'w LinearOp,
+    params: &'w [Weight],
+}
+
+impl<'w> Linear<'w> {
+    pub fn new(op: &'w LinearOp, params: &'w [Weight]) -> Self {
+        Linear { op, params }
+    }
+
+    /// W in the model's dtype. See [`Matrix::dense`].
+    pub fn matrix(&self) -> Tensor {
+        self.params[self.op.weight].matrix.dense()
+    }
+
+    pub fn term(&self) -> Option<&'w LoraTerm> {
+        self.params[self.op.weight].term.as_ref()
+    }
+
+    pub fn bias(&self) -> Option<Tensor> {
+        Some(self.params[self.op.bias?].matrix.dense())
+    }
+
+    /// `x Wᵀ`, without the bias.
+    pub fn product(&self, x: &Tensor) -> Tensor {
+        self.with_term(x, times(x, &self.matrix().tr()))
+    }
+
+    /// `x Wᵀ + b`, with the bias only on the rank that owns it.
+    pub fn forward(&self, x: &Tensor) -> Tensor {
+        biased(self.product(x), self.bias().filter(|_| self.op.owns_bias))
+    }
+
+    /// `x Wᵀ + b` computed in f32 at least, for router logits.
+    pub fn forward_wide(&self, x: &Tensor) -> Tensor {
+        let widened = |t: &Tensor| t.to_kind(wide(x.kind()));
+        let y = times(&widened(x), &widened(&self.matrix()).tr());
+        biased(self.with_term(x, y), self.bias())
+    }
+
+    /// `residual + x Wᵀ + b`, in one GEMM.
+    pub fn forward_onto(&self, residual: &Tensor, x: &Tensor) -> Tensor {
+        let y = product_onto(residual, x, &self.matrix().tr());
+        biased(self.with_term(x, y), self.bias())
+    }
+
+    /// The gradient of the input, given that of the output.
+    pub fn backward_input(&self, d_y: &Tensor) -> Tensor {
+        let mut d_x = times(d_y, &self.matrix());
+        if let Some(LoraTerm { a, b }) = self.term() {
+            add_product(&mut d_x, &times(d_y, b), a);
+        }
+        d_x
+    }
+
+    /// Accumulates the gradients of the weight and the bias, or of the LoRA term.
+    pub fn backward_weights(&self, grads: &[GradBuffer], x: &Tensor, d_y: &Tensor) {
+        match &grads[self.op.weight] {
+            GradBuffer::Dense(d_weight) => {
+                add_product(&mut d_weight.shallow_clone(), &d_y.tr(), x);
+                if let Some(bias) = self.op.bias {
+                    let mut d_bias = grads[bias].dense();
+                    d_bias += d_y.sum_dim_intlist(0, false, wide(d_y.kind()));
+                }
+            }
+            GradBuffer::Lora(d_term) => {
+                if let Some((LoraTerm { a, b }, d_term)) = self.term().zip(d_term.as_ref()) {
+                    let [mut d_a, mut d_b] = [&d_term.a, &d_term.b].map(Tensor::shallow_clone);
+                    add_product(&mut d_a, &times(d_y, b).tr(), x);
+                    add_product(&mut d_b, &d_y.tr(), &times(x, &a.tr()));
+                }
+            }
+        }
+    }
+
+    /// Accumulates the gradients of the parameters and returns that of `x`.
+    pub fn backward(&self, grads: &[GradBuffer], x: &Tensor, d_y: &Tensor) -> Tensor {
+        self.backward_weights(grads, x, d_y);
+        self.backward_input(d_y)
+    }
+
+    fn with_term(&self, x: &Tensor, mut y: Tensor) -> Tensor {
+        if let Some(LoraTerm { a, b }) = self.term() {
+            add_product(&mut y, &times(x, &a.tr()), &b.tr());
+        }
+        y
+    }
+}
+
+impl Weight {
+    /// A vector or another parameter that is never quantised.
+    pub(crate) fn tensor(&self) -> &Tensor {
+        match &self.matrix {
+            Matrix::Dense(tensor) => tensor,
+            Matrix::Nf4(..) => unreachable!("only the weights of linear layers are in NF4"),
+        }
+    }
+}
+
+impl GradBuffer {
+    /// The gradient of a parameter that is no linear layer's weight.
+    pub fn dense(&self) -> Tensor {
+        match self {
+            GradBuffer::Dense(tensor) => tensor.shallow_clone(),
+            GradBuffer::Lora(_) => unreachable!("only the weights of linear layers have adapters"),
+        }
+    }
+}
+
+impl Matrix {
+    /// The matrix in the model's dtype. One dequantised from NF4 is valid until the next is.
+    pub fn dense(&self) -> Tensor {
+        match self {
+            Matrix::Dense(matrix) => matrix.shallow_clone(),
+            Matrix::Nf4(weights, workspace) => {
+                let [rows, columns] = weights.size();
+                let mut matrix = workspace.narrow(0, 0, rows * columns).view([rows, columns]);
+                expect_kernel(variant(workspace).expand(weights, &mut matrix));
+                matrix
+            }
+        }
+    }
+
+    /// A view of some rows.
+    pub(crate) fn narrow(&self, first: i64, count: i64) -> Matrix {
+        match self {
+            Matrix::Dense(matrix) => Matrix::Dense(matrix.narrow(0, first, count)),
+            Matrix::Nf4(weights, workspace) => Matrix::Nf4(weights.narrow(first, count), workspace.shallow_clone()),
+        }
+    }
+}

@@ -1,0 +1,250 @@
+//! The LM head with a chunked, vocabulary-parallel cross-entropy: log-probability and entropy per token, and their gradients.
+//!
+//! This file is the unfused path, for f64, soft-capped logits and truncated distributions.
+
+mod fused;
+mod truncation;
+
+use rlhf_comm::{Combine, Group};
+use rlhf_kernels::sample::Rule;
+use tch::{Device, Kind, Tensor};
+
+use crate::ops::{expect_kernel, times, wide};
+use crate::parallel::process_groups::unwind_if_lost;
+use crate::sizes::SIZES;
+
+/// The LM head of one pass.
+#[derive(Debug)]
+pub struct LmHead<'m> {
+    /// This rank's vocabulary shard of the weight, `[shard, hidden]`.
+    pub weight: &'m Tensor,
+    /// The first token id of the shard.
+    pub first: i64,
+    /// Tokens of all shards.
+    pub vocabulary: i64,
+    /// The tensor-parallel group.
+    pub group: &'m dyn Group,
+    /// The soft cap c: logits x become c · tanh(x / c).
+    pub cap: Option<f64>,
+    /// Divisor of the logits; positive.
+    pub temperature: f64,
+    /// The sampling rule whose top-k, top-p and min-p apply, if it has any.
+    pub truncation: Option<Rule>,
+    /// Maximum logits to save for backward; the rest is recomputed.
+    pub kept: i64,
+}
+
+/// Per-token outputs of the head, f32 at least, `[tokens]`.
+#[derive(Debug)]
+pub struct TokenScores {
+    /// Log-probability of each target.
+    pub logp: Tensor,
+    /// Entropy of each distribution in nats, where asked for.
+    pub entropy: Option<Tensor>,
+    /// State for the fused backward pass.
+    pub(crate) saved: Option<fused::FusedSaved>,
+}
+
+impl LmHead<'_> {
+    /// Scores `targets` `[tokens]` under the hidden states that predict them `[tokens, hidden]`.
+    pub fn forward(&self, hidden: &Tensor, targets: &Tensor, want_entropy: bool) -> TokenScores {
+        if self.is_fused(hidden) {
+            return expect_kernel(self.forward_fused(hidden, targets, want_entropy));
+        }
+        let mut logps = Vec::new();
+        let mut entropies = Vec::new();
+        let mut scratch = SoftmaxBuffer::new(self, hidden);
+        for (start, len) in scratch.chunks() {
+            let targets = targets.narrow(0, start, len);
+            let logp = scratch.log_softmax(self, &hidden.narrow(0, start, len), &targets);
+            let (chosen, is_local) = self.local_targets(&targets);
+            let own = logp.gather(1, &chosen, false);
+            logps.push(masked(own, &is_local).squeeze_dim(1));
+            if want_entropy {
+                let kind = logp.kind();
+                let mean = (logp.exp() * &logp).sum_dim_intlist([1i64].as_slice(), false, kind);
+                entropies.push(mean.neg());
+            }
+        }
+        TokenScores {
+            logp: self.sum(concat(&logps, hidden.kind())),
+            entropy: want_entropy.then(|| self.sum(concat(&entropies, hidden.kind()))),
+            saved: None,
+        }
+    }
+
+    fn is_alone(&self) -> bool {
+        self.group.members().len() == 1
+    }
+
+    /// Tokens of the largest vocabulary shard. Sizes of collectives follow from it, since shards can differ by one.
+    fn widest_shard(&self) -> i64 {
+        (self.vocabulary as usize).div_ceil(self.group.members().len()) as i64
+    }
+
+    /// All-reduces the partial results of the vocabulary shards.
+    fn sum(&self, partial: Tensor) -> Tensor {
+        if !self.is_alone() && partial.numel() > 0 {
+            unwind_if_lost(self.group.all_reduce(&partial, Combine::Sum));
+        }
+        partial
+    }
+
+    /// The index of each of `targets` `[tokens]` in this shard, `[tokens, 1]`, and a mask of those that are in it; no mask without
+    /// `tp`.
+    fn local_targets(&self, targets: &Tensor) -> (Tensor, Option<Tensor>) {
+        let targets = targets.unsqueeze(1);
+        if self.is_alone() {
+            return (targets, None);
+        }
+        let (own, count) = (targets - self.first, self.weight.size()[0]);
+        let is_local = own.ge(0).logical_and(&own.lt(count));
+        (own.clamp(0, count - 1), Some(is_local))
+    }
+
+    /// Log of this shard's probability mass per token, `[tokens, 1]`, given its logsumexp `own`. It turns the shard's softmax into
+    /// its part of the global one.
+    fn log_mass(&self, own: &Tensor) -> Tensor {
+        let top = own.copy();
+        unwind_if_lost(self.group.all_reduce(&top, Combine::Max));
+        let all = self.sum((own - &top).exp()).log() + top;
+        own - all
+    }
+
+    /// Accumulates the weight's gradient into `d_weight` (f32), if it is trained, and returns the gradient of `hidden`, given the
+    /// gradients of the `scores` from [`LmHead::forward`]. `d_entropy` is ignored unless entropy was asked for.
+    ///
+    /// With p the distribution, H its entropy and z the logits over temperature: ∂logp/∂z = onehot − p and ∂H/∂z = −p (log p + H).
+    pub fn backward(
+        &self,
+        hidden: &Tensor,
+        targets: &Tensor,
+        scores: TokenScores,
+        d_logp: &Tensor,
+        d_entropy: Option<&Tensor>,
+        mut d_weight: Option<Tensor>,
+    ) -> Tensor {
+        let entropy = scores.entropy.as_ref().zip(d_entropy);
+        if let Some(saved) = scores.saved {
+            let d_entropy = entropy.map(|(_, d_entropy)| d_entropy);
+            return expect_kernel(self.backward_fused(hidden, saved, d_logp, d_entropy, d_weight));
+        }
+        let d_hidden = Tensor::empty(hidden.size(), (hidden.kind(), hidden.device()));
+        let mut scratch = SoftmaxBuffer::new(self, hidden);
+        let scale = 1.0 / self.temperature;
+        for (start, len) in scratch.chunks() {
+            let targets = targets.narrow(0, start, len);
+            let rows = hidden.narrow(0, start, len);
+            let part = |t: &Tensor| t.narrow(0, start, len).unsqueeze(1);
+            let d_chosen = part(d_logp) * scale;
+            let mut d_logits = match entropy {
+                None => {
+                    let mut p = scratch.softmax(self, &rows, &targets);
+                    p.g_mul_(&-&d_chosen)
+                }
+                Some((entropy, d_entropy)) => {
+                    let logp = scratch.log_softmax(self, &rows, &targets);
+                    let derivative = (&logp + part(entropy)) * (part(d_entropy) * scale) + &d_chosen;
+                    logp.exp() * -derivative
+                }
+            };
+            let (chosen, is_local) = self.local_targets(&targets);
+            let _ = d_logits.scatter_add_(1, &chosen, &masked(d_chosen, &is_local));
+            if let Some(derivative) = &scratch.derivative {
+                let _ = d_logits.g_mul_(derivative);
+            }
+            let d_logits = d_logits.to_kind(hidden.kind());
+            d_hidden.narrow(0, start, len).copy_(&times(&d_logits, self.weight));
+            if let Some(d_weight) = &mut d_weight {
+                crate::ops::linear_backward(&rows, &d_logits, d_weight);
+            }
+        }
+        self.sum(d_hidden)
+    }
+}
+
+/// Zeroes the values of targets outside this shard.
+fn masked(values: Tensor, is_local: &Option<Tensor>) -> Tensor {
+    match is_local {
+        None => values,
+        Some(is_local) => {
+            let is_local = is_local.to_kind(values.kind());
+            values * is_local
+        }
+    }
+}
+
+/// The softmax buffer that all chunks of tokens reuse.
+struct SoftmaxBuffer {
+    tokens: i64,
+    rows: i64,
+    normalized: Tensor,
+    /// The derivative of the soft cap at the last chunk's logits.
+    derivative: Option<Tensor>,
+}
+
+impl SoftmaxBuffer {
+    fn new(head: &LmHead, hidden: &Tensor) -> SoftmaxBuffer {
+        let vocabulary = head.weight.size()[0];
+        let tokens = hidden.size()[0];
+        let rows = (SIZES.head_logits / head.widest_shard()).clamp(1, tokens.max(1));
+        let buffer = |kind| Tensor::empty([rows, vocabulary], (kind, hidden.device()));
+        SoftmaxBuffer { tokens, rows, normalized: buffer(wide(hidden.kind())), derivative: None }
+    }
+
+    /// The start and length of each chunk.
+    fn chunks(&self) -> impl Iterator<Item = (i64, i64)> + use<> {
+        let (tokens, rows) = (self.tokens, self.rows);
+        (0..tokens).step_by(rows as usize).map(move |start| (start, rows.min(tokens - start)))
+    }
+
+    fn log_softmax(&mut self, head: &LmHead, hidden: &Tensor, targets: &Tensor) -> Tensor {
+        let out = self.normalized.narrow(0, 0, hidden.size()[0]);
+        let logits = self.logits(head, hidden);
+        let mut own = logits.internal_log_softmax_out(&out, 1, false);
+        if !head.is_alone() {
+            own += head.log_mass(&(row_max(&logits) - row_max(&own)));
+        }
+        drop(logits);
+        if let Some(filters) = head.truncation {
+            head.truncate(&mut own, targets, filters);
+        }
+        own
+    }
+
+    fn softmax(&mut self, head: &LmHead, hidden: &Tensor, targets: &Tensor) -> Tensor {
+        if head.truncation.is_some() {
+            return self.log_softmax(head, hidden, targets).exp_();
+        }
+        let out = self.normalized.narrow(0, 0, hidden.size()[0]);
+        let logits = self.logits(head, hidden);
+        let mut own = logits.internal_softmax_out(&out, 1, false);
+        if head.is_alone() {
+            return own;
+        }
+        let sum = row_max(&logits) - row_max(&own).log();
+        own.g_mul_(&head.log_mass(&sum).exp())
+    }
+
+    /// Logits over temperature, f32 at least.
+    fn logits(&mut self, head: &LmHead, hidden: &Tensor) -> Tensor {
+        let logits = crate::ops::logits(hidden, head.weight);
+        let mut logits = logits.to_kind(wide(hidden.kind()));
+        if let Some(cap) = head.cap {
+            let mut softcapped = logits.g_div_scalar_(cap).tanh_();
+            self.derivative = Some(1.0 - softcapped.square());
+            logits = softcapped.g_mul_scalar_(cap);
+        }
+        if head.temperature == 1.0 { logits } else { logits.g_mul_scalar_(1.0 / head.temperature) }
+    }
+}
+
+/// The maximum of each row, `[rows, 1]`.
+fn row_max(values: &Tensor) -> Tensor {
+    values.amax([1i64].as_slice(), true)
+}
+
+/// Concatenates the chunks' outputs of a model of dtype `kind`.
+fn concat(parts: &[Tensor], kind: Kind) -> Tensor {
+    if parts.is_empty() { Tensor::empty([0], (wide(kind), Device::Cpu)) } else { Tensor::cat(parts, 0) }
+}

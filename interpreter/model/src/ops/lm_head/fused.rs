@@ -1,0 +1,90 @@
+//! The fused linear cross-entropy of the LM head, by the online-softmax kernels of [`rlhf_kernels::logp`].
+//!
+//! Logits are computed in vocabulary chunks over all tokens, so each row of the weight and of its gradient is touched once.
+
+use rlhf_comm::Combine;
+use rlhf_kernels::logp::Distributions;
+use rlhf_kernels::product::add_product;
+use tch::{Kind, Tensor};
+
+use super::{LmHead, TokenScores};
+use crate::ops::{linear_backward, logits};
+use crate::parallel::process_groups::unwind_if_lost;
+use crate::sizes::SIZES;
+
+/// State saved for backward.
+#[derive(Debug)]
+pub struct FusedSaved {
+    distributions: Distributions,
+    /// The logits of the first chunks; the others are recomputed.
+    logits: Vec<Tensor>,
+}
+
+impl LmHead<'_> {
+    /// Whether the fused kernels support these hidden states.
+    pub(super) fn is_fused(&self, hidden: &Tensor) -> bool {
+        hidden.kind() != Kind::Double && self.cap.is_none() && self.truncation.is_none() && hidden.numel() > 0
+    }
+
+    /// See [`LmHead::forward`].
+    pub(super) fn forward_fused(
+        &self,
+        hidden: &Tensor,
+        targets: &Tensor,
+        want_entropy: bool,
+    ) -> Result<TokenScores, String> {
+        let rows = hidden.size()[0];
+        let mut saved = FusedSaved { distributions: Distributions::new(targets, self.temperature), logits: vec![] };
+        for (start, width) in self.vocabulary_chunks(rows) {
+            let logits = logits(hidden, &self.weight.narrow(0, start, width));
+            saved.distributions.fold(&logits, self.first + start)?;
+            if (start + width) * rows <= self.kept {
+                saved.logits.push(logits);
+            }
+        }
+        if !self.is_alone() {
+            let all_reduce = |how| move |own: &Tensor| unwind_if_lost(self.group.all_reduce(own, how));
+            saved.distributions.join(all_reduce(Combine::Max), all_reduce(Combine::Sum))?;
+        }
+        let [logp, entropy] = saved.distributions.scores()?;
+        Ok(TokenScores { logp, entropy: want_entropy.then_some(entropy), saved: Some(saved) })
+    }
+
+    /// See [`LmHead::backward`]. Tokens with a zero gradient, such as clipped ones, are skipped.
+    pub(super) fn backward_fused(
+        &self,
+        hidden: &Tensor,
+        saved: FusedSaved,
+        d_logp: &Tensor,
+        d_entropy: Option<&Tensor>,
+        d_weight: Option<Tensor>,
+    ) -> Result<Tensor, String> {
+        let (rows, kind) = (hidden.size()[0], hidden.kind());
+        let active = d_logp.logical_or(d_entropy.unwrap_or(d_logp)).nonzero().view(-1);
+        let own = |all: &Tensor| {
+            if active.size() == [rows] { all.shallow_clone() } else { all.index_select(0, &active) }
+        };
+        let (states, d_logp, d_entropy) = (own(hidden), own(d_logp), d_entropy.map(own));
+        let distributions = saved.distributions.select(&active);
+        let mut kept = saved.logits.into_iter();
+        let mut d_states = Tensor::zeros(states.size(), (Kind::Float, hidden.device()));
+        for (start, width) in self.vocabulary_chunks(rows).filter(|_| active.numel() > 0) {
+            let weight = self.weight.narrow(0, start, width);
+            let logits = kept.next().map_or_else(|| logits(&states, &weight), |all| own(&all));
+            let d_logits = distributions.gradient(&logits, self.first + start, &d_logp, d_entropy.as_ref(), kind)?;
+            add_product(&mut d_states, &d_logits, &weight);
+            if let Some(d_weight) = &d_weight {
+                linear_backward(&states, &d_logits, &mut d_weight.narrow(0, start, width));
+            }
+        }
+        Ok(hidden.zeros_like().index_copy_(0, &active, &self.sum(d_states.to_kind(kind))))
+    }
+
+    /// The start and width of each chunk of this rank's vocabulary shard.
+    fn vocabulary_chunks(&self, rows: i64) -> impl Iterator<Item = (i64, i64)> + use<> {
+        let (count, most) = (self.weight.size()[0], 1 + SIZES.head_logits / rows);
+        let width = (most as usize).next_multiple_of(SIZES.vocabulary_block);
+        let starts = (0..count).step_by(width);
+        starts.map(move |start| (start, (width as i64).min(count - start)))
+    }
+}

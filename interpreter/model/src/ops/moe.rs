@@ -1,0 +1,267 @@
+//! The mixture of experts (MoE; Shazeer et al., 2017) on tensors: dispatch, the experts' MLPs, combine, and the shared expert.
+//!
+//! Tokens are permuted into expert order, one copy per selected expert, so each layer of the experts is one grouped GEMM. Every
+//! tensor-parallel rank routes all tokens and computes its local experts; the block's all-reduce sums the results. Where replicas
+//! divide the experts, it sends its part of the tokens to theirs instead.
+
+use rlhf_checkpoint::layers::{LinearOp, MlpOp, MoeOp};
+use rlhf_kernels::moe::{Dispatch, MoePath, Routes};
+use tch::Tensor;
+
+use crate::ProcessGroups;
+use crate::ops::grouped_linear::GroupedLinear;
+use crate::ops::linear::{GradBuffer, Linear, Weight};
+use crate::ops::{expect_kernel, mlp, router, wide};
+use crate::parallel::expert_parallel::{TokenExchange, as_partial, own_tokens};
+use crate::parallel::tensor_parallel::TensorParallel;
+use crate::sizes::SIZES;
+
+/// Activations of an MoE layer that its backward pass needs.
+#[derive(Debug)]
+pub(crate) struct SavedMoe {
+    pub routes: Routes,
+    experts: SavedExperts,
+    /// Output of the shared expert's up projection, and its gate.
+    shared: Option<(Tensor, Option<Tensor>)>,
+}
+
+#[derive(Debug)]
+enum SavedExperts {
+    Local(LocalExperts),
+    Exchanged(Box<ExchangedExperts>),
+}
+
+/// A pass of this rank's experts over some tokens.
+#[derive(Debug)]
+struct LocalExperts {
+    dispatch: Dispatch,
+    /// Output of the up projections; none if the backward pass recomputes it.
+    up: Option<Tensor>,
+}
+
+/// A pass of all replicas' experts over the tokens that this rank sends.
+#[derive(Debug)]
+struct ExchangedExperts {
+    groups: ProcessGroups,
+    /// The copies of these tokens, sorted over all experts.
+    order: Dispatch,
+    exchange: TokenExchange,
+    /// The received rows, and the pass over them. With several rounds they are too many to keep, and are dispatched again.
+    received: Option<(Tensor, LocalExperts)>,
+}
+
+/// This rank's partial output for `x`, `[tokens, hidden]`. `replicas` has the groups of replicas that divide the experts.
+pub(crate) fn forward(
+    op: &MoeOp,
+    params: &[Weight],
+    x: &Tensor,
+    replicas: Option<&ProcessGroups>,
+) -> (Tensor, SavedMoe) {
+    let copies = x.size()[0] as usize * op.router.top_k;
+    let path = path(op, x, copies, op.router.experts);
+    let routes = router::route(path, op, params, x);
+    let (mut sum, experts) = match replicas {
+        Some(groups) => {
+            let (sum, saved) = ExchangedExperts::forward(op, params, groups, path, x, &routes);
+            (sum, SavedExperts::Exchanged(Box::new(saved)))
+        }
+        None => {
+            let mut experts = LocalExperts {
+                dispatch: expect_kernel(Dispatch::new(path, &routes.experts, op.local.clone())),
+                up: None,
+            };
+            let sum = experts.forward(op, params, x, Some(&routes.weights));
+            // On a GPU it has rows for the experts of all ranks, since the host does not know how many are local.
+            experts.up.take_if(|_| op.local.len() < op.router.experts);
+            (sum, SavedExperts::Local(experts))
+        }
+    };
+    let shared = op.shared.as_ref().map(|(expert, gate)| {
+        let up = Linear::new(&expert.up, params).forward(x);
+        let out = Linear::new(&expert.down, params).forward(&mlp::activate(expert, &up));
+        let gate = gate.as_ref().map(|gate| Linear::new(gate, params).forward(x).sigmoid());
+        sum += match &gate {
+            Some(gate) => out * gate,
+            None => out,
+        };
+        (up, gate)
+    });
+    let saved = SavedMoe { routes, experts, shared };
+    (sum, saved)
+}
+
+impl SavedMoe {
+    /// Accumulates into `grads`. Returns this rank's partial gradient of `x` through the experts, and the gradient through the
+    /// router, which is complete on every rank.
+    pub fn backward(
+        &self,
+        op: &MoeOp,
+        (params, grads): (&[Weight], &[GradBuffer]),
+        tp: &TensorParallel,
+        x: &Tensor,
+        d_y: &Tensor,
+        d_balance: Option<&Tensor>,
+    ) -> [Tensor; 2] {
+        let (layer, weights) = ((params, grads), &self.routes.weights);
+        let [mut d_x, d_weights] = match &self.experts {
+            SavedExperts::Local(saved) => saved.backward(op, layer, x, weights, d_y.shallow_clone()),
+            SavedExperts::Exchanged(saved) => saved.backward(op, layer, x, weights, d_y),
+        };
+        if let Some(((expert, gate), (up, sigmoid))) = op.shared.as_ref().zip(self.shared.as_ref()) {
+            d_x += match gate.as_ref().zip(sigmoid.as_ref()) {
+                None => mlp::backward(expert, params, grads, x, up, d_y),
+                Some(gate) => gated_backward(expert, gate, (params, grads), x, up, d_y),
+            };
+        }
+        let d_weights = tp.all_reduce(d_weights);
+        let d_logits = router::backward(&op.router, &self.routes, d_weights, d_balance);
+        let logits = Linear::new(&op.logits, params);
+        [d_x, logits.backward(grads, x, &d_logits.to_kind(x.kind()))]
+    }
+}
+
+impl LocalExperts {
+    /// A pass over `rows` of other ranks, each of which goes to the one local expert in `selected`.
+    fn of_received(op: &MoeOp, selected: &Tensor, rows: &Tensor) -> LocalExperts {
+        let path = path(op, rows, rows.size()[0] as usize, op.local.len());
+        LocalExperts { dispatch: expect_kernel(Dispatch::new(path, selected, 0..op.local.len())), up: None }
+    }
+
+    /// The sum of the experts' outputs for each token of `x`, times `weights` if given.
+    fn forward(&mut self, op: &MoeOp, params: &[Weight], x: &Tensor, weights: Option<&Tensor>) -> Tensor {
+        let [up, down] = projections(op, params, &self.dispatch);
+        let up = up.forward(&expect_kernel(self.dispatch.permute(x)));
+        let out = down.forward(&mlp::activate(&op.experts, &up));
+        self.up = Some(up);
+        expect_kernel(self.dispatch.combine(&out, weights))
+    }
+
+    /// The gradients of `x` and of the routing `weights`. Temporaries have a row for each copy, so each is freed after its last use.
+    fn backward(
+        &self,
+        op: &MoeOp,
+        (params, grads): (&[Weight], &[GradBuffer]),
+        x: &Tensor,
+        weights: &Tensor,
+        d_y: Tensor,
+    ) -> [Tensor; 2] {
+        let dispatch = &self.dispatch;
+        let [up, down] = projections(op, params, dispatch);
+        let permuted = |x: &Tensor| expect_kernel(dispatch.permute(x));
+        let (d_up, d_weights) = {
+            let projected = match &self.up {
+                Some(saved) => saved.shallow_clone(),
+                None => up.forward(&permuted(x)),
+            };
+            let d_out = permuted(&d_y);
+            drop(d_y);
+            let d_unweighted = down.backward_input(&d_out);
+            let d_activated = expect_kernel(dispatch.scale(&d_unweighted, weights));
+            let (d_up, activated) = mlp::activate_backward(&op.experts, &projected, d_activated);
+            down.backward_weights(grads, &activated, &d_out, Some(weights));
+            (d_up, down.output_dots(&activated, &d_unweighted, &d_out))
+        };
+        up.backward_weights(grads, &permuted(x), &d_up, None);
+        let d_x = dispatch.combine(&up.backward_input(&d_up), None);
+        [expect_kernel(d_x), d_weights]
+    }
+}
+
+impl ExchangedExperts {
+    /// This rank's partial output for `x`. Outputs are weighted and summed where their token is, as on one rank.
+    fn forward(
+        op: &MoeOp,
+        params: &[Weight],
+        groups: &ProcessGroups,
+        path: MoePath,
+        x: &Tensor,
+        routes: &Routes,
+    ) -> (Tensor, ExchangedExperts) {
+        let own = |all| own_tokens(groups, all);
+        let order = Dispatch::new(path, &own(&routes.experts), 0..op.router.experts);
+        let order = expect_kernel(order);
+        // Queued before the host waits, since the device is idle from then until the all-to-all.
+        let sent = vec![expect_kernel(order.permute(&own(x)))];
+        let exchange = TokenExchange::new(groups, &order.ends(), x.device());
+        let mut received = None;
+        let [out] = exchange.round_trip(sent, |selected, mut inputs| {
+            let rows = inputs.remove(0);
+            let mut experts = LocalExperts::of_received(op, selected, &rows);
+            let out = experts.forward(op, params, &rows, None);
+            received = (exchange.rounds == 1).then_some((rows, experts));
+            [out]
+        });
+        let sum = expect_kernel(order.combine(&out, Some(&own(&routes.weights))));
+        let saved = ExchangedExperts { groups: groups.clone(), order, exchange, received };
+        (as_partial(groups, sum, x), saved)
+    }
+
+    /// This rank's partial gradients of `x` and of the routing `weights`. The weights travel to the experts, which find their
+    /// gradient without the outputs.
+    fn backward(
+        &self,
+        op: &MoeOp,
+        layer: (&[Weight], &[GradBuffer]),
+        x: &Tensor,
+        weights: &Tensor,
+        d_y: &Tensor,
+    ) -> [Tensor; 2] {
+        let (groups, order) = (&self.groups, &self.order);
+        let permuted = |all| expect_kernel(order.permute(&own_tokens(groups, all)));
+        let own_weights = own_tokens(groups, weights);
+        // A row of width 1 for each copy turns values per copy into values per row, and back.
+        let ones = own_weights.ones_like().view([-1, 1]);
+        let mut sent = vec![permuted(d_y), expect_kernel(order.scale(&ones, &own_weights))];
+        sent.extend(self.received.is_none().then(|| permuted(x)));
+        let [d_rows, d_weights] = self.exchange.round_trip(sent, |selected, mut inputs| {
+            let (d_y, weights) = (inputs.remove(0), inputs.remove(0));
+            let (rows, experts) = match &self.received {
+                Some((rows, experts)) => (rows, experts),
+                None => (&inputs[0], &LocalExperts::of_received(op, selected, &inputs[0])),
+            };
+            experts.backward(op, layer, rows, &weights, d_y)
+        });
+        [
+            as_partial(groups, expect_kernel(order.combine(&d_rows, None)), x),
+            as_partial(groups, expect_kernel(order.dots(&d_weights, &ones)), weights),
+        ]
+    }
+}
+
+/// The fastest implementation for `copies` token copies like `x`, routed to `experts` experts.
+fn path(op: &MoeOp, x: &Tensor, copies: usize, experts: usize) -> MoePath {
+    let rule = op.router;
+    if !MoePath::has_kernels(rule.experts, x.kind(), x.device()) {
+        MoePath::Loop
+    } else if copies <= SIZES.small_tile_rows * experts {
+        MoePath::SmallTiles
+    } else if copies > SIZES.torch_gemm_above * rule.top_k && MoePath::has_torch_gemm(x.device()) {
+        MoePath::Torch
+    } else {
+        MoePath::LargeTiles
+    }
+}
+
+/// The up and the down projection of the local experts.
+fn projections<'w>(op: &'w MoeOp, params: &'w [Weight], dispatch: &'w Dispatch) -> [GroupedLinear<'w>; 2] {
+    [&op.experts.up, &op.experts.down].map(|linear| GroupedLinear::new(linear, params, dispatch))
+}
+
+/// [`mlp::backward`] for a shared expert without biases whose output is multiplied by the `sigmoid` of a linear layer.
+fn gated_backward(
+    expert: &MlpOp,
+    (gate, sigmoid): (&LinearOp, &Tensor),
+    (params, grads): (&[Weight], &[GradBuffer]),
+    x: &Tensor,
+    up: &Tensor,
+    d_y: &Tensor,
+) -> Tensor {
+    let down = Linear::new(&expert.down, params);
+    let d_ungated = down.backward_input(d_y);
+    let (d_up, activated) = mlp::activate_backward(expert, up, &d_ungated * sigmoid);
+    down.backward_weights(grads, &activated, &(d_y * sigmoid));
+    let d_x = Linear::new(&expert.up, params).backward(grads, x, &d_up);
+    let d_sigmoid = (d_ungated * activated).sum_dim_intlist(1, true, wide(x.kind()));
+    let d_logit = (d_sigmoid * (sigmoid - sigmoid.square())).to_kind(x.kind());
+    d_x + Linear::new(gate, params).backward(grads, x, &d_logit)
+}

@@ -1,0 +1,163 @@
+//! The MoE router: top-k selection of experts by softmax or sigmoid scores, its gradient, and the load-balancing loss.
+
+use rlhf_checkpoint::layers::MoeOp;
+use rlhf_checkpoint::routing::{RouterRule, Scoring};
+use rlhf_kernels::moe::{LEAST_SUM, MoePath, Routes, row_sums};
+use tch::{Device, Kind, Tensor};
+
+use crate::ProcessGroups;
+use crate::ops::expect_kernel;
+use crate::ops::linear::{Linear, Weight};
+
+/// Routes the tokens `x`, `[tokens, hidden]`.
+pub(crate) fn route(path: MoePath, op: &MoeOp, params: &[Weight], x: &Tensor) -> Routes {
+    let linear = Linear::new(&op.logits, params);
+    let logits = match op.router.scoring {
+        Scoring::Softmax => linear.forward(x),
+        Scoring::Sigmoid { .. } => linear.forward_wide(x),
+    };
+    expect_kernel(Routes::new(path, &op.router, &op.selection_bias, &logits))
+}
+
+/// The gradient of the router's logits, given that of [`Routes::weights`] and [`RouterStats::gradient`] times its weight.
+///
+/// With v the top scores, s their sum and w = f·v/s: dv = (f·dw − Σ dw·w) / s.
+pub(crate) fn backward(rule: &RouterRule, routes: &Routes, d_weights: Tensor, d_balance: Option<&Tensor>) -> Tensor {
+    let (scores, kind) = (&routes.scores, routes.scores.kind());
+    let d_top = if rule.normalised {
+        let along = (&d_weights * &routes.weights).sum_dim_intlist(-1, true, kind);
+        (d_weights * rule.factor - along) / row_sums(&routes.top_scores)
+    } else {
+        d_weights * rule.factor
+    };
+    let mut d_scores = scores.zeros_like();
+    let _ = d_scores.scatter_add_(1, &routes.experts, &d_top);
+    match (d_balance, rule.scoring) {
+        (None, _) => {}
+        (Some(balance), Scoring::Softmax) => d_scores += balance,
+        // The balance loss reads p = s / Σs, so ds = (dp − Σ dp·p) / Σs.
+        (Some(balance), Scoring::Sigmoid { .. }) => {
+            let (balance, sum) = (balance.to_kind(kind), row_sums(scores));
+            let along = (scores * &balance).sum_dim_intlist(-1, true, kind) / &sum;
+            d_scores += (balance - along) / sum;
+        }
+    }
+    match rule.scoring {
+        Scoring::Softmax => Tensor::internal_softmax_backward_data(&d_scores, scores, -1, kind),
+        Scoring::Sigmoid { .. } => d_scores * scores * (1.0 - scores),
+    }
+}
+
+/// [`route`] for one token of CPU decoding, without libtorch: its experts with their weights.
+pub(crate) fn route_row(op: &MoeOp, logits: &[f32]) -> Vec<(usize, f32)> {
+    let rule = op.router;
+    let (scores, total, experts) = match rule.scoring {
+        Scoring::Softmax => {
+            let max = logits.iter().copied().fold(f32::NEG_INFINITY, f32::max);
+            let scores: Vec<f32> = logits.iter().map(|l| (l - max).exp()).collect();
+            let (total, experts) = (scores.iter().sum(), top_k(&scores, rule.top_k));
+            (scores, total, experts)
+        }
+        Scoring::Sigmoid { groups, top_groups } => {
+            let scores: Vec<f32> = logits.iter().copied().map(sigmoid).collect();
+            let mut biased = scores.clone();
+            for (score, bias) in biased.iter_mut().zip(&op.selection_bias) {
+                *score += bias;
+            }
+            let each = biased.len() / groups;
+            let merit = |group: &[f32]| top_k(group, 2).iter().map(|e| group[*e]).sum();
+            let merits: Vec<f32> = biased.chunks(each).map(merit).collect();
+            for group in &top_k(&merits, groups)[top_groups..] {
+                biased[group * each..][..each].fill(f32::NEG_INFINITY);
+            }
+            (scores, 1.0, top_k(&biased, rule.top_k))
+        }
+    };
+    let total =
+        if rule.normalised { experts.iter().map(|&e| scores[e]).sum::<f32>() + LEAST_SUM as f32 } else { total };
+    let weighted = |&e: &usize| (e, scores[e] / total * rule.factor as f32);
+    experts.iter().map(weighted).collect()
+}
+
+pub(crate) fn sigmoid(x: f32) -> f32 {
+    1.0 / (1.0 + (-x).exp())
+}
+
+/// Statistics of routing over the layers of some passes, for the load-balancing loss. They accumulate on the passes' device.
+#[derive(Debug, Default)]
+pub struct RouterStats {
+    /// The tokens routed to each expert, then the sum of its probabilities, f64 `[2, experts]`. Never changed in place.
+    sums: Option<Tensor>,
+    /// Tokens times layers.
+    rows: f64,
+}
+
+impl Clone for RouterStats {
+    fn clone(&self) -> Self {
+        RouterStats { sums: self.sums.as_ref().map(Tensor::shallow_clone), rows: self.rows }
+    }
+}
+
+impl RouterStats {
+    /// Counts one layer of one pass, or only its `counted` tokens. Sigmoid scores count as fractions of their sum, as in
+    /// DeepSeek-V3 (2024, arXiv:2412.19437, eq. 19).
+    pub(crate) fn add(&mut self, rule: &RouterRule, routes: &Routes, counted: Option<&Tensor>) {
+        let rest = |all: &Tensor| counted.map_or(all.shallow_clone(), |own| all.index_select(0, own));
+        let mut probabilities = rest(&routes.scores);
+        if rule.scoring != Scoring::Softmax {
+            probabilities = &probabilities / row_sums(&probabilities);
+        }
+        // `bincount` would synchronise with the host.
+        let mut selected = probabilities.zeros_like();
+        let _ = selected.scatter_value_(1, &rest(&routes.experts), 1.0);
+        let both = Tensor::stack(&[&selected, &probabilities], 0);
+        self.merge(&RouterStats {
+            sums: Some(both.sum_dim_intlist(1, false, Kind::Double)),
+            rows: probabilities.size()[0] as f64,
+        });
+    }
+
+    /// Adds the statistics of other tokens.
+    pub fn merge(&mut self, other: &RouterStats) {
+        if let Some(more) = &other.sums {
+            self.sums = Some(match &self.sums {
+                Some(own) => own + more.to_device(own.device()),
+                None => more.shallow_clone(),
+            });
+        }
+        self.rows += other.rows;
+    }
+
+    /// All-reduces the statistics over the mesh, where each rank has counted its own rows and layers. The result is on the host.
+    pub fn joined(self, groups: &ProcessGroups, experts: usize) -> RouterStats {
+        let sums = match &self.sums {
+            Some(sums) => sums.to_device(Device::Cpu).view(-1),
+            None => Tensor::zeros([2 * experts as i64], tch::kind::DOUBLE_CPU),
+        };
+        let all = Tensor::cat(&[Tensor::from_slice(&[self.rows]), sums], 0);
+        groups.sum_over_rows(&all);
+        RouterStats { rows: all.double_value(&[0]), sums: Some(all.slice(0, 1, None, 1).view([2, -1])) }
+    }
+
+    /// The gradient of [`RouterStats::balance`] with respect to any token's probabilities, f64 `[experts]`; none without
+    /// tokens. The counts have no gradient.
+    pub(crate) fn gradient(&self) -> Option<Tensor> {
+        let counts = self.sums.as_ref().filter(|_| self.rows > 0.0)?.get(0);
+        Some(&counts * (counts.numel() as f64 / (self.rows * self.rows)))
+    }
+
+    /// The load-balancing loss of Fedus et al. (2021, eq. 4–6) over all layers, as in transformers: experts · Σ_e f_e · P_e,
+    /// with f_e an expert's tokens and P_e its probability, both per token and layer. Its minimum is k. None without an MoE layer.
+    pub fn balance(&self) -> Option<f64> {
+        let terms = self.gradient()? * self.sums.as_ref()?.get(1);
+        Some(terms.sum(Kind::Double).double_value(&[]))
+    }
+}
+
+/// Indices of the `k` largest scores, the largest first.
+fn top_k(scores: &[f32], k: usize) -> Vec<usize> {
+    let mut order: Vec<usize> = (0..scores.len()).collect();
+    order.sort_by(|&a, &b| scores[b].total_cmp(&scores[a]));
+    order.truncate(k);
+    order
+}

@@ -1,0 +1,102 @@
+//! Exponential moving average (EMA) of a model's weights, as `next anchor = lerp(…)` asks for.
+
+use rlhf_kernels::FastPath;
+use rlhf_kernels::cuda::{Out, Span, gpu};
+use rlhf_kernels::tiles::Tile;
+use rlhf_kernels::tiles::gpu::{Blend, Side};
+use tch::{Device, Kind, Tensor};
+
+use crate::Model;
+use crate::ops::{expect_kernel, sweep};
+use crate::params::offload::OffloadBuffer;
+use crate::sizes::SIZES;
+
+/// The f32 master weights of a bf16 EMA model: a small step is below the spacing of bf16 and would be rounded away every time.
+#[derive(Debug)]
+pub struct Ema {
+    exact: Option<Tensor>,
+    offload_buffer: OffloadBuffer,
+}
+
+impl Ema {
+    /// Starts from a model's weights.
+    pub fn new(model: &Model) -> Self {
+        let flat = model.flat();
+        Ema {
+            offload_buffer: OffloadBuffer::default(),
+            exact: (flat.kind() == Kind::BFloat16).then(|| flat.to_kind(Kind::Float)),
+        }
+    }
+
+    /// The f32 master weights; none unless the model is narrower.
+    pub fn exact(&self) -> Option<&Tensor> {
+        self.exact.as_ref()
+    }
+
+    /// Moves the master weights to a device.
+    pub fn place(&mut self, device: Device) {
+        if let Some(exact) = &mut self.exact {
+            self.offload_buffer.place(exact, device, true);
+        }
+    }
+
+    /// Moves every weight w of `model` to w + rate · (v - w), with v from `toward`, a buffer of any dtype in the layout of
+    /// [`Model::flat`]. Works in place: in chunks, or by one kernel on a GPU.
+    pub fn step(&mut self, model: &Model, toward: &Tensor, rate: f64) {
+        self.step_from(0, model, toward, rate);
+    }
+
+    /// [`Ema::step`] for the range that begins at element `at` and has the length of `toward`.
+    pub fn step_from(&mut self, at: i64, model: &Model, toward: &Tensor, rate: f64) {
+        let own = |all: &Tensor| all.narrow(0, at, toward.size()[0]);
+        let exact = own(self.exact.as_ref().unwrap_or(model.flat()));
+        let rounded = self.exact.as_ref().map(|_| own(model.flat()));
+        Ema::lerp(exact, rounded, toward, rate);
+    }
+
+    /// Moves the flat weights `exact` towards `toward` by `rate`, and writes the result to `rounded` too.
+    pub(crate) fn lerp(exact: Tensor, rounded: Option<Tensor>, toward: &Tensor, rate: f64) {
+        if exact.kind() == Kind::Float
+            && FastPath::Ema.is_enabled()
+            && let Device::Cuda(ordinal) = exact.device()
+        {
+            // Offloaded master weights come to the GPU in buckets.
+            let most = match toward.device() {
+                Device::Cpu => SIZES.optimizer_bucket,
+                _ => toward.size()[0].max(1),
+            };
+            for (start, toward) in (0i64..).step_by(most as usize).zip(toward.split(most, 0)) {
+                let piece = |all: &Tensor| all.narrow(0, start, toward.size()[0]);
+                let (exact, rounded) = (piece(&exact), rounded.as_ref().map(piece));
+                let toward = toward.to_device(exact.device());
+                expect_kernel(blend(ordinal, &toward, rate, exact, rounded));
+            }
+            return;
+        }
+        for (start, len) in sweep(toward) {
+            let piece = |t: &Tensor| t.narrow(0, start, len);
+            let mut weights = piece(&exact);
+            // The other model's master weights may be offloaded to the host with its optimizer.
+            let toward = piece(toward).to_device(weights.device());
+            let _ = weights.lerp_(&toward.to_kind(weights.kind()), rate);
+            if let Some(rounded) = &rounded {
+                piece(rounded).copy_(&weights);
+            }
+        }
+    }
+}
+
+fn blend(
+    ordinal: usize,
+    toward: &Tensor,
+    rate: f64,
+    mut exact: Tensor,
+    mut rounded: Option<Tensor>,
+) -> Result<(), String> {
+    let (len, device) = (exact.numel(), exact.device());
+    let tiles = &[Tile::whole(len)];
+    let all = Side { len, tiles };
+    let rounded = rounded.as_mut().map(Out::of).transpose()?;
+    let (toward, exact) = (Span::of(toward)?, Out::of(&mut exact)?);
+    Blend::new(all, all, device)?.run(&gpu(ordinal)?, toward, rate as f32, exact, rounded)
+}

@@ -1,0 +1,101 @@
+//! Parameter buckets: the ranges of the flat buffer that replicas reduce, shard and gather in one collective.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use rlhf_comm::Group;
+use tch::Tensor;
+
+use crate::parallel::process_groups::{ProcessGroups, own_rows};
+use crate::parallel::zero::{Storage, length};
+use crate::params::weights::Slot;
+
+/// The replicas that hold the same parameters.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ReplicaGroup {
+    /// All replicas.
+    Data,
+    /// The replicas that hold the same experts.
+    ExpertData,
+}
+
+impl ReplicaGroup {
+    pub(crate) const ALL: [ReplicaGroup; 2] = [ReplicaGroup::Data, ReplicaGroup::ExpertData];
+
+    pub(crate) fn of(self, groups: &ProcessGroups) -> &Arc<dyn Group> {
+        match self {
+            ReplicaGroup::Data => &groups.data,
+            ReplicaGroup::ExpertData => &groups.expert_data,
+        }
+    }
+}
+
+/// Consecutive parameters that the same replicas hold.
+#[derive(Clone, Debug)]
+pub(crate) struct Bucket {
+    /// The range of elements in the parameter map.
+    pub range: Range<i64>,
+    /// The local layer that it belongs to; none for the embedding, the final norm and the head.
+    pub layer: Option<usize>,
+    pub group: ReplicaGroup,
+    /// This replica's group rank in `group`.
+    pub place: i64,
+    /// The size of `group`.
+    pub replicas: i64,
+    /// The offset of this bucket's elements in a [`Storage::Sharded`] buffer.
+    pub sharded_at: i64,
+}
+
+impl Bucket {
+    /// Whether a buffer with this `storage` holds only a shard of the bucket.
+    pub(crate) fn is_sharded(&self, storage: Storage) -> bool {
+        storage == Storage::Sharded && self.layer.is_some() && self.replicas > 1
+    }
+
+    /// This replica's shard, in the parameter map.
+    pub(crate) fn own(&self) -> Range<i64> {
+        let own = own_rows(length(&self.range), self.place, self.replicas);
+        self.range.start + own.start..self.range.start + own.end
+    }
+
+    /// The bucket's elements that a buffer holds, as a range of the parameter map, and their offset in the buffer.
+    pub(crate) fn held(&self, storage: Storage) -> (Range<i64>, i64) {
+        match storage {
+            Storage::Replicated => (self.range.clone(), self.range.start),
+            Storage::Sharded if self.is_sharded(storage) => (self.own(), self.sharded_at),
+            Storage::Sharded => (self.range.clone(), self.sharded_at),
+        }
+    }
+
+    /// The start and length of this replica's shard in a buffer.
+    pub(crate) fn own_in(&self, storage: Storage) -> (i64, i64) {
+        let (own, (held, at)) = (self.own(), self.held(storage));
+        (at + own.start - held.start, length(&own))
+    }
+
+    /// A view of the bucket's elements in a buffer.
+    pub(crate) fn view(&self, buffer: &Tensor, storage: Storage) -> Tensor {
+        let (held, at) = self.held(storage);
+        buffer.narrow(0, at, length(&held))
+    }
+
+    /// A view of this replica's shard in a buffer.
+    pub(crate) fn own_view(&self, buffer: &Tensor, storage: Storage) -> Tensor {
+        let (start, len) = self.own_in(storage);
+        buffer.narrow(0, start, len)
+    }
+}
+
+/// The buckets of a layer in their order, each with all its elements.
+#[derive(Debug)]
+pub(crate) struct WholeLayer(pub Vec<(Bucket, Tensor)>);
+
+impl WholeLayer {
+    /// A view of a slot of the layer.
+    pub(crate) fn view(&self, slot: &Slot) -> Tensor {
+        let mut buckets = self.0.iter();
+        let found = buckets.rfind(|(bucket, _)| bucket.range.start <= slot.offset);
+        let (bucket, elements) = found.expect("a slot of the layer");
+        slot.back(bucket.range.start).view(elements)
+    }
+}

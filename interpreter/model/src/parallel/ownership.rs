@@ -1,0 +1,156 @@
+//! The shards of a model that one rank saves and loads.
+//!
+//! Replicas divide the elements as ZeRO-1 divides the optimizer state, whatever their ZeRO stage is. So each element is written
+//! once, and read by one replica and then all-gathered.
+
+use rlhf_base::progress;
+use tch::Tensor;
+
+use crate::Model;
+use crate::fault::Result;
+use crate::io::rectangle::Rectangle;
+use crate::parallel::process_groups::{all_gather_rows, own_rows};
+use crate::parallel::shard_map::{Buffer, Region};
+use crate::parallel::zero::{Storage, ZeroShards, length};
+use crate::params::weights::Parameter;
+
+/// A rectangle of a tensor that this rank saves.
+pub struct OwnedPart<'m> {
+    /// The parameter's name, or [`ADAPTERS`].
+    pub tensor: &'m str,
+    pub rectangle: Rectangle,
+    /// Produces its values, `[rows, columns]`, on the model's device. They may be a view of the model's buffer.
+    pub numbers: Box<dyn Fn() -> Tensor + 'm>,
+}
+
+/// Reads a rectangle of a parameter to the host; none for a parameter that is initialized otherwise.
+pub type ReadParameter<'r> = &'r mut dyn FnMut(&Parameter, &Rectangle) -> Result<Option<Tensor>>;
+
+/// The tensor name of a model's flat adapter buffer.
+pub const ADAPTERS: &str = "adapters";
+
+/// The replicas that divide a save among them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Replicas {
+    All,
+    /// Only this replica, which has all elements; the others are lost.
+    OnlyThis,
+}
+
+/// The weights of a model that may have adapters.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize)]
+pub enum WeightForm {
+    Merged,
+    /// The frozen base alone, dequantized.
+    Base,
+}
+
+impl<'m> OwnedPart<'m> {
+    /// The part that begins at element `at` of a flat buffer.
+    pub fn within(buffer: &Tensor, at: i64, tensor: &'m str, rectangle: Rectangle) -> Self {
+        let view = buffer.narrow(0, at, rectangle.area()).view(rectangle.shape());
+        OwnedPart { tensor, rectangle, numbers: Box::new(move || view.shallow_clone()) }
+    }
+}
+
+impl Model {
+    /// This rank's parts of the weights, in the model's dtype.
+    pub fn owned_weights(&self, replicas: Replicas, form: WeightForm) -> Vec<OwnedPart<'_>> {
+        let shards = match replicas {
+            Replicas::All => self.zero_shards.at_least_zero1(),
+            Replicas::OnlyThis => self.zero_shards.clone(),
+        };
+        let part = |region: Region| {
+            let (index, shape) = (region.index, region.rectangle.shape());
+            let (offset, area) = (region.offset, region.rectangle.area());
+            OwnedPart {
+                tensor: &self.layout.parameters[index].name,
+                rectangle: region.rectangle,
+                numbers: Box::new(move || {
+                    let parameter = &self.layout.parameters[index];
+                    let held = self.zero_shards.piece(&parameter.slot).zip(match form {
+                        WeightForm::Merged => self.merged_piece(parameter),
+                        WeightForm::Base => self.base_piece(parameter),
+                    });
+                    let ((held, _), (_, values)) = held.expect("a rank holds the weights that it owns");
+                    let values = values.narrow(0, offset - held.start, area).view(shape);
+                    // NF4 matrices are dequantized into one shared workspace, so they are copied.
+                    values.to_dtype(self.dtype.kind(), false, self.four_bits.is_some())
+                }),
+            }
+        };
+        let regions = self.regions(&shards, Buffer::Weights).into_iter();
+        regions.filter(|region| region.is_counted).map(part).collect()
+    }
+
+    /// This rank's parts of `values`, a buffer over the trained parameters: the model's, or the adapters.
+    pub fn owned_parts(&self, buffer: Buffer, values: &Tensor) -> Vec<OwnedPart<'_>> {
+        if self.adapted.is_some() {
+            return self.owned_adapters(values, Replicas::All);
+        }
+        let part = |region: Region| {
+            let name = &self.layout.parameters[region.index].name;
+            OwnedPart::within(values, region.at, name, region.rectangle)
+        };
+        let regions = self.regions(&self.zero_shards.at_least_zero1(), buffer);
+        let counted = regions.into_iter().filter(|region| region.is_counted);
+        counted.map(part).collect()
+    }
+
+    /// This rank's part of `values`, a buffer over the adapters.
+    pub fn owned_adapters(&self, values: &Tensor, replicas: Replicas) -> Vec<OwnedPart<'_>> {
+        let own = match replicas {
+            Replicas::All => self.own_adapters(),
+            Replicas::OnlyThis => Rectangle::whole(&values.size()),
+        };
+        Vec::from_iter((own.area() > 0).then(|| OwnedPart::within(values, own.rows.start, ADAPTERS, own)))
+    }
+
+    /// Fills `values`, a buffer over the parameters. Collective over the data-parallel group.
+    pub fn fill(&self, buffer: Buffer, values: &Tensor, read: ReadParameter) -> Result<()> {
+        let at_least_zero1 = self.zero_shards.at_least_zero1();
+        for region in self.regions(&at_least_zero1, buffer) {
+            if let Some(read) = read(&self.layout.parameters[region.index], &region.rectangle)? {
+                let rectangle = region.rectangle;
+                values.narrow(0, region.at, rectangle.area()).view(rectangle.shape()).copy_(&read);
+            }
+            progress::advance();
+        }
+        if !(buffer.is_optimizer_state() && self.zero_shards.zero > 0) {
+            at_least_zero1.all_gather(values, &self.groups);
+        }
+        Ok(())
+    }
+
+    /// Fills `values`, a buffer over the adapters. Collective over the mesh.
+    pub fn fill_adapters(&self, values: &Tensor, read: impl FnOnce(&Rectangle) -> Result<Tensor>) -> Result<()> {
+        let own = self.own_adapters();
+        let own = match own.area() {
+            0 => values.narrow(0, 0, 0),
+            _ => read(&own)?.view(-1).to_kind(values.kind()).to_device(values.device()),
+        };
+        values.shallow_clone().copy_(&all_gather_rows(&*self.groups.all, &own, values.size()[0]));
+        Ok(())
+    }
+
+    /// This rank's range of the adapters. Every rank of the mesh has all of them, so all ranks divide them.
+    fn own_adapters(&self) -> Rectangle {
+        let all = &self.groups.all;
+        let (place, count) = (all.place() as i64, all.members().len() as i64);
+        Rectangle::of_vector(own_rows(self.trained().size()[0], place, count))
+    }
+
+    /// The regions of a buffer that a replica with these `shards` updates.
+    fn regions(&self, shards: &ZeroShards, buffer: Buffer) -> Vec<Region> {
+        let is_packed = buffer.is_optimizer_state() && self.zero_shards.zero > 0;
+        let spans = shards.updated(Storage::Replicated).into_iter().zip(shards.updated(shards.weights()));
+        let (mut regions, mut packed) = (vec![], 0);
+        for ((start, len), (among_weights, _)) in spans {
+            let span = start..start + len;
+            let at = if is_packed { packed } else { among_weights };
+            regions.extend(self.layout.regions(&span, at));
+            packed += length(&span);
+        }
+        regions
+    }
+}

@@ -1,0 +1,372 @@
+//! A rank's flat gradient buffer: accumulation, the reductions over tensor-parallel ranks and replicas, and the gradient norm.
+
+use std::rc::Rc;
+use std::sync::Arc;
+
+use rlhf_checkpoint::layers::{Param, Replication, Role};
+use rlhf_comm::Combine;
+use tch::Tensor;
+
+use crate::counts::{self, Payload};
+use crate::lora::adapted::LocalAdapters;
+use crate::ops::linear::GradBuffer;
+use crate::ops::{expect_kernel, variant, wide};
+use crate::parallel::bucket::{Bucket, ReplicaGroup, WholeLayer};
+use crate::parallel::grad_reduce::{GradDestination, GradReducer};
+use crate::parallel::process_groups::{ProcessGroups, unwind_if_lost};
+use crate::parallel::zero::{Storage, ZeroShards, length};
+use crate::params::map::ParameterMap;
+use crate::params::weights::{NormWeights, Parameter, Slot, Weights};
+use crate::sizes::SIZES;
+use crate::{HeadKind, Model};
+
+/// The state of the layers' gradient reduction, where replicas do not shard gradients.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Reduction {
+    /// More micro-batches may accumulate.
+    #[default]
+    Open,
+    /// The next backward pass is the last, and overlaps the reduction.
+    Last,
+    /// The gradients are summed over the ranks.
+    Done,
+}
+
+/// The gradient buffers of one backward pass.
+#[derive(Debug)]
+pub(crate) struct Gradients {
+    /// Gradients of the parameters outside the layers. Under LoRA nothing reads them, and the embeddings have no rows.
+    ends: Weights<Tensor>,
+    adapted: Option<Rc<LocalAdapters>>,
+    buffer: Tensor,
+    storage: Storage,
+    zero_shards: ZeroShards,
+    groups: ProcessGroups,
+    layout: Arc<ParameterMap>,
+    /// The current layer's unsharded gradients, from ZeRO-2 on.
+    open: Option<WholeLayer>,
+    /// Whether unsharded layers are reduced as they are finished.
+    is_last: bool,
+    /// One reducer for each [`ReplicaGroup`], so that all buckets of a layer overlap with the next layer.
+    sums: [GradReducer; 2],
+}
+
+impl Gradients {
+    /// Gradients of the token and position embeddings, unless they are frozen.
+    pub(crate) fn tables(&mut self) -> Option<(&mut Tensor, Option<&mut Tensor>)> {
+        let tables = (&mut self.ends.embed, self.ends.positions.as_mut());
+        self.adapted.is_none().then_some(tables)
+    }
+
+    /// Gradients of the final norm.
+    pub(crate) fn norm(&mut self) -> &mut NormWeights<Tensor> {
+        &mut self.ends.norm
+    }
+
+    /// Gradient of the head, unless it is frozen.
+    pub(crate) fn head(&self) -> Option<Tensor> {
+        match &self.adapted {
+            Some(adapted) => Some(adapted.head.as_ref()?.view(&self.buffer)),
+            None => Some(self.ends.head.shallow_clone()),
+        }
+    }
+
+    /// The gradient buffers of a layer's parameters, valid until [`Gradients::finish`].
+    pub(crate) fn layer(&mut self, index: usize) -> Vec<GradBuffer> {
+        let params = self.layout.params(index);
+        let like = (self.buffer.kind(), self.buffer.device());
+        if let Some(adapted) = &self.adapted {
+            let buffer = |(param, slot): (&Param, &Slot)| match param.role {
+                Role::Linear | Role::BareLinear => GradBuffer::Lora(adapted.term(slot, &self.buffer)),
+                // Kernels accumulate these gradients, and nothing reads them.
+                Role::Scale(_) | Role::Other => GradBuffer::Dense(Tensor::zeros(&slot.shape[..], like)),
+            };
+            return params.map(buffer).collect();
+        }
+        let whole = self.whole_layer(index);
+        let views = params.map(|(_, slot)| GradBuffer::Dense(whole.view(slot)));
+        let views = views.collect();
+        self.open = (self.storage == Storage::Sharded).then_some(whole);
+        views
+    }
+
+    /// Starts reducing a layer's gradients, unless later micro-batches still accumulate into them. Layers come in reverse order.
+    pub(crate) fn finish(&mut self, index: usize) {
+        let whole = match self.open.take() {
+            Some(whole) => whole,
+            None if self.is_last => self.whole_layer(index),
+            None => return,
+        };
+        let (layer, parameters) = (&self.layout.layers[index], self.layout.parameters.iter());
+        // No gradient of an expert is partial.
+        let inside = parameters.filter(|p| p.stack.is_none() && layer.contains(&p.slot.offset));
+        reduce_partial(inside.map(|p| (p, whole.view(&p.slot))), &self.groups);
+        for (bucket, elements) in &whole.0 {
+            self.reduce(bucket, elements);
+        }
+    }
+
+    /// Waits for the reductions in flight.
+    pub(crate) fn wait(&mut self) {
+        self.sums.iter_mut().for_each(GradReducer::finish);
+    }
+
+    /// A layer's buckets in the buffer; zeros for those of which it has only a shard.
+    fn whole_layer(&self, index: usize) -> WholeLayer {
+        let like = (self.buffer.kind(), self.buffer.device());
+        let whole = |bucket: &Bucket| {
+            let elements = if bucket.is_sharded(self.storage) {
+                Tensor::zeros([length(&bucket.range)], like)
+            } else {
+                bucket.view(&self.buffer, self.storage)
+            };
+            (bucket.clone(), elements)
+        };
+        let buckets = self.zero_shards.buckets_of(Some(index));
+        WholeLayer(buckets.iter().map(whole).collect())
+    }
+
+    /// All-reduces a bucket over the replicas that hold it; under ZeRO, reduce-scatters it.
+    fn reduce(&mut self, bucket: &Bucket, elements: &Tensor) {
+        if bucket.replicas == 1 {
+            return;
+        }
+        let sums = &mut self.sums[bucket.group as usize];
+        let own = bucket.own_view(&self.buffer, self.storage);
+        if bucket.is_sharded(self.storage) {
+            sums.send(elements, GradDestination::AddToShard(own));
+        } else if self.zero_shards.zero > 0 {
+            sums.send(elements, GradDestination::Shard(own));
+        } else {
+            // Only the last piece needs padding to equal shards.
+            let len = (SIZES.bucket / bucket.replicas).max(1) * bucket.replicas;
+            for piece in elements.split(len, 0) {
+                sums.send(&piece, GradDestination::Bucket(piece.shallow_clone()));
+            }
+        }
+    }
+}
+
+impl Model {
+    /// The gradient buffers, allocated as zeros on first use.
+    pub(crate) fn gradients(&mut self) -> Gradients {
+        let storage = self.zero_shards.gradients();
+        let like = (wide(self.flat.kind()), self.flat.device());
+        let len = match &self.adapted {
+            Some(adapted) => adapted.working.size()[0],
+            None => self.zero_shards.len(storage),
+        };
+        let buffer = self.gradient.get_or_insert_with(|| Tensor::zeros([len], like));
+        let end = |slot: &Slot| match (&self.adapted, &slot.shape[..]) {
+            (None, _) => self.zero_shards.end_slot(slot, storage).view(buffer),
+            (Some(_), [width]) => Tensor::zeros([*width], like),
+            (Some(_), _) => Tensor::zeros([0], like),
+        };
+        Gradients {
+            ends: self.layout.weights.ends(end),
+            adapted: self.adapted.clone(),
+            buffer: buffer.shallow_clone(),
+            storage,
+            zero_shards: self.zero_shards.clone(),
+            groups: self.groups.clone(),
+            layout: self.layout.clone(),
+            open: None,
+            is_last: false,
+            sums: ReplicaGroup::ALL.map(|group| GradReducer::new(group.of(&self.groups).clone(), self.flat.kind())),
+        }
+    }
+
+    /// The gradient buffers for a backward pass through all layers.
+    pub(crate) fn pass_gradients(&mut self) -> Gradients {
+        let is_last = self.progress == Reduction::Last;
+        if is_last {
+            self.progress = Reduction::Done;
+        }
+        Gradients { is_last, ..self.gradients() }
+    }
+
+    /// Runs the last backward pass of an update, during which ranks sum the gradients of each layer that is done. Every rank
+    /// of the mesh calls this once, also one that has no pass.
+    pub fn last_backward(&mut self, pass: impl FnOnce(&mut Model)) {
+        let has_whole_layers = self.adapted.is_none() && self.zero_shards.gradients() == Storage::Replicated;
+        if has_whole_layers && !self.groups.is_alone() && self.progress == Reduction::Open {
+            self.progress = Reduction::Last;
+        }
+        pass(self);
+        if self.progress == Reduction::Last {
+            let mut gradients = self.pass_gradients();
+            (0..self.layout.layers.len()).rev().for_each(|layer| gradients.finish(layer));
+            gradients.wait();
+        }
+    }
+
+    /// The gradient of [`Model::trained`], fully reduced in the ranges that this rank updates. Every rank of the mesh calls this
+    /// after the last backward pass.
+    pub(crate) fn settled_gradient(&mut self) -> Tensor {
+        self.last_backward(|_| ());
+        self.progress = Reduction::Open;
+        // Without a pass the gradient is zeros, so that an update is the same under every layout.
+        let gradients = self.gradients();
+        let gradient = gradients.buffer.shallow_clone();
+        if self.adapted.is_none() && !self.groups.is_alone() {
+            self.reduce_ends(gradients);
+        }
+        match &self.adapted {
+            Some(adapted) => self.adapters_gradient(adapted, &gradient),
+            None => gradient,
+        }
+    }
+
+    /// Frees the gradient, which is zeros between updates.
+    pub fn free_gradient(&mut self) {
+        self.gradient = None;
+    }
+
+    fn reduce_ends(&self, mut gradients: Gradients) {
+        let shares = &self.zero_shards;
+        let storage = gradients.storage;
+        let buffer = gradients.buffer.shallow_clone();
+        let parameters = self.layout.parameters.iter();
+        let ends = parameters.filter(|p| shares.layer_of(&p.slot).is_none());
+        let placed = ends.map(|p| (p, shares.end_slot(&p.slot, storage).view(&buffer)));
+        reduce_partial(placed, &self.groups);
+        self.join_tied(&buffer, storage);
+        for end in shares.buckets_of(None) {
+            gradients.reduce(end, &end.view(&buffer, storage));
+        }
+        gradients.wait();
+    }
+
+    /// Sums the gradients of a tied embedding and head between the first and the last pipeline stage.
+    fn join_tied(&self, gradient: &Tensor, storage: Storage) {
+        let stages = &self.groups.stages;
+        let last = stages.members().len() - 1;
+        let tied = self.config.tied && self.config.head == HeadKind::Language;
+        let (slot, other) = match stages.place() {
+            _ if last == 0 || !tied => return,
+            0 => (&self.layout.weights.embed, last),
+            place if place == last => (&self.layout.weights.head, 0),
+            _ => return,
+        };
+        let mut own = self.zero_shards.end_slot(slot, storage).view(gradient);
+        let theirs = own.zeros_like();
+        let _payload = counts::sending(Payload::Weights);
+        unwind_if_lost(stages.send(&own.copy(), other));
+        unwind_if_lost(stages.receive(&theirs, other));
+        // Both stages add the same two tensors, so they keep the same matrix.
+        own += theirs;
+    }
+
+    /// The ranges of [`Model::trained`] that this rank updates.
+    pub(crate) fn updated(&self) -> Vec<UpdateRange> {
+        if self.adapted.is_some() {
+            return vec![UpdateRange { weights: 0, gradient: 0, len: self.trained().size()[0] }];
+        }
+        let shares = &self.zero_shards;
+        let gradients = shares.updated(shares.gradients()).into_iter();
+        let weights = shares.updated(shares.weights()).into_iter();
+        weights.zip(gradients).map(|((weights, len), (gradient, _))| UpdateRange { weights, gradient, len }).collect()
+    }
+
+    /// The L2 norm of the reduced gradient of [`Model::trained`] over all shards of the model.
+    pub(crate) fn norm(&self, gradient: &Tensor) -> f64 {
+        match self.adapted {
+            // Every rank has all adapters.
+            Some(_) => square(gradient).sqrt(),
+            None => self.squared_norm(gradient).sqrt(),
+        }
+    }
+
+    /// The squared norm of a reduced gradient over all shards, each element counted once.
+    fn squared_norm(&self, gradient: &Tensor) -> f64 {
+        let shares = &self.zero_shards;
+        let mut secondary = self.layout.secondary();
+        if shares.zero == 0 {
+            // Replicas that update everything have equal gradients: only the first counts.
+            let copies = shares.buckets.iter().filter(|bucket| bucket.place > 0);
+            secondary.extend(copies.map(|bucket| bucket.range.clone()));
+            secondary.sort_by_key(|gap| gap.start);
+        }
+        let mut sum = 0.0;
+        let spans = shares.updated(shares.gradients()).into_iter();
+        for ((start, len), (origin, _)) in spans.zip(shares.updated(Storage::Replicated)) {
+            // Elements whose primary replica is on another rank are skipped.
+            let (mut at, end) = (origin, origin + len);
+            for gap in secondary.iter().filter(|g| g.end > origin && g.start < end) {
+                if gap.start > at {
+                    sum += square(&gradient.narrow(0, start + at - origin, gap.start - at));
+                }
+                at = gap.end.clamp(at, end);
+            }
+            sum += square(&gradient.narrow(0, start + at - origin, end - at));
+        }
+        if self.groups.is_alone() {
+            return sum;
+        }
+        let total = Tensor::from_slice(&[sum]);
+        unwind_if_lost(self.groups.all.all_reduce(&total, Combine::Sum));
+        total.double_value(&[0])
+    }
+}
+
+/// Contiguous elements that one rank updates.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct UpdateRange {
+    /// Offset in the weights.
+    pub(crate) weights: i64,
+    /// Offset in the gradient.
+    pub(crate) gradient: i64,
+    pub(crate) len: i64,
+}
+
+/// The sum of squares, accumulated in f64 over chunks.
+fn square(numbers: &Tensor) -> f64 {
+    expect_kernel(variant(numbers).squares(numbers))
+}
+
+/// Sums the partial gradients of replicated parameters over the tensor-parallel ranks, in one all-reduce.
+fn reduce_partial<'p>(placed: impl Iterator<Item = (&'p Parameter, Tensor)>, groups: &ProcessGroups) {
+    let (ranks, place) = (groups.tensor.members().len(), groups.tensor.place());
+    if ranks == 1 {
+        return;
+    }
+    let mut parts = vec![];
+    for (parameter, gradient) in placed {
+        let mut first = 0;
+        for rows in &parameter.extent.rows {
+            let count = rows.range.end - rows.range.start;
+            let own = gradient.narrow(0, first, count);
+            first += count;
+            let (others, at) = match rows.replication {
+                Replication::Partial => (1, 0),
+                Replication::OnResidual if groups.layout.sp => (1, 0),
+                Replication::KvReplicas(replicas) => (ranks / replicas, place / replicas),
+                Replication::Sharded | Replication::Replicated | Replication::OnResidual => {
+                    continue;
+                }
+            };
+            // The rows of all ranks, zeros except for the local ones.
+            let mut shape = own.size();
+            shape[0] *= others as i64;
+            let padded = Tensor::zeros(shape.as_slice(), (own.kind(), own.device()));
+            let at = at as i64 * count;
+            padded.narrow(0, at, count).copy_(&own);
+            parts.push((own, at, padded));
+        }
+    }
+    if parts.is_empty() {
+        return;
+    }
+    let flat: Vec<Tensor> = parts.iter().map(|(.., padded)| padded.view(-1)).collect();
+    let all = Tensor::cat(&flat, 0);
+    // These few elements count as bookkeeping, also within a backward pass.
+    let _payload = counts::sending(Payload::Values);
+    unwind_if_lost(groups.tensor.all_reduce(&all, Combine::Sum));
+    let mut begin = 0;
+    for (mut own, at, padded) in parts {
+        let len = padded.numel() as i64;
+        let summed = all.narrow(0, begin, len).view(padded.size().as_slice());
+        begin += len;
+        own.copy_(&summed.narrow(0, at, own.size()[0]));
+    }
+}

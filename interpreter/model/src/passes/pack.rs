@@ -1,0 +1,291 @@
+//! Sequence packing: a batch without padding, one token per row of every activation matrix.
+//!
+//! Sequences are the branches of a prefix tree, so a shared prefix is computed once. The last token of a response predicts nothing
+//! that is needed, so it is a target and not an input, unless its hidden state is wanted.
+
+use std::collections::HashMap;
+use std::ops::Range;
+
+use rlhf_kernels::tree_attention::Branch;
+use tch::{Device, Tensor};
+
+use crate::batch::{TokenBatch, last_thread, threads};
+use crate::passes::token_shard::TokenShard;
+
+/// The prefixes that packed sequences share.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum PrefixSharing {
+    /// The responses of a group share their prompt. Tokens stay in the order of the batch.
+    #[default]
+    Prompts,
+    /// Any common prefix is shared: a system message, the first words of responses.
+    Prefixes,
+}
+
+/// A packed batch.
+#[derive(Debug)]
+pub struct Packed {
+    /// Input tokens, `[packed]`.
+    pub ids: Tensor,
+    /// Position of each input token in its sequence.
+    pub positions: Vec<i64>,
+    /// For each response token, the index of the packed token whose hidden state predicts it, `[tokens]`.
+    pub predicting: Tensor,
+    /// The response tokens, `[tokens]`.
+    pub targets: Tensor,
+    /// For each response, the index of its last token, or of its prompt's if it is empty, `[responses]`. Empty except in
+    /// [`Packed::whole`].
+    pub last: Tensor,
+    /// The prefix tree, which defines the attention mask.
+    pub branches: Vec<Branch>,
+    /// The first response token of each distinct pair of predicting token and target, `[distinct]`.
+    pub distinct: Tensor,
+    /// For each response token, its index in `distinct`, `[tokens]`.
+    pub alike: Tensor,
+    /// The packed tokens of each prompt, under [`PrefixSharing::Prompts`].
+    pub prompts: Vec<Range<usize>>,
+    /// For each packed token, whether another micro-batch has it too: the prompt of a split group. Empty if none is. The MoE
+    /// load-balancing loss skips them.
+    pub repeated: Vec<bool>,
+    /// Set if these are one rank's tokens of a larger batch, under context parallelism.
+    pub shard: Option<TokenShard>,
+}
+
+impl Packed {
+    /// A batch of input tokens with their positions, whose rows `predicting` predict `targets`.
+    pub(super) fn new(
+        (ids, positions): (&[i64], Vec<i64>),
+        branches: Vec<Branch>,
+        [predicting, targets]: [&[i64]; 2],
+    ) -> Packed {
+        let (mut known, mut distinct, mut alike) = (HashMap::new(), vec![], vec![]);
+        for (token, pair) in (0i64..).zip(predicting.iter().zip(targets)) {
+            alike.push(*known.entry(pair).or_insert_with(|| {
+                distinct.push(token);
+                distinct.len() as i64 - 1
+            }));
+        }
+        Packed {
+            ids: Tensor::from_slice(ids),
+            positions,
+            predicting: Tensor::from_slice(predicting),
+            targets: Tensor::from_slice(targets),
+            last: Tensor::from_slice::<i64>(&[]),
+            branches,
+            distinct: Tensor::from_slice(&distinct),
+            alike: Tensor::from_slice(&alike),
+            prompts: vec![],
+            repeated: vec![],
+            shard: None,
+        }
+    }
+
+    /// Packs prompts with their responses. A prompt none of whose responses has a token is left out.
+    pub fn rows(rows: &TokenBatch, sharing: PrefixSharing) -> Packed {
+        let mut packing = Packing { sharing, ..Packing::default() };
+        for (p, prompt) in rows.prompts.iter().enumerate() {
+            let mut end = None;
+            for response in rows.responses_of(&[p]).filter(|r| !rows.responses[*r].is_empty()) {
+                let end = *end.get_or_insert_with(|| packing.prompt(prompt));
+                packing.response(end, (rows, response), 1);
+            }
+            packing.prompts.resize(p + 1, 0..0);
+        }
+        packing.finish()
+    }
+
+    /// Packs prompts with their responses, with every token as an input, so that each response has a final hidden state.
+    pub fn whole(rows: &TokenBatch, sharing: PrefixSharing) -> Packed {
+        let mut packing = Packing { sharing, ..Packing::default() };
+        for (p, prompt) in rows.prompts.iter().enumerate() {
+            let end = packing.prompt(prompt);
+            for response in rows.responses_of(&[p]) {
+                let last = packing.response(end, (rows, response), 0);
+                packing.last.push(last as i64);
+            }
+        }
+        packing.finish()
+    }
+
+    /// Packs one sequence, of which every token is an input and none a target.
+    pub fn sequence(ids: &[u32]) -> Packed {
+        let mut packing = Packing::default();
+        packing.prompt(ids);
+        packing.finish()
+    }
+
+    /// Marks the tokens of the prompts that are `repeated`.
+    pub fn repeating(mut self, repeated: &[bool]) -> Packed {
+        for (tokens, _) in self.prompts.iter().zip(repeated).filter(|(_, is)| **is) {
+            self.repeated.resize(self.positions.len(), false);
+            self.repeated[tokens.clone()].fill(true);
+        }
+        self
+    }
+
+    /// Moves the tensors to a device.
+    pub fn on(self, device: Device) -> Packed {
+        let there = |tensor: Tensor| tensor.to_device(device);
+        Packed {
+            ids: there(self.ids),
+            predicting: there(self.predicting),
+            targets: there(self.targets),
+            last: there(self.last),
+            distinct: there(self.distinct),
+            alike: there(self.alike),
+            ..self
+        }
+    }
+
+    /// The number of packed tokens.
+    pub fn len(&self) -> i64 {
+        self.positions.len() as i64
+    }
+
+    /// Whether no token is to be predicted.
+    pub fn is_empty(&self) -> bool {
+        self.positions.is_empty()
+    }
+}
+
+#[derive(Default)]
+struct Packing {
+    ids: Vec<i64>,
+    positions: Vec<i64>,
+    predicting: Vec<i64>,
+    targets: Vec<i64>,
+    last: Vec<i64>,
+    branches: Vec<Branch>,
+    prompts: Vec<Range<usize>>,
+    sharing: PrefixSharing,
+    /// The edges of the prefix tree: the packed index of a token id after a packed token, or at the start.
+    next: HashMap<(Option<usize>, u32), usize>,
+}
+
+impl Packing {
+    /// Adds a prompt; returns the index of its last token.
+    fn prompt(&mut self, ids: &[u32]) -> usize {
+        let start = self.ids.len();
+        let last = self.insert(None, ids.iter().copied())[ids.len() - 1];
+        self.prompts.push(start..self.ids.len());
+        last
+    }
+
+    /// Adds a response after the packed token `prompt`; returns its last index. The last `unread` tokens of each thread are no inputs.
+    fn response(&mut self, prompt: usize, (rows, response): (&TokenBatch, usize), unread: usize) -> usize {
+        let (tokens, env_tokens, first) = (&rows.responses[response], rows.env_tokens(response), self.targets.len());
+        self.targets.extend(tokens.iter().copied().map(i64::from));
+        self.predicting.resize(self.targets.len(), 0);
+        let mut ends = vec![];
+        for thread in threads(tokens, env_tokens) {
+            let inputs = thread[..thread.len() - unread].iter().map(|(token, _)| *token);
+            // A later thread begins with tokens of the environment, so `prompt` predicts none of it.
+            let indices = [vec![prompt], self.insert(ends.is_empty().then_some(prompt), inputs)].concat();
+            for (index, own) in indices.iter().zip(thread).filter_map(|(index, (_, own))| Some((*index, own?))) {
+                self.predicting[first + own] = index as i64;
+            }
+            ends.push(indices[indices.len() - 1]);
+        }
+        ends[last_thread(env_tokens)]
+    }
+
+    /// Inserts tokens after a packed token, along existing edges and then as a new branch; returns their indices.
+    fn insert(&mut self, mut after: Option<usize>, ids: impl Iterator<Item = u32>) -> Vec<usize> {
+        let (mut ids, mut indices) = (ids.peekable(), vec![]);
+        while let Some(&index) = ids.peek().and_then(|id| self.next.get(&(after, *id))) {
+            ids.next();
+            indices.push(*after.insert(index));
+        }
+        let mut branch = Branch { before: vec![], tokens: self.ids.len()..self.ids.len() };
+        if let Some(after) = after {
+            let parent = &self.branches[self.branches.partition_point(|branch| branch.tokens.end <= after)];
+            branch.before.clone_from(&parent.before);
+            branch.before.push(parent.tokens.start..after + 1);
+        }
+        for (position, id) in (branch.position() as i64..).zip(ids) {
+            if self.sharing == PrefixSharing::Prefixes {
+                self.next.insert((after, id), branch.tokens.end);
+            }
+            self.ids.push(id.into());
+            self.positions.push(position);
+            indices.push(*after.insert(branch.tokens.end));
+            branch.tokens.end += 1;
+        }
+        self.branches.extend((!branch.tokens.is_empty()).then_some(branch));
+        indices
+    }
+
+    fn finish(self) -> Packed {
+        let inputs = (&self.ids[..], self.positions);
+        Packed {
+            prompts: self.prompts,
+            last: Tensor::from_slice(&self.last),
+            ..Packed::new(inputs, self.branches, [&self.predicting, &self.targets])
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_prompt_is_packed_once_and_predicts_every_first_token() -> Result<(), tch::TchError> {
+        let rows = TokenBatch {
+            prompts: vec![vec![5, 6].into(), vec![7].into()],
+            group: 2,
+            responses: vec![vec![1, 2, 3], vec![4], vec![], vec![8, 9]],
+            env_tokens: vec![],
+        };
+        let packed = Packed::rows(&rows, PrefixSharing::Prompts);
+        assert_eq!(Vec::<i64>::try_from(&packed.ids)?, [5, 6, 1, 2, 7, 8]);
+        assert_eq!(packed.positions, [0, 1, 2, 3, 0, 1]);
+        assert_eq!(Vec::<i64>::try_from(&packed.predicting)?, [1, 2, 3, 1, 4, 5]);
+        assert_eq!(Vec::<i64>::try_from(&packed.targets)?, [1, 2, 3, 4, 8, 9]);
+        assert!(packed.branches[1].seen().eq(0..4));
+        Ok(())
+    }
+
+    #[test]
+    fn a_common_prefix_is_packed_once() -> Result<(), tch::TchError> {
+        let rows = TokenBatch {
+            prompts: vec![vec![5, 6].into(), vec![5, 7].into()],
+            group: 2,
+            responses: vec![vec![1, 2, 3], vec![1, 4, 3], vec![8, 9], vec![8, 9]],
+            env_tokens: vec![],
+        };
+        let packed = Packed::rows(&rows, PrefixSharing::Prefixes);
+        assert_eq!(Vec::<i64>::try_from(&packed.ids)?, [5, 6, 1, 2, 4, 7, 8]);
+        assert_eq!(packed.positions, [0, 1, 2, 3, 3, 1, 2]);
+        assert_eq!(Vec::<i64>::try_from(&packed.alike)?, [0, 1, 2, 0, 3, 4, 5, 6, 5, 6]);
+        assert!(packed.branches[2].seen().eq([0, 1, 2, 4]));
+        Ok(())
+    }
+
+    #[test]
+    fn whole_rows_have_every_token_and_a_last_token_each() -> Result<(), tch::TchError> {
+        let rows = TokenBatch {
+            prompts: vec![vec![5, 6].into(), vec![7].into()],
+            group: 2,
+            responses: vec![vec![1, 2], vec![], vec![], vec![8]],
+            env_tokens: vec![],
+        };
+        let packed = Packed::whole(&rows, PrefixSharing::Prompts);
+        assert_eq!(Vec::<i64>::try_from(&packed.ids)?, [5, 6, 1, 2, 7, 8]);
+        assert_eq!(packed.positions, [0, 1, 2, 3, 0, 1]);
+        assert_eq!(Vec::<i64>::try_from(&packed.predicting)?, [1, 2, 4]);
+        assert_eq!(Vec::<i64>::try_from(&packed.last)?, [3, 1, 4, 5]);
+        Ok(())
+    }
+
+    #[test]
+    fn a_prompt_without_response_tokens_is_left_out() {
+        let rows = TokenBatch {
+            prompts: vec![vec![5, 6].into(), vec![7].into()],
+            group: 1,
+            responses: vec![vec![], vec![]],
+            env_tokens: vec![],
+        };
+        assert!(Packed::rows(&rows, PrefixSharing::Prompts).is_empty());
+    }
+}

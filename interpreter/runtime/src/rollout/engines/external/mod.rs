@@ -1,0 +1,263 @@
+//! Sampling by inference servers (vLLM or SGLang): every turn of every response is one request, unless a server ends it early.
+
+mod routing;
+
+use std::sync::mpsc::{Sender, channel};
+use std::time::Duration;
+
+use rlhf_kernels::philox;
+use rlhf_workers::engine::{MAX_BANNED, SampleRequest, SampledResponse, Server, WeightVersion};
+
+use crate::fault::Result;
+use crate::generate::{
+    EngineLoad, Environment, Generated, GenerationProgress, GenerationRequest, Observation, TokenizerInfo, Turn,
+    TurnLimits, check,
+};
+use crate::model::Model;
+use routing::Router;
+
+/// Time to wait for the servers before the environment is polled again.
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// Restarts of its server that one request survives. The request itself may be their cause.
+const RESTARTS: usize = 5;
+
+/// The servers of a call, which have its weights.
+pub trait ServerPool {
+    fn servers(&self) -> &[Server];
+
+    /// The version that a server has, and its [failures](Server::failures) before that was confirmed.
+    fn version(&self, server: usize) -> (WeightVersion, u64);
+
+    /// Loads the weights into a server again if it has lost them.
+    fn restore(&mut self, server: usize) -> Result<()>;
+}
+
+/// A generation call that servers answer.
+pub struct External<'a> {
+    pub pool: &'a mut dyn ServerPool,
+    /// This rank's shard of the model.
+    pub model: &'a Model,
+    /// The context length that the model and all servers have.
+    pub positions: usize,
+    pub ending: TokenizerInfo<'a>,
+    /// The call. Its `max_rows` applies to each server.
+    pub request: &'a GenerationRequest<'a>,
+}
+
+/// A response so far.
+#[derive(Clone, Default)]
+struct RemoteSequence {
+    server: usize,
+    /// The prompt and all that followed it.
+    context: Vec<u32>,
+    /// The model's tokens, and the log-probabilities of those that this call has sampled.
+    tokens: Vec<u32>,
+    logp: Vec<f32>,
+    /// The length at which it pauses.
+    end: usize,
+    /// The index in `tokens` at which the current turn begins.
+    turn: usize,
+    limits: TurnLimits,
+    finished: bool,
+    /// Padding ids that the server has sampled, and that were drawn again.
+    rejected: Vec<u32>,
+    /// Restarts of the server during the current request.
+    restarts: usize,
+}
+
+type Answers = Sender<(usize, rlhf_base::Result<Option<SampledResponse>>)>;
+
+impl External<'_> {
+    /// Samples as [`super::generate`] does, or with an environment as [`super::generate_episodes`] does. The second result lists
+    /// the responses in which tokens were banned, so that their log-probabilities are not those of the full distribution.
+    pub fn generate(
+        &mut self,
+        mut environment: Option<&mut dyn Environment>,
+        poll: &mut dyn FnMut(GenerationProgress) -> bool,
+    ) -> Result<(Generated, Vec<usize>)> {
+        let request = self.request;
+        check(self.model, request)?;
+        let mut progress =
+            GenerationProgress { rows: request.prompts.len() * request.group, ..GenerationProgress::default() };
+        let mut sequences = vec![RemoteSequence::default(); progress.rows];
+        let max_episodes = environment.as_ref().and_then(|environment| environment.max_episodes());
+        let mut router = Router::new(
+            (request.prompts.len(), request.group),
+            self.pool.servers().len(),
+            request.max_rows,
+            max_episodes,
+        );
+        let (answers, arrived) = channel();
+        let mut in_flight = 0;
+        while progress.done < progress.rows && poll(progress) {
+            let (mut observations, mut ended) = (vec![], vec![]);
+            while let Some((s, server)) = router.admit() {
+                let slice = request.slice(s);
+                sequences[s] = RemoteSequence {
+                    server,
+                    tokens: slice.prefix.to_vec(),
+                    end: slice.end,
+                    ..RemoteSequence::default()
+                };
+                match &mut environment {
+                    _ if slice.budget() == 0 => ended.push(s),
+                    Some(environment) => environment.reset(s),
+                    None => observations.push((
+                        s,
+                        Observation::Resumed {
+                            prompt: request.prompts[s / request.group].to_vec(),
+                            context: slice.prefix.to_vec(),
+                            turn: 0,
+                        },
+                    )),
+                }
+            }
+            if let Some(environment) = &mut environment {
+                observations.extend(environment.observations(if in_flight == 0 && ended.is_empty() {
+                    EngineLoad::Idle
+                } else {
+                    EngineLoad::Busy
+                })?);
+            }
+            for (s, observation) in observations {
+                match observation {
+                    Observation::Prompt(tokens) | Observation::Reply(tokens) => {
+                        sequences[s].context.extend(tokens);
+                        sequences[s].turn = sequences[s].tokens.len();
+                    }
+                    Observation::Resumed { prompt, context, turn } => {
+                        (sequences[s].context, sequences[s].turn) = ([prompt, context].concat(), turn)
+                    }
+                    Observation::Limits(limits) => {
+                        sequences[s].limits = limits;
+                        continue;
+                    }
+                    Observation::Over => {
+                        ended.push(s);
+                        continue;
+                    }
+                }
+                self.send(s, &sequences[s], &answers);
+                in_flight += 1;
+            }
+            let first = (in_flight > 0 && ended.is_empty()).then(|| arrived.recv_timeout(POLL_INTERVAL).ok()).flatten();
+            for (s, answer) in first.into_iter().chain(arrived.try_iter()) {
+                let sequence = &mut sequences[s];
+                if !self.receive(sequence, answer?)? {
+                    self.send(s, sequence, &answers);
+                    continue;
+                }
+                in_flight -= 1;
+                let turn = Turn {
+                    tokens: &sequence.tokens[sequence.turn..],
+                    finished: sequence.finished,
+                    room: (self.left(sequence) > 0).then(|| self.free_positions(sequence) - 1),
+                };
+                progress.tokens += turn.tokens.len().min(sequence.logp.len());
+                match &mut environment {
+                    Some(environment) if !turn.finished && turn.room.is_some() => environment.pause(s),
+                    Some(environment) => environment.step(s, turn),
+                    None => ended.push(s),
+                }
+            }
+            for s in ended {
+                progress.done += 1;
+                router.release(sequences[s].server);
+                sequences[s].context = vec![];
+            }
+        }
+        let with_bans = (0..progress.rows).filter(|s| !sequences[*s].rejected.is_empty()).collect();
+        let generated = Generated {
+            logp: sequences.iter().flat_map(|s| s.logp.iter().copied()).collect(),
+            finished: sequences.iter().map(|s| s.finished).collect(),
+            responses: sequences.into_iter().map(|mut s| s.tokens.split_off(s.tokens.len() - s.logp.len())).collect(),
+            complete: progress.done == progress.rows,
+        };
+        Ok((generated, with_bans))
+    }
+
+    fn free_positions(&self, sequence: &RemoteSequence) -> usize {
+        self.positions.saturating_sub(sequence.context.len())
+    }
+
+    fn left(&self, sequence: &RemoteSequence) -> usize {
+        (self.request.sampling.max_tokens - sequence.tokens.len())
+            .min(self.free_positions(sequence))
+            .min(sequence.limits.left(sequence.tokens.len() - sequence.turn))
+    }
+
+    /// Requests the rest of the current turn of response `s`, without waiting for it.
+    fn send(&self, s: usize, sequence: &RemoteSequence, answers: &Answers) {
+        let request = self.request;
+        let (sampling, key) = (request.sampling, request.key);
+        let sampled = sequence.tokens.len();
+        let max_tokens = self.left(sequence).min(sequence.end - sampled);
+        let (row, sample) = request.key_of(s);
+        let (seed, call, iteration) = (key.seed, key.call, request.slice(s).iteration);
+        let mut place = format!("{seed} {call} {iteration} {row} {sample} {sampled}");
+        // A ban changes the log-probabilities that servers report, so padding ids are banned only once a response has drawn one.
+        // With a new seed this is rejection sampling.
+        let mut banned = vec![];
+        if !sequence.rejected.is_empty() {
+            place += &format!(" {}", sequence.rejected.len());
+            banned.extend(sequence.rejected.iter().rev().chain(self.ending.padding_ids).take(MAX_BANNED));
+        }
+        let ask = SampleRequest {
+            prompt: sequence.context.clone(),
+            max_tokens,
+            min_tokens: sampling.min_tokens.saturating_sub(sampled).min(max_tokens),
+            temperature: sampling.temperature,
+            top_p: sampling.top_p,
+            min_p: sampling.min_p,
+            top_k: sampling.top_k,
+            stop: [&sampling.stop[..], &sequence.limits.stop].concat(),
+            eos: self.ending.eos.to_vec(),
+            banned,
+            // 31 bits, which every generator takes.
+            seed: (philox::hash(&place) >> 33) as u32,
+        };
+        let server = self.pool.servers()[sequence.server].clone();
+        let (version, failures) = self.pool.version(sequence.server);
+        let answers = answers.clone();
+        // After a failure nobody waits for the others.
+        std::thread::spawn(move || drop(answers.send((s, server.sample(&ask, &version, failures)))));
+    }
+
+    /// Appends an answer up to where local decoding would have ended the turn, and returns whether it has ended or paused. A server may stop
+    /// earlier: at a stop string before `min_tokens`, or at an end token of its own.
+    fn receive(&mut self, sequence: &mut RemoteSequence, answer: Option<SampledResponse>) -> Result<bool> {
+        let server = &self.pool.servers()[sequence.server];
+        let Some(answer) = answer else {
+            sequence.restarts += 1;
+            if sequence.restarts > RESTARTS {
+                return Err(server
+                    .fault(&format!("lost its weights {} times during one request", sequence.restarts), "check its log")
+                    .into());
+            }
+            return self.pool.restore(sequence.server).map(|()| false);
+        };
+        sequence.restarts = 0;
+        for (token, logp) in answer.tokens.into_iter().zip(answer.logp) {
+            let is_padding = self.ending.padding_ids.binary_search(&token).is_ok();
+            if is_padding && sequence.rejected.len() < MAX_BANNED {
+                sequence.rejected.push(token);
+                break;
+            }
+            if is_padding || token as usize >= self.model.config.vocab {
+                let help = "start it with the checkpoint that the program names";
+                return Err(server
+                    .fault(&format!("returned token {token}, which the tokenizer does not have"), help)
+                    .into());
+            }
+            sequence.context.push(token);
+            sequence.tokens.push(token);
+            sequence.logp.push(logp);
+            sequence.finished =
+                self.ending.ends_turn((self.request.sampling, &sequence.limits), &sequence.tokens, sequence.turn);
+            if sequence.finished || self.left(sequence) == 0 || sequence.tokens.len() == sequence.end {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+}
