@@ -14,7 +14,7 @@ target="${CARGO_TARGET_DIR:-$root/target}"
 case "$target" in /*) ;; *) target="$root/$target" ;; esac
 requirements="$root/setup/requirements.txt"
 small_requirements="$root/setup/requirements-small.txt"
-sources=(Cargo.toml Cargo.lock lang stdlib kernels interpreter algorithms)
+sources=(Cargo.toml Cargo.lock lang stdlib kernels interpreter)
 user_libtorch="${LIBTORCH:-}"
 user_python="${RLHF_PYTHON:-}"
 
@@ -239,9 +239,8 @@ is_built() { # path of the executable, its stamp
 
 build() { # stamp
     local stamp="$1" plain="$target/.built-rlhf" what=rlhf
-    # Both packages decide the features, so that what `rlhf` alone has compiled serves `rlhf-rank` later.
-    local flags=(-p rlhf -p rlhf-runtime)
-    if [ "$stamp" = "$plain" ]; then flags+=(--bin rlhf); else what="rlhf and rlhf-rank"; fi
+    local flags=(--workspace)
+    if [ "$stamp" = "$plain" ]; then flags+=(--bin rlhf); else flags+=(--bins) what="rlhf and rlhf-rank"; fi
     # `rlhf` itself, which knows no libtorch, is built along and not to be built again.
     : >"$plain.$$"
     printf '%s' "${LIBTORCH:-}" >"$stamp.$$"

@@ -16,7 +16,7 @@ fn scene() -> Scene {
     model.config["max_position_embeddings"] = 2048.into();
     model.write(&scene.path("model"));
     model.with_scalar_head().write(&scene.path("judge"));
-    for (path, text) in rlhf_stdlib::data() {
+    for (path, text) in rlhf_shipped::data() {
         // Evaluations read every row of their file.
         let rows = if path.ends_with(".held.jsonl") { 4 } else { usize::MAX };
         scene.write(path, &text.split_inclusive('\n').take(rows).collect::<String>());
@@ -30,7 +30,7 @@ fn scene() -> Scene {
 #[test]
 fn every_shipped_program_runs_and_logs_numbers() {
     let scene = scene();
-    let programs = rlhf_stdlib::algorithms().iter();
+    let programs = rlhf_shipped::algorithms().iter();
     for (name, text) in programs.filter(|(name, _)| !TASKS.contains(name)) {
         let file = format!("{name}.rlhf");
         scene.write(&file, text);
@@ -81,7 +81,7 @@ fn train_task(scene: &Scene, words: &[&str], reward: &str) -> String {
 fn sentiment_continues_the_first_four_words() {
     let scene = scene_with_rows(r#"{"text": "a fine film , on the whole"}"#);
     scene.write("length.py", "def classifier(model, label):\n    return lambda text: len(text) / 100\n");
-    let program = include_str!("../../algorithms/sentiment.rlhf");
+    let program = rlhf_driver::program::shipped("sentiment").expect("it is shipped");
     scene.write("mine.rlhf", &program.replace("std.classifier:Classifier", "length.py:classifier"));
     let words = ["mine.rlhf", "dataset=rows", "prompts=2"];
     assert_eq!(train_task(&scene, &words, "positive"), r#""a fine film ,""#);

@@ -9,6 +9,7 @@ use serde_json::Value;
 /// Direct dependencies of a room that are allowed, among the workspace's crates.
 const IMPORTS: &[(&str, &[&str])] = &[
     ("rlhf-stdlib", &[]),
+    ("rlhf-shipped", &[]),
     ("rlhf-graph", &[]),
     ("rlhf-lang", &["rlhf-graph", "rlhf-stdlib"]),
     ("rlhf-checkpoint", &[]),
@@ -54,6 +55,7 @@ const IMPORTS: &[(&str, &[&str])] = &[
         "rlhf-driver",
         &[
             "rlhf-lang",
+            "rlhf-shipped",
             "rlhf-stdlib",
             "rlhf-checkpoint",
             "rlhf-plan",
@@ -75,6 +77,7 @@ const IMPORTS: &[(&str, &[&str])] = &[
             "rlhf-hub",
             "rlhf-driver",
             "rlhf-lsp",
+            "rlhf-shipped",
             "rlhf-stdlib",
             "rlhf-base",
             "rlhf-text",

@@ -13,14 +13,30 @@ use crate::report::Format;
 
 /// A declarative language for reinforcement learning from human feedback, and its interpreter.
 #[derive(Debug, Parser)]
-#[command(name = "rlhf", version = env!("RLHF_VERSION"), disable_help_subcommand = true)]
+#[command(name = "rlhf", version, disable_help_subcommand = true)]
 pub struct Cli {
     /// The subcommand.
     #[command(subcommand)]
     pub command: Command,
 }
 
+/// The version with its commit, as in `0.3.0 (a7c234b)`.
+pub fn version() -> String {
+    let commit = rlhf_shipped::commit();
+    format!("{} ({})", env!("CARGO_PKG_VERSION"), commit.as_deref().unwrap_or("unknown commit"))
+}
+
 impl Cli {
+    /// Parses the process's arguments, or exits. The commit is looked up only for `--version`, since a clone asks git for it.
+    pub fn from_arguments() -> Cli {
+        Cli::try_parse().unwrap_or_else(|error| match error.kind() {
+            clap::error::ErrorKind::DisplayVersion => {
+                Cli::command().version(version()).try_get_matches().err().unwrap_or(error).exit()
+            }
+            _ => error.exit(),
+        })
+    }
+
     /// Returns the definition of a nested subcommand, for its help.
     pub fn subcommand(path: &[&str]) -> clap::Command {
         let mut cli = Cli::command();

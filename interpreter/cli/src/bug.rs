@@ -33,7 +33,7 @@ fn describe(info: &PanicHookInfo) -> Diagnostic {
     Diagnostic::bare("", format!("bug in rlhf: {first}{place}")).help(format!(
         "a report needs three things: the version (rlhf {}), the command line (`{}`), and the program file with the \
          libraries it imports; RUST_BACKTRACE=1 adds a backtrace",
-        env!("RLHF_VERSION"),
+        crate::args::version(),
         Vec::from_iter(std::env::args()).join(" "),
     ))
 }

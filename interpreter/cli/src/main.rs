@@ -18,7 +18,6 @@ mod words;
 
 use std::process::ExitCode;
 
-use clap::Parser;
 use rlhf_driver::ErrorKind;
 use rlhf_lang::diag::Diagnostic;
 use serde_json::json;
@@ -37,7 +36,7 @@ fn main() -> ExitCode {
 }
 
 fn command() -> u8 {
-    let cli = Cli::parse();
+    let cli = Cli::from_arguments();
     let outcome = match &cli.command {
         Command::Check(args) => command::check::check(args),
         Command::Fmt(args) => command::fmt::fmt(args),

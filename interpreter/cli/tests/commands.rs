@@ -52,7 +52,7 @@ fn a_profile_of_gpus_that_are_not_there_says_so() {
 #[test]
 fn shipped_programs_are_checked_by_name() {
     let scene = Scene::new();
-    for (name, _) in rlhf_stdlib::algorithms() {
+    for (name, _) in rlhf_shipped::algorithms() {
         let mut words = vec!["check", name];
         // Their rewards need packages and a model that this Python may lack.
         if ["sentiment", "family"].contains(name) {
@@ -182,7 +182,8 @@ fn usage_errors_are_2_and_help_is_0() {
     assert!(ran.code == 2 && ran.err.contains("--threads"), "{}", ran.err);
     assert_eq!(scene.rlhf(&["--help"]).code, 0);
     let ran = scene.rlhf(&["--version"]);
-    assert_eq!((ran.code, ran.out.trim()), (0, concat!("rlhf ", env!("RLHF_VERSION"))));
+    let commit = rlhf_shipped::commit().unwrap_or("unknown commit".into());
+    assert_eq!((ran.code, ran.out), (0, format!("rlhf {} ({commit})\n", env!("CARGO_PKG_VERSION"))));
     assert!(scene.rlhf(&["run", "--help"]).out.contains("--iterations"));
 }
 

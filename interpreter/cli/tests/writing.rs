@@ -216,7 +216,7 @@ fn new_copies_a_shipped_program_and_names_the_data_it_expects() {
     assert_eq!(ran.code, 0, "{}", ran.err);
     assert!(ran.out.contains("mine.rlhf  a copy of grpo.rlhf"), "{}", ran.out);
     assert!(ran.out.contains("data/sums.jsonl  a copy of"), "{}", ran.out);
-    let mut shipped = rlhf_stdlib::algorithms().iter();
+    let mut shipped = rlhf_shipped::algorithms().iter();
     let grpo = shipped.find(|(name, _)| *name == "grpo");
     assert_eq!(Some(scene.read("mine.rlhf").as_str()), grpo.map(|(_, t)| *t));
     scene.write("mine.rlhf", "edited");

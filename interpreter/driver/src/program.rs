@@ -147,13 +147,13 @@ pub fn given(value: &Const) -> String {
 
 /// Returns the text of a shipped algorithm.
 pub fn shipped(name: &str) -> Option<&'static str> {
-    let mut all = rlhf_stdlib::algorithms().iter();
+    let mut all = rlhf_shipped::algorithms().iter();
     all.find(|(n, _)| *n == name).map(|(_, text)| *text)
 }
 
 /// Lists the names of the shipped algorithms, separated by commas.
 pub fn algorithms() -> String {
-    let names: Vec<&str> = rlhf_stdlib::algorithms().iter().map(|(n, _)| *n).collect();
+    let names: Vec<&str> = rlhf_shipped::algorithms().iter().map(|(n, _)| *n).collect();
     names.join(", ")
 }
 

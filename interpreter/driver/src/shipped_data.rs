@@ -32,7 +32,7 @@ fn places() -> impl Iterator<Item = PathBuf> {
 }
 
 fn named_by(program: &str) -> impl Iterator<Item = (&'static str, &'static str)> {
-    let all = rlhf_stdlib::data().iter().copied();
+    let all = rlhf_shipped::data().iter().copied();
     all.filter(|(path, _)| program.contains(path))
 }
 

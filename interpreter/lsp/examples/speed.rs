@@ -10,7 +10,7 @@ use rlhf_lang::ide::Document;
 
 /// A shipped program with functions and evaluations of its own, up to the number of lines.
 fn program(lines: usize) -> String {
-    let base = rlhf_stdlib::algorithms().iter().find(|(name, _)| *name == "grpo").map_or("", |(_, text)| *text);
+    let base = rlhf_shipped::algorithms().iter().find(|(name, _)| *name == "grpo").map_or("", |(_, text)| *text);
     let mut text = base.to_string();
     for i in 0.. {
         if text.lines().count() >= lines {

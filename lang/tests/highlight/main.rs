@@ -142,7 +142,7 @@ fn numbers_texts_comments_and_axes_have_their_colours() {
 
 #[test]
 fn the_shipped_programs_leave_every_bracket_closed() {
-    for (name, text) in rlhf_stdlib::algorithms() {
+    for (name, text) in rlhf_shipped::algorithms() {
         let scopes = grammar().scopes(text);
         assert_eq!(scopes.len(), text.len(), "{name}");
         let last = text.rfind('}').map(|i| scopes[i].as_str());

@@ -10,7 +10,7 @@ use super::{PROGRAM, check, document};
 
 /// The shipped programs and the library, with the program of these tests.
 fn programs() -> Vec<&'static str> {
-    let algorithms = rlhf_stdlib::algorithms().iter().map(|(_, text)| *text);
+    let algorithms = rlhf_shipped::algorithms().iter().map(|(_, text)| *text);
     let modules = rlhf_stdlib::modules().iter();
     let modules = modules.filter_map(|m| rlhf_stdlib::module(m));
     algorithms.chain(modules).chain([PROGRAM]).collect()

@@ -146,7 +146,7 @@ impl Random {
 /// The texts that are mutated.
 pub fn seeds() -> Vec<&'static str> {
     let mut seeds = vec![OTHER, include_str!("../sema/grpo.rlhf")];
-    seeds.extend(rlhf_stdlib::algorithms().iter().map(|(_, text)| *text));
+    seeds.extend(rlhf_shipped::algorithms().iter().map(|(_, text)| *text));
     seeds.extend(rlhf_stdlib::modules().iter().filter_map(|m| rlhf_stdlib::module(m)));
     seeds
 }

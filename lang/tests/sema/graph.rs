@@ -43,7 +43,7 @@ fn grpo_has_the_nodes_its_text_names() {
 
 #[test]
 fn the_shipped_programs_are_clean() {
-    for (name, text) in rlhf_stdlib::algorithms() {
+    for (name, text) in rlhf_shipped::algorithms() {
         let compiled = check(text, &[]);
         assert_eq!(messages(&compiled), "", "{name}");
         assert!(compiled.graph.is_some(), "{name}");

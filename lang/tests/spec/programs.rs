@@ -91,7 +91,7 @@ impl Reader {
     /// A base with its lines changed.
     fn changed(&self, block: &Block) -> Result<String, String> {
         let from = block.option("from").unwrap_or_default();
-        let shipped = rlhf_stdlib::algorithms().iter().find(|(n, _)| *n == from);
+        let shipped = rlhf_shipped::algorithms().iter().find(|(n, _)| *n == from);
         let base = match (self.named.get(from), shipped) {
             (Some(text), _) => text.as_str(),
             (None, Some((_, text))) => text,

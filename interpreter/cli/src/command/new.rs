@@ -48,7 +48,7 @@ fn known(name: &str) -> Result<()> {
     if program::shipped(name).is_some() {
         return Ok(());
     }
-    let all = rlhf_stdlib::algorithms().iter().map(|(n, _)| *n);
+    let all = rlhf_shipped::algorithms().iter().map(|(n, _)| *n);
     let near = crate::words::similar(name, all);
     let near = near.map_or(String::new(), |near| format!("a similar name: `{near}`; "));
     Err(Error::usage(
@@ -58,7 +58,7 @@ fn known(name: &str) -> Result<()> {
 }
 
 fn list() -> String {
-    let all = rlhf_stdlib::algorithms();
+    let all = rlhf_shipped::algorithms();
     let width = all.iter().map(|(name, _)| name.len()).max().unwrap_or(0);
     let mut text = String::new();
     for (name, program) in all {

@@ -12,6 +12,8 @@ const SKIPPED: [&str; 4] = ["examples", "benches", "manual", "release"];
 const NOT_VARIABLES: &[&str] = &[
     // Cargo's variables for build scripts, and the shell's own.
     "CARGO_CFG_TARGET_OS",
+    "CARGO_FEATURE_CLONE",
+    "CARGO_MANIFEST_DIR",
     "CARGO_PKG_VERSION",
     "DEP_TCH_LIBTORCH_LIB",
     "SECONDS",

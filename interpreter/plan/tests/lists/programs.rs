@@ -43,13 +43,13 @@ pub fn program(name: &str, text: &str) -> Compiled {
 
 /// The shipped algorithms.
 pub fn shipped() -> Vec<Compiled> {
-    let all = rlhf_stdlib::algorithms().iter();
+    let all = rlhf_shipped::algorithms().iter();
     all.map(|(name, text)| program(name, text)).collect()
 }
 
 /// The shipped algorithms that sample in the step, with stale weights. A refilled batch cannot be stale.
 pub fn late() -> Vec<Compiled> {
-    let all = rlhf_stdlib::algorithms().iter();
+    let all = rlhf_shipped::algorithms().iter();
     let late = all.map(|(name, text)| (name, text.replace("temperature: 1)", "temperature: 1, stale: 1)")));
     let changed = late.filter(|(_, text)| text.contains("stale") && !text.contains("rounds:"));
     changed.map(|(name, text)| program(name, &text)).collect()

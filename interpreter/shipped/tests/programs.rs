@@ -3,7 +3,7 @@
 use std::path::Path;
 
 fn algorithms() -> Vec<(String, usize)> {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../algorithms");
+    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../algorithms");
     let entries = std::fs::read_dir(folder).expect("the folder of programs");
     let mut found: Vec<_> = entries
         .map(|entry| entry.expect("an entry").path())
@@ -20,7 +20,7 @@ fn algorithms() -> Vec<(String, usize)> {
 
 #[test]
 fn every_program_of_the_folder_is_shipped() {
-    let mut shipped: Vec<_> = rlhf_stdlib::algorithms().iter().map(|(n, _)| *n).collect();
+    let mut shipped: Vec<_> = rlhf_shipped::algorithms().iter().map(|(n, _)| *n).collect();
     shipped.sort_unstable();
     let names: Vec<_> = algorithms().into_iter().map(|(name, _)| name).collect();
     assert_eq!(shipped, names);
@@ -34,7 +34,7 @@ fn a_program_has_fewer_than_60_lines() {
 
 #[test]
 fn the_table_of_programs_tells_their_lines() {
-    let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/reference/algorithms.md");
+    let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/reference/algorithms.md");
     let page = std::fs::read_to_string(page).expect("the page is text");
     let untold = algorithms().into_iter().filter(|(name, lines)| !page.contains(&format!("\n| {name} | {lines} |")));
     let untold: Vec<_> = untold.collect();
