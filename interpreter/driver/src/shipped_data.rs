@@ -1,4 +1,4 @@
-//! Unpacking of the shipped algorithms' data, which is embedded in the executable while ranks read files.
+//! Unpacking of the shipped algorithms' data, which may be embedded in the executable while ranks read files.
 
 use std::path::{Path, PathBuf};
 
@@ -11,24 +11,27 @@ pub fn folder(program: &str) -> PathBuf {
     if named_by(program).any(|(path, _)| Path::new(path).exists()) {
         return here;
     }
-    let unpacked = places().find(|folder| unpack(program, folder).is_ok());
+    let mut folders = caches().map(|cache| cache.join(env!("CARGO_PKG_VERSION")));
+    let unpacked = folders.find(|folder| unpack(named_by(program), folder).is_ok());
     // If nothing can be written, the data check reports the missing file.
     unpacked.unwrap_or(here)
 }
 
-/// Unpacks the data again for a resumed run, if it came from a cache that may have been cleared since.
+/// Unpacks missing data again for a resumed run, if it came from a cache that may have been cleared since. The run may be of an
+/// earlier version, whose files that still exist stay as they are.
 pub fn restore(program: &str, folder: &Path) {
-    if places().any(|place| place == folder) {
+    if caches().any(|cache| Some(&*cache) == folder.parent()) {
+        let missing = named_by(program).filter(|(path, _)| !folder.join(path).exists());
         // The data check reports files that could not be written.
-        let _ = unpack(program, folder);
+        let _ = unpack(missing, folder);
     }
 }
 
-/// Lists the cache folders, versioned so that an upgrade changes no rows under a run. The second is for containers without a
-/// home.
-fn places() -> impl Iterator<Item = PathBuf> {
+/// Lists the caches. Each version has its own folder in them, so that an upgrade changes no rows under a run. The second is for
+/// containers without a home.
+fn caches() -> impl Iterator<Item = PathBuf> {
     let roots = disk::cache("shipped").into_iter().chain([".cache/rlhf/shipped".into()]);
-    roots.filter_map(|root| std::path::absolute(root.join(env!("CARGO_PKG_VERSION"))).ok())
+    roots.filter_map(|root| std::path::absolute(root).ok())
 }
 
 fn named_by(program: &str) -> impl Iterator<Item = (&'static str, &'static str)> {
@@ -36,8 +39,8 @@ fn named_by(program: &str) -> impl Iterator<Item = (&'static str, &'static str)>
     all.filter(|(path, _)| program.contains(path))
 }
 
-fn unpack(program: &str, folder: &Path) -> std::io::Result<()> {
-    for (path, text) in named_by(program) {
+fn unpack(files: impl Iterator<Item = (&'static str, &'static str)>, folder: &Path) -> std::io::Result<()> {
+    for (path, text) in files {
         let path = folder.join(path);
         if !std::fs::read(&path).is_ok_and(|there| there == text.as_bytes()) {
             std::fs::create_dir_all(disk::parent(&path))?;
