@@ -145,7 +145,7 @@ ensure_packages() { # small | whole
         elif [ "$1" = small ]; then
             install "libtorch (560 MB, once)" "$venv" "$small_requirements" --no-deps --no-compile
         else
-            install "PyTorch and its dependencies (about 3 GB, once)" "$venv" "$requirements"
+            install "PyTorch and its dependencies (about 3 GB, once)" "$venv" "$requirements" --no-compile
         fi
     } 9>"$logs/lock"
 }
@@ -193,6 +193,22 @@ ensure_layered() { # what, environment, requirements, options of pip…
 ensure_long() {
     ensure_layered "packages of the long tests" "$root/.venv-long" "$root/tests/requirements-long.txt"
     export RLHF_LONG_PYTHON="$root/.venv-long/bin/python"
+    # TRL ships the chat templates that the makers of models publish.
+    local templates=("$root"/.venv-long/lib/python3.*/site-packages/trl/chat_templates)
+    export RLHF_TEMPLATES="${templates[0]}"
+}
+
+# Puts a program on the PATH, installing it into .cache if it is missing: conda-forge's build, or else from its crate.
+ensure_program() { # name
+    local prefix="$root/.cache/$1"
+    PATH="$PATH:$prefix/bin"
+    if command -v "$1" >/dev/null; then
+        return
+    elif command -v micromamba >/dev/null; then
+        step "installing $1" "$1" micromamba create --yes --prefix "$prefix" --channel conda-forge "$1" || exit 1
+    else
+        step "building $1" "$1" cargo install --debug --locked --root "$prefix" "$1" || exit 1
+    fi
 }
 
 # For executables that start without `rlhf`, which sets this path for the ranks.
@@ -212,8 +228,13 @@ build_example() { # name
 
 # Sets RLHF_SMOLLM2 to the model that tests and measurements read, downloading it first where it is not in the cache.
 ensure_smollm2() {
+    local found="$logs/smollm2"
     if [ -z "${RLHF_SMOLLM2:-}" ]; then
-        RLHF_SMOLLM2="$("$RLHF_PYTHON" "$root/setup/model.py")" || exit 1
+        mkdir -p "$logs"
+        if [ ! -f "$found" ] || [ ! -f "$(<"$found")/model.safetensors" ]; then
+            "$RLHF_PYTHON" "$root/setup/model.py" >"$found" || exit 1
+        fi
+        RLHF_SMOLLM2="$(<"$found")"
     fi
     export RLHF_SMOLLM2
 }

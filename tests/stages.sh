@@ -1,0 +1,71 @@
+# shellcheck shell=bash disable=SC2034,SC2154  # `./test` sets and reads the variables
+# The stages of `./test --long`: a function `long_NAME` each, and a place in `shares`.
+
+# CI runs one share for each commit, so they take about the same time.
+shares=(
+    "slow-1"
+    "slow-2"
+    "vllm served"
+    "sglang adapters granite"
+    "agents"
+    "dry"
+    "budgets one-rank bench audit"
+    "fresh-seeds"
+    "soak targets workflows"
+    "wheel"
+)
+
+# nextest's filter for the tests that only `--long` runs.
+slow='test(/(^|::)slow_/)'
+rlhf="$target/release/rlhf"
+fixtures=interpreter/runtime/tests/fixtures
+
+# A number that follows from the commit, so that a failure can be repeated.
+seed() {
+    local commit
+    commit="$(git rev-parse HEAD 2>/dev/null)" || commit=0
+    echo $((16#${commit:0:5}))
+}
+
+slow_tests() { # part, as in 1/2
+    ensure_long
+    nextest --workspace --filterset "$slow" --partition "count:$1"
+}
+
+long_slow_1() { slow_tests 1/2; }
+long_slow_2() { slow_tests 2/2; }
+long_vllm() { tests/engines/run "$rlhf" vllm; }
+long_sglang() { tests/engines/run "$rlhf" sglang; }
+long_served() { tests/engines/run "$rlhf" families; }
+long_agents() { tests/agents/run "$rlhf"; }
+long_adapters() { "$RLHF_PYTHON" tests/reference/adapter_runs.py "$rlhf" "$fixtures" --all; }
+long_granite() { "$RLHF_PYTHON" tests/reference/granite_from_hub.py "$rlhf"; }
+long_dry() { bench/dry --all --check; }
+long_budgets() { bench/dry --budgets; }
+long_soak() { python3 tests/combinations/soak.py "$rlhf" --seed "$(seed)"; }
+long_targets() { tests/targets; }
+long_workflows() { tests/workflows; }
+long_audit() { tests/audit; }
+
+long_one_rank() {
+    bench/dry --job dapo-32b batch=32 limit=64 --model Qwen2.5-0.5B-Instruct --layers 2 --mean-length 32 \
+        --nodes 2 --gpus 4 --rank -1 -- --layout d2t2p2z3
+}
+
+long_fresh_seeds() {
+    local first=$((10000 + 300 * $(seed)))
+    tests/gpu/build "$target/tmp/gpu"
+    RLHF_CUDA="$target/tmp/gpu" tests/combinations/run "$rlhf" --jobs 2 "$first..$((first + 300))"
+}
+
+long_bench() {
+    ensure_long
+    bench/run --smoke
+    bench/ranks --smoke
+    bench/check --smoke
+}
+
+long_wheel() {
+    tests/wheel
+    tests/image "$target"/wheel/*.whl
+}
