@@ -1,9 +1,6 @@
 //! The stand-in GPU of `tests/gpu` computes what libtorch does on the CPU, and is as strict as a GPU.
 #![cfg(target_os = "linux")]
 
-#[path = "../../tests/gpu/process.rs"]
-mod process;
-
 use rlhf_kernels::activation::{self, Activation};
 use rlhf_kernels::cuda::{self, Gpu, Out};
 use rlhf_kernels::flash::Sequences;
@@ -11,8 +8,13 @@ use tch::{Device, Kind, Tensor};
 
 const GPU: Device = Device::Cuda(0);
 
-fn has_gpu(test: &str, settings: &[(&str, &str)]) -> bool {
-    process::has_gpu(test, settings) && cuda::libtorch().is_ok_and(|count| count > 0)
+/// Whether this process has the GPU. If not, the test has passed in a child process that has it and these variables.
+fn has_gpu(settings: &[(&str, &str)]) -> bool {
+    if !rlhf_test_support::gpu::is_loaded(settings) {
+        return false;
+    }
+    assert!(cuda::libtorch().expect("the stand-in loads") > 0, "the stand-in shows no GPU");
+    true
 }
 
 /// Deterministic pseudo-random values.
@@ -35,7 +37,7 @@ fn same<const N: usize>(what: &str, given: [&Tensor; N], work: impl Fn([Tensor; 
 
 #[test]
 fn tensors_compute_what_they_do_on_the_cpu() {
-    if !has_gpu("tensors_compute_what_they_do_on_the_cpu", &[]) {
+    if !has_gpu(&[]) {
         return;
     }
     let (x, y) = (numbers(&[6, 8]), numbers(&[8, 5]));
@@ -84,7 +86,7 @@ fn tensors_compute_what_they_do_on_the_cpu() {
 
 #[test]
 fn gradients_are_those_of_the_cpu() {
-    if !has_gpu("gradients_are_those_of_the_cpu", &[]) {
+    if !has_gpu(&[]) {
         return;
     }
     let places = Tensor::from_slice(&[3i64, 0, 5, 3]);
@@ -107,7 +109,7 @@ fn gradients_are_those_of_the_cpu() {
 
 #[test]
 fn devices_are_not_mixed() {
-    if !has_gpu("devices_are_not_mixed", &[]) {
+    if !has_gpu(&[]) {
         return;
     }
     let host = numbers(&[4, 4]);
@@ -124,7 +126,7 @@ fn devices_are_not_mixed() {
 
 #[test]
 fn gpus_have_their_own_tensors() {
-    if !has_gpu("gpus_have_their_own_tensors", &[("RLHF_GPU_COUNT", "2")]) {
+    if !has_gpu(&[("RLHF_GPU_COUNT", "2")]) {
         return;
     }
     assert_eq!(cuda::libtorch(), Ok(2));
@@ -140,7 +142,7 @@ fn gpus_have_their_own_tensors() {
 
 #[test]
 fn memory_ends_where_it_is_told_to() {
-    if !has_gpu("memory_ends_where_it_is_told_to", &[("RLHF_GPU_MEMORY", "4000000")]) {
+    if !has_gpu(&[("RLHF_GPU_MEMORY", "4000000")]) {
         return;
     }
     let megabyte = || Tensor::f_zeros([1 << 18], (Kind::Float, GPU));
@@ -158,7 +160,7 @@ fn silu(gpu: &Gpu, x: &mut Tensor) -> Result<(), String> {
 
 #[test]
 fn a_graph_runs_operators_and_kernels_again() -> Result<(), String> {
-    if !has_gpu("a_graph_runs_operators_and_kernels_again", &[]) {
+    if !has_gpu(&[]) {
         return Ok(());
     }
     let gpu = Gpu::open(0)?;
@@ -208,8 +210,7 @@ fn routed(x: &Tensor) -> Tensor {
 
 #[test]
 fn a_graph_allocates_from_a_pool_that_is_freed_with_the_last_graph() -> Result<(), String> {
-    let test = "a_graph_allocates_from_a_pool_that_is_freed_with_the_last_graph";
-    if !has_gpu(test, &[]) {
+    if !has_gpu(&[]) {
         return Ok(());
     }
     let gpu = Gpu::open(0)?;
@@ -253,7 +254,7 @@ fn a_graph_allocates_from_a_pool_that_is_freed_with_the_last_graph() -> Result<(
 
 #[test]
 fn what_a_gpu_cannot_capture_is_refused() -> Result<(), String> {
-    if !has_gpu("what_a_gpu_cannot_capture_is_refused", &[]) {
+    if !has_gpu(&[]) {
         return Ok(());
     }
     let gpu = Gpu::open(0)?;
@@ -281,7 +282,7 @@ fn what_a_gpu_cannot_capture_is_refused() -> Result<(), String> {
 
 #[test]
 fn new_memory_is_nan_and_atomic_sums_vary() {
-    if !has_gpu("new_memory_is_nan_and_atomic_sums_vary", &[]) {
+    if !has_gpu(&[]) {
         return;
     }
     for kind in [Kind::Double, Kind::Float, Kind::BFloat16, Kind::Half] {
@@ -330,7 +331,7 @@ fn attention(
 
 #[test]
 fn flash_attention_is_a_softmax_over_what_is_seen() -> Result<(), String> {
-    if !has_gpu("flash_attention_is_a_softmax_over_what_is_seen", &[]) {
+    if !has_gpu(&[]) {
         return Ok(());
     }
     let lengths = [(3, 7), (5, 5), (1, 4), (9, 9)];
@@ -357,7 +358,7 @@ fn flash_attention_is_a_softmax_over_what_is_seen() -> Result<(), String> {
 
 #[test]
 fn pinned_tensors_share_no_page() -> Result<(), String> {
-    if !has_gpu("pinned_tensors_share_no_page", &[]) {
+    if !has_gpu(&[]) {
         return Ok(());
     }
     let gpu = rlhf_kernels::cuda::gpu(0)?;

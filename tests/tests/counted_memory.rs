@@ -1,9 +1,6 @@
 //! The planner's memory forecast against a run's allocations on the stand-in GPU, for a model too large to compute here.
 #![cfg(target_os = "linux")]
 
-#[path = "../gpu/libraries.rs"]
-mod libraries;
-
 use std::fs::{File, Permissions};
 use std::io::{BufRead, BufReader, Write};
 use std::os::unix::fs::PermissionsExt;
@@ -68,7 +65,7 @@ fn adapters_on_8b_with_32_responses_of_1024_tokens_take_what_is_planned_and_at_m
     let path = format!("{}:{}", scene.path("bin").display(), std::env::var("PATH").unwrap_or_default());
     let mut command = scene.command(&["run", "grpo.rlhf", "--device", "cuda", "--json", "--out", "run"]);
     command
-        .env("RLHF_CUDA", libraries::libraries())
+        .env("RLHF_CUDA", rlhf_test_support::gpu::libraries())
         .env("PATH", path)
         .env("RLHF_GPU_MEMORY", "24000000000")
         .env("RLHF_DOCTOR", "off")

@@ -1,9 +1,6 @@
 //! `rlhf doctor` and the checks before a run, on the CPU and on a stand-in GPU with one kernel spoiled.
 #![cfg(target_os = "linux")]
 
-#[path = "../gpu/libraries.rs"]
-mod libraries;
-
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
@@ -91,7 +88,7 @@ type Variables<'a> = &'a [(&'a str, &'a str)];
 
 fn on_gpu(scene: &Scene, variables: Variables, words: &[&str]) -> Ran {
     let mut command = scene.command(words);
-    command.env("RLHF_CUDA", libraries::libraries());
+    command.env("RLHF_CUDA", rlhf_test_support::gpu::libraries());
     let output = command.envs(variables.iter().copied()).output().expect("rlhf starts");
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     Ran { code: output.status.code().unwrap_or(-1), out: text(&output.stdout), err: text(&output.stderr) }

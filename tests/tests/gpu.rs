@@ -1,12 +1,9 @@
 //! `rlhf run --device cuda`, on the stand-in GPU of `tests/gpu`: the same executables as on a real one.
 #![cfg(target_os = "linux")]
 
-#[path = "../gpu/libraries.rs"]
-mod libraries;
-
 use std::process::Command;
 
-use libraries::libraries;
+use rlhf_test_support::gpu::libraries;
 use rlhf_tests::{Ran, Scene};
 use serde_json::Value;
 

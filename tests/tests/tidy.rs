@@ -10,6 +10,7 @@ use serde_json::Value;
 const IMPORTS: &[(&str, &[&str])] = &[
     ("rlhf-stdlib", &[]),
     ("rlhf-shipped", &[]),
+    ("rlhf-test-support", &[]),
     ("rlhf-graph", &[]),
     ("rlhf-lang", &["rlhf-graph", "rlhf-stdlib"]),
     ("rlhf-checkpoint", &[]),
@@ -88,7 +89,8 @@ const IMPORTS: &[(&str, &[&str])] = &[
 ];
 
 /// Packages that a room must never see, directly or through others.
-const NEVER: [(&str, &[&str]); 8] = [
+const NEVER: [(&str, &[&str]); 9] = [
+    ("rlhf-test-support", &["tch", "torch-sys", "cudarc"]),
     ("rlhf-lang", &["tch", "torch-sys", "clap", "notify", "miette", "cudarc", "ureq", "tokio"]),
     ("rlhf-plan", &["tch", "torch-sys", "clap", "notify", "miette", "cudarc", "ureq", "tokio"]),
     ("rlhf-data", &["tch", "torch-sys", "cudarc", "clap", "notify", "miette", "ureq"]),
@@ -221,6 +223,7 @@ fn collect(folder: &Path, files: &mut Vec<(String, String)>) {
 fn breaking(room: &str, words: &[&str]) -> Vec<String> {
     let sources = sources();
     let files = sources.iter().filter(|(path, _)| path.starts_with(room));
+    assert!(files.clone().next().is_some(), "{room} has no sources");
     files
         .flat_map(|(path, text)| {
             let code = text.lines().enumerate().filter(|(_, l)| !is_comment(l));

@@ -148,9 +148,8 @@ fn one_of_something_is_not_several() {
 #[test]
 fn a_full_disk_is_an_error_and_a_reader_that_went_away_is_not() {
     let scene = Scene::new();
-    let full = std::path::Path::new("/dev/full");
-    if full.exists() {
-        let full = File::options().write(true).open(full).expect("it can be opened");
+    if cfg!(target_os = "linux") {
+        let full = File::options().write(true).open("/dev/full").expect("it can be opened");
         let output = scene.command(&["graph", "sums.rlhf"]).stdout(full).output();
         let ran = ran(output.expect("rlhf starts"));
         assert_eq!(ran.code, 1);

@@ -21,6 +21,7 @@ fn programs() -> Vec<(String, Vec<(usize, String)>)> {
     let mut paths: Vec<PathBuf> = entries.map(|e| e.expect("an entry").path()).collect();
     paths.retain(|p| p.extension().is_some_and(|e| e == "rlhf"));
     paths.sort();
+    assert!(paths.len() >= 8, "the programs are found");
     let expected = |path: &PathBuf| {
         let text = std::fs::read_to_string(path).expect("programs are text");
         let lines = text.lines().enumerate();
@@ -49,9 +50,7 @@ fn scene() -> Scene {
 #[test]
 fn every_mistake_in_the_data_has_its_message_and_no_other() {
     let scene = scene();
-    let programs = programs();
-    assert!(programs.len() >= 8);
-    for (name, expected) in programs {
+    for (name, expected) in programs() {
         let ran = scene.rlhf(&["check", &name, "--format", "json"]);
         let found: Vec<Value> =
             ran.out.lines().map(|l| serde_json::from_str(l).expect("one JSON object per line")).collect();

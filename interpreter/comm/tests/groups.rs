@@ -12,6 +12,7 @@ use rlhf_comm::gloo::{Gloo, Rendezvous, meeting_point};
 use rlhf_comm::nccl::Nccl;
 use rlhf_comm::recorded::Recorded;
 use rlhf_comm::{Combine, Group, Result, Sending, World};
+use rlhf_test_support::child;
 use tch::{Device, Kind, Tensor};
 
 use gpus::with_gpus;
@@ -55,12 +56,12 @@ impl Backend {
     }
 }
 
-/// Runs the test of this name with each backend.
-fn everywhere(test: &str, body: impl Fn(Backend) -> Result<()>) -> Result<()> {
-    if !gpus::are_here() {
+/// Runs a test with each backend.
+fn everywhere(body: impl Fn(Backend) -> Result<()>) -> Result<()> {
+    if !child::is_child() {
         body(Backend::Gloo)?;
     }
-    with_gpus(test, || body(Backend::Nccl))
+    with_gpus(|| body(Backend::Nccl))
 }
 
 fn everyone(world: &dyn World) -> Vec<usize> {
@@ -83,7 +84,7 @@ const SIZES: [usize; 5] = [0, 1, 2, 7, 5000];
 
 #[test]
 fn reductions_equal_the_plain_ones() -> Result<()> {
-    everywhere("reductions_equal_the_plain_ones", |backend| {
+    everywhere(|backend| {
         for ranks in [2, 3, 8] {
             backend.run(ranks, TIMEOUT, |world, device| {
                 let group = world.group(&everyone(&*world))?;
@@ -107,7 +108,7 @@ fn reductions_equal_the_plain_ones() -> Result<()> {
 
 #[test]
 fn what_is_gathered_and_scattered_equals_the_plain_way() -> Result<()> {
-    everywhere("what_is_gathered_and_scattered_equals_the_plain_way", |backend| {
+    everywhere(|backend| {
         for ranks in [2, 3, 5] {
             backend.run(ranks, TIMEOUT, |world, device| {
                 let (rank, group) = (world.rank(), world.group(&everyone(&*world))?);
@@ -137,7 +138,7 @@ fn what_is_gathered_and_scattered_equals_the_plain_way() -> Result<()> {
 
 #[test]
 fn an_all_to_all_delivers_uneven_splits() -> Result<()> {
-    everywhere("an_all_to_all_delivers_uneven_splits", |backend| {
+    everywhere(|backend| {
         backend.run(4, TIMEOUT, |world, device| {
             let (own, group) = (world.rank(), world.group(&everyone(&*world))?);
             // Rank 3 neither sends nor receives, and the others send nothing to one of them.
@@ -172,7 +173,7 @@ fn an_all_to_all_delivers_uneven_splits() -> Result<()> {
 #[test]
 fn what_needs_several_chunks_is_whole() -> Result<()> {
     let part = (2 << 20) + 5;
-    everywhere("what_needs_several_chunks_is_whole", |backend| {
+    everywhere(|backend| {
         backend.run(3, TIMEOUT, |world, device| {
             let (rank, group) = (world.rank(), world.group(&[0, 1, 2])?);
             let all = [0, 1, 2].map(|rank| numbers(rank, 3 * part, Kind::Float));
@@ -194,7 +195,7 @@ fn what_needs_several_chunks_is_whole() -> Result<()> {
 
 #[test]
 fn overlapping_groups_do_not_hear_each_other() -> Result<()> {
-    everywhere("overlapping_groups_do_not_hear_each_other", |backend| {
+    everywhere(|backend| {
         let sums = backend.run(4, TIMEOUT, |world, device| {
             let own = 10f64.powi(world.rank() as i32);
             let mut sums = vec![];
@@ -221,7 +222,7 @@ fn overlapping_groups_do_not_hear_each_other() -> Result<()> {
 
 #[test]
 fn a_group_is_connected_once() -> Result<()> {
-    everywhere("a_group_is_connected_once", |backend| {
+    everywhere(|backend| {
         backend.run(2, TIMEOUT, |world, _| {
             let (first, second) = (world.group(&[0, 1])?, world.group(&[0, 1])?);
             assert!(Arc::ptr_eq(&first, &second));
@@ -233,7 +234,7 @@ fn a_group_is_connected_once() -> Result<()> {
 
 #[test]
 fn messages_arrive_in_order() -> Result<()> {
-    everywhere("messages_arrive_in_order", |backend| {
+    everywhere(|backend| {
         backend.run(3, TIMEOUT, |world, device| {
             let group = world.group(&[0, 1, 2])?;
             let message = |i: usize| numbers(i, 1 + i * 100, Kind::Float).to_device(device);
@@ -260,7 +261,7 @@ fn messages_arrive_in_order() -> Result<()> {
 
 #[test]
 fn messages_of_several_members_come_together() -> Result<()> {
-    everywhere("messages_of_several_members_come_together", |backend| {
+    everywhere(|backend| {
         backend.run(4, TIMEOUT, |world, device| {
             let (group, own) = (world.group(&[0, 1, 2, 3])?, world.rank());
             let message = |from: usize, to: usize, turn: usize| numbers(from * 4 + to, 90 + turn, Kind::Float);
@@ -289,7 +290,7 @@ fn messages_of_several_members_come_together() -> Result<()> {
 
 #[test]
 fn large_messages_pass_each_other() -> Result<()> {
-    everywhere("large_messages_pass_each_other", |backend| {
+    everywhere(|backend| {
         backend.run(2, TIMEOUT, |world, device| {
             let (group, other) = (world.group(&[0, 1])?, 1 - world.rank());
             let ours = Tensor::full([10_000_000], world.rank() as f64, (Kind::Float, device));
@@ -306,7 +307,7 @@ fn large_messages_pass_each_other() -> Result<()> {
 
 #[test]
 fn a_message_waits_for_no_other_operation() -> Result<()> {
-    everywhere("a_message_waits_for_no_other_operation", |backend| {
+    everywhere(|backend| {
         backend.run(2, TIMEOUT, |world, device| {
             let group = world.group(&[0, 1])?;
             let tensor = Tensor::from_slice(&[world.rank() as f32, 1.0]).to_device(device);
@@ -330,7 +331,7 @@ fn a_message_waits_for_no_other_operation() -> Result<()> {
 
 #[test]
 fn wrong_arguments_are_errors_and_not_waits() -> Result<()> {
-    everywhere("wrong_arguments_are_errors_and_not_waits", |backend| {
+    everywhere(|backend| {
         backend.run(2, TIMEOUT, |world, device| {
             let group = world.group(&[0, 1])?;
             let tensor = Tensor::zeros([4, 4], (Kind::Float, device));
@@ -354,7 +355,7 @@ fn wrong_arguments_are_errors_and_not_waits() -> Result<()> {
 
 #[test]
 fn a_member_that_does_not_come_is_named() -> Result<()> {
-    everywhere("a_member_that_does_not_come_is_named", |backend| {
+    everywhere(|backend| {
         backend.run(2, Duration::from_secs(3), |world, device| {
             let (group, other) = (world.group(&[0, 1])?, world.dedicated_group("end", &[0, 1])?);
             let tensor = Tensor::from(1f32).to_device(device);
@@ -378,7 +379,7 @@ fn a_member_that_does_not_come_is_named() -> Result<()> {
 
 #[test]
 fn gpus_do_not_take_messages_of_another_size() -> Result<()> {
-    with_gpus("gpus_do_not_take_messages_of_another_size", || {
+    with_gpus(|| {
         Backend::Nccl.run(2, Duration::from_secs(2), |world, device| {
             let group = world.group(&[0, 1])?;
             let message = |size| Tensor::zeros([size], (Kind::Float, device));
@@ -399,7 +400,7 @@ fn gpus_do_not_take_messages_of_another_size() -> Result<()> {
 
 #[test]
 fn a_sum_among_gpus_can_be_part_of_a_graph() -> Result<()> {
-    with_gpus("a_sum_among_gpus_can_be_part_of_a_graph", || {
+    with_gpus(|| {
         Backend::Nccl.run(2, TIMEOUT, |world, device| {
             let group = world.group(&[0, 1])?;
             let tensor = Tensor::zeros([3], (Kind::Float, device));
@@ -424,8 +425,7 @@ fn a_sum_among_gpus_can_be_part_of_a_graph() -> Result<()> {
 
 #[test]
 fn overlapped_collectives_need_each_of_their_stream_waits() -> Result<()> {
-    let test = "overlapped_collectives_need_each_of_their_stream_waits";
-    with_gpus(test, || {
+    with_gpus(|| {
         Backend::Nccl.run(2, TIMEOUT, |world, device| {
             let group = world.group(&everyone(&*world))?;
             let ones = |len| Tensor::ones([len], (Kind::Float, device));
@@ -445,8 +445,8 @@ fn overlapped_collectives_need_each_of_their_stream_waits() -> Result<()> {
         ("2", "ncclAllGather writes", "aten::neg reads"),
         ("4", "ncclReduceScatter writes", "freeing writes"),
     ];
-    for (wait, first, second) in races.into_iter().filter(|_| !gpus::are_here()) {
-        let text = gpus::output(test, &[("RLHF_GPU_SKIP_WAIT", wait)]);
+    for (wait, first, second) in races.into_iter().filter(|_| !child::is_child()) {
+        let text = gpus::output(("RLHF_GPU_SKIP_WAIT", wait));
         let is_named = |line: &str| line.contains(first) && line.contains(second);
         assert!(text.lines().any(is_named), "{text}");
         assert!(!text.contains("1 passed"), "{text}");
@@ -456,7 +456,7 @@ fn overlapped_collectives_need_each_of_their_stream_waits() -> Result<()> {
 
 #[test]
 fn gpus_make_the_same_calls_and_numbers_as_cpus() -> Result<()> {
-    with_gpus("gpus_make_the_same_calls_and_numbers_as_cpus", || {
+    with_gpus(|| {
         let results = [Backend::Gloo, Backend::Nccl].map(|backend| {
             backend.run(4, TIMEOUT, |world, device| {
                 let world = Recorded::new(world);

@@ -3,13 +3,14 @@
 mod gpus;
 
 use std::env;
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Stdio};
 use std::sync::Arc;
 use std::time::Duration;
 
 use rlhf_comm::gloo::{Gloo, Rendezvous, meeting_point};
 use rlhf_comm::nccl::Nccl;
 use rlhf_comm::{Combine, Group, Result, World};
+use rlhf_test_support::child;
 use tch::{Device, Tensor};
 
 use gpus::with_gpus;
@@ -36,21 +37,16 @@ fn a_killed_rank_breaks_what_others_wait_for() -> Result<()> {
         return group.receive(&one, 1);
     }
     let meet = meeting_point();
-    let mut other = start("a_killed_rank_breaks_what_others_wait_for", &meet);
+    let mut other = start(&meet);
     let seen = outlive(&mut other, &meet);
     let _ = other.kill();
     other.wait().expect("it was killed");
     seen
 }
 
-/// Starts a test as rank 0.
-fn start(test: &str, meet: &str) -> Child {
-    Command::new(env::current_exe().expect("this test runs"))
-        .args(["--exact", test])
-        .env(MEET, meet)
-        .stdout(Stdio::null())
-        .spawn()
-        .expect("a test can be started")
+/// Starts this test as rank 0. Rank 1 fails unless it comes to the rendezvous.
+fn start(meet: &str) -> Child {
+    child::command().env(MEET, meet).stdout(Stdio::null()).spawn().expect("a test can be started")
 }
 
 /// Rank 1, which kills rank 0.
@@ -71,15 +67,14 @@ fn outlive(other: &mut Child, meet: &str) -> Result<()> {
 /// GPUs do not notice the death: they wait until the timeout.
 #[test]
 fn a_killed_rank_is_missed_by_the_gpus_of_others() -> Result<()> {
-    const TEST: &str = "a_killed_rank_is_missed_by_the_gpus_of_others";
-    with_gpus(TEST, || {
+    with_gpus(|| {
         if let Ok(meet) = env::var(MEET) {
             let (_world, group, one) = gpu(0, &meet)?;
             group.all_reduce(&one, Combine::Sum)?;
             return group.receive(&one, 1);
         }
         let meet = meeting_point();
-        let mut other = start(TEST, &meet);
+        let mut other = start(&meet);
         let seen = miss(&mut other, &meet);
         let _ = other.kill();
         other.wait().expect("it was killed");

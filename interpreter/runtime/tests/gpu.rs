@@ -2,8 +2,6 @@
 #![cfg(target_os = "linux")]
 
 mod gpu_prefill;
-#[path = "../../../tests/gpu/process.rs"]
-mod process;
 
 use std::fs;
 use std::path::Path;
@@ -32,12 +30,21 @@ type Outcome = Result<(), Box<dyn std::error::Error>>;
 
 const GPU: Device = Device::Cuda(0);
 
-fn has_gpu(test: &str) -> bool {
-    has_gpus(test, "1")
+fn has_gpu() -> bool {
+    has_gpus("1")
 }
 
-fn has_gpus(test: &str, count: &str) -> bool {
-    process::has_gpu(test, &[("RLHF_GPU_COUNT", count)]) && first(job::DeviceType::Cuda).is_ok_and(|gpu| gpu == GPU)
+fn has_gpus(count: &str) -> bool {
+    has_gpus_with(&[("RLHF_GPU_COUNT", count)])
+}
+
+/// Whether this process has the GPUs. If not, the test has passed in a child process that has them and these variables.
+fn has_gpus_with(settings: &[(&str, &str)]) -> bool {
+    if !rlhf_test_support::gpu::is_loaded(settings) {
+        return false;
+    }
+    assert_eq!(first(job::DeviceType::Cuda).expect("the stand-in shows a GPU"), GPU);
+    true
 }
 
 /// One checkpoint for each way in which decoders differ.
@@ -154,7 +161,7 @@ fn step_on_ranks(
 
 #[test]
 fn gpus_issue_the_same_collectives_as_cpus() -> Outcome {
-    if !has_gpus("gpus_issue_the_same_collectives_as_cpus", "2") {
+    if !has_gpus("2") {
         return Ok(());
     }
     for layout in ["t2", "t2sp", "p2", "d2", "d2z3"] {
@@ -182,7 +189,7 @@ fn step(model: &mut Model, rows: &TokenBatch) -> Result<[Tensor; 3], Box<dyn std
 
 #[test]
 fn scores_gradients_and_steps_are_those_of_the_cpu() -> Outcome {
-    if !has_gpu("scores_gradients_and_steps_are_those_of_the_cpu") {
+    if !has_gpu() {
         return Ok(());
     }
     for name in MODELS {
@@ -198,7 +205,7 @@ fn scores_gradients_and_steps_are_those_of_the_cpu() -> Outcome {
 
 #[test]
 fn ragged_attention_in_bf16_is_that_of_the_cpu() -> Outcome {
-    if !has_gpu("ragged_attention_in_bf16_is_that_of_the_cpu") {
+    if !has_gpu() {
         return Ok(());
     }
     for name in ["qwen2", "mistral-window", "llama-untied-biases"] {
@@ -214,7 +221,7 @@ fn ragged_attention_in_bf16_is_that_of_the_cpu() -> Outcome {
 
 #[test]
 fn nested_prefixes_in_bf16_are_attended_to_as_on_the_cpu() -> Outcome {
-    if !has_gpu("nested_prefixes_in_bf16_are_attended_to_as_on_the_cpu") {
+    if !has_gpu() {
         return Ok(());
     }
     // Prompts begin alike, and so do some responses.
@@ -243,7 +250,7 @@ fn nested_prefixes_in_bf16_are_attended_to_as_on_the_cpu() -> Outcome {
 
 #[test]
 fn context_parallel_flash_attention_is_that_of_one_gpu() -> Outcome {
-    if !has_gpus("context_parallel_flash_attention_is_that_of_one_gpu", "3") {
+    if !has_gpus("3") {
         return Ok(());
     }
     for (name, layout) in
@@ -264,8 +271,7 @@ fn context_parallel_flash_attention_is_that_of_one_gpu() -> Outcome {
 
 #[test]
 fn an_optimizer_on_the_host_takes_the_steps_of_one_on_the_gpu() -> Outcome {
-    let test = "an_optimizer_on_the_host_takes_the_steps_of_one_on_the_gpu";
-    if !process::has_gpu(test, &[("RLHF_TEST_SIZES", "small")]) {
+    if !has_gpus_with(&[("RLHF_TEST_SIZES", "small")]) {
         return Ok(());
     }
     first(job::DeviceType::Cuda)?;
@@ -300,7 +306,7 @@ fn an_optimizer_on_the_host_takes_the_steps_of_one_on_the_gpu() -> Outcome {
 
 #[test]
 fn a_vocabulary_in_chunks_is_scored_as_on_the_cpu() -> Outcome {
-    if !has_gpu("a_vocabulary_in_chunks_is_scored_as_on_the_cpu") {
+    if !has_gpu() {
         return Ok(());
     }
     // With 300 tokens, a vocabulary chunk is 56064 wide; every second response falls in the other chunk.
@@ -343,7 +349,7 @@ fn sample(model: &Model, sampling: &Sampling) -> Result<Generated, rlhf_runtime:
 
 #[test]
 fn a_slow_path_of_decoding_is_named() -> Outcome {
-    if !has_gpu("a_slow_path_of_decoding_is_named") {
+    if !has_gpu() {
         return Ok(());
     }
     let why = |name, device, dim| {
@@ -373,7 +379,7 @@ fn moe(name: &str, lora: Option<usize>) -> Result<Model, Box<dyn std::error::Err
 
 #[test]
 fn moe_kernels_train_as_the_loop_over_experts() -> Outcome {
-    if !has_gpus("moe_kernels_train_as_the_loop_over_experts", "2") {
+    if !has_gpus("2") {
         return Ok(());
     }
     let cases = [("gpt-oss", None), ("glm4-moe", None), ("qwen3-moe", Some(4))];
@@ -402,7 +408,7 @@ fn moe_kernels_train_as_the_loop_over_experts() -> Outcome {
 
 #[test]
 fn stacked_experts_are_saved_from_the_gpu_and_the_host_together() -> Outcome {
-    if !has_gpu("stacked_experts_are_saved_from_the_gpu_and_the_host_together") {
+    if !has_gpu() {
         return Ok(());
     }
     let model = model("gpt-oss", Dtype::F32, Device::Cpu)?;
@@ -421,7 +427,7 @@ fn stacked_experts_are_saved_from_the_gpu_and_the_host_together() -> Outcome {
 /// The last batch has one token, so that some ranks send no rows and others receive none.
 #[test]
 fn moe_kernels_train_experts_that_replicas_divide() -> Outcome {
-    if !has_gpus("moe_kernels_train_experts_that_replicas_divide", "4") {
+    if !has_gpus("4") {
         return Ok(());
     }
     let one_token = TokenBatch { responses: vec![ids(3, 1)], ..TokenBatch::unanswered(vec![ids(1, 1).into()]) };
@@ -445,7 +451,7 @@ fn moe_kernels_train_experts_that_replicas_divide() -> Outcome {
 
 #[test]
 fn an_moe_decodes_in_a_cuda_graph_what_it_scores() -> Outcome {
-    if !has_gpu("an_moe_decodes_in_a_cuda_graph_what_it_scores") {
+    if !has_gpu() {
         return Ok(());
     }
     let captured = || cuda::gpu(0).map(|gpu| gpu.captured_graphs());
@@ -471,7 +477,7 @@ fn an_moe_decodes_in_a_cuda_graph_what_it_scores() -> Outcome {
 
 #[test]
 fn attention_sinks_have_their_gradient_under_flash_attention() -> Outcome {
-    if !has_gpu("attention_sinks_have_their_gradient_under_flash_attention") {
+    if !has_gpu() {
         return Ok(());
     }
     // With all experts selected, rounding cannot change the routing.
@@ -488,7 +494,7 @@ fn attention_sinks_have_their_gradient_under_flash_attention() -> Outcome {
 
 #[test]
 fn responses_are_those_of_the_cpu() -> Outcome {
-    if !has_gpu("responses_are_those_of_the_cpu") {
+    if !has_gpu() {
         return Ok(());
     }
     let free = Sampling { max_tokens: 20, ..Sampling::default() };
@@ -516,7 +522,7 @@ fn responses_are_those_of_the_cpu() -> Outcome {
 
 #[test]
 fn decoding_on_tensor_cores_gives_the_log_probabilities_of_the_cpu() -> Outcome {
-    if !has_gpu("decoding_on_tensor_cores_gives_the_log_probabilities_of_the_cpu") {
+    if !has_gpu() {
         return Ok(());
     }
     let sampling = Sampling { max_tokens: 20, temperature: 0.0, ignore_eos: true, ..Sampling::default() };
@@ -549,8 +555,7 @@ fn decoding_on_tensor_cores_gives_the_log_probabilities_of_the_cpu() -> Outcome 
 #[test]
 fn fused_gated_delta_layers_are_as_near_to_the_cpu_as_unfused_ones() -> Outcome {
     // With small sizes the pass recomputes its activations.
-    let test = "fused_gated_delta_layers_are_as_near_to_the_cpu_as_unfused_ones";
-    if !process::has_gpu(test, &[("RLHF_TEST_SIZES", "small")]) {
+    if !has_gpus_with(&[("RLHF_TEST_SIZES", "small")]) {
         return Ok(());
     }
     assert_eq!(first(job::DeviceType::Cuda)?, GPU);
@@ -569,7 +574,7 @@ fn fused_gated_delta_layers_are_as_near_to_the_cpu_as_unfused_ones() -> Outcome 
 
 #[test]
 fn a_step_is_captured_once_for_all_iterations() -> Outcome {
-    if !has_gpu("a_step_is_captured_once_for_all_iterations") {
+    if !has_gpu() {
         return Ok(());
     }
     let captured = || cuda::gpu(0).map(|gpu| gpu.captured_graphs());
@@ -616,7 +621,7 @@ fn a_step_is_captured_once_for_all_iterations() -> Outcome {
 
 #[test]
 fn a_model_comes_back_from_the_host_as_it_went() -> Outcome {
-    if !has_gpu("a_model_comes_back_from_the_host_as_it_went") {
+    if !has_gpu() {
         return Ok(());
     }
     let mut model = model("qwen2", Dtype::F32, GPU)?;

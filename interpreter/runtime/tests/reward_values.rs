@@ -1,7 +1,5 @@
 //! Rewards over values.
 
-use std::path::PathBuf;
-
 use rlhf_lang::graph::{AxisId, Elem, Reward, RewardSource};
 use rlhf_lang::source::Span;
 use rlhf_runtime::rollout::reward_calls::{arguments, result};
@@ -26,11 +24,8 @@ fn arguments_are_broadcast_to_the_axes_of_the_result() {
         span: Span::default(),
         turns: None,
     };
-    let python = Python {
-        executable: std::env::var_os("RLHF_PYTHON").map_or("python3".into(), PathBuf::from),
-        log: None,
-        start: IMPORT_TIMEOUT,
-    };
+    let python =
+        Python { executable: rlhf_test_support::variable("RLHF_PYTHON").into(), log: None, start: IMPORT_TIMEOUT };
     let (b, g) = (AxisId(0), AxisId(1));
     let mut shapes = Shapes::default();
     shapes.set(b, 2);

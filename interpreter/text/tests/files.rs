@@ -58,7 +58,7 @@ impl Read {
 }
 
 /// Each case, as the files of a folder.
-fn stored(test: impl Fn(&Path, &[String], Case)) {
+fn stored(mut test: impl FnMut(&Path, &[String], Case)) {
     let stored: Stored = serde_json::from_str(include_str!("fixtures/tokenizer_files.json")).unwrap();
     assert!(stored.cases.len() > 25);
     for case in stored.cases {
@@ -86,6 +86,7 @@ fn a_tokenizers_files_are_read_as_transformers_reads_them() {
 
 #[test]
 fn a_tokenizer_that_transformers_4_and_5_read_in_two_ways_is_saved_in_one() {
+    let mut saved = 0;
     stored(|dir, texts, case| {
         let Some((common, special)) = Tokenizer::portable_json(dir).unwrap() else {
             return;
@@ -100,7 +101,9 @@ fn a_tokenizer_that_transformers_4_and_5_read_in_two_ways_is_saved_in_one() {
             assert_eq!(Read::of(dir, texts), case.read, "{version} {:?}", case.files);
         }
         assert!(Tokenizer::portable_json(dir).unwrap().is_none());
+        saved += 1;
     });
+    assert!(saved > 0, "no case is read in two ways");
 }
 
 /// Files by name, and the template that is found in them.

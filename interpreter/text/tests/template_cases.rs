@@ -1,10 +1,10 @@
 //! Whole chat templates against transformers, by `tests/reference/template_cases.py`. Those in `fixtures/templates` have one
-//! form of tool calls each; `RLHF_TEMPLATES` names a folder of others, such as those that makers publish.
+//! form of tool calls each; `RLHF_TEMPLATES` names a folder of those that the makers of models publish.
 
 use std::fs;
 use std::process::Command;
-use std::sync::LazyLock;
 
+use rlhf_test_support::variable;
 use rlhf_text::{Conversation, Message, TextOrChatRef, Tokenizer, Turn, big_integers};
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
@@ -27,13 +27,14 @@ impl Case {
 type Calls = (Vec<Value>, Vec<(String, String, String)>);
 type Template = (String, Tokenizer, Vec<Case>, Calls);
 
-static TEMPLATES: LazyLock<Vec<Template>> = LazyLock::new(|| {
-    let python = std::env::var("RLHF_PYTHON").expect("./test sets it");
-    let own = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/templates");
-    let templates = std::env::var("RLHF_TEMPLATES").unwrap_or(own.into());
+fn own_templates() -> Vec<Template> {
+    templates_in(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/templates"))
+}
+
+fn templates_in(folder: &str) -> Vec<Template> {
     let out = tempfile::tempdir().unwrap();
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/reference/template_cases.py");
-    let made = Command::new(python).args([script, &templates]).arg(out.path()).status();
+    let made = Command::new(variable("RLHF_PYTHON")).args([script, folder]).arg(out.path()).status();
     assert!(made.unwrap().success());
     let read = |entry: fs::DirEntry| {
         let name = entry.file_name().into_string().unwrap();
@@ -42,8 +43,10 @@ static TEMPLATES: LazyLock<Vec<Template>> = LazyLock::new(|| {
         let calls = fs::read(entry.path().join("calls.json")).unwrap();
         (name, tokens, serde_json::from_slice(&cases).unwrap(), serde_json::from_slice(&calls).unwrap())
     };
-    fs::read_dir(&out).unwrap().flatten().map(read).collect()
-});
+    let templates: Vec<Template> = fs::read_dir(&out).unwrap().flatten().map(read).collect();
+    assert!(templates.len() >= 7, "{folder} has {} templates", templates.len());
+    templates
+}
 
 /// Some templates write today's date, which may change between two renderings.
 fn undated(text: Option<&str>) -> Option<String> {
@@ -53,9 +56,12 @@ fn undated(text: Option<&str>) -> Option<String> {
 
 #[test]
 fn templates_write_what_they_write_in_transformers() {
-    assert!(TEMPLATES.len() >= 7);
+    check_rendering(&own_templates());
+}
+
+fn check_rendering(templates: &[Template]) {
     let mut unlike = vec![];
-    for (name, tokens, cases, _) in &*TEMPLATES {
+    for (name, tokens, cases, _) in templates {
         for (i, case) in cases.iter().enumerate() {
             let ours = tokens.render(&case.chat(), Turn::Open);
             if undated(ours.as_deref().ok()) != undated(case.text.as_deref()) {
@@ -68,7 +74,11 @@ fn templates_write_what_they_write_in_transformers() {
 
 #[test]
 fn a_reply_has_the_tokens_that_end_the_whole_conversation() {
-    for (name, tokens, cases, _) in &*TEMPLATES {
+    check_replies(&own_templates());
+}
+
+fn check_replies(templates: &[Template]) {
+    for (name, tokens, cases, _) in templates {
         // A user's reply with thinking unset, on and off; a tool's likewise.
         let with_tools = if tokens.call_format().is_ok() { &cases[12..] } else { &[] };
         for case in cases[6..9].iter().chain(with_tools) {
@@ -87,7 +97,11 @@ fn a_reply_has_the_tokens_that_end_the_whole_conversation() {
 
 #[test]
 fn a_call_that_a_template_writes_is_read_back_and_a_broken_one_is_told() {
-    for (name, tokens, cases, _) in &*TEMPLATES {
+    check_written_calls(&own_templates());
+}
+
+fn check_written_calls(templates: &[Template]) {
+    for (name, tokens, cases, _) in templates {
         let shows = cases[9].text.as_ref().is_some_and(|text| text.contains("A forecast."));
         let form = tokens.call_format();
         assert_eq!(form.is_ok(), shows, "{name}: {form:?}");
@@ -111,8 +125,12 @@ fn a_call_that_a_template_writes_is_read_back_and_a_broken_one_is_told() {
 
 #[test]
 fn random_calls_are_read_back_as_they_were() {
+    check_random_calls(&own_templates());
+}
+
+fn check_random_calls(templates: &[Template]) {
     let mut forms = vec![];
-    for (name, tokens, _, (tools, turns)) in &*TEMPLATES {
+    for (name, tokens, _, (tools, turns)) in templates {
         // SmolLM3's template writes no calls.
         let Some(form) = tokens.call_format().ok().filter(|_| name != "smollm3") else {
             continue;
@@ -133,7 +151,11 @@ fn random_calls_are_read_back_as_they_were() {
 
 #[test]
 fn every_answer_is_learnt_with_an_end_token() {
-    for (name, tokens, ..) in &*TEMPLATES {
+    check_end_tokens(&own_templates());
+}
+
+fn check_end_tokens(templates: &[Template]) {
+    for (name, tokens, ..) in templates {
         let asked = Conversation::user("Who?");
         let said = [("assistant", "I."), ("user", "Why?"), ("assistant", "So.")];
         let said = Conversation::new(said.map(|(role, text)| Message::new(role, text)));
@@ -145,8 +167,12 @@ fn every_answer_is_learnt_with_an_end_token() {
 
 #[test]
 fn the_next_roles_mark_ends_a_turn_and_no_token_is_cut() {
+    check_role_marks(&own_templates());
+}
+
+fn check_role_marks(templates: &[Template]) {
     for (name, tokens, cases, _) in
-        TEMPLATES.iter().filter(|(name, ..)| ["own-keyed", "glm4_7"].contains(&name.as_str()))
+        templates.iter().filter(|(name, ..)| ["own-keyed", "glm4_7"].contains(&name.as_str()))
     {
         let text =
             |ids: &mut dyn Iterator<Item = &u32>| Vec::from_iter(ids.filter_map(|id| tokens.text_of(*id))).join(" ");
@@ -171,4 +197,15 @@ fn the_next_roles_mark_ends_a_turn_and_no_token_is_cut() {
             );
         }
     }
+}
+
+#[test]
+fn slow_published_templates_pass_every_check() {
+    let templates = templates_in(&variable("RLHF_TEMPLATES"));
+    check_rendering(&templates);
+    check_replies(&templates);
+    check_written_calls(&templates);
+    check_random_calls(&templates);
+    check_end_tokens(&templates);
+    check_role_marks(&templates);
 }

@@ -161,10 +161,7 @@ fn a_missing_or_broken_tokenizer_is_named() {
 fn smollm2_equals_transformers() {
     let cases: Vec<Case> = serde_json::from_str(include_str!("fixtures/chat_smollm2.json")).unwrap();
     assert_eq!(cases.len(), 3);
-    // `./test` puts the model in place and names it; the committed ids are checked where it is.
-    let Some(dir) = std::env::var_os("RLHF_SMOLLM2") else {
-        return;
-    };
+    let dir = rlhf_test_support::variable("RLHF_SMOLLM2");
     let tokens = Tokenizer::load(Path::new(&dir)).unwrap();
     for case in cases {
         assert_eq!(tokens.render(&case.messages, Turn::Open).unwrap(), case.text);

@@ -1,7 +1,5 @@
 //! Arguments and results of reward functions with the signatures of TRL and verl.
 
-use std::path::PathBuf;
-
 use rlhf_base::Result;
 use rlhf_lang::graph::{Elem, Reward, RewardSource};
 use rlhf_lang::source::Span;
@@ -25,11 +23,8 @@ fn pool(text: &str, params: &[(&str, Elem)], otherwise: Option<f64>) -> Result<(
         span: Span::default(),
         turns: None,
     };
-    let python = Python {
-        executable: std::env::var_os("RLHF_PYTHON").map_or("python3".into(), PathBuf::from),
-        log: None,
-        start: IMPORT_TIMEOUT,
-    };
+    let python =
+        Python { executable: rlhf_test_support::variable("RLHF_PYTHON").into(), log: None, start: IMPORT_TIMEOUT };
     Ok((Pool::start(&reward, folder.path(), &python)?, folder))
 }
 

@@ -2,7 +2,7 @@
 
 #![cfg(target_os = "linux")]
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use rlhf_lang::graph::{Elem, Reward, RewardSource};
@@ -37,11 +37,8 @@ impl Scene {
             span: Span::default(),
             turns: None,
         };
-        let python = Python {
-            executable: std::env::var_os("RLHF_PYTHON").map_or("python3".into(), PathBuf::from),
-            log: None,
-            start: IMPORT_TIMEOUT,
-        };
+        let python =
+            Python { executable: rlhf_test_support::variable("RLHF_PYTHON").into(), log: None, start: IMPORT_TIMEOUT };
         Pool::start(&reward, self.0.path(), &python).unwrap()
     }
 

@@ -2,7 +2,7 @@
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpListener;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use rlhf_lang::diag::Diagnostic;
 use rlhf_lang::graph::{Elem, Reward, RewardSource};
@@ -46,7 +46,7 @@ fn http(url: String) -> Reward {
 
 fn start(reward: &Reward, folder: &Path) -> rlhf_base::Result<Pool> {
     let python = Python {
-        executable: std::env::var_os("RLHF_PYTHON").map_or("python3".into(), PathBuf::from),
+        executable: rlhf_test_support::variable("RLHF_PYTHON").into(),
         log: Some(folder.join("log")),
         start: IMPORT_TIMEOUT,
     };

@@ -15,7 +15,7 @@ struct Setup {
 }
 
 fn python() -> PathBuf {
-    std::env::var_os("RLHF_PYTHON").map_or("python3".into(), PathBuf::from)
+    rlhf_test_support::variable("RLHF_PYTHON").into()
 }
 
 impl Setup {

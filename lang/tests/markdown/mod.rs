@@ -54,7 +54,9 @@ pub fn pages() -> Vec<Page> {
 pub fn pages_in(place: &str) -> Vec<Page> {
     let paths = markdown_files(place).into_iter();
     let paths = paths.filter(|path| !path.ends_with("/README.md"));
-    paths.map(Page::read).collect()
+    let pages: Vec<Page> = paths.map(Page::read).collect();
+    assert!(!pages.is_empty(), "{place} has no pages");
+    pages
 }
 
 /// Sorted paths of the Markdown files under a folder of the repository.

@@ -2,9 +2,6 @@
 
 mod failures;
 mod kinds;
-#[cfg(target_os = "linux")]
-#[path = "../../gpu/libraries.rs"]
-mod libraries;
 mod numbers;
 
 use rlhf_tests::{Checkpoint, Ran, Scene};

@@ -63,7 +63,8 @@ fn a_gpu_plays_the_episodes_of_the_cpu() {
     let scene = scene();
     let expected = samples(&scene, "cpu", &program("Dice", LIMIT).replace("G: 4", "G: 2"));
     let mut command = scene.command(&["run", "talk.rlhf", "--device", "cuda", "--threads", "1", "--out", "gpu"]);
-    let output = command.env("RLHF_CUDA", libraries::libraries()).env("RLHF_GPU_COUNT", "1").output().unwrap();
+    let output =
+        command.env("RLHF_CUDA", rlhf_test_support::gpu::libraries()).env("RLHF_GPU_COUNT", "1").output().unwrap();
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     assert_eq!(scene.lines("gpu/samples.jsonl"), expected);
     assert_close(&metrics(&scene, "gpu"), &metrics(&scene, "cpu"));

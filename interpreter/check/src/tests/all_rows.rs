@@ -1,7 +1,6 @@
 //! `--all-rows`: its memory use, and the rows that it reaches.
 
 use std::fmt::Write;
-use std::process::Command;
 
 use peak_alloc::PeakAlloc;
 
@@ -10,19 +9,10 @@ use super::{Extent, Folder, PROGRAM, ResultCache, SCORED, Scripts, Session, code
 #[global_allocator]
 static MEMORY: PeakAlloc = PeakAlloc;
 
-/// Set in a process that runs one test.
-const ALONE: &str = "RLHF_TEST_ALONE";
-
 #[test]
 fn memory_does_not_grow_with_the_number_of_rows() {
     // The allocator counts what all tests hold, so this one has a process of its own.
-    if std::env::var_os(ALONE).is_none() {
-        let own = std::env::current_exe().expect("tests are a program");
-        let name = "tests::all_rows::memory_does_not_grow_with_the_number_of_rows";
-        let ran = Command::new(own).args(["--exact", name]).env(ALONE, "1").output();
-        let ran = ran.expect("the tests start again");
-        let said = String::from_utf8_lossy(&ran.stdout);
-        assert!(ran.status.success() && said.contains("1 passed"), "{said}");
+    if !rlhf_test_support::child::is_alone() {
         return;
     }
     let folder = Folder::new();

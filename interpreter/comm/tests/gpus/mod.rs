@@ -1,66 +1,30 @@
 //! The stand-in GPUs of `tests/gpu`.
 
-use std::env;
-use std::ffi::OsString;
-use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::ptr::null_mut;
-use std::sync::OnceLock;
 
 use cudarc::driver::sys::{CUgraphInstantiate_flags, CUstream, CUstreamCaptureMode};
 use cudarc::driver::{CudaContext, CudaGraph};
 use libloading::os::unix::{Library, RTLD_GLOBAL, RTLD_NOW};
 use rlhf_comm::Result;
+use rlhf_test_support::gpu;
 
-/// Set in a process that has the stand-in GPUs.
-const GPUS: &str = "RLHF_COMM_TEST_GPUS";
+const EIGHT_GPUS: (&str, &str) = ("RLHF_GPU_COUNT", "8");
 
-/// Whether this process has the stand-in GPUs.
-pub fn are_here() -> bool {
-    env::var_os(GPUS).is_some()
-}
-
-/// Starts the test of this name again in a process that has GPUs, or runs `body` if this is that process.
-pub fn with_gpus(test: &str, body: impl FnOnce() -> Result<()>) -> Result<()> {
-    if are_here() {
-        // SAFETY: libtorch's libraries register what they have when they are loaded.
-        let opened = unsafe { Library::open(Some("libtorch_cuda.so"), RTLD_NOW | RTLD_GLOBAL) };
-        std::mem::forget(opened.expect("the stand-in was built"));
-        return body();
+/// Starts the test again in a process that has GPUs, or runs `body` if this is that process.
+pub fn with_gpus(body: impl FnOnce() -> Result<()>) -> Result<()> {
+    if !gpu::is_loaded(&[EIGHT_GPUS]) {
+        return Ok(());
     }
-    let text = output(test, &[]);
-    let has_passed = text.contains("1 passed") && text.ends_with("exit status: 0");
-    assert!(has_passed, "{text}");
-    Ok(())
+    // SAFETY: libtorch's libraries register what they have when they are loaded.
+    let opened = unsafe { Library::open(Some("libtorch_cuda.so"), RTLD_NOW | RTLD_GLOBAL) };
+    std::mem::forget(opened.expect("the stand-in was built"));
+    body()
 }
 
-/// Output and exit status of the named test, run in a process with GPUs and these variables.
-pub fn output(test: &str, variables: &[(&str, &str)]) -> String {
-    let out = Command::new(env::current_exe().expect("this test runs"))
-        .args(["--exact", test, "--nocapture"])
-        .env(GPUS, "1")
-        .env("RLHF_GPU_COUNT", "8")
-        .env("LD_LIBRARY_PATH", libraries())
-        .envs(variables.iter().copied())
-        .output()
-        .expect("a test can be started");
-    let text = String::from_utf8_lossy(&out.stdout) + String::from_utf8_lossy(&out.stderr);
-    format!("{text}{}", out.status)
-}
-
-/// The library path that puts the stand-in before all other libraries.
-fn libraries() -> OsString {
-    static BUILT: OnceLock<PathBuf> = OnceLock::new();
-    let built = BUILT.get_or_init(|| {
-        let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/gpu/build");
-        let folder = Path::new(env!("CARGO_TARGET_TMPDIR")).join("gpu");
-        let built = Command::new(script).arg(&folder).status();
-        assert!(built.expect("the script can be run").success());
-        folder
-    });
-    let others = env::var_os("LD_LIBRARY_PATH").unwrap_or_default();
-    let all = std::iter::once(built.clone()).chain(env::split_paths(&others));
-    env::join_paths(all).expect("paths have no colons")
+/// Output of the test, run in a process with GPUs and this variable.
+pub fn output(variable: (&str, &str)) -> String {
+    let out = gpu::command(&[EIGHT_GPUS, variable]).output().expect("the test starts again");
+    (String::from_utf8_lossy(&out.stdout) + String::from_utf8_lossy(&out.stderr)).into()
 }
 
 /// A stream as libtorch passes it on.

@@ -7,10 +7,8 @@ use rlhf_runtime::generate::{EngineLoad, Environment, GenerationProgress, Observ
 use super::*;
 
 /// Whether this process has two GPUs, and the sizes at which tiny models have several pages, chunks and passes.
-fn has_small_gpus(test: &str) -> bool {
-    let settings = [("RLHF_GPU_COUNT", "2"), ("RLHF_TEST_SIZES", "small")];
-    process::has_gpu(&format!("gpu_prefill::{test}"), &settings)
-        && first(job::DeviceType::Cuda).is_ok_and(|gpu| gpu == GPU)
+fn has_small_gpus() -> bool {
+    has_gpus_with(&[("RLHF_GPU_COUNT", "2"), ("RLHF_TEST_SIZES", "small")])
 }
 
 /// A generation call, whose turns all have the same length.
@@ -153,7 +151,7 @@ impl Played {
 
 #[test]
 fn replies_and_shared_prefixes_give_the_scores_of_the_cpu() -> Outcome {
-    if !has_small_gpus("replies_and_shared_prefixes_give_the_scores_of_the_cpu") {
+    if !has_small_gpus() {
         return Ok(());
     }
     // With all experts selected, rounding cannot change the routing.
@@ -182,7 +180,7 @@ fn replies_and_shared_prefixes_give_the_scores_of_the_cpu() -> Outcome {
 
 #[test]
 fn delays_and_preemption_change_no_bit_of_an_episode() -> Outcome {
-    if !has_small_gpus("delays_and_preemption_change_no_bit_of_an_episode") {
+    if !has_small_gpus() {
         return Ok(());
     }
     for name in ["qwen3", "qwen3-5"] {
@@ -202,7 +200,7 @@ fn delays_and_preemption_change_no_bit_of_an_episode() -> Outcome {
 
 #[test]
 fn sharded_models_prefill_replies_and_shared_prefixes() -> Outcome {
-    if !has_small_gpus("sharded_models_prefill_replies_and_shared_prefixes") {
+    if !has_small_gpus() {
         return Ok(());
     }
     for (name, layout) in [("qwen3", "t2sp"), ("qwen3-5", "p2")] {
@@ -230,7 +228,7 @@ fn sharded_models_prefill_replies_and_shared_prefixes() -> Outcome {
 
 #[test]
 fn a_reply_takes_one_prefill_chunk_and_no_decode_step() -> Outcome {
-    if !has_gpu("gpu_prefill::a_reply_takes_one_prefill_chunk_and_no_decode_step") {
+    if !has_gpu() {
         return Ok(());
     }
     let size = [("num_hidden_layers", 1), ("max_position_embeddings", 512)];

@@ -398,12 +398,10 @@ fn a_failed_save_leaves_the_earlier_file() -> Outcome {
     Ok(())
 }
 
+#[cfg(target_os = "linux")]
 #[test]
 fn a_full_disk_is_said_and_the_earlier_file_survives() -> Outcome {
     // /dev/full answers every write as a full disk does.
-    if !Path::new("/dev/full").exists() {
-        return Ok(());
-    }
     let f = fixture("qwen2")?;
     let dir = copied("qwen2")?;
     let before = fs::read(dir.path().join("model.safetensors"))?;

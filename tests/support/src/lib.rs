@@ -1,0 +1,25 @@
+//! Support for the tests of every crate. A test fails if something that it needs is missing: nothing here skips one.
+
+pub mod child;
+pub mod gpu;
+
+use std::path::{Path, PathBuf};
+
+/// The root of the repository.
+pub fn root() -> &'static Path {
+    Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).expect("this crate is in tests/support")
+}
+
+/// The value of an environment variable that `./test` sets.
+#[track_caller]
+pub fn variable(name: &str) -> String {
+    let value = std::env::var(name).unwrap_or_default();
+    assert!(!value.is_empty(), "{name} is not set; ./test sets it");
+    value
+}
+
+/// The folder of Cargo's profile, such as `target/release`.
+fn profile_folder() -> PathBuf {
+    let own = std::env::current_exe().expect("a test knows its path");
+    own.ancestors().nth(2).expect("tests are in target/PROFILE/deps").into()
+}
