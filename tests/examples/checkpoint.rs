@@ -5,7 +5,7 @@
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use rlhf_tests::Checkpoint;
+use rlhf_test_support::Checkpoint;
 
 /// The one that the tests use.
 const SEED: u64 = 7;

@@ -3,7 +3,7 @@
 
 use std::process::Command;
 
-use rlhf_tests::{Checkpoint, Scene};
+use rlhf_test_support::{Checkpoint, Scene};
 
 const PROGRAM: &str = r#"param base: checkpoint = "./model"
 param clip: float in 0..1 = 0.2
@@ -20,9 +20,7 @@ step over sums[B: 2], iterations: 1 {
 "#;
 
 fn scene() -> Scene {
-    let scene = Scene::new();
-    scene.write("p.rlhf", PROGRAM);
-    scene
+    Scene::with(&[("p.rlhf", PROGRAM)])
 }
 
 /// Runs the program and expects exit code 1 and all `words` in what is said.

@@ -1,6 +1,6 @@
 //! The rows that a step reads and trains on, and values per row and per step, against closed-form numbers.
 
-use rlhf_tests::Scene;
+use rlhf_test_support::Scene;
 
 /// The answers of `sums` are 2, 5, 5, 7, 6 and 19, those of `held` 3 and 16.
 const ITEMS: &str = r#"

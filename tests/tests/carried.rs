@@ -1,6 +1,6 @@
 //! State carried between iterations: `state` values, and EMA references.
 
-use rlhf_tests::Scene;
+use rlhf_test_support::Scene;
 use safetensors::SafeTensors;
 use serde_json::Value;
 

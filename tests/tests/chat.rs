@@ -3,7 +3,7 @@
 use std::fs::File;
 use std::process::Command;
 
-use rlhf_tests::Scene;
+use rlhf_test_support::Scene;
 
 /// Prints transformers' greedy answers to the lines of its input.
 const REFERENCE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/reference/chat.py");

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use rlhf_tests::{Checkpoint, Running, Scene};
+use rlhf_test_support::{Checkpoint, Running, Scene};
 use serde_json::Value;
 
 /// Late weights, a state and a reward, whose script decides what goes wrong.
@@ -49,10 +49,7 @@ const APART: &str = "place apart on cluster(gpus: 2) {
 
 /// A scene with a program as `p.rlhf`, and its reward.
 fn written(program: &str) -> Scene {
-    let scene = Scene::new();
-    scene.write("p.rlhf", program);
-    scene.write("marks.py", MARKS);
-    scene
+    Scene::with(&[("p.rlhf", program), ("marks.py", MARKS)])
 }
 
 /// A scene whose program has run unbroken into `whole`.

@@ -7,7 +7,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::process::Stdio;
 
 use rlhf_runtime::model::{Config, ModelShard, ParameterMap};
-use rlhf_tests::{Checkpoint, Scene};
+use rlhf_test_support::{Checkpoint, Scene};
 use serde_json::{Map, Value, json};
 
 const GRPO: &str = r#"

@@ -3,7 +3,7 @@
 use rlhf_plan::counts::{Counts, RankCounts};
 use rlhf_plan::job::rank_counts;
 use rlhf_plan::layout::Layout;
-use rlhf_tests::{Checkpoint, Scene};
+use rlhf_test_support::{Checkpoint, Scene};
 use serde_json::{Value, json};
 
 /// All responses have one length and no two prompts begin alike, so the work does not depend on what is sampled.

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use rlhf_tests::Scene;
+use rlhf_test_support::Scene;
 
 /// A program that trains on rows and logs.
 fn program(data: &str, body: &str, loss: &str) -> String {

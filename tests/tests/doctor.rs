@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-use rlhf_tests::{Checkpoint, Ran, Scene};
+use rlhf_test_support::{Checkpoint, Ran, Scene};
 use serde_json::{Value, json};
 
 const GRPO: &str = r#"

@@ -1,11 +1,9 @@
 //! `rlhf eval`: values and gradients against closed forms, and what it says of a wrong expression.
 
-#[path = "../../interpreter/runtime/tests/losses/mod.rs"]
-mod losses;
-
 use std::sync::Mutex;
 
-use rlhf_tests::Scene;
+use rlhf_test_support::Scene;
+use rlhf_test_support::losses;
 use serde_json::{Value, json};
 
 fn eval(words: &[&str]) -> Value {

@@ -1,6 +1,6 @@
 //! Whole runs of a gated DeltaNet model, whose layers keep a recurrent state instead of a KV cache.
 
-use rlhf_tests::{Checkpoint, Scene};
+use rlhf_test_support::{Checkpoint, Scene};
 use serde_json::{Value, json};
 
 const GRPO: &str = r#"

@@ -4,7 +4,7 @@
 use std::process::Command;
 
 use rlhf_test_support::gpu::libraries;
-use rlhf_tests::{Ran, Scene};
+use rlhf_test_support::{Ran, Scene};
 use serde_json::Value;
 
 const GRPO: &str = r#"
@@ -54,9 +54,7 @@ const APART: &str = "place apart on cluster(nodes: 1, gpus: 2) {
 ";
 
 fn scene() -> Scene {
-    let scene = Scene::new();
-    scene.write("grpo.rlhf", GRPO);
-    scene
+    Scene::with(&[("grpo.rlhf", GRPO)])
 }
 
 /// Runs with so many GPUs.
@@ -158,7 +156,7 @@ fn a_gpu_without_room_says_what_the_plan_had_counted_on() {
 #[test]
 fn soft_capped_attention_is_named_once_on_gpus() {
     let scene = Scene::new();
-    let mut checkpoint = rlhf_tests::Checkpoint::new(1);
+    let mut checkpoint = rlhf_test_support::Checkpoint::new(1);
     checkpoint.config["architectures"] = ["Gemma2ForCausalLM"].into();
     checkpoint.config["model_type"] = "gemma2".into();
     checkpoint.write(&scene.path("capped"));

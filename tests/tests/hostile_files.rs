@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::os::unix::fs::symlink;
 use std::process::Command;
 
-use rlhf_tests::Scene;
+use rlhf_test_support::Scene;
 use serde_json::{Value, json};
 
 const PROGRAM: &str = r#"

@@ -1,6 +1,6 @@
 //! `--keep` and `--keep-best`.
 
-use rlhf_tests::Scene;
+use rlhf_test_support::Scene;
 
 /// `peak` is highest after iteration 2; the loss falls all along.
 const PROGRAM: &str = r#"

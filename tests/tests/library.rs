@@ -5,7 +5,7 @@
 mod example;
 
 use rlhf_driver::{CheckOptions, ErrorKind, Event, PlacementOptions, PlanOptions, Program, RunDir, RunOptions, Status};
-use rlhf_tests::{Scene, executable};
+use rlhf_test_support::{Scene, executable};
 
 const PROGRAM: &str = r#"
 param iterations: int = 3

@@ -1,6 +1,6 @@
 //! The methods of `tests/methods`: short, without a warning, equal on one rank and on two, and resumed bit for bit.
 
-use rlhf_tests::{Checkpoint, Scene};
+use rlhf_test_support::{Checkpoint, Scene};
 use serde_json::Value;
 
 fn holds(name: &str) {

@@ -14,7 +14,7 @@ use rlhf_runtime::frame::Rollout;
 use rlhf_runtime::model::{Dtype, Model};
 use rlhf_runtime::train::{Update, measure};
 use rlhf_runtime::value::Value;
-use rlhf_tests::Checkpoint;
+use rlhf_test_support::Checkpoint;
 use tch::Tensor;
 
 const ROWS: usize = 5;

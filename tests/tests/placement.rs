@@ -25,7 +25,7 @@ use rlhf_plan::layout::{Layout, Mesh};
 use rlhf_plan::placement::Placement;
 use rlhf_plan::program::RankProgram;
 use rlhf_plan::rehearse::rehearse;
-use rlhf_tests::{Checkpoint, Scene};
+use rlhf_test_support::{Checkpoint, Scene};
 use serde_json::Value;
 use tch::{Kind, Tensor};
 
@@ -282,7 +282,7 @@ fn run_with(scene: &Scene, mut job: Job, out: &str, settings: Settings) -> Left 
     let ranks = placement.ranks;
     let start = |rank| {
         let rank_args = RankArgs { rank, ranks, meet: meet.clone() };
-        let mut command = Command::new(rlhf_tests::executable("rlhf-rank"));
+        let mut command = Command::new(rlhf_test_support::executable("rlhf-rank"));
         command.arg("run").arg(scene.path(&file));
         if ranks > 1 {
             command.args(rank_args.words());

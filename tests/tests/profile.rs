@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use rlhf_plan::estimate::machine::Machine;
-use rlhf_tests::Scene;
+use rlhf_test_support::Scene;
 
 const PROGRAM: &str = r#"
 data sums = jsonl("sums.jsonl") { question: text }

@@ -1,6 +1,6 @@
 //! Every shipped program and the manual's walkthroughs run: two iterations and their evaluations on a tiny model.
 
-use rlhf_tests::{Checkpoint, Scene};
+use rlhf_test_support::{Checkpoint, Scene};
 use serde_json::Value;
 
 /// Names of params that take a checkpoint, and the tiny one for each.

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::process::Command;
 
-use rlhf_tests::{Scene, executable};
+use rlhf_test_support::{Scene, executable};
 
 #[test]
 fn the_python_package_checks_plans_trains_stops_and_reads_runs() {

@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::Path;
 
-use rlhf_tests::Scene;
+use rlhf_test_support::Scene;
 use serde_json::Value;
 
 /// The fixtures of `tests/reference/quantized.py` have no tokenizer; the scene's fits their vocabulary.

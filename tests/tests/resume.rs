@@ -1,6 +1,6 @@
 //! Resuming: an interrupted run continues as if it had not stopped.
 
-use rlhf_tests::Scene;
+use rlhf_test_support::Scene;
 use serde_json::Value;
 use tch::Tensor;
 

@@ -6,7 +6,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use rlhf_tests::Scene;
+use rlhf_test_support::Scene;
 use serde_json::{Value, json};
 
 /// As TRL calls it: counts tokens, and 100 for each iteration that is done.
@@ -37,10 +37,7 @@ eval every 2 over held {
 "#;
 
 fn scene() -> Scene {
-    let scene = Scene::new();
-    scene.write("late.py", LATE);
-    scene.write("late.rlhf", PROGRAM);
-    scene
+    Scene::with(&[("late.py", LATE), ("late.rlhf", PROGRAM)])
 }
 
 /// The numbers of a run by kind and iteration, but for times.

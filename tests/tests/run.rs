@@ -6,7 +6,7 @@ use std::io::Write;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use rlhf_tests::{Checkpoint, Scene};
+use rlhf_test_support::{Checkpoint, Scene};
 use safetensors::SafeTensors;
 use serde_json::Value;
 
@@ -51,9 +51,7 @@ eval every 2 over held {
 "#;
 
 fn grpo() -> Scene {
-    let scene = Scene::new();
-    scene.write("grpo.rlhf", GRPO);
-    scene
+    Scene::with(&[("grpo.rlhf", GRPO)])
 }
 
 fn number(line: &Value, metric: &str) -> f64 {

@@ -1,6 +1,6 @@
 //! Limits of sampling: a call's own `decode`, free memory, and their effect on training's numbers.
 
-use rlhf_tests::{Checkpoint, Scene};
+use rlhf_test_support::{Checkpoint, Scene};
 
 const GRPO: &str = r#"
 param base: checkpoint = "./model"

@@ -3,7 +3,7 @@
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpListener;
 
-use rlhf_tests::Scene;
+use rlhf_test_support::Scene;
 
 /// Runs one iteration with this reward; gives whether it succeeded, and its messages.
 fn run(scene: &Scene, source: &str) -> (bool, String) {

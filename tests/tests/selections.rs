@@ -1,7 +1,7 @@
 //! `pick`, `top` and `rows` in whole runs, and prompts made of responses: every identity is a metric of
 //! the program itself.
 
-use rlhf_tests::Scene;
+use rlhf_test_support::Scene;
 use serde_json::Value;
 
 fn number(line: &Value, metric: &str) -> f64 {

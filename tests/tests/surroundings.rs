@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-use rlhf_tests::Scene;
+use rlhf_test_support::Scene;
 
 const TRAINS: &str = r#"
 /// Learning rate.

@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-use rlhf_tests::Scene;
+use rlhf_test_support::Scene;
 
 const PROGRAM: &str = r#"
 param lr: float = 1e-3

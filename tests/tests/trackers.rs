@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-use rlhf_tests::Scene;
+use rlhf_test_support::Scene;
 use serde_json::{Value, json};
 
 /// Prints what a tracker holds, read with its own package.

@@ -1,7 +1,7 @@
 //! Fifty steps of sft, dpo and reward against TRL 1.16: the same weights, rows and optimizer, the loss of
 //! every step (`tests/reference/trajectories.py` wrote TRL's).
 
-use rlhf_tests::{Checkpoint, Scene};
+use rlhf_test_support::{Checkpoint, Scene};
 use serde_json::Value;
 
 const FILES: &str = r#"

@@ -3,7 +3,7 @@
 use std::process::Command;
 
 use rlhf_runtime::model::{Dtype, Model};
-use rlhf_tests::Scene;
+use rlhf_test_support::Scene;
 use serde_json::Value;
 
 const PROGRAM: &str = r#"

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::process::Command;
 
 use rlhf_runtime::model::{Dtype, Model, WeightInit};
-use rlhf_tests::Scene;
+use rlhf_test_support::Scene;
 use serde_json::Value;
 use tch::Tensor;
 

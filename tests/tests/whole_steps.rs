@@ -1,7 +1,7 @@
 //! Steps with many parts: an actor and a critic, two turns with a judge, columns of every type. What
 //! must hold of the numbers is a metric of the program itself.
 
-use rlhf_tests::Scene;
+use rlhf_test_support::Scene;
 use serde_json::Value;
 
 const ROWS: &str = r#"{"question": "1 + 1 =", "answer": "2", "n": 2, "good": true, "w": 0.5}

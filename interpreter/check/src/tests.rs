@@ -2,12 +2,12 @@
 
 mod all_rows;
 mod conversations;
-mod folder;
 mod row_expressions;
 
 use rlhf_lang::compile::{self, Request};
 use rlhf_lang::diag::{Diagnostic, Level};
 use rlhf_lang::source::Sources;
+use rlhf_test_support::folder::{Folder, TEMPLATE};
 
 use proptest::prelude::*;
 use serde_json::json;
@@ -17,10 +17,11 @@ use super::result_cache::ResultCache;
 use super::rule::reward_trial::{self, Trial};
 use super::view::View;
 use super::{Extent, Scripts, Session};
-use folder::{Folder, TEMPLATE};
 
-impl Folder {
-    /// The diagnostics of the compiler and of the checks.
+/// The diagnostics of the compiler and of the checks, for a program in a folder.
+trait Check {
+    fn check_rows(&self, session: &mut Session, program: &str, extent: Extent) -> (Sources, Vec<Diagnostic>);
+
     fn check(&self, program: &str) -> (Sources, Vec<Diagnostic>) {
         let mut session = Session::with(ResultCache::at(None), Scripts::Run);
         self.check_in(&mut session, program)
@@ -29,7 +30,9 @@ impl Folder {
     fn check_in(&self, session: &mut Session, program: &str) -> (Sources, Vec<Diagnostic>) {
         self.check_rows(session, program, Extent::Head)
     }
+}
 
+impl Check for Folder {
     fn check_rows(&self, session: &mut Session, program: &str, extent: Extent) -> (Sources, Vec<Diagnostic>) {
         let compiled = compile::compile(&Request { name: "p.rlhf", text: program, overrides: &[], load: &|_| None });
         let (mut sources, mut found) = (compiled.sources, compiled.diagnostics);

@@ -1,16 +1,15 @@
 //! The commands that start no rank, and `eval` against a script in a rank's place.
 
-mod common;
-
 use std::io::Write;
 use std::process::Stdio;
 
-use common::{PROGRAM, Scene};
+use rlhf_test_support::Scene;
+use rlhf_test_support::scripted::PROGRAM;
 use serde_json::Value;
 
 #[test]
 fn check_of_a_good_program_is_one_line() {
-    let scene = Scene::new();
+    let scene = Scene::scripted();
     let ran = scene.rlhf(&["check", "sums.rlhf"]);
     assert_eq!(ran.code, 0, "{}", ran.err);
     assert_eq!(ran.out, "");
@@ -20,7 +19,7 @@ fn check_of_a_good_program_is_one_line() {
 
 #[test]
 fn no_output_takes_the_place_of_a_program() {
-    let scene = Scene::new();
+    let scene = Scene::scripted();
     scene.write("run/metrics.jsonl", "");
     for words in [
         ["graph", "sums.rlhf", "--output", "sums.rlhf"],
@@ -40,18 +39,18 @@ fn no_output_takes_the_place_of_a_program() {
 
 #[test]
 fn a_profile_of_gpus_that_are_not_there_says_so() {
-    let scene = Scene::new();
+    let scene = Scene::scripted();
     let mut command = scene.command(&["profile", "--device", "cuda"]);
     // Without `nvidia-smi`, wherever this runs.
     let command = command.env("PATH", scene.path("nothing"));
-    let ran = common::ran(command.output().expect("rlhf starts"));
+    let ran = rlhf_test_support::ran(command.output().expect("rlhf starts"));
     assert_eq!(ran.code, 2, "{}", ran.err);
     assert!(ran.err.contains("lists no GPU"), "{}", ran.err);
 }
 
 #[test]
 fn shipped_programs_are_checked_by_name() {
-    let scene = Scene::new();
+    let scene = Scene::scripted();
     for (name, _) in rlhf_shipped::algorithms() {
         let mut words = vec!["check", name];
         // Their rewards need packages and a model that this Python may lack.
@@ -66,7 +65,7 @@ fn shipped_programs_are_checked_by_name() {
 
 #[test]
 fn data_in_the_working_directory_comes_before_the_shipped_data() {
-    let scene = Scene::new();
+    let scene = Scene::scripted();
     scene.write("data/sums.jsonl", "{\"mine\": 1}\n");
     let ran = scene.rlhf(&["check", "grpo"]);
     assert!(ran.code == 1 && ran.err.contains("mine"), "{}", ran.err);
@@ -74,20 +73,20 @@ fn data_in_the_working_directory_comes_before_the_shipped_data() {
 
 #[test]
 fn a_shipped_name_means_the_checkouts_file_from_anywhere() {
-    let scene = Scene::new();
+    let scene = Scene::scripted();
     scene.write("checkout/algorithms/grpo.rlhf", PROGRAM);
     scene.write("checkout/algorithms/sums.jsonl", &scene.read("sums.jsonl"));
     std::fs::remove_file(scene.path("sums.jsonl")).expect("it exists");
     let mut command = scene.command(&["check", "grpo"]);
     let command = command.env("RLHF_ROOT", scene.path("checkout"));
-    let ran = common::ran(command.output().expect("rlhf starts"));
+    let ran = rlhf_test_support::ran(command.output().expect("rlhf starts"));
     assert_eq!(ran.code, 0, "{}", ran.err);
     assert!(ran.err.contains("checkout/algorithms/grpo.rlhf"));
 }
 
 #[test]
 fn problems_come_in_three_formats() {
-    let scene = Scene::new();
+    let scene = Scene::scripted();
     scene.write("bad.rlhf", &PROGRAM.replace("mean(r)", "mean(rr)"));
     let ran = scene.rlhf(&["check", "bad.rlhf"]);
     assert_eq!((ran.code, ran.out.as_str()), (1, ""));
@@ -108,7 +107,7 @@ fn problems_come_in_three_formats() {
 
 #[test]
 fn overrides_are_checked_like_the_program() {
-    let scene = Scene::new();
+    let scene = Scene::scripted();
     let ran = scene.rlhf(&["check", "sums.rlhf", "batch=0", "--format", "concise"]);
     assert_eq!(ran.code, 1);
     assert!(ran.out.contains("E013"), "{}", ran.out);
@@ -118,7 +117,7 @@ fn overrides_are_checked_like_the_program() {
 
 #[test]
 fn the_data_is_held_against_its_declaration() {
-    let scene = Scene::new();
+    let scene = Scene::scripted();
     let refused = |rows: &str, parts: &[&str]| {
         scene.write("sums.jsonl", rows);
         let ran = scene.rlhf(&["check", "sums.rlhf"]);
@@ -147,7 +146,7 @@ fn the_data_is_held_against_its_declaration() {
 
 #[test]
 fn null_is_none_for_text_and_a_byte_order_mark_is_skipped() {
-    let scene = Scene::new();
+    let scene = Scene::scripted();
     let good = "{\"question\": \"a\", \"answer\": null}\n";
     scene.write("sums.jsonl", &format!("\u{feff}{}", good.repeat(2)));
     let ran = scene.rlhf(&["check", "sums.rlhf"]);
@@ -161,7 +160,7 @@ fn null_is_none_for_text_and_a_byte_order_mark_is_skipped() {
 
 #[test]
 fn only_the_head_is_read_unless_all_rows_are_wanted() {
-    let scene = Scene::new();
+    let scene = Scene::scripted();
     let good = "{\"question\": \"a\", \"answer\": \"b\"}\n";
     scene.write("sums.jsonl", &(good.repeat(256) + "{}\n"));
     assert_eq!(scene.rlhf(&["check", "sums.rlhf"]).code, 0);
@@ -172,7 +171,7 @@ fn only_the_head_is_read_unless_all_rows_are_wanted() {
 
 #[test]
 fn usage_errors_are_2_and_help_is_0() {
-    let scene = Scene::new();
+    let scene = Scene::scripted();
     assert_eq!(scene.rlhf(&[]).code, 2);
     assert_eq!(scene.rlhf(&["chek", "sums.rlhf"]).code, 2);
     assert_eq!(scene.rlhf(&["check", "sums.rlhf", "--fromat", "json"]).code, 2);
@@ -189,7 +188,7 @@ fn usage_errors_are_2_and_help_is_0() {
 
 #[test]
 fn a_programs_params_are_its_help() {
-    let scene = Scene::new();
+    let scene = Scene::scripted();
     let ran = scene.rlhf(&["run", "sums.rlhf", "--help"]);
     assert_eq!(ran.code, 0, "{}", ran.err);
     for part in [
@@ -205,7 +204,7 @@ fn a_programs_params_are_its_help() {
 
 #[test]
 fn fmt_rewrites_checks_and_filters() {
-    let scene = Scene::new();
+    let scene = Scene::scripted();
     let ugly = PROGRAM.replace("param batch: int in 1.. = 2", "param   batch:int in 1..=2");
     scene.write("ugly.rlhf", &ugly);
     let ran = scene.rlhf(&["fmt", "--check", "ugly.rlhf"]);
@@ -221,13 +220,13 @@ fn fmt_rewrites_checks_and_filters() {
     let mut input = child.stdin.take().expect("it is piped");
     input.write_all(ugly.as_bytes()).expect("it reads");
     drop(input);
-    let ran = common::ran(child.wait_with_output().expect("it ends"));
+    let ran = rlhf_test_support::ran(child.wait_with_output().expect("it ends"));
     assert_eq!((ran.code, ran.out), (0, formatted));
 }
 
 #[test]
 fn graph_prints_text_dot_or_svg() {
-    let scene = Scene::new();
+    let scene = Scene::scripted();
     let ran = scene.rlhf(&["graph", "sums.rlhf"]);
     assert!(ran.code == 0 && ran.out.contains("roll"), "{}{}", ran.out, ran.err);
     let ran = scene.rlhf(&["graph", "sums.rlhf", "--dot"]);
@@ -240,7 +239,7 @@ fn graph_prints_text_dot_or_svg() {
 
 #[test]
 fn explain_prints_a_page() {
-    let scene = Scene::new();
+    let scene = Scene::scripted();
     let ran = scene.rlhf(&["explain", "e010"]);
     assert!(scene.rlhf(&["explain", "D301"]).out.contains("missing-column"));
     assert!(ran.code == 0 && ran.out.contains("E010"), "{}{}", ran.out, ran.err);
@@ -248,7 +247,7 @@ fn explain_prints_a_page() {
 
 #[test]
 fn eval_sends_the_expression_and_prints_the_answer() {
-    let scene = Scene::new();
+    let scene = Scene::scripted();
     scene.rank(
         r#"test "$1" = eval && cp "$2" job.json
 echo '{"event":"value","value":1.5,"grad":[[0.5,0.5],[1.0]]}'"#,
@@ -267,7 +266,7 @@ echo '{"event":"value","value":1.5,"grad":[[0.5,0.5],[1.0]]}'"#,
 
 #[test]
 fn eval_says_what_is_wrong_with_an_expression_and_with_an_input() {
-    let scene = Scene::new();
+    let scene = Scene::scripted();
     scene.rank("exit 3");
     let ran = scene.rlhf(&["eval", "mean(lq)", "--let", "lp=1", "--format", "concise"]);
     assert_eq!(ran.code, 1);
@@ -282,9 +281,9 @@ fn eval_says_what_is_wrong_with_an_expression_and_with_an_input() {
 
 #[test]
 fn check_refuses_options_that_the_checkpoint_cannot_serve() {
-    let scene = Scene::new();
+    let scene = Scene::scripted();
     let check = |options: &str| {
-        let program = common::PROGRAM.replace("optim:", &format!("{options}optim:"));
+        let program = PROGRAM.replace("optim:", &format!("{options}optim:"));
         scene.write("sums.rlhf", &program);
         let ran = scene.rlhf(&["check", "sums.rlhf", "--format", "concise"]);
         (ran.code, ran.out + &ran.err)

@@ -1,14 +1,14 @@
 //! Checkpoints and data sets by their ids: from a small hub on this machine, then from the cache.
 
 #[allow(dead_code)] // not every test reads all of it
-mod common;
 mod mock_hub;
 
 use std::os::unix::process::ExitStatusExt;
 use std::process::Command;
 
-use common::{PROGRAM, Ran, Scene};
 use mock_hub::{Asked, COMMIT, Fault, Hub};
+use rlhf_test_support::scripted::PROGRAM;
+use rlhf_test_support::{Ran, Scene};
 use serde_json::Value;
 
 const ROWS: &str = "{\"question\": \"1 + 1 =\", \"answer\": \"2\"}\n\
@@ -18,7 +18,7 @@ const INDEX: &str = r#"{"weight_map": {"a": "model-1-of-2.safetensors", "b": "mo
 
 /// A scene whose program reads a data set of the hub.
 fn with_data(id: &str) -> Scene {
-    let scene = Scene::new();
+    let scene = Scene::scripted();
     scene.rank(DONE);
     let source = format!("hf(\"{id}\", split: \"train\")");
     scene.write("sums.rlhf", &PROGRAM.replace("jsonl(\"sums.jsonl\")", &source));
@@ -55,7 +55,7 @@ fn online(scene: &Scene, hub: &Hub, words: &[&str]) -> Command {
 }
 
 fn ran(command: &mut Command) -> Ran {
-    common::ran(command.output().expect("rlhf starts"))
+    rlhf_test_support::ran(command.output().expect("rlhf starts"))
 }
 
 /// Runs the program on the hub's model.
@@ -149,7 +149,7 @@ fn a_data_set_that_is_not_here_says_what_was_tried() {
 
 #[test]
 fn only_the_weights_that_the_index_names_are_fetched() {
-    let scene = Scene::new();
+    let scene = Scene::scripted();
     let hub = with_model(&scene);
     let first = run(&scene, &hub, "first");
     assert_eq!(first.code, 0, "{}", said(&first));
@@ -178,7 +178,7 @@ fn only_the_weights_that_the_index_names_are_fetched() {
 
 #[test]
 fn a_download_goes_on_at_the_byte_where_it_broke() {
-    let scene = Scene::new();
+    let scene = Scene::scripted();
     let hub = with_model(&scene);
     hub.fault("store/org/small/model-2", Fault::Cut(4));
     let ran = run(&scene, &hub, "first");
@@ -194,7 +194,7 @@ fn a_download_goes_on_at_the_byte_where_it_broke() {
 #[test]
 fn what_an_earlier_attempt_left_is_kept_unless_it_is_damaged() {
     for (left, ranges) in [("the sec", 2), ("another", 2), ("longer than it can be", 0)] {
-        let scene = Scene::new();
+        let scene = Scene::scripted();
         let hub = with_model(&scene);
         let name = mock_hub::hash("the second half");
         scene.write(&format!("hub/models--org--small/blobs/{name}.incomplete"), left);
@@ -209,7 +209,7 @@ fn what_an_earlier_attempt_left_is_kept_unless_it_is_damaged() {
 
 #[test]
 fn damaged_weights_are_refused() {
-    let scene = Scene::new();
+    let scene = Scene::scripted();
     let hub = with_model(&scene);
     hub.fault("store/org/small/model-2", Fault::Damaged);
     let broken = run(&scene, &hub, "first");
@@ -220,7 +220,7 @@ fn damaged_weights_are_refused() {
 
 #[test]
 fn a_snapshot_without_a_file_of_the_hub_is_not_complete() {
-    let scene = Scene::new();
+    let scene = Scene::scripted();
     let hub = with_model(&scene);
     assert_eq!(run(&scene, &hub, "first").code, 0);
     // As other programs leave it that need less of it.
@@ -284,7 +284,7 @@ fn a_model_that_does_not_load_is_refused_before_any_weights_are_fetched() {
     ];
     for (config, files, expected) in cases {
         for verb in [&["check"][..], &["run"], &["run", "--plan", "auto"]] {
-            let scene = Scene::new();
+            let scene = Scene::scripted();
             let hub = with_other(&scene, config, files);
             scene.rank(DONE);
             let ran = ran(&mut online(&scene, &hub, &[verb, &["two.rlhf", "base=org/small"]].concat()));
@@ -297,7 +297,7 @@ fn a_model_that_does_not_load_is_refused_before_any_weights_are_fetched() {
 
 #[test]
 fn check_names_the_models_that_it_could_not_look_at() {
-    let scene = Scene::new();
+    let scene = Scene::scripted();
     let hub = with_other(&scene, r#"{"model_type": "mamba"}"#, &[]);
     let check = |words: &[&str]| ran(&mut online(&scene, &hub, &[&["check"], words].concat()));
     let unseen = check(&["two.rlhf", "--no-scripts"]);
@@ -313,7 +313,7 @@ fn check_names_the_models_that_it_could_not_look_at() {
 
 #[test]
 fn a_template_that_only_the_hub_has_is_fetched_before_the_data_is_checked() {
-    let scene = Scene::new();
+    let scene = Scene::scripted();
     let (config, tokenizer) = (scene.read("model/config.json"), scene.read("model/tokenizer.json"));
     let kept = [("config.json", &*config), ("tokenizer.json", &tokenizer), ("model.safetensors", "weights")];
     for (file, text) in kept {
@@ -337,7 +337,7 @@ fn a_template_that_only_the_hub_has_is_fetched_before_the_data_is_checked() {
 
 #[test]
 fn the_token_goes_to_the_hub_alone() {
-    let scene = Scene::new();
+    let scene = Scene::scripted();
     let hub = with_model(&scene);
     scene.rank(DONE);
     let words = ["run", "sums.rlhf", "base=org/small"];
@@ -380,7 +380,7 @@ fn refusals_say_what_to_do() {
         ),
     ];
     for (status, headers, token, wanted) in cases {
-        let scene = Scene::new();
+        let scene = Scene::scripted();
         let hub = with_model(&scene);
         hub.fault("small", Fault::Status(status, headers.into()));
         scene.rank(DONE);
@@ -399,7 +399,7 @@ fn refusals_say_what_to_do() {
 
 #[test]
 fn the_hub_is_asked_through_the_proxy_of_the_environment() {
-    let scene = Scene::new();
+    let scene = Scene::scripted();
     let hub = with_model(&scene);
     scene.rank(DONE);
     let mut command = online(&scene, &hub, &["run", "sums.rlhf", "base=org/small"]);
@@ -415,7 +415,7 @@ fn the_hub_is_asked_through_the_proxy_of_the_environment() {
 
 #[test]
 fn of_two_that_want_the_same_one_downloads() {
-    let scene = Scene::new();
+    let scene = Scene::scripted();
     let hub = with_model(&scene);
     scene.rank(DONE);
     let start = |out: &str| {
@@ -438,7 +438,7 @@ fn of_two_that_want_the_same_one_downloads() {
 
 #[test]
 fn a_run_that_goes_on_keeps_the_model_that_it_began_with() {
-    let scene = Scene::new();
+    let scene = Scene::scripted();
     let hub = with_model(&scene);
     assert_eq!(run(&scene, &hub, "first").code, 0);
     let job = scene.read("first/job.json");
@@ -465,7 +465,7 @@ fn a_run_that_goes_on_keeps_the_model_that_it_began_with() {
 
 #[test]
 fn an_interrupt_ends_a_download_at_once_and_keeps_what_has_arrived() {
-    let scene = Scene::new();
+    let scene = Scene::scripted();
     let hub = with_model(&scene);
     scene.rank(DONE);
     hub.fault("store/org/small/model-2", Fault::Stall(4));
@@ -492,7 +492,7 @@ fn an_interrupt_ends_a_download_at_once_and_keeps_what_has_arrived() {
 
 #[test]
 fn a_mirror_cannot_name_a_file_outside_the_cache() {
-    let scene = Scene::new();
+    let scene = Scene::scripted();
     let hub = with_model(&scene);
     let etag = format!("ETag: {}\r\n", scene.path("outside").display());
     hub.fault("/config.json", Fault::Status(200, etag));

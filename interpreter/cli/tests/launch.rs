@@ -1,8 +1,7 @@
 //! `rlhf launch`: what clusters are told.
 
-mod common;
-
-use common::{Ran, Scene, ran};
+use rlhf_test_support::scripted::PROGRAM;
+use rlhf_test_support::{Ran, Scene, ran};
 
 /// Runs `rlhf launch WORDS` with nothing else on the path.
 fn launch(scene: &Scene, words: &str) -> Ran {
@@ -20,7 +19,7 @@ fn has(text: &str, parts: &[&str]) {
 
 #[test]
 fn slurm_gets_a_batch_script_that_starts_a_process_a_machine() {
-    let scene = Scene::new();
+    let scene = Scene::scripted();
     let words = "slurm sums.rlhf batch=3 --nodes 4 --gpus 8 --seed 7 --print -- --partition=gpu --time=2:00:00";
     let ran = launch(&scene, words);
     assert_eq!(ran.code, 0, "{}", ran.err);
@@ -55,7 +54,7 @@ save() { mkdir -p "$1/resume-state"; echo "{\"iteration\": $2, \"evaluated\": tr
 srun() { shift 4; echo "$*"; save "$out" $reaches; return $ends; }
 scontrol() { if [ "$*" = "requeue 7" ]; then touch requeued; else echo "JobState=$state Reason=None Requeue=$requeue"; fi; }
 "#;
-    let scene = Scene::new();
+    let scene = Scene::scripted();
     let script = launch(&scene, &format!("slurm {words} --print")).out;
     let mut bash = std::process::Command::new("bash");
     bash.args(["-c", &format!("{SLURM}{setting}\n{script}")])
@@ -98,7 +97,7 @@ fn a_requeued_job_continues_in_the_directory_of_its_first_start() {
 
 #[test]
 fn ray_is_told_a_directory_per_submission_and_how_to_restart() {
-    let scene = Scene::new();
+    let scene = Scene::scripted();
     scene.rank("printf '%s' \"$4\"");
     let told = |words: &[&str]| -> serde_json::Value {
         let mut command = scene.command(&[&["launch", "ray", "sums.rlhf"], words].concat());
@@ -114,7 +113,7 @@ fn ray_is_told_a_directory_per_submission_and_how_to_restart() {
 
 #[test]
 fn kubernetes_keeps_the_directory_volume_and_restarts_that_are_named() {
-    let scene = Scene::new();
+    let scene = Scene::scripted();
     let manifest = |words: &str| launch(&scene, &format!("kubernetes --image a {words}"));
     let ran = manifest("p.rlhf --out /data/a --volume fast:/data --restarts 5 --notice=60");
     let parts = [
@@ -139,7 +138,7 @@ fn kubernetes_keeps_the_directory_volume_and_restarts_that_are_named() {
 
 #[test]
 fn kubernetes_gets_an_indexed_job_whose_pods_find_the_first() {
-    let scene = Scene::new();
+    let scene = Scene::scripted();
     let ran = launch(&scene, "kubernetes /data/My_Run.rlhf --nodes 2 --gpus 4 --image a/b:1 --quiet");
     assert_eq!(ran.code, 0, "{}", ran.err);
     let parts = [
@@ -162,7 +161,7 @@ fn kubernetes_gets_an_indexed_job_whose_pods_find_the_first() {
 
 #[test]
 fn a_cluster_that_is_not_here_is_named_with_a_way_out() {
-    let scene = Scene::new();
+    let scene = Scene::scripted();
     for (words, code, parts) in [
         ("slurm sums.rlhf", 1, ["`sbatch` was not found", "--print"]),
         ("ray sums.rlhf", 1, ["`python3` cannot be started", "RLHF_PYTHON"]),
@@ -179,8 +178,8 @@ fn a_cluster_that_is_not_here_is_named_with_a_way_out() {
 
 #[test]
 fn a_program_with_a_mistake_waits_for_no_machine() {
-    let scene = Scene::new();
-    scene.write("wrong.rlhf", &common::PROGRAM.replace("mean(r)", "mean(q)"));
+    let scene = Scene::scripted();
+    scene.write("wrong.rlhf", &PROGRAM.replace("mean(r)", "mean(q)"));
     let ran = launch(&scene, "slurm wrong.rlhf");
     assert_eq!(ran.code, 1);
     has(&ran.err, &["E010", "wrong.rlhf"]);
@@ -189,7 +188,7 @@ fn a_program_with_a_mistake_waits_for_no_machine() {
 
 #[test]
 fn help_lists_the_flags_of_the_cluster_and_of_the_run() {
-    let scene = Scene::new();
+    let scene = Scene::scripted();
     let ran = launch(&scene, "slurm --help");
     assert_eq!(ran.code, 0, "{}", ran.err);
     has(&ran.out, &["--nodes", "--seed", "--print"]);
@@ -197,9 +196,9 @@ fn help_lists_the_flags_of_the_cluster_and_of_the_run() {
 
 #[test]
 fn clusters_get_settings_with_their_values_and_secrets_by_name() {
-    let scene = Scene::new();
+    let scene = Scene::scripted();
     let reward = "reward fine(t: text) -> float = command(\"true\", env: [\"JUDGE\"])\nmodel policy";
-    scene.write("sums.rlhf", &common::PROGRAM.replace("model policy", reward));
+    scene.write("sums.rlhf", &PROGRAM.replace("model policy", reward));
     // In the place of Ray's Python: it shows what any list of processes would.
     scene.rank("printf '%s' \"$4\"");
     let told = |words: &[&str]| {
@@ -220,8 +219,8 @@ fn clusters_get_settings_with_their_values_and_secrets_by_name() {
 
 #[test]
 fn a_name_puts_no_line_into_a_batch_script() {
-    let scene = Scene::new();
-    scene.write("a\nb.rlhf", common::PROGRAM);
+    let scene = Scene::scripted();
+    scene.write("a\nb.rlhf", PROGRAM);
     let ran = launch(&scene, "slurm a\nb.rlhf --print");
     assert_eq!((ran.code, ran.out.as_str()), (2, ""));
     has(&ran.err, &["control character"]);
@@ -229,7 +228,7 @@ fn a_name_puts_no_line_into_a_batch_script() {
 
 /// A scene with `served.rlhf`, which samples through vLLM.
 fn served() -> Scene {
-    let scene = Scene::new();
+    let scene = Scene::scripted();
     let program = r#"
 data sums = jsonl("sums.jsonl") { question: text }
 model policy = causal("org/it's", lora: { rank: 20 }, optim: adamw(1e-5))

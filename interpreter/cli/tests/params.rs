@@ -1,15 +1,14 @@
 //! `--params` and `--dtype`: what reaches a run, a plan and a cluster's job.
 
-mod common;
-
-use common::{PROGRAM, Ran, Scene};
+use rlhf_test_support::scripted::PROGRAM;
+use rlhf_test_support::{Ran, Scene};
 use serde_json::{Value, json};
 
 /// A rank that ends at once.
 const DONE: &str = r#"echo '{"event":"done","iteration":3,"stopped":false,"peak_memory":1}'"#;
 
 fn scene() -> Scene {
-    let scene = Scene::new();
+    let scene = Scene::scripted();
     let more = "param rate: float in 0..1 = 0.5\nparam kind: \"plain\" | \"fancy\" = \"plain\"\n\ndata sums";
     scene.write("sums.rlhf", &PROGRAM.replace("data sums", more));
     scene.rank(DONE);

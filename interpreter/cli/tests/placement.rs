@@ -1,8 +1,7 @@
 //! Which plan a run has, and what `rlhf graph --program` shows of it.
 
-mod common;
-
-use common::{PROGRAM, Ran, Scene};
+use rlhf_test_support::scripted::PROGRAM;
+use rlhf_test_support::{Ran, Scene};
 use serde_json::Value;
 
 /// A run of one iteration; of several ranks the first one speaks.
@@ -28,7 +27,7 @@ fn holds(text: &str, parts: &[&str]) {
 
 #[test]
 fn a_run_of_several_ranks_prints_its_plan_and_keeps_it() {
-    let scene = Scene::new();
+    let scene = Scene::scripted();
     scene.rank(GOOD);
     let ran = scene.rlhf(&["run", "sums.rlhf", "--ranks", "2"]);
     assert_eq!(ran.code, 0, "{}", ran.err);
@@ -49,7 +48,7 @@ fn a_run_of_several_ranks_prints_its_plan_and_keeps_it() {
 
 #[test]
 fn a_file_or_a_layout_counts_before_the_programs_own_plan() {
-    let scene = Scene::new();
+    let scene = Scene::scripted();
     scene.write("sums.rlhf", &format!("{PROGRAM}\n{PAIR}"));
     scene.write("one.rlhf", "place sums on cluster(gpus: 1) { roll on gpus(0, 1) }\n");
     let lists = |words: &[&str]| -> Ran {
@@ -66,7 +65,7 @@ fn a_file_or_a_layout_counts_before_the_programs_own_plan() {
 
 #[test]
 fn what_does_not_fit_is_said_with_both_sides() {
-    let scene = Scene::new();
+    let scene = Scene::scripted();
     scene.rank(GOOD);
     scene.write("pair.rlhf", PAIR);
     scene.write("wide.rlhf", &PAIR.replace("tp: 2", "tp: 2, dp: 2"));
@@ -93,7 +92,7 @@ fn what_does_not_fit_is_said_with_both_sides() {
 
 #[test]
 fn a_check_holds_the_programs_plan_against_its_checkpoint() {
-    let scene = Scene::new();
+    let scene = Scene::scripted();
     let plan = PAIR.replace("gpus: 2", "gpus: 3").replace("(0, 2) { tp: 2 }", "(0, 3) { tp: 3 }");
     scene.write("sums.rlhf", &format!("{PROGRAM}\n{plan}"));
     let ran = scene.rlhf(&["check", "sums.rlhf", "--format", "concise"]);
@@ -116,7 +115,7 @@ fn the_manual_shows_the_lists_as_they_are_printed() {
     let program = block("# Plans", "```rlhf\n");
     let program = program.split("\nplace ").next().expect("there is a first part");
     let plan = block("## What each rank executes", "```rlhf fragment\n");
-    let scene = Scene::new();
+    let scene = Scene::scripted();
     scene.write("mine.rlhf", &format!("{program}\n{plan}"));
     // Sizes are shown of checkpoints that are there.
     std::fs::remove_file(scene.path("model/config.json")).expect("it exists");

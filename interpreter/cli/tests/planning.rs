@@ -1,8 +1,6 @@
 //! Finding plans, pricing them, and drawing what a run did.
 
-mod common;
-
-use common::Scene;
+use rlhf_test_support::Scene;
 use serde_json::Value;
 
 fn holds(text: &str, parts: &[&str]) {
@@ -32,7 +30,7 @@ step over sums[B: 64], iterations: 1 {
 ";
 
 fn scene() -> Scene {
-    let scene = Scene::new();
+    let scene = Scene::scripted();
     shape(&scene, "large", 32);
     scene.write("large.rlhf", PROGRAM);
     scene.write("sums.jsonl", &"{\"question\": \"1 + 1 =\"}\n".repeat(64));
@@ -177,7 +175,7 @@ fn a_plan_for_another_version_of_the_program_says_so() {
 
 #[test]
 fn lengths_are_taken_from_a_run() {
-    let scene = Scene::new();
+    let scene = Scene::scripted();
     scene.rank(
         r#"
 out=$(dirname "$2")
@@ -268,7 +266,7 @@ fn a_check_on_devices_says_what_does_not_fit_there() {
 
 #[test]
 fn a_report_draws_a_run_beside_what_was_expected() {
-    let scene = Scene::new();
+    let scene = Scene::scripted();
     scene.rank(
         r#"
 out=$(dirname "$2")

@@ -1,10 +1,9 @@
 //! Which Python runs rewards, and which libtorch the ranks get.
 
-mod common;
-
 use std::process::Command;
 
-use common::{PROGRAM, Scene, ran};
+use rlhf_test_support::scripted::PROGRAM;
+use rlhf_test_support::{Scene, ran};
 use serde_json::Value;
 
 /// Makes an environment with these files among its packages; gives its Python.
@@ -28,7 +27,7 @@ fn run(scene: &Scene) -> Command {
 
 #[test]
 fn rewards_run_in_the_users_python_unless_only_the_own_one_has_their_packages() {
-    let scene = Scene::new();
+    let scene = Scene::scripted();
     let active = environment(&scene, "active", &[("both.py", ""), ("mine.py", "")]);
     let own = environment(&scene, "checkout/.venv", &[("both.py", ""), ("ours.py", "")]);
     let program = PROGRAM
@@ -56,7 +55,7 @@ fn rewards_run_in_the_users_python_unless_only_the_own_one_has_their_packages() 
 
 #[test]
 fn libtorch_comes_from_the_own_environment_and_another_version_is_named() {
-    let scene = Scene::new();
+    let scene = Scene::scripted();
     let with_torch = |name: &str, version: &str| {
         let version = format!("__version__ = '{version}'");
         let files = [

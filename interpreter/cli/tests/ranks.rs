@@ -1,14 +1,12 @@
 //! Runs of several ranks, with `tests/launch/rank` in the place of the real ones: whatever happens to one of
 //! them, the run ends, says why, and leaves no process behind.
 
-mod common;
-
 use std::io::{BufRead, BufReader, Read};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use common::{Ran, Scene};
+use rlhf_test_support::{Ran, Scene};
 use rustix::process::{Pid, Signal, kill_process};
 
 /// Far longer than anything here takes.
@@ -20,7 +18,7 @@ fn stand_in() -> PathBuf {
 
 /// Rows that two, three and six ranks can share.
 fn six_rows() -> Scene {
-    let scene = Scene::new();
+    let scene = Scene::scripted();
     let rows = scene.read("sums.jsonl").repeat(2);
     scene.write("sums.jsonl", &rows);
     scene
@@ -41,7 +39,7 @@ fn command(scene: &Scene, words: &[&str], wrong: &str) -> Command {
 }
 
 fn run(scene: &Scene, words: &[&str], wrong: &str) -> Ran {
-    common::ran(command(scene, words, wrong).output().expect("rlhf starts"))
+    rlhf_test_support::ran(command(scene, words, wrong).output().expect("rlhf starts"))
 }
 
 /// Whether a process runs. One that has ended may be kept in the table until its parent looks.
@@ -175,7 +173,7 @@ fn an_interrupt_ends_all_ranks_in_good_order() {
     kill_process(Pid::from_child(&child), Signal::INT).expect("it runs");
     let mut rest = String::new();
     out.read_to_string(&mut rest).expect("text");
-    let ran = common::ran(child.wait_with_output().expect("it ends"));
+    let ran = rlhf_test_support::ran(child.wait_with_output().expect("it ends"));
     assert_eq!(ran.code, 130, "{}", ran.err);
     has(&ran.err, &["saving and stopping"]);
     has(&rest, &["stopped early"]);
@@ -227,7 +225,7 @@ fn cluster(scene: &Scene, words: &[&str], wrong: &str) -> Vec<Ran> {
     };
     let children: Vec<Child> = (0..2).map(start).collect();
     let ended = children.into_iter().map(Child::wait_with_output);
-    ended.map(|o| common::ran(o.expect("it ends"))).collect()
+    ended.map(|o| rlhf_test_support::ran(o.expect("it ends"))).collect()
 }
 
 #[test]

@@ -1,11 +1,10 @@
 //! `rlhf run` against a script that speaks a rank's protocol.
 
-mod common;
-
 use std::io::{BufRead, BufReader, Read};
 use std::process::Stdio;
 
-use common::{PROGRAM, Scene};
+use rlhf_test_support::Scene;
+use rlhf_test_support::scripted::PROGRAM;
 use serde_json::Value;
 
 /// Three iterations, two evaluations, a checkpoint.
@@ -26,7 +25,7 @@ echo '{"event":"done","iteration":3,"stopped":false,"peak_memory":3100000000}'
 
 #[test]
 fn a_run_prints_a_plan_a_line_an_iteration_and_a_summary() {
-    let scene = Scene::new();
+    let scene = Scene::scripted();
     scene.rank(GOOD);
     let ran = scene.rlhf(&["run", "sums.rlhf"]);
     assert_eq!(ran.code, 0, "{}{}", ran.out, ran.err);
@@ -63,7 +62,7 @@ fn a_run_prints_a_plan_a_line_an_iteration_and_a_summary() {
 
 #[test]
 fn the_run_directory_holds_what_is_needed_to_run_again() {
-    let scene = Scene::new();
+    let scene = Scene::scripted();
     scene.rank(GOOD);
     let ran = scene.rlhf(&["run", "sums.rlhf", "batch=1", "--seed", "7", "--threads", "1", "--quiet"]);
     assert_eq!(ran.code, 0, "{}", ran.err);
@@ -77,7 +76,7 @@ fn the_run_directory_holds_what_is_needed_to_run_again() {
     assert_eq!((&manifest["seed"], &manifest["threads"]), (&7.into(), &1.into()));
     assert_eq!(manifest["outcome"]["completed"], true);
     assert_eq!(manifest["outcome"]["iteration"], 3);
-    assert_eq!(scene.read("runs/sums-1/program.rlhf"), common::PROGRAM);
+    assert_eq!(scene.read("runs/sums-1/program.rlhf"), PROGRAM);
     let job: Value = serde_json::from_str(&scene.read("runs/sums-1/job.json")).expect("JSON");
     assert_eq!(job["seed"], 7);
     assert!(job["checkpoints"][0].as_str().is_some_and(|c| c.ends_with("/model")));
@@ -85,7 +84,7 @@ fn the_run_directory_holds_what_is_needed_to_run_again() {
 
 #[test]
 fn the_libraries_of_a_program_are_kept_with_its_run() {
-    let scene = Scene::new();
+    let scene = Scene::scripted();
     scene.rank(GOOD);
     let library = "fn twice(x: float[..]) -> float[..] = 2 * x\n";
     scene.write("lib/mine.rlhf", library);
@@ -107,7 +106,7 @@ fn the_libraries_of_a_program_are_kept_with_its_run() {
 
 #[test]
 fn a_group_beyond_all_sense_is_refused_in_words() {
-    let scene = Scene::new();
+    let scene = Scene::scripted();
     scene.rank(GOOD);
     let program = PROGRAM.replace("G: 2", "G: 1000000000000");
     scene.write("sums.rlhf", &program);
@@ -119,7 +118,7 @@ fn a_group_beyond_all_sense_is_refused_in_words() {
 
 #[test]
 fn runs_are_numbered_and_a_full_directory_is_refused() {
-    let scene = Scene::new();
+    let scene = Scene::scripted();
     scene.rank(GOOD);
     for _ in 0..2 {
         assert_eq!(scene.rlhf(&["run", "sums.rlhf", "--quiet"]).code, 0);
@@ -135,7 +134,7 @@ fn runs_are_numbered_and_a_full_directory_is_refused() {
 
 #[test]
 fn json_gives_one_object_a_line_and_leaves_people_to_standard_error() {
-    let scene = Scene::new();
+    let scene = Scene::scripted();
     scene.rank(GOOD);
     let ran = scene.rlhf(&["run", "sums.rlhf", "--json"]);
     assert_eq!(ran.code, 0, "{}", ran.err);
@@ -154,7 +153,7 @@ fn json_gives_one_object_a_line_and_leaves_people_to_standard_error() {
 
 #[test]
 fn a_dead_rank_is_reported_with_its_call_and_its_last_words() {
-    let scene = Scene::new();
+    let scene = Scene::scripted();
     scene.rank(
         r#"echo '{"event":"ready","iterations":3,"done":0}'
 echo '{"event":"progress","iteration":1,"call":"roll","done":1,"total":8}'
@@ -178,7 +177,7 @@ kill -9 $$"#,
 
 #[test]
 fn a_diagnostic_of_the_rank_is_drawn_once() {
-    let scene = Scene::new();
+    let scene = Scene::scripted();
     scene.rank(
         r#"echo '{"event":"diagnostic","code":"R401","level":"error","message":"the loss became NaN","labels":[{"span":{"file":0,"lo":0,"hi":9},"text":""}],"help":"a smaller step","fix":null}'
 exit 1"#,
@@ -194,7 +193,7 @@ exit 1"#,
 
 #[test]
 fn an_interrupt_asks_the_rank_to_stop_and_the_run_ends_in_good_order() {
-    let scene = Scene::new();
+    let scene = Scene::scripted();
     scene.rank(
         r#"echo '{"event":"ready","iterations":3,"done":0}'
 echo '{"event":"eval","iteration":0,"metrics":{"accuracy":0.25},"seconds":{},"total_seconds":1.5,"sampled_tokens":8}'
@@ -216,7 +215,7 @@ test "$word" = stop"#,
     rustix::process::kill_process(pid, rustix::process::Signal::INT).expect("the child lives");
     let mut rest = String::new();
     out.read_to_string(&mut rest).expect("text");
-    let ran = common::ran(child.wait_with_output().expect("it ends"));
+    let ran = rlhf_test_support::ran(child.wait_with_output().expect("it ends"));
     // As shells expect: `rlhf run a && rlhf run b` ends here.
     assert_eq!(ran.code, 130, "{rest}{}", ran.err);
     assert!(ran.err.contains("saving and stopping"), "{}", ran.err);
@@ -225,7 +224,7 @@ test "$word" = stop"#,
 
 #[test]
 fn what_cannot_be_found_is_said_with_a_way_out() {
-    let scene = Scene::new();
+    let scene = Scene::scripted();
     scene.rank(GOOD);
     let refused = |words: &[&str], code: i32, parts: &[&str]| {
         let ran = scene.rlhf(words);
@@ -247,7 +246,7 @@ fn what_cannot_be_found_is_said_with_a_way_out() {
 
 #[test]
 fn a_model_larger_than_memory_is_refused_before_it_is_loaded() {
-    let scene = Scene::new();
+    let scene = Scene::scripted();
     scene.rank("echo started > started");
     scene.write(
         "model/config.json",
@@ -271,14 +270,14 @@ fn a_model_larger_than_memory_is_refused_before_it_is_loaded() {
 
 #[test]
 fn a_missing_libtorch_or_rank_is_named_with_its_remedy() {
-    let scene = Scene::new();
+    let scene = Scene::scripted();
     scene.rank(GOOD);
     let output = scene.command(&["run", "sums.rlhf"]).env("LIBTORCH", scene.path("nowhere")).output();
-    let ran = common::ran(output.expect("rlhf starts"));
+    let ran = rlhf_test_support::ran(output.expect("rlhf starts"));
     assert_eq!(ran.code, 1);
     assert!(ran.err.contains("LIBTORCH="), "{}", ran.err);
     let output = scene.command(&["run", "sums.rlhf"]).env("RLHF_RANK", scene.path("nowhere")).output();
-    let ran = common::ran(output.expect("rlhf starts"));
+    let ran = rlhf_test_support::ran(output.expect("rlhf starts"));
     assert_eq!(ran.code, 1);
     assert!(ran.err.contains("RLHF_RANK is not a file"), "{}", ran.err);
 }

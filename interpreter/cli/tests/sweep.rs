@@ -1,11 +1,10 @@
 //! `rlhf sweep` against a script in the place of a rank: the grid, its checks, failures, and what continues a sweep.
 
-mod common;
-
 use std::fs::File;
 use std::path::Path;
 
-use common::{PROGRAM, Ran, Scene};
+use rlhf_test_support::scripted::PROGRAM;
+use rlhf_test_support::{Ran, Scene};
 use serde_json::{Value, json};
 
 /// A rank whose reward goes from 0 to `batch` + seed. It notes its directory in `started`, and then runs `hook.sh`.
@@ -24,7 +23,7 @@ echo '{"event":"done","iteration":2,"stopped":false,"peak_memory":1}'
 "#;
 
 fn scene() -> Scene {
-    let scene = Scene::new();
+    let scene = Scene::scripted();
     let more = "param note: text = \"\" // allow(L002): for names alone\n\ndata sums";
     scene.write("sums.rlhf", &PROGRAM.replace("data sums", more));
     scene.write("hook.sh", "");

@@ -1,13 +1,12 @@
 //! Programs that strangers made.
 
-mod common;
-
-use common::{PROGRAM, Scene};
+use rlhf_test_support::Scene;
+use rlhf_test_support::scripted::PROGRAM;
 
 #[test]
 fn reward_code_runs_only_where_it_may_and_the_first_check_says_so() {
     for source in ["python(\"fine.py:fine\")", "command(\"sh -c 'touch ran; sed s/.*/1/'\")"] {
-        let scene = Scene::new();
+        let scene = Scene::scripted();
         let program = PROGRAM
             .replace("model policy", &format!("reward fine(t: text, answer: text) -> float = {source}\nmodel policy"))
             .replace("if roll.text == answer then 1 else 0", "fine(roll.text, answer)");
@@ -31,7 +30,7 @@ fn reward_code_runs_only_where_it_may_and_the_first_check_says_so() {
 
 #[test]
 fn a_small_compressed_file_of_long_rows_is_read_within_the_limit() {
-    let scene = Scene::new();
+    let scene = Scene::scripted();
     // Eighty rows of a megabyte are beyond it, so the broken one behind them is never reached.
     let row = format!("{{\"question\": \"1\", \"answer\": \"{}\"}}\n", "a".repeat(1 << 20));
     scene.write("sums.jsonl", &(row.repeat(80) + "broken\n"));

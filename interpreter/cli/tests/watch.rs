@@ -1,13 +1,12 @@
 //! `--watch`: what is read is checked again when its content changes. The tests wait for output, not for time.
 
-mod common;
-
 use std::io::{BufRead, BufReader};
 use std::process::Child;
 use std::sync::mpsc::{Receiver, channel};
 use std::time::Duration;
 
-use common::{PROGRAM, Scene};
+use rlhf_test_support::Scene;
+use rlhf_test_support::scripted::PROGRAM;
 use rustix::process::{Pid, Signal, kill_process, test_kill_process};
 
 /// Far longer than anything here takes.
@@ -82,7 +81,7 @@ fn save(scene: &Scene, name: &str, text: &str) {
 
 #[test]
 fn a_program_is_checked_again_whichever_way_it_is_saved() {
-    let scene = Scene::new();
+    let scene = Scene::scripted();
     let watching = Watching::start(&scene, &["check", "--watch", "sums.rlhf"]);
     let said = watching.until("watching");
     assert!(said.contains("sums.rlhf: no problems ("), "{said}");
@@ -98,7 +97,7 @@ fn a_program_is_checked_again_whichever_way_it_is_saved() {
 
 #[test]
 fn a_save_of_the_same_text_is_no_reason_to_check() {
-    let scene = Scene::new();
+    let scene = Scene::scripted();
     let watching = Watching::start(&scene, &["check", "--watch", "sums.rlhf"]);
     watching.until("watching");
     save(&scene, "sums.rlhf", PROGRAM);
@@ -112,7 +111,7 @@ fn a_save_of_the_same_text_is_no_reason_to_check() {
 
 #[test]
 fn files_that_are_not_there_are_waited_for() {
-    let scene = Scene::new();
+    let scene = Scene::scripted();
     let rows = scene.read("sums.jsonl");
     let program = PROGRAM
         .replace("sums.jsonl", "deep/data/sums.jsonl")
@@ -140,7 +139,7 @@ fn files_that_are_not_there_are_waited_for() {
 
 #[test]
 fn a_program_that_goes_away_is_waited_for() {
-    let scene = Scene::new();
+    let scene = Scene::scripted();
     let watching = Watching::start(&scene, &["check", "--watch", "sums.rlhf"]);
     watching.until("watching");
     std::fs::remove_file(scene.path("sums.rlhf")).expect("it is there");
@@ -152,7 +151,7 @@ fn a_program_that_goes_away_is_waited_for() {
 
 #[test]
 fn a_link_is_watched_where_it_leads() {
-    let scene = Scene::new();
+    let scene = Scene::scripted();
     scene.write("store/real.rlhf", PROGRAM);
     std::os::unix::fs::symlink("store/real.rlhf", scene.path("link.rlhf")).expect("a link");
     let watching = Watching::start(&scene, &["check", "--watch", "link.rlhf"]);
@@ -164,7 +163,7 @@ fn a_link_is_watched_where_it_leads() {
 
 #[test]
 fn what_cannot_be_watched_is_a_usage_error() {
-    let scene = Scene::new();
+    let scene = Scene::scripted();
     let ran = scene.rlhf(&["check", "--watch", "nothing.rlhf"]);
     assert_eq!(ran.code, 2, "{}", ran.err);
     for verb in ["check", "run"] {
@@ -192,7 +191,7 @@ fn rank_of(said: &str) -> Pid {
 
 #[test]
 fn a_run_starts_anew_in_a_fresh_directory_when_its_program_changes() {
-    let scene = Scene::new();
+    let scene = Scene::scripted();
     scene.rank(PATIENT);
     let watching = Watching::start(&scene, &["run", "--watch", "sums.rlhf"]);
     let first = rank_of(&watching.until(" is running"));
@@ -218,7 +217,7 @@ fn a_run_starts_anew_in_a_fresh_directory_when_its_program_changes() {
 
 #[test]
 fn a_run_that_ended_or_cannot_begin_waits_for_a_change() {
-    let scene = Scene::new();
+    let scene = Scene::scripted();
     scene.rank("echo '{\"event\":\"done\",\"iteration\":3,\"stopped\":false,\"peak_memory\":1}'");
     scene.write("sums.rlhf", &PROGRAM.replace("mean(r)", "mean(rr)"));
     let watching = Watching::start(&scene, &["run", "--watch", "sums.rlhf"]);

@@ -1,16 +1,15 @@
 //! The commands that write programs, and those that only read out what is known.
 
-mod common;
-
 use std::fs::File;
 use std::os::unix::fs::PermissionsExt;
 
-use common::{PROGRAM, Scene, ran};
+use rlhf_test_support::scripted::PROGRAM;
+use rlhf_test_support::{Scene, ran};
 use serde_json::Value;
 
 #[test]
 fn safe_changes_are_made_in_the_file_and_what_is_left_is_reported() {
-    let scene = Scene::new();
+    let scene = Scene::scripted();
     let wrong = PROGRAM
         .replace("temperature: 1", "temperature= 1")
         .replace("== answer then", "== answer && True then")
@@ -35,7 +34,7 @@ fn safe_changes_are_made_in_the_file_and_what_is_left_is_reported() {
 
 #[test]
 fn only_files_that_are_named_are_changed() {
-    let scene = Scene::new();
+    let scene = Scene::scripted();
     let library = "fn twice(x: float[..]) -> float[..] = 2 ** x\n";
     scene.write("mine.rlhf", library);
     let program = PROGRAM
@@ -53,7 +52,7 @@ fn only_files_that_are_named_are_changed() {
 
 #[test]
 fn a_shipped_program_has_no_file_to_mend() {
-    let scene = Scene::new();
+    let scene = Scene::scripted();
     let ran = scene.rlhf(&["check", "--fix", "grpo"]);
     assert_eq!(ran.code, 2, "{}", ran.err);
     assert!(ran.err.contains("rlhf new mine.rlhf --from grpo"), "{}", ran.err);
@@ -61,7 +60,7 @@ fn a_shipped_program_has_no_file_to_mend() {
 
 #[test]
 fn a_missing_file_does_not_keep_the_others_from_being_checked() {
-    let scene = Scene::new();
+    let scene = Scene::scripted();
     let ran = scene.rlhf(&["check", "sums.rlhf", "nothing.rlhf", "sums.rlhf"]);
     assert_eq!(ran.code, 2, "{}", ran.err);
     assert_eq!(ran.err.matches("no problems").count(), 2, "{}", ran.err);
@@ -70,7 +69,7 @@ fn a_missing_file_does_not_keep_the_others_from_being_checked() {
 
 #[test]
 fn a_param_that_is_given_twice_is_refused_with_both_values() {
-    let scene = Scene::new();
+    let scene = Scene::scripted();
     for verb in ["check", "run", "graph"] {
         let ran = scene.rlhf(&[verb, "sums.rlhf", "batch=1", "batch=2"]);
         assert_eq!(ran.code, 2, "{}", ran.err);
@@ -80,7 +79,7 @@ fn a_param_that_is_given_twice_is_refused_with_both_values() {
 
 #[test]
 fn a_code_host_gets_one_command_a_problem() {
-    let scene = Scene::new();
+    let scene = Scene::scripted();
     scene.write("bad.rlhf", &PROGRAM.replace("mean(r)\n}", "mean(rr)\n}"));
     let ran = scene.rlhf(&["check", "bad.rlhf", "--format", "github"]);
     assert_eq!(ran.code, 1, "{}", ran.err);
@@ -91,7 +90,7 @@ fn a_code_host_gets_one_command_a_problem() {
 
 #[test]
 fn a_line_of_thousands_of_characters_is_shown_around_the_mistake() {
-    let scene = Scene::new();
+    let scene = Scene::scripted();
     let text = "a".repeat(1500);
     let long = format!("mean(if answer == \"{text}\" then rr else 0 * {}1)\n}}", " ".repeat(900));
     scene.write("bad.rlhf", &PROGRAM.replace("mean(r)\n}", &long));
@@ -104,7 +103,7 @@ fn a_line_of_thousands_of_characters_is_shown_around_the_mistake() {
 
 #[test]
 fn the_graph_is_drawn_with_versions_axes_prompts_and_stops() {
-    let scene = Scene::new();
+    let scene = Scene::scripted();
     let program = PROGRAM.replace("question, temperature: 1", "\"Sum: \" + question, temperature: 1, stop: \"\\n\"");
     scene.write("sums.rlhf", &program);
     let text = scene.rlhf(&["graph", "sums.rlhf"]).out;
@@ -137,7 +136,7 @@ fn the_graph_is_drawn_with_versions_axes_prompts_and_stops() {
 
 #[test]
 fn one_of_something_is_not_several() {
-    let scene = Scene::new();
+    let scene = Scene::scripted();
     let program = PROGRAM.replace("iterations: 3", "iterations: 1");
     scene.write("sums.rlhf", &program);
     let text = scene.rlhf(&["graph", "sums.rlhf", "batch=1"]).out;
@@ -147,7 +146,7 @@ fn one_of_something_is_not_several() {
 
 #[test]
 fn a_full_disk_is_an_error_and_a_reader_that_went_away_is_not() {
-    let scene = Scene::new();
+    let scene = Scene::scripted();
     if cfg!(target_os = "linux") {
         let full = File::options().write(true).open("/dev/full").expect("it can be opened");
         let output = scene.command(&["graph", "sums.rlhf"]).stdout(full).output();
@@ -164,7 +163,7 @@ fn a_full_disk_is_an_error_and_a_reader_that_went_away_is_not() {
 
 #[test]
 fn doc_has_a_page_for_functions_modules_and_verbs() {
-    let scene = Scene::new();
+    let scene = Scene::scripted();
     let page = |words: &[&str]| {
         let ran = scene.rlhf(&[&["doc"], words].concat());
         assert_eq!(ran.code, 0, "{}", ran.err);
@@ -195,7 +194,7 @@ fn doc_has_a_page_for_functions_modules_and_verbs() {
 
 #[test]
 fn explain_lists_the_codes_by_letter() {
-    let scene = Scene::new();
+    let scene = Scene::scripted();
     let ran = scene.rlhf(&["explain"]);
     assert_eq!(ran.code, 0, "{}", ran.err);
     let at = |part: &str| ran.out.find(part).unwrap_or_else(|| panic!("{part}"));
@@ -208,7 +207,7 @@ fn explain_lists_the_codes_by_letter() {
 
 #[test]
 fn new_copies_a_shipped_program_and_names_the_data_it_expects() {
-    let scene = Scene::new();
+    let scene = Scene::scripted();
     let ran = scene.rlhf(&["new"]);
     assert!(ran.code == 0 && ran.out.contains("  grpo          Group"), "{}", ran.out);
     let ran = scene.rlhf(&["new", "mine", "--from", "grpo"]);
@@ -231,7 +230,7 @@ fn new_copies_a_shipped_program_and_names_the_data_it_expects() {
 
 #[test]
 fn new_copies_the_data_where_it_is_at_hand() {
-    let scene = Scene::new();
+    let scene = Scene::scripted();
     let rows = scene.read("sums.jsonl");
     scene.write("checkout/algorithms/grpo.rlhf", PROGRAM);
     scene.write("checkout/algorithms/sums.jsonl", &rows);
@@ -253,7 +252,7 @@ fn new_copies_the_data_where_it_is_at_hand() {
 
 #[test]
 fn numbers_of_a_run_are_passed_on_as_they_came() {
-    let scene = Scene::new();
+    let scene = Scene::scripted();
     // A number that a fast reader rounds to its neighbour.
     let number = "1.0715086071862673e-301";
     let awkward = "0.013671875000000001";

@@ -4,11 +4,9 @@
 //! `// expect: D301` is where the message begins.
 
 #[allow(dead_code)] // not every test reads all of it
-mod common;
-
 use std::path::{Path, PathBuf};
 
-use common::Scene;
+use rlhf_test_support::Scene;
 use serde_json::Value;
 
 fn folder() -> PathBuf {
@@ -34,7 +32,7 @@ fn programs() -> Vec<(String, Vec<(usize, String)>)> {
 
 /// A folder with a copy of the corpus.
 fn scene() -> Scene {
-    let scene = Scene::new();
+    let scene = Scene::scripted();
     let template = "{% for m in messages %}<{{ m.role }}>{{ m.content }}{% endfor %}\
                     {% if add_generation_prompt %}<assistant>{% endif %}";
     scene.write("model/chat_template.jinja", template);

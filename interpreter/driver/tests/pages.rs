@@ -1,26 +1,21 @@
 //! The examples on the pages of diagnostics that need files: data, tokenizers, checkpoints.
 
-#[path = "../../check/src/tests/folder.rs"]
-mod folder;
-
-use folder::Folder;
 use rlhf_driver::{CheckOptions, Program};
 use rlhf_lang::diag::Diagnostic;
 use rlhf_lang::lint::{RULES, Rule};
 use rlhf_lang::source::Sources;
+use rlhf_test_support::folder::Folder;
 
 /// Codes beside those of data that need a checkpoint's files or a plan's placement.
 const ELSEWHERE: [&str; 11] = ["M119", "M120", "P202", "P203", "P204", "P208", "P209", "P211", "P213", "P218", "P220"];
 
-impl Folder {
-    fn check(&self, program: &str) -> (Sources, Vec<Diagnostic>) {
-        let program = Program::from_text("p.rlhf", program, self.path());
-        let report = rlhf_driver::check(&program, &CheckOptions::default()).expect("valid options");
-        let (sources, mut found) = (report.sources, report.diagnostics);
-        // Whether a comment has an effect is only known with the data.
-        found.retain(|d| d.code != "L008");
-        (sources, found)
-    }
+fn check(folder: &Folder, program: &str) -> (Sources, Vec<Diagnostic>) {
+    let program = Program::from_text("p.rlhf", program, folder.path());
+    let report = rlhf_driver::check(&program, &CheckOptions::default()).expect("valid options");
+    let (sources, mut found) = (report.sources, report.diagnostics);
+    // Whether a comment has an effect is only known with the data.
+    found.retain(|d| d.code != "L008");
+    (sources, found)
 }
 
 /// A fenced block: the words after the fence, and its text.
@@ -55,7 +50,7 @@ fn said(example: &[Block]) -> (Sources, Vec<Diagnostic>) {
             None => program = Some(text),
         }
     }
-    folder.check(program.expect("an example has a program"))
+    check(&folder, program.expect("an example has a program"))
 }
 
 #[test]

@@ -1,11 +1,10 @@
 //! The standard library's mathematics against TRL, OpenRLHF, transformers and the papers' formulas.
 
 mod eval_support;
-mod losses;
 
 use eval_support::{Given, Program, assert_close};
-use losses::programs::LEFT_OUT;
-use losses::{CASES, expected, fixture, inputs, logits_norm};
+use rlhf_test_support::losses::programs::LEFT_OUT;
+use rlhf_test_support::losses::{CASES, expected, fixture, inputs, logits_norm};
 use serde_json::{Value as Json, json};
 
 /// Relative to a list's largest magnitude: some peers multiply by constants stored as f32.

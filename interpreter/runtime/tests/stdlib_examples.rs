@@ -1,11 +1,9 @@
 //! The examples in the standard library's doc comments evaluate to their stated values.
 
 mod eval_support;
-#[path = "../../../stdlib/tests/example/mod.rs"]
-mod example;
 
 use eval_support::{Program, flat};
-use example::{Example, examples};
+use rlhf_test_support::example::{Example, examples};
 use serde_json::Value as Json;
 
 fn value(example: &Example) -> Json {

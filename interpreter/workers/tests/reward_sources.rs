@@ -1,12 +1,12 @@
 //! Rewards that are called as TRL and verl call them, programs, and web services.
 
-use std::io::{BufRead, BufReader, Read, Write};
-use std::net::TcpListener;
+use std::io::Write;
 use std::path::Path;
 
 use rlhf_lang::diag::Diagnostic;
 use rlhf_lang::graph::{Elem, Reward, RewardSource};
 use rlhf_lang::source::Span;
+use rlhf_test_support::http::{Request, head, listen};
 use rlhf_workers::reward::{IMPORT_TIMEOUT, Pool, Python, RunContext};
 use serde_json::{Value as Json, json};
 
@@ -209,38 +209,19 @@ fn a_program_that_hangs_is_ended_at_the_timeout() {
 
 /// A service that gives these answers, one a connection, and its requests' bodies. An answer breaks off at `✂`.
 fn service(answers: &'static [(u16, &'static str)]) -> (String, std::thread::JoinHandle<Vec<Json>>) {
-    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    let url = format!("http://{}/score", listener.local_addr().unwrap());
+    let (listener, url) = listen();
     let thread = std::thread::spawn(move || {
         let mut bodies = vec![];
         for (status, answer) in answers {
-            let (stream, _) = listener.accept().unwrap();
-            let mut reader = BufReader::new(stream);
-            let mut length = 0;
-            loop {
-                let mut line = String::new();
-                reader.read_line(&mut line).unwrap();
-                let line = line.trim().to_lowercase();
-                if let Some(n) = line.strip_prefix("content-length:") {
-                    length = n.trim().parse().unwrap();
-                }
-                if line.is_empty() {
-                    break;
-                }
-            }
-            let mut body = vec![0; length];
-            reader.read_exact(&mut body).unwrap();
-            bodies.push(serde_json::from_slice(&body).unwrap());
-            let head = format!("HTTP/1.1 {status} x\r\ncontent-type: application/json\r\n");
+            let (mut stream, _) = listener.accept().unwrap();
+            bodies.push(serde_json::from_slice(&Request::read(&stream).unwrap().body).unwrap());
             let (sent, cut) = answer.split_once('✂').unwrap_or((answer, ""));
-            let length = sent.len() + cut.len();
-            let head = format!("{head}content-length: {length}\r\nconnection: close\r\n\r\n");
-            let mut stream = reader.into_inner();
-            stream.write_all(format!("{head}{sent}").as_bytes()).unwrap();
+            let head = head(*status, "content-type: application/json\r\n", sent.len() + cut.len());
+            stream.write_all((head + sent).as_bytes()).unwrap();
         }
         bodies
     });
-    (url, thread)
+    (url + "/score", thread)
 }
 
 #[test]

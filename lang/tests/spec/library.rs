@@ -3,9 +3,9 @@
 
 use rlhf_lang::compile::{Expression, Input, compile_expression};
 use rlhf_lang::graph::{Binary, Elem, ExprRef, Graph, Op, Unary};
+use rlhf_test_support::example::{Example, examples};
 use serde_json::Value as Json;
 
-use super::example::{Example, examples};
 use super::none;
 
 fn all() -> Vec<(String, Option<Example>)> {

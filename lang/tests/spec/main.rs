@@ -4,8 +4,6 @@
 
 mod block;
 mod coverage;
-#[path = "../../../stdlib/tests/example/mod.rs"]
-mod example;
 mod expression;
 mod library;
 mod links;

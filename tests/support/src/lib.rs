@@ -1,9 +1,19 @@
 //! Support for the tests of every crate. A test fails if something that it needs is missing: nothing here skips one.
 
+mod checkpoint;
 pub mod child;
+pub mod example;
+pub mod folder;
 pub mod gpu;
+pub mod http;
+pub mod losses;
+mod scene;
+pub mod scripted;
 
 use std::path::{Path, PathBuf};
+
+pub use checkpoint::Checkpoint;
+pub use scene::{Ran, Running, Scene, executable, ran};
 
 /// The root of the repository.
 pub fn root() -> &'static Path {

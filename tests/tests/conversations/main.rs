@@ -4,7 +4,7 @@ mod failures;
 mod kinds;
 mod numbers;
 
-use rlhf_tests::{Checkpoint, Ran, Scene};
+use rlhf_test_support::{Checkpoint, Ran, Scene};
 use serde_json::{Value, json};
 
 /// Two tokens of the model.

@@ -6,7 +6,7 @@ use rlhf_plan::layout::Layout;
 use rlhf_plan::placement::Placement;
 use rlhf_plan::program::RankProgram;
 use rlhf_plan::rehearse::rehearse;
-use rlhf_tests::Scene;
+use rlhf_test_support::Scene;
 
 use super::{Plan, Random, check, graph, job, placement, random_plan, run};
 

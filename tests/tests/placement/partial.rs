@@ -1,6 +1,6 @@
 //! Partial rollouts (`stale: a..b`): no plan, clock or interruption changes their tokens.
 
-use rlhf_tests::Scene;
+use rlhf_test_support::Scene;
 use serde_json::Value;
 
 /// `newest` and `initial` are the errors of the tokens whose age names the current and the initial weights.
@@ -46,11 +46,7 @@ const APART: &str = "place p on cluster(gpus: 2) {
 ";
 
 fn scene(program: &str) -> Scene {
-    let scene = Scene::new();
-    scene.write("p.rlhf", program);
-    scene.write("user.py", USER);
-    scene.write("apart.rlhf", APART);
-    scene
+    Scene::with(&[("p.rlhf", program), ("user.py", USER), ("apart.rlhf", APART)])
 }
 
 fn samples(scene: &Scene, out: &str, words: &[&str]) -> Vec<Value> {

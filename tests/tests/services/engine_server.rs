@@ -5,11 +5,12 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
 use rlhf_runtime::model::{Dtype, Model};
+use rlhf_test_support::http::{Reply, Request};
 use serde_json::{Value, json};
 use tch::Kind;
 use tempfile::TempDir;
 
-use crate::server::{Reply, Request, serve};
+use crate::serve;
 
 /// What is wrong with it.
 #[derive(Clone, Debug, Default, PartialEq)]

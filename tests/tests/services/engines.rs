@@ -1,6 +1,6 @@
 //! `generate(…, engine: …)`
 
-use rlhf_tests::{Checkpoint, Scene};
+use rlhf_test_support::{Checkpoint, Scene};
 
 use crate::engine_server::{Flaw, start};
 use crate::{assert_says, curve, rlhf, run};

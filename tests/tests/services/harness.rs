@@ -1,6 +1,6 @@
 //! `rlhf benchmark`, with a package that writes its results as lm-evaluation-harness 0.4 does.
 
-use rlhf_tests::Scene;
+use rlhf_test_support::Scene;
 
 use crate::hub::SFT;
 use crate::{assert_says, rlhf, run};

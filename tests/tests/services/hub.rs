@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 use std::process::Command;
 use std::sync::{Arc, Mutex, OnceLock};
 
-use rlhf_tests::{Ran, Scene};
+use rlhf_test_support::http::{Reply, Request};
+use rlhf_test_support::{Ran, Scene};
 use serde_json::{Value, json};
 
-use crate::server::{Reply, Request, serve};
-use crate::{SECRET, assert_says, rlhf};
+use crate::{SECRET, assert_says, rlhf, serve};
 
 pub const SFT: &str = r#"
 /// Shown nowhere with its key.

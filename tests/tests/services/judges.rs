@@ -4,11 +4,11 @@ use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 use std::sync::{Arc, Mutex};
 
-use rlhf_tests::Scene;
+use rlhf_test_support::Scene;
+use rlhf_test_support::http::Reply;
 use serde_json::json;
 
-use crate::server::{Reply, serve};
-use crate::{SECRET, assert_says, curve, rlhf, run};
+use crate::{SECRET, assert_says, curve, rlhf, run, serve};
 
 const PROGRAM: &str = r#"
 data sums = jsonl("sums.jsonl") { question: text, answer: text }

@@ -5,11 +5,11 @@ mod engines;
 mod harness;
 mod hub;
 mod judges;
-mod server;
 
 use std::path::Path;
 
-use rlhf_tests::{Ran, Scene};
+use rlhf_test_support::http::{self, Reply, Request};
+use rlhf_test_support::{Ran, Scene};
 
 /// What the variable `KEY` and the hub's token hold.
 const SECRET: &str = "hf_neverShown0123";
@@ -42,6 +42,16 @@ fn assert_no_secret(path: &Path) {
             assert!(!String::from_utf8_lossy(&bytes).contains(SECRET), "{}", path.display());
         }
     }
+}
+
+/// Starts a server, and returns its URL.
+fn serve(answer: impl Fn(&Request) -> Reply + Send + Sync + 'static) -> String {
+    http::serve(move |request| {
+        if request.headers.contains_key("authorization") {
+            assert_no_secret_in_command_lines();
+        }
+        answer(request)
+    })
 }
 
 /// Servers look while a request with the secret waits for them, so a failure leaves it unanswered.

@@ -4,7 +4,7 @@ use std::fmt::Write;
 
 use peak_alloc::PeakAlloc;
 
-use super::{Extent, Folder, PROGRAM, ResultCache, SCORED, Scripts, Session, codes};
+use super::{Check, Extent, Folder, PROGRAM, ResultCache, SCORED, Scripts, Session, codes};
 
 #[global_allocator]
 static MEMORY: PeakAlloc = PeakAlloc;

@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use super::{Extent, Folder, PROGRAM, ResultCache, Scripts, Session, TEMPLATE, codes};
+use super::{Check, Extent, Folder, PROGRAM, ResultCache, Scripts, Session, TEMPLATE, codes};
 
 /// The program over conversations.
 pub fn over_chats() -> String {

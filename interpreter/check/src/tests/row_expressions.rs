@@ -3,7 +3,7 @@
 use rlhf_lang::diag::{Diagnostic, Level};
 use serde_json::json;
 
-use super::{Folder, ResultCache, SCORED, Scripts, Session, codes};
+use super::{Check, Folder, ResultCache, SCORED, Scripts, Session, codes};
 
 /// Row 3 is longer than the model's context and has no number as its answer.
 fn folder() -> Folder {

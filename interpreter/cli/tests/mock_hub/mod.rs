@@ -1,10 +1,11 @@
 //! A hub on this machine. Like the real one it keeps large files at another address, where it sends those who ask.
 
 use std::collections::BTreeMap;
-use std::io::{BufRead, BufReader, Write};
-use std::net::{TcpListener, TcpStream};
+use std::io::Write;
+use std::net::TcpStream;
 use std::sync::{Arc, Mutex, MutexGuard};
 
+use rlhf_test_support::http::{self, Request};
 use serde_json::json;
 use sha2::{Digest, Sha256};
 
@@ -87,40 +88,14 @@ impl Hub {
 }
 
 fn serve(state: &Arc<Mutex<State>>) -> String {
-    let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
-    let url = format!("http://{}", listener.local_addr().expect("an address"));
     let state = state.clone();
-    std::thread::spawn(move || {
-        for stream in listener.incoming().flatten() {
-            let state = state.clone();
-            // A client may be gone before it has all.
-            std::thread::spawn(move || drop(answer(stream, &state)));
-        }
-    });
-    url
+    http::serve_connections(move |request, stream| answer(request, stream, &state))
 }
 
-fn answer(stream: TcpStream, state: &Mutex<State>) -> std::io::Result<()> {
-    let mut reader = BufReader::new(stream);
-    let mut first = String::new();
-    reader.read_line(&mut first)?;
-    let mut words = first.split(' ').map(String::from);
-    let (Some(method), Some(path)) = (words.next(), words.next()) else {
-        return Ok(());
-    };
-    let (mut range, mut token) = (None, None);
-    loop {
-        let mut line = String::new();
-        if reader.read_line(&mut line)? == 0 || line.trim().is_empty() {
-            break;
-        }
-        let (name, value) = line.trim().split_once(": ").unwrap_or_default();
-        match name.to_lowercase().as_str() {
-            "range" => range = Some(value.to_string()),
-            "authorization" => token = Some(value.to_string()),
-            _ => {}
-        }
-    }
+fn answer(request: Request, mut stream: &TcpStream, state: &Mutex<State>) -> std::io::Result<()> {
+    let Request { method, path, mut headers, .. } = request;
+    let range = headers.remove("range");
+    let token = headers.remove("authorization");
     let mut state = state.lock().expect("no thread panicked");
     let (start, is_head) = (range.clone(), method == "HEAD");
     let start = start.and_then(|r| r.strip_prefix("bytes=")?.strip_suffix('-')?.parse().ok());
@@ -147,8 +122,7 @@ fn answer(stream: TcpStream, state: &Mutex<State>) -> std::io::Result<()> {
     }
     drop(state);
     let length = body.len();
-    let head = format!("HTTP/1.1 {status} x\r\n{headers}Content-Length: {length}\r\nConnection: close\r\n\r\n");
-    let mut stream = reader.into_inner();
+    let head = http::head(status, &headers, length);
     stream.write_all(head.as_bytes())?;
     if is_head {
         Ok(())

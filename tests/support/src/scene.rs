@@ -1,19 +1,28 @@
 //! A folder with a checkpoint and data, in which the real executables run.
 
 use std::io::{BufRead, BufReader, Read};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::{Child, Command, Output, Stdio};
 
 use serde_json::Value;
 use tempfile::TempDir;
 
-use crate::Checkpoint;
+use crate::{Checkpoint, profile_folder};
 
-/// A folder that goes away with the value. It holds `model/`, a tiny checkpoint, and the data sets
-/// `sums.jsonl` (6 rows) and `held.jsonl` (2 rows) with the columns `question` and `answer`.
+/// A folder in which `rlhf` runs. It goes away with the value.
 #[derive(Debug)]
 pub struct Scene {
     folder: TempDir,
+    ranks: Ranks,
+}
+
+/// The program that `rlhf` starts as a rank.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Ranks {
+    /// `rlhf-rank`.
+    Real,
+    /// The script `rank.sh` of the folder.
+    Scripted,
 }
 
 /// What a command did.
@@ -34,10 +43,10 @@ impl Default for Scene {
 }
 
 impl Scene {
-    /// The folder with the checkpoint and the data.
+    /// A folder with `model/`, a tiny checkpoint, and the datasets `sums.jsonl` (6 rows) and `held.jsonl` (2 rows) with
+    /// the columns `question` and `answer`.
     pub fn new() -> Self {
-        let folder = tempfile::tempdir().expect("a temporary directory");
-        let scene = Scene { folder };
+        let scene = Scene::empty(Ranks::Real);
         Checkpoint::new(7).write(&scene.path("model"));
         let rows = |sums: &[(u32, u32)]| -> String {
             let row = |(a, b): &(u32, u32)| format!("{{\"question\": \"{a} + {b} =\", \"answer\": \"{}\"}}\n", a + b);
@@ -47,6 +56,22 @@ impl Scene {
         scene.write("sums.jsonl", &rows(&sums));
         scene.write("held.jsonl", &rows(&[(1, 2), (8, 8)]));
         scene
+    }
+
+    /// [`Scene::new`] with these files, each a name and a text.
+    pub fn with(files: &[(&str, &str)]) -> Self {
+        let scene = Scene::new();
+        files.iter().for_each(|(name, text)| scene.write(name, text));
+        scene
+    }
+
+    pub(crate) fn empty(ranks: Ranks) -> Self {
+        Scene { folder: tempfile::tempdir().expect("a temporary directory"), ranks }
+    }
+
+    /// Whether the folder has this file or subfolder.
+    pub fn exists(&self, name: &str) -> bool {
+        self.path(name).exists()
     }
 
     /// A path in the folder.
@@ -86,18 +111,23 @@ impl Scene {
         lines
     }
 
-    /// `rlhf WORDS`, in the folder, without colours and without a hub.
+    /// `rlhf WORDS`, in the folder and without a hub.
     pub fn command(&self, words: &[&str]) -> Command {
         let mut command = Command::new(executable("rlhf"));
         command
             .args(words)
             .current_dir(self.folder.path())
-            .env("NO_COLOR", "1")
             .env("RLHF_CACHE", self.path("cache"))
             .env("HF_HUB_CACHE", self.path("hub"))
             .env("HF_HUB_OFFLINE", "1")
-            .env_remove("HF_ENDPOINT")
-            .env_remove("RLHF_RANK");
+            .env_remove("HF_ENDPOINT");
+        match self.ranks {
+            Ranks::Real => command.env("NO_COLOR", "1").env_remove("RLHF_RANK"),
+            Ranks::Scripted => command
+                .env("RLHF_RANK", self.path("rank.sh"))
+                .env("LIBTORCH", self.path("torch"))
+                .env_remove("RLHF_ROOT"),
+        };
         command
     }
 
@@ -190,7 +220,8 @@ impl Running {
     }
 }
 
-fn ran(output: Output) -> Ran {
+/// The exit code and the texts of a command that has ended.
+pub fn ran(output: Output) -> Ran {
     Ran {
         code: output.status.code().unwrap_or(-1),
         out: String::from_utf8_lossy(&output.stdout).into(),
@@ -200,9 +231,7 @@ fn ran(output: Output) -> Ran {
 
 /// An executable of the workspace: beside the folder of the test's own.
 pub fn executable(name: &str) -> PathBuf {
-    let own = std::env::current_exe().expect("a test knows its path");
-    let folder = own.parent().and_then(Path::parent).expect("target/release/deps");
-    let path = folder.join(format!("{name}{}", std::env::consts::EXE_SUFFIX));
+    let path = profile_folder().join(format!("{name}{}", std::env::consts::EXE_SUFFIX));
     assert!(path.is_file(), "`{}` is missing; ./test builds it", path.display());
     path
 }

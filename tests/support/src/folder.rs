@@ -2,6 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
+/// The chat template of `model/`.
 pub const TEMPLATE: &str = "{%- for message in messages -%}\
      {{- '<|start|>' + message['role'] + '\\n' + message['content'] + '<|end|>\\n' -}}\
      {%- endfor -%}\
@@ -11,10 +12,16 @@ pub const TEMPLATE: &str = "{%- for message in messages -%}\
 /// and `other/`, another vocabulary.
 pub struct Folder(tempfile::TempDir);
 
+impl Default for Folder {
+    fn default() -> Self {
+        Folder::new()
+    }
+}
+
 impl Folder {
     pub fn new() -> Folder {
         let folder = Folder(tempfile::tempdir().expect("a temporary directory"));
-        let small = Path::new(env!("CARGO_MANIFEST_DIR")).join("../text/tests/fixtures/tokenizer");
+        let small = crate::root().join("interpreter/text/tests/fixtures/tokenizer");
         for model in ["model", "base", "other"] {
             for file in ["tokenizer.json", "tokenizer_config.json"] {
                 let text = std::fs::read_to_string(small.join(file)).expect("a fixture");

@@ -1,8 +1,7 @@
-//! The program and the inputs that compute each number of `fixtures/losses.json`.
+//! The program and the inputs that compute each number of `interpreter/runtime/tests/fixtures/losses.json`.
 //!
 //! The fixture holds what TRL 1.16 and OpenRLHF 0.11 compute on small batches; `_provenance` says how.
 //! Both `rlhf eval` and the evaluator itself run this table.
-#![allow(dead_code)] // each test file uses its part
 
 mod inputs;
 pub mod programs;
@@ -24,7 +23,8 @@ pub struct Expected {
 
 /// The fixture.
 pub fn fixture() -> Json {
-    serde_json::from_str(include_str!("../fixtures/losses.json")).expect("the fixture is JSON")
+    let bytes = std::fs::read(crate::root().join("interpreter/runtime/tests/fixtures/losses.json"));
+    serde_json::from_slice(&bytes.expect("the fixture is there")).expect("the fixture is JSON")
 }
 
 /// The part of the fixture that a case names: `trl/grpo_loss/dapo`. A `/` in a key is written `~`.
