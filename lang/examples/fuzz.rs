@@ -3,7 +3,7 @@
 //! Every mutant is parsed, one in 20 laid out, one in 100 compiled and every fix of it applied. The
 //! exit code is 1 when something does not hold.
 
-#[path = "../tests/mutate/mod.rs"]
+#[path = "../tests/it/mutate/mod.rs"]
 mod mutate;
 
 use std::process::ExitCode;

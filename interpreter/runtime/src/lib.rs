@@ -1,6 +1,6 @@
 //! One rank: it executes the program's calls on libtorch.
 //!
-//! The modules import each other in one order, which `tests/tests/tidy.rs` lists. `interpret` has the training loop.
+//! The modules import each other in one order, which `tests/tests/it/tidy.rs` lists. `interpret` has the training loop.
 
 pub mod chat;
 pub mod data;

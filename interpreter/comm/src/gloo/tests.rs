@@ -1,4 +1,4 @@
-//! Tests specific to gloo; `tests/groups.rs` has those for every backend. Ranks are threads of this process.
+//! Tests specific to gloo; `tests/it/groups.rs` has those for every backend. Ranks are threads of this process.
 
 use std::net::TcpListener;
 use std::sync::atomic::{AtomicUsize, Ordering};

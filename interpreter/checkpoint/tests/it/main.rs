@@ -1,0 +1,4 @@
+//! Integration tests of `rlhf-checkpoint`.
+
+mod defaults;
+mod quantization;

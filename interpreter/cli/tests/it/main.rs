@@ -1,0 +1,17 @@
+//! Integration tests of `rlhf`.
+
+mod commands;
+mod hub;
+mod launch;
+mod mock_hub;
+mod params;
+mod placement;
+mod planning;
+mod python;
+mod ranks;
+mod run;
+mod sweep;
+mod untrusted;
+mod watch;
+mod writing;
+mod wrong_data;

@@ -1,0 +1,499 @@
+//! Process group tests for every backend, with ranks as threads of one process.
+//!
+//! Each test runs with gloo and starts itself as a process with the stand-in GPUs of `tests/gpu`, where it runs with NCCL.
+
+use std::sync::Arc;
+use std::thread;
+use std::time::Duration;
+
+use rlhf_comm::gloo::{Gloo, Rendezvous, meeting_point};
+use rlhf_comm::nccl::Nccl;
+use rlhf_comm::recorded::Recorded;
+use rlhf_comm::{Combine, Group, Result, Sending, World};
+use rlhf_test_support::child;
+use tch::{Device, Kind, Tensor};
+
+use crate::gpus;
+use crate::gpus::with_gpus;
+
+const TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The communication backend.
+#[derive(Clone, Copy, Debug)]
+enum Backend {
+    /// Ranks on CPUs.
+    Gloo,
+    /// One GPU per rank.
+    Nccl,
+}
+
+impl Backend {
+    /// Runs `each` as every rank of a run with the device for its tensors, and returns their results.
+    fn run<T: Send>(
+        self,
+        ranks: usize,
+        timeout: Duration,
+        each: impl Fn(Arc<dyn World>, Device) -> Result<T> + Sync,
+    ) -> Result<Vec<T>> {
+        let meet = &meeting_point();
+        let each = &each;
+        thread::scope(|scope| {
+            let start = |rank| {
+                scope.spawn(move || {
+                    let config = Rendezvous { rank, ranks, meet, timeout };
+                    let gloo = Gloo::meet(&config)?;
+                    match self {
+                        Backend::Gloo => each(Arc::new(gloo), Device::Cpu),
+                        Backend::Nccl => each(Arc::new(Nccl::new(gloo, rank)?), Device::Cuda(rank)),
+                    }
+                })
+            };
+            let threads: Vec<_> = (0..ranks).map(start).collect();
+            let results = threads.into_iter().map(|t| t.join().expect("no panic"));
+            results.collect()
+        })
+    }
+}
+
+/// Runs a test with each backend.
+fn everywhere(body: impl Fn(Backend) -> Result<()>) -> Result<()> {
+    if !child::is_child() {
+        body(Backend::Gloo)?;
+    }
+    with_gpus(|| body(Backend::Nccl))
+}
+
+fn everyone(world: &dyn World) -> Vec<usize> {
+    (0..world.size()).collect()
+}
+
+/// Small integers that differ between ranks and indices: their sums are exact in every dtype.
+fn numbers(rank: usize, size: usize, kind: Kind) -> Tensor {
+    let all: Vec<i64> = (0..size).map(|i| ((i * 7 + rank * 3) % 11) as i64 - 5).collect();
+    Tensor::from_slice(&all).to_kind(kind)
+}
+
+fn on_cpu(tensor: &Tensor) -> Tensor {
+    tensor.to_device(Device::Cpu)
+}
+
+const KINDS: [Kind; 5] = [Kind::Float, Kind::Double, Kind::BFloat16, Kind::Half, Kind::Int64];
+
+const SIZES: [usize; 5] = [0, 1, 2, 7, 5000];
+
+#[test]
+fn reductions_equal_the_plain_ones() -> Result<()> {
+    everywhere(|backend| {
+        for ranks in [2, 3, 8] {
+            backend.run(ranks, TIMEOUT, |world, device| {
+                let group = world.group(&everyone(&*world))?;
+                for (kind, size) in KINDS.iter().flat_map(|k| SIZES.map(|size| (*k, size))) {
+                    let all: Vec<Tensor> = (0..ranks).map(|rank| numbers(rank, size, kind)).collect();
+                    let all = Tensor::stack(&all, 0);
+                    let ours = numbers(world.rank(), size, kind).to_device(device);
+                    group.all_reduce(&ours, Combine::Sum)?;
+                    let expected = all.sum_dim_intlist(0, false, kind);
+                    assert_eq!(on_cpu(&ours), expected, "{kind:?} {size}");
+                    let ours = numbers(world.rank(), size, kind).to_device(device);
+                    group.all_reduce(&ours, Combine::Max)?;
+                    assert_eq!(on_cpu(&ours), all.amax([0], false), "{kind:?} {size}");
+                }
+                Ok(())
+            })?;
+        }
+        Ok(())
+    })
+}
+
+#[test]
+fn what_is_gathered_and_scattered_equals_the_plain_way() -> Result<()> {
+    everywhere(|backend| {
+        for ranks in [2, 3, 5] {
+            backend.run(ranks, TIMEOUT, |world, device| {
+                let (rank, group) = (world.rank(), world.group(&everyone(&*world))?);
+                for (kind, size) in KINDS.iter().flat_map(|k| SIZES.map(|size| (*k, size))) {
+                    let parts: Vec<Tensor> = (0..ranks).map(|rank| numbers(rank, size, kind)).collect();
+                    let whole = Tensor::zeros([ranks as i64, size as i64], (kind, device));
+                    group.all_gather(&parts[rank].to_device(device), &whole)?;
+                    assert_eq!(on_cpu(&whole), Tensor::stack(&parts, 0), "{kind:?} {size}");
+
+                    let wholes: Vec<Tensor> = (0..ranks).map(|rank| numbers(rank, size * ranks, kind)).collect();
+                    let part = Tensor::zeros([size as i64], (kind, device));
+                    group.reduce_scatter(&wholes[rank].to_device(device), &part)?;
+                    let sum = Tensor::stack(&wholes, 0).sum_dim_intlist(0, false, kind);
+                    let expected = sum.narrow(0, (rank * size) as i64, size as i64);
+                    assert_eq!(on_cpu(&part), expected, "{kind:?} {size}");
+
+                    let tensor = parts[rank].to_device(device).copy();
+                    group.broadcast(&tensor, ranks - 1)?;
+                    assert_eq!(on_cpu(&tensor), parts[ranks - 1], "{kind:?} {size}");
+                }
+                Ok(())
+            })?;
+        }
+        Ok(())
+    })
+}
+
+#[test]
+fn an_all_to_all_delivers_uneven_splits() -> Result<()> {
+    everywhere(|backend| {
+        backend.run(4, TIMEOUT, |world, device| {
+            let (own, group) = (world.rank(), world.group(&everyone(&*world))?);
+            // Rank 3 neither sends nor receives, and the others send nothing to one of them.
+            let rows = |from: usize, to: usize| match from.max(to) {
+                3 => 0,
+                _ => (from + 2 * to + 1) % 3,
+            };
+            for (kind, width) in [(Kind::BFloat16, 3), (Kind::Uint8, 1), (Kind::Float, 70_000)] {
+                let part = |from, to| {
+                    let all = numbers(from * 4 + to, rows(from, to) * width, Kind::Int64);
+                    all.abs().to_kind(kind).view([-1, width as i64])
+                };
+                let sent = [0, 1, 2, 3].map(|to| part(own, to));
+                let due = [0, 1, 2, 3].map(|from| part(from, own));
+                let lengths = |parts: &[Tensor; 4]| parts.each_ref().map(|part| part.size()[0]);
+                let [send, expected] = [&sent, &due].map(|parts| Tensor::cat(parts, 0));
+                let (send, receive) = (send.to_device(device), expected.to_device(device));
+                let receive = receive.zeros_like();
+                group.all_to_all(&send, &lengths(&sent), &receive, &lengths(&due))?;
+                assert_eq!(on_cpu(&receive), expected, "{kind:?}");
+            }
+            assert!(group.agrees_on_collectives()?);
+            let none = Tensor::zeros([0, 1 + own as i64], (Kind::Float, device));
+            group.all_to_all(&none, &[0; 4], &none, &[0; 4])?;
+            assert!(!group.agrees_on_collectives()?, "the rows' widths differ");
+            Ok(())
+        })?;
+        Ok(())
+    })
+}
+
+#[test]
+fn what_needs_several_chunks_is_whole() -> Result<()> {
+    let part = (2 << 20) + 5;
+    everywhere(|backend| {
+        backend.run(3, TIMEOUT, |world, device| {
+            let (rank, group) = (world.rank(), world.group(&[0, 1, 2])?);
+            let all = [0, 1, 2].map(|rank| numbers(rank, 3 * part, Kind::Float));
+            let sum = &all[0] + &all[1] + &all[2];
+            let own = all[rank].to_device(device).copy();
+            let ours = own.narrow(0, 0, part as i64).zeros_like();
+            group.reduce_scatter(&own, &ours)?;
+            let expected = sum.narrow(0, (rank * part) as i64, part as i64);
+            assert_eq!(on_cpu(&ours), expected);
+            let odd = 3 * part as i64 - 1;
+            let ours = own.narrow(0, 0, odd);
+            group.all_reduce(&ours, Combine::Sum)?;
+            assert_eq!(on_cpu(&ours), sum.narrow(0, 0, odd));
+            Ok(())
+        })?;
+        Ok(())
+    })
+}
+
+#[test]
+fn overlapping_groups_do_not_hear_each_other() -> Result<()> {
+    everywhere(|backend| {
+        let sums = backend.run(4, TIMEOUT, |world, device| {
+            let own = 10f64.powi(world.rank() as i32);
+            let mut sums = vec![];
+            for members in [&[0, 1][..], &[1, 2, 3], &[0, 3], &[0, 1, 2, 3], &[2]] {
+                let group = world.group(members)?;
+                assert_eq!(group.members(), members);
+                let tensor = Tensor::from(own).to_device(device);
+                if members.contains(&world.rank()) {
+                    group.all_reduce(&tensor, Combine::Sum)?;
+                    sums.push(tensor.double_value(&[]) as i64);
+                } else {
+                    let error = group.all_reduce(&tensor, Combine::Sum);
+                    let error = error.expect_err("it is not a member");
+                    assert!(error.message.contains("is not in the group"), "{error}");
+                }
+            }
+            Ok(sums)
+        })?;
+        let expected = [vec![11, 1001, 1111], vec![11, 1110, 1111], vec![1110, 1111, 100], vec![1110, 1001, 1111]];
+        assert_eq!(sums, expected);
+        Ok(())
+    })
+}
+
+#[test]
+fn a_group_is_connected_once() -> Result<()> {
+    everywhere(|backend| {
+        backend.run(2, TIMEOUT, |world, _| {
+            let (first, second) = (world.group(&[0, 1])?, world.group(&[0, 1])?);
+            assert!(Arc::ptr_eq(&first, &second));
+            Ok(())
+        })?;
+        Ok(())
+    })
+}
+
+#[test]
+fn messages_arrive_in_order() -> Result<()> {
+    everywhere(|backend| {
+        backend.run(3, TIMEOUT, |world, device| {
+            let group = world.group(&[0, 1, 2])?;
+            let message = |i: usize| numbers(i, 1 + i * 100, Kind::Float).to_device(device);
+            match world.rank() {
+                // Nobody waits for these sends; the tensors are dropped before they are received.
+                0 => (0..20).try_for_each(|i| group.send(&message(i), 2).map(drop))?,
+                1 => {
+                    let sent: Result<Vec<Sending>> = (0..20).map(|i| group.send(&message(i), 2)).collect();
+                    sent?.into_iter().try_for_each(Sending::wait)?;
+                }
+                _ => {
+                    for (from, i) in (0..40).map(|n| (n % 2, n / 2)) {
+                        let tensor = message(i).zeros_like();
+                        group.receive(&tensor, from)?;
+                        assert_eq!(on_cpu(&tensor), on_cpu(&message(i)), "{from} {i}");
+                    }
+                }
+            }
+            Ok(())
+        })?;
+        Ok(())
+    })
+}
+
+#[test]
+fn messages_of_several_members_come_together() -> Result<()> {
+    everywhere(|backend| {
+        backend.run(4, TIMEOUT, |world, device| {
+            let (group, own) = (world.group(&[0, 1, 2, 3])?, world.rank());
+            let message = |from: usize, to: usize, turn: usize| numbers(from * 4 + to, 90 + turn, Kind::Float);
+            // The first turn connects them.
+            for turn in 0..3 {
+                let others = || (1..4).map(|apart| (own + apart) % 4);
+                for to in others() {
+                    group.send(&message(own, to, turn).to_device(device), to)?;
+                }
+                let buffer = |from| {
+                    let tensor = message(from, own, turn).to_device(device);
+                    (tensor.zeros_like(), from)
+                };
+                let taken: Vec<(Tensor, usize)> = others().map(buffer).collect();
+                let places = taken.iter().map(|(tensor, from)| (tensor, *from));
+                group.receive_all(&places.collect::<Vec<_>>())?;
+                for (tensor, from) in &taken {
+                    assert_eq!(on_cpu(tensor), message(*from, own, turn), "{from} to {own}");
+                }
+            }
+            Ok(())
+        })?;
+        Ok(())
+    })
+}
+
+#[test]
+fn large_messages_pass_each_other() -> Result<()> {
+    everywhere(|backend| {
+        backend.run(2, TIMEOUT, |world, device| {
+            let (group, other) = (world.group(&[0, 1])?, 1 - world.rank());
+            let ours = Tensor::full([10_000_000], world.rank() as f64, (Kind::Float, device));
+            let theirs = ours.zeros_like();
+            let sending = group.send(&ours, other)?;
+            group.receive(&theirs, other)?;
+            sending.wait()?;
+            assert_eq!(theirs.mean(Kind::Double).double_value(&[]), other as f64);
+            Ok(())
+        })?;
+        Ok(())
+    })
+}
+
+#[test]
+fn a_message_waits_for_no_other_operation() -> Result<()> {
+    everywhere(|backend| {
+        backend.run(2, TIMEOUT, |world, device| {
+            let group = world.group(&[0, 1])?;
+            let tensor = Tensor::from_slice(&[world.rank() as f32, 1.0]).to_device(device);
+            // Rank 0 sends before two all-reduces, and rank 1 receives after them.
+            if world.rank() == 0 {
+                group.send(&tensor.copy(), 1)?;
+            }
+            for _ in 0..2 {
+                group.all_reduce(&tensor, Combine::Sum)?;
+            }
+            if world.rank() == 1 {
+                assert_eq!(on_cpu(&tensor), Tensor::from_slice(&[2f32, 4.0]));
+                group.receive(&tensor, 0)?;
+                assert_eq!(on_cpu(&tensor), Tensor::from_slice(&[0f32, 1.0]));
+            }
+            Ok(())
+        })?;
+        Ok(())
+    })
+}
+
+#[test]
+fn wrong_arguments_are_errors_and_not_waits() -> Result<()> {
+    everywhere(|backend| {
+        backend.run(2, TIMEOUT, |world, device| {
+            let group = world.group(&[0, 1])?;
+            let tensor = Tensor::zeros([4, 4], (Kind::Float, device));
+            assert!(group.all_reduce(&tensor.tr(), Combine::Sum).is_err());
+            assert!(group.all_gather(&tensor, &tensor).is_err());
+            assert!(group.broadcast(&tensor, 2).is_err());
+            for rows in [&[4][..], &[2, 1], &[5, -1], &[1, 3]] {
+                let other = tensor.zeros_like();
+                assert!(group.all_to_all(&tensor, rows, &other, &[2, 2]).is_err());
+            }
+            assert!(group.send(&tensor, world.rank()).is_err());
+            assert!(world.group(&[1, 0]).is_err());
+            assert!(world.group(&[0, 2]).is_err());
+            // The group still works. Neither leaves before the other is connected.
+            group.all_reduce(&tensor, Combine::Sum)?;
+            group.synchronize()
+        })?;
+        Ok(())
+    })
+}
+
+#[test]
+fn a_member_that_does_not_come_is_named() -> Result<()> {
+    everywhere(|backend| {
+        backend.run(2, Duration::from_secs(3), |world, device| {
+            let (group, other) = (world.group(&[0, 1])?, world.dedicated_group("end", &[0, 1])?);
+            let tensor = Tensor::from(1f32).to_device(device);
+            group.all_reduce(&tensor, Combine::Sum)?;
+            if world.rank() == 0 {
+                let error = group.all_reduce(&tensor, Combine::Sum);
+                let error = error.and_then(|()| group.synchronize()).expect_err("rank 1 does not come");
+                assert!(error.timed_out, "{error}");
+                assert_eq!(error.missing, Some(1), "{error}");
+                world.control().exchange("shared", "", "seen")?;
+            }
+            while world.control().exchange("shared", "", "")? != "seen" {
+                thread::sleep(Duration::from_millis(20));
+            }
+            drop(other);
+            Ok(())
+        })?;
+        Ok(())
+    })
+}
+
+#[test]
+fn gpus_do_not_take_messages_of_another_size() -> Result<()> {
+    with_gpus(|| {
+        Backend::Nccl.run(2, Duration::from_secs(2), |world, device| {
+            let group = world.group(&[0, 1])?;
+            let message = |size| Tensor::zeros([size], (Kind::Float, device));
+            let error = match world.rank() {
+                0 => group.send(&message(3), 1)?.wait(),
+                _ => group.receive(&message(5), 0),
+            };
+            let expected = match world.rank() {
+                0 => "rank 1 expects 20 bytes but was sent 12",
+                _ => "waiting for rank 0: no answer in 2 s",
+            };
+            assert_eq!(error.expect_err("they differ").message, expected);
+            Ok(())
+        })?;
+        Ok(())
+    })
+}
+
+#[test]
+fn a_sum_among_gpus_can_be_part_of_a_graph() -> Result<()> {
+    with_gpus(|| {
+        Backend::Nccl.run(2, TIMEOUT, |world, device| {
+            let group = world.group(&[0, 1])?;
+            let tensor = Tensor::zeros([3], (Kind::Float, device));
+            let sum = || group.all_reduce(&tensor, Combine::Sum);
+            let (first, _) = gpus::captured(world.rank(), sum);
+            first.expect_err("the GPUs are not connected yet");
+            sum()?;
+            let (queued, graph) = gpus::captured(world.rank(), sum);
+            queued?;
+            for number in 1..4 {
+                let _ = tensor.shallow_clone().fill_(number + world.rank() as i64);
+                gpus::replay(world.rank(), &graph);
+                group.synchronize()?;
+                let expected = Tensor::full([3], 2 * number + 1, (Kind::Float, Device::Cpu));
+                assert_eq!(on_cpu(&tensor), expected);
+            }
+            Ok(())
+        })?;
+        Ok(())
+    })
+}
+
+#[test]
+fn overlapped_collectives_need_each_of_their_stream_waits() -> Result<()> {
+    with_gpus(|| {
+        Backend::Nccl.run(2, TIMEOUT, |world, device| {
+            let group = world.group(&everyone(&*world))?;
+            let ones = |len| Tensor::ones([len], (Kind::Float, device));
+            let (mut part, whole) = (ones(3), ones(6));
+            part *= 2;
+            group.begin_all_gather(&part, &whole)?.wait()?;
+            assert_eq!(on_cpu(&whole.neg()), on_cpu(&ones(6)) * -2);
+            // A collective that is never waited for, of tensors that only it holds.
+            let abandoned = group.begin_reduce_scatter(&ones(6), &ones(3))?;
+            drop(abandoned);
+            Ok(())
+        })?;
+        Ok(())
+    })?;
+    let races = [
+        ("1", "aten::mul_ writes", "ncclAllGather reads"),
+        ("2", "ncclAllGather writes", "aten::neg reads"),
+        ("4", "ncclReduceScatter writes", "freeing writes"),
+    ];
+    for (wait, first, second) in races.into_iter().filter(|_| !child::is_child()) {
+        let text = gpus::output(("RLHF_GPU_SKIP_WAIT", wait));
+        let is_named = |line: &str| line.contains(first) && line.contains(second);
+        assert!(text.lines().any(is_named), "{text}");
+        assert!(!text.contains("1 passed"), "{text}");
+    }
+    Ok(())
+}
+
+#[test]
+fn gpus_make_the_same_calls_and_numbers_as_cpus() -> Result<()> {
+    with_gpus(|| {
+        let results = [Backend::Gloo, Backend::Nccl].map(|backend| {
+            backend.run(4, TIMEOUT, |world, device| {
+                let world = Recorded::new(world);
+                let tensor = program(&world, device)?;
+                Ok((world.calls(), on_cpu(&tensor)))
+            })
+        });
+        let [cpus, gpus] = results;
+        let (cpus, gpus) = (cpus?, gpus?);
+        assert!(cpus[0].0.len() > 8, "{cpus:?}");
+        assert_eq!(cpus, gpus);
+        Ok(())
+    })
+}
+
+/// A sketch of a sharded model's step: all-reduces in pairs, all-gathered weights, pipelined activations.
+fn program(world: &dyn World, device: Device) -> Result<Tensor> {
+    let rank = world.rank();
+    let pair = [rank / 2 * 2, rank / 2 * 2 + 1];
+    let mut groups: Vec<Arc<dyn Group>> = vec![];
+    for members in [vec![0, 1], vec![2, 3], everyone(world)] {
+        groups.push(world.group(&members)?);
+    }
+    let (near, all) = (&groups[rank / 2], &groups[2]);
+    assert_eq!(near.members(), pair);
+    let mut x = numbers(rank, 60, Kind::Float).to_device(device);
+    for step in 0..3 {
+        near.all_reduce(&x, Combine::Sum)?;
+        all.send(&(&x + step), (rank + 2) % 4)?;
+        let next = x.zeros_like();
+        all.receive(&next, (rank + 2) % 4)?;
+        let whole = Tensor::zeros([240], (Kind::Float, device));
+        all.all_gather(&(next * 0.5), &whole)?;
+        x = Tensor::zeros([60], (Kind::Float, device));
+        all.reduce_scatter(&whole, &x)?;
+        all.broadcast(&whole.narrow(0, 0, 4), step as usize)?;
+        all.all_reduce(&whole, Combine::Max)?;
+        x += whole.narrow(0, 0, 60);
+    }
+    Ok(x)
+}

@@ -1,0 +1,5 @@
+//! Integration tests of `rlhf-comm`.
+
+mod gpus;
+mod groups;
+mod processes;

@@ -1,0 +1,11 @@
+//! Integration tests of `rlhf-data`.
+
+mod common;
+mod conversations;
+mod data_sets;
+mod forms;
+mod layouts;
+mod memory;
+mod rows;
+mod spellings;
+mod stream;

@@ -1,0 +1,3 @@
+//! Integration tests of `rlhf-driver`.
+
+mod pages;

@@ -1,0 +1,4 @@
+//! Integration tests of `rlhf-lsp`.
+
+mod editor;
+mod session;

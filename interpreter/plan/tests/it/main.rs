@@ -1,0 +1,6 @@
+//! Integration tests of `rlhf-plan`.
+
+mod lists;
+mod reallocate;
+mod scale;
+mod search;

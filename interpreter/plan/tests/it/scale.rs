@@ -1,0 +1,147 @@
+//! Plans for jobs of real size, and the forecasts against published steps.
+
+#[path = "../../examples/yardstick/jobs.rs"]
+mod jobs;
+#[path = "../../examples/yardstick/published.rs"]
+mod published;
+
+use jobs::{GRPO, Job, PPO};
+use rlhf_plan::estimate::forecast::{Activity, Forecast};
+use rlhf_plan::estimate::search::{SearchBudget, search};
+use rlhf_plan::layout::{Layout, Offload};
+use rlhf_plan::placement::Placement;
+
+/// A hundredth of the default effort.
+const BRIEF: SearchBudget = SearchBudget { plans: 3_000, seed: 0 };
+
+fn grpo(model: &'static str, on: &'static str, batch: [usize; 3], tokens: [usize; 3]) -> Job {
+    Job { program: GRPO, model, on, batch, tokens }
+}
+
+/// The forecast of the plan that the search finds, which passes the checks and leaves memory free.
+fn planned(job: Job) -> Forecast {
+    job.with_calls(&job.cluster(), |calls| {
+        let found = search(calls, &[], &BRIEF).unwrap_or_else(|_| panic!("{} on {} is refused", job.model, job.on));
+        let workload = calls.costs.workload;
+        let problems = found.placement.check(workload.graph, workload.shapes);
+        assert!(problems.iter().all(|d| d.level != rlhf_lang::diag::Level::Error), "{problems:?}");
+        let (best, host) = (&found.best, found.best.host.expect("a new forecast"));
+        let peak = best.peak().expect("devices").total();
+        assert!(peak as f64 <= 0.96 * best.device_memory as f64 && host.offloaded <= host.memory, "{}", best.place);
+        found.best
+    })
+}
+
+fn given(job: Job, layout: &str) -> Forecast {
+    job.with_calls(&job.cluster(), |calls| {
+        let placement = Placement::symmetric(calls.costs.workload.graph, layout.parse().expect("a layout"));
+        Forecast::new(calls, &placement)
+    })
+}
+
+fn training(forecast: &Forecast) -> Layout {
+    let span = forecast.spans.iter().find(|s| s.kind == Activity::Train);
+    span.expect("it trains").layout.parse().expect("a layout")
+}
+
+fn seconds(forecast: &Forecast, kind: Activity) -> f64 {
+    let spans = forecast.spans.iter().filter(|s| s.kind == kind);
+    spans.map(|s| s.end - s.start).sum()
+}
+
+#[test]
+fn qwen3_235b_has_a_plan_on_128_h100() {
+    let forecast = planned(grpo("Qwen3-235B-A22B", "16x8:h100-80g", [16, 32, 16], [256, 8192, 8192]));
+    assert!(forecast.busy > 0.9, "{}", forecast.place);
+}
+
+#[test]
+fn qwen3_30b_trains_on_eight_h100_with_its_optimizer_on_the_host() {
+    let forecast = planned(grpo("Qwen3-30B-A3B", "8:h100-80g", [64, 8, 16], [256, 8192, 8192]));
+    assert_eq!(training(&forecast).offload, Some(Offload::Optimizer));
+    // Master weights and two moments of 30.5 billion parameters.
+    assert!(forecast.host.is_some_and(|host| host.offloaded > 366_000_000_000));
+}
+
+#[test]
+fn a_plan_offloads_no_more_than_the_host_holds() {
+    let job = grpo("Llama-3.1-70B", "4x8:h100-80g", [64, 8, 16], [256, 2048, 2048]);
+    let mut cluster = job.cluster();
+    cluster.device.host_memory = 1;
+    let found = job.with_calls(&cluster, |calls| search(calls, &[], &BRIEF));
+    assert_eq!(found.expect("it fits").best.host.map(|host| host.offloaded), Some(0));
+}
+
+#[test]
+fn a_32b_model_has_a_plan_at_128k_tokens_which_context_parallelism_makes_smaller() {
+    let job = grpo("Qwen2.5-32B", "16x8:h100-80g", [32, 8, 32], [1024, 130_048, 130_048]);
+    let forecast = planned(job);
+    assert!(forecast.busy > 0.9, "{}", forecast.place);
+    // Without recomputation one rank's activations of a response take several times a GPU.
+    let fits = |layout| given(job, layout).peak().expect("devices").total() < forecast.device_memory;
+    assert_eq!(["d16t8z1sp", "d16t8c8z1sp"].map(fits), [false, true]);
+}
+
+#[test]
+fn few_long_responses_are_trained_with_context_parallelism() {
+    let forecast = planned(grpo("Qwen2.5-32B", "16x8:h100-80g", [2, 2, 2], [1024, 130_048, 130_048]));
+    assert!(training(&forecast).cp > 1, "{}", forecast.place);
+}
+
+#[test]
+fn large_batches_of_long_responses_keep_all_devices_busy() {
+    for job in [
+        grpo("Qwen2.5-32B", "16x8:h100-80g", [512, 16, 32], [256, 8000, 20480]),
+        grpo("Qwen3-30B-A3B", "4x8:h100-80g", [512, 16, 32], [256, 5000, 8192]),
+    ] {
+        let forecast = planned(job);
+        assert!(forecast.busy > 0.9, "{}", forecast.place);
+    }
+}
+
+#[test]
+fn ppo_with_two_70b_models_has_a_plan_on_128_a100() {
+    let job = grpo("Llama-3.1-70B", "16x8:a100-80g", [512, 1, 128], [128; 3]);
+    let forecast = planned(Job { program: PPO, ..job });
+    assert!(forecast.busy > 0.8, "{}", forecast.place);
+}
+
+#[test]
+fn experts_across_replicas_take_less_memory_and_time_than_zero_3_between_machines() {
+    let job = grpo("Qwen3-30B-A3B", "8x8:h100-80g", [64, 8, 8], [256, 1024, 1024]);
+    let [whole, divided, gathered] = ["d8t8z1sp", "d8t8e64z1sp", "d8t8z3sp"].map(|layout| given(job, layout));
+    let gradients = |forecast: &Forecast| forecast.peak().expect("devices").gradients;
+    assert!(5 * gradients(&divided) < gradients(&whole));
+    assert!(seconds(&divided, Activity::Train) < seconds(&gathered, Activity::Train));
+}
+
+#[test]
+fn more_replicas_than_prompts_train_faster() {
+    let on = |on, layout| {
+        let job = grpo("Llama-3.1-8B", on, [16, 32, 16], [256, 2000, 8192]);
+        seconds(&given(job, layout), Activity::Train)
+    };
+    assert!(on("8x8:h100-80g", "d64z1") < 0.4 * on("2x8:h100-80g", "d16z1"));
+}
+
+#[test]
+fn the_longest_responses_set_the_time_of_sampling_but_not_of_training() {
+    let [even, uneven] = [2000, 16384]
+        .map(|limit| given(grpo("Llama-3.1-8B", "2x8:h100-80g", [64, 8, 64], [256, 2000, limit]), "d8t2z1sp"));
+    let ratio = |kind| seconds(&uneven, kind) / seconds(&even, kind);
+    assert!(ratio(Activity::Generate) > 3.0, "{}", ratio(Activity::Generate));
+    assert!((1.0..1.25).contains(&ratio(Activity::Train)), "{}", ratio(Activity::Train));
+}
+
+#[test]
+fn forecasts_of_published_steps_have_a_median_error_within_30_percent() {
+    for steps in [&published::CALIBRATION[..], &published::HELD_OUT] {
+        let error = |step: &published::Step| {
+            let forecast = step.layout.map_or_else(|| planned(step.job), |layout| given(step.job, layout));
+            ((forecast.seconds / step.seconds - 1.0).abs(), step.source)
+        };
+        let errors: Vec<_> = steps.iter().map(error).collect();
+        let close = errors.iter().filter(|(error, _)| *error <= 0.3).count();
+        assert!(2 * close > errors.len(), "{errors:?}");
+    }
+}

@@ -1,7 +1,0 @@
-//! Instruction lists of placements: on one rank, on many, and deliberately broken.
-
-mod broken;
-mod check;
-mod lists;
-mod programs;
-mod random;

@@ -1,0 +1,3 @@
+//! Integration tests of `rlhf-reports`.
+
+mod pages;

@@ -1,0 +1,639 @@
+//! Models on a GPU match the CPU. The GPU is the stand-in of `tests/gpu`, so this runs anywhere.
+#![cfg(target_os = "linux")]
+
+mod gpu_prefill;
+
+use std::fs;
+use std::path::Path;
+use std::sync::Arc;
+use std::thread;
+use std::time::Duration;
+
+use rlhf_comm::World;
+use rlhf_comm::gloo::{Gloo, Rendezvous, meeting_point};
+use rlhf_comm::nccl::Nccl;
+use rlhf_comm::recorded::{Call, Recorded};
+use rlhf_kernels::{FastPath, cuda};
+use rlhf_plan::job;
+use rlhf_plan::layout::{Layout, Mesh, Offload};
+use rlhf_runtime::batch::TokenBatch;
+use rlhf_runtime::device::first;
+use rlhf_runtime::generate::{
+    CacheSize, Generated, GenerationRequest, MAX_ROWS, SampleKey, Sampling, TokenizerInfo, generate, slow_path,
+};
+use rlhf_runtime::model::{
+    AdamW, BaseFormat, Dtype, HeadKind, LivePass, LoraConfig, Model, ModelPart, MomentFormat, WeightFiles, WeightInit,
+};
+use tch::{Device, Kind, Tensor};
+
+type Outcome = Result<(), Box<dyn std::error::Error>>;
+
+const GPU: Device = Device::Cuda(0);
+
+fn has_gpu() -> bool {
+    has_gpus("1")
+}
+
+fn has_gpus(count: &str) -> bool {
+    has_gpus_with(&[("RLHF_GPU_COUNT", count)])
+}
+
+/// Whether this process has the GPUs. If not, the test has passed in a child process that has them and these variables.
+fn has_gpus_with(settings: &[(&str, &str)]) -> bool {
+    if !rlhf_test_support::gpu::is_loaded(settings) {
+        return false;
+    }
+    assert_eq!(first(job::DeviceType::Cuda).expect("the stand-in shows a GPU"), GPU);
+    true
+}
+
+/// One checkpoint for each way in which decoders differ.
+const MODELS: [&str; 18] = [
+    "llama-untied-biases",
+    "qwen2",
+    "qwen3",
+    "mistral-window",
+    "gemma2",
+    "gemma3",
+    "smollm3",
+    "phi3",
+    "gpt2",
+    "gpt-neox",
+    "qwen3-5",
+    "glm4-moe",
+    "olmo2",
+    "granite",
+    "mixtral",
+    "gpt-oss",
+    "deepseek-v3",
+    "glm4-moe-lite",
+];
+
+/// A model of the fixture's shape with random weights and a head size that GPU kernels support.
+fn model(name: &str, dtype: Dtype, device: Device) -> Result<Model, Box<dyn std::error::Error>> {
+    model_with(name, dtype, on(device), &[])
+}
+
+fn on(device: Device) -> ModelPart {
+    ModelPart { device, ..ModelPart::whole() }
+}
+
+/// A shard of such a model, with some configuration fields changed.
+fn model_with(
+    name: &str,
+    dtype: Dtype,
+    part: ModelPart,
+    changes: &[(&str, u32)],
+) -> Result<Model, Box<dyn std::error::Error>> {
+    let tests = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests");
+    let text = fs::read_to_string(tests.join("fixtures").join(name).join("config.json"))?;
+    let mut config: serde_json::Value = serde_json::from_str(&text)?;
+    if config["head_dim"].is_number() || config["num_key_value_heads"].is_number() {
+        config["head_dim"] = 8.into();
+    }
+    config["initializer_range"] = 0.4.into();
+    for (key, value) in changes {
+        config[*key] = (*value).into();
+    }
+    let dir = tempfile::tempdir()?;
+    fs::write(dir.path().join("config.json"), config.to_string())?;
+    let draws = WeightInit { seed: 5, model: name };
+    Ok(Model::draw_part(dir.path(), HeadKind::Language, dtype, &draws, &part)?)
+}
+
+fn ids(seed: u32, len: u32) -> Vec<u32> {
+    (0..len).map(|i| (seed * 31 + i * i * 7 + i) % 48).collect()
+}
+
+/// Prompts with responses of all lengths, none and one among them.
+fn rows() -> TokenBatch {
+    TokenBatch {
+        prompts: vec![ids(1, 9).into(), ids(2, 3).into()],
+        group: 3,
+        responses: vec![ids(3, 12), ids(4, 2), ids(5, 1), ids(6, 7), vec![], ids(7, 5)],
+        env_tokens: vec![],
+    }
+}
+
+/// The largest difference relative to the largest number.
+fn relative(a: &Tensor, b: &Tensor) -> f64 {
+    let far = |t: &Tensor| t.abs().max().double_value(&[]);
+    let there = |t: &Tensor| t.to_device(Device::Cpu).to_kind(Kind::Double);
+    far(&(there(a) - there(b))) / far(&there(b)).max(1e-30)
+}
+
+/// Each rank's communication calls in a training step, on CPUs or on GPUs.
+fn calls(layout: Layout, on: job::DeviceType) -> Vec<Vec<Call>> {
+    // In f64: with the GPU's fused LM head, vocabulary-parallel ranks need fewer all-reduces.
+    let steps = step_on_ranks("qwen2", Dtype::F64, layout, on, &rows());
+    steps.into_iter().map(|(_, calls)| calls).collect()
+}
+
+/// Each rank's [`step`] with its communication calls.
+fn step_on_ranks(
+    name: &str,
+    dtype: Dtype,
+    layout: Layout,
+    on: job::DeviceType,
+    rows: &TokenBatch,
+) -> Vec<([Tensor; 3], Vec<Call>)> {
+    let meet = &meeting_point();
+    let ranks = layout.ranks();
+    let run = |rank: usize| -> Result<_, Box<dyn std::error::Error>> {
+        let gloo = Gloo::meet(&Rendezvous { rank, ranks, meet, timeout: Duration::from_secs(120) })?;
+        let (world, device): (Arc<dyn World>, _) = match on {
+            job::DeviceType::Cpu => (Arc::new(gloo), Device::Cpu),
+            job::DeviceType::Cuda => (Arc::new(Nccl::new(gloo, rank)?), Device::Cuda(rank)),
+        };
+        let world = Recorded::new(world);
+        let part = ModelPart::of(&world, &Mesh { first: 0, layout }, device)?;
+        let part = part.ok_or("a rank of the mesh")?;
+        let mut model = model_with(name, dtype, part, &[])?;
+        Ok((step(&mut model, rows)?, world.calls()))
+    };
+    let run = |rank| run(rank).map_err(|e| e.to_string());
+    thread::scope(|scope| {
+        let started: Vec<_> = (0..ranks).map(|rank| scope.spawn(move || run(rank))).collect();
+        let ended = started.into_iter().map(|rank| rank.join().expect("no panic"));
+        ended.map(|calls| calls.unwrap_or_else(|why| panic!("{why}"))).collect()
+    })
+}
+
+#[test]
+fn gpus_issue_the_same_collectives_as_cpus() -> Outcome {
+    if !has_gpus("2") {
+        return Ok(());
+    }
+    for layout in ["t2", "t2sp", "p2", "d2", "d2z3"] {
+        let layout: Layout = layout.parse()?;
+        let ours = calls(layout, job::DeviceType::Cuda);
+        assert!(ours.iter().all(|calls| !calls.is_empty()), "{layout}");
+        assert_eq!(ours, calls(layout, job::DeviceType::Cpu), "{layout}");
+    }
+    Ok(())
+}
+
+/// Scores of the rows, the gradient of their weighted sum and the weights after a step.
+fn step(model: &mut Model, rows: &TokenBatch) -> Result<[Tensor; 3], Box<dyn std::error::Error>> {
+    let weight = Tensor::arange(rows.tokens() as i64, (Kind::Float, Device::Cpu)).sin();
+    let live = LivePass::forward(model, rows, 0.7, true);
+    let logp = live.logp();
+    assert_eq!(logp.device(), Device::Cpu);
+    live.backward(model, &weight, Some(&(&weight * 0.3)));
+    let gradient = model.gradient().ok_or("there is a gradient")?.copy();
+    assert_eq!(gradient.device(), model.device());
+    let mut adamw = AdamW::new(model, (0.9, 0.95), 1e-4, 0.1);
+    adamw.step(model, 1e-3, Some(1.0));
+    Ok([logp, gradient, model.flat().copy()])
+}
+
+#[test]
+fn scores_gradients_and_steps_are_those_of_the_cpu() -> Outcome {
+    if !has_gpu() {
+        return Ok(());
+    }
+    for name in MODELS {
+        let ours = step(&mut model(name, Dtype::F32, GPU)?, &rows())?;
+        let theirs = step(&mut model(name, Dtype::F32, Device::Cpu)?, &rows())?;
+        for (what, (a, b)) in ["scores", "gradient", "weights"].iter().zip(ours.iter().zip(&theirs)) {
+            let off = relative(a, b);
+            assert!(off < 1e-4, "{name}: {what} {off}");
+        }
+    }
+    Ok(())
+}
+
+#[test]
+fn ragged_attention_in_bf16_is_that_of_the_cpu() -> Outcome {
+    if !has_gpu() {
+        return Ok(());
+    }
+    for name in ["qwen2", "mistral-window", "llama-untied-biases"] {
+        let [logp, gradient, _] = step(&mut model(name, Dtype::Bf16, GPU)?, &rows())?;
+        let [cpu_logp, cpu_gradient, _] = step(&mut model(name, Dtype::Bf16, Device::Cpu)?, &rows())?;
+        let off = relative(&logp, &cpu_logp);
+        assert!(off < 0.02, "{name}: scores {off}");
+        let off = relative(&gradient, &cpu_gradient);
+        assert!(off < 0.05, "{name}: gradient {off}");
+    }
+    Ok(())
+}
+
+#[test]
+fn nested_prefixes_in_bf16_are_attended_to_as_on_the_cpu() -> Outcome {
+    if !has_gpu() {
+        return Ok(());
+    }
+    // Prompts begin alike, and so do some responses.
+    let after = |first: Vec<u32>, seed, len| [first, ids(seed, len)].concat();
+    let nested = TokenBatch {
+        prompts: [2, 3].map(|seed| after(ids(1, 2), seed, 9).into()).into(),
+        group: 4,
+        responses: (0..8).map(|i| after(ids(i / 2, i % 3), i + 9, 3)).collect(),
+        env_tokens: vec![],
+    };
+    let single = rows().select_part(0..1);
+    for (name, window, rows) in [
+        ("qwen3", 0, &nested),
+        ("qwen3", 0, &single),
+        // The window hides nothing from the shorter responses.
+        ("mistral-window", 14, &nested),
+    ] {
+        let changes = &[("sliding_window", window)][..usize::from(window > 0)];
+        let on = |device| step(&mut model_with(name, Dtype::Bf16, on(device), changes)?, rows);
+        let ([logp, gradient, _], [cpu_logp, cpu_gradient, _]) = (on(GPU)?, on(Device::Cpu)?);
+        let off = [relative(&logp, &cpu_logp), relative(&gradient, &cpu_gradient)];
+        assert!(off[0] < 0.02 && off[1] < 0.05, "{name}: {off:?}");
+    }
+    Ok(())
+}
+
+#[test]
+fn context_parallel_flash_attention_is_that_of_one_gpu() -> Outcome {
+    if !has_gpus("3") {
+        return Ok(());
+    }
+    for (name, layout) in
+        [("qwen3", "d3c3"), ("mistral-window", "d2c2rc"), ("gpt-oss", "d2c2"), ("deepseek-v3", "d2c2")]
+    {
+        let [logp, gradient, _] = step(&mut model(name, Dtype::Bf16, GPU)?, &rows())?;
+        let ranks = step_on_ranks(name, Dtype::Bf16, layout.parse()?, job::DeviceType::Cuda, &rows());
+        let mut sum = gradient.zeros_like().to_device(Device::Cpu);
+        for ([own_logp, own_gradient, _], _) in &ranks {
+            assert!(relative(own_logp, &logp) < 0.02, "{name}");
+            sum += own_gradient.to_device(Device::Cpu);
+        }
+        let off = relative(&sum, &gradient);
+        assert!(off < 0.05, "{name}: gradient {off}");
+    }
+    Ok(())
+}
+
+#[test]
+fn an_optimizer_on_the_host_takes_the_steps_of_one_on_the_gpu() -> Outcome {
+    if !has_gpus_with(&[("RLHF_TEST_SIZES", "small")]) {
+        return Ok(());
+    }
+    first(job::DeviceType::Cuda)?;
+    let trained = |dtype, moments, offload| -> Result<_, Box<dyn std::error::Error>> {
+        let mut part = on(GPU);
+        part.groups.layout.offload = offload;
+        let mut model = model_with("qwen2", dtype, part, &[])?;
+        let mut adamw = AdamW::with_moments(&model, (0.9, 0.95), 1e-4, 0.1, moments);
+        // Each row has one term of the embedding's gradient, so that no sum depends on its order.
+        let rows = TokenBatch { responses: vec![vec![3, 4, 5]], ..TokenBatch::unanswered(vec![[1, 2].into()]) };
+        for _ in 0..3 {
+            let live = LivePass::forward(&model, &rows, 1.0, false);
+            let d_logp = live.logp().cos();
+            live.backward(&mut model, &d_logp, None);
+            adamw.step(&mut model, 1e-2, Some(1.0));
+        }
+        let mut state = Vec::from(adamw.moments());
+        state.extend(adamw.master().map(Tensor::shallow_clone));
+        assert!(offload.is_none() || state.iter().all(|all| all.device() == Device::Cpu));
+        state.push(model.flat().shallow_clone());
+        Ok(Vec::from_iter(state.iter().map(|all| all.to_device(Device::Cpu))))
+    };
+    for (dtype, moments) in
+        [(Dtype::Bf16, MomentFormat::Full), (Dtype::Bf16, MomentFormat::Bytes), (Dtype::F32, MomentFormat::Full)]
+    {
+        let ours = trained(dtype, moments, Some(Offload::Optimizer))?;
+        assert!(ours[0].numel() > 4 * 1001, "buckets reuse their memory");
+        assert!(ours == trained(dtype, moments, None)?, "{dtype:?} {moments:?}");
+    }
+    Ok(())
+}
+
+#[test]
+fn a_vocabulary_in_chunks_is_scored_as_on_the_cpu() -> Outcome {
+    if !has_gpu() {
+        return Ok(());
+    }
+    // With 300 tokens, a vocabulary chunk is 56064 wide; every second response falls in the other chunk.
+    let response = |i: u32| ids(i, 5).iter().map(|id| id + i % 2 * 57_000).collect();
+    let rows = TokenBatch { group: 30, responses: (0..60).map(response).collect(), ..rows() };
+    let on = |device| {
+        let size = [("vocab_size", 60_000)];
+        step(&mut model_with("qwen2", Dtype::F32, on(device), &size)?, &rows)
+    };
+    let ([logp, gradient, _], [cpu_logp, cpu_gradient, _]) = (on(GPU)?, on(Device::Cpu)?);
+    let off = [relative(&logp, &cpu_logp), relative(&gradient, &cpu_gradient)];
+    assert!(off.iter().all(|off| *off < 1e-4), "{off:?}");
+    Ok(())
+}
+
+/// Padding ids, which no token has.
+const PADDING_IDS: [u32; 4] = [1, 9, 10, 30];
+
+/// Responses of uneven lengths to two prompts.
+fn sample(model: &Model, sampling: &Sampling) -> Result<Generated, rlhf_runtime::fault::Fault> {
+    let prompts: Vec<Arc<[u32]>> = [5, 1].map(|len| ids(len, len).into()).to_vec();
+    let request = GenerationRequest {
+        first_samples: &[],
+        slices: &[],
+        prompts: &prompts,
+        rows: &[4, 9],
+        group: 2,
+        sampling,
+        key: SampleKey { seed: 11, call: 5, iteration: 2 },
+        max_rows: MAX_ROWS,
+        cache: CacheSize::UNLIMITED,
+    };
+    let ending = TokenizerInfo {
+        eos: &[2, 7],
+        padding_ids: &PADDING_IDS,
+        decode: &|ids| ids.iter().map(|n| char::from(b'a' + (n % 26) as u8)).collect(),
+    };
+    generate(model, ending, &request, &mut |_| true)
+}
+
+#[test]
+fn a_slow_path_of_decoding_is_named() -> Outcome {
+    if !has_gpu() {
+        return Ok(());
+    }
+    let why = |name, device, dim| {
+        let model = model_with(name, Dtype::F32, on(device), &[("head_dim", dim)]);
+        model.map(|model| slow_path(&model).unwrap_or("fast"))
+    };
+    assert_eq!([why("qwen3", GPU, 8)?, why("gpt-oss", Device::Cpu, 8)?], ["fast"; 2]);
+    assert!(why("qwen3", GPU, 264)?.contains("no KV cache"));
+    assert!(why("gpt-oss", GPU, 8)?.contains("no CUDA graph"));
+    Ok(())
+}
+
+/// An MoE in bf16; with `lora`, on an NF4 base with adapters whose B is not zero.
+fn moe(name: &str, lora: Option<usize>) -> Result<Model, Box<dyn std::error::Error>> {
+    let base = lora.map_or(BaseFormat::Full, |_| BaseFormat::Nf4);
+    let mut model = model_with(name, Dtype::Bf16, ModelPart { base, ..on(GPU) }, &[])?;
+    if let Some(rank) = lora {
+        let lora = LoraConfig { rank, alpha: 8.0, targets: vec![] };
+        let draws = WeightInit { seed: 6, model: name };
+        model.adapt(&model.config.clone(), &lora, &draws)?;
+        let weight = Tensor::ones([rows().tokens() as i64], (Kind::Float, Device::Cpu));
+        LivePass::forward(&model, &rows(), 1.0, false).backward(&mut model, &weight, None);
+        AdamW::new(&model, (0.9, 0.95), 1.0, 0.0).step(&mut model, 0.1, None);
+    }
+    Ok(model)
+}
+
+#[test]
+fn slow_moe_kernels_train_as_the_loop_over_experts() -> Outcome {
+    if !has_gpus("2") {
+        return Ok(());
+    }
+    let cases = [("gpt-oss", None), ("glm4-moe", None), ("qwen3-moe", Some(4))];
+    let steps = || -> Result<Vec<[Tensor; 3]>, Box<dyn std::error::Error>> {
+        let mut all = vec![];
+        for (name, lora) in cases {
+            all.push(step(&mut moe(name, lora)?, &rows())?);
+        }
+        for layout in ["t2", "t2e2"] {
+            let ranks = step_on_ranks("gpt-oss", Dtype::Bf16, layout.parse()?, job::DeviceType::Cuda, &rows());
+            all.extend(ranks.into_iter().map(|(numbers, _)| numbers));
+        }
+        Ok(all)
+    };
+    let grouped = steps()?;
+    let again = step(&mut moe(cases[0].0, None)?, &rows())?;
+    assert!(again.iter().zip(&grouped[0]).all(|(a, b)| a.equal(b)));
+    FastPath::GroupedGemm.disable();
+    for (case, (ours, looped)) in grouped.iter().zip(steps()?).enumerate() {
+        let off = [0, 1].map(|i| relative(&ours[i], &looped[i]));
+        println!("{case} {off:?}");
+        assert!(off[0] < 0.02 && off[1] < 0.05, "case {case}: {off:?}");
+    }
+    Ok(())
+}
+
+#[test]
+fn stacked_experts_are_saved_from_the_gpu_and_the_host_together() -> Outcome {
+    if !has_gpu() {
+        return Ok(());
+    }
+    let model = model("gpt-oss", Dtype::F32, Device::Cpu)?;
+    let (mixed, plain) = (tempfile::tempdir()?, tempfile::tempdir()?);
+    WeightFiles::new(&model.config, Dtype::F32, 1).write(0, Some(mixed.path()), &|parameter| {
+        let is_own = parameter.name.contains("experts.0.");
+        let device = if is_own { GPU } else { Device::Cpu };
+        Ok(parameter.slot.view(model.flat()).to_device(device))
+    })?;
+    model.save(plain.path())?;
+    let read = |dir: &Path| fs::read(dir.join("model.safetensors"));
+    assert!(read(mixed.path())? == read(plain.path())?);
+    Ok(())
+}
+
+/// The last batch has one token, so that some ranks send no rows and others receive none.
+#[test]
+fn slow_moe_kernels_train_experts_that_replicas_divide() -> Outcome {
+    if !has_gpus("4") {
+        return Ok(());
+    }
+    let one_token = TokenBatch { responses: vec![ids(3, 1)], ..TokenBatch::unanswered(vec![ids(1, 1).into()]) };
+    let cases = [("d2e2", rows()), ("d2t2e4", one_token)];
+    let steps = || -> Result<Vec<_>, String> {
+        let mut all = vec![];
+        for (layout, rows) in &cases {
+            let on = job::DeviceType::Cuda;
+            all.extend(step_on_ranks("gpt-oss", Dtype::Bf16, layout.parse()?, on, rows));
+        }
+        Ok(all)
+    };
+    let grouped = steps()?;
+    FastPath::GroupedGemm.disable();
+    for (rank, ((ours, _), (looped, _))) in grouped.iter().zip(steps()?).enumerate() {
+        let off = [0, 1].map(|i| relative(&ours[i], &looped[i]));
+        assert!(off[0] < 0.02 && off[1] < 0.05, "{rank}: {off:?}");
+    }
+    Ok(())
+}
+
+#[test]
+fn slow_an_moe_decodes_in_a_cuda_graph_what_it_scores() -> Outcome {
+    if !has_gpu() {
+        return Ok(());
+    }
+    let captured = || cuda::gpu(0).map(|gpu| gpu.captured_graphs());
+    let sampling = Sampling { max_tokens: 5, ignore_eos: true, ..Sampling::default() };
+    for (name, lora) in [("gpt-oss", None), ("deepseek-v3", None), ("qwen3-moe", Some(4))] {
+        let (model, before) = (moe(name, lora)?, captured()?);
+        assert_eq!(slow_path(&model), None, "{name}");
+        let sampled = sample(&model, &sampling)?;
+        assert_eq!(captured()? - before, 1, "{name}");
+        let rows = TokenBatch {
+            prompts: [5, 1].map(|len| ids(len, len).into()).to_vec(),
+            group: 2,
+            responses: sampled.responses,
+            env_tokens: vec![],
+        };
+        let scored = model.score(&rows, 1.0, false).logp;
+        let off = relative(&Tensor::from_slice(&sampled.logp), &scored);
+        println!("{name} {off}");
+        assert!(off < 0.05, "{name}: {off}");
+    }
+    Ok(())
+}
+
+#[test]
+fn attention_sinks_have_their_gradient_under_flash_attention() -> Outcome {
+    if !has_gpu() {
+        return Ok(());
+    }
+    // With all experts selected, rounding cannot change the routing.
+    let gradient = |device| -> Result<Tensor, Box<dyn std::error::Error>> {
+        let mut model = model_with("gpt-oss", Dtype::Bf16, on(device), &[("num_experts_per_tok", 4)])?;
+        let [_, all, _] = step(&mut model, &rows())?;
+        let of_attention = model.layout().parameters.iter().filter(|p| p.name.contains("self_attn"));
+        Ok(Tensor::cat(&of_attention.map(|p| p.slot.view(&all).view(-1)).collect::<Vec<_>>(), 0))
+    };
+    let off = relative(&gradient(GPU)?, &gradient(Device::Cpu)?);
+    assert!(off < 0.05, "{off}");
+    Ok(())
+}
+
+#[test]
+fn responses_are_those_of_the_cpu() -> Outcome {
+    if !has_gpu() {
+        return Ok(());
+    }
+    let free = Sampling { max_tokens: 20, ..Sampling::default() };
+    let ways = [
+        Sampling { temperature: 0.0, ignore_eos: true, ..free.clone() },
+        Sampling { min_tokens: 6, ..free.clone() },
+        Sampling { top_k: Some(20), top_p: Some(0.9), stop: vec!["ab".into()], ..free.clone() },
+        Sampling { max_tokens: 1, ..free },
+    ];
+    for name in MODELS {
+        let (gpu, cpu) = (model(name, Dtype::F32, GPU)?, model(name, Dtype::F32, Device::Cpu)?);
+        for sampling in &ways {
+            let (ours, theirs) = (sample(&gpu, sampling)?, sample(&cpu, sampling)?);
+            assert_eq!(ours.responses, theirs.responses, "{name}: {sampling:?}");
+            let mut tokens = ours.responses.iter().flatten();
+            assert!(!tokens.any(|token| PADDING_IDS.contains(token)), "{name}");
+            assert_eq!(ours.finished, theirs.finished, "{name}: {sampling:?}");
+            let pairs = ours.logp.iter().zip(&theirs.logp);
+            let off = pairs.map(|(a, b)| (a - b).abs()).fold(0.0, f32::max);
+            assert!(off < 1e-4, "{name}: {off}");
+        }
+    }
+    Ok(())
+}
+
+#[test]
+fn decoding_on_tensor_cores_gives_the_log_probabilities_of_the_cpu() -> Outcome {
+    if !has_gpu() {
+        return Ok(());
+    }
+    let sampling = Sampling { max_tokens: 20, temperature: 0.0, ignore_eos: true, ..Sampling::default() };
+    let decode = |name, device| -> Result<Generated, Box<dyn std::error::Error>> {
+        let model = model_with(name, Dtype::Bf16, on(device), &[("head_dim", 16)])?;
+        Ok(sample(&model, &sampling)?)
+    };
+    let names = ["qwen3", "mistral-window"];
+    let fast = names.map(|name| decode(name, GPU));
+    rlhf_kernels::FastPath::TensorCoreAttention.disable();
+    for (name, fast) in names.into_iter().zip(fast) {
+        let (fast, plain, cpu) = (fast?, decode(name, GPU)?, decode(name, Device::Cpu)?);
+        // Tensor cores round the softmax's weights.
+        assert_ne!(fast.logp, plain.logp, "{name}");
+        for ours in [fast, plain] {
+            // Rounding may change a token, and so all that follow it.
+            let mut errors = vec![];
+            for (i, (own, theirs)) in ours.responses.iter().zip(&cpu.responses).enumerate() {
+                let same = own.iter().zip(theirs).take_while(|(a, b)| a == b).count();
+                let tokens = (i * sampling.max_tokens..).take(same);
+                errors.extend(tokens.map(|at| (ours.logp[at] - cpu.logp[at]).abs()));
+            }
+            let mean = errors.iter().sum::<f32>() / errors.len() as f32;
+            assert!(errors.len() >= 20 && mean < 0.05, "{name}: {errors:?}");
+        }
+    }
+    Ok(())
+}
+
+#[test]
+fn fused_gated_delta_layers_are_as_near_to_the_cpu_as_unfused_ones() -> Outcome {
+    // With small sizes the pass recomputes its activations.
+    if !has_gpus_with(&[("RLHF_TEST_SIZES", "small")]) {
+        return Ok(());
+    }
+    assert_eq!(first(job::DeviceType::Cuda)?, GPU);
+    let step = |dtype, device| step(&mut model("qwen3-5", dtype, device)?, &rows());
+    // The reference is in f32: in bf16 the CPU would share its roundings with the unfused method.
+    let (cpu, fused) = (step(Dtype::F32, Device::Cpu)?, step(Dtype::Bf16, GPU)?);
+    FastPath::ChunkedDelta.disable();
+    let unfused = step(Dtype::Bf16, GPU)?;
+    for (i, what) in ["scores", "gradient"].into_iter().enumerate() {
+        let [ours, plain] = [&fused, &unfused].map(|numbers| relative(&numbers[i], &cpu[i]));
+        assert!(ours < 3.0 * plain, "{what}: {ours} against {plain}");
+    }
+    assert!(!fused[1].equal(&unfused[1]), "the kernels round differently");
+    Ok(())
+}
+
+#[test]
+fn slow_a_step_is_captured_once_for_all_iterations() -> Outcome {
+    if !has_gpu() {
+        return Ok(());
+    }
+    let captured = || cuda::gpu(0).map(|gpu| gpu.captured_graphs());
+    // One has sliding windows in some layers, one learned positions.
+    for (name, positions, most, last) in [
+        // The last responses go on for more than a round.
+        ("qwen2", "max_position_embeddings", 3, 260),
+        // A prompt may be beyond the window or not.
+        ("gemma2", "max_position_embeddings", 6, 8),
+        ("gpt2", "n_positions", 3, 8),
+    ] {
+        let before = captured()?;
+        let long = |device| model_with(name, Dtype::F32, on(device), &[(positions, 512)]);
+        let (mut gpu, cpu) = (long(GPU)?, long(Device::Cpu)?);
+        let mut all = vec![];
+        for iteration in 0..4 {
+            let sampling = Sampling {
+                max_tokens: 20,
+                // Some end early, and one evaluation is greedy.
+                temperature: if iteration == 2 { 0.0 } else { 1.0 },
+                ignore_eos: iteration == 0,
+                ..Sampling::default()
+            };
+            let (ours, theirs) = (sample(&gpu, &sampling)?, sample(&cpu, &sampling)?);
+            assert_eq!(ours.responses, theirs.responses, "{name}: {iteration}");
+            assert!(!all.contains(&ours.responses), "{name}: {iteration}");
+            all.push(ours.responses);
+            let _numbers = step(&mut gpu, &rows())?;
+            cpu.flat().shallow_clone().copy_(gpu.flat());
+        }
+        // One CUDA graph each for four, two and one responses.
+        let steps = captured()? - before;
+        assert!((1..=most).contains(&steps), "{name}: {steps}");
+        // Weights at new addresses invalidate the captured graphs.
+        gpu.place(Device::Cpu, true);
+        gpu.place(GPU, true);
+        let long = Sampling { max_tokens: last, ignore_eos: true, ..Sampling::default() };
+        let (ours, theirs) = (sample(&gpu, &long)?, sample(&cpu, &long)?);
+        assert_eq!(ours.responses, theirs.responses, "{name}");
+        assert!(captured()? - before > steps, "{name}");
+    }
+    Ok(())
+}
+
+#[test]
+fn a_model_comes_back_from_the_host_as_it_went() -> Outcome {
+    if !has_gpu() {
+        return Ok(());
+    }
+    let mut model = model("qwen2", Dtype::F32, GPU)?;
+    let before = model.score(&rows(), 1.0, false).logp;
+    model.place(Device::Cpu, true);
+    assert!(model.score(&rows(), 1.0, false).logp.allclose(&before, 1e-5, 1e-5, false));
+    model.place(GPU, true);
+    assert!(model.score(&rows(), 1.0, false).logp.equal(&before));
+    // Unchanged weights are already in the host buffer, so nothing is copied.
+    let _ = model.flat().shallow_clone().zero_();
+    model.place(Device::Cpu, false);
+    model.place(GPU, false);
+    assert!(model.score(&rows(), 1.0, false).logp.equal(&before));
+    Ok(())
+}

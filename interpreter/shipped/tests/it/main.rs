@@ -1,0 +1,3 @@
+//! Integration tests of `rlhf-shipped`.
+
+mod programs;

@@ -1,0 +1,72 @@
+//! Chat templates against Jinja in Python: `tests/reference/jinja.py` wrote the fixture.
+
+use std::fs;
+use std::path::Path;
+
+use rlhf_text::{Conversation, Message, Tokenizer, Turn};
+use serde::Deserialize;
+
+#[derive(Deserialize)]
+struct Jinja {
+    begin: String,
+    messages: Vec<Message>,
+    /// A template and what it writes; null where it refuses.
+    cases: Vec<(String, Option<String>)>,
+}
+
+#[test]
+fn templates_write_what_jinja_writes_in_python() {
+    let Jinja { begin, messages, cases } = serde_json::from_str(include_str!("../fixtures/jinja.json")).unwrap();
+    let chat = Conversation::new(messages);
+    for (template, expected) in cases {
+        let tokens = with_template(&format!("{begin}{template}"));
+        let written = tokens.render(&chat, Turn::Closed).ok();
+        assert_eq!(written, expected, "{template}");
+    }
+}
+
+#[test]
+fn a_template_that_would_hang_or_fill_the_memory_is_refused() {
+    let growing = |first: &str, next: &str| {
+        format!(
+            "{{% set n = namespace(x={first}) %}}{{% for i in range(60) %}}{{% set n.x = {next} %}}{{% endfor %}}{{{{ n.x }}}}"
+        )
+    };
+    for template in [
+        "{% for i in range(99999) %}{% for j in range(99999) %}{% endfor %}{% endfor %}".into(),
+        "{% for i in range(99999) %}a hundred thousand times{% endfor %}".into(),
+        "{{ messages | tojson(indent=99999999999) }}".into(),
+        "{{ 'a' | indent(9999999999999999999) }}".into(),
+        "{{ ([0] * 99999999999) | list }}".into(),
+        growing("'ab'", "n.x ~ n.x"),
+        growing("'ab'", "n.x + n.x"),
+        growing("'aa'", "n.x.replace('a', n.x)"),
+        growing("'ab'", "[n.x, n.x] | join"),
+        growing("[1]", "n.x + n.x"),
+        growing("[1]", "[n.x, n.x]"),
+    ] {
+        let refused = with_template(&template).render(&Conversation::user("?"), Turn::Open).map(|text| text.len());
+        assert!(refused.expect_err(&template).message.contains("too much text"), "{template}");
+    }
+    let long = "word ".repeat(1 << 20);
+    let plain = with_template("{% for m in messages %}{{ m.role + ':' + m.content | trim }}{% endfor %}");
+    assert_eq!(plain.render(&Conversation::user(&long), Turn::Open).unwrap().len(), long.len() + 4);
+}
+
+#[test]
+fn of_a_conversation_far_beyond_the_context_only_a_beginning_is_rendered() {
+    let template = "{% for m in messages %}{{ m.role }}: {{ m.content }}\n{% endfor %}{% if add_generation_prompt %}assistant: {% endif %}";
+    let tokens = with_template(template).with_context_length(64);
+    let said = (0..60_000).map(|i| Message::new(["assistant", "user"][i % 2], "word"));
+    let (asked, said) = (Conversation::user("?"), Conversation::new(Vec::from_iter(said)));
+    let length = tokens.encode_example((&asked).into(), (&said).into()).unwrap().response.len();
+    assert!((65..10_000).contains(&length), "{length}");
+}
+
+fn with_template(text: &str) -> Tokenizer {
+    let dir = tempfile::tempdir().unwrap();
+    let small = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures/tokenizer/tokenizer.json");
+    fs::copy(small, dir.path().join("tokenizer.json")).unwrap();
+    fs::write(dir.path().join("chat_template.jinja"), text).unwrap();
+    Tokenizer::load(dir.path()).unwrap()
+}

@@ -1,0 +1,10 @@
+//! Integration tests of `rlhf-workers`.
+
+mod common;
+mod giving_up;
+mod outages;
+mod reward_calls;
+mod reward_processes;
+mod reward_sources;
+mod reward_workers;
+mod user_code;

@@ -1,0 +1,203 @@
+//! Rewards and environments whose sandbox is unavailable, or that a scheduler's signal reaches.
+
+use rlhf_workers::episodes::{Environment, Request, RewardUse};
+use rlhf_workers::reward::{Pool, RunContext};
+use serde_json::json;
+
+use crate::common::{Folder, ask, reset, say};
+
+/// `sandbox()` raises the expressions in the file `plan`, one per call; an empty line is a call that succeeds.
+const USER: &str = r#"
+import os, pathlib, random, signal, subprocess, sys, urllib.error
+plan = pathlib.Path(__file__).with_name("plan")
+def sandbox():
+    first, _, rest = plan.read_text().partition("\n")
+    if not first.startswith("always "):
+        plan.write_text(rest)
+    if error := first and eval(first.removeprefix("always ")):
+        raise error
+def status(code):
+    return urllib.error.HTTPError("", code, "", None, None)
+def signal_job():
+    for pid in (os.getppid(), os.getpid()):
+        os.kill(pid, signal.SIGTERM)
+def each(t):
+    if t == "no code":
+        return 0
+    sandbox()
+    if t == "crash":
+        raise status(500)
+    if t == "connects":
+        exec("raise ConnectionRefusedError", {})
+    return float(t)
+async def together(t):
+    return each(t)
+def batch(completions):
+    return [each(t) - each(completions[0]) + 1 for t in completions]
+def children(t):
+    import multiprocessing, time
+    fork = multiprocessing.get_context("fork").Process(target=time.sleep, args=[999])
+    fork.start(), fork.terminate(), fork.join()
+    return fork.exitcode + subprocess.run(["sh", "-c", "kill $$"]).returncode
+class Game:
+    def reset(self):
+        self.total = random.randrange(1000)
+    def step(self, text):
+        self.total += int(text)
+        sandbox()
+        return str(self.total), 1, False
+class Unseeded(Game):
+    def reset(self):
+        return os.urandom(8).hex()
+    total = 0
+def search(query: str):
+    sandbox()
+    return "found"
+if __name__ == "__main__":
+    import json
+    for line in sys.stdin:
+        print(each(json.loads(line)["t"]))
+"#;
+
+fn folder() -> Folder {
+    Folder::new("RLHF_PYTHON", &[("user.py", USER), ("plan", "")])
+}
+
+fn plan(folder: &Folder, lines: &str) {
+    std::fs::write(folder.dir.path().join("plan"), lines).unwrap();
+}
+
+/// `source` lacks its last arguments.
+fn pool(folder: &Folder, source: &str) -> Pool {
+    let name = if source.contains("batch") { "completion" } else { "t" };
+    folder.pool(&format!("reward r({name}: text) -> float = {source}, workers: 1, otherwise: -1)"))
+}
+
+fn score(pool: &Pool, texts: &[&str]) -> Result<(Vec<f64>, f64), String> {
+    let calls: Vec<_> = texts.iter().map(|text| vec![json!(text)]).collect();
+    let scored = pool.score(&calls, &RunContext::default(), &|i| format!("row {i}"));
+    scored.map(|scored| (scored.values, scored.failed)).map_err(|d| format!("{} {}", d.code, d.message))
+}
+
+#[test]
+fn a_reward_has_the_scores_of_an_unbroken_run_after_an_outage_or_a_signal() {
+    std::thread::scope(|scope| {
+        for function in ["each", "together", "batch", "command"] {
+            scope.spawn(move || {
+                let folder = folder();
+                let source = match function {
+                    "command" => {
+                        format!("command(\"{} user.py\"", folder.python.executable.display())
+                    }
+                    _ => format!("python(\"user.py:{function}\""),
+                };
+                let pool = pool(&folder, &source);
+                for outage in [
+                    // Before the first answer.
+                    "ConnectionRefusedError()",
+                    "\n\nstatus(503)",
+                    "\n\nRuntimeError()\nRuntimeError()",
+                    "\n\nsignal_job()",
+                ] {
+                    plan(&folder, outage);
+                    let scored = score(&pool, &["1", "2", "3"]);
+                    assert_eq!(scored, Ok((vec![1.0, 2.0, 3.0], 0.0)), "{function} {outage}");
+                    assert_eq!(folder.read("plan"), "");
+                }
+            });
+        }
+    });
+}
+
+#[test]
+fn an_outage_beyond_the_timeout_ends_the_run_whatever_otherwise_says() {
+    for error in ["ConnectionError('down')", "RuntimeError('down')"] {
+        let folder = folder();
+        let pool = pool(&folder, "python(\"user.py:each\", timeout: 1");
+        score(&pool, &["1"]).unwrap();
+        plan(&folder, &format!("always {error}"));
+        // The first is scored without the sandbox, which does not make the others its own failures.
+        let said = score(&pool, &["no code", "1", "2"]).unwrap_err();
+        assert!(said.starts_with("R403 `r` is unavailable") && said.ends_with("(no answer for 1 s)"), "{said}");
+    }
+}
+
+#[test]
+fn responses_that_fail_by_themselves_get_otherwise_until_all_do_for_long() {
+    let folder = folder();
+    let pool = pool(&folder, "python(\"user.py:each\", timeout: 5");
+    assert_eq!(score(&pool, &["1", "crash", "connects", "x"]), Ok((vec![1.0, -1.0, -1.0, -1.0], 0.75)));
+    for _ in 0..4 {
+        assert_eq!(score(&pool, &["x"; 16]), Ok((vec![-1.0; 16], 1.0)));
+    }
+    let said = score(&pool, &["x"; 16]).unwrap_err();
+    assert!(said.contains("every response of 5 batches in a row"), "{said}");
+}
+
+#[test]
+fn programs_and_forks_of_a_reward_die_of_sigterm() {
+    let folder = folder();
+    let pool = pool(&folder, "python(\"user.py:children\", timeout: 60");
+    assert_eq!(score(&pool, &[""]), Ok((vec![-30.0], 0.0)));
+}
+
+fn environment(folder: &Folder, name: &str, timeout: u32) -> Environment {
+    let env = format!("env e() = python(\"user.py:{name}\", turns: 9, timeout: {timeout}, otherwise: 0)");
+    folder.start(&env, RewardUse::Unread).unwrap()
+}
+
+#[test]
+fn an_episode_is_replayed_after_an_outage_or_a_signal() {
+    let folder = folder();
+    let mut env = environment(&folder, "Game", 60);
+    let mut play = |outage: &str| {
+        reset(&mut env, 7);
+        say(&mut env, "1").unwrap();
+        plan(&folder, outage);
+        let outcome = say(&mut env, "10");
+        env.release(0);
+        assert_eq!(folder.read("plan"), "");
+        outcome
+    };
+    let unbroken = play("").unwrap();
+    for outage in
+        ["ConnectionRefusedError()\nConnectionRefusedError()", "RuntimeError()\nRuntimeError()", "signal_job()"]
+    {
+        assert_eq!(play(outage).as_ref(), Ok(&unbroken), "{outage}");
+    }
+    assert_eq!(play("KeyError(1)"), Err("KeyError: 1".into()));
+}
+
+#[test]
+fn an_environment_that_stays_away_or_cannot_be_replayed_ends_the_run() {
+    for (name, timeout, outage, says) in
+        [("Game", 1, "always ConnectionError()", "`timeout:`"), ("Unseeded", 60, "ConnectionError()", "replayed")]
+    {
+        let folder = folder();
+        let mut env = environment(&folder, name, timeout);
+        reset(&mut env, 7);
+        plan(&folder, outage);
+        let (text, calls) = ("1".into(), vec![]);
+        env.submit(0, &Request::Turn { text, calls });
+        let error = env.poll(std::time::Duration::from_secs(120)).unwrap_err();
+        assert!(error.code == "R403" && error.help.unwrap().contains(says));
+    }
+}
+
+#[test]
+fn a_model_reads_of_an_outage_only_where_it_chose_the_address() {
+    let folder = folder();
+    let mut env = environment(&folder, "search", 60);
+    reset(&mut env, 7);
+    for (query, said) in [("cats", "found"), ("http://cats", "{'error': 'down'}")] {
+        plan(&folder, "ConnectionError('down')");
+        let call = rlhf_text::tool_calls::ToolCall {
+            id: Default::default(),
+            name: "search".into(),
+            arguments: serde_json::from_value(json!({ "query": query })).unwrap(),
+        };
+        let (text, calls) = (String::new(), vec![call]);
+        let outcome = ask(&mut env, Request::Turn { text, calls });
+        assert_eq!(outcome.unwrap().observations, [said]);
+    }
+}

@@ -1,0 +1,3 @@
+//! Integration tests of `rlhf-kernels`.
+
+mod stand_in;

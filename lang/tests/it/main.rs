@@ -1,0 +1,19 @@
+//! Integration tests of `rlhf-lang`.
+
+mod fix;
+mod fmt;
+mod fuzz;
+mod highlight;
+mod ide;
+mod laws;
+mod markdown;
+mod mutate;
+mod mutations;
+mod sema;
+mod spec;
+mod syntax;
+mod syntax_cost;
+mod syntax_depth;
+mod syntax_dump;
+mod syntax_recovery;
+mod wrong;

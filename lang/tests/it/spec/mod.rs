@@ -1,0 +1,20 @@
+//! The manual is the specification: every block under `docs/` is checked, and the manual names all there is.
+//!
+//! `tests/update` writes the messages and tables that pages show.
+
+use crate::markdown::{UPDATE, diff, read, root, updating};
+
+mod block;
+mod coverage;
+mod expression;
+mod library;
+mod links;
+mod programs;
+mod readme;
+mod words;
+mod wrap;
+
+/// Fails with every complaint at once.
+fn none(what: &str, wrong: &[String]) {
+    assert!(wrong.is_empty(), "{what}:\n\n{}", wrong.join("\n\n"));
+}

@@ -1,0 +1,44 @@
+//! The README and the first page quote the shipped `grpo`; the README repeats figures of the results' pages.
+
+use super::read;
+use crate::markdown::Page;
+
+#[test]
+fn the_readme_quotes_the_step_of_the_shipped_grpo() {
+    let program = read("algorithms/grpo.rlhf");
+    let step = &program[program.find("step over").expect("a step")..];
+    let step = &step[..step.find("\n}\n").expect("the step ends") + "\n}\n".len()];
+    let blocks = Page::read("README.md".into()).blocks();
+    let quoted = blocks.iter().filter(|block| block.language() == "rlhf");
+    let quoted: Vec<&str> = quoted.map(|block| block.text.as_str()).collect();
+    assert_eq!(quoted, [step]);
+    let length = format!("{} lines", program.lines().count());
+    assert!(read("README.md").contains(&length), "GRPO has {length}");
+}
+
+#[test]
+fn the_first_program_is_the_shipped_grpo_without_its_comments() {
+    let program = read("algorithms/grpo.rlhf");
+    let code = program.lines().filter(|line| !line.starts_with("//"));
+    let blocks = Page::read("docs/start/first-program.md".into()).blocks();
+    let quoted = blocks.iter().find(|block| block.language() == "rlhf");
+    let quoted = quoted.expect("the page has a program").text.lines();
+    assert_eq!(quoted.collect::<Vec<_>>(), code.collect::<Vec<_>>());
+}
+
+#[test]
+fn the_readmes_highlights_are_figures_of_the_benchmarks() {
+    let (readme, benchmarks) = (read("README.md"), read("docs/results/benchmarks.md"));
+    let cell = |row: &str, column: usize| {
+        let line = benchmarks.lines().find(|line| line.starts_with(row));
+        let cell = line.and_then(|line| line.split('|').nth(column));
+        cell.expect("the table has the row").trim()
+    };
+    for figure in [
+        format!("{} times as fast", cell("| GRPO", 5)),
+        format!("{} times in bf16", cell("| | bf16; TRL with bf16 weights", 5)),
+        format!("in {}", cell("| `rlhf check grpo`, cached", 2)),
+    ] {
+        assert!(readme.contains(&figure), "the README lacks `{figure}`");
+    }
+}

@@ -1,0 +1,279 @@
+//! `rlhf run --device cuda`, on the stand-in GPU of `tests/gpu`: the same executables as on a real one.
+#![cfg(target_os = "linux")]
+
+use std::process::Command;
+
+use rlhf_test_support::gpu::libraries;
+use rlhf_test_support::{Ran, Scene};
+use serde_json::Value;
+
+const GRPO: &str = r#"
+use std.grpo { group_relative }
+use std.kl { k3 }
+data sums = jsonl("sums.jsonl") { question: text, answer: text }
+data held = jsonl("held.jsonl") { question: text, answer: text }
+model policy = causal("./model", dtype: f32, optim: adamw(lr: 1e-2))
+model anchor = frozen(policy)
+step over sums[B: 2], iterations: 2 {
+  roll = generate(policy, chat(question), temperature: 1)[G: 2, T: ..5]
+  ref  = logp(anchor, roll)
+  adv  = group_relative(len(roll, T) + mean(roll.logp, T), G)
+  train policy {
+    lp = logp(policy, roll)
+    minimize mean(mean(0.04 * k3(lp, ref) - exp(lp - roll.logp) * adv, T), [B, G])
+  }
+  log length: mean(len(roll, T))
+}
+eval every 2 over held {
+  best = generate(policy, chat(question), temperature: 0)[T: ..4]
+  log confidence: mean(best.logp)
+}
+"#;
+
+/// Distillation on given answers.
+const DISTILL: &str = r#"
+use std.kl { full_kl, renormalised }
+data sums = jsonl("sums.jsonl") { question: text, answer: text }
+model policy = causal("./model", dtype: f32, optim: adamw(1e-5, eps: 1e-4))
+model teacher = causal("./model", dtype: f32)
+step over sums[B: 6], iterations: 1 {
+  gold = answer(question, question)[T: ..8]
+  q    = logp(teacher, gold, prompt: chat(answer))[V]
+  train policy, minibatch: 2 {
+    minimize mean(full_kl(logp(policy, gold)[V], renormalised(q, V), V))
+  }
+}
+"#;
+
+/// One rank draws and another one trains, so weights cross between GPUs; what scores waits in the host's memory.
+const APART: &str = "place apart on cluster(nodes: 1, gpus: 2) {
+  roll on gpus(0, 1)
+  ref on gpus(0, 2) { tp: 2, offload: host }
+  train policy on gpus(1, 2) { offload: optimizer }
+}
+";
+
+fn scene() -> Scene {
+    Scene::with(&[("grpo.rlhf", GRPO)])
+}
+
+/// Runs with so many GPUs.
+fn on_gpus(scene: &Scene, gpus: &str, settings: &[(&str, &str)], words: &[&str]) -> Ran {
+    let words: Vec<&str> =
+        ["run", "grpo.rlhf", "--device", "cuda", "--threads", "1"].iter().chain(words).copied().collect();
+    let mut command: Command = scene.command(&words);
+    command.env("RLHF_CUDA", libraries()).env("RLHF_GPU_COUNT", gpus).envs(settings.iter().copied());
+    let output = command.output().expect("rlhf starts");
+    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+    Ran { code: output.status.code().unwrap_or(-1), out: text(&output.stdout), err: text(&output.stderr) }
+}
+
+/// Holds a run against another: the same responses, and numbers within what the order of sums changes.
+fn same(scene: &Scene, run: &str, reference: &str) {
+    let texts = |run: &str| -> Vec<Value> {
+        let lines = scene.lines(&format!("{run}/samples.jsonl")).into_iter();
+        lines.map(|mut line| line["response"].take()).collect()
+    };
+    assert_eq!(texts(run), texts(reference), "{run}");
+    same_metrics(scene, run, reference);
+}
+
+fn same_metrics(scene: &Scene, run: &str, reference: &str) {
+    for kind in ["step", "eval"] {
+        let (ours, theirs) = (scene.metrics(run, kind), scene.metrics(reference, kind));
+        assert_eq!(ours.len(), theirs.len(), "{run}");
+        for (ours, theirs) in ours.iter().zip(&theirs) {
+            let metrics = theirs["metrics"].as_object().expect("metrics");
+            for (name, expected) in metrics {
+                let (a, b) = (ours["metrics"][name].as_f64(), expected.as_f64());
+                let off = (a.unwrap_or(f64::NAN) - b.unwrap_or(f64::NAN)).abs();
+                assert!(off < 1e-3, "{run}: {name} is {a:?}, not {b:?}");
+            }
+        }
+    }
+}
+
+#[test]
+fn a_small_kv_pool_and_small_passes_change_no_response() {
+    let scene = Scene::new();
+    let uneven = r#"temperature: 1, stop: ["a", "e", "i", "o", "u", "n", "r", "s", "t", "l"])[G: 4, T: ..40]"#;
+    scene.write("grpo.rlhf", &GRPO.replace("temperature: 1)[G: 2, T: ..5]", uneven));
+    scene.train(&["grpo.rlhf", "--out", "cpu"]);
+    for (gpus, layout) in [("1", "d1"), ("2", "p2")] {
+        let ran = on_gpus(&scene, gpus, &[("RLHF_TEST_SIZES", "small")], &["--layout", layout, "--out", layout]);
+        assert_eq!(ran.code, 0, "{layout}: {}{}", ran.out, ran.err);
+        same(&scene, layout, "cpu");
+    }
+}
+
+#[test]
+fn gpus_draw_the_responses_of_the_cpu_and_learn_the_same() {
+    let scene = scene();
+    scene.train(&["grpo.rlhf", "--out", "cpu"]);
+    scene.write("apart.rlhf", APART);
+    for step in scene.metrics("cpu", "step") {
+        assert_eq!(step.get("gpu_memory"), None, "{step}");
+    }
+    let runs: [(&str, &[&str]); 5] = [
+        ("1", &["--out", "one"]),
+        ("2", &["--layout", "t2", "--out", "t2"]),
+        ("2", &["--layout", "p2", "--out", "p2"]),
+        ("2", &["--layout", "d2z3", "--out", "d2z3"]),
+        ("2", &["--plan", "apart.rlhf", "--out", "apart"]),
+    ];
+    for (gpus, words) in runs {
+        let ran = on_gpus(&scene, gpus, &[], words);
+        assert_eq!(ran.code, 0, "{words:?}: {}{}", ran.out, ran.err);
+        let run = words[words.len() - 1];
+        same(&scene, run, "cpu");
+        for step in scene.metrics(run, "step") {
+            assert!(step["gpu_memory"].as_u64() > Some(0), "{run}: {step}");
+        }
+    }
+}
+
+#[test]
+fn adapters_on_four_bits_with_moments_in_eight_are_those_of_the_cpu() {
+    let scene = scene();
+    scene.write("grpo.rlhf", &GRPO.replace("optim: adamw(", "lora: {rank: 2, bits: 4}, optim: adamw(bits: 8, "));
+    scene.write("apart.rlhf", APART);
+    scene.train(&["grpo.rlhf", "--out", "cpu"]);
+    for words in [["--layout", "t2", "--out", "t2"], ["--plan", "apart.rlhf", "--out", "apart"]] {
+        let ran = on_gpus(&scene, "2", &[], &words);
+        assert_eq!(ran.code, 0, "{words:?}: {}{}", ran.out, ran.err);
+        same(&scene, words[3], "cpu");
+    }
+}
+
+#[test]
+fn a_gpu_without_room_says_what_the_plan_had_counted_on() {
+    let scene = scene();
+    let ran = on_gpus(&scene, "1", &[("RLHF_GPU_MEMORY", "300000")], &["--out", "full"]);
+    assert_eq!(ran.code, 1, "{}{}", ran.out, ran.err);
+    assert!(ran.err.contains("out of memory"), "{}", ran.err);
+}
+
+#[test]
+fn soft_capped_attention_is_named_once_on_gpus() {
+    let scene = Scene::new();
+    let mut checkpoint = rlhf_test_support::Checkpoint::new(1);
+    checkpoint.config["architectures"] = ["Gemma2ForCausalLM"].into();
+    checkpoint.config["model_type"] = "gemma2".into();
+    checkpoint.write(&scene.path("capped"));
+    let capped = DISTILL.replacen(r#""./model""#, r#"init: random(config: "./capped")"#, 1);
+    scene.write("grpo.rlhf", &capped.replace("B: 6", "B: 2").replace("..8", "..2"));
+    let ran = on_gpus(&scene, "2", &[], &["--layout", "d2"]);
+    assert_eq!(ran.code, 0, "{}", ran.err);
+    let warnings = |ran: Ran| ran.err.matches("soft-caps").count();
+    assert_eq!(warnings(ran), 1);
+    let on_cpu = scene.train(&["grpo.rlhf", "--out", "cpu"]);
+    assert_eq!(warnings(on_cpu), 0);
+}
+
+#[test]
+fn a_machine_without_gpus_says_so() {
+    let scene = scene();
+    let ran = scene.rlhf(&["run", "grpo.rlhf", "--device", "cuda"]);
+    assert_eq!(ran.code, 1, "{}{}", ran.out, ran.err);
+    assert!(ran.err.contains("no GPU can be used"), "{}", ran.err);
+    assert!(ran.err.contains("`--device cpu`"), "{}", ran.err);
+    let two = |out| ["--layout", "d2", "--out", out];
+    let ran = on_gpus(&scene, "1", &[], &two("more"));
+    assert!(ran.err.contains("has no GPU: 1 is visible"), "{}", ran.err);
+    // A process that was given one GPU takes it, whatever its rank is, but not one that another has.
+    let ran = on_gpus(&scene, "1", &[("CUDA_VISIBLE_DEVICES", "3")], &two("same"));
+    assert_eq!(ran.code, 1, "{}{}", ran.out, ran.err);
+    let told = "ranks 0 and 1 have the same GPU: 1 is visible by `CUDA_VISIBLE_DEVICES=3`";
+    assert!(ran.err.contains(told), "{}", ran.err);
+    assert!(ran.err.contains("`--ranks`"), "{}", ran.err);
+}
+
+/// Runs one process per entry, each with its own variables, and gives what the first one said.
+fn as_tasks(scene: &Scene, gpus: &str, tasks: &[(&str, &str)], words: &[&str]) -> String {
+    let (meet, count) = (rlhf_comm::gloo::meeting_point(), tasks.len().to_string());
+    let run = |task: usize| {
+        let number = task.to_string();
+        let seat = [("RLHF_TASK", &*number), ("RLHF_TASKS", &*count), ("RLHF_MEET", &*meet), tasks[task]];
+        let ran = on_gpus(scene, gpus, &seat, &[words, &["--patience", "300"]].concat());
+        assert_eq!(ran.code, 0, "task {task}: {}{}", ran.out, ran.err);
+        ran.err
+    };
+    std::thread::scope(|scope| {
+        for task in 1..tasks.len() {
+            scope.spawn(move || run(task));
+        }
+        run(0)
+    })
+}
+
+#[test]
+fn ranks_take_the_gpus_of_their_own_machines_however_they_are_laid_out() {
+    let scene = scene();
+    scene.train(&["grpo.rlhf", "--out", "cpu"]);
+    let (a, b) = (("NCCL_HOSTID", "a"), ("NCCL_HOSTID", "b"));
+    let said = as_tasks(&scene, "2", &[a, b], &["--layout", "d2t2", "--out", "blocks"]);
+    assert!(!said.contains("each other's GPUs"), "{said}");
+    same(&scene, "blocks", "cpu");
+    // Cyclic and uneven at once; the weights go from the second machine to both ranks of the first.
+    scene.write("three.rlhf", "place three on cluster(gpus: 3) {\n  train policy on gpus(1, 2)\n}\n");
+    as_tasks(&scene, "2", &[a, b, a], &["--plan", "three.rlhf", "--out", "cyclic"]);
+    same(&scene, "cyclic", "cpu");
+    let bound = [("CUDA_VISIBLE_DEVICES", "0"), ("CUDA_VISIBLE_DEVICES", "1")];
+    let said = as_tasks(&scene, "1", &bound, &["--out", "bound"]);
+    assert!(said.contains("each other's GPUs"), "{said}");
+    same(&scene, "bound", "cpu");
+}
+
+#[test]
+fn a_driver_that_is_too_old_is_named_with_what_is_needed() {
+    let ran = on_gpus(&scene(), "0", &[("RLHF_GPU_DRIVER", "12040")], &[]);
+    assert!(["12.4", "580", "cu126"].iter().all(|word| ran.err.contains(word)), "{}", ran.err);
+}
+
+#[test]
+fn gpus_compute_in_bf16_unless_a_run_or_a_plan_began_otherwise() {
+    let scene = Scene::new();
+    scene.write("grpo.rlhf", &GRPO.replace("dtype: f32, ", ""));
+    let plan_line = |words: &[&str]| {
+        let ran = on_gpus(&scene, "1", &[], words);
+        assert_eq!(ran.code, 0, "{}{}", ran.out, ran.err);
+        ran.out.lines().next().unwrap_or_default().to_string()
+    };
+    assert!(plan_line(&[]).contains("bf16 with f32 masters"));
+    scene.train(&["grpo.rlhf", "--out", "cpu"]);
+    let stored = |format| format!("{}/stored/plan-format-{format}.txt", env!("CARGO_MANIFEST_DIR"));
+    assert!(!plan_line(&["--plan", &stored(1), "--out", "old"]).contains("bf16"));
+    same(&scene, "old", "cpu");
+    assert!(plan_line(&["--plan", &stored(2)]).contains("bf16"));
+    scene.train(&["grpo.rlhf", "--out", "begun", "--iterations", "1"]);
+    assert!(!plan_line(&["--out", "begun", "--continue"]).contains("bf16"));
+}
+
+#[test]
+fn the_vocabulary_is_reduced_on_gpus_as_on_the_cpu() {
+    let scene = Scene::new();
+    scene.write("grpo.rlhf", &include_str!("../../methods/distill.rlhf").replace("./model\"", "./model\", dtype: f32"));
+    scene.write("apart.rlhf", &APART.replace("ref on", "q on").replace("(0, 2) { tp: 2,", "(0, 1) {"));
+    scene.train(&["grpo.rlhf", "--out", "cpu"]);
+    let ran = on_gpus(&scene, "2", &[], &["--plan", "apart.rlhf", "--out", "gpus"]);
+    assert_eq!(ran.code, 0, "{}", ran.err);
+    same(&scene, "gpus", "cpu");
+}
+
+#[test]
+fn slow_hidden_states_reach_the_ranks_that_reduce_over_the_vocabulary() {
+    let scene = Scene::new();
+    scene.write("grpo.rlhf", DISTILL);
+    scene.train(&["grpo.rlhf", "--out", "cpu"]);
+    // Replicas exchange the teacher's states, stages share the student's, and a student elsewhere gets all of the teacher's.
+    for (out, student) in
+        [("replicas", "(0, 2) { dp: 2, zero: 3 }"), ("stages", "(0, 2) { pp: 2 }"), ("elsewhere", "(1, 2)")]
+    {
+        let calls = format!("q on gpus(0, 2) {{ dp: 2 }}\ntrain policy on gpus{student}");
+        scene.write("plan.rlhf", &format!("place p on cluster(nodes: 1, gpus: 2) {{\n{calls}\n}}"));
+        let small = [("RLHF_TEST_SIZES", "small")];
+        let ran = on_gpus(&scene, "2", &small, &["--plan", "plan.rlhf", "--out", out]);
+        assert_eq!(ran.code, 0, "{out}: {}", ran.err);
+        same_metrics(&scene, out, "cpu");
+    }
+}
