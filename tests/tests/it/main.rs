@@ -24,6 +24,7 @@ mod profile;
 mod programs;
 mod python_interface;
 mod quantized;
+mod references;
 mod resume;
 mod rewards;
 mod run;

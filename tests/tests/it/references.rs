@@ -1,0 +1,88 @@
+//! The comparisons that are Python scripts: whole runs against PyTorch and PEFT, the standard library's Python, generated
+//! files against their generators, and the fixed combinations.
+
+use std::process::Command;
+
+use rlhf_test_support::{executable, gpu, ran, root, variable};
+
+/// The tiny checkpoints, from the root of the repository.
+const FIXTURES: &str = "interpreter/runtime/tests/fixtures";
+
+/// Runs a command in the root of the repository, and fails with its output unless it succeeds.
+fn assert_succeeds(command: &mut Command) {
+    let output = command.current_dir(root()).output();
+    let ran = ran(output.unwrap_or_else(|e| panic!("{command:?}: {e}")));
+    assert!(ran.code == 0, "{command:?} ended with {}:\n{}{}", ran.code, ran.out, ran.err);
+}
+
+fn python() -> Command {
+    Command::new(variable("RLHF_PYTHON"))
+}
+
+/// Runs a script of `tests/reference` that trains the tiny checkpoints with `rlhf`.
+fn assert_runs_agree(script: &str) {
+    assert_succeeds(python().arg(format!("tests/reference/{script}")).arg(executable("rlhf")).arg(FIXTURES));
+}
+
+#[test]
+fn reference() {
+    assert_succeeds(python().args(["tests/reference/grpo_step.py", "check", &format!("{FIXTURES}/grpo_step")]));
+}
+
+#[test]
+fn families() {
+    assert_runs_agree("family_training.py");
+}
+
+#[test]
+fn vocabulary() {
+    assert_runs_agree("vocabulary.py");
+}
+
+#[test]
+fn truncation() {
+    assert_runs_agree("truncation.py");
+}
+
+#[test]
+fn partial() {
+    assert_runs_agree("partial_rollouts.py");
+}
+
+#[test]
+fn comparisons() {
+    assert_runs_agree("comparisons.py");
+}
+
+#[test]
+fn adapters() {
+    assert_runs_agree("adapter_runs.py");
+}
+
+#[test]
+fn maths() {
+    assert_succeeds(Command::new(variable("RLHF_TOOLS_PYTHON")).arg("stdlib/tests/maths_test.py"));
+}
+
+#[test]
+fn arithmetic() {
+    assert_succeeds(python().arg("stdlib/tests/arithmetic_test.py"));
+}
+
+#[cfg(target_os = "linux")]
+#[test]
+fn sass() {
+    assert_succeeds(Command::new(root().join("bench/sass")).arg("--check"));
+}
+
+#[test]
+fn data() {
+    assert_succeeds(python().args(["algorithms/data/make_sums.py", "--check"]));
+}
+
+#[test]
+fn fixed_combinations() {
+    let mut command = Command::new(root().join("tests/combinations/run"));
+    command.arg(executable("rlhf")).args(["--jobs", "2", "--fixed"]).env("RLHF_CUDA", gpu::libraries());
+    assert_succeeds(&mut command);
+}
