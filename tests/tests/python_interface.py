@@ -258,8 +258,7 @@ class Interrupts(Case):
 
     def test_a_killed_interpreter(self) -> None:
         self.caller("loop").kill()
-        deadline = time.monotonic() + 60
-        while processes_of(self.out) and time.monotonic() < deadline:
+        while processes_of(self.out):
             time.sleep(0.05)
         self.assert_saved_and_gone()
 

@@ -9,6 +9,7 @@ pub mod http;
 pub mod losses;
 mod scene;
 pub mod scripted;
+pub mod time_limit;
 
 use std::path::{Path, PathBuf};
 

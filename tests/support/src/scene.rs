@@ -209,6 +209,11 @@ impl Running {
         self.child.id().to_string()
     }
 
+    /// Whether the command has ended by now.
+    pub fn has_ended(&mut self) -> bool {
+        self.child.try_wait().expect("it is a child").is_some()
+    }
+
     /// Waits for the end.
     pub fn end(mut self) -> Ran {
         self.out.read_to_string(&mut self.seen).expect("the output is text");

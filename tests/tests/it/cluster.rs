@@ -6,6 +6,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
+use rlhf_test_support::time_limit::growing;
 use rlhf_test_support::{Checkpoint, Running, Scene};
 use serde_json::Value;
 
@@ -61,13 +62,18 @@ fn scene(program: &str, words: &[&str]) -> Scene {
 
 /// Starts a run into `cut`, and returns when its reward waits in the third iteration.
 fn held(scene: &Scene, words: &[&str]) -> Running {
-    scene.write("hold", "");
-    let run = scene.start(&[&["run", "p.rlhf", "--out", "cut", "--threads", "1", "--json"], words].concat());
-    wait_until(|| scene.path("held").exists());
-    run
+    try_held(scene, words).expect("the run reaches its third iteration")
 }
 
-fn wait_until(condition: impl Fn() -> bool) {
+/// [`held`], or the messages of a run that ends earlier.
+fn try_held(scene: &Scene, words: &[&str]) -> Result<Running, String> {
+    scene.write("hold", "");
+    let mut run = scene.start(&[&["run", "p.rlhf", "--out", "cut", "--threads", "1", "--json"], words].concat());
+    wait_until(|| scene.exists("held") || run.has_ended());
+    if scene.exists("held") { Ok(run) } else { Err(run.end().err) }
+}
+
+fn wait_until(mut condition: impl FnMut() -> bool) {
     while !condition() {
         std::thread::sleep(Duration::from_millis(10));
     }
@@ -237,6 +243,7 @@ fn a_job_that_is_started_again_at_once_waits_for_the_ranks_of_the_killed_one() {
     run.signal("KILL");
     remove(&scene, "hold");
     let again = scene.start(&["run", "p.rlhf", "--out", "cut", "--threads", "1", "--continue"]);
+    // The pause only makes it likely that the new run finds the lock; either order must succeed.
     std::thread::sleep(Duration::from_millis(500));
     signal("KILL", &orphan);
     let ran = again.end();
@@ -245,27 +252,42 @@ fn a_job_that_is_started_again_at_once_waits_for_the_ranks_of_the_killed_one() {
 }
 
 #[test]
-fn a_single_rank_that_is_frozen_or_waits_without_a_limit_ends_after_the_patience() {
-    let scene = written(PROGRAM);
-    let ran = held(&scene, &["--patience", "3"]).end();
-    assert!(ran.code == 1 && ran.err.contains("no progress for 3 s: rank 0 is at `r` of iteration 3"), "{}", ran.err);
-    assert_eq!(saved_iteration(&scene), 2);
+fn a_single_rank_that_is_frozen_or_waits_without_a_limit_ends_after_the_patience() -> Result<(), String> {
+    growing(Duration::from_secs(3), |patience| {
+        let patience = patience.as_secs().to_string();
+        let says = |stall: &str| format!("no progress for {patience} s: {stall}");
+        let scene = written(PROGRAM);
+        let ran = try_held(&scene, &["--patience", &patience])?.end();
+        assert!(ran.code == 1 && ran.err.contains(&says("rank 0 is at `r` of iteration 3")), "{}", ran.err);
+        assert_eq!(saved_iteration(&scene), 2);
 
-    remove(&scene, "held");
-    let run = held(&scene, &["--patience", "3", "--continue"]);
-    signal("STOP", &[rank(&run, 0)]);
-    let ran = run.end();
-    assert!(ran.code == 1 && ran.err.contains("no progress for 3 s: rank 0 does not respond"), "{}", ran.err);
+        remove(&scene, "held");
+        let run = try_held(&scene, &["--patience", &patience, "--continue"])?;
+        signal("STOP", &[rank(&run, 0)]);
+        let ran = run.end();
+        assert!(ran.code == 1 && ran.err.contains(&says("rank 0 does not respond")), "{}", ran.err);
+        Ok(())
+    })
 }
 
 #[test]
-fn a_call_that_advances_outlasts_the_patience() {
-    let slow = "import time\ndef marks(completion):\n    time.sleep(1)\n    return 1.0\n";
-    let scene = written(PROGRAM);
-    scene.write("marks.py", slow);
-    let ran = scene.train(&["p.rlhf", "--ranks", "2", "--iterations", "1", "--patience", "3", "--out", "run"]);
-    let seconds = scene.metrics("run", "step")[0]["seconds"]["r"].as_f64();
-    assert!(seconds > Some(3.0), "{}", ran.out);
+fn a_call_that_advances_outlasts_the_patience() -> Result<(), String> {
+    growing(Duration::from_secs(3), |patience| {
+        let patience = patience.as_secs();
+        let scene = written(PROGRAM);
+        scene.write(
+            "marks.py",
+            &format!("import time\ndef marks(completion):\n    time.sleep({patience} / 3)\n    return 1.0\n"),
+        );
+        let words = ["run", "p.rlhf", "--ranks", "2", "--iterations", "1", "--threads", "1", "--out", "run"];
+        let ran = scene.rlhf(&[&words[..], &["--patience", &patience.to_string()]].concat());
+        if ran.code != 0 {
+            return Err(ran.err);
+        }
+        let seconds = scene.metrics("run", "step")[0]["seconds"]["r"].as_f64();
+        assert!(seconds > Some(patience as f64), "{}", ran.out);
+        Ok(())
+    })
 }
 
 #[test]

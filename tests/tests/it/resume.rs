@@ -186,17 +186,41 @@ fn a_run_goes_on_under_another_plan() {
     }
 }
 
+/// Declares the reward of [`write_gate`].
+const GATE: &str = "reward gate(t: text) -> float = python(\"gate.py:gate\", workers: 1)\n";
+
+/// Writes a reward that waits in an iteration while the file `hold` exists, so that a run cannot end before its interrupt.
+fn write_gate(scene: &Scene, iteration: usize) {
+    let script = format!(
+        "import os, time
+def gate(t, trainer_state):
+    while trainer_state.global_step + 1 == {iteration} and os.path.exists('hold'):
+        time.sleep(0.01)
+    return 1.0 + len(t) % 2
+"
+    );
+    scene.write("gate.py", &script);
+}
+
+fn release_gate(scene: &Scene) {
+    std::fs::remove_file(scene.path("hold")).expect("the gate is held");
+}
+
 #[test]
 fn an_interrupted_run_goes_on_from_the_end_of_an_iteration() {
     let scene = Scene::new();
-    scene.write("all.rlhf", &ALL.replace("iterations: 5", "iterations: 40"));
+    let program = ALL.replace("(if matches(roll.text, \"[a-z]\") then 1 else 0)", "gate(roll.text)");
+    scene.write("all.rlhf", &format!("{GATE}{}", program.replace("iterations: 5", "iterations: 40")));
+    write_gate(&scene, 40);
     scene.train(&["all.rlhf", "--out", "whole"]);
+    scene.write("hold", "");
     let mut run = scene.start(&["run", "all.rlhf", "--json", "--out", "cut", "--threads", "1"]);
     run.wait_for(|line| line.contains("\"event\":\"iteration\""));
     let busy = scene.rlhf(&["run", "--resume", "cut"]);
     assert_eq!(busy.code, 2, "{}", busy.err);
     run.interrupt();
     assert_eq!(run.end().code, 130);
+    release_gate(&scene);
     scene.train(&["--resume", "cut"]);
     assert_eq!(numbers(&scene, "whole", 0), numbers(&scene, "cut", 0));
     same_files(&scene, ["whole", "cut"], &["policy/model.safetensors"]);
@@ -208,10 +232,11 @@ data sums = jsonl("sums.jsonl") { question: text, answer: text }
 data held = jsonl("held.jsonl") { question: text, answer: text }
 model policy = causal("./model", optim: adamw(lr: 1e-3))
 reward odd(t: text) -> float = python("odd.py:odd", workers: 1)
-step over sums[B: 2], iterations: 3 {
+step over sums[B: 2], iterations: 4 {
   roll = generate(policy, question, temperature: 1)[G: 2, T: ..4]
+  r = gate(roll.text)
   train policy, epochs: 40, minibatch: 1 {
-    minimize mean(mean(exp(logp(policy, roll) - roll.logp) * 0.1, T))
+    minimize mean(mean(exp(logp(policy, roll) - roll.logp) * 0.1 * r, T))
   }
   log length: mean(len(roll, T))
 }
@@ -226,7 +251,8 @@ fn what_an_interrupt_leaves_unfinished_is_done_again() {
     let scene = Scene::new();
     // The evaluation's second call waits for its first, in which the interrupt comes.
     let twice = "odd(if odd(best.text) > 0 then best.text else question)";
-    scene.write("long.rlhf", &LONG.replace("odd(best.text)", twice));
+    scene.write("long.rlhf", &format!("{GATE}{}", LONG.replace("odd(best.text)", twice)));
+    write_gate(&scene, 4);
     // Says when it is asked, and waits while there is a reason to.
     let script = "import os, time
 def odd(t):
@@ -237,7 +263,9 @@ def odd(t):
 ";
     scene.write("odd.py", script);
     scene.train(&["long.rlhf", "--out", "whole"]);
+    // The pauses only aim the interrupts. Wherever one lands, the run must resume to the same numbers.
     let interrupted = |out: &str, after: &str| {
+        scene.write("hold", "");
         let words = ["run", "long.rlhf", "--json", "--threads", "1", "--out", out];
         let mut run = scene.start(&words);
         run.wait_for(|line| line.contains(after) && line.contains("\"iteration\":1"));
@@ -248,6 +276,7 @@ def odd(t):
     std::thread::sleep(std::time::Duration::from_millis(100));
     run.interrupt();
     assert_eq!(run.end().code, 130);
+    release_gate(&scene);
     scene.train(&["--resume", "trained"]);
     let mut run = interrupted("evaluated", "\"event\":\"eval\"");
     run.wait_for(|line| line.contains("\"iteration\":2") && line.contains("\"eval\""));
@@ -255,6 +284,7 @@ def odd(t):
     run.wait_for(|line| line.contains("\"event\":\"iteration\""));
     run.interrupt();
     assert_eq!(run.end().code, 130);
+    release_gate(&scene);
     scene.train(&["--resume", "evaluated"]);
     for run in ["trained", "evaluated"] {
         assert_eq!(numbers(&scene, "whole", 0), numbers(&scene, run, 0));

@@ -1,10 +1,7 @@
 //! Reward functions that ask the run for its context, and their cleanup when it ends.
 
 #[cfg(target_os = "linux")]
-use std::{
-    path::Path,
-    time::{Duration, Instant},
-};
+use std::{path::Path, time::Duration};
 
 use rlhf_test_support::Scene;
 use serde_json::{Value, json};
@@ -123,12 +120,14 @@ fn nothing_is_left_of_a_reward_after_a_check_or_a_run_that_was_killed() {
     let gold = PROGRAM
         .replace("late(completion: text)", "late(completion: text, answer: text)")
         .replace("late(trim(roll.text))", "late(roll.text, answer)")
-        .replace("late(best.text)", "late(best.text, answer)")
-        .replace("timeout: 60", "timeout: 1, otherwise: 0");
-    scene.write("gold.rlhf", &gold);
+        .replace("late(best.text)", "late(best.text, answer)");
     scene.write("late.py", &ENDLESS.replace("(response)", "(response, answer)"));
-    scene.rlhf(&["check", "gold.rlhf"]);
-    assert!(scene.path("begun").exists(), "check has not called it");
+    rlhf_test_support::time_limit::growing(Duration::from_secs(1), |limit| {
+        scene.write("gold.rlhf", &gold.replace("timeout: 60", &format!("timeout: {}, otherwise: 0", limit.as_secs())));
+        let ran = scene.rlhf(&["check", "gold.rlhf"]);
+        if scene.exists("begun") { Ok(()) } else { Err(ran) }
+    })
+    .expect("check calls it");
     assert_eq!(left(&scene), [""; 0]);
 
     std::fs::remove_file(scene.path("begun")).expect("it is there");
@@ -141,17 +140,17 @@ fn nothing_is_left_of_a_reward_after_a_check_or_a_run_that_was_killed() {
         .stderr(std::process::Stdio::null())
         .spawn()
         .expect("rlhf starts");
-    let soon = |what: &dyn Fn() -> bool| {
-        let until = Instant::now() + Duration::from_secs(60);
-        while !what() && Instant::now() < until {
-            std::thread::sleep(Duration::from_millis(20));
-        }
-        what()
-    };
-    assert!(soon(&|| scene.path("begun").exists()), "the run has not called it");
+    let pause = || std::thread::sleep(Duration::from_millis(20));
+    while !scene.exists("begun") {
+        assert_eq!(run.try_wait().expect("it is a child"), None, "the run has not called it");
+        pause();
+    }
     run.kill().expect("it runs");
     run.wait().expect("it has ended");
-    assert!(soon(&|| left(&scene).is_empty()), "{:?}", left(&scene));
+    // The reward's program never ends by itself, so this test hangs if it is left.
+    while !left(&scene).is_empty() {
+        pause();
+    }
 }
 
 /// As verl calls it. The row's own values must arrive, and the prompt must be what an f-string makes of them.

@@ -101,14 +101,11 @@ fn ctrl_z_stops_the_ranks_and_fg_lets_them_go_on() {
             .map(|((state, _), _)| state)
             .collect::<Vec<_>>()
     };
-    // A test that fails here would else wait for ever.
-    let mut states = vec![];
-    for _ in 0..500 {
-        states = processes();
-        if states.iter().all(|state| state == "T") {
-            break;
-        }
+    // A process that is not suspended ends, and stays as a zombie.
+    let mut states = processes();
+    while !states.iter().all(|state| state == "T" || state == "Z") {
         std::thread::sleep(std::time::Duration::from_millis(20));
+        states = processes();
     }
     run.signal("CONT");
     assert_eq!(states, ["T", "T"]);

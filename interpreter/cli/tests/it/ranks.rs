@@ -4,13 +4,10 @@
 use std::io::{BufRead, BufReader, Read};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use rlhf_test_support::{Ran, Scene};
 use rustix::process::{Pid, Signal, kill_process};
-
-/// Far longer than anything here takes.
-const PATIENCE: Duration = Duration::from_secs(60);
 
 fn stand_in() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/launch/rank")
@@ -52,10 +49,8 @@ fn runs(pid: &str) -> bool {
 /// Waits until every process that noted itself has ended; how many did.
 fn all_ended(scene: &Scene) -> usize {
     let text = scene.read("pids");
-    let start = Instant::now();
     let mut left: Vec<&str> = text.lines().collect();
     while !left.is_empty() {
-        assert!(start.elapsed() < PATIENCE, "{left:?} still run");
         left.retain(|pid| runs(pid));
         std::thread::sleep(Duration::from_millis(5));
     }

@@ -3,14 +3,10 @@
 use std::io::{BufRead, BufReader};
 use std::process::Child;
 use std::sync::mpsc::{Receiver, channel};
-use std::time::Duration;
 
 use rlhf_test_support::Scene;
 use rlhf_test_support::scripted::PROGRAM;
 use rustix::process::{Pid, Signal, kill_process, test_kill_process};
-
-/// Far longer than anything here takes.
-const PATIENCE: Duration = Duration::from_secs(60);
 
 /// A command that runs until it is interrupted, and what it says on both streams.
 struct Watching {
@@ -41,8 +37,7 @@ impl Watching {
     /// Waits for a line that contains `part`; gives everything up to it.
     fn until(&self, part: &str) -> String {
         let mut all = String::new();
-        // The timeout only prevents a hang; no assertion depends on timing.
-        while let Ok(line) = self.lines.recv_timeout(PATIENCE) {
+        while let Ok(line) = self.lines.recv() {
             all += &format!("{line}\n");
             if line.contains(part) {
                 return all;

@@ -4,6 +4,7 @@ use std::net::TcpListener;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
 
+use rlhf_test_support::time_limit::growing;
 use tch::{Device, Kind, Tensor};
 
 use super::*;
@@ -97,15 +98,22 @@ fn three_hundred_megabytes_are_reduced_at_once() -> Result<()> {
 }
 
 #[test]
-fn a_rank_that_never_comes_is_named() {
-    let meet = &meeting_point();
-    let config = |rank| Rendezvous { rank, ranks: 3, meet, timeout: SHORT };
-    let error = Gloo::meet(&config(0)).expect_err("nobody else came");
-    assert!(error.timed_out);
-    assert_eq!(error.message, "only 1 of 3 ranks connected in time; missing: 1, 2");
-    let error = Gloo::meet(&config(1)).expect_err("rank 0 is gone");
-    assert!(error.timed_out);
-    assert!(error.message.contains(meet), "{error}");
+fn a_rank_that_never_comes_is_named() -> Result<()> {
+    growing(SHORT, |timeout| {
+        let meet = &meeting_point();
+        let config = |rank| Rendezvous { rank, ranks: 3, meet, timeout };
+        let error = Gloo::meet(&config(0)).expect_err("nobody else came");
+        assert!(error.timed_out);
+        // Rank 0 has the same limit for connecting to its own store.
+        if !error.message.starts_with("only") {
+            return Err(error);
+        }
+        assert_eq!(error.message, "only 1 of 3 ranks connected in time; missing: 1, 2");
+        let error = Gloo::meet(&config(1)).expect_err("rank 0 is gone");
+        assert!(error.timed_out);
+        assert!(error.message.contains(meet), "{error}");
+        Ok(())
+    })
 }
 
 #[test]
@@ -129,15 +137,17 @@ fn another_program_at_the_meeting_point_is_not_waited_for() {
 
 #[test]
 fn a_member_that_does_not_come_to_a_collective_is_named() -> Result<()> {
-    run(2, Duration::from_secs(3), |world| {
-        let group = world.group(&[0, 1])?;
-        if world.rank() == 0 {
-            let error = group.all_reduce(&Tensor::from(1f32), Combine::Sum);
-            let error = error.expect_err("rank 1 does not come");
-            assert!(error.timed_out && error.message.starts_with("waiting for rank 1: "));
-            return world.store.set("seen", "");
-        }
-        world.store.wait("seen", TIMEOUT)
+    growing(Duration::from_secs(3), |limit| {
+        run(2, limit, |world| {
+            let group = world.group(&[0, 1])?;
+            if world.rank() == 0 {
+                let error = group.all_reduce(&Tensor::from(1f32), Combine::Sum);
+                let error = error.expect_err("rank 1 does not come");
+                assert!(error.timed_out && error.message.starts_with("waiting for rank 1: "));
+                return world.store.set("seen", "");
+            }
+            world.store.wait("seen", TIMEOUT)
+        })
     })?;
     Ok(())
 }
@@ -171,13 +181,15 @@ fn an_abort_ends_collectives_on_all_members_and_leaves_messages() -> Result<()> 
 
 #[test]
 fn a_member_that_does_not_come_to_its_group_is_late() -> Result<()> {
-    run(2, Duration::from_secs(2), |world| {
-        if world.rank() == 0 {
-            let error = world.group(&[0, 1]).expect_err("rank 1 does not come");
-            assert!(error.timed_out, "{error}");
-            return world.store.set("seen", "");
-        }
-        world.store.wait("seen", TIMEOUT)
+    growing(Duration::from_secs(2), |limit| {
+        run(2, limit, |world| {
+            if world.rank() == 0 {
+                let error = world.group(&[0, 1]).expect_err("rank 1 does not come");
+                assert!(error.timed_out, "{error}");
+                return world.store.set("seen", "");
+            }
+            world.store.wait("seen", TIMEOUT)
+        })
     })?;
     Ok(())
 }

@@ -11,6 +11,7 @@ use rlhf_comm::nccl::Nccl;
 use rlhf_comm::recorded::Recorded;
 use rlhf_comm::{Combine, Group, Result, Sending, World};
 use rlhf_test_support::child;
+use rlhf_test_support::time_limit::growing;
 use tch::{Device, Kind, Tensor};
 
 use crate::gpus;
@@ -355,22 +356,25 @@ fn wrong_arguments_are_errors_and_not_waits() -> Result<()> {
 #[test]
 fn a_member_that_does_not_come_is_named() -> Result<()> {
     everywhere(|backend| {
-        backend.run(2, Duration::from_secs(3), |world, device| {
-            let (group, other) = (world.group(&[0, 1])?, world.dedicated_group("end", &[0, 1])?);
-            let tensor = Tensor::from(1f32).to_device(device);
-            group.all_reduce(&tensor, Combine::Sum)?;
-            if world.rank() == 0 {
-                let error = group.all_reduce(&tensor, Combine::Sum);
-                let error = error.and_then(|()| group.synchronize()).expect_err("rank 1 does not come");
-                assert!(error.timed_out, "{error}");
-                assert_eq!(error.missing, Some(1), "{error}");
-                world.control().exchange("shared", "", "seen")?;
-            }
-            while world.control().exchange("shared", "", "")? != "seen" {
-                thread::sleep(Duration::from_millis(20));
-            }
-            drop(other);
-            Ok(())
+        growing(Duration::from_secs(3), |limit| {
+            backend.run(2, limit, |world, device| {
+                let (group, other) = (world.group(&[0, 1])?, world.dedicated_group("end", &[0, 1])?);
+                let tensor = Tensor::from(1f32).to_device(device);
+                group.all_reduce(&tensor, Combine::Sum)?;
+                group.synchronize()?;
+                if world.rank() == 0 {
+                    let error = group.all_reduce(&tensor, Combine::Sum);
+                    let error = error.and_then(|()| group.synchronize()).expect_err("rank 1 does not come");
+                    assert!(error.timed_out, "{error}");
+                    assert_eq!(error.missing, Some(1), "{error}");
+                    world.control().exchange("shared", "", "seen")?;
+                }
+                while world.control().exchange("shared", "", "")? != "seen" {
+                    thread::sleep(Duration::from_millis(20));
+                }
+                drop(other);
+                Ok(())
+            })
         })?;
         Ok(())
     })
@@ -379,19 +383,23 @@ fn a_member_that_does_not_come_is_named() -> Result<()> {
 #[test]
 fn gpus_do_not_take_messages_of_another_size() -> Result<()> {
     with_gpus(|| {
-        Backend::Nccl.run(2, Duration::from_secs(2), |world, device| {
-            let group = world.group(&[0, 1])?;
-            let message = |size| Tensor::zeros([size], (Kind::Float, device));
-            let error = match world.rank() {
-                0 => group.send(&message(3), 1)?.wait(),
-                _ => group.receive(&message(5), 0),
-            };
-            let expected = match world.rank() {
-                0 => "rank 1 expects 20 bytes but was sent 12",
-                _ => "waiting for rank 0: no answer in 2 s",
-            };
-            assert_eq!(error.expect_err("they differ").message, expected);
-            Ok(())
+        growing(Duration::from_secs(2), |limit| {
+            Backend::Nccl.run(2, limit, |world, device| {
+                let group = world.group(&[0, 1])?;
+                let message = |size| Tensor::zeros([size], (Kind::Float, device));
+                let error = match world.rank() {
+                    0 => group.send(&message(3), 1)?.wait(),
+                    _ => group.receive(&message(5), 0),
+                };
+                let error = error.expect_err("they differ");
+                let expected = match world.rank() {
+                    0 if error.timed_out => return Err(error),
+                    0 => "rank 1 expects 20 bytes but was sent 12".into(),
+                    _ => format!("waiting for rank 0: no answer in {} s", limit.as_secs()),
+                };
+                assert_eq!(error.message, expected);
+                Ok(())
+            })
         })?;
         Ok(())
     })

@@ -9,6 +9,7 @@ use rlhf_comm::gloo::{Gloo, Rendezvous, meeting_point};
 use rlhf_comm::nccl::Nccl;
 use rlhf_comm::{Combine, Group, Result, World};
 use rlhf_test_support::child;
+use rlhf_test_support::time_limit::growing;
 use tch::{Device, Tensor};
 
 use crate::gpus::with_gpus;
@@ -16,8 +17,10 @@ use crate::gpus::with_gpus;
 /// Set in the process that is rank 0.
 const MEET: &str = "RLHF_COMM_TEST_MEET";
 
+const TIMEOUT: Duration = Duration::from_secs(120);
+
 fn world(rank: usize, meet: &str) -> Result<Gloo> {
-    within(rank, meet, Duration::from_secs(120))
+    within(rank, meet, TIMEOUT)
 }
 
 fn within(rank: usize, meet: &str, timeout: Duration) -> Result<Gloo> {
@@ -67,30 +70,33 @@ fn outlive(other: &mut Child, meet: &str) -> Result<()> {
 fn a_killed_rank_is_missed_by_the_gpus_of_others() -> Result<()> {
     with_gpus(|| {
         if let Ok(meet) = env::var(MEET) {
-            let (_world, group, one) = gpu(0, &meet)?;
+            let (_world, group, one) = gpu(0, &meet, TIMEOUT)?;
             group.all_reduce(&one, Combine::Sum)?;
             return group.receive(&one, 1);
         }
-        let meet = meeting_point();
-        let mut other = start(&meet);
-        let seen = miss(&mut other, &meet);
-        let _ = other.kill();
-        other.wait().expect("it was killed");
-        seen
+        growing(Duration::from_secs(4), |limit| {
+            let meet = meeting_point();
+            let mut other = start(&meet);
+            let seen = miss(&mut other, &meet, limit);
+            let _ = other.kill();
+            other.wait().expect("it was killed");
+            seen
+        })
     })
 }
 
-fn gpu(rank: usize, meet: &str) -> Result<(Nccl, Arc<dyn Group>, Tensor)> {
-    let world = Nccl::new(within(rank, meet, Duration::from_secs(4))?, rank)?;
+fn gpu(rank: usize, meet: &str, timeout: Duration) -> Result<(Nccl, Arc<dyn Group>, Tensor)> {
+    let world = Nccl::new(within(rank, meet, timeout)?, rank)?;
     let group = world.group(&[0, 1])?;
     let one = Tensor::from(1f32).to_device(Device::Cuda(rank));
     Ok((world, group, one))
 }
 
 /// Rank 1, which kills rank 0.
-fn miss(other: &mut Child, meet: &str) -> Result<()> {
-    let (_world, group, one) = gpu(1, meet)?;
+fn miss(other: &mut Child, meet: &str, limit: Duration) -> Result<()> {
+    let (_world, group, one) = gpu(1, meet, limit)?;
     group.all_reduce(&one, Combine::Sum)?;
+    group.synchronize()?;
     assert_eq!(one.double_value(&[]), 2.0);
     other.kill().expect("it runs until it is killed");
     let called = group.all_reduce(&one, Combine::Sum);

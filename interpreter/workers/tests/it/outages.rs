@@ -1,5 +1,6 @@
 //! Rewards and environments whose sandbox is unavailable, or that a scheduler's signal reaches.
 
+use rlhf_test_support::time_limit::growing;
 use rlhf_workers::episodes::{Environment, Request, RewardUse};
 use rlhf_workers::reward::{Pool, RunContext};
 use serde_json::json;
@@ -112,13 +113,24 @@ fn a_reward_has_the_scores_of_an_unbroken_run_after_an_outage_or_a_signal() {
 #[test]
 fn an_outage_beyond_the_timeout_ends_the_run_whatever_otherwise_says() {
     for error in ["ConnectionError('down')", "RuntimeError('down')"] {
-        let folder = folder();
-        let pool = pool(&folder, "python(\"user.py:each\", timeout: 1");
-        score(&pool, &["1"]).unwrap();
-        plan(&folder, &format!("always {error}"));
-        // The first is scored without the sandbox, which does not make the others its own failures.
-        let said = score(&pool, &["no code", "1", "2"]).unwrap_err();
-        assert!(said.starts_with("R403 `r` is unavailable") && said.ends_with("(no answer for 1 s)"), "{said}");
+        growing(std::time::Duration::from_secs(1), |limit| {
+            let seconds = limit.as_secs();
+            let folder = folder();
+            let pool = pool(&folder, &format!("python(\"user.py:each\", timeout: {seconds}"));
+            let healthy = score(&pool, &["1"]);
+            if healthy != Ok((vec![1.0], 0.0)) {
+                return Err(healthy);
+            }
+            plan(&folder, &format!("always {error}"));
+            // The first is scored without the sandbox, which does not make the others its own failures.
+            let said = score(&pool, &["no code", "1", "2"]).unwrap_err();
+            assert!(
+                said.starts_with("R403 `r` is unavailable") && said.ends_with(&format!("(no answer for {seconds} s)")),
+                "{said}"
+            );
+            Ok(())
+        })
+        .unwrap();
     }
 }
 

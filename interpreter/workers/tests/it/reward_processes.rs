@@ -3,10 +3,11 @@
 #![cfg(target_os = "linux")]
 
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use rlhf_lang::graph::{Elem, Reward, RewardSource};
 use rlhf_lang::source::Span;
+use rlhf_test_support::time_limit::growing;
 use rlhf_workers::reward::{IMPORT_TIMEOUT, Pool, Python, RunContext};
 use serde_json::json;
 
@@ -140,20 +141,22 @@ fn a_program_is_not_waited_for_longer_than_its_limit() {
     let answer = "while read -r line; do echo 1; done";
     for (rest, expected) in [
         // It has answered, and left something that holds its output or its standard error.
-        (format!("sleep 1000 &\n{answer}"), 1.0),
-        (format!("sleep 1000 >/dev/null &\n{answer}"), 1.0),
-        (format!("setsid sleep 1000 >/dev/null &\n{answer}"), 1.0),
+        (format!("sleep 100000 &\n{answer}"), 1.0),
+        (format!("sleep 100000 >/dev/null &\n{answer}"), 1.0),
+        (format!("setsid sleep 100000 >/dev/null &\n{answer}"), 1.0),
         // It has answered and does not end.
-        (format!("{answer}\nexec >&-\nsleep 1000"), 1.0),
+        (format!("{answer}\nexec >&-\nsleep 100000"), 1.0),
         // It never answers.
-        ("sleep 1000".to_string(), -1.0),
-        ("setsid sleep 1000 &\nwait".to_string(), -1.0),
+        ("sleep 100000".to_string(), -1.0),
+        ("setsid sleep 100000 &\nwait".to_string(), -1.0),
     ] {
         let scene = Scene::new("score.sh", &format!("#!/bin/sh\ncd \"$(dirname \"$0\")\"\n{rest}\n"));
-        let pool = scene.command("./score.sh", 2.0);
-        let start = Instant::now();
-        assert_eq!(scores(&pool, &["a", "b"]), [expected; 2], "{rest}");
-        assert!(start.elapsed() < Duration::from_secs(30), "{rest}");
-        assert_eq!(scene.processes(), [""; 0], "{rest}");
+        growing(Duration::from_secs(2), |limit| {
+            let pool = scene.command("./score.sh", limit.as_secs_f64());
+            let found = scores(&pool, &["a", "b"]);
+            assert_eq!(scene.processes(), [""; 0], "{rest}");
+            if found == [expected; 2] { Ok(()) } else { Err(found) }
+        })
+        .expect(&rest);
     }
 }

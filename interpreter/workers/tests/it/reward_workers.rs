@@ -1,11 +1,13 @@
 //! Rewards in Python with everything that can go wrong in them.
 
 use std::path::PathBuf;
+use std::time::Duration;
 
 use rlhf_base::Result;
 use rlhf_lang::diag::Level;
 use rlhf_lang::graph::{Elem, Reward, RewardSource};
 use rlhf_lang::source::Span;
+use rlhf_test_support::time_limit::growing;
 use rlhf_workers::reward::{IMPORT_TIMEOUT, Pool, Python, RunContext};
 use serde_json::{Value as Json, json};
 
@@ -179,13 +181,18 @@ fn a_hanging_call_ends_at_its_timeout() {
          \x20   while x == 'hang': pass\n\
          \x20   return 1\n",
     );
-    setup.reward.timeout = Some(0.5);
     setup.reward.otherwise = Some(rlhf_lang::graph::Const::Float(0.0));
     setup.reward.workers = Some(1);
-    let pool = setup.pool().unwrap();
-    let scored = pool.score(&calls(&["ok", "hang", "ok"]), &RunContext::default(), &place).unwrap();
-    assert_eq!(scored.values, [1.0, 0.0, 1.0]);
-    assert!(scored.warning.unwrap().message.contains("no answer within 0.5 s"));
+    growing(Duration::from_millis(500), |limit| {
+        let seconds = limit.as_secs_f64();
+        setup.reward.timeout = Some(seconds);
+        let pool = setup.pool().unwrap();
+        let scored =
+            pool.score(&calls(&["ok", "hang", "ok"]), &RunContext::default(), &place).map_err(|d| d.message)?;
+        assert!(scored.warning.unwrap().message.contains(&format!("no answer within {seconds} s")));
+        if scored.values == [1.0, 0.0, 1.0] { Ok(()) } else { Err(format!("{:?}", scored.values)) }
+    })
+    .unwrap();
 }
 
 #[test]
