@@ -8,11 +8,11 @@ use std::marker::PhantomData;
 
 /// Sets the number of compute threads; only before the first kernel runs, and only once.
 pub fn set_threads(threads: usize) -> Result<(), String> {
-    let pool = rayon::ThreadPoolBuilder::new().num_threads(threads);
-    pool.build_global().map_err(|e| e.to_string())
+    let builder = rayon::ThreadPoolBuilder::new().num_threads(threads);
+    builder.build_global().map_err(|e| e.to_string())
 }
 
-/// Runs `work(0)` to `work(items - 1)`, in any order, on the pool.
+/// Runs `work(0)` to `work(items - 1)`, in any order, on the compute threads.
 pub fn for_each(items: usize, work: impl Fn(usize) + Sync) {
     // Behind a reference, rayon's machinery is compiled once for all kernels.
     each(items, &work);
@@ -34,7 +34,7 @@ pub(crate) fn rows_per_chunk(width: usize) -> usize {
     CHUNK.div_ceil(width)
 }
 
-/// Runs `work` on the index and the elements of each row of `out`, on the pool.
+/// Runs `work` on the index and the elements of each row of `out`, on the compute threads.
 pub fn for_each_row<T: Send>(out: &mut [T], width: usize, work: impl Fn(usize, &mut [T]) + Sync) {
     let (rows, each) = (out.len() / width, rows_per_chunk(width));
     let out = SharedSlice::new(out);
@@ -46,7 +46,7 @@ pub fn for_each_row<T: Send>(out: &mut [T], width: usize, work: impl Fn(usize, &
     });
 }
 
-/// Runs `work` on a thread of the pool, so that the kernels it calls start without waking one first.
+/// Runs `work` on a compute thread, so that the kernels it calls start without waking one first.
 pub fn run<R: Send>(work: impl FnOnce() -> R + Send) -> R {
     rayon::scope(|_| work())
 }

@@ -37,7 +37,7 @@ pub(crate) fn written(shape: &[i64], kind: Kind, write: impl FnOnce(&mut [f32]))
     converted(&out, kind)
 }
 
-/// `to_kind` of a contiguous tensor. Between f32 and bf16 it uses the kernels' thread pool, which saves waking libtorch's.
+/// `to_kind` of a contiguous tensor. Between f32 and bf16 it uses the kernels' threads, which saves waking libtorch's.
 fn converted(tensor: &Tensor, kind: Kind) -> Tensor {
     let ((Kind::Float, Kind::BFloat16) | (Kind::BFloat16, Kind::Float)) = (tensor.kind(), kind) else {
         return tensor.to_kind(kind);
@@ -75,7 +75,7 @@ pub(crate) enum Output<'t> {
     InPlace(&'t mut Tensor),
 }
 
-/// Runs `work` on the index of each row and on that row of every matrix, in f32, on the pool.
+/// Runs `work` on the index of each row and on that row of every matrix, in f32, on the compute threads.
 pub(crate) fn map_rows<const I: usize, const O: usize>(
     inputs: [&Tensor; I],
     outputs: [Output; O],

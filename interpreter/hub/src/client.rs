@@ -34,7 +34,7 @@ pub struct Client<'s> {
     pub name: &'s RepoId,
     /// Receiver of status messages and progress.
     pub observer: &'s dyn Observer,
-    /// Connection pools, by proxy and timeout.
+    /// HTTP clients with their open connections, by proxy and timeout.
     agents: RefCell<HashMap<(Option<Proxy>, Duration), Agent>>,
     /// Whether any response has arrived. Until then a connection error means no network, and is not retried.
     has_connected: Cell<bool>,

@@ -1,4 +1,4 @@
-// The C side of `pool.rs`. Each function returns whether libtorch accepted the call.
+// The C side of `allocator.rs`. Each function returns whether libtorch accepted the call.
 #include <cstdint>
 
 #include "allocator.h"

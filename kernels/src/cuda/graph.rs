@@ -7,8 +7,8 @@ use cudarc::driver::{DriverError, result, sys};
 use tch::{Device, Kind, Tensor};
 
 use super::Gpu;
+use super::allocator::{AllocationGuard, GraphMemory};
 use super::libtorch::TorchStream;
-use super::pool::{MemoryPool, PoolGuard};
 
 /// A captured CUDA graph of one GPU.
 ///
@@ -17,7 +17,7 @@ use super::pool::{MemoryPool, PoolGuard};
 pub struct CudaGraph {
     gpu: Gpu,
     work: sys::CUgraphExec,
-    _pool: Arc<MemoryPool>,
+    _memory: Arc<GraphMemory>,
 }
 
 // SAFETY: a graph may be used from every thread that its context is bound to, and each method binds it.
@@ -35,7 +35,7 @@ impl Gpu {
     /// `work` must not synchronise, copy from or to the host, or use libtorch's random numbers. Ops with lazy initialisation
     /// need a warm-up run on this thread; matrix products do not.
     ///
-    /// `work` may allocate tensors. All graphs of a GPU share one pool for them, which is freed with the last graph. So graphs
+    /// `work` may allocate tensors. All graphs of a GPU share the memory for them, which is freed with the last graph. So graphs
     /// must not run concurrently, and a tensor that `work` returns is valid from its graph's replay until that of another.
     pub fn capture<T>(&self, work: impl FnOnce(&Gpu) -> Result<T, String>) -> Result<(CudaGraph, T), String> {
         let failed = |e| format!("work on {self:?} cannot be captured: {e}");
@@ -44,8 +44,8 @@ impl Gpu {
         let captures = self.captures.lock();
         let mut captures = captures.unwrap_or_else(PoisonError::into_inner);
         let stream = captures.stream().map_err(failed)?;
-        let pool = captures.pool(self);
-        let capture = Capture::begin(self, stream, &pool)?;
+        let memory = captures.memory(self);
+        let capture = Capture::begin(self, stream, &memory)?;
         let made = work(self)?;
         let graph = capture.end().map_err(failed)?;
         // SAFETY: the graph was captured, and its executable instance does not need it.
@@ -53,7 +53,7 @@ impl Gpu {
             let work = result::graph::instantiate(graph, sys::CUgraphInstantiate_flags(0));
             result::graph::destroy(graph).and(work)
         };
-        let graph = CudaGraph { gpu: self.clone(), work: work.map_err(failed)?, _pool: pool };
+        let graph = CudaGraph { gpu: self.clone(), work: work.map_err(failed)?, _memory: memory };
         captures.graphs += 1;
         Ok((graph, made))
     }
@@ -83,22 +83,22 @@ impl Drop for CudaGraph {
     }
 }
 
-/// A GPU's capture stream, its graphs' memory pool and its count of captured graphs.
+/// A GPU's capture stream, its graphs' memory and its count of captured graphs.
 #[derive(Default)]
 pub(super) struct CaptureState {
     /// One stream for all graphs of a GPU, never destroyed: libtorch keeps a cuBLAS workspace for every stream that ran a
     /// matrix product, and graphs use it too.
     stream: Option<sys::CUstream>,
-    pool: Weak<MemoryPool>,
+    memory: Weak<GraphMemory>,
     graphs: usize,
 }
 
 impl CaptureState {
-    fn pool(&mut self, gpu: &Gpu) -> Arc<MemoryPool> {
-        let pool = self.pool.upgrade();
-        let pool = pool.unwrap_or_else(|| Arc::new(MemoryPool::new(gpu)));
-        self.pool = Arc::downgrade(&pool);
-        pool
+    fn memory(&mut self, gpu: &Gpu) -> Arc<GraphMemory> {
+        let memory = self.memory.upgrade();
+        let memory = memory.unwrap_or_else(|| Arc::new(GraphMemory::new(gpu)));
+        self.memory = Arc::downgrade(&memory);
+        memory
     }
 
     fn stream(&mut self) -> Result<sys::CUstream, DriverError> {
@@ -120,22 +120,22 @@ struct Capture<'a> {
     /// libtorch's previous stream.
     before: TorchStream,
     /// `None` once the capture has ended.
-    allocations: Option<PoolGuard<'a>>,
+    allocations: Option<AllocationGuard<'a>>,
 }
 
 impl<'a> Capture<'a> {
-    fn begin(gpu: &'a Gpu, stream: sys::CUstream, pool: &'a MemoryPool) -> Result<Self, String> {
+    fn begin(gpu: &'a Gpu, stream: sys::CUstream, memory: &'a GraphMemory) -> Result<Self, String> {
         let before = gpu.libtorch.stream(gpu.ordinal());
         let mut now = before;
         now.id = stream as i64;
         gpu.libtorch.set_stream(now);
-        // Warm-up: cuBLAS allocates its workspace at a thread's first matrix product on a stream, and keeps it beyond the pool.
+        // Warm-up: cuBLAS allocates its workspace at a thread's first matrix product on a stream, and keeps it beyond the graphs' memory.
         let device = Device::Cuda(gpu.ordinal());
         let product = Tensor::f_ones([8, 8], (Kind::Float, device)).and_then(|x| x.f_matmul(&x));
         // Relaxed mode: calls of other threads, such as allocations, do not invalidate the capture.
         let mode = sys::CUstreamCaptureMode::CU_STREAM_CAPTURE_MODE_RELAXED;
         let begun = product.map_err(|e| e.to_string()).and_then(|_| {
-            let allocations = pool.serve(stream)?;
+            let allocations = memory.serve(stream)?;
             // SAFETY: the stream is live, and no other capture uses it.
             unsafe { result::stream::begin_capture(stream, mode) }.map_err(|e| e.to_string())?;
             Ok(allocations)

@@ -10,6 +10,7 @@
 //! [`Span`]s: sizes are checked before the launch, and each op builds and owns its index tables. Kernels run on libtorch's
 //! current stream, and its caching allocator reuses memory in stream order, so a tensor may be dropped right after a launch.
 
+mod allocator;
 mod compile;
 mod driver;
 mod gpu;
@@ -21,7 +22,6 @@ mod memory;
 mod nvrtc;
 pub mod nvtx;
 mod pinned;
-mod pool;
 pub(crate) mod sources;
 mod staging;
 

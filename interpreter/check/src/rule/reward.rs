@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use rlhf_lang::diag::Diagnostic;
 use rlhf_lang::graph::{Reward, RewardSource};
 use rlhf_workers::process::Code;
-use rlhf_workers::reward::{self, IMPORT_TIMEOUT, Pool, Python};
+use rlhf_workers::reward::{self, IMPORT_TIMEOUT, Python, RewardWorkers};
 
 use super::python_names;
 
@@ -46,6 +46,6 @@ fn program(reward: &Reward, folder: &Path) -> Option<Diagnostic> {
         return None;
     }
     let python = Python { executable: PathBuf::new(), log: None, start: IMPORT_TIMEOUT };
-    let started = Pool::start(reward, folder, &python);
+    let started = RewardWorkers::start(reward, folder, &python);
     started.err().map(|d| *d)
 }

@@ -14,7 +14,7 @@ use rlhf_plan::estimate::work::RewardTime;
 use rlhf_text::Tokenizer;
 use rlhf_text::row::Scalar;
 use rlhf_workers::process::Code;
-use rlhf_workers::reward::{ContextField, Pool, Python, RunContext, TrainerState, argument};
+use rlhf_workers::reward::{ContextField, Python, RewardWorkers, RunContext, TrainerState, argument};
 use serde_json::Value as Json;
 
 use crate::data_cache::RowLoader;
@@ -70,7 +70,7 @@ pub fn check(
     };
     let mut tried = TrialStats::default();
     let context = RewardContext::new(view, scoring, (source, data));
-    let mut workers = None;
+    let mut started = None;
     let start = Instant::now();
     let doing = format!("trying `{}` on", reward.name);
     let mut end = None;
@@ -82,9 +82,9 @@ pub fn check(
                 return ControlFlow::Break(());
             }
             let begun = Instant::now();
-            let pool = workers.get_or_insert_with(|| pool(reward, folder, python));
-            let pool = pool.as_ref().map_err(Clone::clone);
-            if let Err(failed) = pool.and_then(|pool| tried.add(pool, rows, arguments, &context)) {
+            let workers = started.get_or_insert_with(|| start_workers(reward, folder, python));
+            let workers = workers.as_ref().map_err(Clone::clone);
+            if let Err(failed) = workers.and_then(|workers| tried.add(workers, rows, arguments, &context)) {
                 // A slow reward is no wrong one.
                 end = Some(if begun.elapsed() >= TIMEOUT { EarlyEnd::TimedOut } else { EarlyEnd::Failed(failed) });
                 return ControlFlow::Break(());
@@ -113,7 +113,7 @@ fn import(reward: &Reward, place: Subject, (folder, python): (&Path, &str)) -> T
         return Trial::Sound;
     }
     let start = Instant::now();
-    match pool(reward, folder, python) {
+    match start_workers(reward, folder, python) {
         Ok(_) => Trial::Sound,
         Err(_) if start.elapsed() >= TIMEOUT => Trial::Unknown,
         Err(failed) => failure(*failed, place, "", reward),
@@ -142,13 +142,13 @@ struct TrialStats {
 impl TrialStats {
     fn add(
         &mut self,
-        pool: &Pool,
+        workers: &RewardWorkers,
         rows: &[&Row],
         arguments: &[Vec<Json>],
         context: &RewardContext,
     ) -> Result<(), Box<Diagnostic>> {
-        let setting = context.setting(pool, rows);
-        let values = pool.score(arguments, &setting, &|i| place(rows[i]))?.values;
+        let setting = context.setting(workers, rows);
+        let values = workers.score(arguments, &setting, &|i| place(rows[i]))?.values;
         // NaN marks a row that the reward leaves to other rewards.
         for value in values.into_iter().filter(|value| !value.is_nan()) {
             let first = *self.value.get_or_insert(value);
@@ -207,19 +207,19 @@ pub fn seconds_per_call(
     let (source, data) = answer.or(question(view, scoring))?;
     let first = loader.head(data)?;
     let (rows, arguments) = calls(scoring, reward, &first.rows, source, ROWS);
-    let pool = pool(reward, folder, python).ok()?;
-    pool.start_all().ok()?;
-    let setting = RewardContext::new(view, scoring, (source, data)).setting(&pool, &rows);
+    let workers = start_workers(reward, folder, python).ok()?;
+    workers.start_all().ok()?;
+    let setting = RewardContext::new(view, scoring, (source, data)).setting(&workers, &rows);
     let score = |arguments: &[Vec<Json>]| {
         let start = Instant::now();
-        let scored = pool.score(arguments, &setting, &|_| String::new());
+        let scored = workers.score(arguments, &setting, &|_| String::new());
         scored.ok().map(|_| start.elapsed().as_secs_f64())
     };
     // Warm-up call.
     score(arguments.get(..1)?)?;
     Some(RewardTime {
         seconds: score(&arguments)? / arguments.len() as f64,
-        is_per_rank: pool.max_callers() == usize::MAX,
+        is_per_rank: workers.max_callers() == usize::MAX,
     })
 }
 
@@ -268,11 +268,11 @@ fn brief(cell: &Json) -> String {
 }
 
 /// Starts the reward's workers with a timeout. The first failure ends a trial.
-fn pool(reward: &Reward, folder: &Path, python: &str) -> Result<Pool, Box<Diagnostic>> {
+fn start_workers(reward: &Reward, folder: &Path, python: &str) -> Result<RewardWorkers, Box<Diagnostic>> {
     let limit = TIMEOUT.as_secs_f64();
     let reward = Reward { timeout: Some(reward.timeout.map_or(limit, |t| t.min(limit))), ..reward.clone() };
     let python = Python { executable: PathBuf::from(python), log: None, start: TIMEOUT };
-    Ok(Pool::start(&reward, folder, &python)?.for_trial())
+    Ok(RewardWorkers::start(&reward, folder, &python)?.for_trial())
 }
 
 fn failure(d: Diagnostic, place: Subject, name: &str, reward: &Reward) -> Trial {
@@ -378,7 +378,7 @@ impl<'v> RewardContext<'v> {
     }
 
     /// The context for one call of the reward per row.
-    fn setting(&self, pool: &Pool, rows: &[&Row]) -> RunContext {
+    fn setting(&self, workers: &RewardWorkers, rows: &[&Row]) -> RunContext {
         let mut setting = RunContext {
             data_source: self.source.to_string(),
             trainer_state: TrainerState {
@@ -389,16 +389,16 @@ impl<'v> RewardContext<'v> {
             },
             ..RunContext::default()
         };
-        if pool.asks(ContextField::Prompts) {
+        if workers.asks(ContextField::Prompts) {
             let prompt = self.call.and_then(|call| call.prompt.as_ref());
             let value = |row: &Row| prompt?.eval(row).value;
             let text = |row: &&Row| Json::from(value(row).as_ref().and_then(Scalar::text));
             setting.prompts = rows.iter().map(text).collect();
         }
-        if pool.asks(ContextField::Rows) {
+        if workers.asks(ContextField::Rows) {
             setting.rows = rows.iter().map(|row| row.for_rewards().into()).collect();
         }
-        if pool.asks(ContextField::CompletionIds) {
+        if workers.asks(ContextField::CompletionIds) {
             setting.completion_ids = rows.iter().map(|row| self.ids(row)).collect();
         }
         setting

@@ -47,7 +47,7 @@ pub(super) struct CudaBackend<'a> {
     gpu: Gpu,
     slots: PagedLayout,
     /// KV pages that have memory.
-    pool: usize,
+    allocated_pages: usize,
     states: Option<States>,
     prefixes: PrefixCache,
     graphs: GraphCache,
@@ -63,7 +63,7 @@ struct DeviceSampler<'a> {
 }
 
 impl<'a> CudaBackend<'a> {
-    /// A backend with its pool of KV pages, each of `page` tokens.
+    /// A backend with a KV cache whose pages have `page` tokens.
     pub(super) fn new(model: &'a Model, request: &'a GenerationRequest<'a>, page: usize, turns: Turns) -> Result<Self> {
         let Device::Cuda(ordinal) = model.device() else {
             return Err(Fault::new("a model on the CPU is decoded there"));
@@ -78,7 +78,7 @@ impl<'a> CudaBackend<'a> {
             turns,
             gpu: kernel_fault(cuda::gpu(ordinal))?,
             slots: kernel_fault(PagedLayout::new(model.kv_cache_shape(), page, &[]))?,
-            pool: 0,
+            allocated_pages: 0,
             states: model.recurrent_states(),
             prefixes: PrefixCache::new(model, block),
             graphs: GraphCache::take(model, positions)?,
@@ -92,11 +92,11 @@ impl<'a> CudaBackend<'a> {
         self.graphs.keep(self.model)
     }
 
-    /// Grows the pool where the reserved pages exceed it: for long observations, or a response that exceeds the capacity alone.
+    /// Grows the KV cache where the reserved pages exceed it: for long observations, or a response that exceeds the capacity alone.
     fn allocate(&mut self) -> Result<()> {
         let needed = self.slots.pages.count();
         let capacity = self.request.cache.tokens / self.slots.pages.size();
-        if needed <= self.pool {
+        if needed <= self.allocated_pages {
             return Ok(());
         }
         // Growing copies the cache, so it takes a quarter more where the capacity allows.
@@ -104,7 +104,7 @@ impl<'a> CudaBackend<'a> {
     }
 
     fn resize(&mut self, pages: usize) -> Result<()> {
-        self.pool = pages;
+        self.allocated_pages = pages;
         let len = self.slots.elements(pages);
         kernel_fault(self.graphs.kv_cache.grow(len, self.model.device()))
     }

@@ -5,10 +5,10 @@
 //! bit for bit.
 
 mod backend;
+mod block_manager;
 mod cpu;
 mod cuda;
 mod environment;
-mod pool;
 mod prefix_cache;
 mod sampling;
 mod scheduler;

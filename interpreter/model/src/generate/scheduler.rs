@@ -1,9 +1,9 @@
 //! The KV cache scheduler: continuous batching with preemption by recomputation, as in vLLM.
 //!
-//! Responses join the batch as others end, and leave it while they wait for an environment. The KV cache is a bounded pool of
-//! pages. Responses are admitted oldest first while the pool has space for their expected lengths. When a running one needs a page
+//! Responses join the batch as others end, and leave it while they wait for an environment. The KV cache has a bounded number of
+//! pages. Responses are admitted oldest first while the cache has space for their expected lengths. When a running one needs a page
 //! and none is free, idle prompts are evicted and then the youngest response is preempted: it frees its pages, and its tokens are
-//! recomputed on readmission. Sampling is keyed by position, so no sampled token depends on the pool.
+//! recomputed on readmission. Sampling is keyed by position, so no sampled token depends on the cache's size.
 //!
 //! Long replies and recomputations are a chunked prefill, which alternates with the decoding steps of the other responses.
 //!
@@ -18,8 +18,8 @@ use rlhf_kernels::attention::Prefix;
 use rlhf_kernels::sample::{Draw, SampleError};
 
 use super::backend::{Backend, BatchLimits, DecodeStep, DrawRequest};
+use super::block_manager::{BlockManager, Candidate};
 use super::environment::{EngineLoad, Environment, Observation, Turn, TurnLimits};
-use super::pool::{Candidate, PagePool};
 use super::sampling::{DrawResult, receive_draws, send_draws};
 use super::{CacheUsage, Generated, GenerationProgress, GenerationRequest, NewToken, TokenizerInfo, data_row};
 use crate::Model;
@@ -47,7 +47,7 @@ pub(super) struct Scheduler<'a, 'p> {
     sequences: Vec<ResponseState>,
     groups: Vec<GroupState>,
     prompts: Vec<PromptState>,
-    pool: PagePool,
+    block_manager: BlockManager,
     /// Admitted prompts that wait for their prefill.
     uncomputed: Vec<usize>,
     /// The number of responses started; they start in order.
@@ -135,7 +135,7 @@ impl<'a, 'p> Scheduler<'a, 'p> {
             sequences: vec![ResponseState::default(); rows],
             groups: vec![GroupState::default(); request.prompts.len()],
             prompts: vec![],
-            pool: PagePool::new(request.cache, call.page),
+            block_manager: BlockManager::new(request.cache, call.page),
             uncomputed: vec![],
             entered: 0,
             waiting: BTreeSet::new(),
@@ -211,7 +211,7 @@ impl<'a, 'p> Scheduler<'a, 'p> {
         }
     }
 
-    /// Admits waiting responses, oldest first, while the pool has space for them.
+    /// Admits waiting responses, oldest first, while the cache has space for them.
     fn admit(&mut self) {
         let expected = self.expected_length();
         while let Some(&s) = self.waiting.first() {
@@ -223,15 +223,15 @@ impl<'a, 'p> Scheduler<'a, 'p> {
                 prompt,
                 prompt_tokens: self.prompts[prompt].tokens.len(),
             };
-            if !self.pool.admits(&candidate, expected) {
+            if !self.block_manager.admits(&candidate, expected) {
                 return;
             }
-            if !self.pool.has_prompt(prompt) {
+            if !self.block_manager.has_prompt(prompt) {
                 self.uncomputed.push(prompt);
                 self.progress.cached.grow(0, candidate.prompt_tokens);
             }
-            self.pool.admit(&candidate);
-            while self.pool.is_overfull() && self.evict_prompt() {}
+            self.block_manager.admit(&candidate);
+            while self.block_manager.is_overfull() && self.evict_prompt() {}
             let (sequence, limits) = (&mut self.sequences[s], self.backend.limits());
             // Which episode is preempted depends on the environment's timing, so its recomputation must give the same bits.
             if self.environment.is_none() || limits.is_batch_invariant {
@@ -256,33 +256,33 @@ impl<'a, 'p> Scheduler<'a, 'p> {
     /// Allocates pages for a running response to hold `tokens`, by evicting idle prompts and then preempting younger responses.
     /// False if it has to wait.
     fn reserve(&mut self, s: usize, tokens: usize) -> bool {
-        while !self.pool.has_space(s, tokens) {
+        while !self.block_manager.has_space(s, tokens) {
             if self.evict_prompt() {
                 continue;
             }
-            let victim = self.pool.younger_than(s).find(|young| !self.sequences[*young].is_pinned);
+            let victim = self.block_manager.younger_than(s).find(|young| !self.sequences[*young].is_pinned);
             match victim {
                 Some(victim) => {
                     self.release(victim);
                     // One that waits for a reply has no work until that comes.
                     self.waiting.extend(self.ready.take(&victim));
                 }
-                None if self.pool.running() == 1 => break,
+                None if self.block_manager.running() == 1 => break,
                 None => return false,
             }
         }
-        self.pool.grow(s, tokens);
+        self.block_manager.grow(s, tokens);
         true
     }
 
     /// Evicts a prompt that no running response attends to; false if there is none.
     fn evict_prompt(&mut self) -> bool {
-        let idle = self.pool.idle_prompt();
+        let idle = self.block_manager.idle_prompt();
         idle.inspect(|p| self.release_prompt(*p)).is_some()
     }
 
     fn release_prompt(&mut self, p: usize) {
-        if self.pool.release_prompt(p) {
+        if self.block_manager.release_prompt(p) {
             self.backend.release(self.progress.rows + p);
             self.progress.cached.release(self.prompts[p].tokens.len());
             self.prompts[p].is_computed = false;
@@ -290,7 +290,7 @@ impl<'a, 'p> Scheduler<'a, 'p> {
     }
 
     fn release(&mut self, s: usize) {
-        self.pool.release(s);
+        self.block_manager.release(s);
         self.backend.release(s);
         self.progress.cached.release(std::mem::take(&mut self.sequences[s].cached));
     }
@@ -335,7 +335,7 @@ impl<'a, 'p> Scheduler<'a, 'p> {
                     sequence.context.extend(tokens);
                     sequence.add_chunks(last_sampled, &self.backend.limits());
                     sequence.turn = sequence.tokens.len();
-                    if self.pool.is_running(s) {
+                    if self.block_manager.is_running(s) {
                         self.ready.insert(s);
                     } else {
                         self.waiting.insert(s);
@@ -428,7 +428,7 @@ impl<'a, 'p> Scheduler<'a, 'p> {
     /// token budget. None if no response can run.
     fn step(&mut self) -> Result<Option<(Batch, Vec<DrawResult>)>> {
         let (request, limits) = (self.call.request, self.backend.limits());
-        let share = self.pool.running().min(request.max_running()).div_ceil(limits.in_flight);
+        let share = self.block_manager.running().min(request.max_running()).div_ceil(limits.in_flight);
         let mut step = DecodeStep { repeats: limits.repeats, ..DecodeStep::default() };
         let (mut drawing, mut next) = (vec![], 0);
         while drawing.len() < share

@@ -37,7 +37,7 @@ pub(super) fn communicators<'m>(meshes: impl Iterator<Item = &'m Mesh>, rank: us
     groups.len() as u64 * COMMUNICATOR
 }
 
-/// Bytes of a model's decode graphs of up to `rows` rows, and of the pool of their temporaries. Both stay while it trains.
+/// Bytes of a model's decode graphs of up to `rows` rows, and of their temporaries. Both stay while it trains.
 pub(super) fn graphs(shape: &ModelShape, rows: u64, layout: &Layout, width: u64) -> u64 {
     let layers = shape.layers.div_ceil(layout.pp as u64);
     let temporaries = memory::prefill(shape, rows, layout, width);

@@ -78,27 +78,27 @@ impl Rewards<'_> {
                 }
             };
             let values = args.iter().map(evaluated).collect::<Result<Vec<_>>>()?;
-            let (pool, callers) = self.callers(id, *reward);
-            if !callers.has(setup.rank) || !pool.pool()?.calls_singly() {
+            let (started, callers) = self.callers(id, *reward);
+            if !callers.has(setup.rank) || !started.workers()?.calls_singly() {
                 continue;
             }
             let own = assignment.responses(setup.rank);
             let own = Vec::from_iter(own.filter(|r| callers.of(assignment.slots[*r]) == setup.rank));
             let declared = &graph.rewards[reward.0 as usize];
             let arguments = reward_calls::arguments(declared, &values, (axes, shapes), &own)?;
-            let mut context = self.context(id, pool.pool()?, &own, frame)?;
+            let mut context = self.context(id, started.workers()?, &own, frame)?;
             let group = frame.group_size(graph, call.rollout)?;
             let prompt = |r: &usize| prompt_json(graph, call.prompt, &asked[r / group].chat());
-            context.prompts = own.iter().filter(|_| pool.asks_prompts).map(prompt).collect();
+            context.prompts = own.iter().filter(|_| started.asks_prompts).map(prompt).collect();
             let contexts = (0..own.len()).map(|at| context.select(&[at]));
             let texts = declared.params.iter().cloned().enumerate().filter(|(at, _)| is_text(&args[*at]));
             found.push(EarlyCalls {
                 node: id,
-                stream: CallStream::start(pool.pool()?.clone()),
+                stream: CallStream::start(started.workers()?.clone()),
                 waiting: RefCell::new(own.iter().copied().zip(arguments.into_iter().zip(contexts)).collect()),
                 texts: texts.collect(),
                 rule: TextRule::of(setup, call.rollout),
-                asks_tokens: pool.asks_tokens,
+                asks_tokens: started.asks_tokens,
             });
         }
         Ok(found)

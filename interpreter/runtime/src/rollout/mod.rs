@@ -13,7 +13,7 @@ mod members;
 mod open_responses;
 mod prompts;
 pub mod reward_calls;
-mod reward_pools;
+mod reward_workers;
 mod rewards;
 mod sampler;
 mod synthetic;
@@ -50,7 +50,7 @@ pub(crate) use holders::{from_parcels, join_rounds, synthesize, to_parcel};
 use lap::{Lap, LapResponse, call_key};
 use open_responses::{OpenBatch, OpenResponses};
 pub(crate) use prompts::RolloutCall;
-pub(crate) use reward_pools::StartingRewards;
+pub(crate) use reward_workers::StartingRewards;
 pub(crate) use rewards::Rewards;
 use sampler::{LocalSampler, SampleCall, Sampler};
 

@@ -8,12 +8,12 @@ use rlhf_comm::Group;
 use rlhf_graph::{AxisId, Elem, ExprRef, Graph, Node, NodeId, NodeKind, RewardId, RolloutId, Scope, ValueId};
 use rlhf_plan::job::FAILED;
 use rlhf_plan::needs::scored_rollout;
-use rlhf_workers::reward::{Answers, CallStream, ContextField, Pool, RunContext, Scored, TrainerState};
+use rlhf_workers::reward::{Answers, CallStream, ContextField, RewardWorkers, RunContext, Scored, TrainerState};
 use serde_json::{Map, Value as Json, json};
 use tch::Tensor;
 
 use super::reward_calls;
-use super::reward_pools::{Callers, RewardPool};
+use super::reward_workers::{Callers, StartedReward};
 use crate::fault::{Fault, Result};
 use crate::frame::{Frame, RewardInfo, Rollout, ScoredResponses, prompt_json};
 use crate::ranks::broadcast_json_from;
@@ -25,7 +25,7 @@ use crate::{events, expr};
 struct OwnCalls<'p> {
     node: NodeId,
     /// `None` on a rank that does not call the reward.
-    pool: Option<&'p Pool>,
+    workers: Option<&'p RewardWorkers>,
     /// Their positions among all calls, ascending.
     indices: Vec<usize>,
     arguments: Vec<Vec<Json>>,
@@ -37,12 +37,12 @@ struct OwnCalls<'p> {
 pub struct Rewards<'a> {
     setup: &'a Setup<'a>,
     /// In the graph's order.
-    pools: Vec<RewardPool>,
+    rewards: Vec<StartedReward>,
 }
 
 impl<'a> Rewards<'a> {
-    pub fn new(setup: &'a Setup, pools: Vec<RewardPool>) -> Rewards<'a> {
-        Rewards { setup, pools }
+    pub fn new(setup: &'a Setup, rewards: Vec<StartedReward>) -> Rewards<'a> {
+        Rewards { setup, rewards }
     }
 
     /// Calls a reward, concurrently with the reward nodes that directly follow it. Warns with R403 if calls failed and a default
@@ -51,8 +51,8 @@ impl<'a> Rewards<'a> {
         if !frame.early_rewards.contains_key(&id) {
             let ready = self.ready(id, frame)?;
             let results = std::thread::scope(|scope| {
-                let make = |own: OwnCalls| match own.pool {
-                    Some(pool) => pool.call((&own.indices, &own.arguments), &own.context, own.stream),
+                let make = |own: OwnCalls| match own.workers {
+                    Some(workers) => workers.call((&own.indices, &own.arguments), &own.context, own.stream),
                     None => Ok(Answers::default()),
                 };
                 let threads = Vec::from_iter(ready.into_iter().map(|own| (own.node, scope.spawn(move || make(own)))));
@@ -91,10 +91,10 @@ impl<'a> Rewards<'a> {
         let (reward, args, value) = parts(node)?;
         let (axes, shapes) = (&graph.value(value).ty.axes, &frame.env.shapes);
         let (count, rows) = (numel(axes, shapes)?, data_rows(graph, axes, frame)?);
-        let pool = self.pools[reward.0 as usize].pool()?;
-        let mut scored = pool.settle(answers, count, &|call| reward_calls::call_name(call, count, &rows))?;
+        let workers = self.rewards[reward.0 as usize].workers()?;
+        let mut scored = workers.settle(answers, count, &|call| reward_calls::call_name(call, count, &rows))?;
         let mut logs = std::mem::take(&mut scored.logs);
-        if pool.reward().result == Elem::Text {
+        if workers.reward().result == Elem::Text {
             logs.extra.resize(scored.texts.len(), Map::new());
             for (extra, text) in logs.extra.iter_mut().zip(&scored.texts) {
                 extra.insert("text".into(), text.as_str().into());
@@ -137,7 +137,7 @@ impl<'a> Rewards<'a> {
         let (graph, rank) = (self.setup.graph, self.setup.rank);
         let (reward, args, value) = parts(graph.dag.node(id))?;
         let (axes, shapes) = (&graph.value(value).ty.axes, &frame.env.shapes);
-        let (pool, callers) = self.callers(id, reward);
+        let (started, callers) = self.callers(id, reward);
         let target = scored_responses(graph, args, axes, shapes);
         let target = target.and_then(|target| Some((frame.rollouts.get(&target.rollout)?, target.responses)));
         let caller_of = match &target {
@@ -157,15 +157,15 @@ impl<'a> Rewards<'a> {
                 None => value,
             });
         }
-        let workers = callers.has(rank).then(|| pool.pool()).transpose()?;
+        let workers = callers.has(rank).then(|| started.workers()).transpose()?;
         let context = workers.map(|workers| self.context(id, workers, &indices, frame));
         let mut context = context.transpose()?.unwrap_or_default();
         if let Some((sampled, responses)) = &target {
-            self.add_responses(&mut context, pool, (sampled, responses), &member, frame)?;
+            self.add_responses(&mut context, started, (sampled, responses), &member, frame)?;
         }
         Ok(OwnCalls {
             node: id,
-            pool: workers.map(Arc::as_ref),
+            workers: workers.map(Arc::as_ref),
             arguments: reward_calls::arguments(&graph.rewards[reward.0 as usize], &values, (axes, shapes), &indices)?,
             indices,
             context,
@@ -173,14 +173,20 @@ impl<'a> Rewards<'a> {
         })
     }
 
-    /// A reward's pool, and the ranks that call it for a node.
-    pub(super) fn callers(&self, id: NodeId, reward: RewardId) -> (&RewardPool, Callers) {
-        let (pool, mesh) = (&self.pools[reward.0 as usize], self.setup.job.placement.mesh(id));
-        (pool, pool.callers(mesh.map_or(0..1, |mesh| mesh.ranks())))
+    /// A reward, and the ranks that call it for a node.
+    pub(super) fn callers(&self, id: NodeId, reward: RewardId) -> (&StartedReward, Callers) {
+        let (started, mesh) = (&self.rewards[reward.0 as usize], self.setup.job.placement.mesh(id));
+        (started, started.callers(mesh.map_or(0..1, |mesh| mesh.ranks())))
     }
 
     /// The context of some calls of a node as far as it does not depend on responses: data rows and the trainer's state.
-    pub(super) fn context(&self, id: NodeId, pool: &Pool, calls: &[usize], frame: &Frame) -> Result<RunContext> {
+    pub(super) fn context(
+        &self,
+        id: NodeId,
+        workers: &RewardWorkers,
+        calls: &[usize],
+        frame: &Frame,
+    ) -> Result<RunContext> {
         let (graph, node) = (self.setup.graph, self.setup.graph.dag.node(id));
         let mut context =
             RunContext { trainer_state: self.progress(node.scope, frame.iteration), ..RunContext::default() };
@@ -190,7 +196,7 @@ impl<'a> Rewards<'a> {
         context.data_source = graph.data[data].path.clone();
         let axes = &graph.value(parts(node)?.2).ty.axes;
         let rows = data_rows(graph, axes, frame)?;
-        if pool.asks(ContextField::Rows) && !rows.is_empty() {
+        if workers.asks(ContextField::Rows) && !rows.is_empty() {
             let (each, mut read) = (numel(axes, &frame.env.shapes)? / rows.len(), HashMap::new());
             for row in calls.iter().map(|call| rows[call / each]) {
                 if let Entry::Vacant(unread) = read.entry(row) {
@@ -207,20 +213,20 @@ impl<'a> Rewards<'a> {
     fn add_responses(
         &self,
         context: &mut RunContext,
-        pool: &RewardPool,
+        started: &StartedReward,
         (sampled, responses): (&Rollout, &[usize]),
         caller: &dyn Fn(usize) -> Option<usize>,
         frame: &Frame,
     ) -> Result<()> {
         let graph = self.setup.graph;
-        let Some(section) = frame.env.shapes.group().filter(|_| pool.asks_tokens || pool.asks_prompts) else {
+        let Some(section) = frame.env.shapes.group().filter(|_| started.asks_tokens || started.asks_prompts) else {
             return Ok(());
         };
         let asked = prompt(graph, sampled.id);
         let of_call = |call: usize| {
             let r = responses[call];
-            let tokens = sampled.held[r].as_ref().filter(|_| pool.asks_tokens).map(|own| own.tokens.clone());
-            let prompt = pool.asks_prompts.then(|| match asked {
+            let tokens = sampled.held[r].as_ref().filter(|_| started.asks_tokens).map(|own| own.tokens.clone());
+            let prompt = started.asks_prompts.then(|| match asked {
                 Some(asked) => prompt_json(graph, asked, &sampled.chats[r]),
                 None => json!(sampled.chat(r)),
             });

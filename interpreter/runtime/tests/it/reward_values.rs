@@ -4,7 +4,7 @@ use rlhf_lang::graph::{AxisId, Elem, Reward, RewardSource};
 use rlhf_lang::source::Span;
 use rlhf_runtime::rollout::reward_calls::{arguments, result};
 use rlhf_runtime::value::{Shapes, Value};
-use rlhf_workers::reward::{IMPORT_TIMEOUT, Pool, Python, RunContext};
+use rlhf_workers::reward::{IMPORT_TIMEOUT, Python, RewardWorkers, RunContext};
 
 #[test]
 fn arguments_are_broadcast_to_the_axes_of_the_result() {
@@ -33,7 +33,7 @@ fn arguments_are_broadcast_to_the_axes_of_the_result() {
     let text = |t: &str| Some(t.into());
     let response = Value::from_text(vec![b, g], vec![text("1"), text("2"), text("2"), None]);
     let answer = Value::from_text(vec![b], vec![text("1"), text("2")]);
-    let pool = Pool::start(&reward, dir.path(), &python).unwrap();
+    let pool = RewardWorkers::start(&reward, dir.path(), &python).unwrap();
     let args = [response, answer];
     let answers = [[1, 2], [0, 3]].map(|own| {
         let calls = arguments(&reward, &args, (&[b, g], &shapes), &own).unwrap();

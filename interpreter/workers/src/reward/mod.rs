@@ -57,7 +57,7 @@ pub const IMPORT_TIMEOUT: Duration = Duration::from_secs(300);
 const MAX_LISTED: usize = 12;
 
 /// The workers or the service that score one reward.
-pub struct Pool {
+pub struct RewardWorkers {
     reward: Reward,
     source: Source,
     /// Cached replies of a service.
@@ -93,12 +93,12 @@ pub struct Scored {
     pub warning: Option<Diagnostic>,
 }
 
-impl Pool {
+impl RewardWorkers {
     /// Prepares a reward; `base` is the program's folder. Python starts and imports the user's file; a command starts with each
     /// batch; a service gets no request yet.
     ///
     /// D312 when there is no such file, function or program, or the file cannot be imported.
-    pub fn start(reward: &Reward, base: &Path, python: &Python) -> Result<Pool> {
+    pub fn start(reward: &Reward, base: &Path, python: &Python) -> Result<RewardWorkers> {
         let source = match &reward.source {
             RewardSource::Python { file, function, span } => {
                 let code = Code::require(base, file, *span)?;
@@ -122,7 +122,7 @@ impl Pool {
                 }
             }
         };
-        Ok(Pool {
+        Ok(RewardWorkers {
             reward: reward.clone(),
             source,
             cache: ReplyCache::default(),
@@ -135,7 +135,7 @@ impl Pool {
     }
 
     /// Caches a service's replies in `folder`, and reuses those from before a resume.
-    pub fn with_cache(mut self, folder: &Path, rank: usize) -> Result<Pool> {
+    pub fn with_cache(mut self, folder: &Path, rank: usize) -> Result<RewardWorkers> {
         if matches!(self.source, Source::Http(_) | Source::Grade(_)) {
             let cache = ReplyCache::open(folder, &self.reward.name, rank);
             self.cache =
@@ -145,7 +145,7 @@ impl Pool {
     }
 
     /// Makes this a trial, for finding mistakes: the first failed call is an error, regardless of `otherwise`.
-    pub fn for_trial(mut self) -> Pool {
+    pub fn for_trial(mut self) -> RewardWorkers {
         self.is_trial = true;
         self.is_lenient = self.reward.otherwise.take().is_some();
         self
@@ -159,8 +159,8 @@ impl Pool {
         }
     }
 
-    /// Limits this pool to its part of the workers, as one of `callers` callers.
-    pub fn shared_by(mut self, callers: usize) -> Pool {
+    /// Limits this caller to its part of the workers, as one of `callers` callers.
+    pub fn shared_by(mut self, callers: usize) -> RewardWorkers {
         if let Source::Python(workers) = &mut self.source
             && let Some(all) = workers.concurrency()
         {
@@ -201,7 +201,7 @@ impl Pool {
         self.settle(vec![Answers(answers)], calls.len(), place)
     }
 
-    /// Makes some calls of a batch: all, unless the reward [scores responses singly](Pool::calls_singly). `indices` are their
+    /// Makes some calls of a batch: all, unless the reward [scores responses singly](RewardWorkers::calls_singly). `indices` are their
     /// ascending positions in it, and `stream` may have begun with them.
     pub fn call(
         &self,
@@ -219,7 +219,7 @@ impl Pool {
         Ok(Answers(answers))
     }
 
-    /// The results of a batch of `count` calls, given the answers of all its callers. It fails as [`Pool::score`] does.
+    /// The results of a batch of `count` calls, given the answers of all its callers. It fails as [`RewardWorkers::score`] does.
     pub fn settle(&self, answers: Vec<Answers>, count: usize, place: &dyn Fn(usize) -> String) -> Result<Scored> {
         let mut answers = Vec::from_iter(answers.into_iter().flat_map(|own| own.0));
         answers.sort_by_key(|answer| answer.at);

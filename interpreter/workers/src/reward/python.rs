@@ -1,4 +1,4 @@
-//! Rewards in Python: a pool of worker processes that share the calls.
+//! Rewards in Python: worker processes that share the calls.
 
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};

@@ -11,7 +11,7 @@ use serde_json::Value as Json;
 
 use super::cache::ReplyCache;
 use super::results::{CallResult, CallResults};
-use super::{Pool, RunContext, Source, http, interrupted};
+use super::{RewardWorkers, RunContext, Source, http, interrupted};
 use crate::failure::Failure;
 use crate::judge;
 use crate::lock;
@@ -29,7 +29,7 @@ pub(crate) struct Probe {
     score: f64,
 }
 
-impl Pool {
+impl RewardWorkers {
     /// The results of a batch in call order. `early` has the first attempt at some calls, in that order. R403 if an outage
     /// lasts longer than `timeout:`.
     pub(crate) fn answers(

@@ -35,7 +35,7 @@ pub struct TrainerState {
     pub train_batch_size: usize,
 }
 
-/// An optional field of a [`RunContext`]. Each takes time to build, so callers check [`super::Pool::asks`] first.
+/// An optional field of a [`RunContext`]. Each takes time to build, so callers check [`super::RewardWorkers::asks`] first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ContextField {
     /// [`RunContext::completion_ids`]

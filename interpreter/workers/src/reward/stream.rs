@@ -10,12 +10,12 @@ use rlhf_base::{Result, failure};
 use serde_json::Value as Json;
 
 use super::results::CallResults;
-use super::{Pool, RunContext};
+use super::{RewardWorkers, RunContext};
 
 /// Makes the arguments and the context of one call, on the stream's thread.
 type Prepare = Box<dyn FnOnce() -> (Vec<Json>, RunContext) + Send>;
 
-/// A thread that makes the first attempt at each call as it is submitted. [`Pool::call`] takes its results.
+/// A thread that makes the first attempt at each call as it is submitted. [`RewardWorkers::call`] takes its results.
 pub struct CallStream {
     queue: Option<Sender<(usize, Prepare)>>,
     thread: Option<JoinHandle<Result<Vec<CallResults>>>>,
@@ -23,13 +23,13 @@ pub struct CallStream {
 }
 
 impl CallStream {
-    /// A stream of a reward that [scores responses singly](Pool::calls_singly).
-    pub fn start(pool: Arc<Pool>) -> CallStream {
+    /// A stream of a reward that [scores responses singly](RewardWorkers::calls_singly).
+    pub fn start(workers: Arc<RewardWorkers>) -> CallStream {
         let ((queue, calls), is_abandoned) = (channel(), Arc::<AtomicBool>::default());
         let flag = is_abandoned.clone();
         CallStream {
             queue: Some(queue),
-            thread: Some(std::thread::spawn(move || serve(&pool, &calls, &flag))),
+            thread: Some(std::thread::spawn(move || serve(&workers, &calls, &flag))),
             is_abandoned,
         }
     }
@@ -37,7 +37,7 @@ impl CallStream {
     /// Queues the call that has this index in the batch.
     pub fn submit(&self, index: usize, prepare: impl FnOnce() -> (Vec<Json>, RunContext) + Send + 'static) {
         if let Some(queue) = &self.queue {
-            // A thread that has ended leaves the call to `Pool::call`.
+            // A thread that has ended leaves the call to `RewardWorkers::call`.
             let _ = queue.send((index, Box::new(prepare)));
         }
     }
@@ -51,7 +51,7 @@ impl CallStream {
 }
 
 impl Drop for CallStream {
-    /// Waits for the calls in progress, so that the pool's workers can end.
+    /// Waits for the calls in progress, so that the workers can end.
     fn drop(&mut self) {
         self.is_abandoned.store(true, Ordering::Relaxed);
         self.queue = None;
@@ -60,7 +60,11 @@ impl Drop for CallStream {
 }
 
 /// Scores the queued calls in batches, until a failure ends the run.
-fn serve(pool: &Pool, queue: &Receiver<(usize, Prepare)>, is_abandoned: &AtomicBool) -> Result<Vec<CallResults>> {
+fn serve(
+    workers: &RewardWorkers,
+    queue: &Receiver<(usize, Prepare)>,
+    is_abandoned: &AtomicBool,
+) -> Result<Vec<CallResults>> {
     let mut answers: Vec<CallResults> = vec![];
     while let Ok(first) = queue.recv() {
         if is_abandoned.load(Ordering::Relaxed) || is_given_up() {
@@ -73,9 +77,9 @@ fn serve(pool: &Pool, queue: &Receiver<(usize, Prepare)>, is_abandoned: &AtomicB
             calls.push(arguments);
             context.append(own);
         }
-        let mut new = pool.ask(&pool.cache, &calls, &context)?;
+        let mut new = workers.ask(&workers.cache, &calls, &context)?;
         new.iter_mut().for_each(|answer| answer.at = indices[answer.at]);
-        let is_fatal = new.iter().any(|answer| pool.ends_run(answer));
+        let is_fatal = new.iter().any(|answer| workers.ends_run(answer));
         answers.extend(new);
         if is_fatal {
             break;

@@ -2,7 +2,7 @@
 
 use rlhf_test_support::time_limit::growing;
 use rlhf_workers::episodes::{Environment, Request, RewardUse};
-use rlhf_workers::reward::{Pool, RunContext};
+use rlhf_workers::reward::{RewardWorkers, RunContext};
 use serde_json::json;
 
 use crate::common::{Folder, ask, reset, say};
@@ -69,12 +69,12 @@ fn plan(folder: &Folder, lines: &str) {
 }
 
 /// `source` lacks its last arguments.
-fn pool(folder: &Folder, source: &str) -> Pool {
+fn pool(folder: &Folder, source: &str) -> RewardWorkers {
     let name = if source.contains("batch") { "completion" } else { "t" };
     folder.pool(&format!("reward r({name}: text) -> float = {source}, workers: 1, otherwise: -1)"))
 }
 
-fn score(pool: &Pool, texts: &[&str]) -> Result<(Vec<f64>, f64), String> {
+fn score(pool: &RewardWorkers, texts: &[&str]) -> Result<(Vec<f64>, f64), String> {
     let calls: Vec<_> = texts.iter().map(|text| vec![json!(text)]).collect();
     let scored = pool.score(&calls, &RunContext::default(), &|i| format!("row {i}"));
     scored.map(|scored| (scored.values, scored.failed)).map_err(|d| format!("{} {}", d.code, d.message))

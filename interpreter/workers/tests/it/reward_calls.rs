@@ -3,11 +3,11 @@
 use rlhf_base::Result;
 use rlhf_lang::graph::{Elem, Reward, RewardSource};
 use rlhf_lang::source::Span;
-use rlhf_workers::reward::{ContextField, IMPORT_TIMEOUT, Pool, Python, RunContext, Scored, TrainerState};
+use rlhf_workers::reward::{ContextField, IMPORT_TIMEOUT, Python, RewardWorkers, RunContext, Scored, TrainerState};
 use serde_json::{Value as Json, json};
 
 /// A pool for the function `score` of such a file, and the folder that has it.
-fn pool(text: &str, params: &[(&str, Elem)], otherwise: Option<f64>) -> Result<(Pool, tempfile::TempDir)> {
+fn pool(text: &str, params: &[(&str, Elem)], otherwise: Option<f64>) -> Result<(RewardWorkers, tempfile::TempDir)> {
     let folder = tempfile::tempdir().unwrap();
     std::fs::write(folder.path().join("rules.py"), text).unwrap();
     let reward = Reward {
@@ -25,7 +25,7 @@ fn pool(text: &str, params: &[(&str, Elem)], otherwise: Option<f64>) -> Result<(
     };
     let python =
         Python { executable: rlhf_test_support::variable("RLHF_PYTHON").into(), log: None, start: IMPORT_TIMEOUT };
-    Ok((Pool::start(&reward, folder.path(), &python)?, folder))
+    Ok((RewardWorkers::start(&reward, folder.path(), &python)?, folder))
 }
 
 /// Two responses, `ab` to `p` and `c` to `qq`, in the fourth of ten iterations.
@@ -39,7 +39,7 @@ fn context() -> RunContext {
     }
 }
 
-fn score(pool: &Pool, calls: &[Vec<Json>]) -> Scored {
+fn score(pool: &RewardWorkers, calls: &[Vec<Json>]) -> Scored {
     let place = |call: usize| format!("row {}", call + 1);
     pool.score(calls, &context(), &place).unwrap()
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use rlhf_lang::graph::{Elem, Reward, RewardSource};
 use rlhf_lang::source::Span;
 use rlhf_test_support::time_limit::growing;
-use rlhf_workers::reward::{IMPORT_TIMEOUT, Pool, Python, RunContext};
+use rlhf_workers::reward::{IMPORT_TIMEOUT, Python, RewardWorkers, RunContext};
 use serde_json::json;
 
 /// A folder with a script; its path marks every process that has it among its words.
@@ -24,7 +24,7 @@ impl Scene {
         Scene(folder)
     }
 
-    fn pool(&self, source: RewardSource, timeout: f64) -> Pool {
+    fn pool(&self, source: RewardSource, timeout: f64) -> RewardWorkers {
         let reward = Reward {
             name: "exact".into(),
             params: vec![("response".into(), Elem::Text)],
@@ -40,15 +40,15 @@ impl Scene {
         };
         let python =
             Python { executable: rlhf_test_support::variable("RLHF_PYTHON").into(), log: None, start: IMPORT_TIMEOUT };
-        Pool::start(&reward, self.0.path(), &python).unwrap()
+        RewardWorkers::start(&reward, self.0.path(), &python).unwrap()
     }
 
-    fn python(&self, timeout: f64) -> Pool {
+    fn python(&self, timeout: f64) -> RewardWorkers {
         let source = RewardSource::Python { file: "rules.py".into(), function: "score".into(), span: Span::default() };
         self.pool(source, timeout)
     }
 
-    fn command(&self, command: &str, timeout: f64) -> Pool {
+    fn command(&self, command: &str, timeout: f64) -> RewardWorkers {
         let (command, span) = (command.into(), Span::default());
         self.pool(RewardSource::Command { command, span }, timeout)
     }
@@ -68,7 +68,7 @@ impl Scene {
     }
 }
 
-fn scores(pool: &Pool, responses: &[&str]) -> Vec<f64> {
+fn scores(pool: &RewardWorkers, responses: &[&str]) -> Vec<f64> {
     let calls: Vec<_> = responses.iter().map(|r| vec![json!(r)]).collect();
     let place = |call: usize| format!("row {}", call + 1);
     pool.score(&calls, &RunContext::default(), &place).unwrap().values

@@ -7,7 +7,7 @@ use rlhf_lang::diag::Diagnostic;
 use rlhf_lang::graph::{Elem, Reward, RewardSource};
 use rlhf_lang::source::Span;
 use rlhf_test_support::http::{Request, head, listen};
-use rlhf_workers::reward::{IMPORT_TIMEOUT, Pool, Python, RunContext};
+use rlhf_workers::reward::{IMPORT_TIMEOUT, Python, RewardWorkers, RunContext};
 use serde_json::{Value as Json, json};
 
 fn reward(params: &[(&str, Elem)], source: RewardSource) -> Reward {
@@ -44,13 +44,13 @@ fn http(url: String) -> Reward {
     reward(&TEXTS, RewardSource::Http { url, span, headers: vec![], judge: None })
 }
 
-fn start(reward: &Reward, folder: &Path) -> rlhf_base::Result<Pool> {
+fn start(reward: &Reward, folder: &Path) -> rlhf_base::Result<RewardWorkers> {
     let python = Python {
         executable: rlhf_test_support::variable("RLHF_PYTHON").into(),
         log: Some(folder.join("log")),
         start: IMPORT_TIMEOUT,
     };
-    Pool::start(reward, folder, &python)
+    RewardWorkers::start(reward, folder, &python)
 }
 
 /// A folder with this script.

@@ -8,7 +8,7 @@ use rlhf_lang::diag::Level;
 use rlhf_lang::graph::{Elem, Reward, RewardSource};
 use rlhf_lang::source::Span;
 use rlhf_test_support::time_limit::growing;
-use rlhf_workers::reward::{IMPORT_TIMEOUT, Pool, Python, RunContext};
+use rlhf_workers::reward::{IMPORT_TIMEOUT, Python, RewardWorkers, RunContext};
 use serde_json::{Value as Json, json};
 
 struct Setup {
@@ -40,9 +40,9 @@ impl Setup {
         Setup { dir, reward }
     }
 
-    fn pool(&self) -> Result<Pool> {
+    fn pool(&self) -> Result<RewardWorkers> {
         let python = Python { executable: python(), log: Some(self.dir.path().join("log")), start: IMPORT_TIMEOUT };
-        Pool::start(&self.reward, self.dir.path(), &python)
+        RewardWorkers::start(&self.reward, self.dir.path(), &python)
     }
 }
 
@@ -224,6 +224,6 @@ fn a_file_that_is_missing_or_cannot_be_imported_says_why() {
 fn a_python_that_cannot_be_started_is_named() {
     let setup = Setup::new("def score(x):\n    return 1\n");
     let python = Python { executable: "no-such-python".into(), log: None, start: IMPORT_TIMEOUT };
-    let fault = Pool::start(&setup.reward, setup.dir.path(), &python).err().unwrap();
+    let fault = RewardWorkers::start(&setup.reward, setup.dir.path(), &python).err().unwrap();
     assert!(fault.message.starts_with("`no-such-python` cannot be started: "));
 }

@@ -2,7 +2,7 @@
 //!
 //! Every buffer has its address before the first step, and the step counter is on the GPU. So the layers and the LM head are
 //! captured once as a CUDA graph and replayed. The embedding, sampling and pipeline messages stay outside the graph. MoE layers
-//! and ops without a kernel allocate their temporaries from the graphs' memory pool.
+//! and ops without a kernel allocate their temporaries from the memory that all graphs share.
 
 mod cached_attention;
 mod cuda_graph;

@@ -91,8 +91,13 @@ impl Sampler for RemoteSampler<'_> {
                 };
                 let when = (self.id, request.key.iteration as usize);
                 let mut sync = WeightSync::run((self.engine, servers), when, prompt, &mut ranks, state)?;
-                let mut external =
-                    External { pool: &mut sync, model: self.model.shard, positions: config.positions, ending, request };
+                let mut external = External {
+                    servers: &mut sync,
+                    model: self.model.shard,
+                    positions: config.positions,
+                    ending,
+                    request,
+                };
                 let (generated, inexact) = external.generate(environment, poll)?;
                 end = CallEnd { inexact, cost: sync.cost };
                 Ok(generated)

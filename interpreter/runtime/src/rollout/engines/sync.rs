@@ -13,7 +13,7 @@ use rlhf_plan::weight_sync::{self, PROBE_EVERY};
 use rlhf_workers::engine::{LABEL_PREFIX, Server, WeightVersion};
 
 use super::broadcast::BroadcastGroup;
-use super::external::ServerPool;
+use super::external::SyncedServers;
 use super::folders::VersionFolders;
 use super::in_parallel;
 use super::probe::Probes;
@@ -256,8 +256,8 @@ impl<'a, 'r> WeightSync<'a, 'r> {
     }
 }
 
-impl ServerPool for WeightSync<'_, '_> {
-    fn servers(&self) -> &[Server] {
+impl SyncedServers for WeightSync<'_, '_> {
+    fn all(&self) -> &[Server] {
         self.servers
     }
 

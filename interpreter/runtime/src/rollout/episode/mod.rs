@@ -22,7 +22,7 @@ use replica::ReplicaEnvironment;
 pub(super) use runner::{EpisodeConfig, OpenEpisode};
 use runner::{EpisodeRunner, EpisodeStart};
 
-/// The worker pools of the environments that this rank runs.
+/// The workers of the environments that this rank runs.
 pub struct Environments(HashMap<RewardId, Workers>);
 
 /// The episodes of one replica in one call, before they begin.

@@ -6,7 +6,7 @@ use rlhf_data::{Column, Table, load};
 use rlhf_lang::compile::{self, compile};
 use rlhf_lang::graph::Graph;
 use rlhf_workers::episodes::{Environment, Request, RewardUse, StepResult};
-use rlhf_workers::reward::{IMPORT_TIMEOUT, Pool, Python, RunContext};
+use rlhf_workers::reward::{IMPORT_TIMEOUT, Python, RewardWorkers, RunContext};
 use serde_json::{Value, json};
 
 pub struct Folder {
@@ -46,13 +46,13 @@ impl Folder {
     /// The results of calls, or the message of the failure.
     pub fn score(&self, reward: &str, calls: Value, context: &RunContext) -> Result<Vec<f64>, String> {
         let calls: Vec<Vec<Value>> = serde_json::from_value(calls).unwrap();
-        let pool = Pool::start(&graph(reward).rewards[0], self.dir.path(), &self.python);
+        let pool = RewardWorkers::start(&graph(reward).rewards[0], self.dir.path(), &self.python);
         let scored = pool.and_then(|pool| pool.score(&calls, context, &|i| format!("row {i}")));
         scored.map(|scored| scored.values).map_err(|d| d.message)
     }
 
-    pub fn pool(&self, reward: &str) -> Pool {
-        Pool::start(&graph(reward).rewards[0], self.dir.path(), &self.python).unwrap()
+    pub fn pool(&self, reward: &str) -> RewardWorkers {
+        RewardWorkers::start(&graph(reward).rewards[0], self.dir.path(), &self.python).unwrap()
     }
 
     pub fn start(&self, env: &str, rewards: RewardUse) -> Result<Environment, String> {

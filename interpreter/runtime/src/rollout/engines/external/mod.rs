@@ -22,8 +22,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 const RESTARTS: usize = 5;
 
 /// The servers of a call, which have its weights.
-pub trait ServerPool {
-    fn servers(&self) -> &[Server];
+pub trait SyncedServers {
+    fn all(&self) -> &[Server];
 
     /// The version that a server has, and its [failures](Server::failures) before that was confirmed.
     fn version(&self, server: usize) -> (WeightVersion, u64);
@@ -34,7 +34,7 @@ pub trait ServerPool {
 
 /// A generation call that servers answer.
 pub struct External<'a> {
-    pub pool: &'a mut dyn ServerPool,
+    pub servers: &'a mut dyn SyncedServers,
     /// This rank's shard of the model.
     pub model: &'a Model,
     /// The context length that the model and all servers have.
@@ -83,7 +83,7 @@ impl External<'_> {
         let max_episodes = environment.as_ref().and_then(|environment| environment.max_episodes());
         let mut router = Router::new(
             (request.prompts.len(), request.group),
-            self.pool.servers().len(),
+            self.servers.all().len(),
             request.max_rows,
             max_episodes,
         );
@@ -216,8 +216,8 @@ impl External<'_> {
             // 31 bits, which every generator takes.
             seed: (philox::hash(&place) >> 33) as u32,
         };
-        let server = self.pool.servers()[sequence.server].clone();
-        let (version, failures) = self.pool.version(sequence.server);
+        let server = self.servers.all()[sequence.server].clone();
+        let (version, failures) = self.servers.version(sequence.server);
         let answers = answers.clone();
         // After a failure nobody waits for the others.
         std::thread::spawn(move || drop(answers.send((s, server.sample(&ask, &version, failures)))));
@@ -226,7 +226,7 @@ impl External<'_> {
     /// Appends an answer up to where local decoding would have ended the turn, and returns whether it has ended or paused. A server may stop
     /// earlier: at a stop string before `min_tokens`, or at an end token of its own.
     fn receive(&mut self, sequence: &mut RemoteSequence, answer: Option<SampledResponse>) -> Result<bool> {
-        let server = &self.pool.servers()[sequence.server];
+        let server = &self.servers.all()[sequence.server];
         let Some(answer) = answer else {
             sequence.restarts += 1;
             if sequence.restarts > RESTARTS {
@@ -234,7 +234,7 @@ impl External<'_> {
                     .fault(&format!("lost its weights {} times during one request", sequence.restarts), "check its log")
                     .into());
             }
-            return self.pool.restore(sequence.server).map(|()| false);
+            return self.servers.restore(sequence.server).map(|()| false);
         };
         sequence.restarts = 0;
         for (token, logp) in answer.tokens.into_iter().zip(answer.logp) {

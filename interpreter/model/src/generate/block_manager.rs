@@ -9,7 +9,7 @@ use rlhf_plan::kv_cache::CacheSize;
 /// The page counts of running responses and cached prompts. A response that runs alone may exceed the capacity, so decoding always
 /// makes progress.
 #[derive(Debug)]
-pub(super) struct PagePool {
+pub(super) struct BlockManager {
     /// Tokens per page.
     page: usize,
     pages: usize,
@@ -48,9 +48,9 @@ pub(super) struct Candidate {
     pub prompt_tokens: usize,
 }
 
-impl PagePool {
-    pub(super) fn new(capacity: CacheSize, page: usize) -> PagePool {
-        PagePool {
+impl BlockManager {
+    pub(super) fn new(capacity: CacheSize, page: usize) -> BlockManager {
+        BlockManager {
             page,
             pages: capacity.tokens / page,
             sequences: capacity.sequences,

@@ -1,4 +1,4 @@
-//! The worker pools of external rewards, and the ranks that call each.
+//! The workers of external rewards, and the ranks that call each.
 //!
 //! A Python function that scores one response at a time is called by all ranks of the reward's mesh, each for the responses that it
 //! sampled. Everything else sees whole batches, or shares a cache and a rate limit, and is called by the first rank.
@@ -12,18 +12,18 @@ use rlhf_comm::{Combine, Group};
 use rlhf_graph::{NodeKind, RewardId};
 use rlhf_plan::job::Job;
 use rlhf_plan::partition::Slot;
-use rlhf_workers::reward::{ContextField, Pool};
+use rlhf_workers::reward::{ContextField, RewardWorkers};
 use tch::Tensor;
 
 use crate::fault::{Fault, Result};
 
-/// Worker pools that are importing their Python files, while models load. In the graph's order.
-pub struct StartingRewards(Vec<Option<JoinHandle<rlhf_base::Result<Pool>>>>);
+/// Reward workers that are importing their Python files, while models load. In the graph's order.
+pub struct StartingRewards(Vec<Option<JoinHandle<rlhf_base::Result<RewardWorkers>>>>);
 
 /// A reward as every rank knows it.
-pub struct RewardPool {
+pub struct StartedReward {
     /// Present on the ranks that call it.
-    pool: Option<Arc<Pool>>,
+    workers: Option<Arc<RewardWorkers>>,
     max_callers: usize,
     /// Whether its function takes the tokens of responses, and their prompts.
     pub asks_tokens: bool,
@@ -38,7 +38,7 @@ pub struct Callers {
 }
 
 impl StartingRewards {
-    /// Starts a pool for every reward whose mesh begins with this rank. Under `--only-rank` no other rank can tell how it is called.
+    /// Starts the workers of every reward whose mesh begins with this rank. Under `--only-rank` no other rank can tell how it is called.
     pub fn new(job: &Job, rank: usize) -> StartingRewards {
         let start = |reward| {
             meshes(job, reward)
@@ -48,15 +48,15 @@ impl StartingRewards {
         StartingRewards((0..job.graph.rewards.len() as u32).map(RewardId).map(start).collect())
     }
 
-    /// Waits for the pools, tells `all` ranks how their functions are called, and starts those of the other callers.
-    pub fn join(self, job: &Job, all: &dyn Group) -> Result<Vec<RewardPool>> {
-        let (rank, mut pools) = (all.place(), vec![]);
+    /// Waits for the workers, tells `all` ranks how their functions are called, and starts those of the other callers.
+    pub fn join(self, job: &Job, all: &dyn Group) -> Result<Vec<StartedReward>> {
+        let (rank, mut rewards) = (all.place(), vec![]);
         for (id, thread) in (0..).map(RewardId).zip(self.0) {
-            let mut pool = thread.map(joined).transpose()?;
-            let asks = |pool: &Pool, field| i64::from(pool.asks(field));
-            let known = pool.as_ref().map_or([0; 3], |pool| {
-                let callers = pool.max_callers().min(all.members().len()) as i64;
-                [callers, asks(pool, ContextField::CompletionIds), asks(pool, ContextField::Prompts)]
+            let mut workers = thread.map(joined).transpose()?;
+            let asks = |workers: &RewardWorkers, field| i64::from(workers.asks(field));
+            let known = workers.as_ref().map_or([0; 3], |workers| {
+                let callers = workers.max_callers().min(all.members().len()) as i64;
+                [callers, asks(workers, ContextField::CompletionIds), asks(workers, ContextField::Prompts)]
             });
             let known = Tensor::from_slice(&known);
             all.all_reduce(&known, Combine::Max)?;
@@ -64,25 +64,25 @@ impl StartingRewards {
             let max_callers = callers.max(1) as usize;
             let own = meshes(job, id).map(|mesh| Callers::new(mesh, max_callers));
             if let Some(count) = own.filter(|callers| callers.has(rank)).map(|callers| callers.count).max() {
-                let own = pool.take().map_or_else(|| joined(start(job, id, rank)), Ok)?;
-                pool = Some(own.shared_by(count));
+                let own = workers.take().map_or_else(|| joined(start(job, id, rank)), Ok)?;
+                workers = Some(own.shared_by(count));
             }
-            pools.push(RewardPool {
-                pool: pool.map(Arc::new),
+            rewards.push(StartedReward {
+                workers: workers.map(Arc::new),
                 max_callers,
                 asks_tokens: asks_tokens > 0,
                 asks_prompts: asks_prompts > 0,
             });
         }
-        Ok(pools)
+        Ok(rewards)
     }
 }
 
-impl RewardPool {
+impl StartedReward {
     /// This rank's workers.
-    pub fn pool(&self) -> Result<&Arc<Pool>> {
-        let pool = self.pool.as_ref();
-        pool.ok_or_else(|| Fault::new("this rank calls no such reward"))
+    pub fn workers(&self) -> Result<&Arc<RewardWorkers>> {
+        let workers = self.workers.as_ref();
+        workers.ok_or_else(|| Fault::new("this rank calls no such reward"))
     }
 
     /// The ranks that call it on a mesh.
@@ -123,13 +123,13 @@ fn meshes(job: &Job, reward: RewardId) -> impl Iterator<Item = Range<usize>> {
     calls.filter_map(|id| Some(job.placement.mesh(id)?.ranks()))
 }
 
-fn start(job: &Job, reward: RewardId, rank: usize) -> JoinHandle<rlhf_base::Result<Pool>> {
+fn start(job: &Job, reward: RewardId, rank: usize) -> JoinHandle<rlhf_base::Result<RewardWorkers>> {
     let (reward, python) = (job.graph.rewards[reward.0 as usize].clone(), super::python(job));
     let (base, answers) = (PathBuf::from(&job.base), Path::new(&job.out).join("answers"));
-    std::thread::spawn(move || Pool::start(&reward, &base, &python)?.with_cache(&answers, rank))
+    std::thread::spawn(move || RewardWorkers::start(&reward, &base, &python)?.with_cache(&answers, rank))
 }
 
-fn joined(thread: JoinHandle<rlhf_base::Result<Pool>>) -> Result<Pool> {
+fn joined(thread: JoinHandle<rlhf_base::Result<RewardWorkers>>) -> Result<RewardWorkers> {
     let panicked = |_| Fault::new("a thread that starts a reward panicked");
     Ok(thread.join().map_err(panicked)??)
 }
