@@ -407,7 +407,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lap_lasts_as_long_as_its_longest_slice_and_prefills_the_earlier_ones() {
+    fn a_sampling_round_lasts_as_long_as_its_longest_slice_and_prefills_the_earlier_ones() {
         let rows = Rows {
             batches: vec![table(&[2, 7, 20])],
             scale: 1.0,
@@ -415,9 +415,9 @@ mod tests {
             staleness: Staleness { newest: 0, oldest: 3 },
             ..Rows::default()
         };
-        let lap = &rows.sampling(1, 64)[0];
-        assert_eq!(lap.steps.iter().map(|(count, _)| count).sum::<f64>(), 5.0);
-        assert_eq!((lap.prefill.outputs, lap.prefill.tokens), (29.0, 7.0 * 10.0 + 5.0 + 30.0));
+        let round = &rows.sampling(1, 64)[0];
+        assert_eq!(round.steps.iter().map(|(count, _)| count).sum::<f64>(), 5.0);
+        assert_eq!((round.prefill.outputs, round.prefill.tokens), (29.0, 7.0 * 10.0 + 5.0 + 30.0));
     }
 
     #[test]

@@ -71,7 +71,7 @@ impl Rank<'_> {
                 Ok(())
             }
             NodeKind::Generate { .. } => {
-                self.generator.generate(id, (copies, self.comm.messages()), &self.rewards, frame)
+                self.generator.generate(id, copies, self.comm.messages(), &self.rewards, frame)
             }
             NodeKind::Answer { .. } => rollout::answer(setup, node, frame),
             NodeKind::Select { .. } => rollout::select(setup, node, frame),

@@ -94,7 +94,7 @@ impl Rank<'_> {
                     if let Some(cost) = unpack_json(weight_sync)?.pop() {
                         frame.record_weight_sync(&node.name, cost);
                     }
-                    rollout::from_parcels((setup, node), &parcels, sender, frame)?
+                    rollout::from_parcels(setup, node, &parcels, sender, frame)?
                 }
                 (NodeKind::Forward(forward), first) => {
                     let outputs = (0..forward.outputs.len())

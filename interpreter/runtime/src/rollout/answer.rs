@@ -31,7 +31,7 @@ pub fn answer(setup: &Setup, node: &Node, frame: &mut Frame) -> Result<()> {
     let in_order = || Vec::from_iter((0..asked.len()).map(|r| Slot::new((r, asked.len()), (0, 1))));
     let slots = joined.cloned().unwrap_or_else(in_order);
     let own = Vec::from_iter((0..asked.len()).filter(|r| slots[*r].holder(ranks) == place));
-    let mut answers = tokenize(call, (&asked, &own), *text, frame)?;
+    let mut answers = tokenize(call, &asked, &own, *text, frame)?;
     let reporter = setup.program.reporter_of(node.scope);
     let mut remarks = Vec::from_iter(answers.iter_mut().flat_map(|a| a.warnings.drain(..)));
     if let Some(section) = shapes.ranks() {
@@ -85,7 +85,8 @@ pub fn answer(setup: &Setup, node: &Node, frame: &mut Frame) -> Result<()> {
 /// Tokenizes some prompts of a rollout with their responses, without truncation.
 fn tokenize(
     call: RolloutCall,
-    (asked, own): (&[Prompt], &[usize]),
+    asked: &[Prompt],
+    own: &[usize],
     text: ExprRef,
     frame: &Frame,
 ) -> Result<Vec<EncodedExample>> {

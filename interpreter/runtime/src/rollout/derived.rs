@@ -37,13 +37,13 @@ pub fn select(setup: &Setup, node: &Node, frame: &mut Frame) -> Result<()> {
             let rows = frame.prompt_rows(graph, from)?.into_iter();
             let rows: Vec<usize> = rows.flat_map(|row| vec![row; group]).collect();
             let prompts = Prompt::all(&prompts, chat, &rows)?;
-            let prompted = with_prompts(whole, (&prompts, &rows), setup.tokenizer(model), &frame.env.shapes)?;
+            let prompted = with_prompts(whole, &prompts, &rows, setup.tokenizer(model), &frame.env.shapes)?;
             Ok(Rollout { id: rollout, ..prompted.regrouped(group) })
         }
         Selection::Pooled(column) => Ok(frame.pooled_rollout(graph, rollout, column).regrouped(group)),
         Selection::Steps { separator, axis } => {
             let separator = separator.map(|e| expr::eval(graph, e, &frame.env)).transpose()?;
-            split_steps(setup, whole, separator.as_ref(), (rollout, axis), &mut frame.env.shapes)
+            split_steps(setup, whole, separator.as_ref(), rollout, axis, &mut frame.env.shapes)
         }
     };
     bind_rollout(setup, selected?, members, frame)
@@ -54,7 +54,8 @@ fn split_steps(
     setup: &Setup,
     whole: &Rollout,
     separator: Option<&Value>,
-    (rollout, axis): (RolloutId, AxisId),
+    rollout: RolloutId,
+    axis: AxisId,
     shapes: &mut Shapes,
 ) -> Result<Rollout> {
     let (graph, tokens) = (setup.graph, setup.tokenizer_of(rollout));
@@ -113,7 +114,8 @@ fn split_steps(
 /// The responses of a rollout after other prompts, which belong to these rows of the data. Equal neighbours are tokenized once.
 fn with_prompts(
     whole: &Rollout,
-    (asked, rows): (&[Prompt], &[usize]),
+    asked: &[Prompt],
+    rows: &[usize],
     tokens: &Tokenizer,
     shapes: &Shapes,
 ) -> Result<Rollout> {

@@ -10,11 +10,11 @@ use rlhf_text::row::Scalar;
 use rlhf_workers::reward::{CallStream, RunContext, argument};
 use serde_json::Value as Json;
 
-use super::holders::Assignment;
 use super::members::TextRule;
-use super::prompts::{Prompt, RolloutCall};
+use super::prompts::RolloutCall;
 use super::reward_calls;
 use super::rewards::Rewards;
+use super::sampling_round::RoundBatch;
 use crate::expr::{self, subexpressions};
 use crate::fault::Result;
 use crate::frame::{Frame, LazyText, prompt_json};
@@ -35,12 +35,8 @@ pub struct EarlyCalls {
 impl Rewards<'_> {
     /// Prepares the rewards whose arguments are the text of a `generate` call's responses, and values that are known before it.
     /// Collective over the section.
-    pub(super) fn early_calls(
-        &self,
-        (call, asked): (RolloutCall, &[Prompt]),
-        assignment: &Assignment,
-        frame: &Frame,
-    ) -> Result<Vec<EarlyCalls>> {
+    pub(super) fn early_calls(&self, call: RolloutCall, batch: &RoundBatch, frame: &Frame) -> Result<Vec<EarlyCalls>> {
+        let RoundBatch { asked, assignment, .. } = batch;
         let (setup, graph) = (call.setup, call.setup.graph);
         let text = call.node.kind.members().iter().find(|(member, _)| *member == Member::Text);
         let Some((_, text)) = text else {
@@ -85,7 +81,7 @@ impl Rewards<'_> {
             let own = assignment.responses(setup.rank);
             let own = Vec::from_iter(own.filter(|r| callers.of(assignment.slots[*r]) == setup.rank));
             let declared = &graph.rewards[reward.0 as usize];
-            let arguments = reward_calls::arguments(declared, &values, (axes, shapes), &own)?;
+            let arguments = reward_calls::arguments(declared, &values, axes, shapes, &own)?;
             let mut context = self.context(id, started.workers()?, &own, frame)?;
             let group = frame.group_size(graph, call.rollout)?;
             let prompt = |r: &usize| prompt_json(graph, call.prompt, &asked[r / group].chat());

@@ -9,7 +9,7 @@ use rlhf_plan::partition::{SamplingShares, Slot};
 
 use super::members::bind_rollout;
 use super::prompts::{Prompt, RolloutCall};
-use super::synthetic;
+use super::{sampling_round, synthetic};
 use crate::fault::{Fault, Result};
 use crate::frame::{Contents, Frame, Response, ResponseInfo, Rollout};
 use crate::ranks::Parcel;
@@ -76,7 +76,8 @@ impl Assignment {
     /// Collective over the `mesh`.
     pub fn distribute(
         &self,
-        (call, asked): (RolloutCall, &[Prompt]),
+        call: RolloutCall,
+        asked: &[Prompt],
         sampled: Vec<(usize, Response, bool)>,
         mesh: &dyn Group,
         frame: &Frame,
@@ -111,7 +112,7 @@ impl Assignment {
                 Move { item, from: if has_sampled { to } else { slot.holder(senders) }, to }
             })
         });
-        let rollout = sampled_rollout(call, asked, (infos, held), frame)?;
+        let rollout = sampled_rollout(call, asked, infos, held, frame)?;
         rollout.moved(&Routes::new(mesh, moves), Contents::Episode)
     }
 
@@ -141,7 +142,8 @@ pub fn to_parcel(rollout: &Rollout, responses: &[usize]) -> Result<Parcel> {
 /// Binds the rollout of a `generate` node from the parcels of its senders. `sender` says which of them has a slot, if that is one
 /// of this rank's.
 pub fn from_parcels(
-    (setup, node): (&Setup, &Node),
+    setup: &Setup,
+    node: &Node,
     parcels: &[Parcel],
     sender: impl Fn(Slot) -> Option<usize>,
     frame: &mut Frame,
@@ -155,7 +157,7 @@ pub fn from_parcels(
         }
     }
     let held = vec![None; infos.len()];
-    let mut rollout = sampled_rollout(call, &call.prompts(frame)?, (infos, held), frame)?;
+    let mut rollout = sampled_rollout(call, &call.prompts(frame)?, infos, held, frame)?;
     for (responses, parcel) in sent.iter().zip(parcels) {
         rollout.unpack(responses, &parcel[1..])?;
     }
@@ -169,8 +171,8 @@ pub fn synthesize(setup: &Setup, id: NodeId, frame: &mut Frame) -> Result<()> {
     let mesh = setup.job.placement.mesh(id).copied().unwrap_or_default();
     let slots = Assignment::new(call, mesh, &asked, frame)?.slots;
     let prompts = call.tokenize(&asked, 0..asked.len(), frame)?;
-    let all = synthetic::responses(&prompts, call.max_tokens, &slots, frame.env.shapes.place())?;
-    bind(call, sampled_rollout(call, &asked, all, frame)?, frame)
+    let (infos, held) = synthetic::responses(&prompts, call.max_tokens, &slots, frame.env.shapes.place())?;
+    bind(call, sampled_rollout(call, &asked, infos, held, frame)?, frame)
 }
 
 /// Binds the rollouts that a `generate` node made in several rounds as one.
@@ -183,7 +185,8 @@ pub fn join_rounds(setup: &Setup, node: &Node, rounds: &[Frame], frame: &mut Fra
 fn sampled_rollout(
     call: RolloutCall,
     asked: &[Prompt],
-    (infos, held): (Vec<ResponseInfo>, Vec<Option<Rc<Response>>>),
+    infos: Vec<ResponseInfo>,
+    held: Vec<Option<Rc<Response>>>,
     frame: &Frame,
 ) -> Result<Rollout> {
     let group = frame.group_size(call.setup.graph, call.rollout)?;
@@ -201,7 +204,7 @@ pub fn bind(call: RolloutCall, mut sampled: Rollout, frame: &mut Frame) -> Resul
     if call.setup.graph.reads(call.rollout, Member::Age) {
         // The responses of joined rounds have their ages.
         for own in sampled.held.iter_mut().flatten().filter(|own| own.ages.is_empty()) {
-            Rc::make_mut(own).ages = super::lap::ages(call, own, frame);
+            Rc::make_mut(own).ages = sampling_round::ages(call, own, frame);
         }
     }
     frame.sampled_tokens += sampled.tokens();

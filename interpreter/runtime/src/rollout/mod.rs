@@ -1,14 +1,76 @@
 //! The calls that make rollouts and score them: `generate`, `answer`, selections, and external rewards.
 //!
 //! Nothing here changes a model. [`Generator`] and [`Rewards`] own the state that outlives an iteration.
+//!
+//! # A `generate` call
+//!
+//! [`Generator::generate`] runs one sampling round on each replica of the call:
+//!
+//! 1. **Prepare.** The prompts are evaluated, divided among the replicas and tokenized. With `stale`, the round also takes up the
+//!    responses that earlier rounds have begun.
+//! 2. **Sample.** A sampler produces the tokens: the call's own ranks, or inference servers after a weight sync. An environment
+//!    replies to each turn. Some rewards begin as soon as a response ends.
+//! 3. **Finish.** The new tokens are appended, and rescored if the sampler's log-probabilities are not those of `.logp`. With
+//!    `stale`, the responses are kept for later rounds and for saves. The oldest batch moves to its holders.
+//!
+//! The rollout and its members (`.text`, `.logp`…) then become values of the frame. A reward is a later call, [`Rewards::score`]:
+//! its callers get their arguments and call their workers, and the first of them checks all results and broadcasts the scores.
+//!
+//! # Files
+//!
+//! | part | file | contents |
+//! |---|---|---|
+//! | `generate` | `generator` | the three steps |
+//! | prepare | `prompts` | from the program's expressions to token ids |
+//! | | `sampling_round` | the batches and responses of one round, through all steps |
+//! | | `open_responses` | the responses between rounds, and their stored form |
+//! | sample | `sampler` | the interface of samplers, and local decoding |
+//! | | `engines/` | inference servers and their weight sync |
+//! | | `episode/` | environments and agents |
+//! | finish | `holders` | the division among replicas, and the transfer to holders and to other sections |
+//! | | `members` | a rollout's members as values |
+//! | other rollouts | `answer` | responses from the data |
+//! | | `derived` | selections, other prompts, steps, rollouts from a pool |
+//! | | `synthetic` | responses of fake peers, for `--only-rank` |
+//! | rewards | `rewards` | the reward call |
+//! | | `reward_workers` | starting the workers, and the ranks that call each reward |
+//! | | `reward_calls` | from values to JSON arguments, and from results to a value |
+//! | | `early_rewards` | calls that overlap with sampling |
+//!
+//! # The types of a response
+//!
+//! ```text
+//! OpenResponse ── prepare ──> RoundResponse ── finish ──> Response + ResponseInfo, in a Rollout
+//!      ^                       │         ^
+//!      └──── with `stale` ─────┘         └── sample: the new tokens, in Generated
+//! ```
+//!
+//! | type | where | contents |
+//! |---|---|---|
+//! | `OpenResponse` | `open_responses` | the tokens, log-probabilities and episode so far; empty for a new response |
+//! | `OpenResponses` | `open_responses` | all of those of one call, by iteration and batch; `save::StoredResponses` in a resume state |
+//! | `RoundResponse` | `sampling_round` | an `OpenResponse` with its prompt, its position in the round and the end of its slice |
+//! | `Response` | `frame` | the contents of a response, on the ranks that hold it; `LocalResponses` is a rank's list of them |
+//! | `ResponseInfo` | `frame` | its lengths, id and slot, on every rank |
+//!
+//! While a sampler runs it has its own state: `ResponseState` in the scheduler, or `RemoteSequence`, which collects a server's
+//! `SampledResponse`s. Both end as a part of `Generated`. The other types come from a finished rollout:
+//!
+//! | type | where | contents |
+//! |---|---|---|
+//! | `HeldResponse` | `value` | a `ResponseInfo`'s id, slot and length, with the holder: a row of a token axis |
+//! | `PooledResponse` | `frame` | a `Response` with its `ResponseInfo` and chat, in a pool; `save::pools::StoredResponse` in a resume state |
+//! | `MergedResponse` | `train` | a reference to a response, in a batch that merges the rollouts of several calls |
+//! | `ResponseIndex` | `frame` | the indices of some responses and of their tokens in a larger batch |
+//! | `ScoredResponses` | `frame` | the index of the response that each call of a reward scores |
 
 mod answer;
 mod derived;
 mod early_rewards;
 mod engines;
 mod episode;
+mod generator;
 mod holders;
-mod lap;
 mod members;
 mod open_responses;
 mod prompts;
@@ -16,228 +78,23 @@ pub mod reward_calls;
 mod reward_workers;
 mod rewards;
 mod sampler;
+mod sampling_round;
 mod synthetic;
 
-use std::collections::{BTreeMap, HashMap};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
-use std::time::Instant;
 
-use rlhf_graph::{Member, ModelId, Node, NodeId, NodeKind};
-use rlhf_plan::job::{Event, Job};
-use rlhf_plan::kv_cache::CacheBudget;
+use rlhf_plan::job::Job;
 use rlhf_workers::reward::{self, Python};
-use tch::Tensor;
-
-use crate::events;
-use crate::fault::{Fault, Result, heartbeat};
-use crate::frame::Frame;
-use crate::generate::{
-    CacheSize, GenerationProgress, GenerationRequest, NewToken, SampleKey, Sampling, Slice, TokenizerInfo,
-};
-use crate::ranks::{Messages, WeightCopies};
-use crate::save::StoredResponses;
-use crate::save::live_export::LiveExport;
-use crate::setup::Setup;
-use crate::sizes::SIZES;
 
 pub(crate) use answer::answer;
 pub(crate) use derived::select;
 pub(crate) use engines::Engines;
-use engines::RemoteSampler;
 pub(crate) use episode::Environments;
+pub(crate) use generator::Generator;
 pub(crate) use holders::{from_parcels, join_rounds, synthesize, to_parcel};
-use lap::{Lap, LapResponse, call_key};
-use open_responses::{OpenBatch, OpenResponses};
 pub(crate) use prompts::RolloutCall;
 pub(crate) use reward_workers::StartingRewards;
 pub(crate) use rewards::Rewards;
-use sampler::{LocalSampler, SampleCall, Sampler};
-
-/// Runs the `generate` calls of this rank.
-pub(crate) struct Generator<'a> {
-    setup: &'a Setup<'a>,
-    environments: Environments,
-    engines: Engines,
-    /// The KV cache of each call, by node.
-    kv_caches: BTreeMap<u32, CacheBudget>,
-    /// Token ids of each model's LM head that its tokenizer does not have; computed on first use.
-    padding_ids: HashMap<ModelId, Vec<u32>>,
-    /// The responses of the calls with `stale`.
-    open: BTreeMap<NodeId, OpenResponses>,
-}
-
-impl<'a> Generator<'a> {
-    pub fn new(
-        setup: &'a Setup,
-        environments: Environments,
-        engines: Engines,
-        kv_caches: BTreeMap<u32, CacheBudget>,
-    ) -> Self {
-        Generator { setup, environments, engines, kv_caches, padding_ids: HashMap::new(), open: BTreeMap::new() }
-    }
-
-    /// Takes the responses of the resume state after `iteration`.
-    pub fn resume(&mut self, iteration: usize, stored: Vec<(NodeId, StoredResponses)>) -> Result<()> {
-        for (id, responses) in stored {
-            let first = self.setup.job.placement.mesh(id).map_or(0, |mesh| mesh.first);
-            let template = OpenBatch { is_saved_here: self.setup.rank == first, ..OpenBatch::default() };
-            self.open.insert(id, OpenResponses::restore(iteration, &responses, &template)?);
-        }
-        Ok(())
-    }
-
-    /// This rank's part of the open responses, for a save after `iteration`.
-    pub fn stored_responses(&self, iteration: usize) -> Result<Vec<(NodeId, [Tensor; 2])>> {
-        self.open.iter().map(|(id, open)| Ok((*id, open.stored(iteration)?))).collect()
-    }
-
-    /// Runs a [lap](lap), and binds the responses to the frame's prompts.
-    pub fn generate(
-        &mut self,
-        id: NodeId,
-        (copies, messages): (&mut WeightCopies, &mut Messages),
-        rewards: &Rewards,
-        frame: &mut Frame,
-    ) -> Result<()> {
-        let (setup, graph) = (self.setup, self.setup.graph);
-        let node = graph.dag.node(id);
-        let NodeKind::Generate { sampling, with, engine, .. } = &node.kind else {
-            return Err(Fault::new("a call that samples nothing"));
-        };
-        let call = RolloutCall::of(setup, node)?.within(self.engines.context(id));
-        let (model, max_tokens) = (call.model, call.max_tokens);
-        let open = match call.staleness().oldest {
-            0 => &mut BTreeMap::new(),
-            _ => self.open.entry(id).or_default().during(frame.iteration),
-        };
-        let mut lap = Lap::new(call, id, frame, open)?;
-        let (prompts, slices) = (lap.per_group(|own| own.prompt.clone()), lap.slices());
-        let mut sampler: Box<dyn Sampler> = match engine {
-            None => Box::new(LocalSampler::new(setup, id, copies)?),
-            Some(engine) => Box::new(RemoteSampler {
-                id,
-                engine,
-                engines: &mut self.engines,
-                model: LiveExport { setup, id: model, shard: copies.model(id)? },
-                messages,
-            }),
-        };
-        let request = GenerationRequest {
-            prompts: &prompts,
-            rows: &lap.per_group(|own| lap.batches[own.batch].keys[own.prompt_index]),
-            group: lap.group,
-            first_samples: &lap.per_group(|own| own.sample),
-            slices: &slices,
-            sampling: &sampler_options(sampling, max_tokens),
-            key: SampleKey {
-                seed: setup.job.seed,
-                call: call_key(node, lap.batches[0].key),
-                iteration: frame.iteration as u64,
-            },
-            max_rows: sampler.max_rows(),
-            cache: kv_cache(self.kv_caches.get(&id.0), &prompts),
-        };
-        let episodes = match with {
-            Some(with) => Some(self.environments.episodes(call, with.env, lap.episodes(with, &request)?)),
-            None => None,
-        };
-        let early = match (with, engine, &lap.batches[0]) {
-            (None, None, due) => rewards.early_calls((call, &due.asked), &due.assignment, frame)?,
-            _ => vec![],
-        };
-        let begin_rewards = |own: &LapResponse, tokens: &[u32]| {
-            for calls in early.iter().filter(|_| own.batch == 0) {
-                calls.begin(own.index, tokens, &own.text);
-            }
-        };
-        for own in lap.responses.iter().filter(|own| own.state.has_ended) {
-            begin_rewards(own, &own.state.tokens);
-        }
-        let tokenizer = setup.tokenizer(model);
-        let padding_ids = self.padding_ids.entry(model);
-        let mut sampled = sampler.sample(SampleCall {
-            request: &request,
-            episodes,
-            ending: TokenizerInfo {
-                eos: tokenizer.eos(),
-                padding_ids: padding_ids.or_insert_with(|| tokenizer.padding_ids(setup.config(model).vocab)),
-                decode: &|ids| tokenizer.decode(ids),
-            },
-            poll: &mut report_progress(node, frame.iteration, slices.iter().map(Slice::budget).sum()),
-            on_token: &|new: NewToken| {
-                if new.is_last {
-                    begin_rewards(&lap.responses[new.response], new.tokens);
-                }
-            },
-        })?;
-        drop(sampler);
-        report_warnings(setup, node, &sampled.warnings);
-        let (inexact, weight_sync) = (std::mem::take(&mut sampled.inexact), sampled.weight_sync.take());
-        lap.extend(sampled);
-        let rescores_all = node.kind.needs_rescoring();
-        if (rescores_all || !inexact.is_empty()) && graph.reads(call.rollout, Member::Logp) {
-            let model = copies.model(id)?.view_in(copies.groups(id)?);
-            lap.rescore(id, &model, |s| rescores_all || inexact.contains(&s))?;
-        }
-        // A rank that has the rollout may sync the late weights, so every replica records before the last collective.
-        lap.record(frame.iteration, open);
-        let rollout = lap.rollout(0, copies.model(id)?)?;
-        frame.streamed_rewards.extend(early.into_iter().map(|calls| (calls.node, calls.stream)));
-        if let Some(cost) = weight_sync {
-            frame.record_weight_sync(&node.name, cost);
-        }
-        holders::bind(call, rollout, frame)
-    }
-}
-
-fn sampler_options(sampling: &rlhf_graph::Sampling, max_tokens: usize) -> Sampling {
-    Sampling {
-        temperature: sampling.temperature,
-        top_p: sampling.top_p,
-        min_p: sampling.min_p,
-        top_k: sampling.top_k,
-        min_tokens: sampling.min_tokens,
-        max_tokens,
-        stop: sampling.stop.clone(),
-        ignore_eos: false,
-    }
-}
-
-fn report_warnings(setup: &Setup, node: &Node, warnings: &[Fault]) {
-    for warning in warnings {
-        let warning = warning.clone().at(node.span);
-        match warning.diagnostic.code.as_str() {
-            // The environment decides how often its failures are reported.
-            "R406" => events::emit(warning.warning()),
-            code => setup.warn_once_on_rank(code.into(), warning),
-        }
-    }
-}
-
-/// A sampler's poll callback: it feeds the watchdog, and emits progress events at most four times a second.
-fn report_progress(node: &Node, iteration: usize, total: usize) -> impl FnMut(GenerationProgress) -> bool {
-    let (mut emitted, mut before) = (Instant::now(), GenerationProgress::default());
-    move |progress| {
-        // A server is also polled while nothing advances.
-        if std::mem::replace(&mut before, progress) != progress || rlhf_base::progress::is_given_up() {
-            heartbeat();
-        }
-        if emitted.elapsed().as_millis() >= 250 {
-            emitted = Instant::now();
-            events::emit(Event::Progress { iteration, call: node.name.clone(), done: progress.tokens, total });
-        }
-        true
-    }
-}
-
-/// The capacity of a call's KV cache beside the largest prefill pass of these prompts or of their responses.
-fn kv_cache(budget: Option<&CacheBudget>, prompts: &[Arc<[u32]>]) -> CacheSize {
-    let lengths = prompts.iter().map(|prompt| prompt.len());
-    let together = lengths.clone().sum::<usize>().min(SIZES.gpu_prefill_tokens);
-    let largest = lengths.fold(together.max(SIZES.gpu_chunk_tokens), usize::max);
-    budget.map_or(CacheSize::UNLIMITED, |b| b.beside_prefill(largest))
-}
 
 /// The interpreter and the log of reward and environment workers.
 fn python(job: &Job) -> Python {

@@ -11,7 +11,7 @@ use crate::fault::{Fault, Result};
 use crate::save::{StoredResponses, token_words};
 use crate::value::{pack_json, unpack_json};
 
-/// The iteration and the round in a batch's random key. A batch that begins early has its number and 0.
+/// The iteration and the repetition of `rounds:` in a batch's random key. A batch that begins early has its number and 0.
 pub type BatchKey = (usize, usize);
 
 pub type OpenBatches = BTreeMap<BatchKey, OpenBatch>;
@@ -32,7 +32,7 @@ pub struct OpenResponse {
     pub episode: Option<OpenEpisode>,
 }
 
-/// This replica's responses of a batch; until the first lap of a resumed run, those of all replicas.
+/// This replica's responses of a batch; until the first sampling round of a resumed run, those of all replicas.
 #[derive(Clone, Default)]
 pub struct OpenBatch {
     pub responses: BTreeMap<usize, Rc<OpenResponse>>,
@@ -75,7 +75,7 @@ impl OpenResponses {
         Ok(OpenResponses([(iteration, batches)].into()))
     }
 
-    /// The open batches of an iteration, for its laps to change.
+    /// The open batches of an iteration, for its sampling rounds to change. Further calls with that iteration return the same ones.
     pub fn during(&mut self, iteration: usize) -> &mut OpenBatches {
         let inherited = self.unused_after(iteration - 1).map(|(key, batch)| (*key, batch.clone())).collect();
         self.0.retain(|of, _| of + 1 >= iteration);
@@ -98,7 +98,7 @@ impl OpenResponses {
         Ok([pack_json(&entries)?, Tensor::f_from_slice(&words)?])
     }
 
-    /// The batches that later iterations use. They include the laps of the next one that have run, whose weights may be gone.
+    /// The batches that later iterations use. They include the sampling rounds of the next one that have run, whose weights may be gone.
     fn unused_after(&self, iteration: usize) -> impl Iterator<Item = (&BatchKey, &OpenBatch)> {
         let latest = self.0.range(..=iteration + 1).next_back().into_iter().flat_map(|(_, batches)| batches);
         latest.filter(move |(key, batch)| batch.used_in.unwrap_or(key.0) > iteration)

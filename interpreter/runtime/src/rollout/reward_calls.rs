@@ -11,7 +11,8 @@ use crate::value::{Shapes, Value, align};
 pub fn arguments(
     reward: &Reward,
     args: &[Value],
-    (axes, shapes): (&[AxisId], &Shapes),
+    axes: &[AxisId],
+    shapes: &Shapes,
     calls: &[usize],
 ) -> Result<Vec<Vec<Json>>> {
     let mut all = vec![vec![]; calls.len()];
@@ -35,12 +36,7 @@ pub fn call_name(call: usize, count: usize, rows: &[usize]) -> String {
 }
 
 /// The results of all calls as one value.
-pub fn result(
-    reward: &Reward,
-    (scores, texts): (&[f64], &[String]),
-    axes: &[AxisId],
-    shapes: &Shapes,
-) -> Result<Value> {
+pub fn result(reward: &Reward, scores: &[f64], texts: &[String], axes: &[AxisId], shapes: &Shapes) -> Result<Value> {
     match reward.result {
         Elem::Text => {
             let texts = texts.iter().map(|text| Some(text.as_str().into()));

@@ -79,7 +79,7 @@ impl<'a> Rewards<'a> {
         ranks.broadcast(&scores, first)?;
         let (texts, info) = broadcast_json_from(ranks, details, first)?.pop().unwrap_or_default();
         let (declared, scores) = (&graph.rewards[reward.0 as usize], Vec::try_from(scores)?);
-        let scores = reward_calls::result(declared, (&scores, &texts), axes, &frame.env.shapes)?;
+        let scores = reward_calls::result(declared, &scores, &texts, axes, &frame.env.shapes)?;
         frame.env.values.insert(value, scores);
         frame.record_reward_info(id, info);
         Ok(())
@@ -161,12 +161,12 @@ impl<'a> Rewards<'a> {
         let context = workers.map(|workers| self.context(id, workers, &indices, frame));
         let mut context = context.transpose()?.unwrap_or_default();
         if let Some((sampled, responses)) = &target {
-            self.add_responses(&mut context, started, (sampled, responses), &member, frame)?;
+            self.add_responses(&mut context, started, sampled, responses, &member, frame)?;
         }
         Ok(OwnCalls {
             node: id,
             workers: workers.map(Arc::as_ref),
-            arguments: reward_calls::arguments(&graph.rewards[reward.0 as usize], &values, (axes, shapes), &indices)?,
+            arguments: reward_calls::arguments(&graph.rewards[reward.0 as usize], &values, axes, shapes, &indices)?,
             indices,
             context,
             stream: frame.streamed_rewards.remove(&id),
@@ -214,7 +214,8 @@ impl<'a> Rewards<'a> {
         &self,
         context: &mut RunContext,
         started: &StartedReward,
-        (sampled, responses): (&Rollout, &[usize]),
+        sampled: &Rollout,
+        responses: &[usize],
         caller: &dyn Fn(usize) -> Option<usize>,
         frame: &Frame,
     ) -> Result<()> {

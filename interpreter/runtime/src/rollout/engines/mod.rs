@@ -89,8 +89,8 @@ impl Sampler for RemoteSampler<'_> {
                 let Some(prompt) = request.active_slices().next().and(request.prompts.first()) else {
                     return Ok(Generated::default());
                 };
-                let when = (self.id, request.key.iteration as usize);
-                let mut sync = WeightSync::run((self.engine, servers), when, prompt, &mut ranks, state)?;
+                let iteration = request.key.iteration as usize;
+                let mut sync = WeightSync::run(self.engine, servers, self.id, iteration, prompt, &mut ranks, state)?;
                 let mut external = External {
                     servers: &mut sync,
                     model: self.model.shard,

@@ -82,8 +82,10 @@ impl SyncState {
 impl<'a, 'r> WeightSync<'a, 'r> {
     /// Gives all servers the weights that a call of an iteration reads.
     pub fn run(
-        (engine, servers): (&'a Engine, &'a [Server]),
-        (call, iteration): (NodeId, usize),
+        engine: &'a Engine,
+        servers: &'a [Server],
+        call: NodeId,
+        iteration: usize,
         prompt: &'a [u32],
         ranks: &'a mut CallRanks<'r>,
         state: &'a mut SyncState,

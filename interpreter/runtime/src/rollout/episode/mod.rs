@@ -11,10 +11,10 @@ use rlhf_kernels::philox;
 use rlhf_plan::job::Job;
 use rlhf_workers::episodes::{Environment as Workers, RewardUse};
 
-use super::lap::{LapBatch, call_key};
 use super::prompts::{Prompt, RolloutCall};
 use super::reward_calls::cells;
 use super::sampler::Sampled;
+use super::sampling_round::{RoundBatch, call_key};
 use crate::fault::Result;
 use crate::generate::{Environment, Generated};
 use crate::model::{Config, ProcessGroups};
@@ -84,8 +84,8 @@ pub fn with_environment(
 }
 
 /// The start of the episodes of each prompt of a batch.
-pub(super) fn starts(call: RolloutCall, with: &With, batch: &LapBatch) -> Result<Vec<EpisodeStart>> {
-    let LapBatch { frame, asked, keys, .. } = batch;
+pub(super) fn starts(call: RolloutCall, with: &With, batch: &RoundBatch) -> Result<Vec<EpisodeStart>> {
+    let RoundBatch { frame, asked, keys, .. } = batch;
     let (setup, node) = (call.setup, call.node);
     let params = &setup.graph.rewards[with.env.0 as usize].params;
     let mut columns = vec![];

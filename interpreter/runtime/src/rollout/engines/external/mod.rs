@@ -81,12 +81,8 @@ impl External<'_> {
             GenerationProgress { rows: request.prompts.len() * request.group, ..GenerationProgress::default() };
         let mut sequences = vec![RemoteSequence::default(); progress.rows];
         let max_episodes = environment.as_ref().and_then(|environment| environment.max_episodes());
-        let mut router = Router::new(
-            (request.prompts.len(), request.group),
-            self.servers.all().len(),
-            request.max_rows,
-            max_episodes,
-        );
+        let mut router =
+            Router::new(request.prompts.len(), request.group, self.servers.all().len(), request.max_rows, max_episodes);
         let (answers, arrived) = channel();
         let mut in_flight = 0;
         while progress.done < progress.rows && poll(progress) {

@@ -21,12 +21,7 @@ struct ServerLoad {
 }
 
 impl Router {
-    pub fn new(
-        (groups, group_size): (usize, usize),
-        servers: usize,
-        per_server: usize,
-        total: Option<usize>,
-    ) -> Router {
+    pub fn new(groups: usize, group_size: usize, servers: usize, per_server: usize, total: Option<usize>) -> Router {
         Router {
             groups: 0..groups,
             group_size,
@@ -67,7 +62,7 @@ mod tests {
 
     #[test]
     fn a_group_waits_for_its_server_while_the_next_goes_to_a_free_one() {
-        let mut router = Router::new((3, 3), 2, 2, None);
+        let mut router = Router::new(3, 3, 2, 2, None);
         assert_eq!(admitted(&mut router), [(0, 0), (1, 0), (3, 1), (4, 1)]);
         router.release(1);
         router.release(1);
@@ -79,7 +74,7 @@ mod tests {
 
     #[test]
     fn an_environment_limits_the_episodes_of_all_servers() {
-        let mut router = Router::new((4, 2), 2, 256, Some(3));
+        let mut router = Router::new(4, 2, 2, 256, Some(3));
         assert_eq!(admitted(&mut router), [(0, 0), (1, 0), (2, 1)]);
     }
 }

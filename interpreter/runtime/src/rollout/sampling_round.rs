@@ -1,7 +1,8 @@
-//! A lap: one `generate` call, which advances each open batch to the end of its slice and so completes the oldest.
+//! A sampling round: one execution of a `generate` call. It advances each open batch to the end of its slice, and so completes the
+//! oldest. Each repetition of the language's `rounds:` is a sampling round too.
 //!
-//! Without partial rollouts a lap has one batch of one slice. A response stays with the replica that began it. A lap samples only
-//! what its slices lack, so a resumed run may repeat a lap whose responses were stored.
+//! Without partial rollouts a round has one batch of one slice. A response stays with the replica that began it. A round samples only
+//! what its slices lack, so a resumed run may repeat a round whose responses were stored.
 
 use std::collections::HashMap;
 use std::rc::Rc;
@@ -23,19 +24,20 @@ use crate::generate::{GenerationRequest, Slice};
 use crate::model::Model;
 use crate::train;
 
-/// This replica's part of a lap.
-pub struct Lap<'a> {
-    call: RolloutCall<'a>,
+/// This replica's part of a sampling round.
+pub struct SamplingRound<'a> {
+    pub id: NodeId,
+    pub call: RolloutCall<'a>,
     /// The open batches, oldest first.
-    pub batches: Vec<LapBatch<'a>>,
+    pub batches: Vec<RoundBatch<'a>>,
     /// The responses of all batches, in that order.
-    pub responses: Vec<LapResponse>,
+    pub responses: Vec<RoundResponse>,
     /// Consecutive responses that share a prompt.
     pub group: usize,
 }
 
-/// A batch of a lap.
-pub struct LapBatch<'a> {
+/// A batch of a sampling round.
+pub struct RoundBatch<'a> {
     pub key: BatchKey,
     /// The frame of its prompts.
     pub frame: &'a Frame,
@@ -49,8 +51,8 @@ pub struct LapBatch<'a> {
 }
 
 /// A response that this replica samples.
-pub struct LapResponse {
-    /// The index of its batch in the lap, and its own in that batch.
+pub struct RoundResponse {
+    /// The index of its batch in the round, and its own in that batch.
     pub batch: usize,
     pub index: usize,
     /// The prompt's index in the batch, and the response's index in the group.
@@ -64,8 +66,8 @@ pub struct LapResponse {
     pub text: LazyText,
 }
 
-impl<'a> Lap<'a> {
-    /// The lap of a call in a frame, given the batches that earlier laps have begun.
+impl<'a> SamplingRound<'a> {
+    /// The round of a call in a frame, given the batches that earlier rounds have begun.
     pub fn new(call: RolloutCall<'a>, id: NodeId, frame: &'a Frame, open: &OpenBatches) -> Result<Self> {
         let (rank, stale) = (call.setup.rank, call.staleness());
         let mesh = call.setup.job.placement.mesh(id).copied().unwrap_or_default();
@@ -76,7 +78,7 @@ impl<'a> Lap<'a> {
         let (mut batches, mut responses) = (vec![], vec![]);
         for (at, (key, frame)) in frames.into_iter().enumerate() {
             let (asked, slice) = (call.prompts(frame)?, stale.lookahead() - at);
-            let batch = LapBatch {
+            let batch = RoundBatch {
                 key,
                 frame,
                 keys: sample_keys(&call.rows(frame)?),
@@ -98,7 +100,7 @@ impl<'a> Lap<'a> {
                     .unwrap_or_else(|| Rc::new(OpenResponse { prompt: checksums[part], ..OpenResponse::default() }));
                 let turns = state.episode.as_ref().map_or(0, |(episode, _)| episode.rewards.len());
                 let start = state.tokens.len();
-                responses.push(LapResponse {
+                responses.push(RoundResponse {
                     batch: at,
                     index,
                     prompt_index: index / group,
@@ -114,11 +116,11 @@ impl<'a> Lap<'a> {
         }
         let divides_all = |size: &usize| batches.iter().all(|batch| batch.assignment.shares.size.is_multiple_of(*size));
         let group = (1..=batches[0].assignment.shares.size).rfind(divides_all).unwrap_or(1);
-        Ok(Lap { call, batches, responses, group })
+        Ok(SamplingRound { id, call, batches, responses, group })
     }
 
     /// A value for each group of responses that share a prompt, from its first response.
-    pub fn per_group<T>(&self, of: impl Fn(&LapResponse) -> T) -> Vec<T> {
+    pub fn per_group<T>(&self, of: impl Fn(&RoundResponse) -> T) -> Vec<T> {
         self.responses.iter().step_by(self.group).map(of).collect()
     }
 
@@ -131,7 +133,7 @@ impl<'a> Lap<'a> {
         slices.collect()
     }
 
-    /// The episodes of the lap's responses.
+    /// The episodes of the round's responses.
     pub fn episodes<'s>(&'s self, with: &With, request: &GenerationRequest<'s>) -> Result<EpisodeConfig<'s>> {
         let starts = self.batches.iter().map(|batch| episode::starts(self.call, with, batch));
         let starts = starts.collect::<Result<Vec<_>>>()?;
@@ -167,9 +169,9 @@ impl<'a> Lap<'a> {
         }
     }
 
-    /// Replaces the log-probabilities of this lap's tokens by those of a forward pass with `model`, the weights that sampled them,
+    /// Replaces the log-probabilities of this round's tokens by those of a forward pass with `model`, the weights that sampled them,
     /// in the responses that are `inexact`. Collective over the call's mesh.
-    pub fn rescore(&mut self, id: NodeId, model: &Model, inexact: impl Fn(usize) -> bool) -> Result<()> {
+    pub fn rescore(&mut self, model: &Model, inexact: impl Fn(usize) -> bool) -> Result<()> {
         let (setup, mesh) = (self.call.setup, &*model.groups.all);
         for (at, batch) in self.batches.iter().enumerate() {
             let mut flags = vec![i64::from(mesh.is_fake()); batch.assignment.slots.len()];
@@ -184,7 +186,7 @@ impl<'a> Lap<'a> {
                 continue;
             }
             let mut rollout = self.rollout(at, model)?;
-            train::rescore((setup, id), model, &mut rollout, &chosen, &batch.frame.env.shapes)?;
+            train::rescore((setup, self.id), model, &mut rollout, &chosen, &batch.frame.env.shapes)?;
             let scored = batch.assignment.recall(setup, &rollout, &chosen, mesh)?;
             for own in self.responses.iter_mut().filter(|own| own.batch == at && flags[own.index] > 0) {
                 Rc::make_mut(&mut own.state).logp[own.start..]
@@ -194,7 +196,7 @@ impl<'a> Lap<'a> {
         Ok(())
     }
 
-    /// Records the responses for later laps and for saves. `iteration` uses the oldest batch.
+    /// Records the responses for later rounds and for saves. `iteration` uses the oldest batch.
     pub fn record(&self, iteration: usize, open: &mut OpenBatches) {
         for (at, batch) in self.batches.iter().enumerate() {
             let own = self.responses.iter().filter(|own| own.batch == at);
@@ -209,7 +211,7 @@ impl<'a> Lap<'a> {
 
     /// The responses of a batch so far, on their holders. Collective over the mesh of `model`.
     pub fn rollout(&self, at: usize, model: &Model) -> Result<Rollout> {
-        let response = |own: &LapResponse| {
+        let response = |own: &RoundResponse| {
             let state = &own.state;
             let mut episode = state.episode.as_ref().map(|(episode, _)| episode.clone());
             if let Some(paused) = episode.as_mut().filter(|_| !state.has_ended) {
@@ -220,7 +222,8 @@ impl<'a> Lap<'a> {
         };
         let (batch, own) = (&self.batches[at], self.responses.iter().filter(|own| own.batch == at));
         batch.assignment.distribute(
-            (self.call, &batch.asked),
+            self.call,
+            &batch.asked,
             own.map(response).collect(),
             &*model.groups.all,
             batch.frame,
@@ -247,7 +250,7 @@ fn sample_keys(rows: &[usize]) -> Vec<u64> {
     rows.iter().map(|row| *row as u64 | *before.entry(row).and_modify(|n| *n += 1).or_insert(0u64) << 32).collect()
 }
 
-/// The RNG key of a call: evaluations and later rounds have other keys than the step.
+/// The RNG key of a call: evaluations and the repetitions of `rounds:` have other keys than the step.
 pub fn call_key(node: &Node, (_, round): BatchKey) -> u64 {
     match node.scope {
         Scope::Step if round > 0 => philox::hash(&format!("round {round} {}", node.name)),

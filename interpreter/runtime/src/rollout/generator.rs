@@ -1,0 +1,262 @@
+//! The `generate` call, in three steps: prepare a sampling round, sample its tokens, and finish its oldest batch.
+
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
+use std::time::Instant;
+
+use rlhf_graph::{Member, ModelId, Node, NodeId, NodeKind};
+use rlhf_plan::job::Event;
+use rlhf_plan::kv_cache::CacheBudget;
+use tch::Tensor;
+
+use super::early_rewards::EarlyCalls;
+use super::engines::{Engines, RemoteSampler};
+use super::episode::Environments;
+use super::holders;
+use super::open_responses::{OpenBatch, OpenBatches, OpenResponses};
+use super::prompts::RolloutCall;
+use super::rewards::Rewards;
+use super::sampler::{LocalSampler, SampleCall, Sampled, Sampler};
+use super::sampling_round::{RoundResponse, SamplingRound, call_key};
+use crate::events;
+use crate::fault::{Fault, Result, heartbeat};
+use crate::frame::{Frame, Rollout};
+use crate::generate::{
+    CacheSize, GenerationProgress, GenerationRequest, NewToken, SampleKey, Sampling, Slice, TokenizerInfo,
+};
+use crate::ranks::{Messages, WeightCopies};
+use crate::save::StoredResponses;
+use crate::save::live_export::LiveExport;
+use crate::setup::Setup;
+use crate::sizes::SIZES;
+
+/// Runs the `generate` calls of this rank.
+pub(crate) struct Generator<'a> {
+    setup: &'a Setup<'a>,
+    environments: Environments,
+    engines: Engines,
+    /// The KV cache of each call, by node.
+    kv_caches: BTreeMap<u32, CacheBudget>,
+    /// Token ids of each model's LM head that its tokenizer does not have; computed on first use.
+    padding_ids: HashMap<ModelId, Vec<u32>>,
+    /// The responses of the calls with `stale`.
+    open: BTreeMap<NodeId, OpenResponses>,
+}
+
+impl<'a> Generator<'a> {
+    pub fn new(
+        setup: &'a Setup,
+        environments: Environments,
+        engines: Engines,
+        kv_caches: BTreeMap<u32, CacheBudget>,
+    ) -> Self {
+        Generator { setup, environments, engines, kv_caches, padding_ids: HashMap::new(), open: BTreeMap::new() }
+    }
+
+    /// Takes the responses of the resume state after `iteration`.
+    pub fn resume(&mut self, iteration: usize, stored: Vec<(NodeId, StoredResponses)>) -> Result<()> {
+        for (id, responses) in stored {
+            let first = self.setup.job.placement.mesh(id).map_or(0, |mesh| mesh.first);
+            let template = OpenBatch { is_saved_here: self.setup.rank == first, ..OpenBatch::default() };
+            self.open.insert(id, OpenResponses::restore(iteration, &responses, &template)?);
+        }
+        Ok(())
+    }
+
+    /// This rank's part of the open responses, for a save after `iteration`.
+    pub fn stored_responses(&self, iteration: usize) -> Result<Vec<(NodeId, [Tensor; 2])>> {
+        self.open.iter().map(|(id, open)| Ok((*id, open.stored(iteration)?))).collect()
+    }
+
+    /// Runs a [`SamplingRound`], and binds the responses to the frame's prompts. Collective over the call's mesh.
+    pub fn generate(
+        &mut self,
+        id: NodeId,
+        copies: &mut WeightCopies,
+        messages: &mut Messages,
+        rewards: &Rewards,
+        frame: &mut Frame,
+    ) -> Result<()> {
+        let node = self.setup.graph.dag.node(id);
+        let call = RolloutCall::of(self.setup, node)?.within(self.engines.context(id));
+
+        let round = self.prepare(id, call, frame)?;
+        let (mut sampled, early_rewards) = self.sample(&round, copies, messages, rewards, frame)?;
+        let weight_sync = sampled.weight_sync.take();
+        let rollout = self.finish(round, sampled, copies, frame.iteration)?;
+
+        frame.streamed_rewards.extend(early_rewards.into_iter().map(|calls| (calls.node, calls.stream)));
+        if let Some(cost) = weight_sync {
+            frame.record_weight_sync(&node.name, cost);
+        }
+        holders::bind(call, rollout, frame)
+    }
+
+    /// Tokenizes this replica's prompts, and takes up the responses that earlier rounds have begun.
+    fn prepare<'f>(&mut self, id: NodeId, call: RolloutCall<'f>, frame: &'f Frame) -> Result<SamplingRound<'f>> {
+        match self.open_batches(id, call, frame.iteration) {
+            Some(open) => SamplingRound::new(call, id, frame, open),
+            None => SamplingRound::new(call, id, frame, &OpenBatches::new()),
+        }
+    }
+
+    /// Samples the round's tokens, on these ranks or through servers, with the call's environment if it has one. Also returns the
+    /// reward calls that have begun meanwhile.
+    fn sample(
+        &mut self,
+        round: &SamplingRound,
+        copies: &mut WeightCopies,
+        messages: &mut Messages,
+        rewards: &Rewards,
+        frame: &Frame,
+    ) -> Result<(Sampled, Vec<EarlyCalls>)> {
+        let SamplingRound { id, call, .. } = *round;
+        let RolloutCall { setup, node, model, .. } = call;
+        let NodeKind::Generate { sampling, with, engine, .. } = &node.kind else {
+            return Err(Fault::new("a call that samples nothing"));
+        };
+        let prompts = round.per_group(|own| own.prompt.clone());
+        let slices = round.slices();
+        let mut sampler: Box<dyn Sampler> = match engine {
+            None => Box::new(LocalSampler::new(setup, id, copies)?),
+            Some(engine) => Box::new(RemoteSampler {
+                id,
+                engine,
+                engines: &mut self.engines,
+                model: LiveExport { setup, id: model, shard: copies.model(id)? },
+                messages,
+            }),
+        };
+        let request = GenerationRequest {
+            prompts: &prompts,
+            rows: &round.per_group(|own| round.batches[own.batch].keys[own.prompt_index]),
+            group: round.group,
+            first_samples: &round.per_group(|own| own.sample),
+            slices: &slices,
+            sampling: &sampler_options(sampling, call.max_tokens),
+            key: SampleKey {
+                seed: setup.job.seed,
+                call: call_key(node, round.batches[0].key),
+                iteration: frame.iteration as u64,
+            },
+            max_rows: sampler.max_rows(),
+            cache: kv_cache(self.kv_caches.get(&id.0), &prompts),
+        };
+        let episodes = match with {
+            Some(with) => Some(self.environments.episodes(call, with.env, round.episodes(with, &request)?)),
+            None => None,
+        };
+        // Only single turns that these ranks sample are streamed.
+        let early_rewards = match (with, engine) {
+            (None, None) => rewards.early_calls(call, &round.batches[0], frame)?,
+            _ => vec![],
+        };
+        for own in round.responses.iter().filter(|own| own.state.has_ended) {
+            begin_rewards(&early_rewards, own, &own.state.tokens);
+        }
+        let tokenizer = setup.tokenizer(model);
+        let padding_ids = self.padding_ids.entry(model);
+        let sampled = sampler.sample(SampleCall {
+            request: &request,
+            episodes,
+            ending: TokenizerInfo {
+                eos: tokenizer.eos(),
+                padding_ids: padding_ids.or_insert_with(|| tokenizer.padding_ids(setup.config(model).vocab)),
+                decode: &|ids| tokenizer.decode(ids),
+            },
+            poll: &mut report_progress(node, frame.iteration, slices.iter().map(Slice::budget).sum()),
+            on_token: &|new: NewToken| {
+                if new.is_last {
+                    begin_rewards(&early_rewards, &round.responses[new.response], new.tokens);
+                }
+            },
+        })?;
+        report_warnings(setup, node, &sampled.warnings);
+        Ok((sampled, early_rewards))
+    }
+
+    /// Appends the sampled tokens, rescores them where needed, and keeps the open responses. Returns the oldest batch, on its holders.
+    fn finish(
+        &mut self,
+        mut round: SamplingRound,
+        mut sampled: Sampled,
+        copies: &WeightCopies,
+        iteration: usize,
+    ) -> Result<Rollout> {
+        let SamplingRound { id, call, .. } = round;
+        let inexact = std::mem::take(&mut sampled.inexact);
+        round.extend(sampled);
+        let rescores_all = call.node.kind.needs_rescoring();
+        if (rescores_all || !inexact.is_empty()) && self.setup.graph.reads(call.rollout, Member::Logp) {
+            let model = copies.model(id)?.view_in(copies.groups(id)?);
+            round.rescore(&model, |s| rescores_all || inexact.contains(&s))?;
+        }
+        // A rank that has the rollout may sync the late weights, so every replica records before the last collective.
+        if let Some(open) = self.open_batches(id, call, iteration) {
+            round.record(iteration, open);
+        }
+        round.rollout(0, copies.model(id)?)
+    }
+
+    /// The open batches of a call in an iteration; none without `stale`.
+    fn open_batches(&mut self, id: NodeId, call: RolloutCall, iteration: usize) -> Option<&mut OpenBatches> {
+        (call.staleness().oldest > 0).then(|| self.open.entry(id).or_default().during(iteration))
+    }
+}
+
+/// Begins the early reward calls for a response that has ended with `tokens`. Only the oldest batch is scored in this iteration.
+fn begin_rewards(early_rewards: &[EarlyCalls], response: &RoundResponse, tokens: &[u32]) {
+    if response.batch == 0 {
+        for calls in early_rewards {
+            calls.begin(response.index, tokens, &response.text);
+        }
+    }
+}
+
+fn sampler_options(sampling: &rlhf_graph::Sampling, max_tokens: usize) -> Sampling {
+    Sampling {
+        temperature: sampling.temperature,
+        top_p: sampling.top_p,
+        min_p: sampling.min_p,
+        top_k: sampling.top_k,
+        min_tokens: sampling.min_tokens,
+        max_tokens,
+        stop: sampling.stop.clone(),
+        ignore_eos: false,
+    }
+}
+
+fn report_warnings(setup: &Setup, node: &Node, warnings: &[Fault]) {
+    for warning in warnings {
+        let warning = warning.clone().at(node.span);
+        match warning.diagnostic.code.as_str() {
+            // The environment decides how often its failures are reported.
+            "R406" => events::emit(warning.warning()),
+            code => setup.warn_once_on_rank(code.into(), warning),
+        }
+    }
+}
+
+/// A sampler's poll callback: it feeds the watchdog, and emits progress events at most four times a second.
+fn report_progress(node: &Node, iteration: usize, total: usize) -> impl FnMut(GenerationProgress) -> bool {
+    let (mut emitted, mut before) = (Instant::now(), GenerationProgress::default());
+    move |progress| {
+        // A server is also polled while nothing advances.
+        if std::mem::replace(&mut before, progress) != progress || rlhf_base::progress::is_given_up() {
+            heartbeat();
+        }
+        if emitted.elapsed().as_millis() >= 250 {
+            emitted = Instant::now();
+            events::emit(Event::Progress { iteration, call: node.name.clone(), done: progress.tokens, total });
+        }
+        true
+    }
+}
+
+/// The capacity of a call's KV cache beside the largest prefill pass of these prompts or of their responses.
+fn kv_cache(budget: Option<&CacheBudget>, prompts: &[Arc<[u32]>]) -> CacheSize {
+    let lengths = prompts.iter().map(|prompt| prompt.len());
+    let together = lengths.clone().sum::<usize>().min(SIZES.gpu_prefill_tokens);
+    let largest = lengths.fold(together.max(SIZES.gpu_chunk_tokens), usize::max);
+    budget.map_or(CacheSize::UNLIMITED, |b| b.beside_prefill(largest))
+}
