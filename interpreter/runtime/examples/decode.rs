@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use rlhf_comm::gloo::{Gloo, Rendezvous, meeting_point};
 use rlhf_plan::layout::{Layout, Mesh};
-use rlhf_runtime::generate::{CacheSize, GenerationRequest, MAX_ROWS, SampleKey, Sampling, TokenizerInfo, generate};
+use rlhf_runtime::generate::{GenerationRequest, SampleKey, Sampling, TokenizerInfo, generate};
 use rlhf_runtime::model::{Dtype, Model, ModelPart};
 use tch::Device;
 
@@ -65,17 +65,8 @@ fn measure(arguments: &[String], part: &ModelPart) -> Outcome {
     let prompts: Vec<Arc<[u32]>> = (0..prompts).map(ids).collect();
     let rows: Vec<u64> = (0..prompts.len() as u64).collect();
     let sampling = Sampling { max_tokens: response, ignore_eos: true, ..Sampling::default() };
-    let request = GenerationRequest {
-        first_samples: &[],
-        slices: &[],
-        prompts: &prompts,
-        rows: &rows,
-        group,
-        sampling: &sampling,
-        key: SampleKey { seed: 0, call: 1, iteration: 0 },
-        max_rows: MAX_ROWS,
-        cache: CacheSize::UNLIMITED,
-    };
+    let key = SampleKey { seed: 0, call: 1, iteration: 0 };
+    let request = GenerationRequest::new(&prompts, &rows, group, &sampling, key);
     let ending = TokenizerInfo { eos: &[], padding_ids: &[], decode: &|_| String::new() };
     for _ in 0..3 {
         let start = Instant::now();

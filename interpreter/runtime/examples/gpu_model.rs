@@ -11,7 +11,7 @@ use std::time::Instant;
 use rlhf_plan::job;
 use rlhf_runtime::batch::TokenBatch;
 use rlhf_runtime::device::{first, settle};
-use rlhf_runtime::generate::{CacheSize, GenerationRequest, MAX_ROWS, SampleKey, Sampling, TokenizerInfo, generate};
+use rlhf_runtime::generate::{GenerationRequest, SampleKey, Sampling, TokenizerInfo, generate};
 use rlhf_runtime::model::{AdamW, Dtype, HeadKind, LivePass, Model, ModelPart, WeightInit};
 use tch::{Device, Kind, Tensor};
 
@@ -71,17 +71,8 @@ fn rows(prompts: usize, prompt: usize, response: usize) -> TokenBatch {
 fn decode(model: &Model, rows: usize, sampling: &Sampling) -> Outcome<(Vec<Vec<u32>>, f64)> {
     let prompts: Vec<Arc<[u32]>> = (0..rows).map(|r| ids(r, 44).into()).collect();
     let numbers: Vec<u64> = (0..rows as u64).collect();
-    let request = GenerationRequest {
-        first_samples: &[],
-        slices: &[],
-        prompts: &prompts,
-        rows: &numbers,
-        group: 1,
-        sampling,
-        key: SampleKey { seed: 0, call: 1, iteration: 0 },
-        max_rows: MAX_ROWS,
-        cache: CacheSize::UNLIMITED,
-    };
+    let key = SampleKey { seed: 0, call: 1, iteration: 0 };
+    let request = GenerationRequest::new(&prompts, &numbers, 1, sampling, key);
     let ending = TokenizerInfo { eos: &[], padding_ids: &[], decode: &|_| String::new() };
     let start = Instant::now();
     let mut marks = vec![];

@@ -37,17 +37,9 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         TokenizerInfo { eos: &[], padding_ids: &[], decode: &|tokens| stop.repeat(usize::from(is_over(tokens))) };
     let (mut room, mut unused, mut recomputed) = (0, 0, 0);
     let mut sample = |part: Range<usize>, cache: CacheSize| {
-        let request = GenerationRequest {
-            first_samples: &[],
-            slices: &[],
-            prompts: &prompts[part.clone()],
-            rows: &rows[part],
-            group: GROUP,
-            sampling: &sampling,
-            key: SampleKey { seed: 0, call: 1, iteration: 0 },
-            max_rows: TOGETHER,
-            cache,
-        };
+        let key = SampleKey { seed: 0, call: 1, iteration: 0 };
+        let plain = GenerationRequest::new(&prompts[part.clone()], &rows[part], GROUP, &sampling, key);
+        let request = GenerationRequest { max_rows: TOGETHER, cache, ..plain };
         generate(&model, ending, &request, &mut |now| {
             recomputed = now.recomputed;
             room = room.max(now.cached.capacity);

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use rlhf_runtime::generate::{CacheSize, GenerationRequest, MAX_ROWS, SampleKey, Sampling, TokenizerInfo, generate};
+use rlhf_runtime::generate::{GenerationRequest, SampleKey, Sampling, TokenizerInfo, generate};
 use rlhf_runtime::model::{Config, Dtype, Model};
 use serde_json::{Value, json};
 use tch::Device;
@@ -49,17 +49,11 @@ fn model(mut config: Value) -> Outcome<Model> {
 /// Milliseconds per layer of the median step.
 fn step(model: &Model, prompts: usize, group: usize) -> Outcome<f64> {
     let prompt = |p: usize| (0..512 - STEPS / 2).map(|i| ((37 * p + 11 * i) % 256) as u32).collect();
-    let request = GenerationRequest {
-        first_samples: &[],
-        slices: &[],
-        prompts: &(0..prompts).map(prompt).collect::<Vec<Arc<[u32]>>>(),
-        rows: &Vec::from_iter(0..prompts as u64),
-        group,
-        sampling: &Sampling { max_tokens: STEPS, ignore_eos: true, ..Sampling::default() },
-        key: SampleKey { seed: 0, call: 0, iteration: 0 },
-        max_rows: MAX_ROWS,
-        cache: CacheSize::UNLIMITED,
-    };
+    let rows = Vec::from_iter(0..prompts as u64);
+    let prompts: Vec<Arc<[u32]>> = (0..prompts).map(prompt).collect();
+    let sampling = Sampling { max_tokens: STEPS, ignore_eos: true, ..Sampling::default() };
+    let key = SampleKey { seed: 0, call: 0, iteration: 0 };
+    let request = GenerationRequest::new(&prompts, &rows, group, &sampling, key);
     let ending = TokenizerInfo { eos: &[], padding_ids: &[], decode: &|_| String::new() };
     let mut marks = vec![];
     generate(model, ending, &request, &mut |_| {

@@ -12,7 +12,7 @@ use rlhf_text::{Conversation, Message, TextOrChatRef, Tokenizer};
 
 use crate::device;
 use crate::fault::{Fault, Result};
-use crate::generate::{self, CacheSize, GenerationRequest, SampleKey, Sampling, TokenizerInfo};
+use crate::generate::{self, GenerationRequest, SampleKey, Sampling, TokenizerInfo};
 use crate::model::{Checkpoint, Model, ModelPart};
 
 /// Answers every line until there is none left or `stop` is raised. A conversation that cannot be answered gets a diagnostic
@@ -67,21 +67,14 @@ impl Chat<'_> {
             let message = format!("the conversation has {length} tokens, and the model has {positions} positions");
             return Err(Fault::new(message).help("`/clear` begins a new one"));
         }
-        let request = GenerationRequest {
-            first_samples: &[],
-            slices: &[],
-            prompts: &[prompt.into()],
-            rows: &[0],
-            group: 1,
-            sampling: &Sampling {
-                temperature: job.temperature,
-                max_tokens: job.max_tokens.min(positions - length),
-                ..Sampling::default()
-            },
-            key: SampleKey { seed: job.seed, call: philox::hash("chat"), iteration: turn },
-            max_rows: 1,
-            cache: CacheSize::UNLIMITED,
+        let prompts = [prompt.into()];
+        let sampling = Sampling {
+            temperature: job.temperature,
+            max_tokens: job.max_tokens.min(positions - length),
+            ..Sampling::default()
         };
+        let key = SampleKey { seed: job.seed, call: philox::hash("chat"), iteration: turn };
+        let request = GenerationRequest { max_rows: 1, ..GenerationRequest::new(&prompts, &[0], 1, &sampling, key) };
         let ending = TokenizerInfo { eos: tokens.eos(), padding_ids, decode: &|ids| tokens.decode(ids) };
         let sent = RefCell::new(String::new());
         let send = |whole: &str| {

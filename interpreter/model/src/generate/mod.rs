@@ -163,7 +163,28 @@ pub struct NewToken<'a> {
     pub is_last: bool,
 }
 
-impl GenerationRequest<'_> {
+impl<'a> GenerationRequest<'a> {
+    /// A request for whole groups of whole responses, with up to [`MAX_ROWS`] at a time and an unlimited KV cache.
+    pub fn new(
+        prompts: &'a [Arc<[u32]>],
+        rows: &'a [u64],
+        group: usize,
+        sampling: &'a Sampling,
+        key: SampleKey,
+    ) -> Self {
+        GenerationRequest {
+            prompts,
+            rows,
+            group,
+            first_samples: &[],
+            slices: &[],
+            sampling,
+            key,
+            max_rows: MAX_ROWS,
+            cache: CacheSize::UNLIMITED,
+        }
+    }
+
     /// The row and the sample number in the random key of a response.
     fn key_of(&self, response: usize) -> (u64, usize) {
         let (prompt, member) = (response / self.group, response % self.group);

@@ -9,7 +9,7 @@ use tch::Device;
 use super::timing::Stopwatch;
 use super::{FEW, MORE, ProfiledModel, layer};
 use crate::fault::Result;
-use crate::generate::{CacheSize, GenerationRequest, MAX_ROWS, SampleKey, Sampling, TokenizerInfo, generate};
+use crate::generate::{GenerationRequest, SampleKey, Sampling, TokenizerInfo, generate};
 use crate::model::{HeadKind, Model};
 
 /// Batch sizes of decode steps. Beyond the last, the time per response is constant.
@@ -63,17 +63,9 @@ fn steps(model: &Model, prompts: usize, group: usize, tokens: usize) -> Result<V
     let prompt: Arc<[u32]> = (0..PROMPT).map(|i| (i % 7) as u32).collect();
     let sampling = Sampling { max_tokens: tokens, ignore_eos: true, ..Sampling::default() };
     let rows: Vec<u64> = (0..prompts as u64).collect();
-    let request = GenerationRequest {
-        first_samples: &[],
-        slices: &[],
-        prompts: &vec![prompt; prompts],
-        rows: &rows,
-        group,
-        sampling: &sampling,
-        key: SampleKey { seed: 0, call: 0, iteration: 0 },
-        max_rows: MAX_ROWS,
-        cache: CacheSize::UNLIMITED,
-    };
+    let prompts = vec![prompt; prompts];
+    let key = SampleKey { seed: 0, call: 0, iteration: 0 };
+    let request = GenerationRequest::new(&prompts, &rows, group, &sampling, key);
     let ending = TokenizerInfo { eos: &[], padding_ids: &[], decode: &|_| String::new() };
     // A GPU takes several steps between two polls.
     let (start, mut marks) = (Instant::now(), vec![]);

@@ -8,7 +8,7 @@ use tch::Tensor;
 use super::Built;
 use crate::doctor::subject::{Case, Subject};
 use crate::fault::Result;
-use crate::generate::{CacheSize, GenerationRequest, MAX_ROWS, SampleKey, Sampling, TokenizerInfo, generate};
+use crate::generate::{GenerationRequest, SampleKey, Sampling, TokenizerInfo, generate};
 use crate::model::executors::cuda_decode::CAPTURED;
 use crate::model::{Dtype, HeadKind, Model};
 
@@ -60,17 +60,8 @@ fn generation<'s>(s: &Subject, model: Model) -> Case<'s> {
     let sampling =
         Sampling { max_tokens: (s.tokens as usize / 64).clamp(3, 24), ignore_eos: true, ..Sampling::default() };
     s.case(move || {
-        let request = GenerationRequest {
-            first_samples: &[],
-            slices: &[],
-            prompts: &prompts,
-            rows: &[0],
-            group: 2,
-            sampling: &sampling,
-            key: SampleKey { seed: 0, call: 0, iteration: 0 },
-            max_rows: MAX_ROWS,
-            cache: CacheSize::UNLIMITED,
-        };
+        let key = SampleKey { seed: 0, call: 0, iteration: 0 };
+        let request = GenerationRequest::new(&prompts, &[0], 2, &sampling, key);
         let ending = TokenizerInfo { eos: &[], padding_ids: &[], decode: &|_| String::new() };
         let generated = generate(&model, ending, &request, &mut |_| true).map_err(|fault| fault.to_string())?;
         let tokens: Vec<i64> = generated.responses.concat().into_iter().map(i64::from).collect();
