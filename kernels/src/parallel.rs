@@ -36,7 +36,8 @@ pub(crate) fn rows_per_chunk(width: usize) -> usize {
 
 /// Runs `work` on the index and the elements of each row of `out`, on the compute threads.
 pub fn for_each_row<T: Send>(out: &mut [T], width: usize, work: impl Fn(usize, &mut [T]) + Sync) {
-    let (rows, each) = (out.len() / width, rows_per_chunk(width));
+    let rows = out.len() / width;
+    let each = rows_per_chunk(width);
     let out = SharedSlice::new(out);
     for_each(rows.div_ceil(each), |chunk| {
         for row in chunk * each..rows.min((chunk + 1) * each) {

@@ -43,7 +43,9 @@ fn converted(tensor: &Tensor, kind: Kind) -> Tensor {
         return tensor.to_kind(kind);
     };
     let out = Tensor::empty(tensor.size(), (kind, Device::Cpu));
-    let (from, to, len) = (Reals::of(tensor), Reals::of(&out), out.numel());
+    let from = Reals::of(tensor);
+    let to = Reals::of(&out);
+    let len = out.numel();
     for_each(len.div_ceil(CHUNK), |chunk| {
         let at = chunk * CHUNK;
         let len = CHUNK.min(len - at);
@@ -109,12 +111,15 @@ pub(crate) fn map_chunks<const I: usize, const O: usize>(
     let from = inputs.each_ref().map(|x| (Reals::of(x), width(x)));
     let to = outputs.each_ref();
     let to = to.map(|(y, _, is_read)| (Reals::of(y), width(y), *is_read));
-    let (rows, each) = (outputs[0].0.size()[0] as usize, rows_per_chunk(to[0].1));
+    let rows = outputs[0].0.size()[0] as usize;
+    let each = rows_per_chunk(to[0].1);
     for_each(rows.div_ceil(each), |chunk| {
         let first = chunk * each;
         let count = each.min(rows - first);
-        let (mut widened, mut unrounded) = ([const { vec![] }; I], [const { vec![] }; O]);
-        let (mut widened, mut buffers) = (widened.iter_mut(), unrounded.iter_mut());
+        let mut widened = [const { vec![] }; I];
+        let mut unrounded = [const { vec![] }; O];
+        let mut widened = widened.iter_mut();
+        let mut buffers = unrounded.iter_mut();
         // SAFETY: each row is in one chunk, and nothing writes the inputs.
         unsafe {
             let inputs = from.map(|(x, width)| {

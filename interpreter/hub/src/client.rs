@@ -72,7 +72,9 @@ impl<'s> Client<'s> {
 
     /// Sends a request, retrying with exponential backoff.
     pub fn send(&self, kind: RequestKind, url: &Url) -> Result<Response, HubError> {
-        let (mut pause, mut tries, mut waits) = (PAUSE, 0, 0);
+        let mut pause = PAUSE;
+        let mut tries = 0;
+        let mut waits = 0;
         loop {
             tries += 1;
             let failure = match self.follow(kind, url) {

@@ -56,8 +56,11 @@ fn measure(arguments: &[String], part: &ModelPart) -> Outcome {
         _ => Dtype::F32,
     };
     let number = |i: usize, default: usize| arguments.get(i).map_or(Ok(default), |a| a.parse());
-    let (prompts, group) = (number(3, 4)?, number(4, 8)?);
-    let (prompt, response, threads) = (number(5, 44)?, number(6, 32)?, number(7, 2)?);
+    let prompts = number(3, 4)?;
+    let group = number(4, 8)?;
+    let prompt = number(5, 44)?;
+    let response = number(6, 32)?;
+    let threads = number(7, 2)?;
     tch::set_num_threads(threads as i32);
     rlhf_kernels::parallel::set_threads(threads)?;
     let model = Model::load_part(Path::new(dir), dtype, part)?;

@@ -105,7 +105,8 @@ fn compare(dir: &Path, gpu: Device, sizes: &Sizes) -> Outcome<()> {
         tokens.extend(decode(&model, 4, &greedy)?.0);
         found.push((tokens, logp, norm, weights));
     }
-    let (ours, theirs) = (&found[0], &found[1]);
+    let ours = &found[0];
+    let theirs = &found[1];
     // Responses diverge after a tie that rounding decides.
     let alike = |(a, b): (&Vec<_>, &Vec<_>)| a.iter().zip(b).take_while(|(a, b)| a == b).count();
     let alike: usize = ours.0.iter().zip(&theirs.0).map(alike).sum();

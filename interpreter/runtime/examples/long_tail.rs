@@ -35,7 +35,9 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let sampling = Sampling { max_tokens: LONGEST, stop: vec![stop.clone()], ..Sampling::default() };
     let ending =
         TokenizerInfo { eos: &[], padding_ids: &[], decode: &|tokens| stop.repeat(usize::from(is_over(tokens))) };
-    let (mut room, mut unused, mut recomputed) = (0, 0, 0);
+    let mut room = 0;
+    let mut unused = 0;
+    let mut recomputed = 0;
     let mut sample = |part: Range<usize>, cache: CacheSize| {
         let key = SampleKey { seed: 0, call: 1, iteration: 0 };
         let plain = GenerationRequest::new(&prompts[part.clone()], &rows[part], GROUP, &sampling, key);

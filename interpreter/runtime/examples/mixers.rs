@@ -25,7 +25,8 @@ fn main() -> Outcome<()> {
     }))?;
     println!("prompts × responses   Qwen3, ms   gated delta, ms   ratio");
     for (prompts, group) in [(1, 1), (8, 1), (4, 8)] {
-        let (mut a, mut b) = (f64::MAX, f64::MAX);
+        let mut a = f64::MAX;
+        let mut b = f64::MAX;
         for _ in 0..3 {
             a = a.min(step(&attention, prompts, group)?);
             b = b.min(step(&delta, prompts, group)?);

@@ -19,7 +19,8 @@ use crate::model::{Checkpoint, Model, ModelPart};
 /// and ends nothing.
 pub fn run(job: &ChatJob, lines: impl Iterator<Item = String>, stop: &AtomicBool) -> Result<()> {
     device::set_threads(job.threads)?;
-    let (dir, adapter) = (Path::new(&job.checkpoint), job.adapter.as_deref().map(Path::new));
+    let dir = Path::new(&job.checkpoint);
+    let adapter = job.adapter.as_deref().map(Path::new);
     let tokens = Tokenizer::load(files::text_folder(dir, adapter))?;
     let part = ModelPart { device: device::first(job.device)?, ..ModelPart::whole() };
     let stored = Checkpoint::open(dir, adapter)?;
@@ -62,7 +63,8 @@ impl Chat<'_> {
             Some(last) => tokens.prompt(TextOrChatRef::Text(&last.text()))?,
             None => tokens.prompt(TextOrChatRef::Chat(&Conversation::new(messages)))?,
         };
-        let (length, positions) = (prompt.len(), model.config.positions);
+        let length = prompt.len();
+        let positions = model.config.positions;
         if length >= positions {
             let message = format!("the conversation has {length} tokens, and the model has {positions} positions");
             return Err(Fault::new(message).help("`/clear` begins a new one"));

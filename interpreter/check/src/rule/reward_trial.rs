@@ -247,7 +247,8 @@ pub fn scripts(script: &Path) -> Vec<PathBuf> {
         left -= entries.len();
         entries.sort_by_key(DirEntry::file_name);
         for entry in entries {
-            let (path, name) = (entry.path(), entry.file_name());
+            let path = entry.path();
+            let name = entry.file_name();
             let hidden = name.as_encoded_bytes().starts_with(b".") || name == "__pycache__";
             match entry.file_type() {
                 Ok(t) if t.is_dir() && depth < DEPTH && !hidden => folders.push_back((path, depth + 1)),

@@ -125,7 +125,8 @@ impl<'a> CudaBackend<'a> {
     /// Prefills chunks of prompts. The last stage gets the residual at each one's last token, in parts of `[chunks, hidden]`.
     fn prefill_prompts(&mut self, chunks: &[PrefillChunk]) -> Result<Vec<Tensor>> {
         self.reserve(chunks)?;
-        let (turns, (executor, _)) = (self.turns, self.executor());
+        let turns = self.turns;
+        let (executor, _) = self.executor();
         if turns == Turns::One {
             let residuals = passes(chunks).filter_map(|pass| executor.prefill(pass).transpose());
             return residuals.collect();
@@ -182,7 +183,8 @@ impl Backend for CudaBackend<'_> {
         let (common, rests) = self.prefixes.insert(prompts);
         self.prefill_prompts(common.as_slice())?;
         let residuals = self.prefill_prompts(&rests)?;
-        let (model, request) = (self.model, self.request);
+        let model = self.model;
+        let request = self.request;
         let logits = |residual| model.whole_logits(model.logits(&residual));
         let logits = match &residuals.into_iter().map(logits).collect::<Vec<_>>()[..] {
             [] => return Ok(vec![]),
@@ -213,7 +215,9 @@ impl Backend for CudaBackend<'_> {
             Turns::One => padded(self.limits().tokens, step.tokens.len()),
             Turns::Several => self.limits().tokens,
         };
-        let (model, request, (executor, steps)) = (self.model, self.request, self.executor());
+        let model = self.model;
+        let request = self.request;
+        let (executor, steps) = self.executor();
         let graph = steps.of(rows, model)?;
         graph.begin(&executor, &step.places, step.repeats)?;
         let of_rows = |mut values: Vec<i64>| {
@@ -271,7 +275,8 @@ impl<'a> DeviceSampler<'a> {
     fn sample(&mut self, gpu: &Gpu, counter: &Tensor, logits: &Tensor, next: &Tensor) -> Result<()> {
         let mut next = next.narrow(0, 0, self.tokens.size()[1]);
         if !FastPath::Sampler.is_enabled() && !self.rows.is_empty() {
-            let (step, request) = (counter.int64_value(&[0]), self.request);
+            let step = counter.int64_value(&[0]);
+            let request = self.request;
             let [tokens, logps] = plain::sample(logits, self.rows, step as u32, &request.rule());
             self.tokens.get(step).copy_(&tokens);
             self.logps.get(step).copy_(&logps);

@@ -187,7 +187,8 @@ impl<'a> GenerationRequest<'a> {
 
     /// The row and the sample number in the random key of a response.
     fn key_of(&self, response: usize) -> (u64, usize) {
-        let (prompt, member) = (response / self.group, response % self.group);
+        let prompt = response / self.group;
+        let member = response % self.group;
         (self.rows[prompt], self.first_samples.get(prompt).unwrap_or(&0) + member)
     }
 
@@ -382,15 +383,19 @@ fn decode(
 }
 
 fn check(model: &Model, request: &GenerationRequest) -> Result<()> {
-    let (prompts, rows, sampling) = (request.prompts, request.rows, request.sampling);
+    let prompts = request.prompts;
+    let rows = request.rows;
+    let sampling = request.sampling;
     if prompts.len() != rows.len() {
-        let (prompts, rows) = (prompts.len(), rows.len());
+        let prompts = prompts.len();
+        let rows = rows.len();
         return Err(Fault::new(format!("{prompts} prompts with {rows} row numbers")));
     }
     if request.group == 0 {
         return Err(Fault::new("a group of 0 responses").help("a group has at least 1"));
     }
-    let (temperature, max_tokens) = (sampling.temperature, sampling.max_tokens);
+    let temperature = sampling.temperature;
+    let max_tokens = sampling.max_tokens;
     if !(temperature >= 0.0 && temperature.is_finite()) {
         return Err(Fault::new(format!("temperature {temperature} is outside `0..`")));
     }

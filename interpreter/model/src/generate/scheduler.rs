@@ -232,7 +232,8 @@ impl<'a, 'p> Scheduler<'a, 'p> {
             }
             self.block_manager.admit(&candidate);
             while self.block_manager.is_overfull() && self.evict_prompt() {}
-            let (sequence, limits) = (&mut self.sequences[s], self.backend.limits());
+            let sequence = &mut self.sequences[s];
+            let limits = self.backend.limits();
             // Which episode is preempted depends on the environment's timing, so its recomputation must give the same bits.
             if self.environment.is_none() || limits.is_batch_invariant {
                 sequence.chunks.clear();
@@ -352,7 +353,8 @@ impl<'a, 'p> Scheduler<'a, 'p> {
     /// Starts the responses whose prompt is prefilled: a new one with its first token, a preempted one from its context.
     fn start_entering(&mut self) -> Result<()> {
         for s in std::mem::take(&mut self.entering) {
-            let (sequence, group) = (&self.sequences[s], self.call.request.group);
+            let sequence = &self.sequences[s];
+            let group = self.call.request.group;
             let prompt = &self.prompts[sequence.prompt];
             if prompt.is_computed {
                 let first = sequence.tokens.is_empty().then(|| prompt.firsts[s % group]);
@@ -393,7 +395,8 @@ impl<'a, 'p> Scheduler<'a, 'p> {
     fn prefill(&mut self) -> Result<(Batch, Vec<DrawResult>)> {
         let new = std::mem::take(&mut self.uncomputed);
         let size = self.call.request.group;
-        let (mut prompts, mut draws) = (vec![], vec![]);
+        let mut prompts = vec![];
+        let mut draws = vec![];
         for (row, p) in new.iter().enumerate() {
             let prompt = &self.prompts[*p];
             if !prompt.firsts.is_empty() {
@@ -408,7 +411,8 @@ impl<'a, 'p> Scheduler<'a, 'p> {
 
     /// Runs prefill chunks, oldest response first, within the token budget. None if no response has one that can run.
     fn prefill_chunks(&mut self) -> Result<Option<(Batch, Vec<DrawResult>)>> {
-        let (budget, mut tokens) = (self.backend.limits().prefill_tokens, 0);
+        let budget = self.backend.limits().prefill_tokens;
+        let mut tokens = 0;
         let due = |s: &usize, sequences: &[ResponseState]| Some((*s, sequences[*s].due_chunk()?));
         while let Some((s, range)) = self.ready.iter().find_map(|s| due(s, &self.sequences)) {
             if tokens + range.len() > budget || !self.reserve(s, range.end) {
@@ -427,16 +431,19 @@ impl<'a, 'p> Scheduler<'a, 'p> {
     /// Schedules and runs a decoding step: one row per uncached token outside prefill chunks, oldest response first, within the
     /// token budget. None if no response can run.
     fn step(&mut self) -> Result<Option<(Batch, Vec<DrawResult>)>> {
-        let (request, limits) = (self.call.request, self.backend.limits());
+        let request = self.call.request;
+        let limits = self.backend.limits();
         let share = self.block_manager.running().min(request.max_running()).div_ceil(limits.in_flight);
         let mut step = DecodeStep { repeats: limits.repeats, ..DecodeStep::default() };
-        let (mut drawing, mut next) = (vec![], 0);
+        let mut drawing = vec![];
+        let mut next = 0;
         while drawing.len() < share
             && step.tokens.len() < limits.tokens
             && let Some(&s) = self.ready.range(next..).next()
         {
             next = s + 1;
-            let (left, cached) = (self.left_in_slice(s), self.sequences[s].cached);
+            let left = self.left_in_slice(s);
+            let cached = self.sequences[s].cached;
             let count = self.sequences[s].due_rows().min(limits.tokens - step.tokens.len());
             if count == 0 {
                 continue;
@@ -467,7 +474,8 @@ impl<'a, 'p> Scheduler<'a, 'p> {
         if step.draws.len() < step.tokens.len() {
             step.repeats = 1;
         }
-        let (repeats, draws) = (step.repeats, self.backend.step(&step)?);
+        let repeats = step.repeats;
+        let draws = self.backend.step(&step)?;
         self.progress.steps += repeats;
         Ok(Some((Batch::Step { drawing, repeats }, draws)))
     }
@@ -501,11 +509,14 @@ impl<'a, 'p> Scheduler<'a, 'p> {
 
     /// Sampling for a fake last stage. It picks tokens of the prompt, up to a uniformly distributed length.
     fn made_up_draw(&self, s: usize) -> Draw {
-        let (request, response) = (self.call.request, &self.sequences[s]);
-        let (least, most) = (request.sampling.min_tokens, request.sampling.max_tokens);
+        let request = self.call.request;
+        let response = &self.sequences[s];
+        let least = request.sampling.min_tokens;
+        let most = request.sampling.max_tokens;
         let spread = most.saturating_sub(least) as f64 * request.stream(s).uniform(s as u64, 0, 0);
         let ends = response.tokens.len() - response.turn >= least + spread as usize;
-        let (eos, prompt) = (self.call.ending.eos, &self.prompts[response.prompt].tokens);
+        let eos = self.call.ending.eos;
+        let prompt = &self.prompts[response.prompt].tokens;
         let u = request.stream(s).uniform(s as u64, 1, response.tokens.len() as u32);
         let mut picks = prompt.iter().skip((u * prompt.len() as f64) as usize);
         let token = eos.first().filter(|_| ends).or(picks.find(|token| !eos.contains(token)));
@@ -545,7 +556,8 @@ impl<'a, 'p> Scheduler<'a, 'p> {
             sequence.tokens.push(draw.token);
             sequence.logp.push(draw.logp);
             self.progress.tokens += 1;
-            let (ending, sampling) = (self.call.ending, self.call.request.sampling);
+            let ending = self.call.ending;
+            let sampling = self.call.request.sampling;
             sequence.finished = ending.ends_turn((sampling, &sequence.limits), &sequence.tokens, sequence.turn);
             let is_last = sequence.finished || self.left(s) == 0;
             (self.call.on_token)(NewToken { response: s, tokens: &self.sequences[s].tokens, is_last });
@@ -691,7 +703,9 @@ impl<'a> GenerationContext<'a> {
             SampleError::NotFinite { token } => format!("the logit of token {token} is not finite"),
             SampleError::NothingLeft => "no token has a probability above 0".into(),
         };
-        let (token, response, row) = (sequence.tokens.len(), sample, data_row(row));
+        let token = sequence.tokens.len();
+        let response = sample;
+        let row = data_row(row);
         Fault::code("R401", format!("{what} at token {token} of response {response} to row {row}"))
     }
 }

@@ -208,7 +208,8 @@ impl Rows {
         } else {
             SamplingShares::new(size, replicas, (rows.mean().prompt as usize, self.limit))
         };
-        let (stale, last) = (self.staleness, self.staleness.slices() - 1);
+        let stale = self.staleness;
+        let last = self.staleness.slices() - 1;
         // Each slice belongs to another batch, for which the responses of another replica stand.
         let slices = |replica: usize| {
             (0..=last).rev().flat_map(move |slice| {
@@ -234,7 +235,8 @@ impl Rows {
     fn summary(&self, batches: &[Vec<Vec<PassWork>>], pace: Pace, stages: usize) -> Passes {
         let by_tokens = |a: &PassWork, b: &PassWork| a.tokens.total_cmp(&b.tokens);
         let total = |passes: &[PassWork]| passes.iter().fold(PassWork::default(), |a, b| a + *b);
-        let (mut found, mut count) = (Passes::default(), 0.0);
+        let mut found = Passes::default();
+        let mut count = 0.0;
         for shares in batches {
             let most = shares.iter().map(Vec::len).max().unwrap_or(0);
             let slowest: Vec<PassWork> = match pace {
@@ -271,7 +273,8 @@ impl Rows {
 fn one_forward_one_backward_idle(times: &[f64], stages: usize) -> f64 {
     let count = times.len();
     // The end of each micro-batch's latest pass, and of each stage's.
-    let (mut passed, mut free) = (vec![0f64; count], vec![0f64; stages]);
+    let mut passed = vec![0f64; count];
+    let mut free = vec![0f64; stages];
     let mut run = |stage: usize, batch: usize, part: f64| {
         free[stage] = free[stage].max(passed[batch]) + part * times[batch];
         passed[batch] = free[stage];
@@ -292,7 +295,9 @@ fn one_forward_one_backward_idle(times: &[f64], stages: usize) -> f64 {
 
 /// The work of a pass over some responses. Consecutive responses to one prompt share it.
 fn packed(rows: &RolloutLengths, responses: &[usize]) -> PassWork {
-    let (group, mut work, mut last) = (rows.group(), PassWork::default(), None);
+    let group = rows.group();
+    let mut work = PassWork::default();
+    let mut last = None;
     for &response in responses {
         let prompt = rows.prompt(response / group) as f64;
         if last.replace(response / group) != Some(response / group) {
@@ -311,8 +316,11 @@ fn packed(rows: &RolloutLengths, responses: &[usize]) -> PassWork {
 fn decode(rows: &RolloutLengths, slices: &[Slice], concurrent: usize) -> Sampling {
     // The step at which each running response ends, and its context then.
     let mut running: BinaryHeap<Reverse<(usize, usize)>> = BinaryHeap::new();
-    let (group, mut now, mut pairs) = (rows.group(), 0, 0.0);
-    let (mut prefill, mut shared) = (PassWork::default(), None);
+    let group = rows.group();
+    let mut now = 0;
+    let mut pairs = 0.0;
+    let mut prefill = PassWork::default();
+    let mut shared = None;
     for &Slice { response, start, tokens: own } in slices {
         if running.len() == concurrent {
             now = running.pop().map_or(now, |Reverse((end, _))| end);
@@ -336,10 +344,13 @@ fn decode(rows: &RolloutLengths, slices: &[Slice], concurrent: usize) -> Samplin
     };
     let halves = (1..).map(|i| last.len() >> i).take_while(|left| *left > 0);
     let ends = halves.chain([0]).filter_map(|left| last.get(left));
-    let (mut steps, mut before, mut left) = (vec![], 0, PassWork::decoding(prefill.outputs, pairs));
+    let mut steps = vec![];
+    let mut before = 0;
+    let mut left = PassWork::decoding(prefill.outputs, pairs);
     for &Reverse((end, _)) in ends {
         if end > before {
-            let (count, later) = ((end - before) as f64, after(end));
+            let count = (end - before) as f64;
+            let later = after(end);
             steps.push((count, (left + later * -1.0) * count.recip()));
             (before, left) = (end, later);
         }

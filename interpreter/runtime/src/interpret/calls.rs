@@ -60,7 +60,8 @@ impl Rank<'_> {
     }
 
     fn dispatch(&mut self, id: NodeId, node: &Node, frame: &mut Frame) -> Result<()> {
-        let (setup, copies) = (self.setup, &mut self.copies);
+        let setup = self.setup;
+        let copies = &mut self.copies;
         match &node.kind {
             NodeKind::Load { data, axis, columns, .. } => {
                 frame.load((setup.graph, &setup.tables[data.0 as usize]), *axis, columns)
@@ -94,7 +95,8 @@ impl Rank<'_> {
         if !fault.diagnostic.message.starts_with("out of memory") {
             return fault;
         }
-        let (rank, call) = (self.setup.rank, &self.setup.job.graph.dag.node(id).name);
+        let rank = self.setup.rank;
+        let call = &self.setup.job.graph.dag.node(id).name;
         let counted = self.setup.job.counted.get(rank).copied().unwrap_or(0);
         let all = match self.setup.device {
             Device::Cuda(ordinal) => device::memory(ordinal).map(|(_, all)| all),

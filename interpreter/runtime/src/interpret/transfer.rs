@@ -21,8 +21,10 @@ use crate::value::{Data, Ragged, Value, numel, row_index, storage};
 impl Rank<'_> {
     /// Sends the results of a node to a rank of another section. Of responses and per-token values it gets those that it holds.
     pub fn send(&mut self, id: NodeId, to: usize, frame: &Frame) -> Result<()> {
-        let (setup, node) = (self.setup, self.setup.graph.dag.node(id));
-        let (own, other) = (setup.program.section(setup.rank), setup.program.section(to));
+        let setup = self.setup;
+        let node = self.setup.graph.dag.node(id);
+        let own = setup.program.section(setup.rank);
+        let other = setup.program.section(to);
         let is_sent = |slot: Slot| {
             own.start + slot.holder(own.len()) == setup.rank && other.start + slot.holder(other.len()) == to
         };
@@ -68,13 +70,15 @@ impl Rank<'_> {
 
     /// Waits for the results of a node that ran in another section. The instruction of its first sender receives from all.
     pub fn receive(&mut self, id: NodeId, from: usize, frame: &mut Frame) -> Result<()> {
-        let (setup, node) = (self.setup, self.setup.graph.dag.node(id));
+        let setup = self.setup;
+        let node = self.setup.graph.dag.node(id);
         let senders = setup.program.senders(id);
         if senders[0] != from {
             return Ok(());
         }
         self.begin_instruction(&node.name, frame.iteration);
-        let (own, other) = (setup.program.section(setup.rank), setup.program.section(from));
+        let own = setup.program.section(setup.rank);
+        let other = setup.program.section(from);
         let sender = |slot: Slot| {
             let is_own = own.start + slot.holder(own.len()) == setup.rank;
             is_own.then(|| other.start + slot.holder(other.len()) - from)
@@ -127,7 +131,8 @@ impl Rank<'_> {
         let declared = self.setup.graph.model(model);
         let name = format!("move {}", declared.name);
         self.begin_instruction(&name, frame.iteration);
-        let (start, _range) = (Instant::now(), nvtx::range(&name));
+        let start = Instant::now();
+        let _range = nvtx::range(&name);
         guarded(|| {
             self.copies.reallocate((from, to), version, self.comm.messages())?;
             self.comm.synchronize()
@@ -144,12 +149,14 @@ impl Rank<'_> {
 
 /// Binds synthetic results for those that fake peers would send: zeros from a model, and alternating scores from a reward.
 fn synthesize(setup: &Setup, id: NodeId, copies: &WeightCopies, frame: &mut Frame) -> Result<()> {
-    let (graph, shapes) = (setup.graph, &frame.env.shapes);
+    let graph = setup.graph;
+    let shapes = &frame.env.shapes;
     let count = |id: ValueId| numel(&graph.value(id).ty.axes, shapes).map(|count| count as i64);
     match &graph.dag.node(id).kind {
         NodeKind::Generate { .. } => rollout::synthesize(setup, id, frame),
         NodeKind::Forward(forward) => {
-            let (config, dtype) = (setup.config(forward.model), copies.dtype(copies.id(id)?));
+            let config = setup.config(forward.model);
+            let dtype = copies.dtype(copies.id(id)?);
             let matrix = |rows| Tensor::zeros([rows, config.hidden as i64], (dtype.kind(), setup.device));
             let zeros = |(output, id): &(ForwardOutput, ValueId)| {
                 Ok(match output {

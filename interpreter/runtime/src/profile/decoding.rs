@@ -48,8 +48,10 @@ pub fn measure(subject: &ProfiledModel, stopwatch: &Stopwatch) -> Result<Vec<Poi
                 Ok([seconds[seconds.len() / 2]])
             })
         };
-        let (a, b) = (step(&few)?[0], step(&more)?[0]);
-        let (rows, context) = (together as f64, (PROMPT + taken / 2) as f64);
+        let a = step(&few)?[0];
+        let b = step(&more)?[0];
+        let rows = together as f64;
+        let context = (PROMPT + taken / 2) as f64;
         let seconds = layer(a, b);
         points.push(subject.point(Op::Decode, rows, context, seconds));
         let rest = a - FEW as f64 * seconds;
@@ -68,7 +70,8 @@ fn steps(model: &Model, prompts: usize, group: usize, tokens: usize) -> Result<V
     let request = GenerationRequest::new(&prompts, &rows, group, &sampling, key);
     let ending = TokenizerInfo { eos: &[], padding_ids: &[], decode: &|_| String::new() };
     // A GPU takes several steps between two polls.
-    let (start, mut marks) = (Instant::now(), vec![]);
+    let start = Instant::now();
+    let mut marks = vec![];
     generate(model, ending, &request, &mut |progress| {
         let now = start.elapsed().as_secs_f64();
         marks.push((now, progress.tokens / progress.rows));

@@ -23,7 +23,8 @@ pub fn answer(setup: &Setup, node: &Node, frame: &mut Frame) -> Result<()> {
         return Err(Fault::new("a call that answers nothing"));
     };
     let call = RolloutCall::of(setup, node)?;
-    let (max, asked) = (call.max_tokens, call.prompts(frame)?);
+    let max = call.max_tokens;
+    let asked = call.prompts(frame)?;
     let shapes = &frame.env.shapes;
     let (place, ranks) = shapes.place();
     // The outputs of earlier rounds lie with the holders that their responses had then.
@@ -44,7 +45,9 @@ pub fn answer(setup: &Setup, node: &Node, frame: &mut Frame) -> Result<()> {
     call.check_lengths(&lengths.collect::<Vec<_>>(), frame)?;
 
     let longest = answers.iter().map(|r| r.response.len()).max().unwrap_or(0);
-    let (mut held, mut infos, mut assistant) = (vec![None; asked.len()], vec![], vec![]);
+    let mut held = vec![None; asked.len()];
+    let mut infos = vec![];
+    let mut assistant = vec![];
     for (r, mut answer) in own.into_iter().zip(answers) {
         let finished = answer.response.len() <= max;
         answer.response.truncate(max);

@@ -58,9 +58,13 @@ fn split_steps(
     axis: AxisId,
     shapes: &mut Shapes,
 ) -> Result<Rollout> {
-    let (graph, tokens) = (setup.graph, setup.tokenizer_of(rollout));
-    let (most, decode) = (graph.most(axis).unwrap_or(1), |ids: &[u32]| tokens.decode(ids));
-    let (mut steps, mut infos, mut counts) = (vec![], vec![], vec![]);
+    let graph = setup.graph;
+    let tokens = setup.tokenizer_of(rollout);
+    let most = graph.most(axis).unwrap_or(1);
+    let decode = |ids: &[u32]| tokens.decode(ids);
+    let mut steps = vec![];
+    let mut infos = vec![];
+    let mut counts = vec![];
     let mut flags = separator.and_then(|at| at.numbers().ok()).into_iter().flatten();
     for (r, own) in whole.own() {
         let ids = &own.tokens;
@@ -119,7 +123,8 @@ fn with_prompts(
     tokens: &Tokenizer,
     shapes: &Shapes,
 ) -> Result<Rollout> {
-    let (mut prompted, mut infos) = (whole.clone(), vec![]);
+    let mut prompted = whole.clone();
+    let mut infos = vec![];
     let mut last: Option<(&Prompt, Arc<[u32]>)> = None;
     for (r, own) in whole.own() {
         let prompt = match last.take().filter(|(before, _)| **before == asked[r]) {
@@ -151,7 +156,8 @@ fn ranges_from(starts: impl Iterator<Item = usize>, len: usize) -> Vec<Range<usi
 /// The token range of each step. A step ends with the token that completes a separator; a blank one joins a neighbour, and step
 /// `most` takes the rest.
 fn step_ranges(ids: &[u32], separator: &str, most: usize, decode: &dyn Fn(&[u32]) -> String) -> Vec<Range<usize>> {
-    let (mut steps, mut start): (Vec<Range<usize>>, usize) = (vec![], 0);
+    let mut steps: Vec<Range<usize>> = vec![];
+    let mut start: usize = 0;
     let is_blank = |step: &Range<usize>| decode(&ids[step.clone()]).trim().is_empty();
     for end in 1..=ids.len() {
         // A token has at least one byte.

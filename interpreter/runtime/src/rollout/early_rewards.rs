@@ -37,7 +37,8 @@ impl Rewards<'_> {
     /// Collective over the section.
     pub(super) fn early_calls(&self, call: RolloutCall, batch: &RoundBatch, frame: &Frame) -> Result<Vec<EarlyCalls>> {
         let RoundBatch { asked, assignment, .. } = batch;
-        let (setup, graph) = (call.setup, call.setup.graph);
+        let setup = call.setup;
+        let graph = call.setup.graph;
         let text = call.node.kind.members().iter().find(|(member, _)| *member == Member::Text);
         let Some((_, text)) = text else {
             return Ok(vec![]);
@@ -59,7 +60,8 @@ impl Rewards<'_> {
             let NodeKind::Reward { reward, args, value } = &graph.dag.node(id).kind else {
                 continue;
             };
-            let (axes, shapes) = (&graph.value(*value).ty.axes, &frame.env.shapes);
+            let axes = &graph.value(*value).ty.axes;
+            let shapes = &frame.env.shapes;
             if *axes != graph.value(*text).ty.axes
                 || scored_rollout(graph, args) != Some(call.rollout)
                 || !args.iter().all(|arg| is_text(arg) || is_known(arg))
@@ -107,8 +109,11 @@ impl EarlyCalls {
         let Some((mut arguments, mut context)) = self.waiting.borrow_mut().remove(&response) else {
             return;
         };
-        let (tokens, decoded, rule) = (tokens.to_vec(), decoded.clone(), self.rule.clone());
-        let (texts, asks_tokens) = (self.texts.clone(), self.asks_tokens);
+        let tokens = tokens.to_vec();
+        let decoded = decoded.clone();
+        let rule = self.rule.clone();
+        let texts = self.texts.clone();
+        let asks_tokens = self.asks_tokens;
         self.stream.submit(response, move || {
             let text = Scalar::Text(Some(rule.text(&decoded, &tokens, &tokens)));
             for (at, (name, elem)) in texts {

@@ -239,7 +239,8 @@ fn report_warnings(setup: &Setup, node: &Node, warnings: &[Fault]) {
 
 /// A sampler's poll callback: it feeds the watchdog, and emits progress events at most four times a second.
 fn report_progress(node: &Node, iteration: usize, total: usize) -> impl FnMut(GenerationProgress) -> bool {
-    let (mut emitted, mut before) = (Instant::now(), GenerationProgress::default());
+    let mut emitted = Instant::now();
+    let mut before = GenerationProgress::default();
     move |progress| {
         // A server is also polled while nothing advances.
         if std::mem::replace(&mut before, progress) != progress || rlhf_base::progress::is_given_up() {

@@ -83,8 +83,10 @@ impl Assignment {
         frame: &Frame,
     ) -> Result<Rollout> {
         // One rank of the first pipeline stage contributes each response's metadata.
-        let (replicas, senders) = (self.sampling.layout.dp, self.sampling.layout.dp * self.sampling.layout.tp);
-        let (mut held, mut own) = (vec![None; self.slots.len()], vec![]);
+        let replicas = self.sampling.layout.dp;
+        let senders = self.sampling.layout.dp * self.sampling.layout.tp;
+        let mut held = vec![None; self.slots.len()];
+        let mut own = vec![];
         let mut known = vec![None; if mesh.is_fake() { self.slots.len() } else { 0 }];
         for (r, response, finished) in sampled {
             if let Some(known) = known.get_mut(r) {
@@ -118,7 +120,8 @@ impl Assignment {
 
     /// Moves some responses from their holders back to the replicas that sampled them. Collective over the `mesh`.
     pub fn recall(&self, setup: &Setup, rollout: &Rollout, responses: &[usize], mesh: &dyn Group) -> Result<Rollout> {
-        let (holders, replicas) = (setup.program.section(self.mesh.first).len(), self.sampling.layout.dp);
+        let holders = setup.program.section(self.mesh.first).len();
+        let replicas = self.sampling.layout.dp;
         let moves = responses.iter().flat_map(|&item| {
             let slot = self.slots[item];
             let samplers = self.sampling.ranks().filter(move |rank| self.replica(*rank) == Some(slot.holder(replicas)));

@@ -88,7 +88,8 @@ impl OpenResponses {
 
     /// This rank's vectors of [`StoredResponses::Open`] for a save after `iteration`.
     pub fn stored(&self, iteration: usize) -> Result<[Tensor; 2]> {
-        let (mut entries, mut words): (Vec<IndexEntry<&OpenResponse>>, _) = (vec![], vec![]);
+        let mut entries: Vec<IndexEntry<&OpenResponse>> = vec![];
+        let mut words = vec![];
         for (key, batch) in self.unused_after(iteration).filter(|(_, batch)| batch.is_saved_here) {
             for (index, own) in &batch.responses {
                 entries.push((*key, *index, own.tokens.len(), own));
@@ -121,7 +122,8 @@ fn from_format_3(
         ((iteration + 1, 0), index, length as usize / 2, response)
     };
     let tokens = Vec::<i64>::try_from(tokens)?.into_iter().map(|token| token as u32);
-    let (tokens, logp) = (Vec::from_iter(tokens), Vec::<f32>::try_from(logp.f_to_kind(Kind::Float)?)?);
+    let tokens = Vec::from_iter(tokens);
+    let logp = Vec::<f32>::try_from(logp.f_to_kind(Kind::Float)?)?;
     let words = token_words::pack(&tokens, &logp);
     Ok((Vec::<i64>::try_from(lengths)?.into_iter().enumerate().map(entry).collect(), words.collect()))
 }

@@ -50,7 +50,8 @@ impl StartingRewards {
 
     /// Waits for the workers, tells `all` ranks how their functions are called, and starts those of the other callers.
     pub fn join(self, job: &Job, all: &dyn Group) -> Result<Vec<StartedReward>> {
-        let (rank, mut rewards) = (all.place(), vec![]);
+        let rank = all.place();
+        let mut rewards = vec![];
         for (id, thread) in (0..).map(RewardId).zip(self.0) {
             let mut workers = thread.map(joined).transpose()?;
             let asks = |workers: &RewardWorkers, field| i64::from(workers.asks(field));
@@ -124,8 +125,10 @@ fn meshes(job: &Job, reward: RewardId) -> impl Iterator<Item = Range<usize>> {
 }
 
 fn start(job: &Job, reward: RewardId, rank: usize) -> JoinHandle<rlhf_base::Result<RewardWorkers>> {
-    let (reward, python) = (job.graph.rewards[reward.0 as usize].clone(), super::python(job));
-    let (base, answers) = (PathBuf::from(&job.base), Path::new(&job.out).join("answers"));
+    let reward = job.graph.rewards[reward.0 as usize].clone();
+    let python = super::python(job);
+    let base = PathBuf::from(&job.base);
+    let answers = Path::new(&job.out).join("answers");
     std::thread::spawn(move || RewardWorkers::start(&reward, &base, &python)?.with_cache(&answers, rank))
 }
 

@@ -67,10 +67,12 @@ impl<'a> Rewards<'a> {
         let answers = frame.early_rewards.remove(&id);
         let answers = answers.ok_or_else(|| Fault::new("a reward that was not called"))??;
         let (reward, _, value) = parts(graph.dag.node(id))?;
-        let (axes, first) = (&graph.value(value).ty.axes, self.callers(id, reward).1.first() - ranks.members()[0]);
+        let axes = &graph.value(value).ty.axes;
+        let first = self.callers(id, reward).1.first() - ranks.members()[0];
         let answers = gather_json(ranks, vec![answers], first)?;
 
-        let (mut scores, mut details) = (vec![0.0; numel(axes, &frame.env.shapes)?], vec![]);
+        let mut scores = vec![0.0; numel(axes, &frame.env.shapes)?];
+        let mut details = vec![];
         if ranks.place() == first {
             let (scored, info) = self.settle(id, answers, frame)?;
             (scores, details) = (scored.values, vec![(scored.texts, info)]);
@@ -78,7 +80,8 @@ impl<'a> Rewards<'a> {
         let scores = Tensor::f_from_slice(&scores)?;
         ranks.broadcast(&scores, first)?;
         let (texts, info) = broadcast_json_from(ranks, details, first)?.pop().unwrap_or_default();
-        let (declared, scores) = (&graph.rewards[reward.0 as usize], Vec::try_from(scores)?);
+        let declared = &graph.rewards[reward.0 as usize];
+        let scores = Vec::try_from(scores)?;
         let scores = reward_calls::result(declared, &scores, &texts, axes, &frame.env.shapes)?;
         frame.env.values.insert(value, scores);
         frame.record_reward_info(id, info);
@@ -87,10 +90,13 @@ impl<'a> Rewards<'a> {
 
     /// The results of all calls from the answers of all callers, with their metrics.
     fn settle(&self, id: NodeId, answers: Vec<Answers>, frame: &Frame) -> Result<(Scored, RewardInfo)> {
-        let (graph, node) = (self.setup.graph, self.setup.graph.dag.node(id));
+        let graph = self.setup.graph;
+        let node = self.setup.graph.dag.node(id);
         let (reward, args, value) = parts(node)?;
-        let (axes, shapes) = (&graph.value(value).ty.axes, &frame.env.shapes);
-        let (count, rows) = (numel(axes, shapes)?, data_rows(graph, axes, frame)?);
+        let axes = &graph.value(value).ty.axes;
+        let shapes = &frame.env.shapes;
+        let count = numel(axes, shapes)?;
+        let rows = data_rows(graph, axes, frame)?;
         let workers = self.rewards[reward.0 as usize].workers()?;
         let mut scored = workers.settle(answers, count, &|call| reward_calls::call_name(call, count, &rows))?;
         let mut logs = std::mem::take(&mut scored.logs);
@@ -134,9 +140,11 @@ impl<'a> Rewards<'a> {
 
     /// Evaluates the arguments of a reward, and brings those of each call to its caller. Collective over the section.
     fn own_calls(&self, id: NodeId, frame: &mut Frame) -> Result<OwnCalls<'_>> {
-        let (graph, rank) = (self.setup.graph, self.setup.rank);
+        let graph = self.setup.graph;
+        let rank = self.setup.rank;
         let (reward, args, value) = parts(graph.dag.node(id))?;
-        let (axes, shapes) = (&graph.value(value).ty.axes, &frame.env.shapes);
+        let axes = &graph.value(value).ty.axes;
+        let shapes = &frame.env.shapes;
         let (started, callers) = self.callers(id, reward);
         let target = scored_responses(graph, args, axes, shapes);
         let target = target.and_then(|target| Some((frame.rollouts.get(&target.rollout)?, target.responses)));
@@ -175,7 +183,8 @@ impl<'a> Rewards<'a> {
 
     /// A reward, and the ranks that call it for a node.
     pub(super) fn callers(&self, id: NodeId, reward: RewardId) -> (&StartedReward, Callers) {
-        let (started, mesh) = (&self.rewards[reward.0 as usize], self.setup.job.placement.mesh(id));
+        let started = &self.rewards[reward.0 as usize];
+        let mesh = self.setup.job.placement.mesh(id);
         (started, started.callers(mesh.map_or(0..1, |mesh| mesh.ranks())))
     }
 
@@ -187,7 +196,8 @@ impl<'a> Rewards<'a> {
         calls: &[usize],
         frame: &Frame,
     ) -> Result<RunContext> {
-        let (graph, node) = (self.setup.graph, self.setup.graph.dag.node(id));
+        let graph = self.setup.graph;
+        let node = self.setup.graph.dag.node(id);
         let mut context =
             RunContext { trainer_state: self.progress(node.scope, frame.iteration), ..RunContext::default() };
         let Some(data) = self.data_of(node) else {
@@ -197,7 +207,8 @@ impl<'a> Rewards<'a> {
         let axes = &graph.value(parts(node)?.2).ty.axes;
         let rows = data_rows(graph, axes, frame)?;
         if workers.asks(ContextField::Rows) && !rows.is_empty() {
-            let (each, mut read) = (numel(axes, &frame.env.shapes)? / rows.len(), HashMap::new());
+            let each = numel(axes, &frame.env.shapes)? / rows.len();
+            let mut read = HashMap::new();
             for row in calls.iter().map(|call| rows[call / each]) {
                 if let Entry::Vacant(unread) = read.entry(row) {
                     unread.insert(Arc::new(self.setup.tables[data].for_rewards(row)?));
@@ -303,7 +314,8 @@ fn scored_responses(graph: &Graph, args: &[ExprRef], axes: &[AxisId], shapes: &S
         Some((at, shapes.positions(axes[at], *own).ok()?))
     });
     let along: Vec<(usize, Vec<usize>)> = along.collect::<Option<_>>()?;
-    let (all, own) = (lengths(axes)?, lengths(&own)?);
+    let all = lengths(axes)?;
+    let own = lengths(&own)?;
     let response = |call: usize| {
         let mut place = vec![0; all.len()];
         let mut rest = call;

@@ -69,15 +69,18 @@ pub struct RoundResponse {
 impl<'a> SamplingRound<'a> {
     /// The round of a call in a frame, given the batches that earlier rounds have begun.
     pub fn new(call: RolloutCall<'a>, id: NodeId, frame: &'a Frame, open: &OpenBatches) -> Result<Self> {
-        let (rank, stale) = (call.setup.rank, call.staleness());
+        let rank = call.setup.rank;
+        let stale = call.staleness();
         let mesh = call.setup.job.placement.mesh(id).copied().unwrap_or_default();
         let frames = match call.queue(frame) {
             [] => vec![((frame.iteration, frame.round), frame)],
             queue => queue.iter().map(|(batch, frame)| ((batch.number, 0), frame)).collect(),
         };
-        let (mut batches, mut responses) = (vec![], vec![]);
+        let mut batches = vec![];
+        let mut responses = vec![];
         for (at, (key, frame)) in frames.into_iter().enumerate() {
-            let (asked, slice) = (call.prompts(frame)?, stale.lookahead() - at);
+            let asked = call.prompts(frame)?;
+            let slice = stale.lookahead() - at;
             let batch = RoundBatch {
                 key,
                 frame,
@@ -151,7 +154,8 @@ impl<'a> SamplingRound<'a> {
 
     /// Appends the sampler's tokens to the responses.
     pub fn extend(&mut self, Sampled { generated, episodes, .. }: Sampled) {
-        let (mut logp, mut episodes) = (generated.logp.into_iter(), episodes.into_iter());
+        let mut logp = generated.logp.into_iter();
+        let mut episodes = episodes.into_iter();
         for (own, (tokens, finished)) in
             self.responses.iter_mut().zip(generated.responses.into_iter().zip(generated.finished))
         {
@@ -172,7 +176,8 @@ impl<'a> SamplingRound<'a> {
     /// Replaces the log-probabilities of this round's tokens by those of a forward pass with `model`, the weights that sampled them,
     /// in the responses that are `inexact`. Collective over the call's mesh.
     pub fn rescore(&mut self, model: &Model, inexact: impl Fn(usize) -> bool) -> Result<()> {
-        let (setup, mesh) = (self.call.setup, &*model.groups.all);
+        let setup = self.call.setup;
+        let mesh = &*model.groups.all;
         for (at, batch) in self.batches.iter().enumerate() {
             let mut flags = vec![i64::from(mesh.is_fake()); batch.assignment.slots.len()];
             for (s, own) in self.responses.iter().enumerate().filter(|(_, own)| own.batch == at) {
@@ -220,7 +225,8 @@ impl<'a> SamplingRound<'a> {
             let response = Response::sampled(own.prompt.clone(), (state.tokens.clone(), state.logp.clone()), episode);
             (own.index, Response { text: own.text.clone(), ..response }, state.finished)
         };
-        let (batch, own) = (&self.batches[at], self.responses.iter().filter(|own| own.batch == at));
+        let batch = &self.batches[at];
+        let own = self.responses.iter().filter(|own| own.batch == at);
         batch.assignment.distribute(
             self.call,
             &batch.asked,
@@ -233,7 +239,9 @@ impl<'a> SamplingRound<'a> {
 
 /// The age of each token of a response in the frame that uses it.
 pub fn ages(call: RolloutCall, response: &Response, frame: &Frame) -> Vec<u32> {
-    let (stale, turns, queued) = (call.staleness(), call.max_turns(), call.queue(frame).first());
+    let stale = call.staleness();
+    let turns = call.max_turns();
+    let queued = call.queue(frame).first();
     let age = |position: usize| {
         let turn = response.env_tokens.partition_point(|reply| reply.before <= position);
         let slice = stale.slice_of(position, call.max_tokens).max(stale.slice_of(turn, turns));

@@ -229,7 +229,8 @@ impl RewardWorkers {
             texts.fill(text.clone());
         }
         let mut values = vec![otherwise.and_then(Const::number).unwrap_or(0.0); count];
-        let (mut failures, mut left) = (vec![], 0);
+        let mut failures = vec![];
+        let mut left = 0;
         let results = answers.iter().flat_map(|a| (a.at..).zip(&a.results));
         for (i, result) in results {
             match result {

@@ -46,7 +46,9 @@ impl Workers {
     pub(super) fn start(target: Target) -> Result<Workers> {
         let start = Instant::now();
         let first = Worker::start(&target)?;
-        let (import, style, asks) = (start.elapsed(), first.style, first.asks.clone());
+        let import = start.elapsed();
+        let style = first.style;
+        let asks = first.asks.clone();
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
         let count = match style {
             CallStyle::Each => target.reward.workers.unwrap_or(cores.min(4)).max(1),

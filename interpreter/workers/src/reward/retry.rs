@@ -38,8 +38,10 @@ impl RewardWorkers {
         context: &RunContext,
         mut early: Vec<CallResults>,
     ) -> Result<Vec<CallResults>> {
-        let (mut answers, mut most_answered) = (vec![], 0);
-        let (mut tries, mut outages) = (0, 0);
+        let mut answers = vec![];
+        let mut most_answered = 0;
+        let mut tries = 0;
+        let mut outages = 0;
         self.outage.end();
         // An early failure may have been an outage that is over by now, which no probe could show.
         early.retain(|answer| is_settled(answer) || self.ends_run(answer));
@@ -115,7 +117,8 @@ impl RewardWorkers {
     fn find_probe(&self, calls: &[Vec<Json>], context: &RunContext) -> Result<()> {
         if matches!(self.source, Source::Http(_)) && calls.len() > 1 {
             for alone in [0, calls.len() - 1].into_iter().filter(|_| !self.has_probe()) {
-                let (calls, context) = (&calls[alone..=alone], &context.select(&[alone]));
+                let calls = &calls[alone..=alone];
+                let context = &context.select(&[alone]);
                 self.keep_probe(&self.ask(&ReplyCache::default(), calls, context)?, calls, context);
             }
         }
@@ -171,7 +174,8 @@ impl RewardWorkers {
         calls: &[Vec<Json>],
         context: &RunContext,
     ) -> Result<Vec<CallResults>> {
-        let (reward, progress) = (&self.reward, &context.trainer_state);
+        let reward = &self.reward;
+        let progress = &context.trainer_state;
         Ok(match &self.source {
             Source::Python(workers) => workers.score(reward, calls, context)?,
             Source::Command(program) => program.score(reward, calls),

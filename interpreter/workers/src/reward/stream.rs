@@ -25,7 +25,8 @@ pub struct CallStream {
 impl CallStream {
     /// A stream of a reward that [scores responses singly](RewardWorkers::calls_singly).
     pub fn start(workers: Arc<RewardWorkers>) -> CallStream {
-        let ((queue, calls), is_abandoned) = (channel(), Arc::<AtomicBool>::default());
+        let (queue, calls) = channel();
+        let is_abandoned = Arc::<AtomicBool>::default();
         let flag = is_abandoned.clone();
         CallStream {
             queue: Some(queue),
@@ -70,7 +71,9 @@ fn serve(
         if is_abandoned.load(Ordering::Relaxed) || is_given_up() {
             break;
         }
-        let (mut indices, mut calls, mut context) = (vec![], vec![], RunContext::default());
+        let mut indices = vec![];
+        let mut calls = vec![];
+        let mut context = RunContext::default();
         for (index, prepare) in std::iter::once(first).chain(queue.try_iter()) {
             let (arguments, own) = prepare();
             indices.push(index);

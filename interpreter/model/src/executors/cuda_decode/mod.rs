@@ -51,7 +51,8 @@ impl Model {
     /// Whether the decoding kernels support the widths of its heads.
     pub(crate) fn has_cuda_decoder(&self) -> bool {
         // All pipeline stages must agree, so the whole model decides.
-        let (dim, delta) = (self.config.head_dim, self.config.delta.as_ref());
+        let dim = self.config.head_dim;
+        let delta = self.config.delta.as_ref();
         let widest = delta.map(|delta| delta.shape.key_dim.max(delta.shape.value_dim));
         dim <= 256 && dim.is_multiple_of(4) && widest <= Some(States::WIDEST)
     }
@@ -73,7 +74,8 @@ impl CudaExecutor<'_> {
     /// Runs the local stage on `tokens`, whose positions before the first step are `positions`. The last stage gets its
     /// vocabulary's logits; the others send the residual on.
     pub fn forward(&self, step: &mut CudaGraphStep, tokens: &Tensor, positions: &Tensor) -> Result<Option<Tensor>> {
-        let (model, stages) = (self.model, &self.model.groups.stages);
+        let model = self.model;
+        let stages = &self.model.groups.stages;
         if model.shard.is_first() {
             self.embed(step, tokens, positions)?;
         } else {
@@ -91,7 +93,8 @@ impl CudaExecutor<'_> {
     }
 
     fn embed(&self, step: &mut CudaGraphStep, tokens: &Tensor, positions: &Tensor) -> Result<()> {
-        let (model, x) = (self.model, &mut step.buffers.residual);
+        let model = self.model;
+        let x = &mut step.buffers.residual;
         let embed = &model.weights.embed;
         if model.shard.tp.count == 1 {
             let _ = embed.index_select_out(x, 0, tokens);
@@ -114,7 +117,9 @@ impl CudaExecutor<'_> {
 
     /// The work that a CUDA graph captures: the local layers, and on the last stage the final norm and the LM head.
     fn layers(&self, step: &CudaGraphStep) -> Result<()> {
-        let (model, buffers, mut numbering) = (self.model, &step.buffers, StateLayers::default());
+        let model = self.model;
+        let buffers = &step.buffers;
+        let mut numbering = StateLayers::default();
         for (layer, params) in model.layout.descriptions.iter().zip(&model.weights.layers) {
             for blocks in layer.blocks.chunks(1 + usize::from(layer.is_parallel)) {
                 for (block, input) in blocks.iter().zip(&buffers.inputs) {
@@ -129,7 +134,8 @@ impl CudaExecutor<'_> {
         if !model.shard.is_last() {
             return Ok(());
         }
-        let (config, mut normed) = (&model.config, buffers.inputs[0].shallow_clone());
+        let config = &model.config;
+        let mut normed = buffers.inputs[0].shallow_clone();
         let NormWeights { weight, bias } = &model.weights.norm;
         let weights = (&config.norm, weight, bias.as_ref());
         kernel_fault(self.write_norm(weights, &buffers.residual, &mut normed))?;
@@ -158,7 +164,8 @@ impl CudaExecutor<'_> {
         let mut values: Vec<Tensor> = block.widths.iter().map(|_| Tensor::new()).collect();
         values[INPUT] = input.shallow_clone();
         for node in &block.ops {
-            let (x, layer) = (&values[node.inputs[0]], numbering.next(&node.op));
+            let x = &values[node.inputs[0]];
+            let layer = numbering.next(&node.op);
             let mut out = buffers.view(&buffers.values[node.output], block.widths[node.output]);
             match &node.op {
                 Op::Linear(op) => project(op, params, x, buffers, &mut out),
@@ -237,9 +244,11 @@ impl CudaExecutor<'_> {
         step: &CudaGraphStep,
         out: &mut Tensor,
     ) -> Launched {
-        let (shape, buffers) = (&op.shape, &step.buffers);
+        let shape = &op.shape;
+        let buffers = &step.buffers;
         let heads = [-1, shape.dim as i64];
-        let (mut qkv, mut gates) = (projected.shallow_clone(), None);
+        let mut qkv = projected.shallow_clone();
+        let mut gates = None;
         if op.is_gated {
             let [queries, logits, rest] = gated_parts(shape, projected);
             qkv = buffers.view(&buffers.temporaries[0], shape.qkv());
@@ -271,7 +280,8 @@ impl CudaExecutor<'_> {
         let angles = angles.map(|(table, dim)| Span::of(table).map(|table| RopeTable { table, dim: *dim }));
         let from = QkvInput { qkv: Span::of(&qkv)?, norms, angles: angles.transpose()? };
         let cache = self.kv_cache.tensors(layer);
-        let (counter, layer) = (Span::of(&step.counter)?, self.kv_cache.layer(layer));
+        let counter = Span::of(&step.counter)?;
+        let layer = self.kv_cache.layer(layer);
         let plain = |path: FastPath| step.plain.as_ref().filter(|_| !path.is_enabled());
         if let Some(rows) = plain(FastPath::KvStore) {
             let per_head = op.qk_norm.as_ref().filter(|_| norms.is_some());
@@ -290,7 +300,8 @@ impl CudaExecutor<'_> {
             let reads = step.reads(shape);
             let mut scratch = buffers.scratch.narrow(0, 0, reads.scratch() as i64);
             let to = (Out::of(out)?, lse.as_mut().map(Out::of).transpose()?);
-            let (scratch, queries) = (Out::of(&mut scratch)?, Span::of(&queries)?);
+            let scratch = Out::of(&mut scratch)?;
+            let queries = Span::of(&queries)?;
             reads.attend(&self.gpu, counter, layer, scratch, queries, to)?;
         }
         if let Some(mut gates) = gates {

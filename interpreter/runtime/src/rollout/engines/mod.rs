@@ -78,12 +78,15 @@ impl Sampler for RemoteSampler<'_> {
     }
 
     fn sample(&mut self, call: SampleCall) -> Result<Sampled> {
-        let (request, ending, poll) = (call.request, call.ending, call.poll);
+        let request = call.request;
+        let ending = call.ending;
+        let poll = call.poll;
         let mut config = self.model.shard.config.clone();
         config.positions = config.positions.min(self.engines.context(self.id).unwrap_or(usize::MAX));
         let Engines { servers, writers, state } = &mut *self.engines;
         let mut ranks = CallRanks { model: self.model, writers, messages: self.messages };
-        let (mut sampled, mut end) = (Sampled::default(), CallEnd::default());
+        let mut sampled = Sampled::default();
+        let mut end = CallEnd::default();
         if let Some(servers) = servers.get(&self.id) {
             sampled = with_environment(call.episodes, &config, &ProcessGroups::alone(), |environment| {
                 let Some(prompt) = request.active_slices().next().and(request.prompts.first()) else {

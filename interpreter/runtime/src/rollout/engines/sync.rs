@@ -90,7 +90,8 @@ impl<'a, 'r> WeightSync<'a, 'r> {
         ranks: &'a mut CallRanks<'r>,
         state: &'a mut SyncState,
     ) -> Result<Self> {
-        let (graph, model) = (ranks.model.setup.graph, ranks.model.id);
+        let graph = ranks.model.setup.graph;
+        let model = ranks.model.id;
         let node = graph.dag.node(call);
         let lag = graph.staleness(node).lag();
         let name = &graph.model(model).name;
@@ -142,7 +143,8 @@ impl<'a, 'r> WeightSync<'a, 'r> {
         let those = |differs: &dyn Fn(&WeightVersion) -> bool| {
             Vec::from_iter(servers.iter().copied().filter(|server| differs(&self.state.loaded[&server.url].version)))
         };
-        let (outdated, lacking) = (those(&|has| *has != wanted), those(&|has| has.label != wanted.label));
+        let outdated = those(&|has| *has != wanted);
+        let lacking = those(&|has| has.label != wanted.label);
         // The adapter is tried first, so that no base is written in vain.
         if let Err(refusal) = self.load_adapter(&lacking, adapter.as_deref())? {
             return Ok(Err(refusal));

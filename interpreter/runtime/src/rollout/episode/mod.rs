@@ -46,7 +46,8 @@ impl Environments {
             {
                 let declared = &job.graph.rewards[env.0 as usize];
                 let rewards = if job.graph.reads_reward(*env) { RewardUse::Read } else { RewardUse::Unread };
-                let (base, python) = (Path::new(&job.base), super::python(job));
+                let base = Path::new(&job.base);
+                let python = super::python(job);
                 started.insert(*env, Workers::start(declared, rewards, base, &python)?);
             }
         }
@@ -86,7 +87,8 @@ pub fn with_environment(
 /// The start of the episodes of each prompt of a batch.
 pub(super) fn starts(call: RolloutCall, with: &With, batch: &RoundBatch) -> Result<Vec<EpisodeStart>> {
     let RoundBatch { frame, asked, keys, .. } = batch;
-    let (setup, node) = (call.setup, call.node);
+    let setup = call.setup;
+    let node = call.node;
     let params = &setup.graph.rewards[with.env.0 as usize].params;
     let mut columns = vec![];
     for (arg, (name, elem)) in with.args.iter().zip(params) {

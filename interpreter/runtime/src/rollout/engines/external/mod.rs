@@ -86,7 +86,8 @@ impl External<'_> {
         let (answers, arrived) = channel();
         let mut in_flight = 0;
         while progress.done < progress.rows && poll(progress) {
-            let (mut observations, mut ended) = (vec![], vec![]);
+            let mut observations = vec![];
+            let mut ended = vec![];
             while let Some((s, server)) = router.admit() {
                 let slice = request.slice(s);
                 sequences[s] = RemoteSequence {
@@ -185,11 +186,14 @@ impl External<'_> {
     /// Requests the rest of the current turn of response `s`, without waiting for it.
     fn send(&self, s: usize, sequence: &RemoteSequence, answers: &Answers) {
         let request = self.request;
-        let (sampling, key) = (request.sampling, request.key);
+        let sampling = request.sampling;
+        let key = request.key;
         let sampled = sequence.tokens.len();
         let max_tokens = self.left(sequence).min(sequence.end - sampled);
         let (row, sample) = request.key_of(s);
-        let (seed, call, iteration) = (key.seed, key.call, request.slice(s).iteration);
+        let seed = key.seed;
+        let call = key.call;
+        let iteration = request.slice(s).iteration;
         let mut place = format!("{seed} {call} {iteration} {row} {sample} {sampled}");
         // A ban changes the log-probabilities that servers report, so padding ids are banned only once a response has drawn one.
         // With a new seed this is rejection sampling.
