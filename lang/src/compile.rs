@@ -1,4 +1,4 @@
-//! Text to graph: the one entry that the command line, an editor and every rank use.
+//! Compilation from text to graph: the one entry point of the command line, editors and every rank.
 
 use std::rc::Rc;
 
@@ -9,7 +9,7 @@ use crate::sema::{Env, LocalKind, Sema, Val};
 use crate::source::{FileId, Source, Sources, Span};
 use crate::syntax::ast;
 
-/// What to compile.
+/// The input of a compilation.
 pub struct Request<'a> {
     /// The file's name as diagnostics show it.
     pub name: &'a str,
@@ -21,14 +21,13 @@ pub struct Request<'a> {
     pub load: &'a dyn Fn(&str) -> Option<String>,
 }
 
-/// What came of it.
+/// The result of a compilation.
 pub struct Compiled {
     /// Every text that spans refer to.
     pub sources: Sources,
     /// The program's tree.
     pub file: ast::File,
-    /// The trees of the other texts, in the order of their ids; of the standard library only what is no
-    /// function.
+    /// The trees of the other texts, in the order of their ids; standard library modules omit their functions.
     pub libraries: Vec<ast::File>,
     /// The params, also when there are errors elsewhere.
     pub params: Vec<Param>,
@@ -36,13 +35,13 @@ pub struct Compiled {
     pub graph: Option<Graph>,
     /// Errors, warnings and hints, in the order of the text.
     pub diagnostics: Vec<Diagnostic>,
-    /// What every name stands for.
+    /// Name resolutions and types, for editors.
     pub facts: Facts,
     /// Paths of the imported files, those that do not exist included.
     pub imports: Vec<String>,
 }
 
-/// Checks a program and lowers it. Deterministic; every text gives an answer.
+/// Checks a program and lowers it. Deterministic, and total on all texts.
 pub fn compile(request: &Request) -> Compiled {
     let mut sema = Sema::new(stem(request.name), request.load);
     sema.add_module(request.name, request.text);
@@ -59,7 +58,7 @@ pub fn compile(request: &Request) -> Compiled {
     let modules = std::mem::take(&mut sema.modules).into_iter().skip(1);
     let libraries = modules.map(|m| Rc::unwrap_or_clone(m.file)).collect();
     if failed {
-        // What an error kept from being read is not unused.
+        // An error may have hidden the uses of a binding.
         diagnostics.retain(|d| d.code != "L001");
     }
     let (graph, sources) = if failed || !runs {
@@ -80,11 +79,11 @@ pub fn compile(request: &Request) -> Compiled {
 /// A value given to an expression on the command line.
 #[derive(Clone, Debug)]
 pub struct Input {
-    /// Its name.
+    /// The name.
     pub name: String,
     /// Axes, outermost first: `Some(n)` when every entry has length n, `None` when lengths differ.
     pub axes: Vec<(String, Option<usize>)>,
-    /// What one element is.
+    /// Element type.
     pub elem: Elem,
 }
 
@@ -222,7 +221,7 @@ fn input_axis(
             ),
         )),
         (AxisSize::Ragged(m), AxisSize::Fixed(n) | AxisSize::Ragged(n)) => {
-            // Lengths are held against each other where the values are.
+            // Lengths are compared at evaluation, when the values are known.
             sema.graph.axes[a.0 as usize].size = AxisSize::Ragged(m.max(n));
             Some(a)
         }

@@ -1,23 +1,22 @@
-//! Writes the changes that diagnostics carry into a text, whatever becomes of it.
+//! Applies the edits of fixes to a text, without checking the result.
 
 use crate::diag::Diagnostic;
 use crate::source::{FileId, Span};
 
-/// A text with changes applied.
+/// A text with fixes applied.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Applied {
     /// The text.
     pub text: String,
-    /// How many diagnostics had their change applied.
+    /// The number of fixes applied.
     pub count: usize,
-    /// What was written, in the new text.
+    /// The spans of the inserted text, in the new text.
     pub places: Vec<Span>,
 }
 
-/// Applies the changes to `file` that `diagnostics` carry, in one go; `None` when there are none.
+/// Applies the fixes of `diagnostics` to `file` in one pass; `None` if none applies.
 ///
-/// Of changes that overlap, the first is applied. One that reaches into another file or does not fit the
-/// text is left out.
+/// The first of overlapping fixes wins. A fix that edits another file or does not fit the text is skipped.
 pub fn apply(text: &str, file: FileId, diagnostics: &[Diagnostic]) -> Option<Applied> {
     let mut edits: Vec<(Span, &str)> = vec![];
     let mut count = 0;
@@ -53,7 +52,7 @@ pub fn apply(text: &str, file: FileId, diagnostics: &[Diagnostic]) -> Option<App
     Some(Applied { text: out, count, places })
 }
 
-/// Two replacements that cannot both be made: they share a byte or start at the same one.
+/// Whether two edits conflict: they share a byte or start at the same one.
 fn overlap(a: Span, b: Span) -> bool {
     (a.lo < b.hi && b.lo < a.hi) || a.lo == b.lo
 }

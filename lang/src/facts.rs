@@ -1,7 +1,7 @@
-//! What every name of a program stands for: the side table that an editor reads.
+//! Name resolutions and types of a program: the side table for editors.
 //!
-//! Filled while the program is lowered, also when it has errors. A function is read where it is called,
-//! so the names in its body have the types of its first call.
+//! It is filled during lowering, also when there are errors. A function is lowered at its calls, so the names in its
+//! body have the types of its first call.
 
 use crate::graph::{Axis, AxisId, Data, DataId, Model, ModelId, Reward, RewardId, Rollout, RolloutId, Type};
 use crate::source::Span;
@@ -9,38 +9,38 @@ use crate::source::Span;
 /// Occurrences of names and the types of expressions.
 #[derive(Clone, Debug, Default)]
 pub struct Facts {
-    /// Every occurrence of a name that means something, definitions included.
+    /// Every resolved occurrence of a name, definitions included.
     pub names: Vec<Occurrence>,
-    /// Every expression that has a value, in the order in which they were read; operands first.
+    /// The type of every expression, in lowering order; operands first.
     pub values: Vec<(Span, Type)>,
     /// The axes that types refer to.
     pub axes: Vec<Axis>,
     /// The models.
     pub models: Vec<Model>,
-    /// The data sets.
+    /// The datasets.
     pub data: Vec<Data>,
     /// The rewards.
     pub rewards: Vec<Reward>,
     /// The rollouts.
     pub rollouts: Vec<Rollout>,
-    /// Those of them that were played with an environment.
+    /// The rollouts that have an environment.
     pub episodes: Vec<RolloutId>,
     /// The rollouts whose environment is an agent.
     pub agents: Vec<RolloutId>,
 }
 
-/// A name where it stands.
+/// An occurrence of a name.
 #[derive(Clone, Debug)]
 pub struct Occurrence {
-    /// Where.
+    /// Source location.
     pub span: Span,
-    /// Where it is defined; `span` itself at the definition, `None` for what is built in.
+    /// The span of the definition; `span` itself at the definition, `None` for a built-in.
     pub def: Option<Span>,
-    /// What it stands for.
+    /// The resolution of the name.
     pub what: What,
 }
 
-/// What a name stands for.
+/// The entity that a name resolves to.
 #[derive(Clone, Debug, PartialEq)]
 pub enum What {
     /// A value: a binding, a column, a param, a member, an argument.
@@ -51,11 +51,11 @@ pub enum What {
     Axes(Vec<AxisId>),
     /// A model.
     Model(ModelId),
-    /// What `generate` or `answer` made.
+    /// The result of `generate` or `answer`.
     Rollout(RolloutId),
     /// A prompt that goes through the chat template.
     Prompt,
-    /// A data set.
+    /// A dataset.
     Data(DataId),
     /// An external reward.
     Reward(RewardId),
@@ -63,7 +63,7 @@ pub enum What {
     Function,
     /// An operator or verb of the language.
     Builtin,
-    /// Something with an error of its own.
+    /// A name whose definition has an error.
     Unknown,
 }
 

@@ -1,9 +1,8 @@
-//! Applies the safe changes that diagnostics carry.
+//! Applies the machine-applicable fixes of diagnostics.
 //!
-//! A change is kept only when the text is no worse for it: what it was for is gone, nothing is wrong in the
-//! place it wrote, and no kind of error has grown. Errors of a later kind may come to light, since what does
-//! not parse has no types, and what has no types is not held against the rules of learning. Another name is
-//! written only where the one that stands there is a slip of it: `rr` may be `lr` or `r`.
+//! A fix is kept only if its diagnostic disappears, the edited text has no new error, and no stage up to its own has
+//! more errors. Errors of later stages may appear, since text that does not parse is not type-checked, and text with
+//! type errors is not linted. A name is replaced only if the correction is unambiguous: `rr` may be `lr` or `r`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,20 +11,19 @@ pub use crate::edit::{Applied, apply};
 use crate::source::{FileId, Span};
 use crate::syntax;
 
-/// Changes tried on one text. Every kept change takes a diagnostic away, so few texts come near it.
+/// Maximum number of rounds on one text. Every kept fix removes a diagnostic, so few texts come near it.
 const LIMIT: usize = 400;
 
-/// A text that was mended as far as it goes.
+/// A text after all applicable fixes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Mended {
-    /// The text; the one given when nothing could be mended.
+    /// The fixed text; the original if no fix applied.
     pub text: String,
-    /// Diagnostics whose change was applied.
+    /// The number of fixes applied.
     pub count: usize,
 }
 
-/// Applies changes until none is left that leaves the text better. `check` gives the diagnostics of a text,
-/// whose own file has the id 0.
+/// Applies fixes until none improves the text. `check` returns the diagnostics of a text, whose own file has the id 0.
 pub fn mend(text: &str, check: &dyn Fn(&str) -> Vec<Diagnostic>) -> Mended {
     let mut mended = Mended { text: text.into(), count: 0 };
     let mut refused: BTreeSet<String> = BTreeSet::new();
@@ -36,7 +34,7 @@ pub fn mend(text: &str, check: &dyn Fn(&str) -> Vec<Diagnostic>) -> Mended {
             let fix = d.fix.as_ref();
             fix.is_some_and(|f| f.certainty == Certainty::Sure && !refused.contains(&key(d, f)))
         });
-        // All at once is right nearly always; otherwise one at a time finds the one that is not.
+        // Applying all fixes at once nearly always works; otherwise they are tried one at a time.
         let mut better = step(&state, &open, check);
         if better.is_none() {
             for d in &open {
@@ -55,11 +53,11 @@ pub fn mend(text: &str, check: &dyn Fn(&str) -> Vec<Diagnostic>) -> Mended {
     mended
 }
 
-/// A text with what is wrong with it.
+/// A text with its diagnostics.
 struct State {
     text: String,
     diagnostics: Vec<Diagnostic>,
-    /// Messages of the parser alone: they say what the text is before it means anything.
+    /// The parser's messages, which distinguish syntax errors from other errors.
     syntax: BTreeSet<String>,
 }
 
@@ -69,7 +67,7 @@ impl State {
         State { text: text.into(), diagnostics, syntax: parsed.into_iter().map(|d| d.message).collect() }
     }
 
-    /// Which stage finds the diagnostic: a stage is silent while an earlier one fails.
+    /// The stage that reports a diagnostic; a stage does not run while an earlier one fails.
     fn stage(&self, d: &Diagnostic) -> usize {
         match d.code.chars().next() {
             Some('E') if self.syntax.contains(&d.message) => 0,
@@ -89,7 +87,7 @@ impl State {
     }
 }
 
-/// The text with the changes of `open`, if it is better.
+/// The text with the fixes of `open`, if that improves it.
 fn step(state: &State, open: &[Diagnostic], check: &dyn Fn(&str) -> Vec<Diagnostic>) -> Option<(State, usize)> {
     let applied = apply(&state.text, FileId(0), open)?;
     let next = State::new(&applied.text, check(&applied.text));
@@ -116,7 +114,7 @@ fn touches(a: Span, b: Span) -> bool {
     a.file == b.file && a.lo <= b.hi && b.lo <= a.hi
 }
 
-/// Names a change without its place, which moves as the text changes.
+/// A key for a fix that omits its position, which moves as the text changes.
 fn key(d: &Diagnostic, fix: &Fix) -> String {
     let new: Vec<&str> = fix.edits.iter().map(|(_, new)| new.as_str()).collect();
     format!("{} {} {new:?}", d.code, d.message)

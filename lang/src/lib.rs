@@ -1,7 +1,7 @@
 //! The `.rlhf` language: text → tree → graph.
 //!
-//! Pure: nothing here reads files, the clock or the environment, prints, or knows of libtorch. Texts
-//! come in, plain values go out, so the same code serves the command line, an editor and every rank.
+//! The crate is pure: it does not read files, the clock or the environment, print, or use libtorch. Texts come in,
+//! plain values go out, so the same code serves the command line, an editor and every rank.
 
 extern crate alloc;
 

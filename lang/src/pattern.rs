@@ -142,7 +142,7 @@ fn literal(hir: &Hir) -> Option<&str> {
     }
 }
 
-/// Whether it is `.*` or `.+` without `(?s)`.
+/// Whether a pattern is `.*` or `.+` without `(?s)`.
 fn is_line(hir: &Hir) -> bool {
     let HirKind::Repetition(repeated) = hir.kind() else {
         return false;

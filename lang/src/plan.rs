@@ -1,4 +1,4 @@
-//! A plan in a text of its own, held against the program it is for: what `--plan FILE` names.
+//! A plan in a separate file, as given by `--plan FILE`, checked against its program.
 
 use crate::ast::ItemKind;
 use crate::compile::Request;
@@ -8,7 +8,7 @@ use crate::lint;
 use crate::sema::Sema;
 use crate::source::{Sources, Span};
 
-/// What came of a plan's text.
+/// The result of compiling a plan.
 pub struct Planned {
     /// The texts of the program, and after them that of the plan.
     pub sources: Sources,
@@ -18,10 +18,9 @@ pub struct Planned {
     pub diagnostics: Vec<Diagnostic>,
 }
 
-/// Reads the `place` item of a text for the program that `graph` is and `sources` are of.
+/// Compiles the `place` item of a text for the program given by `graph` and `sources`.
 ///
-/// The text may hold the item alone or be a whole program, of which the rest counts only as far as the item
-/// reads its params.
+/// The text may contain only that item, or be a whole program, of which only the params that the item reads are used.
 pub fn compile_plan(request: &Request, graph: &Graph, sources: &Sources) -> Planned {
     let mut sema = Sema::new(&graph.name, request.load);
     sema.sources = sources.clone();
@@ -50,7 +49,7 @@ pub fn compile_plan(request: &Request, graph: &Graph, sources: &Sources) -> Plan
                 .help("as in `place grpo on cluster(nodes: 1, gpus: 8) { … }`"),
         );
     } else if place.is_some() || found.iter().any(within) {
-        // The rest of a program is not run from here.
+        // Errors outside the `place` item do not matter, since that program is not run.
         found.retain(within);
     }
     if let Some(place) = &place {

@@ -1,4 +1,4 @@
-//! The element-wise operations on single numbers, as the ranks compute them with libtorch. Booleans are 0 and 1, and NaN is none.
+//! Element-wise operations on scalars, as the ranks compute them with libtorch. Booleans are 0 and 1, and NaN is none.
 
 use super::{Binary, Unary};
 
@@ -35,7 +35,7 @@ impl Binary {
             Binary::Sub => x - y,
             Binary::Mul => x * y,
             Binary::Div => x / y,
-            // The sign is the divisor's.
+            // The result has the sign of the divisor.
             Binary::Rem if x % y != 0.0 && (x % y < 0.0) != (y < 0.0) => x % y + y,
             Binary::Rem => x % y,
             Binary::Pow => x.powf(y),

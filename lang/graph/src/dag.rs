@@ -1,4 +1,4 @@
-//! Nodes and edges in petgraph's acyclic graph: a cycle is refused when its last edge is added.
+//! The DAG of calls, on petgraph's acyclic graph: an edge that would close a cycle is rejected.
 
 use petgraph::Direction;
 use petgraph::acyclic::Acyclic;
@@ -9,7 +9,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::{Edge, Node};
 
-/// Names a node of one [`Dag`].
+/// Index of a node in one [`Dag`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct NodeId(pub u32);
 
@@ -56,7 +56,7 @@ impl Dag {
         self.inner.nodes_iter().map(|i| NodeId(i.index() as u32))
     }
 
-    /// Edges as (from, to, what).
+    /// Edges as (source, target, payload).
     pub fn edges(&self) -> impl Iterator<Item = (NodeId, NodeId, &Edge)> + '_ {
         let inner = self.inner.inner();
         inner
@@ -64,7 +64,7 @@ impl Dag {
             .map(|e| (NodeId(e.source().index() as u32), NodeId(e.target().index() as u32), e.weight()))
     }
 
-    /// What flows into a node.
+    /// Incoming edges of a node, with their sources.
     pub fn inputs(&self, id: NodeId) -> impl Iterator<Item = (NodeId, &Edge)> + '_ {
         let inner = self.inner.inner();
         inner.edges_directed(index(id), Direction::Incoming).map(|e| (NodeId(e.source().index() as u32), e.weight()))

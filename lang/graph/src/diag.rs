@@ -1,17 +1,17 @@
-//! Diagnostics: what is wrong, where, and what would work.
+//! Diagnostics: a message, its source locations and a suggested fix.
 //!
-//! Plain values: this crate never prints. The command line renders them with miette, as JSON or on
-//! one line each; a rank sends them over its pipe.
+//! They are plain values: this crate never prints. The command line renders them with miette, as JSON or on one line
+//! each; a rank sends them over its pipe.
 
 use serde::{Deserialize, Serialize};
 
 use crate::source::Span;
 
-/// How bad it is.
+/// Severity of a diagnostic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Level {
-    /// Worth knowing.
+    /// Informational.
     Hint,
     /// Likely a mistake; the program still runs.
     Warning,
@@ -19,39 +19,39 @@ pub enum Level {
     Error,
 }
 
-/// A span with words beside it.
+/// A span with an annotation.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Label {
-    /// Where.
+    /// The annotated span.
     pub span: Span,
-    /// What is there, in a few words; may be empty for the primary label.
+    /// A short annotation; may be empty for the primary label.
     pub text: String,
 }
 
-/// Whether a change can be made without asking.
+/// Applicability of a fix.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Certainty {
-    /// It says what was meant: `--fix` makes it.
+    /// Machine-applicable: `--fix` applies it.
     #[default]
     Sure,
-    /// It is likely, such as the nearest name: an editor offers it.
+    /// A likely correction, such as the nearest name: an editor offers it.
     Guess,
 }
 
-/// A replacement of text that mends the problem.
+/// Text edits that fix a problem.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Fix {
-    /// What the fix does, as in "import it".
+    /// A short description, as in "import it".
     pub title: String,
     /// Replacements, none overlapping another.
     pub edits: Vec<(Span, String)>,
-    /// Whether it can be made without asking.
+    /// Whether the fix can be applied automatically.
     #[serde(default)]
     pub certainty: Certainty,
 }
 
-/// One message: it names the cause in one line, points at the text to change, and says what would work.
+/// One message: it names the cause in one line, points at the text to change, and suggests a remedy.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Diagnostic {
     /// `E010`; empty for failures that have no page, such as a missing file given on the command line.
@@ -60,9 +60,9 @@ pub struct Diagnostic {
     pub level: Level,
     /// One line that makes sense alone.
     pub message: String,
-    /// The smallest text to change first, then the other halves of the conflict.
+    /// The primary label, on the smallest text to change, followed by related locations.
     pub labels: Vec<Label>,
-    /// What would work.
+    /// Suggested remedy.
     pub help: Option<String>,
     /// A safe mechanical change, where one exists.
     pub fix: Option<Fix>,
@@ -79,12 +79,12 @@ impl Diagnostic {
         Self::at(Level::Warning, code, span, message)
     }
 
-    /// A hint at a place.
+    /// A hint pointing at `span`.
     pub fn hint(code: &str, span: Span, message: impl Into<String>) -> Self {
         Self::at(Level::Hint, code, span, message)
     }
 
-    /// An error that no source text is to blame for.
+    /// An error without a source location.
     pub fn bare(code: &str, message: impl Into<String>) -> Self {
         Diagnostic {
             code: code.into(),
@@ -101,7 +101,7 @@ impl Diagnostic {
         Diagnostic { level, labels, ..Self::bare(code, message) }
     }
 
-    /// Puts words beside the primary span.
+    /// Sets the text of the primary label.
     pub fn here(mut self, text: impl Into<String>) -> Self {
         if let Some(first) = self.labels.first_mut() {
             first.text = text.into();
@@ -109,25 +109,25 @@ impl Diagnostic {
         self
     }
 
-    /// Labels another place.
+    /// Adds a secondary label.
     pub fn label(mut self, span: Span, text: impl Into<String>) -> Self {
         self.labels.push(Label { span, text: text.into() });
         self
     }
 
-    /// Says what would work.
+    /// Sets the help text.
     pub fn help(mut self, text: impl Into<String>) -> Self {
         self.help = Some(text.into());
         self
     }
 
-    /// Attaches a safe change.
+    /// Attaches a machine-applicable fix.
     pub fn fix(mut self, title: impl Into<String>, edits: Vec<(Span, String)>) -> Self {
         self.fix = Some(Fix { title: title.into(), edits, certainty: Certainty::Sure });
         self
     }
 
-    /// Attaches a change that is likely to be meant.
+    /// Attaches a fix that needs the user's confirmation.
     pub fn guess(self, title: impl Into<String>, edits: Vec<(Span, String)>) -> Self {
         let mut d = self.fix(title, edits);
         if let Some(fix) = &mut d.fix {
@@ -136,7 +136,7 @@ impl Diagnostic {
         d
     }
 
-    /// The place to change first.
+    /// The span of the primary label.
     pub fn span(&self) -> Option<Span> {
         self.labels.first().map(|l| l.span)
     }

@@ -5,13 +5,13 @@ use serde::{Deserialize, Serialize};
 use super::{Graph, ModelId, NodeId, NodeKind, Sampling};
 use crate::source::Span;
 
-/// `engine: vllm(server)`
+/// An inference engine: `engine: vllm(server)`.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Engine {
     pub kind: EngineKind,
     /// The URLs of its servers, separated by spaces.
     pub url: String,
-    /// Seconds for which a server may answer nobody.
+    /// Seconds for which a server may go without answering any request.
     pub timeout: f64,
     /// Concurrent requests per server.
     pub workers: usize,
@@ -22,11 +22,11 @@ pub struct Engine {
     pub admin: Option<String>,
     #[serde(default)]
     pub transfer: Transfer,
-    /// The call that names it.
+    /// The `vllm(…)` or `sglang(…)` call.
     pub span: Span,
 }
 
-/// The servers that can sample.
+/// Supported inference servers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum EngineKind {
@@ -34,7 +34,7 @@ pub enum EngineKind {
     Sglang,
 }
 
-/// The route of weights to a server.
+/// Transport of weights to a server.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Transfer {
@@ -92,9 +92,9 @@ impl EngineKind {
         }
     }
 
-    /// Whether the server's log-probabilities differ from the full softmax at the call's temperature. Both servers leave out the
-    /// end tokens before `min_tokens`. vLLM also renormalizes after its filters, and raises temperatures to 0.01. SGLang
-    /// ignores the temperature with `top_k: 1`.
+    /// Whether the server's log-probabilities differ from the full softmax at the call's temperature. Both servers mask
+    /// the end tokens before `min_tokens`. vLLM also renormalizes after its filters, and raises temperatures to 0.01.
+    /// SGLang ignores the temperature with `top_k: 1`.
     pub(super) fn alters_logp(self, sampling: &Sampling) -> bool {
         let is_raised = sampling.temperature > 0.0 && sampling.temperature < 0.01;
         sampling.min_tokens > 0

@@ -1,7 +1,7 @@
-//! Pure expressions as a shared DAG: what `Map` nodes compute and what `Train` nodes minimize.
+//! Pure expressions as a shared DAG: the computations of `Map` nodes and the losses of `Train` nodes.
 //!
-//! Functions are inlined, params are folded, names are gone. A node may be used by several others
-//! and is computed once. All numbers are real; `none` is a number without a value.
+//! Functions are inlined, params are folded, names are resolved. A node may be used by several others and is computed
+//! once. All numbers are real; `none` is a missing value.
 
 use serde::{Deserialize, Serialize};
 
@@ -18,7 +18,7 @@ pub struct ExprRef(pub u32);
 pub enum Elem {
     /// A real number, or none.
     Float,
-    /// A whole number.
+    /// An integer.
     Int,
     /// true or false.
     Bool,
@@ -28,7 +28,7 @@ pub enum Elem {
     Chat,
     /// A list of strings.
     TextList,
-    /// A list of whole numbers.
+    /// A list of integers.
     IntList,
     /// A list of real numbers.
     FloatList,
@@ -37,7 +37,7 @@ pub enum Elem {
 }
 
 impl Elem {
-    /// The type as the language writes it.
+    /// The type's name in the language.
     pub fn name(self) -> &'static str {
         match self {
             Elem::Float => "float",
@@ -52,7 +52,7 @@ impl Elem {
         }
     }
 
-    /// Whether values are lists or objects that programs pass on whole.
+    /// Whether values are lists or objects, which programs pass on unchanged.
     pub fn is_json(self) -> bool {
         matches!(self, Elem::TextList | Elem::IntList | Elem::FloatList | Elem::Json)
     }
@@ -62,9 +62,9 @@ impl Elem {
 /// the axes it is ragged over.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Type {
-    /// What one element is.
+    /// Element type.
     pub elem: Elem,
-    /// `[B, G, T]`
+    /// Axes, as in `[B, G, T]`.
     pub axes: Vec<AxisId>,
 }
 
@@ -78,13 +78,13 @@ impl Type {
 /// One operation.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Expr {
-    /// What is done.
+    /// The operation.
     pub op: Op,
     /// Operands; every one has a smaller index than this expression.
     pub args: Vec<ExprRef>,
-    /// The result. Operands are broadcast to its axes by name.
+    /// The result type. Operands are broadcast to its axes by name.
     pub ty: Type,
-    /// The text it came from.
+    /// Source location.
     pub span: Span,
 }
 
@@ -97,7 +97,7 @@ impl Expr {
             Op::Unary(U::Not | U::Sign | U::Floor | U::Ceil | U::Round) => &[],
             Op::Binary(B::Eq | B::Ne | B::Lt | B::Le | B::Gt | B::Ge | B::And | B::Or) => &[],
             Op::Reduce { op: Reduce::Any | Reduce::All | Reduce::Count | Reduce::Argmax, .. } => &[],
-            // The condition chooses, it does not carry.
+            // No gradient flows through the condition.
             Op::Select => &self.args[1..],
             Op::Pick(_) => &self.args[..1],
             _ => &self.args,
@@ -115,9 +115,9 @@ pub enum Op {
     Bool(bool),
     /// A constant.
     Text(String),
-    /// What a node produced. The leaves through which gradients leave a loss.
+    /// The output of a node. Gradients leave a loss through these leaves.
     Value(ValueId),
-    /// A number carried from the iteration before.
+    /// A number carried over from the previous iteration.
     State(StateId),
     /// The current iteration, from 1.
     Iteration,
@@ -135,7 +135,7 @@ pub enum Op {
     Stop,
     /// Removes `axes`. `mean`/`sum`/`count` of booleans count the true ones.
     Reduce {
-        /// Which reduction.
+        /// The kind of reduction.
         op: Reduce,
         /// The axes removed; never empty.
         axes: Vec<AxisId>,
@@ -146,7 +146,7 @@ pub enum Op {
     Shift {
         /// The sequence axis.
         axis: AxisId,
-        /// Positive: later; negative: earlier.
+        /// Offset: positive shifts towards later positions.
         by: i64,
     },
     /// The row's first element; the axis is removed. Zero for an empty row.
@@ -166,27 +166,28 @@ pub enum Op {
     /// The element of `x` at `args[1]` along the fixed `axis`, which is removed. A ragged axis over it
     /// becomes the one of the picked responses.
     Pick(AxisId),
-    /// The elements of `x` along the fixed `axis` whose `args[1]` is largest, along `into`: largest
-    /// first, earlier first among equals.
+    /// The top-k elements of `x` along the fixed `axis`, by `args[1]`, on the axis `into`. Sorted in descending order;
+    /// ties keep their order.
     Top {
         /// The axis selected from.
         axis: AxisId,
-        /// The axis of those that are kept.
+        /// The axis of the selected elements.
         into: AxisId,
     },
     /// The rows of `x` where `args[1]` holds, in their order, along the axis of the subset; no more
     /// than its limit.
     Restrict(AxisId),
-    /// `x` over this ragged axis of steps as one row per step, or the other way round.
+    /// Converts `x` between this ragged axis of steps and one row per step, in either direction.
     Regroup(AxisId),
-    /// `x`, which has an element per step, at each token; `args[1]` is the step of each.
+    /// Broadcasts the per-step `x` to tokens; `args[1]` is the step index of each token.
     AtSteps,
-    /// The log-probability of every token of the vocabulary, of which `x` is the `Distribution` of a pass. Only element-wise
-    /// operations and `Likeliest` stand between it and an `OverVocabulary`, which computes them for a few tokens at a time.
+    /// Log-probabilities over the whole vocabulary; `x` is the `Distribution` of a forward pass. Only element-wise
+    /// operations and `Likeliest` may occur between it and an `OverVocabulary`, which evaluates them in chunks of
+    /// tokens.
     Vocabulary(AxisId),
-    /// `x` at the tokens of the vocabulary at which `args[1]` is largest: as many as the axis has.
+    /// `x` at the top-k vocabulary entries of `args[1]`, where k is the size of the axis.
     Likeliest(AxisId),
-    /// Removes the vocabulary: a sum, a mean, the least or the largest.
+    /// Reduces the vocabulary axis by sum, mean, min or max.
     OverVocabulary(Reduce, AxisId),
     /// Element-wise on text.
     OnText(TextOp),

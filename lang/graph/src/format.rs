@@ -4,14 +4,14 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// A line is `Variant "name" "its paragraph in the reference"`. The name is also the ending of such files.
+/// Each entry is `Variant "name" "paragraph in the reference"`. The name is also the file extension.
 macro_rules! formats {
     ($($variant:ident $name:literal $doc:literal,)*) => {
-        /// What a `data` item reads.
+        /// The source format of a `data` item.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
         pub enum DataFormat {
             $(#[doc = $doc] #[serde(rename = $name)] $variant,)*
-            /// A Hugging Face data set: a directory of files in the other formats.
+            /// A Hugging Face dataset: a directory of files in the other formats.
             #[serde(rename = "hf")]
             Hf,
             /// Numbered rows without a file; the path is `start..stop`.
@@ -26,13 +26,13 @@ macro_rules! formats {
             /// The formats of single files.
             pub const FILES: &[DataFormat] = &[$(DataFormat::$variant),*];
 
-            /// Their sections of the reference.
+            /// The reference sections of the file formats.
             pub const REFERENCE: &str = concat!($(
                 "\n## ", $name, "\n\n    ", $name, "(path: path)\n\n", $doc,
                 "\n\n    data m = ", $name, "(\"more.", $name, "\") { question: text }\n",
             )*);
 
-            /// As programs write it.
+            /// The format's name in programs.
             pub fn name(self) -> &'static str {
                 match self {
                     $(DataFormat::$variant => $name,)*
@@ -61,7 +61,7 @@ impl DataFormat {
         DataFormat::all().find(|format| format.name() == name)
     }
 
-    /// The format that a file's ending names.
+    /// The format for a path's file extension.
     pub fn of_path(path: &str) -> Option<DataFormat> {
         DataFormat::named(path.rsplit_once('.')?.1).filter(|format| DataFormat::FILES.contains(format))
     }

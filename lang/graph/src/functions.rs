@@ -1,13 +1,13 @@
-//! The table of built-in functions: a line gives an operation and the name by which programs call it.
+//! The table of built-in functions: each entry gives an operation and the name by which programs call it.
 //!
-//! The checker, its suggestions and the printer of graphs all read the names here. Stored jobs hold the variants' own
-//! names, so a variant is never renamed.
+//! The checker, its suggestions and the graph printer all read the names here. Stored jobs contain the variant names,
+//! so a variant is never renamed.
 
 use serde::{Deserialize, Serialize};
 
 use super::ForwardOutput;
 
-/// Declares enums whose variants may have a name. One without is an operator, or is made by the checker.
+/// Declares enums whose variants may have a name. An unnamed variant is an operator, or is created by the checker.
 macro_rules! functions {
     ($($(#[$doc:meta])* pub enum $family:ident {
         $($(#[$about:meta])* $variant:ident $(= $name:literal)?,)*
@@ -61,11 +61,11 @@ functions! {
         Count = "count",
         /// The index, from 0, of the first largest element along one fixed axis.
         Argmax = "argmax",
-        /// What a share of the elements, the second operand, is at most; linear between two of them.
+        /// The quantile at the fraction given by the second operand, with linear interpolation.
         Quantile = "quantile",
     }
 
-    /// Operations on text and on conversations. None in, none (or false) out.
+    /// Operations on text and on conversations. A none operand gives none, or false.
     pub enum TextOp {
         /// `contains(x, part)`
         Contains = "contains",
@@ -81,7 +81,7 @@ functions! {
         Number = "number",
         /// `last_number(x)`: the last number that occurs in the text, or none.
         LastNumber = "last_number",
-        /// Without surrounding white space.
+        /// Removes surrounding white space.
         Trim = "trim",
         /// Lower case.
         Lower = "lower",
@@ -97,12 +97,12 @@ functions! {
         Join = "join",
         /// `a + b` of two texts.
         Concat,
-        /// What two texts begin with alike, or two conversations: their messages. At least the last message or
-        /// character of each is left out, and a space before the place where two strings diverge.
+        /// The common prefix of two texts, or the common messages of two conversations. It excludes at least the last
+        /// message or character of each, and a space before the point where two strings diverge.
         CommonPrefix = "common_prefix",
-        /// A text, or a conversation, without the other in front.
+        /// A text or a conversation with the given prefix removed.
         RemovePrefix = "remove_prefix",
-        /// The messages before the first of the assistant.
+        /// The messages before the first assistant message.
         Opening = "opening",
         /// A conversation of a system message and then the second operand: a user's text or a conversation.
         System,
@@ -140,7 +140,7 @@ const OTHERS: &[(&str, Builtin)] = &[
     ("score", Builtin::Pass(ForwardOutput::Score)),
 ];
 
-/// What a built-in name does.
+/// The operation behind a built-in name.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Builtin {
     Unary(Unary),
@@ -163,11 +163,11 @@ pub enum Builtin {
     Generate,
     Answer,
     Uniform,
-    /// Rows for a pool, behind `next`.
+    /// Adds rows to a pool, in a `next` statement.
     Append,
-    /// Of two models, behind `next`.
+    /// Interpolates two models, in a `next` statement.
     Lerp,
-    /// One output of a pass over a rollout.
+    /// One output of a forward pass over a rollout.
     Pass(ForwardOutput),
 }
 
@@ -180,7 +180,7 @@ impl Builtin {
         Builtin::all().map(|(name, _)| name)
     }
 
-    /// Empty for an operation that is not written as a call.
+    /// The function's name; empty for an operation that is not written as a call.
     pub fn name(self) -> &'static str {
         Builtin::all().find(|(_, builtin)| *builtin == self).map_or("", |(name, _)| name)
     }

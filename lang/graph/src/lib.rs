@@ -1,10 +1,10 @@
-//! The program as a static dataflow graph: what lowering produces and what every later stage reads.
+//! The program as a static dataflow graph: the result of lowering and the input of every later stage.
 //!
-//! Nodes are model function calls, rewards, maps and training; edges carry data or a model version.
-//! The graph holds no syntax: params are folded to their values, functions are inlined, axes are
-//! numbered. It serialises, so one compilation can be handed to every rank.
+//! Nodes are model function calls, rewards, maps and training; edges carry data or a model version. The graph holds no
+//! syntax: params are folded to their values, functions are inlined, axes are numbered. It is serialisable, so one
+//! compilation can be sent to every rank.
 //!
-//! Spans, diagnostics and the display of numbers are here too, so that the runtime needs nothing of `rlhf-lang`.
+//! Spans, diagnostics and number formatting are here too, so that the runtime does not depend on `rlhf-lang`.
 
 mod arithmetic;
 mod dag;
@@ -72,13 +72,13 @@ pub struct StateId(pub u32);
 pub struct Graph {
     /// The program's name: its file's stem.
     pub name: String,
-    /// Its `//!` text.
+    /// The program's `//!` documentation.
     pub doc: String,
     /// Params in order, with the values of this run.
     pub params: Vec<Param>,
     /// All axes.
     pub axes: Vec<Axis>,
-    /// Data sets.
+    /// Datasets.
     pub data: Vec<Data>,
     /// Models.
     pub models: Vec<Model>,
@@ -86,41 +86,41 @@ pub struct Graph {
     pub rewards: Vec<Reward>,
     /// Numbers carried from one iteration to the next.
     pub states: Vec<State>,
-    /// Rollouts: what `generate` and `answer` make, and selections of them.
+    /// Rollouts: the results of `generate` and `answer`, and selections of them.
     pub rollouts: Vec<Rollout>,
-    /// Everything with a name, and the anonymous results of nodes.
+    /// Named values and the anonymous outputs of nodes.
     pub values: Vec<Value>,
     /// The expression arena; operands precede their users.
     pub exprs: Vec<Expr>,
-    /// How often the step runs.
+    /// Length of the run.
     pub schedule: Schedule,
-    /// Which rows come first.
+    /// Order in which the step reads rows.
     pub order: RowOrder,
     /// The selection for which the step reads further batches.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub refill: Option<Refill>,
     /// Nodes and edges of the step and of every eval.
     pub dag: Dag,
-    /// What the step logs outside `train`.
+    /// Metrics that the step logs outside `train`.
     pub metrics: Vec<Metric>,
     /// The evaluations.
     pub evals: Vec<Eval>,
-    /// The plan that the program's text holds.
+    /// The program's `place` block.
     pub place: Option<WrittenPlan>,
-    /// Bodies of imported functions are inlined, but the fact is worth showing: `std.kl.k3`.
+    /// Imported functions in use, such as `std.kl.k3`. For display only: their bodies are inlined.
     pub imports: Vec<String>,
 }
 
-/// `rows D = B where …, limit: 8, rounds: 4`
+/// Dynamic sampling: `rows D = B where …, limit: 8, rounds: 4`.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Refill {
     /// `B`, which grows by a batch in every round.
     pub rows: AxisId,
     /// A boolean per row.
     pub condition: ValueId,
-    /// For so many rows it is to hold.
+    /// Number of rows that must satisfy the condition.
     pub limit: usize,
-    /// Batches per iteration at most.
+    /// Maximum number of batches per iteration.
     pub rounds: usize,
 }
 
@@ -139,7 +139,7 @@ pub struct Param {
     pub default: Option<String>,
     /// The value of this run.
     pub value: Const,
-    /// Given by the user rather than by the default.
+    /// Whether the user overrode the default.
     pub overridden: bool,
     /// The declaration.
     pub span: Span,
@@ -151,11 +151,11 @@ pub struct Param {
 pub enum Const {
     /// true or false.
     Bool(bool),
-    /// A whole number.
+    /// An integer.
     Int(i64),
     /// A real number.
     Float(f64),
-    /// Text, a path, a checkpoint or one of an enum.
+    /// Text, a path, a checkpoint or an enum case.
     Text(String),
 }
 
@@ -171,7 +171,7 @@ impl std::fmt::Display for Const {
 }
 
 impl Const {
-    /// The number that it is.
+    /// The numeric value, if the constant is a number.
     pub fn number(&self) -> Option<f64> {
         match self {
             Const::Int(v) => Some(*v as f64),
@@ -180,7 +180,7 @@ impl Const {
         }
     }
 
-    /// Its element type.
+    /// The element type of the constant.
     pub fn elem(&self) -> Elem {
         match self {
             Const::Bool(_) => Elem::Bool,
@@ -196,46 +196,46 @@ impl Const {
 pub struct Axis {
     /// The name; empty for the implicit row axis of `eval … over d`.
     pub name: String,
-    /// How long it is.
+    /// The axis size.
     pub size: AxisSize,
-    /// The axes it is ragged over, outermost first; empty for the others.
+    /// The axes it is ragged over, outermost first; empty unless it is ragged.
     pub parents: Vec<AxisId>,
-    /// The axis that this one is a selection of: `D` of `B` after `rows D = B where …`, the tokens of
-    /// a picked response of the tokens of all.
+    /// The axis that this one is selected from: `B` for `D` after `rows D = B where …`, or the token axis of all
+    /// responses for the token axis of a picked one.
     pub of: Option<AxisId>,
-    /// Where it is introduced.
+    /// The span that introduces the axis.
     pub span: Span,
 }
 
-/// How long an axis is.
+/// The size of an axis.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub enum AxisSize {
-    /// This long.
+    /// A constant size.
     Fixed(usize),
-    /// As long as its data set.
+    /// The number of rows of a dataset.
     Rows(DataId),
-    /// Each row its own length, at most this.
+    /// A length per row, up to this limit.
     Ragged(usize),
     /// The rows that `rows … where …` keeps, at most this many.
     Subset(Option<usize>),
-    /// One row for each element of this ragged axis of steps, in their order: what lets a step be a prompt.
+    /// One row per element of this ragged axis of steps, in order, so that a step can be a prompt.
     Steps(AxisId),
-    /// The tokens that could stand at a place: all, or so many likeliest. No type has this axis: see [`Op::Vocabulary`].
+    /// The vocabulary, or its top-k tokens. No type has this axis: see [`Op::Vocabulary`].
     Vocabulary(Option<usize>),
 }
 
-/// A data set.
+/// A dataset.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Data {
     /// The name.
     pub name: String,
     pub format: DataFormat,
     /// The path as written, relative to the program's folder or to the working directory; the id of
-    /// an `hf` data set.
+    /// an `hf` dataset.
     pub path: String,
-    /// The split of an `hf` data set.
+    /// The split of an `hf` dataset.
     pub split: Option<String>,
-    /// The part of an `hf` data set that has several with the same split.
+    /// The configuration (subset) of an `hf` dataset.
     pub config: Option<String>,
     /// Columns.
     pub columns: Vec<Column>,
@@ -258,7 +258,7 @@ pub struct Column {
     pub name: String,
     /// The name in the file.
     pub source: String,
-    /// Its type.
+    /// The element type.
     pub elem: Elem,
     /// The declaration.
     pub span: Span,
@@ -271,46 +271,46 @@ pub struct State {
     pub name: String,
     /// `float`, `int` or `bool`.
     pub elem: Elem,
-    /// Its value in the first iteration.
+    /// The value in the first iteration.
     pub init: Const,
-    /// The data set of which every row has its own.
+    /// The dataset of a per-row state.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub per: Option<DataId>,
-    /// A column of that data set; rows that are equal in it share their value.
+    /// The key column in `per`: rows with equal keys share a value.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub key: Option<usize>,
     /// The declaration.
     pub span: Span,
 }
 
-/// Something a node produces.
+/// An output of a node.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Value {
     /// The name in the program: `adv`, `roll.text`, `question`.
     pub name: String,
-    /// Its type.
+    /// The type.
     pub ty: Type,
-    /// Where it is bound.
+    /// The span of the binding.
     pub span: Span,
 }
 
 /// A logged number.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Metric {
-    /// Its name.
+    /// The name.
     pub name: String,
     /// A scalar.
     pub expr: ExprRef,
-    /// Where.
+    /// The span of the name.
     pub span: Span,
 }
 
-/// How often the step runs.
+/// The length of a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Schedule {
-    /// This many iterations.
+    /// A number of iterations.
     Iterations(usize),
-    /// This many passes over the data.
+    /// A number of passes over the data.
     Epochs(usize),
 }
 
@@ -318,19 +318,19 @@ pub enum Schedule {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum RowOrder {
-    /// Another order in every pass over the data, drawn from the seed.
+    /// Reshuffled in every epoch, from the seed.
     #[default]
     Shuffled,
-    /// As the data has them, in every pass.
+    /// The dataset's own order, in every epoch.
     Data,
 }
 
 /// An evaluation.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Eval {
-    /// Iterations between two of them; one also runs before the first iteration and after the last.
+    /// Iterations between evaluations; one also runs before the first iteration and after the last.
     pub every: usize,
-    /// What is logged.
+    /// Logged metrics.
     pub metrics: Vec<Metric>,
     /// The item.
     pub span: Span,
@@ -339,11 +339,12 @@ pub struct Eval {
 /// An edge.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Edge {
-    /// A value flows.
+    /// A dependency on a value.
     Data(ValueId),
-    /// A rollout flows.
+    /// A dependency on a rollout.
     Rollout(RolloutId),
-    /// The target reads the model before the source changes it, or after the source made it.
+    /// An ordering on a model's weights: a read precedes the update that overwrites them, or follows the update that
+    /// produces them.
     Version(ModelId),
 }
 
@@ -373,12 +374,12 @@ impl Graph {
         &self.models[m.0 as usize]
     }
 
-    /// Whether the program changes a model: `train` one that is not frozen, `next` a frozen one.
+    /// Whether the program updates a model: by `train`, or by `next` for a frozen one.
     pub fn changes(&self, m: ModelId) -> bool {
         self.kinds().any(|kind| kind.changes() == Some(m))
     }
 
-    /// The kind of a model, of its origin for a frozen one.
+    /// The kind of a model; for a frozen model, the kind of its origin.
     pub fn head(&self, m: ModelId) -> &ModelKind {
         match &self.model(m).kind {
             ModelKind::Frozen(of) => match self.models.get(of.0 as usize) {
@@ -403,7 +404,7 @@ impl Graph {
         &self.rollouts[r.0 as usize]
     }
 
-    /// The `generate` or `answer` that made a rollout, behind selections of it.
+    /// The `generate` or `answer` that produced a rollout, looking through selections.
     pub fn maker(&self, rollout: RolloutId) -> Option<&NodeKind> {
         match self.kinds().find(|kind| kind.rollout() == Some(rollout))? {
             NodeKind::Select { from, .. } => self.maker(*from),
@@ -411,7 +412,7 @@ impl Graph {
         }
     }
 
-    /// The environment that a rollout was played with.
+    /// The environment of a rollout's episodes.
     pub fn environment(&self, rollout: RolloutId) -> Option<RewardId> {
         match self.maker(rollout)? {
             NodeKind::Generate { with, .. } => Some(with.as_ref()?.env),
@@ -425,7 +426,7 @@ impl Graph {
         reading.filter_map(|kind| self.maker(kind.rollout()?)?.rollout()).any(|rollout| rollout == sampled)
     }
 
-    /// Whether the program reads what the episodes of an environment earn.
+    /// Whether the program reads the rewards of an environment's episodes.
     pub fn reads_reward(&self, env: RewardId) -> bool {
         let reading = self.kinds().filter(|kind| kind.members().iter().any(|(member, _)| member.is_reward()));
         reading.filter_map(NodeKind::rollout).any(|rollout| self.environment(rollout) == Some(env))
@@ -440,7 +441,7 @@ impl Graph {
         }
     }
 
-    /// The data sets that the step or an evaluation reads, each with the axis of its rows and its condition on them.
+    /// The datasets that the step or an evaluation reads, each with its row axis and its row filter.
     pub fn loads(&self, scope: Scope) -> impl Iterator<Item = (DataId, AxisId, Option<ExprRef>)> {
         self.order(scope).into_iter().filter_map(|id| match self.dag.node(id).kind {
             NodeKind::Load { data, axis, filter, .. } => Some((data, axis, filter)),
@@ -456,23 +457,23 @@ impl Graph {
         })
     }
 
-    /// The pool that a data set is.
+    /// The pool settings of a dataset, if it is a pool.
     pub fn pool(&self, data: DataId) -> Option<Pool> {
         self.data[data.0 as usize].pool
     }
 
-    /// The node that makes a value.
+    /// The node that produces a value.
     pub fn node_of(&self, value: ValueId) -> Option<NodeId> {
         self.dag.order().find(|id| self.dag.node(*id).kind.values().contains(&value))
     }
 
-    /// Rows that a training reads in an iteration, at most; of a step with `rounds:`, in a round.
+    /// Upper bound on the rows that a `train` reads per iteration, or per round in a step with `rounds:`.
     pub fn trained_rows(&self, train: &Train) -> Option<usize> {
         let first = train.forwards.first().map(|f| self.origin(self.rollout(f.rollout).rows));
         self.most(train.over.or(first)?)
     }
 
-    /// Responses that an update computes, at most; `None` if that depends on the data.
+    /// Upper bound on the responses in one update; `None` if that depends on the data.
     pub fn responses_per_update(&self, train: &Train) -> Option<usize> {
         let rounds = self.refill.filter(|_| train.over.is_none()).map_or(1, |refill| refill.rounds);
         let rows = train.minibatch.or(self.trained_rows(train).map(|rows| rows.saturating_mul(rounds)))?;
@@ -492,7 +493,7 @@ impl Graph {
         }
     }
 
-    /// How long an axis is at most.
+    /// Upper bound on the size of an axis.
     pub fn most(&self, axis: AxisId) -> Option<usize> {
         match self.axis(axis).size {
             AxisSize::Fixed(n) | AxisSize::Ragged(n) | AxisSize::Subset(Some(n)) => Some(n),
@@ -507,7 +508,7 @@ impl Graph {
         }
     }
 
-    /// An expression and all that it is made of, operands first. Bound values stand for what they are bound to.
+    /// An expression and all its subexpressions, operands first. Bound names are expanded to their definitions.
     pub fn unfolded(&self, root: ExprRef) -> BTreeSet<ExprRef> {
         let (mut parts, mut open) = (BTreeSet::new(), vec![root]);
         while let Some(e) = open.pop() {
@@ -518,7 +519,7 @@ impl Graph {
         parts
     }
 
-    /// What a name is bound to, where that is a pure expression.
+    /// The definition of a name that is bound to a pure expression.
     pub fn definition(&self, name: ExprRef) -> Option<ExprRef> {
         let Op::Value(bound) = self.expr(name).op else {
             return None;

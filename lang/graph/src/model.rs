@@ -1,4 +1,4 @@
-//! What comes from outside besides data: models, how they are trained, and external rewards.
+//! Declarations of models, their optimizers, external rewards and environments.
 
 use std::ops::Range;
 use std::sync::LazyLock;
@@ -14,25 +14,25 @@ use crate::source::Span;
 pub struct Model {
     /// The name.
     pub name: String,
-    /// What it is.
+    /// Architecture and checkpoint.
     pub kind: ModelKind,
-    /// Storage and compute type of the parameters; `None` lets the machine decide.
+    /// Storage and compute type of the parameters; `None` selects it by device.
     pub dtype: Option<Dtype>,
-    /// How it is trained, for a model that is.
+    /// The optimizer of a trained model.
     pub optim: Option<Optim>,
-    /// Trained through low-rank adapters rather than in full.
+    /// LoRA settings; `None` trains all weights.
     pub lora: Option<Lora>,
     /// Weight of the MoE load-balancing loss; `None` leaves it to the checkpoint's `config.json`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub balance: Option<f64>,
-    /// Where its weights come from.
+    /// Weight initialisation.
     pub init: Init,
     /// The declaration.
     pub span: Span,
 }
 
 impl super::Graph {
-    /// The variables of the environment that the program names: for rewards, headers and engines.
+    /// The environment variables that the program names for rewards, headers and engines.
     pub fn secrets(&self) -> Vec<&str> {
         let mut names = vec![];
         for reward in &self.rewards {
@@ -47,7 +47,7 @@ impl super::Graph {
         names
     }
 
-    /// The adapters of a model, or of the one whose frozen copy it is.
+    /// The LoRA settings of a model; for a frozen copy, those of its origin.
     pub fn lora(&self, id: ModelId) -> Option<&Lora> {
         match self.model(id).kind {
             ModelKind::Frozen(origin) => self.lora(origin),
@@ -56,23 +56,23 @@ impl super::Graph {
     }
 }
 
-/// What a model is.
+/// The kind of a model.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum ModelKind {
     /// A causal language model from a checkpoint.
     Causal {
         /// A directory or a hub id.
         checkpoint: String,
-        /// The text that names it.
+        /// The span of the checkpoint argument.
         span: Span,
     },
-    /// A model that gives a number instead of a distribution: a critic or a reward model.
+    /// A model with a scalar head: a critic or a reward model.
     Scalar {
         /// A directory or a hub id.
         checkpoint: String,
-        /// What one number belongs to.
+        /// Granularity of the output.
         per: Per,
-        /// The text that names the checkpoint.
+        /// The span of the checkpoint argument.
         span: Span,
     },
     /// The initial weights of another model.
@@ -80,12 +80,12 @@ pub enum ModelKind {
 }
 
 impl ModelKind {
-    /// What the program calls its checkpoint; a frozen model has its origin's.
+    /// The checkpoint as named in the program; `None` for a frozen model, which uses its origin's.
     pub fn checkpoint(&self) -> Option<&str> {
         Some(self.checkpoint_at()?.0)
     }
 
-    /// The checkpoint, with the text that names it.
+    /// The checkpoint, with the span of its argument.
     pub fn checkpoint_at(&self) -> Option<(&str, Span)> {
         match self {
             ModelKind::Causal { checkpoint, span } | ModelKind::Scalar { checkpoint, span, .. } => {
@@ -96,18 +96,18 @@ impl ModelKind {
     }
 }
 
-/// What one number of a scalar model belongs to.
+/// Output granularity of a scalar model.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Per {
-    /// A token: the value of the state before it.
+    /// One value per token, for the state before it.
     Token,
-    /// A response: its score.
+    /// One score per response.
     Response,
 }
 
 impl Per {
-    /// The word of the language.
+    /// The keyword in programs.
     pub fn name(self) -> &'static str {
         match self {
             Per::Token => "token",
@@ -116,13 +116,13 @@ impl Per {
     }
 }
 
-/// Where a model's weights come from.
+/// Weight initialisation of a model.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Init {
-    /// The checkpoint's.
+    /// Weights from the checkpoint.
     Checkpoint,
-    /// Drawn anew; only the checkpoint's configuration is read.
+    /// Random weights; only the checkpoint's configuration is read.
     Random,
 }
 
@@ -135,30 +135,30 @@ pub struct Lora {
     pub alpha: f64,
     /// Names of the adapted projections; empty adapts every linear layer of the body.
     pub targets: Vec<String>,
-    /// How the frozen matrices of the layers are held.
+    /// Storage format of the frozen base weights.
     #[serde(default)]
     pub base: Base,
 }
 
-/// How the matrices of a model's layers are held.
+/// Storage format of a model's layer matrices.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Base {
-    /// In the model's type.
+    /// The model's dtype.
     #[default]
     Full,
-    /// In four bits: NormalFloat (Dettmers et al., 2023, arXiv:2305.14314).
+    /// 4-bit NormalFloat (Dettmers et al., 2023, arXiv:2305.14314).
     Nf4,
 }
 
-/// How an optimizer holds its moments.
+/// Storage format of an optimizer's moments.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Moments {
-    /// In f32.
+    /// f32 moments.
     #[default]
     Full,
-    /// In a byte each.
+    /// 8-bit moments.
     Bytes,
 }
 
@@ -171,7 +171,7 @@ pub enum Dtype {
 }
 
 impl Dtype {
-    /// As programs write it.
+    /// The dtype's name in programs.
     pub fn name(self) -> &'static str {
         match self {
             Dtype::F32 => "f32",
@@ -195,7 +195,7 @@ pub struct Optim {
     pub weight_decay: f64,
     /// Largest global gradient norm; `None` does not clip.
     pub clip_norm: Option<f64>,
-    /// How the moments are held.
+    /// Storage format of the moments.
     #[serde(default)]
     pub moments: Moments,
 }
@@ -209,18 +209,18 @@ pub struct Reward {
     pub params: Vec<(String, Elem)>,
     /// `float`, `int` or `bool`.
     pub result: Elem,
-    /// Of an environment, the turns of an episode at most.
+    /// Maximum number of turns per episode; present only for an environment.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub turns: Option<usize>,
-    /// How it is called.
+    /// The implementation to call.
     pub source: RewardSource,
-    /// Seconds one call may take; `None` waits for ever.
+    /// Time limit of one call, in seconds; `None` means no limit.
     pub timeout: Option<f64>,
     /// The result of a call that fails; `None` stops the run.
     pub otherwise: Option<super::Const>,
-    /// Worker processes; `None` lets the machine decide.
+    /// Number of worker processes; `None` selects it by machine.
     pub workers: Option<usize>,
-    /// Variables of the environment that it gets although they hold secrets. Of `http`, the one with its bearer token.
+    /// Secret environment variables that are passed to the worker. For `http`, the variable with the bearer token.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub secrets: Vec<String>,
     #[serde(default)]
@@ -246,32 +246,32 @@ pub struct PythonOptions {
 /// An environment that owns its loop, and calls the model through the OpenAI API.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Agent {
-    /// The most tokens in all threads of an episode, prompts included.
+    /// Maximum number of tokens in all threads of an episode, prompts included.
     pub tokens: Option<usize>,
 }
 
-/// How a reward is called.
+/// The implementation of a reward.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum RewardSource {
     /// `python("file.py:fn")`
     Python {
         /// A module, or a file relative to the program's folder or to the working directory.
         file: String,
-        /// The function in it.
+        /// The function's name.
         function: String,
         /// The literal.
         span: Span,
     },
-    /// `http("url")`: one POST per batch, JSON in and out. Of an environment, `openenv("url")`.
+    /// `http("url")`: one POST per batch, JSON in and out. For an environment, `openenv("url")`.
     Http {
-        /// Where.
+        /// The endpoint.
         url: String,
         /// The literal.
         span: Span,
-        /// Names and values; `$NAME` in a value stands for a variable of the environment.
+        /// Header names and values; `$NAME` in a value expands to an environment variable.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         headers: Vec<(String, String)>,
-        /// Of `grade(…)`, whose requests are chat completions.
+        /// Present for `grade(…)`, whose requests are chat completions.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         judge: Option<Box<Judge>>,
     },
@@ -287,15 +287,15 @@ pub enum RewardSource {
 /// A language model behind an API that grades responses.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Judge {
-    /// As the service calls it.
+    /// The model's name in the service.
     pub model: String,
-    /// `{name}` stands for an argument of the reward.
+    /// The prompt template; `{name}` expands to an argument of the reward.
     pub prompt: String,
-    /// The result is the first group of its last match in the answer.
+    /// A regular expression: the result is the first group of its last match in the answer.
     pub pattern: Option<String>,
-    /// `None` leaves it to the service: some models refuse any other.
+    /// Sampling temperature; `None` uses the service's default, the only one that some models accept.
     pub temperature: Option<f64>,
-    /// The lowest and the highest score; a number outside them is no score.
+    /// The lowest and the highest score; a number outside them is rejected.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub range: Option<(f64, f64)>,
     /// The system message, with the placeholders of `prompt`.
@@ -309,7 +309,7 @@ pub struct Judge {
     pub proxy: Option<String>,
 }
 
-/// Where a header's value has `$NAME` or `${NAME}`, and the name.
+/// The range and name of each `$NAME` or `${NAME}` in a header value.
 pub fn header_variables(value: &str) -> impl Iterator<Item = (Range<usize>, &str)> {
     static VARIABLE: LazyLock<Regex> =
         LazyLock::new(|| Regex::new(r"\$\{(\w+)\}|\$(\w+)").expect("it is written here"));

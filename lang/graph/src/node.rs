@@ -1,4 +1,4 @@
-//! The calls of a program: what each node does.
+//! Graph nodes: the calls of a program.
 
 use serde::{Deserialize, Serialize};
 
@@ -7,12 +7,12 @@ use super::{
 };
 use crate::source::Span;
 
-/// When a node runs.
+/// The block that a node belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Scope {
-    /// In every iteration.
+    /// The step, which runs in every iteration.
     Step,
-    /// In the evaluation of this index.
+    /// The evaluation with this index.
     Eval(u32),
 }
 
@@ -21,26 +21,26 @@ pub enum Scope {
 pub struct Node {
     /// The name in plans, traces, metrics and errors: `roll`, `ref`, `train policy`.
     pub name: String,
-    /// When it runs.
+    /// The enclosing step or evaluation.
     pub scope: Scope,
-    /// What it does.
+    /// The operation.
     pub kind: NodeKind,
     /// The statement.
     pub span: Span,
 }
 
-/// What a node does.
+/// The operation of a node.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum NodeKind {
-    /// Takes the next rows of a data set.
+    /// Takes the next rows of a dataset.
     Load {
-        /// Which one.
+        /// The dataset.
         data: DataId,
         /// The row axis.
         axis: AxisId,
-        /// Column index in the data set and the value it becomes; only the columns in use.
+        /// Column index in the dataset and the value it becomes; only the columns in use.
         columns: Vec<(usize, ValueId)>,
-        /// Rows for which this is false are passed over. It reads one row at a time.
+        /// Row filter, evaluated one row at a time; rows for which it is false are skipped.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         filter: Option<ExprRef>,
         #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -52,45 +52,45 @@ pub enum NodeKind {
         model: ModelId,
         /// Text or chat, over the row axis.
         prompt: ExprRef,
-        /// Through the chat template, with its generation prompt.
+        /// Whether the chat template is applied, with its generation prompt.
         chat: bool,
-        /// How tokens are drawn.
+        /// Sampling parameters.
         sampling: Sampling,
         /// The age of the weights that sample; see [`super::Graph::staleness`].
         stale: Stale,
-        /// Who answers its turns.
+        /// The environment that answers each turn.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         with: Option<With>,
-        /// Who samples, if not the ranks.
+        /// The external inference engine; `None` samples on the ranks.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         engine: Option<Box<Engine>>,
-        /// What is made.
+        /// The resulting rollout.
         rollout: RolloutId,
         /// The members in use.
         members: Vec<(Member, ValueId)>,
     },
     /// Tokenises texts of the data as responses, EOS appended.
     Answer {
-        /// The tokenizer is this model's.
+        /// The model whose tokenizer is used.
         model: ModelId,
         /// Text or chat, over the row axis.
         prompt: ExprRef,
-        /// Through the chat template.
+        /// Whether the chat template is applied.
         chat: bool,
         /// The responses' text.
         text: ExprRef,
-        /// What is made.
+        /// The resulting rollout.
         rollout: RolloutId,
         /// The members in use.
         members: Vec<(Member, ValueId)>,
     },
-    /// Makes a rollout of the tokens of another.
+    /// Derives a rollout from the tokens of another.
     Select {
-        /// Of which rollout.
+        /// The source rollout.
         from: RolloutId,
-        /// Which ones.
+        /// The selection.
         by: Selection,
-        /// What is made.
+        /// The resulting rollout.
         rollout: RolloutId,
         /// The members in use.
         members: Vec<(Member, ValueId)>,
@@ -99,9 +99,9 @@ pub enum NodeKind {
     Forward(Forward),
     /// Calls an external reward.
     Reward {
-        /// Which one.
+        /// The reward.
         reward: RewardId,
-        /// Its arguments, all broadcast to the result's axes.
+        /// Arguments, all broadcast to the result's axes.
         args: Vec<ExprRef>,
         /// The result.
         value: ValueId,
@@ -117,19 +117,19 @@ pub enum NodeKind {
     Train(Train),
     /// Gives a state its value for the next iteration.
     Next {
-        /// Which state.
+        /// The state.
         state: StateId,
-        /// A scalar, or one number for each of some rows.
+        /// A scalar, or one number per row for a per-row state.
         expr: ExprRef,
     },
     /// Adds rows to a pool, for later iterations.
     Append(Append),
-    /// Moves a frozen model's weights towards another's: w + rate · (v - w). The other is read as the
-    /// iteration leaves it.
+    /// EMA update of a frozen model's weights w towards another's v: w + rate · (v - w). It reads v at the end of the
+    /// iteration.
     Blend {
-        /// The model that moves.
+        /// The updated model.
         model: ModelId,
-        /// Where to.
+        /// The target model.
         toward: ModelId,
         /// A scalar from 0 to 1.
         rate: ExprRef,
@@ -137,7 +137,7 @@ pub enum NodeKind {
 }
 
 impl NodeKind {
-    /// Every expression it holds.
+    /// All expressions that the node contains.
     pub fn exprs(&self) -> Vec<ExprRef> {
         match self {
             NodeKind::Load { filter, priority, .. } => {
@@ -161,7 +161,7 @@ impl NodeKind {
         }
     }
 
-    /// The passes of a model over rollouts that it runs.
+    /// The forward passes that the node runs.
     pub fn forwards(&self) -> &[Forward] {
         match self {
             NodeKind::Forward(f) => std::slice::from_ref(f),
@@ -170,7 +170,7 @@ impl NodeKind {
         }
     }
 
-    /// Every value it makes, for itself or for others.
+    /// All values that the node produces, including those that only it reads.
     pub fn values(&self) -> Vec<ValueId> {
         match self {
             NodeKind::Load { columns, .. } => columns.iter().map(|(_, v)| *v).collect(),
@@ -186,7 +186,7 @@ impl NodeKind {
         }
     }
 
-    /// The model whose next version it makes: by training it, or by moving it towards another.
+    /// The model that the node updates, by training or by an EMA update.
     pub fn changes(&self) -> Option<ModelId> {
         match self {
             NodeKind::Train(train) => Some(train.model),
@@ -195,12 +195,12 @@ impl NodeKind {
         }
     }
 
-    /// Whether it sets a state or a pool, of which every section has a copy.
+    /// Whether the node writes a state or a pool, of which every section has a copy.
     pub fn carries(&self) -> bool {
         matches!(self, NodeKind::Next { .. } | NodeKind::Append(_))
     }
 
-    /// The members in use of the rollout that it makes.
+    /// The used members of the rollout that the node produces.
     pub fn members(&self) -> &[(Member, ValueId)] {
         match self {
             NodeKind::Generate { members, .. }
@@ -210,7 +210,8 @@ impl NodeKind {
         }
     }
 
-    /// Whether this call's sampler reports other log-probabilities than `.logp` stands for, so that a forward pass has to give them.
+    /// Whether the sampler's log-probabilities differ from the definition of `.logp`, so that a forward pass must
+    /// recompute them.
     pub fn needs_rescoring(&self) -> bool {
         match self {
             NodeKind::Generate { sampling, engine, .. } => {
@@ -221,7 +222,7 @@ impl NodeKind {
         }
     }
 
-    /// The rollout it makes, if it makes one.
+    /// The rollout that the node produces, if any.
     pub fn rollout(&self) -> Option<RolloutId> {
         match self {
             NodeKind::Generate { rollout, .. }
@@ -232,46 +233,46 @@ impl NodeKind {
     }
 }
 
-/// `with: shop(goal)`
+/// The environment of a `generate` call: `with: shop(goal)`.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct With {
     /// The environment.
     pub env: RewardId,
-    /// What each episode is reset with, over the axes of the prompts.
+    /// Reset arguments of each episode, over the axes of the prompts.
     pub args: Vec<ExprRef>,
 }
 
-/// How a rollout is made of another.
+/// The derivation of one rollout from another.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Selection {
-    /// The one at `index`; the axis is removed.
+    /// The response at `index`; the axis is removed.
     Pick {
         /// The axis of responses.
         axis: AxisId,
-        /// An index a row.
+        /// One index per row.
         index: ExprRef,
     },
-    /// The `k` with the largest `by`, largest first, earlier first among equals.
+    /// The top-k responses by `by`, in descending order; ties keep their order.
     Top {
         /// The axis of responses.
         axis: AxisId,
         /// A number per response.
         by: ExprRef,
-        /// The axis of those that are kept.
+        /// The axis of the selected responses.
         into: AxisId,
     },
-    /// All of them, behind other prompts.
+    /// All responses, with different prompts.
     Prompt {
         /// Text or chat, over some of the axes of the responses.
         prompt: ExprRef,
-        /// Through the chat template.
+        /// Whether the chat template is applied.
         chat: bool,
-        /// Whose template.
+        /// The model whose template is used.
         model: ModelId,
     },
-    /// Every step of every response, with all that stands before it as its prompt.
+    /// Every step of every response, with the preceding text as its prompt.
     Steps {
-        /// The text with which a step ends, or a boolean per token with which one begins; none for the turns of episodes.
+        /// The text that ends a step, or a boolean per token that starts one; `None` for the turns of episodes.
         separator: Option<ExprRef>,
         /// The ragged axis of the steps.
         axis: AxisId,
@@ -281,7 +282,7 @@ pub enum Selection {
 }
 
 impl Selection {
-    /// The expression that it reads.
+    /// The expression that the selection reads.
     pub fn operand(&mut self) -> Option<&mut ExprRef> {
         match self {
             Selection::Pick { index: e, .. } | Selection::Top { by: e, .. } | Selection::Prompt { prompt: e, .. } => {
@@ -298,9 +299,9 @@ impl Selection {
 pub struct Forward {
     /// The model.
     pub model: ModelId,
-    /// What it reads.
+    /// The input rollout.
     pub rollout: RolloutId,
-    /// What it gives.
+    /// The requested outputs.
     pub outputs: Vec<(ForwardOutput, ValueId)>,
     /// Temperature of `logp` and `entropy`.
     pub temperature: f64,
@@ -324,12 +325,12 @@ pub enum ForwardOutput {
     End,
     /// The score of each response.
     Score,
-    /// The next-token distribution at each response token, kept as the hidden state that it follows from.
+    /// The next-token distribution at each response token, stored as the final hidden state.
     Distribution,
 }
 
 impl ForwardOutput {
-    /// The verb or member that asks for it.
+    /// The verb or member that requests the output.
     pub fn name(self) -> &'static str {
         match self {
             ForwardOutput::Logp | ForwardOutput::Distribution => "logp",
@@ -350,55 +351,55 @@ pub enum Member {
     Logp,
     /// Ended by EOS or a stop string rather than by the limit.
     Finished,
-    /// Whether each token is one that the assistant says, in a response that is a conversation.
+    /// Mask of the assistant's tokens, in a response that is a conversation.
     Assistant,
-    /// What an episode earned.
+    /// The total reward of an episode.
     Reward,
-    /// What each turn earned, on its last token.
+    /// The reward of each turn, on its last token.
     TurnReward,
     /// The turn of each token, from 0.
     Turn,
-    /// The turns of an episode.
+    /// The number of turns of an episode.
     Turns,
     /// The messages after the prompt.
     Chat,
     /// The whole conversation with its tokens, for a prompt that continues it. Programs write the rollout's name.
     History,
-    /// Of steps: the text of the response before each.
+    /// The response text before each step; only for steps.
     Before,
-    /// Of steps: the step of each token of the whole responses, from 0.
+    /// The step index of each token of the whole responses, from 0; only for steps.
     Step,
     /// Weight versions since each token was sampled.
     Age,
-    /// Of turns: the environment's text before each.
+    /// The environment's text before each turn; only for turns.
     Observation,
-    /// Of an agent: the `model` that the request of each token, or of each turn, has named.
+    /// The `model` named in the request of each token or turn; only for agents.
     Role,
-    /// The separate contexts of an episode.
+    /// The number of separate contexts of an episode.
     Threads,
 }
 
 impl Member {
-    /// Whether an environment gives it as a reward.
+    /// Whether the member is a reward from an environment.
     pub fn is_reward(self) -> bool {
         matches!(self, Member::Reward | Member::TurnReward)
     }
 }
 
-/// How tokens are drawn. Everything is constant by the time the graph exists.
+/// Sampling parameters. All are constant once the graph exists.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Sampling {
-    /// 0 is greedy.
+    /// Softmax temperature; 0 is greedy.
     pub temperature: f64,
     /// Smallest set of most likely tokens with at least this mass.
     pub top_p: Option<f64>,
-    /// So many most likely tokens.
+    /// Number of most likely tokens to keep.
     pub top_k: Option<usize>,
-    /// EOS is not drawn before this many tokens.
+    /// Number of tokens before which EOS is masked.
     pub min_tokens: usize,
     /// Ends a response when its text contains one of these.
     pub stop: Vec<String>,
-    /// Leaves out tokens that are less likely than this share of the likeliest.
+    /// Minimum probability, as a fraction of the most likely token's.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub min_p: Option<f64>,
     /// Whether `.text` ends before the stop string.
@@ -410,7 +411,7 @@ pub struct Sampling {
 }
 
 impl Sampling {
-    /// The filters that remove tokens before a draw, if any does.
+    /// The active top-k, top-p and min-p filters, if any.
     pub fn truncation(&self) -> Option<Truncation> {
         let filters = Truncation { top_k: self.top_k, top_p: self.top_p.filter(|p| *p < 1.0), min_p: self.min_p };
         (self.temperature > 0.0 && filters != Truncation::default()).then_some(filters)
@@ -430,27 +431,27 @@ pub struct Truncation {
     pub min_p: Option<f64>,
 }
 
-/// The only thing that makes a new version of a model.
+/// A `train` block: the gradient updates of one model.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Train {
     /// The model.
     pub model: ModelId,
-    /// The rows that it is trained on; `None`: those of the step's first data set.
+    /// The row axis to train on; `None` means the rows of the step's first dataset.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub over: Option<AxisId>,
-    /// What chooses them, where `rows` does.
+    /// The condition that selects `over`, if it comes from `rows`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub condition: Option<ExprRef>,
-    /// How many of them an update uses; `None`: all.
+    /// Rows per update; `None` means all.
     pub minibatch: Option<usize>,
     /// Passes over the rollout.
     pub epochs: usize,
-    /// Rows are put in a new order for each pass.
+    /// Whether rows are reshuffled in each epoch.
     pub shuffle: bool,
-    /// Live passes; their outputs are leaves of `loss` and `metrics`.
+    /// Differentiable forward passes; their outputs are leaves of `loss` and `metrics`.
     pub forwards: Vec<Forward>,
     /// A scalar.
     pub loss: ExprRef,
-    /// What is logged, averaged over the updates.
+    /// Logged metrics, averaged over the updates.
     pub metrics: Vec<Metric>,
 }

@@ -1,4 +1,4 @@
-//! A plan as the program's text holds it: where calls run and in which pieces.
+//! The `place` block of a program: the devices and the sharding of each call.
 
 use serde::{Deserialize, Serialize};
 
@@ -9,11 +9,11 @@ use crate::source::Span;
 /// `place grpo on cluster(…) { … }`
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct WrittenPlan {
-    /// The program it is for.
+    /// The name of the program.
     pub program: String,
-    /// The devices there are.
+    /// The available devices.
     pub cluster: Cluster,
-    /// Its lines.
+    /// The placement of each call.
     pub calls: Vec<Placed>,
     /// The item.
     pub span: Span,
@@ -22,11 +22,11 @@ pub struct WrittenPlan {
 /// `cluster(nodes: 2, gpus: 8, device: "h100-80g")`
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Cluster {
-    /// Machines.
+    /// Number of machines.
     pub nodes: usize,
-    /// Devices of one machine.
+    /// Devices per machine.
     pub gpus: usize,
-    /// What a device is.
+    /// The device type.
     pub device: String,
     /// The call.
     pub span: Span,
@@ -37,13 +37,13 @@ pub struct Cluster {
 pub struct Placed {
     /// The call's name: `roll`, `train policy`.
     pub name: String,
-    /// Where the name stands.
+    /// The span of the name.
     pub name_span: Span,
     /// The first device.
     pub lo: usize,
     /// One past the last device.
     pub hi: usize,
-    /// The devices' text.
+    /// The span of `gpus(…)`.
     pub devices: Span,
     /// Data-parallel replicas.
     pub dp: usize,
@@ -53,7 +53,7 @@ pub struct Placed {
     pub pp: usize,
     /// The other settings, as written.
     pub settings: Vec<(String, Setting)>,
-    /// Where each setting stands, `dp`, `tp` and `pp` included.
+    /// The span of each setting, including `dp`, `tp` and `pp`.
     pub spans: Vec<(String, Span)>,
     /// The line.
     pub span: Span,
@@ -72,20 +72,20 @@ pub enum Setting {
 }
 
 impl Cluster {
-    /// Devices in all.
+    /// Total number of devices.
     pub fn devices(&self) -> usize {
         self.nodes * self.gpus
     }
 }
 
 impl Placed {
-    /// Where a setting stands, or else the line.
+    /// The span of a setting, or of the whole line if it is absent.
     pub fn at(&self, name: &str) -> Span {
         let found = self.spans.iter().find(|(n, _)| n == name);
         found.map_or(self.span, |(_, s)| *s)
     }
 
-    /// A whole-number setting.
+    /// An integer setting.
     pub fn int(&self, name: &str) -> Option<usize> {
         let found = self.settings.iter().find(|(n, _)| n == name);
         match found.map(|(_, s)| s) {

@@ -1,4 +1,4 @@
-//! Pools: data sets that the run writes, such as replay buffers.
+//! Pools: datasets that the run writes, such as replay buffers.
 
 use serde::{Deserialize, Serialize};
 
@@ -7,9 +7,9 @@ use super::{AxisId, DataId, ExprRef, RolloutId};
 /// `pool(size: 512, per: sums)`
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Pool {
-    /// The most rows; with `per`, the most from one of its rows. The oldest are dropped.
+    /// Capacity in rows; with `per`, per row of that dataset. The oldest rows are evicted.
     pub size: usize,
-    /// A data set whose current rows alone are drawn for.
+    /// A dataset that keys the pool: only entries for its current rows are sampled.
     pub per: Option<DataId>,
 }
 
@@ -17,21 +17,21 @@ pub struct Pool {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Append {
     pub data: DataId,
-    /// A new row for each element of these axes, the first of which is one of rows.
+    /// The axes whose elements each add a row; the first is a row axis.
     pub axes: Vec<AxisId>,
     /// A boolean over some of `axes`.
     pub condition: ExprRef,
-    /// Cells by column, each with its axes beside `axes`.
+    /// Cells by column, each with its axes in addition to `axes`.
     pub values: Vec<(usize, ExprRef, Vec<AxisId>)>,
     pub rollouts: Vec<(usize, RolloutId)>,
 }
 
-/// The choice of a batch among all rows of its data set. Each holds a number per row.
+/// Prioritised choice of a batch among all rows of a dataset. Each variant holds a number per row.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Priority {
     /// `by score`: the largest, with ties in random order.
     Score(ExprRef),
-    /// `weight w`: drawn in proportion, without replacement.
+    /// `weight w`: weighted sampling without replacement.
     Weight(ExprRef),
 }
 

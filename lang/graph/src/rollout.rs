@@ -27,7 +27,8 @@ impl Rollout {
     }
 }
 
-/// The stored form of `over`. Up to one axis is no list, as in earlier jobs and in the fingerprints of their plans.
+/// The stored form of `over`. Zero or one axis is not stored as a list, to match earlier jobs and their plan
+/// fingerprints.
 #[derive(Serialize, Deserialize)]
 #[serde(untagged)]
 enum StoredAxes {

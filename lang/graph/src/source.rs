@@ -7,7 +7,7 @@ use std::sync::OnceLock;
 
 use serde::{Deserialize, Serialize};
 
-/// Which of the compiled texts a span lies in: an index into [`Sources`].
+/// Index of a source file in [`Sources`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct FileId(pub u32);
 
@@ -42,23 +42,23 @@ impl Span {
     }
 }
 
-/// How an editor counts characters within a line.
+/// The unit in which an editor counts columns.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Encoding {
     /// Bytes.
     Utf8,
-    /// Units of UTF-16, of which a character outside the basic plane has two.
+    /// UTF-16 code units; a character outside the basic plane has two.
     Utf16,
 }
 
 /// One text with its name and line table.
 #[derive(Clone, Debug)]
 pub struct Source {
-    /// What diagnostics print: a path as the user gave it, or `std.kl`.
+    /// The name in diagnostics: a path as the user gave it, or `std.kl`.
     pub name: String,
     /// The text.
     pub text: String,
-    /// Where the lines begin, once someone asks.
+    /// Byte offsets of the line starts, computed lazily.
     lines: OnceLock<Vec<u32>>,
 }
 
@@ -90,14 +90,14 @@ impl Source {
         (line, column + 1)
     }
 
-    /// A line by its 1-based number, with its end.
+    /// A line by its 1-based number, including its terminator.
     pub fn line(&self, number: usize) -> Option<&str> {
         let start = *self.lines().get(number.checked_sub(1)?)? as usize;
         let end = self.lines().get(number).map_or(self.text.len(), |e| *e as usize);
         self.text.get(start..end)
     }
 
-    /// The 0-based line, and how many units of the encoding precede a byte in it.
+    /// The 0-based line and column of a byte offset, in units of `encoding`.
     pub fn position(&self, offset: u32, encoding: Encoding) -> (u32, u32) {
         let mut offset = (offset as usize).min(self.text.len());
         while !self.text.is_char_boundary(offset) {
@@ -112,8 +112,8 @@ impl Source {
         (line as u32, units as u32)
     }
 
-    /// The byte of a 0-based line and a count of units in it. What lies behind the end of a line is its
-    /// end, and what lies within a character is its front.
+    /// The byte offset of a 0-based line and column. A position past the end of a line maps to its end, and one inside
+    /// a character to its start.
     pub fn offset(&self, line: u32, units: u32, encoding: Encoding) -> u32 {
         let Some(start) = self.lines().get(line as usize) else {
             return self.text.len() as u32;

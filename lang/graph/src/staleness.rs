@@ -29,12 +29,12 @@ impl Staleness {
         self.oldest - self.newest + 1
     }
 
-    /// Versions by which the call's copy of the weights lags: 0 or 1. Larger ages come from sampling early.
+    /// Versions by which the call's copy of the weights lags: 0 or 1. Larger ages come from sampling ahead.
     pub fn lag(self) -> usize {
         self.newest.min(1)
     }
 
-    /// Batches that are open beside the current one.
+    /// Number of in-flight batches in addition to the current one.
     pub fn lookahead(self) -> usize {
         self.oldest - self.lag()
     }

@@ -1,16 +1,16 @@
-//! One item head or statement: spaces, and where a long one is broken.
+//! Formatting of one item head or statement: spacing and line breaking.
 
 use super::WIDTH;
 use super::print::Printer;
 use crate::syntax::tokens::{Tokens, is_hard};
 
-/// More bracket groups than this in one row are all broken at once.
+/// A line with more bracket groups than this has all of them broken at once.
 const MANY_GROUPS: usize = 40;
 
 /// The piece that a token belongs to.
 #[derive(Clone, Copy)]
 struct Piece {
-    /// Its first token.
+    /// The piece's first token.
     first: usize,
     /// The width of the name before `=`, for a binding of a block.
     pad: Option<usize>,
@@ -24,7 +24,7 @@ struct Group {
 }
 
 impl Printer<'_, '_> {
-    /// The tokens `a..b`, at the current place of a line with this indentation.
+    /// Prints the tokens `a..b` at the current position of a line with this indentation.
     pub fn line(&mut self, a: usize, b: usize, indent: usize, pad: Option<usize>) {
         let piece = Piece { first: a, pad };
         let width = indent + flat_width(self.tokens, piece, a, b);
@@ -35,7 +35,7 @@ impl Printer<'_, '_> {
         self.run(piece, a, b, indent, 0);
     }
 
-    /// A long `log`, one metric a line.
+    /// Prints a long `log` with one metric per line.
     fn metrics(&mut self, piece: Piece, a: usize, b: usize, indent: usize) {
         let all = parts(self.tokens, Group { open: a, close: b });
         let inner = indent + "log ".len();
@@ -90,13 +90,13 @@ impl Printer<'_, '_> {
         self.out.push_str(self.tokens.at(i));
     }
 
-    /// The content of a broken group, one part a line, and its closer.
+    /// Prints a broken group with one element per line, and its closing bracket.
     fn group(&mut self, piece: Piece, group: Group, indent: usize) {
         let inner = indent + 2;
         let parts = parts(self.tokens, group);
         let comma = parts.len() > 1;
         for (from, to) in &parts {
-            // Comments on lines of their own stand above the part they precede.
+            // Comments on their own lines stay above the element that they precede.
             self.inner_comments(*from, inner);
             self.newline(inner, false);
             self.run(piece, *from, *to, inner, usize::from(comma));
@@ -178,7 +178,7 @@ fn groups(tokens: &Tokens, a: usize, b: usize) -> Vec<Group> {
     found
 }
 
-/// What the commas of a group separate.
+/// The comma-separated elements of a group.
 fn parts(tokens: &Tokens, group: Group) -> Vec<(usize, usize)> {
     let mut found = vec![];
     let mut depth = 0usize;
@@ -200,7 +200,7 @@ fn parts(tokens: &Tokens, group: Group) -> Vec<(usize, usize)> {
     found
 }
 
-/// A comma with nothing behind it is not printed; a broken group writes its own.
+/// Whether token `i` is a trailing comma, which is not printed; a broken group adds its own.
 fn dropped(tokens: &Tokens, i: usize, b: usize) -> bool {
     tokens.at(i) == "," && (i + 1 == b || matches!(tokens.at(i + 1), ")" | "]" | "}"))
 }
@@ -216,7 +216,7 @@ fn flat_width(tokens: &Tokens, piece: Piece, a: usize, b: usize) -> usize {
         .sum()
 }
 
-/// How many spaces stand before token `i`.
+/// The number of spaces before token `i`.
 fn spaces(tokens: &Tokens, piece: Piece, i: usize) -> usize {
     match piece.pad {
         Some(pad) if i == piece.first + 1 => (pad + 1).saturating_sub(tokens.at(piece.first).len()).max(1),
@@ -248,7 +248,7 @@ fn is_prefix(tokens: &Tokens, piece: Piece, i: usize) -> bool {
     tokens.at(i) == "-" && (i == piece.first || !tokens.ends_value(i - 1) || is_keyword(tokens, piece, i - 1))
 }
 
-/// Whether the word at `i` is there for its meaning and names nothing.
+/// Whether the word at `i` is used as a keyword rather than as a name.
 fn is_keyword(tokens: &Tokens, piece: Piece, i: usize) -> bool {
     if piece.pad.is_some() {
         return false;

@@ -1,7 +1,7 @@
-//! The one layout of a program. No options.
+//! The formatter. It has no options.
 //!
-//! Layout is a function of the tokens, of where comments stand, and of blank lines between items and
-//! statements; so formatting twice is formatting once. What does not parse is printed as it is.
+//! Layout is a function of the tokens, the positions of comments, and the blank lines between items and statements, so
+//! formatting is idempotent. Text that does not parse is kept verbatim.
 
 mod line;
 mod print;
@@ -14,21 +14,21 @@ use crate::syntax::tokens::Tokens;
 /// Lines longer than this are broken where a bracket allows it.
 const WIDTH: usize = 100;
 
-/// A program in the one layout.
+/// A formatted program.
 #[derive(Clone, Debug)]
 pub struct Formatted {
     /// The text.
     pub text: String,
-    /// What did not parse; those pieces are unchanged. Spans are of file 0 and of the text given.
+    /// Syntax errors; their pieces are unchanged. Spans refer to the input text, as file 0.
     pub diagnostics: Vec<Diagnostic>,
 }
 
-/// Lays a program out. Nothing but white space, `;` and commas at the end of a bracket changes.
+/// Formats a program. Only white space, `;` and trailing commas change.
 pub fn format(text: &str) -> Formatted {
     let parsed = parse_with_layout(FileId(0), text);
     let mut out = print::program(&parsed);
     let broken = !parsed.diagnostics.is_empty();
-    // New indentation around a broken piece can change how far it reaches; such a text stays as it is.
+    // Reindenting around a broken piece can change its extent; such a text is left unchanged.
     if !same_words(&parsed, &out) || (broken && !settled(&out)) {
         out = text.to_string();
     }

@@ -59,8 +59,7 @@ impl Printer<'_, '_> {
         }
     }
 
-    /// For each piece, how wide the name before its `=` is made: the widest of its run of bindings
-    /// on adjacent lines.
+    /// For each piece, the padded width of the name before its `=`: the widest in its run of adjacent bindings.
     fn alignment(&self, nodes: &[Node]) -> Vec<usize> {
         let mut pads = vec![0; nodes.len()];
         let mut run = 0;
@@ -83,7 +82,7 @@ impl Printer<'_, '_> {
         pads
     }
 
-    /// Whether two pieces stand on lines with neither a blank line nor a comment's line between.
+    /// Whether two pieces have neither a blank line nor a comment line between them.
     fn adjacent(&self, one: &Node, two: &Node) -> bool {
         let from = self.tokens.code[one.end() - 1].hi;
         let to = self.tokens.code[two.first()].lo;
@@ -109,7 +108,7 @@ impl Printer<'_, '_> {
         gap.bytes().filter(|b| *b == b'\n').count() > 1
     }
 
-    /// Prints the comments before `offset`; says whether there were any on lines of their own.
+    /// Prints the comments before `offset`; returns whether any was on its own line.
     fn comments_before(&mut self, offset: usize, position: &mut usize, indent: usize, begun: bool) -> bool {
         let mut own = false;
         while let Some(comment) = self.tokens.comments.get(self.comment) {
@@ -139,13 +138,13 @@ impl Printer<'_, '_> {
         }
     }
 
-    /// Whether a comment not printed yet stands before `offset`.
+    /// Whether an unprinted comment precedes `offset`.
     pub fn comment_before(&self, offset: usize) -> bool {
         let next = self.tokens.comments.get(self.comment);
         next.is_some_and(|c| (c.span.lo as usize) < offset)
     }
 
-    /// Begins a line, after an empty one where `blank`.
+    /// Starts a new line, after an empty one if `blank`.
     pub fn newline(&mut self, indent: usize, blank: bool) {
         if !self.out.is_empty() {
             self.out.push('\n');
@@ -156,8 +155,8 @@ impl Printer<'_, '_> {
         self.out.extend(std::iter::repeat_n(' ', indent));
     }
 
-    /// Prints the comments that stand before token `i` inside a line; says whether there were any, in
-    /// which case a new line must follow.
+    /// Prints the comments before token `i` inside a line; returns whether there were any, in which case a new line
+    /// must follow.
     pub fn inner_comments(&mut self, i: usize, indent: usize) -> bool {
         let offset = self.tokens.code[i].lo;
         let mut any = false;

@@ -1,4 +1,4 @@
-//! Completion inside a call: its labels, and the axes of what it works on.
+//! Completion inside a call: its labels, and the axes of its operand.
 
 use crate::facts::What;
 use crate::graph::{AxisId, AxisSize};
@@ -12,7 +12,7 @@ use super::names::DefKind;
 use super::offer::Offers;
 
 impl Offers<'_> {
-    /// The labels a call takes and, where it takes them, the axes of what it works on.
+    /// Completes a call's labels and, for an axis parameter, the axes of its operand.
     pub fn arguments(&mut self, call: &Call) {
         let document = self.document;
         let declared = document
@@ -77,7 +77,7 @@ impl Offers<'_> {
         }
     }
 
-    /// The axes of a call's first argument; without one that is known, all that can be read.
+    /// Completes the axes of a call's first argument, or all axes in scope if they are unknown.
     fn operand_axes(&mut self, call: &Call) {
         let document = self.document;
         let ragged_only = call.callee == "at_last" || call.callee == "index";

@@ -1,11 +1,11 @@
-//! Completion: what may stand at the cursor, best first.
+//! Completion at the cursor.
 
 use crate::source::Span;
 
 use super::Document;
 use super::context::{Context, Cursor};
 
-/// What is offered.
+/// The kind of a completion.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CompletionKind {
     Keyword,
@@ -28,29 +28,29 @@ pub enum CompletionKind {
     Choice,
 }
 
-/// Something that may be written at the cursor.
+/// A completion candidate.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Completion {
-    /// As it is listed.
+    /// The text shown in the list.
     pub label: String,
-    /// What it is.
+    /// The kind of completion.
     pub kind: CompletionKind,
     /// A type or signature; may be empty.
     pub detail: String,
-    /// Sentences, as Markdown; may be empty.
+    /// Documentation, as Markdown; may be empty.
     pub doc: String,
     /// The text to insert.
     pub insert: String,
-    /// The text it takes the place of.
+    /// The span to replace.
     pub replace: Span,
-    /// 0 is likeliest.
+    /// Sort rank; 0 is best.
     pub rank: u8,
-    /// Changes elsewhere that it needs, such as an import.
+    /// Additional edits, such as an import.
     pub also: Vec<(Span, String)>,
 }
 
 impl Document {
-    /// What may stand at a byte, likeliest first; an editor filters by what is written already.
+    /// Completions at an offset, best first; the editor filters them by the typed prefix.
     pub fn complete(&self, offset: u32) -> Vec<Completion> {
         let source = self.source();
         let mut offset = offset.min(source.text.len() as u32);

@@ -1,6 +1,6 @@
-//! What may be written at the cursor, by the tokens before it.
+//! The completion context at the cursor, from the tokens before it.
 //!
-//! The text at the cursor is rarely complete, so this looks at tokens and not at the tree.
+//! The text at the cursor is rarely complete, so this uses tokens rather than the tree.
 
 use crate::source::FileId;
 use crate::syntax::tokens::{Token, TokenKind, Tokens};
@@ -12,12 +12,12 @@ pub(super) const ITEMS: &[&str] =
 /// Words that begin statements.
 const STATEMENTS: &[&str] = &["train", "minimize", "log", "next", "rows", "return"];
 
-/// What may be written.
+/// The syntax expected at the cursor.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Context {
-    /// Nothing that is known: a comment, a text, a new name.
+    /// No completions: a comment, a string or a new name.
     Nothing,
-    /// A member of what ends at this byte.
+    /// A member of the expression that ends at this offset.
     Member(u32),
     /// A module's path.
     Module,
@@ -31,32 +31,32 @@ pub(super) enum Context {
     Type,
     /// The axes of a type.
     TypeAxes,
-    /// A data set.
+    /// A dataset.
     Data,
     /// A model.
     Model,
     /// A `state` or a model.
     Next,
-    /// The kind of a model, or a source: what this item has after its `=`.
+    /// A model kind or a source, after the `=` of this kind of item.
     Kind(&'static str),
-    /// The value of a param of choices.
+    /// The default of an enum param.
     Choice,
     /// One of a few words, such as `f32`.
     Words(&'static [&'static str]),
-    /// Where a call runs, or its options.
+    /// A call's placement or its settings.
     Plan,
-    /// A value. In a call, `call` says in which.
+    /// A value, with the enclosing call if there is one.
     Value(Option<Call>),
 }
 
 /// The innermost call around the cursor.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Call {
-    /// What is called, as it is written.
+    /// The called name.
     pub callee: String,
-    /// Where its name begins.
+    /// The offset of the called name.
     pub at: u32,
-    /// How many arguments stand before the cursor's.
+    /// The index of the argument at the cursor.
     pub index: usize,
     /// The label before the cursor, if its argument has one.
     pub label: Option<String>,
@@ -64,23 +64,23 @@ pub(super) struct Call {
     pub given: Vec<String>,
     /// The first argument, from its first to its last byte.
     pub first: Option<(u32, u32)>,
-    /// The cursor is in a list, which holds these words.
+    /// The names in the list, if the cursor is inside one.
     pub list: Option<Vec<String>>,
-    /// The cursor is at the front of an argument, where a label may stand.
+    /// Whether the cursor is at the start of an argument, where a label is allowed.
     pub front: bool,
 }
 
 /// The cursor in a text.
 pub(super) struct Cursor {
-    /// The word that is being written: from its front to the cursor.
+    /// The word being typed, from its start to the cursor.
     pub word: (u32, u32),
-    /// What may be written.
+    /// The syntax expected at the cursor.
     pub context: Context,
 }
 
 impl Cursor {
     pub fn at(text: &str, offset: u32) -> Cursor {
-        // No token reaches over a line, so an item can be read alone.
+        // Tokenising only the item around the cursor is enough.
         let (base, end) = item_around(text, offset as usize);
         let text = &text[base..end];
         let tokens = Tokens::scan(FileId(0), text);
@@ -93,7 +93,7 @@ impl Cursor {
             None => tokens.code.partition_point(|t| t.hi <= at && t.lo < at),
         };
         let lo = word.map_or(at, |i| tokens.code[i].lo);
-        // A comment goes on to the end of its line, white space included.
+        // A comment extends to the end of its line, white space included.
         let line = text[..at].rfind('\n').map_or(0, |n| n + 1);
         let in_comment = tokens.comments.iter().any(|c| (line..at).contains(&(c.span.lo as usize)));
         let in_text = current.is_some_and(|i| match tokens.code[i].kind {
@@ -113,7 +113,7 @@ impl Cursor {
     }
 }
 
-/// The text from the front of the item around a byte to the front of the next one.
+/// The byte range from the start of the item around an offset to the start of the next item.
 fn item_around(text: &str, at: usize) -> (usize, usize) {
     let begins = |line: &str| ITEMS.contains(&super::first_word(line));
     let mut front = 0;
@@ -131,7 +131,7 @@ fn item_around(text: &str, at: usize) -> (usize, usize) {
 }
 
 impl Context {
-    /// Places in a part of a text as places in the whole.
+    /// Converts offsets within an item to offsets in the whole text.
     fn shift(&mut self, base: u32) {
         match self {
             Context::Member(at) => *at += base,
@@ -157,7 +157,7 @@ struct Reader<'a, 't> {
     tokens: &'a Tokens<'t>,
     /// The first token that is not before the cursor's word.
     before: usize,
-    /// The front of the cursor's word.
+    /// The start of the cursor's word.
     lo: usize,
 }
 
@@ -169,7 +169,7 @@ impl<'t> Reader<'_, 't> {
         }
     }
 
-    /// In an unfinished text: a param's default may be one of its choices.
+    /// The context inside a string: only a param's default has completions.
     fn in_text(&self) -> Context {
         match self.item() {
             Some(head) if self.tokens.at(head) == "param" && self.after_equals(head) => Context::Choice,
@@ -186,7 +186,7 @@ impl<'t> Reader<'_, 't> {
         (0..self.before).rev().find(begins)
     }
 
-    /// Whether a single `=` stands between an item's front and the cursor, outside of brackets.
+    /// Whether a single `=` occurs between an item's start and the cursor, outside brackets.
     fn after_equals(&self, head: usize) -> bool {
         let mut depth = 0i32;
         for i in head..self.before {
@@ -200,7 +200,7 @@ impl<'t> Reader<'_, 't> {
         false
     }
 
-    /// Nothing stands before the word on its line.
+    /// Whether the cursor's word is the first on its line.
     fn fresh_line(&self) -> bool {
         let Some(last) = self.before.checked_sub(1) else {
             return true;
@@ -212,7 +212,7 @@ impl<'t> Reader<'_, 't> {
     fn frames(&self, head: usize) -> Vec<Frame> {
         let mut frames: Vec<Frame> = vec![];
         for i in head..self.before {
-            // A bracket that was never closed does not reach over the statements below it.
+            // An unclosed bracket does not extend over the following statements.
             if self.tokens.code[i].line_start && self.begins_statement(i) {
                 let brace = frames.iter().rposition(|f| f.mark == b'{');
                 frames.truncate(brace.map_or(0, |b| b + 1));
@@ -260,7 +260,7 @@ impl<'t> Reader<'_, 't> {
         }
     }
 
-    /// Whether what stands before the cursor's line can be a whole item.
+    /// Whether the text before the cursor's line can be a complete item.
     fn complete(&self, head: usize) -> bool {
         self.before > head + 1
             && !matches!(
@@ -282,7 +282,7 @@ impl<'t> Reader<'_, 't> {
         Context::Member(self.tokens.code[dot].lo as u32)
     }
 
-    /// Outside of all brackets.
+    /// The context outside all brackets.
     fn in_head(&self, item: &str, head: usize) -> Context {
         let last = self.back(1);
         match item {
@@ -361,7 +361,7 @@ impl<'t> Reader<'_, 't> {
         self.begins_statement(i) || STATEMENTS.contains(&self.tokens.at(i))
     }
 
-    /// The line before ends where an expression cannot.
+    /// Whether the previous line ends in the middle of an expression.
     fn goes_on(&self) -> bool {
         matches!(
             self.back(1),
@@ -437,7 +437,7 @@ impl<'t> Reader<'_, 't> {
 
     fn call(&self, frames: &[Frame]) -> Option<Call> {
         let at = frames.iter().rposition(|f| f.mark == b'(')?;
-        // Only lists may stand between the call and the cursor.
+        // Only a list may be open between the call and the cursor.
         let list = match frames.len() - at {
             1 => None,
             2 if frames[at + 1].mark == b'[' => Some(frames[at + 1].open),
@@ -479,7 +479,7 @@ impl<'t> Reader<'_, 't> {
                 _ => {}
             }
         }
-        // Labels behind the cursor are given too.
+        // Labels after the cursor also count as given.
         call.given.extend(self.labels_after());
         if let Some(open) = list {
             let words = (open + 1..self.before).filter(|i| self.tokens.is_word(*i));

@@ -4,18 +4,18 @@ use crate::source::{FileId, Span};
 
 use super::Document;
 
-/// A fix that is offered at a place.
+/// A code action: the fix of a diagnostic.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Action {
-    /// What it does.
+    /// A short description.
     pub title: String,
-    /// Index of the diagnostic it mends.
+    /// Index of the diagnostic that the action fixes.
     pub diagnostic: usize,
     /// Replacements in this document, none overlapping another.
     pub edits: Vec<(Span, String)>,
 }
 
-/// The edit that puts a text in the standard layout; `None` when it is.
+/// The edit that formats a text; `None` if it is already formatted.
 pub fn format(text: &str) -> Option<(Span, String)> {
     let new = crate::fmt::format(text).text;
     if new == text {

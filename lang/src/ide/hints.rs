@@ -1,4 +1,4 @@
-//! Types beside the names that have none written.
+//! Inlay hints with inferred types.
 
 use crate::facts::What;
 use crate::source::Span;
@@ -6,12 +6,12 @@ use crate::source::Span;
 use super::Document;
 use super::names::DefKind;
 
-/// A few words shown in the text that are not part of it.
+/// An inlay hint.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Hint {
-    /// The byte before which it stands.
+    /// The byte offset at which the hint is shown.
     pub offset: u32,
-    /// The words.
+    /// The hint's text.
     pub text: String,
 }
 
@@ -30,7 +30,7 @@ impl Document {
                     (DefKind::Argument, _) => {
                         let declared = def.ty?;
                         let shown = self.show(what)?;
-                        // A type that says it all needs no second one.
+                        // No hint is needed if the declared type is the same.
                         (self.text(declared) != shown)
                             .then(|| Hint { offset: declared.hi, text: format!(" as {shown}") })
                     }

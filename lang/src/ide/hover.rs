@@ -1,4 +1,4 @@
-//! What a name, a word of the language or an expression is.
+//! Hover information for names, keywords and expressions.
 
 use crate::facts::What;
 use crate::graph::{AxisId, AxisSize, ModelKind, RolloutId};
@@ -10,19 +10,19 @@ use super::library::{one_line, signature};
 use super::names::{Def, DefId, DefKind, Mention, Target, VersionRead};
 use super::{Document, first_word};
 
-/// What is shown beside a name.
+/// The contents of a hover.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Hover {
-    /// The text that it is about.
+    /// The span that the hover describes.
     pub span: Span,
     /// Program text: a type, a signature, a declaration.
     pub code: String,
-    /// Sentences, as Markdown; may be empty.
+    /// Documentation, as Markdown; may be empty.
     pub doc: String,
 }
 
 impl Hover {
-    /// All of it as Markdown.
+    /// The whole hover as Markdown.
     pub fn markdown(&self) -> String {
         let code = format!("```rlhf\n{}\n```", self.code);
         if self.doc.is_empty() { code } else { format!("{code}\n\n{}", self.doc) }
@@ -30,7 +30,7 @@ impl Hover {
 }
 
 impl Document {
-    /// What stands at a byte.
+    /// The hover at a byte offset.
     pub fn hover(&self, offset: u32) -> Option<Hover> {
         if self.in_comment(offset) {
             return None;
@@ -97,7 +97,7 @@ impl Document {
         }
     }
 
-    /// What something is, as a type: `float[B, G, T]`, `rollout[B, G, T]`, `model`.
+    /// A name's type for display: `float[B, G, T]`, `rollout[B, G, T]`, `model`.
     pub(super) fn show(&self, what: &What) -> Option<String> {
         let facts = &self.compiled.facts;
         Some(match what {
@@ -198,7 +198,7 @@ impl Document {
         }
     }
 
-    /// Which weights are read where a model is named.
+    /// Describes the weight version that a mention of a model reads.
     fn version(&self, id: DefId, place: VersionRead) -> String {
         let def = self.names.def(id);
         let name = &def.name;
@@ -263,7 +263,7 @@ impl Document {
     }
 
     fn about_builtin(&self, span: Span) -> Option<(String, String)> {
-        // A name alone that only looks like a call is no use of it.
+        // A built-in name counts only where it is called.
         let called = self.text_after(span).starts_with('(');
         let entry = reference::builtin(self.text(span))?;
         called.then(|| described(entry))

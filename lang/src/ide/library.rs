@@ -1,4 +1,4 @@
-//! The functions of the standard library, for completion and for what is in scope everywhere.
+//! The functions of the standard library, for completion and for the prelude.
 
 use std::sync::OnceLock;
 
@@ -65,6 +65,6 @@ pub(super) fn signature(item: &ast::Item, f: &ast::Fn, source: &Source) -> Strin
 /// A text with every run of white space as one space.
 pub fn one_line(text: &str) -> String {
     let joined = text.split_whitespace().collect::<Vec<_>>().join(" ");
-    // Of a head with an argument per line.
+    // Tidies a signature that had one parameter per line.
     joined.replace("( ", "(").replace(", )", ")")
 }

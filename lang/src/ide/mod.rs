@@ -1,8 +1,8 @@
-//! What an editor shows: offsets in, plain structs out.
+//! Editor features: offsets in, plain structs out.
 //!
-//! A [`Document`] is a compiled text with its names looked up once; every question to it is answered in
-//! much less than a millisecond. Every text has answers, broken ones included. Offsets are bytes of the
-//! document's own text; spans in answers may lie in the standard library or in an imported file.
+//! A [`Document`] is a compiled text with its names resolved once; every query takes much less than a millisecond, and
+//! works on texts with errors too. Offsets are bytes of the document's own text; spans in results may lie in the
+//! standard library or in an imported file.
 
 mod arguments;
 mod complete;
@@ -37,15 +37,14 @@ pub use symbols::{Symbol, SymbolKind};
 
 use names::{Def, Mention, Names, Target};
 
-/// A compiled text, ready for questions.
+/// A compiled text, indexed for queries.
 pub struct Document {
     compiled: Compiled,
     names: Names,
-    /// Indices into the facts, by the text they are of.
+    /// Indices into the facts, by span.
     meanings: HashMap<Span, usize>,
     values: HashMap<Span, usize>,
-    /// The standard library's modules, whole, each once it is asked about; compiling reads only
-    /// what is called.
+    /// Full trees of the standard library's modules, parsed on demand; compiling parses only the called functions.
     standard: Vec<(FileId, OnceCell<ast::File>)>,
 }
 
@@ -57,7 +56,7 @@ impl Document {
         let mut meanings: HashMap<Span, usize> = HashMap::new();
         for (i, o) in compiled.facts.names.iter().enumerate() {
             let known = meanings.entry(o.span).or_insert(i);
-            // A function's text is read at every call; the first that says something counts.
+            // A function is lowered at every call; the first resolved occurrence counts.
             if compiled.facts.names[*known].what == What::Unknown {
                 *known = i;
             }
@@ -72,12 +71,12 @@ impl Document {
         Document { compiled, names, meanings, values, standard }
     }
 
-    /// What the text was compiled to.
+    /// The result of compiling the text.
     pub fn compiled(&self) -> &Compiled {
         &self.compiled
     }
 
-    /// The text itself.
+    /// The document's source.
     pub fn source(&self) -> &Source {
         self.compiled.sources.get(self.compiled.file.id)
     }
@@ -86,14 +85,14 @@ impl Document {
         self.compiled.sources.get(span.file).slice(span)
     }
 
-    /// What a name stands for, where the program could be read.
+    /// The resolution of the name at a span, if lowering reached it.
     fn meaning(&self, span: Span) -> Option<&What> {
         let index = *self.meanings.get(&span)?;
         let what = &self.compiled.facts.names[index].what;
         (*what != What::Unknown).then_some(what)
     }
 
-    /// The type of the expression at exactly this place.
+    /// The type of the expression with exactly this span.
     fn value(&self, span: Span) -> Option<&Type> {
         let index = *self.values.get(&span)?;
         Some(&self.compiled.facts.values[index].1)
@@ -111,7 +110,7 @@ impl Document {
         self.compiled.libraries.iter().find(|f| f.id == file)
     }
 
-    /// The function whose name stands at a place of any file.
+    /// The function whose name has this span, in any file.
     fn function(&self, at: Span) -> Option<(&ast::Item, &ast::Fn)> {
         let items = self.tree(at.file)?.items.iter();
         let mut functions = items.filter_map(|item| match &item.kind {
@@ -121,7 +120,7 @@ impl Document {
         functions.find(|(_, f)| f.name.span == at)
     }
 
-    /// Where a mention's name is defined, in whichever file.
+    /// The span of a mention's definition, in any file.
     fn defined(&self, mention: &Mention) -> Option<Span> {
         let noted = || {
             let index = *self.meanings.get(&mention.span)?;
@@ -147,7 +146,7 @@ impl Document {
         (at.file != import.span.file).then_some(at)
     }
 
-    /// A function that is in scope everywhere.
+    /// A function of the prelude.
     fn prelude(&self, name: &str) -> Option<Span> {
         let mut sources = self.compiled.sources.iter();
         let (file, _) = sources.find(|(_, s)| s.name == library::PRELUDE)?;
@@ -159,7 +158,7 @@ impl Document {
         names.into_iter().find(|n| n.text == name).map(|n| n.span)
     }
 
-    /// The function that is called by the word at the front of a text.
+    /// The function named by the first word of a span.
     fn called(&self, callee: Span) -> Option<(&ast::Item, &ast::Fn)> {
         let mention = self.names.at(callee.lo)?;
         self.function(self.defined(mention)?)

@@ -1,7 +1,7 @@
-//! Definitions and mentions of names, by the tree alone.
+//! Definitions and mentions of names, from the tree alone.
 //!
-//! The facts say what a name stands for, but only where the program could be read; this says which name
-//! is meant also in functions that nothing calls and beside text that does not parse.
+//! The facts cover only the code that lowering reached. This index also resolves names in uncalled functions and next
+//! to syntax errors.
 
 use crate::source::Span;
 use crate::syntax::ast::{File, ItemKind, Name};
@@ -12,7 +12,7 @@ use super::walk::Walk;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct DefId(pub usize);
 
-/// What defines a name.
+/// The kind of a definition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum DefKind {
     Import,
@@ -28,83 +28,83 @@ pub enum DefKind {
     Binding,
 }
 
-/// Where a name is introduced.
+/// The definition of a name.
 #[derive(Clone, Debug)]
 pub struct Def {
     /// The name.
     pub name: String,
-    /// Where it stands.
+    /// The span of the name.
     pub span: Span,
-    /// What it is.
+    /// The kind of definition.
     pub kind: DefKind,
     /// The item it is part of: index into the file's items.
     pub item: usize,
-    /// The text in which it can be read; `None`: all of the file.
+    /// The span in which the name is in scope; `None` means the whole file.
     pub visible: Option<Span>,
     /// For an argument of a function, its type as written.
     pub ty: Option<Span>,
 }
 
-/// What a mention means.
+/// The target of a mention.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Target {
     /// A name of this file, or the import of one.
     Def(DefId),
-    /// A word of the language, in a chapter of the reference.
+    /// A keyword or built-in name, with its chapter of the reference.
     Word(crate::reference::Chapter),
-    /// The label of an argument of what this text begins with: a call's name or a keyword.
+    /// An argument label of the call or keyword at the start of this span.
     Label(Span),
-    /// Nothing that the tree alone knows: the prelude's, or unknown.
+    /// Unresolved by the tree alone: a prelude function, or an unknown name.
     Open,
 }
 
-/// Which version of a model is read where a mention stands.
+/// The context of a mention, which determines the model version that it reads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum VersionRead {
-    /// Among the items.
+    /// At the top level.
     Items,
     /// In a function.
     Function,
-    /// In the step: the version it started with.
+    /// In the step: the version at its start.
     Step,
     /// In a `train` block of this model.
     Train(Option<DefId>),
-    /// In an evaluation: the version that the step left.
+    /// In an evaluation: the version after the step.
     Eval,
 }
 
-/// A name where it stands.
+/// An occurrence of a name.
 #[derive(Clone, Copy, Debug)]
 pub struct Mention {
-    /// Where.
+    /// Source location.
     pub span: Span,
-    /// What it means.
+    /// The resolved target.
     pub target: Target,
-    /// Where in the program.
+    /// The enclosing context.
     pub place: VersionRead,
 }
 
-/// A `step`, an `eval` or a function: the text in which its locals are names.
+/// A `step`, an `eval` or a function: the scope of its locals.
 #[derive(Clone, Debug)]
 pub struct Block {
-    /// From its keyword to its end.
+    /// The span from the keyword to the end.
     pub span: Span,
-    /// Where in the program.
+    /// The kind of block.
     pub place: VersionRead,
-    /// The data set whose columns are names in it.
+    /// The dataset whose columns are in scope.
     pub data: Option<DefId>,
 }
 
 /// The names of one file.
 #[derive(Clone, Debug, Default)]
 pub struct Names {
-    /// Where names are introduced.
+    /// All definitions.
     pub defs: Vec<Def>,
     /// Every mention, definitions included, in the order of the text.
     pub mentions: Vec<Mention>,
     /// Bodies, outer ones first.
     pub blocks: Vec<Block>,
-    /// What does not parse.
+    /// Spans that do not parse.
     pub bad: Vec<Span>,
 }
 
@@ -145,7 +145,7 @@ impl Names {
         self.blocks.iter().rev().find(covers)
     }
 
-    /// What can be read at a byte; of two with one name the inner one alone.
+    /// The definitions in scope at an offset, without shadowed ones.
     pub fn visible(&self, offset: u32) -> Vec<DefId> {
         let columns = self.blocks.iter();
         let columns = columns
@@ -158,7 +158,7 @@ impl Names {
             (_, Some(span)) => span.lo < offset && offset <= span.hi,
         };
         let mut found: Vec<DefId> = vec![];
-        // Locals are introduced after what they hide.
+        // Locals are defined after the names that they shadow.
         for (i, def) in self.defs.iter().enumerate().rev() {
             let hidden = found.iter().any(|f| self.def(*f).name == def.name);
             if !hidden && readable(def) {
@@ -175,7 +175,7 @@ impl Names {
     }
 }
 
-/// The name that an item introduces, and what it is.
+/// The name and kind that an item defines.
 pub(super) fn item_name(kind: &ItemKind) -> Option<(&Name, DefKind)> {
     Some(match kind {
         ItemKind::Param(p) => (&p.name, DefKind::Param),

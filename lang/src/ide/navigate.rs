@@ -1,4 +1,4 @@
-//! Where a name is defined and where it is used.
+//! Go to definition and find references.
 
 use crate::source::Span;
 
@@ -6,8 +6,8 @@ use super::names::{Mention, Target};
 use super::{Document, first_word};
 
 impl Document {
-    /// Where the name at a byte is defined: in this text, in an imported file or in the standard library.
-    /// Of a module or file that a `use` names, it is its first line.
+    /// The definition of the name at an offset: in this text, in an imported file or in the standard library. For the
+    /// path of a `use`, the first line of that file.
     pub fn definition(&self, offset: u32) -> Option<Span> {
         if self.in_comment(offset) {
             return None;
@@ -35,7 +35,7 @@ impl Document {
         }
     }
 
-    /// A label leads to the argument of a function in another file.
+    /// The parameter, in another file, that a label refers to.
     fn argument(&self, m: &Mention) -> Option<Span> {
         let Target::Label(head) = m.target else {
             return None;
@@ -65,7 +65,7 @@ impl Document {
             (span.lo <= offset && offset <= span.hi).then_some((name, span))
         })?;
         let mut sources = self.compiled.sources.iter();
-        // The program itself is the first, and a file does not import its own name.
+        // A file cannot import itself, so the program's own source is skipped.
         let (file, _) = sources.find(|(f, s)| s.name == name && *f != self.compiled.file.id)?;
         Some(Span::new(file, 0, 0))
     }

@@ -12,7 +12,7 @@ use super::library::{self, LibraryFunction};
 use super::names::{DefId, DefKind, Target, VersionRead};
 use super::{Document, first_word};
 
-/// Completions as they are gathered.
+/// A builder of the completion list.
 pub(super) struct Offers<'d> {
     pub(super) document: &'d Document,
     pub(super) replace: Span,
@@ -24,7 +24,7 @@ impl<'d> Offers<'d> {
         Offers { document, replace, found: vec![] }
     }
 
-    /// The likeliest first, each once.
+    /// The completions, best first, without duplicates.
     pub fn sorted(mut self) -> Vec<Completion> {
         self.found.sort_by(|a, b| (a.rank, &a.label).cmp(&(b.rank, &b.label)));
         let mut seen = std::collections::HashSet::new();
@@ -106,7 +106,7 @@ impl<'d> Offers<'d> {
         }
     }
 
-    /// Axes that can be read, for a bracket that names some.
+    /// Completes the axes in scope, inside an axis bracket.
     pub fn axes(&mut self) {
         self.push(0, CompletionKind::Keyword, "..");
         self.named(&[CompletionKind::Axis]);
@@ -179,7 +179,7 @@ impl<'d> Offers<'d> {
         }
     }
 
-    /// The functions that a `use` may name, those apart that it names already.
+    /// Completes the functions of an imported module, except those already imported.
     pub fn functions_of(&mut self, path: &str) {
         let document = self.document;
         let mut sources = document.compiled.sources.iter();
@@ -201,7 +201,7 @@ impl<'d> Offers<'d> {
         self.found.retain(|c| !named.contains(&c.label));
     }
 
-    /// What the imports of a path name, except what the cursor is in.
+    /// The names already imported from a path, except the one at the cursor.
     fn imported(&self, path: &str) -> Vec<String> {
         let document = self.document;
         let items = document.compiled.file.items.iter();
@@ -226,7 +226,7 @@ impl<'d> Offers<'d> {
         offer
     }
 
-    /// The members of what ends at a byte.
+    /// Completes the members of the expression that ends at an offset.
     pub fn members(&mut self, dot: u32) {
         let document = self.document;
         let base = document.names.at(dot).filter(|m| m.span.hi == dot);
@@ -367,7 +367,7 @@ impl<'d> Offers<'d> {
         (offer.detail, offer.doc) = (detail, doc);
     }
 
-    /// Everything that may stand in an expression.
+    /// Completes everything that is valid in an expression.
     pub fn values(&mut self) {
         let document = self.document;
         let at = self.replace.lo;
@@ -375,7 +375,7 @@ impl<'d> Offers<'d> {
         let line = text.and_then(|t| t.rfind('\n')).map_or(0, |n| n as u32);
         for id in document.names.visible(at) {
             let def = document.names.def(id);
-            // What this line binds cannot be read in it.
+            // A binding is not in scope on its own line.
             if def.kind == DefKind::Binding && def.span.lo >= line {
                 continue;
             }
@@ -463,7 +463,7 @@ impl<'d> Offers<'d> {
         }
     }
 
-    /// Where calls run: their names, and the options of a layout.
+    /// Completes call names and layout settings in a `place` block.
     pub fn plan(&mut self) {
         for word in ["on", "train", "gpus", "cluster"] {
             self.push(1, CompletionKind::Keyword, word);

@@ -1,4 +1,4 @@
-//! Renaming: every mention in the file, or a reason why not.
+//! Renaming of a name throughout a file.
 
 use crate::reference::{self, Chapter};
 use crate::source::Span;
@@ -9,12 +9,12 @@ use super::names::{Def, DefId, DefKind, Target};
 use super::{Document, library};
 
 impl Document {
-    /// The name at a byte, if it can have another.
+    /// The span of the name at an offset, or the reason why it cannot be renamed.
     pub fn renamable(&self, offset: u32) -> Result<Span, String> {
         self.subject(offset).map(|(span, _)| span)
     }
 
-    /// The edits that give the name at a byte another. A column keeps the name it has in its file.
+    /// The edits that rename the name at an offset. A column keeps its name in the data file.
     pub fn rename(&self, offset: u32, to: &str) -> Result<Vec<(Span, String)>, String> {
         let (_, id) = self.subject(offset)?;
         let def = self.names.def(id);
@@ -66,7 +66,7 @@ impl Document {
         }
     }
 
-    /// Whether another name means nothing yet wherever the definition can be read.
+    /// Checks that the new name is valid and unused in the definition's scope.
     fn free(&self, def: &Def, to: &str) -> Result<(), String> {
         let mut chars = to.chars();
         let starts = chars.next().is_some_and(|c| c.is_ascii_alphabetic() || c == '_');
@@ -99,7 +99,7 @@ impl Document {
         }
     }
 
-    /// Mentions in text that does not parse are not known, so such a text keeps its name.
+    /// Rejects the rename if the name occurs in text that does not parse, whose mentions are unknown.
     fn all_readable(&self, def: &Def) -> Result<(), String> {
         let is_word = |c: char| c.is_ascii_alphanumeric() || c == '_';
         for bad in &self.names.bad {

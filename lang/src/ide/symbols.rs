@@ -6,7 +6,7 @@ use crate::syntax::ast::{ItemKind, Name, Stmt, StmtKind};
 use super::Document;
 use super::library::one_line;
 
-/// What an entry of the outline is.
+/// The kind of an outline entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SymbolKind {
     Param,
@@ -26,22 +26,22 @@ pub enum SymbolKind {
 /// An entry of the outline.
 #[derive(Clone, Debug)]
 pub struct Symbol {
-    /// Its name.
+    /// The name.
     pub name: String,
-    /// What it is.
+    /// The kind of entry.
     pub kind: SymbolKind,
     /// A type or what it ranges over; may be empty.
     pub detail: String,
-    /// All of it.
+    /// The span of the whole entry.
     pub span: Span,
     /// The text to put the cursor on, within `span`.
     pub selection: Span,
-    /// What is inside.
+    /// Nested entries.
     pub children: Vec<Symbol>,
 }
 
 impl Document {
-    /// The items of the file with what they bind.
+    /// The items of the file, with their bindings.
     pub fn symbols(&self) -> Vec<Symbol> {
         let items = self.compiled.file.items.iter();
         items.filter_map(|i| self.symbol(&i.kind, i.span)).collect()
@@ -97,7 +97,7 @@ impl Document {
             }
             ItemKind::Use(_) | ItemKind::Bad(_) => return None,
         };
-        // A name that was made up for a broken item may lie outside of it.
+        // The placeholder name of a broken item may lie outside its span.
         let inside = symbol.span.lo <= symbol.selection.lo && symbol.selection.hi <= symbol.span.hi;
         if !inside {
             symbol.selection = symbol.span;

@@ -17,15 +17,15 @@ pub(super) struct Walk<'f> {
     text: &'f str,
     pub(super) names: Names,
     items: HashMap<String, DefId>,
-    /// Locals that can be read, innermost last.
+    /// Locals in scope, innermost last.
     scope: Vec<DefId>,
-    /// The data set of the body being read.
+    /// The datasets of the current body.
     data: Vec<DefId>,
-    /// What the step binds, for the plan.
+    /// The step's bindings, which the plan refers to.
     step: Vec<DefId>,
     place: VersionRead,
     index: usize,
-    /// The end of the block being read.
+    /// The end offset of the current block.
     end: u32,
 }
 
@@ -45,7 +45,7 @@ impl<'f> Walk<'f> {
         }
     }
 
-    /// Gives items, columns and arguments their names: they are read before and after.
+    /// Declares items, columns and arguments, which may be used before their declaration.
     pub fn declare(&mut self) {
         for (index, item) in self.file.items.iter().enumerate() {
             self.index = index;
@@ -90,7 +90,7 @@ impl<'f> Walk<'f> {
         id
     }
 
-    /// A local name, readable from `from` to the end of the block.
+    /// Defines a local name, in scope from `from` to the end of the block.
     fn local(&mut self, name: &Name, kind: DefKind, from: u32) {
         let visible = Span { lo: from, hi: self.end, ..name.span };
         let id = self.define(name, kind, Some(visible), None);
@@ -101,7 +101,7 @@ impl<'f> Walk<'f> {
         self.names.mentions.push(Mention { span, target, place: self.place });
     }
 
-    /// The word that `span` begins with.
+    /// Records the keyword at the start of `span`.
     fn word(&mut self, span: Span, chapter: Chapter) {
         let text = self.text.get(span.range()).unwrap_or_default();
         let end = text.find(|c: char| !c.is_ascii_alphanumeric() && c != '_').unwrap_or(text.len());
@@ -178,7 +178,7 @@ impl<'f> Walk<'f> {
         }
     }
 
-    /// The brackets in the types of columns and states, which name the step's axes, data sets and columns.
+    /// The brackets in the types of columns and states, which name the step's axes, datasets and columns.
     fn names_in_types(&mut self) {
         let types = self.file.items.iter().flat_map(|item| match &item.kind {
             ItemKind::Data(d) => d.columns.iter().map(|c| &c.ty).collect(),
@@ -197,7 +197,7 @@ impl<'f> Walk<'f> {
         let data = data.filter(|d| self.names.def(*d).kind == DefKind::Data);
         self.reference(&over.text, over.span);
         self.place = place;
-        // The columns of a pool are no names of the body.
+        // A pool's columns are not in scope unqualified.
         let is_pool =
             |d: &DefId| matches!(&self.file.items[self.names.def(*d).item].kind, ItemKind::Data(d) if d.is_pool());
         self.data.extend(data.filter(|d| !is_pool(d)));
@@ -241,7 +241,7 @@ impl<'f> Walk<'f> {
         }
     }
 
-    /// A type's word and the axes it names; in a signature a new name is a new axis.
+    /// Records a type's name and axes; in a signature, a new name defines an axis.
     fn ty(&mut self, ty: &Type) {
         if let TypeKind::Name(_) | TypeKind::List(_) = ty.kind {
             self.word(ty.span, Chapter::Type);
@@ -338,7 +338,7 @@ impl<'f> Walk<'f> {
         (self.place, self.end) = (outer, end);
     }
 
-    /// Options behind a keyword, which `span` begins with.
+    /// Records the options of the keyword at the start of `span`.
     fn options(&mut self, span: Span, options: &[Arg]) {
         for o in options {
             if let Some(l) = &o.label {
@@ -348,7 +348,7 @@ impl<'f> Walk<'f> {
         }
     }
 
-    /// A call of a kind of model or of a source; its arguments may hold more of them.
+    /// Records a call of a model kind or a source, whose arguments may nest more of them.
     fn source(&mut self, e: &Expr, chapter: Chapter) {
         let ExprKind::Call { callee, args, .. } = &e.kind else {
             return self.expr(e);
@@ -363,7 +363,7 @@ impl<'f> Walk<'f> {
         }
     }
 
-    /// An expression. Not recursive: a chain of a thousand operators is as deep as it is long.
+    /// Walks an expression iteratively, since a long chain of operators is as deep as it is long.
     fn expr(&mut self, e: &Expr) {
         let mut open = vec![e];
         while let Some(e) = open.pop() {
@@ -403,7 +403,7 @@ impl<'f> Walk<'f> {
         }
     }
 
-    /// What is called: a function of the file or an import, else what is built in.
+    /// Records a callee: a function of the file, an import or a built-in.
     fn callee(&mut self, callee: &Name) {
         let target = match self.items.get(&callee.text) {
             Some(d) => Target::Def(*d),
@@ -415,7 +415,7 @@ impl<'f> Walk<'f> {
         self.mention(callee.span, target);
     }
 
-    /// The label of an argument is the argument's name where the function is in this file.
+    /// Records an argument's label, which resolves to the parameter if the function is in this file.
     fn label(&mut self, a: &Arg, callee: &Name) {
         let Some(label) = &a.label else {
             return;

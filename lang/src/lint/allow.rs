@@ -8,14 +8,14 @@ use crate::source::{FileId, Source, Sources, Span};
 struct Allow {
     code: String,
     span: Span,
-    /// The line it speaks for.
+    /// The line that the comment applies to.
     line: usize,
     reason: bool,
     used: bool,
 }
 
-/// Drops what is allowed and reports allowances without a reason (L007) or an effect (L008).
-/// Errors whose code starts with E stay: such a program has no meaning.
+/// Removes allowed diagnostics, and reports an `allow` without a reason (L007) or an effect (L008). Codes that start
+/// with E cannot be allowed: such a program has no meaning.
 pub(crate) fn allow(file: &File, sources: &Sources, found: Vec<Diagnostic>) -> Vec<Diagnostic> {
     let mut allows = allowances(file, sources);
     if allows.is_empty() {
@@ -47,8 +47,8 @@ pub(crate) fn allow(file: &File, sources: &Sources, found: Vec<Diagnostic>) -> V
                     .help(format!("as in `// allow({}): the reason`", a.code)),
             );
         }
-        // Rules over the graph do not run while it has errors, and those over data run elsewhere.
-        // Released programs allow M112 at token means, about which it has nothing to say.
+        // Graph rules do not run after errors, and data rules run elsewhere. Released programs allow M112 at token
+        // means, where it is not reported.
         if !a.used && a.code != "M112" && !failed && !RULES.iter().any(|r| r.code == a.code && r.is_reported_later()) {
             kept.push(
                 Diagnostic::warning("L008", a.span, format!("`allow({})` silences nothing here", a.code))

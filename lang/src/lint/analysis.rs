@@ -1,5 +1,7 @@
-//! What the rules know about a graph: where log-probabilities come from, who uses an expression,
-//! and what is live in which `train`.
+//! Facts about a graph that the rules share: the provenance of log-probabilities, the users of each expression, and the
+//! live values of each `train`.
+//!
+//! A value is *live* if the `train` block recomputes it, with gradients, for every update.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,7 +11,7 @@ use crate::graph::{
 };
 use crate::source::{FileId, Sources, Span};
 
-/// Where a log-probability comes from.
+/// The provenance of a log-probability.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) struct Logp {
     pub value: ValueId,
@@ -23,13 +25,13 @@ pub(super) struct Analysis<'g> {
     pub sources: &'g Sources,
     /// Provenance by value.
     pub logps: BTreeMap<ValueId, Logp>,
-    /// The model that sampled a rollout; absent for text of the data.
+    /// The model that sampled each rollout; absent for responses from a dataset.
     pub samplers: BTreeMap<RolloutId, ModelId>,
     /// The temperature a rollout was sampled at.
     pub temperatures: BTreeMap<RolloutId, f64>,
-    /// Who has an expression as an operand.
+    /// The users of each expression.
     pub users: Vec<Vec<ExprRef>>,
-    /// The node that makes a value.
+    /// The node that produces each value.
     pub makers: BTreeMap<ValueId, NodeId>,
 }
 
@@ -110,13 +112,13 @@ impl<'g> Analysis<'g> {
         })
     }
 
-    /// The values that a `train` computes anew for every update.
+    /// The values that a `train` recomputes for every update.
     pub(super) fn live_values(train: &Train) -> BTreeSet<ValueId> {
         let outputs = train.forwards.iter().flat_map(|f| &f.outputs);
         outputs.map(|(_, v)| *v).collect()
     }
 
-    /// For every expression, whether it depends on a live value; `through_stop` looks behind `stop`.
+    /// For every expression, whether it depends on a live value; `through_stop` also looks inside `stop`.
     pub(super) fn live(&self, train: &Train, through_stop: bool) -> Vec<bool> {
         let values = Self::live_values(train);
         let mut live = vec![false; self.graph.exprs.len()];
@@ -130,7 +132,7 @@ impl<'g> Analysis<'g> {
         live
     }
 
-    /// The expressions that make up `root`, itself included, in ascending order.
+    /// The subexpressions of `root`, itself included, in ascending order.
     pub(super) fn parts(&self, root: ExprRef) -> BTreeSet<ExprRef> {
         let mut parts = BTreeSet::from([root]);
         let mut open = vec![root];
@@ -141,7 +143,7 @@ impl<'g> Analysis<'g> {
         parts
     }
 
-    /// The log-probability an expression is, reductions over tokens and limits aside.
+    /// The log-probability that an expression reads, ignoring sums, means and clamps.
     pub(super) fn logp(&self, e: ExprRef) -> Option<Logp> {
         let expr = self.graph.expr(e);
         match &expr.op {
@@ -151,7 +153,7 @@ impl<'g> Analysis<'g> {
         }
     }
 
-    /// The log-probabilities whose difference an expression is: numerator and denominator.
+    /// The numerator and denominator of a difference of log-probabilities.
     pub(super) fn log_ratio(&self, e: ExprRef) -> Option<(Logp, Logp)> {
         let expr = self.graph.expr(e);
         match &expr.op {
@@ -165,7 +167,7 @@ impl<'g> Analysis<'g> {
         }
     }
 
-    /// The ratio an expression is, limits aside.
+    /// The numerator and denominator of a probability ratio, ignoring clamps.
     pub(super) fn ratio(&self, e: ExprRef) -> Option<(Logp, Logp)> {
         let expr = self.graph.expr(e);
         match &expr.op {
@@ -175,7 +177,7 @@ impl<'g> Analysis<'g> {
         }
     }
 
-    /// A place in the program for an expression: its own, or where what it is made of is used.
+    /// A span in the main file for an expression: its own, else that of a user or of a subexpression.
     pub(super) fn home(&self, e: ExprRef) -> Span {
         let here = self.graph.expr(e).span;
         if here.file == FileId(0) {
@@ -193,8 +195,8 @@ impl<'g> Analysis<'g> {
         up.or_else(down).unwrap_or(here)
     }
 
-    /// Everything that a value is computed from, back to data and models: the values that `root` reads,
-    /// those that their nodes read, and so on.
+    /// The transitive inputs of `root`, back to data and models: the values that it reads, the values that their nodes
+    /// read, and so on.
     pub(super) fn origins(&self, root: ExprRef) -> BTreeSet<ValueId> {
         self.origins_of(self.values_in(root))
     }
@@ -216,7 +218,7 @@ impl<'g> Analysis<'g> {
         seen
     }
 
-    /// The values among the parts of an expression.
+    /// The values among the subexpressions of `root`.
     pub(super) fn values_in(&self, root: ExprRef) -> Vec<ValueId> {
         let parts = self.parts(root);
         let value = |e: ExprRef| match self.graph.expr(e).op {
@@ -226,7 +228,7 @@ impl<'g> Analysis<'g> {
         parts.into_iter().filter_map(value).collect()
     }
 
-    /// The values that a loss is computed from: what decides which rows it is taken over is none of them.
+    /// The values that a loss is computed from, excluding the conditions that select its rows.
     fn terms(&self, loss: ExprRef) -> Vec<ValueId> {
         let (mut seen, mut found, mut open) = (BTreeSet::new(), vec![], vec![loss]);
         while let Some(e) = open.pop() {
@@ -256,20 +258,20 @@ impl<'g> Analysis<'g> {
         }
     }
 
-    /// The rollout that a value is a member of, and which.
+    /// The rollout and member that a value belongs to.
     pub(super) fn member(&self, v: ValueId) -> Option<(RolloutId, Member)> {
         let kind = &self.graph.dag.node(*self.makers.get(&v)?).kind;
         let (member, _) = kind.members().iter().find(|(_, own)| *own == v)?;
         Some((kind.rollout()?, *member))
     }
 
-    /// The forward pass that gives a value, and which of its outputs that is.
+    /// The forward pass that produces a value, and the kind of output.
     pub(super) fn output(&self, v: ValueId) -> Option<(&'g Forward, ForwardOutput)> {
         let mut passes = self.graph.kinds().flat_map(NodeKind::forwards);
         passes.find_map(|pass| Some((pass, pass.outputs.iter().find(|(_, own)| *own == v)?.0)))
     }
 
-    /// The program's text of an expression; none for an inner part of a library function or of a built-in one.
+    /// The source text of an expression; `None` inside a library function or a built-in one.
     pub(super) fn written(&self, e: ExprRef) -> Option<&'g str> {
         let span = self.graph.expr(e).span;
         let is_inner = self.users[e.0 as usize]
@@ -291,7 +293,7 @@ impl<'g> Analysis<'g> {
         matches!(maker, Some(NodeKind::Generate { .. } | NodeKind::Select { .. }))
     }
 
-    /// Updates that one rollout serves in a `train`.
+    /// The number of updates that a `train` makes on one rollout.
     pub(super) fn updates(&self, train: &Train) -> usize {
         match (self.graph.trained_rows(train), train.minibatch) {
             (Some(batch), Some(n)) if n > 0 => train.epochs * (batch / n).max(1),
@@ -299,12 +301,12 @@ impl<'g> Analysis<'g> {
         }
     }
 
-    /// The two log-probabilities of an estimator of KL(p‖q) in one of the usual forms: p and q.
+    /// The log-probabilities p and q of an estimator of KL(p‖q) in one of the usual forms.
     pub(super) fn kl(&self, e: ExprRef) -> Option<(Logp, Logp)> {
         let expr = self.graph.expr(e);
         let one = |e: ExprRef| matches!(self.graph.expr(e).op, Op::Number(v) if v == 1.0);
         match &expr.op {
-            // (p - q)^2, with or without a half: the order of the two says nothing.
+            // (p - q)^2, with or without a factor of one half; symmetric in p and q.
             Op::Binary(Binary::Pow) => self.log_ratio(expr.args[0]),
             Op::Binary(Binary::Sub) if one(expr.args[1]) => {
                 let inner = self.graph.expr(expr.args[0]);
@@ -339,26 +341,26 @@ impl<'g> Analysis<'g> {
         }
     }
 
-    /// Whether a limit or a smaller-of stands over a live value of a loss: a trust region.
+    /// Whether a loss has a trust region: a clamp, min or max over a live value.
     pub(super) fn is_clipped(&self, train: &Train) -> bool {
         let live = self.live(train, false);
         self.parts(train.loss).into_iter().any(|e| {
             let expr = self.graph.expr(e);
             let limits = match &expr.op {
                 Op::Clamp | Op::Binary(Binary::Min | Binary::Max) => true,
-                // A soft limit.
+                // A soft clip.
                 Op::Unary(Unary::Sigmoid | Unary::LogSigmoid | Unary::Tanh) => true,
                 _ => false,
             };
             let limited = limits && expr.args.iter().any(|a| live[a.0 as usize]);
-            // A KL to what it was at the start of the iteration holds it there too.
+            // A KL to the model at the start of the iteration is a trust region too.
             let held = || live[e.0 as usize] && self.kl(e).is_some_and(|(p, q)| p.model == q.model);
             limited || held()
         })
     }
 
-    /// The rollouts that a loss weighs by a reward: live log-probabilities of sampled responses in a
-    /// loss that reads a reward.
+    /// The policy-gradient pass of a `train`: live log-probabilities of the model's own samples, in a loss that reads a
+    /// reward.
     pub(super) fn weighed<'t>(&self, train: &'t Train) -> Option<&'t Forward> {
         let origins = self.origins_of(self.terms(train.loss));
         let rewarded = origins.into_iter().any(|v| self.is_reward(v));
@@ -392,7 +394,7 @@ impl<'g> Analysis<'g> {
         })
     }
 
-    /// What a name stands for.
+    /// Follows a name to the expression that it is bound to.
     pub(super) fn bound(&self, e: ExprRef) -> ExprRef {
         self.graph.definition(e).map_or(e, |definition| self.bound(definition))
     }
@@ -413,13 +415,13 @@ impl<'g> Analysis<'g> {
         self.makers.get(&v).is_some_and(|id| matches!(self.graph.dag.node(*id).kind, NodeKind::Load { .. }))
     }
 
-    /// The lines of the program's plan.
+    /// The placed calls of the program's plan.
     pub(super) fn placed(&self) -> impl Iterator<Item = &'g crate::graph::Placed> + use<'g> {
         let graph: &'g Graph = self.graph;
         graph.place.iter().flat_map(|p| &p.calls)
     }
 
-    /// What a bound value is computed by.
+    /// The defining expression of a bound value.
     pub(super) fn definition(&self, v: ValueId) -> Option<ExprRef> {
         match &self.graph.dag.node(*self.makers.get(&v)?).kind {
             NodeKind::Map { expr, .. } => Some(*expr),
@@ -427,7 +429,7 @@ impl<'g> Analysis<'g> {
         }
     }
 
-    /// Everything that chose the responses of a rollout.
+    /// The values that the selection of a rollout's responses depends on.
     pub(super) fn choosers(&self, r: RolloutId) -> BTreeSet<ValueId> {
         let mut found = BTreeSet::new();
         for id in self.graph.dag.order() {
@@ -442,7 +444,7 @@ impl<'g> Analysis<'g> {
         found
     }
 
-    /// Whether a node waits for another, directly or through others.
+    /// Whether `b` depends on `a`, directly or transitively.
     pub(super) fn precedes(&self, a: NodeId, b: NodeId) -> bool {
         let mut seen = BTreeSet::from([b]);
         let mut open = vec![b];
@@ -456,7 +458,7 @@ impl<'g> Analysis<'g> {
         false
     }
 
-    /// The place of a word within a span of the program.
+    /// The span of a word within a span of the program.
     pub(super) fn word(&self, span: Span, word: &str) -> Option<Span> {
         let text = self.sources.get(span.file).slice(span);
         let is_word = |c: char| c.is_alphanumeric() || c == '_';
@@ -469,7 +471,7 @@ impl<'g> Analysis<'g> {
         Some(Span::new(span.file, lo, lo + word.len()))
     }
 
-    /// Where an operand stands in a statement: an expression that earlier lines have too is found by its name.
+    /// The span of an operand within a statement. An expression shared with earlier lines is located by its name.
     pub(super) fn operand(&self, e: ExprRef, statement: Span) -> Option<Span> {
         let own = self.graph.expr(e).span;
         let inside = own.file == statement.file && statement.lo <= own.lo && own.hi <= statement.hi;
@@ -480,8 +482,8 @@ impl<'g> Analysis<'g> {
         }
     }
 
-    /// The loss of a `train` statement: an expression shared with earlier lines has its place there,
-    /// so then the word before the loss stands for it.
+    /// The span of the loss within a `train` statement, or of `minimize` if the expression is shared with earlier
+    /// lines.
     pub(super) fn loss_place(&self, train: &Train, statement: Span) -> Span {
         let home = self.home(train.loss);
         let word = self.word(statement, "minimize").unwrap_or(statement);
@@ -489,7 +491,7 @@ impl<'g> Analysis<'g> {
         if inside { home } else { word }
     }
 
-    /// `train policy` of a statement, without its body.
+    /// The span of a statement's head, such as `train policy`.
     pub(super) fn named(&self, span: Span, name: &str) -> Span {
         let word = self.word(span, name);
         word.map_or(span, |w| Span { lo: span.lo, ..w })
@@ -521,7 +523,7 @@ fn passes(op: &Op) -> bool {
     }
 }
 
-/// The values that a node makes for others.
+/// The values that a node produces for other nodes.
 fn made(kind: &NodeKind) -> Vec<ValueId> {
     match kind {
         NodeKind::Load { columns, .. } => columns.iter().map(|(_, v)| *v).collect(),

@@ -1,7 +1,7 @@
-//! E024: a differentiable value reduced over the rows of the step is used in a way that is not linear.
+//! E024: a nonlinear use of a differentiable value that is reduced over the rows of the step.
 //!
-//! The rule keeps losses that a plan may split into micro-batches of rows without an extra pass: where
-//! the loss is linear in every mean or sum over the rows, the parts' gradients add up to the whole's.
+//! The rule ensures that a plan can split a loss into micro-batches of rows without an extra pass: if the loss is
+//! linear in every mean or sum over the rows, the micro-batch gradients add up to the full gradient.
 
 use super::analysis::Analysis;
 use crate::diag::Diagnostic;

@@ -1,4 +1,4 @@
-//! E027: a rollout that begins in an earlier iteration, and needs results of its own.
+//! E027: a rollout that starts in an earlier iteration but depends on results of the current one.
 
 use super::analysis::Analysis;
 use crate::diag::Diagnostic;

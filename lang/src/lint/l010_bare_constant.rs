@@ -71,7 +71,7 @@ fn expression(e: &Expr, found: &mut Vec<Span>) {
     }
 }
 
-/// Halves, and constants that only keep a division from failing, are not swept.
+/// Whether a constant looks like a hyperparameter: not an integer, 0.5 or an epsilon.
 fn is_choice(v: f64) -> bool {
     v.fract() != 0.0 && v != 0.5 && v > 1e-3
 }

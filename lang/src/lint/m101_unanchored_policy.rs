@@ -1,4 +1,4 @@
-//! M101: a policy gradient without anything that holds the policy near where it began.
+//! M101: a policy gradient without a KL penalty or a trust region.
 
 use super::analysis::Analysis;
 use crate::diag::{Diagnostic, Level};
@@ -7,7 +7,7 @@ use crate::graph::Op;
 pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
     let mut found = vec![];
     for (train, span) in analysis.trains() {
-        // Several updates on one rollout are M111's.
+        // M111 covers several updates on one rollout.
         let Some(pass) = analysis.weighed(train).filter(|_| analysis.updates(train) == 1) else {
             continue;
         };

@@ -72,7 +72,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
     found
 }
 
-/// The log-probabilities whose difference stands where `clamp(ratio, 0.8, 1.2)` has a ratio.
+/// The log-probabilities of a log-ratio that is clamped around 1, as in `clamp(ratio, 0.8, 1.2)`.
 fn clipped_log(analysis: &Analysis, e: ExprRef) -> Option<(Logp, Logp)> {
     let expr = analysis.graph.expr(e);
     let number = |i: usize| match analysis.graph.expr(expr.args[i]).op {
@@ -87,7 +87,7 @@ fn clipped_log(analysis: &Analysis, e: ExprRef) -> Option<(Logp, Logp)> {
     analysis.log_ratio(expr.args[0]).filter(|_| around_one)
 }
 
-/// Whether a ratio weighs something: it is a factor beside a value. Inside a KL it is only added.
+/// Whether a ratio is used as a weight: it multiplies a non-constant. Inside a KL it is only added.
 fn weighs(analysis: &Analysis, e: ExprRef) -> bool {
     analysis.users[e.0 as usize].iter().any(|u| {
         let user = analysis.graph.expr(*u);

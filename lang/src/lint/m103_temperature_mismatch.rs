@@ -6,7 +6,7 @@ use crate::graph::{ExprRef, NodeKind, Op, Unary, ValueId};
 
 pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
     let mut found: Vec<Diagnostic> = vec![];
-    // A ratio to the sampling policy says more than a distance to a reference.
+    // A ratio to the sampling policy takes precedence over one to a reference.
     let mut told: Vec<(ValueId, bool)> = vec![];
     for (i, expr) in analysis.graph.exprs.iter().enumerate() {
         if !matches!(expr.op, Op::Unary(Unary::Exp)) {
@@ -18,7 +18,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
         if a.rollout != b.rollout || a.temperature == b.temperature {
             continue;
         }
-        // Of the two, the one that was not taken at the rollout's own temperature is the cause.
+        // The cause is the operand that does not use the rollout's own temperature.
         let own = analysis.temperatures.get(&a.rollout).copied();
         let cause = if own == Some(a.temperature) { b.value } else { a.value };
         let sampled = matches!(analysis.makers.get(&b.value), Some(id)

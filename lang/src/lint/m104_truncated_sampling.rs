@@ -1,4 +1,5 @@
-//! M104: an importance ratio over responses drawn from another distribution than the one they are measured under.
+//! M104: an importance ratio over responses that were sampled from a different distribution than the one that scores
+//! them.
 
 use super::analysis::Analysis;
 use crate::diag::Diagnostic;
@@ -29,7 +30,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
                 (a.rollout == *rollout && b.rollout == *rollout).then_some((i, sampled))
             })
             .collect();
-        // The one to the sampling policy, where there is one.
+        // Prefer the ratio to the sampling policy, if there is one.
         let to_sampler = ratios.iter().find(|(_, sampled)| *sampled);
         let Some((ratio, _)) = to_sampler.or(ratios.first()).copied() else {
             continue;

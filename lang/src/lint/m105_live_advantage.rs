@@ -66,7 +66,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
     found
 }
 
-/// What a product is made of.
+/// The factors of a product.
 fn factors(analysis: &Analysis, e: ExprRef) -> Vec<ExprRef> {
     let expr = analysis.graph.expr(e);
     match expr.op {

@@ -39,7 +39,7 @@ pub(super) fn differentiable(analysis: &Analysis, train: &Train) -> Vec<bool> {
     for (i, e) in analysis.graph.exprs.iter().enumerate() {
         open[i] = match &e.op {
             Op::Value(v) => values.contains(v),
-            // x - x is 0 whatever x is.
+            // x - x is constant.
             Op::Binary(Binary::Sub) if e.args[0] == e.args[1] => false,
             _ => e.differentiable_args().iter().any(|a| open[a.0 as usize]),
         };
@@ -47,7 +47,7 @@ pub(super) fn differentiable(analysis: &Analysis, train: &Train) -> Vec<bool> {
     open
 }
 
-/// What to do about a ratio of a model to itself, if there is one below `root`.
+/// Help for a ratio of a live log-probability to itself within `root`, if there is one.
 pub(super) fn over_itself(analysis: &Analysis, train: &Train, root: ExprRef) -> Option<String> {
     let live = Analysis::live_values(train);
     analysis.parts(root).into_iter().find_map(|e| {

@@ -1,4 +1,4 @@
-//! M108: the spread of a group of one, or its distance from its own mean.
+//! M108: the variance of a group of one, or its deviation from its own mean.
 
 use super::analysis::Analysis;
 use crate::diag::Diagnostic;
@@ -40,7 +40,7 @@ fn own_mean(analysis: &Analysis, i: usize, expr: &Expr) -> Option<Diagnostic> {
         return None;
     };
     let one = |a: &AxisId| analysis.graph.axis(*a).size == AxisSize::Fixed(1);
-    // Where it is divided by the spread, the spread is reported.
+    // If it is divided by the standard deviation, that is reported instead.
     let divided = analysis.users[i].iter().any(|u| {
         let user = analysis.graph.expr(*u);
         matches!(user.op, Op::Binary(Binary::Div)) && user.args[0].0 as usize == i

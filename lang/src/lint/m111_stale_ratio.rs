@@ -1,4 +1,4 @@
-//! M111: several updates on one rollout without a limit on how far they may go.
+//! M111: several updates on one rollout without a trust region.
 
 use super::analysis::Analysis;
 use crate::diag::Diagnostic;

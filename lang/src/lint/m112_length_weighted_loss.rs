@@ -1,4 +1,4 @@
-//! M112: one term of a loss weighs tokens equally, another responses.
+//! M112: one term of a loss weights tokens equally, another weights responses equally.
 
 use super::analysis::Analysis;
 use crate::diag::Diagnostic;

@@ -1,4 +1,4 @@
-//! M113: a sum over the tokens of sampled responses that nothing scales.
+//! M113: an unscaled sum over the tokens of sampled responses.
 
 use super::analysis::Analysis;
 use crate::diag::Diagnostic;
@@ -41,8 +41,8 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
     found
 }
 
-/// Whether what is summed or the sum is divided, or scaled by a number below one, or goes through a
-/// function that is not linear.
+/// Whether the sum or its operand is divided or scaled by a number below one, or the sum passes through a nonlinear
+/// function.
 fn is_scaled(analysis: &Analysis, train: &Train, summed: ExprRef, sum: ExprRef) -> bool {
     let small = |e: ExprRef| matches!(analysis.graph.expr(e).op, Op::Number(v) if v.abs() < 1.0);
     let divides = |e: ExprRef| {

@@ -8,7 +8,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
     let mut found = vec![];
     for i in 0..analysis.graph.exprs.len() {
         let e = ExprRef(i as u32);
-        // A square is the same both ways.
+        // A square is symmetric.
         if matches!(analysis.graph.expr(e).op, Op::Binary(Binary::Pow)) {
             continue;
         }

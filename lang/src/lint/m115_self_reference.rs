@@ -10,7 +10,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
     let mut found: Vec<Diagnostic> = vec![];
     let live: BTreeSet<ValueId> = analysis.trains().flat_map(|(t, _)| Analysis::live_values(t)).collect();
     let mut losses: BTreeSet<ExprRef> = BTreeSet::new();
-    // After the first of several updates a policy differs from what it was: such a KL holds it there.
+    // With several updates the policy moves within the iteration, so such a KL is a valid trust region.
     for (train, _) in analysis.trains().filter(|(t, _)| analysis.updates(t) == 1) {
         losses.extend(analysis.parts(train.loss));
     }
@@ -23,11 +23,11 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
         if p.model != q.model || p.rollout != q.rollout || p.temperature != q.temperature {
             continue;
         }
-        // What was sampled is no reference that someone declared.
+        // The sampler's log-probabilities are not a declared reference.
         if analysis.is_sampled(p.value) || analysis.is_sampled(q.value) {
             continue;
         }
-        // Of the two, the one that stands for a reference.
+        // The operand that serves as the reference.
         let reference = if live.contains(&q.value) { p } else { q };
         let (name, model) = (analysis.value_name(reference.value), analysis.model_name(p.model));
         let at = analysis.graph.value(reference.value).span;

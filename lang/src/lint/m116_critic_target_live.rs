@@ -18,7 +18,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
         };
         let target = analysis.parts(train.loss).into_iter().find(|e| {
             let expr = analysis.graph.expr(*e);
-            // An error against a target that holds the same value.
+            // A regression error whose target also reads the critic.
             if let (Op::Binary(Binary::Sub), [a, b]) = (&expr.op, &expr.args[..])
                 && reads_critic(*a)
                 && reads_critic(*b)

@@ -15,7 +15,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
     for (train, _) in analysis.trains() {
         reached.extend(analysis.origins(train.loss));
         reached.extend(train.condition.iter().flat_map(|e| analysis.origins(*e)));
-        // What chooses the responses that are trained on reaches the loss too.
+        // Values that select the trained responses also reach the loss.
         for f in &train.forwards {
             reached.extend(analysis.choosers(f.rollout));
         }

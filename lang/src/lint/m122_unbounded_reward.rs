@@ -33,7 +33,8 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
     found
 }
 
-/// Whether an environment is named like functions rather than like a class. Their failures are told to the model.
+/// Whether an environment is named like functions rather than like a class. Failures of such tools are returned to the
+/// model.
 fn names_tools(env: &Reward) -> bool {
     let RewardSource::Python { function, .. } = &env.source else {
         return false;

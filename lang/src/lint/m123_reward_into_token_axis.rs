@@ -22,7 +22,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
             if !reward {
                 continue;
             }
-            // Where the sum names it rather than where it is bound.
+            // Point at the use in the sum rather than at the binding.
             let whole = analysis.home(ExprRef(i as u32));
             let named = match graph.expr(term).op {
                 Op::Value(v) => analysis.word(whole, analysis.value_name(v)),
@@ -43,7 +43,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
     found
 }
 
-/// What a sum adds up, through the values that it reads; a shared part is met once.
+/// The terms of a sum, following bound names; a shared term appears once.
 fn terms_of(analysis: &Analysis, root: ExprRef) -> BTreeSet<ExprRef> {
     let (mut terms, mut seen, mut open) = (BTreeSet::new(), BTreeSet::new(), vec![root]);
     while let Some(e) = open.pop() {

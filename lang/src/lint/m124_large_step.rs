@@ -6,9 +6,9 @@ use super::analysis::Analysis;
 use crate::diag::Diagnostic;
 use crate::graph::{Binary, Expr, ExprRef, Graph, Init, Op, Schedule, Unary};
 
-/// Full weights are trained between 1e-7 and 5e-5; this is far outside.
+/// Threshold for full fine-tuning, whose usual rates are 1e-7 to 5e-5.
 const FULL: f64 = 5e-4;
-/// Adapters between 1e-5 and 5e-4.
+/// Threshold for adapters, whose usual rates are 1e-5 to 5e-4.
 const ADAPTER: f64 = 5e-3;
 
 pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
@@ -48,7 +48,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
     found
 }
 
-/// Two digits tell a rate; the others of a schedule's are noise.
+/// Rounds a learning rate to two significant digits.
 fn rounded(rate: f64) -> f64 {
     format!("{rate:.1e}").parse().unwrap_or(rate)
 }
@@ -64,7 +64,7 @@ fn largest(graph: &Graph, e: ExprRef) -> Option<f64> {
     at.into_iter().filter_map(|i| number(graph, &parts, i, n)).reduce(f64::max)
 }
 
-/// The expressions that make up `root`, operands first.
+/// The subexpressions of `root`, operands first.
 fn parts(graph: &Graph, root: ExprRef) -> BTreeSet<ExprRef> {
     let (mut parts, mut open) = (BTreeSet::from([root]), vec![root]);
     while let Some(e) = open.pop() {
@@ -73,7 +73,7 @@ fn parts(graph: &Graph, root: ExprRef) -> BTreeSet<ExprRef> {
     parts
 }
 
-/// The last of `parts`, a scalar of `iteration`, `iterations` and constants.
+/// Evaluates the last of `parts`, a scalar function of `iteration`, `iterations` and constants.
 fn number(graph: &Graph, parts: &BTreeSet<ExprRef>, iteration: f64, iterations: f64) -> Option<f64> {
     let mut known: BTreeMap<ExprRef, f64> = BTreeMap::new();
     for e in parts {

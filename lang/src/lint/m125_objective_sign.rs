@@ -1,4 +1,4 @@
-//! M125: a loss that grows with what it should raise.
+//! M125: a loss that increases with its objective.
 
 use super::analysis::Analysis;
 use super::signs::{Sign, Signs};
@@ -11,7 +11,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
     for (train, span) in analysis.trains() {
         let signs = Signs::new(analysis, train);
         found.extend(unlearnt(analysis, train, &signs, span));
-        // A weight that is the negative of an advantage belongs in a loss with a plus.
+        // A weight that is a negated advantage correctly enters the loss with a plus sign.
         let rewarded = signs.weights.iter().any(|(e, sign)| {
             let value = match analysis.graph.expr(*e).op {
                 Op::Value(v) => analysis.is_reward(v),
@@ -36,7 +36,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
     found
 }
 
-/// A loss that lowers the likelihood of demonstrations, or of responses that were chosen, and prefers nothing to them.
+/// M125 for a loss that lowers the likelihood of demonstrations or selected responses, and raises no other.
 fn unlearnt(analysis: &Analysis, train: &Train, signs: &Signs, statement: Span) -> Option<Diagnostic> {
     let graph = analysis.graph;
     let is_example = |rollout| {
@@ -68,7 +68,7 @@ fn unlearnt(analysis: &Analysis, train: &Train, signs: &Signs, statement: Span) 
     Some(d.help("negate a likelihood to maximize it: `minimize -mean(logp(…))`"))
 }
 
-/// A live ratio over the sampler, with its limits, times a constant that a reward goes into.
+/// Whether an expression is a live, possibly clipped importance ratio times a constant that depends on a reward.
 fn is_objective(analysis: &Analysis, e: ExprRef, live: &[bool]) -> bool {
     let expr = analysis.graph.expr(e);
     let (Op::Binary(Binary::Mul), [a, b]) = (&expr.op, &expr.args[..]) else {

@@ -11,7 +11,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
     let mut found = vec![];
     for (train, _) in analysis.trains() {
         let open = differentiable(analysis, train);
-        // A loss without any gradient is M106's.
+        // M106 covers a loss without any gradient.
         if !open[train.loss.0 as usize] {
             continue;
         }
@@ -67,7 +67,7 @@ fn help(analysis: &Analysis, train: &Train, term: ExprRef) -> String {
     })
 }
 
-/// A distance that a loss would make smaller. Single values, such as a reference inside a KL, are none.
+/// Whether a term is a KL or a squared error. A single value, such as the reference inside a KL, is not.
 fn is_penalty(analysis: &Analysis, term: ExprRef) -> bool {
     analysis.parts(term).into_iter().any(|e| {
         let square = matches!(analysis.graph.expr(e).op, Op::Binary(Binary::Pow));
@@ -76,13 +76,14 @@ fn is_penalty(analysis: &Analysis, term: ExprRef) -> bool {
     })
 }
 
-/// A ratio of the trained model's log-probabilities that a gradient was to flow through.
+/// Whether a term contains a probability ratio of the trained model, which should have a gradient.
 fn is_surrogate(analysis: &Analysis, train: &Train, term: ExprRef) -> bool {
     let ratio = |e| analysis.ratio(e).is_some_and(|(top, _)| top.model == train.model);
     analysis.parts(term).into_iter().any(ratio)
 }
 
-/// A term that training was meant to change: an earlier pass of the trained model, or a property of its responses.
+/// Whether training is meant to change a term: it reads an earlier pass of the trained model, or a property of its
+/// responses.
 fn is_of_samples(analysis: &Analysis, train: &Train, term: ExprRef) -> bool {
     let is_own = |v| match analysis.output(v) {
         Some((pass, _)) => pass.model == train.model && analysis.makers.contains_key(&v),
@@ -92,7 +93,7 @@ fn is_of_samples(analysis: &Analysis, train: &Train, term: ExprRef) -> bool {
     analysis.origins(term).into_iter().any(is_own) || analysis.graph.unfolded(term).iter().any(is_length)
 }
 
-/// What a loss adds up, through signs, means and constant factors.
+/// The terms of a loss, looking through signs, means and constant factors.
 fn terms(analysis: &Analysis, root: ExprRef) -> BTreeSet<ExprRef> {
     let (mut terms, mut seen, mut open) = (BTreeSet::new(), BTreeSet::new(), vec![root]);
     while let Some(e) = open.pop() {

@@ -1,4 +1,4 @@
-//! M127: a KL that is rewarded instead of paid for.
+//! M127: a KL that is rewarded instead of penalised.
 
 use super::analysis::Analysis;
 use super::signs::{Sign, Signs};
@@ -14,7 +14,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
     found
 }
 
-/// A distance between the model as it is trained and a constant, which the loss falls with.
+/// M127 for a loss that decreases with the KL between the trained model and a constant.
 fn in_loss(analysis: &Analysis, train: &Train, signs: &Signs) -> Option<Diagnostic> {
     let live = Analysis::live_values(train);
     let falls = signs.loss.iter().filter(|(_, sign)| **sign == Sign::Minus);
@@ -32,13 +32,13 @@ fn in_loss(analysis: &Analysis, train: &Train, signs: &Signs) -> Option<Diagnost
     Some(d.help("add the penalty to the loss: `beta * kl - …`"))
 }
 
-/// A distance from the sampling policy to another model that counts as a reward.
+/// M127 for a reward that increases with the KL from the sampling policy to another model.
 fn in_reward(analysis: &Analysis, train: &Train, signs: &Signs) -> Option<Diagnostic> {
     let own = |rollout, model| model == train.model && analysis.samplers.get(&rollout) == Some(&model);
     signs.weights.iter().find_map(|(e, sign)| {
         let (p, q) = distance(analysis, *e)?;
         let ours = (own(p.rollout, p.model), own(q.rollout, q.model));
-        // The weight is -r in a loss, so what is rewarded has a minus.
+        // The weight in a loss is -r, so a rewarded term has a minus sign.
         let (to, help) = match (ours, sign) {
             ((true, false), Sign::Minus) => (q, "subtract the penalty from the reward: `r - beta * kl`".to_string()),
             ((false, true), Sign::Plus) if p.rollout == q.rollout => {
@@ -58,7 +58,7 @@ fn rewarded(analysis: &Analysis, train: &Train, e: ExprRef, to: &str, help: Stri
     Diagnostic::warning("M127", analysis.home(e), message).help(help)
 }
 
-/// The two sides of a log-ratio or of an estimator made of one.
+/// The two sides of a log-ratio or of a KL estimator.
 pub(super) fn distance(analysis: &Analysis, e: ExprRef) -> Option<(super::analysis::Logp, super::analysis::Logp)> {
     let difference = matches!(analysis.graph.expr(e).op, Op::Binary(Binary::Sub));
     analysis.kl(e).or_else(|| analysis.log_ratio(e).filter(|_| difference))

@@ -1,4 +1,4 @@
-//! M128: the two sides of a preference are swapped, the same, or taken differently.
+//! M128: the two sides of a preference are swapped, identical, or computed differently.
 
 use std::collections::BTreeSet;
 
@@ -14,13 +14,13 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
     trains.filter_map(|(train, span)| of(analysis, train, span).or_else(|| references(analysis, train, span))).collect()
 }
 
-/// What data sets call the two sides.
+/// Common column names for the two sides of a preference.
 const CHOSEN: &str = "chosen preferred accepted winner better good positive";
 const REJECTED: &str = "rejected dispreferred loser worse bad negative";
-/// Slopes below this are rounding.
+/// Gradients below this are rounding errors.
 const FLAT: f64 = 1e-7;
 
-/// A response of the data that a loss reads through the model it trains.
+/// A response from a dataset that a loss scores with the trained model.
 struct Side {
     /// The live log-probability or score.
     at: ExprRef,
@@ -48,8 +48,8 @@ fn of(analysis: &Analysis, train: &Train, span: Span) -> Option<Diagnostic> {
         .or_else(|| lengths(analysis, train, &raised, &lowered))
 }
 
-/// The raised and the lowered side where signs do not tell. With an added likelihood both may rise: then the raised one is
-/// the rejected, which no preference raises.
+/// The raised and the lowered side by finite differences, for when sign analysis is inconclusive. With an added
+/// likelihood term both may rise; the rejected side then counts as raised, since no preference loss raises it.
 fn by_slopes(analysis: &Analysis, train: &Train) -> Option<(Side, Side)> {
     let sides = analysis.parts(train.loss).into_iter().filter_map(|e| {
         let (side, value) = (side(analysis, train, e)?, *analysis.values_in(e).first()?);
@@ -64,7 +64,7 @@ fn by_slopes(analysis: &Analysis, train: &Train) -> Option<(Side, Side)> {
     (up < -FLAT && (down > FLAT || is_rejected(&raised))).then_some((raised, lowered))
 }
 
-/// A reference is subtracted from the policy's number for the same response, and is reduced as that is.
+/// Checks that each reference is subtracted from the policy's value for the same response, with the same reduction.
 fn references(analysis: &Analysis, train: &Train, statement: Span) -> Option<Diagnostic> {
     if train.forwards.len() < 2 {
         return None;
@@ -148,7 +148,7 @@ fn swapped(analysis: &Analysis, train: &Train, statement: Span, raised: &Side, l
         return None;
     }
     let message = format!("this loss raises `{}` and lowers `{}`", columns.0, columns.1);
-    // Where the two meet, and which of them comes first there.
+    // The subtraction that combines the two sides, and whether the lowered side comes first.
     let meet = analysis.parts(train.loss).into_iter().find_map(|e| {
         let expr = analysis.graph.expr(e);
         let (Op::Binary(Binary::Sub), [a, b]) = (&expr.op, &expr.args[..]) else {

@@ -1,4 +1,4 @@
-//! M129: a clip that does not hold a ratio.
+//! M129: a clip that does not constrain its ratio.
 
 use super::analysis::{Analysis, Logp};
 use super::signs::{Sign, Signs};
@@ -19,7 +19,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
     found
 }
 
-/// `clamp(ratio, -0.2, 0.2)`: a ratio starts at 1.
+/// M129 for limits that do not closely enclose 1, as in `clamp(ratio, -0.2, 0.2)`.
 fn away_from_one(analysis: &Analysis, e: ExprRef) -> Option<Diagnostic> {
     let expr = analysis.graph.expr(e);
     let number = |i: usize| match analysis.graph.expr(*expr.args.get(i)?).op {
@@ -45,7 +45,7 @@ fn away_from_one(analysis: &Analysis, e: ExprRef) -> Option<Diagnostic> {
     Some(d.help("the limits must enclose 1: `clamp(ratio, 1 - clip, 1 + clip)`"))
 }
 
-/// The larger of the surrogate with and without a clip, where the smaller one is to be raised.
+/// M129 for taking the optimistic one of the clipped and the unclipped surrogate.
 fn optimistic(analysis: &Analysis, e: ExprRef, sign: Sign) -> Option<Diagnostic> {
     let expr = analysis.graph.expr(e);
     let (right, word) = match (&expr.op, sign) {

@@ -6,7 +6,7 @@ use crate::graph::{AxisSize, Binary, ExprRef, NodeKind, Op, Reduce};
 
 pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
     let graph = analysis.graph;
-    // The responses of a group come in no order, so the k-th ones of two prompts have nothing in common.
+    // A group is unordered, so the k-th responses of two prompts are unrelated.
     let groups = graph.dag.order().filter_map(|id| match &graph.dag.node(id).kind {
         NodeKind::Generate { rollout, .. } => {
             let roll = graph.rollout(*rollout);

@@ -1,4 +1,4 @@
-//! M131: a model that is trained without the chat template and evaluated through it, or the other way.
+//! M131: a model that is trained without the chat template and evaluated with it, or vice versa.
 
 use super::analysis::Analysis;
 use crate::diag::Diagnostic;
@@ -34,7 +34,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
     let plain = calls.iter().filter(|call| !call.chat);
     let lone = plain.filter_map(|call| {
         let mut others = calls.iter().filter(|c| c.model == call.model);
-        // One that does both in one place means it.
+        // A block that uses both forms does so deliberately.
         let same = others.clone().all(|c| c.step != call.step || !c.chat);
         let other = others.find(|c| c.chat).filter(|_| same)?;
         Some((call, other))
@@ -50,7 +50,7 @@ fn systems(analysis: &Analysis) -> Vec<Diagnostic> {
         else {
             return None;
         };
-        // A judge's prompt is another matter, and a chat of the data may have its own system message.
+        // Skip judge prompts, and chats from a dataset, which may have their own system message.
         let is_question =
             analysis.leaves(prompt).iter().all(|v| analysis.is_column(*v) && graph.value(*v).ty.elem != Elem::Chat);
         is_question.then(|| {
@@ -73,7 +73,7 @@ fn systems(analysis: &Analysis) -> Vec<Diagnostic> {
     evals
         .iter()
         .filter_map(|&(node, model, has)| {
-            // A message that is not constant may be any.
+            // A non-constant message may equal any other.
             let alike = |a: Option<Option<&String>>, b| a == b || a.zip(b).is_some_and(|(a, b)| a.and(b).is_none());
             let mut own = step.iter().filter(|call| call.1 == model);
             if own.clone().any(|call| evals.iter().any(|eval| eval.1 == model && alike(call.2, eval.2))) {

@@ -1,4 +1,4 @@
-//! M132: a response that begins with its prompt once more.
+//! M132: a response that repeats its prompt.
 
 use super::analysis::Analysis;
 use crate::diag::Diagnostic;

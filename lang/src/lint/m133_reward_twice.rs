@@ -6,7 +6,7 @@ use crate::graph::{Binary, ExprRef, Member, NodeKind, Op, RolloutId};
 
 pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
     let graph = analysis.graph;
-    // Of each expression, the rewards that are terms of it. Operands come before their users.
+    // For each expression, the rewards among its terms. Operands precede their users.
     let mut terms: Vec<Vec<(RolloutId, Member)>> = Vec::with_capacity(graph.exprs.len());
     for (i, expr) in graph.exprs.iter().enumerate() {
         let of = |e: &ExprRef| terms.get(e.0 as usize).cloned().unwrap_or_default();

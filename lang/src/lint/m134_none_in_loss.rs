@@ -1,4 +1,4 @@
-//! M134: what a model may not have written reaches a loss, a state or a prompt.
+//! M134: a value parsed from a response may be none, and reaches a loss, a state or a prompt.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -35,7 +35,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
     found
 }
 
-/// The causes that `append` passes to the columns of pools, unless its condition looks at them.
+/// The causes of none that `append` stores in pool columns, unless its condition guards them.
 fn pooled_causes(analysis: &Analysis) -> BTreeMap<ValueId, BTreeSet<ExprRef>> {
     let (graph, mut found) = (analysis.graph, BTreeMap::new());
     for pair in graph.kinds().flat_map(|a| graph.kinds().map(move |b| (a, b))) {
@@ -58,7 +58,7 @@ fn pooled_causes(analysis: &Analysis) -> BTreeMap<ValueId, BTreeSet<ExprRef>> {
     found
 }
 
-/// For every expression, the readings of generated text by which it may be none.
+/// For every expression, the parses of generated text that can make it none.
 fn causes(analysis: &Analysis, pooled: &BTreeMap<ValueId, BTreeSet<ExprRef>>) -> Vec<BTreeSet<ExprRef>> {
     let graph = analysis.graph;
     let mut causes: Vec<BTreeSet<ExprRef>> = vec![];
@@ -66,7 +66,7 @@ fn causes(analysis: &Analysis, pooled: &BTreeMap<ValueId, BTreeSet<ExprRef>>) ->
         let of = |args: &[ExprRef]| -> BTreeSet<ExprRef> {
             args.iter().filter_map(|arg| causes.get(arg.0 as usize)).flatten().copied().collect()
         };
-        // A condition that looks at it is taken to be its guard.
+        // A condition that reads the cause is assumed to guard it.
         let unless_asked = |condition: ExprRef| {
             let mut own = of(&expr.args);
             own.retain(|cause| !graph.unfolded(condition).contains(cause) && !guards_text(analysis, condition, *cause));
@@ -105,7 +105,7 @@ fn may_fail(analysis: &Analysis, e: ExprRef) -> bool {
     {
         return false;
     }
-    // Columns are tried on the rows: D322.
+    // D322 checks columns against the actual rows.
     analysis.leaves(e).iter().any(|v| !analysis.is_column(*v)) && !always_matches()
 }
 

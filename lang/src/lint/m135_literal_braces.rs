@@ -20,7 +20,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
             .chain(graph.values.iter().map(|v| &v.name))
             .any(|name| name == base)
     };
-    // Beside a question that is filled in, `{answer}` shows the model a form to follow.
+    // If the prompt also includes the question, `{answer}` is a format example for the model.
     let shows_form = analysis.prompts().all(|(node, prompt)| {
         let read = analysis.leaves(prompt);
         matches!(node.kind, NodeKind::Generate { .. })

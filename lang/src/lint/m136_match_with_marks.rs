@@ -1,4 +1,4 @@
-//! M136: `extract` gives the marks around an answer too, so that it is never a number or never equal.
+//! M136: `extract` includes the delimiters of an answer, so its result never parses as a number or compares equal.
 
 use regex_syntax::hir::{Hir, HirKind};
 
@@ -64,7 +64,7 @@ fn first_group(regex: &Hir) -> Option<&Hir> {
     }
 }
 
-/// The characters that every match has; of alternatives that all have some, those of the first.
+/// The literal characters in every match; for alternatives that all have letters, those of the first.
 fn literals(regex: &Hir) -> String {
     match regex.kind() {
         HirKind::Literal(bytes) => String::from_utf8_lossy(&bytes.0).into(),

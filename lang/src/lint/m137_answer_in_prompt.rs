@@ -1,4 +1,4 @@
-//! M137: a prompt holds the column that its responses are compared with.
+//! M137: a prompt contains the column that its responses are compared with.
 
 use std::collections::BTreeSet;
 
@@ -12,18 +12,18 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
         let shown = shown(analysis, prompt);
         let is_answer = |v: &&ValueId| {
             let is_named = ANSWERS.contains(&analysis.value_name(**v));
-            // Where a prompt is one column, repeating some of it may be the task.
+            // If a prompt is a single column, repeating part of it may be the task.
             (is_named || shown.len() > 1) && is_compared(analysis, rollout, **v) || is_named && is_scored(analysis, rollout, **v)
         };
         let answer = analysis.value_name(*shown.iter().find(is_answer)?);
-        // What is sampled with a hint and learnt without it is meant so.
+        // Sampling with a hint and training without it is deliberate.
         if analysis.prompts().any(|(other, _)| matches!(other.kind, NodeKind::Select { from, by: Selection::Prompt { .. }, .. } if from == rollout)) { return None; }
         let message = format!("the prompt contains `{answer}`, which is used to score `{}`: copying is rewarded", node.name);
         Some(Diagnostic::warning("M137", analysis.word(node.span, answer).unwrap_or(node.span), message).help("remove it from the prompt; to show a hint only to a teacher, use `logp(teacher, roll, prompt: …)`"))
     }).collect()
 }
 
-/// What data sets call the right answer.
+/// Common column names for the correct answer.
 const ANSWERS: [&str; 6] = ["answer", "solution", "ground_truth", "gold", "target", "label"];
 
 /// The columns whose text is in a prompt.
@@ -34,7 +34,7 @@ fn shown(analysis: &Analysis, prompt: ExprRef) -> BTreeSet<ValueId> {
         match expr.op {
             _ if !seen.insert(e) || !matches!(expr.ty.elem, Elem::Text | Elem::Chat) => {}
             Op::Value(v) => found.extend(analysis.is_column(v).then_some(v)),
-            // A piece of it may be a hint.
+            // An extracted part may be a deliberate hint.
             Op::OnText(TextOp::Extract) => {}
             _ => open.extend(&expr.args),
         }

@@ -1,4 +1,4 @@
-//! M138: a group of responses that are drawn without chance.
+//! M138: a group of responses that are sampled deterministically.
 
 use super::analysis::Analysis;
 use crate::diag::Diagnostic;

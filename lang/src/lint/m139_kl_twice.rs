@@ -1,4 +1,4 @@
-//! M139: the distance to one reference is paid for in the reward and again in the loss.
+//! M139: the KL to one reference is penalised both in the reward and in the loss.
 
 use super::analysis::Analysis;
 use super::m127_kl_sign::distance;
@@ -27,7 +27,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
         .collect()
 }
 
-/// The other model of a distance between two.
+/// The model other than `trained` in a KL or a log-ratio.
 fn reference(analysis: &Analysis, e: ExprRef, trained: ModelId) -> Option<ModelId> {
     let graph = analysis.graph;
     if let Op::OverVocabulary(..) = graph.expr(e).op {

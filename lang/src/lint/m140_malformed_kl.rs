@@ -1,4 +1,4 @@
-//! M140: a sum over the vocabulary that looks like a KL to minimize and is none.
+//! M140: a sum over the vocabulary that resembles a KL penalty but is malformed.
 
 use super::analysis::Analysis;
 use super::signs::{Sign, Signs};

@@ -1,4 +1,4 @@
-//! M143: a condition that never changes, a penalty that never applies, or a schedule that never arrives.
+//! M143: a condition that never changes, a penalty that never applies, or a schedule that outlasts the run.
 
 use super::analysis::Analysis;
 use super::ranges::{Interval, Ranges, run_length};
@@ -11,7 +11,7 @@ const FAR: f64 = 1e12;
 pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
     let (graph, ranges) = (analysis.graph, Ranges::of_run(analysis));
     let mut found = late_schedules(analysis);
-    // For each expression: whether it is constant although an operand is not, and nothing has been said of that.
+    // For each expression: whether it is constant although an operand is not, and this is not yet reported.
     let mut collapsed: Vec<bool> = vec![];
     for (e, expr) in (0..).map(ExprRef).zip(&graph.exprs) {
         if let Some(Interval(holds, _)) = ranges
@@ -56,14 +56,15 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
     found
 }
 
-/// Whether its text names a param that is 0 or false.
+/// Whether an expression's source text names a param that is 0 or false.
 fn is_switched_off(analysis: &Analysis, e: ExprRef) -> bool {
     let mut off =
         analysis.graph.params.iter().filter(|p| p.value.number() == Some(0.0) || p.value == Const::Bool(false));
     off.any(|p| analysis.word(analysis.graph.expr(e).span, &p.name).is_some())
 }
 
-/// Functions of the iteration alone that change their branch only after the run, and learning rates that pass 0 within it.
+/// M143 for functions of the iteration that change their branch only after the run, and for learning rates that turn
+/// negative within it.
 fn late_schedules(analysis: &Analysis) -> Vec<Diagnostic> {
     let exprs = &analysis.graph.exprs;
     let Some(last) = run_length(analysis).point().filter(|_| exprs.iter().any(|e| e.op == Op::Iteration)) else {
@@ -97,7 +98,7 @@ fn late_schedules(analysis: &Analysis) -> Vec<Diagnostic> {
     found
 }
 
-/// For a piecewise function of known numbers: which of its other operands the first one exceeds.
+/// For a piecewise function of constants: whether the first operand exceeds each of the others.
 fn branch(expr: &Expr, ranges: &Ranges) -> Option<Vec<bool>> {
     use Binary::*;
     let (Op::Clamp | Op::Binary(Min | Max | Lt | Le | Gt | Ge)) = expr.op else {

@@ -1,4 +1,4 @@
-//! M144: a pattern or a constant text that cannot match what it is meant for.
+//! M144: a pattern or a constant text that cannot match its intended input.
 
 use regex_syntax::hir::{Hir, HirKind};
 
@@ -111,7 +111,7 @@ fn wrong_case(analysis: &Analysis, subject: ExprRef, wanted: &str) -> Option<Mis
     })
 }
 
-/// Whether the first group of a pattern can be a text. The empty text is left out, since `x != ""` tests for none.
+/// Whether the first group of a pattern can match `wanted`. The empty text is excluded, since `x != ""` tests for none.
 fn can_capture(pattern: &str, wanted: &str) -> Option<bool> {
     fn group(hir: &Hir) -> Option<&Hir> {
         match hir.kind() {

@@ -7,14 +7,14 @@ use crate::diag::Diagnostic;
 use crate::graph::{Binary, Elem, ExprRef, Forward, ForwardOutput, Op, TextOp, Train};
 use crate::source::Span;
 
-/// Parts of the names of columns that hold the right answer.
+/// Name fragments of columns with the correct answer.
 const ANSWERS: [&str; 8] = ["answer", "solution", "label", "target", "gold", "truth", "expected", "result"];
-/// Parts of the names of columns that hold a wrong one.
+/// Name fragments of columns with a wrong answer.
 const WRONG: [&str; 8] = ["wrong", "incorrect", "reject", "bad", "false", "neg", "decoy", "distract"];
 /// Derivatives below this are rounding errors.
 const ZERO: f64 = 1e-9;
 
-/// The reason for which marked responses are better.
+/// The criterion by which the perturbed responses are better.
 #[derive(Clone, Copy, PartialEq)]
 enum Merit {
     Right,
@@ -34,7 +34,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
 fn try_loss(analysis: &Analysis, ranges: &Ranges, train: &Train, at: Span) -> Option<Diagnostic> {
     let (graph, pass) = (analysis.graph, analysis.weighed(train)?);
     let (parts, live) = (graph.unfolded(train.loss), analysis.live(train, false));
-    // The derivatives of all outcomes, unless the loss falls in one of them.
+    // The derivatives for all outcomes, unless the loss decreases in one of them.
     let derivatives = |mark, output| {
         let trial = Trial::new(analysis, train, pass, mark)?;
         trial.derivatives(output).map(|d| d.filter(|d| *d > -ZERO)).collect::<Option<Vec<_>>>()
@@ -88,7 +88,7 @@ fn try_loss(analysis: &Analysis, ranges: &Ranges, train: &Train, at: Span) -> Op
     Some(d.label(graph.value(*entropy).span, "the entropy").help("subtract an entropy bonus from the loss"))
 }
 
-/// The values of an expression on worse and better responses of a pass, if the program tells which are better.
+/// A perturbation of an expression from worse to better responses of a pass, if the program implies which are better.
 fn mark(analysis: &Analysis, ranges: &Ranges, pass: &Forward, e: ExprRef) -> Option<(Mark, Merit)> {
     let (graph, expr) = (analysis.graph, analysis.graph.expr(e));
     if expr.ty.axes != graph.rollout(pass.rollout).axes() {
@@ -104,7 +104,7 @@ fn mark(analysis: &Analysis, ranges: &Ranges, pass: &Forward, e: ExprRef) -> Opt
         Op::Value(v) => analysis.value_name(v),
         _ => analysis.written(e).and_then(called_function).unwrap_or_default(),
     };
-    // The far end of a range that begins at 0.
+    // The nonzero end of a range that is bounded by 0.
     let applied = match ranges.get(e) {
         Interval(0.0, hi) if hi > 0.0 => Some(hi.min(1.0)),
         Interval(lo, 0.0) if lo < 0.0 => Some(lo.max(-1.0)),
@@ -138,7 +138,7 @@ fn is_answer(analysis: &Analysis, e: ExprRef) -> bool {
         && !WRONG.iter().any(|part| name.contains(part))
 }
 
-/// Whether it multiplies another number per response, so that 0 does not mean "no penalty".
+/// Whether an expression multiplies another number per response, so that 0 does not mean "no penalty".
 fn is_factor(analysis: &Analysis, e: ExprRef) -> bool {
     let graph = analysis.graph;
     let mut users = analysis.users[e.0 as usize].iter().map(|user| graph.expr(*user));
@@ -156,7 +156,7 @@ fn is_logged_reward(analysis: &Analysis, e: ExprRef) -> bool {
         && analysis.trains().filter(|(train, _)| analysis.weighed(train).is_some()).count() == 1
 }
 
-/// The function of a text that is one call.
+/// The function's name, if a text is a single call.
 fn called_function(text: &str) -> Option<&str> {
     let (name, rest) = text.split_once('(')?;
     let mut depths = rest.bytes().scan(1, |depth, byte| {

@@ -1,4 +1,4 @@
-//! M146: a token that is credited with what precedes it.
+//! M146: a token that is credited with earlier rewards or values.
 
 use super::analysis::Analysis;
 use crate::diag::Diagnostic;

@@ -1,7 +1,7 @@
 //! The table of all diagnostic codes, their pages, and the rules that read a finished graph.
 //!
-//! Such a rule reads nothing else, so it sees through functions and names. A page says what its code means, with an
-//! example that fails and one that passes. The examples are tests: one without a `step` is put into a small program.
+//! A graph rule reads only the graph, so it sees through functions and names. A page explains its code, with an example
+//! that fails and one that passes. The examples are tests: one without a `step` is put into a small program.
 
 mod allow;
 mod analysis;
@@ -78,7 +78,7 @@ use crate::graph::Graph;
 use crate::source::Sources;
 use analysis::Analysis;
 
-/// A line is `CODE file: Stage`. The page is `file.md`, and a stage's function is in `file.rs`.
+/// Each entry is `CODE file: Stage`. The page is `file.md`, and a stage's function is in `file.rs`.
 macro_rules! rules {
     ($($code:ident $file:ident: $stage:ident $(($check:ident))?,)*) => {
         /// Every rule, in the order of the codes.
@@ -253,14 +253,14 @@ pub struct Rule {
     stage: Stage,
 }
 
-/// Who reports a code.
+/// The stage that reports a code.
 enum Stage {
-    /// The parser or `sema`, where the meaning breaks down.
+    /// The parser or `sema`.
     Compiler,
     Graph(Check),
-    /// Also runs for a plan in a file of its own.
+    /// A graph rule that also runs for a plan in a separate file.
     Plan(Check),
-    /// The data checks find more of the same.
+    /// A graph rule whose code the data checks also report.
     GraphAndData(Check),
     /// Another crate, since it needs data, checkpoints, devices or a run.
     Outside,
@@ -275,24 +275,24 @@ impl Rule {
         by_code.or_else(|| RULES.iter().find(|r| r.name().eq_ignore_ascii_case(word)))
     }
 
-    /// As in `ragged-mismatch`.
+    /// The rule's name, such as `ragged-mismatch`.
     pub fn name(&self) -> &'static str {
         let title = self.page.lines().next().unwrap_or_default();
         title.split_once(": ").map_or(title, |(_, name)| name)
     }
 
-    /// Whether the program's text alone can show it.
+    /// Whether the rule needs only the program's text.
     pub fn is_static(&self) -> bool {
         !matches!(self.stage, Stage::Outside)
     }
 
-    /// Whether it may still be reported after compiling, so that an `allow` is not known to be useless.
+    /// Whether the code may still be reported after compiling, so that an `allow` is not known to be useless.
     fn is_reported_later(&self) -> bool {
         matches!(self.stage, Stage::Outside | Stage::GraphAndData(_))
     }
 }
 
-/// Every rule over a graph, in the order of their codes.
+/// Runs all graph rules, in the order of their codes.
 pub(crate) fn check(graph: &Graph, sources: &Sources) -> Vec<Diagnostic> {
     let analysis = Analysis::new(graph, sources);
     let found = RULES.iter().flat_map(|rule| match rule.stage {
@@ -300,15 +300,15 @@ pub(crate) fn check(graph: &Graph, sources: &Sources) -> Vec<Diagnostic> {
         Stage::Compiler | Stage::Outside => vec![],
     });
     let mut found: Vec<Diagnostic> = found.collect();
-    // A ratio that is wrong holds nothing; once it is mended it may.
+    // These warnings may disappear once a wrong ratio or gradient is fixed.
     let broken = |d: &Diagnostic| matches!(d.code.as_str(), "E024" | "M102" | "M103" | "M105" | "M106");
     if found.iter().any(broken) {
         found.retain(|d| !matches!(d.code.as_str(), "M101" | "M111" | "M112" | "M113"));
     }
-    // The cause of a biased ratio is told once.
+    // The cause of a biased ratio is reported once.
     let biased: Vec<_> = found.iter().filter(|d| d.code == "M104").map(Diagnostic::span).collect();
     found.retain(|d| d.code != "M138" || !biased.contains(&d.span()));
-    // The trial repeats what these rules say more exactly.
+    // These rules report the trial's finding more precisely.
     if found.iter().any(|d| broken(d) || matches!(d.code.as_str(), "M108" | "M125" | "M126" | "M129" | "M130" | "M143"))
     {
         found.retain(|d| d.code != "M145");
@@ -320,7 +320,7 @@ pub(crate) fn check(graph: &Graph, sources: &Sources) -> Vec<Diagnostic> {
     found
 }
 
-/// The rules over the plan of a graph alone.
+/// Runs only the rules about a graph's plan.
 pub(crate) fn check_plan(graph: &Graph, sources: &Sources) -> Vec<Diagnostic> {
     let analysis = Analysis::new(graph, sources);
     let found = RULES.iter().flat_map(|rule| match rule.stage {

@@ -1,4 +1,4 @@
-//! P205: two calls that do not wait for each other on devices that both want, while others idle.
+//! P205: two independent calls that share devices while others are idle.
 
 use super::analysis::Analysis;
 use crate::diag::Diagnostic;
@@ -16,7 +16,7 @@ fn conflict(analysis: &Analysis, place: &WrittenPlan) -> Vec<Diagnostic> {
         .iter()
         .filter_map(|call| {
             let id = graph.dag.order().find(|id| graph.dag.node(*id).name == call.name)?;
-            // A reward is computed beside the devices.
+            // Rewards are not computed on the devices.
             let is_reward = matches!(graph.dag.node(id).kind, NodeKind::Reward { .. });
             (!is_reward).then_some((id, call))
         })

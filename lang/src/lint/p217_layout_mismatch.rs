@@ -1,4 +1,4 @@
-//! P217: pieces that are not as many as devices.
+//! P217: a layout whose product differs from the number of devices.
 
 use super::analysis::Analysis;
 use crate::diag::Diagnostic;
@@ -8,7 +8,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
     let Some(place) = &analysis.graph.place else {
         return vec![];
     };
-    // Devices that are not there are P206's.
+    // P206 covers devices that do not exist.
     let there = analysis.placed().filter(|call| call.hi <= place.cluster.devices());
     there.filter_map(mismatch).collect()
 }

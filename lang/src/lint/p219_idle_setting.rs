@@ -18,7 +18,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
     settings.collect()
 }
 
-/// Why a setting is idle, if it is.
+/// P219 with the reason, if a setting has no effect.
 fn idle(call: &Placed, kind: &NodeKind, name: &str, value: &Setting) -> Option<Diagnostic> {
     if matches!(value, Setting::Bool(false) | Setting::Int(0)) || *value == Setting::Word("none".into()) {
         return None;

@@ -1,4 +1,4 @@
-//! Interval analysis: the least and the largest value of every expression, ignoring missing values. Booleans are 0 and 1.
+//! Interval analysis: lower and upper bounds of every expression, ignoring missing values. Booleans are 0 and 1.
 
 use super::analysis::Analysis;
 use crate::graph::{
@@ -11,7 +11,7 @@ const ANY: Interval = Interval(-INFINITY, INFINITY);
 const UNIT: Interval = Interval(0.0, 1.0);
 const NON_NEGATIVE: Interval = Interval(0.0, INFINITY);
 
-/// Both ends are included.
+/// A closed interval.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) struct Interval(pub f64, pub f64);
 
@@ -19,7 +19,8 @@ pub(super) struct Interval(pub f64, pub f64);
 pub(super) struct Ranges(Vec<Interval>);
 
 impl Ranges {
-    /// The ranges in a whole run. A state lies between 0, 1 and its first value if its update keeps it there.
+    /// The ranges over a whole run. A state lies in the hull of 0, 1 and its initial value if its update keeps it
+    /// there.
     pub fn of_run(analysis: &Analysis) -> Ranges {
         let graph = analysis.graph;
         let mut states = Vec::from_iter(graph.states.iter().map(|state| UNIT.with(state.init.number().unwrap_or(0.0))));
@@ -120,7 +121,7 @@ impl Ranges {
                 match op {
                     Reduce::Sum => binary(Binary::Mul, x, count),
                     Reduce::Count | Reduce::Argmax => count,
-                    // Two values at the ends have the largest spread: 1/√2 of their distance, rounded up.
+                    // The standard deviation is largest for two values at the ends: 1/√2 of their distance, rounded up.
                     Reduce::Std => Interval(0.0, (x.1 - x.0) * 0.71),
                     Reduce::Var => Interval(0.0, (x.1 - x.0).powi(2) / 2.0),
                     Reduce::Any | Reduce::All => UNIT,

@@ -1,21 +1,21 @@
-//! Which way a loss moves with what it is made of.
+//! Sign analysis: whether a loss increases or decreases with each subexpression.
 //!
-//! A loss is followed down to what is live in it, and from there through what weighs a log-probability
-//! to the rewards. Where the direction depends on the numbers it is unknown, and rules stay silent.
+//! Signs are propagated from the loss to its live values, and from the weights of log-probabilities on to the rewards.
+//! A sign that depends on run-time values is unknown, and rules then report nothing.
 
 use std::collections::BTreeMap;
 
 use super::analysis::Analysis;
 use crate::graph::{AxisSize, Binary, Const, Elem, ExprRef, Op, Reduce, Train, Unary};
 
-/// Which way a loss moves with a part of it.
+/// The sign of a loss's derivative with respect to a subexpression.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) enum Sign {
-    /// The loss grows with it, so that minimizing makes it smaller.
+    /// The loss increases with the subexpression.
     Plus,
-    /// The loss falls with it.
+    /// The loss decreases with the subexpression.
     Minus,
-    /// It depends.
+    /// The sign depends on run-time values.
     Unknown,
 }
 
@@ -30,11 +30,11 @@ impl Sign {
 }
 
 pub(super) struct Signs {
-    /// What is live in the loss, and the constants it meets.
+    /// Signs of the live subexpressions of the loss and of their constant operands.
     pub loss: BTreeMap<ExprRef, Sign>,
-    /// What weighs the live log-probabilities, back to rewards: with a minus it is rewarded.
+    /// Signs of the weights of live log-probabilities, back to the rewards; minus means rewarded.
     pub weights: BTreeMap<ExprRef, Sign>,
-    /// What a gradient may reach.
+    /// For each expression, whether it depends on a live value.
     pub live: Vec<bool>,
 }
 
@@ -57,7 +57,7 @@ impl Signs {
     }
 }
 
-/// What is known of a number without running anything.
+/// Static facts about a number.
 #[derive(Clone, Copy, Default)]
 struct Range {
     known: Option<f64>,
@@ -71,11 +71,11 @@ struct Walk<'w> {
 }
 
 impl Walk<'_> {
-    /// The signs of `roots` and of everything below them that `enter` lets in.
+    /// Propagates signs from `roots` to the operands of every expression that `enter` accepts.
     fn spread(&self, roots: Vec<(ExprRef, Sign)>, enter: impl Fn(ExprRef) -> bool) -> BTreeMap<ExprRef, Sign> {
         let mut signs: BTreeMap<ExprRef, Sign> = BTreeMap::new();
         let mut open = roots;
-        // A sign changes once at most, to unknown, so this ends.
+        // A sign changes at most once, to unknown, so the loop terminates.
         while let Some((e, sign)) = open.pop() {
             let sign = match signs.get(&e) {
                 Some(known) if *known == sign || *known == Sign::Unknown => continue,
@@ -91,12 +91,12 @@ impl Walk<'_> {
         signs
     }
 
-    /// The operands that an expression moves with, and which way.
+    /// The operands of an expression, each with the sign of its partial derivative.
     fn operands(&self, e: ExprRef) -> Vec<(ExprRef, Sign)> {
         use Sign::{Minus, Plus, Unknown};
         let expr = self.analysis.graph.expr(e);
         let args = &expr.args[..];
-        // A distance moves with neither of the two.
+        // A KL is monotonic in neither operand.
         if self.analysis.kl(e).is_some() {
             return vec![];
         }
@@ -108,7 +108,7 @@ impl Walk<'_> {
             (Op::Binary(Binary::Add | Binary::Min | Binary::Max), [a, b]) => {
                 vec![(*a, Plus), (*b, Plus)]
             }
-            // What is left of a reward above its own mean moves with the reward.
+            // A reward minus its own baseline increases with the reward.
             (Op::Binary(Binary::Sub), [a, b]) if self.is_baseline(*b, *a) => vec![(*a, Plus)],
             (Op::Binary(Binary::Sub), [a, b]) => vec![(*a, Plus), (*b, Minus)],
             (Op::Binary(Binary::Mul), [a, b]) => {
@@ -163,7 +163,7 @@ impl Walk<'_> {
         }
     }
 
-    /// Which way a product with `by` moves with `x`; none where `by` is 0.
+    /// The sign of a product's derivative with respect to `x`; `None` if the other factor `by` is 0.
     fn turn(&self, x: ExprRef, by: ExprRef) -> Option<Sign> {
         let range = self.ranges[by.0 as usize];
         let both_live = self.live[x.0 as usize] && self.live[by.0 as usize];
@@ -175,8 +175,8 @@ impl Walk<'_> {
         }
     }
 
-    /// The constant that weighs a live log-probability or a live ratio in a product, and which way it
-    /// pushes: a log-probability below 0 is still to rise with a positive weight.
+    /// The constant weight of a live log-probability or ratio in a product, and its sign. A log-probability counts as
+    /// positive: although it is below 0, a positive weight should raise it.
     fn weight(&self, e: ExprRef) -> Option<(ExprRef, Sign)> {
         let expr = self.analysis.graph.expr(e);
         let (Op::Binary(Binary::Mul), [a, b]) = (&expr.op, &expr.args[..]) else {
@@ -199,7 +199,7 @@ impl Walk<'_> {
         (negated && self.pushes(expr.args[0]).is_some()).then_some(Sign::Minus)
     }
 
-    /// Whether `b` is made of `a`, as a mean of it is.
+    /// Whether `b` is computed from `a`, as its mean is.
     fn is_baseline(&self, b: ExprRef, a: ExprRef) -> bool {
         self.ranges[a.0 as usize].known.is_none()
             && !self.live[a.0 as usize]
@@ -220,7 +220,7 @@ impl Walk<'_> {
         below.any(|a| self.within(a, part, depth - 1))
     }
 
-    /// What `(m - 1)^2` draws towards 1 from 0, and which way the square moves with it there.
+    /// For the base of a square such as `(m - 1)^2`: `m`, and the sign of the derivative at `m = 0`.
     fn aim(&self, x: ExprRef) -> Option<(ExprRef, Sign)> {
         let expr = self.analysis.graph.expr(x);
         let [m, at] = expr.args[..] else { return None };
@@ -233,7 +233,7 @@ impl Walk<'_> {
     }
 }
 
-/// What is known of every expression; operands precede their users.
+/// Static facts about every expression; operands precede their users.
 fn ranges(analysis: &Analysis) -> Vec<Range> {
     let mut ranges: Vec<Range> = Vec::with_capacity(analysis.graph.exprs.len());
     for i in 0..analysis.graph.exprs.len() {
@@ -279,7 +279,7 @@ fn never_negative(analysis: &Analysis, ranges: &[Range], e: ExprRef) -> bool {
     match &expr.op {
         _ if expr.ty.elem == Elem::Bool => true,
         Op::Len(_) | Op::Index(_) | Op::Iteration | Op::Iterations => true,
-        // The weight of a penalty starts above 0 and stays there.
+        // A state that starts above 0 is assumed to be a penalty coefficient, which stays positive.
         Op::State(s) => match analysis.graph.states[s.0 as usize].init {
             Const::Float(v) => v > 0.0,
             Const::Int(v) => v > 0,
@@ -304,7 +304,7 @@ fn never_negative(analysis: &Analysis, ranges: &[Range], e: ExprRef) -> bool {
         Op::Clamp => is(1) || (is(0) && is(2)),
         Op::Reduce { op, .. } => match op {
             Reduce::Mean | Reduce::Sum | Reduce::Max | Reduce::Min => is(0),
-            // One that is not listed may have any sign.
+            // Other reductions may have any sign.
             _ => matches!(op, Reduce::Std | Reduce::Var | Reduce::Any | Reduce::All | Reduce::Count | Reduce::Argmax),
         },
         Op::Stop | Op::Restrict(_) | Op::Pick(_) | Op::First(_) | Op::Last(_) | Op::AtLast(_) => is(0),

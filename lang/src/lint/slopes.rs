@@ -1,20 +1,20 @@
-//! How a loss moves with a model's numbers at one point: where training begins, with all responses alike. That decides what
-//! signs cannot, as where a log-probability enters a loss twice, once each way.
+//! Finite-difference gradient of a loss at initialisation, with all responses identical. It decides cases that sign
+//! analysis cannot, such as a log-probability that enters a loss twice with opposite signs.
 
 use std::collections::BTreeMap;
 
 use super::analysis::Analysis;
 use crate::graph::{AxisSize, ExprRef, Op, Reduce, ValueId};
 
-/// Tokens of every response; no weight that people choose.
+/// The assumed length of every response, chosen to differ from any likely coefficient.
 pub(super) const TOKENS: f64 = 7.3;
-/// Every log-probability and score.
+/// The assumed value of every log-probability and score.
 const LOGP: f64 = -0.1;
-/// How far a value is moved: for the derivative, and for the trend beyond a local dip such as DiscoPOP has.
+/// Step sizes: for the derivative, and for the trend beyond a local minimum such as DiscoPOP's.
 pub(super) const NEAR: f64 = 1e-5;
 pub(super) const FAR: f64 = 5.0;
 
-/// The slope of `loss` with respect to all elements of a value together; `None` where it depends on the data.
+/// The derivative of `loss` as all elements of a value move together; `None` if it depends on the data.
 pub(super) fn slope(analysis: &Analysis, loss: ExprRef, of: ValueId, step: f64) -> Option<f64> {
     let parts = analysis.graph.unfolded(loss);
     let at = |moved: f64| {

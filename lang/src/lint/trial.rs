@@ -1,7 +1,8 @@
-//! A trial of a loss on a small made-up batch, without a model.
+//! A trial of a loss on a small synthetic batch, without a model.
 //!
-//! All responses are alike, except that some of each row are *marked*: one chosen expression, such as "the answer is right", has
-//! another value there. Forward-mode differentiation tells how the loss changes when the marked responses become more likely.
+//! All responses are identical, except that some in each row are *perturbed*: one chosen expression, such as "the
+//! answer is right", has another value there. Forward-mode differentiation gives the change of the loss as the
+//! perturbed responses become more likely.
 
 use std::collections::BTreeMap;
 
@@ -11,22 +12,22 @@ use crate::graph::{
     AxisId, AxisSize, Binary, Elem, Expr, ExprRef, Forward, ForwardOutput, KeyMatch, Op, Reduce, Train, Unary, ValueId,
 };
 
-/// The batch has rows with one marked response, with half, and with all but one.
+/// The batch has three rows, in which one, half, and all but one of the responses are perturbed.
 const ROWS: usize = 3;
 const TOKENS: usize = 2;
-/// Limits on the elements of a value, on those that a key is compared with, and on the conditions that are tried both ways.
+/// Limits on the elements of a value, on the keys to compare, and on the conditions whose outcomes are enumerated.
 const MAX_ELEMENTS: usize = 1024;
 const MAX_KEYS: usize = 32;
 const MAX_CONDITIONS: usize = 4;
-/// Every log-probability, and every other number that only a run knows.
+/// The assumed values of every log-probability and of every other run-time number.
 const LOGP: f64 = -0.7;
 const UNKNOWN: f64 = 0.5;
 
-/// The difference between marked responses and the others.
+/// The difference between perturbed responses and the others.
 #[derive(Clone, Copy)]
 pub(super) struct Mark {
     pub expr: ExprRef,
-    /// The expression's value on unmarked and on marked responses.
+    /// The expression's value on unperturbed and on perturbed responses.
     pub values: [f64; 2],
 }
 
@@ -35,11 +36,11 @@ pub(super) struct Trial<'a> {
     train: &'a Train,
     pass: &'a Forward,
     mark: Mark,
-    /// The marked responses of the second row, if not half.
+    /// The number of perturbed responses in the second row; `None` means half.
     pub middle: Option<usize>,
     /// The expressions to evaluate, operands first.
     parts: Vec<ExprRef>,
-    /// Conditions that the mark does not decide, such as a format or a threshold on the length.
+    /// Conditions that are independent of the perturbation, such as a format check or a length threshold.
     conditions: Vec<ExprRef>,
 }
 
@@ -54,7 +55,7 @@ type Elements = Vec<Option<Dual>>;
 type Position = Vec<(AxisId, usize)>;
 
 impl<'a> Trial<'a> {
-    /// None if the loss has too many conditions.
+    /// Sets up a trial; `None` if the loss has too many conditions or does not read the perturbed expression.
     pub fn new(analysis: &'a Analysis, train: &'a Train, pass: &'a Forward, mark: Mark) -> Option<Self> {
         let graph = analysis.graph;
         let operands = |e: ExprRef| match graph.expr(e).op {
@@ -92,8 +93,9 @@ impl<'a> Trial<'a> {
         })
     }
 
-    /// For each outcome of the conditions, the derivative of the loss as the pass's `output` rises: a log-probability at the marked
-    /// responses relative to their siblings, any other everywhere. None where the trial cannot evaluate the loss.
+    /// For each outcome of the conditions, the derivative of the loss as the pass's `output` rises: a log-probability
+    /// at the perturbed responses relative to their group, any other output everywhere. `None` where the trial cannot
+    /// evaluate the loss.
     pub fn derivatives(&self, output: ForwardOutput) -> impl Iterator<Item = Option<f64>> {
         (0..1usize << self.conditions.len()).rev().map(move |outcomes| {
             let mut known = BTreeMap::new();
@@ -142,7 +144,7 @@ impl<'a> Trial<'a> {
         at.iter().rfind(|(own, _)| *own == self.analysis.graph.origin(axis)).map_or(0, |(_, index)| *index)
     }
 
-    /// Whether the response at a position is marked, and the share of its siblings that are.
+    /// Whether the response at a position is perturbed, and the perturbed fraction of its group.
     fn marking(&self, at: &Position) -> (bool, f64) {
         let rollout = self.analysis.graph.rollout(self.pass.rollout);
         let row = self.index(rollout.rows, at);
@@ -153,7 +155,7 @@ impl<'a> Trial<'a> {
         (index < marked, marked as f64 / all as f64)
     }
 
-    /// One element of an expression. The outer none is an operation that the trial lacks.
+    /// One element of an expression. The outer `None` means an unsupported operation.
     fn element(
         &self,
         e: ExprRef,
@@ -210,7 +212,7 @@ impl<'a> Trial<'a> {
                 let elements = Vec::from_iter(elements);
                 Some(reduce(op, biased, &elements)?).filter(|_| !elements.is_empty() || at.is_empty())
             }
-            // Only keys that follow the mark differ in the trial.
+            // Only keys that depend on the perturbation differ in the trial.
             Op::Keyed { op, ref axes, biased, matching } if graph.unfolded(expr.args[1]).contains(&self.mark.expr) => {
                 let compare = if matching == KeyMatch::Equal { Binary::Eq } else { Binary::Le };
                 let others = Some(self.positions(axes)?)
@@ -226,7 +228,7 @@ impl<'a> Trial<'a> {
         })
     }
 
-    /// A result of a call.
+    /// The assumed value of a call's result, and its derivative.
     fn leaf(&self, v: ValueId, at: &Position, output: ForwardOutput) -> Dual {
         let derivative = match self.marking(at) {
             _ if !self.pass.outputs.contains(&(output, v)) => 0.0,
@@ -255,7 +257,7 @@ impl Dual {
         }
     }
 
-    /// A function whose derivative is a central difference.
+    /// Applies `f`, with its derivative by central differences.
     fn by_differences(self, other: Dual, f: impl Fn(f64, f64) -> f64) -> Dual {
         const STEP: f64 = 1e-5;
         let moved = |by: f64| f(self.0 + by * self.1, other.0 + by * other.1);

@@ -1,8 +1,8 @@
-//! What the language has built in: a signature, a paragraph and an example of every name.
+//! The reference of built-in names: a signature, a paragraph and an example for each.
 //!
-//! The text is Markdown beside this file, one section per name: an indented block with the signature, the
-//! paragraph, an indented block with an example. An editor shows it on hover, the command line prints
-//! it, and the labels that a call takes are read from the signature.
+//! The text is Markdown beside this file, one section per name: an indented block with the signature, the paragraph, an
+//! indented block with an example. An editor shows it on hover, the command line prints it, and the labels that a call
+//! takes are read from the signature.
 
 use std::sync::OnceLock;
 
@@ -24,14 +24,14 @@ const CHAPTERS: &[(Chapter, &str)] = &[
     (Chapter::Type, include_str!("types.md")),
 ];
 
-/// Where a name of the language stands.
+/// The category of a built-in name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Chapter {
     /// `param`, `data`, …: begins an item.
     Item,
     /// `train`, `minimize`, …: begins a statement or is a word of an expression.
     Statement,
-    /// `generate`, `logp`, …, and the members of what they give.
+    /// `generate`, `logp`, …, and the members of their results.
     Verb,
     /// `mean`, `exp`, …: a call in an expression.
     Operator,
@@ -46,30 +46,30 @@ pub enum Chapter {
 /// One name of the language.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Entry {
-    /// The name; a member begins with its point.
+    /// The name; a member begins with a dot.
     pub name: &'static str,
-    /// Where it stands.
+    /// The category.
     pub chapter: Chapter,
-    /// How it is written, one form per line.
+    /// The syntax, one form per line.
     pub signature: String,
-    /// What it does, as Markdown.
+    /// The description, as Markdown.
     pub doc: &'static str,
-    /// A use of it; empty where the text says it all.
+    /// A usage example; may be empty.
     pub example: String,
 }
 
-/// One thing that a call takes.
+/// A parameter of a built-in call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Argument<'e> {
-    /// Its label.
+    /// The label.
     pub label: &'e str,
-    /// Its type and default, as the signature writes them.
+    /// The type and default, as written in the signature.
     pub rest: &'e str,
-    /// It may be left out.
+    /// Whether the argument may be omitted.
     pub optional: bool,
 }
 
-/// Every name with a meaning of its own.
+/// All entries of the reference.
 pub fn entries() -> &'static [Entry] {
     static ENTRIES: OnceLock<Vec<Entry>> = OnceLock::new();
     ENTRIES.get_or_init(|| {
@@ -78,20 +78,20 @@ pub fn entries() -> &'static [Entry] {
     })
 }
 
-/// What a name means as a call, or else as a word: `log` is the logarithm.
+/// The entry of a name, preferring a call to a keyword: `log` is the logarithm.
 pub fn builtin(name: &str) -> Option<&'static Entry> {
     let calls = [Chapter::Operator, Chapter::Verb];
     let call = entries().iter().find(|e| e.name == name && calls.contains(&e.chapter));
     call.or_else(|| entries().iter().find(|e| e.name == name))
 }
 
-/// What a name means in one chapter: `log` is a statement too.
+/// The entry of a name in one chapter: `log` is also a statement.
 pub fn within(name: &str, chapter: Chapter) -> Option<&'static Entry> {
     entries().iter().find(|e| e.name == name && e.chapter == chapter)
 }
 
 impl Entry {
-    /// What a call takes, by the signature's first line.
+    /// The parameters of a call, from the signature's first line.
     pub fn arguments(&self) -> Vec<Argument<'_>> {
         let line = self.signature.lines().next().unwrap_or_default();
         let Some(inner) = line.split_once('(').map(|(_, rest)| rest) else {
@@ -130,7 +130,7 @@ fn sections(chapter: Chapter, text: &'static str) -> impl Iterator<Item = Entry>
     let sections = text.split("\n## ").skip(1);
     sections.filter_map(move |section| {
         let (name, body) = section.split_once('\n')?;
-        // The paragraph is what stands between the two indented blocks.
+        // The paragraph lies between the two indented blocks.
         let (signature, rest) = body.trim_start_matches('\n').split_once("\n\n")?;
         let (doc, example) = rest.split_once("\n\n    ").unwrap_or((rest, ""));
         Some(Entry {

@@ -1,4 +1,4 @@
-//! Matching arguments to what a call takes, and options that must be constants.
+//! Matching of arguments to parameters, and evaluation of constant options.
 
 use serde_json::{Map, Value as Json, json};
 
@@ -11,28 +11,28 @@ use super::{Env, Sema, nearest};
 
 /// The largest count of iterations, epochs or rows.
 pub(crate) const ROWS: usize = 1_000_000_000;
-/// The largest fixed axis beside the rows.
+/// The maximum size of a fixed axis other than the rows.
 pub(crate) const GROUP: usize = 1_000_000;
-/// The most tokens of one response.
+/// The maximum number of tokens per response.
 pub(crate) const TOKENS: usize = 10_000_000;
-/// The most worker processes of a reward.
+/// The maximum number of worker processes per reward.
 pub(crate) const WORKERS: usize = 1024;
 
-/// One thing a call takes.
+/// A parameter of a callable.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Slot<'s> {
     pub name: &'s str,
     pub need: Need,
 }
 
-/// How it is given.
+/// The way in which an argument is passed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Need {
-    /// By position or label, and must be.
+    /// Required, by position or label.
     Must,
-    /// By position or label, or left out.
+    /// Optional, by position or label.
     May,
-    /// Only by label, or left out.
+    /// Optional, by label only.
     Label,
 }
 
@@ -86,7 +86,7 @@ impl Sema<'_> {
         Some(found)
     }
 
-    /// L016: a param or a column in the position of another argument than the one that has its name.
+    /// L016: a param or a column that is named like one parameter but passed in the position of another.
     pub(crate) fn misplaced_arguments(&mut self, callee: &Name, args: &[Arg], slots: &[Slot], env: &Env) {
         let name = |i: usize| match args.get(i) {
             Some(Arg { label: None, value: Expr { kind: ExprKind::Name(name), .. }, .. }) => Some(name.as_str()),
@@ -118,7 +118,7 @@ impl Sema<'_> {
     fn no_such_label<T>(&mut self, code: &str, callee: &Name, l: &Name, value: &Expr, slots: &[Slot]) -> Option<T> {
         let mut d = Diagnostic::error(code, l.span, format!("`{}` has no argument `{}`", callee.text, l.text));
         if let Some(help) = self.elsewhere(callee, l, value) {
-            // `dim=T` has a message about its `=` too, and mending that would lead here.
+            // `dim=T` also has a syntax error about its `=`, whose fix would only lead to this error.
             let whole = l.span.to(value.span);
             let within = |s: Span| s.file == whole.file && whole.lo <= s.lo && s.hi <= whole.hi;
             let known = |d: &Diagnostic| d.code == "E001" && d.span().is_some_and(within);
@@ -134,7 +134,7 @@ impl Sema<'_> {
         self.fail(d)
     }
 
-    /// Where what other tools give by a label is written here.
+    /// Help for a label that other libraries use and that this language writes differently.
     fn elsewhere(&self, callee: &Name, l: &Name, value: &Expr) -> Option<String> {
         let value = self.quote(value.span);
         let value = value.trim_matches('`');
@@ -207,7 +207,7 @@ impl Sema<'_> {
         }
     }
 
-    /// A constant number that `fits`; `range` says which do.
+    /// A constant number that satisfies `fits`; `range` describes the valid values.
     pub(crate) fn real_where(
         &mut self,
         e: &Expr,
@@ -239,7 +239,7 @@ impl Sema<'_> {
         self.fail(Diagnostic::error("E018", e.span, format!("`{what}: {v}` is outside `{range}`")))
     }
 
-    /// A constant whole number within `lo..=hi`.
+    /// A constant integer within `lo..=hi`.
     pub(crate) fn whole(&mut self, e: &Expr, env: &mut Env, what: &str, (lo, hi): (usize, usize)) -> Option<usize> {
         let v = self.real(e, env, what, (lo as f64, hi as f64))?;
         if v.fract() == 0.0 {
@@ -248,7 +248,7 @@ impl Sema<'_> {
         self.bad_option(e, what, "a whole number")
     }
 
-    /// What a `bits:` option chooses among `known`; without one the default.
+    /// The value that a `bits:` option selects from `known`, or the default if it is absent.
     pub(crate) fn bits<T: Copy + Default>(&mut self, e: Option<&Expr>, known: [(usize, T); 2]) -> Option<T> {
         let Some(e) = e else {
             return Some(T::default());
@@ -311,7 +311,7 @@ impl Sema<'_> {
         }
     }
 
-    /// Texts that end a response; an empty one would end every response at once.
+    /// Stop strings. An empty one is rejected, since it would end every response at once.
     pub(crate) fn stop_texts(&mut self, e: &Expr, env: &mut Env) -> Option<Vec<String>> {
         let texts = self.texts_of(e, env, "stop")?;
         if texts.iter().any(String::is_empty) {
@@ -326,7 +326,7 @@ impl Sema<'_> {
     pub(crate) fn bad_option<T>(&mut self, e: &Expr, what: &str, wants: &str) -> Option<T> {
         let text = self.quote(e.span);
         let message = format!("`{what}` takes {wants}, and {text} is not");
-        // A param that does not fit here does not fit in the same words elsewhere.
+        // A param with a wrong value gives the same message at every use; report it once.
         if self.diagnostics.iter().any(|d| d.message == message) {
             return None;
         }
@@ -337,7 +337,7 @@ impl Sema<'_> {
         })
     }
 
-    /// The params in a text whose values came from the command line: `` `batch=3` ``.
+    /// The params within a span whose values came from the command line: `` `batch=3` ``.
     fn given_in(&self, span: Span) -> Option<String> {
         let text = self.sources.get(span.file).slice(span);
         let word = |c: char| c.is_alphanumeric() || c == '_';

@@ -1,4 +1,4 @@
-//! Axes: broadcasting by name, and what brackets refer to.
+//! Axes: broadcasting by name, and resolution of axis arguments.
 
 use crate::ast::{Expr, ExprKind};
 use crate::diag::Diagnostic;
@@ -7,11 +7,11 @@ use crate::source::Span;
 
 use super::{Env, Sema, Val};
 
-/// The most tokens that one call may sample or read, all responses together.
+/// The maximum number of tokens that one call may sample or read, over all responses.
 const ELEMENTS: usize = 1_000_000_000_000;
 
 impl Sema<'_> {
-    /// Refuses a rollout whose sizes multiply to more than any machine holds.
+    /// Rejects a rollout whose total number of tokens exceeds [`ELEMENTS`].
     pub(crate) fn fits_one_call(&mut self, axes: &[AxisId], max: usize, span: Span) -> Option<()> {
         let responses = axes.iter().filter_map(|a| self.fixed_size(*a)).fold(1, usize::saturating_mul);
         if responses.saturating_mul(max) <= ELEMENTS {
@@ -36,16 +36,16 @@ impl Sema<'_> {
         matches!(self.graph.axis(a).size, AxisSize::Ragged(_))
     }
 
-    /// Axes in the order every type has them: by introduction, a ragged one last. A selection stands
-    /// where the axis it is of would.
+    /// Sorts axes into canonical order: by introduction, with a ragged one last. A selection takes the position of its
+    /// source axis.
     pub(crate) fn ordered(&self, mut axes: Vec<AxisId>) -> Vec<AxisId> {
         axes.sort_by_key(|a| (self.is_ragged(*a), self.graph.origin(*a), *a));
         axes.dedup();
         axes
     }
 
-    /// The axes of an element-wise operation on `operands`, each with the text to point at. Operands
-    /// over all rows are narrowed to the part that another one has.
+    /// Broadcasts `operands`, each with its span, and returns the result's axes. An operand over all rows is narrowed
+    /// to the row subset of another operand.
     pub(crate) fn join(&mut self, operands: &mut [(ExprRef, Span)], span: Span) -> Option<Vec<AxisId>> {
         self.narrow(operands);
         self.meet_steps(operands);
@@ -81,7 +81,7 @@ impl Sema<'_> {
         Some(self.ordered(axes))
     }
 
-    /// Two selections of one axis.
+    /// E031 for two different selections of one axis.
     fn parts_differ<T>(&mut self, a: AxisId, b: AxisId, span: Span) -> Option<T> {
         let (an, bn) = (self.axis_name(a).to_string(), self.axis_name(b).to_string());
         let of = self.axis_name(self.graph.origin(a)).to_string();
@@ -134,7 +134,7 @@ impl Sema<'_> {
         )
     }
 
-    /// The axes an argument such as `T` or `[B, G]` names; `of` is what they are to be taken from.
+    /// Resolves an axis argument such as `T` or `[B, G]`; `of` is the value that must have these axes.
     pub(crate) fn axes_argument(
         &mut self,
         arg: &Expr,
@@ -252,7 +252,7 @@ impl Sema<'_> {
         self.fail(d)
     }
 
-    /// A ragged axis cannot lose the axes it is ragged over.
+    /// E035 if a reduction keeps a ragged axis but removes an axis that it is ragged over.
     pub(crate) fn keeps_parents(&mut self, removed: &[AxisId], kept: &[AxisId], at: Span, span: Span) -> Option<()> {
         let Some(ragged) = kept.iter().copied().find(|a| self.is_ragged(*a)) else {
             return Some(());
@@ -296,7 +296,7 @@ impl Sema<'_> {
         )
     }
 
-    /// One ragged axis for a sequence operator; `of` must have it unless it is `None`.
+    /// Resolves the ragged axis of a sequence operator; `of`, if given, must have it.
     pub(crate) fn sequence_axis(
         &mut self,
         arg: &Expr,
@@ -316,7 +316,7 @@ impl Sema<'_> {
             return Some(axis);
         }
         if self.bare {
-            // Lowered again with this axis as a sequence.
+            // The expression is lowered again with this axis as a sequence.
             self.sequences.insert(axis);
             return Some(axis);
         }

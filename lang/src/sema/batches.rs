@@ -1,4 +1,4 @@
-//! The data sets that a step or an evaluation reads: their rows, their columns, and conditions on their rows.
+//! The datasets that a step or an evaluation reads: their rows, their columns, and conditions on their rows.
 
 use crate::ast::{self, AxisBinder, Expr, ExprKind, Name};
 use crate::diag::Diagnostic;
@@ -9,9 +9,9 @@ use super::args::ROWS;
 use super::{Batch, Def, Env, LocalKind, Sema, Val, nearest};
 
 impl Sema<'_> {
-    /// `d[B: 4] where level <= stage`. `None` where the body cannot be read.
+    /// Lowers `d[B: 4] where level <= stage`. `None` if the body cannot be checked.
     pub(crate) fn batch(&mut self, batch: &ast::Batch, span: Span, env: &mut Env) -> Option<()> {
-        // `[batch]` is a size without its axis, which the body then misses.
+        // In `[batch]` the size has no axis name, so the body lacks that axis.
         let lone = |a: &&AxisBinder| a.size.is_none() && self.is_param(&a.name.text);
         let unnamed = batch.axes.first().filter(lone);
         let size = match &batch.axes[..] {
@@ -33,12 +33,12 @@ impl Sema<'_> {
             return self.fail(d.help("declare a second `data` for the same file"));
         }
         self.may_draw(data, &batch.over)?;
-        // A wrong size is reported; the body is still read.
+        // After a wrong size is reported, the body is still checked.
         let size = AxisSize::Fixed(size.unwrap_or(1));
         let name = batch.axes.first().map(|a| &a.name).filter(|_| unnamed.is_none());
         env.lost_axes |= name.is_none();
         let own = self.load_rows(data, name, size, span, env)?;
-        // A condition sees the columns of its own data set alone.
+        // A condition sees only the columns of its own dataset.
         let all = std::mem::replace(&mut self.body.as_mut()?.batches, vec![own]);
         let condition = batch.filter.as_ref().and_then(|e| self.filter(e, own, env));
         let order = batch.priority.as_ref().and_then(|(word, e)| self.priority(word, e, own, env));
@@ -114,17 +114,17 @@ impl Sema<'_> {
         self.batches().iter().copied().find(|batch| batch.data == data)
     }
 
-    /// The data sets whose columns are names in the body. Those of a pool need its name in front.
+    /// The datasets whose columns are in scope in the body. A pool's columns must be qualified.
     pub(crate) fn data_sets(&self) -> impl Iterator<Item = &Data> {
         self.batches().iter().map(|batch| &self.graph.data[batch.data.0 as usize]).filter(|data| data.pool.is_none())
     }
 
-    /// Whether an axis is the rows of a data set, or some of them.
+    /// Whether an axis is the row axis of a dataset, or a subset of it.
     pub(crate) fn is_rows(&self, axis: AxisId) -> bool {
         self.batches().iter().any(|batch| batch.rows == self.graph.origin(axis))
     }
 
-    /// E031 where rows of two data sets would meet.
+    /// E031 if `axes` combines the rows of two datasets.
     pub(crate) fn of_one_data_set(&mut self, axes: &[AxisId], span: Span) -> Option<()> {
         let is_met = |batch: &&Batch| axes.iter().any(|a| self.graph.origin(*a) == batch.rows);
         let mut met = self.batches().iter().filter(is_met).map(|batch| self.axis_name(batch.rows));
@@ -137,7 +137,7 @@ impl Sema<'_> {
         ))
     }
 
-    /// The column that a bare name stands for.
+    /// Resolves an unqualified column name.
     pub(crate) fn column(&mut self, name: &str, span: Span) -> Option<ExprRef> {
         let mut batches = self.batches().to_vec();
         batches.retain(|batch| self.graph.pool(batch.data).is_none());
@@ -179,7 +179,7 @@ impl Sema<'_> {
         self.fail(d.help(format!("it has `{}`", names.join("`, `"))))
     }
 
-    /// A column, loaded from now on. A cell of a pool may have `axes`.
+    /// A column's value, added to its `Load` node on first use. A pool's column may have `axes`.
     pub(super) fn column_of(
         &mut self,
         Batch { data, rows, load }: Batch,
@@ -224,7 +224,7 @@ impl Sema<'_> {
         Some(x)
     }
 
-    /// `by score`, `weight w`. Unlike `where`, it sees all rows at once.
+    /// Lowers `by score` or `weight w`. Unlike `where`, these see all rows at once.
     fn priority(&mut self, word: &Name, e: &Expr, batch: Batch, env: &mut Env) -> Option<Priority> {
         let x = self.expr(e, env)?;
         self.need_number(&word.text, x, e.span)?;

@@ -111,7 +111,7 @@ impl Sema<'_> {
         self.body = None;
     }
 
-    /// A name of the step, seen from its `train` block.
+    /// Whether `first` is a binding of the step, outside the current `train` block.
     fn shadows(&self, first: Option<Span>) -> bool {
         match (&self.live, first) {
             (Some(live), Some(first)) => !live.block.range().contains(&(first.lo as usize)),
@@ -152,14 +152,14 @@ impl Sema<'_> {
         }
     }
 
-    /// A state is not bound again; its next value is another statement.
+    /// E011 for rebinding a state, whose next value is set with `next`.
     fn state_bound(&mut self, name: &Name, first: Span) -> bool {
         let n = &name.text;
         let before = Span { lo: 0, hi: name.span.lo, ..name.span };
         let found = Diagnostic::error("E011", name.span, format!("`{n}` is a state; `{n} = …` binds a new name"))
             .label(first, "declared here")
             .help(format!("use `next {n} = …` to set its value for the next iteration"));
-        // After something else on its line it is no statement of its own.
+        // The fix applies only if the name begins a statement.
         let line = self.sources.get(name.span.file).slice(before);
         let alone = line.trim_end_matches([' ', '\t']).ends_with(['\n', '{']);
         self.report(if alone {
@@ -250,12 +250,12 @@ impl Sema<'_> {
         }
     }
 
-    /// One number, or E032 with the two usual ways to get one.
+    /// Lowers an expression that must be a scalar number; otherwise E032, with the usual reductions as help.
     pub(crate) fn scalar(&mut self, e: &Expr, env: &mut Env, who: &str) -> Option<ExprRef> {
         let x = self.expr(e, env)?;
         let axes = self.ty(x).axes.clone();
         if !self.is_number(x) && !axes.is_empty() {
-            // The missing reduction would also make a number of a boolean.
+            // The missing reduction would also convert a boolean to a number.
             self.wrong_type::<()>(who, "one number", x, e.span);
             return None;
         }
@@ -291,7 +291,7 @@ impl Sema<'_> {
 
     fn bind(&mut self, name: &Name, value: &Expr, env: &mut Env) {
         if !self.free_name(name, env) {
-            // Its value is still read, for its own errors. Which of the two a later line means is open.
+            // The value is still checked for its own errors. Later uses of the name are ambiguous.
             let _ = self.bound_value(name, value, env);
             if let Some(local) = env.find(&name.text) {
                 (local.val, local.used) = (Val::Poison, true);
@@ -365,7 +365,7 @@ impl Sema<'_> {
         }
     }
 
-    /// E017: models and axes have the one name that introduces them.
+    /// E017: models and axes cannot be aliased.
     fn second_name(&mut self, name: &Name, val: Val, at: Span) -> Option<Val> {
         let (text, is) = (self.quote(at), self.what(&val));
         let help = match val {
@@ -381,7 +381,7 @@ impl Sema<'_> {
         )
     }
 
-    /// A node of its own for a bound expression.
+    /// Creates a `Map` node for a bound expression.
     pub(crate) fn map(&mut self, name: &Name, x: ExprRef, span: Span) -> ExprRef {
         let ty = self.ty(x).clone();
         let value = self.value(&name.text, ty.clone(), name.span);
@@ -390,7 +390,7 @@ impl Sema<'_> {
         self.emit(Op::Value(value), vec![], ty, name.span)
     }
 
-    /// Neither a value that exists nor a constant of the run.
+    /// Whether an expression needs computing: it is neither an existing value nor a constant of the run.
     pub(crate) fn is_computed(&self, x: ExprRef) -> bool {
         let mut open = vec![x];
         let mut seen = std::collections::BTreeSet::new();

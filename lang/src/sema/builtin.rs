@@ -76,7 +76,8 @@ impl Sema<'_> {
         }
     }
 
-    /// `uniform([B, G])`. It is a node of its own, drawn once per iteration, so that no minibatch changes its numbers.
+    /// `uniform([B, G])`. It is a separate node, sampled once per iteration, so that minibatching does not change its
+    /// numbers.
     fn uniform(&mut self, span: Span, callee: &Name, args: &[Arg], env: &mut Env) -> Option<ExprRef> {
         if args.len() > 1 {
             let d = Diagnostic::error("E016", span, "`uniform` takes its axes as one list");
@@ -101,7 +102,7 @@ impl Sema<'_> {
         Some(self.map(callee, drawn, span))
     }
 
-    /// The lower limit of `clamp` is not above the upper one.
+    /// E018 if the lower limit of `clamp` exceeds the upper one.
     fn limits(&mut self, lo: (ExprRef, Span), hi: (ExprRef, Span)) -> Option<()> {
         let number = |x: ExprRef| match self.as_const(x) {
             Some(Const::Float(v)) => Some(v),
@@ -201,7 +202,7 @@ impl Sema<'_> {
         }
         let alone = pairwise.is_some() && found[1].is_none() && self.as_const(x).is_some();
         if axes.is_empty() && !alone && !matches!(op, Reduce::Count | Reduce::Std | Reduce::Var) {
-            // One number is its own mean.
+            // A scalar is its own reduction.
             return Some(x);
         }
         if axes.is_empty() {
@@ -248,7 +249,7 @@ impl Sema<'_> {
         };
         let found = self.arguments("E016", callee, args, &slots)?;
         if b == Builtin::Index {
-            // Rows have no position, which minibatches would change.
+            // Rows have no index, since minibatching would change it.
             let axis = match self.axes_argument(found[0]?, env, None, "taken along")?[..] {
                 [(group, _)] if self.fixed_size(group).is_some() && !self.is_rows(group) && !self.bare => group,
                 _ => self.sequence_axis(found[0]?, env, None, name)?,
@@ -283,7 +284,7 @@ impl Sema<'_> {
             }
             let mut operands = [(x, at), (i, span)];
             let axes = self.join(&mut operands, span)?;
-            // Over a part of the rows the tokens are those of the part.
+            // On a row subset, the token axis is that of the subset.
             let axis = axes.iter().copied().find(|a| self.is_ragged(*a)).unwrap_or(axis);
             let ty = Type { elem: self.elem(x), axes };
             return Some(self.emit(Op::AtLast(axis), vec![operands[0].0], ty, span));
@@ -340,8 +341,7 @@ impl Sema<'_> {
         })
     }
 
-    /// A sequence operator along the ragged axis of its result: over a part of the rows the tokens are
-    /// those of the part.
+    /// Retargets a sequence operator to the ragged axis of its result, which differs on a row subset.
     fn along(&self, op: Op, axes: &[AxisId]) -> Op {
         let Some(axis) = axes.iter().copied().find(|a| self.is_ragged(*a)) else {
             return op;
@@ -361,7 +361,7 @@ impl Sema<'_> {
         self.emit(Op::Index(axis), vec![], ty, span)
     }
 
-    /// The rollout an argument names, without complaint when it is something else.
+    /// The rollout that an argument names; reports nothing if it is something else.
     fn rollout_argument(&mut self, e: &Expr, env: &mut Env) -> Option<Val> {
         if let ExprKind::Member { base, .. } = &e.kind
             && self.named_batch(base, env).is_some()
@@ -399,7 +399,7 @@ impl Sema<'_> {
         Some(self.emit(Op::Len(named), vec![index], ty, span))
     }
 
-    /// True for an axis of fixed size.
+    /// The size of a fixed axis.
     pub(crate) fn fixed_size(&self, a: AxisId) -> Option<usize> {
         match self.graph.axis(a).size {
             AxisSize::Fixed(n) => Some(n),

@@ -8,7 +8,7 @@ use crate::source::Span;
 use super::args::{may, must};
 use super::{Def, Env, LocalKind, Sema, Site, Val, describe, nearest};
 
-/// Names of a signature's axes and what they stand for in this call.
+/// Bindings of a signature's axis names in one call.
 type Axes = Vec<(String, AxisId)>;
 
 impl Sema<'_> {
@@ -109,7 +109,7 @@ impl Sema<'_> {
         self.fail(d)
     }
 
-    /// A function with its arguments put in.
+    /// Inlines a call of a function.
     fn inline(
         &mut self,
         module: usize,
@@ -135,7 +135,7 @@ impl Sema<'_> {
         self.misplaced_arguments(callee, args, &slots, env);
         let mut inner = Env::of(module);
         let mut axes: Axes = vec![];
-        // Axes first: the names in the other arguments' types may be among them.
+        // Axis arguments come first, since the types of the other arguments may refer to them.
         for wanted in [true, false] {
             for (p, given) in f.params.iter().zip(&found) {
                 if is_axis(&p.ty.kind) != wanted {
@@ -219,7 +219,7 @@ impl Sema<'_> {
         }
     }
 
-    /// Holds an argument against its declared type; names of axes not met before are bound.
+    /// Checks an argument against its declared type, and binds new axis names.
     fn argument_type(&mut self, f: &Fn, p: &crate::ast::FnParam, val: &Val, at: Span, axes: &mut Axes) -> Option<()> {
         let what = format!("`{}` of `{}`", p.name.text, f.name.text);
         let TypeKind::Name(ty) = &p.ty.kind else {

@@ -1,4 +1,4 @@
-//! L012: comparing a param of fixed cases with a string that is none of them.
+//! L012: comparing an enum param with a string that is none of its cases.
 
 use crate::ast::{BinaryOp, Expr, ExprKind, ItemKind, TypeKind};
 use crate::diag::Diagnostic;
@@ -40,7 +40,7 @@ impl Sema<'_> {
         .label(declared, "its cases")
         .help(format!("it is one of {}", quoted.join(", ")));
         self.report(match nearest(text, cases.iter().map(String::as_str)) {
-            // Another text would need escapes.
+            // The fix is offered only for a case that needs no escapes.
             Some(near) if !near.contains(|c: char| c.is_control() || "\\\"".contains(c)) => {
                 d.guess(format!("use \"{near}\""), vec![(at, format!("\"{near}\""))])
             }

@@ -8,7 +8,8 @@ use crate::source::Span;
 use super::args::{label, may, must};
 use super::{Env, Sema, Val, describe, nearest};
 
-/// Labels that are no options of a template, nor are their misspellings: those of `chat`, and what the run gives a template.
+/// Reserved labels: the parameters of `chat` and the variables that the run passes to a template. Neither they nor
+/// their misspellings are template options.
 const TAKEN: [&str; 6] = ["message", "reply", "system", "messages", "tools", "add_generation_prompt"];
 
 impl Sema<'_> {
@@ -61,7 +62,7 @@ impl Sema<'_> {
         Some(Val::Prompt(chat))
     }
 
-    /// A user's text, or messages.
+    /// A chat operand: a user's text, or messages.
     fn spoken(&mut self, val: Val, e: &Expr) -> Option<ExprRef> {
         let x = self.as_expr(val, e)?;
         if matches!(self.elem(x), Elem::Text | Elem::Chat) {
@@ -71,7 +72,7 @@ impl Sema<'_> {
         self.fail(Diagnostic::error("E017", e.span, format!("`chat` takes text or a chat, and {what} is {is}")))
     }
 
-    /// An operation on two operands over the axes of both.
+    /// A binary text operation, broadcast over the axes of both operands.
     pub(super) fn joined(&mut self, op: TextOp, mut operands: [(ExprRef, Span); 2], span: Span) -> Option<ExprRef> {
         let axes = self.join(&mut operands, span)?;
         let args = operands.map(|(x, _)| x).to_vec();

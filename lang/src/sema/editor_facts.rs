@@ -1,4 +1,4 @@
-//! Notes for editors: what each name stands for, taken down in passing.
+//! Records the resolution of each name during lowering, for editors.
 
 use crate::ast::{Expr, Name};
 use crate::facts::{Facts, Occurrence, What};
@@ -8,12 +8,12 @@ use crate::source::Span;
 use super::{Def, Sema, Val};
 
 impl Sema<'_> {
-    /// Notes a name, defined at `def`.
+    /// Records an occurrence of a name that is defined at `def`.
     pub(crate) fn note(&mut self, span: Span, def: Option<Span>, what: What) {
         self.facts.names.push(Occurrence { span, def, what });
     }
 
-    /// Notes a name by its value.
+    /// Records a name that resolves to `val`.
     pub(crate) fn note_val(&mut self, span: Span, def: Option<Span>, val: &Val) {
         let what = match val {
             Val::Expr(x) => What::Value(self.ty(*x).clone()),
@@ -27,7 +27,7 @@ impl Sema<'_> {
         self.note(span, def, what);
     }
 
-    /// Notes an item's name, introduced at `at`; an import leads to the function itself.
+    /// Records an item's name, introduced at `at`; an import resolves to the function itself.
     pub(crate) fn note_def(&mut self, span: Span, at: Span, def: &Def) {
         let at = match def {
             Def::Fn { module, item } => self.function_name(*module, *item).map_or(at, |n| n.span),
@@ -51,7 +51,7 @@ impl Sema<'_> {
         self.note(span, Some(at), what);
     }
 
-    /// Notes what is called.
+    /// Records the target of a call.
     pub(crate) fn note_callee(&mut self, callee: &Name, module: usize) {
         match self.item_at(&callee.text, module) {
             Some((def, at)) => self.note_def(callee.span, at, &def),
@@ -62,7 +62,7 @@ impl Sema<'_> {
         }
     }
 
-    /// Notes the value of an expression of the tree.
+    /// Records the type of an AST expression.
     pub(crate) fn note_value(&mut self, e: &Expr, val: &Option<Val>) {
         if let Some(Val::Expr(x)) = val {
             let ty = self.ty(*x).clone();
@@ -70,7 +70,7 @@ impl Sema<'_> {
         }
     }
 
-    /// The notes, with what their types refer to.
+    /// Takes the recorded facts, with the tables that their types refer to.
     pub(crate) fn take_facts(&mut self) -> Facts {
         Facts {
             axes: self.graph.axes.clone(),

@@ -1,4 +1,4 @@
-//! The expression arena: equal expressions are one, constants are folded.
+//! The expression arena: hash-consing and constant folding.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::mem::discriminant;
@@ -17,7 +17,7 @@ impl Sema<'_> {
         self.by_response(e)
     }
 
-    /// The same, with its axes as they are given.
+    /// Like [`Sema::emit`], but keeps the axes as given.
     pub(crate) fn intern(&mut self, op: Op, args: Vec<ExprRef>, ty: Type, span: Span) -> ExprRef {
         if !args.is_empty() && ty.axes.is_empty() {
             let constants: Option<Vec<Const>> = args.iter().map(|a| self.as_const(*a)).collect();
@@ -31,7 +31,7 @@ impl Sema<'_> {
         if op == Op::Clamp && self.is_unlimited(&args) {
             return args[0];
         }
-        // Inside an imported function the program's text is its call.
+        // Inside an imported function, the span is that of the call in the program.
         let span = match self.sites.iter().find(|s| s.span.file == FileId(0)) {
             Some(site) if span.file != FileId(0) => site.span,
             _ => span,
@@ -51,7 +51,7 @@ impl Sema<'_> {
         e
     }
 
-    /// Limits of ±1e30 and more limit nothing; functions have them as defaults.
+    /// Whether a `clamp` has limits of ±1e30 or more, which functions use as "no limit" defaults.
     fn is_unlimited(&self, args: &[ExprRef]) -> bool {
         let bound = |i: usize| match args.get(i).and_then(|a| self.as_const(*a)) {
             Some(Const::Float(f)) => f,
@@ -66,7 +66,7 @@ impl Sema<'_> {
         self.emit(Op::Number(v), vec![], Type::scalar(elem), span)
     }
 
-    /// The constant an expression is, if it is one.
+    /// The value of a constant expression.
     pub(crate) fn as_const(&self, e: ExprRef) -> Option<Const> {
         let e = self.graph.expr(e);
         match &e.op {
@@ -91,7 +91,7 @@ impl Sema<'_> {
     }
 }
 
-/// Equal operations on equal operands have equal numbers.
+/// A structural hash: equal operations on equal operands hash equally.
 fn fingerprint(op: &Op, args: &[ExprRef], elem: Elem) -> u64 {
     let mut hash = DefaultHasher::new();
     discriminant(op).hash(&mut hash);

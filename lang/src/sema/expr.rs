@@ -1,4 +1,4 @@
-//! Expressions of the tree to expressions of the graph.
+//! Lowering of AST expressions to graph expressions.
 
 use crate::ast::{Expr, ExprKind, Name, UnaryOp};
 use crate::diag::Diagnostic;
@@ -7,7 +7,7 @@ use crate::graph::{Elem, ExprRef, Forward, ForwardOutput, NodeKind, Op, Type, Un
 use super::{DEPTH, Env, Sema, Val, describe};
 
 impl Sema<'_> {
-    /// An expression that must be a value.
+    /// Lowers an expression that must be a value.
     pub(crate) fn expr(&mut self, e: &Expr, env: &mut Env) -> Option<ExprRef> {
         let val = self.val(e, env)?;
         self.as_expr(val, e)
@@ -28,7 +28,7 @@ impl Sema<'_> {
         self.fail(Diagnostic::error("E017", e.span, format!("{text} is {what}, not a value")).help(help))
     }
 
-    /// Whatever an expression stands for.
+    /// Lowers an expression of any kind: a value, axes, a model, a rollout or a prompt.
     pub(crate) fn val(&mut self, e: &Expr, env: &mut Env) -> Option<Val> {
         if !self.visit(e.span) {
             return None;
@@ -90,7 +90,7 @@ impl Sema<'_> {
             }
             ExprKind::Binary { op, left, right, .. } => {
                 self.impossible_case(*op, (left, right), env);
-                // Both sides are read before giving up, so that both report.
+                // Both operands are lowered before failing, so that both report their errors.
                 let a = self.expr(left, env);
                 let b = self.expr(right, env);
                 self.binary(*op, (a?, left.span), (b?, right.span), e.span)?
@@ -134,7 +134,7 @@ impl Sema<'_> {
         Some(Val::Expr(value))
     }
 
-    /// Whether an expression is what `value` gave.
+    /// Whether an expression is the result of `value`.
     fn is_value_of_states(&self, x: ExprRef) -> bool {
         let Op::Value(v) = self.graph.expr(x).op else {
             return false;
@@ -177,7 +177,7 @@ impl Sema<'_> {
         matches!(self.elem(x), Elem::Float | Elem::Int)
     }
 
-    /// `exp` takes numbers; `roll.text` is text.
+    /// E017 for an operand of the wrong type, as in `exp(roll.text)`.
     pub(crate) fn wrong_type<T>(
         &mut self,
         operator: &str,

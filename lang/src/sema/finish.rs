@@ -1,4 +1,4 @@
-//! The last pass: what nothing reads is dropped, the rest is numbered anew and joined by edges.
+//! The last pass: removes dead code, renumbers the rest and adds the edges.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,7 +9,7 @@ use crate::graph::{
 
 use super::Sema;
 
-/// What a node or a metric reads.
+/// The inputs of a node or a metric.
 #[derive(Default)]
 struct Reads {
     values: BTreeSet<ValueId>,
@@ -17,7 +17,7 @@ struct Reads {
 }
 
 impl Sema<'_> {
-    /// The finished graph. Called without errors only.
+    /// The finished graph. Must be called only when there are no errors.
     pub(crate) fn finish(mut self) -> (Graph, crate::source::Sources) {
         let mut nodes = std::mem::take(&mut self.nodes);
         let graph = &mut self.graph;
@@ -30,7 +30,7 @@ impl Sema<'_> {
     }
 }
 
-/// The texts of an `answer` are read by the tokenizer of the model that scores them.
+/// Assigns each `answer` the tokenizer of the model that scores it.
 fn give_tokenizers(nodes: &mut [Node]) {
     let mut reader: BTreeMap<RolloutId, ModelId> = BTreeMap::new();
     for node in nodes.iter() {
@@ -38,7 +38,7 @@ fn give_tokenizers(nodes: &mut [Node]) {
             reader.entry(f.rollout).or_insert(f.model);
         }
     }
-    // Who reads a selection reads what it is of.
+    // A model that reads a selection also reads its source rollout.
     for node in nodes.iter().rev() {
         if let NodeKind::Select { from, rollout, .. } = &node.kind
             && let Some(model) = reader.get(rollout).copied()
@@ -84,7 +84,7 @@ fn live_nodes(nodes: &mut [Node], graph: &Graph) -> Vec<bool> {
             }
             NodeKind::Reward { value, .. } | NodeKind::Map { value, .. } => used(value),
             NodeKind::Train(t) => {
-                // Its own outputs are read by its loss and metrics alone.
+                // The outputs of a `train` are read only by its own loss and metrics.
                 let mut own = Reads::default();
                 read(graph, t.loss, &mut own);
                 t.metrics.iter().for_each(|m| read(graph, m.expr, &mut own));
@@ -143,12 +143,12 @@ fn rollout_of(graph: &Graph, axis: AxisId) -> Option<RolloutId> {
         if let Some(at) = graph.rollouts.iter().position(|r| r.tokens == axis || graph.steps(r.rows) == Some(axis)) {
             return Some(RolloutId(at as u32));
         }
-        // The tokens of a part are those of the whole.
+        // The token axis of a selection belongs to the source rollout.
         axis = graph.axis(axis).of?;
     }
 }
 
-/// Numbers expressions and values without gaps.
+/// Renumbers expressions and values densely.
 fn compact(mut nodes: Vec<Node>, graph: &mut Graph) -> Vec<Node> {
     let mut roots: Vec<ExprRef> = nodes.iter().flat_map(|n| n.kind.exprs()).collect();
     roots.extend(graph.models.iter().filter_map(|m| m.optim.as_ref()).map(|o| o.lr));
@@ -239,7 +239,7 @@ fn renumber(kind: &mut NodeKind, expr: &impl Fn(&mut ExprRef), value: &impl Fn(&
     }
 }
 
-/// Adds the nodes and the edges that follow from what they read.
+/// Adds the nodes to the DAG, with an edge for each dependency.
 fn connect(nodes: Vec<Node>, graph: &mut Graph) {
     let mut maker: BTreeMap<ValueId, NodeId> = BTreeMap::new();
     let mut origin: BTreeMap<RolloutId, NodeId> = BTreeMap::new();
@@ -273,14 +273,14 @@ fn connect(nodes: Vec<Node>, graph: &mut Graph) {
             _ => {}
         }
     }
-    // A blend reads the version that the iteration leaves.
+    // An EMA update reads the weights at the end of the iteration.
     for (toward, blend) in blends {
         let makers = trains.iter().filter(|(m, _)| *m == toward);
         wires.extend(makers.map(|(m, from)| (*from, blend, Edge::Version(*m))));
     }
     for (model, train) in trains {
         for (_, scope, reader) in readers.iter().filter(|(m, ..)| *m == model) {
-            // The step reads the version it started with, an evaluation the one it left.
+            // The step reads the weights before the update, an evaluation those after it.
             let (from, to) = match scope {
                 Scope::Step => (*reader, train),
                 Scope::Eval(_) => (train, *reader),

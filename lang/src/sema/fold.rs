@@ -2,7 +2,7 @@
 
 use crate::graph::{Binary, Const, Op, TextOp, Unary};
 
-/// The constant that an operation on constants gives, where it is worth knowing before the run.
+/// Folds an operation on constants; `None` if it is left to run time.
 pub(crate) fn fold(op: &Op, args: &[Const]) -> Option<Op> {
     let number = |i: usize| match args.get(i)? {
         Const::Int(v) => Some(*v as f64),
@@ -41,7 +41,7 @@ fn constant(c: &Const) -> Option<Op> {
     })
 }
 
-/// Overflow and 0/0 are left to the run, where they can be pointed at.
+/// Overflow and 0/0 are left to run time, where they are reported with their span.
 fn finite(v: f64) -> Option<Op> {
     v.is_finite().then_some(Op::Number(v))
 }
@@ -66,7 +66,7 @@ fn binary(op: Binary, x: f64, y: f64) -> Option<Op> {
         Binary::Sub => finite(x - y),
         Binary::Mul => finite(x * y),
         Binary::Div => finite(x / y),
-        // The sign is the divisor's.
+        // The result has the sign of the divisor.
         Binary::Rem => finite(x - y * (x / y).floor()),
         Binary::Pow => finite(x.powf(y)),
         Binary::Min => finite(x.min(y)),

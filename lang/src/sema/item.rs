@@ -1,4 +1,4 @@
-//! The items of a program in their order: first what has a name, then the bodies.
+//! Lowering of a program's items: first the declarations, then the bodies.
 
 use crate::ast::{self, ItemKind};
 use crate::diag::Diagnostic;
@@ -8,7 +8,7 @@ use crate::source::Span;
 use super::{Def, Sema};
 
 impl Sema<'_> {
-    /// Everything of the program but its text: module 0 is parsed, the prelude is module 1.
+    /// Lowers the program. Module 0 must be parsed, and the prelude must be module 1.
     pub(crate) fn program(&mut self, overrides: &[(String, String)]) {
         self.imports(0);
         self.params(overrides);
@@ -31,7 +31,7 @@ impl Sema<'_> {
                 ),
             }
         }
-        // Evaluations read the models that the step leaves, wherever they stand in the file.
+        // Evaluations read the models after the step, regardless of their position in the file.
         for item in &file.items {
             if let ItemKind::Step(step) = &item.kind {
                 self.step(step, item.span);
@@ -49,10 +49,10 @@ impl Sema<'_> {
         }
     }
 
-    /// Gives data, rewards and models their names, so that models may refer to each other.
+    /// Declares data, states, rewards and models, so that models may refer to each other.
     fn declare(&mut self, file: &ast::File) {
         let mut items: Vec<&ast::Item> = file.items.iter().collect();
-        // A state per row and a pool name a data set, wherever that stands.
+        // Per-row states and pools refer to a dataset, which may be declared later.
         items.sort_by_key(|item| match &item.kind {
             ItemKind::State(s) if s.ty.axes.is_some() => 2,
             ItemKind::Data(d) if d.is_pool() => 1,
@@ -117,7 +117,7 @@ impl Sema<'_> {
         })
     }
 
-    /// The plan of a program, which has one.
+    /// Lowers a `place` item; E011 if the program already has one.
     pub(crate) fn only_place(&mut self, p: &ast::Place, span: Span) {
         if let Some(first) = &self.graph.place {
             let first = first.span;
@@ -152,7 +152,7 @@ impl Sema<'_> {
         }
     }
 
-    /// L002 and L003: what is declared and never read.
+    /// L002 and L003: declarations that are never used.
     fn unused_items(&mut self, file: &ast::File) {
         if self.failed() {
             return;

@@ -63,7 +63,7 @@ impl Sema<'_> {
         Some(self.emit(reduction(axes), args, ty, span))
     }
 
-    /// Whether a gradient flows from an expression to a pass of the `train` block that is being read.
+    /// Whether a gradient flows from an expression to a forward pass of the current `train` block.
     fn has_gradient(&self, root: ExprRef) -> bool {
         let outputs = || self.live.iter().flat_map(|live| &live.forwards).flat_map(|f| &f.outputs);
         let mut flows: Vec<bool> = vec![];

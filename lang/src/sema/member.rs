@@ -1,4 +1,4 @@
-//! The members of rollouts. A node produces those that the program reads.
+//! The members of rollouts. A node produces only the members that the program reads.
 
 use crate::diag::Diagnostic;
 use crate::graph::{Elem, ExprRef, Member, NodeKind, Op, Reward, RolloutId, Type};
@@ -25,7 +25,7 @@ const MEMBERS: [(&str, Member, Elem); 15] = [
 ];
 
 impl Sema<'_> {
-    /// `roll.text`, produced from now on.
+    /// Resolves a member such as `roll.text`, adding it to its node on first use.
     pub(crate) fn member(&mut self, r: RolloutId, name: &str, span: Span) -> Option<ExprRef> {
         let Some(&(_, member, elem)) = MEMBERS.iter().find(|(own, ..)| *own == name) else {
             let d = Diagnostic::error("E010", span, format!("a rollout has no member `{name}`"));

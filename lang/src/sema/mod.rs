@@ -1,9 +1,8 @@
-//! Tree to graph: names, params, axes, types, gradient scope and versions, in one walk.
+//! Lowering from tree to graph: names, params, axes, types, gradient scope and versions, in one walk.
 //!
-//! Functions are inlined with the axes of their arguments, so an expression has exactly one type and
-//! nothing is ever inferred backwards. `None` from a method means that the cause is reported already:
-//! one cause, one message. What needs the whole graph (linearity, provenance) is a rule in
-//! [`crate::lint`].
+//! Functions are inlined with the axes of their arguments, so an expression has exactly one type and nothing is ever
+//! inferred backwards. `None` from a method means that the error is already reported: one cause, one message. Checks
+//! that need the whole graph (linearity, provenance) are rules in [`crate::lint`].
 
 mod args;
 mod axes;
@@ -58,14 +57,14 @@ use crate::source::{FileId, Sources, Span};
 pub(crate) use module::{Def, Module};
 pub(crate) use scope::{Env, LocalKind};
 
-/// How many tree nodes one compilation may visit, inlined functions included. A program written by
-/// hand stays thousands of times below; functions that call each other twice at every level do not.
+/// Maximum number of tree nodes that one compilation may visit, inlined functions included. Ordinary programs are
+/// thousands of times smaller; the limit stops exponential inlining.
 const VISITS: usize = 200_000;
 
-/// How deep expressions and function calls may nest.
+/// Maximum nesting depth of expressions and function calls.
 const DEPTH: usize = 160;
 
-/// What a name or an expression stands for.
+/// The result of resolving a name or lowering an expression.
 #[derive(Clone, Debug)]
 pub(crate) enum Val {
     /// A value of the graph.
@@ -76,7 +75,7 @@ pub(crate) enum Val {
     Axes(Vec<AxisId>),
     /// A model.
     Model(ModelId),
-    /// What `generate` or `answer` made.
+    /// The result of `generate` or `answer`.
     Rollout(RolloutId),
     /// `chat(…)`: a prompt that goes through the template.
     Prompt(ExprRef),
@@ -84,56 +83,56 @@ pub(crate) enum Val {
     Poison,
 }
 
-/// The step or evaluation that is being read.
+/// The step or evaluation being lowered.
 pub(crate) struct Body {
-    /// Step or which evaluation.
+    /// The step, or the index of the evaluation.
     pub scope: Scope,
-    /// What it reads; at least one.
+    /// Input batches; at least one.
     pub batches: Vec<Batch>,
 }
 
-/// Rows of one data set.
+/// Rows of one dataset.
 #[derive(Clone, Copy)]
 pub(crate) struct Batch {
-    /// The data set.
+    /// The dataset.
     pub data: DataId,
-    /// Its row axis.
+    /// The row axis.
     pub rows: AxisId,
     /// The index of its `Load` node.
     pub load: usize,
 }
 
-/// The `train` block that is being read.
+/// The `train` block being lowered.
 pub(crate) struct Live {
     /// The trained model.
     pub model: ModelId,
     /// The whole statement.
     pub block: Span,
-    /// Live passes so far.
+    /// Differentiable forward passes so far.
     pub forwards: Vec<Forward>,
 }
 
-/// A call whose function's body is being read.
+/// A call that is being inlined.
 #[derive(Clone, Debug)]
 pub(crate) struct Site {
     /// The call.
     pub span: Span,
-    /// The function's arguments by name, and what was given for them.
+    /// Parameter names, with the spans of their arguments.
     pub args: Vec<(String, Span)>,
 }
 
-/// How a rollout came to be.
+/// The provenance of a rollout.
 #[derive(Clone, Debug)]
 pub(crate) struct Origin {
-    /// Index of the node that makes it.
+    /// Index of the node that produces the rollout.
     pub node: usize,
-    /// Its sampling temperature; `None` for text of the data.
+    /// The sampling temperature; `None` for responses from a dataset.
     pub temperature: Option<f64>,
     /// The truncation under which the rollout is scored.
     pub truncation: Option<crate::graph::Truncation>,
 }
 
-/// The walk's state.
+/// The state of lowering.
 pub(crate) struct Sema<'a> {
     /// All texts.
     pub sources: Sources,
@@ -147,51 +146,51 @@ pub(crate) struct Sema<'a> {
     pub graph: Graph,
     /// Nodes so far, every one after those it reads.
     pub nodes: Vec<Node>,
-    /// Expressions by structure, so that equal ones are one.
+    /// Expressions by structural hash, for hash-consing.
     pub known: HashMap<u64, Vec<ExprRef>>,
-    /// The step or evaluation being read.
+    /// The step or evaluation being lowered.
     pub body: Option<Body>,
-    /// The `train` block being read.
+    /// The `train` block being lowered.
     pub live: Option<Live>,
-    /// Names logged so far, by evaluations or else by the step, and where.
+    /// Metrics logged so far: whether in an evaluation, the name, and its span.
     pub logged: Vec<(bool, String, Span)>,
     /// Models trained so far in the step, and where.
     pub trained: Vec<(ModelId, Span)>,
     /// States and models that have their next value so far, and where.
     pub nexts: Vec<(String, Span)>,
-    /// Which rows each part keeps.
+    /// The condition of each row subset.
     pub conditions: HashMap<AxisId, ExprRef>,
     /// Axes of selections, by the axis selected from and the selection.
     pub derived: HashMap<(AxisId, String), AxisId>,
-    /// What ranges over the vocabulary.
+    /// Expressions that have a vocabulary axis.
     pub vocabulary: vocabulary::Table,
-    /// How each rollout came to be.
+    /// The provenance of each rollout.
     pub origins: Vec<Origin>,
     /// Values of columns by node and column.
     pub columns: HashMap<(usize, usize), ExprRef>,
     /// Functions being inlined.
     pub stack: Vec<(usize, usize)>,
-    /// The calls of functions whose bodies are being read, outermost first.
+    /// The calls being inlined, outermost first.
     pub sites: Vec<Site>,
-    /// Models that a verb was told not to fit.
+    /// Models already reported as having the wrong head for a verb.
     pub unfit: BTreeSet<ModelId>,
-    /// Functions that were put in somewhere.
+    /// Functions that were inlined at least once.
     pub inlined: BTreeSet<(usize, usize)>,
     /// Tree nodes visited.
     pub visits: usize,
     /// Current nesting.
     pub depth: usize,
-    /// Params, models and rewards in use: for the warnings about the others.
+    /// Params, models, states and rewards in use, for the warnings about unused ones.
     pub used: BTreeSet<(char, usize)>,
     /// Params without a usable value.
     pub unset: BTreeSet<usize>,
-    /// Fixed axes that a sequence operator met, in an expression given on the command line.
+    /// Fixed axes that a sequence operator was applied to, in a command-line expression.
     pub sequences: BTreeSet<AxisId>,
-    /// An expression of the command line rather than a program.
+    /// Whether the input is a command-line expression rather than a program.
     pub bare: bool,
-    /// What names stand for.
+    /// Name resolutions and types, for editors.
     pub facts: Facts,
-    /// Names that were not found, by module: one missing name is one message.
+    /// Unresolved names by module, so that each is reported once.
     pub missing: BTreeSet<(usize, String)>,
     /// Paths of imported files, in the order met.
     pub imported: Vec<String>,
@@ -233,13 +232,13 @@ impl<'a> Sema<'a> {
         }
     }
 
-    /// Reports and gives `None`, so that `return self.fail(…)` reads as one step.
+    /// Reports a diagnostic and returns `None`, for use as `return self.fail(…)`.
     pub(crate) fn fail<T>(&mut self, diagnostic: Diagnostic) -> Option<T> {
         self.report(diagnostic);
         None
     }
 
-    /// Keeps a message, unless the very same one is there: a function inlined twice repeats itself.
+    /// Records a diagnostic unless an identical one exists, as when a function is inlined twice.
     pub(crate) fn report(&mut self, diagnostic: Diagnostic) {
         let diagnostic = self.seen_from_the_program(diagnostic);
         let Some(diagnostic) = diagnostic else {
@@ -250,11 +249,11 @@ impl<'a> Sema<'a> {
         }
     }
 
-    /// What is wrong inside an imported function is wrong with what was given to it: the message points
-    /// at the argument, or at the call. A call has one such message.
+    /// Moves an error inside an imported function to the argument that caused it, or else to the call. At most one is
+    /// kept per call.
     fn seen_from_the_program(&mut self, mut d: Diagnostic) -> Option<Diagnostic> {
         let own = FileId(0);
-        // A library's own mistakes are its own.
+        // These errors are in the library's own text.
         let of_text = ["E001", "E010", "E011", "E014", "E015", "E040", "E041"];
         let foreign = d.span().filter(|s| s.file != own);
         let Some(at) = foreign.filter(|_| !of_text.contains(&d.code.as_str())) else {
@@ -303,7 +302,7 @@ impl<'a> Sema<'a> {
         self.ty(e).elem
     }
 
-    /// The text of a span when it is short enough to quote, in backticks; `this` otherwise.
+    /// The text of a span in backticks if it is short enough to quote; `this` otherwise.
     pub(crate) fn quote(&self, span: Span) -> String {
         let text = self.sources.get(span.file).slice(span);
         if text.is_empty() || text.len() > 48 || text.contains('\n') {
@@ -359,9 +358,9 @@ fn empty(name: &str) -> Graph {
     }
 }
 
-/// The nearest of `names` to `name`, when one is near enough to be a slip of the finger.
+/// The nearest of `names` to `name`, if it is close enough to be a typo.
 pub(crate) fn nearest<'n>(name: &str, names: impl Iterator<Item = &'n str>) -> Option<&'n str> {
-    // Two letters are as near to any other two.
+    // Any two short names are within a small edit distance.
     let limit = match name.chars().count() {
         0..=2 => 0,
         n => (n / 3).max(1),
@@ -379,7 +378,7 @@ pub(crate) fn nearest<'n>(name: &str, names: impl Iterator<Item = &'n str>) -> O
         .map(|(_, n)| n)
 }
 
-/// How the language names an element type, with an article.
+/// An element type as messages name it, with an article.
 pub(crate) fn describe(elem: Elem) -> &'static str {
     match elem {
         Elem::Float | Elem::Int => "a number",

@@ -19,7 +19,7 @@ fn is_labelled(arg: &Arg, name: &str) -> bool {
 }
 
 impl Sema<'_> {
-    /// What a model is; its options are read by [`Sema::model`] once every model has a name.
+    /// Lowers the kind of a model; its options are read by [`Sema::model`] once all models are declared.
     pub(crate) fn model_kind(&mut self, m: &ast::Model) -> Option<Model> {
         let (callee, args) = self.source_call(&m.value)?;
         let (kind, init) = match callee.text.as_str() {
@@ -33,7 +33,7 @@ impl Sema<'_> {
                 let kind = ModelKind::Scalar { checkpoint, per, span };
                 (kind, init)
             }
-            // Resolved below, when the other model has a name.
+            // Resolved later, once the other model is declared.
             "frozen" => (ModelKind::Frozen(ModelId(u32::MAX)), Init::Checkpoint),
             other => {
                 let d = Diagnostic::error("E010", callee.span, format!("no kind of model `{other}`"));
@@ -118,7 +118,7 @@ impl Sema<'_> {
         let Some((Def::Model(id), _)) = self.modules[0].names.get(&m.name.text).cloned() else {
             return;
         };
-        // A duplicate name leads to the first declaration, which is read already.
+        // A duplicate name resolves to the first declaration, which is already lowered.
         if self.graph.models[id.0 as usize].span != m.name.span {
             return;
         }
@@ -128,7 +128,7 @@ impl Sema<'_> {
         let frozen = callee.text == "frozen";
         let slots: &[_] = match callee.text.as_str() {
             "frozen" => &[must("model"), label("dtype")],
-            // The first three are read with the model's kind.
+            // `checkpoint`, `init` and `per` are read with the model's kind.
             "scalar" => &[
                 may("checkpoint"),
                 label("dtype"),

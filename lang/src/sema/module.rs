@@ -1,4 +1,4 @@
-//! Files and what they import.
+//! Modules and imports.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -11,7 +11,7 @@ use crate::syntax::library::Library;
 
 use super::{Sema, nearest};
 
-/// What an item's name refers to.
+/// The definition that an item's name resolves to.
 #[derive(Clone, Debug)]
 pub(crate) enum Def {
     Param(usize),
@@ -24,7 +24,7 @@ pub(crate) enum Def {
         module: usize,
         item: usize,
     },
-    /// Something with an error of its own.
+    /// An item whose error is already reported.
     Poison,
 }
 
@@ -35,9 +35,9 @@ pub(crate) struct Module {
     pub file: Rc<ast::File>,
     /// Items and imports, with the place that introduced them.
     pub names: BTreeMap<String, (Def, Span)>,
-    /// Its imports are being read: meeting it again is a cycle.
+    /// Whether its imports are being resolved; reaching it again is an import cycle.
     pub open: bool,
-    /// The standard library's modules are read as they are used.
+    /// The lazily parsed functions of a standard library module.
     pub library: Option<Library>,
     /// Functions that were called.
     pub functions: BTreeMap<usize, Rc<ast::Fn>>,
@@ -122,7 +122,7 @@ impl Sema<'_> {
         Some(made)
     }
 
-    /// Reads what a module imports.
+    /// Resolves the imports of a module.
     pub(crate) fn imports(&mut self, index: usize) {
         let file = self.modules[index].file.clone();
         for item in &file.items {
@@ -175,7 +175,7 @@ impl Sema<'_> {
         Some(index)
     }
 
-    /// A library beside the program.
+    /// Imports a library file, relative to the program.
     pub(crate) fn other_file(&mut self, path: &str, span: Span) -> Option<usize> {
         if let Some(known) = self.modules.iter().position(|m| m.name == path) {
             if self.modules[known].open {
@@ -217,13 +217,13 @@ impl Sema<'_> {
         let Some(module) = target else {
             return;
         };
-        // A later module wins, as a later `--use` was meant to.
+        // A later `--use` overrides an earlier one.
         let names = self.modules[module].names.clone();
         self.modules[0].names.extend(names);
     }
 
     fn exported(&mut self, into: usize, module: usize, name: &Name) -> Def {
-        // What a library imports can be taken from it too.
+        // A library re-exports its imports.
         if let Some((def @ Def::Fn { .. }, _)) = self.modules[module].names.get(&name.text) {
             return def.clone();
         }
@@ -233,7 +233,7 @@ impl Sema<'_> {
         let path = self.modules[module].name.clone();
         let mut d = Diagnostic::error("E040", name.span, format!("`{path}` has no function `{}`", name.text));
         let names: Vec<String> = self.modules[module].names.keys().cloned().collect();
-        // What was to be imported is missing where it is called, for this reason.
+        // Suppress follow-up errors at the calls of the function that was probably meant.
         for meant in &names {
             let near = strsim::osa_distance(&name.text, meant) <= 3 || meant.starts_with(&name.text);
             if near {
@@ -254,9 +254,9 @@ impl Sema<'_> {
         Def::Poison
     }
 
-    /// Gives a module a name.
+    /// Defines a name in a module.
     pub(crate) fn define(&mut self, module: usize, name: &Name, def: Def) {
-        // A name that stands for nothing is free again.
+        // A poisoned name may be redefined.
         let known = self.modules[module].names.get(&name.text);
         if let Some((_, first)) = known.filter(|(known, _)| !matches!(known, Def::Poison)) {
             let first = *first;

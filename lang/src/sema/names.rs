@@ -1,4 +1,4 @@
-//! Functions that nothing calls: without arguments they have no types, but their names can be checked.
+//! Name checking for uncalled functions, which have no types without arguments.
 
 use crate::ast::{self, AxisPattern, Expr, ExprKind, Fn, ItemKind, Name, StmtKind};
 use crate::diag::Diagnostic;
@@ -7,8 +7,8 @@ use crate::graph::Builtin;
 use super::{Env, LocalKind, Sema, Val};
 
 impl Sema<'_> {
-    /// L005 for functions named like a built-in one; checks the functions of the program's file that no
-    /// call reached. In a program they are L001.
+    /// L005 for functions named like a built-in one. Also checks the uncalled functions of the main file; in a program
+    /// they get L001.
     pub(crate) fn uncalled_functions(&mut self, file: &ast::File, program: bool) {
         for (i, item) in file.items.iter().enumerate() {
             let ItemKind::Fn(f) = &item.kind else {
@@ -42,7 +42,7 @@ impl Sema<'_> {
             }
             push(&mut env, &p.name);
         }
-        // So that messages speak of a function.
+        // The stack entry makes messages say "this function".
         self.stack.push((0, item));
         for p in &f.params {
             if let Some(d) = &p.default {

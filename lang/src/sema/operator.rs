@@ -55,7 +55,7 @@ impl Sema<'_> {
         }
     }
 
-    /// An element-wise operation whose operands' elements are checked.
+    /// An element-wise binary operation on operands whose element types are already checked.
     pub(crate) fn pair(&mut self, op: Binary, a: Operand, b: Operand, elem: Elem, span: Span) -> Option<ExprRef> {
         let mut operands = [a, b];
         let axes = self.join(&mut operands, span)?;
@@ -63,7 +63,7 @@ impl Sema<'_> {
         Some(self.emit(Op::Binary(op), args, Type { elem, axes }, span))
     }
 
-    /// Int when both are.
+    /// The promoted type of two numbers: `Int` only if both are.
     pub(crate) fn wider(&self, a: ExprRef, b: ExprRef) -> Elem {
         match (self.elem(a), self.elem(b)) {
             (Elem::Int, Elem::Int) => Elem::Int,
@@ -101,7 +101,7 @@ impl Sema<'_> {
     }
 }
 
-/// What may stand beside each other.
+/// The class of mutually compatible element types.
 fn family(e: Elem) -> Elem {
     match e {
         Elem::Int => Elem::Float,

@@ -7,7 +7,7 @@ use crate::graph::{Const, ExprRef, Moments, Optim};
 use super::args::{label, must};
 use super::{Env, Sema};
 
-/// What [`is_decay`] holds of, in words.
+/// The range that [`is_decay`] accepts, for messages.
 const DECAY: &str = "at least 0 and below 1";
 
 fn is_decay(v: f64) -> bool {

@@ -7,10 +7,10 @@ use crate::source::Span;
 
 use super::{Def, Env, Sema, nearest};
 
-/// The ends of a range, both included, and where it stands.
+/// The inclusive ends of a range, and its span.
 type Limits = ((Option<f64>, Option<f64>), Span);
 
-/// What a param may hold.
+/// The type of a param's values.
 enum Domain<'t> {
     Int,
     Float,

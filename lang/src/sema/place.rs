@@ -1,4 +1,4 @@
-//! `place`: the plan in the program's text. What it may say never changes a number.
+//! `place`: the plan in the program's text. None of its settings changes results.
 
 use crate::ast::{self, Arg, Expr, ExprKind, Name};
 use crate::diag::Diagnostic;
@@ -8,10 +8,10 @@ use crate::source::Span;
 use super::args::{ROWS, label, must};
 use super::{Env, Sema, nearest};
 
-/// The most devices of a cluster and of its parts.
+/// The maximum number of devices in a cluster or a range.
 const DEVICES: usize = 1_000_000;
 
-/// How a setting's value is read.
+/// The type of a setting's value.
 #[derive(Clone, Copy, PartialEq)]
 enum Reads {
     Int,
@@ -19,7 +19,7 @@ enum Reads {
     Word(&'static [&'static str]),
 }
 
-/// What a call's braces may hold.
+/// The settings of a placed call.
 const SETTINGS: [(&str, Reads); 11] = [
     ("dp", Reads::Int),
     ("tp", Reads::Int),
@@ -143,7 +143,7 @@ impl Sema<'_> {
             self.setting(option, &mut placed)?;
         }
         if !placed.spans.iter().any(|(n, _)| n == "dp") {
-            // What is left of the devices is data parallel.
+            // The remaining devices are used for data parallelism.
             placed.dp = ((hi - lo) / placed.tp.saturating_mul(placed.pp).max(1)).max(1);
         }
         Some(placed)
@@ -199,7 +199,7 @@ impl Sema<'_> {
         Some(())
     }
 
-    /// P215 for what would change results, else an unknown setting.
+    /// P215 for a setting that would change results; E016 for an unknown one.
     fn no_setting<T>(&mut self, name: &Name) -> Option<T> {
         if let Some((_, belongs)) = MATHEMATICS.iter().find(|(n, _)| *n == name.text) {
             return self.fail(

@@ -1,6 +1,6 @@
 //! Pools: their declaration, their columns, and `append`.
 //!
-//! A `rollout` column has the axes, the model and the temperature of the rollout that `append` gives it further down.
+//! A `rollout` column has the axes, the model and the temperature of the rollout that a later `append` stores in it.
 
 use crate::ast::{self, Arg, AxisPattern, Expr, ExprKind, ItemKind, Name, StmtKind, TypeKind};
 use crate::diag::Diagnostic;
@@ -46,7 +46,7 @@ impl Sema<'_> {
         })
     }
 
-    /// E025 where a pool cannot stand for a data set.
+    /// E025 if a pool is used where only an ordinary dataset is allowed.
     pub(crate) fn not_a_pool(&mut self, data: DataId, at: Span, role: &str, help: &str) -> Option<DataId> {
         match self.graph.pool(data) {
             Some(_) => self.fail(Diagnostic::error("E025", at, format!("a pool cannot {role}")).help(help)),
@@ -54,7 +54,7 @@ impl Sema<'_> {
         }
     }
 
-    /// A pool follows another data set on the `step` line: with `per:`, that one.
+    /// Checks that a pool follows another dataset on the `step` line: with `per:`, that dataset.
     pub(crate) fn may_draw(&mut self, data: DataId, name: &Name) -> Option<DataId> {
         match self.graph.pool(data).and_then(|pool| pool.per) {
             _ if self.batches().is_empty() => self.not_a_pool(
@@ -176,7 +176,7 @@ impl Sema<'_> {
         })
     }
 
-    /// The axes in a column's type, as the body knows them at `used`.
+    /// The axes in a column's type, resolved in the body at `used`.
     fn cell_axes(&mut self, ty: &ast::Type, used: Span, env: &mut Env) -> Option<Vec<AxisId>> {
         let mut axes = vec![];
         for pattern in ty.axes.iter().flatten() {
@@ -286,7 +286,7 @@ impl Sema<'_> {
         self.fail(d.help("pass the rollout of `generate`, and choose among its responses with `where:`"))
     }
 
-    /// A value of a column's type that has no axes but `axes`.
+    /// Lowers a cell: a value of the column's type whose axes are among `axes`.
     fn cell(&mut self, e: &Expr, (column, elem): (&str, Elem), axes: &[AxisId], env: &mut Env) -> Option<ExprRef> {
         let x = self.expr(e, env)?;
         let x = self.narrow_to(x, axes[0]);

@@ -68,7 +68,7 @@ impl Sema<'_> {
         Some(self.emit(Op::Value(value), vec![], ty, span))
     }
 
-    /// `with: shop(goal)`, and the axes of its arguments together with the prompt's.
+    /// Lowers `with: shop(goal)`; also returns the joint axes of its arguments and the prompt.
     pub(crate) fn with(
         &mut self,
         e: &Expr,
@@ -115,7 +115,7 @@ impl Sema<'_> {
             let (x, at) = self.operand(e, env)?;
             let is = self.elem(x);
             let fits = is == *wants
-                // A text is a message of a chat.
+                // A text is accepted as a chat of one message.
                 || matches!((is, *wants), (Elem::Int, Elem::Float) | (Elem::Text, Elem::Chat))
                 || *wants == Elem::Json && is.is_json();
             if !fits {

@@ -147,7 +147,7 @@ impl Sema<'_> {
         Some(Val::Rollout(rollout))
     }
 
-    /// Whether `with:` calls an agent; none if it calls nothing that is declared.
+    /// Whether `with:` calls an agent; `None` if its callee is not declared.
     fn is_agent(&self, with: &Expr) -> Option<bool> {
         let ExprKind::Call { callee, .. } = &with.kind else {
             return None;
@@ -226,7 +226,7 @@ impl Sema<'_> {
             name: name.text.clone(),
             scope,
             kind: NodeKind::Answer {
-                // Any model until the one that scores it is known.
+                // A placeholder until the model that scores the rollout is known.
                 model: ModelId(0),
                 prompt,
                 chat,
@@ -264,7 +264,7 @@ impl Sema<'_> {
         Some(text)
     }
 
-    /// A column with conversations beside another one.
+    /// Another `chat` column of the dataset that has the `chat` column `column`.
     fn other_chat(&self, column: &str) -> Option<&str> {
         let data = self.data_sets().next()?;
         let chats = data.columns.iter().filter(|c| c.elem == Elem::Chat);
@@ -273,7 +273,7 @@ impl Sema<'_> {
         names.into_iter().find(|name| known && *name != column)
     }
 
-    /// A conversation as the messages before the assistant's first, and the rest.
+    /// Splits a conversation into the messages before the first assistant message, and the rest.
     fn conversation(&mut self, whole: ExprRef, at: Span) -> Option<(ExprRef, ExprRef)> {
         if self.elem(whole) != Elem::Chat {
             let what = self.quote(at);
@@ -315,7 +315,7 @@ impl Sema<'_> {
         Some((x, chat))
     }
 
-    /// One for each row of the step, or for each element of fixed axes beside it, or one for all.
+    /// Checks that a prompt or an answer has no ragged axis.
     fn over_rows(&mut self, x: ExprRef, at: Span) -> Option<()> {
         self.axes_of_prompts(&self.ty(x).axes.clone(), at)
     }
@@ -418,7 +418,7 @@ impl Sema<'_> {
         }
     }
 
-    /// The row axis of prompts, and those beside it.
+    /// Splits the axes of prompts into the row axis and the others.
     fn prompt_axes(&mut self, prompts: &[AxisId]) -> Option<(AxisId, Vec<AxisId>)> {
         let rows = self.batches().first()?.rows;
         let own = prompts.iter().copied().find(|a| self.is_rows(*a));
@@ -442,7 +442,7 @@ impl Sema<'_> {
             return self.fail(Diagnostic::error("E037", at, message).help(help));
         };
         if let Some(Size::Fixed(n)) = &last.size {
-            // The limit of a response, written as a length.
+            // The token limit was written as a fixed size.
             let (axis, size) = (&last.name.text, self.quote(n.span));
             let size = size.trim_matches('`').to_string();
             let message =

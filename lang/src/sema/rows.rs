@@ -1,4 +1,4 @@
-//! `rows D = B where c`: a part of the rows, and how values over all of them meet it.
+//! `rows D = B where c`: row subsets, and the narrowing of values to them.
 
 use crate::ast::{Arg, Expr, ExprKind, Name};
 use crate::diag::Diagnostic;
@@ -59,7 +59,7 @@ impl Sema<'_> {
         }
         let x =
             if self.ty(x).axes.is_empty() { self.repeated(x, parent, cond.span) } else { self.narrow_to(x, parent) };
-        // Behind `top` the name of the rows stands for those that it chose.
+        // After `top`, the name of the row axis refers to the selected rows.
         let parent = self.axis_in(x, parent).unwrap_or(parent);
         let axes = self.ty(x).axes.clone();
         if axes != [parent] {
@@ -84,19 +84,19 @@ impl Sema<'_> {
         Some(axis)
     }
 
-    /// One boolean for each of some rows.
+    /// Broadcasts a scalar boolean over a row axis.
     fn repeated(&mut self, x: ExprRef, rows: AxisId, span: Span) -> ExprRef {
         let args = vec![x, self.condition(rows).unwrap_or(x)];
         self.emit(Op::Binary(Binary::And), args, Type { elem: Elem::Bool, axes: vec![rows] }, span)
     }
 
-    /// The condition of a part at its own rows: whoever reads it knows them.
+    /// The condition of a subset, narrowed to that subset. Reading it makes a node depend on the selection.
     pub(crate) fn condition(&mut self, part: AxisId) -> Option<ExprRef> {
         let condition = *self.conditions.get(&part)?;
         Some(self.narrow_to(condition, part))
     }
 
-    /// `rounds:` runs all that stands above for one batch after another, and puts the results end to end.
+    /// With `rounds:`, the statements above repeat on new batches, and their results are concatenated.
     fn refill(&mut self, condition: ExprRef, limit: Option<usize>, rounds: usize, at: Span) -> Option<()> {
         let (rows, &Op::Value(condition)) = (self.ty(condition).axes[0], &self.graph.expr(condition).op) else {
             return None;
@@ -143,7 +143,7 @@ impl Sema<'_> {
         Some(())
     }
 
-    /// The axis of rows, or a part of it.
+    /// Resolves a name to a row axis or a subset of one.
     pub(crate) fn row_axis(&mut self, of: &Name, env: &mut Env) -> Option<AxisId> {
         let rows = self.batches().first()?.rows;
         let local = env.find(&of.text).map(|l| {
@@ -167,14 +167,14 @@ impl Sema<'_> {
         }
     }
 
-    /// Narrows operands to the part of the rows that another operand has.
+    /// Narrows operands to the row subset that another operand has.
     pub(crate) fn narrow(&mut self, operands: &mut [(ExprRef, Span)]) {
         let mut parts: Vec<AxisId> = operands
             .iter()
             .flat_map(|(x, _)| self.ty(*x).axes.clone())
             .filter(|a| matches!(self.graph.axis(*a).size, AxisSize::Subset(_)))
             .collect();
-        // A part of a part comes after it.
+        // A nested subset sorts after its parent.
         parts.sort_unstable();
         parts.dedup();
         for part in parts {
@@ -184,7 +184,7 @@ impl Sema<'_> {
         }
     }
 
-    /// A reduction over a part of the rows takes in that part: `mean(x, [D, G])` of `x` over `[B, G]`.
+    /// Narrows `x` to the row subsets named in `e`, as for `mean(x, [D, G])` with `x` over `[B, G]`.
     pub(crate) fn narrow_to_named(&mut self, x: ExprRef, e: &Expr, env: &mut Env) -> ExprRef {
         let names: Vec<&str> = match &e.kind {
             ExprKind::Name(n) => vec![n],
@@ -247,8 +247,8 @@ impl Sema<'_> {
         self.emit(Op::Restrict(part), vec![x, condition], ty, span)
     }
 
-    /// The axis `a` after a selection along one of the axes it is ragged over: `by` becomes `into`, or
-    /// goes. The same selection gives the same axis.
+    /// The ragged axis `a` after a selection along its parent `by`, which is replaced by `into` or removed. The same
+    /// selection gives the same axis.
     pub(crate) fn derived(&mut self, a: AxisId, key: &str, by: AxisId, into: Option<AxisId>) -> AxisId {
         let key = (a, key.to_string());
         if let Some(known) = self.derived.get(&key) {
@@ -263,14 +263,14 @@ impl Sema<'_> {
         axis
     }
 
-    /// The axis of `x` that a name stands for: itself, or the selection of it that `x` has.
+    /// The axis of `x` that `a` refers to: `a` itself, or a selection of it.
     pub(crate) fn axis_in(&self, x: ExprRef, a: AxisId) -> Option<AxisId> {
         let axes = &self.ty(x).axes;
         let found = axes.iter().copied().chain(self.vocabulary.axis(x)).find(|b| *b == a);
         found.or_else(|| axes.iter().copied().find(|b| self.same_axis(*b, a)))
     }
 
-    /// Whether two axes are one, selections of its responses aside.
+    /// Whether two axes are the same, ignoring selections of responses.
     pub(crate) fn same_axis(&self, a: AxisId, b: AxisId) -> bool {
         let name = |x: AxisId| &self.graph.axis(x).name;
         a == b || (self.graph.origin(a) == self.graph.origin(b) && name(a) == name(b))

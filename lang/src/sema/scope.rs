@@ -1,4 +1,4 @@
-//! What names mean where: locals, columns, the file's items, the prelude.
+//! Name resolution: locals, columns, the file's items, the prelude.
 
 use crate::ast::{ItemKind, Name};
 use crate::diag::Diagnostic;
@@ -7,10 +7,10 @@ use crate::source::Span;
 
 use super::{Def, Sema, Val, nearest};
 
-/// Unknown names that are held against all others.
+/// Maximum number of unknown names that get a spelling suggestion.
 const SUGGESTIONS: usize = 200;
 
-/// What kind of local a name is.
+/// The kind of a local name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum LocalKind {
     /// `name = value`
@@ -36,13 +36,13 @@ pub(crate) struct Local {
 pub(crate) struct Env {
     pub module: usize,
     pub locals: Vec<Local>,
-    /// A step's or evaluation's body, where the columns of its data are names.
+    /// Whether dataset columns are in scope, as in the body of a step or an evaluation.
     pub columns: bool,
-    /// Names bound further down, for a better message: name and where.
+    /// Names that are bound further down, with their spans, for a better message.
     pub later: Vec<(String, Span)>,
-    /// A statement that did not parse may have bound any name.
+    /// Whether a statement failed to parse, and so may have bound any name.
     pub lost_names: bool,
-    /// A value that did not parse may have introduced axes.
+    /// Whether a value failed to parse, and so may have introduced axes.
     pub lost_axes: bool,
 }
 
@@ -62,7 +62,7 @@ impl Env {
 }
 
 impl Sema<'_> {
-    /// What a name stands for as a value.
+    /// Resolves a name in an expression.
     pub(crate) fn resolve(&mut self, name: &str, span: Span, env: &mut Env) -> Option<Val> {
         if let Some(local) = env.find(name) {
             local.used = true;
@@ -150,7 +150,7 @@ impl Sema<'_> {
         self.emit(op, vec![], Type::scalar(Elem::Int), span)
     }
 
-    /// Whether an unknown name may come from text that did not parse, which has its message already.
+    /// Whether an unknown name may come from text whose syntax error is already reported.
     pub(crate) fn is_lost(&self, name: &str, env: &Env) -> bool {
         let axis = name.starts_with(char::is_uppercase);
         let lost = env.lost_names || (axis && env.lost_axes) || self.lost_items(env.module);
@@ -169,7 +169,7 @@ impl Sema<'_> {
         Some(format!("`data {} = … {{ … }}`", data.name))
     }
 
-    /// Reports an unknown name, with what is near or where it is bound.
+    /// Reports an unknown name, with a similar name or its later binding.
     pub(crate) fn unknown<T>(&mut self, name: &str, span: Span, env: &Env) -> Option<T> {
         if self.is_lost(name, env) || !self.missing.insert((env.module, name.to_string())) {
             return None;
@@ -198,7 +198,7 @@ impl Sema<'_> {
                 },
             );
         } else {
-            // Beyond so many, suggestions cost more than they help.
+            // Each suggestion scans all names in scope, so their number is limited.
             let names = if self.missing.len() > SUGGESTIONS { vec![] } else { self.names_in_scope(env) };
             if let Some(near) = nearest(name, names.iter().map(String::as_str)) {
                 d = d
@@ -213,7 +213,7 @@ impl Sema<'_> {
         self.fail(d)
     }
 
-    /// A param of the program that is not read yet.
+    /// A param of the program that is declared further down.
     fn param_below(&self, name: &str, env: &Env) -> Option<Span> {
         let file = &self.modules.get(env.module).filter(|_| env.module == 0)?.file;
         file.items.iter().find_map(|item| match &item.kind {
@@ -222,7 +222,7 @@ impl Sema<'_> {
         })
     }
 
-    /// A column that a built-in name may have been meant as.
+    /// A column of which a built-in name may be a misspelling.
     fn near_column(&self, name: &str, env: &Env) -> Option<String> {
         Builtin::named(name).filter(|_| env.columns)?;
         let data = self.data_sets().next()?;
@@ -255,7 +255,7 @@ impl Sema<'_> {
         names
     }
 
-    /// Words for where the walk is.
+    /// The current context, as messages name it.
     pub(crate) fn place(&self) -> &'static str {
         if !self.stack.is_empty() {
             return "this function";

@@ -1,4 +1,4 @@
-//! Rollouts and values that are made of others: `pick`, `top`, and the same responses behind another prompt.
+//! Selections from rollouts and values: `pick`, `top`, and the same responses with another prompt.
 
 use crate::ast::{Arg, Expr, Name};
 use crate::diag::Diagnostic;
@@ -11,15 +11,15 @@ use crate::source::Span;
 use super::args::{GROUP, label, must};
 use super::{Env, Origin, Sema, Val};
 
-/// Which responses, as the call says.
+/// The arguments of a `pick` or a `top`.
 struct Choice {
     axis: AxisId,
-    /// The index of `pick`, the number that `top` orders by, and where it stands.
+    /// The index of `pick`, or the sort key of `top`.
     by: ExprRef,
     at: Span,
-    /// The axis of those that `top` keeps.
+    /// The axis of the entries that `top` keeps.
     into: Option<AxisId>,
-    /// Equal choices have equal keys.
+    /// A key that is equal for equal selections.
     key: String,
 }
 
@@ -129,7 +129,7 @@ impl Sema<'_> {
         Choice { axis, by, at, into: Some(into), key }
     }
 
-    /// An index is a number for each of the other axes.
+    /// E030 if an index has the selected axis or a ragged axis.
     fn outside(&mut self, x: ExprRef, at: Span, axis: AxisId, name: &str) -> Option<()> {
         let axes = self.ty(x).axes.clone();
         let bad = axes.iter().copied().find(|a| *a == axis || self.is_ragged(*a));
@@ -148,7 +148,7 @@ impl Sema<'_> {
         self.fail(Diagnostic::error("E030", at, message).help(help))
     }
 
-    /// E018 for what is no index of an axis: a reward where its place was meant, or one past the end.
+    /// E017 or E018 for an invalid index: a reduction other than `argmax`, a float, or a constant out of range.
     fn is_index(&mut self, x: ExprRef, at: Span, axis: AxisId, size: usize) -> Option<()> {
         let (text, g) = (self.quote(at), self.axis_name(axis).to_string());
         if let Op::Reduce { op, axes, .. } = &self.graph.expr(x).op
@@ -191,7 +191,7 @@ impl Sema<'_> {
     }
 
     fn selected(&mut self, x: ExprRef, choice: Choice, at: Span, span: Span) -> Option<ExprRef> {
-        // A number that orders the responses of every row selects in every row.
+        // A sort key with a row axis selects separately in each row.
         let mut operands = [(x, at), (choice.by, choice.at)];
         let joined = self.join(&mut operands, span)?;
         let x = operands[0].0;
@@ -285,7 +285,7 @@ impl Sema<'_> {
         Some(self.top_choice(axis, (by, at), 1, key))
     }
 
-    /// `prompt:` of a pass: the tokens of `from` behind other prompts, over the same axes.
+    /// `prompt:` of a forward pass: the tokens of `from` with other prompts, over the same axes.
     pub(crate) fn with_prompt(
         &mut self,
         from: RolloutId,

@@ -1,4 +1,4 @@
-//! Servers that a program names: rewards and judges behind URLs, and engines that sample.
+//! External services: rewards and judges behind URLs, and inference engines.
 
 use serde_json::{Map, Value as Json};
 
@@ -13,7 +13,7 @@ use super::{Env, Sema};
 /// A header with one of these in its name carries a secret.
 const SECRET_HEADERS: [&str; 5] = ["auth", "key", "token", "secret", "cookie"];
 
-/// Fields of a judge's request that `body:` may not set, each with the way out.
+/// Fields of a judge's request that `body:` may not set, each with its help text.
 const RESERVED_FIELDS: [(&str, &str); 6] = [
     ("model", "it is the first argument of `grade`"),
     ("messages", "they are the prompt and `system:`"),

@@ -1,4 +1,4 @@
-//! Declarations of what comes from outside: data sets, rewards and environments.
+//! Declarations of external inputs: datasets, rewards and environments.
 
 use crate::ast::{self, Arg, Expr, ExprKind, Name, TypeKind};
 use crate::diag::Diagnostic;
@@ -8,10 +8,10 @@ use crate::source::Span;
 use super::args::{ROWS, TOKENS, WORKERS, label, may, must};
 use super::{Env, Sema, nearest};
 
-/// Where external rewards come from.
+/// The sources of external rewards.
 const REWARDS: [&str; 4] = ["python", "http", "grade", "command"];
 
-/// The most rows of a `range`.
+/// The maximum number of rows of a `range`.
 const NUMBERED: usize = 10_000_000;
 
 impl Sema<'_> {
@@ -242,7 +242,7 @@ impl Sema<'_> {
         Some(reward)
     }
 
-    /// A reward with the options that all have: `timeout`, `otherwise`, `workers`, and that which names its `secrets`.
+    /// A reward with the common options: `timeout`, `otherwise`, `workers`, and the option named by `secrets`.
     pub(super) fn reward_of(
         &mut self,
         r: &ast::Reward,
@@ -296,7 +296,8 @@ impl Sema<'_> {
         Some(result)
     }
 
-    /// `env: ["NAME", …]` or `token: "NAME"`. What is no name may be the secret itself, so the message does not repeat it.
+    /// `env: ["NAME", …]` or `token: "NAME"`. An invalid name may be the secret itself, so the message does not repeat
+    /// it.
     pub(super) fn variable_names(&mut self, e: &ast::Expr, env: &mut Env, what: &str) -> Option<Vec<String>> {
         let names = match what {
             "token" | "admin" => vec![self.text_of(e, env, what)?],

@@ -1,4 +1,4 @@
-//! `state` and `next`: what an iteration hands to the one after it.
+//! `state` and `next`: values that are carried from one iteration to the next.
 
 use crate::ast::{self, Expr, ExprKind, Name};
 use crate::diag::Diagnostic;
@@ -53,7 +53,8 @@ impl Sema<'_> {
         Some(State { name: s.name.text.clone(), elem, init, per, key, span: s.name.span })
     }
 
-    /// The data set of `float[sums]`; of `float[level]`, the first of the step that has this column, and its index.
+    /// Resolves the bracket of a per-row state. `float[sums]` names a dataset; `float[level]` names a key column, in
+    /// the step's first dataset that has it.
     fn state_rows(&mut self, of: &Name) -> Option<(DataId, Option<usize>)> {
         let keyed = self.written_step().into_iter().flat_map(|step| &step.batches).find_map(|batch| {
             let Def::Data(data) = self.item(&batch.over.text, 0)? else {
@@ -73,7 +74,7 @@ impl Sema<'_> {
         Some((data, key))
     }
 
-    /// A state per row has the rows of its data set.
+    /// The type of a state; a per-row state has the row axis of its dataset.
     pub(crate) fn state_type(&mut self, s: StateId, span: Span) -> Option<Type> {
         let State { name, elem, per, .. } = self.graph.states.get(s.0 as usize)?;
         let Some(data) = *per else {
@@ -125,7 +126,7 @@ impl Sema<'_> {
             other => self.not_a_state(name, other.is_some(), env),
         };
         if done.is_none() {
-            // A second `next` of what failed is no second one.
+            // A failed `next` does not count towards the duplicate check.
             self.nexts.retain(|(n, _)| *n != name.text);
         }
     }
@@ -196,7 +197,7 @@ impl Sema<'_> {
         Some(())
     }
 
-    /// A frozen model moves towards another of the same shape.
+    /// Lowers the EMA update of a frozen model towards its origin.
     fn next_model(&mut self, m: ModelId, name: &Name, value: &Expr, span: Span, env: &mut Env) -> Option<()> {
         let declared = self.graph.model(m).span;
         if !matches!(self.graph.model(m).kind, ModelKind::Frozen(_)) {
@@ -248,7 +249,7 @@ impl Sema<'_> {
         }
     }
 
-    /// `policy`, `lerp(anchor, policy, rate)`, or an `if` of such: where to and how far.
+    /// The target and rate of an EMA update, from `policy`, `lerp(anchor, policy, rate)`, or an `if` of these.
     fn blend(&mut self, name: &Name, value: &Expr, env: &mut Env) -> Option<(ModelId, Span, crate::graph::ExprRef)> {
         let own = &name.text;
         match &value.kind {

@@ -1,8 +1,8 @@
 //! `split`: the steps of a response as an axis.
 //!
-//! A value has at most one ragged axis, and what is sampled from a step has its own. So steps have two forms with the
-//! same elements in the same order: ragged, `[B, G, S]`, and one row per step, `[B·G·S]`. A value is ragged unless it has
-//! an axis beside its steps, or goes to a call.
+//! A value has at most one ragged axis, and a rollout sampled from a step has its own. So steps have two layouts with
+//! the same elements in the same order: ragged, `[B, G, S]`, and one row per step, `[B·G·S]`. A value is ragged unless
+//! it has a further axis or is passed to a call.
 
 use crate::ast::{Arg, AxisBinder, AxisSize as Size, Expr, ExprKind, Name};
 use crate::diag::Diagnostic;
@@ -90,7 +90,7 @@ impl Sema<'_> {
         }
     }
 
-    /// The rollout whose steps these are.
+    /// The rollout that `steps` was split from.
     pub(crate) fn whole_of(&self, steps: RolloutId) -> Option<RolloutId> {
         match self.nodes[self.origins[steps.0 as usize].node].kind {
             NodeKind::Select { from, by: Selection::Steps { .. }, .. } => Some(from),
@@ -98,7 +98,7 @@ impl Sema<'_> {
         }
     }
 
-    /// The ragged form of what has one row per step and no other axis.
+    /// Converts a value with one row per step and no other axis to the ragged layout.
     pub(crate) fn by_response(&mut self, x: ExprRef) -> ExprRef {
         let [rows] = self.ty(x).axes[..] else {
             return x;
@@ -109,17 +109,17 @@ impl Sema<'_> {
         self.regrouped(x, steps, [&self.graph.axis(steps).parents[..], &[steps]].concat())
     }
 
-    /// One row per step, of what has steps.
+    /// Converts a value with a step axis to one row per step.
     pub(crate) fn by_step(&mut self, x: ExprRef) -> ExprRef {
         self.steps_of(x).map_or(x, |steps| self.at_rows(x, self.graph.rollout(steps).rows))
     }
 
-    /// One row per step, if `other` has that.
+    /// Converts `x` to one row per step if `other` has that layout.
     pub(crate) fn beside_steps(&mut self, x: ExprRef, other: ExprRef) -> ExprRef {
         self.ty(other).axes.first().copied().map_or(x, |rows| self.at_rows(x, rows))
     }
 
-    /// Brings operands to the finest of their forms: a row per step, or the tokens that the steps are made of.
+    /// Brings operands to their finest common layout: one row per step, or the tokens of the steps.
     pub(crate) fn meet_steps(&mut self, operands: &mut [(ExprRef, Span)]) {
         for i in 0..operands.len() {
             let other = operands[i].0;
@@ -134,7 +134,7 @@ impl Sema<'_> {
         }
     }
 
-    /// A number per step on the step's last token; `None` where `x` has no steps of these tokens.
+    /// Places a per-step number on each step's last token; `None` if `x` has no steps of these tokens.
     pub(crate) fn at_last_of_step(&mut self, x: (ExprRef, Span), tokens: AxisId, span: Span) -> Option<ExprRef> {
         let step = self.step_of_tokens(x.0, tokens, span)?;
         let (ty, [beyond, zero]) = (self.ty(step).clone(), [-1.0, 0.0].map(|n| self.number(n, true, span)));

@@ -10,7 +10,7 @@ use super::args::{label, must};
 use super::{Env, Sema};
 
 impl Sema<'_> {
-    /// `contains(x, part)` and its like.
+    /// `contains(x, part)` and similar operators.
     pub(crate) fn text_operator(
         &mut self,
         op: TextOp,
@@ -66,7 +66,7 @@ impl Sema<'_> {
         if super::describe(self.elem(other.0)) != wants {
             return self.wrong_type("`otherwise`", wants, other.0, other.1);
         }
-        // None alone differs from itself.
+        // Only none is unequal to itself.
         let is_there = self.pair(Binary::Eq, x, x, Elem::Bool, span)?;
         self.select((is_there, span), x, other, span)
     }
@@ -197,7 +197,7 @@ impl Sema<'_> {
     }
 }
 
-/// The second argument's name, if there is one, and what comes out.
+/// The name of the second parameter, if any, and the result type.
 pub(super) fn signature(op: TextOp) -> (Option<&'static str>, Elem) {
     match op {
         TextOp::Contains => (Some("part"), Elem::Bool),
@@ -215,7 +215,7 @@ pub(super) fn signature(op: TextOp) -> (Option<&'static str>, Elem) {
     }
 }
 
-/// The last line of the engine's message, which says why; the lines before it draw the place.
+/// The last line of a regex error, which gives the reason; the lines before it show the position.
 fn reason(error: &regex::Error) -> String {
     let text = error.to_string();
     let last = text.lines().last().unwrap_or_default();

@@ -1,4 +1,4 @@
-//! `train`: the only thing that makes a new version of a model.
+//! Lowering of `train` blocks.
 
 use crate::ast::{self, Expr, Name, Stmt, StmtKind};
 use crate::diag::Diagnostic;
@@ -9,10 +9,10 @@ use super::args::{ROWS, label};
 use super::tree::bound_names;
 use super::{Env, Live, Sema, Val};
 
-/// What a `train` block has gathered.
+/// The loss and metrics collected from a `train` block.
 #[derive(Default)]
 pub(crate) struct Gathered {
-    /// The loss, unless it has an error, and where it stands.
+    /// The loss, or `None` if it has an error, with its span.
     pub loss: Option<(Option<ExprRef>, Span)>,
     pub metrics: Vec<Metric>,
 }
@@ -78,7 +78,7 @@ impl Sema<'_> {
         self.trained.push((model, name.span));
         let loss = match gathered.loss {
             Some((loss, _)) => loss?,
-            // A statement that did not parse may be the one that is missing.
+            // The `minimize` may be a statement that failed to parse.
             None if body.iter().any(|s| matches!(s.kind, StmtKind::Bad)) => return None,
             None => {
                 return self.fail(
@@ -149,8 +149,8 @@ impl Sema<'_> {
         }
     }
 
-    /// The rows that `minibatch:` counts without `over`, unless they are the first data set's: those that `top` chose for all
-    /// passes, else those of the first data set that a pass reads.
+    /// The rows that `minibatch:` counts without `over`: the rows that `top` selected for all forward passes, else
+    /// those of the first dataset that a pass reads. `None` for the rows of the step's first dataset.
     fn counted_rows(&self, forwards: &[Forward]) -> Option<AxisId> {
         let rows: Vec<AxisId> = forwards.iter().map(|f| self.graph.rollout(f.rollout).rows).collect();
         let first = *rows.first()?;
@@ -162,7 +162,8 @@ impl Sema<'_> {
         (counted != self.batches().first()?.rows).then_some(counted)
     }
 
-    /// M110: a minibatch divides the batch. Of rows that `top` chose it may also divide those that it chose from.
+    /// M110: the minibatch size must divide the batch size. For rows selected by `top`, it may instead divide the size
+    /// before the selection.
     fn divides(&mut self, n: usize, rows: AxisId, e: &Expr) -> Option<()> {
         let (AxisSize::Fixed(batch) | AxisSize::Subset(Some(batch))) = self.graph.axis(rows).size else {
             return Some(());

@@ -1,4 +1,4 @@
-//! What a body's tree says before it is read: names, mentions, and pieces that did not parse.
+//! Syntactic queries on a body before it is lowered: bound names, name uses and parse errors.
 
 use crate::ast::{self, AxisBinder, Expr, ExprKind, Stmt, StmtKind};
 use crate::source::Span;
@@ -14,9 +14,9 @@ pub(crate) fn bound_names(body: &[Stmt]) -> Vec<(String, Span)> {
         .collect()
 }
 
-/// After a failed call, the axes that it would have introduced are names without a value.
+/// Binds the axes of a failed call as poisoned names.
 pub(super) fn lose(axes: &[AxisBinder], env: &mut Env) -> Option<Val> {
-    // Without a bracket, what axes it would have introduced is not known.
+    // Without a bracket, the intended axes are unknown.
     env.lost_axes |= axes.is_empty();
     for a in axes {
         if env.find(&a.name.text).is_none() {

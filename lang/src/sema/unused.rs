@@ -1,4 +1,4 @@
-//! L001 for bindings: what is computed and never read.
+//! L001 for bindings that are never read.
 
 use crate::diag::Diagnostic;
 use crate::graph::{AxisSize, ForwardOutput, ModelKind, Op};
@@ -32,7 +32,7 @@ impl Sema<'_> {
         }
     }
 
-    /// The model that a reference is frozen from, and what it has scored, for such a log-probability.
+    /// The origin model and the rollout, if `val` is the log-probability of a frozen reference.
     fn scored_by_anchor(&self, val: &Val) -> Option<(&str, &str)> {
         let Val::Expr(e) = val else { return None };
         let Op::Value(value) = self.graph.expr(*e).op else {
@@ -40,7 +40,7 @@ impl Sema<'_> {
         };
         let mut passes = self.nodes.iter().flat_map(|n| n.kind.forwards());
         let pass = passes.find(|f| f.outputs.contains(&(ForwardOutput::Logp, value)))?;
-        // What is wrong elsewhere has no model or no rollout here.
+        // After an error elsewhere, the model or the rollout may be missing.
         let models = &self.graph.models;
         let ModelKind::Frozen(of) = models.get(pass.model.0 as usize)?.kind else {
             return None;

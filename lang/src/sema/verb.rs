@@ -1,4 +1,4 @@
-//! Verbs that read rollouts: the calls that cost model time without sampling.
+//! Forward passes over rollouts: `logp`, `entropy`, `value` and `score`.
 
 use crate::ast::{Arg, Expr, Name};
 use crate::diag::Diagnostic;
@@ -40,7 +40,7 @@ impl Sema<'_> {
         }
     }
 
-    /// E023: after its training in the same step a model is read no more.
+    /// E023: a model cannot be read after its `train` in the same step.
     fn not_after_training(&mut self, m: ModelId, span: Span) -> Option<()> {
         let in_step = self.body.as_ref().is_some_and(|b| b.scope == Scope::Step);
         let Some((_, first)) = self.trained.iter().find(|(t, _)| *t == m) else {
@@ -78,7 +78,7 @@ impl Sema<'_> {
             _ => "a language model".to_string(),
         };
         if !self.unfit.insert(m) {
-            // Told where the model was first read: one cause, one message.
+            // Already reported at the model's first use.
             return None;
         }
         let (name, declared) = (self.graph.model(m).name.clone(), self.graph.model(m).span);
@@ -118,7 +118,7 @@ impl Sema<'_> {
         )
     }
 
-    /// What an output of a pass over a rollout is.
+    /// The type of an output of a forward pass over a rollout.
     fn output_type(&self, rollout: RolloutId, output: ForwardOutput) -> Type {
         let r = self.graph.rollout(rollout);
         let mut axes = r.axes();
@@ -128,7 +128,7 @@ impl Sema<'_> {
         Type { elem: Elem::Float, axes }
     }
 
-    /// `v.end` of what `value` gave: the value of the state after the last token.
+    /// `v.end` on a result of `value`: the value of the state after the last token.
     pub(crate) fn value_end(&mut self, v: ValueId, span: Span) -> Option<ExprRef> {
         let gives = |f: &Forward| f.outputs.contains(&(ForwardOutput::Value, v));
         let live = self.live.as_ref();

@@ -1,7 +1,7 @@
 //! `logp(m, roll)[V]`: the vocabulary as an axis.
 //!
-//! Nothing that has it is ever stored, so it is no axis of a type. A table follows it from a pass, through element-wise
-//! operations, to the reduction that removes it.
+//! A tensor with this axis is never materialised, so it is not part of any type. A side table tracks it from a forward
+//! pass, through element-wise operations, to the reduction that removes it.
 
 use std::collections::HashMap;
 
@@ -16,7 +16,7 @@ use super::{Env, LocalKind, Sema, Val};
 #[derive(Default)]
 pub(crate) struct Table {
     axes: HashMap<ExprRef, AxisId>,
-    /// The distribution whose likeliest tokens an axis has.
+    /// The distribution that selects the tokens of each top-k axis.
     leaders: HashMap<AxisId, ExprRef>,
     narrowed: HashMap<(ExprRef, AxisId), ExprRef>,
 }
@@ -68,7 +68,7 @@ impl Sema<'_> {
         ))
     }
 
-    /// Notes whether a new expression has the vocabulary, and reports one that would need it whole.
+    /// Records whether a new expression has a vocabulary axis, and reports one that would materialise it.
     pub(crate) fn follow_vocabulary(&mut self, e: ExprRef) {
         let expr = self.graph.expr(e);
         let mut met = expr.args.iter().filter_map(|arg| self.vocabulary.axis(*arg));
@@ -100,7 +100,7 @@ impl Sema<'_> {
         self.vocabulary.axes.insert(e, axis);
     }
 
-    /// A part of the rows of what has the vocabulary: the same operation on that part of its operands.
+    /// Narrows an expression with a vocabulary axis to a row subset, by narrowing its operands.
     pub(crate) fn narrowed_below(&mut self, x: ExprRef, part: AxisId, ty: Type) -> ExprRef {
         if let Some(known) = self.vocabulary.narrowed.get(&(x, part)) {
             return *known;

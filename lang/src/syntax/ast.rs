@@ -1,15 +1,14 @@
-//! The tree: every node spanned, nothing resolved.
+//! The syntax tree: every node has a span, and no name is resolved.
 //!
-//! What does not parse becomes a `Bad` item, statement or expression, so the rest of the file is
-//! still checked. Facts about expressions live in side tables keyed by [`ExprId`]; the tree is never
-//! rewritten.
+//! Text that does not parse becomes a `Bad` item, statement or expression, so the rest of the file is still checked.
+//! Facts about expressions live in side tables keyed by [`ExprId`]; the tree is never rewritten.
 
 use crate::source::{FileId, Span};
 
 /// A parsed file.
 #[derive(Clone, Debug)]
 pub struct File {
-    /// Which text.
+    /// The source file.
     pub id: FileId,
     /// The `//!` lines at the top, without the marker.
     pub doc: String,
@@ -24,7 +23,7 @@ pub struct File {
 /// A comment with its marker.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Comment {
-    /// Where, marker included, newline excluded.
+    /// The span, including the marker but not the newline.
     pub span: Span,
     /// `//`, `///` or `//!`.
     pub kind: CommentKind,
@@ -32,7 +31,7 @@ pub struct Comment {
     pub text: String,
 }
 
-/// What a comment belongs to.
+/// The kind of a comment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CommentKind {
     /// `//`
@@ -43,27 +42,27 @@ pub enum CommentKind {
     Module,
 }
 
-/// An identifier where it stands.
+/// An identifier with its span.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Name {
     /// The identifier.
     pub text: String,
-    /// Where.
+    /// Source location.
     pub span: Span,
 }
 
 /// A top-level item.
 #[derive(Clone, Debug)]
 pub struct Item {
-    /// From its first keyword to its last character.
+    /// The span from the first keyword to the last character.
     pub span: Span,
     /// The `///` lines above it, without markers.
     pub doc: Option<String>,
-    /// What it is.
+    /// The kind of item.
     pub kind: ItemKind,
 }
 
-/// What an item is.
+/// The kind of an item.
 #[derive(Clone, Debug)]
 pub enum ItemKind {
     /// `use std.kl { k1, k3 }`, `use "mine.rlhf" { f }`
@@ -86,11 +85,11 @@ pub enum ItemKind {
     Eval(Eval),
     /// `place p on cluster(…) { … }`
     Place(Place),
-    /// Text that did not parse; reported already. Its name, where it has one.
+    /// Text that did not parse, already reported; with its name, if it has one.
     Bad(Option<Name>),
 }
 
-/// Where imports come from.
+/// The source of an import.
 #[derive(Clone, Debug)]
 pub enum UsePath {
     /// `std.kl` as its dotted names.
@@ -102,9 +101,9 @@ pub enum UsePath {
 /// `use path { names }`
 #[derive(Clone, Debug)]
 pub struct Use {
-    /// From where.
+    /// The module or file.
     pub path: UsePath,
-    /// What is taken.
+    /// The imported names.
     pub names: Vec<Name>,
 }
 
@@ -159,7 +158,7 @@ pub struct Reward {
     pub name: Name,
     /// Typed arguments.
     pub params: Vec<FnParam>,
-    /// What one call returns; none for an environment.
+    /// The return type; `None` for an environment.
     pub result: Option<Type>,
     /// `python("file.py:fn", timeout: 10, otherwise: 0)`, `http(…)` or `command(…)`.
     pub source: Expr,
@@ -187,7 +186,7 @@ pub struct Fn {
     pub result: Option<Type>,
     /// Bindings of a block body, in order; empty for `= expr`.
     pub bindings: Vec<Stmt>,
-    /// What is returned.
+    /// The returned expression.
     pub value: Expr,
 }
 
@@ -198,14 +197,14 @@ pub struct FnParam {
     pub name: Name,
     /// `float[.., T]`, `axis`, `model`, …
     pub ty: Type,
-    /// Makes the argument optional.
+    /// The default, which makes the argument optional.
     pub default: Option<Expr>,
 }
 
 /// `step over d[B: n], options { body }`
 #[derive(Clone, Debug)]
 pub struct Step {
-    /// What it reads; at least one.
+    /// Input batches; at least one.
     pub batches: Vec<Batch>,
     /// `iterations: 60`, `epochs: 2`, …
     pub options: Vec<Arg>,
@@ -216,11 +215,11 @@ pub struct Step {
 /// `d[B: 4] where level <= stage`
 #[derive(Clone, Debug)]
 pub struct Batch {
-    /// The data set.
+    /// The dataset.
     pub over: Name,
     /// `[B: batch]`
     pub axes: Vec<AxisBinder>,
-    /// What a row must meet to be taken.
+    /// The `where` condition on rows.
     pub filter: Option<Expr>,
     /// `by score` or `weight w`: the word and its value.
     pub priority: Option<(Name, Expr)>,
@@ -231,7 +230,7 @@ pub struct Batch {
 pub struct Eval {
     /// Iterations between two evaluations.
     pub every: Expr,
-    /// The data set.
+    /// The dataset.
     pub over: Name,
     /// `[B: n]`, optional: without it all rows are evaluated.
     pub axes: Vec<AxisBinder>,
@@ -246,7 +245,7 @@ pub struct Place {
     pub program: Name,
     /// The cluster call.
     pub cluster: Expr,
-    /// Where each call goes.
+    /// The placement of each call.
     pub calls: Vec<PlaceCall>,
 }
 
@@ -268,9 +267,9 @@ pub struct PlaceCall {
 /// A type as written.
 #[derive(Clone, Debug)]
 pub struct Type {
-    /// Where.
+    /// Source location.
     pub span: Span,
-    /// What.
+    /// The type without its axes.
     pub kind: TypeKind,
     /// `[.., T]`; `None` when no bracket is written.
     pub axes: Option<Vec<AxisPattern>>,
@@ -303,16 +302,16 @@ pub struct AxisBinder {
     pub span: Span,
     /// The new axis.
     pub name: Name,
-    /// Its size; `None` when only the name is written.
+    /// The size; `None` when only the name is written.
     pub size: Option<AxisSize>,
 }
 
-/// How long an axis is.
+/// The size of an axis.
 #[derive(Clone, Debug)]
 pub enum AxisSize {
-    /// Always this long.
+    /// A constant size.
     Fixed(Expr),
-    /// At most this long, each row its own length.
+    /// A length per row, up to this limit.
     Ragged(Expr),
 }
 
@@ -321,18 +320,18 @@ pub enum AxisSize {
 pub struct Stmt {
     /// The whole statement.
     pub span: Span,
-    /// What it is.
+    /// The kind of statement.
     pub kind: StmtKind,
 }
 
-/// What a statement is.
+/// The kind of a statement.
 #[derive(Clone, Debug)]
 pub enum StmtKind {
     /// `name = value`
     Bind {
         /// The new name.
         name: Name,
-        /// Its value.
+        /// The bound expression.
         value: Expr,
     },
     /// `rows D = B where cond, limit: 64`
@@ -341,7 +340,7 @@ pub enum StmtKind {
         name: Name,
         /// The axis it is taken from.
         of: Name,
-        /// Which rows.
+        /// The condition on rows.
         cond: Expr,
         /// `limit: n`
         options: Vec<Arg>,
@@ -350,7 +349,7 @@ pub enum StmtKind {
     Train {
         /// The model.
         model: Name,
-        /// The rows that it is trained on.
+        /// The row axis to train on.
         over: Option<Name>,
         /// Options.
         options: Vec<Arg>,
@@ -365,14 +364,14 @@ pub enum StmtKind {
     Next {
         /// The state or model.
         name: Name,
-        /// Its value in the next iteration.
+        /// The value in the next iteration.
         value: Expr,
     },
     /// Text that did not parse; reported already.
     Bad,
 }
 
-/// Numbers the expressions of one file.
+/// Index of an expression within its file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct ExprId(pub u32);
 
@@ -381,20 +380,20 @@ pub struct ExprId(pub u32);
 pub struct Expr {
     /// Key of the side tables.
     pub id: ExprId,
-    /// Where.
+    /// Source location.
     pub span: Span,
-    /// What.
+    /// The kind of expression.
     pub kind: ExprKind,
 }
 
-/// What an expression is.
+/// The kind of an expression.
 #[derive(Clone, Debug)]
 pub enum ExprKind {
     /// `8`, `1e-5`
     Number {
         /// The value.
         value: f64,
-        /// Written without point and exponent.
+        /// Whether the literal has no point and no exponent.
         int: bool,
     },
     /// `"text"`, escapes resolved.
@@ -405,18 +404,18 @@ pub enum ExprKind {
     Name(String),
     /// `f(args)` with the axes it introduces, if any: `generate(…)[G: n, T: ..64]`.
     Call {
-        /// What is called.
+        /// The called name.
         callee: Name,
         /// Arguments in order.
         args: Vec<Arg>,
-        /// The bracket behind the call.
+        /// The axis bracket after the call.
         axes: Vec<AxisBinder>,
     },
     /// `base.member`
     Member {
-        /// What has the member.
+        /// The expression before the dot.
         base: Box<Expr>,
-        /// Which one.
+        /// The member's name.
         member: Name,
     },
     /// `-x`, `not x`
@@ -430,7 +429,7 @@ pub enum ExprKind {
     Binary {
         /// Operator.
         op: BinaryOp,
-        /// Where the operator stands.
+        /// The operator's span.
         op_span: Span,
         /// Left operand.
         left: Box<Expr>,
@@ -441,9 +440,9 @@ pub enum ExprKind {
     If {
         /// Condition.
         cond: Box<Expr>,
-        /// Where it holds.
+        /// The value where the condition is true.
         then: Box<Expr>,
-        /// Elsewhere.
+        /// The value where the condition is false.
         otherwise: Box<Expr>,
     },
     /// `[a, b]`: a list of axes or of constants.
@@ -457,7 +456,7 @@ pub enum ExprKind {
         /// Upper end.
         hi: Option<Box<Expr>>,
     },
-    /// `(e)`; kept for the printer.
+    /// `(e)`; kept for the formatter.
     Paren(Box<Expr>),
     /// Text that did not parse; reported already.
     Bad,

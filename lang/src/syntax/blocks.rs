@@ -11,18 +11,18 @@ use super::parse::{Node, Reader};
 use super::split::{Braces, Opening, braces, opening, statement_end};
 use crate::diag::Diagnostic;
 
-/// How deep blocks may nest; the language itself needs two levels.
+/// Maximum nesting depth of blocks; the language itself needs two levels.
 const MAX_BLOCKS: usize = 32;
 
-/// What stands between two braces.
+/// The contents of a block.
 pub(crate) struct Body {
     pub statements: Vec<Stmt>,
-    /// The values of `return`s with the tokens they begin at.
+    /// The values of `return` statements, with their first tokens.
     pub returns: Vec<(usize, Expr)>,
     pub nodes: Vec<Node>,
-    /// One past the last token that belongs to it.
+    /// One past the block's last token.
     pub end: usize,
-    /// Every brace in it has its partner.
+    /// Whether all braces in the block are balanced.
     pub sound: bool,
 }
 
@@ -31,7 +31,7 @@ impl Body {
         Body { statements: vec![], returns: vec![], nodes: vec![], end, sound: true }
     }
 
-    /// The printer's view; a block whose braces do not pair is left as it is.
+    /// The formatter's node for the block; a block with unbalanced braces is kept verbatim.
     pub fn node(&self, a: usize, open: usize) -> Node {
         if !self.sound {
             return Node::Verbatim { a, b: self.end };
@@ -107,7 +107,7 @@ impl Reader<'_, '_> {
         }
     }
 
-    /// Reads the statement at `a` into `body`; returns the token behind it.
+    /// Parses the statement at `a` into `body`; returns the token after it.
     fn statement(&self, a: usize, limit: usize, level: usize, braces: Braces, body: &mut Body) -> usize {
         let opening = opening(self.tokens, a);
         if opening == Some(Opening::Train) {
@@ -130,7 +130,7 @@ impl Reader<'_, '_> {
                 Some(StmtKind::Minimize(builder.value(value)))
             }),
             Some(Opening::Return) => {
-                // Remembered like the statement that holds one value too.
+                // Cached as a `Minimize`, which also holds one value.
                 let value = self.statement_piece(Piece::Return, a, b, |builder, pair| {
                     let value = children(pair).next()?;
                     Some(StmtKind::Minimize(builder.value(value)))
@@ -168,7 +168,7 @@ impl Reader<'_, '_> {
         b
     }
 
-    /// The names of `x = 1 y = 2` behind the first: they were to be bound too.
+    /// Error recovery for `x = 1 y = 2`: binds the names after the first too.
     fn further_names(&self, a: usize, b: usize) -> Vec<Stmt> {
         let tokens = self.tokens;
         let mut depth = 0usize;
@@ -191,7 +191,7 @@ impl Reader<'_, '_> {
         found.into_iter().map(statement).collect()
     }
 
-    /// `train policy:` with its lines behind it: reported once, and the lines are read as its block.
+    /// Error recovery for `train policy:`: reports it once and parses the indented lines as its block.
     fn colon_block(
         &self,
         (a, colon): (usize, usize),
@@ -231,7 +231,7 @@ impl Reader<'_, '_> {
         i
     }
 
-    /// What is still known of a statement that does not parse: its name, or that there is a loss.
+    /// The recoverable part of a statement that does not parse: its name, or the presence of a loss.
     fn broken(&self, opening: Option<Opening>, a: usize, b: usize) -> StmtKind {
         let name = |i: usize| Name { text: self.tokens.at(i).to_string(), span: self.tokens.span(i, i + 1) };
         let rest = |from: usize| self.bad(self.tokens.span(from.min(b), b));
@@ -245,7 +245,8 @@ impl Reader<'_, '_> {
         }
     }
 
-    /// `trian policy { … }`, `for x in d { … }`: reported once, and the statements inside still read.
+    /// Error recovery for `trian policy { … }` or `for x in d { … }`: reports it once and still parses the statements
+    /// inside.
     fn unknown_block(
         &self,
         a: usize,
@@ -419,7 +420,7 @@ fn log(builder: &Builder, pair: Pair<'_, Rule>) -> Option<StmtKind> {
     Some(StmtKind::Log(metrics.collect()))
 }
 
-/// A `train` whose body is read apart.
+/// The head of a `train`; its body is parsed separately.
 fn train_head(builder: &Builder, pair: Pair<'_, Rule>) -> Option<StmtKind> {
     let mut parts = children(pair).filter(|p| p.as_rule() != Rule::kw_train).peekable();
     let model = builder.name(parts.next()?);

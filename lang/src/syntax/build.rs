@@ -1,4 +1,4 @@
-//! Pairs of the grammar to expressions and their parts.
+//! Builds expressions and their parts from pest pairs.
 
 use std::cell::{Cell, RefCell};
 use std::sync::LazyLock;
@@ -12,7 +12,7 @@ use super::tokens::Tokens;
 use crate::diag::Diagnostic;
 use crate::source::Span;
 
-/// How deep a tree may be: operators and brackets together.
+/// Maximum depth of a tree, counting operators and brackets.
 const MAX_DEPTH: usize = 500;
 
 static OPERATORS: LazyLock<PrattParser<Rule>> = LazyLock::new(|| {
@@ -28,13 +28,13 @@ static OPERATORS: LazyLock<PrattParser<Rule>> = LazyLock::new(|| {
         .op(Op::infix(Rule::pow, Assoc::Right))
 });
 
-/// Builds the nodes of one piece; `offset` is where the piece stands in the file.
+/// Builds the nodes of one piece; `offset` is the piece's position in the file.
 pub(crate) struct Builder<'a, 't> {
     pub tokens: &'a Tokens<'t>,
     pub offset: usize,
     pub ids: &'a Cell<u32>,
     pub diagnostics: &'a RefCell<Vec<Diagnostic>>,
-    /// Levels above the expression being built; beyond reach once too deep.
+    /// The current nesting depth; saturated once the limit is exceeded.
     pub depth: Cell<usize>,
 }
 
@@ -153,8 +153,8 @@ impl Builder<'_, '_> {
         expr
     }
 
-    /// Goes down some levels, unless that is too deep. One message a piece: once it is said, the
-    /// depth stays beyond reach.
+    /// Increases the depth by `levels`, unless that exceeds the limit. The depth then stays saturated, so a piece gets
+    /// one message.
     fn descend(&self, levels: usize, span: Span) -> bool {
         let outer = self.depth.get();
         if outer + levels <= MAX_DEPTH {
@@ -352,7 +352,7 @@ impl Builder<'_, '_> {
         let mut out = String::with_capacity(inner.len());
         let mut rest = inner.char_indices();
         while let Some((at, c)) = rest.next() {
-            // A program means the same with the line endings of Windows.
+            // CRLF line endings do not change a string's value.
             if inner[at..].starts_with("\r\n") {
                 continue;
             }
@@ -434,7 +434,7 @@ fn is_comparison(op: BinaryOp) -> bool {
     matches!(op, Eq | Ne | Lt | Le | Gt | Ge)
 }
 
-/// `{e9}` at the start of a text: the character and the bytes it took.
+/// Parses `{e9}` at the start of a text into the character and the number of bytes consumed.
 fn unicode_escape(text: &str) -> Option<(char, usize)> {
     let end = text.find('}')?;
     let digits = text.get(..end)?.strip_prefix('{')?;
@@ -446,7 +446,7 @@ fn unicode_escape(text: &str) -> Option<(char, usize)> {
 /// E001 for a backslash before `letter`, at the start of `rest`.
 fn unknown_escape(letter: char, rest: &str, at: Span) -> Diagnostic {
     let d = Diagnostic::error("E001", at, format!("`\\{letter}` is not an escape"));
-    // Doubling is right for a text, and wrong for a pattern.
+    // Doubling the backslash is right for a text but wrong for a pattern, so no fix is offered.
     if let Some(command) = crate::pattern::tex_command(rest) {
         let help = format!(
             "write `r\"\\{command}{{…}}\"` for a text, and `r\"\\\\{command}\\{{…\\}}\"` for a regular expression"

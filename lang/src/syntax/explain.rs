@@ -1,14 +1,14 @@
-//! One sentence for a piece that does not parse.
+//! Error messages for pieces that do not parse.
 //!
-//! The known mistakes are looked for first (`mistakes.rs`); what remains says what was expected and
-//! after what, in the terms the language uses.
+//! Known mistakes are tried first (`mistakes.rs`). Otherwise the message says what was expected and after what, in the
+//! language's own terms.
 
 use super::grammar::Rule;
 use super::mistakes;
 use super::tokens::{TokenKind, Tokens};
 use crate::diag::Diagnostic;
 
-/// What a piece of text is meant to be.
+/// The kind of a piece: an item, a statement or a block's head, which is parsed on its own.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum Piece {
     Use,
@@ -35,7 +35,7 @@ pub(crate) enum Piece {
 }
 
 impl Piece {
-    /// The rule that must match all of it.
+    /// The grammar rule that must match the whole piece.
     pub fn rule(self) -> Rule {
         match self {
             Piece::Use => Rule::whole_use,
@@ -62,7 +62,7 @@ impl Piece {
         }
     }
 
-    /// What messages call it.
+    /// The piece's name in messages.
     pub fn noun(self) -> &'static str {
         match self {
             Piece::Use => "`use`",
@@ -88,7 +88,7 @@ impl Piece {
         }
     }
 
-    /// A correct one, for the help line.
+    /// A correct example, for the help line.
     pub fn example(self) -> &'static str {
         match self {
             Piece::Use => "as in `use std.kl { k1, k3 }`",
@@ -118,17 +118,17 @@ impl Piece {
 /// A piece that did not parse.
 pub(crate) struct Failure {
     pub piece: Piece,
-    /// Its tokens `a..b`.
+    /// The piece's tokens are `a..b`.
     pub a: usize,
     pub b: usize,
-    /// The first token that fits nothing; `b` when the piece ends too early.
+    /// The first unexpected token; `b` when the piece ends too early.
     pub at: usize,
-    /// What the grammar could have taken there.
+    /// The rules that the grammar expected at `at`.
     pub expected: Vec<Rule>,
 }
 
 impl Failure {
-    /// Whether the grammar could have taken `rule`.
+    /// Whether the grammar expected `rule`.
     pub fn expects(&self, rule: Rule) -> bool {
         self.expected.contains(&rule)
     }
@@ -146,7 +146,7 @@ fn plain(tokens: &Tokens, failure: &Failure) -> Diagnostic {
     let here = if at < b {
         tokens.span(at, at + 1)
     } else {
-        // The end of the piece: the last token is what there is to point at.
+        // At the end of the piece, point at its last token.
         tokens.span(b - 1, b)
     };
     let wanted = match wanted(failure) {
@@ -176,7 +176,7 @@ fn plain(tokens: &Tokens, failure: &Failure) -> Diagnostic {
     diagnostic
 }
 
-/// `after …`, in words where the place has one.
+/// The `after …` part of a message.
 fn after(tokens: &Tokens, failure: &Failure) -> String {
     let &Failure { piece, a, at, .. } = failure;
     let noun = piece.noun();
@@ -194,7 +194,7 @@ fn after(tokens: &Tokens, failure: &Failure) -> String {
     }
 }
 
-/// A token's text, cut where it is long.
+/// A token's text, truncated if it is long.
 pub(crate) fn shown(tokens: &Tokens, i: usize) -> String {
     let text = tokens.at(i);
     match text.char_indices().nth(24) {
@@ -203,8 +203,8 @@ pub(crate) fn shown(tokens: &Tokens, i: usize) -> String {
     }
 }
 
-/// The one thing to name among what was expected. `None` when all before was complete, so that
-/// only an end or an operator could follow.
+/// The one expected item to name in the message. `None` if the preceding text is complete, so that only an end or an
+/// operator could follow.
 fn wanted(failure: &Failure) -> Option<&'static str> {
     let first =
         |pairs: &[(Rule, &'static str)]| pairs.iter().find(|(rule, _)| failure.expects(*rule)).map(|(_, word)| *word);
@@ -251,7 +251,7 @@ fn wanted(failure: &Failure) -> Option<&'static str> {
     ])
 }
 
-/// Whether token `i` is a mark of the language, for messages that quote it.
+/// Whether token `i` is punctuation or an operator symbol.
 pub(crate) fn is_mark(tokens: &Tokens, i: usize) -> bool {
     tokens.code.get(i).is_some_and(|t| t.kind == TokenKind::Mark)
 }

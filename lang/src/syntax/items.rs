@@ -60,8 +60,8 @@ impl Reader<'_, '_> {
         }
     }
 
-    /// An item that does not parse. What it was to name is known where a keyword and a name begin it:
-    /// then only that name is without a meaning.
+    /// Error recovery for an item that does not parse. If it starts with a keyword and a name, only that name is
+    /// poisoned.
     fn unread(&self, a: usize, b: usize) -> ItemKind {
         let names = ["param", "data", "model", "reward", "env", "state", "fn", "def"];
         let named = names.contains(&self.tokens.at(a)) && a + 1 < b && self.tokens.is_name(a + 1);
@@ -110,13 +110,13 @@ impl Reader<'_, '_> {
         (kind, node)
     }
 
-    /// Where the first statement behind the head at `a` begins, if one begins a line.
+    /// The first statement that begins a line after the head at `a`, or `limit`.
     pub fn head_limit(&self, a: usize, limit: usize) -> usize {
         let starts = |i: &usize| statement_starts(self.tokens, *i);
         (a + 1..limit).find(starts).unwrap_or(limit)
     }
 
-    /// Past the first `{` or `=` that is not between the parentheses of the `fn` at `a`.
+    /// The index after the first `{` or `=` outside the parentheses of the `fn` at `a`.
     fn fn_head_limit(&self, a: usize, limit: usize) -> usize {
         let mut depth = 0usize;
         for i in a..limit {
@@ -160,7 +160,7 @@ impl Reader<'_, '_> {
         (kind, node)
     }
 
-    /// Reports a head that does not parse, and still reads the statements behind it.
+    /// Reports a head that does not parse, and still parses the statements after it.
     fn broken_block(&self, piece: Piece, a: usize, head: Option<usize>, limit: usize) -> Node {
         let Some(open) = self.body_open(a, limit) else {
             let b = head.unwrap_or_else(|| item_end(self.tokens, a, limit));
@@ -191,7 +191,7 @@ impl Reader<'_, '_> {
     }
 }
 
-/// A `step` or `eval` whose body is read apart.
+/// The head of a `step` or `eval`; its body is parsed separately.
 fn block_head(builder: &Builder, pair: Pair<'_, Rule>) -> Option<ItemKind> {
     let is_eval = pair.as_rule() == Rule::eval_head;
     let (mut every, mut batches, mut options) = (None, vec![], vec![]);
@@ -322,7 +322,7 @@ fn fn_head(builder: &Builder, pair: Pair<'_, Rule>) -> Option<FnHead> {
     Some((name, params, parts.next().map(|ty| builder.ty(ty))))
 }
 
-/// A function whose block is read apart.
+/// The head of a function; its block is parsed separately.
 fn fn_without_body(builder: &Builder, pair: Pair<'_, Rule>) -> Option<ItemKind> {
     let span = builder.span(&pair);
     let (name, params, result) = fn_head(builder, pair)?;

@@ -1,7 +1,7 @@
-//! The standard library, whose functions are scanned and parsed when they are asked for.
+//! The standard library, whose functions are tokenised and parsed on demand.
 //!
-//! It is larger than most programs and a program uses little of it. Its modules are laid out by the
-//! printer, so an item begins where a line does.
+//! It is larger than most programs, and a program uses little of it. Its modules are formatted, so every item starts at
+//! the beginning of a line.
 
 use std::ops::Range;
 
@@ -15,7 +15,7 @@ pub(crate) struct Library {
     file: FileId,
     text: &'static str,
     functions: Vec<Unread>,
-    /// The items that are no functions.
+    /// The items other than functions.
     pub rest: File,
 }
 
@@ -70,7 +70,7 @@ impl Library {
     }
 }
 
-/// From the beginning of each item to the beginning of the next.
+/// The byte range of each item, up to the start of the next.
 fn pieces(text: &str) -> Vec<Range<usize>> {
     let mut starts = vec![];
     let mut at = 0;
@@ -117,7 +117,7 @@ mod tests {
         }
     }
 
-    /// A tree as text, without the numbers of its expressions, which count from the item on.
+    /// A tree as text, without its expression ids, which a lazy parse counts from the item's start.
     fn without_numbers(tree: &Fn) -> String {
         let text = format!("{tree:#?}");
         let lines: Vec<&str> = text.lines().collect();

@@ -1,8 +1,8 @@
-//! Pieces that were parsed before.
+//! A cache of parsed pieces.
 //!
-//! An edit changes one statement; the others of the file, and the standard library, are taken from
-//! here. A piece is remembered by its text, with places and numbers counted from its beginning, so
-//! the tree is the same as without. The memory is one a thread and bounded.
+//! An edit changes one statement; the rest of the file, and the standard library, come from this cache. A piece is
+//! keyed by its text, with spans and expression ids relative to its start, so the tree is the same as without the
+//! cache. The cache is thread-local and bounded.
 
 use std::cell::RefCell;
 use std::collections::HashMap;
@@ -13,10 +13,10 @@ use super::grammar::Rule;
 use super::shift::{Move, Shift};
 use crate::source::FileId;
 
-/// Bytes of piece texts that are kept.
+/// Capacity of the cache, in bytes of source text.
 const LIMIT: usize = 1 << 20;
 
-/// What a piece became.
+/// The cached parse of a piece.
 #[derive(Clone)]
 pub(crate) enum Known {
     Statement(StmtKind),
@@ -25,20 +25,20 @@ pub(crate) enum Known {
 
 struct Entry {
     known: Known,
-    /// Numbers of expressions that it took.
+    /// The number of expression ids that the piece uses.
     ids: u32,
 }
 
 #[derive(Default)]
 struct Memo {
     entries: HashMap<(Piece, Box<str>), Entry>,
-    /// How much of a text a rule matches from its beginning.
+    /// The length of the prefix that a rule matches in a text.
     fronts: HashMap<(Rule, Box<str>), Option<usize>>,
     bytes: usize,
 }
 
 impl Memo {
-    /// Makes room for a text; a full memory begins anew.
+    /// Accounts for a new text; a full cache is cleared.
     fn grow(&mut self, bytes: usize) {
         self.bytes += bytes;
         if self.bytes > LIMIT {
@@ -52,7 +52,7 @@ thread_local! {
     static MEMO: RefCell<Memo> = RefCell::default();
 }
 
-/// Where a piece stands and the first free number of an expression.
+/// A piece's position, and the first free expression id.
 #[derive(Clone, Copy)]
 pub(crate) struct Origin {
     pub file: FileId,
@@ -60,7 +60,7 @@ pub(crate) struct Origin {
     pub id: u32,
 }
 
-/// The piece at its place, with how many numbers it takes.
+/// The cached piece, shifted to its position, with the number of ids that it uses.
 pub(crate) fn recall(piece: Piece, text: &str, at: Origin) -> Option<(Known, u32)> {
     MEMO.with_borrow(|memo| {
         let entry = memo.entries.get(&(piece, text.into()))?;
@@ -74,7 +74,7 @@ pub(crate) fn recall(piece: Piece, text: &str, at: Origin) -> Option<(Known, u32
     })
 }
 
-/// Remembers a piece that parsed without a message.
+/// Caches a piece that parsed without diagnostics.
 pub(crate) fn remember(piece: Piece, text: &str, at: Origin, ids: u32, mut known: Known) {
     let back = Move { file: FileId(0), bytes: -(at.lo as i64), ids: -i64::from(at.id) };
     match &mut known {
@@ -87,7 +87,7 @@ pub(crate) fn remember(piece: Piece, text: &str, at: Origin, ids: u32, mut known
     });
 }
 
-/// Where a rule that begins a text ends in it, found by `find` the first time.
+/// The length of the prefix of `text` that `rule` matches, computed by `find` on a cache miss.
 pub(crate) fn front(rule: Rule, text: &str, find: impl FnOnce() -> Option<usize>) -> Option<usize> {
     let key = (rule, Box::from(text));
     if let Some(known) = MEMO.with_borrow(|memo| memo.fronts.get(&key).copied()) {
@@ -101,7 +101,7 @@ pub(crate) fn front(rule: Rule, text: &str, find: impl FnOnce() -> Option<usize>
     found
 }
 
-/// Forgets everything: the next parse is done from nothing.
+/// Clears the cache, so that the next parse is cold.
 pub fn forget() {
     MEMO.with_borrow_mut(|memo| *memo = Memo::default());
 }

@@ -1,4 +1,4 @@
-//! Mistakes people make, each with its own sentence.
+//! Common syntax mistakes, each with a specific message.
 
 use super::explain::{Failure, Piece, is_mark, shown};
 use super::grammar::Rule;
@@ -27,7 +27,7 @@ pub(crate) fn find(tokens: &Tokens, failure: &Failure) -> Option<Diagnostic> {
         .or_else(|| shape(tokens, failure))
 }
 
-/// `a // 2]`: what was to divide begins a comment, and the bracket is in it.
+/// `a // 2]`: an intended division starts a comment, which hides the closing bracket.
 pub(crate) fn swallowed(tokens: &Tokens, a: usize, b: usize) -> Option<Diagnostic> {
     let piece = tokens.span(a, b);
     let begin = tokens.comments.partition_point(|c| c.span.lo < piece.lo);
@@ -96,7 +96,7 @@ fn lexical(tokens: &Tokens, failure: &Failure) -> Option<Diagnostic> {
     })
 }
 
-/// Words of other languages at the place where parsing stopped, or just before.
+/// Keywords of other languages at the failing token, or just before it.
 fn foreign_word(tokens: &Tokens, failure: &Failure) -> Option<Diagnostic> {
     let &Failure { a, b, at, .. } = failure;
     let here = |i: usize| tokens.span(i, i + 1);
@@ -168,7 +168,7 @@ fn equals_sign(tokens: &Tokens, failure: &Failure) -> Option<Diagnostic> {
     None
 }
 
-/// Brackets without a partner.
+/// Unbalanced brackets.
 fn brackets(tokens: &Tokens, failure: &Failure) -> Option<Diagnostic> {
     let &Failure { a, b, at, .. } = failure;
     let found = balance(tokens, a, b);
@@ -187,9 +187,9 @@ fn brackets(tokens: &Tokens, failure: &Failure) -> Option<Diagnostic> {
                 .fix("remove it", vec![(here, String::new())]),
         );
     }
-    // The innermost one is the one whose end is missing.
+    // The innermost open bracket is the unclosed one.
     let open = *found.open.iter().rfind(|o| **o < at.max(a + 1))?;
-    // A value right behind a value is a missing comma, unless the piece ends before the bracket does.
+    // Two adjacent values on one line are a missing comma rather than an unclosed bracket.
     let adjacent = at < b && tokens.begins_value(at) && tokens.ends_value(at - 1);
     if adjacent && !tokens.begins_line(at) {
         return None;
@@ -197,7 +197,7 @@ fn brackets(tokens: &Tokens, failure: &Failure) -> Option<Diagnostic> {
     Some(unclosed(tokens, open))
 }
 
-/// An opener that nothing closes.
+/// E001 for an unclosed bracket.
 pub(crate) fn unclosed(tokens: &Tokens, open: usize) -> Diagnostic {
     let opener = tokens.at(open);
     error(tokens.span(open, open + 1), format!("this `{opener}` is never closed"))
@@ -337,7 +337,7 @@ fn innermost(tokens: &Tokens, a: usize, at: usize) -> Option<usize> {
     balance(tokens, a, at).open.last().copied()
 }
 
-/// Things of the wrong shape: indexing, method calls, numbers without a leading digit.
+/// Unsupported forms: indexing, method calls, numbers without a leading digit.
 fn shape(tokens: &Tokens, failure: &Failure) -> Option<Diagnostic> {
     let &Failure { a, b, at, .. } = failure;
     let kind = |i: usize| tokens.code.get(i).map(|t| t.kind);
@@ -447,7 +447,7 @@ pub(crate) fn unknown_item(tokens: &Tokens, a: usize, b: usize) -> Diagnostic {
     let statement = STATEMENTS.contains(&word) || (tokens.is_name(a) && tokens.at(a + 1) == "=");
     if let Some(similar) = near(word, &ITEMS).filter(|_| tokens.at(a + 1) != "=") {
         let d = error(here, format!("`{word}` does not start a declaration")).help(format!("similar: `{similar}`"));
-        // A name or a file follows the word that begins an item.
+        // An item's keyword is followed by a name or a file.
         return if tokens.is_name(a + 1) || tokens.at(a + 1).starts_with('"') {
             d.fix(format!("write `{similar}`"), vec![(here, similar.into())])
         } else {

@@ -1,11 +1,11 @@
-//! Text to tree.
+//! Parsing: text to tree.
 //!
-//! [`parse()`] never fails and never stops at a mistake: the text becomes tokens, the tokens are cut
-//! into items and statements, and each piece is parsed alone. A piece that does not parse gives one
-//! diagnostic and a `Bad` node.
+//! [`parse()`] never fails and never stops at an error: the text is tokenised, the tokens are split into *pieces*
+//! (items and statements), and each piece is parsed on its own. A piece that does not parse gives one diagnostic and a
+//! `Bad` node.
 //!
-//! `grammar.pest` alone decides what a token is and what parses. Two modules only save calls to it: without `memo` an
-//! edit takes three times as long, and without `library` so does a cold compile.
+//! `grammar.pest` alone defines the tokens and the syntax. Two modules only save calls to it: without `memo` an edit
+//! takes three times as long, and without `library` so does a cold compile.
 
 pub mod ast;
 mod blocks;

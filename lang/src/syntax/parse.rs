@@ -16,21 +16,20 @@ use crate::diag::Diagnostic;
 use crate::edit;
 use crate::source::{FileId, Span};
 
-/// How deep brackets and `if`s may nest in one piece.
+/// Maximum nesting depth of brackets and `if`s in one piece.
 const MAX_NESTING: usize = 200;
 
-/// Fixes of one text that are tried out; later ones are left out until these are made.
+/// Maximum number of fixes that are verified per text; later ones are dropped until these are applied.
 const TRIED_FIXES: usize = 8;
 
-/// The tree of a text, and what did not parse. Every text gives a tree.
+/// Parses a text into a tree and its syntax errors. Every text gives a tree.
 pub fn parse(file: FileId, text: &str) -> (ast::File, Vec<Diagnostic>) {
     let mut parsed = parse_with_layout(file, text);
     keep_fixes_that_hold(file, text, &mut parsed.diagnostics);
     (parsed.file, parsed.diagnostics)
 }
 
-/// Takes away the fixes after which something does not parse where they wrote: the word of an item is no
-/// mend where no item follows it.
+/// Drops fixes that cause new syntax errors where they edit, such as an item's keyword that no item follows.
 fn keep_fixes_that_hold(file: FileId, text: &str, diagnostics: &mut [Diagnostic]) {
     let before = diagnostics.len();
     let mut tried = 0;
@@ -51,7 +50,7 @@ fn keep_fixes_that_hold(file: FileId, text: &str, diagnostics: &mut [Diagnostic]
     }
 }
 
-/// A text that is one expression.
+/// Parses a text that is one expression.
 pub fn parse_expression(file: FileId, text: &str) -> (ast::Expr, Vec<Diagnostic>) {
     let tokens = Tokens::scan(file, text);
     let reader = Reader::new(&tokens);
@@ -67,19 +66,19 @@ pub fn parse_expression(file: FileId, text: &str) -> (ast::Expr, Vec<Diagnostic>
     (expr, reader.into_diagnostics())
 }
 
-/// A piece of a file as the printer sees it, in token indices.
+/// A piece of a file for the formatter, in token indices.
 #[derive(Clone, Debug)]
 pub(crate) enum Node {
     /// An item or statement without a block.
     Line {
         a: usize,
         b: usize,
-        /// `name = …` in a block.
+        /// Whether the line is a binding, `name = …`, in a block.
         bind: bool,
     },
     /// `head { body }`
     Block { a: usize, open: usize, body: Vec<Node>, close: usize },
-    /// Did not parse.
+    /// A piece that did not parse.
     Verbatim { a: usize, b: usize },
 }
 
@@ -100,7 +99,7 @@ impl Node {
     }
 }
 
-/// A tree with what the printer needs.
+/// A tree with the tokens and nodes that the formatter needs.
 pub(crate) struct Parsed<'t> {
     pub file: ast::File,
     pub diagnostics: Vec<Diagnostic>,
@@ -120,7 +119,7 @@ pub(crate) fn parse_with_layout(file: FileId, text: &str) -> Parsed<'_> {
     Parsed { file, diagnostics, tokens, nodes }
 }
 
-/// The comments of one kind that stand alone on their lines in `lo..hi`, one space taken from each.
+/// The comments of one kind that are alone on their lines in `lo..hi`, each without its first space.
 pub(crate) fn doc_lines(tokens: &Tokens, kind: CommentKind, lo: usize, hi: usize) -> Option<String> {
     let from = tokens.comments.partition_point(|c| (c.span.lo as usize) < lo);
     let lines: Vec<&str> = tokens.comments[from..]
@@ -152,7 +151,7 @@ impl<'a, 't> Reader<'a, 't> {
     fn hash_comments(&self) {
         let text = self.tokens.text.as_bytes();
         let comments = self.tokens.comments.iter();
-        // In `'#'` it is the single quotes that are wrong.
+        // In `'#'` the error is the single quotes.
         let quoted = |lo: usize| lo > 0 && text[lo - 1] == b'\'';
         let mut hashes = comments.filter(|c| {
             let lo = c.span.lo as usize;
@@ -174,7 +173,7 @@ impl<'a, 't> Reader<'a, 't> {
         self.report(Diagnostic::error("E001", edits[0].0, message).fix("write `//`", edits));
     }
 
-    /// `x = r // 3`: a number alone behind code was to divide.
+    /// `x = r // 3`: a trailing comment that is only a number was meant as a division.
     fn divisions(&self) {
         let comments = self.tokens.comments.iter().zip(&self.tokens.comment_line_start);
         for (c, alone) in comments {
@@ -193,19 +192,19 @@ impl<'a, 't> Reader<'a, 't> {
         self.diagnostics.borrow_mut().push(diagnostic);
     }
 
-    /// How many diagnostics there are by now.
+    /// The number of diagnostics so far.
     pub fn reported(&self) -> usize {
         self.diagnostics.borrow().len()
     }
 
-    /// In the order of the text.
+    /// The diagnostics, in source order.
     fn into_diagnostics(self) -> Vec<Diagnostic> {
         let mut all = self.diagnostics.into_inner();
         all.sort_by_key(|d| d.span().map_or(0, |s| s.lo));
         all
     }
 
-    /// An expression that stands for what did not parse.
+    /// A `Bad` expression for text that did not parse.
     pub fn bad(&self, span: Span) -> ast::Expr {
         let id = self.ids.get();
         self.ids.set(id + 1);
@@ -255,7 +254,7 @@ impl<'a, 't> Reader<'a, 't> {
         }
     }
 
-    /// Like [`Reader::piece`], for a statement: one parsed before is not parsed again.
+    /// Like [`Reader::piece`], for a statement, with caching.
     pub fn statement_piece(
         &self,
         piece: Piece,
@@ -314,7 +313,7 @@ impl<'a, 't> Reader<'a, 't> {
         Some(made)
     }
 
-    /// Where a rule that begins at `a` ends, if it matches the front of `a..limit`.
+    /// The token after the match, if `rule` matches a prefix of `a..limit`.
     pub fn prefix(&self, rule: Rule, a: usize, limit: usize) -> Option<usize> {
         if too_deep(self.tokens, a, limit).is_some() {
             return None;
@@ -331,7 +330,7 @@ impl<'a, 't> Reader<'a, 't> {
     }
 }
 
-/// The token at which the pieces `a..b` nests too deep to be parsed.
+/// The token at which `a..b` exceeds the nesting limit.
 fn too_deep(tokens: &Tokens, a: usize, b: usize) -> Option<usize> {
     let mut depth = 0usize;
     for i in a..b {

@@ -1,4 +1,4 @@
-//! Habits of Python, each with the way it is written here.
+//! Python idioms, each with its equivalent in this language.
 
 use super::explain::{Failure, Piece, shown};
 use super::tokens::{TokenKind, Tokens};
@@ -6,7 +6,7 @@ use crate::diag::Diagnostic;
 use crate::graph::Builtin;
 use crate::source::Span;
 
-/// Libraries whose functions people name with the library before them.
+/// Libraries that commonly appear as a prefix, as in `torch.exp`.
 const LIBRARIES: [&str; 8] = ["torch", "np", "numpy", "jnp", "jax", "math", "tf", "F"];
 
 fn error(span: Span, message: impl Into<String>) -> Diagnostic {
@@ -84,7 +84,7 @@ fn second_statement(tokens: &Tokens, failure: &Failure) -> Option<Diagnostic> {
     )
 }
 
-/// `x[0]`, `x[:, -1]`: a bracket behind a value that names no axes.
+/// `x[0]`, `x[:, -1]`: a bracket after a value that names no axes.
 pub(crate) fn index(tokens: &Tokens, failure: &Failure) -> Option<Diagnostic> {
     let &Failure { a, b, at, .. } = failure;
     let mut open = vec![];
@@ -104,7 +104,7 @@ pub(crate) fn index(tokens: &Tokens, failure: &Failure) -> Option<Diagnostic> {
     let inside = bracket + 1;
     let number = tokens.code.get(inside).is_some_and(|t| t.kind == TokenKind::Number);
     let slice = matches!(tokens.at(inside), ":" | "-" | "...");
-    // Behind a name there are no axes at all.
+    // An axis bracket never follows a plain name.
     let behind_name = tokens.is_name(bracket - 1) && bracket == at;
     if !number && !slice && !behind_name {
         return None;
@@ -138,7 +138,7 @@ pub(crate) fn import(tokens: &Tokens, a: usize) -> Option<Diagnostic> {
     )
 }
 
-/// `'yes'`, with the change where the closing quote stands on the line.
+/// `'yes'`, with a fix if the closing quote is on the same line.
 pub(super) fn single_quotes(tokens: &Tokens, here: Span) -> Diagnostic {
     let d = error(here, "strings use double quotes, `\"`");
     let rest = &tokens.text[here.hi as usize..];

@@ -1,9 +1,9 @@
-//! Moving a part of a tree to another place of a text.
+//! Shifting a subtree to another position in a text.
 
 use super::ast::*;
 use crate::source::{FileId, Span};
 
-/// How far, and into which text.
+/// The target file, and the offsets of spans and expression ids.
 #[derive(Clone, Copy)]
 pub(crate) struct Move {
     pub file: FileId,
@@ -11,7 +11,7 @@ pub(crate) struct Move {
     pub ids: i64,
 }
 
-/// Changes every place and number in a part of a tree.
+/// Shifts every span and expression id in a subtree.
 pub(crate) trait Shift {
     fn shift(&mut self, to: Move);
 }
@@ -53,7 +53,7 @@ impl Shift for String {
     fn shift(&mut self, _: Move) {}
 }
 
-/// Every named field has places of its own or is left alone.
+/// Implements [`Shift`] for structs by shifting the listed fields.
 macro_rules! fields {
     ($($name:ident { $($field:ident),* })*) => {
         $(impl Shift for $name {

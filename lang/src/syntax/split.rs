@@ -1,7 +1,7 @@
-//! Where items and statements begin and end, decided on tokens alone.
+//! Boundaries of items and statements, decided on tokens alone.
 //!
-//! The openings looked for (`data d`, `name =`, `train m` at the start of a line) cannot occur inside
-//! a correct expression, so a missing bracket in one statement never swallows the next one.
+//! The openings (`data d`, `name =`, `train m` at the start of a line) cannot occur inside a correct expression, so a
+//! missing bracket in one statement never swallows the next one.
 
 use super::tokens::Tokens;
 
@@ -9,16 +9,16 @@ use super::tokens::Tokens;
 pub(crate) const ITEMS: [&str; 11] =
     ["use", "param", "data", "model", "reward", "env", "state", "fn", "step", "eval", "place"];
 
-/// Words that begin a statement, beside `name = …`.
+/// Keywords that begin a statement; a binding, `name = …`, has none.
 pub(crate) const STATEMENTS: [&str; 6] = ["rows", "train", "minimize", "log", "next", "return"];
 
-/// Openings of other languages: they begin a piece of their own, so that the message is about them.
+/// Keywords of other languages. They begin a separate piece, so that the message is about them.
 pub(crate) const FOREIGN: [&str; 17] = [
     "def", "class", "import", "from", "for", "while", "let", "const", "var", "function", "func", "lambda", "return",
     "with", "try", "print", "assert",
 ];
 
-/// How a statement begins.
+/// The kind of a statement, by its first tokens.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Opening {
     Bind,
@@ -30,8 +30,8 @@ pub(crate) enum Opening {
     Return,
 }
 
-/// Where the items begin. Inside open brackets only what stands no deeper than the item itself counts:
-/// there a bracket is missing, while an indented `data d = …` is a misplaced line of a block.
+/// The first token of each item. Inside open brackets, only a line indented no deeper than the current item starts one:
+/// that means a missing bracket, while an indented `data d = …` is a misplaced line of a block.
 pub(crate) fn item_boundaries(tokens: &Tokens) -> Vec<usize> {
     let mut found = vec![];
     let (mut depth, mut margin) = (0usize, 0);
@@ -74,7 +74,7 @@ fn item_starts(tokens: &Tokens, i: usize) -> bool {
     }
 }
 
-/// How the statement that begins with token `i` opens, if it is one.
+/// The kind of the statement that begins with token `i`, if one does.
 pub(crate) fn opening(tokens: &Tokens, i: usize) -> Option<Opening> {
     if !tokens.is_name(i) {
         return None;
@@ -97,7 +97,7 @@ pub(crate) fn opening(tokens: &Tokens, i: usize) -> Option<Opening> {
     }
 }
 
-/// Whether a statement surely begins with token `i`, whatever stands before it.
+/// Whether a statement begins with token `i`, regardless of the preceding text.
 pub(crate) fn statement_starts(tokens: &Tokens, i: usize) -> bool {
     if !tokens.begins_line(i) {
         return false;
@@ -106,7 +106,7 @@ pub(crate) fn statement_starts(tokens: &Tokens, i: usize) -> bool {
     match opening(tokens, i) {
         Some(Opening::Bind) if named_above => false,
         None => false,
-        // `minimize (x)` on a line of its own could go on with what is above.
+        // A line `minimize (x)` could continue the previous line.
         Some(Opening::Minimize | Opening::Return) if matches!(tokens.at(i + 1), "(" | "-" | "[") => {
             i == 0 || tokens.ends_value(i - 1) || matches!(tokens.at(i - 1), "{" | ";")
         }
@@ -128,7 +128,7 @@ fn cannot_continue(tokens: &Tokens, first: usize, i: usize) -> bool {
         && !joins(tokens.at(i - 1))
 }
 
-/// Words between two parts of an item or statement.
+/// Keywords that join two parts of an item or statement.
 fn joins(word: &str) -> bool {
     matches!(word, "in" | "from" | "on" | "over" | "where" | "every")
 }
@@ -137,9 +137,9 @@ fn joins(word: &str) -> bool {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Braces {
     Even,
-    /// More `{`: indentation tells which block lacks its end.
+    /// More `{` than `}`: indentation shows which block is unclosed.
     Missing,
-    /// More `}`.
+    /// More `}` than `{`.
     Surplus,
 }
 
@@ -202,7 +202,7 @@ pub(crate) fn item_end(tokens: &Tokens, first: usize, limit: usize) -> usize {
     limit
 }
 
-/// The candidate most like `word`, when one is near enough to be a slip of the fingers.
+/// The candidate nearest to `word`, if it is close enough to be a typo.
 pub(crate) fn near(word: &str, candidates: &[&'static str]) -> Option<&'static str> {
     let limit = match word.len() {
         0..=2 => 0,
@@ -220,11 +220,11 @@ pub(crate) fn near(word: &str, candidates: &[&'static str]) -> Option<&'static s
 /// Unmatched brackets of a range of tokens.
 #[derive(Debug, Default)]
 pub(crate) struct Balance {
-    /// Openers that nothing closes.
+    /// Unclosed opening brackets.
     pub open: Vec<usize>,
-    /// Closers that close nothing.
+    /// Unmatched closing brackets.
     pub stray: Vec<usize>,
-    /// An opener and the closer of another kind that stands where its own should.
+    /// An opening bracket and the mismatched bracket that closes it.
     pub crossed: Option<(usize, usize)>,
 }
 

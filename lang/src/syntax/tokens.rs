@@ -1,4 +1,4 @@
-//! Any text as tokens: the ground that splitting, messages and the printer stand on.
+//! The token stream of any text, used by splitting, error messages and the formatter.
 
 use std::ops::Range;
 
@@ -8,7 +8,7 @@ use super::ast::{Comment, CommentKind};
 use super::grammar::{Grammar, Rule};
 use crate::source::{FileId, Span};
 
-/// What a token is.
+/// The kind of a token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum TokenKind {
     Word,
@@ -28,13 +28,13 @@ pub(crate) struct Token {
     pub kind: TokenKind,
     pub lo: usize,
     pub hi: usize,
-    /// Nothing but white space stands before it on its line.
+    /// Whether only white space precedes the token on its line.
     pub line_start: bool,
     /// Bytes of white space before the first token of its line.
     pub indent: usize,
 }
 
-/// The tokens of a text, comments apart.
+/// The tokens of a text, with comments kept separately.
 #[derive(Clone, Debug)]
 pub(crate) struct Tokens<'t> {
     pub file: FileId,
@@ -46,17 +46,17 @@ pub(crate) struct Tokens<'t> {
 }
 
 impl<'t> Tokens<'t> {
-    /// Scans a text; every text scans.
+    /// Tokenises a text; this never fails.
     pub fn scan(file: FileId, text: &'t str) -> Self {
         Tokens::part(file, text, 0..text.len())
     }
 
-    /// Scans the part of a text that begins with a line and ends with one.
+    /// Tokenises a range of whole lines.
     pub fn part(file: FileId, text: &'t str, part: Range<usize>) -> Self {
         let mut tokens = Tokens { file, text, code: vec![], comments: vec![], comment_line_start: vec![] };
         let (mut end, mut indent) = (part.start, 0);
         let pairs = Grammar::parse(Rule::tokens, &text[part.clone()]).expect("the rule `tokens` matches any text");
-        // Whether the line holds nothing yet but `;`, which the printer leaves out.
+        // Whether the line so far contains only `;`, which the formatter removes.
         let mut bare = true;
         for pair in pairs.flat_map(|all| all.into_inner()) {
             let kind = match pair.as_rule() {
@@ -125,7 +125,7 @@ impl<'t> Tokens<'t> {
         }
     }
 
-    /// Whether an expression can begin with token `i` and could not go on with it.
+    /// Whether token `i` can begin an expression but cannot continue one.
     pub fn begins_value(&self, i: usize) -> bool {
         let Some(token) = self.code.get(i) else {
             return false;

@@ -1,7 +1,7 @@
-//! Text of programs, people and models as text of a page.
+//! Escaping of untrusted text for HTML and SVG.
 
-/// `text` with everything replaced that HTML or SVG would read as more than text. Control characters, which no
-/// document may contain, are shown as replacement characters; line breaks and tabs stay.
+/// Escapes `text` for HTML and SVG. Control characters, which no document may contain, become replacement characters;
+/// line breaks and tabs are kept.
 pub fn escaped(text: &str) -> String {
     let mut out = String::with_capacity(text.len() + text.len() / 8);
     for c in text.chars() {

@@ -1,4 +1,4 @@
-//! How numbers and foreign text are written in messages, terminals, drawings and pages, for every crate.
+//! Number formatting and text escaping for messages, terminals, images and pages, shared by all crates.
 
 pub mod markup;
 pub mod number;

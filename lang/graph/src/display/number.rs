@@ -1,8 +1,8 @@
-//! Numbers as people read them.
+//! Human-readable formatting of numbers.
 
 use crate::Elem;
 
-/// Shown where there is no number.
+/// Placeholder for a missing or non-finite number.
 const NONE: &str = "–";
 
 /// The value of a metric: four significant digits, and three below 0.01, so that it fits a column.
@@ -33,12 +33,12 @@ fn significant(x: f64, digits: i32) -> String {
     trimmed(&format!("{x:.*}", decimals as usize)).into()
 }
 
-/// Without zeros that say nothing.
+/// Removes trailing zeros after the decimal point.
 fn trimmed(digits: &str) -> &str {
     if digits.contains('.') { digits.trim_end_matches('0').trim_end_matches('.') } else { digits }
 }
 
-/// A number as `text(x)` writes it, which is as Python's f-strings do; none unless it is finite.
+/// A number as `text(x)` formats it, like Python's f-strings; `None` unless it is finite.
 pub fn in_prompt(x: f64, elem: Elem, decimals: Option<usize>) -> Option<String> {
     x.is_finite().then(|| match (decimals, format!("{x:?}")) {
         (Some(decimals), _) => format!("{x:.decimals$}"),
@@ -59,7 +59,7 @@ pub fn duration(seconds: f64) -> String {
         s if s.abs() < 0.1 => return format!("{} ms", number((s * 1e4).round() / 10.0)),
         _ => (),
     }
-    // 59.96 is shown as 60 already.
+    // 59.96 would round to 60 s.
     if !seconds.is_finite() || seconds < 59.95 {
         return format!("{} s", number(seconds));
     }
@@ -70,7 +70,7 @@ pub fn duration(seconds: f64) -> String {
     }
 }
 
-/// `83 %`, `0.4 %` of a part between 0 and 1.
+/// A fraction between 0 and 1 as a percentage: `83 %`, `0.4 %`.
 pub fn percent(part: f64) -> String {
     let percent = part * 100.0;
     match percent {

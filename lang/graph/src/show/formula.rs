@@ -2,8 +2,8 @@
 
 use crate::{AxisId, AxisSize, Binary, Builtin, ExprRef, Graph, KeyMatch, Op, Reduce, TextOp, Unary};
 
-/// Beyond this many operations an expression ends in `…`: shared parts are written out, so a formula
-/// can be far longer than the expression it shows.
+/// Maximum number of operations before a formula ends in `…`. Shared subexpressions are repeated, so a formula can be
+/// far longer than its DAG.
 const LENGTH: usize = 80;
 
 /// An expression as text; values appear by their names.
@@ -18,7 +18,7 @@ struct Writer<'g> {
 }
 
 impl Writer<'_> {
-    /// `outer` is how tightly the surroundings bind; a looser operator gets parentheses.
+    /// Formats `e` in a context of precedence `outer`; an operator of lower precedence gets parentheses.
     fn write(&mut self, e: ExprRef, outer: u8) -> String {
         if self.left == 0 {
             return "…".into();
@@ -106,7 +106,7 @@ impl Writer<'_> {
                 }
                 self.call(Builtin::Top, &args[..1], &extra)
             }
-            // The axis of the result says it already.
+            // These operations are evident from the result's axes.
             Op::Restrict(_) | Op::Regroup(_) | Op::AtSteps => self.write(args[0], outer),
             Op::OnText(TextOp::Concat) => self.binary(Binary::Add, args[0], args[1], outer),
             Op::OnText(TextOp::System | TextOp::Reply | TextOp::Options) => self.call(Builtin::Chat, args, &[]),
@@ -133,7 +133,7 @@ impl Writer<'_> {
             Binary::Rem => ("%", 5),
             Binary::Pow => ("^", 8),
         };
-        // `^` groups to the right, the others to the left.
+        // `^` is right-associative, the others are left-associative.
         let right = u8::from(op == Binary::Pow);
         let x = self.write(a, level + right);
         let y = self.write(b, level + 1 - right);

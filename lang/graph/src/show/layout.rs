@@ -1,33 +1,32 @@
-//! A layered drawing: nodes on layers by longest path, edge labels on layers of their own between.
+//! Layered graph layout: nodes are assigned to layers by longest path, with layers of edge labels in between.
 //!
-//! Every edge becomes a chain of cells, one a layer, of which one carries its label; every cell has
-//! its own width on its layer. So boxes and labels cannot overlap and no edge runs through a box.
+//! Every edge becomes a chain of cells, one per layer, of which one carries its label; every cell reserves its width on
+//! its layer. So boxes and labels cannot overlap and no edge crosses a box.
 
-/// What is to be laid out.
+/// The nodes and edges to lay out.
 pub(super) struct Plan {
     /// Width and height of every node.
     pub nodes: Vec<(f64, f64)>,
-    /// From, to, width and height of the label. `from` precedes `to` in some topological order.
+    /// Source, target, and width and height of the label. The source precedes the target in some topological order.
     pub edges: Vec<(usize, usize, f64, f64)>,
 }
 
-/// Where things are; all positions are centres.
+/// The computed layout; all positions are centres.
 pub(super) struct Drawing {
     pub width: f64,
     pub height: f64,
     pub nodes: Vec<(f64, f64)>,
-    /// For each edge the vertical stretches between its ends, as x, top and bottom. The first one
-    /// carries the label.
+    /// The vertical segments of each edge, as x, top and bottom. The first one carries the label.
     pub edges: Vec<Vec<(f64, f64, f64)>>,
 }
 
 const GAP: f64 = 24.0;
-/// Between two layers; all bends lie here.
+/// Gap between two layers; all bends lie in it.
 const RISE: f64 = 22.0;
 const MARGIN: f64 = 24.0;
-/// The width that a bare line takes.
+/// Width of an unlabelled edge.
 const LINE: f64 = 10.0;
-/// Rounds of ordering and of placing; the drawing is small, so these are plenty.
+/// Iterations of ordering and of placement; enough for graphs this small.
 const ROUNDS: usize = 24;
 
 struct Cell {
@@ -91,8 +90,7 @@ fn link(cells: &mut [Cell], above: usize, below: usize) {
     cells[below].above.push(above);
 }
 
-/// The longest path from a source. Edges point forwards in the order of the list's targets, so as
-/// many rounds as nodes suffice.
+/// The longest path from a source to each node. The graph is acyclic, so one relaxation round per node suffices.
 fn ranks(plan: &Plan) -> Vec<usize> {
     let mut ranks = vec![0; plan.nodes.len()];
     for _ in 0..plan.nodes.len() {
@@ -116,7 +114,7 @@ fn by_layer(cells: &[Cell]) -> Vec<Vec<usize>> {
     layers
 }
 
-/// Fewer crossings: each layer sorted by the mean position of its neighbours, downwards and upwards.
+/// Reduces crossings by the barycentre heuristic, sweeping downwards and upwards.
 fn order(layers: &mut [Vec<usize>], cells: &mut [Cell]) {
     let count = layers.len();
     for round in 0..ROUNDS {
@@ -143,7 +141,7 @@ fn order(layers: &mut [Vec<usize>], cells: &mut [Cell]) {
     }
 }
 
-/// Positions: every cell near the mean of its neighbours, in order and apart.
+/// Assigns x positions: each cell near the mean of its neighbours, in order and without overlap.
 fn place(layers: &[Vec<usize>], cells: &mut [Cell]) {
     for layer in layers {
         let mut x = 0.0;
@@ -176,7 +174,7 @@ fn settle(layer: &[usize], cells: &mut [Cell], down: bool) {
             near.iter().map(|j| cells[*j].x).sum::<f64>() / near.len() as f64
         })
         .collect();
-    // Pushed apart from the left and from the right; the mean of the two keeps the distances.
+    // Cells are pushed apart from the left and from the right; the mean of both results keeps the gaps.
     let apart = |a: usize, b: usize| (cells[a].width + cells[b].width) / 2.0 + GAP;
     let mut right = wish.clone();
     for k in 1..layer.len() {

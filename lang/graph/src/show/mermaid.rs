@@ -38,7 +38,7 @@ fn shape(graph: &Graph, id: NodeId) -> String {
     format!("n{}{open}\"{text}\"{close}", id.0)
 }
 
-/// Quotes end a text, and `#`, `<` and a backtick begin something else in it.
+/// Escapes quotes, which end a Mermaid label, and the characters that start markup in it.
 fn escaped(text: &str) -> String {
     let mut out = String::new();
     for c in super::printable(text).chars() {

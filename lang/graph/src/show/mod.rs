@@ -1,4 +1,4 @@
-//! The graph for people: text, Graphviz, Mermaid and a drawing.
+//! Renderings of the graph: text, Graphviz, Mermaid and SVG.
 
 mod dot;
 mod formula;
@@ -17,7 +17,7 @@ use super::{Edge, ExprRef, Graph, ModelId, ModelKind, NodeId, NodeKind, Op, Roll
 use crate::Elem;
 use crate::display::number::count;
 
-/// What a node does, in a few words: `generate by policy, temperature 1`.
+/// A short description of a node: `generate by policy, temperature 1`.
 fn describe(graph: &Graph, id: NodeId) -> String {
     let node = graph.dag.node(id);
     match &node.kind {
@@ -127,7 +127,7 @@ fn prompt(graph: &Graph, prompt: ExprRef, chat: bool) -> String {
     if chat && graph.expr(prompt).ty.elem != Elem::Chat { format!("chat({text})") } else { text }
 }
 
-/// A formula that has to share a line; the text form has it whole.
+/// Truncates a formula that shares a line; the text rendering shows it in full.
 fn short(formula: &str) -> String {
     const LONGEST: usize = 48;
     if formula.chars().count() <= LONGEST {
@@ -137,13 +137,13 @@ fn short(formula: &str) -> String {
     head + "…"
 }
 
-/// Whether an expression is a name alone.
+/// Whether an expression is a plain name.
 fn is_name(graph: &Graph, e: ExprRef) -> bool {
     matches!(graph.expr(e).op, Op::Value(_))
 }
 
-/// `policy@start`: the version an iteration starts with; `policy@new`: the one it makes; `policy@initial`: the
-/// one before all. A model that never changes has no versions.
+/// A model with its version: `policy@start` at the start of an iteration, `policy@new` after its update,
+/// `policy@initial` before training. A model that never changes has no versions.
 fn version(graph: &Graph, model: ModelId, scope: Scope) -> String {
     let name = &graph.model(model).name;
     match (&graph.model(model).kind, graph.changes(model), scope) {
@@ -159,7 +159,7 @@ fn makes(graph: &Graph, id: NodeId, model: ModelId) -> bool {
     graph.dag.node(id).kind.changes() == Some(model)
 }
 
-/// An edge in words: `roll.logp: float[B, G, T]`, `policy@new`.
+/// The label of an edge: `roll.logp: float[B, G, T]`, `policy@new`.
 fn label(graph: &Graph, from: NodeId, edge: &Edge) -> String {
     match edge {
         Edge::Data(v) => {
@@ -184,12 +184,12 @@ fn tokens(graph: &Graph, rollout: &Rollout) -> String {
     shown.replacen(Elem::Int.name(), "tokens", 1)
 }
 
-/// Everything that flows the same way between the same two nodes; a version is drawn apart from data.
+/// All edges from one node to another, merged; version edges are drawn separately from data edges.
 struct Wire {
     from: NodeId,
     to: NodeId,
     version: bool,
-    /// What flows, one line each.
+    /// One label per merged edge.
     lines: Vec<String>,
 }
 
@@ -216,7 +216,7 @@ fn scopes(graph: &Graph) -> Vec<(Scope, String)> {
     std::iter::once((Scope::Step, "step".to_string())).chain(evals).collect()
 }
 
-/// A text without line ends and control characters, which the drawings' languages do not take.
+/// Replaces line ends and control characters, which the graph languages reject, with spaces.
 fn printable(text: &str) -> String {
     let plain = |c: char| if c.is_control() { ' ' } else { c };
     text.chars().map(plain).collect()

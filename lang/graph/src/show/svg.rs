@@ -1,16 +1,16 @@
-//! The graph as a drawing.
+//! The graph as an SVG image.
 
 use super::layout::{Drawing, Plan, layout};
 use super::{describe, wires};
 use crate::display::markup;
 use crate::{Graph, NodeId, NodeKind, Scope};
 
-/// Width of a character of the 13 px and 11 px texts, generously.
+/// Upper estimates of a character's width in the 13 px and 11 px fonts.
 const WIDE: f64 = 7.6;
 const NARROW: f64 = 6.3;
 const LINE: f64 = 14.0;
 
-/// A wire between boxes, by their position in the list.
+/// An edge between two boxes, given by their indices.
 struct Wire {
     from: usize,
     to: usize,
@@ -60,7 +60,7 @@ pub fn svg(graph: &Graph) -> String {
     out + "</svg>\n"
 }
 
-/// From the source's lower edge through the wire's points to the target's upper edge.
+/// Draws an edge from the bottom of its source, through its segments, to the top of its target.
 fn line(out: &mut String, plan: &Plan, place: &Drawing, i: usize, wire: &Wire) {
     let (fx, fy) = place.nodes[wire.from];
     let (tx, ty) = place.nodes[wire.to];

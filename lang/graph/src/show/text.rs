@@ -5,7 +5,7 @@ use std::fmt::Write;
 use super::{count, describe, formula, is_name, label, makes, prompt};
 use crate::{AxisSize, Const, Edge, Graph, Init, Metric, ModelKind, NodeId, NodeKind, RowOrder, Schedule, Scope};
 
-/// Params, models, axes, then every node with what it reads and makes.
+/// Params, models, axes, then every node with its inputs and outputs.
 pub fn text(graph: &Graph) -> String {
     let mut out = format!("{}\n", graph.name);
     if let Some(line) = graph.doc.lines().next() {
@@ -140,7 +140,7 @@ fn node(out: &mut String, graph: &Graph, id: NodeId) {
             let from = &graph.dag.node(source).name;
             let what = label(graph, source, e);
             match e {
-                // What makes a version waits for whoever reads the one before.
+                // An update waits for the readers of the previous version.
                 Edge::Version(m) if !makes(graph, source, *m) => format!("{what} after {from}"),
                 _ if what.starts_with(from.as_str()) => what,
                 _ => format!("{what} from {from}"),
@@ -210,7 +210,7 @@ fn node(out: &mut String, graph: &Graph, id: NodeId) {
     }
 }
 
-/// The arguments of a call that are more than names.
+/// The arguments of a call that are not plain names.
 fn given(graph: &Graph, id: NodeId) -> Vec<String> {
     let mut lines = vec![];
     match &graph.dag.node(id).kind {
