@@ -37,12 +37,12 @@ pub struct Occurrence {
     /// The span of the definition; `span` itself at the definition, `None` for a built-in.
     pub def: Option<Span>,
     /// The resolution of the name.
-    pub what: What,
+    pub kind: NameKind,
 }
 
 /// The entity that a name resolves to.
 #[derive(Clone, Debug, PartialEq)]
-pub enum What {
+pub enum NameKind {
     /// A value: a binding, a column, a param, a member, an argument.
     Value(Type),
     /// One axis.

@@ -16,7 +16,7 @@ const LIMIT: usize = 400;
 
 /// A text after all applicable fixes.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Mended {
+pub struct Fixed {
     /// The fixed text; the original if no fix applied.
     pub text: String,
     /// The number of fixes applied.
@@ -24,15 +24,15 @@ pub struct Mended {
 }
 
 /// Applies fixes until none improves the text. `check` returns the diagnostics of a text, whose own file has the id 0.
-pub fn mend(text: &str, check: &dyn Fn(&str) -> Vec<Diagnostic>) -> Mended {
-    let mut mended = Mended { text: text.into(), count: 0 };
-    let mut refused: BTreeSet<String> = BTreeSet::new();
+pub fn fix_all(text: &str, check: &dyn Fn(&str) -> Vec<Diagnostic>) -> Fixed {
+    let mut fixed = Fixed { text: text.into(), count: 0 };
+    let mut rejected: BTreeSet<String> = BTreeSet::new();
     let mut state = State::new(text, check(text));
     for _ in 0..LIMIT {
         let mut open = state.diagnostics.clone();
         open.retain(|d| {
             let fix = d.fix.as_ref();
-            fix.is_some_and(|f| f.certainty == Certainty::Sure && !refused.contains(&key(d, f)))
+            fix.is_some_and(|f| f.certainty == Certainty::Sure && !rejected.contains(&key(d, f)))
         });
         // Applying all fixes at once nearly always works; otherwise they are tried one at a time.
         let mut better = step(&state, &open, check);
@@ -42,15 +42,15 @@ pub fn mend(text: &str, check: &dyn Fn(&str) -> Vec<Diagnostic>) -> Mended {
                 if better.is_some() {
                     break;
                 }
-                refused.extend(d.fix.as_ref().map(|f| key(d, f)));
+                rejected.extend(d.fix.as_ref().map(|f| key(d, f)));
             }
         }
         let Some((next, count)) = better else { break };
-        mended.count += count;
-        mended.text.clone_from(&next.text);
+        fixed.count += count;
+        fixed.text.clone_from(&next.text);
         state = next;
     }
-    mended
+    fixed
 }
 
 /// A text with its diagnostics.
@@ -97,13 +97,13 @@ fn step(state: &State, open: &[Diagnostic], check: &dyn Fn(&str) -> Vec<Diagnost
     let wanted = |d: &&Diagnostic| open.iter().any(|o| same(o, d));
     let left = next.diagnostics.iter().filter(wanted).count();
     let gone = left + applied.count <= state.diagnostics.iter().filter(wanted).count();
-    let spoiled = next.diagnostics.iter().any(|d| {
+    let has_new_error = next.diagnostics.iter().any(|d| {
         d.level == Level::Error
             && next.stage(d) <= stage
             && !state.diagnostics.iter().any(|b| same(b, d))
             && d.span().is_some_and(|s| applied.places.iter().any(|p| touches(s, *p)))
     });
-    (!grown && gone && !spoiled).then_some((next, applied.count))
+    (!grown && gone && !has_new_error).then_some((next, applied.count))
 }
 
 fn same(a: &Diagnostic, b: &Diagnostic) -> bool {

@@ -112,10 +112,10 @@ impl Checker {
             edited.text = text.into();
             edited.compile()
         };
-        let language = fix::mend(&program.text, &|text| compile(text).diagnostics);
+        let language = fix::fix_all(&program.text, &|text| compile(text).diagnostics);
         // The data is checked only once the program compiles.
         let checker = std::cell::RefCell::new(self);
-        let all = fix::mend(&language.text, &|text| {
+        let all = fix::fix_all(&language.text, &|text| {
             let mut compiled = compile(text);
             if let Some(graph) = &compiled.graph {
                 let mut checker = checker.borrow_mut();

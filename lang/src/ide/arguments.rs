@@ -1,17 +1,17 @@
 //! Completion inside a call: its labels, and the axes of its operand.
 
-use crate::facts::What;
+use crate::facts::NameKind;
 use crate::graph::{AxisId, AxisSize};
 use crate::reference::{self, Entry};
 use crate::source::Span;
 
 use super::Document;
+use super::candidates::Candidates;
 use super::complete::CompletionKind;
 use super::context::Call;
 use super::names::DefKind;
-use super::offer::Offers;
 
-impl Offers<'_> {
+impl Candidates<'_> {
     /// Completes a call's labels and, for an axis parameter, the axes of its operand.
     pub fn arguments(&mut self, call: &Call) {
         let document = self.document;
@@ -56,9 +56,9 @@ impl Offers<'_> {
                 if call.given.contains(label) || i < call.index.min(takes.len()) {
                     continue;
                 }
-                let offer = self.push(1, CompletionKind::Label, label);
-                offer.insert = format!("{label}: ");
-                offer.detail = rest.clone();
+                let candidate = self.push(1, CompletionKind::Label, label);
+                candidate.insert = format!("{label}: ");
+                candidate.detail = rest.clone();
             }
         }
     }
@@ -95,7 +95,7 @@ impl Offers<'_> {
             for id in names.visible(self.replace.lo) {
                 let def = names.def(id);
                 let ragged = match document.meaning(def.span) {
-                    Some(What::Axis(a)) => document.is_ragged(*a),
+                    Some(NameKind::Axis(a)) => document.is_ragged(*a),
                     _ => true,
                 };
                 let fits = def.kind == DefKind::Axis && (ragged || !ragged_only);
@@ -125,8 +125,8 @@ impl Offers<'_> {
             let def = visible.iter().map(|d| names.def(*d));
             let def = def.into_iter().find(|d| d.name == word);
             match def.and_then(|d| document.meaning(d.span)) {
-                Some(What::Value(ty)) => axes.extend(&ty.axes),
-                Some(What::Rollout(r)) => axes.extend(document.rollout_axes(*r)),
+                Some(NameKind::Value(ty)) => axes.extend(&ty.axes),
+                Some(NameKind::Rollout(r)) => axes.extend(document.rollout_axes(*r)),
                 _ => {}
             }
         }

@@ -59,33 +59,33 @@ impl Document {
         }
         let cursor = Cursor::at(&source.text, offset);
         let replace = Span { file: self.compiled.file.id, lo: cursor.word.0, hi: cursor.word.1 };
-        let mut offers = super::offer::Offers::new(self, replace);
+        let mut candidates = super::candidates::Candidates::new(self, replace);
         match &cursor.context {
             Context::Nothing => {}
-            Context::Member(dot) => offers.members(*dot),
-            Context::Module => offers.modules(),
-            Context::Import(path) => offers.functions_of(path),
-            Context::Item => offers.item_keywords(),
-            Context::Statement(body) => offers.statement(body),
-            Context::Type => offers.types(),
-            Context::TypeAxes => offers.axes(),
-            Context::Data => offers.named(&[CompletionKind::Data]),
-            Context::Model => offers.named(&[CompletionKind::Model]),
-            Context::Next => offers.named(&[CompletionKind::State, CompletionKind::Model]),
-            Context::Kind(item) => offers.kinds(item),
-            Context::Choice => offers.choices(),
-            Context::Words(words) => offers.words(words),
-            Context::Plan => offers.plan(),
+            Context::Member(dot) => candidates.members(*dot),
+            Context::Module => candidates.modules(),
+            Context::Import(path) => candidates.functions_of(path),
+            Context::Item => candidates.item_keywords(),
+            Context::Statement(body) => candidates.statement(body),
+            Context::Type => candidates.types(),
+            Context::TypeAxes => candidates.axes(),
+            Context::Data => candidates.named(&[CompletionKind::Data]),
+            Context::Model => candidates.named(&[CompletionKind::Model]),
+            Context::Next => candidates.named(&[CompletionKind::State, CompletionKind::Model]),
+            Context::Kind(item) => candidates.kinds(item),
+            Context::Choice => candidates.choices(),
+            Context::Words(words) => candidates.words(words),
+            Context::Plan => candidates.plan(),
             Context::Value(call) => {
                 if let Some(call) = call {
-                    offers.arguments(call);
+                    candidates.arguments(call);
                 }
                 let only_axes = call.as_ref().is_some_and(|c| c.list.is_some());
-                if !(only_axes && offers.has_axes()) {
-                    offers.values();
+                if !(only_axes && candidates.has_axes()) {
+                    candidates.values();
                 }
             }
         }
-        offers.sorted()
+        candidates.sorted()
     }
 }

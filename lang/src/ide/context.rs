@@ -337,7 +337,7 @@ impl<'t> Reader<'_, 't> {
 
     fn in_body(&self, body: &'static str) -> Context {
         let last = self.back(1);
-        if (self.fresh_line() && !self.goes_on()) || matches!(last, "{" | ";") {
+        if (self.fresh_line() && !self.continues_line()) || matches!(last, "{" | ";") {
             return Context::Statement(body);
         }
         // The words of the statement before the cursor.
@@ -362,7 +362,7 @@ impl<'t> Reader<'_, 't> {
     }
 
     /// Whether the previous line ends in the middle of an expression.
-    fn goes_on(&self) -> bool {
+    fn continues_line(&self) -> bool {
         matches!(
             self.back(1),
             "=" | "+"

@@ -1,6 +1,6 @@
 //! Inlay hints with inferred types.
 
-use crate::facts::What;
+use crate::facts::NameKind;
 use crate::source::Span;
 
 use super::Document;
@@ -22,14 +22,14 @@ impl Document {
         let mut hints: Vec<Hint> = defs
             .filter(|d| range.lo <= d.span.lo && d.span.hi <= range.hi)
             .filter_map(|def| {
-                let what = self.meaning(def.span)?;
-                match (def.kind, what) {
-                    (DefKind::Binding, What::Value(_) | What::Rollout(_) | What::Prompt) => {
-                        Some(Hint { offset: def.span.hi, text: format!(": {}", self.show(what)?) })
+                let meaning = self.meaning(def.span)?;
+                match (def.kind, meaning) {
+                    (DefKind::Binding, NameKind::Value(_) | NameKind::Rollout(_) | NameKind::Prompt) => {
+                        Some(Hint { offset: def.span.hi, text: format!(": {}", self.show(meaning)?) })
                     }
                     (DefKind::Argument, _) => {
                         let declared = def.ty?;
-                        let shown = self.show(what)?;
+                        let shown = self.show(meaning)?;
                         // No hint is needed if the declared type is the same.
                         (self.text(declared) != shown)
                             .then(|| Hint { offset: declared.hi, text: format!(" as {shown}") })

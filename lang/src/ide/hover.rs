@@ -1,6 +1,6 @@
 //! Hover information for names, keywords and expressions.
 
-use crate::facts::What;
+use crate::facts::NameKind;
 use crate::graph::{AxisId, AxisSize, ModelKind, RolloutId};
 use crate::reference::{self, Chapter, Entry};
 use crate::source::Span;
@@ -77,46 +77,46 @@ impl Document {
             DefKind::Argument => self.about_argument(def),
             DefKind::Axis => {
                 let code = match self.meaning(def.span) {
-                    Some(What::Axis(a)) => self.axis(*a),
+                    Some(NameKind::Axis(a)) => self.axis(*a),
                     _ => format!("axis {}", def.name),
                 };
                 Some((code, String::new()))
             }
             DefKind::Binding => {
-                let what = self.meaning(m.span).or_else(|| self.meaning(def.span));
-                let Some(what) = what else {
+                let meaning = self.meaning(m.span).or_else(|| self.meaning(def.span));
+                let Some(meaning) = meaning else {
                     return Some((def.name.clone(), String::new()));
                 };
-                let doc = match what {
-                    What::Rollout(r) => self.about_rollout(*r),
+                let doc = match meaning {
+                    NameKind::Rollout(r) => self.about_rollout(*r),
                     _ => String::new(),
                 };
-                let ty = self.show(what)?;
+                let ty = self.show(meaning)?;
                 Some((format!("{}: {ty}", def.name), doc))
             }
         }
     }
 
     /// A name's type for display: `float[B, G, T]`, `rollout[B, G, T]`, `model`.
-    pub(super) fn show(&self, what: &What) -> Option<String> {
+    pub(super) fn show(&self, meaning: &NameKind) -> Option<String> {
         let facts = &self.compiled.facts;
-        Some(match what {
-            What::Value(ty) => facts.show_type(ty),
-            What::Axis(a) => self.axis_name(*a).to_string(),
-            What::Axes(axes) => {
+        Some(match meaning {
+            NameKind::Value(ty) => facts.show_type(ty),
+            NameKind::Axis(a) => self.axis_name(*a).to_string(),
+            NameKind::Axes(axes) => {
                 let names: Vec<&str> = axes.iter().map(|a| self.axis_name(*a)).collect();
                 format!("[{}]", names.join(", "))
             }
-            What::Rollout(r) => {
+            NameKind::Rollout(r) => {
                 let axes = self.rollout_axes(*r);
                 let names: Vec<&str> = axes.iter().map(|a| self.axis_name(*a)).collect();
                 format!("rollout[{}]", names.join(", "))
             }
-            What::Prompt => "prompt".into(),
-            What::Model(m) => facts.models.get(m.0 as usize)?.name.clone(),
-            What::Data(d) => facts.data.get(d.0 as usize)?.name.clone(),
-            What::Reward(r) => facts.rewards.get(r.0 as usize)?.name.clone(),
-            What::Function | What::Builtin | What::Unknown => return None,
+            NameKind::Prompt => "prompt".into(),
+            NameKind::Model(m) => facts.models.get(m.0 as usize)?.name.clone(),
+            NameKind::Data(d) => facts.data.get(d.0 as usize)?.name.clone(),
+            NameKind::Reward(r) => facts.rewards.get(r.0 as usize)?.name.clone(),
+            NameKind::Function | NameKind::Builtin | NameKind::Unknown => return None,
         })
     }
 
@@ -227,7 +227,7 @@ impl Document {
         };
         let column = data.columns.iter().find(|c| c.name.span == def.span)?;
         let ty = match self.meaning(at) {
-            Some(What::Value(ty)) => self.compiled.facts.show_type(ty),
+            Some(NameKind::Value(ty)) => self.compiled.facts.show_type(ty),
             _ => self.text(column.ty.span).to_string(),
         };
         let doc = match &column.from {

@@ -5,6 +5,7 @@
 //! standard library or in an imported file.
 
 mod arguments;
+mod candidates;
 mod complete;
 mod context;
 mod edits;
@@ -13,7 +14,6 @@ mod hover;
 mod library;
 mod names;
 mod navigate;
-mod offer;
 mod rename;
 mod symbols;
 mod walk;
@@ -22,7 +22,7 @@ use std::cell::OnceCell;
 use std::collections::HashMap;
 
 use crate::compile::Compiled;
-use crate::facts::What;
+use crate::facts::NameKind;
 use crate::graph::Type;
 use crate::source::{FileId, Source, Span};
 use crate::syntax::ast;
@@ -57,7 +57,7 @@ impl Document {
         for (i, o) in compiled.facts.names.iter().enumerate() {
             let known = meanings.entry(o.span).or_insert(i);
             // A function is lowered at every call; the first resolved occurrence counts.
-            if compiled.facts.names[*known].what == What::Unknown {
+            if compiled.facts.names[*known].kind == NameKind::Unknown {
                 *known = i;
             }
         }
@@ -86,10 +86,10 @@ impl Document {
     }
 
     /// The resolution of the name at a span, if lowering reached it.
-    fn meaning(&self, span: Span) -> Option<&What> {
+    fn meaning(&self, span: Span) -> Option<&NameKind> {
         let index = *self.meanings.get(&span)?;
-        let what = &self.compiled.facts.names[index].what;
-        (*what != What::Unknown).then_some(what)
+        let kind = &self.compiled.facts.names[index].kind;
+        (*kind != NameKind::Unknown).then_some(kind)
     }
 
     /// The type of the expression with exactly this span.

@@ -118,12 +118,12 @@ impl Document {
                 }
                 _ => continue,
             };
-            let what = self.meaning(selection);
+            let meaning = self.meaning(selection);
             symbols.push(Symbol {
                 name,
                 kind,
                 detail: match kind {
-                    SymbolKind::Binding => what.and_then(|w| self.show(w)).unwrap_or_default(),
+                    SymbolKind::Binding => meaning.and_then(|w| self.show(w)).unwrap_or_default(),
                     _ => String::new(),
                 },
                 span: s.span,

@@ -32,7 +32,7 @@ pub(super) struct Analysis<'g> {
     /// The users of each expression.
     pub users: Vec<Vec<ExprRef>>,
     /// The node that produces each value.
-    pub makers: BTreeMap<ValueId, NodeId>,
+    pub producers: BTreeMap<ValueId, NodeId>,
 }
 
 impl<'g> Analysis<'g> {
@@ -50,12 +50,12 @@ impl<'g> Analysis<'g> {
             samplers: BTreeMap::new(),
             temperatures: BTreeMap::new(),
             users,
-            makers: BTreeMap::new(),
+            producers: BTreeMap::new(),
         };
         for id in graph.dag.order() {
             let kind = &graph.dag.node(id).kind;
             analysis.note(kind);
-            analysis.makers.extend(made(kind).into_iter().map(|v| (v, id)));
+            analysis.producers.extend(produced_values(kind).into_iter().map(|v| (v, id)));
         }
         analysis
     }
@@ -148,7 +148,7 @@ impl<'g> Analysis<'g> {
         let expr = self.graph.expr(e);
         match &expr.op {
             Op::Value(v) => self.logps.get(v).copied(),
-            op if passes(op) => self.logp(expr.args[0]),
+            op if preserves_logp(op) => self.logp(expr.args[0]),
             _ => None,
         }
     }
@@ -162,7 +162,7 @@ impl<'g> Analysis<'g> {
                 let (a, b) = self.log_ratio(expr.args[0])?;
                 Some((b, a))
             }
-            op if passes(op) => self.log_ratio(expr.args[0]),
+            op if preserves_logp(op) => self.log_ratio(expr.args[0]),
             _ => None,
         }
     }
@@ -178,7 +178,7 @@ impl<'g> Analysis<'g> {
     }
 
     /// A span in the main file for an expression: its own, else that of a user or of a subexpression.
-    pub(super) fn home(&self, e: ExprRef) -> Span {
+    pub(super) fn program_span(&self, e: ExprRef) -> Span {
         let here = self.graph.expr(e).span;
         if here.file == FileId(0) {
             return here;
@@ -208,7 +208,7 @@ impl<'g> Analysis<'g> {
             if !seen.insert(v) {
                 continue;
             }
-            let Some(id) = self.makers.get(&v) else {
+            let Some(id) = self.producers.get(&v) else {
                 continue;
             };
             for e in node_reads(&self.graph.dag.node(*id).kind) {
@@ -247,7 +247,7 @@ impl<'g> Analysis<'g> {
 
     /// Whether a value is a reward: an external one, a score, or a rule over text.
     pub(super) fn is_reward(&self, v: ValueId) -> bool {
-        let Some(id) = self.makers.get(&v) else {
+        let Some(id) = self.producers.get(&v) else {
             return false;
         };
         match &self.graph.dag.node(*id).kind {
@@ -260,7 +260,7 @@ impl<'g> Analysis<'g> {
 
     /// The rollout and member that a value belongs to.
     pub(super) fn member(&self, v: ValueId) -> Option<(RolloutId, Member)> {
-        let kind = &self.graph.dag.node(*self.makers.get(&v)?).kind;
+        let kind = &self.graph.dag.node(*self.producers.get(&v)?).kind;
         let (member, _) = kind.members().iter().find(|(_, own)| *own == v)?;
         Some((kind.rollout()?, *member))
     }
@@ -272,7 +272,7 @@ impl<'g> Analysis<'g> {
     }
 
     /// The source text of an expression; `None` inside a library function or a built-in one.
-    pub(super) fn written(&self, e: ExprRef) -> Option<&'g str> {
+    pub(super) fn source_text(&self, e: ExprRef) -> Option<&'g str> {
         let span = self.graph.expr(e).span;
         let is_inner = self.users[e.0 as usize]
             .iter()
@@ -289,7 +289,7 @@ impl<'g> Analysis<'g> {
 
     /// Whether a value is a member of a rollout that a model sampled.
     pub(super) fn is_sampled(&self, v: ValueId) -> bool {
-        let maker = self.makers.get(&v).map(|id| &self.graph.dag.node(*id).kind);
+        let maker = self.producers.get(&v).map(|id| &self.graph.dag.node(*id).kind);
         matches!(maker, Some(NodeKind::Generate { .. } | NodeKind::Select { .. }))
     }
 
@@ -361,7 +361,7 @@ impl<'g> Analysis<'g> {
 
     /// The policy-gradient pass of a `train`: live log-probabilities of the model's own samples, in a loss that reads a
     /// reward.
-    pub(super) fn weighed<'t>(&self, train: &'t Train) -> Option<&'t Forward> {
+    pub(super) fn policy_pass<'t>(&self, train: &'t Train) -> Option<&'t Forward> {
         let origins = self.origins_of(self.terms(train.loss));
         let rewarded = origins.into_iter().any(|v| self.is_reward(v));
         let samples = |f: &&Forward| {
@@ -378,7 +378,7 @@ impl<'g> Analysis<'g> {
             let maker = graph.maker(pass.rollout)?.rollout();
             let node = graph.dag.order().map(|id| graph.dag.node(id)).find(|node| node.kind.rollout() == maker)?;
             let is_read = pass.outputs.iter().any(|(output, v)| *output == ForwardOutput::Logp && read.contains(v));
-            (is_read && graph.staleness(node).oldest > 0 && self.weighed(train).is_some()).then_some((pass, node))
+            (is_read && graph.staleness(node).oldest > 0 && self.policy_pass(train).is_some()).then_some((pass, node))
         };
         train.forwards.iter().filter_map(with_sampler).collect()
     }
@@ -412,7 +412,7 @@ impl<'g> Analysis<'g> {
     }
 
     pub(super) fn is_column(&self, v: ValueId) -> bool {
-        self.makers.get(&v).is_some_and(|id| matches!(self.graph.dag.node(*id).kind, NodeKind::Load { .. }))
+        self.producers.get(&v).is_some_and(|id| matches!(self.graph.dag.node(*id).kind, NodeKind::Load { .. }))
     }
 
     /// The placed calls of the program's plan.
@@ -423,14 +423,14 @@ impl<'g> Analysis<'g> {
 
     /// The defining expression of a bound value.
     pub(super) fn definition(&self, v: ValueId) -> Option<ExprRef> {
-        match &self.graph.dag.node(*self.makers.get(&v)?).kind {
+        match &self.graph.dag.node(*self.producers.get(&v)?).kind {
             NodeKind::Map { expr, .. } => Some(*expr),
             _ => None,
         }
     }
 
     /// The values that the selection of a rollout's responses depends on.
-    pub(super) fn choosers(&self, r: RolloutId) -> BTreeSet<ValueId> {
+    pub(super) fn selection_inputs(&self, r: RolloutId) -> BTreeSet<ValueId> {
         let mut found = BTreeSet::new();
         for id in self.graph.dag.order() {
             if let NodeKind::Select { from, by, rollout, .. } = &self.graph.dag.node(id).kind
@@ -438,7 +438,7 @@ impl<'g> Analysis<'g> {
             {
                 let mut by = *by;
                 found.extend(by.operand().into_iter().flat_map(|e| self.origins(*e)));
-                found.extend(self.choosers(*from));
+                found.extend(self.selection_inputs(*from));
             }
         }
         found
@@ -484,15 +484,15 @@ impl<'g> Analysis<'g> {
 
     /// The span of the loss within a `train` statement, or of `minimize` if the expression is shared with earlier
     /// lines.
-    pub(super) fn loss_place(&self, train: &Train, statement: Span) -> Span {
-        let home = self.home(train.loss);
+    pub(super) fn loss_span(&self, train: &Train, statement: Span) -> Span {
+        let home = self.program_span(train.loss);
         let word = self.word(statement, "minimize").unwrap_or(statement);
         let inside = home.file == word.file && word.hi <= home.lo && home.hi <= statement.hi;
         if inside { home } else { word }
     }
 
     /// The span of a statement's head, such as `train policy`.
-    pub(super) fn named(&self, span: Span, name: &str) -> Span {
+    pub(super) fn head_span(&self, span: Span, name: &str) -> Span {
         let word = self.word(span, name);
         word.map_or(span, |w| Span { lo: span.lo, ..w })
     }
@@ -515,7 +515,7 @@ impl<'g> Analysis<'g> {
 }
 
 /// Operations after which a log-probability still counts as one.
-fn passes(op: &Op) -> bool {
+fn preserves_logp(op: &Op) -> bool {
     match op {
         Op::Stop | Op::Clamp | Op::Restrict(_) | Op::Regroup(_) => true,
         Op::Reduce { op, .. } => matches!(op, Reduce::Mean | Reduce::Sum),
@@ -524,7 +524,7 @@ fn passes(op: &Op) -> bool {
 }
 
 /// The values that a node produces for other nodes.
-fn made(kind: &NodeKind) -> Vec<ValueId> {
+fn produced_values(kind: &NodeKind) -> Vec<ValueId> {
     match kind {
         NodeKind::Load { columns, .. } => columns.iter().map(|(_, v)| *v).collect(),
         NodeKind::Generate { members, .. } | NodeKind::Answer { members, .. } | NodeKind::Select { members, .. } => {

@@ -16,16 +16,16 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
         };
         let live = analysis.live(train, false);
         let is_live = |e: &ExprRef| live[e.0 as usize];
-        let mut cut = vec![false; graph.exprs.len()];
+        let mut row_reduced = vec![false; graph.exprs.len()];
         for e in analysis.parts(train.loss) {
             let expr = graph.expr(e);
             let over_rows = matches!(&expr.op, Op::Reduce { axes, .. } if axes.contains(&rows));
-            let is_cut: Vec<bool> = expr.args.iter().map(|a| cut[a.0 as usize]).collect();
+            let reduced_args: Vec<bool> = expr.args.iter().map(|a| row_reduced[a.0 as usize]).collect();
             let reduced = over_rows && is_live(&expr.args[0]);
-            if expr.op == Op::Stop || !reduced && !is_cut.contains(&true) {
+            if expr.op == Op::Stop || !reduced && !reduced_args.contains(&true) {
                 continue;
             }
-            cut[e.0 as usize] = true;
+            row_reduced[e.0 as usize] = true;
             let linear = match &expr.op {
                 Op::Reduce { op, .. } => {
                     matches!(op, Reduce::Mean | Reduce::Sum | Reduce::Count)
@@ -39,7 +39,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
             if linear && !expr.ty.axes.contains(&rows) {
                 continue;
             }
-            let at = analysis.home(e);
+            let at = analysis.program_span(e);
             let axis = match graph.axis(rows).name.as_str() {
                 "" => "rows",
                 name => name,

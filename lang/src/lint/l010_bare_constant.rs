@@ -13,7 +13,7 @@ pub(crate) fn check(file: &File, sources: &Sources) -> Vec<Diagnostic> {
                 if let StmtKind::Train { body, .. } = &stmt.kind {
                     let mut numbers = vec![];
                     body.iter().for_each(|s| statement(s, &mut numbers));
-                    found.extend(told(&numbers, sources));
+                    found.extend(diagnostic(&numbers, sources));
                 }
             }
         }
@@ -22,7 +22,7 @@ pub(crate) fn check(file: &File, sources: &Sources) -> Vec<Diagnostic> {
 }
 
 /// One message for the numbers of a loss.
-fn told(numbers: &[Span], sources: &Sources) -> Option<Diagnostic> {
+fn diagnostic(numbers: &[Span], sources: &Sources) -> Option<Diagnostic> {
     let (first, others) = numbers.split_first()?;
     let text = |s: &Span| format!("`{}`", sources.get(s.file).slice(*s));
     let all: Vec<String> = numbers.iter().map(text).collect();
@@ -54,7 +54,7 @@ fn expression(e: &Expr, found: &mut Vec<Span>) {
         args.iter().for_each(|a| expression(&a.value, found));
     };
     match &e.kind {
-        ExprKind::Number { value, int: false } if is_choice(*value) => found.push(e.span),
+        ExprKind::Number { value, int: false } if is_hyperparameter(*value) => found.push(e.span),
         ExprKind::Call { args: a, .. } | ExprKind::Record(a) => args(a, found),
         ExprKind::Member { base: x, .. } | ExprKind::Unary { operand: x, .. } | ExprKind::Paren(x) => {
             expression(x, found)
@@ -72,6 +72,6 @@ fn expression(e: &Expr, found: &mut Vec<Span>) {
 }
 
 /// Whether a constant looks like a hyperparameter: not an integer, 0.5 or an epsilon.
-fn is_choice(v: f64) -> bool {
+fn is_hyperparameter(v: f64) -> bool {
     v.fract() != 0.0 && v != 0.5 && v > 1e-3
 }

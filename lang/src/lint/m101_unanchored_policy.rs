@@ -8,7 +8,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
     let mut found = vec![];
     for (train, span) in analysis.trains() {
         // M111 covers several updates on one rollout.
-        let Some(pass) = analysis.weighed(train).filter(|_| analysis.updates(train) == 1) else {
+        let Some(pass) = analysis.policy_pass(train).filter(|_| analysis.updates(train) == 1) else {
             continue;
         };
         let others = analysis
@@ -25,7 +25,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
         let name = analysis.model_name(train.model);
         let roll = &analysis.graph.rollout(pass.rollout).name;
         let message = format!("`{name}` is trained without a KL penalty to a reference model");
-        let d = Diagnostic::warning("M101", analysis.named(span, name), message)
+        let d = Diagnostic::warning("M101", analysis.head_span(span, name), message)
             .label(pass.span, format!("the loss weights `{roll}` by a reward"));
         let help = format!(
             "this is common with verifiable rewards; otherwise add `k3(lp, ref)` from std.kl, with `model anchor = frozen({name})`. Clipping only acts from the second update on a rollout"

@@ -18,7 +18,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
                 let (a, b) = (analysis.value_name(top.value), analysis.value_name(bottom.value));
                 let message = "this clips a log-ratio around 1, as if it were a ratio".to_string();
                 found.push(
-                    Diagnostic::error("M102", analysis.home(expr.args[0]), message)
+                    Diagnostic::error("M102", analysis.program_span(expr.args[0]), message)
                         .help(format!("the ratio is `exp({a} - {b})`")),
                 );
                 continue;
@@ -34,12 +34,12 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
             };
             let is_live = |v| live.contains(&v);
             let own = top.model == *sampler && bottom.model == *sampler;
-            if own && !is_live(top.value) && is_live(bottom.value) && weighs(analysis, *e) {
+            if own && !is_live(top.value) && is_live(bottom.value) && is_weight(analysis, *e) {
                 let (a, b) = (analysis.value_name(top.value), analysis.value_name(bottom.value));
                 found.push(
                     Diagnostic::error(
                         "M102",
-                        analysis.home(*e),
+                        analysis.program_span(*e),
                         format!(
                             "this ratio is inverted: `{a}` is from the sampling policy, `{b}` from the trained one"
                         ),
@@ -48,7 +48,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
                 );
                 continue;
             }
-            if bottom.model == *sampler || !weighs(analysis, *e) {
+            if bottom.model == *sampler || !is_weight(analysis, *e) {
                 continue;
             }
             let (a, b) = (analysis.model_name(top.model), analysis.model_name(bottom.model));
@@ -61,7 +61,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
             found.push(
                 Diagnostic::error(
                     "M102",
-                    analysis.home(*e),
+                    analysis.program_span(*e),
                     format!("{what}; it needs the version that sampled `{roll}`"),
                 )
                 .label(analysis.graph.value(bottom.value).span, format!("scored by `{b}`"))
@@ -88,14 +88,14 @@ fn clipped_log(analysis: &Analysis, e: ExprRef) -> Option<(Logp, Logp)> {
 }
 
 /// Whether a ratio is used as a weight: it multiplies a non-constant. Inside a KL it is only added.
-fn weighs(analysis: &Analysis, e: ExprRef) -> bool {
+fn is_weight(analysis: &Analysis, e: ExprRef) -> bool {
     analysis.users[e.0 as usize].iter().any(|u| {
         let user = analysis.graph.expr(*u);
         match &user.op {
             Op::Binary(Binary::Mul) => {
                 user.args.iter().any(|a| *a != e && !matches!(analysis.graph.expr(*a).op, Op::Number(_)))
             }
-            Op::Clamp | Op::Stop | Op::Binary(Binary::Min | Binary::Max) => weighs(analysis, *u),
+            Op::Clamp | Op::Stop | Op::Binary(Binary::Min | Binary::Max) => is_weight(analysis, *u),
             _ => false,
         }
     })

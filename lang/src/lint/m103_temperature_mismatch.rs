@@ -7,7 +7,7 @@ use crate::graph::{ExprRef, NodeKind, Op, Unary, ValueId};
 pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
     let mut found: Vec<Diagnostic> = vec![];
     // A ratio to the sampling policy takes precedence over one to a reference.
-    let mut told: Vec<(ValueId, bool)> = vec![];
+    let mut reported: Vec<(ValueId, bool)> = vec![];
     for (i, expr) in analysis.graph.exprs.iter().enumerate() {
         if !matches!(expr.op, Op::Unary(Unary::Exp)) {
             continue;
@@ -21,21 +21,21 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
         // The cause is the operand that does not use the rollout's own temperature.
         let own = analysis.temperatures.get(&a.rollout).copied();
         let cause = if own == Some(a.temperature) { b.value } else { a.value };
-        let sampled = matches!(analysis.makers.get(&b.value), Some(id)
+        let sampled = matches!(analysis.producers.get(&b.value), Some(id)
             if matches!(analysis.graph.dag.node(*id).kind, NodeKind::Generate { .. }));
-        if let Some(known) = told.iter().position(|(value, _)| *value == cause) {
-            if !sampled || told[known].1 {
+        if let Some(known) = reported.iter().position(|(value, _)| *value == cause) {
+            if !sampled || reported[known].1 {
                 continue;
             }
-            told.remove(known);
+            reported.remove(known);
             found.remove(known);
         }
-        told.push((cause, sampled));
+        reported.push((cause, sampled));
         let (an, bn) = (analysis.value_name(a.value), analysis.value_name(b.value));
         found.push(
             Diagnostic::error(
                 "M103",
-                analysis.home(ExprRef(i as u32)),
+                analysis.program_span(ExprRef(i as u32)),
                 format!(
                     "this ratio compares `{an}` at temperature {} with `{bn}` at temperature {}",
                     a.temperature, b.temperature

@@ -26,7 +26,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
             .filter(|(_, e)| matches!(e.op, Op::Unary(Unary::Exp)))
             .filter_map(|(i, e)| {
                 let (a, b) = analysis.log_ratio(e.args[0])?;
-                let sampled = analysis.makers.get(&b.value) == Some(&id);
+                let sampled = analysis.producers.get(&b.value) == Some(&id);
                 (a.rollout == *rollout && b.rollout == *rollout).then_some((i, sampled))
             })
             .collect();
@@ -47,7 +47,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
                 node.span,
                 format!("{cut} reshapes the distribution that `{name}.logp` is measured under; the ratio is biased"),
             )
-            .label(analysis.home(ExprRef(ratio as u32)), "this ratio")
+            .label(analysis.program_span(ExprRef(ratio as u32)), "this ratio")
             .help(help),
         );
     }

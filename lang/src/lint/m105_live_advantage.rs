@@ -42,8 +42,8 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
                 && !reads_a_reward(analysis, weight)
             {
                 let message = format!("this weight depends on `{name}`, so the gradient flows through it too");
-                let d = Diagnostic::error("M105", analysis.home(weight), message);
-                let text = analysis.quote(analysis.home(weight));
+                let d = Diagnostic::error("M105", analysis.program_span(weight), message);
+                let text = analysis.quote(analysis.program_span(weight));
                 let stopped = match text.trim_matches('`') {
                     "this" => "wrapping it in `stop(…)`".to_string(),
                     text => format!("`stop({text})`"),
@@ -51,7 +51,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
                 found.push(d.help(format!("{stopped} makes it a constant")));
                 break;
             }
-            let at = analysis.home(advantage);
+            let at = analysis.program_span(advantage);
             found.push(
                 Diagnostic::error(
                     "M105",

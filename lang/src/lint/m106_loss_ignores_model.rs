@@ -13,7 +13,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
         let name = analysis.model_name(train.model);
         let behind_stop = analysis.live(train, true)[train.loss.0 as usize];
         let help = if analysis.live(train, false)[train.loss.0 as usize] {
-            over_itself(analysis, train, train.loss)
+            self_ratio_help(analysis, train, train.loss)
                 .unwrap_or_else(|| "a comparison, a count or a rounding has no gradient".into())
         } else if behind_stop {
             "every differentiable value is inside `stop`".to_string()
@@ -23,7 +23,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
         found.push(
             Diagnostic::error(
                 "M106",
-                analysis.loss_place(train, span),
+                analysis.loss_span(train, span),
                 format!("this loss does not depend on `{name}`; every gradient is zero"),
             )
             .help(help),
@@ -48,7 +48,7 @@ pub(super) fn differentiable(analysis: &Analysis, train: &Train) -> Vec<bool> {
 }
 
 /// Help for a ratio of a live log-probability to itself within `root`, if there is one.
-pub(super) fn over_itself(analysis: &Analysis, train: &Train, root: ExprRef) -> Option<String> {
+pub(super) fn self_ratio_help(analysis: &Analysis, train: &Train, root: ExprRef) -> Option<String> {
     let live = Analysis::live_values(train);
     analysis.parts(root).into_iter().find_map(|e| {
         let expr = analysis.graph.expr(e);

@@ -21,7 +21,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
         found.push(
             Diagnostic::error(
                 "M108",
-                analysis.home(ExprRef(i as u32)),
+                analysis.program_span(ExprRef(i as u32)),
                 format!("`{axis}` has only one entry, so its variance is undefined: this divides 0 by 0"),
             )
             .label(introduced, "one entry")
@@ -52,7 +52,7 @@ fn own_mean(analysis: &Analysis, i: usize, expr: &Expr) -> Option<Diagnostic> {
     Some(
         Diagnostic::error(
             "M108",
-            analysis.home(ExprRef(i as u32)),
+            analysis.program_span(ExprRef(i as u32)),
             format!("`{axis}` has only one entry, which equals its mean: this is always 0"),
         )
         .label(analysis.graph.axis(axes[0]).span, "one entry")

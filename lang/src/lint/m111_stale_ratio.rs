@@ -7,7 +7,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
     let mut found = vec![];
     for (train, span) in analysis.trains() {
         let updates = analysis.updates(train);
-        let Some(pass) = analysis.weighed(train) else {
+        let Some(pass) = analysis.policy_pass(train) else {
             continue;
         };
         if updates < 2 || analysis.is_clipped(train) {
@@ -18,7 +18,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
         found.push(
             Diagnostic::warning(
                 "M111",
-                analysis.named(span, name),
+                analysis.head_span(span, name),
                 format!("{updates} updates reuse one rollout without clipping"),
             )
             .label(pass.span, format!("after the first update, `{roll}` is off-policy for `{name}`"))

@@ -10,7 +10,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
     let mut found = vec![];
     for (train, _) in analysis.trains() {
         let live = analysis.live(train, false);
-        let Some(pass) = analysis.weighed(train) else {
+        let Some(pass) = analysis.policy_pass(train) else {
             continue;
         };
         let roll = graph.rollout(pass.rollout);
@@ -39,13 +39,13 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
             let (long, short) = (max, (max / 8).max(1));
             let mut d = Diagnostic::warning(
                 "M112",
-                analysis.home(e),
+                analysis.program_span(e),
                 format!(
                     "a mean over `[{all}]` gives a {long}-token response {}× the weight of a {short}-token one",
                     long / short
                 ),
             )
-            .label(analysis.home(other), "this term weights responses equally")
+            .label(analysis.program_span(other), "this term weights responses equally")
             .help(format!("reduce both terms the same way: over `[{all}]` at once, or over `{t}` first"));
             d.level = Level::Hint;
             found.push(d);

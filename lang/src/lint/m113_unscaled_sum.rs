@@ -9,7 +9,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
     let mut found = vec![];
     for (train, _) in analysis.trains() {
         let live = analysis.live(train, false);
-        let Some(pass) = analysis.weighed(train) else {
+        let Some(pass) = analysis.policy_pass(train) else {
             continue;
         };
         let tokens = graph.origin(graph.rollout(pass.rollout).tokens);
@@ -31,7 +31,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
             found.push(
                 Diagnostic::warning(
                     "M113",
-                    analysis.home(e),
+                    analysis.program_span(e),
                     format!("this sum over `{t}` makes the step size grow with response length"),
                 )
                 .help(format!("`mean(x, {t})` averages; `sum(x, {t}) / 1024` scales by a constant, as Dr. GRPO does")),

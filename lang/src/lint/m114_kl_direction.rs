@@ -26,7 +26,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
         found.push(
             Diagnostic::warning(
                 "M114",
-                analysis.home(e),
+                analysis.program_span(e),
                 format!("this KL estimator needs samples from `{of}`, but the samples come from `{is}`"),
             )
             .label(analysis.graph.value(p.value).span, format!("`{a}`: scored by `{of}`"))

@@ -37,7 +37,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
         found.push(
             Diagnostic::warning(
                 "M115",
-                analysis.home(e),
+                analysis.program_span(e),
                 format!("`{name}` is scored by `{model}` itself; this KL starts at 0 and stays there"),
             )
             .label(at, format!("scored by `{model}`"))

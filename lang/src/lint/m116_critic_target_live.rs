@@ -37,7 +37,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
         let source = analysis.values_in(target).into_iter().find(|v| values.contains(v));
         let mut d = Diagnostic::error(
             "M116",
-            analysis.home(target),
+            analysis.program_span(target),
             format!("the value target uses `{name}` as it is trained, so the gradient flows into the target"),
         );
         if let Some(v) = source {

@@ -17,7 +17,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
         reached.extend(train.condition.iter().flat_map(|e| analysis.origins(*e)));
         // Values that select the trained responses also reach the loss.
         for f in &train.forwards {
-            reached.extend(analysis.choosers(f.rollout));
+            reached.extend(analysis.selection_inputs(f.rollout));
         }
     }
     for id in graph.dag.order() {

@@ -23,12 +23,12 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
                 continue;
             }
             // Point at the use in the sum rather than at the binding.
-            let whole = analysis.home(ExprRef(i as u32));
+            let whole = analysis.program_span(ExprRef(i as u32));
             let named = match graph.expr(term).op {
                 Op::Value(v) => analysis.word(whole, analysis.value_name(v)),
                 _ => None,
             };
-            let at = named.unwrap_or_else(|| analysis.home(term));
+            let at = named.unwrap_or_else(|| analysis.program_span(term));
             if found.iter().any(|d| d.span() == Some(at)) {
                 continue;
             }

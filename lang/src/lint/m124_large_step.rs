@@ -13,7 +13,7 @@ const ADAPTER: f64 = 5e-3;
 
 pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
     let graph = analysis.graph;
-    let (mut found, mut said) = (vec![], BTreeSet::new());
+    let (mut found, mut reported) = (vec![], BTreeSet::new());
     for (train, _) in analysis.trains() {
         let model = graph.model(train.model);
         let Some(optim) = &model.optim else {
@@ -29,9 +29,9 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
         let Some(largest) = largest(graph, optim.lr) else {
             continue;
         };
-        let home = analysis.home(optim.lr);
+        let home = analysis.program_span(optim.lr);
         // Two blocks may train one model, and two models share one rate.
-        if largest < limit || !said.insert((home.file, home.lo, home.hi)) {
+        if largest < limit || !reported.insert((home.file, home.lo, home.hi)) {
             continue;
         }
         let largest = rounded(largest);

@@ -10,7 +10,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
     let mut found = vec![];
     for (train, span) in analysis.trains() {
         let signs = Signs::new(analysis, train);
-        found.extend(unlearnt(analysis, train, &signs, span));
+        found.extend(lowered_likelihood(analysis, train, &signs, span));
         // A weight that is a negated advantage correctly enters the loss with a plus sign.
         let rewarded = signs.weights.iter().any(|(e, sign)| {
             let value = match analysis.graph.expr(*e).op {
@@ -27,7 +27,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
         found.push(
             Diagnostic::warning(
                 "M125",
-                analysis.home(*e),
+                analysis.program_span(*e),
                 "this loss grows with ratio · advantage, so minimizing it lowers the reward",
             )
             .help("negate an objective to maximize it: `minimize -mean(…)`"),
@@ -37,7 +37,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
 }
 
 /// M125 for a loss that lowers the likelihood of demonstrations or selected responses, and raises no other.
-fn unlearnt(analysis: &Analysis, train: &Train, signs: &Signs, statement: Span) -> Option<Diagnostic> {
+fn lowered_likelihood(analysis: &Analysis, train: &Train, signs: &Signs, statement: Span) -> Option<Diagnostic> {
     let graph = analysis.graph;
     let is_example = |rollout| {
         graph.dag.order().map(|id| &graph.dag.node(id).kind).any(|kind| {
@@ -62,7 +62,7 @@ fn unlearnt(analysis: &Analysis, train: &Train, signs: &Signs, statement: Span) 
     let name = &graph.rollout(rollout).name;
     let d = Diagnostic::warning(
         "M125",
-        analysis.loss_place(train, statement),
+        analysis.loss_span(train, statement),
         format!("this loss grows with the likelihood of `{name}`, so minimizing it unlearns them"),
     );
     Some(d.help("negate a likelihood to maximize it: `minimize -mean(logp(…))`"))

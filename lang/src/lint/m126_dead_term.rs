@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::analysis::Analysis;
-use super::m106_loss_ignores_model::{differentiable, over_itself};
+use super::m106_loss_ignores_model::{differentiable, self_ratio_help};
 use crate::diag::Diagnostic;
 use crate::graph::{Binary, ExprRef, Op, Reduce, Train, Unary};
 
@@ -22,7 +22,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
             if open[term.0 as usize] || !counts {
                 continue;
             }
-            let at = analysis.home(term);
+            let at = analysis.program_span(term);
             let name = analysis.model_name(train.model);
             let quoted = analysis.quote(at);
             let what = match quoted.len() {
@@ -61,7 +61,7 @@ fn help(analysis: &Analysis, train: &Train, term: ExprRef) -> String {
     let outputs = analysis.leaves(term).into_iter().filter_map(|v| analysis.output(v));
     let verb =
         outputs.filter(|(pass, _)| pass.model == train.model).map(|(_, output)| output.name()).next().unwrap_or("logp");
-    let itself = over_itself(analysis, train, term);
+    let itself = self_ratio_help(analysis, train, term);
     itself.or_else(stopped).unwrap_or_else(|| {
         format!("call `{verb}({name}, …)` inside `train {name}`; values computed above the block are constants")
     })
@@ -86,10 +86,11 @@ fn is_surrogate(analysis: &Analysis, train: &Train, term: ExprRef) -> bool {
 /// responses.
 fn is_of_samples(analysis: &Analysis, train: &Train, term: ExprRef) -> bool {
     let is_own = |v| match analysis.output(v) {
-        Some((pass, _)) => pass.model == train.model && analysis.makers.contains_key(&v),
-        None => analysis.is_sampled(v) && analysis.weighed(train).is_some(),
+        Some((pass, _)) => pass.model == train.model && analysis.producers.contains_key(&v),
+        None => analysis.is_sampled(v) && analysis.policy_pass(train).is_some(),
     };
-    let is_length = |e: &ExprRef| matches!(analysis.graph.expr(*e).op, Op::Len(_)) && analysis.weighed(train).is_some();
+    let is_length =
+        |e: &ExprRef| matches!(analysis.graph.expr(*e).op, Op::Len(_)) && analysis.policy_pass(train).is_some();
     analysis.origins(term).into_iter().any(is_own) || analysis.graph.unfolded(term).iter().any(is_length)
 }
 

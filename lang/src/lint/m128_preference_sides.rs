@@ -3,15 +3,17 @@
 use std::collections::BTreeSet;
 
 use super::analysis::Analysis;
+use super::gradients::{FAR, NEAR, TOKENS, gradient};
 use super::signs::{Sign, Signs};
-use super::slopes::{FAR, NEAR, TOKENS, slope};
 use crate::diag::Diagnostic;
 use crate::graph::{Binary, ExprRef, ForwardOutput, NodeKind, Op, Reduce, RolloutId, TextOp, Train};
 use crate::source::Span;
 
 pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
     let trains = analysis.trains();
-    trains.filter_map(|(train, span)| of(analysis, train, span).or_else(|| references(analysis, train, span))).collect()
+    trains
+        .filter_map(|(train, span)| check_sides(analysis, train, span).or_else(|| references(analysis, train, span)))
+        .collect()
 }
 
 /// Common column names for the two sides of a preference.
@@ -32,13 +34,13 @@ struct Side {
     span: Span,
 }
 
-fn of(analysis: &Analysis, train: &Train, span: Span) -> Option<Diagnostic> {
+fn check_sides(analysis: &Analysis, train: &Train, span: Span) -> Option<Diagnostic> {
     let signs = Signs::new(analysis, train);
     let side = |sign: Sign| {
         let mut found = signs.loss.iter().filter(move |(_, s)| **s == sign);
         found.find_map(|(e, _)| side(analysis, train, *e))
     };
-    let (raised, lowered) = side(Sign::Minus).zip(side(Sign::Plus)).or_else(|| by_slopes(analysis, train))?;
+    let (raised, lowered) = side(Sign::Minus).zip(side(Sign::Plus)).or_else(|| by_gradients(analysis, train))?;
     if raised.output != lowered.output {
         return None;
     }
@@ -50,16 +52,16 @@ fn of(analysis: &Analysis, train: &Train, span: Span) -> Option<Diagnostic> {
 
 /// The raised and the lowered side by finite differences, for when sign analysis is inconclusive. With an added
 /// likelihood term both may rise; the rejected side then counts as raised, since no preference loss raises it.
-fn by_slopes(analysis: &Analysis, train: &Train) -> Option<(Side, Side)> {
+fn by_gradients(analysis: &Analysis, train: &Train) -> Option<(Side, Side)> {
     let sides = analysis.parts(train.loss).into_iter().filter_map(|e| {
         let (side, value) = (side(analysis, train, e)?, *analysis.values_in(e).first()?);
-        let near = slope(analysis, train.loss, value, NEAR)?;
-        let is_trend = slope(analysis, train.loss, value, FAR).is_none_or(|far| far * near >= 0.0);
+        let near = gradient(analysis, train.loss, value, NEAR)?;
+        let is_trend = gradient(analysis, train.loss, value, FAR).is_none_or(|far| far * near >= 0.0);
         Some((side, if is_trend { near } else { 0.0 }))
     });
     let mut sides: [(Side, f64); 2] = sides.collect::<Vec<_>>().try_into().ok()?;
     let is_rejected = |side: &Side| column(analysis, side.text).is_some_and(|name| is_named(name, REJECTED));
-    sides.sort_by_key(|(side, slope)| (*slope > -FLAT, !is_rejected(side)));
+    sides.sort_by_key(|(side, gradient)| (*gradient > -FLAT, !is_rejected(side)));
     let [(raised, up), (lowered, down)] = sides;
     (up < -FLAT && (down > FLAT || is_rejected(&raised))).then_some((raised, lowered))
 }
@@ -73,19 +75,19 @@ fn references(analysis: &Analysis, train: &Train, statement: Span) -> Option<Dia
     let logps = analysis
         .leaves(train.loss)
         .into_iter()
-        .filter_map(|v| Some((analysis.logps.get(&v)?, slope(analysis, train.loss, v, NEAR)?)));
+        .filter_map(|v| Some((analysis.logps.get(&v)?, gradient(analysis, train.loss, v, NEAR)?)));
     let (own, fixed): (Vec<_>, Vec<_>) = logps
-        .filter(|(logp, slope)| slope.abs() > FLAT || !live.contains(&logp.value))
+        .filter(|(logp, gradient)| gradient.abs() > FLAT || !live.contains(&logp.value))
         .partition(|(logp, _)| live.contains(&logp.value));
-    fixed.iter().find_map(|(reference, slope)| {
+    fixed.iter().find_map(|(reference, gradient)| {
         let (_, own) = own.iter().find(|(logp, _)| logp.rollout == reference.rollout)?;
-        let (name, ratio) = (analysis.value_name(reference.value), -slope / own);
-        let (message, help) = if slope.abs() < FLAT && fixed.len() == 1 {
+        let (name, ratio) = (analysis.value_name(reference.value), -gradient / own);
+        let (message, help) = if gradient.abs() < FLAT && fixed.len() == 1 {
             (
                 format!("`{name}` cancels out: it is used as the reference of both responses"),
                 "each response needs its own reference: `(win - ref_win) - (lose - ref_lose)`",
             )
-        } else if *slope > FLAT && *own > 0.0 {
+        } else if *gradient > FLAT && *own > 0.0 {
             (
                 format!("`{name}` is on the wrong side: it is not subtracted from its own response"),
                 "the margin is `(win - ref_win) - (lose - ref_lose)`",
@@ -99,7 +101,7 @@ fn references(analysis: &Analysis, train: &Train, statement: Span) -> Option<Dia
         } else {
             return None;
         };
-        Some(Diagnostic::warning("M128", analysis.loss_place(train, statement), message).help(help))
+        Some(Diagnostic::warning("M128", analysis.loss_span(train, statement), message).help(help))
     })
 }
 
@@ -162,9 +164,9 @@ fn swapped(analysis: &Analysis, train: &Train, statement: Span, raised: &Side, l
         }
     });
     Some(match meet {
-        Some((e, false)) => Diagnostic::warning("M128", analysis.home(e), message)
+        Some((e, false)) => Diagnostic::warning("M128", analysis.program_span(e), message)
             .help("the chosen response comes first, the rejected one is subtracted"),
-        _ => Diagnostic::warning("M128", analysis.loss_place(train, statement), message)
+        _ => Diagnostic::warning("M128", analysis.loss_span(train, statement), message)
             .help("minimize `-log_sigmoid(…)` of the margin, with no further minus sign"),
     })
 }
@@ -224,6 +226,6 @@ fn lengths(analysis: &Analysis, train: &Train, raised: &Side, lowered: &Side) ->
     };
     let (_, at) = mean.first()?;
     let message = "one response is averaged over its tokens, but the other is summed";
-    let d = Diagnostic::warning("M128", analysis.home(*at), message);
+    let d = Diagnostic::warning("M128", analysis.program_span(*at), message);
     Some(d.help("reduce both the same way: sums as in DPO, or means as in SimPO"))
 }

@@ -34,7 +34,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
         found.push(
             Diagnostic::warning(
                 "M130",
-                analysis.home(ExprRef(i as u32)),
+                analysis.program_span(ExprRef(i as u32)),
                 format!("over `{rows}` this compares responses to different prompts"),
             )
             .help(format!(

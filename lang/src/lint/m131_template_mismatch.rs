@@ -39,7 +39,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
         let other = others.find(|c| c.chat).filter(|_| same)?;
         Some((call, other))
     });
-    lone.map(|(call, other)| told(analysis, call, other)).chain(systems(analysis)).collect()
+    lone.map(|(call, other)| diagnostic(analysis, call, other)).chain(systems(analysis)).collect()
 }
 
 /// An evaluation that differs from all prompts of the step in its `system:` message.
@@ -98,7 +98,7 @@ fn systems(analysis: &Analysis) -> Vec<Diagnostic> {
         .collect()
 }
 
-fn told(analysis: &Analysis, call: &Call, other: &Call) -> Diagnostic {
+fn diagnostic(analysis: &Analysis, call: &Call, other: &Call) -> Diagnostic {
     let place = analysis.operand(call.prompt, call.span);
     let at = place.unwrap_or(call.span);
     let name = analysis.model_name(call.model);

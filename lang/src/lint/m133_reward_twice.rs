@@ -11,7 +11,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
     for (i, expr) in graph.exprs.iter().enumerate() {
         let of = |e: &ExprRef| terms.get(e.0 as usize).cloned().unwrap_or_default();
         let mut own = match expr.op {
-            Op::Value(v) => match analysis.makers.get(&v).map(|id| &graph.dag.node(*id).kind) {
+            Op::Value(v) => match analysis.producers.get(&v).map(|id| &graph.dag.node(*id).kind) {
                 Some(NodeKind::Map { expr, .. }) => of(expr),
                 _ => Vec::from_iter(analysis.member(v).filter(|(_, member)| member.is_reward())),
             },
@@ -24,7 +24,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
         if let Some(pair) = own.windows(2).find(|pair| pair[0].0 == pair[1].0) {
             let name = &graph.rollout(pair[0].0).name;
             let message = format!("`{name}.reward` is the sum of `{name}.turn_reward`, so this counts it twice");
-            let d = Diagnostic::warning("M133", analysis.home(ExprRef(i as u32)), message);
+            let d = Diagnostic::warning("M133", analysis.program_span(ExprRef(i as u32)), message);
             return vec![d.help(format!("use `{name}.turn_reward` alone; it includes the final reward"))];
         }
         terms.push(own);

@@ -17,17 +17,18 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
             reached.push((expr, None, "a state"));
         }
     }
-    let (mut found, mut told) = (vec![], BTreeSet::new());
+    let (mut found, mut reported) = (vec![], BTreeSet::new());
     for (root, condition, what) in reached {
         for cause in &causes[root.0 as usize] {
-            if condition.is_some_and(|condition| graph.unfolded(condition).contains(cause)) || !told.insert(*cause) {
+            if condition.is_some_and(|condition| graph.unfolded(condition).contains(cause)) || !reported.insert(*cause)
+            {
                 continue;
             }
             let (lacks, value) =
                 if graph.expr(*cause).ty.elem == Elem::Text { ("match", "\"\"") } else { ("number", "0") };
             let message = format!("without a {lacks} this is none, which reaches {what} and ends the run");
             found.push(
-                Diagnostic::warning("M134", analysis.home(*cause), message)
+                Diagnostic::warning("M134", analysis.program_span(*cause), message)
                     .help(format!("give a default as the last argument: `otherwise: {value}`")),
             );
         }

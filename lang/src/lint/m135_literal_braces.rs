@@ -43,7 +43,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
             })?;
             let d = Diagnostic::warning(
                 "M135",
-                analysis.home(e),
+                analysis.program_span(e),
                 format!("`{{{name}}}` is not interpolated: every prompt contains it literally"),
             );
             Some(d.help(format!("join strings with `+`: `\"…\" + {name} + \"…\"`")))

@@ -24,10 +24,10 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
             continue;
         };
         let always = literals(first_group(&regex).unwrap_or(&regex));
-        let is_mark = |c: char| "<>#:=".contains(c) || c.is_ascii_alphabetic() && !"eE".contains(c);
+        let is_delimiter = |c: char| "<>#:=".contains(c) || c.is_ascii_alphabetic() && !"eE".contains(c);
         let meets_column = || expr.args.iter().any(|arg| analysis.leaves(*arg).iter().any(|v| analysis.is_column(*v)));
         let then = match is_number {
-            true if always.contains(is_mark) => "it is never a number",
+            true if always.contains(is_delimiter) => "it is never a number",
             false if ["</", "\\boxed", "####", ": "].iter().any(|mark| always.contains(mark)) && meets_column() => {
                 "it never equals a plain answer"
             }
@@ -35,7 +35,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
         };
         let d = Diagnostic::warning(
             "M136",
-            analysis.home(pattern),
+            analysis.program_span(pattern),
             format!("the extracted text includes its delimiters, so {then}"),
         );
         found.push(d.help(

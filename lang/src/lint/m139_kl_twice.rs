@@ -9,7 +9,7 @@ use crate::graph::{ExprRef, ModelId, Op};
 pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
     analysis
         .trains()
-        .filter(|(train, _)| analysis.weighed(train).is_some())
+        .filter(|(train, _)| analysis.policy_pass(train).is_some())
         .filter_map(|(train, _)| {
             let signs = Signs::new(analysis, train);
             let to_other = |e: &ExprRef| Some((*e, reference(analysis, *e, train.model)?));
@@ -19,8 +19,8 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
             let message =
                 format!("the KL to `{}` counts twice: in the reward and here in the loss", analysis.model_name(to));
             Some(
-                Diagnostic::warning("M139", analysis.home(in_loss), message)
-                    .label(analysis.home(in_reward), "in the reward")
+                Diagnostic::warning("M139", analysis.program_span(in_loss), message)
+                    .label(analysis.program_span(in_reward), "in the reward")
                     .help("keep one: PPO and REINFORCE++ have it in the reward, GRPO in the loss"),
             )
         })
@@ -34,7 +34,7 @@ fn reference(analysis: &Analysis, e: ExprRef, trained: ModelId) -> Option<ModelI
         let passes = analysis
             .values_in(e)
             .into_iter()
-            .filter_map(|v| graph.dag.node(*analysis.makers.get(&v)?).kind.forwards().first());
+            .filter_map(|v| graph.dag.node(*analysis.producers.get(&v)?).kind.forwards().first());
         return passes.map(|pass| pass.model).find(|model| *model != trained);
     }
     let (p, q) = distance(analysis, e)?;

@@ -22,7 +22,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
             if let Some(clip) = analysis.parts(train.loss).into_iter().find(clips).filter(|_| age > 1) {
                 let (roll, model) = (&graph.rollout(pass.rollout).name, analysis.model_name(train.model));
                 let message = format!("this clips around weights that are up to {age} versions old");
-                found.push(Diagnostic::hint("M142", analysis.home(clip), message).help(format!(
+                found.push(Diagnostic::hint("M142", analysis.program_span(clip), message).help(format!(
                     "compute `prox = logp({model}, {roll})` above `train`, and use `decoupled(lp, prox, {roll}.logp, adv)` from std.ppo"
                 )));
             }

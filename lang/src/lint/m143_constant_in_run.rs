@@ -16,7 +16,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
     for (e, expr) in (0..).map(ExprRef).zip(&graph.exprs) {
         if let Some(Interval(holds, _)) = ranges
             .constant_band(analysis, expr)
-            .filter(|_| analysis.written(e).is_some() && !is_switched_off(analysis, e))
+            .filter(|_| analysis.source_text(e).is_some() && !is_switched_off(analysis, e))
         {
             let message =
                 format!("{} {} holds", analysis.quote(expr.span), if holds == 0.0 { "never" } else { "always" });
@@ -32,8 +32,8 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
             matches!(expr.op, Op::Clamp | Op::Unary(_) | Op::Binary(Eq | Ne | Lt | Le | Gt | Ge | Min | Max));
         let is_new = varying.is_some() && is_limit || expr.args.iter().any(|arg| collapsed[arg.0 as usize]);
         let value = ranges.get(e).point().filter(|_| is_new);
-        collapsed.push(value.is_some() && analysis.written(e).is_none());
-        let Some(value) = value.filter(|_| analysis.written(e).is_some() && !is_switched_off(analysis, e)) else {
+        collapsed.push(value.is_some() && analysis.source_text(e).is_none());
+        let Some(value) = value.filter(|_| analysis.source_text(e).is_some() && !is_switched_off(analysis, e)) else {
             continue;
         };
         let result = match expr.ty.elem {
@@ -41,7 +41,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
             Elem::Bool => "always holds".into(),
             _ => format!("is always {}", value + 0.0),
         };
-        let is_input = |part: &ExprRef| ranges.get(*part).point().is_none() && analysis.written(*part).is_some();
+        let is_input = |part: &ExprRef| ranges.get(*part).point().is_none() && analysis.source_text(*part).is_some();
         let help = analysis.parts(e).into_iter().rfind(is_input).map(|input| {
             let Interval(lo, hi) = ranges.get(input);
             format!("{} lies between {} and {}; ", analysis.quote(graph.expr(input).span), lo as f32, hi as f32)
@@ -77,7 +77,7 @@ fn late_schedules(analysis: &Analysis) -> Vec<Diagnostic> {
     for lr in rates.filter(|lr| at_last.get(*lr).1 < 0.0) {
         let d = Diagnostic::warning(
             "M143",
-            analysis.home(lr),
+            analysis.program_span(lr),
             format!("this learning rate is negative by iteration {last}"),
         );
         found.push(d.help("decay over `iterations`, or use `linear` or `cosine`"));

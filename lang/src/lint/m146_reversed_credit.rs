@@ -27,6 +27,6 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
         ),
         _ => None,
     };
-    let policies = analysis.trains().filter(|(train, _)| analysis.weighed(train).is_some());
+    let policies = analysis.trains().filter(|(train, _)| analysis.policy_pass(train).is_some());
     policies.filter_map(|(train, _)| below(train.loss).find_map(reversed)).collect()
 }

@@ -17,7 +17,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
             graph.maker(top.rollout) == graph.maker(bottom.rollout) && prompt(top.rollout)? != prompt(bottom.rollout)?;
         let d = Diagnostic::warning(
             "M148",
-            analysis.home(graph.expr(e).args[0]),
+            analysis.program_span(graph.expr(e).args[0]),
             "the two sides of this ratio have different prompts, so it does not start at 1",
         );
         is_mixed.then(|| d.help("remove `prompt:`, or divide by a `logp` with the same `prompt:` from above `train`"))

@@ -7,6 +7,7 @@ mod allow;
 mod analysis;
 mod e024_not_linear_over_rows;
 mod e027_prompt_not_known_early;
+mod gradients;
 mod l006_constant_metric;
 mod l009_undocumented_param;
 mod l010_bare_constant;
@@ -66,7 +67,6 @@ mod p217_layout_mismatch;
 mod p219_idle_setting;
 mod ranges;
 mod signs;
-mod slopes;
 mod trial;
 
 pub(crate) use allow::allow;

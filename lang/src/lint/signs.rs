@@ -20,8 +20,8 @@ pub(super) enum Sign {
 }
 
 impl Sign {
-    fn through(self, turn: Sign) -> Sign {
-        match (self, turn) {
+    fn times(self, partial: Sign) -> Sign {
+        match (self, partial) {
             (Sign::Unknown, _) | (_, Sign::Unknown) => Sign::Unknown,
             (a, b) if a == b => Sign::Plus,
             _ => Sign::Minus,
@@ -43,12 +43,12 @@ impl Signs {
         let live = analysis.live(train, false);
         let ranges = ranges(analysis);
         let walk = Walk { analysis, live: &live, ranges: &ranges };
-        let loss = walk.spread(vec![(train.loss, Sign::Plus)], |e| live[e.0 as usize]);
+        let loss = walk.propagate(vec![(train.loss, Sign::Plus)], |e| live[e.0 as usize]);
         let weights = loss.iter().flat_map(|(e, sign)| {
-            let weighed = walk.weight(*e).into_iter();
-            weighed.map(|(weight, turn)| (weight, sign.through(turn)))
+            let weighted = walk.weight(*e).into_iter();
+            weighted.map(|(weight, partial)| (weight, sign.times(partial)))
         });
-        let weights = walk.spread(weights.collect(), |e| !live[e.0 as usize]);
+        let weights = walk.propagate(weights.collect(), |e| !live[e.0 as usize]);
         Signs { loss, weights, live }
     }
 
@@ -72,7 +72,7 @@ struct Walk<'w> {
 
 impl Walk<'_> {
     /// Propagates signs from `roots` to the operands of every expression that `enter` accepts.
-    fn spread(&self, roots: Vec<(ExprRef, Sign)>, enter: impl Fn(ExprRef) -> bool) -> BTreeMap<ExprRef, Sign> {
+    fn propagate(&self, roots: Vec<(ExprRef, Sign)>, enter: impl Fn(ExprRef) -> bool) -> BTreeMap<ExprRef, Sign> {
         let mut signs: BTreeMap<ExprRef, Sign> = BTreeMap::new();
         let mut open = roots;
         // A sign changes at most once, to unknown, so the loop terminates.
@@ -85,7 +85,7 @@ impl Walk<'_> {
             signs.insert(e, sign);
             if enter(e) {
                 let below = self.operands(e).into_iter();
-                open.extend(below.map(|(a, turn)| (a, sign.through(turn))));
+                open.extend(below.map(|(a, partial)| (a, sign.times(partial))));
             }
         }
         signs
@@ -112,15 +112,15 @@ impl Walk<'_> {
             (Op::Binary(Binary::Sub), [a, b]) if self.is_baseline(*b, *a) => vec![(*a, Plus)],
             (Op::Binary(Binary::Sub), [a, b]) => vec![(*a, Plus), (*b, Minus)],
             (Op::Binary(Binary::Mul), [a, b]) => {
-                let factor = |x: ExprRef, by: ExprRef| Some((x, self.turn(x, by)?));
+                let factor = |x: ExprRef, by: ExprRef| Some((x, self.factor_sign(x, by)?));
                 [factor(*a, *b), factor(*b, *a)].into_iter().flatten().collect()
             }
             (Op::Binary(Binary::Div), [a, b]) => {
                 let below = self.live[b.0 as usize].then_some((*b, Unknown));
-                let above = self.turn(*a, *b).map(|turn| (*a, turn));
+                let above = self.factor_sign(*a, *b).map(|partial| (*a, partial));
                 above.into_iter().chain(below).collect()
             }
-            (Op::Binary(Binary::Pow), [x, _]) => match self.aim(*x) {
+            (Op::Binary(Binary::Pow), [x, _]) => match self.square_base(*x) {
                 Some(found) => vec![found],
                 None => vec![(*x, Unknown)],
             },
@@ -164,7 +164,7 @@ impl Walk<'_> {
     }
 
     /// The sign of a product's derivative with respect to `x`; `None` if the other factor `by` is 0.
-    fn turn(&self, x: ExprRef, by: ExprRef) -> Option<Sign> {
+    fn factor_sign(&self, x: ExprRef, by: ExprRef) -> Option<Sign> {
         let range = self.ranges[by.0 as usize];
         let both_live = self.live[x.0 as usize] && self.live[by.0 as usize];
         match range.known {
@@ -187,16 +187,16 @@ impl Walk<'_> {
             (false, true) => (*b, *a),
             _ => return None,
         };
-        self.pushes(x).map(|turn| (weight, turn))
+        self.score_sign(x).map(|partial| (weight, partial))
     }
 
-    fn pushes(&self, x: ExprRef) -> Option<Sign> {
+    fn score_sign(&self, x: ExprRef) -> Option<Sign> {
         if self.analysis.logp(x).is_some() || self.analysis.ratio(x).is_some() {
             return Some(Sign::Plus);
         }
         let expr = self.analysis.graph.expr(x);
         let negated = matches!(expr.op, Op::Unary(Unary::Neg));
-        (negated && self.pushes(expr.args[0]).is_some()).then_some(Sign::Minus)
+        (negated && self.score_sign(expr.args[0]).is_some()).then_some(Sign::Minus)
     }
 
     /// Whether `b` is computed from `a`, as its mean is.
@@ -221,7 +221,7 @@ impl Walk<'_> {
     }
 
     /// For the base of a square such as `(m - 1)^2`: `m`, and the sign of the derivative at `m = 0`.
-    fn aim(&self, x: ExprRef) -> Option<(ExprRef, Sign)> {
+    fn square_base(&self, x: ExprRef) -> Option<(ExprRef, Sign)> {
         let expr = self.analysis.graph.expr(x);
         let [m, at] = expr.args[..] else { return None };
         let above = self.ranges[at.0 as usize].known? > 0.0;

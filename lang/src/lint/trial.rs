@@ -25,7 +25,7 @@ const UNKNOWN: f64 = 0.5;
 
 /// The difference between perturbed responses and the others.
 #[derive(Clone, Copy)]
-pub(super) struct Mark {
+pub(super) struct Perturbation {
     pub expr: ExprRef,
     /// The expression's value on unperturbed and on perturbed responses.
     pub values: [f64; 2],
@@ -35,7 +35,7 @@ pub(super) struct Trial<'a> {
     analysis: &'a Analysis<'a>,
     train: &'a Train,
     pass: &'a Forward,
-    mark: Mark,
+    perturbation: Perturbation,
     /// The number of perturbed responses in the second row; `None` means half.
     pub middle: Option<usize>,
     /// The expressions to evaluate, operands first.
@@ -56,15 +56,21 @@ type Position = Vec<(AxisId, usize)>;
 
 impl<'a> Trial<'a> {
     /// Sets up a trial; `None` if the loss has too many conditions or does not read the perturbed expression.
-    pub fn new(analysis: &'a Analysis, train: &'a Train, pass: &'a Forward, mark: Mark) -> Option<Self> {
+    pub fn new(
+        analysis: &'a Analysis,
+        train: &'a Train,
+        pass: &'a Forward,
+        perturbation: Perturbation,
+    ) -> Option<Self> {
         let graph = analysis.graph;
         let operands = |e: ExprRef| match graph.expr(e).op {
             Op::Value(v) => Vec::from_iter(analysis.definition(v)),
             _ => graph.expr(e).args.clone(),
         };
-        let mut is_marked = vec![false; graph.exprs.len()];
-        for e in (0..is_marked.len() as u32).map(ExprRef) {
-            is_marked[e.0 as usize] = e == mark.expr || operands(e).iter().any(|arg| is_marked[arg.0 as usize]);
+        let mut is_perturbed = vec![false; graph.exprs.len()];
+        for e in (0..is_perturbed.len() as u32).map(ExprRef) {
+            is_perturbed[e.0 as usize] =
+                e == perturbation.expr || operands(e).iter().any(|arg| is_perturbed[arg.0 as usize]);
         }
         let (mut parts, mut conditions, mut open) =
             (vec![], vec![], Vec::from_iter(train.condition.into_iter().chain([train.loss])));
@@ -74,19 +80,19 @@ impl<'a> Trial<'a> {
             }
             parts.push(e);
             match graph.expr(e) {
-                _ if e == mark.expr => {}
+                _ if e == perturbation.expr => {}
                 Expr { op: Op::Bool(_) | Op::Len(_), .. } => {}
-                Expr { ty, .. } if ty.elem == Elem::Bool && !is_marked[e.0 as usize] => conditions.push(e),
+                Expr { ty, .. } if ty.elem == Elem::Bool && !is_perturbed[e.0 as usize] => conditions.push(e),
                 Expr { op: Op::OnText(_), .. } => {}
                 _ => open.extend(operands(e)),
             }
         }
         parts.sort_unstable();
-        (conditions.len() <= MAX_CONDITIONS && parts.contains(&mark.expr)).then_some(Trial {
+        (conditions.len() <= MAX_CONDITIONS && parts.contains(&perturbation.expr)).then_some(Trial {
             analysis,
             train,
             pass,
-            mark,
+            perturbation,
             middle: None,
             parts,
             conditions,
@@ -145,14 +151,14 @@ impl<'a> Trial<'a> {
     }
 
     /// Whether the response at a position is perturbed, and the perturbed fraction of its group.
-    fn marking(&self, at: &Position) -> (bool, f64) {
+    fn perturbed_at(&self, at: &Position) -> (bool, f64) {
         let rollout = self.analysis.graph.rollout(self.pass.rollout);
         let row = self.index(rollout.rows, at);
-        let (index, marked, all) = match rollout.group.map(|group| (self.index(group, at), self.size(group))) {
+        let (index, perturbed, all) = match rollout.group.map(|group| (self.index(group, at), self.size(group))) {
             Some((index, size @ 2..)) => (index, [1, self.middle.unwrap_or(size / 2), size - 1][row], size),
             _ => (row, 1, ROWS),
         };
-        (index < marked, marked as f64 / all as f64)
+        (index < perturbed, perturbed as f64 / all as f64)
     }
 
     /// One element of an expression. The outer `None` means an unsupported operation.
@@ -175,7 +181,9 @@ impl<'a> Trial<'a> {
             |i: usize, axis: AxisId, t: usize| read(expr.args[i], &[&at[..], &[(graph.origin(axis), t)]].concat());
         let both = |op, a: Option<Dual>, b| Some(a?.binary(op, b?));
         Some(match expr.op {
-            _ if e == self.mark.expr => constant(self.mark.values[usize::from(self.marking(at).0)]),
+            _ if e == self.perturbation.expr => {
+                constant(self.perturbation.values[usize::from(self.perturbed_at(at).0)])
+            }
             Op::Number(x) => constant(x),
             Op::Bool(b) => constant(f64::from(b)),
             Op::Value(v) => match (self.analysis.definition(v), self.train.condition) {
@@ -213,7 +221,9 @@ impl<'a> Trial<'a> {
                 Some(reduce(op, biased, &elements)?).filter(|_| !elements.is_empty() || at.is_empty())
             }
             // Only keys that depend on the perturbation differ in the trial.
-            Op::Keyed { op, ref axes, biased, matching } if graph.unfolded(expr.args[1]).contains(&self.mark.expr) => {
+            Op::Keyed { op, ref axes, biased, matching }
+                if graph.unfolded(expr.args[1]).contains(&self.perturbation.expr) =>
+            {
                 let compare = if matching == KeyMatch::Equal { Binary::Eq } else { Binary::Le };
                 let others = Some(self.positions(axes)?)
                     .filter(|all| all.len() <= MAX_KEYS)?
@@ -230,9 +240,9 @@ impl<'a> Trial<'a> {
 
     /// The assumed value of a call's result, and its derivative.
     fn leaf(&self, v: ValueId, at: &Position, output: ForwardOutput) -> Dual {
-        let derivative = match self.marking(at) {
+        let derivative = match self.perturbed_at(at) {
             _ if !self.pass.outputs.contains(&(output, v)) => 0.0,
-            (is_marked, share) if output == ForwardOutput::Logp => f64::from(is_marked) - share,
+            (is_perturbed, share) if output == ForwardOutput::Logp => f64::from(is_perturbed) - share,
             _ => 1.0,
         };
         Dual(if self.analysis.logps.contains_key(&v) { LOGP } else { UNKNOWN }, derivative)

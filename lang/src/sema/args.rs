@@ -22,30 +22,30 @@ pub(crate) const WORKERS: usize = 1024;
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Slot<'s> {
     pub name: &'s str,
-    pub need: Need,
+    pub passing: Passing,
 }
 
 /// The way in which an argument is passed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Need {
+pub(crate) enum Passing {
     /// Required, by position or label.
-    Must,
+    Required,
     /// Optional, by position or label.
-    May,
+    Optional,
     /// Optional, by label only.
-    Label,
+    Labelled,
 }
 
-pub(crate) fn must(name: &str) -> Slot<'_> {
-    Slot { name, need: Need::Must }
+pub(crate) fn required(name: &str) -> Slot<'_> {
+    Slot { name, passing: Passing::Required }
 }
 
-pub(crate) fn may(name: &str) -> Slot<'_> {
-    Slot { name, need: Need::May }
+pub(crate) fn optional(name: &str) -> Slot<'_> {
+    Slot { name, passing: Passing::Optional }
 }
 
 pub(crate) fn label(name: &str) -> Slot<'_> {
-    Slot { name, need: Need::Label }
+    Slot { name, passing: Passing::Labelled }
 }
 
 impl Sema<'_> {
@@ -60,7 +60,7 @@ impl Sema<'_> {
         let mut found: Vec<Option<&'e Expr>> = vec![None; slots.len()];
         for arg in args {
             let index = match &arg.label {
-                None => found.iter().zip(slots).position(|(f, s)| f.is_none() && s.need != Need::Label),
+                None => found.iter().zip(slots).position(|(f, s)| f.is_none() && s.passing != Passing::Labelled),
                 Some(l) => slots.iter().position(|s| s.name == l.text),
             };
             let Some(index) = index else {
@@ -79,7 +79,7 @@ impl Sema<'_> {
             }
             found[index] = Some(&arg.value);
         }
-        let complete = found.iter().zip(slots).all(|(f, s)| f.is_some() || s.need != Need::Must);
+        let complete = found.iter().zip(slots).all(|(f, s)| f.is_some() || s.passing != Passing::Required);
         if !complete {
             return self.signature(code, callee, args, slots, callee.span);
         }
@@ -100,7 +100,7 @@ impl Sema<'_> {
                 args.iter().enumerate().any(|(at, arg)| arg.label.as_ref().map_or(at == own, |l| l.text == given));
             let (is_swap, is_column) = (
                 name(own) == Some(slots[i].name),
-                self.data_sets().any(|data| data.columns.iter().any(|c| c.name == given)),
+                self.datasets().any(|data| data.columns.iter().any(|c| c.name == given)),
             );
             self.is_param(given) && (is_swap || !is_given) || is_column && is_swap
         };
@@ -117,7 +117,7 @@ impl Sema<'_> {
 
     fn no_such_label<T>(&mut self, code: &str, callee: &Name, l: &Name, value: &Expr, slots: &[Slot]) -> Option<T> {
         let mut d = Diagnostic::error(code, l.span, format!("`{}` has no argument `{}`", callee.text, l.text));
-        if let Some(help) = self.elsewhere(callee, l, value) {
+        if let Some(help) = self.foreign_label_help(callee, l, value) {
             // `dim=T` also has a syntax error about its `=`, whose fix would only lead to this error.
             let whole = l.span.to(value.span);
             let within = |s: Span| s.file == whole.file && whole.lo <= s.lo && s.hi <= whole.hi;
@@ -135,7 +135,7 @@ impl Sema<'_> {
     }
 
     /// Help for a label that other libraries use and that this language writes differently.
-    fn elsewhere(&self, callee: &Name, l: &Name, value: &Expr) -> Option<String> {
+    fn foreign_label_help(&self, callee: &Name, l: &Name, value: &Expr) -> Option<String> {
         let value = self.quote(value.span);
         let value = value.trim_matches('`');
         match (callee.text.as_str(), l.text.as_str()) {
@@ -167,9 +167,9 @@ impl Sema<'_> {
         };
         let mut missing = vec![];
         for slot in slots.iter().filter(|s| !labelled(s.name)) {
-            if by_place > 0 && slot.need != Need::Label {
+            if by_place > 0 && slot.passing != Passing::Labelled {
                 by_place -= 1;
-            } else if slot.need == Need::Must {
+            } else if slot.passing == Passing::Required {
                 missing.push(format!("`{}`", slot.name));
             }
         }
@@ -240,7 +240,7 @@ impl Sema<'_> {
     }
 
     /// A constant integer within `lo..=hi`.
-    pub(crate) fn whole(&mut self, e: &Expr, env: &mut Env, what: &str, (lo, hi): (usize, usize)) -> Option<usize> {
+    pub(crate) fn integer(&mut self, e: &Expr, env: &mut Env, what: &str, (lo, hi): (usize, usize)) -> Option<usize> {
         let v = self.real(e, env, what, (lo as f64, hi as f64))?;
         if v.fract() == 0.0 {
             return Some(v as usize);
@@ -269,7 +269,7 @@ impl Sema<'_> {
     }
 
     /// A constant boolean.
-    pub(crate) fn truth_of(&mut self, e: &Expr, env: &mut Env, what: &str) -> Option<bool> {
+    pub(crate) fn bool_of(&mut self, e: &Expr, env: &mut Env, what: &str) -> Option<bool> {
         match self.constant_of(e, env, what)? {
             Const::Bool(b) => Some(b),
             _ => self.bad_option(e, what, "`true` or `false`"),
@@ -361,10 +361,10 @@ fn list(slots: &[Slot]) -> String {
     }
     let names: Vec<String> = slots
         .iter()
-        .map(|s| match s.need {
-            Need::Must => s.name.to_string(),
-            Need::May => format!("{}?", s.name),
-            Need::Label => format!("{}:", s.name),
+        .map(|s| match s.passing {
+            Passing::Required => s.name.to_string(),
+            Passing::Optional => format!("{}?", s.name),
+            Passing::Labelled => format!("{}:", s.name),
         })
         .collect();
     format!("`({})`", names.join(", "))

@@ -48,7 +48,7 @@ impl Sema<'_> {
     /// to the row subset of another operand.
     pub(crate) fn join(&mut self, operands: &mut [(ExprRef, Span)], span: Span) -> Option<Vec<AxisId>> {
         self.narrow(operands);
-        self.meet_steps(operands);
+        self.align_steps(operands);
         let mut axes: Vec<AxisId> = vec![];
         let mut ragged: Option<(AxisId, Span)> = None;
         for (e, at) in operands.iter() {
@@ -70,7 +70,7 @@ impl Sema<'_> {
                 ragged = Some((a, *at));
             }
         }
-        self.of_one_data_set(&axes, span)?;
+        self.check_one_dataset(&axes, span)?;
         if let Some((t, at)) = ragged {
             let parents = self.graph.axis(t).parents.clone();
             let stray = axes.iter().find(|a| **a != t && !parents.contains(a));
@@ -167,7 +167,7 @@ impl Sema<'_> {
                     (l.val.clone(), l.span)
                 });
                 if let Some((val, def)) = &local {
-                    self.note_val(arg.span, Some(*def), val);
+                    self.record_val(arg.span, Some(*def), val);
                 }
                 match local.map(|(val, _)| val) {
                     Some(Val::Axis(a)) => self.of(vec![(a, arg.span)], of, verb),

@@ -16,7 +16,7 @@ impl Sema<'_> {
         let unnamed = batch.axes.first().filter(lone);
         let size = match &batch.axes[..] {
             [AxisBinder { size: Some(ast::AxisSize::Fixed(n)), .. }] => {
-                self.whole(n, &mut Env::of(0), "batch", (1, ROWS))
+                self.integer(n, &mut Env::of(0), "batch", (1, ROWS))
             }
             _ => {
                 let at = batch.axes.first().map_or(batch.over.span, |a| a.span);
@@ -27,7 +27,7 @@ impl Sema<'_> {
                 )
             }
         };
-        let data = self.data_set(&batch.over)?;
+        let data = self.dataset(&batch.over)?;
         if self.batch_of(data).is_some() {
             let d = Diagnostic::error("E011", batch.over.span, format!("this step reads `{}` twice", batch.over.text));
             return self.fail(d.help("declare a second `data` for the same file"));
@@ -70,15 +70,15 @@ impl Sema<'_> {
         });
         if let Some(a) = axis {
             self.free_name(a, env);
-            self.note_val(a.span, Some(a.span), &Val::Axis(rows));
+            self.record_val(a.span, Some(a.span), &Val::Axis(rows));
             env.push(a, Val::Axis(rows), LocalKind::Axis);
         }
         Some(batch)
     }
 
-    pub(crate) fn data_set(&mut self, over: &Name) -> Option<DataId> {
+    pub(crate) fn dataset(&mut self, over: &Name) -> Option<DataId> {
         if let Some((def, at)) = self.modules[0].names.get(&over.text).cloned() {
-            self.note_def(over.span, at, &def);
+            self.record_def(over.span, at, &def);
         }
         match self.modules[0].names.get(&over.text) {
             Some((Def::Data(d), _)) => Some(*d),
@@ -115,7 +115,7 @@ impl Sema<'_> {
     }
 
     /// The datasets whose columns are in scope in the body. A pool's columns must be qualified.
-    pub(crate) fn data_sets(&self) -> impl Iterator<Item = &Data> {
+    pub(crate) fn datasets(&self) -> impl Iterator<Item = &Data> {
         self.batches().iter().map(|batch| &self.graph.data[batch.data.0 as usize]).filter(|data| data.pool.is_none())
     }
 
@@ -125,7 +125,7 @@ impl Sema<'_> {
     }
 
     /// E031 if `axes` combines the rows of two datasets.
-    pub(crate) fn of_one_data_set(&mut self, axes: &[AxisId], span: Span) -> Option<()> {
+    pub(crate) fn check_one_dataset(&mut self, axes: &[AxisId], span: Span) -> Option<()> {
         let is_met = |batch: &&Batch| axes.iter().any(|a| self.graph.origin(*a) == batch.rows);
         let mut met = self.batches().iter().filter(is_met).map(|batch| self.axis_name(batch.rows));
         let (Some(a), Some(b)) = (met.next(), met.next()) else {
@@ -171,7 +171,7 @@ impl Sema<'_> {
                 Some(_) => self.pool_column(batch, index, name, env)?,
                 None => Val::Expr(self.column_of(batch, &name.text, &[])?),
             };
-            self.note_val(name.span, Some(declared), &val);
+            self.record_val(name.span, Some(declared), &val);
             return Some(val);
         }
         let names: Vec<&str> = data.columns.iter().map(|c| c.name.as_str()).collect();

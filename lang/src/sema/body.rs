@@ -8,7 +8,7 @@ use crate::graph::{
 use crate::source::Span;
 
 use super::args::{ROWS, label};
-use super::train::Gathered;
+use super::train::TrainBody;
 use super::tree::{bound_names, is_bad, lose, mentions};
 use super::{Body, Def, Env, LocalKind, Sema, Val};
 
@@ -30,8 +30,8 @@ impl Sema<'_> {
 
     pub(crate) fn evaluation(&mut self, eval: &ast::Eval, span: Span) {
         let index = self.graph.evals.len() as u32;
-        let every = self.whole(&eval.every, &mut Env::of(0), "every", (1, ROWS));
-        let Some(data) = self.data_set(&eval.over).and_then(|data| {
+        let every = self.integer(&eval.every, &mut Env::of(0), "every", (1, ROWS));
+        let Some(data) = self.dataset(&eval.over).and_then(|data| {
             self.not_a_pool(data, eval.over.span, "be evaluated on", "evaluate on a file of held-out rows")
         }) else {
             return;
@@ -40,7 +40,7 @@ impl Sema<'_> {
             [] => AxisSize::Rows(data),
             [AxisBinder { size: None, .. }] => AxisSize::Rows(data),
             [AxisBinder { size: Some(ast::AxisSize::Fixed(n)), .. }] => {
-                AxisSize::Fixed(self.whole(n, &mut Env::of(0), "rows", (1, ROWS)).unwrap_or(1))
+                AxisSize::Fixed(self.integer(n, &mut Env::of(0), "rows", (1, ROWS)).unwrap_or(1))
             }
             [a, ..] => {
                 self.report(Diagnostic::error(
@@ -75,13 +75,13 @@ impl Sema<'_> {
             return;
         };
         if let Some(e) = found[2]
-            && self.truth_of(e, &mut Env::of(0), "shuffle") == Some(false)
+            && self.bool_of(e, &mut Env::of(0), "shuffle") == Some(false)
         {
             self.graph.order = RowOrder::Data;
         }
         let schedule = match found[..2] {
-            [Some(n), None] => self.whole(n, &mut Env::of(0), "iterations", (1, ROWS)).map(Schedule::Iterations),
-            [None, Some(n)] => self.whole(n, &mut Env::of(0), "epochs", (1, ROWS)).map(Schedule::Epochs),
+            [Some(n), None] => self.integer(n, &mut Env::of(0), "iterations", (1, ROWS)).map(Schedule::Iterations),
+            [None, Some(n)] => self.integer(n, &mut Env::of(0), "epochs", (1, ROWS)).map(Schedule::Epochs),
             [Some(n), Some(e)] => self.fail(
                 Diagnostic::error(
                     "E016",
@@ -121,7 +121,7 @@ impl Sema<'_> {
 
     /// E011 unless the name is free here.
     pub(crate) fn free_name(&mut self, name: &Name, env: &mut Env) -> bool {
-        let column = self.data_sets().flat_map(|data| &data.columns).find(|c| c.name == name.text);
+        let column = self.datasets().flat_map(|data| &data.columns).find(|c| c.name == name.text);
         let local = env.find(&name.text).map(|l| (l.span, l.kind));
         if let (Some((first, LocalKind::Binding)), true) = (local, self.shadows(local.map(|(s, _)| s))) {
             let line = self.line(first);
@@ -175,7 +175,7 @@ impl Sema<'_> {
         body: &[Stmt],
         env: &mut Env,
         metrics: &mut Vec<Metric>,
-        mut train: Option<&mut Gathered>,
+        mut train: Option<&mut TrainBody>,
     ) {
         for stmt in body {
             match &stmt.kind {
@@ -312,7 +312,7 @@ impl Sema<'_> {
             return;
         }
         let val = self.bound_value(name, value, env).unwrap_or(Val::Poison);
-        self.note_val(name.span, Some(name.span), &val);
+        self.record_val(name.span, Some(name.span), &val);
         env.push(name, val, LocalKind::Binding);
     }
 
@@ -324,26 +324,26 @@ impl Sema<'_> {
         let val = match &inner.kind {
             ExprKind::Call { callee, args, axes } => {
                 let item = self.item(&callee.text, 0);
-                self.note_callee(callee, 0);
+                self.record_callee(callee, 0);
                 match (item, Builtin::named(&callee.text)) {
                     (None, Some(Builtin::Generate)) => {
                         let val = self.generate(inner.span, callee, args, axes, env, name);
-                        return val.or_else(|| lose(axes, env));
+                        return val.or_else(|| poison_axes(axes, env));
                     }
                     (None, Some(Builtin::Split)) => {
                         let val = self.split(inner.span, callee, args, axes, env, name);
-                        return val.or_else(|| lose(axes, env));
+                        return val.or_else(|| poison_axes(axes, env));
                     }
                     (None, Some(Builtin::Answer)) => {
                         let val = self.answer(inner.span, callee, args, axes, env, name);
-                        return val.or_else(|| lose(axes, env));
+                        return val.or_else(|| poison_axes(axes, env));
                     }
                     (None, Some(Builtin::Pass(output))) if axes.is_empty() => {
                         return self.score(output, inner.span, callee, args, env, Some(name));
                     }
                     (None, Some(Builtin::Pass(ForwardOutput::Logp))) => {
                         let val = self.distribution(inner.span, callee, args, axes, env, Some(name));
-                        return val.or_else(|| lose(axes, env));
+                        return val.or_else(|| poison_axes(axes, env));
                     }
                     (None, Some(b @ (Builtin::Pick | Builtin::Top))) if axes.is_empty() => {
                         self.select_along(b, inner.span, callee, args, env, Some(name))?
@@ -360,14 +360,14 @@ impl Sema<'_> {
             Val::Expr(x) if self.live.is_none() && self.vocabulary.axis(x).is_none() && self.is_computed(x) => {
                 Some(Val::Expr(self.map(name, x, value.span)))
             }
-            Val::Model(_) | Val::Axis(_) | Val::Axes(_) => self.second_name(name, val, value.span),
+            Val::Model(_) | Val::Axis(_) | Val::Axes(_) => self.alias_error(name, val, value.span),
             val => Some(val),
         }
     }
 
     /// E017: models and axes cannot be aliased.
-    fn second_name(&mut self, name: &Name, val: Val, at: Span) -> Option<Val> {
-        let (text, is) = (self.quote(at), self.what(&val));
+    fn alias_error(&mut self, name: &Name, val: Val, at: Span) -> Option<Val> {
+        let (text, is) = (self.quote(at), self.describe_val(&val));
         let help = match val {
             Val::Model(_) => format!(
                 "a model cannot be aliased; `model {} = frozen({})` keeps a copy of its initial weights",

@@ -5,7 +5,7 @@ use crate::diag::Diagnostic;
 use crate::graph::{AxisId, AxisSize, Binary, Builtin, Const, Elem, ExprRef, Op, Reduce, TextOp, Type, Unary};
 use crate::source::Span;
 
-use super::args::{label, may, must};
+use super::args::{label, optional, required};
 use super::{Env, Sema, Val};
 
 impl Sema<'_> {
@@ -21,7 +21,7 @@ impl Sema<'_> {
         let name = callee.text.as_str();
         match b {
             Builtin::Unary(op) => {
-                let found = self.arguments("E016", callee, args, &[must("x")])?;
+                let found = self.arguments("E016", callee, args, &[required("x")])?;
                 let (x, at) = self.operand(found[0], env)?;
                 self.need_number(name, x, at)?;
                 let elem = match op {
@@ -33,14 +33,14 @@ impl Sema<'_> {
                 Some(self.emit(Op::Unary(op), vec![x], Type { elem, axes }, span))
             }
             Builtin::Stop => {
-                let found = self.arguments("E016", callee, args, &[must("x")])?;
+                let found = self.arguments("E016", callee, args, &[required("x")])?;
                 let (x, at) = self.operand(found[0], env)?;
                 self.need_number(name, x, at)?;
                 let ty = self.ty(x).clone();
                 Some(self.emit(Op::Stop, vec![x], ty, span))
             }
             Builtin::Clamp => {
-                let slots = [must("x"), must("lo"), must("hi")];
+                let slots = [required("x"), required("lo"), required("hi")];
                 let found = self.arguments("E016", callee, args, &slots)?;
                 let mut operands = vec![];
                 for f in found {
@@ -50,7 +50,7 @@ impl Sema<'_> {
                 }
                 self.limits(operands[1], operands[2])?;
                 let axes = self.join(&mut operands, span)?;
-                let elem = self.wider(operands[0].0, operands[1].0);
+                let elem = self.promoted(operands[0].0, operands[1].0);
                 let elem = if elem == Elem::Int { self.elem(operands[2].0) } else { elem };
                 let args = operands.iter().map(|(x, _)| *x).collect();
                 Some(self.emit(Op::Clamp, args, Type { elem, axes }, span))
@@ -83,7 +83,7 @@ impl Sema<'_> {
             let d = Diagnostic::error("E016", span, "`uniform` takes its axes as one list");
             return self.fail(d.help("as in `uniform([B, G])`, from 0 to 1; scale the result for another range"));
         }
-        let found = self.arguments("E016", callee, args, &[may("axes")])?;
+        let found = self.arguments("E016", callee, args, &[optional("axes")])?;
         self.in_body(span, "uniform")?;
         let named = found[0].map_or(Some(vec![]), |e| self.axes_argument(e, env, None, "drawn over"))?;
         let mut lengths = vec![];
@@ -144,17 +144,17 @@ impl Sema<'_> {
             && second.label.is_none()
             && !names_axes(&second.value, env)
         {
-            let found = self.arguments("E016", callee, args, &[must("a"), must("b")])?;
+            let found = self.arguments("E016", callee, args, &[required("a"), required("b")])?;
             let a = self.operand(found[0], env);
             let b = self.operand(found[1], env);
             let (a, b) = (a?, b?);
             for x in [a, b] {
                 self.need_number(name, x.0, x.1)?;
             }
-            let elem = self.wider(a.0, b.0);
+            let elem = self.promoted(a.0, b.0);
             return self.pair(op, a, b, elem, span);
         }
-        let mut slots = vec![must("x"), may("axes")];
+        let mut slots = vec![required("x"), optional("axes")];
         if matches!(op, Reduce::Std | Reduce::Var) {
             slots.push(label("biased"));
         }
@@ -162,7 +162,7 @@ impl Sema<'_> {
             slots.extend([label("by"), label("upto")]);
         }
         if op == Reduce::Quantile {
-            slots = vec![must("x"), must("axes"), must("q")];
+            slots = vec![required("x"), required("axes"), required("q")];
         }
         let found = self.arguments("E016", callee, args, &slots)?;
         let (x, at) = self.operand(found[0], env)?;
@@ -172,7 +172,7 @@ impl Sema<'_> {
                 let q = self.real(e, env, "q", (0.0, 1.0))?;
                 (false, Some(self.number(q, false, e.span)))
             }
-            Some(e) => (self.truth_of(e, env, "biased")?, None),
+            Some(e) => (self.bool_of(e, env, "biased")?, None),
             None => (false, None),
         };
         let x = match found[1] {
@@ -242,10 +242,10 @@ impl Sema<'_> {
     fn sequence(&mut self, b: Builtin, span: Span, callee: &Name, args: &[Arg], env: &mut Env) -> Option<ExprRef> {
         let name = callee.text.as_str();
         let slots = match b {
-            Builtin::Index => vec![must("axis")],
-            Builtin::Shift => vec![must("x"), must("axis"), may("by"), may("fill")],
-            Builtin::SuffixSum | Builtin::PrefixSum => vec![must("x"), must("axis"), may("decay")],
-            _ => vec![must("x"), must("axis")],
+            Builtin::Index => vec![required("axis")],
+            Builtin::Shift => vec![required("x"), required("axis"), optional("by"), optional("fill")],
+            Builtin::SuffixSum | Builtin::PrefixSum => vec![required("x"), required("axis"), optional("decay")],
+            _ => vec![required("x"), required("axis")],
         };
         let found = self.arguments("E016", callee, args, &slots)?;
         if b == Builtin::Index {
@@ -310,7 +310,7 @@ impl Sema<'_> {
                 let op = if b == Builtin::SuffixSum { Op::SuffixSum(axis) } else { Op::PrefixSum(axis) };
                 let mut operands = [(x, at), decay];
                 let axes = self.join(&mut operands, span)?;
-                let elem = self.wider(x, decay.0);
+                let elem = self.promoted(x, decay.0);
                 let op = self.along(op, &axes);
                 let [(x, _), (decay, _)] = operands;
                 self.emit(op, vec![x, decay], Type { elem, axes }, span)
@@ -333,7 +333,7 @@ impl Sema<'_> {
                 self.need_number(name, fill.0, fill.1)?;
                 let mut operands = [(x, at), fill];
                 let axes = self.join(&mut operands, span)?;
-                let elem = self.wider(x, fill.0);
+                let elem = self.promoted(x, fill.0);
                 let op = self.along(Op::Shift { axis, by }, &axes);
                 let [(x, _), (fill, _)] = operands;
                 self.emit(op, vec![x, fill], Type { elem, axes }, span)

@@ -5,8 +5,8 @@ use crate::diag::Diagnostic;
 use crate::graph::{AxisId, Builtin, Elem, ExprRef, ForwardOutput};
 use crate::source::Span;
 
-use super::args::{may, must};
-use super::{Def, Env, LocalKind, Sema, Site, Val, describe, nearest};
+use super::args::{optional, required};
+use super::{CallSite, Def, Env, LocalKind, Sema, Val, describe, nearest};
 
 /// Bindings of a signature's axis names in one call.
 type Axes = Vec<(String, AxisId)>;
@@ -26,7 +26,7 @@ impl Sema<'_> {
             (None, Some(b)) => Some(b),
             _ => None,
         };
-        self.note_callee(callee, env.module);
+        self.record_callee(callee, env.module);
         if let Some(first) = axes.first()
             && !matches!(
                 verb,
@@ -99,7 +99,7 @@ impl Sema<'_> {
             d = d.help(format!("import it: `use {module} {{ {name} }}`"));
         } else if matches!(name, "kl" | "kl_div" | "kl_divergence" | "jsd" | "logits" | "probs") {
             d = d.help("use `full_kl(p, q, V)` from std.kl on `logp(m, roll)[V]` for the exact KL, or `k3(lp, ref)` for an estimate from the sampled tokens");
-        } else if let Some(help) = spelled_otherwise(name) {
+        } else if let Some(help) = foreign_function_help(name) {
             d = d.help(help);
         } else if let Some(near) = nearest(name, names.iter().map(String::as_str)) {
             d = d
@@ -126,12 +126,12 @@ impl Sema<'_> {
             .params
             .iter()
             .map(|p| match p.default {
-                Some(_) => may(&p.name.text),
-                None => must(&p.name.text),
+                Some(_) => optional(&p.name.text),
+                None => required(&p.name.text),
             })
             .collect();
         let found = self.arguments("E016", callee, args, &slots)?;
-        self.note_import(module, &f.name.text);
+        self.record_import(module, &f.name.text);
         self.misplaced_arguments(callee, args, &slots, env);
         let mut inner = Env::of(module);
         let mut axes: Axes = vec![];
@@ -156,7 +156,7 @@ impl Sema<'_> {
                 }
                 let at = given.map_or(callee.span, |e| e.span);
                 self.argument_type(f, p, &val, at, &mut axes)?;
-                self.note_val(p.name.span, Some(p.name.span), &val);
+                self.record_val(p.name.span, Some(p.name.span), &val);
                 inner.push(&p.name, val, LocalKind::Argument);
             }
         }
@@ -170,7 +170,7 @@ impl Sema<'_> {
         let given = f.params.iter().zip(&found);
         let given = given.filter_map(|(p, e)| Some((p.name.text.clone(), e.as_ref()?.span)));
         let args = given.collect();
-        self.sites.push(Site { span, args });
+        self.sites.push(CallSite { span, args });
         let val = self.function_body(f, &mut inner);
         let val = val.filter(|val| self.function_result(f, val, &axes).is_some());
         self.sites.pop();
@@ -193,7 +193,7 @@ impl Sema<'_> {
         )
     }
 
-    fn note_import(&mut self, module: usize, name: &str) {
+    fn record_import(&mut self, module: usize, name: &str) {
         if module > 1 {
             let name = format!("{}.{name}", self.modules[module].name);
             if !self.graph.imports.contains(&name) {
@@ -252,7 +252,7 @@ impl Sema<'_> {
         };
         if !ok {
             let got = self.quote(at);
-            let is = self.what(val);
+            let is = self.describe_val(val);
             let message = format!("{what} takes `{ty}`, and {got} is {is}");
             let mut d = Diagnostic::error("E017", at, message).label(p.name.span, "declared here");
             if let Val::Expr(x) = val
@@ -266,7 +266,7 @@ impl Sema<'_> {
         self.match_axes(&what, p.ty.axes.as_deref(), *x, at, axes)
     }
 
-    pub(crate) fn what(&self, val: &Val) -> &'static str {
+    pub(crate) fn describe_val(&self, val: &Val) -> &'static str {
         match val {
             Val::Expr(x) => match self.elem(*x) {
                 Elem::Float => "a real number",
@@ -347,7 +347,7 @@ impl Sema<'_> {
                         continue;
                     }
                     let val = self.val(value, env).unwrap_or(Val::Poison);
-                    self.note_val(name.span, Some(name.span), &val);
+                    self.record_val(name.span, Some(name.span), &val);
                     env.push(name, val, LocalKind::Binding);
                 }
                 crate::ast::StmtKind::Bad => return None,
@@ -417,7 +417,7 @@ fn patterns_text(patterns: &[AxisPattern]) -> String {
 }
 
 /// The help for a function of NumPy or PyTorch that the language writes in another way.
-fn spelled_otherwise(name: &str) -> Option<&'static str> {
+fn foreign_function_help(name: &str) -> Option<&'static str> {
     Some(match name {
         "sort" | "sorted" | "argsort" | "rank" | "topk" => {
             "`top` takes the largest, `quantile` gives a threshold, `sum(1, G, upto: x)` is the rank of `x`, and `mean(x, G, upto: x)` its running mean in sorted order"

@@ -5,7 +5,7 @@ use crate::diag::Diagnostic;
 use crate::graph::{Elem, ExprRef, Op, TextOp, Type};
 use crate::source::Span;
 
-use super::args::{label, may, must};
+use super::args::{label, optional, required};
 use super::{Env, Sema, Val, describe, nearest};
 
 /// Reserved labels: the parameters of `chat` and the variables that the run passes to a template. Neither they nor
@@ -17,7 +17,7 @@ impl Sema<'_> {
     pub(crate) fn prompt(&mut self, span: Span, callee: &Name, args: &[Arg], env: &mut Env) -> Option<Val> {
         let labels = args.iter().filter_map(|arg| Some(arg.label.as_ref()?.text.as_str()));
         let options = labels.filter(|name| !TAKEN.contains(name) && nearest(name, TAKEN.into_iter()).is_none());
-        let mut slots = vec![must("message"), may("reply"), label("system")];
+        let mut slots = vec![required("message"), optional("reply"), label("system")];
         slots.extend(options.map(label));
         let found = self.arguments("E016", callee, args, &slots)?;
         let first = found[0]?;
@@ -25,7 +25,7 @@ impl Sema<'_> {
             (Val::Rollout(r), Some(reply), None) => {
                 let history = self.history(r, first.span);
                 let said = self.val(reply, env)?;
-                let said = self.spoken(said, reply)?;
+                let said = self.chat_operand(said, reply)?;
                 self.joined(TextOp::Reply, [(history, first.span), (said, reply.span)], span)?
             }
             (Val::Rollout(_), ..) => {
@@ -43,9 +43,9 @@ impl Sema<'_> {
                 let d = Diagnostic::error("E016", reply.span, "`chat` takes a second message only after a rollout");
                 return self.fail(d.help("pass a system message by name: `chat(question, system: \"…\")`"));
             }
-            (said, None, None) => self.spoken(said, first)?,
+            (said, None, None) => self.chat_operand(said, first)?,
             (said, None, Some(system)) => {
-                let said = self.spoken(said, first)?;
+                let said = self.chat_operand(said, first)?;
                 let (s, place) = self.operand(Some(system), env)?;
                 if self.elem(s) != Elem::Text {
                     return self.wrong_type("`system` of `chat`", "text", s, place);
@@ -63,7 +63,7 @@ impl Sema<'_> {
     }
 
     /// A chat operand: a user's text, or messages.
-    fn spoken(&mut self, val: Val, e: &Expr) -> Option<ExprRef> {
+    fn chat_operand(&mut self, val: Val, e: &Expr) -> Option<ExprRef> {
         let x = self.as_expr(val, e)?;
         if matches!(self.elem(x), Elem::Text | Elem::Chat) {
             return Some(x);

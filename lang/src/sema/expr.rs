@@ -41,7 +41,7 @@ impl Sema<'_> {
         self.depth += 1;
         let val = self.kind(e, env);
         self.depth -= 1;
-        self.note_value(e, &val);
+        self.record_type(e, &val);
         val
     }
 
@@ -65,12 +65,12 @@ impl Sema<'_> {
                 return match self.val(base, env)? {
                     Val::Rollout(r) => {
                         let x = self.member(r, &member.text, member.span)?;
-                        self.note_val(member.span, None, &Val::Expr(x));
+                        self.record_val(member.span, None, &Val::Expr(x));
                         Some(Val::Expr(x))
                     }
                     Val::Expr(x) if self.is_value_of_states(x) => {
                         let end = self.state_member(x, member)?;
-                        self.note_val(member.span, None, &Val::Expr(end));
+                        self.record_val(member.span, None, &Val::Expr(end));
                         Some(Val::Expr(end))
                     }
                     Val::Poison => None,

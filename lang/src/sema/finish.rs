@@ -21,7 +21,7 @@ impl Sema<'_> {
     pub(crate) fn finish(mut self) -> (Graph, crate::source::Sources) {
         let mut nodes = std::mem::take(&mut self.nodes);
         let graph = &mut self.graph;
-        give_tokenizers(&mut nodes);
+        assign_tokenizers(&mut nodes);
         let kept = live_nodes(&mut nodes, graph);
         let nodes: Vec<Node> = nodes.into_iter().zip(kept).filter_map(|(n, keep)| keep.then_some(n)).collect();
         let nodes = compact(nodes, graph);
@@ -31,7 +31,7 @@ impl Sema<'_> {
 }
 
 /// Assigns each `answer` the tokenizer of the model that scores it.
-fn give_tokenizers(nodes: &mut [Node]) {
+fn assign_tokenizers(nodes: &mut [Node]) {
     let mut reader: BTreeMap<RolloutId, ModelId> = BTreeMap::new();
     for node in nodes.iter() {
         for f in node.kind.forwards() {

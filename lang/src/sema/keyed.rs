@@ -5,7 +5,7 @@ use crate::diag::Diagnostic;
 use crate::graph::{Elem, ExprRef, KeyMatch, Op, Reduce, Type};
 use crate::source::Span;
 
-use super::args::{label, may, must};
+use super::args::{label, optional, required};
 use super::{Env, Sema};
 
 impl Sema<'_> {
@@ -24,7 +24,7 @@ impl Sema<'_> {
                 d.help("`x == max(x, G, by: key)` marks the largest of each key, and `sum(1, G, upto: x)` is a rank"),
             );
         }
-        let mut slots = vec![must("x"), may("axes"), label("by"), label("upto")];
+        let mut slots = vec![required("x"), optional("axes"), label("by"), label("upto")];
         slots.extend(matches!(op, Reduce::Std | Reduce::Var).then(|| label("biased")));
         let found = self.arguments("E016", callee, args, &slots)?;
         if found[2].is_some() && found[3].is_some() {
@@ -51,7 +51,7 @@ impl Sema<'_> {
             operands = operands.map(|(x, at)| (self.narrow_to_named(x, named, env), at));
         }
         let ty = Type { elem, axes: self.join(&mut operands, span)? };
-        let biased = found.get(4).copied().flatten().map_or(Some(false), |e| self.truth_of(e, env, "biased"))?;
+        let biased = found.get(4).copied().flatten().map_or(Some(false), |e| self.bool_of(e, env, "biased"))?;
         let (reduction, args) = (|axes| Op::Keyed { op, axes, biased, matching }, operands.map(|(x, _)| x).to_vec());
         let over_all = self.emit(reduction(ty.axes.clone()), args.clone(), ty.clone(), span);
         let Some(named) = found[1] else {

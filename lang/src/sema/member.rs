@@ -41,7 +41,7 @@ impl Sema<'_> {
                 let d = d.help(format!("a similar one: `{near}`"));
                 return self.fail(d.guess(format!("use `{near}`"), vec![(span, near.to_string())]));
             }
-            let members = match (self.is_played(r), self.whole_of(r)) {
+            let members = match (self.has_environment(r), self.split_source(r)) {
                 (true, Some(_)) => "`observation`, `reward`, `step`, `logp` and `finished`",
                 (true, None) => "`logp`, `age`, `finished`, `reward`, `turn_reward`, `turn`, `turns` and `chat`",
                 (false, Some(_)) => "`before`, `step`, `logp` and `finished`",
@@ -52,11 +52,11 @@ impl Sema<'_> {
         };
         let rollout = self.graph.rollout(r).name.clone();
         let (message, help) = match member {
-            Member::Before | Member::Step if self.whole_of(r).is_none() => (
+            Member::Before | Member::Step if self.split_source(r).is_none() => (
                 format!("`{rollout}` is not made of steps, so it has no `{name}`"),
                 format!("divide it into steps first: `steps = split({rollout}, \"\\n\")[S: ..8]`"),
             ),
-            Member::Observation if self.whole_of(r).is_none() || !self.is_played(r) => (
+            Member::Observation if self.split_source(r).is_none() || !self.has_environment(r) => (
                 format!("`{rollout}` is not made of turns, so it has no `observation`"),
                 "split episodes first: `turns = split(play)[S: ..8]`".into(),
             ),
@@ -76,7 +76,9 @@ impl Sema<'_> {
                 format!("`{rollout}` was not sampled, so it has no `age`"),
                 "only the tokens of `generate` have one".into(),
             ),
-            Member::Reward | Member::TurnReward | Member::Turn | Member::Turns | Member::Chat if !self.is_played(r) => {
+            Member::Reward | Member::TurnReward | Member::Turn | Member::Turns | Member::Chat
+                if !self.has_environment(r) =>
+            {
                 (
                     format!("`{rollout}` has no environment, so it has no `{name}`"),
                     "use `generate(…, with: game(…))` to sample with an environment".into(),
@@ -94,7 +96,7 @@ impl Sema<'_> {
     }
 
     /// Whether the responses are episodes with an environment.
-    pub(crate) fn is_played(&self, r: RolloutId) -> bool {
+    pub(crate) fn has_environment(&self, r: RolloutId) -> bool {
         self.environment_of(r).is_some()
     }
 
@@ -117,8 +119,8 @@ impl Sema<'_> {
     }
 
     fn produced(&mut self, r: RolloutId, (member, elem): (Member, Elem), name: &str, span: Span) -> ExprRef {
-        let rollout = self.graph.rollout(self.whole_of(r).filter(|_| member == Member::Step).unwrap_or(r));
-        let per_token = member == Member::Role && self.whole_of(r).is_none()
+        let rollout = self.graph.rollout(self.split_source(r).filter(|_| member == Member::Step).unwrap_or(r));
+        let per_token = member == Member::Role && self.split_source(r).is_none()
             || matches!(
                 member,
                 Member::Step | Member::Logp | Member::Age | Member::Assistant | Member::Turn | Member::TurnReward

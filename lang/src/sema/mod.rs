@@ -103,7 +103,7 @@ pub(crate) struct Batch {
 }
 
 /// The `train` block being lowered.
-pub(crate) struct Live {
+pub(crate) struct TrainBlock {
     /// The trained model.
     pub model: ModelId,
     /// The whole statement.
@@ -114,7 +114,7 @@ pub(crate) struct Live {
 
 /// A call that is being inlined.
 #[derive(Clone, Debug)]
-pub(crate) struct Site {
+pub(crate) struct CallSite {
     /// The call.
     pub span: Span,
     /// Parameter names, with the spans of their arguments.
@@ -151,7 +151,7 @@ pub(crate) struct Sema<'a> {
     /// The step or evaluation being lowered.
     pub body: Option<Body>,
     /// The `train` block being lowered.
-    pub live: Option<Live>,
+    pub live: Option<TrainBlock>,
     /// Metrics logged so far: whether in an evaluation, the name, and its span.
     pub logged: Vec<(bool, String, Span)>,
     /// Models trained so far in the step, and where.
@@ -171,9 +171,9 @@ pub(crate) struct Sema<'a> {
     /// Functions being inlined.
     pub stack: Vec<(usize, usize)>,
     /// The calls being inlined, outermost first.
-    pub sites: Vec<Site>,
+    pub sites: Vec<CallSite>,
     /// Models already reported as having the wrong head for a verb.
-    pub unfit: BTreeSet<ModelId>,
+    pub wrong_head: BTreeSet<ModelId>,
     /// Functions that were inlined at least once.
     pub inlined: BTreeSet<(usize, usize)>,
     /// Tree nodes visited.
@@ -218,7 +218,7 @@ impl<'a> Sema<'a> {
             columns: HashMap::new(),
             stack: vec![],
             sites: vec![],
-            unfit: BTreeSet::new(),
+            wrong_head: BTreeSet::new(),
             inlined: BTreeSet::new(),
             visits: 0,
             depth: 0,
@@ -240,7 +240,7 @@ impl<'a> Sema<'a> {
 
     /// Records a diagnostic unless an identical one exists, as when a function is inlined twice.
     pub(crate) fn report(&mut self, diagnostic: Diagnostic) {
-        let diagnostic = self.seen_from_the_program(diagnostic);
+        let diagnostic = self.relocate_to_caller(diagnostic);
         let Some(diagnostic) = diagnostic else {
             return;
         };
@@ -251,7 +251,7 @@ impl<'a> Sema<'a> {
 
     /// Moves an error inside an imported function to the argument that caused it, or else to the call. At most one is
     /// kept per call.
-    fn seen_from_the_program(&mut self, mut d: Diagnostic) -> Option<Diagnostic> {
+    fn relocate_to_caller(&mut self, mut d: Diagnostic) -> Option<Diagnostic> {
         let own = FileId(0);
         // These errors are in the library's own text.
         let of_text = ["E001", "E010", "E011", "E014", "E015", "E040", "E041"];

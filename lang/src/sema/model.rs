@@ -5,7 +5,7 @@ use crate::diag::Diagnostic;
 use crate::graph::{Base, Dtype, Init, Lora, Model, ModelId, ModelKind, Per};
 use crate::source::Span;
 
-use super::args::{label, may, must};
+use super::args::{label, optional, required};
 use super::{Def, Env, Sema, nearest};
 
 /// The kinds of models.
@@ -72,7 +72,7 @@ impl Sema<'_> {
                         .help("use `random(config: checkpoint)` for randomly initialised weights"),
                 );
             }
-            let found = self.arguments("E016", random, inner, &[may("config")])?;
+            let found = self.arguments("E016", random, inner, &[optional("config")])?;
             init = Init::Random;
             at = found[0].or(at);
         }
@@ -127,10 +127,10 @@ impl Sema<'_> {
         };
         let frozen = callee.text == "frozen";
         let slots: &[_] = match callee.text.as_str() {
-            "frozen" => &[must("model"), label("dtype")],
+            "frozen" => &[required("model"), label("dtype")],
             // `checkpoint`, `init` and `per` are read with the model's kind.
             "scalar" => &[
-                may("checkpoint"),
+                optional("checkpoint"),
                 label("dtype"),
                 label("optim"),
                 label("lora"),
@@ -138,7 +138,14 @@ impl Sema<'_> {
                 label("per"),
                 label("balance"),
             ],
-            _ => &[may("checkpoint"), label("dtype"), label("optim"), label("lora"), label("init"), label("balance")],
+            _ => &[
+                optional("checkpoint"),
+                label("dtype"),
+                label("optim"),
+                label("lora"),
+                label("init"),
+                label("balance"),
+            ],
         };
         let Some(found) = self.arguments("E016", callee, args, slots) else {
             return;
@@ -179,7 +186,7 @@ impl Sema<'_> {
                 Diagnostic::error("E016", e.span, "`lora` needs `rank:`").help("as in `lora: {rank: 16, alpha: 32}`"),
             );
         };
-        let rank = self.whole(rank, &mut env, "rank", (1, RANK))?;
+        let rank = self.integer(rank, &mut env, "rank", (1, RANK))?;
         let alpha = match found[1] {
             Some(a) => self.real_where(a, &mut env, "alpha", |v| v > 0.0 && v.is_finite(), "above 0")?,
             None => rank as f64,

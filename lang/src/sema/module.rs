@@ -263,7 +263,7 @@ impl Sema<'_> {
             self.duplicate(name, first);
             return;
         }
-        self.note_def(name.span, name.span, &def);
+        self.record_def(name.span, name.span, &def);
         self.modules[module].names.insert(name.text.clone(), (def, name.span));
     }
 

@@ -48,7 +48,7 @@ impl Sema<'_> {
                 let elem = match op {
                     Binary::Lt | Binary::Le | Binary::Gt | Binary::Ge => Elem::Bool,
                     Binary::Div | Binary::Pow => Elem::Float,
-                    _ => self.wider(a.0, b.0),
+                    _ => self.promoted(a.0, b.0),
                 };
                 self.pair(op, a, b, elem, span)
             }
@@ -64,7 +64,7 @@ impl Sema<'_> {
     }
 
     /// The promoted type of two numbers: `Int` only if both are.
-    pub(crate) fn wider(&self, a: ExprRef, b: ExprRef) -> Elem {
+    pub(crate) fn promoted(&self, a: ExprRef, b: ExprRef) -> Elem {
         match (self.elem(a), self.elem(b)) {
             (Elem::Int, Elem::Int) => Elem::Int,
             _ => Elem::Float,

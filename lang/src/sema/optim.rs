@@ -4,7 +4,7 @@ use crate::ast::{Expr, ExprKind};
 use crate::diag::Diagnostic;
 use crate::graph::{Const, ExprRef, Moments, Optim};
 
-use super::args::{label, must};
+use super::args::{label, required};
 use super::{Env, Sema};
 
 /// The range that [`is_decay`] accepts, for messages.
@@ -25,7 +25,7 @@ impl Sema<'_> {
             );
         }
         let slots = [
-            must("lr"),
+            required("lr"),
             label("beta1"),
             label("beta2"),
             label("betas"),

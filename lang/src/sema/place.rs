@@ -5,7 +5,7 @@ use crate::diag::Diagnostic;
 use crate::graph::{Cluster, Placed, Setting, WrittenPlan};
 use crate::source::Span;
 
-use super::args::{ROWS, label, must};
+use super::args::{ROWS, label, required};
 use super::{Env, Sema, nearest};
 
 /// The maximum number of devices in a cluster or a range.
@@ -13,29 +13,29 @@ const DEVICES: usize = 1_000_000;
 
 /// The type of a setting's value.
 #[derive(Clone, Copy, PartialEq)]
-enum Reads {
+enum SettingType {
     Int,
     Bool,
     Word(&'static [&'static str]),
 }
 
 /// The settings of a placed call.
-const SETTINGS: [(&str, Reads); 11] = [
-    ("dp", Reads::Int),
-    ("tp", Reads::Int),
-    ("pp", Reads::Int),
-    ("ep", Reads::Int),
-    ("cp", Reads::Int),
-    ("sp", Reads::Bool),
-    ("zero", Reads::Int),
-    ("micro", Reads::Int),
-    ("decode", Reads::Int),
-    ("recompute", Reads::Bool),
-    ("offload", Reads::Word(&["host", "optimizer", "none"])),
+const SETTINGS: [(&str, SettingType); 11] = [
+    ("dp", SettingType::Int),
+    ("tp", SettingType::Int),
+    ("pp", SettingType::Int),
+    ("ep", SettingType::Int),
+    ("cp", SettingType::Int),
+    ("sp", SettingType::Bool),
+    ("zero", SettingType::Int),
+    ("micro", SettingType::Int),
+    ("decode", SettingType::Int),
+    ("recompute", SettingType::Bool),
+    ("offload", SettingType::Word(&["host", "optimizer", "none"])),
 ];
 
 /// Settings that change results, and where each belongs.
-const MATHEMATICS: [(&str, &str); 17] = [
+const RESULT_SETTINGS: [(&str, &str); 17] = [
     ("temperature", "`generate(…)`"),
     ("top_p", "`generate(…)`"),
     ("min_p", "`generate(…)`"),
@@ -93,11 +93,11 @@ impl Sema<'_> {
         let found = self.arguments("E016", callee, args, &slots)?;
         let mut env = Env::of(0);
         let nodes = match found[0] {
-            Some(n) => self.whole(n, &mut env, "nodes", (1, DEVICES))?,
+            Some(n) => self.integer(n, &mut env, "nodes", (1, DEVICES))?,
             None => 1,
         };
         let gpus = match found[1] {
-            Some(n) => self.whole(n, &mut env, "gpus", (1, DEVICES))?,
+            Some(n) => self.integer(n, &mut env, "gpus", (1, DEVICES))?,
             None => 1,
         };
         let device = match found[2] {
@@ -115,10 +115,10 @@ impl Sema<'_> {
                     .help("as in `on gpus(0, 8)`: the first device, and one past the last"),
             );
         }
-        let found = self.arguments("E016", callee, args, &[must("from"), must("to")])?;
+        let found = self.arguments("E016", callee, args, &[required("from"), required("to")])?;
         let mut env = Env::of(0);
-        let lo = self.whole(found[0]?, &mut env, "from", (0, DEVICES))?;
-        let hi = self.whole(found[1]?, &mut env, "to", (0, DEVICES))?;
+        let lo = self.integer(found[0]?, &mut env, "from", (0, DEVICES))?;
+        let hi = self.integer(found[1]?, &mut env, "to", (0, DEVICES))?;
         if hi <= lo {
             return self.fail(
                 Diagnostic::error("E018", call.devices.span, format!("`gpus({lo}, {hi})` is an empty range"))
@@ -157,7 +157,7 @@ impl Sema<'_> {
                     .help("as in `{ dp: 4, tp: 2 }`"),
             );
         };
-        let Some((_, reads)) = SETTINGS.iter().find(|(n, _)| *n == name.text) else {
+        let Some((_, ty)) = SETTINGS.iter().find(|(n, _)| *n == name.text) else {
             return self.no_setting(name);
         };
         if placed.spans.iter().any(|(n, _)| *n == name.text) {
@@ -166,10 +166,10 @@ impl Sema<'_> {
         let mut env = Env::of(0);
         let e = &option.value;
         let lowest = usize::from(name.text != "zero");
-        let value = match reads {
-            Reads::Int => Setting::Int(self.whole(e, &mut env, &name.text, (lowest, ROWS))?),
-            Reads::Bool => Setting::Bool(self.truth_of(e, &mut env, &name.text)?),
-            Reads::Word(words) => {
+        let value = match ty {
+            SettingType::Int => Setting::Int(self.integer(e, &mut env, &name.text, (lowest, ROWS))?),
+            SettingType::Bool => Setting::Bool(self.bool_of(e, &mut env, &name.text)?),
+            SettingType::Word(words) => {
                 let word = match &e.kind {
                     ExprKind::Bool(false) => "none".to_string(),
                     _ => self.word(e, &name.text)?,
@@ -201,7 +201,7 @@ impl Sema<'_> {
 
     /// P215 for a setting that would change results; E016 for an unknown one.
     fn no_setting<T>(&mut self, name: &Name) -> Option<T> {
-        if let Some((_, belongs)) = MATHEMATICS.iter().find(|(n, _)| *n == name.text) {
+        if let Some((_, belongs)) = RESULT_SETTINGS.iter().find(|(n, _)| *n == name.text) {
             return self.fail(
                 Diagnostic::error(
                     "P215",

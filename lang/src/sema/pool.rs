@@ -10,17 +10,17 @@ use crate::graph::{
 };
 use crate::source::Span;
 
-use super::args::{ROWS, label, must};
+use super::args::{ROWS, label, required};
 use super::{Batch, Env, Sema, Val};
 
 impl Sema<'_> {
     /// `pool(size: 512, per: sums) { said: rollout, adv: float[G] }`
     pub(crate) fn pool(&mut self, d: &ast::Data, callee: &Name, args: &[Arg]) -> Option<Data> {
-        let found = self.arguments("E016", callee, args, &[must("size"), label("per")])?;
-        let size = self.whole(found[0]?, &mut Env::of(0), "size", (1, ROWS))?;
+        let found = self.arguments("E016", callee, args, &[required("size"), label("per")])?;
+        let size = self.integer(found[0]?, &mut Env::of(0), "size", (1, ROWS))?;
         let per = match found[1] {
             Some(Expr { kind: ExprKind::Name(text), span, .. }) => {
-                Some(self.data_set(&Name { text: text.clone(), span: *span })?)
+                Some(self.dataset(&Name { text: text.clone(), span: *span })?)
             }
             Some(e) => return self.bad_option(e, "per", "the name of a data set"),
             None => None,
@@ -108,9 +108,9 @@ impl Sema<'_> {
                 );
             }
         };
-        self.note_callee(callee, 0);
+        self.record_callee(callee, 0);
         let slots = Vec::from_iter(
-            [must("axes"), label("where")].into_iter().chain(pool.columns.iter().map(|c| label(&c.name))),
+            [required("axes"), label("where")].into_iter().chain(pool.columns.iter().map(|c| label(&c.name))),
         );
         let found = self.arguments("E016", callee, args, &slots)?;
         let axes = self.appended_axes(&pool, found[0]?, env)?;

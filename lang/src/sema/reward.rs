@@ -5,7 +5,7 @@ use crate::diag::Diagnostic;
 use crate::graph::{AxisId, Elem, ExprRef, Node, NodeKind, Op, RewardId, Type, With};
 use crate::source::Span;
 
-use super::args::must;
+use super::args::required;
 use super::{Def, Env, Sema, describe};
 
 impl Sema<'_> {
@@ -82,7 +82,7 @@ impl Sema<'_> {
             return self.fail(refusal);
         }
         let (callee, args) = self.source_call(e)?;
-        self.note_callee(callee, 0);
+        self.record_callee(callee, 0);
         let r = match self.item(&callee.text, 0) {
             Some(Def::Reward(r)) if self.graph.rewards[r.0 as usize].turns.is_some() => r,
             Some(Def::Poison) => return None,
@@ -107,7 +107,7 @@ impl Sema<'_> {
     ) -> Option<Vec<(ExprRef, Span)>> {
         let params = self.graph.rewards[r.0 as usize].params.clone();
         let declared = self.graph.rewards[r.0 as usize].span;
-        let slots: Vec<_> = params.iter().map(|(n, _)| must(n)).collect();
+        let slots: Vec<_> = params.iter().map(|(n, _)| required(n)).collect();
         let found = self.arguments("E034", callee, args, &slots)?;
         self.misplaced_arguments(callee, args, &slots, env);
         let mut operands = vec![];

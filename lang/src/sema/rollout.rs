@@ -8,7 +8,7 @@ use crate::graph::{
 };
 use crate::source::Span;
 
-use super::args::{GROUP, ROWS, TOKENS, label, may, must};
+use super::args::{GROUP, ROWS, TOKENS, label, optional, required};
 use super::{Def, Env, LocalKind, Origin, Sema, Val, describe};
 
 impl Sema<'_> {
@@ -25,8 +25,8 @@ impl Sema<'_> {
         let with = args.iter().find(|arg| arg.label.as_ref().is_some_and(|l| l.text == "with"));
         let has_agent = with.map_or(Some(false), |arg| self.is_agent(&arg.value));
         let slots = [
-            must("model"),
-            if has_agent == Some(false) { must("prompt") } else { may("prompt") },
+            required("model"),
+            if has_agent == Some(false) { required("prompt") } else { optional("prompt") },
             label("temperature"),
             label("top_p"),
             label("top_k"),
@@ -68,11 +68,11 @@ impl Sema<'_> {
             None => None,
         };
         let top_k = match found[4] {
-            Some(e) => Some(self.whole(e, env, "top_k", (1, ROWS))?),
+            Some(e) => Some(self.integer(e, env, "top_k", (1, ROWS))?),
             None => None,
         };
         let min_tokens = match found[5] {
-            Some(e) => self.whole(e, env, "min_tokens", (0, TOKENS))?,
+            Some(e) => self.integer(e, env, "min_tokens", (0, TOKENS))?,
             None => 0,
         };
         let stop = match found[6] {
@@ -84,7 +84,7 @@ impl Sema<'_> {
             None => None,
         };
         let excludes_stop = match found[11] {
-            Some(e) => !self.truth_of(e, env, "include_stop")?,
+            Some(e) => !self.bool_of(e, env, "include_stop")?,
             None => false,
         };
         let sampling = Sampling {
@@ -95,7 +95,7 @@ impl Sema<'_> {
             stop,
             min_p,
             excludes_stop,
-            renormalize: found[12].map_or(Some(false), |e| self.truth_of(e, env, "renormalize"))?,
+            renormalize: found[12].map_or(Some(false), |e| self.bool_of(e, env, "renormalize"))?,
         };
         let stale = match found[7] {
             Some(e) => self.stale(e, env)?,
@@ -162,8 +162,8 @@ impl Sema<'_> {
     fn stale(&mut self, e: &Expr, env: &mut Env) -> Option<Stale> {
         match &e.kind {
             ExprKind::Range { lo: Some(lo), hi: Some(hi) } => {
-                let newest = self.whole(lo, env, "stale", (0, Staleness::MAX))?;
-                let oldest = self.whole(hi, env, "stale", (0, Staleness::MAX))?;
+                let newest = self.integer(lo, env, "stale", (0, Staleness::MAX))?;
+                let oldest = self.integer(hi, env, "stale", (0, Staleness::MAX))?;
                 if newest > oldest {
                     let d = Diagnostic::error("E018", e.span, format!("`stale: {newest}..{oldest}` is an empty range"));
                     return self.fail(d.help(format!("the smaller age comes first: `{oldest}..{newest}`")));
@@ -173,7 +173,7 @@ impl Sema<'_> {
             ExprKind::Paren(inner) => self.stale(inner, env),
             ExprKind::Range { .. } => self.bad_option(e, "stale", "a closed range"),
             _ => {
-                let k = self.whole(e, env, "stale", (0, ROWS))?;
+                let k = self.integer(e, env, "stale", (0, ROWS))?;
                 if k > 1 {
                     let d = Diagnostic::warning(
                         "L014",
@@ -199,7 +199,7 @@ impl Sema<'_> {
         env: &mut Env,
         name: &Name,
     ) -> Option<Val> {
-        let found = self.arguments("E016", callee, args, &[must("prompt"), may("text")])?;
+        let found = self.arguments("E016", callee, args, &[required("prompt"), optional("text")])?;
         let scope = self.in_body(span, "answer")?;
         if self.graph.models.is_empty() {
             return self.fail(Diagnostic::error(
@@ -266,7 +266,7 @@ impl Sema<'_> {
 
     /// Another `chat` column of the dataset that has the `chat` column `column`.
     fn other_chat(&self, column: &str) -> Option<&str> {
-        let data = self.data_sets().next()?;
+        let data = self.datasets().next()?;
         let chats = data.columns.iter().filter(|c| c.elem == Elem::Chat);
         let names: Vec<&str> = chats.map(|c| c.name.as_str()).collect();
         let known = names.contains(&column);
@@ -368,7 +368,7 @@ impl Sema<'_> {
                     .help("leave it out for one response per prompt, or introduce an axis with a new name"),
             );
         }
-        let max = self.whole(max, env, &tokens.name.text, (1, TOKENS))?;
+        let max = self.integer(max, env, &tokens.name.text, (1, TOKENS))?;
         let parents = [&[rows], &over[..], group.as_slice()].concat();
         self.fits_one_call(&parents, max, tokens.span)?;
         if !self.free_name(&tokens.name, env) {
@@ -376,7 +376,7 @@ impl Sema<'_> {
         }
         let axis = self.new_axis(&tokens.name.text, AxisSize::Ragged(max), parents, tokens.span);
         let at = tokens.name.span;
-        self.note_val(at, Some(at), &Val::Axis(axis));
+        self.record_val(at, Some(at), &Val::Axis(axis));
         env.push(&tokens.name, Val::Axis(axis), LocalKind::Axis);
         self.graph.rollouts.push(Rollout { name: name.text.clone(), rows, over, group, tokens: axis });
         Some((RolloutId(self.graph.rollouts.len() as u32 - 1), max))
@@ -386,7 +386,7 @@ impl Sema<'_> {
     fn group(&mut self, g: &AxisBinder, callee: &Name, binders: &[AxisBinder], env: &mut Env) -> Option<AxisId> {
         match &g.size {
             Some(Size::Fixed(n)) => {
-                let n = self.whole(n, env, &g.name.text, (1, GROUP))?;
+                let n = self.integer(n, env, &g.name.text, (1, GROUP))?;
                 if let Some((Val::Axis(known), first)) = env.find(&g.name.text).map(|l| (l.val.clone(), l.span))
                     && self.fixed_size(known) == Some(n)
                     && !self.is_rows(known)
@@ -401,7 +401,7 @@ impl Sema<'_> {
                     return None;
                 }
                 let axis = self.new_axis(&g.name.text, AxisSize::Fixed(n), vec![], g.span);
-                self.note_val(g.name.span, Some(g.name.span), &Val::Axis(axis));
+                self.record_val(g.name.span, Some(g.name.span), &Val::Axis(axis));
                 env.push(&g.name, Val::Axis(axis), LocalKind::Axis);
                 Some(axis)
             }

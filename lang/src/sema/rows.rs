@@ -16,7 +16,7 @@ impl Sema<'_> {
             None => Val::Poison,
         };
         if free {
-            self.note_val(name.span, Some(name.span), &val);
+            self.record_val(name.span, Some(name.span), &val);
             env.push(name, val, LocalKind::Axis);
         }
     }
@@ -32,11 +32,11 @@ impl Sema<'_> {
         let callee = Name { text: "rows".into(), span: name.span };
         let found = self.arguments("E016", &callee, options, &[label("limit"), label("rounds")])?;
         let rounds = match found[1] {
-            Some(e) => self.whole(e, env, "rounds", (1, ROWS))?,
+            Some(e) => self.integer(e, env, "rounds", (1, ROWS))?,
             None => 1,
         };
         let limit = match found[0] {
-            Some(e) => Some(self.whole(e, env, "limit", (1, ROWS))?),
+            Some(e) => Some(self.integer(e, env, "limit", (1, ROWS))?),
             None => None,
         };
         if let (Some(n), Some(e), Some(size)) = (limit, found[0], self.fixed_size(parent).map(|size| size * rounds))
@@ -151,7 +151,7 @@ impl Sema<'_> {
             (l.val.clone(), l.span)
         });
         if let Some((val, def)) = &local {
-            self.note_val(of.span, Some(*def), val);
+            self.record_val(of.span, Some(*def), val);
         }
         match local.map(|(val, _)| val) {
             Some(Val::Axis(a)) if self.is_rows(a) => Some(a),

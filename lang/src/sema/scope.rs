@@ -67,7 +67,7 @@ impl Sema<'_> {
         if let Some(local) = env.find(name) {
             local.used = true;
             let (val, def) = (local.val.clone(), local.span);
-            self.note_val(span, Some(def), &val);
+            self.record_val(span, Some(def), &val);
             return match val {
                 Val::Poison => None,
                 val => Some(val),
@@ -77,11 +77,11 @@ impl Sema<'_> {
             && let Some(column) = self.column(name, span)
         {
             let def = self.graph.expr(column).span;
-            self.note_val(span, Some(def), &Val::Expr(column));
+            self.record_val(span, Some(def), &Val::Expr(column));
             return Some(Val::Expr(column));
         }
         if let Some((def, at)) = self.item_at(name, env.module) {
-            self.note_def(span, at, &def);
+            self.record_def(span, at, &def);
             return self.item_value(&def, name, span);
         }
         let counter = match name {
@@ -92,7 +92,7 @@ impl Sema<'_> {
             }
         };
         let val = Val::Expr(self.counter(counter, span));
-        self.note_val(span, None, &val);
+        self.record_val(span, None, &val);
         Some(val)
     }
 
@@ -165,7 +165,7 @@ impl Sema<'_> {
 
     /// The columns of the data that a body reads: `` `d { question: text, … }` ``.
     fn near_columns(&self, env: &Env) -> Option<String> {
-        let data = self.data_sets().next().filter(|_| env.module == 0)?;
+        let data = self.datasets().next().filter(|_| env.module == 0)?;
         Some(format!("`data {} = … {{ … }}`", data.name))
     }
 
@@ -225,13 +225,13 @@ impl Sema<'_> {
     /// A column of which a built-in name may be a misspelling.
     fn near_column(&self, name: &str, env: &Env) -> Option<String> {
         Builtin::named(name).filter(|_| env.columns)?;
-        let data = self.data_sets().next()?;
+        let data = self.datasets().next()?;
         let names = data.columns.iter().map(|c| c.name.as_str());
         nearest(name, names).map(str::to_string)
     }
 
     fn column_list(&self, env: &Env) -> Option<String> {
-        let data = self.data_sets().next()?;
+        let data = self.datasets().next()?;
         if !env.columns || data.columns.is_empty() {
             return None;
         }
@@ -241,7 +241,7 @@ impl Sema<'_> {
 
     fn names_in_scope(&self, env: &Env) -> Vec<String> {
         let mut names: Vec<String> = env.locals.iter().map(|l| l.name.clone()).collect();
-        for data in self.data_sets().filter(|_| env.columns) {
+        for data in self.datasets().filter(|_| env.columns) {
             names.extend(data.columns.iter().map(|c| c.name.clone()));
         }
         for m in [env.module, 1] {

@@ -8,7 +8,7 @@ use crate::graph::{
 };
 use crate::source::Span;
 
-use super::args::{GROUP, label, must};
+use super::args::{GROUP, label, required};
 use super::{Env, Origin, Sema, Val};
 
 /// The arguments of a `pick` or a `top`.
@@ -35,8 +35,8 @@ impl Sema<'_> {
         name: Option<&Name>,
     ) -> Option<Val> {
         let slots = match b {
-            Builtin::Top => vec![must("x"), must("axis"), label("by"), label("k")],
-            _ => vec![must("x"), must("axis"), must("index")],
+            Builtin::Top => vec![required("x"), required("axis"), label("by"), label("k")],
+            _ => vec![required("x"), required("axis"), required("index")],
         };
         let found = self.arguments("E016", callee, args, &slots)?;
         let at = found[0]?.span;
@@ -53,7 +53,7 @@ impl Sema<'_> {
             }
             Val::Poison => None,
             other => {
-                let (text, is) = (self.quote(at), self.what(&other));
+                let (text, is) = (self.quote(at), self.describe_val(&other));
                 let verb = &callee.text;
                 self.fail(Diagnostic::error(
                     "E017",
@@ -84,7 +84,7 @@ impl Sema<'_> {
         if b != Builtin::Top {
             let (by, at) = self.operand(found[2], env)?;
             self.need_number(name, by, at)?;
-            let by = self.beside_steps(by, of.0);
+            let by = self.match_step_layout(by, of.0);
             let has_tokens = [of.0, by].iter().any(|x| self.ty(*x).axes.iter().any(|a| self.is_ragged(*a)));
             if has_tokens || self.is_rows(axis) {
                 self.outside(by, at, axis, name)?;
@@ -108,7 +108,7 @@ impl Sema<'_> {
                 format!("{text} has no axis `{g}`, so it cannot order the responses along it"),
             ));
         }
-        let count = self.whole(k, env, "k", (1, GROUP))?;
+        let count = self.integer(k, env, "k", (1, GROUP))?;
         if count > size {
             let g = self.axis_name(axis).to_string();
             let introduced = self.graph.axis(axis).span;
@@ -297,7 +297,7 @@ impl Sema<'_> {
         let of = self.graph.rollout(from).clone();
         let tokens = self.index(of.tokens, e.span);
         let prompt = self.narrow_to(prompt, of.rows);
-        let prompt = self.beside_steps(prompt, tokens);
+        let prompt = self.match_step_layout(prompt, tokens);
         if let Some(stray) = self.ty(prompt).axes.iter().find(|a| !self.ty(tokens).axes.contains(a)) {
             let d = Diagnostic::error(
                 "E030",

@@ -7,7 +7,7 @@ use crate::diag::Diagnostic;
 use crate::graph::{Elem, Engine, EngineKind, Judge, Reward, RewardSource, Transfer, header_variables};
 use crate::source::Span;
 
-use super::args::{TOKENS, WORKERS, label, must};
+use super::args::{TOKENS, WORKERS, label, required};
 use super::{Env, Sema};
 
 /// A header with one of these in its name carries a secret.
@@ -34,7 +34,7 @@ impl Sema<'_> {
         };
         let (callee, args) = self.source_call(e)?;
         let slots = [
-            must("url"),
+            required("url"),
             label("timeout"),
             label("workers"),
             label("token"),
@@ -49,7 +49,7 @@ impl Sema<'_> {
             return self.bad_option(found[0]?, "url", "the URL of a server, or a list of them");
         }
         for url in Engine::split_urls(&url) {
-            self.web_address(&url, found[0]?.span, "E018")?;
+            self.check_url(&url, found[0]?.span, "E018")?;
         }
         let (admin, transfer) = match (kind, found[4]) {
             (_, None) => (None, Transfer::Disk),
@@ -64,7 +64,7 @@ impl Sema<'_> {
             kind,
             url,
             timeout: found[1].map_or(Some(600.0), |e| self.real(e, env, "timeout", (1e-3, 1e9)))?,
-            workers: found[2].map_or(Some(256), |e| self.whole(e, env, "workers", (1, WORKERS)))?,
+            workers: found[2].map_or(Some(256), |e| self.integer(e, env, "workers", (1, WORKERS)))?,
             token: match found[3] {
                 Some(e) => self.variable_names(e, env, "token")?.pop(),
                 None => None,
@@ -97,7 +97,7 @@ impl Sema<'_> {
             "body",
             "proxy",
         ];
-        let slots: Vec<_> = ["model", "prompt", "url"].map(must).into_iter().chain(options.map(label)).collect();
+        let slots: Vec<_> = ["model", "prompt", "url"].map(required).into_iter().chain(options.map(label)).collect();
         let found = self.arguments("E016", callee, args, &slots)?;
         let env = &mut Env::of(0);
         let judge = Judge {
@@ -133,7 +133,7 @@ impl Sema<'_> {
             return self.fail(d.help(format!("write `{{{unseen}}}` where it belongs in the prompt")));
         }
         let url = self.text_of(found[2]?, env, "url")?;
-        let source = self.web_source((url, found[2]?.span), found[7], Some(judge))?;
+        let source = self.http_source((url, found[2]?.span), found[7], Some(judge))?;
         let mut reward = self.reward_of(r, (params, result), source, "token", &found[3..7])?;
         reward.timeout.get_or_insert(300.0);
         Some(reward)
@@ -162,7 +162,7 @@ impl Sema<'_> {
             }
         }
         if let Some(e) = max_tokens {
-            fields.insert("max_tokens".into(), self.whole(e, env, "max_tokens", (1, TOKENS))?.into());
+            fields.insert("max_tokens".into(), self.integer(e, env, "max_tokens", (1, TOKENS))?.into());
         }
         Some(fields)
     }
@@ -209,13 +209,13 @@ impl Sema<'_> {
         self.fail(d.help("its first group is the result, as in `\"Total: ([0-9]+)\"`"))
     }
 
-    pub(super) fn web_source(
+    pub(super) fn http_source(
         &mut self,
         (url, span): (String, Span),
         headers: Option<&Expr>,
         judge: Option<Judge>,
     ) -> Option<RewardSource> {
-        self.web_address(&url, span, "E034")?;
+        self.check_url(&url, span, "E034")?;
         let headers = match headers {
             Some(e) => self.headers(e)?,
             None => vec![],
@@ -223,7 +223,7 @@ impl Sema<'_> {
         Some(RewardSource::Http { url, span, headers, judge: judge.map(Box::new) })
     }
 
-    fn web_address(&mut self, text: &str, span: Span, code: &str) -> Option<()> {
+    fn check_url(&mut self, text: &str, span: Span, code: &str) -> Option<()> {
         let Some(help) = crate::graph::url_mistake(text) else {
             return Some(());
         };

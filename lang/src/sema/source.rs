@@ -5,7 +5,7 @@ use crate::diag::Diagnostic;
 use crate::graph::{Agent, Column, Const, Data, DataFormat, Elem, PythonOptions, Reward, RewardSource};
 use crate::source::Span;
 
-use super::args::{ROWS, TOKENS, WORKERS, label, may, must};
+use super::args::{ROWS, TOKENS, WORKERS, label, optional, required};
 use super::{Env, Sema, nearest};
 
 /// The sources of external rewards.
@@ -23,10 +23,10 @@ impl Sema<'_> {
             return self.no_source("data", callee, &names);
         };
         let slots: &[_] = match format {
-            DataFormat::Hf => &[must("id"), label("split"), label("config")],
+            DataFormat::Hf => &[required("id"), label("split"), label("config")],
             DataFormat::Pool => return self.pool(d, callee, args),
             DataFormat::Range => return self.numbered_rows(d, callee, args),
-            _ => &[must("path")],
+            _ => &[required("path")],
         };
         let found = self.arguments("E016", callee, args, slots)?;
         let mut named = |i: usize, what: &str| match found.get(i).copied().flatten() {
@@ -52,13 +52,13 @@ impl Sema<'_> {
 
     /// `range(1000)`, `range(1000, 1200) { id: int }`
     fn numbered_rows(&mut self, d: &ast::Data, callee: &Name, args: &[Arg]) -> Option<Data> {
-        let found = self.arguments("E016", callee, args, &[must("start"), may("stop")])?;
+        let found = self.arguments("E016", callee, args, &[required("start"), optional("stop")])?;
         let env = &mut Env::of(0);
         let start = match found[1] {
-            Some(_) => self.whole(found[0]?, env, "start", (0, ROWS))?,
+            Some(_) => self.integer(found[0]?, env, "start", (0, ROWS))?,
             None => 0,
         };
-        let stop = self.whole(found[1].or(found[0])?, env, "stop", (start + 1, start + NUMBERED))?;
+        let stop = self.integer(found[1].or(found[0])?, env, "stop", (start + 1, start + NUMBERED))?;
         let columns = self.declared_columns(d)?;
         let mut numbered = columns.iter().enumerate();
         if let Some((_, column)) = numbered.find(|(i, c)| *i > 0 || c.elem != Elem::Int) {
@@ -201,7 +201,7 @@ impl Sema<'_> {
             _ => return self.no_source("reward", callee, &REWARDS),
         };
         let secrets = if first == "url" { "token" } else { "env" };
-        let mut slots = vec![must(first), label("timeout"), label("otherwise"), label("workers"), label(secrets)];
+        let mut slots = vec![required(first), label("timeout"), label("otherwise"), label("workers"), label(secrets)];
         slots.extend(is_env.then(|| label("turns")));
         slots.extend((callee.text == "http").then(|| label("headers")));
         let is_python = callee.text == "python";
@@ -214,7 +214,7 @@ impl Sema<'_> {
         let (at, mut env) = (found[0]?, Env::of(0));
         let text = self.text_of(at, &mut env, first)?;
         let source = match first {
-            "url" => self.web_source((text, at.span), option("headers"), None)?,
+            "url" => self.http_source((text, at.span), option("headers"), None)?,
             _ => self.local_source(first, text, at.span)?,
         };
         let mut reward = self.reward_of(r, (params, result), source, secrets, &found[1..5])?;
@@ -223,7 +223,7 @@ impl Sema<'_> {
         }
         if is_agent {
             let tokens =
-                option("tokens").map_or(Some(None), |e| self.whole(e, &mut env, "tokens", (2, ROWS)).map(Some))?;
+                option("tokens").map_or(Some(None), |e| self.integer(e, &mut env, "tokens", (2, ROWS)).map(Some))?;
             reward.options.agent = Some(Agent { tokens });
         }
         if let Some(e) = option("show") {
@@ -237,7 +237,7 @@ impl Sema<'_> {
                 let d = Diagnostic::error("E016", callee.span, format!("`{}` needs `turns:`", r.name.text));
                 return self.fail(d.help("as in `turns: 4`: the maximum number of model turns in an episode"));
             };
-            reward.turns = Some(self.whole(e, &mut env, "turns", (1, TOKENS))?);
+            reward.turns = Some(self.integer(e, &mut env, "turns", (1, TOKENS))?);
         }
         Some(reward)
     }
@@ -262,7 +262,7 @@ impl Sema<'_> {
             None => None,
         };
         let workers = match found[2] {
-            Some(e) => Some(self.whole(e, &mut env, "workers", (1, WORKERS))?),
+            Some(e) => Some(self.integer(e, &mut env, "workers", (1, WORKERS))?),
             None => None,
         };
         let secrets = match found[3] {

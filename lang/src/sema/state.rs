@@ -5,7 +5,7 @@ use crate::diag::Diagnostic;
 use crate::graph::{Const, DataId, Elem, ModelId, ModelKind, Node, NodeKind, Scope, State, StateId, Type};
 use crate::source::Span;
 
-use super::args::must;
+use super::args::required;
 use super::{Def, Env, Sema, Val};
 
 impl Sema<'_> {
@@ -68,7 +68,7 @@ impl Sema<'_> {
         });
         let (data, key) = match keyed.filter(|_| self.item(&of.text, 0).is_none()) {
             Some(keyed) => keyed,
-            None => (self.data_set(of)?, None),
+            None => (self.dataset(of)?, None),
         };
         self.not_a_pool(data, of.span, "have states", "give the pool another column")?;
         Some((data, key))
@@ -115,7 +115,7 @@ impl Sema<'_> {
         self.nexts.push((name.text.clone(), name.span));
         let found = self.item_at(&name.text, 0);
         if let Some((def, at)) = &found {
-            self.note_def(name.span, *at, def);
+            self.record_def(name.span, *at, def);
         }
         let done = match found.map(|(def, _)| def) {
             Some(Def::State(s)) => self.next_state(s, name, value, span, env),
@@ -275,8 +275,8 @@ impl Sema<'_> {
                 }
             }
             ExprKind::Call { callee, args, axes } if callee.text == "lerp" && axes.is_empty() => {
-                self.note_callee(callee, 0);
-                let slots = [must("from"), must("to"), must("rate")];
+                self.record_callee(callee, 0);
+                let slots = [required("from"), required("to"), required("rate")];
                 let found = self.arguments("E016", callee, args, &slots)?;
                 let from = found[0]?;
                 let Val::Model(first) = self.val(from, env)? else {

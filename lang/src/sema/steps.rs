@@ -9,7 +9,7 @@ use crate::diag::Diagnostic;
 use crate::graph::{AxisId, AxisSize, Binary, Const, Elem, ExprRef, NodeKind, Op, Rollout, RolloutId, Selection, Type};
 use crate::source::Span;
 
-use super::args::{GROUP, label, may, must};
+use super::args::{GROUP, label, optional, required};
 use super::{Env, LocalKind, Sema, Val};
 
 const EXAMPLE: &str = "as in `steps = split(roll, \"\\n\")[S: ..8]`";
@@ -25,7 +25,7 @@ impl Sema<'_> {
         env: &mut Env,
         name: &Name,
     ) -> Option<Val> {
-        let found = self.arguments("E016", callee, args, &[must("rollout"), may("separator"), label("at")])?;
+        let found = self.arguments("E016", callee, args, &[required("rollout"), optional("separator"), label("at")])?;
         let scope = self.in_body(span, "split")?;
         let Val::Rollout(from) = self.val(found[0]?, env)? else {
             let message = format!("`split` takes a rollout, and {} is not one", self.quote(found[0]?.span));
@@ -36,7 +36,7 @@ impl Sema<'_> {
             let d = Diagnostic::error("E017", found[0]?.span, format!("`{}` has turns or steps already", whole.name));
             return self.fail(d.help("split the rollout that they came from"));
         }
-        let separator = match (self.is_played(from), found[1], found[2]) {
+        let separator = match (self.has_environment(from), found[1], found[2]) {
             (true, None, None) => None,
             (true, ..) => {
                 let d =
@@ -55,7 +55,7 @@ impl Sema<'_> {
                     .help(EXAMPLE),
             );
         };
-        let most = self.whole(most, env, &named.text, (1, GROUP))?;
+        let most = self.integer(most, env, &named.text, (1, GROUP))?;
         if let Some(turns) = self.environment_of(from).and_then(|env| env.turns).filter(|turns| *turns > most) {
             let d = Diagnostic::error("E018", *at, format!("an episode may have {turns} turns, more than {most}"));
             return self.fail(d.help(format!("write `{}: ..{turns}`", named.text)));
@@ -63,7 +63,7 @@ impl Sema<'_> {
         self.free_name(named, env).then_some(())?;
         let of = self.graph.axis(whole.tokens).clone();
         let axis = self.new_axis(&named.text, AxisSize::Ragged(most), of.parents.clone(), *at);
-        self.note_val(named.span, Some(named.span), &Val::Axis(axis));
+        self.record_val(named.span, Some(named.span), &Val::Axis(axis));
         env.push(named, Val::Axis(axis), LocalKind::Axis);
         let product: Vec<&str> = of.parents.iter().chain([&axis]).map(|a| self.axis_name(*a)).collect();
         let rows = self.new_axis(&product.join("·"), AxisSize::Steps(axis), vec![], *at);
@@ -91,7 +91,7 @@ impl Sema<'_> {
     }
 
     /// The rollout that `steps` was split from.
-    pub(crate) fn whole_of(&self, steps: RolloutId) -> Option<RolloutId> {
+    pub(crate) fn split_source(&self, steps: RolloutId) -> Option<RolloutId> {
         match self.nodes[self.origins[steps.0 as usize].node].kind {
             NodeKind::Select { from, by: Selection::Steps { .. }, .. } => Some(from),
             _ => None,
@@ -115,16 +115,16 @@ impl Sema<'_> {
     }
 
     /// Converts `x` to one row per step if `other` has that layout.
-    pub(crate) fn beside_steps(&mut self, x: ExprRef, other: ExprRef) -> ExprRef {
+    pub(crate) fn match_step_layout(&mut self, x: ExprRef, other: ExprRef) -> ExprRef {
         self.ty(other).axes.first().copied().map_or(x, |rows| self.at_rows(x, rows))
     }
 
     /// Brings operands to their finest common layout: one row per step, or the tokens of the steps.
-    pub(crate) fn meet_steps(&mut self, operands: &mut [(ExprRef, Span)]) {
+    pub(crate) fn align_steps(&mut self, operands: &mut [(ExprRef, Span)]) {
         for i in 0..operands.len() {
             let other = operands[i].0;
             for (x, at) in operands.iter_mut() {
-                *x = self.beside_steps(*x, other);
+                *x = self.match_step_layout(*x, other);
                 let tokens = self.ty(other).axes.last().copied();
                 if let Some(step) = tokens.and_then(|tokens| self.step_of_tokens(*x, tokens, *at)) {
                     let ty = Type { elem: self.elem(*x), ..self.ty(step).clone() };

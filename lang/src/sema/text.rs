@@ -6,7 +6,7 @@ use crate::display::number::in_prompt;
 use crate::graph::{Binary, Const, Elem, ExprRef, Op, TextOp, Type};
 use crate::source::Span;
 
-use super::args::{label, must};
+use super::args::{label, required};
 use super::{Env, Sema};
 
 impl Sema<'_> {
@@ -21,8 +21,8 @@ impl Sema<'_> {
     ) -> Option<ExprRef> {
         let name = callee.text.as_str();
         let (second, elem) = signature(op);
-        let mut slots = vec![must("x")];
-        slots.extend(second.map(must));
+        let mut slots = vec![required("x")];
+        slots.extend(second.map(required));
         let may_be_none = matches!(op, TextOp::Number | TextOp::LastNumber | TextOp::Extract);
         slots.extend(may_be_none.then(|| label("otherwise")));
         let mut found = self.arguments("E016", callee, args, &slots)?;
@@ -88,7 +88,7 @@ impl Sema<'_> {
             TextOp::RemovePrefix => "prefix",
             _ => "y",
         };
-        let found = self.arguments("E016", callee, args, &[must("x"), must(second)])?;
+        let found = self.arguments("E016", callee, args, &[required("x"), required(second)])?;
         let (x, at) = self.operand(found[0], env)?;
         let (y, other) = self.operand(found[1], env)?;
         let elem = self.elem(x);
@@ -110,12 +110,12 @@ impl Sema<'_> {
 
     /// `text(x)`, `text(x, decimals: 2)`
     pub(crate) fn text(&mut self, span: Span, callee: &Name, args: &[Arg], env: &mut Env) -> Option<ExprRef> {
-        let found = self.arguments("E016", callee, args, &[must("x"), label("decimals")])?;
+        let found = self.arguments("E016", callee, args, &[required("x"), label("decimals")])?;
         let (x, at) = self.operand(found[0], env)?;
         let decimals = match found[1] {
             Some(e) => {
                 self.need_number("text(…, decimals:)", x, at)?;
-                Some(self.whole(e, env, "decimals", (0, 17))?)
+                Some(self.integer(e, env, "decimals", (0, 17))?)
             }
             None => None,
         };
@@ -142,7 +142,7 @@ impl Sema<'_> {
         if args.len() == 3 || args.get(1).is_some_and(|arg| super::builtin::names_axes(&arg.value, env)) {
             return self.join_along(span, callee, args, env);
         }
-        let found = self.arguments("E016", callee, args, &[must("list"), must("separator")])?;
+        let found = self.arguments("E016", callee, args, &[required("list"), required("separator")])?;
         let (list, separator) = (self.operand(found[0], env)?, self.operand(found[1], env)?);
         if self.elem(list.0) == Elem::Text && self.ty(list.0).axes.len() > 1 {
             let d = Diagnostic::error("E017", span, "`join` of texts needs the axis along which they lie");
@@ -159,7 +159,8 @@ impl Sema<'_> {
 
     /// `join(roll.text, G, "\n")`
     fn join_along(&mut self, span: Span, callee: &Name, args: &[Arg], env: &mut Env) -> Option<ExprRef> {
-        let found = self.arguments("E016", callee, args, &[must("list"), must("axis"), must("separator")])?;
+        let found =
+            self.arguments("E016", callee, args, &[required("list"), required("axis"), required("separator")])?;
         let (x, at) = self.operand(found[0], env)?;
         if self.elem(x) != Elem::Text {
             return self.wrong_type("`join` along an axis", "text", x, at);
@@ -182,7 +183,7 @@ impl Sema<'_> {
 
     /// `opening(messages)`
     pub(crate) fn opening(&mut self, span: Span, callee: &Name, args: &[Arg], env: &mut Env) -> Option<ExprRef> {
-        let found = self.arguments("E016", callee, args, &[must("x")])?;
+        let found = self.arguments("E016", callee, args, &[required("x")])?;
         let (x, at) = self.operand(found[0], env)?;
         if self.elem(x) != Elem::Chat {
             return self.wrong_type("`opening`", "a chat", x, at);

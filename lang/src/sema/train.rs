@@ -7,18 +7,18 @@ use crate::source::Span;
 
 use super::args::{ROWS, label};
 use super::tree::bound_names;
-use super::{Env, Live, Sema, Val};
+use super::{Env, Sema, TrainBlock, Val};
 
 /// The loss and metrics collected from a `train` block.
 #[derive(Default)]
-pub(crate) struct Gathered {
+pub(crate) struct TrainBody {
     /// The loss, or `None` if it has an error, with its span.
     pub loss: Option<(Option<ExprRef>, Span)>,
     pub metrics: Vec<Metric>,
 }
 
 impl Sema<'_> {
-    pub(crate) fn minimize(&mut self, e: &Expr, span: Span, env: &mut Env, train: &mut Gathered) {
+    pub(crate) fn minimize(&mut self, e: &Expr, span: Span, env: &mut Env, train: &mut TrainBody) {
         if let Some((_, first)) = train.loss {
             self.report(
                 Diagnostic::error("E022", span, "this `train` block has two `minimize`")
@@ -51,7 +51,7 @@ impl Sema<'_> {
         let slots = [label("minibatch"), label("epochs"), label("shuffle")];
         let found = self.arguments("E016", &callee, options, &slots)?;
         let minibatch = match found[0] {
-            Some(e) => Some(self.whole(e, env, "minibatch", (1, ROWS))?),
+            Some(e) => Some(self.integer(e, env, "minibatch", (1, ROWS))?),
             None => None,
         };
         let over = match over {
@@ -59,24 +59,24 @@ impl Sema<'_> {
             None => None,
         };
         let epochs = match found[1] {
-            Some(e) => self.whole(e, env, "epochs", (1, ROWS))?,
+            Some(e) => self.integer(e, env, "epochs", (1, ROWS))?,
             None => 1,
         };
         let shuffle = match found[2] {
-            Some(e) => self.truth_of(e, env, "shuffle")?,
+            Some(e) => self.bool_of(e, env, "shuffle")?,
             None => true,
         };
-        self.live = Some(Live { model, block: span, forwards: vec![] });
+        self.live = Some(TrainBlock { model, block: span, forwards: vec![] });
         let start = env.locals.len();
         let outer = std::mem::replace(&mut env.later, bound_names(body));
-        let mut gathered = Gathered::default();
-        self.statements(body, env, &mut vec![], Some(&mut gathered));
+        let mut collected = TrainBody::default();
+        self.statements(body, env, &mut vec![], Some(&mut collected));
         self.warn_unused(env, start);
         env.locals.truncate(start);
         env.later = outer;
         let forwards = self.live.take().map_or(vec![], |l| l.forwards);
         self.trained.push((model, name.span));
-        let loss = match gathered.loss {
+        let loss = match collected.loss {
             Some((loss, _)) => loss?,
             // The `minimize` may be a statement that failed to parse.
             None if body.iter().any(|s| matches!(s.kind, StmtKind::Bad)) => return None,
@@ -104,7 +104,7 @@ impl Sema<'_> {
                 shuffle,
                 forwards,
                 loss,
-                metrics: gathered.metrics,
+                metrics: collected.metrics,
             }),
             span,
         });

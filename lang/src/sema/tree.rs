@@ -15,7 +15,7 @@ pub(crate) fn bound_names(body: &[Stmt]) -> Vec<(String, Span)> {
 }
 
 /// Binds the axes of a failed call as poisoned names.
-pub(super) fn lose(axes: &[AxisBinder], env: &mut Env) -> Option<Val> {
+pub(super) fn poison_axes(axes: &[AxisBinder], env: &mut Env) -> Option<Val> {
     // Without a bracket, the intended axes are unknown.
     env.lost_axes |= axes.is_empty();
     for a in axes {

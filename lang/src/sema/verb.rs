@@ -7,7 +7,7 @@ use crate::graph::{
 };
 use crate::source::Span;
 
-use super::args::{label, must};
+use super::args::{label, required};
 use super::{Env, Sema, Val};
 
 impl Sema<'_> {
@@ -64,7 +64,7 @@ impl Sema<'_> {
     }
 
     /// E033 unless a model has the head that an output needs.
-    fn gives(&mut self, m: ModelId, output: ForwardOutput, verb: &str, at: Span) -> Option<()> {
+    fn check_head(&mut self, m: ModelId, output: ForwardOutput, verb: &str, at: Span) -> Option<()> {
         let per = match output {
             ForwardOutput::Logp | ForwardOutput::Entropy | ForwardOutput::Distribution => {
                 return self.reads_tokens(m, verb, at);
@@ -77,7 +77,7 @@ impl Sema<'_> {
             ModelKind::Scalar { per, .. } => format!("`scalar(per: {})`", per.name()),
             _ => "a language model".to_string(),
         };
-        if !self.unfit.insert(m) {
+        if !self.wrong_head.insert(m) {
             // Already reported at the model's first use.
             return None;
         }
@@ -102,7 +102,7 @@ impl Sema<'_> {
             Per::Token => "value",
             Per::Response => "score",
         };
-        if !self.unfit.insert(m) {
+        if !self.wrong_head.insert(m) {
             return None;
         }
         let (per, name) = (per.name(), self.graph.model(m).name.clone());
@@ -176,7 +176,7 @@ impl Sema<'_> {
         name: Option<&Name>,
     ) -> Option<Val> {
         let distribution = matches!(output, ForwardOutput::Logp | ForwardOutput::Entropy | ForwardOutput::Distribution);
-        let mut slots = vec![must("model"), must("rollout")];
+        let mut slots = vec![required("model"), required("rollout")];
         if distribution {
             slots.push(label("temperature"));
         }
@@ -185,7 +185,7 @@ impl Sema<'_> {
         let prompt = found.pop()?;
         let scope = self.in_body(span, &callee.text)?;
         let model = self.model_argument(found[0]?, &callee.text, env)?;
-        self.gives(model, output, &callee.text, found[0]?.span)?;
+        self.check_head(model, output, &callee.text, found[0]?.span)?;
         let rollout = match self.val(found[1]?, env)? {
             Val::Rollout(r) => r,
             Val::Poison => return None,

@@ -17,7 +17,7 @@ use super::{Env, LocalKind, Sema, Val};
 pub(crate) struct Table {
     axes: HashMap<ExprRef, AxisId>,
     /// The distribution that selects the tokens of each top-k axis.
-    leaders: HashMap<AxisId, ExprRef>,
+    top_k_sources: HashMap<AxisId, ExprRef>,
     narrowed: HashMap<(ExprRef, AxisId), ExprRef>,
 }
 
@@ -46,7 +46,7 @@ impl Sema<'_> {
         if self.graph.most(axis).is_none() {
             return Some(Val::Expr(all));
         }
-        let leader = *self.vocabulary.leaders.entry(axis).or_insert(all);
+        let leader = *self.vocabulary.top_k_sources.entry(axis).or_insert(all);
         let axes = self.join(&mut [(all, span), (leader, self.graph.expr(leader).span)], span)?;
         Some(Val::Expr(self.emit(Op::Likeliest(axis), vec![all, leader], Type { elem: Elem::Float, axes }, span)))
     }
@@ -121,7 +121,7 @@ impl Sema<'_> {
                 return Some(axis);
             }
             (1, None, None) => None,
-            (1, Some(Size::Fixed(k)), None) => Some(self.whole(k, env, &name.text, (1, GROUP))?),
+            (1, Some(Size::Fixed(k)), None) => Some(self.integer(k, env, &name.text, (1, GROUP))?),
             _ => {
                 let d = Diagnostic::error(
                     "E037",
@@ -133,7 +133,7 @@ impl Sema<'_> {
         };
         self.free_name(name, env).then_some(())?;
         let axis = self.new_axis(&name.text, AxisSize::Vocabulary(most), vec![], *span);
-        self.note_val(name.span, Some(name.span), &Val::Axis(axis));
+        self.record_val(name.span, Some(name.span), &Val::Axis(axis));
         env.push(name, Val::Axis(axis), LocalKind::Axis);
         Some(axis)
     }

@@ -23,17 +23,17 @@ pub(crate) struct Body {
     /// One past the block's last token.
     pub end: usize,
     /// Whether all braces in the block are balanced.
-    pub sound: bool,
+    pub balanced: bool,
 }
 
 impl Body {
     fn empty(end: usize) -> Self {
-        Body { statements: vec![], returns: vec![], nodes: vec![], end, sound: true }
+        Body { statements: vec![], returns: vec![], nodes: vec![], end, balanced: true }
     }
 
     /// The formatter's node for the block; a block with unbalanced braces is kept verbatim.
     pub fn node(&self, a: usize, open: usize) -> Node {
-        if !self.sound {
+        if !self.balanced {
             return Node::Verbatim { a, b: self.end };
         }
         Node::Block { a, open, body: self.nodes.clone(), close: self.end - 1 }
@@ -61,7 +61,7 @@ impl Reader<'_, '_> {
         if level > MAX_BLOCKS {
             let message = format!("blocks nest deeper than {MAX_BLOCKS} levels");
             self.report(Diagnostic::error("E001", tokens.span(open, open + 1), message));
-            body.sound = false;
+            body.balanced = false;
             return body;
         }
         let margin = tokens.code[open].indent;
@@ -72,11 +72,11 @@ impl Reader<'_, '_> {
                 i += 1;
             }
             if i >= limit {
-                let told = body.nodes.last().is_some_and(|n| n.end() >= limit) && !body.sound;
-                if !told {
+                let reported = body.nodes.last().is_some_and(|n| n.end() >= limit) && !body.balanced;
+                if !reported {
                     self.report(unclosed(tokens, open));
                 }
-                body.sound = false;
+                body.balanced = false;
                 return body;
             }
             let token = tokens.code[i];
@@ -84,7 +84,7 @@ impl Reader<'_, '_> {
             let outside = token.indent < margin || (!close && token.indent == margin && level > 0);
             if braces == Braces::Missing && token.line_start && outside {
                 self.report(unclosed(tokens, open));
-                body.sound = false;
+                body.balanced = false;
                 body.end = i;
                 return body;
             }
@@ -95,7 +95,7 @@ impl Reader<'_, '_> {
                     Diagnostic::error("E001", tokens.span(i, i + 1), message)
                         .fix("remove it", vec![(tokens.span(i, i + 1), String::new())]),
                 );
-                body.sound = false;
+                body.balanced = false;
                 i += 1;
                 continue;
             }
@@ -259,7 +259,7 @@ impl Reader<'_, '_> {
         let diagnostic = foreign_opening(self.tokens, a).unwrap_or_else(|| unknown_statement(self.tokens, a, open));
         self.report(diagnostic);
         let inner = self.block(open, limit, level + 1, braces);
-        body.sound &= inner.sound;
+        body.balanced &= inner.balanced;
         body.nodes.push(Node::Verbatim { a, b: inner.end });
         let span = self.tokens.span(a, inner.end);
         body.statements.push(Stmt { span, kind: StmtKind::Bad });
@@ -292,7 +292,7 @@ impl Reader<'_, '_> {
         };
         let parts = self.statement_piece(Piece::Train, a, open, train_head);
         let inner = self.block(open, limit, level + 1, braces);
-        body.sound &= inner.sound;
+        body.balanced &= inner.balanced;
         body.nodes.push(match parts {
             Some(_) => inner.node(a, open),
             None => Node::Verbatim { a, b: inner.end },
@@ -326,7 +326,7 @@ impl Reader<'_, '_> {
         let mut returns = std::mem::take(&mut body.returns).into_iter();
         let Some((at, value)) = returns.next() else {
             let broken = body.statements.iter().any(|s| matches!(s.kind, StmtKind::Bad));
-            if body.sound && !broken {
+            if body.balanced && !broken {
                 let message = "this `fn` has no `return`";
                 self.report(
                     Diagnostic::error("E001", tokens.span(open, open + 1), message)
@@ -363,7 +363,7 @@ impl Reader<'_, '_> {
             match tokens.at(i) {
                 _ if i >= limit => {
                     self.report(unclosed(tokens, open));
-                    body.sound = false;
+                    body.balanced = false;
                     return (calls, body);
                 }
                 ";" => i += 1,

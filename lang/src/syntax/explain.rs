@@ -252,6 +252,6 @@ fn wanted(failure: &Failure) -> Option<&'static str> {
 }
 
 /// Whether token `i` is punctuation or an operator symbol.
-pub(crate) fn is_mark(tokens: &Tokens, i: usize) -> bool {
-    tokens.code.get(i).is_some_and(|t| t.kind == TokenKind::Mark)
+pub(crate) fn is_punct(tokens: &Tokens, i: usize) -> bool {
+    tokens.code.get(i).is_some_and(|t| t.kind == TokenKind::Punct)
 }

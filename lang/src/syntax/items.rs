@@ -55,14 +55,14 @@ impl Reader<'_, '_> {
             _ => {
                 let diagnostic = foreign_opening(self.tokens, a).unwrap_or_else(|| unknown_item(self.tokens, a, limit));
                 self.report(diagnostic);
-                (self.unread(a, limit), Node::Verbatim { a, b: limit })
+                (self.bad_item(a, limit), Node::Verbatim { a, b: limit })
             }
         }
     }
 
     /// Error recovery for an item that does not parse. If it starts with a keyword and a name, only that name is
     /// poisoned.
-    fn unread(&self, a: usize, b: usize) -> ItemKind {
+    fn bad_item(&self, a: usize, b: usize) -> ItemKind {
         let names = ["param", "data", "model", "reward", "env", "state", "fn", "def"];
         let named = names.contains(&self.tokens.at(a)) && a + 1 < b && self.tokens.is_name(a + 1);
         ItemKind::Bad(
@@ -81,7 +81,7 @@ impl Reader<'_, '_> {
         let b = item_end(self.tokens, a, limit);
         match self.item_piece(piece, a, b, build) {
             Some(kind) => (kind, Node::Line { a, b, bind: false }),
-            None => (self.unread(a, b), Node::Verbatim { a, b }),
+            None => (self.bad_item(a, b), Node::Verbatim { a, b }),
         }
     }
 
@@ -90,7 +90,7 @@ impl Reader<'_, '_> {
             let b = item_end(self.tokens, a, limit);
             let end = self.body_open(a, b).unwrap_or(b);
             self.piece(Piece::Fn, a, end, |_, _| ());
-            return (self.unread(a, b), Node::Verbatim { a, b });
+            return (self.bad_item(a, b), Node::Verbatim { a, b });
         };
         if self.tokens.at(head) != "{" {
             return self.line(Piece::FnExpr, a, limit, |builder, pair| {
@@ -102,7 +102,7 @@ impl Reader<'_, '_> {
         let parts = self.item_piece(Piece::Fn, a, head, fn_without_body);
         let (value, body) = self.fn_body(head, limit);
         let node = body.node(a, head);
-        let unread = self.unread(a, head);
+        let unread = self.bad_item(a, head);
         let kind = match parts {
             Some(ItemKind::Fn(f)) => ItemKind::Fn(Fn { bindings: body.statements, value, ..f }),
             _ => unread,

@@ -14,13 +14,13 @@ use crate::source::{FileId, Span};
 pub(crate) struct Library {
     file: FileId,
     text: &'static str,
-    functions: Vec<Unread>,
+    functions: Vec<LazyFn>,
     /// The items other than functions.
     pub rest: File,
 }
 
 /// A function that is not parsed yet.
-struct Unread {
+struct LazyFn {
     name: Name,
     at: Range<usize>,
 }
@@ -34,7 +34,7 @@ impl Library {
                 Some(rest) => {
                     let length = rest.find('(').unwrap_or(rest.len());
                     let lo = at.start + "fn ".len();
-                    functions.push(Unread {
+                    functions.push(LazyFn {
                         name: Name { text: rest[..length].to_string(), span: Span::new(file, lo, lo + length) },
                         at,
                     });

@@ -1,6 +1,6 @@
 //! Common syntax mistakes, each with a specific message.
 
-use super::explain::{Failure, Piece, is_mark, shown};
+use super::explain::{Failure, Piece, is_punct, shown};
 use super::grammar::Rule;
 use super::python;
 use super::split::{FOREIGN, ITEMS, STATEMENTS, balance, near};
@@ -74,7 +74,7 @@ fn lexical(tokens: &Tokens, failure: &Failure) -> Option<Diagnostic> {
             }
             TokenKind::Other => error(here, format!("`{}` is not part of the language", shown(tokens, i)))
                 .help("names have the letters a to z, digits and `_`; strings and comments may contain anything"),
-            TokenKind::Mark => match text {
+            TokenKind::Punct => match text {
                 "&&" => error(here, "`&&` is written `and`").fix("write `and`", replace("and")),
                 "||" => error(here, "`||` is written `or`").fix("write `or`", replace("or")),
                 "**" => error(here, "`**` is written `^`").fix("write `^`", replace("^")),
@@ -380,8 +380,8 @@ fn shape(tokens: &Tokens, failure: &Failure) -> Option<Diagnostic> {
             Some(error(here, "a name cannot be bound inside an expression").help("`==` compares"))
         }
         ";" | "{" | "}" | ")" | "]" => None,
-        _ if is_mark(tokens, at)
-            && is_mark(tokens, at - 1)
+        _ if is_punct(tokens, at)
+            && is_punct(tokens, at - 1)
             && is_infix(tokens.at(at))
             && is_infix(tokens.at(at - 1)) =>
         {

@@ -4,17 +4,17 @@
 //! (items and statements), and each piece is parsed on its own. A piece that does not parse gives one diagnostic and a
 //! `Bad` node.
 //!
-//! `grammar.pest` alone defines the tokens and the syntax. Two modules only save calls to it: without `memo` an edit
+//! `grammar.pest` alone defines the tokens and the syntax. Two modules only save calls to it: without `cache` an edit
 //! takes three times as long, and without `library` so does a cold compile.
 
 pub mod ast;
 mod blocks;
 mod build;
+mod cache;
 mod explain;
 mod grammar;
 mod items;
 pub(crate) mod library;
-mod memo;
 mod mistakes;
 pub mod parse;
 mod python;
@@ -22,5 +22,5 @@ mod shift;
 mod split;
 pub(crate) mod tokens;
 
-pub use memo::forget;
+pub use cache::forget;
 pub use parse::{parse, parse_expression};

@@ -8,9 +8,9 @@ use pest::iterators::Pair;
 
 use super::ast::{self, CommentKind, ExprKind};
 use super::build::Builder;
+use super::cache::{self, Cached};
 use super::explain::{Failure, Piece, explain};
 use super::grammar::{Grammar, Rule};
-use super::memo::{self, Known};
 use super::tokens::Tokens;
 use crate::diag::Diagnostic;
 use crate::edit;
@@ -25,12 +25,12 @@ const TRIED_FIXES: usize = 8;
 /// Parses a text into a tree and its syntax errors. Every text gives a tree.
 pub fn parse(file: FileId, text: &str) -> (ast::File, Vec<Diagnostic>) {
     let mut parsed = parse_with_layout(file, text);
-    keep_fixes_that_hold(file, text, &mut parsed.diagnostics);
+    retain_valid_fixes(file, text, &mut parsed.diagnostics);
     (parsed.file, parsed.diagnostics)
 }
 
 /// Drops fixes that cause new syntax errors where they edit, such as an item's keyword that no item follows.
-fn keep_fixes_that_hold(file: FileId, text: &str, diagnostics: &mut [Diagnostic]) {
+fn retain_valid_fixes(file: FileId, text: &str, diagnostics: &mut [Diagnostic]) {
     let before = diagnostics.len();
     let mut tried = 0;
     for d in diagnostics.iter_mut().filter(|d| d.fix.is_some()) {
@@ -263,11 +263,11 @@ impl<'a, 't> Reader<'a, 't> {
         build: impl FnOnce(&Builder, Pair<'_, Rule>) -> Option<ast::StmtKind>,
     ) -> Option<ast::StmtKind> {
         let known = |k| match k {
-            Known::Statement(s) => Some(s),
-            Known::Item(_) => None,
+            Cached::Statement(s) => Some(s),
+            Cached::Item(_) => None,
         };
         let parse = || self.piece(piece, a, b, build).flatten();
-        self.remembered(piece, a, b, known, parse, Known::Statement)
+        self.cached(piece, a, b, known, parse, Cached::Statement)
     }
 
     /// Like [`Reader::piece`], for an item without a block.
@@ -279,26 +279,26 @@ impl<'a, 't> Reader<'a, 't> {
         build: impl FnOnce(&Builder, Pair<'_, Rule>) -> Option<ast::ItemKind>,
     ) -> Option<ast::ItemKind> {
         let known = |k| match k {
-            Known::Item(i) => Some(i),
-            Known::Statement(_) => None,
+            Cached::Item(i) => Some(i),
+            Cached::Statement(_) => None,
         };
         let parse = || self.piece(piece, a, b, build).flatten();
-        self.remembered(piece, a, b, known, parse, Known::Item)
+        self.cached(piece, a, b, known, parse, Cached::Item)
     }
 
-    fn remembered<T: Clone>(
+    fn cached<T: Clone>(
         &self,
         piece: Piece,
         a: usize,
         b: usize,
-        known: impl FnOnce(Known) -> Option<T>,
+        known: impl FnOnce(Cached) -> Option<T>,
         parse: impl FnOnce() -> Option<T>,
-        keep: impl FnOnce(T) -> Known,
+        keep: impl FnOnce(T) -> Cached,
     ) -> Option<T> {
         let span = self.tokens.span(a, b);
         let text = &self.tokens.text[span.range()];
-        let place = memo::Origin { file: span.file, lo: span.lo as usize, id: self.ids.get() };
-        if let Some((found, ids)) = memo::recall(piece, text, place)
+        let place = cache::Origin { file: span.file, lo: span.lo as usize, id: self.ids.get() };
+        if let Some((found, ids)) = cache::lookup(piece, text, place)
             && let Some(found) = known(found)
         {
             self.ids.set(place.id + ids);
@@ -308,7 +308,7 @@ impl<'a, 't> Reader<'a, 't> {
         let made = parse()?;
         if self.reported() == before {
             let ids = self.ids.get() - place.id;
-            memo::remember(piece, text, place, ids, keep(made.clone()));
+            cache::insert(piece, text, place, ids, keep(made.clone()));
         }
         Some(made)
     }
@@ -321,7 +321,7 @@ impl<'a, 't> Reader<'a, 't> {
         let range = self.tokens.span(a, limit).range();
         let offset = range.start;
         let text = &self.tokens.text[range];
-        let matched = memo::front(rule, text, || {
+        let matched = cache::prefix_len(rule, text, || {
             let pair = Grammar::parse(rule, text).ok()?.next()?;
             Some(pair.as_span().end())
         })?;

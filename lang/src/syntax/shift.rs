@@ -5,7 +5,7 @@ use crate::source::{FileId, Span};
 
 /// The target file, and the offsets of spans and expression ids.
 #[derive(Clone, Copy)]
-pub(crate) struct Move {
+pub(crate) struct Offset {
     pub file: FileId,
     pub bytes: i64,
     pub ids: i64,
@@ -13,11 +13,11 @@ pub(crate) struct Move {
 
 /// Shifts every span and expression id in a subtree.
 pub(crate) trait Shift {
-    fn shift(&mut self, to: Move);
+    fn shift(&mut self, to: Offset);
 }
 
 impl Shift for Span {
-    fn shift(&mut self, to: Move) {
+    fn shift(&mut self, to: Offset) {
         self.file = to.file;
         self.lo = (i64::from(self.lo) + to.bytes) as u32;
         self.hi = (i64::from(self.hi) + to.bytes) as u32;
@@ -25,39 +25,39 @@ impl Shift for Span {
 }
 
 impl<T: Shift> Shift for Vec<T> {
-    fn shift(&mut self, to: Move) {
+    fn shift(&mut self, to: Offset) {
         self.iter_mut().for_each(|x| x.shift(to));
     }
 }
 
 impl<T: Shift> Shift for Option<T> {
-    fn shift(&mut self, to: Move) {
+    fn shift(&mut self, to: Offset) {
         self.iter_mut().for_each(|x| x.shift(to));
     }
 }
 
 impl<T: Shift> Shift for Box<T> {
-    fn shift(&mut self, to: Move) {
+    fn shift(&mut self, to: Offset) {
         (**self).shift(to);
     }
 }
 
 impl<A: Shift, B: Shift> Shift for (A, B) {
-    fn shift(&mut self, to: Move) {
+    fn shift(&mut self, to: Offset) {
         self.0.shift(to);
         self.1.shift(to);
     }
 }
 
 impl Shift for String {
-    fn shift(&mut self, _: Move) {}
+    fn shift(&mut self, _: Offset) {}
 }
 
 /// Implements [`Shift`] for structs by shifting the listed fields.
 macro_rules! fields {
     ($($name:ident { $($field:ident),* })*) => {
         $(impl Shift for $name {
-            fn shift(&mut self, to: Move) {
+            fn shift(&mut self, to: Offset) {
                 $(self.$field.shift(to);)*
             }
         })*
@@ -87,7 +87,7 @@ fields! {
 }
 
 impl Shift for Expr {
-    fn shift(&mut self, to: Move) {
+    fn shift(&mut self, to: Offset) {
         self.id.0 = (i64::from(self.id.0) + to.ids) as u32;
         self.span.shift(to);
         self.kind.shift(to);
@@ -95,7 +95,7 @@ impl Shift for Expr {
 }
 
 impl Shift for ItemKind {
-    fn shift(&mut self, to: Move) {
+    fn shift(&mut self, to: Offset) {
         match self {
             ItemKind::Use(x) => x.shift(to),
             ItemKind::Param(x) => x.shift(to),
@@ -117,7 +117,7 @@ impl Shift for ItemKind {
 }
 
 impl Shift for UsePath {
-    fn shift(&mut self, to: Move) {
+    fn shift(&mut self, to: Offset) {
         match self {
             UsePath::Dotted(names) => names.shift(to),
             UsePath::File(_, span) => span.shift(to),
@@ -126,7 +126,7 @@ impl Shift for UsePath {
 }
 
 impl Shift for TypeKind {
-    fn shift(&mut self, to: Move) {
+    fn shift(&mut self, to: Offset) {
         if let TypeKind::Enum(cases) = self {
             cases.shift(to);
         }
@@ -134,7 +134,7 @@ impl Shift for TypeKind {
 }
 
 impl Shift for AxisPattern {
-    fn shift(&mut self, to: Move) {
+    fn shift(&mut self, to: Offset) {
         match self {
             AxisPattern::Rest(span) => span.shift(to),
             AxisPattern::Name(name) => name.shift(to),
@@ -143,7 +143,7 @@ impl Shift for AxisPattern {
 }
 
 impl Shift for AxisSize {
-    fn shift(&mut self, to: Move) {
+    fn shift(&mut self, to: Offset) {
         match self {
             AxisSize::Fixed(e) | AxisSize::Ragged(e) => e.shift(to),
         }
@@ -151,7 +151,7 @@ impl Shift for AxisSize {
 }
 
 impl Shift for StmtKind {
-    fn shift(&mut self, to: Move) {
+    fn shift(&mut self, to: Offset) {
         match self {
             StmtKind::Bind { name, value } | StmtKind::Next { name, value } => {
                 name.shift(to);
@@ -177,7 +177,7 @@ impl Shift for StmtKind {
 }
 
 impl Shift for ExprKind {
-    fn shift(&mut self, to: Move) {
+    fn shift(&mut self, to: Offset) {
         match self {
             ExprKind::Number { .. } | ExprKind::Text(_) | ExprKind::Bool(_) => {}
             ExprKind::Name(_) | ExprKind::Bad => {}

@@ -17,7 +17,7 @@ pub(crate) enum TokenKind {
     Text,
     /// A text without its closing quote; it ends with its line.
     OpenText,
-    Mark,
+    Punct,
     /// Characters the language does not use.
     Other,
 }
@@ -67,7 +67,7 @@ impl<'t> Tokens<'t> {
                 Rule::bad_number => Some(TokenKind::BadNumber),
                 Rule::text => Some(TokenKind::Text),
                 Rule::open_text => Some(TokenKind::OpenText),
-                Rule::mark => Some(TokenKind::Mark),
+                Rule::mark => Some(TokenKind::Punct),
                 _ => Some(TokenKind::Other),
             };
             let span = pair.as_span();
@@ -120,7 +120,7 @@ impl<'t> Tokens<'t> {
             TokenKind::Word => !is_hard(self.at(i)) || matches!(self.at(i), "true" | "false"),
             TokenKind::Number | TokenKind::BadNumber => true,
             TokenKind::Text | TokenKind::OpenText => true,
-            TokenKind::Mark => matches!(self.at(i), ")" | "]" | "}"),
+            TokenKind::Punct => matches!(self.at(i), ")" | "]" | "}"),
             TokenKind::Other => false,
         }
     }
@@ -132,7 +132,7 @@ impl<'t> Tokens<'t> {
         };
         match token.kind {
             TokenKind::Word => !matches!(self.at(i), "then" | "else" | "and" | "or"),
-            TokenKind::Mark => self.at(i) == "{",
+            TokenKind::Punct => self.at(i) == "{",
             TokenKind::Other => false,
             _ => true,
         }

@@ -1,7 +1,7 @@
 //! Safe changes are applied as far as they leave a text better, and no further.
 
 use rlhf_lang::diag::Diagnostic;
-use rlhf_lang::fix::{Mended, apply, mend};
+use rlhf_lang::fix::{Fixed, apply, fix_all};
 use rlhf_lang::source::{FileId, Span};
 use rlhf_lang::{Request, compile};
 
@@ -28,8 +28,8 @@ fn check(text: &str) -> Vec<Diagnostic> {
     compile(&request).diagnostics
 }
 
-fn mended(text: &str) -> Mended {
-    mend(text, &check)
+fn mended(text: &str) -> Fixed {
+    fix_all(text, &check)
 }
 
 fn at(lo: usize, hi: usize) -> Span {
@@ -102,7 +102,7 @@ fn one_bad_change_does_not_keep_the_others_from_being_made() {
     let good = change(vec![(at(2, 3), "y")]);
     let known = |d: &Diagnostic, message: &str| Diagnostic { message: message.into(), ..d.clone() };
     let (bad, good) = (known(&bad, "bad"), known(&good, "good"));
-    let after = mend("a b", &|text: &str| match text {
+    let after = fix_all("a b", &|text: &str| match text {
         "a b" => vec![bad.clone(), good.clone()],
         "a y" => vec![bad.clone()],
         _ => vec![bad.clone(), good.clone(), known(&bad, "another")],
@@ -125,7 +125,7 @@ fn mending_ends_when_every_change_brings_the_next() {
                 .fix("add one", vec![(at(end, end), "x".to_string())]),
         ]
     };
-    let after = mend("x", &endless);
+    let after = fix_all("x", &endless);
     assert_eq!(after.text.len(), after.count + 1);
 }
 

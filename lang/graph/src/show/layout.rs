@@ -4,7 +4,7 @@
 //! its layer. So boxes and labels cannot overlap and no edge crosses a box.
 
 /// The nodes and edges to lay out.
-pub(super) struct Plan {
+pub(super) struct LayoutInput {
     /// Width and height of every node.
     pub nodes: Vec<(f64, f64)>,
     /// Source, target, and width and height of the label. The source precedes the target in some topological order.
@@ -38,11 +38,11 @@ struct Cell {
     below: Vec<usize>,
 }
 
-pub(super) fn layout(plan: &Plan) -> Drawing {
-    let ranks = ranks(plan);
-    let mut cells: Vec<Cell> = plan.nodes.iter().zip(&ranks).map(|((w, h), rank)| cell(2 * rank, *w, *h)).collect();
+pub(super) fn layout(input: &LayoutInput) -> Drawing {
+    let ranks = ranks(input);
+    let mut cells: Vec<Cell> = input.nodes.iter().zip(&ranks).map(|((w, h), rank)| cell(2 * rank, *w, *h)).collect();
     let mut chains: Vec<Vec<usize>> = vec![];
-    for (from, to, w, h) in &plan.edges {
+    for (from, to, w, h) in &input.edges {
         let (top, bottom) = (2 * ranks[*from], 2 * ranks[*to]);
         let mut chain = vec![];
         let mut above = *from;
@@ -64,19 +64,19 @@ pub(super) fn layout(plan: &Plan) -> Drawing {
     let left = cells.iter().map(|c| c.x - c.width / 2.0).fold(f64::INFINITY, f64::min);
     let left = if left.is_finite() { left } else { 0.0 };
     cells.iter_mut().for_each(|c| c.x += MARGIN - left);
-    let (stripes, height) = stripes(&layers, &cells);
+    let (bands, height) = bands(&layers, &cells);
     let centre = |i: usize| {
-        let (top, bottom) = stripes[cells[i].layer];
+        let (top, bottom) = bands[cells[i].layer];
         (cells[i].x, (top + bottom) / 2.0)
     };
     let stretch = |i: usize| {
-        let (top, bottom) = stripes[cells[i].layer];
+        let (top, bottom) = bands[cells[i].layer];
         (cells[i].x, top, bottom)
     };
     Drawing {
         width: cells.iter().map(|c| c.x + c.width / 2.0).fold(0.0, f64::max) + MARGIN,
         height,
-        nodes: (0..plan.nodes.len()).map(centre).collect(),
+        nodes: (0..input.nodes.len()).map(centre).collect(),
         edges: chains.iter().map(|chain| chain.iter().map(|i| stretch(*i)).collect()).collect(),
     }
 }
@@ -91,11 +91,11 @@ fn link(cells: &mut [Cell], above: usize, below: usize) {
 }
 
 /// The longest path from a source to each node. The graph is acyclic, so one relaxation round per node suffices.
-fn ranks(plan: &Plan) -> Vec<usize> {
-    let mut ranks = vec![0; plan.nodes.len()];
-    for _ in 0..plan.nodes.len() {
+fn ranks(input: &LayoutInput) -> Vec<usize> {
+    let mut ranks = vec![0; input.nodes.len()];
+    for _ in 0..input.nodes.len() {
         let before = ranks.clone();
-        for (from, to, ..) in &plan.edges {
+        for (from, to, ..) in &input.edges {
             ranks[*to] = ranks[*to].max(ranks[*from] + 1);
         }
         if ranks == before {
@@ -162,7 +162,7 @@ fn place(layers: &[Vec<usize>], cells: &mut [Cell]) {
 }
 
 fn settle(layer: &[usize], cells: &mut [Cell], down: bool) {
-    let wish: Vec<f64> = layer
+    let target: Vec<f64> = layer
         .iter()
         .map(|i| {
             let c = &cells[*i];
@@ -176,11 +176,11 @@ fn settle(layer: &[usize], cells: &mut [Cell], down: bool) {
         .collect();
     // Cells are pushed apart from the left and from the right; the mean of both results keeps the gaps.
     let apart = |a: usize, b: usize| (cells[a].width + cells[b].width) / 2.0 + GAP;
-    let mut right = wish.clone();
+    let mut right = target.clone();
     for k in 1..layer.len() {
         right[k] = right[k].max(right[k - 1] + apart(layer[k - 1], layer[k]));
     }
-    let mut left = wish;
+    let mut left = target;
     for k in (1..layer.len()).rev() {
         left[k - 1] = left[k - 1].min(left[k] - apart(layer[k - 1], layer[k]));
     }
@@ -190,13 +190,13 @@ fn settle(layer: &[usize], cells: &mut [Cell], down: bool) {
 }
 
 /// Top and bottom of every layer, and the height of the whole.
-fn stripes(layers: &[Vec<usize>], cells: &[Cell]) -> (Vec<(f64, f64)>, f64) {
+fn bands(layers: &[Vec<usize>], cells: &[Cell]) -> (Vec<(f64, f64)>, f64) {
     let mut y = MARGIN;
-    let mut stripes = vec![];
+    let mut bands = vec![];
     for layer in layers {
         let tallest = layer.iter().map(|i| cells[*i].height).fold(0.0, f64::max);
-        stripes.push((y, y + tallest));
+        bands.push((y, y + tallest));
         y += tallest + RISE;
     }
-    (stripes, y - RISE + MARGIN)
+    (bands, y - RISE + MARGIN)
 }

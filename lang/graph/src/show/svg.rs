@@ -1,6 +1,6 @@
 //! The graph as an SVG image.
 
-use super::layout::{Drawing, Plan, layout};
+use super::layout::{Drawing, LayoutInput, layout};
 use super::{describe, wires};
 use crate::display::markup;
 use crate::{Graph, NodeId, NodeKind, Scope};
@@ -28,7 +28,7 @@ pub fn svg(graph: &Graph) -> String {
         .collect();
     let boxes: Vec<(String, String)> =
         nodes.iter().map(|id| (graph.dag.node(*id).name.clone(), describe(graph, *id))).collect();
-    let plan = Plan {
+    let input = LayoutInput {
         nodes: boxes
             .iter()
             .map(|(name, what)| (text_width(name, WIDE).max(text_width(what, NARROW)) + 28.0, 46.0))
@@ -41,7 +41,7 @@ pub fn svg(graph: &Graph) -> String {
             })
             .collect(),
     };
-    let place = layout(&plan);
+    let place = layout(&input);
     let mut out = format!(
         "<svg xmlns=\"http://www.w3.org/2000/svg\" viewBox=\"0 0 {w:.0} {h:.0}\" width=\"{w:.0}\" height=\"{h:.0}\" font-family=\"system-ui, sans-serif\">\n<title>{}</title>\n<defs><marker id=\"tip\" viewBox=\"0 0 8 8\" refX=\"7\" refY=\"4\" markerWidth=\"7\" markerHeight=\"7\" orient=\"auto\"><path d=\"M0 0L8 4L0 8z\" fill=\"#667\"/></marker></defs>\n<rect width=\"100%\" height=\"100%\" fill=\"#fff\"/>\n",
         escaped(&graph.name),
@@ -49,23 +49,23 @@ pub fn svg(graph: &Graph) -> String {
         h = place.height,
     );
     for (i, wire) in wires.iter().enumerate() {
-        line(&mut out, &plan, &place, i, wire);
+        line(&mut out, &input, &place, i, wire);
     }
     for (i, wire) in wires.iter().enumerate() {
-        label_text(&mut out, &plan, &place, i, wire);
+        label_text(&mut out, &input, &place, i, wire);
     }
     for (i, id) in nodes.iter().enumerate() {
-        node_box(&mut out, graph, *id, &boxes[i], plan.nodes[i], place.nodes[i]);
+        node_box(&mut out, graph, *id, &boxes[i], input.nodes[i], place.nodes[i]);
     }
     out + "</svg>\n"
 }
 
 /// Draws an edge from the bottom of its source, through its segments, to the top of its target.
-fn line(out: &mut String, plan: &Plan, place: &Drawing, i: usize, wire: &Wire) {
+fn line(out: &mut String, input: &LayoutInput, place: &Drawing, i: usize, wire: &Wire) {
     let (fx, fy) = place.nodes[wire.from];
     let (tx, ty) = place.nodes[wire.to];
-    let start = (fx, fy + plan.nodes[wire.from].1 / 2.0);
-    let end = (tx, ty - plan.nodes[wire.to].1 / 2.0 - 2.0);
+    let start = (fx, fy + input.nodes[wire.from].1 / 2.0);
+    let end = (tx, ty - input.nodes[wire.to].1 / 2.0 - 2.0);
     let mut path = format!("M{:.1} {:.1}", start.0, start.1);
     let mut at = start;
     for (x, top, bottom) in &place.edges[i] {
@@ -85,12 +85,12 @@ fn curve(a: (f64, f64), b: (f64, f64)) -> String {
     format!("C{:.1} {middle:.1} {:.1} {middle:.1} {:.1} {:.1}", a.0, b.0, b.0, b.1)
 }
 
-fn label_text(out: &mut String, plan: &Plan, place: &Drawing, i: usize, wire: &Wire) {
+fn label_text(out: &mut String, input: &LayoutInput, place: &Drawing, i: usize, wire: &Wire) {
     let Some((x, top, bottom)) = place.edges[i].first() else {
         return;
     };
     let y = (top + bottom) / 2.0;
-    let (_, _, w, h) = plan.edges[i];
+    let (_, _, w, h) = input.edges[i];
     *out += &format!(
         "<rect x=\"{:.1}\" y=\"{:.1}\" width=\"{w:.1}\" height=\"{h:.1}\" rx=\"3\" fill=\"#fff\"/>\n",
         x - w / 2.0,

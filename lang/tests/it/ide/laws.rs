@@ -2,7 +2,7 @@
 
 use proptest::prelude::*;
 use rlhf_lang::diag::Level;
-use rlhf_lang::facts::What;
+use rlhf_lang::facts::NameKind;
 use rlhf_lang::ide::Document;
 use rlhf_lang::source::{FileId, Span};
 
@@ -46,7 +46,7 @@ fn the_tree_and_the_facts_agree_on_every_definition() {
         let document = document(text);
         let own = document.compiled().file.id;
         for o in &document.compiled().facts.names {
-            let Some(def) = o.def.filter(|_| o.span.file == own && o.what != What::Unknown) else {
+            let Some(def) = o.def.filter(|_| o.span.file == own && o.kind != NameKind::Unknown) else {
                 continue;
             };
             let name = document.source().slice(o.span);
@@ -66,7 +66,7 @@ fn every_name_of_the_facts_has_a_hover() {
         let document = document(text);
         let own = document.compiled().file.id;
         for o in &document.compiled().facts.names {
-            if o.span.file == own && o.what != What::Unknown {
+            if o.span.file == own && o.kind != NameKind::Unknown {
                 let name = document.source().slice(o.span);
                 assert!(document.hover(o.span.lo).is_some(), "`{name}`");
             }

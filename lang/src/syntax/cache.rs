@@ -10,7 +10,7 @@ use std::collections::HashMap;
 use super::ast::{ItemKind, StmtKind};
 use super::explain::Piece;
 use super::grammar::Rule;
-use super::shift::{Move, Shift};
+use super::shift::{Offset, Shift};
 use crate::source::FileId;
 
 /// Capacity of the cache, in bytes of source text.
@@ -18,38 +18,38 @@ const LIMIT: usize = 1 << 20;
 
 /// The cached parse of a piece.
 #[derive(Clone)]
-pub(crate) enum Known {
+pub(crate) enum Cached {
     Statement(StmtKind),
     Item(ItemKind),
 }
 
 struct Entry {
-    known: Known,
+    cached: Cached,
     /// The number of expression ids that the piece uses.
     ids: u32,
 }
 
 #[derive(Default)]
-struct Memo {
+struct Cache {
     entries: HashMap<(Piece, Box<str>), Entry>,
     /// The length of the prefix that a rule matches in a text.
-    fronts: HashMap<(Rule, Box<str>), Option<usize>>,
+    prefixes: HashMap<(Rule, Box<str>), Option<usize>>,
     bytes: usize,
 }
 
-impl Memo {
+impl Cache {
     /// Accounts for a new text; a full cache is cleared.
     fn grow(&mut self, bytes: usize) {
         self.bytes += bytes;
         if self.bytes > LIMIT {
-            *self = Memo::default();
+            *self = Cache::default();
             self.bytes = bytes;
         }
     }
 }
 
 thread_local! {
-    static MEMO: RefCell<Memo> = RefCell::default();
+    static CACHE: RefCell<Cache> = RefCell::default();
 }
 
 /// A piece's position, and the first free expression id.
@@ -61,47 +61,47 @@ pub(crate) struct Origin {
 }
 
 /// The cached piece, shifted to its position, with the number of ids that it uses.
-pub(crate) fn recall(piece: Piece, text: &str, at: Origin) -> Option<(Known, u32)> {
-    MEMO.with_borrow(|memo| {
-        let entry = memo.entries.get(&(piece, text.into()))?;
-        let mut known = entry.known.clone();
-        let to = Move { file: at.file, bytes: at.lo as i64, ids: i64::from(at.id) };
-        match &mut known {
-            Known::Statement(s) => s.shift(to),
-            Known::Item(i) => i.shift(to),
+pub(crate) fn lookup(piece: Piece, text: &str, at: Origin) -> Option<(Cached, u32)> {
+    CACHE.with_borrow(|cache| {
+        let entry = cache.entries.get(&(piece, text.into()))?;
+        let mut cached = entry.cached.clone();
+        let to = Offset { file: at.file, bytes: at.lo as i64, ids: i64::from(at.id) };
+        match &mut cached {
+            Cached::Statement(s) => s.shift(to),
+            Cached::Item(i) => i.shift(to),
         }
-        Some((known, entry.ids))
+        Some((cached, entry.ids))
     })
 }
 
 /// Caches a piece that parsed without diagnostics.
-pub(crate) fn remember(piece: Piece, text: &str, at: Origin, ids: u32, mut known: Known) {
-    let back = Move { file: FileId(0), bytes: -(at.lo as i64), ids: -i64::from(at.id) };
-    match &mut known {
-        Known::Statement(s) => s.shift(back),
-        Known::Item(i) => i.shift(back),
+pub(crate) fn insert(piece: Piece, text: &str, at: Origin, ids: u32, mut cached: Cached) {
+    let back = Offset { file: FileId(0), bytes: -(at.lo as i64), ids: -i64::from(at.id) };
+    match &mut cached {
+        Cached::Statement(s) => s.shift(back),
+        Cached::Item(i) => i.shift(back),
     }
-    MEMO.with_borrow_mut(|memo| {
-        memo.grow(text.len());
-        memo.entries.insert((piece, text.into()), Entry { known, ids });
+    CACHE.with_borrow_mut(|cache| {
+        cache.grow(text.len());
+        cache.entries.insert((piece, text.into()), Entry { cached, ids });
     });
 }
 
 /// The length of the prefix of `text` that `rule` matches, computed by `find` on a cache miss.
-pub(crate) fn front(rule: Rule, text: &str, find: impl FnOnce() -> Option<usize>) -> Option<usize> {
+pub(crate) fn prefix_len(rule: Rule, text: &str, find: impl FnOnce() -> Option<usize>) -> Option<usize> {
     let key = (rule, Box::from(text));
-    if let Some(known) = MEMO.with_borrow(|memo| memo.fronts.get(&key).copied()) {
-        return known;
+    if let Some(cached) = CACHE.with_borrow(|cache| cache.prefixes.get(&key).copied()) {
+        return cached;
     }
     let found = find();
-    MEMO.with_borrow_mut(|memo| {
-        memo.grow(text.len());
-        memo.fronts.insert(key, found);
+    CACHE.with_borrow_mut(|cache| {
+        cache.grow(text.len());
+        cache.prefixes.insert(key, found);
     });
     found
 }
 
 /// Clears the cache, so that the next parse is cold.
 pub fn forget() {
-    MEMO.with_borrow_mut(|memo| *memo = Memo::default());
+    CACHE.with_borrow_mut(|cache| *cache = Cache::default());
 }

@@ -15,7 +15,7 @@ pub(super) const NEAR: f64 = 1e-5;
 pub(super) const FAR: f64 = 5.0;
 
 /// The derivative of `loss` as all elements of a value move together; `None` if it depends on the data.
-pub(super) fn slope(analysis: &Analysis, loss: ExprRef, of: ValueId, step: f64) -> Option<f64> {
+pub(super) fn gradient(analysis: &Analysis, loss: ExprRef, of: ValueId, step: f64) -> Option<f64> {
     let parts = analysis.graph.unfolded(loss);
     let at = |moved: f64| {
         let mut known: BTreeMap<ExprRef, f64> = BTreeMap::new();
@@ -29,7 +29,7 @@ pub(super) fn slope(analysis: &Analysis, loss: ExprRef, of: ValueId, step: f64) 
         }
         known.get(&loss).copied()
     };
-    Some((at(step)? - at(-step)?) / (2.0 * step)).filter(|slope| slope.is_finite())
+    Some((at(step)? - at(-step)?) / (2.0 * step)).filter(|gradient| gradient.is_finite())
 }
 
 fn number(analysis: &Analysis, e: ExprRef, known: &BTreeMap<ExprRef, f64>) -> Option<f64> {
@@ -42,7 +42,7 @@ fn number(analysis: &Analysis, e: ExprRef, known: &BTreeMap<ExprRef, f64>) -> Op
         Op::Len(_) => TOKENS,
         Op::Value(v) => match analysis.definition(*v) {
             Some(bound) => *known.get(&bound)?,
-            None if analysis.logps.contains_key(v) || !analysis.makers.contains_key(v) => LOGP,
+            None if analysis.logps.contains_key(v) || !analysis.producers.contains_key(v) => LOGP,
             None if matches!(analysis.member(*v), Some((_, crate::graph::Member::Assistant))) => 1.0,
             None => return None,
         },

@@ -1,6 +1,6 @@
 //! The completions of each context.
 
-use crate::facts::What;
+use crate::facts::NameKind;
 use crate::reference::{self, Chapter, Entry};
 use crate::source::Span;
 use crate::syntax::ast::{ItemKind, TypeKind, UsePath};
@@ -13,15 +13,15 @@ use super::names::{DefId, DefKind, Target, VersionRead};
 use super::{Document, first_word};
 
 /// A builder of the completion list.
-pub(super) struct Offers<'d> {
+pub(super) struct Candidates<'d> {
     pub(super) document: &'d Document,
     pub(super) replace: Span,
     found: Vec<Completion>,
 }
 
-impl<'d> Offers<'d> {
+impl<'d> Candidates<'d> {
     pub fn new(document: &'d Document, replace: Span) -> Self {
-        Offers { document, replace, found: vec![] }
+        Candidates { document, replace, found: vec![] }
     }
 
     /// The completions, best first, without duplicates.
@@ -53,10 +53,10 @@ impl<'d> Offers<'d> {
 
     fn entry(&mut self, rank: u8, kind: CompletionKind, entry: &Entry) -> &mut Completion {
         let (detail, doc) = described(entry);
-        let offer = self.push(rank, kind, entry.name);
-        offer.detail = detail.lines().next().unwrap_or_default().to_string();
-        offer.doc = doc;
-        offer
+        let candidate = self.push(rank, kind, entry.name);
+        candidate.detail = detail.lines().next().unwrap_or_default().to_string();
+        candidate.doc = doc;
+        candidate
     }
 
     pub fn words(&mut self, words: &[&str]) {
@@ -66,9 +66,9 @@ impl<'d> Offers<'d> {
                 "adamw" => CompletionKind::Operator,
                 _ => CompletionKind::Keyword,
             };
-            let offer = self.push(0, kind, w);
+            let candidate = self.push(0, kind, w);
             if kind == CompletionKind::Label {
-                offer.insert = format!("{w}: ");
+                candidate.insert = format!("{w}: ");
             }
         }
     }
@@ -149,9 +149,9 @@ impl<'d> Offers<'d> {
         let before = self.document.source().text.get(..at as usize);
         let quoted = before.is_some_and(|t| t.ends_with('"'));
         for case in cases {
-            let offer = self.push(0, CompletionKind::Choice, &case);
+            let candidate = self.push(0, CompletionKind::Choice, &case);
             if !quoted {
-                offer.insert = format!("\"{case}\"");
+                candidate.insert = format!("\"{case}\"");
             }
         }
     }
@@ -174,8 +174,8 @@ impl<'d> Offers<'d> {
             let name = if dotted { module.strip_prefix("std.").unwrap_or(module) } else { module };
             let doc = rlhf_stdlib::module(module).unwrap_or_default();
             let first = doc.lines().next().and_then(|l| l.strip_prefix("//! "));
-            let offer = self.push(0, CompletionKind::Module, name);
-            offer.doc = first.unwrap_or_default().to_string();
+            let candidate = self.push(0, CompletionKind::Module, name);
+            candidate.doc = first.unwrap_or_default().to_string();
         }
     }
 
@@ -220,17 +220,17 @@ impl<'d> Offers<'d> {
     }
 
     fn function(&mut self, rank: u8, f: &LibraryFunction) -> &mut Completion {
-        let offer = self.push(rank, CompletionKind::Function, &f.name);
-        offer.detail = f.signature.clone();
-        offer.doc = f.doc.clone();
-        offer
+        let candidate = self.push(rank, CompletionKind::Function, &f.name);
+        candidate.detail = f.signature.clone();
+        candidate.doc = f.doc.clone();
+        candidate
     }
 
     /// Completes the members of the expression that ends at an offset.
     pub fn members(&mut self, dot: u32) {
         let document = self.document;
         let base = document.names.at(dot).filter(|m| m.span.hi == dot);
-        let what = base.and_then(|m| {
+        let meaning = base.and_then(|m| {
             let def = match m.target {
                 Target::Def(id) => Some(document.names.def(id).span),
                 _ => None,
@@ -238,9 +238,9 @@ impl<'d> Offers<'d> {
             document.meaning(m.span).or_else(|| document.meaning(def?))
         });
         // The statement at the cursor may not parse, so the name is looked up where it is bound.
-        let named = what.or_else(|| self.bound_before(dot));
+        let named = meaning.or_else(|| self.bound_before(dot));
         match named {
-            Some(What::Rollout(r)) => {
+            Some(NameKind::Rollout(r)) => {
                 let sampled =
                     document.compiled.facts.rollouts.get(r.0 as usize).is_none_or(|r| !self.is_answer(&r.name));
                 if document.compiled.facts.episodes.contains(r) {
@@ -263,7 +263,7 @@ impl<'d> Offers<'d> {
                     }
                 }
             }
-            Some(What::Value(ty)) if !ty.axes.is_empty() && self.is_call_of("value", dot) => {
+            Some(NameKind::Value(ty)) if !ty.axes.is_empty() && self.is_call_of("value", dot) => {
                 self.member(".end");
             }
             Some(_) => {}
@@ -277,13 +277,13 @@ impl<'d> Offers<'d> {
 
     fn member(&mut self, name: &str) {
         if let Some(entry) = reference::builtin(name) {
-            let offer = self.entry(0, CompletionKind::Member, entry);
-            offer.label = name.trim_start_matches('.').into();
-            offer.insert = offer.label.clone();
+            let candidate = self.entry(0, CompletionKind::Member, entry);
+            candidate.label = name.trim_start_matches('.').into();
+            candidate.insert = candidate.label.clone();
         }
     }
 
-    fn bound_before(&self, dot: u32) -> Option<&'d What> {
+    fn bound_before(&self, dot: u32) -> Option<&'d NameKind> {
         let id = self.named_before(dot)?;
         self.document.meaning(self.document.names.def(id).span)
     }
@@ -333,8 +333,8 @@ impl<'d> Offers<'d> {
     pub(super) fn def(&mut self, id: DefId, rank: u8) {
         let document = self.document;
         let def = document.names.def(id);
-        let what = document.meaning(def.span);
-        let shown = what.and_then(|w| document.show(w)).unwrap_or_default();
+        let meaning = document.meaning(def.span);
+        let shown = meaning.and_then(|w| document.show(w)).unwrap_or_default();
         let mut doc = String::new();
         let detail = match def.kind {
             DefKind::Function | DefKind::Import => {
@@ -363,8 +363,8 @@ impl<'d> Offers<'d> {
             _ => shown,
         };
         let name = def.name.clone();
-        let offer = self.push(rank, kind_of(def.kind), &name);
-        (offer.detail, offer.doc) = (detail, doc);
+        let candidate = self.push(rank, kind_of(def.kind), &name);
+        (candidate.detail, candidate.doc) = (detail, doc);
     }
 
     /// Completes everything that is valid in an expression.
@@ -416,9 +416,9 @@ impl<'d> Offers<'d> {
                 }
                 false if !visible => {
                     let also = self.import(f);
-                    let offer = self.function(8, f);
-                    offer.also = vec![also];
-                    offer.detail = format!("{} (from {})", f.signature, f.module);
+                    let candidate = self.function(8, f);
+                    candidate.also = vec![also];
+                    candidate.detail = format!("{} (from {})", f.signature, f.module);
                 }
                 false => {}
             }
@@ -469,8 +469,8 @@ impl<'d> Offers<'d> {
             self.push(1, CompletionKind::Keyword, word);
         }
         for word in ["dp", "tp", "pp", "ep", "cp", "sp", "zero", "micro", "decode", "offload", "recompute"] {
-            let offer = self.push(2, CompletionKind::Label, word);
-            offer.insert = format!("{word}: ");
+            let candidate = self.push(2, CompletionKind::Label, word);
+            candidate.insert = format!("{word}: ");
         }
         let names = &self.document.names;
         for (i, def) in names.defs.iter().enumerate() {
