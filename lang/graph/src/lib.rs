@@ -519,6 +519,18 @@ impl Graph {
         parts
     }
 
+    /// For every expression, whether it reaches one of `values` through the operands that `operands` selects.
+    pub fn depends_on(&self, values: &BTreeSet<ValueId>, operands: impl Fn(&Expr) -> &[ExprRef]) -> Vec<bool> {
+        let mut depends: Vec<bool> = Vec::with_capacity(self.exprs.len());
+        for expr in &self.exprs {
+            depends.push(match expr.op {
+                Op::Value(value) => values.contains(&value),
+                _ => operands(expr).iter().any(|arg| depends[arg.0 as usize]),
+            });
+        }
+        depends
+    }
+
     /// The definition of a name that is bound to a pure expression.
     pub fn definition(&self, name: ExprRef) -> Option<ExprRef> {
         let Op::Value(bound) = self.expr(name).op else {

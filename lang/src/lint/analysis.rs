@@ -3,8 +3,10 @@
 //!
 //! A value is *live* if the `train` block recomputes it, with gradients, for every update.
 
+use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::ranges::Ranges;
 use crate::graph::{
     Binary, Elem, ExprRef, Forward, ForwardOutput, Graph, Member, ModelId, Node, NodeId, NodeKind, Op, Reduce,
     RolloutId, Selection, Train, Unary, ValueId,
@@ -33,6 +35,7 @@ pub(super) struct Analysis<'g> {
     pub users: Vec<Vec<ExprRef>>,
     /// The node that produces each value.
     pub producers: BTreeMap<ValueId, NodeId>,
+    ranges: OnceCell<Ranges>,
 }
 
 impl<'g> Analysis<'g> {
@@ -51,6 +54,7 @@ impl<'g> Analysis<'g> {
             temperatures: BTreeMap::new(),
             users,
             producers: BTreeMap::new(),
+            ranges: OnceCell::new(),
         };
         for id in graph.dag.order() {
             let kind = &graph.dag.node(id).kind;
@@ -101,6 +105,11 @@ impl<'g> Analysis<'g> {
         }
     }
 
+    /// The range of every expression over the whole run, computed on first use.
+    pub(super) fn ranges(&self) -> &Ranges {
+        self.ranges.get_or_init(|| Ranges::of_run(self))
+    }
+
     /// Every `train` with the span of its statement.
     pub(super) fn trains(&self) -> impl Iterator<Item = (&'g Train, Span)> + '_ {
         self.graph.dag.order().filter_map(|id| {
@@ -120,16 +129,19 @@ impl<'g> Analysis<'g> {
 
     /// For every expression, whether it depends on a live value; `through_stop` also looks inside `stop`.
     pub(super) fn live(&self, train: &Train, through_stop: bool) -> Vec<bool> {
-        let values = Self::live_values(train);
-        let mut live = vec![false; self.graph.exprs.len()];
-        for (i, e) in self.graph.exprs.iter().enumerate() {
-            live[i] = match &e.op {
-                Op::Value(v) => values.contains(v),
-                Op::Stop if !through_stop => false,
-                _ => e.args.iter().any(|a| live[a.0 as usize]),
-            };
-        }
-        live
+        self.graph.depends_on(&Self::live_values(train), |e| match e.op {
+            Op::Stop if !through_stop => &[],
+            _ => &e.args,
+        })
+    }
+
+    /// For every expression, whether a gradient can flow through it to a live value.
+    pub(super) fn differentiable(&self, train: &Train) -> Vec<bool> {
+        self.graph.depends_on(&Self::live_values(train), |e| match e.op {
+            // x - x is constant.
+            Op::Binary(Binary::Sub) if e.args[0] == e.args[1] => &[],
+            _ => e.differentiable_args(),
+        })
     }
 
     /// The subexpressions of `root`, itself included, in ascending order.

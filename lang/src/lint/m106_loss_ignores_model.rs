@@ -7,7 +7,7 @@ use crate::graph::{Binary, ExprRef, Op, Train};
 pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
     let mut found = vec![];
     for (train, span) in analysis.trains() {
-        if differentiable(analysis, train)[train.loss.0 as usize] {
+        if analysis.differentiable(train)[train.loss.0 as usize] {
             continue;
         }
         let name = analysis.model_name(train.model);
@@ -30,21 +30,6 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
         );
     }
     found
-}
-
-/// For every expression, whether a gradient can flow through it to a live value.
-pub(super) fn differentiable(analysis: &Analysis, train: &Train) -> Vec<bool> {
-    let values = Analysis::live_values(train);
-    let mut open = vec![false; analysis.graph.exprs.len()];
-    for (i, e) in analysis.graph.exprs.iter().enumerate() {
-        open[i] = match &e.op {
-            Op::Value(v) => values.contains(v),
-            // x - x is constant.
-            Op::Binary(Binary::Sub) if e.args[0] == e.args[1] => false,
-            _ => e.differentiable_args().iter().any(|a| open[a.0 as usize]),
-        };
-    }
-    open
 }
 
 /// Help for a ratio of a live log-probability to itself within `root`, if there is one.

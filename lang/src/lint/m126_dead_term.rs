@@ -3,14 +3,14 @@
 use std::collections::BTreeSet;
 
 use super::analysis::Analysis;
-use super::m106_loss_ignores_model::{differentiable, self_ratio_help};
+use super::m106_loss_ignores_model::self_ratio_help;
 use crate::diag::Diagnostic;
 use crate::graph::{Binary, ExprRef, Op, Reduce, Train, Unary};
 
 pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
     let mut found = vec![];
     for (train, _) in analysis.trains() {
-        let open = differentiable(analysis, train);
+        let open = analysis.differentiable(train);
         // M106 covers a loss without any gradient.
         if !open[train.loss.0 as usize] {
             continue;

@@ -9,7 +9,7 @@ use crate::graph::{Binary, Const, Elem, Expr, ExprRef, Op};
 const FAR: f64 = 1e12;
 
 pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
-    let (graph, ranges) = (analysis.graph, Ranges::of_run(analysis));
+    let (graph, ranges) = (analysis.graph, analysis.ranges());
     let mut found = late_schedules(analysis);
     // For each expression: whether it is constant although an operand is not, and this is not yet reported.
     let mut collapsed: Vec<bool> = vec![];

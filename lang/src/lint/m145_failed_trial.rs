@@ -24,10 +24,10 @@ enum Criterion {
 }
 
 pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
-    let ranges = Ranges::of_run(analysis);
+    let ranges = analysis.ranges();
     let tried = analysis
         .trains()
-        .filter_map(|(train, span)| try_loss(analysis, &ranges, train, analysis.loss_span(train, span)));
+        .filter_map(|(train, span)| try_loss(analysis, ranges, train, analysis.loss_span(train, span)));
     tried.collect()
 }
 

@@ -65,14 +65,8 @@ impl Sema<'_> {
 
     /// Whether a gradient flows from an expression to a forward pass of the current `train` block.
     fn has_gradient(&self, root: ExprRef) -> bool {
-        let outputs = || self.live.iter().flat_map(|live| &live.forwards).flat_map(|f| &f.outputs);
-        let mut flows: Vec<bool> = vec![];
-        for expr in &self.graph.exprs[..=root.0 as usize] {
-            flows.push(match expr.op {
-                Op::Value(value) => outputs().any(|(_, own)| *own == value),
-                _ => expr.differentiable_args().iter().any(|arg| flows[arg.0 as usize]),
-            });
-        }
-        flows[root.0 as usize]
+        let outputs = self.live.iter().flat_map(|live| &live.forwards).flat_map(|f| &f.outputs);
+        let values = outputs.map(|(_, value)| *value).collect();
+        self.graph.depends_on(&values, |e| e.differentiable_args())[root.0 as usize]
     }
 }
