@@ -40,7 +40,9 @@ pub fn apply(text: &str, file: FileId, diagnostics: &[Diagnostic]) -> Option<App
         return None;
     }
     edits.sort_by_key(|(span, _)| span.lo);
-    let (mut out, mut places, mut at) = (String::new(), vec![], 0);
+    let mut out = String::new();
+    let mut places = vec![];
+    let mut at = 0;
     for (span, new) in edits {
         out.push_str(&text[at..span.range().start]);
         let lo = out.len();

@@ -92,7 +92,8 @@ fn step(state: &State, open: &[Diagnostic], check: &dyn Fn(&str) -> Vec<Diagnost
     let applied = apply(&state.text, FileId(0), open)?;
     let next = State::new(&applied.text, check(&applied.text));
     let stage = open.iter().map(|d| state.stage(d)).max()?;
-    let (before, after) = (state.errors(), next.errors());
+    let before = state.errors();
+    let after = next.errors();
     let grown = after.iter().any(|(s, n)| *s <= stage && *n > before.get(s).copied().unwrap_or(0));
     let wanted = |d: &&Diagnostic| open.iter().any(|o| same(o, d));
     let left = next.diagnostics.iter().filter(wanted).count();

@@ -510,7 +510,8 @@ impl Graph {
 
     /// An expression and all its subexpressions, operands first. Bound names are expanded to their definitions.
     pub fn unfolded(&self, root: ExprRef) -> BTreeSet<ExprRef> {
-        let (mut parts, mut open) = (BTreeSet::new(), vec![root]);
+        let mut parts = BTreeSet::new();
+        let mut open = vec![root];
         while let Some(e) = open.pop() {
             if parts.insert(e) {
                 open.extend(self.expr(e).args.iter().copied().chain(self.definition(e)));

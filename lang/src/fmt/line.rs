@@ -115,7 +115,8 @@ impl Printer<'_, '_> {
         let tokens = self.tokens;
         let all: Vec<Group> = groups(tokens, a, b).into_iter().collect();
         let commented = |g: &Group| {
-            let (lo, hi) = (tokens.code[g.open].hi, tokens.code[g.close].lo);
+            let lo = tokens.code[g.open].hi;
+            let hi = tokens.code[g.close].lo;
             let next = tokens.comments.partition_point(|c| (c.span.lo as usize) < lo);
             tokens.comments.get(next).is_some_and(|c| (c.span.lo as usize) < hi)
         };
@@ -226,7 +227,8 @@ fn spaces(tokens: &Tokens, piece: Piece, i: usize) -> usize {
 
 fn spaced(tokens: &Tokens, piece: Piece, i: usize) -> bool {
     let before = i - 1;
-    let (one, two) = (tokens.at(before), tokens.at(i));
+    let one = tokens.at(before);
+    let two = tokens.at(i);
     let after_value = tokens.ends_value(before) && !is_keyword(tokens, piece, before);
     match (one, two) {
         (_, "," | ";" | ":" | ")" | "]") => false,

@@ -48,7 +48,8 @@ impl Printer<'_, '_> {
             }
             Node::Block { a, open, body, close } => {
                 self.line(*a, open + 1, indent, None);
-                let (start, end) = (self.tokens.code[*open].hi, self.tokens.code[*close].lo);
+                let start = self.tokens.code[*open].hi;
+                let end = self.tokens.code[*close].lo;
                 let length = self.out.len();
                 self.nodes(body, indent + 2, start, end);
                 if self.out.len() > length {

@@ -24,7 +24,8 @@ pub fn format(text: &str) -> Option<(Span, String)> {
     let same = |(a, b): &(char, char)| a == b;
     let width = |(c, _): (char, char)| c.len_utf8();
     let front: usize = text.chars().zip(new.chars()).take_while(same).map(width).sum();
-    let (old_rest, new_rest) = (&text[front..], &new[front..]);
+    let old_rest = &text[front..];
+    let new_rest = &new[front..];
     let backwards = old_rest.chars().rev().zip(new_rest.chars().rev());
     let back: usize = backwards.take_while(same).map(width).sum();
     let span = Span::new(FileId(0), front, text.len() - back);

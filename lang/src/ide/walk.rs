@@ -326,7 +326,9 @@ impl<'f> Walk<'f> {
 
     fn train(&mut self, span: Span, model: &Name, options: &[Arg], body: &[Stmt]) {
         self.word(span, Chapter::Statement);
-        let (outer, end, depth) = (self.place, self.end, self.scope.len());
+        let outer = self.place;
+        let end = self.end;
+        let depth = self.scope.len();
         let trained = self.items.get(&model.text).copied();
         self.place = VersionRead::Train(trained);
         self.reference(&model.text, model.span);

@@ -242,7 +242,9 @@ impl<'g> Analysis<'g> {
 
     /// The values that a loss is computed from, excluding the conditions that select its rows.
     fn terms(&self, loss: ExprRef) -> Vec<ValueId> {
-        let (mut seen, mut found, mut open) = (BTreeSet::new(), vec![], vec![loss]);
+        let mut seen = BTreeSet::new();
+        let mut found = vec![];
+        let mut open = vec![loss];
         while let Some(e) = open.pop() {
             if !seen.insert(e) {
                 continue;
@@ -322,7 +324,8 @@ impl<'g> Analysis<'g> {
             Op::Binary(Binary::Pow) => self.log_ratio(expr.args[0]),
             Op::Binary(Binary::Sub) if one(expr.args[1]) => {
                 let inner = self.graph.expr(expr.args[0]);
-                let (a, b) = (inner.args.first().copied()?, inner.args.get(1).copied()?);
+                let a = inner.args.first().copied()?;
+                let b = inner.args.get(1).copied()?;
                 match inner.op {
                     // exp(q - p) - (q - p) - 1
                     Op::Binary(Binary::Sub) => {
@@ -385,7 +388,8 @@ impl<'g> Analysis<'g> {
 
     /// The passes of a policy gradient over stale samples, each with the call that sampled.
     pub(super) fn stale_passes<'t>(&self, train: &'t Train) -> Vec<(&'t Forward, &'g Node)> {
-        let (graph, read) = (self.graph, self.values_in(train.loss));
+        let graph = self.graph;
+        let read = self.values_in(train.loss);
         let with_sampler = |pass: &'t Forward| {
             let maker = graph.maker(pass.rollout)?.rollout();
             let node = graph.dag.order().map(|id| graph.dag.node(id)).find(|node| node.kind.rollout() == maker)?;

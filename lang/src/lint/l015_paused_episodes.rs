@@ -10,7 +10,8 @@ const MANY_PROCESSES: usize = 1024;
 pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
     let graph = analysis.graph;
     let excess = |node: &Node| {
-        let (rollout, slices) = (node.kind.rollout()?, graph.staleness(node).slices());
+        let rollout = node.kind.rollout()?;
+        let slices = graph.staleness(node).slices();
         let env = &graph.rewards[graph.environment(rollout)?.0 as usize];
         let axes = &graph.axis(graph.rollout(rollout).tokens).parents;
         let open = axes.iter().filter_map(|axis| graph.most(*axis)).fold(slices, usize::saturating_mul);

@@ -15,7 +15,8 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
                 && live.contains(&top.value)
                 && analysis.samplers.contains_key(&bottom.rollout)
             {
-                let (a, b) = (analysis.value_name(top.value), analysis.value_name(bottom.value));
+                let a = analysis.value_name(top.value);
+                let b = analysis.value_name(bottom.value);
                 let message = "this clips a log-ratio around 1, as if it were a ratio".to_string();
                 found.push(
                     Diagnostic::error("M102", analysis.program_span(expr.args[0]), message)
@@ -35,7 +36,8 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
             let is_live = |v| live.contains(&v);
             let own = top.model == *sampler && bottom.model == *sampler;
             if own && !is_live(top.value) && is_live(bottom.value) && is_weight(analysis, *e) {
-                let (a, b) = (analysis.value_name(top.value), analysis.value_name(bottom.value));
+                let a = analysis.value_name(top.value);
+                let b = analysis.value_name(bottom.value);
                 found.push(
                     Diagnostic::error(
                         "M102",
@@ -51,7 +53,8 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
             if bottom.model == *sampler || !is_weight(analysis, *e) {
                 continue;
             }
-            let (a, b) = (analysis.model_name(top.model), analysis.model_name(bottom.model));
+            let a = analysis.model_name(top.model);
+            let b = analysis.model_name(bottom.model);
             let roll = &analysis.graph.rollout(bottom.rollout).name;
             let what = if a == b {
                 format!("this ratio divides by `{b}`")
@@ -82,7 +85,8 @@ fn clipped_log(analysis: &Analysis, e: ExprRef) -> Option<(Logp, Logp)> {
     if !matches!(expr.op, Op::Clamp) {
         return None;
     }
-    let (low, high) = (number(1)?, number(2)?);
+    let low = number(1)?;
+    let high = number(2)?;
     let around_one = (0.0..1.0).contains(&low) && high > 1.0;
     analysis.log_ratio(expr.args[0]).filter(|_| around_one)
 }

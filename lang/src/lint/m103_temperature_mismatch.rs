@@ -31,7 +31,8 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
             found.remove(known);
         }
         reported.push((cause, sampled));
-        let (an, bn) = (analysis.value_name(a.value), analysis.value_name(b.value));
+        let an = analysis.value_name(a.value);
+        let bn = analysis.value_name(b.value);
         found.push(
             Diagnostic::error(
                 "M103",

@@ -21,7 +21,8 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
             if !matches!(expr.op, Op::Binary(Binary::Mul)) {
                 continue;
             }
-            let (a, b) = (expr.args[0], expr.args[1]);
+            let a = expr.args[0];
+            let b = expr.args[1];
             let advantage = match (weight(a), weight(b)) {
                 (true, false) => b,
                 (false, true) => a,

@@ -39,7 +39,8 @@ pub(super) fn self_ratio_help(analysis: &Analysis, train: &Train, root: ExprRef)
         let expr = analysis.graph.expr(e);
         let same = matches!(expr.op, Op::Binary(Binary::Sub)) && expr.args[0] == expr.args[1];
         let lp = analysis.logp(*expr.args.first()?).filter(|_| same)?;
-        let (name, roll) = (analysis.value_name(lp.value), &analysis.graph.rollout(lp.rollout).name);
+        let name = analysis.value_name(lp.value);
+        let roll = &analysis.graph.rollout(lp.rollout).name;
         live.contains(&lp.value).then(|| {
             format!("this divides `{name}` by itself, which is 1; an importance ratio is `exp({name} - {roll}.logp)`")
         })

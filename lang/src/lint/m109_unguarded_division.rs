@@ -14,7 +14,8 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
         let Op::Reduce { op: Reduce::Std | Reduce::Var, .. } = analysis.graph.expr(divisor).op else {
             continue;
         };
-        let (at, by) = (analysis.program_span(ExprRef(i as u32)), analysis.program_span(divisor));
+        let at = analysis.program_span(ExprRef(i as u32));
+        let by = analysis.program_span(divisor);
         found.push(
             Diagnostic::warning("M109", at, format!("{} is 0 when all entries are equal", analysis.quote(by)))
                 .help("add a small constant to the divisor, such as `+ 1e-4`"),

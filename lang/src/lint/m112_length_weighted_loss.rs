@@ -35,8 +35,10 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
                 continue;
             };
             let names: Vec<&str> = axes.iter().map(|a| graph.axis(*a).name.as_str()).collect();
-            let (t, all) = (&graph.axis(*tokens).name, names.join(", "));
-            let (long, short) = (max, (max / 8).max(1));
+            let t = &graph.axis(*tokens).name;
+            let all = names.join(", ");
+            let long = max;
+            let short = (max / 8).max(1);
             let mut d = Diagnostic::warning(
                 "M112",
                 analysis.program_span(e),

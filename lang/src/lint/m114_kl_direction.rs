@@ -21,8 +21,10 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
         if p.model == *sampler || q.model != *sampler || p.rollout != q.rollout {
             continue;
         }
-        let (a, b) = (analysis.value_name(p.value), analysis.value_name(q.value));
-        let (of, is) = (analysis.model_name(p.model), analysis.model_name(*sampler));
+        let a = analysis.value_name(p.value);
+        let b = analysis.value_name(q.value);
+        let of = analysis.model_name(p.model);
+        let is = analysis.model_name(*sampler);
         found.push(
             Diagnostic::warning(
                 "M114",

@@ -29,7 +29,8 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
         }
         // The operand that serves as the reference.
         let reference = if live.contains(&q.value) { p } else { q };
-        let (name, model) = (analysis.value_name(reference.value), analysis.model_name(p.model));
+        let name = analysis.value_name(reference.value);
+        let model = analysis.model_name(p.model);
         let at = analysis.graph.value(reference.value).span;
         if found.iter().any(|d| d.labels.get(1).is_some_and(|l| l.span == at)) {
             continue;

@@ -32,7 +32,8 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
             if found.iter().any(|d| d.span() == Some(at)) {
                 continue;
             }
-            let (what, t) = (analysis.quote(at), &graph.axis(axis).name);
+            let what = analysis.quote(at);
+            let t = &graph.axis(axis).name;
             let x = what.trim_matches('`');
             found.push(
                 Diagnostic::warning("M123", at, format!("{what} is counted once per token of `{t}`"))
@@ -45,7 +46,9 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
 
 /// The terms of a sum, following bound names; a shared term appears once.
 fn terms_of(analysis: &Analysis, root: ExprRef) -> BTreeSet<ExprRef> {
-    let (mut terms, mut seen, mut open) = (BTreeSet::new(), BTreeSet::new(), vec![root]);
+    let mut terms = BTreeSet::new();
+    let mut seen = BTreeSet::new();
+    let mut open = vec![root];
     while let Some(e) = open.pop() {
         if !seen.insert(e) {
             continue;

@@ -13,7 +13,8 @@ const ADAPTER: f64 = 5e-3;
 
 pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
     let graph = analysis.graph;
-    let (mut found, mut reported) = (vec![], BTreeSet::new());
+    let mut found = vec![];
+    let mut reported = BTreeSet::new();
     for (train, _) in analysis.trains() {
         let model = graph.model(train.model);
         let Some(optim) = &model.optim else {
@@ -66,7 +67,8 @@ fn largest(graph: &Graph, e: ExprRef) -> Option<f64> {
 
 /// The subexpressions of `root`, operands first.
 fn parts(graph: &Graph, root: ExprRef) -> BTreeSet<ExprRef> {
-    let (mut parts, mut open) = (BTreeSet::from([root]), vec![root]);
+    let mut parts = BTreeSet::from([root]);
+    let mut open = vec![root];
     while let Some(e) = open.pop() {
         open.extend(graph.expr(e).args.iter().copied().filter(|a| parts.insert(*a)));
     }
@@ -101,7 +103,8 @@ fn operation(expr: &Expr, known: &BTreeMap<ExprRef, f64>, iteration: f64, iterat
             }
         }
         Op::Binary(b) => {
-            let (x, y) = (arg(0)?, arg(1)?);
+            let x = arg(0)?;
+            let y = arg(1)?;
             let truth = |b: bool| f64::from(u8::from(b));
             match b {
                 Binary::Add => x + y,

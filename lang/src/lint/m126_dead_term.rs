@@ -96,7 +96,9 @@ fn is_of_samples(analysis: &Analysis, train: &Train, term: ExprRef) -> bool {
 
 /// The terms of a loss, looking through signs, means and constant factors.
 fn terms(analysis: &Analysis, root: ExprRef) -> BTreeSet<ExprRef> {
-    let (mut terms, mut seen, mut open) = (BTreeSet::new(), BTreeSet::new(), vec![root]);
+    let mut terms = BTreeSet::new();
+    let mut seen = BTreeSet::new();
+    let mut open = vec![root];
     while let Some(e) = open.pop() {
         if !seen.insert(e) {
             continue;

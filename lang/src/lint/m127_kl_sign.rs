@@ -26,7 +26,8 @@ fn in_loss(analysis: &Analysis, train: &Train, signs: &Signs) -> Option<Diagnost
             _ => None,
         }
     })?;
-    let (name, to) = (analysis.model_name(train.model), analysis.value_name(to.value));
+    let name = analysis.model_name(train.model);
+    let to = analysis.value_name(to.value);
     let message = format!("this loss falls as `{name}` moves away from `{to}`: the KL has the wrong sign");
     let d = Diagnostic::warning("M127", analysis.program_span(e), message);
     Some(d.help("add the penalty to the loss: `beta * kl - …`"))
@@ -42,7 +43,8 @@ fn in_reward(analysis: &Analysis, train: &Train, signs: &Signs) -> Option<Diagno
         let (to, help) = match (ours, sign) {
             ((true, false), Sign::Minus) => (q, "subtract the penalty from the reward: `r - beta * kl`".to_string()),
             ((false, true), Sign::Plus) if p.rollout == q.rollout => {
-                let (p, q) = (analysis.value_name(p.value), analysis.value_name(q.value));
+                let p = analysis.value_name(p.value);
+                let q = analysis.value_name(q.value);
                 let help = format!("a KL takes the sampling policy first: `k1({q}, {p})`");
                 return Some(rewarded(analysis, train, *e, p, help));
             }

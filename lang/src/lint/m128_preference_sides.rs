@@ -54,7 +54,8 @@ fn check_sides(analysis: &Analysis, train: &Train, span: Span) -> Option<Diagnos
 /// likelihood term both may rise; the rejected side then counts as raised, since no preference loss raises it.
 fn by_gradients(analysis: &Analysis, train: &Train) -> Option<(Side, Side)> {
     let sides = analysis.parts(train.loss).into_iter().filter_map(|e| {
-        let (side, value) = (side(analysis, train, e)?, *analysis.values_in(e).first()?);
+        let side = side(analysis, train, e)?;
+        let value = *analysis.values_in(e).first()?;
         let near = gradient(analysis, train.loss, value, NEAR)?;
         let is_trend = gradient(analysis, train.loss, value, FAR).is_none_or(|far| far * near >= 0.0);
         Some((side, if is_trend { near } else { 0.0 }))
@@ -81,7 +82,8 @@ fn references(analysis: &Analysis, train: &Train, statement: Span) -> Option<Dia
         .partition(|(logp, _)| live.contains(&logp.value));
     fixed.iter().find_map(|(reference, gradient)| {
         let (_, own) = own.iter().find(|(logp, _)| logp.rollout == reference.rollout)?;
-        let (name, ratio) = (analysis.value_name(reference.value), -gradient / own);
+        let name = analysis.value_name(reference.value);
+        let ratio = -gradient / own;
         let (message, help) = if gradient.abs() < FLAT && fixed.len() == 1 {
             (
                 format!("`{name}` cancels out: it is used as the reference of both responses"),
@@ -156,7 +158,8 @@ fn swapped(analysis: &Analysis, train: &Train, statement: Span, raised: &Side, l
         let (Op::Binary(Binary::Sub), [a, b]) = (&expr.op, &expr.args[..]) else {
             return None;
         };
-        let (a, b) = (analysis.parts(*a), analysis.parts(*b));
+        let a = analysis.parts(*a);
+        let b = analysis.parts(*b);
         match (a.contains(&lowered.at), b.contains(&raised.at)) {
             (true, true) => Some((e, true)),
             _ if a.contains(&raised.at) && b.contains(&lowered.at) => Some((e, false)),
@@ -217,7 +220,8 @@ fn lengths(analysis: &Analysis, train: &Train, raised: &Side, lowered: &Side) ->
         });
         over.filter(|(_, e)| analysis.parts(*e).contains(&side.at)).collect::<BTreeSet<(bool, ExprRef)>>()
     };
-    let (a, b) = (taken(raised), taken(lowered));
+    let a = taken(raised);
+    let b = taken(lowered);
     let all = |set: &BTreeSet<(bool, ExprRef)>, mean: bool| !set.is_empty() && set.iter().all(|(m, _)| *m == mean);
     let mean = match (all(&a, true) && all(&b, false), all(&a, false) && all(&b, true)) {
         (true, _) => &a,

@@ -30,8 +30,10 @@ fn away_from_one(analysis: &Analysis, e: ExprRef) -> Option<Diagnostic> {
         return None;
     }
     analysis.ratio(expr.args[0])?;
-    let (low, high) = (number(1)?, number(2)?);
-    let (below, above) = (1.0 - low, high - 1.0);
+    let low = number(1)?;
+    let high = number(2)?;
+    let below = 1.0 - low;
+    let above = high - 1.0;
     if below >= 0.7 && below != 1.0 && (above > 1.0 && above <= 1.5 || (below - above).abs() < 1e-9) && below < 100.0 {
         let message = format!("this lets a ratio go from {} to {}", low as f32, high as f32);
         let d = Diagnostic::warning("M129", analysis.program_span(e), message);
@@ -53,7 +55,8 @@ fn optimistic(analysis: &Analysis, e: ExprRef, sign: Sign) -> Option<Diagnostic>
         (Op::Binary(Binary::Min), Sign::Plus) => ("max", "smaller"),
         _ => return None,
     };
-    let (a, b) = (surrogate(analysis, expr.args[0])?, surrogate(analysis, expr.args[1])?);
+    let a = surrogate(analysis, expr.args[0])?;
+    let b = surrogate(analysis, expr.args[1])?;
     if a.0 != b.0 || a.1 == b.1 {
         return None;
     }

@@ -30,7 +30,8 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
         let Some((rows, group)) = across.filter(|_| below.args[0] == *x) else {
             continue;
         };
-        let (rows, group) = (&graph.axis(*rows).name, &graph.axis(*group).name);
+        let rows = &graph.axis(*rows).name;
+        let group = &graph.axis(*group).name;
         found.push(
             Diagnostic::warning(
                 "M130",

@@ -21,7 +21,8 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
             Op::Value(v) => analysis.value_name(v).to_string(),
             _ => "…".into(),
         };
-        let (p, text) = (name(*prompt), name(*text));
+        let p = name(*prompt);
+        let text = name(*text);
         let at = analysis.word(node.span, &text).unwrap_or(node.span);
         found.push(
             Diagnostic::warning(

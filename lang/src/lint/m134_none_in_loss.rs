@@ -17,7 +17,8 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
             reached.push((expr, None, "a state"));
         }
     }
-    let (mut found, mut reported) = (vec![], BTreeSet::new());
+    let mut found = vec![];
+    let mut reported = BTreeSet::new();
     for (root, condition, what) in reached {
         for cause in &causes[root.0 as usize] {
             if condition.is_some_and(|condition| graph.unfolded(condition).contains(cause)) || !reported.insert(*cause)
@@ -38,12 +39,14 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
 
 /// The causes of none that `append` stores in pool columns, unless its condition guards them.
 fn pooled_causes(analysis: &Analysis) -> BTreeMap<ValueId, BTreeSet<ExprRef>> {
-    let (graph, mut found) = (analysis.graph, BTreeMap::new());
+    let graph = analysis.graph;
+    let mut found = BTreeMap::new();
     for pair in graph.kinds().flat_map(|a| graph.kinds().map(move |b| (a, b))) {
         if let (NodeKind::Append(append), NodeKind::Load { data, columns, .. }) = pair
             && append.data == *data
         {
-            let (causes, guarded) = (causes(analysis, &BTreeMap::new()), graph.unfolded(append.condition));
+            let causes = causes(analysis, &BTreeMap::new());
+            let guarded = graph.unfolded(append.condition);
             for (column, value) in columns {
                 let cell =
                     append.values.iter().filter(|(own, ..)| own == column).flat_map(|(_, e, _)| &causes[e.0 as usize]);

@@ -28,7 +28,9 @@ const ANSWERS: [&str; 6] = ["answer", "solution", "ground_truth", "gold", "targe
 
 /// The columns whose text is in a prompt.
 fn shown(analysis: &Analysis, prompt: ExprRef) -> BTreeSet<ValueId> {
-    let (mut seen, mut found, mut open) = (BTreeSet::new(), BTreeSet::new(), vec![prompt]);
+    let mut seen = BTreeSet::new();
+    let mut found = BTreeSet::new();
+    let mut open = vec![prompt];
     while let Some(e) = open.pop() {
         let expr = analysis.graph.expr(analysis.bound(e));
         match expr.op {

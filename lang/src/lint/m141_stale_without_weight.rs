@@ -5,7 +5,8 @@ use crate::diag::Diagnostic;
 use crate::graph::Member;
 
 pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
-    let (graph, mut found) = (analysis.graph, vec![]);
+    let graph = analysis.graph;
+    let mut found = vec![];
     for (train, span) in analysis.trains() {
         for (pass, sampler) in analysis.stale_passes(train) {
             let mut members = analysis.origins(train.loss).into_iter().filter_map(|v| analysis.member(v));

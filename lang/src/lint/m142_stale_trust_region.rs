@@ -5,7 +5,8 @@ use crate::diag::Diagnostic;
 use crate::graph::{ExprRef, Op};
 
 pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
-    let (graph, mut found) = (analysis.graph, vec![]);
+    let graph = analysis.graph;
+    let mut found = vec![];
     for (train, _) in analysis.trains() {
         let live = analysis.live(train, false);
         for (pass, sampler) in analysis.stale_passes(train) {
@@ -20,7 +21,8 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
             };
             let age = graph.staleness(sampler).oldest;
             if let Some(clip) = analysis.parts(train.loss).into_iter().find(clips).filter(|_| age > 1) {
-                let (roll, model) = (&graph.rollout(pass.rollout).name, analysis.model_name(train.model));
+                let roll = &graph.rollout(pass.rollout).name;
+                let model = analysis.model_name(train.model);
                 let message = format!("this clips around weights that are up to {age} versions old");
                 found.push(Diagnostic::hint("M142", analysis.program_span(clip), message).help(format!(
                     "compute `prox = logp({model}, {roll})` above `train`, and use `decoupled(lp, prox, {roll}.logp, adv)` from std.ppo"

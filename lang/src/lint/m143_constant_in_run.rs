@@ -9,7 +9,8 @@ use crate::graph::{Binary, Const, Elem, Expr, ExprRef, Op};
 const FAR: f64 = 1e12;
 
 pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
-    let (graph, ranges) = (analysis.graph, analysis.ranges());
+    let graph = analysis.graph;
+    let ranges = analysis.ranges();
     let mut found = late_schedules(analysis);
     // For each expression: whether it is constant although an operand is not, and this is not yet reported.
     let mut collapsed: Vec<bool> = vec![];
@@ -72,7 +73,8 @@ fn late_schedules(analysis: &Analysis) -> Vec<Diagnostic> {
     };
     // A decay reaches its floor just after the last iteration.
     let at = [1.0, last + 2.5, FAR].map(|i| Ranges::at(analysis, i));
-    let (mut found, at_last) = (Vec::<Diagnostic>::new(), Ranges::at(analysis, last));
+    let mut found = Vec::<Diagnostic>::new();
+    let at_last = Ranges::at(analysis, last);
     let rates = analysis.graph.models.iter().filter_map(|model| Some(model.optim.as_ref()?.lr));
     for lr in rates.filter(|lr| at_last.get(*lr).1 < 0.0) {
         let d = Diagnostic::warning(

@@ -32,8 +32,10 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
 }
 
 fn try_loss(analysis: &Analysis, ranges: &Ranges, train: &Train, at: Span) -> Option<Diagnostic> {
-    let (graph, pass) = (analysis.graph, analysis.policy_pass(train)?);
-    let (parts, live) = (graph.unfolded(train.loss), analysis.live(train, false));
+    let graph = analysis.graph;
+    let pass = analysis.policy_pass(train)?;
+    let parts = graph.unfolded(train.loss);
+    let live = analysis.live(train, false);
     // The derivatives for all outcomes, unless the loss decreases in one of them.
     let derivatives = |perturbation, output| {
         let trial = Trial::new(analysis, train, pass, perturbation)?;
@@ -97,7 +99,8 @@ fn perturbation_of(
     pass: &Forward,
     e: ExprRef,
 ) -> Option<(Perturbation, Criterion)> {
-    let (graph, expr) = (analysis.graph, analysis.graph.expr(e));
+    let graph = analysis.graph;
+    let expr = analysis.graph.expr(e);
     if expr.ty.axes != graph.rollout(pass.rollout).axes() {
         return None;
     }

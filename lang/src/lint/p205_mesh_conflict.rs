@@ -24,7 +24,8 @@ fn conflict(analysis: &Analysis, place: &WrittenPlan) -> Vec<Diagnostic> {
     let mut found = vec![];
     for (i, (a, first)) in ids.iter().enumerate() {
         for (b, second) in ids.iter().skip(i + 1) {
-            let (lo, hi) = (first.lo.max(second.lo), first.hi.min(second.hi));
+            let lo = first.lo.max(second.lo);
+            let hi = first.hi.min(second.hi);
             let used = (first.hi - first.lo) + (second.hi - second.lo) - hi.saturating_sub(lo);
             let same_scope = graph.dag.node(*a).scope == graph.dag.node(*b).scope;
             if lo >= hi || used >= place.cluster.devices() || !same_scope {

@@ -76,14 +76,16 @@ impl Ranges {
                 if side == 0 { op.apply(limit, x) } else { op.apply(x, limit) }
             }))
         };
-        let ((x, a, first), (y, b, second)) = (comparison(expr.args[0])?, comparison(expr.args[1])?);
+        let (x, a, first) = comparison(expr.args[0])?;
+        let (y, b, second) = comparison(expr.args[1])?;
         let values =
             Interval::of([-INFINITY, a, a.midpoint(b), b, INFINITY].map(|x| joined.apply(first(x), second(x))));
         Some(values).filter(|values| x == y && values.point().is_some())
     }
 
     fn derive(&self, analysis: &Analysis, expr: &Expr) -> Interval {
-        let (graph, arg) = (analysis.graph, |i: usize| self.get(expr.args[i]));
+        let graph = analysis.graph;
+        let arg = |i: usize| self.get(expr.args[i]);
         let most = |axis: AxisId| match graph.refill {
             Some(refill) if refill.rows == graph.origin(axis) => INFINITY,
             // `by` and `weight` see all rows.
@@ -115,7 +117,8 @@ impl Ranges {
             Op::Unary(op) => unary(*op, arg(0)),
             Op::Binary(op) => self.constant_band(analysis, expr).unwrap_or(binary(*op, arg(0), arg(1))),
             Op::Reduce { op, axes, .. } | Op::Keyed { op, axes, .. } => {
-                let (x, count) = (arg(0), Interval(0.0, axes.iter().map(|a| most(*a)).product()));
+                let x = arg(0);
+                let count = Interval(0.0, axes.iter().map(|a| most(*a)).product());
                 let is_full =
                     expr.args.len() == 1 && axes.iter().all(|a| matches!(graph.axis(*a).size, AxisSize::Fixed(_)));
                 match op {

@@ -72,8 +72,9 @@ impl<'a> Trial<'a> {
             is_perturbed[e.0 as usize] =
                 e == perturbation.expr || operands(e).iter().any(|arg| is_perturbed[arg.0 as usize]);
         }
-        let (mut parts, mut conditions, mut open) =
-            (vec![], vec![], Vec::from_iter(train.condition.into_iter().chain([train.loss])));
+        let mut parts = vec![];
+        let mut conditions = vec![];
+        let mut open = Vec::from_iter(train.condition.into_iter().chain([train.loss]));
         while let Some(e) = open.pop() {
             if parts.contains(&e) {
                 continue;
@@ -169,13 +170,15 @@ impl<'a> Trial<'a> {
         output: ForwardOutput,
         known: &BTreeMap<ExprRef, Elements>,
     ) -> Option<Option<Dual>> {
-        let (graph, constant) = (self.analysis.graph, |x| Some(Dual(x, 0.0)));
+        let graph = self.analysis.graph;
+        let constant = |x| Some(Dual(x, 0.0));
         let read = |e: ExprRef, at: &Position| {
             let flat =
                 graph.expr(e).ty.axes.iter().fold(0, |flat, a| flat * self.size(graph.origin(*a)) + self.index(*a, at));
             known[&e][flat]
         };
-        let (expr, iterations) = (graph.expr(e), run_length(self.analysis).point().unwrap_or(100.0));
+        let expr = graph.expr(e);
+        let iterations = run_length(self.analysis).point().unwrap_or(100.0);
         let arg = |i: usize| read(expr.args[i], at);
         let token =
             |i: usize, axis: AxisId, t: usize| read(expr.args[i], &[&at[..], &[(graph.origin(axis), t)]].concat());

@@ -98,7 +98,8 @@ impl Entry {
             return vec![];
         };
         let mut arguments = vec![];
-        let (mut depth, mut from) = (0usize, 0);
+        let mut depth = 0usize;
+        let mut from = 0;
         for (i, c) in inner.char_indices() {
             match c {
                 '(' | '[' => depth += 1,

@@ -98,10 +98,8 @@ impl Sema<'_> {
             };
             let is_given =
                 args.iter().enumerate().any(|(at, arg)| arg.label.as_ref().map_or(at == own, |l| l.text == given));
-            let (is_swap, is_column) = (
-                name(own) == Some(slots[i].name),
-                self.datasets().any(|data| data.columns.iter().any(|c| c.name == given)),
-            );
+            let is_swap = name(own) == Some(slots[i].name);
+            let is_column = self.datasets().any(|data| data.columns.iter().any(|c| c.name == given));
             self.is_param(given) && (is_swap || !is_given) || is_column && is_swap
         };
         let mut named = (0..args.len()).filter_map(|i| Some((i, name(i)?)));

@@ -83,7 +83,8 @@ impl Sema<'_> {
 
     /// E031 for two different selections of one axis.
     fn parts_differ<T>(&mut self, a: AxisId, b: AxisId, span: Span) -> Option<T> {
-        let (an, bn) = (self.axis_name(a).to_string(), self.axis_name(b).to_string());
+        let an = self.axis_name(a).to_string();
+        let bn = self.axis_name(b).to_string();
         let of = self.axis_name(self.graph.origin(a)).to_string();
         let what = if an == bn {
             format!("these are two different selections of `{of}`")
@@ -101,7 +102,8 @@ impl Sema<'_> {
     }
 
     fn ragged_mismatch<T>(&mut self, a: AxisId, a_at: Span, b: AxisId, b_at: Span, span: Span) -> Option<T> {
-        let (an, bn) = (self.axis_name(a).to_string(), self.axis_name(b).to_string());
+        let an = self.axis_name(a).to_string();
+        let bn = self.axis_name(b).to_string();
         let what = if an == bn {
             format!("two different response axes, both named `{an}`, cannot be combined element by element")
         } else {
@@ -122,7 +124,8 @@ impl Sema<'_> {
 
     fn stray_axis<T>(&mut self, t: AxisId, at: Span, stray: AxisId, span: Span) -> Option<T> {
         let over = self.graph.axis(t).parents.clone();
-        let (tn, sn) = (self.axis_name(t).to_string(), self.axis_name(stray).to_string());
+        let tn = self.axis_name(t).to_string();
+        let sn = self.axis_name(stray).to_string();
         let message = format!(
             "the response axis `{tn}` has its own length for each of `{}`, so it cannot be combined with `{sn}`",
             self.show_axes(&over)
@@ -261,7 +264,8 @@ impl Sema<'_> {
         let Some(lost) = removed.iter().copied().find(|a| parents.contains(a)) else {
             return Some(());
         };
-        let (t, b) = (self.axis_name(ragged).to_string(), self.axis_name(lost).to_string());
+        let t = self.axis_name(ragged).to_string();
+        let b = self.axis_name(lost).to_string();
         let what = self.quote(at);
         self.fail(
             Diagnostic::error(

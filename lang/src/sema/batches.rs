@@ -191,7 +191,8 @@ impl Sema<'_> {
         if let Some(known) = self.columns.get(&(load, index)) {
             return Some(*known);
         }
-        let (elem, span) = (columns[index].elem, columns[index].span);
+        let elem = columns[index].elem;
+        let span = columns[index].span;
         let ty = Type { elem, axes: [&[rows], axes].concat() };
         let value = self.value(name, ty.clone(), span);
         if let NodeKind::Load { columns, .. } = &mut self.nodes[load].kind {

@@ -279,7 +279,8 @@ impl Sema<'_> {
         let help = match ragged {
             Some(t) => {
                 let rest: Vec<_> = axes.iter().copied().filter(|a| *a != t).collect();
-                let (t, rest) = (self.axis_name(t), self.show_axes(&rest));
+                let t = self.axis_name(t);
+                let rest = self.show_axes(&rest);
                 format!("per token: `mean({x}, {shown})`; per response: `mean(mean({x}, {t}), {rest})`")
             }
             None => format!("`mean({x}, {shown})`"),
@@ -367,7 +368,8 @@ impl Sema<'_> {
 
     /// E017: models and axes cannot be aliased.
     fn alias_error(&mut self, name: &Name, val: Val, at: Span) -> Option<Val> {
-        let (text, is) = (self.quote(at), self.describe_val(&val));
+        let text = self.quote(at);
+        let is = self.describe_val(&val);
         let help = match val {
             Val::Model(_) => format!(
                 "a model cannot be aliased; `model {} = frozen({})` keeps a copy of its initial weights",

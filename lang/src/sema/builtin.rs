@@ -147,7 +147,8 @@ impl Sema<'_> {
             let found = self.arguments("E016", callee, args, &[required("a"), required("b")])?;
             let a = self.operand(found[0], env);
             let b = self.operand(found[1], env);
-            let (a, b) = (a?, b?);
+            let a = a?;
+            let b = b?;
             for x in [a, b] {
                 self.need_number(name, x.0, x.1)?;
             }
@@ -224,7 +225,8 @@ impl Sema<'_> {
 
     /// The element type of a reduction.
     pub(super) fn reduced(&mut self, op: Reduce, name: &str, x: ExprRef, at: Span) -> Option<Elem> {
-        let (is, number) = (self.elem(x), self.is_number(x));
+        let is = self.elem(x);
+        let number = self.is_number(x);
         match op {
             Reduce::Any | Reduce::All if is == Elem::Bool => Some(Elem::Bool),
             Reduce::Any | Reduce::All => self.wrong_type(&format!("`{name}`"), "a boolean", x, at),

@@ -68,7 +68,8 @@ impl Sema<'_> {
         if matches!(self.elem(x), Elem::Text | Elem::Chat) {
             return Some(x);
         }
-        let (what, is) = (self.quote(e.span), describe(self.elem(x)));
+        let what = self.quote(e.span);
+        let is = describe(self.elem(x));
         self.fail(Diagnostic::error("E017", e.span, format!("`chat` takes text or a chat, and {what} is {is}")))
     }
 

@@ -248,7 +248,8 @@ fn connect(nodes: Vec<Node>, graph: &mut Graph) {
     let mut blends: Vec<(ModelId, NodeId)> = vec![];
     let mut wires: Vec<(NodeId, NodeId, Edge)> = vec![];
     for node in nodes {
-        let (kind, scope) = (node.kind.clone(), node.scope);
+        let kind = node.kind.clone();
+        let scope = node.scope;
         let id = graph.dag.add(node);
         let mut reads = Reads::default();
         node_reads(graph, &kind, &mut reads);

@@ -132,7 +132,8 @@ impl Sema<'_> {
     /// L001 and L011: states that nothing reads or nothing changes.
     fn idle_states(&mut self) {
         for i in 0..self.graph.states.len() {
-            let (name, span) = (self.graph.states[i].name.clone(), self.graph.states[i].span);
+            let name = self.graph.states[i].name.clone();
+            let span = self.graph.states[i].span;
             if name.starts_with('_') {
                 continue;
             }

@@ -52,7 +52,8 @@ impl Sema<'_> {
         }
         let ty = Type { elem, axes: self.join(&mut operands, span)? };
         let biased = found.get(4).copied().flatten().map_or(Some(false), |e| self.bool_of(e, env, "biased"))?;
-        let (reduction, args) = (|axes| Op::Keyed { op, axes, biased, matching }, operands.map(|(x, _)| x).to_vec());
+        let reduction = |axes| Op::Keyed { op, axes, biased, matching };
+        let args = operands.map(|(x, _)| x).to_vec();
         let over_all = self.emit(reduction(ty.axes.clone()), args.clone(), ty.clone(), span);
         let Some(named) = found[1] else {
             return Some(over_all);

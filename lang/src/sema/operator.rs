@@ -22,7 +22,8 @@ impl Sema<'_> {
                 self.pair(op, a, b, Elem::Bool, span)
             }
             Binary::Eq | Binary::Ne => {
-                let (x, y) = (family(self.elem(a.0)), family(self.elem(b.0)));
+                let x = family(self.elem(a.0));
+                let y = family(self.elem(b.0));
                 if x != y || x == Elem::Chat || x.is_json() {
                     return self.different(sign, a, b, span);
                 }
@@ -75,7 +76,8 @@ impl Sema<'_> {
         if self.elem(c.0) != Elem::Bool {
             return self.wrong_type("`if`", "a boolean", c.0, c.1);
         }
-        let (x, y) = (self.elem(a.0), self.elem(b.0));
+        let x = self.elem(a.0);
+        let y = self.elem(b.0);
         if family(x) != family(y) {
             return self.different("if", a, b, span);
         }
@@ -87,7 +89,8 @@ impl Sema<'_> {
     }
 
     fn different<T>(&mut self, sign: &str, a: Operand, b: Operand, span: Span) -> Option<T> {
-        let (x, y) = (describe(self.elem(a.0)), describe(self.elem(b.0)));
+        let x = describe(self.elem(a.0));
+        let y = describe(self.elem(b.0));
         let message = match (sign, x == y) {
             ("if", _) => format!("the two branches of `if` differ: one is {x}, the other {y}"),
             (_, true) => format!("`{sign}` does not compare {x} with {y}"),

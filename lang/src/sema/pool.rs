@@ -120,7 +120,8 @@ impl Sema<'_> {
             let holds = self.cell(e, ("where", Elem::Bool), &axes, env)?;
             condition = self.pair(Binary::And, (condition, span), (holds, e.span), Elem::Bool, span)?;
         }
-        let (mut values, mut rollouts) = (vec![], vec![]);
+        let mut values = vec![];
+        let mut rollouts = vec![];
         for (index, (column, given)) in pool.columns.iter().zip(&found[2..]).enumerate() {
             let Some(e) = given else {
                 return self.fail(

@@ -119,7 +119,9 @@ impl Sema<'_> {
                 || matches!((is, *wants), (Elem::Int, Elem::Float) | (Elem::Text, Elem::Chat))
                 || *wants == Elem::Json && is.is_json();
             if !fits {
-                let (text, is, wants) = (self.quote(at), describe(is), wants.name());
+                let text = self.quote(at);
+                let is = describe(is);
+                let wants = wants.name();
                 return self.fail(
                     Diagnostic::error(
                         "E034",

@@ -245,7 +245,8 @@ impl Sema<'_> {
         match (self.elem(prompt), self.elem(text)) {
             (_, Elem::Text) | (Elem::Chat, Elem::Chat) => {}
             (_, Elem::Chat) => {
-                let (what, prompt) = (self.quote(at), self.quote(of));
+                let what = self.quote(at);
+                let prompt = self.quote(of);
                 let message = format!("{what} is a chat, and the prompt {prompt} is text");
                 let d = Diagnostic::error("E017", at, message).label(of, "the prompt");
                 let whole = what.trim_matches('`');
@@ -443,7 +444,8 @@ impl Sema<'_> {
         };
         if let Some(Size::Fixed(n)) = &last.size {
             // The token limit was written as a fixed size.
-            let (axis, size) = (&last.name.text, self.quote(n.span));
+            let axis = &last.name.text;
+            let size = self.quote(n.span);
             let size = size.trim_matches('`').to_string();
             let message =
                 format!("`{axis}: {size}` is a fixed size, but the last axis of `{name}` must be a token limit");

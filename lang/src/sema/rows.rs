@@ -42,7 +42,8 @@ impl Sema<'_> {
         if let (Some(n), Some(e), Some(size)) = (limit, found[0], self.fixed_size(parent).map(|size| size * rounds))
             && n > size
         {
-            let (p, introduced) = (self.axis_name(parent).to_string(), self.graph.axis(parent).span);
+            let p = self.axis_name(parent).to_string();
+            let introduced = self.graph.axis(parent).span;
             return self.fail(
                 Diagnostic::error(
                     "E018",
@@ -63,7 +64,8 @@ impl Sema<'_> {
         let parent = self.axis_in(x, parent).unwrap_or(parent);
         let axes = self.ty(x).axes.clone();
         if axes != [parent] {
-            let (shown, p) = (self.show_axes(&axes), self.axis_name(parent).to_string());
+            let shown = self.show_axes(&axes);
+            let p = self.axis_name(parent).to_string();
 
             return self.fail(
                 Diagnostic::error(

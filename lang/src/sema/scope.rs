@@ -66,7 +66,8 @@ impl Sema<'_> {
     pub(crate) fn resolve(&mut self, name: &str, span: Span, env: &mut Env) -> Option<Val> {
         if let Some(local) = env.find(name) {
             local.used = true;
-            let (val, def) = (local.val.clone(), local.span);
+            let val = local.val.clone();
+            let def = local.span;
             self.record_val(span, Some(def), &val);
             return match val {
                 Val::Poison => None,

@@ -53,7 +53,8 @@ impl Sema<'_> {
             }
             Val::Poison => None,
             other => {
-                let (text, is) = (self.quote(at), self.describe_val(&other));
+                let text = self.quote(at);
+                let is = self.describe_val(&other);
                 let verb = &callee.text;
                 self.fail(Diagnostic::error(
                     "E017",
@@ -101,7 +102,8 @@ impl Sema<'_> {
         let (by, at) = self.operand(Some(by), env)?;
         self.need_number(name, by, at)?;
         if self.axis_in(by, axis).is_none() {
-            let (text, g) = (self.quote(at), self.axis_name(axis).to_string());
+            let text = self.quote(at);
+            let g = self.axis_name(axis).to_string();
             return self.fail(Diagnostic::error(
                 "E030",
                 at,
@@ -136,7 +138,8 @@ impl Sema<'_> {
         let Some(bad) = bad else {
             return Some(());
         };
-        let (text, bad) = (self.quote(at), self.axis_name(bad).to_string());
+        let text = self.quote(at);
+        let bad = self.axis_name(bad).to_string();
         let along = self.axis_name(axis).to_string();
         let message = format!("`{name}` along `{along}` takes one index, and {text} still has the axis `{bad}`");
         let help = match self.elem(x) {
@@ -150,7 +153,8 @@ impl Sema<'_> {
 
     /// E017 or E018 for an invalid index: a reduction other than `argmax`, a float, or a constant out of range.
     fn is_index(&mut self, x: ExprRef, at: Span, axis: AxisId, size: usize) -> Option<()> {
-        let (text, g) = (self.quote(at), self.axis_name(axis).to_string());
+        let text = self.quote(at);
+        let g = self.axis_name(axis).to_string();
         if let Op::Reduce { op, axes, .. } = &self.graph.expr(x).op
             && *op != Reduce::Argmax
             && axes.iter().any(|a| self.same_axis(*a, axis))
@@ -236,7 +240,8 @@ impl Sema<'_> {
         let allowed = of.axes();
         let stray = self.ty(choice.by).axes.iter().copied().find(|a| !allowed.contains(a));
         if let Some(stray) = stray {
-            let (s, n) = (self.axis_name(stray).to_string(), of.name.clone());
+            let s = self.axis_name(stray).to_string();
+            let n = of.name.clone();
             return self.fail(Diagnostic::error(
                 "E030",
                 span,
@@ -281,7 +286,8 @@ impl Sema<'_> {
         let position = self.index(axis, at);
         let is_picked = self.pair(Binary::Eq, (position, at), (by, at), Elem::Bool, at)?;
         let score = self.select((is_picked, at), one, zero, at)?;
-        let (by, key) = (self.map(callee, score, at), format!("row {key}"));
+        let by = self.map(callee, score, at);
+        let key = format!("row {key}");
         Some(self.top_choice(axis, (by, at), 1, key))
     }
 

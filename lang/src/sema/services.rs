@@ -186,7 +186,8 @@ impl Sema<'_> {
             Some(e) => self.real(e, env, "range", (f64::MIN, f64::MAX)),
             None => Some(open),
         };
-        let (lo, hi) = (end(lo, f64::MIN)?, end(hi, f64::MAX)?);
+        let lo = end(lo, f64::MIN)?;
+        let hi = end(hi, f64::MAX)?;
         if lo >= hi {
             return self.bad_option(e, "range", "a lower score and then a higher one");
         }

@@ -33,7 +33,8 @@ impl Sema<'_> {
             Some(e) => self.text_of(e, &mut Env::of(0), what).map(Some),
             None => Some(None),
         };
-        let (split, config) = (named(1, "split")?, named(2, "config")?);
+        let split = named(1, "split")?;
+        let config = named(2, "config")?;
         let path = found[0]?;
         let columns = self.declared_columns(d)?;
         Some(Data {
@@ -211,7 +212,8 @@ impl Sema<'_> {
         slots.extend((is_env && is_python).then(|| label("tools")));
         let found = self.arguments("E016", callee, args, &slots)?;
         let option = |name: &str| found[slots.iter().position(|slot| slot.name == name)?];
-        let (at, mut env) = (found[0]?, Env::of(0));
+        let at = found[0]?;
+        let mut env = Env::of(0);
         let text = self.text_of(at, &mut env, first)?;
         let source = match first {
             "url" => self.http_source((text, at.span), option("headers"), None)?,

@@ -39,7 +39,8 @@ impl Sema<'_> {
             (Elem::Float, Const::Int(i)) => Const::Float(i as f64),
             (Elem::Float, v @ Const::Float(_)) | (Elem::Int, v @ Const::Int(_)) | (Elem::Bool, v @ Const::Bool(_)) => v,
             _ => {
-                let (text, name) = (self.quote(s.init.span), elem.name());
+                let text = self.quote(s.init.span);
+                let name = elem.name();
                 return self.fail(
                     Diagnostic::error(
                         "E017",
@@ -161,7 +162,8 @@ impl Sema<'_> {
             elem => is == elem,
         };
         if !fits {
-            let (text, is) = (self.quote(value.span), is.name());
+            let text = self.quote(value.span);
+            let is = is.name();
             return self.fail(
                 Diagnostic::error(
                     "E017",
@@ -220,7 +222,8 @@ impl Sema<'_> {
             );
         }
         if self.origin_of(m) != toward {
-            let (a, b) = (name.text.clone(), self.graph.model(toward).name.clone());
+            let a = name.text.clone();
+            let b = self.graph.model(toward).name.clone();
             return self.fail(
                 Diagnostic::error(
                     "E033",
@@ -257,7 +260,8 @@ impl Sema<'_> {
             ExprKind::If { cond, then, otherwise } => {
                 let holds = self.expr(cond, env)?;
                 self.one_number(holds, cond.span, &format!("`next {own}`"))?;
-                let (a, b) = (self.blend(name, then, env)?, self.blend(name, otherwise, env)?);
+                let a = self.blend(name, then, env)?;
+                let b = self.blend(name, otherwise, env)?;
                 let stays = [a, b].map(|(m, ..)| self.graph.model(m).name == *own);
                 if a.0 != b.0 && stays == [false; 2] {
                     return self.no_blend(own, value.span);

@@ -137,7 +137,8 @@ impl Sema<'_> {
     /// Places a per-step number on each step's last token; `None` if `x` has no steps of these tokens.
     pub(crate) fn at_last_of_step(&mut self, x: (ExprRef, Span), tokens: AxisId, span: Span) -> Option<ExprRef> {
         let step = self.step_of_tokens(x.0, tokens, span)?;
-        let (ty, [beyond, zero]) = (self.ty(step).clone(), [-1.0, 0.0].map(|n| self.number(n, true, span)));
+        let ty = self.ty(step).clone();
+        let [beyond, zero] = [-1.0, 0.0].map(|n| self.number(n, true, span));
         let next = self.emit(Op::Shift { axis: *ty.axes.last()?, by: -1 }, vec![step, beyond], ty, span);
         let ends = self.pair(Binary::Ne, (step, span), (next, span), Elem::Bool, span)?;
         self.select((ends, span), x, (zero, span), span)

@@ -143,7 +143,8 @@ impl Sema<'_> {
             return self.join_along(span, callee, args, env);
         }
         let found = self.arguments("E016", callee, args, &[required("list"), required("separator")])?;
-        let (list, separator) = (self.operand(found[0], env)?, self.operand(found[1], env)?);
+        let list = self.operand(found[0], env)?;
+        let separator = self.operand(found[1], env)?;
         if self.elem(list.0) == Elem::Text && self.ty(list.0).axes.len() > 1 {
             let d = Diagnostic::error("E017", span, "`join` of texts needs the axis along which they lie");
             return self.fail(d.help("as in `join(roll.text, G, \"\\n\")`"));

@@ -81,7 +81,8 @@ impl Sema<'_> {
             // Already reported at the model's first use.
             return None;
         }
-        let (name, declared) = (self.graph.model(m).name.clone(), self.graph.model(m).span);
+        let name = self.graph.model(m).name.clone();
+        let declared = self.graph.model(m).span;
         let reads = match per {
             Per::Token => "a per-token scalar head",
             Per::Response => "a per-response scalar head",
@@ -105,7 +106,8 @@ impl Sema<'_> {
         if !self.wrong_head.insert(m) {
             return None;
         }
-        let (per, name) = (per.name(), self.graph.model(m).name.clone());
+        let per = per.name();
+        let name = self.graph.model(m).name.clone();
         let declared = self.graph.model(m).span;
         self.fail(
             Diagnostic::error(

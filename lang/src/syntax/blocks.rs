@@ -430,7 +430,10 @@ fn train_head(builder: &Builder, pair: Pair<'_, Rule>) -> Option<StmtKind> {
 
 fn place_call(builder: &Builder, pair: Pair<'_, Rule>) -> Option<PlaceCall> {
     let span = builder.span(&pair);
-    let (mut train, mut name, mut devices, mut options) = (false, None, None, vec![]);
+    let mut train = false;
+    let mut name = None;
+    let mut devices = None;
+    let mut options = vec![];
     for part in children(pair) {
         match part.as_rule() {
             Rule::kw_train => train = true,

@@ -205,7 +205,8 @@ impl Builder<'_, '_> {
             return self.make(left.span.to(right.span), ExprKind::Bad);
         }
         let span = left.span.to(right.span);
-        let (left, right) = (Box::new(left), Box::new(right));
+        let left = Box::new(left);
+        let right = Box::new(right);
         self.make(span, ExprKind::Binary { op, op_span, left, right })
     }
 

@@ -17,7 +17,8 @@ impl Reader<'_, '_> {
         let count = self.tokens.code.len();
         let mut starts = item_boundaries(self.tokens);
         starts.push(count);
-        let (mut items, mut nodes) = (vec![], vec![]);
+        let mut items = vec![];
+        let mut nodes = vec![];
         let mut documented = 0;
         for (start, limit) in starts.iter().zip(starts.iter().skip(1)) {
             let mut a = *start;
@@ -194,7 +195,9 @@ impl Reader<'_, '_> {
 /// The head of a `step` or `eval`; its body is parsed separately.
 fn block_head(builder: &Builder, pair: Pair<'_, Rule>) -> Option<ItemKind> {
     let is_eval = pair.as_rule() == Rule::eval_head;
-    let (mut every, mut batches, mut options) = (None, vec![], vec![]);
+    let mut every = None;
+    let mut batches = vec![];
+    let mut options = vec![];
     for part in children(pair) {
         match part.as_rule() {
             Rule::expr => every = Some(builder.expr(part)),
@@ -239,7 +242,8 @@ fn param(builder: &Builder, pair: Pair<'_, Rule>) -> Option<ItemKind> {
     let mut parts = children(pair);
     let name = builder.name(parts.next()?);
     let ty = builder.ty(parts.next()?);
-    let (mut range, mut default) = (None, None);
+    let mut range = None;
+    let mut default = None;
     for part in parts {
         let rule = part.as_rule();
         let value = builder.value(children(part).next()?);

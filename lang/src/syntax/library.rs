@@ -28,7 +28,8 @@ struct LazyFn {
 impl Library {
     /// Finds the functions of a module's text.
     pub fn of(file: FileId, text: &'static str) -> Self {
-        let (mut functions, mut items) = (vec![], vec![]);
+        let mut functions = vec![];
+        let mut items = vec![];
         for at in pieces(text) {
             match text[at.clone()].strip_prefix("fn ") {
                 Some(rest) => {

@@ -173,7 +173,8 @@ fn brackets(tokens: &Tokens, failure: &Failure) -> Option<Diagnostic> {
     let &Failure { a, b, at, .. } = failure;
     let found = balance(tokens, a, b);
     if let Some((open, close)) = found.crossed.filter(|(_, close)| *close <= at) {
-        let (opener, closer) = (tokens.at(open), tokens.at(close));
+        let opener = tokens.at(open);
+        let closer = tokens.at(close);
         let message = format!("this `{opener}` is closed by `{closer}`");
         let mut diagnostic =
             error(tokens.span(close, close + 1), message).label(tokens.span(open, open + 1), "opened here");
@@ -385,7 +386,8 @@ fn shape(tokens: &Tokens, failure: &Failure) -> Option<Diagnostic> {
             && is_infix(tokens.at(at))
             && is_infix(tokens.at(at - 1)) =>
         {
-            let (one, two) = (tokens.at(at - 1), tokens.at(at));
+            let one = tokens.at(at - 1);
+            let two = tokens.at(at);
             let message = format!("a value is missing between `{one}` and `{two}`");
             Some(error(here, message))
         }

@@ -28,7 +28,8 @@ pub(crate) fn find(tokens: &Tokens, failure: &Failure) -> Option<Diagnostic> {
 /// `x.mean()`, `torch.exp(x)`
 fn method(tokens: &Tokens, at: usize) -> Diagnostic {
     let name = tokens.at(at - 1);
-    let (base, whole) = (tokens.at(at - 3), tokens.span(at - 3, at));
+    let base = tokens.at(at - 3);
+    let whole = tokens.span(at - 3, at);
     if LIBRARIES.contains(&base) {
         let before = Span::new(tokens.file, tokens.code[at - 3].lo, tokens.code[at - 1].lo);
         return error(whole, format!("`{base}.{name}` is written `{name}`"))

@@ -34,7 +34,8 @@ pub(crate) enum Opening {
 /// that means a missing bracket, while an indented `data d = …` is a misplaced line of a block.
 pub(crate) fn item_boundaries(tokens: &Tokens) -> Vec<usize> {
     let mut found = vec![];
-    let (mut depth, mut margin) = (0usize, 0);
+    let mut depth = 0usize;
+    let mut margin = 0;
     for (i, token) in tokens.code.iter().enumerate() {
         if i == 0 || ((depth == 0 || token.indent <= margin) && item_starts(tokens, i)) {
             found.push(i);

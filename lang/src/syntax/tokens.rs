@@ -54,7 +54,8 @@ impl<'t> Tokens<'t> {
     /// Tokenises a range of whole lines.
     pub fn part(file: FileId, text: &'t str, part: Range<usize>) -> Self {
         let mut tokens = Tokens { file, text, code: vec![], comments: vec![], comment_line_start: vec![] };
-        let (mut end, mut indent) = (part.start, 0);
+        let mut end = part.start;
+        let mut indent = 0;
         let pairs = Grammar::parse(Rule::tokens, &text[part.clone()]).expect("the rule `tokens` matches any text");
         // Whether the line so far contains only `;`, which the formatter removes.
         let mut bare = true;
@@ -71,7 +72,8 @@ impl<'t> Tokens<'t> {
                 _ => Some(TokenKind::Other),
             };
             let span = pair.as_span();
-            let (lo, hi) = (part.start + span.start(), part.start + span.end());
+            let lo = part.start + span.start();
+            let hi = part.start + span.end();
             let gap = &text.as_bytes()[end..lo];
             let newline = gap.iter().rposition(|b| matches!(b, b'\n' | b'\r'));
             let line_start = newline.is_some() || end == part.start;

@@ -43,7 +43,8 @@ pub(super) fn layout(input: &LayoutInput) -> Drawing {
     let mut cells: Vec<Cell> = input.nodes.iter().zip(&ranks).map(|((w, h), rank)| cell(2 * rank, *w, *h)).collect();
     let mut chains: Vec<Vec<usize>> = vec![];
     for (from, to, w, h) in &input.edges {
-        let (top, bottom) = (2 * ranks[*from], 2 * ranks[*to]);
+        let top = 2 * ranks[*from];
+        let bottom = 2 * ranks[*to];
         let mut chain = vec![];
         let mut above = *from;
         // The label sits on the layer below its source.

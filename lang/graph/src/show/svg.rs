@@ -128,7 +128,8 @@ fn node_box(
         Scope::Step => "",
         Scope::Eval(_) => " stroke-dasharray=\"2 2\"",
     };
-    let (left, top) = (x - w / 2.0, y - h / 2.0);
+    let left = x - w / 2.0;
+    let top = y - h / 2.0;
     *out += &format!(
         "<rect x=\"{left:.1}\" y=\"{top:.1}\" width=\"{w:.1}\" height=\"{h:.1}\" rx=\"7\" fill=\"{fill}\" stroke=\"{stroke}\" stroke-width=\"1.4\"{dash}/>\n<text x=\"{x:.1}\" y=\"{:.1}\" font-size=\"13\" font-weight=\"600\" text-anchor=\"middle\" fill=\"#223\">{}</text>\n<text x=\"{x:.1}\" y=\"{:.1}\" font-size=\"11\" text-anchor=\"middle\" fill=\"#556\">{}</text>\n",
         top + 19.0,

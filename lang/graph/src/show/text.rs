@@ -185,7 +185,8 @@ fn node(out: &mut String, graph: &Graph, id: NodeId) {
             vec![]
         }
         NodeKind::Blend { model, toward, rate } => {
-            let (m, p) = (&graph.model(*model).name, &graph.model(*toward).name);
+            let m = &graph.model(*model).name;
+            let p = &graph.model(*toward).name;
             let rate = formula(graph, *rate);
             push(out, format_args!("    next {m} = lerp({m}, {p}, {rate})"));
             vec![]
@@ -194,7 +195,8 @@ fn node(out: &mut String, graph: &Graph, id: NodeId) {
             for f in &t.forwards {
                 for (output, v) in &f.outputs {
                     let verb = output.name();
-                    let (m, r) = (&graph.model(f.model).name, &graph.rollout(f.rollout).name);
+                    let m = &graph.model(f.model).name;
+                    let r = &graph.rollout(f.rollout).name;
                     push(out, format_args!("    live {} = {verb}({m}, {r})", typed(v)));
                 }
             }
