@@ -1,4 +1,4 @@
-//! The data sets of a check: their files, and their rows, read on demand.
+//! The datasets of a check: their files, and their rows, read on demand.
 
 use std::collections::HashMap;
 use std::ops::ControlFlow;
@@ -19,14 +19,14 @@ pub type Stamp = Option<(PathBuf, u64, u128)>;
 /// The cache key of rows: paths, format, columns and extent.
 type RowsKey = (Vec<PathBuf>, DataFormat, Vec<(String, Elem)>, Extent);
 
-/// A data set's files.
+/// A dataset's files.
 pub struct Files {
     key: RowsKey,
     pub parts: Vec<DataFile>,
     pub stamps: Vec<Stamp>,
 }
 
-/// The files of a data set; none of one on the hub that is not on this machine.
+/// The files of a dataset; none of one on the hub that is not on this machine.
 pub fn locate(data: &Data, folder: &Path, extent: Extent) -> Result<Option<Files>, Box<Diagnostic>> {
     if data.pool.is_some() {
         return Ok(None);
@@ -49,18 +49,18 @@ pub fn locate(data: &Data, folder: &Path, extent: Extent) -> Result<Option<Files
     Ok(Some(Files { key: (paths, data.format, columns.collect(), extent), parts, stamps }))
 }
 
-/// The first rows of data sets, kept between checks.
+/// The first rows of datasets, kept between checks.
 #[derive(Debug, Default)]
 pub struct DataCache {
     /// Rows with the stamps of their files.
     pub tables: HashMap<RowsKey, (Vec<Stamp>, Arc<Rows>)>,
 }
 
-/// The rows of the data sets of one check. Nothing is read before a rule asks for it.
+/// The rows of the datasets of one check. Nothing is read before a rule asks for it.
 pub struct RowLoader<'a> {
     data_cache: &'a mut DataCache,
     files: &'a [Option<Files>],
-    /// The rows that each data set was found to have.
+    /// The rows that each dataset was found to have.
     counts: Vec<Option<usize>>,
     /// Receiver of the progress of a pass over all rows.
     pub observer: &'a dyn Observer,
@@ -78,13 +78,13 @@ impl<'a> RowLoader<'a> {
         RowLoader { data_cache, files, counts, observer: &() }
     }
 
-    /// The file stamps of each data set.
+    /// The file stamps of each dataset.
     pub fn stamps(&self) -> Vec<&'a [Stamp]> {
         let of = |files: &'a Option<Files>| files.as_ref().map_or(&[][..], |f| &f.stamps);
         self.files.iter().map(of).collect()
     }
 
-    /// Streams the rows of a data set in batches; `doing` labels the progress bar. None for a data set that is
+    /// Streams the rows of a dataset in batches; `doing` labels the progress bar. None for a dataset that is
     /// not on this machine.
     pub fn for_each_batch(
         &mut self,
@@ -120,7 +120,7 @@ impl<'a> RowLoader<'a> {
         Some(read)
     }
 
-    /// The first rows of a data set, where they can be read.
+    /// The first rows of a dataset, where they can be read.
     pub fn head(&mut self, index: usize) -> Option<Arc<Rows>> {
         let files = self.files.get(index)?.as_ref()?;
         self.data_cache.head(files).ok()

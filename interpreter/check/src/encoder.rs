@@ -25,7 +25,7 @@ pub struct Encoder<'a> {
     pub positions: Option<usize>,
     /// Rows of the model's embedding, if its configuration is there.
     pub embedding: Option<usize>,
-    /// The data set's path; empty if the call reads none.
+    /// The dataset's path; empty if the call reads none.
     pub path: &'a str,
     /// True if every row was checked.
     pub complete: bool,
@@ -129,7 +129,7 @@ impl<'a> Encoder<'a> {
         })
     }
 
-    /// The data set whose rows it tokenises; none if only a run knows its prompt and its response.
+    /// The dataset whose rows it tokenises; none if only a run knows its prompt and its response.
     pub fn data(&self) -> Option<usize> {
         let is_known = self.call.prompt.is_some() || self.call.response.is_some();
         self.call.data.filter(|_| is_known)
@@ -146,7 +146,7 @@ impl<'a> Encoder<'a> {
         format!("{} of `{}`", row.place(), row.file(self.path))
     }
 
-    /// `row 3`, with its file if the data set has several.
+    /// `row 3`, with its file if the dataset has several.
     pub fn row(&self, row: &Row) -> String {
         match row.file {
             Some(_) => self.place(row),
@@ -262,7 +262,7 @@ fn shape(folder: &Path) -> Option<ModelShape> {
 #[derive(Clone, Debug, Default)]
 pub struct Tally {
     pub count: usize,
-    /// The first, as `row 3`; with its file if the data set has several.
+    /// The first, as `row 3`; with its file if the dataset has several.
     pub first: Option<String>,
 }
 

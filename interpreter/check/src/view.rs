@@ -29,7 +29,7 @@ pub struct Call {
     pub chat: bool,
     /// The text of the data that `answer` takes as the response.
     pub response: Option<RowExpr>,
-    /// The data set of its rows.
+    /// The dataset of its rows.
     pub data: Option<usize>,
     /// True for `prompt:`, which puts another call's responses behind a new prompt.
     pub is_reprompt: bool,
@@ -94,9 +94,9 @@ pub struct View {
     pub readers: Vec<TokenReader>,
     /// Rewards of the step alone.
     pub scorings: Vec<RewardCall>,
-    /// The paths or ids of the data sets.
+    /// The paths or ids of the datasets.
     pub sources: Vec<String>,
-    /// The step's `where` of each data set.
+    /// The step's `where` of each dataset.
     pub filters: Vec<Option<RowExpr>>,
     rewards: Vec<Span>,
 }

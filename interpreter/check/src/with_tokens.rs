@@ -1,4 +1,4 @@
-//! One pass over the rows of every data set, for the rules that need a tokenizer. Only statistics are kept, no rows.
+//! One pass over the rows of every dataset, for the rules that need a tokenizer. Only statistics are kept, no rows.
 
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;

@@ -1,4 +1,4 @@
-//! One pass over the rows of every data set, for the rules that need no tokenizer.
+//! One pass over the rows of every dataset, for the rules that need no tokenizer.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;

@@ -117,16 +117,16 @@ fn locate(data: &Data, folder: &Path) -> Result<PathBuf> {
         let help = match names.first() {
             Some(name) => {
                 let file = Path::new(&data.path).join(name);
-                format!("a data set is one file, such as `{}`", file.display())
+                format!("a dataset is one file, such as `{}`", file.display())
             }
-            None => "a data set is one file".into(),
+            None => "a dataset is one file".into(),
         };
         return Err(data_error(data, message, help));
     }
     // A pipe or a device may never end.
     if !path.is_file() {
         let message = format!("`{}` is not a regular file", data.path);
-        let help = "a data set is a file on a disk, not a pipe or a device";
+        let help = "a dataset is a file on a disk, not a pipe or a device";
         return Err(data_error(data, message, help));
     }
     Ok(path)

@@ -205,7 +205,7 @@ fn feed(
         DataFormat::Pool => Ok(true),
         DataFormat::Range => Ok(range::read(data, sink)),
         DataFormat::Hf => {
-            Err(ReadError::new(data, format!("`{}` is a data set, not one file", data.path), "name one of its files"))
+            Err(ReadError::new(data, format!("`{}` is a dataset, not one file", data.path), "name one of its files"))
         }
     }
 }
@@ -297,9 +297,7 @@ pub fn no_rows(data: &Data) -> Diagnostic {
     let help = match data.format {
         DataFormat::Csv => "write the column names on the first line and one row per line after it",
         DataFormat::Json => "write a list of objects that have the declared columns",
-        DataFormat::Parquet | DataFormat::Hf | DataFormat::Range | DataFormat::Pool => {
-            "a data set has at least one row"
-        }
+        DataFormat::Parquet | DataFormat::Hf | DataFormat::Range | DataFormat::Pool => "a dataset has at least one row",
         DataFormat::Jsonl => "write one JSON object per line, with the declared columns",
     };
     Diagnostic::error("D314", data.path_span, message).help(help)

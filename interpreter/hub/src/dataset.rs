@@ -1,4 +1,4 @@
-//! Resolution and download of data sets by their Hugging Face id.
+//! Resolution and download of datasets by their Hugging Face id.
 
 use std::path::{Path, PathBuf};
 
@@ -15,7 +15,7 @@ use super::repo_id::{RepoId, RepoKind};
 use super::settings::Settings;
 use super::{cached_snapshot, home, is_path};
 
-/// Finds or downloads an `hf` data set, and returns a directory that holds its split.
+/// Finds or downloads an `hf` dataset, and returns a directory that holds its split.
 ///
 /// D300 if it is unavailable, or its files do not determine the split.
 pub fn dataset(data: &Data, folder: &Path, observer: &dyn Observer) -> Result<PathBuf, Box<Diagnostic>> {
@@ -62,7 +62,7 @@ pub fn dataset(data: &Data, folder: &Path, observer: &dyn Observer) -> Result<Pa
     remote.keep().map_err(fail)
 }
 
-/// Returns the directory of an `hf` data set that is on this machine already; from the cache only if the split is complete.
+/// Returns the directory of an `hf` dataset that is on this machine already; from the cache only if the split is complete.
 pub fn local_dataset(data: &Data, folder: &Path) -> Option<PathBuf> {
     files::find(folder, &home(&data.path)).or_else(|| {
         let there = cached_snapshot(&Settings::of_environment(), &name(data)?)?;

@@ -1,4 +1,4 @@
-//! Hugging Face hub client: resolves the name of a checkpoint or a data set to a local directory, the shared cache, or a
+//! Hugging Face hub client: resolves the name of a checkpoint or a dataset to a local directory, the shared cache, or a
 //! download into it.
 
 mod adapter;

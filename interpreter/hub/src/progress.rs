@@ -32,7 +32,7 @@ pub enum Task<'a> {
         /// Size of all files, if the hub lists it.
         total: Option<u64>,
     },
-    /// A pass over a data set, counted in rows.
+    /// A pass over a dataset, counted in rows.
     Rows {
         /// Description of the pass and its files.
         label: &'a str,

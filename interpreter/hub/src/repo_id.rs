@@ -5,7 +5,7 @@
 pub enum RepoKind {
     /// A checkpoint.
     Model,
-    /// A data set.
+    /// A dataset.
     Dataset,
 }
 
@@ -54,7 +54,7 @@ impl RepoId {
     pub fn noun(&self) -> &'static str {
         match self.kind {
             RepoKind::Model => "model",
-            RepoKind::Dataset => "data set",
+            RepoKind::Dataset => "dataset",
         }
     }
 }

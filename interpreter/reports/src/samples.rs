@@ -15,7 +15,7 @@ pub struct Sample {
     pub iteration: usize,
     /// The call that sampled it.
     pub call: String,
-    /// The row of the data set, from 0.
+    /// The row of the dataset, from 0.
     pub row: usize,
     /// The prompt: text, or messages.
     pub prompt: Value,

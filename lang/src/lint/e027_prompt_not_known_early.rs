@@ -36,7 +36,7 @@ fn unknown_input(analysis: &Analysis, node: &Node, rows: AxisId) -> Option<Diagn
     }
     let mut columns = exprs.iter().flat_map(|e| analysis.leaves(*e));
     if let Some(column) = columns.find(|v| graph.value(*v).ty.axes != [rows]) {
-        return error(format!("`{}` is read", analysis.value_name(column)), "build the prompt from one data set");
+        return error(format!("`{}` is read", analysis.value_name(column)), "build the prompt from one dataset");
     }
     let refill = graph.refill.filter(|refill| refill.rows == rows)?;
     if exprs.iter().flat_map(|e| graph.unfolded(*e)).any(|e| matches!(graph.expr(e).op, Op::Uniform(_))) {

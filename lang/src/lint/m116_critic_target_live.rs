@@ -41,7 +41,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
             format!("the value target uses `{name}` as it is trained, so the gradient flows into the target"),
         );
         if let Some(v) = source {
-            d = d.label(analysis.graph.value(v).span, "live here");
+            d = d.label(analysis.graph.value(v).span, "differentiable here");
         }
         found.push(d.help(format!("compute the target above `train {name}`, where its values are constants")));
     }

@@ -86,9 +86,9 @@ impl Sema<'_> {
             None if self.lost_items(0) => None,
             other => {
                 let is = if other.is_some() {
-                    "is not a data set"
+                    "is not a dataset"
                 } else if self.graph.data.iter().flat_map(|d| &d.columns).any(|c| c.name == over.text) {
-                    "is a column that cannot stand for a data set here"
+                    "is a column that cannot be used as a dataset here"
                 } else {
                     "is not declared"
                 };
@@ -99,7 +99,7 @@ impl Sema<'_> {
                         .help(format!("a similar one: `{near}`"))
                         .guess(format!("use `{near}`"), vec![(over.span, near.to_string())]),
                     None if names.is_empty() => d.help("this program declares no `data`"),
-                    None => d.help(format!("the data sets are `{}`", names.join("`, `"))),
+                    None => d.help(format!("the datasets are `{}`", names.join("`, `"))),
                 };
                 self.fail(d)
             }
@@ -131,9 +131,9 @@ impl Sema<'_> {
         let (Some(a), Some(b)) = (met.next(), met.next()) else {
             return Some(());
         };
-        let d = Diagnostic::error("E031", span, format!("`{a}` and `{b}` are rows of different data sets"));
+        let d = Diagnostic::error("E031", span, format!("`{a}` and `{b}` are rows of different datasets"));
         self.fail(d.help(
-            "a response can only be combined with columns of its own data set; reduce each loss first, then add them",
+            "a response can only be combined with columns of its own dataset; reduce each loss first, then add them",
         ))
     }
 

@@ -65,7 +65,7 @@ impl Sema<'_> {
         if let Some(word) =
             options.iter().filter_map(|arg| arg.label.as_ref()).find(|l| matches!(l.text.as_str(), "by" | "weight"))
         {
-            let d = Diagnostic::error("E016", word.span, format!("`{}` belongs to a data set", word.text));
+            let d = Diagnostic::error("E016", word.span, format!("`{}` belongs to a dataset", word.text));
             return self.report(
                 d.help(format!("write it without the comma and the colon: `step over d[B: 4] {} …`", word.text)),
             );

@@ -22,7 +22,7 @@ impl Sema<'_> {
             Some(Expr { kind: ExprKind::Name(text), span, .. }) => {
                 Some(self.dataset(&Name { text: text.clone(), span: *span })?)
             }
-            Some(e) => return self.bad_option(e, "per", "the name of a data set"),
+            Some(e) => return self.bad_option(e, "per", "the name of a dataset"),
             None => None,
         };
         let mut plain = d.clone();
@@ -60,13 +60,13 @@ impl Sema<'_> {
             _ if self.batches().is_empty() => self.not_a_pool(
                 data,
                 name.span,
-                "be the first data set of a step",
-                "it starts empty; write another data set before it, or a `range(…)`",
+                "be the first dataset of a step",
+                "it starts empty; write another dataset before it, or a `range(…)`",
             ),
             Some(per) if self.batch_of(per).is_none() => self.not_a_pool(
                 data,
                 name.span,
-                "be read without the data set of its `per:`",
+                "be read without the dataset of its `per:`",
                 "write that one before it",
             ),
             _ => Some(data),
@@ -266,7 +266,7 @@ impl Sema<'_> {
             }
             _ => {
                 let d = Diagnostic::error("E036", e.span, "`append` takes one row axis, and any group axes");
-                self.fail(d.help("`B` adds a row per prompt, and `[B, G]` one per response; with `per:` the rows are those of that data set"))
+                self.fail(d.help("`B` adds a row per prompt, and `[B, G]` one per response; with `per:` the rows are those of that dataset"))
             }
         }
     }

@@ -139,7 +139,7 @@ impl Sema<'_> {
                 "calls above `rows` must read all of `{}`, and cannot train; move other calls below it",
                 self.axis_name(rows)
             );
-            return self.fail(d.label(node.span, "stands above").help(help));
+            return self.fail(d.label(node.span, "this call comes before `rows`").help(help));
         }
         self.graph.refill = Some(Refill { rows, condition, limit, rounds });
         Some(())

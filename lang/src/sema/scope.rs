@@ -126,7 +126,7 @@ impl Sema<'_> {
                 Some(Val::Expr(self.emit(Op::State(*s), vec![], ty, span)))
             }
             Def::Data(_) => self.fail(
-                Diagnostic::error("E017", span, format!("`{name}` is a data set, not a value"))
+                Diagnostic::error("E017", span, format!("`{name}` is a dataset, not a value"))
                     .help("use its columns by name inside `step over` and `eval … over`"),
             ),
             Def::Reward(_) | Def::Fn { .. } => self.fail(
@@ -186,7 +186,7 @@ impl Sema<'_> {
                 .label(later, "declared here")
                 .help("a default may use the params above it");
         } else if let Some(near) = self.near_column(name, env) {
-            d = Diagnostic::error("E010", span, format!("no column `{name}` in this data set"))
+            d = Diagnostic::error("E010", span, format!("no column `{name}` in this dataset"))
                 .help(format!("a similar one: `{near}`"))
                 .guess(format!("use `{near}`"), vec![(span, near)]);
         } else if Builtin::named(name).is_some() {

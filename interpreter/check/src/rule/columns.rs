@@ -27,7 +27,7 @@ pub fn check_cells(data: &Data, rows: &[Row], found: &mut [Option<Diagnostic>]) 
     }
 }
 
-/// Checks the next rows of the data set at `index` for prompts that are none, which no model can answer. `found` holds
+/// Checks the next rows of the dataset at `index` for prompts that are none, which no model can answer. `found` holds
 /// the first D302 of each call, by its index.
 pub fn check_prompts(
     view: &View,

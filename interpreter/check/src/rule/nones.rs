@@ -67,7 +67,7 @@ pub fn parses(graph: &Graph) -> Vec<Parse> {
     found
 }
 
-/// The warnings about the parses of the data set at `path`.
+/// The warnings about the parses of the dataset at `path`.
 pub fn findings(parses: Vec<Parse>, graph: &Graph, path: &str) -> Vec<Diagnostic> {
     let parses = parses.into_iter().rev();
     let mut found = Vec::from_iter(parses.filter_map(|parse| parse.warning(graph, path)));

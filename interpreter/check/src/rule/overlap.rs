@@ -10,7 +10,7 @@ use rlhf_text::row::RowExpr;
 
 use crate::view::View;
 
-/// One data set as the step or an evaluation reads it.
+/// One dataset as the step or an evaluation reads it.
 struct DataUse<'a> {
     data: usize,
     scope: Scope,
@@ -18,17 +18,17 @@ struct DataUse<'a> {
     columns: BTreeSet<&'a str>,
 }
 
-/// The rows of each evaluation's data set that the step reads too: equal in every column that both use.
+/// The rows of each evaluation's dataset that the step reads too: equal in every column that both use.
 /// If both read one file, the compiler reports it instead.
 pub struct Overlap<'a> {
     graph: &'a Graph,
     pairs: Vec<SplitPair<'a>>,
-    /// Whether all of a data set was read; none if it was unreadable.
+    /// Whether all of a dataset was read; none if it was unreadable.
     complete: Vec<Option<bool>>,
     state: RandomState,
 }
 
-/// An evaluation's data set and one of the step, with hashes of their rows: collisions are rare enough, and no text is kept.
+/// An evaluation's dataset and one of the step, with hashes of their rows: collisions are rare enough, and no text is kept.
 struct SplitPair<'a> {
     test: usize,
     train: usize,
@@ -46,7 +46,7 @@ struct HeldOutRow {
 }
 
 impl<'a> Overlap<'a> {
-    /// Pairs each evaluation's data set with those of the step.
+    /// Pairs each evaluation's dataset with those of the step.
     pub fn new(graph: &'a Graph, view: &'a View) -> Overlap<'a> {
         let (mut trained, mut held) = (vec![], vec![]);
         for id in graph.dag.order() {
@@ -84,7 +84,7 @@ impl<'a> Overlap<'a> {
         Overlap { graph, pairs, complete: vec![None; graph.data.len()], state: RandomState::new() }
     }
 
-    /// Hashes the next rows of a data set; `kept` are those that the step's `where` may keep.
+    /// Hashes the next rows of a dataset; `kept` are those that the step's `where` may keep.
     pub fn observe(&mut self, data: usize, rows: &[Row], kept: &[&Row]) {
         for pair in &mut self.pairs {
             let digest = |row: &Row| -> Option<u64> {
@@ -106,12 +106,12 @@ impl<'a> Overlap<'a> {
         }
     }
 
-    /// Records that a data set was read, `complete` if to its end.
+    /// Records that a dataset was read, `complete` if to its end.
     pub fn read(&mut self, data: usize, complete: bool) {
         self.complete[data] = Some(complete);
     }
 
-    /// One warning for each pair of data sets.
+    /// One warning for each pair of datasets.
     pub fn findings(self) -> Vec<Diagnostic> {
         let pairs = self.pairs.iter();
         let found = pairs.filter_map(|pair| {

@@ -360,7 +360,7 @@ fn arguments(scoring: &RewardCall, reward: &Reward, row: &Row, gold: &str) -> Op
 /// The context that a reward gets beside its arguments, with gold answers as the responses.
 struct RewardContext<'v> {
     call: Option<&'v Call>,
-    /// The path or id of the data set.
+    /// The path or id of the dataset.
     source: &'v str,
     /// The column with the answers.
     answers: &'v str,
@@ -368,7 +368,7 @@ struct RewardContext<'v> {
 }
 
 impl<'v> RewardContext<'v> {
-    /// `data` is the index of the data set.
+    /// `data` is the index of the dataset.
     fn new(view: &'v View, scoring: &RewardCall, (answers, data): (&'v str, usize)) -> Self {
         RewardContext {
             source: &view.sources[data],

@@ -104,12 +104,12 @@ fn show(args: &Check, results: &[Result<Checked>], watched: Option<usize>) -> u8
 
 /// Applies the safe fixes to a program's file.
 fn fix(checker: &mut Checker, program: &Program) -> Result<()> {
-    let path = words::file(program, "mend")?;
+    let path = words::file(program, "fix")?;
     let (text, count) = checker.fix(program);
     if count > 0 {
         disk::replace(path, &text).map_err(|e| Error::unwritable(path, e, "it is unchanged"))?;
         let problems = number::count(count, "problem");
-        output::err(&format!("{}: {problems} mended\n", program.name));
+        output::err(&format!("{}: {problems} fixed\n", program.name));
     }
     Ok(())
 }

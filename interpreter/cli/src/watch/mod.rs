@@ -20,7 +20,7 @@ use crate::args::ParamsFiles;
 use crate::{signals, words};
 use inputs::{Content, Inputs};
 
-/// Bytes of a file that are hashed, together with its length: a data set may be far larger.
+/// Bytes of a file that are hashed, together with its length: a dataset may be far larger.
 const HASHED: u64 = 64 << 20;
 
 /// Debounce interval: an editor's save is several file events in a row.

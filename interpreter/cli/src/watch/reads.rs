@@ -23,7 +23,7 @@ pub fn reads(program: &Program, compiled: &Compiled) -> BTreeSet<PathBuf> {
     });
     let (sets, data): (Vec<&Data>, Vec<&Data>) = facts.data.iter().partition(|d| d.format == DataFormat::Hf);
     for set in sets {
-        // A local directory is watched with the files of its split; hub data sets are not watched.
+        // A local directory is watched with the files of its split; hub datasets are not watched.
         if let Some(directory) = find(&program.folder, &set.path) {
             let cards = rlhf_data::huggingface::dataset_files::CARDS.map(|card| directory.join(card));
             paths.extend(cards.into_iter().filter(|card| card.exists()));

@@ -20,7 +20,7 @@ fn safe_changes_are_made_in_the_file_and_what_is_left_is_reported() {
     std::os::unix::fs::symlink("wrong.rlhf", scene.path("link.rlhf")).expect("a link");
     let ran = scene.rlhf(&["check", "--fix", "link.rlhf"]);
     assert_eq!(ran.code, 1, "{}", ran.err);
-    assert!(ran.err.contains("link.rlhf: 3 problems mended"), "{}", ran.err);
+    assert!(ran.err.contains("link.rlhf: 3 problems fixed"), "{}", ran.err);
     assert!(ran.err.contains("link.rlhf: 1 error"), "{}", ran.err);
     let right = PROGRAM.replace("== answer then", "== answer and true then").replace("mean(r)\n}", "mean(q)\n}");
     assert_eq!(scene.read("wrong.rlhf"), right);
@@ -29,7 +29,7 @@ fn safe_changes_are_made_in_the_file_and_what_is_left_is_reported() {
     let metadata = scene.path("wrong.rlhf").metadata().expect("it is there");
     assert_eq!(metadata.permissions().mode() & 0o777, 0o640);
     let ran = scene.rlhf(&["check", "--fix", "wrong.rlhf"]);
-    assert!(!ran.err.contains("mended"), "{}", ran.err);
+    assert!(!ran.err.contains("fixed"), "{}", ran.err);
 }
 
 #[test]
@@ -45,7 +45,7 @@ fn only_files_that_are_named_are_changed() {
     assert_eq!(scene.read("mine.rlhf"), library);
     let ran = scene.rlhf(&["check", "--fix", "sums.rlhf", "mine.rlhf"]);
     assert_eq!(ran.code, 0, "{}", ran.err);
-    assert!(ran.err.contains("mine.rlhf: 1 problem mended"), "{}", ran.err);
+    assert!(ran.err.contains("mine.rlhf: 1 problem fixed"), "{}", ran.err);
     assert_eq!(scene.read("mine.rlhf"), library.replace("**", "^"));
     assert_eq!(scene.read("sums.rlhf"), program);
 }

@@ -198,7 +198,7 @@ impl RowReader<'_> {
             Layout::Lists(names) => {
                 let path = &self.data.path;
                 let message = format!("`{path}` is an object with the lists {}", names.join(", "));
-                let help = "a data set is one list of objects: write each to a file of its own";
+                let help = "a dataset is one list of objects: write each to a file of its own";
                 Err(Stop::NotTable(message, help.into()))
             }
             Layout::Rows(rows) => rows.iter().try_for_each(|row| self.row(row, 0)),
@@ -209,7 +209,7 @@ impl RowReader<'_> {
     fn other(&mut self, text: &str) -> Result<(), Stop> {
         let found: Json = serde_json::from_str(text).map_err(|e| SyntaxError::of(&e, text, 0))?;
         let (path, found) = (&self.data.path, describe(&found));
-        let message = format!("`{path}` is {found}, and a data set is a list of objects");
+        let message = format!("`{path}` is {found}, and a dataset is a list of objects");
         Err(Stop::NotTable(message, LIST.into()))
     }
 }
@@ -309,7 +309,7 @@ fn malformed(data: &Data, text: &str, broken: &SyntaxError) -> Box<ReadError> {
     let end = text[start..].find('\n').map_or(text.len(), |i| start + i);
     let message = format!("line {line} of `{}` is not JSON: {reason} at column {}", data.path, at - start + 1);
     let rest = text.get(at..).unwrap_or_default().trim_start();
-    let help = json_hint(reason, rest).unwrap_or("a data set is a list of objects: [{…}, {…}]");
+    let help = json_hint(reason, rest).unwrap_or("a dataset is a list of objects: [{…}, {…}]");
     let excerpt = Excerpt::new(&FilePrefix::of(&text[..start]), &text[start..end], at - start);
     ReadError::at(data, message, help, excerpt)
 }

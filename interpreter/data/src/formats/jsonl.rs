@@ -70,7 +70,7 @@ pub(crate) fn no_whole_row(data: &Data) -> Box<ReadError> {
     let message = format!("the first row of `{path}` is longer than {limit} MB");
     let help = match data.format {
         DataFormat::Csv => "an unclosed quote pulls the rest of the file into its cell",
-        _ => "a data set is a list of objects: [{…}, {…}]",
+        _ => "a dataset is a list of objects: [{…}, {…}]",
     };
     ReadError::new(data, message, help)
 }
@@ -87,7 +87,7 @@ pub(crate) fn not_opened(data: &Data, error: &std::io::Error) -> Box<ReadError> 
         std::io::ErrorKind::InvalidData | std::io::ErrorKind::UnexpectedEof => {
             "the compressed file is corrupt or incomplete: copy or download it again"
         }
-        _ => "a data set must be a readable file",
+        _ => "a dataset must be a readable file",
     };
     ReadError::new(data, message, help)
 }

@@ -129,7 +129,7 @@ fn whole(id: &str, split: &Split, named: &[File], read: &[File]) -> std::result:
     };
     Err((
         format!("`{id}` is missing files of the split `{name}`: {declared}"),
-        "its card or the names of its other files refer to them: download or copy the data set again".into(),
+        "its card or the names of its other files refer to them: download or copy the dataset again".into(),
     ))
 }
 

@@ -143,7 +143,7 @@ fn a_split_of_which_a_file_is_missing_is_refused() {
     assert_eq!(
         refused(&two, None, set(None, None)),
         "`set` is missing files of the split `train`: `data/train-00001-of-00003.jsonl` is missing; its card or the \
-         names of its other files refer to them: download or copy the data set again"
+         names of its other files refer to them: download or copy the dataset again"
     );
     let one = ["x/part-00007-of-00100.jsonl"];
     assert!(refused(&one, None, set(None, None)).contains("99 files are missing, `x/part-00000-of-00100.jsonl` first"));

@@ -46,7 +46,7 @@ fn a_json_file_is_a_list_of_objects() {
     for (text, expected) in [
         ("[{\"x\": 1},\n {\"x\" 2}]", "line 2 of `train.json` is not JSON: expected `:` at column 7"),
         ("[{\"x\": 1}, 2]", "row 2 of `train.json` is a number, not an object"),
-        ("3", "`train.json` is a number, and a data set is a list of objects"),
+        ("3", "`train.json` is a number, and a dataset is a list of objects"),
     ] {
         let [code, message, _] = said("json", text, &x);
         assert_eq!((code.as_str(), message.as_str()), ("D300", expected));
@@ -110,7 +110,7 @@ fn a_folder_is_answered_with_a_file_in_it() {
     let d = load(&declared("jsonl", "data", &QA), dir.path(), Path::new(".")).unwrap_err();
     assert_eq!(d.code, "D300");
     assert_eq!(d.message, "`data` is a folder, not a file");
-    assert_eq!(d.help.unwrap(), "a data set is one file, such as `data/sums.jsonl`");
+    assert_eq!(d.help.unwrap(), "a dataset is one file, such as `data/sums.jsonl`");
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! Resolution of a run's checkpoints and data sets, and the check that it fits in memory.
+//! Resolution of a run's checkpoints and datasets, and the check that it fits in memory.
 
 use std::ops::Range;
 use std::path::{Path, PathBuf};
@@ -55,7 +55,7 @@ pub fn adapters(graph: &Graph, folder: &Path, earlier: Option<&Job>) -> Vec<Opti
     graph.models.iter().enumerate().map(adapter).collect()
 }
 
-/// Finds or downloads the hub data sets, and replaces their ids in the graph with directories.
+/// Finds or downloads the hub datasets, and replaces their ids in the graph with directories.
 pub fn datasets(graph: &mut Graph, folder: &Path, observer: &dyn Observer) -> Result<()> {
     for data in graph.data.iter_mut().filter(|d| d.format == DataFormat::Hf) {
         let directory = hub::dataset(data, folder, observer)?;

@@ -79,7 +79,7 @@ fn introduction(base: Option<&str>, program: &str, label: &str) -> String {
     )
 }
 
-/// Formats the YAML front matter, with JSON values. The hub refuses a base model or a data set that is a local path.
+/// Formats the YAML front matter, with JSON values. The hub refuses a base model or a dataset that is a local path.
 fn metadata(model: &SavedModel, graph: &Graph, folder: &Path) -> String {
     let on_hub = |name: &str, kind: RepoKind| {
         let parsed = RepoId::parse(name, kind).filter(|_| files::find(folder, name).is_none());

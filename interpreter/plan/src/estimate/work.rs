@@ -146,7 +146,7 @@ impl Batch {
     }
 }
 
-/// Rows of a data set that is read whole.
+/// Rows of a dataset that is read whole.
 const MANY: f64 = 65536.0;
 
 /// The work of a call. Plan fingerprints hash its `Debug` form.
@@ -294,7 +294,7 @@ impl Workload<'_> {
     }
 
     fn size(&self, axis: AxisId) -> f64 {
-        // Only evaluations read all rows of a data set: more than are computed at a time.
+        // Only evaluations read all rows of a dataset: more than are computed at a time.
         self.graph.most(axis).map_or(MANY, |n| n as f64)
     }
 }

@@ -17,13 +17,13 @@ pub use scalar::{Scalar, compare, text_op};
 /// A concatenation of more texts is unknown: a text joined with itself doubles with every line of the program.
 const MAX_PIECES: usize = 1024;
 
-/// A row of a data set.
+/// A row of a dataset.
 pub trait Cells {
     /// The cell named `source` in the file, read as `elem`. `None` if it is missing or has another type.
     fn cell(&self, source: &str, elem: Elem) -> Option<Scalar>;
 }
 
-/// An expression over one data set, with the step's `where` that selects its rows. It serialises without spans or
+/// An expression over one dataset, with the step's `where` that selects its rows. It serialises without spans or
 /// indices into the graph, so a cache key made from it survives edits elsewhere in the program.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
 pub struct RowExpr {
@@ -73,7 +73,7 @@ enum Kind {
 /// Compiles the expressions of a graph to [`RowExpr`]s.
 pub struct RowCompiler<'g> {
     graph: &'g Graph,
-    /// Each loaded column with its data set and the `where` of its step.
+    /// Each loaded column with its dataset and the `where` of its step.
     columns: HashMap<ValueId, (&'g Column, usize, Option<ExprRef>)>,
     bindings: HashMap<ValueId, ExprRef>,
 }
@@ -191,7 +191,7 @@ impl RowExpr {
         self.nodes.iter().all(|node| node.unknown().is_none())
     }
 
-    /// The index of the data set that it reads, if any.
+    /// The index of the dataset that it reads, if any.
     pub fn data(&self) -> Option<usize> {
         self.data
     }
