@@ -1,19 +1,20 @@
 //! A rank's shard of a decoder: its flat parameter buffer, and everything that computes with it or stores it.
 //!
 //! `rlhf_checkpoint::layers` describes the layers, [`executors`] run that description, and [`ops`] are their operators.
-//! [`generate`] samples from a model. The crate knows nothing of programs.
+//! [`generate`] samples from a model. Of a program, the crate knows only the settings in `declared.rs`.
 
 pub mod batch;
 pub mod counts;
-pub(crate) mod executors;
+mod declared;
+pub mod executors;
 pub mod fault;
 pub mod generate;
-pub(crate) mod io;
+pub mod io;
 mod lora;
-pub(crate) mod ops;
+pub mod ops;
 mod optim;
 mod parallel;
-pub(crate) mod params;
+pub mod params;
 mod passes;
 pub mod sizes;
 
@@ -34,13 +35,13 @@ use params::nf4::FourBits;
 use params::offload::OffloadBuffer;
 use params::weights::Slot;
 
-pub(crate) use ops::{linear_backward, logits, times, wide};
+pub use ops::{linear_backward, logits, times, wide};
 pub use rlhf_checkpoint::{Config, HeadKind, architecture, config, names};
 
 pub use io::fingerprint::fingerprint;
 pub use io::load::Checkpoint;
 pub use io::rectangle::Rectangle;
-pub(crate) use io::save::{LazyTensor, write_tensors};
+pub use io::save::{LazyTensor, write_tensors};
 pub use io::weight_files::WeightFiles;
 pub use lora::adapters::{AdapterMap, Adapters, BaseFormat, LoraConfig};
 pub use ops::lm_head::TokenScores;

@@ -9,7 +9,7 @@ use crate::source::Span;
 
 use super::args::{ROWS, label};
 use super::train::TrainBody;
-use super::tree::{bound_names, is_bad, lose, mentions};
+use super::tree::{bound_names, is_bad, mentions, poison_axes};
 use super::{Body, Def, Env, LocalKind, Sema, Val};
 
 impl Sema<'_> {

@@ -2,6 +2,8 @@
 
 use rlhf_lang::fmt::format;
 
+use crate::syntax_dump::*;
+
 /// Formats; checks that a second time changes nothing and that the tree is the same.
 fn laid_out(text: &str) -> String {
     let once = format(text);
@@ -165,7 +167,6 @@ next s={a:1}
 eval every-2 over d{}
 "#;
 
-    use crate::syntax_dump::*;
     insta::assert_snapshot!(laid_out(text));
 }
 

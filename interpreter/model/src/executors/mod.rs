@@ -1,7 +1,7 @@
 //! The three executors of a model's description (`rlhf_checkpoint::layers`). None of them knows a model family.
 
 pub(crate) mod cpu_decode;
-pub(crate) mod cuda_decode;
+pub mod cuda_decode;
 pub(crate) mod train;
 
 use std::ops::Range;
@@ -21,7 +21,7 @@ pub(crate) type SlotPrompts<'p> = &'p [(usize, Arc<[u32]>)];
 
 /// Consecutive tokens of a sequence, which follow those in its slot of the cache.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct PrefillChunk<'t> {
+pub struct PrefillChunk<'t> {
     pub tokens: &'t [u32],
     /// The prompt, if the slot holds a response.
     pub context: Option<Prefix>,

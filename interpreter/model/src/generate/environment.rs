@@ -66,7 +66,7 @@ pub struct TurnLimits {
 
 impl TurnLimits {
     /// Tokens that a turn of this length may still sample.
-    pub(super) fn left(&self, sampled: usize) -> usize {
+    pub fn left(&self, sampled: usize) -> usize {
         self.max_tokens.map_or(usize::MAX, |most| most - sampled)
     }
 }

@@ -94,7 +94,7 @@ const MARGIN: usize = 8;
 
 impl TokenizerInfo<'_> {
     /// Whether the last of a response's tokens ends the turn that began at `turn`.
-    fn ends_turn(&self, (sampling, limits): (&Sampling, &TurnLimits), tokens: &[u32], turn: usize) -> bool {
+    pub fn ends_turn(&self, (sampling, limits): (&Sampling, &TurnLimits), tokens: &[u32], turn: usize) -> bool {
         let is_end = !sampling.ignore_eos && tokens.last().is_some_and(|last| self.eos.contains(last));
         is_end
             || self.stops(&limits.stop, &tokens[turn..])
@@ -186,13 +186,13 @@ impl<'a> GenerationRequest<'a> {
     }
 
     /// The row and the sample number in the random key of a response.
-    fn key_of(&self, response: usize) -> (u64, usize) {
+    pub fn key_of(&self, response: usize) -> (u64, usize) {
         let prompt = response / self.group;
         let member = response % self.group;
         (self.rows[prompt], self.first_samples.get(prompt).unwrap_or(&0) + member)
     }
 
-    fn slice(&self, response: usize) -> Slice<'_> {
+    pub fn slice(&self, response: usize) -> Slice<'_> {
         self.slices.get(response).copied().unwrap_or(Slice {
             prefix: &[],
             end: self.sampling.max_tokens,
@@ -382,7 +382,8 @@ fn decode(
     Ok(generated)
 }
 
-fn check(model: &Model, request: &GenerationRequest) -> Result<()> {
+/// Fails if the model cannot sample the request.
+pub fn check(model: &Model, request: &GenerationRequest) -> Result<()> {
     let prompts = request.prompts;
     let rows = request.rows;
     let sampling = request.sampling;

@@ -33,7 +33,7 @@ pub(crate) const INCOMPLETE: &str = "copy or download the checkpoint again, or s
 
 /// A tensor of a checkpoint, which is read on demand.
 #[derive(Clone)]
-pub(crate) struct CheckpointTensor {
+pub struct CheckpointTensor {
     pub name: String,
     /// The elements, or the codes of a quantized tensor.
     pub raw: RawTensor,

@@ -6,7 +6,7 @@ pub(crate) mod fingerprint;
 pub(crate) mod load;
 pub(crate) mod rectangle;
 pub(crate) mod save;
-pub(crate) mod stored_state;
+pub mod stored_state;
 pub(crate) mod tensor_file;
 pub(crate) mod tensor_order;
 pub(crate) mod weight_files;

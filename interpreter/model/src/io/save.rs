@@ -13,7 +13,7 @@ use tch::{Kind, Tensor};
 use crate::fault::{Fault, Result};
 
 /// Writes a safetensors file atomically, materializing one tensor at a time. Without a directory the bytes are discarded.
-pub(crate) fn write_tensors(dir: Option<&Path>, name: &str, tensors: Vec<(String, LazyTensor)>) -> Result<()> {
+pub fn write_tensors(dir: Option<&Path>, name: &str, tensors: Vec<(String, LazyTensor)>) -> Result<()> {
     let failure = OnceCell::new();
     let Some(dir) = dir else {
         for (_, bytes) in tensors {
@@ -68,7 +68,7 @@ fn unwritable(path: &Path, error: std::io::Error) -> Fault {
 }
 
 /// A tensor that is materialized only when it is written.
-pub(crate) struct LazyTensor<'t> {
+pub struct LazyTensor<'t> {
     make: Box<dyn Fn() -> Result<Tensor> + 't>,
     stored: Stored,
     shape: Vec<usize>,
@@ -85,7 +85,7 @@ impl<'t> LazyTensor<'t> {
     }
 
     /// [`LazyTensor::new`] with a `make` that can fail, in which case the file is not written.
-    pub(crate) fn fallible(kind: Kind, shape: &[i64], make: impl Fn() -> Result<Tensor> + 't) -> Self {
+    pub fn fallible(kind: Kind, shape: &[i64], make: impl Fn() -> Result<Tensor> + 't) -> Self {
         LazyTensor {
             make: Box::new(make),
             stored: match kind {

@@ -33,7 +33,7 @@ pub(crate) struct SafetensorsFile {
 
 /// A tensor of a file as it is stored. Displays as its name and the file's path.
 #[derive(Clone)]
-pub(crate) struct RawTensor {
+pub struct RawTensor {
     pub name: String,
     file: Arc<SafetensorsFile>,
 }

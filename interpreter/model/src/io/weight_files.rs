@@ -30,14 +30,14 @@ pub struct WeightFiles {
 }
 
 /// A tensor to be saved.
-pub(crate) struct SavedTensor {
+pub struct SavedTensor {
     pub name: String,
     pub kind: Kind,
     pub shape: Vec<i64>,
     pub source: TensorSource,
 }
 
-pub(crate) enum TensorSource {
+pub enum TensorSource {
     /// Parameters by their index in the layout: one, or the stacked matrices of experts.
     Parameters(Vec<usize>),
     Constant(Vec<f32>),
@@ -132,12 +132,12 @@ impl WeightFiles {
     }
 
     /// The tensors of all files.
-    pub(crate) fn tensors(&self) -> impl Iterator<Item = &SavedTensor> {
+    pub fn tensors(&self) -> impl Iterator<Item = &SavedTensor> {
         self.files.iter().flatten()
     }
 
     /// The elements of a tensor in their stored order. `whole` is that of [`WeightFiles::write`].
-    pub(crate) fn values(&self, tensor: &SavedTensor, whole: &dyn Fn(&Parameter) -> Result<Tensor>) -> Result<Tensor> {
+    pub fn values(&self, tensor: &SavedTensor, whole: &dyn Fn(&Parameter) -> Result<Tensor>) -> Result<Tensor> {
         let parameter = |index: &usize| {
             let parameter = &self.layout.parameters[*index];
             let values = whole(parameter)?.reshape(&parameter.slot.shape[..]);

@@ -34,7 +34,7 @@ pub struct LoraTerm {
 
 /// The buffer in which backward passes accumulate a [`Weight`]'s gradient, f32 at least.
 #[derive(Debug)]
-pub(crate) enum GradBuffer {
+pub enum GradBuffer {
     /// Gradient of the parameter itself.
     Dense(Tensor),
     /// Gradient of the LoRA term of a frozen matrix, if it has one.

@@ -3,16 +3,16 @@
 //! Gradients are written out, except in [`function`]: weight gradients then accumulate straight into the flat buffer, cheap
 //! activations are recomputed, and a pipeline stage can run alone.
 
-pub(crate) mod attention;
+pub mod attention;
 pub(crate) mod embedding;
 pub(crate) mod function;
 pub(crate) mod grouped_linear;
-pub(crate) mod linear;
+pub mod linear;
 pub(crate) mod lm_head;
 pub(crate) mod mlp;
 pub(crate) mod moe;
 pub(crate) mod norm;
-pub(crate) mod rope;
+pub mod rope;
 pub(crate) mod router;
 
 use rlhf_kernels::Variant;
@@ -21,7 +21,7 @@ use tch::{Device, Kind, Tensor};
 
 /// Whether a forward pass saves activations for a backward pass.
 #[derive(Clone, Copy, PartialEq)]
-pub(crate) enum Mode {
+pub enum Mode {
     Inference,
     Training,
 }

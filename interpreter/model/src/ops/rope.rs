@@ -11,7 +11,7 @@ use crate::ops::{expect_kernel, variant};
 
 /// Cosines and sines at the positions of packed tokens, f32 `[tokens, width / 2]`, for each of the model's RoPE settings.
 #[derive(Debug)]
-pub(crate) struct RopeTables(Vec<[Tensor; 2]>);
+pub struct RopeTables(Vec<[Tensor; 2]>);
 
 impl RopeTables {
     pub fn new(config: &Config, positions: &[i64], device: Device) -> RopeTables {
@@ -38,7 +38,7 @@ impl RopeTables {
 }
 
 /// The decoding kernels' tables of the first `positions` positions, for each of the model's RoPE settings.
-pub(crate) fn decoding_tables(config: &Config, positions: usize) -> Vec<Rotary> {
+pub fn decoding_tables(config: &Config, positions: usize) -> Vec<Rotary> {
     let table = |rope: &Rope| Rotary::scaled(&rope.frequencies(), rope.attention as f32, positions);
     config.ropes().iter().map(table).collect()
 }

@@ -55,7 +55,7 @@ impl Ema {
     }
 
     /// Moves the flat weights `exact` towards `toward` by `rate`, and writes the result to `rounded` too.
-    pub(crate) fn lerp(exact: Tensor, rounded: Option<Tensor>, toward: &Tensor, rate: f64) {
+    pub fn lerp(exact: Tensor, rounded: Option<Tensor>, toward: &Tensor, rate: f64) {
         if exact.kind() == Kind::Float
             && FastPath::Ema.is_enabled()
             && let Device::Cuda(ordinal) = exact.device()

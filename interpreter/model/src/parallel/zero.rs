@@ -294,8 +294,7 @@ impl Model {
     }
 
     /// The ZeRO-3 weight buffer of one of `count` replicas of this unsharded model.
-    #[cfg(test)]
-    pub(crate) fn share_of(&self, place: usize, count: usize) -> Tensor {
+    pub fn share_of(&self, place: usize, count: usize) -> Tensor {
         let shards = ZeroShards::new(&self.layout, place, count, 3);
         let spans = shards.spans().into_iter();
         let parts = spans.map(|(span, _)| self.flat.narrow(0, span.start, length(&span)));

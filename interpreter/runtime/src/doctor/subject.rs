@@ -3,7 +3,7 @@
 use std::cell::Cell;
 
 use rlhf_checkpoint::layers::{AttentionOp, Block, Layer, Op};
-use rlhf_graph;
+use rlhf_graph as graph;
 use rlhf_kernels::cuda::{self, Gpu};
 use tch::{Device, Kind, Tensor};
 

@@ -12,7 +12,7 @@ mod timing;
 use std::path::Path;
 use std::time::Duration;
 
-use rlhf_graph;
+use rlhf_graph as graph;
 use rlhf_plan::estimate::machine::Measurement;
 use rlhf_plan::estimate::profile::{Op, Point, Profile};
 use rlhf_plan::job::{Event, ProfileJob, RankArgs};

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use rlhf_checkpoint::continuation::Continuation;
-use rlhf_graph::{self, Base, Dtype, Graph, Init, ModelId, ModelKind, NodeKind};
+use rlhf_graph::{self as graph, Base, Graph, Init, ModelId, ModelKind, NodeKind};
 use rlhf_plan::job::{Event, Job};
 use rlhf_plan::layout::Offload;
 use rlhf_plan::program::CopyId;
@@ -24,39 +24,6 @@ pub(super) fn model_dtype(job: &Job, id: ModelId) -> model::Dtype {
         (None, _) => job.dtype,
     };
     if job.exact { model::Dtype::F64 } else { dtype.into() }
-}
-
-impl From<Base> for model::BaseFormat {
-    fn from(base: Base) -> Self {
-        match base {
-            Base::Full => Self::Full,
-            Base::Nf4 => Self::Nf4,
-        }
-    }
-}
-
-impl From<graph::Moments> for model::MomentFormat {
-    fn from(moments: graph::Moments) -> Self {
-        match moments {
-            graph::Moments::Full => Self::Full,
-            graph::Moments::Bytes => Self::Bytes,
-        }
-    }
-}
-
-impl From<&graph::Lora> for model::LoraConfig {
-    fn from(lora: &graph::Lora) -> Self {
-        Self { rank: lora.rank, alpha: lora.alpha, targets: lora.targets.clone() }
-    }
-}
-
-impl From<Dtype> for model::Dtype {
-    fn from(dtype: Dtype) -> Self {
-        match dtype {
-            Dtype::F32 => model::Dtype::F32,
-            Dtype::Bf16 => model::Dtype::Bf16,
-        }
-    }
 }
 
 /// The directory of the PEFT adapter that a model's `lora:` continues.

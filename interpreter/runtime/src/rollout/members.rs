@@ -4,7 +4,7 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use rlhf_graph::{self, Member, NodeKind, RolloutId, ValueId};
+use rlhf_graph::{self as graph, Member, NodeKind, RolloutId, ValueId};
 use rlhf_text::{Conversation, Message, Tokenizer};
 
 use super::rewards::report_failed_episodes;

@@ -6,7 +6,7 @@
 
 use std::collections::HashMap;
 
-use rlhf_graph::{self, AxisId, Graph, Train};
+use rlhf_graph::{self as graph, AxisId, Graph, Train};
 use rlhf_plan::coupling::Coupling;
 use tch::Kind;
 

@@ -1,8 +1,7 @@
 //! Forward and backward passes in the program's terms (`logp`, `entropy`, `value`…), whatever head the model has.
 
-use rlhf_graph::{Forward, ForwardOutput, Graph, Truncation, ValueId};
+use rlhf_graph::{Forward, ForwardOutput, Graph, ValueId};
 use rlhf_kernels::cuda::nvtx;
-use rlhf_kernels::sample::Rule;
 use rlhf_plan::micro_batch::Lengths;
 use tch::{Device, Kind, Tensor};
 
@@ -11,7 +10,7 @@ use crate::batch::TokenBatch;
 use crate::counts::{self, Payload};
 use crate::fault::{Result, unwind_if_lost};
 use crate::frame::{ResponseIndex, Rollout, per_token};
-use crate::model::{LivePass, Model, Packed, RouterStats, ScalarPass, ScalarValues, Softmax, ValuedStates};
+use crate::model::{LivePass, Model, Packed, RouterStats, ScalarPass, ScalarValues, ValuedStates};
 use crate::value::{Shapes, Value};
 
 /// The output tensors of a pass, each `[tokens]` or `[responses]`.
@@ -258,14 +257,6 @@ impl RequestedHead {
             (false, true) => RequestedHead::Scalar(ValuedStates::After),
             (true, true) => RequestedHead::Scalar(ValuedStates::All),
         }
-    }
-}
-
-impl From<&Forward> for Softmax {
-    fn from(forward: &Forward) -> Softmax {
-        let temperature = forward.temperature;
-        let rule = |Truncation { top_k, top_p, min_p }| Rule { temperature, top_k, top_p, min_p };
-        Softmax { temperature, truncation: forward.truncation.map(rule) }
     }
 }
 

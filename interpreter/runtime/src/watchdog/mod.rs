@@ -13,7 +13,7 @@ use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use rlhf_base::progress;
-use rlhf_comm::{CommError, Control, Traffic, World};
+use rlhf_comm::{Control, Traffic, World};
 use rlhf_plan::job;
 use rustix::time::{ClockId, clock_gettime};
 use tch::Device;

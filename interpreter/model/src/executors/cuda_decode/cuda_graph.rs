@@ -19,7 +19,7 @@ use crate::ops::attention::kernel_scores;
 use crate::ops::logits_kind;
 
 /// The fast paths without which a step runs eagerly: their fallbacks copy from the host, or take much memory.
-pub(crate) const CAPTURED: [FastPath; 6] = [
+pub const CAPTURED: [FastPath; 6] = [
     FastPath::Nf4,
     FastPath::Norm,
     FastPath::Activation,
@@ -30,7 +30,7 @@ pub(crate) const CAPTURED: [FastPath; 6] = [
 
 /// A decode step of a fixed number of rows. Rows without a sequence are padding.
 #[derive(Debug)]
-pub(crate) struct CudaGraphStep {
+pub struct CudaGraphStep {
     /// Steps taken since [`CudaGraphStep::begin`], i64 `[1]`. The kernels add it to the rows' positions.
     pub counter: Tensor,
     /// Slot mapping: where each row writes its key and value.

@@ -30,14 +30,14 @@ use crate::ops::linear::{Linear, LoraTerm, Weight};
 use crate::ops::{function, logits_into, mlp, moe};
 use crate::params::weights::NormWeights;
 use cuda_graph::StepBuffers;
-pub(crate) use cuda_graph::{CAPTURED, CudaGraphStep};
+pub use cuda_graph::{CAPTURED, CudaGraphStep};
 pub(crate) use graph_cache::{GraphCache, GraphSteps};
 
 /// The result of launching a kernel.
 type Launched<T = ()> = std::result::Result<T, String>;
 
 /// A model's local layers with the state of all sequences.
-pub(crate) struct CudaExecutor<'m> {
+pub struct CudaExecutor<'m> {
     pub model: &'m Model,
     pub gpu: Gpu,
     /// RoPE tables, each with the number of elements of a head that it rotates.
@@ -49,7 +49,7 @@ pub(crate) struct CudaExecutor<'m> {
 
 impl Model {
     /// Whether the decoding kernels support the widths of its heads.
-    pub(crate) fn has_cuda_decoder(&self) -> bool {
+    pub fn has_cuda_decoder(&self) -> bool {
         // All pipeline stages must agree, so the whole model decides.
         let dim = self.config.head_dim;
         let delta = self.config.delta.as_ref();
@@ -58,7 +58,7 @@ impl Model {
     }
 
     /// Whether a decode step can be captured. Without its kernels, an MoE synchronises with the host.
-    pub(crate) fn has_cuda_graph(&self) -> bool {
+    pub fn has_cuda_graph(&self) -> bool {
         let has_kernels = |experts| MoePath::has_kernels(experts, self.flat.kind(), self.device());
         let routing = self.config.routing.as_ref();
         routing.is_none_or(|routing| has_kernels(routing.experts))
@@ -66,7 +66,7 @@ impl Model {
 }
 
 /// A refusal by a kernel's launcher: out of memory, or else a bug.
-pub(crate) fn kernel_fault<T>(result: Launched<T>) -> Result<T> {
+pub fn kernel_fault<T>(result: Launched<T>) -> Result<T> {
     result.map_err(|why| Fault::full(&why).unwrap_or_else(|| Fault::new(why)))
 }
 

@@ -5,7 +5,7 @@
 
 mod blocks;
 mod flash;
-pub(crate) mod qk_norm;
+pub mod qk_norm;
 
 use rlhf_checkpoint::layers::{AttentionConfig, AttentionOp};
 use rlhf_kernels::FastPath;
@@ -23,7 +23,7 @@ use flash::FlashAttention;
 
 /// The attention of one packed batch, for all layers of one shape.
 #[derive(Debug)]
-pub(crate) struct PackedAttention {
+pub struct PackedAttention {
     pub shape: AttentionConfig,
     backend: AttentionBackend,
     context: Option<ContextParallel>,
@@ -38,7 +38,7 @@ enum AttentionBackend {
 
 /// Activations of an attention op that its backward pass needs.
 #[derive(Debug)]
-pub(crate) struct SavedAttention {
+pub struct SavedAttention {
     /// Queries, keys and values after QK norm and RoPE.
     pub qkv: Tensor,
     /// The keys and values of all context-parallel ranks. The backward pass gathers them again if they were freed.
@@ -209,12 +209,12 @@ fn first_query(branches: &[Branch]) -> i64 {
 }
 
 /// The heads of one attention layer, as the kernels take them.
-pub(crate) fn kernel_shape(shape: &AttentionConfig) -> AttentionShape {
+pub fn kernel_shape(shape: &AttentionConfig) -> AttentionShape {
     AttentionShape { layers: 1, heads: shape.heads, kv_heads: shape.kv_heads, dim: shape.dim }
 }
 
 /// Scale, soft cap and window of attention, as the kernels take them.
-pub(crate) fn kernel_scores(shape: &AttentionConfig) -> ScoreConfig {
+pub fn kernel_scores(shape: &AttentionConfig) -> ScoreConfig {
     ScoreConfig { scale: shape.scale as f32, cap: shape.cap.map(|cap| cap as f32), window: shape.window }
 }
 

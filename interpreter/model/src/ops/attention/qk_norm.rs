@@ -14,7 +14,7 @@ use crate::ops::{Mode, expect_kernel, norm, variant};
 pub(crate) type Unnormed = [Tensor; 2];
 
 /// Returns what the backward pass needs, at least in training and if the op has norms.
-pub(crate) fn forward(
+pub fn forward(
     op: &AttentionOp,
     params: &[Weight],
     rope: &RopeTables,
@@ -43,7 +43,7 @@ pub(crate) fn forward(
 }
 
 /// Turns the gradient of the result into that of the input, and accumulates those of the norms.
-pub(crate) fn backward(
+pub fn backward(
     op: &AttentionOp,
     (params, grads): (&[Weight], &[GradBuffer]),
     rope: &RopeTables,
