@@ -1,7 +1,8 @@
-//! Helpers of every process that reads a program's inputs: paths, untrusted files, proxies, and progress for the watchdog.
+//! Helpers of every process that reads a program's inputs: paths, untrusted files, proxies, memory, and progress for the watchdog.
 
 pub mod disk;
 pub mod files;
+pub mod memory;
 pub mod progress;
 pub mod proxy;
 pub mod untrusted;

@@ -93,19 +93,12 @@ fn describe_visible(gpus: usize) -> String {
 
 /// Peak resident memory of this process in bytes; 0 where the system does not report it.
 pub fn peak_memory() -> u64 {
-    status_bytes("VmHWM:")
+    rlhf_base::memory::peak_resident().unwrap_or(0)
 }
 
 /// Resident memory of this process in bytes; 0 where the system does not report it.
 pub fn resident_memory() -> u64 {
-    status_bytes("VmRSS:")
-}
-
-fn status_bytes(field: &str) -> u64 {
-    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let line = status.lines().find_map(|l| l.strip_prefix(field));
-    let kilobytes = line.and_then(|l| l.split_whitespace().next()).and_then(|n| n.parse::<u64>().ok());
-    kilobytes.unwrap_or(0) * 1024
+    rlhf_base::memory::resident().unwrap_or(0)
 }
 
 #[cfg(test)]

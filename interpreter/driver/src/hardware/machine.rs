@@ -1,16 +1,6 @@
 //! Memory and CPU cores of this machine.
 
-/// Returns the available bytes, if known: the smaller of the free memory and the cgroup's remaining limit.
-pub fn available_memory() -> Option<u64> {
-    let free = kilobytes(&read("/proc/meminfo")?, "MemAvailable:")?;
-    Some(free.min(group_memory().unwrap_or(u64::MAX)))
-}
-
-/// Returns the total memory in bytes, capped by the cgroup's limit, if known.
-pub fn all_memory() -> Option<u64> {
-    let all = kilobytes(&read("/proc/meminfo")?, "MemTotal:")?;
-    Some(all.min(group_limit().unwrap_or(u64::MAX)))
-}
+pub use rlhf_base::memory::{available as available_memory, total as all_memory};
 
 /// Counts the cores that this process may use, as [`threads`] does.
 pub fn all_cores() -> usize {
@@ -58,26 +48,6 @@ fn read(path: &str) -> Option<String> {
     std::fs::read_to_string(path).ok()
 }
 
-/// Reads an entry of `/proc/meminfo`, in bytes.
-fn kilobytes(text: &str, entry: &str) -> Option<u64> {
-    let line = text.lines().find_map(|l| l.strip_prefix(entry))?;
-    let kilobytes: u64 = line.trim().strip_suffix("kB")?.trim().parse().ok()?;
-    Some(kilobytes * 1024)
-}
-
-fn group_limit() -> Option<u64> {
-    read("/sys/fs/cgroup/memory.max")?.trim().parse().ok()
-}
-
-fn group_memory() -> Option<u64> {
-    let used: u64 = read("/sys/fs/cgroup/memory.current")?.trim().parse().ok()?;
-    // The page cache counts as used but is reclaimed on demand.
-    let stat = read("/sys/fs/cgroup/memory.stat").unwrap_or_default();
-    let cache = stat.lines().find_map(|l| l.strip_prefix("inactive_file "));
-    let cache: u64 = cache.and_then(|c| c.trim().parse().ok()).unwrap_or(0);
-    Some(group_limit()?.saturating_sub(used.saturating_sub(cache)))
-}
-
 fn cores(cpuinfo: &str) -> usize {
     let mut cores = std::collections::BTreeSet::new();
     let mut package = "";
@@ -107,10 +77,5 @@ mod tests {
     fn threads_of_one_core_count_once() {
         assert_eq!(cores(TWO_THREADS_OF_ONE_CORE), 1);
         assert_eq!(cores("Features\t: fp asimd bf16\n"), 0);
-    }
-
-    #[test]
-    fn available_memory_is_in_bytes() {
-        assert_eq!(kilobytes("MemTotal: 9 kB\nMemAvailable:   2048 kB\n", "MemAvailable:"), Some(2 << 20));
     }
 }
