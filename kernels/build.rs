@@ -1,41 +1,13 @@
-//! Compiles the bridges to FlashAttention and the caching allocator against the libtorch that `tch` links, and the CUDA sources
-//! for the tests' CPU emulator. Only tests link the latter, so a system on which it fails still builds the rest.
+//! Compiles the bridges to FlashAttention and the caching allocator against the libtorch that `tch` links.
 
 #[path = "../setup/libtorch.rs"]
 mod libtorch;
 
-use std::path::Path;
-
-/// Reruns this script when C++ or CUDA changes, and not for Rust.
-fn watch_native_sources(folder: &Path) {
-    for path in folder.read_dir().into_iter().flatten().flatten() {
-        let path = path.path();
-        if path.is_dir() {
-            watch_native_sources(&path);
-        } else if path.extension().is_some_and(|e| e != "rs" && e != "md") {
-            println!("cargo:rerun-if-changed={}", path.display());
-        }
-    }
-}
-
 fn main() {
-    watch_native_sources(Path::new("src"));
     println!("cargo:rerun-if-changed=../setup/libtorch.rs");
-    libtorch::compiler().file("src/flash/bridge.cpp").compile("rlhf_kernels_flash");
-    libtorch::compiler().file("src/cuda/allocator.cpp").compile("rlhf_kernels_allocator");
-    let compiled = cc::Build::new()
-        .cpp(true)
-        .std("c++17")
-        .opt_level(2)
-        // FMA only where the source calls it, as on a GPU.
-        .flag("-ffp-contract=off")
-        // Kernels type-pun memory.
-        .flag("-fno-strict-aliasing")
-        // The fortified longjmp rejects jumps between fiber stacks.
-        .flag("-U_FORTIFY_SOURCE")
-        .file("src/cuda/host.cpp")
-        .try_compile("rlhf_kernels_host");
-    if let Err(error) = compiled {
-        println!("cargo:warning=the CUDA kernels cannot be tested here: {error}");
+    println!("cargo:rerun-if-changed=src/cuda/allocator.h");
+    for (name, source) in [("flash", "src/flash/bridge.cpp"), ("allocator", "src/cuda/allocator.cpp")] {
+        println!("cargo:rerun-if-changed={source}");
+        libtorch::compiler().file(source).compile(&format!("rlhf_kernels_{name}"));
     }
 }

@@ -4,6 +4,9 @@ use std::ffi::{CString, c_char, c_int, c_void};
 
 use super::{Kernel, Machine};
 
+// Links the library.
+use rlhf_emulator as _;
+
 unsafe extern "C" {
     fn rlhf_kernels_run(
         name: *const c_char,

@@ -11,6 +11,7 @@ const IMPORTS: &[(&str, &[&str])] = &[
     ("rlhf-stdlib", &[]),
     ("rlhf-shipped", &[]),
     ("rlhf-test-support", &[]),
+    ("rlhf-emulator", &[]),
     ("rlhf-graph", &[]),
     ("rlhf-lang", &["rlhf-graph", "rlhf-stdlib"]),
     ("rlhf-checkpoint", &[]),
