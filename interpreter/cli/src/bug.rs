@@ -25,13 +25,20 @@ pub fn guard(command: impl FnOnce() -> u8) -> u8 {
     catch_unwind(AssertUnwindSafe(command)).unwrap_or(BUG)
 }
 
+/// The URL for bug reports, if the manifest names the repository.
+pub fn tracker() -> Option<String> {
+    let repository = env!("CARGO_PKG_REPOSITORY");
+    (!repository.is_empty()).then(|| format!("{repository}/issues"))
+}
+
 fn describe(info: &PanicHookInfo) -> Diagnostic {
     let place = info.location().map_or(String::new(), |l| format!(" ({l})"));
     let owned = info.payload().downcast_ref::<String>().map(String::as_str);
     let said = owned.or(info.payload().downcast_ref::<&str>().copied());
     let first = said.unwrap_or("no message").lines().next().unwrap_or_default();
+    let tracker = tracker().map_or(String::new(), |url| format!(" at {url}"));
     Diagnostic::bare("", format!("bug in rlhf: {first}{place}")).help(format!(
-        "a report needs three things: the version (rlhf {}), the command line (`{}`), and the program file with the \
+        "a report{tracker} needs three things: the version (rlhf {}), the command line (`{}`), and the program file with the \
          libraries it imports; RUST_BACKTRACE=1 adds a backtrace",
         crate::args::version(),
         Vec::from_iter(std::env::args()).join(" "),

@@ -13,7 +13,7 @@ pub fn system(system: &System, device: DeviceType) -> String {
     let known = |version: &Option<String>| version.clone().unwrap_or_else(|| "not found".into());
     let mut text = format!(
         "* rlhf {}, torch {}\n* CUDA driver {}, NVRTC {}\n",
-        env!("CARGO_PKG_VERSION"),
+        crate::args::version(),
         known(&system.torch),
         known(&system.driver),
         known(&system.nvrtc),
@@ -26,6 +26,9 @@ pub fn system(system: &System, device: DeviceType) -> String {
     }
     if device == DeviceType::Cpu {
         text += &format!("* Checking the CPU: {}\n", rlhf_driver::hardware::machine::cpu_name());
+    }
+    if let Some(url) = crate::bug::tracker() {
+        text += &format!("* Report bugs at {url}\n");
     }
     text + "\n"
 }
