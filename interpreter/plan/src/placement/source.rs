@@ -27,9 +27,14 @@ impl Placement {
         let mut said: Vec<&str> = vec![];
         for (id, kind) in calls(graph) {
             let name = graph.dag.node(id).name.as_str();
-            if let Some(mesh) = self
-                .mesh(id)
-                .filter(|mesh| !said.contains(&name) && (model(kind).is_some() || mesh.layout.ranks() == 1))
+            // A line places every call of its name, so rewards that share a name and not a rank keep their defaults.
+            let is_pinned = |mesh: &Mesh| {
+                let mut namesakes = calls(graph).filter(|(other, _)| graph.dag.node(*other).name == name);
+                mesh.layout.ranks() == 1 && namesakes.all(|(other, _)| self.mesh(other).is_none_or(|its| its == mesh))
+            };
+            if let Some(mesh) = self.mesh(id)
+                && !said.contains(&name)
+                && (model(kind).is_some() || is_pinned(mesh))
             {
                 said.push(name);
                 // Writing to a string cannot fail.
