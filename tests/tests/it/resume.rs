@@ -366,9 +366,7 @@ fn what_is_no_run_is_said() {
 #[test]
 fn a_run_whose_reward_failed_goes_on_when_it_is_mended() {
     let scene = Scene::new();
-    let program = LONG
-        .replace("  train policy", "  r = odd(roll.text)\n  train policy")
-        .replace("- roll.logp) * 0.1", "- roll.logp) * r");
+    let program = LONG.replace("gate(roll.text)", "odd(roll.text)").replace("0.1 * r", "r");
     scene.write("fails.rlhf", &program);
     // Four responses an iteration and two of each evaluation: in the third iteration.
     let script = "import os

@@ -351,9 +351,11 @@ fn no_two_types_of_the_runtime_have_one_name() {
 #[test]
 fn a_model_knows_neither_programs_nor_estimates() {
     let mut found = breaking(MODEL, &["rlhf_graph", "rlhf_plan::estimate"]);
-    // A fault is a diagnostic, and the planner's sizes are the defaults.
+    // A fault is a diagnostic, a program declares some settings, and the planner's sizes are the defaults.
     found.retain(|place| {
-        !["fault.rs", "sizes.rs", "generate/mod.rs"].iter().any(|file| place[MODEL.len()..].starts_with(file))
+        !["fault.rs", "declared.rs", "sizes.rs", "generate/mod.rs"]
+            .iter()
+            .any(|file| place[MODEL.len()..].starts_with(file))
     });
     assert!(found.is_empty(), "{found:#?}");
 }
