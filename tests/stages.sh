@@ -1,7 +1,7 @@
 # shellcheck shell=bash disable=SC2034,SC2154  # `./test` sets and reads the variables
 # The stages of `./test --long`: a function `long_NAME` each, and a place in `shares`.
 
-# CI runs one share for each commit, so they take about the same time.
+# CI runs one share for each commit.
 shares=(
     "slow-1"
     "slow-2"
@@ -10,8 +10,8 @@ shares=(
     "agents"
     "dry"
     "budgets one-rank bench audit"
-    "fresh-seeds"
-    "soak targets workflows"
+    "fresh-seeds soak"
+    "combinations targets workflows"
     "wheel"
 )
 
@@ -32,6 +32,12 @@ slow_tests() { # part, as in 1/2
     nextest --workspace --filterset "$slow" --partition "count:$1"
 }
 
+combinations() { # seeds…
+    tests/gpu/build "$target/tmp/gpu"
+    RLHF_CUDA="$target/tmp/gpu" tests/combinations/run "$rlhf" --jobs 2 "$@"
+}
+
+long_combinations() { combinations --fixed; }
 long_slow_1() { slow_tests 1/2; }
 long_slow_2() { slow_tests 2/2; }
 long_vllm() { tests/engines/run "$rlhf" vllm; }
@@ -54,8 +60,9 @@ long_one_rank() {
 
 long_fresh_seeds() {
     local first=$((10000 + 300 * $(seed)))
-    tests/gpu/build "$target/tmp/gpu"
-    RLHF_CUDA="$target/tmp/gpu" tests/combinations/run "$rlhf" --jobs 2 "$first..$((first + 300))"
+    # These crates have the property tests that are quick.
+    PROPTEST_RNG_SEED="$(seed)" nextest --workspace --filterset "package(/^rlhf-(lang|plan|data|check|kernels)$/) and not $slow"
+    combinations "$first..$((first + 300))"
 }
 
 long_bench() {

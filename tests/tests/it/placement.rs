@@ -459,7 +459,7 @@ fn an_average_follows_weights_in_bf16_that_replicas_share() {
 }
 
 #[test]
-fn ppo_gives_the_same_numbers_on_every_plan() {
+fn slow_ppo_gives_the_same_numbers_on_every_plan() {
     check("ppo", PLANS[0].1, PLANS[0].2);
 }
 

@@ -1,9 +1,9 @@
-//! The comparisons that are Python scripts: whole runs against PyTorch and PEFT, the standard library's Python, generated
-//! files against their generators, and the fixed combinations.
+//! The comparisons that are Python scripts: whole runs against PyTorch and PEFT, the standard library's Python, and
+//! generated files against their generators.
 
 use std::process::Command;
 
-use rlhf_test_support::{executable, gpu, ran, root, variable};
+use rlhf_test_support::{executable, ran, root, variable};
 
 /// The tiny checkpoints, from the root of the repository.
 const FIXTURES: &str = "interpreter/runtime/tests/fixtures";
@@ -45,7 +45,7 @@ fn truncation() {
 }
 
 #[test]
-fn partial() {
+fn slow_partial() {
     assert_runs_agree("partial_rollouts.py");
 }
 
@@ -78,11 +78,4 @@ fn sass() {
 #[test]
 fn data() {
     assert_succeeds(python().args(["algorithms/data/make_sums.py", "--check"]));
-}
-
-#[test]
-fn fixed_combinations() {
-    let mut command = Command::new(root().join("tests/combinations/run"));
-    command.arg(executable("rlhf")).args(["--jobs", "2", "--fixed"]).env("RLHF_CUDA", gpu::libraries());
-    assert_succeeds(&mut command);
 }

@@ -493,7 +493,7 @@ fn attention_sinks_have_their_gradient_under_flash_attention() -> Outcome {
 }
 
 #[test]
-fn responses_are_those_of_the_cpu() -> Outcome {
+fn slow_responses_are_those_of_the_cpu() -> Outcome {
     if !has_gpu() {
         return Ok(());
     }

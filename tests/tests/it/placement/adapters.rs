@@ -7,7 +7,7 @@ fn adapted(program: &str, lora: &str) -> String {
 }
 
 #[test]
-fn an_adapted_actor_and_critic_give_the_same_numbers_on_every_plan() {
+fn slow_an_adapted_actor_and_critic_give_the_same_numbers_on_every_plan() {
     check(
         "ppo",
         &adapted(PPO, ""),

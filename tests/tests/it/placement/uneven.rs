@@ -24,7 +24,7 @@ step over sums[B: 4], iterations: 3 {
 "#;
 
 #[test]
-fn replicas_with_unequal_work_give_the_numbers_of_one_rank() {
+fn slow_replicas_with_unequal_work_give_the_numbers_of_one_rank() {
     let alone = Alone::new("selected", SELECTED);
     let plans: [Plan; 8] = [
         ("d1", &[]),
