@@ -205,10 +205,24 @@ ensure_program() { # name
     if command -v "$1" >/dev/null; then
         return
     elif command -v micromamba >/dev/null; then
-        step "installing $1" "$1" micromamba create --yes --prefix "$prefix" --channel conda-forge "$1" || exit 1
+        ensure_conda "$1" "$1"
     else
         step "building $1" "$1" cargo install --debug --locked --root "$prefix" "$1" || exit 1
     fi
+}
+
+# Installs packages of conda-forge into a folder of .cache, once.
+ensure_conda() { # folder, packages…
+    local prefix="$root/.cache/$1" conda
+    shift
+    if [ -f "$prefix/.installed" ] && [ "$(<"$prefix/.installed")" = "$*" ]; then return; fi
+    if ! conda="$(command -v micromamba || command -v mamba || command -v conda)"; then
+        say "missing: micromamba, mamba or conda, to install $*"
+        exit 1
+    fi
+    rm -rf "$prefix"
+    step "installing $1" conda "$conda" create --yes --override-channels --channel conda-forge --prefix "$prefix" "$@" || exit 1
+    printf '%s' "$*" >"$prefix/.installed"
 }
 
 # For executables that start without `rlhf`, which sets this path for the ranks.
@@ -228,13 +242,13 @@ build_example() { # name
 
 # Sets RLHF_SMOLLM2 to the model that tests and measurements read, downloading it first where it is not in the cache.
 ensure_smollm2() {
-    local found="$logs/smollm2"
+    local record="$logs/smollm2"
     if [ -z "${RLHF_SMOLLM2:-}" ]; then
         mkdir -p "$logs"
-        if [ ! -f "$found" ] || [ ! -f "$(<"$found")/model.safetensors" ]; then
-            "$RLHF_PYTHON" "$root/setup/model.py" >"$found" || exit 1
+        if [ ! -f "$record" ] || [ ! -f "$(<"$record")/model.safetensors" ]; then
+            "$RLHF_PYTHON" "$root/setup/model.py" >"$record" || exit 1
         fi
-        RLHF_SMOLLM2="$(<"$found")"
+        RLHF_SMOLLM2="$(<"$record")"
     fi
     export RLHF_SMOLLM2
 }
