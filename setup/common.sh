@@ -204,19 +204,21 @@ ensure_program() { # name
     PATH="$PATH:$prefix/bin"
     if command -v "$1" >/dev/null; then
         return
-    elif command -v micromamba >/dev/null; then
+    elif find_conda >/dev/null; then
         ensure_conda "$1" "$1"
     else
         step "building $1" "$1" cargo install --debug --locked --root "$prefix" "$1" || exit 1
     fi
 }
 
+find_conda() { command -v micromamba || command -v mamba || command -v conda; }
+
 # Installs packages of conda-forge into a folder of .cache, once.
 ensure_conda() { # folder, packages…
     local prefix="$root/.cache/$1" conda
     shift
     if [ -f "$prefix/.installed" ] && [ "$(<"$prefix/.installed")" = "$*" ]; then return; fi
-    if ! conda="$(command -v micromamba || command -v mamba || command -v conda)"; then
+    if ! conda="$(find_conda)"; then
         say "missing: micromamba, mamba or conda, to install $*"
         exit 1
     fi
