@@ -247,7 +247,7 @@ ensure_smollm2() {
     local record="$logs/smollm2"
     if [ -z "${RLHF_SMOLLM2:-}" ]; then
         mkdir -p "$logs"
-        if [ ! -f "$record" ] || [ ! -f "$(<"$record")/model.safetensors" ]; then
+        if [ ! "$record" -nt "$root/setup/model.py" ] || [ ! -f "$(<"$record")/model.safetensors" ]; then
             "$RLHF_PYTHON" "$root/setup/model.py" >"$record" || exit 1
         fi
         RLHF_SMOLLM2="$(<"$record")"
