@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-use rlhf_test_support::{Checkpoint, Ran, Scene};
+use rlhf_test_support::{Checkpoint, Ran, Scene, root};
 use serde_json::{Value, json};
 
 const GRPO: &str = r#"
@@ -36,10 +36,6 @@ const APART: &str = "place apart on cluster(nodes: 1, gpus: 2) {
 
 /// The models of `rlhf doctor` without a program.
 const FAMILIES: [&str; 3] = ["qwen3", "qwen3_5_moe", "gpt_neox"];
-
-fn root() -> &'static Path {
-    Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/.."))
-}
 
 /// A scene with the programs `FAMILY-DTYPE.rlhf`, whose models are narrow but keep their head sizes, and `nf4-DTYPE.rlhf`.
 fn scene() -> Scene {

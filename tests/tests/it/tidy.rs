@@ -1,9 +1,10 @@
 //! The rules of the house: which room may see which, how long a file may be, what is said where.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::Command;
 
+use rlhf_test_support::root;
 use serde_json::Value;
 
 /// Direct dependencies of a room that are allowed, among the workspace's crates.
@@ -101,10 +102,6 @@ const NEVER: [(&str, &[&str]); 9] = [
     ("rlhf", &["tch", "torch-sys", "cudarc"]),
     ("rlhf-runtime", &["clap", "miette", "indicatif", "notify"]),
 ];
-
-fn root() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
-}
 
 fn host() -> String {
     let output = Command::new("rustc").arg("-vV").output();

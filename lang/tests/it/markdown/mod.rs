@@ -3,15 +3,11 @@
 pub mod diff;
 
 use std::ops::Range;
-use std::path::PathBuf;
+
+use rlhf_test_support::root;
 
 /// The command that rewrites what is generated from the sources.
 pub const UPDATE: &str = "tests/update";
-
-/// The repository.
-pub fn root() -> PathBuf {
-    PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("..")
-}
 
 /// Whether pages are rewritten rather than compared.
 pub fn updating() -> bool {

@@ -2,7 +2,9 @@
 //!
 //! `tests/update` writes the messages and tables that pages show.
 
-use crate::markdown::{UPDATE, diff, read, root, updating};
+use rlhf_test_support::root;
+
+use crate::markdown::{UPDATE, diff, read, updating};
 
 mod block;
 mod coverage;

@@ -12,7 +12,9 @@ use rlhf_lang::compile::{Compiled, Request, compile};
 use rlhf_lang::diag::{Diagnostic, Level};
 use rlhf_lang::source::FileId;
 
-use crate::markdown::{Block, Page, UPDATE, diff, pages_in, read, root, updating};
+use rlhf_test_support::root;
+
+use crate::markdown::{Block, Page, UPDATE, diff, pages_in, read, updating};
 
 const FOLDER: &str = "tests/wrong";
 
