@@ -105,7 +105,7 @@ FEATURES = {
     "entropy": Feature(0.25),
     "minibatch": Feature(0.4, [2]),
     "epochs": Feature(0.15, [2]),
-    # The plan. `micro` is that of training and of scoring the second data set; plans.py has the other settings.
+    # The plan. `micro` is that of training and of scoring the second dataset; plans.py has the other settings.
     "ranks": Feature(0.7, [2] * 12 + [3, 3, 4, 4]),
     "placement": Feature(1, ["per-call", "per-call", "shared", "layout"]),
     "data_parallel": Feature(0.2),
@@ -148,7 +148,7 @@ SCENARIOS: list[Scenario] = [
     # A filler pass in a model with a balance loss.
     BALANCE_FILLER | {"selection": ["one"]},
     BALANCE_FILLER | {"selection": ["all-but-one"], "micro": [1]},
-    # Gated delta layers without tokens: a replica without rows, and an empty selection beside a second data set.
+    # Gated delta layers without tokens: a replica without rows, and an empty selection beside a second dataset.
     DELTA_LAYERS | TWO_REPLICAS | {"selection": ["one"], "zero": [None, 1]},
     DELTA_LAYERS | EMPTY_SELECTION | {"ranks": [None], "second_data_set": ["answers", "sampled"]},
     # A filler pass where a group exceeds the token budget. Under small sizes the runtime refuses such a pass.

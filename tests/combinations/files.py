@@ -61,7 +61,7 @@ def data_sets(features: Features) -> dict[str, list[dict[str, str]]]:
 
 
 def row_values(i: int) -> dict[str, object]:
-    """Columns as verl's data sets have them."""
+    """Columns as verl's datasets have them."""
     return {"nums": [i, i * i], "truth": {"sum": i + i * i}, "data_source": f"set {i % 3}", "extra_info": {"index": i}}
 
 

@@ -1,4 +1,4 @@
-//! Checkpoints and data sets by their ids: from a small hub on this machine, then from the cache.
+//! Checkpoints and datasets by their ids: from a small hub on this machine, then from the cache.
 
 #[allow(dead_code)] // not every test reads all of it
 use std::os::unix::process::ExitStatusExt;
@@ -16,7 +16,7 @@ const ROWS: &str = "{\"question\": \"1 + 1 =\", \"answer\": \"2\"}\n\
 const DONE: &str = "echo '{\"event\":\"done\",\"iteration\":3,\"stopped\":false,\"peak_memory\":1}'";
 const INDEX: &str = r#"{"weight_map": {"a": "model-1-of-2.safetensors", "b": "model-2-of-2.safetensors"}}"#;
 
-/// A scene whose program reads a data set of the hub.
+/// A scene whose program reads a dataset of the hub.
 fn with_data(id: &str) -> Scene {
     let scene = Scene::scripted();
     scene.rank(DONE);
@@ -105,7 +105,7 @@ fn a_data_set_is_downloaded_once_and_then_found_in_the_cache() {
     let second = run("second");
     assert_eq!(second.code, 0, "{}{}", second.out, second.err);
     assert_eq!(hub.asked(), []);
-    // The data set's rows are checked like a file's.
+    // The dataset's rows are checked like a file's.
     let wrong = scene.read("sums.rlhf").replace("answer: text", "answer: text, level: int from \"question\"");
     scene.write("wrong.rlhf", &wrong);
     let ran = scene.rlhf(&["check", "wrong.rlhf"]);

@@ -20,7 +20,7 @@ pub enum Order {
 
 /// The rows of batch `index` of an epoch, `index` below [`batches`].
 ///
-/// D314 when the data set is smaller than one batch.
+/// D314 when the dataset is smaller than one batch.
 pub fn batch_rows(order: Order, epoch: u64, rows: usize, batch: usize, index: usize) -> Result<Vec<usize>> {
     let count = batches(rows, batch);
     if count == 0 {

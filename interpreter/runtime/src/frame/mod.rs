@@ -31,7 +31,7 @@ pub use rollout::{LazyText, Response, ResponseInfo, Rollout, prompt_json};
 pub use weight_sync::WeightSyncCost;
 pub use wire::Contents;
 
-/// Indices of data rows by their axis, in the order in which the program names the data sets.
+/// Indices of data rows by their axis, in the order in which the program names the datasets.
 pub type BatchRows = BTreeMap<AxisId, Vec<usize>>;
 
 /// A batch whose rows were read before its iteration, so that its responses can begin early.
@@ -58,7 +58,7 @@ pub struct Frame {
     pub earlier_rows: BTreeSet<usize>,
     /// For the frame that joins the rounds: each rollout's slots, as its responses had them in their own rounds.
     pub joined_slots: HashMap<RolloutId, Vec<Slot>>,
-    /// Rows of the data sets.
+    /// Rows of the datasets.
     pub rows: BatchRows,
     /// For each row axis that `stale:` reads ahead: this frame's batch, then the following ones.
     pub lookahead: BTreeMap<AxisId, Rc<[(QueuedBatch, Frame)]>>,
@@ -92,7 +92,7 @@ pub struct Frame {
 }
 
 impl Frame {
-    /// Loads a data set's columns at this frame's rows.
+    /// Loads a dataset's columns at this frame's rows.
     pub fn load(&mut self, (graph, table): (&Graph, &Table), axis: AxisId, columns: &[(usize, ValueId)]) -> Result<()> {
         if self.pool_rows.contains_key(&axis) {
             return self.load_pooled(graph, axis, columns);
@@ -136,7 +136,7 @@ impl Frame {
         Ok(positions.into_iter().map(|r| rows[r]).collect())
     }
 
-    /// The row of the data set that each prompt of a rollout comes from.
+    /// The row of the dataset that each prompt of a rollout comes from.
     pub fn prompt_rows(&self, graph: &Graph, rollout: RolloutId) -> Result<Vec<usize>> {
         let declared = graph.rollout(rollout);
         let shapes = &self.env.shapes;

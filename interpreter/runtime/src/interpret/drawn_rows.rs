@@ -27,7 +27,7 @@ impl Schedule<'_> {
         self.draw(load, candidates.map(|(number, _)| *number).collect(), &BTreeSet::new(), iteration, iteration)
     }
 
-    /// Up to a batch of distinct `candidates`. `by` takes the `pending` ones last. `key` differs between the draws from one data set.
+    /// Up to a batch of distinct `candidates`. `by` takes the `pending` ones last. `key` differs between the draws from one dataset.
     pub(super) fn draw(
         &self,
         (data, axis, filter): Load,
@@ -84,7 +84,7 @@ impl Schedule<'_> {
         Ok(keys.numbers()?.into_iter().map(f64::to_bits).collect())
     }
 
-    /// A frame over rows of a pool, or all rows of another data set, with the columns that the `step` line reads.
+    /// A frame over rows of a pool, or all rows of another dataset, with the columns that the `step` line reads.
     fn candidate_frame(&self, data: DataId, rows: AxisId, iteration: usize, candidates: Vec<usize>) -> Result<Frame> {
         let graph = self.setup.graph;
         let mut frame = self.frame(iteration, [(rows, candidates)].into())?;

@@ -13,8 +13,8 @@ use crate::save::Position;
 use crate::value::{Data, Value};
 
 impl Schedule<'_> {
-    /// Fills the queue of a data set, and takes its oldest batch out. Returns that batch and the queued ones, each with the frame
-    /// of its prompts; none if no call reads this data set ahead.
+    /// Fills the queue of a dataset, and takes its oldest batch out. Returns that batch and the queued ones, each with the frame
+    /// of its prompts; none if no call reads this dataset ahead.
     pub(super) fn advance_queue(
         &self,
         load @ (data, axis, _): Load,

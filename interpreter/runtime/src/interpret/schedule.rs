@@ -21,7 +21,7 @@ use crate::value::{Data, Shapes, Value};
 /// Rows on which a `where` condition is evaluated at a time.
 const BLOCK: usize = 1024;
 
-/// A data set of the step, the axis of its rows, and its `where`.
+/// A dataset of the step, the axis of its rows, and its `where`.
 pub(super) type Load = (DataId, AxisId, Option<ExprRef>);
 
 /// The run's position between iterations, from which the frame of the next one is made.
@@ -30,12 +30,12 @@ pub struct Schedule<'a> {
     position: Position,
     /// The ranks that hold the values of a frame with this one.
     section: Arc<dyn Group>,
-    /// All rows of the columns that `by`, `weight` and states per key read, by data set and column.
+    /// All rows of the columns that `by`, `weight` and states per key read, by dataset and column.
     pub(super) whole_columns: RefCell<HashMap<(DataId, usize), Value>>,
 }
 
 impl<'a> Schedule<'a> {
-    /// The position before the first iteration. D314 unless each data set of the step fills a batch.
+    /// The position before the first iteration. D314 unless each dataset of the step fills a batch.
     pub fn new(setup: &'a Setup, section: Arc<dyn Group>) -> Result<Self> {
         let position = Position {
             cursors: Cursors::new(),
@@ -91,7 +91,7 @@ impl<'a> Schedule<'a> {
         Ok(Frame { pool_rows: pool_rows.collect(), iteration, rows, env, ..Frame::default() })
     }
 
-    /// A frame over rows of one data set, its columns loaded.
+    /// A frame over rows of one dataset, its columns loaded.
     pub fn frame_over(&self, iteration: usize, of: AxisId, rows: Vec<usize>) -> Result<Frame> {
         let graph = self.setup.graph;
         let mut frame = self.frame(iteration, [(of, rows)].into())?;
@@ -151,7 +151,7 @@ impl<'a> Schedule<'a> {
         Ok(())
     }
 
-    /// The frame of an iteration, with the next batch of each data set. The round after `before` has a new batch only of the rows
+    /// The frame of an iteration, with the next batch of each dataset. The round after `before` has a new batch only of the rows
     /// that `rounds:` refills.
     pub fn step_frame(&self, iteration: usize, position: &mut Position, before: Option<&Frame>) -> Result<Frame> {
         let graph = self.setup.graph;
@@ -181,7 +181,7 @@ impl<'a> Schedule<'a> {
         Ok(frame)
     }
 
-    /// Reads the next batch of a data set. The `pending` rows were read already, and their results have not reached the states.
+    /// Reads the next batch of a dataset. The `pending` rows were read already, and their results have not reached the states.
     pub(super) fn next_batch(
         &self,
         (data, axis, filter): Load,
@@ -207,7 +207,7 @@ impl<'a> Schedule<'a> {
         Ok(rows)
     }
 
-    /// The rows of an evaluation: all of its data set, or the first `n` of `[B: n]`.
+    /// The rows of an evaluation: all of its dataset, or the first `n` of `[B: n]`.
     pub fn eval_rows(&self, eval: usize) -> BatchRows {
         let graph = self.setup.graph;
         let rows = |data: DataId, axis| {
@@ -279,7 +279,7 @@ impl<'a> Schedule<'a> {
         Ok(taken.into_iter().cycle().take(batch).collect())
     }
 
-    /// The order of a data set's rows. Each data set of the step has its own.
+    /// The order of a dataset's rows. Each dataset of the step has its own.
     fn order(&self, data: DataId) -> Order {
         let loads = self.setup.graph.loads(Scope::Step);
         let earlier = loads.take_while(|(own, ..)| *own != data).count();
@@ -290,7 +290,7 @@ impl<'a> Schedule<'a> {
     }
 }
 
-/// The states before the first iteration. One per row has an element for every row of its data set.
+/// The states before the first iteration. One per row has an element for every row of its dataset.
 fn first_states(graph: &Graph, tables: &[Table]) -> HashMap<StateId, Value> {
     let first = |state: &State| {
         let rows = Vec::from_iter(state.per.map(|data| tables[data.0 as usize].rows() as i64));

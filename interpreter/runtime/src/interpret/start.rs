@@ -26,7 +26,7 @@ use crate::train::Trainer;
 use crate::watchdog::Watchdog;
 use crate::{device, doctor};
 
-/// Rows of a data set whose prompts are measured before the run; later ones are checked when they come.
+/// Rows of a dataset whose prompts are measured before the run; later ones are checked when they come.
 const CHECKED_ROWS: usize = 4096;
 
 impl<'a> Rank<'a> {
@@ -167,7 +167,7 @@ fn check_lengths(setup: &Setup, schedule: &Schedule, engines: &Engines) -> Resul
     Ok(())
 }
 
-/// The data set whose columns are all that an expression reads, if that is so.
+/// The dataset whose columns are all that an expression reads, if that is so.
 fn table_of(setup: &Setup, root: ExprRef) -> Option<usize> {
     let graph = setup.graph;
     let mut loaded = HashMap::new();

@@ -257,7 +257,7 @@ impl<'a> Rewards<'a> {
         Ok(())
     }
 
-    /// The index of the data set whose rows a reward is called on.
+    /// The index of the dataset whose rows a reward is called on.
     fn data_of(&self, node: &Node) -> Option<usize> {
         let graph = self.setup.graph;
         let rows =

@@ -251,7 +251,7 @@ pub fn ages(call: RolloutCall, response: &Response, frame: &Frame) -> Vec<u32> {
     (0..response.tokens.len()).map(age).collect()
 }
 
-/// The RNG key of each prompt: its row in the data set, and above those 32 bits how many prompts of that row came before. With the
+/// The RNG key of each prompt: its row in the dataset, and above those 32 bits how many prompts of that row came before. With the
 /// call's name, the iteration, the seed, the sample and the position, no two tokens of a run share a random number.
 fn sample_keys(rows: &[usize]) -> Vec<u64> {
     let mut before = HashMap::new();

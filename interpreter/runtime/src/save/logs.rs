@@ -39,7 +39,7 @@ pub struct Sample<'a> {
     pub iteration: usize,
     /// The call that sampled it.
     pub call: &'a str,
-    /// The row of the data set, from 0.
+    /// The row of the dataset, from 0.
     pub row: usize,
     /// The response's index among those of its row.
     pub sample: usize,

@@ -36,7 +36,7 @@ pub struct ResumeState {
     pub evaluated: bool,
     #[serde(flatten)]
     pub updates: UpdateCounts,
-    /// Checksums of the data sets, in the order of the program.
+    /// Checksums of the datasets, in the order of the program.
     pub data: Vec<u32>,
     /// Checksums of the Python files of rewards and environments, by the names of these.
     #[serde(default)]
@@ -81,10 +81,10 @@ pub struct Position {
     pub states: HashMap<StateId, Value>,
 }
 
-/// Rows that the step has read in all epochs, whether it took or skipped them, by the name of their data set.
+/// Rows that the step has read in all epochs, whether it took or skipped them, by the name of their dataset.
 pub type Cursors = BTreeMap<String, usize>;
 
-/// The batches that were read ahead and not yet trained on, oldest first, by the name of their data set.
+/// The batches that were read ahead and not yet trained on, oldest first, by the name of their dataset.
 pub type Queues = BTreeMap<String, VecDeque<QueuedBatch>>;
 
 /// The stored responses of a call with `stale`.
@@ -127,7 +127,7 @@ impl ResumeState {
         let text = std::fs::read_to_string(&path).map_err(|e| unreadable(e.to_string()))?;
         let mut read: ResumeState = serde_json::from_str(&text).map_err(|e| unreadable(e.to_string()))?;
         if read.format_version == 1 {
-            // Every iteration took one batch of one data set.
+            // Every iteration took one batch of one dataset.
             read.cursors
                 .extend(step_load(graph).map(|(data, batch)| (graph.data[data].name.clone(), read.iteration * batch)));
         } else if !(2..=FORMAT_VERSION).contains(&read.format_version) {

@@ -1,4 +1,4 @@
-//! The read-only facts of a run, which every call may consult: the job, this rank's instructions, data sets, tokenizers and
+//! The read-only facts of a run, which every call may consult: the job, this rank's instructions, datasets, tokenizers and
 //! model configurations. It also shows warnings, each once.
 
 mod token_checks;
@@ -32,7 +32,7 @@ pub struct Setup<'a> {
     pub device: Device,
     /// The instructions of this rank.
     pub program: RankProgram,
-    /// Data sets, in the graph's order.
+    /// Datasets, in the graph's order.
     pub tables: Vec<Table>,
     /// Iterations by the program's schedule, which `iterations` and learning rates refer to.
     pub scheduled: usize,
@@ -46,7 +46,7 @@ pub struct Setup<'a> {
 }
 
 impl<'a> Setup<'a> {
-    /// Reads data sets, configurations and tokenizers, but no weights.
+    /// Reads datasets, configurations and tokenizers, but no weights.
     pub fn load(job: &'a Job, program: RankProgram, world_size: usize, device: Device) -> Result<Self> {
         let graph = &job.graph;
         let load = |data| rlhf_data::load(data, Path::new(&job.base), Path::new(&job.out));
@@ -177,7 +177,7 @@ impl<'a> Setup<'a> {
     }
 }
 
-/// The first data set of the step and its batch: (data index, rows per iteration).
+/// The first dataset of the step and its batch: (data index, rows per iteration).
 pub fn step_load(graph: &Graph) -> Option<(usize, usize)> {
     let (data, axis, _) = graph.loads(Scope::Step).next()?;
     Some((data.0 as usize, graph.most(axis)?))

@@ -12,7 +12,7 @@ use crate::fault::Result;
 use crate::frame::{BatchRows, Frame, Rollout, missing};
 
 /// The positions in the frame that each update of an epoch reads; `key` seeds their order. `minibatch:` counts the rows of one
-/// axis, and those of other data sets are spread evenly over the updates.
+/// axis, and those of other datasets are spread evenly over the updates.
 pub fn of_epoch(graph: &Graph, train: &Train, frame: &Frame, key: [u64; 4]) -> Result<Vec<BatchRows>> {
     let Some(over) = train.over.or(frame.rows.keys().next().copied()) else {
         return Ok(vec![]);

@@ -1,4 +1,4 @@
-//! Batch sampling from a data set: row order, epochs, and cells as values.
+//! Batch sampling from a dataset: row order, epochs, and cells as values.
 
 use rlhf_data::load;
 use rlhf_lang::graph::{AxisId, Column, Data, DataFormat, Elem};

@@ -139,7 +139,7 @@ fn every_expression_over_a_row_has_the_value_and_the_filter_that_a_rank_computes
         let rows = rlhf_data::read(&graph.data[0], &path, Extent::All).expect("JSON lines").rows;
         let (env, compiler) = (loaded(&graph, folder.path()), RowCompiler::new(&graph));
         let of_rank = |e| eval(&graph, e, &env).and_then(|value| value.scalars());
-        let (.., filter) = graph.loads(Scope::Step).next().expect("one data set");
+        let (.., filter) = graph.loads(Scope::Step).next().expect("one dataset");
         let kept = of_rank(filter.expect("a `where`")).expect("it reads columns alone");
         for e in (0..graph.exprs.len() as u32).map(ExprRef) {
             let (expr, shown) = (compiler.compile(e), formula(&graph, e));

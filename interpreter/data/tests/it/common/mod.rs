@@ -5,7 +5,7 @@ use rlhf_graph::diag::Diagnostic;
 use rlhf_graph::source::Span;
 use rlhf_graph::{Column, Data, DataFormat, Elem};
 
-/// A data set with columns whose names in the program are those of the file.
+/// A dataset with columns whose names in the program are those of the file.
 pub fn declared(format: &str, file: &str, columns: &[(&str, Elem)]) -> Data {
     Data {
         name: "train".into(),

@@ -37,7 +37,7 @@ impl Folder {
         std::fs::read_to_string(self.dir.path().join(name)).unwrap_or_default()
     }
 
-    /// The first data set of a program that also has a reward in Python.
+    /// The first dataset of a program that also has a reward in Python.
     pub fn table(&self, data: &str) -> rlhf_base::Result<Table> {
         let graph = graph(&format!("{data}\nreward any() -> float = python(\"a.py:f\")"));
         load(&graph.data[0], self.dir.path(), self.dir.path())
