@@ -21,9 +21,8 @@ pub fn folder(program: &str) -> PathBuf {
 /// earlier version, whose files that still exist stay as they are.
 pub fn restore(program: &str, folder: &Path) {
     if caches().any(|cache| Some(&*cache) == folder.parent()) {
-        let missing = named_by(program).filter(|(path, _)| !folder.join(path).exists());
         // The data check reports files that could not be written.
-        let _ = unpack(missing, folder);
+        let _ = unpack_missing(program, folder);
     }
 }
 
@@ -39,6 +38,10 @@ fn named_by(program: &str) -> impl Iterator<Item = (&'static str, &'static str)>
     all.filter(|(path, _)| program.contains(path))
 }
 
+fn unpack_missing(program: &str, folder: &Path) -> std::io::Result<()> {
+    unpack(named_by(program).filter(|(path, _)| !folder.join(path).exists()), folder)
+}
+
 fn unpack(files: impl Iterator<Item = (&'static str, &'static str)>, folder: &Path) -> std::io::Result<()> {
     for (path, text) in files {
         let path = folder.join(path);
@@ -48,4 +51,25 @@ fn unpack(files: impl Iterator<Item = (&'static str, &'static str)>, folder: &Pa
         }
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn restoring_writes_missing_files_and_keeps_those_of_an_earlier_version() {
+        let [(kept, _), (missing, text), ..] = rlhf_shipped::data() else {
+            panic!("fewer than two data files are shipped");
+        };
+        let cache = tempfile::tempdir().unwrap();
+        let folder = cache.path();
+        unpack([(*kept, "earlier rows")].into_iter(), folder).unwrap();
+
+        unpack_missing(&format!("{kept} {missing}"), folder).unwrap();
+
+        let read = |path: &str| std::fs::read_to_string(folder.join(path)).unwrap();
+        assert_eq!(read(kept), "earlier rows");
+        assert_eq!(read(missing), *text);
+    }
 }
