@@ -5,10 +5,10 @@
 shares=(
     "slow-1"
     "slow-2"
+    "slow-3"
     "vllm served"
     "sglang adapters granite"
-    "agents"
-    "dry"
+    "agents dry"
     "budgets one-rank bench audit"
     "fresh-seeds soak"
     "combinations targets workflows"
@@ -27,7 +27,7 @@ seed() {
     echo $((16#${commit:0:5}))
 }
 
-slow_tests() { # part, as in 1/2
+slow_tests() { # part, as in 1/3
     ensure_long
     nextest --workspace --filterset "$slow" --partition "count:$1"
 }
@@ -38,8 +38,9 @@ combinations() { # seeds…
 }
 
 long_combinations() { combinations --fixed; }
-long_slow_1() { slow_tests 1/2; }
-long_slow_2() { slow_tests 2/2; }
+long_slow_1() { slow_tests 1/3; }
+long_slow_2() { slow_tests 2/3; }
+long_slow_3() { slow_tests 3/3; }
 long_vllm() { tests/engines/run "$rlhf" vllm; }
 long_sglang() { tests/engines/run "$rlhf" sglang; }
 long_served() { tests/engines/run "$rlhf" families; }

@@ -18,7 +18,7 @@ fn every_source_is_also_compiled_for_the_cpu() {
 // PyTorch for macOS comes without NVRTC.
 #[cfg(not(target_os = "macos"))]
 #[test]
-fn every_source_compiles_for_gpus_from_the_a100_to_the_rtx_5090_without_spills() {
+fn slow_every_source_compiles_for_gpus_from_the_a100_to_the_rtx_5090_without_spills() {
     use rayon::prelude::*;
     // NVRTC's front end is the slower half, and makes the same PTX within each of these families.
     let families: [&[(i32, i32)]; 2] = [&[(8, 0), (8, 9), (9, 0)], &[(10, 0), (12, 0)]];

@@ -17,7 +17,7 @@ fn talk(scene: &Scene, command: &mut Command, input: &str) -> (Option<i32>, Stri
 }
 
 #[test]
-fn a_conversation_with_a_run_has_the_answers_of_transformers() {
+fn slow_a_conversation_with_a_run_has_the_answers_of_transformers() {
     let scene = Scene::new();
     let variable = |name: &str| std::env::var(name).expect("./test sets it");
     let model = variable("RLHF_SMOLLM2");

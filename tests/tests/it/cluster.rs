@@ -120,7 +120,7 @@ fn assert_unbroken(scene: &Scene) {
 }
 
 #[test]
-fn sigterm_to_one_rank_or_to_all_processes_gives_up_a_reward_and_saves() {
+fn slow_sigterm_to_one_rank_or_to_all_processes_gives_up_a_reward_and_saves() {
     for (plan, layout, to_all) in [("", "d2z3", true), (APART, "", false)] {
         let words: &[&str] = if layout.is_empty() { &[] } else { &["--layout", layout] };
         let scene = scene(&format!("{PROGRAM}{plan}"), words);
@@ -200,7 +200,7 @@ fn a_killed_rank_and_a_frozen_one_are_named_and_restarted() {
 }
 
 #[test]
-fn a_process_whose_partner_was_killed_restarts_and_meets_its_successor() {
+fn slow_a_process_whose_partner_was_killed_restarts_and_meets_its_successor() {
     let scene = scene(PROGRAM, &["--layout", "d2z1"]);
     let meet = rlhf_comm::gloo::meeting_point();
     let start = |task: &str| {
@@ -252,7 +252,7 @@ fn a_job_that_is_started_again_at_once_waits_for_the_ranks_of_the_killed_one() {
 }
 
 #[test]
-fn a_single_rank_that_is_frozen_or_waits_without_a_limit_ends_after_the_patience() -> Result<(), String> {
+fn slow_a_single_rank_that_is_frozen_or_waits_without_a_limit_ends_after_the_patience() -> Result<(), String> {
     growing(Duration::from_secs(3), |patience| {
         let patience = patience.as_secs().to_string();
         let says = |stall: &str| format!("no progress for {patience} s: {stall}");

@@ -195,7 +195,7 @@ fn a_crash_is_named_and_hides_neither_later_checks_nor_the_collectives() {
 }
 
 #[test]
-fn a_run_replaces_a_spoiled_kernel_with_one_warning_and_checks_only_once() {
+fn slow_a_run_replaces_a_spoiled_kernel_with_one_warning_and_checks_only_once() {
     let (scene, program) = (scene(), "nf4-f32.rlhf");
     scene.train(&[program, "--out", "cpu"]);
     for out in ["first", "second"] {

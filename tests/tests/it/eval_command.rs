@@ -182,7 +182,7 @@ fn through_the_command(scene: &Scene, fixture: &Value, case: &losses::Case) {
 }
 
 #[test]
-fn losses_and_gradients_by_the_command_equal_trl_and_openrlhf() {
+fn slow_losses_and_gradients_by_the_command_equal_trl_and_openrlhf() {
     let fixture = losses::fixture();
     let scene = Scene::new();
     let cases = Mutex::new(losses::CASES.iter());

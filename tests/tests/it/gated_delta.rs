@@ -44,7 +44,7 @@ fn metrics(scene: &Scene, run: &str) -> Vec<Value> {
 }
 
 #[test]
-fn it_samples_as_it_scores_and_two_ranks_have_the_numbers_of_one() {
+fn slow_it_samples_as_it_scores_and_two_ranks_have_the_numbers_of_one() {
     let scene = scene();
     let ran = scene.train(&["grpo.rlhf", "--out", "one"]);
     assert!(!ran.err.contains("R404"), "{}", ran.err);

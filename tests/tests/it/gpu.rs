@@ -107,7 +107,7 @@ fn slow_a_small_kv_pool_and_small_passes_change_no_response() {
 }
 
 #[test]
-fn gpus_draw_the_responses_of_the_cpu_and_learn_the_same() {
+fn slow_gpus_draw_the_responses_of_the_cpu_and_learn_the_same() {
     let scene = scene();
     scene.train(&["grpo.rlhf", "--out", "cpu"]);
     scene.write("apart.rlhf", APART);
@@ -133,7 +133,7 @@ fn gpus_draw_the_responses_of_the_cpu_and_learn_the_same() {
 }
 
 #[test]
-fn adapters_on_four_bits_with_moments_in_eight_are_those_of_the_cpu() {
+fn slow_adapters_on_four_bits_with_moments_in_eight_are_those_of_the_cpu() {
     let scene = scene();
     scene.write("grpo.rlhf", &GRPO.replace("optim: adamw(", "lora: {rank: 2, bits: 4}, optim: adamw(bits: 8, "));
     scene.write("apart.rlhf", APART);
@@ -207,7 +207,7 @@ fn as_tasks(scene: &Scene, gpus: &str, tasks: &[(&str, &str)], words: &[&str]) -
 }
 
 #[test]
-fn ranks_take_the_gpus_of_their_own_machines_however_they_are_laid_out() {
+fn slow_ranks_take_the_gpus_of_their_own_machines_however_they_are_laid_out() {
     let scene = scene();
     scene.train(&["grpo.rlhf", "--out", "cpu"]);
     let (a, b) = (("NCCL_HOSTID", "a"), ("NCCL_HOSTID", "b"));
@@ -231,7 +231,7 @@ fn a_driver_that_is_too_old_is_named_with_what_is_needed() {
 }
 
 #[test]
-fn gpus_compute_in_bf16_unless_a_run_or_a_plan_began_otherwise() {
+fn slow_gpus_compute_in_bf16_unless_a_run_or_a_plan_began_otherwise() {
     let scene = Scene::new();
     scene.write("grpo.rlhf", &GRPO.replace("dtype: f32, ", ""));
     let plan_line = |words: &[&str]| {
@@ -250,7 +250,7 @@ fn gpus_compute_in_bf16_unless_a_run_or_a_plan_began_otherwise() {
 }
 
 #[test]
-fn the_vocabulary_is_reduced_on_gpus_as_on_the_cpu() {
+fn slow_the_vocabulary_is_reduced_on_gpus_as_on_the_cpu() {
     let scene = Scene::new();
     scene.write("grpo.rlhf", &include_str!("../../methods/distill.rlhf").replace("./model\"", "./model\", dtype: f32"));
     scene.write("apart.rlhf", &APART.replace("ref on", "q on").replace("(0, 2) { tp: 2,", "(0, 1) {"));

@@ -192,7 +192,7 @@ fn survives(scene: &Scene, openings: &[(&str, &str)]) {
 }
 
 #[test]
-fn mutated_run_directories() {
+fn slow_mutated_run_directories() {
     let scene = scene();
     scene.train(&["p.rlhf", "base=model", "--out", "run", "--iterations", "1"]);
     let (report, resume) = ("report run", "run --resume run");
@@ -223,7 +223,7 @@ fn mutated_plans() {
 }
 
 #[test]
-fn mutated_profiles() {
+fn slow_mutated_profiles() {
     let scene = scene();
     assert_eq!(scene.rlhf(&["profile", "p.rlhf"]).code, 0);
     let mut profiles = std::fs::read_dir(scene.path("cache/profile")).expect("it was written");

@@ -312,7 +312,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 12, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn numbers_do_not_move_with_the_budget_of_a_pass(draw in draw(), budget in 2usize..80) {
+    fn slow_numbers_do_not_move_with_the_budget_of_a_pass(draw in draw(), budget in 2usize..80) {
         holds(&draw, budget);
     }
 

@@ -424,7 +424,7 @@ fn random_plan(graph: &Graph, random: &mut Random) -> Placement {
 }
 
 #[test]
-fn two_hundred_random_plans_are_rehearsed_and_some_of_them_run() {
+fn slow_two_hundred_random_plans_are_rehearsed_and_some_of_them_run() {
     let alone = Alone::new("ppo", PPO);
     let mut random = Random(11);
     for i in 0..200 {
@@ -440,7 +440,7 @@ fn two_hundred_random_plans_are_rehearsed_and_some_of_them_run() {
 
 /// Optimizers of replicas that share their state keep the exact weights in parts.
 #[test]
-fn an_average_follows_weights_in_bf16_that_replicas_share() {
+fn slow_an_average_follows_weights_in_bf16_that_replicas_share() {
     let scene = Scene::new();
     Checkpoint::new(9).with_scalar_head().write(&scene.path("judge"));
     // An average that goes all the way is what it follows.
@@ -469,7 +469,7 @@ fn grpo_gives_the_same_numbers_on_every_plan() {
 }
 
 #[test]
-fn dpo_gives_the_same_numbers_on_every_plan() {
+fn slow_dpo_gives_the_same_numbers_on_every_plan() {
     check("dpo", PLANS[2].1, PLANS[2].2);
 }
 

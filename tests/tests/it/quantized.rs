@@ -68,7 +68,7 @@ fn deepseek_v3_in_fp8_trains_in_bf16_under_tp_and_zero_3() {
 }
 
 #[test]
-fn gpt_oss_in_mxfp4_trains_in_bf16_under_tp_and_zero_3() {
+fn slow_gpt_oss_in_mxfp4_trains_in_bf16_under_tp_and_zero_3() {
     trains_alike("gpt-oss", "dtype: bf16", "d2t2z3");
 }
 
@@ -83,7 +83,7 @@ fn a_quantized_vision_tower_is_saved_dequantized() {
 }
 
 #[test]
-fn an_adapter_on_an_fp8_base_is_trained_and_loaded_again() {
+fn slow_an_adapter_on_an_fp8_base_is_trained_and_loaded_again() {
     for lora in ["rank: 2", "rank: 2, bits: 4"] {
         let scene = trains_alike("mistral", &format!("dtype: f32, lora: {{ {lora} }}"), "d1");
         let [own, plain] = ["quantized", "dequantized"].map(|form| {

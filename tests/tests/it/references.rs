@@ -30,17 +30,17 @@ fn reference() {
 }
 
 #[test]
-fn families() {
+fn slow_families() {
     assert_runs_agree("family_training.py");
 }
 
 #[test]
-fn vocabulary() {
+fn slow_vocabulary() {
     assert_runs_agree("vocabulary.py");
 }
 
 #[test]
-fn truncation() {
+fn slow_truncation() {
     assert_runs_agree("truncation.py");
 }
 
@@ -50,12 +50,12 @@ fn slow_partial() {
 }
 
 #[test]
-fn comparisons() {
+fn slow_comparisons() {
     assert_runs_agree("comparisons.py");
 }
 
 #[test]
-fn adapters() {
+fn slow_adapters() {
     assert_runs_agree("adapter_runs.py");
 }
 

@@ -104,7 +104,7 @@ fn a_reference_in_another_type_stays_the_base_of_resumed_adapters() {
 }
 
 #[test]
-fn a_base_in_four_bits_and_moments_in_eight_go_on_among_ranks() {
+fn slow_a_base_in_four_bits_and_moments_in_eight_go_on_among_ranks() {
     let small = ALL
         .replace("dtype: bf16, ", "dtype: bf16, lora: { rank: 2, bits: 4 }, ")
         .replace("100)", "100, bits: 8)")
@@ -149,7 +149,7 @@ fn late_adapters_of_format_1_are_read() {
 }
 
 #[test]
-fn models_that_the_first_rank_does_not_train_go_on_too() {
+fn slow_models_that_the_first_rank_does_not_train_go_on_too() {
     let apart = "place apart on cluster(gpus: 2) {
   roll on gpus(0, 1)
   old on gpus(0, 1)

@@ -459,7 +459,7 @@ step over sums[B: 2], iterations: 2 {{
 
 /// Rank 0 takes its time over the first model while the other rank still has 19 MB of the second.
 #[test]
-fn ranks_leave_only_when_every_large_model_is_saved() {
+fn slow_ranks_leave_only_when_every_large_model_is_saved() {
     const TWO: &str = r#"
 data sums = jsonl("sums.jsonl") { question: text, answer: text }
 model first = causal("./first", dtype: f32, optim: adamw(1e-3))

@@ -30,7 +30,7 @@ enum End {
 }
 
 #[test]
-fn a_killed_sweep_ends_with_the_same_report() {
+fn slow_a_killed_sweep_ends_with_the_same_report() {
     let scene = Scene::new();
     scene.write("p.rlhf", PROGRAM);
     let words = |out| ["sweep", "p.rlhf", "lr=1e-3,1e-2", "--seeds", "2", "--threads", "1", "--json", "--out", out];

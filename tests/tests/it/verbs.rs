@@ -115,7 +115,7 @@ fn numbers(list: &Value) -> Vec<f64> {
 }
 
 #[test]
-fn a_reward_model_learns_pairs_and_transformers_gives_its_scores() {
+fn slow_a_reward_model_learns_pairs_and_transformers_gives_its_scores() {
     let scene = scene();
     scene.write("reward.rlhf", REWARD);
     scene.train(&["reward.rlhf", "--out", "run"]);
@@ -166,7 +166,7 @@ print(json.dumps(scores))
 }
 
 #[test]
-fn a_classifier_that_transformers_saved_starts_a_reward_model() {
+fn slow_a_classifier_that_transformers_saved_starts_a_reward_model() {
     let scene = scene();
     let text = r#"
 import json, sys
@@ -260,7 +260,7 @@ fn replicas_save_the_adapted_policy_of_one_rank_whatever_they_share() {
 }
 
 #[test]
-fn a_policy_trains_through_adapters_and_is_saved_merged_and_as_peft_does() {
+fn slow_a_policy_trains_through_adapters_and_is_saved_merged_and_as_peft_does() {
     let scene = scene();
     scene.write("lora.rlhf", LORA);
     scene.train(&["lora.rlhf", "--out", "run"]);

@@ -305,7 +305,7 @@ fn an_optimizer_on_the_host_takes_the_steps_of_one_on_the_gpu() -> Outcome {
 }
 
 #[test]
-fn a_vocabulary_in_chunks_is_scored_as_on_the_cpu() -> Outcome {
+fn slow_a_vocabulary_in_chunks_is_scored_as_on_the_cpu() -> Outcome {
     if !has_gpu() {
         return Ok(());
     }
@@ -553,7 +553,7 @@ fn decoding_on_tensor_cores_gives_the_log_probabilities_of_the_cpu() -> Outcome 
 }
 
 #[test]
-fn fused_gated_delta_layers_are_as_near_to_the_cpu_as_unfused_ones() -> Outcome {
+fn slow_fused_gated_delta_layers_are_as_near_to_the_cpu_as_unfused_ones() -> Outcome {
     // With small sizes the pass recomputes its activations.
     if !has_gpus_with(&[("RLHF_TEST_SIZES", "small")]) {
         return Ok(());

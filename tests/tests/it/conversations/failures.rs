@@ -3,7 +3,7 @@
 use super::*;
 
 #[test]
-fn an_episode_that_fails_gets_otherwise_and_leaves_the_others_alone() {
+fn slow_an_episode_that_fails_gets_otherwise_and_leaves_the_others_alone() {
     let scene = scene();
     let once = |name: &str, options: &str| program(name, options).replace("iterations: 2", "iterations: 1");
     let sound = samples(&scene, "sound", &once("Dice", ""));

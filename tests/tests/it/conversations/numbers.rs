@@ -37,7 +37,7 @@ fn an_environment_that_says_nothing_gives_the_plain_rollout_to_the_bit() {
 }
 
 #[test]
-fn delays_workers_and_plans_change_no_token() {
+fn slow_delays_workers_and_plans_change_no_token() {
     let scene = scene();
     let dice = program("Dice", LIMIT);
     let expected = samples(&scene, "one", &dice);
@@ -59,7 +59,7 @@ fn delays_workers_and_plans_change_no_token() {
 
 #[test]
 #[cfg(target_os = "linux")]
-fn a_gpu_plays_the_episodes_of_the_cpu() {
+fn slow_a_gpu_plays_the_episodes_of_the_cpu() {
     let scene = scene();
     let expected = samples(&scene, "cpu", &program("Dice", LIMIT).replace("G: 4", "G: 2"));
     let mut command = scene.command(&["run", "talk.rlhf", "--device", "cuda", "--threads", "1", "--out", "gpu"]);

@@ -80,12 +80,12 @@ const APART_PLANS: [Plan; 5] = [
 ];
 
 #[test]
-fn late_weights_give_the_same_numbers_on_every_plan() {
+fn slow_late_weights_give_the_same_numbers_on_every_plan() {
     check("late", LATE, &LATE_PLANS);
 }
 
 #[test]
-fn iterations_that_overlap_give_the_same_numbers() {
+fn slow_iterations_that_overlap_give_the_same_numbers() {
     check("apart", APART, &APART_PLANS);
 }
 

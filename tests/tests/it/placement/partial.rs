@@ -75,7 +75,7 @@ fn resumes_under_any_plan(program: &str) -> Scene {
 }
 
 #[test]
-fn without_updates_slices_have_the_rows_and_tokens_of_whole_responses() {
+fn slow_without_updates_slices_have_the_rows_and_tokens_of_whole_responses() {
     for with in ["", ", with: game()"] {
         let [whole, sliced] = ["0", "0..3"].map(|stale| {
             samples(&scene(&PROGRAM.replace("OPTIONS", &format!("stale: {stale}{with}"))), "run", &["lr=0"])
@@ -85,7 +85,7 @@ fn without_updates_slices_have_the_rows_and_tokens_of_whole_responses() {
 }
 
 #[test]
-fn a_prompt_sees_the_state_of_the_iteration_that_began_it() {
+fn slow_a_prompt_sees_the_state_of_the_iteration_that_began_it() {
     let scene =
         resumes_under_any_plan(&PROGRAM.replace("OPTIONS", "stale: 0..3").replace("text(iteration)", "text(level)"));
     assert_eq!(curve(&scene, "whole", "age"), [0.0, 1.0, 2.0, 3.0, 3.0, 3.0]);
@@ -96,7 +96,7 @@ fn a_prompt_sees_the_state_of_the_iteration_that_began_it() {
 }
 
 #[test]
-fn paused_episodes_are_replayed_in_refilled_batches() {
+fn slow_paused_episodes_are_replayed_in_refilled_batches() {
     let rows = "rows D = B where sum(r, G) > 3, limit: 2, rounds: 2";
     let scene =
         resumes_under_any_plan(&PROGRAM.replace("OPTIONS", "stale: 1..3, with: game()").replace("// ROWS", rows));

@@ -53,7 +53,7 @@ def whole(prompts, completions, completion_ids, **others):
 ";
 
 #[test]
-fn operations_across_responses_give_the_numbers_of_one_rank() {
+fn slow_operations_across_responses_give_the_numbers_of_one_rank() {
     let alone = Alone::with_files("crossing", CROSSING, &[("score.py", REWARDS)]);
     let plans: [Plan; 3] = [
         ("d3", &[]),
@@ -87,7 +87,7 @@ step over sums[B: 4], iterations: 2 {
 "#;
 
 #[test]
-fn values_of_different_rollouts_meet_as_on_one_rank() {
+fn slow_values_of_different_rollouts_meet_as_on_one_rank() {
     let alone = Alone::with_files("meeting", MEETING, &[("score.py", REWARDS)]);
     let plans: [Plan; 2] = [("d2", &[]), ("d3", &[("roll", 1, "d2")])];
     for plan in &plans {
@@ -123,7 +123,7 @@ def noted(t, completion_ids):
 ";
 
 #[test]
-fn four_replicas_share_two_prompts_evenly_and_each_scores_its_own_responses_as_they_end() {
+fn slow_four_replicas_share_two_prompts_evenly_and_each_scores_its_own_responses_as_they_end() {
     let (scene, graph) = (Scene::new(), graph("uneven", UNEVEN));
     scene.write("score.py", NOTING);
     let left = run(&scene, job(&scene, &graph, &placement(&graph, &("d4", &[]))), "run");

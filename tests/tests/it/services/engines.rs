@@ -62,7 +62,7 @@ fn slow_grpo_learns_through_an_engine_as_it_does_without_one() {
 }
 
 #[test]
-fn what_is_wrong_with_an_engine_is_named() {
+fn slow_what_is_wrong_with_an_engine_is_named() {
     let scene = Scene::new();
     Checkpoint::new(8).write(&scene.path("other"));
     for (flaw, says) in [
@@ -87,7 +87,7 @@ fn what_is_wrong_with_an_engine_is_named() {
 }
 
 #[test]
-fn late_weights_other_plans_retries_and_resuming_change_no_token() {
+fn slow_late_weights_other_plans_retries_and_resuming_change_no_token() {
     let scene = Scene::new();
     let program = GRPO.replace("iterations: 16", "iterations: 4").replace("1e-2)", "1e-3), lora: { rank: 2 }");
     let rewards = |flaw: Flaw, out: &str, starts: &[&[&str]]| {
@@ -160,7 +160,7 @@ fn responses(scene: &Scene, options: &str, out: &str, flags: &[&str]) -> Vec<Str
 }
 
 #[test]
-fn a_server_that_starts_late_or_restarts_within_a_call_changes_no_token() {
+fn slow_a_server_that_starts_late_or_restarts_within_a_call_changes_no_token() {
     let scene = Scene::new();
     let flaws = [
         (Flaw::None, "vllm", "d1"),
@@ -197,7 +197,7 @@ fn servers_share_a_call_by_whole_groups() {
 }
 
 #[test]
-fn the_ratio_starts_at_one_whatever_a_server_reports_and_wherever_it_stops() {
+fn slow_the_ratio_starts_at_one_whatever_a_server_reports_and_wherever_it_stops() {
     let scene = Scene::new();
     let (url, _) = start(&scene.path("model"), Flaw::StopsEarly);
     for (at, (kind, options)) in [

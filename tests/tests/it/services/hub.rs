@@ -117,7 +117,7 @@ fn hub(scene: &Scene, trouble: Option<(&'static str, Reply)>) -> (Arc<Mutex<Hub>
 const RUN: [&str; 8] = ["run", "p.rlhf", "--threads", "1", "--out", "run", "--push", "me/tiny"];
 
 #[test]
-fn what_arrives_is_what_transformers_loads_with_a_card() {
+fn slow_what_arrives_is_what_transformers_loads_with_a_card() {
     let scene = Scene::new();
     let (hub, rlhf) = hub(&scene, None);
     assert_says(&rlhf(&[&RUN[..], &["--push-every-save"]].concat()), 0, &["pushed policy after iteration 2 to"]);
@@ -195,7 +195,7 @@ fn a_refused_token_is_found_before_training() {
 }
 
 #[test]
-fn a_failed_upload_is_a_sentence_and_can_be_repeated() {
+fn slow_a_failed_upload_is_a_sentence_and_can_be_repeated() {
     let refusal = |status| Reply::Raw(status, "", json!({ "error": format!("not {SECRET}") }).to_string());
     let cases = [
         (refusal(429), "status 429 not … (3 times)"),

@@ -81,7 +81,7 @@ fn play_within(model: &Model, max_rows: usize, slowest: usize, tokens: usize) ->
 }
 
 #[test]
-fn delays_batch_sizes_and_preemption_change_no_bit_and_scoring_agrees() -> Outcome {
+fn slow_delays_batch_sizes_and_preemption_change_no_bit_and_scoring_agrees() -> Outcome {
     for name in ["qwen2", "gemma3", "smollm3", "gpt2", "mixtral", "ministral3", "qwen3-5"] {
         let model = load(name, Dtype::F32)?;
         let (rows, logp) = play(&model, MAX_ROWS, 1)?;

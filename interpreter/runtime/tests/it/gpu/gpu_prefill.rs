@@ -227,7 +227,7 @@ fn sharded_models_prefill_replies_and_shared_prefixes() -> Outcome {
 }
 
 #[test]
-fn a_reply_takes_one_prefill_chunk_and_no_decode_step() -> Outcome {
+fn slow_a_reply_takes_one_prefill_chunk_and_no_decode_step() -> Outcome {
     if !has_gpu() {
         return Ok(());
     }

@@ -143,7 +143,7 @@ fn the_gradient_equals_finite_differences_of_the_scores() -> Outcome {
 }
 
 #[test]
-fn sequences_that_begin_alike_score_and_train_as_they_do_alone() -> Outcome {
+fn slow_sequences_that_begin_alike_score_and_train_as_they_do_alone() -> Outcome {
     // A vocabulary of two tokens, so that sequences branch everywhere, and some never.
     let binary = |seed: u32| -> Vec<u32> { tokens(seed, 1 + seed as usize % 7).iter().map(|t| t % 2).collect() };
     let rows = TokenBatch {
