@@ -32,13 +32,13 @@ select_tests() { # crate or "", names…
     # With these two packages, dependencies have the features of the whole workspace, and are not compiled again.
     targets=(-p rlhf -p rlhf-tests)
     needs_set_up=false needs_executables=false has_slow=false
-    case "$tests" in *" slow_"*) has_slow=true ;; esac
     for file in $(cut -d' ' -f1 <<<"$tests" | uniq); do
         folder="${file%/*}"
         while [ ! -f "$folder/Cargo.toml" ]; do folder="${folder%/*}"; done
         { read -r _ && IFS='"' read -r _ package _; } <"$folder/Cargo.toml"
         case "$crate" in "" | "$package" | "${folder##*/}") ;; *) continue ;; esac
         add_target -p "$package"
+        case "$tests" in *"$file slow_"*) has_slow=true ;; esac
         case "$package ${file#"$folder"/}" in
             "rlhf src/"*) add_target --bin rlhf ;;
             *" src/"*) add_target --lib ;;
