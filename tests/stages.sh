@@ -52,7 +52,14 @@ long_budgets() { bench/dry --budgets; }
 long_soak() { python3 tests/combinations/soak.py "$rlhf" --seed "$(seed)"; }
 long_targets() { tests/targets; }
 long_workflows() { tests/workflows; }
-long_audit() { tests/audit; }
+
+# Only on GitHub, which can reach the advisories, is it a failure not to reach them.
+long_audit() {
+    local status=0
+    tests/audit || status=$?
+    if [ $status != 75 ] || [ -n "${GITHUB_ACTIONS:-}" ]; then return $status; fi
+    echo "NOT AUDITED: the advisories cannot be reached from this machine" >>"$summary"
+}
 
 long_one_rank() {
     bench/dry --job dapo-32b batch=32 limit=64 --model Qwen2.5-0.5B-Instruct --layers 2 --mean-length 32 \

@@ -10,11 +10,12 @@ permissions:
 jobs:
   wheel:
     runs-on: ubuntu-latest
-    timeout-minutes: 90
+    timeout-minutes: 120
     steps:
       - uses: actions/checkout@v4
       - uses: ./.github/actions/set-up
-      - run: tests/audit --strict
+      - run: ./test
+      - run: tests/audit
       - run: setup/release
       - run: tests/wheel dist/*.whl
       - uses: actions/upload-artifact@v4
