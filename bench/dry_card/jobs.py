@@ -54,7 +54,7 @@ JOBS = {
         PROGRAMS / "grpo.rlhf",
         {"base": "Qwen3-1.7B"},
         "Qwen3-1.7B, GRPO, 128 × 8 responses of up to 16,384 tokens",
-        # 256 running responses would then hold up to about 59 GB of keys and values, more than the KV pool has.
+        # 256 running responses would then hold up to about 59 GB of keys and values, more than the KV cache has.
         mean_length=2000,
     ),
     "lora": made_up(

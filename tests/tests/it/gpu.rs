@@ -94,7 +94,7 @@ fn same_metrics(scene: &Scene, run: &str, reference: &str) {
 }
 
 #[test]
-fn slow_a_small_kv_pool_and_small_passes_change_no_response() {
+fn slow_a_small_kv_cache_and_small_passes_change_no_response() {
     let scene = Scene::new();
     let uneven = r#"temperature: 1, stop: ["a", "e", "i", "o", "u", "n", "r", "s", "t", "l"])[G: 4, T: ..40]"#;
     scene.write("grpo.rlhf", &GRPO.replace("temperature: 1)[G: 2, T: ..5]", uneven));

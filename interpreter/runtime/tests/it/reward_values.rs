@@ -33,13 +33,13 @@ fn arguments_are_broadcast_to_the_axes_of_the_result() {
     let text = |t: &str| Some(t.into());
     let response = Value::from_text(vec![b, g], vec![text("1"), text("2"), text("2"), None]);
     let answer = Value::from_text(vec![b], vec![text("1"), text("2")]);
-    let pool = RewardWorkers::start(&reward, dir.path(), &python).unwrap();
+    let workers = RewardWorkers::start(&reward, dir.path(), &python).unwrap();
     let args = [response, answer];
     let answers = [[1, 2], [0, 3]].map(|own| {
         let calls = arguments(&reward, &args, &[b, g], &shapes, &own).unwrap();
-        pool.call((&own, &calls), &RunContext::default(), None).unwrap()
+        workers.call((&own, &calls), &RunContext::default(), None).unwrap()
     });
-    let scored = pool.settle(answers.into(), 4, &|call| call.to_string()).unwrap();
+    let scored = workers.settle(answers.into(), 4, &|call| call.to_string()).unwrap();
     let value = result(&reward, &scored.values, &[], &[b, g], &shapes).unwrap();
     assert_eq!(value.numbers().unwrap(), [1.0, 0.0, 1.0, 0.0]);
     assert_eq!(scored.warning, None);

@@ -31,8 +31,9 @@ fn calls_that_hang_end_when_the_work_is_given_up_and_leave_no_process() {
         return;
     }
     let folder = Folder::new("RLHF_PYTHON", &[("user.py", USER)]);
-    let pool = |name: &str| folder.pool(&format!("reward r() -> float = python(\"user.py:{name}\", otherwise: 0)"));
-    let (hangs, raises) = (pool("hangs"), pool("raises"));
+    let start_workers =
+        |name: &str| folder.start_workers(&format!("reward r() -> float = python(\"user.py:{name}\", otherwise: 0)"));
+    let (hangs, raises) = (start_workers("hangs"), start_workers("raises"));
     let place = |_| String::new();
     let env = "env e() = python(\"user.py:Game\", turns: 2, otherwise: 0)";
     let mut env = folder.start(env, RewardUse::Unread).unwrap();

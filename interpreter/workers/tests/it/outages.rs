@@ -69,14 +69,14 @@ fn plan(folder: &Folder, lines: &str) {
 }
 
 /// `source` lacks its last arguments.
-fn pool(folder: &Folder, source: &str) -> RewardWorkers {
+fn start_workers(folder: &Folder, source: &str) -> RewardWorkers {
     let name = if source.contains("batch") { "completion" } else { "t" };
-    folder.pool(&format!("reward r({name}: text) -> float = {source}, workers: 1, otherwise: -1)"))
+    folder.start_workers(&format!("reward r({name}: text) -> float = {source}, workers: 1, otherwise: -1)"))
 }
 
-fn score(pool: &RewardWorkers, texts: &[&str]) -> Result<(Vec<f64>, f64), String> {
+fn score(workers: &RewardWorkers, texts: &[&str]) -> Result<(Vec<f64>, f64), String> {
     let calls: Vec<_> = texts.iter().map(|text| vec![json!(text)]).collect();
-    let scored = pool.score(&calls, &RunContext::default(), &|i| format!("row {i}"));
+    let scored = workers.score(&calls, &RunContext::default(), &|i| format!("row {i}"));
     scored.map(|scored| (scored.values, scored.failed)).map_err(|d| format!("{} {}", d.code, d.message))
 }
 
@@ -92,7 +92,7 @@ fn a_reward_has_the_scores_of_an_unbroken_run_after_an_outage_or_a_signal() {
                     }
                     _ => format!("python(\"user.py:{function}\""),
                 };
-                let pool = pool(&folder, &source);
+                let workers = start_workers(&folder, &source);
                 for outage in [
                     // Before the first answer.
                     "ConnectionRefusedError()",
@@ -101,7 +101,7 @@ fn a_reward_has_the_scores_of_an_unbroken_run_after_an_outage_or_a_signal() {
                     "\n\nsignal_job()",
                 ] {
                     plan(&folder, outage);
-                    let scored = score(&pool, &["1", "2", "3"]);
+                    let scored = score(&workers, &["1", "2", "3"]);
                     assert_eq!(scored, Ok((vec![1.0, 2.0, 3.0], 0.0)), "{function} {outage}");
                     assert_eq!(folder.read("plan"), "");
                 }
@@ -116,14 +116,14 @@ fn an_outage_beyond_the_timeout_ends_the_run_whatever_otherwise_says() {
         growing(std::time::Duration::from_secs(1), |limit| {
             let seconds = limit.as_secs();
             let folder = folder();
-            let pool = pool(&folder, &format!("python(\"user.py:each\", timeout: {seconds}"));
-            let healthy = score(&pool, &["1"]);
+            let workers = start_workers(&folder, &format!("python(\"user.py:each\", timeout: {seconds}"));
+            let healthy = score(&workers, &["1"]);
             if healthy != Ok((vec![1.0], 0.0)) {
                 return Err(healthy);
             }
             plan(&folder, &format!("always {error}"));
             // The first is scored without the sandbox, which does not make the others its own failures.
-            let said = score(&pool, &["no code", "1", "2"]).unwrap_err();
+            let said = score(&workers, &["no code", "1", "2"]).unwrap_err();
             assert!(
                 said.starts_with("R403 `r` is unavailable") && said.ends_with(&format!("(no answer for {seconds} s)")),
                 "{said}"
@@ -137,20 +137,20 @@ fn an_outage_beyond_the_timeout_ends_the_run_whatever_otherwise_says() {
 #[test]
 fn responses_that_fail_by_themselves_get_otherwise_until_all_do_for_long() {
     let folder = folder();
-    let pool = pool(&folder, "python(\"user.py:each\", timeout: 5");
-    assert_eq!(score(&pool, &["1", "crash", "connects", "x"]), Ok((vec![1.0, -1.0, -1.0, -1.0], 0.75)));
+    let workers = start_workers(&folder, "python(\"user.py:each\", timeout: 5");
+    assert_eq!(score(&workers, &["1", "crash", "connects", "x"]), Ok((vec![1.0, -1.0, -1.0, -1.0], 0.75)));
     for _ in 0..4 {
-        assert_eq!(score(&pool, &["x"; 16]), Ok((vec![-1.0; 16], 1.0)));
+        assert_eq!(score(&workers, &["x"; 16]), Ok((vec![-1.0; 16], 1.0)));
     }
-    let said = score(&pool, &["x"; 16]).unwrap_err();
+    let said = score(&workers, &["x"; 16]).unwrap_err();
     assert!(said.contains("every response of 5 batches in a row"), "{said}");
 }
 
 #[test]
 fn programs_and_forks_of_a_reward_die_of_sigterm() {
     let folder = folder();
-    let pool = pool(&folder, "python(\"user.py:children\", timeout: 60");
-    assert_eq!(score(&pool, &[""]), Ok((vec![-30.0], 0.0)));
+    let workers = start_workers(&folder, "python(\"user.py:children\", timeout: 60");
+    assert_eq!(score(&workers, &[""]), Ok((vec![-30.0], 0.0)));
 }
 
 fn environment(folder: &Folder, name: &str, timeout: u32) -> Environment {

@@ -6,8 +6,12 @@ use rlhf_lang::source::Span;
 use rlhf_workers::reward::{ContextField, IMPORT_TIMEOUT, Python, RewardWorkers, RunContext, Scored, TrainerState};
 use serde_json::{Value as Json, json};
 
-/// A pool for the function `score` of such a file, and the folder that has it.
-fn pool(text: &str, params: &[(&str, Elem)], otherwise: Option<f64>) -> Result<(RewardWorkers, tempfile::TempDir)> {
+/// Workers for the function `score` of such a file, and the folder that has it.
+fn start_workers(
+    text: &str,
+    params: &[(&str, Elem)],
+    otherwise: Option<f64>,
+) -> Result<(RewardWorkers, tempfile::TempDir)> {
     let folder = tempfile::tempdir().unwrap();
     std::fs::write(folder.path().join("rules.py"), text).unwrap();
     let reward = Reward {
@@ -39,9 +43,9 @@ fn context() -> RunContext {
     }
 }
 
-fn score(pool: &RewardWorkers, calls: &[Vec<Json>]) -> Scored {
+fn score(workers: &RewardWorkers, calls: &[Vec<Json>]) -> Scored {
     let place = |call: usize| format!("row {}", call + 1);
-    pool.score(calls, &context(), &place).unwrap()
+    workers.score(calls, &context(), &place).unwrap()
 }
 
 const RESPONSE: (&str, Elem) = ("response", Elem::Text);
@@ -53,10 +57,10 @@ fn the_run_gives_trls_functions_what_no_program_declares() {
                 \x20   assert prompts == ['p', 'qq'] and trainer_state.epoch == 0.5\n\
                 \x20   left = trainer_state.max_steps - trainer_state.global_step\n\
                 \x20   return [10 * left + len(ids) for ids in completion_ids]\n";
-    let (pool, _folder) = pool(text, &[RESPONSE, ("answer", Elem::Text)], None).unwrap();
-    assert!(pool.asks(ContextField::CompletionIds) && pool.asks(ContextField::Prompts));
+    let (workers, _folder) = start_workers(text, &[RESPONSE, ("answer", Elem::Text)], None).unwrap();
+    assert!(workers.asks(ContextField::CompletionIds) && workers.asks(ContextField::Prompts));
     let calls = [vec![json!("ab"), json!("1")], vec![json!("c"), json!("2")]];
-    assert_eq!(score(&pool, &calls).values, [72.0, 71.0]);
+    assert_eq!(score(&workers, &calls).values, [72.0, 71.0]);
 }
 
 #[test]
@@ -64,9 +68,9 @@ fn prompts_are_messages_where_completions_are() {
     let text = "def score(prompts, completions, **kwargs):\n\
                 \x20   assert [p[-1]['content'] for p in prompts] == ['p', 'qq']\n\
                 \x20   return [float(len(c[0]['content'])) for c in completions]\n";
-    let (pool, _folder) = pool(text, &[("completion", Elem::Chat)], None).unwrap();
+    let (workers, _folder) = start_workers(text, &[("completion", Elem::Chat)], None).unwrap();
     let said = |text: &str| vec![json!([{"role": "assistant", "content": text}])];
-    assert_eq!(score(&pool, &[said("ab"), said("c")]).values, [2.0, 1.0]);
+    assert_eq!(score(&workers, &[said("ab"), said("c")]).values, [2.0, 1.0]);
 }
 
 #[test]
@@ -76,8 +80,8 @@ fn what_a_reward_logs_comes_with_its_scores() {
                 \x20   log_metric('length', 1)\n\
                 \x20   log_metric('length', 2)\n\
                 \x20   return [0.0, 1.0]\n";
-    let (pool, _folder) = pool(text, &[RESPONSE], None).unwrap();
-    let logs = score(&pool, &[vec![json!("ab")], vec![json!("c")]]).logs;
+    let (workers, _folder) = start_workers(text, &[RESPONSE], None).unwrap();
+    let logs = score(&workers, &[vec![json!("ab")], vec![json!("c")]]).logs;
     assert_eq!(json!(logs.metrics), json!({"length": 1.5}));
     assert_eq!(json!(logs.extra), json!([{"upper": "AB"}, {"upper": "C"}]));
 }
@@ -88,8 +92,8 @@ fn verls_functions_are_given_the_data_set_and_what_they_do_not_name() {
                 \x20   assert data_source == 'openai/gsm8k'\n\
                 \x20   return {'score': extra_info['index'], 'acc': solution_str == ground_truth, 'pred': solution_str}\n";
     let params = [RESPONSE, ("answer", Elem::Text), ("index", Elem::Int)];
-    let (pool, _folder) = pool(text, &params, None).unwrap();
-    let scored = score(&pool, &[vec![json!("ab"), json!("ab"), json!(4)], vec![json!("c"), json!("d"), json!(5)]]);
+    let (workers, _folder) = start_workers(text, &params, None).unwrap();
+    let scored = score(&workers, &[vec![json!("ab"), json!("ab"), json!(4)], vec![json!("c"), json!("d"), json!(5)]]);
     assert_eq!(scored.values, [4.0, 5.0]);
     assert_eq!(json!(scored.logs.metrics), json!({"acc": 0.5}));
     assert_eq!(json!(scored.logs.extra), json!([{"acc": true, "pred": "ab"}, {"acc": false, "pred": "c"}]));
@@ -100,9 +104,9 @@ fn functions_of_verls_batch_manager_get_lists() {
     let text = "def score(data_sources, solution_strs, ground_truths, extra_infos):\n\
                 \x20   assert data_sources == ['openai/gsm8k'] * 2 and len(extra_infos) == 2\n\
                 \x20   return [float(s == t) for s, t in zip(solution_strs, ground_truths)]\n";
-    let (pool, _folder) = pool(text, &[RESPONSE, ("answer", Elem::Text)], None).unwrap();
+    let (workers, _folder) = start_workers(text, &[RESPONSE, ("answer", Elem::Text)], None).unwrap();
     let calls = [vec![json!("a"), json!("a")], vec![json!("b"), json!("a")]];
-    assert_eq!(score(&pool, &calls).values, [1.0, 0.0]);
+    assert_eq!(score(&workers, &calls).values, [1.0, 0.0]);
 }
 
 #[test]
@@ -116,9 +120,9 @@ fn async_functions_are_awaited_in_every_form() {
         "async def inner(response):\n    return len(response)\ndef score(response):\n    return inner(response)\n",
     ] {
         let text = format!("import asyncio, functools\n{text}");
-        let (pool, _folder) = pool(&text, &[RESPONSE], None).unwrap();
+        let (workers, _folder) = start_workers(&text, &[RESPONSE], None).unwrap();
         let calls = [vec![json!("ab")], vec![json!("c")]];
-        assert_eq!(score(&pool, &calls).values, [2.0, 1.0], "{text}");
+        assert_eq!(score(&workers, &calls).values, [2.0, 1.0], "{text}");
     }
 }
 
@@ -133,9 +137,9 @@ fn a_function_that_waits_does_so_for_all_responses_at_a_time() {
                 \x20   while begun < 40: await asyncio.sleep(0.001)\n\
                 \x20   if response == '7': raise ValueError(response)\n\
                 \x20   return int(response)\n";
-    let (pool, _folder) = pool(text, &[RESPONSE], Some(-1.0)).unwrap();
+    let (workers, _folder) = start_workers(text, &[RESPONSE], Some(-1.0)).unwrap();
     let calls: Vec<_> = (0..40).map(|i| vec![json!(i.to_string())]).collect();
-    let scored = score(&pool, &calls);
+    let scored = score(&workers, &calls);
     let expected = (0..40).map(|i| if i == 7 { -1.0 } else { f64::from(i) });
     assert_eq!(scored.values, expected.collect::<Vec<_>>());
     let warning = scored.warning.unwrap().message;
@@ -146,25 +150,25 @@ fn a_function_that_waits_does_so_for_all_responses_at_a_time() {
 fn none_leaves_a_response_to_other_rewards() {
     let text = "def score(completions, task, **kwargs):\n\
                 \x20   return [1.0 if t == 'math' else None for t in task]\n";
-    let (pool, _folder) = pool(text, &[RESPONSE, ("task", Elem::Text)], Some(0.0)).unwrap();
+    let (workers, _folder) = start_workers(text, &[RESPONSE, ("task", Elem::Text)], Some(0.0)).unwrap();
     let task = |task: &str| vec![json!("ab"), json!(task)];
     // A run whose data has none of its tasks is told.
-    let scored = score(&pool, &[task("code"), task("code")]);
+    let scored = score(&workers, &[task("code"), task("code")]);
     assert_eq!(scored.values, [0.0, 0.0]);
     let warning = scored.warning.unwrap().message;
     assert!(warning.contains("returned none for every response so far"), "{warning}");
-    let scored = score(&pool, &[task("math"), task("code")]);
+    let scored = score(&workers, &[task("math"), task("code")]);
     assert_eq!((scored.values, scored.warning), (vec![1.0, 0.0], None));
-    assert_eq!(score(&pool, &[task("code"), task("code")]).warning, None);
+    assert_eq!(score(&workers, &[task("code"), task("code")]).warning, None);
 }
 
 #[test]
 fn functions_of_ones_own_may_ask_for_what_the_run_knows() {
     let text = "def score(response, trainer_state, completion_ids=None):\n\
                 \x20   return trainer_state.global_step + len(completion_ids)\n";
-    let (pool, _folder) = pool(text, &[RESPONSE], None).unwrap();
+    let (workers, _folder) = start_workers(text, &[RESPONSE], None).unwrap();
     let calls = [vec![json!("ab")], vec![json!("c")]];
-    assert_eq!(score(&pool, &calls).values, [5.0, 4.0]);
+    assert_eq!(score(&workers, &calls).values, [5.0, 4.0]);
 }
 
 #[test]
@@ -175,6 +179,6 @@ fn names_that_an_argument_may_go_by_are_taken_only_where_nobody_else_has_them() 
                 \x20   return [1, 2]\n";
     let params = [RESPONSE, ("question", Elem::Text)];
     let calls = [vec![json!("ab"), json!("x")], vec![json!("c"), json!("y")]];
-    let (pool, _folder) = pool(text, &params, None).unwrap();
-    assert_eq!(score(&pool, &calls).values, [1.0, 2.0]);
+    let (workers, _folder) = start_workers(text, &params, None).unwrap();
+    assert_eq!(score(&workers, &calls).values, [1.0, 2.0]);
 }

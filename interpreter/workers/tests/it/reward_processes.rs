@@ -24,7 +24,7 @@ impl Scene {
         Scene(folder)
     }
 
-    fn pool(&self, source: RewardSource, timeout: f64) -> RewardWorkers {
+    fn start_workers(&self, source: RewardSource, timeout: f64) -> RewardWorkers {
         let reward = Reward {
             name: "exact".into(),
             params: vec![("response".into(), Elem::Text)],
@@ -45,12 +45,12 @@ impl Scene {
 
     fn python(&self, timeout: f64) -> RewardWorkers {
         let source = RewardSource::Python { file: "rules.py".into(), function: "score".into(), span: Span::default() };
-        self.pool(source, timeout)
+        self.start_workers(source, timeout)
     }
 
     fn command(&self, command: &str, timeout: f64) -> RewardWorkers {
         let (command, span) = (command.into(), Span::default());
-        self.pool(RewardSource::Command { command, span }, timeout)
+        self.start_workers(RewardSource::Command { command, span }, timeout)
     }
 
     /// The processes that run in this scene.
@@ -68,10 +68,10 @@ impl Scene {
     }
 }
 
-fn scores(pool: &RewardWorkers, responses: &[&str]) -> Vec<f64> {
+fn scores(workers: &RewardWorkers, responses: &[&str]) -> Vec<f64> {
     let calls: Vec<_> = responses.iter().map(|r| vec![json!(r)]).collect();
     let place = |call: usize| format!("row {}", call + 1);
-    pool.score(&calls, &RunContext::default(), &place).unwrap().values
+    workers.score(&calls, &RunContext::default(), &place).unwrap().values
 }
 
 /// Starts programs without an end: one below the reward, one in a session of its own, one that has left its parent.
@@ -87,12 +87,12 @@ const HELPERS: &str = "import os, subprocess, sys\n\
     \x20       os._exit(0)\n";
 
 #[test]
-fn a_pool_that_is_dropped_leaves_no_process() {
+fn workers_that_are_dropped_leave_no_process() {
     let scene = Scene::new("rules.py", &format!("{HELPERS}def score(x):\n    helpers()\n    return 1\n"));
-    let pool = scene.python(20.0);
-    assert_eq!(scores(&pool, &["a", "b", "c"]), [1.0; 3]);
+    let workers = scene.python(20.0);
+    assert_eq!(scores(&workers, &["a", "b", "c"]), [1.0; 3]);
     assert!(scene.processes().len() >= 9, "{:?}", scene.processes());
-    drop(pool);
+    drop(workers);
     assert_eq!(scene.processes(), [""; 0]);
 }
 
@@ -100,8 +100,8 @@ fn a_pool_that_is_dropped_leaves_no_process() {
 fn a_call_that_is_late_ends_with_what_it_runs() {
     let scene =
         Scene::new("rules.py", &format!("{HELPERS}def score(x):\n    helpers()\n    subprocess.run(endless)\n"));
-    let pool = scene.python(0.5);
-    assert_eq!(scores(&pool, &["a", "b"]), [-1.0; 2]);
+    let workers = scene.python(0.5);
+    assert_eq!(scores(&workers, &["a", "b"]), [-1.0; 2]);
     // A worker that waits for the next call may be there.
     let mut left = scene.processes();
     left.retain(|words| words.contains("time.sleep(9)"));
@@ -117,8 +117,8 @@ fn a_child_that_comes_back_does_not_answer() {
                 "import os, sys\ndef score(x):\n    if os.fork() == 0:\n        {end}\n    os.wait()\n    return float(x)\n"
             ),
         );
-        let pool = scene.python(20.0);
-        assert_eq!(scores(&pool, &["1", "2", "3", "4", "5"]), [1.0, 2.0, 3.0, 4.0, 5.0]);
+        let workers = scene.python(20.0);
+        assert_eq!(scores(&workers, &["1", "2", "3", "4", "5"]), [1.0, 2.0, 3.0, 4.0, 5.0]);
     }
 }
 
@@ -130,9 +130,9 @@ fn a_reward_that_ends_its_process_group_harms_nobody_else() {
             "{HELPERS}def score(x):\n    if x == 'end':\n        helpers()\n        os.kill(0, 9)\n    return 1\n"
         ),
     );
-    let pool = scene.python(20.0);
-    assert_eq!(scores(&pool, &["a", "end", "b"]), [1.0, -1.0, 1.0]);
-    drop(pool);
+    let workers = scene.python(20.0);
+    assert_eq!(scores(&workers, &["a", "end", "b"]), [1.0, -1.0, 1.0]);
+    drop(workers);
     assert_eq!(scene.processes(), [""; 0]);
 }
 
@@ -152,8 +152,8 @@ fn a_program_is_not_waited_for_longer_than_its_limit() {
     ] {
         let scene = Scene::new("score.sh", &format!("#!/bin/sh\ncd \"$(dirname \"$0\")\"\n{rest}\n"));
         growing(Duration::from_secs(2), |limit| {
-            let pool = scene.command("./score.sh", limit.as_secs_f64());
-            let found = scores(&pool, &["a", "b"]);
+            let workers = scene.command("./score.sh", limit.as_secs_f64());
+            let found = scores(&workers, &["a", "b"]);
             assert_eq!(scene.processes(), [""; 0], "{rest}");
             if found == [expected; 2] { Ok(()) } else { Err(found) }
         })

@@ -72,12 +72,12 @@ fn calls(rows: &[(&str, &str)]) -> Vec<Vec<Json>> {
 }
 
 fn scores(reward: &Reward, folder: &Path, rows: &[(&str, &str)]) -> Vec<f64> {
-    let pool = start(reward, folder).unwrap();
-    pool.score(&calls(rows), &RunContext::default(), &place).unwrap().values
+    let workers = start(reward, folder).unwrap();
+    workers.score(&calls(rows), &RunContext::default(), &place).unwrap().values
 }
 
 fn refused(reward: &Reward, folder: &Path, rows: &[(&str, &str)]) -> Diagnostic {
-    let scored = start(reward, folder).and_then(|pool| pool.score(&calls(rows), &RunContext::default(), &place));
+    let scored = start(reward, folder).and_then(|workers| workers.score(&calls(rows), &RunContext::default(), &place));
     *scored.unwrap_err()
 }
 
@@ -98,9 +98,9 @@ fn a_function_with_trls_signature_gets_lists_once_a_batch() {
     );
     let params = [("completion", Elem::Chat), ("prompt", Elem::Text), ("answer", Elem::Text)];
     let said = |text: &str| json!([{"role": "assistant", "content": text}]);
-    let pool = start(&python(&params), folder.path()).unwrap();
+    let workers = start(&python(&params), folder.path()).unwrap();
     let calls = [vec![said("4"), json!("2 + 2"), json!("4")], vec![said("5"), json!("1"), json!("6")]];
-    assert_eq!(pool.score(&calls, &RunContext::default(), &place).unwrap().values, [15.0, 1.0]);
+    assert_eq!(workers.score(&calls, &RunContext::default(), &place).unwrap().values, [15.0, 1.0]);
 }
 
 #[test]
@@ -136,9 +136,9 @@ fn a_function_with_verls_signature_gets_its_arguments_by_name() {
          \x20   return {'score': float(solution_str == ground_truth), 'format': 1}\n",
     );
     let params = [("response", Elem::Text), ("answer", Elem::Text), ("data_source", Elem::Text)];
-    let pool = start(&python(&params), folder.path()).unwrap();
+    let workers = start(&python(&params), folder.path()).unwrap();
     let calls = [vec![json!("4"), json!("4"), json!("sums")], vec![json!("4"), json!("5"), json!("sums")]];
-    assert_eq!(pool.score(&calls, &RunContext::default(), &place).unwrap().values, [1.0, 0.0]);
+    assert_eq!(workers.score(&calls, &RunContext::default(), &place).unwrap().values, [1.0, 0.0]);
     let alone = [("response", Elem::Text), ("level", Elem::Text)];
     let d = start(&python(&alone), folder.path()).err().unwrap();
     assert_eq!(d.code, "D312");
@@ -301,8 +301,8 @@ fn a_service_that_stays_away_or_refuses_everything_ends_the_run_whatever_otherwi
     const GOOD: (u16, &str) = (200, "[1, 1, 1]");
     const BAD: (u16, &str) = (400, "too long");
     let (url, _requests) = service(&[GOOD, BAD, GOOD, BAD, GOOD, BAD, BAD]);
-    let pool = start(&at(url), folder.path()).unwrap();
-    let score = || pool.score(&calls(&ROWS), &RunContext::default(), &place);
+    let workers = start(&at(url), folder.path()).unwrap();
+    let score = || workers.score(&calls(&ROWS), &RunContext::default(), &place);
     assert_eq!(score().unwrap().failed, 0.0);
     assert_eq!(score().unwrap().values, [-1.0; 3]);
     assert!(score().unwrap_err().message.contains("cannot be called"));

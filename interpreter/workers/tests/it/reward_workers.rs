@@ -40,7 +40,7 @@ impl Setup {
         Setup { dir, reward }
     }
 
-    fn pool(&self) -> Result<RewardWorkers> {
+    fn start_workers(&self) -> Result<RewardWorkers> {
         let python = Python { executable: python(), log: Some(self.dir.path().join("log")), start: IMPORT_TIMEOUT };
         RewardWorkers::start(&self.reward, self.dir.path(), &python)
     }
@@ -67,11 +67,11 @@ fn results_come_in_the_order_of_the_calls_whatever_the_code_prints_or_reads() {
     std::fs::write(setup.dir.path().join("helper.py"), "length = len\n").unwrap();
     let texts: Vec<String> = (0..100).map(|i| "é".repeat(i)).collect();
     let texts: Vec<&str> = texts.iter().map(String::as_str).collect();
-    let pool = setup.pool().unwrap();
-    let scored = pool.score(&calls(&texts), &RunContext::default(), &place).unwrap();
+    let workers = setup.start_workers().unwrap();
+    let scored = workers.score(&calls(&texts), &RunContext::default(), &place).unwrap();
     assert_eq!(scored.values, (0..100).map(f64::from).collect::<Vec<_>>());
     assert_eq!(scored.warning, None);
-    drop(pool);
+    drop(workers);
     let log = std::fs::read_to_string(setup.dir.path().join("log")).unwrap();
     assert!(log.contains("more noise"));
 }
@@ -79,7 +79,7 @@ fn results_come_in_the_order_of_the_calls_whatever_the_code_prints_or_reads() {
 #[test]
 fn a_call_that_raises_stops_the_run_with_its_line_and_traceback() {
     let setup = Setup::new("def half(n):\n    return 1 / n\n\ndef score(x):\n    return half(len(x))\n");
-    let fault = setup.pool().unwrap().score(&calls(&["ab", ""]), &RunContext::default(), &place).unwrap_err();
+    let fault = setup.start_workers().unwrap().score(&calls(&["ab", ""]), &RunContext::default(), &place).unwrap_err();
     assert_eq!(fault.message, "`exact` failed on row 2: line 2, ZeroDivisionError: division by zero");
     let help = fault.help.unwrap();
     assert!(help.contains("return half(len(x))"), "{help}");
@@ -101,9 +101,9 @@ fn otherwise_takes_the_place_of_failures_and_they_are_counted() {
          \x20   return 1\n",
     );
     setup.reward.otherwise = Some(rlhf_lang::graph::Const::Float(-0.5));
-    let pool = setup.pool().unwrap();
+    let workers = setup.start_workers().unwrap();
     let names = ["ok", "raise", "exit", "ok", "none", "text", "nan", "quit", "ok"];
-    let scored = pool.score(&calls(&names), &RunContext::default(), &place).unwrap();
+    let scored = workers.score(&calls(&names), &RunContext::default(), &place).unwrap();
     let expected = names.map(|n| if n == "ok" { 1.0 } else { -0.5 });
     assert_eq!(scored.values, expected);
     let warning = scored.warning.unwrap();
@@ -116,22 +116,22 @@ fn otherwise_takes_the_place_of_failures_and_they_are_counted() {
     );
     assert!(warning.help.unwrap().contains("rules.py\", line 3, in score"));
     // The workers that died were replaced.
-    assert_eq!(pool.score(&calls(&["ok"; 8]), &RunContext::default(), &place).unwrap().values, [1.0; 8]);
+    assert_eq!(workers.score(&calls(&["ok"; 8]), &RunContext::default(), &place).unwrap().values, [1.0; 8]);
 }
 
 #[test]
 fn a_reward_that_never_answers_ends_the_run_whatever_otherwise_says() {
     let mut setup = Setup::new("def score(x):\n    return 1 / len(x[5:])\n");
     setup.reward.otherwise = Some(rlhf_lang::graph::Const::Float(0.0));
-    let pool = setup.pool().unwrap();
-    assert!(pool.score(&calls(&["a"; 4]), &RunContext::default(), &place).unwrap().warning.is_some());
-    let fault = pool.score(&calls(&["a"; 4]), &RunContext::default(), &place).unwrap_err();
+    let workers = setup.start_workers().unwrap();
+    assert!(workers.score(&calls(&["a"; 4]), &RunContext::default(), &place).unwrap().warning.is_some());
+    let fault = workers.score(&calls(&["a"; 4]), &RunContext::default(), &place).unwrap_err();
     assert!(fault.message.starts_with("`exact` failed on all 8 responses so far"), "{}", fault.message);
-    let pool = setup.pool().unwrap();
+    let workers = setup.start_workers().unwrap();
     // One answer is a sign of life.
     let mixed = ["a", "long enough"];
     let mut logs =
-        (0..8).map(|_| pool.score(&calls(&mixed), &RunContext::default(), &place).unwrap().warning.is_some());
+        (0..8).map(|_| workers.score(&calls(&mixed), &RunContext::default(), &place).unwrap().warning.is_some());
     let logs: Vec<bool> = logs.by_ref().collect();
     assert_eq!(logs, [true, true, false, true, false, false, false, true]);
 }
@@ -150,7 +150,7 @@ fn each_way_to_fail_is_told_apart() {
     ] {
         let mut setup = Setup::new(&format!("def score(x):\n    {body}\n"));
         setup.reward.workers = Some(1);
-        let fault = setup.pool().unwrap().score(&calls(&["a"]), &RunContext::default(), &place).unwrap_err();
+        let fault = setup.start_workers().unwrap().score(&calls(&["a"]), &RunContext::default(), &place).unwrap_err();
         assert_eq!(fault.message, format!("`exact` failed on row 1: {expected}"));
     }
 }
@@ -168,7 +168,7 @@ fn results_are_of_the_declared_type() {
         let mut setup = Setup::new(&format!("def score(x):\n    {body}\n"));
         setup.reward.result = result;
         setup.reward.workers = Some(1);
-        let scored = setup.pool().unwrap().score(&calls(&["a"]), &RunContext::default(), &place);
+        let scored = setup.start_workers().unwrap().score(&calls(&["a"]), &RunContext::default(), &place);
         assert_eq!(scored.is_ok(), ok, "{result:?}: {body}");
     }
 }
@@ -186,9 +186,9 @@ fn a_hanging_call_ends_at_its_timeout() {
     growing(Duration::from_millis(500), |limit| {
         let seconds = limit.as_secs_f64();
         setup.reward.timeout = Some(seconds);
-        let pool = setup.pool().unwrap();
+        let workers = setup.start_workers().unwrap();
         let scored =
-            pool.score(&calls(&["ok", "hang", "ok"]), &RunContext::default(), &place).map_err(|d| d.message)?;
+            workers.score(&calls(&["ok", "hang", "ok"]), &RunContext::default(), &place).map_err(|d| d.message)?;
         assert!(scored.warning.unwrap().message.contains(&format!("no answer within {seconds} s")));
         if scored.values == [1.0, 0.0, 1.0] { Ok(()) } else { Err(format!("{:?}", scored.values)) }
     })
@@ -198,7 +198,7 @@ fn a_hanging_call_ends_at_its_timeout() {
 #[test]
 fn a_missing_function_is_named_with_the_nearest_one() {
     let setup = Setup::new("def scores(x):\n    return 1\n");
-    let fault = setup.pool().err().unwrap();
+    let fault = setup.start_workers().err().unwrap();
     assert_eq!(fault.code, "D312");
     assert_eq!(fault.message, "`rules.py` has no function `score`");
     assert_eq!(fault.help.unwrap(), "a similar one: `scores`");
@@ -207,15 +207,15 @@ fn a_missing_function_is_named_with_the_nearest_one() {
 #[test]
 fn a_file_that_is_missing_or_cannot_be_imported_says_why() {
     let mut setup = Setup::new("x = 1\nimport no_such_module\n");
-    let fault = setup.pool().err().unwrap();
+    let fault = setup.start_workers().err().unwrap();
     let (said, python) = fault.message.split_once(" (in ").unwrap();
     assert_eq!(said, "`rules.py` cannot be imported: line 2, ModuleNotFoundError: No module named 'no_such_module'");
     assert!(python.contains("RLHF_PYTHON"), "{python}");
     setup = Setup::new("def score(x):\n    return (\n");
-    let fault = setup.pool().err().unwrap().message;
+    let fault = setup.start_workers().err().unwrap().message;
     assert!(fault.starts_with("`rules.py` cannot be imported: line 2, SyntaxError: "), "{fault}");
     std::fs::remove_file(setup.dir.path().join("rules.py")).unwrap();
-    let fault = setup.pool().err().unwrap();
+    let fault = setup.start_workers().err().unwrap();
     assert_eq!(fault.code, "D312");
     assert_eq!(fault.message, "there is no file `rules.py`");
 }

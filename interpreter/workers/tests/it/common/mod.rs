@@ -46,12 +46,12 @@ impl Folder {
     /// The results of calls, or the message of the failure.
     pub fn score(&self, reward: &str, calls: Value, context: &RunContext) -> Result<Vec<f64>, String> {
         let calls: Vec<Vec<Value>> = serde_json::from_value(calls).unwrap();
-        let pool = RewardWorkers::start(&graph(reward).rewards[0], self.dir.path(), &self.python);
-        let scored = pool.and_then(|pool| pool.score(&calls, context, &|i| format!("row {i}")));
+        let workers = RewardWorkers::start(&graph(reward).rewards[0], self.dir.path(), &self.python);
+        let scored = workers.and_then(|workers| workers.score(&calls, context, &|i| format!("row {i}")));
         scored.map(|scored| scored.values).map_err(|d| d.message)
     }
 
-    pub fn pool(&self, reward: &str) -> RewardWorkers {
+    pub fn start_workers(&self, reward: &str) -> RewardWorkers {
         RewardWorkers::start(&graph(reward).rewards[0], self.dir.path(), &self.python).unwrap()
     }
 
