@@ -125,7 +125,7 @@ fn inked(text: &str) -> String {
     text.chars().filter(|c| !white(c)).collect()
 }
 
-/// What must hold of any text.
+/// Checks the properties that hold for any text.
 fn check(text: &str) -> Result<(), TestCaseError> {
     let (tree, diagnostics) = parse(FileId(0), text);
     for diagnostic in &diagnostics {

@@ -49,7 +49,7 @@ impl Term {
         }
     }
 
-    /// Its text, where leaves and axes are written as given.
+    /// The expression's text, where leaves and axes are written as given.
     fn text(&self, leaves: &[Axes], names: &[String], axes: &[&str]) -> String {
         let write = |t: &Term| t.text(leaves, names, axes);
         match self {
@@ -76,7 +76,7 @@ impl Term {
     }
 }
 
-/// What of the wanted axes can go: while `T` remains, what it is ragged over remains.
+/// The wanted axes that can be reduced: while `T` remains, the axes that it is ragged over remain.
 fn removed(wanted: u8, all: &Axes) -> Axes {
     let gone: Axes = all.iter().copied().filter(|a| wanted >> a & 1 == 1).collect();
     if all.contains(&2) && !gone.contains(&2) { Axes::new() } else { gone }
@@ -196,7 +196,7 @@ fn program(metric: &str, items: &str) -> Compiled {
     compile(&Request { name: "law.rlhf", text: &text, overrides: &[], load: &|_| None })
 }
 
-/// What the program logs.
+/// The metric that the program logs.
 fn metric(compiled: &Compiled) -> String {
     let Some(graph) = &compiled.graph else {
         panic!("{:#?}", compiled.diagnostics);

@@ -1,4 +1,4 @@
-//! What is said about text that does not parse, and what is still read around it.
+//! Diagnostics for text that does not parse, and recovery around it.
 
 use rlhf_lang::diag::Diagnostic;
 use rlhf_lang::source::FileId;

@@ -4,7 +4,7 @@ use rlhf_lang::ide::Completion;
 
 use super::{PROGRAM, document, marked};
 
-/// What is offered at the mark in a line put before the `log` of the step of the program.
+/// Completions at the mark in a line put before the `log` of the step of the program.
 fn in_step(line: &str) -> Vec<Completion> {
     at_mark(&PROGRAM.replace("  log reward", &format!("  {line}\n  log reward")))
 }

@@ -4,7 +4,7 @@ use rlhf_lang::source::{FileId, Span};
 
 use super::{PROGRAM, document, find};
 
-/// What is shown at the `n`th occurrence of a text, `plus` bytes into it.
+/// The hover at the `n`th occurrence of a text, `plus` bytes into it.
 fn hover(what: &str, n: usize, plus: u32) -> (String, String) {
     let document = document(PROGRAM);
     let hover = document.hover(find(PROGRAM, what, n) + plus);

@@ -1,4 +1,4 @@
-//! What holds for every program and every text.
+//! Properties of the editor support that hold for every program and every text.
 
 use proptest::prelude::*;
 use rlhf_lang::diag::Level;

@@ -1,4 +1,4 @@
-//! What an editor is told: the reference, hover, completion, definition, rename.
+//! Editor support: the reference, hover, completion, definition, rename.
 
 mod complete;
 mod hover;

@@ -24,7 +24,7 @@ pub struct Page {
     /// From the root of the repository.
     pub path: String,
     pub name: String,
-    /// Its Markdown.
+    /// The page's Markdown.
     pub text: String,
 }
 
@@ -32,7 +32,7 @@ pub struct Page {
 pub struct Block {
     /// The words behind the fence.
     pub info: Vec<String>,
-    /// Its lines.
+    /// The block's lines.
     pub text: String,
     /// Where these lines stand in the page.
     pub range: Range<usize>,
@@ -76,7 +76,7 @@ impl Page {
         Page { text: read(&path), name: path.rsplit('/').next().unwrap_or(&path).to_string(), path }
     }
 
-    /// Its fenced blocks, in order.
+    /// The page's fenced blocks, in order.
     pub fn blocks(&self) -> Vec<Block> {
         let mut blocks = vec![];
         let mut open: Option<(Vec<String>, usize, usize)> = None;

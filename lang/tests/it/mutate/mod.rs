@@ -185,7 +185,7 @@ enum Memory {
     Forgotten,
 }
 
-/// What was seen.
+/// Results of checking mutated programs.
 #[derive(Clone, Debug, Default)]
 pub struct Seen {
     pub texts: usize,
@@ -197,7 +197,7 @@ pub struct Seen {
     pub survived: usize,
     /// Nanoseconds a byte of the slowest parse, the best of ten where it matters.
     pub slowest: f64,
-    /// What did not hold, with the text.
+    /// Violated properties, each with the text.
     pub wrong: Vec<String>,
 }
 

@@ -1,4 +1,4 @@
-//! What grpo becomes.
+//! The graph of `grpo`.
 
 use rlhf_lang::graph::{Const, Edge, ForwardOutput, Graph, Member, NodeKind, Op, Schedule, Scope, show};
 

@@ -1,4 +1,4 @@
-//! What a block says must be found in it, and what is found.
+//! A block's expected diagnostics, and those that are found.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +12,7 @@ pub type Found = (usize, &'static str, String);
 
 /// A program of the manual.
 pub struct Program {
-    /// Its text without the expectations.
+    /// The block's text without the expectations.
     pub text: String,
     /// `// error: E010` at the ends of its lines.
     pub expected: Vec<Found>,

@@ -7,7 +7,7 @@ use super::diff::apply;
 use super::{none, updating};
 use crate::markdown::{Block, Page, pages};
 
-/// What a page has told so far.
+/// The context that a page's earlier blocks have given.
 #[derive(Default)]
 struct Reader {
     /// Files that later blocks of the page import.

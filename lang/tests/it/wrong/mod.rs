@@ -76,7 +76,7 @@ fn place(compiled: &Compiled, d: &Diagnostic) -> String {
     format!("{line} {}", d.code)
 }
 
-/// What counts: everything but hints that were not asked for.
+/// The diagnostics that count: all but hints that were not asked for.
 fn counted<'c>(wrong: &Wrong, compiled: &'c Compiled) -> Vec<&'c Diagnostic> {
     let asked = |d: &Diagnostic| wrong.codes.contains(&d.code);
     let all = compiled.diagnostics.iter();
