@@ -25,57 +25,57 @@ fn assert_runs_agree(script: &str) {
 }
 
 #[test]
-fn reference() {
+fn the_stored_grpo_step_is_that_of_pytorch() {
     assert_succeeds(python().args(["tests/reference/grpo_step.py", "check", &format!("{FIXTURES}/grpo_step")]));
 }
 
 #[test]
-fn slow_families() {
+fn slow_every_family_trains_as_in_pytorch() {
     assert_runs_agree("family_training.py");
 }
 
 #[test]
-fn slow_vocabulary() {
+fn slow_losses_over_the_vocabulary_train_as_in_pytorch() {
     assert_runs_agree("vocabulary.py");
 }
 
 #[test]
-fn slow_truncation() {
+fn slow_renormalized_sampling_trains_as_in_pytorch() {
     assert_runs_agree("truncation.py");
 }
 
 #[test]
-fn slow_partial() {
+fn slow_partial_rollouts_have_the_scores_of_each_weight_version() {
     assert_runs_agree("partial_rollouts.py");
 }
 
 #[test]
-fn slow_comparisons() {
+fn slow_keyed_reductions_joins_and_pools_agree_with_numpy() {
     assert_runs_agree("comparisons.py");
 }
 
 #[test]
-fn slow_adapters() {
+fn slow_adapters_give_the_same_numbers_in_peft() {
     assert_runs_agree("adapter_runs.py");
 }
 
 #[test]
-fn maths() {
+fn the_maths_verifier_judges_known_answers() {
     assert_succeeds(Command::new(variable("RLHF_TOOLS_PYTHON")).arg("stdlib/tests/maths_test.py"));
 }
 
 #[test]
-fn arithmetic() {
+fn the_calculator_and_the_countdown_verifier_judge_known_answers() {
     assert_succeeds(python().arg("stdlib/tests/arithmetic_test.py"));
 }
 
 #[cfg(target_os = "linux")]
 #[test]
-fn sass() {
+fn compiled_attention_keeps_its_bandwidth() {
     assert_succeeds(Command::new(root().join("bench/sass")).arg("--check"));
 }
 
 #[test]
-fn data() {
+fn the_shipped_sums_equal_their_generator() {
     assert_succeeds(python().args(["algorithms/data/make_sums.py", "--check"]));
 }
