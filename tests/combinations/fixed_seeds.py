@@ -1,4 +1,4 @@
-"""The seeds that `./test` runs, and what they must cover. Running this file prints a new list."""
+"""The seeds that `./test --long combinations` runs, and what they must cover. Running this file prints a new list."""
 
 import math
 import random

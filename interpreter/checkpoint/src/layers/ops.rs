@@ -31,7 +31,7 @@ pub enum Output {
     Moe(Box<MoeOp>),
 }
 
-/// Token-wise ops without a kernel. Each is defined once, on libtorch tensors, in the runtime's `model/ops/function.rs`:
+/// Token-wise ops without a kernel. Each is defined once, on libtorch tensors, in `rlhf-model`'s `ops/function.rs`:
 /// autograd supplies its gradient, and both decoders call it.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Function {
