@@ -145,6 +145,16 @@ class Job:
         steps = self.steps
         self.wait("an iteration", lambda: self.steps > steps)
 
+    def finishes(self) -> None:
+        """The limit on a hang holds for each remaining iteration, since a slow machine leaves many."""
+        while self.process.poll() is None:
+            self.wait_for_iteration_or_exit()
+        self.exits_with(0)
+
+    def wait_for_iteration_or_exit(self) -> None:
+        steps = self.steps
+        self.wait("an iteration or the end", lambda: self.steps > steps or self.process.poll() is not None, may_exit=True)
+
     def is_saving(self) -> bool:
         return any((self.folder / RUN).glob(".saving-*"))
 
@@ -275,7 +285,7 @@ def soak(rlhf: Path, folder: Path, seed: int, faults: int) -> str:
             job.log(f"=== {fault.__name__}")
             fault(job)
         judge.delay_seconds = 0
-        job.exits_with(0)
+        job.finishes()
     finally:
         for session in job.sessions:
             send(signal.SIGKILL, session_members(session))
