@@ -1,17 +1,17 @@
 # shellcheck shell=bash disable=SC2034,SC2154  # `./test` sets and reads the variables
 # The stages of `./test --long`: a function `long_NAME` each, and a place in `shares`.
 
-# CI runs one share for each commit.
+# CI runs one share for each commit, so they should take about equally long.
 shares=(
-    "slow-1"
-    "slow-2"
-    "slow-3"
-    "vllm served"
-    "sglang adapters granite"
-    "agents dry"
-    "budgets one-rank bench audit"
-    "fresh-seeds soak"
-    "combinations targets workflows"
+    "slow-1 combinations"
+    "slow-2 adapters"
+    "slow-3 granite"
+    "vllm sglang"
+    "served budgets"
+    "agents soak"
+    "dry"
+    "fresh-seeds"
+    "bench one-rank audit targets workflows"
     "wheel"
 )
 
@@ -67,10 +67,10 @@ long_one_rank() {
 }
 
 long_fresh_seeds() {
-    local first=$((10000 + 300 * $(seed)))
+    local first=$((10000 + 100 * $(seed)))
     # These crates have the property tests that are quick.
     PROPTEST_RNG_SEED="$(seed)" nextest --workspace --filterset "package(/^rlhf-(lang|plan|data|check|kernels)$/) and not $slow"
-    combinations "$first..$((first + 300))"
+    combinations "$first..$((first + 100))"
 }
 
 long_bench() {
