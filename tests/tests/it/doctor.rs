@@ -228,11 +228,26 @@ fn slow_a_kernel_that_hangs_is_named() {
     assert_eq!(checks.last().unwrap()["check"], "cuda_graph");
 }
 
-/// bf16 runs draw other tokens than the CPU, so the reference is a sound GPU with the same fallbacks.
 #[test]
-fn slow_each_spoiled_kernel_is_named_and_replaced() {
+fn slow_each_spoiled_kernel_is_named_and_replaced_part_1() {
+    assert_spoiled_kernels_are_replaced(0);
+}
+
+#[test]
+fn slow_each_spoiled_kernel_is_named_and_replaced_part_2() {
+    assert_spoiled_kernels_are_replaced(1);
+}
+
+#[test]
+fn slow_each_spoiled_kernel_is_named_and_replaced_part_3() {
+    assert_spoiled_kernels_are_replaced(2);
+}
+
+/// Spoils every third kernel, from the one at `first` on; all of them would take too long for one test.
+/// bf16 runs draw other tokens than the CPU, so the reference is a sound GPU with the same fallbacks.
+fn assert_spoiled_kernels_are_replaced(first: usize) {
     let scene = scene();
-    for (kernel, (program, path)) in owners(&scene) {
+    for (kernel, (program, path)) in owners(&scene).into_iter().skip(first).step_by(3) {
         let program = if path == "nf4" { "nf4-bf16.rlhf" } else { &program };
         let spoiled = [("RLHF_GPU_SPOIL", kernel.as_str())];
         let checks = doctor(&scene, &spoiled, program);
