@@ -227,7 +227,7 @@ impl Checkpoint {
     pub(crate) fn fill(&self, model: &Model, buffer: Buffer, numbers: &Tensor) -> Result<()> {
         let is_changed = |name: &str| {
             let peft = self.peft.as_ref();
-            self.is_on_nf4() || peft.is_some_and(|peft| peft.replaces(name) || (self.merges && peft.adapts(name)))
+            self.is_on_nf4() || peft.is_some_and(|peft| peft.replaces(name) || (self.merges && peft.changes(name)))
         };
         // The rectangles of a parameter are requested consecutively.
         let mut last: (String, Option<Tensor>) = Default::default();

@@ -194,6 +194,12 @@ impl PeftAdapter {
         parameter.strip_suffix(".weight").is_some_and(|module| self.low_rank.contains_key(module))
     }
 
+    /// Whether merging changes a parameter: by LoRA factors, or by the bias of B.
+    pub(crate) fn changes(&self, parameter: &str) -> bool {
+        let biased = parameter.strip_suffix(".bias").and_then(|module| self.low_rank.get(module));
+        self.adapts(parameter) || biased.is_some_and(|change| change.bias.is_some())
+    }
+
     /// Reads the tensor that replaces a parameter, whole and in the decoder's layout.
     pub(crate) fn replacement(&self, parameter: &Parameter) -> Result<Option<Tensor>> {
         let read = |tensor: &RawTensor| tensor.read(&parameter.form.shape(&parameter.extent.whole));
