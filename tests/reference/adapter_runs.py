@@ -87,8 +87,8 @@ class Scene:
         assert done.returncode == 0, done.stderr
         return " ".join(word for word in (done.stdout + done.stderr).split() if word != "│")
 
-    def run(self, name, start, options, *flags, lr=2e-2):
-        options = ", ".join(filter(None, [options, f"optim: adamw({lr})"]))
+    def run(self, name, start, options, *flags, lr=2e-2, rounding="stochastic"):
+        options = ", ".join(filter(None, [options, f"optim: adamw({lr}, rounding: {rounding})"]))
         (self.folder / f"{name}.rlhf").write_text(DATA + PROGRAM.replace("START", start).replace("OPTIONS", options))
         said = self.command("run", f"{name}.rlhf", "--out", name, "--threads", "1", *flags)
         logged = lines(self.folder / name / "metrics.jsonl")
@@ -177,9 +177,9 @@ def on_four_bits(scene):
 
 
 def merged_in_bf16(scene):
-    """The warning has the share that PEFT's own merge loses, and there is none where little is lost."""
+    """With `nearest`, the warning has the share that PEFT's own merge loses, and there is none where little is lost."""
     options = 'dtype: bf16, lora: { rank: 3, targets: ["q_proj", "down_proj"] }'
-    small = scene.run("small", "model", options, lr=2e-4)
+    small = scene.run("small", "model", options, lr=2e-4, rounding="nearest")
     before = load(scene.folder / "model").bfloat16().state_dict()
     adapted = scene.in_peft("small/policy-adapter", load(scene.folder / "model").bfloat16())
     after = adapted.merge_and_unload().state_dict()
@@ -189,10 +189,10 @@ def merged_in_bf16(scene):
         weight = name.removeprefix("base_model.model.").replace("lora_A.", "")
         kept += ((after[weight].float() - before[weight].float()) * exact).sum().item()
         whole += exact.square().sum().item()
-    for run in small, scene.run("loaded", "small/policy-adapter", "dtype: bf16"):
+    for run in small, scene.run("loaded", "small/policy-adapter", "dtype: bf16", rounding="nearest"):
         [percent] = re.findall(r"rounds away (\d+) %", run.said)
         assert abs(int(percent) - 100 * (1 - kept / whole)) < 2, (percent, kept / whole)
-    assert "rounds away" not in scene.run("large", "small/policy-adapter", options).said
+    assert "rounds away" not in scene.run("large", "small/policy-adapter", options, rounding="nearest").said
 
 
 def checks(takes_all):

@@ -47,12 +47,13 @@ pub use lora::adapters::{AdapterMap, Adapters, BaseFormat, LoraConfig};
 pub use ops::lm_head::TokenScores;
 pub use ops::router::RouterStats;
 pub use optim::adamw::{AdamW, MomentFormat};
-pub use optim::ema::Ema;
+pub use optim::ema::{Ema, EmaTarget};
 pub use parallel::ownership::{ADAPTERS, OwnedPart, Replicas, WeightForm};
 pub use parallel::process_groups::{ProcessGroups, unwind_if_lost};
 pub use parallel::shard_map::{Buffer, ShardMap};
 pub use params::init::WeightInit;
 pub use params::map::{ParameterMap, parameter_count};
+pub use params::rounding::Rounding;
 pub use params::weights::Weights;
 pub use passes::language::{LivePass, Softmax};
 pub use passes::pack::{Packed, PrefixSharing};
@@ -118,6 +119,7 @@ pub struct ModelPart {
     pub device: Device,
     /// Storage of the layers' matrices.
     pub base: BaseFormat,
+    pub rounding: Rounding,
 }
 
 impl ModelPart {
@@ -128,6 +130,7 @@ impl ModelPart {
             groups: ProcessGroups::alone(),
             device: Device::Cpu,
             base: BaseFormat::Full,
+            rounding: Rounding::default(),
         }
     }
 
@@ -141,6 +144,7 @@ impl ModelPart {
             groups,
             device,
             base: BaseFormat::Full,
+            rounding: Rounding::default(),
         }))
     }
 }
@@ -170,6 +174,7 @@ pub struct Model {
     lent: bool,
     offload_buffer: OffloadBuffer,
     dtype: Dtype,
+    rounding: Rounding,
 }
 
 impl Model {
@@ -223,6 +228,7 @@ impl Model {
             weights: layout.weights.ends(|_| Tensor::new()),
             config: whole.clone(),
             shard: part.shard,
+            rounding: part.rounding,
             groups: part.groups.clone(),
             layout: Arc::new(layout),
             zero_shards: shares,
@@ -251,6 +257,7 @@ impl Model {
             weights: self.layout.weights.ends(|_| Tensor::new()),
             config: self.config.clone(),
             shard: self.shard,
+            rounding: self.rounding,
             groups: self.groups.clone(),
             layout: self.layout.clone(),
             zero_shards: shares,

@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 
 use indexmap::IndexMap;
 use rlhf_graph::diag::Diagnostic;
-use rlhf_graph::{Dtype, Graph};
+use rlhf_graph::{Dtype, Graph, Rounding};
 use serde::{Deserialize, Serialize};
 
 use crate::doctor::{Fallbacks, Finding, System};
@@ -76,6 +76,9 @@ pub struct Job {
     pub threads: usize,
     /// Parameter dtype of models that declare none.
     pub dtype: Dtype,
+    /// Rounding of models that declare none. Runs that were stored without it rounded to nearest.
+    #[serde(default = "nearest")]
+    pub rounding: Rounding,
     /// The Python that runs rewards.
     pub python: String,
     /// Seconds without progress on any rank after which the run ends.
@@ -105,6 +108,10 @@ pub struct Job {
     /// The experiment trackers that the command line feeds, by name. Ranks store them in the resume state.
     #[serde(default)]
     pub trackers: Vec<String>,
+}
+
+fn nearest() -> Rounding {
+    Rounding::Nearest
 }
 
 /// Checkpoint retention: the checkpoints that stay when newer ones are saved.

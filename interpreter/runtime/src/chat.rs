@@ -24,13 +24,6 @@ pub fn run(job: &ChatJob, lines: impl Iterator<Item = String>, stop: &AtomicBool
     let tokens = Tokenizer::load(files::text_folder(dir, adapter))?;
     let part = ModelPart { device: device::first(job.device)?, ..ModelPart::whole() };
     let stored = Checkpoint::open(dir, adapter)?;
-    if let Some(lost) = stored.merge_loss(job.dtype.into(), part.base)? {
-        let text = format!(
-            "merging the adapter into bf16 rounds away {:.0} % of its change; `--device cpu` is exact",
-            100.0 * lost
-        );
-        emit(Event::Note { text });
-    }
     let model = stored.language(job.dtype.into(), &part)?;
     if !tokens.has_template() {
         let text = "this model has no chat template: it continues each line as plain text".into();

@@ -47,6 +47,17 @@ impl super::Graph {
         names
     }
 
+    /// The rounding that the program declares for a model. A model without an optimizer takes that of its origin, or of the first
+    /// trained model with its checkpoint, so that a policy and its reference start with the same weights.
+    pub fn rounding(&self, id: ModelId) -> Option<Rounding> {
+        let model = self.model(id);
+        if let ModelKind::Frozen(origin) = model.kind {
+            return self.rounding(origin);
+        }
+        let same_checkpoint = self.models.iter().filter(|other| other.kind.checkpoint() == model.kind.checkpoint());
+        std::iter::once(model).chain(same_checkpoint).find_map(|model| model.optim.as_ref())?.rounding
+    }
+
     /// The LoRA settings of a model; for a frozen copy, those of its origin.
     pub fn lora(&self, id: ModelId) -> Option<&Lora> {
         match self.model(id).kind {
@@ -162,6 +173,16 @@ pub enum Moments {
     Bytes,
 }
 
+/// The rounding of a model's weights to bf16.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Rounding {
+    /// With a fixed random threshold per weight, so that small updates are kept in expectation.
+    Stochastic,
+    /// To the nearest bf16 number, as in PyTorch.
+    Nearest,
+}
+
 /// Parameter types.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -198,6 +219,9 @@ pub struct Optim {
     /// Storage format of the moments.
     #[serde(default)]
     pub moments: Moments,
+    /// Rounding of the model's weights to bf16; `None` takes the run's default.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rounding: Option<Rounding>,
 }
 
 /// An external reward, or an environment, which also answers the turns of a conversation.

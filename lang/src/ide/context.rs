@@ -430,6 +430,7 @@ impl<'t> Reader<'_, 't> {
             Some("dtype") => Context::Words(&["f32", "bf16"]),
             Some("per") => Context::Words(&["token", "response"]),
             Some("biased" | "shuffle") => Context::Words(&["true", "false"]),
+            Some("rounding") => Context::Words(&["stochastic", "nearest"]),
             Some("optim") => Context::Words(&["adamw"]),
             _ => Context::Value(call),
         }

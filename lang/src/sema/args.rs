@@ -258,6 +258,23 @@ impl Sema<'_> {
         }
     }
 
+    /// The value of an option that is one of two words.
+    pub(crate) fn keyword<T: Copy>(&mut self, e: &Expr, what: &str, known: [(&str, T); 2]) -> Option<T> {
+        let is_known = |word: &str| known.iter().any(|(name, _)| *name == word);
+        let given = match &e.kind {
+            // An item of the program may have the same name.
+            ExprKind::Name(name) if is_known(name) => name.clone(),
+            _ => self.word(e, what)?,
+        };
+        match known.iter().find(|(name, _)| *name == given) {
+            Some((_, chosen)) => Some(*chosen),
+            None => self.fail(
+                Diagnostic::error("E018", e.span, format!("`{what}` cannot be `{given}`"))
+                    .help(format!("it is `{}` or `{}`", known[0].0, known[1].0)),
+            ),
+        }
+    }
+
     /// A constant text.
     pub(crate) fn text_of(&mut self, e: &Expr, env: &mut Env, what: &str) -> Option<String> {
         match self.constant_of(e, env, what)? {

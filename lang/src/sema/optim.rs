@@ -2,7 +2,7 @@
 
 use crate::ast::{Expr, ExprKind};
 use crate::diag::Diagnostic;
-use crate::graph::{Const, ExprRef, Moments, Optim};
+use crate::graph::{Const, ExprRef, Moments, Optim, Rounding};
 
 use super::args::{label, required};
 use super::{Env, Sema};
@@ -33,6 +33,7 @@ impl Sema<'_> {
             label("weight_decay"),
             label("clip"),
             label("bits"),
+            label("rounding"),
         ];
         let found = self.arguments("E016", callee, args, &slots)?;
         let lr_at = found[0]?;
@@ -58,6 +59,14 @@ impl Sema<'_> {
             beta1 = self.real_where(a, &mut env, "betas", is_decay, DECAY)?;
             beta2 = self.real_where(b, &mut env, "betas", is_decay, DECAY)?;
         }
+        let rounding = match found[8] {
+            Some(e) => Some(self.keyword(
+                e,
+                "rounding",
+                [("stochastic", Rounding::Stochastic), ("nearest", Rounding::Nearest)],
+            )?),
+            None => None,
+        };
         Some(Optim {
             lr,
             beta1,
@@ -66,6 +75,7 @@ impl Sema<'_> {
             weight_decay,
             clip_norm: (clip > 0.0).then_some(clip),
             moments: self.bits(found[7], [(8, Moments::Bytes), (32, Moments::Full)])?,
+            rounding,
         })
     }
 

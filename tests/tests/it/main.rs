@@ -20,6 +20,7 @@ mod library;
 mod methods;
 mod micro_batches;
 mod placement;
+mod precision;
 mod profile;
 mod programs;
 mod python_interface;

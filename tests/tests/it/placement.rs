@@ -243,6 +243,7 @@ fn job(scene: &Scene, graph: &Graph, placement: &Placement) -> Job {
         recompute_above: None,
         kv_caches: Default::default(),
         no_save: false,
+        rounding: rlhf_lang::graph::Rounding::Stochastic,
         only_rank: None,
         snapshot_memory: u64::MAX,
         skip_non_finite: 0,

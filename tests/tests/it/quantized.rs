@@ -1,4 +1,4 @@
-//! A run on an FP8 or MXFP4 checkpoint is, bit for bit, the run on its dequantized copy.
+//! A run on an FP8 or MXFP4 checkpoint is, bit for bit, the run on its dequantized copy, rounded to nearest.
 
 use std::fs;
 use std::path::Path;
@@ -13,7 +13,7 @@ fn program(checkpoint: &str, options: &str) -> String {
     format!(
         r#"
 data sums = jsonl("sums.jsonl") {{ question: text, answer: text }}
-model policy = causal("./{checkpoint}", {options}, optim: adamw(1e-2))
+model policy = causal("./{checkpoint}", {options}, optim: adamw(1e-2, rounding: nearest))
 model anchor = frozen(policy)
 step over sums[B: 2], iterations: 2 {{
   roll = generate(policy, question, temperature: 1)[G: 2, T: ..4]

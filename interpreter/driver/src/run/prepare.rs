@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use rlhf_base::disk;
 use rlhf_check::Scripts;
 use rlhf_lang::display::number;
-use rlhf_lang::graph::{Graph, NodeKind};
+use rlhf_lang::graph::{Graph, NodeKind, Rounding};
 use rlhf_plan::estimate::forecast::{Basis, Forecast, PeakMemory};
 use rlhf_plan::estimate::simulate::Calls;
 use rlhf_plan::job::{self, DeviceType, FORECAST, JOB, Job, PLAN, RANKS, RESUME};
@@ -116,6 +116,7 @@ pub(super) fn prepare(request: &Request, validated: Validated, reporter: &mut Re
         kv_caches: calls.memory_of(placement).caches,
         threads,
         dtype: validated.dtype,
+        rounding: stored.map_or(Rounding::Stochastic, |job| job.rounding),
         python: python::for_rewards(graph, &program.folder),
         patience: options.patience.map_or_else(job::patience, f64::from),
         exact: false,

@@ -89,6 +89,10 @@ impl CheckpointTensor {
         dequantized.unwrap_or_else(|| self.raw.shape())
     }
 
+    pub(crate) fn is_quantized(&self) -> bool {
+        self.dequantizer.is_some()
+    }
+
     /// The dtype in which it is copied into a saved model of `dtype`: its own, unless it is quantized.
     pub(crate) fn saved_kind(&self, dtype: Kind) -> Result<Kind> {
         match self.dequantizer {

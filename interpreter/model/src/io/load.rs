@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use rlhf_base::progress;
 use rlhf_checkpoint::composite;
-use tch::Tensor;
+use tch::{Kind, Tensor};
 
 use crate::ModelShard;
 use crate::architecture::{SCALAR_HEAD, classification};
@@ -20,7 +20,7 @@ use crate::lora::peft::PeftAdapter;
 use crate::params::map::ParameterMap;
 use crate::params::weights::{Parameter, StackEntry};
 use crate::params::{init, nf4};
-use crate::{BaseFormat, Buffer, Dtype, HeadKind, Model, ModelPart, WeightInit};
+use crate::{BaseFormat, Buffer, Dtype, HeadKind, Model, ModelPart, Rounding, WeightInit};
 
 /// Name segments that wrappers insert: `torch.compile`, DDP, FSDP, activation checkpointing, TRL's value-head models, and composite
 /// models with a vision tower.
@@ -60,7 +60,26 @@ struct Location {
     is_stacked: bool,
 }
 
+/// The number format of a loaded model.
+#[derive(Clone, Copy)]
+struct Format {
+    dtype: Dtype,
+    base: BaseFormat,
+    rounding: Rounding,
+}
+
+impl Format {
+    fn of(dtype: Dtype, part: &ModelPart) -> Format {
+        Format { dtype, base: part.base, rounding: part.rounding }
+    }
+}
+
 impl Location {
+    /// The rounding of this tensor in a model with `rounding`. Quantized weights hold no small updates, so they round to nearest.
+    fn rounding(&self, rounding: Rounding) -> Rounding {
+        if self.tensor.is_quantized() { Rounding::Nearest } else { rounding }
+    }
+
     fn stack<'p>(&self, parameter: &'p Parameter) -> Option<&'p StackEntry> {
         parameter.stack.as_ref().filter(|_| self.is_stacked)
     }
@@ -125,9 +144,10 @@ impl Checkpoint {
         self.peft.as_ref().is_some_and(|peft| peft.adapter.is_on_nf4())
     }
 
-    /// The fraction of the adapter's update that merging loses to rounding in this dtype and base format, if significant.
-    pub fn merge_loss(&self, dtype: Dtype, base: BaseFormat) -> Result<Option<f64>> {
-        let rounds = dtype == Dtype::Bf16 || base == BaseFormat::Nf4;
+    /// The fraction of the adapter's update that merging loses to rounding to nearest, in bf16 or NF4, if significant.
+    pub fn merge_loss(&self, dtype: Dtype, part: &ModelPart) -> Result<Option<f64>> {
+        let base = part.base;
+        let rounds = (dtype == Dtype::Bf16 && part.rounding == Rounding::Nearest) || base == BaseFormat::Nf4;
         let Some(peft) = self.peft.as_ref().filter(|_| self.merges && rounds) else {
             return Ok(None);
         };
@@ -135,7 +155,7 @@ impl Checkpoint {
         let mut loss = MergeLoss::default();
         let adapted = layout.parameters.iter().filter(|p| peft.adapts(&p.name));
         for parameter in MergeLoss::sample(adapted.collect()) {
-            let Some(before) = self.base_parameter(parameter, dtype, base)? else {
+            let Some(before) = self.base_parameter(parameter, Format::of(dtype, part))? else {
                 continue;
             };
             let after = peft.merged(parameter, before.shallow_clone(), dtype)?;
@@ -215,7 +235,7 @@ impl Checkpoint {
             return Ok(model);
         }
         for parameter in &model.layout.parameters {
-            if let Some(whole) = self.parameter(parameter, dtype, part.base)? {
+            if let Some(whole) = self.parameter(parameter, Format::of(dtype, part))? {
                 model.put(parameter, &whole);
             }
             progress::advance();
@@ -233,52 +253,73 @@ impl Checkpoint {
         let mut last: (String, Option<Tensor>) = Default::default();
         model.fill(buffer, numbers, &mut |parameter, wanted| {
             if !is_changed(&parameter.name) {
-                return self
-                    .location(&parameter.name)
-                    .map(|location| self.read(parameter, location, wanted))
-                    .transpose();
+                let Some(location) = self.location(&parameter.name) else {
+                    return Ok(None);
+                };
+                let stored = self.read(parameter, location, wanted)?;
+                return Ok(Some(match numbers.kind() {
+                    kind @ Kind::BFloat16 => {
+                        location.rounding(model.rounding).narrow(&parameter.name, wanted, &stored, kind)
+                    }
+                    _ => stored,
+                }));
             }
             if last.0 != parameter.name {
-                let whole = self.parameter(parameter, model.dtype, BaseFormat::Full)?;
+                let format = Format { dtype: model.dtype, base: BaseFormat::Full, rounding: model.rounding };
+                let whole = self.parameter(parameter, format)?;
                 last = (parameter.name.clone(), whole);
             }
             Ok(last.1.as_ref().map(|whole| wanted.of(whole)))
         })
     }
 
-    /// Reads a whole parameter with the adapter merged, for a model whose layers are stored as `base`.
-    fn parameter(&self, parameter: &Parameter, dtype: Dtype, base: BaseFormat) -> Result<Option<Tensor>> {
-        let stored = self.base_parameter(parameter, dtype, base)?;
-        match self.peft.as_ref().filter(|_| self.merges) {
-            Some(peft) => stored.map(|stored| peft.merged(parameter, stored, dtype)).transpose(),
-            None => Ok(stored),
+    /// Reads a whole parameter with the adapter merged.
+    fn parameter(&self, parameter: &Parameter, format: Format) -> Result<Option<Tensor>> {
+        match (self.base_parameter(parameter, format)?, self.peft.as_ref().filter(|_| self.merges)) {
+            (Some(stored), Some(peft)) => {
+                let merged = peft.merged(parameter, stored, format.dtype)?;
+                Ok(Some(self.narrowed(parameter, merged, format)))
+            }
+            (stored, _) => Ok(stored),
         }
     }
 
-    /// Reads a whole parameter without merging the adapter, for a model whose layers are stored as `base`.
-    fn base_parameter(&self, parameter: &Parameter, dtype: Dtype, base: BaseFormat) -> Result<Option<Tensor>> {
+    /// Reads a whole parameter without merging the adapter.
+    fn base_parameter(&self, parameter: &Parameter, mut format: Format) -> Result<Option<Tensor>> {
         let replaced = self.peft.as_ref().map(|peft| peft.replacement(parameter));
         let replaced = replaced.transpose()?.flatten();
-        let stored = match (replaced, self.location(&parameter.name)) {
+        let mut stored = match (replaced, self.location(&parameter.name)) {
             (Some(replaced), _) => replaced,
             (None, Some(location)) => {
+                format.rounding = location.rounding(format.rounding);
                 let shape = &parameter.extent.whole[..];
                 self.read(parameter, location, &Rectangle::whole(shape))?.reshape(shape)
             }
             (None, None) => return Ok(None),
         };
         // An NF4 model quantizes the stored values itself.
-        let rounds_here = self.is_on_nf4() && (self.merges || base == BaseFormat::Full);
-        Ok(Some(if rounds_here { self.rounded_as(BaseFormat::Nf4, parameter, stored, dtype) } else { stored }))
+        if self.is_on_nf4() && (self.merges || format.base == BaseFormat::Full) {
+            stored = self.rounded_as(BaseFormat::Nf4, parameter, stored, format.dtype);
+        }
+        Ok(Some(self.narrowed(parameter, stored, format)))
+    }
+
+    /// Converts a whole parameter to the model's dtype, unless the model quantizes it.
+    fn narrowed(&self, parameter: &Parameter, whole: Tensor, format: Format) -> Tensor {
+        if self.is_nf4(format.base, parameter) {
+            return whole;
+        }
+        format.rounding.narrow(&parameter.name, &Rectangle::whole(&whole.size()), &whole, format.dtype.kind())
     }
 
     /// Rounds a whole parameter as a model whose layers are stored as `base` does.
     fn rounded_as(&self, base: BaseFormat, parameter: &Parameter, whole: Tensor, dtype: Dtype) -> Tensor {
-        if base == BaseFormat::Nf4 && parameter.name.starts_with(self.config.family.names.layer) {
-            nf4::rounded(parameter, whole, dtype.kind())
-        } else {
-            whole
-        }
+        if self.is_nf4(base, parameter) { nf4::rounded(whole, dtype.kind()) } else { whole }
+    }
+
+    fn is_nf4(&self, base: BaseFormat, parameter: &Parameter) -> bool {
+        let is_in_layer = parameter.name.starts_with(self.config.family.names.layer);
+        base == BaseFormat::Nf4 && is_in_layer && nf4::is_rounded(parameter)
     }
 
     /// Reads a rectangle of a parameter, in the decoder's layout.

@@ -178,7 +178,8 @@ impl WeightFiles {
     /// Writes all files and the index from a whole model, with its adapters merged.
     pub fn write_all(&self, dir: &Path, model: &Model) -> Result<()> {
         let whole = |parameter: &Parameter| {
-            let (_, values) = model.merged_piece(parameter).expect("a whole model has every parameter");
+            let (at, values) = model.merged_piece(parameter).expect("a whole model has every parameter");
+            let values = model.narrow(at, &values, model.dtype);
             // NF4 matrices are dequantized into one shared workspace, so they are copied.
             Ok(values.to_dtype(model.dtype.kind(), false, model.four_bits.is_some()))
         };

@@ -9,6 +9,7 @@ use rlhf_checkpoint::layers::{Replication, Role};
 use rlhf_comm::Combine;
 use tch::{Device, Kind, Tensor};
 
+use crate::architecture::SCALAR_HEAD;
 use crate::counts::{self, Payload};
 use crate::fault::Result;
 use crate::lora::adapters::{AdapterMap, Adapters, TargetModule};
@@ -19,7 +20,7 @@ use crate::ops::wide;
 use crate::parallel::zero::{Storage, length};
 use crate::params::map::ParameterMap;
 use crate::params::weights::{Cursor, Parameter, Slot};
-use crate::{Config, Dtype, LoraConfig, Model, WeightInit, unwind_if_lost};
+use crate::{Config, Dtype, LoraConfig, Model, Rectangle, Rounding, WeightInit, unwind_if_lost};
 
 /// The adapters of the whole model, and the working copy of them that this shard computes with.
 #[derive(Debug)]
@@ -33,6 +34,7 @@ pub(crate) struct LocalAdapters {
     links: Vec<WorkingCopyLink>,
     /// The target index of each adapted parameter, by name.
     targets: HashMap<String, usize>,
+    rounding: Rounding,
 }
 
 /// A submatrix of the adapters and its counterpart in the working copy.
@@ -80,7 +82,7 @@ impl WorkingCopyLink {
 }
 
 impl LocalAdapters {
-    fn new(adapters: Adapters, layout: &ParameterMap, like: (Kind, Device)) -> LocalAdapters {
+    fn new(adapters: Adapters, layout: &ParameterMap, like: (Kind, Device), rounding: Rounding) -> LocalAdapters {
         let map = &adapters.map;
         let targets: HashMap<String, usize> = map.targets.iter().map(|target| target.weight.clone()).zip(0..).collect();
         let params = (0..layout.layers.len()).flat_map(|layer| layout.params(layer));
@@ -115,7 +117,7 @@ impl LocalAdapters {
             links.push(WorkingCopyLink::new((flat, [0, 0]), (&working, [0, 0]), [1, flat.shape[1]], 1.0, parameter));
             working
         });
-        LocalAdapters { working: Tensor::zeros([cursor.0], like), adapters, terms, head, links, targets }
+        LocalAdapters { working: Tensor::zeros([cursor.0], like), adapters, terms, head, links, targets, rounding }
     }
 
     /// The low-rank term of the projection at `slot`, in a buffer laid out like [`LocalAdapters::working`].
@@ -128,6 +130,13 @@ impl LocalAdapters {
     pub(crate) fn refresh(&self) {
         for link in &self.links {
             link.working.view(&self.working).copy_(&(link.master.view(&self.adapters.flat) * link.scale));
+        }
+        // Unlike A and B, a head starts on bf16 numbers.
+        if let Some((master, working)) = self.adapters.map.head.as_ref().zip(self.head.as_ref()) {
+            let name = format!("{SCALAR_HEAD}.weight");
+            let exact = master.view(&self.adapters.flat);
+            let rounded = self.rounding.narrow(&name, &Rectangle::whole(&master.shape), &exact, self.working.kind());
+            working.view(&self.working).copy_(&rounded);
         }
     }
 }
@@ -210,15 +219,16 @@ impl Model {
     }
 
     fn attach(&mut self, adapters: Adapters) {
-        let adapted = LocalAdapters::new(adapters, &self.layout, (self.flat.kind(), self.device()));
+        let adapted = LocalAdapters::new(adapters, &self.layout, (self.flat.kind(), self.device()), self.rounding);
         adapted.refresh();
         self.adapted = Some(Rc::new(adapted));
         self.view();
     }
 
-    /// The fraction of the adapters' update that merging loses to rounding, if significant; measured on this rank's matrices.
+    /// The fraction of the adapters' update that merging loses to rounding to nearest, if significant; measured on this rank's matrices.
     pub fn merge_loss(&self) -> Option<f64> {
-        let adapted = self.adapted.as_ref().filter(|_| self.dtype == Dtype::Bf16)?;
+        let adapted =
+            self.adapted.as_ref().filter(|_| self.dtype == Dtype::Bf16 && self.rounding == Rounding::Nearest)?;
         let is_adapted =
             |p: &&Parameter| adapted.targets.contains_key(&p.name) && self.zero_shards.piece(&p.slot).is_some();
         let mut loss = MergeLoss::default();
@@ -302,7 +312,7 @@ impl Model {
         let len = self.zero_shards.len(self.zero_shards.weights());
         let flat = Tensor::empty([len], (dtype.kind(), device));
         for (at, piece) in self.merged_pieces() {
-            flat.narrow(0, at, piece.size()[0]).copy_(&piece);
+            flat.narrow(0, at, piece.size()[0]).copy_(&self.narrow(at, &piece, dtype));
         }
         flat
     }

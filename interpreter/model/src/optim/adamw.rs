@@ -25,6 +25,8 @@ pub enum MomentFormat {
 
 /// AdamW state: moments in f32 or 8 bits, and f32 master weights for a bf16 model. Under ZeRO it covers this rank's shard.
 ///
+/// Master weights start with the offsets of the model's [`Rounding`](crate::Rounding).
+///
 /// Weight decay is decoupled and applies to every parameter, norms and biases included.
 ///
 /// With `offload: optimizer` the state stays in pinned host memory, and a step streams it through the GPU in buckets.
@@ -77,12 +79,13 @@ impl AdamW {
             updated_on,
             offload_buffers,
         };
-        optimizer.update(model, |_, mut buffers| {
+        optimizer.update(model, |range, mut buffers| {
             for moment in &mut buffers.moments {
                 let _ = moment.zero_();
             }
             if let Some(rounded) = &buffers.rounded {
                 buffers.weights.copy_(rounded);
+                model.offset_masters(range.weights, &buffers.weights);
             }
         });
         optimizer

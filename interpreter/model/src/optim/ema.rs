@@ -18,14 +18,24 @@ pub struct Ema {
     offload_buffer: OffloadBuffer,
 }
 
+/// The kind of weights that an EMA moves towards.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum EmaTarget {
+    /// Master weights with the offsets of stochastic rounding.
+    WithOffsets,
+    /// Any other weights.
+    Plain,
+}
+
 impl Ema {
     /// Starts from a model's weights.
     pub fn new(model: &Model) -> Self {
         let flat = model.flat();
-        Ema {
-            offload_buffer: OffloadBuffer::default(),
-            exact: (flat.kind() == Kind::BFloat16).then(|| flat.to_kind(Kind::Float)),
+        let exact = (flat.kind() == Kind::BFloat16).then(|| flat.to_kind(Kind::Float));
+        if let Some(exact) = &exact {
+            model.offset_masters(0, exact);
         }
+        Ema { exact, offload_buffer: OffloadBuffer::default() }
     }
 
     /// The f32 master weights; none unless the model is narrower.
@@ -43,15 +53,34 @@ impl Ema {
     /// Moves every weight w of `model` to w + rate · (v - w), with v from `toward`, a buffer of any dtype in the layout of
     /// [`Model::flat`]. Works in place: in chunks, or by one kernel on a GPU.
     pub fn step(&mut self, model: &Model, toward: &Tensor, rate: f64) {
-        self.step_from(0, model, toward, rate);
+        self.step_from(0, model, toward, EmaTarget::Plain, rate);
     }
 
     /// [`Ema::step`] for the range that begins at element `at` and has the length of `toward`.
-    pub fn step_from(&mut self, at: i64, model: &Model, toward: &Tensor, rate: f64) {
-        let own = |all: &Tensor| all.narrow(0, at, toward.size()[0]);
-        let exact = own(self.exact.as_ref().unwrap_or(model.flat()));
-        let rounded = self.exact.as_ref().map(|_| own(model.flat()));
-        Ema::lerp(exact, rounded, toward, rate);
+    ///
+    /// An average takes on the offsets of what it follows, so the target gets offsets exactly if the average has them.
+    pub fn step_from(&mut self, at: i64, model: &Model, toward: &Tensor, target: EmaTarget, rate: f64) {
+        let lerp = |at: i64, toward: &Tensor| {
+            let own = |all: &Tensor| all.narrow(0, at, toward.size()[0]);
+            let exact = own(self.exact.as_ref().unwrap_or(model.flat()));
+            let rounded = self.exact.as_ref().map(|_| own(model.flat()));
+            Ema::lerp(exact, rounded, toward, rate);
+        };
+        if model.has_offsets() == (target == EmaTarget::WithOffsets) {
+            return lerp(at, toward);
+        }
+        let bucket = SIZES.optimizer_bucket;
+        for (at, toward) in (at..).step_by(bucket as usize).zip(toward.split(bucket, 0)) {
+            let toward = toward.to_device_(model.device(), Kind::Float, false, true);
+            match target {
+                // The working weights equal the masters without their offsets, in expectation.
+                EmaTarget::WithOffsets => lerp(at, &toward.to_kind(Kind::BFloat16)),
+                EmaTarget::Plain => {
+                    model.offset_masters(at, &toward);
+                    lerp(at, &toward);
+                }
+            }
+        }
     }
 
     /// Moves the flat weights `exact` towards `toward` by `rate`, and writes the result to `rounded` too.

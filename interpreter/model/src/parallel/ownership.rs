@@ -72,8 +72,9 @@ impl Model {
                         WeightForm::Merged => self.merged_piece(parameter),
                         WeightForm::Base => self.base_piece(parameter),
                     });
-                    let ((held, _), (_, values)) = held.expect("a rank holds the weights that it owns");
-                    let values = values.narrow(0, offset - held.start, area).view(shape);
+                    let ((held, _), (at, values)) = held.expect("a rank holds the weights that it owns");
+                    let first = offset - held.start;
+                    let values = self.narrow(at + first, &values.narrow(0, first, area), self.dtype).view(shape);
                     // NF4 matrices are dequantized into one shared workspace, so they are copied.
                     values.to_dtype(self.dtype.kind(), false, self.four_bits.is_some())
                 }),

@@ -5,4 +5,5 @@ pub(crate) mod init;
 pub(crate) mod map;
 pub(crate) mod nf4;
 pub(crate) mod offload;
+pub(crate) mod rounding;
 pub mod weights;

@@ -50,11 +50,8 @@ impl FourBits {
     }
 }
 
-/// The values that a whole parameter of a layer has in a model of dtype `kind` with `bits: 4`.
-pub(crate) fn rounded(parameter: &Parameter, whole: Tensor, kind: Kind) -> Tensor {
-    if !is_rounded(parameter) {
-        return whole;
-    }
+/// The values that a whole quantised matrix has in a model of dtype `kind` with `bits: 4`.
+pub(crate) fn rounded(whole: Tensor, kind: Kind) -> Tensor {
     let (rows, columns) = (whole.size()[0], whole.size()[1]);
     let mut matrix = Nf4::blank(rows, 0..columns as usize, Device::Cpu);
     matrix.fill(&whole);
@@ -62,7 +59,7 @@ pub(crate) fn rounded(parameter: &Parameter, whole: Tensor, kind: Kind) -> Tenso
 }
 
 /// Whether a parameter of a layer is quantised.
-fn is_rounded(parameter: &Parameter) -> bool {
+pub(crate) fn is_rounded(parameter: &Parameter) -> bool {
     let is_replicated = matches!(parameter.extent.rows[0].replication, Replication::Replicated | Replication::Partial);
     matches!(parameter.role, Role::Linear | Role::BareLinear) && !is_replicated
 }

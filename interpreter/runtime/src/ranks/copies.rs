@@ -9,12 +9,12 @@ use rlhf_plan::layout::Mesh;
 use rlhf_plan::program::{CopyId, Instruction};
 use tch::{Device, Tensor};
 
-use super::loading::model_dtype;
+use super::loading::{model_dtype, model_rounding};
 use super::messages::{Messages, Topic};
 use super::rendezvous::Machines;
 use super::reshard::ReshardPlan;
 use crate::fault::{Fault, Result};
-use crate::model::{AdamW, AdapterMap, Buffer, Dtype, Ema, Model, ModelPart, ProcessGroups};
+use crate::model::{AdamW, AdapterMap, Buffer, Dtype, Ema, EmaTarget, Model, ModelPart, ProcessGroups, Rounding};
 use crate::setup::Setup;
 
 /// This rank's shard of a copy, with its training state.
@@ -51,7 +51,10 @@ impl<'a> WeightCopies<'a> {
     /// Creates the process groups of every copy. Nothing is loaded yet.
     pub fn connect(setup: &'a Setup, world: &dyn World, machines: Machines) -> Result<Self> {
         let parts = setup.program.copies.iter();
-        let parts = parts.map(|copy| ModelPart::of(world, &copy.mesh, setup.device));
+        let parts = parts.map(|copy| {
+            let rounding = model_rounding(setup.job, copy.model);
+            Ok(ModelPart::of(world, &copy.mesh, setup.device)?.map(|part| ModelPart { rounding, ..part }))
+        });
         let parts = parts.collect::<rlhf_comm::Result<Vec<_>>>()?;
         let mut call_groups = BTreeMap::new();
         for (&node, &copy) in &setup.program.copy_of {
@@ -158,8 +161,9 @@ impl<'a> WeightCopies<'a> {
         let toward = *toward.ok_or_else(|| Fault::new("an average without a model to follow"))?;
         let average = self.get_mut(moved)?.average.take();
         let mut average = average.ok_or_else(|| Fault::new("an average without a model that moves"))?;
+        let target = ema_target(self.setup, self.setup.program.copy(toward).model);
         for (at, piece) in self.get(toward)?.exact() {
-            average.step_from(at, &self.get(moved)?.model, &piece, rate);
+            average.step_from(at, &self.get(moved)?.model, &piece, target, rate);
         }
         self.get_mut(moved)?.average = Some(average);
         Ok(())
@@ -287,6 +291,16 @@ impl<'a> WeightCopies<'a> {
 fn trained_lora<'a>(setup: &Setup<'a>, model: ModelId) -> Option<&'a Lora> {
     let lora = setup.graph.model(model).lora.as_ref();
     lora.filter(|_| setup.graph.changes(model))
+}
+
+/// The kind of a model's weights at their highest precision.
+fn ema_target(setup: &Setup, id: ModelId) -> EmaTarget {
+    let model = setup.graph.model(id);
+    let is_fully_trained = setup.graph.changes(id) && model.optim.is_some() && model.lora.is_none();
+    match (model_dtype(setup.job, id), model_rounding(setup.job, id)) {
+        (Dtype::Bf16, Rounding::Stochastic { .. }) if is_fully_trained => EmaTarget::WithOffsets,
+        _ => EmaTarget::Plain,
+    }
 }
 
 impl LocalCopy {

@@ -26,6 +26,14 @@ pub(super) fn model_dtype(job: &Job, id: ModelId) -> model::Dtype {
     if job.exact { model::Dtype::F64 } else { dtype.into() }
 }
 
+/// A model's declared rounding, else the run's.
+pub(super) fn model_rounding(job: &Job, id: ModelId) -> model::Rounding {
+    match job.graph.rounding(id).unwrap_or(job.rounding) {
+        graph::Rounding::Stochastic => model::Rounding::Stochastic { seed: job.seed },
+        graph::Rounding::Nearest => model::Rounding::Nearest,
+    }
+}
+
 /// The directory of the PEFT adapter that a model's `lora:` continues.
 fn continued(job: &Job, id: ModelId) -> Result<Option<&Path>> {
     let found = continuation(job, id)?;
@@ -208,7 +216,7 @@ pub fn read_model(setup: &Setup, id: ModelId, dtype: model::Dtype, part: &ModelP
     let trained = setup.graph.changes(id);
     let adapter = adapter(setup.job, id);
     let base = declared.lora.as_ref().map_or(Base::Full, |lora| lora.base);
-    let part = &ModelPart { base: base.into(), ..part.clone() };
+    let part = &ModelPart { base: base.into(), rounding: model_rounding(setup.job, id), ..part.clone() };
     let model = match declared.init {
         Init::Random => {
             note(format!("initialising {} randomly from {checkpoint}", declared.name));
@@ -228,7 +236,7 @@ pub fn read_model(setup: &Setup, id: ModelId, dtype: model::Dtype, part: &ModelP
             }
             note(text);
             if part.groups.all.place() == 0
-                && let Some(lost) = stored.merge_loss(dtype, base.into()).map_err(|f| f.at(span))?
+                && let Some(lost) = stored.merge_loss(dtype, part).map_err(|f| f.at(span))?
             {
                 let warning = rounded_away(checkpoint, lost, base).at(span);
                 setup.warn_once_on_rank(warning.diagnostic.message.clone(), warning);

@@ -10,7 +10,7 @@ use rlhf_runtime::model::{
 };
 use tch::{Kind, Tensor};
 
-use super::{Expected, Outcome, apart, expected, folder, relative};
+use super::{Expected, Outcome, apart, expected, folder, load_nearest, relative};
 
 /// The initialisation of `tests/reference/lora_steps.py`.
 const DRAWS: WeightInit = WeightInit { seed: 3, model: "policy" };
@@ -20,7 +20,10 @@ fn lora(targets: &[&str]) -> LoraConfig {
 }
 
 fn language(dtype: Dtype) -> Result<Model, Box<dyn std::error::Error>> {
-    let mut model = Model::load(&folder("llama-tied-gqa"), dtype)?;
+    with_lora(Model::load(&folder("llama-tied-gqa"), dtype)?)
+}
+
+fn with_lora(mut model: Model) -> Result<Model, Box<dyn std::error::Error>> {
     model.adapt(&model.config.clone(), &lora(&[]), &DRAWS)?;
     Ok(model)
 }
@@ -151,10 +154,10 @@ fn a_frozen_copy_shares_the_base_and_one_of_another_type_does_not() -> Outcome {
 #[test]
 fn merged_weights_are_base_and_adapters_rounded_once() -> Outcome {
     for (dtype, tolerance) in [(Dtype::F32, 1e-6), (Dtype::Bf16, 0.0)] {
-        let mut model = language(dtype)?;
+        let mut model = with_lora(load_nearest("llama-tied-gqa", dtype)?)?;
         language_steps(&mut model)?;
         let adapter = saved(&model)?;
-        let plain = Model::load(&folder("llama-tied-gqa"), dtype)?;
+        let plain = load_nearest("llama-tied-gqa", dtype)?;
         let mut adapted = 0;
         for parameter in &model.layout().parameters {
             let base = parameter.slot.view(plain.flat());

@@ -14,7 +14,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use rlhf_runtime::batch::TokenBatch;
-use rlhf_runtime::model::{Dtype, Model};
+use rlhf_runtime::model::{Dtype, Model, ModelPart, Rounding};
 use tch::{Kind, Tensor};
 
 use crate::family_fixtures::FAMILIES;
@@ -87,4 +87,9 @@ fn apart(a: &Tensor, b: &Tensor) -> f64 {
 fn relative(a: &Tensor, b: &Tensor) -> f64 {
     let difference = (a.to_kind(Kind::Double) - b.to_kind(Kind::Double)).norm();
     difference.double_value(&[]) / b.to_kind(Kind::Double).norm().double_value(&[]).max(1e-12)
+}
+
+/// Loads a fixture with PyTorch's rounding to bf16.
+fn load_nearest(name: &str, dtype: Dtype) -> Result<Model, rlhf_runtime::fault::Fault> {
+    Model::load_part(&folder(name), dtype, &ModelPart { rounding: Rounding::Nearest, ..ModelPart::whole() })
 }

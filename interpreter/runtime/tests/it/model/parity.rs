@@ -1,9 +1,9 @@
 //! Logits, scores, gradients and optimizer steps equal those computed by transformers and PyTorch.
 
-use rlhf_runtime::model::{AdamW, Dtype, LivePass, Model};
+use rlhf_runtime::model::{AdamW, Dtype, LivePass};
 use tch::Tensor;
 
-use super::{FAMILIES, FIXTURES, Outcome, TEMPERATURE, apart, fixture, folder, relative};
+use super::{FAMILIES, FIXTURES, Outcome, TEMPERATURE, apart, fixture, load_nearest, relative};
 
 #[test]
 fn logits_equal_transformers() -> Outcome {
@@ -74,7 +74,7 @@ fn two_clipped_adamw_steps_equal_pytorchs() -> Outcome {
 #[test]
 fn bf16_follows_f32_and_its_master_weights_gather_small_steps() -> Outcome {
     let mut f = fixture("llama-tied-gqa")?;
-    let mut half = Model::load(&folder("llama-tied-gqa"), Dtype::Bf16)?;
+    let mut half = load_nearest("llama-tied-gqa", Dtype::Bf16)?;
     let off = apart(&half.score(&f.rows, 1.0, false).logp, &f.model.score(&f.rows, 1.0, false).logp);
     assert!(off < 0.2, "{off}");
     let weight = &f.expected["weight"];

@@ -5,7 +5,7 @@ use std::fs;
 use rlhf_runtime::model::{Dtype, Model, fingerprint};
 
 use super::checkpoint::{copied, edit_config, refusal};
-use super::{Outcome, folder};
+use super::{Outcome, folder, load_nearest};
 
 const MODELS: [&str; 5] = ["qwen3-moe", "mistral", "gemma3-vision", "deepseek-v3", "gpt-oss"];
 const FP8: &str = "quantized/qwen3-moe/quantized";
@@ -15,10 +15,20 @@ const SCALES: &str = "model-00002-of-00002.safetensors";
 fn a_quantized_checkpoint_has_the_weights_of_its_dequantized_copy() -> Outcome {
     for name in MODELS {
         for dtype in [Dtype::F32, Dtype::Bf16] {
-            let load = |form| Model::load(&folder(&format!("quantized/{name}/{form}")), dtype);
-            assert!(load("quantized")?.flat().equal(load("dequantized")?.flat()), "{name} in {dtype:?}");
+            let quantized = load_nearest(&format!("quantized/{name}/quantized"), dtype)?;
+            let dequantized = load_nearest(&format!("quantized/{name}/dequantized"), dtype)?;
+            assert!(quantized.flat().equal(dequantized.flat()), "{name} in {dtype:?}");
         }
     }
+    Ok(())
+}
+
+#[test]
+fn quantized_weights_round_to_nearest_by_default() -> Outcome {
+    let default = Model::load(&folder(FP8), Dtype::Bf16)?;
+    let nearest = load_nearest(FP8, Dtype::Bf16)?;
+    let expert = default.layout().parameters.iter().find(|p| p.name.contains(".experts.")).ok_or("an expert")?;
+    assert!(expert.slot.view(default.flat()).equal(&expert.slot.view(nearest.flat())));
     Ok(())
 }
 

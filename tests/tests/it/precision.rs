@@ -1,0 +1,186 @@
+//! Updates far below the spacing of bf16: they reach the weights in training, in an EMA, on loading and on merging.
+
+use rlhf_test_support::gpu::libraries;
+use rlhf_test_support::{Checkpoint, Ran, Scene, ran};
+use serde_json::Value;
+use tch::{Kind, Tensor};
+
+/// Four updates move a weight by about a tenth of its spacing.
+const SFT: &str = r#"
+param base: checkpoint = "./model"
+param lr: float = 5e-6
+data sums = jsonl("sums.jsonl") { question: text, answer: text }
+model policy = causal(base, optim: adamw(lr))
+step over sums[B: 6], iterations: 4 {
+  gold = answer(question, answer)[T: ..4]
+  train policy { minimize -mean(logp(policy, gold)) }
+}
+"#;
+
+/// A replacement in the text of [`SFT`].
+type Edit<'a> = (&'a str, &'a str);
+
+const NEAREST: Edit = ("adamw(lr", "adamw(lr, rounding: nearest");
+const LORA: Edit = ("causal(base", "causal(base, lora: { rank: 4 }");
+const EMA_UPDATE: Edit = ("gold)) }", "gold)) }\n  next anchor = lerp(anchor, policy, 0.5)");
+
+/// A scene whose model holds bf16 numbers, as published checkpoints do.
+fn scene() -> Scene {
+    let scene = Scene::new();
+    let mut model = Checkpoint::new(7).with_mlps_of(256);
+    for (_, numbers) in model.tensors.values_mut() {
+        numbers.iter_mut().for_each(|x| *x = f32::from_bits(x.to_bits() & 0xffff_0000));
+    }
+    model.write(&scene.path("model"));
+    scene
+}
+
+fn train(scene: &Scene, out: &str, edits: &[Edit], words: &str) -> Ran {
+    let program = edits.iter().fold(SFT.to_string(), |text, (old, new)| text.replace(old, new));
+    scene.write("sft.rlhf", &program);
+    scene.train(&Vec::from_iter(["sft.rlhf", "--out", out].into_iter().chain(words.split_whitespace())))
+}
+
+/// All weights of a checkpoint, by name, in f64.
+fn weights(scene: &Scene, dir: &str) -> Tensor {
+    let mut tensors = Tensor::read_safetensors(scene.path(dir).join("model.safetensors")).expect("a checkpoint");
+    tensors.sort_by(|a, b| a.0.cmp(&b.0));
+    Tensor::cat(&Vec::from_iter(tensors.iter().map(|(_, tensor)| tensor.view(-1).to_kind(Kind::Double))), 0)
+}
+
+/// The share of the change from `model` to `exact` that the weights `rounded` have.
+fn kept(scene: &Scene, rounded: &Tensor, exact: &str) -> f64 {
+    let start = weights(scene, "model");
+    let change = weights(scene, exact) - &start;
+    ((rounded - start).dot(&change) / change.dot(&change)).double_value(&[])
+}
+
+#[track_caller]
+fn assert_keeps(scene: &Scene, rounded: &str, exact: &str) {
+    let kept = kept(scene, &weights(scene, rounded), exact);
+    assert!((0.9..1.1).contains(&kept), "{rounded} has {kept} of the change of {exact}");
+}
+
+/// Gradients round differently in the two runs, so a few weights near their thresholds may differ.
+#[track_caller]
+fn assert_moves_the_same_weights(scene: &Scene, run: &str, reference: &str) {
+    let differing = |dir| weights(scene, dir).ne_tensor(&weights(scene, reference)).sum(None).int64_value(&[]);
+    assert!(20 * differing(run) < differing("model"), "{run}: {} of {}", differing(run), differing("model"));
+}
+
+#[test]
+fn bf16_moves_as_far_as_f32_unless_it_rounds_to_nearest() {
+    let scene = scene();
+    train(&scene, "f32", &[], "");
+    train(&scene, "bf16", &[], "--dtype bf16");
+    assert_keeps(&scene, "bf16/policy", "f32/policy");
+    train(&scene, "bytes", &[("adamw(lr", "adamw(lr, bits: 8")], "--dtype bf16");
+    assert_keeps(&scene, "bytes/policy", "f32/policy");
+    train(&scene, "nearest", &[NEAREST], "--dtype bf16");
+    assert!(kept(&scene, &weights(&scene, "nearest/policy"), "f32/policy") < 0.2);
+}
+
+#[test]
+fn a_rate_of_zero_saves_the_checkpoints_bits_in_a_model_and_its_ema() {
+    let scene = scene();
+    for dtype in ["f32", "bf16"] {
+        let anchor = format!("model anchor = frozen(policy, dtype: {dtype})\nstep");
+        train(&scene, dtype, &[("step", &anchor), EMA_UPDATE], "lr=0 --dtype bf16");
+        for model in ["policy", "anchor"] {
+            assert!(weights(&scene, &format!("{dtype}/{model}")).equal(&weights(&scene, "model")), "{dtype} {model}");
+        }
+    }
+}
+
+#[test]
+fn an_ema_moves_as_far_in_any_pair_of_dtypes() {
+    let scene = scene();
+    for [policy, anchor] in [["f32", "f32"], ["bf16", "bf16"], ["bf16", "f32"], ["f32", "bf16"]] {
+        let declared = format!("model anchor = frozen(policy, dtype: {anchor})\nstep");
+        let out = format!("{policy}-{anchor}");
+        train(&scene, &out, &[("step", &declared), EMA_UPDATE], &format!("--dtype {policy}"));
+        assert_keeps(&scene, &format!("{out}/anchor"), "f32-f32/anchor");
+    }
+}
+
+#[test]
+fn one_two_and_four_ranks_move_the_same_weights() {
+    let scene = scene();
+    let ema = [("step", "model anchor = frozen(policy)\nstep"), EMA_UPDATE];
+    train(&scene, "one", &ema, "--dtype bf16");
+    for layout in ["d2z1", "p2", "d2t2z3"] {
+        train(&scene, layout, &ema, &format!("--dtype bf16 --layout {layout}"));
+        assert_moves_the_same_weights(&scene, &format!("{layout}/policy"), "one/policy");
+        assert_moves_the_same_weights(&scene, &format!("{layout}/anchor"), "one/anchor");
+    }
+}
+
+#[cfg(target_os = "linux")]
+#[test]
+fn slow_a_gpu_with_an_offloaded_optimizer_moves_the_weights_that_a_cpu_moves() {
+    let scene = scene();
+    train(&scene, "cpu", &[], "--dtype bf16");
+    let words = ["run", "sft.rlhf", "--device", "cuda", "--layout", "oo", "--threads", "1", "--out", "gpu"];
+    let output = scene.command(&words).env("RLHF_CUDA", libraries()).env("RLHF_TEST_SIZES", "small").output();
+    let ran = ran(output.expect("rlhf starts"));
+    assert_eq!(ran.code, 0, "{}", ran.err);
+    assert_moves_the_same_weights(&scene, "gpu/policy", "cpu/policy");
+}
+
+#[test]
+fn a_resumed_run_adds_no_second_offset() {
+    let scene = scene();
+    let ema = [("step", "model anchor = frozen(policy)\nstep"), EMA_UPDATE];
+    train(&scene, "whole", &ema, "--dtype bf16");
+    train(&scene, "resumed", &ema, "--dtype bf16 --iterations 2");
+    scene.train(&["--resume", "resumed"]);
+    for model in ["policy", "anchor"] {
+        assert!(weights(&scene, &format!("resumed/{model}")).equal(&weights(&scene, &format!("whole/{model}"))));
+    }
+}
+
+#[test]
+fn a_run_that_was_stored_without_a_rounding_goes_on_rounding_to_nearest() {
+    let scene = scene();
+    // Adapters have no offsets, so this state is what earlier versions stored.
+    train(&scene, "old", &[LORA], "--dtype bf16 --iterations 2");
+    let mut job: Value = serde_json::from_str(&scene.read("old/resume-state/job.json")).expect("a job");
+    assert!(job.as_object_mut().and_then(|job| job.remove("rounding")).is_some());
+    scene.write("old/resume-state/job.json", &job.to_string());
+    scene.train(&["--resume", "old"]);
+    train(&scene, "nearest", &[LORA, NEAREST], "--dtype bf16");
+    assert!(weights(&scene, "old/policy").equal(&weights(&scene, "nearest/policy")));
+}
+
+#[test]
+fn an_f32_checkpoint_keeps_its_training_in_bf16_under_any_layout_and_seed() {
+    let scene = scene();
+    train(&scene, "f32", &[], "");
+    train(&scene, "read", &[], "base=f32/policy lr=0 --dtype bf16");
+    assert_keeps(&scene, "read/policy", "f32/policy");
+    train(&scene, "sharded", &[], "base=f32/policy lr=0 --dtype bf16 --layout t2 --seed 3");
+    assert!(weights(&scene, "sharded/policy").equal(&weights(&scene, "read/policy")));
+}
+
+#[test]
+fn a_reference_with_the_policys_checkpoint_is_rounded_like_it() {
+    let scene = Scene::new();
+    let reference = ("step", "model anchor = causal(base)\nstep");
+    let gap =
+        ("  train", "  own = logp(policy, gold)\n  ref = logp(anchor, gold)\n  log gap: mean(abs(own - ref))\n  train");
+    for (out, edits) in [("default", &[reference, gap][..]), ("nearest", &[reference, gap, NEAREST])] {
+        train(&scene, out, edits, "--dtype bf16 --iterations 1");
+        assert_eq!(scene.metrics(out, "step")[0]["metrics"]["gap"], 0.0, "{out}");
+    }
+}
+
+#[test]
+fn merging_keeps_an_adapter_and_gives_the_same_weights_on_saving_and_on_loading() {
+    let scene = scene();
+    let saved = train(&scene, "lora", &[LORA], "lr=3e-5 --dtype bf16 --layout d2z3");
+    train(&scene, "exact", &[], "base=lora/policy-adapter lr=0");
+    assert_keeps(&scene, "lora/policy", "exact/policy");
+    let loaded = train(&scene, "loaded", &[], "base=lora/policy-adapter lr=0 --dtype bf16");
+    assert_moves_the_same_weights(&scene, "loaded/policy", "lora/policy");
+    assert!(![saved, loaded].iter().any(|ran| ran.err.contains("rounds away")));
+}
