@@ -68,6 +68,8 @@ pub enum Command {
     Chat(Chat),
     /// Evaluate a run's model with lm-evaluation-harness, and add the scores to its report
     Benchmark(Benchmark),
+    /// Write a bf16 copy of a run's f32 model, rounded so that it keeps its training
+    Export(Export),
     /// Upload a run's model to the Hugging Face hub
     Push(Push),
     /// Start a training job on a SLURM, Ray or Kubernetes cluster
@@ -307,6 +309,17 @@ fn repository(text: &str) -> Result<String, String> {
         Some((owner, name)) if is_part(owner) && is_part(name) => Ok(text.into()),
         _ => Err("it is not OWNER/NAME".into()),
     }
+}
+
+/// `rlhf export`
+#[derive(Debug, Args)]
+pub struct Export {
+    /// A run directory, such as runs/grpo-1, or a model in it
+    #[arg(value_name = "RUN|CHECKPOINT")]
+    pub model: PathBuf,
+    /// The directory to create
+    #[arg(value_name = "DIR")]
+    pub out: PathBuf,
 }
 
 /// `rlhf chat`

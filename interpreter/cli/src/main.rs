@@ -1,6 +1,6 @@
 //! The `rlhf` command: arguments, signals and terminal output on top of [`rlhf_driver`].
 //!
-//! It links no libtorch: everything but `run`, `sweep`, `chat`, `eval`, `profile` and `doctor` answers in milliseconds on any machine.
+//! It links no libtorch: everything but `run`, `sweep`, `chat`, `export`, `eval`, `profile` and `doctor` answers in milliseconds on any machine.
 
 mod args;
 mod bug;
@@ -45,6 +45,7 @@ fn command() -> u8 {
         Command::Report(args) => command::report::report(args),
         Command::Chat(args) => command::chat::chat(args),
         Command::Benchmark(args) => command::benchmark::benchmark(args),
+        Command::Export(args) => command::export::export(args),
         Command::Push(args) => command::push::push(args),
         Command::Run(args) => command::run::run(args),
         Command::Sweep(args) => command::sweep::sweep(args),

@@ -295,6 +295,15 @@ pub struct ChatJob {
     pub seed: u64,
 }
 
+/// A request for a bf16 copy of a saved model. The rank answers with [`Event::Saved`].
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct ExportJob {
+    /// The model's directory.
+    pub checkpoint: String,
+    /// An empty directory for the copy.
+    pub out: String,
+}
+
 /// A request to profile models on this machine. Several ranks get the same one and a [`RankArgs`].
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct ProfileJob {

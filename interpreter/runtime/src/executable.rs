@@ -1,4 +1,4 @@
-//! The rank executable: `rlhf-rank run|eval|profile|chat|doctor JOB.json`.
+//! The rank executable: `rlhf-rank run|eval|profile|chat|export|doctor JOB.json`.
 //!
 //! Started by `rlhf`, not by people. Events go to standard output, one JSON object per line; `stop` or the end of standard input
 //! requests an orderly stop. One rank of several gets its [`RankArgs`] as arguments after the job.
@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use rlhf_base::progress;
 use rlhf_graph::ValueId;
-use rlhf_plan::job::{EvalJob, Event, HEARTBEAT_MILLIS, Job, ProfileJob, RankArgs};
+use rlhf_plan::job::{EvalJob, Event, ExportJob, HEARTBEAT_MILLIS, Job, ProfileJob, RankArgs};
 use rustix::process::{Signal, getpgrp, getpid, kill_current_process_group, kill_process};
 use signal_hook::consts::{SIGINT, SIGTERM, SIGXFSZ};
 
@@ -22,6 +22,7 @@ use crate::events::emit;
 use crate::fault::{Fault, Result};
 use crate::interpret;
 use crate::profile;
+use crate::save::export;
 use crate::stop::IS_ORPHANED;
 
 /// Time that a rank may go without progress once its parent is gone.
@@ -34,6 +35,7 @@ pub fn main() -> ExitCode {
         ["run", path, ..] => run(path, &args[2..]),
         ["eval", path] => read(path).and_then(|job: EvalJob| evaluate(job)),
         ["chat", path] => run_chat(path),
+        ["export", path] => read(path).and_then(run_export),
         ["profile", path, ..] => run_profile(path, &args[2..]),
         ["system", _] => {
             emit(Event::System(doctor::system()));
@@ -42,7 +44,7 @@ pub fn main() -> ExitCode {
         ["doctor", path] => read(path).and_then(|job| doctor::run(&job)),
         [doctor::WORKER] => doctor::work(),
         ["collectives", path, ..] => run_collectives(path, &args[2..]),
-        _ => Err(Fault::new("usage: rlhf-rank run|eval|profile|chat|doctor JOB.json")),
+        _ => Err(Fault::new("usage: rlhf-rank run|eval|profile|chat|export|doctor JOB.json")),
     };
     match outcome {
         Ok(()) => ExitCode::SUCCESS,
@@ -95,6 +97,12 @@ fn run_chat(path: &str) -> Result<()> {
         GONE.store(true, Ordering::SeqCst);
     });
     chat::run(&read(path)?, lines.into_iter(), &GONE)
+}
+
+fn run_export(job: ExportJob) -> Result<()> {
+    export::write_narrowed(job.out.as_ref(), job.checkpoint.as_ref())?;
+    emit(Event::Saved { iteration: 0, path: job.out });
+    Ok(())
 }
 
 fn read<T: serde::de::DeserializeOwned>(path: &str) -> Result<T> {

@@ -184,3 +184,37 @@ fn merging_keeps_an_adapter_and_gives_the_same_weights_on_saving_and_on_loading(
     assert_moves_the_same_weights(&scene, "loaded/policy", "lora/policy");
     assert!(![saved, loaded].iter().any(|ran| ran.err.contains("rounds away")));
 }
+
+#[test]
+fn an_f32_run_says_what_rounding_to_nearest_loses_and_its_export_keeps_that() {
+    let scene = scene();
+    let said = train(&scene, "f32", &[], "").err;
+    let words = Vec::from_iter(said.split_whitespace().filter(|word| *word != "│"));
+    let percent = words.windows(2).find(|pair| pair[0] == "away").and_then(|pair| pair[1].parse::<f64>().ok());
+    let nearest = weights(&scene, "f32/policy").to_kind(Kind::BFloat16).to_kind(Kind::Double);
+    let lost = 100.0 * (1.0 - kept(&scene, &nearest, "f32/policy"));
+    assert!(percent.is_some_and(|percent| (percent - lost).abs() < 3.0), "{lost}: {said}");
+
+    assert_eq!(scene.rlhf(&["export", "f32", "new/copy"]).code, 0);
+    assert!(scene.read("new/copy/config.json").contains("bfloat16"));
+    train(&scene, "read", &[], "base=f32/policy lr=0 --dtype bf16");
+    assert!(scene.bytes("new/copy/model.safetensors") == scene.bytes("read/policy/model.safetensors"));
+    assert!(!train(&scene, "far", &[], "base=new/copy lr=1e-2").err.contains("rlhf export"));
+}
+
+#[test]
+fn an_export_that_fails_says_why_and_leaves_nothing() {
+    let scene = scene();
+    train(&scene, "run", &[LORA], "");
+    scene.write("run/policy/model.safetensors", "damaged");
+    for [model, out, why] in [
+        ["run", "model", "exists already"],
+        ["model", "new/copy", "is not part of a run"],
+        ["run/policy-adapter", "new/copy", "is an adapter"],
+        ["run", "new/copy", "safetensors"],
+    ] {
+        let ran = scene.rlhf(&["export", model, out]);
+        assert!(ran.code != 0 && ran.err.contains(why), "{}", ran.err);
+    }
+    assert_eq!(scene.path("new").read_dir().expect("the parent").count(), 0);
+}

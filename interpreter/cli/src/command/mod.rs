@@ -7,6 +7,7 @@ pub mod doc;
 pub mod doctor;
 pub mod eval;
 pub mod explain;
+pub mod export;
 pub mod fmt;
 pub mod graph;
 pub mod launch;

@@ -1,4 +1,4 @@
-//! One rank without a run directory, for `rlhf chat` and `rlhf eval`.
+//! One rank without a run directory, for `rlhf chat`, `rlhf export` and `rlhf eval`.
 
 use std::ffi::OsStr;
 use std::time::Duration;

@@ -15,9 +15,9 @@ use crate::io::checkpoint_tensor::{CheckpointTensor, INCOMPLETE};
 use crate::io::rectangle::Rectangle;
 use crate::io::tensor_order::read_rectangle;
 use crate::io::weight_files::{SavedTensor, TensorSource, WeightFiles};
-use crate::lora::merge_loss::MergeLoss;
 use crate::lora::peft::PeftAdapter;
 use crate::params::map::ParameterMap;
+use crate::params::rounding_loss::RoundingLoss;
 use crate::params::weights::{Parameter, StackEntry};
 use crate::params::{init, nf4};
 use crate::{BaseFormat, Buffer, Dtype, HeadKind, Model, ModelPart, Rounding, WeightInit};
@@ -152,9 +152,9 @@ impl Checkpoint {
             return Ok(None);
         };
         let layout = ParameterMap::new(&self.config, &ModelShard::WHOLE);
-        let mut loss = MergeLoss::default();
+        let mut loss = RoundingLoss::default();
         let adapted = layout.parameters.iter().filter(|p| peft.adapts(&p.name));
-        for parameter in MergeLoss::sample(adapted.collect()) {
+        for parameter in RoundingLoss::sample(adapted.collect()) {
             let Some(before) = self.base_parameter(parameter, Format::of(dtype, part))? else {
                 continue;
             };
@@ -224,6 +224,14 @@ impl Checkpoint {
             });
         }
         Ok(WeightFiles::of(layout, tensors, writers))
+    }
+
+    /// Reads a whole parameter as a model in `dtype` holds it by default.
+    pub fn whole_parameter(&self, parameter: &Parameter, dtype: Dtype) -> Result<Tensor> {
+        let format = Format { dtype, base: BaseFormat::Full, rounding: Rounding::default() };
+        self.parameter(parameter, format)?.ok_or_else(|| {
+            Fault::new(format!("`{}` has no tensor `{}`", self.dir.display(), parameter.name)).help(INCOMPLETE)
+        })
     }
 
     /// Loads all stored parameters. Only the one named `drawn` may be missing: the caller initializes it.

@@ -13,12 +13,12 @@ use crate::architecture::SCALAR_HEAD;
 use crate::counts::{self, Payload};
 use crate::fault::Result;
 use crate::lora::adapters::{AdapterMap, Adapters, TargetModule};
-use crate::lora::merge_loss::MergeLoss;
 use crate::lora::peft::PeftAdapter;
 use crate::ops::linear::LoraTerm;
 use crate::ops::wide;
 use crate::parallel::zero::{Storage, length};
 use crate::params::map::ParameterMap;
+use crate::params::rounding_loss::RoundingLoss;
 use crate::params::weights::{Cursor, Parameter, Slot};
 use crate::{Config, Dtype, LoraConfig, Model, Rectangle, Rounding, WeightInit, unwind_if_lost};
 
@@ -118,6 +118,10 @@ impl LocalAdapters {
             working
         });
         LocalAdapters { working: Tensor::zeros([cursor.0], like), adapters, terms, head, links, targets, rounding }
+    }
+
+    pub(crate) fn adapts(&self, parameter: &Parameter) -> bool {
+        self.targets.contains_key(&parameter.name)
     }
 
     /// The low-rank term of the projection at `slot`, in a buffer laid out like [`LocalAdapters::working`].
@@ -229,10 +233,9 @@ impl Model {
     pub fn merge_loss(&self) -> Option<f64> {
         let adapted =
             self.adapted.as_ref().filter(|_| self.dtype == Dtype::Bf16 && self.rounding == Rounding::Nearest)?;
-        let is_adapted =
-            |p: &&Parameter| adapted.targets.contains_key(&p.name) && self.zero_shards.piece(&p.slot).is_some();
-        let mut loss = MergeLoss::default();
-        for parameter in MergeLoss::sample(self.layout.parameters.iter().filter(is_adapted).collect()) {
+        let is_adapted = |p: &&Parameter| adapted.adapts(p) && self.zero_shards.piece(&p.slot).is_some();
+        let mut loss = RoundingLoss::default();
+        for parameter in RoundingLoss::sample(self.layout.parameters.iter().filter(is_adapted).collect()) {
             let (_, merged) = self.merged_piece(parameter)?;
             let (_, base) = self.base_piece(parameter)?;
             let rounded = merged.to_kind(self.dtype.kind());

@@ -2,6 +2,5 @@
 
 pub(crate) mod adapted;
 pub(crate) mod adapters;
-pub(crate) mod merge_loss;
 pub(crate) mod peft;
 pub(crate) mod peft_export;

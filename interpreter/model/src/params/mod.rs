@@ -6,4 +6,5 @@ pub(crate) mod map;
 pub(crate) mod nf4;
 pub(crate) mod offload;
 pub(crate) mod rounding;
+pub(crate) mod rounding_loss;
 pub mod weights;

@@ -44,6 +44,19 @@ pub fn write(dir: &Path, model: &Model, source: SourceCheckpoint) -> Result<()> 
     export.write_description(dir)
 }
 
+/// Writes a bf16 copy of the model in `saved` into an empty directory, one tensor at a time.
+pub fn write_narrowed(dir: &Path, saved: &Path) -> Result<()> {
+    let checkpoint = Checkpoint::open(saved, None)?;
+    let source = SourceCheckpoint { dir: saved.into(), text: saved.into(), tokens: Arc::new(Tokenizer::load(saved)?) };
+    let export = Export::new(&checkpoint.config, Dtype::Bf16, source, 1)?;
+    for file in 0..export.files.sizes().len() {
+        export.files.write(file, Some(dir), &|parameter| {
+            finite(&parameter.name, checkpoint.whole_parameter(parameter, Dtype::Bf16)?)
+        })?;
+    }
+    export.write_description(dir)
+}
+
 impl Export {
     /// Plans the files of a model with the configuration `whole`, whose weights so many ranks write.
     pub fn new(whole: &Config, dtype: Dtype, source: SourceCheckpoint, writers: usize) -> Result<Export> {

@@ -60,7 +60,17 @@ impl Saver<'_> {
         }
         match snapshot.write(&self.writers) {
             Err(lost) if lost.lost.is_some() => Err(lost),
-            written => Ok(written.and(prepared).and(logs)),
+            Err(unwritten) => Ok(Err(unwritten)),
+            Ok(()) => {
+                for (model, copy) in self.setup.changed_models() {
+                    let is_saved = verdict.models.contains(&model.0) || self.saved_models == Some(iteration);
+                    // A run that was told to stop leaves without reading its source again.
+                    if is_saved && verdict.failure.is_none() && !verdict.is_stopped {
+                        self.warn_of_narrowing(copies, model, copy);
+                    }
+                }
+                Ok(prepared.and(logs))
+            }
         }
     }
 

@@ -15,6 +15,7 @@ mod logs;
 mod pools;
 mod resume_state;
 mod retention;
+mod rounding_warnings;
 mod samples;
 mod snapshot;
 mod timer;
@@ -274,25 +275,6 @@ impl<'a> Saver<'a> {
         let thread = thread::spawn(move || write_in_mid_run(&writers, rank, &save, &|i| copies[i].shallow_clone()));
         self.pending = Some(PendingSave { iteration, state, blocked: start.elapsed(), thread });
         Ok(())
-    }
-
-    /// Warns if rounding takes much of the adapters' change from the merged model: the first time, and at the end of the run.
-    fn warn_of_merging(&self, copies: &WeightCopies, iteration: usize, id: ModelId, copy: CopyId) {
-        let declared = self.setup.graph.model(id);
-        let name = &declared.name;
-        let key = format!("merging {name}, last: {}", iteration >= self.setup.last);
-        if self.setup.rank != self.setup.program.copy(copy).mesh.first || self.setup.has_warned(&key) {
-            return;
-        }
-        let Some(lost) = copies.get(copy).ok().and_then(|c| c.model.merge_loss()) else {
-            return;
-        };
-        let percent = 100.0 * lost;
-        let message = format!(
-            "iteration {iteration}: merging the adapters into bf16 rounds away {percent:.0} % of their change in the saved `{name}`"
-        );
-        let help = format!("`{name}-adapter` is exact: load that with PEFT, or as a checkpoint with the same `lora:`");
-        self.setup.warn_once_on_rank(key, Fault::new(message).at(declared.span).help(help));
     }
 
     fn sync_logs(&mut self) -> Result<()> {

@@ -1,0 +1,45 @@
+//! `rlhf export`: a bf16 copy of a saved model, which appears whole or not at all.
+
+use std::fs;
+
+use rlhf_checkpoint::files;
+use rlhf_driver::hardware::machine;
+use rlhf_driver::launch::SingleRank;
+use rlhf_driver::run_dir::saved_model::SavedModel;
+use rlhf_driver::{Error, Result};
+use rlhf_plan::job::{Event, ExportJob, STAGING};
+
+use crate::args::Export;
+use crate::{output, signals};
+
+pub fn export(args: &Export) -> Result<u8> {
+    let model = SavedModel::find(&args.model)?;
+    if !model.folder().join(files::CONFIG).is_file() {
+        let message = format!("`{}` is an adapter", args.model.display());
+        return Err(Error::usage(message, "name the merged model beside it"));
+    }
+    let shown = args.out.display();
+    if args.out.symlink_metadata().is_ok() {
+        return Err(Error::usage(format!("`{shown}` exists already"), "remove it, or name another directory"));
+    }
+    let unwritable = |e| Error::failed(format!("`{shown}` cannot be written: {e}"), "name another directory");
+    let out = std::path::absolute(&args.out).map_err(unwritable)?;
+    let parent = out.parent().unwrap_or(&out);
+    fs::create_dir_all(parent).map_err(unwritable)?;
+    let staging = tempfile::Builder::new().prefix(STAGING).tempdir_in(parent).map_err(unwritable)?;
+    let job = ExportJob { checkpoint: model.folder().display().to_string(), out: staging.path().display().to_string() };
+    let mut rank = SingleRank::start("export", &job, machine::all_cores())?;
+    let handle = rank.stop_handle();
+    signals::on_interrupt(move || handle.interrupt())?;
+    loop {
+        match rank.next_event()? {
+            Some(Event::Saved { .. }) => break,
+            Some(Event::Diagnostic(d)) => return Err(d.into()),
+            Some(_) => {}
+            None => return Ok(signals::INTERRUPTED),
+        }
+    }
+    fs::rename(staging.path(), &out).map_err(unwritable)?;
+    output::out(&format!("{shown} has {} in bf16\n", model.label()));
+    Ok(0)
+}
