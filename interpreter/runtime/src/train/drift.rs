@@ -14,10 +14,15 @@ const MEAN_LIMIT: f64 = 0.05;
 /// PPO's usual clip range, and the share of tokens outside it above which R404 warns.
 const CLIP: f64 = 0.2;
 const OUTSIDE_LIMIT: f64 = 0.01;
+/// Standard errors by which a limit must be exceeded.
+const MARGIN: f64 = 3.0;
+/// Tokens that count as one observation: the responses of a group repeat each other's tokens, with the same errors.
+const CLUSTER: f64 = 8.0;
 
 /// The disagreement of two passes over the same tokens.
-#[derive(Clone, Copy, Debug, PartialEq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Drift {
+    tokens: f64,
     /// The mean of |log ratio|.
     pub mean: f64,
     /// The share of tokens whose ratio is outside the usual clip range.
@@ -40,19 +45,38 @@ impl Drift {
         let sums = [gap.ones_like(), gap.abs(), gap.expm1().abs().gt(CLIP)].map(|of| of.sum(Kind::Double));
         let sums = shapes.all_reduce(&Tensor::stack(&sums, 0), Combine::Sum);
         let [tokens, gaps, outside] = [0, 1, 2].map(|at| sums.double_value(&[at]));
-        (tokens > 0.0).then(|| Drift { mean: gaps / tokens, outside: outside / tokens })
+        (tokens > 0.0).then(|| Drift { tokens, mean: gaps / tokens, outside: outside / tokens })
+    }
+
+    /// The drift over the tokens of both.
+    fn joined(self, other: Drift) -> Drift {
+        let tokens = self.tokens + other.tokens;
+        let average = |own: f64, others: f64| (own * self.tokens + others * other.tokens) / tokens;
+        Drift { tokens, mean: average(self.mean, other.mean), outside: average(self.outside, other.outside) }
+    }
+
+    /// Whether it is within both limits, up to chance. |log ratio| is about exponential, so its deviation equals its mean.
+    fn is_tolerable(self) -> bool {
+        let margin = MARGIN * (CLUSTER / self.tokens).sqrt();
+        self.mean <= MEAN_LIMIT * (1.0 + margin) && self.outside <= OUTSIDE_LIMIT + margin * OUTSIDE_LIMIT.sqrt()
+    }
+
+    /// Adds this iteration to the `total` of earlier ones. Returns its own drift if that is too large, else the total if that is.
+    fn excess(self, total: &mut Drift) -> Option<Drift> {
+        *total = total.joined(self);
+        [self, *total].into_iter().find(|drift| !drift.is_tolerable())
     }
 
     /// R404 if the same weights should have given the same log-probabilities and did not. Stale samples have the trained
     /// weights only in iteration 1.
-    pub fn warning(self, graph: &Graph, train: &Train, iteration: usize) -> Option<Fault> {
+    pub fn warning(self, total: &mut Drift, graph: &Graph, train: &Train, iteration: usize) -> Option<Fault> {
         let own = OwnSamples::of(graph, train).filter(|own| own.stale == 0 || iteration == 1)?;
-        (self.mean > MEAN_LIMIT || self.outside > OUTSIDE_LIMIT).then(|| {
+        self.excess(total).map(|drift| {
             let message = format!(
                 "sampling and scoring disagree: before the first update |log ratio| averages {:.3}, and {:.1} % of the \
                  importance ratios are outside {} to {}",
-                self.mean,
-                100.0 * self.outside,
+                drift.mean,
+                100.0 * drift.outside,
                 1.0 - CLIP,
                 1.0 + CLIP
             );
@@ -109,6 +133,24 @@ fn sampler(graph: &Graph, rollout: RolloutId) -> Option<&NodeKind> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// The first iteration that warns, given each one's tokens outside the clip range among 400.
+    fn first_warning(outside: impl IntoIterator<Item = u32>) -> Option<usize> {
+        let mut total = Drift::default();
+        let mut drifts =
+            outside.into_iter().map(|n| Drift { tokens: 400.0, mean: 0.03, outside: f64::from(n) / 400.0 });
+        drifts.position(|drift| drift.excess(&mut total).is_some()).map(|index| index + 1)
+    }
+
+    #[test]
+    fn chance_does_not_warn_and_a_lasting_or_sudden_excess_does() {
+        assert_eq!(first_warning([12, 0, 1, 2].repeat(250)), None);
+        assert_eq!(first_warning([12; 20]), Some(5));
+        assert_eq!(first_warning([0; 999].into_iter().chain([30])), Some(1000));
+        for mean in [0.1, f64::INFINITY, f64::NAN] {
+            assert!(!Drift { tokens: 400.0, mean, outside: 0.0 }.is_tolerable());
+        }
+    }
 
     #[test]
     fn ratios_that_average_one_are_drift_all_the_same() {

@@ -62,6 +62,8 @@ pub(crate) struct Trainer<'a> {
     skipped: BTreeMap<String, Vec<usize>>,
     /// Consecutive iterations that had no gradient.
     zero_grad_streak: usize,
+    /// The drift over all iterations of this start, by model.
+    total_drift: BTreeMap<ModelId, Drift>,
 }
 
 impl<'a> Trainer<'a> {
@@ -75,6 +77,7 @@ impl<'a> Trainer<'a> {
             changes: ModelChanges::default(),
             skipped,
             zero_grad_streak: 0,
+            total_drift: BTreeMap::new(),
         }
     }
 
@@ -144,8 +147,10 @@ impl<'a> Trainer<'a> {
                         continue;
                     }
                 };
+                let total = self.total_drift.entry(train.model).or_default();
                 if updates.is_empty()
-                    && let Some(warning) = done.drift.and_then(|drift| drift.warning(graph, train, frame.iteration))
+                    && let Some(warning) =
+                        done.drift.and_then(|drift| drift.warning(total, graph, train, frame.iteration))
                 {
                     self.setup.warn_once(warning);
                 }
