@@ -31,7 +31,7 @@ class Count:
 
 @dataclass(frozen=True)
 class Model:
-    """A model that samples and is trained on its samples."""
+    """A model that samples and is trained on its samples; an MoE with routing replay."""
 
     shape: str
     config: Json
@@ -52,7 +52,7 @@ def moe_counts(capability: int, folder: Path) -> Iterator[Count]:
     steps = {name: find(root, f"call {name}_roll", "decode step") for name in ("one", "two", "few")}
     nodes = {name: step.graph_nodes / step.occurrences for name, step in steps.items()}
     step = steps["two"]
-    yield Count("MoE decode step: launches (embedding, graph, sampler)", step.launches / step.occurrences, 5)
+    yield Count("MoE decode step: launches (embedding, graph, sampler, routing)", step.launches / step.occurrences, 5)
     # Capturing a graph waits for the GPU. A wait in every step would add 16.
     yield Count("MoE decode: host syncs in 16 steps, per captured graph", step.syncs / max(step.captures, 1), 2)
     yield Count("MoE decode step: graph nodes per layer", nodes["two"] - nodes["one"], 30)
@@ -118,8 +118,9 @@ def program(models: dict[str, Model]) -> str:
     for name, model in models.items():
         items += [f"param {name}_at: checkpoint", f"model {name} = causal({name}_at, optim: adamw(lr: 1e-6))"]
         axes = f"[G{name}: 4, T{name}: ..{model.tokens}]"
+        replay = ", replay_routing: true" if "num_experts" in model.config else ""
         statements += [
-            f"{name}_roll = generate({name}, chat(question), min_tokens: {model.tokens}){axes}",
+            f"{name}_roll = generate({name}, chat(question), min_tokens: {model.tokens}{replay}){axes}",
             f"train {name} {{ minimize -mean(logp({name}, {name}_roll)) }}",
         ]
     return "\n".join([*items, "step over sums[B: 2], iterations: 1 {", *statements, "}", ""])

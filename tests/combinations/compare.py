@@ -22,13 +22,14 @@ class Tolerance(NamedTuple):
     later: float
     floor: float  # Metrics smaller than this are compared as if they had this size.
     drift: float  # Absolute error of `MODEL.drift`, which is itself rounding error for an on-policy rollout.
+    routing: float  # Absolute error of `MODEL.routing_drift`, a share of tokens that rounding can flip.
     update: float  # Distance between the final weights, relative to how far training moved them.
 
 
-F32 = Tolerance(first_iteration=5e-5, later=5e-4, floor=0.1, drift=1e-4, update=5e-3)
-ADAM_8BIT = Tolerance(first_iteration=2e-3, later=2e-2, floor=0.1, drift=1e-3, update=0.25)
+F32 = Tolerance(first_iteration=5e-5, later=5e-4, floor=0.1, drift=1e-4, routing=1e-4, update=5e-3)
+ADAM_8BIT = Tolerance(first_iteration=2e-3, later=2e-2, floor=0.1, drift=1e-3, routing=0.1, update=0.25)
 # In bf16 only the first iteration is compared.
-BF16 = Tolerance(first_iteration=0.15, later=math.inf, floor=1, drift=0.1, update=math.inf)
+BF16 = Tolerance(first_iteration=0.15, later=math.inf, floor=1, drift=0.1, routing=0.3, update=math.inf)
 
 
 def assert_identical(uninterrupted: Path, resumed: Path) -> None:
@@ -82,7 +83,8 @@ def is_close(key: tuple[int, str, str], a: Any, b: Any, tolerance: Tolerance) ->
     if not (isinstance(a, int | float) and isinstance(b, int | float)):
         return bool(a == b)
     relative = tolerance.first_iteration if iteration <= 1 else tolerance.later
-    absolute = tolerance.drift if name.endswith(".drift") else relative * tolerance.floor
+    drifts = {"drift": tolerance.drift, "routing_drift": tolerance.routing}
+    absolute = drifts.get(name.rpartition(".")[2], relative * tolerance.floor)
     return math.isclose(a, b, rel_tol=relative, abs_tol=absolute)
 
 

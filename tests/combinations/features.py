@@ -90,6 +90,7 @@ FEATURES = {
     "min_p": Feature(0.12, [0.2]),
     "renormalize": Feature(0.25, ["top_p: 0.8", "top_k: 12"]),
     "stale": Feature(0.4, ["1", "0..1", "0..3", "1..3", "2..2"]),
+    "replay_routing": Feature(0.6),
     "engine": Feature(0.1),
     "environment": Feature(0.2, ["Game", "FailingGame"]),
     "environment_factory": Feature(0.5),
@@ -217,6 +218,8 @@ def consistent(drawn: Features) -> Features:
     elif get("balance_loss") and get("family") not in BALANCE_LOSS_FAMILIES:
         # The config.json of a sigmoid router has no key for it.
         features["balance_loss"] = "option"
+    if get("engine") or not FAMILIES[features["family"]].experts:
+        drop("replay_routing")
     if not get("lora"):
         drop("from_adapter")
     if get("ranks", 1) == 1:

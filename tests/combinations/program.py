@@ -120,6 +120,7 @@ class Program:
         options += ", include_stop: false" if self.get("stop_excluded") else ""
         options += f", min_p: {self.get('min_p')}" if self.get("min_p") else ""
         options += f", {self.get('renormalize')}, renormalize: true" if self.get("renormalize") else ""
+        options += ", replay_routing: true" if self.get("replay_routing") else ""
         options += ', engine: sglang("http://replaced.invalid")' if self.get("engine") else ""
         question = f'{self.question} + join(nums, "+")' if self.get("row_values") else self.question
         max_tokens = 12 if self.get("environment") else 9

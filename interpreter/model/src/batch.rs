@@ -6,6 +6,8 @@ use std::sync::Arc;
 use rlhf_plan::micro_batch::Lengths;
 use serde::{Deserialize, Serialize};
 
+use crate::RoutingRecords;
+
 /// `prompts.len() × group` responses; response `r` answers prompt `r / group`.
 #[derive(Clone, Debug, PartialEq)]
 pub struct TokenBatch {
@@ -17,6 +19,8 @@ pub struct TokenBatch {
     pub responses: Vec<Vec<u32>>,
     /// Environment tokens within each response; empty if no response has any.
     pub env_tokens: Vec<Vec<EnvTokens>>,
+    /// The MoE routing that sampled each response; empty if a pass neither replays nor compares it.
+    pub routing: Vec<RoutingRecords>,
 }
 
 /// The environment's tokens between two turns of a response. They are inputs, and masked from the loss.
@@ -76,7 +80,7 @@ pub fn last_thread(env_tokens: &[EnvTokens]) -> usize {
 impl TokenBatch {
     /// Prompts with an empty response each.
     pub fn unanswered(prompts: Vec<Arc<[u32]>>) -> TokenBatch {
-        TokenBatch { group: 1, responses: vec![vec![]; prompts.len()], prompts, env_tokens: vec![] }
+        TokenBatch { group: 1, responses: vec![vec![]; prompts.len()], prompts, env_tokens: vec![], routing: vec![] }
     }
 
     /// Response tokens in all rows.
@@ -125,6 +129,7 @@ impl TokenBatch {
             prompts,
             group,
             env_tokens: self.env_tokens.get(responses.clone()).unwrap_or_default().to_vec(),
+            routing: self.routing.get(responses.clone()).unwrap_or_default().to_vec(),
             responses: self.responses[responses].to_vec(),
         }
     }
@@ -166,9 +171,16 @@ mod tests {
             group: 2,
             responses: vec![vec![5], vec![6], vec![7], vec![], long.clone(), long.clone()],
             env_tokens: vec![],
+            routing: vec![],
         };
         assert_eq!(rows.select_part(0..4), rows.select_prompts(0..2));
-        let part = TokenBatch { prompts: vec![vec![3, 3].into()], group: 1, responses: vec![long], env_tokens: vec![] };
+        let part = TokenBatch {
+            prompts: vec![vec![3, 3].into()],
+            group: 1,
+            responses: vec![long],
+            env_tokens: vec![],
+            routing: vec![],
+        };
         assert_eq!(rows.select_part(5..6), part);
     }
 }

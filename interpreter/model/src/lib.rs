@@ -16,6 +16,7 @@ mod optim;
 mod parallel;
 pub mod params;
 mod passes;
+mod routing_replay;
 pub mod sizes;
 
 use std::any::Any;
@@ -59,6 +60,7 @@ pub use passes::language::{LivePass, Softmax};
 pub use passes::pack::{Packed, PrefixSharing};
 pub use passes::scalar::{ScalarPass, ScalarValues, ValuedStates};
 pub use rlhf_checkpoint::shard::ModelShard;
+pub use routing_replay::{NO_RECORD, RoutingDetail, RoutingRecords};
 
 /// The dtype of parameters and GEMMs. Norms, softmax and losses are in f32 at least.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

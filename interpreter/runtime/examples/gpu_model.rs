@@ -64,6 +64,7 @@ fn rows(prompts: usize, prompt: usize, response: usize) -> TokenBatch {
         group: 8,
         responses: (0..8 * prompts).map(|r| ids(r + 99, response)).collect(),
         env_tokens: vec![],
+        routing: vec![],
     }
 }
 

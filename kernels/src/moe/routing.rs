@@ -73,7 +73,11 @@ impl Routes {
                 (scores, (grouped + mask.unsqueeze(2)).flatten(1, 2))
             }
         };
-        let experts = top(&eligible, rule.top_k).1;
+        Routes::to_experts(rule, scores, top(&eligible, rule.top_k).1)
+    }
+
+    /// Routes tokens to the given `experts`, weighted by their `scores`.
+    pub fn to_experts(rule: &RouterRule, scores: Tensor, experts: Tensor) -> Routes {
         let top_scores = scores.gather(1, &experts, false);
         let weights = if rule.normalised { &top_scores / row_sums(&top_scores) } else { top_scores.shallow_clone() };
         Routes { weights: weights * rule.factor, scores, experts, top_scores }

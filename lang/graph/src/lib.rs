@@ -412,6 +412,14 @@ impl Graph {
         }
     }
 
+    /// The sampling options of a forward call's rollout, if the call's own model sampled it.
+    pub fn own_sampling(&self, forward: &Forward) -> Option<&Sampling> {
+        match self.maker(forward.rollout)? {
+            NodeKind::Generate { model, sampling, .. } if *model == forward.model => Some(sampling),
+            _ => None,
+        }
+    }
+
     /// The environment of a rollout's episodes.
     pub fn environment(&self, rollout: RolloutId) -> Option<RewardId> {
         match self.maker(rollout)? {

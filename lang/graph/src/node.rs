@@ -408,6 +408,9 @@ pub struct Sampling {
     /// Whether the rollout's log-probabilities are those of the truncated distribution.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub renormalize: bool,
+    /// Whether the model's passes over the rollout use the MoE experts that sampled it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub replay_routing: bool,
 }
 
 impl Sampling {

@@ -35,7 +35,7 @@ const SETTINGS: [(&str, SettingType); 11] = [
 ];
 
 /// Settings that change results, and where each belongs.
-const RESULT_SETTINGS: [(&str, &str); 18] = [
+const RESULT_SETTINGS: [(&str, &str); 19] = [
     ("temperature", "`generate(…)`"),
     ("top_p", "`generate(…)`"),
     ("min_p", "`generate(…)`"),
@@ -43,6 +43,7 @@ const RESULT_SETTINGS: [(&str, &str); 18] = [
     ("min_tokens", "`generate(…)`"),
     ("stop", "`generate(…)`"),
     ("stale", "`generate(…)`"),
+    ("replay_routing", "`generate(…)`"),
     ("minibatch", "`train …`"),
     ("epochs", "`train …`"),
     ("shuffle", "`train …`"),

@@ -38,6 +38,7 @@ impl Sema<'_> {
             label("min_p"),
             label("include_stop"),
             label("renormalize"),
+            label("replay_routing"),
         ];
         let found = self.arguments("E016", callee, args, &slots)?;
         let scope = self.in_body(span, "generate")?;
@@ -96,6 +97,7 @@ impl Sema<'_> {
             min_p,
             excludes_stop,
             renormalize: found[12].map_or(Some(false), |e| self.bool_of(e, env, "renormalize"))?,
+            replay_routing: found[13].map_or(Some(false), |e| self.bool_of(e, env, "replay_routing"))?,
         };
         let stale = match found[7] {
             Some(e) => self.stale(e, env)?,
@@ -109,6 +111,10 @@ impl Sema<'_> {
             let message = format!("vLLM takes temperatures up to 2, and this is {temperature}");
             let d = Diagnostic::error("E018", found[2]?.span, message);
             return self.fail(d.help("lower it, or sample with `sglang(…)` or without `engine:`"));
+        }
+        if sampling.replay_routing && engine.is_some() {
+            let d = Diagnostic::error("E018", found[13]?.span, "the routing of an engine cannot be replayed");
+            return self.fail(d.help("sample without `engine:`, or leave out `replay_routing:`"));
         }
         let mut asked = (prompt, found[1].map_or(span, |e| e.span));
         let (with, over) = match found[8] {

@@ -149,6 +149,7 @@ fn rows(fixture: &Fixture) -> TokenBatch {
         group: fixture.group,
         responses: fixture.responses.clone(),
         env_tokens: vec![],
+        routing: vec![],
     }
 }
 

@@ -201,6 +201,7 @@ fn sampled(graph: &Graph, rollout: RolloutId, draw: &Draw, policy: &Model) -> Ro
         group,
         responses: draw.responses[skip..skip + ROWS * group].to_vec(),
         env_tokens: vec![],
+        routing: vec![],
     };
     let own = policy.score(&rows, 1.0, false).logp;
     // As an older version would have sampled.
@@ -215,6 +216,7 @@ fn token_batch(rollout: &Rollout) -> TokenBatch {
         group: rollout.group,
         responses: rollout.own().map(|(_, own)| own.tokens.clone()).collect(),
         env_tokens: vec![],
+        routing: vec![],
     }
 }
 

@@ -21,7 +21,13 @@ fn python() -> Command {
 
 /// Runs a script of `tests/reference` that trains the tiny checkpoints with `rlhf`.
 fn assert_runs_agree(script: &str) {
-    assert_succeeds(python().arg(format!("tests/reference/{script}")).arg(executable("rlhf")).arg(FIXTURES));
+    assert_succeeds(&mut comparison(script));
+}
+
+fn comparison(script: &str) -> Command {
+    let mut command = python();
+    command.arg(format!("tests/reference/{script}")).arg(executable("rlhf")).arg(FIXTURES);
+    command
 }
 
 #[test]
@@ -47,6 +53,16 @@ fn slow_renormalized_sampling_trains_as_in_pytorch() {
 #[test]
 fn slow_partial_rollouts_have_the_scores_of_each_weight_version() {
     assert_runs_agree("partial_rollouts.py");
+}
+
+#[test]
+fn replayed_routing_trains_as_with_forced_experts_in_pytorch() {
+    assert_runs_agree("routing_replay.py");
+}
+
+#[test]
+fn slow_routing_is_replayed_in_every_moe_family_and_layout() {
+    assert_succeeds(comparison("routing_replay.py").arg("--all"));
 }
 
 #[test]

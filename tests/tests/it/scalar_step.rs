@@ -58,6 +58,7 @@ fn drawn(train: &Train) -> Rollout {
         group: 3,
         responses: lists("responses"),
         env_tokens: vec![],
+        routing: vec![],
     };
     let logp = Tensor::zeros([rows.tokens() as i64], (Kind::Float, tch::Device::Cpu));
     Rollout::whole(train.forwards[0].rollout, &rows, &logp).expect("a rollout")

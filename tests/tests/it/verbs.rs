@@ -189,6 +189,7 @@ print(json.dumps(model(torch.tensor([[1, 2, 3, 257]])).logits[0].tolist()))
         group: 1,
         responses: vec![vec![3, 257]],
         env_tokens: vec![],
+        routing: vec![],
     };
     let values = model.expect("a classifier loads").values(&rows, rlhf_runtime::model::ValuedStates::After);
     let ours = values.after.double_value(&[0]);

@@ -8,7 +8,7 @@ use rlhf_checkpoint::architecture::classification;
 use rlhf_checkpoint::layers::Layer;
 use rlhf_checkpoint::{Config, HeadKind};
 use rlhf_lang::diag::{Diagnostic, Level};
-use rlhf_lang::graph::{Graph, Init, Model, ModelKind};
+use rlhf_lang::graph::{Graph, Init, Model, ModelKind, Node, NodeKind};
 use rlhf_lang::source::Span;
 
 pub use rlhf_hub::unloadable::CODE;
@@ -31,7 +31,20 @@ pub fn check(graph: &Graph, folder: &Path) -> Vec<Diagnostic> {
             found.extend(super::adapter::check(model, span, folder));
         }
     }
+    found.extend(graph.dag.order().filter_map(|id| replay_without_experts(graph, graph.dag.node(id), folder)));
     found
+}
+
+fn replay_without_experts(graph: &Graph, node: &Node, folder: &Path) -> Option<Diagnostic> {
+    let NodeKind::Generate { model, sampling, .. } = &node.kind else {
+        return None;
+    };
+    let checkpoint = graph.head(*model).checkpoint().filter(|_| sampling.replay_routing)?;
+    let config = Config::load(&hub::local_config(checkpoint, folder)?).ok()?;
+    config.routing.is_none().then(|| {
+        let message = format!("`{}` has `replay_routing: true`, and `{checkpoint}` has no experts", node.name);
+        Diagnostic::error(CODE, node.span, message).help("routing replay is for an MoE: leave the option out")
+    })
 }
 
 fn of(checkpoint: &str, span: Span, folder: &Path) -> Option<Diagnostic> {

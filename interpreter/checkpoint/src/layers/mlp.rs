@@ -52,6 +52,7 @@ impl Builder<'_> {
         let local = of_experts.of(routing.experts);
         let logits = [self.replicated(routing.experts, Replication::Replicated)];
         MoeOp {
+            layer: routing.layers[..self.index].iter().filter(|is_moe| **is_moe).count(),
             router: routing.rule(),
             logits: self.column_parallel(&[(router, &logits)], self.config.hidden, has_bias),
             selection_bias: routing.biases[self.index].clone(),

@@ -134,6 +134,8 @@ pub enum ActivationOp {
 /// A mixture of experts (MoE) with top-k routing.
 #[derive(Clone, Debug)]
 pub struct MoeOp {
+    /// The index among the MoE layers of the whole model.
+    pub layer: usize,
     pub router: RouterRule,
     /// Router logits, replicated.
     pub logits: LinearOp,

@@ -12,7 +12,7 @@ pub struct Table {
 }
 
 /// Suffixes of the metrics that every trained model reports, beside the program's own.
-const GENERIC: [&str; 5] = [".loss", ".grad_norm", ".lr", ".balance", ".drift"];
+const GENERIC: [&str; 6] = [".loss", ".grad_norm", ".lr", ".balance", ".drift", ".routing_drift"];
 
 /// Minimum column width: four digits, the decimal point and the decimals.
 const NARROWEST: usize = 9;

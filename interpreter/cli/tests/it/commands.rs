@@ -308,3 +308,16 @@ fn check_refuses_options_that_the_checkpoint_cannot_serve() {
     scene.write("model/config.json", &config.replace("CausalLM", "SequenceClassification"));
     refused("", "without a language-model head");
 }
+
+#[test]
+fn check_refuses_routing_replay_without_experts_or_through_an_engine() {
+    let scene = Scene::scripted();
+    for (options, expected) in
+        [("", "`./model` has no experts"), (r#", engine: vllm("http://server.invalid")"#, "cannot be replayed")]
+    {
+        scene.write("sums.rlhf", &PROGRAM.replacen(")[", &format!(", replay_routing: true{options})["), 1));
+        let ran = scene.rlhf(&["check", "sums.rlhf", "--format", "concise"]);
+        let said = ran.out + &ran.err;
+        assert!(ran.code == 1 && said.contains(expected), "{said}");
+    }
+}

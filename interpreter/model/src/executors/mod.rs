@@ -61,7 +61,7 @@ impl PrefillChunk<'_> {
 
 impl Model {
     /// The residual blocks of the local layers.
-    fn blocks(&self) -> impl Iterator<Item = &Block> {
+    pub(crate) fn blocks(&self) -> impl Iterator<Item = &Block> {
         let layers = self.layout.descriptions.iter();
         layers.flat_map(|layer| &layer.blocks)
     }

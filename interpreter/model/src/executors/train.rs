@@ -20,6 +20,7 @@ use crate::ops::{Mode, biased, expect_kernel, function, mlp, norm};
 use crate::parallel::tensor_parallel::TensorParallel;
 use crate::params::gradients::Gradients;
 use crate::passes::token_shard::TokenShard;
+use crate::routing_replay::SampledRouting;
 use crate::{Model, Packed, ProcessGroups, RouterStats, unwind_if_lost};
 
 /// Everything about one packed batch that its layers share.
@@ -38,6 +39,7 @@ pub struct TrainExecutor {
     /// The tokens that are not [`Packed::repeated`], unless that is all of them.
     counted: Option<Tensor>,
     shard: Option<TokenShard>,
+    sampled_routing: Option<SampledRouting>,
 }
 
 /// Receives what each op with state would cache: queries, keys and values after RoPE, or a DeltaNet's projection. If it computes
@@ -49,6 +51,8 @@ pub type StateHook<'h> = &'h mut dyn FnMut(&Op, &[Weight], &Tensor) -> Option<(T
 pub struct Observers<'o> {
     pub router_stats: Option<&'o mut RouterStats>,
     pub state: Option<StateHook<'o>>,
+    /// Receives the experts that each MoE layer's router selects, `[tokens, k]`, also where others are replayed.
+    pub selected: Option<&'o mut Vec<Tensor>>,
 }
 
 /// The activations that a backward pass needs.
@@ -110,6 +114,7 @@ impl TrainExecutor {
                 Tensor::from_slice(&Vec::from_iter(tokens.map(|(token, _)| token))).to_device(model.device())
             }),
             shard: packed.shard.clone(),
+            sampled_routing: SampledRouting::new(model, &packed.routing),
         }
     }
 
@@ -138,7 +143,12 @@ impl TrainExecutor {
         let (mut x, mut layers, mut router_stats) = (self.input(model), vec![], RouterStats::default());
         let recomputes = model.groups.layout.recompute || self.most_tokens() as usize > model.recompute_above;
         let mode = if recomputes { Mode::Inference } else { Mode::Training };
-        let mut observers = Observers { router_stats: Some(&mut router_stats), state: None };
+        let mut selected = vec![];
+        let mut observers = Observers {
+            router_stats: Some(&mut router_stats),
+            state: None,
+            selected: self.sampled_routing.is_some().then_some(&mut selected),
+        };
         for (index, params) in model.layers(0..model.layout.layers.len()) {
             let input = x.shallow_clone();
             let (output, mut blocks) = self.layer(model, index, &params, input, mode, &mut observers);
@@ -150,6 +160,9 @@ impl TrainExecutor {
                 Mode::Training => SavedLayer::Blocks(blocks),
             });
             x = output;
+        }
+        if let Some(sampled) = &self.sampled_routing {
+            router_stats.differences.push(sampled.differences(&model.stack_selected(&selected, self.tp.tokens())));
         }
         let saved = Activations { layers, router_stats };
         (self.output(model, x), saved)
@@ -328,7 +341,14 @@ impl TrainExecutor {
                 (sum, SavedOutput::Mlp(up))
             }
             Output::Moe(op) => {
-                let (partial, saved) = moe::forward(op, params, &x, self.expert_replicas.as_ref());
+                let mut routes = moe::route(op, params, &x);
+                if let Some(selected) = &mut observers.selected {
+                    selected.push(routes.experts.shallow_clone());
+                }
+                if let Some(sampled) = &self.sampled_routing {
+                    routes = sampled.replay(op, routes);
+                }
+                let (partial, saved) = moe::forward(op, params, &x, routes, self.expert_replicas.as_ref());
                 if let Some(stats) = &mut observers.router_stats {
                     stats.add(&op.router, &saved.routes, self.counted.as_ref());
                 }

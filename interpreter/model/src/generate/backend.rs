@@ -3,6 +3,7 @@
 use rlhf_kernels::attention::TokenSlot;
 use rlhf_kernels::sample;
 pub(super) use rlhf_kernels::sample::gpu::StepRequest as DrawRequest;
+use tch::Tensor;
 
 use super::sampling::DrawResult;
 use crate::executors::{PrefillChunk, SlotPrompts};
@@ -18,8 +19,9 @@ pub(super) trait Backend {
     /// Prefills further tokens of a response, and samples nothing.
     fn prefill_chunk(&mut self, chunk: PrefillChunk) -> Result<()>;
 
-    /// Runs a decoding step; returns the draws of each repetition in turn.
-    fn step(&mut self, step: &DecodeStep) -> Result<Vec<DrawResult>>;
+    /// Runs a decoding step; returns the draws of each repetition in turn. For each repetition, `selected` receives the experts of the
+    /// draws' rows, i64 `[local MoE layers, draws, k]`.
+    fn step(&mut self, step: &DecodeStep, selected: Option<&mut Vec<Tensor>>) -> Result<Vec<DrawResult>>;
 
     /// Frees the pages of a cache slot.
     fn release(&mut self, slot: usize);
@@ -57,6 +59,11 @@ pub(super) struct DecodeStep<'a> {
 }
 
 impl<'a> DecodeStep<'a> {
+    /// The rows that the draws follow, i64 `[draws]`.
+    pub fn drawn_rows(&self) -> Tensor {
+        Tensor::from_slice(&Vec::from_iter(self.draws.iter().map(|draw| draw.logits_row as i64)))
+    }
+
     /// The draws, for logits that have only their rows.
     pub fn compact_draws(&self) -> Vec<DrawRequest<'a>> {
         let renumbered = |(logits_row, draw)| DrawRequest { logits_row, ..draw };

@@ -4,6 +4,7 @@ use rlhf_kernels::attention::TokenSlot;
 use rlhf_kernels::panel::{LANES, Panels};
 use rlhf_kernels::parallel;
 use rlhf_kernels::sample::{self, Request, Rule};
+use tch::Tensor;
 
 use super::GenerationRequest;
 use super::backend::{Backend, BatchLimits, DecodeStep, DrawRequest, cpu_request};
@@ -121,8 +122,11 @@ impl Backend for CpuBackend<'_> {
         self.prefill_together(&[chunk]).map(drop)
     }
 
-    fn step(&mut self, step: &DecodeStep) -> Result<Vec<DrawResult>> {
+    fn step(&mut self, step: &DecodeStep, selected: Option<&mut Vec<Tensor>>) -> Result<Vec<DrawResult>> {
         self.forward(&step.tokens, &step.places)?;
+        if let Some(selected) = selected {
+            selected.push(self.executor.selected_experts().index_select(1, &step.drawn_rows()));
+        }
         let rows: Vec<usize> = step.draws.iter().map(|draw| draw.logits_row).collect();
         let residual = self.executor.residual().gather(&rows);
         self.sample(&residual, &step.compact_draws())

@@ -204,7 +204,7 @@ impl Backend for CudaBackend<'_> {
         self.executor().0.prefill(&[chunk]).map(drop)
     }
 
-    fn step(&mut self, step: &DecodeStep) -> Result<Vec<DrawResult>> {
+    fn step(&mut self, step: &DecodeStep, mut selected: Option<&mut Vec<Tensor>>) -> Result<Vec<DrawResult>> {
         let _range = nvtx::range("decode round");
         for place in &step.places {
             self.slots.pages.reserve(place.own.slot, place.own.len + step.repeats - 1);
@@ -230,12 +230,16 @@ impl Backend for CudaBackend<'_> {
         let samples = model.shard.is_last() && !step.draws.is_empty();
         let sampler = samples.then(|| DeviceSampler::new(request, &step.draws, step.repeats, model.device()));
         let mut sampler = sampler.transpose()?;
+        let drawn_rows = selected.is_some().then(|| step.drawn_rows().to_device(model.device()));
         for _ in 0..step.repeats {
             let _range = nvtx::range("decode step");
             let logits = executor.forward(graph, &tokens, &positions)?;
             if let Some((logits, sampler)) = logits.zip(sampler.as_mut()) {
                 let logits = model.whole_logits(logits);
                 sampler.sample(&executor.gpu, &graph.counter, &logits, &tokens)?;
+            }
+            if let Some((selected, rows)) = selected.as_mut().zip(drawn_rows.as_ref()) {
+                selected.push(graph.selected_experts().index_select(1, rows));
             }
             graph.counter += 1;
         }

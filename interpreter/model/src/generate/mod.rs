@@ -10,6 +10,7 @@ mod cpu;
 mod cuda;
 mod environment;
 mod prefix_cache;
+mod routing_log;
 mod sampling;
 mod scheduler;
 mod uncached;
@@ -24,7 +25,7 @@ use tch::Device;
 
 use crate::fault::{Fault, Result};
 use crate::sizes::SIZES;
-use crate::{Dtype, Model};
+use crate::{Dtype, Model, RoutingDetail};
 use cpu::CpuBackend;
 use cuda::{CudaBackend, Turns};
 pub use environment::{EngineLoad, Environment, Observation, Turn, TurnLimits};
@@ -133,6 +134,8 @@ pub struct GenerationRequest<'a> {
     pub max_rows: usize,
     /// Capacity of the KV cache. No response depends on it; one that exceeds it alone gets what it needs.
     pub cache: CacheSize,
+    /// The records to keep of an MoE's routing.
+    pub routing: Option<RoutingDetail>,
 }
 
 /// The part of a response that one call of a partial rollout samples.
@@ -182,6 +185,7 @@ impl<'a> GenerationRequest<'a> {
             key,
             max_rows: MAX_ROWS,
             cache: CacheSize::UNLIMITED,
+            routing: None,
         }
     }
 
@@ -261,6 +265,8 @@ pub struct Generated {
     /// Log-probability of every response token under the full softmax at the sampling temperature (1 for greedy), concatenated over
     /// responses.
     pub logp: Vec<f32>,
+    /// The routing records of each response's new tokens; empty unless they were requested of an MoE.
+    pub routing: Vec<Vec<i64>>,
     /// Whether a response ended at an EOS token or a stop string, and not at the length limit.
     pub finished: Vec<bool>,
     /// Whether the call ran to its end; otherwise it was stopped, and responses are truncated or empty.

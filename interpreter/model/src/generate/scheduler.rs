@@ -20,6 +20,7 @@ use rlhf_kernels::sample::{Draw, SampleError};
 use super::backend::{Backend, BatchLimits, DecodeStep, DrawRequest};
 use super::block_manager::{BlockManager, Candidate};
 use super::environment::{EngineLoad, Environment, Observation, Turn, TurnLimits};
+use super::routing_log::RoutingLog;
 use super::sampling::{DrawResult, receive_draws, send_draws};
 use super::{CacheUsage, Generated, GenerationProgress, GenerationRequest, NewToken, TokenizerInfo, data_row};
 use crate::Model;
@@ -68,6 +69,7 @@ pub(super) struct Scheduler<'a, 'p> {
     /// The largest budget of a slice, and the responses so far that had none.
     budget: usize,
     skipped: usize,
+    routing: Option<RoutingLog>,
     progress: GenerationProgress,
 }
 
@@ -147,6 +149,7 @@ impl<'a, 'p> Scheduler<'a, 'p> {
             replied: 0,
             budget: request.active_slices().map(|slice| slice.budget()).max().unwrap_or(0),
             skipped: 0,
+            routing: RoutingLog::new(call.model, request),
             progress: GenerationProgress { rows, ..GenerationProgress::default() },
         }
     }
@@ -182,6 +185,9 @@ impl<'a, 'p> Scheduler<'a, 'p> {
             generated.responses.push(sequence.tokens);
             generated.logp.extend(sequence.logp);
             generated.finished.push(sequence.finished);
+        }
+        if let Some(log) = self.routing {
+            generated.routing = log.finish(&generated.responses, &*self.call.model.groups.stages)?;
         }
         Ok(generated)
     }
@@ -475,7 +481,12 @@ impl<'a, 'p> Scheduler<'a, 'p> {
             step.repeats = 1;
         }
         let repeats = step.repeats;
-        let draws = self.backend.step(&step)?;
+        let log = self.routing.as_mut().filter(|_| !drawing.is_empty());
+        let mut selected = vec![];
+        let draws = self.backend.step(&step, log.is_some().then_some(&mut selected))?;
+        if let Some(log) = log {
+            log.add(&selected, drawing.iter().map(|s| (*s, self.sequences[*s].logp.len())))?;
+        }
         self.progress.steps += repeats;
         Ok(Some((Batch::Step { drawing, repeats }, draws)))
     }

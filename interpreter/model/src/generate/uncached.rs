@@ -31,8 +31,13 @@ impl<'a> Uncached<'a> {
     }
 
     /// Samples next tokens. The `logits_row` of a draw is the index of the sequence that it continues.
-    fn draw(&self, sequences: Vec<Arc<[u32]>>, draws: &[DrawRequest]) -> Result<Vec<DrawResult>> {
-        let Some(own) = self.model.last_logits(&TokenBatch::unanswered(sequences)) else {
+    fn draw(
+        &self,
+        sequences: Vec<Arc<[u32]>>,
+        draws: &[DrawRequest],
+        selected: Option<&mut Vec<Tensor>>,
+    ) -> Result<Vec<DrawResult>> {
+        let Some(own) = self.model.last_logits(&TokenBatch::unanswered(sequences), selected) else {
             return Ok(vec![]);
         };
         let logits = self.model.whole_logits(own);
@@ -61,7 +66,7 @@ impl Backend for Uncached<'_> {
             self.slots.insert(*slot, tokens.to_vec());
         }
         let sequences = prompts.iter().map(|(_, tokens)| tokens.clone());
-        self.draw(sequences.collect(), draws)
+        self.draw(sequences.collect(), draws, None)
     }
 
     fn prefill_chunk(&mut self, chunk: PrefillChunk) -> Result<()> {
@@ -69,7 +74,7 @@ impl Backend for Uncached<'_> {
         Ok(())
     }
 
-    fn step(&mut self, step: &DecodeStep) -> Result<Vec<DrawResult>> {
+    fn step(&mut self, step: &DecodeStep, selected: Option<&mut Vec<Tensor>>) -> Result<Vec<DrawResult>> {
         for (token, place) in step.tokens.iter().zip(&step.places) {
             self.slots.entry(place.own.slot).or_default().push(*token);
         }
@@ -79,7 +84,7 @@ impl Backend for Uncached<'_> {
             let tokens = spans.flat_map(|span| &self.slots[&span.slot]);
             tokens.copied().collect()
         });
-        self.draw(sequences.collect(), &step.compact_draws())
+        self.draw(sequences.collect(), &step.compact_draws(), selected)
     }
 
     fn release(&mut self, slot: usize) {

@@ -50,16 +50,20 @@ struct ExchangedExperts {
     received: Option<(Tensor, LocalExperts)>,
 }
 
+/// The router's choice for the tokens `x`, `[tokens, hidden]`.
+pub(crate) fn route(op: &MoeOp, params: &[Weight], x: &Tensor) -> Routes {
+    router::route(layer_path(op, x), op, params, x)
+}
+
 /// This rank's partial output for `x`, `[tokens, hidden]`. `replicas` has the groups of replicas that divide the experts.
 pub(crate) fn forward(
     op: &MoeOp,
     params: &[Weight],
     x: &Tensor,
+    routes: Routes,
     replicas: Option<&ProcessGroups>,
 ) -> (Tensor, SavedMoe) {
-    let copies = x.size()[0] as usize * op.router.top_k;
-    let path = path(op, x, copies, op.router.experts);
-    let routes = router::route(path, op, params, x);
+    let path = layer_path(op, x);
     let (mut sum, experts) = match replicas {
         Some(groups) => {
             let (sum, saved) = ExchangedExperts::forward(op, params, groups, path, x, &routes);
@@ -226,6 +230,11 @@ impl ExchangedExperts {
             as_partial(groups, expect_kernel(order.dots(&d_weights, &ones)), weights),
         ]
     }
+}
+
+/// The fastest implementation for the tokens `x` over all experts.
+fn layer_path(op: &MoeOp, x: &Tensor) -> MoePath {
+    path(op, x, x.size()[0] as usize * op.router.top_k, op.router.experts)
 }
 
 /// The fastest implementation for `copies` token copies like `x`, routed to `experts` experts.

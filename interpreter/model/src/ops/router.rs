@@ -2,12 +2,13 @@
 
 use rlhf_checkpoint::layers::MoeOp;
 use rlhf_checkpoint::routing::{RouterRule, Scoring};
+use rlhf_comm::Combine;
 use rlhf_kernels::moe::{LEAST_SUM, MoePath, Routes, row_sums};
 use tch::{Device, Kind, Tensor};
 
-use crate::ProcessGroups;
 use crate::ops::expect_kernel;
 use crate::ops::linear::{Linear, Weight};
+use crate::{ProcessGroups, unwind_if_lost};
 
 /// Routes the tokens `x`, `[tokens, hidden]`.
 pub(crate) fn route(path: MoePath, op: &MoeOp, params: &[Weight], x: &Tensor) -> Routes {
@@ -83,18 +84,23 @@ pub(crate) fn sigmoid(x: f32) -> f32 {
     1.0 / (1.0 + (-x).exp())
 }
 
-/// Statistics of routing over the layers of some passes, for the load-balancing loss. They accumulate on the passes' device.
+/// Statistics of routing over the layers of some passes, for the load-balancing loss and the drift. They accumulate on
+/// the passes' device.
 #[derive(Debug, Default)]
 pub struct RouterStats {
     /// The tokens routed to each expert, then the sum of its probabilities, f64 `[2, experts]`. Never changed in place.
     sums: Option<Tensor>,
     /// Tokens times layers.
     rows: f64,
+    /// Each pass's differences from the sampled routing, i64 `[recorded tokens]`: see [`RouterStats::drift`].
+    pub(crate) differences: Vec<Tensor>,
 }
 
 impl Clone for RouterStats {
     fn clone(&self) -> Self {
-        RouterStats { sums: self.sums.as_ref().map(Tensor::shallow_clone), rows: self.rows }
+        let mut copy = RouterStats::default();
+        copy.merge(self);
+        copy
     }
 }
 
@@ -114,6 +120,7 @@ impl RouterStats {
         self.merge(&RouterStats {
             sums: Some(both.sum_dim_intlist(1, false, Kind::Double)),
             rows: probabilities.size()[0] as f64,
+            differences: vec![],
         });
     }
 
@@ -126,6 +133,22 @@ impl RouterStats {
             });
         }
         self.rows += other.rows;
+        self.differences.extend(other.differences.iter().map(Tensor::shallow_clone));
+    }
+
+    /// The share of recorded tokens for which the router of any layer selects other experts than in sampling; none without such
+    /// tokens. Collective over the mesh.
+    pub fn drift(&self, groups: &ProcessGroups) -> Option<f64> {
+        let mut counts = [0.0; 2];
+        if !self.differences.is_empty() {
+            let differences = Tensor::cat(&self.differences, 0).to_device(Device::Cpu);
+            unwind_if_lost(groups.stages.all_reduce(&differences, Combine::Sum));
+            counts = [differences.count_nonzero(None).double_value(&[]), differences.numel() as f64];
+        }
+        let counts = Tensor::from_slice(&counts);
+        groups.sum_over_rows(&counts);
+        let [differing, recorded] = [0, 1].map(|at| counts.double_value(&[at]));
+        (recorded > 0.0).then(|| differing / recorded)
     }
 
     /// All-reduces the statistics over the mesh, where each rank has counted its own rows and layers. The result is on the host.
@@ -136,7 +159,7 @@ impl RouterStats {
         };
         let all = Tensor::cat(&[Tensor::from_slice(&[self.rows]), sums], 0);
         groups.sum_over_rows(&all);
-        RouterStats { rows: all.double_value(&[0]), sums: Some(all.slice(0, 1, None, 1).view([2, -1])) }
+        RouterStats { rows: all.double_value(&[0]), sums: Some(all.slice(0, 1, None, 1).view([2, -1])), ..self }
     }
 
     /// The gradient of [`RouterStats::balance`] with respect to any token's probabilities, f64 `[experts]`; none without

@@ -76,7 +76,7 @@ impl Model {
     ) {
         let (packed, _) = self.token_shard(pack(rows, self.sharing()), predicting);
         if !packed.is_empty() {
-            let observers = Observers { router_stats: Some(router_stats), state: None };
+            let observers = Observers { router_stats: Some(router_stats), ..Observers::default() };
             let _ = TrainExecutor::new(self, &packed).forward(self, observers);
         }
     }
@@ -89,9 +89,15 @@ impl Model {
     }
 
     /// Next-token logits of each sequence over this rank's vocabulary shard, `[rows, shard]`; none except on the last stage.
-    pub fn last_logits(&self, rows: &TokenBatch) -> Option<Tensor> {
+    /// `selected` receives the experts of each sequence's last token.
+    pub(crate) fn last_logits(&self, rows: &TokenBatch, selected: Option<&mut Vec<Tensor>>) -> Option<Tensor> {
         let packed = Packed::whole(rows, self.sharing()).on(self.device());
-        let residual = TrainExecutor::new(self, &packed).forward(self, Observers::default());
+        let mut layers = vec![];
+        let observers = Observers { selected: Some(&mut layers), ..Observers::default() };
+        let residual = TrainExecutor::new(self, &packed).forward(self, observers);
+        if let Some(selected) = selected {
+            selected.push(self.stack_selected(&layers, packed.len()).index_select(1, &packed.last));
+        }
         let last = self.shard.is_last();
         last.then(|| self.logits(&residual.index_select(0, &packed.last)))
     }

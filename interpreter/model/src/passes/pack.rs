@@ -47,6 +47,8 @@ pub struct Packed {
     /// For each packed token, whether another micro-batch has it too: the prompt of a split group. Empty if none is. The MoE
     /// load-balancing loss skips them.
     pub repeated: Vec<bool>,
+    /// The routing record of each packed token, empty where it has none. The list may end early.
+    pub routing: Vec<Vec<i64>>,
     /// Set if these are one rank's tokens of a larger batch, under context parallelism.
     pub shard: Option<TokenShard>,
 }
@@ -76,6 +78,7 @@ impl Packed {
             alike: Tensor::from_slice(&alike),
             prompts: vec![],
             repeated: vec![],
+            routing: vec![],
             shard: None,
         }
     }
@@ -157,6 +160,7 @@ struct Packing {
     last: Vec<i64>,
     branches: Vec<Branch>,
     prompts: Vec<Range<usize>>,
+    routing: Vec<Vec<i64>>,
     sharing: PrefixSharing,
     /// The edges of the prefix tree: the packed index of a token id after a packed token, or at the start.
     next: HashMap<(Option<usize>, u32), usize>,
@@ -185,6 +189,13 @@ impl Packing {
                 self.predicting[first + own] = index as i64;
             }
             ends.push(indices[indices.len() - 1]);
+        }
+        if let Some(records) = rows.routing.get(response).filter(|records| !records.is_empty()) {
+            self.routing.resize(self.ids.len(), vec![]);
+            let pairs = self.predicting[first..].iter().zip(records.chunks(records.len() / tokens.len()));
+            for (index, record) in pairs.filter(|(index, record)| **index != prompt as i64 && record[0] >= 0) {
+                self.routing[*index as usize] = record.to_vec();
+            }
         }
         ends[last_thread(env_tokens)]
     }
@@ -219,6 +230,7 @@ impl Packing {
         let inputs = (&self.ids[..], self.positions);
         Packed {
             prompts: self.prompts,
+            routing: self.routing,
             last: Tensor::from_slice(&self.last),
             ..Packed::new(inputs, self.branches, [&self.predicting, &self.targets])
         }
@@ -236,6 +248,7 @@ mod tests {
             group: 2,
             responses: vec![vec![1, 2, 3], vec![4], vec![], vec![8, 9]],
             env_tokens: vec![],
+            routing: vec![],
         };
         let packed = Packed::rows(&rows, PrefixSharing::Prompts);
         assert_eq!(Vec::<i64>::try_from(&packed.ids)?, [5, 6, 1, 2, 7, 8]);
@@ -253,6 +266,7 @@ mod tests {
             group: 2,
             responses: vec![vec![1, 2, 3], vec![1, 4, 3], vec![8, 9], vec![8, 9]],
             env_tokens: vec![],
+            routing: vec![],
         };
         let packed = Packed::rows(&rows, PrefixSharing::Prefixes);
         assert_eq!(Vec::<i64>::try_from(&packed.ids)?, [5, 6, 1, 2, 4, 7, 8]);
@@ -269,6 +283,7 @@ mod tests {
             group: 2,
             responses: vec![vec![1, 2], vec![], vec![], vec![8]],
             env_tokens: vec![],
+            routing: vec![],
         };
         let packed = Packed::whole(&rows, PrefixSharing::Prompts);
         assert_eq!(Vec::<i64>::try_from(&packed.ids)?, [5, 6, 1, 2, 7, 8]);
@@ -285,6 +300,7 @@ mod tests {
             group: 1,
             responses: vec![vec![], vec![]],
             env_tokens: vec![],
+            routing: vec![],
         };
         assert!(Packed::rows(&rows, PrefixSharing::Prompts).is_empty());
     }

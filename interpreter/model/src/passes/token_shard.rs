@@ -168,6 +168,7 @@ impl Partition {
         let mut tokens: Vec<usize> = own.flat_map(|chunk| chunk.tokens.clone()).collect();
         let mut branches = self.branches(&all.branches, member);
         let mut repeated = Vec::from_iter(tokens.iter().filter_map(|token| all.repeated.get(*token).copied()));
+        let routing = tokens.iter().map_while(|token| all.routing.get(*token).cloned()).collect();
         let is_filler = tokens.is_empty();
         if is_filler {
             (tokens, repeated) = (vec![0], vec![true]);
@@ -188,6 +189,7 @@ impl Partition {
         let tokens = ContextParallel { group: group.clone(), width: self.width as i64 };
         Packed {
             repeated,
+            routing,
             shard: Some(TokenShard { tokens, is_filler }),
             ..Packed::new(inputs, branches, [&predicting, &targets])
         }
@@ -232,6 +234,7 @@ mod tests {
             group: 2,
             responses: responses.map(|len| vec![2; *len]).collect(),
             env_tokens: vec![],
+            routing: vec![],
         };
         Packed::whole(&rows, PrefixSharing::Prompts).branches
     }

@@ -1,6 +1,7 @@
 //! A rollout: prompts with their responses. Every rank knows the lengths of all responses, and has the tokens of those it holds.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
+use std::ops::Range;
 use std::rc::Rc;
 use std::sync::{Arc, OnceLock};
 
@@ -14,6 +15,7 @@ use tch::Tensor;
 use super::episode::{Episode, EpisodeEnd};
 use crate::batch::{self, EnvTokens, TokenBatch};
 use crate::fault::{Fault, Result};
+use crate::model::RoutingRecords;
 use crate::value::pack_json;
 
 /// Prompts with their responses, sampled or taken from the data.
@@ -44,6 +46,8 @@ pub struct ResponseInfo {
     pub env_tokens: usize,
     /// The length of its episode as [`pack_json`] gives it; 0 without an environment.
     pub episode_words: usize,
+    /// The length of its routing records; 0 where they are not read.
+    pub routing_words: usize,
     /// Whether it ended by EOS or a stop string; an episode, by its environment.
     pub finished: bool,
     /// For an episode: whether a request failed, its number of turns, and its reward.
@@ -60,6 +64,8 @@ pub struct Response {
     pub env_tokens: Vec<EnvTokens>,
     /// The log-probability of each token as sampled; zeros for a text of the data.
     pub logp: Vec<f32>,
+    /// The MoE routing that sampled each token.
+    pub routing: RoutingRecords,
     /// The age of each token, on its holder; empty unless the program reads `.age`.
     pub ages: Vec<u32>,
     pub episode: Option<Episode>,
@@ -86,6 +92,7 @@ impl Response {
             env_tokens: episode.as_ref().map_or(vec![], |own| own.env_tokens.clone()),
             tokens,
             logp,
+            routing: RoutingRecords::default(),
             ages: vec![],
             episode,
             text: LazyText::default(),
@@ -101,6 +108,12 @@ impl Response {
     pub fn context(&self, position: usize) -> Vec<u32> {
         let replies = self.env_tokens.partition_point(|reply| reply.before <= position);
         batch::context(&self.prompt, &self.tokens[..position], &self.env_tokens[..replies])
+    }
+
+    /// The routing records of some of its tokens.
+    pub fn routing_of(&self, tokens: &Range<usize>) -> RoutingRecords {
+        let width = self.routing.len() / self.tokens.len().max(1);
+        self.routing[tokens.start * width..tokens.end * width].into()
     }
 
     /// The tokens of each thread; the first has the prompt.
@@ -133,6 +146,7 @@ impl ResponseInfo {
                 .iter()
                 .map(|reply| reply.tokens.len() + usize::from(reply.thread > 0))
                 .sum(),
+            routing_words: response.routing.len(),
             finished,
             ..ResponseInfo::default()
         };
@@ -194,6 +208,20 @@ impl Rollout {
         let is_alike = |of: &[ResponseInfo]| of.iter().all(|info| info.prompt_hash == of[0].prompt_hash);
         let is_shared = group > 0 && self.infos.chunks(group).all(is_alike);
         Rollout { group: if is_shared { group } else { 1 }, ..self }
+    }
+
+    /// This rollout for a pass that does not read its routing, which then moves to no other rank.
+    pub fn without_routing(&self) -> Rollout {
+        let infos = self.infos.iter().map(|info| ResponseInfo { routing_words: 0, ..*info });
+        Rollout { infos: infos.collect(), ..self.clone() }
+    }
+
+    /// The routing records of a response that this rank holds.
+    pub fn routing(&self, response: usize) -> Result<RoutingRecords> {
+        Ok(match self.infos[response].routing_words {
+            0 => RoutingRecords::default(),
+            _ => self.held(response)?.routing.clone(),
+        })
     }
 
     /// The given prompts with all their responses, in that order.

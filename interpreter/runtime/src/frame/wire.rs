@@ -15,18 +15,24 @@ use crate::value::{Routes, all_gather_items, pack_json, unpack_json};
 /// The parts of a response that a receiver needs. Each includes those before it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Contents {
-    /// The tokens of the prompt and the response, for a forward call.
+    /// The tokens of the prompt and the response.
     Tokens,
-    /// Their sampled log-probabilities, for training.
+    /// The MoE routing of the sampled tokens, for a forward call.
+    Routing,
+    /// The sampled log-probabilities, for training.
     Logp,
     /// The episode, for a holder.
     Episode,
 }
 
-impl ResponseInfo {
-    const WORDS: usize = 5;
+impl Contents {
+    pub const ALL: [Contents; 4] = [Contents::Tokens, Contents::Routing, Contents::Logp, Contents::Episode];
+}
 
-    /// i64 `[infos, 5]`, without identities.
+impl ResponseInfo {
+    const WORDS: usize = 6;
+
+    /// i64 `[infos, 6]`, without identities.
     pub fn pack(infos: &[ResponseInfo]) -> Tensor {
         let pair = |high: usize, low: usize| ((high as u64) << 32 | low as u64) as i64;
         let words = infos.iter().flat_map(|info| {
@@ -37,6 +43,7 @@ impl ResponseInfo {
                 pair(info.tokens, info.env_tokens),
                 pair(info.episode_words, flags),
                 info.reward.to_bits() as i64,
+                info.routing_words as i64,
             ]
         });
         Tensor::from_slice(&words.collect::<Vec<_>>()).view([infos.len() as i64, Self::WORDS as i64])
@@ -45,7 +52,7 @@ impl ResponseInfo {
     /// Reads the output of [`ResponseInfo::pack`].
     pub fn unpack(words: &Tensor) -> Result<Vec<ResponseInfo>> {
         let pair = |word: i64| ((word as u64 >> 32) as usize, word as u32 as usize);
-        let info = |&[hash, prompt, lengths, episode, reward]: &[i64; Self::WORDS]| {
+        let info = |&[hash, prompt, lengths, episode, reward, routing]: &[i64; Self::WORDS]| {
             let [(slot, prompt_tokens), (tokens, env_tokens), (episode_words, flags)] =
                 [prompt, lengths, episode].map(pair);
             ResponseInfo {
@@ -56,6 +63,7 @@ impl ResponseInfo {
                 tokens,
                 env_tokens,
                 episode_words,
+                routing_words: routing as usize,
                 finished: flags & 2 != 0,
                 has_failed: flags & 1 != 0,
                 turns: flags >> 2,
@@ -89,10 +97,13 @@ impl Rollout {
         for response in &routes.kept {
             moved.held[*response].clone_from(&self.held[*response]);
         }
-        let has_episodes = self.infos.iter().any(|info| info.episode_words > 0);
-        let parts = [Contents::Tokens, Contents::Logp, Contents::Episode].into_iter();
-        let parts = parts.filter(|part| *part <= contents && (*part != Contents::Episode || has_episodes));
-        let exchange = |part| routes.vectors(|own| self.pack(own, part), |own| self.packed_size(own, part));
+        let all = Vec::from_iter(0..self.infos.len());
+        let parts = Contents::ALL.into_iter().filter(|part| *part <= contents);
+        let exchange = |part| match self.packed_size(&all, part) {
+            // A part that no response has needs no collective.
+            0 => routes.received().map(|_| self.pack(&[], part)).collect(),
+            _ => routes.vectors(|own| self.pack(own, part), |own| self.packed_size(own, part)),
+        };
         let parts = parts.map(exchange).collect::<Result<Vec<_>>>()?;
         for (member, responses) in routes.received().enumerate().filter(|(_, own)| !own.is_empty()) {
             moved.unpack(responses, &Vec::from_iter(parts.iter().map(|part| part[member].shallow_clone())))?;
@@ -104,7 +115,10 @@ impl Rollout {
     /// repeats the previous one, its tokens, and a position and an id for each token of the environment. A negative id
     /// before a reply is its thread.
     pub fn pack(&self, responses: &[usize], part: Contents) -> Result<Tensor> {
-        let (mut ids, mut logp, mut episodes) = (vec![], vec![], vec![]);
+        let mut ids = vec![];
+        let mut routing = vec![];
+        let mut logp = vec![];
+        let mut episodes = vec![];
         for (response, has_prompt) in self.with_prompts(responses) {
             let own = self.held(response)?;
             match part {
@@ -116,12 +130,14 @@ impl Rollout {
                         ids.extend(tokens.iter().flat_map(|id| [*before as i32, *id as i32]));
                     }
                 }
+                Contents::Routing => routing.extend_from_slice(&self.routing(response)?),
                 Contents::Logp => logp.extend(&own.logp),
                 Contents::Episode => episodes.push(pack_json(own.episode.as_slice())?),
             }
         }
         Ok(match part {
             Contents::Tokens => Tensor::f_from_slice(&ids)?,
+            Contents::Routing => Tensor::f_from_slice::<i64>(&routing)?,
             Contents::Logp => Tensor::f_from_slice::<f32>(&logp)?,
             Contents::Episode if episodes.is_empty() => Tensor::f_from_slice::<i64>(&[])?,
             Contents::Episode => Tensor::f_cat(&episodes, 0)?,
@@ -133,6 +149,7 @@ impl Rollout {
             let info = &self.infos[response];
             match part {
                 Contents::Tokens => usize::from(has_prompt) * info.prompt_tokens + info.tokens + 2 * info.env_tokens,
+                Contents::Routing => info.routing_words,
                 Contents::Logp => info.tokens,
                 Contents::Episode => info.episode_words,
             }
@@ -142,9 +159,11 @@ impl Rollout {
 
     /// Deserializes some responses from their first `parts`, as [`Rollout::pack`] gives them.
     pub fn unpack(&mut self, responses: &[usize], parts: &[Tensor]) -> Result<()> {
+        let part = |contents: Contents| parts.get(contents as usize);
         let mut ids = Vec::<i32>::try_from(&parts[0])?.into_iter().map(|id| id as u32);
-        let mut logp = parts.get(1).map_or(Ok(vec![]), Vec::<f32>::try_from)?.into_iter();
-        let mut episodes = parts.get(2).map_or(Ok(vec![]), unpack_json)?.into_iter();
+        let mut routing = &part(Contents::Routing).map_or(Ok(vec![]), Vec::<i64>::try_from)?[..];
+        let mut logp = part(Contents::Logp).map_or(Ok(vec![]), Vec::<f32>::try_from)?.into_iter();
+        let mut episodes = part(Contents::Episode).map_or(Ok(vec![]), unpack_json)?.into_iter();
         let mut prompt: Arc<[u32]> = Arc::default();
         for (response, has_prompt) in Vec::from_iter(self.with_prompts(responses)) {
             let info = self.infos[response];
@@ -163,6 +182,7 @@ impl Rollout {
                 tokens,
                 env_tokens: replies.as_chunks().0.chunk_by(|a, b| a[0] == b[0]).map(reply).collect(),
                 logp: logp.by_ref().take(info.tokens).collect(),
+                routing: routing.split_off(..info.routing_words).unwrap_or_default().into(),
                 episode: episodes.next(),
                 ..Response::default()
             };

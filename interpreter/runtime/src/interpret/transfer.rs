@@ -31,8 +31,12 @@ impl Rank<'_> {
         let is_first = own.start + Slot::overlapping(to - other.start, other.len(), own.len()).start == setup.rank;
         guarded(|| {
             let mut parcel = match &node.kind {
-                NodeKind::Generate { rollout, .. } => {
+                NodeKind::Generate { rollout, model, .. } => {
                     let rollout = frame.rollout(setup.graph, *rollout)?;
+                    // Only the sampling model reads its routing, and the first section saves the pools.
+                    let mut copies = setup.program.copies.iter().filter(|copy| copy.model == *model);
+                    let needs_routing = other.start == 0 || copies.any(|copy| copy.mesh.ranks().contains(&other.start));
+                    let rollout = if needs_routing { rollout } else { &rollout.without_routing() };
                     let sent = (0..rollout.infos.len()).filter(|r| is_sent(rollout.infos[*r].slot));
                     let mut parcel = rollout::to_parcel(rollout, &sent.collect::<Vec<_>>())?;
                     parcel.push(pack_json(frame.weight_sync(&node.name).as_slice())?);

@@ -65,6 +65,7 @@ fn rows(tokens: usize) -> (Batch, TokenBatch) {
         group: GROUP,
         responses: (0..prompts * GROUP).map(|r| ids(r).collect()).collect(),
         env_tokens: vec![],
+        routing: vec![],
     };
     let batch = Batch { prompts: prompts as f64, group: GROUP as f64, prompt: part as f64, response: part as f64 };
     (batch, rows)

@@ -17,8 +17,8 @@ use crate::counts::{self, Payload};
 use crate::fault::{Fault, Result, guarded, unwind_if_lost};
 use crate::value::{pack_json, unpack_json};
 
-/// Tensors of one parcel at most.
-const MAX_TENSORS: usize = 6;
+/// Tensors of one parcel at most: those of a rollout.
+const MAX_TENSORS: usize = 7;
 
 /// Bytes of the header before every parcel.
 #[cfg(test)]

@@ -86,6 +86,7 @@ fn split_steps(
                 episode: own.episode.as_ref().map(|episode| episode.turn(index)),
                 tokens: ids[step.clone()].to_vec(),
                 logp: own.logp[step.clone()].to_vec(),
+                routing: own.routing_of(&step),
                 ages: own.ages.get(step.clone()).unwrap_or_default().to_vec(),
                 text: Arc::new(text.map_or_else(OnceLock::new, OnceLock::from)),
                 ..Response::default()
@@ -123,7 +124,7 @@ fn with_prompts(
     tokens: &Tokenizer,
     shapes: &Shapes,
 ) -> Result<Rollout> {
-    let mut prompted = whole.clone();
+    let mut prompted = whole.without_routing();
     let mut infos = vec![];
     let mut last: Option<(&Prompt, Arc<[u32]>)> = None;
     for (r, own) in whole.own() {
@@ -135,7 +136,7 @@ fn with_prompts(
             return Err(Fault::new(format!("the prompt of row {} has no tokens", rows[r] + 1)));
         }
         last = Some((&asked[r], prompt.clone()));
-        let response = Response { prompt, ..own.clone() };
+        let response = Response { prompt, routing: Default::default(), ..own.clone() };
         infos.push(ResponseInfo::of(&response, whole.infos[r].finished)?);
         prompted.held[r] = Some(Rc::new(response));
     }

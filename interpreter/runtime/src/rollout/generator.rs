@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::Instant;
 
-use rlhf_graph::{Member, ModelId, Node, NodeId, NodeKind};
+use rlhf_graph::{Member, ModelId, Node, NodeId, NodeKind, Scope};
 use rlhf_plan::job::Event;
 use rlhf_plan::kv_cache::CacheBudget;
 use tch::Tensor;
@@ -24,6 +24,7 @@ use crate::frame::{Frame, Rollout};
 use crate::generate::{
     CacheSize, GenerationProgress, GenerationRequest, NewToken, SampleKey, Sampling, Slice, TokenizerInfo,
 };
+use crate::model::RoutingDetail;
 use crate::ranks::{Messages, WeightCopies};
 use crate::save::StoredResponses;
 use crate::save::live_export::LiveExport;
@@ -64,7 +65,7 @@ impl<'a> Generator<'a> {
     }
 
     /// This rank's part of the open responses, for a save after `iteration`.
-    pub fn stored_responses(&self, iteration: usize) -> Result<Vec<(NodeId, [Tensor; 2])>> {
+    pub fn stored_responses(&self, iteration: usize) -> Result<Vec<(NodeId, [Tensor; 3])>> {
         self.open.iter().map(|(id, open)| Ok((*id, open.stored(iteration)?))).collect()
     }
 
@@ -141,6 +142,7 @@ impl<'a> Generator<'a> {
             },
             max_rows: sampler.max_rows(),
             cache: kv_cache(self.kv_caches.get(&id.0), &prompts),
+            routing: routing_detail(call, sampling),
         };
         let episodes = match with {
             Some(with) => Some(self.environments.episodes(call, with.env, round.episodes(with, &request)?)),
@@ -211,6 +213,15 @@ fn begin_rewards(early_rewards: &[EarlyCalls], response: &RoundResponse, tokens:
             calls.begin(response.index, tokens, &response.text);
         }
     }
+}
+
+/// The records that a call keeps of an MoE's routing: the experts for replay, or a checksum for the metric of training.
+fn routing_detail(call: RolloutCall, sampling: &rlhf_graph::Sampling) -> Option<RoutingDetail> {
+    if sampling.replay_routing {
+        return Some(RoutingDetail::Experts);
+    }
+    let is_trained = call.setup.graph.model(call.model).optim.is_some();
+    (is_trained && call.node.scope == Scope::Step).then_some(RoutingDetail::Checksum)
 }
 
 fn sampler_options(sampling: &rlhf_graph::Sampling, max_tokens: usize) -> Sampling {

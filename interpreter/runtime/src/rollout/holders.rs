@@ -127,7 +127,7 @@ impl Assignment {
             let samplers = self.sampling.ranks().filter(move |rank| self.replica(*rank) == Some(slot.holder(replicas)));
             samplers.map(move |rank| Move { item, from: slot.holder(holders), to: rank - self.mesh.first })
         });
-        rollout.moved(&Routes::new(mesh, moves), Contents::Logp)
+        rollout.without_routing().moved(&Routes::new(mesh, moves), Contents::Logp)
     }
 
     /// Whether a global rank is the first of a replica that samples.
@@ -138,7 +138,7 @@ impl Assignment {
 
 /// The infos of a rollout and the contents of some of its responses, for a rank of another section.
 pub fn to_parcel(rollout: &Rollout, responses: &[usize]) -> Result<Parcel> {
-    let contents = [Contents::Tokens, Contents::Logp, Contents::Episode].map(|part| rollout.pack(responses, part));
+    let contents = Contents::ALL.map(|part| rollout.pack(responses, part));
     std::iter::once(Ok(ResponseInfo::pack(&rollout.infos).f_view(-1)?)).chain(contents).collect()
 }
 

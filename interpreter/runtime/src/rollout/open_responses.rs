@@ -8,6 +8,7 @@ use tch::{Kind, Tensor};
 
 use super::episode::OpenEpisode;
 use crate::fault::{Fault, Result};
+use crate::model::RoutingRecords;
 use crate::save::{StoredResponses, token_words};
 use crate::value::{pack_json, unpack_json};
 
@@ -25,6 +26,8 @@ pub struct OpenResponse {
     pub tokens: Vec<u32>,
     #[serde(skip)]
     pub logp: Vec<f32>,
+    #[serde(skip)]
+    pub routing: RoutingRecords,
     /// Whether its last token is an EOS token or completes a stop string.
     pub finished: bool,
     /// False while it is paused.
@@ -53,23 +56,25 @@ impl OpenResponses {
     /// Reads the responses of the resume state after `iteration`. `template` has the other fields of their batches.
     pub fn restore(iteration: usize, stored: &StoredResponses, template: &OpenBatch) -> Result<Self> {
         let mut batches = OpenBatches::new();
-        let mut add = |entries: Vec<IndexEntry<OpenResponse>>, words: Vec<i64>| {
+        let mut add = |entries: Vec<IndexEntry<OpenResponse>>, words: Vec<i64>, routing: Vec<i64>| {
             let mut rest = &words[..];
+            let mut routing = &routing[..];
             for (key, index, length, mut response) in entries {
                 (response.tokens, response.logp) = token_words::unpack(&mut rest, length)?;
+                response.routing = token_words::unpack_routing(&mut routing)?;
                 batches.entry(key).or_insert_with(|| template.clone()).responses.insert(index, Rc::new(response));
             }
             Ok::<_, Fault>(())
         };
         match stored {
             StoredResponses::Open(ranks) => {
-                for [index, tokens] in ranks {
-                    add(unpack_json(index)?, tokens.try_into()?)?;
+                for [index, tokens, routing] in ranks {
+                    add(unpack_json(index)?, tokens.try_into()?, routing.try_into()?)?;
                 }
             }
             StoredResponses::Whole(vectors) => {
                 let (entries, words) = from_format_3(iteration, vectors)?;
-                add(entries, words)?;
+                add(entries, words, vec![])?;
             }
         }
         Ok(OpenResponses([(iteration, batches)].into()))
@@ -87,7 +92,7 @@ impl OpenResponses {
     }
 
     /// This rank's vectors of [`StoredResponses::Open`] for a save after `iteration`.
-    pub fn stored(&self, iteration: usize) -> Result<[Tensor; 2]> {
+    pub fn stored(&self, iteration: usize) -> Result<[Tensor; 3]> {
         let mut entries: Vec<IndexEntry<&OpenResponse>> = vec![];
         let mut words = vec![];
         for (key, batch) in self.unused_after(iteration).filter(|(_, batch)| batch.is_saved_here) {
@@ -96,7 +101,8 @@ impl OpenResponses {
                 words.extend(token_words::pack(&own.tokens, &own.logp));
             }
         }
-        Ok([pack_json(&entries)?, Tensor::f_from_slice(&words)?])
+        let routing = token_words::pack_routing(&Vec::from_iter(entries.iter().map(|(.., own)| &own.routing)))?;
+        Ok([pack_json(&entries)?, Tensor::f_from_slice(&words)?, routing])
     }
 
     /// The batches that later iterations use. They include the sampling rounds of the next one that have run, whose weights may be gone.

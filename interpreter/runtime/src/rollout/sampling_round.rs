@@ -21,7 +21,7 @@ use super::sampler::Sampled;
 use crate::fault::{Result, unwind_if_lost};
 use crate::frame::{Frame, LazyText, Response, Rollout};
 use crate::generate::{GenerationRequest, Slice};
-use crate::model::Model;
+use crate::model::{Model, NO_RECORD};
 use crate::train;
 
 /// This replica's part of a sampling round.
@@ -156,13 +156,20 @@ impl<'a> SamplingRound<'a> {
     pub fn extend(&mut self, Sampled { generated, episodes, .. }: Sampled) {
         let mut logp = generated.logp.into_iter();
         let mut episodes = episodes.into_iter();
+        let mut routing = generated.routing.into_iter();
         for (own, (tokens, finished)) in
             self.responses.iter_mut().zip(generated.responses.into_iter().zip(generated.finished))
         {
             let episode = episodes.next();
+            let records = routing.next().filter(|records| !records.is_empty());
             if own.end > own.start {
                 let state = Rc::make_mut(&mut own.state);
                 state.logp.extend(logp.by_ref().take(tokens.len()));
+                if let Some(records) = records {
+                    // Tokens that an earlier version of rlhf has stored have no records.
+                    let missing = vec![NO_RECORD; own.start * (records.len() / tokens.len()) - state.routing.len()];
+                    state.routing = [&state.routing[..], &missing, &records].concat().into();
+                }
                 state.tokens.extend(tokens);
                 state.has_ended = match &episode {
                     Some((_, progress)) => progress.paused.is_none(),
@@ -223,7 +230,7 @@ impl<'a> SamplingRound<'a> {
                 paused.env_tokens.retain(|reply| reply.before < state.tokens.len());
             }
             let response = Response::sampled(own.prompt.clone(), (state.tokens.clone(), state.logp.clone()), episode);
-            (own.index, Response { text: own.text.clone(), ..response }, state.finished)
+            (own.index, Response { text: own.text.clone(), routing: state.routing.clone(), ..response }, state.finished)
         };
         let batch = &self.batches[at];
         let own = self.responses.iter().filter(|own| own.batch == at);

@@ -53,7 +53,10 @@ struct StoredResponse {
 
 /// This rank's vectors of a pool, with their names.
 pub fn vectors(setup: &Setup, data: DataId, pool: &PoolRows) -> Result<Vec<(String, Tensor)>> {
-    let (mut rows, mut responses, mut words) = (vec![], vec![], vec![]);
+    let mut rows = vec![];
+    let mut responses = vec![];
+    let mut words = vec![];
+    let mut routing = vec![];
     for (&number, row) in pool.0.iter().filter(|_| setup.program.section(setup.rank).start == 0) {
         let cells = row.cells.iter().map(|(column, cells)| (*column, cells.iter().cloned().map(Cell::from).collect()));
         rows.extend((setup.rank == 0).then(|| StoredRow {
@@ -66,6 +69,7 @@ pub fn vectors(setup: &Setup, data: DataId, pool: &PoolRows) -> Result<Vec<(Stri
             for (at, PooledResponse { info, held, chat }) in cell.iter().enumerate() {
                 let Some(own) = held else { continue };
                 words.extend(token_words::pack(&own.tokens, &own.logp));
+                routing.push(&own.routing);
                 responses.push(StoredResponse {
                     place: (number, column, at),
                     slot: info.slot.0,
@@ -79,7 +83,12 @@ pub fn vectors(setup: &Setup, data: DataId, pool: &PoolRows) -> Result<Vec<(Stri
             }
         }
     }
-    let parts = [pack_json(&rows)?, pack_json(&responses)?, Tensor::f_from_slice(&words)?];
+    let parts = [
+        pack_json(&rows)?,
+        pack_json(&responses)?,
+        Tensor::f_from_slice(&words)?,
+        token_words::pack_routing(&routing)?,
+    ];
     Ok(names(setup, data, setup.rank).into_iter().zip(parts).collect())
 }
 
@@ -88,15 +97,17 @@ pub fn read(setup: &Setup, data: DataId, stored: &StoredState, ranks: &[usize]) 
     let section = setup.program.section(setup.rank);
     let (mut rows, mut responses) = (BTreeMap::new(), BTreeMap::new());
     for rank in ranks {
-        let [cells, index, words] = names(setup, data, *rank).map(|name| stored.vector(&name));
+        let [cells, index, words, routing] = names(setup, data, *rank).map(|name| stored.vector(&name));
         for StoredRow { number, iteration, source, cells } in unpack_json(&cells?)? {
             let cells = cells.into_iter().map(|(column, own)| (column, own.into_iter().map(Scalar::from).collect()));
             rows.insert(number, PoolRow { iteration, source, cells: cells.collect(), ..PoolRow::default() });
         }
         let mut words = &Vec::<i64>::try_from(words?)?[..];
+        let mut routing = &Vec::<i64>::try_from(routing?)?[..];
         for own in unpack_json::<StoredResponse>(&index?)? {
             let response = Response {
                 ages: own.ages.into_iter().flat_map(|(age, count)| vec![age; count]).collect(),
+                routing: token_words::unpack_routing(&mut routing)?,
                 ..Response::sampled(own.prompt, token_words::unpack(&mut words, own.length)?, own.episode)
             };
             let info = ResponseInfo { slot: Slot(own.slot), ..ResponseInfo::of(&response, own.finished)? };
@@ -110,8 +121,9 @@ pub fn read(setup: &Setup, data: DataId, stored: &StoredState, ranks: &[usize]) 
     Ok(PoolRows(rows.into_iter().map(|(number, row)| (number, Rc::new(row))).collect()))
 }
 
-fn names(setup: &Setup, data: DataId, rank: usize) -> [String; 3] {
-    ["rows", "index", "tokens"].map(|part| format!("pool/{}/{rank}/{part}", setup.graph.data[data.0 as usize].name))
+fn names(setup: &Setup, data: DataId, rank: usize) -> [String; 4] {
+    ["rows", "index", "tokens", "routing"]
+        .map(|part| format!("pool/{}/{rank}/{part}", setup.graph.data[data.0 as usize].name))
 }
 
 impl From<Scalar> for Cell {

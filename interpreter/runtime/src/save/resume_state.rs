@@ -89,8 +89,8 @@ pub type Queues = BTreeMap<String, VecDeque<QueuedBatch>>;
 
 /// The stored responses of a call with `stale`.
 pub enum StoredResponses {
-    /// Two i64 vectors from each rank that wrote any: metadata as JSON, and tokens with their log-probabilities.
-    Open(Vec<[Tensor; 2]>),
+    /// Three i64 vectors from each rank that wrote any: metadata as JSON, tokens with their log-probabilities, and MoE routing.
+    Open(Vec<[Tensor; 3]>),
     /// Format 3, the rollout of the next iteration: twice each response's length plus 1 if it finished, the tokens, their
     /// log-probabilities, and the episodes as JSON.
     Whole([Tensor; 4]),
@@ -144,8 +144,8 @@ impl ResumeState {
 }
 
 /// The names of the vectors of [`StoredResponses::Open`].
-pub fn response_vectors(graph: &Graph, node: NodeId, rank: usize) -> [String; 2] {
-    ["index", "tokens"].map(|part| format!("open-responses/{}/{rank}/{part}", graph.dag.node(node).name))
+pub fn response_vectors(graph: &Graph, node: NodeId, rank: usize) -> [String; 3] {
+    ["index", "tokens", "routing"].map(|part| format!("open-responses/{}/{rank}/{part}", graph.dag.node(node).name))
 }
 
 impl Saver<'_> {
@@ -247,8 +247,8 @@ impl Saver<'_> {
             return Ok(StoredResponses::Whole([part(0)?, part(1)?, part(2)?, part(3)?]));
         }
         let of_rank = |rank: &usize| {
-            let [index, tokens] = response_vectors(graph, node, *rank);
-            Ok([stored.vector(&index)?, stored.vector(&tokens)?])
+            let [index, tokens, routing] = response_vectors(graph, node, *rank);
+            Ok([stored.vector(&index)?, stored.vector(&tokens)?, stored.vector(&routing)?])
         };
         self.resumed.shards.iter().map(of_rank).collect::<Result<_>>().map(StoredResponses::Open)
     }

@@ -39,7 +39,7 @@ pub struct TrainingState<'a> {
     /// The calls that have sampled all of the next iteration, by node. Their late weights are not stored.
     pub sampled_ahead: Vec<u32>,
     /// This rank's vectors of [`super::StoredResponses::Open`], by call.
-    pub responses: Vec<(NodeId, [Tensor; 2])>,
+    pub responses: Vec<(NodeId, [Tensor; 3])>,
 }
 
 impl<'m> Snapshot<'m> {

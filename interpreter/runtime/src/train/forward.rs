@@ -89,7 +89,9 @@ fn compute(
     let batching = Batching::scoring(model, &setup.layout(node), rollout);
     let assigned = partition::partition(rollout, groups.layout.batch_shards(), batching.unit());
     let shares = Shares::new(groups);
-    let own = [shares.fetch(rollout, &assigned, Contents::Tokens, shapes)?];
+    let replays = setup.graph.own_sampling(forward).is_some_and(|sampling| sampling.replay_routing);
+    let rollout = if replays { rollout } else { &rollout.without_routing() };
+    let own = [shares.fetch(rollout, &assigned, Contents::Routing, shapes)?];
     let all = [Vec::from_iter(0..rollout.prompts())];
     let batch = &merged_batch::merge(std::slice::from_ref(forward), &own, &all)[0];
     let (_, computed) = MergedForward::new((batch, &assigned), &own, model, batching)?.score(model)?.remove(0);

@@ -6,7 +6,7 @@
 
 use std::rc::Rc;
 
-use rlhf_graph::{ForwardOutput, Graph, Train};
+use rlhf_graph::{Forward, ForwardOutput, Graph, Train};
 use rlhf_kernels::cuda::nvtx;
 use rlhf_plan::coupling::{Coupling, Terms};
 use rlhf_plan::micro_batch::Lengths;
@@ -17,7 +17,7 @@ use super::local_loss::LocalLoss;
 use super::merged_forward::{ForwardOutputs, GradSource, MergedForward, OutputGradients};
 use super::micro_batches::Batching;
 use super::shares::Shares;
-use super::step::Update;
+use super::step::{RoutingMetrics, Update};
 use super::{merged_batch, merged_forward, needed_rows, non_finite, outputs};
 use crate::expr::{self, Distributions, Env, Tape, addresses};
 use crate::fault::Result;
@@ -43,11 +43,12 @@ pub fn measure(
     let share_of = |id: u64| assigned.get(&id).copied().unwrap_or(id as usize % count);
 
     let shares = Shares::new(&model.groups);
-    let fetch = |rollout: &Rollout| {
+    let fetch = |(forward, rollout): (&Forward, &Rollout)| {
+        let rollout = if graph.own_sampling(forward).is_some() { rollout } else { &rollout.without_routing() };
         let assigned = Vec::from_iter(rollout.infos.iter().map(|info| share_of(info.id)));
         shares.fetch(rollout, &assigned, Contents::Logp, &env.shapes)
     };
-    let rollouts = &rollouts.iter().map(fetch).collect::<Result<Vec<_>>>()?;
+    let rollouts = &train.forwards.iter().zip(rollouts).map(fetch).collect::<Result<Vec<_>>>()?;
     shares.distribute(graph, train, env, share_of)?;
     let mut passes = vec![];
     for batch in &batches {
@@ -65,8 +66,8 @@ pub fn measure(
         outputs.extend(if is_single { pass.open(model)? } else { pass.score(model)? });
     }
     let (update, gradients) = loss.at_once(outputs, model)?;
-    let balance = merged_forward::backward(&mut passes, model, GradSource::Known(&gradients))?;
-    Ok(Update { balance, ..update })
+    let routing = merged_forward::backward(&mut passes, model, GradSource::Known(&gradients))?;
+    Ok(Update { routing, ..update })
 }
 
 /// A training block on one minibatch.
@@ -115,7 +116,7 @@ impl Loss<'_> {
         let (graph, train) = (self.graph, self.train);
         let mut local = LocalLoss::new(graph, train, self.env, self.rollouts)?;
         let source = GradSource::Own(&mut |pieces| local.gradients(pieces));
-        let balance = merged_forward::backward(passes, model, source)?;
+        let routing = merged_forward::backward(passes, model, source)?;
         let differentiated = local.evaluated;
         let mut outputs = vec![];
         for pass in passes {
@@ -123,7 +124,7 @@ impl Loss<'_> {
         }
         self.bind(&outputs)?;
         let update = self.update(&tch::no_grad(|| self.value())?, &outputs)?;
-        Ok(Update { differentiated, balance, ..update })
+        Ok(Update { differentiated, routing, ..update })
     }
 
     /// The loss and its gradients, given all outputs of this replica.
@@ -206,7 +207,7 @@ impl Loss<'_> {
             loss,
             grad_norm: f64::NAN,
             metrics,
-            balance: None,
+            routing: RoutingMetrics::default(),
             drift: self.drift(outputs),
             differentiated: outputs.iter().map(|(_, own)| own.outputs.count()).sum(),
         })

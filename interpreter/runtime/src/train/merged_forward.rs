@@ -7,6 +7,7 @@ use tch::Tensor;
 use super::merged_batch::MergedBatch;
 use super::micro_batches::{Batching, MicroBatch, PipelineAction, ReplicaBatch};
 use super::outputs::{CallOutputs, Outputs, SavedPass};
+use super::step::RoutingMetrics;
 use super::{micro_batches, outputs};
 use crate::fault::Result;
 use crate::frame::Rollout;
@@ -45,9 +46,9 @@ pub enum GradSource<'s> {
     Own(&'s mut dyn FnMut(&[OutputSlice]) -> Result<OutputGradients>),
 }
 
-/// Runs the backward passes, which accumulate into the gradient of `model`. For an MoE, returns [`RouterStats::balance`] of their
+/// Runs the backward passes, which accumulate into the gradient of `model`. For an MoE, returns the metrics of their
 /// tokens on all ranks.
-pub fn backward(passes: &mut [MergedForward], model: &mut Model, mut source: GradSource) -> Result<Option<f64>> {
+pub fn backward(passes: &mut [MergedForward], model: &mut Model, mut source: GradSource) -> Result<RoutingMetrics> {
     let whole = total_routing(passes, model);
     let count = passes.len();
     let mut own = RouterStats::default();
@@ -57,7 +58,10 @@ pub fn backward(passes: &mut [MergedForward], model: &mut Model, mut source: Gra
     // A replica without a last pass joins the gradient reduction here, before any other collective.
     model.last_backward(|_| ());
     let routing = model.config.routing.as_ref();
-    Ok(routing.and_then(|routing| own.joined(&model.groups, routing.experts).balance()))
+    Ok(routing.map_or_else(RoutingMetrics::default, |routing| RoutingMetrics {
+        drift: own.drift(&model.groups),
+        balance: own.joined(&model.groups, routing.experts).balance(),
+    }))
 }
 
 /// The routing of all passes' tokens, where the MoE balance loss needs it. A pass that is the only one needs no other.

@@ -1,5 +1,5 @@
 //! The metrics of a `train` node, as a list in a fixed order so that ranks can send it: the block's own metrics, then loss,
-//! gradient norm, learning rate, MoE balance, skipped updates and drift. NaN stands for no value.
+//! gradient norm, learning rate, MoE balance and routing drift, skipped updates and drift. NaN stands for no value.
 
 use rlhf_graph::{Graph, Train};
 
@@ -7,7 +7,7 @@ use super::drift::OwnSamples;
 use super::step::Update;
 use crate::frame::Frame;
 
-/// The means over an iteration's updates. The drift is that of the first update.
+/// The means over an iteration's updates. Drifts are those of the first update.
 pub fn summarize(train: &Train, updates: &[Update], lr: f64, skipped: Option<usize>) -> Vec<f64> {
     let mean = |of: &dyn Fn(&Update) -> f64| {
         let finite: Vec<f64> = updates.iter().map(of).filter(|x| x.is_finite()).collect();
@@ -19,21 +19,22 @@ pub fn summarize(train: &Train, updates: &[Update], lr: f64, skipped: Option<usi
         mean(&|u| u.loss),
         mean(&|u| u.grad_norm),
         lr,
-        mean(&|u| u.balance.unwrap_or(f64::NAN)),
+        mean(&|u| u.routing.balance.unwrap_or(f64::NAN)),
+        updates.first().and_then(|first| first.routing.drift).unwrap_or(f64::NAN),
         skipped.map_or(f64::NAN, |count| count as f64),
         drift.map_or(f64::NAN, |drift| drift.mean),
     ];
     own.chain(built_in).collect()
 }
 
-/// Logs the list in a frame. A balance or a count of skipped updates without a value is left out.
+/// Logs the list in a frame. An MoE metric or a count of skipped updates without a value is left out.
 pub fn record(graph: &Graph, train: &Train, numbers: &[f64], frame: &mut Frame) {
     let finite = numbers.iter().map(|x| x.is_finite().then_some(*x));
     let mut named = names(graph, train).into_iter().zip(finite);
     let own = named.by_ref().take(train.metrics.len());
     frame.metrics.extend(own);
     let is_shown = |(name, value): &(String, Option<f64>)| {
-        value.is_some() || ![".balance", ".skipped"].iter().any(|end| name.ends_with(end))
+        value.is_some() || ![".balance", ".routing_drift", ".skipped"].iter().any(|end| name.ends_with(end))
     };
     frame.late_metrics.extend(named.filter(is_shown));
 }
@@ -51,7 +52,7 @@ pub fn recorded(graph: &Graph, train: &Train, frame: &Frame) -> Vec<f64> {
 fn names(graph: &Graph, train: &Train) -> Vec<String> {
     let model = &graph.model(train.model).name;
     let drift = OwnSamples::of(graph, train).map(|_| "drift");
-    let late = ["loss", "grad_norm", "lr", "balance", "skipped"]
+    let late = ["loss", "grad_norm", "lr", "balance", "routing_drift", "skipped"]
         .into_iter()
         .chain(drift)
         .map(|what| format!("{model}.{what}"));

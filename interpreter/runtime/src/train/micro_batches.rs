@@ -127,6 +127,7 @@ impl MicroBatch {
             group,
             responses: vec![vec![]; parts.len() * group],
             env_tokens: vec![vec![]; parts.len() * group],
+            routing: vec![Default::default(); parts.len() * group],
         };
         let (mut placed, mut repeated) = (vec![], vec![]);
         for (prompt, part) in parts.iter().enumerate() {
@@ -135,6 +136,7 @@ impl MicroBatch {
                 let own = rollouts[response.call].held(response.index)?;
                 rows.prompts.resize(prompt + 1, own.prompt.clone());
                 (rows.responses[here], rows.env_tokens[here]) = (own.tokens.clone(), own.env_tokens.clone());
+                rows.routing[here] = rollouts[response.call].routing(response.index)?;
                 placed.push((here, response));
             }
             let first = part[0] / batch.group() * batch.group();

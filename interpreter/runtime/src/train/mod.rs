@@ -36,7 +36,7 @@ pub(crate) use forward::{forward, rescore};
 pub use loss::measure;
 pub(crate) use model_changes::ModelChanges;
 pub(crate) use outputs::distribution;
-pub use step::{OptimizerStep, Update, update};
+pub use step::{OptimizerStep, RoutingMetrics, Update, update};
 
 /// The code of a loss, a gradient or a learning rate that is not finite.
 const NOT_FINITE: &str = "R401";

@@ -20,12 +20,20 @@ pub struct Update {
     pub grad_norm: f64,
     /// Metrics in the order of the `train` block; none and NaN as NaN.
     pub metrics: Vec<f64>,
-    /// The load-balancing loss of an MoE before the step, without its weight.
-    pub balance: Option<f64>,
+    pub routing: RoutingMetrics,
     /// The drift from sampling before the step, where a rollout is the model's own.
     pub drift: Option<Drift>,
     /// Model outputs at which the loss was differentiated, each counted as often as it was: the cost of the loss on the host.
     pub differentiated: usize,
+}
+
+/// The measurements of an MoE's routers before a step.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct RoutingMetrics {
+    /// The load-balancing loss, without its weight.
+    pub balance: Option<f64>,
+    /// The share of the model's own sampled tokens for which a router now selects other experts.
+    pub drift: Option<f64>,
 }
 
 /// An optimizer with the settings of one step.

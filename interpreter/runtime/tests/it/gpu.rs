@@ -22,7 +22,8 @@ use rlhf_runtime::generate::{
     CacheSize, Generated, GenerationRequest, MAX_ROWS, SampleKey, Sampling, TokenizerInfo, generate, slow_path,
 };
 use rlhf_runtime::model::{
-    AdamW, BaseFormat, Dtype, HeadKind, LivePass, LoraConfig, Model, ModelPart, MomentFormat, WeightFiles, WeightInit,
+    AdamW, BaseFormat, Dtype, HeadKind, LivePass, LoraConfig, Model, ModelPart, MomentFormat, RoutingDetail,
+    WeightFiles, WeightInit,
 };
 use tch::{Device, Kind, Tensor};
 
@@ -112,6 +113,7 @@ fn rows() -> TokenBatch {
         group: 3,
         responses: vec![ids(3, 12), ids(4, 2), ids(5, 1), ids(6, 7), vec![], ids(7, 5)],
         env_tokens: vec![],
+        routing: vec![],
     }
 }
 
@@ -231,6 +233,7 @@ fn nested_prefixes_in_bf16_are_attended_to_as_on_the_cpu() -> Outcome {
         group: 4,
         responses: (0..8).map(|i| after(ids(i / 2, i % 3), i + 9, 3)).collect(),
         env_tokens: vec![],
+        routing: vec![],
     };
     let single = rows().select_part(0..1);
     for (name, window, rows) in [
@@ -338,6 +341,7 @@ fn sample(model: &Model, sampling: &Sampling) -> Result<Generated, rlhf_runtime:
         key: SampleKey { seed: 11, call: 5, iteration: 2 },
         max_rows: MAX_ROWS,
         cache: CacheSize::UNLIMITED,
+        routing: Some(RoutingDetail::Experts),
     };
     let ending = TokenizerInfo {
         eos: &[2, 7],
@@ -345,6 +349,30 @@ fn sample(model: &Model, sampling: &Sampling) -> Result<Generated, rlhf_runtime:
         decode: &|ids| ids.iter().map(|n| char::from(b'a' + (n % 26) as u8)).collect(),
     };
     generate(model, ending, &request, &mut |_| true)
+}
+
+/// The responses of [`sample`] with their prompts and their routing.
+fn sampled_rows(sampled: &Generated) -> TokenBatch {
+    TokenBatch {
+        prompts: [5, 1].map(|len| ids(len, len).into()).to_vec(),
+        group: 2,
+        responses: sampled.responses.clone(),
+        env_tokens: vec![],
+        routing: sampled.routing.iter().map(|records| records[..].into()).collect(),
+    }
+}
+
+#[test]
+fn a_gpu_records_the_routing_that_a_cpu_records() -> Outcome {
+    if !has_gpu() {
+        return Ok(());
+    }
+    // Two rounds of steps, within which some responses end.
+    let sampling = Sampling { max_tokens: 12, ..Sampling::default() };
+    let expected = sample(&model("mixtral", Dtype::F32, Device::Cpu)?, &sampling)?.routing;
+    assert_eq!(expected.len(), 4);
+    assert_eq!(sample(&model("mixtral", Dtype::F32, GPU)?, &sampling)?.routing, expected);
+    Ok(())
 }
 
 #[test]
@@ -461,13 +489,7 @@ fn slow_an_moe_decodes_in_a_cuda_graph_what_it_scores() -> Outcome {
         assert_eq!(slow_path(&model), None, "{name}");
         let sampled = sample(&model, &sampling)?;
         assert_eq!(captured()? - before, 1, "{name}");
-        let rows = TokenBatch {
-            prompts: [5, 1].map(|len| ids(len, len).into()).to_vec(),
-            group: 2,
-            responses: sampled.responses,
-            env_tokens: vec![],
-        };
-        let scored = model.score(&rows, 1.0, false).logp;
+        let scored = model.score(&sampled_rows(&sampled), 1.0, false).logp;
         let off = relative(&Tensor::from_slice(&sampled.logp), &scored);
         println!("{name} {off}");
         assert!(off < 0.05, "{name}: {off}");

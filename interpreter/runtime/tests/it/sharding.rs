@@ -55,6 +55,7 @@ fn rows() -> TokenBatch {
         group: 2,
         responses: vec![vec![1, 2, 3], vec![4], vec![], vec![11, 12], vec![13, 14, 15, 16], vec![17]],
         env_tokens: vec![],
+        routing: vec![],
     }
 }
 

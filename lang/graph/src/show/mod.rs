@@ -56,6 +56,9 @@ fn describe(graph: &Graph, id: NodeId) -> String {
             if sampling.scored_truncation().is_some() {
                 text += ", renormalized";
             }
+            if sampling.replay_routing {
+                text += ", routing replayed";
+            }
             match *stale {
                 super::Stale::Plain(0) => {}
                 super::Stale::Plain(_) => text += ", one version old",

@@ -14,6 +14,8 @@ use crate::ops::router::{route_row, sigmoid};
 pub(super) struct CpuMlp {
     activated: Panels,
     out: Panels,
+    /// The experts that the current pass has selected, `[MoE layers, rows, k]`.
+    pub selected: Vec<i64>,
 }
 
 impl CpuMlp {
@@ -34,6 +36,7 @@ impl CpuMlp {
         for (row, logits) in logits(&op.logits).chunks(op.router.experts).enumerate() {
             for (expert, weight) in route_row(op, logits) {
                 routed[expert].push((row, weight));
+                self.selected.push(expert as i64);
             }
         }
         self.out.widen(sum.features());

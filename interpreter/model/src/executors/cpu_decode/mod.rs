@@ -77,6 +77,11 @@ impl<'m> CpuExecutor<'m> {
         &self.work.residual
     }
 
+    /// The experts that the last [`CpuExecutor::forward`] has selected, i64 `[local MoE layers, tokens, k]`.
+    pub fn selected_experts(&self) -> Tensor {
+        Tensor::from_slice(&self.work.mlp.selected).view(self.model.selection_shape(self.work.residual.rows() as i64))
+    }
+
     pub fn kv_cache(&self) -> &KvCache {
         &self.work.attention.cache
     }
@@ -105,6 +110,7 @@ impl<'m> CpuExecutor<'m> {
         begin_states(&mut work.states, places);
         work.attention.reserve(&self.model.config, places);
         work.residual.resize(places.len());
+        work.mlp.selected.clear();
         match &self.embedding {
             Some(embedding) => {
                 embedding.forward(tokens, places, &mut work.residual);

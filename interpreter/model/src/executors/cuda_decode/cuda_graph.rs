@@ -70,6 +70,8 @@ pub(super) struct StepBuffers {
     pub softcapped: Option<Tensor>,
     /// Partial results of split-KV attention.
     pub scratch: Tensor,
+    /// The selected experts, i64 `[local MoE layers, rows, k]`.
+    pub selected: Tensor,
 }
 
 impl CudaGraphStep {
@@ -94,6 +96,11 @@ impl CudaGraphStep {
 
     pub fn rows(&self) -> usize {
         self.buffers.rows as usize
+    }
+
+    /// The experts that the last step has selected, i64 `[local MoE layers, rows, k]`.
+    pub fn selected_experts(&self) -> &Tensor {
+        &self.buffers.selected
     }
 
     /// Assigns sequences to the first rows for the next `steps` steps, by refilling the tables in place.
@@ -181,6 +188,7 @@ impl StepBuffers {
             logits: matrix(vocabulary, logits_kind(kind, device)),
             softcapped: config.logit_cap.map(|_| matrix(vocabulary, Kind::Float)),
             scratch: matrix(0, Kind::Float).flatten(0, 1),
+            selected: Tensor::empty(model.selection_shape(rows), (Kind::Int64, device)),
         }
     }
 

@@ -120,6 +120,7 @@ impl CudaExecutor<'_> {
         let model = self.model;
         let buffers = &step.buffers;
         let mut numbering = StateLayers::default();
+        let mut selected = vec![];
         for (layer, params) in model.layout.descriptions.iter().zip(&model.weights.layers) {
             for blocks in layer.blocks.chunks(1 + usize::from(layer.is_parallel)) {
                 for (block, input) in blocks.iter().zip(&buffers.inputs) {
@@ -127,9 +128,12 @@ impl CudaExecutor<'_> {
                 }
                 for (block, input) in blocks.iter().zip(&buffers.inputs) {
                     let x = kernel_fault(self.ops(block, params, input, step, &mut numbering))?;
-                    self.output(block, params, &x, buffers)?;
+                    self.output(block, params, &x, buffers, &mut selected)?;
                 }
             }
+        }
+        if !selected.is_empty() {
+            let _ = Tensor::stack_out(&buffers.selected, &selected, 0);
         }
         if !model.shard.is_last() {
             return Ok(());
@@ -189,8 +193,15 @@ impl CudaExecutor<'_> {
         Ok(values.swap_remove(block.result()))
     }
 
-    /// Adds a block's output to the residual.
-    fn output(&self, block: &Block, params: &[Weight], x: &Tensor, buffers: &StepBuffers) -> Result<()> {
+    /// Adds a block's output to the residual. `selected` receives an MoE's experts.
+    fn output(
+        &self,
+        block: &Block,
+        params: &[Weight],
+        x: &Tensor,
+        buffers: &StepBuffers,
+        selected: &mut Vec<Tensor>,
+    ) -> Result<()> {
         let mut residual = buffers.residual.shallow_clone();
         let is_fused = block.post_norm.is_none() && self.model.shard.tp.count == 1;
         let mut row_parallel = |op: &LinearOp, x: &Tensor| {
@@ -217,7 +228,11 @@ impl CudaExecutor<'_> {
                 }
                 row_parallel(&op.down, &activated)
             }
-            Output::Moe(op) => (moe::forward(op, params, x, None).0, None),
+            Output::Moe(op) => {
+                let routes = moe::route(op, params, x);
+                selected.push(routes.experts.shallow_clone());
+                (moe::forward(op, params, x, routes, None).0, None)
+            }
         };
         let is_added = sum.data_ptr() == residual.data_ptr();
         if !is_added {

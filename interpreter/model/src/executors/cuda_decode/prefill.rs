@@ -55,7 +55,7 @@ impl CudaExecutor<'_> {
                 None
             })
         };
-        let observers = Observers { router_stats: None, state: Some(state) };
+        let observers = Observers { state: Some(state), ..Observers::default() };
         let residual = executor.forward(model, observers);
         kernel_fault(launched)?;
         let is_last = model.shard.is_last();

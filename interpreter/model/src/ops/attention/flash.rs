@@ -243,6 +243,7 @@ mod tests {
             prompts: prompts.into_iter().map(Into::into).collect(),
             responses,
             env_tokens: vec![],
+            routing: vec![],
         };
         Packed::whole(&rows, PrefixSharing::Prefixes).branches
     }

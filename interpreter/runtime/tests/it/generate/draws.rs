@@ -32,7 +32,7 @@ fn sampled_and_scored(model: &Model, scorer: &Model) -> Result<(Vec<f32>, Vec<f3
     let prompts = prompts(&[&[5, 9, 31], &[17], &[40, 3, 3, 8, 22, 1, 19]]);
     let sampling = Sampling { temperature: 0.7, top_p: Some(0.9), max_tokens: 24, ..Sampling::default() };
     let generated = run(model, &prompts, 4, &sampling)?;
-    let rows = TokenBatch { prompts, group: 4, responses: generated.responses, env_tokens: vec![] };
+    let rows = TokenBatch { prompts, group: 4, responses: generated.responses, env_tokens: vec![], routing: vec![] };
     let scored = flat(&scorer.score(&rows, 0.7, false).logp)?;
     assert_eq!(scored.len(), generated.logp.len());
     Ok((generated.logp, scored))
@@ -100,6 +100,7 @@ fn a_response_depends_on_neither_the_batch_nor_its_bounds() -> Outcome {
             key: KEY,
             max_rows,
             cache: CacheSize::UNLIMITED,
+            routing: None,
         };
         let part = ask(&model, &request, &[])?;
         let range = first * group..(first + count) * group;
@@ -130,6 +131,7 @@ fn long_prompts_give_the_same_samples_whatever_is_computed_beside_them() -> Outc
             key: KEY,
             max_rows: MAX_ROWS,
             cache: CacheSize::UNLIMITED,
+            routing: None,
         };
         assert_eq!(ask(&model, &request, &[])?.responses, all.responses[2 * row..2 * row + 2]);
     }
@@ -152,6 +154,7 @@ fn the_same_key_draws_the_same_and_every_part_of_it_matters() -> Outcome {
             key,
             max_rows: MAX_ROWS,
             cache: CacheSize::UNLIMITED,
+            routing: None,
         };
         ask(&model, &request, &[])
     };

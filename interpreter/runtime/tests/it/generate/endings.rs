@@ -53,6 +53,7 @@ fn rows_of_the_head_without_a_token_are_never_drawn() -> Outcome {
             key: KEY,
             max_rows: MAX_ROWS,
             cache: CacheSize::UNLIMITED,
+            routing: None,
         };
         let generated = ask(&model, &request, &padding)?;
         let mut tokens = generated.responses.iter().flatten();
@@ -106,6 +107,7 @@ fn a_poll_that_says_no_ends_the_call_with_what_there_is() -> Outcome {
         key: KEY,
         max_rows: 2,
         cache: CacheSize::UNLIMITED,
+        routing: None,
     };
     let ending = TokenizerInfo { eos: &[2], padding_ids: &[], decode: &letters };
     let mut seen = Vec::new();

@@ -40,6 +40,7 @@ fn twenty_prompts_continue_as_in_transformers() -> Outcome {
         key: KEY,
         max_rows: MAX_ROWS,
         cache: CacheSize::UNLIMITED,
+        routing: None,
     };
     let ending = TokenizerInfo { eos: &expected.eos, padding_ids: &[], decode: &letters };
     let generated = generate(&model, ending, &request, &mut |_| true)?;

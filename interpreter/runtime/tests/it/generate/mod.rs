@@ -51,6 +51,7 @@ fn run(model: &Model, prompts: &[Arc<[u32]>], group: usize, sampling: &Sampling)
         key: KEY,
         max_rows: MAX_ROWS,
         cache: CacheSize::UNLIMITED,
+        routing: None,
     };
     ask(model, &request, &[])
 }

@@ -20,6 +20,7 @@ fn sample(model: &Model, limit: usize, cache: CacheSize) -> Result<(Generated, G
         key: KEY,
         max_rows: 16,
         cache,
+        routing: None,
     };
     let ending = TokenizerInfo { eos: &[2], padding_ids: &[], decode: &letters };
     let mut seen = GenerationProgress::default();

@@ -91,6 +91,7 @@ fn draw(model: &Model, sampling: &Sampling) -> Result<Generated, Fault> {
         key: KEY,
         max_rows: 6,
         cache: CacheSize::UNLIMITED,
+        routing: None,
     };
     let drawn = ask(model, &request, &PADDING_IDS)?;
     let mut tokens = drawn.responses.iter().flatten();
@@ -189,6 +190,7 @@ fn a_call_that_fails_or_is_stopped_does_so_on_all_ranks_and_leaves_nothing_behin
                     key: KEY,
                     max_rows: MAX_ROWS,
                     cache: CacheSize::UNLIMITED,
+                    routing: None,
                 };
                 let ending = TokenizerInfo { eos: &[2], padding_ids: &[], decode: &letters };
                 let few = &mut |now: GenerationProgress| now.tokens < 7;

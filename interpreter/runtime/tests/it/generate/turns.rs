@@ -5,6 +5,7 @@ use rlhf_runtime::batch::{EnvTokens, TokenBatch};
 use rlhf_runtime::generate::{
     CacheSize, EngineLoad, Environment, GenerationProgress, Observation, Turn, generate_episodes,
 };
+use rlhf_runtime::model::{LivePass, RoutingDetail};
 
 use super::*;
 
@@ -74,10 +75,13 @@ fn play_within(model: &Model, max_rows: usize, slowest: usize, tokens: usize) ->
         key: KEY,
         max_rows,
         cache: CacheSize { tokens, ..CacheSize::UNLIMITED },
+        routing: Some(RoutingDetail::Experts),
     };
     let mut echo = Echo { prompts: prompts.clone(), slowest, coming: vec![], env_tokens: vec![vec![]; 9] };
-    let Generated { responses, logp, .. } = generate_episodes(model, ENDING, &request, &mut echo, &mut within_pages)?;
-    Ok((TokenBatch { prompts, group: GROUP, responses, env_tokens: echo.env_tokens }, logp))
+    let Generated { responses, logp, routing, .. } =
+        generate_episodes(model, ENDING, &request, &mut echo, &mut within_pages)?;
+    let routing = routing.into_iter().map(Into::into).collect();
+    Ok((TokenBatch { prompts, group: GROUP, responses, env_tokens: echo.env_tokens, routing }, logp))
 }
 
 #[test]
@@ -98,6 +102,17 @@ fn slow_delays_batch_sizes_and_preemption_change_no_bit_and_scoring_agrees() -> 
         assert_eq!(scored.len(), logp.len());
         assert!(scored.iter().zip(&logp).all(|(a, b)| (a - b).abs() < 1e-4), "{name}");
     }
+    Ok(())
+}
+
+#[test]
+fn the_routing_of_preempted_episodes_is_that_of_a_training_pass() -> Outcome {
+    let model = load("mixtral", Dtype::F32)?;
+    let (mut rows, _) = play_within(&model, 6, 4, 4 * PAGE)?;
+    let drift = |rows: &TokenBatch| LivePass::forward(&model, rows, 1.0, false).router_stats()?.drift(&model.groups);
+    assert_eq!(drift(&rows), Some(0.0));
+    rows.responses.iter_mut().for_each(|tokens| tokens.reverse());
+    assert!(drift(&rows) > Some(0.5));
     Ok(())
 }
 
@@ -144,6 +159,7 @@ fn other_responses_decode_between_the_chunks_of_a_long_reply() -> Outcome {
         key: KEY,
         max_rows: MAX_ROWS,
         cache: CacheSize::UNLIMITED,
+        routing: None,
     };
     let reply: Vec<u32> = (0..2000).map(|i| i * i % 48).collect();
     let mut environment = OneLongReply { reply: Some(reply.clone()), coming: vec![] };
@@ -159,7 +175,13 @@ fn other_responses_decode_between_the_chunks_of_a_long_reply() -> Outcome {
     let mut env_tokens = vec![vec![]; 8];
     let turn = generated.responses[0].iter().position(|token| ENDING.eos.contains(token));
     env_tokens[0].push(EnvTokens { thread: 0, before: turn.ok_or("a turn")? + 1, tokens: reply });
-    let rows = TokenBatch { prompts: request.prompts.to_vec(), group: 8, responses: generated.responses, env_tokens };
+    let rows = TokenBatch {
+        prompts: request.prompts.to_vec(),
+        group: 8,
+        responses: generated.responses,
+        env_tokens,
+        routing: vec![],
+    };
     let scored = Vec::<f32>::try_from(model.score(&rows, 1.0, false).logp)?;
     assert!(scored.iter().zip(&generated.logp).all(|(a, b)| (a - b).abs() < 1e-3));
     Ok(())
@@ -180,6 +202,7 @@ fn a_response_enters_when_another_ends_and_takes_its_pages() -> Outcome {
         key: KEY,
         max_rows: 16,
         cache: CacheSize::UNLIMITED,
+        routing: None,
     };
     let (mut looks, mut last) = (0, GenerationProgress::default());
     let ending = TokenizerInfo { eos: &[2, 3], ..ENDING };

@@ -117,6 +117,7 @@ impl Scenario {
             key: SampleKey { seed: 11, call: 5, iteration: 2 },
             max_rows: MAX_ROWS,
             cache: self.cache,
+            routing: None,
         };
         let ending = TokenizerInfo { eos: &[], padding_ids: &[], decode: &|ids| "x".repeat(ids.len()) };
         let mut environment =
@@ -136,6 +137,7 @@ impl Scenario {
             group: self.group,
             responses: generated.responses,
             env_tokens: environment.env_tokens,
+            routing: vec![],
         };
         Ok(Played { rows, logp: generated.logp, progress })
     }

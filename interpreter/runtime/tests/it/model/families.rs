@@ -49,6 +49,7 @@ fn long_prompts_and_responses_are_packed_as_plain_sequences() -> Outcome {
             group: 2,
             responses: vec![ids(3, 20), ids(4, 2), ids(5, 1), ids(6, 33)],
             env_tokens: vec![],
+            routing: vec![],
         };
         let scored = f.model.score(&rows, 1.0, false).logp;
         let mut from = 0;
@@ -83,6 +84,7 @@ fn the_load_balancing_loss_and_its_gradient_equal_transformers() -> Outcome {
             group: 1,
             responses: vec![rest.to_vec()],
             env_tokens: vec![],
+            routing: vec![],
         };
         let live = LivePass::forward(&f.model, &rows, 1.0, false);
         let balance = live.router_stats().and_then(|router_stats| router_stats.balance()).ok_or("has experts")?;

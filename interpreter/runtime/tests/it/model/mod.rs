@@ -54,6 +54,7 @@ fn expected(name: &str) -> Result<Expected, Box<dyn std::error::Error>> {
         group: serde_json::from_value(json["group"].clone())?,
         responses: serde_json::from_value(json["responses"].clone())?,
         env_tokens: vec![],
+        routing: vec![],
     };
     let tensors = Tensor::read_safetensors(dir.join("expected.safetensors"))?;
     Ok(Expected {

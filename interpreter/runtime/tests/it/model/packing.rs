@@ -25,6 +25,7 @@ fn rows(prompts: &[usize], group: usize, responses: &[usize]) -> TokenBatch {
         group,
         responses: (responses.iter().enumerate()).map(|(i, &len)| tokens(100 + i as u32, len)).collect(),
         env_tokens: vec![],
+        routing: vec![],
     }
 }
 
@@ -151,6 +152,7 @@ fn slow_sequences_that_begin_alike_score_and_train_as_they_do_alone() -> Outcome
         group: 6,
         responses: (0..54).map(binary).collect(),
         env_tokens: vec![],
+        routing: vec![],
     };
     // Half of the tokens have a gradient of zero, and so do some whole responses.
     let (grads, offsets) = (Tensor::arange(rows.tokens() as i64, tch::kind::FLOAT_CPU).sin().relu(), rows.offsets());

@@ -98,6 +98,7 @@ fn long_rows_score_as_plain_sequences() -> Outcome {
         group: 2,
         responses: vec![ids(3, 200), ids(4, 1), ids(5, 90), ids(6, 2)],
         env_tokens: vec![],
+        routing: vec![],
     };
     let found = model.values(&rows, ValuedStates::All);
     let offsets = rows.offsets();
@@ -109,6 +110,7 @@ fn long_rows_score_as_plain_sequences() -> Outcome {
                 group: 1,
                 responses: vec![vec![]],
                 env_tokens: vec![],
+                routing: vec![],
             };
             let plain = model.values(&alone, ValuedStates::After).after.double_value(&[0]);
             let packed = if t < response.len() {
@@ -132,6 +134,7 @@ fn rows_without_a_token_have_a_score_and_no_value() -> Outcome {
         group: 1,
         responses: vec![vec![], vec![]],
         env_tokens: vec![],
+        routing: vec![],
     };
     let before = ScalarPass::forward(&model, &rows, ValuedStates::Before);
     assert_eq!(before.values().before.size(), [0]);

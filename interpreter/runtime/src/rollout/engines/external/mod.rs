@@ -168,6 +168,7 @@ impl External<'_> {
             logp: sequences.iter().flat_map(|s| s.logp.iter().copied()).collect(),
             finished: sequences.iter().map(|s| s.finished).collect(),
             responses: sequences.into_iter().map(|mut s| s.tokens.split_off(s.tokens.len() - s.logp.len())).collect(),
+            routing: vec![],
             complete: progress.done == progress.rows,
         };
         Ok((generated, with_bans))
