@@ -91,8 +91,8 @@ JOBS = {
     "moe-ep": made_up(
         PROGRAMS / "grpo.rlhf",
         {"base": "Qwen3-30B-A3B"},
-        "4 layers of Qwen3-30B-A3B, GRPO, 8 × 8 responses of up to 4,096 tokens, experts divided between two replicas",
-        params={"batch": "8", "limit": "4096"},
+        "4 layers of Qwen3-30B-A3B, GRPO, 8 × 8 responses of up to 4,096 tokens, ep 2, routing replay, an f32 residual",
+        params={"batch": "8", "limit": "4096", "low_drift": "true"},
         flags=("--layout", "d2e2z1"),
         layers=4,
         gpus=2,

@@ -61,6 +61,7 @@ FEATURES = {
     "bf16": Feature(0.08),
     # The dtype comes from `--dtype` rather than from the declarations.
     "dtype_flag": Feature(0.5),
+    "f32_residual": Feature(0.5),
     "adam_8bit": Feature(0.1),
     "weight_decay": Feature(0.3),
     "reference": Feature(0.5, ["frozen", "ema", "ema", "periodic"]),
@@ -193,6 +194,8 @@ def consistent(drawn: Features) -> Features:
     if get("bf16"):
         # The server computes in f32, which a probe of these random weights can tell from bf16.
         drop("engine")
+    else:
+        drop("f32_residual")
     if not get("selection"):
         drop("train_over_selection")
     if get("environment"):

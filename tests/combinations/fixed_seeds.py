@@ -49,7 +49,7 @@ def covered(case: Case) -> set[str]:
     # Too little of a bf16 run is compared for it to stand for its other features.
     if features.get("bf16"):
         on_gpu = {f"scenario {case.seed % SCENARIO_PERIOD}"} if scenario(case.seed).get("bf16") == [True] else set()
-        return {"bf16: True", *on_gpu}
+        return {*(f"{name}: True" for name in ("bf16", "f32_residual") if name in features), *on_gpu}
     labels = {f"scenario {case.seed % SCENARIO_PERIOD}", *(f"{name}: {value}" for name, value in features.items())}
     for call, mesh in case.plan.items():
         labels |= {f"setting {name}: {value}" for name, value in mesh.settings.items()}

@@ -346,7 +346,8 @@ class Program:
         dtype = "dtype: bf16" if self.get("bf16") else "dtype: f32" if self.get("cuda") else None
         dtype = None if self.get("dtype_flag") else dtype
         start = f"{SFT_RUN}/policy-adapter" if name == "policy" and self.get("from_adapter") else family
-        arguments = ", ".join(filter(None, [f'"./{start}"', *options, dtype]))
+        residual = "f32_residual: true" if self.get("f32_residual") else None
+        arguments = ", ".join(filter(None, [f'"./{start}"', *options, dtype, residual]))
         self.items.append(f"model {name} = {head}({arguments})")
 
     def trained_model(self, name: str, head: str, *options: str | None) -> None:

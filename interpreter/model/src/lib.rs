@@ -122,6 +122,8 @@ pub struct ModelPart {
     /// Storage of the layers' matrices.
     pub base: BaseFormat,
     pub rounding: Rounding,
+    /// Whether the residual stream is in f32 at least. Its gradient stays in the model's dtype.
+    pub f32_residual: bool,
 }
 
 impl ModelPart {
@@ -133,6 +135,7 @@ impl ModelPart {
             device: Device::Cpu,
             base: BaseFormat::Full,
             rounding: Rounding::default(),
+            f32_residual: false,
         }
     }
 
@@ -147,6 +150,7 @@ impl ModelPart {
             device,
             base: BaseFormat::Full,
             rounding: Rounding::default(),
+            f32_residual: false,
         }))
     }
 }
@@ -177,6 +181,7 @@ pub struct Model {
     offload_buffer: OffloadBuffer,
     dtype: Dtype,
     rounding: Rounding,
+    f32_residual: bool,
 }
 
 impl Model {
@@ -231,6 +236,7 @@ impl Model {
             config: whole.clone(),
             shard: part.shard,
             rounding: part.rounding,
+            f32_residual: part.f32_residual,
             groups: part.groups.clone(),
             layout: Arc::new(layout),
             zero_shards: shares,
@@ -260,6 +266,7 @@ impl Model {
             config: self.config.clone(),
             shard: self.shard,
             rounding: self.rounding,
+            f32_residual: self.f32_residual,
             groups: self.groups.clone(),
             layout: self.layout.clone(),
             zero_shards: shares,
@@ -414,6 +421,11 @@ impl Model {
     /// The parameters' device. A pass takes its tokens from the host and returns its results there.
     pub fn device(&self) -> Device {
         self.flat.device()
+    }
+
+    /// The dtype of the residual stream in passes on tensors. CPU decoding always has f32.
+    fn residual_kind(&self) -> Kind {
+        if self.f32_residual { self.dtype.wide().kind() } else { self.dtype.kind() }
     }
 
     /// The dtype of the parameters.

@@ -54,6 +54,8 @@ pub struct ModelShape {
 pub struct PassShape {
     /// Whether training adds an MoE balance loss, which keeps groups whole.
     pub has_balance_loss: bool,
+    /// Whether the residual stream is in f32, whatever the dtype.
+    pub f32_residual: bool,
     /// Whether its checkpoint is an adapter, whose terms a frozen copy holds beside the shared base.
     pub starts_from_adapter: bool,
     /// Whether LoRA leaves its experts without adapters.
@@ -230,6 +232,7 @@ impl ModelShape {
             mixers,
             passes: PassShape {
                 has_balance_loss: config.balance().is_some(),
+                f32_residual: false,
                 starts_from_adapter: false,
                 servers_read_adapters: crate::weight_sync::servers_read_adapters(config),
                 has_frozen_experts: totals.has_bare_linears,
@@ -250,6 +253,7 @@ impl ModelShape {
 
     /// The shape with the options of a model's declaration.
     pub fn declared(mut self, model: &Model) -> ModelShape {
+        self.passes.f32_residual = model.f32_residual;
         if let Some(weight) = model.balance {
             self.passes.has_balance_loss = weight > 0.0 && self.experts > 0;
         }

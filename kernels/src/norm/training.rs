@@ -21,7 +21,19 @@ const PARTS: i64 = 1024;
 impl Variant {
     /// Normalises each row of `x`, `[rows, width]`.
     pub fn norm(&self, rule: &Norm, x: &Tensor, weight: &Tensor, bias: Option<&Tensor>) -> Result<Tensor, String> {
-        let mut y = x.empty_like();
+        self.norm_as(x.kind(), rule, x, weight, bias)
+    }
+
+    /// [`Variant::norm`] with a result of dtype `kind`.
+    pub fn norm_as(
+        &self,
+        kind: Kind,
+        rule: &Norm,
+        x: &Tensor,
+        weight: &Tensor,
+        bias: Option<&Tensor>,
+    ) -> Result<Tensor, String> {
+        let mut y = Tensor::empty(x.size(), (kind, x.device()));
         match self.or_fallback(FastPath::Norm) {
             Variant::Reference => {
                 let mut normed = standard(rule, &widened(x)).0 * (widened(weight) + rule.offset);

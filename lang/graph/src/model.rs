@@ -25,6 +25,9 @@ pub struct Model {
     /// Weight of the MoE load-balancing loss; `None` leaves it to the checkpoint's `config.json`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub balance: Option<f64>,
+    /// Whether the residual stream of a bf16 model is in f32. A frozen model takes its origin's.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub f32_residual: bool,
     /// Weight initialisation.
     pub init: Init,
     /// The declaration.

@@ -429,7 +429,7 @@ impl<'t> Reader<'_, 't> {
         match call.as_ref().and_then(|c| c.label.as_deref()) {
             Some("dtype") => Context::Words(&["f32", "bf16"]),
             Some("per") => Context::Words(&["token", "response"]),
-            Some("biased" | "shuffle") => Context::Words(&["true", "false"]),
+            Some("biased" | "shuffle" | "f32_residual" | "replay_routing") => Context::Words(&["true", "false"]),
             Some("rounding") => Context::Words(&["stochastic", "nearest"]),
             Some("optim") => Context::Words(&["adamw"]),
             _ => Context::Value(call),

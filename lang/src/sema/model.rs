@@ -54,6 +54,7 @@ impl Sema<'_> {
             optim: None,
             lora: None,
             balance: None,
+            f32_residual: false,
             init,
             span: m.name.span,
         })
@@ -137,6 +138,7 @@ impl Sema<'_> {
                 label("init"),
                 label("per"),
                 label("balance"),
+                label("f32_residual"),
             ],
             _ => &[
                 optional("checkpoint"),
@@ -145,6 +147,7 @@ impl Sema<'_> {
                 label("lora"),
                 label("init"),
                 label("balance"),
+                label("f32_residual"),
             ],
         };
         let Some(found) = self.arguments("E016", callee, args, slots) else {
@@ -165,7 +168,12 @@ impl Sema<'_> {
         if let Some(e) = found.get(3).copied().flatten() {
             self.graph.models[id.0 as usize].lora = self.lora(e);
         }
-        if let Some(e) = found.last().copied().flatten().filter(|_| !frozen) {
+        let named = |name: &str| found[slots.iter().position(|slot| slot.name == name)?];
+        if let Some(e) = named("f32_residual") {
+            self.graph.models[id.0 as usize].f32_residual =
+                self.bool_of(e, &mut Env::of(0), "f32_residual") == Some(true);
+        }
+        if let Some(e) = named("balance") {
             let is_weight = |v: f64| v >= 0.0 && v.is_finite();
             self.graph.models[id.0 as usize].balance =
                 self.real_where(e, &mut Env::of(0), "balance", is_weight, "0 or more");

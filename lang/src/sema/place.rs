@@ -35,7 +35,7 @@ const SETTINGS: [(&str, SettingType); 11] = [
 ];
 
 /// Settings that change results, and where each belongs.
-const RESULT_SETTINGS: [(&str, &str); 19] = [
+const RESULT_SETTINGS: [(&str, &str); 20] = [
     ("temperature", "`generate(…)`"),
     ("top_p", "`generate(…)`"),
     ("min_p", "`generate(…)`"),
@@ -52,6 +52,7 @@ const RESULT_SETTINGS: [(&str, &str); 19] = [
     ("dtype", "`model …`"),
     ("lora", "`model …`"),
     ("balance", "`model …`"),
+    ("f32_residual", "`model …`"),
     ("lr", "`adamw(…)`"),
     ("rounding", "`adamw(…)`"),
     ("seed", "`rlhf run --seed`"),

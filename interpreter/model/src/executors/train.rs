@@ -27,6 +27,8 @@ use crate::{Model, Packed, ProcessGroups, RouterStats, unwind_if_lost};
 #[derive(Debug)]
 pub struct TrainExecutor {
     tp: TensorParallel,
+    /// The dtype of activations; the residual may be wider.
+    kind: Kind,
     /// The model's groups, if replicas divide its experts.
     expert_replicas: Option<ProcessGroups>,
     embedding: EmbeddingLookup,
@@ -99,6 +101,7 @@ impl TrainExecutor {
         let plan = |shape| PackedAttention::new(shape, &packed.branches, context, like);
         TrainExecutor {
             tp,
+            kind: model.flat.kind(),
             expert_replicas: model.exchanges_tokens().then(|| model.groups.clone()),
             embedding: EmbeddingLookup::new(model, packed),
             rope: RopeTables::new(&model.config, &packed.positions, device),
@@ -182,7 +185,7 @@ impl TrainExecutor {
     ) {
         let mut d_x = match d_output {
             Some(d_output) => self.tp.local_rows(&d_output).contiguous(),
-            None => self.receive(model, 1),
+            None => self.receive(model, 1, self.kind),
         };
         let is_filler = self.shard.as_ref().is_some_and(|shard| shard.is_filler);
         let balance = model.config.balance().filter(|_| !is_filler);
@@ -327,7 +330,7 @@ impl TrainExecutor {
         }
         let row_parallel = |op: &LinearOp, x: &Tensor| {
             let linear = Linear::new(op, params);
-            if self.tp.is_alone() && block.post_norm.is_none() {
+            if self.tp.is_alone() && block.post_norm.is_none() && residual.kind() == self.kind {
                 return (linear.forward_onto(residual, x), None);
             }
             let out = biased(self.tp.reduce(linear.product(x)), linear.bias());
@@ -435,7 +438,7 @@ impl TrainExecutor {
     fn normed(&self, block: &Block, params: &[Weight], x: &Tensor) -> Tensor {
         match &block.norm {
             Some(op) => self.tp.gather(&norm::forward(op, params, x)),
-            None => self.tp.gather(x),
+            None => self.tp.gather(&x.to_kind(self.kind)),
         }
     }
 
@@ -458,7 +461,12 @@ impl TrainExecutor {
 
     /// The residual before the first local layer.
     fn input(&self, model: &Model) -> Tensor {
-        if model.shard.is_first() { self.embedding.forward(model, &self.tp) } else { self.receive(model, -1) }
+        let kind = model.residual_kind();
+        if model.shard.is_first() {
+            self.embedding.forward(model, &self.tp).to_kind(kind)
+        } else {
+            self.receive(model, -1, kind)
+        }
     }
 
     /// Sends the residual to the next pipeline stage; on the last one, all-gathers it.
@@ -471,10 +479,10 @@ impl TrainExecutor {
     }
 
     /// Receives the residual, or its gradient, from the pipeline stage at this offset.
-    fn receive(&self, model: &Model, offset: isize) -> Tensor {
+    fn receive(&self, model: &Model, offset: isize, kind: Kind) -> Tensor {
         let stages = &model.groups.stages;
         let shape = [self.tp.local_tokens(), model.config.hidden as i64];
-        let x = Tensor::empty(shape, (model.flat.kind(), model.device()));
+        let x = Tensor::empty(shape, (kind, model.device()));
         if x.numel() > 0 {
             unwind_if_lost(stages.receive(&x, stages.place().wrapping_add_signed(offset)));
         }
@@ -491,10 +499,11 @@ fn send(model: &Model, x: &Tensor, offset: isize) {
 }
 
 /// `residual + post_norm(out)`, and the post-norm's input where there is one.
-fn added(block: &Block, params: &[Weight], mut out: Tensor, residual: &Tensor) -> (Tensor, Option<Tensor>) {
+fn added(block: &Block, params: &[Weight], out: Tensor, residual: &Tensor) -> (Tensor, Option<Tensor>) {
+    let add = |mut out: Tensor| if out.kind() == residual.kind() { out.g_add_(residual) } else { residual + out };
     match &block.post_norm {
-        None => (out.g_add_(residual), None),
-        Some(op) => (norm::forward(op, params, &out).g_add_(residual), Some(out)),
+        None => (add(out), None),
+        Some(op) => (add(norm::forward(op, params, &out)), Some(out)),
     }
 }
 

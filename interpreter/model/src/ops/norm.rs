@@ -14,9 +14,9 @@ impl NormWeights<Tensor> {
         NormWeights { weight: params[op.weight].matrix.dense(), bias: op.bias.map(|bias| params[bias].matrix.dense()) }
     }
 
-    /// Normalises each row of `x`, `[rows, width]`.
+    /// Normalises each row of `x`, `[rows, width]`. The result has the weights' dtype.
     pub(crate) fn forward(&self, rule: &Norm, x: &Tensor) -> Tensor {
-        expect_kernel(variant(x).norm(rule, x, &self.weight, self.bias.as_ref()))
+        expect_kernel(variant(x).norm_as(self.weight.kind(), rule, x, &self.weight, self.bias.as_ref()))
     }
 
     /// Accumulates into `d_x` and `d_weights` (f32 at least), given the gradient of the output.

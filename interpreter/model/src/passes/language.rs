@@ -227,7 +227,7 @@ impl Trunk {
             let kind = wide(residual.kind());
             Tensor::zeros(shape, (kind, residual.device()))
                 .index_add_(0, &self.selection.indices, &d_chosen.to_kind(kind))
-                .to_kind(residual.kind())
+                .to_kind(model.dtype.kind())
         });
         if let Some((executor, saved)) = self.layers {
             executor.backward(model, grads, saved, d_residual, self.whole);

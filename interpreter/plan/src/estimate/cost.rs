@@ -285,7 +285,9 @@ impl CallCost<'_> {
         let layout = self.layout();
         let link = self.cluster.link(&(self.first..self.first + layout.ranks()));
         let shared = if layout.sp { layout.tp as f64 } else { 1.0 };
-        let bytes = pass.tokens * self.shard.shape.hidden as f64 * self.shard.element_size();
+        let size =
+            if self.shard.shape.passes.f32_residual { size_of::<f32>() as f64 } else { self.shard.element_size() };
+        let bytes = pass.tokens * self.shard.shape.hidden as f64 * size;
         link.latency + bytes / shared / link.bandwidth
     }
 

@@ -397,7 +397,7 @@ fn pass(shape: &ModelShape, tokens: u64, head: Head, kind: PassKind, layout: &La
     // The head's buffers are free again when the backward pass reaches the layers.
     let transient = transient(shape, kind, layout, width).max(context_transient(shape, kind, layout, width));
     let transient = product(&[tokens, transient]);
-    product(&[body(shape, tokens, kind, layout), width]).saturating_add(logits.max(transient))
+    product(&[body(shape, tokens, kind, layout, width), width]).saturating_add(logits.max(transient))
 }
 
 /// Bytes per token of the temporary tensors in one layer: of its mixer or its MLP, whichever has more.
@@ -430,7 +430,7 @@ fn transient(shape: &ModelShape, kind: PassKind, layout: &Layout, width: u64) ->
             delta[1],
         ),
     };
-    let residual = product(&[shape.hidden, 4 * width]);
+    let residual = product(&[residual_elements(shape, width), 4 * width]);
     let largest = attention.max(delta).div_ceil(tp).max(mlp.div_ceil(tp).saturating_add(experts));
     largest.saturating_add(residual)
 }
@@ -445,17 +445,23 @@ fn context_transient(shape: &ModelShape, kind: PassKind, layout: &Layout, width:
         PassKind::Scoring => keys * 2 * width,
         PassKind::Training => keys * (3 * width + 2 * F32) + queries * width,
     };
-    product(&[layout.cp as u64, bytes]).saturating_add(product(&[shape.hidden, 4 * width]))
+    product(&[layout.cp as u64, bytes]).saturating_add(product(&[residual_elements(shape, width), 4 * width]))
+}
+
+/// A token's residual, in elements of `width` bytes.
+fn residual_elements(shape: &ModelShape, width: u64) -> u64 {
+    product(&[shape.hidden, if shape.passes.f32_residual { F32 / width } else { 1 }])
 }
 
 /// Elements of the activations that the layers save.
-fn body(shape: &ModelShape, tokens: u64, kind: PassKind, layout: &Layout) -> u64 {
+fn body(shape: &ModelShape, tokens: u64, kind: PassKind, layout: &Layout, width: u64) -> u64 {
     let (tp, pp) = (layout.tp as u64, layout.pp as u64);
     // A layer saves for the backward pass: the inputs of its norms, queries, keys and values, attention's output, gate and up.
     // The rest is recomputed, as are gate and up under expert parallelism within `tp`. Across replicas the rows that a rank
     // receives are saved too.
     let is_dispatched = layout.expert_replicas() > 1;
-    let residual = product(&[2 + shape.passes.branch_norms, shape.hidden]);
+    let stream = residual_elements(shape, width);
+    let residual = product(&[2, stream]).saturating_add(product(&[shape.passes.branch_norms, shape.hidden]));
     let attention = product(&[2, shape.heads.saturating_add(shape.kv_heads), shape.head_dim]);
     let inner = [
         shape.mixers.map_or(attention, |mixers| mixers.kept),
@@ -474,7 +480,7 @@ fn body(shape: &ModelShape, tokens: u64, kind: PassKind, layout: &Layout) -> u64
         (PassKind::Scoring, _) => layer,
         (PassKind::Training, false) => layer.saturating_mul(kept),
         // The input of every layer, and all of one.
-        (PassKind::Training, true) => layer.saturating_add(product(&[kept, local(shape.hidden)])),
+        (PassKind::Training, true) => layer.saturating_add(product(&[kept, local(stream)])),
     };
     product(&[tokens, elements])
 }
@@ -506,6 +512,7 @@ mod tests {
         tied: true,
         mixers: None,
         passes: PassShape {
+            f32_residual: false,
             servers_read_adapters: false,
             has_balance_loss: false,
             starts_from_adapter: false,
@@ -573,7 +580,7 @@ mod tests {
     fn sequence_parallelism_shards_the_inputs_that_recomputation_keeps() {
         let per_layer = |layout: &str| {
             let layout = layout.parse().expect("a layout");
-            let of = |layers| body(&ModelShape { layers, ..SMALL }, 10, PassKind::Training, &layout);
+            let of = |layers| body(&ModelShape { layers, ..SMALL }, 10, PassKind::Training, &layout, F32);
             of(4) - of(3)
         };
         assert_eq!(["t2rc", "t2sprc"].map(per_layer), [80, 40]);

@@ -15,7 +15,7 @@ use super::rendezvous::Machines;
 use super::reshard::ReshardPlan;
 use crate::fault::{Fault, Result};
 use crate::model::{AdamW, AdapterMap, Buffer, Dtype, Ema, EmaTarget, Model, ModelPart, ProcessGroups, Rounding};
-use crate::setup::Setup;
+use crate::setup::{Setup, origin};
 
 /// This rank's shard of a copy, with its training state.
 #[derive(Debug)]
@@ -53,7 +53,8 @@ impl<'a> WeightCopies<'a> {
         let parts = setup.program.copies.iter();
         let parts = parts.map(|copy| {
             let rounding = model_rounding(setup.job, copy.model);
-            Ok(ModelPart::of(world, &copy.mesh, setup.device)?.map(|part| ModelPart { rounding, ..part }))
+            let f32_residual = setup.graph.model(origin(setup.graph, copy.model)).f32_residual;
+            Ok(ModelPart::of(world, &copy.mesh, setup.device)?.map(|part| ModelPart { rounding, f32_residual, ..part }))
         });
         let parts = parts.collect::<rlhf_comm::Result<Vec<_>>>()?;
         let mut call_groups = BTreeMap::new();

@@ -498,6 +498,34 @@ fn slow_an_moe_decodes_in_a_cuda_graph_what_it_scores() -> Outcome {
 }
 
 #[test]
+fn an_f32_residual_brings_decoding_scoring_and_gradients_closer_to_f32() -> Outcome {
+    if !has_gpu() {
+        return Ok(());
+    }
+    let sampling = Sampling { temperature: 0.7, max_tokens: 4, ignore_eos: true, ..Sampling::default() };
+    for device in [Device::Cpu, GPU] {
+        let errors = |f32_residual| -> Result<[f64; 3], Box<dyn std::error::Error>> {
+            let mut model = model_with("gpt2", Dtype::Bf16, ModelPart { f32_residual, ..on(device) }, &[])?;
+            // LayerNorm removes a common offset, but beside it a bf16 residual has few bits left for the blocks' outputs.
+            for parameter in model.layout().parameters.iter().filter(|p| p.name.contains(".0.attn.c_proj")) {
+                let _ =
+                    parameter.slot.view(model.flat()).fill_(if parameter.name.ends_with("bias") { 512.0 } else { 0.0 });
+            }
+            let mut exact = model.snapshot_in(Dtype::F32);
+            exact.place(Device::Cpu, true);
+            let sampled = sample(&model, &sampling)?;
+            let [logp, gradient, _] = step(&mut model, &sampled_rows(&sampled))?;
+            let [exact_logp, exact_gradient, _] = step(&mut exact, &sampled_rows(&sampled))?;
+            let decoded = Tensor::from_slice(&sampled.logp);
+            Ok([relative(&decoded, &exact_logp), relative(&logp, &exact_logp), relative(&gradient, &exact_gradient)])
+        };
+        let [wide, narrow] = [errors(true)?, errors(false)?];
+        assert!(wide.iter().all(|error| *error < 0.03) && narrow[1] > 3.0 * wide[1], "{device:?}: {wide:?} {narrow:?}");
+    }
+    Ok(())
+}
+
+#[test]
 fn attention_sinks_have_their_gradient_under_flash_attention() -> Outcome {
     if !has_gpu() {
         return Ok(());

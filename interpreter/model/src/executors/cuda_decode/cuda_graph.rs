@@ -178,7 +178,7 @@ impl StepBuffers {
         let is_parallel = layers.iter().any(|layer| layer.is_parallel);
         StepBuffers {
             rows,
-            residual: hidden(),
+            residual: matrix(config.hidden, model.residual_kind()),
             inputs: (0..=usize::from(is_parallel)).map(|_| hidden()).collect(),
             values: values.into_iter().map(flat).collect(),
             temporaries: temporaries.map(flat),

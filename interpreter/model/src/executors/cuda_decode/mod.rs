@@ -94,8 +94,10 @@ impl CudaExecutor<'_> {
 
     fn embed(&self, step: &mut CudaGraphStep, tokens: &Tensor, positions: &Tensor) -> Result<()> {
         let model = self.model;
-        let x = &mut step.buffers.residual;
         let embed = &model.weights.embed;
+        let StepBuffers { residual, partial, .. } = &mut step.buffers;
+        let is_widened = residual.kind() != embed.kind();
+        let x = if is_widened { &mut *partial } else { &mut *residual };
         if model.shard.tp.count == 1 {
             let _ = embed.index_select_out(x, 0, tokens);
         } else {
@@ -111,6 +113,9 @@ impl CudaExecutor<'_> {
         }
         if let Some(table) = &model.weights.positions {
             let _ = x.g_add_(&table.index_select(0, &(positions + &step.counter)));
+        }
+        if is_widened {
+            residual.copy_(partial);
         }
         Ok(())
     }
@@ -203,7 +208,7 @@ impl CudaExecutor<'_> {
         selected: &mut Vec<Tensor>,
     ) -> Result<()> {
         let mut residual = buffers.residual.shallow_clone();
-        let is_fused = block.post_norm.is_none() && self.model.shard.tp.count == 1;
+        let is_fused = block.post_norm.is_none() && self.model.shard.tp.count == 1 && residual.kind() == x.kind();
         let mut row_parallel = |op: &LinearOp, x: &Tensor| {
             let linear = Linear::new(op, params);
             let mut sum = if is_fused {

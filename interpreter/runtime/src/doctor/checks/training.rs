@@ -16,11 +16,13 @@ pub fn norm(s: &Subject) -> Built<'_> {
     let (rule, width) = (s.config.norm, s.config.hidden as i64);
     let [x, d_y, mut d_x] = [(); 3].map(|()| s.random(&[s.tokens, width]));
     let [weight, bias] = [(); 2].map(|()| s.random(&[width]));
-    let moved = 6 * bytes(&x);
+    let wide_x = x.to_kind(tch::Kind::Float);
+    let moved = 7 * bytes(&x) + bytes(&wide_x);
     let case = s.case(move || {
         let y = variant(&x).norm(&rule, &x, &weight, Some(&bias))?;
         let d_weights = variant(&x).norm_backward(&rule, &x, &weight, &d_y, &mut d_x)?;
-        Ok(vec![y, d_weights, d_x.shallow_clone()])
+        let of_f32_residual = variant(&x).norm_as(x.kind(), &rule, &wide_x, &weight, Some(&bias))?;
+        Ok(vec![y, of_f32_residual, d_weights, d_x.shallow_clone()])
     });
     Ok(Some(case.moving(moved)))
 }
