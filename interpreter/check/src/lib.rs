@@ -38,7 +38,7 @@ use finding::Finding;
 pub use prompts::prompt_tokens;
 use result_cache::{ResultCache, stamp};
 pub use reward_timing::reward_seconds;
-use rule::reward_trial::Trial;
+use rule::reward_trial::{Trial, TrialWorkers};
 use view::{RewardCall, View};
 
 pub use allow::silence;
@@ -52,6 +52,8 @@ type LoadedTokenizer = Result<Arc<Tokenizer>, Box<Diagnostic>>;
 pub enum Scripts {
     /// Call them on the gold answers of the data.
     Run,
+    /// As [`Scripts::Run`] for a run that starts at once: a reward that could only be imported is left to its ranks.
+    BeforeRun,
     /// Read their source without running it, as an editor must.
     LeaveOut,
 }
@@ -141,7 +143,7 @@ impl Session {
         found.extend(rule::environment::check(graph, folder));
 
         let mut findings = self.tokens(graph, &view, &mut loader, extent);
-        if self.scripts == Scripts::Run {
+        if self.scripts != Scripts::LeaveOut {
             findings.extend(self.try_rewards(graph, &view, &mut loader, &resolved, folder, extent));
         }
         self.data_cache = data_cache;
@@ -213,21 +215,25 @@ impl Session {
             _ => "gold",
         };
         let mut found = vec![];
+        let python = || python::for_rewards(graph, folder);
+        let workers = Vec::from_iter(graph.rewards.iter().map(|reward| TrialWorkers::new(reward, folder, &python)));
+        // Ranks report a failed import only after they have loaded their models.
+        let is_imported_soon = self.scripts == Scripts::BeforeRun && rule::checkpoint::load_quickly(graph, folder);
         for scoring in &view.scorings {
             let index = scoring.reward.0 as usize;
             if resolved.get(index) != Some(&true) {
                 continue;
             }
             let reward = &graph.rewards[index];
+            if is_imported_soon && !rule::reward_trial::has_gold(view, scoring, reward) {
+                continue;
+            }
             let Some(key) = trial_key(what, reward, (view, scoring), &stamps, (folder, &users)) else {
                 continue;
             };
             let mut unremembered = None;
             found.extend(self.cache.get_or_compute(&key, || {
-                // Choosing a Python starts one, which a cached result does not need.
-                let python = python::for_rewards(graph, folder);
-                let python = (folder, python.as_str());
-                match rule::reward_trial::check(view, scoring, reward, loader, python, extent) {
+                match rule::reward_trial::check(view, scoring, &workers[index], loader, extent) {
                     Trial::Sound => Some(vec![]),
                     Trial::Wrong(finding) => Some(vec![finding]),
                     Trial::NotLoaded(finding) => {

@@ -14,7 +14,7 @@ use serde_json::json;
 
 use super::data_cache::{self, DataCache, RowLoader};
 use super::result_cache::ResultCache;
-use super::rule::reward_trial::{self, Trial};
+use super::rule::reward_trial::{self, Trial, TrialWorkers};
 use super::view::View;
 use super::{Extent, Scripts, Session};
 
@@ -203,9 +203,8 @@ fn without_a_python_it_is_not_known_whether_a_reward_is_sound() {
     let trial = reward_trial::check(
         &view,
         &view.scorings[0],
-        &graph.rewards[0],
+        &TrialWorkers::new(&graph.rewards[0], folder.path(), &|| "no-such-python".into()),
         &mut RowLoader::new(&mut data_cache, &files),
-        (folder.path(), "no-such-python"),
         Extent::Head,
     );
     assert!(matches!(trial, Trial::Unknown), "{trial:?}");

@@ -195,3 +195,21 @@ fn a_reward_gets_the_values_of_its_row_and_a_changed_file_is_named_on_resuming()
     let resumed = scene.rlhf(&["run", "--resume", "run"]);
     assert!(resumed.err.contains("file of `score` has changed"), "{}", resumed.err);
 }
+
+#[test]
+fn a_run_imports_a_reward_once_and_so_does_a_check() {
+    let code =
+        "open(__file__ + '.log', 'a').write('.')\ndef late(completion, scale):\n    return scale * len(completion)\n";
+    let program = PROGRAM
+        .replace("timeout: 60", "args: { scale: 2 }, timeout: 60, workers: 1")
+        .replace("trim(roll.text)", "roll.text");
+    let scene = Scene::with(&[("late.py", code), ("late.rlhf", &program)]);
+    scene.train(&["late.rlhf", "--out", "run"]);
+    assert_eq!(scene.read("late.py.log"), ".");
+    assert_eq!(scene.rlhf(&["check", "late.rlhf"]).code, 0);
+    assert_eq!(scene.read("late.py.log"), "..");
+
+    scene.write("late.py", &format!("import no_such_package\n{code}"));
+    let ran = scene.rlhf(&["run", "late.rlhf", "--out", "broken"]);
+    assert!(ran.code == 1 && ran.err.contains("no_such_package") && ran.err.contains("late.rlhf:4"), "{}", ran.err);
+}

@@ -35,6 +35,18 @@ pub fn check(graph: &Graph, folder: &Path) -> Vec<Diagnostic> {
     found
 }
 
+/// Whether all models are on this machine, and small enough to load in about the time of a Python import.
+pub fn load_quickly(graph: &Graph, folder: &Path) -> bool {
+    const MAX_BYTES: u64 = 4 << 30;
+    let bytes = |name| {
+        let dir = hub::local_config(name, folder).filter(|dir| hub::has_parts(dir, Parts::All))?;
+        let files = dir.read_dir().ok()?.flatten().filter_map(|file| file.path().metadata().ok());
+        Some(files.map(|file| file.len()).sum::<u64>())
+    };
+    let total: Option<u64> = graph.models.iter().filter_map(|model| model.kind.checkpoint()).map(bytes).sum();
+    total.is_some_and(|total| total <= MAX_BYTES)
+}
+
 fn replay_without_experts(graph: &Graph, node: &Node, folder: &Path) -> Option<Diagnostic> {
     let NodeKind::Generate { model, sampling, .. } = &node.kind else {
         return None;

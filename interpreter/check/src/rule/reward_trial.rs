@@ -51,18 +51,46 @@ pub enum Trial {
     Unknown,
 }
 
+/// A reward's workers, started on first use. All trials of the reward share them, since an import can take many seconds.
+pub struct TrialWorkers<'a> {
+    reward: &'a Reward,
+    folder: &'a Path,
+    /// The Python executable. Finding it starts a process, so that waits for the first use too.
+    python: &'a dyn Fn() -> String,
+    started: OnceCell<Result<RewardWorkers, EarlyEnd>>,
+}
+
+impl<'a> TrialWorkers<'a> {
+    pub fn new(reward: &'a Reward, folder: &'a Path, python: &'a dyn Fn() -> String) -> Self {
+        TrialWorkers { reward, folder, python, started: OnceCell::new() }
+    }
+
+    fn get(&self) -> Result<&RewardWorkers, EarlyEnd> {
+        let started = self.started.get_or_init(|| {
+            let python = (self.python)();
+            EarlyEnd::of(|| start_workers(self.reward, self.folder, &python))
+        });
+        started.as_ref().map_err(Clone::clone)
+    }
+}
+
+/// Whether a trial of this call has gold answers to score. Otherwise it at most imports the reward.
+pub fn has_gold(view: &View, scoring: &RewardCall, reward: &Reward) -> bool {
+    gold(view, scoring, reward).is_some()
+}
+
 /// Calls the reward with the gold answer as the response: on the first [`ROWS`], or on all that [`TIME_FOR_ALL`] allows.
 pub fn check(
     view: &View,
     scoring: &RewardCall,
-    reward: &Reward,
+    workers: &TrialWorkers,
     loader: &mut RowLoader,
-    (folder, python): (&Path, &str),
     extent: Extent,
 ) -> Trial {
+    let reward = workers.reward;
     let place = Subject::Reward(scoring.reward.0 as usize);
     let Some((name, source, data)) = gold(view, scoring, reward) else {
-        return import(reward, place, (folder, python));
+        return import(workers, place);
     };
     let (most, slice, timeout) = match extent {
         Extent::All => (usize::MAX, SLICE * 32, TIME_FOR_ALL),
@@ -70,7 +98,6 @@ pub fn check(
     };
     let mut tried = TrialStats::default();
     let context = RewardContext::new(view, scoring, (source, data));
-    let mut started = None;
     let start = Instant::now();
     let doing = format!("trying `{}` on", reward.name);
     let mut end = None;
@@ -81,12 +108,9 @@ pub fn check(
                 end = Some(EarlyEnd::TimedOut);
                 return ControlFlow::Break(());
             }
-            let begun = Instant::now();
-            let workers = started.get_or_insert_with(|| start_workers(reward, folder, python));
-            let workers = workers.as_ref().map_err(Clone::clone);
-            if let Err(failed) = workers.and_then(|workers| tried.add(workers, rows, arguments, &context)) {
-                // A slow reward is no wrong one.
-                end = Some(if begun.elapsed() >= TIMEOUT { EarlyEnd::TimedOut } else { EarlyEnd::Failed(failed) });
+            end =
+                workers.get().and_then(|workers| EarlyEnd::of(|| tried.add(workers, rows, arguments, &context))).err();
+            if end.is_some() {
                 return ControlFlow::Break(());
             }
         }
@@ -96,7 +120,7 @@ pub fn check(
         (None | Some(Err(_)), _) => Trial::Sound,
         (_, Some(EarlyEnd::Failed(failed))) => failure(*failed, place, name, reward),
         (_, Some(EarlyEnd::TimedOut)) if extent != Extent::All || tried.rows == 0 => Trial::Unknown,
-        _ if tried.rows == 0 => import(reward, place, (folder, python)),
+        _ if tried.rows == 0 => import(workers, place),
         (_, end) => match tried.never_positive(place, name, reward) {
             Some(finding) => Trial::Wrong(finding),
             None if end.is_some() => Trial::Wrong(tried.not_all(place, reward)),
@@ -106,26 +130,35 @@ pub fn check(
 }
 
 /// Only importing shows whether an installed module has a function, and whether `args:` fit it.
-fn import(reward: &Reward, place: Subject, (folder, python): (&Path, &str)) -> Trial {
+fn import(workers: &TrialWorkers, place: Subject) -> Trial {
+    let TrialWorkers { reward, folder, .. } = *workers;
     let is_module =
         matches!(&reward.source, RewardSource::Python { file, .. } if Code::find(folder, file) == Some(Code::Module));
     if !is_module && reward.options.args.is_none() {
         return Trial::Sound;
     }
-    let start = Instant::now();
-    match start_workers(reward, folder, python) {
+    match workers.get() {
         Ok(_) => Trial::Sound,
-        Err(_) if start.elapsed() >= TIMEOUT => Trial::Unknown,
-        Err(failed) => failure(*failed, place, "", reward),
+        Err(EarlyEnd::TimedOut) => Trial::Unknown,
+        Err(EarlyEnd::Failed(failed)) => failure(*failed, place, "", reward),
     }
 }
 
 /// The reason why a trial ended before the last row.
+#[derive(Clone)]
 enum EarlyEnd {
     /// The time ran out.
     TimedOut,
     /// A call failed.
     Failed(Box<Diagnostic>),
+}
+
+impl EarlyEnd {
+    /// Runs `work`. A failure after [`TIMEOUT`] counts as a timeout, which is not reported as a fault of the reward.
+    fn of<T>(work: impl FnOnce() -> Result<T, Box<Diagnostic>>) -> Result<T, EarlyEnd> {
+        let start = Instant::now();
+        work().map_err(|failed| if start.elapsed() >= TIMEOUT { EarlyEnd::TimedOut } else { EarlyEnd::Failed(failed) })
+    }
 }
 
 /// A reward's results so far.

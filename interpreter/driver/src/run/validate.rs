@@ -38,7 +38,8 @@ pub struct Validated {
 /// Validates a request. `None` if `--continue` finds nothing left to do.
 pub(super) fn validate(request: &Request, observer: &dyn Observer) -> Result<Option<Validated>> {
     let options = &request.options;
-    let mut session = Session::new(Scripts::Run);
+    // A cluster may load for minutes, so a failed import is worth finding first.
+    let mut session = Session::new(if request.launched.is_some() { Scripts::Run } else { Scripts::BeforeRun });
     let mut begin = |program: &Program| check(request, program.clone(), None, &mut session, observer).map(Some);
     let dir = match (&request.origin, &options.out) {
         (Origin::New(program), Some(out)) if options.continues => {
