@@ -28,8 +28,7 @@ class Tolerance(NamedTuple):
 
 F32 = Tolerance(first_iteration=5e-5, later=5e-4, floor=0.1, drift=1e-4, routing=1e-4, update=5e-3)
 ADAM_8BIT = Tolerance(first_iteration=2e-3, later=2e-2, floor=0.1, drift=1e-3, routing=0.1, update=0.25)
-# In bf16 only the first iteration is compared.
-BF16 = Tolerance(first_iteration=0.15, later=math.inf, floor=1, drift=0.1, routing=0.3, update=math.inf)
+BF16 = Tolerance(first_iteration=0.15, later=0.15, floor=1, drift=0.1, routing=0.3, update=0.5)
 
 
 def assert_identical(uninterrupted: Path, resumed: Path) -> None:
@@ -50,9 +49,8 @@ def assert_close(features: Features, folder: Path, name: str) -> list[str]:
     reference, run = folder / "reference", folder / name
     tolerance = BF16 if features.get("bf16") else ADAM_8BIT if features.get("adam_8bit") else F32
     diverged, rows = first_divergence(reference, run)
-    end = min(diverged, 2) if tolerance is BF16 else diverged
     expected, actual = read_metrics(reference), read_metrics(run)
-    for key in sorted(key for key in expected.keys() | actual.keys() if key[0] < end):
+    for key in sorted(key for key in expected.keys() | actual.keys() if key[0] < diverged):
         a, b = expected.get(key, ABSENT), actual.get(key, ABSENT)
         if not is_close(key, a, b, tolerance):
             raise Failure(Property.SAME_NUMBERS, f"{describe(key)} is {b} in the {name} run, {a} in the reference")
@@ -62,8 +60,8 @@ def assert_close(features: Features, folder: Path, name: str) -> list[str]:
         raise Failure(
             Property.SAME_NUMBERS, f"iteration {diverged} of the {name} run has other responses in {rows} rows"
         )
-    if end <= ITERATIONS:
-        return [f"compared before iteration {end}"]
+    if diverged <= ITERATIONS:
+        return [f"compared before iteration {diverged}"]
     assert_close_weights(reference, run, read_tensors(folder / features["family"] / "model.safetensors"), tolerance)
     return []
 
@@ -152,12 +150,15 @@ def weight_files(run: Path) -> list[Path]:
 
 
 def read_tensors(path: Path) -> Tensors:
-    """The f32 tensors of a safetensors file."""
+    """The f32 and bf16 tensors of a safetensors file."""
     data = path.read_bytes()
     start = 8 + struct.unpack_from("<Q", data)[0]
     tensors = {}
     for name, entry in json.loads(data[8:start]).items():
-        if name != "__metadata__" and entry["dtype"] == "F32":
+        if name != "__metadata__" and entry["dtype"] in ("F32", "BF16"):
             first, end = entry["data_offsets"]
-            tensors[name] = array.array("f", data[start + first : start + end])
+            stored = data[start + first : start + end]
+            if entry["dtype"] == "BF16":
+                stored = array.array("I", (bits << 16 for bits in array.array("H", stored))).tobytes()
+            tensors[name] = array.array("f", stored)
     return tensors
