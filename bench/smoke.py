@@ -6,6 +6,7 @@ from pathlib import Path
 import compare
 import decode
 import race
+import race_sums
 from jobs import JOBS, THREADS
 from measuring import scratch
 from tiny_model import write_tiny_model
@@ -26,6 +27,9 @@ def main() -> None:
         prompts = [f"film number {number} is" for number in range(2 * settings.batch)]
         run = race.rlhf(race.Race(settings, seed=0, target=1, prompts=prompts, held_out=["this film is"]))
         print(f"bench smoke: {len(run['seconds'])} iterations of the race took {sum(run['seconds']):.2f} s")
+
+        run = race_sums.rlhf("f32", race_sums.SumsRace(model, seed=0, target=0))
+        print(f"bench smoke: {run['iterations']} iterations of the race on sums took {run['training']:.2f} s")
 
 
 if __name__ == "__main__":
