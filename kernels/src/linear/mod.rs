@@ -6,6 +6,8 @@
 #[cfg(target_arch = "x86_64")]
 mod avx2;
 #[cfg(target_arch = "x86_64")]
+mod avx2_few;
+#[cfg(target_arch = "x86_64")]
 mod avx512;
 pub(crate) mod tile;
 
@@ -40,16 +42,22 @@ struct Product<'a> {
     /// `x` for the AVX-512 kernels, where they apply. With bf16 weights it is rounded to bf16, as in training.
     #[cfg(target_arch = "x86_64")]
     words: Option<avx512::Words<'a>>,
+    #[cfg(target_arch = "x86_64")]
+    few_rows: Option<avx2_few::FewRows>,
 }
 
 impl<'a> Product<'a> {
     fn new(x: &'a Panels, w: Matrix<'a>) -> Self {
         check(x, &w);
+        #[cfg(target_arch = "x86_64")]
+        let words = avx512::Words::new(x, &w);
         Product {
             x,
             w,
             #[cfg(target_arch = "x86_64")]
-            words: avx512::Words::new(x, &w),
+            few_rows: if words.is_none() { avx2_few::FewRows::new(x) } else { None },
+            #[cfg(target_arch = "x86_64")]
+            words,
         }
     }
 
@@ -68,7 +76,16 @@ impl<'a> Product<'a> {
         if let Some(words) = &self.words {
             return words.multiply(panels, w, out);
         }
-        let (x, features) = (self.x, w.len() / self.w.columns);
+        let x = self.x;
+        let features = w.len() / self.w.columns;
+        #[cfg(target_arch = "x86_64")]
+        let panels = &match self.few_rows.as_ref().filter(|_| panels.end == x.panels()) {
+            Some(few) if features.is_multiple_of(avx2_few::TILE) => {
+                few.multiply(w, &mut out[panels.len() - 1]);
+                panels.start..panels.end - 1
+            }
+            _ => panels.clone(),
+        };
         for first in (0..features).step_by(HALF) {
             for (p, out) in panels.clone().zip(&mut *out) {
                 let (half, size) = if x.live(p) <= LANES / 2 { (Half::Yes, HALF) } else { (Half::No, FULL) };

@@ -84,7 +84,7 @@ fn every_form_equals_libtorch() {
 
 #[test]
 fn a_row_does_not_depend_on_the_rows_beside_it() {
-    for (kind, width) in [(Kind::Float, 129), (Kind::BFloat16, 129), (Kind::BFloat16, 130)] {
+    for (kind, width) in [129, 130, 136].into_iter().flat_map(|width| [(Kind::Float, width), (Kind::BFloat16, width)]) {
         let w = random([77, width as i64]).to_kind(kind);
         let values = flat(&random([70, width as i64]));
         let run = |first: usize, rows: usize| {
