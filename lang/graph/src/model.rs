@@ -51,14 +51,18 @@ impl super::Graph {
     }
 
     /// The rounding that the program declares for a model. A model without an optimizer takes that of its origin, or of the first
-    /// trained model with its checkpoint, so that a policy and its reference start with the same weights.
+    /// trained model with its checkpoint, so that a policy and its reference start with the same weights; else of the first of all.
     pub fn rounding(&self, id: ModelId) -> Option<Rounding> {
         let model = self.model(id);
         if let ModelKind::Frozen(origin) = model.kind {
             return self.rounding(origin);
         }
         let same_checkpoint = self.models.iter().filter(|other| other.kind.checkpoint() == model.kind.checkpoint());
-        std::iter::once(model).chain(same_checkpoint).find_map(|model| model.optim.as_ref())?.rounding
+        std::iter::once(model)
+            .chain(same_checkpoint)
+            .chain(&self.models)
+            .find_map(|model| model.optim.as_ref())?
+            .rounding
     }
 
     /// The LoRA settings of a model; for a frozen copy, those of its origin.

@@ -96,14 +96,7 @@ impl Sema<'_> {
                 ),
             );
         };
-        match self.word(&arg.value, "per")?.as_str() {
-            "token" => Some(Per::Token),
-            "response" => Some(Per::Response),
-            other => {
-                let message = format!("`per` cannot be `{other}`");
-                self.fail(Diagnostic::error("E018", arg.value.span, message).help("it is `token` or `response`"))
-            }
-        }
+        self.keyword(&arg.value, "per", [("token", Per::Token), ("response", Per::Response)])
     }
 
     /// A bare word, or text.

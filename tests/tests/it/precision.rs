@@ -140,7 +140,7 @@ fn a_resumed_run_adds_no_second_offset() {
 }
 
 #[test]
-fn a_run_that_was_stored_without_a_rounding_goes_on_rounding_to_nearest() {
+fn a_run_that_was_stored_without_a_rounding_resumes_with_nearest() {
     let scene = scene();
     // Adapters have no offsets, so this state is what earlier versions stored.
     train(&scene, "old", &[LORA], "--dtype bf16 --iterations 2");
@@ -168,7 +168,12 @@ fn a_reference_with_the_policys_checkpoint_is_rounded_like_it() {
     let reference = ("step", "model anchor = causal(base)\nstep");
     let gap =
         ("  train", "  own = logp(policy, gold)\n  ref = logp(anchor, gold)\n  log gap: mean(abs(own - ref))\n  train");
-    for (out, edits) in [("default", &[reference, gap][..]), ("nearest", &[reference, gap, NEAREST])] {
+    let renamed = ("step", "model anchor = causal(\"./model/.\")\nstep");
+    for (out, edits) in [
+        ("default", &[reference, gap][..]),
+        ("nearest", &[reference, gap, NEAREST]),
+        ("renamed", &[renamed, gap, NEAREST]),
+    ] {
         train(&scene, out, edits, "--dtype bf16 --iterations 1");
         assert_eq!(scene.metrics(out, "step")[0]["metrics"]["gap"], 0.0, "{out}");
     }

@@ -267,7 +267,7 @@ impl Checkpoint {
                 let stored = self.read(parameter, location, wanted)?;
                 return Ok(Some(match numbers.kind() {
                     kind @ Kind::BFloat16 => {
-                        location.rounding(model.rounding).narrow(&parameter.name, wanted, &stored, kind)
+                        location.rounding(model.rounding).round_to(&parameter.name, wanted, &stored, kind)
                     }
                     _ => stored,
                 }));
@@ -317,7 +317,7 @@ impl Checkpoint {
         if self.is_nf4(format.base, parameter) {
             return whole;
         }
-        format.rounding.narrow(&parameter.name, &Rectangle::whole(&whole.size()), &whole, format.dtype.kind())
+        format.rounding.round_to(&parameter.name, &Rectangle::whole(&whole.size()), &whole, format.dtype.kind())
     }
 
     /// Rounds a whole parameter as a model whose layers are stored as `base` does.

@@ -179,7 +179,7 @@ impl WeightFiles {
     pub fn write_all(&self, dir: &Path, model: &Model) -> Result<()> {
         let whole = |parameter: &Parameter| {
             let (at, values) = model.merged_piece(parameter).expect("a whole model has every parameter");
-            let values = model.narrow(at, &values, model.dtype);
+            let values = model.round_to(at, &values, model.dtype);
             // NF4 matrices are dequantized into one shared workspace, so they are copied.
             Ok(values.to_dtype(model.dtype.kind(), false, model.four_bits.is_some()))
         };

@@ -139,7 +139,7 @@ impl LocalAdapters {
         if let Some((master, working)) = self.adapters.map.head.as_ref().zip(self.head.as_ref()) {
             let name = format!("{SCALAR_HEAD}.weight");
             let exact = master.view(&self.adapters.flat);
-            let rounded = self.rounding.narrow(&name, &Rectangle::whole(&master.shape), &exact, self.working.kind());
+            let rounded = self.rounding.round_to(&name, &Rectangle::whole(&master.shape), &exact, self.working.kind());
             working.view(&self.working).copy_(&rounded);
         }
     }
@@ -315,7 +315,7 @@ impl Model {
         let len = self.zero_shards.len(self.zero_shards.weights());
         let flat = Tensor::empty([len], (dtype.kind(), device));
         for (at, piece) in self.merged_pieces() {
-            flat.narrow(0, at, piece.size()[0]).copy_(&self.narrow(at, &piece, dtype));
+            flat.narrow(0, at, piece.size()[0]).copy_(&self.round_to(at, &piece, dtype));
         }
         flat
     }

@@ -74,7 +74,7 @@ impl Model {
                     });
                     let ((held, _), (at, values)) = held.expect("a rank holds the weights that it owns");
                     let first = offset - held.start;
-                    let values = self.narrow(at + first, &values.narrow(0, first, area), self.dtype).view(shape);
+                    let values = self.round_to(at + first, &values.narrow(0, first, area), self.dtype).view(shape);
                     // NF4 matrices are dequantized into one shared workspace, so they are copied.
                     values.to_dtype(self.dtype.kind(), false, self.four_bits.is_some())
                 }),

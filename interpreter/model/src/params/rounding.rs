@@ -34,11 +34,11 @@ impl Default for Rounding {
 
 impl Rounding {
     /// Converts `values`, a `rectangle` of the parameter `name`, to `kind`. Numbers that `kind` holds exactly do not change.
-    pub(crate) fn narrow(self, name: &str, rectangle: &Rectangle, values: &Tensor, kind: Kind) -> Tensor {
-        self.narrow_with(values, kind, |wide| Offsets::Narrowing.add(name, rectangle, wide))
+    pub(crate) fn round_to(self, name: &str, rectangle: &Rectangle, values: &Tensor, kind: Kind) -> Tensor {
+        self.round_with(values, kind, |wide| Offsets::Narrowing.add(name, rectangle, wide))
     }
 
-    fn narrow_with(self, values: &Tensor, kind: Kind, add_offsets: impl FnOnce(&Tensor)) -> Tensor {
+    fn round_with(self, values: &Tensor, kind: Kind, add_offsets: impl FnOnce(&Tensor)) -> Tensor {
         if self == Rounding::Nearest || kind != Kind::BFloat16 || values.kind() == kind {
             return values.to_kind(kind);
         }
@@ -62,9 +62,9 @@ impl Model {
         }
     }
 
-    /// [`Rounding::narrow`] for a range of a plain [`Model::flat`] that begins at element `at`.
-    pub(crate) fn narrow(&self, at: i64, values: &Tensor, dtype: Dtype) -> Tensor {
-        self.rounding.narrow_with(values, dtype.kind(), |wide| self.add_offsets(Offsets::Narrowing, at, wide))
+    /// [`Rounding::round_to`] for a range of a plain [`Model::flat`] that begins at element `at`.
+    pub(crate) fn round_to(&self, at: i64, values: &Tensor, dtype: Dtype) -> Tensor {
+        self.rounding.round_with(values, dtype.kind(), |wide| self.add_offsets(Offsets::Narrowing, at, wide))
     }
 
     fn add_offsets(&self, offsets: Offsets, at: i64, values: &Tensor) {
@@ -128,7 +128,7 @@ mod tests {
     use super::*;
 
     fn narrowed(name: &str, values: &Tensor) -> Tensor {
-        Rounding::default().narrow(name, &Rectangle::whole(&values.size()), values, Kind::BFloat16)
+        Rounding::default().round_to(name, &Rectangle::whole(&values.size()), values, Kind::BFloat16)
     }
 
     #[test]
@@ -162,7 +162,7 @@ mod tests {
         let values = Tensor::full([700, 400], 1.0 + 1.0 / 256.0, FLOAT_CPU);
         let whole = narrowed("w", &values);
         let part = Rectangle { rows: 3..650, columns: 70..399 };
-        assert!(Rounding::default().narrow("w", &part, &part.of(&values), Kind::BFloat16).equal(&part.of(&whole)));
+        assert!(Rounding::default().round_to("w", &part, &part.of(&values), Kind::BFloat16).equal(&part.of(&whole)));
         let agreeing = narrowed("v", &values).eq_tensor(&whole).mean(Kind::Double).double_value(&[]);
         assert!((agreeing - 0.5).abs() < 0.01, "{agreeing}");
     }
