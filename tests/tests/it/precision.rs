@@ -208,6 +208,17 @@ fn an_f32_run_says_what_rounding_to_nearest_loses_and_its_export_keeps_that() {
 }
 
 #[test]
+fn a_benchmark_in_bf16_warns_of_an_f32_model() {
+    let scene = scene();
+    for dtype in ["f32", "bf16"] {
+        train(&scene, dtype, &[], &format!("--dtype {dtype}"));
+        let mut command = scene.command(&["benchmark", dtype, "--tasks", "any", "--dtype", "bf16"]);
+        let said = ran(command.env("RLHF_PYTHON", "no-such-python").output().expect("rlhf starts")).err;
+        assert_eq!(said.contains("nearest bf16"), dtype == "f32", "{said}");
+    }
+}
+
+#[test]
 fn an_export_that_fails_says_why_and_leaves_nothing() {
     let scene = scene();
     train(&scene, "run", &[LORA], "");
@@ -215,7 +226,7 @@ fn an_export_that_fails_says_why_and_leaves_nothing() {
     for [model, out, why] in [
         ["run", "model", "exists already"],
         ["model", "new/copy", "is not part of a run"],
-        ["run/policy-adapter", "new/copy", "is an adapter"],
+        ["run/policy-adapter", "new/copy", "only adapters"],
         ["run", "new/copy", "safetensors"],
     ] {
         let ran = scene.rlhf(&["export", model, out]);

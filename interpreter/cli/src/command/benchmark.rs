@@ -23,12 +23,12 @@ runpy.run_module('lm_eval', run_name='__main__')";
 
 /// Evaluates a model with lm-evaluation-harness, stores the scores in the run directory, and writes the report.
 pub fn benchmark(args: &Benchmark) -> Result<u8> {
-    let model = SavedModel::find(&args.model)?;
-    if !model.folder().join(files::CONFIG).is_file() {
-        return Err(Error::usage(
-            format!("`{}` contains only adapters", args.model.display()),
-            "pass the run directory, which has the merged model",
-        ));
+    let model = SavedModel::find_merged(&args.model)?;
+    if matches!(args.dtype, Some(DtypeArg::Bf16)) && is_f32(&model) {
+        crate::output::err(
+            "warning: transformers rounds this f32 model to the nearest bf16 numbers, which can undo a short training; \
+             leave out `--dtype` to evaluate it as it is\n",
+        );
     }
     let help = "the results are kept in the run's directory";
     let unwritable = |e| Error::unwritable(&model.run, e, help);
@@ -50,6 +50,12 @@ pub fn benchmark(args: &Benchmark) -> Result<u8> {
     disk::put(&model.run.join(BENCHMARKS), text.as_bytes()).map_err(unwritable)?;
     model_card::write(&model, &model.folder()).map_err(unwritable)?;
     super::report::report(&Report { runs: vec![model.run], output: None })
+}
+
+fn is_f32(model: &SavedModel) -> bool {
+    let text = untrusted::read(&model.folder().join(files::CONFIG)).unwrap_or_default();
+    let config: Value = serde_json::from_str(&text).unwrap_or_default();
+    ["dtype", "torch_dtype"].iter().any(|key| config[key] == "float32")
 }
 
 fn rate(args: &Benchmark, model: &SavedModel, out: &Path) -> Result<()> {

@@ -2,7 +2,6 @@
 
 use std::fs;
 
-use rlhf_checkpoint::files;
 use rlhf_driver::hardware::machine;
 use rlhf_driver::launch::SingleRank;
 use rlhf_driver::run_dir::saved_model::SavedModel;
@@ -13,11 +12,7 @@ use crate::args::Export;
 use crate::{output, signals};
 
 pub fn export(args: &Export) -> Result<u8> {
-    let model = SavedModel::find(&args.model)?;
-    if !model.folder().join(files::CONFIG).is_file() {
-        let message = format!("`{}` is an adapter", args.model.display());
-        return Err(Error::usage(message, "name the merged model beside it"));
-    }
+    let model = SavedModel::find_merged(&args.model)?;
     let shown = args.out.display();
     if args.out.symlink_metadata().is_ok() {
         return Err(Error::usage(format!("`{shown}` exists already"), "remove it, or name another directory"));

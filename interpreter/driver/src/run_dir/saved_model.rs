@@ -48,6 +48,16 @@ impl SavedModel {
         Ok(SavedModel { run: run.into(), name, iteration })
     }
 
+    /// [`SavedModel::find`] for a command that needs whole weights.
+    pub fn find_merged(path: &Path) -> Result<SavedModel> {
+        let model = SavedModel::find(path)?;
+        if !model.folder().join(rlhf_checkpoint::files::CONFIG).is_file() {
+            let message = format!("`{}` contains only adapters", path.display());
+            return Err(Error::usage(message, "pass the run directory, which has the merged model"));
+        }
+        Ok(model)
+    }
+
     pub fn folder(&self) -> PathBuf {
         self.run.join(&self.name)
     }
