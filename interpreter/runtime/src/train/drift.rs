@@ -72,8 +72,9 @@ impl Drift {
     pub fn warning(self, total: &mut Drift, graph: &Graph, train: &Train, iteration: usize) -> Option<Fault> {
         let own = OwnSamples::of(graph, train).filter(|own| own.stale == 0 || iteration == 1)?;
         self.excess(total).map(|drift| {
+            let scope = if drift.tokens > self.tokens { " over all iterations" } else { "" };
             let message = format!(
-                "sampling and scoring disagree: before the first update |log ratio| averages {:.3}, and {:.1} % of the \
+                "sampling and scoring disagree: before the first update |log ratio| averages {:.3}{scope}, and {:.1} % of the \
                  importance ratios are outside {} to {}",
                 drift.mean,
                 100.0 * drift.outside,
@@ -87,7 +88,8 @@ impl Drift {
                      the loss with `truncated_weight` of `std.ppo`",
                     engine.kind.name()
                 ),
-                _ => "`rlhf doctor` with the same program checks the kernels; `dtype: f32` samples and scores with the same rounding".into(),
+                _ => "`rlhf doctor` with the same program checks the kernels. `f32_residual: true`, and `replay_routing: true` for an MoE, \
+                      lower the drift; `dtype: f32` removes it".into(),
             };
             Fault::code("R404", message).at(forward.span).help(help)
         })
