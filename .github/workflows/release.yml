@@ -8,6 +8,9 @@ permissions:
   contents: read
 
 jobs:
+  long:
+    uses: ./.github/workflows/nightly.yml
+
   wheel:
     runs-on: ubuntu-latest
     timeout-minutes: 120
@@ -24,7 +27,7 @@ jobs:
           path: dist/
 
   draft:
-    needs: wheel
+    needs: [long, wheel]
     runs-on: ubuntu-latest
     permissions:
       contents: write
