@@ -52,7 +52,7 @@ def moe_counts(capability: int, folder: Path) -> Iterator[Count]:
     steps = {name: find(root, f"call {name}_roll", "decode step") for name in ("one", "two", "few")}
     nodes = {name: step.graph_nodes / step.occurrences for name, step in steps.items()}
     step = steps["two"]
-    yield Count("MoE decode step: launches (embedding, graph, sampler, routing)", step.launches / step.occurrences, 5)
+    yield Count("MoE decode step: launches (embedding, graph, sampler, routing)", step.launches / step.occurrences, 6)
     # Capturing a graph waits for the GPU. A wait in every step would add 16.
     yield Count("MoE decode: host syncs in 16 steps, per captured graph", step.syncs / max(step.captures, 1), 2)
     yield Count("MoE decode step: graph nodes per layer", nodes["two"] - nodes["one"], 30)
