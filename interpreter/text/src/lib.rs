@@ -16,8 +16,10 @@ use regex::Regex;
 use rlhf_graph::diag::{Diagnostic, Level};
 
 pub use conversation::{Conversation, ExactConversation, Message};
+pub use jinja::local_time;
 pub use tokenizer::{
-    EncodedExample, EndToken, MAX_BYTES_PER_TOKEN, Padding, TextOrChatRef, Tokenizer, Turn, decoded_tokens,
+    EncodedExample, EndToken, MAX_BYTES_PER_TOKEN, Padding, TemplateOptions, TextOrChatRef, Tokenizer, Turn,
+    decoded_tokens,
 };
 
 /// Compiles a regular expression that is a constant of the source.

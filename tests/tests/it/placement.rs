@@ -254,6 +254,7 @@ fn job(scene: &Scene, graph: &Graph, placement: &Placement) -> Job {
         patience: patience().min(120.0),
         exact: true,
         trackers: vec![],
+        template_time: None,
         keep: Default::default(),
     }
 }

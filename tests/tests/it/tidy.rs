@@ -64,6 +64,7 @@ const IMPORTS: &[(&str, &[&str])] = &[
             "rlhf-plan",
             "rlhf-reports",
             "rlhf-base",
+            "rlhf-text",
             "rlhf-workers",
             "rlhf-hub",
             "rlhf-check",

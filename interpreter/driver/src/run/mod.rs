@@ -134,9 +134,14 @@ impl PendingRun {
                 "leave out the launcher and `--resume`",
             ));
         }
-        let request = Request { origin, options: options.clone(), launched };
+        let request = Request { origin, options: options.clone(), launched, template_time: rlhf_text::local_time() };
         let validated = validate::validate(&request, &options.observer)?;
         Ok(PendingRun { request, validated })
+    }
+
+    /// This run with the time that the chat templates of its sweep read.
+    pub(crate) fn with_template_time(self, template_time: i64) -> PendingRun {
+        PendingRun { request: Request { template_time, ..self.request }, ..self }
     }
 
     /// Does the second half of [`start`].
@@ -156,6 +161,8 @@ struct Request {
     origin: Origin,
     options: RunOptions,
     launched: Option<LauncherEnv>,
+    /// The time that chat templates read, unless the run has stored one.
+    template_time: i64,
 }
 
 /// Source of a run's program.

@@ -124,6 +124,7 @@ pub(super) fn prepare(request: &Request, validated: Validated, reporter: &mut Re
         only_rank: options.only_rank,
         keep,
         trackers: trackers::chosen(&options.track, stored),
+        template_time: Some(stored.and_then(|job| job.template_time).unwrap_or(request.template_time)),
     };
 
     let (mut manifest, mut lock) = (None, None);

@@ -69,7 +69,12 @@ pub fn preflight(
     options: &RunOptions,
     session: &mut Session,
 ) -> Result<(Vec<Diagnostic>, Arc<Sources>)> {
-    let request = Request { origin: Origin::New(program.clone()), options: options.clone(), launched: None };
+    let request = Request {
+        origin: Origin::New(program.clone()),
+        options: options.clone(),
+        launched: None,
+        template_time: rlhf_text::local_time(),
+    };
     let (folder, observer) = (&program.folder, &options.observer);
     let run = check(&request, program.clone(), None, session, observer)?;
     let checkpoints = workload::per_model(&run.graph, |_, _, checkpoint, span| {

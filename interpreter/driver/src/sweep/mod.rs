@@ -237,7 +237,7 @@ impl Sweep {
         if interruption.is_requested {
             return Ok(());
         }
-        let mut started = pending.start()?;
+        let mut started = pending.with_template_time(self.record.template_time).start()?;
         interruption.current = Some(started.stop_handle());
         drop(interruption);
         for event in started.by_ref() {

@@ -29,6 +29,9 @@ pub struct Record {
     pub variants: Vec<Variant>,
     /// Variants that only earlier commands had. Their directories stay reserved, in case a later command has them again.
     earlier: Vec<Variant>,
+    /// The time that the chat templates of all runs read.
+    #[serde(default = "rlhf_text::local_time")]
+    pub template_time: i64,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -58,6 +61,7 @@ impl Variant {
 impl Record {
     /// Makes the record of a grid. A variant of the `earlier` record keeps its directory, and any other gets a new one.
     pub fn new(program: &str, seeds: Vec<u64>, mut variants: Vec<Variant>, earlier: Option<Record>) -> Record {
+        let template_time = earlier.as_ref().map_or_else(rlhf_text::local_time, |record| record.template_time);
         let earlier = earlier.into_iter().flat_map(|r| r.variants.into_iter().chain(r.earlier));
         let mut earlier: Vec<Variant> = earlier.collect();
         // Some file systems ignore case.
@@ -86,7 +90,7 @@ impl Record {
                 variant.dir = format!("{wanted}_{n}");
             }
         }
-        Record { format_version: FORMAT_VERSION, program: program.into(), seeds, variants, earlier }
+        Record { format_version: FORMAT_VERSION, program: program.into(), seeds, variants, earlier, template_time }
     }
 
     /// Reads the record in a directory that a sweep is to use; `None` if that is absent or empty.

@@ -39,8 +39,11 @@ impl<'a> Rank<'a> {
     ) -> Result<Self> {
         let (world, device, mut machines) = (meeting.world, meeting.device, meeting.machines);
         let resumed = ResumeState::read(job.resume.as_deref(), &job.graph)?;
+        let mut template_time = job.template_time;
         if world.size() > 1 {
-            agreement::check_same_job(job, &resumed, &*world)?;
+            let ranks = world.group(&Vec::from_iter(0..world.size()))?;
+            agreement::check_same_job(job, &resumed, &*ranks)?;
+            template_time = agreement::template_time(job, &*ranks)?;
         }
         doctor::choose_kernels(job, device, &*world)?;
         let writers = Arc::new(Writers::connect(job, &*world)?);
@@ -55,7 +58,7 @@ impl<'a> Rank<'a> {
         device::set_threads(job.threads)?;
 
         let rewards = StartingRewards::new(job, world.rank());
-        let setup = &*slot.insert(Setup::load(job, program, world.size(), device)?);
+        let setup = &*slot.insert(Setup::load(job, program, world.size(), device, template_time)?);
         let environments = Environments::start(job, setup.rank)?;
         let reports = setup.rank == job.only_rank.unwrap_or(0);
         let logs = reports.then(|| RunLogs::open(Path::new(&job.out)));

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use rlhf_comm::{Combine, Group, World};
+use rlhf_comm::{Combine, Group};
 use rlhf_graph::Graph;
 use rlhf_kernels::philox;
 use rlhf_plan::job::{Job, RankArgs};
@@ -20,9 +20,7 @@ use crate::sizes::SIZES;
 const STATE: &str = "state to resume from";
 
 /// Fails on all ranks, naming what differs, unless every rank has the same program, params, seed and plan.
-pub fn check_same_job(job: &Job, resumed: &impl Serialize, world: &dyn World) -> Result<()> {
-    let all: Vec<usize> = (0..world.size()).collect();
-    let ranks = world.group(&all)?;
+pub fn check_same_job(job: &Job, resumed: &impl Serialize, ranks: &dyn Group) -> Result<()> {
     let params = &job.graph.params;
     let names: Vec<&str> = params.iter().map(|p| p.name.as_str()).collect();
     let values: Vec<u64> = params.iter().map(|p| digest(&p.value)).collect();
@@ -38,7 +36,7 @@ pub fn check_same_job(job: &Job, resumed: &impl Serialize, world: &dyn World) ->
         (STATE, digest(resumed)),
         ("dtype", digest(&(job.dtype, job.exact))),
     ];
-    let different = differing(&*ranks, &settings.map(|(_, digest)| digest))?;
+    let different = differing(ranks, &settings.map(|(_, digest)| digest))?;
     let Some(first) = different.first() else {
         return Ok(());
     };
@@ -50,13 +48,21 @@ pub fn check_same_job(job: &Job, resumed: &impl Serialize, world: &dyn World) ->
     .to_string();
     // All have as many params: their names are the same.
     if what == "params"
-        && let Some(index) = differing(&*ranks, &values)?.first()
+        && let Some(index) = differing(ranks, &values)?.first()
     {
         let (name, here) = (&params[*index].name, value(&params[*index].value));
         what = format!("`{name}`");
         help = format!("here it is {here}; start each with the same command line");
     }
     Err(Fault::new(format!("the processes of this run do not have the same {what}")).help(help))
+}
+
+/// The time that chat templates read: that of rank 0, since other machines start later or are in another time zone.
+pub fn template_time(job: &Job, ranks: &dyn Group) -> Result<Option<i64>> {
+    let is_first = ranks.place() == job.only_rank.unwrap_or(0);
+    let time = Tensor::from_slice(&[job.template_time.filter(|_| is_first).unwrap_or(0)]);
+    ranks.all_reduce(&time, Combine::Max)?;
+    Ok(job.template_time.map(|_| time.int64_value(&[0])))
 }
 
 /// Sizes that follow from free memory. That differs between machines, so all ranks take the minimum.

@@ -15,7 +15,7 @@ use rlhf_graph::{Graph, Init, ModelId, ModelKind, NodeId, NodeKind, RolloutId, S
 use rlhf_plan::job::Job;
 use rlhf_plan::layout::Layout;
 use rlhf_plan::program::{CopyId, RankProgram};
-use rlhf_text::Tokenizer;
+use rlhf_text::{TemplateOptions, Tokenizer};
 use tch::Device;
 
 use crate::fault::{Fault, Result};
@@ -47,7 +47,13 @@ pub struct Setup<'a> {
 
 impl<'a> Setup<'a> {
     /// Reads datasets, configurations and tokenizers, but no weights.
-    pub fn load(job: &'a Job, program: RankProgram, world_size: usize, device: Device) -> Result<Self> {
+    pub fn load(
+        job: &'a Job,
+        program: RankProgram,
+        world_size: usize,
+        device: Device,
+        template_time: Option<i64>,
+    ) -> Result<Self> {
         let graph = &job.graph;
         let load = |data| rlhf_data::load(data, Path::new(&job.base), Path::new(&job.out));
         let tables: Vec<Table> = graph.data.iter().map(load).collect::<rlhf_base::Result<_>>()?;
@@ -67,7 +73,7 @@ impl<'a> Setup<'a> {
             tables,
             scheduled,
             last: scheduled.min(job.iterations.unwrap_or(usize::MAX)),
-            tokenizers: tokenizers(job, &configs)?,
+            tokenizers: tokenizers(job, &configs, template_time)?,
             configs,
             warned: RefCell::default(),
         })
@@ -214,13 +220,14 @@ pub fn continuation(job: &Job, id: ModelId) -> Result<Option<(&Path, Continuatio
     Ok(Some((dir, found)))
 }
 
-fn tokenizers(job: &Job, configs: &[Config]) -> Result<Vec<Arc<Tokenizer>>> {
+fn tokenizers(job: &Job, configs: &[Config], time: Option<i64>) -> Result<Vec<Arc<Tokenizer>>> {
     let mut loaded: HashMap<PathBuf, Arc<Tokenizer>> = HashMap::new();
     let mut all = vec![];
     for (index, model) in job.graph.models.iter().enumerate() {
         let dir = text_folder(job, ModelId(index as u32)).to_path_buf();
         if !loaded.contains_key(&dir) {
-            let tokens = Tokenizer::load(&dir).map_err(|d| Fault::from(d).at(model.span))?;
+            let tokens =
+                Tokenizer::load_with(&dir, TemplateOptions { time }).map_err(|d| Fault::from(d).at(model.span))?;
             // Models may share a tokenizer.
             let positions = configs.iter().map(|config| config.positions).max();
             loaded.insert(dir.clone(), Arc::new(tokens.with_context_length(positions.unwrap_or(0))));

@@ -4,17 +4,18 @@ use std::fmt::Write;
 use std::sync::LazyLock;
 
 use chrono::format::{Item, StrftimeItems};
-use chrono::{Local, NaiveDateTime};
+use chrono::{DateTime, Local};
 use regex::Regex;
 
-/// The current local time in a `strftime` format.
-pub(crate) fn now(format: &str) -> String {
-    at(Local::now().naive_local(), format)
+/// The time on the local clock, in seconds since that clock showed 1970. It gives the same date in every time zone.
+pub fn local_time() -> i64 {
+    Local::now().naive_local().and_utc().timestamp()
 }
 
-/// Python's `datetime.strftime` for a naive time. Unknown codes stay as they are.
-fn at(time: NaiveDateTime, format: &str) -> String {
+/// Python's `datetime.strftime` for a [`local_time`]. Unknown codes stay as they are.
+pub(super) fn at(time: i64, format: &str) -> String {
     static CODE: LazyLock<Regex> = LazyLock::new(|| crate::pattern("%[-_0]?."));
+    let time = DateTime::from_timestamp(time, 0).unwrap_or_default().naive_utc();
     let write = |found: &regex::Captures| {
         let code = &found[0];
         let mut out = String::new();
@@ -31,16 +32,10 @@ fn at(time: NaiveDateTime, format: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use chrono::DateTime;
-
     use super::at;
 
     #[test]
     fn dates_are_written_as_strftime_writes_them() {
-        let at = |seconds, format| {
-            let time = DateTime::from_timestamp(seconds, 0).unwrap();
-            at(time.naive_utc(), format)
-        };
         assert_eq!(at(0, "%A %d %B %Y, %H:%M:%S"), "Thursday 01 January 1970, 00:00:00");
         assert_eq!(at(951_782_400, "%d %b %Y"), "29 Feb 2000");
         assert_eq!(at(1_735_689_599, "%-d/%m/%y day %j at 100%%, %I %p%Z"), "31/12/24 day 366 at 100%, 11 PM");

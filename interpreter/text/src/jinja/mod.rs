@@ -16,13 +16,14 @@ use minijinja::value::Value;
 use minijinja::{AutoEscape, Environment, Error, ErrorKind, Output, State};
 use regex::{Captures, Regex};
 
+pub use clock::local_time;
 pub(crate) use data::data;
 pub(crate) use limits::render;
 
 type JinjaResult<T> = std::result::Result<T, Error>;
 
-/// An environment with the settings, functions and filters that chat templates are written for.
-pub(crate) fn environment() -> Environment<'static> {
+/// An environment with the settings, functions and filters that chat templates are written for. Its clock stands at `time`.
+pub(crate) fn environment(time: i64) -> Environment<'static> {
     let mut environment = Environment::new();
     environment.set_trim_blocks(true);
     environment.set_lstrip_blocks(true);
@@ -37,7 +38,7 @@ pub(crate) fn environment() -> Environment<'static> {
     conditions::add(&mut environment);
     filters::add(&mut environment);
     environment.add_function("raise_exception", |message: String| -> JinjaResult<Value> { Err(invalid(message)) });
-    environment.add_function("strftime_now", |format: String| clock::now(&format));
+    environment.add_function("strftime_now", move |format: String| clock::at(time, &format));
     environment
 }
 

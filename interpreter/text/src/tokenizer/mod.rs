@@ -29,6 +29,7 @@ pub use eos::EndToken;
 pub use example::{EncodedExample, TextOrChatRef};
 pub use length::MAX_BYTES_PER_TOKEN;
 pub use padding::Padding;
+pub use template::TemplateOptions;
 
 static DECODED: AtomicU64 = AtomicU64::new(0);
 
@@ -67,10 +68,16 @@ pub enum Turn {
 impl Tokenizer {
     /// Reads the tokenizer, the chat template and the EOS ids of a checkpoint's folder.
     pub fn load(dir: &Path) -> Result<Tokenizer> {
+        Tokenizer::load_with(dir, TemplateOptions::default())
+    }
+
+    /// [`Tokenizer::load`] with a run's settings.
+    pub fn load_with(dir: &Path, options: TemplateOptions) -> Result<Tokenizer> {
         let TokenizerFiles { tokenizer, special, config } = loading::read(dir)?;
         let listed = eos_ids(dir)?;
         let source = template::source(dir, &config)?;
-        let template = source.map(|source| Template::new(source, &special)).transpose()?;
+        let time = options.time.unwrap_or_else(crate::local_time);
+        let template = source.map(|source| Template::new(source, &special, time)).transpose()?;
         let named = |key: &str| tokenizer.token_to_id(special.get(key)?.as_str()?);
         let own = named("eos_token");
         let end = own.or(listed.first().copied()).and_then(|id| {

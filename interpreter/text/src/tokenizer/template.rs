@@ -35,6 +35,13 @@ pub(super) struct Rendered {
     pub generated: Vec<Range<usize>>,
 }
 
+/// A run's settings for a chat template.
+#[derive(Clone, Debug, Default)]
+pub struct TemplateOptions {
+    /// The [`local_time`](crate::local_time) of `strftime_now`; by default the time of loading.
+    pub time: Option<i64>,
+}
+
 /// A compiled template.
 #[derive(Debug)]
 pub(super) struct Template {
@@ -78,8 +85,8 @@ pub(super) fn source(dir: &Path, config: &Map<String, Json>) -> Result<Option<So
 }
 
 impl Template {
-    pub(super) fn new(source: Source, special: &Map<String, Json>) -> Result<Template> {
-        let mut environment = jinja::environment();
+    pub(super) fn new(source: Source, special: &Map<String, Json>, time: i64) -> Result<Template> {
+        let mut environment = jinja::environment(time);
         environment.add_filter(GENERATION_FILTER, |text: String| format!("{BLOCK_START}{text}{BLOCK_END}"));
         for (name, token) in special {
             environment.add_global(name.clone(), jinja::data(token));
