@@ -4,25 +4,25 @@
 //! them, so the student's is used.
 
 use std::borrow::Cow;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use rlhf_checkpoint::files;
 use rlhf_lang::graph::{Graph, ModelId, NodeKind};
 
 use super::LoadedTokenizer;
-use rlhf_hub as hub;
+use super::tokenizer_source::TokenizerSource;
 
 /// The graph in which every `answer` has the tokenizer that all its readers understand, where there is one.
 pub(super) fn settled<'g>(
     graph: &'g Graph,
     folder: &Path,
-    load: &mut dyn FnMut(&PathBuf) -> LoadedTokenizer,
+    load: &mut dyn FnMut(&TokenizerSource) -> LoadedTokenizer,
 ) -> Cow<'g, Graph> {
     let mut has_fewer_tokens = |reader: ModelId, writer: ModelId| {
-        let local = |model| hub::local_tokenizer(graph.head(model).checkpoint()?, folder);
+        let local = |model| TokenizerSource::of(graph, model, folder);
         let (reader, writer) = (local(reader)?, local(writer)?);
         // Loading takes time, and nearly all pairs are copies of one tokenizer.
-        if sizes(&reader) == sizes(&writer) {
+        if sizes(&reader.folder) == sizes(&writer.folder) {
             return None;
         }
         let (reader, writer) = (load(&reader).ok()?, load(&writer).ok()?);

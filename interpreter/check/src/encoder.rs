@@ -74,15 +74,6 @@ pub struct Response {
     pub remarks: Vec<Diagnostic>,
 }
 
-/// A checkpoint's tokenizer, which knows the model's context length.
-pub fn tokenizer(folder: &Path) -> Result<Tokenizer, Box<Diagnostic>> {
-    let tokens = Tokenizer::load(folder)?;
-    Ok(match shape(folder) {
-        Some(shape) => tokens.with_context_length(shape.positions as usize),
-        None => tokens,
-    })
-}
-
 impl Example {
     /// M119 of a prompt that is too long to be tokenised.
     pub fn too_long(&self) -> Option<&Diagnostic> {
@@ -115,7 +106,7 @@ impl<'a> Encoder<'a> {
     /// The encoder of the call at `index`; none if its checkpoint is not on this machine.
     pub fn new(view: &'a View, index: usize, tokens: &'a Tokenizer) -> Option<Encoder<'a>> {
         let call = &view.calls[index];
-        let shape = shape(call.folder.as_ref()?);
+        let shape = shape(&call.tokenizer.as_ref()?.folder);
         Some(Encoder {
             index,
             call,
@@ -253,7 +244,7 @@ fn said(made: &TextOrChat) -> TextOrChatRef<'_> {
 }
 
 /// A model's sizes as a run reads them; none without a readable configuration.
-fn shape(folder: &Path) -> Option<ModelShape> {
+pub fn shape(folder: &Path) -> Option<ModelShape> {
     let text = std::fs::read_to_string(folder.join(files::CONFIG)).ok()?;
     ModelShape::from_config(&serde_json::from_str(&text).ok()?).ok()
 }

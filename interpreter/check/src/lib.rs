@@ -14,13 +14,14 @@ mod reward_timing;
 mod rule;
 #[cfg(test)]
 mod tests;
+mod tokenizer_source;
 mod view;
 mod with_tokens;
 mod without_tokens;
 
 use std::borrow::Cow;
 use std::collections::{BTreeSet, HashMap, HashSet};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 
 use rlhf_base::files;
@@ -39,6 +40,8 @@ pub use prompts::prompt_tokens;
 use result_cache::{ResultCache, stamp};
 pub use reward_timing::reward_seconds;
 use rule::reward_trial::{Trial, TrialWorkers};
+use tokenizer_source::TokenizerSource;
+pub use tokenizer_source::read_template;
 use view::{RewardCall, View};
 
 pub use allow::silence;
@@ -63,13 +66,13 @@ pub enum Scripts {
 pub struct Session {
     cache: ResultCache<Vec<Finding>>,
     data_cache: DataCache,
-    tokenizers: HashMap<(PathBuf, Vec<Stamp>), LoadedTokenizer>,
+    tokenizers: HashMap<(TokenizerSource, Vec<Stamp>), LoadedTokenizer>,
     scripts: Scripts,
 }
 
 /// Gives each `answer` the tokenizer that a check assumes for it.
 pub fn settle_tokenizers(graph: &mut Graph, folder: &Path) {
-    let mut load = |folder: &PathBuf| encoder::tokenizer(folder).map(Arc::new);
+    let mut load = |source: &TokenizerSource| source.load().map(Arc::new);
     if let Cow::Owned(settled) = answer_tokenizer::settled(graph, folder, &mut load) {
         *graph = settled;
     }
@@ -118,7 +121,7 @@ impl Session {
         sources: &mut Sources,
         observer: &dyn Observer,
     ) -> Vec<Diagnostic> {
-        let graph = &*answer_tokenizer::settled(graph, folder, &mut |folder| cached(&mut self.tokenizers, folder));
+        let graph = &*answer_tokenizer::settled(graph, folder, &mut |source| cached(&mut self.tokenizers, source));
         let view = View::of(graph, folder);
         let mut found = vec![];
         let mut files = vec![];
@@ -135,6 +138,7 @@ impl Session {
         found.extend(self.rows(graph, &view, &mut loader, extent, sources));
         found.extend(rule::unchecked::check(graph, &view));
         found.extend(rule::checkpoint::check(graph, folder));
+        found.extend(graph.models.iter().filter_map(|model| read_template(model, folder).err().map(|d| *d)));
         let rewards = graph.rewards.iter();
         let unresolved: Vec<Option<Diagnostic>> = rewards.map(|r| rule::reward::check(r, folder)).collect();
         let resolved: Vec<bool> = unresolved.iter().map(Option::is_none).collect();
@@ -176,9 +180,9 @@ impl Session {
 
     /// Runs the rules that need a tokenizer, cached under all their inputs.
     fn tokens(&mut self, graph: &Graph, view: &View, loader: &mut RowLoader, extent: Extent) -> Vec<Finding> {
-        let folders: BTreeSet<&PathBuf> =
-            view.calls.iter().filter_map(|c| c.folder.as_ref()).chain(view.readers.iter().map(|r| &r.folder)).collect();
-        let parts: Vec<(PathBuf, Vec<Stamp>)> = folders.into_iter().map(|f| (f.clone(), tokenizer_stamps(f))).collect();
+        let of_calls = view.calls.iter().filter_map(|call| call.tokenizer.as_ref());
+        let sources = BTreeSet::from_iter(of_calls.chain(view.readers.iter().map(|reader| &reader.tokenizer)));
+        let parts = Vec::from_iter(sources.into_iter().map(|source| (source.clone(), source.stamps())));
         self.tokenizers.retain(|of, _| parts.contains(of));
         if parts.is_empty() {
             return vec![];
@@ -194,7 +198,7 @@ impl Session {
         };
         let tokenizers = &mut self.tokenizers;
         self.cache.get_or_compute(&key, || {
-            let mut load = |folder: &PathBuf| cached(tokenizers, folder);
+            let mut load = |source: &TokenizerSource| cached(tokenizers, source);
             Some(with_tokens::check(view, loader, extent, &mut load))
         })
     }
@@ -311,12 +315,9 @@ fn row_rule_inputs<'a>(
     )
 }
 
-fn cached(tokenizers: &mut HashMap<(PathBuf, Vec<Stamp>), LoadedTokenizer>, folder: &Path) -> LoadedTokenizer {
-    let entry = tokenizers.entry((folder.into(), tokenizer_stamps(folder)));
-    entry.or_insert_with(|| encoder::tokenizer(folder).map(Arc::new)).clone()
-}
-
-fn tokenizer_stamps(folder: &Path) -> Vec<Stamp> {
-    let files = rlhf_checkpoint::files::without_weights();
-    files.map(|f| stamp(&folder.join(f))).collect()
+fn cached(
+    tokenizers: &mut HashMap<(TokenizerSource, Vec<Stamp>), LoadedTokenizer>,
+    source: &TokenizerSource,
+) -> LoadedTokenizer {
+    tokenizers.entry((source.clone(), source.stamps())).or_insert_with(|| source.load().map(Arc::new)).clone()
 }

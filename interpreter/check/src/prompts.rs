@@ -8,7 +8,6 @@ use rlhf_lang::graph::{Graph, Scope};
 use super::data_cache;
 use super::encoder::Encoder;
 use super::result_cache::{self, ResultCache};
-use super::tokenizer_stamps;
 use super::view::View;
 
 /// Mean tokens of a prompt in the first rows of the data, of the step's first call whose tokenizer and data are on
@@ -22,14 +21,14 @@ fn prompt_tokens_in(cache: &mut ResultCache<Option<f64>>, graph: &Graph, folder:
     let calls = view.calls.iter().enumerate();
     let mut step = calls.filter(|(_, call)| call.scope == Scope::Step);
     step.find_map(|(index, call)| {
-        let (data, own) = (&graph.data[call.prompt.as_ref()?.data()?], call.folder.as_ref()?);
+        let (data, own) = (&graph.data[call.prompt.as_ref()?.data()?], call.tokenizer.as_ref()?);
         let files = data_cache::locate(data, folder, Extent::Head).ok()??;
         let prompt = (&call.prompt, call.chat);
         let read = (&data.format, &files.stamps);
-        let key = result_cache::key(&("prompts", prompt, read, (own, tokenizer_stamps(own))))?;
+        let key = result_cache::key(&("prompts", prompt, read, (own, own.stamps())))?;
         cache.get_or_compute(&key, || {
             let rows = rlhf_data::read_files(&files.parts, Extent::Head).ok()?.rows;
-            let tokens = super::encoder::tokenizer(own).ok()?;
+            let tokens = own.load().ok()?;
             let encoder = Encoder::new(&view, index, &tokens)?;
             let prompts = rows.iter().filter_map(|row| encoder.example(row).prompt);
             let lengths: Vec<usize> = prompts.map(|prompt| prompt.len()).collect();

@@ -223,7 +223,7 @@ fn a_session_keeps_what_its_last_check_used_and_folders_without_files_apart() {
         folder.check_in(&mut session, &program);
         let tables: Vec<String> = session.data_cache.tables.keys().map(|k| k.0[0].display().to_string()).collect();
         assert!(tables.len() == 1 && tables[0].ends_with(&format!("{rows}.jsonl")), "{tables:?}");
-        let all = session.tokenizers.keys().all(|(f, _)| f.ends_with(model));
+        let all = session.tokenizers.keys().all(|(f, _)| f.folder.ends_with(model));
         assert!(all && session.tokenizers.len() <= 1);
     }
 }

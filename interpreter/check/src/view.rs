@@ -1,7 +1,7 @@
 //! The parts of a program that the data decides: calls that tokenise texts, models that read them, and
 //! rewards that are called on them.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use rlhf_lang::graph::{
     AxisSize, Elem, ExprRef, Graph, Member, ModelId, Node, NodeKind, Op, RewardId, RolloutId, Scope, Selection,
@@ -12,7 +12,7 @@ use serde::Serialize;
 
 use super::finding::Subject;
 use super::rule::turns::TemplateNeeds;
-use rlhf_hub as hub;
+use super::tokenizer_source::TokenizerSource;
 
 /// A call that tokenises a prompt: `generate`, `answer`, or a forward pass with `prompt:`.
 #[derive(Clone, Debug, Serialize)]
@@ -21,8 +21,8 @@ pub struct Call {
     pub name: String,
     /// The model's name.
     pub model: String,
-    /// The checkpoint's folder, where it is on this machine.
-    pub folder: Option<PathBuf>,
+    /// The model's tokenizer, where it is on this machine.
+    pub tokenizer: Option<TokenizerSource>,
     /// The prompt, where it depends on data alone.
     pub prompt: Option<RowExpr>,
     /// Whether the prompt goes through the chat template.
@@ -59,8 +59,8 @@ pub struct Call {
 pub struct TokenReader {
     /// The model's name.
     pub model: String,
-    /// The folder of the model's checkpoint.
-    pub folder: PathBuf,
+    /// The model's tokenizer.
+    pub tokenizer: TokenizerSource,
     /// Index of the call whose tokens it reads.
     pub call: usize,
     #[serde(skip)]
@@ -105,9 +105,8 @@ impl View {
     /// Reads the graph; `folder` is the program's.
     pub fn of(graph: &Graph, folder: &Path) -> View {
         let compiler = RowCompiler::new(graph);
-        let folders: Vec<Option<PathBuf>> = (0..graph.models.len())
-            .map(|m| hub::local_tokenizer(graph.head(ModelId(m as u32)).checkpoint()?, folder))
-            .collect();
+        let tokenizers: Vec<Option<TokenizerSource>> =
+            (0..graph.models.len()).map(|m| TokenizerSource::of(graph, ModelId(m as u32), folder)).collect();
         let mut view = View {
             calls: vec![],
             readers: vec![],
@@ -120,9 +119,9 @@ impl View {
             view.filters[data.0 as usize] = filter.map(|filter| compiler.compile(filter));
         }
         for id in graph.dag.order() {
-            view.call(graph, &compiler, (folder, &folders), graph.dag.node(id));
+            view.call(graph, &compiler, (folder, &tokenizers), graph.dag.node(id));
         }
-        view.forwards(graph, &folders);
+        view.forwards(graph, &tokenizers);
         view.score(graph, &compiler);
         view
     }
@@ -145,7 +144,7 @@ impl View {
         &mut self,
         graph: &Graph,
         compiler: &RowCompiler,
-        (folder, folders): (&Path, &[Option<PathBuf>]),
+        (folder, tokenizers): (&Path, &[Option<TokenizerSource>]),
         node: &Node,
     ) {
         let (model, prompt, chat, text, rollout) = match &node.kind {
@@ -175,7 +174,7 @@ impl View {
             unknown: [compiled.unknown(), response.as_ref().and_then(RowExpr::unknown)],
             name: node.name.clone(),
             model: graph.model(model).name.clone(),
-            folder: folders[model.0 as usize].clone(),
+            tokenizer: tokenizers[model.0 as usize].clone(),
             prompt: compiled.known(),
             chat,
             response: response.and_then(RowExpr::known),
@@ -191,7 +190,7 @@ impl View {
         });
     }
 
-    fn forwards(&mut self, graph: &Graph, folders: &[Option<PathBuf>]) {
+    fn forwards(&mut self, graph: &Graph, tokenizers: &[Option<TokenizerSource>]) {
         for id in graph.dag.order() {
             let node = graph.dag.node(id);
             let continued = match node.kind {
@@ -203,12 +202,12 @@ impl View {
             let forwards = node.kind.forwards().iter().map(|f| (f.model, f.rollout, f.span));
             for (model, rollout, span) in forwards.chain(continued) {
                 if let Some(call) = self.call_of(rollout)
-                    && let Some(folder) = &folders[model.0 as usize]
-                    && self.calls[call].folder.iter().any(|own| own != folder)
+                    && let Some(tokenizer) = &tokenizers[model.0 as usize]
+                    && self.calls[call].tokenizer.iter().any(|own| own.folder != tokenizer.folder)
                 {
                     self.readers.push(TokenReader {
                         model: graph.model(model).name.clone(),
-                        folder: folder.clone(),
+                        tokenizer: tokenizer.clone(),
                         call,
                         span,
                     });

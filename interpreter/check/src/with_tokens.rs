@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
-use std::path::PathBuf;
 
 use rayon::prelude::*;
 use rlhf_data::{Extent, Row};
@@ -15,6 +14,7 @@ use super::rule::length::{LengthStats, ResponsePair};
 use super::rule::template::TemplateStats;
 use super::rule::tokenizer::SpecialTokenStats;
 use super::rule::{length, template, tokenizer, turns};
+use super::tokenizer_source::TokenizerSource;
 use super::view::View;
 
 /// Rows that are tokenised in parallel, and whose tokens are in memory at once.
@@ -27,12 +27,12 @@ pub fn check(
     view: &View,
     loader: &mut RowLoader,
     extent: Extent,
-    load: &mut dyn FnMut(&PathBuf) -> LoadedTokenizer,
+    load: &mut dyn FnMut(&TokenizerSource) -> LoadedTokenizer,
 ) -> Vec<Finding> {
     let mut found = vec![];
     let mut loaded = vec![];
     for (index, call) in view.calls.iter().enumerate() {
-        let tokens = call.folder.as_ref().map(&mut *load).transpose();
+        let tokens = call.tokenizer.as_ref().map(&mut *load).transpose();
         loaded.push(tokens.unwrap_or_else(|d| {
             found.push(Finding::from_diagnostic(*d, Subject::Call(index)));
             None
@@ -95,7 +95,7 @@ pub fn check(
     }
     for (index, reader) in view.readers.iter().enumerate() {
         let makers = &loaded[reader.call];
-        if let (Ok(own), Some(makers)) = (load(&reader.folder), makers) {
+        if let (Ok(own), Some(makers)) = (load(&reader.tokenizer), makers) {
             found.extend(tokenizer::check_vocabulary(view, index, &own, makers));
         }
     }

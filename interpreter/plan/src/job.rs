@@ -111,6 +111,9 @@ pub struct Job {
     /// The time that chat templates read, in seconds on the local clock of the run's first start. Ranks use that of rank 0.
     #[serde(default)]
     pub template_time: Option<i64>,
+    /// The text of each `template:` at the first start, by its path in the program.
+    #[serde(default)]
+    pub templates: BTreeMap<String, String>,
 }
 
 fn nearest() -> Rounding {

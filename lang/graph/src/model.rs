@@ -32,9 +32,20 @@ pub struct Model {
     pub init: Init,
     /// The declaration.
     pub span: Span,
+    /// The path of a chat template that replaces the checkpoint's.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub template: Option<String>,
 }
 
 impl super::Graph {
+    /// The `template:` of a model, or of a frozen model's origin.
+    pub fn template(&self, id: ModelId) -> Option<&str> {
+        match self.model(id).kind {
+            ModelKind::Frozen(origin) => self.models.get(origin.0 as usize)?.template.as_deref(),
+            _ => self.model(id).template.as_deref(),
+        }
+    }
+
     /// The environment variables that the program names for rewards, headers and engines.
     pub fn secrets(&self) -> Vec<&str> {
         let mut names = vec![];

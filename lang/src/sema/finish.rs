@@ -21,7 +21,7 @@ impl Sema<'_> {
     pub(crate) fn finish(mut self) -> (Graph, crate::source::Sources) {
         let mut nodes = std::mem::take(&mut self.nodes);
         let graph = &mut self.graph;
-        assign_tokenizers(&mut nodes);
+        assign_tokenizers(&mut nodes, graph);
         let kept = live_nodes(&mut nodes, graph);
         let nodes: Vec<Node> = nodes.into_iter().zip(kept).filter_map(|(n, keep)| keep.then_some(n)).collect();
         let nodes = compact(nodes, graph);
@@ -30,12 +30,17 @@ impl Sema<'_> {
     }
 }
 
-/// Assigns each `answer` the tokenizer of the model that scores it.
-fn assign_tokenizers(nodes: &mut [Node]) {
+/// Assigns each `answer` the tokenizer of the first model that scores it, preferring one with a `template:`.
+fn assign_tokenizers(nodes: &mut [Node], graph: &Graph) {
+    let prefer = |chosen: &mut ModelId, other: ModelId| {
+        if graph.template(*chosen).is_none() && graph.template(other).is_some() {
+            *chosen = other;
+        }
+    };
     let mut reader: BTreeMap<RolloutId, ModelId> = BTreeMap::new();
     for node in nodes.iter() {
         for f in node.kind.forwards() {
-            reader.entry(f.rollout).or_insert(f.model);
+            prefer(reader.entry(f.rollout).or_insert(f.model), f.model);
         }
     }
     // A model that reads a selection also reads its source rollout.
@@ -43,7 +48,7 @@ fn assign_tokenizers(nodes: &mut [Node]) {
         if let NodeKind::Select { from, rollout, .. } = &node.kind
             && let Some(model) = reader.get(rollout).copied()
         {
-            reader.entry(*from).or_insert(model);
+            prefer(reader.entry(*from).or_insert(model), model);
         }
     }
     for node in nodes {

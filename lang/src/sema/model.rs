@@ -57,6 +57,8 @@ impl Sema<'_> {
             f32_residual: false,
             init,
             span: m.name.span,
+            template: None,
+            stored_template: None,
         })
     }
 
@@ -132,6 +134,7 @@ impl Sema<'_> {
                 label("per"),
                 label("balance"),
                 label("f32_residual"),
+                label("template"),
             ],
             _ => &[
                 optional("checkpoint"),
@@ -141,6 +144,7 @@ impl Sema<'_> {
                 label("init"),
                 label("balance"),
                 label("f32_residual"),
+                label("template"),
             ],
         };
         let Some(found) = self.arguments("E016", callee, args, slots) else {
@@ -165,6 +169,10 @@ impl Sema<'_> {
         if let Some(e) = named("f32_residual") {
             self.graph.models[id.0 as usize].f32_residual =
                 self.bool_of(e, &mut Env::of(0), "f32_residual") == Some(true);
+        }
+        if let Some(e) = named("template") {
+            self.graph.models[id.0 as usize].template =
+                self.text_of(e, &mut Env::of(0), "template").filter(|path| !path.is_empty());
         }
         if let Some(e) = named("balance") {
             let is_weight = |v: f64| v >= 0.0 && v.is_finite();

@@ -255,6 +255,7 @@ fn job(scene: &Scene, graph: &Graph, placement: &Placement) -> Job {
         exact: true,
         trackers: vec![],
         template_time: None,
+        templates: Default::default(),
         keep: Default::default(),
     }
 }

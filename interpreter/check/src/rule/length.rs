@@ -228,7 +228,7 @@ pub fn pairs(encoders: &[Encoder]) -> Vec<ResponsePair> {
         for (j, b) in encoders.iter().enumerate().skip(i + 1) {
             if a.call.prompt.is_some()
                 && a.call.prompt == b.call.prompt
-                && a.call.folder == b.call.folder
+                && a.call.tokenizer == b.call.tokenizer
                 && a.call.response != b.call.response
                 && a.data() == b.data()
             {

@@ -444,10 +444,7 @@ impl<'v> RewardContext<'v> {
             Some(Json::String(text)) => text.clone(),
             other => other.map(Json::to_string).unwrap_or_default(),
         };
-        let tokens = self.tokens.get_or_init(|| {
-            let folder = self.call?.folder.as_ref()?;
-            Tokenizer::load(folder).ok()
-        });
+        let tokens = self.tokens.get_or_init(|| self.call?.tokenizer.as_ref()?.load().ok());
         let known = tokens.as_ref().and_then(|t| t.encode(&text, false).ok());
         let words = || (1..).zip(text.split_whitespace()).map(|(i, _)| i).collect();
         known.unwrap_or_else(words)

@@ -167,7 +167,7 @@ fn no_template(encoder: &Encoder) -> Finding {
         Subject::Prompt(encoder.index),
         "`chat(…)` needs a chat template and this checkpoint has none".into(),
         format!(
-            "use the instruction-tuned checkpoint for `{}`, put a chat_template.jinja beside its weights, or pass the \
+            "use the instruction-tuned checkpoint for `{}`, give it a `template:`, or pass the \
              text itself as the prompt",
             encoder.call.model
         ),

@@ -1,5 +1,6 @@
 //! Resolution of a run's checkpoints and datasets, and the check that it fits in memory.
 
+use std::collections::BTreeMap;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 
@@ -53,6 +54,27 @@ pub fn adapters(graph: &Graph, folder: &Path, earlier: Option<&Job>) -> Vec<Opti
         kept.or_else(named).or(began)
     };
     graph.models.iter().enumerate().map(adapter).collect()
+}
+
+/// The texts of the models' `template:` files, by path.
+pub fn templates(graph: &Graph, folder: &Path) -> Result<BTreeMap<String, String>> {
+    let mut texts = BTreeMap::new();
+    for model in &graph.models {
+        texts.extend(model.template.clone().zip(rlhf_check::read_template(model, folder)?));
+    }
+    Ok(texts)
+}
+
+/// Gives the models of a resumed run the templates that it began with.
+pub fn restore_templates(graph: &mut Graph, folder: &Path, job: &Job, observer: &dyn Observer) {
+    for model in &mut graph.models {
+        if let Some((path, text)) = model.template.as_ref().and_then(|path| job.templates.get_key_value(path)) {
+            if rlhf_check::read_template(model, folder).ok().flatten().as_ref() != Some(text) {
+                observer.message(&format!("`{path}` has changed; the run keeps the chat template that it began with"));
+            }
+            model.stored_template = Some(text.clone());
+        }
+    }
 }
 
 /// Finds or downloads the hub datasets, and replaces their ids in the graph with directories.

@@ -125,6 +125,7 @@ pub(super) fn prepare(request: &Request, validated: Validated, reporter: &mut Re
         keep,
         trackers: trackers::chosen(&options.track, stored),
         template_time: Some(stored.and_then(|job| job.template_time).unwrap_or(request.template_time)),
+        templates: models::templates(graph, &program.folder)?,
     };
 
     let (mut manifest, mut lock) = (None, None);

@@ -35,6 +35,7 @@ pub fn check_same_job(job: &Job, resumed: &impl Serialize, ranks: &dyn Group) ->
         ("plan", digest(&job.placement)),
         (STATE, digest(resumed)),
         ("dtype", digest(&(job.dtype, job.exact))),
+        ("chat template", digest(&job.templates)),
     ];
     let different = differing(ranks, &settings.map(|(_, digest)| digest))?;
     let Some(first) = different.first() else {

@@ -15,7 +15,7 @@ use tch::Tensor;
 use super::export_config::{Entries, describe, stopping};
 use crate::fault::{Fault, Result};
 use crate::model::{Checkpoint, Config, Dtype, HeadKind, Model, WeightFiles};
-use crate::setup::{Setup, text_folder};
+use crate::setup::{Setup, template, text_folder};
 
 /// The checkpoint that a model started from, which provides the files beside its weights.
 #[derive(Clone, Debug)]
@@ -25,6 +25,8 @@ pub struct SourceCheckpoint {
     /// The directory of its tokenizer; an adapter may have one of its own.
     text: PathBuf,
     tokens: Arc<Tokenizer>,
+    /// The chat template that replaces the checkpoint's.
+    template: Option<String>,
 }
 
 /// The files of one model's directory.
@@ -47,7 +49,12 @@ pub fn write(dir: &Path, model: &Model, source: SourceCheckpoint) -> Result<()> 
 /// Writes a bf16 copy of the model in `saved` into an empty directory, one tensor at a time.
 pub fn write_narrowed(dir: &Path, saved: &Path) -> Result<()> {
     let checkpoint = Checkpoint::open(saved, None)?;
-    let source = SourceCheckpoint { dir: saved.into(), text: saved.into(), tokens: Arc::new(Tokenizer::load(saved)?) };
+    let source = SourceCheckpoint {
+        dir: saved.into(),
+        text: saved.into(),
+        tokens: Arc::new(Tokenizer::load(saved)?),
+        template: None,
+    };
     let export = Export::new(&checkpoint.config, Dtype::Bf16, source, 1)?;
     for file in 0..export.files.sizes().len() {
         export.files.write(file, Some(dir), &|parameter| {
@@ -105,16 +112,17 @@ impl SourceCheckpoint {
             dir: PathBuf::from(&setup.job.checkpoints[model.0 as usize]),
             text: text_folder(setup.job, model).into(),
             tokens: setup.tokenizer(model).clone(),
+            template: template(setup.job, model).cloned(),
         }
     }
 
-    /// Writes the tokenizer, chat templates and generation settings. The source's other files are left out: its description, its
-    /// licence, the files of other tools.
-    ///
-    /// Returns the padding token of a model that scores the last token of a text.
-    fn write_text(&self, dir: &Path, head: HeadKind, config: &Entries) -> Result<Option<Padding>> {
-        for name in files::untouched() {
+    /// Copies the tokenizer's files, with the model's chat templates.
+    fn copy_tokenizer(&self, dir: &Path) -> Result<()> {
+        for name in files::untouched().filter(|name| self.template.is_none() || !name.starts_with("chat_template")) {
             copy(&self.text.join(name), &dir.join(name))?;
+        }
+        if let Some(template) = &self.template {
+            return write_text(&dir.join("chat_template.jinja"), template);
         }
         let templates = "additional_chat_templates";
         for entry in fs::read_dir(self.text.join(templates)).into_iter().flatten() {
@@ -122,6 +130,15 @@ impl SourceCheckpoint {
             fs::create_dir_all(dir.join(templates))?;
             copy(&entry.path(), &dir.join(templates).join(entry.file_name()))?;
         }
+        Ok(())
+    }
+
+    /// Writes the tokenizer, chat templates and generation settings. The source's other files are left out: its description, its
+    /// licence, the files of other tools.
+    ///
+    /// Returns the padding token of a model that scores the last token of a text.
+    fn write_text(&self, dir: &Path, head: HeadKind, config: &Entries) -> Result<Option<Padding>> {
+        self.copy_tokenizer(dir)?;
         // An adapter has no settings for generation.
         let settings = "generation_config.json";
         copy(&self.dir.join(settings), &dir.join(settings))?;
@@ -146,6 +163,9 @@ impl SourceCheckpoint {
             if name == "tokenizer_config.json" {
                 // As in config.json, it names Python files of the source.
                 entries.remove("auto_map");
+                if self.template.is_some() {
+                    entries.remove("chat_template");
+                }
                 if let Some((_, special)) = &common {
                     entries.insert("tokenizer_class".into(), "PreTrainedTokenizerFast".into());
                     for (token, text) in special {

@@ -4,8 +4,9 @@
 mod token_checks;
 
 use std::cell::RefCell;
+use std::collections::hash_map::Entry;
 use std::collections::{HashMap, HashSet};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 
 use rlhf_checkpoint::continuation::Continuation;
@@ -221,20 +222,26 @@ pub fn continuation(job: &Job, id: ModelId) -> Result<Option<(&Path, Continuatio
 }
 
 fn tokenizers(job: &Job, configs: &[Config], time: Option<i64>) -> Result<Vec<Arc<Tokenizer>>> {
-    let mut loaded: HashMap<PathBuf, Arc<Tokenizer>> = HashMap::new();
+    let mut loaded = HashMap::new();
     let mut all = vec![];
-    for (index, model) in job.graph.models.iter().enumerate() {
-        let dir = text_folder(job, ModelId(index as u32)).to_path_buf();
-        if !loaded.contains_key(&dir) {
-            let tokens =
-                Tokenizer::load_with(&dir, TemplateOptions { time }).map_err(|d| Fault::from(d).at(model.span))?;
+    for (id, model) in (0..).map(ModelId).zip(&job.graph.models) {
+        let dir = text_folder(job, id);
+        let source = template(job, id);
+        if let Entry::Vacant(entry) = loaded.entry((dir, source)) {
+            let options = TemplateOptions { time, source: source.cloned() };
+            let tokens = Tokenizer::load_with(dir, options).map_err(|d| Fault::from(d).at(model.span))?;
             // Models may share a tokenizer.
             let positions = configs.iter().map(|config| config.positions).max();
-            loaded.insert(dir.clone(), Arc::new(tokens.with_context_length(positions.unwrap_or(0))));
+            entry.insert(Arc::new(tokens.with_context_length(positions.unwrap_or(0))));
         }
-        all.push(loaded[&dir].clone());
+        all.push(loaded[&(dir, source)].clone());
     }
     Ok(all)
+}
+
+/// The text of a model's `template:`.
+pub fn template(job: &Job, model: ModelId) -> Option<&String> {
+    job.templates.get(job.graph.template(model)?)
 }
 
 /// The folder of a model's tokenizer and chat template: that of its adapter, if that has its own.

@@ -75,7 +75,10 @@ impl Tokenizer {
     pub fn load_with(dir: &Path, options: TemplateOptions) -> Result<Tokenizer> {
         let TokenizerFiles { tokenizer, special, config } = loading::read(dir)?;
         let listed = eos_ids(dir)?;
-        let source = template::source(dir, &config)?;
+        let source = match options.source {
+            Some(text) => Some(template::Source { text, with_tools: None }),
+            None => template::source(dir, &config)?,
+        };
         let time = options.time.unwrap_or_else(crate::local_time);
         let template = source.map(|source| Template::new(source, &special, time)).transpose()?;
         let named = |key: &str| tokenizer.token_to_id(special.get(key)?.as_str()?);
@@ -174,8 +177,7 @@ impl Tokenizer {
     fn render_marked(&self, chat: &Conversation, turn: Turn) -> Result<Rendered> {
         let Some(template) = &self.template else {
             let message = "`chat(…)` needs a chat template and this checkpoint has none";
-            let help = "use an instruction-tuned checkpoint, put a chat_template.jinja beside its \
-                        weights, or pass the text itself as the prompt";
+            let help = "use an instruction-tuned checkpoint, give the model a `template:`, or pass the text itself as the prompt";
             return Err(Box::new(Diagnostic::bare("D310", message).help(help)));
         };
         template.render(chat, turn)

@@ -40,6 +40,8 @@ pub(super) struct Rendered {
 pub struct TemplateOptions {
     /// The [`local_time`](crate::local_time) of `strftime_now`; by default the time of loading.
     pub time: Option<i64>,
+    /// A template that replaces all of the checkpoint's.
+    pub source: Option<String>,
 }
 
 /// A compiled template.
@@ -55,9 +57,9 @@ pub(super) struct Template {
 /// The sources of a checkpoint's chat templates.
 pub(super) struct Source {
     /// The default template.
-    text: String,
+    pub text: String,
     /// The `tool_use` template, if there is one.
-    with_tools: Option<String>,
+    pub with_tools: Option<String>,
 }
 
 /// Finds the templates as `AutoTokenizer` does: in `chat_template.jinja` and `additional_chat_templates/`, else in the tokenizer's

@@ -1,0 +1,76 @@
+//! The files that a model's tokenizer is read from.
+
+use std::path::{Path, PathBuf};
+
+use rlhf_base::{Result, files, untrusted};
+use rlhf_lang::diag::Diagnostic;
+use rlhf_lang::graph::{Graph, Model, ModelId};
+use rlhf_text::{TemplateOptions, Tokenizer};
+use serde::Serialize;
+
+use crate::data_cache::Stamp;
+use crate::encoder;
+use crate::result_cache::stamp;
+
+/// Bytes of a `template:`. The longest published ones have 30 kB.
+const MAX_TEMPLATE_BYTES: u64 = 1 << 20;
+
+/// A checkpoint's folder, and the text of the model's `template:`.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
+pub struct TokenizerSource {
+    pub folder: PathBuf,
+    template: Option<String>,
+}
+
+/// Reads a model's `template:`; `folder` is the program's. D310 if it cannot be read.
+pub fn read_template(model: &Model, folder: &Path) -> Result<Option<String>> {
+    if model.stored_template.is_some() {
+        return Ok(model.stored_template.clone());
+    }
+    model
+        .template
+        .as_ref()
+        .map(|name| {
+            read(name, folder).map_err(|help| {
+                let message = format!("the chat template `{name}` cannot be read");
+                Box::new(Diagnostic::error("D310", model.span, message).help(help))
+            })
+        })
+        .transpose()
+}
+
+impl TokenizerSource {
+    /// The source of a model whose files are on this machine; `folder` is the program's.
+    pub fn of(graph: &Graph, model: ModelId, folder: &Path) -> Option<TokenizerSource> {
+        let declared = graph.models.iter().find(|other| other.template.as_deref() == graph.template(model))?;
+        Some(TokenizerSource {
+            folder: rlhf_hub::local_tokenizer(graph.head(model).checkpoint()?, folder)?,
+            template: read_template(declared, folder).ok()?,
+        })
+    }
+
+    /// The tokenizer, which knows the model's context length.
+    pub fn load(&self) -> Result<Tokenizer> {
+        let tokens = Tokenizer::load_with(&self.folder, TemplateOptions { time: None, source: self.template.clone() })?;
+        Ok(match encoder::shape(&self.folder) {
+            Some(shape) => tokens.with_context_length(shape.positions as usize),
+            None => tokens,
+        })
+    }
+
+    /// The stamps of the checkpoint's files, for cache keys.
+    pub fn stamps(&self) -> Vec<Stamp> {
+        rlhf_checkpoint::files::without_weights().map(|file| stamp(&self.folder.join(file))).collect()
+    }
+}
+
+/// The text of a template's file, or the help text for an unreadable one.
+fn read(name: &str, folder: &Path) -> std::result::Result<String, String> {
+    let path = files::find(folder, name).ok_or_else(|| files::elsewhere(folder, name))?;
+    if path.metadata().is_ok_and(|file| file.len() > MAX_TEMPLATE_BYTES) {
+        return Err("it has over 1 MiB; `template:` names a Jinja file".into());
+    }
+    let text = untrusted::read(&path).map_err(|error| format!("{error}; `template:` names a Jinja file"))?;
+    // Python reads line ends in this way. A byte order mark would begin every prompt.
+    Ok(text.trim_start_matches('\u{feff}').replace("\r\n", "\n"))
+}
