@@ -21,7 +21,7 @@ pub(crate) fn data(value: &(impl Serialize + ?Sized)) -> Value {
 
 fn of_json(json: Json) -> Value {
     if let Some(digits) = crate::big_integers::digits(&json) {
-        return digits.parse::<i128>().map_or_else(|_| digits.into(), Value::from);
+        return digits.parse::<i128>().map_or_else(|_| Value::from_object(BigInteger(digits.into())), Value::from);
     }
     match json {
         Json::Array(items) => Value::from_object(List(items.into_iter().map(of_json).collect())),
@@ -30,6 +30,24 @@ fn of_json(json: Json) -> Value {
             Value::from_object(Dict(entries.collect()))
         }
         plain => Value::from_serialize(plain),
+    }
+}
+
+/// An integer beyond 128 bits, which a template can write but not compute with.
+#[derive(Debug)]
+struct BigInteger(String);
+
+pub(super) fn is_big_integer(value: &Value) -> bool {
+    value.downcast_object_ref::<BigInteger>().is_some()
+}
+
+impl Object for BigInteger {
+    fn repr(self: &Arc<Self>) -> ObjectRepr {
+        ObjectRepr::Plain
+    }
+
+    fn render(self: &Arc<Self>, f: &mut Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
     }
 }
 

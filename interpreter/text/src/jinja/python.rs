@@ -6,6 +6,7 @@ use std::sync::LazyLock;
 use minijinja::value::{Value, ValueKind};
 use regex::Regex;
 
+use super::data::is_big_integer;
 use super::{JinjaResult, invalid, limits};
 
 /// `str(x)`, a template's output for a value.
@@ -156,6 +157,7 @@ impl JsonOptions {
                     self.value(out, value, depth + 1)
                 })?;
             }
+            _ if is_big_integer(value) => out.push_str(&value.to_string()),
             other => return Err(invalid(format!("{other} is not JSON serializable"))),
         }
         Ok(())

@@ -2,6 +2,7 @@
 
 import contextlib
 import json
+import sys
 import time
 from collections.abc import Iterator
 from typing import Any
@@ -34,7 +35,7 @@ class ApiError(Exception):
 def parse_json(text: bytes | str) -> Any:
     """JSON that a rank can read too: finite numbers, whole characters, and bounded nesting. ValueError otherwise."""
     try:
-        value = json.loads(text, parse_int=lambda digits: int(digits) if len(digits) < 19 else float(digits))
+        value = json.loads(text)
         json.dumps(value, allow_nan=False, ensure_ascii=False).encode()
     except RecursionError:
         raise ValueError("it is nested too deeply") from None
@@ -89,7 +90,7 @@ def read_request(body: Any) -> Json:
         "system": [],
         "variables": field(body, "chat_template_kwargs", dict, {}) | ({"tools": tools} if tools else {}),
         "calls_tools": bool(tools) and body.get("tool_choice") != "none",
-        "max_tokens": limit,
+        "max_tokens": limit and min(limit, sys.maxsize),
         "stop": stop,
         "ignored": {name: body[name] for name, neutral in IGNORED.items() if body.get(name) not in (None, *neutral)},
     }

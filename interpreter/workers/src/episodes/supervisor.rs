@@ -146,7 +146,10 @@ impl Supervisor {
         let (process, own, tail) = GuardedProcess::connect(command, &env.secrets, log)?;
         let (mut reader, (sender, answers)) = (JsonChannel::new(own.try_clone()?), channel());
         std::thread::spawn(move || {
-            let mut answers = std::iter::from_fn(|| serde_json::from_slice(&reader.receive(None).ok()?).ok());
+            let mut answers = std::iter::from_fn(|| {
+                let line = reader.receive(None).ok()?;
+                serde_json::from_str(&rlhf_text::big_integers::wrap(&String::from_utf8_lossy(&line))).ok()
+            });
             answers.try_for_each(|answer| sender.send(answer).ok());
             // On cancellation, all environments start to close at once.
             reader.shutdown();
