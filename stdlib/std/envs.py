@@ -1,15 +1,12 @@
 """Adapters for Reasoning Gym, TextArena and GEM: `python("std.envs:TextArena", args: { game: "GuessTheNumber-v0" })`.
 
 Other `args` are passed to the package. Each class imports its package lazily, so only the one in use must be installed.
+The interpreter passes each turn without its thought.
 """
 
 import importlib
-import re
 from types import ModuleType
 from typing import Any
-
-THOUGHT_END = re.compile(r"</think>|</seed:think>|\[/THINK\]")
-THOUGHT_START = re.compile(r"<think>|<seed:think>|\[THINK\]")
 
 
 class ReasoningGym:
@@ -26,7 +23,6 @@ class ReasoningGym:
         return str(self.entry["question"])
 
     def step(self, text: str) -> tuple[str, float, bool]:
-        text = without_thoughts(text)
         tagged = importlib.import_module("reasoning_gym.utils").extract_answer(text)
         return "", self.dataset.score_answer(text if tagged is None else tagged, self.entry), True
 
@@ -46,7 +42,7 @@ class TextArena:
         return self.observation()
 
     def step(self, text: str) -> tuple[dict[str, str], float, bool]:
-        done, _ = self.env.step(without_thoughts(text))
+        done, _ = self.env.step(text)
         return self.observation(), self.env.close()[0][0] if done else 0, done
 
     def observation(self) -> dict[str, str]:
@@ -65,7 +61,7 @@ class GEM:
         return self.observation(*self.env.reset(seed=seed))
 
     def step(self, text: str) -> tuple[str, float, bool, bool, dict[str, Any]]:
-        seen, reward, done, truncated, info = self.env.step(without_thoughts(text))
+        seen, reward, done, truncated, info = self.env.step(text)
         return self.observation(seen, info), reward, done, truncated, info
 
     def close(self) -> None:
@@ -75,11 +71,6 @@ class GEM:
     @staticmethod
     def observation(seen: str, info: dict[str, Any]) -> str:
         return "\n".join(part.strip() for part in (info.get("prefix"), seen, info.get("suffix")) if part)
-
-
-def without_thoughts(text: str) -> str:
-    """Returns the text after the last reasoning block, so that moves mentioned while reasoning are not played."""
-    return THOUGHT_START.split(THOUGHT_END.split(text)[-1])[0].strip()
 
 
 def package(module: str, name: str) -> ModuleType:

@@ -1,6 +1,7 @@
 """`python("std.maths:equal")`: checks the final answer of a response against a gold answer.
 
 This module extracts the answer and separates words and units from formulas. Math-Verify compares the formulas.
+The interpreter passes a response without its thought.
 """
 
 import re
@@ -16,8 +17,6 @@ try:
     from sympy import Eq, Expr, MatrixBase, log, preorder_traversal
 except ModuleNotFoundError as error:
     raise ModuleNotFoundError("std.maths needs `pip install math-verify`") from error
-
-THOUGHTS = {"<think>": "</think>", "<seed:think>": "</seed:think>", "[THINK]": "[/THINK]"}
 
 # Limits per response: characters read around an answer marker, length and nesting depth of a formula, and candidates.
 WINDOW, MAX_LENGTH, MAX_DEPTH, MAX_CANDIDATES = 5000, 1000, 20, 20
@@ -89,7 +88,7 @@ def equal(response: str | None, answer: str | None) -> bool:
     if not gold.strip("~{} "):
         raise ValueError(f"the answer {str(answer)[-60:]!r} is empty")
     is_prose = bool(re.search(WORD, without_units(gold)[0]))
-    candidates = list(dict.fromkeys(candidates_of(after_thoughts(response or ""), gold if is_prose else None)))
+    candidates = list(dict.fromkeys(candidates_of((response or "").strip(), gold if is_prose else None)))
     if not 0 < len(candidates) <= MAX_CANDIDATES:
         return False
     # Several candidates are correct if they match the gold answer as a list, or if each one matches it.
@@ -105,12 +104,6 @@ def gold_of(answer: str) -> str:
     text = re.sub(r"(?<=[\d}]) (?=[a-zA-Z]\$)", "", text)  # A letter inside `$…$` is a variable, not a unit.
     closing = re.search(rf"{LEAD_IN}([^\n]+)$", text)
     return one_formula(closing[1] if closing and not re.search(WORD, normalized(closing[1])) else text)
-
-
-def after_thoughts(response: str) -> str:
-    """Returns the text after the last reasoning block, whose opening tag may be in the prompt. Empty if a block is unclosed."""
-    start = max((at + len(end) for end in THOUGHTS.values() if (at := response.rfind(end)) >= 0), default=0)
-    return "" if any(response.find(mark, start) >= 0 for mark in THOUGHTS) else response[start:].strip()
 
 
 def candidates_of(text: str, prose: str | None) -> list[str]:

@@ -156,13 +156,6 @@ class Equal(unittest.TestCase):
         self.check(r"\text{(C)}", [*box("C", "(C)"), "The answer is (C).", "The graph is $C$."], box("B", "B, C"))
         self.check("concave up when $x>1/2$", box(r"\text{Concave up when } x > 0.5"), box("x>1/2"))
 
-    def test_thoughts_are_never_searched(self) -> None:
-        for start, end in [("<think>", "</think>"), ("<seed:think>", "</seed:think>"), ("[THINK]", "[/THINK]")]:
-            draft = r"Perhaps \boxed{12}. No."
-            closed = [f"{start}{draft}{end}It is 15.", f"{draft}{end}\n\n\\boxed{{15}}"]
-            self.check("15", closed, [f"{start}{draft}{end}15{start}But"])
-            self.check("12", wrong=[*closed, f"{start}{draft} Let me", f"{start}{draft}{end}"])
-
     def test_marks_are_read_in_order(self) -> None:
         self.check("42", ["<answer>42</answer>", r"\boxed{7} <answer> $42$ </answer> 9", "<answer>It is 42.</answer>"])
         self.check("42", [r"<answer>\boxed{42}</answer>", "\\boxed{42}\n#### 7", "Answer: 7\n#### 42"])
@@ -208,7 +201,7 @@ class Equal(unittest.TestCase):
     def test_huge_responses_need_little_memory(self) -> None:
         for piece in ["1 ", "9", "{", r"\boxed{", "<answer>", "$", "Answer: ", "#", "a", "\\begin{"]:
             filler = piece * (10_000_000 // len(piece))
-            self.check("5", [filler + r"</think>\boxed{5}"], [filler])
+            self.check("5", wrong=[filler])
         self.check("5", wrong=box("{" * 100_000 + "6" + "}" * 100_000, "(" * 400 + "6" + ")" * 400))
         response = r"\boxed{5}" + " word" * 4_000_000
         tracemalloc.start()

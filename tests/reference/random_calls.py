@@ -6,6 +6,7 @@ import re
 PIECES = [
     *["<tool_call>", "</tool_call>", "<function=", "</function>", "<parameter=", "</parameter>", "<think>", "</think>"],
     *["<arg_key>", "</arg_key>", "<arg_value>", "</arg_value>", "<function_calls>", "</function_calls>", "[TOOL_CALLS]", "[ARGS]"],
+    *["<｜tool▁call▁begin｜>", "<｜tool▁call▁end｜>", "<｜tool▁sep｜>", "```", "<|tool_call_begin|>", "<|tool_call_end|>", " to="],
     *['"', "'", "\\", "\\n", "\n", " ", "{", "}", "[", ")", ", ", ";", "=", "null", "True", "007", "12", "é明🙂", "word"],
 ]
 # Where values have no quotes, one that closes an argument and then opens another has no single reading.

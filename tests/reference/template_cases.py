@@ -6,6 +6,8 @@ OUT gets a folder per template of a supported family, with a tokenizer of bytes,
 the template writes them in `calls.json`.
 """
 
+import contextlib
+import copy
 import json
 import re
 import sys
@@ -16,11 +18,16 @@ from jinja2 import TemplateError
 from tokenizers import Tokenizer, decoders, models, pre_tokenizers
 from transformers import PreTrainedTokenizerFast
 
-FAMILIES = r"^own|^gemma3?\.|llama3|m(in)?istral|phi|qwen|smollm|seed|mimo|deepseek_r1|glm4|olmo|granite"
-SPECIAL = r"<\|\w+\|>|<｜.+?｜>|<\w+_of_turn>|<seed:[be]os>|\[/?[A-Z_]{4,}\]"
-ENDS = ["<|im_end|>", "<|eot_id|>", "<end_of_turn>", "<|end|>", "<seed:eos>", "<｜end▁of▁sentence｜>", "<|end_of_text|>"]
-# The end tokens of GLM, whose templates write nothing behind an answer.
-ROLE_ENDS = ["<|user|>", "<|observation|>"]
+FAMILIES = r"^(own|gemma3?\.|llama3|mistral|phi|qwen|smollm|deepseek(_r1|v3)|glm4|olmo|gptoss)"
+SPECIAL = r"<\|\w+\|?>|<\w+\|>|<｜[^｜]+｜>|<\w+_of_\w+>|<seed:[be]os>|\[/?[A-Z_]{4,}\]|</?assistant>"
+# The EOS tokens of a template are the first of these groups that it has. gpt-oss's `<|call|>` is missing, as in its first release.
+ENDS = [
+    ["<|return|>"],
+    ["<|user|>", "<|observation|>"],
+    ["<turn|>", "<|tool_response>"],
+    *([end] for end in ["<|im_end|>", "<|eot_id|>", "<end_of_turn>", "<|end|>", "<seed:eos>", "<｜end▁of▁sentence｜>", "<|end_of_text|>"]),
+    *([end] for end in ["<|END_OF_TURN_TOKEN|>", "<end_of_utterance>", "<|content_model_end_sampling|>", "</assistant>", "<|eot|>", "<|separator|>"]),
+]
 ARGUMENTS = {"city": {"type": "string", "description": "Its name."}, "days": {"type": "integer", "description": "How many."}}
 PARAMETERS = {"type": "object", "properties": ARGUMENTS, "required": ["city"]}
 TOOLS = [{"type": "function", "function": {"name": "weather", "description": "A forecast.", "parameters": PARAMETERS}}]
@@ -43,35 +50,53 @@ CONVERSATIONS = [
 THINKING = [{}, {"enable_thinking": True, "thinking_budget": 512}, {"enable_thinking": False, "thinking_budget": 0}]
 
 
-def tokenizer_for(template):
+def save_tokenizer(file, out):
+    """Writes a tokenizer of bytes with a template's special tokens into a folder of `out`. Returns it and its EOS tokens."""
+    template = file.read_text()
     letters = sorted(pre_tokenizers.ByteLevel.alphabet())
     tokenizer = Tokenizer(models.BPE({letter: i for i, letter in enumerate(letters)}, []))
     tokenizer.pre_tokenizer, tokenizer.decoder = pre_tokenizers.ByteLevel(add_prefix_space=False), decoders.ByteLevel()
     tokenizer.add_special_tokens(sorted(set(re.findall(SPECIAL, template))))
     tokenizer.add_tokens(["<think>", "</think>"])
-    end = next((end for end in ENDS if end in template), "</s>")
-    return PreTrainedTokenizerFast(tokenizer_object=tokenizer, bos_token="<s>", eos_token=end, chat_template=template)
+    # OLMo's base models do not stop at the end of an earlier turn.
+    ends = ["</s>", *next((group for group in ENDS if all(end in template for end in group) and "olmo" not in file.name), [])]
+    tokenizer = PreTrainedTokenizerFast(tokenizer_object=tokenizer, bos_token="<s>", eos_token="</s>", chat_template=template)
+    tokenizer.save_pretrained(Path(out, file.stem))
+    Path(out, file.stem, "generation_config.json").write_text(json.dumps({"eos_token_id": tokenizer.convert_tokens_to_ids(ends)}))
+    return tokenizer, ends
+
+
+def render(tokenizer, messages, tokenize=False, **options):
+    """The text of `apply_chat_template`, or None if the template refuses. DeepSeek's templates take arguments only as JSON text."""
+    as_text = copy.deepcopy(messages)
+    for call in (call["function"] for message in as_text for call in message.get("tool_calls", [])):
+        call["arguments"] = json.dumps(call["arguments"], ensure_ascii=False)
+    for form in [messages, as_text] if "<｜tool▁sep｜>" in tokenizer.chat_template else [messages]:
+        with contextlib.suppress(TemplateError, TypeError, ValueError):
+            return tokenizer.apply_chat_template(form, tokenize=tokenize, **options)
+    return None
+
+
+def listed_calls(tokenizer, calls, first=0):
+    """The `tool_calls` of a message. Kimi's ids hold the name."""
+    form = "functions.{name}:{number}" if "<|tool_call_argument_begin|>" in tokenizer.chat_template else "call{number:05}"
+    return [{"id": form.format(name=call["name"], number=i), "type": "function", "function": call} for i, call in enumerate(calls, first)]
 
 
 def case(tokenizer, messages, variables):
-    try:
-        text = tokenizer.apply_chat_template(messages, add_generation_prompt=True, tokenize=False, **variables)
-    except (TemplateError, TypeError):
-        text = None
+    text = render(tokenizer, messages, add_generation_prompt=True, **variables)
     return {"messages": messages, "variables": variables, "text": text}
 
 
 def written_calls(tokenizer):
     """The prompt, the turn and the calls in it, for each random turn that the template writes."""
-
-    def render(messages, **more):
-        return tokenizer.apply_chat_template(messages, tools=random_calls.TOOLS, tokenize=False, **more)
-
+    # DeepSeek's first templates write calls only in a message without content, and gpt-oss's only the first call.
+    content = None if "<｜tool▁sep｜>" in tokenizer.chat_template and "message['content'] is none" in tokenizer.chat_template else ""
     for calls in random_calls.turns(100):
-        listed = [{"id": f"call0000{i}", "type": "function", "function": call} for i, call in enumerate(calls)]
-        try:
-            asked, whole = render([ASKED], add_generation_prompt=True), render([ASKED, say("assistant", "", tool_calls=listed)])
-        except (TemplateError, TypeError):
+        calls = calls[:1] if "<|call|>" in tokenizer.chat_template else calls
+        asked = render(tokenizer, [ASKED], tools=random_calls.TOOLS, add_generation_prompt=True)
+        whole = render(tokenizer, [ASKED, say("assistant", content, tool_calls=listed_calls(tokenizer, calls))], tools=random_calls.TOOLS)
+        if whole is None:
             continue  # Llama 3's templates write one call per turn.
         if not whole.startswith(asked):
             asked = whole[: whole.index(ASKED["content"])]
@@ -81,11 +106,7 @@ def written_calls(tokenizer):
 def main(templates, out):
     for file in Path(templates).glob("*.jinja"):
         if re.search(FAMILIES, file.name.lower()) and "training" not in file.name:
-            tokenizer = tokenizer_for(file.read_text())
-            tokenizer.save_pretrained(Path(out, file.stem))
-            if all(end in file.read_text() for end in ROLE_ENDS):
-                ends = {"eos_token_id": tokenizer.convert_tokens_to_ids(["</s>", *ROLE_ENDS])}
-                Path(out, file.stem, "generation_config.json").write_text(json.dumps(ends))
+            tokenizer, _ = save_tokenizer(file, out)
             Path(out, file.stem, "calls.json").write_text(json.dumps([random_calls.TOOLS, list(written_calls(tokenizer))]))
             cases = [case(tokenizer, messages, given | thinking) for messages, given in CONVERSATIONS for thinking in THINKING]
             Path(out, file.stem, "cases.json").write_text(json.dumps(cases))

@@ -242,7 +242,9 @@ impl View {
             return None;
         };
         let mut samplers = graph.kinds().filter(|kind| matches!(kind, NodeKind::Generate { .. }));
-        let maker = samplers.find(|kind| kind.members().contains(&(Member::Text, value)))?;
+        let maker = samplers.find(|kind| {
+            [Member::Text, Member::Answer].iter().any(|member| kind.members().contains(&(*member, value)))
+        })?;
         self.call_of(maker.rollout()?)
     }
 

@@ -13,7 +13,7 @@ use super::finding::{Finding, Subject};
 use super::rule::length::{LengthStats, ResponsePair};
 use super::rule::template::TemplateStats;
 use super::rule::tokenizer::SpecialTokenStats;
-use super::rule::{length, template, tokenizer, turns};
+use super::rule::{length, tokenizer, turns};
 use super::tokenizer_source::TokenizerSource;
 use super::view::View;
 
@@ -123,20 +123,15 @@ impl RowStats {
     /// Tokenises rows in parallel and adds them in their order. Returns the number of their tokens.
     fn observe(&mut self, encoders: &[Encoder], data: usize, rows: &[Row]) -> usize {
         let encode = |row: &Row| {
-            let examples = encoders.iter().map(|encoder| {
-                let example = (encoder.data() == Some(data)).then(|| encoder.example(row));
-                let example = example.unwrap_or_default();
-                (template::not_a_prefix(encoder, row, &example), example)
-            });
-            examples.unzip()
+            let example = |encoder: &Encoder| (encoder.data() == Some(data)).then(|| encoder.example(row));
+            encoders.iter().map(|encoder| example(encoder).unwrap_or_default()).collect()
         };
-        let encoded: Vec<(Vec<_>, Vec<Example>)> = rows.par_iter().map(encode).collect();
+        let encoded: Vec<Vec<Example>> = rows.par_iter().map(encode).collect();
         let mut tokens = 0;
-        for (row, (broken, examples)) in rows.iter().zip(encoded) {
-            for (i, broken) in broken.into_iter().enumerate() {
-                let (stats, encoder, example) = (&mut self.calls[i], &encoders[i], &examples[i]);
+        for (row, examples) in rows.iter().zip(encoded) {
+            for ((stats, encoder), example) in self.calls.iter_mut().zip(encoders).zip(&examples) {
                 tokens += example.tokens();
-                stats.template.observe(encoder, row, example, broken);
+                stats.template.observe(encoder, row, example);
                 stats.lengths.observe(encoder, row, example);
                 stats.special.observe(encoder, row, example);
             }

@@ -130,7 +130,7 @@ pub fn scored_rollout(graph: &Graph, args: &[ExprRef]) -> Option<RolloutId> {
                 NodeKind::Generate { members, rollout, .. }
                 | NodeKind::Answer { members, rollout, .. }
                 | NodeKind::Select { members, rollout, .. },
-            ) if [Member::Text, Member::Chat].iter().any(|member| members.contains(&(*member, value))) => {
+            ) if members.iter().any(|(member, own)| *own == value && (member.is_text() || *member == Member::Chat)) => {
                 return Some(*rollout);
             }
             _ => {}

@@ -58,7 +58,11 @@ fn card(sample: &Sample, calls: &[&str]) -> String {
     format!(
         "<article>\n<div class=\"prompt\">{}</div>\n<div class=\"response\">{}</div>\n<footer>{}</footer>\n</article>\n",
         prompt(&sample.prompt),
-        if sample.messages.is_empty() { folded(&sample.response) } else { turns(sample) },
+        if sample.messages.is_empty() {
+            after_thought(sample.thought.as_deref(), sample.answer.as_ref().unwrap_or(&sample.response))
+        } else {
+            turns(sample)
+        },
         facts.join(" · ")
     )
 }
@@ -82,9 +86,20 @@ fn turns(sample: &Sample) -> String {
             ("turn told", None)
         };
         let earned = earned.map_or(String::new(), |r| format!(" · {}", metric(*r)));
-        format!("<div class=\"{class}\"><span class=\"role\">{}{earned}</span>{}</div>", escaped(&label), folded(&text))
+        format!(
+            "<div class=\"{class}\"><span class=\"role\">{}{earned}</span>{}</div>",
+            escaped(&label),
+            after_thought(message["reasoning_content"].as_str(), &text)
+        )
     };
     sample.messages.iter().map(turn).collect()
+}
+
+/// An answer below its thought.
+fn after_thought(thought: Option<&str>, answer: &str) -> String {
+    let shown =
+        |thought| format!("<div class=\"turn told\"><span class=\"role\">thought</span>{}</div>", folded(thought));
+    thought.map(shown).unwrap_or_default() + &folded(answer)
 }
 
 /// A prompt: text, or messages with their roles.

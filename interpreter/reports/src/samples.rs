@@ -33,6 +33,9 @@ pub struct Sample {
     pub finished: bool,
     /// The program's reward, where it has one.
     pub reward: Option<f64>,
+    /// The parts of a response that has a thought.
+    pub thought: Option<String>,
+    pub answer: Option<String>,
 }
 
 /// The responses of a run's first and last iterations, and those with the highest and lowest rewards. Collected from
@@ -139,6 +142,8 @@ mod tests {
             row,
             prompt: Value::Null,
             response: String::new(),
+            thought: None,
+            answer: None,
             finished: true,
             reward,
             messages: vec![],

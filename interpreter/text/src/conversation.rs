@@ -6,6 +6,9 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize, Serializer};
 use serde_json::{Map, Value as Json};
 
+/// Keys under which an assistant message may have its reasoning, in the order in which transformers looks.
+const REASONING: [&str; 3] = ["reasoning_content", "thinking", "reasoning"];
+
 /// A chat message with all keys from the dataset, in their order. `role` is a string: `system`, `user`, `assistant`, or any other
 /// that the template knows. A null value counts as a missing key.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -29,13 +32,34 @@ impl Message {
         self.get("role").and_then(Json::as_str).unwrap_or_default()
     }
 
-    /// The `content` as text: concatenated if it is a list of parts, empty if it is missing.
+    /// The `content` as text: concatenated if it is a list of parts, JSON if it is a tool's data, empty if it is missing.
     pub fn text(&self) -> Cow<'_, str> {
         match self.get("content") {
             Some(Json::String(text)) => text.into(),
+            Some(data) if self.has_data() => crate::as_text::text(data).unwrap_or_default().into(),
             Some(Json::Array(parts)) => parts.iter().filter_map(part).collect(),
             _ => "".into(),
         }
+    }
+
+    /// Whether this is a tool's result whose `content` is a list or an object, and not text parts.
+    pub fn has_data(&self) -> bool {
+        let is_text_part = |part: &Json| part["text"].is_string() && part["type"] == "text";
+        self.role() == "tool"
+            && match self.get("content") {
+                Some(Json::Array(items)) => items.is_empty() || !items.iter().all(is_text_part),
+                content => content.is_some_and(Json::is_object),
+            }
+    }
+
+    /// The `tool_calls`.
+    pub fn calls(&self) -> &[Json] {
+        self.get("tool_calls").and_then(Json::as_array).map_or(&[], Vec::as_slice)
+    }
+
+    /// The reasoning that the message has beside its content.
+    pub(crate) fn reasoning(&self) -> Option<&Json> {
+        REASONING.iter().find_map(|key| self.get(key))
     }
 
     /// The value of a key, unless it is null.
@@ -53,6 +77,13 @@ impl Message {
         let mut keys = self.0.clone();
         keys.insert(key.into(), part.into());
         Message(keys)
+    }
+
+    /// A copy without these keys.
+    pub fn without(&self, keys: &[&str]) -> Message {
+        let mut kept = self.0.clone();
+        kept.retain(|key, _| !keys.contains(&key.as_str()));
+        Message(kept)
     }
 
     /// Whether this is an assistant message that counts in the loss: `"weight": 0` marks one as context only.
@@ -137,6 +168,13 @@ impl Conversation {
     /// A copy with `messages` appended.
     pub fn followed_by(&self, messages: &[Message]) -> Conversation {
         Conversation { messages: [&self.messages[..], messages].concat().into(), ..self.clone() }
+    }
+
+    /// A copy with another message at `index`.
+    pub(crate) fn replacing(&self, index: usize, message: Message) -> Conversation {
+        let mut messages = self.messages.to_vec();
+        messages[index] = message;
+        self.with(messages)
     }
 
     /// Adds template variables, overriding those of the same name.

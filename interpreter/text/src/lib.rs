@@ -9,6 +9,7 @@ pub mod numbers;
 mod prefix;
 pub mod python_literal;
 pub mod row;
+mod split;
 mod tokenizer;
 pub mod tool_calls;
 
@@ -17,6 +18,8 @@ use rlhf_graph::diag::{Diagnostic, Level};
 
 pub use conversation::{Conversation, ExactConversation, Message};
 pub use jinja::local_time;
+pub use split::thoughts::answer_of;
+pub use split::{SplitTurn, ThoughtMarks, Tools};
 pub use tokenizer::{
     EncodedExample, EndToken, MAX_BYTES_PER_TOKEN, Padding, TemplateOptions, TextOrChatRef, Tokenizer, Turn,
     decoded_tokens,

@@ -34,7 +34,7 @@ pub use format::DataFormat;
 pub use functions::{Builtin, Reduce, TextOp, Unary};
 pub use model::{
     Agent, Base, Dtype, Init, Judge, Lora, Model, ModelKind, Moments, Optim, Per, PythonOptions, Reward, RewardSource,
-    Rounding, header_variables,
+    Rounding, Thoughts, header_variables,
 };
 pub use node::{Forward, ForwardOutput, Member, Node, NodeKind, Sampling, Scope, Selection, Train, Truncation, With};
 pub use place::{Cluster, Placed, Setting, WrittenPlan, idle_replicas};

@@ -35,6 +35,9 @@ pub struct Model {
     /// The path of a chat template that replaces the checkpoint's.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub template: Option<String>,
+    /// That template's text as a resumed run stored it, which replaces the file.
+    #[serde(skip)]
+    pub stored_template: Option<String>,
 }
 
 impl super::Graph {
@@ -283,6 +286,25 @@ pub struct PythonOptions {
     /// Present for `agent(…)`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub agent: Option<Agent>,
+    /// `None` leaves a thought inline if the text shows its tags.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub thoughts: Option<Thoughts>,
+}
+
+/// The place of a thought in the turns that an environment gets.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Thoughts {
+    /// In the text, before the answer.
+    Inline,
+    /// In a message's `reasoning_content`; the text is the answer.
+    Separate,
+}
+
+impl Reward {
+    /// Whether this is code of the standard library that gets a response without its thought.
+    pub fn reads_answers(&self) -> bool {
+        matches!(&self.source, RewardSource::Python { file, .. } if file == "std.maths" || file == "std.envs")
+    }
 }
 
 /// An environment that owns its loop, and calls the model through the OpenAI API.

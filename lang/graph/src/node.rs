@@ -377,9 +377,18 @@ pub enum Member {
     Role,
     /// The number of separate contexts of an episode.
     Threads,
+    /// The text after the thought.
+    Answer,
+    /// The reasoning, without its marks.
+    Thought,
 }
 
 impl Member {
+    /// Whether the member is the text of a response, or a part of it.
+    pub fn is_text(self) -> bool {
+        matches!(self, Member::Text | Member::Answer | Member::Thought)
+    }
+
     /// Whether the member is a reward from an environment.
     pub fn is_reward(self) -> bool {
         matches!(self, Member::Reward | Member::TurnReward)

@@ -257,7 +257,7 @@ impl<'d> Candidates<'d> {
                     self.member(if is_turns { ".observation" } else { ".before" });
                     self.member(".step");
                 }
-                for name in [".text", ".logp", ".age", ".finished"] {
+                for name in [".text", ".answer", ".thought", ".logp", ".age", ".finished"] {
                     if sampled || !matches!(name, ".logp" | ".age") {
                         self.member(name);
                     }

@@ -431,6 +431,7 @@ impl<'t> Reader<'_, 't> {
             Some("per") => Context::Words(&["token", "response"]),
             Some("biased" | "shuffle" | "f32_residual" | "replay_routing") => Context::Words(&["true", "false"]),
             Some("rounding") => Context::Words(&["stochastic", "nearest"]),
+            Some("thoughts") => Context::Words(&["inline", "separate"]),
             Some("optim") => Context::Words(&["adamw"]),
             _ => Context::Value(call),
         }

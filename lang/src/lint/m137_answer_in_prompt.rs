@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use super::analysis::Analysis;
 use crate::diag::Diagnostic;
-use crate::graph::{Binary, Elem, ExprRef, Member, NodeKind, Op, RolloutId, Selection, TextOp, ValueId};
+use crate::graph::{Binary, Elem, ExprRef, NodeKind, Op, RolloutId, Selection, TextOp, ValueId};
 
 pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
     analysis.prompts().filter_map(|(node, prompt)| {
@@ -45,7 +45,10 @@ fn shown(analysis: &Analysis, prompt: ExprRef) -> BTreeSet<ValueId> {
 }
 
 fn reads(analysis: &Analysis, e: ExprRef, rollout: RolloutId) -> bool {
-    analysis.leaves(e).iter().any(|v| analysis.member(*v) == Some((rollout, Member::Text)))
+    analysis
+        .leaves(e)
+        .iter()
+        .any(|v| analysis.member(*v).is_some_and(|(own, member)| own == rollout && member.is_text()))
 }
 
 fn is_compared(analysis: &Analysis, rollout: RolloutId, column: ValueId) -> bool {

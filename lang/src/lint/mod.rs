@@ -115,6 +115,8 @@ rules! {
     D321 d321_unknown_template_option: Outside,
     D322 d322_column_gives_none: Outside,
     D323 d323_not_checked: Outside,
+    D324 d324_text_not_read: Outside,
+    D325 d325_unmarked_thought: Outside,
     D330 d330_adapter_as_start: Outside,
     E001 e001_syntax: Compiler,
     E010 e010_unknown_name: Compiler,
@@ -241,6 +243,7 @@ rules! {
     R408 r408_engine_failed: Outside,
     R409 r409_kernel_replaced: Outside,
     R410 r410_ignored_request_field: Outside,
+    R411 r411_thought_in_content: Outside,
 }
 
 /// A diagnostic code with its explanation.

@@ -104,7 +104,7 @@ impl Ranges {
                 // A word has at least one token.
                 Op::Value(v) => analysis
                     .member(v)
-                    .filter(|(_, member)| *member == Member::Text)
+                    .filter(|(_, member)| member.is_text())
                     .map_or(NON_NEGATIVE, |(r, _)| Interval(0.0, most(graph.rollout(r).tokens))),
                 _ => NON_NEGATIVE,
             },

@@ -1,12 +1,13 @@
 //! The members of rollouts. A node produces only the members that the program reads.
 
+use crate::ast::BinaryOp;
 use crate::diag::Diagnostic;
-use crate::graph::{Elem, ExprRef, Member, NodeKind, Op, Reward, RolloutId, Type};
+use crate::graph::{Elem, Expr, ExprRef, Member, NodeKind, Op, Reward, RolloutId, TextOp, Type, ValueId};
 use crate::source::Span;
 
 use super::{Sema, nearest};
 
-const MEMBERS: [(&str, Member, Elem); 15] = [
+const MEMBERS: [(&str, Member, Elem); 17] = [
     ("text", Member::Text, Elem::Text),
     ("logp", Member::Logp, Elem::Float),
     ("finished", Member::Finished, Elem::Bool),
@@ -22,6 +23,8 @@ const MEMBERS: [(&str, Member, Elem); 15] = [
     ("role", Member::Role, Elem::Text),
     ("threads", Member::Threads, Elem::Int),
     ("step", Member::Step, Elem::Int),
+    ("answer", Member::Answer, Elem::Text),
+    ("thought", Member::Thought, Elem::Text),
 ];
 
 impl Sema<'_> {
@@ -48,7 +51,7 @@ impl Sema<'_> {
                 (false, None) => "`logp`, `age`, `finished` and `assistant`",
             };
             let of_agent = if self.is_of_agent(r) { "`role`, `threads`, " } else { "" };
-            return self.fail(d.help(format!("the members are `text`, {of_agent}{members}")));
+            return self.fail(d.help(format!("the members are `text`, `answer`, `thought`, {of_agent}{members}")));
         };
         let rollout = self.graph.rollout(r).name.clone();
         let (message, help) = match member {
@@ -67,6 +70,10 @@ impl Sema<'_> {
             Member::Assistant if !self.of_messages(r) => (
                 format!("the responses of `{rollout}` are not chat messages"),
                 "`answer(messages)` on a chat marks which tokens are the assistant's".into(),
+            ),
+            Member::Answer | Member::Thought if self.of_messages(r) => (
+                format!("the responses of `{rollout}` are messages of the data, so it has no `{name}`"),
+                format!("`{rollout}.text` is their content"),
             ),
             Member::Logp if self.origins[r.0 as usize].temperature.is_none() => (
                 format!("`{rollout}` was not sampled, so it has no `logp`"),
@@ -87,6 +94,44 @@ impl Sema<'_> {
             _ => return Some(self.produced(r, (member, elem), &format!("{rollout}.{name}"), span)),
         };
         self.fail(Diagnostic::error("E010", span, message).help(help))
+    }
+
+    /// An expression with `.answer` in place of the `.text` that it selects or trims. `None` if it has no such `.text`.
+    pub(crate) fn answer_in(&mut self, text: ExprRef) -> Option<ExprRef> {
+        let Expr { op, mut args, ty, span } = self.graph.expr(text).clone();
+        let selected = match op {
+            Op::Value(value) => return self.answer_of_value(value, span),
+            Op::Select => 1..3,
+            Op::Pick(_)
+            | Op::Top { .. }
+            | Op::Restrict(_)
+            | Op::OnText(TextOp::Trim | TextOp::Lower | TextOp::Upper) => 0..1,
+            // The joined text keeps its tags. It has no answer if the last response in it is all thought.
+            Op::OnText(TextOp::Concat) => {
+                let (response, answer) = args.iter().rev().find_map(|arg| Some((*arg, self.answer_in(*arg)?)))?;
+                let empty = (self.intern(Op::Text(String::new()), vec![], Type::scalar(Elem::Text), span), span);
+                let is_unanswered = self.binary(BinaryOp::Eq, (answer, span), empty, span)?;
+                let has_text = self.binary(BinaryOp::Ne, (response, span), empty, span)?;
+                let is_thought = self.binary(BinaryOp::And, (is_unanswered, span), (has_text, span), span)?;
+                return self.select((is_thought, span), empty, (text, span), span);
+            }
+            _ => return None,
+        };
+        for arg in &mut args[selected] {
+            *arg = self.answer_in(*arg).unwrap_or(*arg);
+        }
+        (args != self.graph.expr(text).args).then(|| self.intern(op, args, ty, span))
+    }
+
+    fn answer_of_value(&mut self, value: ValueId, span: Span) -> Option<ExprRef> {
+        match &self.nodes.iter().find(|node| node.kind.values().contains(&value))?.kind {
+            NodeKind::Map { expr, .. } => self.answer_in(*expr),
+            kind if kind.members().contains(&(Member::Text, value)) => {
+                let sampled = kind.rollout().filter(|r| self.origins[r.0 as usize].temperature.is_some())?;
+                self.member(sampled, "answer", span)
+            }
+            _ => None,
+        }
     }
 
     /// A rollout as the beginning of a prompt.

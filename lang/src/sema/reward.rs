@@ -48,6 +48,10 @@ impl Sema<'_> {
             );
         }
         let mut operands = self.declared_arguments(r, callee, args, env)?;
+        // Only the tokens show a thought that the prompt has opened, or that special tokens mark.
+        if let Some((response, _)) = operands.first_mut().filter(|_| self.graph.rewards[r.0 as usize].reads_answers()) {
+            *response = self.answer_in(*response).unwrap_or(*response);
+        }
         let axes = self.join(&mut operands, span)?;
         if let Some(t) = axes.iter().copied().find(|a| self.is_ragged(*a)) {
             let t = self.axis_name(t).to_string();

@@ -2,7 +2,7 @@
 
 use crate::ast::{self, Arg, Expr, ExprKind, Name, TypeKind};
 use crate::diag::Diagnostic;
-use crate::graph::{Agent, Column, Const, Data, DataFormat, Elem, PythonOptions, Reward, RewardSource};
+use crate::graph::{Agent, Column, Const, Data, DataFormat, Elem, PythonOptions, Reward, RewardSource, Thoughts};
 use crate::source::Span;
 
 use super::args::{ROWS, TOKENS, WORKERS, label, optional, required};
@@ -210,6 +210,7 @@ impl Sema<'_> {
         slots.extend((is_python || is_agent).then(|| label("args")));
         slots.extend(is_env.then(|| label(if is_agent { "tokens" } else { "show" })));
         slots.extend((is_env && is_python).then(|| label("tools")));
+        slots.extend(is_env.then(|| label("thoughts")));
         let found = self.arguments("E016", callee, args, &slots)?;
         let option = |name: &str| found[slots.iter().position(|slot| slot.name == name)?];
         let at = found[0]?;
@@ -227,6 +228,10 @@ impl Sema<'_> {
             let tokens =
                 option("tokens").map_or(Some(None), |e| self.integer(e, &mut env, "tokens", (2, ROWS)).map(Some))?;
             reward.options.agent = Some(Agent { tokens });
+        }
+        if let Some(e) = option("thoughts") {
+            reward.options.thoughts =
+                Some(self.keyword(e, "thoughts", [("inline", Thoughts::Inline), ("separate", Thoughts::Separate)])?);
         }
         if let Some(e) = option("show") {
             reward.options.show = Some(self.text_of(e, &mut env, "show")?);

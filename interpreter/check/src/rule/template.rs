@@ -6,9 +6,9 @@ use regex::Regex;
 use rlhf_base::files::alike;
 use rlhf_data::Row;
 use rlhf_lang::diag::Diagnostic;
-use rlhf_text::{Conversation, Message, Tokenizer, Turn};
+use rlhf_text::{Conversation, Tokenizer, Turn};
 
-use crate::encoder::{EncodeError, Encoder, Example, Tally, TextOrChat};
+use crate::encoder::{EncodeError, Encoder, Example, Tally};
 use crate::finding::{Finding, Subject};
 
 /// A text that no data has and no template changes.
@@ -32,7 +32,7 @@ pub struct TemplateStats {
     /// Prompts that already contain the template's markers, and the first marker.
     marked: Tally,
     mark: Option<String>,
-    /// D308 of the first prompt that renders differently when an answer follows.
+    /// D308 or D324 of the first prompt that renders differently when an answer follows.
     broken: Option<Finding>,
     /// Conversations without an answer.
     unanswered: Tally,
@@ -41,14 +41,13 @@ pub struct TemplateStats {
 }
 
 impl TemplateStats {
-    /// Adds the next row; `broken` is its [`not_a_prefix`].
-    pub fn observe(&mut self, encoder: &Encoder, row: &Row, example: &Example, broken: Option<Finding>) {
+    /// Adds the next row.
+    pub fn observe(&mut self, encoder: &Encoder, row: &Row, example: &Example) {
         let (Some(chat), None) = (&example.chat, example.too_long()) else {
             return;
         };
-        self.broken = self.broken.take().or(broken);
         match (&example.fault, example.misnamed_assistant(encoder)) {
-            (Some(EncodeError::Refused(why)), _) if why.code == "D308" => {
+            (Some(EncodeError::Refused(why)), _) if ["D308", "D324"].contains(&why.code.as_str()) => {
                 let finding = || Finding::in_row(&encoder.place(row), why, Subject::Call(encoder.index));
                 self.broken.get_or_insert_with(finding);
             }
@@ -85,7 +84,8 @@ impl TemplateStats {
         }
         // A row counts once per code, however many of its messages or fields have that warning.
         let mut codes = BTreeSet::new();
-        let remarks = example.response.iter().flat_map(|r| &r.remarks);
+        let dropped_tools = encoder.tokens.dropped_tools(chat);
+        let remarks = example.response.iter().flat_map(|r| &r.remarks).chain(&dropped_tools);
         for remark in remarks.filter(|remark| codes.insert(&remark.code)) {
             let known = self.remarks.iter().position(|(d, _)| d.code == remark.code);
             let at = known.unwrap_or_else(|| {
@@ -177,7 +177,7 @@ fn no_template(encoder: &Encoder) -> Finding {
 /// D311: the template refuses a conversation whose roles it knows.
 fn refusal(encoder: &Encoder, row: &Row, why: &Diagnostic) -> Finding {
     let message = format!("{}: {}", encoder.place(row), why.message);
-    let help = "change the messages of such rows, or leave the rows out";
+    let help = why.help.as_deref().unwrap_or("change the messages of such rows, or leave the rows out");
     Finding::error("D311", Subject::Prompt(encoder.index), message, help)
 }
 
@@ -193,6 +193,11 @@ fn wrong_role(encoder: &Encoder, row: &Row, chat: &Conversation, at: usize) -> O
 
 fn unknown(encoder: &Encoder, row: &Row, role: &str, more: &str) -> Finding {
     let (row, known) = (encoder.place(row), &encoder.roles);
+    if known.contains(role) {
+        let message = format!("{row}: the chat template drops a message with the role `{role}` from this conversation");
+        let help = "move its text into another message, or set another template with `template:`";
+        return Finding::error("D311", Subject::Prompt(encoder.index), message, help);
+    }
     let message = format!("{row}: role `{role}` is not one this template knows");
     let help = match alike(role, known.iter().map(String::as_str)) {
         Some(near) => format!("a similar one: `{near}`{more}"),
@@ -235,38 +240,4 @@ pub fn marks(tokens: &Tokenizer) -> Vec<String> {
         marks.push(before.into());
     }
     marks
-}
-
-/// D308 if the rendered prompt is no prefix of the rendered prompt and text response.
-pub fn not_a_prefix(encoder: &Encoder, row: &Row, example: &Example) -> Option<Finding> {
-    let asked = example.chat.as_ref()?;
-    let TextOrChat::Text(answer) = &example.response.as_ref()?.source else {
-        return None;
-    };
-    let prompt = encoder.tokens.render(asked, Turn::Open).ok()?;
-    let whole = asked.followed_by(&[Message::new("assistant", &**answer)]);
-    let whole = encoder.tokens.render(&whole, Turn::Closed).ok()?;
-    if whole.starts_with(&prompt) {
-        return None;
-    }
-    let mut pairs = prompt.char_indices().zip(whole.chars());
-    let same = pairs.find(|((_, a), b)| a != b).map_or(whole.len(), |((i, _), _)| i);
-    // `<think>` and `</think>` share their bracket.
-    let same = prompt[..same].strip_suffix('<').map_or(same, str::len);
-    let ends: String = prompt[same..].chars().take(20).collect();
-    let message =
-        format!("through this template the prompt of {} is not a prefix of prompt + response", encoder.row(row));
-    let template = encoder.tokens.template()?;
-    let help = if template.contains("enable_thinking") && ends.contains("think") {
-        format!(
-            "the prompt opens a reasoning block with {ends:?}, and the response has none: use `chat(…, enable_thinking: false)`"
-        )
-    } else {
-        format!(
-            "the prompt alone continues with {ends:?}, which the whole conversation lacks; the model would be trained and \
-             prompted in different formats, so fix the template's generation prompt"
-        )
-    };
-    let place = Subject::Call(encoder.index);
-    Some(Finding::error("D308", place, message, help))
 }

@@ -1,15 +1,16 @@
-//! D316, D317, D321: a template's tools, replies and options, tried with made-up messages.
+//! D316, D317, D319, D321, D325: a template's tools, replies, options and thoughts, tried with made-up messages.
 
 use std::path::Path;
 
-use rlhf_lang::graph::{ExprRef, Graph, Op, RolloutId, TextOp};
-use rlhf_text::Message;
+use rlhf_lang::graph::{ExprRef, Graph, Member, NodeKind, Op, RolloutId, TextOp, Thoughts};
+use rlhf_text::{Message, ThoughtMarks};
 use serde::Serialize;
 use serde_json::{Map, Value};
 
 use super::environment;
 use crate::encoder::Encoder;
 use crate::finding::{Finding, Subject};
+use crate::view::Call;
 
 /// The template features that a call needs.
 #[derive(Clone, Debug, Default, Serialize)]
@@ -17,6 +18,9 @@ pub struct TemplateNeeds {
     tools: bool,
     replies: bool,
     options: Vec<String>,
+    /// Whether the program reads the whole text of sampled responses, and whether it needs their answers.
+    text: bool,
+    answers: bool,
 }
 
 impl TemplateNeeds {
@@ -31,10 +35,15 @@ impl TemplateNeeds {
             options.extend(named.keys().cloned());
             expr = graph.expr(expr.args[0]);
         }
+        let is_sampled = matches!(graph.maker(rollout), Some(NodeKind::Generate { .. }));
         TemplateNeeds {
             tools: env.is_some_and(|env| environment::has_tools(env, folder)),
             replies: env.is_some_and(|env| env.turns > Some(1)) || expr.op == Op::OnText(TextOp::Reply),
             options,
+            text: is_sampled && graph.reads(rollout, Member::Text),
+            answers: graph.reads(rollout, Member::Answer)
+                || graph.reads(rollout, Member::Thought)
+                || env.is_some_and(|env| env.options.thoughts != Some(Thoughts::Inline)),
         }
     }
 }
@@ -46,11 +55,16 @@ pub fn check(encoder: &Encoder) -> Vec<Finding> {
     };
     let needs = &encoder.call.needs;
     let refusal = match needs {
-        TemplateNeeds { tools: true, .. } => encoder.tokens.call_format().err(),
+        TemplateNeeds { tools: true, .. } => {
+            encoder.tokens.call_format().err().or_else(|| encoder.tokens.unlisted_tools().map(Box::new))
+        }
         TemplateNeeds { replies: true, .. } => encoder.tokens.check_reply(&Message::new("user", "")).err(),
         _ => None,
     };
     let mut found = Vec::from_iter(refusal.map(|d| Finding::from_diagnostic(*d, Subject::Call(encoder.index))));
+    let missing_end = (needs.replies || encoder.has_chat_response()).then(|| encoder.tokens.missing_end()).flatten();
+    found.extend(missing_end.map(|d| Finding::from_diagnostic(d, Subject::Call(encoder.index))));
+    found.extend(unmarked_thoughts(encoder));
     let words = template.split(|c: char| !c.is_alphanumeric() && c != '_');
     for option in needs.options.iter().filter(|option| !words.clone().any(|word| word == *option)) {
         let message = format!("the chat template of `{}` never reads `{option}`", encoder.call.model);
@@ -60,4 +74,29 @@ pub fn check(encoder: &Encoder) -> Vec<Finding> {
         found.push(Finding::warning("D321", Subject::Prompt(encoder.index), message, help));
     }
     found
+}
+
+/// D325
+fn unmarked_thoughts(encoder: &Encoder) -> Option<Finding> {
+    let Call { name, model, needs, .. } = encoder.call;
+    let place = Subject::Call(encoder.index);
+    match (needs.text || needs.answers).then(|| encoder.tokens.thought_marks())? {
+        ThoughtMarks::Unknown => {
+            let message = format!(
+                "the chat template of `{model}` marks thoughts in an unknown way, so they would be read as answers"
+            );
+            let help = "give the model another `template:`, or parse `.text` yourself, with `thoughts: inline` for an environment";
+            Some(if needs.answers {
+                Finding::error("D325", place, message, help)
+            } else {
+                Finding::warning("D325", place, message, help)
+            })
+        }
+        ThoughtMarks::Hidden if needs.text => {
+            let message =
+                format!("`{name}.text` has the thought and the answer of `{model}` without a mark between them");
+            Some(Finding::warning("D325", place, message, format!("score `{name}.answer`")))
+        }
+        _ => None,
+    }
 }

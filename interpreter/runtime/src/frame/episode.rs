@@ -19,7 +19,7 @@ pub struct Episode {
     #[serde(rename = "told")]
     pub env_tokens: Vec<EnvTokens>,
     /// All messages after the prompt. The model has not read a final reply. An agent's have the key `thread`, and the
-    /// sampled ones their role as `model`.
+    /// sampled ones their role as `model`. The first message of a thread that branches from a turn has that turn as `continues`.
     pub messages: Vec<Message>,
     /// The reward of each turn.
     pub rewards: Vec<f64>,
@@ -56,6 +56,21 @@ impl Episode {
     /// The role of each turn of an agent.
     pub fn roles(&self) -> impl Iterator<Item = &str> {
         self.messages.iter().filter_map(|message| message.get("model")?.as_str())
+    }
+
+    /// The messages that an agent's `turn` has read, and its own.
+    pub fn history(&self, turn: usize) -> Vec<Message> {
+        let turns = Vec::from_iter(self.messages.split_inclusive(|message| message.get("model").is_some()));
+        let parent = |&turn: &usize| {
+            let first = &turns[turn][0];
+            let branched = first.get("continues").and_then(|parent| parent.as_u64()).map(|parent| parent as usize);
+            branched
+                .or_else(|| turns[..turn].iter().rposition(|earlier| earlier[0].get("thread") == first.get("thread")))
+        };
+        let path = Vec::from_iter(std::iter::successors(Some(turn), parent));
+        let request = self.request.iter().filter(|_| path.contains(&0));
+        let messages = request.chain(path.iter().rev().flat_map(|turn| turns[*turn]));
+        messages.map(|message| message.without(&["thread", "model", "continues"])).collect()
     }
 
     /// One turn as an episode of its own.

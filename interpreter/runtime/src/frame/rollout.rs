@@ -8,7 +8,7 @@ use std::sync::{Arc, OnceLock};
 use rlhf_graph::{Elem, ExprRef, Graph, RolloutId};
 use rlhf_plan::micro_batch::Lengths;
 use rlhf_plan::partition::Slot;
-use rlhf_text::{Conversation, Tokenizer};
+use rlhf_text::{Conversation, SplitTurn, Tokenizer, Tools};
 use serde_json::{Value as Json, json};
 use tch::Tensor;
 
@@ -124,6 +124,19 @@ impl Response {
             lengths[thread] += read.len() + written.len();
         }
         lengths
+    }
+
+    /// The tokens between the last turn and the one before it, or else the prompt.
+    fn last_prompt(&self) -> &[u32] {
+        self.env_tokens.last().map_or(&self.prompt, |reply| &reply.tokens)
+    }
+
+    /// The thought and the answer of the last turn.
+    pub fn split(&self, tokenizer: &Tokenizer) -> SplitTurn {
+        let mut messages = self.episode.iter().flat_map(|episode| &episode.messages);
+        let calling = messages.rfind(|message| message.role() == "assistant").filter(|last| !last.calls().is_empty());
+        let tools = calling.and_then(|_| tokenizer.call_format().ok()).map(|format| Tools { format, schemas: &[] });
+        tokenizer.split(self.last_prompt(), self.last_turn(), tools)
     }
 
     /// The tokens of the last turn.

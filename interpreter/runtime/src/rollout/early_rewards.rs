@@ -3,7 +3,7 @@
 use std::cell::RefCell;
 use std::collections::HashMap;
 
-use rlhf_graph::{AxisSize, ExprRef, Member, NodeId, NodeKind, Op};
+use rlhf_graph::{AxisSize, Elem, ExprRef, Member, NodeId, NodeKind, Op};
 use rlhf_plan::needs::scored_rollout;
 use rlhf_plan::program::Instruction;
 use rlhf_text::row::Scalar;
@@ -14,10 +14,10 @@ use super::members::TextRule;
 use super::prompts::RolloutCall;
 use super::reward_calls;
 use super::rewards::Rewards;
-use super::sampling_round::RoundBatch;
+use super::sampling_round::{RoundBatch, RoundResponse};
 use crate::expr::{self, subexpressions};
 use crate::fault::Result;
-use crate::frame::{Frame, LazyText, prompt_json};
+use crate::frame::{Frame, Response, prompt_json};
 use crate::value::Value;
 
 /// The calls of one reward that this rank makes for responses of its own replica.
@@ -26,10 +26,18 @@ pub struct EarlyCalls {
     pub stream: CallStream,
     /// The arguments and the context of each call that has not begun, by response. They lack its text and its tokens.
     waiting: RefCell<HashMap<usize, (Vec<Json>, RunContext)>>,
-    /// The parameters that take the text, each with its position.
-    texts: Vec<(usize, (String, rlhf_graph::Elem))>,
+    texts: Vec<TextParam>,
     rule: TextRule,
     asks_tokens: bool,
+}
+
+/// A parameter of a reward that takes the text of a response, or a part of it.
+#[derive(Clone)]
+struct TextParam {
+    position: usize,
+    name: String,
+    elem: Elem,
+    member: Member,
 }
 
 impl Rewards<'_> {
@@ -39,11 +47,14 @@ impl Rewards<'_> {
         let RoundBatch { asked, assignment, .. } = batch;
         let setup = call.setup;
         let graph = call.setup.graph;
-        let text = call.node.kind.members().iter().find(|(member, _)| *member == Member::Text);
-        let Some((_, text)) = text else {
+        let members = call.node.kind.members().iter().filter(|(member, _)| member.is_text());
+        let Some((_, text)) = members.clone().next() else {
             return Ok(vec![]);
         };
-        let is_text = |arg: &ExprRef| graph.expr(*arg).op == Op::Value(*text);
+        let member_of = |arg: &ExprRef| {
+            members.clone().find(|(_, value)| graph.expr(*arg).op == Op::Value(*value)).map(|(member, _)| *member)
+        };
+        let is_text = |arg: &ExprRef| member_of(arg).is_some();
         // The length of a ragged axis may be that of the responses.
         let has_lengths =
             |e: &ExprRef| graph.expr(*e).ty.axes.iter().any(|a| matches!(graph.axis(*a).size, AxisSize::Ragged(_)));
@@ -89,7 +100,9 @@ impl Rewards<'_> {
             let prompt = |r: &usize| prompt_json(graph, call.prompt, &asked[r / group].chat());
             context.prompts = own.iter().filter(|_| started.asks_prompts).map(prompt).collect();
             let contexts = (0..own.len()).map(|at| context.select(&[at]));
-            let texts = declared.params.iter().cloned().enumerate().filter(|(at, _)| is_text(&args[*at]));
+            let texts = declared.params.iter().cloned().enumerate().filter_map(|(position, (name, elem))| {
+                Some(TextParam { position, name, elem, member: member_of(&args[position])? })
+            });
             found.push(EarlyCalls {
                 node: id,
                 stream: CallStream::start(started.workers()?.clone()),
@@ -105,21 +118,24 @@ impl Rewards<'_> {
 
 impl EarlyCalls {
     /// Begins the call for a response that has ended, if this rank makes it. Its text is decoded on the stream's thread.
-    pub fn begin(&self, response: usize, tokens: &[u32], decoded: &LazyText) {
-        let Some((mut arguments, mut context)) = self.waiting.borrow_mut().remove(&response) else {
+    pub fn begin(&self, own: &RoundResponse, tokens: &[u32]) {
+        let Some((mut arguments, mut context)) = self.waiting.borrow_mut().remove(&own.index) else {
             return;
         };
-        let tokens = tokens.to_vec();
-        let decoded = decoded.clone();
+        let response = Response {
+            prompt: own.prompt.clone(),
+            tokens: tokens.to_vec(),
+            text: own.text.clone(),
+            ..Response::default()
+        };
         let rule = self.rule.clone();
         let texts = self.texts.clone();
         let asks_tokens = self.asks_tokens;
-        self.stream.submit(response, move || {
-            let text = Scalar::Text(Some(rule.text(&decoded, &tokens, &tokens)));
-            for (at, (name, elem)) in texts {
-                arguments[at] = argument(&name, elem, &text);
+        self.stream.submit(own.index, move || {
+            for TextParam { position, name, elem, member } in texts {
+                arguments[position] = argument(&name, elem, &Scalar::Text(Some(rule.member(member, &response))));
             }
-            context.completion_ids.extend(asks_tokens.then_some(tokens));
+            context.completion_ids.extend(asks_tokens.then_some(response.tokens));
             (arguments, context)
         });
     }

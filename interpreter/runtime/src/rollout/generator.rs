@@ -210,7 +210,7 @@ impl<'a> Generator<'a> {
 fn begin_rewards(early_rewards: &[EarlyCalls], response: &RoundResponse, tokens: &[u32]) {
     if response.batch == 0 {
         for calls in early_rewards {
-            calls.begin(response.index, tokens, &response.text);
+            calls.begin(response, tokens);
         }
     }
 }

@@ -13,7 +13,7 @@ use crate::frame::{Frame, LazyText, Response, ResponseInfo, Rollout};
 use crate::setup::Setup;
 use crate::value::{Data, HeldResponse, Ragged, Value};
 
-/// The rule by which the tokens of a rollout's responses become `.text`.
+/// The rule by which the tokens of a rollout's responses become `.text`, `.answer` and `.thought`.
 #[derive(Clone)]
 pub struct TextRule {
     tokenizer: Arc<Tokenizer>,
@@ -66,7 +66,7 @@ pub fn bind_rollout(setup: &Setup, sampled: Rollout, members: &[(Member, ValueId
             .own()
             .flat_map(|(_, own)| own.episode.iter().flat_map(|episode| episode.by_token(own.tokens.len())));
         let value = match member {
-            Member::Text => texts(&|_, own| rule.text(&own.text, &own.tokens, own.last_turn())),
+            Member::Text | Member::Answer | Member::Thought => texts(&|_, own| rule.member(*member, own)),
             Member::Logp => Value::num(axes(), &sampled.logp()),
             Member::Age => numbers(sampled.own().flat_map(|(_, own)| &own.ages).map(|age| f64::from(*age)).collect())?,
             Member::Finished => {
@@ -116,8 +116,23 @@ impl TextRule {
         TextRule { tokenizer: setup.tokenizer_of(rollout).clone(), excluding: excluding.cloned() }
     }
 
+    /// One of the three members of a response.
+    pub fn member(&self, member: Member, response: &Response) -> Arc<str> {
+        let text = || self.text(&response.text, &response.tokens, response.last_turn());
+        let part = match member {
+            Member::Answer => response.split(&self.tokenizer).answer,
+            Member::Thought => response.split(&self.tokenizer).thought,
+            _ => return text(),
+        };
+        if self.excluding.is_none() {
+            return part.into();
+        }
+        let stop = &response.text(&self.tokenizer)[text().len()..];
+        part.strip_suffix(stop).unwrap_or(&part).into()
+    }
+
     /// `.text` of a response with these `tokens`. `decoded` caches the text of its `last_turn`.
-    pub fn text(&self, decoded: &LazyText, tokens: &[u32], last_turn: &[u32]) -> Arc<str> {
+    fn text(&self, decoded: &LazyText, tokens: &[u32], last_turn: &[u32]) -> Arc<str> {
         let text = decoded.get_or_init(|| self.tokenizer.decode(last_turn).into());
         let Some(sampling) = &self.excluding else {
             return text.clone();

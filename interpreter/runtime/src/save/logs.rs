@@ -47,6 +47,9 @@ pub struct Sample<'a> {
     pub prompt: Value,
     /// The response.
     pub response: &'a str,
+    /// Present if the response has a thought.
+    #[serde(flatten)]
+    pub parts: Option<ResponseParts<'a>>,
     /// Ended by EOS or a stop string.
     pub finished: bool,
     /// The program's reward, where it has one.
@@ -57,6 +60,13 @@ pub struct Sample<'a> {
     /// The extra data of external rewards, by their names.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub extra: BTreeMap<&'a str, &'a Map<String, Value>>,
+}
+
+/// The thought and the answer of a response.
+#[derive(Serialize)]
+pub struct ResponseParts<'a> {
+    pub thought: &'a str,
+    pub answer: &'a str,
 }
 
 /// The messages and rewards of an episode.

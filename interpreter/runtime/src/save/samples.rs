@@ -3,7 +3,7 @@
 use rlhf_graph::{NodeKind, Scope};
 use rlhf_plan::needs;
 
-use super::logs::{EpisodeRecord, Sample, json_line};
+use super::logs::{EpisodeRecord, ResponseParts, Sample, json_line};
 use crate::fault::Result;
 use crate::frame::{Frame, LOGGED_SAMPLES, prompt_json};
 use crate::setup::Setup;
@@ -30,6 +30,7 @@ pub fn sample_lines(setup: &Setup, frame: &Frame) -> Result<Vec<String>> {
         let rewards = rewards.map_or(Ok(vec![]), Value::numbers)?;
         for (r, own) in sampled.own().take_while(|(r, _)| *r < LOGGED_SAMPLES) {
             let episode = own.episode.as_ref();
+            let split = own.split(setup.tokenizer_of(*rollout));
             let line = json_line(&Sample {
                 iteration: frame.iteration,
                 call: &node.name,
@@ -40,6 +41,8 @@ pub fn sample_lines(setup: &Setup, frame: &Frame) -> Result<Vec<String>> {
                     |_| serde_json::json!(sampled.chat(r)),
                 ),
                 response: &own.text(setup.tokenizer_of(*rollout)),
+                parts: (!split.thought.is_empty())
+                    .then_some(ResponseParts { thought: &split.thought, answer: &split.answer }),
                 finished: sampled.infos[r].finished,
                 reward: rewards.get(r).copied().filter(|x| x.is_finite()),
                 turns: episode.map(|episode| EpisodeRecord {

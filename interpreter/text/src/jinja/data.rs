@@ -19,7 +19,7 @@ pub(crate) fn data(value: &(impl Serialize + ?Sized)) -> Value {
     }
 }
 
-fn of_json(json: Json) -> Value {
+pub(crate) fn of_json(json: Json) -> Value {
     if let Some(digits) = crate::big_integers::digits(&json) {
         return digits.parse::<i128>().map_or_else(|_| Value::from_object(BigInteger(digits.into())), Value::from);
     }
@@ -29,6 +29,7 @@ fn of_json(json: Json) -> Value {
             let entries = entries.into_iter().map(|(key, value)| (key, of_json(value)));
             Value::from_object(Dict(entries.collect()))
         }
+        Json::String(text) => text.into(),
         plain => Value::from_serialize(plain),
     }
 }

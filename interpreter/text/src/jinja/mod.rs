@@ -17,7 +17,7 @@ use minijinja::{AutoEscape, Environment, Error, ErrorKind, Output, State};
 use regex::{Captures, Regex};
 
 pub use clock::local_time;
-pub(crate) use data::data;
+pub(crate) use data::{data, of_json};
 pub(crate) use limits::render;
 
 type JinjaResult<T> = std::result::Result<T, Error>;

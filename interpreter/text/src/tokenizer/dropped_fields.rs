@@ -7,60 +7,76 @@ use rlhf_graph::diag::Diagnostic;
 use serde_json::Value as Json;
 
 use super::{Tokenizer, Turn};
+use crate::split::thoughts::{self, TurnEnd, TurnStart};
 use crate::{Conversation, Message, warning};
 
 /// Fields of an assistant message.
-const PARTS: [&str; 5] = ["content", "tool_calls", "reasoning_content", "thinking", "reasoning"];
+const PARTS: [&str; 7] =
+    ["content", "tool_calls", "reasoning_content", "thinking", "reasoning", "function_call", "refusal"];
 
 /// Cache from the fields that a message has to those that the template drops.
 pub(super) type DroppedFieldCache = Mutex<HashMap<Vec<&'static str>, Vec<&'static str>>>;
 
 impl Tokenizer {
     /// D311 for each field that the template drops from the assistant messages from index `from` on, and for dropped tools. The
-    /// template is probed once per set of fields.
-    pub(super) fn dropped_fields(&self, whole: &Conversation, from: usize) -> Vec<Diagnostic> {
+    /// template is probed once per set of fields. `read` is the text of these messages.
+    pub(super) fn dropped_fields(&self, whole: &Conversation, from: usize, read: &str) -> Vec<Diagnostic> {
         let mut found = vec![];
         let messages = whole.messages.iter().enumerate().skip(from);
         for (i, message) in messages.filter(|(_, message)| message.role() == "assistant") {
-            let (has, number) = (parts(message), i + 1);
-            if self.drops_reasoning(whole, i) {
-                found.push(dropped_warning(format!("the chat template drops the reasoning in message {number}")));
-            }
+            let has = parts(message);
             // Every template renders plain content.
-            if matches!(has[..], [] | ["content"]) {
-                continue;
-            }
-            let lost = self.cached(&has, || self.lost(whole, i, &has));
+            let lost = if matches!(has[..], [] | ["content"]) {
+                vec![]
+            } else {
+                self.cached(&has, || self.lost(whole, i, &has))
+            };
             let trained = if lost.len() == has.len() { ", and its answer is trained as an empty one" } else { "" };
-            found.extend(
-                lost.iter().map(|part| {
-                    dropped_warning(format!("the chat template drops `{part}` of message {number}{trained}"))
-                }),
-            );
+            let mut dropped = Vec::from_iter(lost.iter().map(|part| format!("`{part}` of message {}{trained}", i + 1)));
+            if lost.is_empty() {
+                dropped.extend(self.unread_part(whole, i, read).map(|part| format!("{part} in message {}", i + 1)));
+            }
+            found.extend(dropped.iter().map(|what| dropped_warning(format!("the chat template drops {what}"))));
         }
-        if whole.variables().any(|(name, _)| name == "tools") {
-            let lost = self.cached(&["tools"], || {
-                let others = whole.variables().filter(|(name, _)| *name != "tools");
-                let others = others.map(|(name, json)| (name.clone(), json.clone())).collect();
-                let bare = whole.clone().with_variables(others);
-                let same = self.render(&bare, Turn::Closed).ok() == self.render(whole, Turn::Closed).ok();
-                same.then_some("tools").into_iter().collect()
-            });
-            let message = "the chat template drops the row's `tools`";
-            found.extend(lost.iter().map(|_| dropped_warning(message.into())));
-        }
+        found.extend(self.dropped_tools(whole));
         found
     }
 
-    /// Whether the template drops the reasoning at the start of a message's content.
-    fn drops_reasoning(&self, whole: &Conversation, i: usize) -> bool {
-        let text = whole.messages[i].text();
-        let Some((thoughts, _)) = text.split_once("</think>") else {
-            return false;
+    /// D311 if the template does not show the conversation's `tools`.
+    pub fn dropped_tools(&self, whole: &Conversation) -> Option<Diagnostic> {
+        whole.variables().find(|(name, _)| *name == "tools")?;
+        let lost = self.cached(&["tools"], || {
+            let others = whole.variables().filter(|(name, _)| *name != "tools");
+            let others = others.map(|(name, json)| (name.clone(), json.clone())).collect();
+            let bare = whole.clone().with_variables(others);
+            let same = self.render(&bare, Turn::Closed).ok() == self.render(whole, Turn::Closed).ok();
+            same.then_some("tools").into_iter().collect()
+        });
+        lost.first().map(|_| dropped_warning("the chat template drops the row's `tools`".into()))
+    }
+
+    /// The name of a part of message `i` that `read` lacks, although the template knows its field.
+    fn unread_part(&self, whole: &Conversation, i: usize, read: &str) -> Option<&'static str> {
+        let message = &whole.messages[i];
+        let text = message.text();
+        let (inline, answer) = thoughts::split(&text, TurnStart::InAnswer, TurnEnd::Complete);
+        let mut reasoning = thoughts::TAG.split(inline).chain(message.reasoning().and_then(Json::as_str));
+        let calls = message.calls();
+        let mut names = calls.iter().filter_map(|call| call["function"]["name"].as_str());
+        let renders_one_call = || {
+            let render =
+                |calls: &[Json]| self.render(&whole.replacing(i, message.with("tool_calls", calls)), Turn::Closed).ok();
+            Vec::from_iter((render(calls) == render(&calls[..1])).then_some("later calls"))
         };
-        let thoughts = thoughts.trim_start().trim_start_matches("<think>").trim();
-        let written = self.render(&whole.with(&whole.messages[..=i]), Turn::Closed);
-        written.is_ok_and(|written| !written.contains(thoughts))
+        if reasoning.any(|thought| !read.contains(thought.trim())) {
+            Some("the reasoning")
+        } else if calls.len() > 1 && !self.cached(&["later calls"], renders_one_call).is_empty() {
+            Some("all tool calls but the first")
+        } else if names.any(|name| !read.contains(name)) {
+            Some("the name of a tool call")
+        } else {
+            (!calls.is_empty() && !read.contains(answer.trim())).then_some("the text beside the tool calls")
+        }
     }
 
     fn cached(&self, has: &[&'static str], look: impl FnOnce() -> Vec<&'static str>) -> Vec<&'static str> {
@@ -102,10 +118,5 @@ fn parts(message: &Message) -> Vec<&'static str> {
 }
 
 fn dropped_warning(message: String) -> Diagnostic {
-    warning(
-        "D311",
-        message,
-        "put a chat_template.jinja that renders it next to the weights, where it takes precedence; or use a checkpoint \
-         whose template does",
-    )
+    warning("D311", message, "give the model a `template:` that renders it, or use a checkpoint whose template does")
 }

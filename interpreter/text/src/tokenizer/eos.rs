@@ -1,10 +1,15 @@
 //! EOS tokens: the end of a plain response and of an assistant turn.
 
+use std::ops::Range;
+
 use super::{Tokenizer, Turn};
+use crate::split::begins_tag;
 use crate::{Conversation, Message};
 
 /// Sentinel content that occurs in no dataset and that no template changes.
 pub(crate) const SENTINEL: &str = "qzjxmarkqzjx";
+/// A second sentinel, for the text that follows the first.
+pub(crate) const CONTINUATION: &str = "qzjxnextqzjx";
 
 /// The suffix of a response.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -18,10 +23,14 @@ pub struct EndToken {
 /// The template's framing of an assistant turn.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct TurnFormat {
-    /// Text between the generation prompt and the content: whitespace, or the rest of a header, as gpt-oss's channel.
-    pub gap: String,
-    /// The suffix after the content.
+    /// The added tokens between a user's text and the assistant's, but for the tags of thoughts.
+    pub header: Vec<u32>,
+    /// All text after the content of the last message.
+    pub suffix: String,
+    /// That text up to its EOS.
     pub end: Option<EndToken>,
+    /// The suffix of an answer that other messages follow, if it is another. It need not be an EOS, as gpt-oss's `<|end|>` is not.
+    pub earlier_end: Option<EndToken>,
     /// Whether the template writes no end of turn, so that the next role's token serves as EOS, as in GLM.
     pub ends_by_role: bool,
 }
@@ -33,18 +42,21 @@ impl TurnFormat {
         let asked = Conversation::user("What is said?");
         let whole = asked.followed_by(&[Message::new("assistant", SENTINEL)]);
         let by_role = || tokens.opening_end(&whole, &Message::new("user", "And then?"), stops);
-        let Ok(whole) = tokens.render(&whole, Turn::Closed) else {
+        let around = |chat: &Conversation, turn| {
+            let text = tokens.render(chat, turn).ok()?;
+            text.rsplit_once(SENTINEL).map(|(before, after)| (before.to_string(), after.to_string()))
+        };
+        let Some((_, after)) = around(&whole, Turn::Closed) else {
             return TurnFormat::default();
         };
-        let Some((before, after)) = whole.rsplit_once(SENTINEL) else {
-            return TurnFormat::default();
+        let added = tokens.backend.get_added_vocabulary().get_added_tokens_decoder();
+        let (before_user, after_user) = around(&Conversation::user(SENTINEL), Turn::Open).unwrap_or_default();
+        let marks_in = |text: &str| {
+            let marks = added.iter().filter(|(_, token)| {
+                text.contains(&token.content) && !token.content.trim().is_empty() && !begins_tag(&token.content)
+            });
+            Vec::from_iter(marks.map(|(id, _)| *id))
         };
-        let open = tokens.render(&asked, Turn::Open).ok();
-        let gap = open.and_then(|open| before.strip_prefix(open.as_str()));
-        // An empty thought is left out, since the content may have its own. A header ends in a special token.
-        let added = tokens.backend.get_added_tokens_decoder();
-        let is_header = |gap: &str| added.values().any(|token| token.special && gap.ends_with(&token.content));
-        let gap = gap.filter(|gap| gap.trim().is_empty() || is_header(gap)).unwrap_or_default();
         let found = |id: u32| {
             let text = tokens.text_of(id).filter(|text| !text.is_empty())?;
             Some((after.find(&text)? + text.len(), id))
@@ -53,17 +65,33 @@ impl TurnFormat {
         let added = || added.keys().filter_map(|id| found(*id)).max();
         let end = known.or_else(added).map(|(length, id)| EndToken { text: after[..length].into(), id });
         let by_role = end.is_none().then(by_role).flatten();
-        TurnFormat { gap: gap.into(), ends_by_role: by_role.is_some(), end: end.or(by_role) }
+        let earlier_end = || {
+            let (_, later) = around(&whole.followed_by(&[Message::new("user", "And then?")]), Turn::Open)?;
+            let first = tokens.leading_end(&later, &marks_in(&later))?;
+            let opens_user =
+                before_user.contains(first.text.trim()) && !after_user.trim_start().starts_with(first.text.trim());
+            (!later.starts_with(&end.as_ref()?.text) && !opens_user).then_some(first)
+        };
+        TurnFormat {
+            header: marks_in(&after_user),
+            earlier_end: earlier_end(),
+            ends_by_role: by_role.is_some(),
+            end: end.or(by_role),
+            suffix: after,
+        }
     }
 }
 
 impl Tokenizer {
-    /// The gap between the generation prompt and a text response; empty if the response begins with a header of its own.
-    pub(crate) fn gap_before(&self, text: &str) -> &str {
-        let gap = &self.turn_format.gap;
-        let first = || self.text_of(*self.encode(gap, false).ok()?.first()?);
-        let has_header = !gap.trim().is_empty() && first().is_some_and(|first| text.starts_with(&first));
-        if has_header { "" } else { gap }
+    /// The bytes of the first of some tokens in a text.
+    pub(super) fn find_token(&self, text: &str, ids: &[u32]) -> Option<Range<usize>> {
+        let tokens = ids.iter().filter_map(|id| self.text_of(*id)).filter(|token| !token.is_empty());
+        tokens.filter_map(|token| text.find(&token).map(|at| at..at + token.len())).min_by_key(|found| found.start)
+    }
+
+    /// The tokens that can end an answer in a rendered conversation.
+    pub(super) fn answer_ends(&self) -> Vec<u32> {
+        self.eos.iter().copied().chain(self.turn_format.earlier_end.as_ref().map(|end| end.id)).collect()
     }
 
     /// The token of `stops` with which the template opens the message `next` after an assistant turn.

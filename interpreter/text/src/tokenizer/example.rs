@@ -3,10 +3,13 @@
 use std::ops::Range;
 
 use rlhf_base::{Result, failure};
-use rlhf_graph::diag::Diagnostic;
+use rlhf_graph::diag::{Diagnostic, Level};
 
+use super::eos::SENTINEL;
+use super::turns::{no_continuation, prompt_mismatch};
 use super::{EndToken, Tokenizer, Turn};
-use crate::Conversation;
+use crate::split::thoughts::{self, TAG};
+use crate::{Conversation, Message};
 
 /// A prompt or a response from the dataset.
 #[derive(Clone, Copy, Debug)]
@@ -97,7 +100,8 @@ impl Tokenizer {
             let answer = self.encode_example(TextOrChatRef::Chat(&chat.with(chat.messages.clone())), response)?;
             return Ok(EncodedExample { prompt: self.chat(chat)?, ..answer });
         }
-        let (before, said, gap, ending) = match (prompt, response) {
+        let mut warnings = vec![];
+        let (before, said, rendered, ending) = match (prompt, response) {
             (TextOrChatRef::Chat(prompt), TextOrChatRef::Chat(response)) => {
                 return self.turns(prompt, response);
             }
@@ -105,17 +109,20 @@ impl Tokenizer {
                 let message = "a response of messages needs a chat prompt, and this prompt is text";
                 return Err(failure(message));
             }
-            (TextOrChatRef::Text(before), TextOrChatRef::Text(text)) => (before.into(), text, "", self.end_of_text()),
+            (TextOrChatRef::Text(before), TextOrChatRef::Text(text)) => {
+                (before.into(), text, text.into(), self.end_of_text())
+            }
             (TextOrChatRef::Chat(prompt), TextOrChatRef::Text(text)) => {
-                let before = self.render(prompt, Turn::Open)?;
-                (before, text, self.gap_before(text), self.end_of_turn())
+                let (before, rendered) = self.render_text_answer(prompt, text, &mut warnings)?;
+                self.check_messages_read(prompt, 0, Turn::of_prompt(&prompt.messages), &before)?;
+                (before, text, rendered, self.end_of_turn())
             }
         };
         let mut prompt_ids = match prompt {
             TextOrChatRef::Text(_) => self.prompt(prompt)?,
             TextOrChatRef::Chat(_) => self.encode(&before, false)?,
         };
-        let mut response_ids = self.encode_with_eos(&before, format!("{gap}{said}"), ending)?;
+        let mut response_ids = self.encode_with_eos(&before, rendered, ending)?;
         if prompt_ids.is_empty() && response_ids.len() > 1 {
             prompt_ids.push(response_ids.remove(0));
         }
@@ -130,8 +137,50 @@ impl Tokenizer {
             assistant: vec![true; response_ids.len()],
             response: response_ids,
             text: said.into(),
-            warnings: vec![],
+            warnings,
         })
+    }
+
+    /// The rendered prompt, and `text` with what the template writes before an answer, such as a channel or an empty thought.
+    fn render_text_answer(
+        &self,
+        prompt: &Conversation,
+        text: &str,
+        warnings: &mut Vec<Diagnostic>,
+    ) -> Result<(String, String)> {
+        let turn = Turn::of_prompt(&prompt.messages);
+        let answered = (turn == Turn::Open).then(|| self.rendered_answer(prompt, Message::new("assistant", SENTINEL)));
+        let Some(Ok(answered)) = answered else {
+            return Ok((self.render(prompt, turn)?, text.into()));
+        };
+        let Some(answered) = answered else {
+            warnings.push(*no_continuation());
+            return Ok((self.render(prompt, turn)?, text.into()));
+        };
+        let mismatch = prompt_mismatch(&answered);
+        // The answer follows the prompt that sampling would use, unless it would become a thought there.
+        if let Some(mismatch) =
+            mismatch.as_ref().filter(|_| !thoughts::answer_of(&format!("{}x", answered.unused)).is_empty())
+        {
+            let level = if answered.follows_prompt() { Level::Warning } else { Level::Error };
+            let help = "the answer is trained after the generation prompt, which the template does not write before answers; give the model a `template:` that does";
+            warnings.push(Diagnostic { code: "D308".into(), level, ..mismatch.clone() }.help(help));
+            return Ok((answered.prompt + &answered.unused, text.into()));
+        }
+        let rendered = answered.text + &answered.tail;
+        let gap = rendered.split_once(SENTINEL).map_or("", |(gap, _)| gap);
+        if thoughts::answer_of(text).len() < text.len() && (mismatch.is_some() || TAG.is_match(gap)) {
+            // The text has a thought of its own, which the prompt may have opened.
+            let prompt = answered.prompt + &answered.unused;
+            let rest = without_opened_tag(&prompt, text).unwrap_or(text).into();
+            return Ok((prompt, rest));
+        }
+        warnings.extend(mismatch);
+        let first = || self.encode(gap, false).ok()?.first().copied().filter(|id| self.is_special(*id));
+        let has_header = !gap.trim().is_empty()
+            && (text.starts_with(gap)
+                || first().and_then(|id| self.text_of(id)).is_some_and(|first| text.starts_with(&first)));
+        Ok((answered.prompt, if has_header { text.into() } else { format!("{gap}{text}") }))
     }
 
     /// Tokenizes `text` as the continuation of `before` and appends EOS, unless the text ends with one.
@@ -184,4 +233,12 @@ impl Tokenizer {
         let offsets = offsets.map(|(lo, hi)| lo.saturating_sub(from)..hi.saturating_sub(from));
         Ok(Some((ids.to_vec(), offsets.collect())))
     }
+}
+
+/// `text` without the opening tag with which both it begins and `prompt` ends.
+fn without_opened_tag<'t>(prompt: &str, text: &'t str) -> Option<&'t str> {
+    let (prompt, space) = prompt.split_at(prompt.trim_end().len());
+    let [open, _] = thoughts::TAGS.iter().find(|[open, _]| prompt.ends_with(open))?;
+    let rest = text.trim_start().strip_prefix(open)?;
+    Some(rest.strip_prefix(space).unwrap_or(rest))
 }

@@ -44,7 +44,7 @@ impl Tokenizer {
         let overflows = |message: &Message| {
             // A template may drop the reasoning.
             let text = message.text();
-            let said = text.rsplit("</think>").next().unwrap_or_default();
+            let said = crate::answer_of(&text);
             count += 1 + self.backend.encode_fast(self.bounded_text(said), false).map_or(0, |ids| ids.len());
             count > 2 * self.positions
         };

@@ -3,9 +3,11 @@
 mod dropped_fields;
 pub(crate) mod eos;
 mod example;
+mod guard;
 mod length;
 mod loading;
 mod padding;
+mod rendered_turn;
 mod reply;
 mod template;
 mod template_message;
@@ -19,7 +21,8 @@ use rlhf_base::{Result, failure};
 use rlhf_graph::diag::Diagnostic;
 use serde_json::{Map, Value as Json};
 
-use crate::Conversation;
+use crate::split::channels::ChannelTokens;
+use crate::{Conversation, Message};
 use eos::TurnFormat;
 use example::TextStart;
 use loading::TokenizerFiles;
@@ -50,7 +53,9 @@ pub struct Tokenizer {
     template: Option<Template>,
     text_start: TextStart,
     end_of_text: Option<EndToken>,
-    turn_format: TurnFormat,
+    pub(crate) turn_format: TurnFormat,
+    /// Present for the harmony format.
+    pub(crate) channels: Option<ChannelTokens>,
     dropped_fields: dropped_fields::DroppedFieldCache,
     /// The context length of the model.
     positions: usize,
@@ -63,6 +68,18 @@ pub enum Turn {
     Open,
     /// Without the generation prompt.
     Closed,
+    /// After the text of the last message (`continue_final_message=True`).
+    Continued,
+}
+
+impl Turn {
+    /// The end of a prompt: a last message of the assistant is continued, unless it calls a tool.
+    pub fn of_prompt(messages: &[Message]) -> Turn {
+        match messages.last() {
+            Some(last) if last.role() == "assistant" && last.calls().is_empty() => Turn::Continued,
+            _ => Turn::Open,
+        }
+    }
 }
 
 impl Tokenizer {
@@ -96,6 +113,7 @@ impl Tokenizer {
             template,
             end_of_text: end,
             turn_format: TurnFormat::default(),
+            channels: None,
             dropped_fields: dropped_fields::DroppedFieldCache::default(),
             listed,
             positions: length::POSITIONS,
@@ -103,8 +121,10 @@ impl Tokenizer {
         let stops = [&tokens.listed[..], own.as_slice()].concat();
         tokens.turn_format = TurnFormat::of(&tokens, &stops);
         let turn = tokens.turn_format.end.as_ref().map(|end| end.id);
+        tokens.channels = ChannelTokens::of(&tokens);
+        let call = tokens.channels.and_then(|channels| channels.call);
         let mut seen = HashSet::new();
-        tokens.eos = stops.into_iter().chain(turn).filter(|id| seen.insert(*id)).collect();
+        tokens.eos = stops.into_iter().chain(turn).chain(call).filter(|id| seen.insert(*id)).collect();
         Ok(tokens)
     }
 
@@ -134,6 +154,11 @@ impl Tokenizer {
         })
     }
 
+    /// The text of token ids, including special tokens.
+    pub fn decode_all(&self, ids: &[u32]) -> String {
+        self.backend.decode(ids, false).unwrap_or_else(|_| self.decode(ids))
+    }
+
     /// The id of `bos_token`.
     pub fn bos(&self) -> Option<u32> {
         self.bos
@@ -149,6 +174,14 @@ impl Tokenizer {
         self.backend.id_to_token(id)
     }
 
+    pub(crate) fn id_of(&self, token: &str) -> Option<u32> {
+        self.backend.token_to_id(token)
+    }
+
+    pub(crate) fn is_special(&self, id: u32) -> bool {
+        self.backend.get_added_vocabulary().get_added_tokens_decoder().get(&id).is_some_and(|token| token.special)
+    }
+
     /// The texts of the special tokens, longest first.
     pub fn special(&self) -> Vec<String> {
         let tokens = self.backend.get_added_tokens_decoder();
@@ -158,16 +191,30 @@ impl Tokenizer {
         texts
     }
 
-    /// Tokenizes a conversation with the generation prompt. The template writes all special tokens, so none is added.
+    /// Tokenizes a conversation as a [prompt](Turn::of_prompt).
     pub fn chat(&self, chat: &Conversation) -> Result<Vec<u32>> {
+        self.encode_chat(chat, Turn::of_prompt(&chat.messages))
+    }
+
+    /// Tokenizes a conversation. The template writes all special tokens, so none is added.
+    ///
+    /// D311 or D324 if the model would not read one of the messages.
+    pub fn encode_chat(&self, chat: &Conversation, turn: Turn) -> Result<Vec<u32>> {
         match chat.sampled() {
             Some((ids, [])) => Ok(ids.to_vec()),
-            Some((ids, more)) => Ok([ids, &self.reply(chat, ids, more)?].concat()),
-            None => self.encode(&self.render(chat, Turn::Open)?, false),
+            Some((ids, more)) => {
+                let history = chat.with(&chat.messages[..chat.messages.len() - more.len()]);
+                Ok([ids, &self.reply(&history, ids, more, turn)?].concat())
+            }
+            None => {
+                let text = self.render(chat, turn)?;
+                self.check_messages_read(chat, 0, turn, &text)?;
+                self.encode(&text, false)
+            }
         }
     }
 
-    /// Applies the chat template. [`Tokenizer::chat`] tokenizes the result for [`Turn::Open`].
+    /// Applies the chat template.
     ///
     /// D310 without a template.
     pub fn render(&self, chat: &Conversation, turn: Turn) -> Result<String> {

@@ -3,59 +3,97 @@
 
 use rlhf_base::Result;
 use rlhf_graph::diag::Diagnostic;
+use serde_json::json;
 
-use super::eos::SENTINEL;
+use super::rendered_turn::Bridge;
 use super::{Tokenizer, Turn};
-use crate::{Conversation, Message};
+use crate::{Conversation, Message, warning};
+
+/// Messages of a history that is rendered whole. Some templates take quadratic time.
+const MAX_HISTORY: usize = 256;
 
 impl Tokenizer {
-    /// The tokens after `written`, a sampled turn of the conversation `of`: its end, `messages`, and the generation prompt.
+    /// The tokens after `written`, the sampled turn with which `history` ends: its end, and `messages` up to the next turn.
     ///
-    /// D317 if the template rejects the messages.
-    pub fn reply(&self, of: &Conversation, written: &[u32], messages: &[Message]) -> Result<Vec<u32>> {
-        let mut ids = self.encode(&self.render_after_turn(of, messages)?, false)?;
-        // An EOS token may strip adjacent spaces, so it is tokenized too and dropped afterwards.
-        let is_space = |id: &u32| !self.eos.contains(id) && self.decode_all(&[*id]).trim().is_empty();
-        let spaces = ids.iter().take_while(|id| is_space(id)).count();
-        let is_end = |id: Option<&u32>| id.is_some_and(|id| self.eos.contains(id));
-        let (own, next) = (written.last(), ids.get(spaces));
-        // If EOS is the next role's token, a different EOS token cannot replace it.
-        if is_end(own) && is_end(next) && (own == next || !self.turn_format.ends_by_role) {
-            ids.drain(..=spaces);
+    /// D317 if the template rejects the messages; D311 or D324 if the model would not read one.
+    pub fn reply(&self, history: &Conversation, written: &[u32], messages: &[Message], turn: Turn) -> Result<Vec<u32>> {
+        let Bridge { end, rest } = self.render_reply(history, messages, turn)?;
+        // An end token may strip adjacent spaces, so it is tokenized too and dropped afterwards.
+        let mut ids = self.encode(&format!("{end}{rest}"), false)?;
+        let ends = self.answer_ends();
+        if let Some(own) = written.last().filter(|own| ends.contains(own) && !end.is_empty())
+            && let Some(at) = ids.iter().position(|id| ends.contains(id))
+            // If EOS is the next role's token, a different EOS token cannot replace it.
+            && (ids[at] == *own || !self.turn_format.ends_by_role)
+        {
+            ids.drain(..=at);
         }
         Ok(ids)
     }
 
     /// D317 unless the template renders a message of this kind after an assistant turn.
     pub fn check_reply(&self, like: &Message) -> Result<()> {
-        let words = "And what then?";
-        let written = self.render_after_turn(&Conversation::new([]), &[like.with("content", words)])?;
-        if written.contains(words) {
-            return Ok(());
+        let reply = [like.with("content", "And what then?")];
+        match self.render_reply(&Conversation::user("What is said?"), &reply, Turn::Open) {
+            Err(d) if ["D311", "D324"].contains(&d.code.as_str()) => {
+                Err(no_reply(&format!("it drops or moves messages with the role `{}`", like.role())))
+            }
+            rendered => rendered.map(drop),
         }
-        Err(no_reply(&format!("it drops messages with the role `{}`", like.role())))
     }
 
-    /// The text of token ids, including special tokens.
-    pub(crate) fn decode_all(&self, ids: &[u32]) -> String {
-        self.backend.decode(ids, false).unwrap_or_else(|_| self.decode(ids))
+    /// A D319 warning if the template writes no end token between an answer and the next message.
+    pub fn missing_end(&self) -> Option<Diagnostic> {
+        let bridge = self
+            .render_reply(&Conversation::user("What is said?"), &[Message::new("user", "And then?")], Turn::Open)
+            .ok()?;
+        let help = "conversations do not teach the model to stop, and a sampled end token stays between its turns; give the \
+                    model a `template:` that writes `eos_token` there";
+        bridge.end.is_empty().then(|| warning("D319", "the chat template writes no end token after an answer", help))
     }
 
-    fn render_after_turn(&self, of: &Conversation, messages: &[Message]) -> Result<String> {
-        // A system message may hold switches for the template.
-        let system = of.messages.iter().take_while(|m| m.role() == "system").count();
-        let before = [Message::new("user", "What is said?"), Message::new("assistant", SENTINEL)];
-        let whole = of.with([&of.messages[..system], &before, messages].concat());
-        let text = self.render(&whole, Turn::Open);
-        let text = text.map_err(|d| if self.has_template() { no_reply(&d.message) } else { d })?;
-        let (_, behind) = text.split_once(SENTINEL).ok_or_else(|| no_reply("it drops earlier answers"))?;
-        Ok(behind.into())
+    fn render_reply(&self, history: &Conversation, messages: &[Message], turn: Turn) -> Result<Bridge> {
+        let render = |earlier: &[Message], answer: Message| {
+            let chat = history.with([earlier, &[answer], messages].concat());
+            let bridge = self
+                .bridge(&chat, earlier.len(), turn)
+                .map_err(|d| if self.has_template() { no_reply(&d.message) } else { d })?;
+            Ok((bridge.ok_or_else(|| no_reply("it drops earlier answers"))?, chat))
+        };
+        // A prompt may have begun the answer.
+        let earlier = &history.messages
+            [..history.messages.iter().rposition(|m| m.role() != "assistant").map_or(0, |last| last + 1)];
+        let in_full = || {
+            let outline = earlier
+                .iter()
+                .enumerate()
+                .map(|(at, own)| if own.role() == "assistant" { stand_in(&earlier[at + 1..]) } else { own.clone() });
+            render(&Vec::from_iter(outline), stand_in(messages)).ok()
+        };
+        // A model may write what its template refuses, such as two calls in a turn. A system message may hold switches.
+        let in_brief = || -> Result<_> {
+            let system = earlier.iter().take_while(|m| m.role() == "system").cloned();
+            let opening = Vec::from_iter(system.chain([Message::new("user", "What is said?")]));
+            render(&opening, stand_in(messages)).or_else(|_| render(&opening, stand_in(&[])))
+        };
+        let (bridge, chat) = (earlier.len() <= MAX_HISTORY).then(in_full).flatten().map_or_else(in_brief, Ok)?;
+        self.check_messages_read(&chat, chat.messages.len() - messages.len(), turn, &bridge.rest)?;
+        self.check_history_kept(&chat, chat.messages.len() - messages.len(), turn, &bridge)?;
+        Ok(bridge)
+    }
+}
+
+/// An answer that the messages `next` can follow: it has a call for each of their leading tool results.
+fn stand_in(next: &[Message]) -> Message {
+    let call = |result: &Message| json!({ "id": result.get("tool_call_id"), "type": "function", "function": { "name": result.get("name"), "arguments": {} } });
+    match Vec::from_iter(next.iter().take_while(|message| message.role() == "tool").map(call)) {
+        calls if calls.is_empty() => Message::new("assistant", "So."),
+        calls => Message::new("assistant", "").with("tool_calls", calls),
     }
 }
 
 fn no_reply(why: &str) -> Box<Diagnostic> {
-    let help = format!(
-        "{why}; use a checkpoint that was tuned on conversations, or put another chat_template.jinja beside it"
-    );
+    let help =
+        format!("{why}; use a checkpoint that was tuned on conversations, or give the model another `template:`");
     Box::new(Diagnostic::bare("D317", "the chat template cannot render a message after an answer").help(help))
 }

@@ -12,7 +12,8 @@ use rlhf_base::{Result, failure};
 use serde_json::{Map, Value as Json, json};
 
 use super::Turn;
-use super::template_message::{TemplateMessage, in_parts};
+use super::eos::CONTINUATION;
+use super::template_message::MessageForms;
 use crate::jinja;
 use crate::{Conversation, Message};
 
@@ -49,7 +50,7 @@ pub struct TemplateOptions {
 pub(super) struct Template {
     environment: Environment<'static>,
     text: String,
-    reads_parts: OnceLock<bool>,
+    forms: OnceLock<MessageForms>,
     /// Bytes of the shortest conversation that hit a limit. Hitting one is slow, so longer ones are not tried.
     failing_size: AtomicUsize,
 }
@@ -103,7 +104,7 @@ impl Template {
         Ok(Template {
             environment,
             text: source.text,
-            reads_parts: OnceLock::new(),
+            forms: OnceLock::new(),
             failing_size: AtomicUsize::new(usize::MAX),
         })
     }
@@ -113,26 +114,54 @@ impl Template {
     }
 
     pub(super) fn render(&self, conversation: &Conversation, turn: Turn) -> Result<Rendered> {
+        if turn == Turn::Continued {
+            return self.render_continued(conversation);
+        }
         let messages = &conversation.messages;
-        let plain = messages.iter().any(in_parts) && !self.reads_parts();
-        let written = self.write(conversation, turn, plain).or_else(|refused| {
+        let forms = self.forms.get_or_init(|| {
+            MessageForms::probe(|messages| self.write(&Conversation::new([]), messages, Turn::Open).ok())
+        });
+        let write = |messages: &[Message]| {
+            self.write(conversation, messages.iter().map(|message| forms.convert(message)).collect(), turn)
+        };
+        let written = write(messages).or_else(|refused| {
             // Many templates assume that every message has content.
-            let silent = |message: &Message| message.get("content").is_none();
-            if !plain && messages.iter().any(silent) { self.write(conversation, turn, true) } else { Err(refused) }
+            let lacks_content = |message: &Message| message.get("content").is_none();
+            let filled =
+                |message: &Message| if lacks_content(message) { message.with("content", "") } else { message.clone() };
+            if messages.iter().any(lacks_content) {
+                write(&Vec::from_iter(messages.iter().map(filled)))
+            } else {
+                Err(refused)
+            }
         });
         let refused = |e| failure(format!("the chat template refused this conversation: {}", line(&e)));
-        Ok(Rendered::of(&written.map_err(refused)?))
+        Ok(Rendered::of(written.map_err(refused)?))
     }
 
-    /// Runs the template; `plain` flattens every content to a string.
-    fn write(&self, conversation: &Conversation, turn: Turn, plain: bool) -> std::result::Result<String, Error> {
-        let messages = conversation.messages.iter();
-        let messages: Vec<TemplateMessage> = messages.map(|message| TemplateMessage { message, plain }).collect();
+    fn render_continued(&self, conversation: &Conversation) -> Result<Rendered> {
+        let marked = conversation.with(conversation.messages.clone()).extended(&format!("{CONTINUATION} "));
+        let whole = self.render(&marked, Turn::Closed)?.text;
+        let Some((begun, after)) = whole.rsplit_once(CONTINUATION) else {
+            return Err(failure("the chat template drops the assistant message with which the prompt ends"));
+        };
+        // A template that strips the marker's space would strip the message's own.
+        let text = if after.starts_with(' ') { begun } else { begun.trim_end() };
+        Ok(Rendered { text: text.into(), generated: vec![] })
+    }
+
+    /// Runs the template on the converted `messages` of a conversation.
+    fn write(
+        &self,
+        conversation: &Conversation,
+        messages: Vec<Json>,
+        turn: Turn,
+    ) -> std::result::Result<String, Error> {
         let mut variables: BTreeMap<&str, Value> =
             BTreeMap::from([("tools", Value::from(())), ("documents", Value::from(()))]);
         let given = conversation.variables();
         variables.extend(given.map(|(name, json)| (name.as_str(), jinja::data(json))));
-        variables.insert("messages", jinja::data(&messages));
+        variables.insert("messages", jinja::of_json(messages.into()));
         variables.insert("add_generation_prompt", Value::from(turn == Turn::Open));
         let with_tools = variables.get("tools").is_some_and(|tools| !tools.is_none());
         let own = with_tools.then(|| self.environment.get_template(TOOLS).ok());
@@ -141,7 +170,7 @@ impl Template {
             None => self.environment.get_template(CHAT)?,
         };
         let excessive = || Error::new(ErrorKind::OutOfFuel, "it takes too many steps or produces too much text");
-        let given = || json!([messages, Vec::from_iter(conversation.variables())]).to_string().len();
+        let given = || json!([conversation, Vec::from_iter(conversation.variables())]).to_string().len();
         let failing_size = self.failing_size.load(Ordering::Relaxed);
         if failing_size < usize::MAX && given() >= failing_size {
             return Err(excessive());
@@ -155,21 +184,13 @@ impl Template {
             }
         }
     }
-
-    /// Whether the template renders content that is a list of parts.
-    fn reads_parts(&self) -> bool {
-        *self.reads_parts.get_or_init(|| {
-            let text = Message::new("user", "What is said?");
-            let part = json!([{"type": "text", "text": text.text()}]);
-            let [text, parts] = [text.clone(), text.with("content", part)]
-                .map(|message| self.write(&Conversation::new([message]), Turn::Open, false).ok());
-            text.is_some() && text == parts
-        })
-    }
 }
 
 impl Rendered {
-    fn of(marked: &str) -> Rendered {
+    fn of(marked: String) -> Rendered {
+        if !marked.contains(BLOCK_END) {
+            return Rendered { text: marked, generated: vec![] };
+        }
         let (mut text, mut generated, mut start) = (String::with_capacity(marked.len()), vec![], 0);
         for c in marked.chars() {
             match c {

@@ -1,48 +1,95 @@
-//! Messages as `transformers` passes them to a chat template.
+//! Messages as a chat template takes them.
 
-use serde::ser::SerializeMap;
-use serde::{Serialize, Serializer};
-use serde_json::Value as Json;
+use serde_json::{Map, Value as Json, json};
 
-use crate::Message;
+use super::eos::SENTINEL;
+use crate::{Message, as_text};
 
-/// Keys under which datasets store an assistant's reasoning; templates read the first or the second.
-const REASONING: [&str; 3] = ["reasoning_content", "thinking", "reasoning"];
-
-/// A message as the template sees it: without nulls, and with its reasoning under the keys that templates read.
-pub(super) struct TemplateMessage<'a> {
-    pub message: &'a Message,
-    /// Whether the content is flattened to one string.
-    pub plain: bool,
+/// The forms of a message's fields that a template renders. A field is converted only if the template would lose it or fail.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct MessageForms {
+    /// Content as a string, and as a list of text parts.
+    text: bool,
+    parts: bool,
+    /// A tool's result as a list of any values, and as an object.
+    lists: bool,
+    objects: bool,
+    calls: CallForm,
 }
 
-impl Serialize for TemplateMessage<'_> {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let message = self.message;
-        let mut map = serializer.serialize_map(None)?;
-        let thoughts = REASONING.iter().find_map(|name| message.get(name));
-        if let Some(thoughts) = thoughts {
-            map.serialize_entry("thinking", message.get("thinking").unwrap_or(thoughts))?;
+/// The form of a message with tool calls.
+#[derive(Clone, Copy, Debug, Default)]
+struct CallForm {
+    /// Whether arguments are JSON text, as in OpenAI's API.
+    text_arguments: bool,
+    /// Whether a missing `content` is null.
+    null_content: bool,
+}
+
+impl MessageForms {
+    /// Finds the forms by rendering made-up messages.
+    pub(super) fn probe(render: impl Fn(Vec<Json>) -> Option<String>) -> MessageForms {
+        let count = |text: &Option<String>| text.as_ref().map_or(0, |text| text.matches(SENTINEL).count());
+        let [text, parts] = [json!(SENTINEL), text_parts(SENTINEL)]
+            .map(|content| render(vec![json!({ "role": "user", "content": content })]));
+        let needs_parts = count(&text) == 0 && count(&parts) > 0;
+        let mut forms = MessageForms {
+            text: !needs_parts,
+            parts: needs_parts || text.is_some() && text == parts,
+            lists: true,
+            objects: true,
+            calls: CallForm::default(),
+        };
+        let sentinels = |forms: MessageForms, argument: &str, result: Json| {
+            let call = json!({ "id": "call00000", "type": "function", "function": { "name": "f", "arguments": { "x": argument } } });
+            let content = if forms.calls.null_content { Json::Null } else { "".into() };
+            let messages = [
+                Message::new("user", "What is said?"),
+                Message::new("assistant", "").with("content", content).with("tool_calls", [call]),
+                Message::new("tool", "").with("content", result).with("name", "f").with("tool_call_id", "call00000"),
+            ];
+            count(&render(messages.iter().map(|message| forms.convert(message)).collect()))
+        };
+        let mut candidates = [false, true]
+            .into_iter()
+            .flat_map(|null_content| [false, true].map(|text_arguments| CallForm { text_arguments, null_content }));
+        forms.calls = candidates
+            .find(|&calls| sentinels(MessageForms { calls, ..forms }, SENTINEL, "Done.".into()) > 0)
+            .unwrap_or_default();
+        forms.lists = sentinels(forms, "", json!([{ "key": SENTINEL }, [SENTINEL], SENTINEL])) >= 3;
+        forms.objects = sentinels(forms, "", json!({ "key": SENTINEL })) > 0;
+        forms
+    }
+
+    /// A message as the template sees it: without nulls, and with its reasoning under the keys that templates read.
+    pub(super) fn convert(self, message: &Message) -> Json {
+        let mut fields = Map::from_iter(message.reasoning().map(|thought| ("thinking".into(), thought.clone())));
+        fields.extend(message.keys().map(|(key, value)| (key.clone(), value.clone())));
+        fields.extend(message.reasoning().map(|thought| ("reasoning_content".into(), thought.clone())));
+        let is_rendered = match message.get("content") {
+            Some(Json::String(_)) => self.text,
+            Some(Json::Array(_)) if message.has_data() => self.lists,
+            Some(Json::Array(_)) => self.parts,
+            Some(Json::Object(_)) => self.objects,
+            _ => true,
+        };
+        if !is_rendered {
+            fields["content"] = if self.text { message.text().into() } else { text_parts(&message.text()) };
         }
-        for (key, part) in message.keys() {
-            match key.as_str() {
-                "thinking" => {}
-                "content" if self.plain => map.serialize_entry(key, &message.text())?,
-                _ => map.serialize_entry(key, part)?,
+        if self.calls.null_content && !message.calls().is_empty() {
+            fields.entry("content").or_insert(Json::Null);
+        }
+        if self.calls.text_arguments
+            && let Some(Json::Array(calls)) = fields.get_mut("tool_calls")
+        {
+            for arguments in calls.iter_mut().filter_map(|call| call.pointer_mut("/function/arguments")) {
+                *arguments = as_text::text(arguments).into();
             }
         }
-        let lacks = |key| message.get(key).is_none();
-        if let Some(thoughts) = thoughts.filter(|_| lacks("reasoning_content")) {
-            map.serialize_entry("reasoning_content", thoughts)?;
-        }
-        if self.plain && lacks("content") {
-            map.serialize_entry("content", "")?;
-        }
-        map.end()
+        fields.into()
     }
 }
 
-/// Whether a message's content is a list of parts.
-pub(super) fn in_parts(message: &Message) -> bool {
-    message.get("content").is_some_and(Json::is_array)
+fn text_parts(text: &str) -> Json {
+    json!([{ "type": "text", "text": text }])
 }

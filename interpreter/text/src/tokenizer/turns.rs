@@ -1,13 +1,13 @@
 //! Tokenizes dataset messages as the response to a chat prompt, with the assistant mask.
 
-use std::borrow::Cow;
 use std::ops::Range;
 
 use indexmap::IndexSet;
 use rlhf_base::{Result, failure};
 use rlhf_graph::diag::Diagnostic;
 
-use super::eos::SENTINEL;
+use super::guard::check_text_read;
+use super::rendered_turn::RenderedTurn;
 use super::template::Rendered;
 use super::{EncodedExample, Tokenizer, Turn};
 use crate::{Conversation, Message, warning};
@@ -18,30 +18,15 @@ struct MaskedText {
     trained: Vec<Range<usize>>,
 }
 
-/// A prompt with its response messages, and their cached renderings.
-struct Dialogue {
-    chat: Conversation,
-    /// Index of the response's first message.
-    from: usize,
-    /// The end of the rendered prompt.
-    turn: Turn,
-    prompt: String,
-    /// The rendering of all messages.
-    text: String,
-}
-
-impl Dialogue {
-    /// Renders the first `count` messages.
-    fn render_prefix(&self, tokens: &Tokenizer, count: usize, turn: Turn) -> Result<Cow<'_, str>> {
-        if (count, turn) == (self.from, self.turn) {
-            return Ok(self.prompt.as_str().into());
-        }
-        if (count, turn) == (self.chat.messages.len(), Turn::Closed) {
-            return Ok(self.text.as_str().into());
-        }
-        let first = self.chat.with(&self.chat.messages[..count]);
-        Ok(tokens.render(&first, turn)?.into())
-    }
+/// An assistant message of the response.
+struct Answer {
+    index: usize,
+    /// The message as the model would generate it, but with the end that it has in the conversation. Only the first keeps its prompt.
+    turn: RenderedTurn,
+    /// Bytes of that text that are trained on.
+    trained: usize,
+    /// The position of that text in the template's rendering of the conversation, if it is there after its prompt.
+    start: Option<usize>,
 }
 
 impl Tokenizer {
@@ -51,42 +36,30 @@ impl Tokenizer {
     /// Some templates drop the reasoning of earlier turns. Then every turn is rendered as the model would generate it, and stays so
     /// in the context of later turns.
     pub(super) fn turns(&self, prompt: &Conversation, response: &Conversation) -> Result<EncodedExample> {
-        let Some(first) = response.messages.first() else {
+        if response.messages.is_empty() {
             return Err(Box::new(no_answer(prompt)));
-        };
+        }
         // Both come from one row, but a prompt built by the program lacks the row's variables.
         let prompt = match prompt.variables().next() {
             Some(_) => prompt.clone(),
             None => response.with(prompt.messages.clone()),
         };
-        let dialogue = prompt.followed_by(self.bounded_messages(&response.messages));
-        let turn = match first.role() {
-            "assistant" => Turn::Open,
-            _ => Turn::Closed,
-        };
-        let mut before = self.render(&prompt, turn)?;
-        let Rendered { text, generated } = self.render_marked(&dialogue, Turn::Closed)?;
+        let chat = prompt.followed_by(self.bounded_messages(&response.messages));
         let from = prompt.messages.len();
-        let mut warnings = self.dropped_fields(&dialogue, from);
-        let dialogue = Dialogue { chat: dialogue, from, turn, prompt: before.clone(), text };
-        if turn == Turn::Open && !dialogue.text.starts_with(&before) {
-            let shorter = self
-                .turn_prompt(&dialogue, from)?
-                .filter(|asked| before.len() > asked.len() && before.starts_with(asked));
-            if let Some(asked) = shorter {
-                warnings.push(prompt_mismatch(&before[asked.len()..]));
-                before = asked;
-            }
-        }
-        let mut written = match self.render_whole(&dialogue, &before, generated)? {
-            Some(written) => written,
-            None => {
-                warnings.push(rewritten());
-                self.render_per_turn(&dialogue, &before)?.ok_or_else(no_continuation)?
-            }
+        let whole = self.render_marked(&chat, Turn::Closed)?;
+        let mut warnings = vec![];
+        let Some((before, mut written)) = self.masked_text(&chat, from, &whole, &mut warnings)? else {
+            self.check_messages_read(&chat, 0, Turn::Closed, &whole.text)?;
+            return Err(no_continuation());
         };
+        self.check_messages_read(&chat, 0, Turn::Closed, &written.text)?;
+        if written.text != whole.text {
+            check_text_read(&whole.text, &written.text)?;
+            warnings.push(rewritten());
+        }
+        warnings.splice(..0, self.dropped_fields(&chat, from, &written.text[before.len()..]));
         if self.turn_format.ends_by_role {
-            self.end_by_role(&dialogue, &mut written);
+            self.end_by_role(&chat, &mut written);
         }
         let (ids, offsets) = self.encode_after(&before, &written.text[before.len()..])?;
         let trained = |place: &Range<usize>| {
@@ -107,9 +80,9 @@ impl Tokenizer {
     }
 
     /// Extends each trained turn by the next role's token. After the last turn, appends the one that would follow.
-    fn end_by_role(&self, Dialogue { chat, .. }: &Dialogue, MaskedText { text, trained }: &mut MaskedText) {
+    fn end_by_role(&self, chat: &Conversation, MaskedText { text, trained }: &mut MaskedText) {
         if let Some(last) = chat.messages.last().filter(|last| last.role() == "assistant") {
-            let calls = last.get("tool_calls").filter(|calls| calls.as_array().is_none_or(|all| !all.is_empty()));
+            let calls = last.calls().first();
             let result = calls.and_then(|_| self.opening_end(chat, &Message::new("tool", "Done."), &self.eos));
             text.extend(result.as_ref().or(self.end_of_turn()).map(|end| end.text.as_str()));
         }
@@ -118,169 +91,126 @@ impl Tokenizer {
         }
     }
 
-    /// The template's rendering of the whole conversation; `None` if its assistant turns differ from what the model would generate.
-    fn render_whole(
+    /// The rendered prompt, and the text that continues it with the messages from index `from` on. `None` if they cannot be located.
+    fn masked_text(
         &self,
-        dialogue: &Dialogue,
-        before: &str,
-        generated: Vec<Range<usize>>,
-    ) -> Result<Option<MaskedText>> {
-        let text = &dialogue.text;
-        if !text.starts_with(before) {
-            return Ok(None);
+        chat: &Conversation,
+        from: usize,
+        whole: &Rendered,
+        warnings: &mut Vec<Diagnostic>,
+    ) -> Result<Option<(String, MaskedText)>> {
+        let mut indices = (from..chat.messages.len()).filter(|index| chat.messages[*index].role() == "assistant");
+        let is_marked = !whole.generated.is_empty() && indices.clone().all(|index| chat.messages[index].is_trained());
+        let mut answers = vec![];
+        if let Some(first) = indices.next() {
+            let Some(answer) = self.answer(chat, first, &whole.text)? else {
+                return Ok(None);
+            };
+            answers.push(answer);
         }
-        let offsets = || -> Result<Option<Vec<Range<usize>>>> {
-            let mut found = vec![];
-            for (i, message) in answers(dialogue) {
-                let Some((asked, answer)) = self.prompt_and_turn(dialogue, i)? else {
-                    return Ok(None);
-                };
-                let there = text.strip_prefix(asked.as_str());
-                if !there.is_some_and(|rest| rest.starts_with(&answer)) {
-                    return Ok(None);
-                }
-                if message.is_trained() {
-                    found.push(asked.len()..asked.len() + answer.len());
-                }
+        let before = match answers.first().filter(|first| first.index == from) {
+            Some(first) => {
+                warnings.extend(prompt_mismatch(&first.turn));
+                first.turn.prompt.clone()
             }
-            Ok(Some(found))
+            None => self.render(&chat.with(&chat.messages[..from]), Turn::Closed)?,
         };
-        let trained = match generated.is_empty() {
-            true => offsets()?,
-            false if answers(dialogue).all(|(_, message)| message.is_trained()) => Some(generated),
-            false => offsets()?.map(|trained| {
-                let within = |mark: &Range<usize>| {
-                    let overlaps = |l: &Range<usize>| l.start < mark.end && mark.start < l.end;
-                    trained.iter().any(overlaps)
-                };
-                generated.into_iter().filter(within).collect()
-            }),
+        if is_marked && whole.text.starts_with(&before) {
+            return Ok(Some((before, MaskedText { text: whole.text.clone(), trained: whole.generated.clone() })));
+        }
+        for index in indices {
+            let Some(mut answer) = self.answer(chat, index, &whole.text)? else {
+                return Ok(None);
+            };
+            warnings.extend(prompt_mismatch(&answer.turn).filter(|_| !answer.turn.follows_prompt()));
+            answer.turn.prompt = String::new();
+            answers.push(answer);
+        }
+        let written = match whole_text(whole, &answers) {
+            Some(written) => Some(written),
+            None => self.join_turns(chat, &answers)?,
         };
-        Ok(trained.map(|trained| MaskedText { text: text.clone(), trained }))
+        Ok(written.filter(|written| written.text.starts_with(&before)).map(|written| (before, written)))
     }
 
-    /// The rendered prompt of assistant message `i`, and the rendered message up to EOS. `None` if the prompt is no prefix of the
-    /// conversation with that message.
-    fn prompt_and_turn(&self, dialogue: &Dialogue, i: usize) -> Result<Option<(String, String)>> {
-        let Some(asked) = self.turn_prompt(dialogue, i)? else {
+    /// Renders assistant message `index`. `whole` is the rendered conversation.
+    fn answer(&self, chat: &Conversation, index: usize, whole: &str) -> Result<Option<Answer>> {
+        let message = &chat.messages[index];
+        let is_last = index + 1 == chat.messages.len();
+        let turn = if is_last {
+            self.last_turn(chat, whole)?
+        } else {
+            self.rendered_answer(&chat.with(&chat.messages[..index]), message.clone())?
+        };
+        let Some(mut turn) = turn else {
             return Ok(None);
         };
-        let said = dialogue.render_prefix(self, i + 1, Turn::Closed)?;
-        let answer = said.strip_prefix(asked.as_str());
-        Ok(answer.map(|answer| {
-            let answer = answer[..self.eos_offset(answer)].to_string();
-            (asked, answer)
+        let mut trained = turn.text.len();
+        if let Some((last, earlier)) = self.turn_format.end.as_ref().zip(self.turn_format.earlier_end.as_ref())
+            && let Some(body) = turn.text.strip_suffix(&last.text).filter(|_| !is_last)
+        {
+            // The model must not learn an end at which sampling would go on.
+            trained = body.len() + if self.eos.contains(&earlier.id) { earlier.text.len() } else { 0 };
+            turn.text = format!("{body}{}", earlier.text);
+        }
+        let is_there = whole.strip_prefix(&turn.prompt).is_some_and(|rest| rest.starts_with(&turn.text));
+        Ok(Some(Answer {
+            index,
+            start: is_there.then_some(turn.prompt.len()),
+            turn,
+            trained: if message.is_trained() { trained } else { 0 },
         }))
     }
 
-    /// The rendered prompt of message `i`, without the end of the generation prompt that a rendered turn does not have, such as an
-    /// opening `<think>`.
-    fn turn_prompt(&self, dialogue: &Dialogue, i: usize) -> Result<Option<String>> {
-        let before = dialogue.chat.with(&dialogue.chat.messages[..i]);
-        let mut asked = dialogue.render_prefix(self, i, Turn::Open)?.into_owned();
-        let answer = before.followed_by(&[Message::new("assistant", SENTINEL)]);
-        let said = self.render(&answer, Turn::Closed)?;
-        if said.starts_with(&asked) {
-            return Ok(Some(asked));
-        }
-        let closed = dialogue.render_prefix(self, i, Turn::Closed)?;
-        let Some((request, answer)) = asked.strip_prefix(&*closed).zip(said.strip_prefix(&*closed)) else {
-            return Ok(None);
-        };
-        let kept = closed.len() + self.common_tokens(request, answer)?;
-        asked.truncate(kept);
-        Ok(Some(asked))
-    }
-
-    /// Bytes of the common prefix of two texts, in whole tokens: `<think>` and `</think>` share none.
-    fn common_tokens(&self, a: &str, b: &str) -> Result<usize> {
-        let ((ours, offsets), (theirs, _)) = (self.encode_after("", a)?, self.encode_after("", b)?);
-        let alike = ours.iter().zip(&theirs).take_while(|(a, b)| a == b).count();
-        let mut ends = offsets[..alike].iter().map(|place| place.end);
-        Ok(ends.rfind(|end| a.get(..*end).is_some_and(|common| b.starts_with(common))).unwrap_or(0))
-    }
-
-    /// The byte after a text's first EOS token, or before it if it opens the next message; the length if there is none.
-    fn eos_offset(&self, text: &str) -> usize {
-        let ends = self.eos().iter().filter_map(|id| self.text_of(*id));
-        let ends = ends.filter(|end| !end.is_empty());
-        let by_role = self.turn_format.ends_by_role;
-        let own = |end: &str| if by_role { 0 } else { end.len() };
-        let ends = ends.filter_map(|end| Some(text.find(&end)? + own(&end)));
-        ends.min().unwrap_or(text.len())
-    }
-
-    /// The conversation with every assistant turn as the model would generate it. `None` if the text between the turns cannot be
-    /// derived from the template.
-    fn render_per_turn(&self, dialogue: &Dialogue, before: &str) -> Result<Option<MaskedText>> {
-        let (mut text, mut trained, mut last) = (String::new(), vec![], None);
-        for (i, message) in answers(dialogue) {
-            let Some((unused, answer)) = self.turn_after_prompt(dialogue, i)? else {
+    /// The conversation with every answer as the model would generate it. `None` if the template drops earlier answers.
+    fn join_turns(&self, chat: &Conversation, answers: &[Answer]) -> Result<Option<MaskedText>> {
+        let mut text = String::new();
+        let mut trained = vec![];
+        for (number, answer) in answers.iter().enumerate() {
+            text += &answer.turn.prompt;
+            trained.extend(answer.trained_from(text.len()));
+            text += &answer.turn.text;
+            let next = answers.get(number + 1);
+            let bridge = match next {
+                Some(next) => self.bridge(&chat.with(&chat.messages[..next.index]), answer.index, Turn::Open)?,
+                None if answer.index + 1 < chat.messages.len() => self.bridge(chat, answer.index, Turn::Closed)?,
+                None => return Ok(Some(MaskedText { text: text + &answer.turn.tail, trained })),
+            };
+            let Some(bridge) = bridge else {
                 return Ok(None);
             };
-            match last {
-                None => text = dialogue.render_prefix(self, i, Turn::Open)?.into_owned(),
-                Some(last) => match self.render_after(dialogue, last, i, Turn::Open)? {
-                    Some(between) => text += &between[self.eos_offset(&between)..],
-                    None => return Ok(None),
-                },
+            if self.turn_format.ends_by_role {
+                text += &bridge.end;
             }
-            if text.ends_with(&unused) {
-                text.truncate(text.len() - unused.len());
-            }
-            if message.is_trained() {
-                trained.push(text.len()..text.len() + answer.len());
-            }
-            text += &answer;
-            last = Some(i);
+            // Without an end token, a turn's text runs to the end of its rendering, and has the beginning of the bridge.
+            let is_unended = bridge.end.is_empty() && self.turn_format.end.is_none();
+            let rest =
+                bridge.rest.strip_prefix(&self.turn_format.suffix).filter(|_| is_unended).unwrap_or(&bridge.rest);
+            text += next.and_then(|next| rest.strip_suffix(&next.turn.unused)).unwrap_or(rest);
         }
-        let end = dialogue.chat.messages.len();
-        let rest = match last {
-            Some(last) => self.render_after(dialogue, last, end, Turn::Closed)?,
-            None => None,
-        };
-        let rest = rest.map(|rest| rest[self.eos_offset(&rest)..].to_string());
-        let there = text.starts_with(before);
-        Ok(rest.filter(|_| there).map(|rest| MaskedText { text: text + &rest, trained }))
-    }
-
-    /// The end of the generation prompt that the template omits when it renders message `i`, and the rendered message after the
-    /// rest of that prompt.
-    fn turn_after_prompt(&self, dialogue: &Dialogue, i: usize) -> Result<Option<(String, String)>> {
-        let Some(before) = i.checked_sub(1) else {
-            return Ok(self.prompt_and_turn(dialogue, i)?.map(|(_, answer)| (String::new(), answer)));
-        };
-        let asked = self.render_after(dialogue, before, i, Turn::Open)?;
-        let said = self.render_after(dialogue, before, i + 1, Turn::Closed)?;
-        let closed = self.render_after(dialogue, before, i, Turn::Closed)?;
-        let (Some(asked), Some(said), Some(closed)) = (asked, said, closed) else {
-            return Ok(None);
-        };
-        let kept = if said.starts_with(&asked) { asked.len() } else { self.common_tokens(&asked, &said)? };
-        let answer = &said[kept..];
-        let is_answer = kept == asked.len() || kept > closed.len();
-        Ok(is_answer.then(|| (asked[kept..].into(), answer[..self.eos_offset(answer)].into())))
-    }
-
-    /// The rendered text after the content of message `i`, up to message `end`.
-    fn render_after(
-        &self,
-        Dialogue { chat, .. }: &Dialogue,
-        i: usize,
-        end: usize,
-        turn: Turn,
-    ) -> Result<Option<String>> {
-        let mut messages = chat.messages[..end].to_vec();
-        messages[i] = messages[i].with("content", SENTINEL);
-        let text = self.render(&chat.with(messages), turn)?;
-        Ok(text.rsplit_once(SENTINEL).map(|(_, behind)| behind.into()))
+        Ok(Some(MaskedText { text, trained }))
     }
 }
 
-/// The assistant's messages in the response.
-fn answers(dialogue: &Dialogue) -> impl Iterator<Item = (usize, &Message)> {
-    let messages = dialogue.chat.messages.iter().enumerate().skip(dialogue.from);
-    messages.filter(|(_, message)| message.role() == "assistant")
+impl Answer {
+    /// The bytes that are trained on, if the answer begins at `start`.
+    fn trained_from(&self, start: usize) -> Option<Range<usize>> {
+        (self.trained > 0).then_some(start..start + self.trained)
+    }
+}
+
+/// The template's rendering of the conversation; `None` if it has an answer in another form than the model would generate.
+fn whole_text(whole: &Rendered, answers: &[Answer]) -> Option<MaskedText> {
+    let mut trained = vec![];
+    for answer in answers {
+        trained.extend(answer.trained_from(answer.start?));
+    }
+    if !whole.generated.is_empty() {
+        let is_trained =
+            |block: &&Range<usize>| trained.iter().any(|own| own.start < block.end && block.start < own.end);
+        trained = whole.generated.iter().filter(is_trained).cloned().collect();
+    }
+    Some(MaskedText { text: whole.text.clone(), trained })
 }
 
 /// The error for a response without messages.
@@ -300,25 +230,35 @@ fn no_answer(prompt: &Conversation) -> Diagnostic {
 fn rewritten() -> Diagnostic {
     warning(
         "D308",
-        "the template renders earlier answers differently from how the model generates them",
-        "each answer is trained as it is generated, and later turns see it in that form; a chat_template.jinja that \
-         renders all answers alike is used unchanged",
+        "the template removes text from earlier turns, such as their thoughts; here it stays",
+        "no text is lost: each answer is trained as the model would generate it, and later turns see it in that form",
     )
 }
 
-fn prompt_mismatch(words: &str) -> Diagnostic {
-    warning(
-        "D308",
-        format!("the template's generation prompt has {words:?}, which its rendered answers lack"),
-        "this text is left out of the prompt, as TRL does; use a chat_template.jinja that writes it before every answer \
-         to make training match generation",
-    )
+/// A warning if an answer lacks the end of its generation prompt.
+pub(super) fn prompt_mismatch(turn: &RenderedTurn) -> Option<Diagnostic> {
+    let unused = Some(&turn.unused).filter(|unused| !unused.is_empty())?;
+    Some(if turn.follows_prompt() {
+        warning(
+            "D308",
+            format!("the template's generation prompt has {unused:?}, which this answer lacks"),
+            "the answer is trained as the template renders it; an option such as `chat(…, enable_thinking: false)` may \
+             make the two agree",
+        )
+    } else {
+        warning(
+            "D327",
+            format!(
+                "the model would be trained and prompted in different formats: only the generation prompt has {unused:?}"
+            ),
+            "give the model a `template:` that writes the same before every answer",
+        )
+    })
 }
 
-fn no_continuation() -> Box<Diagnostic> {
+pub(super) fn no_continuation() -> Box<Diagnostic> {
     let message = "the template renders this prompt differently when an answer follows";
     Box::new(Diagnostic::bare("D308", message).help(
-        "the response cannot be located if the template drops or moves earlier messages; a chat_template.jinja next to \
-         the weights takes precedence",
+        "the response cannot be located if the template drops or moves earlier messages; give the model another `template:`",
     ))
 }

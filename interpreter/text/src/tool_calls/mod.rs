@@ -1,6 +1,6 @@
 //! Tool calls in model output. A template's format is the one whose parser reads back a call that the template has rendered.
 
-mod parse;
+pub(crate) mod parse;
 mod typed;
 
 use rlhf_base::Result;
@@ -8,11 +8,9 @@ use rlhf_graph::diag::Diagnostic;
 use serde::Serialize;
 use serde_json::{Map, Value as Json, json};
 
-pub use parse::REASONING_TAGS;
-
-use crate::tokenizer::eos::SENTINEL;
+use crate::split::thoughts::TurnStart;
 use crate::tokenizer::{Tokenizer, Turn};
-use crate::{Conversation, Message};
+use crate::{Conversation, Message, Tools, warning};
 
 /// The syntax of tool calls.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -29,14 +27,19 @@ pub enum CallFormat {
     Keyed,
     /// `<function_calls>f(x=…)</function_calls>`: OLMo 3.
     Pythonic,
+    /// A message to `functions.f` with the arguments as JSON: gpt-oss.
+    Harmony,
+    /// `<｜tool▁call▁begin｜>f<｜tool▁sep｜>{…}`, or with the arguments in a code block: DeepSeek-V3 and R1.
+    DeepSeek,
+    /// `<|tool_call_begin|>functions.f:0<|tool_call_argument_begin|>{…}`: Kimi K2.
+    Kimi,
 }
 
-/// Whether the generation prompt ends inside a reasoning block.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum TurnStart {
-    InThought,
-    InAnswer,
-}
+/// The formats that are read from a turn's text.
+const TEXT_FORMATS: [CallFormat; 8] = {
+    use CallFormat::*;
+    [Tagged, Elements, Marked, Bare, Keyed, Pythonic, DeepSeek, Kimi]
+};
 
 /// A parsed tool call.
 #[derive(Clone, Debug, PartialEq, Serialize)]
@@ -51,64 +54,51 @@ pub struct ToolCall {
 /// A tool call, or the parse error that the model is shown.
 pub type ParsedCall = std::result::Result<ToolCall, String>;
 
-/// Tokens at the end of a prompt that are searched for an opening reasoning tag.
-const TAIL: usize = 32;
-
 impl Tokenizer {
-    /// Detects the template's tool-call format. D316 if it renders no tools or its format is unknown.
+    /// Detects the template's tool-call format. D316 if it has none, or an unknown one.
     pub fn call_format(&self) -> Result<CallFormat> {
-        let properties = json!({ "city": { "type": "string", "description": "A city." } });
-        let parameters = json!({ "type": "object", "properties": properties, "required": ["city"] });
-        let function = json!({ "name": "forecast", "description": "The weather.", "parameters": parameters });
-        let tools = [json!({ "type": "function", "function": function })];
-        let asked = Conversation::user(SENTINEL).add_variables([("tools".into(), json!(tools))]);
+        let (asked, schemas) = question_with_tool();
         let shown = self.render(&asked, Turn::Open)?;
-        if !shown.contains("forecast") {
-            return Err(no_tools("does not render them"));
-        }
-        let call =
-            ToolCall { name: "forecast".into(), arguments: Map::from_iter([("city".into(), "Bern".into())]), id: None };
-        let attempts = [Ok(call.clone())];
-        self.check_reply(&result(&attempts[0], 0, ""))?;
-        let whole = self.render(&asked.followed_by(&[calling("", &attempts)]), Turn::Closed).unwrap_or_default();
-        let answer = whole.strip_prefix(&shown).or_else(|| Some(whole.split_once(SENTINEL)?.1)).unwrap_or_default();
-        let reads = |form: &CallFormat| {
-            let (_, attempts) = parse::read(*form, answer, TurnStart::InAnswer, &tools);
-            matches!(&attempts[..], [Ok(read), ..] if read.name == call.name && read.arguments == call.arguments)
-        };
+        let formats = if self.channels.is_some() { &[CallFormat::Harmony][..] } else { &TEXT_FORMATS };
+        let mut renders_calls = false;
+        // Kimi's template writes the id in place of the name.
+        let found = [None, Some("functions.forecast:0".into())].into_iter().find_map(|id| {
+            let call =
+                ToolCall { name: "forecast".into(), arguments: Map::from_iter([("city".into(), "Bern".into())]), id };
+            let message = with_calls(&Message::new("assistant", "").with("content", Json::Null), &[Ok(call.clone())]);
+            let turn = self.rendered_answer(&asked, message).ok()??.text;
+            renders_calls |= turn.contains("Bern");
+            formats.iter().copied().find(|&format| {
+                let calls = match format {
+                    CallFormat::Harmony => {
+                        self.split(
+                            &[],
+                            &self.encode(&turn, false).unwrap_or_default(),
+                            Some(Tools { format, schemas: &schemas }),
+                        )
+                        .calls
+                    }
+                    _ => parse::read(format, &turn, TurnStart::InAnswer, &schemas).1,
+                };
+                matches!(&calls[..], [Ok(read), ..] if read.name == call.name && read.arguments == call.arguments)
+            })
+        });
         // SmolLM3's template describes the format but renders no calls.
-        let described = (!answer.contains("Bern") && shown.contains("<tool_call>")).then_some(CallFormat::Tagged);
-        let form = [
-            CallFormat::Tagged,
-            CallFormat::Elements,
-            CallFormat::Marked,
-            CallFormat::Bare,
-            CallFormat::Keyed,
-            CallFormat::Pythonic,
-        ]
-        .into_iter()
-        .find(reads);
-        form.or(described).ok_or_else(|| no_tools("writes their calls in an unknown format"))
+        let described = (!renders_calls && shown.contains("<tool_call>")).then_some(CallFormat::Tagged);
+        let why =
+            if shown.contains("forecast") { "writes their calls in an unknown format" } else { "does not render them" };
+        let format = found.or(described).ok_or_else(|| no_tools(why))?;
+        self.check_reply(&result(&Err(String::new()), 0, ""))?;
+        Ok(format)
     }
 
-    /// Parses a sampled turn into a message and its tool calls. `asked` are the tokens before the turn, `tools` the schemas.
-    pub fn read_calls(
-        &self,
-        form: CallFormat,
-        asked: &[u32],
-        turn: &[u32],
-        tools: &[Json],
-    ) -> (Message, Vec<ParsedCall>) {
-        let request = self.decode_all(&asked[asked.len().saturating_sub(TAIL)..]);
-        let opens = REASONING_TAGS.iter().any(|(open, _)| request.trim_end().ends_with(open));
-        let start = if opens { TurnStart::InThought } else { TurnStart::InAnswer };
-        let is_ended = turn.last().is_some_and(|last| self.eos.contains(last));
-        let text = self.decode_all(&turn[..turn.len() - usize::from(is_ended)]);
-        let (before, attempts) = parse::read(form, &text, start, tools);
-        if attempts.is_empty() || attempts.iter().any(ParsedCall::is_err) {
-            return (Message::new("assistant", self.decode(turn)), attempts);
-        }
-        (calling(before, &attempts), attempts)
+    /// A D316 warning if the template does not show the tools to the model, as DeepSeek's do not.
+    pub fn unlisted_tools(&self) -> Option<Diagnostic> {
+        let shown = self.render(&question_with_tool().0, Turn::Open).ok()?;
+        let help = "describe them in the system message, or give the model a `template:` that lists them";
+        (!shown.contains("forecast")).then(|| {
+            warning("D316", "the chat template has tool calls, but does not show the tools to the model", help)
+        })
     }
 }
 
@@ -118,15 +108,26 @@ pub fn result(attempt: &ParsedCall, number: usize, content: &str) -> Message {
     Message::new("tool", content).with("name", name).with("tool_call_id", id(attempt, number))
 }
 
-fn calling(content: &str, attempts: &[ParsedCall]) -> Message {
+/// `message` with these `tool_calls`.
+pub(crate) fn with_calls(message: &Message, attempts: &[ParsedCall]) -> Message {
     let call = |(number, attempt): (usize, &ParsedCall)| json!({ "id": id(attempt, number), "type": "function", "function": attempt.as_ref().ok() });
-    Message::new("assistant", content).with("tool_calls", Vec::from_iter(attempts.iter().enumerate().map(call)))
+    message.with("tool_calls", Vec::from_iter(attempts.iter().enumerate().map(call)))
 }
 
-/// The id of a call. Mistral's templates require exactly nine characters.
+/// The id of a call. Mistral's templates require exactly nine characters; Kimi's ids have a colon.
 fn id(attempt: &ParsedCall, number: usize) -> String {
     let own = attempt.as_ref().ok().and_then(|call| call.id.clone());
-    own.filter(|id| id.chars().count() == 9).unwrap_or_else(|| format!("call{:05}", number % 100_000))
+    own.filter(|id| id.chars().count() == 9 || id.contains(':'))
+        .unwrap_or_else(|| format!("call{:05}", number % 100_000))
+}
+
+/// A prompt with the tool `forecast`, and that tool's schema.
+fn question_with_tool() -> (Conversation, [Json; 1]) {
+    let properties = json!({ "city": { "type": "string", "description": "A city." } });
+    let parameters = json!({ "type": "object", "properties": properties, "required": ["city"] });
+    let function = json!({ "name": "forecast", "description": "The weather.", "parameters": parameters });
+    let schemas = [json!({ "type": "function", "function": function })];
+    (Conversation::user("Will it rain?").add_variables([("tools".into(), json!(schemas))]), schemas)
 }
 
 fn no_tools(why: &str) -> Box<Diagnostic> {

@@ -7,32 +7,42 @@ use serde::de::IgnoredAny;
 use serde_json::{Deserializer, Value as Json};
 
 use super::typed::{Argument, call, schema_of};
-use super::{CallFormat, ParsedCall, TurnStart};
+use super::{CallFormat, ParsedCall};
+use crate::split::thoughts::{self, TurnStart};
 use crate::{big_integers, python_literal};
 
-/// Opening and closing tags of reasoning blocks.
-pub const REASONING_TAGS: [(&str, &str); 3] =
-    [("<think>", "</think>"), ("<seed:think>", "</seed:think>"), ("[THINK]", "[/THINK]")];
 const PYTHON_TAG: &str = "<|python_tag|>";
+const DEEPSEEK: SectionTags = SectionTags {
+    section: "<｜tool▁calls▁begin｜>",
+    call: "<｜tool▁call▁begin｜>",
+    separator: "<｜tool▁sep｜>",
+    call_end: "<｜tool▁call▁end｜>",
+};
+const KIMI: SectionTags = SectionTags {
+    section: "<|tool_calls_section_begin|>",
+    call: "<|tool_call_begin|>",
+    separator: "<|tool_call_argument_begin|>",
+    call_end: "<|tool_call_end|>",
+};
 
 /// Every tag that has a meaning in some format.
 static TAGS: LazyLock<Regex> = LazyLock::new(|| {
-    let tags = r"</?(seed:)?think>|\[/?THINK\]|<(seed:)?tool_call>|<function=|<function_calls>|\[TOOL_CALLS\]|<\|python_tag\|>";
-    crate::pattern(tags)
+    let tags = r"<(seed:)?tool_call>|<function=|<function_calls>|\[TOOL_CALLS\]|<\|python_tag\|>";
+    crate::pattern(&[tags, thoughts::TAG.as_str(), &DEEPSEEK.openings(), &KIMI.openings()].join("|"))
 });
 
 /// A parse result; the error is the bare reason.
 type Parsed<T> = Result<T, String>;
 
 /// Returns the text before a turn's first call, and its calls. `tools` are the schemas.
-pub(super) fn read<'t>(
+pub(crate) fn read<'t>(
     form: CallFormat,
     text: &'t str,
     start: TurnStart,
     tools: &[Json],
 ) -> (&'t str, Vec<ParsedCall>) {
     let mut parser = Parser { rest: text, tools, attempts: vec![] };
-    let (mut has_thought, mut before) = (start == TurnStart::InThought, 0);
+    let (mut has_thought, mut before) = (start != TurnStart::InAnswer, 0);
     if has_thought {
         parser.skip_thought();
     }
@@ -56,15 +66,15 @@ pub(super) fn read<'t>(
         parser.rest = &parser.rest[found.end()..];
         match (form, tag) {
             // An unclosed tag within a sentence is only a mention.
-            _ if REASONING_TAGS
+            _ if thoughts::TAGS
                 .iter()
-                .any(|(open, close)| *open == tag && (line.trim().is_empty() || parser.rest.contains(close))) =>
+                .any(|[open, close]| *open == tag && (line.trim().is_empty() || parser.rest.contains(close))) =>
             {
                 parser.skip_thought();
                 (has_thought, begins) = (true, true);
             }
             // Some models close a reasoning block that was never opened: everything before was a draft.
-            _ if !has_thought && REASONING_TAGS.iter().any(|(_, close)| *close == tag) => {
+            _ if !has_thought && thoughts::TAGS.iter().any(|[_, close]| *close == tag) => {
                 parser.attempts.clear();
                 (has_thought, begins) = (true, true);
             }
@@ -82,8 +92,53 @@ pub(super) fn read<'t>(
             }
             (CallFormat::Marked, "[TOOL_CALLS]") => parser.enclosed(tag, None, Parser::marked_calls),
             (CallFormat::Bare, PYTHON_TAG) => parser.enclosed(tag, None, Parser::json_calls),
+            (CallFormat::DeepSeek, _) if DEEPSEEK.opens(tag) => parser.section(tag, &DEEPSEEK),
+            (CallFormat::Kimi, _) if KIMI.opens(tag) => parser.section(tag, &KIMI),
             _ => {}
         }
+    }
+}
+
+/// A call whose name is known, and whose `arguments` are JSON or empty.
+pub(crate) fn named_call(name: &str, arguments: &str, tools: &[Json]) -> ParsedCall {
+    let arguments = if arguments.trim().is_empty() { Ok(Json::Null) } else { big_integers::from_json(arguments) };
+    let call = arguments.map_err(|e| e.to_string()).and_then(|arguments| json_call(tools, name, arguments, None));
+    call.unwrap_or_else(malformed)
+}
+
+fn json_call(tools: &[Json], name: &str, arguments: Json, id: Option<&str>) -> Parsed<ParsedCall> {
+    // OpenAI's API encodes the object as a string, and some models do too.
+    let unquoted = arguments.as_str().and_then(|text| big_integers::from_json(text).ok());
+    let arguments = match unquoted.unwrap_or(arguments) {
+        Json::Object(fields) => Vec::from_iter(fields),
+        Json::Null => vec![],
+        _ => return Err("its arguments are not an object".into()),
+    };
+    let arguments = arguments.into_iter().map(|(key, value)| (key, Argument::Value(value)));
+    Ok(call(tools, name, arguments.collect(), id))
+}
+
+fn malformed(why: String) -> ParsedCall {
+    Err(format!("The tool call does not parse: {why}."))
+}
+
+/// The tags of a format in which one section holds all calls.
+struct SectionTags {
+    section: &'static str,
+    call: &'static str,
+    /// The tag between a call's name and its arguments.
+    separator: &'static str,
+    call_end: &'static str,
+}
+
+impl SectionTags {
+    /// A pattern for the tags that open the section or a call.
+    fn openings(&self) -> String {
+        [self.section, self.call].map(regex::escape).join("|")
+    }
+
+    fn opens(&self, tag: &str) -> bool {
+        tag == self.section || tag == self.call
     }
 }
 
@@ -135,18 +190,16 @@ impl<'t> Parser<'t, '_> {
 
     /// Skips a reasoning block; an unclosed one takes the rest of the turn.
     fn skip_thought(&mut self) {
-        let closes = |tag: &regex::Match| REASONING_TAGS.iter().any(|(_, close)| *close == tag.as_str());
-        let end = TAGS.find_iter(self.rest).find(closes);
+        let end = thoughts::TAG.find_iter(self.rest).find(|tag| !thoughts::opens(tag.as_str()));
         self.rest = end.map_or("", |tag| &self.rest[tag.end()..]);
     }
 
     /// Runs `read` and returns whether it succeeded; an error is recorded for the model.
-    fn attempt(&mut self, read: fn(&mut Self) -> Parsed<()>) -> bool {
+    fn attempt(&mut self, read: impl FnOnce(&mut Self) -> Parsed<()>) -> bool {
         let Err(why) = read(self) else {
             return true;
         };
-        let error = format!("The tool call does not parse: {why}.");
-        self.attempts.push(Err(error));
+        self.attempts.push(malformed(why));
         false
     }
 
@@ -206,16 +259,35 @@ impl<'t> Parser<'t, '_> {
     }
 
     fn push_json(&mut self, name: &str, arguments: Json, id: Option<&str>) -> Parsed<()> {
-        // OpenAI's API encodes the object as a string, and some models do too.
-        let unquoted = arguments.as_str().and_then(|text| big_integers::from_json(text).ok());
-        let arguments = match unquoted.unwrap_or(arguments) {
-            Json::Object(fields) => Vec::from_iter(fields),
-            Json::Null => vec![],
-            _ => return Err("its arguments are not an object".into()),
-        };
-        let arguments = arguments.into_iter().map(|(key, value)| (key, Argument::Value(value)));
-        self.attempts.push(call(self.tools, name, arguments.collect(), id));
+        self.attempts.push(json_call(self.tools, name, arguments, id)?);
         Ok(())
+    }
+
+    /// The call after `tag`, which opens it or its section.
+    fn section(&mut self, tag: &str, tags: &SectionTags) {
+        self.attempt(|parser| {
+            if tag == tags.section {
+                parser.expect(tags.call)?;
+            }
+            let label = parser.name()?;
+            parser.expect(tags.separator)?;
+            let (name, id) = match label.rsplit_once(':') {
+                // Kimi's label is the call's id, as in `functions.f:0`.
+                Some((name, number)) if number.parse::<u64>().is_ok() => {
+                    (name.strip_prefix("functions.").unwrap_or(name), Some(label))
+                }
+                // Before DeepSeek-V3.1 it is the call's type.
+                _ if label == "function" && !parser.peek("{") => (parser.name()?, None),
+                _ => (label, None),
+            };
+            let is_fenced = parser.eat("```json");
+            let arguments = parser.json()?;
+            if is_fenced {
+                parser.expect("```")?;
+            }
+            parser.expect(tags.call_end)?;
+            parser.push_json(name, arguments, id)
+        });
     }
 
     /// `f[CALL_ID]id[ARGS]{…}`, or a list in JSON.

@@ -301,7 +301,7 @@ fn words_that_no_answer_follows_are_no_part_of_the_prompt() {
         messages,
         [
             "the chat template drops the reasoning in message 2",
-            "the template's generation prompt has \"<think>\", which its rendered answers lack",
+            "the template's generation prompt has \"<think>\", which this answer lacks",
         ]
     );
 }

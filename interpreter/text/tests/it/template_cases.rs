@@ -5,7 +5,8 @@ use std::fs;
 use std::process::Command;
 
 use rlhf_test_support::variable;
-use rlhf_text::{Conversation, Message, TextOrChatRef, Tokenizer, Turn, big_integers};
+use rlhf_text::tool_calls::CallFormat;
+use rlhf_text::{Conversation, Message, TextOrChatRef, Tokenizer, Tools, Turn, big_integers};
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
@@ -73,24 +74,20 @@ fn check_rendering(templates: &[Template]) {
 }
 
 #[test]
-fn a_reply_has_the_tokens_that_end_the_whole_conversation() {
+fn a_turn_that_a_stop_string_ended_gets_its_end_token() {
     check_replies(&own_templates());
 }
 
 fn check_replies(templates: &[Template]) {
     for (name, tokens, cases, _) in templates {
-        // A user's reply with thinking unset, on and off; a tool's likewise.
-        let with_tools = if tokens.call_format().is_ok() { &cases[12..] } else { &[] };
-        for case in cases[6..9].iter().chain(with_tools) {
-            let chat = case.chat();
-            let last = &chat.messages[chat.messages.len() - 1..];
-            let behind = tokens.reply(&chat, &[5], last).expect(name);
-            let end = *behind.iter().find(|id| tokens.eos().contains(id)).expect(name);
-            let reply = [vec![end], tokens.reply(&chat, &[5, end], last).expect(name)].concat();
-            assert!(tokens.chat(&chat).unwrap().ends_with(&reply), "{name}");
-            assert!(tokens.decode(&reply).contains(&*last[0].text()), "{name}");
-            // A turn that a stop string ended gets its end token.
-            assert!(tokens.reply(&chat, &[5], last).unwrap().ends_with(&reply), "{name}");
+        // A user's reply with thinking unset, on and off.
+        for chat in cases[6..9].iter().map(Case::chat) {
+            let (history, last) = chat.messages.split_at(2);
+            let reply = |written: &[u32]| tokens.reply(&chat.with(history), written, last, Turn::Open).expect(name);
+            let stopped = reply(&[5]);
+            let ended = reply(&[5, tokens.end_of_turn().unwrap().id]);
+            assert!(tokens.chat(&chat).unwrap().ends_with(&stopped), "{name}");
+            assert!(stopped.ends_with(&ended) && stopped.len() > ended.len(), "{name}");
         }
     }
 }
@@ -101,34 +98,35 @@ fn a_call_that_a_template_writes_is_read_back_and_a_broken_one_is_told() {
 }
 
 fn check_written_calls(templates: &[Template]) {
-    for (name, tokens, cases, _) in templates {
+    for (name, tokens, cases, (schemas, turns)) in templates {
         let shows = cases[9].text.as_ref().is_some_and(|text| text.contains("A forecast."));
-        let form = tokens.call_format();
-        assert_eq!(form.is_ok(), shows, "{name}: {form:?}");
-        let chat = cases[12].chat();
-        let text = |count, turn| tokens.render(&chat.with(&chat.messages[..count]), turn).unwrap();
-        let Ok(form) = form else { continue };
-        let (asked, called) = (text(2, Turn::Open), text(3, Turn::Closed));
-        let turn = called.strip_prefix(&asked).unwrap_or(called.split_once("<Zürich>?").unwrap().1);
-        let Some(cut) = turn.find("days") else {
-            assert_eq!(name, "smollm3", "it alone writes no calls");
-            continue;
-        };
-        let tools = cases[12].variables["tools"].as_array().unwrap();
-        let read = |text: &str| tokens.read_calls(form, &[], &tokens.encode(text, false).unwrap(), tools);
-        assert_eq!(read(turn.trim_end()).0.get("tool_calls"), chat.messages[2].get("tool_calls"), "{name}: {turn}");
-        assert!(matches!(&read(&turn[..cut]).1[..], [Err(why)] if why.contains("does not parse")), "{name}");
-        let thought = format!("{}</think>No.", turn.replace("</think>", ""));
-        assert_eq!(read(&thought).1, [], "{name}");
+        let format = tokens.call_format();
+        assert_eq!(format.is_ok(), shows || name.contains("deepseek"), "{name}: {format:?}");
+        assert_eq!(tokens.unlisted_tools().is_none(), shows, "{name}");
+        let Ok(format) = format else { continue };
+        let is_simple =
+            |calls: &str| calls.matches("store").count() == 1 && calls.contains("count") && !calls.contains(['<', '_']);
+        let (asked, turn, _) = turns.iter().find(|(.., calls)| is_simple(calls)).expect(name);
+        let ids = |text: &str| tokens.encode(text, false).unwrap();
+        let read = |text: &str| tokens.split(&ids(asked), &ids(text), Some(Tools { format, schemas })).calls;
+        assert!(matches!(read(turn)[..], [Ok(_)]), "{name}: {turn}");
+        assert!(
+            matches!(&read(&turn[..turn.find("count").unwrap()])[..], [Err(why)] if why.contains("does not parse")),
+            "{name}"
+        );
+        if format != CallFormat::Harmony {
+            assert_eq!(read(&format!("{}</think>No.", turn.replace("</think>", ""))), [], "{name}");
+        }
     }
 }
 
 #[test]
 fn random_calls_are_read_back_as_they_were() {
-    check_random_calls(&own_templates());
+    assert_eq!(check_random_calls(&own_templates()), 9);
 }
 
-fn check_random_calls(templates: &[Template]) {
+/// Returns the number of formats.
+fn check_random_calls(templates: &[Template]) -> usize {
     let mut forms = vec![];
     for (name, tokens, _, (tools, turns)) in templates {
         // SmolLM3's template writes no calls.
@@ -138,7 +136,7 @@ fn check_random_calls(templates: &[Template]) {
         assert!(turns.len() >= 40, "{name}");
         for (asked, turn, calls) in turns {
             let ids = |text| tokens.encode(text, false).unwrap();
-            let (_, attempts) = tokens.read_calls(form, &ids(asked), &ids(turn), tools);
+            let attempts = tokens.split(&ids(asked), &ids(turn), Some(Tools { format: form, schemas: tools })).calls;
             let read: Result<Vec<_>, _> = attempts.into_iter().collect();
             let expected: Value = serde_json::from_str(&big_integers::wrap(calls)).unwrap();
             assert_eq!(read.map(|read| json!(read)), Ok(expected), "{name}: {turn}");
@@ -146,7 +144,7 @@ fn check_random_calls(templates: &[Template]) {
         println!("{name}: {} turns in the form {form:?}", turns.len());
         forms.extend((!forms.contains(&form)).then_some(form));
     }
-    assert_eq!(forms.len(), 6);
+    forms.len()
 }
 
 #[test]
@@ -161,7 +159,9 @@ fn check_end_tokens(templates: &[Template]) {
         let said = Conversation::new(said.map(|(role, text)| Message::new(role, text)));
         let answer = tokens.encode_example(TextOrChatRef::Chat(&asked), TextOrChatRef::Chat(&said)).expect(name);
         let learnt = answer.response.iter().zip(&answer.assistant).filter(|(_, is_trained)| **is_trained);
-        assert_eq!(learnt.filter(|(id, _)| tokens.eos().contains(id)).count(), 2, "{name}");
+        // These end an earlier answer with a token that is no EOS.
+        let ends = if ["own-channels", "gptoss", "olmo"].iter().any(|family| name.starts_with(family)) { 1 } else { 2 };
+        assert_eq!(learnt.filter(|(id, _)| tokens.eos().contains(id)).count(), ends, "{name}");
     }
 }
 
@@ -189,7 +189,8 @@ fn check_role_marks(templates: &[Template]) {
         assert!(learnt(&cases[12].messages[2..3]).ends_with("> <|observation|>"), "{name}");
         // The user's words have their role, whichever end the model wrote.
         for end in tokens.eos() {
-            let reply = tokens.reply(&Conversation::user("?"), &[*end], std::slice::from_ref(&user)).unwrap();
+            let reply =
+                tokens.reply(&Conversation::user("?"), &[*end], std::slice::from_ref(&user), Turn::Open).unwrap();
             let whole = text(&mut [*end].iter().chain(&reply));
             assert!(
                 whole.ends_with("<|user|> b <|assistant|> <think>") && whole.matches("<|user|>").count() == 1,
@@ -205,7 +206,8 @@ fn slow_published_templates_pass_every_check() {
     check_rendering(&templates);
     check_replies(&templates);
     check_written_calls(&templates);
-    check_random_calls(&templates);
+    // No package installs Kimi's template.
+    assert_eq!(check_random_calls(&templates), 8);
     check_end_tokens(&templates);
     check_role_marks(&templates);
 }

@@ -3,7 +3,7 @@
 use std::sync::LazyLock;
 
 use rlhf_text::tool_calls::CallFormat::{self, *};
-use rlhf_text::{Tokenizer, big_integers};
+use rlhf_text::{Tokenizer, Tools, big_integers};
 use serde_json::{Value, json};
 
 static TOKENS: LazyLock<Tokenizer> = LazyLock::new(|| {
@@ -15,7 +15,7 @@ fn read_after(asked: &str, form: CallFormat, turn: &str, x: &Value) -> String {
     let parameters = json!({ "properties": { "x": x, "y": {} }, "required": ["x"] });
     let tools = [json!({ "function": { "name": "f", "parameters": parameters } })];
     let ids = |text| TOKENS.encode(text, false).unwrap();
-    let (_, attempts) = TOKENS.read_calls(form, &ids(asked), &ids(turn), &tools);
+    let attempts = TOKENS.split(&ids(asked), &ids(turn), Some(Tools { format: form, schemas: &tools })).calls;
     let shown = attempts.iter().map(|attempt| match attempt {
         Ok(call) => big_integers::unwrap(&json!(call.arguments).to_string()).into_owned(),
         Err(_) => "!".into(),

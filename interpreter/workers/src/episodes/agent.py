@@ -1,7 +1,6 @@
 """The adapter of an agent that owns its loop: each of its requests is an observation, and a turn of the model answers it."""
 
 import hashlib
-import itertools
 import json
 import socket
 from typing import Any
@@ -50,7 +49,9 @@ class AgentEpisode:
         self.pending: Exchange | None = None
         # The role of each turn, and the turns by the digest of their request with its answer.
         self.roles: list[str] = []
-        self.turns: dict[bytes, int] = {}
+        self.turns: dict[bytes, list[int]] = {}
+        # The thoughts in each turn's request and answer.
+        self.thoughts: list[dict[int, int]] = []
         # A request whose client timed out, with its answer. A retry gets that, so the timeout changes no token.
         self.undelivered: tuple[Json, Json] | None = None
         # The rank's refusals since the last turn.
@@ -66,7 +67,9 @@ class AgentEpisode:
         else:
             completion = write_completion(exchange.chat, answer, len(self.roles))
             said = read_message(completion["choices"][0]["message"], "message", {})
-            self.turns[digests(exchange.chat | {"messages": [*exchange.chat["messages"], said]})[-1]] = len(self.roles)
+            messages = [*exchange.chat["messages"], said]
+            self.turns.setdefault(digests(exchange.chat | {"messages": messages})[-1], []).append(len(self.roles))
+            self.thoughts.append(thought_hashes(messages))
             self.roles.append(exchange.chat["role"])
             self.refusals.clear()
             self.undelivered = (exchange.chat, completion) if exchange.is_abandoned() else None
@@ -97,9 +100,11 @@ class AgentEpisode:
     def continuation(self, chat: Json) -> Json:
         """A request without the longest prefix that an earlier turn has made."""
         for count, digest in reversed(list(enumerate(digests(chat)[:-1], 1))):
-            if digest in self.turns:
-                system = list(itertools.takewhile(lambda message: message["role"] == "system", chat["messages"]))
-                return chat | {"continues": self.turns[digest], "messages": chat["messages"][count:], "system": system}
+            for turn in reversed(self.turns.get(digest, [])):
+                # A client may leave thoughts out. One that it has changed makes another history.
+                known = self.thoughts[turn]
+                if all(known.get(at, own) == own for at, own in thought_hashes(chat["messages"][:count]).items()):
+                    return chat | {"continues": turn, "messages": chat["messages"][count:]}
         return chat
 
     def outcome(self, code: int, line: str) -> Json:
@@ -137,6 +142,11 @@ def digests(chat: Json) -> list[bytes]:
         running.update(json.dumps([message["role"], text, [call["function"] for call in message.get("tool_calls", [])]], sort_keys=True).encode())
         found.append(running.digest())
     return found
+
+
+def thought_hashes(messages: list[Json]) -> dict[int, int]:
+    """A hash of each thought, by the index of its message."""
+    return {at: hash(message["reasoning_content"].strip()) for at, message in enumerate(messages) if "reasoning_content" in message}
 
 
 def failed(what: str) -> Json:

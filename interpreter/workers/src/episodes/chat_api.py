@@ -21,6 +21,8 @@ IGNORED: Json = {
     "response_format": [{"type": "text"}],
     "tool_choice": ["auto", "none"],
 }
+# The names of a message's thought. A response has it under the first two.
+REASONING = ("reasoning_content", "reasoning", "thinking")
 MAX_DEPTH = 64
 MAX_STOPS, MAX_NAME = 16, 256
 
@@ -87,7 +89,6 @@ def read_request(body: Any) -> Json:
         "role": body["model"],
         "continues": None,
         "messages": [read_message(message, f"messages[{at}]", called) for at, message in enumerate(messages)],
-        "system": [],
         "variables": field(body, "chat_template_kwargs", dict, {}) | ({"tools": tools} if tools else {}),
         "calls_tools": bool(tools) and body.get("tool_choice") != "none",
         "max_tokens": limit and min(limit, sys.maxsize),
@@ -113,6 +114,8 @@ def read_message(message: Any, path: str, called: dict[str, str]) -> Json:
         with contextlib.suppress(ValueError):
             arguments = parse_json(arguments or "{}")
         found.setdefault("tool_calls", []).append({"id": call["id"], "type": "function", "function": {"name": name, "arguments": arguments}})
+    if thought := next(filter(None, (field(message, f"{path}.{key}", str, None) for key in REASONING)), None):
+        found["reasoning_content"] = thought
     if role == "tool":
         found["tool_call_id"] = field(message, f"{path}.tool_call_id", str)
         found["name"] = called.get(found["tool_call_id"], "unknown")
@@ -126,6 +129,8 @@ def write_completion(request: Json, answer: Json, turn: int) -> Json:
     text = answer["message"]["content"]
     text = text[: min((text.index(stop) for stop in request["stop"] if stop in text), default=None)]
     message, reason = {"role": "assistant", "content": text, "refusal": None}, "stop" if answer["finished"] else "length"
+    if thought := answer["message"].get("reasoning_content"):
+        message |= dict.fromkeys(REASONING[:2], thought)
     for at, call in enumerate(answer["message"].get("tool_calls", [])):
         # Ids are unique in an episode, and have the nine characters that Mistral's templates require.
         own = f"c{turn:05}{at:03}" if call["id"].startswith("call") else call["id"]

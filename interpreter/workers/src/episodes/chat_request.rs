@@ -13,8 +13,7 @@ pub struct ChatRequest {
     pub continues: Option<usize>,
     /// The messages after that answer, or all.
     pub messages: Vec<Message>,
-    /// The leading system messages of a continued request, and the variables of the chat template, `tools` among them.
-    pub system: Vec<Message>,
+    /// The variables of the chat template, `tools` among them.
     pub variables: Map<String, Json>,
     /// Whether tool calls are parsed.
     pub calls_tools: bool,

@@ -19,7 +19,7 @@ use serde_json::{Value as Json, json};
 
 use crate::failure::Failure;
 use crate::failure_counts::FailureCounts;
-use crate::reward::{Python, interrupted, outage};
+use crate::reward::{Python, interrupted, keep_answer, outage};
 use crate::service::outage::Outage;
 pub use chat_request::{ChatRequest, Completion, Refusal};
 pub use replay::EpisodeLog;
@@ -248,6 +248,9 @@ impl Environment {
         let Some(mut message) = self.slots[slot].as_mut().map(Slot::request) else {
             return;
         };
+        if let Some(text) = message.get_mut("text").filter(|_| self.declared.reads_answers()) {
+            keep_answer(text);
+        }
         message["slot"] = slot.into();
         self.in_flight.insert(slot);
         self.supervisor.send(&message);

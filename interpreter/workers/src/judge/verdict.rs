@@ -5,7 +5,7 @@ use std::sync::LazyLock;
 
 use regex::{Captures, Regex};
 use rlhf_graph::Elem;
-use rlhf_text::tool_calls::REASONING_TAGS;
+use rlhf_text::answer_of;
 use serde_json::Value as Json;
 
 const LABELS: [&str; 4] = ["score", "rating", "grade", "verdict"];
@@ -105,10 +105,7 @@ fn without_quotations<'a>(answer: &'a str, patterns: &Patterns) -> Cow<'a, str> 
 
 /// Extracts a result of type `result`. A `pattern` narrows the answer to the first group of its last match.
 pub(crate) fn read(answer: &str, result: Elem, pattern: Option<&Regex>) -> Option<Json> {
-    let mut answer = REASONING_TAGS.iter().try_fold(answer, |rest, (_, close)| rest.rsplit(close).next())?.trim();
-    if result != Elem::Text && REASONING_TAGS.iter().any(|(open, _)| answer.starts_with(open)) {
-        return None;
-    }
+    let mut answer = answer_of(answer).trim();
     if let Some(pattern) = pattern {
         answer = pattern.captures_iter(answer).filter_map(|found| found.get(1)).last()?.as_str().trim();
     }

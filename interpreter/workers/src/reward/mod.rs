@@ -411,3 +411,10 @@ pub fn argument(param: &str, elem: Elem, value: &Scalar) -> Json {
         Scalar::Json(json) => Json::clone(json),
     }
 }
+
+/// Replaces the text of a response by its answer.
+pub(crate) fn keep_answer(response: &mut Json) {
+    if let Json::String(text) = response {
+        *text = rlhf_text::answer_of(text).trim().into();
+    }
+}

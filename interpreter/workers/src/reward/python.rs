@@ -1,5 +1,6 @@
 //! Rewards in Python: worker processes that share the calls.
 
+use std::borrow::Cow;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
@@ -107,6 +108,7 @@ impl Workers {
         if calls.is_empty() {
             return Ok(vec![]);
         }
+        let calls = &*without_thoughts(reward, calls);
         if self.style != CallStyle::Each {
             return self.whole(reward, calls, context);
         }
@@ -198,4 +200,13 @@ impl Drop for Workers {
             slot.iter().for_each(Worker::shutdown);
         }
     }
+}
+
+/// The calls with the answer in place of each response, for a reward that reads only that.
+fn without_thoughts<'c>(reward: &Reward, calls: &'c [Vec<Json>]) -> Cow<'c, [Vec<Json>]> {
+    let mut calls = Cow::from(calls);
+    if reward.reads_answers() {
+        calls.to_mut().iter_mut().filter_map(|call| call.first_mut()).for_each(super::keep_answer);
+    }
+    calls
 }

@@ -1,7 +1,8 @@
 //! The episodes of an agent: each request is a turn, which continues a thread or begins one.
 
+use rlhf_graph::Thoughts;
 use rlhf_graph::diag::Diagnostic;
-use rlhf_text::{Conversation, Message};
+use rlhf_text::{Conversation, Tools};
 use rlhf_workers::episodes::{ChatRequest, Completion, Refusal, Request, StepResult};
 
 use super::EpisodeRunner;
@@ -10,24 +11,36 @@ use crate::fault::Fault;
 use crate::frame::EpisodeEnd;
 use crate::generate::{Observation, Turn, TurnLimits};
 
-/// A request that gets no turn: the episode's end if the agent gives up, and its error.
-type RequestError = (EpisodeEnd, Refusal, String);
+/// The reason for which a request gets no turn.
+enum RequestError {
+    /// The episode's end if the agent gives up, and the error that it gets.
+    Refused(EpisodeEnd, Refusal, String),
+    /// The model would not read one of the messages, which ends the run.
+    Unread(Fault),
+}
 
 impl EpisodeRunner<'_> {
     /// Begins the turn that an agent asks for, or ends its episode.
-    pub(super) fn serve(&mut self, e: usize, mut outcome: StepResult) {
+    pub(super) fn serve(&mut self, e: usize, mut outcome: StepResult) -> Result<(), Fault> {
         let Some(mut request) = outcome.request.take() else {
-            return self.end_agent(e, &outcome);
+            self.end_agent(e, &outcome);
+            return Ok(());
         };
         self.warn_of_ignored(&request);
-        let (tokens, thread) = match self.tokenize(e, &request) {
+        let (tokens, thread) = match self.tokenize_or_restart(e, &mut request) {
             Ok(found) => found,
-            Err((end, code, message)) => {
+            Err(RequestError::Unread(fault)) => return Err(self.located(e, fault)),
+            Err(RequestError::Refused(end, code, message)) => {
                 self.episodes[e].end = end;
-                return self.env.submit(self.id(e), &Request::Refuse { code, message });
+                self.env.submit(self.id(e), &Request::Refuse { code, message });
+                return Ok(());
             }
         };
-        let messages = std::mem::take(&mut request.messages);
+        let mut messages = std::mem::take(&mut request.messages);
+        let branches = |turn: &usize| last_thread(&self.episodes[e].env_tokens[..*turn]) != thread;
+        if let Some((turn, first)) = request.continues.filter(branches).zip(messages.first_mut()) {
+            *first = first.with("continues", turn);
+        }
         request.max_tokens = Some(request.max_tokens.unwrap_or(usize::MAX).min(self.tokens_left(e) - tokens.len()));
         let episode = &mut self.episodes[e];
         (episode.end, self.progress[e].request) = (EpisodeEnd::Done, Some(*request));
@@ -39,6 +52,7 @@ impl EpisodeRunner<'_> {
             episode.messages.extend(messages.iter().map(|message| message.with("thread", thread)));
             self.next_turn(e, tokens, thread);
         }
+        Ok(())
     }
 
     /// Answers a request with the model's turn.
@@ -52,10 +66,10 @@ impl EpisodeRunner<'_> {
             .get("tools")
             .and_then(|tools| tools.as_array())
             .filter(|_| request.calls_tools && finished);
-        let message = match tools.and_then(|tools| Some((tools, self.form.or_else(|| tokenizer.call_format().ok())?))) {
-            Some((tools, form)) => tokenizer.read_calls(form, prompt, tokens, tools).0,
-            None => Message::new("assistant", tokenizer.decode(tokens)),
-        };
+        let tools = tools
+            .and_then(|schemas| Some(Tools { format: self.form.or_else(|| tokenizer.call_format().ok())?, schemas }));
+        let split = tokenizer.split(prompt, tokens, tools);
+        let message = split.message(self.thoughts);
         episode.messages.push(message.with("thread", last_thread(&episode.env_tokens)).with("model", &*request.role));
         episode.rewards.push(0.0);
         if !finished
@@ -64,6 +78,9 @@ impl EpisodeRunner<'_> {
                 || context.len() == self.model.positions)
         {
             episode.end = EpisodeEnd::Tokens;
+        }
+        if !message.text().starts_with(&split.answer) || !split.thought.is_empty() {
+            self.warn_of_inline_thought();
         }
         let completion = Completion { message, finished, prompt_tokens: prompt.len(), completion_tokens: tokens.len() };
         self.env.submit(self.id(e), &Request::Complete(completion));
@@ -77,10 +94,28 @@ impl EpisodeRunner<'_> {
         }
     }
 
+    /// Tokenizes a request. If the template puts a new message before earlier turns, the request becomes one for a new thread.
+    fn tokenize_or_restart(&mut self, e: usize, request: &mut ChatRequest) -> Result<(Vec<u32>, usize), RequestError> {
+        match (self.tokenize(e, request), request.continues) {
+            (Err(RequestError::Unread(_)), Some(turn)) => {
+                let history = self.episodes[e].history(turn);
+                request.messages.splice(..0, history);
+                request.continues = None;
+                self.tokenize(e, request)
+            }
+            (tokenized, _) => tokenized,
+        }
+    }
+
     /// The tokens that the model reads before it answers a request, and their thread.
     fn tokenize(&mut self, e: usize, request: &ChatRequest) -> Result<(Vec<u32>, usize), RequestError> {
-        let limit = |end, what: &str| (end, Refusal::EpisodeLimit, format!("The episode has used up its {what}."));
-        let invalid = |fault: Fault| (EpisodeEnd::Done, Refusal::InvalidPrompt, fault.diagnostic.message.clone());
+        let limit = |end, what: &str| {
+            RequestError::Refused(end, Refusal::EpisodeLimit, format!("The episode has used up its {what}."))
+        };
+        let invalid = |fault: Fault| match fault.diagnostic.code.as_str() {
+            "D311" | "D324" => RequestError::Unread(fault),
+            _ => RequestError::Refused(EpisodeEnd::Done, Refusal::InvalidPrompt, fault.diagnostic.message.clone()),
+        };
         let (episode, sampled, tokenizer) = (&self.episodes[e], &self.sampled[e], self.config.tokens);
         let (replies, turns) = (&episode.env_tokens, episode.rewards.len());
         if Some(turns) >= self.env.declared.turns {
@@ -91,15 +126,18 @@ impl EpisodeRunner<'_> {
         }
         if request.calls_tools && self.form.is_none() {
             self.form = Some(tokenizer.call_format().map_err(|d| invalid(d.into()))?);
+            self.env.warnings.extend(tokenizer.unlisted_tools());
         }
         let known = request.continues.map_or(vec![], |turn| {
             let end = replies.get(turn).map_or(sampled.len(), |next| next.before);
             batch::context(&episode.prompt, &sampled[..end], &replies[..turn])
         });
-        let chat = |messages: &[Message]| Conversation::new(messages).with_variables(request.variables.clone());
+        let chat = |messages| Conversation::new(messages).with_variables(request.variables.clone());
         let encode = || match request.continues {
-            Some(_) => tokenizer.reply(&chat(&request.system), &known, &request.messages),
-            None => tokenizer.chat(&chat(&request.messages)),
+            Some(turn) => {
+                tokenizer.reply(&chat(episode.history(turn)), &known, &request.messages, rlhf_text::Turn::Open)
+            }
+            None => tokenizer.encode_chat(&chat(request.messages.clone()), rlhf_text::Turn::Open),
         };
         let (bytes, positions) =
             (request.messages.iter().map(|message| message.text().len()).sum(), self.model.positions);
@@ -107,7 +145,7 @@ impl EpisodeRunner<'_> {
         let Some(new) = encoded.filter(|new| known.len() + new.len() < positions) else {
             let message =
                 format!("This model's maximum context length is {positions} tokens, and the messages exceed it.");
-            return Err((EpisodeEnd::Context, Refusal::ContextLengthExceeded, message));
+            return Err(RequestError::Refused(EpisodeEnd::Context, Refusal::ContextLengthExceeded, message));
         };
         if known.len() + new.len() < 2 {
             return Err(invalid(Fault::new("The messages have fewer than two tokens.")));
@@ -147,12 +185,26 @@ impl EpisodeRunner<'_> {
         self.close(e);
     }
 
+    fn has_warning(&self, code: &str) -> bool {
+        self.env.warnings.iter().any(|warning| warning.code == code)
+    }
+
+    /// R411, unless the program says where thoughts go.
+    fn warn_of_inline_thought(&mut self) {
+        let declared = &self.env.declared;
+        if declared.options.thoughts.is_none() && self.thoughts == Thoughts::Inline && !self.has_warning("R411") {
+            let message = format!("`{}` gets the model's thought in `content`, before the answer", declared.name);
+            let help = "`thoughts: separate` moves it to `reasoning_content`; write `thoughts: inline` if the agent parses the tags itself";
+            self.env.warnings.push(Diagnostic::warning("R411", declared.span, message).help(help));
+        }
+    }
+
     fn warn_of_ignored(&mut self, request: &ChatRequest) {
         let (sampling, declared) = (self.config.sampling, &self.env.declared);
         let followed = [("temperature", Some(sampling.temperature)), ("top_p", sampling.top_p)];
         let ignored = request.ignored.iter().filter(|(name, value)| !followed.contains(&(name, value.as_f64())));
         let names = Vec::from_iter(ignored.map(|(name, _)| name.as_str())).join("`, `");
-        if !names.is_empty() && self.env.warnings.is_empty() {
+        if !names.is_empty() && !self.has_warning("R410") {
             let d = Diagnostic::warning(
                 "R410",
                 declared.span,

@@ -6,8 +6,9 @@ mod warnings;
 use std::collections::HashMap;
 use std::time::Duration;
 
+use rlhf_graph::Thoughts;
 use rlhf_text::tool_calls::{self, CallFormat, ParsedCall};
-use rlhf_text::{Conversation, MAX_BYTES_PER_TOKEN, Message, Tokenizer};
+use rlhf_text::{Conversation, MAX_BYTES_PER_TOKEN, Message, ThoughtMarks, Tokenizer, Tools};
 use rlhf_workers::episodes::{ChatRequest, Environment, EpisodeFailure, EpisodeLog, Request, StepResult};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value as Json, json};
@@ -71,6 +72,7 @@ pub struct EpisodeRunner<'a> {
     model: &'a Config,
     /// The format of tool calls, if there are tools.
     form: Option<CallFormat>,
+    thoughts: Thoughts,
     episodes: Vec<Episode>,
     waiting: Vec<Waiting>,
     observations: Vec<(usize, Observation)>,
@@ -113,6 +115,7 @@ impl<'a> EpisodeRunner<'a> {
                 }
                 d
             })?);
+            env.warnings.extend(config.tokens.unlisted_tools());
             for start in &mut config.starts {
                 let tools = [("tools".into(), json!(env.tools))];
                 start.chat = start.chat.clone().add_variables(tools);
@@ -122,12 +125,17 @@ impl<'a> EpisodeRunner<'a> {
         }
         let count = config.starts.len() * config.group;
         let (episodes, progress) = std::mem::take(&mut config.open).into_iter().unzip();
+        let thoughts = env.declared.options.thoughts.unwrap_or_else(|| match config.tokens.thought_marks() {
+            ThoughtMarks::Hidden => Thoughts::Separate,
+            ThoughtMarks::Visible | ThoughtMarks::Unknown => Thoughts::Inline,
+        });
         Ok(EpisodeRunner {
             sampled: config.slices.iter().map(|slice| slice.prefix.to_vec()).collect(),
             env,
             config,
             model,
             form,
+            thoughts,
             episodes,
             waiting: vec![Waiting::Reset; count],
             observations: vec![],
@@ -158,12 +166,12 @@ impl<'a> EpisodeRunner<'a> {
         if let Some(request) = self.progress[e].request.take() {
             return self.complete(e, &request, Turn { tokens, finished, room });
         }
-        let text = self.config.tokens.decode(tokens);
         let asked = episode.env_tokens.last().map_or(&episode.prompt, |reply| &reply.tokens);
-        let (message, attempts) = match self.form.filter(|_| finished) {
-            Some(form) => self.config.tokens.read_calls(form, asked, tokens, &self.env.schemas),
-            None => (Message::new("assistant", &text), vec![]),
-        };
+        let tools = self.form.filter(|_| finished).map(|format| Tools { format, schemas: &self.env.schemas });
+        let split = self.config.tokens.split(asked, tokens, tools);
+        let message = split.message(self.thoughts);
+        let text = if self.env.declared.reads_answers() { split.answer } else { message.text().into() };
+        let attempts = split.calls;
         self.episodes[e].messages.push(message);
         self.episodes[e].rewards.push(0.0);
         if self.form.is_some() && attempts.is_empty() {
@@ -188,7 +196,7 @@ impl<'a> EpisodeRunner<'a> {
         for (id, outcome) in self.env.poll(if waits { IDLE } else { Duration::ZERO })? {
             let e = self.indices[&id];
             match (std::mem::take(&mut self.waiting[e]), outcome) {
-                (_, Ok(outcome)) if self.env.declared.options.agent.is_some() => self.serve(e, outcome),
+                (_, Ok(outcome)) if self.env.declared.options.agent.is_some() => self.serve(e, outcome)?,
                 (Waiting::Reset, Ok(outcome)) => self.open(e, outcome.observations.concat())?,
                 (Waiting::Turn(turn), Ok(outcome)) => self.reply(e, &turn, outcome)?,
                 (Waiting::Reward, Ok(outcome)) => {
@@ -278,6 +286,12 @@ impl<'a> EpisodeRunner<'a> {
         }
     }
 
+    /// Prefixes a fault with the row, the response and the turn.
+    fn located(&self, e: usize, mut fault: Fault) -> Fault {
+        fault.diagnostic.message = format!("{}: {}", self.location(e), fault.diagnostic.message);
+        fault
+    }
+
     fn open(&mut self, e: usize, opening: String) -> Result<()> {
         if !self.episodes[e].prompt.is_empty() {
             self.resume(e);
@@ -285,7 +299,9 @@ impl<'a> EpisodeRunner<'a> {
         }
         let positions = self.model.positions;
         let encode = || self.config.tokens.chat(&self.start(e).chat.extended(&opening));
-        let Some(prompt) = self.encode_within(opening.len(), positions - 1, encode)? else {
+        let Some(prompt) =
+            self.encode_within(opening.len(), positions - 1, encode).map_err(|fault| self.located(e, fault))?
+        else {
             let message =
                 format!("the prompt of row {} is longer than the model's {positions} positions", self.start(e).row + 1);
             return Err(Fault::code("M119", message)
@@ -307,8 +323,12 @@ impl<'a> EpisodeRunner<'a> {
             _ if Some(self.episodes[e].rewards.len()) >= self.env.declared.turns => Err(EpisodeEnd::Turns),
             None => Err(EpisodeEnd::Tokens),
             Some(room) => {
-                let encode = || self.config.tokens.reply(&self.start(e).chat, &turn.tokens, &messages);
-                self.encode_within(bytes, room, encode)?.ok_or(EpisodeEnd::Context)
+                let episode = &self.episodes[e];
+                let history = self.start(e).chat.extended(&episode.opening).followed_by(&episode.messages);
+                let encode = || self.config.tokens.reply(&history, &turn.tokens, &messages, rlhf_text::Turn::Open);
+                self.encode_within(bytes, room, encode)
+                    .map_err(|fault| self.located(e, fault))?
+                    .ok_or(EpisodeEnd::Context)
             }
         };
         let episode = &mut self.episodes[e];

@@ -1,0 +1,136 @@
+//! Splits a sampled turn into its thought, its answer and its tool calls, for everything that reads one of them.
+
+pub(crate) mod channels;
+pub(crate) mod thoughts;
+
+use rlhf_graph::Thoughts;
+use serde_json::Value as Json;
+
+use crate::tool_calls::{self, CallFormat, ParsedCall, parse};
+use crate::{Conversation, Message, Tokenizer};
+use thoughts::{TAG, TurnEnd, TurnStart};
+
+/// Tokens at the end of a prompt without a turn's header that are searched for an opening tag.
+const TAIL: usize = 32;
+/// Bytes of a role's name between the special tokens of a header and the turn.
+const MAX_ROLE_BYTES: usize = 12;
+
+/// The parts of a sampled turn, without special tokens.
+#[derive(Clone, Debug, PartialEq)]
+pub struct SplitTurn {
+    /// The reasoning, without its tags and outer white space.
+    pub thought: String,
+    /// The text after the thought and before the calls; empty if the thought is not closed.
+    pub answer: String,
+    pub calls: Vec<ParsedCall>,
+    /// The thought and the answer as they were written, where they make one text.
+    inline: Option<String>,
+}
+
+/// The tools that a turn may call.
+#[derive(Clone, Copy, Debug)]
+pub struct Tools<'a> {
+    pub format: CallFormat,
+    pub schemas: &'a [Json],
+}
+
+/// The way in which a model's thoughts are marked.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ThoughtMarks {
+    /// By tags that the decoded text has, if there are thoughts at all.
+    Visible,
+    /// By special tokens, which decoding removes.
+    Hidden,
+    /// The template renders thoughts in a form that is not recognised.
+    Unknown,
+}
+
+impl SplitTurn {
+    /// The turn as an assistant message. It has `tool_calls` only if all calls are well formed.
+    pub fn message(&self, thoughts: Thoughts) -> Message {
+        let message = match self.inline.as_ref().filter(|_| thoughts == Thoughts::Inline) {
+            Some(text) => Message::new("assistant", text),
+            None if self.thought.is_empty() => Message::new("assistant", &self.answer),
+            None => Message::new("assistant", &self.answer).with("reasoning_content", &*self.thought),
+        };
+        if are_well_formed(&self.calls) { tool_calls::with_calls(&message, &self.calls) } else { message }
+    }
+}
+
+impl Tokenizer {
+    /// Splits the `turn` that was sampled after `prompt`. Without `tools`, a call between tags is part of the answer.
+    pub fn split(&self, prompt: &[u32], turn: &[u32], tools: Option<Tools>) -> SplitTurn {
+        let (body, end) = match turn.split_last() {
+            Some((last, body)) if self.eos.contains(last) => (body, TurnEnd::Complete),
+            _ => (turn, TurnEnd::Truncated),
+        };
+        if let Some(split) =
+            self.channels.and_then(|channels| channels.split(self, prompt, body, tools.map(|tools| tools.schemas)))
+        {
+            return split;
+        }
+        let start = self.turn_start(prompt);
+        let mut calls = vec![];
+        let mut before_calls = None;
+        if let Some(Tools { format, schemas }) = tools {
+            let text = self.decode_all(body);
+            let before;
+            (before, calls) = parse::read(format, &text, start, schemas);
+            before_calls = are_well_formed(&calls).then(|| before.to_string());
+        }
+        let text = before_calls.clone().unwrap_or_else(|| self.decode_with_tags(body));
+        let (thought, answer) = thoughts::split(&text, start, end);
+        SplitTurn {
+            thought: thoughts::without_tags(thought).trim().into(),
+            answer: answer.into(),
+            calls,
+            inline: Some(before_calls.unwrap_or_else(|| self.decode(turn))),
+        }
+    }
+
+    /// Probes how the template marks a thought.
+    pub fn thought_marks(&self) -> ThoughtMarks {
+        const THOUGHT: &str = "let me see";
+        let is_in_answer = || {
+            let answer = Message::new("assistant", "so").with("reasoning_content", THOUGHT);
+            let turn = self.rendered_answer(&Conversation::user("What is said?"), answer).ok()??;
+            let [prompt, turn] = [turn.prompt, turn.text].map(|text| self.encode(&text, false).ok());
+            Some(self.split(&prompt?, &turn?, None).answer.contains(THOUGHT))
+        };
+        let is_hidden = |tag: regex::Match| self.id_of(tag.as_str()).is_some_and(|id| self.is_special(id));
+        if is_in_answer() == Some(true) {
+            ThoughtMarks::Unknown
+        } else if self.channels.is_some() || TAG.find_iter(self.template().unwrap_or_default()).any(is_hidden) {
+            ThoughtMarks::Hidden
+        } else {
+            ThoughtMarks::Visible
+        }
+    }
+
+    /// Whether the turn that `prompt` begins has an open thought. A tag in an earlier message opens none.
+    fn turn_start(&self, prompt: &[u32]) -> TurnStart {
+        let header = prompt.iter().rposition(|id| self.turn_format.header.contains(id));
+        let begun = self.decode_all(&prompt[header.map_or(prompt.len().saturating_sub(TAIL), |at| at + 1)..]);
+        let is_open = TAG.find_iter(&begun).last().is_some_and(|tag| {
+            let is_first =
+                header.is_some() && thoughts::without_tags(&begun[..tag.start()]).trim().len() <= MAX_ROLE_BYTES;
+            thoughts::opens(tag.as_str()) && (is_first || begun[tag.end()..].trim().is_empty())
+        });
+        if is_open { TurnStart::InThought } else { TurnStart::InAnswer }
+    }
+
+    /// The text of token ids, with those special tokens that mark a thought.
+    fn decode_with_tags(&self, ids: &[u32]) -> String {
+        let is_kept = |id: &u32| !self.is_special(*id) || self.text_of(*id).is_some_and(|text| begins_tag(&text));
+        self.decode_all(&Vec::from_iter(ids.iter().copied().filter(is_kept)))
+    }
+}
+
+/// Whether a token is a thought's tag, or its first part.
+pub(crate) fn begins_tag(token: &str) -> bool {
+    thoughts::TAGS.as_flattened().iter().any(|tag| tag.starts_with(token))
+}
+
+fn are_well_formed(calls: &[ParsedCall]) -> bool {
+    !calls.is_empty() && calls.iter().all(ParsedCall::is_ok)
+}
