@@ -100,7 +100,7 @@ fn message((index, item): (usize, &Json)) -> Result<Message, CellError> {
         "value"
     };
     let content = keys.get(content_key).filter(|content| !content.is_null());
-    if let Some(content) = content {
+    if let Some(content) = content.filter(|content| named(role) != "tool" || !is_data(content)) {
         check_content(content, content_key, number)?;
     }
     let mut made = Map::new();
@@ -147,6 +147,14 @@ fn calls(content: &Json) -> Option<Json> {
         named.then(|| json!({"type": "function", "function": function}))
     };
     found.into_iter().map(call).collect()
+}
+
+/// Whether a tool's result is a list or an object without media.
+fn is_data(content: &Json) -> bool {
+    let is_media = |part: &Json| {
+        part["type"].as_str().is_some_and(|kind| ["image", "video", "audio"].iter().any(|media| kind.contains(media)))
+    };
+    content.is_object() || content.as_array().is_some_and(|items| !items.iter().any(is_media))
 }
 
 /// Rejects content that is neither text nor a list of text parts.

@@ -12,6 +12,9 @@ use crate::split::thoughts::TurnStart;
 use crate::tokenizer::{Tokenizer, Turn};
 use crate::{Conversation, Message, Tools, warning};
 
+/// The key of a tool message that has the result as a list.
+const LIST: &str = "content_list";
+
 /// The syntax of tool calls.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CallFormat {
@@ -106,6 +109,16 @@ impl Tokenizer {
 pub fn result(attempt: &ParsedCall, number: usize, content: &str) -> Message {
     let name = attempt.as_ref().map_or("unknown", |call| &call.name);
     Message::new("tool", content).with("name", name).with("tool_call_id", id(attempt, number))
+}
+
+/// A tool message with the list that its text stands for.
+pub fn with_list(result: &Message, list: Json) -> Message {
+    result.with(LIST, list)
+}
+
+/// A message as rewards get it: as in TRL, a tool's list is its `content`.
+pub fn for_rewards(message: &Message) -> Message {
+    message.get(LIST).map_or_else(|| message.clone(), |list| message.without(&[LIST]).with("content", list.clone()))
 }
 
 /// `message` with these `tool_calls`.

@@ -3,6 +3,7 @@
 import asyncio
 import functools
 import inspect
+import json
 import math
 import random
 import re
@@ -10,11 +11,11 @@ import reprlib
 import sys
 import typing
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 from failures import InterfaceError, cause_of
-from observations import Transcript
+from observations import Transcript, plain
 from tool_schema import of_function
 from user_code import attribute, import_code
 
@@ -22,6 +23,9 @@ Json = dict[str, Any]
 
 # A URL or a host as a tool's argument. If it is unreachable, that is the model's mistake and no outage.
 ADDRESS = re.compile(r"\w+://\S+|(localhost|[\w-]+(\.[\w-]+)*\.[a-z]{2,}|\d+(\.\d+){3})(:\d+)?(/\S*)?")
+MEDIA = ("image", "image_url", "video", "audio")
+MAX_LIST_DEPTH = 64
+MAX_LIST_CHARS = 8 << 20
 
 
 @dataclass
@@ -32,6 +36,8 @@ class StepResult:
     reward: float = 0.0
     done: bool = False
     truncated: bool = False
+    # Beside each observation, the tool's result if that is a list.
+    lists: list[Any] = field(default_factory=list)
 
 
 class Adapter:
@@ -70,13 +76,18 @@ class Adapter:
         return ""
 
     def turn(self, text: str, calls: list[Json]) -> StepResult:
-        return StepResult([self.call(**call) for call in calls])
+        found = StepResult([])
+        for call in calls:
+            result = self.call(**call)
+            found.observations.append(result_text(result, call["name"]))
+            found.lists.append(as_json(result) if isinstance(result, list) else None)
+        return found
 
     def final_reward(self) -> float:
         """The episode's final reward, in addition to those of its turns."""
         raise InterfaceError("functions give no reward; a class with `get_reward` does")
 
-    def call(self, name: str, arguments: Json) -> str:
+    def call(self, name: str, arguments: Json) -> Any:
         if name not in self.functions:
             return error(f"Tool {name} not found.")
         try:
@@ -89,7 +100,7 @@ class Adapter:
             return error(str(raised))
         if not self.has_state and hasattr(result, "reset") and hasattr(result, "step"):
             raise InterfaceError(f"`{name}` was treated as a tool, but returns an environment; `args: {{}}` makes it a factory")
-        return str(result)
+        return result
 
 
 class ToolAdapter(Adapter):
@@ -208,6 +219,26 @@ def needs_arguments(function: Callable[..., Any]) -> bool:
 def unbound(source: Any) -> Any:
     """The function or class inside a `partial`."""
     return unbound(source.func) if isinstance(source, functools.partial) else source
+
+
+def result_text(result: Any, tool: str) -> str:
+    """A tool's result for the model. As in TRL, a list of content parts stands for their texts."""
+    parts = result if isinstance(result, list) and all(isinstance(part, dict) for part in result) else []
+    if media := next((kind for part in parts for kind in MEDIA if part.get("type") == kind and kind in part), None):
+        raise InterfaceError(f"`{tool}` returned a content part of the type `{media}`; only text is supported")
+    if parts and all(part.keys() == {"type", "text"} and part["type"] == "text" for part in parts):
+        return "".join(str(part["text"]) for part in parts)
+    return str(result)
+
+
+def as_json(result: list[Any]) -> Any:
+    """A list in JSON's types, with None for numbers that are not finite. None if it is too deep or too long for any context."""
+    try:
+        found = plain(result, MAX_LIST_DEPTH)
+    except RecursionError:
+        return None
+    text = json.dumps(found)
+    return json.loads(text, parse_constant=lambda _: None) if len(text) <= MAX_LIST_CHARS else None
 
 
 def step_result(found: Any, transcript: Transcript) -> StepResult:

@@ -55,6 +55,9 @@ pub struct StepResult {
     /// Of an agent: its next request, or when it is done, any rewards by role.
     pub request: Option<Box<ChatRequest>>,
     pub role_rewards: BTreeMap<String, f64>,
+    /// Beside each observation, the tool's result if that is a list. A log has only the observations.
+    #[serde(skip_serializing)]
+    pub lists: Vec<Option<Json>>,
 }
 
 /// The failure of a request.

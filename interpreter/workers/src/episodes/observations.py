@@ -41,22 +41,24 @@ def as_text(value: Any) -> str:
     return value if isinstance(value, str) else json.dumps(value, ensure_ascii=False)
 
 
-def plain(value: Any) -> Any:
-    """Converts to JSON types: models, dataclasses and named tuples become dicts, arrays lists."""
+def plain(value: Any, depth: int = 1000) -> Any:
+    """Converts to JSON types: models, dataclasses and named tuples become dicts, arrays lists. RecursionError beyond `depth`."""
+    if depth < 0:
+        raise RecursionError
     if value is None or isinstance(value, str | int | float):
         return value
     for method in ("model_dump", "_asdict", "tolist"):
         if hasattr(value, method):
-            return plain(getattr(value, method)())
+            return plain(getattr(value, method)(), depth - 1)
     if isinstance(value, Mapping):
-        return {str(name): plain(item) for name, item in value.items()}
+        return {str(name): plain(item, depth - 1) for name, item in value.items()}
     if isinstance(value, list | tuple):
-        return [plain(item) for item in value]
+        return [plain(item, depth - 1) for item in value]
     if not any("__str__" in vars(base) for base in type(value).__mro__[:-1]):
         if dataclasses.is_dataclass(value):
-            return {one.name: plain(getattr(value, one.name)) for one in dataclasses.fields(value)}
+            return {one.name: plain(getattr(value, one.name), depth - 1) for one in dataclasses.fields(value)}
         if public := {name: item for name, item in getattr(value, "__dict__", {}).items() if not name.startswith("_")}:
-            return plain(public)
+            return plain(public, depth - 1)
     return str(value)
 
 

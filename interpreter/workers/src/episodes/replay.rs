@@ -113,10 +113,10 @@ impl Slot {
         match (std::mem::replace(&mut self.phase, Phase::Live), answer) {
             (Phase::Live, Ok(outcome)) => {
                 outage.end();
-                self.played.push((self.request.take(), outcome.clone()));
+                self.played.push((self.request.take(), logged(&outcome)));
                 Ok(Action::Done(Ok(outcome)))
             }
-            (Phase::Replay(at), Ok(outcome)) if outcome == self.played[at].1 => {
+            (Phase::Replay(at), Ok(outcome)) if logged(&outcome) == self.played[at].1 => {
                 self.replay_from(at + 1);
                 Ok(now)
             }
@@ -202,4 +202,9 @@ impl Slot {
         self.has_failed = true;
         Action::Done(Err(self.failure.take().unwrap_or_default()))
     }
+}
+
+/// A result as a log has it.
+fn logged(result: &StepResult) -> StepResult {
+    StepResult { lists: vec![], ..result.clone() }
 }

@@ -315,7 +315,7 @@ impl<'a> EpisodeRunner<'a> {
     fn reply(&mut self, e: usize, turn: &PendingTurn, outcome: StepResult) -> Result<()> {
         self.add_reward(e, outcome.reward);
         let bytes: usize = outcome.observations.iter().map(String::len).sum();
-        let messages = self.messages(turn, outcome.observations);
+        let messages = self.messages(turn, outcome.observations, outcome.lists);
         let next = match turn.room {
             _ if !turn.finished => Err(EpisodeEnd::Tokens),
             _ if outcome.done => Err(EpisodeEnd::Done),
@@ -343,14 +343,19 @@ impl<'a> EpisodeRunner<'a> {
     }
 
     /// The reply as messages: the user's, or a result for each tool call, with an error for one that did not parse.
-    fn messages(&self, turn: &PendingTurn, said: Vec<String>) -> Vec<Message> {
+    fn messages(&self, turn: &PendingTurn, said: Vec<String>, lists: Vec<Option<Json>>) -> Vec<Message> {
         let mut said = said.into_iter();
         if self.form.is_none() {
             return said.map(|text| Message::new("user", text)).collect();
         }
+        let mut lists = lists.into_iter();
         let result = |(number, attempt): (usize, &ParsedCall)| {
             let text = attempt.as_ref().map_or_else(|why| error(why), |_| said.next().unwrap_or_default());
-            tool_calls::result(attempt, number, &text)
+            let result = tool_calls::result(attempt, number, &text);
+            match attempt.as_ref().ok().and_then(|_| lists.next()?) {
+                Some(list) => tool_calls::with_list(&result, list),
+                None => result,
+            }
         };
         turn.attempts.iter().enumerate().map(result).collect()
     }
