@@ -10,7 +10,7 @@ use rlhf_lang::source::Sources;
 
 use super::data_cache::RowLoader;
 use super::rule::overlap::Overlap;
-use super::rule::{columns, nones, row_count};
+use super::rule::{columns, media, nones, row_count};
 use super::view::View;
 
 /// Checks the rows. Texts of data files that diagnostics point into are added to `sources`.
@@ -20,6 +20,7 @@ pub fn check(graph: &Graph, view: &View, loader: &mut RowLoader, sources: &mut S
     let mut lacking = BTreeMap::new();
     for (index, data) in graph.data.iter().enumerate() {
         let mut problems = vec![None; data.columns.len()];
+        let mut unseen = None;
         let mut nulls = BTreeMap::new();
         let mut parses = nones::parses(graph);
         parses.retain(|parse| parse.value.data() == Some(index));
@@ -31,6 +32,7 @@ pub fn check(graph: &Graph, view: &View, loader: &mut RowLoader, sources: &mut S
             };
             count += rows.len();
             kept_count += kept.len();
+            unseen = unseen.take().or_else(|| media::check(data, kept.iter().copied()));
             columns::check_cells(data, rows, &mut problems);
             columns::check_prompts(view, (index, data), rows, &mut nulls);
             parses.iter_mut().for_each(|parse| parse.observe(rows));
@@ -47,6 +49,7 @@ pub fn check(graph: &Graph, view: &View, loader: &mut RowLoader, sources: &mut S
                 found.extend(problems.into_iter().flatten());
                 found.extend(row_count::check(graph, index, count, kept_count, complete));
                 found.extend(nones::findings(parses, graph, &data.path));
+                found.extend(unseen);
                 lacking.extend(nulls);
                 overlap.read(index, complete);
             }

@@ -125,6 +125,16 @@ impl Row {
     }
 }
 
+/// Whether a column's name is that of images, videos or audio: `images`, `image_url`, `image_1`, `decoded_image`.
+pub fn is_media_column(name: &str) -> bool {
+    let name = name.to_ascii_lowercase();
+    let stem =
+        name.trim_start_matches("decoded_").trim_end_matches(|c: char| c.is_ascii_digit() || c == '_' || c == 's');
+    let (kind, form) = stem.split_once('_').unwrap_or((stem, ""));
+    ["image", "img", "picture", "screenshot", "video", "audio"].contains(&kind)
+        && ["", "url", "path", "file", "byte", "base", "data"].contains(&form)
+}
+
 /// A row's position for messages, with its line if that differs: `row 2 (line 3)`.
 pub fn place(number: usize, line: Option<usize>) -> String {
     match line {

@@ -117,6 +117,8 @@ rules! {
     D323 d323_not_checked: Outside,
     D324 d324_text_not_read: Outside,
     D325 d325_unmarked_thought: Outside,
+    D326 d326_unseen_media: Outside,
+    D327 d327_prompted_in_other_format: Outside,
     D330 d330_adapter_as_start: Outside,
     E001 e001_syntax: Compiler,
     E010 e010_unknown_name: Compiler,

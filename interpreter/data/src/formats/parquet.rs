@@ -17,7 +17,7 @@ use serde_json::{Map, Value as Json};
 use super::jsonl;
 use crate::conversation::implicit_columns;
 use crate::read_error::ReadError;
-use crate::{Row, Sink, coerce, for_rewards, path};
+use crate::{Row, Sink, coerce, for_rewards, is_media_column, path};
 
 const HELP: &str = "`pyarrow.parquet.read_table(path)` checks whether the file is intact";
 
@@ -54,7 +54,15 @@ fn decode(data: &Data, path: &Path, sink: &mut dyn Sink) -> Result<bool, Box<Rea
     let there = |path: &&str| reaches(fields, path);
     let (there, lacking): (Vec<&str>, Vec<&str>) = paths.into_iter().partition(there);
     // The file's column names, for the message about a missing column.
-    let names = if lacking.is_empty() { Map::new() } else { outline(fields) };
+    let mut names = if lacking.is_empty() { Map::new() } else { outline(fields) };
+    // Media are not decoded, but the checks must know of them.
+    for chunk in reader.metadata().row_groups().iter().flat_map(|group| group.columns()) {
+        let name = &chunk.column_path().parts()[0];
+        let nulls = chunk.statistics().and_then(|statistics| statistics.null_count_opt());
+        if is_media_column(name) && nulls != Some(chunk.num_values() as u64) {
+            names.insert(name.clone(), true.into());
+        }
+    }
     let encoded = json_fields(data, reader.metadata().file_metadata().schema_descr());
     let mut count = 0;
     let mut take = |mut cells: Map<String, Json>| {
