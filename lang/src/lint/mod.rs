@@ -58,6 +58,7 @@ mod m146_reversed_credit;
 mod m147_flat_evaluation;
 mod m148_ratio_across_prompts;
 mod m149_dropped_context;
+mod m150_sampled_after_end;
 mod p205_mesh_conflict;
 mod p206_no_such_gpu;
 mod p207_tp_across_nodes;
@@ -214,6 +215,7 @@ rules! {
     M147 m147_flat_evaluation: Graph(check),
     M148 m148_ratio_across_prompts: Graph(check),
     M149 m149_dropped_context: Graph(check),
+    M150 m150_sampled_after_end: Graph(check),
     P201 p201_out_of_memory: Outside,
     P202 p202_heads_not_divisible: Outside,
     P203 p203_kv_heads_replicated: Outside,

@@ -133,12 +133,28 @@ impl<'a> RolloutCall<'a> {
         let encode = |i: usize| {
             let ids = self.setup.tokenizer(self.model).prompt(asked[i].said());
             let ids = ids.map_err(|d| in_row(d, row_number(&rows, i)))?;
+            self.warn_if_ended(&ids, row_number(&rows, i));
             lengths.push((i, ids.len()));
             Ok(ids.into())
         };
         let ids = own.map(encode).collect::<Result<_>>()?;
         self.check_lengths(&lengths, frame)?;
         Ok(ids)
+    }
+
+    /// M150 if a response would be sampled after EOS. A single such token may be the BOS.
+    fn warn_if_ended(self, prompt: &[u32], row: usize) {
+        if let [_, .., last] = prompt
+            && self.setup.tokenizer(self.model).eos().contains(last)
+            && matches!(self.node.kind, NodeKind::Generate { .. })
+        {
+            let warning = Fault::code(
+                "M150",
+                format!("the prompt of row {row} ends with an end token, after which this samples"),
+            );
+            let help = "`chat(roll, text)` begins a new turn; only a response that is not `.finished` can be continued";
+            self.setup.warn_once_on_rank("M150".into(), warning.at(self.node.span).help(help));
+        }
     }
 
     /// Refuses prompts that leave too few positions for the response, and empty ones that a model has to continue. `lengths` has
