@@ -86,6 +86,8 @@ FEATURES = {
     "state": Feature(0.3),
     # Sampling and rewards.
     "temperature": Feature(0.3, [0.8]),
+    # A `template:` whose generation prompt opens a thought, and rewards of `.answer`.
+    "thoughts": Feature(0.2),
     "stop": Feature(0.25),
     "stop_excluded": Feature(0.5),
     "min_p": Feature(0.12, [0.2]),
@@ -202,6 +204,8 @@ def consistent(drawn: Features) -> Features:
         drop("steps", "raw_prompts")
     else:
         drop("environment_factory", "turns", "agent")
+    if get("raw_prompts"):
+        drop("thoughts")
     if get("agent"):
         drop("environment_factory")
     if not get("stop"):

@@ -22,6 +22,7 @@ CHAT_TEMPLATE = (
     "{% for m in messages %}{{ '<|im_start|>' + m.role[0] + ' ' + m.content + '<|im_end|>' }}{% endfor %}"
     "{% if add_generation_prompt %}{{ '<|im_start|>a ' }}{% endif %}"
 )
+THINKING_TEMPLATE = "{{ strftime_now('%Y')[0] }}" + CHAT_TEMPLATE.replace("a ' }}", "a <think>' }}")
 CALL = '<tool_call>{"name": "count", "arguments": {}}</tool_call>'
 TOOL_TEMPLATE = (
     "{% for t in tools or [] %}{{ t.function.name }}{% endfor %}"
@@ -39,6 +40,7 @@ def write_case(case: Case, folder: Path) -> None:
     (folder / PROGRAM).write_text(case.text())
     if case.features.get("from_adapter"):
         (folder / SFT_PROGRAM).write_text(first_adapter(case.features))
+    (folder / "thinking.jinja").write_text(THINKING_TEMPLATE)
     shutil.copy(HERE / "user_code.py", folder)
     for family in {call.family for call in Program(case.features).calls.values() if call.family}:
         write_checkpoint(FIXTURES / family, folder / family, case.features)
@@ -96,14 +98,19 @@ def write_checkpoint(fixture: Path, folder: Path, features: Features) -> None:
     }
     for name, content in files.items():
         (folder / name).write_text(json.dumps(content))
+    if features.get("thoughts"):
+        replace_last_tokens(folder, ["<think>", "</think>", "</think> ", " </think>"])
 
 
 def add_tool_calls(checkpoint: Path) -> None:
     """Makes each of the last four tokens a whole call of the tool `count`."""
+    replace_last_tokens(checkpoint, [CALL.replace("{}", "{" + " " * i + "}") for i in range(4)])
+    (checkpoint / "chat_template.jinja").write_text(TOOL_TEMPLATE)
+
+
+def replace_last_tokens(checkpoint: Path, texts: list[str]) -> None:
     tokenizer = json.loads((checkpoint / "tokenizer.json").read_text())
     tokenizer["model"]["vocab"] = dict(list(tokenizer["model"]["vocab"].items())[:44])
-    for i in range(4):
-        call = {"id": 44 + i, "content": CALL.replace("{}", "{" + " " * i + "}"), "special": False}
-        tokenizer["added_tokens"].append(tokenizer["added_tokens"][0] | call)
+    for i, text in enumerate(texts):
+        tokenizer["added_tokens"].append(tokenizer["added_tokens"][0] | {"id": 44 + i, "content": text, "special": False})
     (checkpoint / "tokenizer.json").write_text(json.dumps(tokenizer))
-    (checkpoint / "chat_template.jinja").write_text(TOOL_TEMPLATE)

@@ -128,6 +128,8 @@ class Program:
         if self.get("stale"):
             self.advantage_terms.append("0.05 * roll.age")
         rewards = ['(if matches(roll.text, "[a-c]") then 1 else 0)']
+        if self.get("thoughts"):
+            rewards.append("0.1 * chars(roll.answer) - 0.03 * chars(roll.thought)")
         if environment := self.get("environment"):
             limits = "turns: 3, timeout: 100, otherwise: -1, workers: 3"
             if self.get("environment_factory"):
@@ -144,7 +146,7 @@ class Program:
         if self.get("python_reward"):
             script = f'python("user_code.py:grade", timeout: 100, workers: {workers})'
             self.items.append(f"reward grade(t: text, a: text) -> float = {script}")
-            self.before_training.append("graded = grade(roll.text, answer)")
+            self.before_training.append(f"graded = grade(roll.{'answer' if self.get('thoughts') else 'text'}, answer)")
             self.calls["graded"] = Call(CallKind.REWARD, None)
             rewards.append("graded")
         if self.get("row_values"):
@@ -347,7 +349,8 @@ class Program:
         dtype = None if self.get("dtype_flag") else dtype
         start = f"{SFT_RUN}/policy-adapter" if name == "policy" and self.get("from_adapter") else family
         residual = "f32_residual: true" if self.get("f32_residual") else None
-        arguments = ", ".join(filter(None, [f'"./{start}"', *options, dtype, residual]))
+        template = 'template: "thinking.jinja"' if self.get("thoughts") and name == "policy" else None
+        arguments = ", ".join(filter(None, [f'"./{start}"', *options, dtype, residual, template]))
         self.items.append(f"model {name} = {head}({arguments})")
 
     def trained_model(self, name: str, head: str, *options: str | None) -> None:
