@@ -13,7 +13,7 @@ use rlhf_plan::job::DeviceType;
 use rlhf_plan::placement::Placement;
 
 use super::continuation::{self, Continuation};
-use super::{Origin, Request, RunOptions, keep};
+use super::{Origin, Request, RunOptions, keep, models};
 use crate::error::has_errors;
 use crate::plan::{dtypes, placement, workload};
 use crate::run_dir::resume::{self, StoredRun};
@@ -146,6 +146,9 @@ fn check(
         if earlier.is_none() {
             let models = HubModel::all(graph, folder);
             unavailable = models.iter().find_map(|model| model.preview(observer).err());
+        }
+        if let Some(job) = stored {
+            models::restore_templates(graph, folder, job, observer);
         }
         rlhf_check::settle_tokenizers(graph, folder);
         diagnostics.extend(session.check(graph, folder, Extent::Head, &mut sources, &()));
