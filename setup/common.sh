@@ -193,9 +193,21 @@ ensure_layered() { # what, environment, requirements, options of pip…
 ensure_long() {
     ensure_layered "packages of the long tests" "$root/.venv-long" "$root/tests/requirements-long.txt"
     export RLHF_LONG_PYTHON="$root/.venv-long/bin/python"
-    # TRL ships the chat templates that the makers of models publish.
-    local templates=("$root"/.venv-long/lib/python3.*/site-packages/trl/chat_templates)
-    export RLHF_TEMPLATES="${templates[0]}"
+    ensure_layered "the vocabulary of gpt-oss" "$root/.cache/vocabulary" "$root/tests/requirements-vocabulary.txt"
+    ensure_templates
+}
+
+# Sets RLHF_TEMPLATES to a folder with the chat templates of transformers, TRL, vLLM and SGLang.
+ensure_templates() {
+    local packages
+    export RLHF_TEMPLATES="$root/.cache/templates"
+    packages="$(grep -hE '^(transformers|trl|vllm|sglang)==' "$requirements" "$root"/tests/{.,engines}/requirements-*.txt)"
+    if [ -f "$RLHF_TEMPLATES/.installed" ] && [ "$(<"$RLHF_TEMPLATES/.installed")" = "$packages" ]; then return; fi
+    rm -rf "$RLHF_TEMPLATES"
+    # shellcheck disable=SC2086  # one argument per package
+    step "collecting published chat templates" templates \
+        "$RLHF_LONG_PYTHON" "$root/tests/reference/published_templates.py" "$RLHF_TEMPLATES" $packages || exit 1
+    printf '%s' "$packages" >"$RLHF_TEMPLATES/.installed"
 }
 
 # Puts a program on the PATH, installing it into .cache if it is missing: conda-forge's build, or else from its crate.

@@ -11,12 +11,13 @@ shares=(
     "agents soak"
     "dry"
     "fresh-seeds"
-    "bench one-rank audit targets workflows"
+    "templates bench one-rank audit targets workflows"
     "wheel"
 )
 
 # nextest's filter for the tests that only `--long` runs.
 slow='test(/(^|::)slow_/)'
+templates='(package(rlhf-tests) and test(/^templates::/))'
 rlhf="$target/release/rlhf"
 fixtures=interpreter/runtime/tests/fixtures
 
@@ -29,7 +30,7 @@ seed() {
 
 slow_tests() { # part, as in 1/3
     ensure_long
-    nextest --workspace --filterset "$slow" --partition "count:$1"
+    nextest --workspace --filterset "$slow and not $templates" --partition "count:$1"
 }
 
 combinations() { # seeds…
@@ -71,6 +72,11 @@ long_fresh_seeds() {
     # These crates have the property tests that are quick.
     PROPTEST_RNG_SEED="$(seed)" nextest --workspace --filterset "package(/^rlhf-(lang|plan|data|check|kernels)$/) and not $slow"
     combinations "$first..$((first + 100))"
+}
+
+long_templates() {
+    ensure_long
+    nextest --workspace --filterset "$slow and $templates"
 }
 
 long_bench() {

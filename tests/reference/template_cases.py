@@ -96,6 +96,9 @@ def written_calls(tokenizer):
         calls = calls[:1] if "<|call|>" in tokenizer.chat_template else calls
         asked = render(tokenizer, [ASKED], tools=random_calls.TOOLS, add_generation_prompt=True)
         whole = render(tokenizer, [ASKED, say("assistant", content, tool_calls=listed_calls(tokenizer, calls))], tools=random_calls.TOOLS)
+        if whole is None and "<｜tool▁sep｜>" in tokenizer.chat_template:
+            as_text = [call | {"arguments": json.dumps(call["arguments"])} for call in calls]
+            whole = render(tokenizer, [ASKED, say("assistant", content, tool_calls=listed_calls(tokenizer, as_text))], tools=random_calls.TOOLS)
         if whole is None:
             continue  # Llama 3's templates write one call per turn.
         if not whole.startswith(asked):

@@ -36,6 +36,7 @@ mod selections;
 mod services;
 mod surroundings;
 mod sweep;
+mod templates;
 mod tidy;
 mod trackers;
 mod trajectories;

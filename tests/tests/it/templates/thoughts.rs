@@ -1,0 +1,204 @@
+//! What programs, rewards, environments and agents get of a turn with a thought.
+
+use rlhf_test_support::Scene;
+use rlhf_text::{Conversation, Message, Tokenizer, Turn};
+use serde_json::{Value, json};
+
+use super::own_templates;
+use super::scripted::{ScriptedModel, ScriptedRun};
+
+const ANALYSIS: &str = "<|channel|>analysis<|message|>";
+const FINAL: &str = "<|end|><|start|>assistant<|channel|>final<|message|>";
+
+/// A model with one of the project's templates, whose marks are special tokens. It stops at `end`.
+fn model(template: &str, end: &str) -> ScriptedModel {
+    let template = std::fs::read_to_string(own_templates().join(format!("own-{template}.jinja"))).unwrap();
+    let marks =
+        Vec::from_iter(rlhf_text::pattern(r"<\|\w+\|>|<｜[^｜]+｜>").find_iter(&template).map(|mark| mark.as_str()));
+    let config = json!({ "eos_token": end, "additional_special_tokens": marks, "chat_template": template });
+    let scene = Scene::new();
+    scene.write("text/tokenizer.json", &scene.read("model/tokenizer.json"));
+    scene.write("text/tokenizer_config.json", &config.to_string());
+    ScriptedModel::new(&scene.path("text"))
+}
+
+/// Plays `messages` with an environment or the agent. Returns the run, and what the player got.
+fn episode(model: &ScriptedModel, source: &str, messages: &Value, turns: &[&str]) -> (ScriptedRun, Vec<Value>) {
+    let prompt = if source.starts_with("agent") { "" } else { "chat(\"Go.\")," };
+    let program = format!(
+        r#"
+data rows = jsonl("rows.jsonl") {{ messages: json }}
+env game(messages: json) = {source}, turns: 3, timeout: 600)
+reward listed(completions: chat) -> float = python("player.py:listed_rows", timeout: 600)
+step over rows[B: 1], iterations: 1 {{
+  play = generate(policy, {prompt} with: game(messages), engine: vllm(server))[T: ..400]
+  log listed: sum(listed(play.chat))
+}}"#
+    );
+    model.scene.write("rows.jsonl", &json!({ "messages": messages }).to_string());
+    model.scene.write("got.jsonl", "");
+    let run = model.run(&program, turns);
+    (run, model.scene.lines("got.jsonl"))
+}
+
+const AGENT: &str = r#"agent("player.py:agent", args: { tools: [] }"#;
+
+fn say(role: &str, content: &str) -> Value {
+    json!({ "role": role, "content": content })
+}
+
+#[test]
+fn a_turn_is_split_by_tags_by_its_prompt_and_by_channels() {
+    let tagged = model("tagged", "<|im_end|>").tokens;
+    let channels = model("channels", "<|return|>").tokens;
+    for (tokens, prompt, turn, thought, answer) in [
+        (&tagged, "", " 5 <|im_end|>", "", " 5 "),
+        (&tagged, "", "<think>\n4\n</think>\n\n5", "4", "5"),
+        (&tagged, "", "<seed:think>4</seed:think>5", "4", "5"),
+        (&tagged, "", "[THINK]4[/THINK]5[THINK]6", "456", ""),
+        (&tagged, "", "<think>3[/THINK]4", "34", ""),
+        (&tagged, "", "<think>4</think>5 [THINK]", "4", "5 [THINK]"),
+        (&tagged, "Assistant: <think> Well.", "3[/THINK]4", "34", ""),
+        (&tagged, "", "3</think>4</think>5", "34", "5"),
+        (&tagged, "", "No <think> tag.<|im_end|>", "", "No <think> tag."),
+        (&tagged, "", "Well, <think> 4", "Well,  4", ""),
+        (&tagged, "Why?<think>\nLet me", "4", "4", ""),
+        (&tagged, "Use <think> tags. Why?", "5", "", "5"),
+        (&tagged, "Assistant: <think>", "4<|im_end|>", "4", ""),
+        (&tagged, "<|im_start|>assistant\n<think>\nFirst, ", "4", "4", ""),
+        (&tagged, "<|im_start|>assistant\n<think></think>", "5", "", "5"),
+        (&tagged, "<|im_start|>user\n<think><|im_end|><|im_start|>assistant\n", "5", "", "5"),
+        (&channels, "<|start|>assistant", &format!("{ANALYSIS}4{FINAL}5</think><|return|>"), "4", "5</think>"),
+        (&channels, "<|start|>assistant", &format!("{ANALYSIS}assistantfinal4<|return|>"), "assistantfinal4", ""),
+        (&channels, "<|start|>assistant", "<|channel|>commentary<|message|>4<|channel|>final<|message|>5", "4", "5"),
+        (&channels, &format!("<|start|>assistant{ANALYSIS}3"), "4", "4", ""),
+        (&channels, FINAL, "5<|end|><|start|>user<|message|>4", "4", "5"),
+        (&channels, "2 + 3 =", " 5", "", " 5"),
+    ] {
+        let ids = |text| tokens.encode(text, false).unwrap();
+        let split = tokens.split(&ids(prompt), &ids(turn), None);
+        assert_eq!([split.thought, split.answer], [thought, answer], "{prompt}{turn}");
+    }
+    // A mark that is spelled with ordinary tokens is text.
+    let spelled = FINAL.chars().flat_map(|letter| channels.encode(&letter.to_string(), false).unwrap());
+    let turn = [channels.encode(ANALYSIS, false).unwrap(), spelled.collect()].concat();
+    assert_eq!(channels.split(&[], &turn, None).thought, FINAL);
+}
+
+#[test]
+fn std_maths_and_the_report_tell_a_thought_from_the_answer() {
+    let program = r#"
+data rows = jsonl("sums.jsonl") { question: text }
+reward equal(response: text, answer: text) -> bool = python("std.maths:equal", timeout: 600)
+step over rows[B: 1], iterations: 3 {
+  roll = generate(policy, chat(question), engine: vllm(server))[T: ..100]
+  said = if iteration > 0 then trim(roll.text) else ""
+  log right: sum(equal(said, "42")), of_text: sum(equal(said + " ", "42")), thought: sum(chars(roll.thought))
+}"#;
+    for (template, open, close, end) in
+        [("channels", ANALYSIS, FINAL, "<|return|>"), ("keyed", "", "</think>", "<|user|>")]
+    {
+        let model = model(template, end);
+        let turns = [
+            format!(r"{open}\boxed{{7}}{close}42{end}"),
+            format!(r"{open}\boxed{{42}}{close}43{end}"),
+            format!(r"{open}\boxed{{42}}{}", " ".repeat(100)),
+        ];
+        let ran = model.run(program, &turns).ran;
+        assert_eq!((ran.code, ran.err.contains("D325")), (0, template == "channels"), "{}", ran.err);
+        let metric = |name: &str| {
+            Vec::from_iter(model.scene.metrics("out", "step").iter().map(|line| line["metrics"][name].clone()))
+        };
+        assert_eq!(metric("right"), [1.0, 0.0, 0.0]);
+        assert_eq!(metric("of_text"), [1.0, 0.0, 0.0]);
+        assert_eq!(metric("thought"), [9.0, 10.0, 10.0]);
+        assert_eq!(model.scene.lines("out/samples.jsonl")[1]["answer"], "43");
+        assert_eq!(model.scene.rlhf(&["report", "out"]).code, 0);
+        assert!(
+            model
+                .scene
+                .read("out/report.html")
+                .contains(r#"thought</span><p dir="auto">\boxed{7}</p></div><p dir="auto">42<"#)
+        );
+    }
+}
+
+#[test]
+fn a_thought_stays_in_the_text_only_where_its_tags_show() {
+    let messages = json!([say("user", "Go."), say("assistant", "")]);
+    let tagged = model("tagged", "<|im_end|>");
+    let inline = "<think>4</think>5";
+    for (option, content, thought) in
+        [("", inline, None), (", thoughts: inline", inline, None), (", thoughts: separate", "5", Some("4"))]
+    {
+        let (run, got) = episode(&tagged, &format!("{AGENT}{option}"), &messages, &[&format!("{inline}<|im_end|>")]);
+        assert_eq!((run.ran.code, run.ran.err.contains("R411")), (0, option.is_empty()), "{}", run.ran.err);
+        assert_eq!(
+            ["content", "reasoning_content", "reasoning"].map(|key| got[0][key].as_str()),
+            [Some(content), thought, thought]
+        );
+    }
+    let channels = model("channels", "<|return|>");
+    let turn = format!("{ANALYSIS}4{FINAL}5<|return|>");
+    assert_eq!(episode(&channels, AGENT, &messages, &[&turn]).1[0]["content"], "5");
+    assert_eq!(episode(&channels, r#"python("player.py:User""#, &messages, &[&turn]).1, ["5"]);
+}
+
+#[test]
+fn an_agents_messages_are_read_or_the_run_stops() {
+    let model = model("deepseek", "<｜end▁of▁sentence｜>");
+    let turns = ["So.<｜end▁of▁sentence｜>"; 2];
+    let late = json!([say("user", "Go."), say("assistant", ""), say("system", "Be brief."), say("assistant", "")]);
+    let (run, _) = episode(&model, AGENT, &late, &turns);
+    assert_eq!(model.tokens.decode(&run.prompts[1]), "Be brief.1. Go.So.", "the template moves it into a new thread");
+
+    let template = "{% for m in messages if m.role != 'system' %}{{ m.reasoning_content if not m.content }}{{ m.content + eos_token }}{% endfor %}:";
+    model.scene.write("model/chat_template.jinja", template);
+    let (run, _) = episode(&model, AGENT, &late, &turns);
+    assert!(
+        run.ran.code != 0 && ["D311", "row 1", "brief."].iter().all(|part| run.ran.err.contains(part)),
+        "{}",
+        run.ran.err
+    );
+
+    let given = json!({ "role": "assistant", "content": "", "reasoning": "Hm.", "given": true });
+    let (run, _) = episode(&model, AGENT, &json!([say("user", "Go."), given, say("assistant", "")]), &turns);
+    assert_eq!(model.tokens.decode(&run.prompts[0]), "Go.Hm.:");
+}
+
+#[test]
+fn a_tools_list_is_a_list_for_rewards_and_a_text_for_the_model() {
+    let model = model("tagged", "<|im_end|>");
+    let results = [json!([["atlas", 3], "primer"]), json!([{ "type": "text", "text": "None left." }])];
+    let messages = json!(results.map(|content| json!({ "role": "tool", "content": content })));
+    let call = r#"<tool_call>{"name": "find", "arguments": {"shelf": "a", "number": 1}}</tool_call><|im_end|>"#;
+    let (run, _) = episode(&model, r#"python("player.py:Shelves""#, &messages, &[call, call, "Done.<|im_end|>"]);
+    let read = model.tokens.decode(&run.prompts[2]);
+    assert!(read.contains("tool\n[['atlas', 3], 'primer']\n") && read.contains("tool\nNone left.\n"), "{read}");
+    assert_eq!(model.scene.metrics("out", "step")[0]["metrics"]["listed"], 3.0);
+}
+
+#[test]
+fn a_reply_after_a_long_history_is_rendered_as_a_later_one() {
+    let model = model("tagged", "<|im_end|>");
+    let template = "{% for m in messages %}{{ m.content + ('!' if loop.index > 3 else '') + eos_token }}{% endfor %}";
+    model.scene.write("model/chat_template.jinja", template);
+    let tokens = Tokenizer::load(&model.scene.path("model")).unwrap();
+    let history =
+        Conversation::new(Vec::from_iter((0..4000).map(|at| Message::new(["user", "assistant"][at % 2], "word"))));
+    let reply = tokens.reply(&history, &[], &[Message::new("user", "More")], Turn::Open).unwrap();
+    assert_eq!(tokens.decode(&reply), "!More!");
+}
+
+#[test]
+fn an_excluded_stop_string_is_no_part_of_the_answer_and_sampling_after_eos_is_reported() {
+    let program = r#"
+data rows = jsonl("sums.jsonl") { question: text }
+step over rows[B: 1], iterations: 1 {
+  roll = generate(policy, question + "<|im_end|>", stop: ["\nQ:"], include_stop: false, engine: vllm(server))[T: ..100]
+  log length: sum(chars(roll.answer))
+}"#;
+    let model = model("tagged", "<|im_end|>");
+    assert!(model.run(program, &["<think>4</think>5\nQ:"]).ran.err.contains("M150"));
+    assert_eq!(model.scene.metrics("out", "step")[0]["metrics"]["length"], 1.0);
+}
