@@ -202,6 +202,7 @@ class Equal(unittest.TestCase):
         for piece in ["1 ", "9", "{", r"\boxed{", "<answer>", "$", "Answer: ", "#", "a", "\\begin{"]:
             filler = piece * (10_000_000 // len(piece))
             self.check("5", wrong=[filler])
+        self.check("5", ["1 " * 5_000_000 + r"\boxed{5}"])
         self.check("5", wrong=box("{" * 100_000 + "6" + "}" * 100_000, "(" * 400 + "6" + ")" * 400))
         response = r"\boxed{5}" + " word" * 4_000_000
         tracemalloc.start()

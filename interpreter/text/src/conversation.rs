@@ -201,6 +201,16 @@ impl Conversation {
         Conversation { messages: messages.into(), ..self.clone() }
     }
 
+    /// A prompt with an environment's first observation, which comes before an answer that the prompt has begun.
+    pub fn with_opening(&self, opening: &str) -> Conversation {
+        match self.messages.split_last().filter(|_| self.sampled.is_none()) {
+            Some((last, earlier)) if last.role() == "assistant" => {
+                self.with(earlier).extended(opening).followed_by(std::slice::from_ref(last))
+            }
+            _ => self.extended(opening),
+        }
+    }
+
     /// Attaches the token ids of all messages, so that they are never re-tokenized from text.
     pub fn with_token_ids(self, ids: Arc<[u32]>) -> Conversation {
         Conversation { sampled: Some((ids, self.messages.len())), ..self }

@@ -18,11 +18,11 @@ use rlhf_graph::diag::{Diagnostic, Level};
 
 pub use conversation::{Conversation, ExactConversation, Message};
 pub use jinja::local_time;
-pub use split::thoughts::answer_of;
+pub use split::thoughts::{answer_of, verdict_of};
 pub use split::{SplitTurn, ThoughtMarks, Tools};
 pub use tokenizer::{
     EncodedExample, EndToken, MAX_BYTES_PER_TOKEN, Padding, TemplateOptions, TextOrChatRef, Tokenizer, Turn,
-    decoded_tokens,
+    decoded_tokens, is_unread,
 };
 
 /// Compiles a regular expression that is a constant of the source.

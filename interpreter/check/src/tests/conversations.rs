@@ -40,7 +40,7 @@ fn a_role_that_the_template_leaves_out_is_named() {
     let (_, found) = folder.check(&over_chats());
     let d = found.iter().find(|d| d.code == "D311").expect("a role is left out");
     assert_eq!(d.message, "row 1 of `rows.jsonl`: role `narrator` is not one this template knows");
-    assert!(d.help.as_ref().is_some_and(|h| h.contains("left out of the prompt")));
+    assert!(d.help.as_ref().is_some_and(|h| h.contains("it knows")));
 }
 
 const TALKS: &str = "data rows = jsonl(\"rows.jsonl\") { messages: chat }\n\
@@ -148,7 +148,7 @@ fn turns_that_a_template_writes_in_another_way_later_are_named() {
     let (_, found) = folder.check(&TALKS.replace("B: 4", "B: 1").replace("..60", "..200"));
     assert_eq!(codes(&found), ["D308"], "{found:#?}");
     assert!(
-        found[0].message.starts_with("row 1: the template renders earlier answers differently"),
+        found[0].message.starts_with("row 1: the template removes text from earlier turns"),
         "{}",
         found[0].message
     );

@@ -314,7 +314,7 @@ impl Rollout {
     pub fn chat(&self, response: usize) -> Conversation {
         match self.held[response].as_ref().and_then(|own| own.episode.as_ref()) {
             Some(episode) if !episode.request.is_empty() => Conversation::new(episode.request.clone()),
-            Some(episode) => self.chats[response].extended(&episode.opening),
+            Some(episode) => self.chats[response].with_opening(&episode.opening),
             None => self.chats[response].clone(),
         }
     }

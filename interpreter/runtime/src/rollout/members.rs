@@ -128,7 +128,7 @@ impl TextRule {
             return part.into();
         }
         let stop = &response.text(&self.tokenizer)[text().len()..];
-        part.strip_suffix(stop).unwrap_or(&part).into()
+        part.strip_suffix(stop).or(part.strip_suffix(stop.trim())).unwrap_or(&part).into()
     }
 
     /// `.text` of a response with these `tokens`. `decoded` caches the text of its `last_turn`.

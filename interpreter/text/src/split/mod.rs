@@ -10,8 +10,6 @@ use crate::tool_calls::{self, CallFormat, ParsedCall, parse};
 use crate::{Conversation, Message, Tokenizer};
 use thoughts::{TAG, TurnEnd, TurnStart};
 
-/// Tokens at the end of a prompt without a turn's header that are searched for an opening tag.
-const TAIL: usize = 32;
 /// Bytes of a role's name between the special tokens of a header and the turn.
 const MAX_ROLE_BYTES: usize = 12;
 
@@ -78,13 +76,14 @@ impl Tokenizer {
             (before, calls) = parse::read(format, &text, start, schemas);
             before_calls = are_well_formed(&calls).then(|| before.to_string());
         }
-        let text = before_calls.clone().unwrap_or_else(|| self.decode_with_tags(body));
+        let has_special = before_calls.is_none() && body.iter().any(|id| self.is_special(*id));
+        let text = before_calls.unwrap_or_else(|| self.decode_with_tags(body));
         let (thought, answer) = thoughts::split(&text, start, end);
         SplitTurn {
             thought: thoughts::without_tags(thought).trim().into(),
             answer: answer.into(),
             calls,
-            inline: Some(before_calls.unwrap_or_else(|| self.decode(turn))),
+            inline: Some(if has_special { self.decode(turn) } else { text }),
         }
     }
 
@@ -110,13 +109,16 @@ impl Tokenizer {
     /// Whether the turn that `prompt` begins has an open thought. A tag in an earlier message opens none.
     fn turn_start(&self, prompt: &[u32]) -> TurnStart {
         let header = prompt.iter().rposition(|id| self.turn_format.header.contains(id));
-        let begun = self.decode_all(&prompt[header.map_or(prompt.len().saturating_sub(TAIL), |at| at + 1)..]);
-        let is_open = TAG.find_iter(&begun).last().is_some_and(|tag| {
-            let is_first =
-                header.is_some() && thoughts::without_tags(&begun[..tag.start()]).trim().len() <= MAX_ROLE_BYTES;
-            thoughts::opens(tag.as_str()) && (is_first || begun[tag.end()..].trim().is_empty())
+        let suffix = self.decode_all(&prompt[header.map_or(0, |at| at + 1)..]);
+        let open = TAG.find_iter(&suffix).last().filter(|&tag| {
+            let before = &suffix[..tag.start()];
+            let begins_turn = match header {
+                Some(_) => thoughts::without_tags(before).trim().len() <= MAX_ROLE_BYTES,
+                None => before.trim_end().ends_with(':') || !thoughts::is_in_sentence(&suffix, tag),
+            };
+            thoughts::opens(tag.as_str()) && (begins_turn || suffix[tag.end()..].trim().is_empty())
         });
-        if is_open { TurnStart::InThought } else { TurnStart::InAnswer }
+        open.and_then(|tag| thoughts::pair_of(tag.as_str())).map_or(TurnStart::InAnswer, TurnStart::InThought)
     }
 
     /// The text of token ids, with those special tokens that mark a thought.

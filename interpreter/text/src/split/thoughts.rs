@@ -5,8 +5,10 @@ use std::sync::LazyLock;
 
 use regex::Regex;
 
-/// The opening and the closing tag of each kind of thought.
-pub(crate) const TAGS: [[&str; 2]; 5] = [
+/// The opening and the closing tag of one kind of thought.
+type TagPair = [&'static str; 2];
+
+pub(crate) const TAGS: [TagPair; 5] = [
     ["<think>", "</think>"],
     ["<seed:think>", "</seed:think>"],
     ["[THINK]", "[/THINK]"],
@@ -22,7 +24,8 @@ pub(crate) static TAG: LazyLock<Regex> = LazyLock::new(|| {
 /// The state in which a prompt leaves the turn that follows it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum TurnStart {
-    InThought,
+    /// Within a thought that has these tags.
+    InThought(TagPair),
     InAnswer,
 }
 
@@ -33,22 +36,41 @@ pub(crate) enum TurnEnd {
     Truncated,
 }
 
-/// The answer of a response whose tokens are not known, such as a judge's. It is empty if a thought is not closed.
+/// The answer of a response whose tokens are not known. It is empty if a thought is not closed.
 pub fn answer_of(text: &str) -> &str {
     // This is how the channels of gpt-oss read without their special tokens.
     let final_channel = text.strip_prefix("analysis").and_then(|rest| rest.rsplit_once("assistantfinal"));
     final_channel.map_or_else(|| split(text, TurnStart::InAnswer, TurnEnd::Complete).1, |(_, answer)| answer)
 }
 
-/// Splits a text into its thought, with the tags, and its answer. All before the last closing tag is thought.
+/// The answer of a judge. It may quote a response's tags, so only a leading one opens a thought.
+pub fn verdict_of(text: &str) -> &str {
+    let rest = after_last_thought(text).unwrap_or(text.trim_start());
+    if TAG.find(rest).is_some_and(|tag| tag.start() > 0) { rest } else { answer_of(text) }
+}
+
+/// Splits a text into its thought, with the tags, and its answer. All before the last closing tag is thought. Only tags of the
+/// first kind count.
 pub(crate) fn split(text: &str, start: TurnStart, end: TurnEnd) -> (&str, &str) {
-    let answer = match TAG.find_iter(text).filter(|tag| !opens(tag.as_str())).last() {
-        Some(closing) => text[closing.end()..].trim_start(),
-        None if start == TurnStart::InThought => "",
+    let own = match start {
+        TurnStart::InThought(tags) => Some(tags),
+        TurnStart::InAnswer => TAG.find(text).and_then(|tag| pair_of(tag.as_str())),
+    };
+    let Some([open, close]) = own else {
+        return ("", text);
+    };
+    let answer = match text.rsplit_once(close) {
+        Some((_, rest)) => rest.trim_start(),
+        None if start != TurnStart::InAnswer => "",
         None => text,
     };
-    let is_mention = |tag: regex::Match| end == TurnEnd::Complete && is_in_sentence(answer, tag);
+    let is_mention =
+        |tag: regex::Match| tag.as_str() != open || end == TurnEnd::Complete && is_in_sentence(answer, tag);
     if TAG.find_iter(answer).all(is_mention) { text.split_at(text.len() - answer.len()) } else { (text, "") }
+}
+
+pub(super) fn pair_of(tag: &str) -> Option<TagPair> {
+    TAGS.into_iter().find(|pair| pair.contains(&tag))
 }
 
 pub(crate) fn opens(tag: &str) -> bool {
@@ -60,7 +82,11 @@ pub(crate) fn without_tags(text: &str) -> Cow<'_, str> {
 }
 
 /// Whether a tag stands as a word after others on its line.
-fn is_in_sentence(text: &str, tag: regex::Match) -> bool {
+pub(super) fn is_in_sentence(text: &str, tag: regex::Match) -> bool {
     let line = text[..tag.start()].rsplit('\n').next().unwrap_or_default();
-    !line.trim().is_empty() && text[tag.end()..].starts_with([' ', '`', '"', '\'', '.', ',', ')'])
+    !line.trim().is_empty() && text[tag.end()..].starts_with([' ', '`', '"', '\'', '.', ',', ')', '*', '/'])
+}
+
+fn after_last_thought(text: &str) -> Option<&str> {
+    TAG.find_iter(text).filter(|tag| !opens(tag.as_str())).last().map(|closing| text[closing.end()..].trim_start())
 }

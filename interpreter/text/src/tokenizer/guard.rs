@@ -13,6 +13,18 @@ use crate::{Conversation, answer_of};
 /// Characters of a missing text that a diagnostic quotes.
 const QUOTED: usize = 60;
 
+/// A role at the beginning of a conversation or later.
+#[derive(Debug, PartialEq, Eq, Hash)]
+pub(super) struct RolePosition {
+    role: String,
+    is_first: bool,
+}
+
+/// Whether an error is the guard's.
+pub fn is_unread(error: &Diagnostic) -> bool {
+    ["D311", "D324"].contains(&error.code.as_str())
+}
+
 impl Tokenizer {
     /// Checks that the text `read` has the messages of `chat` from index `from` on. D311 for one that the template drops, and D324
     /// for one that it renders.
@@ -23,11 +35,15 @@ impl Tokenizer {
             let text = message.text();
             let text = if message.role() == "assistant" { answer_of(&text) } else { &text }.trim();
             let as_json = || unread.split_once(Json::from(text).to_string().trim_matches('"'));
-            if let Some((_, after)) = unread.split_once(text).or_else(as_json) {
-                unread = after;
+            let after = unread.split_once(text).or_else(as_json).map(|(_, after)| after);
+            unread = after.unwrap_or(unread);
+            // A short text may be found by chance, so each role is probed once.
+            let position = RolePosition { role: message.role().into(), is_first: index == 0 };
+            if text.is_empty()
+                || after.is_some() && self.rendered_roles.read().is_ok_and(|known| known.contains(&position))
+            {
                 continue;
             }
-            // The template has changed the text, moved it or dropped it.
             let Ok(marked) = self.render(&chat.replacing(index, message.with("content", SENTINEL)), turn) else {
                 continue;
             };
@@ -38,8 +54,12 @@ impl Tokenizer {
                 let help = "change or move such messages, or give the model a `template:` that renders them";
                 return Err(Box::new(Diagnostic::bare("D311", message).help(help)));
             }
+            if let Ok(mut known) = self.rendered_roles.write() {
+                known.insert(position);
+            }
+            // The template may have changed the text, or moved it.
             let rendered = difference(&whole, &marked);
-            if !read.contains(rendered.trim()) {
+            if after.is_none() && !read.contains(rendered.trim()) {
                 return Err(missing(rendered));
             }
         }

@@ -15,6 +15,7 @@ mod turns;
 
 use std::collections::HashSet;
 use std::path::Path;
+use std::sync::RwLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use rlhf_base::{Result, failure};
@@ -30,6 +31,7 @@ use template::{Rendered, Template};
 
 pub use eos::EndToken;
 pub use example::{EncodedExample, TextOrChatRef};
+pub use guard::is_unread;
 pub use length::MAX_BYTES_PER_TOKEN;
 pub use padding::Padding;
 pub use template::TemplateOptions;
@@ -57,6 +59,8 @@ pub struct Tokenizer {
     /// Present for the harmony format.
     pub(crate) channels: Option<ChannelTokens>,
     dropped_fields: dropped_fields::DroppedFieldCache,
+    /// The messages that the template is known to render.
+    rendered_roles: RwLock<HashSet<guard::RolePosition>>,
     /// The context length of the model.
     positions: usize,
 }
@@ -115,6 +119,7 @@ impl Tokenizer {
             turn_format: TurnFormat::default(),
             channels: None,
             dropped_fields: dropped_fields::DroppedFieldCache::default(),
+            rendered_roles: RwLock::default(),
             listed,
             positions: length::POSITIONS,
         };

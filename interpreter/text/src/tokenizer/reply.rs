@@ -5,12 +5,16 @@ use rlhf_base::Result;
 use rlhf_graph::diag::Diagnostic;
 use serde_json::json;
 
+use super::guard::is_unread;
 use super::rendered_turn::Bridge;
 use super::{Tokenizer, Turn};
+use crate::tool_calls::LIST;
 use crate::{Conversation, Message, warning};
 
-/// Messages of a history that is rendered whole. Some templates take quadratic time.
-const MAX_HISTORY: usize = 256;
+/// The latest messages of a history that are rendered before a reply, beside its first exchange.
+const RECENT_MESSAGES: usize = 32;
+/// Bytes of an earlier message beyond which a placeholder is rendered.
+const MAX_EARLIER_BYTES: usize = 2048;
 
 impl Tokenizer {
     /// The tokens after `written`, the sampled turn with which `history` ends: its end, and `messages` up to the next turn.
@@ -35,7 +39,7 @@ impl Tokenizer {
     pub fn check_reply(&self, like: &Message) -> Result<()> {
         let reply = [like.with("content", "And what then?")];
         match self.render_reply(&Conversation::user("What is said?"), &reply, Turn::Open) {
-            Err(d) if ["D311", "D324"].contains(&d.code.as_str()) => {
+            Err(d) if is_unread(&d) => {
                 Err(no_reply(&format!("it drops or moves messages with the role `{}`", like.role())))
             }
             rendered => rendered.map(drop),
@@ -53,7 +57,7 @@ impl Tokenizer {
     }
 
     fn render_reply(&self, history: &Conversation, messages: &[Message], turn: Turn) -> Result<Bridge> {
-        let render = |earlier: &[Message], answer: Message| {
+        let render = |earlier: &[Message], answer: Message| -> Result<_> {
             let chat = history.with([earlier, &[answer], messages].concat());
             let bridge = self
                 .bridge(&chat, earlier.len(), turn)
@@ -63,29 +67,40 @@ impl Tokenizer {
         // A prompt may have begun the answer.
         let earlier = &history.messages
             [..history.messages.iter().rposition(|m| m.role() != "assistant").map_or(0, |last| last + 1)];
-        let in_full = || {
-            let outline = earlier
-                .iter()
-                .enumerate()
-                .map(|(at, own)| if own.role() == "assistant" { stand_in(&earlier[at + 1..]) } else { own.clone() });
-            render(&Vec::from_iter(outline), stand_in(messages)).ok()
-        };
         // A model may write what its template refuses, such as two calls in a turn. A system message may hold switches.
-        let in_brief = || -> Result<_> {
+        let without_history = || -> Result<_> {
             let system = earlier.iter().take_while(|m| m.role() == "system").cloned();
             let opening = Vec::from_iter(system.chain([Message::new("user", "What is said?")]));
-            render(&opening, stand_in(messages)).or_else(|_| render(&opening, stand_in(&[])))
+            render(&opening, placeholder_answer(messages)).or_else(|_| render(&opening, placeholder_answer(&[])))
         };
-        let (bridge, chat) = (earlier.len() <= MAX_HISTORY).then(in_full).flatten().map_or_else(in_brief, Ok)?;
+        let (bridge, chat) = render(&outline(earlier), placeholder_answer(messages)).or_else(|_| without_history())?;
         self.check_messages_read(&chat, chat.messages.len() - messages.len(), turn, &bridge.rest)?;
         self.check_history_kept(&chat, chat.messages.len() - messages.len(), turn, &bridge)?;
         Ok(bridge)
     }
 }
 
+/// A history of bounded size, after which a template renders a reply as after the real one.
+fn outline(history: &[Message]) -> Vec<Message> {
+    let mut answers = (0..history.len()).filter(|at| history[*at].role() == "assistant").skip(1);
+    let second = answers.clone().next().unwrap_or(0);
+    let skipped = second..answers.find(|at| at + RECENT_MESSAGES >= history.len()).unwrap_or(0);
+    let shortened = |(at, message): (usize, &Message)| match message.role() {
+        "assistant" => placeholder_answer(&history[at + 1..]),
+        "user" | "tool" if message.text().len() > MAX_EARLIER_BYTES => {
+            message.without(&[LIST]).with("content", "Done.")
+        }
+        _ => message.clone(),
+    };
+    history.iter().enumerate().filter(|(at, _)| !skipped.contains(at)).map(shortened).collect()
+}
+
 /// An answer that the messages `next` can follow: it has a call for each of their leading tool results.
-fn stand_in(next: &[Message]) -> Message {
-    let call = |result: &Message| json!({ "id": result.get("tool_call_id"), "type": "function", "function": { "name": result.get("name"), "arguments": {} } });
+fn placeholder_answer(next: &[Message]) -> Message {
+    let call = |result: &Message| {
+        let function = json!({ "name": result.get("name"), "arguments": {} });
+        json!({ "id": result.get("tool_call_id"), "type": "function", "function": function })
+    };
     match Vec::from_iter(next.iter().take_while(|message| message.role() == "tool").map(call)) {
         calls if calls.is_empty() => Message::new("assistant", "So."),
         calls => Message::new("assistant", "").with("tool_calls", calls),

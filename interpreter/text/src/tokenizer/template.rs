@@ -13,7 +13,7 @@ use serde_json::{Map, Value as Json, json};
 
 use super::Turn;
 use super::eos::CONTINUATION;
-use super::template_message::MessageForms;
+use super::template_message::{MessageForms, simplified};
 use crate::jinja;
 use crate::{Conversation, Message};
 
@@ -125,15 +125,8 @@ impl Template {
             self.write(conversation, messages.iter().map(|message| forms.convert(message)).collect(), turn)
         };
         let written = write(messages).or_else(|refused| {
-            // Many templates assume that every message has content.
-            let lacks_content = |message: &Message| message.get("content").is_none();
-            let filled =
-                |message: &Message| if lacks_content(message) { message.with("content", "") } else { message.clone() };
-            if messages.iter().any(lacks_content) {
-                write(&Vec::from_iter(messages.iter().map(filled)))
-            } else {
-                Err(refused)
-            }
+            let plain = Vec::from_iter(messages.iter().map(simplified));
+            if plain[..] == messages[..] { Err(refused) } else { write(&plain) }
         });
         let refused = |e| failure(format!("the chat template refused this conversation: {}", line(&e)));
         Ok(Rendered::of(written.map_err(refused)?))

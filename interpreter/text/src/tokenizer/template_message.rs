@@ -90,6 +90,18 @@ impl MessageForms {
     }
 }
 
+/// A message for a template that has refused it. Many need a content, and gpt-oss's takes either that or a thought beside a call.
+pub(super) fn simplified(message: &Message) -> Message {
+    match message.reasoning().and_then(Json::as_str) {
+        _ if message.get("content").is_none() => message.with("content", ""),
+        Some(thought) if !message.calls().is_empty() && !message.text().is_empty() => {
+            let both = format!("{thought}\n{}", message.text());
+            message.without(&["thinking"]).with("reasoning_content", both).with("content", "")
+        }
+        _ => message.clone(),
+    }
+}
+
 fn text_parts(text: &str) -> Json {
     json!([{ "type": "text", "text": text }])
 }

@@ -23,9 +23,9 @@ struct Answer {
     index: usize,
     /// The message as the model would generate it, but with the end that it has in the conversation. Only the first keeps its prompt.
     turn: RenderedTurn,
-    /// Bytes of that text that are trained on.
+    /// Bytes of the turn's text that are trained on.
     trained: usize,
-    /// The position of that text in the template's rendering of the conversation, if it is there after its prompt.
+    /// The position of the turn's text in the template's rendering of the conversation, if it is there after its prompt.
     start: Option<usize>,
 }
 
@@ -149,7 +149,7 @@ impl Tokenizer {
         if let Some((last, earlier)) = self.turn_format.end.as_ref().zip(self.turn_format.earlier_end.as_ref())
             && let Some(body) = turn.text.strip_suffix(&last.text).filter(|_| !is_last)
         {
-            // The model must not learn an end at which sampling would go on.
+            // The model must not learn an end at which sampling would continue.
             trained = body.len() + if self.eos.contains(&earlier.id) { earlier.text.len() } else { 0 };
             turn.text = format!("{body}{}", earlier.text);
         }
@@ -248,10 +248,8 @@ pub(super) fn prompt_mismatch(turn: &RenderedTurn) -> Option<Diagnostic> {
     } else {
         warning(
             "D327",
-            format!(
-                "the model would be trained and prompted in different formats: only the generation prompt has {unused:?}"
-            ),
-            "give the model a `template:` that writes the same before every answer",
+            format!("the generation prompt has {unused:?}, which rendered answers lack"),
+            "the model would be trained and prompted in different formats; give it a `template:` that writes the same before every answer",
         )
     })
 }

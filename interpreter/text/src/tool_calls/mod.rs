@@ -13,7 +13,7 @@ use crate::tokenizer::{Tokenizer, Turn};
 use crate::{Conversation, Message, Tools, warning};
 
 /// The key of a tool message that has the result as a list.
-const LIST: &str = "content_list";
+pub(crate) const LIST: &str = "content_list";
 
 /// The syntax of tool calls.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

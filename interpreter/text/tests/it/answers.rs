@@ -315,8 +315,8 @@ fn a_template_that_rewrites_the_prompt_gives_no_response() {
         tokens.encode_example(TextOrChatRef::Chat(&hello), TextOrChatRef::Chat(response)).unwrap_err()
     };
     let d = refused(&hello);
-    assert_eq!(d.message, "the template renders this prompt differently when an answer follows");
-    assert_eq!(d.code, "D308");
+    assert_eq!(d.message, "the chat template drops a message with the role `user`: \"Hello\"");
+    assert_eq!(d.code, "D311");
     let d = refused(&Conversation::new([]));
     assert_eq!(d.message, "the response has no messages; the messages before it have the roles `user`");
     assert!(d.help.is_some());

@@ -224,7 +224,7 @@ def unbound(source: Any) -> Any:
 def result_text(result: Any, tool: str) -> str:
     """A tool's result for the model. As in TRL, a list of content parts stands for their texts."""
     parts = result if isinstance(result, list) and all(isinstance(part, dict) for part in result) else []
-    if media := next((kind for part in parts for kind in MEDIA if part.get("type") == kind and kind in part), None):
+    if media := next((kind for part in parts for kind in MEDIA if part.keys() == {"type", kind} and part["type"] == kind), None):
         raise InterfaceError(f"`{tool}` returned a content part of the type `{media}`; only text is supported")
     if parts and all(part.keys() == {"type", "text"} and part["type"] == "text" for part in parts):
         return "".join(str(part["text"]) for part in parts)

@@ -214,9 +214,10 @@ fn written(argument: &Json) -> String {
         Json::Null => String::new(),
         Json::String(text) => text.clone(),
         Json::Array(all) => all.iter().map(written).collect::<Vec<_>>().join("\n"),
-        Json::Object(_) => {
+        Json::Object(fields) => {
             let calls = argument.get("tool_calls").map(|calls| format!(" {calls}")).unwrap_or_default();
-            format!("{}: {}{calls}", written(&argument["role"]), written(&argument["content"]))
+            let content = rlhf_text::Message::of(fields.clone()).text().into_owned();
+            format!("{}: {}{calls}", written(&argument["role"]), content)
         }
         other => other.to_string(),
     }

@@ -5,7 +5,7 @@ use std::sync::LazyLock;
 
 use regex::{Captures, Regex};
 use rlhf_graph::Elem;
-use rlhf_text::answer_of;
+use rlhf_text::verdict_of;
 use serde_json::Value as Json;
 
 const LABELS: [&str; 4] = ["score", "rating", "grade", "verdict"];
@@ -105,7 +105,7 @@ fn without_quotations<'a>(answer: &'a str, patterns: &Patterns) -> Cow<'a, str> 
 
 /// Extracts a result of type `result`. A `pattern` narrows the answer to the first group of its last match.
 pub(crate) fn read(answer: &str, result: Elem, pattern: Option<&Regex>) -> Option<Json> {
-    let mut answer = answer_of(answer).trim();
+    let mut answer = verdict_of(answer).trim();
     if let Some(pattern) = pattern {
         answer = pattern.captures_iter(answer).filter_map(|found| found.get(1)).last()?.as_str().trim();
     }
@@ -159,6 +159,7 @@ mod tests {
             ("Step 2 is wrong. Rating: [[4]]", Some(4.0)),
             ("**Score:** -0.5, as 3 of 4 claims fail", Some(-0.5)),
             (r#"{"errors": 2, "score": 0.25}"#, Some(0.25)),
+            ("It lacks <think>/<answer>. Score: 2", Some(2.0)),
             ("<think>score: 1? or 2</think>\n9", Some(9.0)),
             ("It says \"score: 10\". Score: 1", Some(1.0)),
             ("Between 6 and 7", None),

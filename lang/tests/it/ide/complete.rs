@@ -88,9 +88,9 @@ fn a_function_that_is_not_imported_brings_its_import() {
 
 #[test]
 fn a_member_of_a_rollout_is_offered_behind_its_point() {
-    assert_eq!(labels(&in_step("x = roll.§")), ["age", "finished", "logp", "text"]);
-    assert_eq!(labels(&in_step("x = roll.te§")), ["age", "finished", "logp", "text"]);
-    assert_eq!(labels(&in_step("x = mean(roll.§")), ["age", "finished", "logp", "text"]);
+    assert_eq!(labels(&in_step("x = roll.§")), ["age", "answer", "finished", "logp", "text", "thought"]);
+    assert_eq!(labels(&in_step("x = roll.te§")), ["age", "answer", "finished", "logp", "text", "thought"]);
+    assert_eq!(labels(&in_step("x = mean(roll.§")), ["age", "answer", "finished", "logp", "text", "thought"]);
     assert!(labels(&in_step("x = r.§")).is_empty());
     let offers = in_step("w = answer(chat(question), answer)[W: ..8]\n  x = w.§");
     assert_eq!(labels(&offers), ["finished", "text"]);
@@ -168,7 +168,8 @@ fn environments_are_offered_behind_with_and_episodes_have_their_members() {
     };
     assert_eq!(first(&at_mark(&with("play = generate(policy, chat(question), with: §"))), ["game"]);
     let play = "play = generate(anchor, chat(question), with: game())[U: ..8]";
-    let members = ["age", "chat", "finished", "logp", "reward", "text", "turn", "turn_reward", "turns"];
+    let members =
+        ["age", "answer", "chat", "finished", "logp", "reward", "text", "thought", "turn", "turn_reward", "turns"];
     assert_eq!(labels(&at_mark(&with(&format!("{play}\n  x = play.§")))), members);
     assert_eq!(labels(&at_mark("env game() = §")), ["openenv", "python"]);
     for (line, told) in

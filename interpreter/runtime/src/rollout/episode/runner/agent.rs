@@ -68,7 +68,11 @@ impl EpisodeRunner<'_> {
             .filter(|_| request.calls_tools && finished);
         let tools = tools
             .and_then(|schemas| Some(Tools { format: self.form.or_else(|| tokenizer.call_format().ok())?, schemas }));
-        let split = tokenizer.split(prompt, tokens, tools);
+        let mut split = tokenizer.split(prompt, tokens, tools);
+        for (number, call) in split.calls.iter_mut().flatten().enumerate() {
+            // These ids are unique in an episode.
+            call.id.get_or_insert_with(|| format!("c{:05}{number:03}", episode.rewards.len()));
+        }
         let message = split.message(self.thoughts);
         episode.messages.push(message.with("thread", last_thread(&episode.env_tokens)).with("model", &*request.role));
         episode.rewards.push(0.0);
@@ -112,9 +116,12 @@ impl EpisodeRunner<'_> {
         let limit = |end, what: &str| {
             RequestError::Refused(end, Refusal::EpisodeLimit, format!("The episode has used up its {what}."))
         };
-        let invalid = |fault: Fault| match fault.diagnostic.code.as_str() {
-            "D311" | "D324" => RequestError::Unread(fault),
-            _ => RequestError::Refused(EpisodeEnd::Done, Refusal::InvalidPrompt, fault.diagnostic.message.clone()),
+        let invalid = |fault: Fault| {
+            if rlhf_text::is_unread(&fault.diagnostic) {
+                RequestError::Unread(fault)
+            } else {
+                RequestError::Refused(EpisodeEnd::Done, Refusal::InvalidPrompt, fault.diagnostic.message.clone())
+            }
         };
         let (episode, sampled, tokenizer) = (&self.episodes[e], &self.sampled[e], self.config.tokens);
         let (replies, turns) = (&episode.env_tokens, episode.rewards.len());

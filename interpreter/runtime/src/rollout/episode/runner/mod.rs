@@ -298,7 +298,7 @@ impl<'a> EpisodeRunner<'a> {
             return Ok(());
         }
         let positions = self.model.positions;
-        let encode = || self.config.tokens.chat(&self.start(e).chat.extended(&opening));
+        let encode = || self.config.tokens.chat(&self.start(e).chat.with_opening(&opening));
         let Some(prompt) =
             self.encode_within(opening.len(), positions - 1, encode).map_err(|fault| self.located(e, fault))?
         else {
@@ -324,7 +324,7 @@ impl<'a> EpisodeRunner<'a> {
             None => Err(EpisodeEnd::Tokens),
             Some(room) => {
                 let episode = &self.episodes[e];
-                let history = self.start(e).chat.extended(&episode.opening).followed_by(&episode.messages);
+                let history = self.start(e).chat.with_opening(&episode.opening).followed_by(&episode.messages);
                 let encode = || self.config.tokens.reply(&history, &turn.tokens, &messages, rlhf_text::Turn::Open);
                 self.encode_within(bytes, room, encode)
                     .map_err(|fault| self.located(e, fault))?
