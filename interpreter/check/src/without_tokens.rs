@@ -10,7 +10,7 @@ use rlhf_lang::source::Sources;
 
 use super::data_cache::RowLoader;
 use super::rule::overlap::Overlap;
-use super::rule::{columns, media, nones, row_count};
+use super::rule::{columns, nones, row_count};
 use super::view::View;
 
 /// Checks the rows. Texts of data files that diagnostics point into are added to `sources`.
@@ -32,7 +32,7 @@ pub fn check(graph: &Graph, view: &View, loader: &mut RowLoader, sources: &mut S
             };
             count += rows.len();
             kept_count += kept.len();
-            unseen = unseen.take().or_else(|| media::check(data, kept.iter().copied()));
+            unseen = unseen.take().or_else(|| rlhf_data::media::check(data, kept.iter().copied()));
             columns::check_cells(data, rows, &mut problems);
             columns::check_prompts(view, (index, data), rows, &mut nulls);
             parses.iter_mut().for_each(|parse| parse.observe(rows));

@@ -19,6 +19,7 @@ mod conversation;
 mod files;
 mod formats;
 pub mod huggingface;
+pub mod media;
 mod missing_columns;
 mod path;
 mod read_error;
@@ -123,16 +124,6 @@ impl Row {
     pub fn file<'a>(&'a self, data: &'a str) -> &'a str {
         self.file.as_deref().unwrap_or(data)
     }
-}
-
-/// Whether a column's name is that of images, videos or audio: `images`, `image_url`, `image_1`, `decoded_image`.
-pub fn is_media_column(name: &str) -> bool {
-    let name = name.to_ascii_lowercase();
-    let stem =
-        name.trim_start_matches("decoded_").trim_end_matches(|c: char| c.is_ascii_digit() || c == '_' || c == 's');
-    let (kind, form) = stem.split_once('_').unwrap_or((stem, ""));
-    ["image", "img", "picture", "screenshot", "video", "audio"].contains(&kind)
-        && ["", "url", "path", "file", "byte", "base", "data"].contains(&form)
 }
 
 /// A row's position for messages, with its line if that differs: `row 2 (line 3)`.

@@ -16,7 +16,7 @@ use serde_json::{Map, Value as Json};
 use crate::conversation::implicit_columns;
 use crate::formats::object;
 use crate::missing_columns::SeenColumns;
-use crate::{Row, Sink, cell, data_error, for_rewards};
+use crate::{Row, Sink, cell, data_error, for_rewards, media};
 
 /// Cells of one column.
 #[derive(Clone, Debug, PartialEq)]
@@ -135,6 +135,14 @@ impl Table {
         Ok(part.row(number)?.for_rewards())
     }
 
+    /// D326 for the first of `rows` that has media.
+    pub fn unseen_media(&self, rows: &[usize]) -> Option<Diagnostic> {
+        rows.iter().find_map(|row| {
+            let (part, number) = self.part(*row).ok()?;
+            media::check(&part.data, std::iter::once(&part.row(number).ok()?))
+        })
+    }
+
     /// A row's file, and its index there.
     fn part(&self, row: usize) -> Result<(&FileIndex, usize)> {
         let mut index = row;
@@ -219,6 +227,9 @@ impl<'a> IndexBuilder<'a> {
         self.checksum.update(&crc32fast::hash(&bytes).to_le_bytes());
         let count = cells.len();
         cells.extend(for_rewards(self.data).iter().copied().filter_map(cell));
+        for (name, _) in object.iter().filter(|(name, cell)| media::has_media(name, cell)) {
+            cells.entry(name).or_insert(true.into());
+        }
         if cells.len() > count {
             bytes = serde_json::to_vec(&cells).map_err(|e| failed(e.into()))?;
         }

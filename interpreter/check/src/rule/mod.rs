@@ -5,7 +5,6 @@ pub mod checkpoint;
 pub mod columns;
 pub mod environment;
 pub mod length;
-pub mod media;
 pub mod nones;
 pub mod overlap;
 mod python_names;

@@ -16,8 +16,9 @@ use serde_json::{Map, Value as Json};
 
 use super::jsonl;
 use crate::conversation::implicit_columns;
+use crate::media::is_media_column;
 use crate::read_error::ReadError;
-use crate::{Row, Sink, coerce, for_rewards, is_media_column, path};
+use crate::{Row, Sink, coerce, for_rewards, path};
 
 const HELP: &str = "`pyarrow.parquet.read_table(path)` checks whether the file is intact";
 
@@ -59,7 +60,8 @@ fn decode(data: &Data, path: &Path, sink: &mut dyn Sink) -> Result<bool, Box<Rea
     for chunk in reader.metadata().row_groups().iter().flat_map(|group| group.columns()) {
         let name = &chunk.column_path().parts()[0];
         let nulls = chunk.statistics().and_then(|statistics| statistics.null_count_opt());
-        if is_media_column(name) && nulls != Some(chunk.num_values() as u64) {
+        let has_type = chunk.column_descr().logical_type_ref() != Some(&parquet::basic::LogicalType::Unknown);
+        if is_media_column(name) && has_type && nulls != Some(chunk.num_values() as u64) {
             names.insert(name.clone(), true.into());
         }
     }

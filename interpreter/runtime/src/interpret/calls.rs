@@ -64,7 +64,13 @@ impl Rank<'_> {
         let copies = &mut self.copies;
         match &node.kind {
             NodeKind::Load { data, axis, columns, .. } => {
-                frame.load((setup.graph, &setup.tables[data.0 as usize]), *axis, columns)
+                let table = &setup.tables[data.0 as usize];
+                if setup.rank == 0
+                    && let Some(warning) = table.unseen_media(&frame.rows[axis])
+                {
+                    setup.warn_once_on_rank(format!("D326 {}", data.0), Box::new(warning).into());
+                }
+                frame.load((setup.graph, table), *axis, columns)
             }
             NodeKind::Map { expr, value } => {
                 let computed = tch::no_grad(|| expr::eval_kept(setup.graph, *expr, &mut frame.env))?;

@@ -3,17 +3,22 @@
 use std::sync::LazyLock;
 
 use regex::Regex;
-use rlhf_data::{Row, is_media_column};
-use rlhf_lang::diag::Diagnostic;
-use rlhf_lang::graph::Data;
+use rlhf_graph::Data;
+use rlhf_graph::diag::Diagnostic;
 use serde_json::Value as Json;
 
-/// The placeholders of verl and LLaMA-Factory, and those that processors expand.
+use crate::Row;
+
+/// The placeholders of verl and LLaMA-Factory, and those that processors expand. Within a sentence, `<video>` is HTML.
 static MARKER: LazyLock<Regex> = LazyLock::new(|| {
     rlhf_text::pattern(
-        r"<(image|video|audio)( [0-9]+)?>|<\|(image|video|audio)(_pad|_[0-9]+)?\|>|<start_of_image>|\[IMG\]",
+        r"(?m)<image( [0-9]+)?>|^<(video|audio)>|<(video|audio)>$|<\|(image|video|audio)(_pad|_[0-9]+)?\|>|<start_of_image>|\[IMG\]",
     )
 });
+
+/// A file name, a URL or Base64. The name of a container's image is none of these.
+static REFERENCE: LazyLock<Regex> =
+    LazyLock::new(|| rlhf_text::pattern(r"(?i-u)\.[a-z][a-z0-9]{2,3}($|[?'\x22])|^data:|://|^[a-z0-9+/]{80}"));
 
 /// A warning for the first of some rows that has media, or a marker for them in a declared column.
 pub fn check<'r>(data: &Data, mut rows: impl Iterator<Item = &'r Row>) -> Option<Diagnostic> {
@@ -29,6 +34,16 @@ pub fn check<'r>(data: &Data, mut rows: impl Iterator<Item = &'r Row>) -> Option
     let message = format!("{} of `{}` has {found}, and the model gets only text", row.place(), row.file(&data.path));
     let help = "images, videos and audio are not read: leave out the rows that need them, or write `// allow(D326)` if the text is enough";
     Some(Diagnostic::warning("D326", data.span, message).help(help))
+}
+
+/// Whether a column's name is that of images, videos or audio: `images`, `image_url`, `image_1`, `decoded_image`.
+pub(crate) fn is_media_column(name: &str) -> bool {
+    let name = name.to_ascii_lowercase();
+    let stem =
+        name.trim_start_matches("decoded_").trim_end_matches(|c: char| c.is_ascii_digit() || c == '_' || c == 's');
+    let (kind, form) = stem.split_once('_').unwrap_or((stem, ""));
+    ["image", "img", "picture", "screenshot", "video", "audio"].contains(&kind)
+        && ["", "url", "path", "file", "byte", "base", "data"].contains(&form)
 }
 
 /// The first marker in a cell, or the first key of a message that has media.
@@ -47,10 +62,12 @@ fn in_cell(cell: &Json) -> Option<String> {
     }
 }
 
-fn has_media(name: &str, value: &Json) -> bool {
+pub(crate) fn has_media(name: &str, value: &Json) -> bool {
     is_media_column(name)
-        && !value.is_null()
-        && value != ""
-        && value != "[]"
-        && value.as_array().is_none_or(|items| !items.is_empty())
+        && match value {
+            Json::Null => false,
+            Json::String(text) => REFERENCE.is_match(text),
+            Json::Array(items) => !items.is_empty(),
+            _ => true,
+        }
 }
