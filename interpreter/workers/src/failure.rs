@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::service::outage::Cause;
+use crate::cause::Cause;
 
 /// The failure of a call.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]

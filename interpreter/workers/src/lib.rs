@@ -1,5 +1,6 @@
 //! Work done outside a rank, in child processes or behind a URL: rewards, judges, environments and inference engines.
 
+pub mod cause;
 pub mod engine;
 pub mod episodes;
 mod failure;

@@ -14,8 +14,9 @@ use rlhf_graph::source::Span;
 use rlhf_graph::{Engine, EngineKind};
 use serde_json::{Value as Json, json};
 
+use crate::cause::Cause;
 use crate::failure::Failure;
-use crate::service::outage::{Cause, Outage, sleep_until};
+use crate::service::outage::{Outage, sleep_until};
 use crate::service::{MissingKey, Service};
 pub use sampling::{MAX_BANNED, SampleRequest, SampledResponse};
 pub use weights::{LABEL_PREFIX, TensorInfo, WeightVersion};
@@ -119,8 +120,10 @@ impl Server {
                 Err(refused) if !is_given_up() && !is_stopping() => refused,
                 result => return result,
             };
-            // A gateway answers 502 while the server behind it is down.
-            let cause = if refused.status == Some(502) { Cause::Unavailable } else { refused.cause };
+            let cause = match refused.cause {
+                Cause::Disconnected | Cause::Exhausted => Cause::Transient,
+                cause => cause,
+            };
             let now = Instant::now();
             tries += u32::from(cause == Cause::Transient);
             let next = match cause {

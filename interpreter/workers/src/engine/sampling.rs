@@ -5,8 +5,8 @@ use rlhf_graph::EngineKind;
 use serde_json::{Value as Json, json};
 
 use super::{Server, WeightVersion};
+use crate::cause::Cause;
 use crate::failure::Failure;
-use crate::service::outage::Cause;
 
 /// The most ids that vLLM takes in `logit_bias`.
 pub const MAX_BANNED: usize = 1024;

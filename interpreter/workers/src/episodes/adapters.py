@@ -14,7 +14,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any
 
-from failures import InterfaceError, cause_of
+from failures import OUTAGES, InterfaceError, cause_of
 from observations import Transcript, plain
 from tool_schema import of_function
 from user_code import attribute, import_code
@@ -46,7 +46,7 @@ class Adapter:
     has_state = False
     # Whether it holds resources that `close` releases.
     closes = False
-    # Whether a broken connection or a server error is reported to the model instead of retried.
+    # Whether a timeout or a server error is reported to the model instead of retried.
     is_last_try = True
 
     def __init__(self, functions: list[Callable[..., Any]]) -> None:
@@ -94,8 +94,8 @@ class Adapter:
             result = awaited(self.functions[name](**arguments))
         except (Exception, SystemExit) as raised:
             cause = cause_of(raised)
-            is_outage = cause == "unavailable" or cause == "transient" and not self.is_last_try
-            if is_outage and not any(isinstance(x, str) and ADDRESS.fullmatch(x) for x in arguments.values()):
+            is_outage = cause in OUTAGES or cause == "transient" and not self.is_last_try
+            if cause == "exhausted" or is_outage and not any(isinstance(x, str) and ADDRESS.fullmatch(x) for x in arguments.values()):
                 raise
             return error(str(raised))
         if not self.has_state and hasattr(result, "reset") and hasattr(result, "step"):

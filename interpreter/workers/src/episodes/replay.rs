@@ -10,9 +10,10 @@ use rlhf_base::Result;
 use serde_json::Value as Json;
 
 use super::StepResult;
+use crate::cause::Cause;
 use crate::failure::Failure;
 use crate::reward::retry::TRIES;
-use crate::service::outage::{Cause, Outage};
+use crate::service::outage::Outage;
 
 /// Requests with their results, from `reset` on.
 pub type EpisodeLog = Vec<(Json, StepResult)>;

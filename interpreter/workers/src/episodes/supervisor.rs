@@ -13,6 +13,7 @@ use serde::Deserialize;
 use serde_json::{Value as Json, json};
 
 use super::{RewardUse, StepResult};
+use crate::cause::Cause;
 use crate::failure::Failure;
 use crate::process::Code;
 use crate::process::guard::{GUARD, GuardedProcess, describe_exit};
@@ -20,7 +21,6 @@ use crate::process::json_lines::JsonChannel;
 use crate::process::log::{Log, Tail};
 use crate::reward::worker::{FAILURES, USER_CODE};
 use crate::reward::{IMPORT_TIMEOUT, Python};
-use crate::service::outage::Cause;
 
 /// Timeout of an environment's `close`.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);

@@ -13,12 +13,12 @@ use rlhf_text::as_text;
 use serde_json::{Value as Json, json};
 
 use super::verdict;
+use crate::cause::Cause;
 use crate::failure::Failure;
 use crate::reward::cache::{ReplyCache, key};
 use crate::reward::results::CallResults;
 use crate::reward::{http, outcome};
 use crate::service::Service;
-use crate::service::outage::Cause;
 
 /// Attempts of a prompt that times out or gets a server error while the judge answers others.
 pub(crate) const TRIES: u32 = 5;
@@ -112,8 +112,8 @@ impl JudgeClient {
                     refused.cause = Cause::Unavailable;
                 }
                 let is_lost = match refused.cause {
-                    Cause::Unavailable => true,
-                    Cause::Transient => false,
+                    Cause::Unavailable | Cause::Exhausted => true,
+                    Cause::Transient | Cause::Disconnected => false,
                     _ => reward.otherwise.is_none() || advice(&refused).is_some(),
                 };
                 if is_lost || is_given_up() {

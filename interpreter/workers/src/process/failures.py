@@ -19,13 +19,17 @@ received_signals: list[int] = []
 # Exceptions of the standard library, requests, urllib3, httpx, aiohttp, openai and websockets, by name, the most specific first.
 CAUSES = {
     "call": {"BrokenPipeError"},
-    "transient": {
-        "ConnectionResetError", "ConnectionAbortedError", "ConnectionClosed", "IncompleteRead", "ReadError", "ReadTimeout",
-        "RemoteProtocolError", "ServerDisconnectedError", "APITimeoutError",
+    "transient": {"Signalled", "ReadTimeout", "APITimeoutError"},
+    "disconnected": {
+        "ConnectionResetError", "ConnectionAbortedError", "ConnectionClosed", "IncompleteRead", "ReadError", "WriteError", "RemoteProtocolError",
+        "ChunkedEncodingError", "ServerDisconnectedError", "ClientPayloadError",
     },
     "unavailable": {"ConnectionError", "ConnectError", "ConnectTimeout", "ClientConnectorError", "APIConnectionError", "gaierror"},
 }  # fmt: skip
 STATUSES = {408: "transient", 429: "unavailable", 500: "transient", 502: "unavailable", 503: "unavailable", 504: "transient"}
+EXHAUSTED = (errno.EAGAIN, errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.ENOSPC)
+# The causes that a run waits for.
+OUTAGES = ("disconnected", "unavailable", "exhausted")
 
 
 class InterfaceError(Exception):
@@ -96,13 +100,26 @@ def check_signals() -> None:
 
 
 def cause_of(error: BaseException) -> str:
-    """`unavailable`, `transient` or `call`, as in `outage.rs`. The innermost exception of the chain that is known decides."""
+    """A name of `cause.rs`. The innermost exception of the chain that is known decides."""
     if received_signals:
         return "transient"
     chain = exception_chain(error)
     if any(map(is_from_response, chain)):
         return "call"
-    return next(filter(None, map(own_cause, reversed(chain))), "call")
+    causes = sorted(filter(None, map(own_cause, reversed(chain))), key=lambda cause: cause == "call")
+    if causes == ["call"] and is_from_http(chain[-1]):
+        return "disconnected"
+    return causes[0] if causes else "call"
+
+
+def is_from_http(error: BaseException) -> bool:
+    """Whether `http.client` has raised it. Any other broken pipe may be that of a response's own process."""
+    return any(frame.f_globals.get("__name__") == "http.client" for frame, _ in traceback.walk_tb(error.__traceback__))
+
+
+def exit_cause(code: int) -> str:
+    """The cause of an early exit, as `Cause::of_exit` gives it."""
+    return "transient" if code == -signal.SIGKILL or received_signals else "call"
 
 
 def exception_chain(error: BaseException) -> list[BaseException]:
@@ -122,6 +139,8 @@ def own_cause(error: BaseException) -> str | None:
         return cause
     if isinstance(error, OSError) and error.errno in (errno.ENETUNREACH, errno.EHOSTUNREACH):
         return "unavailable"
+    if isinstance(error, OSError) and error.errno in EXHAUSTED or type(error) is RuntimeError and str(error) == "can't start new thread":
+        return "exhausted"
     try:
         statuses = [getattr(of, name, None) for of in (error, getattr(error, "response", None)) for name in ("status", "status_code")]
     except Exception:  # noqa: BLE001 - a property of the user's

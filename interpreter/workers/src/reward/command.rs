@@ -17,10 +17,10 @@ use serde_json::Value as Json;
 
 use super::results::{CallResult, CallResults};
 use super::{Python, brief, limit, object, outcome};
+use crate::cause::Cause;
 use crate::failure::Failure;
 use crate::process::guard::{GUARD, GuardedProcess, describe_exit};
 use crate::process::log::{Log, Tail};
-use crate::service::outage::Cause;
 
 /// Python code that execs the program under a guard.
 const EXEC: &str = include_str!("command.py");
@@ -133,7 +133,7 @@ impl RewardCommand {
             .stderr(Stdio::piped());
         let mut program = GuardedProcess::start(&mut command, &reward.secrets).map_err(|e| {
             let python = self.python.display();
-            Failure::new(Cause::Call, format!("`{python}`, which starts it, cannot be started: {e}"))
+            Failure::new(Cause::Exhausted, format!("`{python}`, which starts it, cannot be started: {e}"))
         })?;
         let child = program.child();
         let (stdin, stdout) = (child.stdin.take(), child.stdout.take());
@@ -190,8 +190,18 @@ impl ProgramOutput {
     /// The cause of missing results, by the exit status and the last line of stderr.
     fn cause(&self) -> Cause {
         let last = self.err.lines().last().unwrap_or_default().to_lowercase();
-        let signs = ["connection refused", "connectionrefused", "connectionerror", "connecterror", "failed to connect"];
-        if self.asks_again() || signs.iter().any(|sign| last.contains(sign)) { Cause::Unavailable } else { Cause::Call }
+        let says = |signs: &[&str]| signs.iter().any(|sign| last.contains(sign));
+        let refusals =
+            ["connection refused", "connectionrefused", "connectionerror", "connecterror", "failed to connect"];
+        if self.asks_again() || says(&refusals) {
+            Cause::Unavailable
+        } else if says(&["connection reset", "remotedisconnected", "incompleteread", "empty reply from server"]) {
+            Cause::Disconnected
+        } else if says(&["cannot fork", "resource temporarily unavailable", "too many open files", "no space left"]) {
+            Cause::Exhausted
+        } else {
+            Cause::of_exit(self.status)
+        }
     }
 }
 

@@ -7,8 +7,8 @@ use serde_json::{Value as Json, json};
 use super::cache::{ReplyCache, key};
 use super::results::CallResults;
 use super::{TrainerState, object, outcome};
+use crate::cause::Cause;
 use crate::failure::Failure;
-use crate::service::outage::Cause;
 use crate::service::{MissingKey, Service};
 
 /// Keys under which a reply object holds its list.

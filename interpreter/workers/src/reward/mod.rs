@@ -198,7 +198,7 @@ impl RewardWorkers {
     /// since `otherwise` alone gives no learning signal; and after an outage of `timeout` seconds.
     pub fn score(&self, calls: &[Vec<Json>], context: &RunContext, place: &dyn Fn(usize) -> String) -> Result<Scored> {
         let answers = self.answers(calls, context, vec![])?;
-        self.settle(vec![Answers(answers)], calls.len(), place)
+        self.settle(vec![answers], calls.len(), place)
     }
 
     /// Makes some calls of a batch: all, unless the reward [scores responses singly](RewardWorkers::calls_singly). `indices` are their
@@ -213,15 +213,16 @@ impl RewardWorkers {
         early.sort_by_key(|answer| answer.at);
         early.retain_mut(|answer| indices.binary_search(&answer.at).map(|own| answer.at = own).is_ok());
         let mut answers = self.answers(calls, context, early)?;
-        for answer in &mut answers {
+        for answer in &mut answers.results {
             answer.at = indices.get(answer.at).copied().unwrap_or(0);
         }
-        Ok(Answers(answers))
+        Ok(answers)
     }
 
     /// The results of a batch of `count` calls, given the answers of all its callers. It fails as [`RewardWorkers::score`] does.
     pub fn settle(&self, answers: Vec<Answers>, count: usize, place: &dyn Fn(usize) -> String) -> Result<Scored> {
-        let mut answers = Vec::from_iter(answers.into_iter().flat_map(|own| own.0));
+        let retried = Vec::from_iter(answers.iter().flat_map(|own| own.retried.clone()));
+        let mut answers = Vec::from_iter(answers.into_iter().flat_map(|own| own.results));
         answers.sort_by_key(|answer| answer.at);
         let otherwise = self.reward.otherwise.as_ref();
         let mut texts = vec![String::new(); count];
@@ -243,13 +244,11 @@ impl RewardWorkers {
             }
         }
         let warning = self.check_failures(&failures, left, count)?;
-        Ok(Scored {
-            values,
-            texts,
-            logs: RewardLogs::of(&answers),
-            failed: failures.len() as f64 / count.max(1) as f64,
-            warning,
-        })
+        let mut logs = RewardLogs::of(&answers);
+        for (cause, calls) in retried {
+            *logs.metrics.entry(cause.metric()).or_default() += calls.len() as f64 / count as f64;
+        }
+        Ok(Scored { values, texts, logs, failed: failures.len() as f64 / count.max(1) as f64, warning })
     }
 
     /// The error or warning for the calls that failed or were left to other rewards.

@@ -14,8 +14,8 @@ use super::limit;
 use super::results::{CallResult, CallResults};
 use super::run_context::RunContext;
 use super::worker::{CallStyle, DEFAULT_CONCURRENCY, Target, Worker};
+use crate::cause::Cause;
 use crate::lock;
-use crate::service::outage::Cause;
 
 /// Polling interval of a worker slot that is not worth starting yet.
 const POLL_INTERVAL: Duration = Duration::from_millis(2);

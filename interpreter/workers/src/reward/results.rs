@@ -1,10 +1,11 @@
 //! Results of reward calls, and the metrics and columns that a reward logs.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value as Json};
 
+use crate::cause::Cause;
 use crate::failure::Failure;
 
 /// The result of one call.
@@ -32,7 +33,13 @@ impl CallResult {
 
 /// The unchecked results of some calls of a batch, as one of its callers has them.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub struct Answers(pub(super) Vec<CallResults>);
+pub struct Answers {
+    pub(super) results: Vec<CallResults>,
+    /// The calls that were repeated, by cause.
+    pub(super) retried: RetriedCalls,
+}
+
+pub(super) type RetriedCalls = BTreeMap<Cause, BTreeSet<usize>>;
 
 /// The results of consecutive calls.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]

@@ -10,12 +10,13 @@ use rlhf_base::progress::{is_given_up, is_stopping};
 use serde_json::Value as Json;
 
 use super::cache::ReplyCache;
-use super::results::{CallResult, CallResults};
+use super::results::{Answers, CallResult, CallResults, RetriedCalls};
 use super::{RewardWorkers, RunContext, Source, http, interrupted};
+use crate::cause::Cause;
 use crate::failure::Failure;
 use crate::judge;
 use crate::lock;
-use crate::service::outage::{Cause, sleep_until};
+use crate::service::outage::sleep_until;
 
 /// Attempts of a call that fails with [`Cause::Transient`] while the probe succeeds.
 pub(crate) const TRIES: u32 = 3;
@@ -36,13 +37,26 @@ impl RewardWorkers {
         &self,
         calls: &[Vec<Json>],
         context: &RunContext,
+        early: Vec<CallResults>,
+    ) -> Result<Answers> {
+        let mut retried = RetriedCalls::new();
+        let results = self.retry(calls, context, early, &mut retried)?;
+        Ok(Answers { results, retried })
+    }
+
+    fn retry(
+        &self,
+        calls: &[Vec<Json>],
+        context: &RunContext,
         mut early: Vec<CallResults>,
+        retried: &mut RetriedCalls,
     ) -> Result<Vec<CallResults>> {
         let mut answers = vec![];
         let mut most_answered = 0;
         let mut tries = 0;
         let mut outages = 0;
         self.outage.end();
+        self.record(&early, retried);
         // An early failure may have been an outage that is over by now, which no probe could show.
         early.retain(|answer| is_settled(answer) || self.ends_run(answer));
         loop {
@@ -53,6 +67,7 @@ impl RewardWorkers {
             answers.retain(|answer| self.calls_singly() && is_settled(answer));
             answers.append(&mut early);
             answers = self.complete(answers, calls, context)?;
+            self.record(&answers, retried);
             let results = answers.iter().flat_map(|answer| &answer.results);
             let failures: Vec<&Failure> = results.clone().filter_map(CallResult::failure).collect();
             if is_given_up() || is_stopping() && !failures.is_empty() {
@@ -74,22 +89,22 @@ impl RewardWorkers {
             if worst.cause == Cause::Refused || (worst.cause == Cause::Transient && outages >= TRIES) {
                 self.find_probe(calls, context)?;
             }
-            let mut probe = self.probe(worst, answered)?;
+            // Late retries follow each other directly: behind a load balancer, a probe could take every turn of the healthy server.
+            let is_late =
+                worst.cause == Cause::Transient && (judge::TRIES..self.outage.max_tries(TRIES) - 1).contains(&tries);
+            let mut probe = if is_late { None } else { self.probe(worst, answered)? };
             if probe.is_some() {
                 outages += 1;
                 while let Some(failure) = probe {
                     self.wait(began, &failure)?;
-                    probe = match worst.cause {
-                        Cause::Unavailable => None,
-                        _ => self.run_probe()?.flatten(),
-                    };
+                    probe = if worst.cause.is_outage() { None } else { self.run_probe()?.flatten() };
                 }
                 continue;
             }
             tries += 1;
             let needed = match (worst.cause, &self.source) {
-                (Cause::Transient, Source::Grade(_)) => judge::TRIES,
-                (Cause::Transient, _) => TRIES,
+                (Cause::Transient, Source::Grade(_)) => self.outage.max_tries(judge::TRIES),
+                (Cause::Transient, _) => self.outage.max_tries(TRIES),
                 // The outage may have ended just before the probe.
                 _ if outages > 0 || self.has_probe() && (answered == 0 || !self.calls_singly()) => 2,
                 _ => 1,
@@ -98,13 +113,28 @@ impl RewardWorkers {
                 return Ok(answers);
             }
             self.outage.end();
-            sleep_until(Instant::now() + self.outage.pause(tries - 1));
+            sleep_until(Instant::now() + self.outage.pause((tries - 1).min(TRIES)));
+        }
+    }
+
+    /// Records the failures that lead to a retry, and the transient ones that have passed.
+    fn record(&self, answers: &[CallResults], retried: &mut RetriedCalls) {
+        for (call, result) in answers.iter().flat_map(|answer| (answer.at..).zip(&answer.results)) {
+            match result.failure() {
+                Some(failure) if failure.cause >= Cause::Transient => {
+                    _ = retried.entry(failure.cause).or_default().insert(call)
+                }
+                None if retried.get(&Cause::Transient).is_some_and(|calls| calls.contains(&call)) => {
+                    self.outage.mark_flaky()
+                }
+                _ => {}
+            }
         }
     }
 
     /// The failure that indicates an outage, if any, after an attempt whose most severe failure is `worst`.
     fn probe(&self, worst: &Failure, answered: usize) -> Result<Option<Failure>> {
-        if worst.cause == Cause::Unavailable {
+        if worst.cause.is_outage() {
             return Ok(Some(worst.clone()));
         }
         let is_service = matches!(self.source, Source::Http(_));

@@ -11,11 +11,11 @@ use serde_json::Value as Json;
 
 use super::results::CallResults;
 use super::{Python, RunContext, no_function};
+use crate::cause::Cause;
 use crate::failure::Failure;
 use crate::process::guard::{GUARD, GuardedProcess, describe_exit};
 use crate::process::json_lines::{ChannelError, JsonChannel};
 use crate::process::log::{Log, Tail};
-use crate::service::outage::Cause;
 
 pub(crate) const USER_CODE: &str = include_str!("../process/user_code.py");
 pub(crate) const FAILURES: &str = include_str!("../process/failures.py");
@@ -229,7 +229,7 @@ impl Worker {
         let status = self.process.wait_for_exit(EXIT_GRACE).or_else(|| self.process.end());
         Failure {
             trace: self.tail.text(),
-            ..Failure::new(Cause::Call, format!("the worker process {}", describe_exit(status)))
+            ..Failure::new(Cause::of_exit(status), format!("the worker process {}", describe_exit(status)))
         }
     }
 }

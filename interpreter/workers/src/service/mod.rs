@@ -13,10 +13,10 @@ use rlhf_graph::header_variables;
 use serde_json::Value as Json;
 use url::{Host, Url};
 
+use crate::cause::Cause;
 use crate::failure::Failure;
 use crate::lock;
 use crate::process::environment::without_credentials;
-use outage::Cause;
 
 /// Extra wait after a request's timeout, which the system's DNS lookup may exceed.
 const GRACE: Duration = Duration::from_secs(1);
@@ -159,7 +159,7 @@ impl Service {
             let start = self.quoted(&String::from_utf8_lossy(text));
             if e.is_eof() {
                 let what = format!("the response from {} was interrupted after `{start}`", self.shown());
-                Failure::new(Cause::Transient, what)
+                Failure::new(Cause::Disconnected, what)
             } else {
                 self.bad_reply(&format!("invalid JSON: `{start}`"))
             }
@@ -198,7 +198,7 @@ impl Service {
         let thread = std::thread::Builder::new().spawn(move || drop(send.send(service.send(body.as_deref(), longest))));
         thread.map_err(|e| {
             Failure::new(
-                Cause::Transient,
+                Cause::Exhausted,
                 format!("no thread for a request to {} ({e}); lower `workers:`", self.shown()),
             )
         })?;
@@ -251,6 +251,7 @@ impl Service {
                             ..self.bad_reply("status 407")
                         });
                     }
+                    ureq::ErrorKind::Io | ureq::ErrorKind::BadStatus => Cause::Disconnected,
                     _ => Cause::Transient,
                 };
                 return Err(Failure::new(cause, format!("{} did not answer: {}", self.shown(), self.quoted(&reason))));
@@ -259,9 +260,10 @@ impl Service {
         let mut text = vec![];
         match answer.into_reader().take(longest).read_to_end(&mut text) {
             Err(e) if e.kind() == ErrorKind::TimedOut => Err(self.timeout_error()),
-            Err(e) => {
-                Err(Failure::new(Cause::Transient, format!("the response from {} was interrupted: {e}", self.shown())))
-            }
+            Err(e) => Err(Failure::new(
+                Cause::Disconnected,
+                format!("the response from {} was interrupted: {e}", self.shown()),
+            )),
             Ok(n) if n as u64 >= longest => Err(self.bad_reply("more data than was requested")),
             Ok(_) => Ok(text),
         }
@@ -285,7 +287,7 @@ impl Service {
         Failure {
             status: Some(meant),
             cause: match meant {
-                429 | 503 => Cause::Unavailable,
+                429 | 502 | 503 | 529 => Cause::Unavailable,
                 408 | 500.. => Cause::Transient,
                 _ => Cause::Refused,
             },

@@ -7,7 +7,6 @@ use std::time::{Duration, Instant};
 use rlhf_base::progress::{self, PULSE};
 use rlhf_graph::diag::Diagnostic;
 use rlhf_graph::source::Span;
-use serde::{Deserialize, Serialize};
 
 use crate::lock;
 
@@ -16,25 +15,10 @@ const FIRST_PAUSE: Duration = Duration::from_millis(250);
 const LONGEST_PAUSE: Duration = Duration::from_secs(15);
 /// The limit of an outage if the program gives no `timeout:`.
 const DEFAULT_LIMIT: Duration = Duration::from_secs(300);
+/// Attempts after transient failures at a flaky service, where a few in a row may be chance.
+const FLAKY_TRIES: u32 = 8;
 /// The time between warnings. A `Retry-After` up to this long is honoured under any limit.
 const MINUTE: Duration = Duration::from_secs(60);
-
-/// The cause of a failure, ordered from certainly the response's fault to certainly an outage.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub(crate) enum Cause {
-    /// The call returned a value that is not a score.
-    #[default]
-    Result,
-    /// The call raised, timed out or died. An outage can look like this.
-    Call,
-    /// Status 4xx: the request is wrong, or the account is.
-    Refused,
-    /// A broken connection, a request that timed out, a server error. A retry may succeed.
-    Transient,
-    /// No connection, a rate limit, status 503. No response is to blame.
-    Unavailable,
-}
 
 /// The outages of one reward, environment or engine.
 #[derive(Debug)]
@@ -54,6 +38,8 @@ struct State {
     pauses: u32,
     next_try: Option<Instant>,
     warned: Option<Instant>,
+    /// Whether a transient failure has passed on a retry.
+    is_flaky: bool,
 }
 
 impl Outage {
@@ -67,6 +53,16 @@ impl Outage {
     pub fn end(&self) {
         let mut state = lock(&self.state);
         (state.since, state.pauses) = (None, 0);
+    }
+
+    /// Records that a transient failure was not caused by its response.
+    pub fn mark_flaky(&self) {
+        lock(&self.state).is_flaky = true;
+    }
+
+    /// The attempts after which transient failures are attributed to their response: `usual`, unless the service is flaky.
+    pub fn max_tries(&self, usual: u32) -> u32 {
+        if lock(&self.state).is_flaky { FLAKY_TRIES } else { usual }
     }
 
     /// The backoff after `earlier` pauses, with jitter. A short limit still allows several attempts.
