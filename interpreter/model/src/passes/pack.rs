@@ -20,6 +20,8 @@ pub enum PrefixSharing {
     Prompts,
     /// Any common prefix is shared: a system message, the first words of responses.
     Prefixes,
+    /// As `Prompts`, and the later threads of an episode share what they repeat of its prompt.
+    Threads,
 }
 
 /// A packed batch.
@@ -42,7 +44,7 @@ pub struct Packed {
     pub distinct: Tensor,
     /// For each response token, its index in `distinct`, `[tokens]`.
     pub alike: Tensor,
-    /// The packed tokens of each prompt, under [`PrefixSharing::Prompts`].
+    /// The packed tokens of each prompt, except under [`PrefixSharing::Prefixes`].
     pub prompts: Vec<Range<usize>>,
     /// For each packed token, whether another micro-batch has it too: the prompt of a split group. Empty if none is. The MoE
     /// load-balancing loss skips them.
@@ -184,7 +186,10 @@ impl Packing {
         for thread in threads(tokens, env_tokens) {
             let inputs = thread[..thread.len() - unread].iter().map(|(token, _)| *token);
             // A later thread begins with tokens of the environment, so `prompt` predicts none of it.
-            let indices = [vec![prompt], self.insert(ends.is_empty().then_some(prompt), inputs)].concat();
+            let shared = if ends.is_empty() { vec![] } else { self.repeated_prompt(&thread) };
+            let after = if ends.is_empty() { Some(prompt) } else { shared.last().copied() };
+            let own = self.insert(after, inputs.skip(shared.len()));
+            let indices = [vec![prompt], shared, own].concat();
             for (index, own) in indices.iter().zip(thread).filter_map(|(index, (_, own))| Some((*index, own?))) {
                 self.predicting[first + own] = index as i64;
             }
@@ -198,6 +203,17 @@ impl Packing {
             }
         }
         ends[last_thread(env_tokens)]
+    }
+
+    /// The packed tokens of the last prompt with which a thread begins. One that predicts a sampled token keeps its own routing.
+    fn repeated_prompt(&self, thread: &[(u32, Option<usize>)]) -> Vec<usize> {
+        let prompt =
+            self.prompts.last().filter(|_| self.sharing == PrefixSharing::Threads).cloned().unwrap_or_default();
+        let pairs = prompt.zip(thread.windows(2));
+        pairs
+            .take_while(|(at, own)| self.ids[*at] == i64::from(own[0].0) && own[1].1.is_none())
+            .map(|(at, _)| at)
+            .collect()
     }
 
     /// Inserts tokens after a packed token, along existing edges and then as a new branch; returns their indices.
@@ -274,6 +290,22 @@ mod tests {
         assert_eq!(Vec::<i64>::try_from(&packed.alike)?, [0, 1, 2, 0, 3, 4, 5, 6, 5, 6]);
         assert!(packed.branches[2].seen().eq([0, 1, 2, 4]));
         Ok(())
+    }
+
+    #[test]
+    fn twenty_threads_have_their_system_prompt_once() {
+        let request = |turn: u32| [vec![5; 100], vec![10 + turn]].concat();
+        let thread = |turn: usize| crate::batch::EnvTokens { before: turn, tokens: request(turn as u32), thread: turn };
+        let rows = TokenBatch {
+            responses: vec![vec![1; 20]],
+            env_tokens: vec![(1..20).map(thread).collect()],
+            ..TokenBatch::unanswered(vec![request(0).into()])
+        };
+        for sharing in [PrefixSharing::Prefixes, PrefixSharing::Threads] {
+            let packed = Packed::rows(&rows, sharing);
+            assert_eq!(packed.positions[100..], [100; 20]);
+            assert!(packed.branches[19].seen().eq((0..100).chain([119])));
+        }
     }
 
     #[test]

@@ -175,10 +175,10 @@ impl Model {
     pub fn sharing(&self) -> PrefixSharing {
         let (config, kind, device) = (&self.config, self.flat.kind(), self.device());
         let takes_branches = device == Device::Cpu || has_flash(config.attention_cap, config.head_dim, kind, device);
-        if takes_branches && config.routing.is_none() && config.delta.is_none() {
-            PrefixSharing::Prefixes
-        } else {
-            PrefixSharing::Prompts
+        match config.routing {
+            _ if !takes_branches || config.delta.is_some() => PrefixSharing::Prompts,
+            Some(_) => PrefixSharing::Threads,
+            None => PrefixSharing::Prefixes,
         }
     }
 }
