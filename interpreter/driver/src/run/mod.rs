@@ -5,6 +5,7 @@
 mod continuation;
 mod event;
 mod heartbeat;
+mod host_needs;
 mod keep;
 mod models;
 mod options;

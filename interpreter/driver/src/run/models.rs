@@ -16,6 +16,7 @@ use rlhf_plan::estimate::memory::{self, Memory};
 use rlhf_plan::job::{DeviceType, Job};
 use rlhf_plan::shape::ModelShape;
 
+use super::host_needs::{HostNeeds, process_limit};
 use super::validate::Validated;
 use crate::Result;
 use crate::hardware::{gpus, machine};
@@ -96,6 +97,7 @@ pub fn plan(
     threads: usize,
 ) -> Result<String> {
     let (graph, device) = (&run.graph, run.device);
+    let host = HostNeeds::new(graph, &run.placement, &here);
     let (need, available) = match device {
         DeviceType::Cpu => (needed(forecast, &here), machine::available_memory()),
         DeviceType::Cuda => {
@@ -107,6 +109,15 @@ pub fn plan(
     };
     if let Some(available) = available.filter(|a| need.total() > *a) {
         return Err(too_large(graph, run.dtype, &need, available).into());
+    }
+    let on_host = match device {
+        DeviceType::Cpu => need.total(),
+        DeviceType::Cuda => 0,
+    };
+    if let Some(refusal) =
+        host.refusal(machine::available_memory().map(|all| all.saturating_sub(on_host)), process_limit())
+    {
+        return Err(refusal.into());
     }
     let threads = number::count(threads, "thread");
     let mut line = match (device, forecast.nodes * forecast.devices) {
@@ -122,7 +133,14 @@ pub fn plan(
     if let Some(rollout) = responses(graph) {
         line += &format!(" · {rollout}");
     }
-    line += &format!(" · needs about {}", number::bytes(need.total()));
+    if host.processes() > 1 {
+        line += &format!(" · {} processes for episodes", host.processes());
+    }
+    if device == DeviceType::Cuda {
+        line += &format!(" · {} on the host", number::bytes(host.bytes()));
+    }
+    let total = if device == DeviceType::Cpu { on_host + host.bytes() } else { need.total() };
+    line += &format!(" · needs about {}", number::bytes(total));
     if let Some(available) = available {
         line += &format!(" of {}", number::bytes(available));
     }
