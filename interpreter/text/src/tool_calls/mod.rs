@@ -11,6 +11,7 @@ use serde_json::{Map, Value as Json, json};
 use crate::split::thoughts::TurnStart;
 use crate::tokenizer::{Tokenizer, Turn};
 use crate::{Conversation, Message, Tools, warning};
+pub use typed::unchecked;
 
 /// The key of a tool message that has the result as a list.
 pub(crate) const LIST: &str = "content_list";

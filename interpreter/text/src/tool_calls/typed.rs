@@ -10,12 +10,24 @@ const TYPES: [&str; 7] = ["null", "integer", "number", "boolean", "object", "arr
 /// Integers below 2^53 are exact in f64.
 const EXACT: f64 = 9_007_199_254_740_992.0;
 
+/// The key that marks a schema of [`unchecked`].
+const UNCHECKED: &str = "x-rlhf-unchecked";
+
 /// An argument as the model wrote it.
 pub(super) enum Argument<'t> {
     /// JSON or a Python literal.
     Value(Json),
     /// Unquoted text: only the schema tells a string from a number.
     Unquoted(&'t str),
+}
+
+/// Schemas for a caller that validates arguments itself. They only give unquoted values their types.
+pub fn unchecked(tools: &[Json]) -> Vec<Json> {
+    let mut tools = tools.to_vec();
+    for parameters in tools.iter_mut().filter_map(|tool| tool.pointer_mut("/function/parameters")?.as_object_mut()) {
+        parameters.insert(UNCHECKED.into(), true.into());
+    }
+    tools
 }
 
 /// The schema of a tool's arguments.
@@ -30,6 +42,16 @@ pub(super) fn call(tools: &[Json], name: &str, written: Vec<(String, Argument)>,
     let mut arguments = Map::new();
     for (key, argument) in written {
         let schema = &parameters["properties"][&key];
+        if parameters[UNCHECKED] == true {
+            let value = match argument {
+                Argument::Value(value) => value,
+                Argument::Unquoted(text) => {
+                    of_text(text, schema).or_else(|| of_text(text, &Json::Null)).unwrap_or_default()
+                }
+            };
+            arguments.insert(key, value);
+            continue;
+        }
         let is_required = parameters["required"].as_array().is_some_and(|all| all.contains(&key.as_str().into()));
         let (typed, text) = match &argument {
             Argument::Value(value) => (of_value(value, schema), as_text::text(value).unwrap_or("null".into())),
