@@ -24,7 +24,7 @@ pub enum Cause {
     Disconnected,
     /// No connection, a rate limit, status 502 or 503.
     Unavailable,
-    /// The machine has no more processes, threads, files, memory or disk space.
+    /// The machine has no more processes, threads, files or disk space, or a system call gets no memory.
     Exhausted,
     /// An agent's client stopped waiting for an answer.
     Undelivered,
@@ -43,7 +43,8 @@ impl Cause {
     /// The cause of a process's early exit. SIGKILL may come from the OOM killer, for the memory of another process.
     pub(crate) fn of_exit(status: Option<ExitStatus>) -> Cause {
         const SIGKILL: i32 = 9;
-        let is_killed = status.is_some_and(|status| status.signal() == Some(SIGKILL));
+        let is_killed =
+            status.is_some_and(|status| status.signal() == Some(SIGKILL) || status.code() == Some(128 + SIGKILL));
         if is_killed { Cause::Transient } else { Cause::Call }
     }
 

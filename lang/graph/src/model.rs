@@ -289,6 +289,12 @@ pub struct PythonOptions {
     /// `None` leaves a thought inline if the text shows its tags.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub thoughts: Option<Thoughts>,
+    /// The roles of an agent that are trained; empty leaves that to the run.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub roles: Vec<String>,
+    /// The paths of an environment's reward functions over `environments`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub rewards: Vec<String>,
 }
 
 /// The place of a thought in the turns that an environment gets.
@@ -301,6 +307,12 @@ pub enum Thoughts {
 }
 
 impl Reward {
+    /// Whether functions over `environments` score this environment: those of `reward:`, or those of a TRL script.
+    pub fn has_reward_functions(&self) -> bool {
+        !self.options.rewards.is_empty()
+            || matches!(&self.source, RewardSource::Python { function, .. } if function == "GRPOTrainer")
+    }
+
     /// Whether this is code of the standard library that gets a response without its thought.
     pub fn reads_answers(&self) -> bool {
         matches!(&self.source, RewardSource::Python { file, .. } if file == "std.maths" || file == "std.envs")

@@ -381,6 +381,8 @@ pub enum Member {
     Answer,
     /// The reasoning, without its marks.
     Thought,
+    /// Whether an episode had a failure.
+    Failed,
 }
 
 impl Member {

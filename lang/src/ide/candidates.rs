@@ -244,7 +244,7 @@ impl<'d> Candidates<'d> {
                 let sampled =
                     document.compiled.facts.rollouts.get(r.0 as usize).is_none_or(|r| !self.is_answer(&r.name));
                 if document.compiled.facts.episodes.contains(r) {
-                    for name in [".reward", ".turn_reward", ".turn", ".turns", ".chat"] {
+                    for name in [".reward", ".turn_reward", ".turn", ".turns", ".chat", ".failed"] {
                         self.member(name);
                     }
                 }

@@ -248,6 +248,8 @@ rules! {
     R409 r409_kernel_replaced: Outside,
     R410 r410_ignored_request_field: Outside,
     R411 r411_thought_in_content: Outside,
+    R412 r412_episode_repeated: Outside,
+    R413 r413_side_call: Outside,
 }
 
 /// A diagnostic code with its explanation.

@@ -7,7 +7,7 @@ use crate::source::Span;
 
 use super::{Sema, nearest};
 
-const MEMBERS: [(&str, Member, Elem); 17] = [
+const MEMBERS: [(&str, Member, Elem); 18] = [
     ("text", Member::Text, Elem::Text),
     ("logp", Member::Logp, Elem::Float),
     ("finished", Member::Finished, Elem::Bool),
@@ -25,6 +25,7 @@ const MEMBERS: [(&str, Member, Elem); 17] = [
     ("step", Member::Step, Elem::Int),
     ("answer", Member::Answer, Elem::Text),
     ("thought", Member::Thought, Elem::Text),
+    ("failed", Member::Failed, Elem::Bool),
 ];
 
 impl Sema<'_> {
@@ -46,7 +47,9 @@ impl Sema<'_> {
             }
             let members = match (self.has_environment(r), self.split_source(r)) {
                 (true, Some(_)) => "`observation`, `reward`, `step`, `logp` and `finished`",
-                (true, None) => "`logp`, `age`, `finished`, `reward`, `turn_reward`, `turn`, `turns` and `chat`",
+                (true, None) => {
+                    "`logp`, `age`, `finished`, `failed`, `reward`, `turn_reward`, `turn`, `turns` and `chat`"
+                }
                 (false, Some(_)) => "`before`, `step`, `logp` and `finished`",
                 (false, None) => "`logp`, `age`, `finished` and `assistant`",
             };
@@ -83,7 +86,7 @@ impl Sema<'_> {
                 format!("`{rollout}` was not sampled, so it has no `age`"),
                 "only the tokens of `generate` have one".into(),
             ),
-            Member::Reward | Member::TurnReward | Member::Turn | Member::Turns | Member::Chat
+            Member::Reward | Member::TurnReward | Member::Turn | Member::Turns | Member::Chat | Member::Failed
                 if !self.has_environment(r) =>
             {
                 (

@@ -211,6 +211,8 @@ impl Sema<'_> {
         slots.extend(is_env.then(|| label(if is_agent { "tokens" } else { "show" })));
         slots.extend((is_env && is_python).then(|| label("tools")));
         slots.extend(is_env.then(|| label("thoughts")));
+        slots.extend(is_agent.then(|| label("roles")));
+        slots.extend((is_env && is_python).then(|| label("reward")));
         let found = self.arguments("E016", callee, args, &slots)?;
         let option = |name: &str| found[slots.iter().position(|slot| slot.name == name)?];
         let at = found[0]?;
@@ -232,6 +234,13 @@ impl Sema<'_> {
         if let Some(e) = option("thoughts") {
             reward.options.thoughts =
                 Some(self.keyword(e, "thoughts", [("inline", Thoughts::Inline), ("separate", Thoughts::Separate)])?);
+        }
+        for (name, texts) in [("roles", &mut reward.options.roles), ("reward", &mut reward.options.rewards)] {
+            match option(name) {
+                Some(e @ Expr { kind: ExprKind::List(_), .. }) => *texts = self.texts_of(e, &mut env, name)?,
+                Some(e) => texts.push(self.text_of(e, &mut env, name)?),
+                None => {}
+            }
         }
         if let Some(e) = option("show") {
             reward.options.show = Some(self.text_of(e, &mut env, "show")?);

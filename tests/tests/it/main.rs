@@ -1,5 +1,6 @@
 //! End-to-end tests, and the rules about the code itself.
 
+mod agents;
 mod bad_input;
 mod batches;
 mod carried;

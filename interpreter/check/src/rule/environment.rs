@@ -51,7 +51,7 @@ fn check_one(env: &Reward, is_read: bool, folder: &Path) -> Option<Diagnostic> {
         return None;
     };
     let definition = definition(env, folder)?;
-    let unrewarded = no_reward(&definition).filter(|_| is_read);
+    let unrewarded = no_reward(&definition).filter(|_| is_read && !env.has_reward_functions());
     if let Some((what, help)) = mistake(&definition, env).or(unrewarded) {
         let message = format!("`{function}` of `{file}` {what}");
         return Some(Diagnostic::error("D312", *span, message).help(help));
@@ -69,7 +69,7 @@ fn check_one(env: &Reward, is_read: bool, folder: &Path) -> Option<Diagnostic> {
     let message = format!("`{}` gives rewards, and the program reads none", env.name);
     let help = "read them as `.reward` of its rollout";
     let unread = Diagnostic::warning("M121", env.span, message).help(help);
-    (!is_read && class.gives_rewards()).then_some(unread)
+    (!is_read && (class.gives_rewards() || env.has_reward_functions())).then_some(unread)
 }
 
 /// Whether an environment is sure to have tools.
@@ -113,7 +113,12 @@ fn mistake(definition: &Definition, env: &Reward) -> Option<(String, String)> {
         }
     }
     let method = class.method("reset")?;
-    let is_given = |name: &String| declared.contains(&name) || name == "seed" || name == "options";
+    let is_given = |name: &String| {
+        declared.contains(&name)
+            || name == "seed"
+            || name == "options"
+            || name == "prompt" && env.has_reward_functions()
+    };
     let takes = |name: &String| method.takes_any || method.takes.iter().any(|own| own == name || own == "options");
     let what = match method.needs.iter().find(|name| !is_given(name)) {
         Some(name) => format!("needs `{name}`"),
@@ -128,8 +133,7 @@ fn no_reward(definition: &Definition) -> Option<(String, String)> {
         Definition::Tools => true,
         Definition::Class(class) => class.is_plain && class.method("step").is_none() && !class.names_reward,
     };
-    let help =
-        "a class provides one through `get_reward(self)` or an attribute `reward`; or score `.text` in the program";
+    let help = "a class provides one through `get_reward(self)` or an attribute `reward`; name a function over `environments` with `reward:`, or score `.text` in the program";
     gives_none.then(|| ("gives no reward, and the program reads one".into(), help.into()))
 }
 
@@ -184,7 +188,7 @@ fn definition(env: &Reward, folder: &Path) -> Option<Definition> {
                 is_plain: node.child_by_field_name("superclasses").is_none()
                     && node.parent()?.kind() == "module"
                     && !body.iter().any(binds),
-                names_reward: text.contains("reward"),
+                names_reward: rlhf_text::pattern(r"\b(get_)?reward\b").is_match(&text),
             }))
         }
         // A function that needs no arguments may be a factory, unless it returns one of Python's own types.

@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 
 use rlhf_lang::diag::Diagnostic;
 use rlhf_lang::graph::{Reward, RewardSource};
+use rlhf_lang::source::Span;
 use rlhf_workers::process::Code;
 use rlhf_workers::reward::{self, IMPORT_TIMEOUT, Python, RewardWorkers};
 
@@ -14,7 +15,14 @@ pub fn check(reward: &Reward, folder: &Path) -> Option<Diagnostic> {
     let RewardSource::Python { file, function, span } = &reward.source else {
         return program(reward, folder);
     };
-    let text = match Code::require(folder, file, *span) {
+    let scoring = reward.options.rewards.iter().map(|path| path.rsplit_once(':').unwrap_or((file, path)));
+    let mut paths = [(file.as_str(), function.as_str())].into_iter().chain(scoring);
+    paths.find_map(|(file, function)| missing_name(reward, file, function, *span, folder))
+}
+
+/// Reports a missing file, or a name that it does not define.
+fn missing_name(reward: &Reward, file: &str, function: &str, span: Span, folder: &Path) -> Option<Diagnostic> {
+    let text = match Code::require(folder, file, span) {
         // A file that is not UTF-8 is left to Python, which knows other encodings.
         Ok(Code::File(path)) => std::fs::read_to_string(path).ok()?,
         Ok(Code::Shipped(source)) => source.into(),
@@ -27,7 +35,7 @@ pub fn check(reward: &Reward, folder: &Path) -> Option<Diagnostic> {
     }
     let shown = names.iter().map(String::as_str);
     let shown = shown.filter(|n| !n.starts_with('_'));
-    let mut d = reward::no_function(file, function, shown, *span);
+    let mut d = reward::no_function(file, function, shown, span);
     if reward.turns.is_some() {
         d.message = format!("`{file}` has no class or function `{function}`");
     }

@@ -1,6 +1,9 @@
 //! The record of an episode: a response of several turns, between which an environment replies.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use rlhf_text::Message;
+use rlhf_workers::cause::Cause;
 use serde::{Deserialize, Serialize};
 
 use crate::batch::EnvTokens;
@@ -31,6 +34,28 @@ pub struct Episode {
     /// Of a single [turn](Episode::turn): the environment's text before it.
     #[serde(skip)]
     pub observation: String,
+    /// The numbers that came with its reward.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub metrics: BTreeMap<String, f64>,
+    /// The causes for which it was replayed or started again.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub retried: BTreeSet<Cause>,
+    /// The iteration in which it was last started again. No token is older.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub restarted_in: Option<usize>,
+    /// The roles of an agent whose turns are left out of the rollout.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub side_roles: BTreeSet<String>,
+    /// The place that each turn had before side calls were left out; empty without any.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub origins: Vec<TurnOrigin>,
+}
+
+/// The index of a turn among all that were sampled, and the number of side calls' tokens before it.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+pub struct TurnOrigin {
+    pub turn: usize,
+    pub omitted_tokens: usize,
 }
 
 /// The reason for which an episode ended.
@@ -50,12 +75,22 @@ pub enum EpisodeEnd {
     Context,
     /// See R406.
     Failed,
+    /// The agent ended without a turn of the policy.
+    Unasked,
 }
 
 impl Episode {
     /// The role of each turn of an agent.
     pub fn roles(&self) -> impl Iterator<Item = &str> {
         self.messages.iter().filter_map(|message| message.get("model")?.as_str())
+    }
+
+    /// The last turn that is not a side call.
+    pub fn last_trained_turn(&self) -> Option<usize> {
+        if self.side_roles.is_empty() {
+            return self.rewards.len().checked_sub(1);
+        }
+        Vec::from_iter(self.roles()).iter().rposition(|role| !self.side_roles.contains(*role))
     }
 
     /// The messages that an agent's `turn` has read, and its own.
@@ -87,6 +122,7 @@ impl Episode {
             },
             messages: Vec::from_iter(self.messages.iter().filter(|m| is_own(m)).nth(turn).cloned()),
             rewards: vec![reward],
+            has_failed: self.has_failed,
             reward,
             end: if turn + 1 < self.rewards.len() { EpisodeEnd::Done } else { self.end },
             ..Episode::default()

@@ -23,7 +23,7 @@ use crate::data;
 use crate::expr::{self, Env};
 use crate::fault::{Fault, Result};
 use crate::value::{Value, align, numel};
-pub use episode::{Episode, EpisodeEnd};
+pub use episode::{Episode, EpisodeEnd, TurnOrigin};
 pub use pool::{PoolRow, PoolRows, PooledResponse};
 pub use response_index::{ResponseIndex, per_token};
 pub use reward_info::{EarlyRewards, LOGGED_SAMPLES, RewardInfo, ScoredResponses};

@@ -54,6 +54,8 @@ pub struct ResponseInfo {
     pub has_failed: bool,
     pub turns: usize,
     pub reward: f64,
+    /// Whether its episode adds to the metrics beside `failed`.
+    pub has_metrics: bool,
 }
 
 /// The contents of a response.
@@ -172,6 +174,9 @@ impl ResponseInfo {
             has_failed: episode.has_failed,
             turns: episode.rewards.len(),
             reward: episode.reward,
+            has_metrics: !episode.metrics.is_empty()
+                || !episode.retried.is_empty()
+                || episode.end == EpisodeEnd::Unasked,
             ..plain
         })
     }

@@ -36,7 +36,10 @@ impl ResponseInfo {
     pub fn pack(infos: &[ResponseInfo]) -> Tensor {
         let pair = |high: usize, low: usize| ((high as u64) << 32 | low as u64) as i64;
         let words = infos.iter().flat_map(|info| {
-            let flags = info.turns << 2 | usize::from(info.finished) << 1 | usize::from(info.has_failed);
+            let flags = info.turns << 3
+                | usize::from(info.has_metrics) << 2
+                | usize::from(info.finished) << 1
+                | usize::from(info.has_failed);
             [
                 info.prompt_hash as i64,
                 pair(info.slot.0 as usize, info.prompt_tokens),
@@ -66,7 +69,8 @@ impl ResponseInfo {
                 routing_words: routing as usize,
                 finished: flags & 2 != 0,
                 has_failed: flags & 1 != 0,
-                turns: flags >> 2,
+                has_metrics: flags & 4 != 0,
+                turns: flags >> 3,
                 reward: f64::from_bits(reward as u64),
             }
         };

@@ -81,13 +81,24 @@ impl<'a> Generator<'a> {
         let node = self.setup.graph.dag.node(id);
         let call = RolloutCall::of(self.setup, node)?.within(self.engines.context(id));
 
-        let round = self.prepare(id, call, frame)?;
-        let (mut sampled, early_rewards) = self.sample(&round, copies, messages, rewards, frame)?;
-        let weight_sync = sampled.weight_sync.take();
-        let rollout = self.finish(round, sampled, copies, frame.iteration)?;
+        let mut round = self.prepare(id, call, frame)?;
+        let mut inexact = vec![];
+        let mut early_rewards = vec![];
+        let mut weight_syncs = vec![];
+        loop {
+            let (mut sampled, begun) = self.sample(&round, copies, messages, rewards, frame)?;
+            early_rewards.extend(begun);
+            weight_syncs.extend(sampled.weight_sync.take());
+            inexact.append(&mut sampled.inexact);
+            round.extend(sampled);
+            if !round.restart_lost(frame.iteration, &*copies.model(id)?.groups.all)? {
+                break;
+            }
+        }
+        let rollout = self.finish(round, &inexact, copies, frame.iteration)?;
 
         frame.streamed_rewards.extend(early_rewards.into_iter().map(|calls| (calls.node, calls.stream)));
-        if let Some(cost) = weight_sync {
+        for cost in weight_syncs {
             frame.record_weight_sync(&node.name, cost);
         }
         holders::bind(call, rollout, frame)
@@ -177,17 +188,15 @@ impl<'a> Generator<'a> {
         Ok((sampled, early_rewards))
     }
 
-    /// Appends the sampled tokens, rescores them where needed, and keeps the open responses. Returns the oldest batch, on its holders.
+    /// Rescores the sampled tokens where needed, and keeps the open responses. Returns the oldest batch, on its holders.
     fn finish(
         &mut self,
         mut round: SamplingRound,
-        mut sampled: Sampled,
+        inexact: &[usize],
         copies: &WeightCopies,
         iteration: usize,
     ) -> Result<Rollout> {
         let SamplingRound { id, call, .. } = round;
-        let inexact = std::mem::take(&mut sampled.inexact);
-        round.extend(sampled);
         let rescores_all = call.node.kind.needs_rescoring();
         if (rescores_all || !inexact.is_empty()) && self.setup.graph.reads(call.rollout, Member::Logp) {
             let model = copies.model(id)?.view_in(copies.groups(id)?);
@@ -197,6 +206,7 @@ impl<'a> Generator<'a> {
         if let Some(open) = self.open_batches(id, call, iteration) {
             round.record(iteration, open);
         }
+        round.settle_episodes();
         round.rollout(0, copies.model(id)?)
     }
 
@@ -243,6 +253,7 @@ fn report_warnings(setup: &Setup, node: &Node, warnings: &[Fault]) {
         match warning.diagnostic.code.as_str() {
             // The environment decides how often its failures are reported.
             "R406" => events::emit(warning.warning()),
+            "R410" | "R413" => setup.warn_once_on_rank(warning.diagnostic.message.clone(), warning),
             code => setup.warn_once_on_rank(code.into(), warning),
         }
     }

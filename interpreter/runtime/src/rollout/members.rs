@@ -7,7 +7,7 @@ use std::sync::Arc;
 use rlhf_graph::{self as graph, Member, NodeKind, RolloutId, ValueId};
 use rlhf_text::{Conversation, Message, Tokenizer};
 
-use super::rewards::report_failed_episodes;
+use super::episode;
 use crate::fault::Result;
 use crate::frame::{Frame, LazyText, Response, ResponseInfo, Rollout};
 use crate::setup::Setup;
@@ -72,6 +72,9 @@ pub fn bind_rollout(setup: &Setup, sampled: Rollout, members: &[(Member, ValueId
             Member::Finished => {
                 Value::from_bool(axes(), &Vec::from_iter(sampled.infos.iter().map(|info| info.finished)), shapes)?
             }
+            Member::Failed => {
+                Value::from_bool(axes(), &Vec::from_iter(sampled.infos.iter().map(|info| info.has_failed)), shapes)?
+            }
             // Only conversations have it, and `answer` binds it.
             Member::Assistant => continue,
             Member::Reward => of_infos(|info| info.reward)?,
@@ -102,7 +105,7 @@ pub fn bind_rollout(setup: &Setup, sampled: Rollout, members: &[(Member, ValueId
         };
         frame.env.values.insert(*id, value);
     }
-    report_failed_episodes(graph, &sampled, frame);
+    episode::metrics::report(graph, &sampled, frame)?;
     frame.rollouts.insert(sampled.id, sampled);
     Ok(())
 }

@@ -339,7 +339,7 @@ fn prompt(graph: &Graph, rollout: RolloutId) -> Option<ExprRef> {
 }
 
 /// The reward that a node calls, or the environment of its episodes.
-fn external(kind: &NodeKind) -> Option<RewardId> {
+pub(super) fn external(kind: &NodeKind) -> Option<RewardId> {
     match kind {
         NodeKind::Reward { reward, .. } => Some(*reward),
         NodeKind::Generate { with, .. } => Some(with.as_ref()?.env),
@@ -348,25 +348,12 @@ fn external(kind: &NodeKind) -> Option<RewardId> {
 }
 
 /// The prefix of a call's metrics: the name of its reward or environment, or of the call where there are several.
-fn name(graph: &Graph, id: NodeId) -> String {
+pub(super) fn name(graph: &Graph, id: NodeId) -> String {
     let node = graph.dag.node(id);
     let of = |id: NodeId| external(&graph.dag.node(id).kind);
     let calls = graph.order(node.scope).into_iter().filter(|other| of(*other) == of(id));
     match of(id).filter(|_| calls.count() == 1) {
         Some(reward) => graph.rewards[reward.0 as usize].name.clone(),
         None => node.name.clone(),
-    }
-}
-
-/// Logs the share of a rollout's episodes that had a failure, if it has an environment.
-pub fn report_failed_episodes(graph: &Graph, sampled: &Rollout, frame: &mut Frame) {
-    let has_episodes = |id: &NodeId| {
-        let kind = &graph.dag.node(*id).kind;
-        kind.rollout() == Some(sampled.id) && external(kind).is_some()
-    };
-    if let Some(id) = graph.dag.order().find(has_episodes) {
-        let failed = sampled.infos.iter().filter(|info| info.has_failed).count();
-        let share = failed as f64 / sampled.infos.len().max(1) as f64;
-        frame.late_metrics.insert(format!("{}/{FAILED}", name(graph, id)), Some(share));
     }
 }

@@ -8,8 +8,8 @@ use std::collections::HashMap;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use rlhf_comm::Combine;
-use rlhf_graph::{Node, NodeId, Scope, With};
+use rlhf_comm::{Combine, Group};
+use rlhf_graph::{Member, Node, NodeId, Scope, With};
 use rlhf_kernels::philox;
 use tch::Tensor;
 
@@ -19,7 +19,7 @@ use super::open_responses::{BatchKey, OpenBatch, OpenBatches, OpenResponse};
 use super::prompts::{Prompt, RolloutCall};
 use super::sampler::Sampled;
 use crate::fault::{Result, unwind_if_lost};
-use crate::frame::{Frame, LazyText, Response, Rollout};
+use crate::frame::{Episode, EpisodeEnd, Frame, LazyText, Response, Rollout, TurnOrigin};
 use crate::generate::{GenerationRequest, Slice};
 use crate::model::{Model, NO_RECORD};
 use crate::train;
@@ -34,6 +34,8 @@ pub struct SamplingRound<'a> {
     pub responses: Vec<RoundResponse>,
     /// Consecutive responses that share a prompt.
     pub group: usize,
+    /// The times that lost episodes have started again.
+    restarts: u32,
 }
 
 /// A batch of a sampling round.
@@ -63,6 +65,8 @@ pub struct RoundResponse {
     /// The response's length before sampling, and the length that it may reach. They are equal if it waits.
     start: usize,
     end: usize,
+    /// Whether this round has sampled it.
+    is_sampled: bool,
     pub text: LazyText,
 }
 
@@ -112,6 +116,7 @@ impl<'a> SamplingRound<'a> {
                     start,
                     end: if state.has_ended || turns >= batch.turn_end { start } else { batch.token_end.max(start) },
                     state,
+                    is_sampled: false,
                     text: LazyText::default(),
                 });
             }
@@ -119,7 +124,7 @@ impl<'a> SamplingRound<'a> {
         }
         let divides_all = |size: &usize| batches.iter().all(|batch| batch.assignment.shares.size.is_multiple_of(*size));
         let group = (1..=batches[0].assignment.shares.size).rfind(divides_all).unwrap_or(1);
-        Ok(SamplingRound { id, call, batches, responses, group })
+        Ok(SamplingRound { id, call, batches, responses, group, restarts: 0 })
     }
 
     /// A value for each group of responses that share a prompt, from its first response.
@@ -130,7 +135,7 @@ impl<'a> SamplingRound<'a> {
     pub fn slices(&self) -> Vec<Slice<'_>> {
         let slices = self.responses.iter().map(|own| Slice {
             prefix: &own.state.tokens,
-            end: own.end,
+            end: if own.is_sampled { own.state.tokens.len() } else { own.end },
             iteration: self.batches[own.batch].key.0 as u64,
         });
         slices.collect()
@@ -140,13 +145,16 @@ impl<'a> SamplingRound<'a> {
     pub fn episodes<'s>(&'s self, with: &With, request: &GenerationRequest<'s>) -> Result<EpisodeConfig<'s>> {
         let starts = self.batches.iter().map(|batch| episode::starts(self.call, with, batch));
         let starts = starts.collect::<Result<Vec<_>>>()?;
+        let is_counted = self.responses.iter().all(|own| own.is_sampled);
         Ok(EpisodeConfig {
             starts: self.per_group(|own| starts[own.batch][own.prompt_index].clone()),
             group: self.group,
             open: self.responses.iter().map(|own| own.state.episode.clone().unwrap_or_default()).collect(),
             slices: request.slices,
             sampling: request.sampling,
-            due: self.responses.partition_point(|own| own.batch == 0),
+            due: self.responses.partition_point(|own| own.batch == 0 && !is_counted),
+            restarts: self.restarts,
+            reads_roles: self.call.setup.graph.reads(self.call.rollout, Member::Role),
             tokens: self.call.setup.tokenizer(self.call.model),
             is_scored: self.call.setup.graph.reads_reward(with.env),
         })
@@ -162,7 +170,10 @@ impl<'a> SamplingRound<'a> {
         {
             let episode = episodes.next();
             let records = routing.next().filter(|records| !records.is_empty());
-            if own.end > own.start {
+            if own.is_sampled && own.state.has_ended {
+                // An episode that never began gets its prompt only when its group is whole.
+                Rc::make_mut(&mut own.state).episode = episode;
+            } else if !own.is_sampled && own.end > own.start {
                 let state = Rc::make_mut(&mut own.state);
                 state.logp.extend(logp.by_ref().take(tokens.len()));
                 if let Some(records) = records {
@@ -176,6 +187,52 @@ impl<'a> SamplingRound<'a> {
                     None => finished || state.tokens.len() == self.call.max_tokens,
                 };
                 (state.finished, state.episode) = (finished, episode);
+            }
+        }
+        self.responses.iter_mut().for_each(|own| own.is_sampled = true);
+    }
+
+    /// Empties the responses whose episodes were lost, for sampling in `iteration`. Returns whether any replica has one.
+    /// Collective over the call's `mesh`.
+    pub fn restart_lost(&mut self, iteration: usize, mesh: &dyn Group) -> Result<bool> {
+        if self.call.setup.graph.environment(self.call.rollout).is_none() {
+            return Ok(false);
+        }
+        for own in &mut self.responses {
+            if let Some((lost, _)) = own.state.episode.as_ref().filter(|(_, progress)| progress.is_lost) {
+                let episode =
+                    Episode { retried: lost.retried.clone(), restarted_in: Some(iteration), ..Episode::default() };
+                let episode = Some((episode, Default::default()));
+                own.state = Rc::new(OpenResponse { prompt: own.state.prompt, episode, ..OpenResponse::default() });
+                own.start = 0;
+                own.is_sampled = false;
+            }
+        }
+        self.restarts += 1;
+        let lost = Tensor::f_from_slice(&[self.responses.iter().filter(|own| !own.is_sampled).count() as i64])?;
+        unwind_if_lost(mesh.all_reduce(&lost, Combine::Sum));
+        Ok(lost.int64_value(&[0]) > 0)
+    }
+
+    /// Prepares the ended episodes of the oldest batch for the program. Side calls are left out, and an episode without a turn gets
+    /// the mean reward of the others in its group, which leaves their baseline as it is.
+    pub fn settle_episodes(&mut self) {
+        let groups = self.responses.chunk_by_mut(|a, b| (a.batch, a.prompt_index) == (b.batch, b.prompt_index));
+        for group in groups.filter(|group| group[0].batch == 0) {
+            let episodes = group.iter().filter_map(|own| Some(&own.state.episode.as_ref()?.0));
+            let rewards = Vec::from_iter(episodes.filter(|own| own.end != EpisodeEnd::Unasked).map(|own| own.reward));
+            for own in group {
+                if let Some(trained) = episode::side_calls::omit(&own.state) {
+                    own.state = Rc::new(trained);
+                }
+                if own.state.tokens.is_empty()
+                    && let Some((episode @ Episode { end: EpisodeEnd::Unasked, .. }, _)) =
+                        &mut Rc::make_mut(&mut own.state).episode
+                {
+                    episode.reward = (1..)
+                        .zip(&rewards)
+                        .fold(0.0, |mean, (count, reward)| mean + (reward - mean) / f64::from(count));
+                }
             }
         }
     }
@@ -249,10 +306,14 @@ pub fn ages(call: RolloutCall, response: &Response, frame: &Frame) -> Vec<u32> {
     let stale = call.staleness();
     let turns = call.max_turns();
     let queued = call.queue(frame).first();
+    let episode = response.episode.as_ref();
     let age = |position: usize| {
         let turn = response.env_tokens.partition_point(|reply| reply.before <= position);
-        let slice = stale.slice_of(position, call.max_tokens).max(stale.slice_of(turn, turns));
+        let origin = episode.and_then(|episode| episode.origins.get(turn).copied());
+        let TurnOrigin { turn, omitted_tokens } = origin.unwrap_or(TurnOrigin { turn, omitted_tokens: 0 });
+        let slice = stale.slice_of(position + omitted_tokens, call.max_tokens).max(stale.slice_of(turn, turns));
         let sampled_in = queued.map_or(frame.iteration, |(batch, _)| batch.reached[stale.lookahead() - slice]);
+        let sampled_in = sampled_in.max(episode.and_then(|episode| episode.restarted_in).unwrap_or(0));
         (frame.iteration.saturating_sub(1) - sampled_in.saturating_sub(1 + stale.lag())) as u32
     };
     (0..response.tokens.len()).map(age).collect()

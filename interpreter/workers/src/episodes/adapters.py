@@ -38,6 +38,7 @@ class StepResult:
     truncated: bool = False
     # Beside each observation, the tool's result if that is a list.
     lists: list[Any] = field(default_factory=list)
+    metrics: dict[str, float] = field(default_factory=dict)
 
 
 class Adapter:
@@ -70,6 +71,9 @@ class Adapter:
         return [{"code": "D312", "message": message, "help": advice}] if untyped else []
 
     def close(self) -> None:
+        pass
+
+    def hold(self) -> None:
         pass
 
     def reset(self, arguments: Json, seed: int) -> str:
@@ -261,6 +265,13 @@ def number(reward: Any, source: str) -> float:
     if not hasattr(reward, "__float__") or not math.isfinite(reward):
         raise InterfaceError(f"`{source}` gave the reward {reprlib.repr(reward)}, not a finite number")
     return float(reward)
+
+
+def is_metric(value: Any) -> bool:
+    try:
+        return math.isfinite(value)
+    except (TypeError, ValueError, OverflowError):
+        return False
 
 
 def error(why: str) -> str:

@@ -3,13 +3,15 @@
 import hashlib
 import json
 import socket
-from typing import Any
+import time
 
 from adapters import Adapter, Json
 from agent_process import AgentProcess, client_variables, rewards
 from chat_api import ApiError, read_message, write_completion
 from chat_server import ChatServer, Exchange
-from failures import InterfaceError, received_signals
+from deliveries import Deliveries
+from failures import InterfaceError, exit_cause, printed_cause, received_signals
+from lazy_imports import Preloaded
 
 # Seconds between two checks whether the agent has exited.
 POLL_INTERVAL = 0.02
@@ -20,9 +22,11 @@ MAX_FORWARDED_REFUSALS, MAX_REFUSALS = 32, 2000
 class AgentAdapter(Adapter):
     has_state = True
 
-    def __init__(self, target: Json, function: Any, channel: socket.socket) -> None:
+    def __init__(self, target: Json, preloaded: Preloaded | None, channel: socket.socket) -> None:
         super().__init__([])
-        self.target, self.function, self.channel = target, function, channel
+        self.target = target
+        self.preloaded = preloaded
+        self.channel = channel
         self.episode: AgentEpisode | None = None
 
     def answer(self, request: Json) -> Json:
@@ -31,11 +35,20 @@ class AgentAdapter(Adapter):
             received_signals.clear()
             server = ChatServer()
             variables = client_variables(server.url, server.key) | {"RLHF_SEED": str(request["seed"])}
-            process = AgentProcess(self.target, self.function, request["arguments"], variables, [self.channel, server.socket])
+            process = AgentProcess(self.target, self.preloaded, request["arguments"], variables, [self.channel, server.socket])
             self.episode = AgentEpisode(self.target, server, process)
         else:
             self.episode.reply(request)
-        return self.episode.next_request()
+        found = self.episode.next_request()
+        if "request" not in found and (why := self.episode.server.rejection):
+            advice = "an agent that catches this error is trained on whatever it does then"
+            found["warnings"] = [{"code": "R410", "message": f"sent a request that was refused: {why}", "help": advice}]
+        return found
+
+    def hold(self) -> None:
+        """The rank has accepted the pending request."""
+        if self.episode and self.episode.pending:
+            self.episode.deliveries.hold(self.episode.pending)
 
     def close(self) -> None:
         if self.episode:
@@ -52,8 +65,7 @@ class AgentEpisode:
         self.turns: dict[bytes, list[int]] = {}
         # The thoughts in each turn's request and answer.
         self.thoughts: list[dict[int, int]] = []
-        # A request whose client timed out, with its answer. A retry gets that, so the timeout changes no token.
-        self.undelivered: tuple[Json, Json] | None = None
+        self.deliveries = Deliveries()
         # The rank's refusals since the last turn.
         self.refusals: list[Json] = []
 
@@ -63,38 +75,45 @@ class AgentEpisode:
             raise InterfaceError("it ended early when its episode was replayed")
         if answer["do"] == "refuse":
             self.refusals.append(answer)
-            exchange.refuse(ApiError(answer["message"], "messages", answer["code"]))
+            if exchange.client_state() == "open":
+                exchange.refuse(ApiError(answer["message"], "messages", answer["code"]))
+                exchange.close()
+            else:
+                self.deliveries.send(exchange, None)
         else:
-            completion = write_completion(exchange.chat, answer, len(self.roles))
+            completion = write_completion(exchange.body, exchange.chat, answer, len(self.roles))
             said = read_message(completion["choices"][0]["message"], "message", {})
             messages = [*exchange.chat["messages"], said]
-            self.turns.setdefault(digests(exchange.chat | {"messages": messages})[-1], []).append(len(self.roles))
+            if not exchange.chat["prompt_end"]:
+                self.turns.setdefault(digests(exchange.chat | {"messages": messages})[-1], []).append(len(self.roles))
             self.thoughts.append(thought_hashes(messages))
             self.roles.append(exchange.chat["role"])
             self.refusals.clear()
-            self.undelivered = (exchange.chat, completion) if exchange.is_abandoned() else None
-            exchange.complete(completion)
-        exchange.close()
+            self.deliveries.send(exchange, completion)
         self.pending = None
 
     def next_request(self) -> Json:
         """Waits until the agent asks for a completion, or ends."""
         result = None
-        while self.process and len(self.refusals) < MAX_REFUSALS:
+        # An agent that has exited may have left requests in the backlog.
+        while (self.process or self.server.has_requests()) and len(self.refusals) < MAX_REFUSALS:
+            if not self.server.has_requests():
+                self.deliveries.idle_at = time.monotonic()
             if not (exchange := self.server.accept(POLL_INTERVAL)):
-                if result := self.process.result():
+                if self.process and (result := self.process.result()):
                     self.process = None
-            elif self.undelivered and self.undelivered[0] == exchange.chat:
-                exchange.complete(self.undelivered[1])
-                exchange.close()
-                self.undelivered = None
+            elif self.deliveries.answer_retry(exchange) or not self.process:
+                continue
             elif len(self.refusals) >= MAX_FORWARDED_REFUSALS:
                 self.pending = exchange
                 self.reply(self.refusals[-1])
             else:
                 self.pending = exchange
-                return {"request": self.continuation(exchange.chat)}
+                return {"request": exchange.chat if exchange.chat["prompt_end"] else self.continuation(exchange.chat)}
+        is_void = self.deliveries.has_kept_waiting()
         self.close()
+        if is_void:
+            return failed("its client stopped waiting for an answer; give it a longer timeout, and let the agent wait for all its requests", "undelivered")
         return self.outcome(*result) if result else failed(f"{MAX_REFUSALS} requests were refused: {self.refusals[-1]['message']}")
 
     def continuation(self, chat: Json) -> Json:
@@ -107,27 +126,32 @@ class AgentEpisode:
                     return chat | {"continues": turn, "messages": chat["messages"][count:]}
         return chat
 
-    def outcome(self, code: int, line: str) -> Json:
+    def outcome(self, code: int, line: str, errors: str) -> Json:
         raised = json.loads(line) if code == 1 and line.endswith("}") and not self.target["command"] else None
         has_met_limit = self.refusals and self.refusals[-1]["code"] != "invalid_prompt"
-        if (raised.pop("is_refusal") if raised else code > 0) and has_met_limit:
+        # Some frameworks raise an error of their own, with the server's message.
+        quotes_limit = has_met_limit and raised and self.refusals[-1]["message"] in raised["what"]
+        if quotes_limit or has_met_limit and (raised["is_refusal"] if raised else code > 0):
             return {"done": True, "truncated": True}
         if raised:
             return {"error": raised}
         if code:
             how = f"was killed by signal {-code}" if code < 0 else f"ended with exit status {code}"
-            return failed(f"the agent {how}; its error output is in rewards.log")
+            return failed(f"the agent {how}; its error output is in rewards.log", printed_cause(errors) or exit_cause(code))
         try:
             found = rewards(json.loads(line) if line.startswith("{") else float(line), "the command") if self.target["is_scored"] else 0
         except ValueError:
             raise InterfaceError(f"the last line of its output is not a reward: {line[-80:]!r}") from None
         if not isinstance(found, dict):
             return {"done": True, "reward": found}
-        if missing := [role for role in self.roles if role not in found]:
+        if "score" in found and "score" not in self.roles:
+            return {"done": True, "reward": found.pop("score"), "metrics": found}
+        if missing := [role for role in self.roles if role not in found and role in (self.target["roles"] or self.roles)]:
             raise InterfaceError(f"it gave rewards for the roles {list(found)}, and none for the `model` {missing[0]!r} of its requests")
         return {"done": True, "role_rewards": found}
 
     def close(self) -> None:
+        self.deliveries.close()
         self.server.close()
         if self.process:
             self.process.kill()
@@ -149,5 +173,5 @@ def thought_hashes(messages: list[Json]) -> dict[int, int]:
     return {at: hash(message["reasoning_content"].strip()) for at, message in enumerate(messages) if "reasoning_content" in message}
 
 
-def failed(what: str) -> Json:
-    return {"error": {"what": what, "trace": "", "cause": "call"}}
+def failed(what: str, cause: str = "call") -> Json:
+    return {"error": {"what": what, "trace": "", "cause": cause}}

@@ -7,7 +7,6 @@ import asyncio
 import atexit
 import contextlib
 import gc
-import importlib
 import inspect
 import io
 import json
@@ -15,33 +14,29 @@ import os
 import signal
 import socket
 import sys
-import sysconfig
 import tempfile
-import threading
 import traceback
 from typing import Any, NoReturn
 
-from adapters import Json, awaited, load, number, seed_generators
-from failures import InterfaceError, exception_chain, failure
+from adapters import Json, awaited, is_metric, load, number, seed_generators
+from failures import MAX_MESSAGE, InterfaceError, exception_chain, failure
+from lazy_imports import Preloaded, can_fork
 
 MAX_RESULT_BYTES = 1 << 20
 # The address that clients get while an agent is preloaded. No request can be sent to it.
 NO_EPISODE_URL = "outside-an-episode://rlhf/v1"
 
 
-def can_fork() -> bool:
-    """Whether this process has no other thread that a fork would need. tqdm's only redraws progress bars."""
-    return sum(type(thread).__name__ != "TMonitor" for thread in threading.enumerate()) == 1 and sys.platform == "linux"
-
-
 def client_variables(url: str, key: str) -> dict[str, str]:
     direct = ",".join(filter(None, [os.environ.get("no_proxy") or os.environ.get("NO_PROXY"), "127.0.0.1"]))
     # The Agents SDK would upload its traces to OpenAI, with the episode's key.
     variables = {"OPENAI_AGENTS_DISABLE_TRACING": "1", "NO_PROXY": direct, "no_proxy": direct}
+    # DSPy's disk cache would answer with old weights. mini-swe-agent stops at a model without a price.
+    variables |= {"DSPY_CACHEDIR": os.devnull, "MSWEA_COST_TRACKING": "ignore_errors"}
     return variables | {"OPENAI_BASE_URL": url, "OPENAI_API_BASE": url, "OPENAI_API_KEY": key}
 
 
-def preload(target: Json) -> Any:
+def preload(target: Json) -> Preloaded | None:
     """Imports an agent's function before any episode, and checks that it takes the program's arguments."""
     if target["command"]:
         return None
@@ -52,21 +47,21 @@ def preload(target: Json) -> Any:
         signature.bind(**dict.fromkeys([*target["params"], *(target["args"] or {}), *{"seed"} & signature.parameters.keys()]))
     except TypeError as error:
         raise InterfaceError(f"an agent is a function that takes the arguments of its `env` by name: {error}") from None
-    if "openai" in sys.modules:
-        # The client imports these at its first request, which would be once per episode.
-        with contextlib.suppress(ImportError):
-            importlib.import_module("openai.resources.chat")
-    return function
+    return Preloaded(target["file"].partition(".")[0])
 
 
 class AgentProcess:
-    def __init__(self, target: Json, function: Any, arguments: Json, variables: dict[str, str], sockets: list[socket.socket]) -> None:
-        """`function` is None unless this process has imported it. The agent does not inherit `sockets`."""
+    def __init__(self, target: Json, preloaded: Preloaded | None, arguments: Json, variables: dict[str, str], sockets: list[socket.socket]) -> None:
+        """`preloaded` is None unless this process has imported the agent. The agent does not inherit `sockets`."""
         self.output = tempfile.TemporaryFile()  # noqa: SIM115
+        # A command's error output passes through a file, since its end tells the cause of a failure.
+        self.errors = tempfile.TemporaryFile() if target["command"] else None  # noqa: SIM115
+        self.logged = 0
+        self.last_errors = b""
         with tempfile.TemporaryFile() as given:
             given.write(json.dumps((target["args"] or {}) | arguments).encode() + b"\n")
             given.seek(0)
-            is_preloaded = bool(function) and can_fork()
+            preloaded = preloaded if can_fork() else None
             self.pid = os.fork()
             if self.pid:
                 return
@@ -74,22 +69,31 @@ class AgentProcess:
                 os.setpgid(0, 0)
                 os.dup2(given.fileno(), 0)
                 os.dup2(self.output.fileno(), 1)
+                if self.errors:
+                    os.dup2(self.errors.fileno(), 2)
                 os.environ.update(variables)
                 for own in sockets:
                     os.close(own.detach())
-                become_agent(target, is_preloaded)
+                become_agent(target, preloaded)
             except BaseException:  # noqa: BLE001 - the fork must not return into its worker's code
                 traceback.print_exc()
                 os._exit(127)
 
-    def result(self) -> tuple[int, str] | None:
-        """The exit code and the last line, once it has exited. What it has left running is killed."""
+    def result(self) -> tuple[int, str, str] | None:
+        """The exit code and the last lines of its output and its errors, once it has exited. What it has left running is killed."""
+        self.log_errors()
         if not os.waitid(os.P_PID, self.pid, os.WEXITED | os.WNOHANG | os.WNOWAIT):
             return None
         code = self.kill()
+        self.log_errors()
         with self.output:
             self.output.seek(max(0, self.output.seek(0, os.SEEK_END) - MAX_RESULT_BYTES))
-            return code, self.output.read().decode(errors="replace").strip().rpartition("\n")[2]
+            return code, last_line(self.output.read()), last_line(self.last_errors)
+
+    def log_errors(self) -> None:
+        while self.errors and (part := os.pread(self.errors.fileno(), MAX_RESULT_BYTES, self.logged)):
+            self.logged += os.write(2, part)
+            self.last_errors = (self.last_errors + part)[-MAX_MESSAGE:]
 
     def kill(self) -> int:
         with contextlib.suppress(OSError):
@@ -97,29 +101,19 @@ class AgentProcess:
         return os.waitstatus_to_exitcode(os.waitpid(self.pid, 0)[1])
 
 
-def become_agent(target: Json, is_preloaded: bool) -> NoReturn:
+def last_line(output: bytes) -> str:
+    return output.decode(errors="replace").strip().rpartition("\n")[2]
+
+
+def become_agent(target: Json, preloaded: Preloaded | None) -> NoReturn:
     if target["command"]:
         os.chdir(target["folder"] or ".")
         signal.signal(signal.SIGPIPE, signal.SIG_DFL)
         os.execvp("sh", ["sh", "-c", target["command"]])
-    if is_preloaded:
-        forget_own_modules(target["file"].partition(".")[0])
+    if preloaded:
+        preloaded.enter_episode()
         run_function(target)
     os.execv(sys.executable, [sys.executable, *sys.orig_argv[1:], "agent"])
-
-
-def forget_own_modules(package: str) -> None:
-    """Removes a package, and all that are not installed, from `sys.modules`. One with compiled code cannot be imported twice."""
-    own, compiled, stdlib = {package}, set(), sysconfig.get_path("stdlib")
-    for name, module in list(sys.modules.items()):
-        file = str(getattr(module, "__dict__", {}).get("__file__"))
-        if file.endswith(".so"):
-            compiled.add(name.partition(".")[0])
-        elif file.endswith(".py") and os.path.isabs(file) and "-packages/" not in file and not file.startswith(stdlib):
-            own.add(name.partition(".")[0])
-    own -= compiled | sys.stdlib_module_names | {"__main__"}
-    for name in [name for name in sys.modules if name.partition(".")[0] in own]:
-        del sys.modules[name]
 
 
 def run_function(target: Json) -> NoReturn:
@@ -162,5 +156,7 @@ def agent_failure(error: BaseException, path: str) -> Json:
 
 
 def rewards(found: Any, source: str) -> float | Json:
-    """A reward, or one for each role."""
+    """A reward, one for each role, or a `score` with the numbers beside it."""
+    if isinstance(found, dict) and "score" in found:
+        found = {name: x for name, x in found.items() if name == "score" or is_metric(x)}
     return {str(role): number(x, source) for role, x in found.items()} if isinstance(found, dict) else number(found, source)

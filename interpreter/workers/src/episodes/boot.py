@@ -1,4 +1,4 @@
-"""Loads the sources in the first argument as modules, and runs `main` of the last one."""
+"""Loads modules, and runs `main` of the last one. The first argument has their names, and the next ones their sources."""
 
 import sys
 
@@ -6,14 +6,13 @@ import sys
 if sys.path[:1] == [""]:
     del sys.path[0]
 
-import json
 from types import ModuleType
 
-sources = json.loads(sys.argv[1])
+sources = list(zip(sys.argv[1].split(","), sys.argv[2:], strict=False))
 for name, source in sources:
     module = sys.modules[name] = ModuleType(name)
     exec(compile(source, f"<rlhf {name}>", "exec"), vars(module))  # noqa: S102
 # The user's files may have the same names.
 for name, _ in sources:
     del sys.modules[name]
-module.main(*sys.argv[2:])
+module.main(*sys.argv[2 + len(sources) :])

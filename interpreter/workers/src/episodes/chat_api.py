@@ -8,23 +8,11 @@ from collections.abc import Iterator
 from typing import Any
 
 from adapters import Json
+from request_fields import MAX_NAME, REASONING, ignored_fields
 
 ROLES = {"system": "system", "developer": "system", "user": "user", "assistant": "assistant", "tool": "tool"}
-# Fields that the program decides, with the values that ask for nothing.
-IGNORED: Json = {
-    "temperature": [],
-    "top_p": [1],
-    "frequency_penalty": [0],
-    "presence_penalty": [0],
-    "logit_bias": [{}],
-    "logprobs": [False],
-    "response_format": [{"type": "text"}],
-    "tool_choice": ["auto", "none"],
-}
-# The names of a message's thought. A response has it under the first two.
-REASONING = ("reasoning_content", "reasoning", "thinking")
 MAX_DEPTH = 64
-MAX_STOPS, MAX_NAME = 16, 256
+MAX_STOPS = 16
 
 
 class ApiError(Exception):
@@ -82,18 +70,22 @@ def read_request(body: Any) -> Json:
     stop = field(body, "stop", str | list, [])
     stop = [stop] if isinstance(stop, str) else stop
     require(len(stop) <= MAX_STOPS and all(isinstance(s, str) and 0 < len(s) <= MAX_NAME for s in stop), "stop", "a few short strings")
-    field(body, "stream", bool, False)
+    for flag in ("stream", "parallel_tool_calls", "include_reasoning", "include_stop_str_in_output"):
+        field(body, flag, bool, None)
     field(body, "stream_options", dict, None)
+    variables = {"reasoning_effort": field(body, "reasoning_effort", str, None), "documents": field(body, "documents", list, None), "tools": tools}
+    closed = None if field(body, "add_generation_prompt", bool, True) else "closed"
     called: dict[str, str] = {}
     return {
         "role": body["model"],
         "continues": None,
         "messages": [read_message(message, f"messages[{at}]", called) for at, message in enumerate(messages)],
-        "variables": field(body, "chat_template_kwargs", dict, {}) | ({"tools": tools} if tools else {}),
+        "variables": field(body, "chat_template_kwargs", dict, {}) | {name: value for name, value in variables.items() if value},
         "calls_tools": bool(tools) and body.get("tool_choice") != "none",
         "max_tokens": limit and min(limit, sys.maxsize),
         "stop": stop,
-        "ignored": {name: body[name] for name, neutral in IGNORED.items() if body.get(name) not in (None, *neutral)},
+        "ignored": ignored_fields(body),
+        "prompt_end": "continued" if field(body, "continue_final_message", bool, False) else closed,
     }
 
 
@@ -124,14 +116,16 @@ def read_message(message: Any, path: str, called: dict[str, str]) -> Json:
     return found
 
 
-def write_completion(request: Json, answer: Json, turn: int) -> Json:
-    """The response to a request, from the rank's `Completion`."""
+def write_completion(body: Json, request: Json, answer: Json, turn: int) -> Json:
+    """The response to a request and its body, from the rank's `Completion`."""
     text = answer["message"]["content"]
-    text = text[: min((text.index(stop) for stop in request["stop"] if stop in text), default=None)]
+    keeps_stop = bool(body.get("include_stop_str_in_output"))
+    text = text[: min((text.index(stop) + keeps_stop * len(stop) for stop in request["stop"] if stop in text), default=None)]
     message, reason = {"role": "assistant", "content": text, "refusal": None}, "stop" if answer["finished"] else "length"
-    if thought := answer["message"].get("reasoning_content"):
+    if (thought := answer["message"].get("reasoning_content")) and body.get("include_reasoning") is not False:
         message |= dict.fromkeys(REASONING[:2], thought)
-    for at, call in enumerate(answer["message"].get("tool_calls", [])):
+    # As in vLLM, a request for a single call gets the first.
+    for at, call in enumerate(answer["message"].get("tool_calls", [])[: 1 if body.get("parallel_tool_calls") is False else None]):
         # Ids are unique in an episode, and have the nine characters that Mistral's templates require.
         own = f"c{turn:05}{at:03}" if call["id"].startswith("call") else call["id"]
         function = call["function"] | {"arguments": json.dumps(call["function"]["arguments"], ensure_ascii=False)}

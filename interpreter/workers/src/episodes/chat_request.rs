@@ -19,8 +19,20 @@ pub struct ChatRequest {
     pub calls_tools: bool,
     pub max_tokens: Option<usize>,
     pub stop: Vec<String>,
-    /// The sampling fields that it sets, which are the program's to decide.
+    /// The fields that are neither followed nor known to be harmless.
     pub ignored: Map<String, Json>,
+    /// Present if its prompt does not open a new turn.
+    pub prompt_end: Option<PromptEnd>,
+}
+
+/// The end of a prompt without the generation prompt.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum PromptEnd {
+    /// After the last message.
+    Closed,
+    /// Within the last message.
+    Continued,
 }
 
 /// The model's answer to a request.

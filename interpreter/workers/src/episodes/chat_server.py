@@ -2,14 +2,19 @@
 
 import contextlib
 import json
+import math
 import secrets
 import selectors
 import socket
+import struct
 from http.server import BaseHTTPRequestHandler
+from typing import Literal
 from urllib.parse import unquote
 
 from adapters import Json
 from chat_api import ApiError, chunks, parse_json, read_request
+from failures import EXHAUSTED
+from responses_api import ResponseStore, events
 
 MAX_BODY_BYTES = 16 << 20
 # Seconds for which a client may stall within a request.
@@ -25,10 +30,16 @@ class ChatServer:
         # Clients open connections before they need them, so one is read only when it has data.
         self.waiting = selectors.PollSelector()
         self.waiting.register(self.socket, selectors.EVENT_READ, self.socket)
+        self.responses = ResponseStore()
+        # The reason for which the first malformed or unsupported request was refused.
+        self.rejection = ""
 
     def close(self) -> None:
         for key in list(self.waiting.get_map().values()):
             self.waiting.unregister(key.fd).data.close()
+
+    def has_requests(self) -> bool:
+        return bool(self.waiting.select(0))
 
     def accept(self, seconds: float) -> "Exchange | None":
         """The next request, if it comes in time and asks for a completion. Any other is answered here."""
@@ -39,10 +50,12 @@ class ChatServer:
                 self.waiting.register(connection, selectors.EVENT_READ, connection)
             if not (connections := [own for own in ready if own is not self.socket]):
                 return None
-            exchange = Exchange(self.waiting.unregister(connections[0]).data, self.key)
-        except OSError:
+            exchange = Exchange(self.waiting.unregister(connections[0]).data, self)
+        except OSError as error:
+            if error.errno in EXHAUSTED:
+                raise
             return None
-        if exchange.chat and not exchange.is_abandoned():
+        if exchange.chat:
             return exchange
         exchange.close()
         return None
@@ -53,30 +66,63 @@ class Exchange(BaseHTTPRequestHandler):
 
     protocol_version, timeout = "HTTP/1.1", READ_TIMEOUT
 
-    def __init__(self, connection: socket.socket, key: str) -> None:
-        self.request, self.key = connection, key
+    def __init__(self, connection: socket.socket, owner: ChatServer) -> None:
+        self.request = connection
+        self.owner = owner
+        # The body as that of a chat completion, and as it came if that was to the Responses API.
         self.body: Json = {}
+        self.responses_body: Json = {}
+        self.has_headers = False
+        self.is_reset = False
         self.chat: Json = {}
         self.setup()
         self.handle_one_request()
 
     def complete(self, completion: Json) -> None:
-        if self.body.get("stream"):
-            events = [*map(json.dumps, chunks(completion, self.body.get("stream_options") or {})), "[DONE]"]
-            self.respond(200, "".join(f"data: {event}\n\n" for event in events), "text/event-stream")
+        if self.responses_body:
+            completion = self.owner.responses.response(self.responses_body, completion)
+        if not self.body.get("stream"):
+            text = json.dumps(completion)
+        elif self.responses_body:
+            text = "".join(f"event: {event['type']}\ndata: {json.dumps(event)}\n\n" for event in events(completion))
         else:
-            self.respond(200, json.dumps(completion))
+            parts = [*map(json.dumps, chunks(completion, self.body.get("stream_options") or {})), "[DONE]"]
+            text = "".join(f"data: {part}\n\n" for part in parts)
+        self.respond(200, text)
+        with contextlib.suppress(OSError):
+            self.connection.shutdown(socket.SHUT_WR)
+
+    def keep_waiting(self) -> None:
+        """Sends what a client skips, which restarts its read timeout. The request can no longer be refused."""
+        if self.client_state() != "open":
+            return
+        with contextlib.suppress(OSError):
+            self.send_headers(200, {})
+            self.wfile.write(b":\n" if self.body.get("stream") else b" ")
 
     def refuse(self, error: ApiError) -> None:
         self.respond(error.status, json.dumps(error.body))
 
-    def is_abandoned(self) -> bool:
-        """Whether the client has closed the connection, as it does at its timeout."""
+    def seconds_waited(self) -> float:
+        """The time from a request until its client closed the connection, if Linux tells it."""
+        with contextlib.suppress(AttributeError, OSError, struct.error):
+            info = self.connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 64)
+            # `tcpi_last_data_recv` and `tcpi_last_ack_recv`, in milliseconds. Some sandboxes leave them 0.
+            since_request, since_close = struct.unpack_from("II", info, 52)
+            if since_request and not self.has_headers and self.client_state() == "closed":
+                return float(since_request - since_close) / 1000
+        return math.inf
+
+    def client_state(self) -> Literal["open", "closed", "reset"]:
+        """A client that closes its connection with unread data resets it."""
+        self.is_reset = self.is_reset or bool(self.connection.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR))
+        if self.is_reset:
+            return "reset"
         self.connection.settimeout(0)
         try:
-            return not self.connection.recv(1, socket.MSG_PEEK)
+            return "open" if self.connection.recv(1, socket.MSG_PEEK) else "closed"
         except OSError as error:
-            return not isinstance(error, BlockingIOError)
+            return "open" if isinstance(error, BlockingIOError) else "reset"
         finally:
             self.connection.settimeout(READ_TIMEOUT)
 
@@ -88,28 +134,32 @@ class Exchange(BaseHTTPRequestHandler):
         try:
             self.route(self.read_body())
         except ApiError as error:
+            if self.command == "POST":
+                self.owner.rejection = self.owner.rejection or error.body["error"]["message"] or ""
             self.refuse(error)
 
     do_GET = do_POST
 
     def route(self, body: bytes) -> None:
-        if not secrets.compare_digest(self.headers.get("Authorization", "").encode(), f"Bearer {self.key}".encode()):
+        if not secrets.compare_digest(self.headers.get("Authorization", "").encode(), f"Bearer {self.owner.key}".encode()):
             raise ApiError("Incorrect API key: each episode has its own, in OPENAI_API_KEY.", code="invalid_api_key", status=401)
         model = {"id": "policy", "object": "model", "created": 0, "owned_by": "rlhf"}
         match self.command, [part for part in self.path.partition("?")[0].split("/") if part]:
-            case "POST", ["v1", "chat", "completions"]:
+            case "POST", ["v1", "chat", "completions" as api] | ["v1", "responses" as api]:
                 try:
                     self.body = parse_json(body)
                 except ValueError as error:
                     raise ApiError(f"The body is not valid JSON: {error}.") from None
+                if api == "responses":
+                    self.responses_body = self.body
+                    self.body = self.owner.responses.chat_body(self.body)
                 self.chat = read_request(self.body)
             case "GET", ["v1", "models"]:
                 self.respond(200, json.dumps({"object": "list", "data": [model]}))
             case "GET", ["v1", "models", *name]:
                 self.respond(200, json.dumps(model | {"id": unquote("/".join(name))}))
             case _:
-                hint = 'With the Agents SDK, call set_default_openai_api("chat_completions").'
-                raise ApiError(f"Only POST /v1/chat/completions and GET /v1/models are served. {hint}", code="unknown_url", status=404)
+                raise ApiError("Only POST /v1/chat/completions, POST /v1/responses and GET /v1/models are served.", code="unknown_url", status=404)
 
     def read_body(self) -> bytes:
         """Reads all of the body, even one that is too large: a client that cannot finish sending sees no response."""
@@ -130,13 +180,19 @@ class Exchange(BaseHTTPRequestHandler):
             raise ApiError(f"The body exceeds {MAX_BODY_BYTES >> 20} MiB.", code="request_too_large", status=413)
         return bytes(body)
 
-    def respond(self, status: int, text: str, kind: str = "application/json") -> None:
+    def respond(self, status: int, text: str) -> None:
         with contextlib.suppress(OSError):
+            self.send_headers(status, {"Content-Length": str(len(text))})
+            self.wfile.write(text.encode())
+
+    def send_headers(self, status: int, headers: dict[str, str]) -> None:
+        if not self.has_headers:
+            self.has_headers = True
+            kind = "text/event-stream" if status == 200 and self.body.get("stream") else "application/json"
             self.send_response(status)
-            for name, value in ("Content-Type", kind), ("Content-Length", str(len(text))), ("Connection", "close"):
+            for name, value in (headers | {"Content-Type": kind, "Connection": "close"}).items():
                 self.send_header(name, value)
             self.end_headers()
-            self.wfile.write(text.encode())
 
     def send_error(self, code: int, message: str | None = None, explain: str | None = None) -> None:
         self.refuse(ApiError(message or "Malformed HTTP request.", status=code if code < 500 else 400))

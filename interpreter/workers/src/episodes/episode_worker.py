@@ -9,10 +9,11 @@ import socket
 import traceback
 from typing import Any, NoReturn
 
-from adapters import Adapter, Json, StepResult, adapter_for, load, seed_generators
+from adapters import Adapter, Json, StepResult, adapter_for, seed_generators
 from agent import AgentAdapter
 from failures import check_signals, failure, received_signals, survive_job_signals
 from openenv_client import OpenEnvAdapter
+from trl_environment import ScoredAdapter, ScoredSource, load_environment
 
 # Maximum characters of an observation: more than any context holds.
 MAX_CHARS = 8 << 20
@@ -38,18 +39,23 @@ def work(channel: socket.socket, target: Json, source: Any) -> NoReturn:
     try:
         survive_job_signals()
         received_signals.clear()
-        asyncio.set_event_loop(asyncio.new_event_loop())
+        if not target["is_agent"]:
+            asyncio.set_event_loop(asyncio.new_event_loop())
         if target["is_agent"]:
             adapter = AgentAdapter(target, source, channel)
         elif target["url"]:
             adapter = OpenEnvAdapter(target["url"], target["secrets"], target["show"])
         else:
-            adapter = adapter_for(load(target) if source is None else source, target)
+            source = load_environment(target) if source is None else source
+            adapter = ScoredAdapter(source, target) if isinstance(source, ScoredSource) else adapter_for(source, target)
         if adapter.closes:
             signal.signal(signal.SIGHUP, stop)
         send(channel, {"ready": True, "closes": adapter.closes})
-        for request in channel.makefile("rb"):
-            found = answer(adapter, json.loads(request))
+        for request in map(json.loads, channel.makefile("rb")):
+            if request["do"] == "hold":
+                adapter.hold()
+                continue
+            found = answer(adapter, request)
             if os.getpid() != own:  # A tool has forked, and this is its child.
                 break
             check_signals()
@@ -85,6 +91,8 @@ def answer(adapter: Adapter, request: Json) -> Json:
     elif request["do"] == "turn":
         adapter.is_last_try = request["is_last_try"]
         found = adapter.turn(request["text"], request["calls"])
+    elif isinstance(adapter, ScoredAdapter):
+        found = adapter.score(request)
     else:
         found = StepResult([], adapter.final_reward())
     return dataclasses.asdict(found) | {"observations": [text[:MAX_CHARS] for text in found.observations], "warnings": warnings}

@@ -1,6 +1,8 @@
 //! Environments: the user's tools, classes and servers, with one worker process per open episode.
 
+mod admission;
 mod chat_request;
+mod failed;
 mod replay;
 mod supervisor;
 
@@ -17,11 +19,14 @@ use rlhf_text::tool_calls::ToolCall;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value as Json, json};
 
+use crate::cause::Cause;
 use crate::failure::Failure;
 use crate::failure_counts::FailureCounts;
 use crate::reward::{Python, interrupted, keep_answer, outage};
 use crate::service::outage::Outage;
-pub use chat_request::{ChatRequest, Completion, Refusal};
+use admission::Admission;
+pub use chat_request::{ChatRequest, Completion, PromptEnd, Refusal};
+pub use failed::EpisodeFailure;
 pub use replay::EpisodeLog;
 use replay::{Action, Slot};
 use supervisor::Supervisor;
@@ -40,6 +45,8 @@ pub enum Request {
     Complete(Completion),
     /// The error with which an agent's request is answered.
     Refuse { code: Refusal, message: String },
+    /// As `Reward`, with the arguments of reward functions over `environments`.
+    Score { prompts: Json, completions: Json, completion_ids: Vec<u32> },
 }
 
 /// An environment's result for a request.
@@ -58,11 +65,10 @@ pub struct StepResult {
     /// Beside each observation, the tool's result if that is a list. A log has only the observations.
     #[serde(skip_serializing)]
     pub lists: Vec<Option<Json>>,
+    /// The numbers that come with a final reward.
+    #[serde(skip_serializing)]
+    pub metrics: BTreeMap<String, f64>,
 }
-
-/// The failure of a request.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct EpisodeFailure(Failure);
 
 /// An episode's id with the result of its request.
 pub type EpisodeResult = (usize, std::result::Result<StepResult, EpisodeFailure>);
@@ -96,18 +102,7 @@ pub struct Environment {
     probe: Option<Arc<EpisodeLog>>,
     outage: Outage,
     counts: FailureCounts,
-}
-
-impl EpisodeFailure {
-    /// Whether a [restored](Environment::restore) episode could not be brought back to its state.
-    pub fn is_divergence(&self) -> bool {
-        self.0.what == replay::DIVERGED
-    }
-
-    /// A short description.
-    pub fn what(&self) -> &str {
-        &self.0.what
-    }
+    admission: Admission,
 }
 
 impl Environment {
@@ -128,6 +123,7 @@ impl Environment {
             probe: None,
             outage: outage(declared),
             counts: FailureCounts::default(),
+            admission: Admission::default(),
         })
     }
 
@@ -149,10 +145,27 @@ impl Environment {
         slot.map_or(vec![], |slot| slot.played.clone())
     }
 
+    /// Marks an episode as paused until it is [restored](Environment::restore). On a full machine it may lose its worker meanwhile.
+    pub fn suspend(&mut self, episode: usize) {
+        if let Some(slot) = self.open_slot(episode) {
+            slot.is_suspended = true;
+        }
+    }
+
+    /// Tells an agent's server that its request will be answered, so that it can keep the client waiting.
+    pub fn accept(&mut self, episode: usize) {
+        self.supervisor.send(&json!({ "slot": self.slot(Some(episode)), "do": "hold" }));
+    }
+
+    /// Takes the causes for which an open episode was replayed.
+    pub fn take_retried(&mut self, episode: usize) -> BTreeSet<Cause> {
+        self.open_slot(episode).map(|slot| std::mem::take(&mut slot.retried)).unwrap_or_default()
+    }
+
     /// Reopens an episode of an earlier start, unless it is open. Its log is replayed before its next request.
     pub fn restore(&mut self, episode: usize, log: EpisodeLog) {
         let slot = self.claim(episode);
-        self.slots[slot].get_or_insert_with(|| Slot::restored(episode, log));
+        self.slots[slot].get_or_insert_with(|| Slot::restored(episode, log)).is_suspended = false;
     }
 
     /// Frees the slot of a finished episode.
@@ -173,6 +186,7 @@ impl Environment {
                 self.paused.remove(&slot);
                 self.send(slot);
             }
+            self.admit();
             if !self.paused.is_empty() || !self.in_flight.is_empty() && self.declared.timeout.is_some() {
                 advance();
             }
@@ -195,44 +209,12 @@ impl Environment {
                     for slot in self.in_flight.clone() {
                         results.extend(self.on_reply(slot, Err(failure.clone()))?);
                     }
+                    self.admission.live.clear();
                     let (rewards, base, python) = &self.restart;
                     self.supervisor = Supervisor::start(&self.declared, *rewards, base, python)?.0;
                 }
             }
         }
-    }
-
-    /// The `otherwise` reward of an episode that failed at `place`; R406 if the program has none.
-    pub fn otherwise(&self, place: &str, failed: &EpisodeFailure) -> Result<f64> {
-        let help = "`otherwise: 0` would give such an episode a reward and let the run continue";
-        self.declared
-            .otherwise
-            .as_ref()
-            .and_then(|value| value.number())
-            .ok_or_else(|| Box::new(self.diagnostic(place, failed, help)))
-    }
-
-    /// Records a batch of `episodes` episodes with their failures. R406 is a warning the 1st, 2nd, 4th… time, and an error if no
-    /// episode has ever succeeded, or none in several consecutive batches.
-    pub fn check_failures(
-        &mut self,
-        failures: &[(String, EpisodeFailure)],
-        episodes: usize,
-    ) -> Result<Option<Diagnostic>> {
-        self.counts.add(episodes, episodes - failures.len(), failures.len());
-        let Some((place, first)) = failures.first() else {
-            return Ok(None);
-        };
-        let all = self.counts.without_success().filter(|_| self.has_state);
-        let all = all.map(|n| format!("all {n} episodes so far"));
-        if let Some(all) = all.or(self.counts.long_streak().map(|n| format!("all episodes of {n} batches in a row"))) {
-            let help = format!("{all} have failed; the model cannot learn from `otherwise` alone");
-            return Err(Box::new(self.diagnostic(place, first, &help)));
-        }
-        let then =
-            if self.has_state { "they ended with the reward of `otherwise`" } else { "the model was shown the error" };
-        let help = format!("{} of {episodes} episodes had a failure; {then}", failures.len());
-        Ok(self.counts.is_warning_due().then(|| self.diagnostic(place, first, &help)))
     }
 
     /// The slot of an episode, which for a new one is free.
@@ -247,8 +229,37 @@ impl Environment {
         self.slots.iter().position(|slot| slot.as_ref().map(|slot| slot.episode) == episode)
     }
 
+    fn open_slot(&mut self, episode: usize) -> Option<&mut Slot> {
+        self.slot(Some(episode)).and_then(|slot| self.slots[slot].as_mut())
+    }
+
+    /// Gives workers to the slots that wait for one. At the limit, idle workers make room, and then those of paused episodes.
+    fn admit(&mut self) {
+        while let Some(&next) = self.admission.waiting.front() {
+            if self.admission.has_room() {
+                self.admission.live.extend(self.admission.waiting.pop_front());
+                self.send(next);
+                continue;
+            }
+            let spare =
+                self.admission.live.iter().filter(|at| self.slots[**at].as_ref().is_none_or(|slot| slot.is_suspended));
+            let Some(&retired) = spare.min_by_key(|at| self.slots[**at].as_ref().map(|slot| slot.played.len())) else {
+                return;
+            };
+            if let Some(slot) = &mut self.slots[retired] {
+                slot.is_restored = true;
+            }
+            self.admission.live.remove(&retired);
+            self.supervisor.send(&json!({ "slot": retired, "do": "retire" }));
+        }
+    }
+
     fn send(&mut self, slot: usize) {
-        let Some(mut message) = self.slots[slot].as_mut().map(Slot::request) else {
+        if !self.admission.live.contains(&slot) {
+            self.admission.waiting.push_back(slot);
+            return self.admit();
+        }
+        let Some(mut message) = self.slots[slot].as_mut().map(|slot| slot.request(&self.outage)) else {
             return;
         };
         if let Some(text) = message.get_mut("text").filter(|_| self.declared.reads_answers()) {
@@ -280,17 +291,26 @@ impl Environment {
         if answer.is_err() && is_stopping() {
             return Err(interrupted(&self.declared));
         }
+        if let Err(failure) = &answer {
+            self.admission.live.remove(&index);
+            if failure.cause == Cause::Exhausted && self.admission.shrink() {
+                let message =
+                    format!("the machine has no room for all episodes of `{}`: {}", self.declared.name, failure.what);
+                let help = "fewer now run at a time; set `workers:`, or raise the limits on processes and open files";
+                rlhf_base::progress::warn(Diagnostic::warning("R412", self.declared.span, message).help(help));
+            }
+            if failure.cause == Cause::Exhausted && !self.admission.live.is_empty() {
+                slot.make_room();
+                self.paused.insert(index, Instant::now() + admission::BACKOFF);
+                return Ok(None);
+            }
+        }
         Ok(match slot.on_reply(answer, self.probe.as_ref(), &self.outage)? {
-            Action::Done(result) => Some((slot.episode, result.map_err(EpisodeFailure))),
+            Action::Done(result) => Some((slot.episode, result)),
             Action::Send(time) => {
                 self.paused.insert(index, time);
                 None
             }
         })
-    }
-
-    fn diagnostic(&self, place: &str, EpisodeFailure(failure): &EpisodeFailure, help: &str) -> Diagnostic {
-        let message = format!("`{}` failed on {place}: {}", self.declared.name, failure.summary());
-        Diagnostic::error("R406", self.declared.span, message).help(format!("{}\n{help}", failure.trace()).trim_start())
     }
 }

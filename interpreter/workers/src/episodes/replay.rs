@@ -2,14 +2,16 @@
 //!
 //! After a failure the slot first replays the probe, an earlier successful episode. If that succeeds again, the failure is the
 //! episode's own. If not, the slot waits, replays the episode up to the failed request, and retries that request.
+//! An episode whose replay differs is lost, and its caller starts it again.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use rlhf_base::Result;
 use serde_json::Value as Json;
 
-use super::StepResult;
+use super::{EpisodeFailure, StepResult};
 use crate::cause::Cause;
 use crate::failure::Failure;
 use crate::reward::retry::TRIES;
@@ -18,18 +20,19 @@ use crate::service::outage::Outage;
 /// Requests with their results, from `reset` on.
 pub type EpisodeLog = Vec<(Json, StepResult)>;
 
-/// The failure of a restored episode whose replay differs from its log.
-pub(super) const DIVERGED: &str = "it replied differently when its paused episode was replayed";
-
 /// The state of an open episode.
 pub(super) struct Slot {
     pub episode: usize,
     pub played: EpisodeLog,
     pub has_failed: bool,
+    /// Whether it waits for a later sampling round.
+    pub is_suspended: bool,
+    /// The causes of its replays.
+    pub retried: BTreeSet<Cause>,
     /// Whether a new worker needs the earlier requests.
     has_state: bool,
     /// Whether no worker has seen `played` yet.
-    is_restored: bool,
+    pub is_restored: bool,
     /// The episode's pending request.
     request: Json,
     phase: Phase,
@@ -53,7 +56,7 @@ pub(super) enum Action {
     /// Send [`Slot::request`], not before this time.
     Send(Instant),
     /// The pending request has this result.
-    Done(std::result::Result<StepResult, Failure>),
+    Done(std::result::Result<StepResult, EpisodeFailure>),
 }
 
 impl Slot {
@@ -62,6 +65,8 @@ impl Slot {
             episode,
             played: vec![],
             has_failed: false,
+            is_suspended: false,
+            retried: BTreeSet::new(),
             has_state,
             is_restored: false,
             request: Json::Null,
@@ -89,12 +94,12 @@ impl Slot {
     }
 
     /// The request to send now.
-    pub fn request(&mut self) -> Json {
+    pub fn request(&mut self, outage: &Outage) -> Json {
         match &self.phase {
             Phase::Probe(probe, at) => probe[*at].0.clone(),
             Phase::Replay(at) => self.played[*at].0.clone(),
             Phase::Live => {
-                self.request["is_last_try"] = (self.tries + 1 >= TRIES).into();
+                self.request["is_last_try"] = (self.tries + 1 >= outage.max_tries(TRIES)).into();
                 let request = self.request.clone();
                 // A server's seeding is tested only once.
                 self.request["is_first"] = false.into();
@@ -103,7 +108,7 @@ impl Slot {
         }
     }
 
-    /// Handles the worker's reply. R403 if an outage lasts too long, or a replay diverges from the episode.
+    /// Handles the worker's reply. R403 if an outage lasts too long.
     pub fn on_reply(
         &mut self,
         answer: std::result::Result<StepResult, Failure>,
@@ -114,17 +119,38 @@ impl Slot {
         match (std::mem::replace(&mut self.phase, Phase::Live), answer) {
             (Phase::Live, Ok(outcome)) => {
                 outage.end();
+                if self.failure.as_ref().is_some_and(|failure| failure.cause == Cause::Transient)
+                    && self.request["is_last_try"] == false
+                {
+                    outage.mark_flaky();
+                }
                 self.played.push((self.request.take(), logged(&outcome)));
                 Ok(Action::Done(Ok(outcome)))
             }
-            (Phase::Replay(at), Ok(outcome)) if logged(&outcome) == self.played[at].1 => {
+            (Phase::Replay(at), Ok(outcome)) if logged(&outcome) == logged(&self.played[at].1) => {
                 self.replay_from(at + 1);
                 Ok(now)
             }
-            (Phase::Replay(_), Ok(_)) => self.diverged(outage),
+            (Phase::Replay(_), Ok(_)) => Ok(self.lose()),
+            // The same request has succeeded before, as a `mkdir` does only once.
+            (Phase::Replay(_), Err(failure)) if failure.cause < Cause::Transient && self.failure.is_none() => {
+                self.failure = Some(Failure { cause: Cause::Diverged, ..failure });
+                Ok(self.lose())
+            }
+            (Phase::Replay(_), Err(failure))
+                if failure.cause < Cause::Transient && self.retried.last() >= Some(&Cause::Transient) =>
+            {
+                Ok(self.lose())
+            }
+            (Phase::Replay(_), Err(failure)) if failure.cause == Cause::Transient => {
+                outage.mark_flaky();
+                self.retried.insert(failure.cause);
+                self.replay_from(0);
+                self.wait(&failure, outage)
+            }
             (Phase::Probe(probe, at), Ok(outcome)) => {
                 // The recorded answers do not fit an agent that asks something else.
-                let has_ended = outcome.done || outcome.truncated || outcome.request != probe[at].1.request;
+                let has_ended = outcome.done || outcome.truncated || logged(&outcome).request != probe[at].1.request;
                 if at + 1 < probe.len() && !has_ended {
                     self.phase = Phase::Probe(probe, at + 1);
                     return Ok(now);
@@ -133,17 +159,23 @@ impl Slot {
                 Ok(self.count_try(outage))
             }
             (Phase::Probe(played, _), Err(failure)) => {
+                if failure.cause == Cause::Transient {
+                    outage.mark_flaky();
+                }
                 self.phase = Phase::Probe(probe.cloned().unwrap_or(played), 0);
                 self.wait(&failure, outage)
             }
             (_, Err(failure)) => {
                 self.failure = Some(failure.clone());
+                self.retried.extend(Some(failure.cause).filter(|cause| *cause >= Cause::Transient));
                 match (failure.cause, probe) {
-                    (Cause::Unavailable, _) => {
+                    (cause, _) if cause.is_outage() => {
                         self.replay_from(0);
                         self.wait(&failure, outage)
                     }
-                    (Cause::Result, _) | (_, None) => Ok(self.count_try(outage)),
+                    (Cause::Result | Cause::Undelivered, _) | (_, None) => Ok(self.count_try(outage)),
+                    // At a flaky service, only the last tries are worth a probe.
+                    (Cause::Transient, _) if self.tries + TRIES < outage.max_tries(TRIES) => Ok(self.count_try(outage)),
                     (_, Some(probe)) => {
                         self.phase = Phase::Probe(probe.clone(), 0);
                         Ok(now)
@@ -151,6 +183,13 @@ impl Slot {
                 }
             }
         }
+    }
+
+    /// Prepares for a new worker, after the machine had no room for this one beside the others.
+    pub fn make_room(&mut self) {
+        self.retried.insert(Cause::Exhausted);
+        self.phase = Phase::Live;
+        self.replay_from(0);
     }
 
     fn replay_from(&mut self, at: usize) {
@@ -169,43 +208,40 @@ impl Slot {
     fn count_try(&mut self, outage: &Outage) -> Action {
         self.tries += 1;
         let needed = match self.failure.as_ref().map(|failure| failure.cause) {
-            Some(Cause::Transient) => TRIES,
+            Some(Cause::Transient) => outage.max_tries(TRIES),
+            Some(Cause::Undelivered) if self.tries >= TRIES => return self.lose(),
+            Some(Cause::Undelivered) => TRIES,
             _ if self.pauses > 0 => 2,
             _ => 1,
         };
         if self.tries >= needed {
-            return self.fail();
+            self.has_failed = true;
+            return Action::Done(Err(EpisodeFailure {
+                failure: self.failure.take().unwrap_or_default(),
+                is_lost: false,
+            }));
         }
         self.replay_from(0);
-        Action::Send(Instant::now() + outage.pause(self.tries - 1))
+        Action::Send(Instant::now() + outage.pause((self.tries - 1).min(TRIES)))
     }
 
-    /// Handles a diverged replay: the environment ignores its seed. One probe failure may be chance; more are an outage.
-    fn diverged(&mut self, outage: &Outage) -> Result<Action> {
-        match &self.failure {
-            Some(failure) if failure.cause == Cause::Unavailable || self.pauses >= TRIES => {
-                let mut error = outage.error(&failure.summary());
-                error.help = Some(
-                    "it is back, but replayed an open episode differently; resume the run. With an \
-                    environment that is deterministic given its seed, the run continues automatically"
-                        .into(),
-                );
-                Err(error)
-            }
-            _ => {
-                self.failure.get_or_insert_with(|| Failure::plain(DIVERGED.into()));
-                Ok(self.fail())
-            }
+    /// Gives up an episode whose state cannot be restored. One probe failure may be chance; more are an outage.
+    fn lose(&mut self) -> Action {
+        let diverged = || Failure::new(Cause::Diverged, "it replied differently when its episode was replayed".into());
+        let mut failure = self.failure.take().unwrap_or_else(diverged);
+        if self.pauses >= TRIES {
+            failure.cause = failure.cause.max(Cause::Unavailable);
         }
-    }
-
-    fn fail(&mut self) -> Action {
         self.has_failed = true;
-        Action::Done(Err(self.failure.take().unwrap_or_default()))
+        Action::Done(Err(EpisodeFailure { failure, is_lost: true }))
     }
 }
 
 /// A result as a log has it.
 fn logged(result: &StepResult) -> StepResult {
-    StepResult { lists: vec![], ..result.clone() }
+    let mut logged = StepResult { lists: vec![], ..result.clone() };
+    if let Some(request) = &mut logged.request {
+        request.ignored.clear();
+    }
+    logged
 }

@@ -6,6 +6,7 @@ has started some, each worker imports for itself.
 """
 
 import contextlib
+import gc
 import json
 import math
 import os
@@ -18,15 +19,21 @@ import time
 from dataclasses import dataclass, field
 from typing import Any
 
-from adapters import Json, load
-from agent_process import can_fork, preload, run_function
+from adapters import Json
+from agent_process import preload, run_function
 from episode_worker import send, work
-from failures import InterfaceError, failure, survive_job_signals
+from failures import InterfaceError, exit_cause, failure, survive_job_signals
 from guard import POLL_INTERVAL, descendants, guard
+from lazy_imports import Preloaded, can_fork
+from trl_environment import load_environment
 from user_code import take_socket
 
 # Size limit of a reply in bytes.
 MAX_REPLY_BYTES = 64 << 20
+# Seconds for which other episodes wait for an agent's first request, by which it has imported most of what it needs.
+FIRST_REQUEST_SECONDS = 10
+# A round of the loop that takes longer was suspended or busy, which does not count against the workers.
+STALL_SECONDS = 1
 
 
 @dataclass
@@ -43,6 +50,8 @@ class Worker:
     is_new: bool = True
     # Whether its environment has `close`, which gets time before the worker is killed.
     closes: bool = False
+    # Whether the supervisor has imported more since it was forked.
+    is_outdated: bool = False
 
 
 class Supervisor:
@@ -53,6 +62,9 @@ class Supervisor:
         self.closing: list[tuple[Worker, list[int]]] = []
         self.events = selectors.PollSelector()
         self.events.register(channel, selectors.EVENT_READ)
+        # The episodes that wait for the first one, and until when. None before that has begun.
+        self.deferred: list[Json] = []
+        self.defer_until: float | None = None if isinstance(source, Preloaded) and can_fork() else 0
 
     def serve(self) -> None:
         """Runs until the interpreter disconnects."""
@@ -67,8 +79,13 @@ class Supervisor:
                         self.ask(request)
                 else:
                     return
+            while self.deferred and now > (self.defer_until or 0):
+                self.ask(self.deferred.pop(0))
+            lasted = time.monotonic() - now
             for slot, worker in list(self.workers.items()):
-                if now > worker.deadline:
+                if lasted > STALL_SECONDS:
+                    worker.deadline += lasted
+                elif now > worker.deadline:
                     self.end(slot)
                     self.fail(slot, f"no answer within {self.limit(worker):g} s")
             self.reap()
@@ -90,11 +107,28 @@ class Supervisor:
 
     def ask(self, request: Json) -> None:
         slot = request["slot"]
+        known = self.workers.get(slot)
+        if known and request["do"] == "hold":
+            with contextlib.suppress(OSError):
+                send(known.channel, request)
+        elif known and (request["do"] == "retire" or request["do"] == "reset" and known.is_outdated):
+            self.end(slot)
+        if request["do"] in ("hold", "retire"):
+            return
+        if request["do"] == "reset" and self.defer_until is None:
+            self.defer_until = time.monotonic() + FIRST_REQUEST_SECONDS
+        elif request["do"] == "reset" and time.monotonic() < (self.defer_until or 0):
+            self.deferred.append(request)
+            return
         if request["needs_state"] and not (slot in self.workers and self.workers[slot].was_reset):
-            self.fail(slot, "the worker process died between two turns")
+            self.fail(slot, "the worker process died between two turns", "transient")
             return
         if slot not in self.workers:
-            self.start(slot)
+            try:
+                self.start(slot)
+            except OSError as error:
+                self.fail(slot, f"no worker process can be started: {error}", "exhausted")
+                return
         worker = self.workers[slot]
         worker.request = request
         worker.was_reset |= request["do"] == "reset"
@@ -130,11 +164,14 @@ class Supervisor:
             chunk = b""
         if not chunk or len(worker.received) > MAX_REPLY_BYTES:
             worker.closes &= bool(chunk)
-            how = self.end(slot)
+            code = self.end(slot)
+            how = f"was killed by signal {-code}" if code < 0 else f"ended with exit status {code}"
             if worker.request and worker.request["do"] == "reset" and not worker.is_new:
                 self.ask(worker.request)  # It may have died while it was idle.
+            elif worker.request and chunk:
+                self.fail(slot, "its answer is too long")
             elif worker.request:
-                self.fail(slot, "its answer is too long" if chunk else f"the worker process {how}")
+                self.fail(slot, f"the worker process {how}", exit_cause(code))
             return
         for answer in lines(worker.received, chunk):
             if "ready" in answer:
@@ -146,9 +183,21 @@ class Supervisor:
             worker.request, worker.deadline, worker.is_new = None, math.inf, False
             if "error" in answer:
                 self.end(slot)
+            if isinstance(self.source, Preloaded) and not self.source.log.closed and (self.defer_until or "done" in answer):
+                self.learn_imports(self.source)
+                if "done" in answer:
+                    self.source.log.close()
 
-    def end(self, slot: int) -> str:
-        """Kills a worker's process tree, after its `close`; returns how it exited."""
+    def learn_imports(self, preloaded: Preloaded) -> None:
+        """Runs at an agent's first request and at its first result."""
+        self.defer_until = 0
+        with contextlib.suppress(OSError):
+            if preloaded.learn():
+                for worker in self.workers.values():
+                    worker.is_outdated = True
+
+    def end(self, slot: int) -> int:
+        """Kills a worker's process tree, after its `close`; returns its exit code, or 0 while it closes."""
         worker = self.workers.pop(slot)
         self.events.unregister(worker.channel)
         worker.channel.close()
@@ -158,7 +207,7 @@ class Supervisor:
             os.kill(worker.pid, signal.SIGHUP)
         worker.deadline = time.monotonic() + self.target["closing"]
         self.closing.append((worker, descendants(worker.pid, worker.pid)))
-        return "was stopped"
+        return 0
 
     def reap(self) -> None:
         """Kills the workers that have finished `close` or run out of time for it."""
@@ -167,18 +216,17 @@ class Supervisor:
                 self.closing.remove((worker, started))
                 kill(worker, started)
 
-    def fail(self, slot: int, why: str) -> None:
-        send(self.channel, {"slot": slot, "error": failure(InterfaceError(why), "") | {"cause": "call"}})
+    def fail(self, slot: int, why: str, cause: str = "call") -> None:
+        send(self.channel, {"slot": slot, "error": failure(InterfaceError(why), "") | {"cause": cause}})
 
 
-def kill(worker: Worker, started: list[int]) -> str:
-    """Kills a worker, its descendants, and those of `started` that the guard has adopted; returns how the worker exited."""
+def kill(worker: Worker, started: list[int]) -> int:
+    """Kills a worker, its descendants, and those of `started` that the guard has adopted; returns the worker's exit code."""
     orphans = set(started) & set(descendants(os.getppid(), worker.pid)) if started else set()
     for pid in (*descendants(worker.pid, worker.pid), *orphans, -worker.pid, worker.pid):
         with contextlib.suppress(OSError):
             os.kill(pid, signal.SIGKILL)
-    code = os.waitstatus_to_exitcode(os.waitpid(worker.pid, 0)[1])
-    return f"was killed by signal {-code}" if code < 0 else f"ended with exit status {code}"
+    return os.waitstatus_to_exitcode(os.waitpid(worker.pid, 0)[1])
 
 
 def lines(received: bytearray, chunk: bytes) -> list[Json]:
@@ -202,10 +250,12 @@ def main(settings: str, *roles: str) -> None:
     # Writing to a worker that has died is an error, not the end of this process.
     signal.signal(signal.SIGPIPE, signal.SIG_IGN)
     try:
-        source = None if target["url"] else preload(target) if target["is_agent"] else load(target)
+        source = None if target["url"] else preload(target) if target["is_agent"] else load_environment(target)
     except BaseException as raised:  # noqa: BLE001
         send(channel, {"error": failure(raised, target["file"])})
         return
+    # A garbage collection in a worker would copy every page that it shares with this process.
+    gc.freeze()
     supervisor = Supervisor(channel, target, source)
     try:
         supervisor.serve()

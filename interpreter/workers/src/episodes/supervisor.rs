@@ -26,7 +26,7 @@ use crate::reward::{IMPORT_TIMEOUT, Python};
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The embedded Python modules, in import order.
-const MODULES: [(&str, &str); 13] = [
+const MODULES: [(&str, &str); 19] = [
     ("guard", GUARD),
     ("failures", FAILURES),
     ("user_code", USER_CODE),
@@ -34,8 +34,14 @@ const MODULES: [(&str, &str); 13] = [
     ("observations", include_str!("observations.py")),
     ("adapters", include_str!("adapters.py")),
     ("openenv_client", include_str!("openenv_client.py")),
+    ("trl_environment", include_str!("trl_environment.py")),
+    ("request_fields", include_str!("request_fields.py")),
     ("chat_api", include_str!("chat_api.py")),
+    ("responses_api", include_str!("responses_api.py")),
     ("chat_server", include_str!("chat_server.py")),
+    ("deliveries", include_str!("deliveries.py")),
+    ("warm_client", include_str!("warm_client.py")),
+    ("lazy_imports", include_str!("lazy_imports.py")),
     ("agent_process", include_str!("agent_process.py")),
     ("agent", include_str!("agent.py")),
     ("episode_worker", include_str!("episode_worker.py")),
@@ -97,6 +103,7 @@ impl Supervisor {
             "timeout": env.timeout, "start": python.start.as_secs_f64(), "closing": CLOSE_TIMEOUT.as_secs_f64(),
             "show": env.options.show, "is_scored": rewards == RewardUse::Read,
             "is_agent": env.options.agent.is_some(), "command": "", "folder": base, "args": env.options.args,
+            "roles": env.options.roles, "rewards": [],
         });
         let (code, span, help) = match &env.source {
             RewardSource::Python { file, function, span } => {
@@ -104,6 +111,11 @@ impl Supervisor {
                 for (key, value) in code.as_object().into_iter().flatten() {
                     target[key] = value.clone();
                 }
+                let reward = |path: &String| {
+                    let (file, function) = path.rsplit_once(':').unwrap_or((file, path));
+                    Ok(Code::require(base, file, *span)?.target(base, (file, function), &Default::default()))
+                };
+                target["rewards"] = env.options.rewards.iter().map(reward).collect::<Result<_>>()?;
                 ("D312", *span, "`rlhf doc env` describes the kinds of environment")
             }
             RewardSource::Command { command, span } => {
@@ -140,7 +152,9 @@ impl Supervisor {
         let mut command = Command::new(&python.executable);
         command
             .args(["-u", "-c", include_str!("boot.py")])
-            .args([json!(MODULES).to_string(), target.to_string()])
+            .arg(MODULES.map(|(name, _)| name).join(","))
+            .args(MODULES.map(|(_, source)| source))
+            .arg(target.to_string())
             .env("PYTHONHASHSEED", seed);
         let log = Log::open(python.log.as_deref());
         let (process, own, tail) = GuardedProcess::connect(command, &env.secrets, log)?;
@@ -177,7 +191,7 @@ impl Supervisor {
             Ok(answer) => Ok(Some(answer)),
             Err(RecvTimeoutError::Disconnected) if !is_given_up() => {
                 let what = format!("its worker process {}", describe_exit(self.process.end()));
-                Err(Failure { trace: self.tail.text(), ..Failure::new(Cause::Call, what) })
+                Err(Failure { trace: self.tail.text(), ..Failure::new(Cause::Transient, what) })
             }
             Err(_) => Ok(None),
         }

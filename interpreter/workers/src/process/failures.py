@@ -26,7 +26,13 @@ CAUSES = {
     },
     "unavailable": {"ConnectionError", "ConnectError", "ConnectTimeout", "ClientConnectorError", "APIConnectionError", "gaierror"},
 }  # fmt: skip
-STATUSES = {408: "transient", 429: "unavailable", 500: "transient", 502: "unavailable", 503: "unavailable", 504: "transient"}
+STATUSES = dict.fromkeys([408, *range(500, 600)], "transient") | dict.fromkeys([429, 502, 503, 529], "unavailable")
+# The words in a program's last error, as in `command.rs`.
+PRINTED = {
+    "unavailable": ("connection refused", "connectionrefused", "connectionerror", "connecterror", "failed to connect"),
+    "disconnected": ("connection reset", "remotedisconnected", "incompleteread", "empty reply from server"),
+    "exhausted": ("cannot fork", "resource temporarily unavailable", "too many open files", "no space left"),
+}
 EXHAUSTED = (errno.EAGAIN, errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.ENOSPC)
 # The causes that a run waits for.
 OUTAGES = ("disconnected", "unavailable", "exhausted")
@@ -107,19 +113,21 @@ def cause_of(error: BaseException) -> str:
     if any(map(is_from_response, chain)):
         return "call"
     causes = sorted(filter(None, map(own_cause, reversed(chain))), key=lambda cause: cause == "call")
-    if causes == ["call"] and is_from_http(chain[-1]):
+    cause = causes[0] if causes else "call"
+    modules = {frame.f_globals.get("__name__") for frame, _ in traceback.walk_tb(chain[-1].__traceback__)}
+    # A broken pipe or a reset may be that of a response's own process.
+    if isinstance(chain[-1], BrokenPipeError) and "http.client" in modules:
         return "disconnected"
-    return causes[0] if causes else "call"
+    return "transient" if cause == "disconnected" and "multiprocessing.connection" in modules else cause
 
 
-def is_from_http(error: BaseException) -> bool:
-    """Whether `http.client` has raised it. Any other broken pipe may be that of a response's own process."""
-    return any(frame.f_globals.get("__name__") == "http.client" for frame, _ in traceback.walk_tb(error.__traceback__))
+def printed_cause(line: str) -> str | None:
+    return next((cause for cause, signs in PRINTED.items() if any(sign in line.lower() for sign in signs)), None)
 
 
 def exit_cause(code: int) -> str:
-    """The cause of an early exit, as `Cause::of_exit` gives it."""
-    return "transient" if code == -signal.SIGKILL or received_signals else "call"
+    """The cause of an early exit. A shell adds 128 to the signal that has ended its child."""
+    return {-signal.SIGKILL: "transient", 128 + signal.SIGKILL: "transient", os.EX_TEMPFAIL: "unavailable"}.get(code, "call")
 
 
 def exception_chain(error: BaseException) -> list[BaseException]:

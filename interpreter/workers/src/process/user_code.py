@@ -1,6 +1,7 @@
 """Imports a file or a module of the user's."""
 
 import ast
+import functools
 import importlib.machinery
 import importlib.util
 import os
@@ -51,6 +52,7 @@ def attribute(module: ModuleType, name: str) -> Any:
     return found
 
 
+@functools.cache
 def package_root(path: Path) -> Path | None:
     """The outermost folder of the package that a file imports from. A file that stands alone does not pay for its package."""
     nodes = list(ast.walk(ast.parse(path.read_bytes(), path)))

@@ -95,7 +95,7 @@ def convention(function: Callable, declared: list[str]) -> Convention:
     own = Signature.of(function)
     names = set(own.names)
     if "environments" in own.needed and "environments" not in declared:
-        raise LookupError("`environments`, which stay in their own processes; the rollout's member `.reward` is their reward")
+        raise LookupError("`environments`, which stay in their own processes; name it in the `reward:` of the `env`, and read the rollout's `.reward`")
     # `fn(**kwargs)` reveals no convention, so the declaration decides.
     is_open = own.takes_any and not names and not own.takes_more
     if {"solution_str", "ground_truth"} <= (set(declared) if is_open else names):

@@ -133,7 +133,8 @@ impl RewardCommand {
             .stderr(Stdio::piped());
         let mut program = GuardedProcess::start(&mut command, &reward.secrets).map_err(|e| {
             let python = self.python.display();
-            Failure::new(Cause::Exhausted, format!("`{python}`, which starts it, cannot be started: {e}"))
+            let cause = if e.kind() == std::io::ErrorKind::NotFound { Cause::Call } else { Cause::Exhausted };
+            Failure::new(cause, format!("`{python}`, which starts it, cannot be started: {e}"))
         })?;
         let child = program.child();
         let (stdin, stdout) = (child.stdin.take(), child.stdout.take());

@@ -21,6 +21,9 @@ use crate::service::outage::sleep_until;
 /// Attempts of a call that fails with [`Cause::Transient`] while the probe succeeds.
 pub(crate) const TRIES: u32 = 3;
 
+/// The first attempt at a flaky service after which no probe is made.
+const FIRST_LATE_TRY: u32 = 5;
+
 /// Calls that succeeded before, repeated as a health check.
 #[derive(Clone)]
 pub(crate) struct Probe {
@@ -91,7 +94,7 @@ impl RewardWorkers {
             }
             // Late retries follow each other directly: behind a load balancer, a probe could take every turn of the healthy server.
             let is_late =
-                worst.cause == Cause::Transient && (judge::TRIES..self.outage.max_tries(TRIES) - 1).contains(&tries);
+                worst.cause == Cause::Transient && (FIRST_LATE_TRY..self.outage.max_tries(TRIES) - 1).contains(&tries);
             let mut probe = if is_late { None } else { self.probe(worst, answered)? };
             if probe.is_some() {
                 outages += 1;

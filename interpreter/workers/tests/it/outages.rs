@@ -181,19 +181,21 @@ fn an_episode_is_replayed_after_an_outage_or_a_signal() {
 }
 
 #[test]
-fn an_environment_that_stays_away_or_cannot_be_replayed_ends_the_run() {
-    for (name, timeout, outage, says) in
-        [("Game", 1, "always ConnectionError()", "`timeout:`"), ("Unseeded", 60, "ConnectionError()", "replayed")]
-    {
+fn an_environment_that_stays_away_ends_the_run_and_an_episode_that_cannot_be_replayed_starts_again() {
+    let play = |name, timeout, outage| {
         let folder = folder();
         let mut env = environment(&folder, name, timeout);
         reset(&mut env, 7);
         plan(&folder, outage);
-        let (text, calls) = ("1".into(), vec![]);
-        env.submit(0, &Request::Turn { text, calls });
-        let error = env.poll(std::time::Duration::from_secs(120)).unwrap_err();
-        assert!(error.code == "R403" && error.help.unwrap().contains(says));
-    }
+        env.submit(0, &Request::Turn { text: "1".into(), calls: vec![] });
+        (env.poll(std::time::Duration::from_secs(120)), env)
+    };
+    let error = play("Game", 1, "always ConnectionError()").0.unwrap_err();
+    assert!(error.code == "R403" && error.help.unwrap().contains("`timeout:`"));
+    let (results, mut env) = play("Unseeded", 60, "ConnectionError()");
+    let failed = results.unwrap().remove(0).1.unwrap_err();
+    assert!(env.try_restart("row 1", &failed, 7).unwrap());
+    assert_eq!(env.try_restart("row 1", &failed, 8).unwrap_err().code, "R406");
 }
 
 #[test]

@@ -93,7 +93,7 @@ fn a_member_of_a_rollout_is_offered_behind_its_point() {
     assert_eq!(labels(&in_step("x = mean(roll.§")), ["age", "answer", "finished", "logp", "text", "thought"]);
     assert!(labels(&in_step("x = r.§")).is_empty());
     let offers = in_step("w = answer(chat(question), answer)[W: ..8]\n  x = w.§");
-    assert_eq!(labels(&offers), ["finished", "text"]);
+    assert_eq!(labels(&offers), ["answer", "finished", "text", "thought"]);
 }
 
 #[test]
@@ -168,8 +168,20 @@ fn environments_are_offered_behind_with_and_episodes_have_their_members() {
     };
     assert_eq!(first(&at_mark(&with("play = generate(policy, chat(question), with: §"))), ["game"]);
     let play = "play = generate(anchor, chat(question), with: game())[U: ..8]";
-    let members =
-        ["age", "answer", "chat", "finished", "logp", "reward", "text", "thought", "turn", "turn_reward", "turns"];
+    let members = [
+        "age",
+        "answer",
+        "chat",
+        "failed",
+        "finished",
+        "logp",
+        "reward",
+        "text",
+        "thought",
+        "turn",
+        "turn_reward",
+        "turns",
+    ];
     assert_eq!(labels(&at_mark(&with(&format!("{play}\n  x = play.§")))), members);
     assert_eq!(labels(&at_mark("env game() = §")), ["openenv", "python"]);
     for (line, told) in

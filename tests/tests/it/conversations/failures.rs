@@ -136,8 +136,9 @@ fn a_run_outlives_its_supervisor_resumes_to_the_bit_and_leaves_no_process() {
     let watched = program("Watched", "timeout: 60, otherwise: 0, workers: 2");
     scene.write("end-supervisor", "");
     let all = samples(&scene, "ended", &watched);
-    assert!((1..=2).contains(&all.iter().filter(|sample| sample["end"] == "failed").count()));
+    assert!(scene.read("ended/metrics.jsonl").contains("retried/transient"));
     let expected = samples(&scene, "whole", &watched);
+    assert_eq!(all, expected);
     scene.train(&["talk.rlhf", "--out", "parts", "--iterations", "1"]);
     scene.train(&["--resume", "parts"]);
     assert_eq!(scene.lines("parts/samples.jsonl"), expected);

@@ -104,15 +104,21 @@ fn slow_paused_episodes_are_replayed_in_refilled_batches() {
 }
 
 #[test]
-fn an_episode_that_replays_differently_fails_and_the_run_continues() {
+fn an_episode_that_replays_differently_starts_again_and_has_its_true_age() {
     let scene = scene(&PROGRAM.replace("OPTIONS", "stale: 0..3, with: game()"));
-    samples(&scene, "run", &["--iterations", "2"]);
-    scene.write("changed", "");
-    let ran = scene.train(&["--resume", "run"]);
-    assert!(ran.err.contains("replied differently"), "{}", ran.err);
-    let mut failed = scene.lines("run/samples.jsonl");
-    failed.retain(|sample| sample["end"] == "failed");
-    assert!(!failed.is_empty() && failed.iter().all(|sample| sample["iteration"] != 6));
+    let plans = [["--layout", "d2"], ["--layout", "t2"], ["--plan", "apart.rlhf"]];
+    for (run, plan) in ["a", "b", "c"].into_iter().zip(plans) {
+        samples(&scene, run, &["--iterations", "2"]);
+        scene.write("changed", "");
+        let ran = scene.train(&["--resume", run, plan[0], plan[1]]);
+        std::fs::remove_file(scene.path("changed")).unwrap();
+        assert!(ran.err.contains("replied differently"), "{}", ran.err);
+        assert!(scene.read(&format!("{run}/metrics.jsonl")).contains("game/retried/diverged"));
+        for name in ["newest", "initial", "game/failed"] {
+            assert!(curve(&scene, run, name).iter().all(|gap| *gap < 1e-4), "{name}");
+        }
+        assert_eq!(scene.lines(&format!("{run}/samples.jsonl")), scene.lines("a/samples.jsonl"));
+    }
 }
 
 #[test]

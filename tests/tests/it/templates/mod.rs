@@ -4,9 +4,9 @@ mod cases;
 mod comparison;
 mod harmony;
 mod runs;
-mod scripted;
+pub mod scripted;
 mod settings;
-mod thoughts;
+pub mod thoughts;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;

@@ -11,7 +11,7 @@ const ANALYSIS: &str = "<|channel|>analysis<|message|>";
 const FINAL: &str = "<|end|><|start|>assistant<|channel|>final<|message|>";
 
 /// A model with one of the project's templates, whose marks are special tokens. It stops at `end`.
-fn model(template: &str, end: &str) -> ScriptedModel {
+pub fn model(template: &str, end: &str) -> ScriptedModel {
     let template = std::fs::read_to_string(own_templates().join(format!("own-{template}.jinja"))).unwrap();
     let marks =
         Vec::from_iter(rlhf_text::pattern(r"<\|\w+\|>|<｜[^｜]+｜>").find_iter(&template).map(|mark| mark.as_str()));

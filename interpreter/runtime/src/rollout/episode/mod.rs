@@ -1,7 +1,9 @@
 //! Multi-turn rollouts: the environments of a run, and the episodes that a call runs in them.
 
+pub(super) mod metrics;
 mod replica;
 mod runner;
+pub(super) mod side_calls;
 
 use std::collections::HashMap;
 use std::path::Path;

@@ -2,14 +2,16 @@
 
 use rlhf_graph::Thoughts;
 use rlhf_graph::diag::Diagnostic;
-use rlhf_text::{Conversation, Tools};
-use rlhf_workers::episodes::{ChatRequest, Completion, Refusal, Request, StepResult};
+use rlhf_text::{Conversation, Tools, tool_calls};
+use rlhf_workers::episodes::{ChatRequest, Completion, PromptEnd, Refusal, Request, StepResult};
 
 use super::EpisodeRunner;
 use crate::batch::{self, last_thread};
 use crate::fault::Fault;
 use crate::frame::EpisodeEnd;
 use crate::generate::{Observation, Turn, TurnLimits};
+
+const EFFORT: &str = "reasoning_effort";
 
 /// The reason for which a request gets no turn.
 enum RequestError {
@@ -23,10 +25,14 @@ impl EpisodeRunner<'_> {
     /// Begins the turn that an agent asks for, or ends its episode.
     pub(super) fn serve(&mut self, e: usize, mut outcome: StepResult) -> Result<(), Fault> {
         let Some(mut request) = outcome.request.take() else {
-            self.end_agent(e, &outcome);
+            self.end_agent(e, outcome);
             return Ok(());
         };
         self.warn_of_ignored(&request);
+        // An effort also switches thinking on or off, as in vLLM.
+        if let Some(thinks) = request.variables.get(EFFORT).map(|effort| effort != "none") {
+            request.variables.entry("enable_thinking").or_insert(thinks.into());
+        }
         let (tokens, thread) = match self.tokenize_or_restart(e, &mut request) {
             Ok(found) => found,
             Err(RequestError::Unread(fault)) => return Err(self.located(e, fault)),
@@ -36,6 +42,7 @@ impl EpisodeRunner<'_> {
                 return Ok(());
             }
         };
+        self.env.accept(self.id(e));
         let mut messages = std::mem::take(&mut request.messages);
         let branches = |turn: &usize| last_thread(&self.episodes[e].env_tokens[..*turn]) != thread;
         if let Some((turn, first)) = request.continues.filter(branches).zip(messages.first_mut()) {
@@ -65,8 +72,10 @@ impl EpisodeRunner<'_> {
             .variables
             .get("tools")
             .and_then(|tools| tools.as_array())
-            .filter(|_| request.calls_tools && finished);
+            .filter(|_| request.calls_tools && finished)
+            .map(|schemas| tool_calls::unchecked(schemas));
         let tools = tools
+            .as_deref()
             .and_then(|schemas| Some(Tools { format: self.form.or_else(|| tokenizer.call_format().ok())?, schemas }));
         let mut split = tokenizer.split(prompt, tokens, tools);
         for (number, call) in split.calls.iter_mut().flatten().enumerate() {
@@ -75,6 +84,7 @@ impl EpisodeRunner<'_> {
         }
         let message = split.message(self.thoughts);
         episode.messages.push(message.with("thread", last_thread(&episode.env_tokens)).with("model", &*request.role));
+        self.progress[e].truncated.extend((!finished).then_some(episode.rewards.len()));
         episode.rewards.push(0.0);
         if !finished
             && (is_spent
@@ -140,11 +150,16 @@ impl EpisodeRunner<'_> {
             batch::context(&episode.prompt, &sampled[..end], &replies[..turn])
         });
         let chat = |messages| Conversation::new(messages).with_variables(request.variables.clone());
+        let end = match request.prompt_end {
+            None => rlhf_text::Turn::Open,
+            Some(PromptEnd::Closed) => rlhf_text::Turn::Closed,
+            Some(PromptEnd::Continued) => rlhf_text::Turn::Continued,
+        };
         let encode = || match request.continues {
             Some(turn) => {
                 tokenizer.reply(&chat(episode.history(turn)), &known, &request.messages, rlhf_text::Turn::Open)
             }
-            None => tokenizer.encode_chat(&chat(request.messages.clone()), rlhf_text::Turn::Open),
+            None => tokenizer.encode_chat(&chat(request.messages.clone()), end),
         };
         let (bytes, positions) =
             (request.messages.iter().map(|message| message.text().len()).sum(), self.model.positions);
@@ -178,20 +193,6 @@ impl EpisodeRunner<'_> {
         most - episode.prompt.len() - read - self.sampled[e].len()
     }
 
-    /// Puts the reward on the last turn, or that of each role on its last turn.
-    fn end_agent(&mut self, e: usize, outcome: &StepResult) {
-        let otherwise = self.env.declared.otherwise.as_ref().and_then(|value| value.number());
-        self.add_reward(e, otherwise.filter(|_| outcome.truncated).unwrap_or(outcome.reward));
-        let episode = &mut self.episodes[e];
-        for (role, reward) in &outcome.role_rewards {
-            if let Some(turn) = Vec::from_iter(episode.roles()).iter().rposition(|own| own == role) {
-                episode.rewards[turn] += reward;
-                episode.reward += reward;
-            }
-        }
-        self.close(e);
-    }
-
     fn has_warning(&self, code: &str) -> bool {
         self.env.warnings.iter().any(|warning| warning.code == code)
     }
@@ -206,18 +207,32 @@ impl EpisodeRunner<'_> {
         }
     }
 
+    /// R410 for the fields that differ from the program's options, and the variables that the template never reads.
     fn warn_of_ignored(&mut self, request: &ChatRequest) {
-        let (sampling, declared) = (self.config.sampling, &self.env.declared);
-        let followed = [("temperature", Some(sampling.temperature)), ("top_p", sampling.top_p)];
-        let ignored = request.ignored.iter().filter(|(name, value)| !followed.contains(&(name, value.as_f64())));
-        let names = Vec::from_iter(ignored.map(|(name, _)| name.as_str())).join("`, `");
-        if !names.is_empty() && !self.has_warning("R410") {
-            let d = Diagnostic::warning(
-                "R410",
-                declared.span,
-                format!("`{}` sets `{names}` in its requests, without effect", declared.name),
-            );
-            self.env.warnings.push(d.help("the options of `generate` decide how tokens are sampled"));
+        let sampling = self.config.sampling;
+        let declared = &self.env.declared;
+        let followed = [
+            ("temperature", sampling.temperature),
+            ("top_p", sampling.top_p.unwrap_or(1.0)),
+            ("min_p", sampling.min_p.unwrap_or(0.0)),
+            ("top_k", sampling.top_k.unwrap_or(0) as f64),
+            ("top_k", sampling.top_k.map_or(-1.0, |k| k as f64)),
+        ];
+        let ignored = request
+            .ignored
+            .iter()
+            .filter(|(name, value)| value.as_f64().is_none_or(|x| !followed.contains(&(name, x))));
+        let template = self.config.tokens.template().unwrap_or_default();
+        let unread = request.variables.iter().filter(|(name, value)| {
+            let stops_thinking = *name == EFFORT && *value == "none" && template.contains("enable_thinking");
+            *name != "tools" && !stops_thinking && !template.contains(*name)
+        });
+        let names = Vec::from_iter(ignored.chain(unread).map(|(name, _)| name.escape_debug().to_string())).join("`, `");
+        let message = format!("`{}` sets `{names}` in its requests, without effect", declared.name);
+        if !names.is_empty() && self.env.warnings.iter().all(|warning| warning.message != message) {
+            let help =
+                "the options of `generate` decide how tokens are sampled, and the chat template what the model reads";
+            self.env.warnings.push(Diagnostic::warning("R410", declared.span, message).help(help));
         }
     }
 }

@@ -1,6 +1,7 @@
 //! The rules of an episode: turns become requests to an environment, and its replies become tokens.
 
 mod agent;
+mod agent_end;
 mod warnings;
 
 use std::collections::HashMap;
@@ -45,6 +46,12 @@ pub struct EpisodeProgress {
     failure: Option<(String, EpisodeFailure)>,
     /// The agent's request that is being answered, without its messages.
     request: Option<ChatRequest>,
+    /// The agent's turns that a token limit has truncated.
+    #[serde(default)]
+    truncated: Vec<usize>,
+    /// Whether it must start again.
+    #[serde(default)]
+    pub is_lost: bool,
 }
 
 /// An episode that may have begun.
@@ -63,6 +70,9 @@ pub struct EpisodeConfig<'a> {
     pub tokens: &'a Tokenizer,
     /// Whether the program reads the episodes' rewards.
     pub is_scored: bool,
+    pub reads_roles: bool,
+    /// The times that this sampling round has started lost episodes again.
+    pub restarts: u32,
 }
 
 /// Runs the episodes of a call against the environment's workers.
@@ -79,8 +89,6 @@ pub struct EpisodeRunner<'a> {
     progress: Vec<EpisodeProgress>,
     /// The index of each episode, by its workers' id.
     indices: HashMap<usize, usize>,
-    /// The location of the first restored episode that diverged.
-    diverged: Option<String>,
     /// The model's tokens in each episode so far.
     sampled: Vec<Vec<u32>>,
 }
@@ -123,9 +131,18 @@ impl<'a> EpisodeRunner<'a> {
         } else if env.declared.turns > Some(1) {
             config.tokens.check_reply(&Message::new("user", ""))?;
         }
+        // Code that TRL scores gets what TRL would pass.
+        let follows_trl = env.declared.has_reward_functions();
+        if follows_trl {
+            env.schemas = tool_calls::unchecked(&env.schemas);
+            for start in config.starts.iter_mut().filter(|start| start.arguments.get("prompt").is_none()) {
+                start.arguments["prompt"] = json!(start.chat);
+            }
+        }
         let count = config.starts.len() * config.group;
         let (episodes, progress) = std::mem::take(&mut config.open).into_iter().unzip();
         let thoughts = env.declared.options.thoughts.unwrap_or_else(|| match config.tokens.thought_marks() {
+            _ if follows_trl => Thoughts::Separate,
             ThoughtMarks::Hidden => Thoughts::Separate,
             ThoughtMarks::Visible | ThoughtMarks::Unknown => Thoughts::Inline,
         });
@@ -141,7 +158,6 @@ impl<'a> EpisodeRunner<'a> {
             observations: vec![],
             progress,
             indices: HashMap::new(),
-            diverged: None,
         })
     }
 
@@ -174,7 +190,8 @@ impl<'a> EpisodeRunner<'a> {
         let attempts = split.calls;
         self.episodes[e].messages.push(message);
         self.episodes[e].rewards.push(0.0);
-        if self.form.is_some() && attempts.is_empty() {
+        let is_text = self.env.declared.has_reward_functions() && attempts.iter().any(ParsedCall::is_err);
+        if self.form.is_some() && (attempts.is_empty() || is_text) {
             return self.conclude(e, if finished { EpisodeEnd::Done } else { EpisodeEnd::Tokens });
         }
         let calls = attempts.iter().flatten().cloned().collect();
@@ -187,6 +204,7 @@ impl<'a> EpisodeRunner<'a> {
         if !self.env.has_state {
             self.env.release(self.id(e));
         }
+        self.env.suspend(self.id(e));
         self.progress[e].paused = Some(self.env.log(self.id(e)));
         self.observations.push((e, Observation::Over));
     }
@@ -195,12 +213,14 @@ impl<'a> EpisodeRunner<'a> {
         let waits = load == EngineLoad::Idle && self.observations.is_empty();
         for (id, outcome) in self.env.poll(if waits { IDLE } else { Duration::ZERO })? {
             let e = self.indices[&id];
+            self.episodes[e].retried.extend(self.env.take_retried(id));
             match (std::mem::take(&mut self.waiting[e]), outcome) {
                 (_, Ok(outcome)) if self.env.declared.options.agent.is_some() => self.serve(e, outcome)?,
                 (Waiting::Reset, Ok(outcome)) => self.open(e, outcome.observations.concat())?,
                 (Waiting::Turn(turn), Ok(outcome)) => self.reply(e, &turn, outcome)?,
                 (Waiting::Reward, Ok(outcome)) => {
                     self.add_reward(e, outcome.reward);
+                    self.episodes[e].metrics = outcome.metrics;
                     self.close(e);
                 }
                 (waiting, Err(failed)) => self.fail(e, waiting, failed)?,
@@ -211,6 +231,9 @@ impl<'a> EpisodeRunner<'a> {
 
     /// The episodes, all of which have ended or paused, and warnings about them. Failures count when their batch is due.
     pub(super) fn finish(mut self) -> Result<(Vec<OpenEpisode>, Vec<Fault>)> {
+        if self.progress.iter().any(|own| own.is_lost) {
+            return Ok((self.episodes.into_iter().zip(self.progress).collect(), vec![]));
+        }
         let failures = Vec::from_iter(self.progress[..self.config.due].iter().filter_map(|own| own.failure.clone()));
         let judged = self.env.check_failures(&failures, self.config.due)?;
         let mut warnings = Vec::from_iter(judged.map(|d| Fault::from(Box::new(d))));
@@ -386,8 +409,8 @@ impl<'a> EpisodeRunner<'a> {
     fn add_reward(&mut self, e: usize, reward: f64) {
         let episode = &mut self.episodes[e];
         episode.reward += reward;
-        if let Some(last) = episode.rewards.last_mut() {
-            *last += reward;
+        if let Some(last) = episode.last_trained_turn() {
+            episode.rewards[last] += reward;
         }
     }
 
@@ -397,7 +420,13 @@ impl<'a> EpisodeRunner<'a> {
             return self.close(e);
         }
         self.waiting[e] = Waiting::Reward;
-        self.env.submit(self.id(e), &Request::Reward);
+        let episode = &self.episodes[e];
+        let score = self.env.declared.has_reward_functions().then(|| Request::Score {
+            prompts: json!(self.start(e).chat.with_opening(&episode.opening)),
+            completions: json!(Vec::from_iter(episode.messages.iter().map(tool_calls::for_rewards))),
+            completion_ids: batch::context(&[], &self.sampled[e], &episode.env_tokens),
+        });
+        self.env.submit(self.id(e), &score.unwrap_or(Request::Reward));
     }
 
     fn close(&mut self, e: usize) {
@@ -407,15 +436,15 @@ impl<'a> EpisodeRunner<'a> {
 
     fn fail(&mut self, e: usize, waiting: Waiting, failed: EpisodeFailure) -> Result<()> {
         let location = self.location(e);
-        self.episodes[e].has_failed = true;
-        let mut otherwise = self.env.otherwise(&location, &failed);
-        if failed.is_divergence() {
-            // An error here would make the run impossible to resume.
-            otherwise = otherwise.or(Ok(0.0));
-            self.diverged.get_or_insert(location);
-        } else {
-            self.progress[e].failure.get_or_insert((location, failed.clone()));
+        if self.env.try_restart(&location, &failed, self.config.restarts)? {
+            self.episodes[e].retried.insert(failed.cause());
+            self.progress[e].is_lost = true;
+            self.close(e);
+            return Ok(());
         }
+        self.episodes[e].has_failed = true;
+        let otherwise = self.env.otherwise(&location, &failed);
+        self.progress[e].failure.get_or_insert((location, failed.clone()));
         match waiting {
             // Stateless tools lose nothing with their worker.
             Waiting::Reset if !self.env.has_state => self.open(e, String::new()),
@@ -425,6 +454,7 @@ impl<'a> EpisodeRunner<'a> {
                 self.reply(e, &turn, outcome)
             }
             _ => {
+                self.mark_side_roles_of_unscored(e);
                 let episode = &mut self.episodes[e];
                 episode.rewards.fill(0.0);
                 (episode.reward, episode.end) = (0.0, EpisodeEnd::Failed);

@@ -9,13 +9,6 @@ impl EpisodeRunner<'_> {
         let (name, is_agent) = (&self.env.declared.name, self.env.declared.options.agent.is_some());
         let (due, mut warnings) = (&self.episodes[..self.config.due], vec![]);
         let all = |holds: fn(&Episode) -> bool| !due.is_empty() && due.iter().all(holds);
-        if let Some(location) = &self.diverged {
-            let message = format!(
-                "`{name}` replied differently when the resumed run replayed its paused episodes, first on {location}"
-            );
-            let help = "such episodes end with the reward of `otherwise`, or 0; an environment that is deterministic given its seed resumes exactly";
-            warnings.push(Fault::code("R406", message).help(help));
-        }
         if let Some(e) = self.episodes.iter().position(|episode| episode.end == EpisodeEnd::Context) {
             let (what, help) = if is_agent {
                 ("a thread", "such episodes end unfinished; shorten the agent's messages")
@@ -32,12 +25,27 @@ impl EpisodeRunner<'_> {
             );
             warnings.push(Fault::code("M119", message).help(help));
         }
+        let mut trained =
+            due.iter().filter_map(|episode| episode.roles().find(|role| !episode.side_roles.contains(*role)));
+        if !self.config.reads_roles
+            && self.env.declared.options.roles.is_empty()
+            && let Some(first) = trained.next()
+            && let Some(other) = trained.find(|role| *role != first)
+        {
+            let message = format!(
+                "`{name}` is trained on {:?} in some episodes and on {:?} in others",
+                first.min(other),
+                first.max(other)
+            );
+            warnings.push(Fault::code("R413", message).help("name the models that are trained with `roles:`"));
+        }
         if is_agent && all(|episode| episode.rewards.is_empty()) {
-            let help = "its client must use `OPENAI_BASE_URL`, and `tokens:` must exceed its first prompt";
+            let help = "its client must use `OPENAI_BASE_URL` and no cache, and `tokens:` must exceed its first prompt";
             warnings.push(
                 Fault::new(format!("no request of `{name}` was answered, so there is nothing to train on")).help(help),
             );
         } else if self.env.declared.turns > Some(1)
+            && (!is_agent || self.sampled.iter().any(|tokens| tokens.len() == self.config.sampling.max_tokens))
             && all(|episode| episode.end == EpisodeEnd::Tokens && episode.env_tokens.is_empty())
         {
             let message = format!("no episode with `{name}` had a second turn: each used up its tokens in the first");

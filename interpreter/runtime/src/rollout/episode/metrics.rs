@@ -1,0 +1,69 @@
+//! The metrics of a rollout's episodes: failures, retries, and the numbers that came with their rewards.
+
+use std::collections::BTreeMap;
+
+use rlhf_graph::{Graph, NodeId};
+use rlhf_plan::job::FAILED;
+use serde::{Deserialize, Serialize};
+
+use crate::fault::Result;
+use crate::frame::{EpisodeEnd, Frame, Rollout};
+use crate::ranks::broadcast_json;
+use crate::rollout::rewards::{external, name};
+use crate::value::gather_json;
+
+/// One episode's part of the metrics.
+#[derive(Clone, Serialize, Deserialize)]
+struct EpisodeMetrics {
+    response: usize,
+    /// Numbers that are averaged over the episodes that have them.
+    numbers: BTreeMap<String, f64>,
+    /// Events whose share of all episodes is logged.
+    events: Vec<String>,
+}
+
+/// Logs the metrics of a rollout, if it has an environment. Collective over the section.
+pub fn report(graph: &Graph, sampled: &Rollout, frame: &mut Frame) -> Result<()> {
+    let has_episodes = |id: &NodeId| {
+        let kind = &graph.dag.node(*id).kind;
+        kind.rollout() == Some(sampled.id) && external(kind).is_some()
+    };
+    let Some(id) = graph.dag.order().find(has_episodes) else {
+        return Ok(());
+    };
+    let count = sampled.infos.len().max(1) as f64;
+    let own =
+        sampled.own().filter(|(response, _)| sampled.infos[*response].has_metrics).filter_map(|(response, own)| {
+            let episode = own.episode.as_ref()?;
+            let unasked = (episode.end == EpisodeEnd::Unasked).then(|| "unasked".into());
+            let events = episode.retried.iter().map(|cause| cause.metric()).chain(unasked).collect();
+            Some(EpisodeMetrics { response, numbers: episode.metrics.clone(), events })
+        });
+    let mut metrics = match frame.env.shapes.ranks().filter(|_| sampled.infos.iter().any(|info| info.has_metrics)) {
+        Some(section) => broadcast_json(section, reduce(gather_json(section, own.collect(), 0)?, count))?,
+        None => reduce(own.collect(), count),
+    };
+    // An agent may return a `failed` of its own.
+    let key = if metrics.iter().any(|(key, _)| key == FAILED) { "episodes/failed" } else { FAILED };
+    metrics.push((key.into(), sampled.infos.iter().filter(|info| info.has_failed).count() as f64 / count));
+    let prefix = name(graph, id);
+    frame.late_metrics.extend(metrics.into_iter().map(|(key, value)| (format!("{prefix}/{key}"), Some(value))));
+    Ok(())
+}
+
+/// The means and the shares of `count` episodes, summed in the order of the responses under every plan.
+fn reduce(mut episodes: Vec<EpisodeMetrics>, count: f64) -> Vec<(String, f64)> {
+    episodes.sort_by_key(|episode| episode.response);
+    let mut numbers = BTreeMap::<String, Vec<f64>>::new();
+    let mut events = BTreeMap::<String, f64>::new();
+    for episode in episodes {
+        for (key, value) in episode.numbers {
+            numbers.entry(key).or_default().push(value);
+        }
+        for key in episode.events {
+            *events.entry(key).or_default() += 1.0;
+        }
+    }
+    let means = numbers.into_iter().map(|(key, all)| (key, all.iter().sum::<f64>() / all.len() as f64));
+    means.chain(events.into_iter().map(|(key, sum)| (key, sum / count))).collect()
+}

@@ -1,0 +1,59 @@
+//! Removes the turns of an agent's untrained roles from its episode. Roles never share a thread, so no other context changes.
+
+use std::ops::Range;
+
+use crate::batch::{self, EnvTokens};
+use crate::frame::{Episode, TurnOrigin};
+use crate::rollout::open_responses::OpenResponse;
+
+/// A response without its side calls; `None` if it has none.
+pub fn omit(response: &OpenResponse) -> Option<OpenResponse> {
+    let (whole, progress) = response.episode.as_ref().filter(|(episode, _)| !episode.side_roles.is_empty())?;
+    let mut episode = Episode { env_tokens: vec![], messages: vec![], rewards: vec![], ..whole.clone() };
+    let exchanges = whole.messages.split_inclusive(|message| message.get("model").is_some());
+    let turns = batch::turns(&whole.prompt, &response.tokens, &whole.env_tokens).zip(whole.roles().zip(exchanges));
+    let mut threads = vec![];
+    let mut kept = vec![];
+    let mut start = 0;
+    let mut omitted_tokens = 0;
+    for (turn, ((thread, [read, written]), (role, mut messages))) in turns.enumerate() {
+        let tokens = start..start + written.len();
+        start = tokens.end;
+        if whole.side_roles.contains(role) {
+            omitted_tokens += written.len();
+            continue;
+        }
+        if !threads.contains(&thread) {
+            threads.push(thread);
+        }
+        let thread = threads.partition_point(|earlier| *earlier < thread);
+        if !kept.is_empty() {
+            episode.env_tokens.push(EnvTokens { before: tokens.start - omitted_tokens, tokens: read.to_vec(), thread });
+        } else if turn > 0 {
+            let request = messages.split_off(..messages.len() - 1)?;
+            episode.request = request.iter().map(|message| message.without(&["thread"])).collect();
+            episode.prompt = read.to_vec();
+        }
+        for message in messages.iter().map(|message| message.with("thread", thread)) {
+            let parent = message
+                .get("continues")
+                .and_then(|parent| episode.origins.iter().position(|origin| *parent == origin.turn));
+            episode.messages.push(parent.map(|parent| message.with("continues", parent)).unwrap_or(message));
+        }
+        episode.rewards.push(whole.rewards[turn]);
+        episode.origins.push(TurnOrigin { turn, omitted_tokens });
+        kept.push(tokens);
+    }
+    Some(OpenResponse {
+        tokens: select(&response.tokens, 1, &kept),
+        logp: select(&response.logp, 1, &kept),
+        routing: select(&response.routing, response.routing.len() / response.tokens.len(), &kept).into(),
+        episode: Some((episode, progress.clone())),
+        ..*response
+    })
+}
+
+/// The values of some tokens, each of which has `width` values.
+fn select<T: Copy>(values: &[T], width: usize, tokens: &[Range<usize>]) -> Vec<T> {
+    tokens.iter().flat_map(|range| &values[range.start * width..range.end * width]).copied().collect()
+}

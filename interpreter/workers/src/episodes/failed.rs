@@ -1,0 +1,107 @@
+//! The consequence of an episode's failure: a new start, the reward of `otherwise`, or the end of the run.
+
+use rlhf_base::Result;
+use rlhf_graph::diag::Diagnostic;
+use serde::{Deserialize, Serialize};
+
+use super::Environment;
+use crate::cause::Cause;
+use crate::failure::Failure;
+
+/// New starts of an episode in one sampling round, after which the run stops.
+const MAX_RESTARTS: u32 = 8;
+
+/// The failure of a request.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct EpisodeFailure {
+    pub(super) failure: Failure,
+    /// Whether a retry was due, and the episode's state could not be restored for it.
+    #[serde(skip)]
+    pub(super) is_lost: bool,
+}
+
+impl EpisodeFailure {
+    /// The failure of an agent that ended without a turn of the policy.
+    pub fn unasked() -> EpisodeFailure {
+        let what =
+            "it ended without a request for a trained model; does a cache answer, or does `roles:` name another?";
+        EpisodeFailure { failure: Failure::new(Cause::Unasked, what.into()), is_lost: false }
+    }
+
+    pub fn cause(&self) -> Cause {
+        self.failure.cause
+    }
+
+    /// Whether a [restored](Environment::restore) episode could not be brought back to its state.
+    pub fn is_divergence(&self) -> bool {
+        self.cause() == Cause::Diverged
+    }
+
+    /// A short description.
+    pub fn what(&self) -> &str {
+        &self.failure.what
+    }
+}
+
+impl Environment {
+    /// Whether an episode that failed at `place` starts again, after so many `restarts`. R406 if they are too many, and the
+    /// cause is not the response.
+    pub fn try_restart(&mut self, place: &str, failed: &EpisodeFailure, restarts: u32) -> Result<bool> {
+        if !failed.is_lost || failed.cause() <= Cause::Transient && restarts >= MAX_RESTARTS {
+            return Ok(false);
+        }
+        if restarts >= MAX_RESTARTS {
+            let help = format!(
+                "the episode was started again {restarts} times, since `otherwise` does not apply; remove the cause, and resume the run"
+            );
+            return Err(Box::new(self.diagnostic(place, failed, &help)));
+        }
+        let message = format!("`{}` lost the episode of {place}: {}", self.declared.name, failed.what());
+        let help = "such episodes are sampled again from their start. Only code that is deterministic given its seed continues exactly";
+        self.warnings.push(Diagnostic::warning("R412", self.declared.span, message).help(help));
+        Ok(true)
+    }
+
+    /// The `otherwise` reward of an episode that failed at `place`; R406 if the program has none.
+    pub fn otherwise(&self, place: &str, failed: &EpisodeFailure) -> Result<f64> {
+        let help = "`otherwise: 0` would give such an episode a reward and let the run continue";
+        self.declared
+            .otherwise
+            .as_ref()
+            .and_then(|value| value.number())
+            .ok_or_else(|| Box::new(self.diagnostic(place, failed, help)))
+    }
+
+    /// Records a batch of `episodes` episodes with their failures. R406 is a warning the 1st, 2nd, 4th… time, and an error if no
+    /// episode has ever succeeded, or none in several consecutive batches.
+    pub fn check_failures(
+        &mut self,
+        failures: &[(String, EpisodeFailure)],
+        episodes: usize,
+    ) -> Result<Option<Diagnostic>> {
+        self.admission.end_batch();
+        self.counts.add(episodes, episodes - failures.len(), failures.len());
+        let Some((place, first)) = failures.first() else {
+            return Ok(None);
+        };
+        let all = self.counts.without_success().filter(|_| self.has_state && first.cause() != Cause::Unasked);
+        let all = all.map(|n| format!("all {n} episodes so far"));
+        if let Some(all) = all.or(self.counts.long_streak().map(|n| format!("all episodes of {n} batches in a row"))) {
+            let help = format!("{all} have failed; the model cannot learn from `otherwise` alone");
+            return Err(Box::new(self.diagnostic(place, first, &help)));
+        }
+        let then = match first.cause() {
+            Cause::Unasked => "one without a turn gets the mean reward of its group",
+            _ if self.has_state => "they ended with the reward of `otherwise`",
+            _ => "the model was shown the error",
+        };
+        let help = format!("{} of {episodes} episodes had a failure; {then}", failures.len());
+        Ok(self.counts.is_warning_due().then(|| self.diagnostic(place, first, &help)))
+    }
+
+    fn diagnostic(&self, place: &str, EpisodeFailure { failure, .. }: &EpisodeFailure, help: &str) -> Diagnostic {
+        let message = format!("`{}` failed on {place}: {}", self.declared.name, failure.summary());
+        Diagnostic::error("R406", self.declared.span, message).help(format!("{}\n{help}", failure.trace()).trim_start())
+    }
+}

@@ -1,0 +1,196 @@
+"""Environments as TRL scores them: by functions over `environments`, which the program names or a training script passes."""
+
+import contextlib
+import importlib
+import inspect
+import json
+import os
+import runpy
+import sys
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import Any, NoReturn
+
+from adapters import (
+    Adapter,
+    GymAdapter,
+    Json,
+    StepResult,
+    ToolAdapter,
+    adapter_for,
+    awaited,
+    is_metric,
+    load,
+    number,
+    unbound,
+)
+from failures import InterfaceError
+from user_code import attribute, import_code
+
+TRAINER = "GRPOTrainer"
+# The arguments that come with the rank's request.
+OF_EPISODE = ("prompts", "completions", "completion_ids")
+
+
+@dataclass
+class ScoredSource:
+    """An environment's class or factory, with its reward functions and their weights."""
+
+    factory: Any
+    functions: list[Callable[..., Any]]
+    weights: list[float] | None = None
+    # Of a script: its other tools, and the columns of its dataset.
+    tools: list[Callable[..., Any]] = field(default_factory=list)
+    columns: list[str] = field(default_factory=list)
+
+
+class TrainerReached(BaseException):
+    """A script is about to construct its trainer."""
+
+
+class NoTrainerState:
+    def __getattr__(self, name: str) -> NoReturn:
+        raise InterfaceError(f"a reward over `environments` has no `trainer_state.{name}`; pass `iteration` as an argument of the `env`")
+
+
+class ScoredAdapter(Adapter):
+    """An environment whose final reward is the weighted sum of its functions and its `get_reward`."""
+
+    has_state = True
+
+    def __init__(self, source: ScoredSource, target: Json) -> None:
+        if target["name"] == TRAINER:
+            instance = source.factory()
+            methods = [name for name, _ in inspect.getmembers(type(instance), inspect.isfunction)]
+            tools = [name for name in methods if not name.startswith("_") and name not in ("reset", "get_reward")]
+            inner: Adapter = ToolAdapter(instance, target["tools"] or tools, target["show"])
+        else:
+            inner = adapter_for(source.factory, target)
+        if not isinstance(inner, ToolAdapter):
+            raise InterfaceError("`reward:` needs a class, whose instances its functions get as `environments`")
+        super().__init__([*source.tools, *inner.functions.values()])
+        self.inner = inner
+        self.source = source
+        self.closes = inner.closes
+        self.arguments: Json = dict.fromkeys(target["params"])
+        for function in source.functions:
+            self.keywords(function, {}, {})
+
+    def warnings(self) -> list[Json]:
+        lacking = [name for name in self.source.columns if name != "prompt" and name not in self.arguments]
+        message = f"does not get these columns of its script's dataset: `{'`, `'.join(lacking)}`"
+        warning = {"code": "D312", "message": message, "help": "TRL passes them to `reset` and the rewards; declare them as arguments of the `env`"}
+        return super().warnings() + ([warning] if lacking else [])
+
+    def close(self) -> None:
+        self.inner.close()
+
+    def reset(self, arguments: Json, seed: int) -> str:
+        self.arguments = {name: arguments[name] for name in self.arguments}
+        return self.inner.reset(taken_by(self.inner.instance.reset, arguments) | self.arguments, seed)
+
+    def call(self, name: str, arguments: Json) -> Any:
+        """TRL's parser converts a text only where the schema has another type."""
+        schemas: Json = next((tool["function"]["parameters"]["properties"] for tool in self.tools if tool["function"]["name"] == name), {})
+        for key, value in arguments.items():
+            if isinstance(value, str) and "string" not in schemas.get(key, {}).get("type", "string"):
+                with contextlib.suppress(ValueError):
+                    arguments[key] = json.loads(value)
+        return super().call(name, arguments)
+
+    def turn(self, text: str, calls: list[Json]) -> StepResult:
+        if isinstance(self.inner, GymAdapter):
+            return self.inner.turn(text, calls)
+        return super().turn(text, calls) if self.functions else StepResult([], done=True)
+
+    def score(self, request: Json) -> StepResult:
+        metrics: dict[str, float] = {}
+        parts: list[float] = []
+        for function, weight in zip(self.source.functions, self.source.weights or [1.0] * len(self.source.functions), strict=True):
+            name = name_of(function) + (f"_{len(parts) + 1}" if name_of(function) in metrics else "")
+            found = awaited(function(**self.keywords(function, request, metrics)))
+            if not hasattr(found, "__len__") or len(found) != 1:
+                raise InterfaceError(f"`{name}` did not return a list with one reward for its one environment")
+            # TRL reads NaN as None.
+            if found[0] is not None and found[0] == found[0]:
+                metrics[name] = number(found[0], name)
+                parts.append(weight * metrics[name])
+        if hasattr(self.inner.instance, "get_reward"):
+            parts.append(self.inner.final_reward())
+            metrics[type(self.inner.instance).__name__] = parts[-1]
+        if not parts:
+            raise InterfaceError("all its reward functions returned None")
+        return StepResult([], sum(parts), metrics=metrics)
+
+    def keywords(self, function: Callable[..., Any], request: Json, metrics: dict[str, float]) -> Json:
+        """The arguments that TRL would pass for a batch of one episode, as far as the function takes them."""
+
+        def log_metric(name: str, value: Any) -> None:
+            if is_metric(value):
+                metrics[str(name)] = float(value)
+
+        cells = self.arguments | {name: request.get(name) for name in OF_EPISODE} | {"environments": self.inner.instance}
+        offered: Json = {name: [value] for name, value in cells.items()}
+        offered |= {"trainer_state": NoTrainerState(), "log_metric": log_metric, "log_extra": lambda column, values: log_metric(column, values[0])}
+        given = taken_by(function, offered)
+        try:
+            inspect.signature(function).bind(**given)
+        except TypeError as error:
+            raise InterfaceError(f"`{name_of(function)}` is {error}; declare it as an argument of the `env`") from None
+        return given
+
+
+def load_environment(target: Json) -> Any:
+    """The object that the program names, as a `ScoredSource` if it has reward functions."""
+    if target["name"] == TRAINER:
+        if target["rewards"]:
+            raise InterfaceError("a script passes its own reward functions; leave out `reward:`")
+        return run_script(target)
+    if not target["rewards"]:
+        return load(target)
+    targets = [target, *target["rewards"]]
+    modules = {file: import_code(own) for file, own in {own["file"]: own for own in targets}.items()}
+    found = [attribute(modules[own["file"]], own["name"]) for own in targets]
+    if None in found:
+        raise InterfaceError(f"there is no `{targets[found.index(None)]['name']}`")
+    return ScoredSource(found[0], found[1:])
+
+
+def run_script(target: Json) -> ScoredSource:
+    """Runs a training script, with the flags in `args`, until it constructs its trainer."""
+    given: Json = {}
+
+    class Trainer:
+        def __init__(self, *ordered: Any, **named: Any) -> None:
+            given.update(zip(["model", "reward_funcs", "args", "train_dataset"], ordered, strict=False), **named)
+            raise TrainerReached
+
+    trl = importlib.import_module("trl")
+    setattr(trl, TRAINER, Trainer)
+    # Its validation would look for GPUs and trackers.
+    trl.GRPOConfig.__post_init__ = lambda _: None
+    sys.argv[1:] = map(str, (target["args"] or {}).get("argv", []))
+    if unknown := (target["args"] or {}).keys() - {"argv"}:
+        raise InterfaceError(f'a script takes no `{min(unknown)}`; its flags are written `args: {{ argv: ["--size", "4"] }}`')
+    sys.path.insert(0, os.path.dirname(target["file"]))
+    with contextlib.suppress(TrainerReached):
+        runpy.run_path(target["file"], run_name="__main__")
+    if not callable(given.get("environment_factory")):
+        raise InterfaceError(f"it constructs no `{TRAINER}` with one `environment_factory`; name each class in an `env` of its own")
+    functions = given.get("reward_funcs") or []
+    functions = functions if isinstance(functions, list) else [functions]
+    if any(not callable(function) or hasattr(function, "config") for function in functions):
+        raise InterfaceError("its `reward_funcs` has a model; name the class with `reward:`, and `score` with that model in the program")
+    weights = getattr(given.get("args"), "reward_weights", None)
+    columns = getattr(given.get("train_dataset"), "column_names", None)
+    return ScoredSource(given["environment_factory"], functions, weights, given.get("tools") or [], columns or [])
+
+
+def taken_by(function: Callable[..., Any], offered: Json) -> Json:
+    parameters = inspect.signature(function).parameters
+    takes_any = any(parameter.kind == parameter.VAR_KEYWORD for parameter in parameters.values())
+    return {name: value for name, value in offered.items() if takes_any or name in parameters}
+
+
+def name_of(function: Callable[..., Any]) -> str:
+    return str(getattr(unbound(function), "__name__", type(function).__name__))

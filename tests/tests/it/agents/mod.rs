@@ -1,0 +1,19 @@
+//! Agents with a client of the standard library. `tests/agents` has those with real packages.
+
+mod requests;
+mod troubles;
+
+use rlhf_test_support::{Ran, Scene};
+
+const APP: &str = include_str!("app.py");
+
+/// A metric of each iteration in `out`.
+fn curve(scene: &Scene, name: &str) -> Vec<f64> {
+    scene.metrics("out", "step").iter().map(|line| line["metrics"][name].as_f64().unwrap_or(f64::NAN)).collect()
+}
+
+/// Asserts a run's exit code, and that its diagnostics have a text, however they are wrapped.
+fn assert_says(ran: &Ran, code: i32, text: &str) {
+    let said = Vec::from_iter(ran.err.split_whitespace().filter(|word| *word != "│")).join(" ");
+    assert!(ran.code == code && said.contains(text), "{text}\n{}", ran.err);
+}
