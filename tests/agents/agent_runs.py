@@ -6,6 +6,7 @@ import os
 import random
 import re
 import shutil
+import subprocess
 import sys
 import tempfile
 import time
@@ -68,6 +69,8 @@ TOOLS = {"model": "./caller", "options": "temperature: 1.5", "group": 4, "iterat
 def start(name, *flags, text=None, **parts):
     Path(f"{name}.rlhf").write_text(text or PROGRAM.format(**DEFAULTS | parts))
     variables = {"RLHF_PYTHON": os.environ["AGENT_PYTHON"], "PYTHONPATH": "", "HF_HUB_OFFLINE": "1"}
+    # LiteLLM would download its prices, and mini-swe-agent write into the home folder.
+    variables |= {"LITELLM_LOCAL_MODEL_COST_MAP": "True", "MSWEA_GLOBAL_CONFIG_DIR": str(Path.cwd())}
     return Run(Path.cwd(), "run", f"{name}.rlhf", "--out", name, "--continue", *flags, variables=variables)
 
 
@@ -95,7 +98,7 @@ def summaries():
     logs = "\n".join(f"log at_{t}: sum(if index(T) == {t} then play.logp else 0)" for t in range(24))
     model, tokenizer, gaps = AutoModelForCausalLM.from_pretrained("letters"), AutoTokenizer.from_pretrained("letters"), []
     for seed, layout in enumerate(["d1", "t2", "p2"]):
-        parts = ALONE | {"agent": '"agent.py:summarise", args: { record: true }', "model": "./letters", "after": logs}
+        parts = ALONE | {"agent": '"agent.py:summarise", roles: ["policy", "adviser"], args: { record: true }', "model": "./letters", "after": logs}
         run = start(f"summaries-{layout}", "--layout", layout, "--seed", str(seed), **parts).wait()
         expected = []
         for turn in json.loads(Path("turns.jsonl").read_text().splitlines()[-1]):
@@ -118,6 +121,40 @@ def protocol():
     assert (run.curve("reward"), run.curve("turns")) == ([1], [6])
 
 
+def responses():
+    run = start("responses", **ALONE, agent='"agent.py:responses"', options="top_k: 1").wait()
+    assert (run.curve("reward"), run.curve("turns"), run.curve("threads")) == ([1], [4], [3])
+
+
+def frameworks():
+    from framework_runs import play_all
+
+    return play_all(start)
+
+
+def proportional_bytes(pid):
+    """The memory of a process and its descendants. A page that several share is divided among them; page tables count too."""
+    parents = dict(map(int, line.split()) for line in subprocess.check_output(["ps", "-eo", "pid=,ppid="], text=True).splitlines())
+    tree = [pid]
+    for known in tree:
+        tree.extend(child for child, parent in parents.items() if parent == known)
+    text = "".join(Path(f"/proc/{own}/{name}").read_text() for own in tree for name in ("smaps_rollup", "status"))
+    return 1024 * sum(map(int, re.findall(r"^(?:Pss|VmPTE):\s+(\d+)", text, re.MULTILINE)))
+
+
+def crowd():
+    """512 episodes are open at once."""
+    run = start("crowd", agent='"agent.py:crowd", workers: 512', group=256, iterations=1, limit=8)
+    arrived = Path("arrived")
+    wait_until(lambda: arrived.exists() and arrived.stat().st_size == 512 or run.process.poll() is not None)
+    assert run.process.poll() is None, run.said()
+    used = proportional_bytes(run.process.pid) / 1e9
+    Path("measured").touch()
+    forecast = float(re.search(r"needs about ([\d.]+) GB", run.wait().said())[1])
+    assert run.curve("reward") == [1] and used < 7 and abs(forecast / used - 1) < 0.3, (used, forecast)
+    return f"{used:.1f} GB, forecast {forecast} GB"
+
+
 def failures():
     """Of eleven agents one hangs, one dies, one uses the key of another, and one raises."""
     run = start("failures", **ALONE | {"batch": 11}, agent='"agent.py:unreliable", otherwise: 0, workers: 3', timeout=8).wait()
@@ -137,8 +174,11 @@ def uses_tools(run):
 
 
 def sdk():
-    whole, streamed = (uses_tools(start(f"sdk-{x}", **TOOLS, agent=f'"sdk.py:run", args: {{ streamed: {x} }}')) for x in ("false", "true"))
-    assert whole == streamed
+    found = []
+    for api, streamed in itertools.product(["chat_completions", "responses"], ["false", "true"]):
+        agent = f'"sdk.py:run", args: {{ api: "{api}", streamed: {streamed} }}'
+        found.append(uses_tools(start(f"sdk-{api}-{streamed}", **TOOLS, agent=agent)))
+    assert found == found[:1] * 4
 
 
 def verifiers():
@@ -185,7 +225,7 @@ def kills(count=20):
     assert outcome(start("killed", **parts)) == expected
 
 
-SCENARIOS = [guess, summaries, command, protocol, failures, limits, sdk, verifiers, cards, learning, kills]
+SCENARIOS = [guess, summaries, command, protocol, responses, frameworks, crowd, failures, limits, sdk, verifiers, cards, learning, kills]
 
 
 def write_files():

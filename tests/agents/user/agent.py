@@ -81,7 +81,7 @@ def protocol(question):
     hello, _idle = [user(question)], socket.create_connection((client.base_url.host, client.base_url.port))
     assert client.base_url.host == "127.0.0.1" and [model.id for model in client.models.list()] == ["policy"]
     assert [status(body) for body in (b"{", b"[]", b"\xff", b"[" * 100_000, b'{"model": "m", "messages": [1]}')] == [400] * 5
-    assert status(b"{}", "/responses") == 404
+    assert status(b"{}", "/embeddings") == 404
     assert refusal([]) == refusal(hello, n=2) == refusal([{"role": "cat", "content": ""}]) == (400, "invalid_value")
     assert refusal([user("a" * 5000)]) == refusal([user("a" * 10_000_000)]) == (400, "context_length_exceeded")
     assert refusal([user("a" * 20_000_000)]) == (413, "request_too_large")
@@ -102,6 +102,29 @@ def protocol(question):
 
     assert {answer.choices[0].message.content for answer in asyncio.run(together())} == {text}
     assert {refusal(hello) for _ in range(40)} == {(400, "episode_limit")}
+    return 1
+
+
+def responses(question):
+    """Each response and event is valid for the client's own types, and a stream adds up to the response."""
+    whole = client.responses.create(model="policy", input=question, max_output_tokens=5)
+    type(whole).model_validate(whole.to_dict())
+    events = list(client.responses.create(model="policy", input=question, max_output_tokens=5, stream=True))
+    for event in events:
+        type(event).model_validate(event.to_dict())
+    assert "".join(getattr(event, "delta", "") for event in events) == whole.output_text == ask([user(question)], max_tokens=5).message.content
+    client.responses.create(model="policy", input="And?", previous_response_id=whole.id, max_output_tokens=5)
+    return 1
+
+
+def crowd(question):
+    """Waits between two turns until the test has measured all episodes."""
+    said = ask([user(question)], max_tokens=2).message
+    with open("arrived", "a") as file:
+        file.write(".")
+    while not os.path.exists("measured"):
+        time.sleep(1)
+    ask([user(question), said, user("And?")], max_tokens=2)
     return 1
 
 

@@ -2,7 +2,6 @@
 
 from agents import Agent, MaxTurnsExceeded, Runner, function_tool, set_default_openai_api
 
-set_default_openai_api("chat_completions")
 calls = []
 
 
@@ -16,7 +15,8 @@ def count() -> int:
 counter = Agent(name="counter", instructions="count", tools=[count])
 
 
-async def run(question, streamed):
+async def run(question, streamed, api):
+    set_default_openai_api(api)
     try:
         if streamed:
             async for _ in Runner.run_streamed(counter, question, max_turns=3).stream_events():
