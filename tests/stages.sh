@@ -5,10 +5,10 @@
 shares=(
     "slow-1 combinations"
     "slow-2 adapters"
-    "slow-3 granite"
+    "slow-3 granite agent-soak"
     "vllm sglang"
-    "served budgets"
-    "agents soak"
+    "served budgets soak"
+    "agents trl"
     "dry"
     "fresh-seeds"
     "templates bench one-rank audit targets workflows"
@@ -46,10 +46,15 @@ long_vllm() { tests/engines/run "$rlhf" vllm; }
 long_sglang() { tests/engines/run "$rlhf" sglang; }
 long_served() { tests/engines/run "$rlhf" families; }
 long_agents() { tests/agents/run "$rlhf"; }
+long_trl() {
+    ensure_long
+    "$root/.venv-long/bin/python" tests/agents/trl_runs.py "$rlhf"
+}
 long_adapters() { "$RLHF_PYTHON" tests/reference/adapter_runs.py "$rlhf" "$fixtures" --all; }
 long_granite() { "$RLHF_PYTHON" tests/reference/granite_from_hub.py "$rlhf"; }
 long_dry() { bench/dry --all --check; }
 long_budgets() { bench/dry --budgets; }
+long_agent_soak() { python3 tests/combinations/soak.py "$rlhf" --seed "$(seed)" --player agent; }
 long_soak() { python3 tests/combinations/soak.py "$rlhf" --seed "$(seed)"; }
 long_targets() { tests/targets; }
 long_workflows() { tests/workflows; }

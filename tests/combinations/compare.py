@@ -120,7 +120,9 @@ def read_metrics(run: Path) -> Metrics:
             for name, value in line["metrics"].items():
                 if (iteration, kind, name) in metrics:
                     raise Failure(Property.RESUMES, f"{kind} {iteration} is twice in {run.name}/metrics.jsonl")
-                metrics[iteration, kind, name] = value
+                # Retries count what happened to the machine, which no two runs share.
+                if "/retried/" not in name:
+                    metrics[iteration, kind, name] = value
     return metrics
 
 

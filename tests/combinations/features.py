@@ -98,6 +98,8 @@ FEATURES = {
     "environment": Feature(0.2, ["Game", "FailingGame"]),
     "environment_factory": Feature(0.5),
     "agent": Feature(0.4),
+    # The agent's one trained role.
+    "roles": Feature(0.5, ["solver", "adviser"]),
     "python_reward": Feature(0.15),
     "row_values": Feature(0.15),
     "steps": Feature(0.25, ["rule", "rollouts", "reward-model", "logp"]),
@@ -208,6 +210,8 @@ def consistent(drawn: Features) -> Features:
         drop("thoughts")
     if get("agent"):
         drop("environment_factory")
+    else:
+        drop("roles")
     if not get("stop"):
         drop("stop_excluded")
     if get("raw_prompts") and get("continuation") == "turn":

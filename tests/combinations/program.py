@@ -137,8 +137,9 @@ class Program:
             source = f'python("user_code.py:{environment}", {limits})'
             if self.get("agent"):
                 fails = "true" if environment == "FailingGame" else "false"
-                source = f'agent("user_code.py:agent", args: {{ fails: {fails} }}, turns: 4, timeout: 100, otherwise: -1, workers: 3)'
-                self.advantage_terms.append("0.3 * sum(roll.turn_reward, T, by: roll.role) + 0.01 * roll.threads")
+                roles = f', roles: "{self.get("roles")}"' if self.get("roles") else ""
+                source = f'agent("user_code.py:agent", args: {{ fails: {fails} }}, turns: 4, timeout: 100, otherwise: -1, workers: 3{roles})'
+                self.advantage_terms.append("0.3 * sum(roll.turn_reward, T, by: roll.role) + 0.01 * roll.threads + (if roll.failed then 0.1 else 0)")
             self.items.append(f"env game(answer: text) = {source}")
             rewards.append("roll.reward")
             self.metrics.append("turns: mean(roll.turns)")

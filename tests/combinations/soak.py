@@ -17,7 +17,7 @@ from collections.abc import Callable
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
-from compare import assert_identical
+from compare import assert_identical, read_lines
 from failure import Failure, Property
 from files import FIXTURES, HERE, data_sets, write_checkpoint
 from processes import rank_processes, send, session_members
@@ -62,6 +62,17 @@ place soak on cluster(gpus: 4) {{
 {plan}
 }}
 """
+# With these replacements every episode earns the same, unless a fault becomes a reward.
+STEADY = {
+    'python("user_code.py:Game", turns: 2, timeout: 60, otherwise: 0, workers: 2)': 'agent("steady_agent.py:run", turns: 3, timeout: 60, otherwise: 0)',
+    'python("user_code.py:grade", timeout: 60, otherwise: 0, workers: 1)': 'http("{url}/marks", timeout: 60, otherwise: 0)',
+    "chat(question), temperature: 1, stale: 1..3": "stale: 0..3",
+    "T: ..8": "T: ..12",
+    "g / 10": "(if g >= 0 then 1 else 0)",
+    "timeout: {timeout}, otherwise: 0": "timeout: {timeout}, otherwise: -1",
+    "0.1 * (lp - ref) ^ 2 - clamp(exp(lp - roll.logp), 0, 2)": "-clamp(exp(lp - roll.logp), 0, 2) * exp(ref)",
+}
+BROKEN_SHARE = 0.3
 # Iterations overlap in the first two.
 PLANS = [
     {"roll": "gpus(0, 2) { dp: 2 }", "g": "gpus(1, 2)", "ref": "gpus(2, 4) { tp: 2 }", "train policy": "gpus(2, 4) { dp: 2, zero: 3 }"},
@@ -84,6 +95,9 @@ class Handler(BaseHTTPRequestHandler):
 
     def do_POST(self) -> None:
         request = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
+        if self.path.endswith("/marks"):
+            self.send_marks(len(request))
+            return
         time.sleep(self.server.delay_seconds)
         message = {"role": "assistant", "content": f"Score: {len(str(request['messages'])) % 7}"}
         body = json.dumps({"choices": [{"message": message, "finish_reason": "stop"}]}).encode()
@@ -94,6 +108,13 @@ class Handler(BaseHTTPRequestHandler):
             self.send_header("Content-Length", str(len(body)))
             self.end_headers()
             self.wfile.write(body)
+
+    def send_marks(self, count: int) -> None:
+        """Gives each response 1. Some connections break at a random byte."""
+        body = json.dumps([1] * count)
+        reply = f"HTTP/1.0 200 OK\r\nContent-Length: {len(body)}\r\n\r\n{body}".encode()
+        with contextlib.suppress(ConnectionError):
+            self.wfile.write(reply[: random.randrange(len(reply))] if random.random() < BROKEN_SHARE else reply)
 
     def log_message(self, *_: object) -> None:
         pass
@@ -252,23 +273,41 @@ def command(rlhf: Path, out: str, *flags: str) -> list[str]:
     return [str(rlhf), "run", "soak.rlhf", "--threads", "1", "--out", out, *flags]
 
 
-def write_files(folder: Path, seed: int, faults: int, port: int) -> None:
+def write_files(folder: Path, program: str, seed: int, faults: int, port: int) -> None:
     write_checkpoint(FIXTURES / "llama-tied-gqa", folder / "model", {})
-    (folder / "user_code.py").write_text((HERE / "user_code.py").read_text())
+    for name in ("user_code.py", "steady_agent.py"):
+        (folder / name).write_text((HERE / name).read_text())
     for name, rows in data_sets({}).items():
         (folder / f"{name}.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
     plan = "\n".join(f"  {call} on {where}" for call, where in PLANS[seed % len(PLANS)].items())
     iterations = ITERATIONS_PER_FAULT * faults + 10
     url = f"http://127.0.0.1:{port}/v1"
-    (folder / "soak.rlhf").write_text(PROGRAM.format(url=url, timeout=JUDGE_TIMEOUT_SECONDS, iterations=iterations, plan=plan))
+    (folder / "soak.rlhf").write_text(program.format(url=url, timeout=JUDGE_TIMEOUT_SECONDS, iterations=iterations, plan=plan))
 
 
-def soak(rlhf: Path, folder: Path, seed: int, faults: int) -> str:
+def assert_no_gradient(run: Path) -> str:
+    """Returns the number of iterations with each kind of retry."""
+    steps = [line["metrics"] for line in read_lines(run / "metrics.jsonl") if line["kind"] == "step"]
+    for iteration, metrics in enumerate(steps, 1):
+        if metrics["policy.grad_norm"] != 0 or metrics["reward"] != 3:
+            raise Failure(Property.RUNS, f"a fault became a reward in iteration {iteration}: {metrics}")
+    retried = Counter(name for metrics in steps for name in metrics if "/retried/" in name)
+    if not {"game/retried/diverged", "game/retried/exhausted", "marks/retried/disconnected"} <= retried.keys():
+        raise Failure(Property.RUNS, f"some faults never came: {retried}")
+    return f"no gradient in {len(steps)} iterations, with {dict(retried)}"
+
+
+def soak(rlhf: Path, folder: Path, seed: int, faults: int, player: str) -> str:
     """Raises `Failure`, or returns a summary."""
     rng, judge = random.Random(seed), Judge(("127.0.0.1", 0), Handler)
     threading.Thread(target=judge.serve_forever, daemon=True).start()
-    write_files(folder, seed, faults, judge.server_port)
-    subprocess.run(command(rlhf, "unbroken", "--quiet"), cwd=folder, check=True, stdout=subprocess.DEVNULL)
+    program = PROGRAM
+    for old, new in STEADY.items() if player == "agent" else []:
+        program = program.replace(old, new)
+    random.seed(seed)
+    write_files(folder, program, seed, faults, judge.server_port)
+    if player == "class":
+        subprocess.run(command(rlhf, "unbroken", "--quiet"), cwd=folder, check=True, stdout=subprocess.DEVNULL)
     # The run must not outpace its faults.
     judge.delay_seconds = 0.1
     drawn = (FAULTS * faults)[:faults]
@@ -289,7 +328,10 @@ def soak(rlhf: Path, folder: Path, seed: int, faults: int) -> str:
     finally:
         for session in job.sessions:
             send(signal.SIGKILL, session_members(session))
-    assert_identical(folder / "unbroken", folder / RUN)
+    if player == "agent":
+        print(assert_no_gradient(folder / RUN))
+    else:
+        assert_identical(folder / "unbroken", folder / RUN)
     if job.is_saving():
         raise Failure(Property.RESUMES, "an unfinished save is left")
     counts = ", ".join(f"{count} {name}" for name, count in sorted(Counter(fault.__name__ for fault in drawn).items()))
@@ -302,6 +344,7 @@ def main() -> int:
     parser.add_argument("rlhf", type=Path)
     parser.add_argument("--seed", type=int, default=0, help="decides the plan and the order of the faults")
     parser.add_argument("--faults", type=int, default=50)
+    parser.add_argument("--player", choices=["class", "agent"], default="class", help="with an agent, no iteration may have a gradient")
     parser.add_argument("--into", type=Path, help="a new folder that keeps the runs and soak.log")
     args = parser.parse_args()
     os.environ.setdefault("RLHF_PYTHON", sys.executable)
@@ -309,7 +352,7 @@ def main() -> int:
         folder = args.into or Path(temporary, "soak")
         folder.mkdir(parents=True)
         try:
-            print(f"seed {args.seed}: {soak(args.rlhf.resolve(), folder, args.seed, args.faults)}")
+            print(f"seed {args.seed}: {soak(args.rlhf.resolve(), folder, args.seed, args.faults, args.player)}")
         except Failure as failure:
             log = (folder / "soak.log").read_text().splitlines()
             print(*(line[:200] for line in log[-40:]), f"seed {args.seed}: {failure}", sep="\n")
