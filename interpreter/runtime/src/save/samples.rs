@@ -1,6 +1,6 @@
 //! The responses of an iteration that `samples.jsonl` keeps.
 
-use rlhf_graph::{NodeKind, Scope};
+use rlhf_graph::{Member, NodeKind, Scope};
 use rlhf_plan::needs;
 
 use super::logs::{EpisodeRecord, ResponseParts, Sample, json_line};
@@ -28,9 +28,12 @@ pub fn sample_lines(setup: &Setup, frame: &Frame) -> Result<Vec<String>> {
         let reward = needs::reward(graph, *rollout);
         let rewards = reward.and_then(|value| frame.env.values.get(&value));
         let rewards = rewards.map_or(Ok(vec![]), Value::numbers)?;
+        let tokenizer = setup.tokenizer_of(*rollout);
+        let reads_parts = graph.reads(*rollout, Member::Answer) || graph.reads(*rollout, Member::Thought);
         for (r, own) in sampled.own().take_while(|(r, _)| *r < LOGGED_SAMPLES) {
             let episode = own.episode.as_ref();
-            let split = own.split(setup.tokenizer_of(*rollout));
+            let split =
+                (reads_parts || tokenizer.has_thought_marks(&own.text(tokenizer))).then(|| own.split(tokenizer));
             let line = json_line(&Sample {
                 iteration: frame.iteration,
                 call: &node.name,
@@ -40,9 +43,11 @@ pub fn sample_lines(setup: &Setup, frame: &Frame) -> Result<Vec<String>> {
                     || prompt_json(graph, *prompt, &sampled.chats[r]),
                     |_| serde_json::json!(sampled.chat(r)),
                 ),
-                response: &own.text(setup.tokenizer_of(*rollout)),
-                parts: (!split.thought.is_empty())
-                    .then_some(ResponseParts { thought: &split.thought, answer: &split.answer }),
+                response: &own.text(tokenizer),
+                parts: split
+                    .as_ref()
+                    .filter(|split| !split.thought.is_empty())
+                    .map(|split| ResponseParts { thought: &split.thought, answer: &split.answer }),
                 finished: sampled.infos[r].finished,
                 reward: rewards.get(r).copied().filter(|x| x.is_finite()),
                 turns: episode.map(|episode| EpisodeRecord {

@@ -87,6 +87,11 @@ impl Tokenizer {
         }
     }
 
+    /// Whether the template or the decoded `text` of a turn has the marks of a thought. It decodes nothing.
+    pub fn has_thought_marks(&self, text: &str) -> bool {
+        self.channels.is_some() || TAG.is_match(text) || TAG.is_match(self.template().unwrap_or_default())
+    }
+
     /// Probes how the template marks a thought.
     pub fn thought_marks(&self) -> ThoughtMarks {
         const THOUGHT: &str = "let me see";
