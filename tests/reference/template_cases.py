@@ -90,15 +90,11 @@ def case(tokenizer, messages, variables):
 
 def written_calls(tokenizer):
     """The prompt, the turn and the calls in it, for each random turn that the template writes."""
-    # DeepSeek's first templates write calls only in a message without content, and gpt-oss's only the first call.
-    content = None if "<｜tool▁sep｜>" in tokenizer.chat_template and "message['content'] is none" in tokenizer.chat_template else ""
+    # gpt-oss's template writes only the first call.
     for calls in random_calls.turns(100):
         calls = calls[:1] if "<|call|>" in tokenizer.chat_template else calls
         asked = render(tokenizer, [ASKED], tools=random_calls.TOOLS, add_generation_prompt=True)
-        whole = render(tokenizer, [ASKED, say("assistant", content, tool_calls=listed_calls(tokenizer, calls))], tools=random_calls.TOOLS)
-        if whole is None and "<｜tool▁sep｜>" in tokenizer.chat_template:
-            as_text = [call | {"arguments": json.dumps(call["arguments"])} for call in calls]
-            whole = render(tokenizer, [ASKED, say("assistant", content, tool_calls=listed_calls(tokenizer, as_text))], tools=random_calls.TOOLS)
+        whole = render(tokenizer, [ASKED, say("assistant", "", tool_calls=listed_calls(tokenizer, calls))], tools=random_calls.TOOLS)
         if whole is None:
             continue  # Llama 3's templates write one call per turn.
         if not whole.startswith(asked):

@@ -97,13 +97,18 @@ fn a_call_that_a_template_writes_is_read_back_and_a_broken_one_is_told() {
     check_written_calls(&own_templates());
 }
 
+/// SmolLM3's template writes no calls. DeepSeek's first ones do only beside a null `content`, which transformers removes.
+fn writes_calls(name: &str) -> bool {
+    !["smollm3", "deepseekv3_v3", "deepseek_r1_distill", "deepseek_r1_distill_v2"].contains(&name)
+}
+
 fn check_written_calls(templates: &[Template]) {
     for (name, tokens, cases, (schemas, turns)) in templates {
         let shows = cases[9].text.as_ref().is_some_and(|text| text.contains("A forecast."));
         let format = tokens.call_format();
         assert_eq!(format.is_ok(), shows || name.contains("deepseek"), "{name}: {format:?}");
         assert_eq!(tokens.unlisted_tools().is_none(), shows, "{name}");
-        let Ok(format) = format else { continue };
+        let Some(format) = format.ok().filter(|_| writes_calls(name)) else { continue };
         let is_simple =
             |calls: &str| calls.matches("store").count() == 1 && calls.contains("count") && !calls.contains(['<', '_']);
         let (asked, turn, _) = turns.iter().find(|(.., calls)| is_simple(calls)).expect(name);
@@ -129,8 +134,7 @@ fn random_calls_are_read_back_as_they_were() {
 fn check_random_calls(templates: &[Template]) -> usize {
     let mut forms = vec![];
     for (name, tokens, _, (tools, turns)) in templates {
-        // SmolLM3's template writes no calls.
-        let Some(form) = tokens.call_format().ok().filter(|_| name != "smollm3") else {
+        let Some(form) = tokens.call_format().ok().filter(|_| writes_calls(name)) else {
             continue;
         };
         assert!(turns.len() >= 40, "{name}");
