@@ -5,6 +5,7 @@ pub mod files;
 pub mod memory;
 pub mod progress;
 pub mod proxy;
+pub mod save_index;
 pub mod untrusted;
 
 use rlhf_graph::diag::Diagnostic;

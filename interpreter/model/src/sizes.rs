@@ -57,6 +57,8 @@ pub struct Sizes {
     pub page: Option<usize>,
     /// Capacity of the KV cache at most, in sequences of the longest length, whatever memory allows.
     pub cached_sequences: f64,
+    /// Shards of a resume state that hold open responses and pools at most. Every rank reads those.
+    pub response_shards: usize,
 }
 
 const REAL: Sizes = Sizes {
@@ -84,6 +86,7 @@ const REAL: Sizes = Sizes {
     moved_columns: 512,
     page: None,
     cached_sequences: f64::INFINITY,
+    response_shards: 32,
 };
 
 const SMALL: Sizes = Sizes {
@@ -111,6 +114,7 @@ const SMALL: Sizes = Sizes {
     moved_columns: 7,
     page: Some(2),
     cached_sequences: 1.5,
+    response_shards: 1,
 };
 
 /// The sizes of this process.

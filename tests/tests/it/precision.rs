@@ -1,5 +1,6 @@
 //! Updates far below the spacing of bf16: they reach the weights in training, in an EMA, on loading and on merging.
 
+use rlhf_base::save_index::SaveIndex;
 use rlhf_test_support::gpu::libraries;
 use rlhf_test_support::{Checkpoint, Ran, Scene, ran};
 use serde_json::Value;
@@ -146,7 +147,8 @@ fn a_run_that_was_stored_without_a_rounding_resumes_with_nearest() {
     train(&scene, "old", &[LORA], "--dtype bf16 --iterations 2");
     let mut job: Value = serde_json::from_str(&scene.read("old/resume-state/job.json")).expect("a job");
     assert!(job.as_object_mut().and_then(|job| job.remove("rounding")).is_some());
-    scene.write("old/resume-state/job.json", &job.to_string());
+    let mut index = SaveIndex::open(&scene.path("old/resume-state")).expect("a state").expect("an index");
+    index.write("job.json", &job.to_string()).and_then(|()| index.finish()).expect("the state is writable");
     scene.train(&["--resume", "old"]);
     train(&scene, "nearest", &[LORA, NEAREST], "--dtype bf16");
     assert!(weights(&scene, "old/policy").equal(&weights(&scene, "nearest/policy")));

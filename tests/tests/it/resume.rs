@@ -136,6 +136,7 @@ fn late_adapters_of_format_1_are_read() {
     Tensor::write_safetensors(&adapters, scene.path(&state("policy/adapters.safetensors"))).expect("a file");
     std::fs::rename(scene.path("before/policy"), scene.path(&state("policy/late"))).expect("a checkpoint");
     let mut facts: Value = serde_json::from_str(&scene.read(&state("state.json"))).expect("JSON");
+    std::fs::remove_file(scene.path(&state("index.json"))).expect("an index");
     facts["format_version"] = 1.into();
     facts["shards"] = serde_json::json!([]);
     scene.write(&state("state.json"), &facts.to_string());

@@ -3,6 +3,7 @@
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
+use rlhf_base::save_index::{SaveIndex, damaged};
 use rlhf_base::{disk, untrusted};
 use rlhf_lang::graph::Graph;
 use rlhf_plan::job::{
@@ -33,6 +34,8 @@ pub struct StoredRun {
 /// The fields of `state.json` that the driver needs.
 #[derive(Deserialize)]
 struct State {
+    #[serde(default)]
+    format_version: u32,
     iteration: usize,
     evaluated: bool,
 }
@@ -45,8 +48,10 @@ impl StoredRun {
         if !state.exists() {
             return Err(nothing_to_resume(&run.path));
         }
+        let saved = untrusted::read(&state.join(STATE)).and_then(|text| Ok(serde_json::from_str(&text)?));
+        let saved: State = saved.map_err(|e| damaged(&state.join(STATE), format!("cannot be read: {e}")))?;
+        SaveIndex::verify(&state, saved.format_version, &[STATE, JOB])?;
         let job: Job = run.json(Path::new(RESUME).join(JOB))?;
-        let saved: State = run.json(Path::new(RESUME).join(STATE))?;
         if saved.iteration > u32::MAX as usize || job.threads > u16::MAX.into() {
             return Err(unreadable(&state, "its number of iterations or threads is out of range"));
         }

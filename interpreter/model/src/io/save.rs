@@ -14,20 +14,31 @@ use crate::fault::{Fault, Result};
 
 /// Writes a safetensors file atomically, materializing one tensor at a time. Without a directory the bytes are discarded.
 pub fn write_tensors(dir: Option<&Path>, name: &str, tensors: Vec<(String, LazyTensor)>) -> Result<()> {
+    write_with_metadata(dir, name, &[], tensors)
+}
+
+/// [`write_tensors`] with further entries in the header.
+pub(super) fn write_with_metadata(
+    dir: Option<&Path>,
+    name: &str,
+    metadata: &[(&str, &str)],
+    tensors: Vec<(String, LazyTensor)>,
+) -> Result<()> {
     let failure = OnceCell::new();
     let Some(dir) = dir else {
-        for (_, bytes) in tensors {
+        for (_, tensor) in tensors {
             let failure = &failure;
-            Serialized { bytes, failure }.data();
+            Serialized { tensor, failure }.data();
         }
         return failure.into_inner().map_or(Ok(()), Err);
     };
     let written = replace(dir, name, |path| {
-        let format = HashMap::from([("format".to_string(), "pt".to_string())]);
+        let entries = [("format", "pt")].iter().chain(metadata);
+        let header = HashMap::from_iter(entries.map(|(key, value)| (key.to_string(), value.to_string())));
         let failure = &failure;
-        let serialized = |(name, bytes)| (name, Serialized { bytes, failure });
+        let serialized = |(name, tensor)| (name, Serialized { tensor, failure });
         let tensors = tensors.into_iter().map(serialized);
-        serialize_to_file(tensors, Some(format), path).map_err(|e| match e {
+        serialize_to_file(tensors, Some(header), path).map_err(|e| match e {
             safetensors::SafeTensorError::IoError(e) => e,
             other => std::io::Error::other(other),
         })?;
@@ -72,7 +83,10 @@ pub struct LazyTensor<'t> {
     make: Box<dyn Fn() -> Result<Tensor> + 't>,
     stored: Stored,
     shape: Vec<usize>,
+    inspect: Inspect<'t>,
 }
+
+type Inspect<'t> = Box<dyn Fn(&[u8]) + 't>;
 
 impl<'t> LazyTensor<'t> {
     pub(crate) fn of(tensor: Tensor) -> Self {
@@ -93,36 +107,48 @@ impl<'t> LazyTensor<'t> {
                 Kind::Half => Stored::F16,
                 Kind::Int64 => Stored::I64,
                 Kind::Double => Stored::F64,
+                Kind::Uint8 => Stored::U8,
                 _ => Stored::F32,
             },
             shape: shape.iter().map(|&d| d as usize).collect(),
+            inspect: Box::new(|_| {}),
         }
+    }
+
+    /// This tensor with a function that sees its bytes when they are written.
+    pub(super) fn inspected(self, inspect: impl Fn(&[u8]) + 't) -> Self {
+        LazyTensor { inspect: Box::new(inspect), ..self }
+    }
+
+    pub(super) fn bytes(&self) -> usize {
+        self.shape.iter().product::<usize>() * self.stored.bitsize() / 8
     }
 }
 
 /// A tensor for the safetensors serializer, which cannot report errors: the first one is kept in `failure`.
 struct Serialized<'t, 'f> {
-    bytes: LazyTensor<'t>,
+    tensor: LazyTensor<'t>,
     failure: &'f OnceCell<Fault>,
 }
 
 impl View for Serialized<'_, '_> {
     fn dtype(&self) -> Stored {
-        self.bytes.stored
+        self.tensor.stored
     }
 
     fn shape(&self) -> &[usize] {
-        &self.bytes.shape
+        &self.tensor.shape
     }
 
     fn data(&self) -> Cow<'_, [u8]> {
         progress::advance();
         let mut bytes = vec![];
         if self.failure.get().is_none() {
-            match (self.bytes.make)() {
+            match (self.tensor.make)() {
                 Ok(tensor) => {
                     bytes = vec![0; self.data_len()];
                     tensor.copy_data_u8(&mut bytes, tensor.numel());
+                    (self.tensor.inspect)(&bytes);
                 }
                 Err(fault) => drop(self.failure.set(fault)),
             }
@@ -131,6 +157,6 @@ impl View for Serialized<'_, '_> {
     }
 
     fn data_len(&self) -> usize {
-        self.bytes.shape.iter().product::<usize>() * self.bytes.stored.bitsize() / 8
+        self.tensor.bytes()
     }
 }

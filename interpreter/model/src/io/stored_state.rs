@@ -1,16 +1,20 @@
 //! Reads the tensors of a resume state (a distributed checkpoint) of any format, resharding them for the current layout.
 //!
-//! Format 3 has a safetensors file per rank, `shard-00007.safetensors`, whose tensors are rectangles with names such as
-//! `policy/first/lm_head.weight[0:512,0:64]`. The headers are the index. Formats 1 and 2 have a whole model per buffer,
-//! `policy/first/model.safetensors`, and a file with a model's adapters.
+//! Since format 3 there is [a shard](super::state_shard) per rank. Format 5 has a table of their rectangles, so only those shards are
+//! opened that hold what is read. Formats 1 and 2 have a whole model per buffer, `policy/first/model.safetensors`, and a file with
+//! a model's adapters.
 
+use std::cell::RefCell;
 use std::collections::HashMap;
+use std::collections::hash_map::Entry;
 use std::path::{Path, PathBuf};
 
+use rlhf_base::save_index::{SaveIndex, damaged};
 use tch::Tensor;
 
 use crate::fault::{Fault, Result};
 use crate::io::rectangle::Rectangle;
+use crate::io::state_shard::{Shard, TENSORS, TensorTable, add_rectangle};
 use crate::io::tensor_file::{RawTensor, SafetensorsFile};
 use crate::parallel::ownership::ADAPTERS;
 use crate::{Buffer, Checkpoint, Config, Model};
@@ -22,11 +26,6 @@ pub const MOMENTS: [&str; 2] = ["first", "second"];
 /// The weights that sample a model's next `stale` rollouts.
 pub const LATE: &str = "late";
 
-/// The file name of a rank's shard.
-pub fn shard_name(rank: usize) -> String {
-    format!("shard-{rank:05}.safetensors")
-}
-
 /// The name of a tensor in the stored `buffer` of a model.
 pub fn tensor_name(model: &str, buffer: &str, tensor: &str) -> String {
     format!("{model}/{buffer}/{tensor}")
@@ -37,23 +36,29 @@ pub struct StoredState {
     dir: PathBuf,
     /// False in formats 1 and 2.
     is_sharded: bool,
-    /// The rectangles of each tensor.
-    parts: HashMap<String, Vec<(Rectangle, RawTensor)>>,
+    index: Option<SaveIndex>,
+    table: TensorTable,
+    /// The shards that were opened so far, by number.
+    shards: RefCell<HashMap<usize, Shard>>,
 }
 
 impl StoredState {
-    /// Reads the headers of the shards of these ranks.
+    /// Reads the table of rectangles; before format 5, the headers of the shards of these ranks.
     pub fn open(dir: &Path, ranks: &[usize]) -> Result<StoredState> {
-        let mut parts: HashMap<String, Vec<_>> = HashMap::new();
-        for rank in ranks {
-            for part in SafetensorsFile::open(&dir.join(shard_name(*rank)))?.tensors() {
-                let parsed = Rectangle::parse(&part.name).filter(|(_, rectangle)| part.shape() == rectangle.shape());
-                let (tensor, rectangle) = parsed
-                    .ok_or_else(|| Fault::new(format!("{part} is not part of a resume state")).help(INCOMPLETE))?;
-                parts.entry(tensor.into()).or_default().push((rectangle, part));
+        let index = SaveIndex::open(dir)?;
+        let mut table = TensorTable::new();
+        let mut shards = HashMap::new();
+        if let Some(index) = &index {
+            let unreadable = |e| damaged(&dir.join(TENSORS), format!("cannot be read: {e}"));
+            table = serde_json::from_str(&index.read(TENSORS)?).map_err(unreadable)?;
+        } else {
+            for &rank in ranks {
+                let shard = Shard::open(dir, rank, None)?;
+                shard.parts().try_for_each(|part| add_rectangle(&mut table, rank, &part.name))?;
+                shards.insert(rank, shard);
             }
         }
-        Ok(StoredState { dir: dir.into(), is_sharded: !ranks.is_empty(), parts })
+        Ok(StoredState { dir: dir.into(), is_sharded: !ranks.is_empty(), index, table, shards: shards.into() })
     }
 
     /// Fills `values`, a `buffer` of `model`, from the buffer `stored` of the model `name`. `whole` is the unsharded configuration.
@@ -82,22 +87,41 @@ impl StoredState {
 
     /// Reads a whole vector; an empty one is not stored, and reads as i64.
     pub fn vector(&self, name: &str) -> Result<Tensor> {
-        let Some(parts) = self.parts.get(name) else {
+        let Some(length) = self.table.get(name).into_iter().flatten().map(|(_, [_, end, ..])| *end).max() else {
             return Ok(Tensor::f_from_slice::<i64>(&[])?);
         };
-        let length = parts.iter().map(|(own, _)| own.rows.end).max().unwrap_or(0);
-        let all = Rectangle::of_vector(0..length).assemble(parts, |part, _| part.whole())?;
+        let all = self.assemble(name, &Rectangle::of_vector(0..length), |part, _| part.whole())?;
         let lacking = || Fault::new(format!("`{}` lacks a part of `{name}`", self.dir.display())).help(INCOMPLETE);
         Ok(all.ok_or_else(lacking)?.view(-1))
     }
 
     fn read(&self, tensor: &str, wanted: &Rectangle) -> Result<Tensor> {
-        let parts = self.parts.get(tensor).map_or(&[][..], Vec::as_slice);
         let read =
             |part: &RawTensor, inner: &Rectangle| part.rectangle(part.float_kind()?, (0, part.shape()[1]), inner);
-        wanted.assemble(parts, read)?.ok_or_else(|| {
+        self.assemble(tensor, wanted, read)?.ok_or_else(|| {
             Fault::new(format!("`{}` lacks `{}`", self.dir.display(), wanted.label(tensor)))
                 .help("the model's shape differs from the saved one, or the state belongs to another program")
+        })
+    }
+
+    /// [`Rectangle::assemble`] from the shards that overlap it.
+    fn assemble(
+        &self,
+        tensor: &str,
+        wanted: &Rectangle,
+        read: impl Fn(&RawTensor, &Rectangle) -> Result<Tensor>,
+    ) -> Result<Option<Tensor>> {
+        let parts = self.table.get(tensor).into_iter().flatten().map(|&(number, [top, bottom, left, right])| {
+            let stored = Rectangle { rows: top..bottom, columns: left..right };
+            (stored.clone(), (number, stored))
+        });
+        wanted.assemble(&Vec::from_iter(parts), |(number, stored), inner| {
+            let mut shards = self.shards.borrow_mut();
+            let shard = match shards.entry(*number) {
+                Entry::Occupied(open) => open.into_mut(),
+                Entry::Vacant(entry) => entry.insert(Shard::open(&self.dir, *number, self.index.as_ref())?),
+            };
+            read(&shard.part(tensor, stored)?, inner)
         })
     }
 

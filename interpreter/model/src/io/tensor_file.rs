@@ -8,12 +8,14 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use rlhf_base::save_index::damaged;
 use rlhf_checkpoint::files::MAX_HEADER_BYTES;
 use safetensors::tensor::{Dtype as Stored, Metadata, TensorInfo};
 use tch::{Device, Kind, Tensor};
 
 use crate::architecture::{SCALAR_HEAD, several_labels};
 use crate::fault::{Fault, Result};
+use crate::io::block_checksums::VerifiedBlocks;
 use crate::io::rectangle::Rectangle;
 
 /// Bytes that are read or compared at a time.
@@ -29,6 +31,7 @@ pub(crate) struct SafetensorsFile {
     /// Bytes before the first tensor.
     start: u64,
     tensors: HashMap<String, TensorInfo>,
+    metadata: HashMap<String, String>,
 }
 
 /// A tensor of a file as it is stored. Displays as its name and the file's path.
@@ -36,6 +39,8 @@ pub(crate) struct SafetensorsFile {
 pub struct RawTensor {
     pub name: String,
     file: Arc<SafetensorsFile>,
+    /// The checksums of a rectangle of a resume state.
+    pub(super) blocks: Option<Arc<VerifiedBlocks>>,
 }
 
 impl SafetensorsFile {
@@ -76,11 +81,16 @@ impl SafetensorsFile {
             file,
             start,
             tensors: tensors.into_iter().map(|(n, t)| (n, t.clone())).collect(),
+            metadata: metadata.metadata().clone().unwrap_or_default(),
         }))
     }
 
     pub(crate) fn path(&self) -> &Path {
         &self.path
+    }
+
+    pub(super) fn metadata(&self, key: &str) -> Option<&str> {
+        self.metadata.get(key).map(String::as_str)
     }
 
     /// The tensors, sorted by name.
@@ -91,7 +101,7 @@ impl SafetensorsFile {
     }
 
     pub(crate) fn get(self: &Arc<Self>, name: &str) -> Option<RawTensor> {
-        self.tensors.contains_key(name).then(|| RawTensor { name: name.into(), file: self.clone() })
+        self.tensors.contains_key(name).then(|| RawTensor { name: name.into(), file: self.clone(), blocks: None })
     }
 }
 
@@ -205,12 +215,18 @@ impl RawTensor {
         Ok(bytes)
     }
 
+    pub(super) fn all_bytes(&self) -> Result<Vec<u8>> {
+        let mut bytes = vec![0; self.size()];
+        self.bytes(0, &mut bytes)?;
+        Ok(bytes)
+    }
+
     fn info(&self) -> &TensorInfo {
         &self.file.tensors[&self.name]
     }
 
     /// The length in bytes.
-    fn size(&self) -> usize {
+    pub(super) fn size(&self) -> usize {
         let (from, to) = self.info().data_offsets;
         to - from
     }
@@ -232,8 +248,12 @@ impl RawTensor {
 
     /// Fills `bytes` from byte `from` of this tensor on.
     fn bytes(&self, from: usize, bytes: &mut [u8]) -> Result<()> {
-        let offset = self.file.start + (self.info().data_offsets.0 + from) as u64;
-        Ok(self.file.file.read_exact_at(bytes, offset)?)
+        let start = self.file.start + self.info().data_offsets.0 as u64;
+        let read = |from: usize, bytes: &mut [u8]| self.file.file.read_exact_at(bytes, start + from as u64);
+        let Some(blocks) = &self.blocks else {
+            return Ok(read(from, bytes)?);
+        };
+        Ok(blocks.read(from, bytes, read).map_err(|e| damaged(&self.file.path, format!("in `{}`: {e}", self.name)))?)
     }
 }
 

@@ -5,6 +5,7 @@ use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
 
+use rlhf_base::save_index::SaveIndex;
 use rlhf_graph::Base;
 use rlhf_plan::job::{JOB, Job, STATE};
 use serde::{Deserialize, Serialize};
@@ -14,8 +15,9 @@ use super::export;
 use super::export::Export;
 use super::resume_state::{ResumeState, UpdateCounts};
 use crate::fault::{Fault, Result};
-use crate::model::io::stored_state::shard_name;
-use crate::model::{ADAPTERS, AdapterMap, LazyTensor, Rectangle, write_tensors};
+use crate::model::io::state_shard::{WrittenShard, index_shards, write_shard};
+use crate::model::{ADAPTERS, AdapterMap, LazyTensor, Rectangle};
+use crate::sizes::SIZES;
 
 /// One directory of a save, as one rank sees it.
 pub struct Directory {
@@ -40,6 +42,9 @@ pub struct ResumeFiles {
     /// The contents of `state.json`, with the updates of the models that this rank trains.
     pub state_json: ResumeState,
     pub job: Job,
+    pub save_id: String,
+    /// The number of parts that are of models. The parts after them are responses and pools.
+    pub model_parts: usize,
     /// The state is saved only if the metrics up to its iteration are on the disk.
     pub logs: Result<()>,
 }
@@ -73,6 +78,15 @@ pub struct Receipt {
     pub failure: Option<rlhf_graph::diag::Diagnostic>,
     has_parts: bool,
     updates: UpdateCounts,
+    shards: Vec<WrittenShard>,
+}
+
+/// The files that one rank has written of a directory.
+#[derive(Default)]
+pub struct WrittenFiles {
+    /// Bytes of their tensors.
+    pub bytes: u64,
+    pub shards: Vec<WrittenShard>,
 }
 
 impl Directory {
@@ -82,7 +96,10 @@ impl Directory {
         match &self.content {
             DirectoryKind::State(_) => {
                 let writer = |rank: usize| if can_write[rank] { rank } else { 0 };
-                holders.map(|rank| FileRanks { writer: writer(rank), holders: rank..rank + 1 }).collect()
+                let stride = self.response_stride();
+                let end =
+                    |rank: usize| self.holders.end.min(rank + if rank.is_multiple_of(stride) { stride } else { 1 });
+                holders.map(|rank| FileRanks { writer: writer(rank), holders: rank..end(rank) }).collect()
             }
             DirectoryKind::Model(export) => {
                 let mut loads: Vec<(u64, usize)> =
@@ -100,6 +117,11 @@ impl Directory {
         }
     }
 
+    /// The number of neighbouring ranks whose responses and pools go into the shard of the first of them.
+    fn response_stride(&self) -> usize {
+        self.holders.len().div_ceil(SIZES.response_shards)
+    }
+
     /// The parts of the holder `rank`, by file.
     pub fn parts_by_file(&self, rank: usize, files: usize) -> Vec<Vec<&(PartInfo, usize)>> {
         let file_of: HashMap<&str, usize> = match &self.content {
@@ -109,9 +131,10 @@ impl Directory {
             DirectoryKind::State(_) | DirectoryKind::Adapter(..) => HashMap::new(),
         };
         let mut by_file = vec![vec![]; files];
-        for part in &self.parts {
+        for (at, part) in self.parts.iter().enumerate() {
             let file = match &self.content {
-                DirectoryKind::State(_) => rank,
+                DirectoryKind::State(state) if at < state.model_parts => rank,
+                DirectoryKind::State(_) => rank - rank % self.response_stride(),
                 DirectoryKind::Model(_) => file_of[part.0.tensor.as_str()],
                 DirectoryKind::Adapter(..) => 0,
             };
@@ -140,7 +163,7 @@ impl Directory {
     }
 
     /// Writes one of its files into `dir`, or discards it, given the parts of all holders. Non-finite tensors are refused.
-    pub fn write_file(&self, file: usize, dir: Option<&Path>, parts: &[WritablePart]) -> Result<()> {
+    pub fn write_file(&self, file: usize, dir: Option<&Path>, parts: &[WritablePart]) -> Result<Option<WrittenShard>> {
         let finite = |fetch: &dyn Fn() -> Tensor| export::finite(&self.name, fetch());
         let mut by_tensor: HashMap<&str, Vec<_>> = HashMap::new();
         for (info, fetch) in parts {
@@ -152,30 +175,37 @@ impl Directory {
             whole.ok_or_else(|| Fault::new(format!("the ranks do not hold all of `{tensor}`")))
         };
         match &self.content {
-            DirectoryKind::State(_) if parts.is_empty() => Ok(()),
-            DirectoryKind::State(_) => {
+            DirectoryKind::State(_) if parts.is_empty() => Ok(None),
+            DirectoryKind::State(state) => {
                 let tensors = parts.iter().map(|(info, fetch)| {
                     let tensor = LazyTensor::fallible(info.kind, &info.rectangle.shape(), || finite(fetch));
                     (info.rectangle.label(&info.tensor), tensor)
                 });
-                write_tensors(dir, &shard_name(file), tensors.collect())
+                write_shard(dir, &state.save_id, file, tensors.collect())
             }
             DirectoryKind::Model(export) => {
-                export.files.write(file, dir, &|parameter| whole(&parameter.name, &parameter.extent.whole))
+                export.files.write(file, dir, &|parameter| whole(&parameter.name, &parameter.extent.whole))?;
+                Ok(None)
             }
-            DirectoryKind::Adapter(_, map, (base, held)) => dir.map_or(Ok(()), |dir| {
-                map.as_ref().clone().over(whole(ADAPTERS, &[map.count])?.view(-1)).save(dir, base, (*held).into())
+            DirectoryKind::Adapter(_, map, (base, held)) => dir.map_or(Ok(None), |dir| {
+                map.as_ref().clone().over(whole(ADAPTERS, &[map.count])?.view(-1)).save(dir, base, (*held).into())?;
+                Ok(None)
             }),
         }
     }
 
     /// This rank's receipt, after it has `written` its files.
-    pub fn receipt(&self, written: Result<()>) -> Receipt {
+    pub fn receipt(&self, written: Result<WrittenFiles>) -> Receipt {
         let updates = match &self.content {
             DirectoryKind::State(state) => state.state_json.updates.clone(),
             DirectoryKind::Model(_) | DirectoryKind::Adapter(..) => UpdateCounts::default(),
         };
-        Receipt { failure: written.err().map(|fault| *fault.diagnostic), has_parts: !self.parts.is_empty(), updates }
+        Receipt {
+            failure: written.as_ref().err().map(|fault| *fault.diagnostic.clone()),
+            shards: written.unwrap_or_default().shards,
+            has_parts: !self.parts.is_empty(),
+            updates,
+        }
     }
 
     /// Writes the small files into `dir`, on rank 0, given the receipts of all ranks.
@@ -187,13 +217,18 @@ impl Directory {
         match &self.content {
             DirectoryKind::State(state) => {
                 state.logs.clone()?;
-                let (mut state_json, job) = (state.state_json.clone(), &state.job);
+                let mut state_json = state.state_json.clone();
+                let mut shards = vec![];
                 for (rank, receipt) in receipts.into_iter().enumerate() {
                     state_json.shards.extend(receipt.has_parts.then_some(rank));
                     state_json.updates.merge(receipt.updates);
+                    shards.extend(receipt.shards);
                 }
-                export::write_json(&dir.join(JOB), job)?;
-                export::write_json(&dir.join(STATE), &state_json)
+                let mut index = SaveIndex::new(dir, &state.save_id);
+                index_shards(&mut index, shards)?;
+                index.write(JOB, &format!("{:#}", serde_json::json!(state.job)))?;
+                index.write(STATE, &format!("{:#}", serde_json::json!(state_json)))?;
+                Ok(index.finish()?)
             }
             DirectoryKind::Model(export) => export.write_description(dir),
             DirectoryKind::Adapter(export, ..) => export.write_tokenizer(dir),

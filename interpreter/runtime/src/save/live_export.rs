@@ -61,7 +61,7 @@ impl LiveExport<'_> {
             parts: parts.iter().map(info).zip(0..).collect(),
         };
         let written = write_files(&can_write, &directory, Some(dir), &|index| (parts[index].numbers)(), messages)?;
-        let receipts = gather_json(ranks, vec![directory.receipt(written.map(drop))], 0)?;
+        let receipts = gather_json(ranks, vec![directory.receipt(written)], 0)?;
         if ranks.place() == 0 {
             directory.complete(dir, receipts)?;
         }

@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::path::Path;
 
+use rlhf_base::save_index::SaveIndex;
 use rlhf_data::Table;
 use rlhf_graph::{DataId, Graph, ModelId, NodeId, StateId};
 use rlhf_plan::job::STATE;
@@ -24,7 +25,7 @@ use crate::setup::step_load;
 use crate::value::{Data, Value};
 
 /// Changes when an older reader would go wrong.
-const FORMAT_VERSION: u32 = 4;
+const FORMAT_VERSION: u32 = 5;
 
 /// The contents of `state.json`.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -52,7 +53,7 @@ pub struct ResumeState {
     /// Since format 4.
     #[serde(default)]
     queues: Queues,
-    /// The ranks that wrote a shard. Since format 3.
+    /// The ranks that had tensors to store. Since format 3.
     #[serde(default)]
     pub shards: Vec<usize>,
     /// The calls with `stale` whose rollouts of the next iteration are stored, by name. Late weights are stored for the others.
@@ -124,7 +125,10 @@ impl ResumeState {
             Fault::new(format!("`{}` cannot be read: {why}", path.display()))
                 .help("every machine of the run needs the run directory")
         };
-        let text = std::fs::read_to_string(&path).map_err(|e| unreadable(e.to_string()))?;
+        let text = match SaveIndex::open(Path::new(dir))? {
+            Some(index) => index.read(STATE)?,
+            None => std::fs::read_to_string(&path).map_err(|e| unreadable(e.to_string()))?,
+        };
         let mut read: ResumeState = serde_json::from_str(&text).map_err(|e| unreadable(e.to_string()))?;
         if read.format_version == 1 {
             // Every iteration took one batch of one dataset.

@@ -178,6 +178,7 @@ impl Saver<'_> {
             let owned = local.model.owned_parts(buffer, &values);
             parts.extend(snapshot.add_parts(owned, values.kind(), name));
         }
+        let model_parts = parts.len();
         let mut named = vec![];
         for (node, vectors) in &training.responses {
             named.extend(
@@ -195,9 +196,10 @@ impl Saver<'_> {
         }
         let state_json = self.resume_state(snapshot.save.iteration, training, stored)?;
         let job = Job { pass_tokens: self.micro_tokens, ..self.setup.job.clone() };
+        let save_id = self.writers.next_save_id();
         snapshot.save.directories.push(Directory {
             name: RESUME.into(),
-            content: DirectoryKind::State(Box::new(ResumeFiles { state_json, job, logs })),
+            content: DirectoryKind::State(Box::new(ResumeFiles { state_json, job, save_id, model_parts, logs })),
             holders: 0..self.setup.world_size,
             parts,
         });

@@ -18,7 +18,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tch::{Device, Tensor};
 
-use super::contents::{Directory, DirectoryKind, PartInfo, WritablePart};
+use super::contents::{Directory, DirectoryKind, PartInfo, WritablePart, WrittenFiles};
 use super::directory;
 use super::retention::{Retention, Score};
 use crate::events;
@@ -106,6 +106,11 @@ impl Writers {
         })
     }
 
+    /// The id of the next save, which all ranks have alike while none is under way.
+    pub fn next_save_id(&self) -> String {
+        format!("{:016x}-{}", self.token, 1 + self.saves.load(Ordering::SeqCst))
+    }
+
     /// Writes a save, on all ranks together. Every directory is tried; the first failure is returned on every rank.
     pub fn write(&self, save: &Save, fetch: FetchPart) -> Result<()> {
         let staging = self.staging(1 + self.saves.fetch_add(1, Ordering::SeqCst));
@@ -128,8 +133,8 @@ impl Writers {
         for directory in &save.directories {
             let dir = staging.join(&directory.name);
             let target = (!messages.is_fake()).then_some(&*dir);
-            let written = write_files(&self.can_write, directory, target, fetch, &mut messages)?.map(|bytes| {
-                self.saved_bytes.fetch_add(bytes, Ordering::Relaxed);
+            let written = write_files(&self.can_write, directory, target, fetch, &mut messages)?.inspect(|files| {
+                self.saved_bytes.fetch_add(files.bytes, Ordering::Relaxed);
             });
             if messages.is_fake() {
                 failure = failure.or(written.err());
@@ -198,7 +203,7 @@ impl Writers {
     }
 }
 
-/// Sends this rank's parts to their writers, and writes its own files, one at a time. Returns the bytes of their tensors. The inner
+/// Sends this rank's parts to their writers, and writes its own files, one at a time. The inner
 /// error is one of writing, after which all that others send is still received.
 pub(super) fn write_files(
     can_write: &[bool],
@@ -206,10 +211,11 @@ pub(super) fn write_files(
     dir: Option<&Path>,
     fetch: FetchPart,
     messages: &mut Messages,
-) -> Result<Result<u64>> {
+) -> Result<Result<WrittenFiles>> {
     let (rank, files) = (messages.place(), directory.files(can_write));
     let own = directory.parts_by_file(rank, files.len());
-    let (mut written, mut bytes) = (Ok(()), 0);
+    let mut written = Ok(());
+    let mut outcome = WrittenFiles::default();
     for (file, parts) in files.iter().zip(&own) {
         if !file.holders.contains(&rank) || file.writer == rank {
             continue;
@@ -227,7 +233,9 @@ pub(super) fn write_files(
     for (number, file) in (0..).zip(&files).filter(|(_, f)| f.writer == rank) {
         let mut parts: Vec<WritablePart> = vec![];
         let mut holders = file.holders.clone();
-        if messages.is_fake() && holders != (rank..rank + 1) {
+        if messages.is_fake() && matches!(directory.content, DirectoryKind::State(_)) {
+            holders = rank..rank + 1;
+        } else if messages.is_fake() && holders != (rank..rank + 1) {
             (parts, holders) = (directory.blank_parts(number), 0..0);
         }
         for holder in holders {
@@ -239,10 +247,11 @@ pub(super) fn write_files(
                 parts.push((info.clone(), Box::new(|| fetch(*index))));
             }
         }
-        written = written.and_then(|()| guarded(|| directory.write_file(number, dir, &parts)));
-        bytes += parts.iter().map(|(info, _)| info.bytes()).sum::<u64>();
+        let shard = written.and_then(|()| guarded(|| directory.write_file(number, dir, &parts)));
+        written = shard.map(|shard| outcome.shards.extend(shard));
+        outcome.bytes += parts.iter().map(|(info, _)| info.bytes()).sum::<u64>();
     }
-    Ok(written.map(|()| bytes))
+    Ok(written.map(|()| outcome))
 }
 
 fn send<T: Serialize>(messages: &Messages, value: &T, to: usize) -> Result<()> {
