@@ -97,11 +97,11 @@ pub fn run(job: &Job, rank_args: Option<&RankArgs>, stop: &Arc<AtomicBool>) -> R
 impl Rank<'_> {
     /// All iterations with their evaluations. If it fails, `open` has those that a save may need.
     fn training_loop(&mut self, open: &mut VecDeque<OpenIteration>) -> Result<()> {
-        let (job, last) = (self.setup.job, self.setup.last);
+        let last = self.setup.last;
         let begun = self.saver.resumed().iteration;
         self.watchdog.stop().finished(begun);
         if !self.saver.resumed().evaluated {
-            self.evaluations(begun)?;
+            self.evaluate_and_save(begun, open)?;
         }
         for iteration in begun + 1..=last {
             // Sample, score and train.
@@ -123,26 +123,33 @@ impl Rank<'_> {
             }
             drop(range);
 
-            // Evaluate, then save on all ranks together. After the last iteration `run` saves, except that a rank with fake peers
-            // tries the save of mid-run, which takes more memory.
-            self.evaluations(iteration)?;
-            let goes_on = iteration < last || job.only_rank.is_some();
-            if (evaluates || self.saver.is_due()) && goes_on && !job.no_save {
-                // A run that resumes here needs the metrics of all earlier iterations.
-                self.close(open)?;
-                self.watchdog.stop().reaches(iteration + 1)?;
-                self.watchdog.note(format!("the save after iteration {iteration}"));
-                let training = TrainingState {
-                    copies: &self.copies,
-                    position: self.schedule.position(),
-                    skipped: self.trainer.skipped(),
-                    sampled_ahead: vec![],
-                    responses: self.generator.stored_responses(iteration)?,
-                };
-                self.saver.save_checkpoint(iteration, &training)?;
-            }
+            self.evaluate_and_save(iteration, open)?;
         }
         Ok(())
+    }
+
+    /// Runs the evaluations after an iteration, then saves on all ranks together if that is due. After the last iteration `run` saves,
+    /// except that a rank with fake peers tries the save of mid-run, which takes more memory.
+    fn evaluate_and_save(&mut self, iteration: usize, open: &mut VecDeque<OpenIteration>) -> Result<()> {
+        let job = self.setup.job;
+        self.evaluations(iteration)?;
+        let is_due = iteration > 0 && (self.setup.evaluates_after(iteration) || self.saver.is_due());
+        let has_next_iteration = iteration < self.setup.last || job.only_rank.is_some();
+        if !is_due || !has_next_iteration || job.no_save {
+            return Ok(());
+        }
+        // A run that resumes here needs the metrics of all earlier iterations.
+        self.close(open)?;
+        self.watchdog.stop().reaches(iteration + 1)?;
+        self.watchdog.note(format!("the save after iteration {iteration}"));
+        let training = TrainingState {
+            copies: &self.copies,
+            position: self.schedule.position(),
+            skipped: self.trainer.skipped(),
+            sampled_ahead: vec![],
+            responses: self.generator.stored_responses(iteration)?,
+        };
+        self.saver.save_checkpoint(iteration, &training)
     }
 
     /// Opens an iteration and runs its calls.
