@@ -28,6 +28,21 @@ pub fn replace(path: &Path, text: &str) -> std::io::Result<()> {
     put(&path, text.as_bytes())
 }
 
+/// Puts a file or a directory into another one; by copying, where the file system has no hard links.
+pub fn link_into(from: &Path, dir: &Path) -> std::io::Result<()> {
+    let to = dir.join(from.file_name().unwrap_or_default());
+    if from.symlink_metadata()?.is_dir() {
+        std::fs::create_dir(&to)?;
+        for entry in std::fs::read_dir(from)? {
+            link_into(&entry?.path(), &to)?;
+        }
+    } else if std::fs::hard_link(from, &to).is_err() {
+        std::fs::copy(from, &to)?;
+        std::fs::File::open(&to)?.sync_all()?;
+    }
+    Ok(())
+}
+
 /// A folder for one purpose in `RLHF_CACHE`, or else in `rlhf/` of the user's cache directory, if there is one.
 pub fn cache(purpose: &str) -> Option<PathBuf> {
     let root = path_from_env("RLHF_CACHE").or_else(|| {

@@ -3,6 +3,7 @@
 pub mod disk;
 pub mod files;
 pub mod memory;
+pub mod owner;
 pub mod progress;
 pub mod proxy;
 pub mod save_index;

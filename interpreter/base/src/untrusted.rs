@@ -16,12 +16,12 @@ pub fn read(path: &Path) -> io::Result<String> {
     Ok(text.unwrap_or_else(|e| String::from_utf8_lossy(e.as_bytes()).into_owned()))
 }
 
-/// Opens a file for appending. A symlink or a pipe of that name is replaced.
+/// Opens a file for appending and reading. A symlink or a pipe of that name is replaced.
 pub fn append(path: &Path) -> io::Result<File> {
     if path.symlink_metadata().is_ok_and(|facts| !facts.is_file()) {
         fs::remove_file(path)?;
     }
-    File::options().create(true).append(true).custom_flags(OFlags::NOFOLLOW.bits() as i32).open(path)
+    File::options().create(true).read(true).append(true).custom_flags(OFlags::NOFOLLOW.bits() as i32).open(path)
 }
 
 /// Creates a folder if there is none. A symlink of that name is replaced.

@@ -114,6 +114,9 @@ pub struct Job {
     /// The text of each `template:` at the first start, by its path in the program.
     #[serde(default)]
     pub templates: BTreeMap<String, String>,
+    /// The id under which the launch has locked the run directory; only in the job of rank 0's process.
+    #[serde(default)]
+    pub owner: Option<String>,
 }
 
 fn nearest() -> Rounding {
@@ -143,6 +146,9 @@ pub enum Criterion {
 pub const BEST: &str = "checkpoint-best";
 /// The file in [`BEST`] with its metric value and iteration.
 pub const SCORE: &str = "score.json";
+/// The file in a saved model's folder with the iteration after which it was saved: `{"iteration": 30}`.
+pub const ITERATION: &str = "iteration.json";
+
 /// Name prefix of kept checkpoints. No model's name has a hyphen.
 pub const KEPT: &str = "checkpoint-";
 

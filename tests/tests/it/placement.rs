@@ -256,6 +256,7 @@ fn job(scene: &Scene, graph: &Graph, placement: &Placement) -> Job {
         trackers: vec![],
         template_time: None,
         templates: Default::default(),
+        owner: None,
         keep: Default::default(),
     }
 }

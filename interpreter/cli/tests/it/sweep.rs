@@ -182,7 +182,7 @@ fn more_seeds_and_values_extend_a_sweep_and_other_changes_are_refused() {
     assert_ends(&sweep(&scene, "batch=02,1 --seeds 2 --out s"), 0, &[]);
     assert!(started(&scene).is_empty());
 
-    let running = File::open(scene.path("s")).expect("a directory can be opened");
+    let running = File::open(scene.path("s/.lock")).expect("it was locked");
     running.lock_shared().expect("the sweep has ended");
     assert_ends(&sweep(&scene, "batch=1,2 --out s"), 2, &["`s` is still running"]);
     scene.write("sums.rlhf", &scene.read("sums.rlhf").replace("1e-5", "2e-5"));

@@ -5,12 +5,12 @@ use std::path::Path;
 
 use rlhf_base::untrusted;
 use rlhf_lang::fmt::same_code;
-use rlhf_plan::job::{DeviceType, JOB, MANIFEST, METRICS, PROGRAM, SAMPLES};
+use rlhf_plan::job::{DeviceType, JOB, MANIFEST, PROGRAM};
 
 use super::{RunOptions, validate};
+use crate::run_dir::RunDir;
 use crate::run_dir::manifest::{self, Manifest};
 use crate::run_dir::resume::StoredRun;
-use crate::run_dir::{RunDir, create};
 use crate::{Error, Program, Result, program, shell};
 
 /// Action that `--continue` takes in a run directory.
@@ -124,26 +124,4 @@ fn changes(program: &Program, options: &RunOptions, run: &RunDir, manifest: &Man
         changes.push(format!("`--dtype` was {before} and is {now}"));
     }
     changes
-}
-
-/// Removes the logs of a run that ended without a resume state, so that a new one can begin there; returns whether there was
-/// one. Models that it exported stay until they are overwritten.
-pub fn clear_unsaved_run(dir: &Path) -> Result<bool> {
-    if !dir.join(PROGRAM).is_file() {
-        return Ok(false);
-    }
-    // The earlier run may still be going.
-    create::lock(dir)?;
-    for name in [METRICS, SAMPLES] {
-        match std::fs::remove_file(dir.join(name)) {
-            Err(e) if e.kind() != ErrorKind::NotFound => {
-                return Err(Error::failed(
-                    format!("`{}` cannot be removed: {e}", dir.join(name).display()),
-                    "`--out DIR` chooses another directory",
-                ));
-            }
-            _ => {}
-        }
-    }
-    Ok(true)
 }

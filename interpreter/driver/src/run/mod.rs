@@ -3,6 +3,7 @@
 //! Each launch of the ranks goes through `validate`, `prepare` and `supervise`; `restarts` repeats them.
 
 mod continuation;
+mod disk_space;
 mod event;
 mod heartbeat;
 mod host_needs;

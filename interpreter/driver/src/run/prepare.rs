@@ -8,7 +8,7 @@ use rlhf_lang::display::number;
 use rlhf_lang::graph::{Graph, NodeKind, Rounding};
 use rlhf_plan::estimate::forecast::{Basis, Forecast, PeakMemory};
 use rlhf_plan::estimate::simulate::Calls;
-use rlhf_plan::job::{self, DeviceType, FORECAST, JOB, Job, PLAN, RANKS, RESUME};
+use rlhf_plan::job::{self, DeviceType, FORECAST, JOB, Job, PLAN, PROGRAM, RANKS, RESUME};
 use rlhf_plan::layout::{Mesh, Offload};
 use rlhf_plan::program::RankProgram;
 use rlhf_plan::rehearse::rehearse;
@@ -20,19 +20,21 @@ use super::publish::Publisher;
 use super::reporter::Reporter;
 use super::supervise::Launch;
 use super::validate::Validated;
-use super::{Request, RunOptions, RunSummary, continuation, keep, models, trackers};
+use super::{Request, RunOptions, RunSummary, disk_space, keep, models, trackers};
 use crate::error::has_errors;
 use crate::hardware::{cluster, machine};
 use crate::launch::{Launcher, LocalRanks};
 use crate::plan::workload::{self, DataProfile};
 use crate::plan::{dtypes, placement};
-use crate::run_dir::create;
+use crate::run_dir::lock::DirectoryLock;
 use crate::run_dir::manifest::Manifest;
 use crate::run_dir::resume::StoredRun;
+use crate::run_dir::{create, earlier_models};
 use crate::{Error, Result};
 
 /// Resolves the models and the data, checks that they fit, and writes everything that the ranks need.
-pub(super) fn prepare(request: &Request, validated: Validated, reporter: &mut Reporter) -> Result<Launch> {
+pub(super) fn prepare(request: &Request, mut validated: Validated, reporter: &mut Reporter) -> Result<Launch> {
+    let mut lock = validated.lock.take();
     let (options, launched) = (&request.options, request.launched.as_ref());
     let Validated { program, graph, placement, device, earlier, .. } = &validated;
     has_iterations_left(options, earlier.as_ref())?;
@@ -85,6 +87,9 @@ pub(super) fn prepare(request: &Request, validated: Validated, reporter: &mut Re
     let publisher = if first { Publisher::requested(options, graph)? } else { None };
     let out = directory(request, &validated)?;
     reporter.summary.dir.clone_from(&out);
+    if first && lock.is_none() {
+        lock = Some(DirectoryLock::acquire(&out)?);
+    }
     let absolute = |path: &PathBuf| {
         let path = std::path::absolute(path).unwrap_or_else(|_| path.clone());
         path.display().to_string()
@@ -126,23 +131,28 @@ pub(super) fn prepare(request: &Request, validated: Validated, reporter: &mut Re
         trackers: trackers::chosen(&options.track, stored),
         template_time: Some(stored.and_then(|job| job.template_time).unwrap_or(request.template_time)),
         templates: models::templates(graph, &program.folder)?,
+        owner: lock.as_ref().map(|lock| lock.id.clone()),
     };
 
-    let (mut manifest, mut lock) = (None, None);
+    let mut manifest = None;
     let mut name = format!("{RANKS}/{}.json", local.first);
     if first {
+        let kept = match earlier {
+            Some(earlier) => earlier_models::keep_ahead(&out, earlier.iteration),
+            None => earlier_models::set_aside(&out),
+        };
+        reporter.notices(kept.map_err(|e| unwritable(&out, &e))?);
+        reporter.warn_once(disk_space::check(&job, &shapes)?);
         let summary = &mut reporter.summary;
         let opened = open_records(options, &validated, &job, &checkpoints, summary);
         manifest = Some(opened.map_err(|e| unwritable(&out, &e))?);
-        // A resumed run was locked before it was read.
-        lock = earlier.is_none().then(|| create::lock(&out)).transpose()?;
         write(&out, FORECAST, &forecast)?;
         name = JOB.into();
     }
     reporter.note(plan);
     announce(options, reporter, (&job, stored), &forecast, &local);
     write(&out, &name, &job)?;
-    Ok(Launch { launcher, local, job, job_path: out.join(name), manifest, _lock: lock.or(validated.lock), publisher })
+    Ok(Launch { launcher, local, job, job_path: out.join(name), manifest, lock, publisher })
 }
 
 /// Returns the budget for save snapshots: half of the host memory that each of the `on_node` ranks leaves free. The rest is for
@@ -199,7 +209,7 @@ fn directory(request: &Request, validated: &Validated) -> Result<PathBuf> {
         (Some(earlier), true) => earlier.dir.clone(),
         (Some(earlier), false) => create::join(Some(earlier.dir.clone()))?,
         (None, true) => match options.out.as_deref().filter(|_| options.continues) {
-            Some(out) if continuation::clear_unsaved_run(out)? => out.into(),
+            Some(out) if out.join(PROGRAM).is_file() => out.into(),
             _ => create::create(shared.as_deref().or(options.out.as_deref()), &program.stem)?,
         },
         (None, false) => create::join(shared)?,

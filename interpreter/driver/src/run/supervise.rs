@@ -1,7 +1,6 @@
 //! Last stage of a launch: starts the ranks, relays their events until all have exited, and records the outcome.
 
 use std::collections::BTreeMap;
-use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -19,6 +18,7 @@ use super::reporter::Reporter;
 use super::trackers::Trackers;
 use crate::Result;
 use crate::launch::{Cause, Inbox, Launcher, LocalRanks, Message, Ranks};
+use crate::run_dir::lock::DirectoryLock;
 use crate::run_dir::manifest::{Manifest, RunOutcome};
 use crate::run_dir::resume;
 
@@ -35,7 +35,7 @@ pub struct Launch {
     /// `None` in all processes but the first.
     pub manifest: Option<Manifest>,
     /// Lock on the run directory, held until the launch is over.
-    pub _lock: Option<File>,
+    pub lock: Option<DirectoryLock>,
     pub publisher: Option<Publisher>,
 }
 
@@ -82,7 +82,8 @@ impl Launch {
         if is_ok && let Some(rank) = ranks.killed().first() {
             reporter.notice(format!("rank {rank} did not exit after the run finished, so it was killed"));
         }
-        if let Some(manifest) = &mut self.manifest {
+        let is_owner = self.lock.as_ref().is_some_and(|lock| lock.check().is_ok());
+        if let Some(manifest) = self.manifest.as_mut().filter(|_| is_owner) {
             let is_recorded = record(manifest, reporter, ranks.stopped());
             // The manifest comes first: with neither a state nor a finished manifest, `--continue` would begin again.
             if is_ok

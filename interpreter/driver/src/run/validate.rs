@@ -1,6 +1,5 @@
 //! First stage of a launch: compiles the program, checks its files and chooses its placement. Downloads no weights.
 
-use std::fs::File;
 use std::sync::Arc;
 
 use rlhf_check::{Extent, Scripts, Session};
@@ -9,15 +8,16 @@ use rlhf_hub::{self as hub, HubModel, Parts};
 use rlhf_lang::diag::{Diagnostic, Level};
 use rlhf_lang::graph::{Dtype, Graph};
 use rlhf_lang::source::Sources;
-use rlhf_plan::job::DeviceType;
+use rlhf_plan::job::{DeviceType, MANIFEST};
 use rlhf_plan::placement::Placement;
 
 use super::continuation::{self, Continuation};
 use super::{Origin, Request, RunOptions, keep, models};
 use crate::error::has_errors;
 use crate::plan::{dtypes, placement, workload};
+use crate::run_dir::RunDir;
+use crate::run_dir::lock::{self, DirectoryLock};
 use crate::run_dir::resume::{self, StoredRun};
-use crate::run_dir::{RunDir, create};
 use crate::{Error, PlacementOptions, Program, Result, shipped_data};
 
 /// A program that can run.
@@ -32,7 +32,7 @@ pub struct Validated {
     /// The run that it resumes.
     pub earlier: Option<StoredRun>,
     /// Lock on that run's directory, so that no other process resumes it too.
-    pub lock: Option<File>,
+    pub lock: Option<DirectoryLock>,
 }
 
 /// Validates a request. `None` if `--continue` finds nothing left to do.
@@ -44,7 +44,7 @@ pub(super) fn validate(request: &Request, observer: &dyn Observer) -> Result<Opt
     let dir = match (&request.origin, &options.out) {
         (Origin::New(program), Some(out)) if options.continues => {
             if request.is_first() {
-                create::wait_for_release(out);
+                lock::wait_for_release(out);
             }
             match continuation::decide(program, options, out)? {
                 Continuation::Begin => return begin(program),
@@ -56,7 +56,7 @@ pub(super) fn validate(request: &Request, observer: &dyn Observer) -> Result<Opt
         (Origin::Resumed(dir), _) => dir,
     };
     resume::recover_state(dir);
-    let lock = request.is_first().then(|| create::lock(dir)).transpose()?;
+    let lock = (request.is_first() && dir.join(MANIFEST).exists()).then(|| DirectoryLock::acquire(dir)).transpose()?;
     let earlier = StoredRun::read(&RunDir::new(dir))?;
     shipped_data::restore(&earlier.program.text, &earlier.program.folder);
     let validated = check(request, earlier.program.clone(), Some(earlier), &mut session, observer)?;

@@ -1,21 +1,15 @@
-//! Creation and locking of run directories.
+//! Creation of run directories.
 
 use std::ffi::OsStr;
-use std::fs::{File, create_dir_all};
+use std::fs::create_dir_all;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
 
+use rlhf_base::owner::{LOCK, OWNER};
 use rlhf_base::untrusted;
 use rlhf_plan::job::RANKS;
-use rustix::fs::{FlockOperation, flock};
-use rustix::io::Errno;
 
-use super::unreadable;
 use crate::{Error, Result};
-
-/// Time that the processes of a killed run get to release its directory.
-const RELEASE: Duration = Duration::from_secs(10);
 
 /// Returns the directory that a run's processes agree on without communicating: `wanted`, or one named after their `job`.
 pub fn shared(wanted: Option<&Path>, program: &str, job: Option<&str>) -> Option<PathBuf> {
@@ -35,7 +29,7 @@ pub fn create(wanted: Option<&Path>, program: &str) -> Result<PathBuf> {
     if let Some(path) = wanted {
         let is_used = match std::fs::read_dir(path) {
             Ok(entries) => {
-                Ok(entries.flatten().any(|entry| entry.file_name() != RANKS && !is_unfinished(&entry.file_name())))
+                Ok(entries.flatten().any(|entry| entry.file_name() != RANKS && !is_leftover(&entry.file_name())))
             }
             Err(e) if e.kind() == ErrorKind::NotFound => create_dir_all(path).map(|()| false),
             Err(e) => Err(e),
@@ -63,10 +57,10 @@ pub fn create(wanted: Option<&Path>, program: &str) -> Result<PathBuf> {
     Err(Error::failed("every number is taken in `runs/`", "name a directory with `--out`"))
 }
 
-/// Whether a name is that of a file which [`rlhf_base::disk::put`] was writing when its process was killed.
-pub fn is_unfinished(name: &OsStr) -> bool {
+/// Whether a name is that of the lock, or of a file which [`rlhf_base::disk::put`] was writing when its process was killed.
+pub fn is_leftover(name: &OsStr) -> bool {
     let random = name.to_str().and_then(|name| name.strip_prefix(".tmp"));
-    random.is_some_and(|random| random.len() == 6)
+    random.is_some_and(|random| random.len() == 6) || name == LOCK || name == OWNER
 }
 
 /// Returns the run directory of a process other than the first, with a folder for its ranks' logs: `expected`, on the local disk
@@ -80,28 +74,6 @@ pub fn join(expected: Option<PathBuf>) -> Result<PathBuf> {
     // The directory is kept, since its logs are read after the run.
     let folder = folder.map(tempfile::TempDir::keep);
     folder.and_then(|path| std::fs::create_dir(path.join(RANKS)).map(|()| path)).map_err(Error::no_temp_dir)
-}
-
-/// Locks a run directory until the file is closed. The lock is then shared, so that the rank that writes there can hold it too.
-pub fn lock(dir: &Path) -> Result<File> {
-    let file = File::open(dir).map_err(|e| unreadable(dir, &e.to_string()))?;
-    if let Err(Errno::WOULDBLOCK) = flock(&file, FlockOperation::NonBlockingLockExclusive) {
-        return Err(Error::usage(
-            format!("`{}` is still running", dir.display()),
-            "Ctrl-C in its terminal saves and stops it; ranks whose terminal has closed exit shortly",
-        ));
-    }
-    // On a file system without locks, nothing is detected.
-    let _ = flock(&file, FlockOperation::NonBlockingLockShared);
-    Ok(file)
-}
-
-/// Waits up to [`RELEASE`] for a locked directory. A scheduler may restart a job before the killed one's ranks have exited.
-pub fn wait_for_release(dir: &Path) {
-    let until = Instant::now() + RELEASE;
-    while File::open(dir).is_ok() && lock(dir).is_err() && Instant::now() < until {
-        std::thread::sleep(Duration::from_millis(100));
-    }
 }
 
 fn last_number(runs: &Path, program: &str) -> u32 {

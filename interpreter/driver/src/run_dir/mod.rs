@@ -1,6 +1,8 @@
 //! Run directories: [`RunDir`] reads one, and the submodules create, lock and resume it. [`rlhf_plan::job`] names its files.
 
 pub(crate) mod create;
+pub(crate) mod earlier_models;
+pub(crate) mod lock;
 pub(crate) mod manifest;
 pub mod model_card;
 pub mod resume;

@@ -13,7 +13,7 @@ use rlhf_plan::placement::Placement;
 use serde::Deserialize;
 
 use super::manifest::Manifest;
-use super::{RunDir, create, unreadable};
+use super::{RunDir, lock, unreadable};
 use crate::{Error, Program, Result};
 
 /// A run as of its last save.
@@ -115,7 +115,7 @@ pub fn recover_state(dir: &Path) {
     let replaced = state.with_extension(REPLACED);
     if !state.exists()
         && replaced.exists()
-        && let Ok(_lock) = create::lock(dir)
+        && let Ok(_lock) = lock::lock_file(dir)
     {
         // If this fails, the run has no state.
         let _ = std::fs::rename(replaced, &state);

@@ -33,7 +33,6 @@ impl SavedModel {
             .take(3)
             .find(|dir| dir.join(MANIFEST).is_file())
             .ok_or_else(|| wrong("is not part of a run"))?;
-        let is_model = |dir: &Path| [files::CONFIG, files::ADAPTER_CONFIG].iter().any(|file| dir.join(file).is_file());
         let mut name = full.strip_prefix(run).unwrap_or(&full).to_path_buf();
         if !is_model(&full) {
             name.extend(RunDir::new(run).graph().as_ref().and_then(first_trained));
@@ -67,6 +66,11 @@ impl SavedModel {
         let after = self.iteration.map(|n| format!(" after iteration {n}"));
         format!("{}{}", self.name.display(), after.unwrap_or_default())
     }
+}
+
+/// Whether a folder holds a model or its adapters.
+pub fn is_model(dir: &Path) -> bool {
+    [files::CONFIG, files::ADAPTER_CONFIG].iter().any(|file| dir.join(file).is_file())
 }
 
 fn kept_iteration(run: &Path, kept: &str) -> Option<usize> {

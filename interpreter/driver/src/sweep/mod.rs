@@ -7,7 +7,6 @@ mod grid;
 mod record;
 mod report;
 
-use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -19,7 +18,7 @@ use serde::Serialize;
 use crate::launch::{LauncherEnv, StopHandle};
 use crate::params::Params;
 use crate::run::{self, PendingRun};
-use crate::run_dir::create;
+use crate::run_dir::lock::DirectoryLock;
 use crate::run_dir::resume::StoredRun;
 use crate::{Error, Event, Program, Result, RunDir, RunOptions, Status};
 use findings::Findings;
@@ -41,7 +40,7 @@ pub struct Sweep {
     /// Warnings of the check, which the runs do not repeat.
     findings: Findings,
     interrupter: Interrupter,
-    lock: Option<File>,
+    lock: Option<DirectoryLock>,
 }
 
 /// One run of a sweep.
@@ -176,7 +175,7 @@ impl Sweep {
     /// Locks the sweep's directory, if it exists. Fails if another sweep is running there.
     pub fn lock(&mut self) -> Result<()> {
         if self.lock.is_none() && self.dir.exists() {
-            self.lock = Some(create::lock(&self.dir)?);
+            self.lock = Some(DirectoryLock::acquire(&self.dir)?);
         }
         Ok(())
     }

@@ -99,7 +99,7 @@ impl Record {
             return Record::read(dir).map(Some);
         }
         let mut entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
-        if dir.is_file() || entries.any(|entry| !create::is_unfinished(&entry.file_name())) {
+        if dir.is_file() || entries.any(|entry| !create::is_leftover(&entry.file_name())) {
             return Err(Error::usage(
                 format!("`{}` is neither an empty directory nor that of a sweep", dir.display()),
                 "name another with `--out`",

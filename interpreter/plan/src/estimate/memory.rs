@@ -269,7 +269,7 @@ fn largest_pass(batch: &Batch, layout: &Layout, budget: Budget) -> u64 {
 }
 
 /// Bytes of an element.
-pub(super) fn element_size(dtype: Dtype) -> u64 {
+pub fn element_size(dtype: Dtype) -> u64 {
     match dtype {
         Dtype::F32 => F32,
         Dtype::Bf16 => 2,
@@ -309,7 +309,7 @@ pub(super) fn prefill(shape: &ModelShape, tokens: u64, layout: &Layout, width: u
 }
 
 /// LoRA parameters of a model: rank · (in + out) for each adapted layer. A target name of another family counts as every layer.
-pub(crate) fn adapters(shape: &ModelShape, lora: &Lora) -> u64 {
+pub fn adapters(shape: &ModelShape, lora: &Lora) -> u64 {
     let [queries, keys] = projections(shape);
     // Each expert has adapters of its own.
     let mlps = shape.experts.max(1);

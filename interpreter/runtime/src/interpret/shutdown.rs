@@ -111,6 +111,6 @@ impl Rank<'_> {
             sampled_ahead: verdict.rollouts.iter().copied().collect(),
             responses: self.generator.stored_responses(iteration)?,
         };
-        self.saver.save_last(verdict, &training)
+        self.saver.save_last(verdict, &training, self.watchdog.stop())
     }
 }

@@ -6,12 +6,21 @@ use rlhf_graph::ModelId;
 use rlhf_plan::program::CopyId;
 
 use super::Saver;
+use super::disk_wait::DiskWait;
 use super::snapshot::TrainingState;
 use super::verdict::{Decision, RankStatus, RollCallAnswer, Verdict, roll_call};
 use crate::fault::Result;
 use crate::model::Replicas;
 use crate::ranks::WeightCopies;
+use crate::stop::Stop;
 use crate::watchdog::Watchdog;
+
+/// A part of the last save, which is not written again once it is on disk.
+#[derive(Clone, Copy)]
+enum SavePart {
+    Models,
+    State,
+}
 
 impl Saver<'_> {
     /// Waits for all ranks to end, and agrees on what to save. Rank 0 leaves out what is on disk already.
@@ -43,35 +52,53 @@ impl Saver<'_> {
         }
     }
 
-    /// Writes the last save. The outer error is one of the connection, the inner one of the disk.
-    pub fn save_last(&mut self, verdict: &Verdict, training: &TrainingState) -> Result<Result<()>> {
-        let (iteration, copies) = (verdict.iteration, training.copies);
+    /// Writes the last save, and waits for a full disk. The outer error is one of the connection, the inner one of the disk.
+    pub fn save_last(&mut self, verdict: &Verdict, training: &TrainingState, stop: &Stop) -> Result<Result<()>> {
+        let iteration = verdict.iteration;
         let mut models = self.setup.changed_models();
         models.retain(|(model, _)| verdict.models.contains(&model.0));
-        let prepared = self.prepare_models(copies, iteration, &models);
-        let logs = self.sync_logs();
-        let mut snapshot = self.snapshot(iteration, copies, &models, Replicas::All)?;
+        let mut unsaved = vec![SavePart::Models];
         if verdict.saves_state {
-            self.save_resume_state(&mut snapshot, training, logs.clone())?;
             // A scheduler may kill the job before all is written.
-            if !verdict.is_scored {
-                snapshot.save.directories.rotate_right(1);
-            }
+            unsaved.insert(usize::from(verdict.is_scored), SavePart::State);
         }
-        match snapshot.write(&self.writers) {
-            Err(lost) if lost.lost.is_some() => Err(lost),
-            Err(unwritten) => Ok(Err(unwritten)),
-            Ok(()) => {
-                for (model, copy) in self.setup.changed_models() {
-                    let is_saved = verdict.models.contains(&model.0) || self.saved_models == Some(iteration);
-                    // A run that was told to stop leaves without reading its source again.
-                    if is_saved && verdict.failure.is_none() && !verdict.is_stopped {
-                        self.warn_of_narrowing(copies, model, copy);
+        let mut wait = DiskWait::new(self.setup, stop);
+        let mut prepared = self.prepare_models(training.copies, iteration, &models);
+        let failures = loop {
+            let logs = self.sync_logs();
+            let mut failures = vec![];
+            for part in std::mem::take(&mut unsaved) {
+                let snapshot = match part {
+                    SavePart::Models => self.snapshot(iteration, training.copies, &models, Replicas::All)?,
+                    SavePart::State => {
+                        let mut snapshot = self.snapshot(iteration, training.copies, &[], Replicas::All)?;
+                        self.save_resume_state(&mut snapshot, training, logs.clone())?;
+                        snapshot
                     }
+                };
+                match snapshot.write(&self.writers) {
+                    Err(lost) if lost.lost.is_some() => return Err(lost),
+                    Err(failure) => {
+                        unsaved.push(part);
+                        failures.push(failure);
+                    }
+                    Ok(()) => {}
                 }
-                Ok(prepared.and(logs))
+            }
+            failures.extend(prepared.and(logs).err());
+            if !self.writers.roll_call((), |_| wait.pause(&failures))? {
+                break failures;
+            }
+            prepared = self.write_merged_bases(training.copies, &models);
+        };
+        for (model, copy) in self.setup.changed_models() {
+            let is_saved = verdict.models.contains(&model.0) || self.saved_models == Some(iteration);
+            // A run that was told to stop leaves without reading its source again.
+            if is_saved && unsaved.is_empty() && verdict.failure.is_none() && !verdict.is_stopped {
+                self.warn_of_narrowing(training.copies, model, copy);
             }
         }
+        Ok(failures.into_iter().next().map_or(Ok(()), Err))
     }
 
     /// Saves the models that rank 0 holds unsharded, when other ranks are lost.

@@ -5,7 +5,7 @@ use std::fs::File;
 use std::io::Write;
 use std::path::{Path, PathBuf};
 
-use rlhf_base::untrusted;
+use rlhf_base::{owner, untrusted};
 use rlhf_plan::job::{METRICS, MetricsLine, Report, SAMPLES};
 use rlhf_text::Message;
 use rustix::fs::{FlockOperation, flock};
@@ -80,7 +80,7 @@ pub struct EpisodeRecord<'a> {
 impl RunLogs {
     /// Opens the files of an existing run directory for appending.
     pub fn open(out: &Path) -> Result<Self> {
-        let lock = File::open(out)?;
+        let lock = untrusted::append(&out.join(owner::LOCK))?;
         // A file system without locks cannot keep anybody away.
         let _ = flock(&lock, FlockOperation::NonBlockingLockShared);
         let log = |name| Log { path: out.join(name), unwritten: String::new() };

@@ -6,6 +6,7 @@
 mod changed_inputs;
 mod contents;
 mod directory;
+mod disk_wait;
 pub mod export;
 mod export_config;
 mod last;
@@ -151,6 +152,7 @@ impl<'a> Saver<'a> {
 
     /// Appends to `metrics.jsonl`. A failure is a warning: a full disk must not end training that may still be saved.
     pub fn log_metrics(&mut self, kind: &str, report: &Report) {
+        self.writers.exit_if_replaced();
         if let Some(Err(fault)) = self.logs.as_mut().map(|logs| logs.metrics(kind, report)) {
             self.setup.warn_once(fault);
         }
@@ -283,10 +285,14 @@ impl<'a> Saver<'a> {
 
     /// The work before a save of models that needs no other rank.
     fn prepare_models(&self, copies: &WeightCopies, iteration: usize, models: &[(ModelId, CopyId)]) -> Result<()> {
-        models.iter().try_for_each(|(model, copy)| {
+        for (model, copy) in models {
             self.warn_of_merging(copies, iteration, *model, *copy);
-            guarded(|| self.write_merged_base(*model, copies.dtype(*copy)))
-        })
+        }
+        self.write_merged_bases(copies, models)
+    }
+
+    fn write_merged_bases(&self, copies: &WeightCopies, models: &[(ModelId, CopyId)]) -> Result<()> {
+        models.iter().try_for_each(|(model, copy)| guarded(|| self.write_merged_base(*model, copies.dtype(*copy))))
     }
 
     /// Writes `<run>/<model>-base` once, on rank 0, for new adapters on a merged one: no other checkpoint has their base.

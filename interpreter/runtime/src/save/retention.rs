@@ -5,8 +5,8 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use rlhf_base::untrusted;
-use rlhf_plan::job::{BEST, Criterion, Job, KEPT, Keep, Report, SCORE};
+use rlhf_base::{disk, untrusted};
+use rlhf_plan::job::{BEST, Criterion, Job, KEPT, Keep, METRICS, Report, SCORE};
 use serde::{Deserialize, Serialize};
 
 use super::directory::write_whole;
@@ -59,30 +59,39 @@ impl Retention {
         }
     }
 
+    pub fn is_best(&self, score: &Score) -> bool {
+        self.best.as_ref().is_none_or(|best| score.beats(best))
+    }
+
     /// Keeps the directories that were just saved, if they are to stay, and removes the expired ones.
     pub fn saved(&mut self, iteration: usize, score: Option<Score>, models: &[PathBuf]) -> Result<()> {
         if iteration == 0 {
             return Ok(());
         }
-        let fill = |dir: &Path| models.iter().try_for_each(|model| link_into(model, dir));
-        if let Some(score) = score.filter(|score| self.best.as_ref().is_none_or(|best| score.beats(best))) {
+        let fill = |dir: &Path| Ok(models.iter().try_for_each(|model| disk::link_into(model, dir))?);
+        if let Some(score) = score.filter(|score| self.is_best(score)) {
             write_whole(&self.out, BEST, |dir| fill(dir).and_then(|()| write_json(&dir.join(SCORE), &score)))?;
             self.best = Some(score);
         }
         if self.keep.last > 0 {
             write_whole(&self.out, &format!("{KEPT}{iteration}"), fill)?;
-            self.prune(iteration)?;
         }
-        Ok(())
+        self.prune(iteration, models)
     }
 
     /// Removes all but the latest kept checkpoints. Those of later iterations, which a resumed run is about to repeat, count only
-    /// once it has reached them.
-    fn prune(&self, iteration: usize) -> Result<()> {
+    /// once it has reached them. One with logs was kept for being ahead of the resume state, and expires when its models are `saved` again.
+    fn prune(&self, iteration: usize, saved: &[PathBuf]) -> Result<()> {
+        let is_superseded = |kept: PathBuf| {
+            let mut models = fs::read_dir(&kept).into_iter().flatten().flatten().filter(|entry| entry.path().is_dir());
+            kept.join(METRICS).exists()
+                && models.all(|model| saved.iter().any(|path| path.ends_with(model.file_name())))
+        };
         let numbered = fs::read_dir(&self.out)?.flatten().filter_map(|entry| {
             let name = entry.file_name();
             let number: usize = name.to_str()?.strip_prefix(KEPT)?.parse().ok()?;
-            (number <= iteration).then(|| (number, entry.path()))
+            let expires = self.keep.last > 0 || is_superseded(entry.path());
+            (number <= iteration && expires).then(|| (number, entry.path()))
         });
         let mut kept: Vec<(usize, PathBuf)> = numbered.collect();
         kept.sort();
@@ -91,19 +100,4 @@ impl Retention {
         }
         Ok(())
     }
-}
-
-/// Puts a file or a directory into another one; by copying, where the file system has no hard links.
-fn link_into(from: &Path, dir: &Path) -> Result<()> {
-    let to = dir.join(from.file_name().unwrap_or_default());
-    if from.is_dir() {
-        fs::create_dir(&to)?;
-        for entry in fs::read_dir(from)? {
-            link_into(&entry?.path(), &to)?;
-        }
-    } else if fs::hard_link(from, &to).is_err() {
-        fs::copy(from, &to)?;
-        fs::File::open(&to)?.sync_all()?;
-    }
-    Ok(())
 }

@@ -8,18 +8,19 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
-use rlhf_base::progress;
+use rlhf_base::{owner, progress};
 use rlhf_comm::alone::Alone;
 use rlhf_comm::{Group, World};
 use rlhf_graph::diag::Diagnostic;
 use rlhf_kernels::philox;
-use rlhf_plan::job::{Event, Job, STAGING};
+use rlhf_plan::job::{BEST, Event, ITERATION, Job, STAGING};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tch::{Device, Tensor};
 
 use super::contents::{Directory, DirectoryKind, PartInfo, WritablePart, WrittenFiles};
 use super::directory;
+use super::export::write_json;
 use super::retention::{Retention, Score};
 use crate::events;
 use crate::fault::{Fault, Result, guarded};
@@ -39,6 +40,8 @@ pub struct Writers {
     /// Bytes of the tensors in the files that this rank has written.
     pub saved_bytes: AtomicU64,
     retention: Arc<Mutex<Retention>>,
+    /// The id in the lock of the run directory, on rank 0.
+    owner: Option<String>,
 }
 
 /// The directories that are saved at one time, in their order.
@@ -64,6 +67,7 @@ impl Writers {
             saves: AtomicUsize::new(0),
             saved_bytes: AtomicU64::new(0),
             retention: Arc::new(Mutex::new(Retention::new(job))),
+            owner: job.owner.clone().filter(|_| world.rank() == 0),
         };
         if world.rank() == 0 {
             directory::remove_unfinished(&writers.out);
@@ -84,6 +88,7 @@ impl Writers {
             saves: AtomicUsize::new(0),
             saved_bytes: AtomicU64::new(0),
             retention: self.retention.clone(),
+            owner: self.owner.clone(),
         })
     }
 
@@ -104,6 +109,13 @@ impl Writers {
             }
             Ok(decision)
         })
+    }
+
+    /// Ends the process if another run has taken over the run directory, before anything there is changed.
+    pub fn exit_if_replaced(&self) {
+        if let Some(Err(replaced)) = self.owner.as_ref().map(|id| owner::check(&self.out, id)) {
+            events::abort(replaced.into());
+        }
     }
 
     /// The id of the next save, which all ranks have alike while none is under way.
@@ -143,7 +155,11 @@ impl Writers {
             let Some(receipts) = self.gather(&mut messages, directory.receipt(written))? else {
                 continue;
             };
-            let completed = directory.complete(&dir, receipts);
+            let mut completed = directory.complete(&dir, receipts);
+            if completed.is_ok() && is_model(&directory) {
+                completed = write_json(&dir.join(ITERATION), &serde_json::json!({ "iteration": save.iteration }));
+            }
+            self.exit_if_replaced();
             let published = directory::publish(&dir, &self.out.join(&directory.name), completed).and_then(|path| {
                 if !is_model(&directory) {
                     return Ok(());
@@ -158,6 +174,12 @@ impl Writers {
                 retention.saved(save.iteration, save.score.clone(), &models)
             });
             failure = failure.or(published.err());
+        }
+        if let Some((failure, score)) = failure.as_mut().zip(save.score.as_ref())
+            && model_count > 0
+            && self.retention.lock().unwrap_or_else(PoisonError::into_inner).is_best(score)
+        {
+            failure.diagnostic.message += &format!(", and {BEST} lacks iteration {}, the best so far", score.iteration);
         }
         Ok(failure)
     }

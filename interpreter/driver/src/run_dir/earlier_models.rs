@@ -1,0 +1,82 @@
+//! Protection of the models in a run directory from a launch that starts behind them.
+
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+use rlhf_base::{disk, untrusted};
+use rlhf_checkpoint::files::BASE_SUFFIX;
+use rlhf_plan::job::{self, ITERATION, KEPT, LineStamp, METRICS, SAMPLES, STAGING};
+
+use super::RunDir;
+use super::saved_model::is_model;
+
+/// The logs that a launch appends to.
+const LOGS: &[&str] = &[METRICS, SAMPLES];
+
+/// Keeps the models that are ahead of the iteration after which a run resumes, as `checkpoint-N` with the logs. Rank 0 removes that
+/// folder when it has saved iteration N again. Returns a notice for each model.
+pub fn keep_ahead(dir: &Path, resumed: usize) -> io::Result<Vec<String>> {
+    let mut notices = vec![];
+    for name in entries(dir)?.into_iter().filter(|name| is_model(&dir.join(name)) && !name.ends_with(BASE_SUFFIX)) {
+        let Some(iteration) = saved_iteration(dir, &name).filter(|saved| *saved > resumed) else {
+            continue;
+        };
+        let kept = dir.join(format!("{KEPT}{iteration}"));
+        untrusted::folder(&kept)?;
+        for name in LOGS.iter().chain([&&*name]) {
+            if dir.join(name).exists() && !kept.join(name).exists() {
+                let staging = tempfile::Builder::new().prefix(STAGING).tempdir_in(dir)?;
+                disk::link_into(&dir.join(name), staging.path())?;
+                fs::rename(staging.path().join(name), kept.join(name))?;
+            }
+        }
+        notices.push(format!(
+            "`{name}` was saved after iteration {iteration}, and the run resumes after {resumed}; it is kept in {} until the run is that far",
+            kept.display()
+        ));
+    }
+    Ok(notices)
+}
+
+/// Makes room for a run that starts over. If the earlier one saved a model, its files move to `earlier-N`, which a notice says.
+pub fn set_aside(dir: &Path) -> io::Result<Vec<String>> {
+    let mut models = entries(dir)?;
+    models.retain(|name| name.starts_with(KEPT) || is_model(&dir.join(name)));
+    let present =
+        |names: &[&str]| Vec::from_iter(names.iter().map(PathBuf::from).filter(|name| dir.join(name).exists()));
+    if models.is_empty() {
+        return present(LOGS).iter().try_for_each(|log| fs::remove_file(dir.join(log))).map(|()| vec![]);
+    }
+    let mut folders = (1..).map(|number| dir.join(format!("earlier-{number}")));
+    let earlier = folders.find(|folder| folder.symlink_metadata().is_err()).expect("numbers outlast folders");
+    fs::create_dir(&earlier)?;
+    // These are replaced by renaming, which leaves a link as it is.
+    for name in present(&[job::PROGRAM, job::MANIFEST, job::JOB, "libraries"]) {
+        disk::link_into(&dir.join(name), &earlier)?;
+    }
+    let results = present(&[LOGS, &[job::CURVES, job::BENCHMARKS]].concat());
+    for name in results.into_iter().chain(models.into_iter().map(PathBuf::from)) {
+        fs::rename(dir.join(&name), earlier.join(&name))?;
+    }
+    Ok(vec![format!(
+        "`{}` has trained models and no resume state, so the run starts over; they are kept in {}, with their logs",
+        dir.display(),
+        earlier.display()
+    )])
+}
+
+/// The iteration of a saved model. One of an earlier version does not state it, and may be of the last one that was logged.
+fn saved_iteration(dir: &Path, model: &str) -> Option<usize> {
+    let run = RunDir::new(dir);
+    let stated = run.json::<LineStamp>(Path::new(model).join(ITERATION)).ok().map(|stamp| stamp.iteration);
+    stated
+        .or_else(|| run.manifest().ok()?.outcome?.saved_iteration)
+        .or_else(|| Some(run.metrics().ok()?.steps.last()?.iteration))
+}
+
+/// The names of a directory's visible folders.
+fn entries(dir: &Path) -> io::Result<Vec<String>> {
+    let folders = fs::read_dir(dir)?.flatten().filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()));
+    let names = folders.filter_map(|entry| entry.file_name().into_string().ok());
+    Ok(names.filter(|name| !name.starts_with('.')).collect())
+}
