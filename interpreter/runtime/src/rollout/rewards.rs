@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use rlhf_comm::Group;
 use rlhf_graph::{AxisId, Elem, ExprRef, Graph, Node, NodeId, NodeKind, RewardId, RolloutId, Scope, ValueId};
+use rlhf_kernels::philox::{self, Stream};
 use rlhf_plan::job::FAILED;
 use rlhf_plan::needs::scored_rollout;
 use rlhf_workers::reward::{Answers, CallStream, ContextField, RewardWorkers, RunContext, Scored, TrainerState};
@@ -188,7 +189,7 @@ impl<'a> Rewards<'a> {
         (started, started.callers(mesh.map_or(0..1, |mesh| mesh.ranks())))
     }
 
-    /// The context of some calls of a node as far as it does not depend on responses: data rows and the trainer's state.
+    /// The context of some calls of a node as far as it does not depend on responses: seeds, data rows and the trainer's state.
     pub(super) fn context(
         &self,
         id: NodeId,
@@ -198,8 +199,16 @@ impl<'a> Rewards<'a> {
     ) -> Result<RunContext> {
         let graph = self.setup.graph;
         let node = self.setup.graph.dag.node(id);
-        let mut context =
-            RunContext { trainer_state: self.progress(node.scope, frame.iteration), ..RunContext::default() };
+        let key = philox::hash(&format!("reward {} {} {}", node.name, node.scope == Scope::Step, frame.round));
+        let stream = Stream::new(self.setup.job.seed, key, frame.iteration as u64);
+        // 31 bits, which every generator takes.
+        let seed = |number: usize| (stream.uniform(number as u64, 0, 0) * f64::from(i32::MAX)) as u32;
+        let mut context = RunContext {
+            seed: seed(0),
+            seeds: calls.iter().map(|call| seed(call + 1)).collect(),
+            trainer_state: self.progress(node.scope, frame.iteration),
+            ..RunContext::default()
+        };
         let Some(data) = self.data_of(node) else {
             return Ok(context);
         };

@@ -5,10 +5,8 @@ import functools
 import inspect
 import json
 import math
-import random
 import re
 import reprlib
-import sys
 import typing
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -295,11 +293,3 @@ def load(target: Json) -> Any:
     if (found := attribute(import_code(target), target["name"])) is None:
         raise InterfaceError(f"there is no `{target['name']}` in it")
     return found
-
-
-def seed_generators(number: int) -> None:
-    random.seed(number)
-    if numpy := sys.modules.get("numpy"):
-        numpy.random.seed(number)
-    if torch := sys.modules.get("torch"):
-        torch.manual_seed(number)

@@ -18,9 +18,10 @@ import tempfile
 import traceback
 from typing import Any, NoReturn
 
-from adapters import Json, awaited, is_metric, load, number, seed_generators
+from adapters import Json, awaited, is_metric, load, number
 from failures import MAX_MESSAGE, InterfaceError, exception_chain, failure
 from lazy_imports import Preloaded, can_fork
+from seeding import seed_generators
 
 MAX_RESULT_BYTES = 1 << 20
 # The address that clients get while an agent is preloaded. No request can be sent to it.

@@ -9,10 +9,11 @@ import socket
 import traceback
 from typing import Any, NoReturn
 
-from adapters import Adapter, Json, StepResult, adapter_for, seed_generators
+from adapters import Adapter, Json, StepResult, adapter_for
 from agent import AgentAdapter
 from failures import check_signals, failure, received_signals, survive_job_signals
 from openenv_client import OpenEnvAdapter
+from seeding import seed_generators
 from trl_environment import ScoredAdapter, ScoredSource, load_environment
 
 # Maximum characters of an observation: more than any context holds.
@@ -39,6 +40,8 @@ def work(channel: socket.socket, target: Json, source: Any) -> NoReturn:
     try:
         survive_job_signals()
         received_signals.clear()
+        # A fork reseeds `random` from the system.
+        seed_generators(0)
         if not target["is_agent"]:
             asyncio.set_event_loop(asyncio.new_event_loop())
         if target["is_agent"]:

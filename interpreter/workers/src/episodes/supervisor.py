@@ -26,6 +26,7 @@ from failures import InterfaceError, exit_cause, failure, survive_job_signals
 from guard import POLL_INTERVAL, descendants, guard
 from lazy_imports import Preloaded, can_fork
 from trl_environment import load_environment
+from seeding import seed_generators
 from user_code import take_socket
 
 # Size limit of a reply in bytes.
@@ -243,6 +244,7 @@ def main(settings: str, *roles: str) -> None:
         run_function(json.loads(settings))
     target, channel = json.loads(settings), take_socket()
     sys.argv = [target["file"]]
+    seed_generators(0)
     if "worker" in roles:
         work(channel, target, None)
     guard(target["parent"], channel.fileno(), target["closing"] + 1)

@@ -19,16 +19,17 @@ use crate::process::Code;
 use crate::process::guard::{GUARD, GuardedProcess, describe_exit};
 use crate::process::json_lines::JsonChannel;
 use crate::process::log::{Log, Tail};
-use crate::reward::worker::{FAILURES, USER_CODE};
+use crate::reward::worker::{FAILURES, SEEDING, USER_CODE};
 use crate::reward::{IMPORT_TIMEOUT, Python};
 
 /// Timeout of an environment's `close`.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The embedded Python modules, in import order.
-const MODULES: [(&str, &str); 19] = [
+const MODULES: [(&str, &str); 20] = [
     ("guard", GUARD),
     ("failures", FAILURES),
+    ("seeding", SEEDING),
     ("user_code", USER_CODE),
     ("tool_schema", include_str!("tool_schema.py")),
     ("observations", include_str!("observations.py")),
@@ -147,15 +148,12 @@ impl Supervisor {
     }
 
     fn spawn(env: &Reward, target: &Json, python: &Python) -> std::io::Result<Supervisor> {
-        // The iteration order of a set of strings must be reproducible too.
-        let seed = std::env::var_os("PYTHONHASHSEED").unwrap_or("0".into());
         let mut command = Command::new(&python.executable);
         command
             .args(["-u", "-c", include_str!("boot.py")])
             .arg(MODULES.map(|(name, _)| name).join(","))
             .args(MODULES.map(|(_, source)| source))
-            .arg(target.to_string())
-            .env("PYTHONHASHSEED", seed);
+            .arg(target.to_string());
         let log = Log::open(python.log.as_deref());
         let (process, own, tail) = GuardedProcess::connect(command, &env.secrets, log)?;
         let (mut reader, (sender, answers)) = (JsonChannel::new(own.try_clone()?), channel());

@@ -53,6 +53,8 @@ pub(crate) fn prepare(command: &mut Command, named: &[String]) {
         }
     }
     command.env(HIDDEN, hidden.join(" "));
+    // The iteration order of a set of strings must be reproducible.
+    command.env("PYTHONHASHSEED", env::var_os("PYTHONHASHSEED").unwrap_or("0".into()));
     restore_libraries(command);
 }
 

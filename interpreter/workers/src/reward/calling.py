@@ -161,6 +161,9 @@ class RunContext:
     data_source: str = ""
     rows: list[dict[str, Any]] = field(default_factory=list)
     trainer_state: dict[str, Any] = field(default_factory=dict)
+    # The seed of the batch, and that of each call.
+    seed: int = 0
+    seeds: list[int] = field(default_factory=list)
     # Columns for `samples.jsonl` with a value for every response, and numbers for `metrics.jsonl`.
     extra: dict[str, list] = field(default_factory=dict)
     metrics: dict[str, list[float]] = field(default_factory=dict)

@@ -78,13 +78,13 @@ impl RewardCommand {
     }
 
     /// Scores the calls, split into contiguous chunks over `workers:` processes (default 1).
-    pub(super) fn score(&self, reward: &Reward, calls: &[Vec<Json>]) -> Vec<CallResults> {
+    pub(super) fn score(&self, reward: &Reward, calls: &[Vec<Json>], seed: u32) -> Vec<CallResults> {
         let workers = reward.workers.unwrap_or(1).clamp(1, calls.len().max(1));
         let size = calls.len().div_ceil(workers).max(1);
         std::thread::scope(|scope| {
             let shares = calls.chunks(size).enumerate().map(|(k, share)| {
                 let (at, count) = (k * size, share.len());
-                (at, count, scope.spawn(move || self.share(reward, at, share)))
+                (at, count, scope.spawn(move || self.share(reward, at, share, seed)))
             });
             let shares: Vec<_> = shares.collect();
             let answers = shares.into_iter().map(|(at, count, thread)| {
@@ -95,12 +95,12 @@ impl RewardCommand {
         })
     }
 
-    fn share(&self, reward: &Reward, at: usize, calls: &[Vec<Json>]) -> CallResults {
+    fn share(&self, reward: &Reward, at: usize, calls: &[Vec<Json>], seed: u32) -> CallResults {
         let lines = calls
             .iter()
             .map(|call| format!("{}\n", rlhf_text::big_integers::unwrap(&object(reward, call).to_string())));
         let longest = MAX_REPLY_BYTES * (1 + calls.len() as u64);
-        let ran = match self.run(lines.collect(), longest, reward) {
+        let ran = match self.run(lines.collect(), longest, reward, seed) {
             Ok(ran) => ran,
             Err(failure) => return CallResults::failed(at, calls.len(), &failure),
         };
@@ -118,7 +118,13 @@ impl RewardCommand {
     }
 
     /// Runs the program once. The timeout covers its output, its exit, and the processes that it leaves behind.
-    fn run(&self, input: String, longest: u64, reward: &Reward) -> std::result::Result<ProgramOutput, Failure> {
+    fn run(
+        &self,
+        input: String,
+        longest: u64,
+        reward: &Reward,
+        seed: u32,
+    ) -> std::result::Result<ProgramOutput, Failure> {
         let limit = limit(reward);
         let until = limit.and_then(|limit| Instant::now().checked_add(limit));
         let mut command = Command::new(&self.python);
@@ -128,6 +134,7 @@ impl RewardCommand {
             .arg(std::env::var_os("LC_CTYPE").unwrap_or_default())
             .arg(&self.path)
             .args(&self.arguments)
+            .env("RLHF_SEED", seed.to_string())
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .stderr(Stdio::piped());

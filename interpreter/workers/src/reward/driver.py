@@ -1,7 +1,7 @@
 """A reward worker: serves one function of the user's file, with a JSON line per request and per reply.
 
 Arguments: the interpreter's pid, the target of `import_code` as JSON, the declared result (float, int, bool or text), and the names
-of the declared arguments. Standard input is a socket. `guard.py`, `failures.py`, `user_code.py` and `calling.py` are prepended.
+of the declared arguments. Standard input is a socket. The files of `process/` and `calling.py` are prepended.
 """
 
 import json
@@ -101,6 +101,7 @@ class Worker:
         """The results of one call of the function."""
         try:
             args, named = how.arguments(calls, run)
+            seed_generators(run.seed if how.style == "batch" else next(iter(run.seeds), 0))
             found = function(*args, **named)
             if inspect.isawaitable(found):
                 found = self.wait(found)
@@ -132,7 +133,8 @@ class Worker:
 
         semaphore, limit = asyncio.Semaphore(asked["concurrency"]), asked["limit"]
 
-        async def call(args: list, named: dict[str, Any]) -> Any:
+        async def call(args: list, named: dict[str, Any], seed: int) -> Any:
+            seed_generators(seed)
             try:
                 return await function(*args, **named)
             except (SystemExit, KeyboardInterrupt) as error:  # they would end the loop
@@ -143,7 +145,7 @@ class Worker:
             run = RunContext(**given)
             began = time.monotonic()
             try:
-                found = await asyncio.wait_for(call(*how.arguments([args], run)), limit)
+                found = await asyncio.wait_for(call(*how.arguments([args], run), next(iter(run.seeds), 0)), limit)
                 if isinstance(found, BaseException):
                     raise found
                 check_signals()
@@ -181,6 +183,7 @@ def main() -> None:
     survive_job_signals()
     sys.argv = [path]
     worker = Worker(channel, path, kind)
+    seed_generators(0)
     try:
         function = load(target, declared)
     except BaseException as error:

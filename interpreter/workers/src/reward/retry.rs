@@ -211,7 +211,7 @@ impl RewardWorkers {
         let progress = &context.trainer_state;
         Ok(match &self.source {
             Source::Python(workers) => workers.score(reward, calls, context)?,
-            Source::Command(program) => program.score(reward, calls),
+            Source::Command(program) => program.score(reward, calls, context.seed),
             Source::Http(service) => vec![http::score(service, cache, reward, calls, progress)],
             Source::Grade(grader) => vec![grader.score(cache, reward, calls)?],
         })

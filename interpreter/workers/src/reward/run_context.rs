@@ -18,6 +18,10 @@ pub struct RunContext {
     pub rows: Vec<Arc<Map<String, Json>>>,
     /// The run's progress.
     pub trainer_state: TrainerState,
+    /// The seed of the whole batch, for commands and for functions that take lists.
+    pub seed: u32,
+    /// The seed of each call.
+    pub seeds: Vec<u32>,
 }
 
 /// A run's progress, with the field names of `transformers.TrainerState`.
@@ -63,6 +67,8 @@ impl RunContext {
         self.completion_ids.extend(other.completion_ids);
         self.prompts.extend(other.prompts);
         self.rows.extend(other.rows);
+        self.seeds.extend(other.seeds);
+        self.seed = other.seed;
         (self.data_source, self.trainer_state) = (other.data_source, other.trainer_state);
     }
 
@@ -75,6 +81,8 @@ impl RunContext {
             completion_ids: some(&self.completion_ids, calls),
             prompts: some(&self.prompts, calls),
             rows: some(&self.rows, calls),
+            seed: self.seed,
+            seeds: some(&self.seeds, calls),
             data_source: self.data_source.clone(),
             trainer_state: self.trainer_state.clone(),
         }

@@ -19,6 +19,7 @@ use crate::process::log::{Log, Tail};
 
 pub(crate) const USER_CODE: &str = include_str!("../process/user_code.py");
 pub(crate) const FAILURES: &str = include_str!("../process/failures.py");
+pub(crate) const SEEDING: &str = include_str!("../process/seeding.py");
 const CALLING: &str = include_str!("calling.py");
 const DRIVER: &str = include_str!("driver.py");
 
@@ -110,7 +111,7 @@ impl Worker {
         let python = &target.python.executable;
         let mut command = Command::new(python);
         command
-            .args(["-u", "-c", &[GUARD, FAILURES, USER_CODE, CALLING, DRIVER].concat()])
+            .args(["-u", "-c", &[GUARD, FAILURES, SEEDING, USER_CODE, CALLING, DRIVER].concat()])
             .arg(std::process::id().to_string())
             .args([&target.code.to_string(), reward.result.name()])
             .args(&params);

@@ -40,6 +40,7 @@ fn context() -> RunContext {
         rows: vec![],
         data_source: "openai/gsm8k".into(),
         trainer_state: TrainerState { epoch: 0.5, global_step: 3, max_steps: 10, ..TrainerState::default() },
+        ..RunContext::default()
     }
 }
 
