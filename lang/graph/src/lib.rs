@@ -19,6 +19,7 @@ mod node;
 mod place;
 mod pool;
 mod rollout;
+mod rounds;
 pub mod show;
 pub mod source;
 mod staleness;

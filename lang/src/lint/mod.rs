@@ -7,6 +7,7 @@ mod allow;
 mod analysis;
 mod e024_not_linear_over_rows;
 mod e027_prompt_not_known_early;
+mod e028_one_choice_per_round;
 mod gradients;
 mod l006_constant_metric;
 mod l009_undocumented_param;
@@ -140,6 +141,7 @@ rules! {
     E025 e025_misplaced: Compiler,
     E026 e026_no_optimizer: Compiler,
     E027 e027_prompt_not_known_early: Graph(check),
+    E028 e028_one_choice_per_round: Graph(check),
     E030 e030_no_such_axis: Compiler,
     E031 e031_ragged_mismatch: Compiler,
     E032 e032_not_a_scalar: Compiler,

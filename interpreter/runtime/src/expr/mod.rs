@@ -56,6 +56,8 @@ pub struct Env {
     /// Iterations of the run.
     pub iterations: f64,
     pub random: RandomKey,
+    /// Values that replace those of these expressions while rounds are joined.
+    pub pinned: HashMap<ExprRef, Value>,
 }
 
 impl Env {
@@ -68,6 +70,7 @@ impl Env {
             states: restrict(&self.shapes, &self.states, axis, rows)?.1,
             distributions: self.distributions.clone(),
             tape: None,
+            pinned: HashMap::new(),
             ..*self
         })
     }
@@ -209,6 +212,8 @@ impl<'a> Evaluation<'a> {
                 _ if expr.args.iter().any(is_sharded) => self.on_sharded(e),
                 _ => self.one(e),
             };
+            // A pinned expression is still computed, for the axes that its selections make.
+            let value = self.env.pinned.get(&e).cloned().map_or(value, Ok);
             let mut value = value.map_err(|fault| fault.at(self.graph.expr(e).span))?;
             if matches!(value.data, Data::Num(_)) && self.leaves.contains(&e) {
                 let zeros = align(&value, &expr.ty.axes, &self.shapes)?.tensor()?.f_zeros_like()?;

@@ -62,6 +62,8 @@ pub struct Frame {
     pub rows: BatchRows,
     /// For each row axis that `stale:` reads ahead: this frame's batch, then the following ones.
     pub lookahead: BTreeMap<AxisId, Rc<[(QueuedBatch, Frame)]>>,
+    /// The bindings that prompts read when their batch began. They keep these values.
+    pub read_ahead: HashMap<ValueId, Value>,
     /// The program's values so far.
     pub env: Env,
     /// The states of the next iteration.

@@ -74,7 +74,7 @@ impl Rank<'_> {
             }
             NodeKind::Map { expr, value } => {
                 let computed = tch::no_grad(|| expr::eval_kept(setup.graph, *expr, &mut frame.env))?;
-                frame.env.values.insert(*value, computed);
+                frame.env.values.insert(*value, frame.read_ahead.get(value).cloned().unwrap_or(computed));
                 Ok(())
             }
             NodeKind::Generate { .. } => {

@@ -86,6 +86,7 @@ impl Schedule<'_> {
         for name in prompts {
             if let (Op::Value(id), Some(definition)) = (&graph.expr(*name).op, graph.definition(*name)) {
                 let value = expr::eval(graph, definition, &frame.env)?;
+                frame.read_ahead.insert(*id, value.clone());
                 frame.env.values.insert(*id, value);
             }
         }

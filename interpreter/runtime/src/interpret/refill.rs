@@ -1,16 +1,18 @@
 //! Dynamic sampling (`rounds:`): the beginning of the step runs for one batch after another until enough rows meet a condition.
 //!
 //! Then it runs once more for all these rows together. The results of models and rewards are concatenated on the ranks that
-//! hold them; all else is computed anew. The rest of the step sees one large batch.
+//! hold them, and what they have read keeps its value; all else is computed anew. The rest of the step sees one large batch.
 
-use rlhf_graph::{Refill, Scope};
+use rlhf_graph::{Graph, Refill, Scope};
 use rlhf_plan::program::Instruction;
 
 use super::Rank;
 use super::transfer::join_rounds;
+use crate::expr;
 use crate::fault::Result;
 use crate::frame::Frame;
 use crate::save::Position;
+use crate::value::concat;
 
 impl Rank<'_> {
     /// Runs the step up to the condition of its `rounds:`, if it has one. Returns the number of instructions that it ran.
@@ -22,7 +24,7 @@ impl Rank<'_> {
         };
         let before = step.iter().take_while(|i| **i != Instruction::Call(node));
         let list = &step[..=before.count()];
-        let rounds = self.rounds(refill, list, frame, position)?;
+        let mut rounds = self.rounds(refill, list, frame, position)?;
 
         let mut rows = frame.rows.clone();
         let all = rounds.iter().flat_map(|round| &round.rows[&refill.rows]);
@@ -31,6 +33,7 @@ impl Rank<'_> {
         for (id, rollout) in rounds.iter().flat_map(|round| &round.rollouts) {
             frame.joined_slots.entry(*id).or_default().extend(rollout.infos.iter().map(|info| info.slot));
         }
+        keep_inputs(graph, &mut rounds, frame)?;
         for &instruction in list {
             match instruction {
                 Instruction::Call(id) if self.setup.job.placement.mesh(id).is_none() => self.call(id, frame)?,
@@ -42,6 +45,7 @@ impl Rank<'_> {
                 _ => {}
             }
         }
+        frame.env.pinned.clear();
         for (name, seconds) in rounds.iter().flat_map(|round| &round.seconds) {
             *frame.seconds.entry(name.clone()).or_default() += seconds;
         }
@@ -66,6 +70,7 @@ impl Rank<'_> {
             let mut frame = match rounds.last() {
                 None => Frame {
                     lookahead: first.lookahead.clone(),
+                    read_ahead: first.read_ahead.clone(),
                     ..self.schedule.frame(first.iteration, first.rows.clone())?
                 },
                 before => self.schedule.step_frame(first.iteration, position, before)?,
@@ -79,4 +84,30 @@ impl Rank<'_> {
             }
         }
     }
+}
+
+/// Gives the `joined` frame the inputs of calls that it would compute differently than their rounds did. Collective over the section.
+fn keep_inputs(graph: &Graph, rounds: &mut [Frame], joined: &mut Frame) -> Result<()> {
+    for (id, first) in &rounds[0].read_ahead {
+        let parts = Vec::from_iter(rounds.iter().map(|round| (round.read_ahead[id].clone(), &round.env.shapes)));
+        let value = match graph.refilled_axis(&first.axes) {
+            Some(position) => concat(&parts, position, graph.value(*id).ty.elem)?,
+            None => first.clone(),
+        };
+        joined.read_ahead.insert(*id, value);
+    }
+    for e in graph.per_round_exprs() {
+        let ty = &graph.expr(e).ty;
+        // A section has only the values that its own calls need.
+        let Some(position) = graph.refilled_axis(&ty.axes).filter(|_| rounds[0].env.knows(graph, e)) else {
+            continue;
+        };
+        let mut parts = vec![];
+        for Frame { env, .. } in rounds.iter_mut() {
+            let value = tch::no_grad(|| expr::eval_kept(graph, e, env))?;
+            parts.push((value.gathered(&env.shapes)?, &env.shapes));
+        }
+        joined.env.pinned.insert(e, concat(&parts, position, ty.elem)?);
+    }
+    Ok(())
 }

@@ -155,8 +155,9 @@ impl<'a> Schedule<'a> {
     /// that `rounds:` refills.
     pub fn step_frame(&self, iteration: usize, position: &mut Position, before: Option<&Frame>) -> Result<Frame> {
         let graph = self.setup.graph;
-        let (mut rows, mut lookahead) =
-            (before.map_or(BatchRows::new(), |before| before.rows.clone()), BTreeMap::new());
+        let mut rows = before.map_or(BatchRows::new(), |before| before.rows.clone());
+        let mut read_ahead = before.map_or(HashMap::new(), |before| before.read_ahead.clone());
+        let mut lookahead = BTreeMap::new();
         let round = before.map_or(0, |before| before.round + 1);
         let earlier = before
             .zip(graph.refill)
@@ -171,12 +172,13 @@ impl<'a> Schedule<'a> {
                 rows.insert(axis, self.pool_batch(load, iteration, &rows)?);
             } else if let Some(queue) = self.advance_queue(load, (iteration, round), &earlier_rows, position)? {
                 rows.insert(axis, queue[0].0.rows.clone());
+                read_ahead.extend(queue[0].1.read_ahead.clone());
                 lookahead.insert(axis, queue.into());
             } else {
                 rows.insert(axis, self.next_batch(load, iteration, &earlier_rows, &mut position.cursors)?);
             }
         }
-        let mut frame = Frame { round, earlier_rows, lookahead, ..self.frame(iteration, rows)? };
+        let mut frame = Frame { round, earlier_rows, lookahead, read_ahead, ..self.frame(iteration, rows)? };
         frame.env.random.round = frame.round;
         Ok(frame)
     }

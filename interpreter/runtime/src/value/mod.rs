@@ -4,6 +4,7 @@
 //! the order in which its parts were summed. `none` is NaN.
 
 mod broadcast;
+mod concat;
 mod routes;
 mod select;
 mod shapes;
@@ -20,6 +21,7 @@ use crate::fault::{Fault, Result};
 
 pub use broadcast::{align, numel, storage};
 pub(crate) use broadcast::{align_tensor, dims, flat_indices, ragged_of};
+pub use concat::concat;
 pub use routes::{Move, Routes, all_gather_items, gather_json, pack_json, row_index, unpack_json};
 pub use select::restrict;
 pub(crate) use shapes::arange;
