@@ -68,6 +68,27 @@ impl Schedule<'_> {
         Ok(Some(batches))
     }
 
+    /// Draws the queued batches of a dataset again: their row numbers mean other rows now, or none.
+    pub(super) fn redraw_queue(&self, load @ (data, ..): Load, position: &mut Position) -> Result<()> {
+        let name = &self.setup.graph.data[data.0 as usize].name;
+        let Some((queue, cursor)) = position.queues.get_mut(name).zip(position.cursors.get_mut(name)) else {
+            return Ok(());
+        };
+        *cursor = cursor.saturating_sub(queue.iter().map(|batch| batch.rows.len()).sum());
+        let mut pending = BTreeSet::new();
+        for mut batch in std::mem::take(queue) {
+            batch.rows = match self.next_batch(load, batch.iteration, &pending, &mut position.cursors) {
+                // The step reads such a batch again when it needs it.
+                Err(fault) if fault.diagnostic.code == "D314" => break,
+                rows => rows?,
+            };
+            batch.states.retain(|state, _| self.setup.graph.states[*state as usize].per.is_none());
+            pending.extend(&batch.rows);
+            queue.push_back(batch);
+        }
+        Ok(())
+    }
+
     /// A frame over a queued batch, with the values that the expressions of its `prompts` read.
     fn prompt_frame(&self, batch: &QueuedBatch, axis: AxisId, prompts: &BTreeSet<ExprRef>) -> Result<Frame> {
         let graph = self.setup.graph;

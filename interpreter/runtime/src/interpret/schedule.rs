@@ -55,8 +55,14 @@ impl<'a> Schedule<'a> {
         &self.position
     }
 
-    pub fn resume(&mut self, position: Position) {
+    /// Moves to a stored position, after the rows of some datasets have `changed`.
+    pub fn resume(&mut self, mut position: Position, changed: &[DataId]) -> Result<()> {
+        self.position = position.clone();
+        for load in self.setup.graph.loads(Scope::Step).filter(|(data, ..)| changed.contains(data)) {
+            self.redraw_queue(load, &mut position)?;
+        }
         self.position = position;
+        Ok(())
     }
 
     /// Moves past an iteration that has read the data up to `position`.

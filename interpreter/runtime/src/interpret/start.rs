@@ -88,7 +88,7 @@ impl<'a> Rank<'a> {
             Some(state) => {
                 let restore: Restore = &|id, part, local| saver.restore(&state.tensors, id, part, local);
                 copies.load_models(Some(restore), comm.messages())?;
-                schedule.resume(state.position);
+                schedule.resume(state.position, &state.changed_data)?;
                 generator.resume(saver.resumed().iteration, state.responses)?;
             }
         }

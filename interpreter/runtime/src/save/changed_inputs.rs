@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use rlhf_graph::{Init, ModelId, ModelKind};
+use rlhf_graph::{DataId, Init, ModelId, ModelKind};
 
 use super::Saver;
 use crate::fault::{Fault, Result};
@@ -28,17 +28,19 @@ pub fn fingerprints(setup: &Setup) -> Result<BTreeMap<String, u32>> {
 }
 
 impl Saver<'_> {
+    /// The datasets whose rows differ from those of the resumed state.
+    pub(super) fn changed_data(&self) -> Vec<DataId> {
+        let tables = (0..).map(DataId).zip(&self.setup.tables).zip(&self.resumed.data);
+        tables.filter(|((_, table), before)| table.checksum() != **before).map(|((id, _), _)| id).collect()
+    }
+
     /// Warns of changed data and reward code, and refuses changed weights unless the job allows them.
     pub(super) fn compare_inputs(&self) -> Result<()> {
         let graph = self.setup.graph;
         let has_changed = |now: &BTreeMap<String, u32>, before: &BTreeMap<String, u32>, name: &str| {
             now.get(name).zip(before.get(name)).is_some_and(|(now, before)| now != before)
         };
-        let tables = self.setup.tables.iter().zip(&self.resumed.data);
-        for (data, (table, before)) in graph.data.iter().zip(tables) {
-            if table.checksum() == *before {
-                continue;
-            }
+        for data in self.changed_data().into_iter().map(|id| &graph.data[id.0 as usize]) {
             let message = format!("`{}` has changed since the run read it", data.path);
             self.setup.warn(Fault::new(message).at(data.path_span).help(
                 "the run resumes with the rows as they are now; its results will differ from those of an uninterrupted run",

@@ -8,7 +8,7 @@ use std::path::Path;
 
 use rlhf_base::save_index::SaveIndex;
 use rlhf_data::Table;
-use rlhf_graph::{DataId, Graph, ModelId, NodeId, StateId};
+use rlhf_graph::{DataId, Graph, ModelId, NodeId, NodeKind, Scope, StateId};
 use rlhf_plan::job::STATE;
 use rlhf_plan::program::CopyId;
 use serde::{Deserialize, Serialize};
@@ -102,6 +102,8 @@ pub struct Restored {
     /// Weights and moments, for [`Saver::restore`].
     pub tensors: StoredState,
     pub position: Position,
+    /// The datasets whose rows have changed since the save.
+    pub changed_data: Vec<DataId>,
     /// The responses of the calls with `stale` that this rank takes part in.
     pub responses: Vec<(NodeId, StoredResponses)>,
 }
@@ -208,6 +210,7 @@ impl Saver<'_> {
             return Ok(None);
         };
         self.compare_inputs()?;
+        let changed_data = self.changed_data();
         let (mut states, mut responses) = (HashMap::new(), vec![]);
         let graph = self.setup.graph;
         for (i, state) in graph.states.iter().enumerate() {
@@ -224,7 +227,10 @@ impl Saver<'_> {
         }
         let stored = StoredState::open(dir, &self.resumed.shards)?;
         for node in graph.dag.order().filter(|id| graph.staleness(graph.dag.node(*id)).oldest > 0) {
-            if copies.part(copies.id(node)?).is_some() {
+            // Unlike a prompt, the arguments of a stored episode cannot be compared with its new row.
+            let has_episodes = matches!(graph.dag.node(node).kind, NodeKind::Generate { with: Some(_), .. });
+            let is_outdated = has_episodes && graph.loads(Scope::Step).any(|(data, ..)| changed_data.contains(&data));
+            if copies.part(copies.id(node)?).is_some() && !is_outdated {
                 responses.push((node, self.stored_responses(&stored, node)?));
             }
         }
@@ -234,6 +240,7 @@ impl Saver<'_> {
             .collect::<Result<_>>()?;
         Ok(Some(Restored {
             tensors: stored,
+            changed_data,
             position: Position {
                 cursors: self.resumed.cursors.clone(),
                 queues: self.resumed.queues.clone(),
