@@ -29,6 +29,9 @@ const FAILURE_POLICY: &str = "  podFailurePolicy:
 /// Maximum length of a job's name, so that `NAME-123` is still a valid host name.
 const NAME: usize = 50;
 
+/// Memory that a pod requests for each rank. The program may exist only in the image, so its real need is not known.
+const GIB_PER_RANK: usize = 4;
+
 /// Prints the manifest. The program is in the image, so it is not checked here.
 pub fn launch(args: &Kubernetes, job: &ClusterJob) -> Result<u8> {
     let mut environment = Environment::of(&args.cluster.run);
@@ -77,16 +80,17 @@ fn manifest(
     volume: Option<&Volume>,
     servers: &[NodeServer],
 ) -> String {
-    let settings = environment
-        .portable()
-        .map(|(name, value)| format!("            - name: {name}\n              value: {}", serde_json::json!(value)));
-    let mut words = [&["rlhf".into()], &job.words[..]].concat();
+    let settings = environment.portable().map(|(name, value)| {
+        format!("            - name: {name}\n              value: {}", serde_json::json!(literal(value)))
+    });
+    let mut words = vec!["rlhf".into()];
+    words.extend(job.words.iter().map(|word| literal(word)));
     if let (Directory::PerJob | Directory::Unsaved, None, Some(volume)) =
         (&job.directory, &args.cluster.run.out, volume)
     {
         // Kubernetes expands the variable.
-        let out = volume.path.join(format!("{}-job-$(RLHF_JOB)", job.name));
-        words.extend(["--out".into(), out.display().to_string()]);
+        let out = volume.path.join(&job.name);
+        words.extend(["--out".into(), literal(&out.to_string_lossy()) + "-job-$(RLHF_JOB)"]);
     }
     // A pod is not told whether it replaces another.
     if matches!(job.directory, Directory::New(_) | Directory::PerJob) {
@@ -103,10 +107,7 @@ fn manifest(
     let claim = volume.map(|Volume { claim, .. }| {
         format!("        - name: runs\n          persistentVolumeClaim:\n            claimName: \"{claim}\"")
     });
-    let gpus = args
-        .cluster
-        .gpus
-        .map(|gpus| format!("          resources:\n            limits:\n              nvidia.com/gpu: {gpus}"));
+    let gpus = args.cluster.gpus.map(|gpus| format!("            limits:\n              nvidia.com/gpu: {gpus}"));
     let values = [
         ("name", name(&job.name)),
         ("nodes", args.cluster.nodes.to_string()),
@@ -117,6 +118,8 @@ fn manifest(
         ("mount", mount.unwrap_or_default()),
         ("claim", claim.unwrap_or_default()),
         ("gpus", gpus.unwrap_or_default()),
+        ("cpus", job.each.to_string()),
+        ("memory", (job.each * GIB_PER_RANK).to_string()),
         // JSON is YAML too.
         ("image", serde_json::json!(args.image).to_string()),
         ("command", serde_json::json!(words).to_string()),
@@ -127,12 +130,17 @@ fn manifest(
             ("port", server.port.to_string()),
             ("gpus", args.engine.server_gpus.to_string()),
             ("image", serde_json::json!(args.server_image.as_ref().or(args.image.as_ref())).to_string()),
-            ("command", serde_json::json!(["bash", "-c", server.command]).to_string()),
+            ("command", serde_json::json!(["bash", "-c", literal(&server.command)]).to_string()),
         ];
         // The first value of a name counts.
         sidecars += &fill(SERVER, &[&own[..], &values].concat());
     }
     fill(MANIFEST, &[&values[..], &[("servers", sidecars.trim_end().into())]].concat())
+}
+
+/// Escapes a command's word or a variable's value, in which Kubernetes would expand `$(NAME)` and reduce `$$`.
+fn literal(text: &str) -> String {
+    text.replace('$', "$$")
 }
 
 /// Makes a valid Kubernetes name: lower-case letters, digits and inner dashes, beginning with a letter.

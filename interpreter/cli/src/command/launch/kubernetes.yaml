@@ -76,6 +76,11 @@ spec:
             - secretRef:
                 name: @name@
                 optional: true
+          resources:
+            # Pods that use more than they request are evicted first. Raise these to what `rlhf plan` forecasts for a host.
+            requests:
+              cpu: @cpus@
+              memory: @memory@Gi
 @gpus@
           # Without RDMA, NCCL speaks TCP between machines, which is many times slower. Add your cluster's resource to
           # the limits, such as `rdma/hca: 1`, and:

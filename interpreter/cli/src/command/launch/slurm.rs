@@ -50,7 +50,16 @@ fn script(args: &Slurm, job: &ClusterJob) -> Result<String> {
     let options = options.map(|option| format!("#SBATCH {}", quoted(option)));
     // Without a CPU request a job gets one core and a fraction of the memory.
     let sized = |option: &String| option.starts_with("--cpus") || option.starts_with("-c");
-    let machine = if args.options.iter().any(sized) { "" } else { "#SBATCH --exclusive\n#SBATCH --mem=0" };
+    let asks_memory =
+        |option: &String| matches!(option.split('=').next(), Some("--mem" | "--mem-per-cpu" | "--mem-per-gpu"));
+    let machine = if args.options.iter().any(sized) {
+        ""
+    } else if args.options.iter().any(asks_memory) {
+        // sbatch refuses two kinds of memory request.
+        "#SBATCH --exclusive"
+    } else {
+        "#SBATCH --exclusive\n#SBATCH --mem=0"
+    };
     let servers = servers::on_node(&args.cluster, &args.engine, addresses(args).0)?;
     let gpus = gpus_before(args, servers.len());
     let gpus = (gpus > 0).then(|| format!("#SBATCH --gpus-per-node={gpus}"));
