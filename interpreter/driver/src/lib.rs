@@ -49,5 +49,6 @@ pub use rlhf_lang::graph::Dtype;
 pub use rlhf_lang::source::Sources;
 pub use rlhf_plan::job::{DeviceType, Report};
 pub use rlhf_plan::layout::Layout;
+pub use rlhf_reports::RunDiagnostic;
 pub use run::{Event, Run, RunOptions, RunSummary, Status, resume, start};
 pub use run_dir::{Metrics, RunDir};

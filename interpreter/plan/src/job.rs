@@ -171,6 +171,9 @@ pub const JOB: &str = "job.json";
 pub const METRICS: &str = "metrics.jsonl";
 /// File in a run directory with the logged responses.
 pub const SAMPLES: &str = "samples.jsonl";
+/// File in a run directory with its warnings and errors.
+pub const DIAGNOSTICS: &str = "diagnostics.jsonl";
+
 /// File in a run directory that records how the run was started and how it ended.
 pub const MANIFEST: &str = "manifest.json";
 /// Copy of the program in a run directory.

@@ -7,10 +7,10 @@ use crate::curve::{self, Seeds};
 use crate::document::{self, section};
 use crate::iteration::distinct;
 use crate::metrics::{self, Phase, Series};
-use crate::results;
 use crate::run::{Run, iterations};
 use crate::summary::Summary;
 use crate::variant::{ABSENT, SeedSummary, Variant, all_runs, results_table};
+use crate::{diagnostics, results};
 
 /// The results of several runs, the settings that differ, and one figure per metric with all runs overlaid. Runs that differ
 /// only in their seed share a line and a band.
@@ -26,6 +26,7 @@ pub fn comparison_page(runs: &[Run]) -> String {
     let body = [
         document::head(&title, &[(runs.len().to_string(), "runs compared")], &ends.collect::<Vec<_>>().join(" ")),
         results::setup(&runs),
+        diagnostics::of_variants(variants),
         if has_bands(variants) {
             results_over_seeds(variants, &shown)
         } else {

@@ -7,6 +7,7 @@ mod bars;
 mod calls;
 mod comparison;
 mod curve;
+mod diagnostics;
 mod document;
 mod headline;
 mod iteration;
@@ -29,6 +30,7 @@ mod timeline;
 mod variant;
 
 pub use comparison::comparison_page;
+pub use diagnostics::RunDiagnostic;
 pub use headline::{headline, notes};
 pub use metrics::{Phase, summaries};
 pub use panels::{bands_svg, curves_svg};

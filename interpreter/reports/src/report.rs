@@ -11,7 +11,7 @@ use crate::responses::responses;
 use crate::run::{MeasuredMemory, Run, iterations};
 use crate::scores::scores;
 use crate::summary::Summary;
-use crate::{calls, curve, results, timeline};
+use crate::{calls, curve, diagnostics, results, timeline};
 
 /// Maximum of evaluations that are marked in the curves.
 const MARKS: usize = 40;
@@ -27,6 +27,7 @@ pub fn report_page(run: &Run) -> String {
     let body = [
         document::titled(&run.name, &run.title(), &status(run)),
         results::setup(runs),
+        diagnostics::of_run(run),
         cards(run, &shown),
         scores(&run.scores),
         curves(run, &shown),

@@ -3,6 +3,7 @@
 use rlhf_plan::estimate::forecast::Forecast;
 use rlhf_plan::job::{MetricsLine, Report};
 
+use crate::diagnostics::RunDiagnostic;
 use crate::samples::{Sample, Samples};
 use crate::scores::Score;
 
@@ -42,6 +43,8 @@ pub struct Run {
     pub end: Option<String>,
     /// Start settings by name: the program, its params, the seed.
     pub settings: Vec<(String, String)>,
+    /// The warnings and errors of all its launches.
+    pub diagnostics: Vec<RunDiagnostic>,
 }
 
 /// The `peak_memory` of a run's manifest, in bytes.

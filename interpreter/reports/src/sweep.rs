@@ -4,7 +4,7 @@ use rlhf_graph::display::number::count;
 
 use crate::comparison::{self, Metrics};
 use crate::variant::{Variant, all_runs};
-use crate::{document, metrics, panels, results};
+use crate::{diagnostics, document, metrics, panels, results};
 
 /// The complete runs of a sweep, by variant.
 #[derive(Clone, Debug, Default)]
@@ -29,6 +29,7 @@ impl Sweep {
         let body = [
             document::titled(&format!("Sweep of {}", size.join(" × ")), &title, &self.omissions.join(" ")),
             results::setup(&runs),
+            diagnostics::of_variants(variants),
             comparison::results_over_seeds(variants, &shown),
             comparison::curves(variants, &metrics, &shown),
             comparison::summaries(variants, &metrics, vec![]),

@@ -40,6 +40,13 @@ class RunDir:
         return list(self._lines("samples.jsonl"))
 
     @property
+    def diagnostics(self) -> list[Row]:
+        """A row per warning or error of the run: `iteration`, `level`, `code`, `message`, `help`, `file` and `line`."""
+        others = [f"ranks/{path.name}" for path in sorted(self.dir.glob("ranks/*.diagnostics.jsonl"))]
+        rows = [row for name in ["diagnostics.jsonl", *others] for row in self._lines(name)]
+        return sorted(rows, key=lambda row: row["iteration"])
+
+    @property
     def checkpoints(self) -> dict[str, Path]:
         """The saved models and adapters by name: `policy`, `checkpoint-best/policy`."""
         configs = [*self.dir.glob("*/*config.json"), *self.dir.glob("checkpoint-*/*/*config.json")]

@@ -149,6 +149,7 @@ pub(super) fn prepare(request: &Request, mut validated: Validated, reporter: &mu
         write(&out, FORECAST, &forecast)?;
         name = JOB.into();
     }
+    reporter.log.open(&out, if first { 0 } else { local.first });
     reporter.note(plan);
     announce(options, reporter, (&job, stored), &forecast, &local);
     write(&out, &name, &job)?;

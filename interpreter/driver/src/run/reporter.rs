@@ -10,6 +10,7 @@ use rlhf_lang::source::{Sources, Span};
 use rlhf_plan::job;
 
 use super::{Event, Request, RunSummary};
+use crate::run_dir::diagnostics::DiagnosticLog;
 
 /// Sender of [`Event`]s. As an [`Observer`] it turns status messages into notes.
 pub struct Reporter<'a> {
@@ -21,6 +22,9 @@ pub struct Reporter<'a> {
     pub summary: RunSummary,
     /// The first error that was reported.
     pub failure: Option<Diagnostic>,
+    pub log: DiagnosticLog,
+    /// Iterations that this process knows to be finished.
+    pub finished: usize,
     /// Conditions that D314 has warned about. Both the check and the ranks find one that too few rows meet.
     narrow_conditions: BTreeSet<Option<Span>>,
 }
@@ -33,6 +37,8 @@ impl<'a> Reporter<'a> {
             sources: Arc::default(),
             summary: RunSummary::default(),
             failure: None,
+            log: DiagnosticLog::default(),
+            finished: 0,
             narrow_conditions: BTreeSet::new(),
         }
     }
@@ -74,6 +80,7 @@ impl<'a> Reporter<'a> {
         } else if diagnostic.code == "D314" && !self.narrow_conditions.insert(diagnostic.span()) {
             return;
         }
+        self.log.push(&diagnostic, &self.sources, self.finished);
         self.send(Event::Diagnostic { diagnostic: Box::new(diagnostic), sources: self.sources.clone() });
     }
 
@@ -86,6 +93,7 @@ impl<'a> Reporter<'a> {
             job::Event::Ready { iterations, done } => Event::Ready { iterations, done },
             job::Event::Progress { call, done, total, .. } => Event::Progress { call, done, total },
             job::Event::Iteration(report) => {
+                self.finished = report.iteration;
                 summary.steps.push(report.clone());
                 Event::Iteration(report)
             }

@@ -30,6 +30,7 @@ pub(super) fn run(
         };
         let sources = attempt.sources.clone();
         reporter.sources = sources.clone();
+        reporter.finished = attempt.earlier.as_ref().map_or(0, |earlier| earlier.iteration);
         reporter.warn_once(std::mem::take(&mut attempt.warnings));
         let launch = prepare::prepare(&request, attempt, &mut reporter);
         let cause = launch.and_then(|launch| launch.supervise(&mut reporter, inbox));

@@ -131,6 +131,11 @@ impl Launch {
                 Some(Message::Event(rank, event)) => {
                     heartbeat.reset();
                     ranks.record_event(rank, &event);
+                    if let Event::Progress { iteration, .. } = *event
+                        && local.first > 0
+                    {
+                        reporter.finished = iteration.saturating_sub(1);
+                    }
                     if let Some(publisher) = &self.publisher {
                         publisher.on_event(&event, reporter);
                     }

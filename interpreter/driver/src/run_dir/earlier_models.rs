@@ -5,12 +5,13 @@ use std::{fs, io};
 
 use rlhf_base::{disk, untrusted};
 use rlhf_checkpoint::files::BASE_SUFFIX;
-use rlhf_plan::job::{self, ITERATION, KEPT, LineStamp, METRICS, SAMPLES, STAGING};
+use rlhf_plan::job::{self, ITERATION, Job, KEPT, LineStamp, METRICS, SAMPLES, STAGING};
 
 use super::RunDir;
 use super::saved_model::is_model;
+use crate::{Error, Result};
 
-/// The logs that a launch appends to.
+/// The logs that resuming rewinds.
 const LOGS: &[&str] = &[METRICS, SAMPLES];
 
 /// Keeps the models that are ahead of the iteration after which a run resumes, as `checkpoint-N` with the logs. Rank 0 removes that
@@ -31,11 +32,27 @@ pub fn keep_ahead(dir: &Path, resumed: usize) -> io::Result<Vec<String>> {
             }
         }
         notices.push(format!(
-            "`{name}` was saved after iteration {iteration}, and the run resumes after {resumed}; it is kept in {} until the run is that far",
+            "`{name}` was saved after iteration {iteration}, and the run resumes after {resumed}; it is kept in {} until the run reaches that iteration",
             kept.display()
         ));
     }
     Ok(notices)
+}
+
+/// Refuses a new run that starts from a model which [`set_aside`] would move.
+pub fn refuse_as_base(job: &Job) -> Result<()> {
+    let is_moved = |path: &str| {
+        let path = Path::new(path).canonicalize().ok()?;
+        let inner = path.strip_prefix(Path::new(&job.out).canonicalize().ok()?).ok()?;
+        Some(inner.components().count() == 1 || inner.to_string_lossy().starts_with(KEPT))
+    };
+    match job.checkpoints.iter().chain(job.adapters.iter().flatten()).find(|path| is_moved(path) == Some(true)) {
+        Some(path) => Err(Error::usage(
+            format!("a run that starts from `{path}` would replace that model"),
+            "choose another `--out`",
+        )),
+        None => Ok(()),
+    }
 }
 
 /// Makes room for a run that starts over. If the earlier one saved a model, its files move to `earlier-N`, which a notice says.
@@ -45,7 +62,10 @@ pub fn set_aside(dir: &Path) -> io::Result<Vec<String>> {
     let present =
         |names: &[&str]| Vec::from_iter(names.iter().map(PathBuf::from).filter(|name| dir.join(name).exists()));
     if models.is_empty() {
-        return present(LOGS).iter().try_for_each(|log| fs::remove_file(dir.join(log))).map(|()| vec![]);
+        return present(&[LOGS, &[job::DIAGNOSTICS]].concat())
+            .iter()
+            .try_for_each(|log| fs::remove_file(dir.join(log)))
+            .map(|()| vec![]);
     }
     let mut folders = (1..).map(|number| dir.join(format!("earlier-{number}")));
     let earlier = folders.find(|folder| folder.symlink_metadata().is_err()).expect("numbers outlast folders");
@@ -54,7 +74,7 @@ pub fn set_aside(dir: &Path) -> io::Result<Vec<String>> {
     for name in present(&[job::PROGRAM, job::MANIFEST, job::JOB, "libraries"]) {
         disk::link_into(&dir.join(name), &earlier)?;
     }
-    let results = present(&[LOGS, &[job::CURVES, job::BENCHMARKS]].concat());
+    let results = present(&[LOGS, &[job::DIAGNOSTICS, job::CURVES, job::BENCHMARKS]].concat());
     for name in results.into_iter().chain(models.into_iter().map(PathBuf::from)) {
         fs::rename(dir.join(&name), earlier.join(&name))?;
     }

@@ -1,6 +1,7 @@
 //! Run directories: [`RunDir`] reads one, and the submodules create, lock and resume it. [`rlhf_plan::job`] names its files.
 
 pub(crate) mod create;
+pub(crate) mod diagnostics;
 pub(crate) mod earlier_models;
 pub(crate) mod lock;
 pub(crate) mod manifest;
@@ -15,7 +16,7 @@ use rlhf_base::untrusted;
 use rlhf_lang::graph::{Graph, Init, Model, ModelId, ModelKind, show};
 use rlhf_plan::estimate::forecast::Forecast;
 use rlhf_plan::job::{self, MetricsLine, Report};
-use rlhf_reports::{MeasuredMemory, Score};
+use rlhf_reports::{MeasuredMemory, RunDiagnostic, Score};
 use rlhf_workers::process::environment::without_credentials;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
@@ -63,6 +64,11 @@ impl RunDir {
         text.lines().flat_map(serde_json::from_str).collect()
     }
 
+    /// Reads the warnings and errors of all launches of the run.
+    pub fn diagnostics(&self) -> Vec<RunDiagnostic> {
+        diagnostics::read(&self.path)
+    }
+
     /// Reads the program as it ran, with its params and libraries; fails if a stored copy was edited.
     pub fn program(&self) -> Result<Program> {
         let manifest: Manifest = self.json(job::MANIFEST)?;
@@ -107,6 +113,7 @@ impl RunDir {
             run.base = trained.and_then(|name| base_checkpoint(&graph, name));
         }
         run.scores = self.scores();
+        run.diagnostics = self.diagnostics();
         if let Ok(manifest) = self.manifest() {
             run.program = manifest.program.name.clone();
             if run.models.is_empty() {

@@ -1,0 +1,81 @@
+//! The warnings and errors of runs, at the top of their pages.
+
+use std::collections::BTreeMap;
+
+use rlhf_graph::diag::Level;
+use rlhf_graph::display::markup::escaped;
+use serde::{Deserialize, Serialize};
+
+use crate::document::{prose, section};
+use crate::iteration::distinct;
+use crate::run::Run;
+use crate::variant::Variant;
+
+/// A warning or an error of a run: a line of `diagnostics.jsonl`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RunDiagnostic {
+    /// Iterations that were finished when it was reported.
+    pub iteration: usize,
+    /// Warning or error.
+    pub level: Level,
+    /// The code that `rlhf explain` takes; empty if it has no page.
+    pub code: String,
+    /// One line.
+    pub message: String,
+    /// Suggested remedy.
+    pub help: Option<String>,
+    /// The name of the source file that it points into.
+    pub file: Option<String>,
+    /// The line of that file, from 1.
+    pub line: Option<usize>,
+}
+
+/// The section of one run, with the errors of its earlier launches.
+pub fn of_run(run: &Run) -> String {
+    let moment = |iteration| match iteration {
+        0 => "at the start".into(),
+        _ => format!("after iteration {iteration}"),
+    };
+    list(run.diagnostics.iter().map(|d| (d, moment(d.iteration))))
+}
+
+/// The section of several runs: their warnings, each with the variants that had it.
+pub fn of_variants(variants: &[Variant]) -> String {
+    list(variants.iter().flat_map(|variant| {
+        let all = variant.runs.iter().flat_map(|run| &run.diagnostics);
+        all.filter(|d| d.level == Level::Warning).map(|d| (d, format!("in {}", variant.name)))
+    }))
+}
+
+/// Lists the first diagnostic of each code and line, with the occasions of all such.
+fn list<'d>(all: impl Iterator<Item = (&'d RunDiagnostic, String)>) -> String {
+    const NAMED: usize = 6;
+    let mut kinds = BTreeMap::new();
+    for (d, occasion) in all {
+        let kind = if d.code.is_empty() { &d.message } else { &d.code };
+        kinds.entry((std::cmp::Reverse(d.level), kind, &d.file, d.line)).or_insert((d, vec![])).1.push(occasion);
+    }
+    let item = |(d, occasions): &(&RunDiagnostic, Vec<String>)| {
+        let occasions = distinct(occasions.iter().map(String::as_str));
+        let mut when = occasions[..occasions.len().min(NAMED)].join(", ");
+        if occasions.len() > NAMED {
+            when += &format!(" and {} more", occasions.len() - NAMED);
+        }
+        let file = d.file.as_deref().and_then(|file| file.rsplit('/').next());
+        let place = file.zip(d.line).map(|(file, line)| format!("{file}:{line}, ")).unwrap_or_default();
+        format!(
+            "<li><b>{} {}</b> {}<p>{}\n{}</p></li>\n",
+            if d.level == Level::Error { "Error" } else { "Warning" },
+            escaped(&d.code),
+            prose(&d.message),
+            escaped(&(place + &when)),
+            prose(d.help.as_deref().unwrap_or_default())
+        )
+    };
+    let items: String = kinds.values().map(item).collect();
+    if items.is_empty() {
+        items
+    } else {
+        section("Diagnostics", "", &format!("<ul class=\"diagnostics\">\n{items}</ul>\n"))
+    }
+}
