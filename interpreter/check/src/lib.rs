@@ -68,6 +68,8 @@ pub struct Session {
     data_cache: DataCache,
     tokenizers: HashMap<(TokenizerSource, Vec<Stamp>), LoadedTokenizer>,
     scripts: Scripts,
+    /// One sentence for each dataset, reward and environment that the last check left out.
+    pub untried: Vec<String>,
 }
 
 /// Gives each `answer` the tokenizer that a check assumes for it.
@@ -108,7 +110,7 @@ impl Session {
     }
 
     fn with(cache: ResultCache<Vec<Finding>>, scripts: Scripts) -> Session {
-        Session { cache, data_cache: DataCache::default(), tokenizers: HashMap::new(), scripts }
+        Session { cache, data_cache: DataCache::default(), tokenizers: HashMap::new(), scripts, untried: vec![] }
     }
 
     /// Checks the data, the tokenizers and the rewards of a graph. Texts of data files that
@@ -132,6 +134,7 @@ impl Session {
                 None
             }));
         }
+        self.untried = rule::unchecked::untried(graph, &view, &files, self.scripts);
         let mut data_cache = std::mem::take(&mut self.data_cache);
         let mut loader = RowLoader::new(&mut data_cache, &files);
         loader.observer = observer;
@@ -240,11 +243,10 @@ impl Session {
                 match rule::reward_trial::check(view, scoring, &workers[index], loader, extent) {
                     Trial::Sound => Some(vec![]),
                     Trial::Wrong(finding) => Some(vec![finding]),
-                    Trial::NotLoaded(finding) => {
+                    Trial::Inconclusive(finding) => {
                         unremembered = Some(finding);
                         None
                     }
-                    Trial::Unknown => None,
                 }
             }));
             found.extend(unremembered);

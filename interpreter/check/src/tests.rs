@@ -207,7 +207,7 @@ fn without_a_python_it_is_not_known_whether_a_reward_is_sound() {
         &mut RowLoader::new(&mut data_cache, &files),
         Extent::Head,
     );
-    assert!(matches!(trial, Trial::Unknown), "{trial:?}");
+    assert!(matches!(&trial, Trial::Inconclusive(hint) if hint.code == "D323"), "{trial:?}");
 }
 
 #[test]

@@ -44,7 +44,8 @@ pub struct CheckReport {
     pub diagnostics: Vec<Diagnostic>,
     /// Texts that the diagnostics' spans refer to.
     pub sources: Sources,
-    /// One sentence for each hub model whose configuration was not available.
+    /// One sentence for each hub model whose configuration was not available, and for each dataset, reward and environment
+    /// that was not tried.
     pub unchecked: Vec<String>,
     /// The shell command that starts each inference server of the program.
     pub servers: Vec<String>,
@@ -100,6 +101,7 @@ impl Checker {
             let refusals = self.prefetch_configs(graph, &program.folder, &mut unchecked);
             diagnostics.extend(self.check_files(graph, &program.folder, &mut sources));
             diagnostics.extend(refusals);
+            unchecked.append(&mut self.session.untried);
             servers = ServerCommand::all(graph, &program.folder, self.options.dtype);
         }
         CheckReport { diagnostics, sources, unchecked, servers: servers.iter().map(ServerCommand::line).collect() }

@@ -29,8 +29,11 @@ const SLICE: usize = 8;
 const FILES: usize = 1024;
 /// Depth of that search below the script's folder.
 const DEPTH: usize = 2;
-/// A reward that takes longer to import or to call is left to the run.
+/// A reward that takes longer to call is left to the run.
 const TIMEOUT: Duration = Duration::from_secs(10);
+/// Time for an import, which may load large packages. It does not count for the calls.
+const IMPORT_TIMEOUT: Duration = Duration::from_secs(120);
+
 /// Time for a trial on all rows.
 const TIME_FOR_ALL: Duration = Duration::from_secs(60);
 /// Last words of the name of a column that identifies a problem, and is no answer to it.
@@ -45,10 +48,8 @@ pub enum Trial {
     Sound,
     /// The reward failed, or was never positive.
     Wrong(Finding),
-    /// The reward did not load, which installing a package may change.
-    NotLoaded(Finding),
-    /// The reward was too slow, or there is no Python; a later check may learn more.
-    Unknown,
+    /// The reward did not load, was too slow, or there is no Python; a later check may learn more.
+    Inconclusive(Finding),
 }
 
 /// A reward's workers, started on first use. All trials of the reward share them, since an import can take many seconds.
@@ -68,7 +69,7 @@ impl<'a> TrialWorkers<'a> {
     fn get(&self) -> Result<&RewardWorkers, EarlyEnd> {
         let started = self.started.get_or_init(|| {
             let python = (self.python)();
-            EarlyEnd::of(|| start_workers(self.reward, self.folder, &python))
+            EarlyEnd::of("its import", IMPORT_TIMEOUT, || start_workers(self.reward, self.folder, &python))
         });
         started.as_ref().map_err(Clone::clone)
     }
@@ -98,18 +99,20 @@ pub fn check(
     };
     let mut tried = TrialStats::default();
     let context = RewardContext::new(view, scoring, (source, data));
-    let start = Instant::now();
+    let mut start = None;
     let doing = format!("trying `{}` on", reward.name);
     let mut end = None;
     let read = loader.for_each_batch(data, &doing, &mut |rows| {
         let (rows, arguments) = calls(scoring, reward, rows, source, most - tried.rows);
         for (rows, arguments) in rows.chunks(slice).zip(arguments.chunks(slice)) {
-            if start.elapsed() >= timeout {
-                end = Some(EarlyEnd::TimedOut);
+            if workers.get().is_ok() && start.get_or_insert_with(Instant::now).elapsed() >= timeout {
+                end = Some(EarlyEnd::TimedOut("the trial", timeout));
                 return ControlFlow::Break(());
             }
-            end =
-                workers.get().and_then(|workers| EarlyEnd::of(|| tried.add(workers, rows, arguments, &context))).err();
+            end = workers
+                .get()
+                .and_then(|workers| EarlyEnd::of("a call", TIMEOUT, || tried.add(workers, rows, arguments, &context)))
+                .err();
             if end.is_some() {
                 return ControlFlow::Break(());
             }
@@ -119,11 +122,12 @@ pub fn check(
     match (read, end) {
         (None | Some(Err(_)), _) => Trial::Sound,
         (_, Some(EarlyEnd::Failed(failed))) => failure(*failed, place, name, reward),
-        (_, Some(EarlyEnd::TimedOut)) if extent != Extent::All || tried.rows == 0 => Trial::Unknown,
+        (_, Some(EarlyEnd::TimedOut(what, limit))) if tried.rows == 0 => too_slow(what, limit, place, reward),
         _ if tried.rows == 0 => import(workers, place),
+        (_, Some(_)) if extent != Extent::All => Trial::Inconclusive(tried.not_all(place, reward, timeout)),
         (_, end) => match tried.never_positive(place, name, reward) {
             Some(finding) => Trial::Wrong(finding),
-            None if end.is_some() => Trial::Wrong(tried.not_all(place, reward)),
+            None if end.is_some() => Trial::Wrong(tried.not_all(place, reward, timeout)),
             None => Trial::Sound,
         },
     }
@@ -139,7 +143,7 @@ fn import(workers: &TrialWorkers, place: Subject) -> Trial {
     }
     match workers.get() {
         Ok(_) => Trial::Sound,
-        Err(EarlyEnd::TimedOut) => Trial::Unknown,
+        Err(EarlyEnd::TimedOut(what, limit)) => too_slow(what, limit, place, reward),
         Err(EarlyEnd::Failed(failed)) => failure(*failed, place, "", reward),
     }
 }
@@ -147,17 +151,23 @@ fn import(workers: &TrialWorkers, place: Subject) -> Trial {
 /// The reason why a trial ended before the last row.
 #[derive(Clone)]
 enum EarlyEnd {
-    /// The time ran out.
-    TimedOut,
+    /// This work exceeded its time limit.
+    TimedOut(&'static str, Duration),
     /// A call failed.
     Failed(Box<Diagnostic>),
 }
 
 impl EarlyEnd {
-    /// Runs `work`. A failure after [`TIMEOUT`] counts as a timeout, which is not reported as a fault of the reward.
-    fn of<T>(work: impl FnOnce() -> Result<T, Box<Diagnostic>>) -> Result<T, EarlyEnd> {
+    /// Runs `work`. A failure after its `limit` counts as a timeout, which is not reported as a fault of the reward.
+    fn of<T>(
+        what: &'static str,
+        limit: Duration,
+        work: impl FnOnce() -> Result<T, Box<Diagnostic>>,
+    ) -> Result<T, EarlyEnd> {
         let start = Instant::now();
-        work().map_err(|failed| if start.elapsed() >= TIMEOUT { EarlyEnd::TimedOut } else { EarlyEnd::Failed(failed) })
+        work().map_err(|failed| {
+            if start.elapsed() >= limit { EarlyEnd::TimedOut(what, limit) } else { EarlyEnd::Failed(failed) }
+        })
     }
 }
 
@@ -208,8 +218,8 @@ impl TrialStats {
         ))
     }
 
-    fn not_all(&self, place: Subject, reward: &Reward) -> Finding {
-        let seconds = TIME_FOR_ALL.as_secs();
+    fn not_all(&self, place: Subject, reward: &Reward, limit: Duration) -> Finding {
+        let seconds = limit.as_secs();
         let finding = Finding::warning(
             "D313",
             place,
@@ -305,14 +315,25 @@ fn brief(cell: &Json) -> String {
 fn start_workers(reward: &Reward, folder: &Path, python: &str) -> Result<RewardWorkers, Box<Diagnostic>> {
     let limit = TIMEOUT.as_secs_f64();
     let reward = Reward { timeout: Some(reward.timeout.map_or(limit, |t| t.min(limit))), ..reward.clone() };
-    let python = Python { executable: PathBuf::from(python), log: None, start: TIMEOUT };
+    let python = Python { executable: PathBuf::from(python), log: None, start: IMPORT_TIMEOUT };
     Ok(RewardWorkers::start(&reward, folder, &python)?.for_trial())
+}
+
+fn too_slow(what: &str, limit: Duration, place: Subject, reward: &Reward) -> Trial {
+    not_tried(&format!("{what} took longer than {} s", limit.as_secs()), place, reward)
+}
+
+fn not_tried(reason: &str, place: Subject, reward: &Reward) -> Trial {
+    let message = format!("`{}` was not tried: {reason}", reward.name);
+    Trial::Inconclusive(
+        Finding::warning("D323", place, message, "its mistakes appear only in the run").with_level(Level::Hint),
+    )
 }
 
 fn failure(d: Diagnostic, place: Subject, name: &str, reward: &Reward) -> Trial {
     match d.code.as_str() {
         // Without a Python nothing is known.
-        "" => Trial::Unknown,
+        "" => not_tried(&d.message, place, reward),
         "R403" => {
             let message = format!("with `{name}` as the response, {}", d.message);
             let mut help = d.help.unwrap_or_default();
@@ -322,7 +343,7 @@ fn failure(d: Diagnostic, place: Subject, name: &str, reward: &Reward) -> Trial 
             }
             Trial::Wrong(Finding::warning("R403", place, message, help))
         }
-        _ => Trial::NotLoaded(Finding::from_diagnostic(d, place)),
+        _ => Trial::Inconclusive(Finding::from_diagnostic(d, place)),
     }
 }
 

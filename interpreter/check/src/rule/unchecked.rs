@@ -1,9 +1,13 @@
-//! D323: prompts, responses and conditions that a row does not determine, so that no other rule can check them.
+//! D323: prompts, responses and conditions that a row does not determine, so that no other rule can check them. Also the
+//! datasets and the code that a check leaves out.
 
 use rlhf_lang::diag::Diagnostic;
 use rlhf_lang::graph::show::formula;
-use rlhf_lang::graph::{ExprRef, Graph, NodeKind, Op, Scope};
+use rlhf_lang::graph::{DataFormat, ExprRef, Graph, NodeKind, Op, RewardSource, Scope};
 
+use super::reward_trial::has_gold;
+use crate::Scripts;
+use crate::data_cache::Files;
 use crate::finding::Subject;
 use crate::view::View;
 
@@ -30,6 +34,26 @@ pub fn check(graph: &Graph, view: &View) -> Vec<Diagnostic> {
         }
     }
     found
+}
+
+/// One sentence for each dataset that is not read, and for each reward or environment that is not called.
+pub fn untried(graph: &Graph, view: &View, files: &[Option<Files>], scripts: Scripts) -> Vec<String> {
+    let unread = graph.data.iter().zip(files).filter(|(data, files)| data.format == DataFormat::Hf && files.is_none());
+    let mut lines = Vec::from_iter(unread.map(|(data, _)| {
+        format!("`{}` was not read, since it is not on this machine; no reward was tried on it", data.path)
+    }));
+    for (index, reward) in (0..).zip(&graph.rewards) {
+        let mut calls = view.scorings.iter().filter(|call| call.reward.0 == index);
+        let reason = match reward.source {
+            _ if reward.turns.is_some() => "only a run starts an environment",
+            RewardSource::Http { .. } => "a check sends no request to a service",
+            _ if scripts == Scripts::LeaveOut => "scripts are disabled",
+            _ if !calls.any(|call| has_gold(view, call, reward)) => "it gets no column with a right answer",
+            _ => continue,
+        };
+        lines.push(format!("`{}` was not tried, since {reason}", reward.name));
+    }
+    lines
 }
 
 /// Whether a text comes from a model or a pool. Nobody expects it to be checked, so it gets no hint.
