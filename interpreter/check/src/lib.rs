@@ -8,6 +8,7 @@ mod answer_tokenizer;
 mod data_cache;
 mod encoder;
 mod finding;
+mod local_code;
 mod prompts;
 mod result_cache;
 mod reward_timing;
@@ -21,13 +22,13 @@ mod without_tokens;
 
 use std::borrow::Cow;
 use std::collections::{BTreeSet, HashMap, HashSet};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use rlhf_base::files;
 use rlhf_hub::progress::Observer;
 use rlhf_lang::diag::Diagnostic;
-use rlhf_lang::graph::{Graph, NodeKind, Reward, RewardSource};
+use rlhf_lang::graph::{Data, Graph, NodeKind, Reward, RewardSource};
 use rlhf_lang::source::Sources;
 use rlhf_text::Tokenizer;
 use rlhf_workers::process::Code;
@@ -36,6 +37,7 @@ use serde::Serialize;
 
 use data_cache::{DataCache, RowLoader, Stamp};
 use finding::Finding;
+pub use local_code::local_code;
 pub use prompts::prompt_tokens;
 use result_cache::{ResultCache, stamp};
 pub use reward_timing::reward_seconds;
@@ -70,6 +72,12 @@ pub struct Session {
     scripts: Scripts,
     /// One sentence for each dataset, reward and environment that the last check left out.
     pub untried: Vec<String>,
+}
+
+/// The files of a dataset that is on this machine.
+pub fn data_paths(data: &Data, folder: &Path) -> Vec<PathBuf> {
+    let files = data_cache::locate(data, folder, Extent::Head).ok().flatten();
+    files.into_iter().flat_map(|files| files.parts).map(|part| part.path).filter(|path| path.is_file()).collect()
 }
 
 /// Gives each `answer` the tokenizer that a check assumes for it.

@@ -5,6 +5,7 @@ use rlhf_graph::display::number::duration;
 
 use crate::curve::{self, Seeds};
 use crate::document::{self, section};
+use crate::inputs::{self, Input};
 use crate::iteration::distinct;
 use crate::metrics::{self, Phase, Series};
 use crate::run::{Run, iterations};
@@ -24,7 +25,11 @@ pub fn comparison_page(runs: &[Run]) -> String {
     let mean_time = |v: &Variant| v.runs.iter().map(Run::seconds).sum::<f64>() / v.runs.len() as f64;
     let time = row("time", variants.iter().map(|v| Some(duration(mean_time(v)))));
     let body = [
-        document::head(&title, &[(runs.len().to_string(), "runs compared")], &ends.collect::<Vec<_>>().join(" ")),
+        document::head(
+            &title,
+            &[(runs.len().to_string(), "runs compared")],
+            &ends.chain(inputs::warning(&runs)).collect::<Vec<_>>().join(" "),
+        ),
         results::setup(&runs),
         diagnostics::of_variants(variants),
         if has_bands(variants) {
@@ -123,9 +128,12 @@ impl Metrics {
 }
 
 fn differences(variants: &[Variant]) -> String {
+    let changed = Input::changed(all_runs(variants).into_iter().flat_map(|run| &run.inputs));
     let settings = |run: &Run| {
+        let inputs = run.inputs.iter().filter(|input| changed.iter().any(|other| input.is_same_file(other)));
+        let inputs = inputs.map(|input| (input.to_string().replace('`', ""), format!("{:.8}", input.sha256)));
         let models = run.models.iter().map(|(name, source)| (format!("model {name}"), source.clone()));
-        models.chain(run.settings.clone()).collect::<Vec<_>>()
+        models.chain(run.settings.clone()).chain(inputs).collect::<Vec<_>>()
     };
     let of_variant = |variant: &Variant| Vec::from_iter(variant.runs.iter().flat_map(settings));
     let settings: Vec<_> = variants.iter().map(of_variant).collect();

@@ -11,7 +11,7 @@ use crate::responses::responses;
 use crate::run::{MeasuredMemory, Run, iterations};
 use crate::scores::scores;
 use crate::summary::Summary;
-use crate::{calls, curve, diagnostics, results, timeline};
+use crate::{calls, curve, diagnostics, inputs, results, timeline};
 
 /// Maximum of evaluations that are marked in the curves.
 const MARKS: usize = 40;
@@ -48,7 +48,8 @@ fn status(run: &Run) -> String {
     };
     let unevaluated = (run.evals.is_empty() && !run.steps.is_empty())
         .then_some("There are no evaluations, so all metrics come from the training data.");
-    let sentences = [Some(length.as_str()), run.end.as_deref(), unevaluated];
+    let changed = inputs::warning(&[run]);
+    let sentences = [Some(length.as_str()), run.end.as_deref(), changed.as_deref(), unevaluated];
     sentences.into_iter().flatten().collect::<Vec<_>>().join(" ")
 }
 

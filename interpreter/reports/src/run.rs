@@ -4,6 +4,7 @@ use rlhf_plan::estimate::forecast::Forecast;
 use rlhf_plan::job::{MetricsLine, Report};
 
 use crate::diagnostics::RunDiagnostic;
+use crate::inputs::Input;
 use crate::samples::{Sample, Samples};
 use crate::scores::Score;
 
@@ -45,6 +46,8 @@ pub struct Run {
     pub settings: Vec<(String, String)>,
     /// The warnings and errors of all its launches.
     pub diagnostics: Vec<RunDiagnostic>,
+    /// Every version of the files that it has read.
+    pub inputs: Vec<Input>,
 }
 
 /// The `peak_memory` of a run's manifest, in bytes.

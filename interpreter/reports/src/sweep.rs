@@ -4,7 +4,7 @@ use rlhf_graph::display::number::count;
 
 use crate::comparison::{self, Metrics};
 use crate::variant::{Variant, all_runs};
-use crate::{diagnostics, document, metrics, panels, results};
+use crate::{diagnostics, document, inputs, metrics, panels, results};
 
 /// The complete runs of a sweep, by variant.
 #[derive(Clone, Debug, Default)]
@@ -26,8 +26,9 @@ impl Sweep {
         let runs = all_runs(variants);
         let (metrics, shown) = (Metrics::of(variants, metrics::untimed), metrics::results(&runs));
         let size = [count(variants.len(), "variant"), count(self.seeds, "seed")];
+        let notes = Vec::from_iter(self.mixed_inputs().into_iter().chain(self.omissions.clone()));
         let body = [
-            document::titled(&format!("Sweep of {}", size.join(" × ")), &title, &self.omissions.join(" ")),
+            document::titled(&format!("Sweep of {}", size.join(" × ")), &title, &notes.join(" ")),
             results::setup(&runs),
             diagnostics::of_variants(variants),
             comparison::results_over_seeds(variants, &shown),
@@ -35,6 +36,11 @@ impl Sweep {
             comparison::summaries(variants, &metrics, vec![]),
         ];
         document::document(&title, &body.concat())
+    }
+
+    /// A sentence that names the inputs which differ between the runs, if any do.
+    pub fn mixed_inputs(&self) -> Option<String> {
+        inputs::warning(&all_runs(&self.variants))
     }
 
     /// Draws the headline metrics as one image; none if nothing was logged.

@@ -5,6 +5,7 @@ use std::fmt;
 use rlhf_graph::display::number::{metric, number};
 use serde::Serialize;
 
+use crate::inputs::Input;
 use crate::iteration::distinct;
 use crate::metrics::{self, Phase, Series};
 use crate::run::{Run, SEED};
@@ -157,6 +158,7 @@ fn is_other_seed(a: &Run, b: &Run) -> bool {
         && a.settings != b.settings
         && a.settings.len() == b.settings.len()
         && a.settings.iter().zip(&b.settings).all(is_seed_or_same)
+        && Input::changed(a.inputs.iter().chain(&b.inputs)).is_empty()
 }
 
 /// Joins names as a shell's braces do: `runs/grpo-{1,2,3}`.

@@ -193,7 +193,7 @@ fn a_reward_gets_the_values_of_its_row_and_a_changed_file_is_named_on_resuming()
     assert!(metrics["stopped"].as_f64().unwrap() > 0.2, "{metrics}");
     scene.write("row.py", &format!("{OF_ROW}# edited\n"));
     let resumed = scene.rlhf(&["run", "--resume", "run"]);
-    assert!(resumed.err.contains("file of `score` has changed"), "{}", resumed.err);
+    assert!(resumed.err.contains(".py` has changed"), "{}", resumed.err);
 }
 
 #[test]

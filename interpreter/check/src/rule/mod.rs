@@ -7,7 +7,7 @@ pub mod environment;
 pub mod length;
 pub mod nones;
 pub mod overlap;
-mod python_names;
+pub mod python_names;
 pub mod reward;
 pub mod reward_trial;
 pub mod row_count;

@@ -46,14 +46,14 @@ pub fn names(text: &str) -> Option<Vec<String>> {
 }
 
 /// The syntax tree of a file without syntax errors.
-pub(super) fn parse(text: &str) -> Option<Tree> {
+pub fn parse(text: &str) -> Option<Tree> {
     let mut parser = Parser::new();
     parser.set_language(&tree_sitter_python::LANGUAGE.into()).ok()?;
     let tree = parser.parse(text, None)?;
     (!tree.root_node().has_error()).then_some(tree)
 }
 
-pub(super) fn children(node: Node) -> Vec<Node> {
+pub fn children(node: Node) -> Vec<Node> {
     node.named_children(&mut node.walk()).collect()
 }
 

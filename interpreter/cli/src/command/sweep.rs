@@ -140,7 +140,7 @@ fn results(report: &SweepReport, dir: &Path) -> String {
     if variants.iter().any(|variant| variant.runs.len() > 1) {
         text += &format!("First → last. {}\n", Variant::SPREAD);
     }
-    text.extend(report.results.omissions.iter().map(|line| format!("{line}\n")));
+    text.extend(report.results.mixed_inputs().iter().chain(&report.results.omissions).map(|line| format!("{line}\n")));
     if report.failed + report.unfinished > 0 {
         text += "The same command continues the sweep, and tries failed runs again.\n";
     }

@@ -1,5 +1,6 @@
 //! Second stage of a launch: downloads weights, sizes memory, creates the run directory and writes the ranks' job.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use rlhf_base::disk;
@@ -20,7 +21,7 @@ use super::publish::Publisher;
 use super::reporter::Reporter;
 use super::supervise::Launch;
 use super::validate::Validated;
-use super::{Request, RunOptions, RunSummary, disk_space, keep, models, trackers};
+use super::{Request, RunOptions, RunSummary, changed_inputs, disk_space, keep, models, trackers};
 use crate::error::has_errors;
 use crate::hardware::{cluster, machine};
 use crate::launch::{Launcher, LocalRanks};
@@ -135,6 +136,7 @@ pub(super) fn prepare(request: &Request, mut validated: Validated, reporter: &mu
     };
 
     let mut manifest = None;
+    let mut inputs = BTreeSet::new();
     let mut name = format!("{RANKS}/{}.json", local.first);
     if first {
         let kept = match earlier {
@@ -145,7 +147,8 @@ pub(super) fn prepare(request: &Request, mut validated: Validated, reporter: &mu
         reporter.warn_once(disk_space::check(&job, &shapes)?);
         let summary = &mut reporter.summary;
         let opened = open_records(options, &validated, &job, &checkpoints, summary);
-        manifest = Some(opened.map_err(|e| unwritable(&out, &e))?);
+        let opened = manifest.insert(opened.map_err(|e| unwritable(&out, &e))?);
+        inputs = changed_inputs::compare(&validated, &job, opened, reporter).map_err(|e| unwritable(&out, &e))?;
         write(&out, FORECAST, &forecast)?;
         name = JOB.into();
     }
@@ -153,7 +156,7 @@ pub(super) fn prepare(request: &Request, mut validated: Validated, reporter: &mu
     reporter.note(plan);
     announce(options, reporter, (&job, stored), &forecast, &local);
     write(&out, &name, &job)?;
-    Ok(Launch { launcher, local, job, job_path: out.join(name), manifest, lock, publisher })
+    Ok(Launch { launcher, local, job, job_path: out.join(name), manifest, inputs, lock, publisher })
 }
 
 /// Returns the budget for save snapshots: half of the host memory that each of the `on_node` ranks leaves free. The rest is for

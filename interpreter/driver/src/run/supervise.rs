@@ -1,6 +1,6 @@
 //! Last stage of a launch: starts the ranks, relays their events until all have exited, and records the outcome.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -9,7 +9,7 @@ use rlhf_lang::diag::{Diagnostic, Level};
 use rlhf_lang::display::number;
 use rlhf_lang::source::Span;
 use rlhf_plan::job::{CURVES, Event, Job};
-use rlhf_reports::{Run, curves_svg};
+use rlhf_reports::{Input, Run, curves_svg};
 
 use super::Status;
 use super::heartbeat::{HEARTBEAT, Heartbeat};
@@ -20,7 +20,7 @@ use crate::Result;
 use crate::launch::{Cause, Inbox, Launcher, LocalRanks, Message, Ranks};
 use crate::run_dir::lock::DirectoryLock;
 use crate::run_dir::manifest::{Manifest, RunOutcome};
-use crate::run_dir::resume;
+use crate::run_dir::{inputs, resume};
 
 /// Time that ranks get to exit once the run is over. Ranks notice a failed peer themselves, mostly at once.
 const GRACE: Duration = Duration::from_secs(5);
@@ -34,6 +34,8 @@ pub struct Launch {
     pub job_path: PathBuf,
     /// `None` in all processes but the first.
     pub manifest: Option<Manifest>,
+    /// The inputs as they were before the launch.
+    pub inputs: BTreeSet<Input>,
     /// Lock on the run directory, held until the launch is over.
     pub lock: Option<DirectoryLock>,
     pub publisher: Option<Publisher>,
@@ -84,6 +86,10 @@ impl Launch {
         }
         let is_owner = self.lock.as_ref().is_some_and(|lock| lock.check().is_ok());
         if let Some(manifest) = self.manifest.as_mut().filter(|_| is_owner) {
+            // Ranks that refused to load have made no result with their imports.
+            if !ranks.ready() || manifest.record_inputs(job, &BTreeSet::new()).is_ok() {
+                inputs::forget_imports(out);
+            }
             let is_recorded = record(manifest, reporter, ranks.stopped());
             // The manifest comes first: with neither a state nor a finished manifest, `--continue` would begin again.
             if is_ok
@@ -139,10 +145,16 @@ impl Launch {
                     if let Some(publisher) = &self.publisher {
                         publisher.on_event(&event, reporter);
                     }
-                    if let (Event::Fallbacks { fallbacks }, Some(manifest)) = (&*event, &mut self.manifest) {
-                        // The manifest is written again at the end, where a failure is reported.
-                        let _ = manifest.record_fallbacks(Path::new(&self.job.out), fallbacks.clone());
-                    }
+                    // The manifest is written again at the end, where a failure is reported.
+                    let _ = match (&*event, &mut self.manifest) {
+                        (Event::Fallbacks { fallbacks }, Some(manifest)) => {
+                            manifest.record_fallbacks(Path::new(&self.job.out), fallbacks.clone())
+                        }
+                        (Event::Ready { .. }, Some(manifest)) if rank == local.first => {
+                            manifest.record_inputs(&self.job, &self.inputs)
+                        }
+                        _ => Ok(()),
+                    };
                     if is_relayed(&event, rank, local, &mut warned) {
                         reporter.rank_event(*event);
                     }

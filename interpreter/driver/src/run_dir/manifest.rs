@@ -1,5 +1,6 @@
 //! `manifest.json`: the record of a run's settings and outcome.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
@@ -11,13 +12,13 @@ use rlhf_lang::graph::{Const, Dtype};
 use rlhf_lang::source::Source;
 use rlhf_plan::doctor::Fallbacks;
 use rlhf_plan::job::{DeviceType, Job, MANIFEST, PROGRAM};
-use rlhf_reports::SEED;
+use rlhf_reports::{Input, SEED};
 use rlhf_workers::process::environment::without_credentials;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 use sha2::{Digest, Sha256};
 
-use super::{RunDir, unreadable};
+use super::{RunDir, inputs, unreadable};
 use crate::launch::LIBTORCH;
 use crate::{Error, Program, Result, program};
 
@@ -41,6 +42,12 @@ pub struct Manifest {
     threads: usize,
     /// The directory that each model started from.
     pub checkpoints: IndexMap<String, String>,
+    /// The latest version of each file that the run has read.
+    #[serde(default)]
+    pub inputs: BTreeSet<Input>,
+    /// Earlier versions, with which a part of the run was made.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub replaced_inputs: BTreeSet<Input>,
     pub versions: Versions,
     /// The kernels that the latest launch on GPUs replaced.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -110,6 +117,7 @@ impl Manifest {
         checkpoints: &[PathBuf],
     ) -> io::Result<Manifest> {
         let dir = Path::new(&job.out);
+        inputs::forget_imports(dir);
         disk::put(&dir.join(PROGRAM), program.text.as_bytes())?;
         let store = |(i, library): (usize, &&Source)| {
             // Copies are numbered, since two folders may each have a library of the same name.
@@ -140,6 +148,8 @@ impl Manifest {
             checkpoints: models.map(|(model, path)| (model.name.clone(), path.display().to_string())).collect(),
             versions: Versions { rlhf: env!("CARGO_PKG_VERSION").into(), libtorch: LIBTORCH.into() },
             fallbacks: None,
+            inputs: BTreeSet::new(),
+            replaced_inputs: BTreeSet::new(),
             started: now(),
             resumed: vec![],
             ended: None,
@@ -162,6 +172,18 @@ impl Manifest {
     /// Records the kernels that the ranks of the run in `dir` have replaced.
     pub fn record_fallbacks(&mut self, dir: &Path, fallbacks: Fallbacks) -> io::Result<()> {
         self.fallbacks = Some(fallbacks);
+        self.save(dir)
+    }
+
+    /// Records the inputs that a job has read, and the files that its workers have imported so far.
+    pub fn record_inputs(&mut self, job: &Job, read: &BTreeSet<Input>) -> io::Result<()> {
+        let dir = Path::new(&job.out);
+        for input in read.iter().cloned().chain(inputs::imported(dir, Path::new(&job.base))) {
+            let is_replaced = |known: &Input| known.is_same_file(&input) && *known != input;
+            self.replaced_inputs.extend(self.inputs.iter().filter(|known| is_replaced(known)).cloned());
+            self.inputs.retain(|known| !is_replaced(known));
+            self.inputs.insert(input);
+        }
         self.save(dir)
     }
 

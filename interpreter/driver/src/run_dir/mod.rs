@@ -3,6 +3,7 @@
 pub(crate) mod create;
 pub(crate) mod diagnostics;
 pub(crate) mod earlier_models;
+pub(crate) mod inputs;
 pub(crate) mod lock;
 pub(crate) mod manifest;
 pub mod model_card;
@@ -122,6 +123,7 @@ impl RunDir {
             }
             run.params = manifest.param_texts();
             run.settings = manifest.settings();
+            run.inputs = manifest.inputs.iter().chain(&manifest.replaced_inputs).cloned().collect();
             let peak = manifest.outcome.as_ref().and_then(|o| o.peak_memory);
             // A rank reports 0 where it cannot measure.
             let peak = peak.filter(|bytes| *bytes > 0);

@@ -7,17 +7,20 @@ mod grid;
 mod record;
 mod report;
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use rlhf_check::{Scripts, Session};
 use rlhf_lang::diag::Diagnostic;
 use rlhf_lang::source::Sources;
+use rlhf_reports::Input;
 use serde::Serialize;
 
 use crate::launch::{LauncherEnv, StopHandle};
 use crate::params::Params;
 use crate::run::{self, PendingRun};
+use crate::run_dir::inputs;
 use crate::run_dir::lock::DirectoryLock;
 use crate::run_dir::resume::StoredRun;
 use crate::{Error, Event, Program, Result, RunDir, RunOptions, Status};
@@ -141,6 +144,7 @@ impl Sweep {
             lock: None,
         };
         sweep.refuse_changes()?;
+        sweep.refuse_changed_inputs(&sweep.programs)?;
         Ok(sweep)
     }
 
@@ -211,6 +215,7 @@ impl Sweep {
             if self.interrupter.is_interrupted() {
                 break;
             }
+            self.lock.iter().try_for_each(DirectoryLock::check)?;
             show(SweepEvent::Turn(number, run.clone()));
             if run.state == RunState::Complete {
                 continue;
@@ -231,6 +236,7 @@ impl Sweep {
 
     fn train(&self, run: &SweepRun, show: &mut impl FnMut(SweepEvent)) -> Result<()> {
         let pending = PendingRun::new(&self.programs[run.index], &self.options_of(run))?;
+        self.refuse_changed_inputs(&self.programs[run.index..=run.index])?;
         // The lock keeps an interrupt from being lost between the test and the start.
         let mut interruption = self.interrupter.state();
         if interruption.is_requested {
@@ -253,6 +259,27 @@ impl Sweep {
 
     fn options_of(&self, run: &SweepRun) -> RunOptions {
         RunOptions { out: Some(run.dir.clone()), continues: true, seed: run.seed, ..self.options.clone() }
+    }
+
+    /// Refuses to run these variants if a saved or complete run has read another version of their data, models or code.
+    fn refuse_changed_inputs(&self, programs: &[Program]) -> Result<()> {
+        let mut readers = BTreeMap::new();
+        for run in self.runs().into_iter().filter(|run| run.state != RunState::New) {
+            let read = RunDir::new(&run.dir).manifest().into_iter().flat_map(|manifest| manifest.inputs);
+            readers.extend(read.map(|input| (input, run.dir.clone())));
+        }
+        for program in programs.iter().filter(|_| !readers.is_empty()) {
+            let (graph, _) = program.compile_graph("there is nothing to run")?;
+            let current = inputs::current(&graph, &program.folder, &[], readers.keys());
+            let has_changed = |read: &Input| current.iter().any(|now| now.is_same_file(read) && now != read);
+            if let Some((input, dir)) = readers.iter().find(|(read, _)| has_changed(read)) {
+                return Err(Error::usage(
+                    format!("{input} has changed since `{}` read it", dir.display()),
+                    "restore it, delete the runs that read the earlier version, or begin a new sweep with another `--out`",
+                ));
+            }
+        }
+        Ok(())
     }
 
     /// Refuses to put runs into one report with earlier ones that had another program, other params or other options.

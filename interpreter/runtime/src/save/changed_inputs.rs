@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use rlhf_graph::{DataId, Init, ModelId, ModelKind};
+use rlhf_workers::process::Code;
 
 use super::Saver;
 use crate::fault::{Fault, Result};
@@ -46,8 +47,9 @@ impl Saver<'_> {
                 "the run resumes with the rows as they are now; its results will differ from those of an uninterrupted run",
             ));
         }
+        let scripts = Code::checksums(&graph.rewards, self.setup.job.base.as_ref());
         for reward in &graph.rewards {
-            if has_changed(&self.scripts, &self.resumed.scripts, &reward.name) {
+            if has_changed(&scripts, &self.resumed.scripts, &reward.name) {
                 let message = format!("the Python file of `{}` has changed since the run read it", reward.name);
                 self.setup.warn(Fault::new(message).at(reward.span).help(
                     "the run resumes with the code as it is now, so its rewards may mean something else from here on",

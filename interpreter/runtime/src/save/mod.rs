@@ -38,7 +38,6 @@ use rlhf_kernels::cuda::nvtx;
 use rlhf_plan::estimate::lengths::RunLengths;
 use rlhf_plan::job::Report;
 use rlhf_plan::program::CopyId;
-use rlhf_workers::process::Code;
 
 use crate::events;
 use crate::fault::{Fault, Result, guarded};
@@ -66,8 +65,6 @@ pub struct Saver<'a> {
     logs: Option<RunLogs>,
     /// The state that this start resumed from; the default for a new run.
     resumed: ResumeState,
-    /// Checksums of the Python files as this start found them, by reward.
-    scripts: BTreeMap<String, u32>,
     /// Fingerprints of the checkpoints as this start found them, by model; on rank 0.
     weights: BTreeMap<String, u32>,
     /// The agreed size of a micro-batch, which a resumed run keeps.
@@ -113,7 +110,6 @@ impl<'a> Saver<'a> {
             setup,
             writers,
             logs,
-            scripts: Code::checksums(&setup.graph.rewards, setup.job.base.as_ref()),
             weights: match setup.rank {
                 0 => changed_inputs::fingerprints(setup)?,
                 _ => BTreeMap::new(),

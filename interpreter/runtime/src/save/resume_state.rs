@@ -39,8 +39,8 @@ pub struct ResumeState {
     pub updates: UpdateCounts,
     /// Checksums of the datasets, in the order of the program.
     pub data: Vec<u32>,
-    /// Checksums of the Python files of rewards and environments, by the names of these.
-    #[serde(default)]
+    /// Checksums of the Python files of rewards and environments, by the names of these. Since format 5 the manifest has them.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub scripts: BTreeMap<String, u32>,
     /// Fingerprints of the checkpoints that a resumed run reads, by model. Since format 3.
     #[serde(default)]
@@ -187,7 +187,7 @@ impl Saver<'_> {
             cursors: position.cursors.clone(),
             queues: position.queues.clone(),
             data: self.setup.tables.iter().map(Table::checksum).collect(),
-            scripts: self.scripts.clone(),
+            scripts: BTreeMap::new(),
             weights: self.weights.clone(),
             states: states.collect::<Result<_>>()?,
             shards: vec![],

@@ -7,11 +7,11 @@ import os
 import random
 import signal
 import sys
-import sysconfig
 import tempfile
 import threading
 from typing import Any, NoReturn
 
+from import_log import is_installed
 from warm_client import compact, warm_up
 
 # The variables that differ between episodes.
@@ -25,10 +25,6 @@ TRIAL_SECONDS = 60
 def can_fork() -> bool:
     """Whether this process has no other thread that a fork would need. tqdm's only redraws progress bars."""
     return sum(type(thread).__name__ != "TMonitor" for thread in threading.enumerate()) == 1 and sys.platform == "linux"
-
-
-def is_installed(file: str) -> bool:
-    return not os.path.isabs(file) or "-packages/" in file or file.startswith(sysconfig.get_path("stdlib"))
 
 
 class Preloaded:

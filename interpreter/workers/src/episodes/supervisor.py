@@ -24,9 +24,10 @@ from agent_process import preload, run_function
 from episode_worker import send, work
 from failures import InterfaceError, exit_cause, failure, survive_job_signals
 from guard import POLL_INTERVAL, descendants, guard
+from import_log import log_imports
 from lazy_imports import Preloaded, can_fork
-from trl_environment import load_environment
 from seeding import seed_generators
+from trl_environment import load_environment
 from user_code import take_socket
 
 # Size limit of a reply in bytes.
@@ -244,13 +245,14 @@ def main(settings: str, *roles: str) -> None:
         run_function(json.loads(settings))
     target, channel = json.loads(settings), take_socket()
     sys.argv = [target["file"]]
-    seed_generators(0)
+    log_imports(target["import_log"])
     if "worker" in roles:
         work(channel, target, None)
     guard(target["parent"], channel.fileno(), target["closing"] + 1)
     survive_job_signals()
     # Writing to a worker that has died is an error, not the end of this process.
     signal.signal(signal.SIGPIPE, signal.SIG_IGN)
+    seed_generators(0)
     try:
         source = None if target["url"] else preload(target) if target["is_agent"] else load_environment(target)
     except BaseException as raised:  # noqa: BLE001

@@ -19,17 +19,18 @@ use crate::process::Code;
 use crate::process::guard::{GUARD, GuardedProcess, describe_exit};
 use crate::process::json_lines::JsonChannel;
 use crate::process::log::{Log, Tail};
-use crate::reward::worker::{FAILURES, SEEDING, USER_CODE};
+use crate::reward::worker::{FAILURES, IMPORT_LOG, SEEDING, USER_CODE};
 use crate::reward::{IMPORT_TIMEOUT, Python};
 
 /// Timeout of an environment's `close`.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The embedded Python modules, in import order.
-const MODULES: [(&str, &str); 20] = [
+const MODULES: [(&str, &str); 21] = [
     ("guard", GUARD),
     ("failures", FAILURES),
     ("seeding", SEEDING),
+    ("import_log", IMPORT_LOG),
     ("user_code", USER_CODE),
     ("tool_schema", include_str!("tool_schema.py")),
     ("observations", include_str!("observations.py")),
@@ -104,7 +105,7 @@ impl Supervisor {
             "timeout": env.timeout, "start": python.start.as_secs_f64(), "closing": CLOSE_TIMEOUT.as_secs_f64(),
             "show": env.options.show, "is_scored": rewards == RewardUse::Read,
             "is_agent": env.options.agent.is_some(), "command": "", "folder": base, "args": env.options.args,
-            "roles": env.options.roles, "rewards": [],
+            "roles": env.options.roles, "rewards": [], "import_log": python.import_log(),
         });
         let (code, span, help) = match &env.source {
             RewardSource::Python { file, function, span } => {

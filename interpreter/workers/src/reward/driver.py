@@ -184,6 +184,7 @@ def main() -> None:
     sys.argv = [path]
     worker = Worker(channel, path, kind)
     seed_generators(0)
+    log_imports(target["import_log"])
     try:
         function = load(target, declared)
     except BaseException as error:
@@ -197,6 +198,7 @@ def main() -> None:
     except LookupError as error:
         return worker.reply({"wants": error.args[0]})
     worker.reply({"ready": how.style, "asks": how.given})
+    isolate_imports()
     worker.serve(function, how)
 
 

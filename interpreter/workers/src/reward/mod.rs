@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use rlhf_base::files::alike;
 use rlhf_base::progress::{is_given_up, is_stopping};
-use rlhf_base::{Result, failure};
+use rlhf_base::{Result, failure, secrets};
 use rlhf_graph::diag::Diagnostic;
 use rlhf_graph::source::Span;
 use rlhf_graph::{Const, Elem, Reward, RewardSource};
@@ -48,6 +48,15 @@ pub struct Python {
     pub log: Option<PathBuf>,
     /// Timeout for importing the user's file.
     pub start: Duration,
+}
+
+/// The folder beside [`Python::log`] in which workers record the local files that they import.
+pub const IMPORTS: &str = ".imports";
+
+impl Python {
+    pub(crate) fn import_log(&self) -> Option<String> {
+        Some(std::path::absolute(self.log.as_ref()?.with_file_name(IMPORTS)).ok()?.display().to_string())
+    }
 }
 
 /// Default import timeout; importing a file may load models.
@@ -245,6 +254,10 @@ impl RewardWorkers {
         }
         let warning = self.check_failures(&failures, left, count)?;
         let mut logs = RewardLogs::of(&answers);
+        logs.metrics = logs.metrics.into_iter().map(|(name, value)| (secrets::mask(&name), value)).collect();
+        for extra in &mut logs.extra {
+            *extra = std::mem::take(extra).into_iter().map(|(name, value)| (secrets::mask(&name), value)).collect();
+        }
         for (cause, calls) in retried {
             *logs.metrics.entry(cause.metric()).or_default() += calls.len() as f64 / count as f64;
         }

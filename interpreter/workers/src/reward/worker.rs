@@ -20,6 +20,7 @@ use crate::process::log::{Log, Tail};
 pub(crate) const USER_CODE: &str = include_str!("../process/user_code.py");
 pub(crate) const FAILURES: &str = include_str!("../process/failures.py");
 pub(crate) const SEEDING: &str = include_str!("../process/seeding.py");
+pub(crate) const IMPORT_LOG: &str = include_str!("../process/import_log.py");
 const CALLING: &str = include_str!("calling.py");
 const DRIVER: &str = include_str!("driver.py");
 
@@ -109,11 +110,13 @@ impl Worker {
         let error = |code, message: String, help: &str| Box::new(Diagnostic::error(code, *span, message).help(help));
         let params: Vec<&str> = reward.params.iter().map(|(name, _)| &**name).collect();
         let python = &target.python.executable;
+        let mut code = target.code.clone();
+        code["import_log"] = target.python.import_log().into();
         let mut command = Command::new(python);
         command
-            .args(["-u", "-c", &[GUARD, FAILURES, SEEDING, USER_CODE, CALLING, DRIVER].concat()])
+            .args(["-u", "-c", &[GUARD, FAILURES, IMPORT_LOG, SEEDING, USER_CODE, CALLING, DRIVER].concat()])
             .arg(std::process::id().to_string())
-            .args([&target.code.to_string(), reward.result.name()])
+            .args([&code.to_string(), reward.result.name()])
             .args(&params);
         let started = GuardedProcess::connect(command, &reward.secrets, target.log.clone());
         let (process, socket, tail) = started.map_err(|e| {

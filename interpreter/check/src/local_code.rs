@@ -1,0 +1,117 @@
+//! The local files of a program's rewards, environments and agents, as far as reading their source shows them.
+
+use std::collections::BTreeSet;
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+
+use rlhf_base::{disk, files, untrusted};
+use rlhf_lang::graph::{Graph, Reward, RewardSource};
+use rlhf_workers::process::Code;
+use tree_sitter::Node;
+
+use crate::rule::python_names::{children, parse};
+
+/// Extensions of the arguments of a command that are code. Other files may be its output.
+const SCRIPTS: [&str; 14] = ["py", "sh", "bash", "js", "mjs", "ts", "rb", "pl", "lua", "jl", "R", "jar", "awk", "jq"];
+
+/// Bytes above which a file is not taken for Python source.
+const MAX_SOURCE_BYTES: u64 = 4 << 20;
+
+/// The absolute paths of the files that a program names, and of the modules that those import from their folders or the program's.
+pub fn local_code(graph: &Graph, folder: &Path) -> BTreeSet<PathBuf> {
+    let mut found = BTreeSet::new();
+    for script in graph.rewards.iter().flat_map(|reward| named_files(reward, folder)) {
+        let above_package = script.ancestors().skip(1).find(|dir| !dir.join("__init__.py").exists());
+        let roots = [disk::parent(&script), above_package.unwrap_or(folder).into(), folder.into()];
+        let mut open = vec![script];
+        while let Some(path) = open.pop() {
+            if let Ok(path) = path.canonicalize()
+                && path.is_file()
+                && found.insert(path.clone())
+            {
+                open.extend(imported_files(&path, &roots).unwrap_or_default());
+            }
+        }
+    }
+    found
+}
+
+fn named_files(reward: &Reward, folder: &Path) -> Vec<PathBuf> {
+    match &reward.source {
+        RewardSource::Python { file, .. } => {
+            let others = reward.options.rewards.iter().filter_map(|name| Some(name.rsplit_once(':')?.0));
+            others.chain([file.as_str()]).filter_map(|name| Code::local_file(folder, name)).collect()
+        }
+        RewardSource::Command { command, .. } => {
+            // A quoted part may be one path, or a command for a shell.
+            let quoted = || command.split(['"', '\'']);
+            let words = Vec::from_iter(quoted().flat_map(str::split_whitespace).chain(quoted()));
+            let modules = words.windows(2).filter(|pair| pair[0] == "-m");
+            let modules = modules.flat_map(|pair| module_files(folder, &format!("{}.__main__", pair[1])));
+            words
+                .iter()
+                .filter_map(|word| files::find(folder, word))
+                .filter(|path| is_code(path))
+                .chain(modules)
+                .collect()
+        }
+        RewardSource::Http { .. } => vec![],
+    }
+}
+
+fn is_code(path: &Path) -> bool {
+    match path.extension() {
+        Some(extension) => SCRIPTS.iter().any(|known| extension == *known),
+        None => path.metadata().is_ok_and(|file| file.permissions().mode() & 0o111 != 0),
+    }
+}
+
+/// The files that the import statements of a Python file may mean, or the scripts that another script names. Most do not exist.
+fn imported_files(path: &Path, roots: &[PathBuf]) -> Option<Vec<PathBuf>> {
+    path.metadata().ok().filter(|file| file.len() <= MAX_SOURCE_BYTES)?;
+    let text = untrusted::read(path).ok().filter(|text| !text.contains('\0'))?;
+    let is_python = path.extension() == Some("py".as_ref())
+        || text.lines().next()?.starts_with("#!") && text.lines().next()?.contains("python");
+    if !is_python {
+        let words = text.split(|c: char| c.is_whitespace() || "\"';()".contains(c));
+        let names = words.map(|word| word.trim_start_matches('/'));
+        return Some(
+            names.flat_map(|name| roots.iter().map(move |root| root.join(name))).filter(|path| is_code(path)).collect(),
+        );
+    }
+    let tree = parse(&text)?;
+    let source = |node: Node| &text[node.byte_range()];
+    let mut paths = vec![];
+    let mut open = vec![tree.root_node()];
+    while let Some(node) = open.pop() {
+        if !matches!(node.kind(), "import_statement" | "import_from_statement") {
+            open.extend(children(node));
+            continue;
+        }
+        let from = node.child_by_field_name("module_name").map_or("", source);
+        let roots = match from.len() - from.trim_start_matches('.').len() {
+            0 => roots.to_vec(),
+            level => Vec::from_iter(path.ancestors().nth(level).map(PathBuf::from)),
+        };
+        let mut cursor = node.walk();
+        let names = node.children_by_field_name("name", &mut cursor);
+        for name in names
+            .map(|name| source(name.child_by_field_name("name").unwrap_or(name)))
+            .chain(["__init__"].into_iter().filter(|_| !from.is_empty()))
+        {
+            paths.extend(roots.iter().flat_map(|root| module_files(root, &format!("{from}.{name}"))));
+        }
+    }
+    Some(paths)
+}
+
+/// The files that importing a dotted name from a folder may run.
+fn module_files(root: &Path, name: &str) -> Vec<PathBuf> {
+    let mut stem = root.to_path_buf();
+    let mut paths = vec![];
+    for part in name.split('.').filter(|part| !part.is_empty()) {
+        stem.push(part);
+        paths.extend([stem.with_extension("py"), stem.join("__init__.py")]);
+    }
+    paths
+}

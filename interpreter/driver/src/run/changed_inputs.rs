@@ -1,0 +1,42 @@
+//! Comparison of a launch's inputs with those in the manifest. The ranks compare rows and weights, since they know which they read.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::path::{Path, PathBuf};
+
+use rlhf_lang::diag::{Diagnostic, Level};
+use rlhf_plan::job::Job;
+use rlhf_reports::{Input, InputKind};
+
+use super::reporter::Reporter;
+use super::validate::Validated;
+use crate::run_dir::inputs;
+use crate::run_dir::manifest::Manifest;
+
+/// Warns of changed code and configurations. Returns the inputs, which count once the ranks have loaded them.
+pub fn compare(
+    run: &Validated,
+    job: &Job,
+    manifest: &mut Manifest,
+    reporter: &mut Reporter,
+) -> io::Result<BTreeSet<Input>> {
+    // A launch that was killed has left its imports.
+    manifest.record_inputs(job, &BTreeSet::new())?;
+    inputs::forget_imports(Path::new(&job.out));
+    let checkpoints = Vec::from_iter(job.checkpoints.iter().map(PathBuf::from));
+    let current = inputs::current(&run.graph, &run.program.folder, &checkpoints, &manifest.inputs);
+    for input in Input::changed(current.iter().chain(&manifest.inputs)) {
+        let help = match input.kind {
+            InputKind::Code => {
+                "the run resumes with the code as it is now, so its rewards may mean something else from here on"
+            }
+            InputKind::Config => {
+                "the run resumes with these files as they are now, so its prompts may differ from here on"
+            }
+            InputKind::Data | InputKind::Weights | InputKind::Template => continue,
+        };
+        let changed = Diagnostic::bare("", format!("{input} has changed since the run read it")).help(help);
+        reporter.diagnostic(Diagnostic { level: Level::Warning, ..changed });
+    }
+    Ok(current)
+}

@@ -1,0 +1,113 @@
+//! Checksums of a run's inputs: data, models, and the local code of rewards, environments and agents.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::{self, File};
+use std::io::{self, BufReader};
+use std::os::unix::fs::{FileExt, MetadataExt};
+use std::path::{Path, PathBuf};
+use std::sync::{Mutex, PoisonError};
+
+use rlhf_base::untrusted;
+use rlhf_checkpoint::files;
+use rlhf_hub::{self as hub, Parts};
+use rlhf_lang::graph::{Graph, Init};
+use rlhf_reports::{Input, InputKind};
+use rlhf_workers::reward::IMPORTS;
+use sha2::{Digest, Sha256};
+
+/// Number and size of the evenly spaced samples of a checkpoint's weights, which can be terabytes.
+const SAMPLES: u64 = 4096;
+const SAMPLE_BYTES: u64 = 4096;
+
+/// The inputs of a program as they are now, with the code that `earlier` runs were seen to import. `checkpoints` are the models'
+/// directories, as far as they are resolved. Inputs that are not on this machine are left out.
+pub fn current<'i>(
+    graph: &Graph,
+    folder: &Path,
+    checkpoints: &[PathBuf],
+    earlier: impl IntoIterator<Item = &'i Input>,
+) -> BTreeSet<Input> {
+    let mut found = BTreeSet::new();
+    let mut add = |kind, path: &str, paths: Vec<PathBuf>| {
+        found.extend(checksum(kind, paths).map(|sha256| Input { kind, path: path.into(), sha256 }));
+    };
+    let imported = earlier.into_iter().filter(|input| input.kind == InputKind::Code).map(|input| input.path.clone());
+    let named = rlhf_check::local_code(graph, folder).into_iter().map(|path| relative(&path, folder));
+    for path in BTreeSet::from_iter(named.chain(imported)) {
+        add(InputKind::Code, &path, vec![folder.join(&path)]);
+    }
+    for data in &graph.data {
+        let name = [&data.path].into_iter().chain(&data.config).chain(&data.split);
+        add(InputKind::Data, &Vec::from_iter(name.cloned()).join(":"), rlhf_check::data_paths(data, folder));
+    }
+    for (index, model) in graph.models.iter().enumerate() {
+        if let Some(path) = model.template.as_ref().filter(|_| model.stored_template.is_none()) {
+            add(InputKind::Template, path, Vec::from_iter(rlhf_base::files::find(folder, path)));
+        }
+        let Some(name) = model.kind.checkpoint() else { continue };
+        let base = checkpoints.get(index).cloned().or_else(|| hub::local_config(name, folder));
+        let Some(base) = base.filter(|dir| hub::has_parts(dir, Parts::of(model))) else { continue };
+        let dirs = Vec::from_iter([base].into_iter().chain(hub::adapter(name, folder)));
+        let small = files::without_weights().chain([files::ADAPTER_CONFIG]);
+        add(InputKind::Config, name, small.flat_map(|file| dirs.iter().map(move |dir| dir.join(file))).collect());
+        if model.init == Init::Checkpoint {
+            add(InputKind::Weights, name, dirs.iter().flat_map(|dir| weight_files(dir)).collect());
+        }
+    }
+    found
+}
+
+/// The files that the workers of the run in `dir` have imported since [`forget_imports`], oldest first. `folder` is the program's.
+pub fn imported(dir: &Path, folder: &Path) -> Vec<Input> {
+    let mut entries = Vec::from_iter(fs::read_dir(dir.join(IMPORTS)).into_iter().flatten().flatten());
+    entries.sort_by_cached_key(|entry| entry.metadata().and_then(|file| file.modified()).ok());
+    let inputs = entries.iter().filter_map(|entry| serde_json::from_str(&untrusted::read(&entry.path()).ok()?).ok());
+    inputs.map(|input: Input| Input { path: relative(Path::new(&input.path), folder), ..input }).collect()
+}
+
+pub fn forget_imports(dir: &Path) {
+    // A run without Python has no such folder.
+    let _ = fs::remove_dir_all(dir.join(IMPORTS));
+}
+
+fn relative(path: &Path, folder: &Path) -> String {
+    folder.canonicalize().ok().and_then(|folder| path.strip_prefix(folder).ok()).unwrap_or(path).display().to_string()
+}
+
+fn weight_files(dir: &Path) -> BTreeSet<PathBuf> {
+    let paths = fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
+    paths.filter(|path| path.extension() == Some("safetensors".as_ref())).collect()
+}
+
+/// SHA-256 of those of the files that exist, one after another. A sweep asks before each run, so results are kept until a file changes.
+fn checksum(kind: InputKind, mut paths: Vec<PathBuf>) -> Option<String> {
+    static KNOWN: Mutex<BTreeMap<Vec<[u64; 5]>, String>> = Mutex::new(BTreeMap::new());
+    paths.retain(|path| path.is_file());
+    let samples = SAMPLES.checked_div(paths.len() as u64)?.max(2);
+    let stamp =
+        |file: fs::Metadata| [file.dev(), file.ino(), file.len(), file.ctime() as u64, file.ctime_nsec() as u64];
+    let stamps = Vec::from_iter(paths.iter().flat_map(fs::metadata).map(stamp));
+    let mut known = KNOWN.lock().unwrap_or_else(PoisonError::into_inner);
+    if let Some(sha256) = known.get(&stamps) {
+        return Some(sha256.clone());
+    }
+    let mut hasher = Sha256::new();
+    for path in paths {
+        hash_file(&path, (kind == InputKind::Weights).then_some(samples), &mut hasher).ok()?;
+    }
+    Some(known.entry(stamps).or_insert(format!("{:x}", hasher.finalize())).clone())
+}
+
+fn hash_file(path: &Path, samples: Option<u64>, hasher: &mut Sha256) -> io::Result<()> {
+    let file = File::open(path)?;
+    let length = file.metadata()?.len();
+    let Some(samples) = samples.filter(|samples| length > samples * SAMPLE_BYTES) else {
+        return io::copy(&mut BufReader::with_capacity(1 << 20, file), hasher).map(drop);
+    };
+    let mut bytes = vec![0; SAMPLE_BYTES as usize];
+    for sample in 0..samples {
+        file.read_exact_at(&mut bytes, (length - SAMPLE_BYTES) * sample / (samples - 1))?;
+        hasher.update(&bytes);
+    }
+    Ok(())
+}

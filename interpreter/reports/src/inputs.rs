@@ -1,0 +1,63 @@
+//! The files that made a run's results, and their comparison between runs.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+use crate::run::Run;
+
+/// A file or a set of files that a run has read.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Input {
+    pub kind: InputKind,
+    /// The path or id as the program has it. Code within the program's folder is relative to that.
+    pub path: String,
+    pub sha256: String,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum InputKind {
+    Code,
+    Data,
+    Weights,
+    /// A checkpoint's configuration, tokenizer and chat template.
+    Config,
+    /// The file of a `template:`.
+    Template,
+}
+
+impl Input {
+    /// Whether both are of the same file, whatever its contents.
+    pub fn is_same_file(&self, other: &Input) -> bool {
+        self.kind == other.kind && self.path == other.path
+    }
+
+    /// One of each input that occurs with different checksums.
+    pub fn changed<'i>(all: impl IntoIterator<Item = &'i Input>) -> Vec<&'i Input> {
+        let mut versions: BTreeMap<_, BTreeSet<&Input>> = BTreeMap::new();
+        for input in all {
+            versions.entry((input.kind, &input.path)).or_default().insert(input);
+        }
+        versions.into_values().filter_map(|versions| versions.into_iter().nth(1)).collect()
+    }
+}
+
+impl fmt::Display for Input {
+    fn fmt(&self, f: &mut fmt::Formatter) -> fmt::Result {
+        let part = match self.kind {
+            InputKind::Weights => "the checkpoint ",
+            InputKind::Config => "the configuration or tokenizer of ",
+            InputKind::Code | InputKind::Data | InputKind::Template => "",
+        };
+        write!(f, "{part}`{}`", self.path)
+    }
+}
+
+/// A sentence that names the inputs which differ between these runs or within one.
+pub fn warning(runs: &[&Run]) -> Option<String> {
+    let changed =
+        Vec::from_iter(Input::changed(runs.iter().flat_map(|run| &run.inputs)).iter().map(ToString::to_string));
+    (!changed.is_empty()).then(|| format!("These results come from different versions of {}.", changed.join(", ")))
+}
