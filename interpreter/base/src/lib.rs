@@ -1,4 +1,4 @@
-//! Helpers of every process that reads a program's inputs: paths, untrusted files, proxies, memory, and progress for the watchdog.
+//! Helpers of every process that reads a program's inputs: paths, untrusted files, secrets, proxies, memory, and progress for the watchdog.
 
 pub mod disk;
 pub mod files;
@@ -7,6 +7,7 @@ pub mod owner;
 pub mod progress;
 pub mod proxy;
 pub mod save_index;
+pub mod secrets;
 pub mod untrusted;
 
 use rlhf_graph::diag::Diagnostic;

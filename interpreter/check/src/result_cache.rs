@@ -12,7 +12,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use sha2::{Digest, Sha256};
 
-use rlhf_base::disk;
+use rlhf_base::{disk, secrets};
 
 /// Entries kept on disk; older ones are removed.
 const MAX_ON_DISK: usize = 256;
@@ -64,7 +64,7 @@ impl<T: Clone + Default + Serialize + DeserializeOwned> ResultCache<T> {
         let write = |folder: &Path| -> std::io::Result<()> {
             std::fs::create_dir_all(folder)?;
             let file = tempfile::NamedTempFile::new_in(folder)?;
-            serde_json::to_writer(&file, found)?;
+            serde_json::to_writer(&file, &secrets::in_strings(serde_json::to_value(found)?, &secrets::mask))?;
             file.persist(folder.join(key)).map_err(|e| e.error)?;
             prune(folder)
         };

@@ -7,6 +7,7 @@ use std::borrow::Cow;
 use std::io::{ErrorKind, Write};
 use std::sync::OnceLock;
 
+use rlhf_base::secrets;
 use serde_json::Value;
 
 /// The first error of writing to standard output.
@@ -19,7 +20,7 @@ pub fn out(text: &str) {
 
 /// Writes text for people to standard error.
 pub fn err(text: &str) {
-    styled(&escape(text));
+    styled(&escape(&secrets::mask(text)));
 }
 
 /// Writes one line of JSON to standard output.

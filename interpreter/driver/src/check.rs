@@ -4,6 +4,7 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::path::Path;
 
+use rlhf_base::secrets;
 use rlhf_check::{Extent, Scripts, Session};
 use rlhf_hub::progress::SharedObserver;
 use rlhf_hub::{self as hub, HubModel};
@@ -104,6 +105,7 @@ impl Checker {
             unchecked.append(&mut self.session.untried);
             servers = ServerCommand::all(graph, &program.folder, self.options.dtype);
         }
+        diagnostics.iter_mut().for_each(secrets::mask_diagnostic);
         CheckReport { diagnostics, sources, unchecked, servers: servers.iter().map(ServerCommand::line).collect() }
     }
 

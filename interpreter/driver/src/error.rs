@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use rlhf_base::secrets;
 use rlhf_lang::diag::{Diagnostic, Level};
 use rlhf_lang::source::Sources;
 
@@ -63,7 +64,8 @@ impl Error {
 }
 
 impl From<Vec<Diagnostic>> for Error {
-    fn from(diagnostics: Vec<Diagnostic>) -> Error {
+    fn from(mut diagnostics: Vec<Diagnostic>) -> Error {
+        diagnostics.iter_mut().for_each(secrets::mask_diagnostic);
         Error { kind: ErrorKind::Failed, diagnostics, sources: Sources::default() }
     }
 }

@@ -2,8 +2,8 @@
 
 use std::path::{Path, PathBuf};
 
-use rlhf_base::disk;
 use rlhf_base::files::{nearest, within};
+use rlhf_base::{disk, secrets};
 use rlhf_lang::compile::{self, Compiled, Request};
 use rlhf_lang::diag::Level;
 use rlhf_lang::graph::{Const, Graph};
@@ -118,7 +118,23 @@ impl Program {
         for (name, origin) in &self.origins {
             origin.locate(name, &mut compiled.diagnostics, &mut compiled.sources);
         }
+        compiled.sources.iter().for_each(|(_, source)| secrets::learn(&source.text));
+        match &compiled.graph {
+            Some(graph) => secrets::learn_graph(graph),
+            None => self.params.iter().for_each(|(name, value)| secrets::learn_param(name, value)),
+        }
         compiled
+    }
+
+    /// The source texts and the values of the overridden params, where secrets can be.
+    pub(crate) fn texts(&self) -> impl Iterator<Item = &String> {
+        self.params.iter().chain(&self.libraries).map(|(_, text)| text).chain([&self.text])
+    }
+
+    /// Whether the program, its libraries or its params hold a secret.
+    pub(crate) fn has_secrets(&self) -> bool {
+        let sources = self.compile().sources;
+        self.texts().chain(sources.iter().map(|(_, source)| &source.text)).any(|text| secrets::mask(text) != *text)
     }
 
     /// Compiles to a graph, ignoring warnings. `consequence` ends the message for a file without a `step`.

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use rlhf_base::progress;
+use rlhf_base::{progress, secrets};
 use rlhf_graph::ValueId;
 use rlhf_plan::job::{EvalJob, Event, ExportJob, HEARTBEAT_MILLIS, Job, ProfileJob, RankArgs};
 use rustix::process::{Signal, getpgrp, getpid, kill_current_process_group, kill_process};
@@ -71,6 +71,7 @@ fn run(path: &str, rank_args: &[String]) -> Result<()> {
         }
     });
     let job: Job = read(path)?;
+    secrets::learn_graph(&job.graph);
     interpret::run(&job, rank_args.as_ref(), &stop)
 }
 
@@ -107,7 +108,7 @@ fn run_export(job: ExportJob) -> Result<()> {
 
 fn read<T: serde::de::DeserializeOwned>(path: &str) -> Result<T> {
     let text = std::fs::read_to_string(path).map_err(|e| Fault::new(format!("cannot read `{path}`: {e}")))?;
-    serde_json::from_str(&text).map_err(|e| Fault::new(format!("`{path}` is not a job for this version: {e}")))
+    secrets::from_sealed_json(&text).map_err(|e| Fault::new(format!("`{path}` is not a job for this version: {e}")))
 }
 
 fn evaluate(job: EvalJob) -> Result<()> {

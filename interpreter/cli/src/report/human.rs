@@ -3,8 +3,9 @@
 use std::fmt;
 
 use miette::{GraphicalReportHandler, GraphicalTheme, LabeledSpan, Severity, SourceCode, ThemeCharacters, ThemeStyles};
+use rlhf_base::secrets;
 use rlhf_lang::diag::{Diagnostic, Label, Level};
-use rlhf_lang::source::{FileId, Sources};
+use rlhf_lang::source::{FileId, Source, Sources};
 
 use super::excerpt::Excerpt;
 use crate::output::escape;
@@ -89,6 +90,7 @@ impl MietteDiagnostic {
 /// Returns the excerpt of one file with its labeled spans.
 fn marked(sources: &Sources, file: FileId, labels: &[Label], width: usize) -> (Excerpt, Vec<LabeledSpan>) {
     let source = sources.get(file);
+    let source = &Source::new(&source.name, secrets::blank(&source.text));
     let length = source.text.len();
     let of_file = labels.iter().filter(|l| l.span.file == file && length > 0);
     let of_file: Vec<&Label> = of_file.collect();

@@ -6,6 +6,7 @@ mod human;
 mod json;
 
 use clap::ValueEnum;
+use rlhf_base::secrets;
 use rlhf_lang::diag::{Diagnostic, Level};
 use rlhf_lang::source::Sources;
 
@@ -28,7 +29,9 @@ pub enum Format {
 
 /// Prints diagnostics in the order given.
 pub fn print(format: Format, sources: &Sources, diagnostics: &[Diagnostic]) {
-    for d in diagnostics {
+    for mut d in diagnostics.iter().cloned() {
+        secrets::mask_diagnostic(&mut d);
+        let d = &d;
         match format {
             Format::Human => output::styled(&human::render(sources, d)),
             Format::Json => output::object(&json::object(sources, d)),

@@ -9,7 +9,7 @@ use std::sync::mpsc::Sender;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::thread::JoinHandle;
 
-use rlhf_base::untrusted;
+use rlhf_base::{secrets, untrusted};
 use rlhf_plan::job::RankArgs;
 use rlhf_workers::process::environment::{LIBRARY_PATH, USERS_LIBRARY_PATH};
 use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process_group, waitid};
@@ -71,6 +71,7 @@ impl Launcher {
             .env(USERS_LIBRARY_PATH, users)
             .env("OMP_NUM_THREADS", threads.to_string())
             .envs(settings::of_rank(rank_args))
+            .envs(secrets::key_variable())
             // torchrun sets this when its own store is at the rendezvous address; ours is at another port.
             .env_remove("TORCHELASTIC_USE_AGENT_STORE")
             .stdin(Stdio::piped())

@@ -7,7 +7,7 @@ use std::process::{Command, Stdio};
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::thread::JoinHandle;
 
-use rlhf_workers::process::environment::without_credentials;
+use rlhf_base::secrets::without_credentials;
 use rlhf_workers::python;
 use tempfile::TempDir;
 

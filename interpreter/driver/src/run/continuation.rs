@@ -3,8 +3,9 @@
 use std::io::ErrorKind;
 use std::path::Path;
 
-use rlhf_base::untrusted;
+use rlhf_base::{secrets, untrusted};
 use rlhf_lang::fmt::same_code;
+use rlhf_lang::graph::Schedule;
 use rlhf_plan::job::{DeviceType, JOB, MANIFEST, PROGRAM};
 
 use super::{RunOptions, validate};
@@ -39,7 +40,17 @@ pub fn decide(program: &Program, options: &RunOptions, dir: &Path) -> Result<Con
             ));
         }
     };
-    let over = |m: &Manifest| m.outcome.as_ref().is_some_and(|o| o.completed) && !saved_nothing(&run);
+    // A run that `--iterations` ended is unfinished even if its state is gone.
+    let wanted = match run.graph().map(|graph| graph.schedule) {
+        Some(Schedule::Iterations(count)) => count.min(options.iterations.unwrap_or(count)),
+        _ => 0,
+    };
+    let over = |m: &Manifest| {
+        m.outcome
+            .as_ref()
+            .is_some_and(|o| o.completed && (m.iterations.is_none() || o.saved_iteration.unwrap_or(wanted) >= wanted))
+            && !saved_nothing(&run)
+    };
     let Some(manifest) = manifest.filter(|m| saved || over(m)) else {
         return Ok(Continuation::Begin);
     };
@@ -90,17 +101,19 @@ fn saved_nothing(run: &RunDir) -> bool {
 
 /// Lists the differences between this request and the stored run's.
 fn changes(program: &Program, options: &RunOptions, run: &RunDir, manifest: &Manifest) -> Vec<String> {
+    // Secrets are ignored: a key may have been replaced, or be sealed for another machine.
+    let public = |text: &str| secrets::mask(&secrets::unseal(text));
+    let compiled = program.compile();
     // Comments and layout are ignored: those of a shipped program can change with an upgrade.
     let is_stored = |text: &str, copy: &Path, digest: &str| {
         manifest::sha256(text) == digest
             || untrusted::read(&run.path().join(copy))
-                .is_ok_and(|stored| manifest::sha256(&stored) == digest && same_code(&stored, text))
+                .is_ok_and(|stored| manifest::sha256(&stored) == digest && same_code(&public(&stored), &public(text)))
     };
     let mut changes = vec![];
     if !is_stored(&program.text, Path::new(PROGRAM), &manifest.program.sha256) {
         changes.push(format!("`{}` has changed", program.name));
     }
-    let compiled = program.compile();
     for library in &manifest.libraries {
         let mut sources = compiled.sources.iter().map(|(_, source)| source);
         let same = |text: &str| is_stored(text, &library.copy, &library.sha256);
@@ -111,8 +124,10 @@ fn changes(program: &Program, options: &RunOptions, run: &RunDir, manifest: &Man
     for param in compiled.graph.iter().flat_map(|graph| &graph.params) {
         let (name, now) = (&param.name, &param.value);
         if let Some(before) = manifest.params.get(name).filter(|before| *before != now) {
-            let (before, now) = (program::given(before), program::given(now));
-            changes.push(format!("`{name}` was {before} and is {now}"));
+            let [before, now] = [before, now].map(program::given);
+            changes.extend(
+                (!secrets::is_same_setting(name, &before, &now)).then(|| format!("`{name}` was {before} and is {now}")),
+            );
         }
     }
     let seed = options.seed;

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-use rlhf_base::disk;
+use rlhf_base::{disk, secrets};
 use rlhf_check::Scripts;
 use rlhf_lang::display::number;
 use rlhf_lang::graph::{Graph, NodeKind, Rounding};
@@ -139,6 +139,10 @@ pub(super) fn prepare(request: &Request, mut validated: Validated, reporter: &mu
     let mut inputs = BTreeSet::new();
     let mut name = format!("{RANKS}/{}.json", local.first);
     if first {
+        lock.iter().try_for_each(DirectoryLock::check)?;
+        if earlier.is_none() {
+            earlier_models::refuse_as_base(&job)?;
+        }
         let kept = match earlier {
             Some(earlier) => earlier_models::keep_ahead(&out, earlier.iteration),
             None => earlier_models::set_aside(&out),
@@ -156,6 +160,11 @@ pub(super) fn prepare(request: &Request, mut validated: Validated, reporter: &mu
     reporter.note(plan);
     announce(options, reporter, (&job, stored), &forecast, &local);
     write(&out, &name, &job)?;
+    if secrets::is_key_temporary() {
+        reporter.notice_once(
+            "the key for this run's secrets cannot be stored, so only `--continue` resumes it; set RLHF_CACHE",
+        );
+    }
     Ok(Launch { launcher, local, job, job_path: out.join(name), manifest, inputs, lock, publisher })
 }
 
@@ -296,8 +305,8 @@ fn announce(
 }
 
 fn write(out: &Path, name: &str, value: &impl Serialize) -> Result<()> {
-    let bytes = serde_json::to_vec(value).map_err(std::io::Error::from);
-    let written = bytes.and_then(|bytes| disk::put(&out.join(name), &bytes));
+    let json = secrets::sealed_json(value).map_err(std::io::Error::from);
+    let written = json.and_then(|json| disk::put(&out.join(name), json.to_string().as_bytes()));
     written.map_err(|e| unwritable(out, &e))
 }
 

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::mpsc::Sender;
 
+use rlhf_base::secrets;
 use rlhf_hub::progress::{Observer, Progress, Task};
 use rlhf_lang::diag::{Diagnostic, Level};
 use rlhf_lang::source::{Sources, Span};
@@ -49,11 +50,11 @@ impl<'a> Reporter<'a> {
     }
 
     pub fn note(&self, line: impl Into<String>) {
-        self.send(Event::Note(line.into()));
+        self.send(Event::Note(secrets::mask(&line.into())));
     }
 
     pub fn notice(&self, line: impl Into<String>) {
-        self.send(Event::Notice(line.into()));
+        self.send(Event::Notice(secrets::mask(&line.into())));
     }
 
     pub fn notices(&self, lines: impl IntoIterator<Item = String>) {
@@ -74,7 +75,8 @@ impl<'a> Reporter<'a> {
         }
     }
 
-    pub fn diagnostic(&mut self, diagnostic: Diagnostic) {
+    pub fn diagnostic(&mut self, mut diagnostic: Diagnostic) {
+        secrets::mask_diagnostic(&mut diagnostic);
         if diagnostic.level == Level::Error {
             self.failure.get_or_insert_with(|| diagnostic.clone());
         } else if diagnostic.code == "D314" && !self.narrow_conditions.insert(diagnostic.span()) {
@@ -88,7 +90,7 @@ impl<'a> Reporter<'a> {
     pub fn rank_event(&mut self, event: job::Event) {
         let summary = &mut self.summary;
         let event = match event {
-            job::Event::Note { text } => Event::Note(text),
+            job::Event::Note { text } => return self.note(text),
             job::Event::Diagnostic(d) => return self.diagnostic(d),
             job::Event::Ready { iterations, done } => Event::Ready { iterations, done },
             job::Event::Progress { call, done, total, .. } => Event::Progress { call, done, total },

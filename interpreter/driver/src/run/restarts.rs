@@ -31,9 +31,15 @@ pub(super) fn run(
         let sources = attempt.sources.clone();
         reporter.sources = sources.clone();
         reporter.finished = attempt.earlier.as_ref().map_or(0, |earlier| earlier.iteration);
+        if let Some(earlier) = attempt.earlier.as_ref().filter(|_| request.is_first()) {
+            reporter.log.open(&earlier.dir, 0);
+        }
         reporter.warn_once(std::mem::take(&mut attempt.warnings));
         let launch = prepare::prepare(&request, attempt, &mut reporter);
         let cause = launch.and_then(|launch| launch.supervise(&mut reporter, inbox));
+        for refusal in cause.as_ref().err().into_iter().flat_map(|error| &error.diagnostics) {
+            reporter.log.push(refusal, &sources, reporter.finished);
+        }
         let Some(cause) = cause.map_err(|error| error.with_sources(&sources))? else {
             return Ok(reporter.summary);
         };
@@ -51,10 +57,12 @@ pub(super) fn run(
             summary.status = Status::Aborted;
             return Ok(summary);
         }
-        if resume::has_state(&summary.dir) {
+        // This machine may lack the key with which rank 0 has sealed the program's secrets.
+        let has_secrets = matches!(&request.origin, Origin::New(program) if program.has_secrets());
+        if resume::has_state(&summary.dir) && !has_secrets {
             request.origin = Origin::Resumed(summary.dir);
         } else {
-            // Nothing was saved: a new run begins again in the same directory.
+            // If nothing was saved, a new run begins again in the same directory.
             (request.options.out, request.options.continues) = (Some(summary.dir), true);
         }
         validated = validate(&request, &Reporter::new(&request, events))?;

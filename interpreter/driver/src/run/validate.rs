@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use rlhf_base::secrets;
 use rlhf_check::{Extent, Scripts, Session};
 use rlhf_hub::progress::Observer;
 use rlhf_hub::{self as hub, HubModel, Parts};
@@ -41,13 +42,20 @@ pub(super) fn validate(request: &Request, observer: &dyn Observer) -> Result<Opt
     // A cluster may load for minutes, so a failed import is worth finding first.
     let mut session = Session::new(if request.launched.is_some() { Scripts::Run } else { Scripts::BeforeRun });
     let mut begin = |program: &Program| check(request, program.clone(), None, &mut session, observer).map(Some);
+    let mut lock = None;
     let dir = match (&request.origin, &options.out) {
         (Origin::New(program), Some(out)) if options.continues => {
             if request.is_first() {
                 lock::wait_for_release(out);
             }
-            match continuation::decide(program, options, out)? {
-                Continuation::Begin => return begin(program),
+            let mut decision = continuation::decide(program, options, out)?;
+            if matches!(decision, Continuation::Begin) && request.is_first() && out.join(MANIFEST).exists() {
+                // The earlier attempt could save until now.
+                lock = Some(DirectoryLock::acquire(out)?);
+                decision = continuation::decide(program, options, out)?;
+            }
+            match decision {
+                Continuation::Begin => return Ok(begin(program)?.map(|validated| Validated { lock, ..validated })),
                 Continuation::Resume => out,
                 Continuation::Done => return Ok(None),
             }
@@ -56,8 +64,25 @@ pub(super) fn validate(request: &Request, observer: &dyn Observer) -> Result<Opt
         (Origin::Resumed(dir), _) => dir,
     };
     resume::recover_state(dir);
-    let lock = (request.is_first() && dir.join(MANIFEST).exists()).then(|| DirectoryLock::acquire(dir)).transpose()?;
-    let earlier = StoredRun::read(&RunDir::new(dir))?;
+    if lock.is_none() && request.is_first() && dir.join(MANIFEST).exists() {
+        lock = Some(DirectoryLock::acquire(dir)?);
+    }
+    let mut earlier = StoredRun::read(&RunDir::new(dir))?;
+    if let Origin::New(program) = &request.origin
+        && program.has_secrets()
+    {
+        // It differs from the stored program in its secrets at most.
+        if earlier.program.text != program.text
+            || program
+                .params
+                .iter()
+                .any(|param| secrets::mask(&param.1) != param.1 && !earlier.program.params.contains(param))
+        {
+            observer.message("the run resumes with the secrets of this command, in place of the stored ones");
+        }
+        earlier.program = program.clone();
+    }
+    earlier.job.templates.retain(|_, text| !secrets::is_sealed(text));
     shipped_data::restore(&earlier.program.text, &earlier.program.folder);
     let validated = check(request, earlier.program.clone(), Some(earlier), &mut session, observer)?;
     Ok(Some(Validated { lock, ..validated }))
@@ -124,6 +149,12 @@ fn check(
     session: &mut Session,
     observer: &dyn Observer,
 ) -> Result<Validated> {
+    if program.texts().any(|text| secrets::is_sealed(text)) {
+        return Err(Error::usage(
+            format!("`{}` or its params hold a sealed secret that cannot be read here", program.name),
+            "give the run's original command again, with `--continue --out DIR`; only `--resume` by the same user unseals a secret",
+        ));
+    }
     let (options, folder) = (&request.options, &program.folder);
     let stored = earlier.as_ref().map(|earlier| &earlier.job);
     let device = options.device.or(stored.map(|job| job.device)).unwrap_or_default();

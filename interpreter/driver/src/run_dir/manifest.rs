@@ -7,13 +7,13 @@ use std::time::SystemTime;
 
 use indexmap::IndexMap;
 use rlhf_base::disk;
+use rlhf_base::secrets::{self, without_credentials};
 use rlhf_base::untrusted;
 use rlhf_lang::graph::{Const, Dtype};
 use rlhf_lang::source::Source;
 use rlhf_plan::doctor::Fallbacks;
 use rlhf_plan::job::{DeviceType, Job, MANIFEST, PROGRAM};
 use rlhf_reports::{Input, SEED};
-use rlhf_workers::process::environment::without_credentials;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 use sha2::{Digest, Sha256};
@@ -69,6 +69,7 @@ pub struct Manifest {
 pub struct StoredProgram {
     pub name: String,
     pub file: String,
+    /// The digest of the copy, whose secrets are sealed: a password cannot be guessed from it.
     pub sha256: String,
 }
 
@@ -118,14 +119,14 @@ impl Manifest {
     ) -> io::Result<Manifest> {
         let dir = Path::new(&job.out);
         inputs::forget_imports(dir);
-        disk::put(&dir.join(PROGRAM), program.text.as_bytes())?;
+        disk::put(&dir.join(PROGRAM), secrets::seal(&program.text).as_bytes())?;
         let store = |(i, library): (usize, &&Source)| {
             // Copies are numbered, since two folders may each have a library of the same name.
             let name = Path::new(&library.name).file_name().unwrap_or_default();
             let copy = PathBuf::from(format!("libraries/{}-{}", i + 1, name.display()));
             untrusted::folder(&dir.join("libraries"))?;
-            disk::put(&dir.join(&copy), library.text.as_bytes())?;
-            Ok(StoredLibrary { file: library.name.clone(), copy, sha256: sha256(&library.text) })
+            disk::put(&dir.join(&copy), secrets::seal(&library.text).as_bytes())?;
+            Ok(StoredLibrary { file: library.name.clone(), copy, sha256: sha256(&secrets::seal(&library.text)) })
         };
         let params = || job.graph.params.iter();
         let models = job.graph.models.iter().zip(checkpoints);
@@ -134,7 +135,7 @@ impl Manifest {
             program: StoredProgram {
                 name: program.stem.clone(),
                 file: program.name.clone(),
-                sha256: sha256(&program.text),
+                sha256: sha256(&secrets::seal(&program.text)),
             },
             libraries: libraries.iter().enumerate().map(store).collect::<io::Result<_>>()?,
             params: params().map(|p| (p.name.clone(), p.value.clone())).collect(),
@@ -200,7 +201,7 @@ impl Manifest {
             let text = untrusted::read(&path);
             let text = text.map_err(|e| unreadable(&path, &e.to_string()))?;
             if sha256(&text) == digest {
-                Ok(text)
+                Ok(secrets::unseal(&text))
             } else {
                 Err(Error::usage(
                     format!("`{}` has changed since the run began", path.display()),
@@ -268,7 +269,7 @@ impl Manifest {
     }
 
     fn save(&self, dir: &Path) -> io::Result<()> {
-        let text = serde_json::to_string_pretty(self)? + "\n";
+        let text = format!("{:#}\n", secrets::sealed_json(self)?);
         disk::put(&dir.join(MANIFEST), text.as_bytes())
     }
 }

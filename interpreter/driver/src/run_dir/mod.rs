@@ -13,12 +13,12 @@ pub mod saved_model;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use rlhf_base::secrets::{self, without_credentials};
 use rlhf_base::untrusted;
 use rlhf_lang::graph::{Graph, Init, Model, ModelId, ModelKind, show};
 use rlhf_plan::estimate::forecast::Forecast;
 use rlhf_plan::job::{self, MetricsLine, Report};
 use rlhf_reports::{MeasuredMemory, RunDiagnostic, Score};
-use rlhf_workers::process::environment::without_credentials;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
@@ -108,7 +108,7 @@ impl RunDir {
         let mut run = rlhf_reports::Run::read(&name, metrics.lines(), samples.lines());
         run.forecast = self.json(job::FORECAST).ok().filter(Forecast::is_sound);
         if let Some(graph) = self.graph() {
-            run.graph = show::svg(&graph);
+            run.graph = secrets::mask(&show::svg(&graph));
             run.models = model_sources(&graph);
             let trained = saved_model::first_trained(&graph);
             run.base = trained.and_then(|name| base_checkpoint(&graph, name));
@@ -132,13 +132,13 @@ impl RunDir {
                 job::DeviceType::Cuda => MeasuredMemory::Gpu,
             });
             run.since = manifest.resumed.last().map_or(0, |r| r.after_iteration);
-            run.end = manifest.early_end();
+            run.end = manifest.early_end().map(|end| secrets::mask(&end));
         }
         Ok(run)
     }
 
     pub(crate) fn manifest(&self) -> io::Result<Manifest> {
-        Ok(serde_json::from_str(&self.read(job::MANIFEST)?)?)
+        Ok(secrets::from_sealed_json(&self.read(job::MANIFEST)?)?)
     }
 
     /// Compiles the stored program. The graph in `job.json` is not trusted: its ids could point anywhere.
@@ -147,7 +147,7 @@ impl RunDir {
     }
 
     pub(crate) fn json<T: DeserializeOwned>(&self, name: impl AsRef<Path>) -> Result<T> {
-        let parse = |text: String| Ok(serde_json::from_str(&text)?);
+        let parse = |text: String| Ok(secrets::from_sealed_json(&text)?);
         let parsed = self.read(&name).and_then(parse);
         parsed.map_err(|e| unreadable(&self.path.join(name), &e.to_string()))
     }

@@ -4,12 +4,11 @@ use std::collections::BTreeSet;
 use std::io;
 use std::path::Path;
 
-use regex::{Captures, Regex};
+use rlhf_base::secrets::without_credentials;
 use rlhf_base::{disk, files, untrusted};
 use rlhf_hub::{RepoId, RepoKind};
 use rlhf_lang::graph::{DataFormat, Graph, ModelKind};
 use rlhf_reports::{Phase, Run, Score, short_name, summaries};
-use rlhf_workers::process::environment::without_credentials;
 use serde_json::json;
 
 use super::saved_model::SavedModel;
@@ -163,10 +162,9 @@ fn code(text: &str) -> String {
     }
 }
 
-/// Formats a program as a code block, without the credentials in its URLs.
+/// Formats a program as a code block, without its secrets.
 fn fenced(program: &str) -> String {
-    let addresses = Regex::new(r#"https?://[^\s"]+"#).expect("it is written here");
-    let text = addresses.replace_all(program.trim_end(), |found: &Captures| without_credentials(&found[0]));
+    let text = without_credentials(program.trim_end());
     let fence = ticks(&text, 3);
     format!("{fence}\n{text}\n{fence}\n")
 }

@@ -3,9 +3,9 @@
 use std::path::PathBuf;
 
 use indexmap::IndexMap;
+use rlhf_base::secrets::{self, without_credentials};
 use rlhf_lang::display::number;
 use rlhf_lang::graph::Const;
-use rlhf_workers::process::environment::without_credentials;
 
 use super::MAX_RUNS;
 use super::findings::Findings;
@@ -20,6 +20,9 @@ const LONGEST: usize = 48;
 pub fn expand(program: &Program, params: &Params, seeds: usize) -> Result<(Vec<Variant>, Vec<Program>)> {
     let count = count(params, seeds)?;
     let declared = program.compile().params;
+    for (name, values) in &params.values {
+        values.iter().for_each(|value| secrets::learn_param(name, &value.text));
+    }
     let labels: Vec<Vec<String>> = params.values.values().map(|values| labels(values)).collect();
     let (mut variants, mut programs, mut findings) = (vec![], vec![], Findings::default());
     for index in 0..count {

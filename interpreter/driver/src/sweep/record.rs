@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Component, Path};
 
 use indexmap::IndexMap;
-use rlhf_base::{disk, untrusted};
+use rlhf_base::{disk, secrets, untrusted};
 use rlhf_lang::graph::Const;
 use serde::{Deserialize, Serialize};
 
@@ -116,7 +116,7 @@ impl Record {
             Error::usage(message, "restore it, or begin a new sweep with another `--out`")
         };
         let text = untrusted::read(&path).map_err(|e| unreadable(e.to_string()))?;
-        let record: Record = serde_json::from_str(&text).map_err(|e| unreadable(e.to_string()))?;
+        let record: Record = secrets::from_sealed_json(&text).map_err(|e| unreadable(e.to_string()))?;
         let is_inside =
             |variant: &Variant| Path::new(&variant.dir).components().all(|part| matches!(part, Component::Normal(_)));
         if record.format_version != FORMAT_VERSION {
@@ -133,7 +133,7 @@ impl Record {
 
     /// Writes the record into a sweep's directory.
     pub fn save(&self, dir: &Path) -> Result<()> {
-        write(&dir.join(RECORD), &format!("{:#}\n", serde_json::json!(self)))
+        write(&dir.join(RECORD), &format!("{:#}\n", secrets::in_strings(serde_json::json!(self), &secrets::seal)))
     }
 
     /// Records the error of a run, or that it has none. The message loses the paths of the sweep's and the working directory.

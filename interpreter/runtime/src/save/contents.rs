@@ -6,6 +6,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use rlhf_base::save_index::SaveIndex;
+use rlhf_base::secrets;
 use rlhf_graph::Base;
 use rlhf_plan::job::{JOB, Job, STATE};
 use serde::{Deserialize, Serialize};
@@ -226,7 +227,7 @@ impl Directory {
                 }
                 let mut index = SaveIndex::new(dir, &state.save_id);
                 index_shards(&mut index, shards)?;
-                index.write(JOB, &format!("{:#}", serde_json::json!(state.job)))?;
+                index.write(JOB, &format!("{:#}", secrets::sealed_json(&state.job).map_err(std::io::Error::from)?))?;
                 index.write(STATE, &format!("{:#}", serde_json::json!(state_json)))?;
                 Ok(index.finish()?)
             }

@@ -5,7 +5,7 @@ use std::fs::File;
 use std::io::Write;
 use std::path::{Path, PathBuf};
 
-use rlhf_base::{owner, untrusted};
+use rlhf_base::{owner, secrets, untrusted};
 use rlhf_plan::job::{METRICS, MetricsLine, Report, SAMPLES};
 use rlhf_text::Message;
 use rustix::fs::{FlockOperation, flock};
@@ -118,7 +118,7 @@ impl RunLogs {
 impl Log {
     fn push(&mut self, line: &str) {
         if self.unwritten.len() < UNWRITTEN {
-            self.unwritten += &rlhf_text::big_integers::unwrap(line);
+            self.unwritten += &rlhf_text::big_integers::unwrap(&secrets::mask_known_in_json(line));
         }
     }
 

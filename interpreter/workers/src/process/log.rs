@@ -7,10 +7,15 @@ use std::sync::mpsc::{Receiver, channel};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use rlhf_base::secrets;
+
 use crate::lock;
 
 /// Bytes after which the log is truncated: a reward that prints may do so a million times.
 const MAX_LOG_BYTES: u64 = 64 << 20;
+
+/// Bytes of an unfinished line that are held back at most.
+const MAX_LINE_BYTES: usize = 1 << 18;
 
 /// Bytes kept for a crash report.
 const TAIL: usize = 4000;
@@ -37,7 +42,7 @@ impl Log {
         if file.metadata().is_ok_and(|m| m.len() > MAX_LOG_BYTES) && file.set_len(0).is_ok() {
             let _ = file.write_all(b"(earlier output omitted)\n");
         }
-        let _ = file.write_all(bytes);
+        let _ = file.write_all(secrets::mask(&String::from_utf8_lossy(bytes)).as_bytes());
     }
 }
 
@@ -55,13 +60,19 @@ impl Tail {
         let (kept, (end, done)) = (bytes.clone(), channel());
         std::thread::spawn(move || {
             let mut buffer = vec![0; 1 << 16];
+            let mut unlogged = vec![];
             while let Ok(n @ 1..) = pipe.read(&mut buffer) {
-                log.write(&buffer[..n]);
+                // Whole lines are masked, since a read may end within a secret.
+                unlogged.extend_from_slice(&buffer[..n]);
+                let lines = unlogged.iter().rposition(|byte| b"\n\r".contains(byte)).map_or(0, |at| at + 1);
+                let ready = if unlogged.len() - lines > MAX_LINE_BYTES { unlogged.len() } else { lines };
+                log.write(unlogged.drain(..ready).as_slice());
                 let mut kept = lock(&kept);
                 kept.extend_from_slice(&buffer[..n]);
-                let old = kept.len().saturating_sub(TAIL);
+                let old = kept.len().saturating_sub(2 * TAIL);
                 kept.drain(..old);
             }
+            log.write(&unlogged);
             // The receiver may be gone.
             let _ = end.send(());
         });
@@ -72,6 +83,8 @@ impl Tail {
     pub(crate) fn text(&self) -> String {
         let _ = self.done.recv_timeout(DRAIN_TIMEOUT);
         let bytes = lock(&self.bytes);
-        String::from_utf8_lossy(&bytes).trim().to_string()
+        // More is kept than is shown, since what is kept may begin within a secret.
+        let masked = secrets::mask(&String::from_utf8_lossy(&bytes));
+        String::from_utf8_lossy(&masked.as_bytes()[masked.len().saturating_sub(TAIL)..]).trim().to_string()
     }
 }

@@ -6,7 +6,7 @@ use std::io::{self, BufRead, BufReader, Read, Write};
 use std::path::Path;
 use std::sync::Mutex;
 
-use rlhf_base::untrusted;
+use rlhf_base::{secrets, untrusted};
 use serde::Deserialize;
 use serde_json::Value as Json;
 use sha2::{Digest, Sha256};
@@ -44,7 +44,12 @@ impl ReplyCache {
             if entry.file_type()?.is_file() && entry.file_name().to_string_lossy().starts_with(&format!("{name}.")) {
                 let (mut reader, mut line) = (BufReader::new(File::open(entry.path())?), vec![]);
                 while reader.by_ref().take(MAX_LINE_BYTES).read_until(b'\n', &mut line)? > 0 {
-                    entries.extend(serde_json::from_slice(&line).map(|Entry { key, value }| (key, value)));
+                    entries.extend(
+                        secrets::from_sealed_json(&String::from_utf8_lossy(&line))
+                            .ok()
+                            .filter(|entry: &Entry| !secrets::is_sealed(&entry.value.to_string()))
+                            .map(|Entry { key, value }| (key, value)),
+                    );
                     line.clear();
                 }
             }
@@ -69,7 +74,7 @@ impl ReplyCache {
     /// Appends an entry for resumed runs. They read its `key` and `value`; the other fields are for people.
     pub(crate) fn write(&self, line: Json) {
         if let Some(file) = &self.file {
-            let line = format!("{line}\n");
+            let line = format!("{}\n", secrets::seal_known_in_json(line));
             // On a full disk a resumed run repeats the request, which is better than failing this run.
             let mut file = lock(file);
             if let Ok(length) = file.metadata().map(|file| file.len())

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use rlhf_base::progress::receive;
 use rlhf_base::proxy::Proxy;
+use rlhf_base::secrets::without_credentials;
 use rlhf_graph::header_variables;
 use serde_json::Value as Json;
 use url::{Host, Url};
@@ -16,7 +17,6 @@ use url::{Host, Url};
 use crate::cause::Cause;
 use crate::failure::Failure;
 use crate::lock;
-use crate::process::environment::without_credentials;
 
 /// Extra wait after a request's timeout, which the system's DNS lookup may exceed.
 const GRACE: Duration = Duration::from_secs(1);

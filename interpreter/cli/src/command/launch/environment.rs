@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use rlhf_base::secrets::is_secret;
 use rlhf_lang::graph::Graph;
-use rlhf_workers::process::environment::is_secret;
 
 use crate::args::Run;
 

@@ -9,6 +9,7 @@ mod slurm;
 
 use std::path::{Path, PathBuf};
 
+use rlhf_base::secrets;
 use rlhf_driver::plan::placement;
 use rlhf_driver::run_dir::resume::StoredRun;
 use rlhf_driver::{Error, Program, Result, RunDir};
@@ -43,6 +44,11 @@ pub fn launch(args: &Launch) -> Result<u8> {
         words.truncate(words.len() - args.options.len() - 1);
     }
     let job = describe_job(cluster, &words)?;
+    if let Some(word) = job.words.iter().find(|word| secrets::mask(word) != **word) {
+        output::err(&format!(
+            "warning: `{word}` puts a secret into the job, which the cluster stores; a variable in the reward's `env:` stays out of it\n"
+        ));
+    }
     match args {
         Launch::Kubernetes(args) => kubernetes::launch(args, &job),
         // Errors in the program are printed before the job waits in a queue.

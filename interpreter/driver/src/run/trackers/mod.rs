@@ -11,10 +11,10 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use rlhf_base::secrets::{self, without_credentials};
 use rlhf_base::untrusted;
 use rlhf_lang::graph::{Const, Graph, NodeKind};
 use rlhf_plan::job::Job;
-use rlhf_workers::process::environment::without_credentials;
 use rlhf_workers::python;
 use serde_json::{Map, Value, json};
 
@@ -120,7 +120,14 @@ fn follow(name: &str, log: &Path, lines: Receiver<String>, say: &dyn Fn(&str)) -
         std::thread::spawn(move || lines.iter().try_for_each(|line| writeln!(input, "{line}")));
         BufReader::new(output).lines().map_while(Result::ok).for_each(|line| say(&line));
     }
-    child.wait()
+    let status = child.wait();
+    // The log is no pipe, since a tracker may outlive this process.
+    if let Ok(text) = untrusted::read(log)
+        && secrets::mask(&text) != text
+    {
+        rlhf_base::disk::put(log, secrets::mask(&text).as_bytes())?;
+    }
+    status
 }
 
 fn order(tracker: &str, job: &Job) -> Value {

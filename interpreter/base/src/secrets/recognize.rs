@@ -1,0 +1,188 @@
+//! Recognition of secrets by their surroundings: the name that they are given, or their place in a URL.
+
+use std::ops::Range;
+
+use url::Url;
+
+/// Word suffixes in the names of secrets: `HF_TOKEN`, `PGPASSWORD`; not `MAX_TOKENS`.
+const ENDINGS: [&str; 9] =
+    ["TOKEN", "SECRET", "SECRETS", "PASSWORD", "PASSWD", "PASSPHRASE", "APIKEY", "CREDENTIAL", "CREDENTIALS"];
+/// Whole words in the names of secrets.
+const WORDS: [&str; 10] = ["KEY", "KEYS", "PASS", "AUTH", "AUTHORIZATION", "PAT", "JWT", "COOKIE", "DSN", "WEBHOOK"];
+
+/// Name suffixes, without separators, that always denote a secret, unlike `key`, `token` and `secret`.
+const UNAMBIGUOUS_SUFFIXES: [&str; 10] = [
+    "PASSWORD",
+    "PASSWD",
+    "PASSPHRASE",
+    "APIKEY",
+    "APITOKEN",
+    "ACCESSTOKEN",
+    "AUTHTOKEN",
+    "ACCESSKEY",
+    "SECRETKEY",
+    "CLIENTSECRET",
+];
+
+/// Words after which `key` or `token` names a column, a metric or a part of a text.
+const QUALIFIERS: &str = "ANSWER PROMPT QUESTION RESPONSE INPUT OUTPUT TEXT LABEL TARGET SOLUTION REWARD SCORE METRIC SORT GROUP \
+    CACHE DATA ID STOP START END EOS BOS PAD SEP STEP THINK SPECIAL";
+
+/// Values that stand for no secret.
+const PLACEHOLDERS: [&str; 9] = ["none", "null", "empty", "true", "false", "dummy", "unused", "password", "postgres"];
+
+/// The length from which a text is unlikely to occur by chance.
+pub(super) const MIN_KEY_BYTES: usize = 8;
+
+/// Whether an environment variable holds a secret, by its name or by credentials in its value.
+pub fn is_secret(name: &str, value: &str) -> bool {
+    let mut urls = value.split_whitespace().flat_map(Url::parse);
+    is_secret_name(name) || urls.any(|url| url.password().is_some() || !url.username().is_empty())
+}
+
+pub(super) fn is_secret_name(name: &str) -> bool {
+    let name = name.to_ascii_uppercase();
+    let mut words = name.split(|c: char| !c.is_ascii_alphabetic());
+    words.any(|word| WORDS.contains(&word) || ENDINGS.iter().any(|ending| word.ends_with(ending)))
+        || ["_PWD", "CONNECTION_STRING"].iter().any(|ending| name.ends_with(ending))
+}
+
+/// Whether the whole value of a param, an argument or a field is a secret.
+pub(super) fn is_secret_value(name: &str, value: &str) -> bool {
+    if is_unambiguous(name) {
+        return value.len() >= 4
+            && !(name.eq_ignore_ascii_case("pwd") && value.starts_with('/'))
+            && !is_placeholder(value);
+    }
+    let is_qualifier = |word: &str| QUALIFIERS.split(' ').any(|known| known.eq_ignore_ascii_case(word));
+    is_secret_name(name) && !name.rsplit(['_', '-']).nth(1).is_some_and(is_qualifier) && looks_like_a_key(value)
+}
+
+/// Whether a name denotes a secret, whatever its value looks like.
+pub(super) fn is_unambiguous(name: &str) -> bool {
+    let letters = name.to_ascii_uppercase().replace(['_', '-'], "");
+    let is_abbreviation = matches!(name.rsplit(['_', '-']).next(), Some("pw" | "pwd" | "Pwd" | "PWD"));
+    is_abbreviation || UNAMBIGUOUS_SUFFIXES.iter().any(|ending| letters.ends_with(ending))
+}
+
+pub(super) fn is_placeholder(value: &str) -> bool {
+    PLACEHOLDERS.iter().any(|word| value.eq_ignore_ascii_case(word))
+}
+
+/// Whether a text is neither a word, a column's name, a special token, a path nor a variable.
+pub(super) fn looks_like_a_key(value: &str) -> bool {
+    let is_capitalized_words = value.len() < 20
+        && value.split(char::is_uppercase).skip(1).all(|word| word.len() > 1)
+        && value.chars().all(char::is_alphabetic);
+    !is_capitalized_words
+        && value.len() >= MIN_KEY_BYTES
+        && !value.starts_with(['/', '.', '~', '$', '<', '[', '{'])
+        && !value.contains(char::is_whitespace)
+        && !value.chars().all(|c| c.is_ascii_lowercase() || "_.".contains(c))
+}
+
+/// The secrets that a text shows by itself, in no order.
+pub(super) fn find(text: &str) -> Vec<Range<usize>> {
+    let credentials = urls(text).filter_map(|url| {
+        let user = user_info(&text[url.clone()])?;
+        // A token may stand in place of the user.
+        let is_token = |name: &str| name.len() >= 2 * MIN_KEY_BYTES || name == user && looks_like_a_key(name);
+        let start = match user.split_once(':') {
+            Some((name, _)) if !is_token(name) => name.len() + 1,
+            None if !is_token(user) => return None,
+            _ => 0,
+        };
+        Some(url.start + start..url.start + user.len())
+    });
+    let is_in_name = |c: char| c.is_ascii_alphanumeric() || "_-".contains(c);
+    let named = text.match_indices(['=', ':', ' ']).filter_map(|(at, _)| {
+        let before = text[..at].strip_suffix(['"', '\'']).unwrap_or(&text[..at]);
+        let (before, name) = before.split_at(before.trim_end_matches(is_in_name).len());
+        let value = named_value(before, name, head(&text[at..]))?;
+        Some(at + value.start..at + value.end)
+    });
+    credentials.chain(named).filter(|range| !range.is_empty()).collect()
+}
+
+/// The places of a text's URLs, each from after its `://`.
+pub(super) fn urls(text: &str) -> impl Iterator<Item = Range<usize>> {
+    let mut end = 0;
+    text.match_indices("://").filter_map(move |(at, mark)| {
+        let start = at + mark.len();
+        let rest = head(&text[start..]);
+        (at >= end).then(|| {
+            end = start + rest.find(|c: char| c.is_whitespace() || "\"`".contains(c)).unwrap_or(rest.len());
+            // Further URLs may follow in a list.
+            if let Some(next) = text[start..end].find("://") {
+                end = start + text[start..start + next].trim_end_matches(char::is_alphanumeric).len();
+            }
+            start..end
+        })
+    })
+}
+
+/// The part of a URL before its `@`. People leave `/`, `#` and `@` in passwords unescaped.
+pub(super) fn user_info(url: &str) -> Option<&str> {
+    let authority = url.split(['/', '?', '#']).next()?;
+    let is_truncated = !authority.contains('@')
+        && authority.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_err() && !port.ends_with(']'));
+    // A later `@` ends a password unless it begins a part of the path, or is in the query.
+    let later = url.rsplit_once('@').filter(|(before, _)| {
+        is_truncated
+            || authority.contains(':') && authority.contains('@') && !before.ends_with('/') && !before.contains('?')
+    });
+    Some(later.or(authority.rsplit_once('@'))?.0)
+}
+
+/// The secret in `rest` of `name=VALUE`, `name: "VALUE"`, `param name: text = "VALUE"`, `--name VALUE` or `Bearer VALUE`.
+fn named_value(before: &str, name: &str, rest: &str) -> Option<Range<usize>> {
+    let is_in_query = before.ends_with(['?', '&']) && rest.starts_with('=');
+    let is_scheme = name == "Bearer";
+    let is_key =
+        is_scheme || is_in_query && ["sig", "signature", "code"].iter().any(|end| name.to_lowercase().ends_with(end));
+    let is_login = matches!(name, "-u" | "--user");
+    if !is_key && !is_login && !is_secret_name(name) && !is_unambiguous(name) {
+        return None;
+    }
+    let assigned = rest.strip_prefix(": text").unwrap_or(rest).trim_start_matches(' ').strip_prefix(['=', ':']);
+    let is_flag = is_scheme || is_login || name.starts_with("--");
+    let after = assigned.or(is_flag.then_some(rest))?.trim_start_matches(' ');
+    let (start, value) = match after.chars().next()? {
+        quote @ ('"' | '\'') if !is_in_query => (1, quoted(&after[1..], quote)),
+        _ if is_flag || rest.strip_prefix('=') == Some(after) => {
+            (0, after.split(|c: char| c.is_whitespace() || "&#;,\"'`\\)".contains(c)).next()?)
+        }
+        _ => return None,
+    };
+    // `token:` names an environment variable, and so does `$KEY`. Tracebacks quote code.
+    let is_variable = name.ends_with("token")
+        && start == 1
+        && value.chars().all(|c| c.is_ascii_uppercase() || c.is_ascii_digit() || c == '_')
+        || value.starts_with(['$', '{'])
+        || start == 0 && (value == name || value.contains(['(', '[']));
+    let is_secret = is_login
+        && value.split_once(':').is_some_and(|(_, password)| {
+            password.len() >= 4 && !password.starts_with(['/', '$']) && password.parse::<u32>().is_err()
+        })
+        || is_in_query && value.len() >= MIN_KEY_BYTES
+        || is_secret_value(if is_key { "key" } else { name }, value);
+    let start = start + rest.len() - after.len();
+    (is_secret && !is_variable).then_some(start..start + value.len())
+}
+
+/// The contents of a string up to its closing quote.
+fn quoted(text: &str, quote: char) -> &str {
+    let mut is_escaped = false;
+    let is_end = |c: char| {
+        let was_escaped = is_escaped;
+        is_escaped = c == '\\' && !was_escaped;
+        c == '\n' || c == quote && !was_escaped
+    };
+    &text[..text.find(is_end).unwrap_or(text.len())]
+}
+
+/// The part of a text in which one value is looked for, so that a search takes linear time.
+fn head(text: &str) -> &str {
+    const MAX_VALUE_BYTES: usize = 2048;
+    (0..=MAX_VALUE_BYTES.min(text.len())).rev().find_map(|end| text.get(..end)).unwrap_or_default()
+}
