@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 
 from failure import Failure, Property
 from features import Features
-from program import EVAL_EVERY, ITERATIONS
+from program import EVAL_EVERY, IDENTITY_GAP, ITERATIONS
 
 # Values by iteration, kind of line and name.
 Metrics = dict[tuple[int, str, str], Any]
@@ -42,6 +42,12 @@ def assert_identical(uninterrupted: Path, resumed: Path) -> None:
     for name in [Path("samples.jsonl"), *weight_files(resumed)]:
         if (uninterrupted / name).read_bytes() != (resumed / name).read_bytes():
             raise Failure(Property.RESUMES, f"{name} differs after resuming")
+
+
+def assert_identity(run: Path) -> None:
+    for key, gap in read_metrics(run).items():
+        if key[2] == IDENTITY_GAP and gap != 0:
+            raise Failure(Property.IDENTITY, f"{describe(key)} is {gap} in the {run.name} run")
 
 
 def assert_close(features: Features, folder: Path, name: str) -> list[str]:

@@ -6,6 +6,7 @@ from enum import Enum
 class Property(Enum):
     RUNS = "runs"  # What `rlhf check` accepts runs to its end, without a panic, a hang or a process left behind.
     SAME_NUMBERS = "same numbers"  # Plans, sizes and devices change no number beyond rounding.
+    IDENTITY = "identity"  # Two expressions for one value agree within a run.
     RESUMES = "resumes"  # An interrupted run resumes bit for bit.
 
 

@@ -77,6 +77,7 @@ FEATURES = {
     "filter": Feature(0.25, ["column", "few", "state"]),
     "selection": Feature(0.5, ["variance", "limit", "rounds", "rounds", "all-but-one", "one", "sometimes-empty"]),
     "train_over_selection": Feature(0.6),
+    "identity": Feature(0.15),
     "priority": Feature(0.2, ["by", "weight"]),
     "pool": Feature(0.25, ["groups", "responses", "prompts"]),
     "keyed": Feature(0.3, ["text", "tokens", "live"]),
@@ -200,6 +201,8 @@ def consistent(drawn: Features) -> Features:
         drop("engine")
     else:
         drop("f32_residual")
+    if get("selection") == "rounds":
+        features["identity"] = True
     if not get("selection"):
         drop("train_over_selection")
     if get("environment"):

@@ -14,6 +14,8 @@ LORA = {"plain": "lora: { rank: 4, alpha: 16 }", "4-bit": "lora: { rank: 4, alph
 BALANCE_COEFFICIENT = 1.0
 # The run that trains the adapter from which a policy may start.
 SFT_RUN = "sft"
+# The metric that is 0 in every run.
+IDENTITY_GAP = "identity_gap"
 
 
 class CallKind(Enum):
@@ -52,6 +54,7 @@ class Program:
 
         self.add_policy_and_data()
         self.add_rollout_and_reward()
+        self.add_identity()
         self.add_selection()
         self.add_reward_model()
         self.add_states()
@@ -157,6 +160,17 @@ class Program:
             self.calls["by_row"] = Call(CallKind.REWARD, None)
             rewards.append("by_row")
         self.before_training.append("r = " + " + ".join(rewards))
+
+    def add_identity(self) -> None:
+        """Scoring a picked response equals picking its score, where a statistic of the batch chooses it."""
+        if not self.get("identity"):
+            return
+        self.before_training += ["usual = (floor(sum(chars(roll.text))) + chars(answer)) % 3", "typical = pick(roll, G, usual)"]
+        self.items.append('reward checksum(t: text) -> float = python("user_code.py:checksum", timeout: 100, workers: 1)')
+        for name, rollout in (("of_typical", "typical"), ("of_all", "roll")):
+            self.before_training.append(f"{name} = checksum({rollout}.text)")
+            self.calls[name] = Call(CallKind.REWARD, None)
+        self.metrics.append(f"{IDENTITY_GAP}: max(abs(of_typical - pick(of_all, G, usual)))")
 
     def add_selection(self) -> None:
         conditions = {

@@ -10,7 +10,7 @@ from contextlib import contextmanager, nullcontext
 from pathlib import Path
 
 from cases import Case
-from compare import assert_close, assert_identical
+from compare import assert_close, assert_identical, assert_identity
 from failure import Failure, Property, Refused
 from files import HERE, PROGRAM, SFT_PROGRAM, write_case
 from plans import layout_flags
@@ -51,6 +51,7 @@ class CaseRuns:
             self.run_to_end(SFT_RUN, [SFT_PROGRAM, "--out", SFT_RUN], {}, Property.RUNS)
         with engine_server(self.folder) if self.get("engine") else nullcontext("") as self.servers:
             self.run_planned()
+            assert_identity(self.folder / "planned")
             self.run_to_end("reference", [*self.program, "--out", "reference", *ONE_RANK], {}, Property.RUNS)
             self.notes += assert_close(self.case.features, self.folder, "planned")
             if self.get("interruption"):

@@ -4,6 +4,7 @@ import json
 import os
 import random
 import urllib.request
+import zlib
 from pathlib import Path
 from typing import Any
 
@@ -85,4 +86,8 @@ def compute_score(data_source: str, solution_str: str, ground_truth: Any, extra_
 def grade(text: str, answer: str) -> dict[str, float]:
     if Path("broken").exists():
         raise ValueError("the reward is broken")
-    return {"score": (len(text) + len(answer)) % 4 / 4, "letters": len(text)}
+    return {"score": (len(text) + len(answer)) % 4 / 4 + 0.1 * random.random() + 0.01 * (hash(answer) % 5), "letters": len(text)}
+
+
+def checksum(text: str) -> float:
+    return zlib.crc32(text.encode()) / 2**32
