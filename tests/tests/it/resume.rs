@@ -431,10 +431,10 @@ fn full_weights_of_formats_2_and_3_resume_under_another_layout() {
     ends_like_an_unbroken_run(&["run-format-3", "run-format-2-full"]);
 }
 
-/// The sample is of `d2` after two iterations.
+/// Both samples are of `d2` after two iterations.
 #[test]
-fn open_responses_and_a_pool_of_format_4_resume() {
-    ends_like_an_unbroken_run(&["run-format-4"]);
+fn open_responses_and_a_pool_of_formats_4_and_5_resume() {
+    ends_like_an_unbroken_run(&["run-format-4", "run-format-5"]);
 }
 
 /// Resumes stored runs of the first one's program.

@@ -45,11 +45,11 @@ assert ModelCard.load(pathlib.Path("arrived/README.md")).data.library_name == "t
 "#;
 
 #[derive(Default)]
-struct Hub {
+pub struct Hub {
     created: Vec<Value>,
     /// Large files by their digests.
     stored: BTreeMap<String, Vec<u8>>,
-    commits: Vec<String>,
+    pub commits: Vec<String>,
     /// Files of an earlier upload.
     earlier: Vec<&'static str>,
     /// The end of a path, and what requests to it get.
@@ -99,7 +99,7 @@ impl Hub {
 }
 
 /// A hub, and `rlhf WORDS` with a token for it.
-fn hub(scene: &Scene, trouble: Option<(&'static str, Reply)>) -> (Arc<Mutex<Hub>>, impl Fn(&[&str]) -> Ran) {
+pub fn hub(scene: &Scene, trouble: Option<(&'static str, Reply)>) -> (Arc<Mutex<Hub>>, impl Fn(&[&str]) -> Ran) {
     let seconds = if matches!(trouble, Some((_, Reply::Silence))) { "0.5" } else { "300" };
     let (hub, own) = (Arc::new(Mutex::new(Hub { trouble, ..Hub::default() })), Arc::new(OnceLock::<String>::new()));
     let (shared, address) = (hub.clone(), own.clone());

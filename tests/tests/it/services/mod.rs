@@ -5,6 +5,7 @@ mod engines;
 mod harness;
 mod hub;
 mod judges;
+mod marked_secrets;
 
 use std::path::Path;
 
