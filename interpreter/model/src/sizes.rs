@@ -67,7 +67,7 @@ const REAL: Sizes = Sizes {
     scoring_tokens: memory::SCORING_TOKENS as usize,
     cpu_prefill_tokens: memory::CPU_PREFILL_TOKENS,
     gpu_prefill_tokens: memory::GPU_PREFILL_TOKENS,
-    gpu_chunk_tokens: 2048,
+    gpu_chunk_tokens: rlhf_plan::kv_cache::GPU_CHUNK_TOKENS,
     episode_prompt_chunk: 512,
     episode_rows: 32,
     sampled_rows: 64,

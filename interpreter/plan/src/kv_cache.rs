@@ -7,13 +7,19 @@ pub const SMALLEST_PAGE: usize = 32;
 /// Tokens of the largest page on GPUs.
 pub const LARGEST_PAGE: usize = 256;
 
+/// Decode steps that a GPU takes between two looks at the sampled tokens.
+pub const ROUND: usize = 8;
+
+/// Tokens of a prefill chunk of one response on a GPU.
+pub const GPU_CHUNK_TOKENS: usize = 2048;
+
 /// Stragglers keep their prompts cached, so more prompts are live than whole groups would have: up to this many times more.
 const STRAGGLERS: usize = 3;
 
 /// The size of a KV cache on each rank of a call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CacheSize {
-    /// Token positions in all pages.
+    /// The memory of all pages, in tokens that every layer keeps.
     pub tokens: usize,
     /// Prompts and responses. Only the recurrent states of gated delta layers limit them.
     pub sequences: usize,
@@ -40,6 +46,71 @@ impl CacheBudget {
     pub fn beside_prefill(&self, tokens: usize) -> CacheSize {
         let displaced = tokens.saturating_sub(self.prefill_tokens) as f64 * self.per_prefill_token;
         CacheSize { tokens: self.capacity.tokens.saturating_sub(displaced as usize), ..self.capacity }
+    }
+}
+
+/// The attention layers of a pipeline stage in groups of one size and kind, as in vLLM's hybrid KV cache. A page holds positions of
+/// one group, so full attention can use the pages that a sliding window releases.
+#[derive(Clone, Copy, Debug)]
+pub struct LayerGroups {
+    /// Tokens of a page.
+    pub page: usize,
+    /// Layers of a group.
+    pub size: usize,
+    /// The number of groups with full attention.
+    pub full: usize,
+    /// The number of groups with a sliding window.
+    pub windowed: usize,
+    layers: CachedLayers,
+}
+
+/// The attention layers of a pipeline stage.
+#[derive(Clone, Copy, Debug)]
+pub struct CachedLayers {
+    /// The layers whose keys and values make a token of [`CacheSize::tokens`].
+    pub per_token: usize,
+    /// The most layers with full attention that any stage has.
+    pub full: usize,
+    /// The most layers with a sliding window that any stage has.
+    pub windowed: usize,
+    /// Positions of the window.
+    pub window: usize,
+}
+
+impl LayerGroups {
+    /// The largest groups that pad neither kind of layer by more than an eighth.
+    pub fn new(layers: CachedLayers, page: usize) -> LayerGroups {
+        let counts = [layers.full, layers.windowed];
+        let pads_little = |size: &usize| counts.iter().all(|count| count.next_multiple_of(*size) <= count + count / 8);
+        let size = (1..=layers.full.max(layers.windowed)).rfind(pads_little).unwrap_or(1);
+        LayerGroups { page, size, full: layers.full.div_ceil(size), windowed: layers.windowed.div_ceil(size), layers }
+    }
+
+    /// The first position that a sliding window shows to the token at `position`.
+    pub fn window_start(&self, position: usize) -> usize {
+        position.saturating_sub(self.layers.window.saturating_sub(1))
+    }
+
+    /// Pages of a prompt. It keeps those behind its window too, since later prompts copy prefixes from it.
+    pub fn prompt_pages(&self, tokens: usize) -> usize {
+        tokens.div_ceil(self.page).saturating_mul(self.full + self.windowed)
+    }
+
+    /// The most pages that a response holds on its way to `tokens`, of which it prefills up to `chunk` at a time.
+    pub fn response_pages(&self, tokens: usize, chunk: usize) -> usize {
+        let all = tokens.div_ceil(self.page);
+        let visible = self.layers.window.saturating_add(chunk.max(ROUND)).div_ceil(self.page).saturating_add(1);
+        all.saturating_mul(self.full).saturating_add(all.min(visible).saturating_mul(self.windowed))
+    }
+
+    /// The pages in a capacity of [`CacheSize::tokens`].
+    pub fn pages_in(&self, tokens: usize) -> usize {
+        tokens.saturating_mul(self.layers.per_token.max(1)) / (self.size * self.page)
+    }
+
+    /// The capacity that holds so many pages, in [`CacheSize::tokens`].
+    pub fn capacity_of(&self, pages: usize) -> usize {
+        pages.saturating_mul(self.size * self.page).div_ceil(self.layers.per_token.max(1))
     }
 }
 

@@ -8,6 +8,7 @@ use rlhf_graph::Model;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use crate::kv_cache::CachedLayers;
 use crate::layout::Layout;
 
 /// Sizes of a causal decoder.
@@ -49,7 +50,7 @@ pub struct ModelShape {
     pub passes: PassShape,
 }
 
-/// Properties of a model that change the memory of its passes or its weight sync, but not the time of an operation.
+/// Properties of a model that its passes, its KV cache and its weight sync depend on, beside its sizes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PassShape {
     /// Whether training adds an MoE balance loss, which keeps groups whole.
@@ -76,6 +77,10 @@ pub struct PassShape {
     pub branch_norms: u64,
     /// Temporary elements in bf16 per token in the forward and the backward pass of the fused gated DeltaNet kernels, if they apply.
     pub fused_delta: Option<[u64; 2]>,
+    /// Layers with a sliding window.
+    pub windowed_layers: u64,
+    /// Positions of that window.
+    pub window: u64,
 }
 
 /// Sizes of token mixers that head counts do not determine: gated DeltaNet, MLA, or QK norms over all heads.
@@ -243,6 +248,8 @@ impl ModelShape {
                 qk_norm_inputs: per_layer(totals.qk_norm_inputs),
                 branch_norms: per_layer(totals.post_norms),
                 fused_delta: totals.fused_delta,
+                windowed_layers: totals.attention_layers.min(config.windows.iter().flatten().count() as u64),
+                window: config.windows.iter().flatten().max().map_or(0, |window| *window as u64),
             },
         };
         match shape.parameters() {
@@ -275,6 +282,17 @@ impl ModelShape {
     /// Layers with a KV cache.
     pub fn attention_layers(&self) -> u64 {
         self.mixers.map_or(self.layers, |mixers| mixers.attention_layers)
+    }
+
+    /// The attention layers of one of so many pipeline stages, if both kinds are spread evenly.
+    pub fn cached_layers(&self, stages: usize) -> CachedLayers {
+        let per_stage = |layers: u64| (layers as usize).div_ceil(stages);
+        CachedLayers {
+            per_token: per_stage(self.attention_layers()),
+            full: per_stage(self.attention_layers() - self.passes.windowed_layers),
+            windowed: per_stage(self.passes.windowed_layers),
+            window: self.passes.window as usize,
+        }
     }
 
     /// Elements in f32 of the recurrent state that decoding keeps per sequence, beside the KV cache.

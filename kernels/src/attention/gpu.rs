@@ -425,7 +425,7 @@ impl Splits<'_> {
             for skipped in (0..queries).step_by(SPLIT_QUERIES) {
                 let split: [i64; SPLIT_FIELDS] = [
                     head(0, start) as i64,
-                    (head(1, 0) - head(0, 0)) as i64,
+                    (head(1, start) - head(0, start)) as i64,
                     (of.before + start) as i64,
                     page.min(most - start) as i64,
                     now as i64 - start as i64,

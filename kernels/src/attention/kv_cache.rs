@@ -60,7 +60,12 @@ impl KvCache {
 
     /// Allocates pages for `positions` positions in a slot.
     pub fn reserve(&mut self, slot: usize, positions: usize) {
-        self.table.reserve(slot, positions);
+        self.update(|table| table.reserve(slot, positions));
+    }
+
+    /// Changes the page table, and allocates the pages that it then needs.
+    pub fn update(&mut self, change: impl FnOnce(&mut PageTable)) {
+        change(&mut self.table);
         let (lanes, _) = self.shape.within_page(self.shape.layers, 0);
         self.pages.resize_with(self.table.count(), || vec![Lanes::ZERO; lanes]);
     }

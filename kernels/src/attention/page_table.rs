@@ -1,12 +1,21 @@
 //! The KV cache's page table (vLLM's block table) and page allocator.
 
+use std::collections::VecDeque;
+
 /// The page numbers of each slot, and the free list. All pages hold the same number of positions.
 #[derive(Clone, Debug)]
 pub struct PageTable {
     size: usize,
-    of_slot: Vec<Vec<usize>>,
+    of_slot: Vec<SlotPages>,
     released: Vec<usize>,
     count: usize,
+}
+
+#[derive(Clone, Debug, Default)]
+struct SlotPages {
+    /// The number of leading pages that have been released.
+    skipped: usize,
+    pages: VecDeque<usize>,
 }
 
 impl PageTable {
@@ -18,20 +27,34 @@ impl PageTable {
     /// Allocates pages for `positions` positions in a slot, from the free list first.
     pub fn reserve(&mut self, slot: usize, positions: usize) {
         if self.of_slot.len() <= slot {
-            self.of_slot.resize(slot + 1, vec![]);
+            self.of_slot.resize_with(slot + 1, SlotPages::default);
         }
         while self.capacity(slot) < positions {
             let page = self.released.pop().unwrap_or(self.count);
             self.count = self.count.max(page + 1);
-            self.of_slot[slot].push(page);
+            self.of_slot[slot].pages.push_back(page);
         }
     }
 
     /// Returns a slot's pages to the free list.
     pub fn release(&mut self, slot: usize) {
-        if let Some(pages) = self.of_slot.get_mut(slot) {
-            self.released.append(pages);
+        if let Some(own) = self.of_slot.get_mut(slot) {
+            self.released.extend(std::mem::take(own).pages);
         }
+    }
+
+    /// Releases the pages of a slot that end before a reserved position.
+    pub fn release_before(&mut self, slot: usize, position: usize) {
+        if let Some(own) = self.of_slot.get_mut(slot) {
+            let count = (position / self.size).saturating_sub(own.skipped);
+            self.released.extend(own.pages.drain(..count));
+            own.skipped += count;
+        }
+    }
+
+    /// The first position of a slot whose page has not been released.
+    pub fn first_kept(&self, slot: usize) -> usize {
+        self.of_slot[slot].skipped * self.size
     }
 
     /// Positions per page.
@@ -51,11 +74,12 @@ impl PageTable {
 
     /// Capacity of a slot, in positions.
     pub fn capacity(&self, slot: usize) -> usize {
-        self.of_slot.get(slot).map_or(0, Vec::len) * self.size
+        self.of_slot.get(slot).map_or(0, |own| own.skipped + own.pages.len()) * self.size
     }
 
     /// The page that holds a reserved position.
     pub fn page(&self, slot: usize, position: usize) -> usize {
-        self.of_slot[slot][position / self.size]
+        let own = &self.of_slot[slot];
+        own.pages[position / self.size - own.skipped]
     }
 }

@@ -35,7 +35,9 @@ impl PagedRows {
         for (row, place) in places.iter().enumerate() {
             let context = place.context.map(|c| (c.slot, c.len));
             for (slot, len) in context.into_iter().chain([(place.own.slot, place.own.len + steps - 1)]) {
-                cells.extend((0..len).map(|at| (slots.element(slot, 0, at) / shape.dim) as i64));
+                // The window masks the positions of released pages.
+                let first = slots.pages.first_kept(slot);
+                cells.extend((0..len).map(|at| (slots.element(slot, 0, at.max(first)) / shape.dim) as i64));
             }
             cells.resize((row + 1) * longest, 0);
         }

@@ -1,5 +1,6 @@
 //! The three executors of a model's description (`rlhf_checkpoint::layers`). None of them knows a model family.
 
+pub mod cache_layout;
 pub(crate) mod cpu_decode;
 pub mod cuda_decode;
 pub(crate) mod train;
@@ -8,13 +9,14 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use rlhf_checkpoint::layers::{AttentionConfig, AttentionOp, Block, DeltaOp, Layer, Op};
-use rlhf_kernels::attention::{AttentionShape, Prefix, TokenSlot};
+use rlhf_kernels::attention::{Prefix, TokenSlot};
 use rlhf_kernels::delta::{self, States};
 use tch::Tensor;
 
 use crate::Model;
-use crate::ops::attention::kernel_shape;
+
 use crate::ops::linear::Weight;
+use cache_layout::Growth;
 
 /// Prompts, each with its slot of the cache.
 pub(crate) type SlotPrompts<'p> = &'p [(usize, Arc<[u32]>)];
@@ -42,6 +44,11 @@ impl PrefillChunk<'_> {
     pub fn positions(&self) -> Range<usize> {
         let before = self.context.map_or(0, |prompt| prompt.len);
         before + self.start..before + self.end()
+    }
+
+    /// The positions that the chunk adds to its slot.
+    pub fn growth(&self) -> Growth {
+        Growth { slot: self.slot, positions: self.start..self.end(), is_response: self.context.is_some() }
     }
 
     /// The tokens as rows of a decode step.
@@ -94,14 +101,6 @@ impl Model {
             }
         }
         shapes
-    }
-
-    /// The sizes of this rank's KV cache. All attention ops of a model have the same heads.
-    pub(crate) fn kv_cache_shape(&self) -> AttentionShape {
-        let layers = self.attention_ops().count();
-        let empty = AttentionShape { layers, heads: 1, kv_heads: 1, dim: 4 };
-        let first = self.attention_ops().next();
-        first.map_or(empty, |op| AttentionShape { layers, ..kernel_shape(&op.shape) })
     }
 
     /// Empty recurrent states for the local gated DeltaNet layers, if there are any.

@@ -3,15 +3,15 @@
 //! It depends on token counts alone, so all ranks of a model replica decide alike.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 
-use rlhf_plan::kv_cache::CacheSize;
+use rlhf_plan::kv_cache::{CacheSize, LayerGroups};
 
 /// The page counts of running responses and cached prompts. A response that runs alone may exceed the capacity, so decoding always
 /// makes progress.
 #[derive(Debug)]
 pub(super) struct BlockManager {
-    /// Tokens per page.
-    page: usize,
+    groups: LayerGroups,
     pages: usize,
     sequences: usize,
     /// Allocated pages.
@@ -24,6 +24,10 @@ pub(super) struct BlockManager {
 #[derive(Clone, Copy, Debug)]
 struct Running {
     pages: usize,
+    /// Tokens that have pages in layers with full attention: from admission on, the whole context.
+    reserved: usize,
+    /// The end of the positions that have been scheduled. A sliding window has pages up to there.
+    scheduled: usize,
     /// See [`Candidate::prefix`].
     prefix: usize,
     prompt: usize,
@@ -49,10 +53,10 @@ pub(super) struct Candidate {
 }
 
 impl BlockManager {
-    pub(super) fn new(capacity: CacheSize, page: usize) -> BlockManager {
+    pub(super) fn new(capacity: CacheSize, groups: LayerGroups) -> BlockManager {
         BlockManager {
-            page,
-            pages: capacity.tokens / page,
+            groups,
+            pages: groups.pages_in(capacity.tokens),
             sequences: capacity.sequences,
             used: 0,
             responses: BTreeMap::new(),
@@ -63,12 +67,11 @@ impl BlockManager {
     /// Whether a response may start, if responses grow by about `expected` tokens. Counting their expected pages, and not their
     /// current ones, keeps preemption rare.
     pub(super) fn admits(&self, candidate: &Candidate, expected: usize) -> bool {
-        let running = self.responses.values().map(|running| (running.pages, running.prefix));
-        let responses = running
-            .chain([(candidate.tokens.div_ceil(self.page), candidate.prefix)])
-            .map(|(pages, prefix)| pages.max((prefix + expected).div_ceil(self.page)));
+        let pages = |tokens: usize, prefix: usize| self.groups.response_pages(tokens.max(prefix + expected), 0);
+        let running = self.responses.values().map(|running| running.pages.max(pages(running.reserved, running.prefix)));
+        let responses = running.chain([pages(candidate.tokens, candidate.prefix)]);
         let others = self.prompts.iter().filter(|(id, prompt)| prompt.users > 0 && **id != candidate.prompt);
-        let prompts = others.map(|(_, prompt)| prompt.pages).chain([candidate.prompt_tokens.div_ceil(self.page)]);
+        let prompts = others.map(|(_, prompt)| prompt.pages).chain([self.groups.prompt_pages(candidate.prompt_tokens)]);
         let (count, pages) = responses.chain(prompts).fold((0, 0), |(count, sum), pages| (count + 1, sum + pages));
         self.responses.is_empty() || pages <= self.pages && count <= self.sequences
     }
@@ -76,19 +79,26 @@ impl BlockManager {
     /// Allocates pages for a response's tokens, and for its prompt unless that is cached.
     pub(super) fn admit(&mut self, candidate: &Candidate) {
         let prompt = self.prompts.entry(candidate.prompt).or_insert_with(|| {
-            let pages = candidate.prompt_tokens.div_ceil(self.page);
+            let pages = self.groups.prompt_pages(candidate.prompt_tokens);
             self.used += pages;
             CachedPrompt { pages, users: 0 }
         });
         prompt.users += 1;
-        let running = Running { pages: 0, prefix: candidate.prefix, prompt: candidate.prompt };
+        let running = Running {
+            pages: 0,
+            reserved: candidate.tokens,
+            scheduled: 0,
+            prefix: candidate.prefix,
+            prompt: candidate.prompt,
+        };
         self.responses.insert(candidate.response, running);
-        self.grow(candidate.response, candidate.tokens);
+        self.grow(candidate.response, &(0..0));
     }
 
-    /// Whether the free pages suffice for a running response to hold this many tokens.
-    pub(super) fn has_space(&self, response: usize, tokens: usize) -> bool {
-        let more = tokens.div_ceil(self.page).saturating_sub(self.responses[&response].pages);
+    /// Whether the free pages suffice for a running response to compute these positions.
+    pub(super) fn has_space(&self, response: usize, positions: &Range<usize>) -> bool {
+        let running = self.responses[&response];
+        let more = running.computing(positions, &self.groups).pages.saturating_sub(running.pages);
         more == 0 || self.used + more <= self.pages
     }
 
@@ -97,12 +107,12 @@ impl BlockManager {
         self.used > self.pages || self.responses.len() + self.prompts.len() > self.sequences
     }
 
-    /// Allocates pages so that a running response holds at least this many tokens.
-    pub(super) fn grow(&mut self, response: usize, tokens: usize) {
+    /// Gives a running response the pages to compute these positions, and frees those behind its sliding window.
+    pub(super) fn grow(&mut self, response: usize, positions: &Range<usize>) {
         if let Some(running) = self.responses.get_mut(&response) {
-            let more = tokens.div_ceil(self.page).saturating_sub(running.pages);
-            running.pages += more;
-            self.used += more;
+            self.used -= running.pages;
+            *running = running.computing(positions, &self.groups);
+            self.used += running.pages;
         }
     }
 
@@ -142,5 +152,16 @@ impl BlockManager {
     /// The running responses that are younger than `response`, youngest first: its preemption candidates.
     pub(super) fn younger_than(&self, response: usize) -> impl Iterator<Item = usize> {
         self.responses.range(response + 1..).rev().map(|(id, _)| *id)
+    }
+}
+
+impl Running {
+    /// The response with the pages that it holds while it computes these positions.
+    fn computing(self, positions: &Range<usize>, groups: &LayerGroups) -> Running {
+        let reserved = self.reserved.max(positions.end);
+        let scheduled = self.scheduled.max(positions.end);
+        let visible = scheduled.div_ceil(groups.page) - groups.window_start(positions.start) / groups.page;
+        let pages = groups.full * reserved.div_ceil(groups.page) + groups.windowed * visible;
+        Running { pages, reserved, scheduled, ..self }
     }
 }

@@ -138,6 +138,6 @@ impl Backend for CpuBackend<'_> {
     }
 
     fn allocated_tokens(&self) -> usize {
-        self.executor.kv_cache().table().held()
+        self.executor.allocated_tokens()
     }
 }

@@ -12,7 +12,7 @@ use rlhf_kernels::cuda::{self, Gpu, Out, Real, Span, nvtx};
 use rlhf_kernels::delta::States;
 use rlhf_kernels::sample::gpu::{History, Logits, Requests, drawn};
 use rlhf_kernels::sample::plain;
-use rlhf_plan::kv_cache;
+use rlhf_plan::kv_cache::{self, ROUND};
 use tch::{Device, Kind, Tensor};
 
 use super::GenerationRequest;
@@ -20,6 +20,7 @@ use super::backend::{Backend, BatchLimits, DecodeStep, DrawRequest};
 use super::prefix_cache::PrefixCache;
 use super::sampling::DrawResult;
 use crate::Model;
+use crate::executors::cache_layout::{CacheLayout, Growth};
 use crate::executors::cuda_decode::{CudaExecutor, GraphCache, GraphSteps, kernel_fault};
 use crate::executors::{PrefillChunk, SlotPrompts, begin_states};
 use crate::fault::{Fault, Result};
@@ -27,8 +28,6 @@ use crate::sizes::SIZES;
 
 const _: () = assert!(kv_cache::LARGEST_PAGE <= LARGEST_PAGE, "the attention kernels read whole pages");
 
-/// Steps of a round.
-const ROUND: usize = 8;
 /// Cached keys that count as one token of a prefill pass, which gathers one layer's keys and values at a time.
 const KEYS_PER_TOKEN: usize = 4;
 
@@ -46,6 +45,7 @@ pub(super) struct CudaBackend<'a> {
     turns: Turns,
     gpu: Gpu,
     slots: PagedLayout,
+    layout: CacheLayout,
     /// KV pages that have memory.
     allocated_pages: usize,
     states: Option<States>,
@@ -72,20 +72,23 @@ impl<'a> CudaBackend<'a> {
             Turns::One => (request.longest_prompt() + request.sampling.max_tokens, page),
             Turns::Several => (model.config.positions, SIZES.episode_prompt_chunk),
         };
+        let layout = CacheLayout::new(model, page);
+        let groups = layout.groups;
         // Its vote comes before any allocation can fail.
-        let graphs = GraphCache::take(model, positions)?;
+        let graphs = GraphCache::take(model, &layout, positions)?;
         let mut backend = CudaBackend {
             model,
             request,
             turns,
             gpu: kernel_fault(cuda::gpu(ordinal))?,
-            slots: kernel_fault(PagedLayout::new(model.kv_cache_shape(), page, &[]))?,
+            slots: kernel_fault(PagedLayout::new(layout.shape, page, &[]))?,
+            layout,
             allocated_pages: 0,
             states: model.recurrent_states(),
             prefixes: PrefixCache::new(model, block),
             graphs,
         };
-        backend.resize(request.cache.tokens.min(request.wanted(page)) / page)?;
+        backend.resize(groups.pages_in(request.cache.tokens.min(request.wanted(&groups))))?;
         Ok(backend)
     }
 
@@ -97,7 +100,7 @@ impl<'a> CudaBackend<'a> {
     /// Grows the KV cache where the reserved pages exceed it: for long observations, or a response that exceeds the capacity alone.
     fn allocate(&mut self) -> Result<()> {
         let needed = self.slots.pages.count();
-        let capacity = self.request.cache.tokens / self.slots.pages.size();
+        let capacity = self.layout.groups.pages_in(self.request.cache.tokens);
         if needed <= self.allocated_pages {
             return Ok(());
         }
@@ -113,8 +116,8 @@ impl<'a> CudaBackend<'a> {
 
     /// Gives the chunks' slots their pages, and a recurrent state to those that have none yet.
     fn reserve(&mut self, chunks: &[PrefillChunk]) -> Result<()> {
+        self.layout.advance(&mut self.slots.pages, &Vec::from_iter(chunks.iter().map(PrefillChunk::growth)));
         for chunk in chunks {
-            self.slots.pages.reserve(chunk.slot, chunk.end());
             let is_new = chunk.start == 0 || chunk.source.is_some();
             if let Some(states) = self.states.as_mut().filter(|_| is_new) {
                 let prompt = chunk.context.map(|prompt| prompt.slot);
@@ -152,6 +155,7 @@ impl<'a> CudaBackend<'a> {
             rope: &self.graphs.rope,
             kv_cache: &self.graphs.kv_cache,
             slots: &self.slots,
+            layout: &self.layout,
             states: self.states.as_ref(),
         };
         (executor, &mut self.graphs.steps)
@@ -208,9 +212,7 @@ impl Backend for CudaBackend<'_> {
 
     fn step(&mut self, step: &DecodeStep, mut selected: Option<&mut Vec<Tensor>>) -> Result<Vec<DrawResult>> {
         let _range = nvtx::range("decode round");
-        for place in &step.places {
-            self.slots.pages.reserve(place.own.slot, place.own.len + step.repeats - 1);
-        }
+        self.layout.advance(&mut self.slots.pages, &Growth::of_steps(&step.places, step.repeats));
         self.allocate()?;
         begin_states(&mut self.states, &step.places);
         let rows = match self.turns {
@@ -220,7 +222,7 @@ impl Backend for CudaBackend<'_> {
         let model = self.model;
         let request = self.request;
         let (executor, steps) = self.executor();
-        let graph = steps.of(rows, model)?;
+        let graph = steps.of(rows, &executor)?;
         graph.begin(&executor, &step.places, step.repeats)?;
         let of_rows = |mut values: Vec<i64>| {
             values.resize(rows, 0);
@@ -250,12 +252,12 @@ impl Backend for CudaBackend<'_> {
 
     fn release(&mut self, slot: usize) {
         self.prefixes.release(slot);
-        self.slots.pages.release(slot);
+        self.layout.slots(slot).for_each(|slot| self.slots.pages.release(slot));
         self.states.iter_mut().for_each(|states| states.release(slot));
     }
 
     fn allocated_tokens(&self) -> usize {
-        self.slots.pages.held()
+        self.layout.allocated_tokens(&self.slots.pages)
     }
 }
 

@@ -19,8 +19,8 @@ use std::sync::Arc;
 
 use rlhf_kernels::philox::Stream;
 use rlhf_kernels::sample::Rule;
-use rlhf_plan::kv_cache;
 pub use rlhf_plan::kv_cache::CacheSize;
+use rlhf_plan::kv_cache::{self, LayerGroups};
 use tch::Device;
 
 pub use crate::executors::cuda_decode::capture_failure;
@@ -216,17 +216,18 @@ impl<'a> GenerationRequest<'a> {
         self.max_rows.min(self.prompts.len() * self.group).max(1)
     }
 
-    /// The KV cache capacity in tokens, in pages of `page`, at which single-turn responses never wait for memory.
-    fn wanted(&self, page: usize) -> usize {
-        let mut prompts: Vec<usize> = self.prompts.iter().map(|p| p.len().next_multiple_of(page)).collect();
+    /// The KV cache capacity in tokens at which single-turn responses never wait for memory.
+    fn wanted(&self, groups: &LayerGroups) -> usize {
+        let mut prompts: Vec<usize> = self.prompts.iter().map(|p| groups.prompt_pages(p.len())).collect();
         prompts.sort_unstable();
-        let mut ends = Vec::from_iter(self.active_slices().map(|slice| slice.end.next_multiple_of(page)));
+        let pages = |slice: Slice| groups.response_pages(slice.end, slice.prefix.len().min(SIZES.gpu_chunk_tokens));
+        let mut ends = Vec::from_iter(self.active_slices().map(pages));
         ends.sort_unstable();
         // Skipped responses thin out their groups.
         let group = if ends.len() < prompts.len() * self.group { 1 } else { self.group };
         let live = kv_cache::live_prompts(prompts.len(), group, self.max_running());
         let responses = ends.into_iter().rev().take(self.max_running()).fold(0, usize::saturating_add);
-        responses.saturating_add(prompts.iter().rev().take(live).sum())
+        groups.capacity_of(responses.saturating_add(prompts.iter().rev().take(live).sum()))
     }
 
     fn longest_prompt(&self) -> usize {
@@ -370,21 +371,25 @@ fn decode(
     let page = SIZES.page.unwrap_or(if on_gpu { kv_cache::gpu_page(limit) } else { kv_cache::SMALLEST_PAGE });
     let turns = environment.as_ref().map_or(Turns::One, |_| Turns::Several);
     let most = (SIZES.cached_sequences * (request.longest_prompt() + limit + 1) as f64) as usize;
-    let tokens = request.cache.tokens.min(most).min(match turns {
-        Turns::One => request.wanted(page),
-        // Replies have any length.
+    let groups = model.layer_groups(page);
+    let wanted = request.wanted(&groups);
+    let capacity = request.cache.tokens.min(most);
+    let tokens = capacity.min(match turns {
+        Turns::One => wanted,
+        // Replies have any length. A cache that grows for them holds one of its tensors twice.
+        Turns::Several if on_gpu => wanted.max(capacity - capacity / (2 * groups.size + 1)),
         Turns::Several => usize::MAX,
     });
     let request = &GenerationRequest { cache: CacheSize { tokens, ..request.cache }, ..*request };
     let banned_early = &[ending.eos, ending.padding_ids].concat();
-    let call = GenerationContext { model, request, page, ending, banned_early, on_token };
+    let call = GenerationContext { model, request, groups, ending, banned_early, on_token };
     if is_uncached {
         return Scheduler::new(call, &mut Uncached::new(model, request), environment).run(poll);
     }
     if !on_gpu {
         return Scheduler::new(call, &mut CpuBackend::new(model, request)?, environment).run(poll);
     }
-    let initial = tokens.min(request.wanted(page));
+    let initial = tokens.min(wanted);
     let allocated = match guarded(|| CudaBackend::new(model, request, page, turns)) {
         Err(fault) if initial > page && Fault::full(&fault.to_string()).is_some() => None,
         other => Some(other?),

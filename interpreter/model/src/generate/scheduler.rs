@@ -16,6 +16,7 @@ use std::sync::Arc;
 
 use rlhf_kernels::attention::Prefix;
 use rlhf_kernels::sample::{Draw, SampleError};
+use rlhf_plan::kv_cache::LayerGroups;
 
 use super::backend::{Backend, BatchLimits, DecodeStep, DrawRequest};
 use super::block_manager::{BlockManager, Candidate};
@@ -32,8 +33,7 @@ use crate::fault::{Fault, Result};
 pub(super) struct GenerationContext<'a> {
     pub model: &'a Model,
     pub request: &'a GenerationRequest<'a>,
-    /// Tokens per KV cache page.
-    pub page: usize,
+    pub groups: LayerGroups,
     pub ending: TokenizerInfo<'a>,
     /// Tokens that are banned before `min_tokens`: EOS and padding ids.
     pub banned_early: &'a [u32],
@@ -137,7 +137,7 @@ impl<'a, 'p> Scheduler<'a, 'p> {
             sequences: vec![ResponseState::default(); rows],
             groups: vec![GroupState::default(); request.prompts.len()],
             prompts: vec![],
-            block_manager: BlockManager::new(request.cache, call.page),
+            block_manager: BlockManager::new(request.cache, call.groups),
             uncomputed: vec![],
             entered: 0,
             waiting: BTreeSet::new(),
@@ -263,7 +263,8 @@ impl<'a, 'p> Scheduler<'a, 'p> {
     /// Allocates pages for a running response to hold `tokens`, by evicting idle prompts and then preempting younger responses.
     /// False if it has to wait.
     fn reserve(&mut self, s: usize, tokens: usize) -> bool {
-        while !self.block_manager.has_space(s, tokens) {
+        let positions = self.sequences[s].cached..tokens;
+        while !self.block_manager.has_space(s, &positions) {
             if self.evict_prompt() {
                 continue;
             }
@@ -278,7 +279,7 @@ impl<'a, 'p> Scheduler<'a, 'p> {
                 None => return false,
             }
         }
-        self.block_manager.grow(s, tokens);
+        self.block_manager.grow(s, &positions);
         true
     }
 

@@ -6,8 +6,8 @@ use rlhf_graph::source::Span;
 use rlhf_graph::{Base, Dtype, Graph, Model, Node, NodeKind};
 
 use crate::estimate::cluster::DeviceSpec;
+use crate::estimate::decoding::Decoding;
 use crate::estimate::forecast::{Activity, Forecast, PeakMemory};
-use crate::estimate::memory;
 use crate::estimate::search::{SearchBudget, SearchResult, search};
 use crate::estimate::simulate::{Call, Calls};
 use crate::estimate::work::Work;
@@ -168,14 +168,12 @@ impl<'a> Advice<'a> {
     /// P211: the KV cache cannot hold one response.
     fn cache(&self, call: &Call, held: &PeakMemory) -> Option<Diagnostic> {
         let mesh = self.placement.mesh(call.node).filter(|mesh| mesh.ranks().contains(&held.first))?;
-        let (Work::Generate(batch), Some(model)) = (call.longest, call.model) else {
+        let Work::Generate(batch) = call.longest else {
             return None;
         };
         let name = &self.graph.dag.node(call.node).name;
-        let shape = &self.calls.costs.workload.shapes[model.0 as usize];
         let tokens = batch.prompt + batch.response;
-        let width = self.calls.width(call);
-        let each = tokens * memory::kv_bytes_per_token(shape, &mesh.layout, width) as f64;
+        let each = Decoding::of(self.calls, call, &mesh.layout)?.least() as f64;
         let resident = held.total() - held.activations;
         // Weights that do not fit by themselves are reported as P201.
         let available = self.forecast.device_memory.checked_sub(resident)?;

@@ -6,7 +6,7 @@ use super::memory::{self, F32, product};
 use super::overhead;
 use super::simulate::{Call, Calls};
 use super::work::{Batch, Work};
-use crate::kv_cache::{self, CacheBudget, CacheSize};
+use crate::kv_cache::{self, CacheBudget, CacheSize, LayerGroups};
 use crate::layout::Layout;
 
 /// The needs of one call on each of its devices, with responses at their limit.
@@ -26,6 +26,7 @@ pub(crate) struct Decoding {
     least: CacheSize,
     /// The cache with which no response waits for memory.
     wanted: CacheSize,
+    groups: LayerGroups,
 }
 
 impl Decoding {
@@ -44,11 +45,15 @@ impl Decoding {
         let episodes = with.as_ref().and_then(|with| graph.rewards[with.env.0 as usize].workers);
         let responses = episodes.map_or(rows, |n| own.responses().min(n as f64)) as usize;
         let prompts = kv_cache::live_prompts(own.prompts as usize, own.group as usize, responses);
-        let page = if is_host { kv_cache::SMALLEST_PAGE } else { kv_cache::gpu_page(own.response as usize) } as f64;
+        let page = if is_host { kv_cache::SMALLEST_PAGE } else { kv_cache::gpu_page(own.response as usize) };
+        let groups = LayerGroups::new(shape.cached_layers(layout.pp), page);
+        let is_partial = graph.staleness(graph.dag.node(call.node)).slices() > 1;
+        let response_pages =
+            groups.response_pages(own.response.ceil() as usize, usize::from(is_partial) * kv_cache::GPU_CHUNK_TOKENS);
         let size = |prompts: usize, responses: usize| {
-            let paged = |count: usize, tokens: f64| count as f64 * (tokens / page).ceil() * page;
+            let pages = prompts.saturating_mul(groups.prompt_pages(own.prompt.ceil() as usize));
             CacheSize {
-                tokens: (paged(prompts, own.prompt) + paged(responses, own.response)) as usize,
+                tokens: groups.capacity_of(pages.saturating_add(responses.saturating_mul(response_pages))),
                 sequences: prompts.saturating_add(responses),
             }
         };
@@ -70,6 +75,7 @@ impl Decoding {
             state: product(&[shape.state().div_ceil((layout.tp * layout.pp) as u64), F32]),
             least: size(1, 1),
             wanted: size(prompts, responses),
+            groups,
         })
     }
 
@@ -113,7 +119,8 @@ impl Decoding {
 
     /// The number of responses of the `usual` length that run concurrently, if the capacity limits it.
     pub fn concurrency(&self, capacity: CacheSize, usual: &Batch) -> Option<usize> {
-        let by_tokens = capacity.tokens as f64 / (usual.response + usual.prompt / usual.group);
+        let response = self.groups.capacity_of(self.groups.response_pages(usual.response as usize, 0)) as f64;
+        let by_tokens = capacity.tokens as f64 / (usual.response.min(response) + usual.prompt / usual.group);
         let by_states = capacity.sequences as f64 / (1.0 + 1.0 / usual.group);
         let is_limited = capacity.tokens < self.wanted.tokens || capacity.sequences < self.wanted.sequences;
         is_limited.then_some((by_tokens.min(by_states) as usize).max(1))

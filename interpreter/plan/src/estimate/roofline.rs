@@ -108,11 +108,14 @@ impl Roofline<'_> {
             + self
                 .matmul(tokens * routed * chosen / tp * busiest / self.device.grouped_efficiency, read * weight_bytes);
 
-        let attention = shape.attention_layers() as f64 / layers
+        let hidden_pairs = (pass.pairs - tokens * shape.passes.window as f64).max(0.0);
+        let pairs = (shape.attention_layers() as f64 * pass.pairs - shape.passes.windowed_layers as f64 * hidden_pairs)
+            / layers;
+        let attention = pairs
             * match op {
-                // Each new token reads the whole KV cache.
-                Op::Decode => pass.pairs * 2.0 * kv * size / tp.min(shape.kv_heads as f64) / self.bandwidth(),
-                _ => 4.0 * pass.pairs * heads / tp / (self.flops() * ATTENTION),
+                // Each new token reads all the keys and values that it sees.
+                Op::Decode => 2.0 * kv * size / tp.min(shape.kv_heads as f64) / self.bandwidth(),
+                _ => 4.0 * heads / tp / (self.flops() * ATTENTION),
             };
         let residual = RESIDUAL * hidden / if layout.sp { tp } else { 1.0 };
         let copies = ROUTED * shape.passes.chosen_experts as f64 * hidden / tp.min(layout.ep as f64);

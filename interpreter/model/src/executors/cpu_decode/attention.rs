@@ -2,18 +2,23 @@
 
 use rlhf_checkpoint::Config;
 use rlhf_checkpoint::layers::AttentionOp;
-use rlhf_kernels::attention::{AttentionShape, KvCache, TokenSlot, attend, store};
+use rlhf_kernels::attention::{KvCache, PAGE, TokenSlot, attend, store};
 use rlhf_kernels::norm::rms_norm_heads;
 use rlhf_kernels::panel::Panels;
 use rlhf_kernels::rotary::Rotary;
 
 use super::params::CpuParams;
+use crate::Model;
+use crate::executors::cache_layout::{CacheLayer, CacheLayout, Growth};
 use crate::ops::attention::kernel_scores;
 use crate::ops::rope::decoding_tables;
 
 /// The KV cache, the RoPE tables and the temporaries of attention.
 pub(super) struct CpuAttention {
     pub cache: KvCache,
+    pub layout: CacheLayout,
+    /// The tokens of the current pass, by group.
+    places: Vec<Vec<TokenSlot>>,
     /// The log-sum-exp of the last op, if it asked for it.
     pub lse: Panels,
     rope: Vec<Rotary>,
@@ -25,8 +30,12 @@ pub(super) struct CpuAttention {
 }
 
 impl CpuAttention {
-    pub fn new(shape: AttentionShape) -> CpuAttention {
+    pub fn new(model: &Model) -> CpuAttention {
+        let layout = CacheLayout::new(model, PAGE);
+        let shape = layout.shape;
         CpuAttention {
+            layout,
+            places: vec![],
             cache: KvCache::new(shape, []),
             lse: Panels::new(shape.heads),
             rope: vec![],
@@ -38,8 +47,9 @@ impl CpuAttention {
 
     /// Allocates KV pages and extends the RoPE tables for these tokens.
     pub fn reserve(&mut self, config: &Config, places: &[TokenSlot]) {
+        self.cache.update(|table| self.layout.advance(table, &Growth::of_steps(places, 1)));
+        self.places = (0..self.layout.attention.len()).map(|group| self.layout.places(places, group)).collect();
         for place in places {
-            self.cache.reserve(place.own.slot, place.own.len);
             if place.position >= self.positions {
                 self.positions = (place.position + 1).next_power_of_two();
                 self.rope = decoding_tables(config, self.positions);
@@ -47,16 +57,17 @@ impl CpuAttention {
         }
     }
 
-    /// Attends in layer `layer` of the cache. It may overwrite `projected`.
+    /// Runs attention op number `layer` on the reserved tokens. It may overwrite `projected`.
     pub fn forward(
         &mut self,
         op: &AttentionOp,
         params: &CpuParams,
         layer: usize,
-        places: &[TokenSlot],
         projected: &mut Panels,
         out: &mut Panels,
     ) {
+        let CacheLayer { group, index: layer } = self.layout.layers[layer];
+        let places = &self.places[group];
         let (dim, queries) = (op.shape.dim, op.shape.queries());
         // Each head's query is followed by its gate.
         let source = |feature: usize| feature + (feature / dim * dim).min(queries);

@@ -10,7 +10,7 @@ mod params;
 
 use rlhf_checkpoint::layers::{Block, Function, INPUT, Layer, Op, Output};
 use rlhf_comm::{Combine, Group};
-use rlhf_kernels::attention::{KvCache, TokenSlot};
+use rlhf_kernels::attention::TokenSlot;
 use rlhf_kernels::delta::States;
 use rlhf_kernels::linear::{accumulate, project};
 use rlhf_kernels::panel::Panels;
@@ -65,7 +65,7 @@ impl<'m> CpuExecutor<'m> {
                 inputs: [hidden(), hidden()],
                 values: vec![Panels::new(0); values.max().unwrap_or(0)],
                 partial: hidden(),
-                attention: CpuAttention::new(model.kv_cache_shape()),
+                attention: CpuAttention::new(model),
                 states: model.recurrent_states(),
                 mlp: CpuMlp::default(),
             },
@@ -82,13 +82,15 @@ impl<'m> CpuExecutor<'m> {
         Tensor::from_slice(&self.work.mlp.selected).view(self.model.selection_shape(self.work.residual.rows() as i64))
     }
 
-    pub fn kv_cache(&self) -> &KvCache {
-        &self.work.attention.cache
+    /// The capacity of the KV pages in use.
+    pub fn allocated_tokens(&self) -> usize {
+        self.work.attention.layout.allocated_tokens(self.work.attention.cache.table())
     }
 
     /// Gives the empty slot `to` the first `tokens` tokens of `from`; with recurrent states, `from` holds no more.
     pub fn fork(&mut self, from: usize, to: usize, tokens: usize) {
-        self.work.attention.cache.copy(from, to, tokens);
+        let CpuAttention { cache, layout, .. } = &mut self.work.attention;
+        layout.slots(from).zip(layout.slots(to)).for_each(|(from, to)| cache.copy(from, to, tokens));
         if let Some(states) = &mut self.work.states {
             states.begin(to, Some(from));
         }
@@ -96,7 +98,8 @@ impl<'m> CpuExecutor<'m> {
 
     /// Frees the state of a slot.
     pub fn release(&mut self, slot: usize) {
-        self.work.attention.cache.release(slot);
+        let CpuAttention { cache, layout, .. } = &mut self.work.attention;
+        layout.slots(slot).for_each(|slot| cache.release(slot));
         if let Some(states) = &mut self.work.states {
             states.release(slot);
         }
@@ -186,7 +189,7 @@ impl CpuWorkspace {
                 Op::Linear(op) => project(&values[node.inputs[0]], &params.linear(op), out),
                 Op::Attention(op) => {
                     let x = &mut values[node.inputs[0]];
-                    self.attention.forward(op, params, layer, places, x, out);
+                    self.attention.forward(op, params, layer, x, out);
                     op.lse.inspect(|id| values[*id].clone_from(&self.attention.lse));
                 }
                 Op::GatedDelta(op) => {

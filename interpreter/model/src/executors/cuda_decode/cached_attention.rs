@@ -11,9 +11,9 @@ use super::{CudaExecutor, Launched};
 use crate::executors::PrefillChunk;
 use crate::sizes::SIZES;
 
-/// The attention of one prefill pass, for all layers of one shape.
+/// The attention of one prefill pass, for one group of layers.
 pub(super) struct CachedAttention {
-    pub shape: AttentionConfig,
+    shape: AttentionConfig,
     /// The number of queries and of keys of each sequence.
     lengths: Vec<(i64, i64)>,
     /// The keys of all sequences: see [`CudaExecutor::cache_rows`].
@@ -23,7 +23,8 @@ pub(super) struct CachedAttention {
 }
 
 impl CachedAttention {
-    pub fn new(executor: &CudaExecutor, shape: AttentionConfig, chunks: &[PrefillChunk]) -> Self {
+    pub fn new(executor: &CudaExecutor, group: usize, chunks: &[PrefillChunk]) -> Self {
+        let shape = executor.layout.attention[group];
         let (mut lengths, mut keys) = (vec![], vec![]);
         for chunk in chunks {
             let context = chunk.context.iter().map(|prompt| (prompt.slot, prompt.len));
@@ -40,7 +41,7 @@ impl CachedAttention {
         let has_flash = shape.cap.is_none() && flash::serves(device, kind, shape.dim);
         CachedAttention {
             shape,
-            rows: executor.cache_rows(keys),
+            rows: executor.cache_rows(group, keys),
             flash: has_flash.then(|| Sequences::new(&lengths, shape.scale, shape.window, device)),
             lengths,
         }

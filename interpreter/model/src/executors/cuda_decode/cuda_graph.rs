@@ -2,7 +2,7 @@
 
 use std::sync::OnceLock;
 
-use rlhf_checkpoint::layers::{AttentionConfig, INPUT, Op, Output};
+use rlhf_checkpoint::layers::{INPUT, Op, Output};
 use rlhf_kernels::FastPath;
 use rlhf_kernels::attention::TokenSlot;
 use rlhf_kernels::attention::gpu::AttentionPlan;
@@ -43,12 +43,8 @@ pub fn capture_failure() -> Option<&'static str> {
 pub struct CudaGraphStep {
     /// Steps taken since [`CudaGraphStep::begin`], i64 `[1]`. The kernels add it to the rows' positions.
     pub counter: Tensor,
-    /// Slot mapping: where each row writes its key and value.
-    pub(super) writes: SlotMapping,
-    /// Block tables: the KV pages that each row reads, for each shape of attention.
-    reads: Vec<(AttentionConfig, AttentionPlan)>,
-    /// Both tables for libtorch's operators, where those replace a kernel.
-    pub(super) plain: Option<PagedRows>,
+    /// The tables of each group of attention layers.
+    pub(super) tables: Vec<GroupTables>,
     /// Address of each row's recurrent state.
     pub(super) state_rows: StateTable,
     pub(super) buffers: StepBuffers,
@@ -57,6 +53,17 @@ pub struct CudaGraphStep {
     graphs: Option<Vec<(Vec<usize>, CudaGraph, Counts)>>,
     /// Whether the step has run eagerly. cuBLAS and libtorch load kernels on first use, and NCCL connects, which a capture may forbid.
     is_warm: bool,
+}
+
+/// The places of a step's rows in the KV cache, for one group of attention layers.
+#[derive(Debug)]
+pub(super) struct GroupTables {
+    /// Slot mapping: where each row writes its key and value.
+    pub writes: SlotMapping,
+    /// Block table: the KV pages that each row reads.
+    pub reads: AttentionPlan,
+    /// Both tables for libtorch's operators, where those replace a kernel.
+    pub plain: Option<PagedRows>,
 }
 
 /// The activations of a step, which all layers reuse. Flat buffers serve several widths: see [`StepBuffers::view`].
@@ -88,18 +95,20 @@ pub(super) struct StepBuffers {
 
 impl CudaGraphStep {
     /// A step that has no graph yet.
-    pub(super) fn new(model: &Model, rows: usize) -> Result<CudaGraphStep> {
-        let (cache, device) = (model.kv_cache_shape(), model.device());
-        let reads = |shape| {
-            let plan = AttentionPlan::idle(cache, &kernel_scores(&shape), rows, device);
-            Ok((shape, kernel_fault(plan)?))
+    pub(super) fn new(executor: &CudaExecutor, rows: usize) -> Result<CudaGraphStep> {
+        let CudaExecutor { model, layout, .. } = executor;
+        let device = model.device();
+        let tables = |shape| {
+            Ok(GroupTables {
+                writes: SlotMapping::idle(layout.shape, rows, device)?,
+                reads: AttentionPlan::idle(layout.shape, &kernel_scores(shape), rows, device)?,
+                plain: None,
+            })
         };
         let is_captured = FastPath::CudaGraph.is_enabled() && CAPTURED.iter().all(|p| p.is_enabled());
         Ok(CudaGraphStep {
             counter: Tensor::zeros([1], (Kind::Int64, device)),
-            writes: kernel_fault(SlotMapping::idle(cache, rows, device))?,
-            reads: model.attention_shapes().into_iter().map(reads).collect::<Result<_>>()?,
-            plain: None,
+            tables: kernel_fault(layout.attention.iter().map(tables).collect())?,
             state_rows: StateTable::idle(rows, device),
             buffers: StepBuffers::new(model, rows as i64),
             graphs: (is_captured && model.has_cuda_graph()).then(Vec::new),
@@ -119,18 +128,19 @@ impl CudaGraphStep {
     /// Assigns sequences to the first rows for the next `steps` steps, by refilling the tables in place.
     pub fn begin(&mut self, executor: &CudaExecutor, places: &[TokenSlot], steps: usize) -> Result<()> {
         let _ = self.counter.zero_();
-        kernel_fault(self.writes.refill(executor.slots, places, steps))?;
-        if !(FastPath::KvStore.is_enabled() && FastPath::DecodeAttention.is_enabled()) {
-            self.plain = Some(PagedRows::new(executor.slots, places, steps, self.counter.device()));
-        }
         let mut fits = true;
-        for (_, reads) in &mut self.reads {
-            fits &= kernel_fault(reads.refill(executor.slots, places, steps))?;
+        for (group, tables) in self.tables.iter_mut().enumerate() {
+            let places = &executor.layout.places(places, group);
+            kernel_fault(tables.writes.refill(executor.slots, places, steps))?;
+            fits &= kernel_fault(tables.reads.refill(executor.slots, places, steps))?;
+            if !(FastPath::KvStore.is_enabled() && FastPath::DecodeAttention.is_enabled()) {
+                tables.plain = Some(PagedRows::new(executor.slots, places, steps, self.counter.device()));
+            }
         }
         if !fits {
             // The tables have moved, so the graphs hold stale addresses.
             self.graphs.iter_mut().for_each(Vec::clear);
-            let scratches = self.reads.iter().map(|(_, reads)| reads.scratch());
+            let scratches = self.tables.iter().map(|tables| tables.reads.scratch());
             let scratch = scratches.max().unwrap_or(0);
             self.buffers.scratch = Tensor::empty([scratch as i64], (Kind::Float, self.counter.device()));
         }
@@ -148,7 +158,7 @@ impl CudaGraphStep {
             self.is_warm = true;
             return work(self);
         };
-        let grid: Vec<usize> = self.reads.iter().map(|(_, reads)| reads.blocks()).collect();
+        let grid: Vec<usize> = self.tables.iter().map(|tables| tables.reads.blocks()).collect();
         if let Some((_, graph, traffic)) = graphs.iter().find(|(captured, ..)| *captured == grid) {
             counts::add(|counts| *counts += *traffic);
             return kernel_fault(graph.launch());
@@ -173,11 +183,6 @@ impl CudaGraphStep {
         kernel_fault(graph.launch())?;
         self.graphs.get_or_insert_default().push((grid, graph, traffic));
         Ok(())
-    }
-
-    pub(super) fn reads(&self, shape: &AttentionConfig) -> &AttentionPlan {
-        let found = self.reads.iter().find(|(own, _)| own == shape);
-        &found.expect("every shape of attention has a block table").1
     }
 }
 

@@ -8,8 +8,9 @@ use rlhf_kernels::attention::gpu::KvTensors;
 use rlhf_kernels::rotary::Rotary;
 use tch::Tensor;
 
-use super::{CudaGraphStep, kernel_fault};
+use super::{CudaExecutor, CudaGraphStep, kernel_fault};
 use crate::Model;
+use crate::executors::cache_layout::CacheLayout;
 use crate::fault::Result;
 use crate::ops::rope::decoding_tables;
 use crate::parallel::vote;
@@ -36,7 +37,7 @@ pub(crate) struct GraphSteps(Vec<CudaGraphStep>);
 
 impl GraphCache {
     /// The cache of the model's last call if it is still valid on all tensor-parallel ranks, for sequences of at most `positions` tokens.
-    pub fn take(model: &Model, positions: usize) -> Result<GraphCache> {
+    pub fn take(model: &Model, layout: &CacheLayout, positions: usize) -> Result<GraphCache> {
         let config = &model.config;
         let device = model.device();
         let weights = model.flat.data_ptr() as usize;
@@ -52,12 +53,12 @@ impl GraphCache {
             (table, rope.dim())
         };
         let rope = decoding_tables(config, positions);
-        let layers = model.kv_cache_shape().layers;
+
         Ok(GraphCache {
             weights,
             positions,
             rope: rope.iter().map(on_device).collect(),
-            kv_cache: kernel_fault(KvTensors::new(layers, model.flat.kind(), device))?,
+            kv_cache: kernel_fault(KvTensors::new(layout.shape.layers, model.flat.kind(), device))?,
             steps: GraphSteps::default(),
         })
     }
@@ -72,10 +73,10 @@ impl GraphCache {
 
 impl GraphSteps {
     /// The step of this batch size.
-    pub fn of(&mut self, rows: usize, model: &Model) -> Result<&mut CudaGraphStep> {
+    pub fn of(&mut self, rows: usize, executor: &CudaExecutor) -> Result<&mut CudaGraphStep> {
         let step = match self.0.iter().position(|step| step.rows() == rows) {
             Some(known) => self.0.remove(known),
-            None => CudaGraphStep::new(model, rows)?,
+            None => CudaGraphStep::new(executor, rows)?,
         };
         if self.0.len() == MOST {
             self.0.remove(0);

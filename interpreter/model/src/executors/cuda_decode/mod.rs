@@ -22,6 +22,7 @@ use rlhf_kernels::rotary::gpu::{QkNormWeights, QkvInput, QkvOutput, RopeTable};
 use rlhf_kernels::{FastPath, Variant};
 use tch::Tensor;
 
+use super::cache_layout::{CacheLayer, CacheLayout};
 use super::{StateLayers, delta_weights, tensors};
 use crate::Model;
 use crate::fault::{Fault, Result};
@@ -44,6 +45,7 @@ pub struct CudaExecutor<'m> {
     pub rope: &'m [(Tensor, usize)],
     pub kv_cache: &'m KvTensors,
     pub slots: &'m PagedLayout,
+    pub layout: &'m CacheLayout,
     pub states: Option<&'m States>,
 }
 
@@ -254,7 +256,7 @@ impl CudaExecutor<'_> {
         Ok(())
     }
 
-    /// Paged attention in layer `layer` of the KV cache. One kernel applies per-head QK norm and RoPE and writes the cache.
+    /// Paged attention of op number `layer`. One kernel applies per-head QK norm and RoPE and writes the cache.
     fn attention(
         &self,
         op: &AttentionOp,
@@ -299,10 +301,12 @@ impl CudaExecutor<'_> {
         let angles = op.rope.map(|index| &self.rope[index]);
         let angles = angles.map(|(table, dim)| Span::of(table).map(|table| RopeTable { table, dim: *dim }));
         let from = QkvInput { qkv: Span::of(&qkv)?, norms, angles: angles.transpose()? };
-        let cache = self.kv_cache.tensors(layer);
+        let CacheLayer { group, index } = self.layout.layers[layer];
+        let tables = &step.tables[group];
+        let cache = self.kv_cache.tensors(index);
         let counter = Span::of(&step.counter)?;
-        let layer = self.kv_cache.layer(layer);
-        let plain = |path: FastPath| step.plain.as_ref().filter(|_| !path.is_enabled());
+        let layer = self.kv_cache.layer(index);
+        let plain = |path: FastPath| tables.plain.as_ref().filter(|_| !path.is_enabled());
         if let Some(rows) = plain(FastPath::KvStore) {
             let per_head = op.qk_norm.as_ref().filter(|_| norms.is_some());
             let per_head = per_head.map(|both| both.each_ref().map(|n| (&n.rule, params[n.weight].tensor())));
@@ -310,14 +314,14 @@ impl CudaExecutor<'_> {
             rows.store(&step.counter, &qkv, per_head, rope, cache, &queries)?;
         } else {
             let queries = Out::of(&mut queries)?;
-            step.writes.store(&self.gpu, counter, &from, QkvOutput { queries, layer })?;
+            tables.writes.store(&self.gpu, counter, &from, QkvOutput { queries, layer })?;
         }
         let mut lse = op.lse.map(|_| buffers.lse.shallow_clone());
         if let Some(rows) = plain(FastPath::DecodeAttention) {
             let scores = kernel_scores(shape);
             rows.attend(&step.counter, &scores, cache, &queries, (out, lse.as_ref()));
         } else {
-            let reads = step.reads(shape);
+            let reads = &tables.reads;
             let mut scratch = buffers.scratch.narrow(0, 0, reads.scratch() as i64);
             let to = (Out::of(out)?, lse.as_mut().map(Out::of).transpose()?);
             let scratch = Out::of(&mut scratch)?;

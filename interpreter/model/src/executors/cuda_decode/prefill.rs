@@ -7,20 +7,21 @@ use tch::{Kind, Tensor};
 use super::cached_attention::CachedAttention;
 use super::{CudaExecutor, Launched, kernel_fault};
 use crate::batch::TokenBatch;
+use crate::executors::cache_layout::CacheLayer;
 use crate::executors::train::{Observers, TrainExecutor};
 use crate::executors::{PrefillChunk, StateLayers, delta_weights};
 use crate::fault::Result;
 use crate::ops::linear::Weight;
 use crate::{Packed, PrefixSharing};
 
-/// The rows of the KV cache that a pass reads and writes: see [`CudaExecutor::cache_rows`].
+/// The rows of the KV cache that a group of layers reads and writes in a pass: see [`CudaExecutor::cache_rows`].
 struct CacheAccess {
     /// The rows that the chunks copy from their sources, and those that they copy them to.
     copied: Option<[Tensor; 2]>,
     /// The rows of the chunks' tokens.
     written: Tensor,
-    /// One plan for each shape of attention; none if all chunks begin their sequences, which then attend as in training.
-    attention: Vec<CachedAttention>,
+    /// None if all chunks begin their sequences, which then attend as in training.
+    attention: Option<CachedAttention>,
 }
 
 impl CudaExecutor<'_> {
@@ -34,7 +35,8 @@ impl CudaExecutor<'_> {
             positions: positions.map(|position| position as i64).collect(),
             ..Packed::whole(&rows, PrefixSharing::Prompts).on(model.device())
         };
-        let (executor, access) = (TrainExecutor::new(model, &packed), self.cache_access(chunks));
+        let executor = TrainExecutor::new(model, &packed);
+        let access = Vec::from_iter((0..self.layout.attention.len()).map(|group| self.cache_access(chunks, group)));
         let slots = chunks.iter().map(|chunk| chunk.slot);
         let states = kernel_fault(self.states.map(|all| all.of_slots(slots)).transpose())?;
         let (mut numbering, mut launched) = (StateLayers::default(), Ok(()));
@@ -63,16 +65,18 @@ impl CudaExecutor<'_> {
     }
 
     /// For each KV head of these tokens, given as a slot and an index in it, its row in a layer's cache viewed as `[…, dim]`.
-    pub(super) fn cache_rows(&self, tokens: impl IntoIterator<Item = (usize, usize)>) -> Tensor {
-        let (shape, device) = (self.model.kv_cache_shape(), self.model.device());
-        let row = |(slot, index)| (self.slots.element(slot, 0, index) / shape.dim) as i64;
+    pub(super) fn cache_rows(&self, group: usize, tokens: impl IntoIterator<Item = (usize, usize)>) -> Tensor {
+        let shape = self.layout.shape;
+        let device = self.model.device();
+        let row =
+            |(slot, index)| (self.slots.element(self.layout.slots(slot).start + group, 0, index) / shape.dim) as i64;
         let first: Vec<i64> = tokens.into_iter().map(row).collect();
         let heads = Tensor::arange(shape.kv_heads as i64, (Kind::Int64, device));
         let first = Tensor::from_slice(&first).to_device(device).unsqueeze(1);
         (first + heads * self.slots.pages.size() as i64).view(-1)
     }
 
-    fn cache_access(&self, chunks: &[PrefillChunk]) -> CacheAccess {
+    fn cache_access(&self, chunks: &[PrefillChunk], group: usize) -> CacheAccess {
         let (mut from, mut to, mut written) = (vec![], vec![], vec![]);
         for chunk in chunks {
             if let Some(source) = chunk.source {
@@ -82,11 +86,11 @@ impl CudaExecutor<'_> {
             written.extend((chunk.start..chunk.end()).map(|index| (chunk.slot, index)));
         }
         let continues = chunks.iter().any(|chunk| chunk.positions().start > 0);
-        let shapes = self.model.attention_shapes().into_iter();
+
         CacheAccess {
-            copied: (!from.is_empty()).then(|| [from, to].map(|tokens| self.cache_rows(tokens))),
-            written: self.cache_rows(written),
-            attention: shapes.filter(|_| continues).map(|shape| CachedAttention::new(self, shape, chunks)).collect(),
+            copied: (!from.is_empty()).then(|| [from, to].map(|tokens| self.cache_rows(group, tokens))),
+            written: self.cache_rows(group, written),
+            attention: continues.then(|| CachedAttention::new(self, group, chunks)),
         }
     }
 
@@ -96,9 +100,12 @@ impl CudaExecutor<'_> {
         op: &AttentionOp,
         layer: usize,
         qkv: &Tensor,
-        access: &CacheAccess,
+        access: &[CacheAccess],
     ) -> Launched<Option<(Tensor, Option<Tensor>)>> {
-        let (shape, caches) = (&op.shape, self.kv_cache.tensors(layer));
+        let CacheLayer { group, index } = self.layout.layers[layer];
+        let access = &access[group];
+        let caches = self.kv_cache.tensors(index);
+        let shape = &op.shape;
         let [dim, queries, keys] = [shape.dim, shape.queries(), shape.keys()].map(|n| n as i64);
         for (cache, first) in caches.iter().zip([queries, queries + keys]) {
             let mut cache = cache.view([-1, dim]);
@@ -109,7 +116,6 @@ impl CudaExecutor<'_> {
             let rows = qkv.narrow(1, first, keys).reshape([-1, dim]);
             let _ = cache.index_copy_(0, &access.written, &rows);
         }
-        let plan = access.attention.iter().find(|plan| plan.shape == *shape);
-        plan.map(|plan| plan.forward(op, qkv, caches)).transpose()
+        access.attention.as_ref().map(|plan| plan.forward(op, qkv, caches)).transpose()
     }
 }

@@ -1,7 +1,9 @@
 //! A bounded KV cache: it is never exceeded, and no token depends on it.
 
 use rlhf_kernels::attention::PAGE;
+use rlhf_runtime::batch::TokenBatch;
 use rlhf_runtime::generate::GenerationProgress;
+use tch::Tensor;
 
 use super::*;
 
@@ -72,5 +74,29 @@ fn recurrent_states_stay_within_their_limit() -> Outcome {
     let (bounded, seen) = sample(&model, 25, five)?;
     assert_eq!(bounded, sample(&model, 25, CacheSize::UNLIMITED)?.0);
     assert_eq!(seen.cached.sequences, 5);
+    Ok(())
+}
+
+#[test]
+fn a_sliding_window_releases_its_pages_and_scoring_agrees() -> Outcome {
+    const TOKENS: usize = 20 * PAGE;
+    for name in ["mistral-window", "gemma3"] {
+        let mut model = load(name, Dtype::F32)?;
+        model.config.positions = 2 * TOKENS;
+        let prompts = prompts(&[&[5, 9, 31]]);
+        let sampling = Sampling { max_tokens: TOKENS, ignore_eos: true, ..Sampling::default() };
+        let request = GenerationRequest::new(&prompts, &[0], 2, &sampling, KEY);
+        let ending = TokenizerInfo { eos: &[], padding_ids: &[], decode: &letters };
+        let mut peak = 0;
+        let Generated { responses, logp, .. } = generate(&model, ending, &request, &mut |now| {
+            peak = now.cached.capacity.max(peak);
+            assert_eq!(now.recomputed, 0);
+            true
+        })?;
+        let kept: usize = model.config.windows.iter().map(|window| window.map_or(TOKENS, |_| 2 * PAGE)).sum();
+        assert_eq!(peak, PAGE + (2 * kept).div_ceil(model.config.layers), "{name}");
+        let rows = TokenBatch { group: 2, responses, ..TokenBatch::unanswered(prompts) };
+        assert!(model.score(&rows, 1.0, false).logp.allclose(&Tensor::from_slice(&logp), 0.0, 1e-3, false), "{name}");
+    }
     Ok(())
 }
