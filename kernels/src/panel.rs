@@ -180,6 +180,15 @@ impl Panels {
         }
     }
 
+    /// Copies some features of `other`, which has as many rows, to the features from `first` on.
+    pub fn copy_features(&mut self, first: usize, other: &Panels, features: impl Iterator<Item = usize> + Clone) {
+        for p in 0..self.panels() {
+            for (to, from) in self.panel_mut(p)[first..].iter_mut().zip(features.clone()) {
+                *to = other.panel(p)[from];
+            }
+        }
+    }
+
     /// The given rows, in the given order.
     pub fn gather(&self, rows: &[usize]) -> Panels {
         let mut chosen = Panels::new(self.features);

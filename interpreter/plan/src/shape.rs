@@ -81,6 +81,8 @@ pub struct PassShape {
     pub windowed_layers: u64,
     /// Positions of that window.
     pub window: u64,
+    /// Elements that the KV cache of an MLA layer holds per token.
+    pub latent: Option<u64>,
 }
 
 /// Sizes of token mixers that head counts do not determine: gated DeltaNet, MLA, or QK norms over all heads.
@@ -122,6 +124,7 @@ struct LayerTotals {
     /// Most shards of any mixer that is more than a projection and attention.
     parts: Option<u64>,
     has_bare_linears: bool,
+    latent: Option<u64>,
 }
 
 impl LayerTotals {
@@ -135,6 +138,7 @@ impl LayerTotals {
 
     fn add(&mut self, layer: &Layer, count: u64, heads: usize) {
         let add = |sum: &mut u64, each: u64| *sum = sum.saturating_add(each.saturating_mul(count));
+        self.latent = self.latent.or(layer.latent_width().map(|width| width as u64));
         let [mixer, mlp] = &layer.blocks;
         let norms = [mixer.norm, mixer.post_norm, mlp.norm, mlp.post_norm];
         let is_of = |norm: &NormOp, id| norm.weight == id || norm.bias == Some(id);
@@ -248,6 +252,7 @@ impl ModelShape {
                 qk_norm_inputs: per_layer(totals.qk_norm_inputs),
                 branch_norms: per_layer(totals.post_norms),
                 fused_delta: totals.fused_delta,
+                latent: totals.latent,
                 windowed_layers: totals.attention_layers.min(config.windows.iter().flatten().count() as u64),
                 window: config.windows.iter().flatten().max().map_or(0, |window| *window as u64),
             },

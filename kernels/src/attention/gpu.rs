@@ -12,6 +12,8 @@ const THREADS: u32 = 128;
 /// Largest page size, in positions. A thread block reads one page as a split: enough that its output is small beside its input,
 /// few enough to fill a GPU.
 pub const LARGEST_PAGE: usize = 256;
+/// Largest head size: that of DeepSeek's latents with their RoPE key.
+pub const LARGEST_HEAD: usize = 576;
 /// Fields of `struct Split` in the kernel.
 const SPLIT_FIELDS: usize = 10;
 /// Fields of `struct Row` in the kernel.
@@ -25,9 +27,11 @@ const JOINED: usize = 4;
 
 const NARROW: Kernel = sources::ATTENTION.kernel("attention_narrow", THREADS);
 const WIDE: Kernel = sources::ATTENTION.kernel("attention_wide", THREADS);
+const WIDEST: Kernel = sources::ATTENTION.kernel("attention_widest", THREADS);
 const MMA_64: Kernel = sources::ATTENTION.kernel("attention_mma_64", 32);
 const MMA_128: Kernel = sources::ATTENTION.kernel("attention_mma_128", 32);
 const MMA_256: Kernel = sources::ATTENTION.kernel("attention_mma_256", 32);
+const MMA_LATENT: Kernel = sources::ATTENTION.kernel("attention_mma_latent", 96);
 const JOIN: Kernel = sources::ATTENTION.kernel("attention_join", THREADS);
 
 /// The fastest units of a GPU for attention's matrix products.
@@ -55,7 +59,17 @@ pub struct KvTensors {
     table: IndexTable,
     count: usize,
     kind: Kind,
+    contents: CacheContents,
     tensors: Vec<[Tensor; 2]>,
+}
+
+/// The vectors that a KV cache holds per token and KV head.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum CacheContents {
+    /// A key and a value.
+    KeysAndValues,
+    /// One vector that is both, so a layer's two tensors share their memory. Writes of values are dropped.
+    Latents,
 }
 
 /// One layer of [`KvTensors`].
@@ -129,10 +143,10 @@ struct AttendArguments {
 }
 
 impl PagedLayout {
-    /// Reserves `capacities[i]` positions in slot `i`, in pages of `page`. The head size is a multiple of 4, at most 256.
+    /// Reserves `capacities[i]` positions in slot `i`, in pages of `page`. The head size is a multiple of 4, at most [`LARGEST_HEAD`].
     pub fn new(shape: AttentionShape, page: usize, capacities: &[usize]) -> Result<Self, String> {
         let whole = shape.dim.is_multiple_of(4) && shape.heads.is_multiple_of(shape.kv_heads);
-        if shape.dim > 256 || !whole {
+        if shape.dim > LARGEST_HEAD || !whole {
             return Err(format!("attention on a GPU does not support {shape:?}"));
         }
         let mut pages = PageTable::new(page);
@@ -178,8 +192,8 @@ impl PagedLayout {
 
 impl KvTensors {
     /// A cache of `count` layers in `kind`, one of [`Real`], without tensors yet.
-    pub fn new(count: usize, kind: Kind, device: Device) -> Result<Self, String> {
-        Ok(KvTensors { table: IndexTable::new(&vec![0; 2 * count], device)?, count, kind, tensors: vec![] })
+    pub fn new(count: usize, contents: CacheContents, kind: Kind, device: Device) -> Result<Self, String> {
+        Ok(KvTensors { table: IndexTable::new(&vec![0; 2 * count], device)?, count, kind, contents, tensors: vec![] })
     }
 
     /// Replaces the key and value tensors of all layers. An empty list frees their memory, and no kernel that reads the cache
@@ -211,10 +225,17 @@ impl KvTensors {
         let mut tensors = std::mem::take(&mut self.tensors);
         let empty = |len: usize| Tensor::empty([len as i64], (self.kind, device));
         tensors.resize_with(self.count, || [empty(0), empty(0)]);
-        for tensor in tensors.iter_mut().flatten() {
+        let grown = |tensor: &Tensor| {
             let larger = empty(len);
             larger.narrow(0, 0, tensor.numel() as i64).copy_(tensor);
-            *tensor = larger;
+            larger
+        };
+        for [keys, values] in &mut tensors {
+            *keys = grown(keys);
+            *values = match self.contents {
+                CacheContents::KeysAndValues => grown(values),
+                CacheContents::Latents => keys.shallow_clone(),
+            };
         }
         self.hold(tensors)
     }
@@ -395,9 +416,11 @@ impl AttentionPlan {
         let (kernel, queries_per_block) = match (on_tensor_cores, dim) {
             (true, ..=64) => (&MMA_64, SPLIT_QUERIES),
             (true, 65..=128) => (&MMA_128, SPLIT_QUERIES),
-            (true, _) => (&MMA_256, SPLIT_QUERIES),
+            (true, 129..=256) => (&MMA_256, SPLIT_QUERIES),
+            (true, _) if layer.all.contents == CacheContents::Latents => (&MMA_LATENT, SPLIT_QUERIES),
             (false, ..=128) => (&NARROW, SPLIT_QUERIES),
-            (false, _) => (&WIDE, SPLIT_QUERIES / 2),
+            (false, 129..=256) => (&WIDE, SPLIT_QUERIES / 2),
+            _ => (&WIDEST, SPLIT_QUERIES / 4),
         };
         let blocks = [self.blocks(), kv_heads, SPLIT_QUERIES / queries_per_block];
         let joins = [self.rows, heads.div_ceil(JOINED), 1];

@@ -3,7 +3,7 @@
 use proptest::prelude::*;
 use tch::{Device, Kind, Tensor};
 
-use super::gpu::{AttentionPlan, Cores, KvTensors, PagedLayout};
+use super::gpu::{AttentionPlan, CacheContents, Cores, KvTensors, PagedLayout};
 use super::*;
 use crate::cuda::host::Host;
 use crate::cuda::{Out, Span};
@@ -21,6 +21,11 @@ struct Filled {
     places: Vec<TokenSlot>,
     /// `[places, heads · dim]`
     queries: Vec<f32>,
+}
+
+/// A single wide KV head holds latents.
+fn contents(shape: AttentionShape) -> CacheContents {
+    if shape.kv_heads == 1 && shape.dim > 256 { CacheContents::Latents } else { CacheContents::KeysAndValues }
 }
 
 fn fill(shape: AttentionShape, groups: &Groups) -> Result<Filled, String> {
@@ -42,7 +47,8 @@ fn fill(shape: AttentionShape, groups: &Groups) -> Result<Filled, String> {
         numbers.to_kind(Kind::BFloat16).to_kind(Kind::Float)
     };
     let list = |t: &Tensor| Vec::<f32>::try_from(t).map_err(|e| e.to_string());
-    let (keys, values) = (numbers(slots.len()), numbers(slots.len()));
+    let keys = numbers(slots.len());
+    let values = if contents(shape) == CacheContents::Latents { keys.copy() } else { numbers(slots.len()) };
     let (all_keys, all_values) = (list(&keys)?, list(&values)?);
     let AttentionShape { heads, kv_heads, dim, .. } = shape;
     let queries = list(&numbers(places.len() * heads * dim))?;
@@ -86,7 +92,7 @@ fn by_kernel(
     let mut lse = Tensor::zeros([(places.len() * filled.slots.shape().heads) as i64], tch::kind::FLOAT_CPU);
     // Stale scratch is NaN.
     let mut scratch = Tensor::full([reads.scratch() as i64], f64::NAN, (Kind::Float, Device::Cpu));
-    let mut layers = KvTensors::new(1, kind, Device::Cpu)?;
+    let mut layers = KvTensors::new(1, contents(filled.slots.shape()), kind, Device::Cpu)?;
     layers.hold(vec![[keys, values]])?;
     let (scratch, queries) = (Out::of(&mut scratch)?, Span::of(&queries)?);
     reads.attend(
@@ -171,6 +177,15 @@ fn tensor_cores_attend_at_every_head_size() -> Result<(), String> {
 }
 
 #[test]
+fn latents_and_other_wide_heads_are_attended_to_on_both_kinds_of_cores() -> Result<(), String> {
+    for (heads, kv_heads, dim) in [(20, 1, 576), (3, 1, 288), (2, 2, 264)] {
+        let filled = fill(AttentionShape { layers: 1, heads, kv_heads, dim }, &vec![(70, vec![3, 50])])?;
+        compare(&filled, &ScoreConfig::plain(dim), 2, &[(Kind::BFloat16, Cores::Tensor), (Kind::Float, Cores::Cuda)])?;
+    }
+    Ok(())
+}
+
+#[test]
 fn a_key_that_is_nan_spoils_its_own_row_alone() -> Result<(), String> {
     let shape = AttentionShape { layers: 1, heads: 1, kv_heads: 1, dim: 16 };
     let filled = fill(shape, &vec![(70, vec![1, 1])])?;
@@ -212,7 +227,7 @@ fn beyond_the_last_step_nothing_is_written() -> Result<(), String> {
     let reads = AttentionPlan::new(&slots, &[place], &ScoreConfig::plain(8), 3, Device::Cpu)?;
     let numbers = |len: usize| Tensor::ones([len as i64], (Kind::Float, Device::Cpu));
     let queries = numbers(16);
-    let mut layers = KvTensors::new(1, Kind::Float, Device::Cpu)?;
+    let mut layers = KvTensors::new(1, CacheContents::KeysAndValues, Kind::Float, Device::Cpu)?;
     layers.hold(vec![[(); 2].map(|()| numbers(slots.len()))])?;
     for (done, written) in [(-1i64, false), (0, true), (2, true), (3, false)] {
         let (mut scratch, mut out) = (numbers(reads.scratch()), numbers(16) * 7.0);

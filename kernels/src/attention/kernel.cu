@@ -63,9 +63,9 @@ template <int EACH> struct alignas(4 * EACH) PerQuery {
 };
 
 // Online softmax over one split on CUDA cores, in any dtype. Each warp takes up to EACH queries, of head size at most DIM; the
-// blocks along z divide the queries.
-template <int EACH, int DIM> DEVICE void attend(const Attend &a) {
-    __shared__ float tile[WARP * (DIM + 1)];
+// blocks along z divide the queries. Shared memory holds POSITIONS keys or values at a time.
+template <int EACH, int DIM, int POSITIONS = WARP> DEVICE void attend(const Attend &a) {
+    __shared__ float tile[POSITIONS * (DIM + 1)];
     // Indexed by element and by position: a thread reads the values of all its queries in one load.
     __shared__ PerQuery<EACH> queries[WARPS][DIM];
     __shared__ PerQuery<EACH> weights[WARPS][WARP];
@@ -106,8 +106,8 @@ template <int EACH, int DIM> DEVICE void attend(const Attend &a) {
     }
 
     const i64 start = split.start + kv_head * split.head;
-    for (i64 first = masked; first < len; first += WARP) {
-        const int positions = int(min_of(i64(WARP), len - first));
+    for (i64 first = masked; first < len; first += POSITIONS) {
+        const int positions = int(min_of(i64(POSITIONS), len - first));
         // The values of the last round have been read.
         __syncthreads();
         load(tile, a.cached.keys().from(start + first * dim), positions, dim);
@@ -158,8 +158,8 @@ template <int EACH, int DIM> DEVICE void attend(const Attend &a) {
     }
 }
 
-// Positions of a tile, and tiles in shared memory: one is multiplied while the others are copied.
-constexpr int TILE = 16, STAGES = 3;
+// Positions of a tile.
+constexpr int TILE = 16;
 constexpr float LOG2_E = 1.44269504f;
 
 struct alignas(8) Two { float x[2]; };
@@ -171,11 +171,12 @@ template <int DIM> struct alignas(128) Tile {
 
     DEVICE u16 *at(u32 position, u32 line, u32 chunk) { return lines[line][position][chunk ^ position % 8]; }
 
-    // Starts to copy `[positions, dim]`. The rest becomes zeros: unwritten positions may hold NaN, which a weight of 0 would keep.
-    DEVICE void copy(const u16 *from, int positions, int dim) {
+    // Starts to copy `width` columns of `[positions, dim]`. The rest becomes zeros: unwritten positions may hold NaN, which a
+    // weight of 0 would keep.
+    DEVICE void copy(const u16 *from, int positions, int dim, int width) {
         const int chunk = threadIdx.x % 8;
         UNROLL for (int i = 0; i < TILE; i += 4) {
-            const int position = threadIdx.x / 8 + i, left = position < positions ? dim - 8 * chunk : 0;
+            const int position = threadIdx.x % WARP / 8 + i, left = position < positions ? width - 8 * chunk : 0;
             const u16 *own = from + u32(position * dim + 8 * chunk);
             UNROLL for (int line = 0; line < DIM / 64; line++) copy_async(at(position, line, chunk), own + 64 * line, 64 * line < left);
         }
@@ -188,13 +189,35 @@ template <class Combine> DEVICE float quad_reduce(float x, Combine combine) {
     return combine(x, __shfl_xor_sync(WHOLE_WARP, x, 2));
 }
 
+// Sums the scores of all warps of a block, in one order. Tiles alternate between two buffers, so one barrier suffices.
+template <int SLICES> DEVICE void sum_over_warps(Accumulator (&scores)[2], int buffer) {
+    __shared__ float partial[2][SLICES][8][WARP];
+    const int lane = threadIdx.x % WARP;
+    UNROLL for (int n = 0; n < 8; n++) partial[buffer][threadIdx.x / WARP][n][lane] = scores[n / 4].x[n % 4];
+    __syncthreads();
+    UNROLL for (int n = 0; n < 8; n++) {
+        float sum = 0;
+        UNROLL for (int slice = 0; slice < SLICES; slice++) sum += partial[buffer][slice][n][lane];
+        scores[n / 4].x[n % 4] = sum;
+    }
+}
+
 // Online softmax over one split on tensor cores, in bf16, for head sizes up to DIM that are multiples of 8. The block is one warp
 // and the queries are the rows of its products, so no warp idles however few they are, and none waits for another. A lane holds
 // queries `lane / 4` and `lane / 4 + 8`.
-template <int DIM> DEVICE void attend_on_tensor_cores(const Attend &a) {
-    __shared__ Tile<DIM> keys[STAGES], values[STAGES];
+//
+// Latents, which are both keys and values, are too wide for one warp's registers. Each of SLICES warps then takes DIM columns.
+template <int DIM, int SLICES = 1> DEVICE void attend_on_tensor_cores(const Attend &a) {
+    constexpr bool IS_LATENT = SLICES > 1;
+    // One tile is multiplied while the others are copied.
+    constexpr int STAGES = IS_LATENT ? 2 : 3;
+    __shared__ Tile<DIM> tiles[IS_LATENT ? SLICES : 2][STAGES];
+    const int slice = IS_LATENT ? threadIdx.x / WARP : 0;
+    const int width = int(a.dim) - slice * DIM;
+    Tile<DIM> *keys = tiles[slice];
+    Tile<DIM> *values = tiles[IS_LATENT ? slice : 1];
     const Split split = a.splits[blockIdx.x];
-    const i64 step = *a.step.done, start = split.start + blockIdx.y * split.head;
+    const i64 step = *a.step.done, start = split.start + blockIdx.y * split.head + slice * DIM;
     const u16 *cached_keys = static_cast<const u16 *>(a.cached.keys().start) + start;
     const u16 *cached_values = static_cast<const u16 *>(a.cached.values().start) + start;
     if (!a.step.is_active() || split.queries == 0) return;
@@ -209,8 +232,8 @@ template <int DIM> DEVICE void attend_on_tensor_cores(const Attend &a) {
     // Past the end it commits an empty group, so that the number of pending groups says which tile has arrived.
     const auto prefetch = [&](int first, int stage) {
         if (first < len) {
-            keys[stage].copy(cached_keys + first * dim, len - first, dim);
-            values[stage].copy(cached_values + first * dim, len - first, dim);
+            keys[stage].copy(cached_keys + first * dim, len - first, dim, width);
+            if (!IS_LATENT) values[stage].copy(cached_values + first * dim, len - first, dim, width);
         }
         commit_copies();
     };
@@ -224,8 +247,8 @@ template <int DIM> DEVICE void attend_on_tensor_cores(const Attend &a) {
         const u32 query = u32(split.skipped) + min_of(lane / 4 + 8 * i, int(split.queries) - 1);
         const i64 row = split.row + query / u32(a.group_size), heads = a.kv_heads * a.group_size;
         const i64 head = blockIdx.y * a.group_size + query % u32(a.group_size);
-        const u32 *pairs = static_cast<const u32 *>(a.queries.start) + ((row * heads + head) * dim + column) / 2;
-        UNROLL for (int j = 0; j < DIM / 8; j++) queries[j / 2].x[j % 2 * 2 + i] = 8 * j < dim ? pairs[4 * j] : 0;
+        const u32 *pairs = static_cast<const u32 *>(a.queries.start) + ((row * heads + head) * dim + slice * DIM + column) / 2;
+        UNROLL for (int j = 0; j < DIM / 8; j++) queries[j / 2].x[j % 2 * 2 + i] = 8 * j < width ? pairs[4 * j] : 0;
         parts[i] = a.part(a.rows[row].parts + split.part, head);
         visible[i] = first_visible(a.rows[row].window_start);
     }
@@ -245,6 +268,7 @@ template <int DIM> DEVICE void attend_on_tensor_cores(const Attend &a) {
             mma(scores[0], queries[j], {k.x[0], k.x[1]});
             mma(scores[1], queries[j], {k.x[2], k.x[3]});
         }
+        if (IS_LATENT) sum_over_warps<SLICES>(scores, stage);
         float x[2][4];
         UNROLL for (int n = 0; n < 8; n++) x[n / 4][n % 4] = scores[n % 4 / 2].x[n / 4 * 2 + n % 2] * a.scale;
         if (a.cap < INFINITY) {
@@ -282,11 +306,11 @@ template <int DIM> DEVICE void attend_on_tensor_cores(const Attend &a) {
     UNROLL for (int i = 0; i < 2; i++) {
         const float all = quad_reduce(sum[i], Sum());
         if (lane / 4 + 8 * i >= split.queries) continue;
-        Two *to = reinterpret_cast<Two *>(parts[i] + column);
+        Two *to = reinterpret_cast<Two *>(parts[i] + slice * DIM + column);
         UNROLL for (int j = 0; j < DIM / 8; j++) {
-            if (8 * j < dim) to[4 * j] = {{result[j].x[2 * i], result[j].x[2 * i + 1]}};
+            if (8 * j < width) to[4 * j] = {{result[j].x[2 * i], result[j].x[2 * i + 1]}};
         }
-        if (column == 0) *reinterpret_cast<Four *>(parts[i] + dim) = {{all, top[i]}};
+        if (column == 0 && slice == 0) *reinterpret_cast<Four *>(parts[i] + dim) = {{all, top[i]}};
     }
 }
 
@@ -299,11 +323,15 @@ KERNEL(attention_narrow, attention::THREADS, attention::Attend, 6) { attention::
 
 KERNEL(attention_wide, attention::THREADS, attention::Attend) { attention::attend<2, 256>(a); }
 
+KERNEL(attention_widest, attention::THREADS, attention::Attend) { attention::attend<1, 576, 16>(a); }
+
 KERNEL(attention_mma_64, WARP, attention::Attend) { attention::attend_on_tensor_cores<64>(a); }
 
 KERNEL(attention_mma_128, WARP, attention::Attend) { attention::attend_on_tensor_cores<128>(a); }
 
 KERNEL(attention_mma_256, WARP, attention::Attend) { attention::attend_on_tensor_cores<256>(a); }
+
+KERNEL(attention_mma_latent, 3 * WARP, attention::Attend) { attention::attend_on_tensor_cores<192, 3>(a); }
 
 // Merges the partial results of the splits in one pass, by an online softmax. A warp takes one head of a row, and a thread four
 // of its elements at a time; the blocks along y split the heads.

@@ -82,7 +82,8 @@ impl PagedRows {
         queries.narrow(0, 0, rows).copy_(&parts[0].flatten(1, 2));
         let cells = self.cells.gather(1, &(&self.newest + step), false);
         let cells = (cells.unsqueeze(1) + &self.heads).view(-1);
-        for (cache, part) in cache.iter().zip(&parts[1..]) {
+        // Keys come last, since they may be the values too.
+        for (cache, part) in cache.iter().zip(&parts[1..]).rev() {
             let part = part.reshape([-1, dim]).to_kind(cache.kind());
             let _ = cache.view([-1, dim]).index_copy_(0, &cells, &part);
         }

@@ -112,10 +112,15 @@ void make_threads(unsigned count) {
     }
 }
 
-// Visits each index below `count`, a power of two, once in random order: an odd stride reaches all of them.
+// Visits each index below `count` once in random order: an odd stride reaches all indices below a power of two.
 template <class Each> void shuffled(unsigned count, Each each) {
     const unsigned from = block->next_random(), stride = block->next_random() | 1;
-    for (unsigned i = 0; i < count; i++) each((from + i * stride) % count);
+    unsigned padded = 1;
+    while (padded < count) padded *= 2;
+    for (unsigned i = 0; i < padded; i++) {
+        const unsigned index = (from + i * stride) % padded;
+        if (index < count) each(index);
+    }
 }
 
 // Returns whether the block finished; if not, its threads wait at different barriers, and a GPU would hang.
@@ -192,7 +197,7 @@ extern "C" int rlhf_kernels_run(const char *name, const unsigned *grid, unsigned
     const Entry *entry = first;
     while (entry && std::strcmp(entry->name, name)) entry = entry->next;
     if (!entry) return 1;
-    if (entry->threads != threads || entry->size != size || threads % 32 || threads & (threads - 1)) return 2;
+    if (entry->threads != threads || entry->size != size || threads % 32) return 2;
     if (block->threads.size() != threads) make_threads(threads);
     block->entry = entry;
     block->arguments = arguments;

@@ -5,7 +5,7 @@ use tch::{Device, Kind, Tensor};
 
 use super::Rotary;
 use super::gpu::{QkNormWeights, QkvInput, QkvOutput, RopeTable, SlotMapping};
-use crate::attention::gpu::{KvTensors, PagedLayout};
+use crate::attention::gpu::{CacheContents, KvTensors, PagedLayout};
 use crate::attention::{AttentionShape, Prefix, TokenSlot};
 use crate::cuda::host::Host;
 use crate::cuda::{Out, Span};
@@ -48,7 +48,7 @@ proptest! {
         let empty = Tensor::full([slots.len() as i64], 7.0, (kind, Device::Cpu));
         let (keys, values) = (empty.copy(), empty);
         let mut run = || {
-            let mut layers = KvTensors::new(1, kind, Device::Cpu)?;
+            let mut layers = KvTensors::new(1, CacheContents::KeysAndValues, kind, Device::Cpu)?;
             layers.hold(vec![[&keys, &values].map(Tensor::shallow_clone)])?;
             let writes = SlotMapping::new(&slots, &places, steps, Device::Cpu)?;
             let (step, table) = (Tensor::from_slice(&[done as i64]), Tensor::from_slice(rotary.table()));
@@ -111,7 +111,7 @@ fn places_that_are_not_in_the_cache_and_angles_that_are_missing_are_refused() ->
         let table = Rotary::new(&[1.0, 0.5], positions);
         let table = Tensor::from_slice(table.table());
         let mut queries = zeros(4);
-        let mut layers = KvTensors::new(1, Kind::Float, Device::Cpu)?;
+        let mut layers = KvTensors::new(1, CacheContents::KeysAndValues, Kind::Float, Device::Cpu)?;
         layers.hold(vec![[zeros(20), zeros(20)]])?;
         let from = QkvInput {
             qkv: Span::of(&qkv)?,

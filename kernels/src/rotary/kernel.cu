@@ -97,7 +97,7 @@ KERNEL(rotary_store, rotary::THREADS, rotary::Store) {
     } else if (head < a.heads + a.kv_heads) {
         const Floats to = a.cached.keys().from(first + (head - a.heads) * place.head);
         norm_and_rotate(a, a.key_norm, place.position + step, from, to);
-    } else {
+    } else if (a.cached.values().start != a.cached.keys().start) {
         copy(from, a.cached.values().from(first + (head - a.heads - a.kv_heads) * place.head), a.dim);
     }
 }

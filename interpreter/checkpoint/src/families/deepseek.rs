@@ -11,7 +11,9 @@ use crate::family::{
     Encoding, ExpertFields, Family, Flag, Heads, QkNorm, Router, SharedExpert, SigmoidRouter, Sizes, Width,
 };
 use crate::fields::{Fields, short};
-use crate::layers::{Builder, CustomBlock, DescribeBlock, Function, INPUT, Init, Op, Output, Replication, ValueId};
+use crate::layers::{
+    AttentionOp, Builder, CustomBlock, DescribeBlock, Function, INPUT, Init, LatentOp, Op, Output, Replication, ValueId,
+};
 use crate::{Config, Error, Result, rope};
 
 const EXPERTS: ExpertFields = ExpertFields {
@@ -74,7 +76,7 @@ pub(super) const GLM4_MOE_LITE: Family = Family {
 /// transformers gives the norms of the latents this ε, whatever `rms_norm_eps` says.
 const LATENT_EPS: f64 = 1e-6;
 
-/// MLA with its latents expanded to ordinary heads, which the KV cache then holds. Keys and values are padded to one width.
+/// MLA with its latents expanded to ordinary heads for training and prefill. Keys and values are padded to one width.
 #[derive(Clone, Copy, Debug)]
 struct LatentAttention {
     /// Width of the queries' latent; none where queries are projected directly.
@@ -148,9 +150,21 @@ impl DescribeBlock for LatentAttention {
         let names = ["self_attn.kv_a_proj_with_mqa", "self_attn.kv_a_layernorm.weight"];
         let (compressed, latent) = Self::latent(b, names, self.kv_rank + rope, self.kv_rank);
         let rows = [b.sharded(heads, nope + value)];
-        let kv = b.project(latent, &[("self_attn.kv_b_proj", &rows)], false);
+        let up = b.column_parallel(&[("self_attn.kv_b_proj", &rows)], self.kv_rank, false);
+        let kv = b.op(Op::Linear(up), &[latent], up.outputs);
 
-        let attention = b.attention();
+        let absorbed = LatentOp {
+            queries: q,
+            rope_key: compressed,
+            latent,
+            up,
+            rank: self.kv_rank,
+            nope,
+            rope,
+            value,
+            is_interleaved: self.is_interleaved,
+        };
+        let attention = AttentionOp { latent: Some(absorbed), ..b.attention() };
         let (local, dim) = (attention.shape.heads, attention.shape.dim);
         let expand = Function::LatentHeads { heads: local, nope, rope, dim, is_interleaved: self.is_interleaved };
         let expand = Op::Function(expand, vec![]);

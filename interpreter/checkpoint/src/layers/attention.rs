@@ -64,6 +64,7 @@ impl Builder<'_> {
             }),
             is_gated: self.is_gated(),
             lse: None,
+            latent: None,
         }
     }
 

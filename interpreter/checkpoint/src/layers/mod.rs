@@ -20,7 +20,7 @@ use crate::shard::ModelShard;
 
 pub(crate) use builder::{Builder, Split};
 pub use ops::{
-    ActivationOp, AttentionConfig, AttentionOp, DeltaOp, Function, LinearOp, MlpOp, MoeOp, NormOp, Op, Output,
+    ActivationOp, AttentionConfig, AttentionOp, DeltaOp, Function, LatentOp, LinearOp, MlpOp, MoeOp, NormOp, Op, Output,
 };
 pub use params::{ExpertStack, Extent, Init, Param, Replication, Role, RowRange, StoredParam};
 
@@ -134,6 +134,11 @@ impl Layer {
         names
     }
 
+    /// Elements that the KV cache holds per token, if the layer has MLA.
+    pub fn latent_width(&self) -> Option<usize> {
+        self.blocks[0].latent_attention().map(|(op, _)| op.cached().shape.dim)
+    }
+
     /// The ops of both blocks, without their outputs.
     pub fn ops(&self) -> impl Iterator<Item = &Op> {
         let nodes = self.blocks.iter().flat_map(|block| &block.ops);
@@ -145,6 +150,20 @@ impl Block {
     /// The value that [`Block::output`] reads: that of the last op.
     pub fn result(&self) -> ValueId {
         self.ops.last().map_or(INPUT, |node| node.output)
+    }
+
+    /// The block's attention, if it is MLA.
+    pub fn latent_attention(&self) -> Option<(&AttentionOp, &LatentOp)> {
+        self.ops.iter().find_map(|node| match &node.op {
+            Op::Attention(op) => Some((op, op.latent.as_ref()?)),
+            _ => None,
+        })
+    }
+
+    /// The ops that decoding executes as training does. Absorbed MLA replaces those after its latent.
+    pub fn decoding_ops(&self) -> impl Iterator<Item = &Node> {
+        let last = self.latent_attention().map_or(self.result(), |(_, op)| op.latent);
+        self.ops.iter().filter(move |node| node.output <= last)
     }
 
     /// Whether the backward pass reads a value. Attention saves what it needs itself, and [`INPUT`] is recomputed.

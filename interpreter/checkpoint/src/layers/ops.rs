@@ -87,6 +87,30 @@ pub struct AttentionOp {
     /// A second output: the log-sum-exp of each head's scores, f32 at least, `[tokens, heads]`. Its gradient must vanish
     /// wherever that of the head's output does, as when it rescales the output.
     pub lse: Option<ValueId>,
+    /// The latents from which its keys and values were expanded, if the KV cache holds those in their place.
+    pub latent: Option<LatentOp>,
+}
+
+/// Multi-head latent attention (MLA) in the absorbed form, which decoding uses (DeepSeek-V2, arXiv:2405.04434, section 2.1).
+///
+/// The keys' up projection is applied to the queries, and that of the values to the output. In between is attention with one KV
+/// head, whose key and value are both the RoPE key followed by the latent.
+#[derive(Clone, Copy, Debug)]
+pub struct LatentOp {
+    /// Queries, `[nope, rope]` per head.
+    pub queries: ValueId,
+    /// A value that ends in the RoPE key.
+    pub rope_key: ValueId,
+    /// The normed latent, `[rank]`.
+    pub latent: ValueId,
+    /// The up projection of the latent to `[nope, value]` per head.
+    pub up: LinearOp,
+    pub rank: usize,
+    pub nope: usize,
+    pub rope: usize,
+    pub value: usize,
+    /// Whether RoPE rotates adjacent elements, instead of the two halves.
+    pub is_interleaved: bool,
 }
 
 /// Heads and score options of attention. Layers that agree in these share one plan of a batch.
@@ -150,6 +174,16 @@ pub struct MoeOp {
 }
 
 impl AttentionOp {
+    /// The op over the KV cache in decoding: the absorbed form of MLA, and otherwise the op itself.
+    pub fn cached(&self) -> AttentionOp {
+        let Some(latent) = self.latent else {
+            return *self;
+        };
+        // The tensor-core kernels take multiples of 8.
+        let dim = (latent.rope + latent.rank).next_multiple_of(8);
+        AttentionOp { shape: AttentionConfig { kv_heads: 1, dim, ..self.shape }, ..*self }
+    }
+
     /// Whether its QK norms go over all heads at once, as in OLMo 2. Tensor parallelism cannot shard those.
     pub fn norms_all_heads(&self) -> bool {
         self.qk_norm.is_some_and(|[q, _]| q.width != self.shape.dim)

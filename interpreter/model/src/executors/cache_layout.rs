@@ -76,7 +76,7 @@ impl CacheLayout {
         let empty = AttentionShape { layers: 0, heads: 1, kv_heads: 1, dim: 4 };
         let shape = AttentionShape {
             layers: layers.iter().map(|layer| layer.index + 1).max().unwrap_or(0),
-            ..model.attention_ops().next().map_or(empty, |op| kernel_shape(&op.shape))
+            ..model.attention_ops().next().map_or(empty, |op| kernel_shape(&op.cached().shape))
         };
         CacheLayout { groups, shape, attention, layers }
     }

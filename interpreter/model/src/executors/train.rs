@@ -45,7 +45,8 @@ pub struct TrainExecutor {
 }
 
 /// Receives what each op with state would cache: queries, keys and values after RoPE, or a DeltaNet's projection. If it computes
-/// the op over the cache, it returns the output, with attention's log-sum-exp if the op asks for it.
+/// the op over the cache, it returns the output, with attention's log-sum-exp if the op asks for it. The latents of MLA come first,
+/// with their up projection as the op.
 pub type StateHook<'h> = &'h mut dyn FnMut(&Op, &[Weight], &Tensor) -> Option<(Tensor, Option<Tensor>)>;
 
 /// By-products of a forward pass.
@@ -306,7 +307,12 @@ impl TrainExecutor {
             }
             let mut cached = |state: &Tensor| observers.state.as_mut()?(&node.op, params, state);
             values[node.output] = Some(match &node.op {
-                Op::Linear(op) => Linear::new(op, params).forward(&inputs[0]),
+                Op::Linear(op) => {
+                    if block.latent_attention().is_some_and(|(_, mla)| mla.latent == node.inputs[0]) {
+                        let _ = cached(&inputs[0]);
+                    }
+                    Linear::new(op, params).forward(&inputs[0])
+                }
                 Op::Function(function, ids) => function::forward(*function, &inputs, &tensors(ids, params)),
                 Op::GatedDelta(op) => match cached(&inputs[0]) {
                     Some((out, _)) => out,

@@ -346,7 +346,7 @@ pub fn slow_path(model: &Model) -> Option<&'static str> {
     if model.device() == Device::Cpu || model.dtype() == Dtype::F64 {
         None
     } else if !model.has_cuda_decoder() {
-        Some("decoding has no KV cache: on GPUs it needs a head dimension of at most 256 that is a multiple of 4")
+        Some("decoding has no KV cache: on GPUs it needs a head dimension of at most 576 that is a multiple of 4")
     } else {
         // A kernel that was switched off has had its own warning.
         (!model.has_cuda_graph() && rlhf_kernels::FastPath::GroupedGemm.is_enabled())

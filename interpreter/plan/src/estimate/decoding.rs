@@ -46,7 +46,8 @@ impl Decoding {
         let responses = episodes.map_or(rows, |n| own.responses().min(n as f64)) as usize;
         let prompts = kv_cache::live_prompts(own.prompts as usize, own.group as usize, responses);
         let page = if is_host { kv_cache::SMALLEST_PAGE } else { kv_cache::gpu_page(own.response as usize) };
-        let groups = LayerGroups::new(shape.cached_layers(layout.pp), page);
+        let layers = shape.cached_layers(layout.pp);
+        let groups = LayerGroups::new(layers, page);
         let is_partial = graph.staleness(graph.dag.node(call.node)).slices() > 1;
         let response_pages =
             groups.response_pages(own.response.ceil() as usize, usize::from(is_partial) * kv_cache::GPU_CHUNK_TOKENS);
@@ -71,7 +72,11 @@ impl Decoding {
             buffers,
             graphs: if is_host { 0 } else { overhead::graphs(shape, rows as u64, layout, width) },
             prefill: (prefill as usize, if is_host { 0 } else { memory::prefill(shape, 1, layout, width) }),
-            token: memory::kv_bytes_per_token(shape, layout, width),
+            token: product(&[
+                layers.per_token as u64,
+                memory::cached_elements(shape, layout, &calls.costs.cluster.device),
+                width,
+            ]),
             state: product(&[shape.state().div_ceil((layout.tp * layout.pp) as u64), F32]),
             least: size(1, 1),
             wanted: size(prompts, responses),

@@ -5,6 +5,7 @@
 
 use rlhf_graph::{Base, Dtype, Forward, ForwardOutput, Lora, ModelId, ModelKind, Moments, NodeId, NodeKind};
 
+use crate::estimate::cluster::DeviceSpec;
 use crate::estimate::work::{Batch, Head, Work, Workload};
 use crate::layout::Layout;
 use crate::micro_batch::Budget;
@@ -382,6 +383,15 @@ pub(crate) fn kv_bytes_per_token(shape: &ModelShape, layout: &Layout, width: u64
     product(&[2, layers, heads, shape.head_dim, width])
 }
 
+/// Elements of a token in one layer of a device's KV cache. Tensor-parallel ranks replicate latents, and a CPU keeps them in the
+/// layouts of both keys and values.
+pub(super) fn cached_elements(shape: &ModelShape, layout: &Layout, device: &DeviceSpec) -> u64 {
+    match shape.passes.latent {
+        Some(latent) => latent * (1 + u64::from(device.is_host())),
+        None => product(&[2, shape.kv_heads.div_ceil(layout.tp as u64), shape.head_dim]),
+    }
+}
+
 /// Activations of one packed pass over `tokens`.
 fn pass(shape: &ModelShape, tokens: u64, head: Head, kind: PassKind, layout: &Layout, width: u64) -> u64 {
     let vocab = shape.vocab.div_ceil(layout.tp as u64);
@@ -524,6 +534,9 @@ mod tests {
             qk_norm_inputs: 0,
             branch_norms: 0,
             fused_delta: None,
+            windowed_layers: 0,
+            window: 0,
+            latent: None,
         },
     };
 

@@ -114,7 +114,11 @@ impl Roofline<'_> {
         let attention = pairs
             * match op {
                 // Each new token reads all the keys and values that it sees.
-                Op::Decode => 2.0 * kv * size / tp.min(shape.kv_heads as f64) / self.bandwidth(),
+                Op::Decode => {
+                    // All heads multiply the same latents, which can take longer than reading them.
+                    let products = (2 * shape.heads * shape.passes.latent.unwrap_or(0)) as f64 / tp;
+                    self.matmul(products / ATTENTION, memory::cached_elements(shape, layout, self.device) as f64 * size)
+                }
                 _ => 4.0 * heads / tp / (self.flops() * ATTENTION),
             };
         let residual = RESIDUAL * hidden / if layout.sp { tp } else { 1.0 };

@@ -385,7 +385,7 @@ fn a_slow_path_of_decoding_is_named() -> Outcome {
         model.map(|model| slow_path(&model).unwrap_or("fast"))
     };
     assert_eq!([why("qwen3", GPU, 8)?, why("gpt-oss", Device::Cpu, 8)?], ["fast"; 2]);
-    assert!(why("qwen3", GPU, 264)?.contains("no KV cache"));
+    assert!(why("qwen3", GPU, 584)?.contains("no KV cache"));
     assert!(why("gpt-oss", GPU, 8)?.contains("no CUDA graph"));
     Ok(())
 }
@@ -484,7 +484,7 @@ fn slow_an_moe_decodes_in_a_cuda_graph_what_it_scores() -> Outcome {
     }
     let captured = || cuda::gpu(0).map(|gpu| gpu.captured_graphs());
     let sampling = Sampling { max_tokens: 5, ignore_eos: true, ..Sampling::default() };
-    for (name, lora) in [("gpt-oss", None), ("deepseek-v3", None), ("qwen3-moe", Some(4))] {
+    for (name, lora) in [("gpt-oss", None), ("deepseek-v3", None), ("glm4-moe-lite", Some(4)), ("qwen3-moe", Some(4))] {
         let (model, before) = (moe(name, lora)?, captured()?);
         assert_eq!(slow_path(&model), None, "{name}");
         let sampled = sample(&model, &sampling)?;

@@ -5,6 +5,7 @@
 
 mod attention;
 mod embedding;
+mod latent;
 mod mlp;
 mod params;
 
@@ -181,7 +182,7 @@ impl CpuWorkspace {
     }
 
     fn ops(&mut self, block: &Block, params: &CpuParams, places: &[TokenSlot], numbering: &mut StateLayers) {
-        for node in &block.ops {
+        for node in block.decoding_ops() {
             let (values, rest) = self.values.split_at_mut(node.output);
             let (out, layer) = (&mut rest[0], numbering.next(&node.op));
             out.widen(block.widths[node.output]);
@@ -204,6 +205,13 @@ impl CpuWorkspace {
                     row_by_row(*function, &inputs, &vectors, out);
                 }
             }
+        }
+        if let Some((attention, op)) = block.latent_attention() {
+            let cached = attention.cached();
+            let mut qkv = latent::absorb(op, &cached.shape, params, &self.values);
+            let mut out = Panels::new(cached.shape.queries());
+            self.attention.forward(&cached, params, numbering.next(&Op::Attention(cached)), &mut qkv, &mut out);
+            self.values[block.result()] = latent::project_values(op, &cached.shape, params, &out);
         }
     }
 }

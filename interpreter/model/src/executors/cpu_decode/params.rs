@@ -11,11 +11,16 @@ use rlhf_kernels::panel::Panels;
 use rlhf_kernels::storage::{Elements, Matrix};
 use tch::Tensor;
 
+use super::latent;
 use crate::fault::{Fault, Result};
 use crate::ops::linear::{self, Weight};
 
 /// The parameters of one layer, by their `ParamId`.
-pub(super) struct CpuParams<'m>(Vec<CpuParam<'m>>);
+pub(super) struct CpuParams<'m> {
+    all: Vec<CpuParam<'m>>,
+    /// See [`latent::absorption`]; empty without MLA.
+    pub absorption: Vec<f32>,
+}
 
 enum CpuParam<'m> {
     /// A linear layer's weight, with LoRA's A and B.
@@ -41,11 +46,16 @@ impl<'m> CpuParams<'m> {
             Ok(CpuParam::Linear(base, term))
         };
         let roles = layer.params.iter().map(|param| param.role);
-        roles.zip(weights).map(read).collect::<Result<_>>().map(CpuParams)
+        Ok(CpuParams {
+            all: roles.zip(weights).map(read).collect::<Result<_>>()?,
+            absorption: layer.blocks[0]
+                .latent_attention()
+                .map_or(Ok(vec![]), |(_, op)| latent::absorption(op, weights))?,
+        })
     }
 
     pub fn vector(&self, id: ParamId) -> &[f32] {
-        match &self.0[id] {
+        match &self.all[id] {
             CpuParam::Vector(vector) => vector,
             CpuParam::Linear(..) => {
                 unreachable!("ops read parameters in the role that they declared")
@@ -59,7 +69,7 @@ impl<'m> CpuParams<'m> {
 
     /// Some output features of one of the stacked experts; outside an MoE, of expert 0.
     pub fn features(&self, op: &LinearOp, expert: usize, features: Range<usize>) -> Linear<'_> {
-        let CpuParam::Linear(weight, term) = &self.0[op.weight] else {
+        let CpuParam::Linear(weight, term) = &self.all[op.weight] else {
             unreachable!("ops read parameters in the role that they declared");
         };
         let (first, count) = (expert * op.outputs + features.start, features.len());

@@ -7,6 +7,7 @@ use rlhf_checkpoint::layers::{AttentionConfig, AttentionOp};
 use rlhf_kernels::flash::{self, Sequences};
 use tch::{Kind, Tensor};
 
+use super::latent::LatentAttention;
 use super::{CudaExecutor, Launched};
 use crate::executors::PrefillChunk;
 use crate::sizes::SIZES;
@@ -49,14 +50,21 @@ impl CachedAttention {
 
     /// The output `[tokens, heads · dim]` and, if the op asks for it, the log-sum-exp, f32 `[tokens, heads]`. `cache` is a layer's
     /// keys and values, which hold those of `qkv` already.
-    pub fn forward(&self, op: &AttentionOp, qkv: &Tensor, cache: &[Tensor; 2]) -> Launched<(Tensor, Option<Tensor>)> {
+    pub fn forward(
+        &self,
+        op: &AttentionOp,
+        latent: Option<LatentAttention>,
+        qkv: &Tensor,
+        cache: &[Tensor; 2],
+    ) -> Launched<(Tensor, Option<Tensor>)> {
         let shape = &self.shape;
         let [kv_heads, dim, queries] = [shape.kv_heads, shape.dim, shape.queries()].map(|n| n as i64);
         let q = qkv.narrow(1, 0, queries).unflatten(1, [-1, dim]);
-        let [k, v] = cache.each_ref().map(|cache| {
-            let rows = cache.view([-1, dim]).index_select(0, &self.rows);
-            rows.view([-1, kv_heads, dim])
-        });
+        let gathered = |cache: &Tensor| cache.view([-1, op.cached().shape.dim as i64]).index_select(0, &self.rows);
+        let [k, v] = match latent {
+            Some(latent) => latent.expand(&gathered(&cache[0])),
+            None => cache.each_ref().map(|cache| gathered(cache).view([-1, kv_heads, dim])),
+        };
         if let Some(sequences) = &self.flash {
             let saved = sequences.forward(&q.contiguous(), &k, &v)?;
             return Ok((saved.out.flatten(1, 2), op.lse.map(|_| saved.lse())));

@@ -194,7 +194,10 @@ impl StepBuffers {
         let mut reserve = |widths: [usize; 2]| temporaries = [0, 1].map(|i| temporaries[i].max(widths[i]));
         for block in model.blocks() {
             values.resize(values.len().max(block.widths.len()), 0);
-            for node in &block.ops {
+            if let Some((op, _)) = block.latent_attention() {
+                reserve([op.cached().shape.queries(); 2]);
+            }
+            for node in block.decoding_ops() {
                 values[node.output] = values[node.output].max(block.widths[node.output]);
                 if let Op::Attention(op) = &node.op {
                     let ungated = usize::from(op.is_gated) * op.shape.qkv();

@@ -4,7 +4,7 @@
 //! the weights have moved anyway, as after offloading, the graphs are captured anew. The KV cache is too large to keep while the
 //! model trains, so the kernels look its address up in a table.
 
-use rlhf_kernels::attention::gpu::KvTensors;
+use rlhf_kernels::attention::gpu::{CacheContents, KvTensors};
 use rlhf_kernels::rotary::Rotary;
 use tch::Tensor;
 
@@ -12,6 +12,7 @@ use super::{CudaExecutor, CudaGraphStep, kernel_fault};
 use crate::Model;
 use crate::executors::cache_layout::CacheLayout;
 use crate::fault::Result;
+use crate::ops::attention::cache_contents;
 use crate::ops::rope::decoding_tables;
 use crate::parallel::vote;
 
@@ -54,11 +55,12 @@ impl GraphCache {
         };
         let rope = decoding_tables(config, positions);
 
+        let contents = model.attention_ops().next().map_or(CacheContents::KeysAndValues, cache_contents);
         Ok(GraphCache {
             weights,
             positions,
             rope: rope.iter().map(on_device).collect(),
-            kv_cache: kernel_fault(KvTensors::new(layout.shape.layers, model.flat.kind(), device))?,
+            kv_cache: kernel_fault(KvTensors::new(layout.shape.layers, contents, model.flat.kind(), device))?,
             steps: GraphSteps::default(),
         })
     }

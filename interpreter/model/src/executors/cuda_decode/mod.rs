@@ -7,13 +7,14 @@
 mod cached_attention;
 mod cuda_graph;
 mod graph_cache;
+mod latent;
 mod prefill;
 
 use rlhf_checkpoint::config;
-use rlhf_checkpoint::layers::{ActivationOp, AttentionOp, Block, INPUT, LinearOp, NormOp, Op, Output};
+use rlhf_checkpoint::layers::{ActivationOp, AttentionOp, Block, INPUT, Layer, LinearOp, NormOp, Op, Output};
 use rlhf_comm::Combine;
 use rlhf_kernels::activation::gpu as activation;
-use rlhf_kernels::attention::gpu::{KvTensors, PagedLayout};
+use rlhf_kernels::attention::gpu::{KvTensors, LARGEST_HEAD, PagedLayout};
 use rlhf_kernels::cuda::{Gpu, Out, Span};
 use rlhf_kernels::delta::States;
 use rlhf_kernels::moe::MoePath;
@@ -33,6 +34,7 @@ use crate::params::weights::NormWeights;
 use cuda_graph::StepBuffers;
 pub use cuda_graph::{CAPTURED, CudaGraphStep, capture_failure};
 pub(crate) use graph_cache::{GraphCache, GraphSteps};
+use latent::LatentAttention;
 
 /// The result of launching a kernel.
 type Launched<T = ()> = std::result::Result<T, String>;
@@ -53,10 +55,10 @@ impl Model {
     /// Whether the decoding kernels support the widths of its heads.
     pub fn has_cuda_decoder(&self) -> bool {
         // All pipeline stages must agree, so the whole model decides.
-        let dim = self.config.head_dim;
+        let dim = self.layout.descriptions.first().and_then(Layer::latent_width).unwrap_or(self.config.head_dim);
         let delta = self.config.delta.as_ref();
         let widest = delta.map(|delta| delta.shape.key_dim.max(delta.shape.value_dim));
-        dim <= 256 && dim.is_multiple_of(4) && widest <= Some(States::WIDEST)
+        dim <= LARGEST_HEAD && dim.is_multiple_of(4) && widest <= Some(States::WIDEST)
     }
 
     /// Whether a decode step can be captured. Without its kernels, an MoE synchronises with the host.
@@ -174,7 +176,7 @@ impl CudaExecutor<'_> {
         let buffers = &step.buffers;
         let mut values: Vec<Tensor> = block.widths.iter().map(|_| Tensor::new()).collect();
         values[INPUT] = input.shallow_clone();
-        for node in &block.ops {
+        for node in block.decoding_ops() {
             let x = &values[node.inputs[0]];
             let layer = numbering.next(&node.op);
             let mut out = buffers.view(&buffers.values[node.output], block.widths[node.output]);
@@ -197,7 +199,21 @@ impl CudaExecutor<'_> {
             }
             values[node.output] = out;
         }
-        Ok(values.swap_remove(block.result()))
+        let Some((attention, op)) = block.latent_attention() else {
+            return Ok(values.swap_remove(block.result()));
+        };
+        let latent = LatentAttention::new(attention, op, params);
+        let cached = attention.cached();
+        let mut out = buffers.view(&buffers.temporaries[0], cached.shape.queries());
+        self.attention(
+            &cached,
+            params,
+            numbering.next(&Op::Attention(cached)),
+            &latent.absorb(&values),
+            step,
+            &mut out,
+        )?;
+        Ok(latent.project_values(&out))
     }
 
     /// Adds a block's output to the residual. `selected` receives an MoE's experts.

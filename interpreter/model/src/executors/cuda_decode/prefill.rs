@@ -5,6 +5,7 @@ use rlhf_checkpoint::layers::{AttentionOp, Op};
 use tch::{Kind, Tensor};
 
 use super::cached_attention::CachedAttention;
+use super::latent::LatentAttention;
 use super::{CudaExecutor, Launched, kernel_fault};
 use crate::batch::TokenBatch;
 use crate::executors::cache_layout::CacheLayer;
@@ -40,17 +41,22 @@ impl CudaExecutor<'_> {
         let slots = chunks.iter().map(|chunk| chunk.slot);
         let states = kernel_fault(self.states.map(|all| all.of_slots(slots)).transpose())?;
         let (mut numbering, mut launched) = (StateLayers::default(), Ok(()));
+        let mut latents = Tensor::new();
         let state = &mut |op: &Op, params: &[Weight], x: &Tensor| {
             let layer = numbering.next(op);
             let output = match op {
-                Op::Attention(op) => self.attend(op, layer, x, &access),
+                Op::Attention(op) => self.attend(op, params, layer, x, &latents, &access),
+                Op::Linear(_) => {
+                    latents = x.shallow_clone();
+                    Ok(None)
+                }
                 Op::GatedDelta(op) => {
                     let states = states.as_ref().expect("gated DeltaNet layers have states");
                     let weights = delta_weights(op, |id| params[id].matrix.dense());
                     let out = executor.delta().advance(x, &weights, states, layer);
                     out.map(|out| Some((out, None)))
                 }
-                Op::Linear(_) | Op::Function(..) => Ok(None),
+                Op::Function(..) => Ok(None),
             };
             output.unwrap_or_else(|why| {
                 launched = Err(why);
@@ -94,28 +100,35 @@ impl CudaExecutor<'_> {
         }
     }
 
-    /// Writes the keys and values of `qkv` into a layer of the KV cache, and attends over the cache if the pass has a plan for it.
+    /// Writes the keys and values of `qkv`, or the `latents` of MLA, into the KV cache, and attends over it if the pass has a plan for it.
     fn attend(
         &self,
         op: &AttentionOp,
+        params: &[Weight],
         layer: usize,
         qkv: &Tensor,
+        latents: &Tensor,
         access: &[CacheAccess],
     ) -> Launched<Option<(Tensor, Option<Tensor>)>> {
         let CacheLayer { group, index } = self.layout.layers[layer];
         let access = &access[group];
         let caches = self.kv_cache.tensors(index);
         let shape = &op.shape;
-        let [dim, queries, keys] = [shape.dim, shape.queries(), shape.keys()].map(|n| n as i64);
-        for (cache, first) in caches.iter().zip([queries, queries + keys]) {
+        let [dim, queries, keys] = [self.layout.shape.dim, shape.queries(), shape.keys()].map(|n| n as i64);
+        let latent = op.latent.as_ref().map(|latent| LatentAttention::new(op, latent, params));
+        let written = match latent {
+            Some(latent) => vec![latent.cache_rows(qkv, latents)],
+            None => qkv.narrow(1, queries, 2 * keys).chunk(2, 1),
+        };
+        for (cache, rows) in caches.iter().zip(written) {
             let mut cache = cache.view([-1, dim]);
             if let Some([from, to]) = &access.copied {
                 let prefixes = cache.index_select(0, from);
                 let _ = cache.index_copy_(0, to, &prefixes);
             }
-            let rows = qkv.narrow(1, first, keys).reshape([-1, dim]);
-            let _ = cache.index_copy_(0, &access.written, &rows);
+
+            let _ = cache.index_copy_(0, &access.written, &rows.reshape([-1, dim]));
         }
-        access.attention.as_ref().map(|plan| plan.forward(op, qkv, caches)).transpose()
+        access.attention.as_ref().map(|plan| plan.forward(op, latent, qkv, caches)).transpose()
     }
 }

@@ -9,6 +9,7 @@ pub mod qk_norm;
 
 use rlhf_checkpoint::layers::{AttentionConfig, AttentionOp};
 use rlhf_kernels::FastPath;
+use rlhf_kernels::attention::gpu::CacheContents;
 use rlhf_kernels::attention::{AttentionShape, ScoreConfig};
 use rlhf_kernels::tree_attention::{Branch, TreeAttention};
 use tch::{Device, Kind, Tensor};
@@ -211,6 +212,11 @@ fn first_query(branches: &[Branch]) -> i64 {
 /// The heads of one attention layer, as the kernels take them.
 pub fn kernel_shape(shape: &AttentionConfig) -> AttentionShape {
     AttentionShape { layers: 1, heads: shape.heads, kv_heads: shape.kv_heads, dim: shape.dim }
+}
+
+/// The vectors that a GPU's KV cache holds for an op.
+pub fn cache_contents(op: &AttentionOp) -> CacheContents {
+    op.latent.map_or(CacheContents::KeysAndValues, |_| CacheContents::Latents)
 }
 
 /// Scale, soft cap and window of attention, as the kernels take them.

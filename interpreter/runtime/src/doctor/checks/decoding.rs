@@ -17,7 +17,7 @@ use super::Built;
 use crate::doctor::subject::{Case, Subject, bytes};
 use crate::fault::Result;
 use crate::model::executors::cuda_decode::kernel_fault;
-use crate::model::ops::attention::{kernel_scores, kernel_shape};
+use crate::model::ops::attention::{cache_contents, kernel_scores, kernel_shape};
 use crate::model::ops::logits_kind;
 use crate::model::ops::rope::decoding_tables;
 
@@ -37,7 +37,7 @@ struct DecodeBatch {
 
 impl DecodeBatch {
     fn new(s: &Subject) -> Result<Option<DecodeBatch>> {
-        let Some((gpu, op)) = s.gpu().zip(s.attention()) else {
+        let Some((gpu, op)) = s.gpu().zip(s.attention().map(|op| op.cached())) else {
             return Ok(None);
         };
         let tokens = s.tokens as usize;
@@ -57,8 +57,11 @@ impl DecodeBatch {
         for span in places.iter().flat_map(|place| place.context.into_iter().chain([place.own])) {
             slots.pages.reserve(span.slot, span.len + STEPS);
         }
-        let mut cache = kernel_fault(KvTensors::new(1, s.kind, s.device))?;
-        kernel_fault(cache.hold(vec![[(); 2].map(|()| s.random(&[slots.len() as i64]))]))?;
+        let mut cache = kernel_fault(KvTensors::new(1, cache_contents(&op), s.kind, s.device))?;
+        kernel_fault(cache.grow(slots.len(), s.device))?;
+        for tensor in cache.tensors(0) {
+            tensor.shallow_clone().copy_(&s.random(&[slots.len() as i64]));
+        }
         Ok(Some(DecodeBatch {
             gpu,
             op,
@@ -125,6 +128,7 @@ pub fn attention(s: &Subject) -> Built<'_> {
     let mut spans: Vec<Prefix> = batch.places.iter().filter_map(|place| place.context).collect();
     spans.dedup();
     spans.extend(batch.places.iter().map(|place| place.own));
+    let op_vectors = batch.op.latent.map_or(2, |_| 1);
     let positions: usize = spans.iter().map(|span| span.len).sum();
     let case = s.case(move || {
         if FastPath::DecodeAttention.is_enabled() {
@@ -138,7 +142,7 @@ pub fn attention(s: &Subject) -> Built<'_> {
     });
     Ok(Some(match shape.window {
         Some(_) => case,
-        None => case.moving(2 * positions * shape.keys() * s.kind.elt_size_in_bytes()),
+        None => case.moving(op_vectors * positions * shape.keys() * s.kind.elt_size_in_bytes()),
     }))
 }
 

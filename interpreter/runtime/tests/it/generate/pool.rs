@@ -38,7 +38,7 @@ fn sample(model: &Model, limit: usize, cache: CacheSize) -> Result<(Generated, G
 
 #[test]
 fn preempted_responses_have_the_same_bits_and_the_pool_is_never_exceeded() -> Outcome {
-    for name in ["qwen2", "gemma3", "gpt2", "mixtral", "qwen3-5"] {
+    for name in ["qwen2", "gemma3", "gpt2", "mixtral", "qwen3-5", "deepseek-v3"] {
         let model = load(name, Dtype::F32)?;
         let limit = (model.config.positions - 36).min(90);
         let (free, unlimited) = sample(&model, limit, CacheSize::UNLIMITED)?;
