@@ -79,6 +79,19 @@ def episode_counts(capability: int, folder: Path) -> Iterator[Count]:
     yield Count("8 episodes with 4 replies of 2,000 tokens: decode steps and prefill chunks", steps, 400)
 
 
+def reply_counts(capability: int, folder: Path) -> Iterator[Count]:
+    def episodes(reply: int) -> Range:
+        params = {"batch": "32", "group": "8", "reply": str(reply)}
+        (folder / str(reply)).mkdir()
+        return measure(replace(JOBS["episodes"], layers=1, mean_length=100, params=params), capability, folder / str(reply))
+
+    short = episodes(1)
+    long = episodes(200)
+    ratio = find(long, "decode step").occurrences / find(short, "decode step").occurrences
+    yield Count("256 episodes: decode steps with 4 replies of 200 tokens, over those with 1 token", ratio, 1.2)
+    yield Count("256 episodes: prefills of their 1,024 replies", find(long, "prefill chunk").occurrences, 256)
+
+
 def hold(cards: list[str]) -> int:
     """Prints every count on every card, and returns the exit code."""
     with ThreadPoolExecutor(2) as pool:
@@ -94,7 +107,7 @@ def hold(cards: list[str]) -> int:
 
 def counts_on(card: str) -> list[Count]:
     counts: list[Count] = []
-    for group in (moe_counts, delta_counts, episode_counts):
+    for group in (moe_counts, delta_counts, episode_counts, reply_counts):
         with tempfile.TemporaryDirectory(prefix="rlhf-dry-") as folder:
             counts += group(CARDS[card].capability, Path(folder))
     return counts

@@ -1,13 +1,12 @@
 """The environment of episodes.rlhf."""
 
-REPLY_TOKENS = 2000
-
 
 class Reader:
-    """Answers every turn with a long text."""
+    """Answers every turn with a text of so many tokens."""
 
-    def reset(self, answer: str) -> None:
+    def reset(self, answer: str, tokens: float) -> None:
         self.answer = answer
+        self.tokens = int(tokens)
 
     def step(self, text: str) -> tuple[str, float, bool]:
-        return " ".join(["the"] * REPLY_TOKENS), float(text.endswith(self.answer)), False
+        return " ".join(["the"] * self.tokens), float(text.endswith(self.answer)), False

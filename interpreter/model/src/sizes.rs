@@ -21,9 +21,9 @@ pub struct Sizes {
     pub gpu_prefill_tokens: usize,
     /// Tokens of a prefill chunk of one response on a GPU: of a reply, or of a recomputation after preemption.
     pub gpu_chunk_tokens: usize,
-    /// Tokens of a prefill chunk of an episode's prompt on a GPU. Such prompts share prefixes in whole chunks.
-    pub episode_prompt_chunk: usize,
-    /// Rows of a decode step of episodes on a GPU at least, since short replies take rows too.
+    /// Tokens of a reply up to which a GPU computes it as rows of a decode step, each of which reads the episode's whole KV cache.
+    pub gpu_rows_per_response: usize,
+    /// Rows that a decode step of episodes on a GPU may have at least, since short replies take rows too.
     pub episode_rows: usize,
     /// Rows whose logits exist at a time while a CPU decodes.
     pub sampled_rows: usize,
@@ -68,7 +68,7 @@ const REAL: Sizes = Sizes {
     cpu_prefill_tokens: memory::CPU_PREFILL_TOKENS,
     gpu_prefill_tokens: memory::GPU_PREFILL_TOKENS,
     gpu_chunk_tokens: rlhf_plan::kv_cache::GPU_CHUNK_TOKENS,
-    episode_prompt_chunk: 512,
+    gpu_rows_per_response: 16,
     episode_rows: 32,
     sampled_rows: 64,
     head_logits: memory::HEAD_LOGITS as i64,
@@ -96,7 +96,7 @@ const SMALL: Sizes = Sizes {
     cpu_prefill_tokens: 16,
     gpu_prefill_tokens: 16,
     gpu_chunk_tokens: 7,
-    episode_prompt_chunk: 8,
+    gpu_rows_per_response: 2,
     episode_rows: 2,
     sampled_rows: 2,
     head_logits: 128,

@@ -16,8 +16,8 @@ pub(super) trait Backend {
     /// Prefills each prompt into its cache slot. The `logits_row` of a draw is the index of the prompt that it continues.
     fn prefill(&mut self, prompts: SlotPrompts, draws: &[DrawRequest]) -> Result<Vec<DrawResult>>;
 
-    /// Prefills further tokens of a response, and samples nothing.
-    fn prefill_chunk(&mut self, chunk: PrefillChunk) -> Result<()>;
+    /// Prefills further tokens of distinct responses, and samples nothing.
+    fn prefill_chunks(&mut self, chunks: &[PrefillChunk]) -> Result<()>;
 
     /// Runs a decoding step; returns the draws of each repetition in turn. For each repetition, `selected` receives the experts of the
     /// draws' rows, i64 `[local MoE layers, draws, k]`.
@@ -43,8 +43,8 @@ pub(super) struct BatchLimits {
     pub chunk_tokens: usize,
     /// Tokens of all prefill chunks between two steps; at least those of one.
     pub prefill_tokens: usize,
-    /// Whether a token's keys and values have the same bits in any step or chunk.
-    pub is_batch_invariant: bool,
+    /// Uncached tokens of a response up to which they are rows of a step, and no prefill chunk.
+    pub rows_per_response: usize,
 }
 
 /// One batch of new tokens of running sequences.

@@ -105,21 +105,21 @@ impl Backend for CpuBackend<'_> {
             in_flight: self.model.shard.pp.count,
             chunk_tokens: SIZES.cpu_prefill_tokens,
             prefill_tokens: SIZES.cpu_prefill_tokens,
-            is_batch_invariant: true,
+            rows_per_response: SIZES.cpu_prefill_tokens,
         }
     }
 
     fn prefill(&mut self, prompts: SlotPrompts, draws: &[DrawRequest]) -> Result<Vec<DrawResult>> {
         let (common, rests) = self.prefixes.insert(prompts);
         if let Some(common) = common {
-            self.prefill_chunk(common)?;
+            self.prefill_chunks(&[common])?;
         }
         let last = self.prefill_together(&rests)?;
         self.sample(&Panels::from_rows(&last, self.model.config.hidden), draws)
     }
 
-    fn prefill_chunk(&mut self, chunk: PrefillChunk) -> Result<()> {
-        self.prefill_together(&[chunk]).map(drop)
+    fn prefill_chunks(&mut self, chunks: &[PrefillChunk]) -> Result<()> {
+        self.prefill_together(chunks).map(drop)
     }
 
     fn step(&mut self, step: &DecodeStep, selected: Option<&mut Vec<Tensor>>) -> Result<Vec<DrawResult>> {

@@ -2,9 +2,6 @@
 //!
 //! The host reads the sampled tokens only after a round of steps, so the GPU seldom waits for it. Rows that end within a round
 //! decode on, and their tokens are dropped. Batches are padded to the full size, half of it, a quarter…, so few graphs exist.
-//!
-//! GEMMs of different sizes round differently, and which episodes are ready together depends on the environment's timing. So with
-//! several turns all steps have one batch size, and a prefill pass has one chunk, whose boundaries depend on its sequence alone.
 
 use rlhf_kernels::FastPath;
 use rlhf_kernels::attention::gpu::{LARGEST_PAGE, PagedLayout};
@@ -43,6 +40,8 @@ pub(super) struct CudaBackend<'a> {
     model: &'a Model,
     request: &'a GenerationRequest<'a>,
     turns: Turns,
+    /// The budget of a prefill pass in tokens.
+    prefill_tokens: usize,
     gpu: Gpu,
     slots: PagedLayout,
     layout: CacheLayout,
@@ -68,9 +67,9 @@ impl<'a> CudaBackend<'a> {
         let Device::Cuda(ordinal) = model.device() else {
             return Err(Fault::new("a model on the CPU is decoded there"));
         };
-        let (positions, block) = match turns {
-            Turns::One => (request.longest_prompt() + request.sampling.max_tokens, page),
-            Turns::Several => (model.config.positions, SIZES.episode_prompt_chunk),
+        let positions = match turns {
+            Turns::One => request.longest_prompt() + request.sampling.max_tokens,
+            Turns::Several => model.config.positions,
         };
         let layout = CacheLayout::new(model, page);
         let groups = layout.groups;
@@ -80,12 +79,16 @@ impl<'a> CudaBackend<'a> {
             model,
             request,
             turns,
+            prefill_tokens: match turns {
+                Turns::One => super::prefill_tokens(request.prompts),
+                Turns::Several => SIZES.gpu_prefill_tokens,
+            },
             gpu: kernel_fault(cuda::gpu(ordinal))?,
             slots: kernel_fault(PagedLayout::new(layout.shape, page, &[]))?,
             layout,
             allocated_pages: 0,
             states: model.recurrent_states(),
-            prefixes: PrefixCache::new(model, block),
+            prefixes: PrefixCache::new(model, page),
             graphs,
         };
         backend.resize(groups.pages_in(request.cache.tokens.min(request.wanted(&groups))))?;
@@ -127,25 +130,22 @@ impl<'a> CudaBackend<'a> {
         self.allocate()
     }
 
-    /// Prefills chunks of prompts. The last stage gets the residual at each one's last token, in parts of `[chunks, hidden]`.
-    fn prefill_prompts(&mut self, chunks: &[PrefillChunk]) -> Result<Vec<Tensor>> {
+    /// Prefills chunks of distinct slots. The last stage gets the residual at each one's last token, in parts of `[chunks, hidden]`.
+    fn prefill_together(&mut self, chunks: &[PrefillChunk]) -> Result<Vec<Tensor>> {
         self.reserve(chunks)?;
         let turns = self.turns;
+        let budget = self.prefill_tokens;
         let (executor, _) = self.executor();
-        if turns == Turns::One {
-            let residuals = passes(chunks).filter_map(|pass| executor.prefill(pass).transpose());
-            return residuals.collect();
-        }
-        let mut residuals = vec![];
-        for mut rest in chunks.iter().copied() {
-            while rest.tokens.len() > SIZES.episode_prompt_chunk {
-                let (first, others) = rest.split_at(SIZES.episode_prompt_chunk);
+        let mut chunks = chunks.to_vec();
+        // An environment's prompts are not known when the KV cache is sized, so no memory is left for a longer pass.
+        for rest in chunks.iter_mut().filter(|_| turns == Turns::Several) {
+            while rest.tokens.len() > budget {
+                let (first, others) = rest.split_at(budget);
                 executor.prefill(&[first])?;
-                rest = others;
+                *rest = others;
             }
-            residuals.extend(executor.prefill(&[rest])?);
         }
-        Ok(residuals)
+        passes(&chunks, budget).filter_map(|pass| executor.prefill(pass).transpose()).collect()
     }
 
     fn executor(&mut self) -> (CudaExecutor<'_>, &mut GraphSteps) {
@@ -179,16 +179,16 @@ impl Backend for CudaBackend<'_> {
             },
             in_flight: 1,
             chunk_tokens: SIZES.gpu_chunk_tokens,
-            prefill_tokens: SIZES.gpu_prefill_tokens,
-            is_batch_invariant: false,
+            prefill_tokens: self.prefill_tokens,
+            rows_per_response: SIZES.gpu_rows_per_response,
         }
     }
 
     fn prefill(&mut self, prompts: SlotPrompts, draws: &[DrawRequest]) -> Result<Vec<DrawResult>> {
         let _range = nvtx::range("prefill");
         let (common, rests) = self.prefixes.insert(prompts);
-        self.prefill_prompts(common.as_slice())?;
-        let residuals = self.prefill_prompts(&rests)?;
+        self.prefill_together(common.as_slice())?;
+        let residuals = self.prefill_together(&rests)?;
         let model = self.model;
         let request = self.request;
         let logits = |residual| model.whole_logits(model.logits(&residual));
@@ -204,10 +204,9 @@ impl Backend for CudaBackend<'_> {
         sampler.read()
     }
 
-    fn prefill_chunk(&mut self, chunk: PrefillChunk) -> Result<()> {
+    fn prefill_chunks(&mut self, chunks: &[PrefillChunk]) -> Result<()> {
         let _range = nvtx::range("prefill chunk");
-        self.reserve(&[chunk])?;
-        self.executor().0.prefill(&[chunk]).map(drop)
+        self.prefill_together(chunks).map(drop)
     }
 
     fn step(&mut self, step: &DecodeStep, mut selected: Option<&mut Vec<Tensor>>) -> Result<Vec<DrawResult>> {
@@ -215,10 +214,7 @@ impl Backend for CudaBackend<'_> {
         self.layout.advance(&mut self.slots.pages, &Growth::of_steps(&step.places, step.repeats));
         self.allocate()?;
         begin_states(&mut self.states, &step.places);
-        let rows = match self.turns {
-            Turns::One => padded(self.limits().tokens, step.tokens.len()),
-            Turns::Several => self.limits().tokens,
-        };
+        let rows = padded(self.limits().tokens, step.tokens.len());
         let model = self.model;
         let request = self.request;
         let (executor, steps) = self.executor();
@@ -312,11 +308,11 @@ impl<'a> DeviceSampler<'a> {
 }
 
 /// Groups consecutive chunks into prefill passes within the token budget. A chunk that exceeds it is a pass of its own.
-fn passes<'c, 't>(chunks: &'c [PrefillChunk<'t>]) -> impl Iterator<Item = &'c [PrefillChunk<'t>]> {
-    let tokens = |chunk: &PrefillChunk| chunk.tokens.len() + chunk.start / KEYS_PER_TOKEN;
+fn passes<'c, 't>(chunks: &'c [PrefillChunk<'t>], budget: usize) -> impl Iterator<Item = &'c [PrefillChunk<'t>]> {
+    let tokens = |chunk: &PrefillChunk| chunk.tokens.len() + chunk.positions().start / KEYS_PER_TOKEN;
     let mut held = chunks.first().map_or(0, tokens);
     chunks.chunk_by(move |_, next| {
-        let fits = held + tokens(next) <= SIZES.gpu_prefill_tokens;
+        let fits = held + tokens(next) <= budget;
         held = tokens(next) + if fits { held } else { 0 };
         fits
     })

@@ -341,6 +341,11 @@ pub fn generate_episodes(
     decode(model, ending, request, Some(environment), poll, &|_| {})
 }
 
+/// Tokens of a GPU's prefill passes in a single-turn call with these prompts, unless one prompt has more.
+pub fn prefill_tokens(prompts: &[Arc<[u32]>]) -> usize {
+    prompts.iter().map(|prompt| prompt.len()).sum::<usize>().clamp(SIZES.gpu_chunk_tokens, SIZES.gpu_prefill_tokens)
+}
+
 /// The reason why a model on a GPU decodes on a slow path, if it does.
 pub fn slow_path(model: &Model) -> Option<&'static str> {
     if model.device() == Device::Cpu || model.dtype() == Dtype::F64 {

@@ -239,12 +239,8 @@ impl<'a, 'p> Scheduler<'a, 'p> {
             self.block_manager.admit(&candidate);
             while self.block_manager.is_overfull() && self.evict_prompt() {}
             let sequence = &mut self.sequences[s];
-            let limits = self.backend.limits();
-            // Which episode is preempted depends on the environment's timing, so its recomputation must give the same bits.
-            if self.environment.is_none() || limits.is_batch_invariant {
-                sequence.chunks.clear();
-                sequence.add_chunks(0, &limits);
-            }
+            sequence.chunks.clear();
+            sequence.add_chunks(0, &self.backend.limits());
             sequence.is_pinned = true;
             self.entering.extend(self.waiting.pop_first());
         }
@@ -306,9 +302,8 @@ impl<'a, 'p> Scheduler<'a, 'p> {
     /// Queues a response to the prompt `tokens`, after which earlier calls have left `context`.
     fn enqueue(&mut self, s: usize, tokens: Arc<[u32]>, context: Vec<u32>) {
         let sequence = &mut self.sequences[s];
-        (sequence.computed, sequence.chunks) = (0, vec![]);
+        sequence.computed = 0;
         (sequence.prefix, sequence.context) = (context.len(), context);
-        sequence.add_chunks(0, &self.backend.limits());
         let group = s / self.call.request.group;
         let mut own = self.groups[group].prompts.iter().copied();
         let known = own.find(|p| self.prompts[*p].tokens == tokens);
@@ -416,23 +411,33 @@ impl<'a, 'p> Scheduler<'a, 'p> {
         Ok((Batch::Prefill(new), self.backend.prefill(&prompts, &draws)?))
     }
 
-    /// Runs prefill chunks, oldest response first, within the token budget. None if no response has one that can run.
+    /// Runs the next prefill chunks of responses together, oldest first, within the token budget. None if no response has one that can run.
     fn prefill_chunks(&mut self) -> Result<Option<(Batch, Vec<DrawResult>)>> {
         let budget = self.backend.limits().prefill_tokens;
         let mut tokens = 0;
-        let due = |s: &usize, sequences: &[ResponseState]| Some((*s, sequences[*s].due_chunk()?));
-        while let Some((s, range)) = self.ready.iter().find_map(|s| due(s, &self.sequences)) {
+        let mut scheduled = vec![];
+        let mut next = 0;
+        while let Some((s, range)) = self.ready.range(next..).find_map(|s| Some((*s, self.sequences[*s].due_chunk()?)))
+        {
             if tokens + range.len() > budget || !self.reserve(s, range.end) {
                 break;
             }
             tokens += range.len();
-            let prompt = self.prompt_of(s);
-            let sequence = &mut self.sequences[s];
-            self.backend.prefill_chunk(sequence.next_tokens(s, prompt, range.len()))?;
-            sequence.mark_cached(range.len(), &mut self.progress);
-            self.progress.steps += 1;
+            scheduled.push((s, range.len()));
+            next = s + 1;
         }
-        Ok((tokens > 0).then(|| (Batch::Chunks, vec![])))
+        if scheduled.is_empty() {
+            return Ok(None);
+        }
+        let sequences = &self.sequences;
+        let chunks =
+            Vec::from_iter(scheduled.iter().map(|&(s, count)| sequences[s].next_tokens(s, self.prompt_of(s), count)));
+        self.backend.prefill_chunks(&chunks)?;
+        self.progress.steps += scheduled.len();
+        for (s, count) in scheduled {
+            self.sequences[s].mark_cached(count, &mut self.progress);
+        }
+        Ok(Some((Batch::Chunks, vec![])))
     }
 
     /// Schedules and runs a decoding step: one row per uncached token outside prefill chunks, oldest response first, within the
@@ -633,11 +638,11 @@ impl<'a, 'p> Scheduler<'a, 'p> {
 }
 
 impl ResponseState {
-    /// Divides the context from `start` on into equal prefill chunks, unless the rows of one step hold it: a step costs less than a
-    /// pass. The last token is left to a step, which samples after it.
+    /// Divides the context from `start` on into equal prefill chunks, unless it is so short that rows of a step cost
+    /// less. The last token is left to a step, which samples after it.
     fn add_chunks(&mut self, start: usize, limits: &BatchLimits) {
         let len = self.context.len().saturating_sub(start + 1);
-        if len > limits.tokens {
+        if len > limits.rows_per_response {
             let count = len.div_ceil(limits.chunk_tokens);
             let boundary = |i: usize| start + i * len / count;
             self.chunks.extend((0..count).map(|i| boundary(i)..boundary(i + 1)));

@@ -57,7 +57,7 @@ impl Backend for Uncached<'_> {
             in_flight: 1,
             chunk_tokens: usize::MAX,
             prefill_tokens: usize::MAX,
-            is_batch_invariant: false,
+            rows_per_response: usize::MAX,
         }
     }
 
@@ -69,8 +69,10 @@ impl Backend for Uncached<'_> {
         self.draw(sequences.collect(), draws, None)
     }
 
-    fn prefill_chunk(&mut self, chunk: PrefillChunk) -> Result<()> {
-        self.slots.entry(chunk.slot).or_default().extend(chunk.tokens);
+    fn prefill_chunks(&mut self, chunks: &[PrefillChunk]) -> Result<()> {
+        for chunk in chunks {
+            self.slots.entry(chunk.slot).or_default().extend(chunk.tokens);
+        }
         Ok(())
     }
 

@@ -61,7 +61,8 @@ impl Decoding {
         let prefill = if is_host {
             memory::CPU_PREFILL_TOKENS as f64
         } else {
-            (rows / own.group * own.prompt).min(memory::GPU_PREFILL_TOKENS as f64).max(own.prompt)
+            let replies = if with.is_some() { rows * own.response } else { 0.0 };
+            (rows / own.group * own.prompt + replies).min(memory::GPU_PREFILL_TOKENS as f64).max(own.prompt)
         };
         // On GPUs each halving of the rows has a CUDA graph with buffers of its own.
         let logits = product(&[rows as u64, shape.vocab.div_ceil(layout.tp as u64), 2, F32]);

@@ -29,7 +29,6 @@ use crate::ranks::{Messages, WeightCopies};
 use crate::save::StoredResponses;
 use crate::save::live_export::LiveExport;
 use crate::setup::Setup;
-use crate::sizes::SIZES;
 
 /// Runs the `generate` calls of this rank.
 pub(crate) struct Generator<'a> {
@@ -278,8 +277,6 @@ fn report_progress(node: &Node, iteration: usize, total: usize) -> impl FnMut(Ge
 
 /// The capacity of a call's KV cache beside the largest prefill pass of these prompts or of their responses.
 fn kv_cache(budget: Option<&CacheBudget>, prompts: &[Arc<[u32]>]) -> CacheSize {
-    let lengths = prompts.iter().map(|prompt| prompt.len());
-    let together = lengths.clone().sum::<usize>().min(SIZES.gpu_prefill_tokens);
-    let largest = lengths.fold(together.max(SIZES.gpu_chunk_tokens), usize::max);
+    let largest = prompts.iter().map(|prompt| prompt.len()).fold(crate::generate::prefill_tokens(prompts), usize::max);
     budget.map_or(CacheSize::UNLIMITED, |b| b.beside_prefill(largest))
 }

@@ -181,20 +181,21 @@ fn slow_replies_and_shared_prefixes_give_the_scores_of_the_cpu() -> Outcome {
 }
 
 #[test]
-fn slow_delays_and_preemption_change_no_bit_of_an_episode() -> Outcome {
+fn slow_delays_and_preemption_change_an_episode_only_by_rounding() -> Outcome {
     if !has_small_gpus() {
         return Ok(());
     }
-    for name in ["qwen3", "qwen3-5"] {
+    for (name, small) in [("qwen3", 54), ("qwen3-5", 54), ("deepseek-v3", 54), ("gemma3", 54)] {
         let model = model(name, Dtype::F32, GPU)?;
         let plain = Scenario::episodes().play(&model)?;
         // The smaller pool admits both episodes, and their replies then exceed it.
-        for (delay, tokens) in [(4, usize::MAX), (1, 52)] {
+        for (delay, tokens) in [(4, usize::MAX), (1, small)] {
             let mut scenario = Scenario::episodes();
             (scenario.delay, scenario.cache.tokens) = (delay, tokens);
             let played = scenario.play(&model)?;
             assert_eq!(played.progress.recomputed > 0, tokens < usize::MAX, "{name}");
-            assert_eq!((&played.rows, &played.logp), (&plain.rows, &plain.logp), "{name}");
+            assert_eq!(played.rows, plain.rows, "{name}");
+            assert!(played.difference(&model) < 1e-4, "{name}");
         }
     }
     Ok(())
@@ -205,7 +206,7 @@ fn sharded_models_prefill_replies_and_shared_prefixes() -> Outcome {
     if !has_small_gpus() {
         return Ok(());
     }
-    for (name, layout) in [("qwen3", "t2sp"), ("qwen3-5", "p2")] {
+    for (name, layout) in [("qwen3", "t2sp"), ("qwen3-5", "p2"), ("deepseek-v3", "t2"), ("gemma3", "p2")] {
         let (layout, meet): (Layout, _) = (layout.parse()?, &meeting_point());
         let run = |rank: usize| -> Result<f64, Box<dyn std::error::Error>> {
             let gloo = Gloo::meet(&Rendezvous { rank, ranks: 2, meet, timeout: Duration::from_secs(120) })?;
