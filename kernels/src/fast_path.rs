@@ -65,6 +65,8 @@ fast_paths! {
     ChunkedDelta "chunked_delta",
     /// Fused per-head QK norm and RoPE, for training and prefill.
     QkNormRope "qk_norm_rope",
+    /// Memory-efficient attention, where a GPU has no FlashAttention for the dtype.
+    EfficientAttention "efficient_attention",
 }
 
 /// One bit for each fast path that is switched off.

@@ -1,9 +1,10 @@
-// FlashAttention 2 of the stand-in GPU, for which libtorch has no operator on the CPU: softmax(q kᵀ) v of packed
-// sequences, with plain matrix products in single precision.
+// FlashAttention 2 and memory-efficient attention of the stand-in GPU, which libtorch lacks on the CPU: softmax(q kᵀ) v of
+// packed sequences, with plain matrix products in single precision.
 
 #include <ATen/core/Tensor.h>
 #include <ATen/ops/arange.h>
 #include <ATen/ops/bmm.h>
+#include <ATen/ops/cat.h>
 #include <ATen/ops/empty.h>
 #include <ATen/ops/full.h>
 #include <ATen/ops/zeros.h>
@@ -99,8 +100,8 @@ struct Part {
 
 // Calls `attend` with the queries and the keys of each sequence that has both.
 template <class Attend>
-void each(const std::vector<int64_t> &queries, const std::vector<int64_t> &keys, Attend attend) {
-    if (gpu::spoil("flash_attention")) return;
+void each(const Tensor &query, const std::vector<int64_t> &queries, const std::vector<int64_t> &keys, Attend attend) {
+    if (gpu::spoil(query.scalar_type() == at::kFloat ? "efficient_attention" : "flash_attention")) return;
     TORCH_CHECK(queries.size() == keys.size(), "cu_seqlens_k must have shape (batch_size + 1)");
     for (size_t i = 0; i + 1 < queries.size(); i++)
         if (queries[i + 1] > queries[i] && keys[i + 1] > keys[i] && !gpu::is_idle())
@@ -116,11 +117,12 @@ std::vector<int64_t> equal_ends(const Tensor &x) {
 
 using Five = std::tuple<Tensor, Tensor, Tensor, Tensor, Tensor>;
 
+template <auto Check>
 Five forward(const Tensor &query, const Tensor &key, const Tensor &value, const std::optional<Tensor> &cumulative_q,
     const std::optional<Tensor> &cumulative_k, int64_t longest_q, int64_t longest_k, double dropout, bool causal, bool,
     std::optional<double> scale, std::optional<int64_t> left, std::optional<int64_t> right,
     const std::optional<Tensor> &used, const std::optional<Tensor> &slopes) {
-    check(query, key, value, dropout);
+    Check(query, key, value, dropout);
     TORCH_CHECK(!used && !slopes, "the stand-in GPU has neither seqused_k nor alibi_slopes");
     const bool packed = cumulative_q.has_value();
     const Rule rule(query, causal, scale, left, right);
@@ -131,7 +133,7 @@ Five forward(const Tensor &query, const Tensor &key, const Tensor &value, const 
     const int64_t heads = q.size(1);
 
     Tensor out = at::zeros(q.sizes(), q.options()), sums = at::full({heads, q.size(0)}, INFINITY, at::kFloat);
-    each(queries, keys, [&](Part rows, Part columns) {
+    each(query, queries, keys, [&](Part rows, Part columns) {
         const Tensor ours = rows.of(q), seen = columns.of(k);
         const Tensor weights = scores(ours, seen, rule);
         const Tensor sum = weights.logsumexp(-1, true);
@@ -148,11 +150,12 @@ Five forward(const Tensor &query, const Tensor &key, const Tensor &value, const 
         at::empty({0}, query.options())};
 }
 
+template <auto Check>
 std::tuple<Tensor, Tensor, Tensor> backward(const Tensor &gradient, const Tensor &query, const Tensor &key,
     const Tensor &value, const Tensor &result, const Tensor &logsumexp, const Tensor &cumulative_q,
     const Tensor &cumulative_k, int64_t longest_q, int64_t longest_k, double dropout, bool causal, const Tensor &,
     const Tensor &, std::optional<double> scale, std::optional<int64_t> left, std::optional<int64_t> right) {
-    check(query, key, value, dropout);
+    Check(query, key, value, dropout);
     TORCH_CHECK(logsumexp.is_contiguous(), "a GPU reads logsumexp as if it were contiguous");
     const bool packed = cumulative_q.defined();
     const Rule rule(query, causal, scale, left, right);
@@ -165,7 +168,7 @@ std::tuple<Tensor, Tensor, Tensor> backward(const Tensor &gradient, const Tensor
 
     Tensor for_q = at::zeros(q.sizes(), q.options()), for_k = at::zeros(k.sizes(), k.options()),
            for_v = at::zeros(v.sizes(), v.options());
-    each(queries, keys, [&](Part rows, Part columns) {
+    each(query, queries, keys, [&](Part rows, Part columns) {
         const Tensor ours = rows.of(q), seen = columns.of(k);
         const Tensor sum = rows.of(sums, 1).reshape({key_heads, -1, ours.size(0), 1});
         const Tensor shares = scores(ours, seen, rule).sub_(sum).exp_().flatten(1, 2);
@@ -182,9 +185,61 @@ std::tuple<Tensor, Tensor, Tensor> backward(const Tensor &gradient, const Tensor
     return {for_q.view(query.sizes()).to(device), for_k.view(key.sizes()).to(device), for_v.view(value.sizes()).to(device)};
 }
 
+void check_efficient(const Tensor &query, const Tensor &key, const Tensor &value, double dropout) {
+    for (const Tensor &x : {query, key, value}) {
+        TORCH_CHECK(x.is_cuda() && x.dim() == 3 && x.stride(2) == 1, "expected a packed batch on the GPU");
+        TORCH_CHECK(x.scalar_type() == at::kFloat, "the stand-in GPU has memory-efficient attention only in f32");
+        TORCH_CHECK(x.size(1) == query.size(1), "every query head needs its own keys and values");
+        TORCH_CHECK(x.storage_offset() % 4 == 0 && x.stride(0) % 4 == 0 && x.stride(1) % 4 == 0, "not correctly aligned");
+    }
+    TORCH_CHECK(dropout == 0, "the stand-in GPU has no dropout in attention");
+}
+
+constexpr int64_t CAUSAL_FROM_BOTTOM_RIGHT = 2;
+
+// Views of each sequence's queries in a log-sum-exp of `[sequences, heads, padded queries]`.
+std::vector<Tensor> unpadded(const Tensor &lse, const std::vector<int64_t> &queries) {
+    std::vector<Tensor> parts;
+    for (size_t i = 0; i + 1 < queries.size(); i++) {
+        TORCH_CHECK(queries[i + 1] > queries[i], "a GPU leaves gradients of a sequence without queries unwritten");
+        parts.push_back(lse.select(0, i).narrow(1, 0, queries[i + 1] - queries[i]));
+    }
+    return parts;
+}
+
+std::tuple<Tensor, Tensor, Tensor, Tensor, c10::SymInt, c10::SymInt> efficient_forward(const Tensor &query, const Tensor &key,
+    const Tensor &value, const std::optional<Tensor> &bias, const std::optional<Tensor> &cumulative_q,
+    const std::optional<Tensor> &cumulative_k, std::optional<int64_t> longest_q, std::optional<int64_t> longest_k, double dropout,
+    int64_t mask, bool, std::optional<double> scale, const std::optional<Tensor> &used, std::optional<int64_t> window) {
+    TORCH_CHECK(!bias && !window && mask == CAUSAL_FROM_BOTTOM_RIGHT, "the stand-in GPU has only a causal mask");
+    const auto [out, sums, seed, offset, unused] = forward<check_efficient>(query.squeeze(0), key.squeeze(0), value.squeeze(0),
+        cumulative_q, cumulative_k, longest_q.value(), longest_k.value(), dropout, true, false, scale, {}, {}, used, {});
+    const auto queries = ends(cumulative_q.value(), out, *longest_q);
+    const Tensor lse = at::full({int64_t(queries.size()) - 1, out.size(1), (*longest_q + 31) / 32 * 32}, INFINITY, sums.options());
+    const auto parts = unpadded(lse, queries);
+    for (size_t i = 0; i < parts.size(); i++) parts[i].copy_(Part{queries[i], queries[i + 1]}.of(sums, 1));
+    return {out.unsqueeze(0), lse, seed, offset, *longest_q, *longest_k};
+}
+
+std::tuple<Tensor, Tensor, Tensor, Tensor> efficient_backward(const Tensor &gradient, const Tensor &query, const Tensor &key,
+    const Tensor &value, const std::optional<Tensor> &, const Tensor &out, const std::optional<Tensor> &cumulative_q,
+    const std::optional<Tensor> &cumulative_k, int64_t longest_q, int64_t longest_k, const Tensor &lse, double dropout,
+    const Tensor &seed, const Tensor &offset, int64_t mask, bool, std::optional<double> scale, std::optional<int64_t>,
+    std::optional<int64_t> window, bool) {
+    TORCH_CHECK(!window && mask == CAUSAL_FROM_BOTTOM_RIGHT, "the stand-in GPU has only a causal mask");
+    TORCH_CHECK(out.is_contiguous(), "a GPU reads the output as if it were contiguous");
+    const Tensor sums = at::cat(unpadded(lse, ends(cumulative_q.value(), query.squeeze(0), longest_q)), 1);
+    const auto [for_q, for_k, for_v] = backward<check_efficient>(gradient.squeeze(0), query.squeeze(0), key.squeeze(0),
+        value.squeeze(0), out.squeeze(0), sums, *cumulative_q, cumulative_k.value(), longest_q, longest_k, dropout, true, seed,
+        offset, scale, {}, {});
+    return {for_q.unsqueeze(0), for_k.unsqueeze(0), for_v.unsqueeze(0), Tensor()};
+}
+
 TORCH_LIBRARY_IMPL(aten, CUDA, library) {
-    library.impl("_flash_attention_forward", forward);
-    library.impl("_flash_attention_backward", backward);
+    library.impl("_flash_attention_forward", forward<check>);
+    library.impl("_flash_attention_backward", backward<check>);
+    library.impl("_efficient_attention_forward", efficient_forward);
+    library.impl("_efficient_attention_backward", efficient_backward);
 }
 
 } // namespace

@@ -18,10 +18,10 @@ fn every_source_is_also_compiled_for_the_cpu() {
 // PyTorch for macOS comes without NVRTC.
 #[cfg(not(target_os = "macos"))]
 #[test]
-fn slow_every_source_compiles_for_gpus_from_the_a100_to_the_rtx_5090_without_spills() {
+fn slow_every_source_compiles_for_gpus_from_the_t4_to_the_rtx_5090_without_spills() {
     use rayon::prelude::*;
     // NVRTC's front end is the slower half, and makes the same PTX within each of these families.
-    let families: [&[(i32, i32)]; 2] = [&[(8, 0), (8, 9), (9, 0)], &[(10, 0), (12, 0)]];
+    let families: [&[(i32, i32)]; 3] = [&[(7, 5)], &[(8, 0), (8, 9), (9, 0)], &[(10, 0), (12, 0)]];
     let cases = SOURCES.iter().flat_map(|source| families.map(|family| (source, family)));
     cases.par_bridge().for_each(|(source, family)| {
         let ptx = ptx(source, family[0]).unwrap_or_else(|error| panic!("{error}"));
@@ -35,6 +35,10 @@ fn slow_every_source_compiles_for_gpus_from_the_a100_to_the_rtx_5090_without_spi
         for capability in family {
             let report = assembled(&ptx, *capability);
             println!("{report}");
+            // Older GPUs load these kernels, and never launch them.
+            if *capability < (8, 0) && source.path == "delta/fused.cu" {
+                continue;
+            }
             let clean = report.matches(" 0 bytes spill stores, 0 bytes spill loads").count();
             assert!(clean >= kernels && clean == report.matches("spill stores").count(), "{report}");
         }

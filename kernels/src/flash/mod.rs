@@ -3,6 +3,8 @@
 //! Sequences are packed without padding. The causal mask is aligned to the bottom right, so a sequence may have more keys than
 //! queries, as a response that continues a prompt does. Queries, keys and values may be strided views of one tensor.
 
+pub mod efficient;
+
 use std::ffi::{CStr, c_char, c_int};
 use std::ops::Range;
 use std::ptr::null_mut;
@@ -125,30 +127,25 @@ impl Sequences {
     /// `softmax(q kᵀ · scale) v`: `q` is `[queries, heads, dim]`, `k` and `v` are `[keys, kv_heads, dim]`.
     pub fn forward(&self, q: &Tensor, k: &Tensor, v: &Tensor) -> Result<Saved, String> {
         let tensors = [q, k, v, &self.queries, &self.keys].map(|tensor| tensor.as_ptr());
-        let mut out = [null_mut::<C_tensor>(); 4];
-        let mut why = [0 as c_char; 512];
-        // SAFETY: five live tensors go in; four new ones come out, or a message shorter than its zeroed buffer.
-        let failed = unsafe {
-            rlhf_kernels_flash_forward(
-                tensors.as_ptr(),
-                self.longest[0],
-                self.longest[1],
-                self.scale,
-                self.is_causal,
-                self.window.map_or(0, |window| window as i64),
-                out.as_mut_ptr(),
-                why.as_mut_ptr(),
-                why.len(),
-            )
+        let [queries, keys] = self.longest;
+        let window = self.window.map_or(0, |window| window as i64);
+        // SAFETY: five live tensors go in, and the bridge fills the buffers as `bridged` requires.
+        let saved = unsafe {
+            bridged(|out, why, capacity| {
+                rlhf_kernels_flash_forward(
+                    tensors.as_ptr(),
+                    queries,
+                    keys,
+                    self.scale,
+                    self.is_causal,
+                    window,
+                    out,
+                    why,
+                    capacity,
+                )
+            })
         };
-        if failed != 0 {
-            // SAFETY: it is NUL-terminated, see above.
-            let why = unsafe { CStr::from_ptr(why.as_ptr()) };
-            return Err(format!("FlashAttention: {}", why.to_string_lossy()));
-        }
-        // SAFETY: each is a new tensor that nothing else owns.
-        let [out, lse, first, second] = out.map(|tensor| unsafe { Tensor::from_ptr(tensor) });
-        Ok(Saved { out, lse, state: [first, second] })
+        saved.map_err(|why| format!("FlashAttention: {why}"))
     }
 
     /// The gradients of queries, keys and values, given the output's gradient.
@@ -163,18 +160,13 @@ impl Sequences {
         [q, k, v]: [&Tensor; 3],
         saved: &Saved,
     ) -> [Tensor; 3] {
-        let shifted = d_lse.map(|d_lse| {
-            let grad = grad.to_kind(Kind::Float);
-            let squares = grad.square().sum_dim_intlist(-1, false, Kind::Float).clamp_min(1e-36);
-            (&saved.out - grad * (d_lse / squares).unsqueeze(-1)).to_kind(saved.out.kind())
-        });
         let window = self.window.map(|window| window as i64 - 1);
         let (d_q, d_k, d_v) = Tensor::internal_flash_attention_backward(
             grad,
             q,
             k,
             v,
-            shifted.as_ref().unwrap_or(&saved.out),
+            &shifted(&saved.out, grad, d_lse),
             // The kernel ignores its strides.
             &saved.lse.contiguous(),
             &self.queries,
@@ -191,4 +183,31 @@ impl Sequences {
         );
         [d_q, d_k, d_v]
     }
+}
+
+/// The output that makes a backward op account for the gradient of the log-sum-exp: see [`Sequences::backward`].
+fn shifted(out: &Tensor, grad: &Tensor, d_lse: Option<&Tensor>) -> Tensor {
+    let Some(d_lse) = d_lse else {
+        return out.shallow_clone();
+    };
+    let grad = grad.to_kind(Kind::Float);
+    let squares = grad.square().sum_dim_intlist(-1, false, Kind::Float).clamp_min(1e-36);
+    (out - grad * (d_lse / squares).unsqueeze(-1)).to_kind(out.kind())
+}
+
+/// Calls a forward op of `bridge.cpp` with buffers for its results and for its message.
+///
+/// # Safety
+///
+/// `forward` writes four new tensors and returns 0, or else a message that is shorter than its buffer.
+unsafe fn bridged(forward: impl FnOnce(*mut *mut C_tensor, *mut c_char, usize) -> c_int) -> Result<Saved, String> {
+    let mut out = [null_mut::<C_tensor>(); 4];
+    let mut why = [0 as c_char; 512];
+    if forward(out.as_mut_ptr(), why.as_mut_ptr(), why.len()) != 0 {
+        // SAFETY: the buffer was zeroed, so the message is NUL-terminated.
+        return Err(unsafe { CStr::from_ptr(why.as_ptr()) }.to_string_lossy().into());
+    }
+    // SAFETY: each is a new tensor that nothing else owns.
+    let [out, lse, first, second] = out.map(|tensor| unsafe { Tensor::from_ptr(tensor) });
+    Ok(Saved { out, lse, state: [first, second] })
 }

@@ -87,7 +87,8 @@ fn chunks<'t>(tensors: impl IntoIterator<Item = &'t Tensor>) -> impl Iterator<It
     })
 }
 
-fn concatenated(parts: Vec<Tensor>) -> Tensor {
+/// The rows of all parts as one contiguous tensor, without copying a single part.
+pub(super) fn concatenated(parts: Vec<Tensor>) -> Tensor {
     match &parts[..] {
         [only] => only.contiguous(),
         _ => Tensor::cat(&parts, 0),

@@ -4,12 +4,13 @@
 //! causal mask is aligned to the bottom right.
 
 use rlhf_checkpoint::layers::{AttentionConfig, AttentionOp};
-use rlhf_kernels::flash::{self, Sequences};
+use rlhf_kernels::flash::{self, Sequences, efficient};
 use tch::{Kind, Tensor};
 
 use super::latent::LatentAttention;
 use super::{CudaExecutor, Launched};
 use crate::executors::PrefillChunk;
+use crate::ops::attention::has_efficient;
 use crate::sizes::SIZES;
 
 /// The attention of one prefill pass, for one group of layers.
@@ -21,6 +22,8 @@ pub(super) struct CachedAttention {
     rows: Tensor,
     /// None where FlashAttention does not apply.
     flash: Option<Sequences>,
+    /// None where memory-efficient attention does not replace it.
+    efficient: Option<efficient::Sequences>,
 }
 
 impl CachedAttention {
@@ -40,7 +43,10 @@ impl CachedAttention {
         }
         let (kind, device) = (executor.model.flat.kind(), executor.model.device());
         let has_flash = shape.cap.is_none() && flash::serves(device, kind, shape.dim);
+        let longest = lengths.iter().map(|(_, keys)| *keys as usize).max().unwrap_or(0);
+        let is_efficient = !has_flash && has_efficient(&shape, longest, kind, device);
         CachedAttention {
+            efficient: is_efficient.then(|| efficient::Sequences::new(&lengths, shape.scale, device)),
             shape,
             rows: executor.cache_rows(group, keys),
             flash: has_flash.then(|| Sequences::new(&lengths, shape.scale, shape.window, device)),
@@ -68,6 +74,11 @@ impl CachedAttention {
         if let Some(sequences) = &self.flash {
             let saved = sequences.forward(&q.contiguous(), &k, &v)?;
             return Ok((saved.out.flatten(1, 2), op.lse.map(|_| saved.lse())));
+        }
+        if let Some(sequences) = &self.efficient {
+            let [k, v] = [k, v].map(|rows| rows.repeat_interleave_self_int(shape.heads as i64 / kv_heads, 1, None));
+            let saved = sequences.forward(&[q, k, v])?;
+            return Ok((saved.out().flatten(1, 2).to_kind(qkv.kind()), op.lse.map(|_| sequences.lse(&saved))));
         }
         let (of_queries, of_keys): (Vec<i64>, Vec<i64>) = self.lengths.iter().copied().unzip();
         let [k, v] = [k, v].map(|all| all.split_with_sizes(&of_keys, 0));

@@ -1,4 +1,4 @@
-//! Attention in plain libtorch ops, for f64 and for GPUs without FlashAttention.
+//! Attention in plain libtorch ops, for f64, soft caps, sliding windows without FlashAttention, and as the fallback.
 //!
 //! Queries are gathered into blocks of equal length, each with the keys that it may see. Query heads that share a KV head
 //! become further queries of it, so keys are never repeated. Responses of unequal length in one block are padded.

@@ -227,7 +227,7 @@ fn common_prefix(a: &Branch, b: &Branch) -> usize {
     same.map(|(a, b)| a.len().min(b.len())).sum()
 }
 
-fn rows(packed: &Tensor, rows: &Range<i64>) -> Tensor {
+pub(super) fn rows(packed: &Tensor, rows: &Range<i64>) -> Tensor {
     packed.narrow(0, rows.start, rows.end - rows.start)
 }
 

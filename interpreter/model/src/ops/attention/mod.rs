@@ -1,9 +1,10 @@
 //! Causal attention over packed tokens that share prefixes, with its gradient: output gate, QK norm, RoPE, softmax.
 //!
-//! The softmax runs in a kernel on CPUs, in FlashAttention on GPUs, and in plain libtorch ops where neither applies. Under
-//! context parallelism it reads the keys and values of all ranks, which are all-gathered.
+//! The softmax runs in a kernel on CPUs, in FlashAttention or memory-efficient attention on GPUs, and otherwise in plain libtorch
+//! ops. Under context parallelism it reads the keys and values of all ranks, which are all-gathered.
 
 mod blocks;
+mod efficient;
 mod flash;
 pub mod qk_norm;
 
@@ -20,6 +21,7 @@ use crate::ops::rope::RopeTables;
 use crate::parallel::context_parallel::ContextParallel;
 use crate::{Model, PrefixSharing};
 use blocks::BlockAttention;
+use efficient::EfficientAttention;
 use flash::FlashAttention;
 
 /// The attention of one packed batch, for all layers of one shape.
@@ -34,6 +36,7 @@ pub struct PackedAttention {
 enum AttentionBackend {
     Kernel(TreeAttention),
     Flash(FlashAttention),
+    Efficient(EfficientAttention),
     Blocks(BlockAttention),
 }
 
@@ -49,6 +52,8 @@ pub struct SavedAttention {
     gates: Option<[Tensor; 2]>,
     /// FlashAttention's output and log-sum-exp.
     flash: Option<rlhf_kernels::flash::Saved>,
+    /// The results of the calls of memory-efficient attention.
+    efficient: Vec<rlhf_kernels::flash::efficient::Saved>,
     /// Attention probabilities of the blocks that keep them.
     probabilities: Vec<Option<Tensor>>,
 }
@@ -61,10 +66,13 @@ impl PackedAttention {
         context: Option<&ContextParallel>,
         (kind, device): (Kind, Device),
     ) -> PackedAttention {
+        let own = branches.last().map_or(0, |branch| branch.tokens.end);
+        let keys = context.map_or(own, |context| context.rows() as usize);
+        let longest = branches.iter().map(|branch| branch.position() + branch.tokens.len()).max().unwrap_or(0);
         let backend = if has_flash(shape.cap, shape.dim, kind, device) {
-            let own = branches.last().map_or(0, |branch| branch.tokens.end);
-            let keys = context.map_or(own, |context| context.rows() as usize);
             AttentionBackend::Flash(FlashAttention::new(shape, branches, keys, device))
+        } else if has_efficient(&shape, longest, kind, device) {
+            AttentionBackend::Efficient(EfficientAttention::new(shape, branches, keys, device))
         } else if device == Device::Cpu && kind != Kind::Double && FastPath::FlashAttention.is_enabled() {
             let kernel = TreeAttention::new(kernel_shape(&shape), kernel_scores(&shape), branches);
             AttentionBackend::Kernel(kernel)
@@ -95,6 +103,7 @@ impl PackedAttention {
         let unnormed = qk_norm::forward(op, params, rope, &mut qkv, mode);
         let gathered = self.all_gather(&qkv);
         let (mut flash, mut probabilities) = (None, vec![]);
+        let mut efficient = vec![];
         let (mut out, lse) = cached(&qkv).unwrap_or_else(|| match &self.backend {
             AttentionBackend::Kernel(kernel) => {
                 let (out, lse) = kernel.forward(&qkv, gathered.as_ref());
@@ -103,6 +112,10 @@ impl PackedAttention {
             AttentionBackend::Flash(plan) => {
                 let saved = flash.insert(plan.forward(&qkv, gathered.as_ref()));
                 (saved.out.flatten(1, 2), op.lse.map(|_| saved.lse()))
+            }
+            AttentionBackend::Efficient(plan) => {
+                let out = plan.forward(&qkv, gathered.as_ref(), &mut efficient);
+                (out, op.lse.map(|_| plan.lse(&efficient)))
             }
             AttentionBackend::Blocks(blocks) => {
                 let saved = (mode == Mode::Training).then_some(&mut probabilities);
@@ -114,7 +127,7 @@ impl PackedAttention {
             out = &out * &gates;
             [gates, out.shallow_clone()]
         });
-        let saved = SavedAttention { qkv, gathered, unnormed, gates, flash, probabilities };
+        let saved = SavedAttention { qkv, gathered, unnormed, gates, flash, efficient, probabilities };
         (out, lse, saved)
     }
 
@@ -143,6 +156,7 @@ impl PackedAttention {
                 let saved = saved.flash.as_ref().expect("its forward pass saves it");
                 flash.backward(qkv, gathered, saved, &d_out, d_lse)
             }
+            AttentionBackend::Efficient(plan) => plan.backward(qkv, gathered, &saved.efficient, &d_out, d_lse),
             AttentionBackend::Blocks(blocks) => blocks.backward(qkv, gathered, &saved.probabilities, &d_out, d_lse),
         };
         drop(d_out);
@@ -222,6 +236,13 @@ pub fn cache_contents(op: &AttentionOp) -> CacheContents {
 /// Scale, soft cap and window of attention, as the kernels take them.
 pub fn kernel_scores(shape: &AttentionConfig) -> ScoreConfig {
     ScoreConfig { scale: shape.scale as f32, cap: shape.cap.map(|cap| cap as f32), window: shape.window }
+}
+
+/// Whether memory-efficient attention serves sequences of up to `longest` keys. It has neither a soft cap nor a window.
+pub(crate) fn has_efficient(shape: &AttentionConfig, longest: usize, kind: Kind, device: Device) -> bool {
+    shape.cap.is_none()
+        && shape.window.is_none_or(|window| longest <= window)
+        && rlhf_kernels::flash::efficient::serves(device, kind, shape.dim)
 }
 
 fn has_flash(cap: Option<f64>, dim: usize, kind: Kind, device: Device) -> bool {

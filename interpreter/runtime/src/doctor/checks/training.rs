@@ -90,14 +90,28 @@ pub fn qk_norm_rope(s: &Subject) -> Built<'_> {
     })))
 }
 
+pub fn efficient_attention(s: &Subject) -> Built<'_> {
+    if s.gpu().is_none() {
+        return Ok(None);
+    }
+    attention(s)
+}
+
+pub fn flash_attention(s: &Subject) -> Built<'_> {
+    if s.gpu().is_some() && s.kind == Kind::Float {
+        return Ok(None);
+    }
+    attention(s)
+}
+
 /// Two groups of two responses and a lone sequence between them, with long prompts, which are shared, and with short ones, which
 /// are copied. A model with a sliding window has layers without one too.
-pub fn attention(s: &Subject) -> Built<'_> {
+fn attention(s: &Subject) -> Built<'_> {
     let Some(op) = s.attention() else {
         return Ok(None);
     };
     let op = AttentionOp { rope: None, qk_norm: None, is_gated: false, lse: None, ..op };
-    if s.gpu().is_some() && (s.kind == Kind::Float || op.shape.cap.is_some()) {
+    if s.gpu().is_some() && op.shape.cap.is_some() {
         return Ok(None);
     }
     let at = |part: usize| s.tokens as usize * part / 24;

@@ -1,0 +1,131 @@
+//! libtorch's memory-efficient attention (Rabe and Staats, 2021, arXiv:2112.05682), for f32 and for GPUs before Ampere.
+//!
+//! Sequences are packed and causal as for FlashAttention. Every query head needs its own keys and values. There is no sliding
+//! window: the backward kernel of libtorch 2.11 aligns it to the top left even where the causal mask is aligned to the bottom right.
+
+use std::ffi::{c_char, c_int};
+
+use tch::{Device, Kind, Tensor};
+use torch_sys::C_tensor;
+
+use super::{bridged, shifted};
+use crate::FastPath;
+
+unsafe extern "C" {
+    fn rlhf_kernels_efficient_forward(
+        tensors: *const *const C_tensor,
+        longest_query: i64,
+        longest_key: i64,
+        scale: f64,
+        mask: i64,
+        out: *mut *mut C_tensor,
+        why: *mut c_char,
+        capacity: usize,
+    ) -> c_int;
+}
+
+/// `CustomMaskType::CausalFromBottomRight`.
+const CAUSAL: i64 = 2;
+
+/// The sequences of one call. Its log-sum-exp and its backward pass's workspace are padded to the longest.
+#[derive(Debug)]
+pub struct Sequences {
+    packed: super::Sequences,
+    queries: Vec<i64>,
+}
+
+/// The forward pass's results in libtorch's layouts: `[1, queries, heads, dim]`, and `[sequences, heads, padded queries]`.
+#[derive(Debug)]
+pub struct Saved(super::Saved);
+
+/// Whether it supports this device, dtype and head size.
+pub fn serves(device: Device, kind: Kind, dim: usize) -> bool {
+    device.is_cuda() && kind != Kind::Double && dim.is_multiple_of(4) && FastPath::EfficientAttention.is_enabled()
+}
+
+impl Saved {
+    /// The output, f32 `[queries, heads, dim]`.
+    pub fn out(&self) -> Tensor {
+        self.0.out.get(0)
+    }
+}
+
+impl Sequences {
+    /// Sequences with these query and key lengths; at least one, and none without queries.
+    pub fn new(lengths: &[(i64, i64)], scale: f64, device: Device) -> Self {
+        Sequences {
+            packed: super::Sequences::new(lengths, scale, None, device),
+            queries: lengths.iter().map(|(queries, _)| *queries).collect(),
+        }
+    }
+
+    /// `softmax(q kᵀ · scale) v` of queries, keys and values, each `[rows, heads, dim]`.
+    pub fn forward(&self, qkv: &[Tensor; 3]) -> Result<Saved, String> {
+        let packed = &self.packed;
+        let [q, k, v] = qkv.each_ref().map(batched);
+        let tensors = [&q, &k, &v, &packed.queries, &packed.keys].map(|tensor| tensor.as_ptr());
+        let [queries, keys] = packed.longest;
+        // SAFETY: five live tensors go in, and the bridge fills the buffers as `bridged` requires.
+        let saved = unsafe {
+            bridged(|out, why, capacity| {
+                rlhf_kernels_efficient_forward(
+                    tensors.as_ptr(),
+                    queries,
+                    keys,
+                    packed.scale,
+                    CAUSAL,
+                    out,
+                    why,
+                    capacity,
+                )
+            })
+        };
+        saved.map(Saved).map_err(|why| format!("memory-efficient attention: {why}"))
+    }
+
+    /// The log-sum-exp of each head's scores, f32 `[queries, heads]`.
+    pub fn lse(&self, Saved(saved): &Saved) -> Tensor {
+        let parts = (0..).zip(&self.queries).map(|(i, queries)| saved.lse.get(i).narrow(1, 0, *queries));
+        Tensor::cat(&Vec::from_iter(parts), 1).tr()
+    }
+
+    /// The gradients of queries, keys and values in f32: see [`super::Sequences::backward`].
+    pub fn backward(
+        &self,
+        grad: &Tensor,
+        d_lse: Option<&Tensor>,
+        qkv: &[Tensor; 3],
+        Saved(saved): &Saved,
+    ) -> [Tensor; 3] {
+        let packed = &self.packed;
+        let [q, k, v] = qkv.each_ref().map(batched);
+        let (d_q, d_k, d_v, _) = Tensor::internal_efficient_attention_backward(
+            &batched(grad),
+            &q,
+            &k,
+            &v,
+            None,
+            &shifted(&saved.out, grad, d_lse).contiguous(),
+            Some(&packed.queries),
+            Some(&packed.keys),
+            packed.longest[0],
+            packed.longest[1],
+            &saved.lse,
+            0.0,
+            &saved.state[0],
+            &saved.state[1],
+            CAUSAL,
+            false,
+            packed.scale,
+            None,
+            None,
+            false,
+        );
+        [d_q, d_k, d_v].map(|gradient| gradient.get(0))
+    }
+}
+
+/// Packed rows as a batch of one, in f32: the kernels for bf16 need Ampere.
+fn batched(rows: &Tensor) -> Tensor {
+    rows.to_kind(Kind::Float).unsqueeze(0)
+}
