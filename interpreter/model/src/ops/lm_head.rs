@@ -1,6 +1,6 @@
 //! The LM head with a chunked, vocabulary-parallel cross-entropy: log-probability and entropy per token, and their gradients.
 //!
-//! This file is the unfused path, for f64, soft-capped logits and truncated distributions.
+//! This file is the unfused path, for f64 and soft-capped logits.
 
 mod fused;
 mod truncation;
@@ -200,24 +200,17 @@ impl SoftmaxBuffer {
 
     fn log_softmax(&mut self, head: &LmHead, hidden: &Tensor, targets: &Tensor) -> Tensor {
         let out = self.normalized.narrow(0, 0, hidden.size()[0]);
-        let logits = self.logits(head, hidden);
+        let logits = self.logits(head, hidden, targets);
         let mut own = logits.internal_log_softmax_out(&out, 1, false);
         if !head.is_alone() {
             own += head.log_mass(&(row_max(&logits) - row_max(&own)));
-        }
-        drop(logits);
-        if let Some(filters) = head.truncation {
-            head.truncate(&mut own, targets, filters);
         }
         own
     }
 
     fn softmax(&mut self, head: &LmHead, hidden: &Tensor, targets: &Tensor) -> Tensor {
-        if head.truncation.is_some() {
-            return self.log_softmax(head, hidden, targets).exp_();
-        }
         let out = self.normalized.narrow(0, 0, hidden.size()[0]);
-        let logits = self.logits(head, hidden);
+        let logits = self.logits(head, hidden, targets);
         let mut own = logits.internal_softmax_out(&out, 1, false);
         if head.is_alone() {
             return own;
@@ -227,13 +220,17 @@ impl SoftmaxBuffer {
     }
 
     /// Logits over temperature, f32 at least.
-    fn logits(&mut self, head: &LmHead, hidden: &Tensor) -> Tensor {
+    fn logits(&mut self, head: &LmHead, hidden: &Tensor, targets: &Tensor) -> Tensor {
+        let truncation = head.truncate(hidden, targets);
         let logits = crate::ops::logits(hidden, head.weight);
         let mut logits = logits.to_kind(wide(hidden.kind()));
         if let Some(cap) = head.cap {
             let mut softcapped = logits.g_div_scalar_(cap).tanh_();
             self.derivative = Some(1.0 - softcapped.square());
             logits = softcapped.g_mul_scalar_(cap);
+        }
+        if let Some(truncation) = truncation {
+            truncation.mask(&mut logits, head.first);
         }
         if head.temperature == 1.0 { logits } else { logits.g_mul_scalar_(1.0 / head.temperature) }
     }

@@ -7,6 +7,7 @@ use rlhf_kernels::logp::Distributions;
 use rlhf_kernels::product::add_product;
 use tch::{Kind, Tensor};
 
+use super::truncation::Truncation;
 use super::{LmHead, TokenScores};
 use crate::ops::{linear_backward, logits};
 use crate::parallel::process_groups::unwind_if_lost;
@@ -16,6 +17,7 @@ use crate::sizes::SIZES;
 #[derive(Debug)]
 pub struct FusedSaved {
     distributions: Distributions,
+    truncation: Option<Truncation>,
     /// The logits of the first chunks; the others are recomputed.
     logits: Vec<Tensor>,
 }
@@ -23,7 +25,7 @@ pub struct FusedSaved {
 impl LmHead<'_> {
     /// Whether the fused kernels support these hidden states.
     pub(super) fn is_fused(&self, hidden: &Tensor) -> bool {
-        hidden.kind() != Kind::Double && self.cap.is_none() && self.truncation.is_none() && hidden.numel() > 0
+        hidden.kind() != Kind::Double && self.cap.is_none() && hidden.numel() > 0
     }
 
     /// See [`LmHead::forward`].
@@ -34,9 +36,13 @@ impl LmHead<'_> {
         want_entropy: bool,
     ) -> Result<TokenScores, String> {
         let rows = hidden.size()[0];
-        let mut saved = FusedSaved { distributions: Distributions::new(targets, self.temperature), logits: vec![] };
+        let mut saved = FusedSaved {
+            distributions: Distributions::new(targets, self.temperature),
+            truncation: self.truncate(hidden, targets),
+            logits: vec![],
+        };
         for (start, width) in self.vocabulary_chunks(rows) {
-            let logits = logits(hidden, &self.weight.narrow(0, start, width));
+            let logits = self.chunk_logits(hidden, start, width, saved.truncation.as_ref());
             saved.distributions.fold(&logits, self.first + start)?;
             if (start + width) * rows <= self.kept {
                 saved.logits.push(logits);
@@ -66,11 +72,14 @@ impl LmHead<'_> {
         };
         let (states, d_logp, d_entropy) = (own(hidden), own(d_logp), d_entropy.map(own));
         let distributions = saved.distributions.select(&active);
+        let truncation = saved.truncation.map(|all| all.select(&active));
         let mut kept = saved.logits.into_iter();
         let mut d_states = Tensor::zeros(states.size(), (Kind::Float, hidden.device()));
         for (start, width) in self.vocabulary_chunks(rows).filter(|_| active.numel() > 0) {
             let weight = self.weight.narrow(0, start, width);
-            let logits = kept.next().map_or_else(|| logits(&states, &weight), |all| own(&all));
+            let logits = kept
+                .next()
+                .map_or_else(|| self.chunk_logits(&states, start, width, truncation.as_ref()), |all| own(&all));
             let d_logits = distributions.gradient(&logits, self.first + start, &d_logp, d_entropy.as_ref(), kind)?;
             add_product(&mut d_states, &d_logits, &weight);
             if let Some(d_weight) = &d_weight {
@@ -80,8 +89,17 @@ impl LmHead<'_> {
         Ok(hidden.zeros_like().index_copy_(0, &active, &self.sum(d_states.to_kind(kind))))
     }
 
+    /// The logits of a vocabulary chunk, with those of removed tokens masked.
+    fn chunk_logits(&self, hidden: &Tensor, start: i64, width: i64, truncation: Option<&Truncation>) -> Tensor {
+        let mut logits = logits(hidden, &self.weight.narrow(0, start, width));
+        if let Some(truncation) = truncation {
+            truncation.mask(&mut logits, self.first + start);
+        }
+        logits
+    }
+
     /// The start and width of each chunk of this rank's vocabulary shard.
-    fn vocabulary_chunks(&self, rows: i64) -> impl Iterator<Item = (i64, i64)> + use<> {
+    pub(super) fn vocabulary_chunks(&self, rows: i64) -> impl Iterator<Item = (i64, i64)> + use<> {
         let (count, most) = (self.weight.size()[0], 1 + SIZES.head_logits / rows);
         let width = (most as usize).next_multiple_of(SIZES.vocabulary_block);
         let starts = (0..count).step_by(width);

@@ -1,51 +1,86 @@
-//! Top-k, top-p and min-p in scoring: the log-softmax over the tokens that sampling keeps.
+//! Top-k, top-p and min-p in scoring: the logits of the tokens that sampling cannot draw are masked.
 //!
-//! The filters amount to a threshold per row. It is found among the likeliest tokens of each vocabulary shard, so whole rows are
+//! The filters amount to a threshold per row. It is found among the largest logits of each vocabulary chunk, so whole rows are
 //! sorted or all-gathered only where top-p keeps most of them.
 
 use rlhf_kernels::sample::Rule;
 use tch::{Kind, Tensor};
 
 use super::LmHead;
+use crate::ops::{logits, wide};
 use crate::parallel::process_groups::unwind_if_lost;
 use crate::sizes::SIZES;
 
-/// The log-probability of a removed token. Its exponential is 0, and unlike −∞ it gives no NaN in an entropy.
-const REMOVED: f64 = -1e4;
+/// The logit of a removed token. Its probability is 0, and unlike −∞ it gives no NaN in an entropy.
+const REMOVED: f64 = -1e9;
+
+/// The margin below the threshold of min-p, which equals the largest logit at a `min_p` of 1.
+const ROUNDING: f64 = 1e-5;
+
 /// The factor by which the candidates grow for rows in which they fall short of top-p.
 const GROWTH: i64 = 16;
 
+/// The tokens that stay in the distributions of some rows.
+#[derive(Debug)]
+pub(super) struct Truncation {
+    /// The lowest soft-capped logit that is kept, `[rows, 1]`. For top-k and top-p it lies midway between two tokens, since a
+    /// recomputed logit may round differently.
+    thresholds: Tensor,
+    /// The token that is kept in any case, `[rows, 1]`.
+    targets: Tensor,
+}
+
+impl Truncation {
+    /// The truncation of the selected rows.
+    pub fn select(&self, rows: &Tensor) -> Truncation {
+        Truncation { thresholds: self.thresholds.index_select(0, rows), targets: self.targets.index_select(0, rows) }
+    }
+
+    /// Masks soft-capped logits, `[rows, tokens]`, that start at token id `first`.
+    pub fn mask(&self, logits: &mut Tensor, first: i64) {
+        let ids = Tensor::arange_start(first, first + logits.size()[1], (Kind::Int64, logits.device()));
+        let is_removed = logits.lt_tensor(&self.thresholds).logical_and_(&ids.ne_tensor(&self.targets));
+        let _ = logits.masked_fill_(&is_removed, REMOVED);
+    }
+}
+
 impl LmHead<'_> {
-    /// Truncates and renormalizes `logp` `[tokens, shard]` in place. The `targets` `[tokens]` are always kept.
-    pub(super) fn truncate(&self, logp: &mut Tensor, targets: &Tensor, filters: Rule) {
+    /// The truncation of the distributions that `hidden` predicts, if the head has filters. Collective.
+    pub(super) fn truncate(&self, hidden: &Tensor, targets: &Tensor) -> Option<Truncation> {
+        let filters = self.truncation?;
         let candidates = match filters {
             Rule { top_k: Some(k), .. } => k as i64,
             Rule { top_p: Some(_), .. } => SIZES.top_p_candidates,
             _ => 1,
         };
-        let mut is_removed = logp.lt_tensor(&self.thresholds(logp, filters, candidates));
-        let ids = Tensor::arange_start(self.first, self.first + logp.size()[1], (Kind::Int64, logp.device()));
-        let _ = is_removed.logical_and_(&ids.ne_tensor(&targets.unsqueeze(1)));
-        let mass = logp.masked_fill_(&is_removed, REMOVED).exp().sum_dim_intlist(1, true, None);
-        *logp -= self.sum(mass).log();
+        Some(Truncation { thresholds: self.thresholds(hidden, filters, candidates), targets: targets.unsqueeze(1) })
     }
 
-    /// The lowest log-probability that is kept in each row, `[tokens, 1]`.
-    fn thresholds(&self, logp: &Tensor, filters: Rule, candidates: i64) -> Tensor {
-        let sorted = self.likeliest(logp, candidates);
-        let mut floor = sorted.narrow(1, 0, 1) + filters.min_p.map_or(REMOVED, f64::ln);
+    fn thresholds(&self, hidden: &Tensor, filters: Rule, candidates: i64) -> Tensor {
+        let count = candidates.min(self.vocabulary);
+        // A chunk of logits is then much wider than the candidates that are merged with it.
+        let rows = (SIZES.head_logits / (GROWTH * count).min(self.vocabulary)).max(1);
+        let parts = hidden.split(rows, 0).into_iter().map(|rows| self.thresholds_among(&rows, filters, count));
+        Tensor::cat(&Vec::from_iter(parts), 0)
+    }
+
+    fn thresholds_among(&self, hidden: &Tensor, filters: Rule, count: i64) -> Tensor {
+        let (sorted, lse) = self.largest(hidden, count + 1);
+        let likeliest = sorted.narrow(1, 0, count);
+        let midpoints = (&likeliest + sorted.narrow(1, 1, count)) / 2.0;
+        let mut floor = sorted.narrow(1, 0, 1) + self.temperature * filters.min_p.unwrap_or(0.0).ln() - ROUNDING;
         if filters.top_k.is_some() {
-            floor = floor.maximum(&sorted.narrow(1, -1, 1));
+            floor = floor.maximum(&midpoints.narrow(1, -1, 1));
         }
         let Some(p) = filters.top_p else {
             return floor;
         };
-        let mut mass = sorted.exp().cumsum(1, None);
+        let mut mass = (likeliest / self.temperature - lse).exp().cumsum(1, None);
         if filters.top_k.is_some() {
             mass = &mass / mass.narrow(1, -1, 1);
         }
-        let (last, count) = (mass.lt(p).sum_dim_intlist(1, true, Kind::Int64), sorted.size()[1]);
-        let found = floor.maximum(&sorted.gather(1, &last.clamp(0, count - 1), false));
+        let last = mass.lt(p).sum_dim_intlist(1, true, Kind::Int64);
+        let found = floor.maximum(&midpoints.gather(1, &last.clamp(0, count - 1), false));
         if filters.top_k.is_some() || count == self.vocabulary {
             return found;
         }
@@ -53,22 +88,37 @@ impl LmHead<'_> {
         if short.numel() == 0 {
             return found;
         }
-        found.index_copy(0, &short, &self.thresholds(&logp.index_select(0, &short), filters, GROWTH * count))
+        found.index_copy(0, &short, &self.thresholds(&hidden.index_select(0, &short), filters, GROWTH * count))
     }
 
-    /// The `count` largest log-probabilities of each row over all shards, descending; all if there are fewer.
-    fn likeliest(&self, logp: &Tensor, count: i64) -> Tensor {
-        let largest = |rows: &Tensor| rows.topk(count.min(self.vocabulary).min(rows.size()[1]), 1, true, true).0;
-        let own = largest(logp);
+    /// The `count` largest soft-capped logits of each row over all shards, descending and padded with −∞, and the log-sum-exp of
+    /// all logits over the temperature, `[rows, 1]`.
+    fn largest(&self, hidden: &Tensor, count: i64) -> (Tensor, Tensor) {
+        let rows = hidden.size()[0];
+        let kind = wide(hidden.kind());
+        let mut largest = Tensor::full([rows, count], f64::NEG_INFINITY, (kind, hidden.device()));
+        let mut lse = largest.narrow(1, 0, 1).copy();
+        for (start, width) in self.vocabulary_chunks(rows) {
+            let mut logits = logits(hidden, &self.weight.narrow(0, start, width)).to_kind(kind);
+            if let Some(cap) = self.cap {
+                let _ = logits.g_div_scalar_(cap).tanh_().g_mul_scalar_(cap);
+            }
+            largest = Tensor::cat(&[&largest, &logits], 1).topk(count, 1, true, false).0;
+            lse = lse.logaddexp(&logits.g_div_scalar_(self.temperature).logsumexp(1, true));
+        }
+        (self.of_all_shards(largest).topk(count, 1, true, true).0, self.of_all_shards(lse).logsumexp(1, true))
+    }
+
+    /// The columns of all vocabulary shards, side by side.
+    fn of_all_shards(&self, own: Tensor) -> Tensor {
         if self.is_alone() {
             return own;
         }
-        // An all-gather needs equal sizes.
-        let width = count.min(self.widest_shard());
-        let own = own.pad([0, width - own.size()[1]], "constant", REMOVED);
-        let shape = [self.group.members().len() as i64, own.size()[0], width];
-        let all = Tensor::empty(shape, (own.kind(), own.device()));
+        let all = Tensor::empty(
+            [self.group.members().len() as i64, own.size()[0], own.size()[1]],
+            (own.kind(), own.device()),
+        );
         unwind_if_lost(self.group.all_gather(&own, &all));
-        largest(&all.transpose(0, 1).flatten(1, 2))
+        all.transpose(0, 1).flatten(1, 2)
     }
 }
