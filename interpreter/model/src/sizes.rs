@@ -13,7 +13,7 @@ pub struct Sizes {
     pub training_tokens: usize,
     /// Tokens above which a training pass recomputes its activations, whatever memory allows.
     pub recompute_above: usize,
-    /// Tokens of a micro-batch without a gradient.
+    /// Tokens of a micro-batch without a gradient at most, whatever memory allows.
     pub scoring_tokens: usize,
     /// Tokens of a prefill pass on a CPU: enough to use it fully, few enough for small activations.
     pub cpu_prefill_tokens: usize,
@@ -64,7 +64,7 @@ pub struct Sizes {
 const REAL: Sizes = Sizes {
     training_tokens: usize::MAX,
     recompute_above: usize::MAX,
-    scoring_tokens: memory::SCORING_TOKENS as usize,
+    scoring_tokens: usize::MAX,
     cpu_prefill_tokens: memory::CPU_PREFILL_TOKENS,
     gpu_prefill_tokens: memory::GPU_PREFILL_TOKENS,
     gpu_chunk_tokens: rlhf_plan::kv_cache::GPU_CHUNK_TOKENS,

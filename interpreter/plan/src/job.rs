@@ -66,6 +66,9 @@ pub struct Job {
     /// Tokens of a training micro-batch. Ranks use the minimum over all jobs.
     #[serde(default = "pass_tokens")]
     pub pass_tokens: usize,
+    /// Tokens of a pass without a gradient, if not the default. Ranks use the minimum over all jobs.
+    #[serde(default)]
+    pub scoring_tokens: Option<usize>,
     /// Tokens above which a training pass recomputes its activations whatever its layout says, since they would not fit. Ranks
     /// use the minimum over all jobs.
     #[serde(default)]

@@ -17,6 +17,9 @@ pub(crate) const TOLERATED: u64 = 128 << 20;
 pub struct MemorySizes {
     /// Tokens of a micro-batch in training.
     pub pass_tokens: usize,
+    /// Tokens of a pass without a gradient.
+    #[serde(default)]
+    pub scoring_tokens: usize,
     /// Tokens above which a training pass recomputes its activations.
     pub recompute_above: usize,
     /// The KV cache of each `generate` call, by node.

@@ -242,6 +242,7 @@ fn job(scene: &Scene, graph: &Graph, placement: &Placement) -> Job {
         pass_tokens: rlhf_plan::job::pass_tokens(),
         recompute_above: None,
         reduced_sizes: None,
+        scoring_tokens: None,
         kv_caches: Default::default(),
         no_save: false,
         rounding: rlhf_lang::graph::Rounding::Stochastic,

@@ -80,7 +80,9 @@ pub(super) fn prepare(request: &Request, mut validated: Validated, reporter: &mu
         Some(earlier) => earlier.job.pass_tokens,
         None => calls.pass_tokens(placement, free.unwrap_or(0)),
     };
+    let scoring_tokens = calls.scoring_tokens(placement, free.unwrap_or(0));
     let mut costs = calls.costs;
+    costs.workload.limits.scoring = scoring_tokens as f64;
     costs.workload.limits.training = pass_tokens as f64;
     let calls = Calls::new(costs);
     let forecast = Forecast { device_memory: cluster.device.memory, ..Forecast::new(&calls, placement) };
@@ -122,6 +124,7 @@ pub(super) fn prepare(request: &Request, mut validated: Validated, reporter: &mu
         device: *device,
         counted,
         pass_tokens,
+        scoring_tokens: Some(scoring_tokens),
         recompute_above: free.map(|free| calls.recompute_above(placement, free)),
         kv_caches: calls.memory_of(placement).caches,
         reduced_sizes: (*device == DeviceType::Cuda && free.is_some()).then(|| ReducedSizes::new(&calls, placement)),

@@ -36,7 +36,12 @@ pub struct ExpectedCounts {
 
 /// The counts of all forward and `train` calls of the step. `configs` are the models', in the graph's order.
 pub fn of(calls: &Calls, placement: &Placement, configs: &[Config]) -> Vec<ExpectedCounts> {
-    let workload = &calls.costs.workload;
+    let device = &calls.costs.cluster.device;
+    let mut workload = calls.costs.workload;
+    if !device.is_host() {
+        workload.limits.scoring = calls.scoring_tokens(placement, device.memory) as f64;
+    }
+    let workload = &workload;
     let pass_tokens = calls.pass_tokens(placement, calls.costs.cluster.device.memory);
     let mut all = vec![];
     for (index, (call, mesh)) in calls.all().iter().zip(calls.meshes(placement)).enumerate() {
@@ -45,7 +50,7 @@ pub fn of(calls: &Calls, placement: &Placement, configs: &[Config]) -> Vec<Expec
         };
         let layout = workload.layout(model, &mesh.layout);
         let mesh = Mesh { layout, ..mesh };
-        let shares = shares(calls, index, (model, &layout), pass_tokens);
+        let shares = shares(calls, workload, index, (model, &layout), pass_tokens);
         for (pp, tp) in (0..layout.pp).flat_map(|pp| (0..layout.tp).map(move |tp| (pp, tp))) {
             let at = Coordinates { dp: 0, tp, pp };
             let traffic = Traffic::new(workload, (model, &configs[model.0 as usize]), &mesh, at);
@@ -68,8 +73,15 @@ struct SharePasses {
     updates: u64,
 }
 
-fn shares(calls: &Calls, index: usize, (model, layout): (ModelId, &Layout), pass_tokens: usize) -> Vec<SharePasses> {
-    let (workload, call, rows) = (&calls.costs.workload, &calls.all()[index], calls.rows(index));
+fn shares(
+    calls: &Calls,
+    workload: &Workload,
+    index: usize,
+    (model, layout): (ModelId, &Layout),
+    pass_tokens: usize,
+) -> Vec<SharePasses> {
+    let call = &calls.all()[index];
+    let rows = calls.rows(index);
     let (graph, shape) = (workload.graph, &workload.shapes[model.0 as usize]);
     let budget = rows.budget(workload, (call.work, model), layout, pass_tokens);
     let train = match &graph.dag.node(call.node).kind {

@@ -1,9 +1,9 @@
 //! The token budget of a run's micro-batches.
 
-use super::memory::{self, MICRO_TOKENS};
+use super::memory::{self, MICRO_TOKENS, Role, SCORING_TOKENS};
 use super::simulate::{Calls, Occupancy};
 use super::work::{Batch, Work};
-use crate::layout::{Layout, Mesh};
+use crate::layout::{Layout, Mesh, Offload};
 use crate::placement::Placement;
 
 const SIZES: [usize; 7] = [32768, 16384, 8192, 4096, 2048, 1024, 512];
@@ -18,6 +18,33 @@ impl Calls<'_> {
     /// The largest micro-batch, in tokens, that fits `free` bytes per device; the planner's default if none does.
     pub fn pass_tokens(&self, placement: &Placement, free: u64) -> usize {
         self.pass_tokens_of(&self.meshes(placement), &self.memory_of(placement), free)
+    }
+
+    /// The largest pass without a gradient, in tokens, that fits `free` bytes per device; the planner's default at least.
+    pub fn scoring_tokens(&self, placement: &Placement, free: u64) -> usize {
+        let headroom = headroom(&self.memory_of(placement), free);
+        let fits = |tokens: &usize| {
+            let mut workload = self.costs.workload;
+            workload.limits.scoring = *tokens as f64;
+            self.with_evals().all(|call| {
+                let work = workload.rescoring(call.node, call.longest).unwrap_or(call.longest);
+                let (Work::Score(batch, head), Some((model, Mesh { layout, .. }))) =
+                    (work, call.model.zip(placement.mesh(call.node)))
+                else {
+                    return true;
+                };
+                let full = Work::Score(Batch { prompts: (tokens * layout.dp) as f64, ..batch }, head);
+                let own = memory::activation_bytes(&workload, model, full, layout, self.width(call))
+                    .saturating_add(self.distribution_bytes(call, layout));
+                let reloaded = match layout.offload {
+                    Some(Offload::Host) => memory::static_memory(&workload, model, layout, Role::Read).weights,
+                    _ => 0,
+                };
+                // Larger passes would leave the stages of a pipeline idle for longer.
+                layout.pp == 1 && MARGIN * own as f64 + reloaded as f64 <= headroom
+            })
+        };
+        self.sizes().find(fits).unwrap_or(0).max(SCORING_TOKENS as usize)
     }
 
     /// The sizes that [`Calls::pass_tokens`] can choose where the planner's default fits, the largest first.

@@ -24,7 +24,15 @@ impl ReducedSizes {
             pass_tokens = pass_tokens.min(calls.pass_tokens(placement, free));
             let recompute_above = calls.recompute_above(placement, free);
             let kv_caches = calls.memory_of(placement).caches;
-            by_shortfall.insert(shortfall, MemorySizes { pass_tokens, recompute_above, kv_caches });
+            by_shortfall.insert(
+                shortfall,
+                MemorySizes {
+                    pass_tokens,
+                    scoring_tokens: calls.scoring_tokens(placement, free),
+                    recompute_above,
+                    kv_caches,
+                },
+            );
         }
         let shares = calls.memory_of(placement).shares.into_iter();
         let expected = shares.flat_map(|share| share.devices.map(move |_| memory.saturating_sub(share.startup)));

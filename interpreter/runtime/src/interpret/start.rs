@@ -79,6 +79,7 @@ impl<'a> Rank<'a> {
         let planned_pass_tokens = sizes.pass_tokens;
         leave_room_for_fallbacks(setup, &mut sizes);
 
+        setup.scoring_tokens.get_or_init(|| sizes.scoring_tokens);
         let skipped = resumed.updates.skipped.clone();
         let trainer = Trainer::new(setup, watchdog.stop(), &sizes, skipped);
         let mut saver = Saver::new(setup, writers, logs, resumed, planned_pass_tokens)?;

@@ -2,6 +2,7 @@
 
 use rlhf_comm::{Combine, Group};
 use rlhf_graph::display::number;
+use rlhf_plan::estimate::memory::SCORING_TOKENS;
 use rlhf_plan::job::{Event, Job};
 use rlhf_plan::kv_cache::CacheBudget;
 use rlhf_plan::memory_sizes::MemorySizes;
@@ -18,12 +19,13 @@ pub fn agree(job: &Job, device: Device, ranks: &dyn Group) -> Result<MemorySizes
     report_shortfall(reduced.map_or(0, |(bytes, _)| bytes), ranks)?;
     let mut sizes = reduced.map(|(_, sizes)| sizes.clone()).unwrap_or_else(|| MemorySizes {
         pass_tokens: job.pass_tokens,
+        scoring_tokens: job.scoring_tokens.unwrap_or(SCORING_TOKENS as usize),
         recompute_above: job.recompute_above.unwrap_or(usize::MAX),
         kv_caches: job.kv_caches.clone(),
     });
     sizes.pass_tokens = sizes.pass_tokens.min(job.pass_tokens);
     sizes.recompute_above = sizes.recompute_above.min(SIZES.recompute_above);
-    let mut all = vec![&mut sizes.pass_tokens, &mut sizes.recompute_above];
+    let mut all = vec![&mut sizes.pass_tokens, &mut sizes.scoring_tokens, &mut sizes.recompute_above];
     for CacheBudget { capacity, .. } in sizes.kv_caches.values_mut() {
         all.extend([&mut capacity.tokens, &mut capacity.sequences]);
     }

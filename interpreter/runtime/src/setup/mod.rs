@@ -8,6 +8,7 @@ use std::collections::hash_map::Entry;
 use std::collections::{HashMap, HashSet};
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::OnceLock;
 
 use rlhf_checkpoint::continuation::Continuation;
 use rlhf_checkpoint::files;
@@ -31,6 +32,8 @@ pub struct Setup<'a> {
     pub rank: usize,
     pub world_size: usize,
     pub device: Device,
+    /// Tokens of a pass without a gradient, once the ranks have agreed on them.
+    pub scoring_tokens: OnceLock<usize>,
     /// The instructions of this rank.
     pub program: RankProgram,
     /// Datasets, in the graph's order.
@@ -65,6 +68,7 @@ impl<'a> Setup<'a> {
         });
         let configs = configs(job)?;
         Ok(Setup {
+            scoring_tokens: OnceLock::new(),
             job,
             graph,
             rank: program.rank,

@@ -86,7 +86,8 @@ fn compute(
     shapes: &Shapes,
 ) -> Result<Vec<(ForwardOutput, ValueId, Tensor)>> {
     let groups = &model.groups;
-    let batching = Batching::scoring(model, &setup.layout(node), rollout);
+    let tokens = *setup.scoring_tokens.get().expect("the ranks agree on their sizes before any call");
+    let batching = Batching::scoring(model, &setup.layout(node), rollout, tokens);
     let assigned = partition::partition(rollout, groups.layout.batch_shards(), batching.unit());
     let shares = Shares::new(groups);
     let replays = setup.graph.own_sampling(forward).is_some_and(|sampling| sampling.replay_routing);

@@ -36,10 +36,10 @@ impl Batching {
     }
 
     /// For a call without a gradient. `layout` is the call's own: its copy of the weights may have that of another call.
-    pub fn scoring(model: &Model, layout: &Layout, rows: &Rollout) -> Batching {
+    pub fn scoring(model: &Model, layout: &Layout, rows: &Rollout, tokens: usize) -> Batching {
         let longest_prompt = (0..rows.prompts()).map(|p| rows.prompt(p)).max().unwrap_or(0);
         Batching {
-            budget: Budget::of_scoring(layout, SIZES.scoring_tokens, longest_prompt),
+            budget: Budget::of_scoring(layout, tokens.min(SIZES.scoring_tokens), longest_prompt),
             in_lockstep: model.is_sharded() || model.exchanges_tokens(),
         }
     }

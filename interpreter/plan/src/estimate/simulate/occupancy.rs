@@ -143,6 +143,11 @@ impl Calls<'_> {
         self.occupancy(&self.meshes(placement), &evals.collect::<Vec<_>>())
     }
 
+    /// The calls of the step and of all evaluations.
+    pub(crate) fn with_evals(&self) -> impl Iterator<Item = &Call> {
+        self.all.iter().chain(self.evals.iter().map(|eval| &eval.call))
+    }
+
     /// The evaluation calls without a similar call in the step, and their meshes in a search.
     pub fn alone(&self) -> impl Iterator<Item = (NodeId, Mesh)> {
         let alone = self.evals.iter().filter(|eval| eval.like.is_none());
