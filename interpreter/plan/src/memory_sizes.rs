@@ -33,12 +33,18 @@ pub struct ReducedSizes {
     pub(crate) expected_free: Vec<u64>,
     /// The sizes by the largest shortfall that they fit.
     pub(crate) by_shortfall: BTreeMap<u64, MemorySizes>,
+    /// The sizes without the fused kernels of gated DeltaNet, from a shortfall of 0 on; none unless a model has such layers.
+    #[serde(default)]
+    pub unfused: Option<Box<ReducedSizes>>,
 }
 
 impl ReducedSizes {
     /// The shortfall of a rank with `free` bytes, and its sizes; `None` if the planned ones fit.
     pub fn for_free(&self, rank: usize, free: u64) -> Option<(u64, &MemorySizes)> {
-        let shortfall = self.expected_free.get(rank)?.checked_sub(free).filter(|bytes| *bytes > TOLERATED)?;
+        let shortfall = self.expected_free.get(rank)?.saturating_sub(free);
+        if shortfall <= TOLERATED {
+            return Some((0, self.by_shortfall.get(&0)?));
+        }
         Some((shortfall, self.by_shortfall.range(shortfall..).next()?.1))
     }
 }

@@ -10,32 +10,38 @@ use crate::placement::Placement;
 impl ReducedSizes {
     /// Plans for shortfalls that grow by a quarter each, and by 3 % of the memory at most.
     pub fn new(calls: &Calls, placement: &Placement) -> ReducedSizes {
+        let mut shapes = calls.costs.workload.shapes.to_vec();
+        shapes.iter_mut().for_each(|shape| shape.passes.fused_delta = None);
+        let unfused = (shapes != calls.costs.workload.shapes).then(|| {
+            let mut costs = calls.costs;
+            costs.workload.shapes = &shapes;
+            Box::new(ReducedSizes::from_shortfall(0, &Calls::new(costs), placement))
+        });
+        ReducedSizes { unfused, ..ReducedSizes::from_shortfall(TOLERATED, calls, placement) }
+    }
+
+    fn from_shortfall(first: u64, calls: &Calls, placement: &Placement) -> ReducedSizes {
         let memory = calls.costs.cluster.device.memory;
         let mut by_shortfall = BTreeMap::new();
-        let mut shortfall = TOLERATED;
         let mut pass_tokens = calls.pass_tokens(placement, memory);
-        while shortfall < memory {
-            shortfall += (shortfall / 4).min(memory / 32);
+        let next = |bytes: &u64| (*bytes < memory).then(|| TOLERATED.max(bytes + (bytes / 4).min(memory / 32)));
+        for shortfall in std::iter::successors(Some(first), next) {
             let free = memory.saturating_sub(shortfall);
             let mut cluster = calls.costs.cluster.clone();
             cluster.device.memory = free;
             let calls = Calls::new(Costs { cluster: &cluster, ..calls.costs });
             // The planner returns to its default where no size fits.
             pass_tokens = pass_tokens.min(calls.pass_tokens(placement, free));
-            let recompute_above = calls.recompute_above(placement, free);
-            let kv_caches = calls.memory_of(placement).caches;
-            by_shortfall.insert(
-                shortfall,
-                MemorySizes {
-                    pass_tokens,
-                    scoring_tokens: calls.scoring_tokens(placement, free),
-                    recompute_above,
-                    kv_caches,
-                },
-            );
+            let sizes = MemorySizes {
+                pass_tokens,
+                scoring_tokens: calls.scoring_tokens(placement, free),
+                recompute_above: calls.recompute_above(placement, free),
+                kv_caches: calls.memory_of(placement).caches,
+            };
+            by_shortfall.insert(shortfall, sizes);
         }
         let shares = calls.memory_of(placement).shares.into_iter();
         let expected = shares.flat_map(|share| share.devices.map(move |_| memory.saturating_sub(share.startup)));
-        ReducedSizes { expected_free: expected.collect(), by_shortfall }
+        ReducedSizes { expected_free: expected.collect(), by_shortfall, unfused: None }
     }
 }

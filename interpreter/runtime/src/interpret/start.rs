@@ -4,10 +4,10 @@ use std::collections::HashMap;
 use std::path::Path;
 use std::sync::Arc;
 
-use rlhf_graph::{Dtype, ExprRef, ModelId, NodeKind};
-use rlhf_kernels::FastPath;
+use rlhf_graph::{ExprRef, ModelId, NodeKind};
+
 use rlhf_plan::job::Job;
-use rlhf_plan::memory_sizes::MemorySizes;
+
 use rlhf_plan::program::RankProgram;
 use tch::Device;
 
@@ -75,14 +75,12 @@ impl<'a> Rank<'a> {
         setup.check_vocabularies()?;
         warn_of_soft_caps(setup);
         copies.warm_up(comm.messages())?;
-        let mut sizes = sizing::agree(job, device, comm.all())?;
-        let planned_pass_tokens = sizes.pass_tokens;
-        leave_room_for_fallbacks(setup, &mut sizes);
+        let sizes = sizing::agree(job, device, comm.all())?;
 
         setup.scoring_tokens.get_or_init(|| sizes.scoring_tokens);
         let skipped = resumed.updates.skipped.clone();
         let trainer = Trainer::new(setup, watchdog.stop(), &sizes, skipped);
-        let mut saver = Saver::new(setup, writers, logs, resumed, planned_pass_tokens)?;
+        let mut saver = Saver::new(setup, writers, logs, resumed, sizes.pass_tokens)?;
         let mut generator = Generator::new(setup, environments, engines, sizes.kv_caches);
         match saver.load_resume_state(&copies)? {
             None => copies.load_models(None, comm.messages())?,
@@ -107,21 +105,6 @@ impl<'a> Rank<'a> {
             gpu_usage,
             ledger: Ledger::after_loading(setup.rank),
         })
-    }
-}
-
-/// Shrinks passes and KV caches if gated DeltaNet layers lack the fused kernels that the planner has counted. Their fallback needs
-/// about six times the temporaries; the factors here are rough.
-fn leave_room_for_fallbacks(setup: &Setup, sizes: &mut MemorySizes) {
-    let mut models = (0..).map(ModelId).zip(&setup.graph.models);
-    let was_fused = models
-        .any(|(id, model)| setup.config(id).delta.is_some() && model.dtype.unwrap_or(setup.job.dtype) == Dtype::Bf16);
-    if was_fused && !FastPath::ChunkedDelta.is_enabled() {
-        sizes.pass_tokens = sizes.pass_tokens.div_ceil(3);
-        sizes.recompute_above /= 3;
-        for cache in sizes.kv_caches.values_mut() {
-            cache.capacity.tokens -= cache.capacity.tokens / 4;
-        }
     }
 }
 

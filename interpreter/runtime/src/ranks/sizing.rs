@@ -2,6 +2,7 @@
 
 use rlhf_comm::{Combine, Group};
 use rlhf_graph::display::number;
+use rlhf_kernels::FastPath;
 use rlhf_plan::estimate::memory::SCORING_TOKENS;
 use rlhf_plan::job::{Event, Job};
 use rlhf_plan::kv_cache::CacheBudget;
@@ -38,13 +39,16 @@ pub fn agree(job: &Job, device: Device, ranks: &dyn Group) -> Result<MemorySizes
     Ok(sizes)
 }
 
-/// The shortfall of this rank's GPU and its sizes, if the driver reports less free memory than was planned.
+/// The shortfall of this rank's GPU and its sizes, if the driver reports less free memory than was planned, or a
+/// fallback needs more.
 fn reduced(job: &Job, device: Device, rank: usize) -> Option<(u64, &MemorySizes)> {
     let Device::Cuda(ordinal) = device else {
         return None;
     };
     let (used, total) = device::memory(ordinal)?;
-    job.reduced_sizes.as_ref()?.for_free(rank, total - used)
+    let sizes = job.reduced_sizes.as_ref()?;
+    let unfused = sizes.unfused.as_deref().filter(|_| !FastPath::ChunkedDelta.is_enabled());
+    unfused.unwrap_or(sizes).for_free(rank, total - used)
 }
 
 /// Names the largest shortfall of all ranks, if there is any.
