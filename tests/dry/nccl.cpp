@@ -4,9 +4,11 @@
 #include <atomic>
 #include <cstdint>
 #include <initializer_list>
+#include <set>
 #include <string>
 #include <utility>
 
+#include "card.h"
 #include "routing.h"
 #include "stream.h"
 
@@ -22,11 +24,18 @@ struct Communicator {
     int size, rank;
     // Whether the sizes of its messages follow from synthetic routing, so that they cannot be compared.
     bool carries_tokens = false;
+    // The senders and receivers that have buffers.
+    std::set<std::pair<int, int>> connections = {};
 };
 
 namespace {
 
 constexpr int SUCCESS = 0;
+constexpr int UNHANDLED_CUDA_ERROR = 1;
+
+// GPU memory of a communicator, and of one direction between two of its members.
+constexpr size_t COMMUNICATOR_BYTES = 512 << 20;
+constexpr size_t CONNECTION_BYTES = 200 << 20;
 
 // Whether this thread's group call has queued a message of an all-to-all. All its messages are one launch.
 thread_local bool has_launched = false;
@@ -44,7 +53,9 @@ int collective(const Communicator *communicator, stream::Stream stream, uint64_t
     return SUCCESS;
 }
 
-int message(const Communicator *communicator, stream::Stream stream, int from, int to, size_t count, unsigned type) {
+int message(Communicator *communicator, stream::Stream stream, int from, int to, size_t count, unsigned type) {
+    const bool connects = from != to && communicator->connections.emplace(from, to).second;
+    if (connects && !card::take(CONNECTION_BYTES)) return UNHANDLED_CUDA_ERROR;
     if (communicator->carries_tokens) {
         if (!std::exchange(has_launched, true)) log::count({.launches = 1, .nccl_calls = 1});
         return SUCCESS;
@@ -67,6 +78,7 @@ int ncclGetUniqueId(UniqueId *id) {
 
 int ncclCommInitRankConfig(Communicator **communicator, int size, UniqueId id, int rank, const void *) {
     const std::string name = "communicator " + std::to_string(id.words[0]) + "." + std::to_string(id.words[1]);
+    if (!card::take(COMMUNICATOR_BYTES)) return UNHANDLED_CUDA_ERROR;
     *communicator = new Communicator{name, size, rank};
     return SUCCESS;
 }

@@ -9,6 +9,12 @@ use crate::shape::ModelShape;
 /// Bytes of one NCCL communicator. With NVLink it has up to 32 channels, each with a ring and a tree connection of about 8 MiB.
 const COMMUNICATOR: u64 = 512 << 20;
 
+/// Bytes for each peer of an all-to-all over NVLink. Among eight H100 it takes 3.3 GB in all (NVIDIA/nccl, issue 1685).
+const PEER: u64 = 400 << 20;
+
+/// The peers on one machine. Those on others have few channels.
+const NVLINK_PEERS: usize = 7;
+
 /// Bytes that the driver keeps per layer for all of a model's decode graphs: about 64 graphs, of 16 kernels a layer and 4 KiB a
 /// kernel.
 const GRAPHS_PER_LAYER: u64 = 4 << 20;
@@ -16,9 +22,11 @@ const GRAPHS_PER_LAYER: u64 = 4 << 20;
 /// Bytes of the communicators of a rank that holds weights on these meshes. Groups with the same members share one.
 pub(super) fn communicators<'m>(meshes: impl Iterator<Item = &'m Mesh>, rank: usize) -> u64 {
     let mut groups = BTreeSet::new();
+    let mut exchanges = BTreeSet::new();
     for mesh in meshes.filter(|mesh| mesh.ranks().contains(&rank)) {
         let Layout { dp, tp, pp, .. } = mesh.layout;
         let sharing = mesh.layout.expert_replicas();
+        exchanges.extend((sharing > 1).then_some((mesh.first, mesh.layout.ep)));
         // The tensor-, data-, pipeline- and context-parallel groups, the two of the experts, and the whole mesh.
         let all = [
             (1, tp),
@@ -34,7 +42,8 @@ pub(super) fn communicators<'m>(meshes: impl Iterator<Item = &'m Mesh>, rank: us
             groups.extend((size > 1).then_some((first, stride, size)));
         }
     }
-    groups.len() as u64 * COMMUNICATOR
+    let peers: usize = exchanges.iter().map(|(_, size)| NVLINK_PEERS.min(size - 1)).sum();
+    groups.len() as u64 * COMMUNICATOR + peers as u64 * PEER
 }
 
 /// Bytes of a model's decode graphs of up to `rows` rows, and of their temporaries. Both stay while it trains.
