@@ -35,7 +35,7 @@ const APART: &str = "place apart on cluster(nodes: 1, gpus: 2) {
 ";
 
 /// The models of `rlhf doctor` without a program.
-const FAMILIES: [&str; 3] = ["qwen3", "qwen3_5_moe", "gpt_neox"];
+const FAMILIES: [&str; 4] = ["qwen3", "qwen3_5_moe", "gpt_neox", "glm4_moe_lite"];
 
 /// A scene with the programs `FAMILY-DTYPE.rlhf`, whose models are narrow but keep their head sizes, and `nf4-DTYPE.rlhf`.
 fn scene() -> Scene {
@@ -45,6 +45,7 @@ fn scene() -> Scene {
         "num_attention_heads": 2, "num_key_value_heads": 2, "max_position_embeddings": 128,
         "full_attention_interval": 2, "linear_num_key_heads": 2, "linear_num_value_heads": 2,
         "num_experts": 4, "num_experts_per_tok": 2, "moe_intermediate_size": 64, "shared_expert_intermediate_size": 64,
+        "n_routed_experts": 4, "q_lora_rank": 32,
     });
     let mut programs = vec![];
     for family in FAMILIES {
@@ -153,7 +154,8 @@ fn owners(scene: &Scene) -> BTreeMap<String, (String, String)> {
             assert!(check["seconds"].is_null(), "the stand-in is not timed");
             let path = check["fast_path"].as_str().unwrap();
             let kernels = check["kernels"].as_array().unwrap().iter().map(|k| k.as_str().unwrap());
-            let borrowed = ["flash_attention", "cuda_graph"].into_iter().filter(|name| *name == path);
+            let borrowed =
+                ["efficient_attention", "flash_attention", "cuda_graph"].into_iter().filter(|name| *name == path);
             for kernel in kernels.chain(borrowed) {
                 owners.entry(kernel.into()).or_insert((program.clone(), path.into()));
             }

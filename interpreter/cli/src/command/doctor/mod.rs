@@ -19,8 +19,14 @@ use super::profile::subjects;
 use crate::args::Doctor;
 use crate::{output, signals};
 
-/// Configurations that are checked if no program is named: Qwen3-8B, Qwen3.5-35B-A3B and Pythia-410M use every kernel.
-const MODELS: [&str; 3] = [include_str!("qwen3.json"), include_str!("qwen3_5_moe.json"), include_str!("gpt_neox.json")];
+/// Configurations that are checked if no program is named: Qwen3-8B, Qwen3.5-35B-A3B, Pythia-410M and GLM-4.7-Flash use every
+/// kernel.
+const MODELS: [&str; 4] = [
+    include_str!("qwen3.json"),
+    include_str!("qwen3_5_moe.json"),
+    include_str!("gpt_neox.json"),
+    include_str!("glm4_moe_lite.json"),
+];
 
 /// Runs the checks and prints their findings. The exit code is 1 if any check found a fault or had no result.
 pub fn doctor(args: &Doctor) -> Result<u8> {
