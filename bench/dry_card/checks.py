@@ -38,6 +38,8 @@ def unmet(job: Job, outcome: Outcome) -> list[str]:
     if job.trains and not any(has_backward_pass(rank) for rank in outcome.ranks):
         failures.append("no backward pass computed a gradient")
     for rank in outcome.ranks:
+        if rank.root.peak_allocated > job.most_memory:
+            failures.append(f"rank {rank.gpu}: the peak is over {job.most_memory / 1e9:.1f} GB")
         error = outcome.forecast_error(rank)
         if error is None:
             failures.append(f"rank {rank.gpu}: there is no forecast or no peak to compare")

@@ -41,11 +41,15 @@ class Job:
     """A response ends in one of these numbers, so that some responses to a question with such an answer are right."""
     trains: bool = True
     """Whether it is known to compute gradients."""
+    most_memory: float = float("inf")
+    """Bytes that the allocator's peak may have."""
 
 
 made_up = partial(Job, data=data.questions, answers=data.ANSWERS)
 
 large = partial(made_up, gpus=8, iterations=1)
+
+at_limit = partial(made_up, PROGRAMS / "sampling.rlhf", iterations=1, mean_length=100_000_000, trains=False)
 
 ZERO_3 = ("--layout", "d4z3")
 
@@ -135,6 +139,15 @@ JOBS = {
         card="4090",
         mean_length=300,
     ),
+    "t4": made_up(
+        ALGORITHMS / "gsm8k.rlhf",
+        {"base": "Qwen2.5-0.5B-Instruct"},
+        "Qwen2.5-0.5B-Instruct, the shipped gsm8k in f32, without FlashAttention",
+        data=data.gsm8k,
+        card="t4",
+        iterations=1,
+        mean_length=300,
+    ),
     "long-sequences": made_up(
         PROGRAMS / "grpo.rlhf",
         {"base": "Qwen3-8B"},
@@ -169,6 +182,20 @@ JOBS = {
         "Qwen3-8B, sampling only, 32 × 8 responses of up to 4,096 tokens",
         mean_length=1500,
         trains=False,
+    ),
+    "latent-cache": at_limit(
+        {"base": "GLM-4.7-Flash"},
+        "GLM-4.7-Flash, sampling only, 4 responses of 16,384 tokens",
+        params={"batch": "1", "group": "4", "limit": "16384"},
+        # The weights take 59.9 GB.
+        most_memory=64.9e9,
+    ),
+    "window-cache": at_limit(
+        {"base": "gemma-3-4b"},
+        "Gemma 3 4B, sampling only, 4 responses of 65,536 tokens",
+        params={"batch": "1", "group": "4", "limit": "65536"},
+        # The weights take 7.8 GB.
+        most_memory=15.8e9,
     ),
     # The mean lengths are 128, 8,000 and 5,000 tokens after truncation.
     "ppo-70b": large(
