@@ -7,7 +7,7 @@ pub const SMALLEST_PAGE: usize = 32;
 /// Tokens of the largest page on GPUs.
 pub const LARGEST_PAGE: usize = 256;
 
-/// Decode steps that a GPU takes between two looks at the sampled tokens.
+/// Decode steps that a GPU takes between two host reads of the sampled tokens.
 pub const ROUND: usize = 8;
 
 /// Tokens of a prefill chunk of one response on a GPU.
@@ -82,7 +82,8 @@ impl LayerGroups {
     pub fn new(layers: CachedLayers, page: usize) -> LayerGroups {
         let counts = [layers.full, layers.windowed];
         let pads_little = |size: &usize| counts.iter().all(|count| count.next_multiple_of(*size) <= count + count / 8);
-        let size = (1..=layers.full.max(layers.windowed)).rfind(pads_little).unwrap_or(1);
+        let fewest = counts.into_iter().filter(|count| *count > 0).min().unwrap_or(1);
+        let size = (1..=fewest).rfind(pads_little).unwrap_or(1);
         LayerGroups { page, size, full: layers.full.div_ceil(size), windowed: layers.windowed.div_ceil(size), layers }
     }
 

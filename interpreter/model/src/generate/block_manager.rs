@@ -12,6 +12,8 @@ use rlhf_plan::kv_cache::{CacheSize, LayerGroups};
 #[derive(Debug)]
 pub(super) struct BlockManager {
     groups: LayerGroups,
+    /// Tokens of a prefill chunk at most.
+    chunk: usize,
     pages: usize,
     sequences: usize,
     /// Allocated pages.
@@ -53,8 +55,9 @@ pub(super) struct Candidate {
 }
 
 impl BlockManager {
-    pub(super) fn new(capacity: CacheSize, groups: LayerGroups) -> BlockManager {
+    pub(super) fn new(capacity: CacheSize, groups: LayerGroups, chunk: usize) -> BlockManager {
         BlockManager {
+            chunk,
             groups,
             pages: groups.pages_in(capacity.tokens),
             sequences: capacity.sequences,
@@ -67,9 +70,14 @@ impl BlockManager {
     /// Whether a response may start, if responses grow by about `expected` tokens. Counting their expected pages, and not their
     /// current ones, keeps preemption rare.
     pub(super) fn admits(&self, candidate: &Candidate, expected: usize) -> bool {
-        let pages = |tokens: usize, prefix: usize| self.groups.response_pages(tokens.max(prefix + expected), 0);
-        let running = self.responses.values().map(|running| running.pages.max(pages(running.reserved, running.prefix)));
-        let responses = running.chain([pages(candidate.tokens, candidate.prefix)]);
+        let pages = |tokens: usize, scheduled: usize, prefix: usize| {
+            self.groups.response_pages(tokens.max(prefix + expected), self.chunk.min(tokens - scheduled))
+        };
+        let running = self
+            .responses
+            .values()
+            .map(|running| running.pages.max(pages(running.reserved, running.scheduled, running.prefix)));
+        let responses = running.chain([pages(candidate.tokens, 0, candidate.prefix)]);
         let others = self.prompts.iter().filter(|(id, prompt)| prompt.users > 0 && **id != candidate.prompt);
         let prompts = others.map(|(_, prompt)| prompt.pages).chain([self.groups.prompt_pages(candidate.prompt_tokens)]);
         let (count, pages) = responses.chain(prompts).fold((0, 0), |(count, sum), pages| (count + 1, sum + pages));

@@ -26,7 +26,7 @@ use crate::sizes::SIZES;
 const _: () = assert!(kv_cache::LARGEST_PAGE <= LARGEST_PAGE, "the attention kernels read whole pages");
 
 /// Cached keys that count as one token of a prefill pass, which gathers one layer's keys and values at a time.
-const KEYS_PER_TOKEN: usize = 4;
+pub const KEYS_PER_TOKEN: usize = 4;
 
 /// The number of turns that the responses of a call may have.
 #[derive(Clone, Copy, PartialEq, Eq)]

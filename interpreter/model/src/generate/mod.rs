@@ -29,6 +29,7 @@ use crate::parallel::vote;
 use crate::sizes::SIZES;
 use crate::{Dtype, Model, RoutingDetail};
 use cpu::CpuBackend;
+pub use cuda::KEYS_PER_TOKEN;
 use cuda::{CudaBackend, Turns};
 pub use environment::{EngineLoad, Environment, Observation, Turn, TurnLimits};
 use scheduler::{GenerationContext, Scheduler};
@@ -378,11 +379,12 @@ fn decode(
     let most = (SIZES.cached_sequences * (request.longest_prompt() + limit + 1) as f64) as usize;
     let groups = model.layer_groups(page);
     let wanted = request.wanted(&groups);
+    let tensors = groups.size * if model.attention_ops().any(|op| op.latent.is_some()) { 1 } else { 2 };
     let capacity = request.cache.tokens.min(most);
     let tokens = capacity.min(match turns {
         Turns::One => wanted,
         // Replies have any length. A cache that grows for them holds one of its tensors twice.
-        Turns::Several if on_gpu => wanted.max(capacity - capacity / (2 * groups.size + 1)),
+        Turns::Several if on_gpu => wanted.max(capacity - capacity / (tensors + 1)),
         Turns::Several => usize::MAX,
     });
     let request = &GenerationRequest { cache: CacheSize { tokens, ..request.cache }, ..*request };

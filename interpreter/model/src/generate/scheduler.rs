@@ -3,7 +3,7 @@
 //! Responses join the batch as others end, and leave it while they wait for an environment. The KV cache has a bounded number of
 //! pages. Responses are admitted oldest first while the cache has space for their expected lengths. When a running one needs a page
 //! and none is free, idle prompts are evicted and then the youngest response is preempted: it frees its pages, and its tokens are
-//! recomputed on readmission. Sampling is keyed by position, so no sampled token depends on the cache's size.
+//! recomputed on readmission. Sampling is keyed by position, so the cache's size changes only the rounding, on GPUs.
 //!
 //! Long replies and recomputations are a chunked prefill, which alternates with the decoding steps of the other responses.
 //!
@@ -130,6 +130,7 @@ impl<'a, 'p> Scheduler<'a, 'p> {
     ) -> Self {
         let request = call.request;
         let rows = request.prompts.len() * request.group;
+        let block_manager = BlockManager::new(request.cache, call.groups, backend.limits().chunk_tokens);
         Scheduler {
             call,
             backend,
@@ -137,7 +138,7 @@ impl<'a, 'p> Scheduler<'a, 'p> {
             sequences: vec![ResponseState::default(); rows],
             groups: vec![GroupState::default(); request.prompts.len()],
             prompts: vec![],
-            block_manager: BlockManager::new(request.cache, call.groups),
+            block_manager,
             uncomputed: vec![],
             entered: 0,
             waiting: BTreeSet::new(),

@@ -22,13 +22,15 @@ use crate::events;
 use crate::fault::{Fault, Result, heartbeat};
 use crate::frame::{Frame, Rollout};
 use crate::generate::{
-    CacheSize, GenerationProgress, GenerationRequest, NewToken, SampleKey, Sampling, Slice, TokenizerInfo,
+    self, CacheSize, GenerationProgress, GenerationRequest, KEYS_PER_TOKEN, NewToken, SampleKey, Sampling, Slice,
+    TokenizerInfo,
 };
 use crate::model::RoutingDetail;
 use crate::ranks::{Messages, WeightCopies};
 use crate::save::StoredResponses;
 use crate::save::live_export::LiveExport;
 use crate::setup::Setup;
+use crate::sizes::SIZES;
 
 /// Runs the `generate` calls of this rank.
 pub(crate) struct Generator<'a> {
@@ -151,7 +153,7 @@ impl<'a> Generator<'a> {
                 iteration: frame.iteration as u64,
             },
             max_rows: sampler.max_rows(),
-            cache: kv_cache(self.kv_caches.get(&id.0), &prompts),
+            cache: kv_cache(call, self.kv_caches.get(&id.0), &prompts),
             routing: routing_detail(call, sampling),
         };
         let episodes = match with {
@@ -276,7 +278,13 @@ fn report_progress(node: &Node, iteration: usize, total: usize) -> impl FnMut(Ge
 }
 
 /// The capacity of a call's KV cache beside the largest prefill pass of these prompts or of their responses.
-fn kv_cache(budget: Option<&CacheBudget>, prompts: &[Arc<[u32]>]) -> CacheSize {
-    let largest = prompts.iter().map(|prompt| prompt.len()).fold(crate::generate::prefill_tokens(prompts), usize::max);
+fn kv_cache(call: RolloutCall, budget: Option<&CacheBudget>, prompts: &[Arc<[u32]>]) -> CacheSize {
+    let longest = prompts.iter().map(|prompt| prompt.len()).max().unwrap_or(0);
+    let together = match call.setup.graph.environment(call.rollout) {
+        Some(_) => SIZES.gpu_prefill_tokens,
+        None => generate::prefill_tokens(prompts),
+    };
+    let last_chunk = SIZES.gpu_chunk_tokens + (longest + call.max_tokens) / KEYS_PER_TOKEN;
+    let largest = together.max(longest).max(last_chunk);
     budget.map_or(CacheSize::UNLIMITED, |b| b.beside_prefill(largest))
 }
