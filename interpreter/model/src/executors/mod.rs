@@ -14,7 +14,6 @@ use rlhf_kernels::delta::{self, States};
 use tch::Tensor;
 
 use crate::Model;
-
 use crate::ops::linear::Weight;
 use cache_layout::Growth;
 

@@ -39,7 +39,7 @@ pub const LOSS_LOGITS: u64 = 1 << 28;
 pub const KEPT_LOGITS: u64 = 1 << 27;
 /// Tokens of one packed training pass that plans assume, unless one response with its prompt has more.
 pub const MICRO_TOKENS: usize = 2048;
-/// Tokens of one packed scoring pass.
+/// Tokens of one packed scoring pass that plans assume. A run takes more where memory allows.
 pub const SCORING_TOKENS: u64 = 4096;
 /// Tokens of a training pass and of a scoring pass with the runtime's sizes for tests.
 pub const SMALL_TRAINING_TOKENS: usize = 24;

@@ -5,9 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use rlhf_graph::{ExprRef, ModelId, NodeKind};
-
 use rlhf_plan::job::Job;
-
 use rlhf_plan::program::RankProgram;
 use tch::Device;
 

@@ -54,7 +54,6 @@ impl GraphCache {
             (table, rope.dim())
         };
         let rope = decoding_tables(config, positions);
-
         let contents = model.attention_ops().next().map_or(CacheContents::KeysAndValues, cache_contents);
         Ok(GraphCache {
             weights,

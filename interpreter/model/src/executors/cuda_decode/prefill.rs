@@ -92,7 +92,6 @@ impl CudaExecutor<'_> {
             written.extend((chunk.start..chunk.end()).map(|index| (chunk.slot, index)));
         }
         let continues = chunks.iter().any(|chunk| chunk.positions().start > 0);
-
         CacheAccess {
             copied: (!from.is_empty()).then(|| [from, to].map(|tokens| self.cache_rows(group, tokens))),
             written: self.cache_rows(group, written),

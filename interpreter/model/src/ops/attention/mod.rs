@@ -186,7 +186,7 @@ impl PackedAttention {
 
 impl Model {
     /// The prefixes that the sequences of a pass share. An MoE's balance loss counts the tokens of every response, a gated
-    /// DeltaNet passes its state on only where a branch ends, and a GPU without FlashAttention needs few, large blocks.
+    /// DeltaNet passes its state on only where a branch ends, and a GPU without FlashAttention copies each branch's prefix.
     pub fn sharing(&self) -> PrefixSharing {
         let (config, kind, device) = (&self.config, self.flat.kind(), self.device());
         let takes_branches = device == Device::Cpu || has_flash(config.attention_cap, config.head_dim, kind, device);
