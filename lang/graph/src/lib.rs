@@ -23,6 +23,7 @@ mod rounds;
 pub mod show;
 pub mod source;
 mod staleness;
+mod start;
 
 use std::collections::BTreeSet;
 
@@ -42,6 +43,7 @@ pub use place::{Cluster, Placed, Setting, WrittenPlan, idle_replicas};
 pub use pool::{Append, Pool, Priority};
 pub use rollout::Rollout;
 pub use staleness::{Stale, Staleness};
+pub use start::{Prefix, Start};
 
 use source::Span;
 

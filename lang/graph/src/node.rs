@@ -3,7 +3,8 @@
 use serde::{Deserialize, Serialize};
 
 use super::{
-    Append, AxisId, DataId, Engine, ExprRef, Metric, ModelId, Priority, RewardId, RolloutId, Stale, StateId, ValueId,
+    Append, AxisId, DataId, Engine, ExprRef, Metric, ModelId, Priority, RewardId, RolloutId, Stale, Start, StateId,
+    ValueId,
 };
 use crate::source::Span;
 
@@ -64,6 +65,9 @@ pub enum NodeKind {
         /// The external inference engine; `None` samples on the ranks.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         engine: Option<Box<Engine>>,
+        /// The responses that are made, and their given beginnings.
+        #[serde(default, skip_serializing_if = "Start::is_plain")]
+        start: Start,
         /// The resulting rollout.
         rollout: RolloutId,
         /// The members in use.
@@ -147,7 +151,7 @@ impl NodeKind {
             NodeKind::Forward(_) => vec![],
             NodeKind::Generate { prompt, with, .. } => {
                 let args = with.iter().flat_map(|with| &with.args);
-                std::iter::once(prompt).chain(args).copied().collect()
+                std::iter::once(prompt).chain(args).copied().chain(self.start().operands().map(|e| *e)).collect()
             }
             NodeKind::Answer { prompt, text, .. } => vec![*prompt, *text],
             NodeKind::Reward { args, .. } => args.clone(),
@@ -383,6 +387,8 @@ pub enum Member {
     Thought,
     /// Whether an episode had a failure.
     Failed,
+    /// Whether each token comes from `prefix:`.
+    Given,
 }
 
 impl Member {

@@ -21,6 +21,7 @@ impl Graph {
                 || node.kind.members().iter().any(|(_, value)| values.contains(value));
             if is_call || is_read {
                 values.extend(self.values_behind(node));
+                rollouts.extend(node.kind.start().source());
                 rollouts.extend(node.kind.forwards().iter().map(|forward| forward.rollout));
                 if let NodeKind::Select { from, .. } = node.kind {
                     rollouts.insert(from);

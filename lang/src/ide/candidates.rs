@@ -257,8 +257,8 @@ impl<'d> Candidates<'d> {
                     self.member(if is_turns { ".observation" } else { ".before" });
                     self.member(".step");
                 }
-                for name in [".text", ".answer", ".thought", ".logp", ".age", ".finished"] {
-                    if sampled || !matches!(name, ".logp" | ".age") {
+                for name in [".text", ".answer", ".thought", ".logp", ".age", ".given", ".finished"] {
+                    if sampled || !matches!(name, ".logp" | ".age" | ".given") {
                         self.member(name);
                     }
                 }

@@ -26,6 +26,14 @@ fn unknown_input(analysis: &Analysis, node: &Node, rows: AxisId) -> Option<Diagn
     if let Some(value) = exprs.iter().flat_map(|e| analysis.leaves(*e)).find(|v| !analysis.is_column(*v)) {
         return error(format!("`{}` is known", analysis.value_name(value)), "build the prompt from columns and states");
     }
+    let axes = Vec::from_iter(graph.inputs(node).flat_map(|e| &graph.expr(e).ty.axes));
+    let measured = graph.rollouts.iter().find(|rollout| axes.contains(&&rollout.tokens));
+    if let Some(rollout) = node.kind.start().source().map(|source| graph.rollout(source)).or(measured) {
+        return error(
+            format!("`{}` is known", rollout.name),
+            "take `prefix:`, `keep:` and `where:` from columns and states",
+        );
+    }
     let selection =
         |e: &_| graph.unfolded(*e).into_iter().any(|e| matches!(graph.expr(e).op, Op::Restrict(_) | Op::Top { .. }));
     if graph.axis(rows).of.is_some()

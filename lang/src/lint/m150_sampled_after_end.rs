@@ -13,9 +13,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
         graph.kinds().find(|kind| matches!(kind, NodeKind::Answer { rollout, .. } if *rollout == continued))?;
         let name = &graph.rollout(continued).name;
         let d = Diagnostic::warning("M150", node.span, format!("this samples after the end token of `{name}`"));
-        Some(d.help(format!(
-            "a chat that ends with an assistant message is continued; `chat({name}, text)` begins a new turn"
-        )))
+        Some(d.help(format!("`prefix:` gives responses a beginning; `chat({name}, text)` begins a new turn")))
     });
     found.collect()
 }

@@ -39,6 +39,11 @@ fn assign_tokenizers(nodes: &mut [Node], graph: &Graph) {
     };
     let mut reader: BTreeMap<RolloutId, ModelId> = BTreeMap::new();
     for node in nodes.iter() {
+        if let NodeKind::Generate { model, start, .. } = &node.kind
+            && let Some(source) = start.source()
+        {
+            prefer(reader.entry(source).or_insert(*model), *model);
+        }
         for f in node.kind.forwards() {
             prefer(reader.entry(f.rollout).or_insert(f.model), f.model);
         }
@@ -112,6 +117,7 @@ fn node_reads(graph: &Graph, kind: &NodeKind, reads: &mut Reads) {
     for e in kind.exprs() {
         read(graph, e, reads);
     }
+    reads.rollouts.extend(kind.start().source());
     for f in kind.forwards() {
         reads.rollouts.insert(f.rollout);
     }
@@ -206,7 +212,8 @@ fn renumber(kind: &mut NodeKind, expr: &impl Fn(&mut ExprRef), value: &impl Fn(&
             filter.iter_mut().for_each(expr);
             columns.iter_mut().for_each(|(_, v)| value(v));
         }
-        NodeKind::Generate { prompt, members, with, .. } => {
+        NodeKind::Generate { prompt, members, with, start, .. } => {
+            start.operands().for_each(expr);
             with.iter_mut().flat_map(|with| &mut with.args).for_each(expr);
             expr(prompt);
             members.iter_mut().for_each(|(_, v)| value(v));

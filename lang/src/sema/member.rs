@@ -7,7 +7,7 @@ use crate::source::Span;
 
 use super::{Sema, nearest};
 
-const MEMBERS: [(&str, Member, Elem); 18] = [
+const MEMBERS: [(&str, Member, Elem); 19] = [
     ("text", Member::Text, Elem::Text),
     ("logp", Member::Logp, Elem::Float),
     ("finished", Member::Finished, Elem::Bool),
@@ -26,6 +26,7 @@ const MEMBERS: [(&str, Member, Elem); 18] = [
     ("answer", Member::Answer, Elem::Text),
     ("thought", Member::Thought, Elem::Text),
     ("failed", Member::Failed, Elem::Bool),
+    ("given", Member::Given, Elem::Bool),
 ];
 
 impl Sema<'_> {
@@ -82,8 +83,8 @@ impl Sema<'_> {
                 format!("`{rollout}` was not sampled, so it has no `logp`"),
                 format!("`logp(m, {rollout})` scores it with a model"),
             ),
-            Member::Age if self.origins[r.0 as usize].temperature.is_none() => (
-                format!("`{rollout}` was not sampled, so it has no `age`"),
+            Member::Age | Member::Given if self.origins[r.0 as usize].temperature.is_none() => (
+                format!("`{rollout}` was not sampled, so it has no `{name}`"),
                 "only the tokens of `generate` have one".into(),
             ),
             Member::Reward | Member::TurnReward | Member::Turn | Member::Turns | Member::Chat | Member::Failed
@@ -171,7 +172,13 @@ impl Sema<'_> {
         let per_token = member == Member::Role && self.split_source(r).is_none()
             || matches!(
                 member,
-                Member::Step | Member::Logp | Member::Age | Member::Assistant | Member::Turn | Member::TurnReward
+                Member::Step
+                    | Member::Given
+                    | Member::Logp
+                    | Member::Age
+                    | Member::Assistant
+                    | Member::Turn
+                    | Member::TurnReward
             );
         let ty = Type { elem, axes: rollout.axes().into_iter().chain(per_token.then_some(rollout.tokens)).collect() };
         let node = self.origins[r.0 as usize].node;

@@ -36,6 +36,7 @@ mod scope;
 mod select;
 mod services;
 mod source;
+mod start;
 mod state;
 mod steps;
 mod text;

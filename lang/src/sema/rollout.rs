@@ -1,5 +1,6 @@
 //! `generate` and `answer`: prompts with responses, and the axes they introduce.
 
+use super::start::StartArguments;
 use crate::ast::{Arg, AxisBinder, AxisSize as Size, Expr, ExprKind, Name};
 use crate::diag::Diagnostic;
 use crate::graph::{
@@ -39,6 +40,9 @@ impl Sema<'_> {
             label("include_stop"),
             label("renormalize"),
             label("replay_routing"),
+            label("where"),
+            label("prefix"),
+            label("keep"),
         ];
         let found = self.arguments("E016", callee, args, &slots)?;
         let scope = self.in_body(span, "generate")?;
@@ -117,7 +121,7 @@ impl Sema<'_> {
             return self.fail(d.help("sample without `engine:`, or leave out `replay_routing:`"));
         }
         let mut asked = (prompt, found[1].map_or(span, |e| e.span));
-        let (with, over) = match found[8] {
+        let (mut with, mut over) = match found[8] {
             Some(_) if !chat => {
                 let d = Diagnostic::error(
                     "E017",
@@ -129,8 +133,20 @@ impl Sema<'_> {
             Some(e) => self.with(e, &mut asked, env).map(|(with, over)| (Some(with), over))?,
             None => (None, self.ty(prompt).axes.clone()),
         };
-        let prompt = asked.0;
-        let (rollout, max) = self.rollout(name, callee, axes, env, &over)?;
+        let mut prompt = asked.0;
+        if let Some(e) = found[15].filter(|_| with.is_some()) {
+            let d = Diagnostic::error("E018", e.span, "an episode cannot have a `prefix:`");
+            return self.fail(d.help("put the text into the prompt, or leave out `with:`"));
+        }
+        let group = self.group_binder(callee, axes, env)?;
+        let mut start = self.start(StartArguments { condition: found[14], prefix: found[15], keep: found[16] }, env)?;
+        if !start.is_plain() {
+            let others = with.iter_mut().flat_map(|with| &mut with.args).chain([&mut prompt]).collect();
+            let joint = self.join_start(&mut start, others, span)?;
+            // Only the start may differ within a group.
+            over = joint.into_iter().filter(|axis| Some(*axis) != group || over.contains(axis)).collect();
+        }
+        let (rollout, max) = self.rollout(name, callee, axes, group, env, &over)?;
         self.origins.push(Origin {
             node: self.nodes.len(),
             temperature: Some(temperature),
@@ -139,7 +155,18 @@ impl Sema<'_> {
         self.nodes.push(Node {
             name: name.text.clone(),
             scope,
-            kind: NodeKind::Generate { model, prompt, chat, sampling, stale, with, engine, rollout, members: vec![] },
+            kind: NodeKind::Generate {
+                model,
+                prompt,
+                chat,
+                sampling,
+                stale,
+                with,
+                engine,
+                start,
+                rollout,
+                members: vec![],
+            },
             span,
         });
         if min_tokens > max {
@@ -226,7 +253,7 @@ impl Sema<'_> {
         if axes.len() != 1 {
             return self.response_axis(callee, axes);
         }
-        let (rollout, _) = self.rollout(name, callee, axes, env, &over)?;
+        let (rollout, _) = self.rollout(name, callee, axes, None, env, &over)?;
         self.origins.push(Origin { node: self.nodes.len(), temperature: None, truncation: None });
         self.nodes.push(Node {
             name: name.text.clone(),
@@ -342,27 +369,37 @@ impl Sema<'_> {
         Some(())
     }
 
-    /// The axes a bracket introduces, and the rollout over them.
-    fn rollout(
+    /// The group axis of a bracket, if it has one. The call's arguments may use it.
+    pub(super) fn group_binder(
+        &mut self,
+        callee: &Name,
+        binders: &[AxisBinder],
+        env: &mut Env,
+    ) -> Option<Option<AxisId>> {
+        match binders {
+            [group, AxisBinder { size: Some(Size::Ragged(_)), .. }] => {
+                self.group(group, callee, binders, env).map(Some)
+            }
+            _ => Some(None),
+        }
+    }
+
+    /// The token axis that a bracket introduces, and the rollout over it.
+    pub(super) fn rollout(
         &mut self,
         name: &Name,
         callee: &Name,
         binders: &[AxisBinder],
+        group: Option<AxisId>,
         env: &mut Env,
         prompts: &[AxisId],
     ) -> Option<(RolloutId, usize)> {
         let (rows, over) = self.prompt_axes(prompts)?;
-        let (group, tokens) = match binders {
-            [t] => (None, t),
-            [g, t] => (Some(g), t),
-            _ => return self.response_axis(callee, binders),
+        let ([tokens] | [_, tokens]) = binders else {
+            return self.response_axis(callee, binders);
         };
         let Some(Size::Ragged(max)) = &tokens.size else {
             return self.response_axis(callee, binders);
-        };
-        let group = match group {
-            Some(g) => Some(self.group(g, callee, binders, env)?),
-            None => None,
         };
         if let Some(shared) = group.filter(|g| *g == rows || over.contains(g)) {
             let message = format!(

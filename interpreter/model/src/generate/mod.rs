@@ -146,6 +146,8 @@ pub struct GenerationRequest<'a> {
 pub struct Slice<'a> {
     /// The tokens that earlier calls have sampled.
     pub prefix: &'a [u32],
+    /// The first of those that the program has given. A stop string among them ends nothing.
+    pub given: usize,
     /// The length at which the response pauses. It is skipped if the prefix is that long.
     pub end: usize,
     /// Replaces [`SampleKey::iteration`], since one call continues batches of several iterations.
@@ -202,6 +204,7 @@ impl<'a> GenerationRequest<'a> {
     pub fn slice(&self, response: usize) -> Slice<'_> {
         self.slices.get(response).copied().unwrap_or(Slice {
             prefix: &[],
+            given: 0,
             end: self.sampling.max_tokens,
             iteration: self.key.iteration,
         })

@@ -206,6 +206,7 @@ impl<'a, 'p> Scheduler<'a, 'p> {
             let s = self.entered;
             let slice = request.slice(s);
             self.sequences[s].tokens = slice.prefix.to_vec();
+            self.sequences[s].turn = slice.given;
             match &mut self.environment {
                 _ if slice.budget() == 0 => {
                     self.skipped += 1;

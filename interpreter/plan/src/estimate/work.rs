@@ -216,7 +216,8 @@ impl Workload<'_> {
         let kind = &self.graph.dag.node(id).kind;
         match work {
             Work::Generate(batch)
-                if kind.needs_rescoring() && self.graph.reads(kind.rollout()?, rlhf_graph::Member::Logp) =>
+                if (kind.needs_rescoring() || kind.start().prefix.is_some())
+                    && self.graph.reads(kind.rollout()?, rlhf_graph::Member::Logp) =>
             {
                 Some(Work::Score(batch, Head::Vocabulary))
             }

@@ -77,9 +77,16 @@ pub enum EpisodeEnd {
     Failed,
     /// The agent ended without a turn of the policy.
     Unasked,
+    /// `where:` has left it out.
+    Skipped,
 }
 
 impl Episode {
+    /// The episode of an empty response.
+    pub fn skipped() -> Episode {
+        Episode { end: EpisodeEnd::Skipped, ..Episode::default() }
+    }
+
     /// The role of each turn of an agent.
     pub fn roles(&self) -> impl Iterator<Item = &str> {
         self.messages.iter().filter_map(|message| message.get("model")?.as_str())

@@ -18,11 +18,12 @@ use rlhf_plan::job::Report;
 use rlhf_plan::partition::Slot;
 use rlhf_workers::reward::CallStream;
 use serde::{Deserialize, Serialize};
+use tch::Tensor;
 
 use crate::data;
 use crate::expr::{self, Env};
 use crate::fault::{Fault, Result};
-use crate::value::{Value, align, numel};
+use crate::value::{Value, align, flat_indices, numel};
 pub use episode::{Episode, EpisodeEnd, TurnOrigin};
 pub use pool::{PoolRow, PoolRows, PooledResponse};
 pub use response_index::{ResponseIndex, per_token};
@@ -156,6 +157,16 @@ impl Frame {
     pub fn group_size(&self, graph: &Graph, rollout: RolloutId) -> Result<usize> {
         let group = graph.rollout(rollout).group;
         group.map_or(Ok(1), |axis| self.env.shapes.length(axis))
+    }
+
+    /// For each element of `axes`, the index of the response of a rollout there. The first axis is that of its rows, or a part of it.
+    pub fn response_indices(&self, graph: &Graph, rollout: RolloutId, axes: &[AxisId]) -> Result<Vec<usize>> {
+        let shapes = &self.env.shapes;
+        let mut own = graph.rollout(rollout).axes();
+        let positions = Vec::from_iter(shapes.positions(axes[0], own[0])?.into_iter().map(|row| row as i64));
+        let indices = flat_indices(&own, shapes)?.f_index_select(0, &Tensor::f_from_slice(&positions)?)?;
+        own[0] = axes[0];
+        Ok(align(&Value::num(own, &indices), axes, shapes)?.numbers()?.into_iter().map(|r| r as usize).collect())
     }
 
     /// Evaluates an expression for each prompt of a rollout: broadcast over its rows and the axes beside them.

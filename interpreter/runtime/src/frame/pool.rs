@@ -6,12 +6,11 @@ use std::rc::Rc;
 use rlhf_graph::{Append, AxisId, Graph, Pool, RolloutId, ValueId};
 use rlhf_text::Conversation;
 use rlhf_text::row::Scalar;
-use tch::Tensor;
 
 use super::{Frame, Response, ResponseInfo, Rollout};
 use crate::expr;
 use crate::fault::Result;
-use crate::value::{Value, align, flat_indices};
+use crate::value::{Value, align};
 
 /// The rows of a pool, by their number among all that it ever had.
 #[derive(Clone, Debug, Default)]
@@ -69,13 +68,11 @@ impl Frame {
             }
         }
         for (column, id) in &append.rollouts {
-            let (rollout, mut own) = (self.rollout(graph, *id)?, graph.rollout(*id).axes());
-            let positions = Vec::from_iter(shapes.positions(axes[0], own[0])?.into_iter().map(|row| row as i64));
-            let indices = flat_indices(&own, shapes)?.f_index_select(0, &Tensor::f_from_slice(&positions)?)?;
-            own[0] = axes[0];
-            let by_row = Vec::from_iter(axes.iter().chain(own.iter().filter(|a| !axes.contains(a))).copied());
-            let indices = align(&Value::num(own, &indices), &by_row, shapes)?.numbers()?;
-            for (at, r) in indices.iter().map(|r| *r as usize).enumerate() {
+            let rollout = self.rollout(graph, *id)?;
+            let own = graph.rollout(*id).axes();
+            let by_row = Vec::from_iter(axes.iter().chain(own[1..].iter().filter(|a| !axes.contains(a))).copied());
+            let indices = self.response_indices(graph, *id, &by_row)?;
+            for (at, &r) in indices.iter().enumerate() {
                 let response = PooledResponse {
                     info: rollout.infos[r],
                     held: rollout.held[r].clone(),

@@ -44,6 +44,8 @@ pub struct ResponseInfo {
     /// Numbers of tokens from the model and from the environment. The marker of a reply's thread counts as one.
     pub tokens: usize,
     pub env_tokens: usize,
+    /// See [`Response::given`].
+    pub given: usize,
     /// The length of its episode as [`pack_json`] gives it; 0 without an environment.
     pub episode_words: usize,
     /// The length of its routing records; 0 where they are not read.
@@ -63,6 +65,8 @@ pub struct ResponseInfo {
 pub struct Response {
     pub prompt: Arc<[u32]>,
     pub tokens: Vec<u32>,
+    /// The first tokens, which come from `prefix:`.
+    pub given: usize,
     pub env_tokens: Vec<EnvTokens>,
     /// The log-probability of each token as sampled; zeros for a text of the data.
     pub logp: Vec<f32>,
@@ -96,6 +100,7 @@ impl Response {
             logp,
             routing: RoutingRecords::default(),
             ages: vec![],
+            given: 0,
             episode,
             text: LazyText::default(),
         }
@@ -156,6 +161,7 @@ impl ResponseInfo {
             prompt_hash: hasher.finish(),
             prompt_tokens: response.prompt.len(),
             tokens: response.tokens.len(),
+            given: response.given,
             env_tokens: response
                 .env_tokens
                 .iter()

@@ -46,7 +46,7 @@ impl ResponseInfo {
                 pair(info.tokens, info.env_tokens),
                 pair(info.episode_words, flags),
                 info.reward.to_bits() as i64,
-                info.routing_words as i64,
+                pair(info.given, info.routing_words),
             ]
         });
         Tensor::from_slice(&words.collect::<Vec<_>>()).view([infos.len() as i64, Self::WORDS as i64])
@@ -58,6 +58,7 @@ impl ResponseInfo {
         let info = |&[hash, prompt, lengths, episode, reward, routing]: &[i64; Self::WORDS]| {
             let [(slot, prompt_tokens), (tokens, env_tokens), (episode_words, flags)] =
                 [prompt, lengths, episode].map(pair);
+            let (given, routing_words) = pair(routing);
             ResponseInfo {
                 id: 0,
                 slot: Slot(slot as u32),
@@ -66,7 +67,8 @@ impl ResponseInfo {
                 tokens,
                 env_tokens,
                 episode_words,
-                routing_words: routing as usize,
+                routing_words,
+                given,
                 finished: flags & 2 != 0,
                 has_failed: flags & 1 != 0,
                 has_metrics: flags & 4 != 0,
@@ -184,6 +186,7 @@ impl Rollout {
             let mut own = Response {
                 prompt: prompt.clone(),
                 tokens,
+                given: info.given,
                 env_tokens: replies.as_chunks().0.chunk_by(|a, b| a[0] == b[0]).map(reply).collect(),
                 logp: logp.by_ref().take(info.tokens).collect(),
                 routing: routing.split_off(..info.routing_words).unwrap_or_default().into(),

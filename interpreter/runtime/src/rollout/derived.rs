@@ -85,6 +85,7 @@ fn split_steps(
                 prompt: own.context(step.start).into(),
                 episode: own.episode.as_ref().map(|episode| episode.turn(index)),
                 tokens: ids[step.clone()].to_vec(),
+                given: own.given.min(step.end).saturating_sub(step.start),
                 logp: own.logp[step.clone()].to_vec(),
                 routing: own.routing_of(&step),
                 ages: own.ages.get(step.clone()).unwrap_or_default().to_vec(),

@@ -125,6 +125,7 @@ impl EarlyCalls {
         let response = Response {
             prompt: own.prompt.clone(),
             tokens: tokens.to_vec(),
+            given: own.state.given,
             text: own.text.clone(),
             ..Response::default()
         };

@@ -198,8 +198,9 @@ impl<'a> Generator<'a> {
         iteration: usize,
     ) -> Result<Rollout> {
         let SamplingRound { id, call, .. } = round;
+        let has_prefix = call.node.kind.start().prefix.is_some();
         let rescores_all = call.node.kind.needs_rescoring();
-        if (rescores_all || !inexact.is_empty()) && self.setup.graph.reads(call.rollout, Member::Logp) {
+        if (rescores_all || has_prefix || !inexact.is_empty()) && self.setup.graph.reads(call.rollout, Member::Logp) {
             let model = copies.model(id)?.view_in(copies.groups(id)?);
             round.rescore(&model, |s| rescores_all || inexact.contains(&s))?;
         }

@@ -210,6 +210,6 @@ pub fn bind(call: RolloutCall, mut sampled: Rollout, frame: &mut Frame) -> Resul
             Rc::make_mut(own).ages = sampling_round::ages(call, own, frame);
         }
     }
-    frame.sampled_tokens += sampled.tokens();
+    frame.sampled_tokens += sampled.infos.iter().map(|info| info.tokens - info.given).sum::<usize>();
     bind_rollout(call.setup, sampled, call.node.kind.members(), frame)
 }

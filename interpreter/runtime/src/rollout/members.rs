@@ -9,7 +9,7 @@ use rlhf_text::{Conversation, Message, Tokenizer};
 
 use super::episode;
 use crate::fault::Result;
-use crate::frame::{Frame, LazyText, Response, ResponseInfo, Rollout};
+use crate::frame::{Frame, Response, ResponseInfo, Rollout};
 use crate::setup::Setup;
 use crate::value::{Data, HeldResponse, Ragged, Value};
 
@@ -72,6 +72,10 @@ pub fn bind_rollout(setup: &Setup, sampled: Rollout, members: &[(Member, ValueId
             Member::Finished => {
                 Value::from_bool(axes(), &Vec::from_iter(sampled.infos.iter().map(|info| info.finished)), shapes)?
             }
+            Member::Given => {
+                let flags = sampled.own().flat_map(|(_, own)| (0..own.tokens.len()).map(|at| at < own.given));
+                Value::from_bool(axes(), &Vec::from_iter(flags), shapes)?
+            }
             Member::Failed => {
                 Value::from_bool(axes(), &Vec::from_iter(sampled.infos.iter().map(|info| info.has_failed)), shapes)?
             }
@@ -121,7 +125,7 @@ impl TextRule {
 
     /// One of the three members of a response.
     pub fn member(&self, member: Member, response: &Response) -> Arc<str> {
-        let text = || self.text(&response.text, &response.tokens, response.last_turn());
+        let text = || self.text(response);
         let part = match member {
             Member::Answer => response.split(&self.tokenizer).answer,
             Member::Thought => response.split(&self.tokenizer).thought,
@@ -134,14 +138,15 @@ impl TextRule {
         part.strip_suffix(stop).or(part.strip_suffix(stop.trim())).unwrap_or(&part).into()
     }
 
-    /// `.text` of a response with these `tokens`. `decoded` caches the text of its `last_turn`.
-    fn text(&self, decoded: &LazyText, tokens: &[u32], last_turn: &[u32]) -> Arc<str> {
-        let text = decoded.get_or_init(|| self.tokenizer.decode(last_turn).into());
+    /// `.text` of a response.
+    fn text(&self, response: &Response) -> Arc<str> {
+        let text = response.text(&self.tokenizer);
+        let tokens = &response.tokens[..];
         let Some(sampling) = &self.excluding else {
-            return text.clone();
+            return text;
         };
-        // A stop string within the first `min_tokens` ended nothing; the one that did reaches into the last token.
-        let passed = match (sampling.min_tokens, tokens.split_last()) {
+        // A stop string within the prefix or the first `min_tokens` ended nothing; the one that did reaches into the last token.
+        let passed = match (sampling.min_tokens + response.given, tokens.split_last()) {
             (1.., Some((_, earlier))) => {
                 let [all, earlier] = [tokens, earlier].map(|ids| self.tokenizer.decode(ids).len());
                 text.len().saturating_sub(all.saturating_sub(earlier))

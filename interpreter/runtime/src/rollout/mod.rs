@@ -22,6 +22,7 @@
 //! |---|---|---|
 //! | `generate` | `generator` | the three steps |
 //! | prepare | `prompts` | from the program's expressions to token ids |
+//! | | `beginnings` | `where:`, `prefix:` and `keep:` |
 //! | | `sampling_round` | the batches and responses of one round, through all steps |
 //! | | `open_responses` | the responses between rounds, and their stored form |
 //! | sample | `sampler` | the interface of samplers, and local decoding |
@@ -65,6 +66,7 @@
 //! | `ScoredResponses` | `frame` | the index of the response that each call of a reward scores |
 
 mod answer;
+mod beginnings;
 mod derived;
 mod early_rewards;
 mod engines;

@@ -20,10 +20,13 @@ pub type OpenBatches = BTreeMap<BatchKey, OpenBatch>;
 /// A response so far.
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub struct OpenResponse {
-    /// The checksum of its prompt. Format 3 has none.
+    /// The checksum of its prompt and its beginning. Format 3 has none.
     pub prompt: Option<u64>,
     #[serde(skip)]
     pub tokens: Vec<u32>,
+    /// The first tokens, which come from `prefix:`.
+    #[serde(default)]
+    pub given: usize,
     #[serde(skip)]
     pub logp: Vec<f32>,
     #[serde(skip)]

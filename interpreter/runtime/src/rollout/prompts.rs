@@ -138,7 +138,6 @@ impl<'a> RolloutCall<'a> {
         let encode = |i: usize| {
             let ids = self.setup.tokenizer(self.model).prompt(asked[i].said());
             let ids = ids.map_err(|d| in_row(d, row_number(&rows, i)))?;
-            self.warn_if_ended(&ids);
             lengths.push((i, ids.len()));
             Ok(ids.into())
         };
@@ -148,10 +147,9 @@ impl<'a> RolloutCall<'a> {
     }
 
     /// M150 if a response would be sampled after EOS. A single such token may be the BOS.
-    fn warn_if_ended(self, prompt: &[u32]) {
+    pub fn warn_if_ended(self, prompt: &[u32]) {
         if let [_, .., last] = prompt
             && self.setup.tokenizer(self.model).eos().contains(last)
-            && matches!(self.node.kind, NodeKind::Generate { .. })
         {
             let warning = Fault::code("M150", "a prompt ends with an end token, after which this samples");
             let help = "`chat(roll, text)` begins a new turn; only a response that is not `.finished` can be continued";

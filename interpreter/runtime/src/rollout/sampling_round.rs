@@ -13,6 +13,7 @@ use rlhf_graph::{Member, Node, NodeId, Scope, With};
 use rlhf_kernels::philox;
 use tch::Tensor;
 
+use super::beginnings::Beginnings;
 use super::episode::{self, EpisodeConfig};
 use super::holders::Assignment;
 use super::open_responses::{BatchKey, OpenBatch, OpenBatches, OpenResponse};
@@ -65,6 +66,8 @@ pub struct RoundResponse {
     /// The response's length before sampling, and the length that it may reach. They are equal if it waits.
     start: usize,
     end: usize,
+    /// The given tokens that have no log-probabilities yet.
+    unscored: usize,
     /// Whether this round has sampled it.
     is_sampled: bool,
     pub text: LazyText,
@@ -97,14 +100,17 @@ impl<'a> SamplingRound<'a> {
             let prompts = call.tokenize(&batch.asked, batch.assignment.parts(rank).map(|(prompt, _)| prompt), frame)?;
             let checksums = Vec::from_iter(prompts.iter().map(|prompt| (stale.oldest > 0).then(|| checksum(prompt))));
             let group = frame.group_size(call.setup.graph, call.rollout)?;
+            let beginnings = Beginnings::new(call, &batch)?;
             for (own, index) in batch.assignment.responses(rank).enumerate() {
                 let part = own / batch.assignment.shares.size;
+                let mut new = beginnings.response(index, &prompts[part])?;
+                let is_plain = new.tokens.is_empty() && !new.has_ended;
+                new.prompt = checksums[part].map(|sum| if is_plain { sum } else { sum ^ checksum(&new.tokens) });
                 let begun = open.get(&key).and_then(|batch| batch.responses.get(&index));
                 // A resumed run may have other prompts, if its data or its rewards have changed.
-                let begun = begun.filter(|state| state.prompt.is_none() || state.prompt == checksums[part]);
-                let state = begun
-                    .cloned()
-                    .unwrap_or_else(|| Rc::new(OpenResponse { prompt: checksums[part], ..OpenResponse::default() }));
+                let begun = begun.filter(|state| state.prompt.is_none() || state.prompt == new.prompt);
+                let unscored = begun.map_or(new.given, |_| 0);
+                let state = begun.cloned().unwrap_or_else(|| Rc::new(new));
                 let turns = state.episode.as_ref().map_or(0, |(episode, _)| episode.rewards.len());
                 let start = state.tokens.len();
                 responses.push(RoundResponse {
@@ -116,6 +122,7 @@ impl<'a> SamplingRound<'a> {
                     start,
                     end: if state.has_ended || turns >= batch.turn_end { start } else { batch.token_end.max(start) },
                     state,
+                    unscored,
                     is_sampled: false,
                     text: LazyText::default(),
                 });
@@ -135,6 +142,7 @@ impl<'a> SamplingRound<'a> {
     pub fn slices(&self) -> Vec<Slice<'_>> {
         let slices = self.responses.iter().map(|own| Slice {
             prefix: &own.state.tokens,
+            given: own.state.given,
             end: if own.is_sampled { own.state.tokens.len() } else { own.end },
             iteration: self.batches[own.batch].key.0 as u64,
         });
@@ -170,14 +178,14 @@ impl<'a> SamplingRound<'a> {
         {
             let episode = episodes.next();
             let records = routing.next().filter(|records| !records.is_empty());
-            if own.is_sampled && own.state.has_ended {
+            if own.state.has_ended && (own.is_sampled || own.state.tokens.is_empty()) {
                 // An episode that never began gets its prompt only when its group is whole.
                 Rc::make_mut(&mut own.state).episode = episode;
             } else if !own.is_sampled && own.end > own.start {
                 let state = Rc::make_mut(&mut own.state);
                 state.logp.extend(logp.by_ref().take(tokens.len()));
                 if let Some(records) = records {
-                    // Tokens that an earlier version of rlhf has stored have no records.
+                    // Given tokens have no records, nor have those that an earlier version of rlhf has stored.
                     let missing = vec![NO_RECORD; own.start * (records.len() / tokens.len()) - state.routing.len()];
                     state.routing = [&state.routing[..], &missing, &records].concat().into();
                 }
@@ -220,7 +228,11 @@ impl<'a> SamplingRound<'a> {
         let groups = self.responses.chunk_by_mut(|a, b| (a.batch, a.prompt_index) == (b.batch, b.prompt_index));
         for group in groups.filter(|group| group[0].batch == 0) {
             let episodes = group.iter().filter_map(|own| Some(&own.state.episode.as_ref()?.0));
-            let rewards = Vec::from_iter(episodes.filter(|own| own.end != EpisodeEnd::Unasked).map(|own| own.reward));
+            let rewards = Vec::from_iter(
+                episodes
+                    .filter(|own| !matches!(own.end, EpisodeEnd::Unasked | EpisodeEnd::Skipped))
+                    .map(|own| own.reward),
+            );
             for own in group {
                 if let Some(trained) = episode::side_calls::omit(&own.state) {
                     own.state = Rc::new(trained);
@@ -238,14 +250,14 @@ impl<'a> SamplingRound<'a> {
     }
 
     /// Replaces the log-probabilities of this round's tokens by those of a forward pass with `model`, the weights that sampled them,
-    /// in the responses that are `inexact`. Collective over the call's mesh.
+    /// in the responses that are `inexact`, and scores new prefixes. Collective over the call's mesh.
     pub fn rescore(&mut self, model: &Model, inexact: impl Fn(usize) -> bool) -> Result<()> {
         let setup = self.call.setup;
         let mesh = &*model.groups.all;
         for (at, batch) in self.batches.iter().enumerate() {
             let mut flags = vec![i64::from(mesh.is_fake()); batch.assignment.slots.len()];
             for (s, own) in self.responses.iter().enumerate().filter(|(_, own)| own.batch == at) {
-                flags[own.index] = i64::from(own.end > own.start && inexact(s));
+                flags[own.index] = i64::from(own.unscored > 0 || own.end > own.start && inexact(s));
             }
             let flags = Tensor::f_from_slice(&flags)?;
             unwind_if_lost(mesh.all_reduce(&flags, Combine::Sum));
@@ -257,9 +269,12 @@ impl<'a> SamplingRound<'a> {
             let mut rollout = self.rollout(at, model)?;
             train::rescore((setup, self.id), model, &mut rollout, &chosen, &batch.frame.env.shapes)?;
             let scored = batch.assignment.recall(setup, &rollout, &chosen, mesh)?;
-            for own in self.responses.iter_mut().filter(|own| own.batch == at && flags[own.index] > 0) {
-                Rc::make_mut(&mut own.state).logp[own.start..]
-                    .copy_from_slice(&scored.held(own.index)?.logp[own.start..]);
+            for (s, own) in
+                self.responses.iter_mut().enumerate().filter(|(_, own)| own.batch == at && flags[own.index] > 0)
+            {
+                let logp = &mut Rc::make_mut(&mut own.state).logp;
+                let tokens = own.start - own.unscored..if inexact(s) { logp.len() } else { own.start };
+                logp[tokens.clone()].copy_from_slice(&scored.held(own.index)?.logp[tokens]);
             }
         }
         Ok(())
@@ -287,7 +302,11 @@ impl<'a> SamplingRound<'a> {
                 paused.env_tokens.retain(|reply| reply.before < state.tokens.len());
             }
             let response = Response::sampled(own.prompt.clone(), (state.tokens.clone(), state.logp.clone()), episode);
-            (own.index, Response { text: own.text.clone(), routing: state.routing.clone(), ..response }, state.finished)
+            (
+                own.index,
+                Response { text: own.text.clone(), given: state.given, routing: state.routing.clone(), ..response },
+                state.finished,
+            )
         };
         let batch = &self.batches[at];
         let own = self.responses.iter().filter(|own| own.batch == at);
@@ -312,6 +331,8 @@ pub fn ages(call: RolloutCall, response: &Response, frame: &Frame) -> Vec<u32> {
         let origin = episode.and_then(|episode| episode.origins.get(turn).copied());
         let TurnOrigin { turn, omitted_tokens } = origin.unwrap_or(TurnOrigin { turn, omitted_tokens: 0 });
         let slice = stale.slice_of(position + omitted_tokens, call.max_tokens).max(stale.slice_of(turn, turns));
+        // A prefix is scored when its batch begins.
+        let slice = if position < response.given { 0 } else { slice };
         let sampled_in = queued.map_or(frame.iteration, |(batch, _)| batch.reached[stale.lookahead() - slice]);
         let sampled_in = sampled_in.max(episode.and_then(|episode| episode.restarted_in).unwrap_or(0));
         (frame.iteration.saturating_sub(1) - sampled_in.saturating_sub(1 + stale.lag())) as u32

@@ -43,6 +43,8 @@ struct StoredResponse {
     place: (usize, usize, usize),
     slot: u32,
     length: usize,
+    #[serde(default)]
+    given: usize,
     finished: bool,
     prompt: Arc<[u32]>,
     chat: ExactConversation,
@@ -74,6 +76,7 @@ pub fn vectors(setup: &Setup, data: DataId, pool: &PoolRows) -> Result<Vec<(Stri
                     place: (number, column, at),
                     slot: info.slot.0,
                     length: info.tokens,
+                    given: info.given,
                     finished: info.finished,
                     prompt: own.prompt.clone(),
                     chat: chat.exact(),
@@ -106,6 +109,7 @@ pub fn read(setup: &Setup, data: DataId, stored: &StoredState, ranks: &[usize]) 
         let mut routing = &Vec::<i64>::try_from(routing?)?[..];
         for own in unpack_json::<StoredResponse>(&index?)? {
             let response = Response {
+                given: own.given,
                 ages: own.ages.into_iter().flat_map(|(age, count)| vec![age; count]).collect(),
                 routing: token_words::unpack_routing(&mut routing)?,
                 ..Response::sampled(own.prompt, token_words::unpack(&mut words, own.length)?, own.episode)

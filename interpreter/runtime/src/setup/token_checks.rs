@@ -26,9 +26,16 @@ impl Setup<'_> {
         Err(Fault::code("M120", message).help("use checkpoints that share a tokenizer for both models"))
     }
 
-    /// [`Setup::check_vocabulary`] for every forward call. It runs once, since comparing two vocabularies takes a tenth of a second.
+    /// [`Setup::check_vocabulary`] for prefixes and forward calls. It runs once, since comparing two vocabularies takes a tenth of a second.
     pub fn check_vocabularies(&self) -> Result<()> {
         let dag = &self.graph.dag;
+        for node in dag.order().map(|id| dag.node(id)) {
+            if let NodeKind::Generate { model, start, .. } = &node.kind
+                && let Some(source) = start.source()
+            {
+                self.check_vocabulary(*model, source).map_err(|fault| fault.at(node.span))?;
+            }
+        }
         for forward in dag.order().flat_map(|id| dag.node(id).kind.forwards()) {
             self.check_vocabulary(forward.model, forward.rollout).map_err(|fault| fault.at(forward.span))?;
         }

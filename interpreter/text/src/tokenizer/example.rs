@@ -77,6 +77,11 @@ impl TextStart {
 }
 
 impl Tokenizer {
+    /// Tokenizes the beginning of a response to `prompt`, without an end token.
+    pub fn encode_prefix(&self, prompt: &[u32], text: &str) -> Result<Vec<u32>> {
+        Ok(self.encode_after(&self.decode_all(prompt), text)?.0)
+    }
+
     /// Tokenizes a prompt; a chat ends with the generation prompt. Special tokens that the tokenizer appends are dropped, since the
     /// model continues there. Empty for an empty text if the tokenizer prepends nothing.
     pub fn prompt(&self, prompt: TextOrChatRef) -> Result<Vec<u32>> {

@@ -13,7 +13,7 @@ pub use mermaid::mermaid;
 pub use svg::svg;
 pub use text::text;
 
-use super::{Edge, ExprRef, Graph, ModelId, ModelKind, NodeId, NodeKind, Op, Rollout, Scope, Selection, Type};
+use super::{Edge, ExprRef, Graph, ModelId, ModelKind, NodeId, NodeKind, Op, Prefix, Rollout, Scope, Selection, Type};
 use crate::Elem;
 use crate::display::number::count;
 
@@ -37,11 +37,21 @@ fn describe(graph: &Graph, id: NodeId) -> String {
             };
             format!("load {size} of {}{}{priority}", data.path, filter.unwrap_or_default())
         }
-        NodeKind::Generate { model, prompt: from, chat, sampling, stale, with, .. } => {
+        NodeKind::Generate { model, prompt: from, chat, sampling, stale, with, start, .. } => {
             let mut text = format!("generate by {}", version(graph, *model, node.scope));
             text += &format!(", from {}", short(&prompt(graph, *from, *chat)));
             if let Some(with) = with {
                 text += &format!(", with {}", graph.rewards[with.env.0 as usize].name);
+            }
+            match start.prefix {
+                Some(Prefix::Rollout(source)) => text += &format!(", prefix {}", graph.rollout(source).name),
+                Some(Prefix::Text(given) | Prefix::Answer { text: given, .. }) => {
+                    text += &format!(", prefix {}", short(&formula(graph, given)))
+                }
+                None => {}
+            }
+            for (name, operand) in [("keep", start.keep), ("where", start.condition)] {
+                text.extend(operand.map(|e| format!(", {name} {}", short(&formula(graph, e)))));
             }
             text += &format!(", temperature {}", sampling.temperature);
             if let Some(p) = sampling.top_p {

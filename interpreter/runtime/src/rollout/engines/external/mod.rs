@@ -104,7 +104,7 @@ impl External<'_> {
                         Observation::Resumed {
                             prompt: request.prompts[s / request.group].to_vec(),
                             context: slice.prefix.to_vec(),
-                            turn: 0,
+                            turn: slice.given,
                         },
                     )),
                 }

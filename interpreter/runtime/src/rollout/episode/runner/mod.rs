@@ -235,7 +235,7 @@ impl<'a> EpisodeRunner<'a> {
             return Ok((self.episodes.into_iter().zip(self.progress).collect(), vec![]));
         }
         let failures = Vec::from_iter(self.progress[..self.config.due].iter().filter_map(|own| own.failure.clone()));
-        let judged = self.env.check_failures(&failures, self.config.due)?;
+        let judged = self.env.check_failures(&failures, self.due().count())?;
         let mut warnings = Vec::from_iter(judged.map(|d| Fault::from(Box::new(d))));
         let others = self.env.warnings.drain(..);
         warnings.extend(others.map(|d| Fault::from(Box::new(d))));
@@ -261,6 +261,11 @@ impl<'a> EpisodeRunner<'a> {
             }
         }
         Ok((self.episodes.into_iter().zip(self.progress).collect(), warnings))
+    }
+
+    /// The episodes that must end in this call, without those that `where:` has left out.
+    fn due(&self) -> impl Iterator<Item = &Episode> {
+        self.episodes[..self.config.due].iter().filter(|episode| episode.end != EpisodeEnd::Skipped)
     }
 
     fn id(&self, e: usize) -> usize {

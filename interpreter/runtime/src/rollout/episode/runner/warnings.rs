@@ -7,8 +7,8 @@ use crate::frame::{Episode, EpisodeEnd};
 impl EpisodeRunner<'_> {
     pub(super) fn warnings_of_ends(&self) -> Vec<Fault> {
         let (name, is_agent) = (&self.env.declared.name, self.env.declared.options.agent.is_some());
-        let (due, mut warnings) = (&self.episodes[..self.config.due], vec![]);
-        let all = |holds: fn(&Episode) -> bool| !due.is_empty() && due.iter().all(holds);
+        let mut warnings = vec![];
+        let all = |holds: fn(&Episode) -> bool| self.due().next().is_some() && self.due().all(holds);
         if let Some(e) = self.episodes.iter().position(|episode| episode.end == EpisodeEnd::Context) {
             let (what, help) = if is_agent {
                 ("a thread", "such episodes end unfinished; shorten the agent's messages")
@@ -26,7 +26,7 @@ impl EpisodeRunner<'_> {
             warnings.push(Fault::code("M119", message).help(help));
         }
         let mut trained =
-            due.iter().filter_map(|episode| episode.roles().find(|role| !episode.side_roles.contains(*role)));
+            self.due().filter_map(|episode| episode.roles().find(|role| !episode.side_roles.contains(*role)));
         if !self.config.reads_roles
             && self.env.declared.options.roles.is_empty()
             && let Some(first) = trained.next()

@@ -1,0 +1,156 @@
+//! The state in which the responses of a `generate` call begin: skipped by `where:`, or with the tokens of `prefix:`.
+
+use std::collections::BTreeSet;
+
+use rlhf_graph::{ExprRef, Prefix, RolloutId};
+use rlhf_text::TextOrChatRef;
+
+use super::open_responses::OpenResponse;
+use super::prompts::{RolloutCall, in_row, row_number};
+use super::sampling_round::RoundBatch;
+use crate::expr;
+use crate::fault::{Fault, Result};
+use crate::frame::{Contents, Episode, Rollout};
+use crate::generate::RESIZE;
+use crate::value::{Move, Routes, Value, align};
+
+/// The values of `where:`, `prefix:` and `keep:` for the responses of a batch.
+pub struct Beginnings<'a> {
+    call: RolloutCall<'a>,
+    batch: &'a RoundBatch<'a>,
+    /// The data row of each prompt.
+    rows: Vec<usize>,
+    condition: Option<Vec<f64>>,
+    keep: Option<Vec<f64>>,
+    prefixes: Option<Prefixes>,
+}
+
+/// The value of a [`Prefix`] for each response.
+enum Prefixes {
+    Texts(Value),
+    Answers {
+        texts: Value,
+        limit: usize,
+    },
+    /// A rollout that has the responses which this rank continues, and the index in it for each new one.
+    Responses {
+        source: Rollout,
+        indices: Vec<usize>,
+    },
+}
+
+impl<'a> Beginnings<'a> {
+    /// Evaluates them. Collective over the section.
+    pub fn new(call: RolloutCall<'a>, batch: &'a RoundBatch<'a>) -> Result<Self> {
+        let graph = call.setup.graph;
+        let start = call.node.kind.start();
+        let env = &batch.frame.env;
+        let eval = |e: ExprRef| align(&expr::eval(graph, e, env)?, &graph.rollout(call.rollout).axes(), &env.shapes);
+        let numbers = |e: Option<ExprRef>| e.map(|e| eval(e)?.numbers()).transpose();
+        let prefixes = match start.prefix {
+            None => None,
+            Some(Prefix::Text(text)) => Some(Prefixes::Texts(eval(text)?)),
+            Some(Prefix::Answer { text, limit }) => Some(Prefixes::Answers { texts: eval(text)?, limit }),
+            Some(Prefix::Rollout(source)) => Some(fetch(call, batch, source)?),
+        };
+        Ok(Beginnings {
+            call,
+            batch,
+            rows: call.rows(batch.frame)?,
+            condition: numbers(start.condition)?,
+            keep: numbers(start.keep)?,
+            prefixes,
+        })
+    }
+
+    /// A response of this replica before its first sampled token. Given tokens have no log-probabilities yet.
+    pub fn response(&self, index: usize, prompt: &[u32]) -> Result<OpenResponse> {
+        let RolloutCall { setup, node, model, max_tokens, .. } = self.call;
+        if self.condition.as_ref().is_some_and(|holds| holds[index] == 0.0) {
+            let episode = setup.graph.environment(self.call.rollout).map(|_| (Episode::skipped(), Default::default()));
+            return Ok(OpenResponse { has_ended: true, episode, ..OpenResponse::default() });
+        }
+        self.call.warn_if_ended(prompt);
+        let row = self.row(index);
+        let keep = self.keep.as_ref().map_or(f64::INFINITY, |keep| keep[index]);
+        if keep.is_nan() || keep < 0.0 {
+            return Err(Fault::code("R401", format!("`keep:` is {keep} for row {row}"))
+                .help("it is a number of tokens; `max(…, 0)` keeps it from being negative"));
+        }
+        let Some(prefixes) = self.prefixes.as_ref().filter(|_| keep >= 1.0) else {
+            return Ok(OpenResponse::default());
+        };
+        let (mut tokens, is_whole) = self.prefix(prefixes, index, prompt)?;
+        let kept = tokens.len().min(keep as usize);
+        if kept > max_tokens {
+            let message = format!("the prefix of row {row} has {kept} tokens and was truncated to {max_tokens}");
+            let warning =
+                Fault::code("D303", message).at(node.span).help("the limit of the response axis counts the prefix too");
+            setup.warn_once_on_rank(format!("prefix {}", node.name), warning);
+        }
+        let given = kept.min(max_tokens);
+        let finished = is_whole && given == tokens.len();
+        tokens.truncate(given);
+        let vocab = setup.config(model).vocab;
+        if let Some(token) = tokens.iter().find(|token| **token as usize >= vocab) {
+            return Err(
+                Fault::new(format!("the prefix of row {row} has token {token}; the model has {vocab}")).help(RESIZE)
+            );
+        }
+        Ok(OpenResponse {
+            tokens,
+            given,
+            logp: vec![0.0; given],
+            finished,
+            has_ended: finished || given == max_tokens,
+            ..OpenResponse::default()
+        })
+    }
+
+    /// All tokens of a response's prefix, and whether they are a finished response.
+    fn prefix(&self, prefixes: &Prefixes, index: usize, prompt: &[u32]) -> Result<(Vec<u32>, bool)> {
+        let tokenizer = self.call.setup.tokenizer(self.call.model);
+        let text = |texts: &Value| texts.texts().map(|all| all[index].clone().unwrap_or_default());
+        let tokens = match prefixes {
+            Prefixes::Responses { source, indices } => {
+                return Ok((source.held(indices[index])?.tokens.clone(), source.infos[indices[index]].finished));
+            }
+            Prefixes::Texts(texts) => tokenizer.encode_prefix(prompt, &text(texts)?),
+            Prefixes::Answers { texts, limit } => {
+                let example = tokenizer
+                    .encode_example(self.batch.asked[self.prompt(index)].said(), TextOrChatRef::Text(&text(texts)?));
+                example.map(|example| example.response.into_iter().take(*limit).collect())
+            }
+        };
+        let tokens = tokens.map_err(|d| in_row(d, self.row(index)))?;
+        let is_whole = tokens.last().is_some_and(|last| tokenizer.eos().contains(last));
+        Ok((tokens, is_whole))
+    }
+
+    fn prompt(&self, response: usize) -> usize {
+        response * self.batch.asked.len() / self.batch.assignment.slots.len()
+    }
+
+    fn row(&self, response: usize) -> usize {
+        row_number(&self.rows, self.prompt(response))
+    }
+}
+
+/// Moves the responses of `source` from their holders to the ranks of the section that continue them.
+fn fetch(call: RolloutCall, batch: &RoundBatch, source: RolloutId) -> Result<Prefixes> {
+    let RoundBatch { frame, assignment, .. } = batch;
+    let graph = call.setup.graph;
+    let indices = frame.response_indices(graph, source, &graph.rollout(call.rollout).axes())?;
+    let source = frame.rollout(graph, source)?;
+    let Some(section) = frame.env.shapes.ranks() else {
+        return Ok(Prefixes::Responses { source: source.clone(), indices });
+    };
+    let ranks = section.members();
+    let mut wanted = BTreeSet::new();
+    for (to, rank) in ranks.iter().enumerate() {
+        wanted.extend(assignment.responses(*rank).map(|response| (indices[response], to)));
+    }
+    let moves =
+        wanted.into_iter().map(|(item, to)| Move { item, from: source.infos[item].slot.holder(ranks.len()), to });
+    Ok(Prefixes::Responses { source: source.moved(&Routes::new(section, moves), Contents::Tokens)?, indices })
+}
