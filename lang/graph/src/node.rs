@@ -107,6 +107,9 @@ pub enum NodeKind {
         reward: RewardId,
         /// Arguments, all broadcast to the result's axes.
         args: Vec<ExprRef>,
+        /// `where:`. The reward is called only where it holds, and is 0, false or empty elsewhere.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        condition: Option<ExprRef>,
         /// The result.
         value: ValueId,
     },
@@ -154,7 +157,7 @@ impl NodeKind {
                 std::iter::once(prompt).chain(args).copied().chain(self.start().operands().map(|e| *e)).collect()
             }
             NodeKind::Answer { prompt, text, .. } => vec![*prompt, *text],
-            NodeKind::Reward { args, .. } => args.clone(),
+            NodeKind::Reward { args, condition, .. } => args.iter().chain(condition).copied().collect(),
             NodeKind::Map { expr, .. } | NodeKind::Next { expr, .. } => vec![*expr],
             NodeKind::Blend { rate, .. } => vec![*rate],
             &NodeKind::Select { mut by, .. } => Vec::from_iter(by.operand().copied()),

@@ -234,8 +234,8 @@ fn renumber(kind: &mut NodeKind, expr: &impl Fn(&mut ExprRef), value: &impl Fn(&
         NodeKind::Next { expr: e, .. } => expr(e),
         NodeKind::Blend { rate, .. } => expr(rate),
         NodeKind::Forward(f) => pass(f),
-        NodeKind::Reward { args, value: v, .. } => {
-            args.iter_mut().for_each(expr);
+        NodeKind::Reward { args, condition, value: v, .. } => {
+            args.iter_mut().chain(condition).for_each(expr);
             value(v);
         }
         NodeKind::Map { expr: e, value: v } => {

@@ -5,7 +5,7 @@ use crate::diag::Diagnostic;
 use crate::graph::{AxisId, Elem, ExprRef, Node, NodeKind, Op, RewardId, Type, With};
 use crate::source::Span;
 
-use super::args::required;
+use super::args::{label, required};
 use super::{Def, Env, Sema, describe};
 
 impl Sema<'_> {
@@ -64,11 +64,17 @@ impl Sema<'_> {
                 .help(format!("reduce over `{t}` first")),
             );
         }
-        let args: Vec<ExprRef> = operands.iter().map(|(x, _)| *x).collect();
+        let mut args: Vec<ExprRef> = operands.iter().map(|(x, _)| *x).collect();
+        let condition = args.split_off(self.graph.rewards[r.0 as usize].params.len()).pop();
         let ty = Type { elem: self.graph.rewards[r.0 as usize].result, axes };
         let (shown, at) = name.map_or((&callee.text, span), |n| (&n.text, n.span));
         let value = self.value(shown, ty.clone(), at);
-        self.nodes.push(Node { name: shown.clone(), scope, kind: NodeKind::Reward { reward: r, args, value }, span });
+        self.nodes.push(Node {
+            name: shown.clone(),
+            scope,
+            kind: NodeKind::Reward { reward: r, args, condition, value },
+            span,
+        });
         Some(self.emit(Op::Value(value), vec![], ty, span))
     }
 
@@ -102,6 +108,7 @@ impl Sema<'_> {
         Some((With { env: r, args: operands.iter().map(|(x, _)| *x).collect() }, axes))
     }
 
+    /// The arguments in the order of the declaration, and then a reward's `where:` if the call has one.
     fn declared_arguments(
         &mut self,
         r: RewardId,
@@ -111,11 +118,18 @@ impl Sema<'_> {
     ) -> Option<Vec<(ExprRef, Span)>> {
         let params = self.graph.rewards[r.0 as usize].params.clone();
         let declared = self.graph.rewards[r.0 as usize].span;
-        let slots: Vec<_> = params.iter().map(|(n, _)| required(n)).collect();
+        let mut slots: Vec<_> = params.iter().map(|(n, _)| required(n)).collect();
+        let has_condition = args.iter().filter_map(|arg| arg.label.as_ref()).any(|label| label.text == "where");
+        if has_condition
+            && self.graph.rewards[r.0 as usize].turns.is_none()
+            && params.iter().all(|(name, _)| name != "where")
+        {
+            slots.push(label("where"));
+        }
         let found = self.arguments("E034", callee, args, &slots)?;
         self.misplaced_arguments(callee, args, &slots, env);
         let mut operands = vec![];
-        for ((param, wants), e) in params.iter().zip(found) {
+        for ((param, wants), e) in params.iter().zip(found.iter().copied()) {
             let (x, at) = self.operand(e, env)?;
             let is = self.elem(x);
             let fits = is == *wants
@@ -136,6 +150,9 @@ impl Sema<'_> {
                 );
             }
             operands.push((self.by_step(x), at));
+        }
+        if let Some(Some(e)) = found.get(params.len()) {
+            operands.push((self.call_condition(e, env)?, e.span));
         }
         Some(operands)
     }

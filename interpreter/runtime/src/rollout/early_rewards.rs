@@ -68,7 +68,7 @@ impl Rewards<'_> {
             let Instruction::Call(id) = *instruction else {
                 continue;
             };
-            let NodeKind::Reward { reward, args, value } = &graph.dag.node(id).kind else {
+            let NodeKind::Reward { reward, args, condition: None, value } = &graph.dag.node(id).kind else {
                 continue;
             };
             let axes = &graph.value(*value).ty.axes;

@@ -27,7 +27,7 @@ struct OwnCalls<'p> {
     node: NodeId,
     /// `None` on a rank that does not call the reward.
     workers: Option<&'p RewardWorkers>,
-    /// Their positions among all calls, ascending.
+    /// Their positions among the calls that are made, ascending.
     indices: Vec<usize>,
     arguments: Vec<Vec<Json>>,
     context: RunContext,
@@ -74,8 +74,9 @@ impl<'a> Rewards<'a> {
 
         let mut scores = vec![0.0; numel(axes, &frame.env.shapes)?];
         let mut details = vec![];
+        let called = self.called(id, frame)?;
         if ranks.place() == first {
-            let (scored, info) = self.settle(id, answers, frame)?;
+            let (scored, info) = self.settle(id, answers, &called, frame)?;
             (scores, details) = (scored.values, vec![(scored.texts, info)]);
         }
         let scores = Tensor::f_from_slice(&scores)?;
@@ -89,8 +90,27 @@ impl<'a> Rewards<'a> {
         Ok(())
     }
 
+    /// The elements of a reward's result for which it is called, ascending. Collective over the section.
+    fn called(&self, id: NodeId, frame: &Frame) -> Result<Vec<usize>> {
+        let graph = self.setup.graph;
+        let node = graph.dag.node(id);
+        let axes = &graph.value(parts(node)?.2).ty.axes;
+        let all = 0..numel(axes, &frame.env.shapes)?;
+        let NodeKind::Reward { condition: Some(condition), .. } = node.kind else {
+            return Ok(all.collect());
+        };
+        let holds = align(&expr::eval(graph, condition, &frame.env)?, axes, &frame.env.shapes)?.numbers()?;
+        Ok(all.filter(|call| holds[*call] != 0.0).collect())
+    }
+
     /// The results of all calls from the answers of all callers, with their metrics.
-    fn settle(&self, id: NodeId, answers: Vec<Answers>, frame: &Frame) -> Result<(Scored, RewardInfo)> {
+    fn settle(
+        &self,
+        id: NodeId,
+        answers: Vec<Answers>,
+        called: &[usize],
+        frame: &Frame,
+    ) -> Result<(Scored, RewardInfo)> {
         let graph = self.setup.graph;
         let node = self.setup.graph.dag.node(id);
         let (reward, args, value) = parts(node)?;
@@ -99,7 +119,13 @@ impl<'a> Rewards<'a> {
         let count = numel(axes, shapes)?;
         let rows = data_rows(graph, axes, frame)?;
         let workers = self.rewards[reward.0 as usize].workers()?;
-        let mut scored = workers.settle(answers, count, &|call| reward_calls::call_name(call, count, &rows))?;
+        let mut scored =
+            workers.settle(answers, called.len(), &|call| reward_calls::call_name(called[call], count, &rows))?;
+        if called.len() < count {
+            scatter(&mut scored.values, called, count);
+            scatter(&mut scored.texts, called, count);
+            scatter(&mut scored.logs.extra, called, count);
+        }
         let mut logs = std::mem::take(&mut scored.logs);
         if workers.reward().result == Elem::Text {
             logs.extra.resize(scored.texts.len(), Map::new());
@@ -127,11 +153,11 @@ impl<'a> Rewards<'a> {
         let mut ready = vec![self.own_calls(first, frame)?];
         for id in order.into_iter().skip_while(|id| *id != first).skip(1) {
             let node = graph.dag.node(id);
-            let NodeKind::Reward { args, .. } = &node.kind else {
+            let NodeKind::Reward { .. } = &node.kind else {
                 break;
             };
             let is_own = self.setup.program.callers[&id.0].contains(&self.setup.rank);
-            if !is_own || !args.iter().all(|arg| frame.env.knows(graph, *arg)) {
+            if !is_own || !node.kind.exprs().iter().all(|arg| frame.env.knows(graph, *arg)) {
                 break;
             }
             ready.push(self.own_calls(id, frame).map_err(|f| f.at(node.span))?);
@@ -153,10 +179,15 @@ impl<'a> Rewards<'a> {
             Some((sampled, responses)) => responses.iter().map(|r| callers.of(sampled.infos[*r].slot)).collect(),
             None => vec![callers.first(); numel(axes, shapes)?],
         };
-        let indices = Vec::from_iter((0..caller_of.len()).filter(|call| caller_of[*call] == rank));
+        let called = self.called(id, frame)?;
+        let (positions, indices): (Vec<usize>, Vec<usize>) =
+            called.iter().enumerate().filter(|(_, call)| caller_of[**call] == rank).unzip();
         // A caller in another section gets its arguments there.
         let section = self.setup.program.section(rank);
-        let member = |call: usize| section.contains(&caller_of[call]).then(|| caller_of[call] - section.start);
+        let member = |call: usize| {
+            (section.contains(&caller_of[call]) && called.binary_search(&call).is_ok())
+                .then(|| caller_of[call] - section.start)
+        };
 
         let mut values = vec![];
         for arg in args {
@@ -176,7 +207,7 @@ impl<'a> Rewards<'a> {
             node: id,
             workers: workers.map(Arc::as_ref),
             arguments: reward_calls::arguments(&graph.rewards[reward.0 as usize], &values, axes, shapes, &indices)?,
-            indices,
+            indices: positions,
             context,
             stream: frame.streamed_rewards.remove(&id),
         })
@@ -298,10 +329,19 @@ impl<'a> Rewards<'a> {
     }
 }
 
+/// Moves `items` to these `positions` among `count` default values.
+fn scatter<T: Default>(items: &mut Vec<T>, positions: &[usize], count: usize) {
+    let dense = std::mem::take(items);
+    items.resize_with(count, T::default);
+    for (item, position) in dense.into_iter().zip(positions) {
+        items[*position] = item;
+    }
+}
+
 /// The reward that a node calls, its arguments, and its result.
 fn parts(node: &Node) -> Result<(RewardId, &[ExprRef], ValueId)> {
     match &node.kind {
-        NodeKind::Reward { reward, args, value } => Ok((*reward, args, *value)),
+        NodeKind::Reward { reward, args, value, .. } => Ok((*reward, args, *value)),
         _ => Err(Fault::new(format!("`{}` is not a reward", node.name))),
     }
 }

@@ -227,9 +227,10 @@ fn given(graph: &Graph, id: NodeId) -> Vec<String> {
                 lines.push(format!("text {}", formula(graph, *text)));
             }
         }
-        NodeKind::Reward { args, .. } => {
+        NodeKind::Reward { args, condition, .. } => {
             let args: Vec<String> = args.iter().map(|a| formula(graph, *a)).collect();
             lines.push(format!("of {}", args.join(", ")));
+            lines.extend(condition.map(|e| format!("where {}", formula(graph, e))));
         }
         _ => {}
     }
