@@ -40,7 +40,7 @@ pub use model::{
 };
 pub use node::{Forward, ForwardOutput, Member, Node, NodeKind, Sampling, Scope, Selection, Train, Truncation, With};
 pub use place::{Cluster, Placed, Setting, WrittenPlan, idle_replicas};
-pub use pool::{Append, Pool, Priority};
+pub use pool::{Append, Pool, PoolColumn, Priority};
 pub use rollout::Rollout;
 pub use staleness::{Stale, Staleness};
 pub use start::{Prefix, Start};
@@ -445,7 +445,7 @@ impl Graph {
     /// The `generate` or `answer` that produced a rollout, looking through selections.
     pub fn maker(&self, rollout: RolloutId) -> Option<&NodeKind> {
         match self.kinds().find(|kind| kind.rollout() == Some(rollout))? {
-            NodeKind::Select { from, .. } => self.maker(*from),
+            NodeKind::Select { from, .. } if *from != rollout => self.maker(*from),
             kind => Some(kind),
         }
     }

@@ -3,8 +3,8 @@
 use serde::{Deserialize, Serialize};
 
 use super::{
-    Append, AxisId, DataId, Engine, ExprRef, Metric, ModelId, Priority, RewardId, RolloutId, Stale, Start, StateId,
-    ValueId,
+    Append, AxisId, DataId, Engine, ExprRef, Metric, ModelId, PoolColumn, Priority, RewardId, RolloutId, Stale, Start,
+    StateId, ValueId,
 };
 use crate::source::Span;
 
@@ -113,6 +113,14 @@ pub enum NodeKind {
         /// The result.
         value: ValueId,
     },
+    /// Reads a pool's column along the rows of its `per:`.
+    Latest {
+        of: PoolColumn,
+        /// The value for rows without an entry; 0, false or empty if absent.
+        otherwise: Option<ExprRef>,
+        /// The result.
+        value: ValueId,
+    },
     /// Computes a pure expression.
     Map {
         /// The expression.
@@ -152,6 +160,7 @@ impl NodeKind {
             }
             NodeKind::Append(append) => append.values.iter().map(|(_, e, _)| *e).chain([append.condition]).collect(),
             NodeKind::Forward(_) => vec![],
+            NodeKind::Latest { otherwise, .. } => Vec::from_iter(*otherwise),
             NodeKind::Generate { prompt, with, .. } => {
                 let args = with.iter().flat_map(|with| &with.args);
                 std::iter::once(prompt).chain(args).copied().chain(self.start().operands().map(|e| *e)).collect()
@@ -189,7 +198,9 @@ impl NodeKind {
                 let outputs = self.forwards().iter().flat_map(|f| &f.outputs);
                 outputs.map(|(_, v)| *v).collect()
             }
-            NodeKind::Reward { value, .. } | NodeKind::Map { value, .. } => vec![*value],
+            NodeKind::Reward { value, .. } | NodeKind::Latest { value, .. } | NodeKind::Map { value, .. } => {
+                vec![*value]
+            }
         }
     }
 
@@ -286,6 +297,8 @@ pub enum Selection {
     },
     /// The rollout's responses from earlier iterations, in this column of a pool's batch.
     Pooled(usize),
+    /// The rollout's responses to the same rows from earlier iterations. It may come before that rollout in the step.
+    Latest(PoolColumn),
 }
 
 impl Selection {
@@ -296,7 +309,7 @@ impl Selection {
                 Some(e)
             }
             Selection::Steps { separator, .. } => separator.as_mut(),
-            Selection::Pooled(_) => None,
+            Selection::Pooled(_) | Selection::Latest(_) => None,
         }
     }
 }

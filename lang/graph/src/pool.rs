@@ -13,6 +13,13 @@ pub struct Pool {
     pub per: Option<DataId>,
 }
 
+/// A column of a pool with `per:`, as `latest` reads it: in the newest entry for each row of the batch.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PoolColumn {
+    pub data: DataId,
+    pub column: usize,
+}
+
 /// `next kept = append([B, G], said: roll, where: r > 0)`
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Append {

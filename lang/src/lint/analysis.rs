@@ -547,7 +547,7 @@ fn produced_values(kind: &NodeKind) -> Vec<ValueId> {
             members.iter().map(|(_, v)| *v).collect()
         }
         NodeKind::Forward(f) => f.outputs.iter().map(|(_, v)| *v).collect(),
-        NodeKind::Reward { value, .. } | NodeKind::Map { value, .. } => vec![*value],
+        NodeKind::Reward { value, .. } | NodeKind::Map { value, .. } | NodeKind::Latest { value, .. } => vec![*value],
         NodeKind::Train(_) | NodeKind::Next { .. } | NodeKind::Append(_) | NodeKind::Blend { .. } => vec![],
     }
 }

@@ -343,6 +343,10 @@ impl Sema<'_> {
                         let val = self.split(inner.span, callee, args, axes, env, name);
                         return val.or_else(|| poison_axes(axes, env));
                     }
+                    (None, Some(Builtin::Latest)) => {
+                        let val = self.latest(inner.span, callee, args, axes, env, name);
+                        return val.or_else(|| poison_axes(axes, env));
+                    }
                     (None, Some(Builtin::Answer)) => {
                         let val = self.answer(inner.span, callee, args, axes, env, name);
                         return val.or_else(|| poison_axes(axes, env));

@@ -30,12 +30,18 @@ impl Sema<'_> {
         if let Some(first) = axes.first()
             && !matches!(
                 verb,
-                Some(Builtin::Generate | Builtin::Answer | Builtin::Split | Builtin::Pass(ForwardOutput::Logp))
+                Some(
+                    Builtin::Generate
+                        | Builtin::Answer
+                        | Builtin::Split
+                        | Builtin::Latest
+                        | Builtin::Pass(ForwardOutput::Logp)
+                )
             )
         {
             return self.fail(
                 Diagnostic::error("E037", first.span, format!("`{name}` introduces no axis"))
-                    .help("only `generate`, `answer`, `split` and `logp` take an axis bracket"),
+                    .help("only `generate`, `answer`, `split`, `latest` and `logp` take an axis bracket"),
             );
         }
         match (item, verb) {
@@ -50,7 +56,7 @@ impl Sema<'_> {
             (None, Some(Builtin::Pass(output))) if self.live.is_some() => {
                 self.score(output, span, callee, args, env, None)
             }
-            (None, Some(Builtin::Generate | Builtin::Answer | Builtin::Split | Builtin::Pass(_))) => {
+            (None, Some(Builtin::Generate | Builtin::Answer | Builtin::Split | Builtin::Latest | Builtin::Pass(_))) => {
                 self.unnamed_call(span, name)
             }
             (None, Some(b @ (Builtin::Pick | Builtin::Top))) => self.select_along(b, span, callee, args, env, None),
@@ -66,7 +72,7 @@ impl Sema<'_> {
             Diagnostic::error(
                 "E020",
                 span,
-                if name == "split" {
+                if matches!(name, "split" | "latest") {
                     format!("{what} needs a name of its own")
                 } else {
                     format!("{what} is a model call and needs a name of its own")

@@ -92,7 +92,9 @@ fn live_nodes(nodes: &mut [Node], graph: &Graph) -> Vec<bool> {
                 f.outputs.retain(|(_, v)| used(v));
                 !f.outputs.is_empty()
             }
-            NodeKind::Reward { value, .. } | NodeKind::Map { value, .. } => used(value),
+            NodeKind::Reward { value, .. } | NodeKind::Latest { value, .. } | NodeKind::Map { value, .. } => {
+                used(value)
+            }
             NodeKind::Train(t) => {
                 // The outputs of a `train` are read only by its own loss and metrics.
                 let mut own = Reads::default();
@@ -234,6 +236,10 @@ fn renumber(kind: &mut NodeKind, expr: &impl Fn(&mut ExprRef), value: &impl Fn(&
         NodeKind::Next { expr: e, .. } => expr(e),
         NodeKind::Blend { rate, .. } => expr(rate),
         NodeKind::Forward(f) => pass(f),
+        NodeKind::Latest { otherwise, value: v, .. } => {
+            otherwise.iter_mut().for_each(expr);
+            value(v);
+        }
         NodeKind::Reward { args, condition, value: v, .. } => {
             args.iter_mut().chain(condition).for_each(expr);
             value(v);

@@ -140,6 +140,7 @@ impl Sema<'_> {
 
     /// A rollout as the beginning of a prompt.
     pub(crate) fn history(&mut self, r: RolloutId, span: Span) -> ExprRef {
+        self.refuse_latest_as_prompt(r, span);
         let name = self.graph.rollout(r).name.clone();
         self.produced(r, (Member::History, Elem::Chat), &name, span)
     }
@@ -156,7 +157,7 @@ impl Sema<'_> {
     pub(crate) fn environment_of(&self, r: RolloutId) -> Option<&Reward> {
         match &self.nodes[self.origins[r.0 as usize].node].kind {
             NodeKind::Generate { with, .. } => Some(&self.graph.rewards[with.as_ref()?.env.0 as usize]),
-            NodeKind::Select { from, .. } => self.environment_of(*from),
+            NodeKind::Select { from, .. } if *from != r => self.environment_of(*from),
             _ => None,
         }
     }

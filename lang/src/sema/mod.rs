@@ -19,6 +19,7 @@ mod finish;
 mod fold;
 mod item;
 mod keyed;
+mod latest;
 mod member;
 mod model;
 mod module;

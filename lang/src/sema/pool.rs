@@ -5,8 +5,8 @@
 use crate::ast::{self, Arg, AxisPattern, Expr, ExprKind, ItemKind, Name, StmtKind, TypeKind};
 use crate::diag::Diagnostic;
 use crate::graph::{
-    Append, AxisId, Binary, Const, Data, DataFormat, DataId, Elem, ExprRef, Node, NodeKind, Pool, Rollout, RolloutId,
-    Scope, Selection,
+    Append, AxisId, Binary, Const, Data, DataFormat, DataId, Elem, ExprRef, Node, NodeKind, Pool, PoolColumn, Rollout,
+    RolloutId, Scope, Selection,
 };
 use crate::source::Span;
 
@@ -132,7 +132,9 @@ impl Sema<'_> {
             };
             let ty = self.column_type(data, index)?;
             if is_rollout(&ty) {
-                rollouts.push((index, self.appended_rollout(e, &axes, env)?));
+                let rollout = self.appended_rollout(e, &axes, env)?;
+                self.link_latest(PoolColumn { data, column: index }, rollout, &axes, e.span)?;
+                rollouts.push((index, rollout));
                 continue;
             }
             let own = self.cell_axes(&ty, e.span, env)?;
@@ -157,7 +159,12 @@ impl Sema<'_> {
     pub(crate) fn idle_pools(&mut self) {
         for (id, pool) in (0..).map(DataId).zip(self.graph.data.clone()).filter(|(_, data)| data.pool.is_some()) {
             let name = &pool.name;
-            if !self.nodes.iter().any(|node| matches!(node.kind, NodeKind::Load { data, .. } if data == id)) {
+            let reads = |node: &Node| match node.kind {
+                NodeKind::Load { data, .. } => data == id,
+                NodeKind::Latest { of, .. } | NodeKind::Select { by: Selection::Latest(of), .. } => of.data == id,
+                _ => false,
+            };
+            if !self.nodes.iter().any(reads) {
                 self.report(
                     Diagnostic::warning("L001", pool.span, format!("`{name}` is never used"))
                         .help(format!("add `{name}[R: 4]` to the `step` line")),
@@ -170,7 +177,7 @@ impl Sema<'_> {
         }
     }
 
-    fn column_type(&self, data: DataId, index: usize) -> Option<ast::Type> {
+    pub(super) fn column_type(&self, data: DataId, index: usize) -> Option<ast::Type> {
         let declared = self.graph.data[data.0 as usize].columns[index].span;
         self.modules[0].file.items.iter().find_map(|item| match &item.kind {
             ItemKind::Data(d) => Some(d.columns.iter().find(|c| c.name.span == declared)?.ty.clone()),
@@ -179,7 +186,7 @@ impl Sema<'_> {
     }
 
     /// The axes in a column's type, resolved in the body at `used`.
-    fn cell_axes(&mut self, ty: &ast::Type, used: Span, env: &mut Env) -> Option<Vec<AxisId>> {
+    pub(super) fn cell_axes(&mut self, ty: &ast::Type, used: Span, env: &mut Env) -> Option<Vec<AxisId>> {
         let mut axes = vec![];
         for pattern in ty.axes.iter().flatten() {
             let local = match pattern {
@@ -243,7 +250,7 @@ impl Sema<'_> {
     }
 
     /// The name that a pool's `append` gives a column, and the names of its axes.
-    fn written_source(&self, pool: &str, column: &str) -> Option<(String, Vec<String>)> {
+    pub(super) fn written_source(&self, pool: &str, column: &str) -> Option<(String, Vec<String>)> {
         let args = self.written_step()?.body.iter().find_map(|stmt| match &stmt.kind {
             StmtKind::Next { name, value: Expr { kind: ExprKind::Call { args, .. }, .. } } if name.text == pool => {
                 Some(args)
@@ -289,7 +296,13 @@ impl Sema<'_> {
     }
 
     /// Lowers a cell: a value of the column's type whose axes are among `axes`.
-    fn cell(&mut self, e: &Expr, (column, elem): (&str, Elem), axes: &[AxisId], env: &mut Env) -> Option<ExprRef> {
+    pub(super) fn cell(
+        &mut self,
+        e: &Expr,
+        (column, elem): (&str, Elem),
+        axes: &[AxisId],
+        env: &mut Env,
+    ) -> Option<ExprRef> {
         let x = self.expr(e, env)?;
         let x = self.narrow_to(x, axes[0]);
         if self.elem(x) != elem && (elem, self.elem(x)) != (Elem::Float, Elem::Int) {
@@ -328,7 +341,7 @@ impl Sema<'_> {
     }
 }
 
-fn is_rollout(ty: &ast::Type) -> bool {
+pub(super) fn is_rollout(ty: &ast::Type) -> bool {
     matches!(&ty.kind, TypeKind::Name(name) if name == "rollout")
 }
 

@@ -502,7 +502,7 @@ impl Sema<'_> {
             });
         }
         let needs = match name.as_str() {
-            "generate" => "a response axis with its limit, and at most one axis before it",
+            "generate" | "latest" => "a response axis with its limit, and at most one axis before it",
             _ => "one response axis with its limit",
         };
         self.fail(Diagnostic::error("E037", at, format!("`{name}` needs {needs}")).help(help))

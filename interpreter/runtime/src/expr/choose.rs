@@ -52,7 +52,7 @@ impl Evaluation<'_> {
 /// axes are `of`.
 pub fn responses(graph: &Graph, by: &Selection, of: &[AxisId], axes: &[AxisId], env: &mut Env) -> Result<Vec<usize>> {
     let index = match *by {
-        Selection::Prompt { .. } | Selection::Steps { .. } | Selection::Pooled(_) => {
+        Selection::Prompt { .. } | Selection::Steps { .. } | Selection::Pooled(_) | Selection::Latest(_) => {
             return Err(Fault::new("not a choice of responses"));
         }
         Selection::Pick { axis, index } => picked(graph, axis, eval(graph, index, env)?, &env.shapes)?,

@@ -25,7 +25,7 @@ use crate::expr::{self, Env};
 use crate::fault::{Fault, Result};
 use crate::value::{Value, align, flat_indices, numel};
 pub use episode::{Episode, EpisodeEnd, TurnOrigin};
-pub use pool::{PoolRow, PoolRows, PooledResponse};
+pub use pool::{PoolRow, PoolRows, PooledResponse, Pools};
 pub use response_index::{ResponseIndex, per_token};
 pub use reward_info::{EarlyRewards, LOGGED_SAMPLES, RewardInfo, ScoredResponses};
 pub use rollout::{LazyText, Response, ResponseInfo, Rollout, prompt_json};

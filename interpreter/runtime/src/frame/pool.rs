@@ -3,14 +3,17 @@
 use std::collections::{BTreeMap, HashMap};
 use std::rc::Rc;
 
-use rlhf_graph::{Append, AxisId, Graph, Pool, RolloutId, ValueId};
+use rlhf_graph::{Append, AxisId, DataId, Elem, ExprRef, Graph, Pool, PoolColumn, RolloutId, ValueId};
 use rlhf_text::Conversation;
 use rlhf_text::row::Scalar;
 
-use super::{Frame, Response, ResponseInfo, Rollout};
+use super::{Episode, Frame, Response, ResponseInfo, Rollout};
 use crate::expr;
 use crate::fault::Result;
-use crate::value::{Value, align};
+use crate::value::{Value, align, numel};
+
+/// The pools of a run that have had rows.
+pub type Pools = BTreeMap<DataId, PoolRows>;
 
 /// The rows of a pool, by their number among all that it ever had.
 #[derive(Clone, Debug, Default)]
@@ -88,19 +91,75 @@ impl Frame {
 
     /// A `rollout` column of a pool's batch, with the ages that its tokens have now.
     pub fn pooled_rollout(&self, graph: &Graph, id: RolloutId, column: usize) -> Rollout {
-        let (mut infos, mut held, mut chats) = (vec![], vec![], vec![]);
-        for row in &self.pool_rows[&graph.rollout(id).rows] {
-            for response in &row.responses[&column] {
-                let mut own = response.held.clone();
-                if let Some(own) = own.as_mut().filter(|own| !own.ages.is_empty()) {
-                    Rc::make_mut(own).ages.iter_mut().for_each(|age| *age += (self.iteration - row.iteration) as u32);
-                }
-                infos.push(response.info);
-                held.push(own);
-                chats.push(response.chat.clone());
+        rollout_of(id, self.pool_rows[&graph.rollout(id).rows].iter().flat_map(|row| self.aged(row, column)))
+    }
+
+    /// A `rollout` column for the rows of the batch. A row without an entry has empty responses.
+    pub fn latest_rollout(&self, graph: &Graph, pools: &Pools, of: PoolColumn, id: RolloutId) -> Result<Rollout> {
+        // A pass needs a prompt, though nothing follows it.
+        let empty = Rc::new(Response {
+            prompt: [0].into(),
+            episode: graph.environment(id).map(|_| Episode::skipped()),
+            ..Response::default()
+        });
+        let info = ResponseInfo::of(&empty, false)?;
+        let (place, ranks) = self.env.shapes.place();
+        let absent = |_| PooledResponse {
+            info,
+            held: (info.slot.holder(ranks) == place).then(|| empty.clone()),
+            chat: Conversation::user(""),
+        };
+        let mut responses = vec![];
+        for entry in self.latest_entries(pools, of.data, graph.rollout(id).rows) {
+            match entry {
+                Some(row) => responses.extend(self.aged(row, of.column)),
+                None => responses.extend((0..self.group_size(graph, id)?).map(absent)),
             }
         }
-        Rollout::new(id, 1, infos, (held, chats))
+        Ok(rollout_of(id, responses))
+    }
+
+    /// Binds a value column for the rows of the batch. Collective over the section.
+    pub fn load_latest(
+        &mut self,
+        graph: &Graph,
+        pools: &Pools,
+        of: PoolColumn,
+        otherwise: Option<ExprRef>,
+        id: ValueId,
+    ) -> Result<()> {
+        let ty = &graph.value(id).ty;
+        let shapes = &self.env.shapes;
+        let mut cells = match otherwise {
+            Some(e) => align(&expr::eval(graph, e, &self.env)?, &ty.axes, shapes)?.scalars()?,
+            None => vec![empty_cell(ty.elem); numel(&ty.axes, shapes)?],
+        };
+        for (cells, entry) in
+            cells.chunks_mut(numel(&ty.axes[1..], shapes)?).zip(self.latest_entries(pools, of.data, ty.axes[0]))
+        {
+            if let Some(row) = entry {
+                cells.clone_from_slice(&row.cells[&of.column]);
+            }
+        }
+        self.env.values.insert(id, Value::from_scalars(ty.axes.clone(), ty.elem, cells, shapes)?);
+        Ok(())
+    }
+
+    /// The newest entry of a pool for each of these rows.
+    fn latest_entries<'p>(&self, pools: &'p Pools, data: DataId, rows: AxisId) -> Vec<Option<&'p PoolRow>> {
+        let entries = pools.get(&data).into_iter().flat_map(|pool| pool.0.values());
+        let newest: HashMap<usize, &PoolRow> = entries.map(|row| (row.source, &**row)).collect();
+        self.rows[&rows].iter().map(|row| newest.get(row).copied()).collect()
+    }
+
+    fn aged(&self, row: &PoolRow, column: usize) -> impl Iterator<Item = PooledResponse> {
+        row.responses[&column].iter().map(|response| {
+            let mut held = response.held.clone();
+            if let Some(own) = held.as_mut().filter(|own| !own.ages.is_empty()) {
+                Rc::make_mut(own).ages.iter_mut().for_each(|age| *age += (self.iteration - row.iteration) as u32);
+            }
+            PooledResponse { info: response.info, held, chat: response.chat.clone() }
+        })
     }
 
     /// Binds columns of the pool's batch along `axis`.
@@ -112,5 +171,21 @@ impl Frame {
             self.env.values.insert(*id, value);
         }
         Ok(())
+    }
+}
+
+fn rollout_of(id: RolloutId, responses: impl IntoIterator<Item = PooledResponse>) -> Rollout {
+    let (infos, contents) = responses.into_iter().map(|own| (own.info, (own.held, own.chat))).unzip();
+    Rollout::new(id, 1, infos, contents)
+}
+
+fn empty_cell(elem: Elem) -> Scalar {
+    match elem {
+        Elem::Float | Elem::Int => Scalar::Num(0.0),
+        Elem::Bool => Scalar::Bool(false),
+        Elem::Text => Scalar::Text(Some("".into())),
+        Elem::Chat => Scalar::Chat(Conversation::new(vec![])),
+        Elem::Json => Scalar::Json(Default::default()),
+        _ => Scalar::Json(serde_json::json!([]).into()),
     }
 }

@@ -20,8 +20,8 @@ impl Rank<'_> {
         let job = self.setup.job;
         let node = job.graph.dag.node(id);
         let start = Instant::now();
-        // `Load` and `Map` nodes are too quick to be announced or timed.
-        let is_local = matches!(node.kind, NodeKind::Load { .. } | NodeKind::Map { .. });
+        // These nodes are too quick to be announced or timed.
+        let is_local = matches!(node.kind, NodeKind::Load { .. } | NodeKind::Map { .. } | NodeKind::Latest { .. });
         if !is_local {
             if progress::is_given_up() {
                 return Err(Fault::given_up());
@@ -81,7 +81,10 @@ impl Rank<'_> {
                 self.generator.generate(id, copies, self.comm.messages(), &self.rewards, frame)
             }
             NodeKind::Answer { .. } => rollout::answer(setup, node, frame),
-            NodeKind::Select { .. } => rollout::select(setup, node, frame),
+            NodeKind::Select { .. } => rollout::select(setup, node, &self.schedule.position().pools, frame),
+            NodeKind::Latest { of, otherwise, value } => {
+                frame.load_latest(setup.graph, &self.schedule.position().pools, *of, *otherwise, *value)
+            }
             NodeKind::Reward { .. } => self.rewards.score(id, &**self.comm.group(&setup.program.callers[&id.0]), frame),
             NodeKind::Forward(forward) => {
                 let model = copies.model(id)?.view_in(copies.groups(id)?);

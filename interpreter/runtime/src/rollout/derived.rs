@@ -12,23 +12,23 @@ use super::members::bind_rollout;
 use super::prompts::{Prompt, in_row};
 use crate::expr;
 use crate::fault::{Fault, Result};
-use crate::frame::{Frame, Response, ResponseInfo, Rollout, missing};
+use crate::frame::{Frame, Pools, Response, ResponseInfo, Rollout, missing};
 use crate::setup::Setup;
 use crate::value::{Data, Shapes, Value, align, all_gather_items};
 
 /// Runs a `Select` node: binds a rollout made of the tokens of `from`, which stay with their holders.
-pub fn select(setup: &Setup, node: &Node, frame: &mut Frame) -> Result<()> {
+pub fn select(setup: &Setup, node: &Node, pools: &Pools, frame: &mut Frame) -> Result<()> {
     let NodeKind::Select { from, ref by, rollout, ref members } = node.kind else {
         return Err(Fault::new("a call that selects nothing"));
     };
     let graph = setup.graph;
     let parents = |r: RolloutId| graph.axis(graph.rollout(r).tokens).parents.as_slice();
     let group = frame.group_size(graph, rollout)?;
-    let whole = frame.rollouts.get(&from).ok_or_else(|| missing(graph, from))?;
+    let whole = || frame.rollouts.get(&from).ok_or_else(|| missing(graph, from));
     let selected = match *by {
         Selection::Pick { .. } | Selection::Top { .. } => {
             let chosen = tch::no_grad(|| expr::responses(graph, by, parents(from), parents(rollout), &mut frame.env))?;
-            Ok(whole.pick(rollout, &chosen, group))
+            Ok(whole()?.pick(rollout, &chosen, group))
         }
         Selection::Prompt { prompt, chat, model } => {
             graph.continued(prompt).map_or(Ok(()), |earlier| setup.check_vocabulary(model, earlier))?;
@@ -37,13 +37,14 @@ pub fn select(setup: &Setup, node: &Node, frame: &mut Frame) -> Result<()> {
             let rows = frame.prompt_rows(graph, from)?.into_iter();
             let rows: Vec<usize> = rows.flat_map(|row| vec![row; group]).collect();
             let prompts = Prompt::all(&prompts, chat, &rows)?;
-            let prompted = with_prompts(whole, &prompts, &rows, setup.tokenizer(model), &frame.env.shapes)?;
+            let prompted = with_prompts(whole()?, &prompts, &rows, setup.tokenizer(model), &frame.env.shapes)?;
             Ok(Rollout { id: rollout, ..prompted.regrouped(group) })
         }
         Selection::Pooled(column) => Ok(frame.pooled_rollout(graph, rollout, column).regrouped(group)),
+        Selection::Latest(of) => Ok(frame.latest_rollout(graph, pools, of, rollout)?.regrouped(group)),
         Selection::Steps { separator, axis } => {
             let separator = separator.map(|e| expr::eval(graph, e, &frame.env)).transpose()?;
-            split_steps(setup, whole, separator.as_ref(), rollout, axis, &mut frame.env.shapes)
+            split_steps(setup, whole()?, separator.as_ref(), rollout, axis, &mut frame.env.shapes)
         }
     };
     bind_rollout(setup, selected?, members, frame)

@@ -126,7 +126,10 @@ fn has_sampled_logp(graph: &Graph, kind: &NodeKind) -> bool {
 fn sampler(graph: &Graph, rollout: RolloutId) -> Option<&NodeKind> {
     let mut kinds = graph.dag.order().map(|id| &graph.dag.node(id).kind);
     match kinds.find(|kind| kind.rollout() == Some(rollout))? {
-        NodeKind::Select { by: Selection::Prompt { .. } | Selection::Steps { .. } | Selection::Pooled(_), .. } => None,
+        NodeKind::Select {
+            by: Selection::Prompt { .. } | Selection::Steps { .. } | Selection::Pooled(_) | Selection::Latest(_),
+            ..
+        } => None,
         NodeKind::Select { from, .. } => sampler(graph, *from),
         kind => Some(kind),
     }

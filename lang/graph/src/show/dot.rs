@@ -34,7 +34,7 @@ fn node_line(graph: &Graph, id: NodeId) -> String {
     let node = graph.dag.node(id);
     let text = format!("{}\\n{}", escaped(&node.name), escaped(&describe(graph, id)));
     let shape = match node.kind {
-        NodeKind::Load { .. } => ", shape=cylinder",
+        NodeKind::Load { .. } | NodeKind::Latest { .. } => ", shape=cylinder",
         NodeKind::Train(_) => ", penwidth=2",
         NodeKind::Map { .. } | NodeKind::Reward { .. } => ", shape=ellipse",
         _ => "",

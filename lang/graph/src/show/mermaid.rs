@@ -30,7 +30,7 @@ fn shape(graph: &Graph, id: NodeId) -> String {
     let node = graph.dag.node(id);
     let text = format!("<b>{}</b><br/>{}", escaped(&node.name), escaped(&describe(graph, id)));
     let (open, close) = match node.kind {
-        NodeKind::Load { .. } => ("[(", ")]"),
+        NodeKind::Load { .. } | NodeKind::Latest { .. } => ("[(", ")]"),
         NodeKind::Map { .. } | NodeKind::Reward { .. } | NodeKind::Next { .. } | NodeKind::Append(_) => ("([", "])"),
         NodeKind::Train(_) | NodeKind::Blend { .. } => ("[[", "]]"),
         _ => ("[", "]"),

@@ -92,6 +92,7 @@ fn describe(graph: &Graph, id: NodeId) -> String {
                 Selection::Prompt { prompt: e, chat, .. } => {
                     format!("put {from} behind {}", short(&prompt(graph, *e, *chat)))
                 }
+                Selection::Latest(_) => format!("recall the latest responses of {from} to these rows"),
                 Selection::Pooled(_) => format!("replay earlier responses of {from}"),
                 Selection::Steps { separator: None, .. } => format!("split {from} into turns"),
                 Selection::Steps { separator: Some(at), .. } if graph.expr(*at).ty.elem == Elem::Bool => {
@@ -107,6 +108,7 @@ fn describe(graph: &Graph, id: NodeId) -> String {
                 },
             }
         }
+        NodeKind::Latest { of, .. } => format!("recall the latest entries of {}", graph.data[of.data.0 as usize].name),
         NodeKind::Append(_) => "append rows for later iterations".into(),
         NodeKind::Next { .. } => "set for the next iteration".into(),
         NodeKind::Blend { model, toward, .. } => {

@@ -116,7 +116,7 @@ fn node_box(
 ) {
     let node = graph.dag.node(id);
     let (fill, stroke) = match node.kind {
-        NodeKind::Load { .. } => ("#f3f0e6", "#a89a6c"),
+        NodeKind::Load { .. } | NodeKind::Latest { .. } => ("#f3f0e6", "#a89a6c"),
         NodeKind::Generate { .. } | NodeKind::Answer { .. } | NodeKind::Select { .. } => ("#e5effa", "#4a7fb5"),
         NodeKind::Forward(_) => ("#e9f5ee", "#4c9a6d"),
         NodeKind::Reward { .. } => ("#fbeede", "#c98a3c"),

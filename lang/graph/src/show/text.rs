@@ -164,7 +164,7 @@ fn node(out: &mut String, graph: &Graph, id: NodeId) {
             members.iter().map(|(_, v)| typed(v)).collect()
         }
         NodeKind::Forward(f) => f.outputs.iter().map(|(_, v)| typed(v)).collect(),
-        NodeKind::Reward { value, .. } => vec![typed(value)],
+        NodeKind::Reward { value, .. } | NodeKind::Latest { value, .. } => vec![typed(value)],
         NodeKind::Map { expr, value } => {
             push(out, format_args!("    {} = {}", typed(value), formula(graph, *expr)));
             vec![]

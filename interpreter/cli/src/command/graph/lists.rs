@@ -71,7 +71,7 @@ impl Writer<'_> {
         match instruction {
             Instruction::Call(node) => {
                 let verb = match self.graph.dag.node(node).kind {
-                    NodeKind::Load { .. } => "load",
+                    NodeKind::Load { .. } | NodeKind::Latest { .. } => "load",
                     NodeKind::Map { .. } | NodeKind::Next { .. } | NodeKind::Append(_) | NodeKind::Select { .. } => {
                         "compute"
                     }
