@@ -59,7 +59,9 @@ impl ServerCommand {
         let adapted = calls().filter(|(.., engine)| {
             engine.transfer == Transfer::Disk && config.as_ref().is_none_or(servers_read_adapters)
         });
-        let rank = adapted.filter_map(|(_, model, _)| Some(graph.lora(model)?.rank)).max();
+        let models =
+            adapted.flat_map(|(id, model, _)| graph.dag.node(id).kind.other_models().into_iter().chain([model]));
+        let rank = models.filter_map(|model| Some(graph.lora(model)?.rank)).max();
         let rank = rank.and_then(|rank| LORA_RANKS.into_iter().find(|most| rank <= *most));
         let name = quoted(&rlhf_hub::portable_name(checkpoint, folder));
         let mut words: Vec<String> = vec![];

@@ -39,6 +39,8 @@ pub(crate) struct Copies {
     pub all: Vec<WeightCopy>,
     /// The copy that a call reads or updates, by node.
     pub of: BTreeMap<u32, CopyId>,
+    /// The copies of a call's [other models](NodeKind::other_models), by node.
+    pub others: BTreeMap<u32, Vec<CopyId>>,
     /// The target of an EMA update, by node.
     pub toward: BTreeMap<u32, CopyId>,
     /// The copy that is updated, by model; the others are resharded from it.
@@ -56,6 +58,14 @@ impl Copies {
             let Some((model, mesh)) = model(&node.kind).zip(placement.mesh(*id)) else {
                 continue;
             };
+            for other in node.kind.other_models() {
+                let mesh = Mesh { layout: storage_layout(graph, other, mesh.layout), ..*mesh };
+                let copy = copies.shared(WeightCopy {
+                    late: samples_late(graph, node) && graph.changes(other),
+                    ..WeightCopy::of(other, mesh)
+                });
+                copies.others.entry(id.0).or_default().push(copy);
+            }
             let mesh = Mesh { layout: storage_layout(graph, model, mesh.layout), ..*mesh };
             let copy = copies.shared(WeightCopy { late: samples_late(graph, node), ..WeightCopy::of(model, mesh) });
             copies.of.insert(id.0, copy);
@@ -74,6 +84,12 @@ impl Copies {
             }
         }
         copies
+    }
+
+    /// The copies that a node reads or updates.
+    pub fn used_by(&self, id: NodeId) -> impl Iterator<Item = CopyId> {
+        let others = self.others.get(&id.0).into_iter().flatten();
+        self.of.get(&id.0).into_iter().chain(self.toward.get(&id.0)).chain(others).copied()
     }
 
     pub fn get(&self, id: CopyId) -> &WeightCopy {

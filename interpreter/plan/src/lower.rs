@@ -152,16 +152,18 @@ impl<'g> Lowering<'g> {
     /// wait for the training of the previous iteration, and sample during that of this one. A call that `rounds:` repeats uses its copy
     /// up to the condition.
     fn moves(&self, order: &[NodeId]) -> Vec<(NodeId, CopyId, CopyId)> {
-        let of = |id: &NodeId| self.copies.of.get(&id.0).copied();
         let is_late = |copy: &CopyId| self.copies.get(*copy).late;
         let mut fresh = BTreeSet::new();
         let mut moves = vec![];
         let repeated = order.iter().position(|id| Some(*id) == self.refill).unwrap_or(0);
-        let uses = order.iter().enumerate().filter_map(|(at, id)| Some((of(id).filter(is_late)?, at.max(repeated))));
+        let uses = order
+            .iter()
+            .enumerate()
+            .flat_map(|(at, id)| self.copies.used_by(*id).filter(is_late).map(move |copy| (copy, at.max(repeated))));
         let last_uses = BTreeMap::from_iter(uses);
         for (at, id) in order.iter().enumerate() {
             let left = last_uses.iter().filter(|(_, last)| **last + 1 == at).map(|(copy, _)| *copy);
-            let read = of(id).into_iter().chain(self.copies.toward.get(&id.0).copied());
+            let read = self.copies.used_by(*id);
             let read = read.filter(|copy| !is_late(copy) && fresh.insert(*copy));
             for copy in left.chain(read) {
                 let source = self.copies.source.get(&self.copies.get(copy).model);
@@ -180,6 +182,7 @@ impl<'g> Lowering<'g> {
             ranks: self.placement.ranks,
             copies: self.copies.all.clone(),
             copy_of: self.copies.of.clone(),
+            other_copies: self.copies.others.clone(),
             toward: self.copies.toward.clone(),
             // The first part is the step.
             step: lists.next().unwrap_or_default(),
@@ -289,10 +292,7 @@ impl<'g> Lowering<'g> {
     /// Whether an instruction reads or changes a copy.
     fn uses(&self, instruction: &Instruction, copy: CopyId) -> bool {
         match instruction {
-            Instruction::Call(id) => {
-                let reads = [self.copies.of.get(&id.0), self.copies.toward.get(&id.0)];
-                reads.contains(&Some(&copy))
-            }
+            Instruction::Call(id) => self.copies.used_by(*id).any(|used| used == copy),
             Instruction::Reallocate { from, to } => *from == copy || *to == copy,
             _ => false,
         }

@@ -25,6 +25,9 @@ pub struct RankProgram {
     pub copies: Vec<WeightCopy>,
     /// The copy that a call reads or updates, by node; for an EMA update, the EMA's.
     pub copy_of: BTreeMap<u32, CopyId>,
+    /// The copies of the other models that answer the roles of an agent, by node.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub other_copies: BTreeMap<u32, Vec<CopyId>>,
     /// The target of an EMA update, by node. It is sharded like the EMA.
     pub toward: BTreeMap<u32, CopyId>,
     /// One iteration.

@@ -274,6 +274,15 @@ impl<'a> DryRun<'a> {
         let began = self.started[model.0 as usize];
         let wanted = began.saturating_sub(usize::from(program.copy(*copy).late));
         self.check_version(id, group, *copy, wanted)?;
+        for other in program.other_copies.get(&id.0).into_iter().flatten() {
+            let copy = program.copy(*other);
+            self.check_version(
+                id,
+                group,
+                *other,
+                self.started[copy.model.0 as usize].saturating_sub(usize::from(copy.late)),
+            )?;
+        }
         if let Some(toward) = program.toward.get(&id.0) {
             let followed = program.copy(*toward).model;
             self.check_version(id, group, *toward, self.newest[followed.0 as usize])?;

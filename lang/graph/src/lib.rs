@@ -453,7 +453,11 @@ impl Graph {
     /// The sampling options of a forward call's rollout, if the call's own model sampled it.
     pub fn own_sampling(&self, forward: &Forward) -> Option<&Sampling> {
         match self.maker(forward.rollout)? {
-            NodeKind::Generate { model, sampling, .. } if *model == forward.model => Some(sampling),
+            kind @ NodeKind::Generate { model, sampling, .. }
+                if *model == forward.model || kind.other_models().contains(&forward.model) =>
+            {
+                Some(sampling)
+            }
             _ => None,
         }
     }

@@ -1,5 +1,7 @@
 //! Graph nodes: the calls of a program.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -177,6 +179,16 @@ impl NodeKind {
         }
     }
 
+    /// The models that answer roles of a `generate` node's agent, beside the node's own.
+    pub fn other_models(&self) -> BTreeSet<ModelId> {
+        match self {
+            NodeKind::Generate { model, with: Some(with), .. } => {
+                with.roles.values().copied().filter(|other| other != model).collect()
+            }
+            _ => BTreeSet::new(),
+        }
+    }
+
     /// The forward passes that the node runs.
     pub fn forwards(&self) -> &[Forward] {
         match self {
@@ -258,6 +270,9 @@ pub struct With {
     pub env: RewardId,
     /// Reset arguments of each episode, over the axes of the prompts.
     pub args: Vec<ExprRef>,
+    /// The model that answers each role of an agent; empty if the call's model answers all. That model is one of them.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub roles: BTreeMap<String, ModelId>,
 }
 
 /// The derivation of one rollout from another.

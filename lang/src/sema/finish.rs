@@ -21,6 +21,7 @@ impl Sema<'_> {
     pub(crate) fn finish(mut self) -> (Graph, crate::source::Sources) {
         let mut nodes = std::mem::take(&mut self.nodes);
         let graph = &mut self.graph;
+        super::roles::prefer_trained(&mut nodes);
         assign_tokenizers(&mut nodes, graph);
         let kept = live_nodes(&mut nodes, graph);
         let nodes: Vec<Node> = nodes.into_iter().zip(kept).filter_map(|(n, keep)| keep.then_some(n)).collect();
@@ -279,6 +280,7 @@ fn connect(nodes: Vec<Node>, graph: &mut Graph) {
             NodeKind::Generate { model, rollout, .. } => {
                 origin.insert(*rollout, id);
                 readers.push((*model, scope, id));
+                readers.extend(kind.other_models().into_iter().map(|other| (other, scope, id)));
             }
             NodeKind::Answer { rollout, .. } | NodeKind::Select { rollout, .. } => {
                 origin.insert(*rollout, id);

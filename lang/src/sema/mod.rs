@@ -31,6 +31,7 @@ mod place;
 mod pool;
 pub(crate) mod replacement;
 mod reward;
+mod roles;
 mod rollout;
 mod rows;
 mod scope;

@@ -105,7 +105,7 @@ impl Sema<'_> {
         let axes = self.join(&mut operands, e.span)?;
         self.axes_of_prompts(&axes, e.span)?;
         *prompt = operands.pop()?;
-        Some((With { env: r, args: operands.iter().map(|(x, _)| *x).collect() }, axes))
+        Some((With { env: r, roles: Default::default(), args: operands.iter().map(|(x, _)| *x).collect() }, axes))
     }
 
     /// The arguments in the order of the declaration, and then a reward's `where:` if the call has one.

@@ -52,8 +52,7 @@ impl Sema<'_> {
                     .help("responses are sampled before `train`, by the version at the start of the step"),
             );
         }
-        let model = self.model_argument(found[0]?, "generate", env)?;
-        self.reads_tokens(model, "generate", found[0]?.span)?;
+        let (model, roles) = self.samplers(found[0]?, env)?;
         let (prompt, chat) = match found[1] {
             Some(e) if has_agent == Some(true) => {
                 let d = Diagnostic::error("E016", e.span, "an agent writes its own prompts");
@@ -134,6 +133,7 @@ impl Sema<'_> {
             None => (None, self.ty(prompt).axes.clone()),
         };
         let mut prompt = asked.0;
+        self.assign_roles(roles, with.as_mut(), &sampling, found[0]?.span)?;
         if let Some(e) = found[15].filter(|_| with.is_some()) {
             let d = Diagnostic::error("E018", e.span, "an episode cannot have a `prefix:`");
             return self.fail(d.help("put the text into the prompt, or leave out `with:`"));

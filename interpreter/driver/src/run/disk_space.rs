@@ -67,7 +67,9 @@ impl SaveSize {
             let parameters = memory::parameters(graph.head(id), shape);
             let width = memory::element_size(model.dtype.unwrap_or(job.dtype));
             let has_late_weights = graph.dag.order().map(|node| graph.dag.node(node)).any(|node| {
-                matches!(node.kind, NodeKind::Generate { model, .. } if model == id) && graph.staleness(node).lag() > 0
+                (matches!(node.kind, NodeKind::Generate { model, .. } if model == id)
+                    || node.kind.other_models().contains(&id))
+                    && graph.staleness(node).lag() > 0
             });
             // Master weights and both moments are stored in f32.
             let buffers = if model.optim.is_some() { 3 } else { 1 };

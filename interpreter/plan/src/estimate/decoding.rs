@@ -34,11 +34,12 @@ impl Decoding {
     pub fn of(calls: &Calls, call: &Call, layout: &Layout) -> Option<Decoding> {
         let (workload, is_host) = (&calls.costs.workload, calls.costs.cluster.device.is_host());
         let graph = workload.graph;
-        let (Work::Generate(batch), NodeKind::Generate { model, with, engine: None, .. }) =
+        let (Work::Generate(batch), NodeKind::Generate { with, engine: None, .. }) =
             (call.longest, &graph.dag.node(call.node).kind)
         else {
             return None;
         };
+        let model = &call.model?;
         let (shape, width) = (&workload.shapes[model.0 as usize], calls.width(call));
         let own = batch.own(layout.dp).open(graph.staleness(graph.dag.node(call.node)));
         let rows = own.together(layout, &workload.limits).responses().round();

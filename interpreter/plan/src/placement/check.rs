@@ -20,7 +20,8 @@ impl Placement {
             };
             let call = PlacedCall::of(graph, graph.dag.node(id), mesh.layout);
             let mut problems = vec![call.replicas(graph), call.context(), self.shared_server(graph, id, &call)];
-            if let Some(shape) = shapes.get(model.0 as usize) {
+            for model in [model].into_iter().chain(kind.other_models()) {
+                let Some(shape) = shapes.get(model.0 as usize) else { continue };
                 let name = &graph.model(model).name;
                 problems.extend([
                     call.heads(name, shape),

@@ -142,6 +142,14 @@ impl<'a> WeightCopies<'a> {
         Ok(local.interim.as_ref().unwrap_or(&local.model))
     }
 
+    /// The weights of one of the models that a `generate` call samples with.
+    pub fn sampler(&self, node: NodeId, model: ModelId) -> Result<&Model> {
+        let program = &self.setup.program;
+        let other =
+            program.other_copies.get(&node.0).into_iter().flatten().find(|copy| program.copy(**copy).model == model);
+        other.map_or_else(|| self.model(node), |copy| Ok(&self.get(*copy)?.model))
+    }
+
     /// This rank's process groups in a call.
     pub fn groups(&self, node: NodeId) -> Result<&ProcessGroups> {
         let of_copy = &self.model(node)?.groups;

@@ -86,13 +86,16 @@ impl<'a> Generator<'a> {
         let mut inexact = vec![];
         let mut early_rewards = vec![];
         let mut weight_syncs = vec![];
-        loop {
+        let models = Vec::from_iter([call.model].into_iter().chain(node.kind.other_models()));
+        for model in models.iter().cycle() {
+            round.model = *model;
             let (mut sampled, begun) = self.sample(&round, copies, messages, rewards, frame)?;
             early_rewards.extend(begun);
             weight_syncs.extend(sampled.weight_sync.take());
             inexact.append(&mut sampled.inexact);
             round.extend(sampled);
-            if !round.restart_lost(frame.iteration, &*copies.model(id)?.groups.all)? {
+            let mesh = &*copies.model(id)?.groups.all;
+            if !round.awaits_other_model(mesh)? && !round.restart_lost(frame.iteration, mesh)? {
                 break;
             }
         }
@@ -123,20 +126,20 @@ impl<'a> Generator<'a> {
         rewards: &Rewards,
         frame: &Frame,
     ) -> Result<(Sampled, Vec<EarlyCalls>)> {
-        let SamplingRound { id, call, .. } = *round;
-        let RolloutCall { setup, node, model, .. } = call;
+        let SamplingRound { id, call, model, .. } = *round;
+        let RolloutCall { setup, node, .. } = call;
         let NodeKind::Generate { sampling, with, engine, .. } = &node.kind else {
             return Err(Fault::new("a call that samples nothing"));
         };
         let prompts = round.per_group(|own| own.prompt.clone());
         let slices = round.slices();
         let mut sampler: Box<dyn Sampler> = match engine {
-            None => Box::new(LocalSampler::new(setup, id, copies)?),
+            None => Box::new(LocalSampler::new(setup, id, model, copies)?),
             Some(engine) => Box::new(RemoteSampler {
                 id,
                 engine,
                 engines: &mut self.engines,
-                model: LiveExport { setup, id: model, shard: copies.model(id)? },
+                model: LiveExport { setup, id: model, shard: copies.sampler(id, model)? },
                 messages,
             }),
         };
@@ -201,8 +204,10 @@ impl<'a> Generator<'a> {
         let has_prefix = call.node.kind.start().prefix.is_some();
         let rescores_all = call.node.kind.needs_rescoring();
         if (rescores_all || has_prefix || !inexact.is_empty()) && self.setup.graph.reads(call.rollout, Member::Logp) {
-            let model = copies.model(id)?.view_in(copies.groups(id)?);
-            round.rescore(&model, |s| rescores_all || inexact.contains(&s))?;
+            for model in [call.model].into_iter().chain(call.node.kind.other_models()) {
+                round.model = model;
+                round.rescore(copies.sampler(id, model)?, |s| rescores_all || inexact.contains(&s))?;
+            }
         }
         // A rank that has the rollout may sync the late weights, so every replica records before the last collective.
         if let Some(open) = self.open_batches(id, call, iteration) {
@@ -232,7 +237,7 @@ fn routing_detail(call: RolloutCall, sampling: &rlhf_graph::Sampling) -> Option<
     if sampling.replay_routing {
         return Some(RoutingDetail::Experts);
     }
-    let is_trained = call.setup.graph.model(call.model).optim.is_some();
+    let is_trained = call.setup.graph.model(call.model).optim.is_some() && call.node.kind.other_models().is_empty();
     (is_trained && call.node.scope == Scope::Step).then_some(RoutingDetail::Checksum)
 }
 

@@ -1,6 +1,6 @@
 //! The interface of samplers, and the sampler that decodes on the ranks of a call. `engines` has the other.
 
-use rlhf_graph::NodeId;
+use rlhf_graph::{ModelId, NodeId};
 
 use super::episode::{Episodes, OpenEpisode, with_environment};
 use crate::counts::{self, Payload};
@@ -54,9 +54,9 @@ pub struct LocalSampler<'a> {
 
 impl<'a> LocalSampler<'a> {
     /// Frees the rank's gradients first, for the KV cache.
-    pub fn new(setup: &Setup, id: NodeId, copies: &'a mut WeightCopies) -> Result<Self> {
+    pub fn new(setup: &Setup, id: NodeId, model: ModelId, copies: &'a mut WeightCopies) -> Result<Self> {
         copies.free_gradients();
-        let model = copies.model(id)?;
+        let model = copies.sampler(id, model)?;
         if let Some(why) = generate::slow_path(model).filter(|_| model.groups.all.place() == 0) {
             setup.warn_once_on_rank(why.into(), Fault::new(why));
         }

@@ -9,7 +9,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use rlhf_comm::{Combine, Group};
-use rlhf_graph::{Member, Node, NodeId, Scope, With};
+use rlhf_graph::{Member, ModelId, Node, NodeId, NodeKind, Scope, With};
 use rlhf_kernels::philox;
 use tch::Tensor;
 
@@ -29,6 +29,8 @@ use crate::train;
 pub struct SamplingRound<'a> {
     pub id: NodeId,
     pub call: RolloutCall<'a>,
+    /// The model that samples now. The models of an agent's roles take turns, and each plays the episodes that wait for it.
+    pub model: ModelId,
     /// The open batches, oldest first.
     pub batches: Vec<RoundBatch<'a>>,
     /// The responses of all batches, in that order.
@@ -131,7 +133,7 @@ impl<'a> SamplingRound<'a> {
         }
         let divides_all = |size: &usize| batches.iter().all(|batch| batch.assignment.shares.size.is_multiple_of(*size));
         let group = (1..=batches[0].assignment.shares.size).rfind(divides_all).unwrap_or(1);
-        Ok(SamplingRound { id, call, batches, responses, group, restarts: 0 })
+        Ok(SamplingRound { id, call, model: call.model, batches, responses, group, restarts: 0 })
     }
 
     /// A value for each group of responses that share a prompt, from its first response.
@@ -143,14 +145,14 @@ impl<'a> SamplingRound<'a> {
         let slices = self.responses.iter().map(|own| Slice {
             prefix: &own.state.tokens,
             given: own.state.given,
-            end: if own.is_sampled { own.state.tokens.len() } else { own.end },
+            end: if own.is_due(self.call, self.model) { own.end } else { own.state.tokens.len() },
             iteration: self.batches[own.batch].key.0 as u64,
         });
         slices.collect()
     }
 
     /// The episodes of the round's responses.
-    pub fn episodes<'s>(&'s self, with: &With, request: &GenerationRequest<'s>) -> Result<EpisodeConfig<'s>> {
+    pub fn episodes<'s>(&'s self, with: &'s With, request: &GenerationRequest<'s>) -> Result<EpisodeConfig<'s>> {
         let starts = self.batches.iter().map(|batch| episode::starts(self.call, with, batch));
         let starts = starts.collect::<Result<Vec<_>>>()?;
         let is_counted = self.responses.iter().all(|own| own.is_sampled);
@@ -162,7 +164,10 @@ impl<'a> SamplingRound<'a> {
             sampling: request.sampling,
             due: self.responses.partition_point(|own| own.batch == 0 && !is_counted),
             restarts: self.restarts,
-            reads_roles: self.call.setup.graph.reads(self.call.rollout, Member::Role),
+            roles: &with.roles,
+            model: self.model,
+            has_waiting: self.responses.iter().any(|own| !own.is_sampled && !own.is_due(self.call, self.model)),
+            reads_roles: !with.roles.is_empty() || self.call.setup.graph.reads(self.call.rollout, Member::Role),
             tokens: self.call.setup.tokenizer(self.call.model),
             is_scored: self.call.setup.graph.reads_reward(with.env),
         })
@@ -181,7 +186,7 @@ impl<'a> SamplingRound<'a> {
             if own.state.has_ended && (own.is_sampled || own.state.tokens.is_empty()) {
                 // An episode that never began gets its prompt only when its group is whole.
                 Rc::make_mut(&mut own.state).episode = episode;
-            } else if !own.is_sampled && own.end > own.start {
+            } else if own.is_due(self.call, self.model) && own.end > own.start {
                 let state = Rc::make_mut(&mut own.state);
                 state.logp.extend(logp.by_ref().take(tokens.len()));
                 if let Some(records) = records {
@@ -197,7 +202,16 @@ impl<'a> SamplingRound<'a> {
                 (state.finished, state.episode) = (finished, episode);
             }
         }
-        self.responses.iter_mut().for_each(|own| own.is_sampled = true);
+        for own in &mut self.responses {
+            let turns = own.state.episode.as_ref().map_or(0, |(episode, _)| episode.rewards.len());
+            let has_room = own.state.tokens.len() < own.end && turns < self.batches[own.batch].turn_end;
+            own.is_sampled = !has_room || own.next_model(self.call).is_none();
+        }
+    }
+
+    /// Whether an episode of any replica waits for the model of another role. Collective over the call's `mesh`.
+    pub fn awaits_other_model(&self, mesh: &dyn Group) -> Result<bool> {
+        Ok(!self.call.node.kind.other_models().is_empty() && self.has_unsampled(mesh)?)
     }
 
     /// Empties the responses whose episodes were lost, for sampling in `iteration`. Returns whether any replica has one.
@@ -217,9 +231,13 @@ impl<'a> SamplingRound<'a> {
             }
         }
         self.restarts += 1;
-        let lost = Tensor::f_from_slice(&[self.responses.iter().filter(|own| !own.is_sampled).count() as i64])?;
-        unwind_if_lost(mesh.all_reduce(&lost, Combine::Sum));
-        Ok(lost.int64_value(&[0]) > 0)
+        self.has_unsampled(mesh)
+    }
+
+    fn has_unsampled(&self, mesh: &dyn Group) -> Result<bool> {
+        let unsampled = Tensor::f_from_slice(&[self.responses.iter().filter(|own| !own.is_sampled).count() as i64])?;
+        unwind_if_lost(mesh.all_reduce(&unsampled, Combine::Sum));
+        Ok(unsampled.int64_value(&[0]) > 0)
     }
 
     /// Prepares the ended episodes of the oldest batch for the program. Side calls are left out, and an episode without a turn gets
@@ -272,9 +290,11 @@ impl<'a> SamplingRound<'a> {
             for (s, own) in
                 self.responses.iter_mut().enumerate().filter(|(_, own)| own.batch == at && flags[own.index] > 0)
             {
+                let others = own.tokens_of_others(self.call, self.model);
                 let logp = &mut Rc::make_mut(&mut own.state).logp;
                 let tokens = own.start - own.unscored..if inexact(s) { logp.len() } else { own.start };
-                logp[tokens.clone()].copy_from_slice(&scored.held(own.index)?.logp[tokens]);
+                let scored = &scored.held(own.index)?.logp;
+                tokens.filter(|at| others.get(*at) != Some(&true)).for_each(|at| logp[at] = scored[at]);
             }
         }
         Ok(())
@@ -317,6 +337,36 @@ impl<'a> SamplingRound<'a> {
             &*model.groups.all,
             batch.frame,
         )
+    }
+}
+
+impl RoundResponse {
+    /// Whether `model` has yet to sample it in this round.
+    fn is_due(&self, call: RolloutCall, model: ModelId) -> bool {
+        !self.is_sampled && (self.end == self.start || self.next_model(call).is_none_or(|next| next == model))
+    }
+
+    /// The model of the role whose request a paused episode has to answer, if the call has a model per role.
+    fn next_model(&self, call: RolloutCall) -> Option<ModelId> {
+        model_of(call, self.state.episode.as_ref()?.1.pending_role()?)
+    }
+
+    /// For each token, whether another model than `model` has sampled it; empty without an episode.
+    fn tokens_of_others(&self, call: RolloutCall, model: ModelId) -> Vec<bool> {
+        let Some((episode, progress)) = &self.state.episode else {
+            return vec![];
+        };
+        let roles = Vec::from_iter(episode.roles().chain(progress.pending_role()));
+        let sampler =
+            |at: usize| model_of(call, roles.get(episode.env_tokens.partition_point(|reply| reply.before <= at))?);
+        (0..self.state.tokens.len()).map(|at| sampler(at).is_some_and(|own| own != model)).collect()
+    }
+}
+
+fn model_of(call: RolloutCall, role: &str) -> Option<ModelId> {
+    match &call.node.kind {
+        NodeKind::Generate { with, .. } => with.as_ref()?.roles.get(role).copied(),
+        _ => None,
     }
 }
 

@@ -200,8 +200,10 @@ impl Saver<'_> {
     pub(super) fn late_copies(&self, stored: &[u32]) -> BTreeMap<ModelId, CopyId> {
         let mut calls = self.setup.stale_calls();
         calls.retain(|(node, _)| !stored.contains(node));
-        let with_model = |(_, copy)| (self.setup.program.copy(copy).model, copy);
-        calls.into_iter().map(with_model).collect()
+        let program = &self.setup.program;
+        let others = calls.iter().filter_map(|(node, _)| program.other_copies.get(node)).flatten();
+        let late = calls.iter().map(|(_, copy)| copy).chain(others).filter(|copy| program.copy(**copy).late);
+        late.map(|copy| (program.copy(*copy).model, *copy)).collect()
     }
 
     /// Loads the state that the run resumes from, if it does, apart from the models.

@@ -132,9 +132,12 @@ impl<'a> Setup<'a> {
 
     /// The calls with `stale`, by node, each with its late copy of the weights.
     pub fn stale_calls(&self) -> Vec<(u32, CopyId)> {
-        let calls = self.program.copy_of.iter();
-        let late = calls.filter(|(_, copy)| self.program.copy(**copy).late);
-        late.map(|(node, copy)| (*node, *copy)).collect()
+        let program = &self.program;
+        let first_late = |(node, copy): (&u32, &CopyId)| {
+            let mut copies = [copy].into_iter().chain(program.other_copies.get(node).into_iter().flatten());
+            Some((*node, *copies.find(|copy| program.copy(**copy).late)?))
+        };
+        program.copy_of.iter().filter_map(first_late).collect()
     }
 
     /// Whether a resume state has all weights of a model, so that its checkpoint is not read for it.

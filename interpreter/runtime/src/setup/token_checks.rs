@@ -30,6 +30,7 @@ impl Setup<'_> {
     pub fn check_vocabularies(&self) -> Result<()> {
         let dag = &self.graph.dag;
         for node in dag.order().map(|id| dag.node(id)) {
+            self.check_roles(&node.kind).map_err(|fault| fault.at(node.span))?;
             if let NodeKind::Generate { model, start, .. } = &node.kind
                 && let Some(source) = start.source()
             {
@@ -38,6 +39,23 @@ impl Setup<'_> {
         }
         for forward in dag.order().flat_map(|id| dag.node(id).kind.forwards()) {
             self.check_vocabulary(forward.model, forward.rollout).map_err(|fault| fault.at(forward.span))?;
+        }
+        Ok(())
+    }
+
+    /// M120 unless the models of an agent's roles tokenize and render its requests alike.
+    fn check_roles(&self, kind: &NodeKind) -> Result<()> {
+        let NodeKind::Generate { model, rollout, .. } = *kind else {
+            return Ok(());
+        };
+        for other in kind.other_models() {
+            self.check_vocabulary(other, rollout)?;
+            if self.tokenizer(other).template() != self.tokenizer(model).template() {
+                let [a, b] = [model, other].map(|id| &self.graph.model(id).name);
+                let fault =
+                    Fault::code("M120", format!("`{a}` and `{b}` answer one agent, and have different chat templates"));
+                return Err(fault.help("give both the same `template:`"));
+            }
         }
         Ok(())
     }

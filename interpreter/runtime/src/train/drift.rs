@@ -100,8 +100,8 @@ impl OwnSamples {
     /// The first such call among those with the freshest samples.
     pub fn of(graph: &Graph, train: &Train) -> Option<OwnSamples> {
         let own = |(index, forward): (usize, &Forward)| {
-            let NodeKind::Generate { model, sampling, stale, .. } =
-                sampler(graph, forward.rollout).filter(|kind| has_sampled_logp(graph, kind))?
+            let NodeKind::Generate { model, sampling, stale, .. } = sampler(graph, forward.rollout)
+                .filter(|kind| has_sampled_logp(graph, kind) && kind.other_models().is_empty())?
             else {
                 return None;
             };

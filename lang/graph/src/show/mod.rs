@@ -39,6 +39,9 @@ fn describe(graph: &Graph, id: NodeId) -> String {
         }
         NodeKind::Generate { model, prompt: from, chat, sampling, stale, with, start, .. } => {
             let mut text = format!("generate by {}", version(graph, *model, node.scope));
+            text.extend(
+                node.kind.other_models().into_iter().map(|other| format!(" and {}", version(graph, other, node.scope))),
+            );
             text += &format!(", from {}", short(&prompt(graph, *from, *chat)));
             if let Some(with) = with {
                 text += &format!(", with {}", graph.rewards[with.env.0 as usize].name);

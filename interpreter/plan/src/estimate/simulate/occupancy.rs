@@ -80,7 +80,7 @@ impl PlacedCopy {
     }
 }
 
-/// A call of an evaluation. Plans count its memory but not its time.
+/// A call of an evaluation, or the part of a call that another model answers for an agent. Plans count its memory but not its time.
 #[derive(Debug)]
 pub(super) struct Eval {
     call: Call,
@@ -94,10 +94,14 @@ pub(super) struct Eval {
 pub(super) fn evals(costs: &Costs, step: &[Call]) -> Vec<Eval> {
     let (workload, cluster) = (&costs.workload, costs.cluster);
     let graph = workload.graph;
-    let all = scopes(graph).filter(|scope| *scope != Scope::Step);
-    let eval = |id: NodeId| {
+    let models = |id: NodeId| {
+        let node = graph.dag.node(id);
+        let own = workload.model(id).filter(|_| node.scope != Scope::Step);
+        own.into_iter().chain(node.kind.other_models()).map(move |model| (id, model))
+    };
+    let eval = |(id, model): (NodeId, ModelId)| {
         let like = placement::like(graph, id);
-        let shape = &workload.shapes[workload.model(id)?.0 as usize];
+        let shape = &workload.shapes[model.0 as usize];
         let tp = (1..=cluster.devices).rev().find(|tp| {
             let shares = shape.shares_heads(*tp as u64);
             shares && cluster.devices.is_multiple_of(*tp)
@@ -108,18 +112,18 @@ pub(super) fn evals(costs: &Costs, step: &[Call]) -> Vec<Eval> {
         Some(Eval {
             call: Call {
                 node: id,
-                model: Some(workload.model(id)?),
+                model: Some(model),
                 work: workload.of(id)?,
                 longest: workload.longest(id)?,
                 needs: vec![],
-                late: false,
+                late: crate::copies::samples_late(graph, graph.dag.node(id)) && graph.changes(model),
                 follows: None,
             },
             like: like.and_then(|like| step.iter().position(|call| call.node == like)),
             alone: placement::mesh(&graph.dag.node(id).kind, 0, layout),
         })
     };
-    all.flat_map(|scope| graph.order(scope)).filter_map(eval).collect()
+    scopes(graph).flat_map(|scope| graph.order(scope)).flat_map(models).filter_map(eval).collect()
 }
 
 impl Calls<'_> {
@@ -216,7 +220,10 @@ impl Calls<'_> {
                 need.frees_gradients = !device.is_host();
                 let capacity = decoding.capacity(self.cache_bytes(&shares, &need, &decoding));
                 need.own = need.own.max(decoding.peak(capacity));
-                caches.insert(call.node.0, decoding.budget(capacity));
+                // The models of one call share a capacity.
+                let shared = &mut caches.entry(call.node.0).or_insert(decoding.budget(capacity)).capacity;
+                shared.tokens = shared.tokens.min(capacity.tokens);
+                shared.sequences = shared.sequences.min(capacity.sequences);
                 let cap = usual
                     .own(mesh.layout.dp)
                     .open(workload.graph.staleness(workload.graph.dag.node(call.node)))

@@ -90,7 +90,12 @@ impl Sampler for RemoteSampler<'_> {
         if let Some(servers) = servers.get(&self.id) {
             sampled = with_environment(call.episodes, &config, &ProcessGroups::alone(), |environment| {
                 let Some(prompt) = request.active_slices().next().and(request.prompts.first()) else {
-                    return Ok(Generated::default());
+                    let count = request.slices.len();
+                    return Ok(Generated {
+                        responses: vec![vec![]; count],
+                        finished: vec![false; count],
+                        ..Generated::default()
+                    });
                 };
                 let iteration = request.key.iteration as usize;
                 let mut sync = WeightSync::run(self.engine, servers, self.id, iteration, prompt, &mut ranks, state)?;

@@ -33,6 +33,8 @@ pub struct Episodes<'a> {
     workers: Option<&'a mut Workers>,
     config: EpisodeConfig<'a>,
     max_episodes: Option<usize>,
+    /// The fewest positions among the call's models.
+    positions: usize,
 }
 
 impl Environments {
@@ -58,7 +60,9 @@ impl Environments {
 
     /// Prepares the episodes of a call.
     pub fn episodes<'a>(&'a mut self, call: RolloutCall, env: RewardId, config: EpisodeConfig<'a>) -> Episodes<'a> {
+        let others = call.node.kind.other_models().into_iter().map(|model| call.setup.config(model).positions);
         Episodes {
+            positions: others.fold(call.setup.config(call.model).positions, usize::min),
             workers: self.0.get_mut(&env),
             config,
             max_episodes: call.setup.graph.rewards[env.0 as usize].workers,
@@ -76,9 +80,11 @@ pub fn with_environment(
     let Some(episodes) = episodes else {
         return Ok(Sampled { generated: sample(None)?, ..Sampled::default() });
     };
+    let mut model = model.clone();
+    model.positions = model.positions.min(episodes.positions);
     let is_first = groups.tensor.place() == 0 && groups.stages.place() == 0;
     let workers = episodes.workers.filter(|_| is_first);
-    let runner = workers.map(|workers| EpisodeRunner::new(workers, episodes.config, model));
+    let runner = workers.map(|workers| EpisodeRunner::new(workers, episodes.config, &model));
     let mut environment =
         ReplicaEnvironment { runner: runner.transpose()?, groups, max_episodes: episodes.max_episodes };
     let generated = sample(Some(&mut environment))?;

@@ -28,6 +28,17 @@ impl EpisodeRunner<'_> {
             self.end_agent(e, outcome);
             return Ok(());
         };
+        if !self.config.roles.is_empty() && !self.config.roles.contains_key(&request.role) {
+            let message = format!(
+                "`{}` asks for the model {:?}, which is not a role of this call",
+                self.env.declared.name, request.role
+            );
+            let help = format!(
+                "add it to the first argument of `generate`, which has {:?}",
+                Vec::from_iter(self.config.roles.keys())
+            );
+            return Err(self.located(e, Fault::code("R406", message).help(help)));
+        }
         self.warn_of_ignored(&request);
         // An effort also switches thinking on or off, as in vLLM.
         if let Some(thinks) = request.variables.get(EFFORT).map(|effort| effort != "none") {
@@ -53,13 +64,28 @@ impl EpisodeRunner<'_> {
         (episode.end, self.progress[e].request) = (EpisodeEnd::Done, Some(*request));
         if episode.rewards.is_empty() {
             (episode.request, episode.prompt) = (messages, tokens.clone());
-            self.send_limits(e);
-            self.observations.push((e, Observation::Prompt(tokens)));
+            if self.asks_other_model(e) {
+                self.hand_over(e);
+            } else {
+                self.send_limits(e);
+                self.observations.push((e, Observation::Prompt(tokens)));
+            }
         } else {
             episode.messages.extend(messages.iter().map(|message| message.with("thread", thread)));
             self.next_turn(e, tokens, thread);
         }
         Ok(())
+    }
+
+    pub(super) fn asks_other_model(&self, e: usize) -> bool {
+        let model = self.progress[e].request.as_ref().and_then(|request| self.config.roles.get(&request.role));
+        model.is_some_and(|model| *model != self.config.model)
+    }
+
+    /// Pauses an episode until the model of its request samples.
+    pub(super) fn hand_over(&mut self, e: usize) {
+        self.config.has_waiting = true;
+        self.pause(e);
     }
 
     /// Answers a request with the model's turn.

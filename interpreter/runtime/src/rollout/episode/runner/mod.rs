@@ -4,10 +4,10 @@ mod agent;
 mod agent_end;
 mod warnings;
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 
-use rlhf_graph::Thoughts;
+use rlhf_graph::{ModelId, Thoughts};
 use rlhf_text::tool_calls::{self, CallFormat, ParsedCall};
 use rlhf_text::{Conversation, MAX_BYTES_PER_TOKEN, Message, ThoughtMarks, Tokenizer, Tools};
 use rlhf_workers::episodes::{ChatRequest, Environment, EpisodeFailure, EpisodeLog, Request, StepResult};
@@ -54,6 +54,13 @@ pub struct EpisodeProgress {
     pub is_lost: bool,
 }
 
+impl EpisodeProgress {
+    /// The role of the request that a paused episode of an agent has to answer.
+    pub fn pending_role(&self) -> Option<&str> {
+        self.paused.as_ref().and(self.request.as_ref()).map(|request| &*request.role)
+    }
+}
+
 /// An episode that may have begun.
 pub type OpenEpisode = (Episode, EpisodeProgress);
 
@@ -71,6 +78,11 @@ pub struct EpisodeConfig<'a> {
     /// Whether the program reads the episodes' rewards.
     pub is_scored: bool,
     pub reads_roles: bool,
+    /// The model of each role, if the call names them, and the one that samples now. A request to another pauses its episode.
+    pub roles: &'a BTreeMap<String, ModelId>,
+    pub model: ModelId,
+    /// Whether some episodes wait for another model, so that the sampling round goes on after this call.
+    pub has_waiting: bool,
     /// The times that this sampling round has started lost episodes again.
     pub restarts: u32,
 }
@@ -231,7 +243,7 @@ impl<'a> EpisodeRunner<'a> {
 
     /// The episodes, all of which have ended or paused, and warnings about them. Failures count when their batch is due.
     pub(super) fn finish(mut self) -> Result<(Vec<OpenEpisode>, Vec<Fault>)> {
-        if self.progress.iter().any(|own| own.is_lost) {
+        if self.config.has_waiting || self.progress.iter().any(|own| own.is_lost) {
             return Ok((self.episodes.into_iter().zip(self.progress).collect(), vec![]));
         }
         let failures = Vec::from_iter(self.progress[..self.config.due].iter().filter_map(|own| own.failure.clone()));
@@ -291,6 +303,8 @@ impl<'a> EpisodeRunner<'a> {
         episode.env_tokens.push(EnvTokens { before, tokens: tokens.clone(), thread });
         if before >= self.config.slices[e].end || turns >= self.start(e).pause_after {
             self.pause(e);
+        } else if self.asks_other_model(e) {
+            self.hand_over(e);
         } else if thread != previous {
             self.resume(e);
         } else {

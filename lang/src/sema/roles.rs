@@ -1,0 +1,81 @@
+//! A model per role of an agent: `generate({ planner: a, worker: b }, with: team(…))`.
+
+use std::collections::BTreeMap;
+
+use crate::ast::{Expr, ExprKind};
+use crate::diag::Diagnostic;
+use crate::graph::{ModelId, Node, NodeKind, Sampling, With};
+use crate::source::Span;
+
+use super::{Env, Sema};
+
+const EXAMPLE: &str = "as in `generate({ planner: a, worker: b }, with: team(question))`";
+
+impl Sema<'_> {
+    /// The first argument of `generate`: one of its models, and all by role if it is a record.
+    pub(super) fn samplers(&mut self, e: &Expr, env: &mut Env) -> Option<(ModelId, BTreeMap<String, ModelId>)> {
+        let mut roles = BTreeMap::new();
+        let ExprKind::Record(fields) = &e.kind else {
+            return Some((self.sampler(e, env)?, roles));
+        };
+        for field in fields {
+            let Some(role) = field.label.as_ref().filter(|role| !roles.contains_key(&role.text)) else {
+                return self.fail(
+                    Diagnostic::error("E016", field.value.span, "this model needs a role of its own").help(EXAMPLE),
+                );
+            };
+            roles.insert(role.text.clone(), self.sampler(&field.value, env)?);
+        }
+        match roles.values().min() {
+            Some(first) => Some((*first, roles)),
+            None => self.fail(Diagnostic::error("E016", e.span, "`generate` has no model").help(EXAMPLE)),
+        }
+    }
+
+    /// Gives a call's agent the models of its roles, if it has any.
+    pub(super) fn assign_roles(
+        &mut self,
+        roles: BTreeMap<String, ModelId>,
+        with: Option<&mut With>,
+        sampling: &Sampling,
+        at: Span,
+    ) -> Option<()> {
+        if roles.is_empty() {
+            return Some(());
+        }
+        let Some(with) = with.filter(|with| self.graph.rewards[with.env.0 as usize].options.agent.is_some()) else {
+            return self.fail(Diagnostic::error("E033", at, "only an agent has a model per role").help(EXAMPLE));
+        };
+        let agent = &self.graph.rewards[with.env.0 as usize];
+        if let Some(role) = agent.options.roles.iter().find(|role| !roles.contains_key(*role)) {
+            let d = Diagnostic::error(
+                "E016",
+                at,
+                format!("`{}` trains the role {role:?}, which has no model here", agent.name),
+            );
+            return self.fail(d.help("add it, or remove it from `roles:`"));
+        }
+        if sampling.replay_routing {
+            let d = Diagnostic::error("E018", at, "the routing of several models cannot be replayed");
+            return self.fail(d.help("leave out `replay_routing:`"));
+        }
+        with.roles = roles;
+        Some(())
+    }
+
+    fn sampler(&mut self, e: &Expr, env: &mut Env) -> Option<ModelId> {
+        let model = self.model_argument(e, "generate", env)?;
+        self.reads_tokens(model, "generate", e.span)?;
+        Some(model)
+    }
+}
+
+/// Gives each call with roles a primary model that changes, since `stale:` is ignored for a frozen one.
+pub(super) fn prefer_trained(nodes: &mut [Node]) {
+    let changed = Vec::from_iter(nodes.iter().filter_map(|node| node.kind.changes()));
+    for node in nodes {
+        if let NodeKind::Generate { model, with: Some(with), .. } = &mut node.kind {
+            *model = with.roles.values().copied().filter(|own| changed.contains(own)).min().unwrap_or(*model);
+        }
+    }
+}
