@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::analysis::Analysis;
 use crate::diag::Diagnostic;
-use crate::graph::{Elem, ExprRef, NodeKind, Op, Reduce, TextOp, Unary, ValueId};
+use crate::graph::{Binary, Elem, ExprRef, NodeKind, Op, Reduce, TextOp, Unary, ValueId};
 
 pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
     let graph = analysis.graph;
@@ -28,13 +28,27 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
             let (lacks, value) =
                 if graph.expr(*cause).ty.elem == Elem::Text { ("match", "\"\"") } else { ("number", "0") };
             let message = format!("without a {lacks} this is none, which reaches {what} and ends the run");
-            found.push(
-                Diagnostic::warning("M134", analysis.program_span(*cause), message)
-                    .help(format!("give a default as the last argument: `otherwise: {value}`")),
-            );
+            let help = if is_compared(analysis, &causes, *cause) {
+                format!(
+                    "give this use alone a default, in a second call with `otherwise: {value}`; in the key or comparison, a default would count as an answer"
+                )
+            } else {
+                format!("give a default as the last argument: `otherwise: {value}`")
+            };
+            found.push(Diagnostic::warning("M134", analysis.program_span(*cause), message).help(help));
         }
     }
     found
+}
+
+/// Whether a parse is also a key or a side of `==`, where none must stay distinct from every answer.
+fn is_compared(analysis: &Analysis, causes: &[BTreeSet<ExprRef>], cause: ExprRef) -> bool {
+    let compared = analysis.graph.exprs.iter().flat_map(|expr| match expr.op {
+        Op::Keyed { .. } => &expr.args[1..],
+        Op::Binary(Binary::Eq) if expr.args[0] != expr.args[1] => &expr.args[..],
+        _ => &[],
+    });
+    compared.map(|e| &causes[e.0 as usize]).any(|own| own.contains(&cause))
 }
 
 /// The causes of none that `append` stores in pool columns, unless its condition guards them.
@@ -89,6 +103,8 @@ fn causes(analysis: &Analysis, pooled: &BTreeMap<ValueId, BTreeSet<ExprRef>>) ->
                 &unless_asked(expr.args[0]) | &of(if is_negated { &[] } else { &expr.args[2..] })
             }
             Op::Restrict(_) => unless_asked(expr.args[1]),
+            // A key that is none matches nothing, which also leaves out the values that are none with it.
+            Op::Keyed { .. } => &of(&expr.args[..1]) - &of(&expr.args[1..]),
             Op::Top { .. } => of(&expr.args[..1]),
             Op::Len(_) | Op::Reduce { op: Reduce::Count | Reduce::Argmax, .. } | Op::OnText(TextOp::Reply) => {
                 BTreeSet::new()
