@@ -34,9 +34,12 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
         let value = match &node.kind {
             NodeKind::Reward { value, .. } => Some(*value).filter(|v| analysis.is_reward(*v)),
             NodeKind::Forward(f) => f.outputs.iter().find(|(o, _)| *o == ForwardOutput::Score).map(|(_, v)| *v),
-            NodeKind::Generate { members, .. } => {
-                // One of an episode's two rewards is enough.
-                let rewards = members.iter().filter(|(member, _)| member.is_reward());
+            NodeKind::Generate { rollout, .. } => {
+                // One view of an episode's rewards is enough: the total, or those of its tokens, turns or selections.
+                let views = graph
+                    .kinds()
+                    .filter(|kind| kind.rollout().and_then(|own| graph.maker(own)?.rollout()) == Some(*rollout));
+                let rewards = views.flat_map(NodeKind::members).filter(|(member, _)| member.is_reward());
                 rewards.map(|(_, v)| *v).max_by_key(|v| reached.contains(v))
             }
             _ => None,
