@@ -6,7 +6,7 @@ use super::analysis::Analysis;
 use super::gradients::{FAR, NEAR, TOKENS, gradient};
 use super::signs::{Sign, Signs};
 use crate::diag::Diagnostic;
-use crate::graph::{Binary, ExprRef, ForwardOutput, NodeKind, Op, Reduce, RolloutId, TextOp, Train};
+use crate::graph::{Binary, ExprRef, ForwardOutput, NodeKind, Op, Reduce, RolloutId, TextOp, Train, ValueId};
 use crate::source::Span;
 
 pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
@@ -139,11 +139,24 @@ fn column<'f>(analysis: &'f Analysis, text: ExprRef) -> Option<&'f str> {
     match expr.op {
         Op::Value(v) => match analysis.definition(v) {
             Some(bound) => column(analysis, bound),
-            None => Some(analysis.value_name(v)),
+            None => Some(side_name(analysis, v)),
         },
         Op::OnText(TextOp::RemovePrefix | TextOp::Trim) => column(analysis, expr.args[0]),
         _ => None,
     }
+}
+
+/// A column's name in the program, or its key in the file if that name does not tell its side.
+fn side_name<'f>(analysis: &'f Analysis, v: ValueId) -> &'f str {
+    let key = analysis.graph.kinds().find_map(|kind| match kind {
+        NodeKind::Load { data, columns, .. } => {
+            let (index, _) = columns.iter().find(|(_, own)| *own == v)?;
+            Some(analysis.graph.data[data.0 as usize].columns.get(*index)?.source.as_str())
+        }
+        _ => None,
+    });
+    let name = analysis.value_name(v);
+    [name].into_iter().chain(key).find(|own| is_named(own, CHOSEN) || is_named(own, REJECTED)).unwrap_or(name)
 }
 
 fn swapped(analysis: &Analysis, train: &Train, statement: Span, raised: &Side, lowered: &Side) -> Option<Diagnostic> {
