@@ -14,6 +14,16 @@ struct Allow {
     used: bool,
 }
 
+impl Allow {
+    fn is_retired(&self) -> bool {
+        RULES.iter().any(|rule| rule.code == self.code && rule.is_retired())
+    }
+
+    fn covers(&self, code: &str) -> bool {
+        self.code == code || code == "M145" && self.is_retired()
+    }
+}
+
 /// Removes allowed diagnostics, and reports an `allow` without a reason (L007) or an effect (L008). Codes that start
 /// with E cannot be allowed: such a program has no meaning.
 pub(crate) fn allow(file: &File, sources: &Sources, found: Vec<Diagnostic>) -> Vec<Diagnostic> {
@@ -30,7 +40,7 @@ pub(crate) fn allow(file: &File, sources: &Sources, found: Vec<Diagnostic>) -> V
                 return true;
             };
             let (line, _) = text.line_column(span.lo);
-            let allowed = allows.iter_mut().find(|a| a.code == d.code && a.line == line && !d.code.starts_with('E'));
+            let allowed = allows.iter_mut().find(|a| a.covers(&d.code) && a.line == line && !d.code.starts_with('E'));
             match allowed {
                 Some(a) => {
                     a.used = true;
@@ -49,7 +59,8 @@ pub(crate) fn allow(file: &File, sources: &Sources, found: Vec<Diagnostic>) -> V
         }
         // Graph rules do not run after errors, and data rules run elsewhere. Released programs allow M112 at token
         // means, where it is not reported.
-        if !a.used && a.code != "M112" && !failed && !RULES.iter().any(|r| r.code == a.code && r.is_reported_later()) {
+        let is_exempt = a.code == "M112" || a.is_retired();
+        if !a.used && !is_exempt && !failed && !RULES.iter().any(|r| r.code == a.code && r.is_reported_later()) {
             kept.push(
                 Diagnostic::warning("L008", a.span, format!("`allow({})` silences nothing here", a.code))
                     .help("remove it, or move it directly above the line it applies to"),

@@ -55,7 +55,6 @@ mod m142_stale_trust_region;
 mod m143_constant_in_run;
 mod m144_pattern_mismatch;
 mod m145_failed_trial;
-mod m146_reversed_credit;
 mod m147_flat_evaluation;
 mod m148_ratio_across_prompts;
 mod m149_dropped_context;
@@ -213,7 +212,7 @@ rules! {
     M143 m143_constant_in_run: Graph(check),
     M144 m144_pattern_mismatch: Graph(check),
     M145 m145_failed_trial: Graph(check),
-    M146 m146_reversed_credit: Graph(check),
+    M146 m146_reversed_credit: Retired,
     M147 m147_flat_evaluation: Graph(check),
     M148 m148_ratio_across_prompts: Graph(check),
     M149 m149_dropped_context: Graph(check),
@@ -275,6 +274,8 @@ enum Stage {
     GraphAndData(Check),
     /// Another crate, since it needs data, checkpoints, devices or a run.
     Outside,
+    /// No stage: the trial, M145, has replaced the rule. Its code stays valid in `allow`.
+    Retired,
 }
 
 type Check = fn(&Analysis) -> Vec<Diagnostic>;
@@ -294,7 +295,12 @@ impl Rule {
 
     /// Whether the rule needs only the program's text.
     pub fn is_static(&self) -> bool {
-        !matches!(self.stage, Stage::Outside)
+        !matches!(self.stage, Stage::Outside | Stage::Retired)
+    }
+
+    /// Whether the code is no longer reported.
+    pub fn is_retired(&self) -> bool {
+        matches!(self.stage, Stage::Retired)
     }
 
     /// Whether the code may still be reported after compiling, so that an `allow` is not known to be useless.
@@ -308,7 +314,7 @@ pub(crate) fn check(graph: &Graph, sources: &Sources) -> Vec<Diagnostic> {
     let analysis = Analysis::new(graph, sources);
     let found = RULES.iter().flat_map(|rule| match rule.stage {
         Stage::Graph(check) | Stage::GraphAndData(check) | Stage::Plan(check) => check(&analysis),
-        Stage::Compiler | Stage::Outside => vec![],
+        Stage::Compiler | Stage::Outside | Stage::Retired => vec![],
     });
     let mut found: Vec<Diagnostic> = found.collect();
     // These warnings may disappear once a wrong ratio or gradient is fixed.
@@ -320,8 +326,8 @@ pub(crate) fn check(graph: &Graph, sources: &Sources) -> Vec<Diagnostic> {
     let biased: Vec<_> = found.iter().filter(|d| d.code == "M104").map(Diagnostic::span).collect();
     found.retain(|d| d.code != "M138" || !biased.contains(&d.span()));
     // These rules report the trial's finding more precisely.
-    if found.iter().any(|d| broken(d) || matches!(d.code.as_str(), "M108" | "M125" | "M126" | "M129" | "M130" | "M143"))
-    {
+    let precise = ["M108", "M115", "M116", "M125", "M126", "M128", "M129", "M130", "M140", "M143"];
+    if found.iter().any(|d| broken(d) || precise.contains(&d.code.as_str())) {
         found.retain(|d| d.code != "M145");
     }
     // An objective with the wrong sign is clipped on the wrong side too.

@@ -378,7 +378,7 @@ fn the_codes_that_are_reported_are_those_of_the_table_of_rules() {
     for (path, text) in sources().into_iter().filter(|(path, _)| path.contains("/src/")) {
         reported.extend(codes(&text).into_iter().map(|code| (code, path.clone())));
     }
-    for rule in rlhf_lang::lint::RULES {
+    for rule in rlhf_lang::lint::RULES.iter().filter(|rule| !rule.is_retired()) {
         assert!(reported.remove(rule.code).is_some(), "nothing reports {}", rule.code);
     }
     assert!(reported.is_empty(), "each needs a page and a line in `rules!` of lang/src/lint/mod.rs: {reported:#?}");

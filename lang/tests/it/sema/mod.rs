@@ -8,6 +8,7 @@ mod mistakes;
 mod pages;
 mod rules;
 mod stdlib;
+mod trial;
 mod variations;
 
 use rlhf_lang::compile::{Compiled, Request, compile};

@@ -1,0 +1,110 @@
+//! Trials of credit along a response: a token or a turn is credited with what follows it.
+
+use super::batch::Batch;
+use super::direction::Ranking;
+use super::effect::Effect;
+use super::evaluation::{Evaluation, ZERO};
+use super::loss::Role;
+use super::shape::DimKind;
+use crate::diag::Diagnostic;
+use crate::graph::{ExprRef, ForwardOutput, Op};
+
+const USE_RETURNS: &str = "`suffix_sum` gives each token or turn the rewards that follow it";
+
+pub(super) fn check(ranking: &Ranking) -> Option<Diagnostic> {
+    let loss = ranking.loss;
+    // The steps that a rollout branches from are not its own turns.
+    if loss.analysis.graph.steps(loss.analysis.graph.rollout(ranking.subject.rollout).rows).is_some() {
+        return None;
+    }
+    values(ranking).or_else(|| rewards(ranking))
+}
+
+fn values(ranking: &Ranking) -> Option<Diagnostic> {
+    let loss = ranking.loss;
+    let critics = loss.outputs().filter(|(_, output)| {
+        output.kind == ForwardOutput::Value && !output.is_live && output.source == ranking.subject.rollout
+    });
+    // The rewards of rollouts from each step estimate its value.
+    let estimates = ranking
+        .with_effect(Effect::Lowers)
+        .filter(|signal| is_sequence(ranking, signal.expr) && !ranking.is_direct(*signal));
+    for (e, levels) in critics.map(|(e, _)| (e, [0.5, 0.6])).chain(estimates.map(|signal| (signal.expr, signal.levels)))
+    {
+        let batch = Batch::differing(ranking.subject, e, levels);
+        // The first value may be every token's baseline, but it does not decay along the response.
+        let lowers_all = |pass: &mut Evaluation| {
+            let credit = pass.credit();
+            credit[0] < credit[1] - ZERO && credit[1] < credit[2] - ZERO && credit[2] < -ZERO
+        };
+        if loss.always(&Batch { turn: Some(0), ..batch.clone() }, lowers_all) {
+            let d = warning(ranking, e, "this credits each token with the temporal differences before it");
+            return Some(d.help(USE_RETURNS));
+        }
+        if looks_back(ranking, batch) {
+            let d = warning(ranking, e, "this credits each token with the value before it");
+            return Some(d.help("a temporal difference takes the next value, `shift(v, T, by: -1)`"));
+        }
+    }
+    None
+}
+
+fn rewards(ranking: &Ranking) -> Option<Diagnostic> {
+    let loss = ranking.loss;
+    // A critic or rewards per step can pass the final reward on to earlier tokens.
+    let has_dense_credit = loss.parts.iter().any(|(e, part)| match &part.role {
+        Role::Output(output) if output.kind == ForwardOutput::Value && !output.is_live => {
+            let batch =
+                Batch { turn: Some(1), is_unfiltered: true, ..Batch::differing(ranking.subject, *e, [0.5, 0.6]) };
+            loss.measure(&batch, |pass| pass.credit()[0].abs() + pass.credit()[2].abs()) != Effect::Flat
+        }
+        Role::Signal(..) | Role::Turn => is_sequence(ranking, *e),
+        _ => false,
+    });
+    let reaches_only_end = |pass: &mut Evaluation| {
+        let credit = pass.credit();
+        // A scalar head may be trained on the last token alone.
+        let trains_first = ranking.subject.output == ForwardOutput::Logp
+            || pass.trained().iter().any(|x| x.turn == 0 && x.update != 0.0);
+        trains_first && credit[0].abs() < ZERO && credit[1].abs() < ZERO && credit[2] > ZERO
+    };
+    ranking.with_effect(Effect::Raises).filter(|signal| ranking.is_reward(*signal)).find_map(|signal| {
+        let batch = ranking.batch(signal);
+        let message = if is_sequence(ranking, signal.expr) {
+            looks_back(ranking, batch).then_some("this credits each token or turn with the rewards before it")
+        } else {
+            (!has_dense_credit && loss.always(&batch, reaches_only_end))
+                .then_some("this credits only the last token with the reward")
+        };
+        Some(warning(ranking, signal.expr, message?).help(USE_RETURNS))
+    })
+}
+
+/// Whether a gain in the middle turn counts more for the turn after it than for the turn before it.
+fn looks_back(ranking: &Ranking, batch: Batch) -> bool {
+    let at = |turn| Batch { turn: Some(turn), is_unfiltered: true, ..batch.clone() };
+    let favours_later = |pass: &mut Evaluation| {
+        let credit = pass.credit();
+        credit[2] > credit[0].max(0.0) + ZERO
+    };
+    // Weights that grow along the response favour the last turn wherever the gain is.
+    let is_weighted = |pass: &mut Evaluation| {
+        let credit = pass.credit();
+        credit[0] > ZERO && credit[2] > credit[0] + ZERO
+    };
+    ranking.loss.always(&at(1), favours_later) && !ranking.loss.always(&at(0), is_weighted)
+}
+
+/// A warning at the operation that carries `source` to later tokens, or else at the loss.
+fn warning(ranking: &Ranking, source: ExprRef, message: &str) -> Diagnostic {
+    let analysis = ranking.loss.analysis;
+    let mut users = ranking.loss.dependents(|e, _| e == source).into_iter();
+    match users.find(|e| matches!(analysis.graph.expr(*e).op, Op::PrefixSum(_) | Op::Shift { by: 1.., .. })) {
+        Some(e) => Diagnostic::warning("M145", analysis.program_span(e), message),
+        None => ranking.warning(message, source),
+    }
+}
+
+fn is_sequence(ranking: &Ranking, e: ExprRef) -> bool {
+    ranking.loss.parts[&e].shape.find(DimKind::Sequence).is_some()
+}

@@ -1,0 +1,45 @@
+//! The sign of a measurement over all variants of a batch.
+
+use super::batch::Batch;
+use super::evaluation::{Evaluation, ZERO};
+use super::loss::Loss;
+
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum Effect {
+    /// Positive in some variant.
+    Raises,
+    /// Negative in some variant, and positive in none.
+    Lowers,
+    Flat,
+    /// A variant cannot be evaluated.
+    Unknown,
+}
+
+impl Loss<'_> {
+    /// The effect of training on the better responses.
+    pub fn effect(&self, batch: &Batch) -> Effect {
+        self.measure(batch, |pass| pass.preference())
+    }
+
+    pub fn measure(&self, batch: &Batch, measurement: impl Fn(&mut Evaluation) -> f64) -> Effect {
+        let mut effect = Effect::Flat;
+        for variant in batch.variants(self) {
+            match Evaluation::new(self, variant).map(|mut pass| measurement(&mut pass)) {
+                None => return Effect::Unknown,
+                Some(x) if x > ZERO => return Effect::Raises,
+                Some(x) if x < -ZERO => effect = Effect::Lowers,
+                Some(_) => {}
+            }
+        }
+        effect
+    }
+
+    /// Whether a fault shows in every variant that has a gradient, and there is one.
+    pub fn always(&self, batch: &Batch, is_faulty: impl Fn(&mut Evaluation) -> bool) -> bool {
+        let verdict = |pass: &mut Evaluation| {
+            let has_gradient = pass.trained().iter().any(|x| x.update.abs() > ZERO);
+            f64::from(has_gradient) * if is_faulty(pass) { -1.0 } else { 1.0 }
+        };
+        self.measure(batch, verdict) == Effect::Lowers
+    }
+}
