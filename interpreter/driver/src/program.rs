@@ -137,6 +137,7 @@ impl Program {
         if let (Some(graph), Some(objects)) = (&mut compiled.graph, &self.objects) {
             replaced::locate(graph, objects);
         }
+        compiled.diagnostics.retain(|d| !rlhf_lang::lint::is_editor_only(d));
         for (name, origin) in &self.origins {
             origin.locate(name, &mut compiled.diagnostics, &mut compiled.sources);
         }

@@ -309,6 +309,11 @@ impl Rule {
     }
 }
 
+/// Whether a diagnostic says nothing about correctness, so that only editors show it.
+pub fn is_editor_only(diagnostic: &Diagnostic) -> bool {
+    diagnostic.code == "L010"
+}
+
 /// Runs all graph rules, in the order of their codes.
 pub(crate) fn check(graph: &Graph, sources: &Sources) -> Vec<Diagnostic> {
     let analysis = Analysis::new(graph, sources);

@@ -18,6 +18,15 @@ fn check_of_a_good_program_is_one_line() {
 }
 
 #[test]
+fn check_does_not_remark_on_a_constant_in_a_loss() {
+    let scene = Scene::scripted();
+    scene.write("sums.rlhf", &PROGRAM.replace("r * lp", "(r - 0.3) * lp"));
+    let ran = scene.rlhf(&["check", "sums.rlhf", "--format", "concise"]);
+    assert_eq!(ran.code, 0, "{}", ran.err);
+    assert_eq!(ran.out, "");
+}
+
+#[test]
 fn no_output_takes_the_place_of_a_program() {
     let scene = Scene::scripted();
     scene.write("run/metrics.jsonl", "");
