@@ -7,6 +7,7 @@ mod highlight;
 mod ide;
 mod laws;
 mod markdown;
+mod mutants;
 mod mutate;
 mod mutations;
 mod sema;

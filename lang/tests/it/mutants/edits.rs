@@ -1,0 +1,163 @@
+//! Single edits of a program's reward and loss, and the replacement of all its names.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use rlhf_lang::facts::NameKind;
+use rlhf_lang::source::{FileId, Span};
+use rlhf_lang::syntax::ast::{BinaryOp, Expr, ExprKind, File, ItemKind, Stmt, StmtKind, UnaryOp};
+
+use crate::sema::check;
+
+pub struct Mutant {
+    /// `before => after`, on one line.
+    pub edit: String,
+    pub text: String,
+}
+
+/// The program with each sign, comparison and pair of arguments that reaches a loss changed in turn.
+pub fn mutants(text: &str) -> Vec<Mutant> {
+    let file = check(text, &[]).file;
+    let mut read = BTreeSet::new();
+    let mut edits = vec![];
+    for statement in statements(&file).into_iter().rev() {
+        let mut open = match &statement.kind {
+            StmtKind::Minimize(loss) => {
+                if !matches!(loss.kind, ExprKind::Unary { .. }) {
+                    edits.push((loss.span, format!("-({})", slice(text, loss.span))));
+                }
+                vec![loss]
+            }
+            StmtKind::Rows { cond, .. } => vec![cond],
+            StmtKind::Bind { name, value } if read.contains(&name.text) => vec![value],
+            _ => vec![],
+        };
+        while let Some(expr) = open.pop() {
+            match &expr.kind {
+                ExprKind::Call { callee, .. } if ["generate", "answer", "chat"].contains(&&*callee.text) => continue,
+                ExprKind::Name(name) => read.extend([name]),
+                _ => edits.extend(replacements(text, expr).into_iter().map(|new| (expr.span, new))),
+            }
+            open.extend(operands(expr));
+        }
+    }
+    edits.sort_by_key(|(span, _)| span.lo);
+    let mutant = |(span, new): (Span, String)| Mutant {
+        edit: Vec::from_iter(format!("{} => {new}", slice(text, span)).split_whitespace()).join(" "),
+        text: format!("{}({new}){}", &text[..span.lo as usize], &text[span.hi as usize..]),
+    };
+    edits.into_iter().map(mutant).collect()
+}
+
+/// The program with meaningless names for its bindings, params, models, rewards, columns and metrics. It
+/// reads the same files, so the columns of a pool and the keys in those files stay.
+pub fn renamed(text: &str) -> String {
+    let compiled = check(text, &[]);
+    let name = |span: Span| slice(text, span).bytes().fold("x".to_string(), |name, byte| format!("{name}{byte:x}"));
+    let mut edits = BTreeMap::new();
+    let mut kept = vec![];
+    for item in &compiled.file.items {
+        match &item.kind {
+            ItemKind::Data(data) if data.is_pool() => kept.extend(data.columns.iter().map(|column| column.name.span)),
+            ItemKind::Data(data) => {
+                for column in &data.columns {
+                    edits.insert([column.name.span.lo, column.name.span.hi], name(column.name.span));
+                    if column.from.is_none() {
+                        edits.insert([column.ty.span.hi; 2], format!(" from \"{}\"", column.name.text));
+                    }
+                }
+            }
+            _ => {}
+        }
+    }
+    for own in compiled.facts.names.iter().filter(|own| own.span.file == FileId(0) && own.kind != NameKind::Function) {
+        if let Some(definition) = own.def.filter(|span| span.file == FileId(0) && !kept.contains(span))
+            && slice(text, definition) == slice(text, own.span)
+            && !matches!(own.kind, NameKind::Axis(_) | NameKind::Data(_))
+        {
+            edits.insert([own.span.lo, own.span.hi], name(definition));
+        }
+    }
+    for statement in statements(&compiled.file) {
+        if let StmtKind::Log(metrics) = &statement.kind {
+            edits.extend(metrics.iter().map(|(metric, _)| ([metric.span.lo, metric.span.hi], name(metric.span))));
+        }
+    }
+    // The facts omit a rollout that is the argument of `len`.
+    for call in regex::Regex::new(r"\blen\((\w+),").expect("a valid pattern").captures_iter(text) {
+        let spans = call.get(1).map(|rollout| Span::new(FileId(0), rollout.start(), rollout.end()));
+        edits.extend(spans.map(|span| ([span.lo, span.hi], name(span))));
+    }
+    let mut text = text.to_string();
+    for ([lo, hi], new) in edits.into_iter().rev() {
+        text.replace_range(lo as usize..hi as usize, &new);
+    }
+    text
+}
+
+/// The statements of the step, with each `train` replaced by its body.
+fn statements(file: &File) -> Vec<&Stmt> {
+    let step = file.items.iter().flat_map(|item| match &item.kind {
+        ItemKind::Step(step) => &step.body[..],
+        _ => &[],
+    });
+    let all = step.flat_map(|statement| match &statement.kind {
+        StmtKind::Train { body, .. } => &body[..],
+        _ => std::slice::from_ref(statement),
+    });
+    all.collect()
+}
+
+fn operands(expr: &Expr) -> Vec<&Expr> {
+    match &expr.kind {
+        ExprKind::Call { args, .. } => args.iter().map(|arg| &arg.value).collect(),
+        ExprKind::Member { base: inner, .. } | ExprKind::Unary { operand: inner, .. } | ExprKind::Paren(inner) => {
+            vec![inner]
+        }
+        ExprKind::Binary { left, right, .. } => vec![left, right],
+        ExprKind::If { cond, then, otherwise } => vec![cond, then, otherwise],
+        _ => vec![],
+    }
+}
+
+fn replacements(text: &str, expr: &Expr) -> Vec<String> {
+    use BinaryOp::*;
+    let between = |lo: u32, hi: u32| &text[lo as usize..hi as usize];
+    let operand = |own: &Expr| match (&expr.kind, &own.kind) {
+        (ExprKind::Binary { .. }, ExprKind::Binary { .. }) | (_, ExprKind::If { .. }) => {
+            format!("({})", slice(text, own.span))
+        }
+        _ => slice(text, own.span).to_string(),
+    };
+    let swapped = |a: &Expr, b: &Expr| {
+        let before = between(expr.span.lo, a.span.lo);
+        [before, &operand(b), between(a.span.hi, b.span.lo), &operand(a), between(b.span.hi, expr.span.hi)].concat()
+    };
+    match &expr.kind {
+        ExprKind::Unary { op: UnaryOp::Neg | UnaryOp::Not, operand } => vec![slice(text, operand.span).into()],
+        ExprKind::If { then, otherwise, .. } => vec![swapped(then, otherwise)],
+        ExprKind::Binary { op, op_span, left, right } => {
+            let opposites: &[&str] = match op {
+                Add => &["-"],
+                Sub => &["+"],
+                Eq => &["!="],
+                Ne => &["=="],
+                Lt | Le => &[">", "=="],
+                Gt | Ge => &["<", "=="],
+                _ => &[],
+            };
+            let with =
+                |new: &&str| [between(expr.span.lo, op_span.lo), new, between(op_span.hi, expr.span.hi)].concat();
+            opposites.iter().map(with).chain(matches!(op, Sub | Div).then(|| swapped(left, right))).collect()
+        }
+        ExprKind::Call { args, .. } => {
+            let positional = Vec::from_iter(args.iter().filter(|arg| arg.label.is_none()).map(|arg| &arg.value));
+            let pairs = (0..positional.len()).flat_map(|second| (0..second).map(move |first| (first, second)));
+            pairs.map(|(first, second)| swapped(positional[first], positional[second])).collect()
+        }
+        _ => vec![],
+    }
+}
+
+fn slice(text: &str, span: Span) -> &str {
+    &text[span.lo as usize..span.hi as usize]
+}
