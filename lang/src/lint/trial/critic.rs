@@ -3,6 +3,7 @@
 use super::batch::Batch;
 use super::direction::Ranking;
 use super::effect::Effect;
+use super::evaluation::ZERO;
 use super::loss::{Loss, Output};
 use super::shape::SIZE;
 use crate::diag::Diagnostic;
@@ -31,7 +32,7 @@ pub(super) fn check(ranking: &Ranking) -> Option<Diagnostic> {
     // The return of the last token does not depend on what the critic predicted there.
     let batch =
         Batch { fixed: all_at(0.5), is_unfiltered: true, ..Batch::differing(ranking.subject, old, [0.5, 0.501]) };
-    if loss.measure(&batch, |pass| pass.credit()[SIZE - 1]) == Effect::Lowers {
+    if loss.always(&batch, |pass| pass.credit()[SIZE - 1] < -ZERO) {
         return Some(
             loss.warning("this critic's target falls as its old value rises, so it is not the return").help(TARGET),
         );

@@ -53,15 +53,7 @@ impl<'a> Evaluation<'a> {
         };
         for e in &loss.order {
             let part = &loss.parts[e];
-            pass.position.fill(0);
-            let mut elements = Vec::with_capacity(part.shape.count());
-            for _ in 0..part.shape.count() {
-                elements.push(match part.role {
-                    Role::Computed => pass.compute(*e, part)?,
-                    _ => pass.input(*e, part),
-                });
-                part.shape.advance(&mut pass.position);
-            }
+            let elements = pass.aligned(*e, part).or_else(|| pass.by_position(*e, part))?;
             pass.tensors[e.0 as usize] = Some(Tensor { shape: &part.shape, elements });
         }
         let result = pass.read(loss.train.loss)?;
@@ -113,6 +105,35 @@ impl<'a> Evaluation<'a> {
     /// The credit of all turns together.
     pub fn preference(&mut self) -> f64 {
         self.credit().iter().sum()
+    }
+
+    /// The elements of the commonest operations, if every operand is a scalar or has the shape of the result.
+    fn aligned(&mut self, e: ExprRef, part: &Part) -> Option<Vec<Option<Scalar>>> {
+        let operand = |index: usize| {
+            let tensor = self.tensors[part.operands.get(index)?.0 as usize].as_ref()?;
+            let is_aligned = tensor.shape.0.is_empty() || tensor.shape.0 == part.shape.0;
+            is_aligned.then(|| tensor.elements.iter().copied().cycle().take(part.shape.count()))
+        };
+        match (&part.role, &self.loss.analysis.graph.expr(e).op) {
+            (Role::Computed, Op::Binary(op)) => {
+                Some(operand(0)?.zip(operand(1)?).map(|(x, y)| Some(self.tape.binary(*op, x?, y?))).collect())
+            }
+            (Role::Computed, Op::Value(_)) => Some(operand(0)?.map(|x| Some(x?.value.into())).collect()),
+            _ => None,
+        }
+    }
+
+    fn by_position(&mut self, e: ExprRef, part: &Part) -> Option<Vec<Option<Scalar>>> {
+        self.position.fill(0);
+        let mut elements = Vec::with_capacity(part.shape.count());
+        for _ in 0..part.shape.count() {
+            elements.push(match part.role {
+                Role::Computed => self.compute(e, part)?,
+                _ => self.input(e, part),
+            });
+            part.shape.advance(&mut self.position);
+        }
+        Some(elements)
     }
 
     fn input(&mut self, e: ExprRef, part: &Part) -> Option<Scalar> {

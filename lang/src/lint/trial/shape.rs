@@ -54,11 +54,13 @@ impl Shape {
     }
 
     /// The row-major offset of a position.
+    #[inline]
     pub fn offset(&self, position: &[usize]) -> usize {
         self.0.iter().fold(0, |offset, dim| offset * dim.size + position[dim.slot])
     }
 
     /// Moves a position to the next element, or from the last to the first.
+    #[inline]
     pub fn advance(&self, position: &mut [usize]) {
         for dim in self.0.iter().rev() {
             position[dim.slot] += 1;

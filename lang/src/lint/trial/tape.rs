@@ -41,6 +41,7 @@ impl Tape {
         self.push(value, [(x.entry, derivative), (0, 0.0)])
     }
 
+    #[inline]
     pub fn binary(&mut self, op: Binary, x: Scalar, y: Scalar) -> Scalar {
         use Binary::*;
         let value = op.apply(x.value, y.value);
