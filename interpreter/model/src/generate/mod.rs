@@ -105,6 +105,20 @@ impl TokenizerInfo<'_> {
             || tokens.len() >= sampling.min_tokens && self.stops(&sampling.stop, &tokens[turn..])
     }
 
+    /// Whether the last token completes a stop string, which may have begun in a prefix that [`Self::ends_turn`] does not search.
+    pub fn completes_stop(&self, sampling: &Sampling, tokens: &[u32]) -> bool {
+        let Some(longest) = sampling.stop.iter().map(String::len).max() else {
+            return false;
+        };
+        let last = &tokens[tokens.len().saturating_sub(longest + MARGIN)..];
+        let count = |tokens: &[u32]| -> usize {
+            let text = (self.decode)(tokens);
+            sampling.stop.iter().map(|stop| text.matches(stop.as_str()).count()).sum()
+        };
+        tokens.len() >= sampling.min_tokens
+            && last.split_last().is_some_and(|(_, earlier)| count(last) > count(earlier))
+    }
+
     /// Whether a stop string occurs in the text of the last tokens, of which at least one per byte of the string is decoded.
     fn stops(&self, stops: &[String], tokens: &[u32]) -> bool {
         let Some(longest) = stops.iter().map(String::len).max() else {
@@ -146,7 +160,7 @@ pub struct GenerationRequest<'a> {
 pub struct Slice<'a> {
     /// The tokens that earlier calls have sampled.
     pub prefix: &'a [u32],
-    /// The first of those that the program has given. A stop string among them ends nothing.
+    /// The number of leading tokens that come from `prefix:`. A stop string among them ends nothing.
     pub given: usize,
     /// The length at which the response pauses. It is skipped if the prefix is that long.
     pub end: usize,

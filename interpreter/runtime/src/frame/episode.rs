@@ -77,7 +77,7 @@ pub enum EpisodeEnd {
     Failed,
     /// The agent ended without a turn of the policy.
     Unasked,
-    /// `where:` has left it out.
+    /// The episode was skipped by `where:`.
     Skipped,
 }
 

@@ -65,7 +65,7 @@ pub struct ResponseInfo {
 pub struct Response {
     pub prompt: Arc<[u32]>,
     pub tokens: Vec<u32>,
-    /// The first tokens, which come from `prefix:`.
+    /// The number of leading tokens that come from `prefix:`.
     pub given: usize,
     pub env_tokens: Vec<EnvTokens>,
     /// The log-probability of each token as sampled; zeros for a text of the data.

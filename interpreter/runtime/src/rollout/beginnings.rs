@@ -40,7 +40,7 @@ enum Prefixes {
 }
 
 impl<'a> Beginnings<'a> {
-    /// Evaluates them. Collective over the section.
+    /// Evaluates `where:`, `prefix:` and `keep:`. Collective over the section.
     pub fn new(call: RolloutCall<'a>, batch: &'a RoundBatch<'a>) -> Result<Self> {
         let graph = call.setup.graph;
         let start = call.node.kind.start();

@@ -57,6 +57,8 @@ struct RemoteSequence {
     end: usize,
     /// The index in `tokens` at which the current turn begins.
     turn: usize,
+    /// Whether it begins with tokens from `prefix:`.
+    has_prefix: bool,
     limits: TurnLimits,
     finished: bool,
     /// Padding ids that the server has sampled, and that were drawn again.
@@ -94,6 +96,7 @@ impl External<'_> {
                     server,
                     tokens: slice.prefix.to_vec(),
                     end: slice.end,
+                    has_prefix: slice.given > 0,
                     ..RemoteSequence::default()
                 };
                 match &mut environment {
@@ -254,7 +257,8 @@ impl External<'_> {
             sequence.tokens.push(token);
             sequence.logp.push(logp);
             sequence.finished =
-                self.ending.ends_turn((self.request.sampling, &sequence.limits), &sequence.tokens, sequence.turn);
+                self.ending.ends_turn((self.request.sampling, &sequence.limits), &sequence.tokens, sequence.turn)
+                    || sequence.has_prefix && self.ending.completes_stop(self.request.sampling, &sequence.tokens);
             if sequence.finished || self.left(sequence) == 0 || sequence.tokens.len() == sequence.end {
                 return Ok(true);
             }
