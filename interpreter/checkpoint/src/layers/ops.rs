@@ -9,6 +9,7 @@ use crate::routing::RouterRule;
 
 /// An op inside a residual block.
 #[derive(Clone, Debug)]
+#[expect(clippy::large_enum_variant, reason = "a layer has only a few ops, and they are built once")]
 pub enum Op {
     /// A column-parallel or replicated linear layer.
     Linear(LinearOp),

@@ -153,9 +153,9 @@ pub fn count_routing(model: &Model, rows: &TokenBatch, forward: &Forward, router
 #[derive(Debug)]
 pub enum SavedPass {
     /// Through a language head.
-    Language(LivePass),
+    Language(Box<LivePass>),
     /// Through a scalar head, for these outputs.
-    Scalar(ScalarPass, Vec<ForwardOutput>),
+    Scalar(Box<ScalarPass>, Vec<ForwardOutput>),
 }
 
 impl SavedPass {
@@ -168,11 +168,11 @@ impl SavedPass {
         match RequestedHead::of(forward) {
             RequestedHead::Language { entropy } => {
                 let packed = marked(Packed::rows(rows, model.sharing()));
-                SavedPass::Language(LivePass::of_packed(model, packed, forward, entropy))
+                SavedPass::Language(Box::new(LivePass::of_packed(model, packed, forward, entropy)))
             }
             RequestedHead::Scalar(states) => {
                 let packed = marked(states.packed(rows, model.sharing()));
-                SavedPass::Scalar(ScalarPass::of_packed(model, rows, packed, states), requested(forward))
+                SavedPass::Scalar(Box::new(ScalarPass::of_packed(model, rows, packed, states)), requested(forward))
             }
         }
     }
@@ -188,8 +188,10 @@ impl SavedPass {
     /// Makes this pass one of several whose routing is `whole`, for the MoE balance loss. Without `whole` it is the only one.
     pub fn part_of(self, whole: Option<&RouterStats>) -> SavedPass {
         match (self, whole) {
-            (SavedPass::Language(pass), Some(whole)) => SavedPass::Language(pass.part_of(whole)),
-            (SavedPass::Scalar(pass, outputs), Some(whole)) => SavedPass::Scalar(pass.part_of(whole), outputs),
+            (SavedPass::Language(pass), Some(whole)) => SavedPass::Language(Box::new(pass.part_of(whole))),
+            (SavedPass::Scalar(pass, outputs), Some(whole)) => {
+                SavedPass::Scalar(Box::new(pass.part_of(whole)), outputs)
+            }
             (live, None) => live,
         }
     }
