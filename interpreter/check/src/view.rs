@@ -205,10 +205,12 @@ impl View {
         for id in graph.dag.order() {
             let node = graph.dag.node(id);
             let continued = match node.kind {
-                NodeKind::Generate { model, prompt, .. } => {
-                    graph.continued(prompt).map(|rollout| (model, rollout, node.span))
+                NodeKind::Generate { model, prompt, start, rollout, .. } => {
+                    let sources = graph.continued(prompt).into_iter().chain(start.source());
+                    let roles = node.kind.other_models().into_iter().map(|other| (other, rollout, node.span));
+                    sources.map(|source| (model, source, node.span)).chain(roles).collect()
                 }
-                _ => None,
+                _ => vec![],
             };
             let forwards = node.kind.forwards().iter().map(|f| (f.model, f.rollout, f.span));
             for (model, rollout, span) in forwards.chain(continued) {

@@ -56,6 +56,8 @@ impl<'g> Analysis<'g> {
             producers: BTreeMap::new(),
             ranges: OnceCell::new(),
         };
+        // `latest` may read a rollout above the call that samples it.
+        graph.kinds().filter(|kind| matches!(kind, NodeKind::Generate { .. })).for_each(|kind| analysis.note(kind));
         for id in graph.dag.order() {
             let kind = &graph.dag.node(id).kind;
             analysis.note(kind);
@@ -374,6 +376,12 @@ impl<'g> Analysis<'g> {
         })
     }
 
+    /// Whether a model has sampled a rollout, or one of its roles.
+    pub(super) fn is_sampler(&self, model: ModelId, rollout: RolloutId) -> bool {
+        self.samplers.get(&rollout) == Some(&model)
+            || self.graph.maker(rollout).is_some_and(|kind| kind.other_models().contains(&model))
+    }
+
     /// The policy-gradient pass of a `train`: live log-probabilities of the model's own samples, in a loss that reads a
     /// reward.
     pub(super) fn policy_pass<'t>(&self, train: &'t Train) -> Option<&'t Forward> {
@@ -381,7 +389,7 @@ impl<'g> Analysis<'g> {
         let rewarded = origins.into_iter().any(|v| self.is_reward(v));
         let samples = |f: &&Forward| {
             let logp = f.outputs.iter().any(|(o, _)| *o == ForwardOutput::Logp);
-            logp && self.samplers.get(&f.rollout) == Some(&train.model)
+            logp && self.is_sampler(train.model, f.rollout)
         };
         train.forwards.iter().find(samples).filter(|_| rewarded)
     }

@@ -30,11 +30,12 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
             let Some((top, bottom)) = analysis.log_ratio(expr.args[0]) else {
                 continue;
             };
-            let Some(sampler) = analysis.samplers.get(&bottom.rollout) else {
+            if !analysis.samplers.contains_key(&bottom.rollout) {
                 continue;
-            };
+            }
+            let is_sampler = |model| analysis.is_sampler(model, bottom.rollout);
             let is_live = |v| live.contains(&v);
-            let own = top.model == *sampler && bottom.model == *sampler;
+            let own = is_sampler(top.model) && is_sampler(bottom.model);
             if own && !is_live(top.value) && is_live(bottom.value) && is_weight(analysis, *e) {
                 let a = analysis.value_name(top.value);
                 let b = analysis.value_name(bottom.value);
@@ -50,7 +51,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
                 );
                 continue;
             }
-            if bottom.model == *sampler || !is_weight(analysis, *e) {
+            if is_sampler(bottom.model) || !is_weight(analysis, *e) {
                 continue;
             }
             let a = analysis.model_name(top.model);

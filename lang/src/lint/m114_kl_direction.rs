@@ -15,16 +15,15 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
         let Some((p, q)) = analysis.kl(e) else {
             continue;
         };
-        let Some(sampler) = analysis.samplers.get(&p.rollout) else {
-            continue;
-        };
-        if p.model == *sampler || q.model != *sampler || p.rollout != q.rollout {
+
+        if analysis.is_sampler(p.model, p.rollout) || !analysis.is_sampler(q.model, p.rollout) || p.rollout != q.rollout
+        {
             continue;
         }
         let a = analysis.value_name(p.value);
         let b = analysis.value_name(q.value);
         let of = analysis.model_name(p.model);
-        let is = analysis.model_name(*sampler);
+        let is = analysis.model_name(q.model);
         found.push(
             Diagnostic::warning(
                 "M114",

@@ -77,7 +77,7 @@ fn is_objective(analysis: &Analysis, e: ExprRef, live: &[bool]) -> bool {
     let is_ratio = |x: ExprRef| {
         live[x.0 as usize]
             && analysis.ratio(x).is_some_and(|(top, bottom)| {
-                let sampled = analysis.samplers.get(&bottom.rollout) == Some(&bottom.model);
+                let sampled = analysis.is_sampler(bottom.model, bottom.rollout);
                 top.rollout == bottom.rollout && sampled
             })
     };

@@ -35,7 +35,7 @@ fn in_loss(analysis: &Analysis, train: &Train, signs: &Signs) -> Option<Diagnost
 
 /// M127 for a reward that increases with the KL from the sampling policy to another model.
 fn in_reward(analysis: &Analysis, train: &Train, signs: &Signs) -> Option<Diagnostic> {
-    let own = |rollout, model| model == train.model && analysis.samplers.get(&rollout) == Some(&model);
+    let own = |rollout, model| model == train.model && analysis.is_sampler(model, rollout);
     signs.weights.iter().find_map(|(e, sign)| {
         let (p, q) = distance(analysis, *e)?;
         let ours = (own(p.rollout, p.model), own(q.rollout, q.model));

@@ -12,6 +12,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
     let mut reached: Vec<(ExprRef, Option<ExprRef>, &str)> =
         analysis.trains().map(|(train, _)| (train.loss, train.condition, "the loss")).collect();
     reached.extend(analysis.prompts().map(|(_, prompt)| (prompt, None, "a prompt")));
+    reached.extend(graph.kinds().filter_map(|kind| Some((kind.start().keep?, None, "`keep:`"))));
     for id in graph.dag.order() {
         if let NodeKind::Next { expr, .. } = graph.dag.node(id).kind {
             reached.push((expr, None, "a state"));
@@ -56,7 +57,12 @@ fn pooled_causes(analysis: &Analysis) -> BTreeMap<ValueId, BTreeSet<ExprRef>> {
     let graph = analysis.graph;
     let mut found = BTreeMap::new();
     for pair in graph.kinds().flat_map(|a| graph.kinds().map(move |b| (a, b))) {
-        if let (NodeKind::Append(append), NodeKind::Load { data, columns, .. }) = pair
+        let (data, columns) = match pair.1 {
+            NodeKind::Load { data, columns, .. } => (data, &columns[..]),
+            NodeKind::Latest { of, value, .. } => (&of.data, &[(of.column, *value)][..]),
+            _ => continue,
+        };
+        if let NodeKind::Append(append) = pair.0
             && append.data == *data
         {
             let causes = causes(analysis, &BTreeMap::new());

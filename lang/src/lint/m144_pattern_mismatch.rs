@@ -4,7 +4,7 @@ use regex_syntax::hir::{Hir, HirKind};
 
 use super::analysis::Analysis;
 use crate::diag::Diagnostic;
-use crate::graph::{Binary, Expr, ExprRef, Op, TextOp};
+use crate::graph::{Binary, Expr, ExprRef, Member, NodeKind, Op, TextOp};
 use crate::pattern::{self, Mistake};
 
 pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
@@ -15,6 +15,21 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
         }
     }
     found
+}
+
+/// A role that the call of `subject` does not list, if it lists its roles.
+fn unknown_role(analysis: &Analysis, subject: ExprRef, role: &str) -> Option<Mistake> {
+    let Op::Value(value) = analysis.graph.expr(analysis.bound(subject)).op else {
+        return None;
+    };
+    let (rollout, _) = analysis.member(value).filter(|(_, member)| *member == Member::Role)?;
+    let NodeKind::Generate { with: Some(with), .. } = analysis.graph.maker(rollout)? else {
+        return None;
+    };
+    (!with.roles.is_empty() && !with.roles.contains_key(role)).then(|| Mistake {
+        message: format!("no turn has the role {role:?}"),
+        help: format!("the call has the roles {:?}", with.roles.keys()),
+    })
 }
 
 fn mistake(analysis: &Analysis, expr: &Expr) -> Option<Mistake> {
@@ -33,6 +48,11 @@ fn mistake(analysis: &Analysis, expr: &Expr) -> Option<Mistake> {
         [a, b] => (a, text(analysis, b)?),
         _ => return None,
     };
+    if matches!(expr.op, Op::Binary(Binary::Eq | Binary::Ne))
+        && let Some(mistake) = unknown_role(analysis, subject, constant)
+    {
+        return Some(mistake);
+    }
     let found = |message: String, help: &str| Some(Mistake { message, help: help.into() });
     match expr.op {
         Op::OnText(op @ (TextOp::Matches | TextOp::Extract)) => {

@@ -46,6 +46,12 @@ impl Sema<'_> {
             if !matches!(self.elem(x), Elem::Int | Elem::Float) {
                 return self.wrong_type("`keep:`", "a number of tokens", x, e.span);
             }
+            if let Op::Number(count) = self.graph.expr(x).op
+                && (count < 0.0 || count.fract() != 0.0)
+            {
+                let d = Diagnostic::error("E018", e.span, format!("`keep:` is a number of tokens, not {count}"));
+                return self.fail(d.help("for a share, multiply by the prefix's `len`"));
+            }
             start.keep = Some(self.per_response(x, "keep", e.span)?);
         }
         Some(start)

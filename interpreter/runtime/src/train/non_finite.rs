@@ -29,7 +29,7 @@ pub fn not_finite(graph: &Graph, train: &Train, env: &Env, loss: f64) -> Fault {
         };
         let message = format!("{subject}: there is nothing to learn from, `{count}` is 0{place}");
         return Fault::code("R401", message).at(span).help(format!(
-            "truncation may have removed every token that counts: raise the response limit, or leave rows without such \
+            "`where:` or truncation may have removed every token that counts: raise the response limit, or leave rows without such \
              tokens out of the data; `max({count}, 1)` skips them"
         ));
     }

@@ -93,7 +93,7 @@ impl<'a> Signals<'a> {
     /// The selections that lead to a rollout, last first, each with the rollout that it selects from.
     pub fn selections(&self, rollout: RolloutId) -> impl Iterator<Item = (RolloutId, Selection)> {
         let step = |rollout| match self.producer(rollout)? {
-            NodeKind::Select { by: Selection::Pooled(..), .. } => None,
+            NodeKind::Select { by: Selection::Pooled(..) | Selection::Latest(_), .. } => None,
             NodeKind::Select { from, by, .. } => Some((*from, *by)),
             _ => None,
         };

@@ -88,9 +88,9 @@ fn a_function_that_is_not_imported_brings_its_import() {
 
 #[test]
 fn a_member_of_a_rollout_is_offered_behind_its_point() {
-    assert_eq!(labels(&in_step("x = roll.§")), ["age", "answer", "finished", "logp", "text", "thought"]);
-    assert_eq!(labels(&in_step("x = roll.te§")), ["age", "answer", "finished", "logp", "text", "thought"]);
-    assert_eq!(labels(&in_step("x = mean(roll.§")), ["age", "answer", "finished", "logp", "text", "thought"]);
+    assert_eq!(labels(&in_step("x = roll.§")), ["age", "answer", "finished", "given", "logp", "text", "thought"]);
+    assert_eq!(labels(&in_step("x = roll.te§")), ["age", "answer", "finished", "given", "logp", "text", "thought"]);
+    assert_eq!(labels(&in_step("x = mean(roll.§")), ["age", "answer", "finished", "given", "logp", "text", "thought"]);
     assert!(labels(&in_step("x = r.§")).is_empty());
     let offers = in_step("w = answer(chat(question), answer)[W: ..8]\n  x = w.§");
     assert_eq!(labels(&offers), ["answer", "finished", "text", "thought"]);
@@ -174,6 +174,7 @@ fn environments_are_offered_behind_with_and_episodes_have_their_members() {
         "chat",
         "failed",
         "finished",
+        "given",
         "logp",
         "reward",
         "text",
