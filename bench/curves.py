@@ -33,6 +33,7 @@ TABLES = [
     Table(["reward", "dpo", "ipo", "kto"], "loss", "held_accuracy"),
     Table(["orpo", "simpo"], "loss", "held_margin"),
     Table([*RULE, "async_grpo", "replay_grpo", "ttrl", "online_dpo", "retry", "guess", "gigpo"], "reward", "accuracy"),
+    Table(["treepo", "prefix_rft"], "reward", "accuracy"),
     Table(["distill"], "reverse_kl", "accuracy"),
     Table(["opsd"], "right", "accuracy"),
     Table(["ppo", "ppo_ema"], "score", None),
