@@ -1,10 +1,12 @@
-//! The methods of `tests/methods`: short, without a warning, equal on one rank and on two, and resumed bit for bit.
+//! The methods of `tests/methods`: short, without a warning, equal on one rank and on several, and resumed bit for bit.
 
 use rlhf_test_support::{Checkpoint, Scene};
 use serde_json::Value;
 
-fn holds(name: &str) {
+/// Returns the lines of `metrics.jsonl` on one rank.
+fn holds(name: &str, ranks: &str) -> Vec<Value> {
     let scene = Scene::new();
+    Checkpoint::new(8).write(&scene.path("other"));
     Checkpoint::new(7).with_scalar_head().write(&scene.path("judge"));
     for file in std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/methods")).unwrap().flatten() {
         std::fs::copy(file.path(), scene.path(".").join(file.file_name())).unwrap();
@@ -24,12 +26,12 @@ fn holds(name: &str) {
     assert!(scene.bytes("cut/policy/model.safetensors") == scene.bytes("one/policy/model.safetensors"));
 
     let apart = scene.path(&plan).exists().then_some(("apart", "--plan", plan.as_str()));
-    for (out, flag, value) in [("two", "--ranks", "2")].into_iter().chain(apart) {
+    for (out, flag, value) in [("several", "--ranks", ranks)].into_iter().chain(apart) {
         scene.train(&[&program, "--out", out, flag, value]);
-        let two = numbers(out);
+        let several = numbers(out);
         for (i, metrics) in one.iter().enumerate() {
             for (key, a) in metrics.as_object().unwrap() {
-                let b = &two[i][key];
+                let b = &several[i][key];
                 assert!(
                     a.as_f64().zip(b.as_f64()).map_or(a == b, |(a, b)| (a - b).abs() < 1e-5 * (1.0 + a.abs())),
                     "{out} {key}: {a}, {b}"
@@ -37,13 +39,14 @@ fn holds(name: &str) {
             }
         }
     }
+    scene.metrics("one", "step")
 }
 
 macro_rules! methods {
     ($($name:ident)*) => {$(
         #[test]
         fn $name() {
-            holds(stringify!($name));
+            holds(stringify!($name), "2");
         }
     )*};
 }
@@ -52,3 +55,50 @@ methods! {
 refilled smooth_dpo judged_dpo distill spin warm_ppo vineppo safe self_rewarding two_turns mix curriculum raft
 process_rewards }
 methods! { adarft azr cov fr3e gigpo m2po repo sec ttrl }
+
+fn series(steps: &[Value], metric: &str) -> Vec<f64> {
+    steps.iter().map(|line| line["metrics"][metric].as_f64().unwrap()).collect()
+}
+
+fn sampled_tokens(steps: &[Value]) -> Vec<f64> {
+    steps.iter().map(|line| line["sampled_tokens"].as_f64().unwrap()).collect()
+}
+
+#[test]
+fn treepo_and_reflection_sample_no_token_in_vain() {
+    for name in ["treepo", "reflect"] {
+        let steps = holds(name, "3");
+        assert!(series(&steps, "ended").iter().sum::<f64>() > 0.0, "{name}");
+        assert_eq!(series(&steps, "grown"), [0.0; 4], "{name}");
+        assert_eq!(sampled_tokens(&steps), series(&steps, "needed"), "{name}");
+    }
+}
+
+#[test]
+fn prefix_rft() {
+    assert!(series(&holds("prefix_rft", "3"), "given").iter().all(|tokens| *tokens > 0.0));
+}
+
+#[test]
+fn each_role_of_rema_is_sampled_by_its_own_model() {
+    let steps = holds("rema", "3");
+    for metric in ["planner_gap", "worker_gap"] {
+        assert!(series(&steps, metric).iter().all(|gap| *gap < 1e-5), "{steps:?}");
+    }
+    assert!(series(&steps, "foreign_gap").iter().all(|gap| *gap > 1e-2), "{steps:?}");
+}
+
+#[test]
+fn spec_rl_samples_less_in_its_second_epoch() {
+    let steps = holds("spec_rl", "3");
+    let sampled = sampled_tokens(&steps);
+    assert_eq!(sampled, series(&steps, "needed"));
+    assert_eq!(series(&steps, "accepted")[..2], [0.0; 2]);
+    assert!(sampled[2] + sampled[3] < 0.7 * (sampled[0] + sampled[1]), "{sampled:?}");
+}
+
+#[test]
+fn spo() {
+    let known = series(&holds("spo", "3"), "known");
+    assert!(known[0] == 0.0 && known[3] >= 2.0, "{known:?}");
+}

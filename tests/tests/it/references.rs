@@ -51,6 +51,11 @@ fn slow_renormalized_sampling_trains_as_in_pytorch() {
 }
 
 #[test]
+fn slow_prefixes_have_the_log_probabilities_of_transformers() {
+    assert_runs_agree("prefixes.py");
+}
+
+#[test]
 fn slow_partial_rollouts_have_the_scores_of_each_weight_version() {
     assert_runs_agree("partial_rollouts.py");
 }

@@ -262,3 +262,58 @@ fn the_rows_that_top_chooses_can_be_sampled_again() {
     let left = all.iter().filter(|r| !again.contains(r)).map(|r| answer(*r)).max();
     assert!(least >= left, "{again:?} of {all:?}");
 }
+
+#[test]
+fn a_reward_is_called_only_where_its_condition_holds() {
+    let scene = Scene::with(&[("odd.py", "def odd(n):\n    assert n % 2 == 1\n    return n\n")]);
+    let rest = r#"
+  n = index(G) + number(answer)
+  r = odd(n, where: n % 2 == 1)
+  log gap: max(abs(r - n * (n % 2)))
+}
+reward odd(n: float) -> float = python("odd.py:odd")
+"#;
+    zero(&run(&scene, "odd", 1, rest)[0], &["gap"]);
+}
+
+#[test]
+fn a_stop_string_in_a_prefix_does_not_end_the_response() {
+    let rest = r#"
+  led = generate(policy, question, prefix: "a.b", stop: ".")[K: 4, U: ..9]
+  log other: mean(not matches(led.text, "^a[.]b")), sampled: mean(sum(not led.given, U))
+}
+"#;
+    let line = &run(&Scene::new(), "led", 1, rest)[0];
+    zero(line, &["other"]);
+    assert!(number(line, "sampled") > 2.0);
+}
+
+#[test]
+fn a_stop_string_may_begin_in_the_prefix() {
+    let stops = Vec::from_iter(('a'..='z').map(|letter| format!("q{letter}")));
+    let rest = format!(
+        r#"
+  led = generate(policy, question, prefix: "q", stop: {stops:?})[K: 16, U: ..6]
+  hit = matches(led.text, "^q[a-z]")
+  log hits: sum(hit), continued: sum(hit and len(led, U) > 2)
+}}
+"#
+    );
+    let line = &run(&Scene::new(), "led", 1, &rest)[0];
+    zero(line, &["continued"]);
+    assert!(number(line, "hits") > 0.0);
+}
+
+#[test]
+fn latest_gives_each_row_its_own_newest_entry() {
+    let rest = r#"
+  stamp = latest(seen.stamp, otherwise: -1)
+  next seen = append(B, stamp: 100 * number(answer) + iteration)
+  next expected = 100 * number(answer) + iteration
+  log gap: max(abs(stamp - expected))
+}
+data seen = pool(size: 2, per: sums) { stamp: float }
+state expected: float[sums] = -1
+"#;
+    run(&Scene::new(), "seen", 7, rest).iter().for_each(|line| zero(line, &["gap"]));
+}

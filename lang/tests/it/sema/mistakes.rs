@@ -78,11 +78,37 @@ const VARIANTS: &[(&str, &str, &str)] = &[
     ("-gain", "-gain * exp(mean(stop(gain)))", ""),
 ];
 
+const PREFIX_RFT: &str = include_str!("../../../../algorithms/prefix_rft.rlhf");
+
+#[rustfmt::skip]
+const PREFIX_VARIANTS: &[(&str, &str, &str)] = &[
+    ("prefix: demo,", "prefix: demo, where: cut > 1,", ""),
+    ("prefix: demo,", "", "E016"),
+    ("if index(G) == 0 then cut else 0", "0.5", "E018"),
+    ("prefix: demo,", "prefix: chat(question),", "E017"),
+    ("prefix: demo,", "prefix: demo, where: index(W) > 1,", "E037"),
+    ("roll = generate(policy,", "roll = generate({ a: policy },", "E033"),
+    ("floor(len(demo, W) * (0.05 + 0.9 * uniform(B)))", "latest(sums.answer)", "E017"),
+];
+
 #[test]
 fn each_variant_has_its_warnings_and_no_others() {
-    let wrong = VARIANTS.iter().filter_map(|(old, new, expected)| {
-        assert!(PROGRAM.contains(old), "{old}");
-        let found = check(&PROGRAM.replace(old, new), &[]).diagnostics;
+    assert_codes(PROGRAM, VARIANTS);
+}
+
+#[test]
+fn misused_prefixes_conditions_and_roles_are_refused() {
+    assert_codes(PREFIX_RFT, PREFIX_VARIANTS);
+    let rema = include_str!("../../../../tests/methods/rema.rlhf");
+    let misspelt = ("\"planner\" then clipped", "\"planer\" then clipped", "M144");
+    let rescored = ("exp(logp(worker, play) - play.logp)", "exp(logp(worker, play) - stop(logp(worker, play)))", "");
+    assert_codes(rema, &[misspelt, rescored]);
+}
+
+fn assert_codes(program: &str, variants: &[(&str, &str, &str)]) {
+    let wrong = variants.iter().filter_map(|(old, new, expected)| {
+        assert!(program.contains(old), "{old}");
+        let found = check(&program.replace(old, new), &[]).diagnostics;
         let codes = Vec::from_iter(found.iter().filter(|d| d.level != Level::Hint).map(|d| d.code.as_str())).join(" ");
         (codes != *expected).then(|| format!("{new}: {codes}"))
     });
