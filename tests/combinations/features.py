@@ -105,7 +105,13 @@ FEATURES = {
     "agent": Feature(0.4),
     # The agent's one trained role.
     "roles": Feature(0.5, ["solver", "adviser"]),
+    # A second model answers the agent's adviser.
+    "role_model": Feature(0.7, ["frozen", "trained"]),
+    "generate_where": Feature(0.25, ["prompts", "responses"]),
+    "prefix": Feature(0.35, ["text", "demonstration", "trunk", "draft"]),
+    "latest": Feature(0.2, ["number", "rollout"]),
     "python_reward": Feature(0.15),
+    "reward_where": Feature(0.6),
     "row_values": Feature(0.15),
     "steps": Feature(0.25, ["rule", "rollouts", "reward-model", "logp"]),
     "continuation": Feature(0.2, ["turn", "tokens"]),
@@ -210,7 +216,7 @@ def consistent(drawn: Features) -> Features:
     if not get("selection"):
         drop("train_over_selection")
     if get("environment"):
-        drop("steps", "raw_prompts")
+        drop("steps", "raw_prompts", "prefix")
     else:
         drop("environment_factory", "turns", "agent")
     if get("raw_prompts"):
@@ -218,7 +224,14 @@ def consistent(drawn: Features) -> Features:
     if get("agent"):
         drop("environment_factory")
     else:
-        drop("roles")
+        drop("roles", "role_model")
+    if get("role_model"):
+        # The models of a call share their chat template.
+        drop("roles", "replay_routing", "thoughts")
+    if get("prefix") == "draft" and get("renormalize"):
+        features["prefix"] = "trunk"
+    if get("prefix") in ("trunk", "draft") and get("stale"):
+        features["prefix"] = "demonstration"
     if get("second_data_set") != "answers":
         drop("trl_forms")
     if not get("stop"):
@@ -246,6 +259,8 @@ def consistent(drawn: Features) -> Features:
         drop("data_parallel", "zero")
     if get("interruption") == "failure":
         features["python_reward"] = True
+    if not get("python_reward"):
+        drop("reward_where")
     if get("ranks", 1) == 1 or not (get("python_reward") or get("row_values")):
         drop("rewards_on_samplers")
     if not get("interruption"):

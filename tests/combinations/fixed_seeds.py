@@ -7,7 +7,7 @@ from cases import Case, draw_case
 from features import BALANCE_LOSS_FAMILIES, DELTA_FAMILIES, FEATURES, SCENARIO_PERIOD, SCENARIOS, scenario
 from plans import ALL_CALLS, DEGREES, SETTINGS
 
-FIXED_SEEDS = [12, 132, 1072, 1713, 2729, 3155, 3307, 3335, 3570, 3647, 3717, 3846, 4253, 4605, 4904, 5424]
+FIXED_SEEDS = [72, 126, 316, 322, 785, 1107, 1504, 1669, 1782, 1788, 1945, 3213, 3277, 3528, 3620, 4407]
 
 # The fixed seeds need only some values of these: there are more families than seeds, and a degree of 4 takes four ranks.
 REQUIRED_VALUES: dict[str, list[object]] = {

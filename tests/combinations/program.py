@@ -68,6 +68,7 @@ class Program:
         self.add_second_data_set()
         self.add_comparisons()
         self.add_pool()
+        self.add_latest()
 
     def text(self) -> str:
         header = "train policy over D" if self.get("train_over_selection") else "train policy"
@@ -129,7 +130,11 @@ class Program:
         options += ', engine: sglang("http://replaced.invalid")' if self.get("engine") else ""
         question = f'{self.question} + join(nums, "+")' if self.get("row_values") else self.question
         max_tokens = 12 if self.get("environment") else 9
-        self.generate("roll", f"generate(policy, {self.opening(question)}{options})[G: 3, T: ..{max_tokens}]")
+        if skipped := {"prompts": "number(answer)", "responses": "number(answer) + index(G)"}.get(self.get("generate_where", "")):
+            options += f", where: ({skipped}) % 4 != 0"
+        options += self.add_prefix(self.prompt(question))
+        group = "G" if self.get("prefix") in ("trunk", "draft") else "G: 3"
+        self.generate("roll", f"generate({self.add_samplers()}, {self.opening(question)}{options})[{group}, T: ..{max_tokens}]")
         if self.get("stale"):
             self.advantage_terms.append("0.05 * roll.age")
         rewards = ['(if matches(roll.text, "[a-c]") then 1 else 0)']
@@ -152,7 +157,8 @@ class Program:
         if self.get("python_reward"):
             script = f'python("user_code.py:grade", timeout: 100, workers: {workers})'
             self.items.append(f"reward grade(t: text, a: text) -> float = {script}")
-            self.before_training.append(f"graded = grade(roll.{'answer' if self.get('thoughts') else 'text'}, answer)")
+            condition = ", where: chars(roll.text) % 3 != 0" if self.get("reward_where") else ""
+            self.before_training.append(f"graded = grade(roll.{'answer' if self.get('thoughts') else 'text'}, answer{condition})")
             self.calls["graded"] = Call(CallKind.REWARD, None)
             rewards.append("graded")
         if self.get("row_values"):
@@ -165,6 +171,48 @@ class Program:
             self.items.append(f'reward given(response: text) -> float = python("absent.py:absent", timeout: 100, workers: {workers})')
             rewards.append("given(roll.text)")
         self.before_training.append("r = " + " + ".join(rewards))
+
+    def add_samplers(self) -> str:
+        """The first argument of `generate`."""
+        match self.get("role_model"):
+            case "frozen":
+                self.model("adviser", "causal", self.family)
+            case "trained":
+                self.trained_model("adviser", "causal")
+                self.after_training.append('train adviser { minimize -mean(if roll.role == "adviser" then logp(adviser, roll) * adv else 0) }')
+            case _:
+                return "policy"
+        return "{ solver: policy, adviser: adviser }"
+
+    def add_prefix(self, prompt: str) -> str:
+        """The options of `generate` that give the prefix."""
+        match self.get("prefix"):
+            case "text":
+                self.before_training.append('start = answer + " is"')
+            case "demonstration":
+                self.before_training.append(f"start = answer({prompt}, answer)[H: ..24]")
+            case "trunk":
+                self.generate("start", f"generate(policy, {prompt})[G: 3, H: ..3]")
+            case "draft":
+                self.items.append("data drafts = pool(size: 1, per: sums) { said: rollout }")
+                self.before_training.append("start = latest(drafts.said)[G: 3, H: ..9]")
+                self.after_training.append("next drafts = append(B, said: roll)")
+            case _:
+                return ""
+        self.metrics.append("given: mean(if roll.given then roll.logp else 0)")
+        return ", prefix: start, keep: 2 * index(G)"
+
+    def add_latest(self) -> None:
+        if not self.get("latest"):
+            return
+        self.items.append("data last_time = pool(size: 2, per: sums) { said: rollout, gain: float[G] }")
+        self.after_training.append("next last_time = append(B, said: roll, gain: r, where: number(answer) % 5 != 1)")
+        self.before_training.append("last_gain = latest(last_time.gain, otherwise: 0.5)")
+        self.advantage_terms.append("0.2 * last_gain")
+        if self.get("latest") == "rollout":
+            self.before_training.append("last_said = latest(last_time.said)[G, E: ..12]")
+            self.forward("last_logp", "logp(policy, last_said)")
+            self.advantage_terms.append("0.05 * mean(last_logp - 0.5 * last_said.logp, E)")
 
     def add_identity(self) -> None:
         """Scoring a picked response equals picking its score, where a statistic of the batch chooses it."""
