@@ -167,6 +167,13 @@ JOBS = {
         data=data.long_questions,
         mean_length=12,
     ),
+    "tree": made_up(
+        PROGRAMS / "tree.rlhf",
+        {"base": "Qwen3-1.7B"},
+        "Qwen3-1.7B, 32 × 4 × 4 responses of up to 8,192 tokens that continue prefixes of up to 4,096",
+        iterations=1,
+        mean_length=6000,
+    ),
     "episodes": made_up(
         PROGRAMS / "episodes.rlhf",
         {"base": "Qwen3-8B"},
