@@ -46,8 +46,8 @@ pub struct Packed {
     pub alike: Tensor,
     /// The packed tokens of each prompt, except under [`PrefixSharing::Prefixes`].
     pub prompts: Vec<Range<usize>>,
-    /// For each packed token, whether another micro-batch has it too: the prompt of a split group. Empty if none is. The MoE
-    /// load-balancing loss skips them.
+    /// For each packed token, whether it repeats a prompt: that of a split group, which another micro-batch has too, or in a thread
+    /// that does not share it. Empty if none does. The MoE load-balancing loss skips them.
     pub repeated: Vec<bool>,
     /// The routing record of each packed token, empty where it has none. The list may end early.
     pub routing: Vec<Vec<i64>>,
@@ -162,6 +162,7 @@ struct Packing {
     last: Vec<i64>,
     branches: Vec<Branch>,
     prompts: Vec<Range<usize>>,
+    repeated: Vec<bool>,
     routing: Vec<Vec<i64>>,
     sharing: PrefixSharing,
     /// The edges of the prefix tree: the packed index of a token id after a packed token, or at the start.
@@ -186,7 +187,11 @@ impl Packing {
         for thread in threads(tokens, env_tokens) {
             let inputs = thread[..thread.len() - unread].iter().map(|(token, _)| *token);
             // A later thread begins with tokens of the environment, so `prompt` predicts none of it.
-            let shared = if ends.is_empty() { vec![] } else { self.repeated_prompt(&thread) };
+            let mut shared = if ends.is_empty() { vec![] } else { self.repeated_prompt(&thread) };
+            if self.sharing == PrefixSharing::Prompts && !shared.is_empty() {
+                self.repeated.resize(self.ids.len(), false);
+                self.repeated.extend(shared.drain(..).map(|_| true));
+            }
             let after = if ends.is_empty() { Some(prompt) } else { shared.last().copied() };
             let own = self.insert(after, inputs.skip(shared.len()));
             let indices = [vec![prompt], shared, own].concat();
@@ -208,7 +213,7 @@ impl Packing {
     /// The packed tokens of the last prompt with which a thread begins. One that predicts a sampled token keeps its own routing.
     fn repeated_prompt(&self, thread: &[(u32, Option<usize>)]) -> Vec<usize> {
         let prompt =
-            self.prompts.last().filter(|_| self.sharing == PrefixSharing::Threads).cloned().unwrap_or_default();
+            self.prompts.last().filter(|_| self.sharing != PrefixSharing::Prefixes).cloned().unwrap_or_default();
         let pairs = prompt.zip(thread.windows(2));
         pairs
             .take_while(|(at, own)| self.ids[*at] == i64::from(own[0].0) && own[1].1.is_none())
@@ -242,10 +247,14 @@ impl Packing {
         indices
     }
 
-    fn finish(self) -> Packed {
+    fn finish(mut self) -> Packed {
+        if !self.repeated.is_empty() {
+            self.repeated.resize(self.ids.len(), false);
+        }
         let inputs = (&self.ids[..], self.positions);
         Packed {
             prompts: self.prompts,
+            repeated: self.repeated,
             routing: self.routing,
             last: Tensor::from_slice(&self.last),
             ..Packed::new(inputs, self.branches, [&self.predicting, &self.targets])
@@ -306,6 +315,8 @@ mod tests {
             assert_eq!(packed.positions[100..], [100; 20]);
             assert!(packed.branches[19].seen().eq((0..100).chain([119])));
         }
+        let unshared = Packed::rows(&rows, PrefixSharing::Prompts);
+        assert_eq!(unshared.repeated.iter().filter(|is| !**is).count(), 120);
     }
 
     #[test]
