@@ -97,26 +97,29 @@ pub struct TokenizerInfo<'a> {
 const MARGIN: usize = 8;
 
 impl TokenizerInfo<'_> {
-    /// Whether the last of a response's tokens ends the turn that began at `turn`.
-    pub fn ends_turn(&self, (sampling, limits): (&Sampling, &TurnLimits), tokens: &[u32], turn: usize) -> bool {
+    /// Whether the last of a response's tokens ends the turn that began at `turn`. A stop string may begin among the `given` tokens.
+    pub fn ends_turn(
+        &self,
+        (sampling, limits): (&Sampling, &TurnLimits),
+        tokens: &[u32],
+        turn: usize,
+        given: usize,
+    ) -> bool {
         let is_end = !sampling.ignore_eos && tokens.last().is_some_and(|last| self.eos.contains(last));
         is_end
             || self.stops(&limits.stop, &tokens[turn..])
-            || tokens.len() >= sampling.min_tokens && self.stops(&sampling.stop, &tokens[turn..])
+            || tokens.len() >= sampling.min_tokens
+                && (self.stops(&sampling.stop, &tokens[turn..]) || self.completes_stop(&sampling.stop, tokens, given))
     }
 
-    /// Whether the last token completes a stop string, which may have begun in a prefix that [`Self::ends_turn`] does not search.
-    pub fn completes_stop(&self, sampling: &Sampling, tokens: &[u32]) -> bool {
-        let Some(longest) = sampling.stop.iter().map(String::len).max() else {
-            return false;
-        };
-        let last = &tokens[tokens.len().saturating_sub(longest + MARGIN)..];
+    /// Whether the last token completes a stop string that may have begun among the `given` tokens.
+    fn completes_stop(&self, stops: &[String], tokens: &[u32], given: usize) -> bool {
+        let start = stops.iter().map(|stop| tokens.len().saturating_sub(stop.len() + MARGIN)).min();
         let count = |tokens: &[u32]| -> usize {
             let text = (self.decode)(tokens);
-            sampling.stop.iter().map(|stop| text.matches(stop.as_str()).count()).sum()
+            stops.iter().map(|stop| text.matches(stop.as_str()).count()).sum()
         };
-        tokens.len() >= sampling.min_tokens
-            && last.split_last().is_some_and(|(_, earlier)| count(last) > count(earlier))
+        start.is_some_and(|start| start < given && count(&tokens[start..]) > count(&tokens[start..tokens.len() - 1]))
     }
 
     /// Whether a stop string occurs in the text of the last tokens, of which at least one per byte of the string is decoded.

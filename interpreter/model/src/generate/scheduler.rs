@@ -577,8 +577,8 @@ impl<'a, 'p> Scheduler<'a, 'p> {
             self.progress.tokens += 1;
             let ending = self.call.ending;
             let sampling = self.call.request.sampling;
-            sequence.finished = ending.ends_turn((sampling, &sequence.limits), &sequence.tokens, sequence.turn)
-                || self.call.request.slice(s).given > 0 && ending.completes_stop(sampling, &sequence.tokens);
+            let given = self.call.request.slice(s).given;
+            sequence.finished = ending.ends_turn((sampling, &sequence.limits), &sequence.tokens, sequence.turn, given);
             let is_last = sequence.finished || self.left(s) == 0;
             (self.call.on_token)(NewToken { response: s, tokens: &self.sequences[s].tokens, is_last });
             if is_last {

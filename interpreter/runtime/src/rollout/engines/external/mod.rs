@@ -58,7 +58,8 @@ struct RemoteSequence {
     /// The index in `tokens` at which the current turn begins.
     turn: usize,
     /// Whether it begins with tokens from `prefix:`.
-    has_prefix: bool,
+    /// The number of leading tokens that come from `prefix:`.
+    given: usize,
     limits: TurnLimits,
     finished: bool,
     /// Padding ids that the server has sampled, and that were drawn again.
@@ -96,7 +97,7 @@ impl External<'_> {
                     server,
                     tokens: slice.prefix.to_vec(),
                     end: slice.end,
-                    has_prefix: slice.given > 0,
+                    given: slice.given,
                     ..RemoteSequence::default()
                 };
                 match &mut environment {
@@ -256,9 +257,12 @@ impl External<'_> {
             sequence.context.push(token);
             sequence.tokens.push(token);
             sequence.logp.push(logp);
-            sequence.finished =
-                self.ending.ends_turn((self.request.sampling, &sequence.limits), &sequence.tokens, sequence.turn)
-                    || sequence.has_prefix && self.ending.completes_stop(self.request.sampling, &sequence.tokens);
+            sequence.finished = self.ending.ends_turn(
+                (self.request.sampling, &sequence.limits),
+                &sequence.tokens,
+                sequence.turn,
+                sequence.given,
+            );
             if sequence.finished || self.left(sequence) == 0 || sequence.tokens.len() == sequence.end {
                 return Ok(true);
             }
