@@ -1,6 +1,8 @@
 //! The state in which the responses of a `generate` call begin: skipped by `where:`, or with the tokens of `prefix:`.
 
+use std::cell::Cell;
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use rlhf_graph::{ExprRef, Prefix, RolloutId};
 use rlhf_text::TextOrChatRef;
@@ -23,6 +25,15 @@ pub struct Beginnings<'a> {
     condition: Option<Vec<f64>>,
     keep: Option<Vec<f64>>,
     prefixes: Option<Prefixes>,
+    /// The responses of a group are adjacent, and usually have one prefix.
+    last_encoded: Cell<Option<EncodedPrefix>>,
+}
+
+/// The tokens of a text after a prompt of the batch.
+struct EncodedPrefix {
+    prompt: usize,
+    text: Arc<str>,
+    tokens: Vec<u32>,
 }
 
 /// The value of a [`Prefix`] for each response.
@@ -60,6 +71,7 @@ impl<'a> Beginnings<'a> {
             condition: numbers(start.condition)?,
             keep: numbers(start.keep)?,
             prefixes,
+            last_encoded: Cell::default(),
         })
     }
 
@@ -110,19 +122,26 @@ impl<'a> Beginnings<'a> {
     /// All tokens of a response's prefix, and whether they are a finished response.
     fn prefix(&self, prefixes: &Prefixes, index: usize, prompt: &[u32]) -> Result<(Vec<u32>, bool)> {
         let tokenizer = self.call.setup.tokenizer(self.call.model);
-        let text = |texts: &Value| texts.texts().map(|all| all[index].clone().unwrap_or_default());
-        let tokens = match prefixes {
+        let (texts, answer_limit) = match prefixes {
             Prefixes::Responses { source, indices } => {
                 return Ok((source.held(indices[index])?.tokens.clone(), source.infos[indices[index]].finished));
             }
-            Prefixes::Texts(texts) => tokenizer.encode_prefix(prompt, &text(texts)?),
-            Prefixes::Answers { texts, limit } => {
-                let example = tokenizer
-                    .encode_example(self.batch.asked[self.prompt(index)].said(), TextOrChatRef::Text(&text(texts)?));
-                example.map(|example| example.response.into_iter().take(*limit).collect())
+            Prefixes::Texts(texts) => (texts, None),
+            Prefixes::Answers { texts, limit } => (texts, Some(*limit)),
+        };
+        let text = texts.texts()?[index].clone().unwrap_or_default();
+        let asked = self.prompt(index);
+        let known = self.last_encoded.take().filter(|last| last.prompt == asked && last.text == text);
+        let tokens = match (known, answer_limit) {
+            (Some(last), _) => Ok(last.tokens),
+            (None, None) => tokenizer.encode_prefix(prompt, &text),
+            (None, Some(limit)) => {
+                let example = tokenizer.encode_example(self.batch.asked[asked].said(), TextOrChatRef::Text(&text));
+                example.map(|example| example.response.into_iter().take(limit).collect())
             }
         };
         let tokens = tokens.map_err(|d| in_row(d, self.row(index)))?;
+        self.last_encoded.set(Some(EncodedPrefix { prompt: asked, text, tokens: tokens.clone() }));
         let is_whole = tokens.last().is_some_and(|last| tokenizer.eos().contains(last));
         Ok((tokens, is_whole))
     }
