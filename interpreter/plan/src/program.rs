@@ -79,6 +79,12 @@ pub enum Instruction {
 }
 
 impl RankProgram {
+    /// The late copies that a call reads: its model's, then those of its other roles.
+    pub fn late_copies(&self, node: u32) -> impl Iterator<Item = CopyId> {
+        let all = self.copy_of.get(&node).into_iter().chain(self.other_copies.get(&node).into_iter().flatten());
+        all.copied().filter(|copy| self.copy(*copy).late)
+    }
+
     /// The program of one rank of a placement.
     pub fn new(graph: &Graph, placement: &Placement, rank: usize) -> RankProgram {
         Lowering::new(graph, placement).program(rank)

@@ -198,12 +198,9 @@ impl Saver<'_> {
     /// One late copy of each model that has a call with `stale` whose rollout is not `stored`. Late weights are synced only after
     /// their last call, so that copy is still the old one.
     pub(super) fn late_copies(&self, stored: &[u32]) -> BTreeMap<ModelId, CopyId> {
-        let mut calls = self.setup.stale_calls();
-        calls.retain(|(node, _)| !stored.contains(node));
         let program = &self.setup.program;
-        let others = calls.iter().filter_map(|(node, _)| program.other_copies.get(node)).flatten();
-        let late = calls.iter().map(|(_, copy)| copy).chain(others).filter(|copy| program.copy(**copy).late);
-        late.map(|copy| (program.copy(*copy).model, *copy)).collect()
+        let calls = program.copy_of.keys().filter(|node| !stored.contains(node));
+        calls.flat_map(|node| program.late_copies(*node)).map(|copy| (program.copy(copy).model, copy)).collect()
     }
 
     /// Loads the state that the run resumes from, if it does, apart from the models.

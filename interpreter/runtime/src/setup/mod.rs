@@ -133,11 +133,7 @@ impl<'a> Setup<'a> {
     /// The calls with `stale`, by node, each with its late copy of the weights.
     pub fn stale_calls(&self) -> Vec<(u32, CopyId)> {
         let program = &self.program;
-        let first_late = |(node, copy): (&u32, &CopyId)| {
-            let mut copies = [copy].into_iter().chain(program.other_copies.get(node).into_iter().flatten());
-            Some((*node, *copies.find(|copy| program.copy(**copy).late)?))
-        };
-        program.copy_of.iter().filter_map(first_late).collect()
+        program.copy_of.keys().filter_map(|node| Some((*node, program.late_copies(*node).next()?))).collect()
     }
 
     /// Whether a resume state has all weights of a model, so that its checkpoint is not read for it.
